@@ -19,8 +19,8 @@ var (
 // TestAdvisedCommandsAreQuoted: users paste the commands that messages recommend. Names in such a command must be
 // quoted by package shell, because somebody else may have chosen them.
 func TestAdvisedCommandsAreQuoted(t *testing.T) {
-	for _, f := range parseSources(t, parser.SkipObjectResolution) {
-		if f.isTest || isUnder(f.dir, "test") {
+	for _, f := range sources(t) {
+		if f.isTest || isUnder(f.dir, "test") || ast.IsGenerated(f.ast) {
 			continue
 		}
 		for _, at := range unquotedAdvice(f.ast) {

@@ -19,7 +19,7 @@ var releasedPackages = []string{"client", "client/concurrency", "server"}
 // TestReleasedAPI fails if an exported name of a release was removed, or has another type. Names are only added and
 // deprecated. The same applies to metrics, and to the pages, parameters and fields of the HTTP API.
 func TestReleasedAPI(t *testing.T) {
-	all := parseSources(t, parser.SkipObjectResolution)
+	all := sources(t)
 	current := exportedNames(all)
 	maps.Copy(current, metricsAndPages(all))
 	maps.Copy(current, describedAPI(t, "../../server/gateway/web/openapi.yaml"))

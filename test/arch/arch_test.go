@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 )
 
@@ -113,7 +114,7 @@ type file struct {
 }
 
 func TestImports(t *testing.T) {
-	for _, f := range parseSources(t, parser.ImportsOnly) {
+	for _, f := range sources(t) {
 		for _, spec := range f.ast.Imports {
 			path, err := strconv.Unquote(spec.Path.Value)
 			if err != nil {
@@ -147,7 +148,7 @@ func mayImport(dir, path string) bool {
 // that each can be changed or left out alone.
 func TestGatewaysAreIndependent(t *testing.T) {
 	const parent = "server/gateway/"
-	for _, f := range parseSources(t, parser.ImportsOnly) {
+	for _, f := range sources(t) {
 		own, isGateway := strings.CutPrefix(f.dir, parent)
 		if f.isTest || !isGateway {
 			continue
@@ -165,7 +166,7 @@ func TestGatewaysAreIndependent(t *testing.T) {
 // TestRaftImporters: only the packages in raftImporters import hashicorp/raft.
 func TestRaftImporters(t *testing.T) {
 	used := make(map[string]bool)
-	for _, f := range parseSources(t, parser.ImportsOnly) {
+	for _, f := range sources(t) {
 		for _, spec := range f.ast.Imports {
 			if path, _ := strconv.Unquote(spec.Path.Value); !isUnder(path, "github.com/hashicorp/raft") || f.isTest || isUnder(f.dir, "test") {
 				continue
@@ -187,7 +188,7 @@ const faultsTag = "//go:build faults"
 
 // TestNothingOfTestIsShipped: packages under test are only imported by tests, and by files for fault injection.
 func TestNothingOfTestIsShipped(t *testing.T) {
-	for _, f := range parseSources(t, parser.ImportsOnly|parser.ParseComments) {
+	for _, f := range sources(t) {
 		if f.isTest || isUnder(f.dir, "test") || len(f.ast.Comments) > 0 && f.ast.Comments[0].List[0].Text == faultsTag {
 			continue
 		}
@@ -201,7 +202,7 @@ func TestNothingOfTestIsShipped(t *testing.T) {
 
 // TestDeterminism: deterministic packages use no clock and no random numbers.
 func TestDeterminism(t *testing.T) {
-	for _, f := range parseSources(t, parser.SkipObjectResolution) {
+	for _, f := range sources(t) {
 		if f.isTest || !isDeterministic(f.dir) {
 			continue
 		}
@@ -230,7 +231,7 @@ func TestDeterminism(t *testing.T) {
 
 // TestPackageNames forbids names that say nothing about a package.
 func TestPackageNames(t *testing.T) {
-	for _, f := range parseSources(t, parser.PackageClauseOnly) {
+	for _, f := range sources(t) {
 		switch name := strings.TrimSuffix(f.ast.Name.Name, "_test"); name {
 		case "util", "utils", "common", "helper", "helpers", "types", "manager", "misc", "base":
 			t.Errorf("%s: the name of package %s does not say what the package is for", f.path, name)
@@ -242,7 +243,7 @@ func TestPackageNames(t *testing.T) {
 // may be larger.
 func TestFileSize(t *testing.T) {
 	const most = 600
-	for _, f := range parseSources(t, parser.ParseComments) {
+	for _, f := range sources(t) {
 		if ast.IsGenerated(f.ast) || f.isTest {
 			continue
 		}
@@ -257,7 +258,7 @@ func TestFileSize(t *testing.T) {
 // TestClockFilesExist: each file in clockFiles exists.
 func TestClockFilesExist(t *testing.T) {
 	seen := map[string]bool{}
-	for _, f := range parseSources(t, parser.PackageClauseOnly) {
+	for _, f := range sources(t) {
 		seen[f.path] = true
 	}
 	for path := range clockFiles {
@@ -269,14 +270,24 @@ func TestClockFilesExist(t *testing.T) {
 
 var fset = token.NewFileSet()
 
-// parseSources parses all Go files of the module.
-func parseSources(t *testing.T, mode parser.Mode) []file {
+// sources returns all Go files of the module. The tests share them, and must not change them.
+func sources(t *testing.T) []file {
 	t.Helper()
-	root, err := filepath.Abs("../..")
+	files, err := parseSources()
 	if err != nil {
 		t.Fatal(err)
 	}
-	var files []file
+	if len(files) == 0 {
+		t.Fatal("no sources found")
+	}
+	return files
+}
+
+var parseSources = sync.OnceValues(func() (files []file, err error) {
+	root, err := filepath.Abs("../..")
+	if err != nil {
+		return nil, err
+	}
 	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
 		if err != nil {
 			return err
@@ -291,7 +302,7 @@ func parseSources(t *testing.T, mode parser.Mode) []file {
 		if !strings.HasSuffix(name, ".go") {
 			return nil
 		}
-		parsed, err := parser.ParseFile(fset, path, nil, mode)
+		parsed, err := parser.ParseFile(fset, path, nil, parser.ParseComments|parser.SkipObjectResolution)
 		if err != nil {
 			return err
 		}
@@ -303,14 +314,8 @@ func parseSources(t *testing.T, mode parser.Mode) []file {
 		files = append(files, file{rel, filepath.ToSlash(filepath.Dir(rel)), parsed, strings.HasSuffix(name, "_test.go")})
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if len(files) == 0 {
-		t.Fatal("no sources found")
-	}
-	return files
-}
+	return files, err
+})
 
 func isDeterministic(dir string) bool {
 	for _, d := range deterministicPackages {

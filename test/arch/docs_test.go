@@ -3,7 +3,6 @@ package arch
 import (
 	"fmt"
 	"go/ast"
-	"go/parser"
 	"go/token"
 	"io/fs"
 	"os"
@@ -407,7 +406,7 @@ func readRepository(t *testing.T) *repository {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, f := range parseSources(t, parser.SkipObjectResolution) {
+	for _, f := range sources(t) {
 		h.indexFile(f)
 	}
 	return h

@@ -2,7 +2,6 @@ package arch
 
 import (
 	"go/ast"
-	"go/parser"
 	"os"
 	"regexp"
 	"slices"
@@ -28,7 +27,7 @@ func TestHeavyTests(t *testing.T) {
 	for _, name := range listed("HEAVY_TESTS") {
 		found["Test"+name] = false
 	}
-	for _, f := range parseSources(t, parser.SkipObjectResolution) {
+	for _, f := range sources(t) {
 		for _, d := range f.ast.Decls {
 			test, ok := d.(*ast.FuncDecl)
 			if !ok || !f.isTest {

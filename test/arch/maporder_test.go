@@ -18,7 +18,7 @@ const anyOrder = "// any order:"
 // the package itself, so it misses maps that other packages return. The deterministic packages return no maps.
 func TestMapOrder(t *testing.T) {
 	packages := map[string][]*ast.File{}
-	for _, f := range parseSources(t, parser.ParseComments) {
+	for _, f := range sources(t) {
 		if !f.isTest && isDeterministic(f.dir) {
 			packages[f.dir] = append(packages[f.dir], f.ast)
 		}

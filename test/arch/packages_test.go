@@ -1,7 +1,6 @@
 package arch
 
 import (
-	"go/parser"
 	"os"
 	"slices"
 	"strconv"
@@ -50,7 +49,7 @@ func readPackageTable(t *testing.T) (p packageTable) {
 func TestPackageTable(t *testing.T) {
 	table := readPackageTable(t)
 	used := make([]bool, len(table))
-	for _, f := range parseSources(t, parser.ImportsOnly) {
+	for _, f := range sources(t) {
 		if f.isTest || isUnder(f.dir, "test") {
 			continue
 		}
