@@ -55,10 +55,11 @@ func (f *stoppingFS) unless(do func() error) error {
 // migration is interrupted.
 func TestMigrate(t *testing.T) {
 	const shards = 3
+	const segmentBytes = 1 << 20 // small, because the logs are copied for each interruption
 	eachKind(t, func(t *testing.T, from Kind) {
 		whole := func(dir string, kind Kind) {
 			t.Helper()
-			f, err := OpenFactory(Config{Dir: dir, Kind: kind})
+			f, err := OpenFactory(Config{Dir: dir, Kind: kind, SegmentBytes: segmentBytes})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -88,7 +89,7 @@ func TestMigrate(t *testing.T) {
 			}
 		}
 		sound := t.TempDir()
-		f, err := OpenFactory(Config{Dir: sound, Kind: from})
+		f, err := OpenFactory(Config{Dir: sound, Kind: from, SegmentBytes: segmentBytes})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -113,7 +114,7 @@ func TestMigrate(t *testing.T) {
 				t.Fatal(err)
 			}
 			files := &stoppingFS{FS: vfs.OS, changesLeft: stop}
-			_, err := Migrate(Config{Dir: dir, FS: files}, to)
+			_, err := Migrate(Config{Dir: dir, FS: files, SegmentBytes: segmentBytes}, to)
 			if err != nil && !errors.Is(err, errStopped) {
 				t.Fatalf("stopped after %d changes: %v", stop, err)
 			}
@@ -122,7 +123,7 @@ func TestMigrate(t *testing.T) {
 				t.Fatal(kindErr)
 			}
 			whole(dir, kind)
-			again, againErr := Migrate(Config{Dir: dir}, to)
+			again, againErr := Migrate(Config{Dir: dir, SegmentBytes: segmentBytes}, to)
 			if againErr != nil || len(again) != shards && kind == from {
 				t.Fatalf("stopped after %d changes, and again: %v, %v", stop, again, againErr)
 			}
