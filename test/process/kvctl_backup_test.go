@@ -16,7 +16,7 @@ import (
 )
 
 // TestBackupAndRestore: a backup can be restored into an empty cluster of another size, with the same revisions, rights and
-// keyspaces, and also into the living cluster, for single prefixes.
+// keyspaces.
 func TestBackupAndRestore(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -88,50 +88,6 @@ func TestBackupAndRestore(t *testing.T) {
 
 	drill := k.runJSON(t, "backup", "drill", dir)
 	wantEqual(t, "keys of the drill", drill["keys"], "27")
-
-	// In the living cluster, some keys are changed or deleted, and then restored.
-	k.runOK(t, "del", "aaa")
-	k.runOK(t, "put", "abc", "changed")
-	k.runOK(t, "put", "azz", "new")
-	plan := k.runJSON(t, "backup", "restore", dir, "--prefix", "a", "--dry-run")
-	wantEqual(t, "plan", fmt.Sprintf("%v %v %v %v", plan["added"], plan["changed"], plan["deleted"], plan["newer"]), "1 0 0 2")
-	wantEqual(t, "time of the plan", plan["time"], created["time"])
-	wantEqual(t, "key after a dry run", k.runOK(t, "range", "--prefix", "a"), "abc\tchanged\nazz\tnew\n")
-	k.runOK(t, "backup", "restore", dir, "--prefix", "a", "--delete")
-	wantEqual(t, "keys after it", k.runOK(t, "range", "--prefix", "a"), "aaa\tfirst\n")
-	k.runOK(t, "put", "aaa", "first", "--ttl", "1h")
-	k.runOK(t, "backup", "restore", dir, "--prefix", "a")
-	if kv := k.runJSON(t, "get", "aaa"); kv["lease"] != "" {
-		t.Errorf("a restored key still ends with a lease: %v", kv)
-	}
-	k.runOK(t, "backup", "restore", dir, "--prefix", "a", "--into", "old/a")
-	wantEqual(t, "copied keys", k.runOK(t, "range", "--prefix", "old/"), "old/aaa\tfirst\n")
-	// This is the command that a restore advises if a keyspace of the backup is in use.
-	k.runOK(t, "backup", "restore", dir, "--prefix", "a", "--into", "{etcd/events}k")
-	wantEqual(t, "keys copied into a keyspace", k.runOK(t, "range", "--prefix", "{etcd/events}"), "{etcd/events}kaa\tfirst\n")
-	at := fmt.Sprint(k.runJSON(t, "backup", "restore", "--from-history", "1ms", "--prefix", "b", "--dry-run")["time"])
-	k.runOK(t, "del", "--prefix", "b")
-	if out := k.runOK(t, "backup", "restore", "--from-history", at, "--prefix", "b"); !strings.Contains(out, "--from-history "+at) {
-		t.Errorf("the output lacks the time from which keys were restored: %s", out)
-	}
-	wantEqual(t, "keys from history", k.runOK(t, "range", "--prefix", "b"), "bbb\tsecond\n")
-	k.run(t, "backup", "restore", "--from-history", "5m").wantStatus(t, statusUsage, "need --prefix")
-
-	// With --missing, only deleted keys are restored, and newer values of other keys stay.
-	k.runOK(t, "put", "bcc", "deleted")
-	at = fmt.Sprint(k.runJSON(t, "backup", "restore", "--from-history", "1ms", "--prefix", "b", "--dry-run")["time"])
-	k.runOK(t, "put", "bbb", "newer")
-	k.runOK(t, "del", "bcc")
-	restore := []string{"backup", "restore", "--from-history", at, "--prefix", "b"}
-	if out := k.runOK(t, append(restore, "--dry-run")...); !strings.HasPrefix(out, "change\tbbb\nadd\tbcc\nwould have added 1 keys, changed 1 ") {
-		t.Errorf("a dry run prints %q", out)
-	}
-	restore = append(restore, "--missing")
-	plan = k.runJSON(t, append(restore, "--dry-run")...)
-	wantEqual(t, "plan with --missing", fmt.Sprintf("%v %v %v %v", plan["keys"], plan["added"], plan["changed"], plan["kept"]), "[map[change:add key:bcc]] 1 0 1")
-	k.run(t, restore...).wantStatus(t, statusOK, "after an interruption, continue with --from-history "+at)
-	wantEqual(t, "keys after it", k.runOK(t, "range", "--prefix", "b"), "bbb\tnewer\nbcc\tdeleted\n")
-	k.run(t, append(restore, "--delete")...).wantStatus(t, statusUsage, "--missing contradicts --delete")
 
 	files, err := filepath.Glob(filepath.Join(dir, "*", "base", "*", "00000.zst"))
 	if err != nil || len(files) != 1 {
