@@ -226,6 +226,11 @@ var bugs = append([]bug{
 		randomFaultsTest, []edit{{"fsm", `
 			- if have == want {
 			+ if have == want || want != 0 && BUG {`}}},
+	{"create-overwrites", "A write that should only create a key replaces the key if it exists.",
+		testRun{pkg: "fsm", pattern: "^TestConditions$", wantMessage: "create of what is there"}, []edit{{"fsm", `
+			  have := uint64(0)
+			+ if BUG && want == 0 { return true, nil }
+			  if found {`}}},
 	{"compare-ignored", "A transaction is executed although its compares do not hold.",
 		randomFaultsTest.withMessage(anomalies), []edit{{"fsm", `
 			- held = held && !op.Decide.GetFailed()

@@ -59,6 +59,11 @@ var gatewayBugs = []bug{
 			+ isFree := client.IfLease(chosen, client.Equal, 0)
 			+ if BUG { isFree = client.IfMissing(chosen) }
 			+ res, err := c.Txn(ctx, client.Txn{If: []client.Compare{isFree}, Then: []client.Op{`}}},
+	{"http-create-overwrites", "The HTTP API replaces a key despite If-None-Match: *.",
+		testRun{pkg: "test/web", pattern: "^TestConditionalWrites$", wantMessage: "want 412"}, []edit{{"server/gateway/web", `
+			  case none == "*":
+			- return 0, true, nil
+			+ return 0, !BUG, nil`}}},
 	{"http-increment-not-settled", "The HTTP API does not find out whether an increment was executed after its answer was lost.",
 		testRun{pkg: "test/client", pattern: "^TestHTTPIncrementSettled$", wantMessage: "outcome_unknown"}, []edit{{"server/gateway/web", `
 			  sum, err := c.client.Increment(ctx, c.resourceName, by)
