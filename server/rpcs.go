@@ -23,6 +23,9 @@ const (
 
 // rpcs has all methods of kvd's own services. Batch counts as a read, because the node checks each of its messages later.
 // Hold does, because it only delays writes.
+//
+// These settings are not options in kvd.proto, because each program with the Go client would then link the descriptors of
+// protobuf's own options. TestRPCsAreListed keeps the table complete.
 var rpcs = map[string]rpc{
 	kvdpb.KV_Put_FullMethodName:         {audit.LevelWrite, mayChange},
 	kvdpb.KV_Delete_FullMethodName:      {audit.LevelWrite, mayChange},

@@ -2,6 +2,10 @@ package shard
 
 // The reserve is disk space that stays free of new data, so that a full disk can be emptied again. It is for the log, for
 // checkpoints of deletes, and for copies of data files that make them smaller.
+//
+// The reserve is only computed, and a checkpoint estimates its size before it writes. A ballast file, as in CockroachDB,
+// would be simpler. But with it, deletes do not free a disk that another program has filled: see
+// TestDeletedInMemoryNeedsNoSpace in package store.
 const (
 	// The reserve is 1/reserveDivisor of the disk, but between minReserve and maxReserve, and at most 1/maxReserveDivisor.
 	reserveDivisor    = 16

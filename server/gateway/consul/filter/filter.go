@@ -4,6 +4,9 @@
 //
 // Parse checks an expression against the type of the entries, so a wrong name is an error even if there are no entries.
 // Fields that JSON leaves out can be selected only if they have a tag filter.
+//
+// Consul uses hashicorp/go-bexpr for this language. That library does not pass the tests of this package: it accepts
+// unknown fields, and does not look into lists.
 package filter
 
 import (
