@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -53,23 +52,13 @@ func (c *Client) CheckDisk(ctx context.Context) ([]DiskCheck, error) {
 	if err != nil {
 		return nil, &Error{Op: "check disk", Err: errors.Unwrap(err)}
 	}
-	t := c.cluster.RoutingTable()
 	checks := make([]DiskCheck, len(m.Nodes))
-	var wg sync.WaitGroup
-	for i, mn := range m.Nodes {
-		checks[i].Node = mn.ID
-		n := t.Nodes[mn.ID]
-		if n == nil {
-			checks[i].Err = errNoAddress
-			continue
+	errs := c.askByName(m.nodeNames(), func(i int, n *cluster.Node) error { return c.checkDisk(ctx, n, &checks[i]) })
+	for i, err := range errs {
+		if isAccessError(err) {
+			return nil, &Error{Op: "check disk", Err: err}
 		}
-		wg.Go(func() { checks[i].Err = c.checkDisk(ctx, n, &checks[i]) })
-	}
-	wg.Wait()
-	for _, d := range checks {
-		if isAccessError(d.Err) {
-			return nil, &Error{Op: "check disk", Err: d.Err}
-		}
+		checks[i].Node, checks[i].Err = m.Nodes[i].ID, err
 	}
 	return checks, nil
 }

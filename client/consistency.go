@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -144,24 +143,18 @@ func (c *Client) compareShard(ctx context.Context, id uint32, replicas []string,
 		}
 		return s
 	}
-	t := c.cluster.RoutingTable()
-	var wg sync.WaitGroup
-	for i := range s.Replicas {
+	errs := c.askByName(replicas, func(i int, n *cluster.Node) error {
 		r := &s.Replicas[i]
-		n := t.Nodes[r.Node]
-		if n == nil {
-			r.Err = errNoAddress
-			continue
+		if err := silent[r.Node]; err != nil {
+			return err
 		}
-		if r.Err = silent[r.Node]; r.Err != nil {
-			continue
-		}
-		wg.Go(func() { r.fetchDigest(ctx, c, n, id, s.Revision, nil) })
-	}
-	wg.Wait()
-	for _, r := range s.Replicas {
-		if errors.Is(r.Err, cluster.ErrNotSent) || errors.Is(r.Err, cluster.ErrNoAnswer) {
-			silent[r.Node] = r.Err
+		r.fetchDigest(ctx, c, n, id, s.Revision, nil)
+		return r.Err
+	})
+	for i, err := range errs {
+		s.Replicas[i].Err = err
+		if errors.Is(err, cluster.ErrNotSent) || errors.Is(err, cluster.ErrNoAnswer) {
+			silent[replicas[i]] = err
 		}
 	}
 	s.setVerdicts()

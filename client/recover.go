@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -179,17 +178,13 @@ func (c *Client) inspectNodes(ctx context.Context, plan *kvdpb.RecoveryPlan) ([]
 		return nil, err
 	}
 	all := c.cluster.AllNodes()
-	answers, errs := make([]*kvdpb.Inspection, len(all)), make([]error, len(all))
-	var asking sync.WaitGroup
-	for i, n := range all {
-		asking.Go(func() {
-			errs[i] = c.askRecovery(ctx, n, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
-				answers[i], err = cl.Inspect(ctx, &kvdpb.InspectRequest{Header: c.cluster.Header(0), Plan: plan})
-				return err
-			})
+	answers := make([]*kvdpb.Inspection, len(all))
+	errs := cluster.AskAll(all, func(i int, n *cluster.Node) error {
+		return c.askRecovery(ctx, n, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
+			answers[i], err = cl.Inspect(ctx, &kvdpb.InspectRequest{Header: c.cluster.Header(0), Plan: plan})
+			return err
 		})
-	}
-	asking.Wait()
+	})
 	var survivors []survivor
 	for i, has := range answers {
 		switch {

@@ -5,11 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -134,27 +134,38 @@ func (c *Client) Status(ctx context.Context) (Status, error) {
 
 // askNodes makes one attempt at an RPC to each node of a map, all at once. It returns the error of each.
 func (c *Client) askNodes(ctx context.Context, m *Map, rpc func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error)) []error {
-	t := c.cluster.RoutingTable()
-	failed := make([]error, len(m.Nodes))
-	var wg sync.WaitGroup
-	for i, mn := range m.Nodes {
-		n := t.Nodes[mn.ID]
-		if n == nil {
-			failed[i] = errNoAddress
-			continue
-		}
-		wg.Go(func() {
-			failed[i] = c.cluster.NewRetry(ctx).Ask(n, func(ctx context.Context, conn *grpc.ClientConn) error {
-				header, err := rpc(ctx, i, kvdpb.NewClusterClient(conn))
-				if err == nil {
-					c.cluster.ObserveHeader(header)
-				}
-				return err
-			})
+	return c.askByName(m.nodeNames(), func(i int, n *cluster.Node) error {
+		return c.cluster.NewRetry(ctx).Ask(n, func(ctx context.Context, conn *grpc.ClientConn) error {
+			header, err := rpc(ctx, i, kvdpb.NewClusterClient(conn))
+			if err == nil {
+				c.cluster.ObserveHeader(header)
+			}
+			return err
 		})
+	})
+}
+
+// askByName is cluster.AskAll for the nodes with these names. Nodes without a known address get errNoAddress.
+func (c *Client) askByName(names []string, ask func(i int, n *cluster.Node) error) []error {
+	t := c.cluster.RoutingTable()
+	nodes := make([]*cluster.Node, len(names))
+	for i, name := range names {
+		nodes[i] = t.Nodes[name]
 	}
-	wg.Wait()
-	return failed
+	return cluster.AskAll(nodes, func(i int, n *cluster.Node) error {
+		if n == nil {
+			return errNoAddress
+		}
+		return ask(i, n)
+	})
+}
+
+func (m *Map) nodeNames() []string {
+	names := make([]string, len(m.Nodes))
+	for i, n := range m.Nodes {
+		names[i] = n.ID
+	}
+	return names
 }
 
 // merge adds the answer of the node. used is the feature level of the cluster.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -35,6 +36,17 @@ func (c *Cluster) AskAny(ctx context.Context, rpc nodeCall) error {
 		return all
 	}
 	return r.askInTurn(nodes, ReadOnly, func(n *Node) error { return r.attemptOn(n, rpc) })
+}
+
+// AskAll calls ask for all nodes at once, so that none waits for one that does not answer. It returns the error of each.
+func AskAll(nodes []*Node, ask func(i int, n *Node) error) []error {
+	errs := make([]error, len(nodes))
+	var asking sync.WaitGroup
+	for i, n := range nodes {
+		asking.Go(func() { errs[i] = ask(i, n) })
+	}
+	asking.Wait()
+	return errs
 }
 
 // ChangeKind determines how an RPC is retried after an attempt without an answer.

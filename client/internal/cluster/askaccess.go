@@ -4,7 +4,6 @@ import (
 	"context"
 	"maps"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -70,23 +69,17 @@ func (c *Cluster) AskAllAccess(ctx context.Context, rpc accessCall) (failed []st
 			return nil, err
 		}
 	}
-	var mu sync.Mutex // guards failed and err
-	var asking sync.WaitGroup
-	for _, n := range c.accessNodes() {
-		asking.Go(func() {
-			failure := c.NewRetry(ctx).askAccess(n, false, rpc)
-			if failure == nil {
-				return
-			}
-			o := c.RPCOutcome(failure)
-			mu.Lock()
-			defer mu.Unlock()
-			if failed = append(failed, n.String()); o.Decision == Final {
-				err = o.Err
-			}
-		})
+	nodes := c.accessNodes()
+	failures := AskAll(nodes, func(_ int, n *Node) error { return c.NewRetry(ctx).askAccess(n, false, rpc) })
+	for i, failure := range failures {
+		if failure == nil {
+			continue
+		}
+		failed = append(failed, nodes[i].String())
+		if o := c.RPCOutcome(failure); o.Decision == Final {
+			err = o.Err
+		}
 	}
-	asking.Wait()
 	slices.Sort(failed)
 	return failed, err
 }

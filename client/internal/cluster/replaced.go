@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -92,15 +91,12 @@ func (c *Cluster) switchCluster(byEndpoints bool) bool {
 // answered.
 func (c *Cluster) ownClusterAnswers() bool {
 	var own atomic.Bool
-	var asking sync.WaitGroup
-	for _, n := range c.AllNodes() {
-		asking.Go(func() {
-			if c.fetchMap(n, c.cfg.AttemptTimeout) {
-				own.Store(true)
-			}
-		})
-	}
-	asking.Wait()
+	AskAll(c.AllNodes(), func(_ int, n *Node) error {
+		if c.fetchMap(n, c.cfg.AttemptTimeout) {
+			own.Store(true)
+		}
+		return nil
+	})
 	return own.Load()
 }
 
