@@ -44,9 +44,12 @@ HEAVY_TESTS := Faults Releases UpgradeFinish KillNodesUnderLoad PausedInTxn Move
 	DeleteTenthOfFullDisk DeletesOnNearlyFullDisks SingleDeletesOnFullDisk LeaderCrashOnNearlyFullDisks
 HEAVY := ^Test($(subst $() ,|,$(HEAVY_TESTS)))$$
 
+# Go tests one package per processor. On two processors that leaves one idle too often, because many tests wait for timeouts.
+PACKAGES_AT_ONCE := $(if $(filter 2,$(shell getconf _NPROCESSORS_ONLN)),-p 3)
+
 .PHONY: test
 test: ## run the tests
-	go test $(SHORT) $(if $(SHORT),-skip '$(HEAVY)') -timeout $(TEST_TIMEOUT) $(LONGEST) ./...
+	go test $(SHORT) $(if $(SHORT),-skip '$(HEAVY)' $(PACKAGES_AT_ONCE)) -timeout $(TEST_TIMEOUT) $(LONGEST) ./...
 
 .PHONY: test-heavy
 test-heavy: ## run the tests that "make test" leaves out
