@@ -2,6 +2,7 @@ package sim
 
 import (
 	"errors"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -154,6 +155,19 @@ func TestCutOffPlanner(t *testing.T) {
 		}
 		cl := c.Connect("app", client.Config{})
 		time.Sleep(quietTime) // leaderships move to the preferred nodes
+		// A replacement can begin and end between two checks, so compare the result instead of looking for open moves.
+		placement := func() map[uint32][]string {
+			m, err := cl.Map(timeoutContext(t, recoverTimeout))
+			if err != nil {
+				t.Fatal(err)
+			}
+			nodes := make(map[uint32][]string)
+			for _, s := range m.Shards {
+				nodes[s.ID] = slices.Sorted(slices.Values(slices.Concat(s.Replicas, s.Copies)))
+			}
+			return nodes
+		}
+		before := placement()
 		planner := slices.Index(c.Names(), c.leaderOfShard(0))
 		for i := 1; i < 5; i++ {
 			c.Net.Heal()
@@ -162,14 +176,8 @@ func TestCutOffPlanner(t *testing.T) {
 			c.Net.Partition([]string{name}, []string{one, other})
 			for range 3 * operator.HealAfter / time.Second {
 				time.Sleep(time.Second)
-				m, err := cl.Members(timeoutContext(t, recoverTimeout))
-				if err != nil {
-					t.Fatal(err)
-				}
-				for _, move := range m.Open {
-					if move.To != "" {
-						t.Fatalf("%s cannot reach %s and %s, and has a replica replaced: %+v", name, one, other, move)
-					}
+				if now := placement(); !maps.EqualFunc(now, before, slices.Equal) {
+					t.Fatalf("%s cannot reach %s and %s, and has a replica replaced: %v, before %v", name, one, other, now, before)
 				}
 			}
 		}

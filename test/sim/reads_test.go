@@ -33,8 +33,8 @@ func readFromNode(ctx context.Context, c *Cluster, name, key string) (string, er
 	return string(resp.GetKv().GetValue()), err
 }
 
-// TestDeposedLeader makes a leader hand over while it cannot receive anything. Its successor is elected at once and
-// writes, but the old leader still believes for a while that it leads. It must not return the old value.
+// TestDeposedLeader makes a leader hand over, and cuts it off before it receives the result. Its successor is elected at
+// once and writes, but the old leader still believes for a while that it leads. It must not return the old value.
 func TestDeposedLeader(t *testing.T) {
 	const key = "key"
 	for range 5 {
@@ -48,12 +48,10 @@ func TestDeposedLeader(t *testing.T) {
 				t.Fatal(err)
 			}
 			old := awaitLeader(t, c, key, names...)
-			var rest []string
-			for _, name := range names {
-				if name != old {
-					rest = append(rest, name)
-					c.Net.Block(name, old)
-				}
+			rest := c.NamesExcept(old)
+			// Only delay messages at first, because the leader needs answers to choose its successor.
+			for _, name := range rest {
+				c.Net.SetLatency(name, old, 50*time.Millisecond)
 			}
 			handOver, cancel := context.WithCancel(ctx)
 			done := make(chan struct{})
@@ -62,8 +60,15 @@ func TestDeposedLeader(t *testing.T) {
 				_ = c.Node(old).HandOver(handOver) // it cannot receive the result
 			}()
 			defer func() { cancel(); <-done }()
+			awaitLeader(t, c, key, rest...)
+			for _, name := range rest {
+				c.Net.Block(name, old)
+			}
 			if err := c.Put(ctx, rest, key, "new"); err != nil {
 				t.Fatal(err)
+			}
+			if c.Metric(old, "kvd_shard_leader", "1") != 1 {
+				t.Fatal("the old leader has stepped down before the write, so its reads would prove nothing")
 			}
 			for range 20 {
 				if value, err := readFromNode(ctx, c, old, key); err == nil && value != "new" {
