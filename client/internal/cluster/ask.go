@@ -39,6 +39,7 @@ func (c *Cluster) AskAny(ctx context.Context, rpc nodeCall) error {
 }
 
 // AskAll calls ask for all nodes at once, so that none waits for one that does not answer. It returns the error of each.
+// Only ask uses the nodes, so some may be nil.
 func AskAll(nodes []*Node, ask func(i int, n *Node) error) []error {
 	errs := make([]error, len(nodes))
 	var asking sync.WaitGroup

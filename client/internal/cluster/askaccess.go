@@ -70,14 +70,21 @@ func (c *Cluster) AskAllAccess(ctx context.Context, rpc accessCall) (failed []st
 		}
 	}
 	nodes := c.accessNodes()
-	failures := AskAll(nodes, func(_ int, n *Node) error { return c.NewRetry(ctx).askAccess(n, false, rpc) })
+	outcomes := make([]Outcome, len(nodes))
+	failures := AskAll(nodes, func(i int, n *Node) error {
+		failure := c.NewRetry(ctx).askAccess(n, false, rpc)
+		if failure != nil {
+			outcomes[i] = c.RPCOutcome(failure) // at once, because it depends on how recently the login has changed
+		}
+		return failure
+	})
 	for i, failure := range failures {
 		if failure == nil {
 			continue
 		}
 		failed = append(failed, nodes[i].String())
-		if o := c.RPCOutcome(failure); o.Decision == Final {
-			err = o.Err
+		if outcomes[i].Decision == Final {
+			err = outcomes[i].Err
 		}
 	}
 	slices.Sort(failed)

@@ -9,8 +9,8 @@
 //     [Cluster.AskLeader] are for calls that may be executed several times. Retry.runOnLeader makes the attempts of all
 //     three.
 //
-// Calls that are not about a shard go to one node after another ([Cluster.AskAny]), or to all at once ([AskAll]).
-// Requests for the cluster map have loops of their own, because the first answer may have an old map.
+// Calls that need no leader go to one node after another ([Cluster.AskAny]), or to all at once ([AskAll]).
+// [Cluster.GetMap] and the refresh of the map have loops of their own, because the first answer may have an old map.
 //
 // [Retry] decides after each failure whether, where and when to try again. Reads of ranges, watches and waits for locks have
 // their own loops in package client, and use Retry as well.
