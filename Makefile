@@ -45,7 +45,8 @@ HEAVY_TESTS := Faults Releases UpgradeFinish KillNodesUnderLoad PausedInTxn Move
 HEAVY := ^Test($(subst $() ,|,$(HEAVY_TESTS)))$$
 
 # Go tests one package per processor. On two processors that leaves one idle too often, because many tests wait for timeouts.
-PACKAGES_AT_ONCE := $(if $(filter 2,$(shell getconf _NPROCESSORS_ONLN)),-p 3)
+# With three packages, the processors are busy for 96 % of the time instead of 86 %. PACKAGES_AT_ONCE= leaves it to Go.
+PACKAGES_AT_ONCE ?= $(if $(filter 2,$(shell getconf _NPROCESSORS_ONLN)),-p 3)
 
 .PHONY: test
 test: ## run the tests

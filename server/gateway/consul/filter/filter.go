@@ -6,7 +6,7 @@
 // Fields that JSON leaves out can be selected only if they have a tag filter.
 //
 // Consul uses hashicorp/go-bexpr for this language. That library does not pass the tests of this package: it accepts
-// unknown fields, and does not look into lists.
+// unknown fields when it parses, and fails on selectors that lead through a list, such as Checks.Status.
 package filter
 
 import (
