@@ -559,7 +559,7 @@ var bugs = append([]bug{
 			+ if BUG { return c.Now() }
 			  return c.highestApplied.Load()`}}},
 	{"known-revision-reused", "A write gets a revision that its client already knows from another shard.",
-		randomFaultsTest.withMessage("its client knew of"), []edit{{"shard/hlc", `
+		testRun{pkg: "test/client", pattern: "^TestClientRevisionsRise$", wantMessage: "but the one before it has"}, []edit{{"shard/hlc", `
 			+ if BUG { return c.Now() }
 			  return max(c.highestKnown.Load()+1, c.Now())`}}},
 	{"confirm-left-out", "A read of several shards does not check that all answers belong to one moment.",
