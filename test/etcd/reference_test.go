@@ -85,7 +85,7 @@ func recordOrCompare(t *testing.T, name, answers string) {
 }
 
 func TestReferenceCalls(t *testing.T) {
-	recordOrCompare(t, "calls.txt", strings.Join(play(t, dial(t, startEtcd(t)...), callsSeed, callsCount).lines, "\n"))
+	recordOrCompare(t, "calls.txt", strings.Join(makeRandomCalls(t, dial(t, startEtcd(t)...), recordedSeed, recordedCallCount).lines, "\n"))
 }
 
 // TestLiveEtcdCalls: kvd and etcd give the same answers to new random calls.
@@ -94,8 +94,8 @@ func TestLiveEtcdCalls(t *testing.T) {
 	for range rounds {
 		seed := rand.Uint64()
 		t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
-			want := play(t, dial(t, startEtcd(t)...), seed, calls)
-			got := play(t, dial(t, start(t).EtcdEndpoints()...), seed, calls)
+			want := makeRandomCalls(t, dial(t, startEtcd(t)...), seed, calls)
+			got := makeRandomCalls(t, dial(t, start(t).EtcdEndpoints()...), seed, calls)
 			compareLines(t, "etcd", strings.Join(want.lines, "\n"), strings.Join(got.lines, "\n"))
 		})
 	}
@@ -110,8 +110,8 @@ func TestReferenceJSON(t *testing.T) { recordOrCompare(t, "json.txt", jsonAnswer
 // TestLiveEtcdMirrors: make-mirror copies keys from etcd to kvd and back.
 func TestLiveEtcdMirrors(t *testing.T) {
 	etcd, kvd := startEtcd(t), start(t).EtcdEndpoints()
-	t.Run("in", func(t *testing.T) { mirror(t, etcd, kvd) })
-	t.Run("out", func(t *testing.T) { mirror(t, start(t).EtcdEndpoints(), startEtcd(t)) })
+	t.Run("in", func(t *testing.T) { checkMakeMirror(t, etcd, kvd) })
+	t.Run("out", func(t *testing.T) { checkMakeMirror(t, start(t).EtcdEndpoints(), startEtcd(t)) })
 }
 
 // TestLiveEtcdSnapshots: 'kvctl import' imports a file of 'etcdctl snapshot save' into a keyspace. With RECORD=yes, the
@@ -133,7 +133,7 @@ func TestLiveEtcdSnapshots(t *testing.T) {
 		}
 	}
 	file := filepath.Join(t.TempDir(), "snapshot.db")
-	run(t, filepath.Join(etcdctl(t), "etcdctl"), "--endpoints", addrs[0], "snapshot", "save", file)
+	run(t, filepath.Join(buildEtcdctl(t), "etcdctl"), "--endpoints", addrs[0], "snapshot", "save", file)
 	if os.Getenv("RECORD") != "" {
 		if err := pack(file, "../../cmd/kvctl/etcdfile/testdata/etcd-3.7.db.gz"); err != nil {
 			t.Fatal(err)
