@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -178,7 +179,8 @@ func takeSnapshot(t *testing.T, r *replica, index, term uint64) {
 	}
 }
 
-// transferSnapshot sends the newest snapshot from one replica to another one, and restores it there.
+// transferSnapshot sends the newest snapshot from one replica to another one, and restores it there. The other replica
+// has to refuse a snapshot that its state already includes.
 func transferSnapshot(t *testing.T, from, to *replica) {
 	t.Helper()
 	list, err := from.snapshots.List()
@@ -205,8 +207,12 @@ func transferSnapshot(t *testing.T, from, to *replica) {
 		t.Fatal(err)
 	}
 	defer source.Close()
-	if err := to.fsm.Restore(source); err != nil {
-		t.Fatal(err)
+	var want error
+	if meta.Index <= to.store.AppliedIndex() {
+		want = ErrOldSnapshot
+	}
+	if err := to.fsm.Restore(source); !errors.Is(err, want) {
+		t.Fatalf("restore snapshot %d: %v, want %v", meta.Index, err, want)
 	}
 }
 
