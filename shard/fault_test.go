@@ -351,3 +351,23 @@ func TestFollowersMemoryIsBounded(t *testing.T) {
 		t.Errorf("%d bytes in memory, the budget is %d", most, budget)
 	}
 }
+
+// TestHandOverRightAfterElection: a leader that has no acknowledgements yet does not hand over to a dead node.
+func TestHandOverRightAfterElection(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+		c.start()
+		c.awaitReady()
+		c.crash("n1")
+		c.put(1, c.keyInShard(1, 0), []byte("v"))
+		for handOvers := 0; handOvers < 6; time.Sleep(10 * time.Microsecond) {
+			for _, n := range c.runningNodes() {
+				if r, _ := n.Replica(1); r.Group().Leading() {
+					if err := n.handOver(t.Context(), r); err != nil {
+						t.Fatalf("after %d hand-overs: %v", handOvers, err)
+					}
+					handOvers++
+				}
+			}
+		}
+	})
+}

@@ -24,9 +24,17 @@ func (g *Group) TransferToSuccessor(ctx context.Context, accepts func(node strin
 	if !g.Leading() || len(g.engine.Load().voters()) < 2 {
 		return nil
 	}
+	anyNode := func(string) bool { return true }
+	if g.successor(anyNode) == "" {
+		// A leader that was just elected has no acknowledgements yet, so Raft might choose a node that is down. It has
+		// some once it is ready to serve. If that takes too long, Raft chooses after all.
+		brief, cancel := context.WithTimeout(ctx, g.cfg.Timing.LeaderLease)
+		_, _ = g.AwaitLeadership(brief)
+		cancel()
+	}
 	successor := g.successor(accepts)
 	if successor == "" {
-		successor = g.successor(func(string) bool { return true })
+		successor = g.successor(anyNode)
 	}
 	return g.transferToReplica(ctx, successor)
 }

@@ -87,6 +87,10 @@ var bugs = append([]bug{
 		deposedLeaderTest, []edit{{"shard/transport", `
 			+ if BUG { rd.missingAcks-- }
 			  if slices.Contains(voters, r.id) {`}}},
+	{"handed-to-dead-node", "A leader that was just elected hands its shard to a node that is down.",
+		testRun{pkg: "shard", pattern: "^TestHandOverRightAfterElection$", wantMessage: "transfer leadership"}, []edit{{"shard/consensus", `
+			- if g.successor(anyNode) == "" {
+			+ if g.successor(anyNode) == "" && !BUG {`}}},
 	{"non-voter-counted", "Nodes without a vote count when a leader confirms its leadership.",
 		testRun{pkg: "shard", pattern: "^TestNonVoters"}, []edit{{"shard/consensus", `
 			- if s.Suffrage == raft.Voter {
