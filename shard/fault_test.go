@@ -359,7 +359,11 @@ func TestHandOverRightAfterElection(t *testing.T) {
 		c.awaitReady()
 		c.crash("n1")
 		c.put(1, c.keyInShard(1, 0), []byte("v"))
+		deadline := time.Now().Add(10 * time.Second)
 		for handOvers := 0; handOvers < 6; time.Sleep(10 * time.Microsecond) {
+			if time.Now().After(deadline) {
+				t.Fatalf("no leader after %d hand-overs", handOvers)
+			}
 			for _, n := range c.runningNodes() {
 				if r, _ := n.Replica(1); r.Group().Leading() {
 					if err := n.handOver(t.Context(), r); err != nil {
