@@ -101,7 +101,6 @@ type Entry struct {
 // Propose passes an entry to Raft. Entries are appended and answered in the order of the calls. Raft does not check the
 // term: if leadership was lost and regained, the entry gets into a later term, which the state machine has to detect.
 func (l *Leadership) Propose(data []byte) Entry {
-	l.engine.peers.SendHeartbeats()
 	return Entry{l, l.engine.raft.Apply(data, l.group.cfg.Timing.Election)}
 }
 

@@ -128,9 +128,9 @@ func (s *followers) endHeartbeat() {
 	s.heartbeats--
 }
 
-// SendHeartbeats sends at once the waiting heartbeats that replace appends. A leader calls it before it appends to its
-// log, because Raft sends a follower no new entries before the last append is answered.
-func (r *Replica) SendHeartbeats() {
+// flushHeartbeats sends the waiting heartbeats that replace appends, without their delay. Raft neither sends a follower
+// new entries nor counts its early acknowledgement until the previous append is answered.
+func (r *Replica) flushHeartbeats() {
 	r.followers.mu.Lock()
 	var ids []string
 	if r.followers.heartbeats > 0 {

@@ -38,6 +38,8 @@ func (l SendingLog) StoreLogs(entries []*raft.Log) error {
 	// Raft's main goroutine calls this, so Raft cannot change its state meanwhile.
 	if ra := l.Raft.Load(); ra != nil && ra.State() == raft.Leader {
 		l.Replica.sendEarly(entries, ra.CommitIndex())
+		// After the write, because Raft considers the shard idle until then, and may send more empty appends.
+		defer l.Replica.flushHeartbeats()
 		for _, e := range entries {
 			if e.Type == raft.LogConfiguration {
 				l.Replica.keepMembers(e)
