@@ -2,6 +2,7 @@ package shard
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -90,6 +91,9 @@ func TestCloseBesideSlowDisk(t *testing.T) {
 			}
 			return nil
 		})
+		if _, _, err := c.nodes[leader].askLogEnd(t.Context(), slow, 1); err == nil || !strings.Contains(err.Error(), "its disk is slow") {
+			t.Errorf("%s declines leadership with %v", slow, err)
+		}
 		time.Sleep(15 * time.Second) // all logs are equally long then, and the leader has heard from n5 last
 		began := time.Now()
 		c.close(leader)
