@@ -3,7 +3,7 @@ package main
 // gatewayBugs are bugs in the APIs of other systems.
 var gatewayBugs = []bug{
 	{"etcd-watch-resumed-late", "A watch of etcd's API that starts at a revision skips up to a second.",
-		testRun{pkg: "test/etcdapi", pattern: "^TestWatch$"}, []edit{{"server/gateway/etcd", `
+		testRun{pkg: "test/etcdapi", pattern: "^TestWatch$", wantMessage: "no message"}, []edit{{"server/gateway/etcd", `
 			- w.completeUpTo = start - 1
 			+ if w.completeUpTo = start - 1; BUG { w.completeUpTo = min(start+1000<<12, present) }`}}},
 	{"etcd-compare-ignored", "A nested transaction of etcd's API is executed although its compares no longer hold.",
