@@ -128,9 +128,11 @@ func (s *followers) endHeartbeat() {
 	s.heartbeats--
 }
 
-// flushHeartbeats sends the waiting heartbeats that replace appends, without their delay. Raft neither sends a follower
-// new entries nor counts its early acknowledgement until the previous append is answered.
-func (r *Replica) flushHeartbeats() {
+// expediteHeartbeats ends the delay of heartbeats that replace appends, because the leader is about to store entries up
+// to an index. Raft neither sends a follower new entries nor counts its early acknowledgement until the previous append
+// is answered. Raft may request more empty appends during the write; sendHeartbeat does not delay those either.
+func (r *Replica) expediteHeartbeats(index uint64) {
+	r.newestEntry.Store(index)
 	r.followers.mu.Lock()
 	var ids []string
 	if r.followers.heartbeats > 0 {

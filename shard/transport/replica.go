@@ -39,6 +39,7 @@ type Replica struct {
 	lastAskedAll   atomic.Pointer[time.Time] // when the last round began that asked all voters
 	followers      followers                 // what they have acknowledged
 	earlyAppends   earlyAppends              // appends that were sent before Raft requested them
+	newestEntry    atomic.Uint64             // index of the last entry that it has begun to store as the leader
 	pendingWrites  sync.Map                  // *pendingWrite, by id
 	snapshots      sync.Map                  // the last *snapshotSend to each follower, by id
 	fullDisks      sync.Map                  // when followers refused something with ErrNoRoom, by id

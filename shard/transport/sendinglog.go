@@ -16,8 +16,8 @@ import (
 // the leader's disk. So all disks write at the same time, and the followers do not have to wait for the leader's disk
 // (Ongaro's thesis, 10.2.1). Raft is not changed for this. The steps of an entry are:
 //
-//  1. The leader's Raft calls StoreLogs, which sends the entries to each follower
-//     whose log ends right before them (sendEarly), and then writes them to disk.
+//  1. The leader's Raft calls StoreLogs, which sends the entries to each follower whose log ends right before them
+//     (sendEarly), sends delayed heartbeats that would hold up step 2 (expediteHeartbeats), and then writes to disk.
 //  2. Once they are on disk, Raft counts itself, and calls Replica.AppendEntries to
 //     have them sent to each follower.
 //  3. If the entries were sent already (earlyAppends.takeMatching), AppendEntries only waits for the
@@ -38,8 +38,7 @@ func (l SendingLog) StoreLogs(entries []*raft.Log) error {
 	// Raft's main goroutine calls this, so Raft cannot change its state meanwhile.
 	if ra := l.Raft.Load(); ra != nil && ra.State() == raft.Leader {
 		l.Replica.sendEarly(entries, ra.CommitIndex())
-		// After the write, because Raft considers the shard idle until then, and may send more empty appends.
-		defer l.Replica.flushHeartbeats()
+		l.Replica.expediteHeartbeats(entries[len(entries)-1].Index)
 		for _, e := range entries {
 			if e.Type == raft.LogConfiguration {
 				l.Replica.keepMembers(e)

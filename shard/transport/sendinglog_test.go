@@ -40,19 +40,21 @@ func TestDisksAtTheSameTime(t *testing.T) {
 // TestEntryOfIdleLeader: an entry does not wait for a delayed heartbeat that replaces an append, whether the heartbeat
 // was requested before the leader's write or during it. One follower is cut off, so that the other one decides.
 func TestEntryOfIdleLeader(t *testing.T) {
-	const disk = 100 * time.Millisecond // longer than Raft's commit timeout, after which it repeats its empty append
 	inVirtualTime(t, 3, 1, func(t *testing.T, m memoryNetwork, c *cluster) {
 		ld := c.leader(1)
-		ld.groups[1].appendNs.Store(int64(disk))
 		c.isolate(m, c.others(ld.name)[0])
-		for range 100 {
-			time.Sleep(time.Second)
-			began := time.Now()
-			if err := c.apply(ld, 1, []byte("x")); err != nil {
-				t.Fatal(err)
-			}
-			if took := time.Since(began); took > disk+5*time.Millisecond {
-				t.Fatalf("an entry took %v, the leader's disk %v", took, disk)
+		// A heartbeat from before the short write outlasts it. During the long one, Raft requests another heartbeat.
+		for _, disk := range []time.Duration{heartbeatDelay / 5, 2 * heartbeatDelay} {
+			ld.groups[1].appendNs.Store(int64(disk))
+			for range 100 {
+				time.Sleep(time.Second)
+				began := time.Now()
+				if err := c.apply(ld, 1, []byte("x")); err != nil {
+					t.Fatal(err)
+				}
+				if took := time.Since(began); took > disk+5*time.Millisecond {
+					t.Fatalf("an entry took %v, the leader's disk %v", took, disk)
+				}
 			}
 		}
 	})

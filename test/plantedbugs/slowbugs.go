@@ -28,8 +28,12 @@ var slowDiskBugs = []bug{
 			+ return majority || BUG`}}},
 	{"entry-waits-for-heartbeat", "An entry waits for a delayed heartbeat that was requested during the leader's write.",
 		testRun{pkg: "shard/transport", pattern: "^TestEntryOfIdleLeader$", wantMessage: "an entry took"}, []edit{{"shard/transport", `
-			- defer l.Replica.flushHeartbeats()
-			+ if BUG { l.Replica.flushHeartbeats() } else { defer l.Replica.flushHeartbeats() }`}}},
+			- if !isHeartbeat(args) && args.PrevLogEntry < r.newestEntry.Load() {
+			+ if !isHeartbeat(args) && args.PrevLogEntry < r.newestEntry.Load() && !BUG {`}}},
+	{"entry-waits-for-earlier-heartbeat", "An entry waits for a delayed heartbeat that was requested before the leader's write.",
+		testRun{pkg: "shard/transport", pattern: "^TestEntryOfIdleLeader$", wantMessage: "an entry took"}, []edit{{"shard/transport", `
+			- if r.followers.heartbeats > 0 {
+			+ if r.followers.heartbeats > 0 && !BUG {`}}},
 	{"long-write-keeps-leader", "During a long write, the others elect a new leader only when they have missed the heartbeats.",
 		testRun{pkg: "test/sim", pattern: "^TestSlowDisk$/^leader$/3s", wantMessage: "no put succeeded for"}, []edit{{"shard", `
 			- if !r.Group().Leading() || !r.Group().MustStepDown() {
