@@ -208,8 +208,8 @@ func (n *Node) askLogEnd(ctx context.Context, node string, shard uint32) (term, 
 
 // serveLogEnd handles methodLogEnd.
 func (b *balancer) serveLogEnd(_ context.Context, _ string, req []byte) ([]byte, error) {
-	if reason := b.declineLead.first(); reason != "" {
-		return nil, fmt.Errorf("it declines leadership because %s", reason)
+	if reason := b.declineLead.describe(); reason != "" {
+		return nil, fmt.Errorf("leadership declined: %s", reason)
 	}
 	if len(req) != 4 {
 		return nil, fmt.Errorf("progress request of %d bytes", len(req))
@@ -250,17 +250,17 @@ func (r *declineReasons) set(reason uint32, holds bool) {
 // any reports whether there is a reason.
 func (r *declineReasons) any() bool { return r.reasons.Load() != 0 }
 
-// first describes one of the reasons, for the log of the node that asks. It returns "" if there is none.
-func (r *declineReasons) first() string {
+// describe returns the most pressing reason in words, or "" if there is none.
+func (r *declineReasons) describe() string {
 	switch reasons := r.reasons.Load(); {
 	case reasons&declineStopping != 0:
-		return "it is stopping"
+		return "the node is stopping"
 	case reasons&declineDiskFull != 0:
-		return "its disk is full"
+		return "the disk is full"
 	case reasons&declineDiskSlow != 0:
-		return "its disk is slow"
+		return "the disk is slow"
 	case reasons&declineDraining != 0:
-		return "it is being drained"
+		return "the node is being drained"
 	}
 	return ""
 }
