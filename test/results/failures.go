@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 )
 
@@ -70,11 +71,19 @@ func saveRun(r Run) (string, error) {
 		}
 	}
 	for _, from := range r.Dirs {
-		if err := os.CopyFS(filepath.Join(dir, filepath.Base(from)), os.DirFS(from)); err != nil {
+		if err := os.CopyFS(filepath.Join(dir, filepath.Base(from)), withoutSockets{os.DirFS(from)}); err != nil {
 			return dir, fmt.Errorf("copy %s: %w", from, err)
 		}
 	}
 	return dir, nil
+}
+
+// withoutSockets hides sockets, at which os.CopyFS would stop. A killed node leaves one in its data directory.
+type withoutSockets struct{ fs.FS }
+
+func (f withoutSockets) ReadDir(name string) ([]fs.DirEntry, error) {
+	entries, err := fs.ReadDir(f.FS, name)
+	return slices.DeleteFunc(entries, func(e fs.DirEntry) bool { return e.Type() == fs.ModeSocket }), err
 }
 
 // newFolder creates a folder with this name. If it exists, an earlier run had the same seed and may have failed
