@@ -84,6 +84,7 @@ func (g *Group) transferToReplica(ctx context.Context, id string) error {
 		return fmt.Errorf("transfer leadership of shard %d: %w", g.cfg.Shard, errTransferPause)
 	}
 	e := g.engine.Load()
+	defer e.peers.BeginTransfer()()
 	var future raft.LeadershipTransferFuture
 	if id == "" {
 		future = e.raft.LeadershipTransfer()

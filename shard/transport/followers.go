@@ -146,6 +146,13 @@ func (r *Replica) expediteHeartbeats(index uint64) {
 	}
 }
 
+// BeginTransfer makes new heartbeats that replace appends leave at once, until end is called. A leader calls it before
+// it transfers its leadership, because Raft may first wait for an empty append, and refuses all writes meanwhile.
+func (r *Replica) BeginTransfer() (end func()) {
+	r.transfers.Add(1)
+	return func() { r.transfers.Add(-1) }
+}
+
 // Acknowledged returns the last entry that a replica has acknowledged in term. ok is false if it has acknowledged none over
 // the current connection, and always for replicas of this node.
 func (r *Replica) Acknowledged(id string, term uint64) (last uint64, ok bool) {

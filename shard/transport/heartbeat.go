@@ -27,7 +27,7 @@ func (r *Replica) sendHeartbeat(to remote, args *raft.AppendEntriesRequest, resp
 	h := &heartbeatCall{done: make(chan heartbeatResult, 1)}
 	to.peer.heartbeats.requestHeartbeat(r, to, args.Term, true, uint32(args.ProtocolVersion), h)
 	// In this order: either expediteHeartbeats finds the heartbeat pending, or this check sees the new entries.
-	if !isHeartbeat(args) && args.PrevLogEntry < r.newestEntry.Load() {
+	if !isHeartbeat(args) && (args.PrevLogEntry < r.newestEntry.Load() || r.transfers.Load() > 0) {
 		to.peer.heartbeats.sendSoon()
 	}
 	select {

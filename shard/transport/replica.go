@@ -40,6 +40,7 @@ type Replica struct {
 	followers      followers                 // what they have acknowledged
 	earlyAppends   earlyAppends              // appends that were sent before Raft requested them
 	newestEntry    atomic.Uint64             // index of the last entry that it has begun to store as the leader
+	transfers      atomic.Int32              // leadership transfers in progress
 	pendingWrites  sync.Map                  // *pendingWrite, by id
 	snapshots      sync.Map                  // the last *snapshotSend to each follower, by id
 	fullDisks      sync.Map                  // when followers refused something with ErrNoRoom, by id

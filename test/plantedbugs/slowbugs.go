@@ -28,8 +28,12 @@ var slowDiskBugs = []bug{
 			+ return majority || BUG`}}},
 	{"entry-waits-for-heartbeat", "An entry waits for a delayed heartbeat that was requested during the leader's write.",
 		testRun{pkg: "shard/transport", pattern: "^TestEntryOfIdleLeader$", wantMessage: "an entry took"}, []edit{{"shard/transport", `
-			- if !isHeartbeat(args) && args.PrevLogEntry < r.newestEntry.Load() {
-			+ if !isHeartbeat(args) && args.PrevLogEntry < r.newestEntry.Load() && !BUG {`}}},
+			- r.newestEntry.Store(index)
+			+ if !BUG { r.newestEntry.Store(index) }`}}},
+	{"transfer-waits-for-heartbeat", "A leadership transfer waits for a delayed heartbeat, and writes wait with it.",
+		testRun{pkg: "test/sim", pattern: "^TestStopHardlyInterruptsWrites$", wantMessage: "could not be written for"}, []edit{{"shard/consensus", `
+			- defer e.peers.BeginTransfer()()
+			+ if !BUG { defer e.peers.BeginTransfer()() }`}}},
 	{"entry-waits-for-earlier-heartbeat", "An entry waits for a delayed heartbeat that was requested before the leader's write.",
 		testRun{pkg: "shard/transport", pattern: "^TestEntryOfIdleLeader$", wantMessage: "an entry took"}, []edit{{"shard/transport", `
 			- if r.followers.heartbeats > 0 {
