@@ -144,21 +144,27 @@ func TestJSONChunks(t *testing.T) {
 
 // TestJSONTimeout: the header Grpc-Timeout limits how long a call may wait.
 func TestJSONTimeout(t *testing.T) {
-	t.Parallel()
-	url := "http://" + Start(t, Options{}).EtcdAddr + "/v3/lock/lock"
-	lock := `{"name":"` + encodeBase64("lock") + `"}`
-	for _, c := range []struct{ timeout, want string }{
-		{"1H", `200 {"header":`},
-		{"500m", `504 {"code":4,"message":"`},
-		{"500000000n", `504 {"code":4,"message":"`},
-		{"soon", `400 {"code":3,"message":"invalid grpc-timeout: `},
-		{"1", `400 {"code":3,"message":"invalid grpc-timeout: `},
-	} {
-		code, body := sendHTTP(t, "POST", url, lock, "Grpc-Timeout", c.timeout)
-		if got := fmt.Sprint(code, " ", body); !strings.HasPrefix(got, c.want) {
-			t.Errorf("%s: %s, want %s", c.timeout, got, c.want)
+	runInVirtualTime(t, func(t *testing.T, n *Node) {
+		lock := `{"name":"` + encodeBase64("lock") + `"}`
+		for _, c := range []struct {
+			timeout, want string
+			wait          time.Duration
+		}{
+			{"1H", `200 {"header":`, 0},
+			{"2S", `504 {"code":4,"message":"`, 2 * time.Second},
+			{"500m", `504 {"code":4,"message":"`, 500 * time.Millisecond},
+			{"500000000n", `504 {"code":4,"message":"`, 500 * time.Millisecond},
+			{"soon", `400 {"code":3,"message":"invalid grpc-timeout: `, 0},
+			{"1", `400 {"code":3,"message":"invalid grpc-timeout: `, 0},
+		} {
+			start := time.Now()
+			code, body := sendHTTPWith(t, n.HTTP, "POST", "http://"+n.EtcdAddr+"/v3/lock/lock", lock, "Grpc-Timeout", c.timeout)
+			waited := time.Since(start).Truncate(100 * time.Millisecond)
+			if got := fmt.Sprint(code, " ", body); !strings.HasPrefix(got, c.want) || waited != c.wait {
+				t.Errorf("%s: %s after %v, want %s after %v", c.timeout, got, waited, c.want, c.wait)
+			}
 		}
-	}
+	})
 }
 
 // TestTooLargeBody: a client that sends a too large body to its end still gets the error.

@@ -2,6 +2,8 @@ package etcdapi
 
 import (
 	"context"
+	"net"
+	"net/http"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -30,25 +32,32 @@ type Options struct {
 type Node struct {
 	*Conn
 	Kvd      *server.Node
-	Endpoint string // for kvd's clients
-	EtcdAddr string // for etcd's clients
+	Endpoint string       // for kvd's clients
+	EtcdAddr string       // for etcd's clients
+	HTTP     *http.Client // reaches EtcdAddr
 }
 
 // Start starts a node that ends with the test, and connects to it.
 func Start(t testing.TB, o Options) *Node {
 	t.Helper()
 	node, ports := startNode(t, o)
-	return &Node{Conn: Dial(t, ports[0].addr), Kvd: node, Endpoint: node.ClientAddr(), EtcdAddr: ports[0].addr}
+	return &Node{Conn: Dial(t, ports[0].addr), Kvd: node, Endpoint: node.ClientAddr(), EtcdAddr: ports[0].addr, HTTP: http.DefaultClient}
 }
 
-// runInVirtualTime runs a test that waits for long. Its node has the default ports alone, and no client of kvd itself.
+// runInVirtualTime runs a test that waits for long, or depends on timing. Its node has the default ports alone, and no client of kvd itself.
 func runInVirtualTime(t *testing.T, test func(t *testing.T, n *Node)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		c := sim.Start(t, sim.Config{Nodes: 1, Etcd: true})
 		defer c.Close()
 		c.WaitReady(readyWait, c.Names()...)
-		test(t, &Node{Conn: &Conn{c.ConnectEtcd("app")[0]}})
+		conn := c.ConnectEtcd("app")[0]
+		dial := func(ctx context.Context, _, addr string) (net.Conn, error) { return c.Net.Host("app").Dial(ctx, addr) }
+		test(t, &Node{
+			Conn:     &Conn{conn},
+			EtcdAddr: net.JoinHostPort(c.Names()[0], sim.EtcdPort),
+			HTTP:     &http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}},
+		})
 	})
 }
 
