@@ -1,21 +1,32 @@
 package results
 
 import (
-	"io/fs"
+	"net"
 	"os"
 	"path/filepath"
 	"testing"
-	"testing/fstest"
 )
 
-// TestCopyWithoutSockets: the data of a killed node is kept, although its directory still has a socket.
-func TestCopyWithoutSockets(t *testing.T) {
-	node := fstest.MapFS{"data/admin.sock": {Mode: fs.ModeSocket}, "data/log.db": {Data: []byte("entries")}}
-	kept := t.TempDir()
-	if err := os.CopyFS(kept, withoutSockets{node}); err != nil {
+// TestKeepDataOfKilledNode: the data of a killed node is kept, although its directory still has a socket.
+func TestKeepDataOfKilledNode(t *testing.T) {
+	t.Setenv("KEEP_FAILURES", "")
+	t.Chdir(t.TempDir())
+	if err := os.Mkdir("n1", 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := os.ReadFile(filepath.Join(kept, "data", "log.db")); string(got) != "entries" {
+	for name, text := range map[string]string{"go.mod": "", "n1/log.db": "entries"} {
+		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	socket, err := net.Listen("unix", "n1/admin.sock")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer socket.Close()
+
+	KeepFailure(t, Run{Name: "run", Dirs: []string{"n1"}})
+	if got, err := os.ReadFile(filepath.Join(Folder, "run", "n1", "log.db")); string(got) != "entries" {
 		t.Errorf("the copy has %q, %v", got, err)
 	}
 }
