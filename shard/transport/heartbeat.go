@@ -27,6 +27,7 @@ func (r *Replica) sendHeartbeat(to remote, args *raft.AppendEntriesRequest, resp
 	h := &heartbeatCall{done: make(chan heartbeatResult, 1)}
 	to.peer.heartbeats.requestHeartbeat(r, to, args.Term, true, uint32(args.ProtocolVersion), h)
 	// In this order: either expediteHeartbeats finds the heartbeat pending, or this check sees the new entries.
+	// During a transfer of leadership, Raft refuses writes while it waits for this answer.
 	if !isHeartbeat(args) && (args.PrevLogEntry < r.newestEntry.Load() || r.transfers.Load() > 0) {
 		to.peer.heartbeats.sendSoon()
 	}
