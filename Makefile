@@ -155,7 +155,7 @@ slow-nodes: ## make calls while the disks of some nodes are slow, beside etcd (t
 etcd-suite: ## make the same calls to a live etcd and to kvd, and move keys both ways (the first time builds etcd: minutes)
 	@mkdir -p bin
 	cd test/bench/etcdserver && go build -trimpath -o $(CURDIR)/bin/etcd go.etcd.io/etcd/server/v3
-	cd test/etcd && ETCD=$(CURDIR)/bin/etcd go test -count=1 -timeout 60m -tags reference -run 'Reference|LiveEtcd' -v .
+	cd test/etcd && ETCD=$(CURDIR)/bin/etcd go test -count=1 -timeout 60m -tags reference -run '$(or $(RUN),Reference|LiveEtcd)' -v .
 
 .PHONY: s3-suite
 s3-suite: ## keep backups in versitygw, a second server that speaks S3 (the first time builds it: minutes)
