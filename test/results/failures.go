@@ -71,7 +71,7 @@ func saveRun(r Run) (string, error) {
 		}
 	}
 	for _, from := range r.Dirs {
-		if err := os.CopyFS(filepath.Join(dir, filepath.Base(from)), withoutSockets{os.DirFS(from)}); err != nil {
+		if err := os.CopyFS(filepath.Join(dir, filepath.Base(from)), withoutSockets{os.DirFS(from).(fs.ReadLinkFS)}); err != nil {
 			return dir, fmt.Errorf("copy %s: %w", from, err)
 		}
 	}
@@ -79,10 +79,10 @@ func saveRun(r Run) (string, error) {
 }
 
 // withoutSockets hides sockets, at which os.CopyFS would stop. A killed node leaves one in its data directory.
-type withoutSockets struct{ fs.FS }
+type withoutSockets struct{ fs.ReadLinkFS }
 
 func (f withoutSockets) ReadDir(name string) ([]fs.DirEntry, error) {
-	entries, err := fs.ReadDir(f.FS, name)
+	entries, err := fs.ReadDir(f.ReadLinkFS, name)
 	return slices.DeleteFunc(entries, func(e fs.DirEntry) bool { return e.Type() == fs.ModeSocket }), err
 }
 

@@ -7,7 +7,8 @@ import (
 	"testing"
 )
 
-// TestKeepDataOfKilledNode: the data of a killed node is kept, although its directory still has a socket.
+// TestKeepDataOfKilledNode: the data of a killed node is kept, although its directory still has a socket. Symbolic
+// links are kept, too.
 func TestKeepDataOfKilledNode(t *testing.T) {
 	t.Setenv("KEEP_FAILURES", "")
 	t.Chdir(t.TempDir())
@@ -19,6 +20,9 @@ func TestKeepDataOfKilledNode(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	if err := os.Symlink("log.db", "n1/link"); err != nil {
+		t.Fatal(err)
+	}
 	socket, err := net.Listen("unix", "n1/admin.sock")
 	if err != nil {
 		t.Fatal(err)
@@ -26,7 +30,7 @@ func TestKeepDataOfKilledNode(t *testing.T) {
 	defer socket.Close()
 
 	KeepFailure(t, Run{Name: "run", Dirs: []string{"n1"}})
-	if got, err := os.ReadFile(filepath.Join(Folder, "run", "n1", "log.db")); string(got) != "entries" {
+	if got, err := os.ReadFile(filepath.Join(Folder, "run", "n1", "link")); string(got) != "entries" {
 		t.Errorf("the copy has %q, %v", got, err)
 	}
 }
