@@ -156,7 +156,7 @@ var bugs = append([]bug{
 
 	// Exactly-once
 	{"retry-executed-again", "A retry is executed although there is a record of the first attempt.",
-		exactlyOnceTest, []edit{{"fsm", `
+		exactlyOnceTest.withMessage(`after \d+ writes`), []edit{{"fsm", `
 			- case verdict == dedupe.Found:
 			+ case verdict == dedupe.Found && !BUG:
 			  *o = outcomeOf(record, c)
