@@ -37,7 +37,7 @@ const (
 //     has to handle.
 //  5. onReply records the answers as proofs of leadership, and notifies the waiters.
 //
-// Read rounds rely on one rule: a heartbeat is sent after the call of add, never before.
+// Read rounds rely on one rule: a heartbeat is sent after the call of requestHeartbeat, never before.
 type heartbeatSender struct {
 	peer *peer
 	wake chan struct{} // capacity 1: run has to check the state again
