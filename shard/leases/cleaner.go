@@ -91,8 +91,7 @@ func (c *cleaner) cleanShard(ctx context.Context, shard uint32, all []*logpb.Lea
 			break
 		}
 		c.markDeleted(some, left)
-		// Pause for as long as the request took, so that writers get at least half of the shard's time.
-		wait := time.Since(began)
+		wait := pauseForWriters(time.Since(began))
 		if len(left) == len(some) {
 			wait = max(wait, cleanPause) // the slots may have moved, and this node needs time to get the newer map
 		}

@@ -26,6 +26,9 @@ const (
 	// they have a fence on a lock of such a lease. Then it tries again, together with leases that have expired
 	// meanwhile.
 	maxFenceWait = 500 * time.Millisecond
+	// maxPauseForWriters limits the pause between two batches. A batch that takes longer has mostly waited, for a leader or
+	// a disk. Without the limit, keys would outlive their leases after an outage for as long again.
+	maxPauseForWriters = 500 * time.Millisecond
 )
 
 // Replica is the shard's replica on this node. Methods that return an error return *consensus.NotLeaderError if the
@@ -221,10 +224,13 @@ func (l *Lessor) endLeases(ctx context.Context, term uint64) {
 		if !all {
 			return // try again with the next tick
 		}
-		// Pause for as long as the entry took, so that writers get at least half of the shard's time.
-		_ = notify.Pause(ctx, time.Since(began))
+		_ = notify.Pause(ctx, pauseForWriters(time.Since(began)))
 	}
 }
+
+// pauseForWriters returns how long to pause after a batch of work: as long as it took, so that writers get half of the
+// shard's time, but at most maxPauseForWriters.
+func pauseForWriters(took time.Duration) time.Duration { return min(took, maxPauseForWriters) }
 
 // proposeEnd proposes the end of expired leases, and reports whether all have ended. A lease cannot end while a
 // prepared transaction has a fence on one of its locks. The first entry skips such leases, so that they do not delay

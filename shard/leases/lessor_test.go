@@ -178,6 +178,32 @@ func TestRevokeOnSlowShard(t *testing.T) {
 	})
 }
 
+// TestRevokeAfterOutage: a lease ends while the shard of its key is unavailable for a minute. When that shard is back,
+// the keys of other leases are deleted there without a long delay.
+func TestRevokeAfterOutage(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		first, second := s.grant(time.Hour), s.grant(time.Hour)
+		for _, lease := range []uint64{first, second} {
+			if err := s.lessors[2].EnsureAttachment(t.Context(), lease, slot.Of(s.KeyOnShard(2, 0))); err != nil {
+				t.Fatal(err)
+			}
+		}
+		serve, back := s.Shard(2).Serve, time.Now().Add(time.Minute)
+		s.Shard(2).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
+			time.Sleep(time.Until(back))
+			return serve(ctx, req)
+		}
+		for _, lease := range []uint64{first, second} {
+			if _, err := s.lessors[1].Revoke(t.Context(), leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op()), lease); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if late := time.Since(back); late > 2*time.Second {
+			t.Errorf("the leases are revoked %v after the outage", late)
+		}
+	})
+}
+
 // TestOwnerOnAnotherShard: a shard finds the owner of a lease of another shard. It asks that shard, unless it has an
 // attachment itself.
 func TestOwnerOnAnotherShard(t *testing.T) {

@@ -308,6 +308,10 @@ var bugs = append([]bug{
 		testRun{pkg: "test/sim", pattern: "^TestLeases$"}, []edit{{"shard/leases", `
 			+ if BUG { return nil, nil }
 			  reply, err := c.replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseDrop{`}}},
+	{"cleanup-pause-unlimited", "After an outage of a shard, its keys outlive their leases for as long again.",
+		testRun{pkg: "shard/leases", pattern: "^TestRevokeAfterOutage$", wantMessage: "after the outage"}, []edit{{"shard/leases", `
+			  wait := pauseForWriters(time.Since(began))
+			+ if BUG { wait = time.Since(began) }`}}},
 	{"short-ttl-after-failover", "A new leader gives leases only a part of their TTL.",
 		testRun{pkg: "test/client", pattern: "^TestLeaseOverLeaders$"}, []edit{{"shard/leases", `
 			+ if BUG { info.TTLMs /= 4 }
