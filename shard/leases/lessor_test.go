@@ -204,6 +204,33 @@ func TestRevokeAfterOutage(t *testing.T) {
 	})
 }
 
+// stalledReplica commits nothing before a given time.
+type stalledReplica struct {
+	Replica
+	until time.Time
+}
+
+func (r stalledReplica) Propose(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
+	time.Sleep(time.Until(r.until))
+	return r.Replica.Propose(ctx, g, above)
+}
+
+// TestExpiryAfterStall: the entry that ends one lease takes a minute. Another lease expires meanwhile, and ends soon
+// afterwards.
+func TestExpiryAfterStall(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		s.Shard(1).Depose()
+		s.lessors[1].replica = stalledReplica{s.Shard(1), time.Now().Add(time.Minute)}
+		s.Shard(1).Elect()
+		s.grant(time.Second)
+		s.grant(30 * time.Second)
+		time.Sleep(time.Minute + 2*time.Second)
+		if n := s.Shard(1).Leases().Len(); n != 0 {
+			t.Errorf("%d leases are left after the stall", n)
+		}
+	})
+}
+
 // TestOwnerOnAnotherShard: a shard finds the owner of a lease of another shard. It asks that shard, unless it has an
 // attachment itself.
 func TestOwnerOnAnotherShard(t *testing.T) {

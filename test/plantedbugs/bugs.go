@@ -312,6 +312,10 @@ var bugs = append([]bug{
 		testRun{pkg: "shard/leases", pattern: "^TestRevokeAfterOutage$", wantMessage: "after the outage"}, []edit{{"shard/leases", `
 			  wait := pauseForWriters(time.Since(began))
 			+ if BUG { wait = time.Since(began) }`}}},
+	{"expiry-pause-unlimited", "After a stall of a shard's log, no lease expires for as long again.",
+		testRun{pkg: "shard/leases", pattern: "^TestExpiryAfterStall$", wantMessage: "after the stall"}, []edit{{"shard/leases", `
+			  _ = notify.Pause(ctx, pauseForWriters(time.Since(began)))
+			+ if BUG { _ = notify.Pause(ctx, time.Since(began)) }`}}},
 	{"short-ttl-after-failover", "A new leader gives leases only a part of their TTL.",
 		testRun{pkg: "test/client", pattern: "^TestLeaseOverLeaders$"}, []edit{{"shard/leases", `
 			+ if BUG { info.TTLMs /= 4 }
