@@ -72,7 +72,7 @@ var importExceptions = map[string][]string{
 	"store":             {"hash/maphash"},               // finds keys in memory by hash, and orders nothing by it
 	// Gateways use the client library. The server package does not import them: cmd/kvd starts them.
 	"server/gateway": {modulePrefix + "client", modulePrefix + "server/gateway"},
-	// kvctl ui serves the dashboard. kvctl import sets the flags of Consul's keys without changing their locks. That needs
+	// kvctl ui serves the dashboard. Imports and restores set the flags of Consul's keys, and keep their locks. That needs
 	// the gateway's whole code for writes, so it cannot move to the client library.
 	"cmd/kvctl": {modulePrefix + "server/gateway/web", modulePrefix + "server/gateway/consul"},
 }
