@@ -51,7 +51,7 @@ type localClients struct {
 func (g *localClients) startBackups(r *round, work *workload.Registers, lists *workload.Lists) {
 	g.backups = &workload.Backups{
 		Recorder: &r.recorder, Archive: archive.New(archive.FolderStore(g.x.t.TempDir())),
-		Registers: work, Lists: lists, Pause: 2 * time.Second, CallTimeout: 20 * time.Second,
+		Registers: work, Lists: lists, Pause: 2 * time.Second, CallTimeout: 5 * time.Second,
 		FullDisks: g.x.disks != nil,
 	}
 	g.backups.Bank, g.backups.Rooms = g.work.CheckableAnytime()
