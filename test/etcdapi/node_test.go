@@ -44,7 +44,8 @@ func Start(t testing.TB, o Options) *Node {
 	return &Node{Conn: Dial(t, ports[0].addr), Kvd: node, Endpoint: node.ClientAddr(), EtcdAddr: ports[0].addr, HTTP: http.DefaultClient}
 }
 
-// runInVirtualTime runs a test that waits for long, or depends on timing. Its node has the default ports alone, and no client of kvd itself.
+// runInVirtualTime runs a test that waits for long, or depends on timing. Its node has the default ports alone, and
+// no client of kvd itself.
 func runInVirtualTime(t *testing.T, test func(t *testing.T, n *Node)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {

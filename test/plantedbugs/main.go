@@ -1,4 +1,4 @@
-// Plantedbugs checks that the tests find bugs. It builds kvd with each of the bugs in bugs.go and runs the tests that
+// Plantedbugs checks that the tests find bugs. It builds kvd with each of the bugs in *bugs.go and runs the tests that
 // should find it. At the end, it prints "N of N caught", and fails if a bug was not caught. Arguments are names of
 // bugs, and limit the run to these.
 package main
