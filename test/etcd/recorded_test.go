@@ -14,16 +14,16 @@ func compareRecorded(t *testing.T, name, got string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	compareLines(t, "etcd", strings.TrimSpace(string(want)), strings.TrimSpace(got))
+	compareLines(t, strings.TrimSpace(string(want)), strings.TrimSpace(got))
 }
 
-// compareLines reports the first lines that differ. other is the name of the program to compare with.
-func compareLines(t *testing.T, other, want, got string) {
+// compareLines reports the first lines that differ. want has the answers of etcd.
+func compareLines(t *testing.T, want, got string) {
 	t.Helper()
 	const maxLines = 10
 	wants, gots := strings.Split(want, "\n"), strings.Split(got, "\n")
 	if len(wants) != len(gots) {
-		t.Errorf("%d lines, %s has %d", len(gots), other, len(wants))
+		t.Errorf("%d lines, want %d", len(gots), len(wants))
 	}
 	wrong := 0
 	for i := range min(len(wants), len(gots)) {
@@ -31,7 +31,7 @@ func compareLines(t *testing.T, other, want, got string) {
 			continue
 		}
 		if wrong++; wrong <= maxLines {
-			t.Errorf("line %d:\nkvd  %s\n%-4s %s", i+1, gots[i], other, wants[i])
+			t.Errorf("line %d:\ngot  %s\nwant %s", i+1, gots[i], wants[i])
 		}
 	}
 	if wrong > maxLines {

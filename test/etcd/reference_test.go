@@ -10,12 +10,14 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -96,7 +98,7 @@ func TestLiveEtcdCalls(t *testing.T) {
 		t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
 			want := makeRandomCalls(t, dial(t, startEtcd(t)...), seed, calls)
 			got := makeRandomCalls(t, dial(t, start(t).EtcdEndpoints()...), seed, calls)
-			compareLines(t, "etcd", strings.Join(want.lines, "\n"), strings.Join(got.lines, "\n"))
+			compareLines(t, strings.Join(want.lines, "\n"), strings.Join(got.lines, "\n"))
 		})
 	}
 }
@@ -105,7 +107,32 @@ func TestReferenceEtcdctl(t *testing.T) {
 	recordOrCompare(t, "etcdctl.txt", etcdctlOutput(t, startEtcd(t)))
 }
 
-func TestReferenceJSON(t *testing.T) { recordOrCompare(t, "json.txt", jsonAnswers(t, startEtcd(t)[0])) }
+func TestReferenceJSON(t *testing.T) {
+	addr := startEtcd(t)[0]
+	awaitStorageVersion(t, addr)
+	recordOrCompare(t, "json.txt", jsonAnswers(t, addr))
+}
+
+// awaitStorageVersion waits until a new node of etcd knows the version of its storage. The node serves before that. Its
+// first attempt to find the version can fail, and the next one comes 4 s later.
+func awaitStorageVersion(t *testing.T, addr string) {
+	t.Helper()
+	ctx := testContext(t)
+	if _, err := dial(t, addr).Get(ctx, "a"); err != nil { // until the port serves
+		t.Fatal(err)
+	}
+	for {
+		answer := send(t, http.MethodGet, "http://"+addr+"/version", "")
+		if !strings.Contains(answer, `"storage":"unknown"`) {
+			return
+		}
+		select {
+		case <-time.After(100 * time.Millisecond):
+		case <-ctx.Done():
+			t.Fatalf("etcd still answers %s", answer)
+		}
+	}
+}
 
 // TestLiveEtcdMirrors: make-mirror copies keys from etcd to kvd and back.
 func TestLiveEtcdMirrors(t *testing.T) {
