@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -17,8 +18,8 @@ import (
 // be compacted or outdated on others.
 const attemptsBeforeDelay = 2
 
-// writeDelayMillis is how long the shards delay writes at most, in milliseconds.
-const writeDelayMillis = 50
+// firstWriteDelay is how long the shards delay writes at most, until an attempt has shown that the read needs longer.
+const firstWriteDelay = 50 * time.Millisecond
 
 // multiShardRead is a read of several shards that has to show one instant.
 type multiShardRead struct {
@@ -35,27 +36,32 @@ type multiShardRead struct {
 // readAtOneInstant makes a read of several shards show one instant after the call. It reads all shards at the same
 // revision. Then it asks each shard whether what was read has newer versions. If so, these may be older than
 // something that the caller has seen elsewhere, and the read is repeated at the newest revision of the shards. After
-// attemptsBeforeDelay attempts the shards first delay writes until the read has ended.
+// attemptsBeforeDelay attempts the shards first delay writes until the read has ended. The delay has a limit, which grows
+// if an attempt takes longer, as over a slow network. Otherwise such a read would never end.
 func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error {
 	r := c.cluster.NewRetry(ctx)
 	at := max(c.cluster.Revision(), 1)
 	since := at
+	delay := firstWriteDelay
+	var latch keyLatch
+	defer func() { latch.release(ctx, c) }()
 	for attempt := 1; ; attempt++ {
-		latchID := uint64(0)
+		began := time.Now()
+		var err error
 		if attempt > attemptsBeforeDelay {
-			latchID = rand.Uint64() | 1
-			present, err := c.delayWrites(ctx, &rd, latchID, since)
-			if err != nil {
+			if latch, err = c.delayWrites(ctx, &rd, since, delay); err != nil {
 				return err
 			}
-			at = max(at, present)
+			at = max(at, latch.latestRevision)
 		}
-		err := rd.readAt(at)
+		err = rd.readAt(at)
 		switch {
 		case err == nil && rd.skipConfirm && at > 1:
 			c.cluster.ObserveReadRevision(at)
 			return nil
 		case errors.Is(err, ErrRevisionAhead): // the revision came from another node, and will arrive here soon
+			latch.release(ctx, c)
+			latch = keyLatch{}
 			if r.LastErr = err; notify.Pause(ctx, min(r.NextPause(), r.TimeLeft())) != nil || r.TimeLeft() <= 0 {
 				return r.TimeoutError()
 			}
@@ -63,7 +69,10 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 		case err != nil && !errors.Is(err, ErrCompacted): // after a long pause, all revisions that the client has seen may be compacted
 			return err
 		}
-		changed, present, confirmErr := c.askIfChanged(ctx, &rd, at, latchID)
+		changed, present, confirmErr := c.askIfChanged(ctx, &rd, at, latch.id)
+		if confirmErr == nil {
+			latch = keyLatch{} // the shards have released it
+		}
 		if err == nil && confirmErr == nil && !changed {
 			c.cluster.ObserveReadRevision(at)
 			return nil
@@ -78,31 +87,36 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 			r.LastErr = &explainedError{Kind: ErrUnavailable, Message: "the keys are written too often to read them all as of one instant: allow more time, or use Snapshot"}
 			return r.TimeoutError()
 		}
+		if took := time.Since(began); took > delay {
+			delay = min(latchTimeFactor*took, maxLatchTime)
+		}
 		at = max(at, present)
 	}
 }
 
-// delayWrites makes the shards delay writes to what is read. All latches are taken in the order of shard ids, or they
-// could block one another. since is the highest revision that the client had seen before the first attempt. present is
-// at least the revision of every write so far.
-func (c *Client) delayWrites(ctx context.Context, rd *multiShardRead, latchID, since uint64) (present uint64, err error) {
+// delayWrites makes the shards delay writes to what is read, for at most delay. All latches are taken in the order of shard
+// ids, or they could block one another. since is the highest revision that the client had seen before the first attempt.
+// With an error, it returns the latch that it has got so far.
+func (c *Client) delayWrites(ctx context.Context, rd *multiShardRead, since uint64, delay time.Duration) (keyLatch, error) {
+	latch := keyLatch{id: rand.Uint64() | 1}
 	for _, sh := range slices.SortedFunc(slices.Values(rd.shards), byID) {
 		err := c.cluster.AskLeader(ctx, sh, func(ctx context.Context, t cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-			req := &kvdpb.HoldRequest{Header: t.Header, Hold: latchID, Since: since, ForMs: writeDelayMillis, Patient: true}
+			req := &kvdpb.HoldRequest{Header: t.Header, Hold: latch.id, Since: since, ForMs: uint32(delay.Milliseconds()), Patient: true}
 			if keys := rd.newConfirmRequest(sh); len(keys.Keys) > 0 {
 				req.Keys = keys.Keys
 			} else {
 				req.Ranges = []*kvdpb.KeyRange{{Start: keys.Start, End: keys.End}}
 			}
 			resp, err := t.KV.Hold(ctx, req)
-			present = max(present, resp.GetPresent())
+			latch.latestRevision = max(latch.latestRevision, resp.GetPresent())
 			return resp.GetHeader(), err
 		})
 		if err != nil {
-			return present, err
+			return latch, err
 		}
+		latch.shards = append(latch.shards, sh)
 	}
-	return present, nil
+	return latch, nil
 }
 
 // askIfChanged asks all shards whether any of the read keys has changed since revision at. present is at least the revision

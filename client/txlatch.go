@@ -22,8 +22,8 @@ const (
 	releaseTimeout = 100 * time.Millisecond
 )
 
-// keyLatch keeps others away from the keys of a transaction during an attempt. So a transaction that is overtaken
-// again and again gets its turn before younger ones.
+// keyLatch keeps others away from the keys of a transaction, or of a read of several shards, during an attempt. So one
+// that is overtaken again and again gets its turn before younger ones.
 type keyLatch struct {
 	id             uint64 // 0: there is no latch
 	shards         []*cluster.Shard

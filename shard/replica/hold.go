@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
@@ -29,7 +31,8 @@ type KeyHold struct {
 }
 
 // HoldKeys excludes others until ReleaseKeys is called or h.Duration has passed. It only makes a retry likely to
-// succeed, because the next leader does not know about the hold. over is closed when the hold has ended.
+// succeed, because the next leader does not know about the hold. When it returns, earlier writes of the keys have their
+// revisions, unless the hold has ended first. over is closed when the hold has ended.
 //
 // It fails with latch.ErrLocked if others exclude the hold for too long, with ErrOverloaded if too many requests wait, or
 // with the same errors as CloseRevision.
@@ -44,11 +47,48 @@ func (r *Replica) HoldKeys(ctx context.Context, h KeyHold) (over <-chan struct{}
 	}
 	over = l.Latches.Done(id)
 	time.AfterFunc(min(h.Duration, maxHold), func() { l.Latches.Release(id) })
-	if err := r.AwaitIntents(ctx, h.Accesses, 0); err != nil {
+	if err = r.awaitQueuedWrites(ctx, h.Accesses, over); err == nil {
+		err = r.AwaitIntents(ctx, h.Accesses, 0)
+	}
+	if err != nil {
 		l.Latches.Release(id)
 		return nil, err
 	}
 	return over, nil
+}
+
+// awaitQueuedWrites waits until the groups that conflict with a new hold have left the proposer's queue, or until the hold is
+// over. They were accepted before the hold began. Otherwise they would get revisions above the one that its client reads at.
+func (r *Replica) awaitQueuedWrites(ctx context.Context, held []conflict.Access, over <-chan struct{}) error {
+	queued := conflictingProposals(r.proposer.queue.proposals(), held)
+	defer CallOf(ctx).beginStep(StepAwaitTurn)()
+	for {
+		progress, _ := r.proposer.entryProgress(0)
+		queued = slices.DeleteFunc(queued, func(p *proposal) bool { return p.state.Load() != stateQueued })
+		if len(queued) == 0 {
+			return nil
+		}
+		select {
+		case <-over:
+			return nil
+		default:
+		}
+		if err := r.awaitProgress(ctx, progress, "await the queued writes of"); err != nil {
+			return err
+		}
+	}
+}
+
+// conflictingProposals returns the proposals with a command that conflicts with the accesses. It reuses the slice all.
+func conflictingProposals(all []*proposal, accesses []conflict.Access) []*proposal {
+	if len(all) == 0 {
+		return nil
+	}
+	var table conflict.Table[bool]
+	table.Add(true, accesses)
+	accessConflicts := func(a conflict.Access) bool { return !table.Conflicts(a, func(bool) bool { return false }) }
+	commandConflicts := func(c *logpb.Command) bool { return slices.ContainsFunc(fsm.AppendAccesses(nil, c), accessConflicts) }
+	return slices.DeleteFunc(all, func(p *proposal) bool { return !slices.ContainsFunc(p.group.Commands, commandConflicts) })
 }
 
 // ReleaseKeys ends the hold with this number. 0 does nothing.

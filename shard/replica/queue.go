@@ -207,6 +207,16 @@ func (q *queue) waiting() (some, full, shared bool) {
 	return q.groups.count > 0, q.hasFullBatch(), len(q.groups.users) > 1
 }
 
+// proposals returns all waiting groups, in no order.
+func (q *queue) proposals() (all []*proposal) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, u := range q.groups.users {
+		all = append(all, u.items...)
+	}
+	return all
+}
+
 func (q *queue) depth() (count, bytes int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -6,6 +6,14 @@ var clientBugs = []bug{
 		testRun{pkg: "test/client", pattern: "^TestCountAfterBrokenStream$", wantMessage: "counted 400 keys of 200"}, []edit{{"client", `
 			+ if BUG { p.count += src.count }
 			  src.count = p.count`}}},
+	{"write-delay-never-grows", "A read of several shards that outlasts its delay of writes asks for the same delay again.",
+		testRun{pkg: "test/sim", pattern: "^TestSlowReadsAmongWrites$", wantMessage: "written too often"}, []edit{{"client", `
+			- if took := time.Since(began); took > delay {
+			+ if took := time.Since(began); took > delay && !BUG {`}}},
+	{"hold-ignores-queue", "Writes that wait for the log when a hold begins get revisions above that of the hold.",
+		testRun{pkg: "test/sim", pattern: "^TestHoldCoversQueuedWrites$", wantMessage: "written during hold"}, []edit{{"shard/replica", `
+			  queued := conflictingProposals(r.proposer.queue.proposals(), held)
+			+ if BUG { return nil }`}}},
 	{"released-lock-ends-session", "A session loses all its locks when somebody else releases one of them.",
 		testRun{pkg: "test/client", pattern: "^TestOneLockReleasedByOthers$", wantMessage: "session lost"}, []edit{{"client/concurrency", `
 			- case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.isPast(lease.validUntil):

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
 // TestMultiShardReadsAreConsistent lets several clients write one after the other, each its own key. A read of all
@@ -102,49 +103,114 @@ func TestReadsAmongWrites(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(20*time.Second, c.Names()...)
 		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes
-		ctx, cancel := context.WithCancel(t.Context())
-		var all sync.WaitGroup
-		defer func() { cancel(); all.Wait() }()
 		const maxTime = 200 * time.Millisecond
-		timed := func(what string, f func() error) {
-			began := time.Now()
-			if err := f(); err != nil && ctx.Err() == nil {
-				t.Errorf("%s: %v", what, err)
-			}
-			if took := time.Since(began); took > maxTime {
-				t.Errorf("%s took %v", what, took)
-			}
-		}
-		for i := range 8 {
-			cl := c.Connect(fmt.Sprintf("writer%d", i), client.Config{})
-			all.Go(func() {
-				for n := 0; ctx.Err() == nil; n++ {
-					timed("a write", func() error {
-						_, err := cl.Put(ctx, fmt.Sprintf("hot/%d", (8*n+i)%50), []byte{byte(n)})
-						return err
-					})
-				}
-			})
-		}
-		readers := make([]*client.Client, 3)
+		defer keepWriting(t, c, maxTime)()
 		var reads sync.WaitGroup
-		for i := range readers {
+		for i := range 3 {
 			cl := c.Connect(fmt.Sprintf("reader%d", i), client.Config{})
-			reads.Go(func() {
-				for range 30 {
-					timed("a range", func() error {
-						for _, err := range cl.Range(ctx, client.Prefix("hot/")) {
-							if err != nil {
-								return err
-							}
-						}
-						return nil
-					})
-					timed("a count", func() error { _, err := cl.Count(ctx, client.Prefix("hot/")); return err })
-					timed("some gets", func() error { _, err := cl.GetMany(ctx, []string{"hot/1", "hot/2", "hot/3", "hot/4"}); return err })
-				}
-			})
+			reads.Go(func() { readHotKeys(t, cl, 30, maxTime) })
 		}
 		reads.Wait()
 	})
+}
+
+// TestSlowReadsAmongWrites: a read of several shards ends although its keys are written all the time, and the network is so
+// slow that the read outlasts the first delay of writes.
+func TestSlowReadsAmongWrites(t *testing.T) {
+	for _, latency := range []time.Duration{10 * time.Millisecond, 40 * time.Millisecond} {
+		t.Run(latency.String(), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := Start(t, Config{Shards: 3, Latency: latency})
+				defer c.Close()
+				c.WaitReady(20*time.Second, c.Names()...)
+				time.Sleep(10 * time.Second) // leaderships move to the preferred nodes
+				maxTime := 60 * latency
+				defer keepWriting(t, c, maxTime)()
+				readHotKeys(t, c.Connect("reader", client.Config{}), 3, maxTime)
+			})
+		})
+	}
+}
+
+// TestHoldCoversQueuedWrites: during a hold, no key is written above the revision that the hold has returned. That includes
+// writes which were waiting for the log when the hold began.
+func TestHoldCoversQueuedWrites(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const latency = 10 * time.Millisecond
+		c := Start(t, Config{Shards: 1, Latency: latency})
+		defer c.Close()
+		c.WaitReady(20*time.Second, c.Names()...)
+		time.Sleep(10 * time.Second) // the leadership moves to the preferred node
+		leader, header := c.KV(c.leaderOfShard(1)), &kvdpb.Header{Shard: 1}
+		defer keepWriting(t, c, time.Second)()
+		for id := uint64(1); id <= 20; id++ {
+			time.Sleep(10*latency + time.Duration(id)*time.Millisecond) // each hold meets the writers at another step
+			hold, err := leader.Hold(t.Context(), &kvdpb.HoldRequest{
+				Header: header, Hold: id, Patient: true, ForMs: 1000, Ranges: []*kvdpb.KeyRange{{}},
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(10 * latency) // writes in flight end
+			confirm, err := leader.Confirm(t.Context(), &kvdpb.ConfirmRequest{Header: header, Hold: id, Revision: hold.Present})
+			if err != nil {
+				t.Fatal(err)
+			}
+			if confirm.Changed {
+				t.Errorf("a key was written during hold %d", id)
+			}
+		}
+	})
+}
+
+// keepWriting lets clients write keys below "hot/" without a pause, until stop is called. A write may take maxTime.
+func keepWriting(t *testing.T, c *Cluster, maxTime time.Duration) (stop func()) {
+	t.Helper()
+	ctx, cancel := context.WithCancel(t.Context())
+	var writers sync.WaitGroup
+	for i := range 8 {
+		cl := c.Connect(fmt.Sprintf("writer%d", i), client.Config{})
+		writers.Go(func() {
+			for n := 0; ctx.Err() == nil; n++ {
+				checkInTime(ctx, t, "a write", maxTime, func() error {
+					_, err := cl.Put(ctx, fmt.Sprintf("hot/%d", (8*n+i)%50), []byte{byte(n)})
+					return err
+				})
+			}
+		})
+	}
+	return func() { cancel(); writers.Wait() }
+}
+
+// readHotKeys reads keys below "hot/" in three ways in each round. A read may take maxTime.
+func readHotKeys(t *testing.T, cl *client.Client, rounds int, maxTime time.Duration) {
+	t.Helper()
+	ctx := t.Context()
+	for range rounds {
+		checkInTime(ctx, t, "a range", maxTime, func() error {
+			for _, err := range cl.Range(ctx, client.Prefix("hot/")) {
+				if err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+		checkInTime(ctx, t, "a count", maxTime, func() error { _, err := cl.Count(ctx, client.Prefix("hot/")); return err })
+		checkInTime(ctx, t, "some gets", maxTime, func() error {
+			_, err := cl.GetMany(ctx, []string{"hot/1", "hot/2", "hot/3", "hot/4"})
+			return err
+		})
+	}
+}
+
+// checkInTime checks that a call succeeds within maxTime. It may fail once ctx has ended.
+func checkInTime(ctx context.Context, t *testing.T, what string, maxTime time.Duration, call func() error) {
+	t.Helper()
+	began := time.Now()
+	if err := call(); err != nil && ctx.Err() == nil {
+		t.Errorf("%s: %v", what, err)
+	}
+	if took := time.Since(began); took > maxTime {
+		t.Errorf("%s took %v", what, took)
+	}
 }
