@@ -18,8 +18,8 @@ import (
 // be compacted or outdated on others.
 const attemptsBeforeDelay = 2
 
-// firstWriteDelay is how long the shards delay writes at most, until an attempt has shown that the read needs longer.
-const firstWriteDelay = 50 * time.Millisecond
+// firstDelayLimit is how long the shards delay writes at most, until an attempt has shown that the read needs longer.
+const firstDelayLimit = 50 * time.Millisecond
 
 // multiShardRead is a read of several shards that has to show one instant.
 type multiShardRead struct {
@@ -42,14 +42,14 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 	r := c.cluster.NewRetry(ctx)
 	at := max(c.cluster.Revision(), 1)
 	since := at
-	delay := firstWriteDelay
+	delayLimit := firstDelayLimit
 	var latch keyLatch
 	defer func() { latch.release(ctx, c) }()
 	for attempt := 1; ; attempt++ {
 		began := time.Now()
 		var err error
 		if attempt > attemptsBeforeDelay {
-			if latch, err = c.delayWrites(ctx, &rd, since, delay); err != nil {
+			if latch, err = c.delayWrites(ctx, &rd, since, delayLimit); err != nil {
 				return err
 			}
 			at = max(at, latch.latestRevision)
@@ -83,25 +83,30 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 		if confirmErr != nil {
 			return confirmErr
 		}
-		if r.TimeLeft() <= 0 {
+		var pause time.Duration
+		if elapsed := time.Since(began); elapsed > delayLimit {
+			if attempt > attemptsBeforeDelay {
+				pause = delayLimit // writers get half of the time, even if the read is too slow for any limit
+			}
+			delayLimit = min(latchTimeFactor*elapsed, maxLatchTime)
+		}
+		if notify.Pause(ctx, min(pause, r.TimeLeft())) != nil || r.TimeLeft() <= 0 {
 			r.LastErr = &explainedError{Kind: ErrUnavailable, Message: "the keys are written too often to read them all as of one instant: allow more time, or use Snapshot"}
 			return r.TimeoutError()
-		}
-		if took := time.Since(began); took > delay {
-			delay = min(latchTimeFactor*took, maxLatchTime)
 		}
 		at = max(at, present)
 	}
 }
 
-// delayWrites makes the shards delay writes to what is read, for at most delay. All latches are taken in the order of shard
+// delayWrites makes the shards delay writes to what is read, for at most limit. All latches are taken in the order of shard
 // ids, or they could block one another. since is the highest revision that the client had seen before the first attempt.
-// With an error, it returns the latch that it has got so far.
-func (c *Client) delayWrites(ctx context.Context, rd *multiShardRead, since uint64, delay time.Duration) (keyLatch, error) {
+// With an error, it returns the latch, too, which the caller has to release.
+func (c *Client) delayWrites(ctx context.Context, rd *multiShardRead, since uint64, limit time.Duration) (keyLatch, error) {
 	latch := keyLatch{id: rand.Uint64() | 1}
 	for _, sh := range slices.SortedFunc(slices.Values(rd.shards), byID) {
+		latch.shards = append(latch.shards, sh) // the shard may have latched the keys even if its answer is lost
 		err := c.cluster.AskLeader(ctx, sh, func(ctx context.Context, t cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-			req := &kvdpb.HoldRequest{Header: t.Header, Hold: latch.id, Since: since, ForMs: uint32(delay.Milliseconds()), Patient: true}
+			req := &kvdpb.HoldRequest{Header: t.Header, Hold: latch.id, Since: since, ForMs: uint32(limit.Milliseconds()), Patient: true}
 			if keys := rd.newConfirmRequest(sh); len(keys.Keys) > 0 {
 				req.Keys = keys.Keys
 			} else {
@@ -114,7 +119,6 @@ func (c *Client) delayWrites(ctx context.Context, rd *multiShardRead, since uint
 		if err != nil {
 			return latch, err
 		}
-		latch.shards = append(latch.shards, sh)
 	}
 	return latch, nil
 }

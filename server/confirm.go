@@ -52,6 +52,9 @@ func (s *service) takeHold(ctx context.Context, req *kvdpb.HoldRequest) (*shard.
 		return nil, err
 	}
 	if n == 0 {
+		if r.Leadership() == nil { // only the leader has holds
+			return r, r.NotLeader()
+		}
 		r.ReleaseKeys(req.Hold)
 		return r, nil
 	}

@@ -18,6 +18,9 @@ import (
 const (
 	// maxReaderTimeSlice bounds a time slice. A read of several shards needs a few milliseconds of it.
 	maxReaderTimeSlice = 250 * time.Millisecond
+	// enoughSliceTime is how much of a slice must be left for a longer hold to join it. That hold ends with the slice. If it
+	// waited for a whole slice instead, the reads of one user would run one at a time.
+	enoughSliceTime = 50 * time.Millisecond
 	// maxReaderHolds bounds the holds that a user has in a shard or waits for.
 	maxReaderHolds = 64
 )
@@ -98,7 +101,7 @@ func (h *readerHolds) acquire(ctx context.Context, key readerKey, hold time.Dura
 		if s.activeHolds == 0 && !paused {
 			s.start = now
 		}
-		if end = s.start.Add(maxReaderTimeSlice); !paused && !now.Add(hold).After(end) {
+		if end = s.start.Add(maxReaderTimeSlice); !paused && !now.Add(min(hold, enoughSliceTime)).After(end) {
 			s.activeHolds++
 			return end, nil
 		}

@@ -31,8 +31,8 @@ type KeyHold struct {
 }
 
 // HoldKeys excludes others until ReleaseKeys is called or h.Duration has passed. It only makes a retry likely to
-// succeed, because the next leader does not know about the hold. When it returns, earlier writes of the keys have their
-// revisions, unless the hold has ended first. over is closed when the hold has ended.
+// succeed, because the next leader does not know about the hold. For the same reason it need not be exact: a write that is
+// accepted just as the hold begins may still happen during it. over is closed when the hold has ended.
 //
 // It fails with latch.ErrLocked if others exclude the hold for too long, with ErrOverloaded if too many requests wait, or
 // with the same errors as CloseRevision.
@@ -58,7 +58,8 @@ func (r *Replica) HoldKeys(ctx context.Context, h KeyHold) (over <-chan struct{}
 }
 
 // awaitQueuedWrites waits until the groups that conflict with a new hold have left the proposer's queue, or until the hold is
-// over. They were accepted before the hold began. Otherwise they would get revisions above the one that its client reads at.
+// over. They were accepted before the hold began. Without this wait, they would get revisions above the one that the hold's
+// client reads at.
 func (r *Replica) awaitQueuedWrites(ctx context.Context, held []conflict.Access, over <-chan struct{}) error {
 	queued := conflictingProposals(r.proposer.queue.proposals(), held)
 	defer CallOf(ctx).beginStep(StepAwaitTurn)()
@@ -86,7 +87,10 @@ func conflictingProposals(all []*proposal, accesses []conflict.Access) []*propos
 	}
 	var table conflict.Table[bool]
 	table.Add(true, accesses)
-	accessConflicts := func(a conflict.Access) bool { return !table.Conflicts(a, func(bool) bool { return false }) }
+	accessConflicts := func(a conflict.Access) (found bool) {
+		table.Conflicts(a, func(bool) bool { found = true; return false })
+		return found
+	}
 	commandConflicts := func(c *logpb.Command) bool { return slices.ContainsFunc(fsm.AppendAccesses(nil, c), accessConflicts) }
 	return slices.DeleteFunc(all, func(p *proposal) bool { return !slices.ContainsFunc(p.group.Commands, commandConflicts) })
 }

@@ -8,8 +8,17 @@ var clientBugs = []bug{
 			  src.count = p.count`}}},
 	{"write-delay-never-grows", "A read of several shards that outlasts its delay of writes asks for the same delay again.",
 		testRun{pkg: "test/sim", pattern: "^TestSlowReadsAmongWrites$", wantMessage: "written too often"}, []edit{{"client", `
-			- if took := time.Since(began); took > delay {
-			+ if took := time.Since(began); took > delay && !BUG {`}}},
+			- if elapsed := time.Since(began); elapsed > delayLimit {
+			+ if elapsed := time.Since(began); elapsed > delayLimit && !BUG {`}}},
+	{"slow-read-never-pauses", "A read that is too slow for the longest delay of writes delays them again at once.",
+		testRun{pkg: "test/sim", pattern: "^TestWritesBesideTooSlowRead$", wantMessage: "has waited for"}, []edit{{"client", `
+			- pause = delayLimit
+			+ if !BUG { pause = delayLimit }`}}},
+	{"failed-read-keeps-holds", "A read of several shards that fails does not release its holds.",
+		testRun{pkg: "test/sim", pattern: "^TestCancelledReadEndsHolds$", wantMessage: "a write took"}, []edit{{"client", `
+			  var latch keyLatch
+			- defer func() { latch.release(ctx, c) }()
+			+ defer func() { if !BUG { latch.release(ctx, c) } }()`}}},
 	{"hold-ignores-queue", "Writes that wait for the log when a hold begins get revisions above that of the hold.",
 		testRun{pkg: "test/sim", pattern: "^TestHoldCoversQueuedWrites$", wantMessage: "written during hold"}, []edit{{"shard/replica", `
 			  queued := conflictingProposals(r.proposer.queue.proposals(), held)

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
 	"sync"
@@ -130,6 +131,81 @@ func TestSlowReadsAmongWrites(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestWritesBesideTooSlowRead: a read that outlasts even the longest delay of writes leaves writers half of the time.
+func TestWritesBesideTooSlowRead(t *testing.T) {
+	withDistantReader(t, 300*time.Millisecond, func(t *testing.T, writer, reader *client.Client) {
+		const readTime = 30 * time.Second
+		ctx, cancel := context.WithTimeout(t.Context(), readTime)
+		defer cancel()
+		var writers sync.WaitGroup
+		defer writers.Wait()
+		for i := range 8 {
+			writers.Go(func() {
+				var waited time.Duration
+				for ; ctx.Err() == nil; time.Sleep(200 * time.Millisecond) {
+					began := time.Now()
+					if _, err := writer.Put(t.Context(), fmt.Sprint("hot/", i), nil); err != nil {
+						t.Error(err)
+					}
+					waited += time.Since(began)
+				}
+				if waited > readTime/2 {
+					t.Errorf("writer %d has waited for %v of %v", i, waited, readTime)
+				}
+			})
+		}
+		if _, err := reader.Count(ctx, client.Prefix("hot/")); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("the count returned %v, want that it runs out of time", err)
+		}
+	})
+}
+
+// TestCancelledReadEndsHolds: whenever a read of several shards is cancelled, it delays no writes afterwards.
+func TestCancelledReadEndsHolds(t *testing.T) {
+	const latency = 40 * time.Millisecond
+	withDistantReader(t, latency, func(t *testing.T, writer, reader *client.Client) {
+		for readTime := latency / 2; readTime < 20*latency; readTime += latency {
+			ctx, cancel := context.WithTimeout(t.Context(), readTime)
+			var writers sync.WaitGroup
+			for i := range 8 {
+				writers.Go(func() {
+					for ; ctx.Err() == nil; time.Sleep(latency) {
+						checkInTime(t.Context(), t, "a write", 12*latency, func() error { // a whole attempt takes 10
+							_, err := writer.Put(t.Context(), fmt.Sprint("hot/", i), nil)
+							return err
+						})
+					}
+				})
+			}
+			if _, err := reader.Count(ctx, client.Prefix("hot/")); err != nil && !errors.Is(err, context.DeadlineExceeded) {
+				t.Error(err)
+			}
+			cancel()
+			writers.Wait()
+		}
+	})
+}
+
+// withDistantReader runs a test on a cluster of three shards. Only the messages from and to the reader have the latency.
+func withDistantReader(t *testing.T, latency time.Duration, test func(t *testing.T, writer, reader *client.Client)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		c := Start(t, Config{Shards: 3, Latency: time.Millisecond})
+		defer c.Close()
+		c.WaitReady(20*time.Second, c.Names()...)
+		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes
+		writer, reader := c.Connect("writer", client.Config{}), c.Connect("reader", client.Config{})
+		if _, err := reader.Count(t.Context()); err != nil { // connects to the leaders
+			t.Fatal(err)
+		}
+		for _, name := range c.Names() {
+			c.Net.SetLatency("reader", name, latency)
+			c.Net.SetLatency(name, "reader", latency)
+		}
+		test(t, writer, reader)
+	})
 }
 
 // TestHoldCoversQueuedWrites: during a hold, no key is written above the revision that the hold has returned. That includes
