@@ -3,7 +3,6 @@ package client
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -44,7 +43,7 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 	since := at
 	delayLimit := firstDelayLimit
 	var latch keyLatch
-	defer func() { latch.release(ctx, c) }()
+	defer func() { latch.release(ctx) }()
 	for attempt := 1; ; attempt++ {
 		began := time.Now()
 		var err error
@@ -60,7 +59,7 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 			c.cluster.ObserveReadRevision(at)
 			return nil
 		case errors.Is(err, ErrRevisionAhead): // the revision came from another node, and will arrive here soon
-			latch.release(ctx, c)
+			latch.release(ctx)
 			latch = keyLatch{}
 			if r.LastErr = err; notify.Pause(ctx, min(r.NextPause(), r.TimeLeft())) != nil || r.TimeLeft() <= 0 {
 				return r.TimeoutError()
@@ -86,7 +85,9 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 		var pause time.Duration
 		if elapsed := time.Since(began); elapsed > delayLimit {
 			if attempt > attemptsBeforeDelay {
-				pause = delayLimit // writers get half of the time, even if the read is too slow for any limit
+				// Pause for as long as the shards delayed writes. So even a read that is too slow for any limit leaves
+				// writers half of the time.
+				pause = delayLimit
 			}
 			delayLimit = min(latchTimeFactor*elapsed, maxLatchTime)
 		}
@@ -102,19 +103,16 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 // ids, or they could block one another. since is the highest revision that the client had seen before the first attempt.
 // With an error, it returns the latch, too, which the caller has to release.
 func (c *Client) delayWrites(ctx context.Context, rd *multiShardRead, since uint64, limit time.Duration) (keyLatch, error) {
-	latch := keyLatch{id: rand.Uint64() | 1}
+	latch := newKeyLatch()
 	for _, sh := range slices.SortedFunc(slices.Values(rd.shards), byID) {
-		latch.shards = append(latch.shards, sh) // the shard may have latched the keys even if its answer is lost
 		err := c.cluster.AskLeader(ctx, sh, func(ctx context.Context, t cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-			req := &kvdpb.HoldRequest{Header: t.Header, Hold: latch.id, Since: since, ForMs: uint32(limit.Milliseconds()), Patient: true}
+			req := &kvdpb.HoldRequest{Since: since, ForMs: uint32(limit.Milliseconds()), Patient: true}
 			if keys := rd.newConfirmRequest(sh); len(keys.Keys) > 0 {
 				req.Keys = keys.Keys
 			} else {
 				req.Ranges = []*kvdpb.KeyRange{{Start: keys.Start, End: keys.End}}
 			}
-			resp, err := t.KV.Hold(ctx, req)
-			latch.latestRevision = max(latch.latestRevision, resp.GetPresent())
-			return resp.GetHeader(), err
+			return latch.request(ctx, sh, t, req)
 		})
 		if err != nil {
 			return latch, err

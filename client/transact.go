@@ -32,7 +32,7 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 	ctx, cancel := context.WithDeadline(ctx, r.Deadline)
 	defer cancel()
 	next := nextTx{client: c, clusterEra: r.ClusterEra, seenRevision: c.cluster.Revision()}
-	defer func() { next.latch.release(ctx, c) }()
+	defer func() { next.latch.release(ctx) }()
 	for attempt := 1; ; attempt++ {
 		began := time.Now()
 		tx := next.newAttempt(ctx, attempt)
@@ -87,7 +87,7 @@ func (n *nextTx) newAttempt(ctx context.Context, attempt int) *Tx {
 // The next attempt latches its keys, unless the transaction only reads and has not failed often. If the keys cannot be
 // latched, latched is false, and the caller has to wait before the next attempt.
 func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, took time.Duration) (latched bool) {
-	n.latch.release(ctx, n.client)
+	n.latch.release(ctx)
 	n.latch = keyLatch{}
 	if n.seenRevision == 0 { // the client had seen no revision before
 		n.seenRevision = n.client.cluster.Revision()

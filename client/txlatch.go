@@ -6,6 +6,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
@@ -25,9 +26,22 @@ const (
 // keyLatch keeps others away from the keys of a transaction, or of a read of several shards, during an attempt. So one
 // that is overtaken again and again gets its turn before younger ones.
 type keyLatch struct {
-	id             uint64 // 0: there is no latch
-	shards         []*cluster.Shard
-	latestRevision uint64 // no write so far is above it
+	id             uint64                               // 0: there is no latch
+	leaders        map[*cluster.Shard]cluster.ShardConn // the node of each shard that was last asked for the latch
+	latestRevision uint64                               // no write so far is above it
+}
+
+func newKeyLatch() keyLatch {
+	return keyLatch{id: rand.Uint64() | 1, leaders: make(map[*cluster.Shard]cluster.ShardConn)}
+}
+
+// request asks the leader of a shard for the latch.
+func (h *keyLatch) request(ctx context.Context, sh *cluster.Shard, leader cluster.ShardConn, req *kvdpb.HoldRequest) (*kvdpb.ResponseHeader, error) {
+	h.leaders[sh] = leader // it may latch the keys even if its answer is lost
+	req.Header, req.Hold = leader.Header, h.id
+	resp, err := leader.KV.Hold(ctx, req)
+	h.latestRevision = max(h.latestRevision, resp.GetPresent())
+	return resp.GetHeader(), err
 }
 
 // latchKeys latches the keys that an attempt has read and would write. It latches one shard after another in the
@@ -40,25 +54,22 @@ func (c *Client) latchKeys(ctx context.Context, keys []span, since uint64, took 
 		return keyLatch{}
 	}
 	reqs := latchRequests(t, keys)
-	h := keyLatch{id: rand.Uint64() | 1}
+	h := newKeyLatch()
 	milli := uint32(min(max(latchTimeFactor*took, minLatchTime), maxLatchTime).Milliseconds())
 	for _, sh := range slices.SortedFunc(maps.Keys(reqs), byID) {
 		req := reqs[sh]
-		req.Hold, req.Exclusive, req.Patient, req.Since, req.ForMs = h.id, true, true, since, milli
-		h.shards = append(h.shards, sh) // the shard may have latched the keys even if its answer is lost
+		req.Exclusive, req.Patient, req.Since, req.ForMs = true, true, since, milli
 		locked := false
 		err := c.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-			req.Header = at.Header
-			resp, err := at.KV.Hold(ctx, req)
+			header, err := h.request(ctx, sh, at, req)
 			if detail, _ := cluster.NodeErrorFromStatus(err); detail.GetReason() == kvdpb.Reason_REASON_LOCKED {
 				locked = true // a retry would not help
 				return nil, nil
 			}
-			h.latestRevision = max(h.latestRevision, resp.GetPresent())
-			return resp.GetHeader(), err
+			return header, err
 		})
 		if err != nil || locked {
-			h.release(ctx, c)
+			h.release(ctx)
 			return keyLatch{}
 		}
 	}
@@ -73,23 +84,25 @@ func (h *keyLatch) releaseUnusedShards(ctx context.Context, c *Client, keys []sp
 		return
 	}
 	parts := latchRequests(t, keys)
-	left := keyLatch{id: h.id, shards: slices.DeleteFunc(slices.Clone(h.shards), func(sh *cluster.Shard) bool { return parts[sh] != nil })}
-	left.release(ctx, c)
+	maps.DeleteFunc(h.leaders, func(sh *cluster.Shard, _ cluster.ShardConn) bool { return parts[sh] != nil })
+	h.release(ctx)
 }
 
-// release releases the latch.
-func (h *keyLatch) release(ctx context.Context, c *Client) {
-	if h.id == 0 || len(h.shards) == 0 {
+// release releases the latch. It does not look for the current leaders: only the nodes that were asked can have the latch,
+// and on a slow network there is no time for a second request.
+func (h *keyLatch) release(ctx context.Context) {
+	if len(h.leaders) == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
 	defer cancel()
-	_ = forEachShard(h.shards, func(sh *cluster.Shard, _ func() bool) error { // if this fails, the latch expires
-		return c.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-			resp, err := at.KV.Hold(ctx, &kvdpb.HoldRequest{Header: at.Header, Hold: h.id})
-			return resp.GetHeader(), err
+	var releases sync.WaitGroup
+	for _, leader := range h.leaders {
+		releases.Go(func() {
+			_, _ = leader.KV.Hold(ctx, &kvdpb.HoldRequest{Header: leader.Header, Hold: h.id}) // if this fails, the latch expires
 		})
-	})
+	}
+	releases.Wait()
 }
 
 // latchRequests returns the keys to latch in each shard.

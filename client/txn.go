@@ -280,7 +280,7 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 		}
 		hold := c.latchKeys(ctx, keys, since, time.Since(began))
 		if hold.id == 0 && notify.Pause(ctx, r.NextPause()) != nil || r.TimeLeft() <= 0 {
-			hold.release(ctx, c)
+			hold.release(ctx)
 			return res, r.TimeoutError()
 		}
 		began = time.Now()
@@ -288,7 +288,7 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 		if err == nil {
 			hold.releaseUnusedShards(ctx, c, keys)
 		} else {
-			hold.release(ctx, c)
+			hold.release(ctx)
 		}
 	}
 	return res, err

@@ -52,9 +52,6 @@ func (s *service) takeHold(ctx context.Context, req *kvdpb.HoldRequest) (*shard.
 		return nil, err
 	}
 	if n == 0 {
-		if r.Leadership() == nil { // only the leader has holds
-			return r, r.NotLeader()
-		}
 		r.ReleaseKeys(req.Hold)
 		return r, nil
 	}
@@ -69,7 +66,7 @@ func (s *service) takeHold(ctx context.Context, req *kvdpb.HoldRequest) (*shard.
 		AlwaysWaits: req.Patient, Duration: time.Duration(req.ForMs) * time.Millisecond,
 	}
 	if readOnly {
-		return r, s.holdReadOnly(ctx, c, r, h)
+		return r, s.holdReadOnly(ctx, c, r, h, req.Exclusive)
 	}
 	_, err = r.HoldKeys(ctx, h)
 	return r, err

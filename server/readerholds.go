@@ -18,9 +18,9 @@ import (
 const (
 	// maxReaderTimeSlice bounds a time slice. A read of several shards needs a few milliseconds of it.
 	maxReaderTimeSlice = 250 * time.Millisecond
-	// enoughSliceTime is how much of a slice must be left for a longer hold to join it. That hold ends with the slice. If it
-	// waited for a whole slice instead, the reads of one user would run one at a time.
-	enoughSliceTime = 50 * time.Millisecond
+	// minSliceTimeToJoin is how much of a slice must be left for the longer hold of a read to join it. That hold ends with the
+	// slice. If it waited for a whole slice instead, the reads of one user would run one at a time.
+	minSliceTimeToJoin = 50 * time.Millisecond
 	// maxReaderHolds bounds the holds that a user has in a shard or waits for.
 	maxReaderHolds = 64
 )
@@ -49,10 +49,10 @@ func (s *readerTimeSlice) isIdle(now time.Time) bool {
 }
 
 // holdReadOnly takes a hold in the caller's next time slice.
-func (s *service) holdReadOnly(ctx context.Context, c *caller, r *shard.Replica, h replica.KeyHold) error {
+func (s *service) holdReadOnly(ctx context.Context, c *caller, r *shard.Replica, h replica.KeyHold, forTxn bool) error {
 	h.Duration = min(h.Duration, maxReaderTimeSlice)
 	key := readerKey{c.user.ID, r.ID()}
-	end, err := s.readerHolds.acquire(ctx, key, h.Duration)
+	end, err := s.readerHolds.acquire(ctx, key, h.Duration, forTxn)
 	if err != nil {
 		return err
 	}
@@ -77,7 +77,10 @@ func (s *service) holdReadOnly(ctx context.Context, c *caller, r *shard.Replica,
 
 // acquire waits for a time slice with enough time left for a hold, and returns when the slice ends. The caller calls release
 // when the hold is over.
-func (h *readerHolds) acquire(ctx context.Context, key readerKey, hold time.Duration) (end time.Time, err error) {
+func (h *readerHolds) acquire(ctx context.Context, key readerKey, hold time.Duration, forTxn bool) (end time.Time, err error) {
+	if !forTxn { // a transaction gets all its time, because another attempt would run the program's function again
+		hold = min(hold, minSliceTimeToJoin)
+	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	now := time.Now()
@@ -101,7 +104,7 @@ func (h *readerHolds) acquire(ctx context.Context, key readerKey, hold time.Dura
 		if s.activeHolds == 0 && !paused {
 			s.start = now
 		}
-		if end = s.start.Add(maxReaderTimeSlice); !paused && !now.Add(min(hold, enoughSliceTime)).After(end) {
+		if end = s.start.Add(maxReaderTimeSlice); !paused && !now.Add(hold).After(end) {
 			s.activeHolds++
 			return end, nil
 		}

@@ -6,15 +6,15 @@ import (
 	"time"
 )
 
-// TestLongHoldsShareTimeSlice: holds that ask for a whole slice join the one that has begun, and end with it. One that comes
-// too late waits for the end of the pause.
+// TestLongHoldsShareTimeSlice: reads that ask for a whole slice join the one that has begun, and end with it. A read that
+// comes too late waits for the next slice, and so does a transaction.
 func TestLongHoldsShareTimeSlice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var holds readerHolds
 		key, began := readerKey{user: 1, shard: 1}, time.Now()
-		checkHold := func(wantStart, wantEnd time.Duration) {
+		checkHold := func(forTxn bool, wantStart, wantEnd time.Duration) {
 			t.Helper()
-			end, err := holds.acquire(t.Context(), key, maxReaderTimeSlice)
+			end, err := holds.acquire(t.Context(), key, maxReaderTimeSlice, forTxn)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -23,10 +23,12 @@ func TestLongHoldsShareTimeSlice(t *testing.T) {
 			}
 			time.AfterFunc(time.Until(end), func() { holds.release(key) })
 		}
-		checkHold(0, maxReaderTimeSlice)
-		time.Sleep(maxReaderTimeSlice - enoughSliceTime)
-		checkHold(maxReaderTimeSlice-enoughSliceTime, maxReaderTimeSlice)
+		checkHold(false, 0, maxReaderTimeSlice)
+		time.Sleep(maxReaderTimeSlice - minSliceTimeToJoin)
+		checkHold(false, maxReaderTimeSlice-minSliceTimeToJoin, maxReaderTimeSlice)
 		time.Sleep(time.Millisecond)
-		checkHold(2*maxReaderTimeSlice, 3*maxReaderTimeSlice)
+		checkHold(false, 2*maxReaderTimeSlice, 3*maxReaderTimeSlice)
+		time.Sleep(time.Millisecond)
+		checkHold(true, 4*maxReaderTimeSlice, 5*maxReaderTimeSlice)
 	})
 }

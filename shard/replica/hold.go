@@ -31,8 +31,8 @@ type KeyHold struct {
 }
 
 // HoldKeys excludes others until ReleaseKeys is called or h.Duration has passed. It only makes a retry likely to
-// succeed, because the next leader does not know about the hold. For the same reason it need not be exact: a write that is
-// accepted just as the hold begins may still happen during it. over is closed when the hold has ended.
+// succeed, because the next leader does not know about the hold. Also, a write that is accepted just as the hold begins may
+// still happen during it. over is closed when the hold has ended.
 //
 // It fails with latch.ErrLocked if others exclude the hold for too long, with ErrOverloaded if too many requests wait, or
 // with the same errors as CloseRevision.

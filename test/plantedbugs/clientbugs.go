@@ -15,10 +15,10 @@ var clientBugs = []bug{
 			- pause = delayLimit
 			+ if !BUG { pause = delayLimit }`}}},
 	{"failed-read-keeps-holds", "A read of several shards that fails does not release its holds.",
-		testRun{pkg: "test/sim", pattern: "^TestCancelledReadEndsHolds$", wantMessage: "a write took"}, []edit{{"client", `
+		testRun{pkg: "test/sim", pattern: "^TestTimedOutReadEndsHolds$", wantMessage: "a write took"}, []edit{{"client", `
 			  var latch keyLatch
-			- defer func() { latch.release(ctx, c) }()
-			+ defer func() { if !BUG { latch.release(ctx, c) } }()`}}},
+			- defer func() { latch.release(ctx) }()
+			+ defer func() { if !BUG { latch.release(ctx) } }()`}}},
 	{"hold-ignores-queue", "Writes that wait for the log when a hold begins get revisions above that of the hold.",
 		testRun{pkg: "test/sim", pattern: "^TestHoldCoversQueuedWrites$", wantMessage: "written during hold"}, []edit{{"shard/replica", `
 			  queued := conflictingProposals(r.proposer.queue.proposals(), held)

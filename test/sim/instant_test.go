@@ -151,20 +151,20 @@ func TestWritesBesideTooSlowRead(t *testing.T) {
 					}
 					waited += time.Since(began)
 				}
-				if waited > readTime/2 {
-					t.Errorf("writer %d has waited for %v of %v", i, waited, readTime)
+				if waited < time.Second || waited > readTime/2 {
+					t.Errorf("writer %d has waited for %v of %v, want between 1s and half of it", i, waited, readTime)
 				}
 			})
 		}
 		if _, err := reader.Count(ctx, client.Prefix("hot/")); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("the count returned %v, want that it runs out of time", err)
+			t.Errorf("the count returned %v, want a deadline error", err)
 		}
 	})
 }
 
-// TestCancelledReadEndsHolds: whenever a read of several shards is cancelled, it delays no writes afterwards.
-func TestCancelledReadEndsHolds(t *testing.T) {
-	const latency = 40 * time.Millisecond
+// TestTimedOutReadEndsHolds: at whichever step a read of several shards runs out of time, it delays no writes afterwards.
+func TestTimedOutReadEndsHolds(t *testing.T) {
+	const latency = 100 * time.Millisecond // a round trip is longer than the client waits for a release
 	withDistantReader(t, latency, func(t *testing.T, writer, reader *client.Client) {
 		for readTime := latency / 2; readTime < 20*latency; readTime += latency {
 			ctx, cancel := context.WithTimeout(t.Context(), readTime)
