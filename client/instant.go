@@ -99,9 +99,9 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 	}
 }
 
-// delayWrites makes the shards delay writes to what is read, for at most limit. All latches are taken in the order of shard
-// ids, or they could block one another. since is the highest revision that the client had seen before the first attempt.
-// With an error, it returns the latch, too, which the caller has to release.
+// delayWrites asks each shard to delay writes to the keys of a read. The delay ends after limit at the latest. It asks the
+// shards in the order of their ids, so that two clients cannot deadlock. since is the highest revision that the client had
+// seen before the first attempt. The caller must release the latch, even after an error.
 func (c *Client) delayWrites(ctx context.Context, rd *multiShardRead, since uint64, limit time.Duration) (keyLatch, error) {
 	latch := newKeyLatch()
 	for _, sh := range slices.SortedFunc(slices.Values(rd.shards), byID) {

@@ -23,8 +23,8 @@ const (
 	releaseTimeout = 100 * time.Millisecond
 )
 
-// keyLatch keeps others away from the keys of a transaction, or of a read of several shards, during an attempt. So one
-// that is overtaken again and again gets its turn before younger ones.
+// keyLatch keeps other clients away from some keys during one attempt. Transactions and reads of several shards take a
+// latch when writers keep overtaking them. They then get their turn before younger calls.
 type keyLatch struct {
 	id             uint64                               // 0: there is no latch
 	leaders        map[*cluster.Shard]cluster.ShardConn // the node of each shard that was last asked for the latch
@@ -89,7 +89,8 @@ func (h *keyLatch) releaseUnusedShards(ctx context.Context, c *Client, keys []sp
 }
 
 // release releases the latch. It does not look for the current leaders: only the nodes that were asked can have the latch,
-// and on a slow network there is no time for a second request.
+// and on a slow network there is no time for a second request. For the same reason it sends all requests at once, which
+// forEachShard would not do.
 func (h *keyLatch) release(ctx context.Context) {
 	if len(h.leaders) == 0 {
 		return

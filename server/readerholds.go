@@ -18,8 +18,8 @@ import (
 const (
 	// maxReaderTimeSlice bounds a time slice. A read of several shards needs a few milliseconds of it.
 	maxReaderTimeSlice = 250 * time.Millisecond
-	// minSliceTimeToJoin is how much of a slice must be left for the longer hold of a read to join it. That hold ends with the
-	// slice. If it waited for a whole slice instead, the reads of one user would run one at a time.
+	// minSliceTimeToJoin is enough time for a read to join a running slice, even if it asked for more. Its hold ends with
+	// the slice. If each slow read waited for a whole slice, the reads of one user would run one at a time.
 	minSliceTimeToJoin = 50 * time.Millisecond
 	// maxReaderHolds bounds the holds that a user has in a shard or waits for.
 	maxReaderHolds = 64

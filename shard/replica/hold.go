@@ -57,9 +57,9 @@ func (r *Replica) HoldKeys(ctx context.Context, h KeyHold) (over <-chan struct{}
 	return over, nil
 }
 
-// awaitQueuedWrites waits until the groups that conflict with a new hold have left the proposer's queue, or until the hold is
-// over. They were accepted before the hold began. Without this wait, they would get revisions above the one that the hold's
-// client reads at.
+// awaitQueuedWrites waits for writes of the held keys that were already queued when the hold began. It returns when they
+// have left the proposer's queue, or when the hold is over. Without this wait, they would get their revisions after the
+// client has chosen its own, and the client would have to read again.
 func (r *Replica) awaitQueuedWrites(ctx context.Context, held []conflict.Access, over <-chan struct{}) error {
 	queued := conflictingProposals(r.proposer.queue.proposals(), held)
 	defer CallOf(ctx).beginStep(StepAwaitTurn)()
