@@ -147,7 +147,9 @@ func TestDeadNode(t *testing.T) {
 // nodes can still reach them, so they must keep their replicas, however long that lasts.
 func TestCutOffPlanner(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := Start(t, Config{Nodes: 5, Shards: 5, PrintLogs: testing.Verbose()})
+		// A planner that takes a healthy replica for dead begins and undoes its replacement again and again. Without
+		// latency, that takes no virtual time, and the test would never wake up to see it.
+		c := Start(t, Config{Nodes: 5, Shards: 5, Latency: time.Millisecond, PrintLogs: testing.Verbose()})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		if err := c.ensureOperator().SetHealAfter(timeoutContext(t, recoverTimeout)); err != nil {
@@ -169,6 +171,9 @@ func TestCutOffPlanner(t *testing.T) {
 		}
 		before := placement()
 		planner := slices.Index(c.Names(), c.leaderOfShard(0))
+		// A replacement that was undone leaves the placement as it was, but has used a replica number.
+		lastReplica := func() uint64 { return c.Node(c.Names()[planner]).Map().LastReplica }
+		lastBefore := lastReplica()
 		for i := 1; i < 5; i++ {
 			c.Net.Heal()
 			time.Sleep(quietTime)
@@ -178,6 +183,9 @@ func TestCutOffPlanner(t *testing.T) {
 				time.Sleep(time.Second)
 				if now := placement(); !maps.EqualFunc(now, before, slices.Equal) {
 					t.Fatalf("%s cannot reach %s and %s, and has a replica replaced: %v, before %v", name, one, other, now, before)
+				}
+				if added := lastReplica() - lastBefore; added > 0 {
+					t.Fatalf("%s cannot reach %s and %s, and has a replica replaced for a moment: %d were added", name, one, other, added)
 				}
 			}
 		}
