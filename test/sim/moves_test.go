@@ -124,3 +124,64 @@ func TestMovePause(t *testing.T) {
 		}
 	})
 }
+
+// TestMoveWaitsForHistory fills a disk of the old owner while slots are copied, so that it drops the history that the copy
+// needs. The copy starts again once the new owner has dropped the history of the first attempt: by itself, or earlier if
+// an operator compacts.
+func TestMoveWaitsForHistory(t *testing.T) {
+	for name, compact := range map[string]bool{"by itself": false, "after compact": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { testMoveWaitsForHistory(t, compact) })
+		})
+	}
+}
+
+func testMoveWaitsForHistory(t *testing.T, compact bool) {
+	const diskSize, keys, history, margin = 1 << 30, 400, 90 * time.Second, 30 * time.Second
+	var pieces atomic.Int64
+	copied := make(chan struct{})
+	retention := shard.DefaultRetention
+	retention.History = history
+	c := Start(t, Config{
+		Nodes: 4, Shards: 2, Latency: time.Millisecond, Retention: retention,
+		DiskSizes: map[string]int64{"n4": diskSize}, // n4 has a replica of shard 2, but none of shard 1
+		OnTxnStep: func(_ string, step shard.TxnStep) {
+			if step == replica.StepCopied && pieces.Add(1) == 4 {
+				close(copied)
+				time.Sleep(margin) // the test fills the disk now
+			}
+		},
+	})
+	defer c.Close()
+	c.WaitReady(recoverTimeout, c.Names()...)
+	cl := c.Connect("app", client.Config{})
+	for i := range keys {
+		if _, err := cl.Put(timeoutContext(t, recoverTimeout), fmt.Sprint("key", i), make([]byte, 10<<10)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Remove: []uint32{2}}, false); err != nil {
+		t.Fatal(err)
+	}
+	<-copied
+	c.Occupy("n4", diskSize-8<<20)
+	time.Sleep(margin)
+	c.Occupy("n4", 0)
+	time.Sleep(5 * time.Second)
+	if m, err := cl.Members(timeoutContext(t, recoverTimeout)); err != nil || !check.WaitsForHistory(m) {
+		t.Fatalf("open moves are %+v, %v; want one that waits for history", m.Open, err)
+	}
+	limit := history + margin
+	if compact {
+		if _, err := cl.Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
+			t.Fatal(err)
+		}
+		limit = margin
+	}
+	if err := check.AwaitShards(timeoutContext(t, limit), cl, 1); err != nil {
+		t.Fatal(err)
+	}
+	if n, err := cl.Count(timeoutContext(t, recoverTimeout)); err != nil || n.Count != keys {
+		t.Errorf("%d keys, %v; want %d", n.Count, err, keys)
+	}
+}
