@@ -88,9 +88,9 @@ func (h *keyLatch) releaseUnusedShards(ctx context.Context, c *Client, keys []sp
 	h.release(ctx)
 }
 
-// release releases the latch. It does not look for the current leaders: only the nodes that were asked can have the latch,
-// and on a slow network there is no time for a second request. For the same reason it sends all requests at once, which
-// forEachShard would not do.
+// release releases the latch at the node of each shard that was asked last. If an earlier one has granted it and its answer
+// was lost, the latch expires there. release does not look for the current leaders, because on a slow network there is no
+// time for a second request. For the same reason it sends all requests at once, which forEachShard would not do.
 func (h *keyLatch) release(ctx context.Context) {
 	if len(h.leaders) == 0 {
 		return
