@@ -3,6 +3,7 @@ package zookeeper
 import (
 	"context"
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"os/exec"
@@ -68,7 +69,26 @@ func startZooKeeper(t *testing.T) string {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = server.Wait() }) // the end of the test's context has killed it
+	// While ZooKeeper starts, it may accept a connection and never answer. A client would wait for over a minute then.
+	for deadline := time.Now().Add(waitTimeout); !zooKeeperServes(addr); time.Sleep(100 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatalf("ZooKeeper at %s has not started", addr)
+		}
+	}
 	return addr
+}
+
+// zooKeeperServes reports whether a ZooKeeper server says within a second that it serves clients.
+func zooKeeperServes(addr string) bool {
+	conn, err := net.DialTimeout("tcp", addr, time.Second)
+	if err != nil {
+		return false
+	}
+	defer conn.Close()
+	_ = conn.SetDeadline(time.Now().Add(time.Second))
+	_, _ = io.WriteString(conn, "srvr") // after an error there is no answer
+	answer, _ := io.ReadAll(conn)
+	return strings.Contains(string(answer), "Mode: standalone")
 }
 
 // connect returns a client with a new session at one of the servers.
