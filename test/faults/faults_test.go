@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/test/check"
 	"github.com/kvd-io/kvd/test/check/cycles"
 	"github.com/kvd-io/kvd/test/cluster"
@@ -263,12 +262,9 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 // checkData compares the data of all nodes.
 func (x *faultTarget) checkData(t *testing.T) {
 	t.Helper()
-	cl := x.connect(client.Config{})
-	if x.joiners > 0 {
-		x.awaitMoveAfterHistory(t, cl)
-	}
 	ctx, cancel := context.WithTimeout(t.Context(), maxRecoveryTime)
 	defer cancel()
+	cl := x.connect(client.Config{})
 	dirs := map[string]string{}
 	for _, i := range x.joinedNodes() {
 		n := x.cluster.Node(i)
@@ -282,20 +278,6 @@ func (x *faultTarget) checkData(t *testing.T) {
 	if err := check.Replicas(ctx, cl); err != nil {
 		t.Error(err)
 	}
-}
-
-// awaitMoveAfterHistory gives the cluster more time if a move of slots waits for history, as in TestMoveWaitsForHistory of
-// test/sim. That happens if a disk gets full during the copy, and lasts as long as nodes keep history.
-func (x *faultTarget) awaitMoveAfterHistory(t *testing.T, cl *client.Client) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), shard.DefaultRetention.History)
-	defer cancel()
-	if m, err := cl.Members(ctx); err != nil || !check.WaitsForHistory(m) {
-		return
-	}
-	began := time.Now()
-	err := x.operator.AwaitHealed(ctx) // checkData fails if the move does not end after that
-	t.Logf("waited %v for a move that waits for history: %v", time.Since(began).Round(time.Second), err)
 }
 
 // repeatCommand returns the command that repeats the round.
