@@ -192,20 +192,25 @@ func TestHeartbeatsWriteNothing(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	const services = 50
-	// A check that expires does cause writes. On a busy machine, the registrations alone can take 10 s.
-	const service = `{"Name":"s%d","Check":{"TTL":"10m","Status":"passing"}}`
 	for i := range services {
-		a.put(t, "/agent/service/register", fmt.Sprintf(service, i))
-	}
-	before := a.Replica("{consul/dc1}").Applied
-	for round := range 20 {
-		for i := range services {
-			a.put(t, fmt.Sprintf("/agent/check/pass/service:s%d?note=%d", i, round), "")
-			a.put(t, "/agent/service/register", fmt.Sprintf(service, i))
+		a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"s%d","Check":{"TTL":"10s","Status":"passing"}}`, i))
+		// On a busy machine, all registrations together can outlast the TTL. So renew the earlier checks meanwhile.
+		for earlier := i % 10; earlier < i; earlier += 10 {
+			a.put(t, fmt.Sprintf("/agent/check/pass/service:s%d", earlier), "")
 		}
 	}
+	before := a.Replica("{consul/dc1}").Applied
+	var slowestRound time.Duration
+	for round := range 20 {
+		began := time.Now()
+		for i := range services {
+			a.put(t, fmt.Sprintf("/agent/check/pass/service:s%d?note=%d", i, round), "")
+			a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"s%d","Check":{"TTL":"10s","Status":"passing"}}`, i))
+		}
+		slowestRound = max(slowestRound, time.Since(began))
+	}
 	if wrote := a.Replica("{consul/dc1}").Applied - before; wrote > services/2 {
-		t.Errorf("%d heartbeats have caused %d log entries", 20*services, wrote)
+		t.Errorf("%d heartbeats have caused %d log entries; the slowest round took %v, with a TTL of 10s", 20*services, wrote, slowestRound)
 	}
 }
 
