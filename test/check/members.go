@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -24,12 +23,6 @@ const membersPause = 200 * time.Millisecond
 // describe a shard: it may be hot, or it was removed and waits for late retries.
 func PendingMoves(m client.Members) []client.Move {
 	return slices.DeleteFunc(m.Open, func(w client.Move) bool { return w.From == "" && w.To == "" && w.ToShard == 0 })
-}
-
-// WaitsForHistory reports whether a copy of slots cannot start until the new owner has dropped the history of an earlier
-// one.
-func WaitsForHistory(m client.Members) bool {
-	return slices.ContainsFunc(m.Open, func(w client.Move) bool { return strings.Contains(w.Why, "still has old data of the slots") })
 }
 
 // Placement returns nil if each shard has exactly the replicas that it should have. A dead node may keep its place in

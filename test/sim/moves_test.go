@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -168,7 +169,8 @@ func testMoveWaitsForHistory(t *testing.T, compact bool) {
 	time.Sleep(margin)
 	c.Occupy("n4", 0)
 	time.Sleep(5 * time.Second)
-	if m, err := cl.Members(timeoutContext(t, recoverTimeout)); err != nil || !check.WaitsForHistory(m) {
+	waitsForHistory := func(w client.Move) bool { return strings.Contains(w.Why, "still has old data of the slots") }
+	if m, err := cl.Members(timeoutContext(t, recoverTimeout)); err != nil || !slices.ContainsFunc(m.Open, waitsForHistory) {
 		t.Fatalf("open moves are %+v, %v; want one that waits for history", m.Open, err)
 	}
 	limit := history + margin
