@@ -164,7 +164,11 @@ func testMoveWaitsForHistory(t *testing.T, compact bool) {
 	if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Remove: []uint32{2}}, false); err != nil {
 		t.Fatal(err)
 	}
-	<-copied
+	select {
+	case <-copied:
+	case <-time.After(recoverTimeout):
+		t.Fatalf("%d pieces were copied within %v; want 4", pieces.Load(), recoverTimeout)
+	}
 	c.Occupy("n4", diskSize-8<<20)
 	time.Sleep(margin)
 	c.Occupy("n4", 0)
