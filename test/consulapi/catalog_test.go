@@ -194,7 +194,8 @@ func TestHeartbeatsWriteNothing(t *testing.T) {
 	const services = 50
 	for i := range services {
 		a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"s%d","Check":{"TTL":"10s","Status":"passing"}}`, i))
-		// On a busy machine, all registrations together can outlast the TTL. So renew the earlier checks meanwhile.
+		// On a busy machine, all registrations together can outlast the TTL. So renew the earlier checks meanwhile,
+		// each after every tenth registration.
 		for earlier := i % 10; earlier < i; earlier += 10 {
 			a.put(t, fmt.Sprintf("/agent/check/pass/service:s%d", earlier), "")
 		}

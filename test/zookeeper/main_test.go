@@ -78,7 +78,8 @@ func startZooKeeper(t *testing.T) string {
 	return addr
 }
 
-// zooKeeperServes reports whether a ZooKeeper server says within a second that it serves clients.
+// zooKeeperServes reports whether a ZooKeeper server says within a second that it serves clients. zk.FLWSrvr asks
+// the same, but cannot parse the answer of this server.
 func zooKeeperServes(addr string) bool {
 	conn, err := net.DialTimeout("tcp", addr, time.Second)
 	if err != nil {
