@@ -34,7 +34,7 @@ dist: ## build archives and Debian packages of all systems into dist/ (on Debian
 run: build ## build and start a one-node cluster in ./kvd-data (Ctrl-C stops it); KVD_CLUSTER_PORT=8400 for other ports
 	./bin/kvd dev --port $${KVD_CLUSTER_PORT:-7400}
 
-# The test tiers, which docs/TESTING.md describes. In each list, the slowest packages go first, so that no core idles at the end.
+# The test tiers, which docs/internals/testing.md describes. In each list, the slowest packages go first, so that no core idles at the end.
 HEAVY_PACKAGES := ./test/e2e/process ./test/integration/sim ./test/integration/client ./test/e2e/faults ./shard \
 	./test/integration/alerts ./test/harness/check/cycles ./test/harness/history ./test/harness/disk
 COMPONENT_PACKAGES := ./store ./shard/planner ./server ./test/integration/etcdapi ./test/integration/consulapi ./shard/raftlog \

@@ -30,7 +30,7 @@ x-settings: &settings
   KVD_LISTEN_CLIENT: ":7400"
   KVD_LISTEN_PEER: ":7401"
   KVD_LISTEN_HTTP: ":7402"
-  KVD_LISTEN_ETCD: ":2379" # for etcd clients: docs/ETCD.md
+  KVD_LISTEN_ETCD: ":2379" # for etcd clients: docs/compatibility/etcd.md
   KVD_CLUSTER_KEY_FILE: /etc/kvd/cluster.key
   KVCTL_CA: /etc/kvd/cluster.crt
 

@@ -1,6 +1,6 @@
 // Package docs embeds what the product shows of the manual.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package docs
 
 import (
@@ -10,7 +10,7 @@ import (
 	"strings"
 )
 
-//go:embed ALERTS.md
+//go:embed operations/alerts.md
 var alerts string
 
 // Alert is what the manual says of an alert.

@@ -32,5 +32,5 @@
 //   - It is not understood, because it is damaged or needs a newer version. The replica stops before it, because otherwise
 //     its state would differ from that of the other replicas.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package fsm

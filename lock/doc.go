@@ -44,5 +44,5 @@
 // concurrently with it. Goroutines that wait for a change are woken by Publish, once the entry's
 // writes can be read.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package lock

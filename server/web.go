@@ -52,7 +52,7 @@ func (n *Node) guardAPI(web http.Handler) http.Handler {
 			n.auth.recordPlaintextLogin(n.auth.httpLogin(r), false)
 		}
 		if r.TLS == nil && r.Header.Get(authorizationHeader) != "" && !n.isLocal(r) {
-			writeAPIError(w, r, http.StatusForbidden, "a login may only be sent over TLS, because others could read it: see docs/SECURITY.md")
+			writeAPIError(w, r, http.StatusForbidden, "a login may only be sent over TLS, because others could read it: see docs/operations/security.md")
 			return
 		}
 		web.ServeHTTP(w, r)

@@ -10,5 +10,5 @@
 // records to this node. peerclient.go calls the leaders of other shards. disk.go refuses new data while disks are
 // nearly full.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package shard

@@ -65,5 +65,5 @@
 //  6. The data file is replaced only by renaming a complete and synced file over it. The applied index never decreases.
 //  7. After the first disk error, or the first damaged record, every method returns ErrFailed.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package store

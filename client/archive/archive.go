@@ -18,7 +18,7 @@
 //
 // [Archive.Create] writes a base, [Archive.Follow] keeps an archive up to date, and [Archive.Restore] fills a new cluster.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package archive
 
 import (

@@ -10,7 +10,7 @@
 //	    tls-dir: ~/certs/alice    # or ca: FILE, without a client certificate
 //	    token-file: prod.token    # relative to the folder of this file
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package contexts
 
 import (

@@ -3,7 +3,7 @@
 // [Run] watches the cluster, has it keep the history that the sink still needs, and retries after failures. If the
 // cluster no longer has that history, or was rolled back to an earlier state, the sink starts over.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package follow
 
 import (

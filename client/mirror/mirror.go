@@ -8,7 +8,7 @@
 // One transaction cannot write both the keys of other APIs, etcd's or Consul's, and ordinary keys. So these keys are
 // partitions, each with transactions and a cursor of its own.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package mirror
 
 import (

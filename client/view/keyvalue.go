@@ -1,7 +1,7 @@
 // Package view has the JSON objects that kvctl and the HTTP API print, and parses the transactions that both accept.
 // Users' scripts rely on the names of the fields, so fields are added and never changed.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package view
 
 import (

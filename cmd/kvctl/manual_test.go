@@ -13,7 +13,7 @@ import (
 )
 
 // jsonPage is the page of the manual that lists the fields of JSON output.
-const jsonPage = "../../docs/JSON.md"
+const jsonPage = "../../docs/reference/json.md"
 
 // jsonAnswer is the JSON output of a command.
 type jsonAnswer struct {
@@ -173,6 +173,6 @@ func TestJSONPage(t *testing.T) {
 			t.Fatal(err)
 		}
 	default:
-		t.Error("docs/JSON.md differs from what kvctl prints: run MANUAL=write go test ./cmd/kvctl -run JSONPage")
+		t.Error("docs/reference/json.md differs from what kvctl prints: run MANUAL=write go test ./cmd/kvctl -run JSONPage")
 	}
 }

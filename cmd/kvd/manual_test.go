@@ -7,7 +7,7 @@ import (
 )
 
 // settingsPage is the page of the manual with all settings.
-const settingsPage = "../../docs/SETTINGS.md"
+const settingsPage = "../../docs/reference/settings.md"
 
 // settingGroups are the headings of that page, by the first setting under each.
 var settingGroups = map[string]string{
@@ -65,6 +65,6 @@ func TestSettingsPage(t *testing.T) {
 			t.Fatal(err)
 		}
 	default:
-		t.Error("docs/SETTINGS.md differs from the settings of 'kvd start': run MANUAL=write go test ./cmd/kvd -run SettingsPage")
+		t.Error("docs/reference/settings.md differs from the settings of 'kvd start': run MANUAL=write go test ./cmd/kvd -run SettingsPage")
 	}
 }

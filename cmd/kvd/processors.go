@@ -136,7 +136,7 @@ func sleep(ctx context.Context, d time.Duration) {
 const occupySyscallTime = 8 * time.Millisecond
 
 // occupyProcessor is like sleep, but keeps one of the runtime's processors in system calls. This saves CPU time in
-// processes with few writes (see docs/BENCHMARKS.md): whenever all processors have been idle, the runtime's monitor thread
+// processes with few writes (see docs/internals/benchmarks.md): whenever all processors have been idle, the runtime's monitor thread
 // checks them every 20 us for a while, but with one in a system call it stays at every 10 ms. If there is work for the
 // occupied processor and no other one is free, the monitor takes it away.
 func occupyProcessor(ctx context.Context, d time.Duration) {

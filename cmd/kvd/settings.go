@@ -38,7 +38,7 @@ type options struct {
 
 // setting is a setting of kvd start. Its name is used for the flag (--data-dir), the environment variable (KVD_DATA_DIR),
 // and the key in the configuration file (data-dir). The table below is the only list of settings, from which
-// docs/SETTINGS.md is generated.
+// docs/reference/settings.md is generated.
 type setting struct {
 	name        string
 	kind        string // type of the value, as shown in the help

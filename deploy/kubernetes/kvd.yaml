@@ -4,7 +4,7 @@
 #   kubectl create secret generic kvd --from-file=cluster.key --from-file=cluster.crt
 #   kubectl apply -f deploy/kubernetes/kvd.yaml
 #
-# docs/DEPLOY.md says how to use the cluster, and how to scale it. Once new pods have joined, add them to
+# docs/operations/deployment.md says how to use the cluster, and how to scale it. Once new pods have joined, add them to
 # --initial-cluster. Scale down only after "kvctl node remove". The NetworkPolicy keeps the ports to this
 # namespace, if your network applies policies.
 apiVersion: v1
@@ -74,7 +74,7 @@ spec:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # Two nodes on one machine would fail together. With fewer machines than pods: docs/DEPLOY.md
+      # Two nodes on one machine would fail together. With fewer machines than pods: docs/operations/deployment.md
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -98,7 +98,7 @@ spec:
             - --listen-client=:7400
             - --listen-peer=:7401
             - --listen-http=:7402
-            - --listen-etcd=:2379 # for etcd clients: docs/ETCD.md
+            - --listen-etcd=:2379 # for etcd clients: docs/compatibility/etcd.md
             - --advertise-client=$(POD).kvd.$(NAMESPACE).svc:7400
             - --advertise-peer=$(POD).kvd.$(NAMESPACE).svc:7401
             - --advertise-http=$(POD).kvd.$(NAMESPACE).svc:7402
@@ -145,7 +145,7 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: kvd}
-              - secret: {name: kvd-operator, optional: true} # docs/DEPLOY.md says how to make it
+              - secret: {name: kvd-operator, optional: true} # docs/operations/deployment.md says how to make it
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -1,6 +1,6 @@
 # An example: what Prometheus needs to watch a cluster of three nodes. The targets are the nodes'
 # HTTP ports (--listen-http). ca_file is the cluster's CA: ca.crt, or cluster.crt beside its key.
-# credentials_file has the token of a user with the role view (docs/SECURITY.md). Without rights an empty file will do.
+# credentials_file has the token of a user with the role view (docs/operations/security.md). Without rights an empty file will do.
 global:
   scrape_interval: 15s
 

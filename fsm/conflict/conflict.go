@@ -7,7 +7,7 @@
 // write to the keys of a prepared transaction, package shard to make later transactions
 // wait.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package conflict
 
 import (

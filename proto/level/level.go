@@ -1,8 +1,8 @@
 // Package level names the feature levels of a cluster. Each constant is the lowest level at which all nodes support a
-// feature. Below this level, the feature is not used. See docs/FORMATS.md. 'kvctl upgrade status' describes each level to
+// feature. Below this level, the feature is not used. See docs/internals/formats.md. 'kvctl upgrade status' describes each level to
 // operators (cmd/kvctl/internal/cluster/upgrade.go).
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package level
 
 const (

@@ -5,5 +5,5 @@
 // a counter. It stays below 2^53 until 2089, so that JSON and JavaScript carry it exactly. The
 // scheme follows Kulkarni et al., "Logical Physical Clocks" (2014).
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package revision

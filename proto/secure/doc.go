@@ -16,5 +16,5 @@
 //
 // Package socket tunes connections before TLS is added.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package secure

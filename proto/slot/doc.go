@@ -2,5 +2,5 @@
 // shards. [Of] gives the slot of a key, and [Set] is a set of slots. The mapping is part of the wire
 // and disk formats, so it must never change.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package slot

@@ -8,5 +8,5 @@
 // A line has the names of users, keys and locks. It never has a value, a token, or anything else with which its reader could
 // act as somebody else.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package audit

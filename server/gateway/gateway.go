@@ -1,7 +1,7 @@
 // Package gateway has what the APIs of other systems (etcd, Consul, HTTP) share: it finds out who calls, and keeps a
 // client of the cluster for each login. So the nodes authorize and audit these calls like those of any other client.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package gateway
 
 import (

@@ -1,6 +1,6 @@
 // Package keys has what the services of a node and its watches both do with ranges and versions of keys.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package keys
 
 import (

@@ -12,5 +12,5 @@
 //
 // Package server has the other side: it receives the requests of clients, authorizes them, and implements [Shard].
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package watch

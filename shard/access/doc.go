@@ -7,5 +7,5 @@
 // A user may do whatever at least one grant of one role allows. No grant denies anything, so the order of grants and
 // roles never matters.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package access

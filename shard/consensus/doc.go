@@ -27,5 +27,5 @@
 //   - trim.go and backlog.go: when the log is cut. raftlogger.go and loglimiter.go: which of Raft's messages are
 //     logged.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package consensus

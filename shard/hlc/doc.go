@@ -11,5 +11,5 @@
 //     their readings ([Clock.ObservePeerClock]). A wall clock that is more than MaxAhead off the
 //     median of all is ignored, and the median is used in its place (peers.go).
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package hlc

@@ -23,7 +23,7 @@
 // Latches only save work, and decide nothing. Prepared parts are in the log, and the state
 // machine refuses every command that conflicts with them.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package latch
 
 import (

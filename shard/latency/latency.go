@@ -1,7 +1,7 @@
 // Package latency measures how long writes to a disk take, and decides whether the disk is slow. Two kinds of writes are
 // measured: those of a node to its own log, and the appends that a leader sends to its followers.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package latency
 
 import (

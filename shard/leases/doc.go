@@ -61,5 +61,5 @@
 //   - With an old cluster map, the lease's shard may ask the previous owner of a recorded slot to delete keys. That shard
 //     replies that the slot is not done, and the lease's shard asks again with a newer map.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package leases

@@ -5,7 +5,7 @@
 // Replicas that were created with the cluster, and all replicas of the first release, have
 // number 0.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package member
 
 import (

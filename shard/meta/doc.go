@@ -8,5 +8,5 @@
 // The package accesses the meta shard through the interface [Replica], and its node through [Config]. Package shard
 // distributes the records to all nodes.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package meta

@@ -33,5 +33,5 @@
 // entries are ideas of TiKV's raft-engine. The offset that tells damage from a torn end is
 // one of Pebble's record format.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package nodelog

@@ -5,7 +5,7 @@
 // what nodes and leaders report. All functions are pure, from reported state to decision, so a dry run calls the same
 // functions as the real change.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package planner
 
 import (

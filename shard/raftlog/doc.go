@@ -23,5 +23,5 @@
 //     because some node runs on an old copy of its data directory ([Log.CheckConflict]).
 //   - A log that has lost committed entries is recognised at the start ([Log.ResetIfBehind]).
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package raftlog

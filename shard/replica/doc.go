@@ -28,5 +28,5 @@
 // A replica sees its node through the interface [Host]. Leases and transactions have packages of their own, leases and
 // twophase. Both access a replica through an interface, which view.go implements.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package replica

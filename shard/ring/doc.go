@@ -6,5 +6,5 @@
 // Every node computes the placement from the list of shards ([New]). So the algorithm must never
 // change.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package ring

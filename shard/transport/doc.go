@@ -41,5 +41,5 @@
 // All numbers are little-endian. Length and checksum cover what follows them. Bodies are the
 // messages of package peerpb, or raw bytes of a snapshot. A frame has at most MaxFrameBytes.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package transport

@@ -43,5 +43,5 @@
 //     to prepare again.
 //   - The anchor has no quorum: its participants wait with their keys locked, because nobody else can decide.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package twophase

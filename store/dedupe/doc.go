@@ -16,5 +16,5 @@
 // The table is part of a replica's replicated state: its answers depend only on the calls that it
 // got. One goroutine uses it.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package dedupe

@@ -1,6 +1,6 @@
 // Package vfs is the file layer for everything on disk, so that tests can replace it.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package vfs
 
 import (

@@ -63,19 +63,19 @@ func TestDocRules(t *testing.T) {
 	for _, c := range []struct{ path, line, want string }{
 		{"README.md", strings.Repeat("é", maxLineLength), ""},
 		{"README.md", strings.Repeat("é", maxLineLength+1), "121 characters"},
-		{"docs/BENCHMARKS.md", "Measured on 2026-12-20.", ""},
-		{"docs/BENCHMARKS.md", "It was slower on 2026-12-20.", "2026-12-20"},
+		{"docs/internals/benchmarks.md", "Measured on 2026-12-20.", ""},
+		{"docs/internals/benchmarks.md", "It was slower on 2026-12-20.", "2026-12-20"},
 		{"README.md", "Measured on 2026-12-20.", "2026-12-20"},
 		{"README.md", "As of December 2026.", "December 2026"},
 		{"README.md", "Released is " + cluster.Releases[0] + ".", ""},
 		{"README.md", "Fixed in 0ca7959.", "0ca7959"},
-		{"docs/FORMATS.md", "| a field | 0ca7959 |", ""},
+		{"docs/internals/formats.md", "| a field | 0ca7959 |", ""},
 		{"README.md", "Revision 892740489347072, defaced.", ""},
 		{"README.md", "kvctl --endpoints 10.1.0.1 --ca cluster.crt --token-file my.token status", ""},
 		{"README.md", "kvctl --endpoints 10.1.0.1 --token-file my.token status", "no --ca"},
-		{"docs/GUIDE.md", "[rules](../CONTRIBUTING.md#contributing)", ""},
-		{"docs/GUIDE.md", "[rules](CONTRIBUTING.md)", "docs/CONTRIBUTING.md"},
-		{"docs/GUIDE.md", "[rules](../CONTRIBUTING.md#nothing)", "#nothing"},
+		{"docs/using/getting-started.md", "[rules](../../CONTRIBUTING.md#contributing)", ""},
+		{"docs/using/getting-started.md", "[rules](CONTRIBUTING.md)", "docs/using/CONTRIBUTING.md"},
+		{"docs/using/getting-started.md", "[rules](../../CONTRIBUTING.md#nothing)", "#nothing"},
 		{"README.md", "`TestDocs`, `client.Stale`, `Client.Put`, `client.Client.Put`, `client/doc.go`, `store`, `put KEY`", ""},
 		{"README.md", "`client.WithFence(lock, token)`, `ErrOutcomeUnknown`, `KVD_DATA_DIR`, `node.json`, `--data-dir DIR`, `fsm/*.go`", ""},
 		{"README.md", "`TestNothingOfTheKind`", "TestNothingOfTheKind"},
@@ -95,7 +95,7 @@ func TestDocRules(t *testing.T) {
 	}
 	stale := &repository{pages: []page{
 		{"README.md", figuresHeading + "\n| put | 6 times |\n| get | 7 times |\n"},
-		{"docs/BENCHMARKS.md", "| put | 5 | 6 times |\n| get | 8 times |\n"},
+		{"docs/internals/benchmarks.md", "| put | 5 | 6 times |\n| get | 8 times |\n"},
 	}}
 	if got := stale.checkFigures(); len(got) != 1 || !strings.Contains(got[0], "7 times") {
 		t.Errorf("headline figures: complaints %q, want one of 7 times", got)
@@ -168,7 +168,7 @@ var datePattern = regexp.MustCompile(
 	`\b20\d\d-[01]\d\b(-\d\d)?|\b(January|February|March|April|May|June|July|August|September|October|November|December) 20\d\d`)
 
 func checkDates(_ *repository, p page, line string) []string {
-	if p.path == "docs/BENCHMARKS.md" && strings.HasPrefix(line, "Measured on ") {
+	if p.path == "docs/internals/benchmarks.md" && strings.HasPrefix(line, "Measured on ") {
 		return nil
 	}
 	return datePattern.FindAllString(line, -1)
@@ -178,7 +178,7 @@ var hashPattern = regexp.MustCompile(`\b[0-9a-f]{7,40}\b`)
 
 // checkHashes accepts released commits, and the commits in the table of formats.
 func checkHashes(_ *repository, p page, line string) []string {
-	if p.path == "docs/FORMATS.md" && strings.HasPrefix(line, "|") {
+	if p.path == "docs/internals/formats.md" && strings.HasPrefix(line, "|") {
 		return nil
 	}
 	return slices.DeleteFunc(hashPattern.FindAllString(line, -1), func(s string) bool {
@@ -284,7 +284,7 @@ func checkNames(h *repository, _ page, line string) (wrong []string) {
 }
 
 // troubleshooting is the page with tables that start with messages of kvd.
-const troubleshooting = "docs/TROUBLESHOOTING.md"
+const troubleshooting = "docs/operations/troubleshooting.md"
 
 // checkMessages checks that kvd prints the messages in the first column of the tables in troubleshooting. It skips
 // texts without a space, because they may be names.
@@ -327,13 +327,13 @@ func (h *repository) hasFile(name string) bool {
 // figuresHeading is the heading of the README's section with benchmark results.
 const figuresHeading = "## How fast"
 
-// checkFigures checks that the README's figures are in docs/BENCHMARKS.md, in a row with the same first cell.
+// checkFigures checks that the README's figures are in docs/internals/benchmarks.md, in a row with the same first cell.
 func (h *repository) checkFigures() (wrong []string) {
 	rows := make(map[string][]string)
 	var section string
 	for _, p := range h.pages {
 		switch p.path {
-		case "docs/BENCHMARKS.md":
+		case "docs/internals/benchmarks.md":
 			for _, line := range strings.Split(p.text, "\n") {
 				if c := tableCells(line); len(c) > 0 {
 					rows[c[0]] = append(rows[c[0]], c[1:]...)
@@ -353,7 +353,7 @@ func (h *repository) checkFigures() (wrong []string) {
 		n++
 		for _, figure := range c[1:] {
 			if !slices.Contains(rows[c[0]], figure) {
-				wrong = append(wrong, fmt.Sprintf("README.md: %q of %q is not in that row of docs/BENCHMARKS.md", figure, c[0]))
+				wrong = append(wrong, fmt.Sprintf("README.md: %q of %q is not in that row of docs/internals/benchmarks.md", figure, c[0]))
 			}
 		}
 	}

@@ -28,7 +28,7 @@ func TestLayout(t *testing.T) {
 		}
 	}
 	for _, dir := range slices.Sorted(maps.Keys(misplaced)) {
-		t.Errorf("%s is outside the layout: utilities belong in internal, and docs/TESTING.md describes test", dir)
+		t.Errorf("%s is outside the layout: utilities belong in internal, and docs/internals/testing.md describes test", dir)
 	}
 }
 

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// packageTable has the packages in the table of docs/ARCHITECTURE.md, in its order.
+// packageTable has the packages in the table of docs/internals/architecture.md, in its order.
 type packageTable []string
 
 // rowOf returns the position of the package, or of the one above it if the table has no package below that one. It returns
@@ -28,7 +28,7 @@ func (p packageTable) rowOf(dir string) int {
 
 func readPackageTable(t *testing.T) (p packageTable) {
 	t.Helper()
-	text, err := os.ReadFile("../../docs/ARCHITECTURE.md")
+	text, err := os.ReadFile("../../docs/internals/architecture.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,7 +44,7 @@ func readPackageTable(t *testing.T) (p packageTable) {
 	return p
 }
 
-// TestPackageTable: the table in docs/ARCHITECTURE.md has all packages, and each imports only those after it. So the source
+// TestPackageTable: the table in docs/internals/architecture.md has all packages, and each imports only those after it. So the source
 // can be read from the end of the table, without a package that is not known yet.
 func TestPackageTable(t *testing.T) {
 	table := readPackageTable(t)

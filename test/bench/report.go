@@ -114,7 +114,7 @@ func printJSONLines[T any](w io.Writer, list []T) error {
 // all data that the servers read, so the figures depend on the disk.
 const minReportedFaults = 0.01
 
-// printTable prints the table of docs/BENCHMARKS.md. That page leaves out the column of aims, which is for developers.
+// printTable prints the table of docs/internals/benchmarks.md. That page leaves out the column of aims, which is for developers.
 func printTable(w io.Writer, list []comparison) error {
 	t := markdownTable{{"work", "etcd", "kvd", "ratio", "aim", "p99 etcd, kvd", "CPU us/op etcd, kvd"}}
 	for _, c := range list {

@@ -83,7 +83,7 @@ func (r *scaleResults) missedAims(rows []scaleRow) (missed []string) {
 	return missed
 }
 
-// printTable prints a table for each system, because one for both would be too wide for docs/BENCHMARKS.md.
+// printTable prints a table for each system, because one for both would be too wide for docs/internals/benchmarks.md.
 func (r *scaleResults) printTable(w io.Writer, clusters []scaleCluster, rows []scaleRow) error {
 	fmt.Fprintf(w, "\nOperations per second with %g %% of a core per node (limiter: %s): median and range of the rounds.\n", r.BudgetPercent, r.Limiter)
 	for _, kind := range []string{kvdName, etcdName} {

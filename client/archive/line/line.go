@@ -6,7 +6,7 @@
 // The fields have the same names as in the output of kvctl -o json. A key that is not valid UTF-8 is in key_base64, and such
 // a value is in value, both in base64.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package line
 
 import (

@@ -3,7 +3,7 @@
 // Such stores differ in what they support. So this package only uses requests that all have: it puts each object in one
 // request, and gets, lists and deletes objects. Only pruning needs the permission to delete.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package s3
 
 import (

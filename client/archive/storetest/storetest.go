@@ -1,6 +1,6 @@
 // Package storetest has a test that every implementation of archive.Store must pass.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package storetest
 
 import (

@@ -7,5 +7,5 @@
 // through a small buffer into one histogram. All operations that a client begins
 // within a second share a context.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package bench

@@ -5,7 +5,7 @@
 // Sessions, locks and healthy checks are keys with leases, which expire by themselves. The only background work is the
 // checkRunner, for checks that a node has to make.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package consul
 
 import (

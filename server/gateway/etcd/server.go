@@ -4,7 +4,7 @@
 // one shard, whose log gives them etcd's order of revisions. Most files are named after etcd's services: kv.go, txn.go,
 // watch.go, lease.go, cluster.go, maintenance.go, auth.go, lock.go and election.go.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package etcd
 
 import (

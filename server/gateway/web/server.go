@@ -1,7 +1,7 @@
 // Package web serves the HTTP API below /v1/, and the dashboard at /ui/. It runs beside a node or in kvctl. It is a
 // client of the cluster, so the nodes authorize and audit each call.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package web
 
 import (

@@ -9,7 +9,7 @@ import (
 
 // countersScheme marks the last ACL entry of a setACL request that also sets the counters of the znode, for
 // 'kvctl zookeeper copy'. The entry is not stored. Its id is "VERSION,ACLVERSION,SEQUENCE". An ACL entry can be sent by any
-// client library, and servers without this extension reject it as invalid. See docs/FORMATS.md.
+// client library, and servers without this extension reject it as invalid. See docs/internals/formats.md.
 const countersScheme = "kvd-counters"
 
 // parseCounters parses the id of an entry with countersScheme. The numbers are unsigned, because the counters wrap around.

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Keys behind the tag of a tree. They and their values are permanent formats: see docs/FORMATS.md.
+// Keys behind the tag of a tree. They and their values are permanent formats: see docs/internals/formats.md.
 //
 //	n PATH      a znode: see encodeNode
 //	n PATH 0 c  its children: see encodeChildren. Only if the znode has had children

@@ -12,7 +12,7 @@
 //   - A session is a key with a lease. Every write compares this key, so nothing is written for a session that has
 //     ended or has moved to another connection: see overlay.ownsSession.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package zookeeper
 
 import (

@@ -30,17 +30,17 @@ func startEtcd(t *testing.T) string {
 	return strings.TrimPrefix(client, "http://")
 }
 
-// copyCommand returns the command in docs/MOVE.md that copies Patroni's keys.
+// copyCommand returns the command in docs/compatibility/migrating-from-etcd.md that copies Patroni's keys.
 func copyCommand(t *testing.T) string {
 	t.Helper()
-	page, err := os.ReadFile("../../../docs/MOVE.md")
+	page, err := os.ReadFile("../../../docs/compatibility/migrating-from-etcd.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, rest, _ := strings.Cut(string(page), "   for key in")
 	loop, _, ok := strings.Cut(rest, "```")
 	if !ok {
-		t.Fatal("docs/MOVE.md does not say how to copy Patroni's keys")
+		t.Fatal("docs/compatibility/migrating-from-etcd.md does not say how to copy Patroni's keys")
 	}
 	return "for key in" + loop
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestChangeClusterKey: the cluster key can be replaced with the steps in docs/SECURITY.md. At each step, all nodes and
+// TestChangeClusterKey: the cluster key can be replaced with the steps in docs/operations/security.md. At each step, all nodes and
 // clients can still connect to each other.
 func TestChangeClusterKey(t *testing.T) {
 	t.Parallel()

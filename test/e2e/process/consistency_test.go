@@ -50,7 +50,7 @@ func TestCheckConsistency(t *testing.T) {
 	c.WaitHealthy(30 * time.Second)
 	k.runOK(t, "check", "disk") // each record is valid by itself, so this check finds nothing
 	a = k.run(t, "check", "consistency", "-o", "json")
-	a.wantStatus(t, statusFailed, "replicas differ", "docs/TROUBLESHOOTING.md")
+	a.wantStatus(t, statusFailed, "replicas differ", "docs/operations/troubleshooting.md")
 	found := decodeObject(t, a.stdout)
 	wantEqual(t, "consistent", found["consistent"], false)
 	for _, s := range jsonList(t, found["shards"]) {

@@ -27,7 +27,7 @@ type scrapeConfig struct {
 	} `yaml:"scrape_configs"`
 }
 
-// TestPrometheus: with the files that docs/SECURITY.md describes, the example configuration in deploy can scrape a cluster
+// TestPrometheus: with the files that docs/operations/security.md describes, the example configuration in deploy can scrape a cluster
 // with TLS and rights.
 func TestPrometheus(t *testing.T) {
 	t.Parallel()

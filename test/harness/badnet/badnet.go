@@ -1,7 +1,7 @@
 // Package badnet provides networks on which a client gets no useful connection, and the cluster map that their nodes
 // return.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package badnet
 
 import (

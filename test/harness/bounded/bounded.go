@@ -1,6 +1,6 @@
 // Package bounded checks that code allocates no more memory than a limit, for decoders of untrusted input.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package bounded
 
 import (

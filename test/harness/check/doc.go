@@ -5,5 +5,5 @@
 // replicas. TxnEffect compares what a transaction did with the result that its client got. The package cycles below
 // this one checks histories of transactions.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package check

@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/parallel"
 )
 
-// Releases are the released commits, oldest first. Upgrades from each must work, see docs/FORMATS.md.
+// Releases are the released commits, oldest first. Upgrades from each must work, see docs/internals/formats.md.
 var Releases = []string{"d05ff7d", "f81c267", "4721efad", "3658230a"}
 
 // build describes programs that are built from one commit.

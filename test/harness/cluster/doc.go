@@ -5,5 +5,5 @@
 // "faults". Tests can then change a node's clock, pause its process in the middle of a transaction, and put proxies
 // between nodes.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package cluster

@@ -1,7 +1,7 @@
 // Package disk provides disks that can hang, be full or lose their power. Each disk is a file system in an image
 // file, mounted through a loop device. This needs Linux and the right to mount. Otherwise New returns ErrUnsupported.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package disk
 
 import (

@@ -1,7 +1,7 @@
 // Package etcdclient calls etcd's API at one address, with etcd's messages and method names. Unlike etcd's own client,
 // it retries nothing, so that tests see each answer.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package etcdclient
 
 import (

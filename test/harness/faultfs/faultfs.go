@@ -1,7 +1,7 @@
 // Package faultfs is a file layer for nodes in virtual time. After Break, all writes fail, as on a broken disk or in
 // a killed process. Everything that was written before stays in the files.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package faultfs
 
 import (

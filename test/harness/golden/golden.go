@@ -2,7 +2,7 @@
 // version that writes a format stores its golden file, which never changes. A newer format gets a new file, and the
 // old ones must stay readable.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package golden
 
 import (

@@ -1,7 +1,7 @@
 // Package history records the calls of clients and their results. The packages below test/harness/check then decide whether
 // the cluster behaved correctly.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package history
 
 import (

@@ -2,7 +2,7 @@
 // time cannot pass during a sync. The files keep everything that was written, whether synced or not: a crash in these tests
 // ends only the process. Package disk has disks that lose their power.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package inmemory
 
 import (

@@ -2,5 +2,5 @@
 // server at its old address. So each test gets a host address of its own, and no other test can take the port
 // meanwhile.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package loopback

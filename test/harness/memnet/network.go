@@ -4,7 +4,7 @@
 // It works in a testing/synctest bubble if New is called in the bubble, because it waits only on channels and uses only the
 // clock of package time. As with TCP, bytes are never lost or reordered. A blocked link delivers them once it is unblocked.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package memnet
 
 import (

@@ -2,7 +2,7 @@
 // store. The test decides when a shard has a leader. Shard implements leases.Replica, twophase.Replica and, except
 // for Propose, meta.Replica.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package noraft
 
 import (

@@ -1,6 +1,6 @@
 // Package parallel lets more tests run at a time if they mostly wait.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package parallel
 
 import (

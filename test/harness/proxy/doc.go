@@ -3,5 +3,5 @@
 // connections. To simulate a partition, hold back both directions: when a network drops packets, TCP keeps the data and
 // sends it later, too.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package proxy

@@ -1,7 +1,7 @@
 // Package results keeps what random runs under faults leave: the files and the command to repeat a run that failed,
 // and a one-line summary of all runs.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package results
 
 import (

@@ -2,7 +2,7 @@
 // applies a schedule to a Target, which is a cluster in virtual time (test/integration/sim) or one of real processes
 // (test/e2e/faults).
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package schedule
 
 import (

@@ -1,7 +1,7 @@
 // Package seeded provides random numbers for tests. A test logs its seed, and SEED= in the environment repeats the
 // run.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package seeded
 
 import (

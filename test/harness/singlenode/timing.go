@@ -1,6 +1,6 @@
 // Package singlenode has what tests need that run a node without others in their own process.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package singlenode
 
 import (

@@ -2,7 +2,7 @@
 // counters, a bank, rooms, watches, locks, leases, queues, backups. Run works until its context ends. Check then compares the
 // cluster with what the clients have seen.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package workload
 
 import (

@@ -24,9 +24,9 @@ func alertNames(t *testing.T) (names []string) {
 	return names
 }
 
-// TestLinksToDocs: docs/ALERTS.md explains each alert, and the rule of the alert links there.
+// TestLinksToDocs: docs/operations/alerts.md explains each alert, and the rule of the alert links there.
 func TestLinksToDocs(t *testing.T) {
-	page, err := os.ReadFile("../../../docs/ALERTS.md")
+	page, err := os.ReadFile("../../../docs/operations/alerts.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -41,7 +41,7 @@ func TestLinksToDocs(t *testing.T) {
 		}
 		_, rule, _ := strings.Cut(string(rules), "- alert: "+name+"\n")
 		rule, _, _ = strings.Cut(rule, "- alert: ")
-		if link := "/docs/ALERTS.md#" + strings.ToLower(name) + "\n"; !strings.Contains(rule, link) {
+		if link := "/docs/operations/alerts.md#" + strings.ToLower(name) + "\n"; !strings.Contains(rule, link) {
 			t.Errorf("the rule %s does not link to its heading in ALERTS", name)
 		}
 	}

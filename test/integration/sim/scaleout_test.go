@@ -44,7 +44,7 @@ var countedOperations = []countedOperation{
 
 // TestOperationCostsAtScale: an operation on a fixed number of shards costs 12 nodes at most a quarter more than 3
 // nodes, and the cost of an untagged range grows no faster than the shards. With -v it prints the table of
-// docs/BENCHMARKS.md.
+// docs/internals/benchmarks.md.
 func TestOperationCostsAtScale(t *testing.T) {
 	const (
 		smallNodes, largeNodes = 3, 12

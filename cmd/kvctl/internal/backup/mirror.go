@@ -21,7 +21,7 @@ func newMirror(a *cli.App) *cobra.Command {
 		Use:   "mirror",
 		Short: "Replicate a cluster to another one that can take over",
 		Long: "A mirror is a cluster that continuously copies all changes of another cluster, with a delay of about a second. It can take\n" +
-			"over if the other cluster is lost: see docs/MIRROR.md.\n" +
+			"over if the other cluster is lost: see docs/operations/standby-cluster.md.\n" +
 			"Run the mirror commands against the cluster that follows. They find the other cluster by its context.",
 		Example: "  kvctl --context west mirror follow east\n  kvctl --context west mirror status\n  kvctl --context west mirror promote",
 	}

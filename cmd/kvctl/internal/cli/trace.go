@@ -16,7 +16,7 @@ import (
 func (a *App) AddTraceFlag(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&a.trace, "trace", false,
 		"print to stderr which shard executed the operation, and how long each part took ('client' includes waiting for a leader):\n"+
-			"see 'Calls are slow' in docs/TROUBLESHOOTING.md")
+			"see 'Calls are slow' in docs/operations/troubleshooting.md")
 }
 
 // printTrace prints how long the parts of an operation took. Retries repeat most parts, so the times of each part are added

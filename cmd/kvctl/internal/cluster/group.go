@@ -28,7 +28,7 @@ var outcomes = []cli.Outcome{
 	{Matches: cli.IsErrorType[*revertedError], Advice: "see '%s'", AdviceArg: revertedCommand},
 	{Matches: cli.MatchesAny(errNoPlan), Status: cli.ExitNotFound, Advice: "see 'kvctl check health'"},
 	{Matches: cli.MatchesAny(errUnhealthy), Advice: "see 'kvctl status' and the logs of the nodes named above"},
-	{Matches: cli.MatchesAny(errDifferent), Advice: "mend one node at a time: see 'Replicas differ' in docs/TROUBLESHOOTING.md"},
+	{Matches: cli.MatchesAny(errDifferent), Advice: "mend one node at a time: see 'Replicas differ' in docs/operations/troubleshooting.md"},
 	{Matches: cli.MatchesAny(errNotCompared), Advice: "see 'kvctl status', and repeat the check when all nodes are ready"},
 	{Matches: cli.MatchesAny(errCountersTooLow),
 		Advice: "run it again with a higher --max-replay; if an ACL without ADMIN denies the writes, delete that znode from the copy first"},

@@ -16,7 +16,7 @@ func newShard(a *cli.App) *cobra.Command {
 		Use:   "shard",
 		Short: "List, add and remove shards",
 		Long: "Each shard has a part of the keys, and its own leader. More shards can use more cores and disks. The cluster moves keys\n" +
-			"between shards while it keeps serving. docs/OPERATIONS.md recommends how many shards to have.",
+			"between shards while it keeps serving. docs/operations/cluster.md recommends how many shards to have.",
 	}
 	cli.AddCommands(cmd, newShardList(a), newShardAdd(a), newShardRemove(a))
 	return cmd

@@ -23,7 +23,7 @@ func newZooKeeper(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "zookeeper",
 		Short: "Copy trees of ZooKeeper to kvd and back",
-		Long:  "Nodes started with 'kvd start --listen-zookeeper HOST:PORT' serve clients of ZooKeeper: see docs/ZOOKEEPER.md.",
+		Long:  "Nodes started with 'kvd start --listen-zookeeper HOST:PORT' serve clients of ZooKeeper: see docs/compatibility/zookeeper.md.",
 	}
 	cli.AddCommands(cmd, newZooKeeperCopy(a))
 	return cmd

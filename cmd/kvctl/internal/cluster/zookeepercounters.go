@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// countersScheme is the ACL scheme by which kvd sets the counters of a znode in one write: see docs/FORMATS.md.
+	// countersScheme is the ACL scheme by which kvd sets the counters of a znode in one write: see docs/internals/formats.md.
 	countersScheme = "kvd-counters"
 	// defaultMaxReplay is the default of --max-replay.
 	defaultMaxReplay = 1_000_000

@@ -11,7 +11,7 @@ import (
 
 // TestKeysOfOtherAPIs: the keys of each other API are internal, and the manual lists them.
 func TestKeysOfOtherAPIs(t *testing.T) {
-	manual, err := os.ReadFile("../../../../docs/LIMITS.md")
+	manual, err := os.ReadFile("../../../../docs/using/limits.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -21,7 +21,7 @@ func TestKeysOfOtherAPIs(t *testing.T) {
 			t.Errorf("kvctl takes keys that begin with %s for those of users", start)
 		}
 		if !strings.Contains(string(manual), "\n| `"+start+"` |") {
-			t.Errorf("docs/LIMITS.md does not list %s", start)
+			t.Errorf("docs/using/limits.md does not list %s", start)
 		}
 	}
 }

@@ -74,7 +74,7 @@ func parseRights(words []string) (rights []client.Right, err error) {
 	return rights, nil
 }
 
-// znodeKey matches the key of a znode, and znodeChildrenSuffix ends that of the record about its children: see docs/FORMATS.md.
+// znodeKey matches the key of a znode, and znodeChildrenSuffix ends that of the record about its children: see docs/internals/formats.md.
 var znodeKey = regexp.MustCompile(`^` + regexp.QuoteMeta(kvdpb.ZooKeeperKeyPrefix) + `[^}]+\}n(/|(/[^/]+)+)$`)
 
 const znodeChildrenSuffix = "\x00c"

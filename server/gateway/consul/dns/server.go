@@ -1,6 +1,6 @@
 // Package dns answers DNS queries for the services and machines in Consul's catalog.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package dns
 
 import (

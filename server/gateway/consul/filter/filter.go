@@ -8,7 +8,7 @@
 // Consul uses hashicorp/go-bexpr for this language. That library does not pass the tests of this package: it accepts
 // unknown fields when it parses, and fails on selectors that lead through a list, such as Checks.Status.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package filter
 
 import (

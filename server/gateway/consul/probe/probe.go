@@ -4,7 +4,7 @@
 // machine that has registered the check, and networks that the operator allows. It compares the resolved address right
 // before it connects, so DNS names, redirects and unusual spellings cannot lead elsewhere.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package probe
 
 import (

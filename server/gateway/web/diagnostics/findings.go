@@ -1,7 +1,7 @@
 // Package diagnostics evaluates the samples that the nodes of a cluster took of themselves in the last hour. It adds
 // them up for graphs, and finds problems. Each problem has the name of an alert.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package diagnostics
 
 import (

@@ -23,5 +23,5 @@
 // Time and memory grow linearly with the history: 100,000 transactions with 300,000 steps take 0.6 s. Only the search
 // for a short cycle, which is needed if there is an anomaly, could take longer, so it has a limit.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package cycles
