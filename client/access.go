@@ -13,17 +13,17 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Right is something that a role allows.
+// Right is a permission granted by a role.
 type Right struct {
-	// Kind is the kind of the right. For keys and locks with a prefix, it is read, write, create, lock or audit. If it
-	// is audit, all calls of the role's users for these keys are in the audit log. For the cluster as a whole, it is
-	// view, operate, admin or backup.
+	// Kind is the type of permission. For a prefix of keys and locks it is read, write, create, lock or audit; audit
+	// records all requests by the role's users for these keys in the audit log. The cluster-wide kinds are view,
+	// operate, admin and backup.
 	Kind   string
 	Prefix string
 	Exact  bool // only for the key that is equal to Prefix
 }
 
-// String returns the right as "read shop/", "write =shop/open" or "admin".
+// String formats the permission, for example as "read shop/", "write =shop/open" or "admin".
 func (r Right) String() string { return r.grant().DisplayText() }
 
 func (r Right) grant() *kvdpb.Grant {
@@ -35,7 +35,7 @@ func grantKindOf(name string) kvdpb.Grant_Kind {
 	return kvdpb.Grant_Kind(kvdpb.Grant_Kind_value["KIND_"+strings.ToUpper(name)])
 }
 
-// OnKeys reports whether the right is for keys or locks with a prefix, and not for the cluster as a whole.
+// OnKeys reports whether the permission applies to keys or locks rather than to the whole cluster.
 func (r Right) OnKeys() bool { return grantKindOf(r.Kind).AppliesToKeys() }
 
 // Known reports whether Kind is valid.
@@ -57,25 +57,25 @@ func grantsOf(rights []Right) []*kvdpb.Grant {
 	return grants
 }
 
-// Login describes how this client is logged in.
+// Login describes the identity of this client.
 type Login struct {
-	User       string // "anonymous" without a login
+	User       string // "anonymous" if unauthenticated
 	Credential string // "token ID", "certificate", "socket", or empty
 	Roles      []string
-	Rights     []Right // the rights of all roles
+	Rights     []Right // the permissions from all roles
 	Mode       AccessMode
-	Node       string // the node that has answered
+	Node       string // the node that responded
 	TLS        bool   // whether the connection uses TLS
 	ReadOnly   bool   // only administrators may write
 }
 
-// AccessMode says whether nodes enforce rights.
+// AccessMode specifies whether nodes enforce permissions.
 type AccessMode string
 
-// Modes.
+// Access modes.
 const (
 	AccessOff     AccessMode = "off"     // nodes allow everything
-	AccessObserve AccessMode = "observe" // nodes allow everything, but count what they would refuse
+	AccessObserve AccessMode = "observe" // nodes allow everything, but count what they would deny
 	AccessOn      AccessMode = "on"
 )
 
@@ -85,66 +85,66 @@ func modeOf(r kvdpb.AccessState_Rights) AccessMode {
 	return AccessMode(strings.ToLower(strings.TrimPrefix(r.String(), rightsPrefix)))
 }
 
-// Access has the users and roles of a cluster, and its settings for access.
+// Access contains the users, roles and authentication settings of a cluster.
 type Access struct {
 	Mode       AccessMode
-	RequireTLS bool // nodes refuse connections without TLS
+	RequireTLS bool // nodes reject connections without TLS
 	ReadOnly   bool // only administrators may write
 	Roles      []Role
 	Users      []User
 	Tokens     []UserToken
 }
 
-// Role is a set of rights. Each cluster also has the built-in roles admin, operate, view and backup.
+// Role is a set of permissions. Every cluster also has the built-in roles admin, operate, view and backup.
 type Role struct {
 	Name   string
 	Rights []Right
 }
 
-// User is a user who may log in.
+// User is an identity that clients can authenticate as.
 type User struct {
 	Name  string
 	Roles []string
-	// Certificates are the names in certificates of other CAs with which the user may log in: cn:NAME, dns:HOST or
+	// Certificates lists the names that identify the user in certificates from external CAs: cn:NAME, dns:HOST or
 	// spiffe://PATH.
 	Certificates []string
-	// CertificatesSince: certificates that were issued before this time are refused. Zero: all are accepted.
+	// CertificatesSince, if not zero, revokes all certificates issued before this time.
 	CertificatesSince time.Time
 	Disabled          bool
 }
 
-// UserToken is a token by which a user logs in, without its secret.
+// UserToken describes an authentication token. It does not include the secret.
 type UserToken struct {
 	ID      string
 	User    string
 	Note    string
 	Created time.Time
-	Ends    time.Time // zero: never
+	Ends    time.Time // expiry time; zero if the token never expires
 }
 
-// Caller is a client that has made calls within the last hour without TLS, or without the necessary rights.
+// Caller is a client that has sent requests without TLS or without the required permissions in the last hour.
 type Caller struct {
 	Node      string
 	User      string
 	Addr      string // without the port
 	Version   string // version that the client reports
 	Plaintext bool
-	Refused   uint64 // number of calls that were refused, or would be with AccessOn
-	Example   string // the last of these calls
+	Refused   uint64 // number of requests that were denied, or would be with AccessOn
+	Example   string // the last of these requests
 	Last      time.Time
 }
 
 // Callers is the result of Client.Callers.
 type Callers struct {
 	All    []Caller
-	Silent []string // nodes that have not answered
-	// Since is the start of the time that the list covers. It is an hour ago at most, and later if a node has restarted. Callers
-	// of Silent nodes are missing.
+	Silent []string // nodes that did not respond
+	// Since is the start of the period that the list covers: one hour ago, or later if a node has restarted. The list
+	// omits the clients of Silent nodes.
 	Since time.Time
 }
 
-// WhoAmI returns how this client is logged in. Errors: ErrUnavailable, ErrClosed, and ErrRefused if all nodes are of
-// an earlier release.
+// WhoAmI returns the identity of this client. Errors: ErrUnavailable, ErrClosed, and ErrRefused if all nodes run an
+// earlier release.
 func (c *Client) WhoAmI(ctx context.Context) (Login, error) {
 	var resp *kvdpb.WhoAmIResponse
 	err := c.callAccess(ctx, "who am I", cluster.ReadOnly, func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
@@ -160,7 +160,7 @@ func (c *Client) WhoAmI(ctx context.Context) (Login, error) {
 	}, nil
 }
 
-// Access returns all users, roles and tokens. It requires the right admin. Errors are as for WhoAmI.
+// Access returns all users, roles and tokens. It requires the admin permission. It returns the same errors as WhoAmI.
 func (c *Client) Access(ctx context.Context) (Access, error) {
 	var resp *kvdpb.GetAccessResponse
 	err := c.callAccess(ctx, "read rights", cluster.ReadOnly,
@@ -186,8 +186,8 @@ func (c *Client) Access(ctx context.Context) (Access, error) {
 	return a, nil
 }
 
-// Callers returns clients without TLS or without the necessary rights. It asks all nodes. If the only endpoint is an
-// administrator's socket, it asks only the node with that socket. Errors are as for WhoAmI.
+// Callers returns the clients that lack TLS or the required permissions. It queries all nodes, or only the local node
+// if the only endpoint is an admin socket. It returns the same errors as WhoAmI.
 func (c *Client) Callers(ctx context.Context) (Callers, error) {
 	var mu sync.Mutex // guards found
 	var found Callers

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// RoleChange changes the rights of a role, or creates the role.
+// RoleChange creates a role or changes its permissions.
 type RoleChange struct {
 	Name          string
 	Grant, Revoke []Right
@@ -26,17 +26,17 @@ type UserChange struct {
 	AddRoles, RemoveRoles               []string
 	AddCertificates, RemoveCertificates []string // see User
 	Disabled                            *bool
-	RefuseOldCertificates               bool      // refuse certificates that were issued before now
+	RefuseOldCertificates               bool      // reject certificates that were issued before now
 	Token                               *NewToken // also create a token for the user; may be nil
 }
 
 // NewToken describes a token to create.
 type NewToken struct {
 	Note string
-	Ends time.Time // zero: never
+	Ends time.Time // expiry time; zero if the token never expires
 }
 
-// AccessChanged is the result of a change of access.
+// AccessChanged is the result of an access control change.
 type AccessChanged struct {
 	Token, TokenID string   // the new token and its id; the token cannot be read again later
 	Notes          []string // remarks for the operator
@@ -44,11 +44,12 @@ type AccessChanged struct {
 	Late           []LateNode
 }
 
-// LateNode is a node that does not apply a change yet.
+// LateNode is a node that has not applied a change yet.
 type LateNode struct {
 	Node string
 	Why  string
-	// Shards are the shards in which the node may still use the old rights, while it is cut off from the other nodes.
+	// Shards lists the shards for which the node may enforce the old permissions while it is partitioned from the
+	// others.
 	Shards []uint32
 }
 
@@ -64,14 +65,14 @@ type LateNode struct {
 // Nothing was changed, except perhaps after ErrOutcomeUnknown. Most changes are retried on other nodes if one does not
 // answer. Those that create a token fail instead, because the token is lost with the answer.
 
-// ChangeRole changes the rights of a role, or creates it.
+// ChangeRole creates a role or changes its permissions.
 func (c *Client) ChangeRole(ctx context.Context, change RoleChange) (AccessChanged, error) {
 	return c.changeAccess(ctx, "change role "+change.Name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{
 		Name: change.Name, Grant: grantsOf(change.Grant), Revoke: grantsOf(change.Revoke),
 	}}})
 }
 
-// DeleteRole deletes a role. Its users lose its rights.
+// DeleteRole deletes a role and revokes it from its users.
 func (c *Client) DeleteRole(ctx context.Context, name string) (AccessChanged, error) {
 	return c.changeAccess(ctx, "delete role "+name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteRole{DeleteRole: name}})
 }
@@ -85,7 +86,7 @@ func (c *Client) ChangeUser(ctx context.Context, change UserChange) (AccessChang
 	}}})
 }
 
-// DeleteUser deletes a user with all tokens. A new user of the same name does not inherit anything.
+// DeleteUser deletes a user and all of the user's tokens. A new user with the same name inherits nothing.
 func (c *Client) DeleteUser(ctx context.Context, name string) (AccessChanged, error) {
 	return c.changeAccess(ctx, "delete user "+name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteUser{DeleteUser: name}})
 }
@@ -100,8 +101,8 @@ func (c *Client) RevokeToken(ctx context.Context, id string) (AccessChanged, err
 	return c.changeAccess(ctx, "revoke token", &kvdpb.AccessChange{What: &kvdpb.AccessChange_RevokeToken{RevokeToken: id}})
 }
 
-// SetAccess sets whether nodes enforce rights. To turn that on, the caller must be logged in as an administrator by
-// token or certificate, which prevents a lockout.
+// SetAccess enables or disables authentication. To prevent a lockout, only an administrator who is authenticated by
+// token or certificate can enable it.
 func (c *Client) SetAccess(ctx context.Context, mode AccessMode) (AccessChanged, error) {
 	rights, ok := kvdpb.AccessState_Rights_value[rightsPrefix+strings.ToUpper(string(mode))]
 	if !ok {
@@ -110,7 +111,7 @@ func (c *Client) SetAccess(ctx context.Context, mode AccessMode) (AccessChanged,
 	return c.changeAccess(ctx, "turn rights "+string(mode), &kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_Rights(rights)}})
 }
 
-// RequireTLS sets whether nodes refuse connections without TLS.
+// RequireTLS sets whether nodes reject plaintext connections.
 func (c *Client) RequireTLS(ctx context.Context, require bool) (AccessChanged, error) {
 	op, tls := "allow plaintext", kvdpb.AccessState_TLS_ALLOW
 	if require {
@@ -119,8 +120,8 @@ func (c *Client) RequireTLS(ctx context.Context, require bool) (AccessChanged, e
 	return c.changeAccess(ctx, op, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Tls{Tls: tls}})
 }
 
-// SetReadOnly sets whether only administrators may write and lock. It requires AccessOn. If the result names no late
-// nodes, all writes that others had started are finished.
+// SetReadOnly sets whether only administrators may write and acquire locks. It requires AccessOn. If the result lists
+// no late nodes, all in-flight writes by other users have completed.
 func (c *Client) SetReadOnly(ctx context.Context, readOnly bool) (AccessChanged, error) {
 	op := "let everybody write"
 	if readOnly {
@@ -161,8 +162,8 @@ func (c *Client) changeAccess(ctx context.Context, op string, change *kvdpb.Acce
 	return made, nil
 }
 
-// AccessBackup returns all users, roles and hashes of tokens as JSON, for RestoreAccess. It requires the right
-// backup. Errors are as for WhoAmI.
+// AccessBackup returns all users, roles and token hashes as JSON, for RestoreAccess. It requires the backup permission.
+// It returns the same errors as WhoAmI.
 func (c *Client) AccessBackup(ctx context.Context) ([]byte, error) {
 	var records *kvdpb.AccessRecords
 	err := c.callAccess(ctx, "back up rights", cluster.ReadOnly,
@@ -176,9 +177,9 @@ func (c *Client) AccessBackup(ctx context.Context) ([]byte, error) {
 	return protojson.Marshal(records)
 }
 
-// RestoreAccess restores the result of AccessBackup into a cluster that has no users of its own. After that, the old
-// tokens and certificates are valid again. It requires an administrator, or the administrator socket of a node.
-// Errors are as for ChangeRole.
+// RestoreAccess restores the result of AccessBackup into a cluster that has no users, which makes the old tokens and
+// certificates valid again. It requires the admin permission or a node's admin socket. It returns the same errors as
+// ChangeRole.
 func (c *Client) RestoreAccess(ctx context.Context, backup []byte) (AccessChanged, error) {
 	records := new(kvdpb.AccessRecords)
 	if err := protojson.Unmarshal(backup, records); err != nil {

@@ -15,32 +15,31 @@ import (
 // ArchiveNote is the state of a backup archive as reported to the cluster. The nodes export the archive's age as a
 // metric.
 type ArchiveNote struct {
-	Archive string // folder or URL of the archive
+	Archive string // directory or URL of the archive
 	// Revision is the latest one that can be restored; 0 if unknown.
 	Revision uint64
-	// Follows: changes are stored continuously, and not only from time to time.
+	// Follows is true if the backup is continuous rather than periodic.
 	Follows bool
-	// Drilled is when a restore was last tested. Zero: never.
+	// Drilled is the time of the last restore drill, or zero if there has been none.
 	Drilled time.Time
 }
 
-// RestoreNote is the prefix of notes that a restore uses while it fills the cluster. They do not stand for an
-// archive.
+// RestoreNote is the name prefix of notes that track a running restore rather than an archive.
 const RestoreNote = kvdpb.RestoreNotePrefix
 
-// OfBackups reports whether the note stands for an archive, and not for a restore or a mirror.
+// OfBackups reports whether the note describes an archive rather than a restore or a mirror.
 func (n *ArchiveNote) OfBackups() bool { return kvdpb.IsBackupNote(n.Archive) }
 
-// Mirror returns the name of the cluster that mirrors this one, if the note stands for a mirror.
+// Mirror returns the name of the cluster that mirrors this one, if the note describes a mirror.
 func (n *ArchiveNote) Mirror() (name string, ok bool) {
 	return strings.CutPrefix(n.Archive, kvdpb.MirrorNotePrefix)
 }
 
-// Age returns how old the latest revision is that can be restored, by the clock of this machine.
+// Age returns the age of the latest restorable revision according to the local clock.
 func (n *ArchiveNote) Age() time.Duration { return max(time.Since(TimeOf(n.Revision)), 0) }
 
-// NoteArchive reports the state of an archive to the cluster. Fields that are zero keep their values, and none is ever
-// lowered. It requires the right backup. Other errors are as for Members.
+// NoteArchive reports the state of an archive to the cluster. Zero fields keep their current values, and no value ever
+// decreases. It requires the backup permission. See Members for other errors.
 func (c *Client) NoteArchive(ctx context.Context, n ArchiveNote) error {
 	note := &kvdpb.ArchiveNote{Archive: n.Archive, Revision: n.Revision, Follows: n.Follows}
 	if !n.Drilled.IsZero() {
@@ -49,13 +48,13 @@ func (c *Client) NoteArchive(ctx context.Context, n ArchiveNote) error {
 	return c.sendArchiveNote(ctx, "note archive", &kvdpb.NoteArchiveRequest{Note: note})
 }
 
-// ForgetArchive removes an archive from the metrics of the cluster. The archive itself is not changed. Errors are as
-// for NoteArchive.
+// ForgetArchive removes an archive from the metrics of the cluster. The archive itself is not changed. It returns the
+// same errors as NoteArchive.
 func (c *Client) ForgetArchive(ctx context.Context, archive string) error {
 	return c.sendArchiveNote(ctx, "forget archive", &kvdpb.NoteArchiveRequest{Note: &kvdpb.ArchiveNote{Archive: archive}, Forget: true})
 }
 
-// Archives returns the reported state of all archives, in the order of their names. Errors are as for Members.
+// Archives returns the reported state of all archives, sorted by name. It returns the same errors as Members.
 func (c *Client) Archives(ctx context.Context) ([]ArchiveNote, error) {
 	var all []ArchiveNote
 	err := c.askBackup(ctx, "list archives", func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {

@@ -36,8 +36,8 @@ const (
 	maxImportKeys  = 1000
 )
 
-// HistoryHold protects the history of all shards from compaction, so that reads at a revision can take longer than
-// the cluster usually keeps history. If this process dies, the hold ends after some minutes.
+// HistoryHold protects the history of all shards from compaction, so that reads at a revision can outlast the retention
+// period. If this process dies, the hold expires after a few minutes.
 type HistoryHold struct {
 	client        *Client
 	id            uint64
@@ -52,7 +52,7 @@ type HistoryHold struct {
 	shardsWithHold    map[uint32]bool // shards with the hold
 }
 
-// HoldOption is an option of HoldHistory.
+// HoldOption is an option for HoldHistory.
 type HoldOption func(*HistoryHold)
 
 // HoldSince protects the history since a revision, which must not be compacted yet.
@@ -73,9 +73,9 @@ func HoldAs(owner string) HoldOption {
 	}
 }
 
-// HoldHistory protects the history of all shards from compaction. Until Close, all revisions after the call can be
-// read, unless disks are nearly full: then the cluster ends the hold, and closes Lost. It requires the right backup.
-// It fails with ErrCompacted if the history since HoldSince is gone.
+// HoldHistory protects the history of all shards from compaction. All revisions after the call remain readable until
+// Close. If disks are nearly full, the cluster cancels the hold and Lost is closed. HoldHistory requires the backup
+// permission, and fails with ErrCompacted if the revision passed to HoldSince has been compacted.
 func (c *Client) HoldHistory(ctx context.Context, opts ...HoldOption) (*HistoryHold, error) {
 	h := &HistoryHold{client: c, id: rand.Uint64() | 1, ttl: defaultHoldTTL, done: make(chan struct{}), shardsWithHold: make(map[uint32]bool)}
 	for _, o := range opts {
@@ -100,7 +100,7 @@ func (h *HistoryHold) release(ctx context.Context) {
 	_ = h.update(ctx, 0, 0, false) // if this fails, the hold expires
 }
 
-// Lost returns a channel that is closed when the hold has ended, after Close or because the cluster has ended it.
+// Lost returns a channel that is closed when the hold is released by Close or canceled by the cluster.
 func (h *HistoryHold) Lost() <-chan struct{} { return h.done }
 
 // Close releases the hold.
@@ -112,8 +112,8 @@ func (h *HistoryHold) Close(ctx context.Context) error {
 	return nil
 }
 
-// Abandon stops renewing the hold, but does not release it. So another process can replace it within the time of
-// HoldFor.
+// Abandon stops renewing the hold without releasing it, so that another process can take it over within the HoldFor
+// period.
 func (h *HistoryHold) Abandon() {
 	h.stop()
 	<-h.done
@@ -178,12 +178,12 @@ func (c *Client) callBackupOnShard(ctx context.Context, sh *cluster.Shard, rpc b
 	})
 }
 
-// CloseForRestore closes an empty cluster, so that Import can fill it. Clients wait until OpenAfterRestore. All later
-// revisions of the cluster are above the given one, which must be above all revisions that were ever read from the
-// cluster whose backup is restored.
+// CloseForRestore closes an empty cluster to clients so that Import can populate it. Clients block until
+// OpenAfterRestore. All later revisions are higher than the given one, which must exceed every revision ever read from
+// the backed-up cluster.
 //
-// It is safe to repeat, and requires an administrator, like OpenAfterRestore and Import. It fails with ErrRefused if
-// the cluster has data, and then leaves it open.
+// CloseForRestore is idempotent. Like OpenAfterRestore and Import, it requires the admin permission. If the cluster
+// contains data, it fails with ErrRefused and leaves the cluster open.
 func (c *Client) CloseForRestore(ctx context.Context, above uint64) error {
 	if err := c.closeForRestore(ctx, above); err != nil {
 		return &Error{Op: "close the cluster for a restore", Err: err}
@@ -282,8 +282,8 @@ func (c *Client) awaitSlotMoves(ctx context.Context) error {
 	return err
 }
 
-// OpenAfterRestore opens the cluster after a restore. The history from before is gone: watches fail with a
-// *CompactedError, and retries of old writes are refused.
+// OpenAfterRestore reopens the cluster after a restore. Earlier history is not available: watches fail with a
+// *CompactedError, and retries of old writes are rejected.
 func (c *Client) OpenAfterRestore(ctx context.Context) error {
 	err := c.callBackupOnAllShards(ctx, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		resp, err := b.OpenShard(ctx, &kvdpb.OpenShardRequest{Header: h})
@@ -346,9 +346,9 @@ type ShardData struct {
 	Hash  uint64 // of all versions, in the order of their keys
 }
 
-// DataAt describes the data of each shard at a revision that was read before, or with 0 now. owners has the shard
-// that owned each slot then. One replica of each shard calculates the hash. DataAt fails with ErrUnavailable if slots
-// have moved since, and no replica of their old shard has the data any more.
+// DataAt describes the data of each shard at a previously read revision, or at the current one if the revision is 0.
+// owners maps each slot to the shard that owned it at that revision. One replica per shard computes the hash. DataAt
+// fails with ErrUnavailable if slots have moved since and no replica of their former shard still has the data.
 func (c *Client) DataAt(ctx context.Context, revision uint64, owners []uint32) ([]ShardData, error) {
 	resp, err := c.cluster.GetMap(ctx)
 	if err != nil {

@@ -14,9 +14,8 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// Cache is a copy of all keys with a prefix, which a watch keeps up to date. Reading it sends no messages. It needs
-// as much memory as the keys and values. It is safe for concurrent use. If the cluster is replaced or rolled back to a
-// snapshot, the cache loads all keys again.
+// Cache is an in-memory copy of all keys with a prefix, kept up to date by a watch. Reads are served locally. A Cache
+// is safe for concurrent use, and reloads all keys if the cluster is replaced or rolled back to a snapshot.
 type Cache struct {
 	client *Client
 	prefix string
@@ -44,10 +43,9 @@ const (
 	cacheDeniedRetryPause = 5 * time.Second
 )
 
-// NewCache returns a cache of the keys with a prefix. It waits until the cache has all of them. The cache exists
-// until it or the client is closed. If the user loses the right to read the keys, the cache stops changing until the
-// right is granted again. Errors: ErrInvalid for a prefix that is too long, ErrDenied, ErrUnauthenticated, ErrClosed
-// and the context's.
+// NewCache returns a cache of the keys with a prefix, once it has loaded all of them. The cache runs until it or the
+// client is closed. If the user loses the read permission, the cache stops updating until the permission is granted
+// again. Errors: ErrInvalid if the prefix is too long, ErrDenied, ErrUnauthenticated, ErrClosed and ctx.Err().
 func (c *Client) NewCache(ctx context.Context, prefix string) (*Cache, error) {
 	watching, stop := context.WithCancel(context.Background())
 	x := &Cache{client: c, prefix: prefix, stop: stop, done: make(chan struct{}), kvs: new(btree.Map[string, KeyValue])}
@@ -59,7 +57,7 @@ func (c *Client) NewCache(ctx context.Context, prefix string) (*Cache, error) {
 	return x, nil
 }
 
-// Close ends the watch and waits for it.
+// Close stops the watch and waits for it to exit.
 func (x *Cache) Close() {
 	x.stop()
 	<-x.done
@@ -72,7 +70,7 @@ func (x *Cache) Get(key string) (kv KeyValue, found bool) {
 	return x.kvs.Get(key)
 }
 
-// Range returns the keys at or after the key from, in order, as of one instant. The caller must not modify the values.
+// Range returns a consistent snapshot of the keys at or after from, in order. The caller must not modify the values.
 func (x *Cache) Range(from string) iter.Seq[KeyValue] {
 	return func(yield func(KeyValue) bool) {
 		x.mu.Lock() // Copy writes to x.kvs, to mark what both share
@@ -96,9 +94,9 @@ func (x *Cache) Revision() uint64 {
 	return x.revision
 }
 
-// Staleness returns the greatest possible age of the cache: it has every write that was acknowledged longer ago. That
-// is normally about a second, and grows while a shard has no leader. Call it before Get, so that it is valid for the
-// result of Get.
+// Staleness returns an upper bound on the age of the cache: it contains every write acknowledged before then. The bound
+// is normally about a second, and grows while a shard has no leader. Call Staleness before Get for it to apply to the
+// result.
 func (x *Cache) Staleness() time.Duration {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
@@ -106,7 +104,7 @@ func (x *Cache) Staleness() time.Duration {
 }
 
 // Sync waits until the cache has everything that this client has written and read so far. Errors: ErrDenied,
-// ErrUnauthenticated, ErrClosed and the context's.
+// ErrUnauthenticated, ErrClosed and ctx.Err().
 func (x *Cache) Sync(ctx context.Context) error {
 	known := x.client.cluster.Revision()
 	err := x.waitUntil(ctx, func() bool {

@@ -44,9 +44,9 @@ func (d DiskCheck) OK() bool {
 	return true
 }
 
-// CheckDisk makes all nodes verify every record of every replica, and measure their disks. That may take long, so it
-// has no timeout unless ctx has a deadline. Faults and nodes that do not answer are part of the result, and no error.
-// Errors: ErrUnavailable if no node returns the cluster map, ErrClosed and the context's.
+// CheckDisk has all nodes verify every record of every replica and measure their disk latency. This can take a long
+// time, so there is no default timeout. Corruption and unreachable nodes are reported in the result, not as errors.
+// Errors: ErrUnavailable if no node returns the cluster map, ErrClosed and ctx.Err().
 func (c *Client) CheckDisk(ctx context.Context) ([]DiskCheck, error) {
 	m, err := c.Map(ctx)
 	if err != nil {

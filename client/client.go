@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/client/internal/cluster"
 )
 
-// Client is a client of one cluster. It is safe for concurrent use, and one is enough for a program. The package
-// documentation has an overview of its methods.
+// Client is a client for one cluster. It is safe for concurrent use, and an application needs only one. See the package
+// documentation for an overview of its methods.
 type Client struct {
 	cfg     Config
 	cluster *cluster.Cluster
@@ -20,13 +20,13 @@ type Client struct {
 	catchUps     catchUpBatch
 }
 
-// New returns a client without connecting to the cluster: operations do that, within their deadlines. It fails if
-// Validate does, and if certificates or the token cannot be read.
+// New returns a client that connects lazily, within the deadline of its first operation. New fails if the configuration
+// is invalid or if the certificates or the token cannot be read.
 func New(cfg Config) (*Client, error) { return NewFor("", "", cfg) }
 
-// NewFor is New for a program that makes calls on behalf of its own callers. Each call has the rights of user. from is
-// the address of the caller, for the audit log. Either may be empty. The program needs the certificate of a node:
-// without it, the cluster refuses such calls.
+// NewFor is like New, for a proxy that sends requests on behalf of its own clients. Each request has the permissions of
+// user, and from is the client address recorded in the audit log. Either may be empty. The cluster rejects such
+// requests unless the proxy presents a node certificate.
 func NewFor(user, from string, cfg Config) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -50,8 +50,8 @@ func NewFor(user, from string, cfg Config) (*Client, error) {
 	}, nil
 }
 
-// Close waits for running operations, for at most Config.CloseTimeout. Then it ends the rest and closes all
-// connections. Operations that begin later fail with ErrClosed. The returned error is always nil.
+// Close waits up to Config.CloseTimeout for running operations, then cancels the rest and closes all connections. Later
+// operations fail with ErrClosed. The returned error is always nil.
 func (c *Client) Close() error {
 	c.cluster.Close()
 	return nil

@@ -18,12 +18,12 @@ type Compaction struct {
 	Keep time.Duration
 }
 
-// Compact drops the history of all shards, on all replicas, but not the current versions of keys. It returns the
-// oldest revision that can still be read. Nodes also drop history by themselves when it is older than their
-// retention, which is ten minutes by default.
+// Compact discards the MVCC history of all shards on all replicas, keeping the current version of each key. It returns
+// the oldest revision that can still be read. Nodes also compact automatically after the retention period, which is ten
+// minutes by default.
 //
-// Errors: ErrInvalid if both fields are set, ErrUnavailable, ErrClusterReplaced and ErrClosed. After an error some
-// shards may have been compacted. It is safe to repeat.
+// Errors means that ErrInvalid if both fields are set, ErrUnavailable, ErrClusterReplaced and ErrClosed. After an
+// error, some shards may have been compacted. It is safe to retry.
 func (c *Client) Compact(ctx context.Context, what Compaction) (oldest uint64, err error) {
 	oldest, err = c.compact(ctx, what)
 	if err != nil {

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/timing"
 )
 
-// Defaults of Config.
+// Default values for Config.
 const (
 	DefaultTimeout         = timing.ClientRequest
 	DefaultAttemptTimeout  = timing.ClientAttempt
@@ -26,12 +26,11 @@ const (
 	DefaultCloseTimeout    = 5 * time.Second
 )
 
-// Limits of the cluster. The client checks them itself, so that a call that cannot succeed sends
-// no message.
+// Limits enforced by the cluster. The client checks them before it sends a request.
 const (
 	MaxKeySize   = 4 << 10
 	MaxValueSize = 1 << 20
-	// MaxSpaceValueSize replaces MaxValueSize for keys in the keyspaces of etcd's API. They begin with {etcd/.
+	// MaxSpaceValueSize replaces MaxValueSize for keys in etcd keyspaces, which begin with {etcd/.
 	MaxSpaceValueSize = 2 << 20
 )
 
@@ -43,35 +42,34 @@ const minAttemptTimeout = 10 * time.Millisecond
 
 // Config configures a Client. Only Endpoints is required.
 type Config struct {
-	// Endpoints are client addresses (HOST:PORT) of one or more nodes of one cluster (see ErrMixedClusters). One that
-	// answers is enough: the client learns the others from it. A DNS name counts as an endpoint for each of its
-	// addresses, and is resolved again while no node answers. The socket of an administrator (unix:PATH) only serves
-	// operations on users, roles and tokens.
+	// Endpoints lists the client addresses (HOST:PORT) of one or more nodes of the same cluster (see ErrMixedClusters).
+	// One reachable node is enough to discover the others. Each address of a DNS name counts as an endpoint, and the
+	// name is resolved again while no node responds. An admin socket (unix:PATH) serves only operations on users, roles
+	// and tokens.
 	Endpoints []string
 
-	// Dial opens connections. nil: over TCP. If it makes TLS connections itself, leave TLSDir and
-	// TLS empty. It gets DNS names unresolved, so each name counts as one endpoint.
+	// Dial opens connections. If nil, the client uses TCP. If Dial establishes TLS itself, leave TLSDir and TLS empty.
+	// It receives DNS names unresolved, so each name counts as one endpoint.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 
-	// TLSDir makes the client use TLS. It is a folder with ca.crt, the CA of the cluster, and with tls.crt and
-	// tls.key if the client has a certificate. It may also be the CA file itself. Changed files are used without a
-	// restart.
+	// TLSDir enables TLS. It is a directory that contains the cluster's CA certificate (ca.crt) and optionally a client
+	// certificate (tls.crt and tls.key), or the path of the CA file itself. The files are reloaded when they change.
 	TLSDir string
 
-	// TLS is for programs with their own TLS configuration, instead of TLSDir. The certificate of a node must be for
-	// the host or for kvd:node/NAME, where NAME is the name of any node.
+	// TLS is a custom TLS configuration to use instead of TLSDir. A node's certificate must be valid for the host or
+	// for kvd:node/NAME, where NAME is the name of any node.
 	TLS *tls.Config
 
-	// Token is the token of the user. TokenFile is a file with the token instead, and a changed token is used without
-	// a restart. Tokens are only sent over TLS, loopback and Unix sockets.
+	// Token is the user's authentication token. Alternatively, TokenFile names a file that contains it and is reloaded
+	// when it changes. Tokens are sent only over TLS, loopback and Unix sockets.
 	Token     string
 	TokenFile string
 
 	// TokenFileOptional lets the client start before TokenFile exists. Until then it has no token.
 	TokenFileOptional bool
 
-	// Unary sends each operation as an RPC of its own, instead of in messages with others. That is slower. Writes are
-	// still executed at most once.
+	// Unary disables batching and sends each operation as a separate RPC, which is slower. Writes are still executed at
+	// most once.
 	Unary bool
 
 	// DisableRawSyscalls makes the client read and write connections through their net.Conn methods. By default, on
@@ -80,46 +78,46 @@ type Config struct {
 	// *net.TCPConn do not see them.
 	DisableRawSyscalls bool
 
-	// Timeout bounds an operation whose context has no deadline. 0: DefaultTimeout.
+	// Timeout bounds an operation whose context has no deadline. The default is DefaultTimeout.
 	Timeout time.Duration
 
-	// AttemptTimeout is how long a node may send nothing before the operation is tried on another one. It grows up to
-	// fourfold while attempts get no answer. If the node is alive, but takes long, the operation waits for it until
-	// its deadline. 0: DefaultAttemptTimeout.
+	// AttemptTimeout is how long a node may be unresponsive before the operation is retried on another node. It grows
+	// up to fourfold while attempts time out. If a node is alive but slow, the operation waits until its deadline. The
+	// default is DefaultAttemptTimeout.
 	AttemptTimeout time.Duration
 
-	// ConnectTimeout is how long operations wait while no node at all can be reached, even if
-	// their deadlines are later. Then they fail with ErrUnavailable. Watches and waits for locks
-	// go on. 0: operations wait until their deadlines.
+	// ConnectTimeout is how long operations wait while all nodes are unreachable before they fail with ErrUnavailable,
+	// even if their deadlines are later. It does not apply to watches and lock waits. If zero, operations wait until
+	// their deadlines.
 	ConnectTimeout time.Duration
 
-	// MaxPending and MaxPendingBytes bound the operations that wait for their answers, over all
-	// goroutines. Beyond them an operation waits within its deadline, then fails with
-	// ErrOverloaded. KeepAlive never waits for them. 0: DefaultMaxPending, DefaultMaxPendingBytes.
+	// MaxPending and MaxPendingBytes limit the in-flight operations across all goroutines. Further operations block
+	// until their deadline and then fail with ErrOverloaded. KeepAlive is exempt. The defaults are DefaultMaxPending
+	// and DefaultMaxPendingBytes.
 	MaxPending      int
 	MaxPendingBytes int
 
-	// CloseTimeout is how long Close waits for running operations. 0: DefaultCloseTimeout.
+	// CloseTimeout is how long Close waits for running operations. The default is DefaultCloseTimeout.
 	CloseTimeout time.Duration
 
-	// ReadFrom chooses the replica that answers a read with Stale. Unless it is AnyReplica, it also chooses the replica
-	// for reads with AtRevision or PageToken. If that replica does not have the revision yet, the leader answers.
+	// ReadFrom selects the replica that serves Stale reads. Unless it is AnyReplica, it also applies to reads with
+	// AtRevision or PageToken, which fall back to the leader if the replica has not reached the revision.
 	//
-	// Zone is the zone of this program, as in 'kvd start --zone'. NearestReplica prefers nodes in the same zone.
-	// Weights are the weights of nodes by name, for WeightedReplicas. Other nodes have the weight 1.
+	// Zone is the application's zone, as in 'kvd start --zone'. NearestReplica prefers nodes in the same zone. Weights
+	// maps node names to weights for WeightedReplicas. Unlisted nodes have a weight of 1.
 	ReadFrom ReadPolicy
 	Zone     string
 	Weights  map[string]int
 
-	// Trace is called at the end of each put, delete, get, transaction, and operation on a lock or lease, with the
-	// context of the call. The operation returns after that, so Trace must be quick. nil: no tracing.
+	// Trace, if not nil, is called with the caller's context at the end of each put, delete, get, transaction, lock
+	// operation and lease operation. It runs before the operation returns, so it must be fast.
 	Trace func(context.Context, Trace)
 
-	// Logger logs new cluster maps, and nodes that do not answer. nil: no log.
+	// Logger, if not nil, logs cluster map changes and unreachable nodes.
 	Logger *slog.Logger
 }
 
-// Validate returns what is wrong with the configuration, or nil.
+// Validate returns an error if the configuration is invalid.
 func (c *Config) Validate() error {
 	if len(c.Endpoints) == 0 {
 		return errors.New("client: no endpoints: give the client address (HOST:PORT) of at least one node")
@@ -192,8 +190,8 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// FromContext returns the configuration of a context of kvctl (see 'kvctl context'), or with "" of the current one.
-// It is read from the file KVCTL_CONFIG, or else ~/.config/kvctl/config.yaml.
+// FromContext returns the configuration of the named kvctl context (see 'kvctl context'), or of the current context if
+// the name is empty. It reads the file named by KVCTL_CONFIG, which defaults to ~/.config/kvctl/config.yaml.
 func FromContext(name string) (Config, error) {
 	path, err := contexts.Path(os.Getenv)
 	if err != nil {
@@ -207,32 +205,32 @@ func FromContext(name string) (Config, error) {
 	return Config{Endpoints: c.Endpoints, TLSDir: c.TLSDir + c.CA, TokenFile: c.TokenFile}, err
 }
 
-// ReadPolicy chooses the replica that answers a read (see Config.ReadFrom). If that replica fails, another one
-// answers.
+// ReadPolicy selects the replica that serves a read (see Config.ReadFrom). If that replica fails, the client tries
+// another.
 type ReadPolicy = cluster.ReadPolicy
 
 // Policies for Config.ReadFrom.
 const (
-	// AnyReplica uses the same replica for all stale reads, which is chosen at random for each client. Reads at a
-	// revision go to leaders.
+	// AnyReplica sends all stale reads to one replica, which each client picks at random. Reads at a revision go to the
+	// leader.
 	AnyReplica = cluster.ReadFromAny
 	// NearestReplica chooses the replica with the lowest latency, in Config.Zone if possible.
 	NearestReplica = cluster.ReadFromNearest
-	// ReplicasInTurn uses one replica after another.
+	// ReplicasInTurn selects replicas in round-robin order.
 	ReplicasInTurn = cluster.ReadFromEachInTurn
 	// RandomReplica chooses at random for each read.
 	RandomReplica = cluster.ReadFromRandom
 	// WeightedReplicas chooses at random for each read, with the probabilities in Config.Weights.
 	WeightedReplicas = cluster.ReadByWeight
-	// LeastBusyReplica chooses the replica that answers the fewest reads of this client at the moment.
+	// LeastBusyReplica selects the replica with the fewest in-flight reads from this client.
 	LeastBusyReplica = cluster.ReadFromLeastBusy
 )
 
 // maxWeight is the highest weight in Config.Weights.
 const maxWeight = 1_000_000
 
-// Trace shows where the time of an operation went; see Config.Trace.
+// Trace is the latency breakdown of an operation. See Config.Trace.
 type Trace = cluster.Trace
 
-// TracePart is a part of an operation's time.
+// TracePart is one phase of a Trace.
 type TracePart = cluster.TracePart

@@ -26,16 +26,16 @@ const (
 type Verdict string
 
 const (
-	// VerdictDifferent: the data differs from the data of most replicas. Without a majority, all replicas are
+	// VerdictDifferent means that the data differs from the data of most replicas. Without a majority, all replicas are
 	// different.
 	VerdictDifferent Verdict = "different"
-	// VerdictUnreachable: the node has not returned a digest of the replica.
+	// VerdictUnreachable means that the node has not returned a digest of the replica.
 	VerdictUnreachable Verdict = "unreachable"
-	// VerdictCompacted: history was compacted faster than the data could be read.
+	// VerdictCompacted means that history was compacted faster than the data could be read.
 	VerdictCompacted Verdict = "compacted"
-	// VerdictBehind: the replica has not caught up with its leader in time. Its data may be correct.
+	// VerdictBehind means that the replica has not caught up with its leader in time. Its data may be correct.
 	VerdictBehind Verdict = "behind"
-	// VerdictSame: most replicas have this data.
+	// VerdictSame means that most replicas have this data.
 	VerdictSame Verdict = "same"
 )
 
@@ -45,13 +45,13 @@ var verdictsBySeverity = []Verdict{VerdictDifferent, VerdictUnreachable, Verdict
 // ShardConsistency is the result of CheckConsistency for a shard.
 type ShardConsistency struct {
 	Shard uint32 // 0: the meta shard
-	// Revision at which the replicas were compared. 0: they were not.
+	// Revision is the revision at which the replicas were compared, or 0 if they were not.
 	Revision uint64
 	Verdict  Verdict
 	// Err is the error if the leader did not return a revision to compare at.
 	Err      error
 	Replicas []ReplicaConsistency
-	// Copies are the nodes with replicas that do not vote. They are not compared. The meta shard has none.
+	// Copies lists the nodes with non-voting replicas, which are not compared. It is empty for the meta shard.
 	Copies []string
 }
 
@@ -59,7 +59,7 @@ type ShardConsistency struct {
 type ReplicaConsistency struct {
 	Node    string
 	Verdict Verdict
-	// Err is the reason of the verdict, unless that is VerdictSame.
+	// Err explains any verdict other than VerdictSame.
 	Err error
 	// Keys is the number of keys at the revision, and DataHash the hash of their versions.
 	Keys     uint64
@@ -72,10 +72,9 @@ type ReplicaConsistency struct {
 	AppliedRevision uint64
 }
 
-// CheckConsistency compares the replicas of each shard, one shard after another, at a revision that the leader has
-// applied. It reads all data while the cluster serves, so it has no timeout unless ctx has a deadline. Replicas that
-// differ or do not answer are part of the result, and no error. Errors: ErrUnavailable if no node returns the cluster
-// map, ErrClosed and the context's.
+// CheckConsistency compares the replicas of each shard in turn, at a revision that the leader has applied. It reads all
+// data while the cluster stays online, so there is no default timeout. Diverged and unreachable replicas are reported
+// in the result, not as errors. Errors: ErrUnavailable if no node returns the cluster map, ErrClosed and ctx.Err().
 func (c *Client) CheckConsistency(ctx context.Context) ([]ShardConsistency, error) {
 	resp, err := c.cluster.GetMap(ctx)
 	if err != nil {
@@ -276,10 +275,10 @@ func markMinority[V comparable](all []ReplicaConsistency, group func(*ReplicaCon
 	}
 }
 
-// Digest returns the hash of a shard's data on one node, as of a revision. It waits for some seconds until the node
-// has applied the revision. CheckConsistency compares these hashes, which should be the same on all nodes.
+// Digest returns the hash of a shard's data on one node at a revision, waiting a few seconds for the node to apply it.
+// The hash should be the same on all nodes, which CheckConsistency verifies.
 //
-// It requires the right operate or backup. Errors: ErrCompacted and ErrUnavailable.
+// It requires the operate or backup permission. Errors: ErrCompacted and ErrUnavailable.
 func (c *Client) Digest(ctx context.Context, node string, shard uint32, revision uint64) (ReplicaConsistency, error) {
 	const op = "digest"
 	r := ReplicaConsistency{Node: node}

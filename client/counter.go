@@ -11,13 +11,13 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// Increment adds delta, which may be negative, to the number in a key, and returns the sum. The value has decimal
-// digits, as from strconv.Itoa. A key that does not exist counts as 0.
+// Increment atomically adds delta, which may be negative, to the decimal integer stored in a key and returns the sum. A
+// missing key counts as 0.
 //
-// Many clients can increment the same key at the same time: each increment counts exactly once. The key remains
-// attached to its lease.
+// Concurrent increments are each applied exactly once. The key remains attached to its lease.
 //
-// Errors: ErrNotNumber if the value is no number, or the sum does not fit into an int64; and all errors of Transact.
+// Errors means that ErrNotNumber if the value is not an integer or the sum overflows an int64, and any error from
+// Transact.
 func (c *Client) Increment(ctx context.Context, key string, delta int64) (int64, error) {
 	return c.IncrementFenced(ctx, key, delta)
 }

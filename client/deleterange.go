@@ -13,7 +13,7 @@ import (
 // maxKeysPerDelete is the highest number of keys to delete with one request.
 const maxKeysPerDelete = 1000
 
-// DeletePrefix deletes all keys that begin with prefix, like DeleteRange. An empty prefix is refused with ErrInvalid.
+// DeletePrefix deletes all keys that begin with prefix, like DeleteRange. An empty prefix is rejected with ErrInvalid.
 func (c *Client) DeletePrefix(ctx context.Context, prefix string) (DeleteResult, error) {
 	if prefix == "" {
 		return DeleteResult{}, &Error{Op: "delete prefix", Err: &explainedError{Kind: ErrInvalid, Message: "empty prefix; DeleteAll deletes everything"}}
@@ -22,16 +22,14 @@ func (c *Client) DeletePrefix(ctx context.Context, prefix string) (DeleteResult,
 	return c.deleteSpan(ctx, "delete prefix", prefix, o.span())
 }
 
-// DeleteRange deletes the keys at or after start and before end, in byte order. An empty end selects all keys to the
-// end.
+// DeleteRange deletes the keys in [start, end). An empty end means no upper bound.
 //
-// It is not atomic: it deletes up to 1,000 keys of one shard at a time. Each of these pieces is executed at most
-// once. After an error, the result has the number of keys that are known to be deleted. To delete atomically, use Txn
-// with OpDeleteRange.
+// DeleteRange is not atomic: it deletes batches of up to 1,000 keys per shard, each at most once. After an error, the
+// result counts the keys that are known to be deleted. To delete atomically, use Txn with OpDeleteRange.
 //
-// Errors are as for Put, and ErrInvalid if both bounds are empty (use DeleteAll) or start is after end. If several
-// pieces have unknown outcomes, the Err of the *Error joins their *OutcomeUnknownErrors, and the Settle of each finds
-// out what that piece did.
+// It returns the errors of Put, and ErrInvalid if both bounds are empty (use DeleteAll) or start is after end. If
+// several batches have unknown outcomes, the Err of the *Error joins their *OutcomeUnknownErrors, each of which can be
+// settled separately.
 func (c *Client) DeleteRange(ctx context.Context, start, end string) (DeleteResult, error) {
 	var wrong string
 	switch {
@@ -47,7 +45,7 @@ func (c *Client) DeleteRange(ctx context.Context, start, end string) (DeleteResu
 	return c.deleteSpan(ctx, "delete range", start, o.span())
 }
 
-// DeleteKeys deletes the keys that Prefix, From and To select, like DeleteRange. Without a selection it is refused
+// DeleteKeys deletes the keys that Prefix, From and To select, like DeleteRange. Without a selection it is rejected
 // with ErrInvalid; use DeleteAll.
 func (c *Client) DeleteKeys(ctx context.Context, keys ...SelectOption) (DeleteResult, error) {
 	var o rangeOptions

@@ -11,86 +11,85 @@ import (
 // Errors that operations return, for errors.Is. The error around them names the key, the
 // limit or the remedy.
 var (
-	// ErrNotFound: there is no such key.
+	// ErrNotFound means that there is no such key.
 	ErrNotFound = errors.New("key not found")
-	// ErrConditionFailed: the key's revision is not the required one. errors.As with *ConditionError returns the
-	// actual one. Nothing was written.
+	// ErrConditionFailed means that the key's revision is not the required one. errors.As with *ConditionError returns
+	// the actual one. Nothing was written.
 	ErrConditionFailed = errors.New("condition not met")
-	// ErrOutcomeUnknown: the write may or may not have been executed. errors.As with
-	// *OutcomeUnknownError gives the means to find out.
+	// ErrOutcomeUnknown means that the write may or may not have been executed. Use errors.As and
+	// OutcomeUnknownError.Settle to find out.
 	ErrOutcomeUnknown = errors.New("outcome unknown")
-	// ErrRequestExpired: the write is too old for the cluster to know whether it was executed.
-	// It will not be executed any more.
+	// ErrRequestExpired means that the write is too old for the cluster to know whether it was executed. It will not be
+	// executed in the future.
 	ErrRequestExpired = errors.New("request expired")
-	// ErrAnswerLost: the write was executed, but the previous version that it should return is
-	// not known any more.
+	// ErrAnswerLost means that the write was executed, but the previous version of the key is no longer available.
 	ErrAnswerLost = errors.New("write executed, its answer is lost")
-	// ErrVoid: the write was not executed and never will be, because Settle was called for it.
+	// ErrVoid means that the write was not executed and never will be, because Settle was called for it.
 	ErrVoid = errors.New("write is void")
-	// ErrUnavailable: no node that can serve the request has answered in time. Nothing was done.
+	// ErrUnavailable means that no node that can serve the request responded in time. The request had no effect.
 	ErrUnavailable = cluster.ErrUnavailable
-	// ErrOverloaded: a queue, in this client or in the cluster, stayed full until the deadline, or the client has too
-	// many watches. Nothing was done.
+	// ErrOverloaded means that the client or the cluster had no capacity for the request before its deadline, or the
+	// client has too many watches. The request had no effect.
 	ErrOverloaded = cluster.ErrOverloaded
-	// ErrCompacted: the history at the requested revision is gone. errors.As with *CompactedError returns the oldest
-	// revision that is kept.
+	// ErrCompacted means that the history at the requested revision is gone. errors.As with *CompactedError returns the
+	// oldest revision that is kept.
 	ErrCompacted = errors.New("revision compacted")
-	// ErrSlowWatch: the consumer of a watch has fallen too far behind. errors.As with *SlowWatchError returns the
-	// revision from which to go on.
+	// ErrSlowWatch means that the consumer of a watch has fallen too far behind. *SlowWatchError has the revision from
+	// which to resume.
 	ErrSlowWatch = errors.New("watch is too slow")
-	// ErrRevisionAhead: the cluster has not reached the revision yet.
+	// ErrRevisionAhead means that the cluster has not reached the revision yet.
 	ErrRevisionAhead = errors.New("revision is ahead of the cluster")
-	// ErrInvalid: the request is malformed. errors.Is also finds it in the next four errors.
+	// ErrInvalid means that the request is malformed. errors.Is also finds it in the next four errors.
 	ErrInvalid = errors.New("invalid request")
-	// ErrKeyEmpty: a key has at least one byte.
+	// ErrKeyEmpty means that the key is empty.
 	ErrKeyEmpty = fmt.Errorf("%w: empty key", ErrInvalid)
-	// ErrKeyTooLarge: the key is longer than MaxKeySize.
+	// ErrKeyTooLarge means that the key is longer than MaxKeySize.
 	ErrKeyTooLarge = fmt.Errorf("%w: key too large", ErrInvalid)
-	// ErrValueTooLarge: the value is longer than MaxValueSize.
+	// ErrValueTooLarge means that the value is longer than MaxValueSize.
 	ErrValueTooLarge = fmt.Errorf("%w: value too large", ErrInvalid)
-	// ErrMessageTooLarge: the request as a whole is too large.
+	// ErrMessageTooLarge means that the request as a whole is too large.
 	ErrMessageTooLarge = fmt.Errorf("%w: message too large", ErrInvalid)
-	// ErrNotNumber: the value is no number that Increment can add to. Nothing was written.
+	// ErrNotNumber means that the value is not an integer that Increment can add to. Nothing was written.
 	ErrNotNumber = errors.New("cannot be added to")
-	// ErrTooManyKeys: the deletes and compares of ranges in a transaction look at more than
-	// MaxTxnKeys keys. Nothing was done.
+	// ErrTooManyKeys means that the range deletes and range compares of a transaction cover more than MaxTxnKeys keys.
+	// The request had no effect.
 	ErrTooManyKeys = errors.New("too many keys for a transaction")
-	// ErrConflict: until its deadline, each attempt at a transaction was overtaken by writes of others. Nothing was
-	// written.
+	// ErrConflict means that every attempt of a transaction conflicted with concurrent writes until its deadline.
+	// Nothing was written.
 	ErrConflict = errors.New("transaction conflict")
-	// ErrLeaseNotFound: there is no such lease, or it has ended.
+	// ErrLeaseNotFound means that the lease does not exist, has expired or was revoked.
 	ErrLeaseNotFound = errors.New("lease not found")
-	// ErrFenced: a lock that the write requires (see WithFence) is not held with the given token. Nothing was
+	// ErrFenced means that a lock that the write requires (see WithFence) is not held with the given token. Nothing was
 	// written.
 	ErrFenced = errors.New("fenced off")
-	// ErrNotHeld: the token neither holds the lock nor waits for it.
+	// ErrNotHeld means that the token neither holds the lock nor waits for it.
 	ErrNotHeld = errors.New("lock not held")
-	// ErrLockHeld: others hold the lock, and the request does not wait.
+	// ErrLockHeld means that a non-blocking request found the lock held.
 	ErrLockHeld = errors.New("lock is held by others")
-	// ErrRefused: the cluster cannot do this now. The message says why, and what helps. Nothing
-	// was done.
+	// ErrRefused means that the cluster cannot perform the operation in its current state. The message gives the reason
+	// and the remedy. The request had no effect.
 	ErrRefused = errors.New("refused")
-	// ErrQuota: the quota of a prefix is used up. The message has the prefix, and how to raise the quota. Deletes
-	// still work. Nothing was done.
+	// ErrQuota means that a prefix has reached its quota. The message names the prefix and explains how to raise the
+	// quota. Deletes still work. The request had no effect.
 	ErrQuota = errors.New("over quota")
-	// ErrUnauthenticated: the cluster requires a login (Config.Token, TokenFile, or a certificate in TLSDir), or does
-	// not know the given one. Nothing was done.
+	// ErrUnauthenticated means that the credentials (Config.Token, TokenFile, or a certificate in TLSDir) are missing
+	// or invalid. The request had no effect.
 	ErrUnauthenticated = errors.New("not logged in")
-	// ErrDenied: the user lacks the right that the message names. Nothing was done.
+	// ErrDenied means that the user lacks the permission named in the message. The request had no effect.
 	ErrDenied = errors.New("denied")
-	// ErrOnlySocket: all endpoints are sockets of administrators, which only serve operations on users, roles and
-	// tokens.
+	// ErrOnlySocket means that all endpoints are admin sockets, which serve only operations on users, roles and tokens.
 	ErrOnlySocket = cluster.ErrOnlySocket
-	// ErrMixedClusters: Config.Endpoints lead to nodes of different clusters. A new client that notices this executes
-	// nothing until they agree, and its errors are also ErrUnavailable. Status and Health check the endpoints each time.
+	// ErrMixedClusters means that Config.Endpoints lead to nodes of different clusters. A new client that notices this
+	// executes nothing until they agree, and its errors are also ErrUnavailable. Status and Health check the endpoints
+	// each time.
 	ErrMixedClusters = cluster.ErrMixedClusters
-	// ErrInternal: there is a defect in kvd.
+	// ErrInternal indicates a bug in kvd.
 	ErrInternal = errors.New("internal error of kvd")
-	// ErrClusterReplaced: another cluster has replaced the client's. The client uses the new one from now on. The new
-	// cluster has not executed the operation, and does not know the old revisions, leases and tokens. The same
+	// ErrClusterReplaced means that another cluster has replaced the client's. The client uses the new one from now on.
+	// The new cluster has not executed the operation, and does not know the old revisions, leases and tokens. The same
 	// applies if all nodes were rolled back to a snapshot.
 	ErrClusterReplaced = cluster.ErrClusterReplaced
-	// ErrClosed: the client was closed.
+	// ErrClosed means that the client was closed.
 	ErrClosed = cluster.ErrClosed
 )
 
@@ -165,11 +164,11 @@ func (e *ConditionError) Error() string {
 	return fmt.Sprintf("%v: the key is at revision %d", ErrConditionFailed, e.Revision)
 }
 
-// Is makes errors.Is find ErrConditionFailed.
+// Is reports whether the target is ErrConditionFailed.
 func (e *ConditionError) Is(target error) bool { return target == ErrConditionFailed }
 
-// CompactedError is the ErrCompacted of a read or a watch. Oldest is the oldest revision that
-// can still be read on all shards that were asked.
+// CompactedError is the ErrCompacted of a read or a watch. Oldest is the oldest revision that can still be read on all
+// shards that were queried.
 type CompactedError struct {
 	Oldest uint64
 }
@@ -179,12 +178,11 @@ func (e *CompactedError) Error() string {
 	return fmt.Sprintf("%v: the oldest revision kept is %d", ErrCompacted, e.Oldest)
 }
 
-// Is makes errors.Is find ErrCompacted.
+// Is reports whether the target is ErrCompacted.
 func (e *CompactedError) Is(target error) bool { return target == ErrCompacted }
 
-// UnreachableError: no connection to a node could be opened in time. Either the node is down, or this machine cannot
-// reach the address that the node advertises. errors.As finds it in the errors of operations that failed for this
-// reason.
+// UnreachableError reports that no connection to a node could be opened in time. Either the node is down, or its
+// advertised address is not reachable from this host. Use errors.As to extract it from an operation's error.
 type UnreachableError struct {
 	Node  string // empty for one of Config.Endpoints
 	Addr  string

@@ -106,20 +106,20 @@ func (f fenceOption) applyPut(o *writeOptions) { o.fences = append(o.fences, Fen
 
 func (f fenceOption) applyDelete(o *writeOptions) { o.fences = append(o.fences, Fence(f)) }
 
-// WithFence executes the write only if the lock is held with the token. Otherwise the write fails with ErrFenced. So
-// a client that has lost a lock without noticing it cannot write any more.
+// WithFence executes the write only if the lock is held with the given fencing token, and otherwise fails with
+// ErrFenced. This stops writes from a client that has lost the lock without noticing.
 //
-// The lock and the key may be on different shards. If they have a common {tag}, the write takes one round trip
-// instead of two.
+// The lock and the key may be on different shards. If they share a {tag}, the write takes one round trip instead of
+// two.
 func WithFence(lock string, token uint64) WriteOption { return fenceOption{lock, token} }
 
 // Fence makes the transaction commit only if the lock is held with the token. Otherwise Transact fails with ErrFenced,
-// also if the transaction only reads. The lock and the keys may be on any shards.
+// even if the transaction only reads. The lock and the keys may be on any shards.
 //
-// The fence is checked at the commit, and not if fn fails. If the token is still queued for its lock, a transaction that
-// writes fails with ErrNotHeld, and one that only reads waits for the lock.
+// The fence is checked at the commit, and not if fn fails. If the token is still queued for its lock, a transaction
+// that writes fails with ErrNotHeld, and one that only reads waits for the lock.
 //
-// Errors: ErrInvalid, with which the commit then fails, too.
+// Errors means that ErrInvalid, with which the commit then fails, too.
 func (tx *Tx) Fence(lock string, token uint64) error {
 	f := Fence{Lock: lock, Token: token}
 	if !slices.Contains(tx.fences, f) {

@@ -14,18 +14,18 @@ const (
 	maxKeysBeforeSkip, minKeysBeforeSkip = 100, 2
 )
 
-// Entry is a key or a folder. A folder stands for all keys that have the same prefix up to a '/'.
+// Entry is a key or a directory. A directory represents all keys that share a prefix ending in '/'.
 type Entry struct {
 	Name   string // the whole key, or the whole prefix with the '/'
 	Folder bool
 }
 
-// List returns the keys and folders with a prefix, in order, as of one instant. With the keys a, users/1 and users/2,
-// the prefix "" has the key a and the folder users/, and the prefix "users/" has the keys users/1 and users/2. A
-// folder costs little, however many keys it has.
+// List returns a consistent, sorted listing of the keys and directories under a prefix. Given the keys a, users/1 and
+// users/2, the prefix "" contains the key a and the directory users/, and the prefix "users/" contains users/1 and
+// users/2. The cost of a directory does not depend on its size.
 //
-// The argument after is the Name of the entry after which the list begins. With "" it begins at the first entry. An
-// error ends the iteration. Errors are as for Range.
+// The listing starts after the entry named by after, or at the beginning if after is empty. An error ends the
+// iteration. It returns the same errors as Range.
 func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		read := RangeInfo{More: true}

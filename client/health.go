@@ -6,18 +6,18 @@ import (
 	"fmt"
 )
 
-// Health says whether a cluster can serve, and what is wrong with it.
+// Health describes the availability of a cluster and its problems.
 type Health struct {
-	// Healthy: all nodes are alive and ready, and all shards have leaders.
+	// Healthy is true if all nodes are alive and ready, and all shards have leaders.
 	Healthy bool
-	// Serving: all shards have leaders that answer this client.
+	// Serving is true if every shard has a leader that this client can reach.
 	Serving bool
 	// Problems has one line for each problem.
 	Problems []string
 	Status   Status
 }
 
-// Health derives the health of the cluster from its Status. Errors are as for Status.
+// Health derives the health of the cluster from its Status. It returns the same errors as Status.
 func (c *Client) Health(ctx context.Context) (Health, error) {
 	st, err := c.Status(ctx)
 	if err != nil {

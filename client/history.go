@@ -15,16 +15,15 @@ import (
 // KeyVersion is one version of a key, or its deletion.
 type KeyVersion struct {
 	KeyValue
-	// Deleted: the key was deleted at ModRevision, and there is no value.
+	// Deleted is true if the key was deleted at ModRevision, and there is no value.
 	Deleted bool
 }
 
-// Time returns when the version was written, by the clocks of the cluster, to the millisecond.
+// Time returns when the version was written according to the cluster's clocks, with millisecond precision.
 func (v KeyVersion) Time() time.Time { return revision.Time(v.ModRevision) }
 
-// History returns the versions of a key, newest first, as far back as they are kept (see Compact). A key that never
-// existed has no versions, which is no error. An error ends the iteration. Errors are as for Get, except
-// ErrNotFound.
+// History returns the retained versions of a key, newest first (see Compact). It yields nothing for a key that never
+// existed. An error ends the iteration. It returns the same errors as Get, except ErrNotFound.
 func (c *Client) History(ctx context.Context, key string) iter.Seq2[KeyVersion, error] {
 	return func(yield func(KeyVersion, error) bool) {
 		if err := c.forEachVersion(ctx, key, func(v KeyVersion) bool { return yield(v, nil) }); err != nil {

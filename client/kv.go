@@ -36,7 +36,8 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...PutO
 	return PutResult{Revision: res.Revision, Prev: newPrevKeyValue(res.KV, key)}, nil
 }
 
-// Delete deletes a key. If the key does not exist, Deleted is 0, which is no error. Errors are as for Put.
+// Delete deletes a key. If the key does not exist, it succeeds with Deleted set to 0. It returns the same errors as
+// Put.
 func (c *Client) Delete(ctx context.Context, key string, opts ...DeleteOption) (DeleteResult, error) {
 	var o writeOptions
 	for _, opt := range opts {
@@ -69,8 +70,8 @@ func (c *Client) Get(ctx context.Context, key string, opts ...GetOption) (KeyVal
 	return res.KV, nil
 }
 
-// GetWithInfo reads a key like Get, and also returns how old the answer may be. If the key does not exist, Found is
-// false, which is no error.
+// GetWithInfo is like Get, but also returns the staleness of the result. If the key does not exist, it succeeds with
+// Found set to false.
 func (c *Client) GetWithInfo(ctx context.Context, key string, opts ...GetOption) (GetResult, error) {
 	var o getOptions
 	for _, opt := range opts {

@@ -19,7 +19,7 @@ const (
 	MaxLeaseTTL = 10 * 365 * 24 * time.Hour
 )
 
-// GrantOption is an option of Grant.
+// GrantOption is an option for Grant.
 type GrantOption interface{ applyGrant(*grantOptions) }
 
 type grantOptions struct{ slot *uint16 }
@@ -35,8 +35,8 @@ func (name forLockOption) applyGrant(o *grantOptions) {
 // same {tag}.
 func ForLock(name string) GrantOption { return forLockOption(name) }
 
-// Grant grants a lease, whose id is never 0. If nobody renews the lease within ttl, it expires: the cluster deletes
-// the keys that are attached to it (see WithLease), and releases its locks. Errors are as for Put.
+// Grant creates a lease, whose id is never 0. Unless it is renewed within ttl, the lease expires: the cluster deletes
+// its attached keys (see WithLease) and releases its locks. It returns the same errors as Put.
 func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOption) (lease uint64, err error) {
 	var o grantOptions
 	for _, opt := range opts {
@@ -67,8 +67,8 @@ func (c *Client) executeLeaseWrite(
 	return c.cluster.Execute(ctx, cluster.Operation{Slot: at, ClusterEra: c.cluster.ReplacementCount()}, rpc)
 }
 
-// Revoke ends a lease. When it returns, the attached keys are deleted and the locks released. Errors: ErrLeaseNotFound
-// if the lease has already ended, and all errors of Put.
+// Revoke revokes a lease. When it returns, the attached keys are deleted and the locks released. Errors:
+// ErrLeaseNotFound if the lease no longer exists, and any error from Put.
 func (c *Client) Revoke(ctx context.Context, lease uint64) error {
 	err := c.executeLeaseWrite(ctx, slot.OfLease(lease), func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
 		resp, err := kvdpb.NewLeaseClient(t.Conn).Revoke(ctx, &kvdpb.LeaseRevokeRequest{Header: t.Header, Attempt: a, Lease: lease})
@@ -80,11 +80,11 @@ func (c *Client) Revoke(ctx context.Context, lease uint64) error {
 	return nil
 }
 
-// KeepAlive renews the lease once, for its whole TTL from the moment of the call, and returns the TTL. To keep a
-// lease, call it several times within each TTL, or use a concurrency.Session.
+// KeepAlive renews the lease once for its full TTL, which it returns. To keep a lease alive, call it several times per
+// TTL, or use a concurrency.Session.
 //
-// Concurrent calls share messages, and do not write to the log. Errors: ErrLeaseNotFound if the lease has ended, and
-// all errors of Get.
+// Concurrent renewals are batched. A renewal writes to the log only to clear the checkpoint of a long lease. Errors:
+// ErrLeaseNotFound if the lease no longer exists, and any error from Get.
 func (c *Client) KeepAlive(ctx context.Context, lease uint64) (ttl time.Duration, err error) {
 	res, err := c.cluster.KeepAlive(ctx, lease)
 	if err != nil {
@@ -99,7 +99,7 @@ type LeaseInfo struct {
 	TTL      time.Duration
 	Left     time.Duration // until it expires, unless it is renewed
 	Revision uint64        // at which it was granted
-	Ending   bool          // the lease has ended, and its keys are being deleted
+	Ending   bool          // the lease has expired or was revoked, and its keys are being deleted
 	Keys     []string      // attached keys, in order
 	Locks    []string      // locks that the lease holds or waits for
 }
@@ -115,8 +115,8 @@ func newLeaseInfo(pb *kvdpb.LeaseInfo) LeaseInfo {
 	return info
 }
 
-// LeaseState returns when a lease expires, and what is attached to it. Keys has at most 10,000 keys of each shard.
-// Errors: ErrLeaseNotFound if the lease has ended, and ErrUnavailable, ErrClusterReplaced and ErrClosed.
+// LeaseState returns the remaining TTL of a lease and what is attached to it, up to 10,000 keys per shard. Errors:
+// ErrLeaseNotFound if the lease no longer exists, ErrUnavailable, ErrClusterReplaced and ErrClosed.
 func (c *Client) LeaseState(ctx context.Context, lease uint64) (LeaseInfo, error) {
 	var pb *kvdpb.LeaseInfo
 	err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.OfLease(lease), nil,
@@ -177,11 +177,11 @@ func (c *Client) listLeaseKeys(ctx context.Context, lease uint64, slots []uint32
 	return keys, err
 }
 
-// Leases returns all leases of the cluster in the order of their ids, without Keys. Errors:
-// ErrUnavailable, ErrClusterReplaced and ErrClosed.
+// Leases returns all leases of the cluster sorted by id, without Keys. Errors: ErrUnavailable, ErrClusterReplaced and
+// ErrClosed.
 func (c *Client) Leases(ctx context.Context) ([]LeaseInfo, error) { return c.listLeases(ctx, nil) }
 
-// LeasesForLock returns the leases that can hold the lock of the given name (see ForLock). It asks one shard only.
+// LeasesForLock returns the leases that can hold the named lock (see ForLock). It queries only one shard.
 func (c *Client) LeasesForLock(ctx context.Context, name string) ([]LeaseInfo, error) {
 	at := slot.Of([]byte(name))
 	all, err := c.listLeases(ctx, &at)

@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// Limits of locks.
+// Lock limits.
 const (
 	// MaxLockValueSize is the longest LockRequest.Value, MaxLockOwnerSize the longest Owner.
 	MaxLockValueSize = 64 << 10
@@ -26,11 +26,11 @@ const (
 // LockRequest describes how to acquire a lock. Applications usually use package concurrency, which also renews
 // leases.
 type LockRequest struct {
-	// Lease is the lease that holds the lock. It must be granted for the lock (see ForLock). The lock is released
-	// when the lease ends.
+	// Lease is the lease that holds the lock. It must be granted for the lock (see ForLock). The lock is released when
+	// the lease expires or is revoked.
 	Lease uint64
-	// TTL, instead of Lease, gives the lock a new lease of its own (LockGrant.Lease), which ends with the lock. That
-	// costs no more than the lock alone.
+	// TTL, as an alternative to Lease, gives the lock its own lease (LockGrant.Lease) at no extra cost. The lease is
+	// revoked when the lock is released.
 	TTL time.Duration
 	// Owner is a name for the holder that others can read.
 	Owner string
@@ -40,8 +40,8 @@ type LockRequest struct {
 	Limit  int
 	// Try fails with ErrLockHeld instead of waiting.
 	Try bool
-	// Reentrant lets the same Owner and Lease acquire the lock again, with the same token. The lock must be released
-	// as often as it was acquired.
+	// Reentrant lets the same Owner and Lease acquire the lock again, with the same token. The lock must be released as
+	// many times as it was acquired.
 	Reentrant bool
 	// Value is data that others can read.
 	Value []byte
@@ -52,20 +52,20 @@ type LockRequest struct {
 
 // LockGrant is the result of a LockRequest.
 type LockGrant struct {
-	// Token identifies the request. Each grant of a lock has a higher token than those before. A write can require
-	// that the lock is still held with the token (see WithFence), and other systems can refuse lower tokens.
+	// Token identifies the request and is its fencing token, which increases with each grant. A write can require that
+	// the lock is still held with the token (see WithFence), and external systems can reject lower tokens.
 	Token uint64
-	// Granted: the request holds the lock. Otherwise it waits in the queue, and AwaitLock returns when it gets the
-	// lock.
+	// Granted is true if the request holds the lock. Otherwise it waits in the queue, and AwaitLock returns when it
+	// gets the lock.
 	Granted bool
 	// Lease is the lock's own lease, with LockRequest.TTL. It must be renewed (see KeepAlive).
 	Lease uint64
 }
 
-// AcquireLock requests a lock. The request gets the lock at once, or waits in a queue behind earlier requests. To
-// stop waiting, release the token.
+// AcquireLock requests a lock. The request is granted immediately or queued behind earlier ones. To stop waiting,
+// release the token.
 //
-// Errors: ErrLockHeld with Try, ErrLeaseNotFound, and all errors of Put.
+// Errors means that ErrLockHeld with Try, ErrLeaseNotFound, and any error from Put.
 func (c *Client) AcquireLock(ctx context.Context, name string, req LockRequest) (LockGrant, error) {
 	res, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Acquire{Acquire: &kvdpb.LockAcquire{
 		Lease: req.Lease, Owner: []byte(req.Owner), Shared: req.Shared, Limit: uint32(max(req.Limit, 0)),
@@ -82,7 +82,7 @@ func (c *Client) AcquireLock(ctx context.Context, name string, req LockRequest) 
 }
 
 // ReleaseLock releases a lock, or removes its request from the queue. Errors: ErrNotHeld if there is no such token, and
-// all errors of Put.
+// any error from Put.
 func (c *Client) ReleaseLock(ctx context.Context, name string, token uint64) error {
 	_, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Release{Release: &kvdpb.LockRelease{Token: token}}})
 	if err != nil {
@@ -92,7 +92,7 @@ func (c *Client) ReleaseLock(ctx context.Context, name string, token uint64) err
 }
 
 // UpdateLock changes the Value of a lock's holder, or of a waiting request. Errors: ErrNotHeld if there is no such
-// token, and all errors of Put.
+// token, and any error from Put.
 func (c *Client) UpdateLock(ctx context.Context, name string, token uint64, value []byte) error {
 	_, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Update{Update: &kvdpb.LockUpdate{Token: token, Value: value}}})
 	if err != nil {
@@ -114,9 +114,9 @@ func (c *Client) executeLockOp(ctx context.Context, name string, op *kvdpb.LockO
 	return res.Lock, err
 }
 
-// ForceReleaseLock takes a lock away from the holder with the given token, or with 0 from all holders, without their
-// consent. It returns how many there were. The node logs who did it. Errors: ErrNotHeld if there is no such holder, and
-// all errors of Put.
+// ForceReleaseLock forcibly releases the lock from the holder with the given token, or from all holders if the token is
+// 0, and returns the number of holders removed. The node logs the caller's identity. Errors: ErrNotHeld if there is no
+// such holder, and any error from Put.
 func (c *Client) ForceReleaseLock(ctx context.Context, name string, token uint64) (released int, err error) {
 	err = checkKeyValue(name, nil)
 	if err == nil {
@@ -135,9 +135,8 @@ func (c *Client) ForceReleaseLock(ctx context.Context, name string, token uint64
 	return released, nil
 }
 
-// AwaitLock waits until a request in the queue gets the lock, for as long as ctx allows. Meanwhile it costs the
-// cluster nothing. Errors: ErrNotHeld if the request was released or its lease has ended, ErrClusterReplaced,
-// ErrClosed and the context's.
+// AwaitLock blocks until a queued request is granted or ctx is done. It does not poll. Errors: ErrNotHeld if the
+// request was released or its lease no longer exists, ErrClusterReplaced, ErrClosed and ctx.Err().
 func (c *Client) AwaitLock(ctx context.Context, name string, token uint64) error {
 	granted, err := c.awaitLock(ctx, &kvdpb.LockAwaitRequest{Name: []byte(name), Token: token})
 	if err == nil && !granted {
@@ -150,7 +149,7 @@ func (c *Client) AwaitLock(ctx context.Context, name string, token uint64) error
 }
 
 // AwaitLockEnd waits until a token neither holds the lock nor waits for it. Errors: ErrClusterReplaced, ErrClosed and
-// the context's.
+// ctx.Err().
 func (c *Client) AwaitLockEnd(ctx context.Context, name string, token uint64) error {
 	if _, err := c.awaitLock(ctx, &kvdpb.LockAwaitRequest{Name: []byte(name), Token: token, End: true}); err != nil {
 		return &Error{Op: "wait for the end of lock", Key: name, Err: err}
@@ -186,7 +185,8 @@ type LockState struct {
 	// Queue has the holders, and then the waiting requests in order; 1,000 at most.
 	Queue   []LockHolder
 	Waiting int // number of waiting requests
-	// Delayed: the lock stays free for a while, because the lease of its holder has expired. See LockRequest.Delay.
+	// Delayed is true if the lock stays free for a while, because the lease of its holder has expired. See
+	// LockRequest.Delay.
 	Delayed bool
 }
 
@@ -209,7 +209,7 @@ func newLockState(pb *kvdpb.LockState) LockState {
 	return s
 }
 
-// LockState returns who holds a lock, and who waits for it. A lock that was never used is free, and no error. Errors:
+// LockState returns the holders and waiters of a lock. A lock that was never used is reported as free. Errors:
 // ErrInvalid, ErrUnavailable, ErrClusterReplaced and ErrClosed.
 func (c *Client) LockState(ctx context.Context, name string) (LockState, error) {
 	var state *kvdpb.LockState
@@ -234,8 +234,8 @@ func (c *Client) Lock(ctx context.Context, name string) (LockState, error) {
 	return c.LockState(ctx, name)
 }
 
-// Locks returns all locks that are held, in the order of their names, without waiting requests. Errors:
-// ErrUnavailable, ErrClusterReplaced and ErrClosed.
+// Locks returns all locks that are held, sorted by name, without waiting requests. Errors: ErrUnavailable,
+// ErrClusterReplaced and ErrClosed.
 func (c *Client) Locks(ctx context.Context) ([]LockState, error) {
 	var (
 		mu  sync.Mutex // guards all
@@ -261,9 +261,8 @@ func (c *Client) Locks(ctx context.Context) ([]LockState, error) {
 	return all, nil
 }
 
-// ObserveLock returns the state of a lock, and again after each change, until ctx or the loop ends. If the state
-// changes fast, it may skip some. An error ends the iteration: ErrInvalid, ErrClusterReplaced, ErrClosed or the
-// context's.
+// ObserveLock yields the state of a lock initially and after each change, until ctx is done or the loop exits. It may
+// skip short-lived states. An error ends the iteration: ErrInvalid, ErrClusterReplaced, ErrClosed or ctx.Err().
 func (c *Client) ObserveLock(ctx context.Context, name string) iter.Seq2[LockState, error] {
 	return func(yield func(LockState, error) bool) {
 		err := c.callLockLeader(ctx, name, func(ctx context.Context, n *cluster.Node, lock kvdpb.LockClient, h *kvdpb.Header) (done bool, err error) {

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// MaxGetMany is the most keys that one GetMany reads.
+	// MaxGetMany is the maximum number of keys in one GetMany.
 	MaxGetMany = 10_000
 	// maxParallelGets is how many of them are read at a time.
 	maxParallelGets = 256
@@ -23,15 +23,15 @@ const (
 // GetManyResult is the result of GetMany.
 type GetManyResult struct {
 	KVs map[string]KeyValue // without the keys that do not exist
-	// Revision at which all keys were read. It is 0 with Stale, because each key has its own.
+	// Revision is the revision at which all keys were read. It is 0 with Stale, because each key has its own.
 	Revision uint64
-	// Staleness is the largest possible age of the answer. It is 0 without Stale.
+	// Staleness is an upper bound on the age of the result. It is 0 without Stale.
 	Staleness time.Duration
 }
 
-// GetMany reads up to MaxGetMany keys, on any shards, as of one instant after the call. With Snapshot the instant may
-// be a little before the call. With Stale each key has its own. Missing keys are no error. Errors are as for Get,
-// except ErrNotFound.
+// GetMany reads up to MaxGetMany keys, on any shards, from one linearizable snapshot. With Snapshot, the snapshot may
+// slightly predate the call. With Stale, each key is read independently. Missing keys are not an error. It returns the
+// same errors as Get, except ErrNotFound.
 func (c *Client) GetMany(ctx context.Context, keys []string, opts ...GetOption) (GetManyResult, error) {
 	var o getOptions
 	for _, opt := range opts {

@@ -24,9 +24,9 @@ type Map struct {
 	Revision uint64
 	// FeatureLevel determines which features the nodes use; see FinishUpgrade.
 	FeatureLevel int
-	// Spaces are the keyspaces of etcd's API, the default one first.
+	// Spaces lists the etcd keyspaces, starting with the default one.
 	Spaces []Space
-	// Generation changes with each recovery from a loss of quorum. 0: there was none.
+	// Generation changes with each recovery from quorum loss. It is 0 if there has been none.
 	Generation uint64
 }
 
@@ -36,14 +36,14 @@ type MapNode struct {
 	ClientAddr string
 	PeerAddr   string
 	HTTPAddr   string
-	EtcdAddr   string // for clients of etcd's API: HOST:PORT,HOST:PORT=KEYSPACE
+	EtcdAddr   string // for etcd clients: HOST:PORT,HOST:PORT=KEYSPACE
 	Version    string
-	// FeatureLevel is the highest one that the node's program supports.
+	// FeatureLevel is the highest level that the node's binary supports.
 	FeatureLevel int
 	TLS          bool // the node has certificates
 }
 
-// EtcdAddrOf returns the address at which the node serves a keyspace of etcd's API, or "" if it does not serve that.
+// EtcdAddrOf returns the address at which the node serves an etcd keyspace, or "" if it does not serve it.
 func (n *MapNode) EtcdAddrOf(space string) string {
 	for entry := range strings.SplitSeq(n.EtcdAddr, ",") {
 		if addr, name, _ := strings.Cut(entry, "="); cmp.Or(name, kvdpb.DefaultSpace) == space {
@@ -63,15 +63,14 @@ type MapShard struct {
 	Leaving  bool     // the shard is being removed: its slots move to other shards
 }
 
-// Map returns the cluster map as one of the nodes has it, which may lack the last changes. Errors: ErrUnavailable,
-// ErrClosed and the context's.
+// Map returns one node's view of the cluster map, which may be stale. Errors: ErrUnavailable, ErrClosed and ctx.Err().
 func (c *Client) Map(ctx context.Context) (*Map, error) {
 	return c.addLeaders(c.newMap(c.cluster.GetMap(ctx)))
 }
 
-// NewestMap returns a cluster map that includes all changes from before the call. Unlike Map, it fails with
-// ErrUnavailable if most replicas of the meta shard are down. While a node of an earlier release leads the meta shard,
-// the map may lack the last changes all the same.
+// NewestMap returns a cluster map that includes all changes made before the call. Unlike Map, it fails with
+// ErrUnavailable if the meta shard has no quorum. The map can still be stale while the leader of the meta shard runs an
+// earlier release.
 func (c *Client) NewestMap(ctx context.Context) (*Map, error) {
 	return c.addLeaders(c.newMap(c.cluster.GetNewestMap(ctx)))
 }

@@ -55,13 +55,13 @@ type Move struct {
 	// Doing is the current step, such as "copies" or "waits", and Since the time since it began.
 	Doing string
 	Since time.Duration
-	Why   string // why the change waits, and what helps
+	Why   string // why the change is blocked, and the remedy
 	// Copied is the number of bytes that are copied already, and Of is the total.
 	Copied, Of uint64
 }
 
 // Members returns the nodes of the cluster and the changes in progress. Errors: ErrUnavailable, ErrClosed, and
-// ErrRefused if all nodes are of the first release.
+// ErrRefused if all nodes run the first release.
 func (c *Client) Members(ctx context.Context) (Members, error) {
 	var state *kvdpb.ClusterState
 	err := c.askCluster(ctx, "list nodes", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
@@ -94,15 +94,15 @@ func newMoves(all []*kvdpb.OpenWork) []Move {
 	return out
 }
 
-// Wish is the state that an operator wants for a node.
+// Wish is the desired state of a node.
 type Wish uint8
 
 const (
-	// Keep: the node remains in the cluster. This cancels Drain and Remove.
+	// Keep leaves the node in the cluster. It cancels Drain and Remove.
 	Keep Wish = iota
-	// Drain: the node leads no shards and gets no new replicas. It keeps those that it has.
+	// Drain transfers leadership away from the node and places no new replicas on it. It keeps its existing replicas.
 	Drain
-	// Remove: the replicas of the node move to others, and then it leaves the cluster.
+	// Remove decommissions the node: its replicas move to other nodes, and then it leaves the cluster.
 	Remove
 )
 
@@ -111,11 +111,11 @@ var wishStates = [...]kvdpb.Wish_State{
 	Keep: kvdpb.Wish_STATE_UNSPECIFIED, Drain: kvdpb.Wish_STATE_DRAINED, Remove: kvdpb.Wish_STATE_LEAVING,
 }
 
-// WishFor sets the wanted state of nodes, and returns the changes that this requires. The cluster makes these by
-// itself: Members returns the progress. With dryRun nothing is changed.
+// WishFor sets the desired state of nodes and returns the required changes. The cluster applies them in the background,
+// and Members reports the progress. With dryRun, nothing is changed.
 //
-// ErrRefused: the cluster cannot do this for all of the nodes, and has changed nothing. Other errors are those of
-// Members. It is safe to repeat.
+// It fails with ErrRefused, and changes nothing, unless the state is possible for all of the nodes. See Members for
+// other errors. It is safe to retry.
 func (c *Client) WishFor(ctx context.Context, w Wish, dryRun bool, nodes ...string) ([]Move, error) {
 	const op = "change nodes"
 	if int(w) >= len(wishStates) || len(nodes) == 0 {
@@ -130,10 +130,9 @@ func (c *Client) WishFor(ctx context.Context, w Wish, dryRun bool, nodes ...stri
 	return work, err
 }
 
-// FinishUpgrade makes the cluster use all features that the programs of all nodes support, and returns its feature
-// level. Older programs cannot run in the cluster any more, so there is no way back to them. Nodes that are lost for
-// good cannot be upgraded: pass their names in the argument without. It returns ErrRefused if another node runs an
-// earlier release than the rest. Other errors are as for WishFor.
+// FinishUpgrade finalizes a rolling upgrade: it enables all features that every node supports and returns the new
+// feature level. The cluster cannot be downgraded afterwards. To ignore permanently lost nodes, list them in without.
+// It returns ErrRefused if any other node runs an earlier release than the rest. See WishFor for other errors.
 func (c *Client) FinishUpgrade(ctx context.Context, without ...string) (level int, err error) {
 	err = c.askCluster(ctx, "finish upgrade", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		// A node raises the level to that of its own release, so an outdated node would report success.

@@ -7,25 +7,25 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// PutOption is an option of Put.
+// PutOption is an option for Put.
 type PutOption interface{ applyPut(*writeOptions) }
 
-// DeleteOption is an option of Delete.
+// DeleteOption is an option for Delete.
 type DeleteOption interface{ applyDelete(*writeOptions) }
 
-// WriteOption is an option of Put and Delete.
+// WriteOption is an option for Put and Delete.
 type WriteOption interface {
 	PutOption
 	DeleteOption
 }
 
-// GetOption is an option of Get, GetWithInfo and GetMany.
+// GetOption is an option for Get, GetWithInfo and GetMany.
 type GetOption interface{ applyGet(*getOptions) }
 
-// RangeOption is an option of Range, RangePage and Count.
+// RangeOption is an option for Range, RangePage and Count.
 type RangeOption interface{ applyRange(*rangeOptions) }
 
-// ReadOption is an option of all reads.
+// ReadOption is an option for all reads.
 type ReadOption interface {
 	GetOption
 	RangeOption
@@ -67,8 +67,8 @@ type ifRevisionOption uint64
 func (r ifRevisionOption) applyPut(o *writeOptions)    { o.Conditional, o.IfRevision = true, uint64(r) }
 func (r ifRevisionOption) applyDelete(o *writeOptions) { o.Conditional, o.IfRevision = true, uint64(r) }
 
-// IfRevision executes the write only if the key's ModRevision is rev, or with 0, only if there
-// is no such key. Otherwise the write fails with a *ConditionError.
+// IfRevision makes the write a compare-and-swap: it succeeds only if the key's ModRevision is rev, where 0 means that
+// the key must not exist. Otherwise the write fails with a *ConditionError.
 func IfRevision(rev uint64) WriteOption { return ifRevisionOption(rev) }
 
 // CreateOnly executes the put only if there is no such key. It is IfRevision(0).
@@ -102,8 +102,8 @@ type leaseOption uint64
 
 func (l leaseOption) applyPut(o *writeOptions) { o.Lease = uint64(l) }
 
-// WithLease attaches the key to a lease (see Client.Grant): the cluster deletes the key when the
-// lease ends.
+// WithLease attaches the key to a lease (see Client.Grant): the cluster deletes the key when the lease expires or is
+// revoked.
 func WithLease(id uint64) PutOption { return leaseOption(id) }
 
 type staleOption struct{}
@@ -111,7 +111,7 @@ type staleOption struct{}
 func (staleOption) applyGet(o *getOptions)     { o.Stale = true }
 func (staleOption) applyRange(o *rangeOptions) { o.Stale = true }
 
-// Stale lets any replica answer with the data that it has. The result has the greatest possible age of that data.
+// Stale lets any replica serve the read from its local data. The result includes an upper bound on its staleness.
 func Stale() ReadOption { return staleOption{} }
 
 type snapshotOption struct{}
@@ -119,9 +119,8 @@ type snapshotOption struct{}
 func (snapshotOption) applyGet(o *getOptions)     { o.snapshot = true }
 func (snapshotOption) applyRange(o *rangeOptions) { o.snapshot = true }
 
-// Snapshot saves a round trip if several shards are read: they are read at the highest revision that this client has
-// seen. The result has all that the client itself has written and read before, but it may lack the latest writes of
-// others.
+// Snapshot saves a round trip in cross-shard reads by reading at the highest revision that this client has seen. The
+// result reflects everything that this client has written or read, but may miss recent writes by other clients.
 func Snapshot() ReadOption { return snapshotOption{} }
 
 type atRevisionOption uint64
@@ -129,21 +128,18 @@ type atRevisionOption uint64
 func (r atRevisionOption) applyGet(o *getOptions)     { o.AtRevision = uint64(r) }
 func (r atRevisionOption) applyRange(o *rangeOptions) { o.AtRevision = uint64(r) }
 
-// AtRevision reads the keys as they were at revision rev. 0: now. It fails with a
-// *CompactedError if history does not reach back so far, and with ErrInvalid together with
-// Stale.
+// AtRevision reads the keys as of revision rev, or the current values if rev is 0. The read fails with a
+// *CompactedError if the revision has been compacted, and with ErrInvalid if combined with Stale.
 func AtRevision(rev uint64) ReadOption { return atRevisionOption(rev) }
 
-// RevisionAt returns the revision that stands for a time, by the clocks of the cluster.
-// AtRevision(RevisionAt(time.Now().Add(-time.Minute))) reads what was there a minute ago, if
-// this machine's clock agrees with them. Before 2020 it is 1.
+// RevisionAt converts a time to a revision. For example, AtRevision(RevisionAt(time.Now().Add(-time.Minute))) reads the
+// data of a minute ago, provided that the local clock agrees with the cluster's clocks. Times before 2020 map to 1.
 //
-// For about a second after a cluster has started or a shard has changed its leader, revisions
-// may run ahead of the clocks. A write of that second may be missing from a read at its time,
-// and appears at a time up to two seconds later.
+// For about a second after a cluster starts or a shard changes its leader, revisions may run ahead of the clocks. A
+// write made during that second can appear up to two seconds later than its actual time.
 func RevisionAt(t time.Time) uint64 { return max(revision.FromTime(t), 1) }
 
-// TimeOf returns the time that a revision stands for, by the clocks of the cluster.
+// TimeOf converts a revision to a time, according to the cluster's clocks.
 func TimeOf(rev uint64) time.Time { return revision.Time(rev) }
 
 type rangeOption func(*rangeOptions)
@@ -171,7 +167,7 @@ func Limit(n int) RangeOption { return rangeOption(func(o *rangeOptions) { o.lim
 // Reverse returns the keys in descending order.
 func Reverse() RangeOption { return rangeOption(func(o *rangeOptions) { o.reverse = true }) }
 
-// KeysOnly leaves out the values.
+// KeysOnly omits the values.
 func KeysOnly() RangeOption { return rangeOption(func(o *rangeOptions) { o.keysOnly = true }) }
 
 // Info makes Range store its revision and staleness in *info when it ends. RangePage returns

@@ -9,15 +9,15 @@ import (
 )
 
 const (
-	// DefaultPageSize is the highest number of keys that RangePage returns without a Limit.
+	// DefaultPageSize is the maximum number of keys that RangePage returns without a Limit.
 	DefaultPageSize = 1000
 	// maxPageBytes: a page of this size ends early.
 	maxPageBytes = 8 << 20
 )
 
 // RangePage returns the first keys that the options select, and a token for the next page (see PageToken). All pages
-// are read at the revisions of the first one. Errors are as for Get, except ErrNotFound, and ErrInvalid if the
-// token belongs to other options.
+// are read at the revisions of the first one. It returns the same errors as Get, except ErrNotFound, and ErrInvalid if
+// the token belongs to other options.
 func (c *Client) RangePage(ctx context.Context, opts ...RangeOption) (Page, error) {
 	o := applyRangeOptions(opts)
 	page, err := c.rangePage(ctx, &o)

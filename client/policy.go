@@ -12,25 +12,25 @@ import (
 type Policy struct {
 	// Replicas of each shard. 0: three, or as many as there are nodes.
 	Replicas int
-	// HealAfter is how long a node may be unreachable before other nodes get new replicas instead of it. It may be
-	// Never. 0: 10 minutes.
+	// HealAfter is how long a node may be unreachable before its replicas are rebuilt on other nodes. It may be Never.
+	// The default is 10 minutes.
 	HealAfter time.Duration
-	// Steps is how many new replicas may be copied at a time, and how many moves of slots, in the whole cluster.
-	// 0: only the limits per node apply.
+	// Steps limits the concurrent replica copies, and separately the concurrent slot moves, across the cluster. If
+	// zero, only the per-node limits apply.
 	Steps int
-	// Paused: since PausedSince the cluster starts no new replicas, and moves no slots. Replicas that were already
-	// being copied are completed.
+	// Paused is true if the cluster has stopped creating replicas and moving slots, as of PausedSince. Copies that were
+	// already running complete.
 	Paused      bool
 	PausedSince time.Time
-	// AskToJoin: a node with a new name joins only after WishFor(ctx, Keep, false, name). Otherwise any node joins
-	// that has a certificate of the cluster, or without TLS, any node that can reach the others.
+	// AskToJoin requires new nodes to be approved with WishFor(ctx, Keep, false, name). Otherwise any node with a
+	// cluster certificate can join or, without TLS, any node that can reach the others.
 	AskToJoin bool
-	// AutoShards: the cluster adds shards until each node can lead one. It is on in a new cluster that was started
-	// without --shards. Removing so many shards that there are fewer than nodes turns it off.
+	// AutoShards makes the cluster add shards until each node can lead one. It is enabled in new clusters that were
+	// started without --shards. Reducing the number of shards below the number of nodes disables it.
 	AutoShards bool
 }
 
-// Never is a HealAfter without end.
+// Never is the HealAfter value that disables self-healing.
 const Never time.Duration = math.MaxInt64
 
 // PolicyChange changes a Policy, as in PolicyChange{Replicas: new(5)}. Fields that are nil remain as they are, and 0
@@ -44,8 +44,8 @@ type PolicyChange struct {
 	AutoShards *bool
 }
 
-// SetPolicy changes how the cluster places replicas. It returns the new policy, and the changes that this requires. The
-// cluster makes these by itself: Members returns the progress. With dryRun nothing is changed. Errors are as for
+// SetPolicy changes the placement policy. It returns the new policy and the required changes. The cluster applies them
+// in the background, and Members reports the progress. With dryRun, nothing is changed. It returns the same errors as
 // WishFor.
 func (c *Client) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool) (Policy, []Move, error) {
 	const op = "set policy"

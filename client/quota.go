@@ -10,9 +10,9 @@ import (
 // Quota limits the keys below a prefix. Writes that would exceed it fail with ErrQuota.
 type Quota struct {
 	Prefix    string
-	Keys      uint64 // highest number of keys; 0: no limit
-	Bytes     uint64 // highest size of keys and values; 0: no limit
-	UsedKeys  uint64 // as of some seconds ago
+	Keys      uint64 // maximum number of keys; 0: no limit
+	Bytes     uint64 // maximum size of keys and values; 0: no limit
+	UsedKeys  uint64 // as of a few seconds ago
 	UsedBytes uint64
 	Full      bool
 	Counting  bool // some shards have not been counted yet, so more may be used
@@ -25,13 +25,13 @@ type QuotaChange struct {
 	Keys, Bytes *uint64
 }
 
-// SetQuota changes or creates the quota of a prefix. While rights are on, it requires the right operate. It returns
-// when all nodes apply the change, like ChangeRole, and with the same errors.
+// SetQuota creates or changes the quota of a prefix. If authentication is enabled, it requires the operate permission.
+// Like ChangeRole, it returns once all nodes have applied the change, and it returns the same errors.
 func (c *Client) SetQuota(ctx context.Context, change QuotaChange) (AccessChanged, error) {
 	return c.changeQuota(ctx, "set quota", &kvdpb.QuotaChange{Prefix: []byte(change.Prefix), Keys: change.Keys, Bytes: change.Bytes})
 }
 
-// RemoveQuota removes the quota of a prefix. Errors are as for SetQuota.
+// RemoveQuota removes the quota of a prefix. It returns the same errors as SetQuota.
 func (c *Client) RemoveQuota(ctx context.Context, prefix string) (AccessChanged, error) {
 	return c.changeQuota(ctx, "remove quota", &kvdpb.QuotaChange{Prefix: []byte(prefix), Remove: true})
 }
@@ -40,8 +40,8 @@ func (c *Client) changeQuota(ctx context.Context, op string, change *kvdpb.Quota
 	return c.changeAccess(ctx, op, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Quota{Quota: change}})
 }
 
-// Quotas returns all quotas, in the order of their prefixes. While rights are on, it requires the right view. Errors
-// are as for WhoAmI.
+// Quotas returns all quotas, sorted by prefix. If authentication is enabled, it requires the view permission. It
+// returns the same errors as WhoAmI.
 func (c *Client) Quotas(ctx context.Context) ([]Quota, error) {
 	var resp *kvdpb.GetQuotasResponse
 	err := c.callAccess(ctx, "read quotas", cluster.ReadOnly,

@@ -13,14 +13,14 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Range returns the keys that the options select, in byte order, or with Reverse in descending order. It reads all
-// shards in parallel, and needs little memory however many keys there are. RangePage returns a single page instead.
+// Range returns the selected keys in byte order, or in descending order with Reverse. It streams from all shards in
+// parallel, using bounded memory. Use RangePage to read a single page.
 //
-// All keys are read as of one instant between the call and the first pair, even if leaders change meanwhile. With
-// Snapshot the instant may be a little before the call. With Stale each shard has its own.
+// All keys come from one snapshot, taken between the call and the first result, even across leader changes. With
+// Snapshot, it may slightly predate the call. With Stale, each shard has its own snapshot.
 //
-// If the context has no deadline, Config.Timeout applies to each page of a shard, and not to the whole range. An
-// error ends the iteration. Errors are as for Get, except ErrNotFound.
+// If the context has no deadline, Config.Timeout applies to each page of a shard rather than to the whole range. An
+// error ends the iteration. It returns the same errors as Get, except ErrNotFound.
 func (c *Client) Range(ctx context.Context, opts ...RangeOption) iter.Seq2[KeyValue, error] {
 	o := applyRangeOptions(opts)
 	return func(yield func(KeyValue, error) bool) {
@@ -66,8 +66,8 @@ func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(Key
 // last key.
 const maxServerCountTime = time.Second
 
-// Count returns the number of keys that the options select. Limit and Reverse have no effect.
-// Errors are as for Range.
+// Count returns the number of keys that the options select. Limit and Reverse have no effect. It returns the same
+// errors as Range.
 func (c *Client) Count(ctx context.Context, opts ...RangeOption) (CountResult, error) {
 	o := applyRangeOptions(opts)
 	o.countOnly, o.limit, o.pageToken = true, 0, ""

@@ -16,14 +16,13 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// RecoveryPlan describes how a cluster can continue after a shard has lost the majority of its replicas for good, and
-// which data is lost.
+// RecoveryPlan describes how a cluster can recover from a permanent loss of quorum, and which data is lost.
 type RecoveryPlan struct {
 	ClusterID string    `json:"cluster_id"`
 	Made      time.Time `json:"made"`
 	// LostNodes are removed from the cluster. They must never serve again with the data that they have.
 	LostNodes []LostNode `json:"lost_nodes"`
-	// Shards have lost the majority of their replicas. If it is empty, there is nothing to recover.
+	// Shards lists the shards that have lost quorum. If it is empty, there is nothing to recover.
 	Shards []LostShard `json:"shards"`
 	// Torn has transactions that were committed on some shards, and are lost on others. It lists only those that the
 	// logs still name. Other transactions after the times in Shards may be partially lost, too.
@@ -47,7 +46,7 @@ type LostNode struct {
 type LostShard struct {
 	ID   uint32 `json:"id"`   // 0: the meta shard, which has the cluster map
 	Node string `json:"node"` // the node with that replica
-	// Empty: no replica is left. All keys of the shard are lost.
+	// Empty is true if no replica is left. All keys of the shard are lost.
 	Empty bool `json:"empty"`
 	// Complete is a time up to which no acknowledged write is lost. It is zero if that is unknown, because the node
 	// has not heard from a leader since it was restarted.
@@ -62,15 +61,15 @@ type LostShard struct {
 	LastIndex uint64 `json:"last_index"`
 }
 
-// TornTxn is a transaction of several shards that may be partially committed.
+// TornTxn is a cross-shard transaction that may be partially committed.
 type TornTxn struct {
 	ID   string   `json:"id"`
 	Keys []string `json:"keys"` // some of its keys
 }
 
-// PlanRecovery asks all nodes which replicas they have, and returns a plan for the recovery. It changes nothing.
-// Config.Endpoints must have the client addresses of all nodes that still run, because their cluster map may be
-// outdated. ErrRefused: no plan is possible, for the reason in the message. Other errors are as for Map.
+// PlanRecovery queries the replicas of all nodes and returns a recovery plan without changing anything.
+// Config.Endpoints must list all surviving nodes, because their cluster map may be outdated. It fails with ErrRefused
+// if no plan is possible. See Map for other errors.
 func (c *Client) PlanRecovery(ctx context.Context) (*RecoveryPlan, error) {
 	plan := new(kvdpb.RecoveryPlan)
 	for range 2 { // with the first plan, the nodes find the transactions that it leaves partially committed
@@ -96,8 +95,8 @@ func (c *Client) PlanRecovery(ctx context.Context) (*RecoveryPlan, error) {
 // recoveryRetryPause is the pause between two attempts at a recovery.
 const recoveryRetryPause = 100 * time.Millisecond
 
-// Recover carries out a plan, and returns when all its shards have leaders again. ErrRefused: the plan is outdated,
-// and nothing was changed. After any other error, it is safe to call Recover again with the same plan.
+// Recover executes a plan and returns when all of its shards have leaders again. If the plan is outdated, it fails with
+// ErrRefused and changes nothing. After any other error, it is safe to retry with the same plan.
 func (c *Client) Recover(ctx context.Context, plan *RecoveryPlan) error {
 	ctx, cancel := context.WithDeadline(ctx, c.cluster.Deadline(ctx))
 	defer cancel()

@@ -15,27 +15,28 @@ type KeyValue struct {
 	// this version was written.
 	CreateRevision uint64
 	ModRevision    uint64
-	// Version is 1 when the key is created, and rises by 1 with each write.
+	// Version starts at 1 and is incremented by each write.
 	Version uint64
-	// Lease is the lease that the key is attached to. 0: none.
+	// Lease is the lease that the key is attached to, or 0.
 	Lease uint64
 }
 
 // PutResult is the result of Put.
 type PutResult struct {
-	// Revision of the write, which is now the key's ModRevision.
+	// Revision is the revision of the write, which is now the key's ModRevision.
 	Revision uint64
-	// Prev is the version that was replaced, with WithPrev. nil: there was none.
+	// Prev is the replaced version if WithPrev was given and the key existed.
 	Prev *KeyValue
 }
 
 // DeleteResult is the result of all deletes.
 type DeleteResult struct {
-	// Revision of the delete. If many keys were deleted in several steps, it is the revision of the last step.
+	// Revision is the revision of the delete. If many keys were deleted in several steps, it is the revision of the
+	// last step.
 	Revision uint64
 	// Deleted is the number of keys deleted.
 	Deleted uint64
-	// Prev is the version that was deleted, with WithPrev. nil: there was none.
+	// Prev is the deleted version if WithPrev was given and the key existed.
 	Prev *KeyValue
 }
 
@@ -43,19 +44,19 @@ type DeleteResult struct {
 type GetResult struct {
 	Found bool
 	KV    KeyValue
-	// Revision is the highest revision that the node had seen when it answered.
+	// Revision is the highest revision that the node had seen when it responded.
 	Revision uint64
-	// Staleness is the largest possible age of the answer. It is 0 without Stale.
+	// Staleness is an upper bound on the age of the result. It is 0 without Stale.
 	Staleness time.Duration
 }
 
-// RangeInfo is the result of a range besides its keys.
+// RangeInfo is the metadata of a range result.
 type RangeInfo struct {
-	// Revision at which the range was read. With Stale, the highest of the shards' revisions.
+	// Revision is the revision at which the range was read. With Stale, the highest of the shards' revisions.
 	Revision uint64
-	// Staleness is the largest possible age of the answer. It is 0 without Stale.
+	// Staleness is an upper bound on the age of the result. It is 0 without Stale.
 	Staleness time.Duration
-	// More: there are more keys than the Limit.
+	// More is true if there are more keys than the Limit.
 	More bool
 }
 

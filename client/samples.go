@@ -8,38 +8,39 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// NodeSamples are measurements that a node has made of itself within the last hour.
+// NodeSamples contains a node's metrics for the last hour.
 type NodeSamples struct {
 	Node string
-	// Err is why the node has not answered. Nodes of earlier releases have no samples.
+	// Err is set if the node did not respond. Nodes that run earlier releases have no samples.
 	Err error
 	// Every is the time between two samples, and Age is the time since the last one.
 	Every, Age time.Duration
 	Figures    []Figure
-	// Silences are times in which the node received nothing from another one.
+	// Silences lists the periods in which a peer was unreachable from this node.
 	Silences []Silence
 }
 
-// Figure is a series of measurements. Name is the name of a metric, or one of reads, writes, seconds (time taken by
-// calls), refused (calls that clients retry) and failed.
+// Figure is a time series. Name is a metric name, or one of reads, writes, seconds (request latency), refused (requests
+// that clients retry) and failed.
 type Figure struct {
 	Name string
-	// UpTo is the upper bound of a histogram bucket, in the unit of the metric; 0 if the figure is no histogram.
+	// UpTo is the upper bound of a histogram bucket in the unit of the metric, or 0 if the series is not a histogram.
 	UpTo float64
 	// Values has one value for each sample, the newest last. For counters, that is the increase since the previous
-	// sample. NaN: not measured.
+	// sample. Missing samples are NaN.
 	Values []float32
 }
 
-// Silence is a time in which a node received nothing from Node.
+// Silence is a period in which Node was unreachable from the reporting node.
 type Silence struct {
 	Node string
 	// Began and Ended are how long ago the silence began and ended. Ended is 0 if it still lasts.
 	Began, Ended time.Duration
 }
 
-// Samples returns the given figures of all nodes for the last hour, or without names all figures. It works without a
-// quorum. A node that does not answer within Config.AttemptTimeout is no error. Errors are as for Status.
+// Samples returns the last hour of the named time series from all nodes, or all series if no names are given. It works
+// without a quorum. Nodes that do not respond within Config.AttemptTimeout are reported in the result. It returns the
+// same errors as Status.
 func (c *Client) Samples(ctx context.Context, figures ...string) ([]NodeSamples, error) {
 	const op = "samples"
 	m, err := c.Map(ctx)

@@ -17,11 +17,11 @@ type ShardChange struct {
 	Rebalance bool     // move slots away from busy shards; if none is busy, give each shard its share of the slots
 }
 
-// SetShards adds and removes shards, or distributes the slots again. It returns the ids of the new shards, and the
-// changes that this requires. The cluster makes these by itself while it serves: Members returns the progress. With
-// dryRun nothing is changed. Errors are as for WishFor.
+// SetShards adds or removes shards, or rebalances the slots. It returns the ids of the new shards and the required
+// changes. The cluster applies them online, and Members reports the progress. With dryRun, nothing is changed. It
+// returns the same errors as WishFor.
 //
-// A call that fails with ErrOutcomeUnknown may have added shards: see Map.
+// After ErrOutcomeUnknown, use Map to check whether shards were added.
 func (c *Client) SetShards(ctx context.Context, change ShardChange, dryRun bool) (added []uint32, work []Move, err error) {
 	const op = "change shards"
 	if change.Add < 0 || (change.Add == 0 && len(change.Remove) == 0 && !change.Rebalance) {

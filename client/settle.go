@@ -7,9 +7,9 @@ import (
 	"github.com/kvd-io/kvd/client/internal/cluster"
 )
 
-// OutcomeUnknownError is the ErrOutcomeUnknown of a write: an attempt may have reached the cluster, but no answer
-// came in time. Until Settle is called, the cluster may still execute the write, but only once. errors.Is finds
-// ErrOutcomeUnknown and the Cause, such as context.DeadlineExceeded.
+// OutcomeUnknownError reports that a write may have reached the cluster, but no response arrived in time. Until Settle
+// is called, the cluster may still execute the write, at most once. The error matches ErrOutcomeUnknown and its Cause,
+// such as context.DeadlineExceeded.
 type OutcomeUnknownError struct {
 	Cause error
 
@@ -29,22 +29,23 @@ func (e *OutcomeUnknownError) Unwrap() []error { return []error{ErrOutcomeUnknow
 
 // Settled is the outcome of a write.
 type Settled struct {
-	// Executed: the write was executed, or refused with Err. Otherwise it was not executed and never will be.
+	// Executed is true if the write was executed, or rejected with Err. Otherwise it was not executed and never will
+	// be.
 	Executed bool
-	// Revision of the write.
+	// Revision is the revision of the write.
 	Revision uint64
 	// Deleted is the number of keys that the write deleted. For Txn and Transact it is 0.
 	Deleted uint64
 	// Prev is the version that the write replaced, with WithPrev.
 	Prev *KeyValue
-	// Succeeded: the compares of a transaction held. Otherwise its Else was executed.
+	// Succeeded is true if the compares of a transaction held. Otherwise its Else was executed.
 	Succeeded bool
 	// Sum is the number that Increment has written.
 	Sum int64
 	// Token of a lock that was acquired, or of a request that waits for it.
 	Token uint64
-	// Err is why the cluster refused the write: ErrConditionFailed, ErrAnswerLost, or for Transact ErrConflict if
-	// writes of others overtook it. Nothing was written, except after ErrAnswerLost.
+	// Err is the reason why the cluster rejected the write: ErrConditionFailed, ErrAnswerLost, or ErrConflict if a
+	// Transact conflicted with concurrent writes. Nothing was written, except after ErrAnswerLost.
 	Err error
 }
 
@@ -54,8 +55,8 @@ func newOutcomeUnknownError(w *cluster.UnsettledWrite, cause error) error {
 
 // Settle returns the outcome of the write. If the write was not executed yet, Settle ensures that it never will be.
 //
-// Errors: ErrRequestExpired if the cluster no longer knows the outcome, and will not execute the write any more.
-// After ErrUnavailable, ErrClusterReplaced, ErrClosed and the context's error it may be called again.
+// Errors means that ErrRequestExpired if the cluster no longer knows the outcome, and will not execute the write any
+// more. After ErrUnavailable, ErrClusterReplaced, ErrClosed and the context's error it may be called again.
 func (e *OutcomeUnknownError) Settle(ctx context.Context) (Settled, error) {
 	key := string(e.unsettled.Key)
 	resp, err := e.unsettled.Settle(ctx)

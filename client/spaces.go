@@ -7,16 +7,16 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// Space is a keyspace of etcd's API. All its keys begin with its tag, so they are in one slot.
+// Space is an etcd keyspace. All of its keys begin with its tag, so they are in one slot.
 type Space struct {
 	Name  string
 	Tag   string
 	Shard uint32 // the owner of its slot
 }
 
-// CreateSpace creates a keyspace of etcd's API on the given shard, or with 0 on any. Map returns all keyspaces. If
-// there is already one of that name, nothing is changed. Errors: ErrRefused if it is on another shard, or cannot be
-// created; ErrDenied without the right operate; ErrUnavailable and ErrClosed.
+// CreateSpace creates an etcd keyspace on the given shard, or on any shard if it is 0. It does nothing if the keyspace
+// exists. Use Map to list keyspaces. Errors: ErrRefused if the keyspace is on another shard or cannot be created,
+// ErrDenied without the operate permission, ErrUnavailable and ErrClosed.
 func (c *Client) CreateSpace(ctx context.Context, name string, shard uint32) (Space, error) {
 	var resp *kvdpb.CreateSpaceResponse
 	err := c.askCluster(ctx, "create keyspace "+name, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Status is the state of a cluster, merged from the answers of its nodes.
+// Status is the state of a cluster, merged from the responses of its nodes.
 type Status struct {
 	Epoch     uint64
 	ClusterID string
@@ -31,11 +31,11 @@ type NodeStatus struct {
 	PeerAddr   string
 	HTTPAddr   string
 	Version    string
-	// FeatureLevel is the highest one that the node's program supports.
+	// FeatureLevel is the highest level that the node's binary supports.
 	FeatureLevel int
-	// Alive: the node has answered.
+	// Alive is true if the node responded.
 	Alive bool
-	// Err is the error if the node has not answered.
+	// Err is set if the node did not respond.
 	Err error
 	// NotReady is why the node is not ready, or "" if it is.
 	NotReady string
@@ -44,20 +44,20 @@ type NodeStatus struct {
 	// Slow is why the node's disk counts as slow, and which nodes lead its shards meanwhile. It is "" if the disk is
 	// not slow.
 	Slow string
-	// AlivePeers are the nodes from which this one has lately received something.
+	// AlivePeers lists the nodes that this node has recently heard from.
 	AlivePeers []string
 	// ClockOffset is the difference between its clock and the median of its peers' clocks.
 	ClockOffset time.Duration
-	// ZooKeeperConnections is how many connections ZooKeeper's clients have to the node.
+	// ZooKeeperConnections is the number of ZooKeeper client connections to the node.
 	ZooKeeperConnections int
 }
 
-// ShardStatus is the state of a shard. Term, Applied, Revision and the sizes come from the leader, or if it does not
-// answer, from the replica that has applied most.
+// ShardStatus is the state of a shard. Term, Applied, Revision and the sizes come from the leader or, if it is
+// unreachable, from the most up-to-date replica.
 type ShardStatus struct {
 	ID     uint32
-	Leader string // id of the node; empty if no leader answers
-	// Named is the leader according to other nodes, if it does not answer this client.
+	Leader string // id of the node; empty if no leader responds
+	// Named is the leader according to other nodes, if this client cannot reach it.
 	Named      string
 	Term       uint64
 	Applied    uint64
@@ -67,20 +67,21 @@ type ShardStatus struct {
 	BytesInUse uint64
 	Slots      int
 	Leaving    bool // the shard is being removed: its slots move to other shards
-	// FailedCalls is how many calls for the shard have failed within the last ten seconds.
+	// FailedCalls is the number of requests to the shard that failed in the last ten seconds.
 	FailedCalls int
-	// SlowestCall is how long the slowest of these calls took, or has taken so far. 0: none took a second.
+	// SlowestCall is the highest request latency in that period, including requests in flight. It is 0 if all were
+	// below a second.
 	SlowestCall time.Duration
 	Replicas    []ReplicaStatus // replicas that vote
-	// Copies are the replicas that do not vote, except those that do not answer or do not exist yet.
+	// Copies lists the non-voting replicas that exist and are reachable.
 	Copies []ReplicaStatus
 }
 
 // ReplicaStatus is the state of a replica.
 type ReplicaStatus struct {
 	Node string
-	// Role is leader, follower, candidate or stopped. It is empty if the node did not answer, and then the other
-	// fields are unknown.
+	// Role is leader, follower, candidate or stopped. If the node is unreachable, Role is empty and the other fields
+	// are unknown.
 	Role               string
 	Term               uint64
 	Applied            uint64 // log index
@@ -93,10 +94,9 @@ type ReplicaStatus struct {
 	CheckpointRevision uint64
 }
 
-// Status asks all nodes for their state, and merges the answers. A node that does not answer within
-// Config.AttemptTimeout is not alive, which is no error. Errors: ErrUnavailable if no node returns the cluster map;
-// ErrMixedClusters if an endpoint belongs to another cluster; ErrDenied without the right view; ErrClosed and the
-// context's.
+// Status queries all nodes and merges their responses. A node that does not respond within Config.AttemptTimeout is
+// reported as not alive. Errors: ErrUnavailable if no node returns the cluster map, ErrMixedClusters if an endpoint
+// belongs to another cluster, ErrDenied without the view permission, ErrClosed and ctx.Err().
 func (c *Client) Status(ctx context.Context) (Status, error) {
 	own, err := c.cluster.GetMap(ctx)
 	m, err := c.newMap(own, err) // without the leaders that the client remembers, which may be dead

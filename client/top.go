@@ -8,15 +8,15 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// NodeTop shows what keeps a node busy.
+// NodeTop describes the load on a node.
 type NodeTop struct {
 	Node string
-	// Err is the error if the node has not answered. Nodes of earlier releases do not support this.
+	// Err is set if the node did not respond, or runs a release without this API.
 	Err error
-	// Samples are some of the calls that ended within the last Window.
+	// Samples is a sample of the requests that completed within the last Window.
 	Window  time.Duration
 	Samples []CallSample
-	// UnderWay are the calls that have taken longest so far.
+	// UnderWay lists the longest-running requests in flight.
 	UnderWay []CallUnderWay
 	// AllShards is the load of prefixes without a tag. Only one node counts each request, so add up all nodes.
 	AllShards []AllShardLoad
@@ -31,14 +31,15 @@ type AllShardLoad struct {
 	Watches           uint64
 }
 
-// CallSample stands for a number of similar calls. Key is the first key of the call, cut to 256 bytes. User is the
-// user who called, or without a login, the address. Bytes is the size of the call with its answer.
+// CallSample represents a number of similar requests. Key is the first key of the request, truncated to 256 bytes. User
+// is the user name or, for an unauthenticated client, its address. Bytes is the combined size of the request and the
+// response.
 type CallSample struct {
 	Op, Key, User string
 	Calls, Bytes  uint64
 }
 
-// CallUnderWay is a message with calls that is not answered yet. Key is the first key.
+// CallUnderWay is an in-flight batch of requests. Key is its first key.
 type CallUnderWay struct {
 	Op, Key, User string
 	Shard         uint32
@@ -49,8 +50,8 @@ type CallUnderWay struct {
 	FollowerAt    string
 }
 
-// Top asks all nodes what keeps them busy. It works without a quorum. A node that does not answer within
-// Config.AttemptTimeout is no error. Errors are as for Status.
+// Top returns the current load on all nodes. It works without a quorum. Nodes that do not respond within
+// Config.AttemptTimeout are reported in the result. It returns the same errors as Status.
 func (c *Client) Top(ctx context.Context) ([]NodeTop, error) {
 	const op = "top"
 	m, err := c.Map(ctx)

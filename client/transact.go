@@ -9,24 +9,25 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// Transact runs fn and commits its writes as of one instant, if nobody else has meanwhile written what fn has read.
-// Otherwise fn runs again after a pause, so it must do nothing else that cannot be repeated. Transact returns the
-// revision of the transaction.
+// Transact runs fn as an optimistic transaction: it commits the writes of fn atomically, provided that nothing fn has
+// read has changed. Otherwise it retries fn after a backoff, so fn must have no side effects that are unsafe to repeat.
+// Transact returns the revision of the transaction.
 //
-// fn may also run again if nobody else writes. Its first reads may be older than the call, and lack the latest writes
-// of this client itself. Such an attempt is never committed.
+// fn can be retried even without contention. Its first reads may be older than the call, and lack the latest writes of
+// this client itself. Such an attempt is never committed.
 //
-// If fn fails, nothing is written. Transact then checks what fn has read. If all of it was valid at one instant after
-// the call, Transact returns the error of fn unchanged. Otherwise fn runs again. If ctx has ended or a shard does not
-// answer, the client cannot check this. Then Transact may return an error that says so, with the text of fn's error.
+// If fn fails, nothing is written. Transact then checks what fn has read. If all of it was valid at a single point in
+// time after the call, Transact returns the error of fn unchanged. Otherwise fn runs again. If ctx is done or a shard
+// is unavailable, the client cannot check this. Then Transact may return an error that says so, with the text of fn's
+// error.
 //
 // To commit only while a lock is held, call Tx.Fence in fn.
 //
 // Other errors:
 //   - ErrFenced: a lock of Tx.Fence is not held. Nothing was written, and fn does not run again.
-//   - ErrConflict: until the deadline, writes of others overtook each attempt. Without a deadline in the context,
-//     Config.Timeout applies.
-//   - all errors of Txn
+//   - ErrConflict: every attempt conflicted until the deadline. Without a deadline in the context, Config.Timeout
+//     applies.
+//   - any error from Txn
 func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, error) {
 	if c.cluster.Closing() {
 		return 0, &Error{Op: "transact", Err: ErrClosed}

@@ -13,9 +13,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Tx is one attempt at a transaction (see Client.Transact). It reads everything as of one instant, and sees its own
-// writes. Others see them once the transaction is committed. A Tx must be used by one goroutine at a time, and not
-// after its function has returned.
+// Tx is one attempt of a transaction (see Client.Transact). It reads from a consistent snapshot and sees its own
+// writes, which become visible to other clients at commit. A Tx must be used by one goroutine at a time, and not after
+// its function has returned.
 type Tx struct {
 	client     *Client
 	ctx        context.Context //nolint:containedctx // of Transact
@@ -104,8 +104,8 @@ func (tx *Tx) checkActive() error {
 // Context returns the context of the transaction, which has a deadline.
 func (tx *Tx) Context() context.Context { return tx.ctx }
 
-// Get reads a key. If the transaction itself has put the key, the result has only Key, Value and Lease. Errors are as
-// for Client.Get. fn should return them, except ErrNotFound.
+// Get reads a key. If the transaction itself has put the key, the result has only Key, Value and Lease. It returns the
+// same errors as Client.Get. fn should return them, except ErrNotFound.
 func (tx *Tx) Get(key string) (KeyValue, error) {
 	kv, err := tx.get(key)
 	if err != nil {
@@ -193,8 +193,8 @@ func (tx *Tx) bufferWrite(key string, op Op) error {
 }
 
 // Range returns the keys that the options select, in byte order, or with Reverse in descending order. Besides the
-// options that select keys, Limit and KeysOnly apply. If others write to the range, the transaction runs again. If
-// the loop ends early, only the part up to the last key counts. An error ends the iteration. Errors are as for
+// options that select keys, Limit and KeysOnly apply. If others write to the range, the transaction runs again. If the
+// loop ends early, only the part up to the last key counts. An error ends the iteration. It returns the same errors as
 // Client.Range.
 func (tx *Tx) Range(opts ...RangeOption) iter.Seq2[KeyValue, error] {
 	o := applyRangeOptions(opts)

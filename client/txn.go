@@ -12,12 +12,12 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// Limits of transactions.
+// Transaction limits.
 const (
-	// MaxTxnOps is the highest number of operations in a transaction, in both branches together, and also the highest
+	// MaxTxnOps is the maximum number of operations in both branches of a transaction combined, and also the maximum
 	// number of compares.
 	MaxTxnOps = 10_000
-	// MaxTxnRanges is the highest number of operations and compares that are for ranges.
+	// MaxTxnRanges is the maximum number of range operations and range compares.
 	MaxTxnRanges = 256
 	// MaxTxnBytes is the largest size of all keys and values in a transaction, and also in its result.
 	MaxTxnBytes = 8 << 20
@@ -39,9 +39,9 @@ type Txn struct {
 
 // TxnResult is the result of a transaction.
 type TxnResult struct {
-	// Succeeded: all compares held.
+	// Succeeded is true if all compares held.
 	Succeeded bool
-	// Revision of the writes. If there are none, a revision at which the results are valid.
+	// Revision is the revision of the writes. If there are none, a revision at which the results are valid.
 	Revision uint64
 	// Results of the operations in the branch that was executed, in order.
 	Results []OpResult
@@ -52,12 +52,12 @@ type OpResult struct {
 	// KV is the key that a get has found, or with WithPrev, the version that a put or delete has replaced. It is nil
 	// if there was none.
 	KV *KeyValue
-	// KVs are the keys of a range. More: the range has more keys.
+	// KVs contains the keys of a range. More is true if the result was truncated.
 	KVs  []KeyValue
 	More bool
 	// Count is the number of keys that were deleted, or counted by OpCount.
 	Count uint64
-	// Err is ErrAnswerLost if the transaction was executed, but this result was too large for the answer, or is
+	// Err is ErrAnswerLost if the transaction was executed, but this result was too large for the response, or is
 	// compacted.
 	Err error
 }
@@ -106,7 +106,7 @@ func IfModRevision(key string, is Relation, revision uint64) Compare {
 	return newCompare(key, is, &kvdpb.Compare{Target: &kvdpb.Compare_ModRevision{ModRevision: revision}})
 }
 
-// IfLease compares the lease that a key is attached to; 0: none.
+// IfLease compares the lease that a key is attached to, which is 0 if there is none.
 func IfLease(key string, is Relation, lease uint64) Compare {
 	return newCompare(key, is, &kvdpb.Compare{Target: &kvdpb.Compare_Lease{Lease: lease}})
 }
@@ -220,7 +220,7 @@ func OpGet(key string) Op {
 }
 
 // OpRange reads the keys that the options select. Besides the options that select keys, Limit, Reverse and KeysOnly
-// apply. If the keys are too large for the answer, the result has the first ones, and OpResult.More is true.
+// apply. If the keys are too large for the response, the result has the first ones, and OpResult.More is true.
 func OpRange(opts ...RangeOption) Op { return opRange(applyRangeOptions(opts), false) }
 
 // OpCount counts the keys that the options select.
@@ -246,13 +246,13 @@ func opRange(o rangeOptions, count bool) Op {
 	}}}}
 }
 
-// Txn executes a transaction at most once. If a compare does not hold, Succeeded is false, which is no error.
+// Txn executes a transaction at most once. A failed compare is not an error: it sets Succeeded to false.
 //
-// The keys may be on any shards. If all of them have the same {tag}, the transaction takes one round trip instead of
-// two. To read first and then write, use Transact.
+// The keys may be on any shards. If they all share a {tag}, the transaction takes one round trip instead of two. For
+// read-modify-write transactions, use Transact.
 //
-// Errors: ErrTooManyKeys, and all errors of Put except *ConditionError. After an *OutcomeUnknownError, the transaction
-// was executed completely or not at all.
+// Errors means that ErrTooManyKeys, and any error from Put except *ConditionError. After an *OutcomeUnknownError, the
+// transaction was executed completely or not at all.
 func (c *Client) Txn(ctx context.Context, t Txn) (TxnResult, error) {
 	res, err := c.runTxn(ctx, t)
 	if err != nil {

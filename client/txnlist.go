@@ -11,15 +11,15 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TxnState is the state of a transaction of several shards on one of them.
+// TxnState is the state of a cross-shard transaction on one participant.
 type TxnState uint8
 
 const (
-	// TxnRunning: this shard coordinates the transaction, and has not decided yet.
+	// TxnRunning means that this shard coordinates the transaction, and has not decided yet.
 	TxnRunning TxnState = iota + 1
-	// TxnPrepared: this shard waits for the decision of the coordinator.
+	// TxnPrepared means that this shard waits for the decision of the coordinator.
 	TxnPrepared
-	// TxnDecided: this shard has decided, and others have not executed their parts yet.
+	// TxnDecided means that this shard has decided, and others have not executed their parts yet.
 	TxnDecided
 )
 
@@ -32,24 +32,23 @@ func (s TxnState) String() string {
 	return "unknown"
 }
 
-// TxnInfo is the state of a transaction of several shards on one of them.
+// TxnInfo describes a cross-shard transaction on one participant.
 type TxnInfo struct {
 	ID     string
 	Shard  uint32 // the shard that reports this
 	State  TxnState
 	Anchor uint32   // the coordinator
 	Others []uint32 // participants, as far as this shard knows
-	// Revision at which it was prepared or decided; 0 while it runs.
+	// Revision is the revision at which it was prepared or decided; 0 while it runs.
 	Revision uint64
 	// Since is how long it has been in this state, roughly.
 	Since time.Duration
 	Keys  []string // the first of its keys on this shard
 }
 
-// Txns returns the transactions of several shards that are in progress. Each is listed once for every shard that
-// knows it. Most take a few milliseconds. To execute a transaction, use Txn or Transact. Errors: ErrUnavailable,
-// ErrClusterReplaced and ErrClosed. If some shards do not answer, it returns an error and the transactions of the
-// others.
+// Txns lists the cross-shard transactions in progress, once per participating shard. Most last a few milliseconds. To
+// execute a transaction, use Txn or Transact. Errors: ErrUnavailable, ErrClusterReplaced and ErrClosed. If some shards
+// do not respond, Txns returns partial results along with the error.
 func (c *Client) Txns(ctx context.Context) ([]TxnInfo, error) {
 	var (
 		mu  sync.Mutex // guards all
@@ -86,14 +85,14 @@ type ResolvedTxn struct {
 	Shard     uint32 // the shard that had prepared it
 	Running   bool   // the transaction is still in progress, and was not changed
 	Committed bool   // the transaction was committed; if Running and Silent are false, too, it was aborted
-	Silent    bool   // the coordinator does not answer
+	Silent    bool   // the coordinator is unreachable
 	Revision  uint64 // of its writes
 }
 
-// ResolveTxns makes shards ask the coordinators of prepared transactions for the outcome, and apply it. Without ids
-// it does so for all transactions. Usually it is not needed, because shards do the same by themselves. A transaction
-// that remains prepared for more than some seconds waits for a shard without a quorum. Errors are as for Txns. With
-// an error it also returns the answers of the other shards.
+// ResolveTxns makes shards fetch the outcome of prepared transactions from their coordinators and apply it. Without
+// ids, it resolves all transactions. It is rarely needed, because shards do this automatically: a transaction that
+// stays prepared for more than a few seconds is waiting for a shard without a quorum. It returns the same errors as
+// Txns, along with partial results.
 func (c *Client) ResolveTxns(ctx context.Context, ids ...string) ([]ResolvedTxn, error) {
 	var (
 		mu  sync.Mutex // guards all

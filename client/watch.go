@@ -27,19 +27,19 @@ type Update struct {
 	// Events are in the order of their revisions. All events with the same revision, such as those of a transaction,
 	// are in the same Update.
 	Events []*Event
-	// Initial: the Events are the keys that existed when the watch began, in byte order.
+	// Initial is true if the Events are the keys that existed when the watch began, in byte order.
 	Initial bool
-	// Revision up to which the watch is complete: all events up to there have been returned. Another watch can
-	// continue with FromRevision(Revision + 1). It is 0 until the last Initial update.
+	// Revision is the revision up to which the watch is complete: all events up to there have been returned. Another
+	// watch can continue with FromRevision(Revision + 1). It is 0 until the last Initial update.
 	Revision uint64
-	// AsOf is a time on this machine's clock: all writes that were acknowledged before are in this or earlier
-	// updates. Use Progress to get it regularly. Zero: unknown.
+	// AsOf is a local time such that all writes acknowledged before it are in this or an earlier update. It is zero if
+	// unknown. Use Progress to receive it regularly.
 	AsOf time.Time
 }
 
 // SlowWatchError is the ErrSlowWatch of a watch. To continue, start a watch with FromRevision(Revision + 1).
 type SlowWatchError struct {
-	// Revision up to which the watch is complete.
+	// Revision is the revision up to which the watch is complete.
 	Revision uint64
 }
 
@@ -48,10 +48,10 @@ func (e *SlowWatchError) Error() string {
 	return fmt.Sprintf("%v: go on from revision %d", ErrSlowWatch, e.Revision+1)
 }
 
-// Is makes errors.Is find ErrSlowWatch.
+// Is reports whether the target is ErrSlowWatch.
 func (e *SlowWatchError) Is(target error) bool { return target == ErrSlowWatch }
 
-// WatchOption is an option of Watch.
+// WatchOption is an option for Watch.
 type WatchOption interface{ applyWatch(*watchOptions) }
 
 type watchOptions struct {
@@ -82,13 +82,13 @@ func FromRevision(rev uint64) WatchOption {
 	return watchOption(func(o *watchOptions) { o.fromRevision = rev })
 }
 
-// Initial first returns the existing keys, as of one instant, and then the changes since.
+// Initial makes the watch return a snapshot of the existing keys before any changes.
 func Initial() WatchOption { return watchOption(func(o *watchOptions) { o.includeInitial = true }) }
 
-// PutsOnly leaves out deletions.
+// PutsOnly filters out deletions.
 func PutsOnly() WatchOption { return watchOption(func(o *watchOptions) { o.includeDeletes = false }) }
 
-// DeletesOnly leaves out puts.
+// DeletesOnly filters out puts.
 func DeletesOnly() WatchOption { return watchOption(func(o *watchOptions) { o.includePuts = false }) }
 
 // Progress makes the watch return an Update at least this often, without events if there are none, to show up to
@@ -98,7 +98,7 @@ func Progress(every time.Duration) WatchOption {
 }
 
 // Buffer is the size of the events that the watch buffers for a slow consumer, and while it waits for shards that are
-// behind. 0: DefaultWatchBuffer.
+// behind. The default is DefaultWatchBuffer.
 func Buffer(bytes int) WatchOption {
 	return watchOption(func(o *watchOptions) { o.bufferBytes = bytes })
 }
@@ -146,29 +146,29 @@ const DefaultWatchBuffer = 16 << 20
 // has to start again, it does so at a recent revision, which is not compacted yet.
 const defaultProgressInterval = 30 * time.Second
 
-// Watch returns each change of the selected keys once, in the order of revisions. Without options it watches all
-// keys. It ends when ctx or the loop ends, and continues by itself when nodes fail or leaders change.
+// Watch returns each change of the selected keys once, in the order of revisions. Without options it watches all keys.
+// It runs until ctx is done or the loop exits, and resumes automatically when nodes fail or leaders change.
 //
-// Without FromRevision and Initial, a watch begins at some moment between the start of the iteration and the first
+// Without FromRevision and Initial, a watch begins at some point between the start of the iteration and the first
 // Update. It does not return changes that were acknowledged before the iteration. Changes up to the Revision of the
 // first Update may be missing, but later ones are complete. So to follow the state of the keys, read them with
 // AtRevision(Revision), and then apply all later updates.
 //
-// Revisions order the changes of all shards: if a client writes something after it has learned of another write
-// through kvd, the new write comes later.
+// Revisions order the changes of all shards: if a client writes something after it has learned of another write through
+// kvd, the new write comes later.
 //
 // An error ends the iteration:
-//   - *SlowWatchError: the consumer has fallen behind by more than the Buffer. A watch that still catches up with the
-//     past waits for its consumer instead.
+//   - *SlowWatchError: the consumer has fallen behind by more than the Buffer. A watch that is still catching up waits
+//     for its consumer instead.
 //   - *CompactedError
 //   - ErrClusterReplaced, which is also a *CompactedError: the cluster was replaced, or rolled back to a snapshot.
 //     Changes that the watch has returned may no longer exist, so read the keys again.
 //   - ErrRevisionAhead: FromRevision is in the future
 //   - ErrUnavailable: at the start, no node has returned the cluster map, or the Initial keys could not be read, within
 //     Config.Timeout. Later the watch waits while the cluster is unavailable.
-//   - ErrOverloaded: at the start, a node has refused the watch for Config.Timeout. It does so if the client has too many
-//     watches. Later the watch waits, and logs a warning.
-//   - ErrInvalid, ErrClosed and the context's
+//   - ErrOverloaded: at the start, a node has rejected the watch for Config.Timeout. It does so if the client has too
+//     many watches. Later the watch waits, and logs a warning.
+//   - ErrInvalid, ErrClosed and ctx.Err()
 func (c *Client) Watch(ctx context.Context, opts ...WatchOption) iter.Seq2[Update, error] {
 	o := watchOptions{includePuts: true, includeDeletes: true}
 	for _, opt := range opts {

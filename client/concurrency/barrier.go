@@ -8,17 +8,17 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// Barrier makes others wait until it is released. It is a key with the barrier's name.
+// Barrier blocks waiters until it is released. It is stored as a key with the barrier's name.
 type Barrier struct {
 	session *Session
 	name    string
 }
 
-// Barrier returns the barrier with a name.
+// Barrier returns the barrier with the given name.
 func (s *Session) Barrier(name string) Barrier { return Barrier{s, name} }
 
 // Hold creates the barrier. It exists until Release, or until the session ends. Errors: client.ErrConditionFailed if
-// the barrier exists, ErrSessionLost, ErrSessionClosed, and all errors of client.Put.
+// the barrier exists, ErrSessionLost, ErrSessionClosed, and any error from client.Put.
 func (b Barrier) Hold(ctx context.Context) error {
 	lease, err := b.session.Lease(ctx)
 	if err == nil {
@@ -30,7 +30,7 @@ func (b Barrier) Hold(ctx context.Context) error {
 	return nil
 }
 
-// Release removes the barrier, even if another session has created it. Errors are as for client.Delete.
+// Release removes the barrier, even if another session has created it. It returns the same errors as client.Delete.
 func (b Barrier) Release(ctx context.Context) error {
 	if _, err := b.session.client.Delete(ctx, b.name); err != nil {
 		return fmt.Errorf("barrier: %w", err)
@@ -38,7 +38,7 @@ func (b Barrier) Release(ctx context.Context) error {
 	return nil
 }
 
-// Wait waits until the barrier does not exist. Errors: ErrSessionLost, ErrSessionClosed, and all errors of
+// Wait waits until the barrier does not exist. Errors: ErrSessionLost, ErrSessionClosed, and any error from
 // client.Watch.
 func (b Barrier) Wait(ctx context.Context) error {
 	ctx, stop := b.session.withSession(ctx)

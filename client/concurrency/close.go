@@ -25,7 +25,7 @@ import (
 //
 // Close waits until the deadline of ctx, or for five seconds if ctx has no deadline or is done. So a canceled context
 // does not prevent the release. When the time is up, Close returns an error, and what is left expires within the TTL.
-// Other errors are as for client.Revoke. A lost session releases nothing: its leases expire.
+// See client.Revoke for other errors. A lost session releases nothing: its leases expire.
 //
 // A running function that calls Close must pass its own context, or one derived from it. Close then returns nil
 // immediately, and finishes in the background.

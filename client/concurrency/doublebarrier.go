@@ -20,8 +20,8 @@ type DoubleBarrier struct {
 	size    int    // number of participants
 }
 
-// DoubleBarrier returns the double barrier with a name, for one of n participants. After all have left, it can be
-// used again.
+// DoubleBarrier returns the double barrier with the given name, for one of n participants. After all have left, it can
+// be used again.
 func (s *Session) DoubleBarrier(name string, n int) DoubleBarrier {
 	prefix := "barrier/{" + name + "}/"
 	owner := strings.ReplaceAll(s.owner, nestedMark, "}-")
@@ -43,12 +43,12 @@ type participantCount struct {
 	startRevision uint64 // revision of the first count, which has the caller's own change; 0: there was no count yet
 }
 
-// Enter waits until all participants have entered.
+// Enter blocks until all participants have entered.
 //
-// After an error, this participant has not entered, and others do not count it. If the others have begun meanwhile,
-// it has entered, and there is no error. To find that out, Enter may take a second longer than ctx allows. If it cannot
-// find that out, the error is also client.ErrOutcomeUnknown. Other errors: client.ErrInvalid, ErrSessionLost,
-// ErrSessionClosed, and the context's.
+// If Enter fails, the participant has not entered and is not counted. If the barrier has opened in the meantime, Enter
+// succeeds instead. Resolving this race can take up to a second after ctx is done; if it cannot be resolved, the error
+// also matches client.ErrOutcomeUnknown. Other errors: client.ErrInvalid, ErrSessionLost, ErrSessionClosed, and
+// ctx.Err().
 func (b DoubleBarrier) Enter(ctx context.Context) error {
 	if b.size < 1 {
 		return fmt.Errorf("barrier: %w: %d participants, give it at least 1", client.ErrInvalid, b.size)
@@ -73,7 +73,7 @@ func (b DoubleBarrier) Enter(ctx context.Context) error {
 }
 
 // Leave waits until all participants have left or died. Errors: ErrNotEntered if the session has not entered the
-// barrier, ErrSessionLost, ErrSessionClosed, and all errors of client.Txn.
+// barrier, ErrSessionLost, ErrSessionClosed, and any error from client.Txn.
 func (b DoubleBarrier) Leave(ctx context.Context) error {
 	key, ok := b.session.participantFor(b)
 	if !ok {

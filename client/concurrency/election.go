@@ -19,7 +19,7 @@ type Leader struct {
 	Token uint64 // 0 if there is no leader
 }
 
-// Election returns the election with a name, which is also the name of its lock.
+// Election returns the election with the given name, which is also the name of its lock.
 func (s *Session) Election(name string, opts ...LockOption) Election {
 	return Election{s.Mutex(name, opts...)}
 }
@@ -27,7 +27,8 @@ func (s *Session) Election(name string, opts ...LockOption) Election {
 // Leadership is the leader's lock, which it holds until Resign or until its session ends.
 type Leadership struct{ *Held }
 
-// Campaign waits until this candidate is the leader. Others can read its value. Errors are as for Mutex.Lock.
+// Campaign waits until this candidate is the leader. Others can read its value. It returns the same errors as
+// Mutex.Lock.
 func (e Election) Campaign(ctx context.Context, value []byte) (Leadership, error) {
 	req := e.mutex.request
 	req.Value = value
@@ -38,7 +39,7 @@ func (e Election) Campaign(ctx context.Context, value []byte) (Leadership, error
 	return Leadership{h}, nil
 }
 
-// Proclaim changes the leader's value. Errors: ErrNotLeader if the leadership has ended, and all errors of
+// Proclaim changes the leader's value. Errors: ErrNotLeader if the leadership has ended, and any error from
 // client.UpdateLock.
 func (l Leadership) Proclaim(ctx context.Context, value []byte) error {
 	err := l.session.client.UpdateLock(ctx, l.name, l.token, value)
@@ -48,17 +49,17 @@ func (l Leadership) Proclaim(ctx context.Context, value []byte) error {
 	return err
 }
 
-// Resign ends the leadership, so that the next candidate becomes the leader. Errors are as for Held.Unlock.
+// Resign ends the leadership, so that the next candidate becomes the leader. It returns the same errors as Held.Unlock.
 func (l Leadership) Resign(ctx context.Context) error { return l.Unlock(ctx) }
 
-// Leader returns the current leader. Errors are as for client.LockState.
+// Leader returns the current leader. It returns the same errors as client.LockState.
 func (e Election) Leader(ctx context.Context) (Leader, error) {
 	state, err := e.mutex.session.client.LockState(ctx, e.mutex.name)
 	return leaderFromState(state), err
 }
 
-// Observe returns the current leader, and then each new one, or the zero Leader when there is none. If leaders change
-// fast, it may skip some. An error ends the iteration. Errors are as for client.ObserveLock.
+// Observe yields the current leader and then each new one, or the zero Leader while there is none. It may skip
+// short-lived leaders. An error ends the iteration. It returns the same errors as client.ObserveLock.
 func (e Election) Observe(ctx context.Context) iter.Seq2[Leader, error] {
 	return func(yield func(Leader, error) bool) {
 		var last Leader

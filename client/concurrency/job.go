@@ -9,11 +9,12 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// Once runs fn, unless a call with the same name has already succeeded on any machine. The cluster records that in a
-// key, for ever.
+// Once runs fn unless a call with the same name has already succeeded on any host. Success is recorded permanently in a
+// key.
 //
-// If fn fails or its process dies, the next caller runs it, so fn may start more than once. Its context ends when
-// another caller may start it. Its token is for fences (see client.WithFence). Errors are as for Mutex.Do.
+// If fn fails or its process dies, the next caller runs it, so fn may start more than once. Its context is canceled
+// when another caller may start it. fn receives a fencing token (see client.WithFence). It returns the same errors as
+// Mutex.Do.
 func (s *Session) Once(ctx context.Context, name string, fn func(ctx context.Context, token uint64) error) error {
 	key := "once/{" + name + "}/done"
 	lock := "once/{" + name + "}/lock"
@@ -44,10 +45,9 @@ func (s *Session) Once(ctx context.Context, name string, fn func(ctx context.Con
 	})
 }
 
-// Lead runs fn whenever this candidate becomes the leader, until fn returns, or ctx or the session ends. When the
-// candidate loses the leadership, the context of fn ends. Then fn must return, and runs again when the candidate is
-// elected again. Session.Close waits for fn. If Campaign fails, Lead returns its error. Otherwise errors are as for
-// Held.Do.
+// Lead runs fn whenever this candidate becomes the leader, until fn returns, ctx is done or the session ends. If the
+// candidate loses leadership, the context of fn is canceled; fn must then return, and runs again on reelection.
+// Session.Close waits for fn. If Campaign fails, Lead returns its error. See Held.Do for other errors.
 func (e Election) Lead(ctx context.Context, value []byte, fn func(ctx context.Context, token uint64) error) error {
 	for {
 		leadership, err := e.Campaign(ctx, value)

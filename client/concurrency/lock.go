@@ -13,15 +13,14 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// LockOption is an option of all locks.
+// LockOption is an option for any kind of lock.
 type LockOption func(*client.LockRequest)
 
 // Value sets data that others can read in the lock's state.
 func Value(value []byte) LockOption { return func(r *client.LockRequest) { r.Value = value } }
 
-// Reentrant lets the same owner acquire the lock again. It must be unlocked as often as it was acquired. With "" the
-// session is the owner. An owner that shares the lock cannot also hold it alone: that fails with ErrShared, because it
-// would wait for itself.
+// Reentrant lets the same owner acquire the lock again. Each acquisition needs its own Unlock. If the owner is "", the
+// session is the owner. Upgrading a shared lock to an exclusive one would deadlock, and fails with ErrShared.
 func Reentrant(owner string) LockOption {
 	return func(r *client.LockRequest) {
 		r.Reentrant = true
@@ -31,8 +30,8 @@ func Reentrant(owner string) LockOption {
 	}
 }
 
-// Delay is how long nobody can acquire the lock after its holder was lost, at most an hour. Use it for work that continues
-// after its process has died, and that no fence can stop.
+// Delay keeps the lock unavailable for up to an hour after its holder is lost. Use it for work that outlives its
+// process and cannot be fenced.
 func Delay(d time.Duration) LockOption { return func(r *client.LockRequest) { r.Delay = d } }
 
 // Mutex is a lock with one holder at a time.
@@ -42,7 +41,7 @@ type Mutex struct {
 	request client.LockRequest
 }
 
-// Mutex returns the lock with a name. Locks and keys with a common {tag} are on the same shard.
+// Mutex returns the lock with the given name. Locks and keys with a common {tag} are on the same shard.
 func (s *Session) Mutex(name string, opts ...LockOption) *Mutex {
 	m := &Mutex{session: s, name: name, request: client.LockRequest{Owner: s.owner}}
 	for _, opt := range opts {
@@ -52,19 +51,19 @@ func (s *Session) Mutex(name string, opts ...LockOption) *Mutex {
 }
 
 // Lock waits until it holds the lock. To release it, call Held.Unlock. Errors: ErrLockLost if the request was released
-// by force, ErrSessionLost, ErrSessionClosed, the context's, and all errors of client.AcquireLock.
+// by force, ErrSessionLost, ErrSessionClosed, ctx.Err(), and any error from client.AcquireLock.
 func (m *Mutex) Lock(ctx context.Context) (*Held, error) { return m.acquire(ctx, m.request) }
 
-// TryLock is Lock, but fails with client.ErrLockHeld if others hold the lock or wait for it.
+// TryLock is like Lock, but fails with client.ErrLockHeld if the lock is held or has waiters.
 func (m *Mutex) TryLock(ctx context.Context) (*Held, error) {
 	req := m.request
 	req.Try = true
 	return m.acquire(ctx, req)
 }
 
-// Do runs fn while it holds the lock. If the lock is lost, with the session or by force, the context of fn ends. fn
-// receives the lock's token, for fences (see client.WithFence). If Lock fails, Do returns its error. Otherwise errors
-// are as for Held.Do.
+// Do runs fn while holding the lock. The context of fn is canceled if the session is lost or the lock is forcibly
+// released. fn receives the fencing token (see client.WithFence). If Lock fails, Do returns its error. See Held.Do for
+// other errors.
 func (m *Mutex) Do(ctx context.Context, fn func(ctx context.Context, token uint64) error) error {
 	h, err := m.Lock(ctx)
 	if err != nil {
@@ -73,23 +72,22 @@ func (m *Mutex) Do(ctx context.Context, fn func(ctx context.Context, token uint6
 	return h.Do(ctx, fn)
 }
 
-// RWMutex is a lock that one writer holds alone, or many readers share. Writers and readers get it in the order of
-// their requests.
+// RWMutex is a lock that can be held by one writer or by many readers. Requests are granted in FIFO order.
 type RWMutex struct{ *Mutex }
 
-// RWMutex returns the read-write lock with a name.
+// RWMutex returns the read-write lock with the given name.
 func (s *Session) RWMutex(name string, opts ...LockOption) RWMutex {
 	return RWMutex{s.Mutex(name, opts...)}
 }
 
-// RLock waits until it holds the lock, which other readers may share. Errors are as for Lock.
+// RLock waits until it holds the lock, which other readers may share. It returns the same errors as Lock.
 func (m RWMutex) RLock(ctx context.Context) (*Held, error) {
 	req := m.request
 	req.Shared = true
 	return m.acquire(ctx, req)
 }
 
-// TryRLock is RLock, but fails with client.ErrLockHeld if a writer holds the lock or waits for it.
+// TryRLock is like RLock, but fails with client.ErrLockHeld if a writer holds the lock or is waiting for it.
 func (m RWMutex) TryRLock(ctx context.Context) (*Held, error) {
 	req := m.request
 	req.Shared, req.Try = true, true
@@ -99,15 +97,15 @@ func (m RWMutex) TryRLock(ctx context.Context) (*Held, error) {
 // Semaphore is a lock that a limited number of holders share.
 type Semaphore struct{ mutex *Mutex }
 
-// Semaphore returns the semaphore with a name, which has at most n holders at a time. All sessions must use the same
-// n: a request with another n waits until all holders have released the semaphore.
+// Semaphore returns the semaphore with the given name, which has at most n holders at a time. All sessions must use the
+// same n: a request with another n waits until all holders have released the semaphore.
 func (s *Session) Semaphore(name string, n int, opts ...LockOption) Semaphore {
 	m := s.Mutex(name, opts...)
 	m.request.Shared, m.request.Limit = true, n
 	return Semaphore{m}
 }
 
-// Acquire waits until it is one of the n holders. Errors: client.ErrInvalid if n is below 1, and all errors of
+// Acquire waits until it is one of the n holders. Errors: client.ErrInvalid if n is below 1, and any error from
 // Mutex.Lock.
 func (s Semaphore) Acquire(ctx context.Context) (*Held, error) {
 	if err := s.check(); err != nil {
@@ -116,7 +114,7 @@ func (s Semaphore) Acquire(ctx context.Context) (*Held, error) {
 	return s.mutex.Lock(ctx)
 }
 
-// TryAcquire is Acquire, but fails with client.ErrLockHeld if there are n holders, or others wait.
+// TryAcquire is like Acquire, but fails with client.ErrLockHeld if the semaphore has n holders or any waiters.
 func (s Semaphore) TryAcquire(ctx context.Context) (*Held, error) {
 	if err := s.check(); err != nil {
 		return nil, err
@@ -275,16 +273,16 @@ func (s *Session) freeLossSignal(l *lossSignal) {
 // Name returns the lock's name.
 func (h *Held) Name() string { return h.name }
 
-// Token returns the token of the lock. Later holders have higher ones.
+// Token returns the fencing token, which increases with each holder.
 func (h *Held) Token() uint64 { return h.token }
 
 // Fence returns the condition that the lock is still held, for Txn.Fences and Client.IncrementFenced of package client.
 // client.WithFence and Tx.Fence take h.Name() and h.Token().
 func (h *Held) Fence() client.Fence { return client.Fence{Lock: h.name, Token: h.token} }
 
-// Lost returns a channel that is closed when the session has ended, and the lock with it. If somebody else releases the
-// lock with its token, the channel is closed when the session next renews its leases. A release by force does not close
-// it, but ends the context of Do.
+// Lost returns a channel that is closed when the session, and therefore the lock, is lost or closed. If another client
+// releases the lock with its token, the channel is closed at the next lease renewal. A forced release does not close
+// it, but cancels the context of Do.
 func (h *Held) Lost() <-chan struct{} {
 	if h.lossSignal == nil {
 		return h.session.Done()
@@ -292,7 +290,7 @@ func (h *Held) Lost() <-chan struct{} {
 	return h.lossSignal.lost
 }
 
-// Unlock releases the lock. Errors: ErrLockLost if it was already lost, and all errors of client.ReleaseLock. If it
+// Unlock releases the lock. Errors: ErrLockLost if it was already lost, and any error from client.ReleaseLock. If it
 // fails, the session continues to retry in the background, and Unlock may be called again. After a successful Unlock,
 // further calls do nothing.
 func (h *Held) Unlock(ctx context.Context) error {
@@ -367,9 +365,9 @@ func (h *Held) tryRelease(ctx context.Context) error {
 	return err
 }
 
-// Do runs fn, and then unlocks the lock. The context of fn ends if the lock is lost, with the session or by force, and
-// when the session is closed. Session.Close waits for fn before it releases any lock. If the session has already ended,
-// fn does not run.
+// Do runs fn and then releases the lock. The context of fn is canceled if the session is lost or closed, or the lock is
+// forcibly released. Session.Close waits for fn before it releases any lock. If the session has already ended, fn does
+// not run.
 //
 // Do joins the errors of fn and Unlock. They include ErrLockLost if the lock was lost or the session has ended.
 func (h *Held) Do(ctx context.Context, fn func(ctx context.Context, token uint64) error) (err error) {

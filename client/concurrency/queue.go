@@ -16,11 +16,11 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// Limits of queues.
+// Queue limits.
 const (
 	// MaxPriority is the highest priority of a message.
 	MaxPriority = 9
-	// MaxMessageSize is the longest message.
+	// MaxMessageSize is the maximum size of a message.
 	MaxMessageSize = client.MaxValueSize - 16
 	// MinVisibility is the shortest visibility timeout; see Visibility.
 	MinVisibility = time.Second
@@ -40,31 +40,32 @@ const (
 )
 
 var (
-	// ErrQueueEmpty: there is no message to take.
+	// ErrQueueEmpty means that no message is available.
 	ErrQueueEmpty = errors.New("queue is empty")
-	// ErrNotTaken: the message was already acknowledged or given back, or others have taken it after its visibility
-	// timeout.
+	// ErrNotTaken means that the message was already acknowledged or returned to the queue, or was redelivered after
+	// its visibility timeout.
 	ErrNotTaken = errors.New("message is not taken")
 )
 
-// QueueOption is an option of queues.
+// QueueOption is an option for queues.
 type QueueOption func(*Queue)
 
-// Visibility is the visibility timeout: how long a message is hidden from others after it was taken. If it is not
-// acknowledged by then, it is delivered again. The timeout must be at least a second. It may last up to a quarter
-// longer, and up to three quarters longer after a slow request.
+// Visibility sets the visibility timeout: how long a delivered message is hidden from other consumers. A message that
+// is not acknowledged in time is redelivered. The timeout must be at least a second. It can run up to 25% longer, or
+// 75% longer after a slow request.
 func Visibility(d time.Duration) QueueOption { return func(q *Queue) { q.visibility = d } }
 
-// MaxAttempts is how often a message is delivered without an Ack before it becomes a dead letter. Default: no limit.
+// MaxAttempts sets how many times a message is delivered without an Ack before it becomes a dead letter. By default
+// there is no limit.
 func MaxAttempts(n int) QueueOption { return func(q *Queue) { q.maxAttempts = n } }
 
 // Queue delivers messages at least once, in the order in which they were pushed. If one Push begins after another has
-// returned, its message comes later. But for a second after a message was pushed or given back, later ones may overtake
+// returned, its message comes later. But for a second after a message was pushed or requeued, later ones may overtake
 // it.
 //
-// A consumer acknowledges a message with Ack, or gives it back with Nack. Otherwise the message is delivered again
-// after the visibility timeout, which the cluster measures. Renew gives a slow consumer more time. Do does all of
-// this for a function.
+// A consumer acknowledges a message with Ack, or requeues it with Nack. Otherwise the message is delivered again after
+// the visibility timeout, which the cluster measures. Renew gives a slow consumer more time. Do does all of this for a
+// function.
 //
 // A queue is a group of keys on one shard:
 //
@@ -77,8 +78,8 @@ func MaxAttempts(n int) QueueOption { return func(q *Queue) { q.maxAttempts = n 
 // So the messages below p/L are free again when t/L is gone. The queue skips keys of any other form. They can belong to
 // another queue, because names are not escaped: the keys of the queue "jobs}/p/9x" begin like the keys of "jobs".
 //
-// The queues "x" and "{x}" are the same: a name that has a {tag} is used as it is. A Queue is safe for concurrent
-// use, and simultaneous calls share transactions.
+// The queues "x" and "{x}" are the same: a name that has a {tag} is used as it is. A Queue is safe for concurrent use,
+// and simultaneous calls share transactions.
 type Queue struct {
 	session     *Session
 	name        string
@@ -107,12 +108,12 @@ type bucket struct {
 // PriorityQueue is a Queue that delivers messages with higher priorities first.
 type PriorityQueue struct{ *Queue }
 
-// Queue returns the queue with a name.
+// Queue returns the queue with the given name.
 func (s *Session) Queue(name string, opts ...QueueOption) *Queue {
 	return s.newQueue(name, []byte{0}, opts)
 }
 
-// PriorityQueue returns the queue with a name, whose messages have priorities from 0 to MaxPriority.
+// PriorityQueue returns the queue with the given name, whose messages have priorities from 0 to MaxPriority.
 func (s *Session) PriorityQueue(name string, opts ...QueueOption) PriorityQueue {
 	var levels []byte
 	for p := MaxPriority; p >= 0; p-- {
@@ -210,11 +211,11 @@ type pushRequest struct {
 }
 
 // Push adds a message at the end of the queue. Errors: client.ErrValueTooLarge, ErrSessionLost, ErrSessionClosed, and
-// all errors of client.Txn.
+// any error from client.Txn.
 func (q *Queue) Push(ctx context.Context, value []byte) error { return q.push(ctx, value, 0) }
 
 // Push adds a message behind all waiting messages of the same priority. Errors: client.ErrInvalid for an invalid
-// priority, and all errors of Queue.Push.
+// priority, and any error from Queue.Push.
 func (q PriorityQueue) Push(ctx context.Context, value []byte, priority int) error {
 	if priority < 0 || priority > MaxPriority {
 		return fmt.Errorf("queue %q: %w: priority %d, they are 0 to %d", q.name, client.ErrInvalid, priority, MaxPriority)
@@ -282,7 +283,7 @@ type Depth struct {
 // rest, which is quicker but includes keys of other queues.
 const maxKeysCountedLocally = 1000
 
-// Depth returns how many messages the queue has, all as of one instant. Errors are as for client.RangePage.
+// Depth returns a consistent count of the messages in the queue. It returns the same errors as client.RangePage.
 func (q *Queue) Depth(ctx context.Context) (d Depth, err error) {
 	if err := q.check(); err != nil {
 		return d, err
@@ -383,12 +384,12 @@ func placeFromID(id string) string {
 	return place
 }
 
-// Waiting returns the waiting messages in order, at most the given number. Errors are as for client.Range.
+// Waiting returns the waiting messages in order, at most the given number. It returns the same errors as client.Range.
 func (q *Queue) Waiting(ctx context.Context, most int) ([]Message, error) {
 	return q.list(ctx, waitingPart, most)
 }
 
-// WaitingMessages returns all waiting messages in order. Errors are as for client.Range.
+// WaitingMessages returns all waiting messages in order. It returns the same errors as client.Range.
 func (q *Queue) WaitingMessages(ctx context.Context) iter.Seq2[Message, error] {
 	return q.messages(ctx, waitingPart)
 }

@@ -11,12 +11,12 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// Dead returns the first n dead letters. Errors are as for client.Range.
+// Dead returns the first n dead letters. It returns the same errors as client.Range.
 func (q *Queue) Dead(ctx context.Context, n int) ([]Message, error) {
 	return q.list(ctx, deadPart, n)
 }
 
-// DeadLetters returns all dead letters. Errors are as for client.Range.
+// DeadLetters returns all dead letters. It returns the same errors as client.Range.
 func (q *Queue) DeadLetters(ctx context.Context) iter.Seq2[Message, error] {
 	return q.messages(ctx, deadPart)
 }
@@ -42,8 +42,8 @@ func (q *Queue) messages(ctx context.Context, part string) iter.Seq2[Message, er
 	}
 }
 
-// RetryDead puts the dead letters with the given ids back into the queue, at their old places. They get as many
-// attempts as new messages. It returns how many there were. Errors are as for client.Transact.
+// RetryDead returns the dead letters with the given ids to their original positions in the queue and resets their
+// attempt counts. It returns the number of messages requeued. It returns the same errors as client.Transact.
 func (q *Queue) RetryDead(ctx context.Context, ids ...string) (n int, err error) {
 	if err := q.checkDead(ids); err != nil {
 		return 0, err
@@ -71,7 +71,7 @@ func (q *Queue) RetryDead(ctx context.Context, ids ...string) (n int, err error)
 	return n, nil
 }
 
-// DropDead deletes the dead letters with the given ids. It returns how many there were. Errors are as for
+// DropDead deletes the dead letters with the given ids and returns the number deleted. It returns the same errors as
 // client.Txn.
 func (q *Queue) DropDead(ctx context.Context, ids ...string) (n int, err error) {
 	if err := q.checkDead(ids); err != nil {

@@ -14,7 +14,7 @@ const queuesPrefix = "queue/"
 const maxUnrelated = 100
 
 // Queues returns the names of queues that have messages, in order and at most the given number, and whether there are
-// more. Its cost does not depend on the number of messages. Errors are as for client.Range.
+// more. Its cost does not depend on the number of messages. It returns the same errors as client.Range.
 func Queues(ctx context.Context, c *client.Client, most int) (names []string, more bool, err error) {
 	from := queuesPrefix
 	for range most + maxUnrelated {

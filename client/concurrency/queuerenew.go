@@ -42,8 +42,8 @@ func (q *Queue) getTaken(tx *client.Tx, id string) (client.KeyValue, error) {
 	return kv, err
 }
 
-// Renew hides a taken message from others for another visibility timeout, from the moment of the call. Consumers that
-// need longer for a message have to renew it in time, or use Do. Errors are as for Ack.
+// Renew restarts the visibility timeout of a delivered message. A consumer that needs more time must call it before the
+// timeout expires, or use Do. It returns the same errors as Ack.
 func (q *Queue) Renew(ctx context.Context, id string) error {
 	if err := q.checkID(id); err != nil {
 		return err
@@ -84,14 +84,14 @@ func (q *Queue) Renew(ctx context.Context, id string) error {
 	return err
 }
 
-// Do runs fn, which processes a message that was just taken. The message is hidden from others while fn runs, however
-// long that takes. If fn succeeds, Do acknowledges the message, else it gives it back.
+// Do runs fn to process a message that was just delivered, and keeps the message hidden for as long as fn runs. It
+// calls Ack if fn succeeds, and Nack otherwise.
 //
-// The context of fn ends if the message cannot be hidden any longer, and when the session is lost or closed.
-// Session.Close waits for fn and for the acknowledgment. If the session has already ended, fn does not run, and the
-// message is delivered again after its visibility timeout.
+// The context of fn is canceled if the message cannot be renewed, or the session is lost or closed. Session.Close waits
+// for fn and for the acknowledgment. If the session has already ended, fn does not run, and the message is redelivered
+// after its visibility timeout.
 //
-// Do joins the errors of fn and Ack. After ErrNotTaken, others have got the message.
+// Do joins the errors of fn and Ack. ErrNotTaken means that another consumer has received the message.
 func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) error) (err error) {
 	working, endFunction, err := q.session.beginFunction(ctx)
 	if err != nil {

@@ -14,9 +14,9 @@ import (
 // popRequest is the request of a caller for a message.
 type popRequest struct{ message Message }
 
-// TryPop takes the next message. Errors: ErrQueueEmpty if there is none, ErrSessionLost, ErrSessionClosed, the
-// context's, and all errors of client.Txn. It may return up to a second after the end of ctx, because it may already
-// have taken a message.
+// TryPop takes the next message. Errors: ErrQueueEmpty if there is none, ErrSessionLost, ErrSessionClosed, ctx.Err(),
+// and any error from client.Txn. It may return up to a second after the end of ctx, because it may already have taken a
+// message.
 func (q *Queue) TryPop(ctx context.Context) (Message, error) {
 	if err := q.check(); err != nil {
 		return Message{}, err
@@ -28,8 +28,8 @@ func (q *Queue) TryPop(ctx context.Context) (Message, error) {
 	return t.message, nil
 }
 
-// Pop takes the next message, and waits until there is one. If there is none until ctx ends, the error is both
-// ErrQueueEmpty and the context's. Other errors are as for TryPop.
+// Pop blocks until a message is available and returns it. If ctx is done first, the error matches both ErrQueueEmpty
+// and ctx.Err(). See TryPop for other errors.
 func (q *Queue) Pop(ctx context.Context) (Message, error) {
 	for looked := false; ; looked = true {
 		m, err := q.TryPop(ctx)
@@ -259,12 +259,12 @@ type ackOrNackRequest struct {
 }
 
 // Ack acknowledges a message, so that it is not delivered again. Errors: ErrNotTaken if others have taken the message
-// after its visibility timeout, client.ErrInvalid, ErrSessionLost, ErrSessionClosed, and all errors of client.Txn.
+// after its visibility timeout, client.ErrInvalid, ErrSessionLost, ErrSessionClosed, and any error from client.Txn.
 func (q *Queue) Ack(ctx context.Context, id string) error {
 	return q.endDelivery(ctx, &ackOrNackRequest{id: id})
 }
 
-// Nack gives a message back: it is delivered again, at its old place. Errors are as for Ack.
+// Nack returns a message to its original position in the queue for redelivery. It returns the same errors as Ack.
 func (q *Queue) Nack(ctx context.Context, id string) error {
 	return q.endDelivery(ctx, &ackOrNackRequest{id: id, giveBack: true})
 }

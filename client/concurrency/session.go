@@ -35,7 +35,7 @@ const (
 	maxConcurrentLeaseCalls = 8192
 )
 
-// SessionOption is an option of NewSession.
+// SessionOption is an option for NewSession.
 type SessionOption func(*Session)
 
 // TTL is how long the locks and keys of the session exist after it has stopped renewing them, for example because the
@@ -46,9 +46,9 @@ func TTL(ttl time.Duration) SessionOption { return func(s *Session) { s.ttl = tt
 // id.
 func Owner(owner string) SessionOption { return func(s *Session) { s.owner = owner } }
 
-// Session holds locks and keys for a process, and renews their leases. If one lease is lost, the session is lost: it
-// closes Done, and stops renewing the others. These expire a little later, so that their users have time to stop. If
-// somebody else releases one of its locks, only this lock is lost. A Session is safe for concurrent use.
+// Session holds locks and keys for a process and renews their leases. If any lease is lost, the session is lost: it
+// closes Done and stops renewing the other leases, which expire slightly later so that their users have time to stop.
+// If another client releases one of its locks, only that lock is lost. A Session is safe for concurrent use.
 type Session struct {
 	client *client.Client
 	ttl    time.Duration
@@ -102,8 +102,8 @@ type sharedLease struct {
 // keyLeaseSlot is the index of the lease for keys in Session.sharedLeases. These keys may be in any slot.
 const keyLeaseSlot = slot.Count
 
-// NewSession returns a session. Call Close when it is not needed any more. It sends nothing to the cluster until it
-// holds something. Errors: client.ErrInvalid for an invalid TTL.
+// NewSession returns a session, which the caller must close. It sends no requests until it needs a lease. Errors:
+// client.ErrInvalid for an invalid TTL.
 func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 	s := &Session{
 		client: c, ttl: DefaultTTL, wake: make(chan struct{}, 1), calls: newGate(), releases: newGate(), closed: make(chan struct{}),
@@ -139,7 +139,7 @@ func (s *Session) Done() <-chan struct{} { return s.ctx.Done() }
 func (s *Session) Err() error { return context.Cause(s.ctx) }
 
 // Lease returns a lease for keys that should be deleted when the session ends (see client.WithLease). Errors:
-// ErrSessionLost, ErrSessionClosed, and all errors of client.Grant.
+// ErrSessionLost, ErrSessionClosed, and any error from client.Grant.
 func (s *Session) Lease(ctx context.Context) (uint64, error) {
 	return s.ensureSharedLease(ctx, keyLeaseSlot, nil)
 }
