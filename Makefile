@@ -74,7 +74,7 @@ cover: ## print the statement coverage of "make test" and "make test-all" by pac
 
 # Each part is a target that ends within an hour.
 PARTS ?= test-all race soak-virtual soak etcd-suite etcd-common etcd-robustness consul-suite zookeeper-suite kubernetes-suite kubernetes \
-	zookeeper-apps slow-nodes s3-suite test-patroni test-browser test-deploy planted-bugs
+	zookeeper-apps slow-nodes test-memory s3-suite test-patroni test-browser test-deploy planted-bugs
 
 .PHONY: long
 long: ## run all tests at full length, beside the programs that they are about: hours; PARTS="race kubernetes" runs some
@@ -123,6 +123,10 @@ soak: ## run clusters under faults for DURATION=2m, and as long beside each rele
 .PHONY: soak-virtual
 soak-virtual: ## the same in virtual time, 20 to 100 times as fast
 	@$(call soak,./test/integration/sim)
+
+.PHONY: test-memory
+test-memory: ## check that careless clients cannot drive a node out of memory; SHORT= runs all cases (Linux)
+	go test $(SHORT) -count=1 -timeout $(TEST_TIMEOUT) -tags memory -run 'TestMemory/$(RUN)' -v ./test/e2e/memory
 
 .PHONY: test-deploy
 test-deploy: ## install and use what is in deploy/ (as root, on Debian: installs podman and HAProxy)
@@ -235,7 +239,7 @@ lint: ## check formatting, vet and the linters
 	@files=$$(git ls-files '*.go'); unformatted=$$(gofmt -l $$files); \
 	if [ -n "$$unformatted" ]; then echo "not formatted (run 'make fmt'):" >&2; echo "$$unformatted" >&2; exit 1; fi
 	@scripts/tools.sh lint
-	$(TOOLS)/golangci-lint run --allow-parallel-runners --build-tags faults,deploy,browser,patroni ./...
+	$(TOOLS)/golangci-lint run --allow-parallel-runners --build-tags faults,deploy,browser,patroni,memory ./...
 
 .PHONY: clean
 clean: ## remove what was built (data stays)

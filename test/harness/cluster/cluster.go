@@ -441,6 +441,16 @@ func (c *Cluster) waitForExit(i int) error {
 	}
 }
 
+// PID returns the process ID of the node, or 0 if it is not running.
+func (n *Node) PID() int {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.cmd == nil {
+		return 0
+	}
+	return n.cmd.Process.Pid
+}
+
 // exitResult returns the channel that receives the result of the process.
 func (n *Node) exitResult() chan error {
 	n.mu.Lock()
