@@ -3,11 +3,11 @@ info:
   title: kvd
   version: "1"
   description: |
-    The HTTP API of a kvd cluster, on the HTTP port of each node (--listen-http). Any node answers for the whole cluster.
+    The kvd HTTP API is served on the HTTP port of every node (--listen-http). Any node can handle any request.
 
-    To log in, send a token, as "Authorization: Bearer TOKEN" or as the password of "curl -u :TOKEN", or use a client
-    certificate. Responses are JSON, except for the value of a key. Percent-encode the names of keys once. Keys that cannot be
-    part of a path go into ?key= instead. Each call accepts ?timeout=, by default 10 seconds and at most 5 minutes.
+    Authenticate with a client certificate, a bearer token ("Authorization: Bearer TOKEN"), or a token as the basic auth
+    password ("curl -u :TOKEN"). Responses are JSON, except for raw values. Percent-encode keys once, and pass keys that
+    cannot appear in a path as ?key=. Every request accepts ?timeout= (default 10 seconds, maximum 5 minutes).
 servers: [{url: /v1}]
 security: [{token: []}, {}]
 paths:
@@ -15,26 +15,26 @@ paths:
     parameters: [{$ref: "#/components/parameters/key"}]
     get:
       operationId: getKey
-      summary: Read a key
+      summary: Get a key
       description: |
-        The response is the value, byte for byte, with the key's revision as ETag. With "Accept: application/json" it is a KeyValue.
+        Returns the raw value, with the key's revision as the ETag. With "Accept: application/json", returns a KeyValue.
       parameters:
         - {$ref: "#/components/parameters/revision"}
         - {$ref: "#/components/parameters/as-of"}
         - {$ref: "#/components/parameters/stale"}
       responses:
         "200": {description: The value, content: {"*/*": {}, application/json: {schema: {$ref: "#/components/schemas/KeyValue"}}}}
-        "304": {description: The key still has the revision of If-None-Match}
+        "304": {description: The key's revision matches If-None-Match}
         default: {$ref: "#/components/responses/error"}
     put:
       operationId: putKey
-      summary: Write a key
+      summary: Put a key
       description: |
-        The body is the value. "If-Match: REVISION" writes only if the key still has this revision, "If-Match: *" only if the
-        key exists, and "If-None-Match: *" only if it does not. Otherwise the status is 412.
+        The request body is the value. Use "If-Match: REVISION" for compare-and-swap, "If-Match: *" to require that the key
+        exists, or "If-None-Match: *" to require that it does not. A failed condition returns 412.
       parameters:
-        - {name: ttl, in: query, schema: {type: string}, description: Deletes the key after this time, example: 30s}
-        - {name: lease, in: query, schema: {type: string}, description: Deletes the key when this lease ends}
+        - {name: ttl, in: query, schema: {type: string}, description: Deletes the key after this duration, example: 30s}
+        - {name: lease, in: query, schema: {type: string}, description: Attaches the key to this lease}
         - {$ref: "#/components/parameters/fence"}
         - {$ref: "#/components/parameters/prev"}
       requestBody: {content: {"*/*": {example: "42"}}}
@@ -44,17 +44,17 @@ paths:
     delete:
       operationId: deleteKey
       summary: Delete a key
-      description: 'It is no error if the key does not exist. "If-Match: REVISION" deletes only this revision, and "If-Match: *" fails if the key does not exist.'
+      description: 'Deleting a missing key succeeds unless "If-Match: *" is set. "If-Match: REVISION" deletes the key only if its revision matches.'
       parameters: [{$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/prev"}]
       responses:
-        "200": {description: How many keys were deleted, content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}}
+        "200": {description: The number of deleted keys, content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}}
         default: {$ref: "#/components/responses/error"}
     post:
       operationId: addToKey
-      summary: Add to the number in a key
-      parameters: [{name: add, in: query, required: true, schema: {type: integer, format: int64}, example: 5}]
+      summary: Atomically increment a counter
+      parameters: [{name: add, in: query, required: true, schema: {type: integer, format: int64}, description: The amount to add, example: 5}]
       responses:
-        "200": {description: The sum, content: {application/json: {schema: {$ref: "#/components/schemas/Number"}}}}
+        "200": {description: The new value, content: {application/json: {schema: {$ref: "#/components/schemas/Number"}}}}
         default: {$ref: "#/components/responses/error"}
   /keys:
     get:
@@ -68,61 +68,61 @@ paths:
         - {$ref: "#/components/parameters/as-of"}
         - {$ref: "#/components/parameters/stale"}
         - {$ref: "#/components/parameters/limit"}
-        - {name: token, in: query, schema: {type: string}, description: The next_token of the page before}
-        - {name: reverse, in: query, schema: {type: boolean}}
-        - {name: keys_only, in: query, schema: {type: boolean}}
-        - {name: count_only, in: query, schema: {type: boolean}}
-        - {name: folders, in: query, schema: {type: boolean}, description: Returns the names up to the next slash after the prefix}
-        - {name: contains, in: query, schema: {type: string}, description: Returns the names that contain this text; searches for a second at most}
+        - {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}
+        - {name: reverse, in: query, schema: {type: boolean}, description: Returns keys in descending order}
+        - {name: keys_only, in: query, schema: {type: boolean}, description: Omits the values}
+        - {name: count_only, in: query, schema: {type: boolean}, description: Returns only the number of keys}
+        - {name: folders, in: query, schema: {type: boolean}, description: Groups keys into directories at the first slash after the prefix}
+        - {name: contains, in: query, schema: {type: string}, description: Returns the keys whose names contain this substring. Each request scans for about one second}
       responses:
         "200":
-          description: A page; names with folders or contains
+          description: A page of keys, or a list of names if folders or contains is set
           content: {application/json: {schema: {anyOf: [{$ref: "#/components/schemas/Page"}, {$ref: "#/components/schemas/Folder"}, {$ref: "#/components/schemas/Matches"}]}}}
         default: {$ref: "#/components/responses/error"}
     delete:
       operationId: deleteKeys
-      summary: Delete many keys
-      description: This includes keys of kvd itself, such as those of queues, if the prefix or range has them.
+      summary: Delete a range of keys
+      description: Also deletes any internal keys in the range, such as queue messages.
       parameters:
         - {$ref: "#/components/parameters/prefix"}
         - {$ref: "#/components/parameters/start"}
         - {$ref: "#/components/parameters/end"}
         - {name: all, in: query, schema: {type: boolean}, description: Deletes all keys}
       responses:
-        "200": {description: How many keys were deleted, content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}}
+        "200": {description: The number of deleted keys, content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}}
         default: {$ref: "#/components/responses/error"}
   /history/{key}:
     parameters: [{$ref: "#/components/parameters/key"}]
     get:
       operationId: getHistory
-      summary: Show the versions of a key, the newest first
+      summary: List the versions of a key, newest first
       parameters: [{$ref: "#/components/parameters/limit"}]
       responses:
-        "200": {description: The versions that are kept, content: {application/json: {schema: {$ref: "#/components/schemas/History"}}}}
+        "200": {description: The versions that have not been compacted, content: {application/json: {schema: {$ref: "#/components/schemas/History"}}}}
         default: {$ref: "#/components/responses/error"}
   /watch:
     get:
       operationId: watch
-      summary: Send changes as they are committed
+      summary: Watch keys for changes
       description: |
-        Server-sent events: put, delete, progress and error, each with JSON. The id of an event is a revision: all changes up to
-        it have been sent. With this id as "Last-Event-ID", which browsers send when they reconnect, no change is missed.
+        Streams server-sent events (put, delete, progress and error) with JSON payloads. The event ID is a revision up to which
+        all changes have been sent. To resume without gaps, send it as "Last-Event-ID", as browsers do when they reconnect.
       parameters:
-        - {name: key, in: query, schema: {type: string}}
+        - {name: key, in: query, schema: {type: string}, description: Watches a single key}
         - {$ref: "#/components/parameters/prefix"}
         - {$ref: "#/components/parameters/start"}
         - {$ref: "#/components/parameters/end"}
-        - {name: revision, in: query, schema: {type: integer, format: int64}, description: Starts with the changes of this revision}
+        - {name: revision, in: query, schema: {type: integer, format: int64}, description: The revision to start from (inclusive)}
         - {name: initial, in: query, schema: {type: boolean}, description: Sends the existing keys first}
         - {$ref: "#/components/parameters/prev"}
       responses:
-        "200": {description: Events, content: {text/event-stream: {schema: {$ref: "#/components/schemas/Event"}}}}
+        "200": {description: A stream of events, content: {text/event-stream: {schema: {$ref: "#/components/schemas/Event"}}}}
         default: {$ref: "#/components/responses/error"}
   /txn:
     post:
       operationId: executeTxn
-      summary: Execute a transaction over any keys
-      description: The body has the form that 'kvctl txn --help' describes.
+      summary: Execute a transaction
+      description: The keys can be on any shards. See 'kvctl txn --help' for the format of the request body.
       requestBody:
         content:
           application/json:
@@ -139,177 +139,177 @@ paths:
       operationId: grantLease
       summary: Grant a lease
       parameters:
-        - {name: ttl, in: query, required: true, schema: {type: string}, example: 30s}
+        - {name: ttl, in: query, required: true, schema: {type: string}, description: The time to live, example: 30s}
         - {name: lock, in: query, schema: {type: string}, description: "Allows the lease to hold the lock with this name, and locks with the same {tag}"}
-      responses: {"200": {description: Its id, content: {application/json: {schema: {$ref: "#/components/schemas/Lease"}}}}, default: {$ref: "#/components/responses/error"}}
+      responses: {"200": {description: The lease ID and TTL, content: {application/json: {schema: {$ref: "#/components/schemas/Lease"}}}}, default: {$ref: "#/components/responses/error"}}
   /leases/{id}:
     parameters: [{$ref: "#/components/parameters/id"}]
     get:
       operationId: getLease
-      summary: Show a lease with its keys and locks
+      summary: Get a lease with its keys and locks
       responses: {"200": {description: The lease, content: {application/json: {schema: {$ref: "#/components/schemas/LeaseDetails"}}}}, default: {$ref: "#/components/responses/error"}}
     post:
       operationId: renewLease
       summary: Renew a lease
-      responses: {"200": {description: Its time to live, content: {application/json: {schema: {$ref: "#/components/schemas/Lease"}}}}, default: {$ref: "#/components/responses/error"}}
+      responses: {"200": {description: The lease ID and TTL, content: {application/json: {schema: {$ref: "#/components/schemas/Lease"}}}}, default: {$ref: "#/components/responses/error"}}
     delete:
       operationId: revokeLease
-      summary: End a lease, and delete its keys
-      responses: {"200": {description: The lease has ended, content: {application/json: {schema: {$ref: "#/components/schemas/Revoked"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: Revoke a lease and delete its keys
+      responses: {"200": {description: The ID of the revoked lease, content: {application/json: {schema: {$ref: "#/components/schemas/Revoked"}}}}, default: {$ref: "#/components/responses/error"}}
   /locks:
     get:
       operationId: listLocks
-      summary: List the locks that are held
+      summary: List held locks
       responses: {"200": {description: Locks with their holders, content: {application/json: {schema: {$ref: "#/components/schemas/Locks"}}}}, default: {$ref: "#/components/responses/error"}}
   /locks/{name}:
     parameters: [{name: name, in: path, required: true, schema: {type: string}, example: nightly-report}]
     get:
       operationId: getLock
-      summary: Show the holders of a lock and the callers that wait for it
+      summary: Get the holders and waiters of a lock
       responses: {"200": {description: The lock, content: {application/json: {schema: {$ref: "#/components/schemas/Lock"}}}}, default: {$ref: "#/components/responses/error"}}
     post:
       operationId: acquireLock
       summary: Acquire a lock
-      description: The token identifies the holder. A write with ?fence=NAME=TOKEN fails once the holder has lost the lock.
+      description: Returns a fencing token. Writes with ?fence=NAME=TOKEN are rejected once the holder has lost the lock.
       parameters:
         - {name: lease, in: query, schema: {type: string}, description: "The lease that holds the lock. It must have been granted with lock=NAME"}
         - {name: ttl, in: query, schema: {type: string}, description: "Grants a new lease for this lock, instead of using an existing one", example: 30s}
-        - {name: wait, in: query, schema: {type: string}, description: "How long to wait while others hold the lock, by default not at all"}
-        - {name: owner, in: query, schema: {type: string}, description: The name that others see as the holder}
-        - {name: shared, in: query, schema: {type: boolean}}
-      responses: {"200": {description: The token and the lease, content: {application/json: {schema: {$ref: "#/components/schemas/Granted"}}}}, default: {$ref: "#/components/responses/error"}}
+        - {name: wait, in: query, schema: {type: string}, description: "How long to wait for the lock. By default, the request fails immediately if the lock is held"}
+        - {name: owner, in: query, schema: {type: string}, description: The holder name shown to other clients}
+        - {name: shared, in: query, schema: {type: boolean}, description: Acquires the lock in shared mode}
+      responses: {"200": {description: The fencing token and the lease ID, content: {application/json: {schema: {$ref: "#/components/schemas/Granted"}}}}, default: {$ref: "#/components/responses/error"}}
     delete:
       operationId: releaseLock
       summary: Release a lock
-      parameters: [{name: token, in: query, required: true, schema: {type: integer, format: int64}}]
-      responses: {"200": {description: The lock is released, content: {application/json: {schema: {$ref: "#/components/schemas/Released"}}}}, default: {$ref: "#/components/responses/error"}}
+      parameters: [{name: token, in: query, required: true, schema: {type: integer, format: int64}, description: The fencing token}]
+      responses: {"200": {description: The lock was released, content: {application/json: {schema: {$ref: "#/components/schemas/Released"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues:
     get:
       operationId: listQueues
-      summary: List the queues that have messages
-      parameters: [{name: limit, in: query, schema: {type: integer, format: int64, default: 50, maximum: 1000}}]
-      responses: {"200": {description: Queues with the numbers of their messages, content: {application/json: {schema: {$ref: "#/components/schemas/Queues"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: List non-empty queues
+      parameters: [{name: limit, in: query, schema: {type: integer, format: int64, default: 50, maximum: 1000}, description: The maximum number of queues}]
+      responses: {"200": {description: Queues and their message counts, content: {application/json: {schema: {$ref: "#/components/schemas/Queues"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}:
     parameters: [{$ref: "#/components/parameters/queue"}]
     get:
       operationId: getQueue
-      summary: Count the messages of a queue
-      responses: {"200": {description: "Messages that wait, are taken, or are dead letters", content: {application/json: {schema: {$ref: "#/components/schemas/Depth"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: Get the depth of a queue
+      responses: {"200": {description: "The number of pending, in-flight and dead-lettered messages", content: {application/json: {schema: {$ref: "#/components/schemas/Depth"}}}}, default: {$ref: "#/components/responses/error"}}
     post:
       operationId: pushMessage
-      summary: Add a message
+      summary: Enqueue a message
       description: The body is the message.
       requestBody: {content: {"*/*": {example: resize 7.png}}}
       parameters: [{name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}}]
-      responses: {"200": {description: The message is stored, content: {application/json: {schema: {$ref: "#/components/schemas/Pushed"}}}}, default: {$ref: "#/components/responses/error"}}
+      responses: {"200": {description: The message was enqueued, content: {application/json: {schema: {$ref: "#/components/schemas/Pushed"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/waiting:
     parameters: [{$ref: "#/components/parameters/queue"}]
     get:
       operationId: listWaitingMessages
-      summary: List the messages that wait, the next one first
+      summary: List pending messages in delivery order
       parameters: [{$ref: "#/components/parameters/limit"}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead:
     parameters: [{$ref: "#/components/parameters/queue"}]
     get:
       operationId: listDeadLetters
-      summary: List the dead letters
+      summary: List dead-lettered messages
       parameters: [{$ref: "#/components/parameters/limit"}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/pop:
     parameters: [{$ref: "#/components/parameters/queue"}]
     post:
       operationId: popMessage
-      summary: Take the next message
+      summary: Receive the next message
       parameters:
         - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
         - {$ref: "#/components/parameters/visibility"}
       responses:
-        "200": {description: The message with the id to acknowledge it, content: {application/json: {schema: {$ref: "#/components/schemas/Message"}}}}
-        "204": {description: The queue has no message to take}
+        "200": {description: The message and the ID used to acknowledge it, content: {application/json: {schema: {$ref: "#/components/schemas/Message"}}}}
+        "204": {description: No message is available}
         default: {$ref: "#/components/responses/error"}
   /queues/{name}/{id}:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
     delete:
       operationId: ackMessage
       summary: Acknowledge a message
-      responses: {"200": {description: The id of the message, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
+      responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/{id}/nack:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
     post:
       operationId: nackMessage
-      summary: Give a message back
-      responses: {"200": {description: The id of the message, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: Return a message to the queue
+      responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/{id}/renew:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
     post:
       operationId: renewMessage
-      summary: Hide a message from others for longer
+      summary: Extend the visibility timeout of a message
       parameters: [{$ref: "#/components/parameters/visibility"}]
-      responses: {"200": {description: The id of the message, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
+      responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /cluster:
     get:
       operationId: getCluster
-      summary: Show the state and the problems of all nodes and shards
-      responses: {"200": {description: The cluster, content: {application/json: {schema: {$ref: "#/components/schemas/Cluster"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: Get the health of all nodes and shards
+      responses: {"200": {description: The cluster status, content: {application/json: {schema: {$ref: "#/components/schemas/Cluster"}}}}, default: {$ref: "#/components/responses/error"}}
   /plan:
     get:
       operationId: getPlan
-      summary: Show the plan for each node, and the moves in progress
+      summary: Get replica placement and the moves in progress
       responses: {"200": {description: The plan, content: {application/json: {schema: {$ref: "#/components/schemas/Plan"}}}}, default: {$ref: "#/components/responses/error"}}
   /samples:
     get:
       operationId: getSamples
-      summary: Show the calls of the last hour, and the load of the nodes
-      responses: {"200": {description: Figures for graphs, content: {application/json: {schema: {$ref: "#/components/schemas/Hour"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: Get request metrics for the last hour and resource usage per node
+      responses: {"200": {description: Time series and per-node metrics, content: {application/json: {schema: {$ref: "#/components/schemas/Hour"}}}}, default: {$ref: "#/components/responses/error"}}
   /findings:
     get:
       operationId: getFindings
-      summary: Show the problems that an operator should look at, by the names of the alerts
-      responses: {"200": {description: "The problems, with the manual's advice", content: {application/json: {schema: {$ref: "#/components/schemas/Findings"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: List active alerts
+      responses: {"200": {description: The cluster status and the active alerts with their runbook entries, content: {application/json: {schema: {$ref: "#/components/schemas/Findings"}}}}, default: {$ref: "#/components/responses/error"}}
   /top:
     get:
       operationId: getTop
-      summary: Show the busiest keys and users, and the running calls
-      responses: {"200": {description: "The load by keys, users and calls", content: {application/json: {schema: {$ref: "#/components/schemas/Top"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: List hot prefixes, top users and in-flight requests
+      responses: {"200": {description: "Load by prefix and user, and the in-flight requests", content: {application/json: {schema: {$ref: "#/components/schemas/Top"}}}}, default: {$ref: "#/components/responses/error"}}
   /archives:
     get:
       operationId: listArchives
-      summary: Show how old the backups are
-      responses: {"200": {description: The backup archives that have been reported to the cluster, content: {application/json: {schema: {$ref: "#/components/schemas/Archives"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: List backups and their age
+      responses: {"200": {description: The backup archives registered with the cluster, content: {application/json: {schema: {$ref: "#/components/schemas/Archives"}}}}, default: {$ref: "#/components/responses/error"}}
   /access:
     get:
       operationId: getAccess
-      summary: Show users and roles
-      responses: {"200": {description: The users and roles with their rights, content: {application/json: {schema: {$ref: "#/components/schemas/Access"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: List users and roles
+      responses: {"200": {description: "Users, roles and permissions", content: {application/json: {schema: {$ref: "#/components/schemas/Access"}}}}, default: {$ref: "#/components/responses/error"}}
   /whoami:
     get:
       operationId: whoAmI
-      summary: Show the caller's user and rights
-      responses: {"200": {description: The login, content: {application/json: {schema: {$ref: "#/components/schemas/Login"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: Get the caller's identity and permissions
+      responses: {"200": {description: The caller's identity, content: {application/json: {schema: {$ref: "#/components/schemas/Login"}}}}, default: {$ref: "#/components/responses/error"}}
 components:
   securitySchemes:
     token: {type: http, scheme: bearer}
   parameters:
     key: {name: key, in: path, required: true, schema: {type: string}, example: visits}
-    queue: {name: name, in: path, required: true, schema: {type: string}, description: A slash in it is written as %2F, example: jobs%2Fresize}
-    id: {name: id, in: path, required: true, schema: {type: string}, description: The id from an earlier response}
-    visibility: {name: visibility, in: query, schema: {type: string}, description: How long the message is hidden from others, example: 30s}
-    prefix: {name: prefix, in: query, schema: {type: string}, example: vis}
-    start: {name: start, in: query, schema: {type: string}, description: The first key}
-    end: {name: end, in: query, schema: {type: string}, description: "The end of the range, which is not part of it"}
-    limit: {name: limit, in: query, schema: {type: integer, format: int64, default: 1000, maximum: 10000}}
+    queue: {name: name, in: path, required: true, schema: {type: string}, description: "The queue name, with slashes encoded as %2F", example: jobs%2Fresize}
+    id: {name: id, in: path, required: true, schema: {type: string}, description: The ID from an earlier response}
+    visibility: {name: visibility, in: query, schema: {type: string}, description: How long the message stays hidden from other consumers, example: 30s}
+    prefix: {name: prefix, in: query, schema: {type: string}, description: Selects the keys with this prefix, example: vis}
+    start: {name: start, in: query, schema: {type: string}, description: The start of the range (inclusive)}
+    end: {name: end, in: query, schema: {type: string}, description: The end of the range (exclusive)}
+    limit: {name: limit, in: query, schema: {type: integer, format: int64, default: 1000, maximum: 10000}, description: The maximum number of results}
     revision: {name: revision, in: query, schema: {type: integer, format: int64}, description: Reads the data as of this revision}
-    as-of: {name: as-of, in: query, schema: {type: string}, description: "Reads the data as of this time, or as of this long ago", example: 5m}
-    stale: {name: stale, in: query, schema: {type: boolean}, description: "Reads from any replica, whose data may be slightly old"}
-    fence: {name: fence, in: query, schema: {type: string}, description: "LOCK=TOKEN: refuses the write unless this token holds the lock"}
+    as-of: {name: as-of, in: query, schema: {type: string}, description: "Reads the data at a point in time, given as a timestamp or a duration before now", example: 5m}
+    stale: {name: stale, in: query, schema: {type: boolean}, description: Allows a stale read from any replica}
+    fence: {name: fence, in: query, schema: {type: string}, description: LOCK=TOKEN. Rejects the write unless the lock is held with this fencing token}
     prev: {name: prev, in: query, schema: {type: boolean}, description: Returns the previous value as well}
   responses:
     error:
       description: |
-        400 invalid call, 401 the call needs a login, 403 the user lacks a right, 404 not found, 409 refused or locked, 410 the
-        history is no longer kept, 412 a condition or a fence does not hold, 413 too large, 503 try again, 504 the write may or
-        may not have been executed, 507 a quota is full
+        400 invalid request, 401 unauthenticated, 403 permission denied, 404 not found, 409 rejected or locked, 410 revision
+        compacted, 412 condition or fence failed, 413 too large, 503 unavailable (safe to retry), 504 outcome unknown (the write
+        may have been applied), 507 quota exceeded
       content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
   schemas:
     Error:
@@ -320,22 +320,22 @@ components:
           type: object
           required: [reason, message]
           properties:
-            reason: {type: string, description: "For programs, such as condition_failed"}
-            message: {type: string, description: For people}
-            revision: {type: integer, format: int64, description: "The revision of the key whose condition failed, or the oldest one that is kept"}
+            reason: {type: string, description: "A machine-readable code, such as condition_failed"}
+            message: {type: string, description: A human-readable description}
+            revision: {type: integer, format: int64, description: "The revision of the key whose condition failed, or the oldest available revision"}
     KeyValue:
       type: object
       required: [create_revision, mod_revision, version, lease]
       properties:
         key: {type: string, description: Absent if the key is not UTF-8}
         key_base64: {type: string}
-        value: {type: string, description: In base64}
+        value: {type: string, description: Base64-encoded}
         text: {type: string, description: "The value, if it is UTF-8"}
         create_revision: {type: integer, format: int64}
         mod_revision: {type: integer, format: int64}
-        version: {type: integer, format: int64, description: How often the key was written}
-        lease: {type: string, description: Empty if there is none}
-        staleness_ms: {type: integer, format: int64, description: How old the answer to a stale read may be}
+        version: {type: integer, format: int64, description: The number of writes since the key was created}
+        lease: {type: string, description: Empty if the key has no lease}
+        staleness_ms: {type: integer, format: int64, description: An upper bound on the staleness of a stale read}
     Event:
       anyOf:
         - type: object
@@ -353,7 +353,7 @@ components:
       type: object
       required: [versions, more]
       properties:
-        more: {type: boolean, description: There are older versions}
+        more: {type: boolean, description: Older versions exist}
         versions:
           type: array
           items:
@@ -377,7 +377,7 @@ components:
     Entry:
       type: object
       required: [folder]
-      properties: {key: {type: string}, key_base64: {type: string}, folder: {type: boolean, description: The name is a prefix of several keys}}
+      properties: {key: {type: string}, key_base64: {type: string}, folder: {type: boolean, description: The entry is a directory (a common key prefix)}}
     Folder:
       type: object
       required: [entries, more]
@@ -387,13 +387,13 @@ components:
       required: [entries, looked]
       properties:
         entries: {type: array, items: {$ref: "#/components/schemas/Entry"}}
-        looked: {type: integer, format: int64, description: How many keys were searched}
+        looked: {type: integer, format: int64, description: The number of keys scanned}
         next_token: {type: string, description: Set if there are more keys to search}
     TxnResult:
       type: object
       required: [succeeded, revision, results]
       properties:
-        succeeded: {type: boolean, description: 'true: the conditions held, and "then" was executed'}
+        succeeded: {type: boolean, description: True if all conditions were met and the 'then' branch was executed}
         revision: {type: integer, format: int64}
         results:
           type: array
@@ -433,11 +433,11 @@ components:
             required: [token, held, owner]
             properties:
               token: {type: integer, format: int64}
-              held: {type: boolean, description: "false: this caller waits for the lock"}
+              held: {type: boolean, description: False for a waiter}
               shared: {type: boolean}
               owner: {type: string}
               lease: {type: string}
-              value: {type: string, description: In base64}
+              value: {type: string, description: Base64-encoded}
               text: {type: string}
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
     Granted: {type: object, required: [lock, token, lease], properties: {lock: {type: string}, token: {type: integer, format: int64}, lease: {type: string}}}
@@ -456,7 +456,7 @@ components:
       required: [id, value, attempts]
       properties:
         id: {type: string}
-        value: {type: string, description: In base64}
+        value: {type: string, description: Base64-encoded}
         text: {type: string}
         attempts: {type: integer, format: int64}
     Messages:
@@ -467,13 +467,13 @@ components:
         more: {type: boolean}
     Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}}}
     MessageID: {type: object, required: [id], properties: {id: {type: string}}}
-    Replica: {type: object, required: [node, role], properties: {node: {type: string}, role: {type: string, description: "Empty if its node does not answer"}, applied: {type: integer, format: int64}}}
+    Replica: {type: object, required: [node, role], properties: {node: {type: string}, role: {type: string, description: Empty if the node is unreachable}, applied: {type: integer, format: int64}}}
     Cluster:
       type: object
       required: [healthy, serving, problems, nodes, shards]
       properties:
         healthy: {type: boolean}
-        serving: {type: boolean, description: Each shard has a leader}
+        serving: {type: boolean, description: Every shard has a leader}
         problems: {type: array, items: {type: string}}
         warnings: {type: array, items: {type: string}}
         epoch: {type: integer, format: int64}
@@ -504,7 +504,7 @@ components:
             required: [id, leader, replicas]
             properties:
               id: {type: integer, format: int64}
-              leader: {type: string, description: Empty if there is none}
+              leader: {type: string, description: Empty if the shard has no leader}
               term: {type: integer, format: int64}
               applied: {type: integer, format: int64}
               revision: {type: integer, format: int64}
@@ -513,9 +513,9 @@ components:
               bytes_in_use: {type: integer, format: int64}
               slots: {type: integer, format: int64}
               replicas: {type: array, items: {$ref: "#/components/schemas/Replica"}}
-              copies: {type: array, items: {$ref: "#/components/schemas/Replica"}, description: Replicas without a vote}
-              failed_calls: {type: integer, format: int64, description: How many calls failed within the last ten seconds}
-              slowest_call_ms: {type: integer, format: int64, description: "The slowest call of the last ten seconds, if it took over a second"}
+              copies: {type: array, items: {$ref: "#/components/schemas/Replica"}, description: Learners (non-voting replicas)}
+              failed_calls: {type: integer, format: int64, description: The number of failed requests in the last 10 seconds}
+              slowest_call_ms: {type: integer, format: int64, description: "The maximum latency in the last 10 seconds, if above one second"}
     Plan:
       type: object
       required: [nodes, open, policy]
@@ -534,10 +534,10 @@ components:
               bytes: {type: integer, format: int64}
               heard_ms: {type: integer, format: int64}
               wanted: {type: integer, format: int64}
-              note: {type: string, description: What happens to the node next}
-              data_replicas: {type: integer, format: int64, description: "As replicas, without the meta shard"}
-              data_wanted: {type: integer, format: int64, description: "As wanted, without the meta shard"}
-              data_leads: {type: integer, format: int64, description: "As leads, without the meta shard"}
+              note: {type: string, description: The next planned action for the node}
+              data_replicas: {type: integer, format: int64, description: "Same as replicas, excluding the meta shard"}
+              data_wanted: {type: integer, format: int64, description: "Same as wanted, excluding the meta shard"}
+              data_leads: {type: integer, format: int64, description: "Same as leads, excluding the meta shard"}
         open:
           type: array
           items:
@@ -563,12 +563,12 @@ components:
             paused_ms: {type: integer, format: int64}
             join: {type: string, enum: [open, ask]}
             auto_shards: {type: boolean, description: The cluster adds shards until each node can lead one}
-    Values: {type: array, items: {type: [number, "null"]}, description: "The newest value is the last; null if there is none"}
+    Values: {type: array, items: {type: [number, "null"]}, description: "Samples, oldest first. A missing sample is null"}
     Hour:
       type: object
       required: [every_ms, figures, nodes, silences]
       properties:
-        every_ms: {type: integer, format: int64, description: The time between two values}
+        every_ms: {type: integer, format: int64, description: The sampling interval}
         figures:
           type: object
           properties:
@@ -590,7 +590,7 @@ components:
               cpu: {type: number}
               memory_bytes: {type: number}
               disk_share: {type: number}
-              slow_sync_ms: {type: [number, "null"], description: The mean time of the latest writes to the node's log}
+              slow_sync_ms: {type: [number, "null"], description: The mean latency of recent Raft log writes}
         silences:
           type: array
           items: {type: object, properties: {node: {type: string}, began_ms: {type: integer, format: int64}, ended_ms: {type: [integer, "null"], format: int64}}}
@@ -617,16 +617,16 @@ components:
         required: [user, calls_per_second, bytes_per_second, share]
         properties:
           prefix: {type: string}
-          user: {type: string, description: The user with the most calls}
+          user: {type: string, description: The user with the most requests}
           calls_per_second: {type: number}
           bytes_per_second: {type: number}
-          share: {type: number, description: "The share of all calls, up to 1"}
+          share: {type: number, description: "The fraction of all requests, from 0 to 1"}
     Top:
       type: object
       required: [calls_per_second, nodes, prefixes, users, under_way]
       properties:
         calls_per_second: {type: number}
-        nodes: {type: integer, format: int64, description: How many nodes have answered}
+        nodes: {type: integer, format: int64, description: The number of nodes that responded}
         problems: {type: array, items: {type: object, properties: {node: {type: string}, problem: {type: string}}}}
         prefixes: {$ref: "#/components/schemas/Busy"}
         users: {$ref: "#/components/schemas/Busy"}
@@ -638,7 +638,7 @@ components:
             required: [prefix, requests_per_second, watches]
             properties:
               prefix: {type: string}
-              others: {type: boolean, description: The sum of the prefixes that are not listed}
+              others: {type: boolean, description: The entry aggregates all unlisted prefixes}
               requests_per_second: {type: number}
               watches: {type: integer, format: int64}
         under_way:
@@ -649,13 +649,13 @@ components:
             properties:
               ms: {type: number}
               op: {type: string}
-              key: {type: string, description: The first key of the call}
+              key: {type: string, description: The first key in the request}
               calls: {type: integer, format: int64}
               user: {type: string}
               node: {type: string}
               shard: {type: integer, format: int64}
-              at: {type: string, description: What the call waits for}
-              follower: {type: string, description: 'The node that the call waits for, if "at" is "followers"'}
+              at: {type: string, description: What the request is waiting for}
+              follower: {type: string, description: "The follower that the request is waiting for, if 'at' is 'followers'"}
               follower_at: {type: string, enum: [disk, network]}
     Archives:
       type: object
