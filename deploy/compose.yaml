@@ -1,12 +1,12 @@
-# Three nodes on one machine, each with its own volume:
+# A three-node cluster on one host, with a volume per node:
 #
 #   docker compose -f deploy/compose.yaml up --detach
 #   docker compose -f deploy/compose.yaml exec kvd-1 kvctl put greeting hello
 #
-# The service "key" makes a secret, from which the nodes make their certificates. The network is
-# internal, so that only containers reach it. Give programs that use kvd this network, too, the
-# endpoints kvd-1:7400,kvd-2:7400,kvd-3:7400, and the CA, which "docker compose cp" gets from
-# kvd-1:/etc/kvd/cluster.crt. "docker compose down --volumes" deletes the data and the secret.
+# The "key" service generates the cluster key, from which the nodes derive their certificates. The network is
+# internal, so only containers can reach it. Attach your applications to it, and configure them with the endpoints
+# kvd-1:7400,kvd-2:7400,kvd-3:7400 and the CA certificate ("docker compose cp kvd-1:/etc/kvd/cluster.crt .").
+# "docker compose down --volumes" deletes the data and the cluster key.
 name: kvd
 
 x-image: &image
@@ -18,7 +18,7 @@ x-image: &image
 
 x-node: &node
   <<: *image
-  restart: unless-stopped # also until the key is there
+  restart: unless-stopped # also retries until the cluster key exists
   stop_grace_period: 40s
   healthcheck:
     test: [CMD, kvctl, check, ready]
@@ -37,7 +37,7 @@ x-settings: &settings
 services:
   key:
     <<: *image
-    build: # here alone: Compose builds all services at once, and would make the same image several times
+    build: # only here, because Compose would otherwise build the same image once per service
       context: ..
       dockerfile: deploy/Containerfile
     entrypoint: [kvctl]

@@ -1,14 +1,14 @@
-# A backup of the cluster in kvd.yaml, in a bucket. One pod keeps it up to date. Another one reads it
-# whole once a week, and restores it into a node of its own. First give both the name of your image,
-# and fill in a copy of deploy/systemd/backup.env, with BACKUP=s3://BUCKET/PREFIX. Then:
+# Continuous backup of the cluster in kvd.yaml to an S3 bucket. A Deployment keeps the backup current, and a weekly
+# CronJob verifies it and restores it into a temporary node. Set your image in both, and fill in a copy of
+# deploy/systemd/backup.env with BACKUP=s3://BUCKET/PREFIX. Then run:
 #
 #   kubectl create secret generic kvd-backup --from-env-file=backup.env
 #   kubectl apply -f deploy/kubernetes/backup.yaml
 #
-# To encrypt the backup, set KVCTL_KEY_FILE=/etc/kvd/backup.key in backup.env, and first create the secret with this file.
-# Pods ignore BACKUP_FLAGS, which earlier copies of backup.env have for that.
+# To encrypt the backup, set KVCTL_KEY_FILE=/etc/kvd/backup.key in backup.env and create the secret below first.
+# The pods ignore BACKUP_FLAGS, which older versions of backup.env use for the key.
 #
-#   openssl rand -hex 32 >backup.key     # keep a copy elsewhere: nobody can read the backup without it
+#   openssl rand -hex 32 >backup.key     # keep a copy elsewhere: the backup cannot be restored without it
 #   kubectl create secret generic kvd-backup-key --from-file=backup.key
 apiVersion: apps/v1
 kind: Deployment
@@ -42,7 +42,7 @@ spec:
             - {name: files, mountPath: /etc/kvd, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - name: files # ca.crt, and backup.key if there is one
+        - name: files # ca.crt and, optionally, backup.key
           projected: {sources: [{configMap: {name: kvd-ca}}, {secret: {name: kvd-backup-key, optional: true}}]}
         - {name: tmp, emptyDir: {}}
 ---
@@ -80,7 +80,7 @@ spec:
               command: [kvctl]
               args: [backup, drill, $(BACKUP)]
               envFrom: *settings
-              env: # the cluster, whose nodes tell from then on how long ago the drill was
+              env: # the cluster that records the time of the last drill
                 - name: NAMESPACE
                   valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
                 - {name: KVCTL_ENDPOINTS, value: kvd.$(NAMESPACE).svc:7400}
@@ -90,6 +90,6 @@ spec:
               securityContext: *confined
               volumeMounts: *mounts
           volumes:
-            - name: files # ca.crt, and backup.key if there is one
+            - name: files # ca.crt and, optionally, backup.key
               projected: {sources: [{configMap: {name: kvd-ca}}, {secret: {name: kvd-backup-key, optional: true}}]}
-            - {name: tmp, emptyDir: {}} # the root is read-only, and the drill's node has its data here
+            - {name: tmp, emptyDir: {}} # data directory of the temporary node; the root is read-only

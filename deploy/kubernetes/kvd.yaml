@@ -1,19 +1,19 @@
-# A cluster of three kvd nodes. First give the StatefulSet the name of your image, then:
+# A three-node kvd cluster. Set your image in the StatefulSet, then run:
 #
 #   kvctl cert create-key cluster.key
 #   kubectl create secret generic kvd --from-file=cluster.key --from-file=cluster.crt
 #   kubectl apply -f deploy/kubernetes/kvd.yaml
 #
-# docs/operations/deployment.md says how to use the cluster, and how to scale it. Once new pods have joined, add them to
-# --initial-cluster. Scale down only after "kvctl node remove". The NetworkPolicy keeps the ports to this
-# namespace, if your network applies policies.
+# See docs/operations/deployment.md for how to connect and scale. After new pods have joined, add them to
+# --initial-cluster. Run "kvctl node remove" before you scale down. If your network plugin enforces
+# NetworkPolicy, the ports are reachable only from this namespace.
 apiVersion: v1
 kind: Service
 metadata:
   name: kvd
   labels: {app: kvd}
 spec:
-  # Each pod has a name in DNS, also before it is ready: the nodes need each other to become so.
+  # Publish DNS records before the pods are ready, because nodes must reach each other to become ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app: kvd}
@@ -54,17 +54,17 @@ metadata:
 spec:
   replicas: 3
   serviceName: kvd
-  # The first start needs all nodes at once. Updates still go from pod to pod, if all are ready at first.
+  # Bootstrapping needs all pods running. Updates still roll one pod at a time, provided that all pods are ready.
   podManagementPolicy: Parallel
   minReadySeconds: 30
-  # A volume of a pod that is scaled away may have the last copy of something.
+  # After a scale-down, a volume may hold the last replica of a shard.
   persistentVolumeClaimRetentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
   selector: {matchLabels: {app: kvd}}
   template:
     metadata:
       labels: {app: kvd}
     spec:
-      # A node hands its leaderships over, and writes its checkpoints.
+      # Leaves time to transfer leadership and write checkpoints.
       terminationGracePeriodSeconds: 40
       automountServiceAccountToken: false
       securityContext:
@@ -74,7 +74,7 @@ spec:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # Two nodes on one machine would fail together. With fewer machines than pods: docs/operations/deployment.md
+      # Nodes on the same host would fail together. If you have fewer hosts than pods, see docs/operations/deployment.md.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -103,17 +103,17 @@ spec:
             - --advertise-peer=$(POD).kvd.$(NAMESPACE).svc:7401
             - --advertise-http=$(POD).kvd.$(NAMESPACE).svc:7402
             - --advertise-etcd=$(POD).kvd.$(NAMESPACE).svc:2379
-            - --cluster-key-file=/etc/kvd/cluster.key # each pod makes its own certificate from it
+            - --cluster-key-file=/etc/kvd/cluster.key # each pod derives its certificate from this key
             - --initial-cluster=kvd-0=kvd-0.kvd.$(NAMESPACE).svc:7401,kvd-1=kvd-1.kvd.$(NAMESPACE).svc:7401,kvd-2=kvd-2.kvd.$(NAMESPACE).svc:7401
           env:
             - {name: KVCTL_CA, value: /etc/kvd/cluster.crt}
-            - {name: KVCTL_TOKEN_FILE, value: /etc/kvd/token} # for "kubectl exec", once users have rights
+            - {name: KVCTL_TOKEN_FILE, value: /etc/kvd/token} # for "kubectl exec" when authentication is enabled
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            # Kubernetes gives pods this label of their machine from 1.35 on. Without it, it is empty.
-            # With fewer machines than pods write {fieldPath: spec.nodeName}
+            # Kubernetes 1.35 and later copy this label from the host to the pod. Otherwise the zone is empty.
+            # If you have fewer hosts than pods, use {fieldPath: spec.nodeName}
             - name: KVD_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
           ports:
@@ -145,7 +145,7 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: kvd}
-              - secret: {name: kvd-operator, optional: true} # docs/operations/deployment.md says how to make it
+              - secret: {name: kvd-operator, optional: true} # see docs/operations/deployment.md
   volumeClaimTemplates:
     - metadata:
         name: data

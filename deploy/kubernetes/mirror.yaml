@@ -1,13 +1,13 @@
-# Has the cluster in kvd.yaml, west, follow another one, east. Name your image, and write contexts.yaml into a folder with the files
-# that it names:
+# Runs the cluster in kvd.yaml (west) as a standby of another cluster (east). Set your image, and put contexts.yaml in a
+# directory together with the files it refers to:
 #
 #   contexts:
 #     west: {endpoints: ["kvd.default.svc:7400"], ca: west.crt, token-file: west.token}
 #     east: {endpoints: ["kvd.east.example.com:7400"], ca: east.crt, token-file: east.token}
 #
-# Then:
+# Then run:
 #
-#   kubectl create secret generic kvd-mirror --from-file=FOLDER
+#   kubectl create secret generic kvd-mirror --from-file=DIRECTORY
 #   kubectl apply -f deploy/kubernetes/mirror.yaml
 apiVersion: apps/v1
 kind: Deployment
@@ -15,7 +15,7 @@ metadata:
   name: kvd-mirror
   labels: {app: kvd-mirror}
 spec:
-  replicas: 2 # one works, the other one waits
+  replicas: 2 # one active, one passive
   selector: {matchLabels: {app: kvd-mirror}}
   template:
     metadata:

@@ -1,24 +1,24 @@
-# Alerts of kvd. docs/operations/alerts.md says what each means and what to do.
+# Alerting rules for kvd. The runbook is docs/operations/alerts.md.
 #
-# The nodes' HTTP ports are scraped by the job "kvd", as in prometheus.yaml. If one Prometheus
-# watches several clusters, their targets need a label "cluster". Severity critical is meant to
-# wake somebody; a warning can wait for the morning.
+# The rules expect a scrape job named "kvd", as in prometheus.yaml. If one Prometheus server monitors
+# several clusters, give their targets a "cluster" label. Critical alerts should page the on-call
+# engineer. Warnings can wait until working hours.
 groups:
   - name: kvd
     rules:
-      # A shard counts after 5 minutes without a spare replica, so a rolling restart raises no alert. Shards that are
-      # configured with one or two replicas do not report this metric.
+      # Fires only after 5 minutes without a spare replica, to allow for rolling restarts. Shards with a replication factor
+      # of one or two do not report this metric.
       - alert: KvdNoSpare
         expr: count by (cluster) (max by (cluster, shard) (max_over_time(kvd_shard_spare[5m])) == 0)
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: One more failure stops shards
-          description: "{{ $value }} shards have just enough replicas left. `kvctl node list` names the node to bring back."
+          summary: Shards are one failure away from losing quorum
+          description: "{{ $value }} shards cannot tolerate another failure. Run `kvctl node list` to find the unreachable node."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdnospare
 
-      # A shard has a leader if any of its replicas knows one. So a leader that is not scraped does not count as
-      # missing. Nodes of the first release only say whether they lead.
+      # A shard has a leader if any replica reports one, so an unscraped leader does not count as missing.
+      # Nodes running the first release export only kvd_shard_leader.
       - alert: KvdNoLeader
         expr: |
           max by (cluster) (kvd_map_shards)
@@ -26,8 +26,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Shards have no leader, and serve neither writes nor reads
-          description: "{{ $value }} shards have no leader. `kvctl status -o table` names them and their nodes."
+          summary: Shards have no leader and are unavailable
+          description: "{{ $value }} shards have no leader. Run `kvctl status -o table` to list them and their replicas."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdnoleader
 
       - alert: KvdAllNodesDown
@@ -35,12 +35,12 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No node answers
-          description: "Prometheus reaches no node. Try `kvctl check health` from another machine."
+          summary: All nodes are unreachable
+          description: "Prometheus cannot scrape any node. Run `kvctl check health` from another host."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdallnodesdown
 
-      # Batch has most calls of kvd's clients. Reads of ranges are left out, because they may be long. The log entries of each
-      # shard show slow writes even if nearly all calls are reads, or if most shards are fast.
+      # Batch carries most requests from kvd clients. Range scans are excluded because they can legitimately be slow. Per-shard
+      # proposal latency reveals slow writes even if the workload is mostly reads or most shards are fast.
       - alert: KvdCallsFail
         expr: |
           sum by (cluster) (rate(kvd_request_duration_seconds_count{method=~"Batch|Get|Put|Delete|Txn|etcd.+", code=~"DeadlineExceeded|Unknown|Internal|DataLoss"}[2m]))
@@ -50,8 +50,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Calls of clients fail, or take over a second
-          description: "More than 5 % of the calls fail or take over a second, or most writes to a shard take that long. `kvctl top` shows which shards they are for, and what they wait for."
+          summary: High request error rate or latency
+          description: "More than 5% of requests are failing or taking over 1s, or a shard's median write latency is above 1s. Run `kvctl top` to see where requests are waiting."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdcallsfail
 
       - alert: KvdDiskNearlyFull
@@ -59,8 +59,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: A disk is nearly full, and puts are refused or soon will be
-          description: "{{ $labels.instance }} takes no new data. Add disk space, or delete keys: `kvctl shard list` shows which shard has how much."
+          summary: Disk is nearly full and puts may be rejected
+          description: "{{ $labels.instance }} is not accepting new data. Add disk space or delete keys. `kvctl shard list` shows the size of each shard."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvddisknearlyfull
 
       - alert: KvdDiskFills
@@ -70,8 +70,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Data files take more than 70 % of the disk space that kvd can use
-          description: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of data. Add disk space, or a node: `kvctl node list`."
+          summary: Data files use more than 70% of the available disk space
+          description: "{{ $labels.instance }} stores {{ $value | humanize1024 }}B of data. Add disk space or another node. `kvctl node list` shows the data size per node."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvddiskfills
 
       - alert: KvdNodeDown
@@ -79,8 +79,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A node is unreachable
-          description: "{{ $labels.instance }} is down or cut off. Read its log, then start it. `kvctl node list` shows what the others know."
+          summary: Node is unreachable
+          description: "{{ $labels.instance }} is unreachable. Check its log and restart it. `kvctl node list` shows whether its peers can reach it."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdnodedown
 
       - alert: KvdNodeNotWatched
@@ -88,41 +88,41 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Prometheus does not know all nodes
-          description: "The cluster has {{ $value }} nodes, and Prometheus has fewer targets. Add the missing ones; `kvctl node list` shows all nodes."
+          summary: Prometheus is not scraping every node
+          description: "The cluster has {{ $value }} nodes, but Prometheus has fewer targets. Compare them with `kvctl node list` and add the missing ones."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdnodenotwatched
 
       - alert: KvdNodeRestarts
         expr: changes(process_start_time_seconds{job="kvd"}[30m]) > 2
         labels: {severity: warning}
         annotations:
-          summary: A node restarts again and again
-          description: "{{ $labels.instance }} has started {{ $value }} times in 30 minutes. The last lines of its log say why it ends."
+          summary: Node is restarting frequently
+          description: "{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes. Check its log for the cause."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdnoderestarts
 
       - alert: KvdPlanWaits
         expr: max by (cluster) (kvd_plan_oldest_seconds) > 1800
         labels: {severity: warning}
         annotations:
-          summary: A change of replicas or shards is stuck, or takes long
-          description: "Its current step has taken {{ $value | humanizeDuration }}. `kvctl plan` says what it waits for, and what helps."
+          summary: Rebalancing is stalled or slow
+          description: "The current step has been running for {{ $value | humanizeDuration }}. Run `kvctl plan` to see what is blocking it."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdplanwaits
 
       - alert: KvdMovesWait
         expr: histogram_quantile(0.99, sum by (cluster, le) (rate(kvd_move_wait_seconds_bucket[10m]))) > 1
         labels: {severity: warning}
         annotations:
-          summary: Writers wait while slots change their shard
-          description: "The slowest 1 % wait {{ $value | humanizeDuration }}. `kvctl plan pause` stops all moves for now."
+          summary: Slot moves are delaying writes
+          description: "The p99 write delay is {{ $value | humanizeDuration }}. Run `kvctl plan pause` to pause rebalancing."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdmoveswait
 
-      # An upgrade changes the leader of a shard six times at most.
+      # A rolling upgrade causes at most six leader changes per shard.
       - alert: KvdLeadersChange
         expr: max by (cluster) (sum by (cluster, shard) (increase(kvd_shard_leaderships_total[30m]))) > 7
         labels: {severity: warning}
         annotations:
-          summary: Leaders change again and again
-          description: "A shard had {{ $value | humanize }} new leaders in 30 minutes. `kvctl check disk` times the disks; then look at the network."
+          summary: Frequent leader changes
+          description: "A shard changed leaders {{ $value | humanize }} times in 30 minutes. Run `kvctl check disk`, then check the network."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdleaderschange
 
       - alert: KvdReplicaStale
@@ -133,13 +133,13 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Replicas are behind or cut off
-          description: "{{ $value }} replicas on {{ $labels.instance }} are more than 10 s behind. `kvctl status -o table` shows whether they catch up."
+          summary: Replicas are lagging or partitioned
+          description: "{{ $value }} replicas on {{ $labels.instance }} are more than 10s behind. Run `kvctl status -o table` to see whether they are catching up."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdreplicastale
 
-      # kvd_disk_slow is 1 while a node leads no shards because of its slow disk, or finds no faster node to lead them. Nodes of
-      # earlier releases do not set it, so the mean time of a write counts, too. A percentile would hide the few slow writes
-      # among the many fast ones before.
+      # kvd_disk_slow is 1 while a node avoids leadership because its disk is slow, or has no faster peer to transfer it to.
+      # Older releases do not export it, so the rule also checks the mean write latency. A percentile would hide a few slow
+      # writes among the many fast ones that preceded them.
       - alert: KvdDiskSlow
         expr: |
           sum by (cluster, instance) (rate(kvd_log_append_seconds_sum[2m])) / sum by (cluster, instance) (rate(kvd_log_append_seconds_count[2m])) > 0.1
@@ -147,38 +147,38 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A disk is slow, and writes with it
-          description: "Writes to the log of {{ $labels.instance }} are slow. `kvctl check disk` times the disk, and `kvctl status` says who leads."
+          summary: High disk write latency
+          description: "Raft log writes on {{ $labels.instance }} are slow. Run `kvctl check disk` to measure the disk, and `kvctl status` to see the current leaders."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvddiskslow
 
-      # The queue of a shard refuses writes at 16 MiB.
+      # A shard rejects writes when its queue reaches 16 MiB.
       - alert: KvdWritesQueue
         expr: max by (cluster, instance) (kvd_shard_queue_bytes) > 12 * 1024 * 1024
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Writes come faster than they commit
-          description: "{{ $value | humanize1024 }}B of writes wait on {{ $labels.instance }}. `kvctl status -o table` shows which shard lags."
+          summary: Writes are arriving faster than they can be committed
+          description: "{{ $value | humanize1024 }}B of writes are queued on {{ $labels.instance }}. Run `kvctl status -o table` to find the lagging shard."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdwritesqueue
 
-      # Writers slow down from 0.75 on, and wait at 1.
+      # Writes are throttled at 0.75 and stall at 1.
       - alert: KvdCheckpointsSlow
         expr: sum by (cluster, instance) (kvd_store_memtable_share) > 0.8
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Checkpoints are too slow, and hold writers back
-          description: "Writes that are not in the data files yet use {{ $value | humanizePercentage }} of --uncheckpointed-bytes on {{ $labels.instance }}. `kvctl check disk` times the disk."
+          summary: Slow checkpoints are throttling writes
+          description: "Memtables on {{ $labels.instance }} are using {{ $value | humanizePercentage }} of --uncheckpointed-bytes. Run `kvctl check disk` to measure the disk."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdcheckpointsslow
 
-      # The node moves entries out of its oldest files under the same two conditions.
+      # The same two conditions make the node compact its oldest segments.
       - alert: KvdLogGrows
         expr: kvd_nodelog_segments > 5 and kvd_nodelog_bytes > 3 * kvd_nodelog_live_bytes
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: The node's log is not cleaned
-          description: "{{ $labels.instance }} keeps {{ $value }} files of log that it does not need. Its own log says why."
+          summary: Raft log is not being truncated
+          description: "{{ $labels.instance }} is retaining {{ $value }} mostly obsolete Raft log segments. Check the server log for the cause."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdloggrows
 
       - alert: KvdReadsFail
@@ -186,8 +186,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: A leader cannot prove that it leads
-          description: "Reads fail on {{ $labels.instance }}. It may be cut off from the others: `kvctl status -o table`."
+          summary: Leader cannot confirm its leadership
+          description: "Linearizable reads are failing on {{ $labels.instance }}, which may be partitioned. Check `kvctl status -o table`."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdreadsfail
 
       - alert: KvdClockWrong
@@ -195,22 +195,22 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A clock is wrong
-          description: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off the others'. Look at its NTP: `timedatectl`."
+          summary: Clock offset is too high
+          description: "The clock on {{ $labels.instance }} is offset from its peers by {{ $value | humanizeDuration }}. Check NTP with `timedatectl`."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdclockwrong
 
-      # While somebody replaces the files one after the other, certificate and key may not belong together.
+      # The certificate and key can briefly mismatch during a rotation.
       - alert: KvdCertificateEnds
         expr: kvd_certificate_expires_seconds and kvd_certificate_warning == 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: A node needs another certificate
-          description: "The certificate of {{ $labels.instance }} is valid for {{ $value | humanizeDuration }}. `kvctl check health` says what is wrong, and what helps."
+          summary: Node certificate is expiring or cannot be reloaded
+          description: "The certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Run `kvctl check health` for details."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdcertificateends
 
-      # A continuous backup is seconds old. If it stops, the cluster keeps the history that it needs for an hour. Of
-      # backups that are made from time to time, the newest one counts.
+      # A continuous backup normally lags by seconds. If it stops, the cluster retains the history it needs for one hour.
+      # For periodic backups, only the most recent one counts.
       - alert: KvdBackupOld
         expr: |
           min by (cluster, archive) (kvd_backup_age_seconds{by="follow"}) > 1800
@@ -218,18 +218,18 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The backup is not kept up to date
-          description: "The newest state in the backup{{ with $labels.archive }} {{ . }}{{ end }} is {{ $value | humanizeDuration }} old. Read the log of the program that writes the backup."
+          summary: Backup is out of date
+          description: "The latest restore point{{ with $labels.archive }} in {{ . }}{{ end }} is {{ $value | humanizeDuration }} old. Check the log of the backup job."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdbackupold
 
-      # A mirror is usually a second behind, and reports that every 10 s.
+      # A standby normally lags by about a second, and reports its position every 10s.
       - alert: KvdMirrorBehind
         expr: min by (cluster, mirror) (kvd_mirror_behind_seconds) > 60
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A cluster that follows this one is behind
-          description: "{{ $labels.mirror }} lacks the changes of the last {{ $value | humanizeDuration }}. If this cluster is lost now, these changes are lost, too. Read the log of `kvctl mirror follow`."
+          summary: Standby cluster is lagging
+          description: "{{ $labels.mirror }} is {{ $value | humanizeDuration }} behind. A failover now would lose the writes from that period. Check the log of `kvctl mirror follow`."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdmirrorbehind
 
       - alert: KvdTxnInDoubt
@@ -237,8 +237,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A transaction waits for a shard, and others wait for it
-          description: "It has been prepared for {{ $value | humanizeDuration }}. `kvctl txn list` names the shard that decides it."
+          summary: In-doubt transaction is blocking requests
+          description: "A transaction has been in the prepared state for {{ $value | humanizeDuration }}. Run `kvctl txn list` to find its coordinating shard."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdtxnindoubt
 
       - alert: KvdTxnsWait
@@ -246,24 +246,24 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Many transactions want the same keys
-          description: "The slowest 1 % wait {{ $value | humanizeDuration }} for each other. `kvctl txn list` shows the open ones."
+          summary: High transaction contention
+          description: "The p99 wait for conflicting transactions is {{ $value | humanizeDuration }}. Run `kvctl txn list` to see open transactions."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdtxnswait
 
       - alert: KvdConnectionsRefused
         expr: sum by (cluster, instance) (increase(kvd_connections_refused_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: A node has no room for more connections
-          description: "{{ $labels.instance }} has closed {{ $value | humanize }} new connections in 10 minutes. Raise its LimitNOFILE, or find who opens so many."
+          summary: Node has reached its connection limit
+          description: "{{ $labels.instance }} rejected {{ $value | humanize }} connections in 10 minutes. Raise LimitNOFILE or look for a client that leaks connections."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdconnectionsrefused
 
       - alert: KvdLogLinesLost
         expr: increase(kvd_stderr_dropped_lines_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: Nobody reads the log of a node
-          description: "{{ $labels.instance }} has dropped {{ $value | humanize }} lines in 10 minutes. Look at what collects its standard error."
+          summary: Node is dropping log lines
+          description: "{{ $labels.instance }} dropped {{ $value | humanize }} log lines in 10 minutes. Check the collector that reads its stderr."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdloglineslost
 
       - alert: KvdAuditLogFails
@@ -271,14 +271,14 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The audit log of a node cannot be written
-          description: "{{ $labels.instance }} keeps its last lines in memory until they are lost. 'kvctl status' says why its --audit-log cannot be written."
+          summary: Audit log writes are failing
+          description: "{{ $labels.instance }} is buffering audit records in memory and may lose them. Run `kvctl status` to see why --audit-log is not writable."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdauditlogfails
 
       - alert: KvdAuditLinesLost
         expr: increase(kvd_audit_dropped_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: The audit log of a node has gaps
-          description: "{{ $labels.instance }} has dropped {{ $value | humanize }} lines in 10 minutes. Make room on the disk of its --audit-log."
+          summary: Node is dropping audit records
+          description: "{{ $labels.instance }} dropped {{ $value | humanize }} audit records in 10 minutes. Free up space on the disk that holds --audit-log."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdauditlineslost

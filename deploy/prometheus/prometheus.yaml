@@ -1,6 +1,6 @@
-# An example: what Prometheus needs to watch a cluster of three nodes. The targets are the nodes'
-# HTTP ports (--listen-http). ca_file is the cluster's CA: ca.crt, or cluster.crt beside its key.
-# credentials_file has the token of a user with the role view (docs/operations/security.md). Without rights an empty file will do.
+# Example Prometheus configuration for a three-node cluster. The targets are the HTTP ports (--listen-http).
+# ca_file is the cluster's CA certificate: ca.crt, or cluster.crt if you use a cluster key. credentials_file holds the token
+# of a user with the view role (see docs/operations/security.md). It can be empty if authentication is disabled.
 global:
   scrape_interval: 15s
 

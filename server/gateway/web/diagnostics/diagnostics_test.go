@@ -68,34 +68,34 @@ func TestFindings(t *testing.T) {
 		change func(c *Cluster)
 		about  string
 	}{
-		"KvdNoSpare":         {func(c *Cluster) { c.Health.Status.Shards[1].Replicas[2].Role = "" }, "shards 2"},
-		"KvdNoLeader":        {func(c *Cluster) { c.Health.Status.Shards[0].Leader = "" }, "shards 1"},
-		"KvdCallsFail":       {func(c *Cluster) { c.Health.Status.Shards[1].FailedCalls = 7 }, "shard 2: 7 within ten seconds"},
+		"KvdNoSpare":         {func(c *Cluster) { c.Health.Status.Shards[1].Replicas[2].Role = "" }, "shard 2"},
+		"KvdNoLeader":        {func(c *Cluster) { c.Health.Status.Shards[0].Leader = "" }, "shard 1"},
+		"KvdCallsFail":       {func(c *Cluster) { c.Health.Status.Shards[1].FailedCalls = 7 }, "shard 2: 7 failed in the last 10 seconds"},
 		"KvdDiskNearlyFull":  {withFigure("kvd_disk_nearly_full", 1), "n2"},
-		"KvdDiskFills":       {withFigure(fileBytesMetric, 1), "n2: 100 %"},
+		"KvdDiskFills":       {withFigure(fileBytesMetric, 1), "n2: 100% used"},
 		"KvdNodeDown":        {func(c *Cluster) { c.Health.Status.Nodes[2].Alive = false }, "n3"},
-		"KvdPlanWaits":       {func(c *Cluster) { c.Members.Open = []client.Move{{Shard: 3, Doing: "copies", Since: time.Hour}} }, "shard 3 copies for 60 minutes"},
+		"KvdPlanWaits":       {func(c *Cluster) { c.Members.Open = []client.Move{{Shard: 3, Since: time.Hour}} }, "shard 3: in the same step for 60 minutes"},
 		"KvdMovesWait":       {withSamples(histogramSamples("n2", "kvd_move_wait_seconds", 95, 5)), "n2"},
-		"KvdLeadersChange":   {withFigure("kvd_shard_leaderships_total", 1), "180 new leaders"},
+		"KvdLeadersChange":   {withFigure("kvd_shard_leaderships_total", 1), "180 leader changes"},
 		"KvdReplicaStale":    {withFigure("kvd_shard_staleness_seconds", 200), "n2: 3 minutes behind"},
 		"KvdDiskSlow":        {func(c *Cluster) { c.Health.Status.Nodes[1].Slow = "the disk is slow" }, "n2: the disk is slow"},
 		"KvdWritesQueue":     {withFigure("kvd_shard_queue_bytes", 13<<20), "n2: 13 MiB"},
-		"KvdCheckpointsSlow": {withFigure("kvd_store_memtable_share", 0.81), "n2: its memory for writes is 81 %"},
+		"KvdCheckpointsSlow": {withFigure("kvd_store_memtable_share", 0.81), "n2: memtables are 81% full"},
 		"KvdLogGrows": {withSamples(constantSamples("n2", map[string]float32{"kvd_nodelog_segments": 9, "kvd_nodelog_bytes": 4, "kvd_nodelog_live_bytes": 1})),
 			"n2"},
-		"KvdReadsFail":       {withFigure("kvd_shard_read_round_failures_total", 1), "n2: 6 times"},
-		"KvdClockWrong":      {withFigure("kvd_clock_offset_seconds", -5), "n2: 5 seconds off"},
+		"KvdReadsFail":       {withFigure("kvd_shard_read_round_failures_total", 1), "n2: 6 failures"},
+		"KvdClockWrong":      {withFigure("kvd_clock_offset_seconds", -5), "n2: offset of 5 seconds"},
 		"KvdCertificateEnds": {withFigure("kvd_certificate_warning", 1), "n2"},
 		"KvdBackupOld":       {func(c *Cluster) { c.Archives = []client.ArchiveNote{old} }, "/backups"},
 		"KvdMirrorBehind": {func(c *Cluster) {
 			c.Archives = []client.ArchiveNote{{Archive: "mirror west", Revision: 1, Follows: true}}
 		}, "west, "},
-		"KvdTxnInDoubt":         {withFigure("kvd_txn_in_doubt_seconds", 11), "n2: for 11 seconds"},
+		"KvdTxnInDoubt":         {withFigure("kvd_txn_in_doubt_seconds", 11), "n2: in doubt for 11 seconds"},
 		"KvdTxnsWait":           {withSamples(histogramSamples("n2", "kvd_txn_wait_seconds", 95, 5)), "n2"},
 		"KvdConnectionsRefused": {withFigure("kvd_connections_refused_total", 1), "n2: 60 connections"},
 		"KvdLogLinesLost":       {withFigure("kvd_stderr_dropped_lines_total", 1), "n2: 60 lines"},
 		"KvdAuditLogFails":      {withFigure("kvd_audit_failing", 1), "n2"},
-		"KvdAuditLinesLost":     {withFigure("kvd_audit_dropped_total", 1), "n2: 60 lines"},
+		"KvdAuditLinesLost":     {withFigure("kvd_audit_dropped_total", 1), "n2: 60 records"},
 	}
 	for _, a := range docs.Alerts() {
 		c, tried := cases[a.Name]

@@ -57,7 +57,7 @@ var alertRules = map[string]func(c *Cluster) []string{
 	"KvdCallsFail": func(c *Cluster) (found []string) {
 		for _, s := range c.Health.Status.Shards {
 			if s.FailedCalls > 0 {
-				found = append(found, fmt.Sprintf("shard %d: %d within ten seconds", s.ID, s.FailedCalls))
+				found = append(found, fmt.Sprintf("shard %d: %d failed in the last 10 seconds", s.ID, s.FailedCalls))
 			}
 		}
 		return found
@@ -66,7 +66,7 @@ var alertRules = map[string]func(c *Cluster) []string{
 	"KvdPlanWaits": func(c *Cluster) (found []string) {
 		for _, m := range c.openMoves() {
 			if m.Since > 30*time.Minute {
-				found = append(found, fmt.Sprintf("shard %d %s for %s", m.Shard, m.Doing, formatDuration(m.Since)))
+				found = append(found, fmt.Sprintf("shard %d: in the same step for %s", m.Shard, formatDuration(m.Since)))
 			}
 		}
 		return found
@@ -88,18 +88,18 @@ var alertRules = map[string]func(c *Cluster) []string{
 		if changes <= 7*shards {
 			return nil
 		}
-		return []string{fmt.Sprintf("%.0f new leaders of %.0f shards in 30 minutes", changes, shards)}
+		return []string{fmt.Sprintf("%.0f leader changes across %.0f shards in 30 minutes", changes, shards)}
 	},
 
 	"KvdDiskNearlyFull": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.lastValue("kvd_disk_nearly_full") == 1, "%.0f MiB are free", n.lastValue(freeBytesMetric)/mib)
+		return n.findingIf(n.lastValue("kvd_disk_nearly_full") == 1, "%.0f MiB free", n.lastValue(freeBytesMetric)/mib)
 	}),
 	"KvdDiskFills": forEachNode(func(n *nodeSamples) string {
 		used, free := n.lastValue(fileBytesMetric), n.lastValue(freeBytesMetric)
-		return n.findingIf(used > 0.7*(used+free), "%.0f %% are in use", 100*used/(used+free))
+		return n.findingIf(used > 0.7*(used+free), "%.0f%% used", 100*used/(used+free))
 	}),
 	"KvdMovesWait": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.overflowShare("kvd_move_wait_seconds", 10*time.Minute) > 0.01, "writers wait for slots that move")
+		return n.findingIf(n.overflowShare("kvd_move_wait_seconds", 10*time.Minute) > 0.01, "slot moves are delaying writes")
 	}),
 	"KvdReplicaStale": forEachNode(func(n *nodeSamples) string {
 		return n.findingIf(n.holdsThroughout("kvd_shard_staleness_seconds", time.Minute, magnitudeAbove(10)), "%s behind",
@@ -114,43 +114,43 @@ var alertRules = map[string]func(c *Cluster) []string{
 		return found
 	},
 	"KvdWritesQueue": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.holdsThroughout("kvd_shard_queue_bytes", 30*time.Second, magnitudeAbove(12<<20)), "%.0f MiB wait",
+		return n.findingIf(n.holdsThroughout("kvd_shard_queue_bytes", 30*time.Second, magnitudeAbove(12<<20)), "%.0f MiB queued",
 			n.lastValue("kvd_shard_queue_bytes")/mib)
 	}),
 	"KvdCheckpointsSlow": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.holdsThroughout("kvd_store_memtable_share", time.Minute, magnitudeAbove(0.8)), "its memory for writes is %.0f %% full",
+		return n.findingIf(n.holdsThroughout("kvd_store_memtable_share", time.Minute, magnitudeAbove(0.8)), "memtables are %.0f%% full",
 			100*n.lastValue("kvd_store_memtable_share"))
 	}),
 	"KvdLogGrows": forEachNode(func(n *nodeSamples) string {
 		return n.findingIf(n.holdsThroughout("kvd_nodelog_segments", 15*time.Minute, magnitudeAbove(5)) &&
 			n.lastValue("kvd_nodelog_bytes") > 3*n.lastValue("kvd_nodelog_live_bytes"),
-			"the log has %.0f MiB", n.lastValue("kvd_nodelog_bytes")/mib)
+			"the Raft log is %.0f MiB", n.lastValue("kvd_nodelog_bytes")/mib)
 	}),
 	"KvdReadsFail": forEachNode(func(n *nodeSamples) string {
 		failed := n.sumOfIncreases("kvd_shard_read_round_failures_total", time.Minute)
-		return n.findingIf(failed > 0 && n.sumOfIncreases("kvd_shard_read_round_failures_total", recentPeriod) > failed, "%.0f times in a minute", failed)
+		return n.findingIf(failed > 0 && n.sumOfIncreases("kvd_shard_read_round_failures_total", recentPeriod) > failed, "%.0f failures in the last minute", failed)
 	}),
 	"KvdClockWrong": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.holdsThroughout("kvd_clock_offset_seconds", time.Minute, magnitudeAbove(1)), "%s off",
+		return n.findingIf(n.holdsThroughout("kvd_clock_offset_seconds", time.Minute, magnitudeAbove(1)), "offset of %s",
 			formatSeconds(math.Abs(n.lastValue("kvd_clock_offset_seconds"))))
 	}),
 	"KvdCertificateEnds": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.lastValue("kvd_certificate_warning") == 1, "see its warnings")
+		return n.findingIf(n.lastValue("kvd_certificate_warning") == 1, "see the Nodes page for details")
 	}),
 	// Two samples, because a node that has just started may still be finding out how old transactions have ended.
 	"KvdTxnInDoubt": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.holdsThroughout("kvd_txn_in_doubt_seconds", 2*n.Every, magnitudeAbove(10)), "for %s",
+		return n.findingIf(n.holdsThroughout("kvd_txn_in_doubt_seconds", 2*n.Every, magnitudeAbove(10)), "in doubt for %s",
 			formatSeconds(n.lastValue("kvd_txn_in_doubt_seconds")))
 	}),
 	"KvdTxnsWait": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute) > 0.01, "one wait in a hundred takes over 800 ms")
+		return n.findingIf(n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute) > 0.01, "p99 contention time is above 800 ms")
 	}),
-	"KvdConnectionsRefused": lossRule("kvd_connections_refused_total", "connections"),
-	"KvdLogLinesLost":       lossRule("kvd_stderr_dropped_lines_total", "lines"),
+	"KvdConnectionsRefused": lossRule("kvd_connections_refused_total", "connections rejected"),
+	"KvdLogLinesLost":       lossRule("kvd_stderr_dropped_lines_total", "lines dropped"),
 	"KvdAuditLogFails": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.lastValue("kvd_audit_failing") == 1, "cannot write it")
+		return n.findingIf(n.lastValue("kvd_audit_failing") == 1, "the audit log is not writable")
 	}),
-	"KvdAuditLinesLost": lossRule("kvd_audit_dropped_total", "lines"),
+	"KvdAuditLinesLost": lossRule("kvd_audit_dropped_total", "records dropped"),
 }
 
 const mib = 1 << 20
@@ -221,21 +221,27 @@ func shardsWithoutLeader(c *Cluster) []string {
 }
 
 // maxListedShards bounds how many shards a finding lists.
-const maxListedShards = 20
+const maxListedShards = 10
 
 func shardFinding(ids []uint32, c *Cluster) []string {
 	if len(ids) == 0 {
 		return nil
 	}
-	text := "all shards"
-	if n := len(ids); n < len(c.Health.Status.Shards) {
-		names := strings.Trim(fmt.Sprint(ids[:min(n, maxListedShards)]), "[]")
-		text = "shards " + names
-		if n > maxListedShards {
-			text = fmt.Sprintf("%d shards: %s and others", n, names)
-		}
+	var listed []string
+	for _, id := range ids[:min(len(ids), maxListedShards)] {
+		listed = append(listed, fmt.Sprint(id))
 	}
-	return []string{text}
+	names := strings.Join(listed, ", ")
+	switch {
+	case len(ids) == len(c.Health.Status.Shards):
+		return []string{"all shards"}
+	case len(ids) == 1:
+		return []string{"shard " + names}
+	case len(ids) > len(listed):
+		return []string{fmt.Sprintf("shards %s and %d more", names, len(ids)-len(listed))}
+	default:
+		return []string{"shards " + names}
+	}
 }
 
 func downNodes(c *Cluster) (found []string) {
@@ -269,7 +275,7 @@ func oldBackups(c *Cluster) (found []string) {
 		}
 	}
 	if len(found) == 0 && newest != math.MaxInt64 && newest > 26*time.Hour {
-		found = append(found, fmt.Sprintf("the newest is %s old", formatDuration(newest)))
+		found = append(found, fmt.Sprintf("the latest backup is %s old", formatDuration(newest)))
 	}
 	return found
 }
