@@ -79,7 +79,7 @@ func TestSpans(t *testing.T) {
 
 // TestGuideHasExample: the guide contains the example as TestSpans runs it.
 func TestGuideHasExample(t *testing.T) {
-	guide, err := os.ReadFile("../../../docs/using/getting-started.md")
+	guide, err := os.ReadFile("../../../docs/using/go-client.md")
 	if err != nil {
 		t.Fatal(err)
 	}
