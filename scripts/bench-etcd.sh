@@ -1,40 +1,29 @@
 #!/usr/bin/env bash
-# Compares kvd with a real etcd on this machine, and measures kvd further.
+# Benchmarks kvd on this host, in most cases against etcd.
 # usage: scripts/bench-etcd.sh [COMMAND] [--quick] [--json] [--only ROW,...] [--check] ...
-#   compare   the table of ratios, kvd over etcd (the default; about 20 minutes, --quick 7)
-#   etcd-api  both systems by etcd's own tools/benchmark, kvd through --listen-etcd
-#             (about 15 minutes, --quick 3)
-#   load      load 5 million keys: rate over time, memory, disk, write amplification
-#   restart   time to serve again at 0.1, 1 and 5 million keys
-#   shards    1, 4, 16 and 64 shards under the same load, and idle
-#   scale-out throughput of 3, 6 and 12 nodes at an equal CPU budget per node, compared with
-#             3 and 5 nodes of etcd (about 11 minutes, --quick 3; more nodes: --nodes)
-#   grow      a default cluster grows from 3 to 6 to 12 nodes under load (up to 4 minutes)
-#   watch     what 100 watches cost those who write, beside etcd (about 3 minutes, --quick 2)
-#   delay     how much later events come to a watch of all shards than to one of theirs
-#             alone, with clocks that agree and with one that is off (about 2 minutes)
-#   txn       interactive transactions, on one hot key and on several, beside etcd's
-#             (about 6 minutes, --quick with --rounds 1: 3)
-#   locks     many leases kept alive, and ended at once; hand-over of a lock, idle waiters,
-#             and a queue that a million messages pass through (about 10 minutes, --quick 3)
-#   compact   how long puts wait while the history of a million keys is dropped, and what
-#             that gives back, beside etcd (about 10 minutes)
-#   space     a keyspace of etcd's clients with 2, 8 and 12 GiB in values of 8 KiB: puts, gets,
-#             lists, memory, restart, and a node with a new disk; needs 100 GB of disk
-#             (an hour, --quick with a hundredth of the data: 5 minutes)
-#   backup    a million keys backed up and restored, beside etcd's snapshots, and how long puts
-#             take meanwhile (about 10 minutes; --keys 10000 --quick: 1)
-#   moves     how long 4 shards with a million keys take to become 8, and what those who write
-#             notice of it (about 3 minutes)
-#   heal      how long a node takes to get 1 GiB that it has lost, or its share as a new node,
-#             and how long puts wait meanwhile (about 4 minutes)
-#   slow-nodes  puts, gets, locks and transactions beside etcd, while each fdatasync of one or two
-#             nodes takes 50 ms to 3 s longer, and while the leader is slow in other ways
-#             (an hour with --parallel 3, --quick 10;
-#             --only leader,follower --fault-time 10s --parallel 3: 20)
-#   failover  time without writes after kill -9, SIGSTOP, a graceful stop and a one-way
-#             partition of the node that leads most, beside etcd (about 15 minutes)
-# The first run builds etcd from its Go module (a minute or two). All flags: --help.
+# Approximate run times are in minutes, without and with --quick.
+#   compare     throughput and latency compared with etcd (the default; 20, 7)
+#   etcd-api    etcd's tools/benchmark against both systems (15, 3)
+#   load        load rate, memory, disk usage and write amplification for 5 million keys
+#   restart     restart time with 0.1, 1 and 5 million keys
+#   shards      1, 4, 16 and 64 shards, under load and idle
+#   scale-out   throughput of 3, 6 and 12 nodes (--nodes) at an equal CPU budget per node,
+#               compared with 3 and 5 etcd nodes (11, 3)
+#   grow        growth from 3 to 6 to 12 nodes under load (4)
+#   watch       impact of 100 watches on writes (3, 2)
+#   delay       extra latency of cross-shard watches, with and without clock skew (2)
+#   txn         interactive transactions with and without contention (6; 3 with --quick --rounds 1)
+#   locks       lease renewal and mass expiration, lock handoff, idle waiters and queues (10, 3)
+#   compact     put latency and reclaimed space when compacting a million keys (10)
+#   space       2, 8 and 12 GiB of 8 KiB values through the etcd API; needs 100 GB of disk
+#               (60; 5 with --quick, which uses 1% of the data)
+#   backup      backup and restore of a million keys (10; 1 with --keys 10000 --quick)
+#   moves       resharding a million keys from 4 to 8 shards under load (3)
+#   heal        rebuilding or adding a node with 1 GiB of data under load (4)
+#   slow-nodes  latency with slow disks, CPUs and networks (60 with --parallel 3, 10;
+#               20 with --only leader,follower --fault-time 10s --parallel 3)
+#   failover    write downtime after kill -9, SIGSTOP, SIGTERM and one-way partitions (15)
+# The first run builds etcd, which takes a minute or two. Use --help to list all flags.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 cd "$root"

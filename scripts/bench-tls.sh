@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What TLS and rights cost: two clusters of three nodes on this machine, one in plaintext, one with mutual TLS
-# and a user with one grant, measured by turns. SECONDS_EACH and ROUNDS say how long and how often.
+# Measures the overhead of TLS and authentication on two local three-node clusters: one in plaintext, one with mutual TLS
+# and a user with one grant. Runs are interleaved; SECONDS_EACH and ROUNDS set their duration and number.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 make -s -C "$root" build
@@ -32,7 +32,7 @@ start tls 18100 --cluster-key-file "$work/key"
 plain=(--endpoints 127.0.0.1:18010,127.0.0.1:18020,127.0.0.1:18030)
 tls=(--endpoints 127.0.0.1:18110,127.0.0.1:18120,127.0.0.1:18130 --tls-dir "$work/certs/bench")
 (cd "$work" && "$kvctl" cert create-client bench --cluster-key-file key && "$kvctl" cert create-client root --cluster-key-file key) >/dev/null
-ready() { for _ in $(seq 60); do "$kvctl" "$@" put ready 1 >/dev/null 2>&1 && return; sleep 0.5; done; echo "a cluster does not serve" >&2; exit 1; }
+ready() { for _ in $(seq 60); do "$kvctl" "$@" put ready 1 >/dev/null 2>&1 && return; sleep 0.5; done; echo "timed out waiting for the cluster to become ready" >&2; exit 1; }
 ready "${plain[@]}"
 ready "${tls[@]}"
 socket=(--endpoints "unix:$work/tls/n1/admin.sock")
@@ -43,7 +43,7 @@ socket=(--endpoints "unix:$work/tls/n1/admin.sock")
 
 rate() { "$kvctl" "$@" --duration "${SECONDS_EACH:-5}s" -o json | grep -o '"ops_per_second": *[0-9.]*' | grep -o '[0-9.]*$'; }
 median() { sort -n | awk '{a[NR]=$1} END {print a[int((NR+1)/2)]}'; }
-printf '%-14s %10s %10s %6s\n' work plain/s TLS/s ratio
+printf '%-14s %10s %10s %6s\n' workload plain/s TLS/s ratio
 while read -r name flags; do
 	: >"$work/p"
 	: >"$work/t"

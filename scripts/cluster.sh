@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # A local three-node cluster for trying things out.
 # usage: scripts/cluster.sh start | stop | kill N | status
-#   start   start the nodes that do not run (KVD_CLUSTER_DIR, default ./kvd-data/cluster)
+#   start   start any stopped nodes (data in KVD_CLUSTER_DIR, default ./kvd-data/cluster)
 #   stop    stop all nodes gracefully
 #   kill N  kill -9 node N (1, 2 or 3); 'start' brings it back
-#   status  what runs, and what the cluster says
+#   status  show process and cluster status
 # KVD_CLUSTER_PORT (default 7400) is the first of nine ports.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -37,7 +37,7 @@ check_ports() {
 		for port in $(client_port $n) $(peer_port $n) $(http_port $n); do
 			while (: <>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do
 				if ((tries-- > 0)); then sleep 0.1; continue; fi
-				echo "port $port is in use: stop the program that has it ('make run' and 'kvd dev' with Ctrl-C), and start again" >&2
+				echo "port $port is in use: stop the process listening on it (such as 'make run' or 'kvd dev') and try again" >&2
 				exit 1
 			done
 		done
@@ -49,16 +49,16 @@ check_running() {
 	local n
 	for n in 1 2 3; do
 		if kill -0 "$(cat "$dir/n$n.pid")" 2>/dev/null; then continue; fi
-		echo "n$n has ended; the end of $dir/n$n.log says why:" >&2
+		echo "n$n exited; last lines of $dir/n$n.log:" >&2
 		tail -n 3 "$dir/n$n.log" >&2
-		echo "mend that, and start again: the other nodes run on" >&2
+		echo "fix the error and try again; the other nodes are still running" >&2
 		exit 1
 	done
 }
 
 start_node() {
 	local n=$1
-	if pid_of "$n" >/dev/null; then echo "n$n runs already"; return; fi
+	if pid_of "$n" >/dev/null; then echo "n$n is already running"; return; fi
 	mkdir -p "$dir"
 	"$kvd" start --name "n$n" --data-dir "$dir/n$n" \
 		--listen-client "127.0.0.1:$(client_port "$n")" \
@@ -88,13 +88,13 @@ stop_node() {
 
 case "${1:-}" in
 start)
-	[ -x "$kvd" ] || { echo "there is no $kvd: run 'make build' first" >&2; exit 1; }
+	[ -x "$kvd" ] || { echo "$kvd not found: run 'make build' first" >&2; exit 1; }
 	check_ports
 	for n in 1 2 3; do start_node $n; done
 	for _ in $(seq 400); do
 		check_running
 		if "$kvctl" --endpoints "$endpoints" --timeout 2s check health >/dev/null 2>&1; then
-			echo "the cluster is healthy: http://127.0.0.1:$(http_port 1)/ui/ shows it; try:"
+			echo "the cluster is healthy; open the dashboard at http://127.0.0.1:$(http_port 1)/ui/ or try:"
 			echo "  export KVCTL_ENDPOINTS=$endpoints"
 			echo "  $kvctl put hello world && $kvctl get hello"
 			exit 0
@@ -111,7 +111,7 @@ stop)
 	;;
 kill)
 	case "${2:-}" in 1 | 2 | 3) ;; *) usage ;; esac
-	pid=$(pid_of "$2") || { echo "n$2 does not run" >&2; exit 1; }
+	pid=$(pid_of "$2") || { echo "n$2 is not running" >&2; exit 1; }
 	kill -KILL "$pid"
 	rm -f "$dir/n$2.pid"
 	echo "n$2 killed; 'scripts/cluster.sh start' brings it back"
@@ -119,7 +119,7 @@ kill)
 status)
 	any=
 	for n in 1 2 3; do
-		if pid=$(pid_of $n); then echo "n$n runs (process $pid)"; any=1; else echo "n$n is stopped"; fi
+		if pid=$(pid_of $n); then echo "n$n is running (pid $pid)"; any=1; else echo "n$n is stopped"; fi
 	done
 	[ -n "$any" ] || exit 1
 	"$kvctl" --endpoints "$endpoints" --timeout 5s status

@@ -23,14 +23,14 @@ field() { # KEY: the string value of a key on the standard input's first match
 	grep -o "\"$1\": *\"[^\"]*\"" | head -n 1 | sed 's/.*: *"\(.*\)"/\1/'
 }
 
-say "1. Three nodes, each a process with its own disk"
+say "1. Start three nodes, each with its own data directory"
 "$root/scripts/cluster.sh" start
 
-say "2. Write something: it is acknowledged once two of three disks have it"
+say "2. Write a key: it is acknowledged once two of the three nodes have synced it"
 run put greeting "hello from kvd"
 run get greeting | cat; echo
 
-say "3. Who leads what"
+say "3. Show the leader of each shard"
 run status -o table
 
 # Of four shards, the second has the key greeting: where a key belongs is for ever.
@@ -40,23 +40,23 @@ for _ in $(seq 150); do # it has none while an election is under way
 	[ -z "$leader" ] || break
 	sleep 0.2
 done
-say "4. kill -9 $leader, which leads the shard of greeting, without warning"
+say "4. kill -9 $leader, the leader of the key's shard"
 "$root/scripts/cluster.sh" kill "${leader#n}"
 
-say "5. Nothing is lost, and writing goes on"
+say "5. The key is still there, and writes still succeed"
 began=$(date +%s%N)
 run get greeting | cat; echo
 run put greeting "still here"
-echo "(get and put together, over the change of leader: $((($(date +%s%N) - began) / 1000000)) ms)"
+echo "(total time for the get and put, including failover: $((($(date +%s%N) - began) / 1000000)) ms)"
 run get greeting | cat; echo
 
-say "6. $leader comes back and catches up"
+say "6. Restart $leader and let it catch up"
 "$root/scripts/cluster.sh" start
 run status -o table
 
 say "What happened"
 cat <<EOF
 Each shard is a Raft group with a replica on every node. The write was on a
-majority of disks before it was acknowledged, so the death of one node could
-not lose it; the survivors elected new leaders, and the client found them.
+majority of disks before it was acknowledged, so it survived the crash. The
+remaining nodes elected new leaders, and the client failed over automatically.
 EOF

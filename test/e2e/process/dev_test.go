@@ -217,17 +217,17 @@ func TestClusterScript(t *testing.T) {
 	}
 	blocked := filepath.Join(root, "data", "n3")
 	copyFile(t, "dev_test.go", blocked)
-	wantText("start of a node that cannot run", script(statusFailed, "start"), "n3 has ended", "not a directory")
+	wantText("start of a node that cannot run", script(statusFailed, "start"), "n3 exited", "not a directory")
 	if err := os.Remove(blocked); err != nil {
 		t.Fatal(err)
 	}
 	wantText("start", script(statusOK, "start"), "n3 started", "the cluster is healthy")
-	wantText("start again", script(statusOK, "start"), "n1 runs already")
-	wantText("status", script(statusOK, "status"), "n1 runs (process ", "n3 runs (process ")
+	wantText("start again", script(statusOK, "start"), "n1 is already running")
+	wantText("status", script(statusOK, "status"), "n1 is running (pid ", "n3 is running (pid ")
 	wantText("kill", script(statusOK, "kill", "2"), "n2 killed")
-	wantText("kill again", script(statusFailed, "kill", "2"), "n2 does not run")
+	wantText("kill again", script(statusFailed, "kill", "2"), "n2 is not running")
 	wantText("status of two", script(statusOK, "status"), "n2 is stopped")
-	wantText("back", script(statusOK, "start"), "n2 started", "n1 runs already")
+	wantText("back", script(statusOK, "start"), "n2 started", "n1 is already running")
 	wantText("stop", script(statusOK, "stop"), "n1 stopped", "n2 stopped", "n3 stopped")
 	wantText("status of none", script(statusFailed, "status"), "n1 is stopped", "n3 is stopped")
 	wantText("no command", script(statusUsage), "usage:")
