@@ -27,11 +27,11 @@ build: ## build bin/kvd and bin/kvctl
 	go build -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl
 
 .PHONY: dist
-dist: ## build archives and Debian packages of all systems into dist/ (on Debian or Ubuntu)
+dist: ## build release archives and Debian packages in dist/ (requires Debian or Ubuntu)
 	@VERSION=$(VERSION) LDFLAGS='$(LDFLAGS)' scripts/dist.sh $(TARGETS)
 
 .PHONY: run
-run: build ## build and start a one-node cluster in ./kvd-data (Ctrl-C stops it); KVD_CLUSTER_PORT=8400 for other ports
+run: build ## build and run a single-node cluster in ./kvd-data; KVD_CLUSTER_PORT=8400 changes the ports
 	./bin/kvd dev --port $${KVD_CLUSTER_PORT:-7400}
 
 # The test tiers, which docs/internals/testing.md describes. In each list, the slowest packages go first, so that no core idles at the end.
@@ -56,16 +56,16 @@ test-unit: ## run the unit tests
 	$(GO_TEST) $(UNIT_PACKAGES) $(TEST_ARGS)
 
 .PHONY: test
-test: ## run the unit tests, and cluster tests for each promise and gateway
+test: ## run the unit, component and smoke tests
 	$(GO_TEST) $(COMPONENT_PACKAGES) $(UNIT_PACKAGES) $(TEST_ARGS)
 	$(GO_TEST) -run '$(SMOKE_TESTS)' $(SMOKE_PACKAGES) $(TEST_ARGS)
 
 .PHONY: test-heavy
-test-heavy: ## run the tests that "make test" leaves out
+test-heavy: ## run the cluster tests that "make test" skips
 	$(GO_TEST) -skip '$(SMOKE_TESTS)' $(HEAVY_PACKAGES) $(TEST_ARGS)
 
 .PHONY: test-all
-test-all: ## run the tests of "make test" and "make test-heavy"
+test-all: ## run both "make test" and "make test-heavy"
 	$(GO_TEST) $(HEAVY_PACKAGES) $(COMPONENT_PACKAGES) $(UNIT_PACKAGES) $(TEST_ARGS)
 
 .PHONY: cover
@@ -77,11 +77,11 @@ PARTS ?= test-all race soak-virtual soak etcd-suite etcd-common etcd-robustness 
 	zookeeper-apps slow-nodes test-memory s3-suite test-patroni test-browser test-deploy planted-bugs
 
 .PHONY: long
-long: ## run all tests at full length, beside the programs that they are about: hours; PARTS="race kubernetes" runs some
+long: ## run all tests at full length (takes hours); PARTS="race kubernetes" selects a subset
 	@. scripts/steps.sh; for part in $(PARTS); do step $$part $(MAKE) $$part SHORT=; done; finish
 
 .PHONY: test-alerts
-test-alerts: ## see that faults make the right alerts fire (installs promtool)
+test-alerts: ## check that each fault fires the right alerts (installs promtool)
 	@scripts/tools.sh promtool
 	go test -timeout $(TEST_TIMEOUT) ./test/integration/alerts
 
@@ -96,7 +96,7 @@ test-alerts: ## see that faults make the right alerts fire (installs promtool)
 race: TEST_TIMEOUT = 35m
 race: HALF = ^Test[F-M]
 race: BULKY = $(if $(SHORT),^Test(DeleteTenthOfFullDisk|DeletesOnNearlyFullDisks|LeaderCrashOnNearlyFullDisks)$$,^$$)
-race: ## run the short tests of what is concurrent under the race detector (installs a C compiler if there is none)
+race: ## run the short tests with the race detector (installs a C compiler if needed)
 	@scripts/tools.sh cc
 	@all=$$(go list $(HEAVY_PACKAGES) $(COMPONENT_PACKAGES) ./... | grep -v '/\(e2e/process\|test/arch\|plantedbugs\|harness/check\|integration/alerts\|shard/planner\)'); \
 	virtual=$$(go list -f '{{.ImportPath}} {{.TestImports}} {{.XTestImports}}' $$all | awk '/testing\/synctest/{print $$1}'); \
@@ -117,11 +117,11 @@ soak = sum=$$(mktemp); trap 'rm -f "$$sum"' EXIT; status=0; \
 	cat "$$sum"; exit $$status
 
 .PHONY: soak
-soak: ## run clusters under faults for DURATION=2m, and as long beside each release; ends with the sums
+soak: ## run the fault injection tests for DURATION=2m, then again with each earlier release
 	@$(call soak,./test/e2e/faults)
 
 .PHONY: soak-virtual
-soak-virtual: ## the same in virtual time, 20 to 100 times as fast
+soak-virtual: ## run the fault injection tests in virtual time
 	@$(call soak,./test/integration/sim)
 
 .PHONY: test-memory
@@ -129,94 +129,94 @@ test-memory: ## check that careless clients cannot drive a node out of memory; S
 	go test $(SHORT) -count=1 -timeout $(TEST_TIMEOUT) -tags memory -run 'TestMemory/$(RUN)' -v ./test/e2e/memory
 
 .PHONY: test-deploy
-test-deploy: ## install and use what is in deploy/ (as root, on Debian: installs podman and HAProxy)
+test-deploy: ## test the packages and configurations in deploy/ (requires root on Debian; installs podman and HAProxy)
 	@scripts/tools.sh engine
 	@scripts/tools.sh haproxy
 	go test -count=1 -timeout $(TEST_TIMEOUT) -tags deploy -run '$(RUN)' -v ./test/e2e/deploy
 
 .PHONY: test-browser
-test-browser: ## see the dashboard tell of a node that dies and comes back, in Chromium (as root, on Debian: installs it)
+test-browser: ## test the dashboard in Chromium (requires root on Debian; installs Chromium)
 	@scripts/tools.sh browser
 	go test -count=1 -timeout $(TEST_TIMEOUT) -tags browser -v ./test/e2e/browser
 
 .PHONY: pictures
-pictures: ## make the pictures of the docs anew, in Chromium (as root, on Debian: installs it)
+pictures: ## retake the README screenshot (requires root on Debian; installs Chromium)
 	@scripts/tools.sh browser
 	dir=$$(mktemp -d); trap 'rm -r "$$dir"' EXIT; \
 	PICTURES=$$dir go test -count=1 -timeout $(TEST_TIMEOUT) -tags browser -run TestNodeDies ./test/e2e/browser; \
 	cp "$$dir/dashboard.png" docs/
 
 .PHONY: test-patroni
-test-patroni: ## see two PostgreSQL servers fail over by Patroni, which keeps its state in kvd (as root, on Debian: installs them)
+test-patroni: ## test PostgreSQL failover with Patroni (requires root on Debian; installs both)
 	@scripts/tools.sh patroni
 	go test $(SHORT) -count=1 -timeout $(TEST_TIMEOUT) -tags patroni -run '$(RUN)' -v ./test/compat/patroni
 
 .PHONY: planted-bugs
-planted-bugs: ## put known bugs into a build, one at a time, and see that the tests find each
+planted-bugs: ## run the mutation tests; BUGS="NAME ..." selects a subset
 	@go run ./test/plantedbugs $(BUGS)
 
 .PHONY: demo
-demo: build ## half a minute: three nodes, put, kill -9 of a leader, get; KVD_CLUSTER_PORT=8400 for other ports
+demo: build ## run a 30-second failover demo on three nodes; KVD_CLUSTER_PORT=8400 changes the ports
 	@scripts/demo.sh
 
 .PHONY: cluster
-cluster: build ## start three local nodes in the background (scripts/cluster.sh stop ends them); KVD_CLUSTER_PORT=8400 for other ports
+cluster: build ## start three local nodes (stop them with scripts/cluster.sh stop); KVD_CLUSTER_PORT=8400 changes the ports
 	@scripts/cluster.sh start
 
 .PHONY: bench
-bench: build ## compare with etcd on this machine (scripts/bench-etcd.sh --help)
+bench: build ## benchmark kvd against etcd (see scripts/bench-etcd.sh --help)
 	@scripts/bench-etcd.sh
 
 .PHONY: bench-zookeeper
-bench-zookeeper: build ## compare with three ZooKeeper servers on this machine; BENCH_ARGS=--help (as root, on Debian: installs ZooKeeper)
+bench-zookeeper: build ## benchmark kvd against ZooKeeper; see BENCH_ARGS=--help (requires root on Debian; installs ZooKeeper)
 	@scripts/tools.sh zookeeper
 	cd test/bench && go build -o $(CURDIR)/bin/kvd-bench-zookeeper ./zookeeper
 	@bin/kvd-bench-zookeeper $(BENCH_ARGS)
 
 .PHONY: slow-nodes
-slow-nodes: ## make calls while the disks of some nodes are slow, beside etcd (the first time builds it: minutes)
+slow-nodes: ## check error rates and latency with slow disks, compared with etcd (builds etcd)
 	@scripts/bench-etcd.sh slow-nodes --quick --check --rounds 1 --fault-time 15s --parallel 2
 
 .PHONY: etcd-suite
-etcd-suite: ## make the same calls to a live etcd and to kvd, and move keys both ways (the first time builds etcd: minutes)
+etcd-suite: ## run differential and migration tests against etcd (builds etcd)
 	@mkdir -p bin
 	cd test/bench/etcdserver && go build -trimpath -o $(CURDIR)/bin/etcd go.etcd.io/etcd/server/v3
 	cd test/compat/etcd && ETCD=$(CURDIR)/bin/etcd go test -count=1 -timeout 60m -tags reference -run '$(or $(RUN),Reference|LiveEtcd)' -v .
 
 .PHONY: s3-suite
-s3-suite: ## keep backups in versitygw, a second server that speaks S3 (the first time builds it: minutes)
+s3-suite: ## test backups against versitygw, an S3-compatible server (builds versitygw)
 	cd test/compat/versitygw && go test -count=1 -timeout 60m -v .
 
 .PHONY: etcd-common
-etcd-common: ## run etcd's own tests of its API on kvd; prints what is left out, and why (the first time builds them: minutes)
+etcd-common: ## run the upstream etcd API tests against kvd and list the skipped ones
 	test/compat/etcd/common/suite.sh
 
 .PHONY: etcd-robustness
-etcd-robustness: ## have the judge of etcd's robustness tests look at kvd while leaders fail (the first time builds it: minutes)
+etcd-robustness: ## run etcd's robustness checker while killing and pausing leaders
 	cd test/compat/etcd/robustness && go test -count=1 -timeout 30m -v .
 
 .PHONY: consul-suite
-consul-suite: ## run the tests of Consul's client, and programs for Consul, on kvd; prints what is left out (the first time builds them: minutes)
+consul-suite: ## run the Consul client tests and Consul applications against kvd
 	test/compat/consul/suite.sh
 	cd test/compat/consul && go test -count=1 -timeout 10m -v .
 
 .PHONY: zookeeper-suite
-zookeeper-suite: ## make the same calls to ZooKeeper and to kvd; SHORT= also runs its clients' tests (as root, on Debian: installs them)
+zookeeper-suite: ## run differential tests against ZooKeeper; SHORT= adds the client suites (requires root on Debian; installs them)
 	@scripts/tools.sh zookeeper
 	cd test/compat/zookeeper && go test $(SHORT) -count=1 -timeout 30m -v .
 
 .PHONY: zookeeper-apps
-zookeeper-apps: ## run SolrCloud and Flink on three nodes while each is killed (installs them with micromamba: 900 MB)
+zookeeper-apps: ## run SolrCloud and Flink while killing nodes (installs 900 MB with micromamba)
 	@scripts/tools.sh zookeeper-apps
 	cd test/compat/zookeeper && go test -count=1 -timeout 30m -run '$(RUN)' -v ./apps
 
 .PHONY: kubernetes
 kubernetes: DURATION = 40m
-kubernetes: ## run kube-apiservers on three nodes for DURATION=40m while leaders are killed (the first time builds them: 15 minutes)
+kubernetes: ## run Kubernetes API servers for DURATION=40m while killing leaders (the first build takes 15 minutes)
 	cd test/compat/kubernetes && go run . -for $(DURATION)
 
 .PHONY: kubernetes-suite
-kubernetes-suite: ## run Kubernetes' own storage tests on kvd; prints what is left out, and why
+kubernetes-suite: ## run the Kubernetes storage tests against kvd and list the skipped ones
 	test/compat/kubernetes/suite.sh etcd3
 	test/compat/kubernetes/suite.sh cacher
 
@@ -226,8 +226,12 @@ proto: ## generate the protobuf code
 	cd proto && PATH="$(TOOLS):$$PATH" buf generate
 
 .PHONY: proto-check
-proto-check: proto ## fail if the generated code is not current
+proto-check: proto ## fail if the generated code is out of date
 	@git diff --exit-code --stat -- proto || { echo "generated code is stale: run 'make proto' and commit" >&2; exit 1; }
+
+.PHONY: docs
+docs: ## regenerate the pages in docs/reference
+	MANUAL=write go test -count=1 -run '^TestReference' ./cmd/kvd ./cmd/kvctl ./docs
 
 .PHONY: fmt
 fmt: ## format the Go code
@@ -235,12 +239,12 @@ fmt: ## format the Go code
 
 # One run of the linters, go vet's checks among them. The build tags add cmd/kvd/faults.go and whole packages of test/.
 .PHONY: lint
-lint: ## check formatting, vet and the linters
+lint: ## run gofmt, go vet and golangci-lint
 	@files=$$(git ls-files '*.go'); unformatted=$$(gofmt -l $$files); \
 	if [ -n "$$unformatted" ]; then echo "not formatted (run 'make fmt'):" >&2; echo "$$unformatted" >&2; exit 1; fi
 	@scripts/tools.sh lint
 	$(TOOLS)/golangci-lint run --allow-parallel-runners --build-tags faults,deploy,browser,patroni,memory ./...
 
 .PHONY: clean
-clean: ## remove what was built (data stays)
+clean: ## remove build output and tools, but keep data
 	rm -rf bin dist .tools

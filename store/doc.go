@@ -38,6 +38,8 @@
 // [Batch.CopyVersion] writes keys of slots that another shard is about to hand over. [Batch.Forget] removes keys of slots
 // that have left. Readers see only the slots that the shard owns, unless they ask for others (appliedState.slotFilter).
 //
+// Copying a key costs as much as a put to a random key, or a third of that if the key has no retained history.
+//
 // # The data file
 //
 // `cur` holds the live keys, so a scan never has to skip deleted ones. `hist` holds replaced versions and tombstones, and
@@ -53,6 +55,15 @@
 //
 // A file that is mostly free is copied into a smaller one (rewrite.go). A snapshot of another replica replaces the file
 // (install.go).
+//
+// When a file is converted to format 5, existing large values stay inline until their next put. Out of line, an 8 KiB
+// put to a random key writes the value and two pages.
+//
+// On a nearly full disk, the freelist is not persisted, because it needs space itself, and the next start scans the
+// file to rebuild it. Nodes with 1 GiB or more of data files always persist it, because the scan would take too long.
+//
+// bbolt would wait for all readers before remapping a growing file. The store adds a larger mapping instead, and keeps
+// the old one until the file is closed. If an entry needs several keys from disk, they are prefetched concurrently.
 //
 // # Invariants
 //

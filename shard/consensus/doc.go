@@ -27,5 +27,40 @@
 //   - trim.go and backlog.go: when the log is cut. raftlogger.go and loglimiter.go: which of Raft's messages are
 //     logged.
 //
+// # Workarounds
+//
+// This package, raftlog and transport change the following behavior of hashicorp/raft. Each named test runs the library
+// and fails if an upgrade invalidates the workaround. The library:
+//
+//   - accepts earlier responses as proof of leadership for a read; kvd counts only later ones (TestLibraryCommitIndex).
+//   - may lower the term during a heartbeat; kvd serializes the two (TestLateHeartbeat).
+//   - handles heartbeats on any goroutine; kvd allows that only in the current term (TestLibraryHeartbeatFastPath).
+//   - persists a vote in two writes; kvd uses one (TestLibraryStoresVoteInOrder).
+//   - elects no leader after a crash during bootstrap; kvd completes it on restart (TestLibraryBootstrapFormat).
+//   - backs off from an unreachable node for up to 10 s; kvd resumes as soon as it returns (TestReturningFollower).
+//   - writes to the leader's disk before replicating; kvd does both concurrently (TestDisksAtTheSameTime).
+//   - limits appends by entry count; kvd limits them by size (TestLibraryResendsShortenedAppend).
+//   - campaigns after a random timeout; kvd agrees on a candidate first (TestLibraryCampaignsOnTimeoutNow).
+//   - keeps a leader whose disk is slow; kvd moves leadership to a faster node (TestSlowDisk).
+//   - abandons an election after a fixed time; kvd waits as long as the disks need (TestElectionOnSlowDisks).
+//   - requests each vote once; kvd retries voters that were unreachable or still had a leader
+//     (TestLibraryElectionRounds).
+//   - rejects candidates until its own timeout; kvd votes once the leader is lost (TestLibraryVotesDespiteLeader).
+//   - limits transfers by the election timeout; kvd keeps it short on a leader (TestLibraryTransferTimeout).
+//   - panics if the log fails; kvd stops the node (TestLibraryPanicsOnStoreErrors).
+//   - cannot be stopped from inside the log store; kvd calls runtime.Goexit (TestLibrarySurvivesGoexit).
+//   - may never complete a future after shutdown; kvd sets its shutdown channel (TestFuturesEndWithRaft).
+//   - may send new entries under a deposed term; kvd rejects them at both ends (TestDeposedLeadersRecords).
+//   - may reject writes after a failed transfer; kvd replaces the Raft object (TestLibraryTransferTimeout).
+//   - may delete committed entries for a stale leader; kvd keeps them and stops the node (TestOldCopyOfADisk).
+//   - may resend a snapshot forever after a conflict; kvd replaces the entries with the snapshot and keeps the term of
+//     its last entry, which the next append is checked against (TestLibraryComparesEntriesByTerm).
+//   - may delete entries that a follower needs; kvd retains them, up to a limit (TestLearnerUnderLoad).
+//   - reads the oldest entry even after shutdown; kvd reports no first index (TestOldestEntryIsLeftAlone).
+//   - rejects candidates that joined while it was offline; kvd votes for them (TestLibraryStoresVoteInOrder).
+//   - makes an empty replica a voter; kvd adds it as a learner first (TestReplaceAllReplicas).
+//   - lets a learner campaign and depose the leader; kvd rejects the request (TestLearnersDoNotLead).
+//   - waits for a removed replica that is unreachable; kvd forgets it (TestWaitForFollowerEnds).
+//
 // This package is not a stable API; see docs/internals/formats.md.
 package consensus

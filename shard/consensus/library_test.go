@@ -1,7 +1,7 @@
 package consensus
 
 // These tests pin the behavior of hashicorp/raft that kvd's workarounds rely on, and that the library does not document.
-// If one fails after an upgrade, review the workaround that names it in docs/internals/raft.md before you change the test.
+// If one fails after an upgrade, review the workaround that names it in doc.go before you change the test.
 
 import (
 	"errors"

@@ -18,6 +18,10 @@
 // or slow shard keeps it, the cleaner writes that shard's entries again at the end of the log.
 // frame.go has the format.
 //
+// A new segment is written under a temporary name, synced and renamed. Deleted segments are recycled, because syncing
+// allocated blocks is faster. An entries frame holds the first index and the entry count, followed by the term, type,
+// time, data and extensions of each entry.
+//
 // # Recovery
 //
 // Open reads all segments (Log.loadSegment) and applies their frames in order. Only the end of the
@@ -25,6 +29,8 @@
 // overwritten (Log.overwriteTornEnd). Each frame records how much of its segment was on disk before it was
 // written. So if a frame cannot be read, a later one may show that it had been on disk. Then it
 // is not torn but damaged, and Open returns an error that names file and offset.
+//
+// The readable frames of the last write are rewritten and synced, because they may not have reached the disk.
 //
 // After a failed write or sync the log accepts nothing more. What is on disk is not known
 // then, and a later success would hide it.

@@ -25,4 +25,24 @@
 // and a number in it.
 //
 // Package client has the error types that callers see, and passes their constructors in [Errors].
+//
+// # Connections
+//
+// A connection closes after 30 s without requests. The client stays connected to all replicas of the shards that it
+// watches or uses continually, so that a failover needs no handshake. An idle client keeps one connection to a random
+// node, regardless of its endpoints. It polls that node at least every 15 s, and picks another within 5 minutes, or as
+// soon as the node is unreachable or not ready.
+//
+// To find a leader, the client queries up to five nodes. A map download omits the slot owners (16 KB) if they are
+// unchanged.
+//
+// # Retries
+//
+// The backoff doubles up to a limit, and half of it is jitter where many clients could fail together. A new cluster map
+// or a returning node cuts it short. While a shard is unavailable, only one of the client's watches and lock waits
+// retries at a time, and the rest follow when it succeeds.
+//
+// The client waits for a slow node until the caller's deadline, without holding up other requests. After 500 ms without
+// a response it looks up the current leader, and abandons the attempt only if leadership has moved or the node sends
+// nothing at all. Stale reads move to another replica after a second.
 package cluster
