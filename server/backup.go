@@ -5,8 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
@@ -112,14 +110,9 @@ func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*
 	if err == nil {
 		err = s.shardNode.CheckSpace(r.ID())
 	}
-	bytes := proto.Size(req)
-	if err == nil {
-		err = s.reserveInFlightBytes(ctx, bytes)
-	}
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	defer s.releaseInFlightBytes(ctx, bytes)
 	versions := make([]*logpb.Version, len(req.Versions))
 	for i, v := range req.Versions {
 		if err := checkValue(v.Key, v.Value, s.featureLevel()); err != nil {

@@ -9,6 +9,8 @@ import (
 
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -17,17 +19,21 @@ import (
 type batchStream struct {
 	*service
 	stream kvdpb.KV_BatchServer
+	conn   *memory.Conn
+	user   string // is charged for the requests
 	// messageWindow has an element for each further message that may be read. Reading a message takes one, and writing its
 	// answer returns it. So the node stops reading from a client that does not read its answers.
 	messageWindow chan struct{}
 	// responses has room for the whole window, so that no worker blocks on it.
-	responses chan *kvdpb.BatchResponse
+	responses chan queuedResponse
 	// requestsEnded is closed when the client has sent all its messages, or is gone.
 	requestsEnded chan struct{}
 	// refusalReason receives the reason why the caller may no longer send anything, once.
 	refusalReason chan error
 	// inFlightMessages counts messages that were read and not answered yet.
 	inFlightMessages atomic.Int32
+	// writerDone is set once responses are no longer sent.
+	writerDone atomic.Bool
 
 	mu sync.Mutex // guards cancelByID
 	// cancelByID has the function that cancels the work on a message, by the message's id. A message is removed after its
@@ -35,13 +41,21 @@ type batchStream struct {
 	cancelByID map[uint64]context.CancelFunc
 }
 
+// queuedResponse is a response that waits to be sent.
+type queuedResponse struct {
+	message *kvdpb.BatchResponse
+	memory  *memory.Transfer // nil: the message is not charged
+}
+
 // Batch implements kvdpb.KVServer.
 func (s *kvService) Batch(stream kvdpb.KV_BatchServer) error {
 	b := &batchStream{
 		service:       s.service,
 		stream:        stream,
+		conn:          grpcmem.ConnOf(stream.Context()),
+		user:          memoryUser(stream.Context()),
 		messageWindow: make(chan struct{}, maxInFlightMessages),
-		responses:     make(chan *kvdpb.BatchResponse, maxInFlightMessages),
+		responses:     make(chan queuedResponse, maxInFlightMessages),
 		requestsEnded: make(chan struct{}),
 		refusalReason: make(chan error, 1),
 		cancelByID:    make(map[uint64]context.CancelFunc),
@@ -59,7 +73,22 @@ func (s *kvService) Batch(stream kvdpb.KV_BatchServer) error {
 	// The reader outlives this call by a moment, because its Recv returns only when the call
 	// has ended. Node.drain waits for it.
 	s.goroutines.Go(b.read)
-	return b.write()
+	err = b.write()
+	b.writerDone.Store(true)
+	b.dropResponses()
+	return err
+}
+
+// dropResponses releases the memory of the queued responses after the stream has ended.
+func (b *batchStream) dropResponses() {
+	for {
+		select {
+		case resp := <-b.responses:
+			resp.memory.End()
+		default:
+			return
+		}
+	}
 }
 
 // read receives messages, and starts a worker for each, until the stream ends.
@@ -79,25 +108,36 @@ func (b *batchStream) read() {
 		b.inFlightMessages.Add(1)
 		select {
 		case <-b.closing: // refuse it at once, because the answers to earlier messages may take long
-			b.responses <- &kvdpb.BatchResponse{Id: req.Id, Header: b.responseHeader(0), Error: errStreamClosing.pb}
+			b.responses <- queuedResponse{message: &kvdpb.BatchResponse{Id: req.Id, Header: b.responseHeader(0), Error: errStreamClosing.pb}}
 			continue
 		default:
 		}
 		if req.Check {
 			resp := b.cancelUnawaited(req.Awaited)
 			resp.Id = req.Id
-			b.responses <- resp
+			b.responses <- queuedResponse{message: resp}
 			continue
 		}
 		working, cancel := context.WithTimeout(ctx, messageTimeout(req.TimeoutMs))
 		b.mu.Lock()
 		b.cancelByID[req.Id] = cancel
 		b.mu.Unlock()
-		b.goroutines.Go(func() {
-			defer cancel()
-			b.handle(working, req)
-		})
+		// Recv has waited for this memory. Charge it again before the next message is received.
+		request := b.memory.Requests.For(b.user)
+		request.ForceResize(req.SizeVT())
+		b.startWorker(working, cancel, req, request)
 	}
+}
+
+// startWorker handles a message in a new goroutine, which then releases the message's context and memory.
+func (b *batchStream) startWorker(ctx context.Context, cancel context.CancelFunc, req *kvdpb.BatchRequest, request memory.Reservation) {
+	b.goroutines.Go(func() {
+		defer cancel()
+		// The copy keeps the reservation off the heap.
+		held := request
+		defer held.Release()
+		b.handle(ctx, req)
+	})
 }
 
 // cancelUnawaited cancels the work on messages for which the client no longer waits. The response names the awaited
@@ -132,7 +172,8 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest) {
 		targetOfCall: func(i int) callTarget { return targetInBatch(req, i) },
 	}
 	b.traffic.addCall(active)
-	resp := b.execute(ctx, req)
+	limit := b.newResponseLimit(ctx)
+	resp := b.execute(ctx, req, limit)
 	resp.Id = req.Id
 	now := time.Now()
 	elapsed := now.Sub(start)
@@ -141,7 +182,10 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest) {
 	b.metrics.observeBatch(ctx, req, resp, elapsed)
 	b.slowCalls.logIfSlow(active, resp.Header, elapsed)
 	b.auditor.logBatch(ctx, req, resp, start)
-	b.responses <- resp
+	b.responses <- queuedResponse{resp, b.conn.Adopt(&limit.reservation)}
+	if b.writerDone.Load() {
+		b.dropResponses()
+	}
 	b.mu.Lock()
 	delete(b.cancelByID, req.Id)
 	b.mu.Unlock()
@@ -154,8 +198,9 @@ func (b *batchStream) write() error {
 	for ended != nil || b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
+			resp.memory.End()
 			if failed == nil {
-				failed = b.stream.Send(resp)
+				failed = b.stream.Send(resp.message)
 			}
 			b.countAnswer()
 		case <-ended:
@@ -195,7 +240,8 @@ func (b *batchStream) writeRemainingAnswers(why error) error {
 	for b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
-			if err := b.stream.Send(resp); err != nil {
+			resp.memory.End()
+			if err := b.stream.Send(resp.message); err != nil {
 				return err
 			}
 			b.countAnswer()
@@ -207,18 +253,14 @@ func (b *batchStream) writeRemainingAnswers(why error) error {
 }
 
 // execute executes the operations of one message: first the writes, then the gets, then the renewals of leases.
-func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest) *kvdpb.BatchResponse {
-	bytes, err := checkBatch(req)
+func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) *kvdpb.BatchResponse {
+	_, err := checkBatch(req)
 	if err == nil && len(req.Writes) > 0 && req.HasUnknown() {
 		err = errUnknownFields(ctx)
-	}
-	if err == nil {
-		err = b.reserveInFlightBytes(ctx, bytes)
 	}
 	if err != nil {
 		return b.errorResponse(err, 0)
 	}
-	defer b.releaseInFlightBytes(ctx, bytes)
 	c := b.caller(ctx)
 	r, err := b.route(c.requireLoginUnlessObserving(), req.Header, firstKey(req))
 	if err != nil {
@@ -226,7 +268,7 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest) *kvd
 	}
 	resp := new(kvdpb.BatchResponse)
 	m := &message{
-		service: b.service, ctx: ctx, caller: c, replica: r, header: req.Header, waitForTxns: req.Wait, responseLimit: new(responseLimit),
+		service: b.service, ctx: ctx, caller: c, replica: r, header: req.Header, waitForTxns: req.Wait, responseLimit: limit,
 		attempt: attempt{clientID: req.ClientId, ackedSeq: req.Acked, revisionAtFirstTry: req.FirstRev},
 	}
 	if len(req.Writes) > 0 {

@@ -124,6 +124,10 @@ type Config struct {
 	// Retention bounds the history, and what a shard keeps for retries and for followers that
 	// were away.
 	Retention shard.Retention
+	// MaxMemory is the node's memory limit in bytes, from which the budgets for clients, writes and caches are derived;
+	// default: what GOMEMLIMIT, the container and the host allow the process. Set it if the process has several nodes or
+	// other uses for its memory. See also Node.HeapLimit.
+	MaxMemory int64
 	// MemtableBytes bounds the writes of a shard that are applied in memory, but not in its data file yet.
 	// UncheckpointedBytes is the same limit for all shards together.
 	MemtableBytes, UncheckpointedBytes int64
@@ -235,6 +239,9 @@ func (c Config) validateNode() error {
 	}
 	if c.LogStore != "" && !slices.Contains(raftlog.Kinds, c.LogStore) {
 		errs = append(errs, configErrorf("log-store", "there is no %q: use one of %q", c.LogStore, raftlog.Kinds))
+	}
+	if c.MaxMemory < 0 {
+		errs = append(errs, configErrorf("max-memory", "%d is negative", c.MaxMemory))
 	}
 	if c.MemtableBytes < 0 {
 		errs = append(errs, configErrorf("memtable-bytes", "%d is negative", c.MemtableBytes))

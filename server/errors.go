@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/watch"
@@ -40,7 +41,9 @@ var errorTable = []errorRow{
 	{kvdpb.Reason_REASON_WRONG_SHARD, codes.FailedPrecondition, []error{slot.ErrWrongShard}},
 	{kvdpb.Reason_REASON_UNKNOWN_SHARD, codes.NotFound, []error{shard.ErrUnknownShard}},
 	{kvdpb.Reason_REASON_UNAVAILABLE, codes.Unavailable, []error{shard.ErrNoQuorum, shard.ErrOldAccess, shard.ErrRightsChanged}},
-	{kvdpb.Reason_REASON_OVERLOADED, codes.ResourceExhausted, []error{shard.ErrOverloaded, shard.ErrNoRoom, watch.ErrTooManyWatches, watch.ErrClientNotReading}},
+	{kvdpb.Reason_REASON_OVERLOADED, codes.ResourceExhausted, []error{
+		shard.ErrOverloaded, shard.ErrNoRoom, memory.ErrOverloaded, watch.ErrTooManyWatches, watch.ErrClientNotReading,
+	}},
 	{kvdpb.Reason_REASON_CONDITION_FAILED, codes.FailedPrecondition, nil},
 	{kvdpb.Reason_REASON_REQUEST_EXPIRED, codes.FailedPrecondition, nil},
 	{kvdpb.Reason_REASON_ANSWER_LOST, codes.OutOfRange, nil},

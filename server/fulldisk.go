@@ -128,7 +128,7 @@ func (s *service) effectOf(ctx context.Context, r *shard.Replica, branch []*logp
 			reads[i] = &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: op.DeleteRange.Start, End: op.DeleteRange.End}}}
 		}
 	}
-	existing, err := s.txnResults(ctx, r, reads, s.shardNode.Clock().Now()+1)
+	existing, err := s.txnResults(ctx, r, reads, s.shardNode.Clock().Now()+1, MaxTxnBytes)
 	if err != nil {
 		return branchEffect{}, err
 	}

@@ -13,16 +13,11 @@ import (
 	"github.com/kvd-io/kvd/internal/socket"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
-	"github.com/kvd-io/kvd/proto/wire"
 )
 
 const (
 	// Large enough for few system calls, small enough for many idle connections.
 	grpcBufferBytes = 64 << 10
-	// The windows are fixed, because estimating them costs a ping for each burst of data.
-	// The limits in limits.go bound the memory behind them.
-	streamWindowBytes = 2 << 20
-	connWindowBytes   = 8 << 20
 	// A client may ping as often as this, also without calls in flight.
 	minClientPingInterval = 5 * time.Second
 	// The server pings a connection that has been silent for serverPingInterval, and closes it
@@ -40,24 +35,20 @@ func newGRPCServer(m *metrics, c *inFlightCalls, auth *authenticator, a *auditor
 	if a != nil {
 		unary, stream = append(unary, a.interceptUnary), append(stream, a.interceptStream)
 	}
-	return grpc.NewServer(
+	return grpc.NewServer(append(s.memory.ServerOptions(),
 		grpc.Creds(credentials),
-		grpc.ForceServerCodecV2(wire.Codec{}),
-		grpc.MaxRecvMsgSize(MaxMessageBytes),
 		grpc.MaxSendMsgSize(MaxMessageBytes),
 		grpc.MaxConcurrentStreams(maxConcurrentStreams),
 		grpc.ReadBufferSize(grpcBufferBytes),
 		grpc.WriteBufferSize(grpcBufferBytes),
-		grpc.StaticStreamWindowSize(streamWindowBytes),
-		grpc.StaticConnWindowSize(connWindowBytes),
 		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.NumStreamWorkers(uint32(workersPerProc*runtime.GOMAXPROCS(0))),
 		grpc.WaitForHandlers(true),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: minClientPingInterval, PermitWithoutStream: true}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: serverPingInterval, Timeout: serverPingTimeout}),
-		grpc.ChainUnaryInterceptor(append(unary, auth.interceptUnary, s.measureCall, refuseUnknownFields)...),
+		grpc.ChainUnaryInterceptor(append(unary, auth.interceptUnary, s.measureCall, refuseUnknownFields, s.awaitResponseMemory)...),
 		grpc.ChainStreamInterceptor(append(stream, auth.interceptStream)...),
-	)
+	)...)
 }
 
 // newGRPCListener returns a listener for gRPC, and its credentials, which are nil without certificates. With

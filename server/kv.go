@@ -50,8 +50,7 @@ func (s *kvService) executeSingleWrite(
 	ctx context.Context, h *kvdpb.Header, at *kvdpb.Attempt, key []byte, op *kvdpb.WriteOp,
 ) (*shard.Replica, *kvdpb.WriteResult, error) {
 	// Check the write first, because its key routes the request.
-	bytes, err := checkWrite(op, s.featureLevel())
-	if err != nil {
+	if _, err := checkWrite(op, s.featureLevel()); err != nil {
 		return nil, nil, err
 	}
 	c := s.caller(ctx)
@@ -59,17 +58,15 @@ func (s *kvService) executeSingleWrite(
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := s.reserveInFlightBytes(ctx, bytes); err != nil {
-		return r, nil, err
-	}
-	defer s.releaseInFlightBytes(ctx, bytes)
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	var (
 		ops     = [1]*kvdpb.WriteOp{op}
 		results [1]*kvdpb.WriteResult
 	)
-	m := &message{service: s.service, ctx: ctx, caller: c, replica: r, header: h, attempt: attemptOf(at), waitForTxns: true, responseLimit: new(responseLimit)}
+	limit := s.newResponseLimit(ctx)
+	defer limit.release()
+	m := &message{service: s.service, ctx: ctx, caller: c, replica: r, header: h, attempt: attemptOf(at), waitForTxns: true, responseLimit: limit}
 	if err := m.executeWrites(ops[:], results[:]); err != nil {
 		return r, nil, err
 	}
@@ -99,7 +96,9 @@ func (s *kvService) Get(ctx context.Context, req *kvdpb.GetRequest) (*kvdpb.GetR
 		ops     = [1]*kvdpb.GetOp{req.Op}
 		results [1]*kvdpb.GetResult
 	)
-	m := &message{service: s.service, ctx: ctx, caller: c, replica: r, waitForTxns: true, responseLimit: new(responseLimit)}
+	limit := s.newResponseLimit(ctx)
+	defer limit.release()
+	m := &message{service: s.service, ctx: ctx, caller: c, replica: r, waitForTxns: true, responseLimit: limit}
 	age, err := m.executeGets(ops[:], req.Stale, results[:])
 	if err != nil {
 		return nil, s.statusError(err, r)

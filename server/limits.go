@@ -50,13 +50,9 @@ const (
 const (
 	// maxInFlightMessages is how many messages of one Batch stream are in flight at a time. The node does not read the next
 	// one until the answer to one of them was sent. A client sends up to 16 messages with transactions to each shard without
-	// waiting. If their shards wait for a slow disk, reads must still get through. The limit cannot be much higher, because
-	// each message may have an answer of 8 MiB that the client does not read.
+	// waiting. If their shards wait for a slow disk, reads must still get through.
 	maxInFlightMessages = 384
-	// maxInFlightBytes bounds the keys and values of all requests in flight. Further requests
-	// get the error "overloaded".
-	maxInFlightBytes = 256 << 20
-	// overloadRetryDelay is the pause that this error suggests to the client.
+	// overloadRetryDelay is the backoff that the error "overloaded" suggests to the client.
 	overloadRetryDelay = 50 * time.Millisecond
 	// diskFullRetryDelay is the pause that the error for a full disk suggests.
 	diskFullRetryDelay = time.Second
@@ -65,9 +61,6 @@ const (
 	// maxConcurrentRanges is how many reads of ranges run at a time: first pages of Range, reads of Digest, and ranges in
 	// transactions.
 	maxConcurrentRanges = 64
-	// maxConcurrentLongRanges is how many Range calls with several pages run at a time. Each has one page in memory until
-	// its client has received that.
-	maxConcurrentLongRanges = 256
 	// maxRangePageBytes is the size at which a page of a range is cut.
 	maxRangePageBytes = 512 << 10
 	// maxFirstPageKeys and maxFirstPageBytes bound the first page of a range. They are low because that page does not give

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvd-io/kvd/internal/loglimit"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/share"
 )
 
@@ -40,6 +41,7 @@ type listener struct {
 	maxFiles        atomic.Int64 // new connections are refused while this many files are open
 	hostConnCounter *hostConnCounter
 	openConns       atomic.Int64
+	memory          *memory.Consumer // is charged for the connections; nil: they are free
 	log             *slog.Logger
 	refusedCounter  prometheus.Counter
 	refusalLog      loglimit.Limiter
@@ -97,15 +99,26 @@ func (l *listener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		tcp, ok := conn.(*net.TCPConn)
-		if !ok {
-			return conn, nil // a connection of a test
+		// Tests also use connections that are not TCP.
+		if tcp, ok := conn.(*net.TCPConn); ok {
+			counted := l.hostConnCounter.add(tcp, &l.openConns)
+			if !l.accepts(counted) {
+				_ = counted.Close()
+				continue
+			}
+			conn = counted
 		}
-		c := l.hostConnCounter.add(tcp, &l.openConns)
-		if l.accepts(c) {
-			return c, nil
+		if l.memory == nil {
+			return conn, nil
 		}
-		_ = c.Close() // it has no data that could be lost
+		if charged, ok := l.memory.Admit(conn); ok {
+			return charged, nil
+		}
+		if suppressed, ok := l.refusalLog.Allow(time.Now(), refusalLogInterval); ok {
+			l.log.Warn("rejecting connections: the memory budget is exhausted; close idle connections and watches, or raise --max-memory",
+				"port", l.port, "refused", suppressed+1, "host", share.HostOf(conn.RemoteAddr().String()))
+		}
+		_ = conn.Close()
 	}
 }
 

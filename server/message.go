@@ -2,10 +2,11 @@ package server
 
 import (
 	"context"
+	"errors"
 	"sync"
-	"sync/atomic"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -199,30 +200,17 @@ func (m *message) fillResult(op *kvdpb.WriteOp, out *fsm.Outcome, res *kvdpb.Wri
 		res.Error = errResponseFull.pb
 		return
 	}
-	prev, err := previousVersion(m.ctx, m.replica.Store(), key, out)
+	prev, err := addResult(m.ctx, m.responseLimit, func() (*kvdpb.KeyValue, int, error) {
+		prev, err := previousVersion(m.ctx, m.replica.Store(), key, out)
+		return prev, keyValueBytes(prev), err
+	})
 	switch {
+	case errors.Is(err, memory.ErrOverloaded):
+		// "Overloaded" would claim that the write was not executed.
+		res.Error = errResponseFull.pb
 	case err != nil:
 		res.Error = m.apiErrorOf(err, m.replica.ID())
-	case !m.responseLimit.reserve(len(prev.Key) + len(prev.Value)):
-		res.Error = errResponseFull.pb
 	default:
 		res.Prev = prev
 	}
 }
-
-// responseLimit bounds the keys and values in the response to a message. Results are added until there are more than
-// MaxBatchBytes. So the response has at most that and one more result, which is less than MaxMessageBytes.
-type responseLimit struct{ usedBytes atomic.Int64 }
-
-// reached reports whether the response takes no further values.
-func (l *responseLimit) reached() bool { return l.usedBytes.Load() > MaxBatchBytes }
-
-// reserve adds the bytes of a result, and reports whether the response takes it.
-func (l *responseLimit) reserve(bytes int) bool {
-	return l.usedBytes.Add(int64(bytes))-int64(bytes) <= MaxBatchBytes
-}
-
-// errResponseFull is for a write that was executed, but whose result does not fit into the response. If the client
-// repeats the attempt, the write is not executed again, and the client gets the result.
-var errResponseFull = apiErrorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN,
-	"the write was executed, and the other values fill the answer: repeat the attempt for its result")

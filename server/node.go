@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/secure"
@@ -48,6 +49,7 @@ type Node struct {
 	log       *slog.Logger
 	recentLog *recentLog // behind log
 	ports     *ports
+	budget    *memory.Budget
 	shardNode *shard.Node // nil until opened
 	dataOpen  atomic.Bool
 	svc       *service
@@ -86,16 +88,17 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 		return nil, err
 	}
 	mapped := cfg.AdvertisePeer != ""
-	cfg = cfg.withDefaults()
+	cfg = cfg.withDefaults().withMemoryDefaults()
 	recent := newRecentLog(cfg.Logger.Handler())
 	cfg.Logger = slog.New(recent)
-	ports, err := openPorts(cfg)
+	budget := memory.NewBudget(int(cfg.memoryPlan().Clients))
+	ports, err := openPorts(cfg, budget)
 	if err != nil {
 		return nil, err
 	}
 	cfg = ports.withAdvertisedAddrs(cfg).withNewIP(ctx, ports.peer.Addr())
 	n := &Node{
-		cfg: cfg, log: cfg.Logger, recentLog: recent, ports: ports,
+		cfg: cfg, log: cfg.Logger, recentLog: recent, ports: ports, budget: budget,
 		healthServer: health.NewServer(), quit: make(chan struct{}), failed: make(chan struct{}),
 	}
 	n.certificates, err = openCertificates(cfg)
@@ -103,7 +106,7 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 		ports.closeAll()
 		return nil, err
 	}
-	if err := errors.Join(registerProcessMetrics(cfg.Registry, ports), n.registerCertificateMetrics()); err != nil {
+	if err := errors.Join(registerProcessMetrics(cfg.Registry, ports), cfg.Registry.Register(memoryCollector{n}), n.registerCertificateMetrics()); err != nil {
 		n.closeCertificates()
 		ports.closeAll()
 		return nil, err
@@ -145,6 +148,7 @@ func (n *Node) openShards(ctx context.Context) error {
 	cfg := n.cfg
 	inner := cfg.shardConfig()
 	inner.AutoShards = cfg.Shards == 0
+	inner.LogCacheBytes = cfg.memoryPlan().LogCache
 	inner.Listener, inner.HandleAskLeader, inner.EndUnauthorized, inner.Certificates = n.ports.peer, n.answerTxnPart, n.endUnauthorized, n.certificates
 	shards, err := shard.Open(ctx, inner)
 	if kind := new(raftlog.KindError); errors.As(err, &kind) {
@@ -182,17 +186,18 @@ func (n *Node) answerTxnPart(ctx context.Context, r *shard.Replica, req *peerpb.
 // openGRPC registers all services, and serves the client port and the administrator's socket. socket may be nil.
 func (n *Node) openGRPC(socket net.Listener) {
 	m := newMetrics(n.cfg.Registry)
-	n.svc = newService(n.shardNode, n.log, m, n.auth, newAuditor(n.auditLog.Load(), n.auth), n.cfg.SlowCall)
+	n.svc = newService(n.shardNode, n.budget, n.log, m, n.auth, newAuditor(n.auditLog.Load(), n.auth), n.cfg.SlowCall)
 	n.readyService.Store(n.svc)
 	n.inFlightCalls = newInFlightCalls()
 	listener, credentials := n.newClientListener()
 	hour := samples.New(n.cfg.Registry, n.shardNode.SilentPeers)
 	n.goroutines.Go(func() { hour.Run(n.quit) })
 	n.grpcServer = newGRPCServer(m, n.inFlightCalls, n.auth, n.svc.auditor, n.svc, credentials)
-	kvdpb.RegisterKVServer(n.grpcServer, &kvService{service: n.svc})
-	kvdpb.RegisterLeaseServer(n.grpcServer, &leaseService{service: n.svc})
-	kvdpb.RegisterLockServer(n.grpcServer, &lockService{service: n.svc})
-	kvdpb.RegisterClusterServer(n.grpcServer, &clusterService{
+	registrar := n.svc.memory.Registrar(n.grpcServer)
+	kvdpb.RegisterKVServer(registrar, &kvService{service: n.svc})
+	kvdpb.RegisterLeaseServer(registrar, &leaseService{service: n.svc})
+	kvdpb.RegisterLockServer(registrar, &lockService{service: n.svc})
+	kvdpb.RegisterClusterServer(registrar, &clusterService{
 		service:    n.svc,
 		cfg:        n.cfg,
 		checkReady: n.Ready,
@@ -200,11 +205,11 @@ func (n *Node) openGRPC(socket net.Listener) {
 		ports:      n.ports,
 		samples:    hour,
 	})
-	kvdpb.RegisterBackupServer(n.grpcServer, &backupService{service: n.svc})
-	kvdpb.RegisterRecoveryServer(n.grpcServer, &recoveryService{service: n.svc})
+	kvdpb.RegisterBackupServer(registrar, &backupService{service: n.svc})
+	kvdpb.RegisterRecoveryServer(registrar, &recoveryService{service: n.svc})
 	rights := &accessService{service: n.svc, nodeName: n.cfg.Name}
-	kvdpb.RegisterAccessServer(n.grpcServer, rights)
-	grpc_health_v1.RegisterHealthServer(n.grpcServer, refreshingHealthServer{n.healthServer, n.setHealth})
+	kvdpb.RegisterAccessServer(registrar, rights)
+	grpc_health_v1.RegisterHealthServer(registrar, refreshingHealthServer{n.healthServer, n.setHealth})
 	registerReflection(n.grpcServer)
 	n.setHealth()
 	if socket != nil {

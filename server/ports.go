@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"net"
 	"syscall"
+
+	"github.com/kvd-io/kvd/internal/memory"
 )
 
 // ports are the node's listeners.
@@ -30,7 +32,7 @@ func (e *PortError) Error() string {
 func (e *PortError) Unwrap() error { return e.Err }
 
 // openPorts opens all ports, or none.
-func openPorts(cfg Config) (*ports, error) {
+func openPorts(cfg Config, budget *memory.Budget) (*ports, error) {
 	var opened []net.Listener
 	addrs := []struct{ field, addr string }{
 		{"listen-client", cfg.ListenClient},
@@ -57,11 +59,13 @@ func openPorts(cfg Config) (*ports, error) {
 		peer:   newListener(opened[1], "peer", peerFileSixteenths, all, cfg.Logger),
 		http:   newListener(opened[2], "http", httpFileSixteenths, all, cfg.Logger),
 	}
-	for i, l := range extra {
-		p.gatewayListeners = append(p.gatewayListeners, &gatewayListener{
-			gatewayAddr: l,
-			listener:    newListener(opened[3+i], l.portName(), clientFileSixteenths, all, cfg.Logger),
-		})
+	// Peer connections are not charged, so that clients cannot hold up Raft.
+	p.client.memory = budget.Consumer("client_connections", memory.State)
+	p.http.memory = budget.Consumer("http_connections", memory.State)
+	for i, addr := range extra {
+		l := newListener(opened[3+i], addr.portName(), clientFileSixteenths, all, cfg.Logger)
+		l.memory = budget.Consumer(addr.api+"_connections", memory.State)
+		p.gatewayListeners = append(p.gatewayListeners, &gatewayListener{gatewayAddr: addr, listener: l})
 	}
 	return p, nil
 }

@@ -55,7 +55,7 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 	if _, err := r.AwaitLeadership(ctx); err != nil { // a follower may lack the latest writes
 		return false, err
 	}
-	existing, err := s.txnResults(ctx, r, ops, s.shardNode.Clock().Now()+1)
+	existing, err := s.txnResults(ctx, r, ops, s.shardNode.Clock().Now()+1, MaxTxnBytes)
 	if err != nil {
 		return false, err
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/keys"
 	"github.com/kvd-io/kvd/shard"
@@ -64,11 +65,13 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 	}
 	p := &pager{
 		kvService: s, ctx: ctx, replica: r, req: req, stream: stream, header: s.responseHeaderWithAge(r.ID(), age), layoutRevision: layout,
+		reservation: s.memory.Responses.For(memoryUser(ctx)),
 		options: store.RangeOptions{
 			Start: req.Start, End: req.End, Revision: at, MaxBytes: maxFirstPageBytes, Slots: slots,
 			Reverse: req.Reverse && !req.CountOnly, KeysOnly: req.KeysOnly, CountOnly: req.CountOnly,
 		},
 	}
+	defer p.reservation.Release()
 	if len(req.End) == 0 {
 		p.options.End = nil
 	}
@@ -91,6 +94,7 @@ type pager struct {
 	layoutRevision uint64
 	options        store.RangeOptions // of the next page
 	count          uint64             // keys that were read or counted
+	reservation    memory.Reservation // for the page that was read and not sent yet
 }
 
 // sendKeys sends each page in a message of its own.
@@ -103,16 +107,13 @@ func (p *pager) sendKeys() error {
 		}
 		if last || len(page.Versions) > 0 {
 			resp := &kvdpb.RangeResponse{Header: p.header, Revision: page.Revision, Kvs: keyValues(page.Versions), More: last && page.More}
+			// Send charges the encoded page.
+			p.reservation.Release()
 			if err := p.stream.Send(resp); err != nil || last {
 				return err
 			}
 		}
-		if maxKeys == maxFirstPageKeys { // only now, so that the client gets the first page before the range waits
-			end, err := acquireRangeSemaphore(p.ctx, p.longRangeSemaphore)
-			if err != nil {
-				return err
-			}
-			defer end()
+		if maxKeys == maxFirstPageKeys {
 			pages = p.longReads.throttle(p.replica.Store())
 		}
 		// If other slots have arrived or left, a range within one slot can go on. For other ranges, readPage returns an
@@ -162,7 +163,10 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 	if p.req.Limit > 0 {
 		p.options.Limit = int(min(p.req.Limit-p.count, uint64(maxKeys)))
 	}
-	page, err = pages.Range(p.ctx, p.options)
+	page, err = memory.Load(p.ctx, &p.reservation, func() (store.RangePage, int, error) {
+		page, err := pages.Range(p.ctx, p.options)
+		return page, pageBytes(page), err
+	})
 	if err := p.checkReadLayout(p.replica, p.req.Header, p.req.Start, p.req.End, p.options.Slots); err != nil {
 		return page, false, err
 	}
@@ -183,6 +187,14 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 	p.options = nextPageOptions(p.options, page)
 	p.options.MaxBytes = maxRangePageBytes
 	return page, !page.More || (p.req.Limit > 0 && p.count >= p.req.Limit), nil
+}
+
+// pageBytes returns the size of a page in a response.
+func pageBytes(page store.RangePage) (bytes int) {
+	for i := range page.Versions {
+		bytes += versionOverheadBytes + len(page.Versions[i].Key) + len(page.Versions[i].Value)
+	}
+	return bytes
 }
 
 // firstPageReader reads the first page of a range. It waits for one of maxConcurrentRanges places, but not for small

@@ -173,26 +173,37 @@ func (m *message) executeAllowedGets(ops []*kvdpb.GetOp, stale bool, results []*
 	for i, op := range ops {
 		results[i] = &filled[i]
 		if m.responseLimit.reached() {
-			results[i].Error = overloadedErrorf("the other values fill the answer: get this one again").pb
+			results[i].Error = errGetDoesNotFit.pb
 			continue
 		}
 		if !stale && !m.waitForTxns && r.HasConflict(op.GetRevision(), conflict.Key(op.GetKey(), false)) {
 			results[i].Error = errLocked().pb // answer now, so that the other gets need not wait for the transaction
 			continue
 		}
-		var err error
-		if op.GetInstant() {
-			filled[i].Kv, filled[i].Revision, err = m.getAtCurrentRevision(m.ctx, r, op, m.waitForTxns)
-		} else {
-			filled[i].Kv, err = m.getAtRevision(m.ctx, r, op, op.GetRevision(), r.Store().LayoutRevision())
-		}
-		if err != nil {
-			results[i].Error = m.apiErrorOf(err, r.ID())
-			continue
-		}
-		m.responseLimit.reserve(len(filled[i].Kv.GetKey()) + len(filled[i].Kv.GetValue()))
+		m.executeGet(op, results[i])
 	}
 	return age, nil
+}
+
+// executeGet sets the result of a get. The replica has to be ready for the read.
+func (m *message) executeGet(op *kvdpb.GetOp, res *kvdpb.GetResult) {
+	r := m.replica
+	kv, err := addResult(m.ctx, m.responseLimit, func() (kv *kvdpb.KeyValue, size int, err error) {
+		if op.GetInstant() {
+			kv, res.Revision, err = m.getAtCurrentRevision(m.ctx, r, op, m.waitForTxns)
+		} else {
+			kv, err = m.getAtRevision(m.ctx, r, op, op.GetRevision(), r.Store().LayoutRevision())
+		}
+		return kv, keyValueBytes(kv), err
+	})
+	switch {
+	case err == nil:
+		res.Kv = kv
+	case errors.Is(err, errResponseFull):
+		res.Error = errGetDoesNotFit.pb
+	default:
+		res.Error = m.apiErrorOf(err, r.ID())
+	}
 }
 
 // getAtCurrentRevision reads a key at the present revision, and returns that revision. From now on, a read of the key

@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/watch"
@@ -27,25 +29,25 @@ type service struct {
 	callProblems callProblems
 
 	watchDispatchers *watch.Dispatchers
+	watchMemory      *memory.Consumer
 
-	cachedClusterHash  atomic.Uint64 // see clusterHash
-	inFlightBytes      *share.Pool   // bytes of the requests in flight, see reserveInFlightBytes
-	rangeSemaphore     *share.Pool   // for reads of ranges, see maxConcurrentRanges
-	longRangeSemaphore *share.Pool   // for Range calls with several pages, see maxConcurrentLongRanges
-	longReads          *longReads
-	timeSlices         timeSlices
+	cachedClusterHash atomic.Uint64 // see clusterHash
+	memory            *grpcmem.Port
+	rangeSemaphore    *share.Pool // for reads of ranges, see maxConcurrentRanges
+	longReads         *longReads
+	timeSlices        timeSlices
 
 	closing    chan struct{}  // closed when Batch streams are to end
 	goroutines sync.WaitGroup // goroutines that read and work for Batch streams
 }
 
-func newService(node *shard.Node, log *slog.Logger, m *metrics, auth *authenticator, a *auditor, slow time.Duration) *service {
+func newService(node *shard.Node, budget *memory.Budget, log *slog.Logger, m *metrics, auth *authenticator, a *auditor, slow time.Duration) *service {
 	return &service{
 		shardNode: node, log: log, metrics: m, auth: auth, auditor: a,
 		slowCalls: &slowCalls{threshold: slow, log: log}, longReads: newLongReads(),
-		inFlightBytes: share.NewPool(maxInFlightBytes), rangeSemaphore: share.NewPool(maxConcurrentRanges),
-		longRangeSemaphore: share.NewPool(maxConcurrentLongRanges),
-		watchDispatchers:   watch.NewDispatchers(m.watches), closing: make(chan struct{}),
+		memory: newPortMemory(budget, auth), rangeSemaphore: share.NewPool(maxConcurrentRanges),
+		watchMemory:      budget.Consumer("client_watches", memory.State),
+		watchDispatchers: watch.NewDispatchers(m.watches), closing: make(chan struct{}),
 	}
 }
 
@@ -146,19 +148,6 @@ func (s *service) statusError(err error, r *shard.Replica) error {
 	return statusWithCode(codeOfError(pb, err), pb)
 }
 
-// reserveInFlightBytes adds the bytes of a request to those in flight, or refuses the request if its user has a full
-// share of them. When the request has ended, the caller calls release with the same context and number.
-func (s *service) reserveInFlightBytes(ctx context.Context, bytes int) error {
-	if !s.inFlightBytes.Take(replica.CallOf(ctx).User, bytes) {
-		return overloadedErrorf("your requests in flight have reached your share of the node's %d MiB: try again", s.inFlightBytes.Limit()>>20)
-	}
-	return nil
-}
-
-func (s *service) releaseInFlightBytes(ctx context.Context, bytes int) {
-	s.inFlightBytes.Return(replica.CallOf(ctx).User, bytes)
-}
-
 // withRequestTimeout returns ctx with a deadline: its own, but at most maxTimeout from now.
 func withRequestTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
@@ -173,17 +162,11 @@ func withRequestTimeout(ctx context.Context) (context.Context, context.CancelFun
 
 // beginRange waits until one more read of ranges may run on this node. The caller calls end when it is done.
 func (s *service) beginRange(ctx context.Context) (end func(), err error) {
-	return acquireRangeSemaphore(ctx, s.rangeSemaphore)
-}
-
-// acquireRangeSemaphore waits for a place among ranges, of which each user has a share. The caller calls end when it is
-// done.
-func acquireRangeSemaphore(ctx context.Context, places *share.Pool) (end func(), err error) {
 	waiting, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	user := replica.CallOf(ctx).User
-	if places.WaitAndTake(waiting, user, 1) != nil {
-		return nil, overloadedErrorf("your ranges on this node have reached your share of the %d for all users: try again", places.Limit())
+	if s.rangeSemaphore.WaitAndTake(waiting, user, 1) != nil {
+		return nil, overloadedErrorf("too many concurrent range reads: you have used your share of the node's %d; retry later", s.rangeSemaphore.Limit())
 	}
-	return func() { places.Return(user, 1) }, nil
+	return func() { s.rangeSemaphore.Return(user, 1) }, nil
 }

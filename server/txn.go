@@ -40,10 +40,8 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := s.reserveInFlightBytes(ctx, t.sizeBytes); err != nil {
-		return r, nil, err
-	}
-	defer s.releaseInFlightBytes(ctx, t.sizeBytes)
+	limit := s.newResponseLimit(ctx)
+	defer limit.release()
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	if err := s.admitTxn(ctx, r, t, new(slotHandOverDeadline)); err != nil {
@@ -51,7 +49,7 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 	}
 	if len(t.partByShard) == 1 && !t.mayWrite() {
 		defer r.ReleaseLatch(req.Hold)
-		resp, err := s.executeReadOnlyTxn(ctx, r, t)
+		resp, err := s.executeReadOnlyTxn(ctx, r, t, limit)
 		if now := s.caller(ctx); now != c && err == nil { // see authenticator.interceptUnary
 			err = now.authorizeTxn(req)
 		}
@@ -61,7 +59,7 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 	if err != nil {
 		return r, nil, err
 	}
-	resp, err := s.txnResponse(ctx, r, t, out, new(responseLimit))
+	resp, err := s.txnResponse(ctx, r, t, out, limit)
 	return r, resp, err
 }
 
@@ -186,7 +184,7 @@ func (s *service) fillTxnResult(ctx context.Context, r *shard.Replica, t *txn, o
 }
 
 // executeReadOnlyTxn executes a transaction that reads one shard and writes nothing. It needs no log entry.
-func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t *txn) (*kvdpb.TxnResponse, error) {
+func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t *txn, limit *responseLimit) (*kvdpb.TxnResponse, error) {
 	st, read := r.Store(), fsm.AccessesOf(t.command)
 	for {
 		if err := prepareRead(ctx, r, read); err != nil {
@@ -202,7 +200,9 @@ func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t 
 		if err != nil {
 			return nil, err
 		}
-		resp, err := s.executeReadOnlyTxnAt(ctx, r, t, at)
+		resp, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
+			return s.executeReadOnlyTxnAt(ctx, r, t, at, maxBytes)
+		})
 		switch {
 		case err != nil:
 		case t.hasMultiSlotRange:
@@ -214,11 +214,12 @@ func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t 
 		if !errors.Is(err, store.ErrCompacted) && (err != nil || st.State().CompactedRevision <= at) {
 			return resp, err
 		}
+		limit.resizeResult(resp.SizeVT(), 0)
 	}
 }
 
 // executeReadOnlyTxnAt is executeReadOnlyTxn at a revision for which currentRevision has made the replica ready.
-func (s *kvService) executeReadOnlyTxnAt(ctx context.Context, r *shard.Replica, t *txn, at uint64) (*kvdpb.TxnResponse, error) {
+func (s *kvService) executeReadOnlyTxnAt(ctx context.Context, r *shard.Replica, t *txn, at uint64, maxBytes int) (*kvdpb.TxnResponse, error) {
 	st := r.Store()
 	if t.rangeCount > 0 {
 		end, err := s.beginRange(ctx)
@@ -239,7 +240,7 @@ func (s *kvService) executeReadOnlyTxnAt(ctx context.Context, r *shard.Replica, 
 		return nil, err
 	}
 	resp := &kvdpb.TxnResponse{Succeeded: succeeded, Revision: at}
-	resp.Results, err = readResults(ctx, st, t.executedBranch(succeeded), at, at)
+	resp.Results, err = readResults(ctx, st, t.executedBranch(succeeded), at, at, maxBytes)
 	return resp, err
 }
 

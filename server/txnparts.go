@@ -138,7 +138,7 @@ func (s *service) answerTxnPart(ctx context.Context, r *shard.Replica, req *peer
 	}
 	defer end()
 	layout := r.Store().LayoutRevision()
-	results, err := readResults(ctx, r.Store(), req.Ops, before, req.Revision)
+	results, err := readResults(ctx, r.Store(), req.Ops, before, req.Revision, MaxTxnBytes)
 	if err == nil && !ownedAllKeys(r.Store(), layout, req.Ops, req.Layout) {
 		return nil, slot.ErrWrongShard // after an apiError, the other node would ask this shard again
 	}

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/keys"
@@ -32,16 +33,36 @@ func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn,
 	case limit.reached():
 		return nil, errResponseFull
 	}
-	var err error
-	resp.Results, err = s.txnResults(ctx, r, ops, out.Revision)
-	if err == nil && !limit.reserve(resp.SizeVT()) {
-		err = errResponseFull
+	full, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
+		results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
+		return &kvdpb.TxnResponse{Succeeded: resp.Succeeded, Revision: resp.Revision, Results: results}, err
+	})
+	if errors.Is(err, memory.ErrOverloaded) {
+		// "Overloaded" would claim that the transaction was not executed.
+		return nil, errResponseFull
 	}
-	return resp, err
+	return full, err
+}
+
+// txnGrantGrowth is the factor by which the reservation for a transaction's results grows. Two steps reach MaxTxnBytes.
+const txnGrantGrowth = 20
+
+// addTxnResponse is addResult for a transaction, whose results are too large to read before their memory is reserved. read
+// returns errExceedsGrant if they exceed maxBytes.
+func addTxnResponse(ctx context.Context, limit *responseLimit, read func(maxBytes int) (*kvdpb.TxnResponse, error)) (*kvdpb.TxnResponse, error) {
+	maxBytes := memory.SmallBytes
+	return addResult(ctx, limit, func() (*kvdpb.TxnResponse, int, error) {
+		resp, err := read(maxBytes)
+		if errors.Is(err, errExceedsGrant) {
+			maxBytes = min(maxBytes*txnGrantGrowth, MaxTxnBytes)
+			return nil, maxBytes, err
+		}
+		return resp, resp.SizeVT(), err
+	})
 }
 
 // txnResults returns the results of the operations of a transaction that was executed at a revision.
-func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb.TxnOp, at uint64) ([]*kvdpb.TxnResult, error) {
+func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb.TxnOp, at uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
 	m := s.slotOwners(r)
 	parts, local := splitOps(m, ops)
 	if local {
@@ -51,7 +72,7 @@ func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb
 		}
 		defer end()
 		layout := r.Store().LayoutRevision()
-		results, err := readResults(ctx, r.Store(), ops, at-1, at)
+		results, err := readResults(ctx, r.Store(), ops, at-1, at, maxBytes)
 		if err == nil && !ownedAllKeys(r.Store(), layout, ops, m.layoutOf(r.ID())) {
 			err = s.wrongShardError(r) // the next attempt finds out who has the keys now
 		}
@@ -61,10 +82,11 @@ func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb
 }
 
 // readResults returns what the operations of a branch have changed and read. `before` and `after` are the revisions
-// just before and just after the transaction.
-func readResults(ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, before, after uint64) ([]*kvdpb.TxnResult, error) {
+// just before and just after the transaction. Results are truncated at MaxTxnBytes. If they exceed a lower maxBytes, it
+// returns errExceedsGrant.
+func readResults(ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, before, after uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
 	results := make([]*kvdpb.TxnResult, len(ops))
-	r := resultReader{ctx: ctx, store: st, beforeRevision: before, afterRevision: after, bytesLeft: MaxTxnBytes, writtenKeys: make(map[string]bool)}
+	r := resultReader{ctx: ctx, store: st, beforeRevision: before, afterRevision: after, bytesLeft: maxBytes, writtenKeys: make(map[string]bool)}
 	for i, op := range ops {
 		res := new(kvdpb.TxnResult)
 		results[i] = res
@@ -73,6 +95,8 @@ func readResults(ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, befor
 		}
 		err := r.read(op, res)
 		switch {
+		case r.truncated && maxBytes < MaxTxnBytes:
+			return nil, errExceedsGrant
 		case errors.Is(err, store.ErrCompacted):
 			res.Error = apiErrorf(kvdpb.Reason_REASON_ANSWER_LOST, "the transaction was executed, but the result of this operation has been compacted since").pb
 		case err != nil:
@@ -89,6 +113,7 @@ type resultReader struct {
 	store                         *store.Store
 	beforeRevision, afterRevision uint64
 	bytesLeft                     int  // in the answer
+	truncated                     bool // a value or a part of a range did not fit
 	responseFull                  bool // a value did not fit, so no more values are read
 
 	// What the operations so far have written. No two of them write the same key.
@@ -195,6 +220,7 @@ const versionOverheadBytes = 64
 func (r *resultReader) reserve(v store.Version) bool {
 	n := versionOverheadBytes + len(v.Key) + len(v.Value)
 	if n > r.bytesLeft {
+		r.truncated = true
 		return false
 	}
 	r.bytesLeft -= n

@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/watch"
 	"github.com/kvd-io/kvd/shard"
@@ -25,7 +26,7 @@ type watchStream struct {
 // Watch implements kvdpb.KVServer.
 func (s *kvService) Watch(stream kvdpb.KV_WatchServer) error {
 	w := &watchStream{service: s.service, stream: stream, responses: make(chan *kvdpb.WatchResponse)}
-	w.watches = s.watchDispatchers.NewStream(w.send)
+	w.watches = s.watchDispatchers.NewStream(w.send, s.watchAccount(stream.Context()))
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	done, err := s.auth.authorizeWhileOpen(ctx, w.reauthorize, cancel)
 	if err != nil {
@@ -38,6 +39,11 @@ func (s *kvService) Watch(stream kvdpb.KV_WatchServer) error {
 	err = w.write(ctx)
 	cancel(err)
 	return err
+}
+
+// watchAccount returns where the memory of a stream's watches is charged.
+func (s *service) watchAccount(ctx context.Context) watch.Account {
+	return watch.Account{Watches: s.watchMemory, Events: s.memory.Responses, User: memoryUser(ctx), Conn: grpcmem.ConnOf(ctx)}
 }
 
 // reauthorize ends the watches that the caller may no longer have. If the caller has no login any more, it returns an error,

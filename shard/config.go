@@ -90,6 +90,8 @@ type Config struct {
 	// DefaultUncheckpointedBytes is the default of UncheckpointedBytes on a large disk; a small disk lowers it. Default: as
 	// in package store.
 	DefaultUncheckpointedBytes int64
+	// LogCacheBytes limits the caches of all Raft logs together; default: only the limit of each log applies.
+	LogCacheBytes int64
 
 	// foundAsFirstRelease makes the node found clusters as a node of the first release does. For tests.
 	foundAsFirstRelease bool

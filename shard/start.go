@@ -59,7 +59,7 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 	s.writeLatency = new(latency.Window)
 	s.logs, err = raftlog.OpenFactory(raftlog.Config{
 		Dir: s.cfg.Dir, Kind: s.cfg.LogStore, FS: s.cfg.FS, SegmentBytes: s.diskLimits.retention.LogBytes / segmentsPerLog,
-		Logger: s.logger, Metrics: raftlog.NewMetrics(s.cfg.Registry), Latency: s.writeLatency,
+		Logger: s.logger, Metrics: raftlog.NewMetrics(s.cfg.Registry), Latency: s.writeLatency, TotalCacheBytes: s.cfg.LogCacheBytes,
 	})
 	if err != nil {
 		return fmt.Errorf("open logs: %w", err)

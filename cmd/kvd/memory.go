@@ -2,59 +2,57 @@ package main
 
 import (
 	"cmp"
+	"context"
+	"fmt"
 	"os"
 	"runtime/debug"
+	"sync"
+	"time"
 
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/server"
 )
 
-// Settings of the garbage collector, unless GOGC or GOMEMLIMIT are set. All long-lived data in the heap is bounded, so the
-// collector can run rarely as long as the heap stays below a soft limit. That limit includes for each node:
-//   - heapBaseBytes for queues and caches
-//   - heapBytesPerBudgetByte for each byte of the node's budget for uncheckpointed writes: one for the write, one for
-//     the pages of the checkpoint that moves it to the data files, and one for garbage
 const (
-	gcPercent              = 300
-	heapBaseBytes          = 256 << 20
-	heapBytesPerBudgetByte = 3
-	// maxHeapQuarters is the maximum size of the heap, in quarters of the memory. The rest is for the page cache and for the
-	// buffers of connections.
-	maxHeapQuarters = 3
-	// minBudgetBytes is enough for a node with few writes. With more than maxBudgetBytes, a node would take too long to
-	// replay its log after a restart.
-	minBudgetBytes = 8 << 20
-	maxBudgetBytes = 1 << 30
+	// gcPercent applies unless GOGC is set. The live heap is bounded, so the collector can run rarely below its soft limit.
+	gcPercent = 300
+	// Every softLimitInterval, the soft limit is raised by heapPerClientByte for each byte that clients use: one for the
+	// data, and one for garbage.
+	softLimitInterval = time.Second
+	heapPerClientByte = 2
 )
 
-// setMemoryBudgets sets the default budget of each node for uncheckpointed writes, so that all nodes fit into the
-// memory that the process may use. It returns the soft limit for the heap.
-//
-// A larger budget makes checkpoints cheaper: small keys that are far apart in the data file cost a page each, and with more
-// keys in a checkpoint, more of them share a page. So a node with much memory gets a larger budget. With this default,
-// its heap needs at most a quarter of the memory, and the rest caches the data files. A configured budget may let the heap
-// grow to maxHeapQuarters.
-func setMemoryBudgets(configs []server.Config, memory int64) (heap int64) {
-	quarter := memory / 4 / int64(len(configs)) // per node
-	most := quarter * maxHeapQuarters
-	budget := min(max((quarter-heapBaseBytes)/heapBytesPerBudgetByte, server.DefaultUncheckpointedBytes), maxBudgetBytes)
-	for i := range configs {
-		c := &configs[i]
-		c.UncheckpointedDefault = budget
-		needs := heapBaseBytes + heapBytesPerBudgetByte*cmp.Or(c.UncheckpointedBytes, budget)
-		if needs > most {
-			// Queues and caches are rarely full at the same time, so reserve less than heapBaseBytes for them if memory is
-			// short.
-			c.UncheckpointedDefault = max((most-min(heapBaseBytes, most/2))/heapBytesPerBudgetByte, minBudgetBytes)
-			c.Logger.Info("little memory: the budget for uncheckpointed writes is reduced",
-				"node", cmp.Or(c.Name, server.DefaultName), "memory", memory, "heap", most,
-				"uncheckpointed_bytes", cmp.Or(c.UncheckpointedBytes, c.UncheckpointedDefault))
-		}
-		heap += min(needs, most)
+// setMaxMemory parses --max-memory.
+func setMaxMemory(o *options, text string) error {
+	if err := sizeSetting(func(o *options) *int64 { return &o.MaxMemory })(o, text); err != nil {
+		return err
 	}
-	return heap
+	if o.MaxMemory < memory.MinTotal {
+		return fmt.Errorf("%s is too small: a node needs at least %d MiB", text, memory.MinTotal>>20)
+	}
+	return nil
 }
 
-// tuneCollector configures the garbage collector for a soft limit of the heap.
+// setMemoryBudgets gives each node without --max-memory an equal share of the available memory. It returns the heap that
+// all nodes need under normal load.
+func setMemoryBudgets(configs []server.Config, available int64) (normalHeap int64) {
+	for i := range configs {
+		c := &configs[i]
+		c.MaxMemory = cmp.Or(c.MaxMemory, available/int64(len(configs)))
+		plan := memory.NewPlan(c.MaxMemory, c.UncheckpointedBytes)
+		c.UncheckpointedDefault = plan.DefaultWrites
+		if plan.Tight {
+			c.Logger.Info("low memory limit: the default of --uncheckpointed-bytes is reduced",
+				"node", cmp.Or(c.Name, server.DefaultName), "memory", c.MaxMemory, "heap", plan.Heap,
+				"uncheckpointed_bytes", cmp.Or(c.UncheckpointedBytes, c.UncheckpointedDefault))
+		}
+		normalHeap += plan.NormalHeap
+	}
+	return normalHeap
+}
+
+// tuneCollector configures the garbage collector for a soft limit of the heap, unless GOGC and GOMEMLIMIT do.
 func tuneCollector(heap int64) {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
@@ -62,4 +60,35 @@ func tuneCollector(heap int64) {
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(heap)
 	}
+}
+
+// adjustSoftLimit makes the soft limit follow the memory that clients use, until stop is called. With a constant limit at
+// the maximum, garbage would displace the page cache.
+func adjustSoftLimit(nodes []*server.Node, normalHeap int64) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() {
+		current := normalHeap
+		for notify.Pause(ctx, softLimitInterval) == nil {
+			var used, maxHeap int64
+			for _, n := range nodes {
+				used += int64(n.Memory().Used())
+				maxHeap += n.HeapLimit()
+			}
+			if next := softLimit(normalHeap, maxHeap, used); next != current {
+				current = next
+				tuneCollector(next)
+			}
+		}
+	})
+	return func() {
+		cancel()
+		running.Wait()
+	}
+}
+
+// softLimit returns the soft limit while clients use some bytes. It changes in steps, because each change stops the world.
+func softLimit(normalHeap, maxHeap, used int64) int64 {
+	const step = 64 << 20
+	return min(normalHeap+heapPerClientByte*(used/step*step), maxHeap)
 }

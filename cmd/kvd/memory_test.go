@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -20,13 +21,13 @@ func TestFitMemory(t *testing.T) {
 		budget, heap int64
 		told         bool
 	}{
-		{"large machine", 64 << 30, 0, 1, maxBudgetBytes, 3328 * mib, false},
+		{"large machine", 64 << 30, 0, 1, memory.MaxWriteBytes, 3328 * mib, false},
 		{"machine", 7 << 30, 0, 1, 512 * mib, 1792 * mib, false},
 		{"small machine", 2 << 30, 0, 1, 256 * mib, 1024 * mib, false},
 		{"three nodes", 8192 * mib, 0, 3, 256 * mib, 3072 * mib, false},
 		{"small container", 512 * mib, 0, 1, 64 * mib, 384 * mib, true},
 		{"three nodes in a small one", 1536 * mib, 0, 3, 64 * mib, 1152 * mib, true},
-		{"tiny container", 64 * mib, 0, 1, minBudgetBytes, 48 * mib, true},
+		{"tiny container", 64 * mib, 0, 1, memory.MinWriteBytes, 48 * mib, true},
 		{"small container, set", 512 * mib, 256 * mib, 1, 256 * mib, 384 * mib, true},
 		{"small container, set to little", 512 * mib, 32 * mib, 1, 32 * mib, 352 * mib, false},
 	} {

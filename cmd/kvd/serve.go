@@ -8,11 +8,12 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
-	"runtime/debug"
 	"sync"
 	"syscall"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/cgroup"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -40,9 +41,9 @@ func serve(ctx context.Context, configs []server.Config, running func([]*server.
 	reload := reloadOnHangup(stop)
 	defer reload.close()
 
-	host := hostFS{os.DirFS("/")}
-	tuneCollector(setMemoryBudgets(configs, min(host.memoryLimit(), debug.SetMemoryLimit(-1)))) // the current limit is that of GOMEMLIMIT
-	defer adjustProcessors(host.hasCPUQuota, reload.activity)()
+	normalHeap := setMemoryBudgets(configs, memory.Available())
+	tuneCollector(normalHeap)
+	defer adjustProcessors(cgroup.HasCPUQuota, reload.activity)()
 	faults, err := injectFaults(configs)
 	if err != nil {
 		return err
@@ -56,6 +57,7 @@ func serve(ctx context.Context, configs []server.Config, running func([]*server.
 		return errors.Join(err, closeAll(nodes))
 	}
 	reload.nodes.Store(&nodes)
+	defer adjustSoftLimit(nodes, normalHeap)()
 	etcd, err := openEtcd(configs, nodes)
 	if err != nil {
 		return errors.Join(err, closeAll(nodes))

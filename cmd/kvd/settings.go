@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/bytesize"
 	"github.com/kvd-io/kvd/internal/duration"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/shell"
 	"github.com/kvd-io/kvd/internal/suggest"
 	"github.com/kvd-io/kvd/internal/timing"
@@ -138,12 +139,14 @@ var settings = []setting{
 	{"history", "DURATION", "how long old versions of keys can be read", strings.Replace(shard.DefaultRetention.History.String(), "m0s", "m", 1), setHistory},
 	{"history-limit", "BYTES", "how much history older than --history a shard keeps at most, while backups, mirrors or moves of slots still need it",
 		"as much as the shard has data, but at least 1 GiB", setHistoryLimit},
+	{"max-memory", "BYTES", "memory limit of the node, at least 256 MiB; the budgets for clients, writes and caches are derived from it",
+		"derived from GOMEMLIMIT, the container's limit or the host's memory", setMaxMemory},
 	{"memtable-bytes", "BYTES", "how much a shard keeps in memory before it writes it to its data file", fmt.Sprintf("%d MiB", server.DefaultMemtableBytes>>20),
 		sizeSetting(func(o *options) *int64 { return &o.MemtableBytes })},
 	{"uncheckpointed-bytes", "BYTES",
 		"how much all shards of the node together keep in memory before they write it to their data files; " +
 			"the node's heap grows to about three times this size, plus 256 MiB",
-		fmt.Sprintf("%d MiB, up to %d GiB with much memory and disk", server.DefaultUncheckpointedBytes>>20, maxBudgetBytes>>30),
+		fmt.Sprintf("%d MiB, up to %d GiB with much memory and disk", server.DefaultUncheckpointedBytes>>20, memory.MaxWriteBytes>>30),
 		sizeSetting(func(o *options) *int64 { return &o.UncheckpointedBytes })},
 	{"drain-timeout", "DURATION", "how long a node waits for running calls before it stops", server.DefaultDrainTimeout.String(),
 		durationSetting(func(o *options) *time.Duration { return &o.DrainTimeout })},

@@ -47,6 +47,7 @@ var settingSamples = map[string]struct {
 	"listen-consul-dns":    {"127.0.0.1:1", ":2", func(o options) any { return o.ListenConsulDNS }, [2]any{"127.0.0.1:1", ":2"}},
 	"consul-checks":        {"10.0.0.0/8", "off", func(o options) any { return o.ConsulChecks }, [2]any{"10.0.0.0/8", "off"}},
 	"listen-zookeeper":     {"127.0.0.1:1", ":2=b", func(o options) any { return o.ListenZooKeeper }, [2]any{"127.0.0.1:1", ":2=b"}},
+	"max-memory":           {"1Gi", "512 MiB", func(o options) any { return o.MaxMemory }, [2]any{int64(1 << 30), int64(512 << 20)}},
 	"zookeeper-memory":     {"1Gi", "512 MiB", func(o options) any { return o.ZooKeeperMemory }, [2]any{int64(1 << 30), int64(512 << 20)}},
 	"advertise-etcd":       {"a:1", "b:1=events", func(o options) any { return o.AdvertiseEtcd }, [2]any{"a:1", "b:1=events"}},
 	"advertise-client":     {"a:1", "b:1", func(o options) any { return o.AdvertiseClient }, [2]any{"a:1", "b:1"}},

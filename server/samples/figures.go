@@ -64,6 +64,13 @@ var recordedMetrics = []recordedMetric{
 	{name: "kvd_move_wait_seconds", kind: kindBuckets, upperBounds: []float64{0.8192}},
 	{name: "process_cpu_seconds_total", kind: kindIncrease},
 	{name: "process_resident_memory_bytes", kind: kindSum},
+	{name: "kvd_memory_budget_bytes", kind: kindSum},
+	{name: "kvd_memory_used_bytes", kind: kindSum},
+	{name: "kvd_memory_rejected_total", kind: kindIncrease},
+	{name: "memory_requests_bytes", kind: kindSum, series: memoryUsedFor("requests")},
+	{name: "memory_responses_bytes", kind: kindSum, series: memoryUsedFor("responses")},
+	{name: "memory_watches_bytes", kind: kindSum, series: memoryUsedFor("watches")},
+	{name: "memory_connections_bytes", kind: kindSum, series: memoryUsedFor("connections", "streams")},
 	{name: "kvd_store_file_bytes", kind: kindSum},
 	{name: "kvd_store_memtable_share", kind: kindSum},
 	{name: "kvd_disk_free_bytes", kind: kindSum},
@@ -82,6 +89,17 @@ var recordedMetrics = []recordedMetric{
 	{name: "kvd_stderr_dropped_lines_total", kind: kindIncrease},
 	{name: "kvd_audit_failing", kind: kindMaxMagnitude},
 	{name: "kvd_audit_dropped_total", kind: kindIncrease},
+}
+
+// memoryUsedFor selects the consumers of the memory budget that have one of the given purposes, on any port.
+func memoryUsedFor(purposes ...string) []series {
+	var consumers []string
+	for _, prefix := range []string{"client", "http", "etcd", "consul", "zookeeper", "waiting"} {
+		for _, purpose := range purposes {
+			consumers = append(consumers, prefix+"_"+purpose)
+		}
+	}
+	return []series{{"kvd_memory_used_bytes", "consumer", consumers}}
 }
 
 // doublingBounds returns upper bounds of buckets, each twice the previous one.

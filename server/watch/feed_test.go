@@ -11,7 +11,7 @@ func TestOthersClosedWhileSending(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := NewDispatchers(nil)
 		all.closedRevisions.requestedRevision, all.closedRevisions.closedRevision = 7, 7
-		s := &sender{feed: &feed{stream: all.NewStream(nil)}, unsyncedWatches: newWatchIndex(), otherShardsReportRevision: 7}
+		s := &sender{feed: &feed{stream: all.NewStream(nil, Account{})}, unsyncedWatches: newWatchIndex(), otherShardsReportRevision: 7}
 		s.waitForWork(t.Context(), nil) // if it waited for ever, synctest would report a deadlock
 	})
 }

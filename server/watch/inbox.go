@@ -15,7 +15,7 @@ import (
 type inbox struct {
 	wake chan struct{} // capacity 1: the sender has something to do
 
-	mu               sync.Mutex        // guards the fields below, and the field deniedErr of the watches
+	mu               sync.Mutex        // guards the fields below, and the fields deniedErr and reservation of the watches
 	watches          map[uint64]*watch // all watches by id; nil: the feed has ended
 	unpreparedWork   feedWork          // for prepare
 	preparing        bool              // prepare is running
@@ -80,6 +80,7 @@ func (in *inbox) cancel(id uint64) bool {
 		return false
 	}
 	delete(in.watches, id)
+	w.reservation.Release()
 	in.cancelledWatches = append(in.cancelledWatches, w)
 	notify.Wake(in.wake)
 	return true
@@ -189,6 +190,7 @@ func (in *inbox) endMatching(all map[*watch]int, match func(*watch) bool) (ended
 		ended = append(ended, w)
 		if in.watches[w.id] == w {
 			delete(in.watches, w.id)
+			w.reservation.Release()
 			ids = append(ids, w.id)
 		}
 	}
@@ -201,6 +203,9 @@ func (in *inbox) endAllWatches() (ids []uint64) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	ids = slices.Sorted(maps.Keys(in.watches))
+	for _, w := range in.watches {
+		w.reservation.Release()
+	}
 	in.watches = nil
 	return ids
 }

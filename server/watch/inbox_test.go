@@ -10,7 +10,7 @@ import (
 // TestWatchLimits: a stream has a bounded number of watches, and so have those that its client creates and cancels without
 // reading a message.
 func TestWatchLimits(t *testing.T) {
-	s := NewDispatchers(nil).NewStream(nil)
+	s := NewDispatchers(nil).NewStream(nil, Account{})
 	s.watchCount = maxStreamWatches
 	if err := s.CreateWatch(t.Context(), nil, nil, &kvdpb.WatchCreate{}); !errors.Is(err, ErrTooManyWatches) {
 		t.Errorf("a watch above the limit: %v", err)

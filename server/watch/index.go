@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"slices"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/server/keys"
 	"github.com/kvd-io/kvd/store"
 )
@@ -19,7 +20,8 @@ type watch struct {
 	withPrev                bool // send the previous versions, too
 	spansShards             bool // the range has keys on several shards
 	feed                    *feed
-	deniedErr               error // why the caller may no longer have the watch; guarded by the inbox's mu
+	deniedErr               error              // why the caller may no longer have the watch; guarded by the inbox's mu
+	reservation             memory.Reservation // released when the watch leaves the inbox; guarded by the inbox's mu
 }
 
 // wants reports whether the watch wants deletions, or puts.

@@ -73,6 +73,7 @@ func (s *sender) finishSending() {
 // sendToSynced sends the synced watches a page of the changes above the cursor. Without changes, it reports how far they are
 // complete, if the client waits for that.
 func (s *sender) sendToSynced(ctx context.Context, reportDue bool) error {
+	defer s.pageMemory.Release()
 	resp, more := &kvdpb.WatchResponse{}, false
 	if s.cursor < s.pendingUpTo && len(s.syncedWatches.all) > 0 {
 		upTo, further, err := s.readSynced(ctx, resp)
@@ -121,6 +122,27 @@ func (s *sender) addOtherShards(resp *kvdpb.WatchResponse, at uint64) {
 	}
 }
 
+// readChanges reads a page of changes, and waits for its memory if necessary. The caller releases s.pageMemory.
+func (s *sender) readChanges(ctx context.Context, o store.ChangesOptions) (store.Changes, error) {
+	s.pageMemory = s.stream.account.Events.For(s.stream.account.User)
+	for {
+		page, err := s.shard.Store().Changes(ctx, o)
+		size := 0
+		for i := range page.Changes {
+			c := &page.Changes[i]
+			size += len(c.Key) + len(c.Value) + len(c.PrevVersion.Value)
+		}
+		if err != nil || s.pageMemory.TryResize(size) {
+			return page, err
+		}
+		// The buffer would keep the values alive during the wait.
+		clear(o.Buffer[:cap(o.Buffer)])
+		if err := s.pageMemory.Resize(ctx, size); err != nil {
+			return store.Changes{}, err
+		}
+	}
+}
+
 // changeBuffers has memory for pages of changes.
 var changeBuffers = sync.Pool{New: func() any { return new([]store.Change) }}
 
@@ -129,7 +151,7 @@ var changeBuffers = sync.Pool{New: func() any { return new([]store.Change) }}
 func (s *sender) readSynced(ctx context.Context, resp *kvdpb.WatchResponse) (upTo uint64, more bool, err error) {
 	buf := changeBuffers.Get().(*[]store.Change)
 	defer changeBuffers.Put(buf)
-	page, err := s.shard.Store().Changes(ctx, store.ChangesOptions{
+	page, err := s.readChanges(ctx, store.ChangesOptions{
 		AfterRevision: s.cursor, UpToRevision: s.pendingUpTo, Select: s.syncedWatches.wants, Limit: maxMessageEvents, MaxBytes: maxMessageEventBytes, Buffer: *buf,
 	})
 	if err != nil {
@@ -193,7 +215,8 @@ func (s *sender) catchUpLimit() uint64 {
 
 // sendMissed sends the unsynced watches a page of the changes above low, up to end.
 func (s *sender) sendMissed(ctx context.Context, low, end uint64) (more bool, err error) {
-	page, err := s.shard.Store().Changes(ctx, store.ChangesOptions{
+	defer s.pageMemory.Release()
+	page, err := s.readChanges(ctx, store.ChangesOptions{
 		AfterRevision: low, UpToRevision: end, Select: s.unsyncedWatches.wants, Limit: maxMessageEvents, MaxBytes: maxMessageEventBytes,
 	})
 	var compacted *store.CompactedError

@@ -3,6 +3,7 @@ package watch
 import (
 	"context"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -17,6 +18,7 @@ type sender struct {
 	answeredRequestID         uint64          // id of the latest progress request that was answered
 	otherShardsReportRevision uint64          // revision to report for the other shards once it is closed there; 0: none
 	group                     watcherGroup
+	pageMemory                memory.Reservation // for the page of changes that is being sent
 }
 
 // runUntilError sends changes until ctx ends or an error occurs.
@@ -142,6 +144,7 @@ func (s *sender) send(ctx context.Context, resp *kvdpb.WatchResponse) error {
 		}
 	}
 	resp.Header = s.shard.Header()
+	defer s.stream.account.Conn.BeginSend(&s.pageMemory).End()
 	if err := s.stream.send(ctx, resp); err != nil {
 		return err
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"sync"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
 )
@@ -12,11 +13,27 @@ import (
 // maxStreamWatches is the most watches of one stream.
 const maxStreamWatches = 100_000
 
+const (
+	// watchBytes is the memory of a watch without its keys: the request that created it, and its entries in the indexes.
+	watchBytes = 640
+	// feedBytes is the memory of a feed without watches, mostly the stack of its goroutine.
+	feedBytes = 12 << 10
+)
+
+// Account says where the memory of a stream is charged.
+type Account struct {
+	Watches *memory.Consumer // of the class memory.State
+	Events  *memory.Consumer
+	User    string
+	Conn    *memory.Conn
+}
+
 // Stream has the watches of one client, with a feed for each shard that it watches. For a slow client the node keeps only
 // the message that is being sent: the feeds wait, and resume in the store where they stopped.
 type Stream struct {
 	dispatchers *Dispatchers
 	send        func(context.Context, *kvdpb.WatchResponse) error
+	account     Account
 
 	mu         sync.Mutex // guards the fields below
 	feeds      map[uint32]*feed
@@ -25,8 +42,8 @@ type Stream struct {
 
 // NewStream returns a stream without watches. send sends a message to the client. It blocks while the client does not read,
 // until its context ends, and may be called by several goroutines.
-func (all *Dispatchers) NewStream(send func(context.Context, *kvdpb.WatchResponse) error) *Stream {
-	return &Stream{dispatchers: all, send: send, feeds: make(map[uint32]*feed)}
+func (all *Dispatchers) NewStream(send func(context.Context, *kvdpb.WatchResponse) error, account Account) *Stream {
+	return &Stream{dispatchers: all, send: send, account: account, feeds: make(map[uint32]*feed)}
 }
 
 // CreateWatch starts a watch. The caller must have checked that the client may read the watch's range. The header has the
@@ -65,12 +82,20 @@ func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, cr
 	case f.layoutRevision != layout:
 		return f.endSent, nil
 	}
+	reservation := s.account.Watches.For(s.account.User)
+	if !reservation.TryResize(watchBytes + 2*(len(create.Start)+len(create.End))) {
+		return nil, memory.ErrOverloaded
+	}
 	_, narrow := slot.OfKeyOrRange(create.Start, create.End)
 	err = f.inbox.add(&watch{
 		id: create.Watch, start: create.Start, end: create.End,
 		afterRevision: create.After, fromNow: create.After == 0, seenChange: create.SeenChange,
 		wantsPuts: !create.NoPuts, wantsDeletes: !create.NoDeletes, withPrev: create.Prev, spansShards: !narrow, feed: f,
+		reservation: reservation,
 	})
+	if err != nil {
+		reservation.Release()
+	}
 	switch {
 	case errors.Is(err, errFeedEnded):
 		return f.endSent, nil
@@ -79,7 +104,12 @@ func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, cr
 	}
 	if !started {
 		s.feeds[shard.ID()] = f
-		s.dispatchers.goroutines.Go(func() { f.run(ctx) })
+		s.dispatchers.goroutines.Go(func() {
+			overhead := s.account.Watches.For(s.account.User)
+			overhead.ForceResize(feedBytes)
+			defer overhead.Release()
+			f.run(ctx)
+		})
 	}
 	s.watchCount++
 	s.dispatchers.metrics.watches.Inc()

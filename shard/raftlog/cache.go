@@ -37,6 +37,15 @@ func (c *cache) append(l *raft.Log, command uint64) {
 	*c.at(c.count) = cached{log: *l, command: command}
 	c.count++
 	c.bytes += entrySize(l)
+	c.trim()
+}
+
+func (c *cache) setLimit(limit int64) {
+	c.limit = limit
+	c.trim()
+}
+
+func (c *cache) trim() {
 	for c.bytes > c.limit && c.count > 1 {
 		c.dropFirst()
 	}

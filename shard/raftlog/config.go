@@ -34,6 +34,8 @@ type Config struct {
 	// CacheBytes bounds the entries that each log keeps in memory; the newest is always
 	// kept. Default DefaultCacheBytes.
 	CacheBytes int64
+	// TotalCacheBytes bounds the caches of all open logs, which get equal shares. 0: no limit.
+	TotalCacheBytes int64
 	// StallAfter is how long a write may take before Stalled returns true. Default
 	// DefaultStallAfter.
 	StallAfter time.Duration

@@ -78,7 +78,22 @@ func (f *Factory) Open(shard uint32, onFailure func(error)) (*Log, error) {
 		return nil, fmt.Errorf("open log of shard %d: %w", shard, err)
 	}
 	f.open[shard] = l
+	f.divideCache()
 	return l, nil
+}
+
+// divideCache gives each open log its share of Config.TotalCacheBytes. The caller holds mu.
+func (f *Factory) divideCache() {
+	if f.cfg.TotalCacheBytes == 0 {
+		return
+	}
+	for _, l := range f.open {
+		if l != nil {
+			l.mu.Lock()
+			l.cache.setLimit(min(f.cfg.CacheBytes, f.cfg.TotalCacheBytes/int64(len(f.open))))
+			l.mu.Unlock()
+		}
+	}
 }
 
 // reserve keeps others from opening the shard's log while it is being opened.
@@ -136,6 +151,7 @@ func (f *Factory) release(shard uint32) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	delete(f.open, shard)
+	f.divideCache()
 }
 
 // Close closes the logs that are still open.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/shard/consensus"
@@ -24,6 +25,9 @@ const (
 	// maxQueueGroups and maxQueueBytes limit the groups that wait for a shard's proposer.
 	maxQueueGroups = 16 << 10
 	maxQueueBytes  = 16 << 20
+	// maxLargeGroupBytes limits the groups above lightBytes that are queued or in flight, so that the queue has space for
+	// small ones. Further large groups wait, because their clients would resend them after a rejection.
+	maxLargeGroupBytes = maxQueueBytes / 8 * 7
 	// maxInFlight is the maximum number of entries in flight. While there is any, the next one collects groups until it
 	// is full: few large entries are best, because each costs the same disk syncs whatever its size.
 	maxInFlight = 4
@@ -47,8 +51,9 @@ const (
 // A group is proposed again if its entry was not appended, or was void. An entry is void if leadership changed after it
 // was made and before it was appended; see fsm.NotVoid.
 type proposer struct {
-	replica *Replica
-	queue   *queue
+	replica     *Replica
+	queue       *queue
+	largeGroups *share.Pool // see maxLargeGroupBytes
 	// entries has the entries in flight in the order in which they were proposed. Raft answers them in the same order.
 	entries chan inFlightEntry
 	refused chan struct{} // signalled when Raft refuses an entry during a transfer
@@ -78,6 +83,7 @@ func newProposer(r *Replica) *proposer {
 	p := &proposer{
 		replica:       r,
 		queue:         newQueue(maxQueueGroups, maxQueueBytes, maxEntryBytes),
+		largeGroups:   share.NewPool(maxLargeGroupBytes),
 		entries:       make(chan inFlightEntry, maxInFlight),
 		refused:       make(chan struct{}, 1),
 		dedupeWindow:  revisionWindow{length: r.cfg.Retention.Dedupe},
@@ -106,6 +112,14 @@ func (p *proposer) queueAndWait(ctx context.Context, w *proposal) ([]fsm.Outcome
 	queued := time.Now()
 	w.call.step.Store(uint32(StepQueue))
 	defer w.call.step.Store(uint32(StepNode))
+	if w.size > lightBytes {
+		// No user can get the whole pool.
+		bytes := min(w.size, maxLargeGroupBytes/2)
+		if p.largeGroups.WaitAndTake(ctx, w.call.User, bytes) != nil {
+			return nil, ErrOverloaded
+		}
+		defer p.largeGroups.Return(w.call.User, bytes)
+	}
 	if err := p.queue.push(w); err != nil {
 		return nil, err
 	}

@@ -1,15 +1,22 @@
-package main
+package cgroup
 
 import (
 	"io/fs"
 	"math"
+	"os"
 	"path"
 	"slices"
 	"strconv"
 	"strings"
 )
 
-// hostFS is the root of the machine's file system.
+// MemoryLimit returns how many bytes the process may use, or math.MaxInt64 if that is unknown.
+func MemoryLimit() int64 { return hostFS{os.DirFS("/")}.memoryLimit() }
+
+// HasCPUQuota reports whether a container limits the CPU time of the process.
+func HasCPUQuota() bool { return hostFS{os.DirFS("/")}.hasCPUQuota() }
+
+// hostFS is the root of the host's file system.
 type hostFS struct{ root fs.FS }
 
 // cgroupLimits returns the limits that control groups set for the process, as the first word of each existing file in names.
@@ -71,7 +78,6 @@ func (s hostFS) memoryLimit() int64 {
 	return most
 }
 
-// hasCPUQuota reports whether a container limits the CPU time of the process.
 func (s hostFS) hasCPUQuota() bool {
 	return slices.ContainsFunc(s.cgroupLimits("cpu", "cpu.max", "cpu.cfs_quota_us"), func(text string) bool {
 		return text != "max" && text != "-1"

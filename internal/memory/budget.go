@@ -1,0 +1,143 @@
+package memory
+
+import (
+	"slices"
+	"sync"
+	"time"
+)
+
+// Class is a partition of a budget. A request may wait for memory of one class while it holds memory of earlier classes
+// only. That order prevents deadlocks, also for gateways, whose requests pass through a client port.
+type Class int
+
+// The classes, in the order in which a request acquires them.
+const (
+	// State is long-lived: connections, streams, watches and caches. It is rejected if it does not fit, and never waits.
+	State Class = iota
+	GatewayRequests
+	GatewayResponses
+	Requests
+	Responses
+	classCount
+)
+
+// classEighths is the capacity of each class, in eighths: of the budget for State, and of what State leaves for the others.
+// Gateway responses get the most, because an etcd list is a single message.
+var classEighths = [classCount]int{State: 6, GatewayRequests: 1, GatewayResponses: 4, Requests: 1, Responses: 2}
+
+const (
+	// FreeBytes is the size up to which a message is not charged. Lease renewals, health checks and most puts and gets
+	// therefore never wait, and take no lock.
+	FreeBytes = 4 << 10
+	// SmallBytes is the size up to which a message is charged to the reserve of its class, which larger ones cannot use.
+	SmallBytes = 64 << 10
+	// The reserve is 1/reserveDivisor of a class.
+	reserveDivisor = 5
+	// Each consumer of State can always use 1/guaranteeDivisor of the budget, so a full cache locks no client out.
+	guaranteeDivisor = 32
+	// minMaxBytes is the lowest Consumer.Max: two copies of the largest message of the native API.
+	minMaxBytes = 32 << 20
+)
+
+// Budget is the memory that a node may use for its clients. It is safe for concurrent use.
+type Budget struct {
+	limit   int
+	created time.Time
+	waiting *Consumer // is charged for the requests that wait
+
+	mu           sync.Mutex // guards the fields below, and the mutable fields of pools, consumers and connections
+	large, small [classCount]pool
+	consumers    []*Consumer
+	disconnected int
+}
+
+// NewBudget returns a budget of limit bytes.
+func NewBudget(limit int) *Budget {
+	b := &Budget{limit: limit, created: time.Now()}
+	for class := range classCount {
+		b.large[class] = newPool(b, class, reserveDivisor-1)
+		b.small[class] = newPool(b, class, 1)
+	}
+	b.waiting = b.Consumer("waiting_requests", State)
+	return b
+}
+
+// Limit returns the size of the budget in bytes.
+func (b *Budget) Limit() int { return b.limit }
+
+// Used returns the bytes that are charged to all consumers.
+func (b *Budget) Used() int {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	used := 0
+	for _, c := range b.consumers {
+		used += c.usage.Bytes
+	}
+	return used
+}
+
+// Usage describes a consumer.
+type Usage struct {
+	Name     string
+	Bytes    int
+	Waiting  int // requests that wait for memory now
+	Rejected int // requests, connections and watches that were rejected so far
+}
+
+// Usage returns the usage of all consumers, in the order of their creation.
+func (b *Budget) Usage() []Usage {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	all := make([]Usage, len(b.consumers))
+	for i, c := range b.consumers {
+		all[i] = c.usage
+	}
+	return all
+}
+
+// Consumer is a named use of a budget. It is safe for concurrent use.
+type Consumer struct {
+	budget *Budget
+	class  Class
+	usage  Usage
+}
+
+// Consumer returns the consumer with a name, and creates it if necessary. The name is a metric label.
+func (b *Budget) Consumer(name string, class Class) *Consumer {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if i := slices.IndexFunc(b.consumers, func(c *Consumer) bool { return c.usage.Name == name }); i >= 0 {
+		return b.consumers[i]
+	}
+	c := &Consumer{budget: b, class: class, usage: Usage{Name: name}}
+	b.consumers = append(b.consumers, c)
+	return c
+}
+
+// Budget returns the budget that the consumer belongs to.
+func (c *Consumer) Budget() *Budget { return c.budget }
+
+// Max returns the size of the largest reservation that can ever be granted.
+func (c *Consumer) Max() int {
+	return max(c.budget.large[c.class].capacityBeside(0), minMaxBytes)
+}
+
+// Used returns the bytes that are charged to the consumer.
+func (c *Consumer) Used() int {
+	c.budget.mu.Lock()
+	defer c.budget.mu.Unlock()
+	return c.usage.Bytes
+}
+
+// poolFor returns the pool for a reservation of n bytes, or nil if such a reservation is not charged.
+func (c *Consumer) poolFor(n int) *pool {
+	switch {
+	case n == 0:
+		return nil
+	case n > SmallBytes || c.class == State:
+		return &c.budget.large[c.class]
+	case n > FreeBytes:
+		return &c.budget.small[c.class]
+	}
+	return nil
+}

@@ -1,0 +1,81 @@
+package memory
+
+import (
+	"net"
+	"sync"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/kvd-io/kvd/internal/share"
+)
+
+// connBytes is the cost of an idle connection: its goroutines and buffers.
+const connBytes = 24 << 10
+
+// Conn is a client connection that is charged to a budget. It is safe for concurrent use. The methods for transfers accept
+// a nil Conn, which is never disconnected.
+type Conn struct {
+	net.Conn
+	budget       *Budget
+	lastProgress atomic.Int64 // see Budget.now
+	closeOnce    sync.Once
+	reservation  Reservation
+	transfers    map[*Transfer]struct{} // nil once the connection is closed
+}
+
+// tcpSocket is what other packages use of a TCP connection in addition to net.Conn.
+type tcpSocket interface {
+	syscall.Conn
+	CloseWrite() error
+	SetNoDelay(noDelay bool) error
+}
+
+type tcpConn struct {
+	*Conn
+	tcpSocket
+}
+
+// Admit charges a new connection to its host until the returned connection is closed. The consumer's class must be State.
+// If the connection does not fit, Admit returns false, and the caller closes it.
+func (c *Consumer) Admit(conn net.Conn) (net.Conn, bool) {
+	r := c.For(share.HostOf(conn.RemoteAddr().String()))
+	if !r.TryResize(connBytes) {
+		return nil, false
+	}
+	charged := &Conn{Conn: conn, budget: c.budget, reservation: r, transfers: make(map[*Transfer]struct{})}
+	if socket, ok := conn.(tcpSocket); ok {
+		return tcpConn{charged, socket}, true
+	}
+	return charged, true
+}
+
+// connAddr is a local address that identifies its connection. Addresses are all that TLS, gRPC and net/http pass from a
+// connection to its handlers.
+type connAddr struct {
+	net.Addr
+	conn *Conn
+}
+
+// LocalAddr implements net.Conn.
+func (c *Conn) LocalAddr() net.Addr { return connAddr{c.Conn.LocalAddr(), c} }
+
+// ConnOf returns the connection with a local address, or nil if Admit did not return that connection.
+func ConnOf(local net.Addr) *Conn {
+	addr, _ := local.(connAddr)
+	return addr.conn
+}
+
+// Close implements net.Conn. It ends the connection's transfers.
+func (c *Conn) Close() error {
+	err := c.Conn.Close()
+	c.closeOnce.Do(func() {
+		c.reservation.Release()
+		c.budget.mu.Lock()
+		defer c.budget.mu.Unlock()
+		for t := range c.transfers {
+			t.endLocked()
+		}
+		c.transfers = nil
+	})
+	return err
+}

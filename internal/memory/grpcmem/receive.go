@@ -1,0 +1,153 @@
+package grpcmem
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"io"
+	"sync"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/internal/memory"
+)
+
+// transportStream has the methods of grpc-go's stream that read a message in two steps. They are exported, but their type
+// is internal. TestWaitingRequestStaysAtClient fails if an upgrade changes them.
+type transportStream interface {
+	ReadMessageHeader(header []byte) error
+	// Read extends the flow control window to n bytes.
+	Read(n int) (mem.BufferSlice, error)
+	RecvCompress() string
+	WriteStatus(*status.Status) error
+}
+
+// receiver receives the requests of one RPC.
+type receiver struct {
+	port        *Port
+	ctx         context.Context //nolint:containedctx // of the RPC
+	transport   transportStream
+	streaming   bool               // the client may send any number of messages
+	prefix      [5]byte            // of a message: its compression flag and its length
+	reservation memory.Reservation // for the latest message
+	receiveFunc func(any) error    // receive; kept, because making it allocates
+}
+
+var receivers = sync.Pool{New: func() any {
+	r := new(receiver)
+	r.receiveFunc = r.receive
+	return r
+}}
+
+// newReceiver returns nil if gRPC has to receive the requests itself, and they are not charged. That only happens in an
+// application that embeds a node, and registers a compressor or uses an incompatible version of gRPC.
+func (p *Port) newReceiver(ctx context.Context, streaming bool) *receiver {
+	t, ok := grpc.ServerTransportStreamFromContext(ctx).(transportStream)
+	if !ok || (t.RecvCompress() != "" && t.RecvCompress() != encoding.Identity) {
+		return nil
+	}
+	r := receivers.Get().(*receiver)
+	*r = receiver{port: p, ctx: ctx, transport: t, streaming: streaming, receiveFunc: r.receiveFunc}
+	return r
+}
+
+func (r *receiver) free() {
+	r.reservation.Release()
+	*r = receiver{receiveFunc: r.receiveFunc}
+	receivers.Put(r)
+}
+
+// receive is like grpc.ServerStream.RecvMsg: any error but io.EOF ends the RPC.
+func (r *receiver) receive(m any) error {
+	err := r.readMessage(m)
+	if err == nil || (r.streaming && errors.Is(err, io.EOF)) {
+		return err
+	}
+	st, ok := status.FromError(err)
+	if !ok {
+		st = status.Newf(codes.Internal, "grpc: failed to read the request: %v", err)
+	}
+	// Writing fails only if the client is gone.
+	_ = r.transport.WriteStatus(st)
+	return st.Err()
+}
+
+func (r *receiver) readMessage(m any) error {
+	size, err := r.readPrefix()
+	if err != nil {
+		return err
+	}
+	if size > memory.FreeBytes {
+		if err := r.reserve(size); err != nil {
+			return r.port.Status(err)
+		}
+		defer ConnOf(r.ctx).BeginReceive(&r.reservation).End()
+	}
+	data, err := r.transport.Read(size)
+	if errors.Is(err, io.EOF) {
+		return io.ErrUnexpectedEOF
+	}
+	if err != nil {
+		return err
+	}
+	defer data.Free()
+	if err := r.port.Codec.Unmarshal(data, m); err != nil {
+		return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
+	}
+	if r.streaming {
+		return nil
+	}
+	return r.readEnd()
+}
+
+// readPrefix returns the size of the next message.
+func (r *receiver) readPrefix() (int, error) {
+	if err := r.transport.ReadMessageHeader(r.prefix[:]); err != nil {
+		return 0, err
+	}
+	size := binary.BigEndian.Uint32(r.prefix[1:])
+	if int64(size) > int64(r.port.MaxRequestBytes) {
+		// Clients recognize this text of grpc-go.
+		return 0, status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", size, r.port.MaxRequestBytes)
+	}
+	if r.prefix[0] != 0 {
+		return 0, errors.New("the message is compressed, but the request names no encoding")
+	}
+	return int(size), nil
+}
+
+// readEnd returns nil once the client has closed its side without a further message.
+func (r *receiver) readEnd() error {
+	switch err := r.transport.ReadMessageHeader(r.prefix[:]); {
+	case err == nil:
+		return errors.New("the method takes only one message")
+	case errors.Is(err, io.EOF):
+		return nil
+	default:
+		return err
+	}
+}
+
+// reserve waits for the memory of a message.
+func (r *receiver) reserve(size int) error {
+	user := r.port.User(r.ctx)
+	r.reservation = r.port.Requests.For(user)
+	if r.reservation.TryResize(size) {
+		return nil
+	}
+	// The client fills the stream's window meanwhile.
+	window := r.port.windowBytes()
+	if !r.streaming {
+		window = min(window, size)
+	}
+	buffered := r.port.Streams.For(user)
+	if !buffered.TryResize(window) {
+		return memory.ErrOverloaded
+	}
+	defer buffered.Release()
+	return r.reservation.Resize(r.ctx, size)
+}

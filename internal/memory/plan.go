@@ -1,0 +1,75 @@
+package memory
+
+import (
+	"cmp"
+	"math"
+	"runtime/debug"
+
+	"github.com/kvd-io/kvd/internal/cgroup"
+)
+
+const (
+	// MinTotal is the least memory in which a node stays within its limit under load.
+	MinTotal = 256 << 20
+	// assumedTotal is the memory of a host that does not report it.
+	assumedTotal = 16 << 30
+	// heapQuarters is the heap's share of the memory. The rest is for the page cache and socket buffers.
+	heapQuarters = 3
+	// heapPerWriteByte is the heap needed for each uncheckpointed byte: one for the write, one for the pages of its
+	// checkpoint, and one for garbage.
+	heapPerWriteByte = 3
+	// baseHeap is the heap for everything except uncheckpointed writes under normal load.
+	baseHeap = 256 << 20
+	// The caches of the Raft logs get 1/logCacheDivisor of the heap.
+	logCacheDivisor = 12
+	// Clients get at least 1/minClientsDivisor of the heap, however much is configured for uncheckpointed writes.
+	minClientsDivisor = 4
+)
+
+// Defaults for uncheckpointed writes. With more than MaxWriteBytes, replaying the log after a restart takes too long.
+const (
+	MinWriteBytes    = 8 << 20
+	normalWriteBytes = 256 << 20
+	MaxWriteBytes    = 1 << 30
+)
+
+// Plan divides the memory of a node. All sizes are in bytes.
+type Plan struct {
+	Heap          int64 // the limit, which includes all other sizes
+	NormalHeap    int64 // suffices while clients use little of their budget
+	DefaultWrites int64 // for uncheckpointed writes, unless their limit is configured
+	LogCache      int64
+	Clients       int64 // the limit of the Budget
+	Tight         bool  // the configured or else the normal limit of uncheckpointed writes needs over half of the heap
+}
+
+// NewPlan divides total bytes. writes is the configured limit of uncheckpointed writes, or 0.
+//
+// More uncheckpointed writes make checkpoints cheaper, because more keys share a page. So their default grows with the
+// memory, as long as NormalHeap leaves three quarters of it to the page cache.
+func NewPlan(total, writes int64) Plan {
+	p := Plan{Heap: total / 4 * heapQuarters}
+	p.DefaultWrites = min(max((total/4-baseHeap)/heapPerWriteByte, normalWriteBytes), MaxWriteBytes)
+	// Writes get at most half of the heap by default.
+	p.DefaultWrites = max(min(p.DefaultWrites, p.Heap/2/heapPerWriteByte), MinWriteBytes)
+	p.NormalHeap = min(baseHeap+heapPerWriteByte*cmp.Or(writes, p.DefaultWrites), p.Heap)
+	p.Tight = heapPerWriteByte*cmp.Or(writes, normalWriteBytes) > p.Heap/2
+	p.LogCache = p.Heap / logCacheDivisor
+	left := p.Heap - p.LogCache - heapPerWriteByte*cmp.Or(writes, p.DefaultWrites)
+	p.Clients = min(max(left, p.Heap/minClientsDivisor), math.MaxInt)
+	return p
+}
+
+// Available returns the memory that the process may use, according to GOMEMLIMIT, its container and its host.
+func Available() int64 { return available(debug.SetMemoryLimit(-1), cgroup.MemoryLimit()) }
+
+// available returns the memory for a heap limit and a limit of the process. math.MaxInt64 means no limit.
+func available(heapLimit, processLimit int64) int64 {
+	switch {
+	case heapLimit < processLimit/4*heapQuarters:
+		return heapLimit / heapQuarters * 4
+	case processLimit == math.MaxInt64:
+		return assumedTotal
+	}
+	return processLimit
+}

@@ -1,0 +1,145 @@
+package memory
+
+import (
+	"slices"
+
+	"github.com/kvd-io/kvd/internal/share"
+)
+
+// Up to 1/negligibleDivisor of a pool's capacity counts as almost nothing.
+const negligibleDivisor = 8
+
+// account identifies who gets a fair share of a pool.
+type account struct {
+	consumer *Consumer
+	user     string
+}
+
+// pool is the memory of a class for either small or large reservations. Budget.mu must be held for all methods except
+// capacityBeside.
+type pool struct {
+	budget *Budget
+	class  Class
+	parts  int // of the class, out of reserveDivisor
+
+	used           int
+	byAccount      map[account]int // without zeros
+	queues         []*waitQueue    // served round-robin; none is empty
+	transfers      map[*Transfer]struct{}
+	checkScheduled bool // a call of Budget.closeStalled is pending
+}
+
+// waitQueue has the waiters of one account, in order of arrival.
+type waitQueue struct {
+	account
+	waiters []*waiter
+}
+
+type waiter struct {
+	bytes   int
+	granted chan struct{} // closed once the bytes are charged
+}
+
+func newPool(b *Budget, class Class, parts int) pool {
+	return pool{budget: b, class: class, parts: parts, byAccount: make(map[account]int), transfers: make(map[*Transfer]struct{})}
+}
+
+func (p *pool) capacity() int { return p.capacityBeside(p.budget.large[State].used) }
+
+// capacityBeside returns the pool's capacity while stateBytes are charged to the class State.
+func (p *pool) capacityBeside(stateBytes int) int {
+	maxState := p.budget.limit / 8 * classEighths[State]
+	if p.class == State {
+		return maxState
+	}
+	left := p.budget.limit - min(stateBytes, maxState)
+	return left / 8 * classEighths[p.class] / reserveDivisor * p.parts
+}
+
+// charge adds n bytes, which may be negative, to an account. It does nothing for a nil pool.
+func (p *pool) charge(a account, n int) {
+	if p == nil {
+		return
+	}
+	p.used += n
+	a.consumer.usage.Bytes += n
+	if own := p.byAccount[a] + n; own != 0 {
+		p.byAccount[a] = own
+	} else {
+		delete(p.byAccount, a)
+	}
+}
+
+// fits reports whether the pool has space for a new reservation of n bytes.
+func (p *pool) fits(a account, n int) bool {
+	capacity := p.capacity()
+	free := capacity - p.used - n
+	switch {
+	case share.WithinFairShare(p.byAccount[a]+n, free):
+		return true
+	case p.class == State:
+		return a.consumer.usage.Bytes+n <= p.budget.limit/guaranteeDivisor
+	default:
+		// A message that is larger than a fair share gets the pool almost to itself.
+		return p.used <= capacity/negligibleDivisor && n <= a.consumer.Max()
+	}
+}
+
+// isStarved reports whether a queue waits although its account holds almost nothing. Others must not overtake it, or a
+// large message could wait forever.
+func (p *pool) isStarved(q *waitQueue) bool {
+	return p.byAccount[q.account] <= p.capacity()/negligibleDivisor
+}
+
+// mustQueue reports whether a new reservation of an account has to wait behind others.
+func (p *pool) mustQueue(a account) bool {
+	return slices.ContainsFunc(p.queues, func(q *waitQueue) bool { return q.account == a || p.isStarved(q) })
+}
+
+// enqueue adds a waiter, and returns its queue.
+func (p *pool) enqueue(a account, w *waiter) *waitQueue {
+	i := slices.IndexFunc(p.queues, func(q *waitQueue) bool { return q.account == a })
+	if i < 0 {
+		i = len(p.queues)
+		p.queues = append(p.queues, &waitQueue{account: a})
+	}
+	q := p.queues[i]
+	q.waiters = append(q.waiters, w)
+	return q
+}
+
+// dequeue removes a waiter. It returns false if the waiter was granted its bytes already.
+func (p *pool) dequeue(q *waitQueue, w *waiter) bool {
+	i := slices.Index(q.waiters, w)
+	if i < 0 {
+		return false
+	}
+	q.waiters = slices.Delete(q.waiters, i, i+1)
+	p.queues = slices.DeleteFunc(p.queues, func(q *waitQueue) bool { return len(q.waiters) == 0 })
+	return true
+}
+
+// serveWaiters grants memory to the waiters that fit. It does nothing for a nil pool.
+func (p *pool) serveWaiters() {
+	if p == nil {
+		return
+	}
+	for i := 0; i < len(p.queues); {
+		q := p.queues[i]
+		w := q.waiters[0]
+		if !p.fits(q.account, w.bytes) {
+			if p.isStarved(q) {
+				return
+			}
+			i++
+			continue
+		}
+		p.charge(q.account, w.bytes)
+		close(w.granted)
+		q.waiters = q.waiters[1:]
+		p.queues = slices.Delete(p.queues, i, i+1)
+		if len(q.waiters) > 0 {
+			p.queues = append(p.queues, q)
+		}
+	}
+}

@@ -1,0 +1,125 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"sync"
+
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+)
+
+// responseStepBytes is the step in which the reservation of a response grows, so that small results rarely lock the budget.
+const responseStepBytes = 16 << 10
+
+var (
+	// errResponseFull is for a write that was executed, but whose result does not fit into the response. A retry of the
+	// attempt returns the result without executing the write again.
+	errResponseFull = apiErrorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN,
+		"the write was executed, but the response is full: retry the attempt to get its result")
+	// errGetDoesNotFit is the same for a get.
+	errGetDoesNotFit = overloadedErrorf("the response is full: retry this get")
+	// errExceedsGrant stops a read that needs a larger reservation: see addResult.
+	errExceedsGrant = errors.New("the result exceeds its reservation")
+)
+
+// responseLimit bounds the keys and values in the response to a message, and charges them to the memory budget. Results are
+// added until there are more than MaxBatchBytes. So the response has at most that and one more result, which is less than
+// MaxMessageBytes. It is safe for concurrent use.
+type responseLimit struct {
+	mu          sync.Mutex // guards the fields below
+	usedBytes   int
+	outOfMemory bool // a result did not fit into the budget
+	waiting     bool // awaitMemory uses the reservation, without holding mu
+	reservation memory.Reservation
+}
+
+// newResponseLimit returns the limit for a response. The caller calls release when it passes the response to gRPC.
+func (s *service) newResponseLimit(ctx context.Context) *responseLimit {
+	return &responseLimit{reservation: s.memory.Responses.For(memoryUser(ctx))}
+}
+
+func (l *responseLimit) release() { l.reservation.Release() }
+
+// addResult reads a result, and adds its size to a response. If the budget has no space, the first charged result of a
+// response is dropped, and read again once there is. Later ones fail with errResponseFull, because waiting while holding
+// memory could deadlock.
+//
+// read may return errExceedsGrant with a size, to have that reserved before its next call.
+func addResult[T any](ctx context.Context, l *responseLimit, read func() (result T, size int, err error)) (T, error) {
+	var none T
+	for granted := 0; ; {
+		result, size, err := read()
+		if err != nil && !errors.Is(err, errExceedsGrant) {
+			l.resizeResult(granted, 0)
+			return none, err
+		}
+		fits := l.resizeResult(granted, size)
+		if fits && err == nil {
+			return result, nil
+		}
+		if !fits {
+			if err := l.awaitMemory(ctx, granted, size); err != nil {
+				return none, err
+			}
+		}
+		granted = size
+	}
+}
+
+// reached reports whether the response takes no further values.
+func (l *responseLimit) reached() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.usedBytes > MaxBatchBytes || l.outOfMemory
+}
+
+// resizeResult changes the size of a result, and reports whether the response and the budget have space for that.
+func (l *responseLimit) resizeResult(from, to int) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	others := l.usedBytes - from
+	if to > from && (l.waiting || others > MaxBatchBytes) {
+		return false
+	}
+	if !l.waiting && !l.reservation.TryResize(roundToStep(others+to)) {
+		return false
+	}
+	l.usedBytes = others + to
+	return true
+}
+
+// awaitMemory is like resizeResult, but waits. After an error, the result's size is 0.
+func (l *responseLimit) awaitMemory(ctx context.Context, from, to int) error {
+	l.mu.Lock()
+	l.usedBytes -= from
+	l.outOfMemory = true
+	if l.waiting || l.usedBytes > memory.FreeBytes {
+		l.mu.Unlock()
+		return errResponseFull
+	}
+	l.waiting = true
+	total := l.usedBytes + to
+	l.mu.Unlock()
+
+	err := l.reservation.Resize(ctx, roundToStep(total))
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.waiting = false
+	if err == nil {
+		l.usedBytes += to
+		l.outOfMemory = false
+	}
+	return err
+}
+
+func roundToStep(bytes int) int {
+	if bytes <= memory.FreeBytes {
+		return bytes
+	}
+	return (bytes + responseStepBytes - 1) / responseStepBytes * responseStepBytes
+}
+
+// keyValueBytes returns the size of a result with one key, which may be nil.
+func keyValueBytes(kv *kvdpb.KeyValue) int { return len(kv.GetKey()) + len(kv.GetValue()) }
