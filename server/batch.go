@@ -145,7 +145,7 @@ func (b *batchStream) startWorker(ctx context.Context, cancel context.CancelFunc
 // response, so the client gets the answer first.
 func (b *batchStream) cancelUnawaited(awaited []uint64) *kvdpb.BatchResponse {
 	if len(awaited) > MaxBatchOps {
-		return b.errorResponse(apiErrorf(kvdpb.Reason_REASON_INVALID, "the client waits for %d messages: the most are %d", len(awaited), MaxBatchOps), 0)
+		return b.errorResponse(apiErrorf(kvdpb.Reason_REASON_INVALID, "the client is waiting for %d messages: the limit is %d", len(awaited), MaxBatchOps), 0)
 	}
 	resp := &kvdpb.BatchResponse{Header: b.responseHeader(0)}
 	b.mu.Lock()

@@ -127,7 +127,7 @@ func (s *kvService) deleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 	}
 	limit := cmp.Or(req.Limit, MaxDeleteRange)
 	if limit > MaxDeleteRange {
-		e := apiErrorf(kvdpb.Reason_REASON_INVALID, "limit %d: one call deletes at most %d keys", req.Limit, MaxDeleteRange)
+		e := apiErrorf(kvdpb.Reason_REASON_INVALID, "limit %d is too large: a request can delete at most %d keys", req.Limit, MaxDeleteRange)
 		e.pb.Limit = MaxDeleteRange
 		return nil, nil, e
 	}

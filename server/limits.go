@@ -6,43 +6,40 @@ import (
 	"github.com/kvd-io/kvd/internal/timing"
 )
 
-// Limits of requests.
+// Request limits.
 const (
-	// MaxKeyBytes is the longest key.
+	// MaxKeyBytes is the maximum key size.
 	MaxKeyBytes = 4 << 10
-	// MaxValueBytes is the longest value.
+	// MaxValueBytes is the maximum value size.
 	MaxValueBytes = 1 << 20
-	// MaxSpaceValueBytes is the longest value of a key that belongs to a keyspace of etcd's API, once the cluster has
-	// feature level 1.
+	// MaxSpaceValueBytes is the maximum value size in an etcd keyspace, at feature level 1 and above.
 	MaxSpaceValueBytes = 2 << 20
-	// MaxBatchOps is the most operations in one message of a Batch stream.
+	// MaxBatchOps is the maximum number of operations per Batch stream message.
 	MaxBatchOps = 4096
-	// MaxBatchBytes is the most bytes of keys and values in one message of a Batch stream. The last value in the answer
-	// may exceed this limit.
+	// MaxBatchBytes is the maximum total size of keys and values per Batch stream message. The last value in a response
+	// may exceed it.
 	MaxBatchBytes = 4 << 20
-	// MaxDeleteRange is the most keys that one DeleteRange deletes.
+	// MaxDeleteRange is the maximum number of keys deleted by one DeleteRange request.
 	MaxDeleteRange = 1000
-	// MaxTxnOps is the most operations of a transaction, in both branches together, and
-	// the most compares.
+	// MaxTxnOps is the maximum number of operations in a transaction, across both branches. The same limit applies to its
+	// compares.
 	MaxTxnOps = 10_000
-	// MaxTxnRanges is the most ranges in these compares and operations. Without this limit, a transaction could take long:
-	// the deleted keys in its ranges count towards no limit, but have to be skipped.
+	// MaxTxnRanges is the maximum number of ranges in a transaction's compares and operations. It bounds execution time:
+	// deleted keys count toward no other limit, but must still be skipped in every range.
 	MaxTxnRanges = 256
-	// MaxTxnBytes is the most bytes of keys and values in a transaction, and in its
-	// answer.
+	// MaxTxnBytes is the maximum total size of keys and values in a transaction, and in its response.
 	MaxTxnBytes = 8 << 20
 	// MinLeaseTTL and MaxLeaseTTL bound the TTL of a lease.
 	MinLeaseTTL = time.Second
 	MaxLeaseTTL = 10 * 365 * 24 * time.Hour
-	// MaxLockValueBytes is the longest value that a holder gives to a lock, and
-	// MaxLockOwnerBytes the longest name of a holder.
+	// MaxLockValueBytes is the maximum size of a lock's value, and MaxLockOwnerBytes of its holder's name.
 	MaxLockValueBytes = 64 << 10
 	MaxLockOwnerBytes = 1 << 10
-	// MaxLockDelay is the longest time for which nobody can acquire a lock after its holder was lost.
+	// MaxLockDelay is the maximum time that a lock can remain unavailable after its holder is lost.
 	MaxLockDelay = time.Hour
-	// MaxTxnFences is the most fences of a transaction.
+	// MaxTxnFences is the maximum number of fences in a transaction.
 	MaxTxnFences = 256
-	// MaxMessageBytes is the longest gRPC message. It has room for everything that the limits above allow.
+	// MaxMessageBytes is the maximum gRPC message size. It accommodates any request within the limits above.
 	MaxMessageBytes = 16 << 20
 )
 

@@ -65,7 +65,7 @@ func newListener(inner net.Listener, port string, share int64, all *hostConnCoun
 		hostConnCounter: all,
 		log:             log,
 		refusedCounter: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_connections_refused_total", Help: "Connections that were closed at once, since the process or their host has too many open, by port.",
+			Name: "kvd_connections_refused_total", Help: "Connections rejected because the process or the remote host has too many open, by port.",
 			ConstLabels: prometheus.Labels{"port": port},
 		}),
 	}
@@ -150,8 +150,8 @@ func (l *listener) recordRefusal(conn *hostConn, open int64) {
 	if !ok {
 		return
 	}
-	l.log.Warn("connections are refused: the process has too many files open, or one host has most of them; "+
-		"end what opens them, or raise the limit (LimitNOFILE, ulimit -n)",
+	l.log.Warn("rejecting connections: the process has too many open files, or a single host is using most of them; stop the "+
+		"offending client, or raise the limit (LimitNOFILE, ulimit -n)",
 		"port", l.port, "refused", suppressed+1, "open_files", open, "limit", openFilesLimit(), "host", conn.host, "connections_of_host", conn.hostConnCount-1)
 }
 

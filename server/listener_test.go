@@ -73,7 +73,7 @@ func TestConnectionsLeaveFiles(t *testing.T) {
 	l.maxFiles.Store(bound)
 	dial(t, l, "")
 	(<-accepted).Close()
-	if n := strings.Count(logged.String(), "connections are refused"); n != 1 {
+	if n := strings.Count(logged.String(), "rejecting connections"); n != 1 {
 		t.Errorf("the log has the message %d times:\n%s", n, logged)
 	}
 }

@@ -26,7 +26,7 @@ import (
 	"github.com/kvd-io/kvd/shard/raftlog"
 )
 
-// Version is the version of the program. The linker may set it.
+// Version is the kvd version. It can be set at link time.
 var Version = "devel"
 
 const (
@@ -39,7 +39,7 @@ const (
 )
 
 var (
-	errOpening = errors.New("the node is opening its data")
+	errOpening = errors.New("the node is loading its data")
 	errClosing = errors.New("the node is stopping")
 )
 
@@ -78,10 +78,10 @@ type Node struct {
 	failErr error         // set before failed is closed
 }
 
-// Open starts a node, and returns once it serves clients. Its shards may not have found a quorum by then: see Ready. ctx
-// only bounds Open itself.
+// Open starts a node and returns once it accepts client connections. Its shards may not have a quorum yet; see
+// [Node.Ready]. ctx applies only to Open itself.
 //
-// Errors: *ConfigError for a wrong setting, *PortError for a port that cannot be opened.
+// Open returns a *ConfigError for an invalid setting, and a *PortError if it cannot listen on a port.
 func Open(ctx context.Context, cfg Config) (*Node, error) {
 	etcdWarning := cfg.etcdWarning() // opening the ports overwrites AdvertiseEtcd
 	if err := cfg.Validate(); err != nil {
@@ -133,7 +133,7 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 	}
 	n.openGRPC(socket)
 	n.goroutines.Go(n.monitor)
-	n.log.Info("node serves", "node", cfg.Name, "version", cfg.Version, "data_dir", cfg.DataDir,
+	n.log.Info("node is ready", "node", cfg.Name, "version", cfg.Version, "data_dir", cfg.DataDir,
 		"client", n.ClientAddr(), "peer", n.PeerAddr(), "http", n.HTTPAddr())
 	for _, err := range []error{n.openAccessWarning(), n.clusterKeyWarning(), etcdWarning} {
 		if err != nil {
@@ -155,7 +155,7 @@ func (n *Node) openShards(ctx context.Context) error {
 		return configErrorf("log-store", "%v", kind)
 	}
 	if errors.Is(err, syscall.EMFILE) {
-		return fmt.Errorf("open node %s: the process may have %d files open, and each shard needs one: raise the limit (LimitNOFILE, ulimit -n): %w",
+		return fmt.Errorf("open node %s: the process is limited to %d open files, and each shard needs one: raise the limit (LimitNOFILE, ulimit -n): %w",
 			cfg.Name, openFilesLimit(), err)
 	}
 	if err != nil {
@@ -168,7 +168,7 @@ func (n *Node) openShards(ctx context.Context) error {
 	n.dataOpen.Store(true)
 	// LastShard is set once shards were added or removed.
 	if m := shards.Map(); cfg.Shards != 0 && m.LastShard == 0 && len(m.Shards) != cfg.Shards {
-		return configErrorf("shards", "%d, but %s was created with %d: leave it out, or start with an empty --data-dir",
+		return configErrorf("shards", "set to %d, but %s was created with %d: omit the flag, or start with an empty --data-dir",
 			cfg.Shards, cfg.DataDir, len(m.Shards))
 	}
 	return nil
@@ -214,7 +214,7 @@ func (n *Node) openGRPC(socket net.Listener) {
 	n.setHealth()
 	if socket != nil {
 		n.adminServer = newAdminGRPCServer(m, n.inFlightCalls, rights)
-		n.goroutines.Go(func() { n.serve(n.adminServer, socket, "administrator's socket") })
+		n.goroutines.Go(func() { n.serve(n.adminServer, socket, "admin socket") })
 	}
 	n.goroutines.Go(func() { n.serve(n.grpcServer, listener, "client port") })
 }
@@ -252,7 +252,7 @@ func (n *Node) monitor() {
 
 // stopAfterFailure stops serving clients at once.
 func (n *Node) stopAfterFailure(err error) {
-	n.log.Error("node stops serving", "node", n.cfg.Name, "error", err)
+	n.log.Error("node stopped serving", "node", n.cfg.Name, "error", err)
 	n.failErr = err
 	n.healthServer.Shutdown()
 	n.ports.client.closeUnusedConns()
@@ -273,14 +273,14 @@ func (n *Node) setHealth() {
 	}
 }
 
-// Name returns the node's id.
+// Name returns the node's name.
 func (n *Node) Name() string { return n.cfg.Name }
 
 // ClientAddr returns the address on which the client port listens.
 func (n *Node) ClientAddr() string { return n.ports.client.Addr().String() }
 
-// ClientAddrs returns the addresses at which a program on the same machine reaches the client port. If the node's
-// certificate is from another CA, it may name only the second address, which is the advertised one.
+// ClientAddrs returns the addresses at which a process on the same host can reach the client port. A certificate from
+// an external CA may cover only the second one, which is the advertised address.
 func (n *Node) ClientAddrs() []string {
 	addrs := []string{n.ClientAddr()}
 	if advertised := n.cfg.AdvertiseClient; advertised != addrs[0] {
@@ -295,7 +295,7 @@ func (n *Node) PeerAddr() string { return n.ports.peer.Addr().String() }
 // HTTPAddr returns the address on which the HTTP port listens.
 func (n *Node) HTTPAddr() string { return n.ports.http.Addr().String() }
 
-// Ready returns nil if the node serves all its shards, and otherwise the reason why it does not.
+// Ready returns nil if the node is serving all of its shards, or an error that explains why not.
 func (n *Node) Ready() error {
 	switch {
 	case !n.dataOpen.Load():
@@ -323,35 +323,34 @@ func (n *Node) failure() error {
 	}
 }
 
-// Activity returns a number that grows with each request of a client to this node, and with each log entry that a shard
-// applies here.
+// Activity returns a counter that increases with every client request and every log entry applied on this node.
 func (n *Node) Activity() uint64 {
 	return n.svc.metrics.requestCount.Load() + n.shardNode.AppliedIndexSum()
 }
 
-// Done returns a channel that is closed when the node has failed and serves no more. Err
-// returns the reason. Close still has to be called.
+// Done returns a channel that is closed when the node fails and stops serving. Err then returns the cause. The caller
+// must still call Close.
 func (n *Node) Done() <-chan struct{} { return n.failed }
 
-// Err returns the reason why the node has failed, or nil.
+// Err returns the error that caused the node to fail, or nil.
 func (n *Node) Err() error { return n.failure() }
 
-// HandOver transfers the leadership of all shards that this node leads to other nodes, for example before maintenance of its
-// machine. The node continues to serve as a follower. The error names the shards that it still leads, and why. After some
-// seconds, the preferred leaders of the cluster map take over again.
+// HandOver transfers leadership of all shards away from this node, for example before host maintenance. The node keeps
+// serving as a follower. The error lists any shards that it still leads, and why. Leadership returns to the preferred
+// leaders after a few seconds.
 func (n *Node) HandOver(ctx context.Context) error {
 	if !n.dataOpen.Load() {
 		return errOpening
 	}
 	if err := n.shardNode.HandOverLeadership(ctx); err != nil {
-		return fmt.Errorf("hand over leadership of node %s: %w", n.cfg.Name, err)
+		return fmt.Errorf("transfer leadership from node %s: %w", n.cfg.Name, err)
 	}
 	return nil
 }
 
-// Close stops the node, in this order: the health status becomes "not serving", other nodes
-// take over its leaderships, the calls in flight end, the shards close, the HTTP port closes.
-// Calls may take until DrainTimeout, or until ctx ends. Close returns when all is closed.
+// Close shuts the node down in this order: it reports "not serving" to health checks, transfers leadership, drains
+// in-flight requests, closes the shards, and closes the HTTP port. Draining stops after DrainTimeout or when ctx is
+// done. Close blocks until shutdown is complete.
 func (n *Node) Close(ctx context.Context) error {
 	n.closeOnce.Do(func() { n.closeErr = n.shutDown(ctx) })
 	return n.closeErr
@@ -382,7 +381,7 @@ func (n *Node) handOverLeaderships(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, leadershipHandOverTimeout)
 	defer cancel()
 	if err := n.shardNode.HandOverBeforeClose(ctx); err != nil {
-		n.log.Info("leadership was not handed over", "node", n.cfg.Name, "reason", err)
+		n.log.Info("failed to transfer leadership", "node", n.cfg.Name, "error", err)
 	}
 }
 

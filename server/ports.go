@@ -16,7 +16,7 @@ type ports struct {
 	gatewayListeners   []*gatewayListener // for other APIs
 }
 
-// PortError is the error of Open for a port that cannot be opened. Field is the name of the port's flag without the dashes.
+// PortError is returned by Open when it cannot listen on a port. Field is the flag name without the leading dashes.
 type PortError struct {
 	Field, Addr string
 	Err         error
@@ -24,7 +24,7 @@ type PortError struct {
 
 func (e *PortError) Error() string {
 	if errors.Is(e.Err, syscall.EADDRINUSE) {
-		return fmt.Sprintf("%s is in use by another process: stop that one, or choose another address with --%s", e.Addr, e.Field)
+		return fmt.Sprintf("%s is in use by another process: stop that process, or choose another address with --%s", e.Addr, e.Field)
 	}
 	return fmt.Sprintf("--%s: %v", e.Field, e.Err)
 }

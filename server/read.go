@@ -53,13 +53,14 @@ func (s *service) closeRevisionsUpTo(ctx context.Context, r *shard.Replica, rev 
 // replica may lack writes up to it.
 func staleness(r *shard.Replica, rev uint64, keys []conflict.Access) (age time.Duration, err error) {
 	if rev != 0 {
-		return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a stale read cannot have a revision, because this replica may not have reached it: leave one out")
+		return 0, apiErrorf(kvdpb.Reason_REASON_INVALID,
+			"a stale read cannot specify a revision, because this replica may not have reached it: use one or the other")
 	}
 	age, known := r.Staleness(keys...)
 	if !known {
 		return 0, apiErrorf(kvdpb.Reason_REASON_UNAVAILABLE,
-			"this replica does not know how old its data is: "+
-				"it has not caught up with a leader since it started, or a transaction from before that is still in progress")
+			"this replica cannot bound its staleness: it has not caught up with a leader since it started, or an earlier transaction "+
+				"is still in progress")
 	}
 	return age, nil
 }
@@ -210,7 +211,8 @@ func (m *message) executeGet(op *kvdpb.GetOp, res *kvdpb.GetResult) {
 // at that revision always gives the same answer.
 func (s *service) getAtCurrentRevision(ctx context.Context, r *shard.Replica, op *kvdpb.GetOp, wait bool) (*kvdpb.KeyValue, uint64, error) {
 	if op.Revision != 0 {
-		return nil, 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "the get has a revision, and asks for the present one: leave one out")
+		return nil, 0, apiErrorf(kvdpb.Reason_REASON_INVALID,
+			"the get specifies a revision and also requests the current one: use one or the other")
 	}
 	read := []conflict.Access{conflict.Key(op.GetKey(), false)}
 	for {
@@ -261,7 +263,7 @@ func (s *service) checkSlotOwner(r *shard.Replica, slotID uint16, layout uint64)
 
 // wrongShardError returns the error for a key in a slot of another shard.
 func (s *service) wrongShardError(r *shard.Replica) error {
-	e := apiErrorf(kvdpb.Reason_REASON_WRONG_SHARD, "shard %d does not own the key's slot: get the newer cluster map", r.ID())
+	e := apiErrorf(kvdpb.Reason_REASON_WRONG_SHARD, "shard %d does not own the key's slot: refresh the cluster map", r.ID())
 	e.pb.Shard, e.pb.Epoch = r.ID(), s.epoch()
 	return e
 }

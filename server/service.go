@@ -79,7 +79,7 @@ func (s *service) admitRequest(perm permission, h *kvdpb.Header) error {
 	if asked := h.GetCluster(); asked != 0 {
 		// Check the cluster before advancing the clock to a revision of another one.
 		if own := s.clusterHash(); own != 0 && own != asked {
-			return apiErrorf(kvdpb.Reason_REASON_OTHER_CLUSTER, "the request is for another cluster than this node's, %s: get the cluster map",
+			return apiErrorf(kvdpb.Reason_REASON_OTHER_CLUSTER, "cluster ID mismatch: this node belongs to cluster %s: refresh the cluster map",
 				s.shardNode.Map().ClusterId)
 		}
 	}
@@ -130,9 +130,9 @@ func (s *service) noReplicaError(m *shard.Map, id uint32) error {
 		// The client asks the preferred leader next, which knows the current one.
 		return &shard.WrongNodeError{Shard: id, Replicas: replicas}
 	}
-	e := apiErrorf(kvdpb.Reason_REASON_UNKNOWN_SHARD, "there is no shard %d", id)
+	e := apiErrorf(kvdpb.Reason_REASON_UNKNOWN_SHARD, "shard %d does not exist", id)
 	if m.IsRemoved(id) {
-		e = apiErrorf(kvdpb.Reason_REASON_WRONG_SHARD, "shard %d was removed: get the newer cluster map", id)
+		e = apiErrorf(kvdpb.Reason_REASON_WRONG_SHARD, "shard %d was removed: refresh the cluster map", id)
 	}
 	e.pb.Shard, e.pb.Epoch = id, m.Epoch
 	return e

@@ -98,7 +98,7 @@ func readResults(ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, befor
 		case r.truncated && maxBytes < MaxTxnBytes:
 			return nil, errExceedsGrant
 		case errors.Is(err, store.ErrCompacted):
-			res.Error = apiErrorf(kvdpb.Reason_REASON_ANSWER_LOST, "the transaction was executed, but the result of this operation has been compacted since").pb
+			res.Error = apiErrorf(kvdpb.Reason_REASON_ANSWER_LOST, "the transaction was executed, but the result of this operation has since been compacted").pb
 		case err != nil:
 			return nil, err
 		}
@@ -206,7 +206,8 @@ func (r *resultReader) readKey(key []byte, at uint64, res *kvdpb.TxnResult) erro
 		r.responseFull = !r.reserve(v)
 	}
 	if r.responseFull {
-		res.Error = apiErrorf(kvdpb.Reason_REASON_ANSWER_LOST, "the transaction was executed, but the other values fill the answer: read this at revision %d", at).pb
+		res.Error = apiErrorf(kvdpb.Reason_REASON_ANSWER_LOST,
+			"the transaction was executed, but this result does not fit in the response: read it at revision %d", at).pb
 		return nil
 	}
 	res.Kv = keys.ToKeyValue(v)

@@ -131,7 +131,7 @@ func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb
 		return err
 	}
 	if create.NoPuts && create.NoDeletes {
-		return apiErrorf(kvdpb.Reason_REASON_INVALID, "a watch without puts and deletes would get no events")
+		return apiErrorf(kvdpb.Reason_REASON_INVALID, "a watch cannot filter out both puts and deletes")
 	}
 	c := w.caller(ctx)
 	r, err := w.route(c.requireReadRange(create.Start, create.End), h, nil)

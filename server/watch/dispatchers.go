@@ -67,10 +67,10 @@ type Metrics struct {
 func NewMetrics(reg prometheus.Registerer) *Metrics {
 	m := &Metrics{
 		watches: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "kvd_watches", Help: "Watches of shards that this node leads.",
+			Name: "kvd_watches", Help: "Open watches on shards that this node leads.",
 		}),
 		events: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_watch_events_total", Help: "Events sent to clients that watch; one for all watches of a stream.",
+			Name: "kvd_watch_events_total", Help: "Watch events sent to clients. An event counts once per stream, however many watches it matches.",
 		}),
 	}
 	reg.MustRegister(m.watches, m.events)

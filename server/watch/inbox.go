@@ -51,7 +51,7 @@ func (r *progressRequest) merge(other progressRequest) {
 }
 
 // errFeedEnded means that a feed takes no more watches, and that the shard needs another feed.
-var errFeedEnded = errors.New("the feed has ended")
+var errFeedEnded = errors.New("the feed is closed")
 
 // add adds a new watch.
 func (in *inbox) add(w *watch) error {

@@ -68,7 +68,7 @@ func TestManyConnections(t *testing.T) {
 		t.Errorf("after SIGTERM: %v", err)
 	}
 	maxLines := 1 + int(time.Since(began)/time.Minute) // one line per minute
-	if n := strings.Count(log.String(), "connections are refused"); n < 1 || n > maxLines {
+	if n := strings.Count(log.String(), "rejecting connections"); n < 1 || n > maxLines {
 		t.Errorf("the log has %d lines about refused connections, want from 1 to %d:\n%s", n, maxLines, log.String())
 	}
 }
