@@ -209,7 +209,7 @@ func (c Config) shardConfig() shard.Config {
 		Zone: c.Zone, Version: c.Version, InitialCluster: c.InitialCluster, Shards: c.Shards, Replicas: c.Replicas,
 		LogStore: c.LogStore, Timing: c.Timing, Retention: c.Retention,
 		MemtableBytes: c.MemtableBytes, UncheckpointedBytes: c.UncheckpointedBytes, DefaultUncheckpointedBytes: c.UncheckpointedDefault,
-		OnTxnStep: c.OnTxnStep, Logger: c.Logger,
+		LogCacheBytes: c.memoryPlan().LogCache, OnTxnStep: c.OnTxnStep, Logger: c.Logger,
 	}
 	if c.Registry != nil { // a nil pointer in an interface is not nil, so package shard would not replace it by a default
 		out.Registry = c.Registry

@@ -17,7 +17,7 @@ func TestShardConfig(t *testing.T) {
 		"Certificates":        "opened by the server",
 		"foundAsFirstRelease": "for tests",
 	}
-	cfg := Config{FS: vfs.OS}
+	cfg := Config{FS: vfs.OS, MaxMemory: 1 << 30}
 	setZeroFields(reflect.ValueOf(&cfg).Elem())
 	shared := reflect.ValueOf(cfg.shardConfig())
 	for i := range shared.NumField() {

@@ -148,7 +148,6 @@ func (n *Node) openShards(ctx context.Context) error {
 	cfg := n.cfg
 	inner := cfg.shardConfig()
 	inner.AutoShards = cfg.Shards == 0
-	inner.LogCacheBytes = cfg.memoryPlan().LogCache
 	inner.Listener, inner.HandleAskLeader, inner.EndUnauthorized, inner.Certificates = n.ports.peer, n.answerTxnPart, n.endUnauthorized, n.certificates
 	shards, err := shard.Open(ctx, inner)
 	if kind := new(raftlog.KindError); errors.As(err, &kind) {

@@ -44,3 +44,24 @@ func TestFitMemory(t *testing.T) {
 		}
 	}
 }
+
+// --max-memory overrides the detected memory, and has a minimum.
+func TestMaxMemory(t *testing.T) {
+	var o options
+	if err := setMaxMemory(&o, "100MiB"); err == nil {
+		t.Error("100MiB: got no error, want one that names the minimum")
+	}
+	configs := []server.Config{{MaxMemory: 512 << 20, Logger: slog.New(slog.DiscardHandler)}}
+	if got := setMemoryBudgets(configs, 64<<30) >> 20; got != 384 {
+		t.Errorf("got a heap of %d MiB, want 384", got)
+	}
+}
+
+// The collector's soft limit rises with the memory that clients use, up to the heap limit.
+func TestSoftLimit(t *testing.T) {
+	for used, want := range map[int64]int64{10: 1024, 128: 1280, 640: 1536} {
+		if got := softLimit(1024<<20, 1536<<20, used<<20) >> 20; got != want {
+			t.Errorf("%d MiB in use: got %d MiB, want %d", used, got, want)
+		}
+	}
+}
