@@ -17,8 +17,9 @@ func TestShardConfig(t *testing.T) {
 		"Certificates":        "opened by the server",
 		"foundAsFirstRelease": "for tests",
 	}
-	cfg := Config{FS: vfs.OS, MaxMemory: 1 << 30}
+	cfg := Config{FS: vfs.OS}
 	setZeroFields(reflect.ValueOf(&cfg).Elem())
+	cfg.MaxMemory = 1 << 30
 	shared := reflect.ValueOf(cfg.shardConfig())
 	for i := range shared.NumField() {
 		name := shared.Type().Field(i).Name
