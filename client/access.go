@@ -163,7 +163,7 @@ func (c *Client) WhoAmI(ctx context.Context) (Login, error) {
 // Access returns all users, roles and tokens. It requires the admin permission. It returns the same errors as WhoAmI.
 func (c *Client) Access(ctx context.Context) (Access, error) {
 	var resp *kvdpb.GetAccessResponse
-	err := c.callAccess(ctx, "read rights", cluster.ReadOnly,
+	err := c.callAccess(ctx, "read permissions", cluster.ReadOnly,
 		func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
 			resp, err = cl.GetAccess(ctx, &kvdpb.GetAccessRequest{Header: h})
 			return resp.GetHeader(), err

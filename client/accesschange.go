@@ -106,9 +106,11 @@ func (c *Client) RevokeToken(ctx context.Context, id string) (AccessChanged, err
 func (c *Client) SetAccess(ctx context.Context, mode AccessMode) (AccessChanged, error) {
 	rights, ok := kvdpb.AccessState_Rights_value[rightsPrefix+strings.ToUpper(string(mode))]
 	if !ok {
-		return AccessChanged{}, &Error{Op: "set rights", Err: &explainedError{Kind: ErrInvalid, Message: "give AccessOff, AccessObserve or AccessOn"}}
+		return AccessChanged{}, &Error{Op: "set authentication mode",
+			Err: &explainedError{Kind: ErrInvalid, Message: "the mode must be AccessOff, AccessObserve or AccessOn"}}
 	}
-	return c.changeAccess(ctx, "turn rights "+string(mode), &kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_Rights(rights)}})
+	return c.changeAccess(ctx, "set authentication to "+
+		string(mode), &kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_Rights(rights)}})
 }
 
 // RequireTLS sets whether nodes reject plaintext connections.
@@ -123,7 +125,7 @@ func (c *Client) RequireTLS(ctx context.Context, require bool) (AccessChanged, e
 // SetReadOnly sets whether only administrators may write and acquire locks. It requires AccessOn. If the result lists
 // no late nodes, all in-flight writes by other users have completed.
 func (c *Client) SetReadOnly(ctx context.Context, readOnly bool) (AccessChanged, error) {
-	op := "let everybody write"
+	op := "make the cluster writable"
 	if readOnly {
 		op = "make the cluster read-only"
 	}
@@ -166,7 +168,7 @@ func (c *Client) changeAccess(ctx context.Context, op string, change *kvdpb.Acce
 // It returns the same errors as WhoAmI.
 func (c *Client) AccessBackup(ctx context.Context) ([]byte, error) {
 	var records *kvdpb.AccessRecords
-	err := c.callAccess(ctx, "back up rights", cluster.ReadOnly,
+	err := c.callAccess(ctx, "back up permissions", cluster.ReadOnly,
 		func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
 			records, err = cl.GetAccessRecords(ctx, &kvdpb.GetAccessRecordsRequest{Header: h})
 			return nil, err
@@ -183,7 +185,8 @@ func (c *Client) AccessBackup(ctx context.Context) ([]byte, error) {
 func (c *Client) RestoreAccess(ctx context.Context, backup []byte) (AccessChanged, error) {
 	records := new(kvdpb.AccessRecords)
 	if err := protojson.Unmarshal(backup, records); err != nil {
-		return AccessChanged{}, &Error{Op: "restore rights", Err: &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("not a backup of users and roles: %v", err)}}
+		return AccessChanged{}, &Error{Op: "restore permissions",
+			Err: &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("not a backup of users and roles: %v", err)}}
 	}
-	return c.changeAccess(ctx, "restore rights", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: records}})
+	return c.changeAccess(ctx, "restore permissions", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: records}})
 }

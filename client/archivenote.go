@@ -45,7 +45,7 @@ func (c *Client) NoteArchive(ctx context.Context, n ArchiveNote) error {
 	if !n.Drilled.IsZero() {
 		note.DrilledMs = uint64(n.Drilled.UnixMilli())
 	}
-	return c.sendArchiveNote(ctx, "note archive", &kvdpb.NoteArchiveRequest{Note: note})
+	return c.sendArchiveNote(ctx, "record archive", &kvdpb.NoteArchiveRequest{Note: note})
 }
 
 // ForgetArchive removes an archive from the metrics of the cluster. The archive itself is not changed. It returns the

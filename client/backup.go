@@ -107,7 +107,7 @@ func (h *HistoryHold) Lost() <-chan struct{} { return h.done }
 func (h *HistoryHold) Close(ctx context.Context) error {
 	h.Abandon()
 	if err := h.update(ctx, 0, 0, false); err != nil {
-		return &Error{Op: "let history go", Err: err}
+		return &Error{Op: "release history hold", Err: err}
 	}
 	return nil
 }
@@ -365,7 +365,7 @@ func (c *Client) DataAt(ctx context.Context, revision uint64, owners []uint32) (
 	for _, id := range slices.Sorted(maps.Keys(sets)) {
 		i := slices.IndexFunc(resp.Map.Shards, func(s *kvdpb.Shard) bool { return s.Id == id })
 		if i < 0 {
-			return nil, &Error{Op: "hash the data", Err: fmt.Errorf("shard %d: %w: it is gone", id, ErrUnavailable)}
+			return nil, &Error{Op: "hash the data", Err: fmt.Errorf("shard %d: %w: it was removed", id, ErrUnavailable)}
 		}
 		one, err := c.readShardData(ctx, resp.Map.Shards[i], revision, sets[id][:])
 		if err != nil {

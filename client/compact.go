@@ -34,7 +34,7 @@ func (c *Client) Compact(ctx context.Context, what Compaction) (oldest uint64, e
 
 func (c *Client) compact(ctx context.Context, what Compaction) (oldest uint64, err error) {
 	if what.Keep < 0 || (what.Before != 0 && what.Keep != 0) {
-		return 0, &explainedError{Kind: ErrInvalid, Message: "give a revision, or a time to keep that is not negative"}
+		return 0, &explainedError{Kind: ErrInvalid, Message: "specify a revision or a non-negative retention period"}
 	}
 	if c.cluster.Closing() {
 		return 0, ErrClosed

@@ -120,7 +120,7 @@ type Config struct {
 // Validate returns an error if the configuration is invalid.
 func (c *Config) Validate() error {
 	if len(c.Endpoints) == 0 {
-		return errors.New("client: no endpoints: give the client address (HOST:PORT) of at least one node")
+		return errors.New("client: no endpoints: specify the client address (HOST:PORT) of at least one node")
 	}
 	for _, e := range c.Endpoints {
 		if path, ok := strings.CutPrefix(e, cluster.SocketPrefix); ok && path != "" {
@@ -128,35 +128,35 @@ func (c *Config) Validate() error {
 		}
 		_, port, err := net.SplitHostPort(e)
 		if err != nil {
-			return fmt.Errorf("client: endpoint %q: want HOST:PORT: %w", e, err)
+			return fmt.Errorf("client: endpoint %q: expected HOST:PORT: %w", e, err)
 		}
 		n, err := strconv.Atoi(port)
 		outOfRange := err == nil && (n < 1 || n > maxPort)
 		if port == "" || outOfRange {
-			return fmt.Errorf("client: endpoint %q: want HOST:PORT, with a port of 1 to %d", e, maxPort)
+			return fmt.Errorf("client: endpoint %q: expected HOST:PORT, with a port from 1 to %d", e, maxPort)
 		}
 	}
 	switch {
 	case c.TLSDir != "" && c.TLS != nil:
-		return errors.New("client: TLSDir and TLS are set: want one of them")
+		return errors.New("client: TLSDir and TLS are mutually exclusive")
 	case c.Token != "" && c.TokenFile != "":
-		return errors.New("client: Token and TokenFile are set: want one of them")
+		return errors.New("client: Token and TokenFile are mutually exclusive")
 	case strings.ContainsFunc(c.Token, func(r rune) bool { return r <= ' ' || r > '~' }):
-		return errors.New("client: Token has spaces or other characters that no token has")
+		return errors.New("client: Token contains spaces or other invalid characters")
 	}
 	if c.Timeout < 0 || c.ConnectTimeout < 0 || c.CloseTimeout < 0 || c.MaxPending < 0 || c.MaxPendingBytes < 0 {
 		return errors.New("client: timeouts and limits must not be negative")
 	}
 	if c.ReadFrom > LeastBusyReplica {
-		return fmt.Errorf("client: there is no ReadPolicy %d", c.ReadFrom)
+		return fmt.Errorf("client: unknown ReadPolicy %d", c.ReadFrom)
 	}
 	for node, weight := range c.Weights {
 		if weight < 0 || weight > maxWeight {
-			return fmt.Errorf("client: node %s has the weight %d: want 0 to %d", node, weight, maxWeight)
+			return fmt.Errorf("client: node %s has weight %d: must be 0 to %d", node, weight, maxWeight)
 		}
 	}
 	if c.AttemptTimeout != 0 && c.AttemptTimeout < minAttemptTimeout {
-		return fmt.Errorf("client: attempt timeout %v: want at least %v", c.AttemptTimeout, minAttemptTimeout)
+		return fmt.Errorf("client: attempt timeout %v: must be at least %v", c.AttemptTimeout, minAttemptTimeout)
 	}
 	return nil
 }

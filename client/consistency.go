@@ -228,7 +228,7 @@ func (r *ReplicaConsistency) fetchDigest(ctx context.Context, c *Client, n *clus
 		r.Err = err
 	case resp.Behind:
 		r.Verdict, r.AppliedRevision = VerdictBehind, resp.AppliedRevision
-		r.Err = fmt.Errorf("has applied revision %d, its leader had applied %d", resp.AppliedRevision, revision)
+		r.Err = fmt.Errorf("has applied revision %d, but its leader had applied %d", resp.AppliedRevision, revision)
 	default:
 		n.ObserveHeader(resp.Header)
 		r.Verdict = VerdictSame // setVerdicts may change it

@@ -63,9 +63,9 @@ func addToNumber(value []byte, delta int64) (int64, error) {
 	n, err := strconv.ParseInt(strings.TrimSpace(string(value)), 10, 64)
 	switch {
 	case err != nil:
-		return 0, &explainedError{Kind: ErrNotNumber, Message: "the value is not a whole number of 64 bits"}
+		return 0, &explainedError{Kind: ErrNotNumber, Message: "the value is not a 64-bit integer"}
 	case delta > 0 && n > math.MaxInt64-delta, delta < 0 && n < math.MinInt64-delta:
-		return 0, &explainedError{Kind: ErrNotNumber, Message: fmt.Sprintf("the sum of %d and %d needs more than 64 bits", n, delta)}
+		return 0, &explainedError{Kind: ErrNotNumber, Message: fmt.Sprintf("the sum of %d and %d overflows 64 bits", n, delta)}
 	}
 	return n + delta, nil
 }

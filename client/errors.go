@@ -23,7 +23,7 @@ var (
 	// executed in the future.
 	ErrRequestExpired = errors.New("request expired")
 	// ErrAnswerLost means that the write was executed, but the previous version of the key is no longer available.
-	ErrAnswerLost = errors.New("write executed, its answer is lost")
+	ErrAnswerLost = errors.New("write executed, but its response was lost")
 	// ErrVoid means that the write was not executed and never will be, because Settle was called for it.
 	ErrVoid = errors.New("write is void")
 	// ErrUnavailable means that no node that can serve the request responded in time. The request had no effect.
@@ -50,7 +50,7 @@ var (
 	// ErrMessageTooLarge means that the request as a whole is too large.
 	ErrMessageTooLarge = fmt.Errorf("%w: message too large", ErrInvalid)
 	// ErrNotNumber means that the value is not an integer that Increment can add to. Nothing was written.
-	ErrNotNumber = errors.New("cannot be added to")
+	ErrNotNumber = errors.New("cannot increment")
 	// ErrTooManyKeys means that the range deletes and range compares of a transaction cover more than MaxTxnKeys keys.
 	// The request had no effect.
 	ErrTooManyKeys = errors.New("too many keys for a transaction")
@@ -65,16 +65,16 @@ var (
 	// ErrNotHeld means that the token neither holds the lock nor waits for it.
 	ErrNotHeld = errors.New("lock not held")
 	// ErrLockHeld means that a non-blocking request found the lock held.
-	ErrLockHeld = errors.New("lock is held by others")
+	ErrLockHeld = errors.New("lock is held by another client")
 	// ErrRefused means that the cluster cannot perform the operation in its current state. The message gives the reason
 	// and the remedy. The request had no effect.
 	ErrRefused = errors.New("refused")
 	// ErrQuota means that a prefix has reached its quota. The message names the prefix and explains how to raise the
 	// quota. Deletes still work. The request had no effect.
-	ErrQuota = errors.New("over quota")
+	ErrQuota = errors.New("quota exceeded")
 	// ErrUnauthenticated means that the credentials (Config.Token, TokenFile, or a certificate in TLSDir) are missing
 	// or invalid. The request had no effect.
-	ErrUnauthenticated = errors.New("not logged in")
+	ErrUnauthenticated = errors.New("not authenticated")
 	// ErrDenied means that the user lacks the permission named in the message. The request had no effect.
 	ErrDenied = errors.New("denied")
 	// ErrOnlySocket means that all endpoints are admin sockets, which serve only operations on users, roles and tokens.
@@ -84,7 +84,7 @@ var (
 	// each time.
 	ErrMixedClusters = cluster.ErrMixedClusters
 	// ErrInternal indicates a bug in kvd.
-	ErrInternal = errors.New("internal error of kvd")
+	ErrInternal = errors.New("internal kvd error")
 	// ErrClusterReplaced means that another cluster has replaced the client's. The client uses the new one from now on.
 	// The new cluster has not executed the operation, and does not know the old revisions, leases and tokens. The same
 	// applies if all nodes were rolled back to a snapshot.
@@ -99,17 +99,17 @@ var (
 	errNotLeader  = errors.New("node does not lead the shard")
 	errWrongShard = errors.New("shard does not own the key")
 	errStopping   = errors.New("node is stopping")
-	errDiskFailed = errors.New("disk of the node has failed")
-	errServerLate = errors.New("not done by the node in time")
-	errKeysLocked = errors.New("a transaction is in the way")
+	errDiskFailed = errors.New("node's disk has failed")
+	errServerLate = errors.New("request timed out on the node")
+	errKeysLocked = errors.New("blocked by a transaction")
 )
 
 // Errors in the results of CheckConsistency.
 var (
 	errNotCompared  = errors.New("not compared: the shard's leader did not return a revision")
 	errNoAddress    = fmt.Errorf("%w: the client address of the node is not known yet", ErrUnavailable)
-	errDataDiffers  = errors.New("its data differs from that of most replicas that were compared")
-	errStateDiffers = errors.New("its state besides the keys differs from that of most replicas at the same log index")
+	errDataDiffers  = errors.New("its data differs from the majority of the compared replicas")
+	errStateDiffers = errors.New("its non-key state differs from the majority of replicas at the same log index")
 )
 
 // Error is the error of an operation. errors.Is and errors.As find the cause in Err.
@@ -175,7 +175,7 @@ type CompactedError struct {
 
 // Error implements error.
 func (e *CompactedError) Error() string {
-	return fmt.Sprintf("%v: the oldest revision kept is %d", ErrCompacted, e.Oldest)
+	return fmt.Sprintf("%v: the oldest available revision is %d", ErrCompacted, e.Oldest)
 }
 
 // Is reports whether the target is ErrCompacted.

@@ -35,7 +35,7 @@ func Example() {
 func ExampleNew() {
 	_, err := client.New(client.Config{})
 	fmt.Println(err)
-	// Output: client: no endpoints: give the client address (HOST:PORT) of at least one node
+	// Output: client: no endpoints: specify the client address (HOST:PORT) of at least one node
 }
 
 // Count, even if others do so at the same time.

@@ -54,7 +54,7 @@ func (s *ShardStatus) leaderProblem() string {
 	case s.Named != "":
 		return fmt.Sprintf("shard %d: its leader %s is unreachable from this client", s.ID, s.Named)
 	case unreachable == len(s.Replicas):
-		return fmt.Sprintf("shard %d: all its nodes are unreachable; if they are lost for good, see 'kvctl recover'", s.ID)
+		return fmt.Sprintf("shard %d: all its nodes are unreachable; if they are permanently lost, see 'kvctl recover'", s.ID)
 	}
 	return fmt.Sprintf("shard %d has no leader", s.ID)
 }

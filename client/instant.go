@@ -144,7 +144,7 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 		if ctx.Err() != nil || r.TimeLeft() <= 0 {
 			r.LastErr = &explainedError{
 				Kind:    ErrUnavailable,
-				Message: "the keys are written too often to read them all as of one instant: allow more time, or use Snapshot",
+				Message: "the keys change too often to be read atomically: allow more time, or use Snapshot",
 			}
 			return r.TimeoutError()
 		}

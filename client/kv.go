@@ -115,7 +115,7 @@ func checkKeyValue(key string, value []byte) error {
 	}
 	switch {
 	case key == "":
-		return &explainedError{Kind: ErrKeyEmpty, Message: "a key has at least one byte"}
+		return &explainedError{Kind: ErrKeyEmpty, Message: "a key must be at least one byte long"}
 	case len(key) > MaxKeySize:
 		return tooLargeError(ErrKeyTooLarge, len(key), MaxKeySize)
 	case len(value) > longest:

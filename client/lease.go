@@ -126,7 +126,7 @@ func (c *Client) LeaseState(ctx context.Context, lease uint64) (LeaseInfo, error
 			return resp.GetHeader(), err
 		})
 	if err == nil && pb == nil {
-		err = &explainedError{Kind: ErrInternal, Message: "the node has answered without a lease"}
+		err = &explainedError{Kind: ErrInternal, Message: "the response contains no lease"}
 	}
 	var info LeaseInfo
 	if err == nil {

@@ -109,7 +109,7 @@ func (c *Client) executeLockOp(ctx context.Context, name string, op *kvdpb.LockO
 	op.Name = []byte(name)
 	res, err := c.cluster.Lock(ctx, op)
 	if err == nil && res.Lock == nil {
-		err = &explainedError{Kind: ErrInternal, Message: "the node has answered without a result"}
+		err = &explainedError{Kind: ErrInternal, Message: "the response contains no result"}
 	}
 	return res.Lock, err
 }
@@ -130,7 +130,7 @@ func (c *Client) ForceReleaseLock(ctx context.Context, name string, token uint64
 		})
 	}
 	if err != nil {
-		return 0, &Error{Op: "release lock by force", Key: name, Err: err}
+		return 0, &Error{Op: "force-release lock", Key: name, Err: err}
 	}
 	return released, nil
 }
@@ -152,7 +152,7 @@ func (c *Client) AwaitLock(ctx context.Context, name string, token uint64) error
 // ctx.Err().
 func (c *Client) AwaitLockEnd(ctx context.Context, name string, token uint64) error {
 	if _, err := c.awaitLock(ctx, &kvdpb.LockAwaitRequest{Name: []byte(name), Token: token, End: true}); err != nil {
-		return &Error{Op: "wait for the end of lock", Key: name, Err: err}
+		return &Error{Op: "wait for release of lock", Key: name, Err: err}
 	}
 	return nil
 }

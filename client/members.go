@@ -119,7 +119,7 @@ var wishStates = [...]kvdpb.Wish_State{
 func (c *Client) WishFor(ctx context.Context, w Wish, dryRun bool, nodes ...string) ([]Move, error) {
 	const op = "change nodes"
 	if int(w) >= len(wishStates) || len(nodes) == 0 {
-		return nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "give a valid Wish, and at least one node"}}
+		return nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "specify a valid Wish and at least one node"}}
 	}
 	var work []Move
 	err := c.askCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
@@ -185,5 +185,5 @@ func (c *Client) askCluster(
 
 var errEarlierNodes = &explainedError{
 	Kind:    ErrRefused,
-	Message: "the nodes that answer are of an earlier release that does not support this: upgrade them first",
+	Message: "the reachable nodes run an earlier release that does not support this operation: upgrade them first",
 }

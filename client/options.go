@@ -43,7 +43,7 @@ type getOptions struct {
 
 func (o *getOptions) check() error {
 	if o.Stale && o.AtRevision != 0 {
-		return &explainedError{Kind: ErrInvalid, Message: "a read at a revision cannot be stale: leave out Stale or the revision"}
+		return &explainedError{Kind: ErrInvalid, Message: "a read at a revision cannot be stale: omit Stale or the revision"}
 	}
 	return nil
 }

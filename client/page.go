@@ -134,7 +134,7 @@ func (t pageToken) encode(sum uint32) string {
 	return base64.RawURLEncoding.EncodeToString(b)
 }
 
-var errDamagedToken = &explainedError{Kind: ErrInvalid, Message: "damaged page token: give the one that RangePage returned, unchanged"}
+var errDamagedToken = &explainedError{Kind: ErrInvalid, Message: "invalid page token: pass the one returned by RangePage, unchanged"}
 
 // parsePageToken reads a token and checks that it belongs to the options.
 func parsePageToken(text string, sum uint32) (pageToken, error) {
@@ -147,7 +147,8 @@ func parsePageToken(text string, sum uint32) (pageToken, error) {
 		return pageToken{}, errDamagedToken
 	}
 	if binary.BigEndian.Uint32(b[1:]) != sum {
-		return pageToken{}, &explainedError{Kind: ErrInvalid, Message: "page token of another range: give the options of the page that returned it"}
+		return pageToken{}, &explainedError{Kind: ErrInvalid, Message: "the page token is for a different range: use the same options " +
+			"as for the previous page"}
 	}
 	b = b[5:]
 	size, n := binary.Uvarint(b)

@@ -50,7 +50,7 @@ type PolicyChange struct {
 func (c *Client) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool) (Policy, []Move, error) {
 	const op = "set policy"
 	if change.negative() {
-		return Policy{}, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "a policy has no negative numbers"}}
+		return Policy{}, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "policy values must not be negative"}}
 	}
 	req := &kvdpb.SetPolicyRequest{DryRun: dryRun, Change: &kvdpb.PolicyChange{
 		Replicas: optionalUint32(change.Replicas), HealAfterMs: healAfterMs(change.HealAfter), Steps: optionalUint32(change.Steps), Paused: change.Paused,
@@ -64,7 +64,7 @@ func (c *Client) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool
 		return resp.GetHeader(), err
 	})
 	if err == nil && change.AutoShards != nil && *change.AutoShards != resp.GetPolicy().GetAutoShards() {
-		const why = "the node is of an earlier release, and has ignored the setting for automatic shards: upgrade all nodes, then run `kvctl upgrade finish`"
+		const why = "the node runs an earlier release and ignored the auto-shards setting: upgrade all nodes, then run `kvctl upgrade finish`"
 		err = &Error{Op: op, Err: &explainedError{Kind: ErrRefused, Message: why}}
 	}
 	return newPolicy(resp.GetPolicy()), newMoves(resp.GetWork()), err

@@ -33,7 +33,7 @@ func (c *Client) Range(ctx context.Context, opts ...RangeOption) iter.Seq2[KeyVa
 
 func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(KeyValue) bool) error {
 	if o.pageToken != "" {
-		return &explainedError{Kind: ErrInvalid, Message: "a page token is for RangePage"}
+		return &explainedError{Kind: ErrInvalid, Message: "a page token is only valid with RangePage"}
 	}
 	s, err := c.scan(ctx, o, nil)
 	if err != nil {

@@ -78,7 +78,7 @@ func classifyNodeError(e *kvdpb.Error) (cluster.Decision, error) {
 		if !ok {
 			r = errorsByReason[kvdpb.Reason_REASON_INTERNAL]
 		}
-		return r.decision, &explainedError{Kind: r.err, Message: fmt.Sprintf("%s (reason %v is unknown to this client: update it)", e.Message, e.Reason)}
+		return r.decision, &explainedError{Kind: r.err, Message: fmt.Sprintf("%s (unknown reason %v: upgrade the client)", e.Message, e.Reason)}
 	}
 	switch e.Reason {
 	case kvdpb.Reason_REASON_CONDITION_FAILED:

@@ -107,8 +107,8 @@ func (c *Client) Recover(ctx context.Context, plan *RecoveryPlan) error {
 		if refused && mayHaveBegun {
 			err = &explainedError{
 				Kind: ErrUnavailable,
-				Message: fmt.Sprintf("the recovery may have begun: start the nodes that it keeps, and repeat it with the same plan. "+
-					"Make a new one only if they are lost, too (%v)", err),
+				Message: fmt.Sprintf("the recovery may have begun: start the surviving nodes and retry with the same plan. Create a new plan "+
+					"only if they are lost too (%v)", err),
 			}
 		}
 		if err == nil {
@@ -212,7 +212,7 @@ func (c *Client) askRecovery(ctx context.Context, n *cluster.Node, rpc func(cont
 		return err
 	})
 	if earlier {
-		return &explainedError{Kind: ErrRefused, Message: fmt.Sprintf("node %s is of an earlier release that does not support recovery: upgrade it first", n)}
+		return &explainedError{Kind: ErrRefused, Message: fmt.Sprintf("node %s runs an earlier release that does not support recovery: upgrade it first", n)}
 	}
 	return err
 }

@@ -25,7 +25,7 @@ type ShardChange struct {
 func (c *Client) SetShards(ctx context.Context, change ShardChange, dryRun bool) (added []uint32, work []Move, err error) {
 	const op = "change shards"
 	if change.Add < 0 || (change.Add == 0 && len(change.Remove) == 0 && !change.Rebalance) {
-		return nil, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "say what to add, to remove or to rebalance"}}
+		return nil, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "specify shards to add or remove, or request a rebalance"}}
 	}
 	req := &kvdpb.SetShardsRequest{
 		Add: uint32(min(change.Add, math.MaxInt32)), Remove: change.Remove, Rebalance: change.Rebalance, DryRun: dryRun,

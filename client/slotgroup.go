@@ -111,7 +111,7 @@ func (g slotGroup) backoff() time.Duration {
 }
 
 // errSlotsUnowned is the last error of a read that has run out of time while it followed moving slots.
-var errSlotsUnowned = &explainedError{Kind: ErrUnavailable, Message: "some slots are moving between shards, and neither owns them: try again"}
+var errSlotsUnowned = &explainedError{Kind: ErrUnavailable, Message: "some slots are moving between shards and have no owner yet: try again"}
 
 // awaitGroup waits for the backoff of a group. It fails at the deadline of ctx, or if there is none, once the slots have had no
 // owner for Config.Timeout.

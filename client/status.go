@@ -182,7 +182,7 @@ func (n *NodeStatus) merge(resp *kvdpb.NodeStatusResponse, used int) {
 	n.NotReady, n.Warnings, n.Slow = resp.NotReady, resp.Warnings, resp.Slow
 	n.FeatureLevel = int(resp.FeatureLevel)
 	if n.FeatureLevel < used {
-		n.NotReady = fmt.Sprintf("its program, %s, is too old for this cluster since its upgrade was finished: install the release of the other nodes", n.Version)
+		n.NotReady = fmt.Sprintf("its version, %s, is too old now that the cluster upgrade is finished: upgrade it to match the other nodes", n.Version)
 	}
 	n.AlivePeers = resp.AlivePeers
 	n.ClockOffset = time.Duration(resp.ClockOffsetMs) * time.Millisecond

@@ -82,21 +82,23 @@ func (tx *Tx) checkError(err error) error {
 		return err
 	}
 	text := err.Error() // only its text, so that errors.Is does not find an error that may be wrong
-	return &Error{Op: "transact", Err: fmt.Errorf("its function failed (%s), perhaps because of outdated reads, which could not be checked: %w", text, checkErr)}
+	return &Error{Op: "transact", Err: fmt.Errorf("the transaction function failed (%s), possibly because of stale reads, which "+
+		"could not be validated: %w", text, checkErr)}
 }
 
 // timeoutError returns the error of a transaction that ran out of time after the given number of attempts.
 func (tx *Tx) timeoutError(attempts int) error {
 	return &Error{
-		Op:  "transact",
-		Err: fmt.Errorf("%w: writes of others overtook %d attempts: %w", ErrConflict, attempts, cmp.Or(tx.ctx.Err(), context.DeadlineExceeded)),
+		Op: "transact",
+		Err: fmt.Errorf("%w: %d attempts conflicted with concurrent writes: %w",
+			ErrConflict, attempts, cmp.Or(tx.ctx.Err(), context.DeadlineExceeded)),
 	}
 }
 
 // checkActive returns an error if the function of the transaction has returned.
 func (tx *Tx) checkActive() error {
 	if tx.fnReturned {
-		return &explainedError{Kind: ErrInvalid, Message: "the function of the transaction has returned"}
+		return &explainedError{Kind: ErrInvalid, Message: "the transaction function has already returned"}
 	}
 	return nil
 }

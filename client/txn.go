@@ -135,7 +135,7 @@ func newUnchangedCompare(revision uint64, sp span, err error) Compare {
 func (c Compare) Exactly(n uint64) Compare {
 	u := c.pb.GetUnchanged()
 	if u == nil {
-		c.err = &explainedError{Kind: ErrInvalid, Message: "Count and Exactly are for IfNoneNewer: the compare is of one key"}
+		c.err = &explainedError{Kind: ErrInvalid, Message: "Count and Exactly apply only to IfNoneNewer, not to a single-key compare"}
 		return c
 	}
 	c.pb = &kvdpb.Compare{Key: c.pb.Key, Target: &kvdpb.Compare_Unchanged{Unchanged: &kvdpb.Unchanged{End: u.End, Since: u.Since, Count: &n}}}
@@ -195,10 +195,10 @@ func OpDelete(key string, opts ...DeleteOption) Op {
 // checkUnconditional returns err, or if that is nil, an error if the options have a condition or a fence.
 func (o *writeOptions) checkUnconditional(err error) error {
 	if err == nil && len(o.fences) > 0 {
-		return &explainedError{Kind: ErrInvalid, Message: "an operation of a transaction has no fence of its own: use Txn.Fences"}
+		return &explainedError{Kind: ErrInvalid, Message: "an operation in a transaction cannot have its own fence: use Txn.Fences"}
 	}
 	if err == nil && o.Conditional {
-		return &explainedError{Kind: ErrInvalid, Message: "an operation of a transaction has no condition of its own: use IfModRevision or IfMissing"}
+		return &explainedError{Kind: ErrInvalid, Message: "an operation in a transaction cannot have its own condition: use IfModRevision or IfMissing"}
 	}
 	return err
 }
@@ -237,7 +237,8 @@ func opRange(o rangeOptions, count bool) Op {
 	switch {
 	case err != nil:
 	case o.Stale || o.snapshot || o.AtRevision != 0 || o.pageToken != "" || o.info != nil:
-		err = &explainedError{Kind: ErrInvalid, Message: "a range of a transaction is read at its instant: leave out Stale, Snapshot, AtRevision, PageToken and Info"}
+		err = &explainedError{Kind: ErrInvalid, Message: "a range in a transaction is read at the transaction's revision: omit Stale, " +
+			"Snapshot, AtRevision, PageToken and Info"}
 	case o.limit < 0:
 		err = &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("limit %d is negative", o.limit)}
 	}
@@ -309,7 +310,7 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 		mayWait := req.Hold != 0 || !c.onOneShard(&t, w.Slot)
 		batched, err := c.cluster.Txn(ctx, era, w.Key, req, mayWait)
 		if err == nil && batched.Txn == nil {
-			err = &explainedError{Kind: ErrInternal, Message: "the node has answered a transaction without a result"}
+			err = &explainedError{Kind: ErrInternal, Message: "the transaction response contains no result"}
 		}
 		if err != nil {
 			return res, err

@@ -45,7 +45,7 @@ type SlowWatchError struct {
 
 // Error implements error.
 func (e *SlowWatchError) Error() string {
-	return fmt.Sprintf("%v: go on from revision %d", ErrSlowWatch, e.Revision+1)
+	return fmt.Sprintf("%v: resume from revision %d", ErrSlowWatch, e.Revision+1)
 }
 
 // Is reports whether the target is ErrSlowWatch.
@@ -229,11 +229,11 @@ func (o *watchOptions) check() error {
 	invalid := func(message string) error { return &explainedError{Kind: ErrInvalid, Message: message} }
 	switch {
 	case o.oneKey && (o.prefix != "" || o.from != "" || o.to != ""):
-		return invalid("give either a key or a prefix or range")
+		return invalid("specify either a key, or a prefix or range")
 	case o.includeInitial && o.fromRevision != 0:
-		return invalid("Initial reads the current keys: leave out Initial or FromRevision")
+		return invalid("Initial reads the current keys and cannot be combined with FromRevision")
 	case !o.includePuts && !o.includeDeletes:
-		return invalid("PutsOnly and DeletesOnly exclude each other")
+		return invalid("PutsOnly and DeletesOnly are mutually exclusive")
 	case o.progressInterval < 0 || o.bufferBytes < 0:
 		return invalid("negative progress interval or buffer")
 	case o.oneKey:
@@ -241,7 +241,7 @@ func (o *watchOptions) check() error {
 	}
 	sp := o.span()
 	if sp.empty() {
-		return invalid("no key lies in the range")
+		return invalid("the range is empty")
 	}
 	return checkSpan(sp)
 }

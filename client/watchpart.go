@@ -175,7 +175,7 @@ func (p *watchPart) checkOverload(failed *cluster.Outcome, begun bool) {
 		failed.Decision = cluster.Final
 	default:
 		if _, ok := p.watcher.client.streams.warnings.Allow(now, cfg.Timeout); ok {
-			cfg.Logger.Warn("watches get no events, because a node refuses to continue them", "shard", p.shard.ID, "err", failed.Err)
+			cfg.Logger.Warn("watches are stalled because a node rejected the request to resume them", "shard", p.shard.ID, "error", failed.Err)
 		}
 	}
 }

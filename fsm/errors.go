@@ -7,7 +7,7 @@ var (
 	ErrFormat = errors.New("not a log entry of a known format")
 
 	// ErrChecksum means that a log entry was damaged after it was written.
-	ErrChecksum = errors.New("log entry is damaged: checksum mismatch")
+	ErrChecksum = errors.New("log entry is corrupt: checksum mismatch")
 
 	// ErrNewerVersion means that a log entry has an operation or a field that this version does not know.
 	ErrNewerVersion = errors.New("log entry needs a newer version of kvd")

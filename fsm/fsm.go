@@ -174,7 +174,7 @@ func (f *FSM) load() {
 		f.fail(fmt.Errorf("load revision ages: %w", err))
 	}
 	if err := f.unowned.load(f.store.Records(store.System)); err != nil {
-		f.fail(fmt.Errorf("load records of slots that move: %w", err))
+		f.fail(fmt.Errorf("load records of moving slots: %w", err))
 	}
 	if len(f.historyHolds.holdsByID) > 0 {
 		f.cfg.OnHistoryHold()
@@ -268,7 +268,7 @@ func (f *FSM) fail(err error) {
 		return
 	}
 	f.failure = err
-	f.cfg.Logger.Error("state machine stops", "error", err)
+	f.cfg.Logger.Error("state machine stopped", "error", err)
 	if f.cfg.OnFailure != nil {
 		f.cfg.OnFailure(err)
 	}

@@ -23,16 +23,16 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 	shard := []string{"shard"}
 	m := &Metrics{
 		entries: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_fsm_entries_total", Help: "Log entries applied, void ones included."}, shard),
+			Name: "kvd_fsm_entries_total", Help: "Log entries applied, including void entries."}, shard),
 		commands: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_fsm_commands_total", Help: "Commands executed or answered from a record."}, shard),
+			Name: "kvd_fsm_commands_total", Help: "Commands executed or served from a deduplication record."}, shard),
 		txns: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_fsm_txns_total", Help: "Transactions executed that the shard decides, by branch: then, or else, where a compare did not hold."},
+			Name: "kvd_fsm_txns_total", Help: "Executed transactions that this shard coordinated, by branch: then, or else if a compare failed."},
 			[]string{"shard", "branch"}),
 		voidEntries: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_fsm_void_entries_total", Help: "Log entries that did nothing, by reason."}, []string{"shard", "reason"}),
+			Name: "kvd_fsm_void_entries_total", Help: "Log entries that had no effect, by reason."}, []string{"shard", "reason"}),
 		dedupeRecords: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "kvd_fsm_dedupe_records", Help: "Outcomes and acknowledgements remembered for exactly-once."}, shard),
+			Name: "kvd_fsm_dedupe_records", Help: "Outcomes and acknowledgements retained to deduplicate retries."}, shard),
 		applySeconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "kvd_fsm_apply_seconds", Help: "Time to apply a batch of log entries.",
 			Buckets: prometheus.ExponentialBuckets(10e-6, 3, 12)}, shard),

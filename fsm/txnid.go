@@ -35,7 +35,7 @@ func (id TxnID) String() string {
 func ParseTxnID(s string) (id TxnID, err error) {
 	_, err = fmt.Sscanf(s, "%d-%d-%d-%d", &id.AnchorShard, &id.Term, &id.Seq, &id.AnchorSlot)
 	if err != nil || id.String() != s {
-		return TxnID{}, fmt.Errorf("%q is not a transaction id, such as 3-17-42-9001", s)
+		return TxnID{}, fmt.Errorf("invalid transaction ID %q: expected an ID such as 3-17-42-9001", s)
 	}
 	return id, nil
 }

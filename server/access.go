@@ -32,7 +32,7 @@ func (s *accessService) WhoAmI(ctx context.Context, req *kvdpb.WhoAmIRequest) (*
 	}
 	resp := &kvdpb.WhoAmIResponse{User: c.name(), Credential: c.credential(), Rights: rules.RightsMode(), Tls: l.overTLS, ReadOnly: rules.ReadOnly()}
 	if noUser {
-		resp.Credential = fmt.Sprintf("the certificate of %v, which is no login", l.certificateIdentity)
+		resp.Credential = fmt.Sprintf("the certificate of %v, which does not identify a user", l.certificateIdentity)
 	}
 	if c.hasLogin() || rules.RightsMode() != kvdpb.AccessState_RIGHTS_ON {
 		if err := s.admitRequest(unrestrictedCaller.requireLoginUnlessObserving(), req.Header); err != nil { // authorized by the authenticator

@@ -102,7 +102,7 @@ func TestFirstAndLastAdministrator(t *testing.T) {
 
 	on := setRightsRequest(kvdpb.AccessState_RIGHTS_ON)
 	_, err = socket.ChangeAccess(testContext(t), on)
-	if e := wantReason(t, err, kvdpb.Reason_REASON_REFUSED); !strings.Contains(e.GetMessage(), "locks himself out") {
+	if e := wantReason(t, err, kvdpb.Reason_REASON_REFUSED); !strings.Contains(e.GetMessage(), "to prevent a lockout") {
 		t.Errorf("error %v", err)
 	}
 	if _, err := port.ChangeAccess(contextWithToken(t, made.Token), on); err != nil {
@@ -196,7 +196,7 @@ func TestChangeWithoutMajority(t *testing.T) {
 		c.StopNode("n2")
 		eventually(t, func() error {
 			_, err := admin.ChangeAccess(testContext(t), addUserRequest(&kvdpb.UserChange{Name: "late"}))
-			if e := errorDetail(err); e.GetReason() != kvdpb.Reason_REASON_UNAVAILABLE || !strings.Contains(e.Message, "majority") {
+			if e := errorDetail(err); e.GetReason() != kvdpb.Reason_REASON_UNAVAILABLE || !strings.Contains(e.Message, "requires a quorum") {
 				return errors.Join(errNotYet, err)
 			}
 			return nil
@@ -230,8 +230,8 @@ func TestAdminSocketPath(t *testing.T) {
 		{"a", path("stale"), ""},
 		{"b", path("new/socket"), ""},
 		{"c", path("living"), "in use by another process"},
-		{"d", path("file"), "is no socket"},
-		{"e", path(long), "at most"},
+		{"d", path("file"), "is not a socket"},
+		{"e", path(long), "the limit for a Unix socket"},
 		{long, path(long + "/admin.sock"), ""}, // the default path: the node starts without the socket
 	} {
 		cfg := singleNodeConfig(path(c.dataDir))
@@ -280,7 +280,7 @@ func TestDisabledUserKeepsLocks(t *testing.T) {
 	changed, err := socket.ChangeAccess(testContext(t), &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{
 		What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{Name: "cart", Disabled: &disabled}},
 	}})
-	const want = "the leases of cart end within 1m0s: 1, with the locks shop/open. `kvctl lease revoke "
+	const want = "leases held by cart, expiring within 1m0s: 1, with the locks shop/open. Run `kvctl lease revoke "
 	if err != nil || len(changed.Notes) != 1 || !strings.HasPrefix(changed.Notes[0], want) {
 		t.Errorf("%v, error %v, want the note %q", changed, err, want)
 	}

@@ -45,7 +45,7 @@ func (s *accessService) ChangeAccess(ctx context.Context, req *kvdpb.ChangeAcces
 
 func (s *accessService) changeAccess(ctx context.Context, req *kvdpb.ChangeAccessRequest) (*kvdpb.ChangeAccessResponse, error) {
 	if req.Change == nil {
-		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "the request has no change")
+		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "the request specifies no change")
 	}
 	if err := checkQuotaLevel(req.Change, s.featureLevel()); err != nil {
 		return nil, err
@@ -89,8 +89,8 @@ func (s *accessService) authorizeChange(ctx context.Context, change *kvdpb.Acces
 	if l.socketUser != "" {
 		if change.GetRights() == kvdpb.AccessState_RIGHTS_ON {
 			return "", apiErrorf(kvdpb.Reason_REASON_REFUSED,
-				"rights are turned on by an administrator who has logged in, and not by the socket, so that nobody locks himself out: "+
-					"take --endpoints HOST:PORT and a token or certificate of an administrator")
+				"authentication cannot be enabled through the admin socket, to prevent a lockout: use --endpoints HOST:PORT with an "+
+					"administrator's token or certificate")
 		}
 		return "the socket (" + l.socketUser + ")", nil
 	}
@@ -112,19 +112,19 @@ func (s *accessService) authorizeChange(ctx context.Context, change *kvdpb.Acces
 	case isTLS && !rules.HasAdministrator(): // there may be no users yet
 		if tls.Tls != kvdpb.AccessState_TLS_REQUIRE && !l.hasCertificate() {
 			return "", apiErrorf(kvdpb.Reason_REASON_DENIED,
-				"whoever reaches the nodes could pose as one of them without TLS: come with a certificate of this cluster (--tls-dir), "+
-					"or by the socket of a node: `kvctl --endpoints unix:DATA_DIR/admin.sock`")
+				"without TLS, anyone who can reach the nodes could impersonate one: connect with a certificate from this cluster "+
+					"(--tls-dir), or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`")
 		}
 		return cmp.Or(c.name(), l.certificateIdentity.String()), nil
 	case c.loginErr != nil:
 		return "", c.loginErr
 	case !c.user.HasClusterGrant(kvdpb.Grant_KIND_ADMIN):
-		return "", apiErrorf(kvdpb.Reason_REASON_DENIED, "%s may not change users and rights, also while rights are off: log in as an administrator, "+
-			"or go by the socket of a node: `kvctl --endpoints unix:DATA_DIR/admin.sock`", c.user.Name)
+		return "", apiErrorf(kvdpb.Reason_REASON_DENIED, "%s may not change users or permissions, even while authentication is "+
+			"disabled: authenticate as an administrator, or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", c.user.Name)
 	}
 	if change.GetRights() == kvdpb.AccessState_RIGHTS_ON && c.credential() == "" {
 		return "", apiErrorf(kvdpb.Reason_REASON_REFUSED,
-			"rights are turned on by an administrator who has logged in with a token or certificate, so that nobody locks himself out")
+			"to prevent a lockout, only an administrator can enable authentication: use an administrator's token or certificate")
 	}
 	if c.credential() == "" {
 		return c.name(), nil
@@ -157,7 +157,8 @@ func prepareChange(asked *kvdpb.AccessChange) (*kvdpb.AccessChange, createdToken
 		return nil, createdToken{}, fmt.Errorf("encode the change: %w", err)
 	}
 	if id, ok := access.FindTokenID(whole); ok {
-		return nil, createdToken{}, apiErrorf(kvdpb.Reason_REASON_INVALID, "the request has the token %s where others can read it: revoke that token", id)
+		return nil, createdToken{}, apiErrorf(kvdpb.Reason_REASON_INVALID,
+			"the request exposes token %s in a field that other users can read: revoke that token", id)
 	}
 	t := change.GetAddToken()
 	if u := change.GetUser(); u != nil {
@@ -177,10 +178,10 @@ func prepareChange(asked *kvdpb.AccessChange) (*kvdpb.AccessChange, createdToken
 func (s *accessService) sendChange(ctx context.Context, by string, change *kvdpb.AccessChange) (*peerpb.AccessReply, error) {
 	for sent := false; ; sent = true {
 		if !s.awaitMetaLeader(ctx) {
-			why := fmt.Sprintf("users and rights need a majority of the nodes, and %s finds no leader among them: "+
-				"start the others, or see `kvctl recover` if they are lost", s.nodeName)
+			why := fmt.Sprintf("managing users and permissions requires a quorum, and %s cannot find a leader: start the other nodes, or "+
+				"see `kvctl recover` if they are permanently lost", s.nodeName)
 			if sent {
-				return nil, apiErrorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been made, or may be made yet: %s", why)
+				return nil, apiErrorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been applied, or may still be applied: %s", why)
 			}
 			return nil, apiErrorf(kvdpb.Reason_REASON_UNAVAILABLE, "nothing was changed: %s", why)
 		}
@@ -192,7 +193,7 @@ func (s *accessService) sendChange(ctx context.Context, by string, change *kvdpb
 		case err == nil, errors.Is(err, shard.ErrRefused), !unanswered:
 			return reply, err
 		case ctx.Err() != nil:
-			return nil, apiErrorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been made, or may be made yet: %v", err)
+			return nil, apiErrorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been applied, or may still be applied: %v", err)
 		}
 	}
 }
@@ -249,7 +250,7 @@ func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.
 		}
 	}
 	if len(unseen) > 0 {
-		notes = append(notes, fmt.Sprintf("%s may have leases and locks on shards %s, where %s did not look because it has no replicas of them",
+		notes = append(notes, fmt.Sprintf("%s may have leases and locks on shards %s, which %s did not check because it has no replicas of them",
 			name, strings.Join(unseen, ", "), s.nodeName))
 	}
 	var leases []lock.LeaseInfo
@@ -275,12 +276,12 @@ func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.
 			}
 		}
 	}
-	note := fmt.Sprintf("the leases of %s end within %s: %d", name, time.Duration(longest.TTLMs)*time.Millisecond, len(leases))
+	note := fmt.Sprintf("leases held by %s, expiring within %s: %d", name, time.Duration(longest.TTLMs)*time.Millisecond, len(leases))
 	if more := len(locks) - maxShownLocks; more > 0 {
 		locks = append(locks[:maxShownLocks], fmt.Sprintf("%d more", more))
 	}
 	if len(locks) > 0 {
 		note += ", with the locks " + strings.Join(locks, ", ")
 	}
-	return append([]string{note + fmt.Sprintf(". `kvctl lease revoke %x` ends the longest one now", longest.ID)}, notes...)
+	return append([]string{note + fmt.Sprintf(". Run `kvctl lease revoke %x` to revoke the longest one now", longest.ID)}, notes...)
 }

@@ -35,7 +35,7 @@ func (s *clusterService) SetWish(ctx context.Context, req *kvdpb.SetWishRequest)
 	ctx, cancel, err := s.beginRequest(ctx, s.caller(ctx).requireOperate(), req.Header)
 	defer cancel()
 	if err == nil && len(req.Nodes) == 0 {
-		err = apiErrorf(kvdpb.Reason_REASON_INVALID, "the request names no node")
+		err = apiErrorf(kvdpb.Reason_REASON_INVALID, "the request specifies no node")
 	}
 	var work []*kvdpb.OpenWork
 	if err == nil {

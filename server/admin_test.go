@@ -98,7 +98,7 @@ func TestDrainNodeAndSetPolicy(t *testing.T) {
 // may all have been replaced.
 func TestNodesOfOtherCluster(t *testing.T) {
 	t.Parallel()
-	for nodes, advice := range map[int]string{1: "start it with an empty data directory", 3: "correct the flag: name nodes of its cluster"} {
+	for nodes, advice := range map[int]string{1: "start this node with an empty data directory", 3: "fix the flag to list nodes of this node's cluster"} {
 		c := startCluster(t, nodes)
 		c.stop("n1")
 		own := c.peers["n1"]
@@ -114,7 +114,7 @@ func TestNodesOfOtherCluster(t *testing.T) {
 			}
 			return err
 		})
-		if !strings.Contains(body, "not in a cluster with n8") || !strings.Contains(body, advice) {
+		if !strings.Contains(body, "not in the same cluster as n8") || !strings.Contains(body, advice) {
 			t.Errorf("in a cluster of %d /readyz says %q", nodes, body)
 		}
 	}

@@ -33,7 +33,8 @@ func (c Config) adminSocketIsDefault() bool {
 
 func (c Config) validateAdminSocket() error {
 	if n := len(c.AdminSocket); n > maxSocketPath && !c.adminSocketIsDefault() {
-		return configErrorf(adminSocketFlag, "the path has %d bytes, and a Unix socket has at most %d: choose a shorter one", n, maxSocketPath)
+		return configErrorf(adminSocketFlag, "the path is %d bytes long, but the limit for a Unix socket is %d: choose a shorter one",
+			n, maxSocketPath)
 	}
 	return nil
 }
@@ -46,7 +47,7 @@ func (n *Node) listenAdmin() (net.Listener, error) {
 	}
 	l, err := n.cfg.Listen("unix", path)
 	if err != nil && n.cfg.adminSocketIsDefault() {
-		n.log.Warn("there is no socket for administrators: name another path with --"+adminSocketFlag, "path", path, "error", err)
+		n.log.Warn("admin socket is unavailable: choose another path with --"+adminSocketFlag, "path", path, "error", err)
 		return nil, nil
 	}
 	return l, err
@@ -63,7 +64,7 @@ func openListener(network, addr string) (net.Listener, error) {
 
 func listenSocket(ctx context.Context, path string) (net.Listener, error) {
 	if len(path) > maxSocketPath {
-		return nil, configErrorf(adminSocketFlag, "the path has %d bytes, and a Unix socket has at most %d", len(path), maxSocketPath)
+		return nil, configErrorf(adminSocketFlag, "the path is %d bytes long, but the limit for a Unix socket is %d", len(path), maxSocketPath)
 	}
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, &PortError{adminSocketFlag, path, err}
@@ -95,7 +96,7 @@ func removeStaleSocket(ctx context.Context, path string) error {
 		return &PortError{adminSocketFlag, path, err}
 	}
 	if info.Mode().Type() != fs.ModeSocket {
-		return configErrorf(adminSocketFlag, "%s is there, and is no socket: choose another path", path)
+		return configErrorf(adminSocketFlag, "%s exists and is not a socket: choose another path", path)
 	}
 	conn, err := (&net.Dialer{Timeout: time.Second}).DialContext(ctx, "unix", path)
 	if err == nil {

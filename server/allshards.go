@@ -185,10 +185,12 @@ func (s *service) allShardLoadForTop(c *caller) (all []*kvdpb.AllShardLoad) {
 // permissions of the caller.
 func (s *service) allShardMetricsFor(c *caller) prometheus.Gatherer {
 	requests := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "kvd_all_shard_requests_total", Help: "Ranges and deletes that went to all shards because their prefix has no tag. Sum over all nodes.",
+		Name: "kvd_all_shard_requests_total", Help: "Range reads and deletes sent to all shards because their prefix has no tag. Sum " +
+			"across nodes for the cluster total.",
 	}, []string{"op", "prefix"})
 	watches := prometheus.NewGaugeVec(prometheus.GaugeOpts{
-		Name: "kvd_all_shard_watches", Help: "Open watches on all shards, whose prefix has no tag. Sum over all nodes.",
+		Name: "kvd_all_shard_watches", Help: "Open watches that span all shards because their prefix has no tag. Sum across nodes " +
+			"for the cluster total.",
 	}, []string{"prefix"})
 	for name, load := range s.allShardLoadFor(c) {
 		label := "(others)"

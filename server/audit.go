@@ -84,7 +84,7 @@ func (a *auditor) logChange(ctx context.Context, e *audit.Entry, resp *kvdpb.Cha
 	ctx, cancel := context.WithTimeout(ctx, rightsChangeLogTimeout)
 	defer cancel()
 	if err := a.log.AddAndWait(ctx, e); err != nil {
-		resp.Notes = append(resp.Notes, fmt.Sprintf("the node's audit log may lack this change: %v", err))
+		resp.Notes = append(resp.Notes, fmt.Sprintf("this change may be missing from the node's audit log: %v", err))
 	}
 }
 

@@ -93,7 +93,7 @@ func (c *caller) authorizeLock(ctx context.Context, op *kvdpb.LockOp, r *shard.R
 		return nil
 	}
 	return c.enforce(apiErrorf(kvdpb.Reason_REASON_DENIED,
-		"%s may not release or change the lock %q of another user, which requires the role operate", c.name(), op.Name))
+		"%s may not release or change lock %q, which another user holds: this requires the operate role", c.name(), op.Name))
 }
 
 // writeDenial returns why the caller may not write a key and, if prev is set, read its previous value. The result is

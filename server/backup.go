@@ -32,7 +32,7 @@ const maxRestoreAhead = 24 * time.Hour
 // maxClockSkew is how far ahead the clock of the node that issued a revision may be.
 const maxClockSkew = time.Minute
 
-var errUpgradeUnfinished = apiErrorf(kvdpb.Reason_REASON_REFUSED, "not all nodes may be able to do this: run `kvctl upgrade finish` first")
+var errUpgradeUnfinished = apiErrorf(kvdpb.Reason_REASON_REFUSED, "some nodes may not support this operation: run `kvctl upgrade finish` first")
 
 // routeRequest returns the replica for a request of this service. It refuses the request if the cluster's feature level
 // is below level.Backups, because not all nodes may understand it.
@@ -61,9 +61,10 @@ func (s *backupService) HoldHistory(ctx context.Context, req *kvdpb.HoldHistoryR
 	switch {
 	case err != nil:
 	case req.Id == 0:
-		err = apiErrorf(kvdpb.Reason_REASON_INVALID, "the hold has no id")
+		err = apiErrorf(kvdpb.Reason_REASON_INVALID, "a history hold requires an ID")
 	case req.TtlMs > uint64(maxHistoryHold.Milliseconds()):
-		err = apiErrorf(kvdpb.Reason_REASON_INVALID, "history may be held for %v at a time: renew the hold", maxHistoryHold)
+		err = apiErrorf(kvdpb.Reason_REASON_INVALID, "history can be held for at most %v at a time: renew the hold to keep it longer",
+			maxHistoryHold)
 	}
 	if err != nil {
 		return nil, s.statusError(err, r)
@@ -90,7 +91,7 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 	case (r.Store().Stats().Keys > 0 || r.Leases().Len() > 0) && r.Store().State().Slots.Len() > 0: // a closed shard owns no slots
 		err = outcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.ShardNotEmpty})
 	case req.Above > s.shardNode.Clock().Now()+revision.FromDuration(maxRestoreAhead):
-		err = apiErrorf(kvdpb.Reason_REASON_INVALID, "the revision %d lies more than %v ahead: is a clock wrong?", req.Above, maxRestoreAhead)
+		err = apiErrorf(kvdpb.Reason_REASON_INVALID, "revision %d is more than %v in the future: check the clocks", req.Above, maxRestoreAhead)
 	}
 	if err != nil {
 		return nil, s.statusError(err, r)

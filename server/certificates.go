@@ -29,7 +29,7 @@ func openCertificates(cfg Config) (*secure.Source, error) {
 	read, field := secure.DirReader(cfg.TLSDir), "tls-dir"
 	switch {
 	case len(cfg.CertificateHosts) > 0 && cfg.ClusterKeyFile == "":
-		return nil, configErrorf("certificate-hosts", "it is for nodes with --cluster-key-file: for others, 'kvctl cert create-node' takes the hosts")
+		return nil, configErrorf("certificate-hosts", "requires --cluster-key-file: otherwise, pass the hosts to 'kvctl cert create-node'")
 	case cfg.TLSDir == "" && cfg.ClusterKeyFile == "":
 		return nil, nil
 	case cfg.TLSDir == "":
@@ -43,11 +43,12 @@ func openCertificates(cfg Config) (*secure.Source, error) {
 	if !ok || !errors.Is(err, fs.ErrNotExist) {
 		return nil, configErrorf(field, "%v", err)
 	}
-	next := "make one with 'kvctl cert create-key FILE', and give all nodes the same"
+	next := "create one with 'kvctl cert create-key FILE' and copy it to every node"
 	if cfg.TLSDir != "" {
-		next = fmt.Sprintf("`%s` makes a folder for this node", shell.Command("kvctl cert create-node", append([]string{cfg.Name}, cfg.hosts()...)...))
+		next = fmt.Sprintf("run `%s` to create this node's certificate directory",
+			shell.Command("kvctl cert create-node", append([]string{cfg.Name}, cfg.hosts()...)...))
 	}
-	return nil, configErrorf(field, "there is no %s: %s", missing.Path, next)
+	return nil, configErrorf(field, "%s does not exist: %s", missing.Path, next)
 }
 
 // hosts returns the names and addresses at which clients and nodes reach this node. In Kubernetes, these include the name of
@@ -138,18 +139,18 @@ func (n *Node) closeCertificates() {
 	}
 }
 
-// Reload reads the certificates again, and reopens the audit log, as on SIGHUP. If new files cannot be used, the node keeps
-// what it has, and reports the reason in its log and in the error.
+// Reload reloads the certificates and reopens the audit log, as SIGHUP does. If the new files are unusable, the node
+// keeps the previous ones, logs the error and returns it.
 func (n *Node) Reload() error {
 	err := n.auditLog.Load().Reopen()
 	if n.certificates != nil {
 		err = errors.Join(err, n.certificates.Reload())
 	}
 	if err != nil {
-		n.log.Error("the node keeps what it had", "node", n.cfg.Name, "error", err)
+		n.log.Error("reload failed; keeping the previous configuration", "node", n.cfg.Name, "error", err)
 		return fmt.Errorf("reload node %s: %w", n.cfg.Name, err)
 	}
-	n.log.Info("node has read its files again", "node", n.cfg.Name)
+	n.log.Info("reload complete", "node", n.cfg.Name)
 	return nil
 }
 
@@ -160,10 +161,11 @@ func (n *Node) registerCertificateMetrics() error {
 	}
 	return errors.Join(
 		n.cfg.Registry.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "kvd_certificate_expires_seconds", Help: "How long the node's certificate is still valid.",
+			Name: "kvd_certificate_expires_seconds", Help: "Time until the node's certificate expires.",
 		}, func() float64 { return n.certificates.Expires().Sub(n.cfg.WallClock()).Seconds() })),
 		n.cfg.Registry.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "kvd_certificate_warning", Help: "1 if the node's certificates need care: they end soon, or newer ones cannot be used.",
+			Name: "kvd_certificate_warning", Help: "1 if the node's certificates need attention: they expire soon, or their " +
+				"replacements cannot be used.",
 		}, func() float64 {
 			if n.certificates.Warning() != nil {
 				return 1
@@ -190,7 +192,7 @@ func (n *Node) clusterKeyWarning() error {
 	}
 	const others = 0o007
 	if info, err := os.Stat(name); err == nil && info.Mode().Perm()&others != 0 {
-		return fmt.Errorf("every user of this machine can read %s, and pose as any node and user with it: %s", name, shell.Command("chmod o=", name))
+		return fmt.Errorf("any local user can read %s and use it to impersonate any node or user: %s", name, shell.Command("chmod o=", name))
 	}
 	return nil
 }
@@ -213,12 +215,12 @@ func (n *Node) openAccessWarning() error {
 }
 
 var (
-	errNoCertificates = errors.New("whoever reaches the ports of this node can read and change everything: give it certificates with --tls-dir, " +
-		"or all nodes a common secret with --cluster-key-file, or say with --insecure that its network is trusted")
-	errPlaintextAccepted = errors.New("this cluster still lets in callers without TLS: end that with 'kvctl tls require' once all clients have it")
-	errNoLogin           = errors.New("whoever reaches the client port can read and change everything, also without a certificate: make an administrator with " +
-		"'kvctl --endpoints unix:DATA_DIR/admin.sock user add NAME --role admin --token', then 'kvctl auth on' with that token; " +
-		"or say with --insecure that its network is trusted")
+	errNoCertificates = errors.New("anyone who can reach this node's ports can read and modify all data: enable TLS with --tls-dir " +
+		"or a shared --cluster-key-file, or pass --insecure if the network is trusted")
+	errPlaintextAccepted = errors.New("this cluster still accepts plaintext connections: run 'kvctl tls require' once all clients use TLS")
+	errNoLogin           = errors.New("anyone who can reach the client port can read and modify all data, even without a " +
+		"certificate: create an administrator with 'kvctl --endpoints unix:DATA_DIR/admin.sock user add NAME --role admin --token', " +
+		"then run 'kvctl auth on' with that token; or pass --insecure if the network is trusted")
 )
 
 // isReachableByOthers reports whether other machines may reach an address.

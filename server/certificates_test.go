@@ -131,11 +131,11 @@ func TestTLSRequired(t *testing.T) {
 	}
 	defer n.Close(t.Context())
 	eventually(t, n.Ready)
-	if err := callClientPort(t, n.ClientAddr(), grpctls.ClientCredentials(nil)); err == nil || !strings.Contains(err.Error(), "it wants TLS") {
+	if err := callClientPort(t, n.ClientAddr(), grpctls.ClientCredentials(nil)); err == nil || !strings.Contains(err.Error(), "the node requires TLS") {
 		t.Errorf("plaintext: %v", err)
 	}
 	for path, want := range map[string]string{
-		"/livez": "ok\n", "/readyz": "ok\n", "/version": "wants TLS", "/metrics": "wants TLS", "/debug/pprof/cmdline": "wants TLS",
+		"/livez": "ok\n", "/readyz": "ok\n", "/version": "requires TLS", "/metrics": "requires TLS", "/debug/pprof/cmdline": "requires TLS",
 	} {
 		if got := fetchNodePage(t, n, path); !strings.Contains(got, want) {
 			t.Errorf("%s without TLS: %.200q, want %q", path, got, want)
@@ -164,12 +164,12 @@ func TestBadCertificates(t *testing.T) {
 	}{
 		{other, "", []string{"--certificate-hosts", "--cluster-key-file"}, []string{"db1"}},
 		{"", short, []string{"--certificate-hosts", "db1:7400", "without a port"}, []string{"db1:7400"}},
-		{"/does/not/exist", "", []string{"--tls-dir", "no /does/not/exist:", "kvctl cert create-node n1 127.0.0.1"}, nil},
+		{"/does/not/exist", "", []string{"--tls-dir", "/does/not/exist does not exist:", "kvctl cert create-node n1 127.0.0.1"}, nil},
 		{other, "", []string{"--tls-dir", other, "node n2", "this is node n1", "kvctl cert create-node"}, nil},
-		{half, "", []string{"--tls-dir", half, "do not fit together"}, nil},
+		{half, "", []string{"--tls-dir", half, "do not match"}, nil},
 		{"", "/does/not/exist", []string{"--cluster-key-file", "/does/not/exist"}, nil},
 		{"", short, []string{"--cluster-key-file", short, "6 characters"}, nil},
-		{other, short, []string{"--cluster-key-file", "leave one of them out"}, nil},
+		{other, short, []string{"--cluster-key-file", "use one or the other"}, nil},
 	} {
 		cfg := newCluster(t, 1).config("n1")
 		cfg.TLSDir, cfg.ClusterKeyFile, cfg.CertificateHosts = c.dir, c.key, c.hosts
@@ -284,11 +284,11 @@ func TestUnusableNewCertificatesWarn(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(cfg.TLSDir, secure.KeyFile), sign(now).Key, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := n.Reload(); err == nil || !strings.Contains(err.Error(), "do not fit together") {
+	if err := n.Reload(); err == nil || !strings.Contains(err.Error(), "do not match") {
 		t.Errorf("reload with a foreign key: %v", err)
 	}
 	if ready, metrics := fetchNodePage(t, n, "/readyz"), fetchNodePage(t, n, "/metrics"); !strings.HasPrefix(ready,
-		"ok\nwarning: new certificates are not taken") ||
+		"ok\nwarning: rejected the new certificates") ||
 		!strings.Contains(metrics, "\nkvd_certificate_warning 1\n") {
 		t.Errorf("with a foreign key: /readyz is %q, metrics:\n%s", ready, metrics)
 	}

@@ -10,7 +10,7 @@ import (
 func checkKey(key []byte) error {
 	switch {
 	case len(key) == 0:
-		return apiErrorf(kvdpb.Reason_REASON_KEY_EMPTY, "the key is empty: a key has 1 to %d bytes", MaxKeyBytes)
+		return apiErrorf(kvdpb.Reason_REASON_KEY_EMPTY, "the key is empty: keys must be 1 to %d bytes long", MaxKeyBytes)
 	case len(key) > MaxKeyBytes:
 		return tooLargeError(kvdpb.Reason_REASON_KEY_TOO_LARGE, "key", len(key), MaxKeyBytes)
 	default:
@@ -20,7 +20,7 @@ func checkKey(key []byte) error {
 
 // tooLargeError returns the error for something with more bytes than its limit.
 func tooLargeError(reason kvdpb.Reason, what string, size, limit int) error {
-	e := apiErrorf(reason, "the %s has %d bytes: the limit is %d bytes", what, size, limit)
+	e := apiErrorf(reason, "the %s is %d bytes: the limit is %d bytes", what, size, limit)
 	e.pb.Limit = uint64(limit)
 	return e
 }
@@ -61,7 +61,7 @@ func checkWrite(op *kvdpb.WriteOp, featureLevel uint32) (int, error) {
 	case *kvdpb.WriteOp_Lock:
 		return checkLock(w.Lock)
 	default:
-		return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "this server does not know this kind of write")
+		return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "this server does not support this write type")
 	}
 }
 
@@ -72,7 +72,7 @@ func checkAttempt(clientID, seq, firstRev uint64) error {
 	}
 	if seq == 0 || firstRev == 0 {
 		return apiErrorf(kvdpb.Reason_REASON_INVALID,
-			"an attempt with a client id needs a sequence number and the revision known at the first attempt (first_rev): both start above 0")
+			"a request with a client ID requires a nonzero sequence number and a nonzero first_rev (the revision known at the first attempt)")
 	}
 	return nil
 }
@@ -112,7 +112,7 @@ func checkBatch(req *kvdpb.BatchRequest) (int, error) {
 			bytes += len(w.Txn)
 		case *kvdpb.WriteOp_Lock:
 			if w.Lock.GetRelease().GetForce() {
-				return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a lock is released by force with Lock.Write alone, which logs who did it")
+				return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a lock can only be force-released through Lock.Write, which logs the caller")
 			}
 			a := w.Lock.GetAcquire()
 			bytes += len(w.Lock.GetName()) + len(a.GetOwner()) + len(a.GetValue()) + len(w.Lock.GetUpdate().GetValue())

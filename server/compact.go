@@ -26,7 +26,7 @@ func (s *kvService) Compact(ctx context.Context, req *kvdpb.CompactRequest) (*kv
 // compact drops the history of a shard, and returns the oldest revision that can be read.
 func (s *service) compact(ctx context.Context, req *kvdpb.CompactRequest) (*shard.Replica, uint64, error) {
 	if req.Revision != 0 && req.KeepMs != 0 {
-		return nil, 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "the request gives a revision and a time to keep: give one of them")
+		return nil, 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "specify either a revision or a retention period, not both")
 	}
 	r, err := s.route(s.caller(ctx).requireOperate(), req.Header, nil)
 	if err != nil {

@@ -24,7 +24,7 @@ import (
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
-// Defaults of Config.
+// Default values for Config.
 const (
 	DefaultName         = "n1"
 	DefaultDataDir      = "kvd-data"
@@ -38,128 +38,122 @@ const (
 
 	DefaultMemtableBytes       = store.DefaultMemtableBytes
 	DefaultUncheckpointedBytes = store.DefaultNodeBytes
-	// MaxShards bounds a new cluster.
+	// MaxShards is the maximum number of shards in a new cluster.
 	MaxShards = shard.MaxShards
 )
 
-// Config has the settings of a node. A field with its zero value gets its default.
+// Config configures a node. Fields left at their zero value take their defaults.
 type Config struct {
-	// Name is the node's id in its cluster.
+	// Name identifies the node within its cluster.
 	Name string
-	// DataDir is the directory of the node's data. Nodes cannot share one.
+	// DataDir is the node's data directory. It must not be shared with another node.
 	DataDir string
 
 	// Addresses to listen on.
 	ListenClient, ListenPeer, ListenHTTP string
-	// Addresses at which clients, other nodes and operators reach the node; default: those
-	// that it listens on.
+	// Addresses advertised to clients, peers and operators. They default to the listen addresses.
 	AdvertiseClient, AdvertisePeer, AdvertiseHTTP string
-	// ListenEtcd has addresses for clients of etcd: HOST:PORT for the default keyspace, HOST:PORT=NAME for another one,
-	// with commas between them; default: none. Package server/gateway/etcd serves these ports: see Node.EtcdPorts.
-	// AdvertiseEtcd has the addresses at which the clients reach the node, in the same form.
+	// ListenEtcd is an optional comma-separated list of addresses for etcd clients: HOST:PORT for the default keyspace, or
+	// HOST:PORT=NAME for a named one. Package server/gateway/etcd serves these ports; see Node.EtcdPorts. AdvertiseEtcd
+	// lists the addresses advertised to those clients, in the same format.
 	ListenEtcd, AdvertiseEtcd string
-	// ListenConsul is an address for clients of Consul: HOST:PORT, or HOST:PORT=DATACENTER for another datacenter than
-	// dc1; default: none. Package server/gateway/consul serves this port: see Node.ConsulPort.
+	// ListenConsul is an optional address for Consul clients: HOST:PORT, or HOST:PORT=DATACENTER for a datacenter other
+	// than dc1. Package server/gateway/consul serves this port; see Node.ConsulPort.
 	ListenConsul string
-	// ListenConsulDNS is the address at which the node answers DNS queries for Consul's services, over UDP and TCP;
-	// default: none. ConsulChecks has the networks to which nodes may connect for health checks of Consul's API, with
-	// commas between them, or "off": see package server/gateway/consul.
+	// ListenConsulDNS is an optional address for Consul service DNS, over UDP and TCP. ConsulChecks is a comma-separated
+	// list of networks that Consul health checks may connect to, or "off"; see package server/gateway/consul.
 	ListenConsulDNS, ConsulChecks string
-	// ListenZooKeeper is an address for clients of ZooKeeper: HOST:PORT, or HOST:PORT=NAME for another tree than the
-	// default one; default: none. Package server/gateway/zookeeper serves this port: see Node.ZooKeeperPort.
+	// ListenZooKeeper is an optional address for ZooKeeper clients: HOST:PORT for the default tree, or HOST:PORT=NAME for
+	// a named one. Package server/gateway/zookeeper serves this port; see Node.ZooKeeperPort.
 	ListenZooKeeper string
-	// ZooKeeperMemory bounds the memory for a tree of ZooKeeper's API; default: as in package server/gateway/zookeeper.
+	// ZooKeeperMemory limits the memory used by a ZooKeeper tree. Package server/gateway/zookeeper defines the default.
 	ZooKeeperMemory int64
 	// ZooKeeperMinSessionTimeout and ZooKeeperMaxSessionTimeout bound the timeout of new ZooKeeper sessions; defaults: as in
 	// package server/gateway/zookeeper.
 	ZooKeeperMinSessionTimeout, ZooKeeperMaxSessionTimeout time.Duration
-	// Zone names what the node shares with others that may fail at the same time, such as a rack or a data center. The
-	// replicas of a shard are spread over the zones.
+	// Zone is the node's failure domain, such as a rack or data center. A shard's replicas are spread across zones.
 	Zone string
 
-	// InitialCluster has the peer addresses of the nodes of a new cluster, by name; default: this node alone. A new node
-	// also finds an existing cluster by these addresses, and joins it. A node that is not in its own list always joins.
-	// Later starts use the cluster map on disk.
+	// InitialCluster maps node names to peer addresses for bootstrapping a cluster. The default is a single-node cluster.
+	// A new node also uses these addresses to discover and join an existing cluster; a node that is not listed always
+	// joins. After the first start, the node uses the cluster map on disk.
 	InitialCluster map[string]string
-	// Shards is the number of shards of a new cluster; default: DefaultShards, and more as nodes join. For an existing data
-	// directory, it must be 0, or the number with which the cluster was created. Once shards were added or removed, any
-	// number is accepted.
+	// Shards is the number of shards in a new cluster. By default, a cluster starts with DefaultShards and adds more as
+	// nodes join. For an existing data directory, Shards must be 0 or the number the cluster was created with, unless
+	// shards have since been added or removed.
 	Shards int
-	// Replicas is the number of replicas of each shard in a new cluster; default: 3, or the
-	// number of nodes if that is less.
+	// Replicas is the replication factor of a new cluster. It defaults to 3, capped at the number of nodes.
 	Replicas int
 
-	// TLSDir is a directory with ca.crt, tls.crt and tls.key, which turn on TLS on all ports. The files are read again when
-	// they change. ClusterKeyFile can be set instead: it has a secret that all nodes share, and with which each node makes
-	// its own certificates. Insecure turns off the warnings of a node that serves everybody who reaches it.
+	// TLSDir enables TLS on all ports. The directory must contain ca.crt, tls.crt and tls.key, which are reloaded when
+	// they change. Alternatively, ClusterKeyFile holds a shared secret from which each node issues its own certificates.
+	// Insecure suppresses the warnings about unauthenticated access.
 	TLSDir, ClusterKeyFile string
 	Insecure               bool
-	// CertificateHosts are additional names and addresses for the certificate that a node makes itself with ClusterKeyFile.
-	// Clients other than kvd's require that the certificate has the host that they call.
+	// CertificateHosts lists additional names and addresses for the certificate issued from ClusterKeyFile. Third-party
+	// clients require the certificate to match the host they connect to.
 	CertificateHosts []string
-	// AllowedHosts are additional host names with which proxies and programs may call the ports for HTTP, etcd and Consul.
-	// On loopback, these ports only answer requests for names of the node and of its machine. Web pages of other hosts
-	// cannot write.
+	// AllowedHosts lists additional host names that proxies and applications may use for the HTTP, etcd and Consul ports.
+	// On loopback, these ports otherwise accept only the names of the node and its host. Cross-origin writes are rejected.
 	AllowedHosts []string
-	// AdminSocket is the path of a Unix socket; default: none. Whoever can open the socket may change users and rights.
+	// AdminSocket is the path of an optional Unix socket. Anyone who can open it can change users and permissions.
 	AdminSocket string
-	// AuditLog is the file of the audit log; default: none. AuditLevel says which calls get a line.
+	// AuditLog is the path of the optional audit log. AuditLevel selects which requests are logged.
 	AuditLog, AuditLevel string
-	// SlowCall is how long a call may take before the node logs which steps took the time.
+	// SlowCall is the latency above which a request is logged with a breakdown of its timing.
 	SlowCall time.Duration
 
-	// Web returns the handler for /v1/ and /ui/ on the HTTP port, such as that of package server/gateway/web; nil: the
-	// port does not serve these paths. The node calls Web before it opens its data, and passes calls of /v1/ to the
-	// handler only when the data is open.
+	// Web returns the handler for /v1/ and /ui/ on the HTTP port, such as the one in package server/gateway/web. If nil,
+	// these paths are not served. The node calls Web before loading its data, but routes /v1/ requests to the handler only
+	// once the data is loaded.
 	Web func(n *Node) http.Handler
-	// HTTPKeys lets other machines use the keys at /v1/ even while no rights protect them.
+	// HTTPKeys allows remote hosts to access keys at /v1/ even while authentication is disabled.
 	HTTPKeys bool
 
-	// LogStore is the kind of the Raft logs: "node" is one log for all shards of the node,
-	// "boltdb" is a file for each shard. Default: the kind in the data directory, or "node" for
-	// a new one.
+	// LogStore selects the Raft log store: "node" for one log shared by all shards, or "boltdb" for one file per shard. It
+	// defaults to the store found in the data directory, or to "node" for a new directory.
 	LogStore raftlog.Kind
-	// Timing has the time limits of the Raft groups.
+	// Timing holds the Raft timeouts.
 	Timing shard.Timing
-	// Retention bounds the history, and what a shard keeps for retries and for followers that
-	// were away.
+	// Retention limits how much a shard retains: MVCC history, deduplication records, and log entries for lagging
+	// followers.
 	Retention shard.Retention
 	// MaxMemory is the node's memory limit in bytes, from which the budgets for clients, writes and caches are derived;
 	// default: what GOMEMLIMIT, the container and the host allow the process. Set it if the process has several nodes or
 	// other uses for its memory. See also Node.HeapLimit.
 	MaxMemory int64
-	// MemtableBytes bounds the writes of a shard that are applied in memory, but not in its data file yet.
-	// UncheckpointedBytes is the same limit for all shards together.
+	// MemtableBytes limits the writes that a shard has applied in memory but not yet checkpointed to its data file.
+	// UncheckpointedBytes limits the total across all shards.
 	MemtableBytes, UncheckpointedBytes int64
-	// UncheckpointedDefault replaces DefaultUncheckpointedBytes as the default of UncheckpointedBytes, for programs that
-	// know how much memory the node may use. On a small disk, the default is lower.
+	// UncheckpointedDefault overrides DefaultUncheckpointedBytes as the default for UncheckpointedBytes, for applications
+	// that know the node's memory limit. The default is reduced on small disks.
 	UncheckpointedDefault int64
-	// DrainTimeout bounds how long Close waits for calls in flight.
+	// DrainTimeout limits how long Close waits for in-flight requests.
 	DrainTimeout time.Duration
-	// Version of the program, as operators see it.
+	// Version is the version reported to operators.
 	Version string
-	// Settings are what the user has set, by the names of the flags. The HTTP port shows them, so
-	// they have no secrets.
+	// Settings holds the user's explicit settings, keyed by flag name. They are exposed on the HTTP port and must not
+	// contain secrets.
 	Settings map[string]string
 
 	// Listen opens listeners, with the network "unix" for AdminSocket; default: like net.Listen.
 	Listen func(network, addr string) (net.Listener, error)
 	// Dial connects to peers over TCP; default: net.Dialer.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
-	// WallClock returns the time of day, which may be wrong; default: time.Now.
+	// WallClock returns the wall-clock time, which need not be accurate; default: time.Now.
 	WallClock func() time.Time
-	// FS is the file layer; default: vfs.OS.
+	// FS is the file system; default: vfs.OS.
 	FS vfs.FS
 	// OnTxnStep is for tests; see shard.Config.
 	OnTxnStep func(step shard.TxnStep)
-	// Logger; default: none.
+	// Logger receives the node's log messages. If nil, they are discarded.
 	Logger *slog.Logger
-	// Registry takes the node's metrics, which the HTTP port serves at /metrics; default: a new
-	// one. Two nodes cannot share one.
+	// Registry collects the node's metrics, which are served at /metrics on the HTTP port. If nil, a new registry is
+	// created. It must not be shared with another node.
 	Registry *prometheus.Registry
 }
 
-// ConfigError reports a wrong setting. Field is the name of its flag without the dashes.
+// ConfigError reports an invalid setting. Field is the flag name without the leading dashes.
 type ConfigError struct {
 	Field string
 	Msg   string
@@ -217,8 +211,8 @@ func (c Config) shardConfig() shard.Config {
 	return out
 }
 
-// Validate returns an error that joins a *ConfigError for each mistake. Its message names the
-// flag and how to correct it.
+// Validate checks the configuration. The returned error joins one *ConfigError per invalid setting, each naming the
+// flag and how to fix it.
 func (c Config) Validate() error {
 	peerPort := c.validatePeerPort()
 	c = c.withDefaults()
@@ -229,16 +223,16 @@ func (c Config) Validate() error {
 func (c Config) validateNode() error {
 	var errs []error
 	if !shard.NodeName.MatchString(c.Name) {
-		errs = append(errs, configErrorf("name", "%q is not a node name: use 1 to 63 letters, digits, '.', '_' or '-'", c.Name))
+		errs = append(errs, configErrorf("name", "invalid node name %q: use 1 to 63 letters, digits, '.', '_' or '-'", c.Name))
 	}
 	if !zoneRE.MatchString(c.Zone) {
-		errs = append(errs, configErrorf("zone", "%q is not a zone: use up to 63 letters, digits and punctuation marks, without spaces", c.Zone))
+		errs = append(errs, configErrorf("zone", "invalid zone %q: use up to 63 letters, digits and punctuation marks, without spaces", c.Zone))
 	}
 	if c.Shards < 0 || c.Shards > MaxShards {
 		errs = append(errs, configErrorf("shards", "%d is out of range: use 1 to %d", c.Shards, MaxShards))
 	}
 	if c.LogStore != "" && !slices.Contains(raftlog.Kinds, c.LogStore) {
-		errs = append(errs, configErrorf("log-store", "there is no %q: use one of %q", c.LogStore, raftlog.Kinds))
+		errs = append(errs, configErrorf("log-store", "unknown log store %q: use one of %q", c.LogStore, raftlog.Kinds))
 	}
 	if c.MaxMemory < 0 {
 		errs = append(errs, configErrorf("max-memory", "%d is negative", c.MaxMemory))
@@ -259,7 +253,7 @@ func (c Config) validateNode() error {
 		errs = append(errs, configErrorf("audit-level", "%v", err))
 	}
 	if c.TLSDir != "" && c.ClusterKeyFile != "" {
-		errs = append(errs, configErrorf("cluster-key-file", "the node has certificates by --tls-dir: leave one of them out"))
+		errs = append(errs, configErrorf("cluster-key-file", "cannot be combined with --tls-dir: use one or the other"))
 	}
 	return errors.Join(errs...)
 }
@@ -282,11 +276,11 @@ func (c Config) validateAddresses() error {
 			continue
 		}
 		if other, taken := listens[l.addr]; taken && port != "0" {
-			errs = append(errs, configErrorf(l.field, "%s is the address of --%s already: give each its own port", l.addr, other))
+			errs = append(errs, configErrorf(l.field, "%s is already used by --%s: give each its own port", l.addr, other))
 		}
 		listens[l.addr] = l.field
 		if l.advertise == "" && l.field != "listen-http" && l.field != "listen-consul" && l.field != "listen-zookeeper" && isAnyHost(host) {
-			errs = append(errs, configErrorf(l.field, "%s listens on every interface: say with --%s at which address others reach it",
+			errs = append(errs, configErrorf(l.field, "%s listens on all interfaces: set --%s to an address that other hosts can reach",
 				l.addr, strings.Replace(l.field, "listen", "advertise", 1)))
 		}
 	}
@@ -319,7 +313,7 @@ func (c Config) validateAllowedHosts() error {
 			return configErrorf(allowedHostsFlag, "%v", err)
 		}
 		if strings.HasPrefix(host, "*") {
-			return configErrorf(allowedHostsFlag, "%q stands for many hosts: name each", host)
+			return configErrorf(allowedHostsFlag, "wildcards such as %q are not supported: list each host", host)
 		}
 	}
 	return nil
@@ -338,7 +332,7 @@ func (c Config) validateCluster() error {
 	nodes := len(c.InitialCluster)
 	if nodes == 0 {
 		if c.Replicas != 1 {
-			return configErrorf("replicas", "%d replicas need as many nodes: name them with --initial-cluster", c.Replicas)
+			return configErrorf("replicas", "%d replicas require as many nodes: list them in --initial-cluster", c.Replicas)
 		}
 		return nil
 	}
@@ -348,7 +342,7 @@ func (c Config) validateCluster() error {
 	for _, name := range slices.Sorted(maps.Keys(c.InitialCluster)) {
 		addr := c.InitialCluster[name]
 		if !shard.NodeName.MatchString(name) {
-			errs = append(errs, configErrorf("initial-cluster", "%q is not a node name", name))
+			errs = append(errs, configErrorf("initial-cluster", "invalid node name %q", name))
 		}
 		host, port, err := net.SplitHostPort(addr)
 		if err != nil || port == "0" || isAnyHost(host) {
@@ -361,7 +355,7 @@ func (c Config) validateCluster() error {
 	}
 	if other := addrs[cmp.Or(c.AdvertisePeer, c.ListenPeer)]; other != "" && !listed {
 		errs = append(errs,
-			configErrorf("initial-cluster", "it has the address of this node, %s, under the name %s: correct --name, or give %s=HOST:PEERPORT another one",
+			configErrorf("initial-cluster", "this node's address, %s, is listed under the name %s: fix --name, or use a different address for %s=HOST:PEERPORT",
 				c.Name, other, c.Name))
 	}
 	// a node that is not listed joins a cluster, which has its own number of replicas
@@ -369,7 +363,7 @@ func (c Config) validateCluster() error {
 		errs = append(errs, configErrorf("replicas", "%d replicas do not fit on the %d nodes of --initial-cluster", c.Replicas, nodes))
 	}
 	if listed && own != c.AdvertisePeer {
-		errs = append(errs, configErrorf("advertise-peer", "%s contradicts %s=%s in --initial-cluster", c.AdvertisePeer, c.Name, own))
+		errs = append(errs, configErrorf("advertise-peer", "%s conflicts with %s=%s in --initial-cluster", c.AdvertisePeer, c.Name, own))
 	}
 	return errors.Join(errs...)
 }
@@ -386,10 +380,10 @@ func (c Config) validatePeerPort() error {
 		return nil // malformed addresses are reported elsewhere
 	}
 	if c.hasData() {
-		return configErrorf("initial-cluster", "%s=%s is not where this node listens, port %s: correct that, or leave --initial-cluster out, as %s exists already",
+		return configErrorf("initial-cluster", "%s=%s does not match this node's peer port %s: fix the entry, or omit --initial-cluster, since %s already exists",
 			cmp.Or(c.Name, DefaultName), own, port, cmp.Or(c.DataDir, DefaultDataDir))
 	}
-	return configErrorf("listen-peer", "port %s is not the port of %s=%s in --initial-cluster: correct one, or add --advertise-peer %s if the port is mapped",
+	return configErrorf("listen-peer", "port %s does not match %s=%s in --initial-cluster: fix one of them, or add --advertise-peer %s if the port is mapped",
 		port, cmp.Or(c.Name, DefaultName), own, own)
 }
 

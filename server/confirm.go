@@ -29,11 +29,11 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 	n := len(req.Keys) + len(req.Ranges)
 	switch {
 	case req.Hold == 0:
-		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "a Hold request needs a number other than 0")
+		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "a Hold request requires a nonzero number")
 	case n > 2*MaxTxnOps: // up to MaxTxnOps keys are read, and as many are written
-		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "the Hold request has %d keys and ranges: the most are %d", n, 2*MaxTxnOps)
+		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "the Hold request has %d keys and ranges: the limit is %d", n, 2*MaxTxnOps)
 	case len(req.Ranges) > MaxTxnRanges:
-		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "the Hold request has %d ranges: the most are %d", len(req.Ranges), MaxTxnRanges)
+		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "the Hold request has %d ranges: the limit is %d", len(req.Ranges), MaxTxnRanges)
 	}
 	for _, key := range req.Keys {
 		if err := checkKey(key); err != nil {
@@ -151,7 +151,7 @@ func accessesOfConfirm(req *kvdpb.ConfirmRequest) []conflict.Access {
 
 func checkConfirm(req *kvdpb.ConfirmRequest) error {
 	if req.Revision == 0 {
-		return apiErrorf(kvdpb.Reason_REASON_INVALID, "the request lacks the revision at which the keys were read")
+		return apiErrorf(kvdpb.Reason_REASON_INVALID, "the request is missing the revision at which the keys were read")
 	}
 	for _, key := range req.Keys {
 		if err := checkKey(key); err != nil {

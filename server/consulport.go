@@ -13,19 +13,18 @@ func (c Config) validateConsul() error {
 		return configErrorf("listen-consul-dns", "%q is not HOST:PORT", c.ListenConsulDNS)
 	}
 	if len(all) > 1 {
-		return configErrorf("listen-consul", "it has several addresses: a node serves one datacenter at one port")
+		return configErrorf("listen-consul", "only one address is allowed: a node serves one datacenter on one port")
 	}
 	for _, l := range all {
 		if !gatewayNameRE.MatchString(l.name) {
-			return configErrorf("listen-consul", "%q is no name of a datacenter: use up to 63 letters, digits, '_' or '-'", l.name)
+			return configErrorf("listen-consul", "invalid datacenter name %q: use up to 63 letters, digits, '_' or '-'", l.name)
 		}
 	}
 	return nil
 }
 
-// ConsulPort returns the node's port for Consul's clients, and the name of the datacenter, which is empty if none was
-// given. The listener is nil if the node has no such port. It may only be called once. Package server/gateway/consul
-// serves the port.
+// ConsulPort returns the listener for Consul clients, or nil if none is configured, and the datacenter name, which is
+// empty if unspecified. It must be called at most once. Package server/gateway/consul serves the port.
 func (n *Node) ConsulPort() (l net.Listener, datacenter string) {
 	all := n.ports.gatewayListenersFor(consulAPI)
 	if len(all) == 0 {

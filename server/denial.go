@@ -17,7 +17,7 @@ import (
 // with which an administrator can grant the rest. The caller may know all of that.
 
 // adminAdvice begins the part of an error that says how to get the missing right. A command follows.
-const adminAdvice = ". An administrator can: "
+const adminAdvice = ". An administrator can run: "
 
 // newLoginRequiredError returns the error for a caller without a login, or with one that is invalid. The message begins with
 // `what`, which names the denied request, and may be empty.
@@ -25,7 +25,8 @@ func (c *caller) newLoginRequiredError(what string) *apiError {
 	if c.loginErr != nil {
 		return c.loginErr
 	}
-	return apiErrorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%sthis cluster wants a login: --token-file, KVCTL_TOKEN or a context", what)
+	return apiErrorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%sthis cluster requires authentication: use --token-file, KVCTL_TOKEN or a context",
+		what)
 }
 
 // newDenial returns the error for a caller who may not do something with all keys or locks of a range. `what` describes
@@ -40,16 +41,16 @@ func (c *caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, what, grant
 		return c.newLoginRequiredError(what + ": ")
 	}
 	if c.rules.ReadOnly() && kind != kvdpb.Grant_KIND_READ {
-		return apiErrorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only for all but administrators", what)
+		return apiErrorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only except for administrators", what)
 	}
-	what += ": it has " + c.user.DescribeGrants(kind, start, end)
+	what += ": the user has " + c.user.DescribeGrants(kind, start, end)
 	name := strings.TrimPrefix(grant, "=")
 	switch {
 	case strings.HasPrefix(name, nodeOnlyKeyPrefix):
-		return apiErrorf(kvdpb.Reason_REASON_DENIED, "%s. The nodes keep a secret there: grant this right to nobody", what)
+		return apiErrorf(kvdpb.Reason_REASON_DENIED, "%s. The nodes store a secret there: do not grant this permission to anyone", what)
 	case grant == "" || (strings.LastIndexByte(name, '{') > strings.LastIndexByte(name, '}') && name == grant):
 		// The prefix ends within a tag, so it would cover many tags.
-		return apiErrorf(kvdpb.Reason_REASON_DENIED, "%s. Name a prefix, for which an administrator can grant the right", what)
+		return apiErrorf(kvdpb.Reason_REASON_DENIED, "%s. Specify a prefix that an administrator can grant access to", what)
 	}
 	right := []string{kind.DisplayName(), grant}
 	if queue := queueName(name); queue != "" && kind != kvdpb.Grant_KIND_LOCK {
@@ -115,7 +116,7 @@ func (c *caller) newRangeDenial(kind kvdpb.Grant_Kind, start, end []byte) *apiEr
 	case keys.IsPrefix(start, end):
 		return c.newDenial(kind, start, end, fmt.Sprintf("all of %q", start), string(start))
 	case len(end) == 0:
-		return c.newDenial(kind, start, end, fmt.Sprintf("all keys from %q on", start), "")
+		return c.newDenial(kind, start, end, fmt.Sprintf("all keys from %q onward", start), "")
 	}
 	n := 0
 	for n < min(len(start), len(end)) && start[n] == end[n] {
@@ -132,7 +133,7 @@ func (c *caller) newClusterDenial(kind kvdpb.Grant_Kind) *apiError {
 	if c.loginErr != nil {
 		return c.loginErr
 	}
-	what := fmt.Sprintf("%s may not do this, which requires the role %s", c.user.Name, kind.DisplayName())
+	what := fmt.Sprintf("%s may not perform this operation: it requires the %s role", c.user.Name, kind.DisplayName())
 	if c.user == c.rules.Anonymous() {
 		return c.newLoginRequiredError(what + ": ")
 	}

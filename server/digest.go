@@ -46,7 +46,7 @@ func (s *clusterService) Digest(ctx context.Context, req *kvdpb.DigestRequest) (
 
 func (s *clusterService) digest(ctx context.Context, r *shard.Replica, req *kvdpb.DigestRequest) (*kvdpb.DigestResponse, error) {
 	if req.Revision == 0 {
-		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "the request has no revision: give the one that ShardRevision returned")
+		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "the request has no revision: pass the one returned by ShardRevision")
 	}
 	waiting, cancel := context.WithTimeout(ctx, min(time.Duration(req.WaitMs)*time.Millisecond, maxTimeout))
 	err := r.AwaitRevision(waiting, req.Revision)

@@ -1,43 +1,44 @@
-// Package server runs a kvd node: it serves the shards of package shard to clients over gRPC, and metrics and health to
-// operators over HTTP.
+// Package server runs a kvd node. It serves the client API over gRPC, and metrics and health checks over HTTP.
 //
-// [Open] starts a node from a [Config], and [Node.Close] stops it. The Config has everything that the node takes from its
-// surroundings, such as listeners, clock and files, so that tests run many nodes in one process and in virtual time.
-// Protobuf messages of the API are converted here, and in no package below.
+// To embed a node in an application or test, call [Open] with a [Config], and [Node.Close] to stop it. All external
+// dependencies, such as listeners, the clock and the file system, can be injected through the Config, so tests can run
+// many nodes in one process and in virtual time.
+//
+// The remaining sections describe the implementation. API messages are converted in this package, never in those below it.
 //
 // # The path of a put
 //
 //  1. batchStream.read (batch.go) receives a message with operations for one shard. It starts a goroutine for each message,
 //     which calls execute.
 //  2. service.route (service.go) finds the shard's replica on this node, if the caller has permission.
-//  3. message.admitWrite (admit.go) checks each write: its form, the caller's rights, quotas and disks. groupWrites
-//     (message.go) puts the writes into one group, or into several if they are large. A log entry has groups of many
-//     messages.
-//  4. message.proposeGroup calls Replica.Propose of package shard/replica. It returns the outcomes once a quorum has the
-//     entry and this node has applied it.
-//  5. message.fillResult converts each outcome, and batchStream.write sends the answer.
+//  3. message.admitWrite (admit.go) validates each write and checks permissions, quotas and disk space. groupWrites
+//     (message.go) collects the writes into one group, or several if they are large. A log entry batches the groups of
+//     many messages.
+//  4. message.proposeGroup calls Replica.Propose in package shard/replica, which returns the outcomes once the entry is
+//     committed and applied on this node.
+//  5. message.fillResult converts each outcome, and batchStream.write sends the response.
 //
 // # The path of a get
 //
-// A get comes in the same messages. message.executeGets (read.go) first calls prepareGets, which proves that this node still
+// Gets arrive in the same messages. message.executeGets (read.go) first calls prepareGets, which confirms that this node still
 // leads the shard and has applied all acknowledged writes. Then service.getAtRevision reads the store.
 //
 // # The path of a range
 //
-// kvService.Range (range.go) makes the replica ready with prepareRead, prepareReadAt or staleness. Then a pager streams the
-// keys a page at a time, all as of one revision. From the second page on, longReads (longreads.go) lets puts and gets go
-// first.
+// kvService.Range (range.go) prepares the replica with prepareRead, prepareReadAt or staleness. Then a pager streams the
+// keys a page at a time, all at the same revision. After the first page, longReads (longreads.go) gives priority to puts
+// and gets.
 //
 // # The path of a watch
 //
-// kvService.Watch (watch.go) receives and authorizes requests for watches. Package server/watch has the watches, and says
-// how a change reaches them.
+// kvService.Watch (watch.go) receives and authorizes watch requests. Package server/watch implements the watches and
+// describes how events are delivered.
 //
 // # Authorization
 //
-// The authenticator (authenticate.go) finds out who makes a call, by a token or certificate. The caller (caller.go) has a
+// The authenticator (authenticate.go) identifies the client by its token or certificate. The caller (caller.go) has a
 // method for each permission that service.route may need, such as requireRead(key) and requireOperate(). authorize.go checks
-// single operations, and denial.go has the errors. Streams are authorized again when rights change (longrequests.go).
+// individual operations, and denial.go builds the errors. Streams are reauthorized when permissions change (longrequests.go).
 //
-// Every error becomes a gRPC status by the table in errors.go.
+// The table in errors.go maps every error to a gRPC status.
 package server

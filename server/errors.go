@@ -92,7 +92,7 @@ func addContext(err error, format string, args ...any) error {
 }
 
 // errStreamClosing ends the streams of a stopping node.
-var errStreamClosing = apiErrorf(kvdpb.Reason_REASON_STOPPING, "the node is stopping: go on with another one")
+var errStreamClosing = apiErrorf(kvdpb.Reason_REASON_STOPPING, "the node is stopping: retry on another node")
 
 // overloadedErrorf returns the error for a request that exceeds a bound of the node. The client tries
 // again after a pause.
@@ -105,7 +105,7 @@ func overloadedErrorf(format string, args ...any) *apiError {
 // errLocked returns the error for an operation that a prepared transaction blocks. The other operations of its message are
 // executed.
 func errLocked() *apiError {
-	return apiErrorf(kvdpb.Reason_REASON_LOCKED, "a transaction is in the way: send this operation alone to wait for it")
+	return apiErrorf(kvdpb.Reason_REASON_LOCKED, "blocked by a transaction: send this operation on its own to wait for it")
 }
 
 // apiErrorOf returns an error in the form in which the client gets it.
@@ -201,39 +201,43 @@ func (s *service) outcomeError(r *shard.Replica, out *fsm.Outcome) *kvdpb.Error 
 func outcomeErrorWithoutShard(out *fsm.Outcome) *apiError {
 	switch out.Code {
 	case fsm.ConditionFailed:
-		e := apiErrorf(kvdpb.Reason_REASON_CONDITION_FAILED, "the key's revision is not the one in the condition")
+		e := apiErrorf(kvdpb.Reason_REASON_CONDITION_FAILED, "the key's revision does not match the condition")
 		e.pb.Revision = out.PrevRevision
 		return e
 	case fsm.WrongShard:
-		return apiErrorf(kvdpb.Reason_REASON_WRONG_SHARD, "the shard does not own the key's slot: get the newer cluster map")
+		return apiErrorf(kvdpb.Reason_REASON_WRONG_SHARD, "the shard does not own the key's slot: refresh the cluster map")
 	case fsm.AttemptExpired:
-		return apiErrorf(kvdpb.Reason_REASON_REQUEST_EXPIRED, "the attempt is so old that nobody knows whether it was executed before: it was not executed now")
+		return apiErrorf(kvdpb.Reason_REASON_REQUEST_EXPIRED,
+			"the request is too old to deduplicate: this attempt was not executed, but an earlier one may have been")
 	case fsm.AttemptVoid:
-		return apiErrorf(kvdpb.Reason_REASON_ATTEMPT_VOID, "the attempt was settled as void, or acknowledged as done, before this arrived")
+		return apiErrorf(kvdpb.Reason_REASON_ATTEMPT_VOID,
+			"the request was already settled as void or acknowledged as complete before this attempt arrived")
 	case fsm.TooManyKeys:
-		e := apiErrorf(kvdpb.Reason_REASON_TOO_MANY_KEYS, "the ranges that the transaction deletes and compares have more than %d keys", fsm.MaxTxnKeys)
+		e := apiErrorf(kvdpb.Reason_REASON_TOO_MANY_KEYS, "the ranges that the transaction deletes and compares contain more than %d keys", fsm.MaxTxnKeys)
 		e.pb.Limit = fsm.MaxTxnKeys
 		return e
 	case fsm.Blocked:
 		return errLocked()
 	case fsm.LeaseNotFound:
-		return apiErrorf(kvdpb.Reason_REASON_LEASE_NOT_FOUND, "the lease has ended, there never was one, or it is another user's")
+		return apiErrorf(kvdpb.Reason_REASON_LEASE_NOT_FOUND, "the lease has expired, was revoked, never existed, or belongs to another user")
 	case fsm.LockNotHeld:
-		return apiErrorf(kvdpb.Reason_REASON_NOT_HELD, "the lock is not held with that token: the client still waits for it, has released it, or its lease has ended")
+		return apiErrorf(kvdpb.Reason_REASON_NOT_HELD,
+			"the lock is not held with that token: the client is still waiting for it, has released it, or has lost its lease")
 	case fsm.Fenced:
-		return apiErrorf(kvdpb.Reason_REASON_FENCED, "a lock is not held with the token that was given: nothing was written")
+		return apiErrorf(kvdpb.Reason_REASON_FENCED, "a lock is not held with the given fencing token: nothing was written")
 	case fsm.LimitReached:
-		return overloadedErrorf("the shard has reached its limit of prepared transactions, leases, keys with leases, or clients that wait for locks: try again")
+		return overloadedErrorf("the shard has reached its limit of prepared transactions, leases, leased keys or lock waiters: try again")
 	case fsm.HistoryGone:
-		e := apiErrorf(kvdpb.Reason_REASON_COMPACTED, "history cannot be held from that revision: it begins at %d", out.PrevRevision)
+		e := apiErrorf(kvdpb.Reason_REASON_COMPACTED, "cannot hold history from that revision: the oldest available revision is %d",
+			out.PrevRevision)
 		e.pb.Revision = out.PrevRevision
 		return e
 	case fsm.ShardNotEmpty:
-		return apiErrorf(kvdpb.Reason_REASON_REFUSED, "the shard has keys, leases or locks, and only an empty cluster can be restored into: "+
-			"if clients have written to a new one, start another, with a --listen-client and --listen-http (and --advertise-client) "+
-			"that they do not know, and without --listen-etcd, --listen-consul and --listen-zookeeper")
+		return apiErrorf(kvdpb.Reason_REASON_REFUSED, "a restore requires an empty cluster, but the shard has keys, leases or locks: "+
+			"if clients have already written to the new cluster, start another one with --listen-client and --listen-http (and "+
+			"--advertise-client) addresses that they do not use, and without --listen-etcd, --listen-consul and --listen-zookeeper")
 	case fsm.Invalid:
-		return apiErrorf(kvdpb.Reason_REASON_INVALID, "the state machine refused the command as malformed")
+		return apiErrorf(kvdpb.Reason_REASON_INVALID, "the state machine rejected the command as malformed")
 	default:
 		return apiErrorf(kvdpb.Reason_REASON_INTERNAL, "the state machine returned an unknown code (%d)", out.Code)
 	}

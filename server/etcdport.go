@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// EtcdPort is a port for etcd's clients. The node opens it, with the limits and the TLS of its client port, and
-// package server/gateway/etcd serves it. The node closes the listener at the latest when it closes itself.
+// EtcdPort is a port for etcd clients. The node opens it with the same limits and TLS settings as the client port, and
+// package server/gateway/etcd serves it. Closing the node closes the listener.
 type EtcdPort struct {
 	net.Listener
 	Space   string              // the keyspace; empty: the default one
@@ -37,7 +37,7 @@ func (c Config) validateEtcd() error {
 	ports := map[string]bool{}
 	for _, l := range parseAddrs(etcdAPI, c.ListenEtcd) {
 		if ports[l.name] {
-			errs = append(errs, configErrorf("listen-etcd", "it has the keyspace %s twice: a node has one port for each", keyspaceNameOrDefault(l.name)))
+			errs = append(errs, configErrorf("listen-etcd", "keyspace %s is listed twice: a node has one port per keyspace", keyspaceNameOrDefault(l.name)))
 		}
 		ports[l.name] = true
 	}
@@ -73,7 +73,7 @@ func (p *ports) advertiseEtcd(cfg Config) string {
 	return strings.Join(all, ",")
 }
 
-// EtcdPorts returns the node's ports for etcd's clients. It may only be called once.
+// EtcdPorts returns the node's etcd ports. It must be called at most once.
 func (n *Node) EtcdPorts() []EtcdPort {
 	var all []EtcdPort
 	for _, p := range n.ports.gatewayListenersFor(etcdAPI) {
@@ -85,8 +85,8 @@ func (n *Node) EtcdPorts() []EtcdPort {
 	return all
 }
 
-// EtcdCall records a call or a stream of etcd's clients, for the metrics and for the list of callers without TLS. The
-// caller calls ended with the error of the call or stream.
+// EtcdCall records an etcd request or stream in the metrics and in the list of plaintext clients. When it finishes, the
+// caller must call ended with its error.
 func (n *Node) EtcdCall(ctx context.Context, method string, stream bool) (ended func(error)) {
 	removePlaintext := func() {}
 	if n.certificates != nil {
@@ -102,8 +102,8 @@ func (n *Node) EtcdCall(ctx context.Context, method string, stream bool) (ended 
 	}
 }
 
-// EtcdHTTP returns the handler for HTTP on the port for a keyspace. It serves api, and the node's metrics to callers
-// who may view the cluster. Web pages of other sites can use neither.
+// EtcdHTTP returns the HTTP handler for a keyspace's etcd port. It serves api, plus the node's metrics for clients with
+// the view permission. Cross-origin requests are rejected.
 func (n *Node) EtcdHTTP(space string, api http.Handler) http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", n.requireGrant(kvdpb.Grant_KIND_VIEW, n.metricsPage()))

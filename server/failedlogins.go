@@ -59,7 +59,7 @@ func (l *failedLoginLimiter) allow(addr string, now time.Time) (note string, ok 
 		return "", false
 	}
 	if entry.unloggedCount > 0 {
-		note = fmt.Sprintf(" (and %d more from there before)", entry.unloggedCount)
+		note = fmt.Sprintf(" (and %d earlier failures from the same source)", entry.unloggedCount)
 	}
 	entry.lastLogged, entry.unloggedCount = now, 0
 	return note, true

@@ -20,7 +20,7 @@ func TestFailedLoginLimiter(t *testing.T) {
 	if lines != 3 {
 		t.Errorf("%d lines in three seconds", lines)
 	}
-	if more, ok := s.allow("10.0.0.1:5", now.Add(4*time.Second)); !ok || more != " (and 999 more from there before)" {
+	if more, ok := s.allow("10.0.0.1:5", now.Add(4*time.Second)); !ok || more != " (and 999 earlier failures from the same source)" {
 		t.Errorf("%q, %v", more, ok)
 	}
 	if _, ok := s.allow("10.0.0.2:5", now.Add(4*time.Second)); !ok {

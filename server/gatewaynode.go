@@ -18,8 +18,7 @@ import (
 
 // The methods in this file are what the gateways use of their node, besides its ports.
 
-// Map returns the cluster map in the form in which clients get it, or nil while the node is still creating or joining its
-// cluster.
+// Map returns the cluster map as sent to clients, or nil while the node is still bootstrapping or joining its cluster.
 func (n *Node) Map() *kvdpb.ClusterMap {
 	if m := n.shardNode.Map(); m.Epoch > 0 {
 		return m.ForClients()
@@ -27,17 +26,16 @@ func (n *Node) Map() *kvdpb.ClusterMap {
 	return nil
 }
 
-// DisksFull reports whether full disks keep the shard of a key from accepting new data.
+// DisksFull reports whether the key's shard is rejecting new data because disks are full.
 func (n *Node) DisksFull(key string) bool {
 	m := n.shardNode.Map()
 	return m.Epoch > 0 && n.shardNode.ShardIsFull(m.ShardOfKey([]byte(key)))
 }
 
-// Rights returns whether rights are on.
+// Rights returns the cluster's authentication mode.
 func (n *Node) Rights() kvdpb.AccessState_Rights { return n.shardNode.KnownAccess().RightsMode() }
 
-// UserOf returns the user of a certificate, by the newest rules. It returns "" if the certificate belongs to no user, or is
-// refused.
+// UserOf returns the user that a certificate currently maps to, or "" if it maps to no user or is rejected.
 func (n *Node) UserOf(ctx context.Context, certificate grpctls.Info) (string, error) {
 	rules, err := n.shardNode.Access(ctx)
 	if err != nil {
@@ -50,8 +48,8 @@ func (n *Node) UserOf(ctx context.Context, certificate grpctls.Info) (string, er
 	return u.Name, nil
 }
 
-// Vouches reports whether other nodes trust this one to name the user for whom it calls, and the user's address. That
-// requires a certificate.
+// Vouches reports whether peers trust this node to forward a user's identity and address, which requires a node
+// certificate.
 func (n *Node) Vouches() bool { return n.certificates != nil }
 
 // DialClient connects to the client port of a node with TLS, if this node has certificates. It presents the node's
@@ -76,7 +74,7 @@ func (n *Node) DialClient(ctx context.Context, addr string, asNode bool) (net.Co
 	return tlsConn, err
 }
 
-// Replica returns the state of the node's replica of the shard that has a key, or nil if the node has none.
+// Replica returns the state of the local replica of the key's shard, or nil if there is none.
 func (n *Node) Replica(key string) *kvdpb.ReplicaStatus {
 	if r, ok := n.shardNode.Replica(n.shardNode.Map().ShardOfKey([]byte(key))); ok {
 		return replicaStatus(r.Status())
@@ -84,8 +82,8 @@ func (n *Node) Replica(key string) *kvdpb.ReplicaStatus {
 	return nil
 }
 
-// Leader returns the node that leads the shard with a key, as far as this one knows. It returns "" if there is no leader, or
-// if this node is cut off. If this node has no replica of the shard, it returns the preferred leader.
+// Leader returns the last known leader of the key's shard, or "" if there is none or this node is partitioned. If this
+// node has no replica of the shard, it returns the preferred leader.
 func (n *Node) Leader(key string) string {
 	m := n.shardNode.Map()
 	owner := m.ShardOfKey([]byte(key))
@@ -101,8 +99,8 @@ func (n *Node) Leader(key string) string {
 	return ""
 }
 
-// Followers counts the other nodes that are reachable, those of them with a replica of the shard with a key, and those whose
-// replica is up to date. leads is false, and the counts are 0, if this node does not lead the shard.
+// Followers returns the number of reachable peers, how many of them have a replica of the key's shard, and how many of
+// those are caught up. If this node does not lead the shard, leads is false and the counts are 0.
 func (n *Node) Followers(key string) (reachable, replicas, synced int, leads bool) {
 	r, ok := n.shardNode.Replica(n.shardNode.Map().ShardOfKey([]byte(key)))
 	if !ok {
@@ -129,20 +127,20 @@ func (n *Node) Followers(key string) (reachable, replicas, synced int, leads boo
 // ReadOnly reports whether only administrators may write to the cluster.
 func (n *Node) ReadOnly() bool { return n.shardNode.KnownAccess().ReadOnly() }
 
-// Cluster returns the state of the cluster. It asks the leader of the meta shard.
+// Cluster queries the meta shard's leader for the state of the cluster.
 func (n *Node) Cluster(ctx context.Context) (*kvdpb.ClusterState, error) {
 	return n.shardNode.ClusterState(ctx)
 }
 
-// MoveLeader transfers the leadership of the shard with a key to the replica on another node. It fails if this node does not
-// lead. After some seconds, the preferred leader of the cluster map takes over again.
+// MoveLeader transfers leadership of the key's shard to another node. It fails if this node is not the leader.
+// Leadership returns to the preferred leader after a few seconds.
 func (n *Node) MoveLeader(ctx context.Context, key, to string) error {
 	return n.shardNode.TransferLeadership(ctx, n.shardNode.Map().ShardOfKey([]byte(key)), to)
 }
 
-// KeyReader returns a function that reports whether a caller may read a key, by the rights that this node has. The
-// caller logs in with a token or a certificate, or is anonymous. The function applies a change of rights as soon as this
-// node has it, and ChangeAccess waits for that.
+// KeyReader returns a function that reports whether a client may read a key, according to this node's view of the
+// permissions. The client is identified by a token or certificate, or is anonymous. The function reflects a permission
+// change as soon as it reaches this node, which ChangeAccess waits for.
 func (n *Node) KeyReader(token, addr string, certificate grpctls.Info) (mayRead func(key string) bool) {
 	l := n.gatewayLogin(token, addr, certificate)
 	return func(key string) bool {
@@ -151,9 +149,9 @@ func (n *Node) KeyReader(token, addr string, certificate grpctls.Info) (mayRead 
 	}
 }
 
-// ReadAuditor returns a function that records a caller's read in the audit log, for a gateway that serves reads from its own
-// memory. The same reads get a line as at the client port: denied ones, those of keys for which the user has the permission
-// audit, and all at the level all. ReadAuditor returns nil if the node has no audit log.
+// ReadAuditor returns a function that records a client's read in the audit log, for gateways that serve reads from
+// their own memory. It logs the same reads as the client port: denied reads, reads covered by the user's audit
+// permission, and every read at level "all". ReadAuditor returns nil if the node has no audit log.
 func (n *Node) ReadAuditor(token, addr string, certificate grpctls.Info) (record func(call, op string, denied bool, keys ...string)) {
 	a := newAuditor(n.auditLog.Load(), n.auth)
 	if a == nil {

@@ -62,11 +62,11 @@ func (n *Node) otherClusterWarning() error {
 		return nil
 	}
 	slices.Sort(others)
-	advice := "correct the flag: name nodes of its cluster"
+	advice := "fix the flag to list nodes of this node's cluster"
 	if len(m.Nodes) == 1 { // if there are others, this node may have one of the last copies of their data
-		advice = "to join theirs, start it with an empty data directory, else correct the flag"
+		advice = "to join their cluster, start this node with an empty data directory; otherwise fix the flag"
 	}
-	return fmt.Errorf("this node is not in a cluster with %s, which --initial-cluster names: %s", strings.Join(others, " "), advice)
+	return fmt.Errorf("this node is not in the same cluster as %s, listed in --initial-cluster: %s", strings.Join(others, " "), advice)
 }
 
 // checkLiveness returns why only a restart helps, or nil.

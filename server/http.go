@@ -25,7 +25,7 @@ const (
 	httpIdleTimeout   = 2 * time.Minute
 )
 
-var errTLSRequired = errors.New("this cluster wants TLS: call https://, with the ca.crt of the cluster")
+var errTLSRequired = errors.New("this cluster requires TLS: use https:// with the cluster's ca.crt")
 
 // noGrant is for pages that need neither a right nor TLS, because the probes of Kubernetes have neither. They show details
 // only to callers who may view the cluster.
@@ -105,7 +105,7 @@ func (n *Node) newHTTPServer() *http.Server {
 	}
 }
 
-// Site returns the names by which clients call the node's ports for HTTP.
+// Site returns the host names that the node's HTTP ports accept.
 func (n *Node) Site() secure.Site {
 	return secure.Site{OwnHosts: append(n.cfg.hosts(), n.cfg.CertificateHosts...), AllowedHosts: n.cfg.AllowedHosts, AllowedHostsSetting: "--" + allowedHostsFlag}
 }

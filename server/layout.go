@@ -40,7 +40,8 @@ func (s *service) checkLayout(r *shard.Replica, h *kvdpb.Header, start, end []by
 	case one && h.GetLayout() == kvdpb.SingleSlotLayout:
 		return s.checkSlotOwner(r, at, r.Store().LayoutRevision())
 	case one && isFirstReleaseClient(h): // its next request uses a newer map
-		return addContext(s.checkSlotOwner(r, at, r.Store().LayoutRevision()), "slots have moved, and this client is slow to follow them: update it")
+		return addContext(s.checkSlotOwner(r, at, r.Store().LayoutRevision()),
+			"slots have moved, and this client version is slow to follow them: upgrade the client")
 	}
 	return s.layoutChangedError(r, h)
 }
@@ -52,7 +53,7 @@ func parseSlots(encoded []byte) (*slot.Set, error) {
 	}
 	slots, err := slot.ParseSet(encoded)
 	if err != nil {
-		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "the field slots has %d bytes: it must have %d, or none", len(encoded), slot.SetBytes)
+		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "the slots field is %d bytes: it must be %d bytes or empty", len(encoded), slot.SetBytes)
 	}
 	return slots, nil
 }
@@ -95,7 +96,8 @@ func isFirstReleaseClient(h *kvdpb.Header) bool { return h.GetLayout() == 0 && h
 
 // errClientTooOld returns the error for clients of the first release, which cannot continue once slots have moved.
 func errClientTooOld() *apiError {
-	return apiErrorf(kvdpb.Reason_REASON_INVALID, "slots have moved between shards, and this client cannot follow them: update it")
+	return apiErrorf(kvdpb.Reason_REASON_INVALID,
+		"slots have moved between shards, and this client version cannot follow them: upgrade the client")
 }
 
 // layoutChangedError returns the error for a client that expects the shard to have another layout.
@@ -103,7 +105,7 @@ func (s *service) layoutChangedError(r *shard.Replica, h *kvdpb.Header) error {
 	if isFirstReleaseClient(h) {
 		return errClientTooOld()
 	}
-	e := apiErrorf(kvdpb.Reason_REASON_WRONG_SHARD, "shard %d has other slots than in layout %d: get the newer cluster map", r.ID(), h.GetLayout())
+	e := apiErrorf(kvdpb.Reason_REASON_WRONG_SHARD, "the slots of shard %d do not match layout %d: refresh the cluster map", r.ID(), h.GetLayout())
 	e.pb.Shard, e.pb.Epoch = r.ID(), s.epoch()
 	return e
 }

@@ -40,7 +40,7 @@ func (c *caller) requireLeases() permission {
 	if !c.hasLogin() || c.unrestricted || c.user.MayUseLeases() {
 		return c.requireLogin()
 	}
-	return c.permissionUnless(apiErrorf(kvdpb.Reason_REASON_DENIED, "%s may not have leases, which are for those who may write keys or use locks", c.name()))
+	return c.permissionUnless(apiErrorf(kvdpb.Reason_REASON_DENIED, "%s may not use leases: this requires permission to write keys or use locks", c.name()))
 }
 
 // checkLeaseLimit returns an error if the caller has maxUserLeases in a shard.
@@ -48,7 +48,8 @@ func (c *caller) checkLeaseLimit(r *shard.Replica) error {
 	if c.unrestricted || c.onlyCountsDenials || r.Leases().CountOwnedBy(c.user.ID) < maxUserLeases {
 		return nil
 	}
-	return overloadedErrorf("%s has %d leases in shard %d, the most for one user: revoke some, or wait until they end", c.name(), maxUserLeases, r.ID())
+	return overloadedErrorf("%s has reached the per-user limit of %d leases in shard %d: revoke some, or wait for them to expire",
+		c.name(), maxUserLeases, r.ID())
 }
 
 // leaseRule reports whether a caller may do something with a lease of an owner.
@@ -66,7 +67,8 @@ func (c *caller) authorizeLease(id, owner uint64, use leaseRule) uint64 {
 	if use(c, owner) {
 		return id
 	}
-	denial := apiErrorf(kvdpb.Reason_REASON_DENIED, "%s may not use lease %d of another user, which requires the role operate", c.name(), id)
+	denial := apiErrorf(kvdpb.Reason_REASON_DENIED, "%s may not use lease %d, which belongs to another user: this requires the operate role",
+		c.name(), id)
 	if c.enforce(denial) == nil {
 		return id
 	}

@@ -26,7 +26,7 @@ var _ kvdpb.LeaseServer = (*leaseService)(nil)
 // owns the slot.
 func (s *service) routeSlot(perm permission, h *kvdpb.Header, slotID uint32) (*shard.Replica, error) {
 	if slotID >= slot.Count {
-		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "there is no slot %d: they are 0 to %d", slotID, slot.Count-1)
+		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "invalid slot %d: must be 0 to %d", slotID, slot.Count-1)
 	}
 	if h.GetShard() != 0 {
 		return s.route(perm, h, nil)
@@ -58,7 +58,7 @@ func checkTTL(ms uint64) error {
 	if ms >= least && ms <= most {
 		return nil
 	}
-	e := apiErrorf(kvdpb.Reason_REASON_INVALID, "a lease of %d ms: give it %d ms (1 second) to %d ms (10 years)", ms, least, most)
+	e := apiErrorf(kvdpb.Reason_REASON_INVALID, "invalid lease TTL of %d ms: must be %d ms (1 second) to %d ms (10 years)", ms, least, most)
 	e.pb.Limit = most
 	return e
 }

@@ -37,15 +37,17 @@ func checkLock(op *kvdpb.LockOp) (int, error) {
 		bytes += len(a.GetOwner()) + len(a.GetValue())
 		switch {
 		case (a.GetLease() == 0) == (a.GetTtlMs() == 0):
-			return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a lock is acquired either with a lease of its slot, or with a TTL for a new lease: give one of them")
+			return 0, apiErrorf(kvdpb.Reason_REASON_INVALID,
+				"acquiring a lock requires either a lease in the lock's slot or a TTL for a new lease: specify exactly one")
 		case a.TtlMs != 0 && a.Reentrant:
-			return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a lock can only be acquired again with the lease that holds it: give that, and no TTL")
+			return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a lock can only be reacquired with the lease that holds it: specify that lease and no TTL")
 		case len(a.Owner) > MaxLockOwnerBytes:
 			return 0, tooLargeError(kvdpb.Reason_REASON_INVALID, "owner", len(a.Owner), MaxLockOwnerBytes)
 		case a.Limit > 0 && !a.Shared:
-			return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a limit is for locks that are shared")
+			return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a limit applies only to shared locks")
 		case a.DelayMs > uint64(MaxLockDelay/time.Millisecond):
-			return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a delay of %d ms: the longest is %d ms (an hour)", a.DelayMs, MaxLockDelay/time.Millisecond)
+			return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "lock delay of %d ms is too long: the limit is %d ms (1 hour)",
+				a.DelayMs, MaxLockDelay/time.Millisecond)
 		}
 		if a.TtlMs != 0 {
 			if err := checkTTL(a.TtlMs); err != nil {
@@ -55,25 +57,25 @@ func checkLock(op *kvdpb.LockOp) (int, error) {
 		return bytes, checkLockValue(a.Value)
 	case *kvdpb.LockOp_Release:
 		if o.Release.GetToken() == 0 && !o.Release.GetForce() {
-			return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a lock is released with its token, or by force")
+			return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "releasing a lock requires either its token or force")
 		}
 		return bytes, nil
 	case *kvdpb.LockOp_Update:
 		return bytes + len(o.Update.GetValue()), checkLockValue(o.Update.GetValue())
 	}
-	return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "this server does not know the operation on lock %q", op.Name)
+	return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "this server does not support the requested operation on lock %q", op.Name)
 }
 
 func checkLockName(name []byte) error {
 	if err := checkKey(name); err != nil {
-		return addContext(err, "name of the lock")
+		return addContext(err, "lock name")
 	}
 	return nil
 }
 
 func checkLockValue(value []byte) error {
 	if len(value) > MaxLockValueBytes {
-		return tooLargeError(kvdpb.Reason_REASON_VALUE_TOO_LARGE, "value of the lock", len(value), MaxLockValueBytes)
+		return tooLargeError(kvdpb.Reason_REASON_VALUE_TOO_LARGE, "lock value", len(value), MaxLockValueBytes)
 	}
 	return nil
 }
@@ -109,14 +111,14 @@ func lockCommand(op *kvdpb.LockOp) *logpb.LockOp {
 // fillLockResult sets the result of an operation on a lock.
 func (s *service) fillLockResult(ctx context.Context, r *shard.Replica, op *kvdpb.LockOp, out *fsm.Outcome, res *kvdpb.WriteResult) {
 	if release := op.GetRelease(); release.GetForce() && out.Code == fsm.OK {
-		s.log.Warn("a lock was released by force", "lock", string(op.Name), "token", release.Token, "held", out.DeletedCount, "by", callerAddr(ctx))
+		s.log.Warn("lock was force-released", "lock", string(op.Name), "token", release.Token, "held", out.DeletedCount, "by", callerAddr(ctx))
 	}
 	switch out.Code {
 	case fsm.OK, fsm.TicketWaiting:
 		res.Revision = out.Revision
 		res.Lock = &kvdpb.LockResult{Token: out.Token, Lease: out.Lease, Granted: out.Code == fsm.OK, Released: out.DeletedCount}
 	case fsm.ConditionFailed:
-		res.Error = apiErrorf(kvdpb.Reason_REASON_CONDITION_FAILED, "the lock %q is held by others", op.Name).pb
+		res.Error = apiErrorf(kvdpb.Reason_REASON_CONDITION_FAILED, "lock %q is held by another client", op.Name).pb
 	default:
 		res.Error = s.outcomeError(r, out)
 	}

@@ -104,7 +104,7 @@ func (l *login) identify(rules *access.Rules) *caller {
 	case l.socketUser != "":
 		c.unrestricted = true
 	case l.onBehalfOfUser != "" && l.certificateIdentity.Node == "":
-		err = fmt.Errorf("%w: only a node with its certificate may call for %.100q", access.ErrLogin, l.onBehalfOfUser)
+		err = fmt.Errorf("%w: acting on behalf of %.100q requires a node certificate", access.ErrLogin, l.onBehalfOfUser)
 	case l.onBehalfOfUser != "":
 		c.user, err = rules.UserByName(l.onBehalfOfUser)
 	case l.token != "":

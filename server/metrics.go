@@ -40,18 +40,18 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	m := &metrics{
 		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "kvd_request_duration_seconds",
-			Help: "Time from a request's arrival to its answer, by method (Lease.Grant, Lock.Get, etcd.Put, ...; " +
-				"those of keys and of the cluster without a prefix) and gRPC code. Batch counts messages.",
+			Help: "Request latency by method (Lease.Grant, Lock.Get, etcd.Put, ...; KV and cluster methods have no prefix) and gRPC code. " +
+				"Batch is measured per message.",
 			Buckets: prometheus.ExponentialBuckets(50e-6, 2, 18), // 50 us to 6.5 s
 		}, []string{"method", "code"}),
 		writesPerMessage: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "kvd_batch_writes", Help: "Writes in one message of a Batch stream.", Buckets: sizes,
+			Name: "kvd_batch_writes", Help: "Writes per Batch stream message.", Buckets: sizes,
 		}),
 		getsPerMessage: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "kvd_batch_gets", Help: "Gets in one message of a Batch stream.", Buckets: sizes,
+			Name: "kvd_batch_gets", Help: "Gets per Batch stream message.", Buckets: sizes,
 		}),
 		inFlight: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "kvd_requests_in_flight", Help: "Unary calls being worked on.",
+			Name: "kvd_requests_in_flight", Help: "Unary requests in flight.",
 		}),
 		streams: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "kvd_batch_streams", Help: "Open Batch streams.",
@@ -97,7 +97,7 @@ func registerProcessMetrics(reg prometheus.Registerer, p *ports) error {
 	}
 	for _, c := range all {
 		if err := reg.Register(c); err != nil {
-			return fmt.Errorf("register metrics (each node needs a registry of its own): %w", err)
+			return fmt.Errorf("register metrics (each node needs its own registry): %w", err)
 		}
 	}
 	return nil

@@ -34,7 +34,7 @@ func (c Config) withNewIP(ctx context.Context, listenAddr net.Addr) Config {
 		conn.Close()
 		return c
 	}
-	c.Logger.Warn("--initial-cluster has an old address of this node: correct it, or leave the flag out", "old", named, "now", listenAddr.String())
+	c.Logger.Warn("--initial-cluster lists a stale address for this node: update it, or omit the flag", "old", named, "now", listenAddr.String())
 	c.AdvertisePeer = listenAddr.String()
 	c.InitialCluster = maps.Clone(c.InitialCluster)
 	c.InitialCluster[c.Name] = c.AdvertisePeer

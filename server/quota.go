@@ -48,7 +48,7 @@ func quotaFullText(use *kvdpb.QuotaUse) string {
 		size := func(n uint64) string { return strings.Replace(bytesize.Format(n), ".0 ", " ", 1) }
 		has, raise = size(use.Bytes)+" of "+size(q.Bytes), "kvctl quota set --bytes="+shell.Quote(strings.ReplaceAll(size(2*max(q.Bytes, use.Bytes)), " ", ""))
 	}
-	return fmt.Sprintf("%s is full, with %s: delete keys until 5 %% are free, or raise it with `%s`",
+	return fmt.Sprintf("%s is full (%s): delete keys until 5%% of the quota is free, or raise it with `%s`",
 		kvdpb.KeyText(q.Prefix), has, shell.Command(raise, string(q.Prefix)))
 }
 
@@ -66,7 +66,7 @@ func checkQuotaLevel(change *kvdpb.AccessChange, featureLevel uint32) error {
 	if featureLevel >= level.Quotas || (change.GetQuota() == nil && len(change.GetRestore().GetState().GetQuotas()) == 0) {
 		return nil
 	}
-	return apiErrorf(kvdpb.Reason_REASON_REFUSED, "the cluster still works like an earlier release without quotas: run `kvctl upgrade finish` first")
+	return apiErrorf(kvdpb.Reason_REASON_REFUSED, "the cluster's feature level does not support quotas: run `kvctl upgrade finish` first")
 }
 
 // describeQuotaChange returns a change of a quota in words.

@@ -42,7 +42,8 @@ func TestFullQuota(t *testing.T) {
 	becomes(true)
 	_, err := kv.Put(testContext(t), putReq("shop/new", "1"))
 	e := wantReason(t, err, kvdpb.Reason_REASON_QUOTA)
-	if want := "shop/ is full, with 3 of 3 keys: delete keys until 5 % are free, or raise it with `kvctl quota set --keys=6 shop/`"; e.GetMessage() != want {
+	if want := "shop/ is full (3 of 3 keys): delete keys until 5% of the quota is free, " +
+		"or raise it with `kvctl quota set --keys=6 shop/`"; e.GetMessage() != want {
 		t.Errorf("message %q, want %q", e.GetMessage(), want)
 	}
 	put := func(key, value string, lease uint64) *kvdpb.TxnOp {

@@ -135,7 +135,7 @@ func (t *timeSlices) admit(ctx context.Context, l *readLatch) error {
 	defer t.mu.Unlock()
 	s := t.sliceOf(l.shard)
 	if s.latchesByUser[l.user] >= limit {
-		return overloadedErrorf("%d reads of this user already latch keys of shard %d, or wait to do so: try again", limit, l.shard)
+		return overloadedErrorf("this user already has %d reads holding or waiting for latches on shard %d: try again", limit, l.shard)
 	}
 	s.latchesByUser[l.user]++
 	l.slice = s

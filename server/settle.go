@@ -52,7 +52,7 @@ func (s *kvService) proposeSettle(ctx context.Context, c *caller, req *kvdpb.Set
 		return nil, nil, err
 	}
 	if req.ClientId == 0 {
-		return nil, nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "client_id 0 names no attempt")
+		return nil, nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "client_id must not be 0")
 	}
 	if err := checkAttempt(req.ClientId, req.Seq, req.FirstRev); err != nil {
 		return nil, nil, err
@@ -61,7 +61,7 @@ func (s *kvService) proposeSettle(ctx context.Context, c *caller, req *kvdpb.Set
 	// the client needs no right to it.
 	r, err := s.route(c.requireLogin(), req.Header, req.Key)
 	if e := (*apiError)(nil); errors.As(err, &e) && e.pb.Reason == kvdpb.Reason_REASON_WRONG_SHARD {
-		return nil, nil, apiErrorf(kvdpb.Reason_REASON_REQUEST_EXPIRED, "shard %d was removed, with the records of what it has executed", e.pb.Shard)
+		return nil, nil, apiErrorf(kvdpb.Reason_REASON_REQUEST_EXPIRED, "shard %d was removed, along with its deduplication records", e.pb.Shard)
 	}
 	if err != nil {
 		return nil, nil, err

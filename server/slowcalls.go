@@ -96,7 +96,7 @@ func (s *slowCalls) logIfSlow(c *activeCall, header *kvdpb.ResponseHeader, elaps
 		"op", c.targetOfCall(0).op, "user", c.call.User, "shard", header.GetShard(),
 		"took", roundToMillis(times.Node), "most", longestStep.String(),
 	}, fields...)
-	s.log.Warn("slow call", append(line, "others", skipped)...)
+	s.log.Warn("slow request", append(line, "others", skipped)...)
 }
 
 func roundToMillis(micros uint64) time.Duration {

@@ -46,7 +46,7 @@ func TestTLSWithoutUsers(t *testing.T) {
 	}
 
 	if me, err := alice.WhoAmI(testContext(t), new(kvdpb.WhoAmIRequest)); err != nil || me.User != "anonymous" ||
-		me.Credential != "the certificate of user alice, which is no login" || !me.Tls {
+		me.Credential != "the certificate of user alice, which does not identify a user" || !me.Tls {
 		t.Errorf("%v, error %v", me, err)
 	}
 	_, err = alice.ChangeAccess(testContext(t), new(kvdpb.ChangeAccessRequest))

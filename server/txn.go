@@ -75,7 +75,7 @@ func (m *message) decodeTxn(data []byte) (*txn, error) {
 	req.Header = m.header
 	t, err := newTxn(m.caller, req, m.featureLevel())
 	if err == nil && !t.mayWrite() {
-		err = apiErrorf(kvdpb.Reason_REASON_INVALID, "the transaction writes nothing: call Txn for it")
+		err = apiErrorf(kvdpb.Reason_REASON_INVALID, "the transaction is read-only: use the Txn RPC")
 	}
 	return t, err
 }
@@ -116,8 +116,8 @@ func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadli
 // errSingleShardOnly refuses a transaction of several shards that writes keys of etcd's, Consul's or ZooKeeper's clients.
 // It could be executed at a revision below one that these clients have seen.
 var errSingleShardOnly = apiErrorf(kvdpb.Reason_REASON_INVALID,
-	"the transaction writes keys of etcd's, Consul's or ZooKeeper's clients ({etcd/...}, {consul/...}, {zookeeper/...}) "+
-		"and is executed by several shards: such keys can only be written together with keys of the same shard")
+	"a cross-shard transaction cannot write etcd, Consul or ZooKeeper keys ({etcd/...}, {consul/...}, {zookeeper/...}): these can "+
+		"only be written together with keys on the same shard")
 
 // outcomeSlotOfRanges returns the slot that remembers the outcome of a transaction that has only ranges. ok is false if the
 // deciding shard does not own it.
@@ -167,7 +167,7 @@ func (s *service) txnResponse(ctx context.Context, r *shard.Replica, t *txn, out
 	}
 	resp, err := s.readTxnResponse(ctx, r, t, out, limit)
 	if err != nil {
-		return nil, fmt.Errorf("%w: it was executed, and the answer not read in time: %w", shard.ErrOutcomeUnknown, err)
+		return nil, fmt.Errorf("%w: the transaction was executed, but reading its results timed out: %w", shard.ErrOutcomeUnknown, err)
 	}
 	return resp, nil
 }

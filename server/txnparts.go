@@ -111,7 +111,7 @@ func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p
 		return nil, err
 	}
 	if len(reply.Results) != len(p.ops) {
-		return nil, fmt.Errorf("%d answers to %d operations", len(reply.Results), len(p.ops))
+		return nil, fmt.Errorf("got %d results for %d operations", len(reply.Results), len(p.ops))
 	}
 	return reply.Results, nil
 }
@@ -196,7 +196,8 @@ func mergeResults(op *kvdpb.TxnOp, all []*kvdpb.TxnResult, bytesLeft *int, at ui
 		}
 		*bytesLeft -= versionOverheadBytes + len(res.Kv.Key) + len(res.Kv.Value)
 		if *bytesLeft < 0 {
-			out.Error = apiErrorf(kvdpb.Reason_REASON_ANSWER_LOST, "the transaction was executed, but the other values fill the answer: read this at revision %d", at).pb
+			out.Error = apiErrorf(kvdpb.Reason_REASON_ANSWER_LOST,
+				"the transaction was executed, but this result does not fit in the response: read it at revision %d", at).pb
 			return out
 		}
 		out.Kv = res.Kv

@@ -53,7 +53,7 @@ func newTxn(c *caller, req *kvdpb.TxnRequest, featureLevel uint32) (*txn, error)
 		return nil, err
 	}
 	if t.rangeCount > MaxTxnRanges {
-		e := apiErrorf(kvdpb.Reason_REASON_INVALID, "the transaction has %d ranges in its compares and operations: the most are %d", t.rangeCount, MaxTxnRanges)
+		e := apiErrorf(kvdpb.Reason_REASON_INVALID, "the transaction has %d ranges in its compares and operations: the limit is %d", t.rangeCount, MaxTxnRanges)
 		e.pb.Limit = MaxTxnRanges
 		return nil, e
 	}
@@ -139,7 +139,7 @@ func (t *txn) convertCompares(list []*kvdpb.Compare) ([]*logpb.Compare, error) {
 
 func (t *txn) convertFences(list []*kvdpb.Fence) error {
 	if len(list) > MaxTxnFences {
-		e := apiErrorf(kvdpb.Reason_REASON_INVALID, "the transaction has %d fences: the most are %d", len(list), MaxTxnFences)
+		e := apiErrorf(kvdpb.Reason_REASON_INVALID, "the transaction has %d fences: the limit is %d", len(list), MaxTxnFences)
 		e.pb.Limit = MaxTxnFences
 		return e
 	}
@@ -157,7 +157,7 @@ func (t *txn) convertFences(list []*kvdpb.Fence) error {
 func (t *txn) convertCompare(c *kvdpb.Compare) (*logpb.Compare, error) {
 	t.sizeBytes += len(c.Key)
 	if c.Relation < 0 || c.Relation > kvdpb.Relation_RELATION_GREATER {
-		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "this server does not know relation %d", c.Relation)
+		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "this server does not support relation %d", c.Relation)
 	}
 	out := &logpb.Compare{Key: c.Key, Relation: logpb.Relation(max(c.Relation, kvdpb.Relation_RELATION_EQUAL))}
 	switch target := c.Target.(type) {
@@ -183,7 +183,7 @@ func (t *txn) convertCompare(c *kvdpb.Compare) (*logpb.Compare, error) {
 	case *kvdpb.Compare_Lease:
 		out.Target = &logpb.Compare_Lease{Lease: target.Lease}
 	default:
-		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "this server does not know its target")
+		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "this server does not support the compare target")
 	}
 	t.keys = append(t.keys, c.Key)
 	return out, checkKey(c.Key)
@@ -209,7 +209,8 @@ func (t *txn) convertBranch(name string, ops []*kvdpb.TxnOp) (writes []*logpb.Wr
 		}
 	}
 	if fsm.CheckWrites(writes) != nil { // the keys are valid, so two of them are equal
-		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "two operations of %s write the same key: a transaction writes a key once", name)
+		return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "two operations of %s write the same key: a transaction can write each key only once",
+			name)
 	}
 	return writes, nil
 }
@@ -242,7 +243,7 @@ func (t *txn) convertOp(op *kvdpb.TxnOp) (*logpb.Write, error) {
 		return &logpb.Write{Op: &logpb.Write_DeleteRange{DeleteRange: &logpb.DeleteRange{Start: start, End: end}}}, checkRangeBounds(start, end)
 	case *kvdpb.TxnOp_Get:
 		if o.Get.GetRevision() != 0 || o.Get.GetInstant() || o.Get.GetUnproven() {
-			return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "a get in a transaction cannot have a revision of its own")
+			return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "a get in a transaction cannot specify a revision")
 		}
 		t.addKey(o.Get.GetKey(), 0)
 		t.command.Reads = append(t.command.Reads, &logpb.Read{Key: o.Get.GetKey()})
@@ -253,7 +254,7 @@ func (t *txn) convertOp(op *kvdpb.TxnOp) (*logpb.Write, error) {
 		t.addRange(o.Range.GetStart(), o.Range.GetEnd())
 		return nil, checkRangeBounds(o.Range.GetStart(), o.Range.GetEnd())
 	}
-	return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "this server does not know it")
+	return nil, apiErrorf(kvdpb.Reason_REASON_INVALID, "this server does not support the operation")
 }
 
 // addRange adds a range to those that the transaction concerns.
@@ -268,7 +269,7 @@ func (t *txn) addRange(start, end []byte) {
 
 // errConditionInOp refuses a condition in an operation: a transaction has compares for that.
 var errConditionInOp = apiErrorf(kvdpb.Reason_REASON_INVALID,
-	"an operation of a transaction has no condition (if_revision) of its own: compare the key's mod revision")
+	"if_revision is not allowed in a transaction: compare the key's mod revision instead")
 
 // addKey adds a key to those that the transaction concerns, and the size of its value.
 func (t *txn) addKey(key []byte, value int) {

@@ -37,10 +37,10 @@ const clientVersionKey = "kvd-client"
 // errUnknownFields returns the error for a write with fields of a later release. If the node ignored them, it might do
 // something else than the client wants.
 func errUnknownFields(ctx context.Context) *apiError {
-	install := "the release of the client"
+	install := "the client's release"
 	if md, _ := metadata.FromIncomingContext(ctx); len(md.Get(clientVersionKey)) > 0 {
-		install = fmt.Sprintf("%s, which the client has", md.Get(clientVersionKey)[0])
+		install = fmt.Sprintf("%s (the client's release)", md.Get(clientVersionKey)[0])
 	}
 	return apiErrorf(kvdpb.Reason_REASON_REFUSED,
-		"this node (kvd %s) does not know everything in the request: install %s, or a later one, on all nodes", Version, install)
+		"this node (kvd %s) does not recognize some fields of the request: install %s or later on all nodes", Version, install)
 }

@@ -26,8 +26,8 @@ func (n *Node) checkPeerAddr(ctx context.Context) {
 		if name == n.cfg.Name || !isOtherMachine(ctx, peer) {
 			continue
 		}
-		err := fmt.Errorf("the peer port listens on %s, which other machines do not reach, and node %s is at %s: "+
-			"give --listen-peer an address of the network, or 0.0.0.0 as the host",
+		err := fmt.Errorf("the peer port listens on %s, which other hosts cannot reach, but node %s is at %s: set --listen-peer to a "+
+			"routable address, or use 0.0.0.0 as the host",
 			addr, name, peer)
 		n.unreachableErr.Store(&err)
 		n.log.Warn(err.Error())

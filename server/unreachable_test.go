@@ -35,7 +35,7 @@ func TestPeerPortOnLoopbackWarns(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer n.Close(t.Context())
-			const says = "which other machines do not reach"
+			const says = "which other hosts cannot reach"
 			for end := time.Now().Add(testTimeout); c.warns && !strings.Contains(n.Ready().Error(), says); time.Sleep(time.Millisecond) {
 				if time.Now().After(end) {
 					t.Fatalf("it only says: %v", n.Ready())

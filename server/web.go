@@ -52,7 +52,7 @@ func (n *Node) guardAPI(web http.Handler) http.Handler {
 			n.auth.recordPlaintextLogin(n.auth.httpLogin(r), false)
 		}
 		if r.TLS == nil && r.Header.Get(authorizationHeader) != "" && !n.isLocal(r) {
-			writeAPIError(w, r, http.StatusForbidden, "a login may only be sent over TLS, because others could read it: see docs/operations/security.md")
+			writeAPIError(w, r, http.StatusForbidden, "credentials must be sent over TLS to prevent eavesdropping: see docs/operations/security.md")
 			return
 		}
 		web.ServeHTTP(w, r)
@@ -84,7 +84,7 @@ func (n *Node) isLocal(r *http.Request) bool {
 	return ip != nil && ip.IsLoopback()
 }
 
-// ServesKeys reports whether the HTTP port may serve keys while no rights protect them: only this machine reaches the port,
-// or the operator has allowed it. In earlier releases the port only had metrics, and operators may have opened it to those
-// who collect them.
+// ServesKeys reports whether the HTTP port may serve keys while authentication is disabled: either the port is local to
+// this host, or the operator has opted in. Earlier releases served only metrics on this port, so operators may have
+// exposed it to monitoring systems.
 func (n *Node) ServesKeys() bool { return isLoopback(n.ports.http.Addr()) || n.cfg.HTTPKeys }

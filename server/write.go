@@ -59,10 +59,10 @@ func (c *commandSlab) add(op *kvdpb.WriteOp) *logpb.Command {
 func previousVersion(ctx context.Context, st *store.Store, key []byte, out *fsm.Outcome) (*kvdpb.KeyValue, error) {
 	v, ok, err := st.Get(ctx, key, out.Revision-1)
 	if errors.Is(err, store.ErrCompacted) || (err == nil && (!ok || v.ModRevision != out.PrevRevision)) {
-		return nil, apiErrorf(kvdpb.Reason_REASON_ANSWER_LOST, "the write was executed, but the previous value has been compacted since")
+		return nil, apiErrorf(kvdpb.Reason_REASON_ANSWER_LOST, "the write was executed, but the previous value has since been compacted")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: it was executed, and the previous value could not be read: %w", shard.ErrOutcomeUnknown, err)
+		return nil, fmt.Errorf("%w: the write was executed, but the previous value could not be read: %w", shard.ErrOutcomeUnknown, err)
 	}
 	return keys.ToKeyValue(v), nil
 }

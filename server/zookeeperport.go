@@ -10,19 +10,18 @@ import (
 func (c Config) validateZooKeeper() error {
 	all := parseAddrs(zookeeperAPI, c.ListenZooKeeper)
 	if len(all) > 1 {
-		return configErrorf("listen-zookeeper", "it has several addresses: a node serves one tree at one port")
+		return configErrorf("listen-zookeeper", "only one address is allowed: a node serves one tree on one port")
 	}
 	for _, l := range all {
 		if !gatewayNameRE.MatchString(l.name) {
-			return configErrorf("listen-zookeeper", "%q is no name of a tree: use up to 63 letters, digits, '_' or '-'", l.name)
+			return configErrorf("listen-zookeeper", "invalid tree name %q: use up to 63 letters, digits, '_' or '-'", l.name)
 		}
 	}
 	return nil
 }
 
-// ZooKeeperPort returns the node's port for ZooKeeper's clients, and the name of the tree, which is empty if none was given.
-// The listener is nil if the node has no such port. It may only be called once. Package server/gateway/zookeeper serves the
-// port.
+// ZooKeeperPort returns the listener for ZooKeeper clients, or nil if none is configured, and the tree name, which is
+// empty if unspecified. It must be called at most once. Package server/gateway/zookeeper serves the port.
 func (n *Node) ZooKeeperPort() (l net.Listener, tree string) {
 	all := n.ports.gatewayListenersFor(zookeeperAPI)
 	if len(all) == 0 {

@@ -72,7 +72,7 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 		if shard != MetaShard && limits.newDataErrs[shard] == nil {
 			if here && !stalled {
 				d.recordRefusal(shard, pending)
-				return fmt.Errorf("%w: %s, and shard %d goes on without its replica there", ErrNoRoom, reason, shard)
+				return fmt.Errorf("%w: %s; shard %d continues without its replica on that node", ErrNoRoom, reason, shard)
 			}
 			minFree = stalledThresholdWorst.bytes(reserve)
 		}
@@ -86,7 +86,7 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 	}
 	if free-int64(before+len(entry)) < minFree {
 		d.recordRefusal(shard, pending)
-		return fmt.Errorf("%w: %s, which the checkpoints need", ErrNoRoom, reason)
+		return fmt.Errorf("%w: %s, which is reserved for checkpoints", ErrNoRoom, reason)
 	}
 	return nil
 }

@@ -85,7 +85,7 @@ func (b *balancer) recordLosses(now time.Time) {
 			l.at, l.pause = now, 0
 		default:
 			l.at, l.pause = now, declineBackoff.Next(l.pause)
-			b.logger.Warn("leadership was lost again soon after it came back: others keep it for now", "shard", r.ID(), "for", l.pause)
+			b.logger.Warn("lost leadership again shortly after regaining it; backing off", "shard", r.ID(), "for", l.pause)
 		}
 		l.leads = leads
 		b.losses[r.ID()] = l
@@ -107,7 +107,7 @@ func (b *balancer) checkRepeatedLoss(shard uint32) error {
 	defer b.mu.Unlock()
 	l := b.losses[shard]
 	if left := l.pause - time.Since(l.at); left > 0 && !l.leads {
-		return fmt.Errorf("node %s has lost shard %d repeatedly, and takes it back in %v", b.node, shard, left.Round(time.Second))
+		return fmt.Errorf("node %s has repeatedly lost leadership of shard %d and will take it back in %v", b.node, shard, left.Round(time.Second))
 	}
 	return nil
 }
@@ -179,7 +179,7 @@ func (b *balancer) tryTransfer(ctx context.Context, r *Replica, to []string) {
 	b.backoff[r.ID()] = balanceBackoff.Next(b.backoff[r.ID()])
 	b.nextAttemptAt[r.ID()] = time.Now().Add(b.backoff[r.ID()])
 	b.logger.Info("preferred leader cannot take over yet", "shard", r.ID(), "preferred", to[0],
-		"next", b.backoff[r.ID()], "reason", errs)
+		"next", b.backoff[r.ID()], "error", errs)
 }
 
 // transferTo hands a shard to its preferred leader, or returns why that cannot lead yet.
@@ -189,7 +189,7 @@ func (b *balancer) transferTo(ctx context.Context, r *Replica, preferred string)
 		return err
 	}
 	if ours := r.Group().Status(); term != ours.Term || !r.IsCaughtUp(last) {
-		return fmt.Errorf("it is in term %d at %d, the leader in term %d at %d", term, last, ours.Term, ours.LastIndex)
+		return fmt.Errorf("the replica is at term %d, index %d; the leader is at term %d, index %d", term, last, ours.Term, ours.LastIndex)
 	}
 	r.CheckpointTimers(ctx)
 	return r.Group().TransferToNode(ctx, preferred)
@@ -204,7 +204,7 @@ func (n *Node) askLogEnd(ctx context.Context, node string, shard uint32) (term, 
 		return 0, 0, err
 	}
 	if len(answer) != 16 {
-		return 0, 0, fmt.Errorf("node %s sent its progress in %d bytes", node, len(answer))
+		return 0, 0, fmt.Errorf("node %s sent a malformed progress report (%d bytes)", node, len(answer))
 	}
 	return binary.BigEndian.Uint64(answer), binary.BigEndian.Uint64(answer[8:]), nil
 }
@@ -215,7 +215,7 @@ func (b *balancer) serveLogEnd(_ context.Context, _ string, req []byte) ([]byte,
 		return nil, fmt.Errorf("leadership declined: %s", reason)
 	}
 	if len(req) != 4 {
-		return nil, fmt.Errorf("progress request of %d bytes", len(req))
+		return nil, fmt.Errorf("malformed progress request (%d bytes)", len(req))
 	}
 	r, ok := b.replicas.get(binary.BigEndian.Uint32(req))
 	if !ok {

@@ -83,8 +83,8 @@ func decideBootstrap(self nodeAnswer, others []nodeAnswer) bootstrapDecision {
 	var unreachable, clusters []string
 	for _, a := range others {
 		if a.nameTakenReason != "" {
-			return bootstrapDecision{nameTaken: true, reason: a.nameTakenReason + ", and this process waits until it is restarted: " +
-				"start it with another --name, or stop that process first"}
+			return bootstrapDecision{nameTaken: true, reason: a.nameTakenReason + ", so this process will wait until it is restarted: use " +
+				"a different --name, or stop the other process first"}
 		}
 		if a.unreachableReason != "" {
 			unreachable = append(unreachable, a.unreachableReason)
@@ -97,11 +97,11 @@ func decideBootstrap(self nodeAnswer, others []nodeAnswer) bootstrapDecision {
 	case self.clusterID != "" && slices.Contains(clusters, self.clusterID):
 		return bootstrapDecision{action: actionJoinCluster, clusterID: self.clusterID}
 	case self.clusterID != "": // it was removed, or stopped before it received the map
-		return bootstrapDecision{reason: "no node of its cluster answers" + describeUnreachable(unreachable)}
+		return bootstrapDecision{reason: "no node in its cluster is reachable" + describeUnreachable(unreachable)}
 	case len(clusters) == 1:
 		return bootstrapDecision{action: actionJoinCluster, clusterID: clusters[0]}
 	case len(clusters) > 1:
-		return bootstrapDecision{reason: "the nodes of --initial-cluster belong to different clusters, " + strings.Join(clusters, " and ") + ": correct it"}
+		return bootstrapDecision{reason: "the nodes in --initial-cluster belong to different clusters, " + strings.Join(clusters, " and ") + ": fix the flag"}
 	}
 	founder := ""
 	for _, a := range others {
@@ -116,25 +116,26 @@ func decideBootstrap(self nodeAnswer, others []nodeAnswer) bootstrapDecision {
 	}
 	switch {
 	case founder != "":
-		return bootstrapDecision{reason: fmt.Sprintf("node %s founds a cluster, and knows this node with another data directory: "+
-			"it is let in when most of the others run with theirs", founder)}
+		return bootstrapDecision{reason: fmt.Sprintf("node %s is bootstrapping a cluster and knows this node by a different data "+
+			"directory: this node can join once most of the others are running with their original directories", founder)}
 	case !slices.Contains(self.plan.Members, self.Node):
-		return bootstrapDecision{reason: "none of the nodes of --initial-cluster has a cluster that this node could join" + describeUnreachable(unreachable)}
+		return bootstrapDecision{reason: "none of the nodes in --initial-cluster belongs to a cluster that this node could join" +
+			describeUnreachable(unreachable)}
 	case len(unreachable) > 0:
-		return bootstrapDecision{reason: "the first start of a cluster needs all of its nodes" + describeUnreachable(unreachable)}
+		return bootstrapDecision{reason: "bootstrapping a cluster requires all of its nodes" + describeUnreachable(unreachable)}
 	}
 	all := append([]nodeAnswer{self}, others...)
 	slices.SortFunc(all, func(a, b nodeAnswer) int { return strings.Compare(a.Node, b.Node) })
 	founders := make([]meta.Founder, 0, len(all))
 	for _, a := range all {
 		if a.outsideCluster && !a.plan.Equal(self.plan) {
-			return bootstrapDecision{reason: fmt.Sprintf("node %s was started for a cluster of %s, this node for one of %s: start all with the same flags",
+			return bootstrapDecision{reason: fmt.Sprintf("node %s is configured for a cluster of %s, but this node for %s: start all nodes with the same flags",
 				a.Node, a.plan, self.plan)}
 		}
 		founders = append(founders, a.Founder)
 	}
 	if first := all[slices.IndexFunc(all, func(a nodeAnswer) bool { return a.outsideCluster })]; first.Node != self.Node {
-		return bootstrapDecision{reason: fmt.Sprintf("node %s is about to found the cluster", first.Node)}
+		return bootstrapDecision{reason: fmt.Sprintf("node %s is about to bootstrap the cluster", first.Node)}
 	}
 	return bootstrapDecision{action: actionProposeFounding, founders: founders, plan: planWithZones(self.plan, all)}
 }
@@ -157,6 +158,6 @@ func describeUnreachable(nodes []string) string {
 	if len(nodes) == 0 {
 		return ""
 	}
-	return ": there is no answer from " + strings.Join(nodes, ", nor from ") +
-		": start what does not run, have it listen where this machine reaches it, or name nodes in --initial-cluster that are in the cluster"
+	return ": no response from " + strings.Join(nodes, " or from ") +
+		": check that the nodes are running and reachable from this host, or list current cluster members in --initial-cluster"
 }

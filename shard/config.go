@@ -194,9 +194,9 @@ func (c Config) Validate() error {
 	case c.Listener == nil:
 		return fmt.Errorf("%w: node %s needs a peer listener", meta.ErrConfig, c.Node)
 	case c.Shards < 1 || c.Shards > MaxShards:
-		return fmt.Errorf("%w: %d shards, not 1 to %d", meta.ErrConfig, c.Shards, MaxShards)
+		return fmt.Errorf("%w: %d shards: must be 1 to %d", meta.ErrConfig, c.Shards, MaxShards)
 	case c.Replicas < 1 || c.Replicas > MaxReplicas:
-		return fmt.Errorf("%w: %d replicas, not 1 to %d", meta.ErrConfig, c.Replicas, MaxReplicas)
+		return fmt.Errorf("%w: %d replicas: must be 1 to %d", meta.ErrConfig, c.Replicas, MaxReplicas)
 	case c.canFoundCluster() && c.Replicas > len(c.InitialCluster):
 		return fmt.Errorf("%w: %d replicas on %d nodes", meta.ErrConfig, c.Replicas, len(c.InitialCluster))
 	}
@@ -215,10 +215,10 @@ func (c Config) Validate() error {
 
 func validateTiming(t Timing) error {
 	if slices.Min([]time.Duration{t.Silence, t.Heartbeat, t.Election, t.LeaderLease, t.Commit}) < timing.MinRaftTimeout {
-		return fmt.Errorf("%w: timeouts below 5 ms", meta.ErrConfig)
+		return fmt.Errorf("%w: timeouts must be at least 5 ms", meta.ErrConfig)
 	}
 	if !slices.IsSorted([]time.Duration{t.LeaderLease, t.Silence, t.Heartbeat, t.Election}) {
-		return fmt.Errorf("%w: timeouts must rise from leader lease over silence and heartbeat to election", meta.ErrConfig)
+		return fmt.Errorf("%w: timeouts must be in ascending order: leader lease, silence, heartbeat, election", meta.ErrConfig)
 	}
 	return nil
 }

@@ -108,8 +108,9 @@ func newDisk(n *Node, budget *store.MemoryBudget) *disk {
 		catchUpBytes: n.diskLimits.retention.CatchUpBytes, farBehindBytes: uint64(n.diskLimits.retention.LogBytes / 2),
 		notices: make(map[string]diskNotice), refused: make(map[uint32]refusedEntry),
 		lagging: make(map[laggingReplica]lagProgress), reclaimSoon: make(chan struct{}, 1), notifySoon: make(chan struct{}, 1),
-		freeGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_free_bytes", Help: "Bytes that are free on the disk of the data directory."}),
-		fullGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_nearly_full", Help: "1 while the disk of the data directory has no room for new data."}),
+		freeGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_free_bytes", Help: "Free bytes on the data directory's disk."}),
+		fullGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_nearly_full", Help: "1 while the data directory's disk is " +
+			"too full to accept new data."}),
 	}
 	n.cfg.Registry.MustRegister(d.freeGauge, d.fullGauge)
 	return d
@@ -247,10 +248,10 @@ func (d *disk) reportFull(full bool, free, total int64) {
 	switch {
 	case full && !d.loggedFull:
 		d.loggedFull = true
-		d.logger.Warn("disk is nearly full: it takes no new data until keys are deleted or it has more space", "dir", d.dir, "free", free, "size", total)
+		d.logger.Warn("disk is nearly full; rejecting new data until keys are deleted or space is added", "dir", d.dir, "free", free, "size", total)
 	case d.loggedFull && time.Since(d.lastFull) > freeSpaceLogDelay:
 		d.loggedFull = false
-		d.logger.Info("disk has room for new data again", "dir", d.dir, "free", free, "size", total)
+		d.logger.Info("disk has enough free space again; accepting new data", "dir", d.dir, "free", free, "size", total)
 	}
 }
 
@@ -311,7 +312,7 @@ func (d *disk) notifyPeers(ctx context.Context) {
 func (d *disk) noticeHandler(level spaceLevel) transport.Handler {
 	return func(_ context.Context, from string, reason []byte) ([]byte, error) {
 		if len(reason) > maxNoticeBytes {
-			return nil, fmt.Errorf("disk notice of node %s has %d bytes", from, len(reason))
+			return nil, fmt.Errorf("malformed disk notice from node %s (%d bytes)", from, len(reason))
 		}
 		d.mu.Lock()
 		if len(reason) == 0 {

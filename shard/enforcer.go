@@ -80,7 +80,7 @@ func (e *enforcer) run(ctx context.Context) {
 		case <-changed:
 		case <-ask:
 			if err := e.fetchRights(ctx); err != nil && ctx.Err() == nil {
-				e.node.logger.Debug("newer permissions are not here yet", "error", err)
+				e.node.logger.Debug("updated permissions have not arrived yet", "error", err)
 			}
 		case <-ctx.Done():
 		}
@@ -141,7 +141,7 @@ func (e *enforcer) serveAccessAwait(ctx context.Context, from string, body []byt
 			if e.node.rights.Revision() < req.Revision {
 				return nil, errors.New("it has not received the change")
 			}
-			return nil, errors.New("streams that were authorized by older permissions have not ended yet")
+			return nil, errors.New("streams authorized under the old permissions are still open")
 		}
 	}
 }
@@ -163,14 +163,14 @@ func (n *Node) AwaitAccess(ctx context.Context, revision uint64) (nodes []string
 	var all sync.WaitGroup
 	for i, node := range m.Nodes {
 		if slices.Contains(old, node.Id) {
-			errs[i] = errors.New("its release does not support permissions: install the new one")
+			errs[i] = errors.New("its release does not support permissions: upgrade it")
 			continue
 		}
 		all.Go(func() { errs[i] = n.awaitAccess(ctx, node, body) })
 	}
 	all.Wait()
 	if ctx.Err() != nil {
-		return nil, nil, fmt.Errorf("the permissions have changed, but not all nodes have confirmed that they use them: %w", context.Cause(ctx))
+		return nil, nil, fmt.Errorf("the permissions have changed, but not all nodes have confirmed the change: %w", context.Cause(ctx))
 	}
 	for i, node := range m.Nodes {
 		if errs[i] == nil {

@@ -30,7 +30,7 @@ var (
 	// ErrNoQuorum means that too few voters answered in time. Nothing was done.
 	ErrNoQuorum = consensus.ErrNoQuorum
 	// ErrOldAccess means that newer permissions exist, but the node cannot get them. Nothing was done.
-	ErrOldAccess = errors.New("permissions have changed, and this node has not received the change: ask another node")
+	ErrOldAccess = errors.New("this node has not received the latest permission change: retry on another node")
 	// ErrRightsChanged means that permissions changed while a write was queued, and it has to be authorized again.
 	// Nothing was done.
 	ErrRightsChanged = replica.ErrRightsChanged
@@ -43,9 +43,9 @@ var (
 	// ErrForeignDir means that the data directory belongs to another node, cluster or program.
 	ErrForeignDir = meta.ErrForeignDir
 	// ErrDamagedDir means that the identity in the data directory cannot be read, or that files are missing.
-	ErrDamagedDir = errors.New("data directory is damaged")
+	ErrDamagedDir = errors.New("data directory is corrupt")
 	// ErrTwin means that another process runs as this node, on a copy of its data directory.
-	ErrTwin = errors.New("node runs twice")
+	ErrTwin = errors.New("node is already running elsewhere")
 	// ErrRefused means that the cluster cannot do now what an operator has asked for. Nothing was started.
 	ErrRefused = meta.ErrRefused
 	// ErrTooOld means that the cluster uses features that this program does not support.
@@ -62,5 +62,5 @@ type WrongNodeError struct {
 }
 
 func (e *WrongNodeError) Error() string {
-	return fmt.Sprintf("shard %d: no replica here, but on %v", e.Shard, e.Replicas)
+	return fmt.Sprintf("shard %d: no replica on this node; replicas are on %v", e.Shard, e.Replicas)
 }

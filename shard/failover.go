@@ -151,7 +151,7 @@ func (f *failover) requestEndorsements(ctx context.Context, node string, pending
 	}
 	resp, err := f.transport.Call(ctx, node, methodEndorse, req)
 	if err != nil || len(resp) != len(pending) {
-		f.logger.Debug("no answer to a request for endorsements", "peer", node, "bytes", len(resp), "error", err)
+		f.logger.Debug("endorsement request failed", "peer", node, "bytes", len(resp), "error", err)
 		return nil
 	}
 	return resp
@@ -162,9 +162,9 @@ func (f *failover) campaign(p *pendingCandidacy) {
 	if now, ok := p.replica.Group().Candidacy(f.declineLead.any()); !ok || now != p.candidacy || !f.reserveEndorsement(p.replica, f.node, p.candidacy.Term) {
 		return
 	}
-	f.logger.Info("a quorum agrees that the shard has no leader: standing for election", "shard", p.candidacy.Shard, "term", p.candidacy.Term+1)
+	f.logger.Info("a quorum agrees that the shard has no leader; starting an election", "shard", p.candidacy.Shard, "term", p.candidacy.Term+1)
 	if err := p.replica.Group().Campaign(); err != nil {
-		f.logger.Warn("not standing for election", "shard", p.candidacy.Shard, "error", err)
+		f.logger.Warn("failed to start an election", "shard", p.candidacy.Shard, "error", err)
 		f.mu.Lock()
 		delete(f.endorsed, p.candidacy.Shard)
 		f.mu.Unlock()
@@ -174,7 +174,7 @@ func (f *failover) campaign(p *pendingCandidacy) {
 // serveEndorse handles methodEndorse.
 func (f *failover) serveEndorse(_ context.Context, from string, req []byte) ([]byte, error) {
 	if len(req)%consensus.CandidacyBytes != 0 {
-		return nil, fmt.Errorf("candidacies in %d bytes", len(req))
+		return nil, fmt.Errorf("malformed candidacy request (%d bytes)", len(req))
 	}
 	answer := make([]byte, 0, len(req)/consensus.CandidacyBytes)
 	for ; len(req) > 0; req = req[consensus.CandidacyBytes:] {

@@ -21,7 +21,7 @@ type failure struct {
 // fail makes the node stop serving. It does not wait, because the failed part calls it.
 func (n *Node) fail(err error) {
 	n.failure.once.Do(func() {
-		n.logger.Error("node has failed and stops serving", "error", err)
+		n.logger.Error("node has failed and stopped serving", "error", err)
 		// With these errors, the disk itself is sound.
 		if !errors.Is(err, ErrForeignDir) && !errors.Is(err, ErrReplaced) && !errors.Is(err, ErrTwin) && !errors.Is(err, ErrTooOld) {
 			err = fmt.Errorf("%w: %w", ErrFailed, err)

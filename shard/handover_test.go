@@ -42,7 +42,7 @@ func TestHandOverInParts(t *testing.T) {
 			time.Sleep(time.Second) // each check costs real time
 			if state, err := c.nodes["n1"].ClusterState(t.Context()); err == nil {
 				for _, w := range state.Open {
-					told = told || strings.Contains(w.Why, "are not copied within 2s")
+					told = told || strings.Contains(w.Why, "were not copied within 2s")
 				}
 			}
 			return c.checkSettled()
@@ -64,7 +64,7 @@ func TestHandOverGrowsAgain(t *testing.T) {
 		inner := c.configure
 		c.configure = func(cfg *Config) {
 			inner(cfg)
-			cfg.Logger = countingLogger(cfg.Logger, "slots have come", &came)
+			cfg.Logger = countingLogger(cfg.Logger, "took ownership of slots", &came)
 			cfg.OnTxnStep = func(step TxnStep) {
 				if step == replica.StepCopied && came.Load() == 0 && c.countUnownedSlots() > 300 {
 					time.Sleep(2 * slotsTimeout)
@@ -131,7 +131,7 @@ func TestHandOverOnSlowDisks(t *testing.T) {
 		c.waitUntil(time.Minute, func() error { // each attempt takes up to 20 s, and the plan does not say this meanwhile
 			time.Sleep(time.Second) // each check costs real time
 			state, err := c.nodes["n1"].ClusterState(t.Context())
-			if err == nil && !strings.Contains(fmt.Sprint(state.Open), "until a log entry") {
+			if err == nil && !strings.Contains(fmt.Sprint(state.Open), "commit latency to drop") {
 				err = fmt.Errorf("open is %v", state.Open)
 			}
 			return err
@@ -219,7 +219,7 @@ func (c *cluster) checkSlotStays(slot int64) error {
 		return err
 	}
 	for _, w := range state.Open {
-		if strings.Contains(w.Why, fmt.Sprintf("1 of the slots cannot move yet. Slot %d: ", slot)) && strings.Contains(w.Why, "moves once there are fewer") {
+		if strings.Contains(w.Why, fmt.Sprintf("1 of the slots cannot move yet. Slot %d: ", slot)) && strings.Contains(w.Why, "will move once there are fewer") {
 			return nil
 		}
 	}

@@ -92,7 +92,7 @@ type directory struct {
 // damaged, or of another node.
 func openDirectory(cfg Config) (*directory, error) {
 	if err := makeDirectory(cfg.FS, cfg.Dir); err != nil {
-		return nil, fmt.Errorf("make data directory: %w", err)
+		return nil, fmt.Errorf("create data directory: %w", err)
 	}
 	d := &directory{fs: cfg.FS, path: cfg.Dir}
 	if err := d.checkForeign(); err != nil {
@@ -146,9 +146,9 @@ func lockExclusive(f *os.File) error {
 // systems, returns other errors than one on which another process has the lock.
 func explainLockError(path string, err error) error {
 	if errors.Is(err, syscall.EWOULDBLOCK) {
-		return fmt.Errorf("%w: another process holds %s: stop that one, or choose another directory with --data-dir (%w)", ErrDirInUse, path, err)
+		return fmt.Errorf("%w: another process holds %s: stop that process, or choose another directory with --data-dir (%w)", ErrDirInUse, path, err)
 	}
-	return fmt.Errorf("lock %s: %w: a node needs a file system with locks: put the data directory on a local disk", path, err)
+	return fmt.Errorf("lock %s: %w: the file system must support locking: put the data directory on a local disk", path, err)
 }
 
 func (d *directory) close() error { return d.lock.Close() } // this unlocks the directory
@@ -171,7 +171,7 @@ func (d *directory) checkForeign() error {
 		}
 	}
 	if stranger != "" {
-		return fmt.Errorf("%w: %s holds %q but no %s; choose an empty directory", ErrForeignDir, d.path, stranger, identityFile)
+		return fmt.Errorf("%w: %s contains %q but no %s; choose an empty directory", ErrForeignDir, d.path, stranger, identityFile)
 	}
 	return nil
 }
@@ -194,7 +194,8 @@ func (d *directory) loadIdentity(cfg Config) error {
 	}
 	switch {
 	case d.identityAtStart.Format < 1 || d.identityAtStart.Format > identityFormat:
-		return fmt.Errorf("%w: %s has format %d, this program knows those up to %d", ErrForeignDir, d.path, d.identityAtStart.Format, identityFormat)
+		return fmt.Errorf("%w: %s has format %d, but this binary supports only formats up to %d",
+			ErrForeignDir, d.path, d.identityAtStart.Format, identityFormat)
 	case d.identityAtStart.Node != cfg.Node:
 		return fmt.Errorf("%w: %s belongs to node %q, not %q", ErrForeignDir, d.path, d.identityAtStart.Node, cfg.Node)
 	case d.identityAtStart.Incarnation == 0 || !d.identityAtStart.Plan.Valid():
@@ -253,8 +254,8 @@ func (d *directory) justFoundedAlone() bool {
 
 // otherClusterError is the error of a node that has founded a cluster alone although it belongs to another one.
 func otherClusterError(path, why string) error {
-	return fmt.Errorf("%w: %s has a new cluster, but %s: delete this directory, and start the node with "+
-		"--initial-cluster and the names of the others. They send it its data", ErrForeignDir, path, why)
+	return fmt.Errorf("%w: %s holds a newly bootstrapped cluster, but %s: delete this directory, and start the node with the other "+
+		"nodes listed in --initial-cluster. It will then receive its data from them", ErrForeignDir, path, why)
 }
 
 // planOf returns the layout of a new cluster.
@@ -345,7 +346,7 @@ func (d *directory) write(name string, data []byte) error {
 func MigrateLog(dir string, to raftlog.Kind) (copied int, err error) {
 	d := &directory{fs: vfs.OS, path: dir}
 	if _, err := d.readIdentity(); err != nil {
-		return 0, fmt.Errorf("%s is no node's data directory: %w", dir, err)
+		return 0, fmt.Errorf("%s is not a kvd data directory: %w", dir, err)
 	}
 	if err := d.lockDir(); err != nil {
 		return 0, err

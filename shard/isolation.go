@@ -50,7 +50,7 @@ func (im *isolationMonitor) watch(ctx context.Context) {
 		}
 		where := im.explain(silent)
 		if im.problem.Swap(&where) == nil {
-			im.logger.Warn("most of the cluster cannot be reached: " + where)
+			im.logger.Warn("most of the cluster is unreachable: " + where)
 		}
 	}
 }
@@ -61,13 +61,13 @@ func (im *isolationMonitor) explain(silent []string) string {
 	for i, node := range silent {
 		where[i] = node + " at " + strings.Join(im.addressBook.addresses(node), " or ")
 	}
-	text := "there is no answer from " + strings.Join(where, ", nor from ") + ": "
+	text := "no response from " + strings.Join(where, " or from ") + ": "
 	for _, node := range silent {
 		if err := im.certificateProblem(node); err != nil {
 			return text + err.Error()
 		}
 	}
-	return text + "if nodes have moved, start each with --initial-cluster and the addresses that all have now"
+	return text + "if addresses have changed, restart each node with the current addresses in --initial-cluster"
 }
 
 // unreachable returns the nodes that this one does not hear from, and the number of all nodes.

@@ -18,7 +18,7 @@ import (
 
 // joinCluster asks the nodes of a cluster, one after another, to let this one in. It returns the reason if they refuse.
 func (j *joiner) joinCluster(ctx context.Context, cluster string, nodes []nodeAnswer) (reason string, err error) {
-	reason = "only nodes that are in no cluster themselves answer"
+	reason = "none of the reachable nodes belongs to a cluster"
 	for _, a := range nodes {
 		if a.clusterID != cluster || a.outsideCluster {
 			continue
@@ -34,7 +34,7 @@ func (j *joiner) joinCluster(ctx context.Context, cluster string, nodes []nodeAn
 		reply, from, err := j.sendJoinRequest(ctx, a.Node, &peerpb.JoinRequest{Node: j.self, Join: true})
 		switch {
 		case err != nil:
-			reason = fmt.Sprintf("node %s does not let this one in yet: %v", a.Node, err)
+			reason = fmt.Sprintf("node %s has not admitted this node yet: %v", a.Node, err)
 		case from.Generation < j.dir.identity.Load().Generation:
 			reason = fmt.Sprintf("node %s uses a cluster map from before the last recovery", a.Node)
 		case reply.Removed:
@@ -56,12 +56,13 @@ func (j *joiner) joinCluster(ctx context.Context, cluster string, nodes []nodeAn
 func (j *joiner) rejoinAdvice(generation uint64, replaced bool) string {
 	why := "it was removed: "
 	if generation > j.dir.identity.Load().Generation {
-		why = "the cluster was recovered without it, and may lack writes that this node has. Copy " + j.dir.path + " if you need them. Then "
+		why = "the cluster was recovered without it and may be missing writes that this node has. Back up " +
+			j.dir.path + " if you need them. Then "
 	}
 	if replaced {
-		return why + "start it with another --name and an empty data directory, because another node is " + j.self.Id + " now"
+		return why + "start it with a different --name and an empty data directory, because another node is named " + j.self.Id + " now"
 	}
-	return why + "`" + shell.Command("kvctl node keep", j.self.Id) + "` takes it back, and so does an empty data directory"
+	return why + "`" + shell.Command("kvctl node keep", j.self.Id) + "` readmits it, as does starting it with an empty data directory"
 }
 
 // checkKnownTo asks a node of the first release whether this node is one of its cluster's founders. Only founders can
@@ -82,7 +83,7 @@ func refusalReason(node string, err error) string {
 	if down := new(transport.PeerDownError); errors.As(err, &down) {
 		err = down.Err
 	}
-	return fmt.Sprintf("node %s does not let this one in: %v", node, err)
+	return fmt.Sprintf("node %s rejected the join request: %v", node, err)
 }
 
 // enterCluster makes this node a member of the cluster that has let it in. From now on it authorizes no request before it has
@@ -107,7 +108,7 @@ func (j *joiner) enterCluster(m *kvdpb.ClusterMap, rights uint64) error {
 		if err != nil {
 			return fmt.Errorf("join the cluster: %w", err)
 		}
-		j.logger.Info("the node has joined the cluster", "cluster", m.ClusterId, "epoch", m.Epoch)
+		j.logger.Info("joined the cluster", "cluster", m.ClusterId, "epoch", m.Epoch)
 	}
 	if err := j.clusterMap.publish(m); err != nil {
 		return err
@@ -123,7 +124,7 @@ func (j *joiner) serveJoin(ctx context.Context, from string, body []byte) ([]byt
 		return nil, fmt.Errorf("decode request: %w", err)
 	}
 	if req.Node.GetId() != from {
-		return nil, fmt.Errorf("%w: %s asks as %s", meta.ErrForeignPeer, from, req.Node.GetId())
+		return nil, fmt.Errorf("%w: %s tried to join as %s", meta.ErrForeignPeer, from, req.Node.GetId())
 	}
 	id := j.dir.identity.Load()
 	reply := &peerpb.JoinReply{
@@ -149,7 +150,7 @@ func (j *joiner) serveJoin(ctx context.Context, from string, body []byte) ([]byt
 func (j *joiner) forwardToMetaLeader(ctx context.Context, node *kvdpb.Node, reply *peerpb.JoinReply) {
 	m, _ := j.clusterMap.Get()
 	if m.Epoch == 0 || reply.Outside {
-		reply.Refused = "node " + j.self.Id + " does not know the cluster map"
+		reply.Refused = "node " + j.self.Id + " does not have the cluster map"
 		return
 	}
 	if m.FeatureLevel == 0 { // the leader may be of the first release, and this node's map is enough to decide

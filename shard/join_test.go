@@ -79,7 +79,7 @@ func TestWipedNodeReturns(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err := c.nodes["n1"].verifyPeer(transport.Peer{Node: "n2", Incarnation: 1})
-		if err == nil || !strings.Contains(err.Error(), "can join again under the same name") {
+		if err == nil || !strings.Contains(err.Error(), "rejoin under the same name") {
 			t.Errorf("n1 logs of the empty n2: %v", err)
 		}
 		c.start("n2")
@@ -166,13 +166,13 @@ func TestReplacedNode(t *testing.T) {
 				return n.Err()
 			}
 		}
-		c.waitUntil(time.Minute, says("it was removed: start it with another --name and an empty data directory, because another node is n2 now"))
+		c.waitUntil(time.Minute, says("it was removed: start it with a different --name and an empty data directory, because another node is named n2 now"))
 		if _, err := c.nodes["n1"].SetDesiredState(t.Context(), []string{"n2"}, kvdpb.Wish_STATE_LEAVING, false); err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(time.Minute, func() error { return c.checkRemoved("n2") })
 		c.close("n2")
-		c.waitUntil(time.Minute, says("it was removed: `kvctl node keep n2` takes it back"))
+		c.waitUntil(time.Minute, says("it was removed: `kvctl node keep n2` readmits it"))
 	})
 }
 

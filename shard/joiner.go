@@ -146,7 +146,7 @@ func (j *joiner) findCluster(ctx context.Context) {
 		}
 		j.waitReason.Store(&reason)
 		if reason != logged && time.Since(began) >= askLogAfter {
-			j.logger.Warn("the node is in no cluster: " + reason)
+			j.logger.Warn("the node has not joined a cluster: " + reason)
 			logged = reason
 		}
 		select {
@@ -181,9 +181,9 @@ func (j *joiner) runSearchRound(ctx context.Context, search *bootstrapSearch) (r
 func (j *joiner) foundCluster(with []meta.Founder, by meta.BootstrapPlan) error {
 	err := j.dir.changeIdentity(func(id *identity) { id.OutsideCluster, id.Founders, id.Plan = false, with, by })
 	if err != nil {
-		return fmt.Errorf("found a cluster: %w", err)
+		return fmt.Errorf("bootstrap the cluster: %w", err)
 	}
-	j.logger.Info("the node founds a cluster", "with", by.Members)
+	j.logger.Info("bootstrapping a new cluster", "with", by.Members)
 	j.clusterMap.setPlan(by)
 	return nil
 }
@@ -192,7 +192,7 @@ func (j *joiner) foundCluster(with []meta.Founder, by meta.BootstrapPlan) error 
 func (j *joiner) enterAsLateFounder(cluster string) error {
 	err := j.dir.changeIdentity(func(id *identity) { id.OutsideCluster, id.Late, id.ClusterID = false, true, cluster })
 	if err != nil {
-		return fmt.Errorf("enter the cluster: %w", err)
+		return fmt.Errorf("join the cluster: %w", err)
 	}
 	return nil
 }
@@ -267,7 +267,7 @@ func (j *joiner) sendJoinRequest(ctx context.Context, node string, req *peerpb.J
 	}
 	reply := new(peerpb.JoinReply)
 	if err := proto.Unmarshal(data, reply); err != nil {
-		return nil, from, fmt.Errorf("decode answer of node %s: %w", node, err)
+		return nil, from, fmt.Errorf("decode response from node %s: %w", node, err)
 	}
 	return reply, from, nil
 }

@@ -198,7 +198,7 @@ func TestTakenName(t *testing.T) {
 		n := other()
 		defer n.Close(t.Context())
 		waits := func() error {
-			if err := n.Ready(); err == nil || !strings.Contains(err.Error(), "waits until it is restarted") {
+			if err := n.Ready(); err == nil || !strings.Contains(err.Error(), "will wait until it is restarted") {
 				return fmt.Errorf("the other process says: %w", err)
 			}
 			return n.Err()
@@ -229,16 +229,16 @@ func TestWrongFlags(t *testing.T) {
 	}{
 		{"taken name", "n2", func(c *cluster) map[string]string {
 			return c.initialCluster
-		}, []string{"n2 already runs at n2:", "stop that process", "another --name"}},
+		}, []string{"n2 is already running at n2:", "stop the other process", "a different --name"}},
 		{"address of another node", "n4", func(c *cluster) map[string]string {
 			return map[string]string{"n2": c.initialCluster["n1"]}
-		}, []string{"n2 (", `this is node "n1"`, "name nodes in --initial-cluster"}},
+		}, []string{"n2 (", `this is node "n1"`, "list current cluster members in --initial-cluster"}},
 		{"nobody there", "n4", func(*cluster) map[string]string {
 			return map[string]string{"n2": "n2:1"}
-		}, []string{"n2 (n2:1: ", "name nodes in --initial-cluster"}},
+		}, []string{"n2 (n2:1: ", "list current cluster members in --initial-cluster"}},
 		{"client port", "n4", func(c *cluster) map[string]string {
 			return map[string]string{"n2": c.clientPort("n2")}
-		}, []string{"n2 (", "not the peer port", "name nodes in --initial-cluster"}},
+		}, []string{"n2 (", "not the peer port", "list current cluster members in --initial-cluster"}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -247,7 +247,7 @@ func TestWrongFlags(t *testing.T) {
 				var told atomic.Int64
 				cfg := c.config("n4")
 				cfg.Node, cfg.Listener, cfg.InitialCluster = tc.as, c.net.listen("n4"), tc.initial(c)
-				cfg.Logger = countingLogger(cfg.Logger, "the node is in no cluster", &told)
+				cfg.Logger = countingLogger(cfg.Logger, "the node has not joined a cluster", &told)
 				n, err := Open(t.Context(), cfg)
 				if err != nil {
 					t.Fatal(err)

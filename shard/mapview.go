@@ -48,7 +48,7 @@ func (v *mapView) update(m *kvdpb.ClusterMap) error {
 	}
 	id := v.dir.identity.Load()
 	if id.ClusterID != "" && id.ClusterID != m.ClusterId {
-		return fmt.Errorf("%w: %s belongs to cluster %s, the map is of cluster %s", ErrForeignDir, v.dir.path, id.ClusterID, m.ClusterId)
+		return fmt.Errorf("%w: %s belongs to cluster %s, but the map is for cluster %s", ErrForeignDir, v.dir.path, id.ClusterID, m.ClusterId)
 	}
 	if current, _ := v.Get(); !meta.IsNewer(m, current) || m.LastReplica < id.FirstReplica {
 		return nil // a replica that replays its log from the beginning passes through all maps

@@ -85,7 +85,7 @@ func TestRemoveNode(t *testing.T) {
 			var count atomic.Int64
 			t.Run(fmt.Sprintf("leader of shard %d after step %d", victim, at), func(t *testing.T) {
 				withFourNodesDuringWrites(t, func(cfg *Config) {
-					cfg.Logger = countingLogger(testLogger(), "replicas of the shard have changed", &count)
+					cfg.Logger = countingLogger(testLogger(), "shard membership changed", &count)
 				}, func(t *testing.T, c *cluster) {
 					if _, err := c.nodes["n4"].SetDesiredState(t.Context(), []string{"n1"}, kvdpb.Wish_STATE_LEAVING, false); err != nil {
 						t.Fatal(err)

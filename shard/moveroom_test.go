@@ -95,7 +95,7 @@ func TestMoveTakenBackKeepsHistory(t *testing.T) {
 		inner := c.configure
 		c.configure = func(cfg *Config) {
 			inner(cfg)
-			cfg.FS, cfg.Logger = files[cfg.Node], countingLogger(cfg.Logger, "slots have come", &came)
+			cfg.FS, cfg.Logger = files[cfg.Node], countingLogger(cfg.Logger, "took ownership of slots", &came)
 			cfg.OnTxnStep = func(step TxnStep) {
 				if step == replica.StepCopied && came.Load() > 0 && scarce.CompareAndSwap(false, true) {
 					for _, f := range files {

@@ -184,7 +184,7 @@ func (n *Node) Close(ctx context.Context) error {
 			hurried, cancel := context.WithTimeout(ctx, handOverTimeout)
 			defer cancel()
 			if err := n.HandOverBeforeClose(hurried); err != nil {
-				n.logger.Info("leadership was not handed over", "reason", err)
+				n.logger.Info("failed to transfer leadership", "error", err)
 			}
 		}
 		n.closeErr = n.closeParts(ctx, healthy)
@@ -217,7 +217,7 @@ func (n *Node) TransferLeadership(ctx context.Context, shard uint32, to string) 
 	}
 	r.CheckpointTimers(ctx)
 	if err := r.Group().TransferToNode(ctx, to); err != nil {
-		return fmt.Errorf("hand over shard %d: %w", shard, err)
+		return fmt.Errorf("transfer leadership of shard %d: %w", shard, err)
 	}
 	return nil
 }

@@ -77,7 +77,7 @@ func TestFullDisk(t *testing.T) {
 			return note
 		}
 		time.Sleep(2 * time.Second)
-		if got := note(); !strings.Contains(got, "the disk of node n2 cannot hold") {
+		if got := note(); !strings.Contains(got, "the disk on node n2 has no space for") {
 			t.Errorf("its state says %q", got)
 		}
 		time.Sleep(2 * time.Minute)

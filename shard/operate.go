@@ -62,7 +62,7 @@ func (n *Node) SetPolicy(ctx context.Context, edit func(p *kvdpb.Policy), dryRun
 				return nil, err
 			}
 			if m.FeatureLevel < level.AutoShards {
-				return nil, meta.Refuse("not all nodes may be able to add shards automatically: run `kvctl upgrade finish`")
+				return nil, meta.Refuse("some nodes may not support adding shards automatically: run `kvctl upgrade finish`")
 			}
 		}
 		reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Policy{
@@ -133,7 +133,7 @@ func (n *Node) NoteArchive(ctx context.Context, note *kvdpb.ArchiveNote, forget 
 func (n *Node) ChangeAccess(ctx context.Context, by string, c *kvdpb.AccessChange) (*peerpb.AccessReply, error) {
 	// This node's map is enough to refuse. A leader of the first release could not answer.
 	if old := meta.NodesIgnoringRights(n.Map().ClusterMap); len(old) > 0 {
-		return nil, meta.Refuse("only new releases support permissions: install one on " + strings.Join(old, ", ") + ", then run `kvctl upgrade finish`")
+		return nil, meta.Refuse("permissions require a newer release: upgrade " + strings.Join(old, ", ") + ", then run `kvctl upgrade finish`")
 	}
 	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Access{
 		Access: &peerpb.AccessRequest{Change: c, By: by},

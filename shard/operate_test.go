@@ -55,7 +55,7 @@ func TestSilentNode(t *testing.T) {
 			}
 			return err
 		}
-		c.waitUntil(time.Minute, func() error { return note("silent", "replaced in 2") })
+		c.waitUntil(time.Minute, func() error { return note("silent", "will be replaced in 2") })
 		c.waitUntil(2*time.Minute, func() error {
 			if err := note("silent", ""); err != nil {
 				return err

@@ -123,7 +123,7 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 				cause = ErrNoQuorum // the request has not waited for other transactions, but for a leader
 			}
 			// Only the text of err: callers must not take a NotLeaderError of that shard for one of their own.
-			return nil, fmt.Errorf("ask the leader of shard %d: %w: %v", shard, cause, err) //nolint:errorlint // see above
+			return nil, fmt.Errorf("request to the leader of shard %d: %w: %v", shard, cause, err) //nolint:errorlint // see above
 		}
 		pause = shardCallBackoff.Next(pause)
 	}
@@ -139,7 +139,7 @@ func (c *peerClient) callNode(ctx context.Context, shard uint32, node string, me
 	}
 	reply := new(peerpb.ShardReply)
 	if err := proto.Unmarshal(data, reply); err != nil {
-		return nil, fmt.Errorf("decode answer of node %s: %w", node, err)
+		return nil, fmt.Errorf("decode response from node %s: %w", node, err)
 	}
 	if err := c.clock.Observe(reply.Revision); err != nil {
 		c.clock.ObserveIssued(reply.Revision) // another node has issued the revision, so accept it however far ahead it is
@@ -150,11 +150,11 @@ func (c *peerClient) callNode(ctx context.Context, shard uint32, node string, me
 // checkLeads returns an error if, as far as this node knows, a node is silent or does not lead the shard.
 func (c *peerClient) checkLeads(shard uint32, node string) error {
 	if node != c.node && time.Since(c.transport.LastHeard(node)) > peerSilenceTimeout {
-		return fmt.Errorf("node %s is silent: %w", node, context.DeadlineExceeded)
+		return fmt.Errorf("node %s is unreachable: %w", node, context.DeadlineExceeded)
 	}
 	if r, ok := c.replicas.get(shard); ok {
 		if leader, _ := r.Leader(); leader != "" && leader != node {
-			return fmt.Errorf("node %s does not lead shard %d any more: %w", node, shard, context.DeadlineExceeded)
+			return fmt.Errorf("node %s no longer leads shard %d: %w", node, shard, context.DeadlineExceeded)
 		}
 	}
 	return nil

@@ -218,17 +218,17 @@ func TestTLS(t *testing.T) {
 			set  func(cfg *Config)
 			says string
 		}{
-			{"no certificate", func(cfg *Config) { cfg.Certificates = nil }, "it wants TLS, and this node has no certificates"},
-			{"a client's", func(cfg *Config) { cfg.Certificates = w.userCertificates("n5") }, "the other end refuses"},
+			{"no certificate", func(cfg *Config) { cfg.Certificates = nil }, "the peer requires TLS, but this node has no certificates"},
+			{"a client's", func(cfg *Config) { cfg.Certificates = w.userCertificates("n5") }, "the remote end rejected"},
 			{"another node's", func(cfg *Config) {
 				w.sign(w.ca, w.ca.TrustedPEM(), "n6")
 				cfg.Certificates = w.source("n6", "n6", cfg.Logger)
-			}, "the certificate is of node n6"},
+			}, "the certificate was issued to node n6"},
 			{"of another CA", func(cfg *Config) {
 				other := w.newCA()
 				w.sign(other, other.TrustedPEM(), "n5")
 				cfg.Certificates = w.source("n5", "n5", cfg.Logger)
-			}, "take the ca.crt of this cluster"},
+			}, "use the ca.crt of this cluster"},
 		} {
 			cfg := c.config("n5")
 			cfg.Dir, cfg.Listener = t.TempDir(), c.net.listen("n5")
@@ -336,7 +336,7 @@ func TestAllCertificatesExpired(t *testing.T) {
 		time.Sleep(time.Minute)
 		for name, n := range c.nodes {
 			err := n.Ready()
-			for _, want := range []string{"ended on", "this machine's clock says", "kvctl cert renew"} {
+			for _, want := range []string{"expired on", "the local time is", "kvctl cert renew"} {
 				if err == nil || !strings.Contains(err.Error(), want) {
 					t.Errorf("%s does not say %q: %v", name, want, err)
 				}
@@ -344,7 +344,7 @@ func TestAllCertificatesExpired(t *testing.T) {
 			if strings.Contains(fmt.Sprint(err), "kvctl recover") {
 				t.Errorf("%s wants to be recovered: %v", name, err)
 			}
-			if told := lines.count("node="+name, "connection to node failed", "ended on"); told == 0 || told > 12 {
+			if told := lines.count("node="+name, "connection to node failed", "expired on"); told == 0 || told > 12 {
 				t.Errorf("the log of %s says it %d times", name, told)
 			}
 		}
@@ -435,7 +435,7 @@ func TestJoinWhileSwitching(t *testing.T) {
 		c.start("n4")
 		n4 := c.nodes["n4"]
 		c.waitUntil(time.Minute, func() error {
-			if err := n4.Ready(); err == nil || !strings.Contains(err.Error(), "as nodes without TLS do") {
+			if err := n4.Ready(); err == nil || !strings.Contains(err.Error(), "check that it has TLS certificates") {
 				return fmt.Errorf("n4 does not say why it finds no cluster: %w", err)
 			}
 			return nil

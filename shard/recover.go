@@ -63,14 +63,14 @@ func (n *Node) Recover(ctx context.Context, plan *kvdpb.RecoveryPlan, answers []
 		return err
 	}
 	if lost.Node != n.cfg.Node {
-		return meta.Refuse("the recovery has to begin on node " + lost.Node)
+		return meta.Refuse("the recovery must start on node " + lost.Node)
 	}
 	if err := n.beginRecovery(plan); err != nil {
 		return err
 	}
 	_, err := n.clusterMap.Await(ctx, func(m *Map) bool { return m.Generation == plan.Revision })
 	if err != nil {
-		return fmt.Errorf("the cluster map does not have the recovery yet, and node %s goes on with it: %w", n.cfg.Node, err)
+		return fmt.Errorf("the recovery is not in the cluster map yet; node %s is still working on it: %w", n.cfg.Node, err)
 	}
 	return nil
 }
@@ -90,7 +90,7 @@ func (n *Node) beginRecovery(plan *kvdpb.RecoveryPlan) error {
 			return
 		}
 		if begun != nil || m.Generation != plan.Generation {
-			refused = meta.Refuse("the cluster goes on by another plan already: make a new one if it is still needed")
+			refused = meta.Refuse("the cluster is already recovering with a different plan: create a new plan if one is still needed")
 			return
 		}
 		refused = meta.CheckStillLost(plan, n.alive)
@@ -98,10 +98,10 @@ func (n *Node) beginRecovery(plan *kvdpb.RecoveryPlan) error {
 			return
 		}
 		id.Recovery = &recovery{ReplicaNumber: m.LastReplica + meta.RecoveryNumberGap, Term: plan.Epoch, Revision: plan.Revision, Plan: data}
-		n.logger.Warn("the meta shard has lost its majority, and goes on with the replica here")
+		n.logger.Warn("the meta shard has lost quorum; recovering from the local replica")
 	})
 	if err != nil {
-		return fmt.Errorf("note the recovery: %w", err)
+		return fmt.Errorf("record the recovery: %w", err)
 	}
 	n.clusterMap.WakeWaiters()
 	return refused
@@ -139,7 +139,7 @@ func (n *Node) resumeRecovery(ctx context.Context) {
 			err = n.dir.changeIdentity(func(id *identity) { id.Recovery = nil })
 		}
 		if err != nil && ctx.Err() == nil {
-			n.logger.Error("the cluster map does not have the recovery yet", "error", err)
+			n.logger.Error("the recovery is not in the cluster map yet", "error", err)
 		}
 		select {
 		case <-changed:

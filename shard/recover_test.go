@@ -423,7 +423,7 @@ func TestLostQuorumHint(t *testing.T) {
 				t.Errorf("restarted: %v; after 50 s the node says %v", restarted, err)
 			}
 			time.Sleep(20 * time.Second)
-			if err := c.nodes["n1"].Ready(); err == nil || !strings.Contains(err.Error(), "if n2 and n3 are lost for good, see `kvctl recover`") {
+			if err := c.nodes["n1"].Ready(); err == nil || !strings.Contains(err.Error(), "if n2 and n3 are permanently lost, see `kvctl recover`") {
 				t.Errorf("restarted: %v; after 70 s the node says %v", restarted, err)
 			}
 		}

@@ -56,8 +56,8 @@ func (r *refusalMonitor) record(peer string, err *transport.RefusedError) {
 		if r.awaitsTwinExit() {
 			return
 		}
-		r.fail(fmt.Errorf("%w: node %s says that %s. %s is a copy of that node's data directory: delete it, "+
-			"or stop the other process first if this one is to go on", ErrTwin, peer, err.Message, r.dir))
+		r.fail(fmt.Errorf("%w: node %s reports that %s. %s is a copy of that node's data directory: delete it, or stop the other "+
+			"process first to run this one instead", ErrTwin, peer, err.Message, r.dir))
 		return
 	}
 	byPeer := err.By == peer && (err.Reason == peerpb.Refusal_REFUSAL_REJECTED || unknownToPeer(err))
@@ -66,8 +66,8 @@ func (r *refusalMonitor) record(peer string, err *transport.RefusedError) {
 		return
 	}
 	if n := r.addRefusingPeer(peer); n >= needed {
-		r.fail(fmt.Errorf("%w: with %s, this node is refused by %d nodes of its cluster, by %s since %q; "+
-			"correct the data directory or the initial cluster", ErrForeignDir, r.dir, n, peer, err.Message))
+		r.fail(fmt.Errorf("%w: using %s, this node was rejected by %d nodes of its cluster (%s reported %q); fix the data directory "+
+			"or --initial-cluster", ErrForeignDir, r.dir, n, peer, err.Message))
 	}
 }
 

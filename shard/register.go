@@ -28,7 +28,7 @@ const (
 var registerBackoff = backoff.Policy{Min: 50 * time.Millisecond, Max: 2 * time.Second}
 
 // errUnregistered means that this node's map has no up-to-date entry of the node. A newer map may be on its way.
-var errUnregistered = errors.New("the cluster map does not have the node as it is")
+var errUnregistered = errors.New("this node's entry in the cluster map is out of date")
 
 // registrar creates the first cluster map, and keeps this node's entry in the map up to date: addresses, version,
 // incarnation.
@@ -117,7 +117,7 @@ func (g *registrar) serveRegister(ctx context.Context, from string, req []byte) 
 		return nil, fmt.Errorf("decode registration: %w", err)
 	}
 	if node.Id != from {
-		return nil, fmt.Errorf("%w: %s registers as %s", meta.ErrForeignPeer, from, node.Id)
+		return nil, fmt.Errorf("%w: %s tried to register as %s", meta.ErrForeignPeer, from, node.Id)
 	}
 	return nil, g.clusterRecords.UpdateNode(ctx, node)
 }

@@ -40,7 +40,7 @@ func (rm *replicaManager) run(ctx context.Context) {
 		case ctx.Err() != nil:
 		case err != nil:
 			rm.problem.Store(&err)
-			rm.node.logger.Warn("not all replicas could be opened or deleted", "error", err)
+			rm.node.logger.Warn("failed to open or delete some replicas", "error", err)
 		default:
 			rm.problem.Store(nil)
 		}
@@ -90,7 +90,7 @@ func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
 
 // errOldMap means that the map assigns replicas to this node that it has deleted already. This happens when the node
 // had a newer map from another node, and stopped before its own replica of the meta shard had received that map.
-var errOldMap = errors.New("the cluster map is old")
+var errOldMap = errors.New("the cluster map is stale")
 
 // dropDeleted returns want without the replicas that this node has deleted already, and an error if there were any.
 func (rm *replicaManager) dropDeleted(want []replica.Assignment) (left []replica.Assignment, err error) {
@@ -172,7 +172,7 @@ func (rm *replicaManager) deleteUnassigned(want []replica.Assignment) error {
 		if err := rm.deleteReplica(shard, id.ReplicaNumbers[shard]); err != nil {
 			return err
 		}
-		n.logger.Info("deleted a replica that is no longer wanted here", "shard", shard)
+		n.logger.Info("deleted a replica that is no longer assigned to this node", "shard", shard)
 	}
 	return nil
 }
@@ -203,7 +203,7 @@ func (rm *replicaManager) prepare(want []replica.Assignment) (ready []replica.As
 		return ready, err
 	}
 	if saveErr := d.fs.SyncDir(d.path); saveErr != nil {
-		return nil, errors.Join(err, fmt.Errorf("create the directories of replicas: %w", saveErr))
+		return nil, errors.Join(err, fmt.Errorf("create replica directories: %w", saveErr))
 	}
 	saveErr := d.changeIdentity(func(id *identity) {
 		all := make(map[uint32]uint64, len(id.ReplicaNumbers)+len(numbers))
@@ -231,14 +231,14 @@ func (rm *replicaManager) prepareDir(w replica.Assignment) error {
 	}
 	switch stored, ok := d.identity.Load().ReplicaNumbers[w.Shard]; {
 	case ok && stored == w.Number && !exists:
-		return fmt.Errorf("%w: %s is missing, with votes and writes that this node has confirmed: bring it back, "+
-			"or delete all of %s, and the others send the node its data anew", ErrDamagedDir, replica.Dir(d.path, w.Shard), d.path)
+		return fmt.Errorf("%w: %s is missing, along with votes and writes that this node acknowledged: restore it, or delete all of %s "+
+			"to rebuild the node from its peers", ErrDamagedDir, replica.Dir(d.path, w.Shard), d.path)
 	case ok && stored == w.Number:
 		return nil
 	}
 	keepsData := w.Recovery.Term > 0 && w.Recovery.KeepsData
 	if keepsData && !exists {
-		return fmt.Errorf("%w: %s is missing, with which shard %d was to go on: bring it back, or see `kvctl recover`",
+		return fmt.Errorf("%w: %s is missing, but shard %d must be recovered from it: restore it, or see `kvctl recover`",
 			ErrDamagedDir, replica.Dir(d.path, w.Shard), w.Shard)
 	}
 	if w.Number > 0 && exists && !keepsData { // data of an earlier replica, or of one that was never opened

@@ -141,17 +141,18 @@ func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
 		s.setProblem("")
 		return nil
 	case s.probation == 0 && leads && len(faster) == 0:
-		s.setProblem(fmt.Sprintf("the disk is slow: %s. This node still leads, because no majority of the others has faster disks", describeWrites(own)))
+		s.setProblem(fmt.Sprintf("the disk is slow: %s. This node keeps its leaderships because there is no quorum of nodes with faster disks",
+			describeWrites(own)))
 		return nil
 	case s.probation == 0:
 		s.probation = probationMin
 		if !s.probationEnd.IsZero() && now.Sub(s.probationEnd) < probationMax {
 			s.probation = backoff.Policy{Min: probationMin, Max: probationMax}.Next(s.previousProbation)
 		}
-		s.logger.Warn("the disk is slow: other nodes lead", "writes", own.Writes, "slow", own.SlowWrites,
+		s.logger.Warn("the disk is slow; moving leadership to other nodes", "writes", own.Writes, "slow", own.SlowWrites,
 			"slow_time", own.SlowTime, "longest", own.Longest, "until_fast_for", s.probation)
 	case now.Sub(s.lastSlow) >= s.probation:
-		s.logger.Info("the disk is fast again: this node may lead", "fast_for", s.probation)
+		s.logger.Info("the disk is fast again; this node is eligible for leadership", "fast_for", s.probation)
 		s.probationEnd, s.previousProbation, s.probation = now, s.probation, 0
 		s.declineLead.set(declineDiskSlow, false)
 		s.setProblem("")
@@ -159,11 +160,11 @@ func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
 	}
 	s.declineLead.set(declineDiskSlow, true)
 	if !slow {
-		s.setProblem(fmt.Sprintf("the disk was slow until %v ago. Other nodes lead where they can, until it has been fast for %v",
+		s.setProblem(fmt.Sprintf("the disk was slow until %v ago. This node avoids leadership until the disk has been fast for %v",
 			now.Sub(s.lastSlow).Round(time.Second), s.probation))
 		return nil
 	}
-	s.setProblem(fmt.Sprintf("the disk is slow: %s. Other nodes lead where they can, until it has been fast for %v", describeWrites(own), s.probation))
+	s.setProblem(fmt.Sprintf("the disk is slow: %s. This node avoids leadership until the disk has been fast for %v", describeWrites(own), s.probation))
 	return faster
 }
 
@@ -206,7 +207,7 @@ func (s *slowDisk) electSuccessor(ctx context.Context, r *Replica) {
 		return
 	}
 	err = r.Group().RequestCampaign(successor)
-	s.logger.Info("a log write takes too long: asked another node to stand for election", "shard", r.ID(), "node", successor, "error", err)
+	s.logger.Info("a log write is stalled; asked another node to start an election", "shard", r.ID(), "peer", successor, "error", err)
 	_ = notify.Pause(ctx, electionRequestInterval) // nobody may be elected: ask again, but not at once
 }
 
@@ -226,7 +227,7 @@ func (s *slowDisk) transfer(ctx context.Context, r *Replica, to []string) {
 		}
 		errs = errors.Join(errs, err)
 	}
-	s.logger.Info("leadership stays on the slow disk for now", "shard", r.ID(), "to", to, "error", errs)
+	s.logger.Info("could not move leadership off the slow disk yet", "shard", r.ID(), "to", to, "error", errs)
 }
 
 func (s *slowDisk) setProblem(problem string) {

@@ -113,15 +113,15 @@ func (d *disk) limitShard(s *kvdpb.Shard, low map[string]diskNotice, limits *spa
 	r, here := d.replicas.get(s.Id)
 	limits.shortHistory[s.Id] = fullReason != "" || (here && leadsFullFollowers(r))
 	if why := cmp.Or(fullReason, lowReason); why != "" {
-		limits.newSlotsErrs[s.Id] = fmt.Errorf("slots wait for room on the disks: %s", why)
+		limits.newSlotsErrs[s.Id] = fmt.Errorf("slots are waiting for disk space: %s", why)
 	}
 	switch {
 	case withSpace > len(s.Replicas)/2:
 	case fullReason != "":
 		limits.full[s.Id] = true
-		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s: delete keys, which is always possible, or give it more space", ErrNoRoom, fullReason)
+		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s: delete keys (deletes are always accepted), or add disk space", ErrNoRoom, fullReason)
 	case lowReason != "" && awaited != "":
-		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s, and new data waits until node %s has caught up", ErrNoRoom, lowReason, awaited)
+		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s; new data is blocked until node %s has caught up", ErrNoRoom, lowReason, awaited)
 	}
 }
 
@@ -199,11 +199,11 @@ func (d *disk) CheckSpaceForSlots(shard uint32) error {
 func (n *Node) DiskWarning() error {
 	for _, r := range n.replicas.all() {
 		if err := n.CheckSpace(r.ID()); err != nil {
-			return fmt.Errorf("writes are refused: %w", err)
+			return fmt.Errorf("writes are rejected: %w", err)
 		}
 	}
 	if why := n.disk.fullReason(); why != "" {
-		return fmt.Errorf("%w: %s: other nodes go on", ErrNoRoom, why)
+		return fmt.Errorf("%w: %s: other nodes continue to serve", ErrNoRoom, why)
 	}
 	return nil
 }

@@ -52,7 +52,7 @@ func (n *Node) Ready() error {
 
 func (n *Node) checkReady() error {
 	if waits := n.joiner.waitReason.Load(); waits != nil {
-		return errors.New("the node is in no cluster: " + *waits)
+		return errors.New("the node has not joined a cluster: " + *waits)
 	}
 	if wrong := n.manager.problem.Load(); wrong != nil {
 		return *wrong
@@ -97,7 +97,7 @@ func (n *Node) lostQuorumHint() string {
 		isBarred := func(node string) bool { return n.transport.CertificateProblem(node) != nil }
 		if leader, _ := r.Leader(); leader == "" && len(silent) > 0 && 2*len(silent) >= len(voters) && !slices.ContainsFunc(silent, isBarred) {
 			slices.Sort(silent)
-			return fmt.Sprintf("if %s are lost for good, see `kvctl recover`", strings.Join(silent, " and "))
+			return fmt.Sprintf("if %s are permanently lost, see `kvctl recover`", strings.Join(silent, " and "))
 		}
 	}
 	return ""
@@ -120,8 +120,8 @@ func (n *Node) wrongAddressHint() string {
 		return ""
 	}
 	slices.Sort(others)
-	return fmt.Sprintf("%s can be reached, but no leader reaches this node at %s: if it has moved, "+
-		"correct its own entry in --initial-cluster, or --advertise-peer", strings.Join(others, " and "), n.cfg.AdvertisePeer)
+	return fmt.Sprintf("this node can reach %s, but no leader can reach it at %s: if its address has changed, update its entry in "+
+		"--initial-cluster, or --advertise-peer", strings.Join(others, " and "), n.cfg.AdvertisePeer)
 }
 
 // unfinishedReplica returns an error if a replica that the map assigns to this node is missing or does not vote yet.
@@ -142,13 +142,13 @@ func (n *Node) unfinishedReplica(m *Map) error {
 			switch here := r != nil && r.Member().Number == one.Number; {
 			case one.Node != n.cfg.Node:
 			case one.Leaving && !here:
-				return fmt.Errorf("shard %d: this node has lost its replica, and another is being made", shard)
+				return fmt.Errorf("shard %d: this node lost its replica, which is being rebuilt", shard)
 			case !one.Leaving && (!here || (!one.Learner && !r.Votes())):
-				return fmt.Errorf("shard %d: the replica here is new, and does not vote yet", shard)
+				return fmt.Errorf("shard %d: the local replica is new and not a voter yet", shard)
 			}
 		}
 		if joined && votes < planner.MinVoters(m.ClusterMap, shard) {
-			return fmt.Errorf("shard %d: a replica is missing, which this node may have had", shard)
+			return fmt.Errorf("shard %d: a replica that this node may have held is missing", shard)
 		}
 	}
 	return nil

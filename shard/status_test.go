@@ -20,7 +20,7 @@ func TestOldAddressIsNamed(t *testing.T) {
 		c.start("n2")
 		c.waitUntil(time.Minute, func() error {
 			err := c.nodes["n2"].Ready()
-			if err == nil || !strings.Contains(err.Error(), "n1 and n3 can be reached, but no leader reaches this node at "+old) {
+			if err == nil || !strings.Contains(err.Error(), "this node can reach n1 and n3, but no leader can reach it at "+old) {
 				return fmt.Errorf("it says: %w", err)
 			}
 			return nil

@@ -20,7 +20,7 @@ type bboltFields struct {
 }
 
 // errUnsupportedBbolt is the error if the program was built with a version of bbolt that lacks one of the fields.
-var errUnsupportedBbolt = errors.New("this version of bbolt keeps its memory map or its writes elsewhere: build with the version in go.mod")
+var errUnsupportedBbolt = errors.New("unsupported bbolt version (its memory map or write internals differ): build with the version in go.mod")
 
 // bboltFieldsOf returns the private fields of db, or errUnsupportedBbolt.
 func bboltFieldsOf(db *bbolt.DB) (bboltFields, error) {

@@ -63,23 +63,23 @@ func (s *Store) checkPath() (found bool) {
 	}
 	if found {
 		s.pathState.restoreErr.Store(nil)
-		s.log.Info("the data file is in its place again", "file", s.config.Path)
+		s.log.Info("restored the data file", "file", s.config.Path)
 		return true
 	}
 	if err == nil {
-		err = errors.New("there is another file in its place")
+		err = errors.New("it was replaced by another file")
 	}
-	s.log.Error("the data file was removed or replaced while it is in use: it is being written again from the open file; "+
-		"do not stop this node before that is done", "file", s.config.Path, "error", err)
+	s.log.Error("the data file was removed or replaced while in use; restoring it from the open file descriptor; do not stop this "+
+		"node until that completes", "file", s.config.Path, "error", err)
 	return false
 }
 
 // setPathErr records why the data file could not be written again.
 func (s *Store) setPathErr(cause error) {
-	err := fmt.Errorf("data file %s was removed or replaced while it is in use, and cannot be written again: %w; "+
-		"its data would be lost if this node stopped now: free disk space, or restore its directory", s.config.Path, cause)
+	err := fmt.Errorf("data file %s was removed or replaced while in use and cannot be restored: %w; its data would be lost if this "+
+		"node stopped now: free disk space, or restore its directory", s.config.Path, cause)
 	s.pathState.restoreErr.Store(&err)
-	s.log.Error("could not write the data file again", "error", err)
+	s.log.Error("failed to restore the data file", "error", err)
 }
 
 // restoreDirectory creates the directory of the data file if it is missing. Its parent must exist.

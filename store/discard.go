@@ -24,7 +24,7 @@ func (s *Store) prepareDiscard(f *file, path string) discardedFile {
 	}
 	h, err := s.config.FS.OpenFile(path, os.O_WRONLY, 0)
 	if err != nil {
-		s.log.Warn("a replaced data file will be freed at once, which may block other writes", "error", err)
+		s.log.Warn("cannot free a replaced data file incrementally; other writes may stall", "error", err)
 		return o
 	}
 	o.handle = h

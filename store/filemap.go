@@ -80,8 +80,8 @@ func mapFile(h *os.File, size int64) ([]byte, error) {
 // mapError adds the possible remedy to an error of mmap.
 func mapError(err error) error {
 	if errors.Is(err, unix.ENOMEM) {
-		return fmt.Errorf("no address space for the memory map of the data file: "+
-			"raise the limits of the process (ulimit -v) and of its maps (sysctl vm.max_map_count): %w", err)
+		return fmt.Errorf("out of address space for mapping the data file: raise the process's virtual memory limit (ulimit -v) and "+
+			"map count (sysctl vm.max_map_count): %w", err)
 	}
 	return fmt.Errorf("map data file: %w", err)
 }

@@ -121,7 +121,7 @@ func checkFormat(tx *bbolt.Tx) (number uint32, err error) {
 	case number > NewestFormat:
 		return 0, fmt.Errorf("%w: %d, this version reads up to %d", ErrNewerFormat, number, NewestFormat)
 	case number < oldestFormat:
-		return 0, fmt.Errorf("%w: %d, this version reads from %d on", ErrOlderFormat, number, oldestFormat)
+		return 0, fmt.Errorf("%w: %d, this version requires at least %d", ErrOlderFormat, number, oldestFormat)
 	}
 	if _, err := verifyChecksum(formatKey, meta.Get(formatKey)); err != nil {
 		return 0, err

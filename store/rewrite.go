@@ -112,7 +112,7 @@ func (s *Store) shrink() {
 			s.setPathErr(err)
 		case errors.Is(err, errRewriteStopped): // try again later
 			if r.skipAfterFailure >= loggedSkippedCheckpoints {
-				s.log.Warn("the data file is mostly free, but more urgent work or a full disk keeps the node from shrinking it", "size", before, "free", free)
+				s.log.Warn("the data file is mostly free space, but higher-priority work or a full disk prevents shrinking it", "size", before, "free", free)
 			}
 		default:
 			s.log.Warn("could not shrink the data file", "error", err)

@@ -200,7 +200,7 @@ func TestStoppedRewritesAreLogged(t *testing.T) {
 			mustCheckpoint(t, s)
 			synctest.Wait()
 		}
-		if !strings.Contains(log.String(), "keeps the node from shrinking it") {
+		if !strings.Contains(log.String(), "prevents shrinking it") {
 			t.Errorf("after %d attempts, the log has %q", attempts, &log)
 		}
 	})

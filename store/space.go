@@ -195,7 +195,7 @@ func (s *Store) markWaitingForSpace() {
 		return
 	}
 	most, _ := s.EstimateGrowth()
-	s.log.Warn("a checkpoint waits for free disk space", "needs", most)
+	s.log.Warn("checkpoint is waiting for free disk space", "needs", most)
 	s.config.Budget.markStoreWaiting(s)
 	s.checkpoint.attemptEnded.Notify() // callers of Checkpoint then return ErrNoSpace
 }

@@ -49,9 +49,10 @@ var (
 	keysDesc     = newGaugeDesc("kvd_store_keys", "Live keys.")
 	bytesDesc    = newGaugeDesc("kvd_store_bytes", "Bytes of live keys and values.")
 	fileDesc     = newGaugeDesc("kvd_store_file_bytes", "Size of the data file.")
-	inUseDesc    = newGaugeDesc("kvd_store_file_in_use_bytes", "Bytes of the data file that are not free.")
-	memtableDesc = newGaugeDesc("kvd_store_memtable_bytes", "Bytes applied and not checkpointed.")
-	shareDesc    = newGaugeDesc("kvd_store_memtable_share", "The same, of what the node's stores may take together (--uncheckpointed-bytes).")
+	inUseDesc    = newGaugeDesc("kvd_store_file_in_use_bytes", "Bytes in use in the data file.")
+	memtableDesc = newGaugeDesc("kvd_store_memtable_bytes", "Bytes applied but not yet checkpointed.")
+	shareDesc    = newGaugeDesc("kvd_store_memtable_share",
+		"Bytes applied but not yet checkpointed, as a fraction of the node-wide limit (--uncheckpointed-bytes).")
 )
 
 func newGaugeDesc(name, help string) *prometheus.Desc {

@@ -114,7 +114,7 @@ func Open(cfg Config) (*Store, error) {
 			"version", s.config.bboltVersion, "tested", testedBboltVersions)
 	}
 	if err := s.hints.open(s); err != nil {
-		s.log.Warn("hints cannot be read, so a replay of the log is slower", "error", err)
+		s.log.Warn("failed to read hints; log replay will be slower", "error", err)
 	}
 	s.config.Metrics.addStore(s)
 	cfg.Budget.addStore(s)

@@ -53,6 +53,6 @@ func (s *Store) CheckProgress() error {
 	if what == "" {
 		return nil
 	}
-	return fmt.Errorf("shard %d: %s has made no progress for %v: restart the node; "+
-		"before, /debug/pprof/goroutine?debug=2 shows where it is stuck", s.config.Shard, what, stuckTimeout)
+	return fmt.Errorf("shard %d: %s has made no progress for %v: capture /debug/pprof/goroutine?debug=2 to see where it is stuck, "+
+		"then restart the node", s.config.Shard, what, stuckTimeout)
 }

@@ -95,7 +95,7 @@ func (r *valueReader) readExternal(key []byte, rec record) ([]byte, error) {
 		sum, value := b.Cursor().First()
 		pair = slices.Concat(sum, value)
 		if len(pair) != size {
-			return nil, fmt.Errorf("%w: %d bytes in place of %d", ErrCorrupt, len(pair), size)
+			return nil, fmt.Errorf("%w: %d bytes instead of %d", ErrCorrupt, len(pair), size)
 		}
 	} else {
 		at := int64(b.Root())*r.file.pageSize + valueOverhead - 4

@@ -72,7 +72,7 @@ func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, at uint64
 		}
 		return data, v.since, err
 	}
-	return nil, 0, fmt.Errorf("%w: the archive has no users and roles from then", ErrGap)
+	return nil, 0, fmt.Errorf("%w: the archive has no users and roles for that time", ErrGap)
 }
 
 const (

@@ -78,7 +78,7 @@ type DamagedError struct {
 func (e *DamagedError) Error() string { return e.Name + ": " + e.Err.Error() }
 func (e *DamagedError) Unwrap() error { return e.Err }
 
-var errChecksum = errors.New("damaged: its checksum differs from that of what was written")
+var errChecksum = errors.New("corrupt: checksum mismatch")
 
 const (
 	// readTries is how often a read is tried while the store is unavailable, with a pause of readPause between two tries.
@@ -185,7 +185,7 @@ func (a *Archive) baseBackupsForWrite(ctx context.Context, cluster string) ([]*M
 func (a *Archive) baseRevisions(ctx context.Context, cluster string) ([]uint64, error) {
 	folders, err := a.store.List(ctx, path.Join(cluster, baseFolder))
 	if err != nil {
-		return nil, fmt.Errorf("list the bases: %w", err)
+		return nil, fmt.Errorf("list base backups: %w", err)
 	}
 	var all []uint64
 	for _, f := range folders {

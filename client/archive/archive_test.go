@@ -419,7 +419,7 @@ func TestEncrypted(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := New(other).BaseBackups(t.Context(), "c1"); err == nil || !strings.Contains(err.Error(), "encrypted with another key") {
+	if _, err := New(other).BaseBackups(t.Context(), "c1"); err == nil || !strings.Contains(err.Error(), "wrong key") {
 		t.Errorf("with another key: %v", err)
 	}
 	part := filepath.Join(dir, basePath("c1", m.Revision, keysObject(0)))

@@ -25,7 +25,7 @@ func (f *archiveSink) updateBase(ctx context.Context) {
 		}
 		f.stopBaseJob()
 		if job.err != nil && !follow.SameFailure(job.err, f.baseErr, ErrStoreUnavailable) {
-			f.opts.reportf("create a new base: %v; retrying", job.err)
+			f.opts.reportf("create a new base backup: %v; retrying", job.err)
 		}
 		f.baseErr = job.err
 		if job.base != nil {
@@ -72,6 +72,6 @@ func (f *archiveSink) createBase(ctx context.Context, resumeAfter uint64) (*Mani
 	if err != nil {
 		return nil, err
 	}
-	f.opts.reportf("created a new base with %d keys as of %s", m.KeyCount, formatTime(m.Revision))
+	f.opts.reportf("created a new base backup with %d keys as of %s", m.KeyCount, formatTime(m.Revision))
 	return m, nil
 }

@@ -29,7 +29,8 @@ type encryptedStore struct {
 // NewEncryptedStore returns a store that encrypts its objects with a key derived from secret.
 func NewEncryptedStore(s Store, secret []byte) (Store, error) {
 	if len(secret) < MinKeyBytes {
-		return nil, fmt.Errorf("the secret has %d bytes: want %d or more, as of 'openssl rand -hex 32'", len(secret), MinKeyBytes)
+		return nil, fmt.Errorf("the secret is %d bytes, but must be at least %d: generate one with 'openssl rand -hex 32'",
+			len(secret), MinKeyBytes)
 	}
 	key, err := hkdf.Key(sha256.New, secret, nil, "kvd archive", 32)
 	if err != nil {
@@ -41,7 +42,7 @@ func NewEncryptedStore(s Store, secret []byte) (Store, error) {
 	}
 	wrongKey := errWrongKey
 	if textfile.HasByteOrderMark(secret) { // some editors add a byte-order mark when they save a key file
-		wrongKey += "; the key file begins with a byte-order mark, which is a part of the key: save it as UTF-8 without one"
+		wrongKey += "; the key file begins with a byte-order mark, which counts as part of the key: save it as UTF-8 without one"
 	}
 	aead, err := cipher.NewGCMWithRandomNonce(block)
 	return encryptedStore{s, aead, wrongKey}, err
@@ -75,7 +76,7 @@ type KeyError string
 func (e KeyError) Error() string { return string(e) }
 
 const (
-	errEncrypted    KeyError = "the archive is encrypted: give its key"
-	errNotEncrypted KeyError = "not encrypted, or damaged: an archive that was written without a key must be read without one"
-	errWrongKey     KeyError = "it cannot be decrypted: it was encrypted with another key, or is damaged"
+	errEncrypted    KeyError = "the archive is encrypted: specify its key"
+	errNotEncrypted KeyError = "not encrypted, or corrupt: an archive that was written without a key must be read without one"
+	errWrongKey     KeyError = "cannot be decrypted: wrong key or corrupt data"
 )

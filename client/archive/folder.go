@@ -55,7 +55,7 @@ func (f FolderStore) Get(_ context.Context, name string) ([]byte, error) {
 		return nil, err
 	}
 	if info.Size() > MaxObjectBytes {
-		return nil, fmt.Errorf("%s has %d bytes, more than the maximum of %d for an object", path, info.Size(), MaxObjectBytes)
+		return nil, fmt.Errorf("%s is %d bytes, more than the maximum object size of %d", path, info.Size(), MaxObjectBytes)
 	}
 	return os.ReadFile(path)
 }

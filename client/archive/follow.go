@@ -150,7 +150,7 @@ func (f *archiveSink) findEnd(ctx context.Context, by *follow.Follower) (last fo
 	}
 	m, err := f.createBase(ctx, f.gapStart)
 	if err != nil {
-		return nil, fmt.Errorf("create a new base: %w", err)
+		return nil, fmt.Errorf("create a new base backup: %w", err)
 	}
 	f.clusterID = m.Cluster // the cluster may have been recovered meanwhile, which changes its id
 	f.storedUpTo, f.idleSince, f.baseTime = m.Revision, m.Revision, m.Time

@@ -48,7 +48,7 @@ func gapError(spans []RestorableSpan, at uint64) error {
 	if next < len(spans) {
 		closest = append(closest, spans[next].String())
 	}
-	return fmt.Errorf("%w, %s: the closest that can be restored is %s", ErrGap, formatTime(at), strings.Join(closest, ", or "))
+	return fmt.Errorf("%w, %s: the closest restore point is %s", ErrGap, formatTime(at), strings.Join(closest, ", or "))
 }
 
 // OrphanedSegments returns each segment that continues a missing one.
@@ -75,7 +75,7 @@ type Gap struct {
 
 const (
 	// causeFollowNotRunning is the cause of a gap if Follow has not recorded one, because it was not running.
-	causeFollowNotRunning = "nothing followed the cluster"
+	causeFollowNotRunning = "no continuous backup was running"
 	// causeUnreadable is the cause of a gap whose record is damaged. The error of VerifyRecords names the record.
 	causeUnreadable = "cause unreadable"
 )

@@ -58,13 +58,13 @@ func parseManifest(data []byte) (*Manifest, error) {
 	}
 	m := new(Manifest)
 	if err := json.Unmarshal(data, m); err != nil {
-		return nil, fmt.Errorf("damaged: %w", err)
+		return nil, fmt.Errorf("corrupt: %w", err)
 	}
 	switch {
 	case m.Format > manifestFormat:
-		return nil, fmt.Errorf("format %d is of a newer release: update kvctl", m.Format)
+		return nil, fmt.Errorf("format %d requires a newer release: upgrade kvctl", m.Format)
 	case m.Format < 1 || m.Revision == 0 || len(m.Owners) != slot.Count:
-		return nil, errors.New("damaged: the revision or the owners of the slots are missing")
+		return nil, errors.New("corrupt: the revision or slot owners are missing")
 	}
 	return m, nil
 }

@@ -154,7 +154,8 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 		return err
 	}
 	if err := compareShards("the restored cluster", imported, hasher.shardHashes()); err != nil {
-		return fmt.Errorf("the cluster stays closed: %w; if an earlier attempt was for another moment, name that one, or begin with a new cluster", err)
+		return fmt.Errorf("the cluster remains closed: %w; if an earlier attempt used a different restore point, specify that one, or "+
+			"start over with a new cluster", err)
 	}
 	return nil
 }
@@ -219,7 +220,7 @@ func (a *Archive) resumeRestore(ctx context.Context, c *client.Client, m *Manife
 	o.Revision = notes[i].Revision
 	bothDefault := o.RevisionIsDefault && notes[i].Archive == restoreNoteName(m, true)
 	if !bothDefault && !inSameMillisecond(o.Revision, wanted) { // users give times in milliseconds
-		return m, o, fmt.Errorf("%w: an earlier attempt has begun to restore what was there at %s: name that moment to continue, or begin with a new cluster",
+		return m, o, fmt.Errorf("%w: an earlier attempt started restoring to %s: specify that restore point to resume, or start over with a new cluster",
 			client.ErrRefused, formatMillis(o.Revision))
 	}
 	m, o.Segments, err = a.PlanRestore(ctx, m.Cluster, o.Revision)

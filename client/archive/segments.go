@@ -100,7 +100,7 @@ func segmentsBetween(all []Segment, from, to uint64) (run []Segment, ok bool) {
 }
 
 // ErrGap means that the archive cannot restore a moment.
-var ErrGap = errors.New("there is no backup of that moment")
+var ErrGap = errors.New("no backup covers that point in time")
 
 // PlanRestore returns what a restore of a revision needs: the newest base at or before it, and the segments between the
 // two. If the archive does not cover the revision, the error is ErrGap, and names what can be restored instead.

@@ -64,7 +64,7 @@ func compareShards(name string, got, want []Shard) error {
 	for _, s := range slices.Concat(got, want) {
 		g, w := findShard(got, s.ID), findShard(want, s.ID)
 		if g != w {
-			return &DamagedError{name, fmt.Errorf("shard %d has %d keys with the hash %s, and should have %d with %s",
+			return &DamagedError{name, fmt.Errorf("shard %d has %d keys with hash %s, expected %d with hash %s",
 				s.ID, g.KeyCount, g.Hash, w.KeyCount, w.Hash)}
 		}
 	}

@@ -78,7 +78,7 @@ func (a *Archive) VerifyBase(ctx context.Context, m *Manifest, progress func(key
 		}
 	}
 	if keys != m.KeyCount {
-		return &DamagedError{name, fmt.Errorf("the base has %d keys, and should have %d", keys, m.KeyCount)}
+		return &DamagedError{name, fmt.Errorf("the base backup has %d keys, expected %d", keys, m.KeyCount)}
 	}
 	return compareShards(name, hasher.shardHashes(), m.Shards)
 }

@@ -51,7 +51,7 @@ type participantCount struct {
 // ctx.Err().
 func (b DoubleBarrier) Enter(ctx context.Context) error {
 	if b.size < 1 {
-		return fmt.Errorf("barrier: %w: %d participants, give it at least 1", client.ErrInvalid, b.size)
+		return fmt.Errorf("barrier: %w: %d participants, must be at least 1", client.ErrInvalid, b.size)
 	}
 	s := b.session
 	if err := s.beginCall(); err != nil {

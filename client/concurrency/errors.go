@@ -13,7 +13,7 @@ var (
 	// ErrNotLeader means that the candidate is no longer the leader.
 	ErrNotLeader = errors.New("not the leader")
 	// ErrShared means that the owner of a shared lock has requested it exclusively, which would deadlock.
-	ErrShared = errors.New("the owner already shares the lock with others: release it first")
+	ErrShared = errors.New("the owner already holds the lock in shared mode: release it first")
 	// ErrNotEntered means that the session has not entered the double barrier that it wants to leave.
 	ErrNotEntered = errors.New("barrier not entered")
 )

@@ -39,7 +39,7 @@ func (s *Session) Once(ctx context.Context, name string, fn func(ctx context.Con
 		ctx, stop := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 		defer stop()
 		if _, err := s.client.Put(ctx, key, []byte(s.owner), client.WithFence(lock, token)); err != nil {
-			return fmt.Errorf("once %q: it was run, but that could not be recorded: %w", name, err)
+			return fmt.Errorf("once %q: the function ran, but its completion could not be recorded: %w", name, err)
 		}
 		return nil
 	})

@@ -124,7 +124,7 @@ func (s Semaphore) TryAcquire(ctx context.Context) (*Held, error) {
 
 func (s Semaphore) check() error {
 	if s.mutex.request.Limit < 1 {
-		return fmt.Errorf("semaphore %q: %w: %d holders, give it at least 1", s.mutex.name, client.ErrInvalid, s.mutex.request.Limit)
+		return fmt.Errorf("semaphore %q: %w: %d holders, must be at least 1", s.mutex.name, client.ErrInvalid, s.mutex.request.Limit)
 	}
 	return nil
 }

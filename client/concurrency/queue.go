@@ -44,7 +44,7 @@ var (
 	ErrQueueEmpty = errors.New("queue is empty")
 	// ErrNotTaken means that the message was already acknowledged or returned to the queue, or was redelivered after
 	// its visibility timeout.
-	ErrNotTaken = errors.New("message is not taken")
+	ErrNotTaken = errors.New("message is not in flight")
 )
 
 // QueueOption is an option for queues.
@@ -150,9 +150,9 @@ func PushKeys(name string) (writes, reads string) {
 func (q *Queue) check() error {
 	switch {
 	case q.name == "":
-		return fmt.Errorf("queue: %w: it has no name", client.ErrInvalid)
+		return fmt.Errorf("queue: %w: the name is empty", client.ErrInvalid)
 	case q.visibility < MinVisibility:
-		return fmt.Errorf("queue %q: %w: a visibility of %v, %v is the shortest", q.name, client.ErrInvalid, q.visibility, MinVisibility)
+		return fmt.Errorf("queue %q: %w: visibility timeout %v is below the minimum of %v", q.name, client.ErrInvalid, q.visibility, MinVisibility)
 	}
 	return nil
 }
@@ -194,11 +194,11 @@ func encodeMessage(attempts int, value []byte) []byte {
 
 func decodeMessage(data []byte) (attempts int, value []byte, err error) {
 	if len(data) < 2 || data[0] != messageFormat {
-		return 0, nil, errors.New("it is not a message")
+		return 0, nil, errors.New("not a queue message")
 	}
 	n, size := binary.Uvarint(data[1:])
 	if size <= 0 || n > 1<<31 {
-		return 0, nil, errors.New("it is not a message")
+		return 0, nil, errors.New("not a queue message")
 	}
 	return int(n), data[1+size:], nil
 }
@@ -218,7 +218,7 @@ func (q *Queue) Push(ctx context.Context, value []byte) error { return q.push(ct
 // priority, and any error from Queue.Push.
 func (q PriorityQueue) Push(ctx context.Context, value []byte, priority int) error {
 	if priority < 0 || priority > MaxPriority {
-		return fmt.Errorf("queue %q: %w: priority %d, they are 0 to %d", q.name, client.ErrInvalid, priority, MaxPriority)
+		return fmt.Errorf("queue %q: %w: priority %d, must be 0 to %d", q.name, client.ErrInvalid, priority, MaxPriority)
 	}
 	return q.push(ctx, value, byte(priority))
 }
@@ -228,7 +228,7 @@ func (q *Queue) push(ctx context.Context, value []byte, priority byte) error {
 		return err
 	}
 	if len(value) > MaxMessageSize {
-		return fmt.Errorf("queue %q: %w: a message of %d bytes, the limit is %d", q.name, client.ErrValueTooLarge, len(value), MaxMessageSize)
+		return fmt.Errorf("queue %q: %w: the message is %d bytes, the limit is %d", q.name, client.ErrValueTooLarge, len(value), MaxMessageSize)
 	}
 	return q.pushBatcher.submit(ctx, &pushRequest{priority: priority, value: value})
 }

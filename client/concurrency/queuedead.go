@@ -96,7 +96,7 @@ func (q *Queue) DropDead(ctx context.Context, ids ...string) (n int, err error) 
 func (q *Queue) checkDead(ids []string) error {
 	for _, id := range ids {
 		if !isQueuePlace(id) {
-			return fmt.Errorf("queue %q: %w: %q is no id of a dead letter", q.name, client.ErrInvalid, id)
+			return fmt.Errorf("queue %q: %w: %q is not a dead letter ID", q.name, client.ErrInvalid, id)
 		}
 	}
 	return q.check()

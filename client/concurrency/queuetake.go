@@ -278,7 +278,7 @@ func (q *Queue) endDelivery(ctx context.Context, e *ackOrNackRequest) error {
 
 func (q *Queue) checkID(id string) error {
 	if lease, rest, ok := strings.Cut(id, "-"); !ok || lease == "" || rest == "" || strings.Contains(id, "/") {
-		return fmt.Errorf("queue %q: %w: %q is no id of a message that was taken", q.name, client.ErrInvalid, id)
+		return fmt.Errorf("queue %q: %w: %q is not the ID of a popped message", q.name, client.ErrInvalid, id)
 	}
 	return q.check()
 }
@@ -321,7 +321,7 @@ func (q *Queue) ackAll(ctx context.Context, batch []*batchedRequest[*ackOrNackRe
 		}
 		res, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
 		if err != nil {
-			finishAll(batch, fmt.Errorf("acknowledge to queue %q: %w", q.name, err))
+			finishAll(batch, fmt.Errorf("acknowledge message in queue %q: %w", q.name, err))
 			return
 		}
 		var missing []*batchedRequest[*ackOrNackRequest]

@@ -114,7 +114,7 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 		opt(s)
 	}
 	if s.ttl < client.MinLeaseTTL || s.ttl > client.MaxLeaseTTL {
-		return nil, fmt.Errorf("session: %w: a TTL of %v, give it %v to %v", client.ErrInvalid, s.ttl, client.MinLeaseTTL, client.MaxLeaseTTL)
+		return nil, fmt.Errorf("session: %w: TTL %v, must be %v to %v", client.ErrInvalid, s.ttl, client.MinLeaseTTL, client.MaxLeaseTTL)
 	}
 	if s.owner == "" {
 		host, _ := os.Hostname()

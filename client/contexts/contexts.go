@@ -47,9 +47,9 @@ type Context struct {
 
 var (
 	// ErrUnknown means that no context has the name, or that none is in use.
-	ErrUnknown = errors.New("there is no such context")
+	ErrUnknown = errors.New("no such context")
 	// ErrNoHome means that the environment does not say where the configuration file is.
-	ErrNoHome = errors.New("no home directory is known: name the file with " + fileEnv)
+	ErrNoHome = errors.New("cannot determine the home directory: specify the file with " + fileEnv)
 )
 
 // Path returns the path of the configuration file. getenv returns the value of an environment variable, as os.Getenv.
@@ -85,17 +85,17 @@ func ParseEndpoint(text string) (string, error) {
 	case strings.HasPrefix(text, "unix:"):
 		return text, nil
 	case text == "" || strings.Contains(text, "/"):
-		return "", fmt.Errorf("endpoint %q: want HOST:PORT, without a scheme, or unix:PATH", text)
+		return "", fmt.Errorf("endpoint %q: expected HOST:PORT without a scheme, or unix:PATH", text)
 	}
 	if ip := net.ParseIP(text); ip != nil && ip.To4() == nil {
-		return "", fmt.Errorf("endpoint %q: write [%s]", text, text)
+		return "", fmt.Errorf("endpoint %q: enclose an IPv6 address in brackets: [%s]", text, text)
 	}
 	_, _, err := net.SplitHostPort(text)
 	if missing, ok := errors.AsType[*net.AddrError](err); ok && missing.Err == "missing port in address" {
 		return net.JoinHostPort(strings.Trim(text, "[]"), DefaultPort), nil
 	}
 	if err != nil {
-		return "", fmt.Errorf("endpoint %q: want HOST:PORT: %w", text, err)
+		return "", fmt.Errorf("endpoint %q: expected HOST:PORT: %w", text, err)
 	}
 	return text, nil
 }

@@ -18,7 +18,7 @@ import (
 // Set adds a context, or replaces the one of that name.
 func (f *File) Set(name string, c Context) error {
 	if name == "" || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }) {
-		return fmt.Errorf("%q cannot be the name of a context", name)
+		return fmt.Errorf("invalid context name %q", name)
 	}
 	node := &yaml.Node{Kind: yaml.MappingNode}
 	endpoints := findOrAddValue(node, endpointsKey)

@@ -66,7 +66,7 @@ func parse(path, home string, data []byte) (*File, error) {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	if !errors.Is(dec.Decode(new(yaml.Node)), io.EOF) {
-		return nil, fmt.Errorf("%s: there is something after the first document", path)
+		return nil, fmt.Errorf("%s: unexpected data after the first document", path)
 	}
 	if isNull(doc.Content[0]) {
 		return f, nil
@@ -95,7 +95,7 @@ func (f *File) eachKey(n *yaml.Node, where string, known []string, do func(strin
 		return nil // an empty mapping, as in "contexts:"
 	}
 	if n.Kind != yaml.MappingNode {
-		return f.errorAt(n, where, "want 'NAME: ...' on lines of its own")
+		return f.errorAt(n, where, "expected one 'NAME: ...' entry per line")
 	}
 	seen := map[string]bool{}
 	for i := 0; i < len(n.Content); i += 2 {
@@ -103,14 +103,14 @@ func (f *File) eachKey(n *yaml.Node, where string, known []string, do func(strin
 		at := strings.TrimPrefix(where+"."+key.Value, ".")
 		switch {
 		case key.Kind != yaml.ScalarNode || key.Value == "":
-			return f.errorAt(key, where, "want a name before the colon")
+			return f.errorAt(key, where, "expected a name before the colon")
 		case seen[key.Value]:
-			return f.errorAt(key, at, "it stands here twice")
+			return f.errorAt(key, at, "duplicate key")
 		case known != nil && !slices.Contains(known, key.Value):
-			return f.errorAt(key, at, "there is no such key: "+suggestKey(key.Value, known))
+			return f.errorAt(key, at, "unknown key: "+suggestKey(key.Value, known))
 		}
 		if value.Kind == yaml.AliasNode { // otherwise a change of one context would change others, too
-			return f.errorAt(value, at, "write out what *"+value.Value+" stands for")
+			return f.errorAt(value, at, "YAML aliases are not supported: replace *"+value.Value+" with its value")
 		}
 		seen[key.Value] = true
 		if err := do(key.Value, value); err != nil {
@@ -125,13 +125,13 @@ func suggestKey(typed string, known []string) string {
 	normalize := func(s string) string { return strings.ToLower(strings.NewReplacer("-", "", "_", "").Replace(s)) }
 	for _, key := range known {
 		if strings.TrimSuffix(normalize(typed), "s") == strings.TrimSuffix(normalize(key), "s") {
-			return "want " + key
+			return "expected " + key
 		}
 	}
 	if typed == "token" {
-		return "put the token into a file of its own, and name that with " + tokenFileKey
+		return "put the token in a separate file and reference it with " + tokenFileKey
 	}
-	return "want " + strings.Join(known, ", ")
+	return "expected " + strings.Join(known, ", ")
 }
 
 func (f *File) readContext(name string, n *yaml.Node) error {
@@ -155,9 +155,9 @@ func (f *File) readContext(name string, n *yaml.Node) error {
 	case err != nil:
 		return err
 	case len(c.Endpoints) == 0:
-		return f.errorAt(n, where, "it has no "+endpointsKey+": give the client address (HOST:PORT) of at least one node")
+		return f.errorAt(n, where, "missing "+endpointsKey+": specify the client address (HOST:PORT) of at least one node")
 	case c.CA != "" && c.TLSDir != "":
-		return f.errorAt(n, where, "it has "+caKey+" and "+tlsDirKey+": the folder has its own ca.crt")
+		return f.errorAt(n, where, "cannot set both "+caKey+" and "+tlsDirKey+": the directory has its own ca.crt")
 	}
 	f.names = append(f.names, name)
 	f.contexts[name] = c
@@ -206,9 +206,9 @@ func (f *File) readPath(n *yaml.Node, where string) (string, error) {
 func (f *File) readText(n *yaml.Node, where string) (string, error) {
 	switch {
 	case isNull(n) || (n.Kind == yaml.ScalarNode && n.Value == ""):
-		return "", f.errorAt(n, where, "it has no value")
+		return "", f.errorAt(n, where, "missing value")
 	case n.Kind != yaml.ScalarNode || strings.ContainsFunc(n.Value, unicode.IsControl):
-		return "", f.errorAt(n, where, "want one line of text")
+		return "", f.errorAt(n, where, "expected a single-line string")
 	}
 	return n.Value, nil
 }
@@ -231,7 +231,7 @@ func (f *File) Context(name string) (Context, error) {
 		name = f.Current
 	}
 	if name == "" {
-		return Context{}, fmt.Errorf("%w: none is in use, choose one with 'kvctl context use NAME'", ErrUnknown)
+		return Context{}, fmt.Errorf("%w: no context is selected; choose one with 'kvctl context use NAME'", ErrUnknown)
 	}
 	c, ok := f.contexts[name]
 	if !ok {

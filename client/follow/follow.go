@@ -26,7 +26,7 @@ const (
 	maxQueuedUpdates = 16
 )
 
-var errStalled = fmt.Errorf("%w: its watch makes no progress", client.ErrUnavailable)
+var errStalled = fmt.Errorf("%w: its watch is stalled", client.ErrUnavailable)
 
 // Sink stores the changes of a cluster. Run calls one method at a time.
 type Sink interface {
@@ -189,7 +189,7 @@ func (f *Follower) lossCause(err error) string {
 		}
 	}
 	if !f.storedAny {
-		return "nothing followed the cluster until " + f.started.UTC().Format(time.RFC3339)
+		return "changes were not being followed until " + f.started.UTC().Format(time.RFC3339)
 	}
 	return "the cluster dropped its history"
 }

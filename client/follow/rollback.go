@@ -10,7 +10,7 @@ import (
 )
 
 // errRolledBack means that the cluster lacks changes that it had before.
-var errRolledBack = errors.New("the cluster was rolled back to an earlier state, for example by restoring snapshots of its machines")
+var errRolledBack = errors.New("the cluster was rolled back to an earlier state, for example by restoring VM or disk snapshots")
 
 const maxLastChanges = 16
 

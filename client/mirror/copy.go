@@ -21,7 +21,7 @@ type Differences struct {
 
 // ErrWouldReplace means that a copy would delete most keys of the target, or would change them in a cluster that has
 // never been a copy of the source.
-var ErrWouldReplace = errors.New("refused, because the target may be the wrong cluster, or the source may have lost its keys")
+var ErrWouldReplace = errors.New("refusing to continue: the target may be the wrong cluster, or the source may have lost its keys")
 
 const (
 	// targetHoldTime is how long the target keeps its history for a copy whose process has died.
@@ -41,7 +41,7 @@ func Compare(ctx context.Context, source, target *client.Client) (Differences, e
 	m := &mirror{source: source, target: target}
 	at, err := follow.CurrentRevision(ctx, source)
 	if err != nil {
-		return Differences{}, fmt.Errorf("ask the source: %w", err)
+		return Differences{}, fmt.Errorf("query the source: %w", err)
 	}
 	if err := m.readClusters(ctx, at, false); err != nil {
 		return Differences{}, err
@@ -54,11 +54,11 @@ func Compare(ctx context.Context, source, target *client.Client) (Differences, e
 // With checkLoss, it fails with ErrWouldReplace if that would delete or change most keys of the target.
 func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss bool) (at uint64, last follow.LastChanges, err error) {
 	if err := f.HoldHistory(ctx); err != nil {
-		return 0, nil, fmt.Errorf("have the source keep its history: %w", err)
+		return 0, nil, fmt.Errorf("hold history on the source: %w", err)
 	}
 	hold, err := m.target.HoldHistory(ctx, client.HoldFor(targetHoldTime))
 	if err != nil {
-		return 0, nil, fmt.Errorf("have the target keep its history: %w", err)
+		return 0, nil, fmt.Errorf("hold history on the target: %w", err)
 	}
 	defer func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeTimeout)
@@ -101,7 +101,7 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 			return 0, nil, err
 		}
 	}
-	m.opts.reportf("copied %d keys and deleted %d; %d were the same", d.Added+d.Changed, d.Deleted, d.Same)
+	m.opts.reportf("copied %d keys and deleted %d; %d were unchanged", d.Added+d.Changed, d.Deleted, d.Same)
 	return at, last, nil
 }
 
@@ -121,7 +121,7 @@ func (m *mirror) checkLoss(ctx context.Context, at uint64) error {
 		lost, how = d.Deleted+d.Changed, "delete or change"
 	}
 	if keys := d.Deleted + d.Changed + d.Same; lost > keys-lost {
-		return fmt.Errorf("%w: a copy would %s %d of its %d keys; --replace does that", ErrWouldReplace, how, lost, keys)
+		return fmt.Errorf("%w: a copy would %s %d of its %d keys; pass --replace to proceed", ErrWouldReplace, how, lost, keys)
 	}
 	return nil
 }

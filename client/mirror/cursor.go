@@ -102,7 +102,7 @@ func (c Cursor) leaseID() (id uint64) {
 }
 
 // ErrNotFollowing means that a cluster has never followed another one.
-var ErrNotFollowing = errors.New("the cluster follows no other one: 'kvctl mirror follow' begins that")
+var ErrNotFollowing = errors.New("the cluster is not a mirror: start mirroring with 'kvctl mirror follow'")
 
 // Status is the state of a target.
 type Status struct {
@@ -148,7 +148,7 @@ func readCursor(ctx context.Context, target *client.Client, key string) (c Curso
 	}
 	d := json.NewDecoder(strings.NewReader(string(kv.Value)))
 	if err := d.Decode(&c); err != nil || c.State == "" {
-		return Cursor{}, 0, fmt.Errorf("the key %s is reserved for the cursor of a mirror, but has another value: delete the key, or use another one", key)
+		return Cursor{}, 0, fmt.Errorf("key %s is reserved for the mirror's cursor, but holds a different value: delete the key, or use another one", key)
 	}
 	return c, kv.ModRevision, nil
 }

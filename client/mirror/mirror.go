@@ -60,11 +60,11 @@ func (o *Options) reportf(format string, args ...any) {
 
 var (
 	// ErrPromoted means that the target was promoted, and follows no cluster any more.
-	ErrPromoted = errors.New("the cluster was promoted, and takes writes of its own: 'kvctl mirror follow --replace' has it lose them, and follow again")
+	ErrPromoted = errors.New("the cluster was promoted and accepts its own writes: run 'kvctl mirror follow --replace' to discard them and resume mirroring")
 	// ErrSameCluster means that source and target are one cluster.
 	ErrSameCluster = errors.New("source and target are the same cluster")
 	// ErrCycle means that the source follows the target already. If both followed each other, neither would take writes.
-	ErrCycle = errors.New("the other cluster follows this one")
+	ErrCycle = errors.New("the other cluster is a mirror of this one")
 )
 
 // mirror is the follow.Sink of one call of Follow.
@@ -130,19 +130,19 @@ func Follow(ctx context.Context, source, target *client.Client, o Options) error
 func (m *mirror) readClusters(ctx context.Context, at uint64, createSpaces bool) error {
 	sourceTags, err := m.listTags(ctx, m.source, at)
 	if err != nil {
-		return fmt.Errorf("ask the source: %w", err)
+		return fmt.Errorf("query the source: %w", err)
 	}
 	targetTags, err := m.listTags(ctx, m.target, 0)
 	if err != nil {
-		return fmt.Errorf("ask the target: %w", err)
+		return fmt.Errorf("query the target: %w", err)
 	}
 	source, err := m.source.NewestMap(ctx)
 	if err != nil {
-		return fmt.Errorf("ask the source: %w", err)
+		return fmt.Errorf("query the source: %w", err)
 	}
 	target, err := m.target.NewestMap(ctx)
 	if err != nil {
-		return fmt.Errorf("ask the target: %w", err)
+		return fmt.Errorf("query the target: %w", err)
 	}
 	if source.ClusterID == target.ClusterID {
 		return ErrSameCluster
@@ -226,12 +226,12 @@ func (m *mirror) protectTarget(ctx context.Context) error {
 		return err
 	}
 	if me.Mode != client.AccessOn {
-		m.opts.reportf("everybody can write to the target, because its rights are not on; such writes are lost")
+		m.opts.reportf("authentication is disabled on the target, so any client can write to it; such writes will be lost")
 		return nil
 	}
 	_, err = m.target.SetReadOnly(ctx, true)
 	if errors.Is(err, client.ErrRefused) {
-		m.opts.reportf("others can write to the target, and such writes are lost: %v", err)
+		m.opts.reportf("other clients can write to the target, and such writes will be lost: %v", err)
 		return nil
 	}
 	return err
@@ -239,7 +239,7 @@ func (m *mirror) protectTarget(ctx context.Context) error {
 
 // HistoryLost implements follow.Sink.
 func (m *mirror) HistoryLost(_ context.Context, cause string) {
-	m.opts.reportf("the source no longer has the changes after %s, so all keys are compared: %s", client.TimeOf(m.receivedUpTo).UTC().Format(time.RFC3339), cause)
+	m.opts.reportf("the source no longer has the changes after %s; comparing all keys: %s", client.TimeOf(m.receivedUpTo).UTC().Format(time.RFC3339), cause)
 	m.historyLost = true
 }
 

@@ -31,7 +31,7 @@ type partition struct {
 	pendingBytes int
 }
 
-var errOtherMirror = errors.New("another process follows for this cluster; this one stands by until that stops")
+var errOtherMirror = errors.New("another process is mirroring to this cluster; standing by until it stops")
 
 // findPartitions adds the partitions of two clusters that m.partitions lacks. tags are from listTags. With createSpaces it
 // creates keyspaces of the source that the target lacks.
@@ -100,7 +100,7 @@ func (m *mirror) listTags(ctx context.Context, c *client.Client, at uint64) (tag
 			key := page.KVs[0].Key
 			name, _, ok := strings.Cut(key, "}")
 			if !ok {
-				m.opts.reportf("the key %q is not copied: it begins like the tag of another API, but has no }", key)
+				m.opts.reportf("skipping key %q: it begins like another API's tag, but has no closing }", key)
 				start = key + "\x00"
 				continue
 			}

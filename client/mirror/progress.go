@@ -36,7 +36,7 @@ func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 		defer cancel()
 		err := m.source.NoteArchive(ctx, client.ArchiveNote{Archive: kvdpb.MirrorNotePrefix + m.opts.TargetName, Revision: m.receivedUpTo, Follows: true})
 		if err != nil && !m.progress.lastReportFailed && ctx.Err() == nil {
-			m.opts.reportf("report to the source how far the target is: %v", err)
+			m.opts.reportf("report mirror progress to the source: %v", err)
 		}
 		m.progress.lastReportFailed = err != nil
 	}

@@ -15,15 +15,15 @@ import (
 var (
 	// ErrInconsistent means that the keys of a target are from different revisions of the source, because a copy is not
 	// finished.
-	ErrInconsistent = errors.New("the cluster is not whole: some of its keys are older than others")
+	ErrInconsistent = errors.New("the cluster is inconsistent: some of its keys are older than others")
 	// ErrStalled means that a target does not get the last changes of its source.
-	ErrStalled = errors.New("the last changes do not come: see whether 'kvctl mirror follow' runs")
+	ErrStalled = errors.New("the final changes have not arrived: check that 'kvctl mirror follow' is running")
 	// ErrSourceUnavailable means that the source does not answer.
-	ErrSourceUnavailable = errors.New("the other cluster does not answer")
+	ErrSourceUnavailable = errors.New("the other cluster is unreachable")
 
 	// errNoUndo marks errors after which Promote leaves the source as it is, and does not allow writes there again.
 	// Either Promote has not made the source read-only, or another call has promoted the target.
-	errNoUndo = errors.New("the source stays as it is")
+	errNoUndo = errors.New("the source was left unchanged")
 )
 
 const (
@@ -72,10 +72,10 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Curs
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, client.ErrUnavailable):
 		return c, fmt.Errorf("%w: %w", ErrSourceUnavailable, err)
 	case err != nil:
-		return c, fmt.Errorf("ask the source: %w", err)
+		return c, fmt.Errorf("query the source: %w", err)
 	}
 	if id := follow.HistoryID(source); id != c.SourceID {
-		return c, fmt.Errorf("%w: the source is the cluster %s, and the target follows %s", client.ErrRefused, id, c.SourceID)
+		return c, fmt.Errorf("%w: the source is cluster %s, but the target mirrors %s", client.ErrRefused, id, c.SourceID)
 	}
 	if c.State == StatePromoted { // finish an earlier call, which may have been interrupted
 		if err := checkReadOnly(ctx, o); err != nil {
@@ -93,7 +93,7 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Curs
 		// Another call may have given up meanwhile, and allowed writes to the source again.
 		err = checkReadOnly(ctx, o)
 		if errors.Is(err, ErrPromoted) {
-			err = fmt.Errorf("%w: another call has allowed writes there again: repeat this one", errNoUndo)
+			err = fmt.Errorf("%w: a concurrent request made it writable again: retry the promotion", errNoUndo)
 		}
 	}
 	if err == nil {
@@ -104,7 +104,7 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Curs
 		undoCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
 		defer cancel()
 		if _, undoErr := o.Source.SetReadOnly(undoCtx, false); undoErr != nil {
-			return c, fmt.Errorf("%w; the source is still read-only (%w): 'kvctl auth read-only off' ends that", err, undoErr)
+			return c, fmt.Errorf("%w; the source is still read-only (%w): run 'kvctl auth read-only off' to make it writable", err, undoErr)
 		}
 	}
 	return c, err
@@ -118,10 +118,10 @@ func checkReadOnly(ctx context.Context, o PromoteOptions) error {
 	}
 	me, err := o.Source.WhoAmI(ctx)
 	if err != nil {
-		return fmt.Errorf("ask the source: %w", err)
+		return fmt.Errorf("query the source: %w", err)
 	}
 	if !me.ReadOnly {
-		return fmt.Errorf("the other cluster takes writes, too: %w", ErrPromoted)
+		return fmt.Errorf("the other cluster also accepts writes: %w", ErrPromoted)
 	}
 	return nil
 }
@@ -131,7 +131,7 @@ func makeReadOnly(ctx context.Context, source *client.Client) error {
 	changed, err := source.SetReadOnly(ctx, true)
 	switch {
 	case errors.Is(err, client.ErrDenied):
-		return fmt.Errorf("%w: %w; if its rights are off, stop all writers, and add --writers-stopped", errNoUndo, err)
+		return fmt.Errorf("%w: %w; if authentication is disabled on it, stop all writers and pass --writers-stopped", errNoUndo, err)
 	case errors.Is(err, client.ErrRefused), errors.Is(err, client.ErrUnauthenticated):
 		return fmt.Errorf("%w: %w", errNoUndo, err)
 	case err != nil:
@@ -139,7 +139,7 @@ func makeReadOnly(ctx context.Context, source *client.Client) error {
 	}
 	for _, l := range changed.Late {
 		if len(l.Shards) > 0 {
-			return fmt.Errorf("%w: the node %s of the source may still take writes (%s)", client.ErrUnavailable, l.Node, l.Why)
+			return fmt.Errorf("%w: source node %s may still accept writes (%s)", client.ErrUnavailable, l.Node, l.Why)
 		}
 	}
 	return nil
@@ -149,7 +149,7 @@ func makeReadOnly(ctx context.Context, source *client.Client) error {
 func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 	at, err := follow.CurrentRevision(ctx, source)
 	if err != nil {
-		return fmt.Errorf("ask the source: %w", err)
+		return fmt.Errorf("query the source: %w", err)
 	}
 	for last, progressAt := uint64(0), time.Now(); ; {
 		c, _, err := readCursor(ctx, target, CursorKey)
@@ -159,7 +159,7 @@ func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 		case err != nil:
 			return err
 		case c.State == StatePromoted:
-			return fmt.Errorf("%w: another call has promoted the cluster meanwhile", errNoUndo)
+			return fmt.Errorf("%w: a concurrent request has already promoted the cluster", errNoUndo)
 		case c.Consistent && c.Revision >= at:
 			return nil
 		case c.Revision > last:
@@ -188,7 +188,7 @@ func promoteTarget(ctx context.Context, target *client.Client) (Cursor, error) {
 	}
 	for _, p := range m.partitions {
 		if err := p.promote(ctx, target); err != nil {
-			return m.partitions[0].cursor, fmt.Errorf("%w: neither cluster takes writes until it is run again", err)
+			return m.partitions[0].cursor, fmt.Errorf("%w: neither cluster accepts writes until the promotion is retried", err)
 		}
 	}
 	return m.partitions[0].cursor, allowWrites(ctx, target)

@@ -99,7 +99,7 @@ func LeaseID(id uint64) string {
 func ParseLease(text string) (uint64, error) {
 	id, err := strconv.ParseUint(text, 16, 64)
 	if err != nil || id == 0 {
-		return 0, fmt.Errorf("%q is not the ID of a lease: use the ID that was returned when the lease was granted", text)
+		return 0, fmt.Errorf("invalid lease ID %q: use the ID returned when the lease was granted", text)
 	}
 	return id, nil
 }

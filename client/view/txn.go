@@ -93,7 +93,7 @@ type Range struct {
 func ParseTxn(data []byte) (*Txn, error) {
 	data, err := textfile.ToUTF8(data)
 	if err != nil {
-		return nil, fmt.Errorf("the transaction cannot be read: %w", err)
+		return nil, fmt.Errorf("cannot parse the transaction: %w", err)
 	}
 	t := new(Txn)
 	if bytes.HasPrefix(bytes.TrimSpace(data), []byte("{")) {
@@ -105,7 +105,7 @@ func ParseTxn(data []byte) (*Txn, error) {
 		return nil, errors.New("the transaction is empty")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("the transaction cannot be read: %w", err)
+		return nil, fmt.Errorf("cannot parse the transaction: %w", err)
 	}
 	return t, nil
 }
@@ -154,7 +154,7 @@ func (t *Txn) ExecutedOps(succeeded bool) []Op {
 func decodeTextOrBase64(name string, text, encoded *string) (data []byte, ok bool, err error) {
 	switch {
 	case text != nil && encoded != nil:
-		return nil, false, fmt.Errorf("%s and %s_base64 contradict each other", name, name)
+		return nil, false, fmt.Errorf("%s and %s_base64 are mutually exclusive", name, name)
 	case text != nil:
 		return []byte(*text), true, nil
 	case encoded != nil:
@@ -242,7 +242,7 @@ func (c *Compare) compareRange() (out client.Compare, err error) {
 		return out, errNoKeys
 	case c.Op != "" || c.Key != nil || c.KeyBase64 != nil || c.Value != nil || c.ValueBase64 != nil ||
 		c.Version != nil || c.CreateRevision != nil || c.ModRevision != nil || c.Lease != nil:
-		return out, errors.New("none_newer only goes with prefix, start, end and count")
+		return out, errors.New("none_newer can only be combined with prefix, start, end and count")
 	}
 	out = client.IfNoneNewer(*c.NoneNewer, keys...)
 	if c.Count != nil {
@@ -260,7 +260,7 @@ func (o *Op) toClient() (client.Op, error) {
 	}
 	switch {
 	case kinds != 1:
-		return client.Op{}, errors.New("an operation is one of put, get, delete and range")
+		return client.Op{}, errors.New("an operation must be exactly one of put, get, delete or range")
 	case o.Put != nil:
 		return o.Put.toClient()
 	case o.Get != nil:
@@ -296,7 +296,7 @@ func (d *Delete) toClient() (toClient client.Op, err error) {
 	keys, one := d.toSelectOptions(), d.Key != nil || d.KeyBase64 != nil
 	switch {
 	case one && len(keys) > 0:
-		return toClient, errors.New("key contradicts prefix, start and end")
+		return toClient, errors.New("key cannot be combined with prefix, start or end")
 	case one:
 		var opts []client.DeleteOption
 		if d.Prev {
@@ -305,7 +305,7 @@ func (d *Delete) toClient() (toClient client.Op, err error) {
 		key, err := decodeKey(d.Key, d.KeyBase64)
 		return client.OpDelete(key, opts...), err
 	case d.Prev:
-		return toClient, errors.New("prev is only possible when one key is deleted")
+		return toClient, errors.New("prev is only supported when deleting a single key")
 	case len(keys) == 0:
 		return toClient, errNoKeys
 	}
@@ -318,7 +318,7 @@ func (r *Range) toClient() (toClient client.Op, err error) {
 	case len(keys) == 0:
 		return toClient, errNoKeys
 	case r.CountOnly && (r.Limit != 0 || r.Reverse || r.KeysOnly):
-		return toClient, errors.New("count_only contradicts limit, reverse and keys_only")
+		return toClient, errors.New("count_only cannot be combined with limit, reverse or keys_only")
 	case r.CountOnly:
 		return client.OpCount(keys...), nil
 	}

@@ -10,14 +10,14 @@ import (
 func TestParseTxn(t *testing.T) {
 	for _, c := range []struct{ name, text, want string }{
 		{"valid", `{"then":[{"put":{"key":"then","value":"then"}},{"put":{"key":"a","value":"\"then\":"}}],"else":[]}`, ""},
-		{"a branch twice", "{\"then\":[{\"put\":{\"key\":\"a\",\"value\":\"1\"}}],\n\"then\":[]}", `line 2: "then" comes twice`},
-		{"in other letters", `{"then":[],"THEN":[{"get":{"key":"a"}}]}`, `"THEN" comes twice`},
-		{"a key twice", `{"then":[{"put":{"key":"a","key":"b","value":"1"}}]}`, `"key" comes twice`},
+		{"a branch twice", "{\"then\":[{\"put\":{\"key\":\"a\",\"value\":\"1\"}}],\n\"then\":[]}", `line 2: duplicate field "then"`},
+		{"in other letters", `{"then":[],"THEN":[{"get":{"key":"a"}}]}`, `duplicate field "THEN"`},
+		{"a key twice", `{"then":[{"put":{"key":"a","key":"b","value":"1"}}]}`, `duplicate field "key"`},
 		{"Windows-1252", "{\"then\":\n[{\"put\":{\"key\":\"city\",\"value\":\"M\xfcnchen\"}}]}", "line 2 is not UTF-8"},
 		{"Windows-1252 in YAML", "then:\n- put: {key: city, value: M\xfcnchen}\n", "line 2 is not UTF-8"},
 		{"with a byte-order mark", "\ufeff{\"then\":[{\"get\":{\"key\":\"a\"}},{\"get\":{\"key\":\"b\"}}]}", ""},
 		{"UTF-16", "\xff\xfe" + utf16("{\"then\":[{\"get\":{\"key\":\"a\"}},{\"get\":{\"key\":\"b\"}}]}"), ""},
-		{"cut off", `{"then":[{"put":`, "cannot be read"},
+		{"cut off", `{"then":[{"put":`, "cannot parse"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			txn, err := ParseTxn([]byte(c.text))
@@ -50,7 +50,7 @@ func TestParseTxnWrongTypes(t *testing.T) {
 		"then:\n- get: {name: a}":                               `line 2: unknown field "name"`,
 		`[{"get":{"key":"a"}}]`:                                 `line 1 has a list where an object is expected`,
 	} {
-		want = "the transaction cannot be read: " + want
+		want = "cannot parse the transaction: " + want
 		if _, err := ParseTxn([]byte(text)); err == nil || err.Error() != want {
 			t.Errorf("%q: got %v, want %s", text, err, want)
 		}

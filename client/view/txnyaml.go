@@ -42,7 +42,7 @@ var yamlExpected = map[string]string{
 func explainYAMLError(message string) string {
 	if m := yamlFieldRE.FindStringSubmatch(message); m != nil {
 		if m[3] == "already set" {
-			return fmt.Sprintf("%s: %q comes twice", m[1], m[2])
+			return fmt.Sprintf("%s: duplicate field %q", m[1], m[2])
 		}
 		return fmt.Sprintf("%s: unknown field %q", m[1], m[2])
 	}

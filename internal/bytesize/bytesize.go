@@ -38,5 +38,5 @@ func Parse(text string) (int64, error) {
 			return int64(n), nil
 		}
 	}
-	return 0, fmt.Errorf("%q is not a size like 67108864, 64MiB or 1GiB", text)
+	return 0, fmt.Errorf("invalid size %q: expected a value such as 67108864, 64MiB or 1GiB", text)
 }

@@ -12,7 +12,7 @@ import (
 // day is a unit that time.ParseDuration does not support.
 const day = 24 * time.Hour
 
-var errInvalid = errors.New("want a duration such as 30s, 10m or 7d")
+var errInvalid = errors.New("expected a duration such as 30s, 10m or 7d")
 
 // Parse parses a duration such as 1h30m, 7d or 1d12h. A number without a unit means seconds. No duration is negative.
 func Parse(text string) (time.Duration, error) {

@@ -48,7 +48,7 @@ func Quote(text string) string {
 // first blank.
 func CheckUnquoted(value string) error {
 	if strings.HasPrefix(value, `"`) || strings.HasPrefix(value, "'") {
-		return errors.New("its value begins with a quote character: write it without quotes, which only a shell removes")
+		return errors.New("the value begins with a quote character: remove the quotes, which only a shell would strip")
 	}
 	return nil
 }
@@ -57,7 +57,7 @@ func CheckUnquoted(value string) error {
 // Windows file end in CR LF. With the CR at the end of its name, kvd would create a new file.
 func CheckPath(name string) error {
 	if strings.TrimSpace(name) != name {
-		return errors.New("there are blanks or a line ending around its value: remove them")
+		return errors.New("the value has leading or trailing whitespace: remove it")
 	}
 	return CheckUnquoted(name)
 }

@@ -24,7 +24,7 @@ func DecodeJSON(data []byte, into any) error {
 		return explainJSONError(data, err)
 	}
 	if !errors.Is(dec.Decode(new(any)), io.EOF) {
-		return errors.New("there is something after the first object")
+		return errors.New("unexpected data after the first object")
 	}
 	return nil
 }
@@ -70,7 +70,7 @@ func refuseDuplicateNames(data []byte) error {
 		if name, ok := token.(string); ok && top >= 0 && levels[top].names != nil && !levels[top].value {
 			folded := strings.ToLower(name)
 			if levels[top].names[folded] {
-				return fmt.Errorf("line %d: %q comes twice", lineAt(data, dec.InputOffset()), name)
+				return fmt.Errorf("line %d: duplicate field %q", lineAt(data, dec.InputOffset()), name)
 			}
 			levels[top].names[folded], levels[top].value = true, true
 			continue

@@ -59,7 +59,7 @@ func ReadBytes(name string, most int64) ([]byte, error) {
 	defer f.Close()
 	data, err := io.ReadAll(io.LimitReader(f, most+1))
 	if err == nil && int64(len(data)) > most {
-		err = fmt.Errorf("%s has more than %d bytes: is it the right file?", name, most)
+		err = fmt.Errorf("%s is larger than %d bytes: is it the right file?", name, most)
 	}
 	return data, err
 }

@@ -50,7 +50,7 @@ func describeType(t reflect.Type) string {
 		return "a number"
 	case reflect.Slice, reflect.Array:
 		if t.Elem().Kind() == reflect.Uint8 {
-			return "a string in base64"
+			return "a base64 string"
 		}
 		return "a list"
 	default:

@@ -20,7 +20,7 @@ func ConfigToServer(own *tls.Config, host string) *tls.Config {
 	// crypto/tls would require the host name, which the certificates of nodes may not have.
 	cfg.InsecureSkipVerify = true
 	cfg.VerifyPeerCertificate = nil
-	trusted := &credentials{files: Files{Location: "this program"}, pool: cfg.RootCAs}
+	trusted := &credentials{files: Files{Location: "this application"}, pool: cfg.RootCAs}
 	want := peerPolicy{check: requireServer(cfg.ServerName)}
 	cfg.VerifyConnection = func(state tls.ConnectionState) error {
 		now := time.Now()

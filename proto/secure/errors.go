@@ -8,19 +8,19 @@ import (
 
 // Reasons to refuse a connection or certificate. The text of the error that wraps one says who was refused, and what to do.
 var (
-	ErrUnknownCA     = errors.New("certificate of another CA")
+	ErrUnknownCA     = errors.New("certificate signed by an unknown CA")
 	ErrExpired       = errors.New("certificate has expired")
-	ErrWrongName     = errors.New("certificate has another name")
+	ErrWrongName     = errors.New("certificate name mismatch")
 	ErrNoCertificate = errors.New("no certificate")
 	ErrInvalid       = errors.New("invalid certificate")
 	// ErrRefused means that the peer has refused this end.
-	ErrRefused = errors.New("refused by the other end")
+	ErrRefused = errors.New("rejected by the remote end")
 	// ErrPlaintext means that one end uses plaintext, and the other one TLS.
 	ErrPlaintext = errors.New("plaintext")
 	// ErrTLSRequired is the ErrPlaintext of a client without TLS whose server requires it.
-	ErrTLSRequired = fmt.Errorf("%w where TLS is wanted", ErrPlaintext)
+	ErrTLSRequired = fmt.Errorf("%w where TLS is required", ErrPlaintext)
 	// ErrTokenInClear prevents that a token is sent over a network without TLS, where others could read it.
-	ErrTokenInClear = errors.New("a token goes over TLS, loopback and Unix sockets alone: give the CA of the cluster")
+	ErrTokenInClear = errors.New("tokens are sent only over TLS, loopback or Unix sockets: specify the cluster's CA")
 )
 
 // IsPermanent reports whether a connection will fail again with err until somebody changes the configuration of one end.

@@ -76,7 +76,7 @@ type credentials struct {
 }
 
 // oneDirHint is the advice if a file is missing, or does not belong to the others.
-const oneDirHint = ": take all files from one folder that 'kvctl cert' has made"
+const oneDirHint = ": use the files from a single directory created by 'kvctl cert'"
 
 // parseFiles returns an error if the files do not belong together. Expired certificates are accepted.
 func parseFiles(f Files, now time.Time) (*credentials, error) {
@@ -109,7 +109,7 @@ func parseFiles(f Files, now time.Time) (*credentials, error) {
 		return nil, fmt.Errorf("%s: %w", CertificateFile, err)
 	}
 	if _, err := s.verifyChain(s.chain, beforeExpiry(s.chain[0], now)); err != nil {
-		return nil, fmt.Errorf("%s does not cover %s: %w", CAFile, CertificateFile, err)
+		return nil, fmt.Errorf("%s cannot verify %s: %w", CAFile, CertificateFile, err)
 	}
 	s.ownCertificate = &pair
 	return s, nil
@@ -119,14 +119,15 @@ func parseFiles(f Files, now time.Time) (*credentials, error) {
 // one.
 func keyMismatch(chain []*x509.Certificate, key []byte, err error) error {
 	if block, _ := pem.Decode(key); block != nil && (block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != "") {
-		return fmt.Errorf("%s has a password, and nobody is asked for it: 'openssl pkey -in %s' prints the key without one", KeyFile, KeyFile)
+		return fmt.Errorf("%s is password-protected, which is not supported: decrypt it with 'openssl pkey -in %s'", KeyFile, KeyFile)
 	}
 	for i, cert := range chain[1:] {
 		if _, err := tls.X509KeyPair(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw}), key); err == nil {
-			return fmt.Errorf("%s belongs to certificate %d in %s: that has to be the first one, before those of CAs", KeyFile, i+2, CertificateFile)
+			return fmt.Errorf("%s matches certificate %d in %s: that certificate must come first, before any CA certificates",
+				KeyFile, i+2, CertificateFile)
 		}
 	}
-	return fmt.Errorf("%s and %s do not fit together (%w)%s", CertificateFile, KeyFile, err, oneDirHint)
+	return fmt.Errorf("%s and %s do not match (%w)%s", CertificateFile, KeyFile, err, oneDirHint)
 }
 
 // beforeExpiry returns now, or the end of the certificate's validity if it has expired.

@@ -38,7 +38,7 @@ func (i Identity) String() string {
 	case len(i.Names) > 0:
 		return fmt.Sprintf("%q", i.Names[0])
 	default:
-		return "a caller without a name"
+		return "an unnamed client"
 	}
 }
 
@@ -58,11 +58,11 @@ func (i Identity) URI() (*url.URL, error) {
 func CheckName(name string) error {
 	switch {
 	case name == "" || len(name) > MaxNameBytes:
-		return fmt.Errorf("name %.40q has %d bytes: want 1 to %d", name, len(name), MaxNameBytes)
+		return fmt.Errorf("name %.40q is %d bytes long: must be 1 to %d", name, len(name), MaxNameBytes)
 	case !utf8.ValidString(name) || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }):
-		return fmt.Errorf("name %q has characters that cannot be printed", name)
+		return fmt.Errorf("name %q contains unprintable characters", name)
 	case strings.ContainsAny(name, `/\`) || strings.Trim(name, ".") == "" || strings.TrimSpace(name) != name:
-		return fmt.Errorf(`name %q: want one without / and \, without spaces at its ends, and not only dots`, name)
+		return fmt.Errorf(`invalid name %q: must not contain / or \, begin or end with a space, or consist only of dots`, name)
 	}
 	return nil
 }
@@ -91,7 +91,7 @@ func IdentityOf(cert *x509.Certificate) (Identity, error) {
 	case 1: // its host names are only addresses of the node
 		return own[0], nil
 	default:
-		return Identity{}, fmt.Errorf("certificate is of %v and of %v: want one name", own[0], own[1])
+		return Identity{}, fmt.Errorf("certificate identifies both %v and %v: expected one name", own[0], own[1])
 	}
 	for _, host := range cert.DNSNames {
 		if net.ParseIP(host) == nil && printable(host) {
@@ -120,7 +120,7 @@ func parseURI(uri *url.URL) (Identity, error) {
 			return i, nil
 		}
 	}
-	return Identity{}, fmt.Errorf("certificate has the name %q: want kvd:node/NAME or kvd:user/NAME", uri)
+	return Identity{}, fmt.Errorf("invalid certificate name %q: expected kvd:node/NAME or kvd:user/NAME", uri)
 }
 
 // isSPIFFE reports whether a URI is a SPIFFE ID in its normal form, so that each ID has a single spelling.
@@ -152,5 +152,5 @@ func CheckForeignName(name string) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("no certificate has the name %.100q: want cn:NAME, dns:HOST or spiffe://DOMAIN/PATH, in lower case but for NAME and PATH", name)
+	return fmt.Errorf("invalid certificate name %.100q: expected cn:NAME, dns:HOST or spiffe://DOMAIN/PATH, in lowercase except for NAME and PATH", name)
 }

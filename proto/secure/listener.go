@@ -93,7 +93,7 @@ func (l *listener) serve() {
 		l.slotsExhausted = !l.acquireSlot()
 		if l.slotsExhausted {
 			_ = conn.Close()
-			l.log.Debug("refused connection: too many handshakes", "remote", conn.RemoteAddr().String())
+			l.log.Debug("rejected connection: too many handshakes", "remote", conn.RemoteAddr().String())
 			continue
 		}
 		l.running.Go(func() { l.handshake(conn) })
@@ -133,7 +133,7 @@ func (l *listener) handshake(conn net.Conn) {
 		}
 	case l.ctx.Err() != nil:
 	case errors.Is(err, io.EOF): // a health check that only connects
-		l.log.Debug("refused connection", "err", err)
+		l.log.Debug("rejected connection", "error", err)
 	default:
 		l.logRefusal(conn, err)
 	}
@@ -145,7 +145,7 @@ func (l *listener) logRefusal(conn net.Conn, err error) {
 	host, _, _ := net.SplitHostPort(from)
 	why := host + strings.ReplaceAll(err.Error(), from, "")
 	if _, ok := l.refusalLog.Allow(why, time.Now(), logInterval); ok {
-		l.log.Warn("refused connection", "err", err)
+		l.log.Warn("rejected connection", "error", err)
 	}
 }
 

@@ -24,7 +24,7 @@ func ReadPEM(file string) ([]byte, error) {
 	}
 	var der asn1.RawValue
 	if _, err := asn1.Unmarshal(data, &der); err == nil && der.Tag == asn1.TagSequence {
-		return nil, fmt.Errorf("%s is binary (DER), and has to be text (PEM): convert it with 'openssl x509 -inform DER'", file)
+		return nil, fmt.Errorf("%s is binary (DER), but must be PEM: convert it with 'openssl x509 -inform DER'", file)
 	}
 	data, err = textfile.ToUTF8(data)
 	if err != nil {
@@ -32,7 +32,7 @@ func ReadPEM(file string) ([]byte, error) {
 	}
 	data = comment.ReplaceAll(data, nil)
 	if at := indented.FindIndex(data); at != nil {
-		return nil, fmt.Errorf("%s: line %d begins with a space, as if it came out of a YAML file: take the spaces away",
+		return nil, fmt.Errorf("%s: line %d is indented, as if copied from a YAML file: remove the leading spaces",
 			file, 1+bytes.Count(data[:at[0]], []byte("\n")))
 	}
 	return bytes.ReplaceAll(data, []byte("----------BEGIN "), []byte("-----\n-----BEGIN ")), nil
@@ -49,16 +49,16 @@ var (
 func ParseCertificates(data []byte) ([]*x509.Certificate, error) {
 	parts := bytes.Split(data, beginPEM)[1:]
 	if len(parts) == 0 {
-		return nil, errors.New("no certificate in PEM")
+		return nil, errors.New("no PEM-encoded certificate found")
 	}
 	all := make([]*x509.Certificate, len(parts))
 	for i, part := range parts {
 		block, _ := pem.Decode(append(bytes.Clone(beginPEM), part...))
 		if block == nil {
-			return nil, fmt.Errorf("certificate %d of %d cannot be read: was it copied whole?", i+1, len(parts))
+			return nil, fmt.Errorf("cannot parse certificate %d of %d: is it truncated?", i+1, len(parts))
 		}
 		if block.Type != "CERTIFICATE" {
-			return nil, fmt.Errorf("found a %s: want certificates alone", block.Type)
+			return nil, fmt.Errorf("found a %s: expected only certificates", block.Type)
 		}
 		var err error
 		all[i], err = x509.ParseCertificate(block.Bytes)

@@ -25,14 +25,14 @@ func TestPastedCertificates(t *testing.T) {
 		{"as it is", concat(old, next), ""},
 		{"with text between them", concat([]byte("old:\n"), old, []byte("\nnew: made today\n"), next), ""},
 		{"without the last line end", concat(bytes.TrimSpace(old), next), ""},
-		{"indented", concat(old, []byte("    "), indented), "begins with a space"},
+		{"indented", concat(old, []byte("    "), indented), "is indented"},
 		{"with the line ends of Windows", bytes.ReplaceAll(concat(old, next), []byte("\n"), []byte("\r\n")), ""},
-		{"the second is cut off", concat(old, next[:len(next)/2]), "certificate 2 of 2 cannot be read"},
-		{"the first is cut off", concat(old[:len(old)/2], []byte("\n"), next), "certificate 1 of 2 cannot be read"},
+		{"the second is cut off", concat(old, next[:len(next)/2]), "cannot parse certificate 2 of 2"},
+		{"the first is cut off", concat(old[:len(old)/2], []byte("\n"), next), "cannot parse certificate 1 of 2"},
 		{"a letter is missing", concat(old, bytes.Replace(next, []byte("MII"), []byte("MI"), 1)), "certificate 2 of 2"},
 		{"quoted in a mail", concat(old, []byte("> "), bytes.ReplaceAll(next, []byte("\n"), []byte("\n> "))), "certificate 2 of 2"},
 		{"binary", block.Bytes, "binary (DER)"},
-		{"empty", nil, "no certificate in PEM"},
+		{"empty", nil, "no PEM-encoded certificate"},
 	} {
 		if err := os.WriteFile(file, c.data, 0o600); err != nil {
 			t.Fatal(err)
@@ -73,15 +73,16 @@ func TestUnsupportedFilesOfOtherTools(t *testing.T) {
 		key         []byte
 		want        string
 	}{
-		{"the CA stands first", concat(a.TrustedPEM(), files.Certificate), files.Key, "tls.key belongs to certificate 2 in tls.crt: that has to be the first"},
-		{"PKCS #8 with a password", files.Certificate, pem.EncodeToMemory(&pem.Block{Type: "ENCRYPTED PRIVATE KEY", Bytes: key.Bytes[1:]}), "tls.key has a password"},
+		{"the CA stands first", concat(a.TrustedPEM(), files.Certificate), files.Key, "tls.key matches certificate 2 in tls.crt: that certificate must come first"},
+		{"PKCS #8 with a password", files.Certificate, pem.EncodeToMemory(&pem.Block{Type: "ENCRYPTED PRIVATE KEY", Bytes: key.Bytes[1:]}),
+			"tls.key is password-protected"},
 		{"openssl's own form with a password", files.Certificate,
 			pem.EncodeToMemory(&pem.Block{
 				Type:    "EC PRIVATE KEY",
 				Headers: map[string]string{"Proc-Type": "4,ENCRYPTED", "DEK-Info": "AES-256-CBC,00"},
 				Bytes:   key.Bytes[1:],
-			}), "tls.key has a password"},
-		{"half of the chain", concat(files.Certificate, a.TrustedPEM()[:200]), files.Key, "tls.crt: certificate 2 of 2 cannot be read"},
+			}), "tls.key is password-protected"},
+		{"half of the chain", concat(files.Certificate, a.TrustedPEM()[:200]), files.Key, "tls.crt: cannot parse certificate 2 of 2"},
 	} {
 		dir := t.TempDir()
 		writeFiles(t, dir, secure.Files{CA: files.CA, Certificate: c.certificate, Key: c.key})

@@ -17,7 +17,7 @@ const recordHandshake = 0x16
 
 // plaintextResponse is sent to clients without TLS if a port requires it. It is readable for users of curl, and recognized
 // by clients of kvd.
-const plaintextResponse = "HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\nThis port wants TLS.\n"
+const plaintextResponse = "HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\nThis port requires TLS.\n"
 
 // Port describes which connections a port accepts.
 type Port struct {
@@ -49,7 +49,7 @@ func (p Port) accept(ctx context.Context, conn net.Conn) (net.Conn, error) {
 	first, whole, err := firstBytes(conn, 1)
 	switch {
 	case !stop():
-		return nil, fmt.Errorf("nothing came: %w", context.Cause(ctx))
+		return nil, fmt.Errorf("no data received: %w", context.Cause(ctx))
 	case err != nil:
 		return nil, err
 	case first[0] == recordHandshake && p.TLS != nil:
@@ -66,7 +66,7 @@ func (p Port) accept(ctx context.Context, conn net.Conn) (net.Conn, error) {
 		return whole, nil
 	}
 	refuse(ctx, whole, plaintextResponse)
-	return nil, &causeError{ErrPlaintext, "it speaks plaintext, and this port wants TLS"}
+	return nil, &causeError{ErrPlaintext, "received plaintext, but this port requires TLS"}
 }
 
 // refuse sends a response to a connection that is not accepted.
@@ -137,9 +137,9 @@ func HandshakeAsClient(ctx context.Context, conn net.Conn, cfg *tls.Config) (net
 	}
 	_ = conn.Close()
 	if errors.As(err, new(tls.RecordHeaderError)) {
-		err = &causeError{ErrPlaintext, "it speaks no TLS: give the node certificates, or speak plaintext to it"}
+		err = &causeError{ErrPlaintext, "the node does not use TLS: configure certificates on it, or connect in plaintext"}
 	} else if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) {
-		err = fmt.Errorf("it closed the connection in the handshake, as nodes without TLS do (%w): give it certificates if it has none", err)
+		err = fmt.Errorf("the node closed the connection during the handshake (%w): check that it has TLS certificates", err)
 	}
 	return nil, fmt.Errorf("%s: %w", conn.RemoteAddr(), explainRefusal(err))
 }
@@ -160,9 +160,10 @@ func (c *dialedConn) Read(b []byte) (int, error) {
 func explainRefusal(err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "remote error" {
 		if strings.Contains(op.Err.Error(), "no application protocol") {
-			return &causeError{ErrRefused, "this port is for nodes, not for clients, or the other way round: a node has a port for each"}
+			return &causeError{ErrRefused, "wrong port: nodes use separate ports for clients and peers"}
 		}
-		return &causeError{ErrRefused, fmt.Sprintf("the other end refuses (%v): its log says why; 'kvctl cert show' shows whether both have the same CA", op.Err)}
+		return &causeError{ErrRefused, fmt.Sprintf("the remote end rejected the handshake (%v): check its log, and compare the CAs on "+
+			"both sides with 'kvctl cert show'", op.Err)}
 	}
 	return err
 }
@@ -171,7 +172,7 @@ func explainRefusal(err error) error {
 func CheckTLSRequired(answer []byte) error {
 	const alert = 0x15 // TLS alert, sent by servers other than kvd
 	if len(answer) > 0 && (answer[0] == alert || strings.HasPrefix(plaintextResponse, string(answer[:min(len(answer), len(plaintextResponse))]))) {
-		return &causeError{ErrTLSRequired, "it wants TLS: give the CA of the cluster"}
+		return &causeError{ErrTLSRequired, "the node requires TLS: specify the cluster's CA"}
 	}
 	return nil
 }

@@ -66,10 +66,10 @@ func TestBothOnOnePort(t *testing.T) {
 	plaintext.Store(false)
 	sendText(t, silent, "GET / HTTP/1.1\r\n\r\n")
 	answer, err := io.ReadAll(silent)
-	if err != nil || !strings.Contains(string(answer), "This port wants TLS") {
+	if err != nil || !strings.Contains(string(answer), "This port requires TLS") {
 		t.Errorf("plaintext is answered with %q: %v", answer, err)
 	}
-	requireError(t, secure.CheckTLSRequired(answer), secure.ErrPlaintext, "wants TLS", "give the CA")
+	requireError(t, secure.CheckTLSRequired(answer), secure.ErrPlaintext, "requires TLS", "specify the cluster's CA")
 }
 
 // TestHTTPVersionsOnOnePort: a port for HTTP/2 and HTTP/1.1 distinguishes them, with and without TLS. Programs such as
@@ -155,7 +155,7 @@ func TestClientWithTLSOnPlaintextPort(t *testing.T) {
 		there.Close()
 	}()
 	_, err := secure.HandshakeAsClient(t.Context(), here, alice.ConfigToServer("n1"))
-	requireError(t, err, secure.ErrPlaintext, "speaks no TLS")
+	requireError(t, err, secure.ErrPlaintext, "does not use TLS")
 }
 
 // TestManyClientsAtOnce: after a restart, all clients that connect at once are accepted, although the number of
@@ -274,7 +274,7 @@ func TestRefusalsAreLoggedOnce(t *testing.T) {
 				conn.Close()
 			}
 			synctest.Wait()
-			return strings.Count(log.String(), "refused connection")
+			return strings.Count(log.String(), "rejected connection")
 		}
 		if lines := comes("a", 50); lines != 1 {
 			t.Errorf("50 connections of one client have %d lines in the log:\n%s", lines, log.String())

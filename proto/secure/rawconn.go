@@ -133,7 +133,7 @@ func (t *peerTrust) handshake(ctx context.Context, conn *tls.Conn, cfg *tls.Conf
 
 // errUntrusted ends a connection. It is not a permanent error, because the peer may use a new certificate for the next
 // connection.
-var errUntrusted = errors.New("the other end has come with a certificate of a CA that is not trusted any more")
+var errUntrusted = errors.New("the remote certificate was signed by a CA that is no longer trusted")
 
 // check returns an error if the CA of the peer's certificate is no longer trusted. An expired certificate does not end an
 // open connection.

@@ -152,7 +152,7 @@ func TestPeersOfEachRole(t *testing.T) {
 	if m.clientIdentity.User != "alice" || m.serverIdentity.Node != "n1" {
 		t.Errorf("client and node see %v and %v: the address does not count", m.serverIdentity, m.clientIdentity)
 	}
-	if m := connectOnce(t, nobody.ConfigToServer("n1"), n1.ConfigFromClients("h2")).requireSuccess(t); m.clientIdentity.String() != "a caller without a name" {
+	if m := connectOnce(t, nobody.ConfigToServer("n1"), n1.ConfigFromClients("h2")).requireSuccess(t); m.clientIdentity.String() != "an unnamed client" {
 		t.Errorf("the node takes nobody for %v", m.clientIdentity)
 	}
 	if m := connectOnce(t, n2.ConfigToServer("n1"), n1.ConfigFromClients("h2")).requireSuccess(t); m.clientIdentity.Node != "n2" {
@@ -182,14 +182,14 @@ func TestRefusals(t *testing.T) {
 	}{
 		{"another node answers", n1.ConfigToNode("n3"), n2.ConfigFromNodes(), secure.ErrWrongName, nil, []string{"node n2", "node n3", "advertise"}},
 		{"another CA's node answers", n1.ConfigToNode("n2"), foreign.ConfigFromNodes(), secure.ErrUnknownCA, nil,
-			[]string{"node n2", other.SigningCertificate().Subject.CommonName, a.SigningCertificate().Subject.CommonName, "take the ca.crt", "kvctl cert show"}},
-		{"a user poses as a node", n1.ConfigToNode("n2"), alice.ConfigFromNodes(), secure.ErrWrongName, nil, []string{"user alice is no node"}},
-		{"a user comes to the peer port", configPosingAsNode(alice), n1.ConfigFromNodes(), nil, secure.ErrWrongName, []string{"user alice is no node"}},
-		{"a host comes to the peer port", configPosingAsNode(host), n1.ConfigFromNodes(), nil, secure.ErrWrongName, []string{"db1.example.com", "is no node"}},
+			[]string{"node n2", other.SigningCertificate().Subject.CommonName, a.SigningCertificate().Subject.CommonName, "use the ca.crt", "kvctl cert show"}},
+		{"a user poses as a node", n1.ConfigToNode("n2"), alice.ConfigFromNodes(), secure.ErrWrongName, nil, []string{"user alice is not a node"}},
+		{"a user comes to the peer port", configPosingAsNode(alice), n1.ConfigFromNodes(), nil, secure.ErrWrongName, []string{"user alice is not a node"}},
+		{"a host comes to the peer port", configPosingAsNode(host), n1.ConfigFromNodes(), nil, secure.ErrWrongName, []string{"db1.example.com", "is not a node"}},
 		{"another CA's node comes", spy.ConfigToNode("n1"), n1.ConfigFromNodes(), nil, secure.ErrUnknownCA, []string{"node n2"}},
 		{"another CA's node comes as a client", spy.ConfigToServer("n1"), n1.ConfigFromClients("h2"), nil, secure.ErrUnknownCA, []string{"node n2"}},
 		{"a user poses as a server", alice.ConfigToServer("n1"), alice.ConfigFromClients("h2"),
-			secure.ErrWrongName, nil, []string{"user alice answers instead of a node"}},
+			secure.ErrWrongName, nil, []string{"user alice responded instead of a node"}},
 		{"another host answers", alice.ConfigToServer("db2.example.com"), host.ConfigFromClients("h2"),
 			secure.ErrWrongName, nil, []string{"db1.example.com", "db2.example.com"}},
 		{"no host is asked for", alice.ConfigToServer(""), host.ConfigFromClients("h2"), secure.ErrWrongName, nil, nil},
@@ -202,7 +202,7 @@ func TestRefusals(t *testing.T) {
 				return
 			}
 			requireError(t, m.acceptorErr, c.acceptor, c.texts...)
-			requireError(t, m.dialerErr, secure.ErrRefused, "its log says why", "kvctl cert show")
+			requireError(t, m.dialerErr, secure.ErrRefused, "check its log", "kvctl cert show")
 		})
 	}
 	if m := connectOnce(t, configPosingAsNode(nobody), n1.ConfigFromNodes()); m.acceptorErr == nil || m.dialerErr == nil {
@@ -212,7 +212,7 @@ func TestRefusals(t *testing.T) {
 	if m.acceptorErr == nil {
 		t.Error("a client speaks with the peer port")
 	}
-	requireError(t, m.dialerErr, secure.ErrRefused, "this port is for nodes, not for clients")
+	requireError(t, m.dialerErr, secure.ErrRefused, "separate ports for clients and peers")
 }
 
 // configPosingAsNode returns the configuration of a client that dials a peer port as if it were a node.
@@ -268,7 +268,7 @@ func TestClockOutsideCertificateValidity(t *testing.T) {
 	}
 	wrong.set(caStart.Add(2 * ca.LeafLifetime))
 	requireError(t, connectOnce(t, guest.ConfigToServer("n2"), n2.ConfigFromClients("h2")).dialerErr,
-		secure.ErrExpired, "node n2", "ended on 2031-06-01", "set the clock", "kvctl cert renew")
+		secure.ErrExpired, "node n2", "expired on 2031-06-01", "fix the clock", "kvctl cert renew")
 	requireError(t, connectOnce(t, n2.ConfigToNode("n1"), n1.ConfigFromNodes()).acceptorErr, secure.ErrExpired, "node n2")
 	wrong.set(caStart)
 	connectOnce(t, n1.ConfigToNode("n2"), n2.ConfigFromNodes()).requireSuccess(t)
@@ -283,14 +283,14 @@ func TestOwnExpired(t *testing.T) {
 		t.Error(err)
 	}
 	now.set(n1.Expires().Add(-29 * 24 * time.Hour))
-	if err := n1.Warning(); err == nil || !strings.Contains(err.Error(), "ends on 2031-06-01") {
+	if err := n1.Warning(); err == nil || !strings.Contains(err.Error(), "expires on 2031-06-01") {
 		t.Errorf("a month before the end: %v", err)
 	}
 	connectOnce(t, n1.ConfigToNode("n2"), n2.ConfigFromNodes()).requireSuccess(t)
 	now.set(n1.Expires().Add(time.Minute))
 	requireError(t, n1.Warning(), secure.ErrExpired, "certs", "kvctl cert renew", "ca.key")
-	requireError(t, connectOnce(t, n1.ConfigToNode("n2"), n2.ConfigFromNodes()).dialerErr, secure.ErrExpired, "the certificate in certs ended")
-	requireError(t, connectOnce(t, n2.ConfigToNode("n1"), n1.ConfigFromNodes()).dialerErr, secure.ErrExpired, "the certificate of node n1 ended")
+	requireError(t, connectOnce(t, n1.ConfigToNode("n2"), n2.ConfigFromNodes()).dialerErr, secure.ErrExpired, "the certificate in certs expired")
+	requireError(t, connectOnce(t, n2.ConfigToNode("n1"), n1.ConfigFromNodes()).dialerErr, secure.ErrExpired, "the certificate of node n1 expired")
 }
 
 // writeFiles writes certificates to a directory. If names are given, it writes only those files.
@@ -327,8 +327,8 @@ func TestHalfWrittenFolder(t *testing.T) {
 		spoil func(dir string)
 		text  string
 	}{
-		{"key of another certificate", func(dir string) { writeFiles(t, dir, next, secure.KeyFile) }, "do not fit together"},
-		{"certificate of another key", func(dir string) { writeFiles(t, dir, next, secure.CertificateFile) }, "do not fit together"},
+		{"key of another certificate", func(dir string) { writeFiles(t, dir, next, secure.KeyFile) }, "do not match"},
+		{"certificate of another key", func(dir string) { writeFiles(t, dir, next, secure.CertificateFile) }, "do not match"},
 		{"empty key", func(dir string) { writeFiles(t, dir, secure.Files{}, secure.KeyFile) }, "tls.key is missing or empty"},
 		{"no certificate", func(dir string) { os.Remove(filepath.Join(dir, secure.CertificateFile)) }, "tls.crt is missing or empty"},
 		{"neither", func(dir string) {
@@ -336,15 +336,15 @@ func TestHalfWrittenFolder(t *testing.T) {
 			os.Remove(filepath.Join(dir, secure.KeyFile))
 		}, "are missing"},
 		{"no CA", func(dir string) { os.Remove(filepath.Join(dir, secure.CAFile)) }, "ca.crt"},
-		{"half a CA", func(dir string) { writeFiles(t, dir, secure.Files{CA: old.CA[:100]}, secure.CAFile) }, "ca.crt: certificate 1 of 1 cannot be read"},
+		{"half a CA", func(dir string) { writeFiles(t, dir, secure.Files{CA: old.CA[:100]}, secure.CAFile) }, "ca.crt: cannot parse certificate 1 of 1"},
 		{"a key as the CA", func(dir string) { writeFiles(t, dir, secure.Files{CA: old.Key}, secure.CAFile) }, "PRIVATE KEY"},
-		{"another CA", func(dir string) { writeFiles(t, dir, foreign, secure.CAFile) }, "does not cover"},
+		{"another CA", func(dir string) { writeFiles(t, dir, foreign, secure.CAFile) }, "cannot verify"},
 		{"another node", func(dir string) { writeFiles(t, dir, requireFiles(t)(a.IssueNode("n9", nil, caStart))) }, "this is node n1"},
 		{"a user", func(dir string) { writeFiles(t, dir, requireFiles(t)(a.IssueUser("n1", caStart))) }, "user n1"},
-		{"another CA with its certificate", func(dir string) { writeFiles(t, dir, foreign) }, "first have all nodes trust"},
+		{"another CA with its certificate", func(dir string) { writeFiles(t, dir, foreign) }, "first make all nodes trust"},
 		{"expired", func(dir string) {
 			writeFiles(t, dir, requireFiles(t)(newAuthority(t, caStart.Add(-2*ca.LeafLifetime)).IssueNode("n1", nil, caStart.Add(-2*ca.LeafLifetime))))
-		}, "ended on"},
+		}, "expired on"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()
@@ -354,7 +354,7 @@ func TestHalfWrittenFolder(t *testing.T) {
 			if err := n1.Reload(); err == nil || !strings.Contains(err.Error(), c.text) || !strings.Contains(err.Error(), dir) {
 				t.Errorf("reload: %v, want %q and the folder", err, c.text)
 			}
-			if err := n1.Warning(); err == nil || !strings.Contains(err.Error(), "the old ones stay") {
+			if err := n1.Warning(); err == nil || !strings.Contains(err.Error(), "kept the old ones") {
 				t.Errorf("warning: %v", err)
 			}
 			connectOnce(t, n1.ConfigToNode("n2"), n2.ConfigFromNodes()).requireSuccess(t)
@@ -440,7 +440,7 @@ func TestStolenCertificate(t *testing.T) {
 	}
 	trust(after.TrustedPEM(), after)
 	for _, p := range []connPair{came, {dialed.acceptor, dialed.dialer}} {
-		if err := p.sendByte(); err == nil || !strings.Contains(err.Error(), "not trusted any more") {
+		if err := p.sendByte(); err == nil || !strings.Contains(err.Error(), "no longer trusted") {
 			t.Errorf("by the old CA: %v, want that the connection ends", err)
 		} else if secure.IsPermanent(err) {
 			t.Error("the other end has no chance to come with a new certificate")

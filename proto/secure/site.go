@@ -26,8 +26,8 @@ type Site struct {
 func (s Site) BlockCrossOrigin(next http.Handler) http.Handler {
 	writes := http.NewCrossOriginProtection()
 	writes.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		http.Error(w, fmt.Sprintf("a page of %q asks for this, and this port is called as %q%s",
-			r.Header.Get("Origin"), r.Host, s.advice(": if a proxy stands between them, allow the name of the page")), http.StatusForbidden)
+		http.Error(w, fmt.Sprintf("cross-origin request rejected: origin %q does not match host %q%s",
+			r.Header.Get("Origin"), r.Host, s.advice(": if the node is behind a proxy, allow the origin's host name")), http.StatusForbidden)
 	}))
 	guarded := writes.Handler(next)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -41,7 +41,7 @@ func (s Site) BlockCrossOrigin(next http.Handler) http.Handler {
 		case "none", "same-origin":
 			guarded.ServeHTTP(w, r)
 		default:
-			http.Error(w, "a page of another site asks for this: open it in a tab of its own, or use kvctl", http.StatusForbidden)
+			http.Error(w, "cross-site request rejected: open this URL directly in a new tab, or use kvctl", http.StatusForbidden)
 		}
 	})
 }
@@ -60,7 +60,7 @@ func (s Site) isProxied(r *http.Request) bool {
 func (s Site) RequireLocalHost(next http.Handler, addr net.Addr) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if host := hostOf(r); !isThisMachine(host) && !hasHost(s.OwnHosts, host) && !hasHost(s.AllowedHosts, host) {
-			http.Error(w, fmt.Sprintf("this port is for this machine, not for %q: call it as %s%s", r.Host, addr, s.advice(", or allow the name")),
+			http.Error(w, fmt.Sprintf("host %q is not allowed on this loopback port: connect to %s%s", r.Host, addr, s.advice(", or allow the name")),
 				http.StatusMisdirectedRequest)
 			return
 		}

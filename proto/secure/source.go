@@ -108,7 +108,7 @@ func (s *Source) Reload() error {
 			if !bytes.Equal(before.files.CA, next.files.CA) {
 				caChanges.Add(1)
 			}
-			s.cfg.Logger.Info("certificates were changed", "from", next.files.Location)
+			s.cfg.Logger.Info("reloaded certificates", "from", next.files.Location)
 		}
 	}
 	if before != nil || err == nil {
@@ -144,7 +144,7 @@ func (s *Source) checkReplacement(before, next *credentials, now time.Time) erro
 	case next.ownCertificate == nil && (node != "" || hadCertificate):
 		return errors.New(CertificateFile + " and " + KeyFile + " are missing" + oneDirHint)
 	case node != "" && next.owner.Node != node:
-		return fmt.Errorf("%s is of %v, and this is node %s: make one with `%s HOST`",
+		return fmt.Errorf("%s was issued to %v, but this is node %s: create a certificate with `%s HOST`",
 			CertificateFile, next.owner, node, shell.Command("kvctl cert create-node", node))
 	case before != nil && before.checkExpiry(now) == nil:
 		if err := next.checkExpiry(now); err != nil || node == "" {
@@ -163,9 +163,9 @@ func (s *credentials) checkMutualTrust(next *credentials, now time.Time) error {
 	if oldRejected == nil && newRejected == nil {
 		return nil
 	}
-	return errors.New("the other nodes and this one would refuse each other: " +
-		cmp.Or(next.files.Hint, "first have all nodes trust the old CA or cluster key and the new one "+
-			"('kvctl cert create-ca --help', 'kvctl cert create-key --help'), or restart this node if the others have changed already"))
+	return errors.New("this node and its peers would reject each other: " +
+		cmp.Or(next.files.Hint, "first make all nodes trust both the old and the new CA or cluster key ('kvctl cert create-ca --help', "+
+			"'kvctl cert create-key --help'), or restart this node if the others have already switched"))
 }
 
 // Warning returns a problem of the certificates that an operator should fix, or nil.
@@ -178,14 +178,14 @@ func (s *Source) Warning() error {
 func (s *Source) warning() error {
 	now, current := s.cfg.WallClock(), s.current.Load()
 	if s.rejectedErr != nil {
-		return fmt.Errorf("new certificates are not taken, the old ones stay: %w", s.rejectedErr)
+		return fmt.Errorf("rejected the new certificates and kept the old ones: %w", s.rejectedErr)
 	}
 	if err := current.checkExpiry(now); err != nil || current.ownCertificate == nil {
 		return err
 	}
 	cert := current.ownCertificate.Leaf
 	if left := cert.NotAfter.Sub(now); left < min(expiryWarning, cert.NotAfter.Sub(cert.NotBefore)/3) {
-		return fmt.Errorf("the certificate in %s ends on %s: %s", current.files.Location, clockText(cert.NotAfter), renewHint)
+		return fmt.Errorf("the certificate in %s expires on %s: %s", current.files.Location, clockText(cert.NotAfter), renewHint)
 	}
 	return nil
 }
@@ -203,7 +203,7 @@ func (s *Source) logWarning() {
 		s.reminders.Reset()
 	}
 	if _, ok := s.reminders.Allow(now, reminderInterval); ok {
-		s.cfg.Logger.Warn("certificates need care", "err", err)
+		s.cfg.Logger.Warn("certificates need attention", "error", err)
 	}
 }
 

@@ -38,13 +38,14 @@ func ReadToken(file string) (string, error) {
 		switch word := string(word); {
 		case !strings.HasPrefix(word, tokenPrefix):
 		case token != "" && token != word:
-			return "", fmt.Errorf("token file %s has several tokens: leave one", file)
+			return "", fmt.Errorf("token file %s contains several tokens: keep only one", file)
 		default:
 			token = word
 		}
 	}
 	if token == "" {
-		return "", fmt.Errorf("token file %s has no token (%s...): put there what 'kvctl user add NAME --token' prints", file, tokenPrefix)
+		return "", fmt.Errorf("token file %s contains no token (%s...): it must hold the output of 'kvctl user add NAME --token'",
+			file, tokenPrefix)
 	}
 	return token, nil
 }

@@ -20,7 +20,8 @@ func (s *credentials) verify(chain []*x509.Certificate, d peerPolicy, now time.T
 		if d.optional {
 			return nil
 		}
-		return &causeError{ErrNoCertificate, "the caller has no certificate: nodes need one of this cluster's CA ('kvctl cert create-node')"}
+		return &causeError{ErrNoCertificate,
+			"the peer presented no certificate: nodes need one signed by this cluster's CA ('kvctl cert create-node')"}
 	}
 	who, err := IdentityOf(chain[0])
 	if err != nil {
@@ -46,21 +47,22 @@ func (s *credentials) verifyChain(chain []*x509.Certificate, now time.Time) ([][
 	good, err := cert.Verify(opts)
 	switch {
 	case errors.As(err, new(x509.UnknownAuthorityError)):
-		text := fmt.Sprintf("the certificate of %s was signed by %q, and %s trusts %s: take the %s of this cluster ('kvctl cert show' compares them)",
+		text := fmt.Sprintf("the certificate of %s was signed by %q, but %s trusts %s: use the %s of this cluster (compare them with 'kvctl cert show')",
 			name, caName(cert.Issuer.CommonName, cert.Issuer.String()), s.files.Location, s.caNames(), CAFile)
 		if s.files.Hint != "" {
 			text += "; " + s.files.Hint
 		}
 		return nil, &causeError{ErrUnknownCA, text}
 	case err != nil:
-		return nil, &causeError{ErrInvalid, fmt.Sprintf("the certificate of %s is not accepted: %v", name, err)}
+		return nil, &causeError{ErrInvalid, fmt.Sprintf("the certificate of %s was rejected: %v", name, err)}
 	case issuedByClusterKey(good[0]):
 		return good, nil
 	}
 	if err := checkNotExpired(cert, "the certificate of "+name, now); err != nil {
 		return nil, err
 	}
-	return nil, &causeError{ErrExpired, fmt.Sprintf("the CA of the certificate of %s is not valid at %s: %v", name, clockText(now), refused)}
+	return nil, &causeError{ErrExpired, fmt.Sprintf("the CA that signed the certificate of %s is not valid at %s: %v",
+		name, clockText(now), refused)}
 }
 
 // verifyOptions returns the options for verifying a chain. A certificate is accepted even before its validity begins: only
@@ -92,14 +94,14 @@ func issuedByClusterKey(chain []*x509.Certificate) bool {
 }
 
 // renewHint says how to renew a certificate. Any machine may show it, so it names the ones where there is something to do.
-const renewHint = "renew it with 'kvctl cert renew DIR' on the machine with ca.key, and copy DIR to its owner; no restart is needed"
+const renewHint = "renew it with 'kvctl cert renew DIR' on the host that has ca.key, and copy DIR back; no restart is needed"
 
 // checkNotExpired returns an error if a certificate has expired. what describes the certificate.
 func checkNotExpired(cert *x509.Certificate, what string, now time.Time) error {
 	if !now.After(cert.NotAfter) {
 		return nil
 	}
-	return &causeError{ErrExpired, fmt.Sprintf("%s ended on %s, and this machine's clock says %s: set the clock, or %s",
+	return &causeError{ErrExpired, fmt.Sprintf("%s expired on %s, and the local time is %s: fix the clock, or %s",
 		what, clockText(cert.NotAfter), clockText(now), renewHint)}
 }
 
@@ -135,7 +137,7 @@ func clockText(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC
 // requireNode requires the certificate of a node.
 func requireNode(who Identity, _ *x509.Certificate) error {
 	if who.Node == "" {
-		return &causeError{ErrWrongName, who.String() + " is no node: only certificates with a name kvd:node/NAME are let in here"}
+		return &causeError{ErrWrongName, who.String() + " is not a node: this port accepts only certificates named kvd:node/NAME"}
 	}
 	return nil
 }
@@ -147,7 +149,7 @@ func requireNodeName(name string) func(Identity, *x509.Certificate) error {
 			return err
 		}
 		if name == "" || who.Node != name {
-			return &causeError{ErrWrongName, fmt.Sprintf("node %s answers where node %s is expected: see which addresses the nodes advertise", who.Node, name)}
+			return &causeError{ErrWrongName, fmt.Sprintf("reached node %s instead of node %s: check the addresses that the nodes advertise", who.Node, name)}
 		}
 		return nil
 	}
@@ -160,10 +162,11 @@ func requireServer(host string) func(Identity, *x509.Certificate) error {
 		case who.Node != "":
 			return nil
 		case who.User != "":
-			return &causeError{ErrWrongName, who.String() + " answers instead of a node: see whether the address is right"}
+			return &causeError{ErrWrongName, who.String() + " responded instead of a node: check the address"}
 		}
 		if err := cert.VerifyHostname(host); host == "" || err != nil {
-			return &causeError{ErrWrongName, fmt.Sprintf("the certificate is neither of a node (kvd:node/NAME) nor for the host %q: %v", host, err)}
+			return &causeError{ErrWrongName, fmt.Sprintf("the certificate is neither a node certificate (kvd:node/NAME) nor valid for host %q: %v",
+				host, err)}
 		}
 		return nil
 	}
@@ -172,7 +175,7 @@ func requireServer(host string) func(Identity, *x509.Certificate) error {
 // requireUserName requires a name that can identify a user.
 func requireUserName(who Identity, _ *x509.Certificate) error {
 	if who.Node == "" && who.User == "" && len(who.Names) == 0 {
-		return &causeError{ErrWrongName, "the certificate has no name: make one with 'kvctl cert create-client NAME'"}
+		return &causeError{ErrWrongName, "the certificate has no name: create one with 'kvctl cert create-client NAME'"}
 	}
 	return nil
 }

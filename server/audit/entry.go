@@ -28,7 +28,7 @@ var levelNames = []string{"admin", "write", "all"}
 func ParseLevel(name string) (Level, error) {
 	i := slices.Index(levelNames, name)
 	if i < 0 && name != "" {
-		return 0, fmt.Errorf("there is no level %q: take admin (changes of rights, operations, refusals), write or all", name)
+		return 0, fmt.Errorf("unknown audit level %q: use admin (permission changes, cluster operations, denied requests), write or all", name)
 	}
 	return Level(max(i, 0)), nil
 }

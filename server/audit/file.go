@@ -46,7 +46,7 @@ func openFile(path string) (diskFile, int64, error) {
 	info, err := f.Stat()
 	if err != nil {
 		f.Close()
-		return nil, 0, fmt.Errorf("size of the audit log: %w", err)
+		return nil, 0, fmt.Errorf("stat the audit log: %w", err)
 	}
 	if !info.Mode().IsRegular() {
 		return f, -1, nil
@@ -112,7 +112,7 @@ func (f *rotatingFile) rotate() error {
 	for i := maxFiles - 1; i >= 0; i-- {
 		err := os.Rename(f.numberedPath(i), f.numberedPath(i+1))
 		if err != nil && !errors.Is(err, os.ErrNotExist) {
-			return fmt.Errorf("rename a full audit log: %w", err)
+			return fmt.Errorf("rotate the audit log: %w", err)
 		}
 	}
 	return f.reopen()

@@ -26,7 +26,7 @@ const (
 )
 
 // errBufferFull is returned for a dropped line.
-var errBufferFull = errors.New("the audit log is behind, and has no room for the line")
+var errBufferFull = errors.New("the audit log buffer is full")
 
 // Config has the settings of a Log.
 type Config struct {
@@ -73,7 +73,7 @@ func Open(c Config) (*Log, error) {
 
 func newDroppedCounter() prometheus.Counter {
 	return prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_audit_dropped_total", Help: "Lines that are missing in the audit log, because the disk was full or too slow.",
+		Name: "kvd_audit_dropped_total", Help: "Audit log entries dropped because the disk was full or too slow.",
 	})
 }
 
@@ -88,14 +88,14 @@ func (c *Config) register(l *Log, dropped prometheus.Counter) error {
 		return 0
 	})
 	if err := errors.Join(c.Metrics.Register(dropped), c.Metrics.Register(failing)); err != nil {
-		return fmt.Errorf("register the metrics of the audit log: %w", err)
+		return fmt.Errorf("register audit log metrics: %w", err)
 	}
 	return nil
 }
 
 func openWithFile(c Config, f *rotatingFile) (*Log, error) {
 	f.warn = func(err error) {
-		c.Logger.Warn("the audit log grows, because the next file cannot begin", "file", c.Path, "error", err)
+		c.Logger.Warn("failed to rotate the audit log; the current file keeps growing", "file", c.Path, "error", err)
 	}
 	l := &Log{
 		Config: c, file: f, rightsChangesFile: &rotatingFile{path: f.path + rightsChangesSuffix, open: f.open, maxBytes: f.maxBytes, warn: f.warn},

@@ -57,7 +57,8 @@ func (w *writer) writeRightsChanges() {
 		w.unwrittenChanges = w.unwrittenChanges[n:]
 	}
 	if err != nil && !w.rightsChangesFailing {
-		w.Logger.Warn("changes of rights are in the audit log alone, because the file for them cannot be written", "file", w.rightsChangesFile.path, "error", err)
+		w.Logger.Warn("failed to write the permission change log; changes are recorded only in the main audit log",
+			"file", w.rightsChangesFile.path, "error", err)
 	}
 	w.rightsChangesFailing = err != nil
 }
@@ -66,9 +67,9 @@ func (w *writer) writeRightsChanges() {
 func (w *writer) setResult(n int, err error) {
 	switch {
 	case err != nil && !w.failing:
-		w.Logger.Error("the audit log cannot be written: the node goes on, and lines are dropped once its buffer is full", "file", w.Path, "error", err)
+		w.Logger.Error("the audit log cannot be written; the node keeps serving and will drop entries once the buffer is full", "file", w.Path, "error", err)
 	case err == nil && w.failing:
-		w.Logger.Info("the audit log is written again", "file", w.Path)
+		w.Logger.Info("the audit log is writable again", "file", w.Path)
 	}
 	w.failing = err != nil
 	w.mu.Lock()
@@ -104,7 +105,7 @@ func (w *writer) reportDropped() {
 		return
 	}
 	if _, ok := w.dropReports.Allow(time.Now(), droppedLogInterval); ok {
-		w.Logger.Warn("lines are missing in the audit log, because the disk was full or too slow", "lines", w.unreportedDrops, "file", w.Path)
+		w.Logger.Warn("dropped audit log entries because the disk was full or too slow", "lines", w.unreportedDrops, "file", w.Path)
 		w.unreportedDrops = 0
 	}
 }

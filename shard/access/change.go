@@ -54,8 +54,8 @@ func PrepareChange(r Records, c *kvdpb.AccessChange, now time.Time) (writes []Re
 		return nil, nil, err
 	}
 	if d.updated.State.Rights == kvdpb.AccessState_RIGHTS_ON && r.adminHasToken(now) && !d.updated.adminHasToken(now) {
-		d.notes = append(d.notes, "no administrator has a valid token any more. To change rights, log in with an administrator's certificate, or use the "+
-			"socket in a node's data directory. `"+shell.Command("kvctl token add", d.updated.administrators()[0])+"` makes a token")
+		d.notes = append(d.notes, "no administrator has a valid token left. To change permissions, use an administrator's certificate "+
+			"or the admin socket in a node's data directory. Run `"+shell.Command("kvctl token add", d.updated.administrators()[0])+"` to create a token")
 	}
 	state.Changes++
 	if c.Id != 0 {
@@ -91,22 +91,22 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 		return d.revokeToken(change.RevokeToken)
 	case *kvdpb.AccessChange_Rights:
 		if kvdpb.AccessState_Rights_name[int32(change.Rights)] == "" {
-			return fmt.Errorf("this release does not know the mode %d for rights", change.Rights)
+			return fmt.Errorf("this release does not support authentication mode %d", change.Rights)
 		}
 		if d.updated.State.ReadOnly && change.Rights != kvdpb.AccessState_RIGHTS_ON {
-			return errors.New("the cluster is read-only, and that needs rights to be on: run `kvctl auth read-only off` first")
+			return errors.New("the cluster is read-only, which requires authentication: run `kvctl auth read-only off` first")
 		}
 		d.updated.State.Rights = change.Rights
 		return nil
 	case *kvdpb.AccessChange_Tls:
 		if kvdpb.AccessState_TLS_name[int32(change.Tls)] == "" {
-			return fmt.Errorf("this release does not know the mode %d for TLS", change.Tls)
+			return fmt.Errorf("this release does not support TLS mode %d", change.Tls)
 		}
 		d.updated.State.Tls = change.Tls
 		return nil
 	case *kvdpb.AccessChange_ReadOnly:
 		if change.ReadOnly && d.updated.State.Rights != kvdpb.AccessState_RIGHTS_ON {
-			return errors.New("a read-only cluster needs rights to be on: see `kvctl auth`")
+			return errors.New("read-only mode requires authentication to be enabled: see `kvctl auth`")
 		}
 		d.updated.State.ReadOnly = change.ReadOnly
 		return nil
@@ -115,7 +115,7 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 	case *kvdpb.AccessChange_Quota:
 		return d.changeQuota(change.Quota)
 	default:
-		return errors.New("the change is empty, or of a later release than the node")
+		return errors.New("the change is empty, or requires a newer release than this node runs")
 	}
 }
 
@@ -126,21 +126,22 @@ func (d *draft) check(before Records) error {
 		len, limit int
 	}{{"roles", len(d.updated.Roles), MaxRoles}, {"users", len(d.updated.Users), MaxUsers}, {"tokens", len(d.updated.Tokens), MaxTokens}} {
 		if list.len > list.limit {
-			return fmt.Errorf("there are %d %s already, which is the limit: delete some that are no longer needed", list.limit, list.name)
+			return fmt.Errorf("the limit of %d %s has been reached: delete some that are no longer needed", list.limit, list.name)
 		}
 	}
 	if size := d.updated.size(); size > MaxTotalBytes && size > before.size() {
-		return fmt.Errorf("all roles, users and tokens together would take %d bytes, more than the limit of %d: delete some that are no longer needed",
+		return fmt.Errorf("roles, users and tokens would total %d bytes, more than the limit of %d: delete some that are no longer needed",
 			size, MaxTotalBytes)
 	}
 	if d.updated.State.Rights != kvdpb.AccessState_RIGHTS_ON || len(d.updated.administrators()) > 0 {
 		return nil
 	}
 	if admins := before.administrators(); len(admins) > 0 {
-		return fmt.Errorf("%s is the last administrator, and rights are on: make another user an administrator first", admins[0])
+		return fmt.Errorf("%s is the last administrator, and authentication is enabled: make another user an administrator first", admins[0])
 	}
 	if before.State.GetRights() != kvdpb.AccessState_RIGHTS_ON {
-		return errors.New("there is no administrator, so nobody could turn rights off again: `kvctl user add NAME --role admin --token` makes one")
+		return errors.New("there is no administrator, so authentication could never be disabled again: create one with `kvctl user add " +
+			"NAME --role admin --token`")
 	}
 	return nil
 }
@@ -184,7 +185,7 @@ func (r Records) size() (n int) {
 
 func encode(key string, r proto.Message) ([]byte, error) {
 	if size := proto.Size(r); size > MaxRecordBytes {
-		return nil, fmt.Errorf("the record of %s would have %d bytes, more than the limit of %d: split it into several",
+		return nil, fmt.Errorf("the record for %s would be %d bytes, more than the limit of %d: split it into several",
 			strings.ReplaceAll(strings.TrimPrefix(key, KeyPrefix), "/", " "), size, MaxRecordBytes)
 	}
 	value, err := proto.Marshal(r)

@@ -150,10 +150,10 @@ func TestRoles(t *testing.T) {
 	if notes := s.mustChange(grantToRole("app", grant(kindWrite, "app/"), grant(kindWrite, "app/"), grant(kindWrite, "app-"))); notes != "" {
 		t.Errorf("notes %q for whole words", notes)
 	}
-	if notes := s.mustChange(grantToRole("web", grant(kindRead, "app/*"))); !strings.Contains(notes, "leave out the * to include all keys that begin with app/") {
+	if notes := s.mustChange(grantToRole("web", grant(kindRead, "app/*"))); !strings.Contains(notes, "omit the * to include all keys that begin with app/") {
 		t.Errorf("notes %q for a pattern", notes)
 	}
-	s.expectRefused(grantToRole("view,admin", grant(kindRead, "a/")), "without a comma")
+	s.expectRefused(grantToRole("view,admin", grant(kindRead, "a/")), "contains a comma")
 	s.mustChange(&kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteRole{DeleteRole: "web"}})
 	if notes := s.mustChange(grantToRole("all", grant(kindRead, ""))); !strings.Contains(notes, "applies to all keys") {
 		t.Errorf("notes %q for an empty prefix", notes)
@@ -162,15 +162,15 @@ func TestRoles(t *testing.T) {
 		t.Fatalf("grants %v", got)
 	}
 	s.mustChange(addUser("cart", "app"))
-	s.expectRefused(deleteRole("app"), "take it from cart first")
+	s.expectRefused(deleteRole("app"), "revoke it from cart first")
 	s.expectRefused(revoke("app", grant(kindRead, "x")), "has no grant read x: it has read app, write app/, write app-")
 	s.expectRefused(revoke("none", grant(kindRead, "x")), "there is no role")
 	s.expectRefused(grantToRole("admin", grant(kindRead, "x")), "built in")
-	s.expectRefused(grantToRole("a/b"), "without /")
+	s.expectRefused(grantToRole("a/b"), "must not contain /")
 	s.expectRefused(grantToRole("x", grant(kvdpb.Grant_KIND_VIEW, "x")), "takes no prefix")
-	s.expectRefused(grantToRole("x", grant(0, "x")), "does not know")
+	s.expectRefused(grantToRole("x", grant(0, "x")), "does not support")
 	s.expectRefused(grantToRole("x", &kvdpb.Grant{Kind: kindRead, Exact: true}), "needs the key")
-	s.expectRefused(grantToRole("x", grant(kindRead, strings.Repeat("x", 5000))), "no key has more")
+	s.expectRefused(grantToRole("x", grant(kindRead, strings.Repeat("x", 5000))), "keys are limited to")
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "cart", RemoveRoles: []string{"app"}}))
 	s.mustChange(deleteRole("app"))
 	s.expectRefused(deleteRole("app"), "there is no role")
@@ -218,7 +218,7 @@ func TestReadOnly(t *testing.T) {
 		return &kvdpb.AccessChange{What: &kvdpb.AccessChange_ReadOnly{ReadOnly: yes}}
 	}
 	create, lock := kvdpb.Grant_KIND_CREATE, kvdpb.Grant_KIND_LOCK
-	s.expectRefused(readOnly(true), "needs rights to be on")
+	s.expectRefused(readOnly(true), "requires authentication")
 	s.mustChange(grantToRole("shop", grant(kindRead, ""), grant(kindWrite, "shop/"), grant(create, "new/"), grant(lock, "")))
 	s.mustChange(addUser("shop", "shop", "operate"))
 	s.mustChange(addUser("root", "admin"))
@@ -261,8 +261,8 @@ func TestUsersAndTokens(t *testing.T) {
 		t.Fatalf("user %v, error %v", u, err)
 	}
 	s.expectRefused(addToken("cart", id, hash), "already")
-	s.expectRefused(revokeToken(text), "by its id")
-	if notes := s.mustChange(deleteUser("cart")); notes != "the tokens of cart are revoked: 1" {
+	s.expectRefused(revokeToken(text), "specify its ID")
+	if notes := s.mustChange(deleteUser("cart")); notes != "tokens revoked for cart: 1" {
 		t.Errorf("notes %q", notes)
 	}
 	s.expectRefused(revokeToken(id), "there is no token")
@@ -322,8 +322,8 @@ func TestCertificates(t *testing.T) {
 	s := newRecordStore(t)
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "cart", Create: true, AddCertificates: []string{"cn:cart", "dns:cart.example.com"}}))
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "eve", Create: true, AddCertificates: []string{"cn:eve"}}))
-	s.expectRefused(userChange(&kvdpb.UserChange{Name: "eve", AddCertificates: []string{"cn:cart"}}), "belong to user cart")
-	s.expectRefused(userChange(&kvdpb.UserChange{Name: "eve", AddCertificates: []string{"cart"}}), "want cn:NAME")
+	s.expectRefused(userChange(&kvdpb.UserChange{Name: "eve", AddCertificates: []string{"cn:cart"}}), "is assigned to user cart")
+	s.expectRefused(userChange(&kvdpb.UserChange{Name: "eve", AddCertificates: []string{"cart"}}), "expected cn:NAME")
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "cart", RefuseOldCertificates: true}))
 	for _, c := range []struct {
 		who    secure.Identity
@@ -331,7 +331,7 @@ func TestCertificates(t *testing.T) {
 		want   string // name of the user, or part of the error
 	}{
 		{secure.Identity{User: "eve"}, now.Add(-time.Hour), "eve"},
-		{secure.Identity{User: "cart"}, now, "issued before"},
+		{secure.Identity{User: "cart"}, now, "issued to cart before"},
 		{secure.Identity{User: "cart"}, now.Add(time.Second), "cart"},
 		{secure.Identity{Names: []string{"dns:x", "cn:cart"}}, now.Add(time.Second), "cart"},
 		{secure.Identity{Names: []string{"cn:cart", "cn:eve"}}, now.Add(time.Second), "valid for two users, cart and eve"},
@@ -369,13 +369,13 @@ func TestLimits(t *testing.T) {
 	for i := range 200 {
 		grants = append(grants, grant(kindRead, fmt.Sprintf("%04d", i)+strings.Repeat("x", 4000)+"/"))
 	}
-	s.expectRefused(grantToRole("long", grants...), "role long would have")
+	s.expectRefused(grantToRole("long", grants...), "role long would be")
 	for i := range 18 {
 		s.mustChange(grantToRole(fmt.Sprint("long", i), grants[:120]...))
 	}
 	for i := 18; ; i++ {
 		if _, err := s.change(grantToRole(fmt.Sprint("long", i), grants[:120]...)); err != nil {
-			if !strings.Contains(err.Error(), "all roles, users and tokens together") {
+			if !strings.Contains(err.Error(), "roles, users and tokens would total") {
 				t.Error(err)
 			}
 			break

@@ -173,7 +173,7 @@ func (p *permissions) describe(kind kvdpb.Grant_Kind, start, end []byte) string 
 	}
 	all := slices.Concat(inRange, others)
 	if len(all) == 0 {
-		return "no right to " + kind.DisplayName()
+		return "no permission to " + kind.DisplayName()
 	}
 	if more := len(all) - maxDescribedGrants; more > 0 {
 		all = append(all[:maxDescribedGrants], fmt.Sprintf("%d more", more))

@@ -156,7 +156,7 @@ func TestDescribeGrants(t *testing.T) {
 		start, end, want string
 	}{
 		{kvdpb.Grant_KIND_WRITE, "", "", "write on x"},
-		{kvdpb.Grant_KIND_LOCK, "", "", "no right to lock"},
+		{kvdpb.Grant_KIND_LOCK, "", "", "no permission to lock"},
 		{kvdpb.Grant_KIND_READ, "y", "", "read on =y, z/, a/, b/, c/, 3 more"},
 		{kvdpb.Grant_KIND_READ, "f", "g", "read on f/, a/, b/, c/, d/, 3 more"},
 	} {

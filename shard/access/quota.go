@@ -26,15 +26,15 @@ func FindQuota(quotas []*kvdpb.Quota, prefix []byte) (i int, found bool) {
 func (d *draft) changeQuota(c *kvdpb.QuotaChange) error {
 	switch {
 	case len(c.GetPrefix()) == 0:
-		return errors.New("a quota for all keys would stop all programs at once: name a prefix")
+		return errors.New("a quota on all keys would block every application when it fills: specify a prefix")
 	case len(c.Prefix) > maxPrefixBytes:
-		return fmt.Errorf("the prefix has %d bytes, and no key has more than %d", len(c.Prefix), maxPrefixBytes)
+		return fmt.Errorf("the prefix is %d bytes long, but keys are limited to %d", len(c.Prefix), maxPrefixBytes)
 	}
 	state := d.updated.State
 	i, found := FindQuota(state.Quotas, c.Prefix)
 	if c.Remove {
 		if !found {
-			return fmt.Errorf("there is no quota for %s: `kvctl quota list` lists them", kvdpb.KeyText(c.Prefix))
+			return fmt.Errorf("there is no quota for %s: see `kvctl quota list`", kvdpb.KeyText(c.Prefix))
 		}
 		state.Quotas = slices.Delete(state.Quotas, i, i+1)
 		return nil
@@ -51,17 +51,17 @@ func (d *draft) changeQuota(c *kvdpb.QuotaChange) error {
 	}
 	switch {
 	case q.Keys == 0 && q.Bytes == 0 && found:
-		return fmt.Errorf("the quota would have no limit left: `%s` removes it", shell.Command("kvctl quota remove", string(c.Prefix)))
+		return fmt.Errorf("the quota would have no limit left: remove it with `%s`", shell.Command("kvctl quota remove", string(c.Prefix)))
 	case q.Keys == 0 && q.Bytes == 0:
-		return errors.New("a quota needs a limit: give --keys or --bytes")
+		return errors.New("a quota needs a limit: specify --keys or --bytes")
 	case found:
 		state.Quotas[i] = q
 		return nil
 	case len(state.Quotas) == MaxQuotas:
-		return fmt.Errorf("there are %d quotas already, which is the limit: remove some that are no longer needed", MaxQuotas)
+		return fmt.Errorf("the limit of %d quotas has been reached: remove some that are no longer needed", MaxQuotas)
 	}
 	state.Quotas = slices.Insert(state.Quotas, i, q)
-	if note := prefixHint("the quota of "+kvdpb.KeyText(c.Prefix), c.Prefix, endWithSlash); note != "" {
+	if note := prefixHint("the quota on "+kvdpb.KeyText(c.Prefix), c.Prefix, endWithSlash); note != "" {
 		d.notes = append(d.notes, note)
 	}
 	return nil
@@ -71,7 +71,7 @@ func (d *draft) changeQuota(c *kvdpb.QuotaChange) error {
 func checkQuotas(quotas []*kvdpb.Quota) error {
 	for i, q := range quotas {
 		if len(q.Prefix) == 0 || (i > 0 && bytes.Compare(quotas[i-1].Prefix, q.Prefix) >= 0) {
-			return fmt.Errorf("record %q of the meta shard is damaged: the quota of %s is not in order", StateKey, kvdpb.KeyText(q.Prefix))
+			return fmt.Errorf("meta shard record %q is corrupt: the quota on %s is out of order", StateKey, kvdpb.KeyText(q.Prefix))
 		}
 	}
 	return nil

@@ -39,12 +39,12 @@ func TestQuotas(t *testing.T) {
 			t.Errorf("quotas %q, want %q", got, want)
 		}
 	}
-	s.expectRefused(quota("", 1, 1), "name a prefix")
-	s.expectRefused(quota("shop/", 0, 0), "give --keys or --bytes")
-	s.expectRefused(quota(strings.Repeat("x", 5000), 1, 1), "no key has more than 4096")
+	s.expectRefused(quota("", 1, 1), "specify a prefix")
+	s.expectRefused(quota("shop/", 0, 0), "specify --keys or --bytes")
+	s.expectRefused(quota(strings.Repeat("x", 5000), 1, 1), "keys are limited to 4096")
 	s.expectRefused(removeQuota("shop/"), "there is no quota for shop/")
 	s.mustChange(quota("shop/", 5, -1))
-	if notes := s.mustChange(quota("app", 1, -1)); !strings.Contains(notes, "the quota of app also applies to apps/") {
+	if notes := s.mustChange(quota("app", 1, -1)); !strings.Contains(notes, "the quota on app also applies to apps/") {
 		t.Errorf("notes %q", notes)
 	}
 	s.mustChange(quota("shop/", -1, 7))
@@ -61,7 +61,7 @@ func TestQuotas(t *testing.T) {
 	for i := len(s.rules().Quotas()); i < access.MaxQuotas; i++ {
 		s.mustChange(quota(fmt.Sprintf("%d/", i), 1, -1))
 	}
-	s.expectRefused(quota("one more/", 1, 1), "which is the limit")
+	s.expectRefused(quota("one more/", 1, 1), "quotas has been reached")
 	s.mustChange(quota("shop/", 1, 1))
 }
 
@@ -76,7 +76,7 @@ func TestDamagedQuotas(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := load(1, map[string][]byte{access.StateKey: value}); err == nil || !strings.Contains(err.Error(), "is damaged") {
+		if _, err := load(1, map[string][]byte{access.StateKey: value}); err == nil || !strings.Contains(err.Error(), "is corrupt") {
 			t.Errorf("quotas for %q: %v", prefixes, err)
 		}
 	}

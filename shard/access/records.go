@@ -40,7 +40,7 @@ func DecodeRecords(revision uint64, all iter.Seq2[string, []byte]) (Records, err
 	for key, value := range all {
 		r.Revision = revision
 		if err := r.add(key, value); err != nil {
-			return Records{}, fmt.Errorf("record %q of the meta shard is damaged: %w", key, err)
+			return Records{}, fmt.Errorf("meta shard record %q is corrupt: %w", key, err)
 		}
 	}
 	sortBy(r.Roles, (*kvdpb.Role).GetName)
@@ -76,7 +76,7 @@ func (r *Records) add(key string, value []byte) error {
 		r.Tokens = append(r.Tokens, t)
 		return decode(value, t, name, t.GetId)
 	}
-	return errors.New("this release does not know this kind of record")
+	return errors.New("this release does not support this record type")
 }
 
 // decode decodes a record, which must have the name that is in its key.
@@ -93,17 +93,17 @@ func decode(value []byte, record proto.Message, nameInKey string, name func() st
 // check returns an error if records are missing or contradict each other.
 func (r *Records) check() error {
 	if r.State == nil && len(r.Roles)+len(r.Users)+len(r.Tokens) > 0 {
-		return fmt.Errorf("record %q of the meta shard is missing", StateKey)
+		return fmt.Errorf("meta shard record %q is missing", StateKey)
 	}
 	ids := make(map[uint64]bool, len(r.Users))
 	for _, u := range r.Users {
 		if u.Id == 0 || u.Id > r.State.LastUser || ids[u.Id] {
-			return fmt.Errorf("record %q of the meta shard is damaged: its id %d is invalid, or another user has the same", userKeyPrefix+u.Name, u.Id)
+			return fmt.Errorf("meta shard record %q is corrupt: user ID %d is invalid or a duplicate", userKeyPrefix+u.Name, u.Id)
 		}
 		ids[u.Id] = true
 	}
 	if i := slices.IndexFunc(r.Tokens, func(t *kvdpb.Token) bool { return len(t.Hash) != sha256.Size }); i >= 0 {
-		return fmt.Errorf("record %q of the meta shard is damaged: it has no hash", tokenKeyPrefix+r.Tokens[i].Id)
+		return fmt.Errorf("meta shard record %q is corrupt: it has no hash", tokenKeyPrefix+r.Tokens[i].Id)
 	}
 	return checkQuotas(r.State.GetQuotas())
 }

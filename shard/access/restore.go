@@ -15,7 +15,7 @@ func (r Records) Backup() *kvdpb.AccessRecords {
 // restore adopts the records of a backup. It refuses if the cluster has users or roles already.
 func (d *draft) restore(from *kvdpb.AccessRecords) error {
 	if len(d.updated.Users)+len(d.updated.Roles) > 0 {
-		return errors.New("the cluster has users or roles already, which a restore does not replace")
+		return errors.New("the cluster already has users or roles, and a restore does not replace them")
 	}
 	d.updated.State.Rights, d.updated.State.Quotas = from.GetState().GetRights(), from.GetState().GetQuotas()
 	// New users must not get an id from the backup, because restored tokens and leases refer to it.
@@ -39,12 +39,12 @@ func (d *draft) restore(from *kvdpb.AccessRecords) error {
 	var decoded Records
 	for _, w := range d.writes {
 		if err := decoded.add(w.Key, w.Value); err != nil {
-			return fmt.Errorf("the backup of rights is damaged: %w", err)
+			return fmt.Errorf("the backup of users and roles is corrupt: %w", err)
 		}
 	}
 	decoded.State = d.updated.State
 	if err := decoded.check(); err != nil {
-		return fmt.Errorf("the backup of rights is damaged: %w", err)
+		return fmt.Errorf("the backup of users and roles is corrupt: %w", err)
 	}
 	return nil
 }

@@ -49,7 +49,7 @@ func TestRestore(t *testing.T) {
 	} {
 		broken := proto.CloneOf(whole)
 		damage(broken)
-		if _, err := restore(broken); err == nil || !strings.Contains(err.Error(), "damaged") {
+		if _, err := restore(broken); err == nil || !strings.Contains(err.Error(), "corrupt") {
 			t.Errorf("%s: %v", what, err)
 		}
 	}

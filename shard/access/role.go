@@ -87,7 +87,7 @@ func (d *draft) deleteRole(name string) error {
 		}
 	}
 	if len(users) > 0 {
-		return fmt.Errorf("role %s is in use: take it from %s first", name, listNames(users))
+		return fmt.Errorf("role %s is in use: revoke it from %s first", name, listNames(users))
 	}
 	d.updated.Roles = slices.Delete(d.updated.Roles, i, i+1)
 	d.writes = append(d.writes, RecordWrite{Key: roleKeyPrefix + name})
@@ -111,23 +111,23 @@ func checkRoleName(name string) error {
 // checkNewName refuses commas, because flags such as --role A,B take lists of names. Existing names may have some.
 func checkNewName(name string) error {
 	if strings.Contains(name, ",") {
-		return fmt.Errorf("name %q has a comma, which separates names in lists: choose a name without a comma", name)
+		return fmt.Errorf("name %q contains a comma, which is the list separator: choose a name without one", name)
 	}
 	return nil
 }
 
 func errNoRole(name string) error {
-	return fmt.Errorf("there is no role %.100q: `kvctl role grant NAME read PREFIX` makes one", name)
+	return fmt.Errorf("there is no role %.100q: create it with `kvctl role grant NAME read PREFIX`", name)
 }
 
 func checkGrant(g *kvdpb.Grant) error {
 	switch {
 	case g.Kind == kvdpb.Grant_KIND_UNSPECIFIED || kvdpb.Grant_Kind_name[int32(g.Kind)] == "":
-		return fmt.Errorf("this release does not know grants of kind %d", g.Kind)
+		return fmt.Errorf("this release does not support grants of kind %d", g.Kind)
 	case !g.Kind.AppliesToKeys() && (len(g.Prefix) > 0 || g.Exact):
-		return fmt.Errorf("%s applies to the whole cluster, and takes no prefix", g.Kind.DisplayName())
+		return fmt.Errorf("%s applies to the whole cluster and takes no prefix", g.Kind.DisplayName())
 	case len(g.Prefix) > maxPrefixBytes:
-		return fmt.Errorf("the prefix has %d bytes, and no key has more than %d", len(g.Prefix), maxPrefixBytes)
+		return fmt.Errorf("the prefix is %d bytes long, but keys are limited to %d", len(g.Prefix), maxPrefixBytes)
 	case g.Exact && len(g.Prefix) == 0:
 		return errors.New("a grant for a single key needs the key")
 	}
@@ -161,7 +161,7 @@ func prefixHint(what string, prefix []byte, remedy string) string {
 		return what + " applies to all keys, because the prefix is empty"
 	}
 	if shorter, ok := bytes.CutSuffix(prefix, []byte("*")); ok {
-		return fmt.Sprintf("%s only applies to keys with a literal * in their names: leave out the * to include all keys that begin with %s",
+		return fmt.Sprintf("%s only applies to keys with a literal * in their names: omit the * to include all keys that begin with %s",
 			what, kvdpb.KeyText(shorter))
 	}
 	if apiKeyPrefix.Match(prefix) {

@@ -113,7 +113,7 @@ func (r *Rules) UserByToken(text string, now time.Time) (*User, *kvdpb.Token, er
 	}
 	u := r.users[t.User]
 	if u == nil || u.ID != t.UserId {
-		return nil, nil, fmt.Errorf("%w: the user of token %s was deleted", ErrLogin, id)
+		return nil, nil, fmt.Errorf("%w: the owner of token %s was deleted", ErrLogin, id)
 	}
 	u, err = u.requireEnabled()
 	return u, t, err
@@ -137,7 +137,7 @@ func (r *Rules) UserByCertificate(identity secure.Identity, issued time.Time) (*
 	case u == nil || u.Name == Anonymous:
 		return nil, fmt.Errorf("%w: there is no user for the certificate of %v", ErrLogin, identity)
 	case issued.UnixMilli() < int64(u.record.CertificatesSinceMs):
-		return nil, fmt.Errorf("%w: certificates of %s issued before %s are refused", ErrLogin, u.Name,
+		return nil, fmt.Errorf("%w: certificates issued to %s before %s are no longer accepted", ErrLogin, u.Name,
 			time.UnixMilli(int64(u.record.CertificatesSinceMs)).UTC().Format(time.DateTime))
 	}
 	return u.requireEnabled()

@@ -17,7 +17,7 @@ import (
 
 // ErrLogin says that a token or certificate is invalid, expired or revoked, or that its user is disabled or deleted.
 // The error that wraps it says which.
-var ErrLogin = errors.New("login failed")
+var ErrLogin = errors.New("authentication failed")
 
 // A token consists of the prefix kvd_, a public id, a secret and a checksum. By the prefix, scanners find leaked tokens
 // in source code. The checksum tells a mistyped token from a revoked one.
@@ -56,7 +56,7 @@ func NewToken() (text, id string, hash []byte) {
 func parseToken(text string) (string, error) {
 	body, ok := strings.CutPrefix(text, tokenPrefix)
 	if !ok || len(body) != tokenLength || checksum(body[:secretEnd]) != body[secretEnd:] {
-		return "", fmt.Errorf("%w: this is not a complete token, which begins with %s and has %d characters", ErrLogin, tokenPrefix, len(tokenPrefix)+tokenLength)
+		return "", fmt.Errorf("%w: malformed token: a token begins with %s and has %d characters", ErrLogin, tokenPrefix, len(tokenPrefix)+tokenLength)
 	}
 	return body[:idLength], nil
 }
@@ -118,21 +118,21 @@ func (d *draft) addToken(user string, t *kvdpb.Token) error {
 	case u == nil:
 		return errNoUser(user)
 	case user == Anonymous:
-		return fmt.Errorf("user %s stands for callers without a login, and cannot have a token", Anonymous)
+		return fmt.Errorf("user %s represents unauthenticated clients and cannot have a token", Anonymous)
 	case t.User != "" && t.User != user:
 		return fmt.Errorf("the token for user %s names another user", user)
 	case !isTokenID(t.Id) || len(t.Hash) != sha256.Size:
 		return errors.New("the token has no id and hash, which the node should have added")
 	case findByName(d.updated.Tokens, (*kvdpb.Token).GetId, t.Id) != nil:
-		return fmt.Errorf("there is a token %s already: try again", t.Id)
+		return fmt.Errorf("token %s already exists: try again", t.Id)
 	case t.EndsMs != 0 && t.EndsMs <= now:
-		return errors.New("the token would be expired already: choose a later end, and check the clocks of the nodes")
+		return errors.New("the token's expiry is in the past: choose a later one, and check the nodes' clocks")
 	case t.EndsMs > maxEndsMs:
-		return errors.New("the token would expire after the year 9999: leave out the end")
+		return errors.New("the token would expire after the year 9999: omit the expiry")
 	case len(t.Note) > MaxNoteBytes:
-		return fmt.Errorf("the note has %d bytes, more than the limit of %d", len(t.Note), MaxNoteBytes)
+		return fmt.Errorf("the note is %d bytes, more than the limit of %d", len(t.Note), MaxNoteBytes)
 	case !utf8.ValidString(t.Note) || strings.ContainsFunc(t.Note, func(r rune) bool { return !unicode.IsPrint(r) }):
-		return errors.New("the note has characters that cannot be printed")
+		return errors.New("the note contains unprintable characters")
 	}
 	if u.Disabled {
 		d.notes = append(d.notes, fmt.Sprintf("user %s is disabled, so none of its tokens work", user))
@@ -160,11 +160,11 @@ func (d *draft) deleteTokens(del func(*kvdpb.Token) bool) (n int) {
 func (d *draft) revokeToken(id string) error {
 	// Check the form first: users may pass the whole token by mistake, and the errors below would print the secret.
 	if !isTokenID(id) {
-		return fmt.Errorf("a token is revoked by its id, which has %d letters and digits: `kvctl token list` shows it", idLength)
+		return fmt.Errorf("to revoke a token, specify its ID (%d letters and digits): see `kvctl token list`", idLength)
 	}
 	i, ok := search(d.updated.Tokens, (*kvdpb.Token).GetId, id)
 	if !ok {
-		return fmt.Errorf("there is no token %s: `kvctl token list` lists them", id)
+		return fmt.Errorf("there is no token %s: see `kvctl token list`", id)
 	}
 	d.updated.Tokens = slices.Delete(d.updated.Tokens, i, i+1)
 	d.writes = append(d.writes, RecordWrite{Key: tokenKeyPrefix + id})

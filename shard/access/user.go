@@ -102,7 +102,7 @@ func (d *draft) changeUser(c *kvdpb.UserChange) error {
 		u.CertificatesSinceMs = uint64(d.now.Truncate(time.Second).Add(time.Second).UnixMilli())
 	}
 	if u.Name == Anonymous && len(u.Roles) > 0 && !u.Disabled {
-		d.notes = append(d.notes, "everybody who can connect to a node now has the rights of user "+Anonymous+", without a login")
+		d.notes = append(d.notes, "anyone who can connect to a node now has the permissions of user "+Anonymous+", without authenticating")
 	}
 	if err := putRecord(d, userKeyPrefix+u.Name, &d.updated.Users, (*kvdpb.User).GetName, u); err != nil || c.Token == nil {
 		return err
@@ -127,7 +127,7 @@ func (d *draft) findOrCreateUser(c *kvdpb.UserChange) (*kvdpb.User, error) {
 		d.updated.State.LastUser++ // ids are never reused, because tokens and leases refer to them
 		return &kvdpb.User{Name: c.Name, Id: d.updated.State.LastUser}, nil
 	case c.Create:
-		return nil, fmt.Errorf("there is a user %s already", c.Name)
+		return nil, fmt.Errorf("user %s already exists", c.Name)
 	}
 	return proto.CloneOf(old), nil
 }
@@ -143,14 +143,14 @@ func (d *draft) changeCertificateNames(u *kvdpb.User, c *kvdpb.UserChange) error
 	}
 	for _, name := range c.AddCertificates {
 		if u.Name == Anonymous {
-			return fmt.Errorf("user %s stands for callers without a login, and cannot have a certificate", Anonymous)
+			return fmt.Errorf("user %s represents unauthenticated clients and cannot have a certificate", Anonymous)
 		}
 		if err := secure.CheckForeignName(name); err != nil {
 			return err
 		}
 		for _, other := range d.updated.Users {
 			if other.Name != u.Name && slices.Contains(other.Certificates, name) {
-				return fmt.Errorf("certificates of %s belong to user %s: remove the name there first", name, other.Name)
+				return fmt.Errorf("certificate name %s is assigned to user %s: remove it from that user first", name, other.Name)
 			}
 		}
 		if !slices.Contains(u.Certificates, name) {
@@ -170,11 +170,11 @@ func (d *draft) deleteUser(name string) error {
 	d.writes = append(d.writes, RecordWrite{Key: userKeyPrefix + name})
 	n := d.deleteTokens(func(t *kvdpb.Token) bool { return t.User == name })
 	if n > 0 {
-		d.notes = append(d.notes, fmt.Sprintf("the tokens of %s are revoked: %d", name, n))
+		d.notes = append(d.notes, fmt.Sprintf("tokens revoked for %s: %d", name, n))
 	}
 	return nil
 }
 
 func errNoUser(name string) error {
-	return fmt.Errorf("there is no user %.100q: `kvctl user add NAME` makes one", name)
+	return fmt.Errorf("there is no user %.100q: create it with `kvctl user add NAME`", name)
 }

@@ -14,16 +14,16 @@ var (
 	// ErrTransferring is an ErrNotAppended during a leadership transfer: the next entry would be refused, too.
 	ErrTransferring = fmt.Errorf("%w: leadership is being transferred", ErrNotAppended)
 	// ErrMembersChanged is an ErrNotAppended because the group's members have changed since the caller read them.
-	ErrMembersChanged = fmt.Errorf("%w: the members have changed", ErrNotAppended)
+	ErrMembersChanged = fmt.Errorf("%w: the membership has changed", ErrNotAppended)
 	// ErrNoQuorum means that too few voters answered in time. Nothing was done.
 	ErrNoQuorum = errors.New("no quorum")
 	// ErrStuck means that a goroutine was left running because it waits for a disk that hangs.
-	ErrStuck = errors.New("disk hangs")
+	ErrStuck = errors.New("disk is stalled")
 	// errNotFollowing means that no voter on a node has received anything from this leader since the node was last
 	// down.
-	errNotFollowing = errors.New("it has received no entries yet")
+	errNotFollowing = errors.New("the node has not received any entries yet")
 	// errTransferPause means that the last transfer failed less than transferPause ago.
-	errTransferPause = errors.New("the last transfer failed just now")
+	errTransferPause = errors.New("backing off after a failed transfer")
 )
 
 // UnknownCommit is the commit index in the heartbeats of a leader that is not sure of it. Such heartbeats do not show
@@ -38,7 +38,7 @@ type NotLeaderError struct {
 
 func (e *NotLeaderError) Error() string {
 	if e.Leader == "" {
-		return fmt.Sprintf("shard %d: not the leader, and none is known", e.Shard)
+		return fmt.Sprintf("shard %d: not the leader; the leader is unknown", e.Shard)
 	}
-	return fmt.Sprintf("shard %d: not the leader, which is %s", e.Shard, e.Leader)
+	return fmt.Sprintf("shard %d: not the leader; the leader is %s", e.Shard, e.Leader)
 }

@@ -80,7 +80,7 @@ func (g *Group) beginLeadership(ctx context.Context, e *engine, term uint64) err
 		return err
 	}
 	g.setLeadership(l)
-	g.logger.Info("leadership taken", "term", term)
+	g.logger.Info("leadership acquired", "term", term)
 	g.cfg.OnLeadershipChange()
 	return nil
 }

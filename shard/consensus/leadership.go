@@ -162,5 +162,5 @@ func (g *Group) proofError(ctx context.Context, leads bool, err error) error {
 	case errors.Is(context.Cause(ctx), ErrNoQuorum), errors.Is(err, raft.ErrEnqueueTimeout):
 		err = ErrNoQuorum
 	}
-	return fmt.Errorf("prove leadership of shard %d: %w", g.cfg.Shard, err)
+	return fmt.Errorf("confirm leadership of shard %d: %w", g.cfg.Shard, err)
 }

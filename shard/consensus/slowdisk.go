@@ -123,7 +123,7 @@ func (g *Group) setTimeouts() {
 		}
 	})
 	if err != nil {
-		g.logger.Warn("raft keeps its timeouts", "error", err)
+		g.logger.Warn("failed to update raft timeouts", "error", err)
 	}
 }
 

@@ -135,7 +135,7 @@ func (f *transferRefusals) add(now time.Time, election time.Duration) bool {
 
 // replaceEngine replaces a Raft object that is stuck by a new one with the same log.
 func (g *Group) replaceEngine() {
-	g.logger.Warn("raft is stuck in a leadership transfer and is started afresh")
+	g.logger.Warn("raft is stuck in a leadership transfer; restarting it")
 	g.setLeadership(nil)
 	if err := g.engine.Load().stop(); err != nil {
 		g.cfg.OnFailure(fmt.Errorf("stop raft: %w", err))

@@ -38,7 +38,7 @@ func (g *Group) trim(ctx context.Context) {
 		case <-tick:
 		}
 		if err := g.trimOnce(ctx); err != nil && ctx.Err() == nil {
-			g.logger.Warn("log was not cut", "error", err)
+			g.logger.Warn("failed to truncate the raft log", "error", err)
 		}
 	}
 }

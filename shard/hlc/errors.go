@@ -15,5 +15,5 @@ type AheadError struct {
 }
 
 func (e *AheadError) Error() string {
-	return fmt.Sprintf("revision %d is in the future: it stands for %s", e.Revision, revision.Time(e.Revision).Format(time.RFC3339))
+	return fmt.Sprintf("revision %d is in the future: it corresponds to %s", e.Revision, revision.Time(e.Revision).Format(time.RFC3339))
 }

@@ -18,11 +18,11 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		}),
 		trusted: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "kvd_clock_trusted",
-			Help: "1 while revisions follow this node's wall clock, 0 while it is too far off the others and ignored.",
+			Help: "1 while revisions follow this node's wall clock; 0 while the clock is ignored because of excessive skew.",
 		}),
 		refused: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "kvd_clock_refused_revisions_total",
-			Help: "Revisions told by clients that were refused as too far ahead.",
+			Help: "Client-supplied revisions rejected for being too far in the future.",
 		}),
 	}
 	m.trusted.Set(1)

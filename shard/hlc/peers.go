@@ -192,9 +192,9 @@ func (c *Clock) report(off offset, elapsed time.Duration, good bool) {
 		return
 	}
 	if good {
-		c.cfg.Logger.Info("wall clock agrees with the other nodes again")
+		c.cfg.Logger.Info("wall clock is back in sync with the other nodes")
 		return
 	}
-	c.cfg.Logger.Warn("wall clock is too far off the other nodes' and is ignored",
+	c.cfg.Logger.Warn("wall clock is too far out of sync with the other nodes; ignoring it",
 		"off", off.minus(0), "limit", c.cfg.MaxAhead)
 }

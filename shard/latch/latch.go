@@ -44,13 +44,13 @@ const maxLatches = 16 << 10
 
 var (
 	// ErrDied says that the transaction has to retry: an older one or a client latch is in the way.
-	ErrDied = errors.New("an older transaction or a client latch is in the way")
+	ErrDied = errors.New("blocked by an older transaction or a client latch")
 	// ErrFull says that the table has maxLatches latches.
-	ErrFull = errors.New("too many transactions wait")
+	ErrFull = errors.New("too many transactions are waiting")
 	// ErrClosed says that the leadership to which the table belongs has ended.
-	ErrClosed = errors.New("leadership has ended")
+	ErrClosed = errors.New("leadership was lost")
 	// ErrLocked says that transactions or client latches were in the way for too long; nothing was done.
-	ErrLocked = errors.New("a transaction is in the way")
+	ErrLocked = errors.New("blocked by a transaction")
 )
 
 // YoungestAge is the age of requests that give way to all transactions.
@@ -161,7 +161,7 @@ func (t *Table) Acquire(ctx context.Context, q Request) error {
 		return ErrClosed
 	case <-ctx.Done():
 		t.ReleaseShare(q.ID)
-		return fmt.Errorf("wait for a turn: %w", context.Cause(ctx))
+		return fmt.Errorf("wait for a latch: %w", context.Cause(ctx))
 	}
 }
 

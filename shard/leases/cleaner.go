@@ -86,7 +86,7 @@ func (c *cleaner) cleanShard(ctx context.Context, shard uint32, all []*logpb.Lea
 		began := time.Now()
 		left, err := c.requestCleanup(ctx, shard, some)
 		if err != nil {
-			c.logger.Debug("attached keys are not deleted yet", "on", shard, "slots", len(all), "error", err)
+			c.logger.Debug("failed to delete attached keys; will retry", "on", shard, "slots", len(all), "error", err)
 			_ = notify.Pause(ctx, cleanPause)
 			break
 		}

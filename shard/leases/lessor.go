@@ -144,7 +144,7 @@ func (l *Lessor) Revoke(ctx context.Context, g *logpb.Group, lease uint64) (*fsm
 	case errors.Is(err, slot.ErrWrongShard):
 		return nil, err
 	case err != nil:
-		return nil, fmt.Errorf("%w: the lease has ended, but some of its keys may not be deleted yet: %w", consensus.ErrOutcomeUnknown, err)
+		return nil, fmt.Errorf("%w: the lease is revoked, but some of its keys may not have been deleted yet: %w", consensus.ErrOutcomeUnknown, err)
 	}
 	return out, nil
 }
@@ -169,7 +169,7 @@ func (l *Lessor) awaitForgotten(ctx context.Context, lease uint64) error {
 	for {
 		gone := l.replica.Leases().NotifyGone(lease)
 		if owned, _ := l.replica.Slots(); !owned.Has(slot.OfLease(lease)) {
-			return fmt.Errorf("wait for the end of lease %d: %w", lease, slot.ErrWrongShard)
+			return fmt.Errorf("wait for revocation of lease %d: %w", lease, slot.ErrWrongShard)
 		}
 		if gone == nil {
 			return nil
@@ -210,7 +210,7 @@ func (l *Lessor) endLeases(ctx context.Context, term uint64) {
 		began := time.Now()
 		all, err := l.proposeEnd(ctx, fsm.LeaseExpire{Leases: ids, Term: term, LayoutRevision: layout})
 		if err != nil {
-			l.logger.Debug("expired leases are not ended yet", "leases", len(ids), "error", err)
+			l.logger.Debug("failed to revoke expired leases; will retry", "leases", len(ids), "error", err)
 		}
 		l.timers.retryExpired(ids)
 		if !all {

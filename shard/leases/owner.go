@@ -22,7 +22,7 @@ func (l *Lessor) Owner(ctx context.Context, lease uint64) (owner uint64, known b
 	}
 	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease}})
 	if err != nil {
-		return 0, false, fmt.Errorf("ask who owns lease %d: %w", lease, err)
+		return 0, false, fmt.Errorf("look up the owner of lease %d: %w", lease, err)
 	}
 	return reply.GetLeaseNote().GetOwner(), reply.GetLeaseNote().GetNoted(), nil
 }

@@ -62,7 +62,7 @@ func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb
 func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*access.RecordWrite, []*kvdpb.ArchiveNote, error) {
 	name := req.Note.Archive
 	if name == "" || len(name) > maxArchiveName || !utf8.ValidString(name) {
-		return nil, nil, Refuse(fmt.Sprintf("the location of an archive needs 1 to %d bytes of UTF-8", maxArchiveName))
+		return nil, nil, Refuse(fmt.Sprintf("an archive location must be 1 to %d bytes of UTF-8", maxArchiveName))
 	}
 	i := 0
 	for i < len(all) && all[i].Archive < name {
@@ -76,7 +76,7 @@ func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*acc
 	case req.Forget:
 		return write, append(all[:i:i], all[i+1:]...), nil
 	case !known && len(all) >= maxArchives:
-		return nil, nil, Refuse(fmt.Sprintf("the cluster monitors %d archives already, which is the limit: remove old ones with `kvctl backup forget`", maxArchives))
+		return nil, nil, Refuse(fmt.Sprintf("the limit of %d monitored archives has been reached: remove old ones with `kvctl backup forget`", maxArchives))
 	case !known:
 		all = append(all[:i:i], append([]*kvdpb.ArchiveNote{{Archive: name}}, all[i:]...)...)
 	}
@@ -97,13 +97,13 @@ func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*acc
 func Archives(ctx context.Context, st *store.Store) ([]*kvdpb.ArchiveNote, error) {
 	page, err := st.Range(ctx, store.RangeOptions{Start: []byte(archivePrefix), End: []byte(archivesEnd)})
 	if err != nil {
-		return nil, fmt.Errorf("read the notes of archives: %w", err)
+		return nil, fmt.Errorf("read archive records: %w", err)
 	}
 	all := make([]*kvdpb.ArchiveNote, len(page.Versions)) // maxArchives fit into one page
 	for i, v := range page.Versions {
 		all[i] = new(kvdpb.ArchiveNote)
 		if err := proto.Unmarshal(v.Value, all[i]); err != nil {
-			return nil, fmt.Errorf("read the note of archive %q: %w", bytes.TrimPrefix(v.Key, []byte(archivePrefix)), err)
+			return nil, fmt.Errorf("read the record for archive %q: %w", bytes.TrimPrefix(v.Key, []byte(archivePrefix)), err)
 		}
 	}
 	return all, nil

@@ -104,7 +104,7 @@ func (p BootstrapPlan) CheckMap(m *kvdpb.ClusterMap) error {
 	}
 	for i, s := range m.Shards {
 		if want := p.roundRobin(i, p.Replicas); !slices.Equal(s.Replicas, want) {
-			return fmt.Errorf("%w: by the flags of this node, shard %d would be on %v, but it is on %v",
+			return fmt.Errorf("%w: this node's flags would place shard %d on %v, but it is on %v",
 				ErrConfig, s.Id, want, s.Replicas)
 		}
 	}

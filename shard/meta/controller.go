@@ -103,7 +103,7 @@ func (c *Controller) RunAsLeader(ctx context.Context, term uint64) {
 					continue
 				}
 				if ctx.Err() == nil {
-					c.cfg.Logger.Info("cannot change the cluster map yet, will retry", "reason", err)
+					c.cfg.Logger.Info("cannot change the cluster map yet; will retry", "error", err)
 				}
 			}
 		}

@@ -163,7 +163,7 @@ func TestRunCluster(t *testing.T) {
 			change := &peerpb.PolicyChange{From: new(kvdpb.Policy), To: &kvdpb.Policy{Replicas: n}}
 			return &peerpb.MetaRequest{What: &peerpb.MetaRequest_Policy{Policy: change}}
 		}
-		if reply, err := c.ask(replicas(5)); err != nil || !strings.Contains(reply.Refused, "there are 4") {
+		if reply, err := c.ask(replicas(5)); err != nil || !strings.Contains(reply.Refused, "the cluster has 4") {
 			t.Errorf("five replicas on four nodes: %v, %v", reply, err)
 		}
 		c.mustAsk(&peerpb.MetaRequest{What: &peerpb.MetaRequest_Join{Join: &kvdpb.Node{Id: "n5", PeerAddr: "e:1", Incarnation: 5, FeatureLevel: level.Newest}}})

@@ -6,13 +6,13 @@ var (
 	// ErrRefused is returned if the cluster cannot carry out an operator's request now. Nothing was changed.
 	ErrRefused = errors.New("refused")
 	// ErrForeignDir is returned if a data directory belongs to another node or cluster.
-	ErrForeignDir = errors.New("data directory is foreign")
+	ErrForeignDir = errors.New("wrong data directory")
 	// ErrForeignPeer is returned if a peer is not the node that it claims to be, or belongs to another cluster.
-	ErrForeignPeer = errors.New("peer is foreign")
+	ErrForeignPeer = errors.New("unrecognized peer")
 	// ErrConfig is returned if the configuration contradicts itself or the cluster.
 	ErrConfig = errors.New("invalid configuration")
 	// ErrTooOld is returned if the cluster uses a feature level that this program does not support.
-	ErrTooOld = errors.New("program is too old")
+	ErrTooOld = errors.New("binary is too old")
 )
 
 // Refuse returns an error that matches ErrRefused, and whose text is only the reason.

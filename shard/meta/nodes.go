@@ -49,7 +49,7 @@ func (c *Controller) joinNode(ctx context.Context, req request, reply *peerpb.Me
 func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 	known := NodeByID(m, node.Id)
 	if known == nil && !NodeName.MatchString(node.Id) {
-		return Refuse(fmt.Sprintf("%.100q is not a valid name for a node", node.Id))
+		return Refuse(fmt.Sprintf("invalid node name %.100q", node.Id))
 	}
 	// An operator has run "kvctl node keep" for a node that is not in the map.
 	permission := func(w *kvdpb.Wish) bool { return w.Node == node.Id && w.State == kvdpb.Wish_STATE_UNSPECIFIED }
@@ -58,7 +58,7 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 		case slices.Contains(m.Removed, node.Incarnation):
 			return errRemoved
 		case known == nil && m.Policy.GetAskToJoin():
-			return Refuse("an operator has to allow each new node in this cluster: run `" + shell.Command("kvctl node keep", node.Id) + "`")
+			return Refuse("new nodes need operator approval to join this cluster: run `" + shell.Command("kvctl node keep", node.Id) + "`")
 		}
 	} else {
 		m.Removed = slices.DeleteFunc(m.Removed, func(incarnation uint64) bool { return incarnation == node.Incarnation })
@@ -68,8 +68,8 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 	case known != nil && (known.Incarnation == node.Incarnation || known.Incarnation == 0):
 		return nil
 	case m.FeatureLevel == 0 && known != nil:
-		return Refuse(fmt.Sprintf("node %s had another data directory before: bring that back, or run `kvctl upgrade finish`, "+
-			"so that the cluster can replace it", node.Id))
+		return Refuse(fmt.Sprintf("node %s previously had a different data directory: restore it, or run `kvctl upgrade finish` so "+
+			"that the cluster can rebuild the node", node.Id))
 	case m.FeatureLevel == 0:
 		return Refuse("new nodes can join only after `kvctl upgrade finish`")
 	case node.FeatureLevel < m.FeatureLevel:
@@ -78,7 +78,7 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 	}
 	for _, other := range m.Nodes {
 		if other.Id != node.Id && other.PeerAddr == node.PeerAddr {
-			return Refuse(fmt.Sprintf("node %s has the address %s already: start this one as %s to replace it, or with another address",
+			return Refuse(fmt.Sprintf("node %s already has the address %s: start this node as %s to replace it, or use a different address",
 				other.Id, other.PeerAddr, other.Id))
 		}
 	}
@@ -166,7 +166,7 @@ func (s *Records) UpdateNode(ctx context.Context, node *kvdpb.Node) error {
 func CheckIncarnation(m *kvdpb.ClusterMap, node string, incarnation uint64) error {
 	n := NodeByID(m, node)
 	if n != nil && n.Incarnation != 0 && incarnation != n.Incarnation {
-		return fmt.Errorf("%w: node %s has another one in this cluster. With an empty directory, the node can join again under the same name", ErrForeignDir, node)
+		return fmt.Errorf("%w: node %s is registered with a different one. Start it with an empty directory to rejoin under the same name", ErrForeignDir, node)
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 func TestAddNodeAtTakenAddress(t *testing.T) {
 	m := &kvdpb.ClusterMap{FeatureLevel: 1, Nodes: []*kvdpb.Node{{Id: "n3", PeerAddr: "a:1", Incarnation: 3}}}
 	err := AddNode(m, &kvdpb.Node{Id: "n4", PeerAddr: "a:1", Incarnation: 4, FeatureLevel: 1}, nil)
-	if !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "start this one as n3") {
+	if !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "start this node as n3") {
 		t.Error(err)
 	}
 }

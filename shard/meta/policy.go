@@ -27,7 +27,7 @@ const (
 const minReplaceAfter = groupReportTTL
 
 // errPolicyChanged is returned if the policy is no longer the one that the operator has seen.
-var errPolicyChanged = errors.New("somebody else has changed the policy")
+var errPolicyChanged = errors.New("the policy was changed concurrently")
 
 // setPolicy changes the policy, such as the number of replicas. It implements Node.SetPolicy of package shard.
 func (c *Controller) setPolicy(ctx context.Context, req request, reply *peerpb.MetaReply) error {
@@ -65,15 +65,16 @@ func changePolicy(m *kvdpb.ClusterMap, change *peerpb.PolicyChange, now time.Tim
 	case proto.Equal(old, to):
 		return nil
 	case m.FeatureLevel < level.Replicas:
-		return Refuse("not all nodes may know how to do this: run `kvctl upgrade finish`")
+		return Refuse("some nodes may not support this operation: run `kvctl upgrade finish`")
 	case !proto.Equal(old, change.From):
 		return errPolicyChanged
 	case replicas > MaxReplicas:
-		return Refuse(fmt.Sprintf("a shard can have %d replicas at most, not %d", MaxReplicas, replicas))
+		return Refuse(fmt.Sprintf("a shard can have at most %d replicas, not %d", MaxReplicas, replicas))
 	case replicas > len(m.Nodes):
-		return Refuse(fmt.Sprintf("%d replicas need as many nodes, and there are %d", replicas, len(m.Nodes)))
+		return Refuse(fmt.Sprintf("%d replicas require as many nodes, but the cluster has %d", replicas, len(m.Nodes)))
 	case heal > 0 && heal < uint64(minReplaceAfter.Milliseconds()):
-		return Refuse(fmt.Sprintf("a node that is unreachable for %s may only be slow: heal after %s or more", time.Duration(heal)*time.Millisecond, minReplaceAfter))
+		return Refuse(fmt.Sprintf("a node that is unreachable for %s may only be slow: set the heal delay to at least %s",
+			time.Duration(heal)*time.Millisecond, minReplaceAfter))
 	}
 	m.Policy = proto.CloneOf(to)
 	m.Policy.PausedSinceMs = 0

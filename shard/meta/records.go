@@ -28,7 +28,7 @@ type Replica interface {
 }
 
 // errConflict is returned by a compare-and-set if a record has changed since it was read. The caller tries again.
-var errConflict = errors.New("the cluster's records have changed meanwhile")
+var errConflict = errors.New("the cluster metadata was changed concurrently")
 
 // Records reads and writes the records of the meta shard. The cluster map and all others are ordinary keys there, and
 // are changed by compare-and-set.

@@ -80,7 +80,7 @@ func CheckRecoveryPlan(plan *kvdpb.RecoveryPlan, answers []*kvdpb.Inspection) er
 		return r.checkGivenUp(plan.Lost)
 	}
 	if why := r.whatChanged(plan); why != "" {
-		return Refuse("the plan is no longer valid, because " + why + ": make a new one")
+		return Refuse("the plan is no longer valid, because " + why + ": create a new plan")
 	}
 	return nil
 }
@@ -89,7 +89,7 @@ func CheckRecoveryPlan(plan *kvdpb.RecoveryPlan, answers []*kvdpb.Inspection) er
 func (r *survivors) checkRecoverable(lost []*kvdpb.LostShard) error {
 	for _, n := range r.clusterMap.Nodes {
 		if in := r.nodes[n.Id]; in != nil && in.FeatureLevel < level.Replicas {
-			return Refuse("node " + n.Id + " runs an earlier release: install this one there first")
+			return Refuse("node " + n.Id + " runs an earlier release: upgrade it first")
 		}
 	}
 	if err := r.checkAllAnswered(); err != nil {
@@ -97,7 +97,7 @@ func (r *survivors) checkRecoverable(lost []*kvdpb.LostShard) error {
 	}
 	for _, s := range lost {
 		if s.Shard == ShardID && s.Empty {
-			return Refuse("no node that answers has the data of the meta shard: bring back one of " + strings.Join(s.Lost, ", ") + " with its disk")
+			return Refuse("no reachable node has the meta shard's data: bring back one of " + strings.Join(s.Lost, ", ") + " with its disk")
 		}
 		for _, v := range MembersOfShard(r.clusterMap, s.Shard) {
 			if v.Number < FirstReplicaNumber(r.clusterMap, v.Node) {
@@ -105,7 +105,8 @@ func (r *survivors) checkRecoverable(lost []*kvdpb.LostShard) error {
 			}
 			if in := r.nodes[v.Node]; in != nil && !slices.ContainsFunc(in.Replicas, func(one *kvdpb.Remains) bool { return one.Shard == s.Shard }) {
 				return Refuse(
-					fmt.Sprintf("node %s has not opened its replica of shard %d, which may have all data: check the log of the node, or stop the node to give it up",
+					fmt.Sprintf("node %s has not opened its replica of shard %d, which may hold all of the data: check the node's log, or stop "+
+						"the node to recover without it",
 						v.Node, s.Shard))
 			}
 		}
@@ -175,7 +176,8 @@ func (r *survivors) isTorn(lost []*kvdpb.LostShard, t *kvdpb.OpenTxn) bool {
 func (r *survivors) checkGivenUp(lost []*kvdpb.LostNode) error {
 	for _, l := range lost {
 		if n := NodeByID(r.clusterMap, l.Node); n != nil && n.Incarnation == l.Incarnation {
-			return Refuse(fmt.Sprintf("the cluster has recovered already, and has not given up node %s: see `%s`", l.Node, shell.Command("kvctl node remove", l.Node)))
+			return Refuse(fmt.Sprintf("the cluster has already recovered, and node %s is still a member: see `%s`",
+				l.Node, shell.Command("kvctl node remove", l.Node)))
 		}
 	}
 	return nil
@@ -184,7 +186,7 @@ func (r *survivors) checkGivenUp(lost []*kvdpb.LostNode) error {
 // whatChanged returns what has changed since a plan was made, if that makes the plan wrong, or "".
 func (r *survivors) whatChanged(plan *kvdpb.RecoveryPlan) string {
 	if r.clusterMap.Generation != plan.Generation {
-		return "the cluster was recovered by another one since"
+		return "the cluster has since been recovered with a different plan"
 	}
 	for _, l := range plan.Lost {
 		if r.nodes[l.Node] != nil {
@@ -199,18 +201,18 @@ func (r *survivors) whatChanged(plan *kvdpb.RecoveryPlan) string {
 		now := r.planShard(shard)
 		for _, node := range now.GetLost() {
 			if !slices.Contains(namesOf(plan.Lost), node) {
-				return fmt.Sprintf("shard %d has lost its replica on node %s, which is not among the lost nodes of the plan", shard, node)
+				return fmt.Sprintf("shard %d has lost its replica on node %s, which the plan does not list as lost", shard, node)
 			}
 		}
 		switch {
 		case i < 0 && now != nil:
-			return fmt.Sprintf("shard %d has lost its majority since", shard)
+			return fmt.Sprintf("shard %d has since lost quorum", shard)
 		case i < 0, r.isRecovered(plan.Shards[i]):
 		case now == nil:
-			return fmt.Sprintf("shard %d has a majority again", shard)
+			return fmt.Sprintf("shard %d has regained quorum", shard)
 		case now.Node != plan.Shards[i].Node, now.Number != plan.Shards[i].Number,
 			now.LastTerm != plan.Shards[i].LastTerm, now.LastIndex != plan.Shards[i].LastIndex:
-			return fmt.Sprintf("shard %d has other entries on node %s than before", shard, now.Node)
+			return fmt.Sprintf("the log of shard %d on node %s has changed", shard, now.Node)
 		}
 	}
 	return ""

@@ -161,7 +161,7 @@ func TestNoRecoveryPlan(t *testing.T) {
 		}, "node n4 is not lost: node n1 has just received messages from it"},
 		"another cluster":    {func(all []*kvdpb.Inspection) { all[1].Map = &kvdpb.ClusterMap{ClusterId: "d"} }, "different clusters"},
 		"an earlier release": {func(all []*kvdpb.Inspection) { all[1].FeatureLevel = 0 }, "node n2 runs an earlier release"},
-		"no map":             {func(all []*kvdpb.Inspection) { all[0].Map, all[1].Map = nil, nil }, "no node that answers has a cluster map"},
+		"no map":             {func(all []*kvdpb.Inspection) { all[0].Map, all[1].Map = nil, nil }, "no reachable node has a cluster map"},
 	} {
 		all := inspectionsOf("n1", "n2")
 		c.spoil(all)
@@ -181,9 +181,9 @@ func TestRecoveryPlanFits(t *testing.T) {
 		"nothing":              {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { return all }, ""},
 		"a lost node has come": {func([]*kvdpb.Inspection) []*kvdpb.Inspection { return inspectionsOf("n1", "n2", "n5") }, "node n5 has come back"},
 		"a lost node is heard": {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { all[1].Hears = []string{"n3"}; return all }, "node n3 is not lost"},
-		"a survivor has more":  {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { remainsOf(all, "n2", 2).LastIndex++; return all }, "shard 2 has other entries"},
+		"a survivor has more":  {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { remainsOf(all, "n2", 2).LastIndex++; return all }, "the log of shard 2 on node"},
 		"one more is gone":     {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { return all[:1] }, "shard 0 has lost its replica on node n2"},
-		"another recovery":     {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { all[0].Map.Generation = 9; return all }, "recovered by another one"},
+		"another recovery":     {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { all[0].Map.Generation = 9; return all }, "recovered with a different plan"},
 		"the meta shard is begun": {func(all []*kvdpb.Inspection) []*kvdpb.Inspection {
 			remainsOf(all, "n1", 0).Number, remainsOf(all, "n1", 0).Leads = 9, true
 			return all
@@ -301,13 +301,13 @@ func TestRecoveryPlanNamesAllLostNodes(t *testing.T) {
 	plan := mustPlanRecovery(t, all)
 	n5 := plan.Lost[2]
 	plan.Lost = plan.Lost[:2]
-	if err := CheckRecoveryPlan(plan, all); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "on node n5, which is not among the lost nodes") {
+	if err := CheckRecoveryPlan(plan, all); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "on node n5, which the plan does not list as lost") {
 		t.Errorf("without n5: %v", err)
 	}
 	plan.Lost = append(plan.Lost, n5)
 	all[0].Map.Generation = plan.Revision // the plan without n5 was carried out
 	all[0].Map.Nodes = slices.DeleteFunc(all[0].Map.Nodes, func(n *kvdpb.Node) bool { return n.Id == "n3" || n.Id == "n4" })
-	if err := CheckRecoveryPlan(plan, all); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "has not given up node n5") {
+	if err := CheckRecoveryPlan(plan, all); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "node n5 is still a member") {
 		t.Errorf("carried out without n5: %v", err)
 	}
 }

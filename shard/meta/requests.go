@@ -43,7 +43,7 @@ func (c *Controller) Serve(ctx context.Context, from string, req *peerpb.MetaReq
 	c.reports.startTerm(term)
 	handle, reply := handlers[reflect.TypeOf(req.What)], new(peerpb.MetaReply)
 	if handle == nil {
-		err = Refuse("node " + from + " has sent a request that the release of node " + c.cfg.Node + " does not support")
+		err = Refuse("node " + from + " sent a request that the release on node " + c.cfg.Node + " does not support")
 	} else {
 		err = handle(c, ctx, request{req, from}, reply)
 	}

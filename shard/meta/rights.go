@@ -30,7 +30,7 @@ func ReadAccess(ctx context.Context, st *store.Store) (access.Records, error) {
 		case errors.Is(err, store.ErrCompacted):
 			continue
 		case err != nil:
-			return access.Records{}, fmt.Errorf("read rights: %w", err)
+			return access.Records{}, fmt.Errorf("read permissions: %w", err)
 		}
 		return access.DecodeRecords(revision, maps.All(all))
 	}
@@ -93,7 +93,7 @@ func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerp
 		case err != nil:
 			return err
 		}
-		c.cfg.Logger.Info("rights have changed", "by", req.GetAccess().By, "revision", reply.Access.Revision)
+		c.cfg.Logger.Info("permissions changed", "by", req.GetAccess().By, "revision", reply.Access.Revision)
 		// Followers learn of a commit with the next entry. Send an empty one at once: nodes know that there are newer
 		// rights, and would otherwise delay all calls for Timing.Commit or longer.
 		_, _ = c.records.commit(ctx, r, new(logpb.Txn))
@@ -122,7 +122,7 @@ func (c *Controller) restorePolicy(ctx context.Context, backup *kvdpb.AccessReco
 		return changePolicy(m, &peerpb.PolicyChange{From: cmp.Or(m.Policy, new(kvdpb.Policy)), To: to}, c.cfg.WallClock())
 	})
 	if errors.Is(err, ErrRefused) {
-		reply.Notes = append(reply.Notes, fmt.Sprintf("the policy of the backup was not restored, because %v: see `kvctl policy set`", err))
+		reply.Notes = append(reply.Notes, fmt.Sprintf("the backup's policy was not restored because %v: see `kvctl policy set`", err))
 		return nil
 	}
 	return err
@@ -134,7 +134,7 @@ func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 	switch to := c.What.(type) {
 	case *kvdpb.AccessChange_Rights:
 		if to.Rights != kvdpb.AccessState_RIGHTS_OFF {
-			feature = "rights"
+			feature = "permissions"
 		}
 	case *kvdpb.AccessChange_Tls:
 		if to.Tls == kvdpb.AccessState_TLS_REQUIRE {
@@ -142,13 +142,13 @@ func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 		}
 	}
 	if to, ok := c.What.(*kvdpb.AccessChange_ReadOnly); ok && to.ReadOnly && m.FeatureLevel < level.ReadOnly {
-		return Refuse("a node of an earlier release would let everybody write: run `kvctl upgrade finish`")
+		return Refuse("a node running an earlier release would not enforce read-only mode: run `kvctl upgrade finish`")
 	}
 	if feature == "" {
 		return nil
 	}
 	if m.FeatureLevel < level.Rights {
-		return Refuse("a node of the first release could still join, and would not enforce " + feature + ": run `kvctl upgrade finish`")
+		return Refuse("a node running the first release could still join and would not enforce " + feature + ": run `kvctl upgrade finish`")
 	}
 	if plain := slices.DeleteFunc(slices.Clone(m.Nodes), func(n *kvdpb.Node) bool { return n.Tls }); feature == "TLS" && len(plain) > 0 {
 		names := make([]string, 0, len(plain))
@@ -191,7 +191,7 @@ func rewriteRights(ctx context.Context, st *store.Store) (*logpb.Txn, error) {
 func requireTLS(ctx context.Context, meta Replica) error {
 	value, err := proto.Marshal(&kvdpb.AccessState{Tls: kvdpb.AccessState_TLS_REQUIRE})
 	if err != nil {
-		return fmt.Errorf("encode the state of rights: %w", err)
+		return fmt.Errorf("encode the authentication state: %w", err)
 	}
 	_, err = meta.Propose(ctx, &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Put{
 		Put: &logpb.Put{Key: []byte(access.StateKey), Value: value, IfRevision: new(uint64)},

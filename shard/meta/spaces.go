@@ -40,19 +40,19 @@ func addKeyspace(m *kvdpb.ClusterMap, name string, shard uint32) (*kvdpb.Space, 
 	}
 	if i := slices.IndexFunc(all, func(s *kvdpb.Space) bool { return s.Name == name }); i >= 0 {
 		if at := owners[slot.Of([]byte(all[i].Tag))]; shard != 0 && at != shard {
-			return nil, Refuse(fmt.Sprintf("the keyspace %s is on shard %d already: give another name", name, at))
+			return nil, Refuse(fmt.Sprintf("keyspace %s already exists on shard %d: choose another name", name, at))
 		}
 		return all[i], nil
 	}
 	switch {
 	case m.FeatureLevel < level.Replicas:
-		return nil, Refuse("not all nodes may know how to do this: run `kvctl upgrade finish`")
+		return nil, Refuse("some nodes may not support this operation: run `kvctl upgrade finish`")
 	case !validKeyspaceName.MatchString(name):
-		return nil, Refuse(fmt.Sprintf("%q is no name for a keyspace: use 1 to 63 letters, digits, '.', '_' or '-'", name))
+		return nil, Refuse(fmt.Sprintf("invalid keyspace name %q: use 1 to 63 letters, digits, '.', '_' or '-'", name))
 	case shard != 0 && !slices.ContainsFunc(m.Shards, func(s *kvdpb.Shard) bool { return s.Id == shard }):
-		return nil, Refuse(fmt.Sprintf("there is no shard %d: `kvctl status` lists the shards", shard))
+		return nil, Refuse(fmt.Sprintf("there is no shard %d: see `kvctl status`", shard))
 	case len(m.Spaces) >= maxKeyspaces:
-		return nil, Refuse(fmt.Sprintf("the cluster has %d keyspaces already, which is the limit", len(m.Spaces)))
+		return nil, Refuse(fmt.Sprintf("the limit of %d keyspaces has been reached", len(m.Spaces)))
 	}
 	made := kvdpb.NewSpace(name, func(at uint16) bool { return !taken[at] && (shard == 0 || owners[at] == shard) })
 	if made == nil {
@@ -78,14 +78,14 @@ func (c *Controller) restoreKeyspaces(ctx context.Context, spaces []*kvdpb.Space
 			tag := now.Spaces[i].Tag
 			empty[tag], err = c.cfg.IsKeyspaceEmpty(ctx, tag)
 			if err != nil {
-				c.cfg.Logger.Warn("cannot check whether a keyspace is empty, so it is not replaced", "keyspace", s.Name, "error", err)
+				c.cfg.Logger.Warn("cannot check whether the keyspace is empty; not replacing it", "keyspace", s.Name, "error", err)
 			}
 		}
 	}
 	var notes []string
 	err = c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
 		if m.FeatureLevel < level.Replicas {
-			return Refuse("not all nodes may support keyspaces: run `kvctl upgrade finish`")
+			return Refuse("some nodes may not support keyspaces: run `kvctl upgrade finish`")
 		}
 		notes = mergeKeyspaces(m, spaces, empty)
 		return nil
@@ -111,12 +111,12 @@ func (c *Controller) noteLateWrites(ctx context.Context, before *kvdpb.ClusterMa
 		if stillEmpty {
 			continue
 		}
-		written := "clients have written"
+		written := "clients wrote"
 		if err != nil {
 			written = "clients may have written"
 		}
-		reply.Notes = append(reply.Notes, fmt.Sprintf("%s to the earlier keyspace %s just before the one of the backup replaced it: "+
-			"`%s` copies these keys", written, s.Name, copyCommand("kvctl backup restore --from-history 1s", old, s.Tag)))
+		reply.Notes = append(reply.Notes, fmt.Sprintf("%s to the previous keyspace %s just before the restore replaced it: copy "+
+			"those keys with `%s`", written, s.Name, copyCommand("kvctl backup restore --from-history 1s", old, s.Tag)))
 	}
 }
 
@@ -143,19 +143,19 @@ func mergeKeyspaces(m *kvdpb.ClusterMap, spaces []*kvdpb.Space, empty map[string
 		case empty[m.Spaces[i].Tag]:
 			m.Spaces[i] = s
 			if nodes := nodesServing(m, s.Name); len(nodes) > 0 {
-				notes = append(notes, fmt.Sprintf("the keyspace %s was replaced by the one of the backup: restart %s, whose ports may still serve the earlier, empty one",
+				notes = append(notes, fmt.Sprintf("keyspace %s was replaced from the backup: restart %s, whose ports may still serve the previous, empty keyspace",
 					s.Name, strings.Join(nodes, ", ")))
 			}
 		default:
 			tag := m.Spaces[i].Tag
 			notes = append(notes,
-				fmt.Sprintf("the keyspace %s is in use, and was not replaced. Its keys from the backup begin with %s, where etcd's clients do not find them: "+
-					"`%s` copies them", s.Name, s.Tag, copyCommand("kvctl backup restore DIR", s.Tag, tag)))
+				fmt.Sprintf("keyspace %s is in use and was not replaced. Its restored keys are under %s, where etcd clients cannot see "+
+					"them: copy them with `%s`", s.Name, s.Tag, copyCommand("kvctl backup restore DIR", s.Tag, tag)))
 			continue
 		}
 		for _, other := range kvdpb.AllSpaces(m) {
 			if other.Name != s.Name && slot.Of([]byte(other.Tag)) == slot.Of([]byte(s.Tag)) {
-				notes = append(notes, fmt.Sprintf("the keyspaces %s and %s share a slot, so etcd's clients of each see the leases of both", s.Name, other.Name))
+				notes = append(notes, fmt.Sprintf("keyspaces %s and %s share a slot, so etcd clients of either one see the leases of both", s.Name, other.Name))
 			}
 		}
 	}

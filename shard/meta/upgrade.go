@@ -49,7 +49,7 @@ func CheckUpgrade(m *kvdpb.ClusterMap, level uint32, without []string, alive fun
 		switch {
 		case n.FeatureLevel >= level:
 		case lost && alive(n.Id):
-			return Refuse("node " + n.Id + " is not lost but running: install the new release there")
+			return Refuse("node " + n.Id + " is still running: upgrade it instead")
 		case !lost:
 			old = append(old, strings.TrimSpace("node "+n.Id+" "+n.Version))
 			if !alive(n.Id) {
@@ -61,9 +61,9 @@ func CheckUpgrade(m *kvdpb.ClusterMap, level uint32, without []string, alive fun
 		return nil
 	}
 	why := "not all nodes have run the new release yet: install it on " + strings.Join(old, ", ") +
-		", and start it there, even if a node is down now"
+		" and start it, even on nodes that are currently stopped"
 	if len(silent) > 0 {
-		why += ". For nodes that are lost for good: `kvctl upgrade finish --without " + shell.Quote(strings.Join(append(silent, without...), ",")) + "`"
+		why += ". To skip permanently lost nodes, run `kvctl upgrade finish --without " + shell.Quote(strings.Join(append(silent, without...), ",")) + "`"
 	}
 	return Refuse(why)
 }
@@ -76,10 +76,10 @@ func CheckLevel(m *kvdpb.ClusterMap) error {
 	var newer string
 	for _, n := range m.Nodes {
 		if n.FeatureLevel >= m.FeatureLevel && n.Version != "" {
-			newer = fmt.Sprintf(", as node %s has it: %s", n.Id, n.Version)
+			newer = fmt.Sprintf(" (node %s runs %s)", n.Id, n.Version)
 			break
 		}
 	}
-	return fmt.Errorf("%w: the cluster uses feature level %d, this program supports %d: install a newer release%s",
+	return fmt.Errorf("%w: the cluster uses feature level %d, but this binary supports %d: install a newer release%s",
 		ErrTooOld, m.FeatureLevel, level.Newest, newer)
 }

@@ -13,7 +13,7 @@ func TestFinishWithoutNode(t *testing.T) {
 	m := &kvdpb.ClusterMap{Nodes: []*kvdpb.Node{{Id: "n1", FeatureLevel: 1}, {Id: "n2"}, {Id: "n3"}}}
 	alive := func(node string) bool { return node != "n3" }
 	for _, tc := range []struct{ without, want string }{
-		{"n2,n3", "n2 is not lost"},
+		{"n2,n3", "n2 is still running"},
 		{"n3", "install it on node n2"},
 		{"n9", "no node n9"},
 	} {

@@ -21,7 +21,7 @@ const (
 )
 
 // errEntriesMoved fails a move whose entries have been dropped or moved meanwhile.
-var errEntriesMoved = errors.New("it is not there any more")
+var errEntriesMoved = errors.New("the entries have moved")
 
 // request is a frame to be written.
 type request struct {

@@ -82,7 +82,7 @@ func (l *Log) applyState(payload []byte) error {
 	for len(d.data) > 0 {
 		id, first, last, n := d.uvarint(), d.uvarint(), d.uvarint(), d.uvarint()
 		if id > 1<<32-1 || first > last || (first == 0 && last > 0) {
-			d.fail("what is said of a group makes no sense")
+			d.fail("invalid group metadata")
 		}
 		state := make(map[string][]byte)
 		for ; n > 0 && d.err == nil; n-- {
@@ -97,7 +97,7 @@ func (l *Log) applyState(payload []byte) error {
 		case !known:
 			l.shards[uint32(id)] = &shardContents{id: uint32(id), stableState: state, first: first, last: last}
 		case c == nil || c.first != first || c.last != last:
-			return fmt.Errorf("%w: group %d is to have entries %d to %d here, and has not", ErrCorrupt, id, first, last)
+			return fmt.Errorf("%w: group %d is missing entries %d to %d at this position", ErrCorrupt, id, first, last)
 		}
 	}
 	return d.err
@@ -124,12 +124,12 @@ func (c *shardContents) replaceRuns(at entryRun) error {
 	j := i
 	for ; j < len(c.runs) && c.runs[j].first <= at.last; j++ {
 		if c.runs[j].last > at.last {
-			return fmt.Errorf("%w: entries %d to %d were moved to where there are %d to %d", ErrCorrupt, at.first, at.last, c.runs[j].first, c.runs[j].last)
+			return fmt.Errorf("%w: moved entries %d to %d overlap entries %d to %d", ErrCorrupt, at.first, at.last, c.runs[j].first, c.runs[j].last)
 		}
 		c.runs[j].segment.removeLive(c.id, &c.runs[j])
 	}
 	if at.first < c.first || at.last > c.last {
-		return fmt.Errorf("%w: entries %d to %d were moved, of %d to %d", ErrCorrupt, at.first, at.last, c.first, c.last)
+		return fmt.Errorf("%w: moved entries %d to %d are outside the range %d to %d", ErrCorrupt, at.first, at.last, c.first, c.last)
 	}
 	c.runs = slices.Replace(c.runs, i, j, at)
 	at.segment.addLive(c.id, &at)
@@ -175,7 +175,7 @@ func (c *shardContents) checkGaps() error {
 		next = c.runs[i].last + 1
 	}
 	if c.first != 0 && next != c.last+1 {
-		return fmt.Errorf("%w: group %d has entries %d to %d, and entry %d is missing", ErrCorrupt, c.id, c.first, c.last, next)
+		return fmt.Errorf("%w: group %d spans entries %d to %d, but entry %d is missing", ErrCorrupt, c.id, c.first, c.last, next)
 	}
 	return nil
 }

@@ -13,7 +13,7 @@ var (
 	ErrClosed = errors.New("node log is closed")
 
 	// ErrOutOfOrder means that entries do not continue the shard's log.
-	ErrOutOfOrder = errors.New("append does not continue the log")
+	ErrOutOfOrder = errors.New("append is not contiguous with the log")
 
 	// ErrKeyNotFound means that the stable state has no such key. Raft recognises it by
 	// its text.

@@ -117,15 +117,15 @@ func segmentHeader(seq uint64, before, size int64, salt uint64) []byte {
 func readSegmentHeader(data []byte, seq uint64) (before, size int64, salt uint64, err error) {
 	switch {
 	case len(data) < fileHeaderSize:
-		return 0, 0, 0, fmt.Errorf("%w: the header is cut", ErrCorrupt)
+		return 0, 0, 0, fmt.Errorf("%w: truncated header", ErrCorrupt)
 	case string(data[:len(magic)-1]) != magic[:len(magic)-1]:
-		return 0, 0, 0, fmt.Errorf("%w: it is no segment of a node's log", ErrCorrupt)
+		return 0, 0, 0, fmt.Errorf("%w: not a node log segment", ErrCorrupt)
 	case data[len(magic)-1] != magic[len(magic)-1]:
-		return 0, 0, 0, fmt.Errorf("%w: format %d is not known here", ErrCorrupt, data[len(magic)-1])
+		return 0, 0, 0, fmt.Errorf("%w: unknown format %d", ErrCorrupt, data[len(magic)-1])
 	case binary.LittleEndian.Uint32(data[40:]) != crc32.Checksum(data[:40], castagnoli):
-		return 0, 0, 0, fmt.Errorf("%w: the header's checksum is wrong", ErrCorrupt)
+		return 0, 0, 0, fmt.Errorf("%w: header checksum mismatch", ErrCorrupt)
 	case binary.LittleEndian.Uint64(data[8:]) != seq:
-		return 0, 0, 0, fmt.Errorf("%w: it says that it is segment %d", ErrCorrupt, binary.LittleEndian.Uint64(data[8:]))
+		return 0, 0, 0, fmt.Errorf("%w: the header is for segment %d", ErrCorrupt, binary.LittleEndian.Uint64(data[8:]))
 	}
 	return int64(binary.LittleEndian.Uint64(data[16:])), int64(binary.LittleEndian.Uint64(data[24:])), binary.LittleEndian.Uint64(data[32:]), nil
 }

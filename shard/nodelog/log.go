@@ -148,7 +148,7 @@ func (l *Log) list() ([]uint64, error) {
 			continue
 		}
 		if _, err := fmt.Sscanf(e.Name(), "%d.log", &seq); err != nil || e.Name() != segmentName(seq) {
-			return nil, fmt.Errorf("%w: %s is no segment", ErrCorrupt, filepath.Join(l.cfg.Dir, e.Name()))
+			return nil, fmt.Errorf("%w: %s is not a segment", ErrCorrupt, filepath.Join(l.cfg.Dir, e.Name()))
 		}
 		seqs = append(seqs, seq)
 	}

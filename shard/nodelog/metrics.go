@@ -26,33 +26,33 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 	m := &Metrics{
 		syncSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "kvd_nodelog_sync_seconds",
-			Help:    "Time to write to the node's log and sync it.",
+			Help:    "Latency of writing and syncing the node log.",
 			Buckets: prometheus.ExponentialBuckets(100e-6, 2, 16), // 0.1 ms to 3.3 s
 		}),
 		syncGroups: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "kvd_nodelog_sync_groups",
-			Help:    "Raft groups that share a sync of the node's log.",
+			Help:    "Raft groups per node log sync.",
 			Buckets: prometheus.ExponentialBuckets(1, 2, 8), // 1 to 128
 		}),
 		syncWrites: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "kvd_nodelog_sync_commits",
-			Help:    "Commits of Raft groups that share a sync of the node's log.",
+			Help:    "Raft group commits per node log sync.",
 			Buckets: prometheus.ExponentialBuckets(1, 2, 8),
 		}),
 		bytes: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "kvd_nodelog_written_bytes_total",
-			Help: "Bytes written to the node's log.",
+			Help: "Bytes written to the node log.",
 		}),
 		moved: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "kvd_nodelog_moved_bytes_total",
-			Help: "Of them, bytes of entries that kept an old segment and were written again.",
+			Help: "Bytes of live entries rewritten to free old node log segments.",
 		}),
-		segments: prometheus.NewDesc("kvd_nodelog_segments", "Files of the node's log.", nil, nil),
-		needed:   prometheus.NewDesc("kvd_nodelog_live_segments", "Of them, files with entries that are needed.", nil, nil),
-		size:     prometheus.NewDesc("kvd_nodelog_bytes", "Bytes in the files of the node's log.", nil, nil),
-		live:     prometheus.NewDesc("kvd_nodelog_live_bytes", "Of them, bytes of entries that are needed.", nil, nil),
+		segments: prometheus.NewDesc("kvd_nodelog_segments", "Segment files in the node log.", nil, nil),
+		needed:   prometheus.NewDesc("kvd_nodelog_live_segments", "Node log segments that contain live entries.", nil, nil),
+		size:     prometheus.NewDesc("kvd_nodelog_bytes", "Total size of the node log's segments.", nil, nil),
+		live:     prometheus.NewDesc("kvd_nodelog_live_bytes", "Bytes of live entries in the node log.", nil, nil),
 		oldest: prometheus.NewDesc("kvd_nodelog_oldest_segment_bytes",
-			"Bytes of entries, by shard, that keep the oldest file of the node's log.", []string{"shard"}, nil),
+			"Bytes of entries pinning the oldest node log segment, by shard.", []string{"shard"}, nil),
 	}
 	if reg != nil {
 		reg.MustRegister(m.syncSeconds, m.syncGroups, m.syncWrites, m.bytes, m.moved, m)

@@ -48,7 +48,7 @@ func (d *decoder) fail(what string) {
 func (d *decoder) uvarint() uint64 {
 	v, n := binary.Uvarint(d.data)
 	if n <= 0 {
-		d.fail("a number is cut")
+		d.fail("truncated number")
 		return 0
 	}
 	d.data = d.data[n:]
@@ -58,7 +58,7 @@ func (d *decoder) uvarint() uint64 {
 func (d *decoder) varint() int64 {
 	v, n := binary.Varint(d.data)
 	if n <= 0 {
-		d.fail("a number is cut")
+		d.fail("truncated number")
 		return 0
 	}
 	d.data = d.data[n:]
@@ -90,7 +90,7 @@ func (d *decoder) bytes() []byte {
 // end returns the decoder's error, or one if there is more to read.
 func (d *decoder) end() error {
 	if d.err == nil && len(d.data) > 0 {
-		d.fail("there is more than there should be")
+		d.fail("unexpected trailing data")
 	}
 	return d.err
 }
@@ -99,7 +99,7 @@ func (d *decoder) end() error {
 func (d *decoder) indexRange() (first, last uint64) {
 	first, n := d.uvarint(), d.uvarint()
 	if d.err == nil && (first == 0 || n == 0 || n > uint64(len(d.data)) || first+n < first) {
-		d.fail("the indexes of entries make no sense")
+		d.fail("invalid entry indexes")
 	}
 	return first, first + n - 1
 }

@@ -26,10 +26,10 @@ func (l *Log) loadSegment(seq uint64, last bool) error {
 	case err != nil:
 		return fmt.Errorf("%s, offset 0: %w", s.path, err)
 	case int64(len(data)) < size:
-		return fmt.Errorf("%w: %s is cut: it has %d of %d bytes", ErrCorrupt, s.path, len(data), size)
+		return fmt.Errorf("%w: %s is truncated: it has %d of %d bytes", ErrCorrupt, s.path, len(data), size)
 	}
 	if n := len(l.segments); n > 1 && l.segments[n-2].lastFrameEnd != before {
-		return fmt.Errorf("%w: %s, offset %d: it was %d long when the next one began, and what is there now cannot be read",
+		return fmt.Errorf("%w: %s, offset %d: unreadable data in a segment that was sealed at %d bytes",
 			ErrCorrupt, l.segments[n-2].path, l.segments[n-2].lastFrameEnd, before)
 	}
 	if err := l.replaySegment(s, data); err != nil {
@@ -45,7 +45,7 @@ func (l *Log) loadSegment(seq uint64, last bool) error {
 }
 
 func (s *segment) unreadable() error {
-	return fmt.Errorf("%w: %s, offset %d: what was written there cannot be read", ErrCorrupt, s.path, s.lastFrameEnd)
+	return fmt.Errorf("%w: %s, offset %d: previously written data is unreadable", ErrCorrupt, s.path, s.lastFrameEnd)
 }
 
 // overwriteTornEnd overwrites what an interrupted write left after the last good frame. Otherwise a complete
@@ -67,7 +67,7 @@ func (l *Log) overwriteTornEnd(s *segment, data []byte) error {
 	if torn == s.lastFrameEnd {
 		return nil
 	}
-	l.cfg.Logger.Info("cut off what was being written when the node ended", "file", s.path, "offset", s.lastFrameEnd, "bytes", torn-s.lastFrameEnd)
+	l.cfg.Logger.Info("truncated a torn write at the end of the node log", "file", s.path, "offset", s.lastFrameEnd, "bytes", torn-s.lastFrameEnd)
 	end := s.lastFrameEnd
 	err := l.writeAndSync(s, make([]byte, torn-end))
 	s.lastFrameEnd = end
@@ -84,7 +84,7 @@ func (l *Log) replaySegment(s *segment, data []byte) error {
 		}
 		at := entryRun{segment: s, offset: s.lastFrameEnd, size: int64(len(f.payload))}
 		if (s.lastFrameEnd == fileHeaderSize) != (f.kind == kindState) {
-			return fmt.Errorf("%w: %s, offset %d: a frame of kind %d cannot stand there", ErrCorrupt, s.path, s.lastFrameEnd, f.kind)
+			return fmt.Errorf("%w: %s, offset %d: unexpected frame of kind %d", ErrCorrupt, s.path, s.lastFrameEnd, f.kind)
 		}
 		if err := l.applyFrame(f, at); err != nil {
 			return fmt.Errorf("%s, offset %d: %w", s.path, s.lastFrameEnd, err)

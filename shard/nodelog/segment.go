@@ -64,7 +64,7 @@ func (l *Log) startSegment() error {
 	s := newSegment(seq, l.path(seq), draft.file)
 	s.fileBytes, s.salt = draft.fileBytes, rand.Uint64()
 	if err := l.writeSegmentStart(s, draft.path, before); err != nil {
-		return errors.Join(fmt.Errorf("make %s: %w", s.path, err), draft.file.Close())
+		return errors.Join(fmt.Errorf("create %s: %w", s.path, err), draft.file.Close())
 	}
 	l.mu.Lock()
 	l.segments, l.currentEnd = append(l.segments, s), s.lastFrameEnd
@@ -100,7 +100,7 @@ func (l *Log) nextSegmentFile() (*segmentFile, error) {
 		length, extend = length/maxUncleanedSegments, (*os.File).Truncate
 	}
 	if err := extend(file, length); err != nil {
-		return nil, errors.Join(fmt.Errorf("make %s: %w", path, err), file.Close())
+		return nil, errors.Join(fmt.Errorf("create %s: %w", path, err), file.Close())
 	}
 	return &segmentFile{path, file, length}, nil
 }
@@ -124,7 +124,8 @@ func (l *Log) retryWithoutDescriptors(do func() error) error {
 			return err
 		}
 		if !warned {
-			l.cfg.Logger.Warn("node log waits for a file descriptor: clients have them all, or the limit of open files is low", "error", err)
+			l.cfg.Logger.Warn("node log is waiting for a file descriptor: clients are using all of them, or the open file limit is too low",
+				"error", err)
 		}
 		_ = notify.Pause(l.ctx, descriptorPause)
 	}

@@ -139,7 +139,7 @@ func (s *ShardLog) GetLog(index uint64, out *raft.Log) error {
 		*out = r.entries[index-first]
 		return nil
 	}
-	return fmt.Errorf("%w: %s, offset %d: entry %d is not there", ErrCorrupt, at.segment.path, at.offset, index)
+	return fmt.Errorf("%w: %s, offset %d: entry %d is missing", ErrCorrupt, at.segment.path, at.offset, index)
 }
 
 func (s *ShardLog) dropDecodedRuns() {
@@ -185,7 +185,7 @@ func (l *Log) readRun(id uint32, index uint64, has func(entryRun) bool) (entryRu
 	}
 	f, _, ok := readFrame(data, at.segment.salt)
 	if !ok || f.shard != id {
-		return entryRun{}, nil, fmt.Errorf("%w: %s, offset %d: what was written there cannot be read", ErrCorrupt, at.segment.path, at.offset)
+		return entryRun{}, nil, fmt.Errorf("%w: %s, offset %d: previously written data is unreadable", ErrCorrupt, at.segment.path, at.offset)
 	}
 	return at, f.payload, nil
 }
@@ -230,7 +230,7 @@ func (s *ShardLog) DeleteRange(low, high uint64) error {
 	case low <= first:
 		r.kind, r.payload = kindDropPrefix, indexPayload(high)
 	default:
-		return fmt.Errorf("%w: the entries from %d to %d are to go from the middle", ErrOutOfOrder, low, high)
+		return fmt.Errorf("%w: cannot delete entries %d to %d from the middle of the log", ErrOutOfOrder, low, high)
 	}
 	err := s.log.submit(r)
 	s.log.wakeCleaner()

@@ -64,10 +64,10 @@ func ShardAdvice(f Facts) string {
 	if missing == 0 || f.Map.GetFeatureLevel() < level.Replicas {
 		return ""
 	}
-	problem := fmt.Sprintf("%d of %d nodes cannot lead data, because there are too few shards", missing, len(nodes))
+	problem := fmt.Sprintf("%d of %d nodes cannot lead a data shard because there are too few shards", missing, len(nodes))
 	switch {
 	case f.Map.GetPolicy().GetAutoShards():
-		return fmt.Sprintf("%s. The cluster adds shards once its nodes have been stable for %s", problem, roundDuration(StableNodesAfter))
+		return fmt.Sprintf("%s. The cluster will add shards once its membership has been stable for %s", problem, roundDuration(StableNodesAfter))
 	case f.Map.GetFeatureLevel() < level.AutoShards:
 		return fmt.Sprintf("%s. Run `kvctl shard add --count %d`", problem, missing)
 	}

@@ -16,7 +16,7 @@ const (
 
 // outageReason is the reason why dead replicas are not replaced while half of the nodes are silent. So many nodes
 // rarely fail at once, unless the network has failed.
-const outageReason = "half of the nodes are unreachable, so the network may have failed. Bring them back first"
+const outageReason = "half of the nodes are unreachable, which suggests a network failure. Bring them back first"
 
 // replaceAfter returns how long a node may be offline before other nodes get its replicas.
 func replaceAfter(m *kvdpb.ClusterMap) time.Duration {

@@ -167,16 +167,16 @@ func TestNodeNotes(t *testing.T) {
 	s.downFor["n1"] = 0
 	expect("n1", "")
 	s.run(4 * time.Minute)
-	expect("n1", "replaced in 6m, on n4")
+	expect("n1", "will be replaced in 6m by n4")
 	s.clusterMap.Policy = &kvdpb.Policy{HealAfterMs: 1 << 63}
-	expect("n1", "not replaced, as the policy says")
+	expect("n1", "not replaced: disabled by policy")
 	s.clusterMap.Policy = &kvdpb.Policy{Paused: true}
-	expect("n1", "not replaced: the plan is paused: `kvctl plan resume`")
+	expect("n1", "not replaced: the plan is paused: run `kvctl plan resume`")
 	s.clusterMap.Policy = nil
 	for s.newReplicas == 0 {
 		s.run(tick)
 	}
-	expect("n1", "being replaced, on n4")
+	expect("n1", "being replaced by n4")
 	s.run(2 * tick)
 	expect("n4", "4s left")
 	s.run(time.Hour)
@@ -187,7 +187,7 @@ func TestNodeNotes(t *testing.T) {
 	s = newSimulation(t, 3, 2, 3)
 	s.downFor["n2"] = 0
 	s.run(time.Minute)
-	expect("n2", "not replaced: no node is left that could take a replica. Add one")
+	expect("n2", "not replaced: no node is available for a new replica. Add one")
 }
 
 // TestHalfSilent: nothing is replaced while half of the nodes are silent.

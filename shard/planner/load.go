@@ -210,7 +210,8 @@ func (c *cluster) rebalance() error {
 	all := slices.Clone(c.shards[1:])
 	for _, s := range all {
 		if s.pendingFounder() == nil && (s.group == nil || s.group.Load == 0) {
-			return fmt.Errorf("the load of shard %d is not known yet. Its leader measures it for a minute: try again then, or `kvctl rebalance --wait`", s.id)
+			return fmt.Errorf("the load of shard %d is not known yet. Its leader needs a minute to measure it: try again then, or run "+
+				"`kvctl rebalance --wait`", s.id)
 		}
 	}
 	c.storeOwners()
@@ -231,7 +232,7 @@ func (c *cluster) rebalance() error {
 	for _, s := range all {
 		if !moved && !c.isLoadSettled(s) {
 			left := loadSettleTime - c.facts.Now.Sub(revision.Time(s.layoutRevision))
-			return fmt.Errorf("slots of shard %d have just moved. Its load is known in %v: try again then", s.id, left.Round(time.Second))
+			return fmt.Errorf("slots of shard %d have just moved. Its load will be known in %v: try again then", s.id, left.Round(time.Second))
 		}
 	}
 	return nil
@@ -256,8 +257,8 @@ func (c *cluster) loadAdvice() (all []*kvdpb.OpenWork) {
 }
 
 const (
-	oneKeyAdvice    = "most of its load is for %s. One shard has to serve that: use several keys or tags, or cache what you read"
-	rebalanceAdvice = "it has far more load than the others. `kvctl rebalance` spreads it, once no client is of the first release"
+	oneKeyAdvice    = "most of its load is on %s, which cannot be split across shards: use several keys or tags, or cache reads"
+	rebalanceAdvice = "it has far more load than the other shards. Run `kvctl rebalance` once no clients use the first release"
 )
 
 // IsAdvice reports whether an entry is advice for operators, not work that the cluster will do. Such entries have
@@ -268,7 +269,7 @@ func IsAdvice(w *kvdpb.OpenWork) bool { return w.Slots > 0 && w.ToShard == 0 }
 func HideKeys(open []*kvdpb.OpenWork) {
 	for _, w := range open {
 		if IsAdvice(w) && w.Why != rebalanceAdvice {
-			w.Why = fmt.Sprintf(oneKeyAdvice, "one key or {tag} (operators see which)")
+			w.Why = fmt.Sprintf(oneKeyAdvice, "one key or {tag} (visible to operators)")
 		}
 	}
 }

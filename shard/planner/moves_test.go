@@ -431,7 +431,7 @@ func TestNoRoomForSlots(t *testing.T) {
 	s.run(time.Hour)
 	_, open := Plan(s.facts())
 	if h.moved > 0 || !slices.ContainsFunc(open, func(w *kvdpb.OpenWork) bool {
-		return w.ToShard == added[0] && strings.Contains(w.Why, "the disk of n2 has no space")
+		return w.ToShard == added[0] && strings.Contains(w.Why, "the disk on n2 has no space")
 	}) {
 		t.Errorf("%d slots have moved, and open is %v", h.moved, open)
 	}
@@ -498,7 +498,7 @@ func TestMoveWithoutRoomGoes(t *testing.T) {
 	g.Moves = []Move{{ID: s.clusterMap.Moves[0].Id, Doing: waiting, Why: "a disk has no room"}}
 	s.run(time.Minute)
 	_, open := Plan(s.facts())
-	if len(s.clusterMap.Moves) > 0 || !slices.ContainsFunc(open, func(w *kvdpb.OpenWork) bool { return strings.Contains(w.Why, "the disk of n2 has no space") }) {
+	if len(s.clusterMap.Moves) > 0 || !slices.ContainsFunc(open, func(w *kvdpb.OpenWork) bool { return strings.Contains(w.Why, "the disk on n2 has no space") }) {
 		t.Errorf("%d moves are left, and open is %v", len(s.clusterMap.Moves), open)
 	}
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // errNeedsUpgrade refuses changes that need numbered replicas, which nodes of the first release do not have.
-var errNeedsUpgrade = errors.New("not all nodes may know how to do this: run `kvctl upgrade finish`")
+var errNeedsUpgrade = errors.New("some nodes may not support this operation: run `kvctl upgrade finish`")
 
 // SetNodeState returns the map after an operator has removed a node (LEAVING), drained it (DRAINED), or undone either
 // (UNSPECIFIED). It returns nil if the map needs no change. The error says why the cluster cannot do without the node,
@@ -99,7 +99,8 @@ func (c *cluster) checkRemovable(n *node) error {
 		if n := c.wantedReplicas - others; n > 1 {
 			missing = strconv.Itoa(n)
 		}
-		return fmt.Errorf("%d replicas need %d nodes, %d %s left. Add %s, or `kvctl policy set --replicas %d`. Once there are more, `--replicas %d` undoes that",
+		return fmt.Errorf("%d replicas need %d nodes, but only %d %s left. Add %s, or run `kvctl policy set --replicas %d` and revert "+
+			"with `--replicas %d` once there are more nodes",
 			c.wantedReplicas, c.wantedReplicas, others, are, missing, others, c.facts.Map.GetPolicy().GetReplicas())
 	}
 	for _, s := range c.shards[1:] {
@@ -131,11 +132,11 @@ func (c *cluster) checkDrainable(n *node) error {
 		switch {
 		case slices.ContainsFunc(voters, func(r *replica) bool { return !c.isUnfitLeader(r.Node) }):
 		case len(voters) > 0:
-			return fmt.Errorf("no other node could lead shard %d. Start one, or `kvctl node keep` another", s.id)
+			return fmt.Errorf("no other node could lead shard %d. Start one, or return one to service with `kvctl node keep`", s.id)
 		case countStayingNodes(c.facts.Map) < defaultReplicas:
-			return fmt.Errorf("it has the only vote of shard %d. Add a node", s.id)
+			return fmt.Errorf("it is the only voter of shard %d. Add a node", s.id)
 		default:
-			return fmt.Errorf("it has the only vote of shard %d. `kvctl policy set --replicas %d` gives others one", s.id, defaultReplicas)
+			return fmt.Errorf("it is the only voter of shard %d. Add voters with `kvctl policy set --replicas %d`", s.id, defaultReplicas)
 		}
 	}
 	return nil
@@ -145,11 +146,11 @@ func (c *cluster) checkDrainable(n *node) error {
 func (n *node) whyNoReplicas() string {
 	switch {
 	case n.desiredState == kvdpb.Wish_STATE_DRAINED:
-		return fmt.Sprintf("%s is drained. Add a node, or `%s`", n.name, shell.Command("kvctl node keep", n.name))
+		return fmt.Sprintf("%s is drained. Add a node, or run `%s`", n.name, shell.Command("kvctl node keep", n.name))
 	case n.offline:
 		return fmt.Sprintf("%s is unreachable. Start it, or add a node", n.name)
 	case !n.hasReported || !n.hasMap:
-		return fmt.Sprintf("%s has just started, and will take replicas soon", n.name)
+		return fmt.Sprintf("%s has just started and will accept replicas soon", n.name)
 	case n.diskFull:
 		return diskFullReason(n.name)
 	}
@@ -172,7 +173,7 @@ func CheckReplaceable(f Facts, name string) error {
 				return fmt.Errorf("shard %d, which had a replica on %s, has no leader: start the other nodes first", s.id, name)
 			}
 			if r.inGroup && r.reported.SilentFor < silentReplicaAfter {
-				return fmt.Errorf("the replica of shard %d on %s still answers: stop the process that has the old data directory", s.id, name)
+				return fmt.Errorf("the replica of shard %d on %s is still responding: stop the process that uses the old data directory", s.id, name)
 			}
 			if r.isVoter() {
 				if err := s.checkMajorityWithout(name); err != nil {
@@ -203,9 +204,9 @@ func (s *shard) checkMajorityWithout(name string) error {
 	if able >= majority(voters) {
 		return nil
 	}
-	why := fmt.Sprintf("shard %d has no majority without the data that was on %s", s.id, name)
+	why := fmt.Sprintf("shard %d has no quorum without the data that was on %s", s.id, name)
 	if len(missing) > 0 {
 		return fmt.Errorf("%s: wait for the other replicas first: %s", why, joinNames(missing))
 	}
-	return fmt.Errorf("%s: bring its old data directory back", why)
+	return fmt.Errorf("%s: restore its old data directory", why)
 }

@@ -49,7 +49,7 @@ func TestRemoveAgain(t *testing.T) {
 func TestRemoveSeveral(t *testing.T) {
 	s := newSimulation(t, 3, 4, 3)
 	_, err := SetNodeState(s.facts(), "n1", kvdpb.Wish_STATE_LEAVING, "n1", "n2")
-	if err == nil || !strings.Contains(err.Error(), "3 replicas need 3 nodes, 1 is left. Add 2, or `kvctl policy set --replicas 1`") {
+	if err == nil || !strings.Contains(err.Error(), "3 replicas need 3 nodes, but only 1 is left. Add 2, or run `kvctl policy set --replicas 1`") {
 		t.Fatal(err)
 	}
 	s.clusterMap.Policy = &kvdpb.Policy{Replicas: 1}
@@ -107,18 +107,18 @@ func TestDrainOnlyVoter(t *testing.T) {
 	grown := newSimulation(t, 1, 2, 1)
 	grown.join("n2")
 	grown.run(time.Hour)
-	drain(grown, "n1", "n1 cannot be drained: it has the only vote of shard 2. Add a node")
+	drain(grown, "n1", "n1 cannot be drained: it is the only voter of shard 2. Add a node")
 	grown.join("n3")
 	grown.run(time.Hour)
 	drain(grown, "n1", "")
 
 	single := newSimulation(t, 3, 3, 1)
-	drain(single, "n1", "n1 cannot be drained: it has the only vote of shard 1. `kvctl policy set --replicas 3` gives others one")
+	drain(single, "n1", "n1 cannot be drained: it is the only voter of shard 1. Add voters with `kvctl policy set --replicas 3`")
 	single.clusterMap.Policy.Replicas = 3
 	single.run(time.Hour)
 	drain(single, "n1", "")
 	drain(single, "n2", "")
-	drain(single, "n3", "n3 cannot be drained: no other node could lead shard 3. Start one, or `kvctl node keep` another")
+	drain(single, "n3", "n3 cannot be drained: no other node could lead shard 3. Start one, or return one to service with `kvctl node keep`")
 }
 
 // TestRemovedNamesAreForgotten: the map keeps a limited number of removed names.

@@ -56,9 +56,9 @@ func copyTimeLeft(open []*kvdpb.OpenWork, node string) string {
 func (c *cluster) describeSilentNode(n *node) string {
 	switch {
 	case n.seenByPeers:
-		return "other nodes hear it, so it is not replaced"
+		return "not replaced: other nodes can still reach it"
 	case !slices.ContainsFunc(c.shards[1:], func(s *shard) bool { return s.involves(n.name) }):
-		return "replaced: start it, or `" + shell.Command("kvctl node remove", n.name) + "`"
+		return "replaced: start it, or run `" + shell.Command("kvctl node remove", n.name) + "`"
 	}
 	var silent time.Duration
 	var targets []string // nodes that get the replicas
@@ -90,7 +90,7 @@ func (c *cluster) describeSilentNode(n *node) string {
 	case obstacle == "" && len(targets) == 0:
 		return ""
 	case after == never:
-		return "not replaced, as the policy says"
+		return "not replaced: disabled by policy"
 	case c.outage:
 		return "not replaced: " + outageReason
 	case c.facts.Map.GetPolicy().GetPaused():
@@ -101,9 +101,9 @@ func (c *cluster) describeSilentNode(n *node) string {
 		targets = []string{fmt.Sprintf("%d nodes", len(targets))}
 	}
 	if silent >= after {
-		return "being replaced, on " + joinNames(targets)
+		return "being replaced by " + joinNames(targets)
 	}
-	return fmt.Sprintf("replaced in %s, on %s", roundDuration(after-silent), joinNames(targets))
+	return fmt.Sprintf("will be replaced in %s by %s", roundDuration(after-silent), joinNames(targets))
 }
 
 // roundDuration rounds a duration for display, as in 40s, 6m or 1h5m.

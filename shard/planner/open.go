@@ -22,7 +22,7 @@ const (
 var Activities = []string{beginning, copying, changing, waiting}
 
 // pausedReason is the reason why no new change starts while the policy says so.
-const pausedReason = "the plan is paused: `kvctl plan resume`"
+const pausedReason = "the plan is paused: run `kvctl plan resume`"
 
 // maxLookahead limits how many future changes of the map AllOpenWork applies.
 const maxLookahead = 100
@@ -72,9 +72,9 @@ func (c *cluster) openMembers(s *shard) (all []*kvdpb.OpenWork) {
 		return []*kvdpb.OpenWork{{Shard: s.id, To: s.pendingFounder().Node, Doing: beginning}}
 	}
 	if s.group == nil {
-		why := fmt.Sprintf("none of its replicas on %s leads and reports yet", joinNames(s.voterNodes))
+		why := fmt.Sprintf("none of its replicas on %s has reported as leader yet", joinNames(s.voterNodes))
 		if silent := c.notReporting(s.voterNodes); len(silent) > 0 && 2*len(silent) >= len(s.voterNodes) {
-			why = fmt.Sprintf("%s are unreachable. If they are lost for good, see `kvctl recover`", joinNames(silent))
+			why = fmt.Sprintf("%s are unreachable. If they are permanently lost, see `kvctl recover`", joinNames(silent))
 		}
 		return []*kvdpb.OpenWork{{Shard: s.id, Doing: waiting, Why: why}}
 	}
@@ -108,7 +108,7 @@ func (c *cluster) openMembers(s *shard) (all []*kvdpb.OpenWork) {
 		case r.reported.SilentFor < silentReplicaAfter:
 			w.Doing, w.Why = copying, ""
 		case !r.offline:
-			w.Doing, w.Why = waiting, "the replica does not answer yet"
+			w.Doing, w.Why = waiting, "the replica is not responding yet"
 		}
 		if r.inGroup {
 			w.Copied = size - min(size, r.reported.BehindBytes)
@@ -157,7 +157,7 @@ func (c *cluster) whyNoNewReplica(s *shard) string {
 	case c.facts.Map.GetPolicy().GetPaused():
 		return pausedReason
 	case c.bestNode(s, nil) != nil:
-		return "other replicas are copied first"
+		return "queued behind other replica changes"
 	}
 	return c.whyNoNode(s)
 }
@@ -169,11 +169,11 @@ func (c *cluster) whyNoNode(s *shard) string {
 			return why
 		}
 	}
-	return "no node is left that could take a replica. Add one"
+	return "no node is available for a new replica. Add one"
 }
 
 func diskFullReason(node string) string {
-	return fmt.Sprintf("the disk of %s is nearly full: give it more space, or `%s`", node, shell.Command("kvctl node remove", node))
+	return fmt.Sprintf("the disk on %s is nearly full: add space, or run `%s`", node, shell.Command("kvctl node remove", node))
 }
 
 // toMembers returns the shard's members in the form of the cluster map.

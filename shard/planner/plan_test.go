@@ -42,11 +42,11 @@ func TestOpenWork(t *testing.T) {
 			t.Errorf("at %s this is open: %q, want %q", s.now.Sub(time.Unix(0, 0)), got, want)
 		}
 	}
-	const later = "waits other replicas are copied first"
+	const later = "waits queued behind other replica changes"
 	s.step()
 	expect("1 n2 changes", "2  "+later)
 	s.applyNextStep(s.groups[1])
-	expect("1 n2 waits the replica does not answer yet", "2  "+later)
+	expect("1 n2 waits the replica is not responding yet", "2  "+later)
 	s.groups[1].Members[1].BehindBytes--
 	expect("1 n2 copies", "2  "+later)
 	s.run(20 * time.Minute)
@@ -63,7 +63,7 @@ func TestFullDisk(t *testing.T) {
 	if len(open) != 2 {
 		t.Fatalf("open are %v", open)
 	}
-	const why = "the disk of n2 is nearly full: give it more space, or `kvctl node remove n2`"
+	const why = "the disk on n2 is nearly full: add space, or run `kvctl node remove n2`"
 	for _, w := range open {
 		if w.Doing != waiting || w.Why != why || w.To != "" {
 			t.Errorf("open is %v", w)
@@ -100,7 +100,8 @@ func TestRemoveNode(t *testing.T) {
 	err := s.setNodeState("n1", kvdpb.Wish_STATE_LEAVING)
 	if err == nil ||
 		err.Error() !=
-			"n1 cannot be removed: 3 replicas need 3 nodes, 2 are left. Add one, or `kvctl policy set --replicas 2`. Once there are more, `--replicas 0` undoes that" {
+			"n1 cannot be removed: 3 replicas need 3 nodes, but only 2 are left. "+
+				"Add one, or run `kvctl policy set --replicas 2` and revert with `--replicas 0` once there are more nodes" {
 		t.Error(err)
 	}
 }
@@ -187,11 +188,11 @@ func TestNobodyLeads(t *testing.T) {
 		i := slices.IndexFunc(open, func(w *kvdpb.OpenWork) bool { return w.Shard == 1 })
 		return open[i].Why
 	}
-	if got, want := why(), "none of its replicas on n1, n2 and n3 leads and reports yet"; got != want {
+	if got, want := why(), "none of its replicas on n1, n2 and n3 has reported as leader yet"; got != want {
 		t.Errorf("all nodes report: %q, want %q", got, want)
 	}
 	s.downFor["n1"], s.downFor["n3"] = time.Minute, time.Minute
-	if got, want := why(), "n1 and n3 are unreachable. If they are lost for good, see `kvctl recover`"; got != want {
+	if got, want := why(), "n1 and n3 are unreachable. If they are permanently lost, see `kvctl recover`"; got != want {
 		t.Errorf("one node reports: %q, want %q", got, want)
 	}
 }

@@ -59,7 +59,7 @@ const (
 
 // String returns the action as logs show it.
 func (a Action) String() string {
-	return [...]string{"nothing", "add", "give a vote to", "take the vote of", "remove", "hand over to"}[a]
+	return [...]string{"nothing", "add", "promote", "demote", "remove", "transfer leadership to"}[a]
 }
 
 // Step is the next change that a group's leader makes.

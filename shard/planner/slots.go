@@ -351,17 +351,17 @@ func (c *cluster) whyBlocked(t transfer) string {
 		case s.group == nil:
 			return fmt.Sprintf("shard %d has no leader yet", s.id)
 		case s == t.to && s.settled() && len(s.stayingMembers()) < c.wantedReplicas:
-			return fmt.Sprintf("shard %d gets its replicas first: %s", s.id, c.whyNoNewReplica(s))
+			return fmt.Sprintf("shard %d is waiting for its replicas: %s", s.id, c.whyNoNewReplica(s))
 		case s == t.to && !s.settled():
-			return fmt.Sprintf("shard %d gets its replicas first", s.id)
+			return fmt.Sprintf("shard %d is waiting for its replicas", s.id)
 		}
 		if spare, ok := SpareVoters(c.facts.Map, *s.group); ok && spare == 0 {
-			return fmt.Sprintf("shard %d would lose its majority if one more node failed. Bring its unreachable nodes back, or wait for new replicas", s.id)
+			return fmt.Sprintf("shard %d would lose quorum if one more node failed. Bring its unreachable nodes back, or wait for new replicas", s.id)
 		}
 	}
 	others := slices.DeleteFunc(slices.Clone(c.slots.moves), func(m *kvdpb.Move) bool { return c.mayPreempt(m, t) })
 	if !c.mayStartMove(t, others) {
-		return "other slots move first"
+		return "queued behind other slot moves"
 	}
 	return c.whyNoSpace(t)
 }
@@ -384,7 +384,7 @@ func (c *cluster) whyNoSpace(t transfer) string {
 	for _, name := range c.nodesOf(t.to.id) {
 		free := c.facts.Nodes[name].FreeBytes
 		if free > 0 && reserved[name]+max(c.estimateBytes(t.from.id, t.slots.Len()), NoFreeBytes) >= free {
-			return fmt.Sprintf("the disk of %s has no space for them: enlarge it, or add a node", name)
+			return fmt.Sprintf("the disk on %s has no space for the slots: add space, or add a node", name)
 		}
 	}
 	return ""
@@ -399,7 +399,7 @@ func (c *cluster) estimateBytes(id uint32, n int) uint64 {
 func (c *cluster) openMoves() (all []*kvdpb.OpenWork) {
 	for _, s := range c.shards {
 		if s.group != nil && c.isDrained(s) {
-			w := &kvdpb.OpenWork{Shard: s.id, Doing: waiting, Why: "it has no slots left, and is removed once clients can no longer retry old requests there"}
+			w := &kvdpb.OpenWork{Shard: s.id, Doing: waiting, Why: "it has no slots left and will be removed once clients can no longer retry old requests on it"}
 			if s.layoutRevision > 0 { // revision at which the last slots left
 				w.SinceMs = uint64(max(c.facts.Now.Sub(revision.Time(s.layoutRevision)), 0).Milliseconds())
 			}
@@ -428,7 +428,7 @@ func (c *cluster) openMoves() (all []*kvdpb.OpenWork) {
 	}
 	for _, t := range c.pendingTransfers() {
 		w := work(t.from.id, t.to.id, t.slots.Len())
-		w.Doing, w.Why = waiting, cmp.Or(c.whyBlocked(t), "other slots move first")
+		w.Doing, w.Why = waiting, cmp.Or(c.whyBlocked(t), "queued behind other slot moves")
 	}
 	return all
 }

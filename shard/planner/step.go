@@ -46,7 +46,7 @@ func NextStep(g Group, want []*kvdpb.Member, voters int) Step {
 		}
 	}
 	if len(wanted) == 0 {
-		return Step{Blocked: "the cluster map wants no replica of this shard"}
+		return Step{Blocked: "the cluster map assigns no replicas to this shard"}
 	}
 	have := make(map[member.ID]bool, len(g.Members))
 	for _, m := range g.Members {
@@ -62,7 +62,7 @@ func NextStep(g Group, want []*kvdpb.Member, voters int) Step {
 	}
 	e := newElectorate(g, wanted)
 	if e.wantedCount == 0 {
-		return Step{Blocked: "the cluster map wants no replica of this shard that votes"}
+		return Step{Blocked: "the cluster map assigns no voters to this shard"}
 	}
 	e.wantedCount = max(e.wantedCount, voters)
 	step := e.next()
@@ -143,7 +143,7 @@ func (e electorate) removeOutgoing() Step {
 	}
 	switch {
 	case out == nil || e.healthyCount-1 < majority(e.voterCount-1):
-		return Step{Blocked: e.whyWeak() + ", so the group still needs the replicas that are to be removed"}
+		return Step{Blocked: e.whyWeak() + ", so the group still needs its outgoing replicas"}
 	case out.ID != e.leader:
 		return Step{Action: Remove, Member: out.ID}
 	}
@@ -156,9 +156,9 @@ func (e electorate) promote() Step {
 	replaces := len(e.outgoing) > 0 && e.voterCount >= e.wantedCount // an outgoing voter is removed right after this
 	switch {
 	case e.voterCount > 1 && e.healthyCount < majority(e.voterCount+1):
-		return Step{Blocked: fmt.Sprintf("%s: with a vote for %s the group would depend on the new replica", e.whyWeak(), next.ID.Node)}
+		return Step{Blocked: fmt.Sprintf("%s: promoting %s would make the quorum depend on the new replica", e.whyWeak(), next.ID.Node)}
 	case e.voterCount%2 == 1 && !replaces && len(e.ready) == 1 && e.wantedCount != e.voterCount+1:
-		why := next.ID.Node + " gets its vote together with the next"
+		why := next.ID.Node + " will be promoted together with the next replica"
 		if len(e.lagging) > 0 {
 			why += ": " + e.lagging[0].whyUnhealthy()
 		}
@@ -181,7 +181,7 @@ func (e electorate) handOver() Step {
 			return Step{Action: TransferLeadership, Member: m.ID}
 		}
 	}
-	return Step{Blocked: e.whyWeak() + ", so no replica that stays can lead"}
+	return Step{Blocked: e.whyWeak() + ", so none of the remaining replicas can lead"}
 }
 
 // whyWeak returns why the group is too weak for a change: the first voter that is not healthy, or too few voters.
@@ -191,7 +191,7 @@ func (e electorate) whyWeak() string {
 			return m.whyUnhealthy()
 		}
 	}
-	return "too few replicas vote"
+	return "there are too few voters"
 }
 
 // whyUnhealthy returns the reason why a replica is not healthy. The text has no changing parts such as a duration, see

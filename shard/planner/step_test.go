@@ -54,7 +54,7 @@ func TestGrowGroup(t *testing.T) {
 	w.expectStep(AddLearner, "n2")
 	w.expectStep(AddLearner, "n3")
 	w.setCaughtUp("n2")
-	w.expectBlocked("n2 gets its vote together with the next: n3 is still receiving data")
+	w.expectBlocked("n2 will be promoted together with the next replica: n3 is still receiving data")
 	w.setCaughtUp("n3")
 	w.expectStep(Promote, "n2")
 	w.expectStep(Promote, "n3")
@@ -91,7 +91,7 @@ func TestUnknownReplicasAreRemoved(t *testing.T) {
 	w.expectStep(Remove, "n4/9")
 	w.expectDone()
 	w.setWanted()
-	w.expectBlocked("the cluster map wants no replica of this shard")
+	w.expectBlocked("the cluster map assigns no replicas to this shard")
 }
 
 // TestWaitsForTheDead: a living replica does not move while another voter is dead, because the group would depend on n1
@@ -101,7 +101,7 @@ func TestWaitsForTheDead(t *testing.T) {
 	w.setWanted("n1", "n2", "-n3", "n4")
 	w.expectStep(AddLearner, "n4")
 	w.setCaughtUp("n4")
-	w.expectBlocked("n2 is unreachable: with a vote for n4 the group would depend on the new replica")
+	w.expectBlocked("n2 is unreachable: promoting n4 would make the quorum depend on the new replica")
 }
 
 // TestNoSuccessorYet: a living voter stays until the map has a successor for it. Without the voter, the next failure

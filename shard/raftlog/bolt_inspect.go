@@ -57,7 +57,7 @@ func inspectBolt(files vfs.FS, path string) (found storedLog, err error) {
 	defer func() { _ = db.Close() }() // it was only read
 	err = db.View(func(tx *bbolt.Tx) error {
 		if size, err := file.Stat(); err != nil || size.Size() < tx.Size() {
-			return fmt.Errorf("%w: %s is cut: it should have at least %d bytes", ErrCorrupt, path, tx.Size())
+			return fmt.Errorf("%w: %s is truncated: expected at least %d bytes", ErrCorrupt, path, tx.Size())
 		}
 		found, err = checkRecords(tx, path)
 		return err
@@ -81,7 +81,7 @@ func checkSize(f *os.File, path string) error {
 func checkRecords(tx *bbolt.Tx, path string) (storedLog, error) {
 	logs, conf := tx.Bucket(boltLogs), tx.Bucket(boltConf)
 	if logs == nil || conf == nil {
-		return storedLog{}, fmt.Errorf("%w: %s is no Raft log", ErrCorrupt, path)
+		return storedLog{}, fmt.Errorf("%w: %s is not a Raft log", ErrCorrupt, path)
 	}
 	var found storedLog
 	err := logs.ForEach(func(k, v []byte) error {

@@ -51,10 +51,10 @@ func (l *Log) BecomeOnlyMember(id string, term uint64) error {
 	// In this order: after a crash between the two writes, the next start appends a second entry with the same
 	// configuration.
 	if err := l.StoreLog(entry); err != nil {
-		return fmt.Errorf("store the configuration of one: %w", err)
+		return fmt.Errorf("store the single-voter configuration: %w", err)
 	}
 	if err := l.SetUint64([]byte(keyCurrentTerm), term); err != nil {
-		return fmt.Errorf("store its term: %w", err)
+		return fmt.Errorf("store the configuration's term: %w", err)
 	}
 	return nil
 }

@@ -54,7 +54,7 @@ func (l *Log) RecordCommitted(index uint64) {
 func (l *Log) checkCommitted(snapshot uint64) error {
 	_, last := l.indexRange()
 	if known := l.committed.Load(); known > max(last, snapshot) {
-		return fmt.Errorf("%w: %s ends with entry %d of shard %d, and those up to %d were committed", ErrLost, l.path, max(last, snapshot), l.shard, known)
+		return fmt.Errorf("%w: %s ends at entry %d of shard %d, but entries up to %d were committed", ErrLost, l.path, max(last, snapshot), l.shard, known)
 	}
 	return nil
 }
@@ -114,8 +114,8 @@ func (l *Log) CheckConflict(a *raft.AppendEntriesRequest, prevAt int64, commit u
 		err = l.checkEntry(e.Index, e.Term, appendedAt(e), commit)
 	}
 	if errors.Is(err, ErrReplaced) {
-		err = fmt.Errorf("%w. Most likely a node of this cluster runs on an old copy of its data directory. "+
-			"This node stops and keeps what it has. Keep its directory, and see TROUBLESHOOTING, \"Old copies of a disk\"", err)
+		err = fmt.Errorf("%w. A node in this cluster is most likely running on an old copy of its data directory. This node is "+
+			"stopping to preserve its data. Keep its directory, and see docs/operations/troubleshooting.md#disk-rollbacks", err)
 		l.fail(err)
 	}
 	return err
@@ -134,7 +134,7 @@ func (l *Log) checkEntry(index, term uint64, at int64, commit uint64) error {
 		return err
 	case own.Term != term && index > commit: // never committed, so Raft may replace it
 	case own.Term != term, at != 0 && appendedAt(&own) != 0 && appendedAt(&own) != at:
-		return fmt.Errorf("%w: the leader of shard %d has another entry %d than this node, which knows its log up to %d to be committed",
+		return fmt.Errorf("%w: the leader of shard %d has a conflicting entry %d, but this node's log is committed up to %d",
 			ErrReplaced, l.shard, index, commit)
 	}
 	return nil

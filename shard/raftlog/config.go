@@ -51,7 +51,7 @@ func (c *Config) Validate() error {
 		return errors.New("log: no data directory")
 	}
 	if c.Kind != "" && !slices.Contains(Kinds, c.Kind) {
-		return fmt.Errorf("log: there is no kind %q", c.Kind)
+		return fmt.Errorf("log: unknown kind %q", c.Kind)
 	}
 	if c.CacheBytes < 0 || c.StallAfter < 0 || c.SegmentBytes < 0 {
 		return errors.New("log: negative size or stall time")

@@ -15,7 +15,7 @@ var (
 
 	// ErrLost is returned by ResetIfBehind when the log lacks entries or a term that it must have
 	// had, because the store has applied them. Going on could lose acknowledged writes.
-	ErrLost = errors.New("log has lost what it held")
+	ErrLost = errors.New("log has lost data")
 
 	// ErrReplaced means that a leader has other entries than those committed here.
 	ErrReplaced = errors.New("acknowledged writes would be lost")
@@ -30,11 +30,11 @@ var (
 	ErrClosed = errors.New("log is closed")
 
 	// ErrOutOfOrder means that the log has failed because an append does not continue it.
-	ErrOutOfOrder = errors.New("append does not continue the log")
+	ErrOutOfOrder = errors.New("append is not contiguous with the log")
 
 	// ErrTermLowered means that the log has failed because Raft tried to store a lower term than
 	// the current one. The node could vote in that term a second time, for another candidate.
-	ErrTermLowered = errors.New("term would go back")
+	ErrTermLowered = errors.New("term would decrease")
 
 	// errPlaceholder refuses to store a placeholder; see Log.GetLog.
 	errPlaceholder = errors.New("record at the snapshot's index is a placeholder")
@@ -47,5 +47,5 @@ type KindError struct {
 }
 
 func (e *KindError) Error() string {
-	return fmt.Sprintf("data directory %s holds logs of kind %q, not %q: leave --log-store out, or migrate them with kvd migrate-log", e.Dir, e.Have, e.Want)
+	return fmt.Sprintf("data directory %s holds logs of kind %q, not %q: omit --log-store, or convert them with kvd migrate-log", e.Dir, e.Have, e.Want)
 }

@@ -53,7 +53,7 @@ func KindOf(files vfs.FS, dir string) (Kind, error) {
 	}
 	var kind Kind
 	if _, err := fmt.Sscanf(string(data), kindFormat, &kind); err != nil || !strings.HasSuffix(string(data), "\n") {
-		return "", fmt.Errorf("read %s: %w: it should say %q", path, ErrCorrupt, fmt.Sprintf(kindFormat, Bolt))
+		return "", fmt.Errorf("read %s: %w: expected %q", path, ErrCorrupt, fmt.Sprintf(kindFormat, Bolt))
 	}
 	return kind, nil
 }

@@ -162,7 +162,7 @@ func (l *Log) readDisk(index uint64, out *raft.Log) error {
 	}
 	err := recoverPanic(func() error { return l.disk.GetLog(index, out) })
 	if err == nil && out.Index != index {
-		err = fmt.Errorf("record %d says that it is %d", index, out.Index)
+		err = fmt.Errorf("record %d contains index %d", index, out.Index)
 	}
 	if err == nil || errors.Is(err, raft.ErrLogNotFound) {
 		return err

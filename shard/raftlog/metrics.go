@@ -39,11 +39,11 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		}, shard),
 		reads: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_log_reads_total",
-			Help: "Entries read from the Raft log, by where they were found: cache or disk.",
+			Help: "Entries read from the Raft log, by source: cache or disk.",
 		}, []string{"shard", "from"}),
 		failed: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_log_failed",
-			Help: "1 once a write to the Raft log has failed and the log takes no more.",
+			Help: "1 once a write to the Raft log has failed and the log rejects further writes.",
 		}, shard),
 	}
 	m.node = nodelog.NewMetrics(reg)

@@ -21,7 +21,7 @@ import (
 // returns. It may be called for snapshots taken here. If a deletion fails, the log has failed.
 func (l *Log) SetSnapshot(index, term uint64) {
 	if err := l.setSnapshot(index, term); err != nil {
-		l.logger.Error("cannot note snapshot in raft log", "index", index, "error", err)
+		l.logger.Error("failed to record the snapshot in the raft log", "index", index, "error", err)
 	}
 }
 
@@ -104,11 +104,11 @@ func (l *Log) ResetIfBehind(index, term uint64) error {
 	current := l.stable.term
 	l.stable.mu.Unlock()
 	if current < term {
-		return fmt.Errorf("%w: %s knows term %d, the store has applied an entry of term %d", ErrLost, l.path, current, term)
+		return fmt.Errorf("%w: %s is at term %d, but the store has applied an entry from term %d", ErrLost, l.path, current, term)
 	}
 	first, last := l.indexRange()
 	if first > index+1 {
-		return fmt.Errorf("%w: %s begins at entry %d, the store has applied only %d", ErrLost, l.path, first, index)
+		return fmt.Errorf("%w: %s begins at entry %d, but the store has applied only %d", ErrLost, l.path, first, index)
 	}
 	var entry raft.Log
 	err := l.readStored(index, &entry)
@@ -117,7 +117,7 @@ func (l *Log) ResetIfBehind(index, term uint64) error {
 	}
 	behind := first > 0 && last < index
 	if behind || (err == nil && entry.Term != term) {
-		l.logger.Info("log is behind the store, which has installed a snapshot: deleting its entries",
+		l.logger.Info("log is behind the installed snapshot; deleting its entries",
 			"first", first, "last", last, "applied", index)
 		if err := l.DeleteRange(first, last); err != nil {
 			return err

@@ -33,7 +33,7 @@ const (
 )
 
 // errRecovering means that slots cannot move until a recovery has found out which shard owns them.
-var errRecovering = errors.New("the shard has lost its majority, and its recovery is not finished")
+var errRecovering = errors.New("the shard has lost quorum and is still recovering")
 
 // exportedSlots has the records of slots that this shard has given up. They stay the same until the layout changes.
 type exportedSlots struct {

@@ -41,7 +41,7 @@ func (r *Replica) finishRecovery(ctx context.Context, term uint64) {
 	retry := backoff.Policy{Min: recoveryPause, Max: movePauseMax}
 	for pause := retry.Min; !r.Recovered() && ctx.Err() == nil; {
 		if err := r.prepareToServe(ctx); err != nil && ctx.Err() == nil {
-			r.logger.Info("the shard does not serve clients yet", "reason", err)
+			r.logger.Info("the shard is not serving clients yet", "error", err)
 			pause = retry.Next(pause)
 		}
 		if !r.Recovered() {

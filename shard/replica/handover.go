@@ -44,12 +44,12 @@ var (
 )
 
 // errSlotTooSlow ends the attempt to hand over a single slot.
-var errSlotTooSlow = fmt.Errorf("its leases and locks are too many to copy within %v, so it stays where it is. It moves once there are fewer: "+
-	"let clients share leases, or end some", singleSlotTimeout)
+var errSlotTooSlow = fmt.Errorf("it has too many leases and locks to copy within %v. It will move once there are fewer: have "+
+	"clients share leases, or revoke some", singleSlotTimeout)
 
 // errSlowLog delays a hand-over while writes to the log are slow. Otherwise it would take too long, and fail for a reason
 // that has nothing to do with the slots.
-var errSlowLog = fmt.Errorf("the slots wait until a log entry of the shard takes less than %v, because nobody can use them during their hand-over",
+var errSlowLog = fmt.Errorf("waiting for the shard's commit latency to drop below %v, because slots are unavailable during a transfer",
 	handOverMaxEntryTime)
 
 // takeOverSlots makes this shard the owner of the next batch of slots. Nobody owns them in the meantime. So after a failure
@@ -81,7 +81,7 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 		}
 		v.report("takes over", why)
 	}
-	limit, slow := unownedSlotsTimeout, fmt.Errorf("their leases, locks and last changes are not copied within %v", unownedSlotsTimeout)
+	limit, slow := unownedSlotsTimeout, fmt.Errorf("their leases, locks and latest changes were not copied within %v", unownedSlotsTimeout)
 	if slots.Len() == 1 {
 		limit, slow = singleSlotTimeout, errSlotTooSlow
 	}
@@ -119,17 +119,17 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 	case !releasedAt.IsZero() && slots.Len() == 1:
 		return v.recordFailedSlot(first, err)
 	case !releasedAt.IsZero():
-		v.handOverErr = fmt.Errorf("hand over %d slots at once: %w", slots.Len(), err)
+		v.handOverErr = fmt.Errorf("transfer a batch of %d slots: %w", slots.Len(), err)
 		v.retryPause = handOverBackoff.Next(v.retryPause)
 		v.batchSize, v.retryAt = slots.Len()/2, time.Now().Add(v.retryPause)
 		return v.handOverErr
 	case errors.Is(err, latch.ErrDied):
-		v.handOverErr = errors.New("transactions are in the way")
+		v.handOverErr = errors.New("blocked by transactions")
 		return v.handOverErr
 	default:
 		return err
 	}
-	v.replica.logger.Info("slots have come", "slots", slots.Len(), "from", v.move.From)
+	v.replica.logger.Info("took ownership of slots", "slots", slots.Len(), "from", v.move.From)
 	v.replica.cfg.Host.ReportSoon()
 	return nil
 }
@@ -193,7 +193,7 @@ func (v *mover) recordFailedSlot(at uint16, err error) error {
 		v.failedSlots = make(map[uint16]failedSlot)
 	}
 	v.failedSlots[at] = failedSlot{why: err, pause: pause, retryAt: time.Now().Add(pause)}
-	v.handOverErr, v.retryPause, v.batchSize = fmt.Errorf("hand over slot %d alone: %w", at, err), 0, 1
+	v.handOverErr, v.retryPause, v.batchSize = fmt.Errorf("transfer slot %d: %w", at, err), 0, 1
 	v.retryAt = time.Now().Add(handOverBackoff.Min)
 	return cmp.Or(v.stuckSlotsError(), v.handOverErr)
 }

@@ -110,16 +110,16 @@ func (r *Replica) expireHistoryHolds(ctx context.Context, term uint64) {
 		all := r.fsm.HistoryHolds()
 		for _, id := range timers.tick(all) {
 			if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Term: term}); err == nil {
-				r.logger.Info("history is held no longer, as nobody has renewed that", "hold", id)
+				r.logger.Info("released a history hold because it was not renewed", "hold", id)
 			}
 		}
 		if id, bytes, tooLarge := r.oversizedHold(all); tooLarge {
 			if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Term: term}); err == nil {
-				why := "a backup keeps too much of it: see --history-limit"
+				why := "a backup is retaining too much history: see --history-limit"
 				if id == moveSourceHold || id == moveTargetHold {
-					why = "slots that move keep too much of it"
+					why = "a slot move is retaining too much history"
 				}
-				r.logger.Warn("history is held no longer, as "+why, "hold", id, "bytes", bytes)
+				r.logger.Warn("released a history hold because "+why, "hold", id, "bytes", bytes)
 			}
 		}
 		var tick <-chan time.Time
@@ -171,6 +171,6 @@ func (r *Replica) DropHistoryHolds(ctx context.Context) {
 		if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id}); err != nil {
 			return // another node leads, or the next step tries again
 		}
-		r.logger.Warn("history is held no longer, as disks are nearly full", "hold", id)
+		r.logger.Warn("released a history hold because disks are nearly full", "hold", id)
 	}
 }

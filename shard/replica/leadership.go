@@ -46,7 +46,7 @@ func (r *Replica) beginLeadership(ctx context.Context, t *consensus.Leadership, 
 	r.readIndex.setProved(proved)
 	if r.store.State().Slots == nil {
 		if err := r.initSlots(ctx, t); err != nil {
-			return fmt.Errorf("initialise slots: %w", err)
+			return fmt.Errorf("initialize slots: %w", err)
 		}
 	}
 	state := r.store.State()
@@ -98,7 +98,7 @@ func (r *Replica) initSlots(ctx context.Context, l *consensus.Leadership) error 
 	case result.Void != fsm.NotVoid:
 		return fmt.Errorf("entry is void: %s", result.Void)
 	case result.GroupOutcomes[0][0].Code != fsm.OK:
-		return fmt.Errorf("command is refused: %s", result.GroupOutcomes[0][0].Code)
+		return fmt.Errorf("command was rejected: %s", result.GroupOutcomes[0][0].Code)
 	}
 	return nil
 }

@@ -14,7 +14,7 @@ import (
 )
 
 // errLeftovers means that all remaining slots of a move have leftovers that cannot be overwritten.
-var errLeftovers = errors.New("the shard still has old data of the slots, which is deleted once no history needs it")
+var errLeftovers = errors.New("the shard still has old data for the slots, which will be deleted once it falls out of history")
 
 // beginFullCopy starts a copy of all keys in some slots. leftovers has the records of earlier moves with any of them. Slots
 // whose leftovers cannot be overwritten follow after their purge.

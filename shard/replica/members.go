@@ -32,7 +32,7 @@ const (
 )
 
 // membersChangedMessage is logged after each change of a group's configuration.
-const membersChangedMessage = "replicas of the shard have changed"
+const membersChangedMessage = "shard membership changed"
 
 // reconcileMembers changes the shard's Raft group to the members in the cluster map, one change at a time, while this
 // replica leads.
@@ -43,7 +43,7 @@ func (r *Replica) reconcileMembers(ctx context.Context, _ uint64) {
 			switch {
 			case err != nil:
 				if ctx.Err() == nil {
-					r.logger.Info("replicas are not changed yet", "reason", err)
+					r.logger.Info("cannot change shard membership yet", "error", err)
 				}
 				return err
 			case step.Action == planner.NoAction && step.Blocked != "":
@@ -87,7 +87,7 @@ func (r *Replica) changeMember(ctx context.Context, known *meta.Map) (step plann
 	}
 	step = planner.NextStep(group, reply.Members, int(reply.Voters))
 	if step.Action == planner.Promote && !allHeardRecently(group) {
-		return planner.Step{Blocked: "a member has been silent for a moment"}, nil
+		return planner.Step{Blocked: "a member was briefly unreachable"}, nil
 	}
 	if step.Action == planner.NoAction {
 		return step, nil

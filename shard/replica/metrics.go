@@ -57,24 +57,24 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		fsm:   fsm.NewMetrics(reg),
 		txns:  twophase.NewMetrics(reg),
 
-		leaderChanges:   counter("kvd_shard_leaderships_total", "Times that this node started to lead the shard."),
-		voidEntries:     counter("kvd_shard_reproposed_entries_total", "Entries that were void when they were applied, and were proposed again."),
-		entryCommands:   histogram("kvd_shard_entry_commands", "Commands in a log entry.", prometheus.ExponentialBuckets(1, 2, 12)),
+		leaderChanges:   counter("kvd_shard_leaderships_total", "Times this node became the shard's leader."),
+		voidEntries:     counter("kvd_shard_reproposed_entries_total", "Log entries that were void when applied and were proposed again."),
+		entryCommands:   histogram("kvd_shard_entry_commands", "Commands per log entry.", prometheus.ExponentialBuckets(1, 2, 12)),
 		entryBytes:      histogram("kvd_shard_entry_bytes", "Size of a log entry.", prometheus.ExponentialBuckets(128, 4, 8)),
 		proposalSeconds: histogram("kvd_shard_proposal_seconds", "Time from proposing an entry to its result.", seconds),
-		readSeconds:     histogram("kvd_shard_read_round_seconds", "Time to prove leadership for the linearizable reads of a round.", seconds),
+		readSeconds:     histogram("kvd_shard_read_round_seconds", "Time to confirm leadership for a round of linearizable reads.", seconds),
 		readFailures:    counter("kvd_shard_read_round_failures_total", "Rounds of linearizable reads that failed."),
 	}
 	m.waits = prometheus.NewHistogramVec(prometheus.HistogramOpts{
 		Name: "kvd_txn_wait_seconds", Buckets: seconds,
-		Help: "Time of the reads and writes that had to wait, by reason: " +
-			"turn (a transaction or client latch came first on the same keys), intent (a transaction on these keys was prepared).",
+		Help: "Time that blocked reads and writes spent waiting, by reason: turn (queued behind a transaction or client latch on the " +
+			"same keys) or intent (blocked by a prepared transaction).",
 	}, []string{"shard", "for"})
 	m.moveBytes = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_move_bytes_total", Help: "Bytes of keys and values that were copied with slots from other shards to shards that this node leads.",
+		Name: "kvd_move_bytes_total", Help: "Bytes of keys and values copied by slot moves into shards that this node leads.",
 	})
 	m.moveWait = prometheus.NewHistogram(prometheus.HistogramOpts{
-		Name: "kvd_move_wait_seconds", Buckets: seconds, Help: "Time without an owner for slots that moved to shards of this node.",
+		Name: "kvd_move_wait_seconds", Buckets: seconds, Help: "Time that slots were unavailable while moving to shards on this node.",
 	})
 	reg.MustRegister(m.moveBytes, m.moveWait, m.waits, m.leaderChanges,
 		m.voidEntries, m.entryCommands, m.entryBytes, m.proposalSeconds, m.readSeconds, m.readFailures)

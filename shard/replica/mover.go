@@ -47,7 +47,7 @@ const (
 const StepCopied TxnStep = "copied"
 
 // errHistoryGone means that the copy has to start again.
-var errHistoryGone = errors.New("the old owner no longer has the necessary history, so the copy starts again")
+var errHistoryGone = errors.New("the source shard no longer has the required history; restarting the copy")
 
 // errPaused means that an operator has paused all moves.
 var errPaused = errors.New("changes are paused: see `kvctl plan resume`")
@@ -139,7 +139,7 @@ func (v *mover) moveSlots(ctx context.Context, left *slot.Set) error {
 		m, _ := v.replica.cfg.ClusterMap.Get()
 		switch now := findMove(m.ClusterMap, v.replica.id); {
 		case now == nil || now.Id != v.move.Id || m.IsLeaving(v.replica.id):
-			return errors.New("the cluster map has given up the move")
+			return errors.New("the move was canceled in the cluster map")
 		case m.Policy.GetPaused():
 			return v.keepHistory(ctx, errPaused)
 		}
@@ -212,7 +212,7 @@ func (v *mover) openCopy(ctx context.Context, left *slot.Set) error {
 	for _, f := range all {
 		switch {
 		case f.Move > v.move.Id:
-			return errors.New("this node has an old cluster map")
+			return errors.New("this node has a stale cluster map")
 		case f.Move != 0: // the copy belongs to an earlier move that was given up
 			if err := v.replica.cancelCopy(ctx, f); err != nil {
 				return err

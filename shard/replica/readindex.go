@@ -75,7 +75,7 @@ func (ri *readIndex) linearize(ctx context.Context) error {
 		CallOf(ctx).follower.Store(&n.follower)
 		return n.err
 	case <-ctx.Done():
-		return fmt.Errorf("prove leadership: %w", context.Cause(ctx))
+		return fmt.Errorf("confirm leadership: %w", context.Cause(ctx))
 	case <-ri.replica.stopWaiting:
 		return ri.replica.NotLeader()
 	}

@@ -36,7 +36,7 @@ const (
 )
 
 // errSlotsMoved means that slots have moved between the two rounds of requests.
-var errSlotsMoved = errors.New("slots move")
+var errSlotsMoved = errors.New("slots are moving")
 
 // slotHolding is a shard's answer about its slots.
 type slotHolding struct {
@@ -103,7 +103,7 @@ func (r *Replica) askHoldings(ctx context.Context, m *meta.Map) ([]slotHolding, 
 		requests.Go(func() error {
 			all[i], errs[i] = r.askHolding(ctx, s.Id)
 			if errs[i] == nil && all[i].generation != m.Generation {
-				errs[i] = fmt.Errorf("shard %d uses another cluster map", s.Id)
+				errs[i] = fmt.Errorf("shard %d uses a different cluster map", s.Id)
 			}
 			return errs[i]
 		})
@@ -215,9 +215,9 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 		return err
 	}
 	if out.Code != fsm.OK {
-		return fmt.Errorf("take the slots that are the shard's own: %s", out.Code)
+		return fmt.Errorf("reclaim the shard's slots: %s", out.Code)
 	}
-	r.logger.Warn("the slots of the shard have changed in a recovery", "slots", own.Len())
+	r.logger.Warn("a recovery changed the shard's slots", "slots", own.Len())
 	r.cfg.Host.ReportSoon()
 	return nil
 }
@@ -231,7 +231,7 @@ func (r *Replica) regainSlots(ctx context.Context) {
 			return nil
 		}
 		if err := r.regainOnce(ctx); err != nil {
-			r.logger.Debug("the shard does not know yet which slots others have lost", "reason", err)
+			r.logger.Debug("cannot determine yet which slots other shards have lost", "error", err)
 			return err
 		}
 		done = m.Generation
@@ -265,7 +265,7 @@ func (r *Replica) mayPurge(ctx context.Context, confirmed *slot.Set) bool {
 	}
 	all, err := r.consistentHoldings(ctx)
 	if err != nil {
-		r.logger.Debug("slots that have left are kept", "reason", err)
+		r.logger.Debug("keeping the data of moved slots", "error", err)
 		return false
 	}
 	for _, h := range all {

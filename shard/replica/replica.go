@@ -159,7 +159,7 @@ func Dir(dir string, shard uint32) string {
 func (r *Replica) openFiles(ctx context.Context) (err error) {
 	path := StorePath(r.cfg.Dir, r.id)
 	if err := r.cfg.FS.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-		return fmt.Errorf("make directory of shard %d: %w", r.id, err)
+		return fmt.Errorf("create directory for shard %d: %w", r.id, err)
 	}
 	room := r.cfg.Host.CheckpointSpace
 	if r.id == meta.ShardID {
@@ -189,13 +189,13 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 		return errors.Join(missingDataError(path, first), r.log.Close(), r.store.Close())
 	}
 	if err := r.log.ResetIfBehind(meta.Index, meta.Term); err != nil {
-		return errors.Join(fmt.Errorf("fit log of shard %d to its store: %w", r.id, err), r.log.Close(), r.store.Close())
+		return errors.Join(fmt.Errorf("reconcile log of shard %d with its store: %w", r.id, err), r.log.Close(), r.store.Close())
 	}
 	if room, known := r.cfg.Host.CheckpointSpace(); known && room < 0 && meta.Index > 0 {
 		// Another program has filled the disk, or an earlier release of kvd. The node needs space to go on, and
 		// followers can get a snapshot.
 		if err := r.log.DeleteRange(1, meta.Index); err != nil {
-			return errors.Join(fmt.Errorf("cut log of shard %d: %w", r.id, err), r.log.Close(), r.store.Close())
+			return errors.Join(fmt.Errorf("truncate log of shard %d: %w", r.id, err), r.log.Close(), r.store.Close())
 		}
 	}
 	if replay, _ := r.log.BytesAfter(r.store.HintedIndex()); replay*readAheadDivisor >= meta.Size {
@@ -232,8 +232,8 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 
 // missingDataError is the error for a shard without its data file whose log no longer has the first entries.
 func missingDataError(path string, first uint64) error {
-	return fmt.Errorf("data file %s is missing or new, and the log goes back to entry %d only: "+
-		"put back the file that this node wrote last", path, first)
+	return fmt.Errorf("data file %s is missing or new, but the log only goes back to entry %d: restore this node's most recent data file",
+		path, first)
 }
 
 // TrimLogSoon makes the replica check at once whether it can cut its log.
@@ -266,9 +266,9 @@ func (r *Replica) CheckSnapshotSpace(bytes int64) error {
 	if r.store.HasSpace(bytes) {
 		return nil
 	}
-	reason := fmt.Sprintf("the disk of node %s cannot hold %d MiB of shard %d", r.cfg.Node, bytes>>20, r.id)
+	reason := fmt.Sprintf("the disk on node %s has no space for %d MiB of shard %d", r.cfg.Node, bytes>>20, r.id)
 	r.refusedSnapshot.Store(&snapshotRefusal{reason, time.Now()})
-	return fmt.Errorf("%w: it cannot hold a snapshot of %d MiB beside the data file: delete keys, or give it more space", ErrNoRoom, bytes>>20)
+	return fmt.Errorf("%w: a %d MiB snapshot does not fit alongside the data file: delete keys, or add disk space", ErrNoRoom, bytes>>20)
 }
 
 // RefusedSnapshot returns why the disk could not hold a snapshot of the shard a short time ago, or "".
@@ -296,7 +296,7 @@ func (r *Replica) upgradeStore(ctx context.Context) {
 		}
 		format = dataFormat(m)
 		if err := r.store.UpgradeFormat(ctx, format); err != nil && ctx.Err() == nil {
-			r.logger.Warn("the data file keeps its old format for now", "error", err)
+			r.logger.Warn("could not upgrade the data file's format yet", "error", err)
 		}
 	}
 }
@@ -413,7 +413,7 @@ func (r *Replica) retire(why error) {
 func (r *Replica) Fail(why error) {
 	r.retire(why)
 	if err := r.group.Close(); err != nil {
-		r.logger.Error("raft was left running", "error", err)
+		r.logger.Error("failed to stop raft", "error", err)
 	}
 }
 
@@ -429,7 +429,7 @@ func (r *Replica) Close(ctx context.Context, checkpoint bool) error {
 		select {
 		case <-r.drained: // Raft is still running, so it answers the entries in flight
 		case <-time.After(drainTimeout):
-			r.logger.Warn("entries in flight were left unanswered")
+			r.logger.Warn("stopped with proposals still in flight")
 		}
 		close(r.stopWaiting)
 	})
@@ -447,7 +447,7 @@ func (r *Replica) Close(ctx context.Context, checkpoint bool) error {
 	if checkpoint {
 		err = r.store.Checkpoint(ctx)
 		if errors.Is(err, store.ErrNoSpace) {
-			r.logger.Warn("the next start replays the log", "reason", err)
+			r.logger.Warn("the log will be replayed at the next start", "error", err)
 			err = nil
 		}
 		if err != nil {

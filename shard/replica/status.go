@@ -47,7 +47,7 @@ func (r *Replica) Status() Status {
 // CheckReady returns why the replica cannot serve, or nil if it can.
 func (r *Replica) CheckReady() error {
 	if r.log.Stalled() {
-		return fmt.Errorf("shard %d: the disk of this node does not answer", r.id)
+		return fmt.Errorf("shard %d: this node's disk is stalled", r.id)
 	}
 	if err := r.store.MissingFileErr(); err != nil {
 		return fmt.Errorf("shard %d: %w", r.id, err)
@@ -58,12 +58,12 @@ func (r *Replica) CheckReady() error {
 		return fmt.Errorf("shard %d has no leader", r.id)
 	case r.cfg.Node:
 		if !r.IsLeader() {
-			return fmt.Errorf("shard %d: its leader here is not ready yet", r.id)
+			return fmt.Errorf("shard %d: the local leader is not ready yet", r.id)
 		}
 	default:
 		age, ok := r.staleness.age()
 		if !ok || age > readyStaleness {
-			return fmt.Errorf("shard %d: the replica here has not caught up with its leader %s", r.id, leader)
+			return fmt.Errorf("shard %d: the local replica has not caught up with its leader %s", r.id, leader)
 		}
 	}
 	return nil

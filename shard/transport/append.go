@@ -90,7 +90,7 @@ func (e *appendEncoder) MarshalToSizedBufferVT(dst []byte) (int, error) {
 		b = protowire.AppendFixed64(b, uint64(e.prevAppendedAt))
 	}
 	if len(b) != e.size {
-		return 0, fmt.Errorf("append of %d bytes was to be %d", len(b), e.size)
+		return 0, fmt.Errorf("append is %d bytes, expected %d", len(b), e.size)
 	}
 	return len(b), nil
 }

@@ -41,12 +41,12 @@ func (t *Transport) Ask(ctx context.Context, node string, req []byte) (answer []
 }
 
 // errAnswered closes a connection of Ask.
-var errAnswered = errors.New("the request is answered")
+var errAnswered = errors.New("the request is complete")
 
 // handleAsked handles a request on a connection of classJoin.
 func (t *Transport) handleAsked(c *conn, h header, body []byte) {
 	if h.kind != kindCall {
-		c.fail(fmt.Errorf("%w: request of kind %d from a node that is no peer", ErrCorruptFrame, h.kind))
+		c.fail(fmt.Errorf("%w: request of kind %d from a node that is not a peer", ErrCorruptFrame, h.kind))
 		return
 	}
 	var m peerpb.CallRequest

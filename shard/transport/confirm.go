@@ -141,7 +141,7 @@ func (r *readRound) heartbeatDone(id string, b heartbeatResult) {
 		r.missingAcks--
 		r.acknowledgedBy = append(r.acknowledgedBy, id)
 	default:
-		r.failures = append(r.failures, fmt.Errorf("replica %s refused", id))
+		r.failures = append(r.failures, fmt.Errorf("replica %s rejected the request", id))
 	}
 	if r.missingAcks == 0 {
 		r.finish(nil)

@@ -25,7 +25,7 @@ const (
 )
 
 // errReplaced closes the connections of a process when another one of the node has replaced it.
-var errReplaced = errors.New("another process of the node has taken its place")
+var errReplaced = errors.New("replaced by another process of the same node")
 
 // addConn adds an established connection, and returns the function that removes it.
 func (p *peer) addConn(c *conn) (leave func()) {

@@ -16,12 +16,12 @@ var (
 	// ErrUnknownReplica means that the peer has no replica of the shard with that number.
 	ErrUnknownReplica = errors.New("no such group on that node")
 	// ErrNoVote means that a replica without a vote was asked to stand for election.
-	ErrNoVote = errors.New("replica has no vote")
+	ErrNoVote = errors.New("replica is not a voter")
 	// ErrReplicaExists means that a replica of the shard is registered already.
-	ErrReplicaExists = errors.New("group is registered already")
+	ErrReplicaExists = errors.New("group is already registered")
 	// ErrUnhealthy means that the replica's own disk stalls, so that it must not
 	// look like a working leader.
-	ErrUnhealthy = errors.New("group's log does not make progress")
+	ErrUnhealthy = errors.New("group's log is stalled")
 	// ErrDeposed means that a leader's append has entries of a newer term than its own;
 	// see hasNewerTerm.
 	ErrDeposed = errors.New("leader has been deposed: its log has records of a newer term")
@@ -33,7 +33,7 @@ var (
 	ErrBusy = errors.New("too many requests waiting")
 	// ErrTimeout means that the peer did not answer in time. It may have carried out the
 	// request, or may do so later.
-	ErrTimeout = errors.New("no answer in time")
+	ErrTimeout = errors.New("request timed out")
 	// ErrNoQuorum means that a read round cannot reach a quorum of voters any
 	// more.
 	ErrNoQuorum = errors.New("no quorum of voters acknowledged the term")
@@ -76,7 +76,7 @@ type RefusedError struct {
 }
 
 func (e *RefusedError) Error() string {
-	return fmt.Sprintf("connection refused by node %q: %s", e.By, e.Message)
+	return fmt.Sprintf("connection rejected by node %q: %s", e.By, e.Message)
 }
 
 // isRemovedError reports whether a node refused another that was removed from its cluster.
@@ -93,7 +93,7 @@ type RemoteError struct {
 }
 
 func (e *RemoteError) Error() string {
-	return fmt.Sprintf("node %s answered: %s", e.Node, e.Message)
+	return fmt.Sprintf("node %s responded: %s", e.Node, e.Message)
 }
 
 // failureCode is the reason in an error frame.

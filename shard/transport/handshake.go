@@ -68,7 +68,7 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 	}
 	_ = writeHello(nc, hello) // if it fails, the error of the read is better: the other side may have refused the certificate
 	if first, err := r.Peek(1); err != nil {
-		return Peer{}, fmt.Errorf("read the greeting: %w", err)
+		return Peer{}, fmt.Errorf("read handshake: %w", err)
 	} else if secure.CheckTLSRequired(first) != nil {
 		return Peer{}, wantsTLSError{}
 	}
@@ -80,7 +80,7 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 	}
 	switch holder := secure.PeerOf(nc).Node; {
 	case holder != "" && holder != reply.Node:
-		return Peer{}, fmt.Errorf("a node with the certificate of %s says that it is %q", holder, reply.Node)
+		return Peer{}, fmt.Errorf("a node with the certificate of %s claims to be %q", holder, reply.Node)
 	case holder == "" && reply.Tls && t.cfg.Certificates != nil:
 		return Peer{}, errTakesTLS
 	}
@@ -97,7 +97,7 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 		return peer, refused
 	}
 	if reply.Node != to {
-		return peer, t.refusal(peerpb.Refusal_REFUSAL_WRONG_NODE, fmt.Sprintf("node %q answers at the address of %q", reply.Node, to))
+		return peer, t.refusal(peerpb.Refusal_REFUSAL_WRONG_NODE, fmt.Sprintf("reached node %q at the address of %q", reply.Node, to))
 	}
 	return peer, nil
 }
@@ -150,13 +150,14 @@ func (t *Transport) answerHandshake(nc net.Conn, r *bufio.Reader) (Peer, connCla
 func (t *Transport) checkHello(hello *peerpb.Hello, peer Peer, holder string) *RefusedError {
 	switch {
 	case holder != "" && holder != hello.Node:
-		return t.refusal(peerpb.Refusal_REFUSAL_REJECTED, fmt.Sprintf("the certificate is of node %s, and the greeting of %q", holder, hello.Node))
+		return t.refusal(peerpb.Refusal_REFUSAL_REJECTED, fmt.Sprintf("the certificate was issued to node %s, but the handshake is from %q",
+			holder, hello.Node))
 	case hello.To != t.cfg.Node:
 		return t.refusal(peerpb.Refusal_REFUSAL_WRONG_NODE, fmt.Sprintf("this is node %q, not %q", t.cfg.Node, hello.To))
 	case hello.Node == "" || hello.Node == t.cfg.Node:
-		return t.refusal(peerpb.Refusal_REFUSAL_REJECTED, fmt.Sprintf("%q is no other node's name", hello.Node))
+		return t.refusal(peerpb.Refusal_REFUSAL_REJECTED, fmt.Sprintf("invalid peer name %q", hello.Node))
 	case !connClass(hello.Lane).valid():
-		return t.refusal(peerpb.Refusal_REFUSAL_LANE, fmt.Sprintf("lane %d is not known", hello.Lane))
+		return t.refusal(peerpb.Refusal_REFUSAL_LANE, fmt.Sprintf("unknown lane %d", hello.Lane))
 	case t.ctx.Err() != nil:
 		return t.refusal(peerpb.Refusal_REFUSAL_CLOSING, "the node is shutting down")
 	}
@@ -174,7 +175,7 @@ func (t *Transport) checkVersion(peer Peer) *RefusedError {
 		return nil
 	}
 	return t.refusal(peerpb.Refusal_REFUSAL_VERSION,
-		fmt.Sprintf("node %s runs a release that is too old for this cluster: install the release of the other nodes there", old))
+		fmt.Sprintf("node %s runs a release that is too old for this cluster: upgrade it to match the other nodes", old))
 }
 
 // checkPeer does the checks that both sides do. It returns nil if the peer is accepted.
@@ -184,7 +185,7 @@ func (t *Transport) checkPeer(peer Peer, l connClass) *RefusedError {
 	}
 	if own := t.cfg.ClusterID(); own != "" && peer.ClusterID != "" && own != peer.ClusterID {
 		return t.refusal(peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER,
-			fmt.Sprintf("node %q belongs to cluster %s, this is cluster %s", peer.Node, peer.ClusterID, own))
+			fmt.Sprintf("node %q belongs to cluster %s, but this is cluster %s", peer.Node, peer.ClusterID, own))
 	}
 	if l != classJoin {
 		if refused := t.checkGeneration(peer); refused != nil {
@@ -198,7 +199,7 @@ func (t *Transport) checkPeer(peer Peer, l connClass) *RefusedError {
 		}
 	}
 	if twin := t.findDuplicate(peer, l); twin != "" {
-		return t.refusal(peerpb.Refusal_REFUSAL_TWIN, fmt.Sprintf("node %s already runs at %s", peer.Node, twin))
+		return t.refusal(peerpb.Refusal_REFUSAL_TWIN, fmt.Sprintf("node %s is already running at %s", peer.Node, twin))
 	}
 	return nil
 }
@@ -214,7 +215,7 @@ func (t *Transport) checkGeneration(peer Peer) *RefusedError {
 		old = t.cfg.Node
 	}
 	return t.refusal(peerpb.Refusal_REFUSAL_GENERATION,
-		fmt.Sprintf("the cluster was recovered, and node %s does not have the cluster map from after that yet", old))
+		fmt.Sprintf("the cluster was recovered, and node %s does not have the new cluster map yet", old))
 }
 
 func (t *Transport) refusal(reason peerpb.Refusal, message string) *RefusedError {
@@ -246,7 +247,7 @@ func readHello(r *bufio.Reader, unmarshal func([]byte) error) error {
 		return errHasNoTLS
 	}
 	if string(head[:len(preface)]) != preface {
-		return fmt.Errorf("%w: not a kvd node's greeting", ErrCorruptFrame)
+		return fmt.Errorf("%w: not a kvd handshake", ErrCorruptFrame)
 	}
 	h, err := readHeader(r, head, maxHelloBytes)
 	if err != nil {
@@ -275,7 +276,7 @@ func (t *Transport) accept() {
 				return
 			}
 			// Probably the process has too many open files, which may pass.
-			t.cfg.Logger.Warn("accept peer connection", "err", err)
+			t.cfg.Logger.Warn("failed to accept peer connection", "error", err)
 			pause = connectBackoff.Next(pause)
 			_ = notify.Pause(t.ctx, pause)
 			continue
@@ -312,7 +313,7 @@ func (t *Transport) serveInbound(accepted net.Conn) {
 		_ = accepted.Close()
 		// Nodes that were removed, or that try TLS, repeat this, and log the reason themselves.
 		if t.ctx.Err() == nil && !isRemovedError(err) && !errors.Is(err, errHasNoTLS) {
-			t.cfg.WarnRarely("refused peer connection", "remote", accepted.RemoteAddr().String(), "peer", from.Node, "error", err)
+			t.cfg.WarnRarely("rejected peer connection", "remote", accepted.RemoteAddr().String(), "peer", from.Node, "error", err)
 		}
 		return
 	}
@@ -328,6 +329,6 @@ func (t *Transport) serveInbound(accepted net.Conn) {
 	defer closing()
 	err = c.run(r)
 	if t.ctx.Err() == nil {
-		t.cfg.Logger.Debug("peer connection ended", "node", from.Node, "lane", l.String(), "err", err)
+		t.cfg.Logger.Debug("peer connection closed", "peer", from.Node, "lane", l.String(), "error", err)
 	}
 }

@@ -189,7 +189,7 @@ func (r *Replica) heartbeatRequest(from *peer, b *peerpb.Heartbeat) *raft.Append
 func (r *Replica) finishHeartbeat(from *peer, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time, resp any, err error) {
 	a, ok := resp.(*raft.AppendEntriesResponse)
 	if err == nil && !ok {
-		err = fmt.Errorf("raft answered %T", resp)
+		err = fmt.Errorf("unexpected raft response %T", resp)
 	}
 	if err != nil {
 		result.Failure = uint32(failureOf(err))

@@ -318,7 +318,7 @@ func (p *heartbeatSender) onReply(m *heartbeatMessage, k kind, body []byte, err 
 	case k == kindReply:
 		err = reply.UnmarshalVTUnsafe(body)
 	default:
-		err = fmt.Errorf("%w: kind %d answers heartbeats", ErrCorruptFrame, k)
+		err = fmt.Errorf("%w: unexpected heartbeat response of kind %d", ErrCorruptFrame, k)
 	}
 	// In this order: by the time that this node has proved its leadership, it must know of the permissions that the
 	// others use.

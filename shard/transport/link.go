@@ -101,7 +101,7 @@ func (k *link) watchConn() (connected bool, changed <-chan struct{}) {
 var (
 	errConnecting = errors.New("connecting")
 	// errOwnNode fails requests for an earlier replica of this node that the group still has.
-	errOwnNode = errors.New("it is this node")
+	errOwnNode = errors.New("cannot connect to self")
 )
 
 func (k *link) setConn(c *conn, down error) {
@@ -144,7 +144,7 @@ func (k *link) run() {
 		if secure.IsPermanent(err) { // also after another failure, because an operator has to act
 			t.cfg.WarnRarely("connection to node failed", "peer", k.peer.node, "error", err)
 		} else if !wasDown {
-			log.Warn("connection to node failed", "err", err)
+			log.Warn("connection to node failed", "error", err)
 		}
 		wasDown = true
 		if isRemovedError(err) {

@@ -36,14 +36,14 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Help: "Open connections to a node."}, []string{"peer"}),
 		beats: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "kvd_peer_heartbeats_per_message",
-			Help:    "Heartbeats and read rounds of groups carried by one message.",
+			Help:    "Raft group heartbeats and read rounds per coalesced message.",
 			Buckets: prometheus.ExponentialBuckets(1, 2, 10)}),
 		roundSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "kvd_peer_read_round_seconds",
 			Help:    "Time to confirm leadership for reads.",
 			Buckets: prometheus.ExponentialBuckets(0.0001, 2, 14)}),
 		rounds:   counter("kvd_peer_read_rounds_total", "Read rounds by outcome.", "outcome"),
-		refusals: counter("kvd_peer_refused_connections_total", "Connections refused at the handshake.", "reason"),
+		refusals: counter("kvd_peer_refused_connections_total", "Peer connections rejected during the handshake.", "reason"),
 	}
 	if reg != nil {
 		reg.MustRegister(m.sentFrames, m.sentBytes, m.receivedFrames, m.receivedBytes, m.writes,

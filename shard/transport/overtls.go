@@ -51,16 +51,16 @@ func (p *plainAddrs) set(addr string, plain bool) {
 const tlsFirstByte = 0x16
 
 // errHasNoTLS ends a connection with TLS to a node without certificates. The other node then tries plaintext.
-var errHasNoTLS = errors.New("it speaks TLS, and this node has no certificates")
+var errHasNoTLS = errors.New("the peer uses TLS, but this node has no certificates")
 
 // errTakesTLS ends a connection in plaintext between two nodes that have certificates.
-var errTakesTLS = errors.New("the node has certificates: it is dialed again with TLS")
+var errTakesTLS = errors.New("the peer has certificates: reconnecting with TLS")
 
 // wantsTLSError means that the peer requires TLS, and this node has no certificates.
 type wantsTLSError struct{}
 
 func (wantsTLSError) Error() string {
-	return "it wants TLS, and this node has no certificates: 'kvctl cert create-node' makes a folder of them for --tls-dir"
+	return "the peer requires TLS, but this node has no certificates: create a directory for --tls-dir with 'kvctl cert create-node'"
 }
 func (wantsTLSError) Unwrap() error { return secure.ErrPlaintext }
 

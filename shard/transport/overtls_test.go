@@ -70,32 +70,32 @@ func TestOnlyNodesOverTLS(t *testing.T) {
 	}{
 		{name: "both are nodes"},
 		{name: "a client", a: func(ours, _ certs) *secure.Source { return ours.open("", 0)(ours.IssueUser("a", time.Now())) },
-			says: "the other end refuses", told: "user a is no node"},
+			says: "the remote end rejected", told: "user a is not a node"},
 		{name: "no certificate", a: func(ours, _ certs) *secure.Source {
 			return ours.open("", 0)(secure.Files{CA: ours.TrustedPEM()}, nil)
-		}, says: "the other end refuses", told: "provide a certificate"},
+		}, says: "the remote end rejected", told: "provide a certificate"},
 		{
 			name: "plaintext",
 			a:    func(certs, certs) *secure.Source { return nil },
-			says: "it wants TLS, and this node has no certificates",
-			told: "it speaks plaintext",
+			says: "the peer requires TLS, but this node has no certificates",
+			told: "received plaintext",
 		},
-		{name: "another CA", a: func(_, theirs certs) *secure.Source { return theirs.node("a", 0) }, says: "take the ca.crt of this cluster", told: "refuses"},
+		{name: "another CA", a: func(_, theirs certs) *secure.Source { return theirs.node("a", 0) }, says: "use the ca.crt of this cluster", told: "rejected the handshake"},
 		{name: "certificate of another node", a: func(ours, _ certs) *secure.Source { return ours.node("c", 0) },
-			says: `the certificate is of node c, and the greeting of "a"`, told: "the certificate is of node c"},
+			says: `the certificate was issued to node c, but the handshake is from "a"`, told: "the certificate was issued to node c"},
 		{
 			name: "another node answers",
 			b:    func(ours, _ certs) *secure.Source { return ours.node("c", 0) },
-			says: "node c answers where node b is expected",
-			told: "refuses",
+			says: "reached node c instead of node b",
+			told: "rejected the handshake",
 		},
-		{name: "an answer under another name", greeting: "c", says: `a node with the certificate of b says that it is "c"`, told: `this is node "c", not "b"`},
-		{name: "an answer in plaintext", b: func(certs, certs) *secure.Source { return nil }, says: "as nodes without TLS do"},
+		{name: "an answer under another name", greeting: "c", says: `a node with the certificate of b claims to be "c"`, told: `this is node "c", not "b"`},
+		{name: "an answer in plaintext", b: func(certs, certs) *secure.Source { return nil }, says: "check that it has TLS certificates"},
 		{name: "expired", a: func(ours, _ certs) *secure.Source { return ours.node("a", year) },
-			b: func(ours, _ certs) *secure.Source { return ours.node("b", year) }, says: "renew it with 'kvctl cert renew DIR'", told: "refuses"},
+			b: func(ours, _ certs) *secure.Source { return ours.node("b", year) }, says: "renew it with 'kvctl cert renew DIR'", told: "rejected the handshake"},
 		{name: "a clock that is behind", a: func(ours, _ certs) *secure.Source { return ours.node("a", -year) }},
 		{name: "the other's clock is ahead", b: func(ours, _ certs) *secure.Source { return ours.node("b", year) },
-			says: "the other end refuses", told: "ended on"},
+			says: "the remote end rejected", told: "expired on"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -224,7 +224,7 @@ func TestNodesWithoutTLS(t *testing.T) {
 			return b
 		}
 		b := start(nil)
-		if err := callOnce(t, a, "b"); err == nil || !strings.Contains(err.Error(), "as nodes without TLS do") {
+		if err := callOnce(t, a, "b"); err == nil || !strings.Contains(err.Error(), "check that it has TLS certificates") {
 			t.Errorf("where plaintext is not allowed: %v", err)
 		}
 		allowed.Store(true)

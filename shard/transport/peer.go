@@ -98,7 +98,7 @@ func (p *peer) isRemoved() bool {
 
 var (
 	// errNotMember ends the connections to a node that has left the cluster.
-	errNotMember = errors.New("the node is no member of the cluster")
+	errNotMember = errors.New("the node is not a member of the cluster")
 	// errGeneration ends the connections that were made under another generation of the cluster map.
 	errGeneration = errors.New("the cluster was recovered")
 )

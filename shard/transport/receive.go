@@ -120,7 +120,7 @@ func (r *Replica) deliverAppend(w *raftWaiter, a inboundAppend) {
 	}
 	answer, ok := resp.(*raft.AppendEntriesResponse)
 	if !ok {
-		a.conn.sendFailure(a.id, fmt.Errorf("raft answered %T", resp))
+		a.conn.sendFailure(a.id, fmt.Errorf("unexpected raft response %T", resp))
 		return
 	}
 	if full != nil && answer.Success { // the leader would count all entries that it has sent
@@ -174,7 +174,7 @@ func (r *Replica) deliver(w *raftWaiter, rpc raft.RPC, timeout time.Duration) (a
 	case <-r.done:
 		return nil, ErrReplicaClosed
 	case <-w.timer.C:
-		return nil, fmt.Errorf("raft takes no request: %w", ErrTimeout)
+		return nil, fmt.Errorf("raft is not accepting requests: %w", ErrTimeout)
 	}
 	select {
 	case a := <-w.answer:
@@ -187,7 +187,7 @@ func (r *Replica) deliver(w *raftWaiter, rpc raft.RPC, timeout time.Duration) (a
 	case <-r.done:
 		return nil, ErrReplicaClosed
 	default:
-		return nil, fmt.Errorf("raft does not answer: %w", ErrTimeout)
+		return nil, fmt.Errorf("raft is not responding: %w", ErrTimeout)
 	}
 }
 

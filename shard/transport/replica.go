@@ -228,8 +228,9 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 	if !resp.Success && resp.Term == args.Term {
 		if had := r.followers.lostEntries(to.id, args.Term, resp.LastLog); had > 0 {
 			r.transport.cfg.Logger.Error(
-				"a node lacks entries that it had acknowledged: it runs on an old copy of its data directory, or its disk has lost what was synced. "+
-					"It gets them again; keep all other nodes up until it is ready, and see TROUBLESHOOTING, \"Old copies of a disk\"",
+				"a node is missing entries that it had acknowledged: it is running on an old copy of its data directory, or its disk lost "+
+					"synced writes. Resending the entries; keep all other nodes up until it is ready, and see "+
+					"docs/operations/troubleshooting.md#disk-rollbacks",
 				"peer", to.id, "shard", r.cfg.ShardID, "acknowledged", had, "has", resp.LastLog)
 		}
 	}
@@ -255,7 +256,7 @@ func (r *Replica) sendAppend(to remote, args *raft.AppendEntriesRequest, resp *r
 	defer r.transport.freeCall(cl)
 	there, err := decodeAppendResponse(cl.body, resp)
 	if err != nil {
-		return "", fmt.Errorf("decode answer of node %s: %w", to.peer.node, err)
+		return "", fmt.Errorf("decode response from node %s: %w", to.peer.node, err)
 	}
 	took := time.Since(began)
 	if len(args.Entries) > 0 {

@@ -150,7 +150,7 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	case <-s.conn.done:
 		return nil, errAborted
 	case <-time.After(appendTimeout):
-		return nil, fmt.Errorf("raft takes no snapshot: %w", ErrTimeout)
+		return nil, fmt.Errorf("raft is not accepting snapshots: %w", ErrTimeout)
 	}
 	a, err := s.awaitRaft(answer)
 	if err != nil {
@@ -161,7 +161,7 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	}
 	r, ok := a.Response.(*raft.InstallSnapshotResponse)
 	if !ok {
-		return nil, fmt.Errorf("raft answered %T", a.Response)
+		return nil, fmt.Errorf("unexpected raft response %T", a.Response)
 	}
 	return &peerpb.SnapshotResponse{Term: r.Term, Success: r.Success}, nil
 }
@@ -230,7 +230,7 @@ func (s *snapshotReceive) nextChunk() error {
 	case <-s.replica.done:
 		return ErrReplicaClosed
 	case <-s.timer.C:
-		return fmt.Errorf("snapshot makes no progress: %w", ErrTimeout)
+		return fmt.Errorf("snapshot stalled: %w", ErrTimeout)
 	}
 }
 

@@ -29,7 +29,7 @@ const (
 )
 
 // errAborted ends a transfer on the receiving side.
-var errAborted = errors.New("the sender gave up the snapshot")
+var errAborted = errors.New("the sender aborted the snapshot")
 
 // snapshotSend is a snapshot on its way to a peer.
 type snapshotSend struct {
@@ -171,7 +171,7 @@ func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, con
 		case <-s.change:
 			timer.Reset(snapshotStallTimeout)
 		case <-timer.C:
-			return false, fmt.Errorf("snapshot to node %s makes no progress: %w", s.node, ErrTimeout)
+			return false, fmt.Errorf("snapshot to node %s stalled: %w", s.node, ErrTimeout)
 		case <-r.done:
 			return false, ErrReplicaClosed
 		case <-c.done:

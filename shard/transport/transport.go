@@ -208,7 +208,7 @@ func (k *link) call(ctx context.Context, method uint8, req []byte) ([]byte, erro
 	defer k.peer.transport.freeCall(cl)
 	var resp peerpb.CallResponse
 	if err := resp.UnmarshalVTUnsafe(bytes.Clone(cl.body)); err != nil {
-		return nil, fmt.Errorf("decode answer of node %s: %w", k.peer.node, err)
+		return nil, fmt.Errorf("decode response from node %s: %w", k.peer.node, err)
 	}
 	return resp.Body, nil
 }

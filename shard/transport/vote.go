@@ -165,7 +165,7 @@ func (t *Transport) handleVote(c *conn, kd kind, id uint64, body []byte) error {
 		case *raft.RequestPreVoteResponse:
 			c.sendReply(id, &peerpb.VoteResponse{Term: vote.Term, Granted: vote.Granted})
 		default:
-			c.sendFailure(id, fmt.Errorf("raft answered %T", resp))
+			c.sendFailure(id, fmt.Errorf("unexpected raft response %T", resp))
 		}
 	})
 	return nil

@@ -43,7 +43,7 @@ type Txn struct {
 }
 
 // errRetry means that nothing was done, and that the transaction should be tried again.
-var errRetry = errors.New("transaction is to be tried again")
+var errRetry = errors.New("transaction must be retried")
 
 // others returns all participating shards but one.
 func (x *Txn) others(shard uint32) []uint32 {
@@ -77,7 +77,7 @@ func (t *Txns) ageOf(x *Txn) fsm.Age {
 // or may still be executed. After all other errors nothing was done.
 func (t *Txns) Execute(ctx context.Context, x *Txn) (*fsm.Outcome, error) {
 	if x.Parts[t.cfg.Shard] == nil {
-		return nil, fmt.Errorf("the transaction has no part on shard %d, which is to decide", t.cfg.Shard)
+		return nil, fmt.Errorf("the transaction has no part on its coordinating shard %d", t.cfg.Shard)
 	}
 	age := t.ageOf(x)
 	ctx, cancel := latch.WithEarlierDeadline(ctx)
@@ -130,7 +130,7 @@ func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outco
 		take, err = x.FinishCopy(ctx, p.maxRevision)
 		if err != nil {
 			// Only the text of err: it may wrap ErrOutcomeUnknown for an entry that was not the decision.
-			p.err = errors.New("copy what is left: " + err.Error())
+			p.err = errors.New("copy remaining data: " + err.Error())
 		}
 	}
 	out, err := t.decide(ctx, x, id, p, take)

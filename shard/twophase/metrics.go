@@ -23,17 +23,17 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 	m := &Metrics{
 		attempts: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_txn_attempts_total",
-			Help: "Attempts at transactions over several shards that the shard decides, by outcome: executed, repeated (was executed before), " +
-				"refused, died (an older transaction was in the way), again (retried for another reason), unknown, failed.",
+			Help: "Cross-shard transaction attempts coordinated by this shard, by outcome: executed, repeated (deduplicated), refused, " +
+				"died (blocked by an older transaction), again (retried for another reason), unknown, failed.",
 		}, []string{"shard", "outcome"}),
 		phases: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "kvd_txn_phase_seconds", Buckets: prometheus.ExponentialBuckets(100e-6, 2, 16), // to 3 s
-			Help: "Duration of a phase: prepare (all other parts), decide, " +
-				"resolve (from the decision until a participant has executed its part), forget (from the decision until it is removed).",
+			Help: "Two-phase commit latency by phase: prepare (all other participants), decide, resolve (from the decision until a " +
+				"participant has executed its part), forget (from the decision until its record is removed).",
 		}, []string{"shard", "phase"}),
 		settled: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_txn_settled_total",
-			Help: "Prepared parts for which the shard had to ask for the decision, because it did not receive one, by outcome: executed or aborted.",
+			Help: "Prepared intents whose decision never arrived and had to be requested from the coordinator, by outcome: executed or aborted.",
 		}, []string{"shard", "outcome"}),
 	}
 	reg.MustRegister(m.attempts, m.phases, m.settled)

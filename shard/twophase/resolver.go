@@ -153,7 +153,7 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 	v.cfg.OnStep(StepSendDecision)
 	// No time limit of its own: a participant with slow disks would need as long for the next call, and never be done.
 	if _, err := v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Resolve{Resolve: req}}); err != nil {
-		v.cfg.Logger.Debug("a participant does not answer", "participant", shard, "transactions", len(batch), "error", err)
+		v.cfg.Logger.Debug("transaction participant is unreachable", "participant", shard, "transactions", len(batch), "error", err)
 		return false
 	}
 	v.mu.Lock()

@@ -105,7 +105,7 @@ func (t *Txns) askAnchors(ctx context.Context, begun map[uint32][]*logpb.TxnID) 
 	for anchor, ids := range begun {
 		asking.Go(func() {
 			if _, err := t.askAnchor(ctx, anchor, ids, inquireTimeout); err != nil {
-				t.cfg.Logger.Debug("the anchor of transactions does not answer", "anchor", anchor, "transactions", len(ids), "error", err)
+				t.cfg.Logger.Debug("transaction coordinator is unreachable", "anchor", anchor, "transactions", len(ids), "error", err)
 			}
 		})
 	}

@@ -247,7 +247,7 @@ var bugs = append([]bug{
 			  case *logpb.Write_Put:
 			  _, _, err = r.putKey(rev, op.Put)`}}},
 	{"snapshot-loses-memtable", "A snapshot claims to include entries that are only in memory.",
-		randomFaultsTest.withMessage("not linearizable|different: |log has lost what it held"), []edit{{"fsm", `
+		randomFaultsTest.withMessage("not linearizable|different: |log has lost data"), []edit{{"fsm", `
 			+ if BUG {
 			+ state := s.store.State()
 			+ held.Index, held.Term = state.AppliedIndex, state.AppliedTerm

@@ -7,7 +7,7 @@ var clientBugs = []bug{
 			+ if BUG { p.count += src.count }
 			  src.count = p.count`}}},
 	{"write-delay-never-grows", "A read of several shards that outlasts its delay of writes asks for the same delay again.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestSlowReadsAmongWrites$", wantMessage: "written too often"}, []edit{{"client", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestSlowReadsAmongWrites$", wantMessage: "change too often"}, []edit{{"client", `
 			- if elapsed := time.Since(began); elapsed > delayLimit {
 			+ if elapsed := time.Since(began); elapsed > delayLimit && !BUG {`}}},
 	{"slow-read-never-pauses", "A read that is too slow for the longest delay of writes delays them again at once.",

@@ -105,30 +105,30 @@ func Decode(data []byte) (*KeyVersion, error) {
 	l := &KeyVersion{CreateRevision: f.CreateRevision, ModRevision: f.ModRevision, Version: f.Version, Deleted: f.Deleted}
 	switch {
 	case f.Key != nil && f.KeyBase64 != nil:
-		return nil, errors.New(`it has both "key" and "key_base64"`)
+		return nil, errors.New(`both "key" and "key_base64" are set`)
 	case f.Key != nil:
 		l.Key = *f.Key
 	case f.KeyBase64 != nil:
 		l.Key = string(*f.KeyBase64)
 	}
 	if l.Key == "" {
-		return nil, errors.New(`it has no key: give "key" a text`)
+		return nil, errors.New(`missing key: set "key" to a string`)
 	}
 	switch {
 	case f.Value != nil:
 		l.Value = *f.Value
 		if f.Text != nil && string(l.Value) != *f.Text {
-			return nil, fmt.Errorf(`"text" and "value" of %.40q differ: leave one out ("value" is in base64)`, l.Key)
+			return nil, fmt.Errorf(`"text" and "value" of %.40q differ: omit one ("value" is base64)`, l.Key)
 		}
 	case f.Text != nil:
 		l.Value = []byte(*f.Text)
 	case !f.Deleted:
-		return nil, fmt.Errorf(`%.40q has no value: give it as "text", or in base64 as "value"`, l.Key)
+		return nil, fmt.Errorf(`%.40q has no value: set "text", or "value" in base64`, l.Key)
 	}
 	if f.Lease != "" {
 		lease, err := strconv.ParseUint(f.Lease, 16, 64)
 		if err != nil {
-			return nil, fmt.Errorf("lease %q of %.40q is no id", f.Lease, l.Key)
+			return nil, fmt.Errorf("invalid lease ID %q for %.40q", f.Lease, l.Key)
 		}
 		l.Lease = lease
 	}
@@ -142,22 +142,22 @@ func decodeStrict(data []byte, into any) error {
 	err := dec.Decode(into)
 	switch wrong := new(json.UnmarshalTypeError); {
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
-		return errors.New("the line is cut off")
+		return errors.New("the line is truncated")
 	case errors.As(err, new(base64.CorruptInputError)):
-		return errors.New(`illegal base64 in "value" or "key_base64": a text goes into "text" or "key"`)
+		return errors.New(`invalid base64 in "value" or "key_base64": use "text" or "key" for plain text`)
 	case errors.As(err, &wrong) && (wrong.Field == "" || wrong.Type.Kind() == reflect.Bool):
 		return textfile.ExplainJSONType(err)
 	case errors.As(err, &wrong):
-		want := "a text in quotes"
+		want := "a string"
 		if wrong.Type.Kind() == reflect.Uint64 {
 			want = "a revision"
 		}
-		return fmt.Errorf("%q is a %s: want %s", wrong.Field, wrong.Value, want)
+		return fmt.Errorf("%q is a %s: expected %s", wrong.Field, wrong.Value, want)
 	case err != nil:
 		return errors.New(strings.TrimPrefix(err.Error(), "json: "))
 	}
 	if _, err := dec.Token(); !errors.Is(err, io.EOF) {
-		return errors.New("there is something behind the object: want one object a line")
+		return errors.New("unexpected data after the object: expected one object per line")
 	}
 	return nil
 }

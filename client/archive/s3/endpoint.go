@@ -26,7 +26,7 @@ const (
 func newClient() (*minio.Client, error) {
 	endpoint, err := url.Parse(cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), defaultEndpoint))
 	if err != nil || endpoint.Host == "" || (endpoint.Scheme != "https" && endpoint.Scheme != "http") {
-		return nil, errors.New("AWS_ENDPOINT_URL is not a URL: want https://HOST[:PORT][/PATH]")
+		return nil, errors.New("AWS_ENDPOINT_URL is not a URL: expected https://HOST[:PORT][/PATH]")
 	}
 	secure := endpoint.Scheme == "https"
 	transport, err := minio.DefaultTransport(secure)
@@ -66,7 +66,7 @@ func readCAs(file string) (*x509.CertPool, error) {
 	}
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM(text) {
-		return nil, fmt.Errorf("%s has no certificate in PEM", file)
+		return nil, fmt.Errorf("%s contains no PEM-encoded certificate", file)
 	}
 	return pool, nil
 }

@@ -27,18 +27,18 @@ func (b *bucket) wrapError(err error) error {
 	case "NoSuchKey":
 		return fmt.Errorf("%w in bucket %s", fs.ErrNotExist, b.name)
 	case "NoSuchBucket":
-		return fmt.Errorf("there is no bucket %s: make it first", b.name)
+		return fmt.Errorf("bucket %s does not exist: create it first", b.name)
 	case "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch":
-		return fmt.Errorf("bucket %s refuses the credentials (%s): see AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_PROFILE", b.name, code)
+		return fmt.Errorf("bucket %s rejected the credentials (%s): check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_PROFILE", b.name, code)
 	}
 	switch {
 	case errors.As(err, new(x509.UnknownAuthorityError)):
-		return fmt.Errorf("bucket %s: %w: name the file with the store's CA in AWS_CA_BUNDLE", b.name, err)
+		return fmt.Errorf("bucket %s: %w: set AWS_CA_BUNDLE to the object store's CA file", b.name, err)
 	case errors.Is(err, context.Canceled):
 	case response.StatusCode == 0 && !isWrongEndpoint(err), isTemporary(response.StatusCode), response.Code == "RequestTimeout":
 		return fmt.Errorf("bucket %s: %w: %w", b.name, archive.ErrStoreUnavailable, err)
 	case response.StatusCode == 0:
-		return fmt.Errorf("bucket %s: %w: see AWS_ENDPOINT_URL", b.name, err)
+		return fmt.Errorf("bucket %s: %w: check AWS_ENDPOINT_URL", b.name, err)
 	}
 	return fmt.Errorf("bucket %s: %w", b.name, err)
 }

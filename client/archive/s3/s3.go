@@ -36,13 +36,13 @@ func Open(location string) (archive.Store, error) {
 	u, err := url.Parse(location)
 	switch {
 	case err != nil || u.Scheme+"://" != URLPrefix || u.Host == "" || u.RawQuery != "" || u.Fragment != "":
-		return nil, fmt.Errorf("want %sBUCKET/PREFIX", URLPrefix) // the URL itself may contain secrets
+		return nil, fmt.Errorf("expected %sBUCKET/PREFIX", URLPrefix) // the URL itself may contain secrets
 	case u.User != nil:
-		return nil, errors.New("credentials do not belong into the URL: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+		return nil, errors.New("the URL must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
 	case u.Port() != "":
-		return nil, fmt.Errorf("want %sBUCKET/PREFIX, and the address of the store in AWS_ENDPOINT_URL", URLPrefix)
+		return nil, fmt.Errorf("expected %sBUCKET/PREFIX, with the object store's address in AWS_ENDPOINT_URL", URLPrefix)
 	case s3utils.CheckValidBucketName(u.Host) != nil: // the requests would fail as if the store were unavailable
-		return nil, fmt.Errorf("no bucket can have the name %q: want 3 to 63 small letters, digits, dots and hyphens", u.Host)
+		return nil, fmt.Errorf("invalid bucket name %q: use 3 to 63 lowercase letters, digits, dots and hyphens", u.Host)
 	}
 	c, err := newClient()
 	if err != nil {
@@ -82,7 +82,7 @@ func (b *bucket) Get(ctx context.Context, name string) ([]byte, error) {
 		return nil, b.wrapError(err)
 	}
 	if len(data) > archive.MaxObjectBytes {
-		return nil, fmt.Errorf("%s has more than %d bytes, the maximum for an object", name, archive.MaxObjectBytes)
+		return nil, fmt.Errorf("%s exceeds the maximum object size of %d bytes", name, archive.MaxObjectBytes)
 	}
 	return data, nil
 }

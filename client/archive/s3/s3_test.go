@@ -143,10 +143,10 @@ func TestBadLocations(t *testing.T) {
 	startStore(t)
 	for place, want := range map[string]string{
 		"s3://id:hushhush@backups/x": "AWS_ACCESS_KEY_ID",
-		"s3://backups?key=hushhush":  "want s3://BUCKET/PREFIX",
-		"s3:///x":                    "want s3://BUCKET/PREFIX",
-		"s3://b/x":                   "want 3 to 63",
-		"s3://back~ups/x":            "want 3 to 63",
+		"s3://backups?key=hushhush":  "expected s3://BUCKET/PREFIX",
+		"s3:///x":                    "expected s3://BUCKET/PREFIX",
+		"s3://b/x":                   "use 3 to 63",
+		"s3://back~ups/x":            "use 3 to 63",
 		"s3://127.0.0.1:9000/b":      "AWS_ENDPOINT_URL",
 	} {
 		if _, err := s3.Open(place); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hushhush") {
@@ -165,7 +165,7 @@ func TestBadLocations(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := archive.New(s).Clusters(t.Context()); err == nil || !strings.Contains(err.Error(), "no bucket nosuch") {
+	if _, err := archive.New(s).Clusters(t.Context()); err == nil || !strings.Contains(err.Error(), "bucket nosuch does not exist") {
 		t.Errorf("a missing bucket: %v", err)
 	}
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "another-secret")
@@ -173,7 +173,7 @@ func TestBadLocations(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.Put(t.Context(), "a", []byte("x")); err == nil || !strings.Contains(err.Error(), "refuses the credentials") {
+	if err := s.Put(t.Context(), "a", []byte("x")); err == nil || !strings.Contains(err.Error(), "rejected the credentials") {
 		t.Errorf("a wrong secret: %v", err)
 	}
 }

@@ -55,7 +55,7 @@ func (p *admission) enter(ctx context.Context, size int, deadline time.Time) err
 		p.dequeue(turn)
 		return &DeadlineError{
 			CtxErr:  err,
-			LastErr: &ExplainedError{Kind: ErrOverloaded, Message: "too many operations wait in this client (Config.MaxPending, MaxPendingBytes)"},
+			LastErr: &ExplainedError{Kind: ErrOverloaded, Message: "too many pending operations in this client (Config.MaxPending, MaxPendingBytes)"},
 		}
 	}
 }

@@ -14,7 +14,7 @@ import (
 
 // ErrEarlierRelease: some nodes are of an earlier release that does not have the RPC, and no other node has answered
 // it.
-var ErrEarlierRelease = errors.New("nodes are of an earlier release")
+var ErrEarlierRelease = errors.New("nodes run an earlier release")
 
 // nodeCall makes an RPC on a connection to a node.
 type nodeCall = func(context.Context, *grpc.ClientConn) error
@@ -54,7 +54,7 @@ const (
 )
 
 // ErrMaybeExecuted: a node may have executed an RPC that must not be repeated.
-var ErrMaybeExecuted = errors.New("it may have been done")
+var ErrMaybeExecuted = errors.New("the request may have been executed")
 
 // askInTurn makes attempts at one node after another until one answers, or refuses the RPC with a final error. If a
 // node may have made a change all the same, the error is also ErrMaybeExecuted. nodes is called before each round.

@@ -138,7 +138,7 @@ func NewFor(user, from string, cfg Config, errs ErrorConstructors, lookupHost Lo
 }
 
 // ErrOnlySocket is the reason for a missing map if no endpoint is a client address.
-var ErrOnlySocket = errors.New("the socket of an administrator serves users, roles and tokens alone: give the client address (HOST:PORT) of a node")
+var ErrOnlySocket = errors.New("the admin socket only manages users, roles and tokens: specify a node's client address (HOST:PORT)")
 
 // Close waits for at most Config.CloseTimeout until the calls in progress have returned. Then it cancels the rest and
 // closes all connections.

@@ -36,7 +36,7 @@ func (c *Cluster) discover(within time.Duration) bool {
 		})
 		if t := c.table.Load(); t != nil {
 			if err := c.mixedEndpointsErr(); err != nil {
-				c.cfg.Logger.Warn("a slow endpoint belongs to another cluster", "using", t.clusterMap.ClusterId, "err", err)
+				c.cfg.Logger.Warn("a slow endpoint belongs to another cluster", "using", t.clusterMap.ClusterId, "error", err)
 			}
 		}
 	})

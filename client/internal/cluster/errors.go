@@ -21,7 +21,7 @@ var (
 var ErrSlotsMoved = errors.New("slots have moved between shards")
 
 // errShardGone is the ErrSlotsMoved of a shard that left the cluster.
-var errShardGone = fmt.Errorf("%w, and the shard is gone", ErrSlotsMoved)
+var errShardGone = fmt.Errorf("%w, and the shard was removed", ErrSlotsMoved)
 
 // IsErrSlotsMoved reports whether err is ErrSlotsMoved itself, and not a DeadlineError whose last attempt failed with it.
 func IsErrSlotsMoved(err error) bool {
@@ -42,16 +42,16 @@ type ErrorConstructors struct {
 // Errors after which an operation is retried. Callers of package client see them only as the last error of an
 // operation that ran out of time.
 var (
-	ErrNoAnswer       = errors.New("no answer from the node in time")
+	ErrNoAnswer       = errors.New("the node did not respond in time")
 	ErrNotSent        = errors.New("no connection to the node")
-	errNoMap          = errors.New("no endpoint has answered with the cluster map")
+	errNoMap          = errors.New("no endpoint returned the cluster map")
 	errNodeWithoutMap = fmt.Errorf("%w: the node has no cluster map yet", ErrUnavailable)
-	ErrConnBroken     = errors.New("connection to the node broke")
-	errMessageLost    = errors.New("the node has not received the message, or its answer was lost")
-	ErrOtherCluster   = errors.New("node is of another cluster")
-	ErrLoginChanged   = errors.New("the token of the client has changed")
-	errClosedAtOnce   = errors.New("the connection was closed at once: is it the client port of a node?")
-	errNotClientPort  = errors.New("the server there is not a kvd node, or this is not its client port")
+	ErrConnBroken     = errors.New("connection to the node was lost")
+	errMessageLost    = errors.New("the request or its response was lost")
+	ErrOtherCluster   = errors.New("node belongs to another cluster")
+	ErrLoginChanged   = errors.New("the client's token has changed")
+	errClosedAtOnce   = errors.New("the connection was closed immediately: is this a node's client port?")
+	errNotClientPort  = errors.New("the server is not a kvd node, or this is not its client port")
 )
 
 // ExplainedError is an error of a kind, such as ErrOverloaded, with an explanation.

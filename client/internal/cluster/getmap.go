@@ -13,7 +13,7 @@ import (
 const hedgeDelay = 50 * time.Millisecond
 
 // errStaleMap: the node was removed from the cluster, or is cut off from the other nodes.
-var errStaleMap = errors.New("the node has an old cluster map")
+var errStaleMap = errors.New("the node has a stale cluster map")
 
 // GetMap returns the whole map as a node has it. It tries nodes until one returns a map that is not older than the
 // client's.

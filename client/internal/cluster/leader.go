@@ -154,7 +154,7 @@ func (r *Retry) Route(s uint16, pinned *Shard) (*Shard, *Replica, error) {
 				return sh, rep, nil
 			}
 		}
-		r.LastErr = &ExplainedError{Kind: ErrUnavailable, Message: "no node of the shard is known"}
+		r.LastErr = &ExplainedError{Kind: ErrUnavailable, Message: "no known node hosts the shard"}
 		r.cluster.requestRefresh()
 		if notify.Pause(r.Ctx, min(r.NextPause(), r.TimeLeft())) != nil || r.TimeLeft() <= 0 {
 			return nil, nil, r.TimeoutError()

@@ -39,7 +39,7 @@ type link struct {
 }
 
 // errLinkEnded is what gRPC gets when it tries to reconnect.
-var errLinkEnded = errors.New("the connection has ended")
+var errLinkEnded = errors.New("the connection is closed")
 
 // dial opens a connection for gRPC.
 func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {

@@ -95,7 +95,7 @@ func (ls *logins) reload(log *slog.Logger) {
 	if err != nil {
 		if ls.lastErrText != err.Error() {
 			ls.lastErrText = err.Error()
-			log.Warn("cannot read the token file: using the previous token", "err", err)
+			log.Warn("cannot read the token file: using the previous token", "error", err)
 		}
 		return
 	}

@@ -105,7 +105,7 @@ func NodeErrorFromStatus(err error) (*kvdpb.Error, error) {
 		}
 	}
 	if st.Code() == codes.Unimplemented {
-		return nil, fmt.Errorf("not a kvd node, or of another version: %w", err)
+		return nil, fmt.Errorf("not a kvd node, or an incompatible version: %w", err)
 	}
 	return nil, err
 }

@@ -196,7 +196,7 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 	}
 	if err != nil && c.ctx.Err() == nil {
 		c.mapErr.Store(&err)
-		c.cfg.Logger.Debug("no map from node", "node", n.id, "addr", n.addr, "err", err)
+		c.cfg.Logger.Debug("failed to fetch the cluster map", "node", n.id, "addr", n.addr, "error", err)
 	}
 	return err == nil
 }
@@ -233,7 +233,7 @@ func (c *Cluster) updateTable(t *RoutingTable, addr string, resp *kvdpb.GetMapRe
 	case t != nil && (m.Epoch <= t.clusterMap.Epoch || len(m.Nodes) == 0): // no nodes: the response has only leaders
 		c.observeRevision(resp.Header.GetRevision())
 	case len(resp.SlotOwners) != slot.Count:
-		return fmt.Errorf("%w: the node returned a cluster map without the owners of slots", ErrUnavailable)
+		return fmt.Errorf("%w: the node returned a cluster map without slot owners", ErrUnavailable)
 	default:
 		t = c.buildTable(t, addr, m, resp.SlotOwners)
 		t.ownersHash = resp.OwnersHash

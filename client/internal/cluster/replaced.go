@@ -68,7 +68,7 @@ func (c *Cluster) switchCluster(byEndpoints bool) bool {
 		c.mu.Unlock()
 		return false
 	}
-	c.cfg.Logger.Warn("another cluster has replaced this one: using it from now on, and failing the operations in progress",
+	c.cfg.Logger.Warn("the cluster was replaced; switching to the new one and failing in-flight operations",
 		"was", old.clusterMap.ClusterId, "is", resp.Map.ClusterId, "node", resp.Node)
 	storeMax(&c.formerRevision, max(c.revision.Load(), c.readRevision.Load()))
 	c.beginEra(addr, resp)

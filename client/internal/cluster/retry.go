@@ -132,7 +132,7 @@ func (w *nodeWait) String() string {
 	text := fmt.Sprintf("waited %v for node %s", w.total.Round(time.Millisecond), w.node.id)
 	switch {
 	case w.unresponsive:
-		return fmt.Sprintf("%s of shard %d, which does not answer", text, w.shard)
+		return fmt.Sprintf("%s of shard %d, which is not responding", text, w.shard)
 	case w.stale:
 		return fmt.Sprintf("%s of shard %d", text, w.shard)
 	default:
@@ -247,8 +247,8 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 	case o.NodeErr.Reason == kvdpb.Reason_REASON_ROLLED_BACK:
 		c.reportRollback(sh.ClusterEra, o.Err)
 	case o.NodeErr.Reason == kvdpb.Reason_REASON_OTHER_CLUSTER:
-		c.cfg.Logger.Warn("a node refused an operation because it now belongs to another cluster: refreshing the cluster map",
-			"node", rep.Node.id, "addr", rep.Node.addr, "err", o.Err)
+		c.cfg.Logger.Warn("a node rejected an operation because it now belongs to another cluster; refreshing the cluster map",
+			"node", rep.Node.id, "addr", rep.Node.addr, "error", o.Err)
 		rep.Node.resetConnection() // a new link checks to which cluster the node belongs
 		sh.forgetLeader(rep)
 		sh.nextReadIndex.Add(1)

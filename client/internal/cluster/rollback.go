@@ -90,8 +90,8 @@ func (c *Cluster) checkRollback(t *RoutingTable, proof error) {
 	if c.closed || c.ReplacementCount() != t.ClusterEra {
 		return
 	}
-	c.cfg.Logger.Warn("the cluster was rolled back to an earlier state: failing the operations in progress",
-		"epochWas", t.clusterMap.Epoch, "epochIs", m.Epoch, "err", proof)
+	c.cfg.Logger.Warn("the cluster was rolled back to an earlier state; failing in-flight operations",
+		"old_epoch", t.clusterMap.Epoch, "epoch", m.Epoch, "error", proof)
 	c.beginEra(newest.node.dialAddr(), newest.resp)
 }
 

@@ -338,7 +338,7 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 	if resp.Error == nil && (len(resp.Writes) != len(m.writes) || len(resp.Gets) != len(m.gets) || len(resp.Kept) != len(m.keepAlives)) {
 		resp.Error = &kvdpb.Error{
 			Reason: kvdpb.Reason_REASON_INTERNAL,
-			Message: fmt.Sprintf("%d writes, %d gets and %d leases answered with %d, %d and %d results",
+			Message: fmt.Sprintf("sent %d writes, %d gets and %d leases, but received %d, %d and %d results",
 				len(m.writes), len(m.gets), len(m.keepAlives), len(resp.Writes), len(resp.Gets), len(resp.Kept)),
 		}
 	}

@@ -212,7 +212,7 @@ func (n *Node) closeDeadLink(l *link) {
 	current := n.currentLink == l
 	n.mu.Unlock()
 	if current && l.lastReceivedTick.Load() != 0 {
-		n.cluster.cfg.Logger.Warn("node does not answer: closing its connection", "node", n.id, "addr", n.addr)
+		n.cluster.cfg.Logger.Warn("node is not responding; closing its connection", "node", n.id, "addr", n.addr)
 		n.resetConnection()
 	}
 }

@@ -53,7 +53,7 @@ func (u *UnsettledWrite) Settle(ctx context.Context) (resp *kvdpb.SettleResponse
 	case errors.Is(err, errShardGone):
 		_, err = u.cluster.errs.ClassifyNodeError(&kvdpb.Error{
 			Reason:  kvdpb.Reason_REASON_REQUEST_EXPIRED,
-			Message: "the shard that the write was sent to has left the cluster",
+			Message: "the write was sent to a shard that has since been removed",
 		})
 	case IsErrSlotsMoved(err):
 		// The shard has no record of the write. Since then it has given up the slot of the key, so it refuses the

@@ -88,7 +88,7 @@ func Load(certificates, key []byte) (*Authority, error) {
 	}
 	block, _ := pem.Decode(key)
 	if block == nil || block.Type != pemKey {
-		return nil, errors.New("no private key in PEM (PKCS #8)")
+		return nil, errors.New("no PEM-encoded private key (PKCS #8) found")
 	}
 	parsed, err := x509.ParsePKCS8PrivateKey(block.Bytes)
 	if err != nil {
@@ -96,14 +96,14 @@ func Load(certificates, key []byte) (*Authority, error) {
 	}
 	private, ok := parsed.(*ecdsa.PrivateKey)
 	if !ok {
-		return nil, fmt.Errorf("the key is a %T: want ECDSA", parsed)
+		return nil, fmt.Errorf("unsupported key type %T: expected ECDSA", parsed)
 	}
 	for _, cert := range all {
 		if private.PublicKey.Equal(cert.PublicKey) && cert.IsCA {
 			return &Authority{cert: cert, key: private, trustedPEM: certificates}, nil
 		}
 	}
-	return nil, errors.New("the key belongs to none of the CA's certificates")
+	return nil, errors.New("the key does not match any of the CA's certificates")
 }
 
 // TrustedPEM returns all trusted CA certificates in PEM.
@@ -186,7 +186,7 @@ func template(hosts []string) (*x509.Certificate, error) {
 // CheckHost returns an error if a certificate cannot be issued for a host.
 func CheckHost(host string) error {
 	if net.ParseIP(host) == nil && !hostName.MatchString(host) {
-		return fmt.Errorf("%q is no host: want a name such as db1.example.com, or an address, without a port", host)
+		return fmt.Errorf("invalid host %q: expected a name such as db1.example.com or an IP address, without a port", host)
 	}
 	return nil
 }
@@ -197,7 +197,7 @@ var hostName = regexp.MustCompile(`^(\*\.)?[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-
 // issue signs a certificate that is valid from now on, but not longer than the CA.
 func (a *Authority) issue(t *x509.Certificate, now time.Time) (secure.Files, error) {
 	if now.Before(a.cert.NotBefore) || now.After(a.cert.NotAfter) {
-		return secure.Files{}, fmt.Errorf("the CA %q is valid from %s to %s, and this machine's clock says %s: set the clock, or make another CA",
+		return secure.Files{}, fmt.Errorf("CA %q is valid from %s to %s, but the local time is %s: fix the clock, or create a new CA",
 			a.cert.Subject.CommonName, formatDay(a.cert.NotBefore), formatDay(a.cert.NotAfter), formatDay(now))
 	}
 	t.NotBefore, t.NotAfter = now, now.Add(LeafLifetime)

@@ -67,7 +67,7 @@ func TestClusterKey(t *testing.T) {
 	}
 	for key, wrong := range map[string]string{
 		"":                               "no cluster key",
-		"secret":                         "less than 32",
+		"secret":                         "at least 32",
 		secretA + "\nsecret":             "cluster key 2",
 		strings.Repeat(secretA+"\n", 17): "at most 16",
 	} {
@@ -108,7 +108,7 @@ func TestClusterKeyChanges(t *testing.T) {
 	s := openClusterKeySource(t, file, "n1", caStart)
 	for _, refused := range []struct{ key, why string }{
 		{"short", "5 characters"},
-		{secretB + "\n", "first have all nodes trust"},
+		{secretB + "\n", "first make all nodes trust"},
 		{secretA + secretB + "\n", "cluster key 1 is as long as several"},
 		{"\ufeff" + secretA + "\n" + secretB + "\n", "byte-order mark"},
 	} {
@@ -225,7 +225,7 @@ func TestClientsThatCheckHostNames(t *testing.T) {
 		}
 	}
 	for _, host := range []string{"", "db1:7400", "a b", "https://db1"} {
-		if _, err := a.IssueNode("n1", []string{host}, caStart); err == nil || !strings.Contains(err.Error(), "no host") {
+		if _, err := a.IssueNode("n1", []string{host}, caStart); err == nil || !strings.Contains(err.Error(), "invalid host") {
 			t.Errorf("host %q: %v", host, err)
 		}
 	}
@@ -333,7 +333,7 @@ func TestRenew(t *testing.T) {
 		t.Errorf("it ends %v, and the CA %v", renewed.NotAfter, made.SigningCertificate().NotAfter)
 	}
 	for _, at := range []time.Time{time.Unix(0, 0), caStart.Add(ca.Lifetime + time.Hour)} {
-		if _, err := a.Renew(old, at); err == nil || !strings.Contains(err.Error(), "set the clock") {
+		if _, err := a.Renew(old, at); err == nil || !strings.Contains(err.Error(), "fix the clock") {
 			t.Errorf("the CA signs at %v: %v", at, err)
 		}
 	}

@@ -104,26 +104,28 @@ func DeriveFromKey(key []byte) (*Authority, error) {
 		}
 		all = append(all, a.trustedPEM...)
 		if looksJoined(secret) {
-			first.Hint = fmt.Sprintf("cluster key %d is as long as several: is a line end between them lost?", i+1)
+			first.Hint = fmt.Sprintf("cluster key %d is as long as several keys: is a newline missing between them?", i+1)
 		}
 	}
 	first.trustedPEM = all
 	if marked {
-		first.Hint = "the file begins with a byte-order mark, which is a part of the secret: save it as UTF-8 without one if the other nodes have none"
+		first.Hint = "the file begins with a byte-order mark, which counts as part of the secret: save it as UTF-8 without one, unless " +
+			"the other nodes have it too"
 	}
 	return first, nil
 }
 
 func checkSecrets(secrets []string) error {
 	if len(secrets) == 0 {
-		return errors.New("no cluster key: make one with 'kvctl cert create-key FILE'")
+		return errors.New("no cluster key found: create one with 'kvctl cert create-key FILE'")
 	}
 	if len(secrets) > maxSecrets {
-		return fmt.Errorf("%d cluster keys: want at most %d", len(secrets), maxSecrets)
+		return fmt.Errorf("found %d cluster keys: at most %d are allowed", len(secrets), maxSecrets)
 	}
 	for i, secret := range secrets {
 		if len(secret) < minSecretBytes {
-			return fmt.Errorf("cluster key %d has %d characters, less than %d: make one with 'kvctl cert create-key FILE'", i+1, len(secret), minSecretBytes)
+			return fmt.Errorf("cluster key %d has %d characters, but needs at least %d: create one with 'kvctl cert create-key FILE'",
+				i+1, len(secret), minSecretBytes)
 		}
 	}
 	return nil

@@ -102,8 +102,8 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 		want      string // identity seen by the port that accepts both
 		refused   string // error of the port that accepts only TLS
 	}{
-		{"plaintext", nil, "insecure a caller without a name", only + ": it wants TLS"},
-		{"no certificate", nobody.ConfigToServer, "tls a caller without a name", ""},
+		{"plaintext", nil, "insecure an unnamed client", only + ": the node requires TLS"},
+		{"no certificate", nobody.ConfigToServer, "tls an unnamed client", ""},
 		{"a user", alice.ConfigToServer, "tls user alice", ""},
 		{"another CA", eve.ConfigToServer, "", "certificate of node n1 was signed by"},
 	} {

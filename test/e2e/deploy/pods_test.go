@@ -146,7 +146,7 @@ func TestScalePods(t *testing.T) {
 	buildImage(t)
 	p := newPods(t)
 	p.start(t, 0)
-	p.runUntilOK(t, "sh", "-c", "podman logs "+podContainer(0)+" 2>&1 | grep 'first start of a cluster needs all.*kvd-1.*no such host'")
+	p.runUntilOK(t, "sh", "-c", "podman logs "+podContainer(0)+" 2>&1 | grep 'bootstrapping a cluster requires all.*kvd-1.*no such host'")
 	p.start(t, 1, 2)
 	p.awaitNodes(t, 3)
 	p.kvctl(t, "put", "greeting", "hello")

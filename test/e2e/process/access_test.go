@@ -75,7 +75,7 @@ func TestEnableRights(t *testing.T) {
 	cart.run(t, "put", "stock/7", "w").wantDenied(t, `"stock/7"`, "kvctl role grant shop write '=stock/7'")
 	cart.run(t, "get", "stock/7").wantDenied(t, `"stock/7"`)
 	cart.run(t, "user", "list").wantDenied(t, "admin")
-	anonymous.run(t, "get", "shop/1").wantDenied(t, "login")
+	anonymous.run(t, "get", "shop/1").wantDenied(t, "requires authentication")
 	pod.run(t, "get", "pod/1").wantDenied(t, "the file "+tokenFile, "KVCTL_TOKEN_FILE")
 	if err := os.WriteFile(tokenFile, []byte(jsonString(t, created["token"])), 0o600); err != nil {
 		t.Fatal(err)
@@ -114,7 +114,7 @@ func TestEnableRights(t *testing.T) {
 		c.Signal(i, syscall.SIGHUP)
 	}
 	for i := range 3 { // any of them may serve the next call
-		eventually(t, func() bool { return strings.Contains(c.Log(i), "node has read its files again") })
+		eventually(t, func() bool { return strings.Contains(c.Log(i), "reload complete") })
 	}
 	again.runOK(t, "auth", "off")
 	anonymous.runOK(t, "put", "stock/7", "x")

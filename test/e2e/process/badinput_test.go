@@ -94,9 +94,9 @@ func TestBadSettings(t *testing.T) {
 	}{
 		{"unknown flag", []string{"--sharts", "4"}, "", []string{"--sharts"}},
 		{"argument", []string{"n1"}, "", []string{"n1"}},
-		{"unknown variable", nil, "KVD_SHARTS=4", []string{"KVD_SHARTS", "no such setting"}},
+		{"unknown variable", nil, "KVD_SHARTS=4", []string{"KVD_SHARTS", "unknown setting"}},
 		{"bad variable", nil, "KVD_REPLICAS=many", []string{"KVD_REPLICAS", `"many"`}},
-		{"no shards", []string{"--shards", "0"}, "", []string{"--shards", "at least 1"}},
+		{"no shards", []string{"--shards", "0"}, "", []string{"--shards", "positive integer"}},
 		{"too many shards", []string{"--shards", "100000"}, "", []string{"--shards", "out of range"}},
 		{"bad name", []string{"--name", "a b"}, "", []string{"--name", `"a b"`}},
 		{"bad address", []string{"--listen-client", "here"}, "", []string{"--listen-client", "HOST:PORT"}},
@@ -110,10 +110,10 @@ func TestBadSettings(t *testing.T) {
 		{"address twice", []string{"--initial-cluster", "n1=h:1,n2=h:1"}, "", []string{"--initial-cluster", "same address"}},
 		{"other peer port", []string{"--initial-cluster", "n1=127.0.0.1:9"}, "", []string{"--listen-peer", "n1=127.0.0.1:9", "--advertise-peer"}},
 		{"contradicting peer address", []string{"--advertise-peer", "h:9"}, "", []string{"--advertise-peer", "contradicts"}},
-		{"no certificates", []string{"--tls-dir", filepath.Join(dir, "none")}, "", []string{"--tls-dir", "there is no", "kvctl cert create-node n1"}},
+		{"no certificates", []string{"--tls-dir", filepath.Join(dir, "none")}, "", []string{"--tls-dir", "does not exist", "kvctl cert create-node n1"}},
 		{"no cluster key", []string{"--cluster-key-file", filepath.Join(dir, "none")}, "", []string{"--cluster-key-file", "kvctl cert create-key"}},
 		{"absent file", []string{"--config", filepath.Join(dir, "none.yaml")}, "", []string{"none.yaml", "no such file"}},
-		{"unknown key", []string{"--config", file("key.yaml", "replicas: 1\nsharts: 4\n")}, "", []string{"key.yaml:2", "sharts", "no such setting"}},
+		{"unknown key", []string{"--config", file("key.yaml", "replicas: 1\nsharts: 4\n")}, "", []string{"key.yaml:2", "sharts", "unknown setting"}},
 		{"key twice", []string{"--config", file("twice.yaml", "replicas: 1\nreplicas: 1\n")}, "", []string{"twice.yaml", "replicas"}},
 		{"bad value", []string{"--config", file("value.yaml", "drain-timeout: soon\n")}, "", []string{"value.yaml:1", "soon"}},
 		{"no YAML", []string{"--config", file("no.yaml", "{{{")}, "", []string{"no.yaml"}},
@@ -345,7 +345,7 @@ func TestLogStore(t *testing.T) {
 		t.Fatal(err)
 	}
 	_ = first.Wait() // it was killed
-	wantExit(t, c.Command(0, "--log-store", "boltdb"), kvdStatusUsage, "--log-store", dir, `"node"`, `"boltdb"`, "leave")
+	wantExit(t, c.Command(0, "--log-store", "boltdb"), kvdStatusUsage, "--log-store", dir, `"node"`, `"boltdb"`, "omit")
 	c.StartNode(0) // without --log-store
 	c.WaitHealthy(startTimeout)
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
@@ -353,7 +353,7 @@ func TestLogStore(t *testing.T) {
 	wantExit(t, migrateLog(t, dir, "boltdb"), kvdStatusFailed, "in use", dir)
 	c.Stop(0)
 	wantExit(t, migrateLog(t, dir, ""), kvdStatusUsage, "--to")
-	wantExit(t, migrateLog(t, filepath.Dir(dir), "boltdb"), kvdStatusFailed, "no node's data directory")
+	wantExit(t, migrateLog(t, filepath.Dir(dir), "boltdb"), kvdStatusFailed, "not a kvd data directory")
 	for _, kind := range []string{"boltdb", "node", "node"} {
 		if out, err := migrateLog(t, dir, kind).CombinedOutput(); err != nil || !strings.Contains(string(out), kind) {
 			t.Fatalf("migrate to %s: %s, %v", kind, out, err)

@@ -132,7 +132,7 @@ func TestDev(t *testing.T) {
 			t.Logf("first put %v after the start", time.Since(began))
 			count := 0
 			for _, line := range r.lines {
-				if strings.HasPrefix(line, "node n") && strings.Contains(line, fmt.Sprintf("clients of etcd 127.0.0.1:%d ", base+3+count*10)) {
+				if strings.HasPrefix(line, "node n") && strings.Contains(line, fmt.Sprintf(" etcd 127.0.0.1:%d ", base+3+count*10)) {
 					count++
 				}
 			}

@@ -51,7 +51,7 @@ func TestBackupAndRestore(t *testing.T) {
 	if list := k.runOK(t, "backup", "list", dir); !strings.Contains(list, "27") {
 		t.Errorf("backup list prints %q", list)
 	}
-	k.run(t, "backup", "restore", dir).wantStatus(t, statusConditionFailed, "only an empty cluster can be restored into", "--listen-client", "--listen-http")
+	k.run(t, "backup", "restore", dir).wantStatus(t, statusConditionFailed, "a restore requires an empty cluster", "--listen-client", "--listen-http")
 	wantEqual(t, "a key after the refusal", k.runOK(t, "get", "later"), "lost")
 
 	fresh := cluster.Start(t, cluster.Options{Nodes: 3, Shards: 2})
@@ -73,7 +73,7 @@ func TestBackupAndRestore(t *testing.T) {
 	if before, after := keyspaces(k), keyspaces(restored); after == before {
 		t.Fatalf("both clusters have the keyspaces %q before they are restored", after)
 	}
-	if out := adminKvctl(t, fresh).runOK(t, "backup", "restore", dir, "--access"); strings.Contains(out, "the policy of the backup was not restored") {
+	if out := adminKvctl(t, fresh).runOK(t, "backup", "restore", dir, "--access"); strings.Contains(out, "the backup's policy was not restored") {
 		t.Error(out)
 	}
 	before := keyspaces(k)
@@ -167,12 +167,12 @@ func TestBackupFollow(t *testing.T) {
 	wantEqual(t, "status after Ctrl-C", follow.awaitEnd(t).status, statusOK)
 	wantEqual(t, "keys of a drill with all changes", k.runJSON(t, "backup", "drill", dir)["keys"], "6")
 	wantEqual(t, "keys of a drill up to an earlier time", k.runJSON(t, "backup", "drill", dir, "--as-of", between)["keys"], "6")
-	k.run(t, "backup", "drill", dir, "--as-of", "100h").wantStatus(t, statusConditionFailed, "can be restored")
+	k.run(t, "backup", "drill", dir, "--as-of", "100h").wantStatus(t, statusConditionFailed, "the closest restore point")
 
 	fresh := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 3})
 	restored := newKvctl(t, fresh.Endpoints()...)
 	restored.run(t, "backup", "restore", dir, "--as-of", "tomorrow").wantStatus(t, statusUsage, "is not a time")
-	restored.run(t, "backup", "restore", dir, "--as-of", "100h").wantStatus(t, statusConditionFailed, "can be restored")
+	restored.run(t, "backup", "restore", dir, "--as-of", "100h").wantStatus(t, statusConditionFailed, "the closest restore point")
 	restored.runOK(t, "backup", "restore", dir, "--as-of", between)
 	wantEqual(t, "keys at that time", restored.runOK(t, "range", "--keys-only"), "a\nbetween0\nbetween1\nseen0\nseen1\nusers/1\n")
 }

@@ -90,7 +90,7 @@ func TestKilledDrill(t *testing.T) {
 	part.awaitReader(t) // now it restores the backup
 	other := newKvctl(t, string(addr[1]))
 	other.run(t, "range").wantStatus(t, statusFailed, "--ca")
-	other.run(t, "range", "--ca", filepath.Join(filepath.Dir(logs[0]), "cluster.crt")).wantStatus(t, statusFailed, "login")
+	other.run(t, "range", "--ca", filepath.Join(filepath.Dir(logs[0]), "cluster.crt")).wantStatus(t, statusFailed, "requires authentication")
 
 	children := childrenOf(t, drill.cmd.Process.Pid)
 	if len(children) != 2 {

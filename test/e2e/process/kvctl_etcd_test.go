@@ -21,7 +21,7 @@ func TestCreateKeyspace(t *testing.T) {
 	if out := k.runOK(t, "etcd", "create", "events", "--shard", "2"); !strings.Contains(out, "on shard 2") || strings.Contains(out, "no node") {
 		t.Errorf("create prints %q", out)
 	}
-	k.run(t, "etcd", "create", "events", "--shard", "1").wantStatus(t, statusConditionFailed, "on shard 2 already")
+	k.run(t, "etcd", "create", "events", "--shard", "1").wantStatus(t, statusConditionFailed, "already exists on shard 2")
 	if out := k.runOK(t, "etcd", "create", "logs"); !strings.Contains(out, "--listen-etcd HOST:PORT=logs") {
 		t.Errorf("create without a node that serves it prints %q", out)
 	}

@@ -113,7 +113,7 @@ func TestMirror(t *testing.T) {
 	if _, err := m.appClients["east"].Put(t.Context(), "shop/first", nil); err != nil {
 		t.Fatal(err)
 	}
-	m.run(t, "--context", "west", "mirror", "status").wantStatus(t, statusNotFound, "follows no other one")
+	m.run(t, "--context", "west", "mirror", "status").wantStatus(t, statusNotFound, "is not a mirror")
 	wantEqual(t, "a dry run", m.runJSON(t, "--context", "west", "mirror", "follow", "east", "--dry-run")["added"], 1.0)
 	follow := m.start(t, "--context", "west", "mirror", "follow", "east")
 	m.awaitCopied(t, "west")

@@ -69,7 +69,7 @@ func testReleaseLog(t *testing.T, k *kvctl, c *cluster.Cluster) {
 	holder.readLine(t)
 	k.runOK(t, "lock", "release", "log/forced", "--force")
 	holder.awaitEnd(t).wantStatus(t, statusFailed, "lock lost")
-	if logs := c.Log(0) + c.Log(1) + c.Log(2); !regexp.MustCompile(`released by force.* lock=log/forced .*by=127\.\d+\.\d+\.\d+:\d+`).MatchString(logs) {
+	if logs := c.Log(0) + c.Log(1) + c.Log(2); !regexp.MustCompile(`force-released.* lock=log/forced .*by=127\.\d+\.\d+\.\d+:\d+`).MatchString(logs) {
 		t.Error("no log says who has released the lock")
 	}
 }

@@ -60,10 +60,10 @@ func TestContexts(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, test := range []struct{ args, want string }{
-		{"--context= --endpoints " + endpoint, endpoint + ": it wants TLS"},
-		{"--context= --endpoints " + endpoint + " --ca " + trusted, "this cluster wants a login"},
-		{"--ca " + writeFile("other.crt", string(other.TrustedPEM())), "take the ca.crt of this cluster"},
-		{"--token-file " + writeFile("revoked", "kvd_"+strings.Repeat("x", 46)), "login failed"},
+		{"--context= --endpoints " + endpoint, endpoint + ": it requires TLS"},
+		{"--context= --endpoints " + endpoint + " --ca " + trusted, "this cluster requires authentication"},
+		{"--ca " + writeFile("other.crt", string(other.TrustedPEM())), "use the ca.crt of this cluster"},
+		{"--token-file " + writeFile("revoked", "kvd_"+strings.Repeat("x", 46)), "authentication failed"},
 	} {
 		k.run(t, append(strings.Fields(test.args), "--timeout", "1h", "get", "shop/7")...).wantStatus(t, statusFailed, test.want)
 	}

@@ -126,7 +126,7 @@ func TestReplaceDeadNode(t *testing.T) {
 	k := newKvctl(t, c.Endpoints()...)
 	k.runOK(t, "put", "k", "v")
 	k.runOK(t, "policy", "set", "--heal-after", "10s") // the leader answers when all nodes have reported
-	k.run(t, "policy", "set", "--heal-after", "1s").wantStatus(t, statusConditionFailed, "heal after 10s or more")
+	k.run(t, "policy", "set", "--heal-after", "1s").wantStatus(t, statusConditionFailed, "heal delay to at least 10s")
 	k.awaitNodes(t, "n1", "n2", "n3", "n4")
 	k.runOK(t, "plan", "pause")
 	policy := wantFields(t, k.runJSON(t, "policy"), "replicas:number", "heal_after_ms:number", "steps:number", "paused:bool", "paused_ms:number",
@@ -222,7 +222,7 @@ func TestUpgradeFinish(t *testing.T) {
 		}
 		if i < 2 {
 			k.run(t, "upgrade", "finish").wantStatus(t, statusConditionFailed, "n3")
-			k.run(t, "upgrade", "finish", "--without", "n3").wantStatus(t, statusConditionFailed, "n3 is not lost")
+			k.run(t, "upgrade", "finish", "--without", "n3").wantStatus(t, statusConditionFailed, "n3 is still running")
 		}
 	}
 	k.run(t, "node", "drain", "n2", "--wait").wantStatus(t, statusConditionFailed, "kvctl upgrade finish")

@@ -77,7 +77,7 @@ func TestManyConnections(t *testing.T) {
 func TestTooFewOpenFiles(t *testing.T) {
 	t.Parallel()
 	c := cluster.New(t, cluster.Options{Nodes: 1, Shards: 60})
-	wantExit(t, limitFiles(c.Command(0), 50), kvdStatusFailed, "50 files", "ulimit -n")
+	wantExit(t, limitFiles(c.Command(0), 50), kvdStatusFailed, "50 open files", "ulimit -n")
 }
 
 // limitFiles changes a command so that its process may only have the given number of open files.

@@ -188,7 +188,7 @@ func TestTerminalCloses(t *testing.T) {
 	if err := cmd.Process.Signal(syscall.SIGHUP); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, func() bool { return strings.Contains(c.Log(0), "node has read its files again") })
+	eventually(t, func() bool { return strings.Contains(c.Log(0), "reload complete") })
 	user.Close()
 	select {
 	case err := <-ended:

@@ -57,7 +57,7 @@ func testHealthPages(t *testing.T, c *cluster.Cluster) {
 		}
 	}
 	// The client port returns a readable error to users of curl.
-	if status, body := fetchPage(t, c.Node(0).ClientAddr, "/"); status != 400 || body != "This port wants TLS.\n" {
+	if status, body := fetchPage(t, c.Node(0).ClientAddr, "/"); status != 400 || body != "This port requires TLS.\n" {
 		t.Errorf("without TLS, the client port returns %d %q", status, body)
 	}
 	metrics, err := c.Metrics(t.Context(), 0)
@@ -179,7 +179,7 @@ func TestClusterKey(t *testing.T) {
 	if err := os.Chmod(key, 0o604); err != nil {
 		t.Fatal(err)
 	}
-	if out := k.runUntilOK(t, "check", "health"); !strings.Contains(out, "warning: n1 n2 n3: every user of this machine can read "+key) {
+	if out := k.runUntilOK(t, "check", "health"); !strings.Contains(out, "warning: n1 n2 n3: any local user can read "+key) {
 		t.Errorf("check health does not warn that other users can read the key: %q", out)
 	}
 }

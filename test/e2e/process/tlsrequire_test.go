@@ -29,7 +29,7 @@ func TestRequireTLS(t *testing.T) {
 	if tls, plaintext := status(); tls != "require" || plaintext != 0 {
 		t.Errorf("in a new cluster with certificates, TLS is %s, and %d clients are without", tls, plaintext)
 	}
-	plain.run(t, "get", "k").wantDenied(t, "wants TLS")
+	plain.run(t, "get", "k").wantDenied(t, "requires TLS")
 	secure.runOK(t, "tls", "allow")
 	plain.runOK(t, "put", "k", "v")
 	if tls, plaintext := status(); tls != "allow" || plaintext == 0 {
@@ -37,7 +37,7 @@ func TestRequireTLS(t *testing.T) {
 	}
 	secure.run(t, "tls", "require").wantStatus(t, statusConditionFailed, "127.", "--force")
 	secure.runOK(t, "tls", "require", "--force")
-	plain.run(t, "get", "k").wantDenied(t, "wants TLS")
+	plain.run(t, "get", "k").wantDenied(t, "requires TLS")
 	wantEqual(t, "value", secure.runOK(t, "get", "k"), "v")
 }
 

@@ -89,11 +89,11 @@ func TestTLS(t *testing.T) {
 			{"folder", "both", client.Config{TLSDir: filepath.Dir(caFile(t, a))}, nil},
 			{"own configuration", "only", client.Config{TLS: &tls.Config{RootCAs: pool}}, nil},
 			{"plaintext where allowed", "both", client.Config{}, nil},
-			{"plaintext", "only", client.Config{}, []string{"only:7400", "wants TLS"}},
-			{"node without TLS", "plain", client.Config{TLSDir: caFile(t, a)}, []string{"plain:7400", "speaks no TLS"}},
+			{"plaintext", "only", client.Config{}, []string{"only:7400", "requires TLS"}},
+			{"node without TLS", "plain", client.Config{TLSDir: caFile(t, a)}, []string{"plain:7400", "does not use TLS"}},
 			{"another CA", "only", client.Config{TLSDir: caFile(t, other)}, []string{"only:7400", "node n1 was signed by", "kvctl cert show"}},
 			{"own configuration with another CA", "only", client.Config{TLS: &tls.Config{RootCAs: x509.NewCertPool()}}, []string{"node n1 was signed by"}},
-			{"expired", "expired", client.Config{TLSDir: caFile(t, a)}, []string{"node n1 ended on", "kvctl cert renew"}},
+			{"expired", "expired", client.Config{TLSDir: caFile(t, a)}, []string{"node n1 expired on", "kvctl cert renew"}},
 			{"certificate from the future", "early", client.Config{TLSDir: caFile(t, a)}, nil},
 		} {
 			cl, done := f.connect(c.cfg, c.node)

@@ -196,8 +196,8 @@ func TestReadAtRevisionFromFollower(t *testing.T) {
 // TestInvalidReadPolicy: an unknown policy and a negative weight are refused when the client is created.
 func TestInvalidReadPolicy(t *testing.T) {
 	for want, cfg := range map[string]client.Config{
-		"no ReadPolicy 9":        {ReadFrom: 9},
-		"node n1 has the weight": {Weights: map[string]int{"n1": -1}},
+		"unknown ReadPolicy 9": {ReadFrom: 9},
+		"node n1 has weight":   {Weights: map[string]int{"n1": -1}},
 	} {
 		cfg.Endpoints = []string{"127.0.0.1:1"}
 		if err := cfg.Validate(); err == nil || !strings.Contains(err.Error(), want) {

@@ -106,8 +106,8 @@ func TestOldLayouts(t *testing.T) {
 			return err
 		}
 		for message, h := range map[string]*kvdpb.Header{
-			"get the newer cluster map": {Shard: 1, Cluster: kvdpb.ClusterHash(m.ClusterID)},
-			"update it":                 {Shard: 1}, // clients of the first release do not send the hash of the cluster
+			"refresh the cluster map": {Shard: 1, Cluster: kvdpb.ClusterHash(m.ClusterID)},
+			"upgrade the client":      {Shard: 1}, // clients of the first release do not send the hash of the cluster
 		} {
 			for what, do := range map[string]func() error{
 				"a range": func() error {
@@ -167,7 +167,7 @@ func TestOldLayouts(t *testing.T) {
 				return err
 			},
 		} {
-			if err := do(); err == nil || !strings.Contains(status.Convert(err).Message(), "update it") {
+			if err := do(); err == nil || !strings.Contains(status.Convert(err).Message(), "upgrade the client") {
 				t.Errorf("%s of a moved key by a client of the first release: %v", what, err)
 			}
 		}
@@ -179,7 +179,7 @@ func TestOldLayouts(t *testing.T) {
 }
 
 // TestLeaseCallsByOldMap: a slot with a lease and a lock moves to another shard. The old shard answers requests for
-// them with "wrong shard", and not with "the lease has ended" or "the lock is lost".
+// them with "wrong shard", and not with "the lease has expired" or "the lock is lost".
 func TestLeaseCallsByOldMap(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})

@@ -276,10 +276,10 @@ func TestTxnErrors(t *testing.T) {
 			{client.Txn{Else: []client.Op{client.OpGet("{t}"), client.OpPut("{t}", nil, client.CreateOnly())}}, client.ErrInvalid, "operation 2 of else"},
 			{client.Txn{If: []client.Compare{client.IfExists(strings.Repeat("k", 5000))}}, client.ErrKeyTooLarge, "compare 1"},
 			{client.Txn{If: []client.Compare{client.IfExists("k").Exactly(1)}}, client.ErrInvalid, "compare 1"},
-			{client.Txn{Then: []client.Op{client.OpRange(client.Prefix("{t}"), client.Stale())}}, client.ErrInvalid, "leave out Stale"},
+			{client.Txn{Then: []client.Op{client.OpRange(client.Prefix("{t}"), client.Stale())}}, client.ErrInvalid, "omit Stale"},
 			{client.Txn{Then: []client.Op{client.OpPut("{t}", nil), client.OpDelete("{t}")}}, client.ErrInvalid, "write the same key"},
 			{client.Txn{Else: []client.Op{client.OpPut("{t}x", nil), client.OpDeleteRange(client.Prefix("{t}"))}}, client.ErrInvalid, "two operations of else"},
-			{client.Txn{Then: []client.Op{client.OpPut("{t}", nil, client.WithLease(7))}}, client.ErrLeaseNotFound, "the lease has ended"},
+			{client.Txn{Then: []client.Op{client.OpPut("{t}", nil, client.WithLease(7))}}, client.ErrLeaseNotFound, "the lease has expired"},
 		} {
 			_, err := cl.Txn(timeoutContext(t, time.Minute), c.txn)
 			if !errors.Is(err, c.kind) || !strings.Contains(fmt.Sprint(err), c.want) {
@@ -483,7 +483,7 @@ func TestTxnWithoutQuorum(t *testing.T) {
 func checkLacksQuorum(t *testing.T, call string, err error) {
 	t.Helper()
 	if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrConflict) ||
-		errors.Is(err, client.ErrOutcomeUnknown) || strings.Contains(err.Error(), "in the way") {
+		errors.Is(err, client.ErrOutcomeUnknown) || strings.Contains(err.Error(), "blocked by a transaction") {
 		t.Errorf("%s: %v", call, err)
 	}
 }

@@ -53,7 +53,7 @@ func TestTooManyWatches(t *testing.T) {
 			t.Errorf("a watch that had begun returned %d events, and ended: %v", events, err)
 		}
 		done()
-		if warnings := strings.Count(log.String(), "refuses to continue"); warnings == 0 || warnings > 6 {
+		if warnings := strings.Count(log.String(), "rejected the request to resume"); warnings == 0 || warnings > 6 {
 			t.Errorf("%d warnings in a minute:\n%s", warnings, &log)
 		}
 	})

@@ -49,7 +49,7 @@ func TestMirrorSpaceTags(t *testing.T) {
 		if kv, err := to.Get(timeoutContext(t, recoverTimeout), spaces[1].Tag+"kpod"); err != nil || string(kv.Value) != "3" {
 			t.Errorf("after the second copy, the target has %q, %v", kv.Value, err)
 		}
-		if reports, _ := m.reportsAndError(); !strings.Contains(reports, "all keys are compared") {
+		if reports, _ := m.reportsAndError(); !strings.Contains(reports, "comparing all keys") {
 			t.Errorf("there was no second copy: the mirror reported %q", reports)
 		}
 	})

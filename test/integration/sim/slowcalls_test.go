@@ -126,7 +126,7 @@ func (c *Cluster) slowLines(name string) (lines []string) {
 		c.t.Fatal(err)
 	}
 	for line := range strings.Lines(string(text)) {
-		if strings.Contains(line, "slow call") {
+		if strings.Contains(line, "slow request") {
 			lines = append(lines, line)
 		}
 	}

@@ -403,7 +403,7 @@ func TestUpgradeStatus(t *testing.T) {
 // it is not ready.
 func TestTooOldNode(t *testing.T) {
 	f := startFakeCluster(t, &fakeCluster{levels: []uint32{1, 1}, nodeStatus: &kvdpb.NodeStatusResponse{Node: "n1", Version: "v0.1", NotReady: "no map"}})
-	if status, out, _ := f.kvctl(t.Context(), "check", "health"); status != cli.ExitFailed || !strings.Contains(out, "its program, v0.1, is too old") {
+	if status, out, _ := f.kvctl(t.Context(), "check", "health"); status != cli.ExitFailed || !strings.Contains(out, "its version, v0.1, is too old") {
 		t.Errorf("status %d, stdout %q", status, out)
 	}
 }

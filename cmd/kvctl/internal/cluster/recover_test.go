@@ -33,7 +33,7 @@ func TestReadPlan(t *testing.T) {
 		{"with a byte-order mark", "\ufeff" + plan, ""},
 		{"UTF-16", utf16(t, plan), ""},
 		{"a mistyped name", strings.Replace(plan, "node", "nod", 1), `unknown field "nod"`},
-		{"a name twice", strings.Replace(plan, `"id"`, `"node": "n2", "id"`, 1), `line 3: "node" comes twice`},
+		{"a name twice", strings.Replace(plan, `"id"`, `"node": "n2", "id"`, 1), `line 3: duplicate field "node"`},
 		{"a string for a number", strings.Replace(plan, "1,", `"1",`, 1), `line 3: "id" has a string where a non-negative 32-bit integer is expected`},
 		{"a number for a time", `{"made": 5}`, "a time must be a string such as"},
 		{"a date for a time", `{"made": "today"}`, "a time must be a string such as"},

@@ -165,7 +165,7 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 
 		{"JSON lines", "{\"key\":\"a\",\"text\":\"1\"}\r\n\r\n{\"key\":\"b\",\"value\":\"Mg==\",\"lease\":\"7f\"}", keyfile.Options{}, "1:a=1 3:b=2(leased)"},
 		{"JSON over lines", "{\n \"key\": \"a\",\n \"text\": \"1\"\n}\n{\"key\":\"b\"}\n",
-			keyfile.Options{}, `FILE: line 5: "b" has no value: give it as "text", or in base64 as "value"`},
+			keyfile.Options{}, `FILE: line 5: "b" has no value: set "text", or "value" in base64`},
 		{"JSON, cut off", "{\"key\":\"a\",\"text\":\"1\"}\n{\"key\":", keyfile.Options{}, "FILE: line 2: the file is cut off"},
 		{"JSON, broken", "{\"key\":\"a\",\"text\":\"1\"}\n{key:1}\n", keyfile.Options{},
 			"FILE: line 2 is not JSON: invalid character 'k' looking for beginning of object key string"},
@@ -218,7 +218,7 @@ func TestKeysOfEtcdAsJSON(t *testing.T) {
 		{"jq {key,value}", `{"key":"YXBwL2E=","value":"b25l"}`, "", unclear},
 		{"the same, as told", `{"key":"YXBwL2E=","value":"b25l"}`, keyfile.Etcd, "1:app/a=one"},
 		{"the same as names", `{"key":"YXBwL2E=","value":"b25l"}`, keyfile.JSONLines, "1:YXBwL2E==one"},
-		{"decoded with @base64d", `{"key":"app/a","value":"one"}`, "", `FILE: line 1: illegal base64 in "value" or "key_base64": a text goes into "text" or "key"`},
+		{"decoded with @base64d", `{"key":"app/a","value":"one"}`, "", `FILE: line 1: invalid base64 in "value" or "key_base64": use "text" or "key" for plain text`},
 		{"base64 by chance", `{"key":"app/a","value":"true"}`, "",
 			`FILE: line 1: the value "true" may be a text, which has to be named "text", or base64: for that add --format jsonl`},
 		{"a name that is base64", `{"key":"YXBwL2E=","value":"/w==","create_revision":7,"mod_revision":7,"version":1}`, "", "1:YXBwL2E==\xff"},

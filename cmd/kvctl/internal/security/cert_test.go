@@ -81,7 +81,7 @@ func TestCertKeepsKeys(t *testing.T) {
 		{"create-ca", cli.ExitConditionFailed, "certs already has ca.crt, ca.key: overwrite with --replace"},
 		{"create-node n1", cli.ExitUsage, "kvctl cert create-node --help"},
 		{"create-node n1 db1:7400", cli.ExitUsage, "without a port"},
-		{"create-node a/b db1", cli.ExitUsage, "without /"},
+		{"create-node a/b db1", cli.ExitUsage, "must not contain /"},
 		{"create-client ca.key", cli.ExitUsage, "a file of the CA"},
 		{"create-node n1 db1", cli.ExitOK, ""},
 		{"create-client n1", cli.ExitConditionFailed, "certs/n1 already has ca.crt, tls.crt, tls.key"},
@@ -153,7 +153,7 @@ func TestCertShow(t *testing.T) {
 	}
 	write(secure.KeyFile, f.Key)
 	status, out, errs := runCert(t, "show", "certs/n1")
-	if status != cli.ExitFailed || !strings.Contains(out, "node n1") || !strings.Contains(errs, "do not fit together") {
+	if status != cli.ExitFailed || !strings.Contains(out, "node n1") || !strings.Contains(errs, "do not match") {
 		t.Errorf("another certificate's key: status %d, %q, %q", status, out, errs)
 	}
 	write(secure.CertificateFile, f.Certificate)
