@@ -21,14 +21,14 @@ type fileValue struct{ text, origin string }
 // from names to addresses.
 func parseFile(path string, data []byte) (map[string]fileValue, error) {
 	if len(bytes.TrimSpace(data)) == 0 {
-		return nil, fmt.Errorf("%s is empty: write the settings into it, or leave it out to start with the defaults", path)
+		return nil, fmt.Errorf("%s is empty: add settings to it, or omit --config to use the defaults", path)
 	}
 	root, err := singleDocument(path, data)
 	if root == nil || err != nil {
 		return nil, err // a file that has only comments is valid
 	}
 	if root.Kind != yaml.MappingNode {
-		return nil, fmt.Errorf("%s:%d: this is not a list of 'setting: value'", path, root.Line)
+		return nil, fmt.Errorf("%s:%d: expected 'setting: value' pairs", path, root.Line)
 	}
 	known := map[string]bool{}
 	for _, s := range settings {
@@ -40,12 +40,12 @@ func parseFile(path string, data []byte) (map[string]fileValue, error) {
 		key, node := root.Content[i], root.Content[i+1]
 		origin := fmt.Sprintf("%s:%d: %s", path, key.Line, key.Value)
 		if !known[key.Value] {
-			err := fmt.Errorf("%s: there is no such setting", origin)
+			err := fmt.Errorf("%s: unknown setting", origin)
 			errs = append(errs, suggest.AddSimilarName(err, key.Value, slices.Sorted(maps.Keys(known))))
 			continue
 		}
 		if _, twice := values[key.Value]; twice {
-			errs = append(errs, fmt.Errorf("%s: it stands here twice", origin))
+			errs = append(errs, fmt.Errorf("%s: duplicate setting", origin))
 			continue
 		}
 		text, err := nodeText(key.Value, node)
@@ -73,7 +73,7 @@ func singleDocument(path string, data []byte) (*yaml.Node, error) {
 			return nil, fmt.Errorf("%s: %w", path, err)
 		case doc.Content[0].Tag == "!!null":
 		case only != nil:
-			return nil, fmt.Errorf("%s:%d: a second document begins here: write all settings into one, without the line --- between them", path, doc.Content[0].Line)
+			return nil, fmt.Errorf("%s:%d: unexpected second document: put all settings in one YAML document, without a --- separator", path, doc.Content[0].Line)
 		default:
 			only = doc.Content[0]
 		}
@@ -91,8 +91,8 @@ func nodeText(name string, node *yaml.Node) (string, error) {
 		}
 		return strings.Join(parts, ","), nil
 	case node.Kind == yaml.ScalarNode:
-		return "", errors.New("it has no value")
+		return "", errors.New("missing value")
 	default:
-		return "", errors.New("its value must be a plain one")
+		return "", errors.New("the value must be a scalar")
 	}
 }

@@ -54,16 +54,16 @@ type devFlags struct {
 	port                    int
 	etcd, consul, zookeeper gatewayPort
 	allowedHosts            []string
-	logLevel                string
+	logLevel, logFormat     string
 }
 
 func newDev(logs *logWriter) *cobra.Command {
 	d := devFlags{etcd: gatewayPort{api: "etcd"}, consul: gatewayPort{api: "consul"}, zookeeper: gatewayPort{api: "zookeeper"}}
 	cmd := &cobra.Command{
 		Use:   "dev",
-		Short: "Run a whole cluster in this process, for development",
-		Long: "Runs a cluster of one or three complete nodes in this process. They listen on 127.0.0.1,\n" +
-			"and keep their data in the data directory.",
+		Short: "Run a local development cluster in a single process",
+		Long: "Run a cluster of one or three nodes in a single process, for development. The nodes listen on 127.0.0.1 and persist " +
+			"their data in the data directory.",
 		Args: usageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			for _, p := range d.gatewayPorts() {
@@ -88,48 +88,53 @@ func newDev(logs *logWriter) *cobra.Command {
 				if api, ok := strings.CutPrefix(port.Field, "listen-"); ok && (api == d.etcd.api || api == d.consul.api || api == d.zookeeper.api) {
 					flag = "--" + api + "-port"
 				}
-				return fmt.Errorf("%s cannot be opened (%w): is kvd already running? Stop it, or choose other ports with %s", port.Addr, port.Err, flag)
+				return fmt.Errorf("cannot listen on %s (%w): is kvd already running? Stop it, or choose other ports with %s", port.Addr, port.Err, flag)
 			}
 			return err
 		},
 	}
 	flags := cmd.Flags()
 	flags.SortFlags = false
-	flags.StringVar(&d.dataDir, "data-dir", "./kvd-data", "directory of the data")
+	flags.StringVar(&d.dataDir, "data-dir", "./kvd-data", "data directory")
 	flags.IntVar(&d.nodes, "nodes", 1, "number of nodes, 1 or 3")
-	flags.IntVar(&d.shards, "shards", 0, fmt.Sprintf("number of shards of a new cluster (default %d)", server.DefaultShards))
-	flags.IntVar(&d.port, "port", 7400, "port of the first node for clients; the next two are for peers and HTTP, and those of the next node are 10 higher")
+	flags.IntVar(&d.shards, "shards", 0, fmt.Sprintf("number of shards in a new cluster (default %d)", server.DefaultShards))
+	flags.IntVar(&d.port, "port", 7400,
+		"client port of the first node; the next two ports are for peers and HTTP, and each additional node's ports are 10 higher")
 	flags.IntVar(&d.etcd.port, d.etcd.flagName(), defaultEtcdPort,
-		"port of the first node for clients of etcd, 10 higher for the next node (0: none). The default is skipped if it is in use")
-	flags.IntVar(&d.consul.port, d.consul.flagName(), defaultConsulPort, "the same for clients of Consul")
-	flags.IntVar(&d.zookeeper.port, d.zookeeper.flagName(), defaultZooKeeperPort, "the same for clients of ZooKeeper")
+		"etcd port of the first node, or 0 to disable; 10 higher for each additional node; the default port is skipped if it is in use")
+	flags.IntVar(&d.consul.port, d.consul.flagName(), defaultConsulPort, "Consul port of the first node; see --etcd-port")
+	flags.IntVar(&d.zookeeper.port, d.zookeeper.flagName(), defaultZooKeeperPort, "ZooKeeper port of the first node; see --etcd-port")
 	flags.StringSliceVar(&d.allowedHosts, "allowed-hosts", nil,
-		"further host names by which clients may call the HTTP, etcd and Consul ports, such as kvd.example.com")
-	flags.StringVar(&d.logLevel, "log-level", "error", "debug, info, warn or error")
+		"additional host names to accept on the HTTP, etcd and Consul ports, such as kvd.example.com")
+	flags.StringVar(&d.logLevel, "log-level", "error", "log level: debug, info, warn or error")
+	flags.StringVar(&d.logFormat, "log-format", logFormatText, logFormatUsage)
 	return cmd
 }
 
 // newConfigs returns the configuration of each node.
 func (d *devFlags) newConfigs(logs *logWriter) ([]server.Config, error) {
 	if d.dataDir == "" {
-		return nil, errors.New("--data-dir is empty: name a directory for the data")
+		return nil, errors.New("--data-dir is empty: specify a directory")
 	}
 	if d.nodes != 1 && d.nodes != 3 {
-		return nil, fmt.Errorf("--nodes: %d is neither 1 nor 3; for other clusters see 'kvd start --help'", d.nodes)
+		return nil, fmt.Errorf("--nodes: must be 1 or 3, not %d; for other cluster sizes, see 'kvd start --help'", d.nodes)
 	}
 	if last := d.port + (d.nodes-1)*portsPerNode + 2; d.port < 1 || last > 65535 {
-		return nil, fmt.Errorf("--port: the ports %d to %d are not all valid", d.port, last)
+		return nil, fmt.Errorf("--port: invalid port range %d to %d", d.port, last)
 	}
 	for _, p := range d.gatewayPorts() {
 		if last := p.port + (d.nodes-1)*portsPerNode; p.port < 0 || last > 65535 {
-			return nil, fmt.Errorf("--%s: the ports %d to %d are not all valid", p.flagName(), p.port, last)
+			return nil, fmt.Errorf("--%s: invalid port range %d to %d", p.flagName(), p.port, last)
 		}
 	}
 	var level slog.Level
 	if err := level.UnmarshalText([]byte(d.logLevel)); err != nil {
 		return nil, fmt.Errorf("--log-level: %q is not debug, info, warn or error", d.logLevel)
 	}
-	logger := newLogger(logs, level)
+	if err := checkLogFormat(d.logFormat); err != nil {
+		return nil, fmt.Errorf("--log-format: %w", err)
+	}
+	logger := logs.newLogger(d.logFormat, level)
 	cluster := map[string]string{}
 	configs := make([]server.Config, d.nodes)
 	for i := range configs {
@@ -182,7 +187,7 @@ func (p *gatewayPort) addr(i int) string {
 }
 
 func (p *gatewayPort) printInUse(w io.Writer, whose string) {
-	fmt.Fprintf(w, "clients of %s are not served, because port %d is in use: --%s chooses another one\n", whose, p.port, p.flagName())
+	fmt.Fprintf(w, "the %s API is disabled because port %d is in use: choose another port with --%s\n", whose, p.port, p.flagName())
 }
 
 func loopbackAddr(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(port)) }
@@ -194,13 +199,13 @@ func (d *devFlags) printGreeting(w io.Writer, configs []server.Config, featureLe
 		endpoints[i] = c.ListenClient
 		others := ""
 		if c.ListenEtcd != "" {
-			others = "  clients of etcd " + c.ListenEtcd
+			others = "  etcd " + c.ListenEtcd
 		}
 		if c.ListenConsul != "" {
-			others += "  of Consul " + c.ListenConsul
+			others += "  Consul " + c.ListenConsul
 		}
 		if c.ListenZooKeeper != "" {
-			others += "  of ZooKeeper " + c.ListenZooKeeper
+			others += "  ZooKeeper " + c.ListenZooKeeper
 		}
 		fmt.Fprintf(w, "node %s  clients %s%s  http://%s/metrics\n", c.Name, c.ListenClient, others, c.ListenHTTP)
 	}
@@ -226,7 +231,7 @@ func (d *devFlags) printGreeting(w io.Writer, configs []server.Config, featureLe
 		refused = append(refused, "ZooKeeper")
 	}
 	if len(refused) > 0 {
-		fmt.Fprintf(w, "clients of %s are refused until you run '%s%s upgrade finish', because the data is of an earlier release\n",
+		fmt.Fprintf(w, "%s clients are rejected until you run '%s%s upgrade finish', because the data is from an earlier release\n",
 			strings.Join(refused, " and "), kvctl, flag)
 	}
 	fmt.Fprintf(w, "data in %s; stop with Ctrl-C. Try:\n\n", d.clusterDir())

@@ -72,7 +72,7 @@ func TestDevServesOthers(t *testing.T) {
 			etcd:      gatewayPort{api: "etcd"},
 			consul:    gatewayPort{api: "consul"},
 			zookeeper: gatewayPort{api: "zookeeper"},
-			logLevel:  "error",
+			logFormat: logFormatText, logLevel: "error",
 		}
 		own, serves := &d.etcd, func(c server.Config) string { return c.ListenEtcd }
 		switch api {
@@ -86,9 +86,9 @@ func TestDevServesOthers(t *testing.T) {
 			free, explicit bool
 			want, says     string
 		}{
-			{false, false, "", "clients of " + api + " are not served, because port " + strconv.Itoa(port) + " is in use"},
-			{false, true, addr, "of " + api + " " + addr},
-			{true, false, addr, "of " + api + " " + addr},
+			{false, false, "", "the " + api + " API is disabled because port " + strconv.Itoa(port) + " is in use"},
+			{false, true, addr, "  " + api + " " + addr},
+			{true, false, addr, "  " + api + " " + addr},
 		} {
 			if c.free {
 				taken.Close()
@@ -111,7 +111,7 @@ func TestDevServesOthers(t *testing.T) {
 func TestDevSuggestsUpgrade(t *testing.T) {
 	d := devFlags{consul: gatewayPort{api: "consul", port: 1}, zookeeper: gatewayPort{api: "zookeeper", port: 1}}
 	for known, want := range map[uint32]string{
-		level.Consul - 1: "clients of Consul and ZooKeeper are refused", level.ZooKeeper - 1: "clients of ZooKeeper are refused", level.ZooKeeper: "",
+		level.Consul - 1: "Consul and ZooKeeper clients are rejected", level.ZooKeeper - 1: "ZooKeeper clients are rejected", level.ZooKeeper: "",
 	} {
 		var greeting strings.Builder
 		d.printGreeting(&greeting, []server.Config{{ListenConsul: "127.0.0.1:1", ListenZooKeeper: "127.0.0.1:2"}}, known)

@@ -42,7 +42,7 @@ func (c *consulServers) open(configs []server.Config, nodes []*server.Node) erro
 			return err
 		}
 		if m := node.Map(); m != nil && m.FeatureLevel < level.Consul { // a new cluster has no map yet
-			configs[i].Logger.Warn("clients of Consul are refused until the upgrade of the cluster is finished: run 'kvctl upgrade finish'")
+			configs[i].Logger.Warn("Consul clients are rejected until the cluster upgrade is finished: run 'kvctl upgrade finish'")
 		}
 		c.all = append(c.all, s)
 		if addr := configs[i].ListenConsulDNS; addr != "" {
@@ -105,7 +105,7 @@ func (z *zookeeperServers) open(configs []server.Config, nodes []*server.Node) e
 			return err
 		}
 		if m := node.Map(); m != nil && m.FeatureLevel < level.ZooKeeper { // a new cluster has no map yet
-			configs[i].Logger.Warn("clients of ZooKeeper are refused until the upgrade of the cluster is finished: run 'kvctl upgrade finish'")
+			configs[i].Logger.Warn("ZooKeeper clients are rejected until the cluster upgrade is finished: run 'kvctl upgrade finish'")
 		}
 		if configs[i].Registry != nil {
 			registerZooKeeper(configs[i].Registry, s)
@@ -136,13 +136,13 @@ func registerZooKeeper(reg *prometheus.Registry, s *zookeeper.Server) {
 		counter    bool
 		value      func(zookeeper.Stats) float64
 	}{
-		{"kvd_zookeeper_connections", "Connections of ZooKeeper's clients.", false, func(s zookeeper.Stats) float64 { return float64(s.Connections) }},
-		{"kvd_zookeeper_znodes", "Znodes in the node's copy of the tree; 0 while it is being loaded.", false, func(s zookeeper.Stats) float64 {
+		{"kvd_zookeeper_connections", "Open ZooKeeper client connections.", false, func(s zookeeper.Stats) float64 { return float64(s.Connections) }},
+		{"kvd_zookeeper_znodes", "Znodes in the node's in-memory tree; 0 while it is loading.", false, func(s zookeeper.Stats) float64 {
 			return float64(s.Znodes)
 		}},
-		{"kvd_zookeeper_watches", "Watches of ZooKeeper's clients.", false, func(s zookeeper.Stats) float64 { return float64(s.Watches) }},
-		{"kvd_zookeeper_calls_total", "Calls of ZooKeeper's clients.", true, func(s zookeeper.Stats) float64 { return float64(s.Calls) }},
-		{"kvd_zookeeper_conflicts_total", "Batches of writes that were executed again, since others had changed what they read.",
+		{"kvd_zookeeper_watches", "Watches set by ZooKeeper clients.", false, func(s zookeeper.Stats) float64 { return float64(s.Watches) }},
+		{"kvd_zookeeper_calls_total", "Requests from ZooKeeper clients.", true, func(s zookeeper.Stats) float64 { return float64(s.Calls) }},
+		{"kvd_zookeeper_conflicts_total", "ZooKeeper write batches retried because of a conflicting write.",
 			true, func(s zookeeper.Stats) float64 { return float64(s.Conflicts) }},
 	} {
 		value := func() float64 { return m.value(s.Stats()) }

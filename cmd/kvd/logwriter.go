@@ -28,6 +28,7 @@ const (
 type logWriter struct {
 	out     io.Writer
 	dropped atomic.Uint64 // total number of dropped lines, for metrics
+	json    atomic.Bool   // set by --log-format json
 
 	mu           sync.Mutex // guards unwritten, missingLines and closed
 	unwritten    []byte
@@ -93,9 +94,9 @@ func (w *logWriter) logMissing(missing int) int {
 	if missing == 0 {
 		return 0
 	}
-	r := slog.NewRecord(time.Now(), slog.LevelWarn, "lines of this log are missing here, since nobody read them", 0)
+	r := slog.NewRecord(time.Now(), slog.LevelWarn, "dropped log lines because stderr was blocked or closed", 0)
 	r.Add("lines", missing)
-	if slog.NewTextHandler(w.out, nil).Handle(context.Background(), r) != nil {
+	if w.handler(w.out, slog.LevelWarn).Handle(context.Background(), r) != nil {
 		return missing
 	}
 	return 0
@@ -119,7 +120,7 @@ func (w *logWriter) Close() {
 func (w *logWriter) registry() *prometheus.Registry {
 	reg := prometheus.NewRegistry()
 	reg.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
-		Name: "kvd_stderr_dropped_lines_total", Help: "Lines of the process's log that were dropped, since nobody read them.",
+		Name: "kvd_stderr_dropped_lines_total", Help: "Log lines dropped because stderr was blocked or closed.",
 	}, func() float64 { return float64(w.dropped.Load()) }))
 	return reg
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc/grpclog"
 
+	"github.com/kvd-io/kvd/internal/helptext"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -40,9 +41,9 @@ func run(ctx context.Context, args []string) int {
 	signal.Ignore(syscall.SIGPIPE) // a node keeps running if the reader of its log exits
 	logs := newLogWriter(os.Stderr)
 	defer logs.Close()
-	log.SetOutput(logs)
+	log.SetOutput(libraryLog{logs})
 	if os.Getenv("GRPC_GO_LOG_SEVERITY_LEVEL") == "" {
-		grpclog.SetLoggerV2(grpclog.NewLoggerV2(io.Discard, io.Discard, logs)) // gRPC's default, but written to logs
+		grpclog.SetLoggerV2(grpclog.NewLoggerV2(io.Discard, io.Discard, libraryLog{logs})) // gRPC's default, but written to logs
 	}
 	root := newRoot(logs)
 	root.SetArgs(args)
@@ -50,15 +51,15 @@ func run(ctx context.Context, args []string) int {
 	if err == nil {
 		return 0
 	}
-	fmt.Fprintf(logs, "kvd: %v\n", err)
 	var (
 		usage  *usageError
 		config *server.ConfigError // an invalid setting that is only detected with the data directory
 	)
 	if !errors.As(err, &usage) && !errors.As(err, &config) {
+		logs.logExit(err, "")
 		return exitFailed
 	}
-	fmt.Fprintf(logs, "see '%s --help'\n", cmd.CommandPath())
+	logs.logExit(err, cmd.CommandPath()+" --help")
 	return exitUsage
 }
 
@@ -66,22 +67,22 @@ func newRoot(logs *logWriter) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvd",
 		Short: "A sharded, Raft-replicated key-value store",
-		Long: "kvd runs a node of a sharded, Raft-replicated key-value store.\n\n" +
-			"  kvd dev     a cluster in this process, no configuration needed\n" +
-			"  kvd start   one node of a cluster",
+		Long: "kvd is the server for a sharded, Raft-replicated key-value store.\n\nUse 'kvd dev' to try it without any configuration, " +
+			"or 'kvd start' to run a cluster node.",
 		Version:       version(), // for --version
 		SilenceErrors: true,
 		SilenceUsage:  true,
 		Args:          usageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			_ = cmd.Help()
-			return &usageError{errors.New("a command is missing")}
+			return &usageError{errors.New("missing command")}
 		},
 	}
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error { return &usageError{otherToolWords.SuggestFlag(err, cmd)} })
 	root.SetVersionTemplate(versionLine())
 	root.SetHelpCommand(newHelp())
 	root.SetErr(logs)
+	helptext.Install(root, helptext.Width(os.Stdout, os.Getenv("COLUMNS")))
 	root.AddCommand(newStart(logs), newDev(logs), newMigrateLog(), newVersionCommand())
 	return root
 }
@@ -104,7 +105,7 @@ func newHelp() *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			about, rest, err := cmd.Root().Find(args)
 			if err != nil || len(rest) > 0 {
-				err := fmt.Errorf("there is no command %q: 'kvd help' lists them", strings.Join(args, " "))
+				err := fmt.Errorf("unknown command %q: run 'kvd help' for a list", strings.Join(args, " "))
 				return &usageError{otherToolWords.SuggestCommand(err, about, rest)}
 			}
 			return about.Help()

@@ -9,16 +9,6 @@ import (
 // settingsPage is the page of the manual with all settings.
 const settingsPage = "../../docs/reference/settings.md"
 
-// settingGroups are the headings of that page, by the first setting under each.
-var settingGroups = map[string]string{
-	"name":            "Node",
-	"listen-client":   "Addresses",
-	"tls-dir":         "Security",
-	"initial-cluster": "A new cluster",
-	"log-store":       "Data and memory",
-	"drain-timeout":   "Calls and log",
-}
-
 // settingsText returns the generated part of the page, from the first heading on.
 func settingsText() string {
 	var b strings.Builder

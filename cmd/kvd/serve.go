@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"log/slog"
 	"os"
 	"os/signal"
 	"sync"
@@ -26,10 +24,6 @@ const (
 	readyTimeout      = 5 * time.Second
 	readyPollInterval = 10 * time.Millisecond
 )
-
-func newLogger(w io.Writer, level slog.Level) *slog.Logger {
-	return slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{Level: level}))
-}
 
 // serve runs nodes until a signal arrives or one of them fails. A second signal ends the process immediately. If running is
 // not nil, serve calls it when all nodes are ready, or after readyTimeout.
@@ -96,7 +90,7 @@ func openAll(ctx context.Context, configs []server.Config) ([]*server.Node, erro
 		wg.Go(func() {
 			opened[i], errs[i] = server.Open(ctx, c)
 			if ctx.Err() != nil && errors.Is(errs[i], ctx.Err()) {
-				c.Logger.Info("node has stopped before it was open", "node", c.Name)
+				c.Logger.Info("node stopped during startup", "node", c.Name)
 				errs[i] = nil
 			}
 		})

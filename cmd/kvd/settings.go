@@ -33,6 +33,7 @@ import (
 type options struct {
 	server.Config
 	LogLevel   slog.Level
+	LogFormat  string
 	ignoredEnv []string // environment variables that look like settings but are not
 	emptyEnv   []string // environment variables of settings without a value, which count as not set
 }
@@ -66,93 +67,106 @@ const adminSocketName = "admin.sock"
 // in the file.
 const configSetting = "config"
 
+// settingGroups maps the first setting of each group to the group's title in the help and the manual.
+var settingGroups = map[string]string{
+	"name":            "Node",
+	"initial-cluster": "Cluster",
+	"listen-client":   "Network",
+	"listen-etcd":     "Compatibility",
+	"tls-dir":         "Security",
+	"log-store":       "Storage and Memory",
+	"slow-call":       "Logging",
+}
+
 var settings = []setting{
-	{"name", "NAME", "id of this node in the cluster", server.DefaultName,
+	{"name", "NAME", "unique name of this node in the cluster", server.DefaultName,
 		textSetting(func(o *options) *string { return &o.Name })},
 	{"data-dir", "DIR", "directory for this node's data", server.DefaultDataDir,
 		filePathSetting(textSetting(func(o *options) *string { return &o.DataDir }))},
+	{"zone", "ZONE", "failure domain of this node, such as a rack or data center; replicas are spread across zones", "",
+		nonEmptySetting(func(o *options) *string { return &o.Zone })},
+	{"drain-timeout", "DURATION", "how long to wait for in-flight requests at shutdown", server.DefaultDrainTimeout.String(),
+		durationSetting(func(o *options) *time.Duration { return &o.DrainTimeout })},
+	{"initial-cluster", "NAME=HOST:PORT,...", "names and peer addresses of the nodes to bootstrap a cluster with, or to join",
+		"a single-node cluster", setInitialCluster},
+	{"shards", "N", "number of shards in a new cluster", strconv.Itoa(server.DefaultShards) + ", increasing as nodes join",
+		numberSetting(func(o *options) *int { return &o.Shards })},
+	{"replicas", "N", "number of replicas per shard in a new cluster", fmt.Sprintf("%d, capped at the number of nodes", server.DefaultReplicas),
+		numberSetting(func(o *options) *int { return &o.Replicas })},
+	{"election-timeout", "DURATION", "how long a leader may be unreachable before the other nodes elect a new one", shard.DefaultTiming.Silence.String(),
+		setElectionTimeout},
 	{"listen-client", "HOST:PORT", "gRPC address for clients", server.DefaultListenClient,
 		textSetting(func(o *options) *string { return &o.ListenClient })},
-	{"listen-peer", "HOST:PORT", "address for the other nodes", server.DefaultListenPeer,
+	{"listen-peer", "HOST:PORT", "address for peer traffic", server.DefaultListenPeer,
 		textSetting(func(o *options) *string { return &o.ListenPeer })},
 	{"listen-http", "HOST:PORT", "address for the HTTP API, the dashboard, metrics, health checks and profiles", server.DefaultListenHTTP,
 		textSetting(func(o *options) *string { return &o.ListenHTTP })},
+	{"advertise-client", "HOST:PORT", "address to advertise to clients", "--listen-client",
+		textSetting(func(o *options) *string { return &o.AdvertiseClient })},
+	{"advertise-peer", "HOST:PORT", "address to advertise to peers", "this node's entry in --initial-cluster, or --listen-peer",
+		textSetting(func(o *options) *string { return &o.AdvertisePeer })},
+	{"advertise-http", "HOST:PORT", "HTTP address to advertise", "--listen-http",
+		textSetting(func(o *options) *string { return &o.AdvertiseHTTP })},
 	{"listen-etcd", "HOST:PORT",
-		"address for clients of etcd; HOST:PORT=NAME serves the keyspace NAME instead of the default one; separate several with commas", "",
+		"comma-separated addresses for etcd clients; HOST:PORT=NAME serves keyspace NAME instead of the default one", "",
 		nonEmptySetting(func(o *options) *string { return &o.ListenEtcd })},
-	{"listen-consul", "HOST:PORT", "address for clients of Consul; HOST:PORT=NAME serves the datacenter NAME instead of dc1", "",
+	{"advertise-etcd", "HOST:PORT", "addresses to advertise to etcd clients, in the same format as --listen-etcd", "--listen-etcd",
+		nonEmptySetting(func(o *options) *string { return &o.AdvertiseEtcd })},
+	{"listen-consul", "HOST:PORT", "address for Consul clients; HOST:PORT=NAME serves datacenter NAME instead of dc1", "",
 		nonEmptySetting(func(o *options) *string { return &o.ListenConsul })},
-	{"listen-consul-dns", "HOST:PORT", "address for DNS queries about Consul's services, such as web.service.consul", "",
+	{"listen-consul-dns", "HOST:PORT", "address for Consul DNS queries, such as web.service.consul", "",
 		nonEmptySetting(func(o *options) *string { return &o.ListenConsulDNS })},
 	{"consul-checks", "NETWORK,...",
-		"networks that nodes may call for HTTP, TCP and gRPC checks of Consul's services, " +
-			"besides the machine that registered the check; 'off' turns these checks off",
-		"only the machine that registered the check",
+		"networks that Consul HTTP, TCP and gRPC health checks may connect to, in addition to the host that registered the check; " +
+			"'off' disables these checks",
+		"only the host that registered the check",
 		setConsulChecks},
-	{"listen-zookeeper", "HOST:PORT", "address for clients of ZooKeeper; HOST:PORT=NAME serves the tree NAME instead of the default one", "",
+	{"listen-zookeeper", "HOST:PORT", "address for ZooKeeper clients; HOST:PORT=NAME serves tree NAME instead of the default one", "",
 		nonEmptySetting(func(o *options) *string { return &o.ListenZooKeeper })},
-	{"zookeeper-memory", "BYTES", "how much memory a node may use for the tree of ZooKeeper's clients; beyond it, writes that add data fail",
+	{"zookeeper-memory", "BYTES", "memory limit for the ZooKeeper tree; once it is reached, writes that add data are rejected",
 		fmt.Sprintf("%d GiB", zookeeper.DefaultMemory>>30),
 		sizeSetting(func(o *options) *int64 { return &o.ZooKeeperMemory })},
-	{"zookeeper-min-session-timeout", "DURATION", "shortest session timeout that a ZooKeeper client gets", zookeeper.DefaultMinSessionTimeout.String(),
+	{"zookeeper-min-session-timeout", "DURATION", "minimum ZooKeeper session timeout", zookeeper.DefaultMinSessionTimeout.String(),
 		durationSetting(func(o *options) *time.Duration { return &o.ZooKeeperMinSessionTimeout })},
-	{"zookeeper-max-session-timeout", "DURATION", "longest session timeout that a ZooKeeper client gets", zookeeper.DefaultMaxSessionTimeout.String(),
+	{"zookeeper-max-session-timeout", "DURATION", "maximum ZooKeeper session timeout", zookeeper.DefaultMaxSessionTimeout.String(),
 		durationSetting(func(o *options) *time.Duration { return &o.ZooKeeperMaxSessionTimeout })},
-	{"advertise-client", "HOST:PORT", "address at which clients reach this node", "--listen-client",
-		textSetting(func(o *options) *string { return &o.AdvertiseClient })},
-	{"advertise-peer", "HOST:PORT", "address at which the other nodes reach this node", "its entry in --initial-cluster, or --listen-peer",
-		textSetting(func(o *options) *string { return &o.AdvertisePeer })},
-	{"advertise-http", "HOST:PORT", "address at which others reach the HTTP port", "--listen-http",
-		textSetting(func(o *options) *string { return &o.AdvertiseHTTP })},
-	{"advertise-etcd", "HOST:PORT", "address at which clients of etcd reach this node, in the form of --listen-etcd", "--listen-etcd",
-		nonEmptySetting(func(o *options) *string { return &o.AdvertiseEtcd })},
-	{"zone", "ZONE", "rack or data center of this node; copies of the same data are kept in different zones", "",
-		nonEmptySetting(func(o *options) *string { return &o.Zone })},
-	{"tls-dir", "DIR", "directory with ca.crt, tls.crt and tls.key, as 'kvctl cert create-node' makes it; turns on TLS on all ports", "",
+	{"tls-dir", "DIR", "directory containing ca.crt, tls.crt and tls.key, as created by 'kvctl cert create-node'; enables TLS on all ports", "",
 		filePathSetting(nonEmptySetting(func(o *options) *string { return &o.TLSDir }))},
-	{"cluster-key-file", "FILE", "instead of --tls-dir: file with a secret that all nodes share, and from which each makes its own certificates", "",
+	{"cluster-key-file", "FILE", "file containing a shared secret from which each node issues its own certificates; an alternative to --tls-dir", "",
 		filePathSetting(nonEmptySetting(func(o *options) *string { return &o.ClusterKeyFile }))},
-	{"certificate-hosts", "HOST,...", "with --cluster-key-file: further names and addresses for this node's certificate, such as those of a load balancer", "",
+	{"certificate-hosts", "HOST,...", "additional names and addresses for this node's certificate, such as a load balancer's; requires --cluster-key-file", "",
 		listSetting(func(o *options) *[]string { return &o.CertificateHosts })},
-	{"allowed-hosts", "HOST,...", "further host names by which clients may call the HTTP, etcd and Consul ports, such as the name of a proxy", "",
+	{"allowed-hosts", "HOST,...", "additional host names to accept on the HTTP, etcd and Consul ports, such as a proxy's", "",
 		listSetting(func(o *options) *[]string { return &o.AllowedHosts })},
-	{"insecure", boolKind, "do not warn that everybody who reaches this node can use it", "",
+	{"insecure", boolKind, "suppress warnings about unauthenticated access", "",
 		boolSetting(func(o *options) *bool { return &o.Insecure })},
-	{"http-keys", boolKind, "serve keys over HTTP to other machines even while rights are off (see 'kvctl auth')", "",
+	{"http-keys", boolKind, "allow remote hosts to access keys over HTTP even while authentication is disabled (see 'kvctl auth')", "",
 		boolSetting(func(o *options) *bool { return &o.HTTPKeys })},
-	{"admin-socket", "PATH", "Unix socket on which root and the user of this process may change users and rights", adminSocketName + " in --data-dir",
+	{"admin-socket", "PATH", "Unix socket through which root and the user running kvd can manage users and permissions", adminSocketName + " in --data-dir",
 		filePathSetting(nonEmptySetting(func(o *options) *string { return &o.AdminSocket }))},
-	{"audit-log", "FILE", "file that records who has done what, as a line of JSON for each call", "",
+	{"audit-log", "FILE", "path of the audit log, which records one line of JSON per request", "",
 		filePathSetting(nonEmptySetting(func(o *options) *string { return &o.AuditLog }))},
-	{"audit-level", "LEVEL", "what the audit log records: admin (refused calls, changes of rights, operators' work), write (also writes) or all", "admin",
+	{"audit-level", "LEVEL", "what to audit: admin (denied requests, permission changes and cluster operations), write (also writes) or all", "admin",
 		nonEmptySetting(func(o *options) *string { return &o.AuditLevel })},
-	{"initial-cluster", "NAME=HOST:PORT,...", "nodes of a new cluster, with their peer addresses", "this node alone", setInitialCluster},
-	{"shards", "N", "number of shards of a new cluster", strconv.Itoa(server.DefaultShards) + ", and more as nodes join",
-		numberSetting(func(o *options) *int { return &o.Shards })},
-	{"replicas", "N", "number of copies of each shard in a new cluster", fmt.Sprintf("%d, or one for each node if there are fewer", server.DefaultReplicas),
-		numberSetting(func(o *options) *int { return &o.Replicas })},
-	{"log-store", "KIND", "how to store the Raft logs: node (one log for all shards) or boltdb (a file for each shard)",
-		"that of the data directory, or 'node' if the directory is new",
+	{"log-store", "KIND", "Raft log store: node (one log shared by all shards) or boltdb (one file per shard)",
+		"the data directory's existing store, or 'node' for a new directory",
 		textSetting(func(o *options) *raftlog.Kind { return &o.LogStore })},
-	{"election-timeout", "DURATION", "how long a leader may be unreachable before the other nodes elect a new one", shard.DefaultTiming.Silence.String(),
-		setElectionTimeout},
-	{"history", "DURATION", "how long old versions of keys can be read", strings.Replace(shard.DefaultRetention.History.String(), "m0s", "m", 1), setHistory},
-	{"history-limit", "BYTES", "how much history older than --history a shard keeps at most, while backups, mirrors or moves of slots still need it",
-		"as much as the shard has data, but at least 1 GiB", setHistoryLimit},
+	{"history", "DURATION", "how long to retain old versions of keys (MVCC history)",
+		strings.Replace(shard.DefaultRetention.History.String(), "m0s", "m", 1), setHistory},
+	{"history-limit", "BYTES", "per-shard limit on history retained beyond --history for backups, mirrors and slot moves",
+		"the shard's data size, but at least 1 GiB", setHistoryLimit},
 	{"max-memory", "BYTES", "memory limit of the node, at least 256 MiB; the budgets for clients, writes and caches are derived from it",
 		"derived from GOMEMLIMIT, the container's limit or the host's memory", setMaxMemory},
-	{"memtable-bytes", "BYTES", "how much a shard keeps in memory before it writes it to its data file", fmt.Sprintf("%d MiB", server.DefaultMemtableBytes>>20),
+	{"memtable-bytes", "BYTES", "per-shard limit on writes buffered in memory before a checkpoint", fmt.Sprintf("%d MiB", server.DefaultMemtableBytes>>20),
 		sizeSetting(func(o *options) *int64 { return &o.MemtableBytes })},
 	{"uncheckpointed-bytes", "BYTES",
-		"how much all shards of the node together keep in memory before they write it to their data files; " +
-			"the node's heap grows to about three times this size, plus 256 MiB",
-		fmt.Sprintf("%d MiB, up to %d GiB with much memory and disk", server.DefaultUncheckpointedBytes>>20, memory.MaxWriteBytes>>30),
+		"node-wide limit on writes buffered in memory before a checkpoint; the heap grows to about three times this size, plus 256 MiB",
+		fmt.Sprintf("%d MiB, or up to %d GiB if memory and disk allow", server.DefaultUncheckpointedBytes>>20, memory.MaxWriteBytes>>30),
 		sizeSetting(func(o *options) *int64 { return &o.UncheckpointedBytes })},
-	{"drain-timeout", "DURATION", "how long a node waits for running calls before it stops", server.DefaultDrainTimeout.String(),
-		durationSetting(func(o *options) *time.Duration { return &o.DrainTimeout })},
-	{"slow-call", "DURATION", "calls that take longer are logged, with the part that took the time", server.DefaultSlowCall.String(),
+	{"slow-call", "DURATION", "log requests that take longer than this, with a timing breakdown", server.DefaultSlowCall.String(),
 		durationSetting(func(o *options) *time.Duration { return &o.SlowCall })},
-	{"log-level", "LEVEL", "debug, info, warn or error", "info", setLogLevel},
+	{"log-level", "LEVEL", "log level: debug, info, warn or error", "info", setLogLevel},
+	{"log-format", "FORMAT", logFormatUsage, logFormatText, setLogFormat},
 }
 
 // textSetting accepts an empty value, which means the default. Scripts rely on this for settings of the first release. Later
@@ -166,7 +180,7 @@ func textSetting[T ~string](field func(*options) *T) func(*options, string) erro
 func nonEmptySetting(field func(*options) *string) func(*options, string) error {
 	return func(o *options, v string) error {
 		if v == "" {
-			return errors.New("it is empty: give it a value, or leave it out")
+			return errors.New("must not be empty: set a value, or omit it")
 		}
 		*field(o) = v
 		return nil
@@ -182,7 +196,7 @@ func numberSetting(field func(*options) *int) func(*options, string) error {
 	return func(o *options, v string) error {
 		n, err := strconv.Atoi(v)
 		if err != nil || n < 1 {
-			return fmt.Errorf("%q is not a number of at least 1", v)
+			return fmt.Errorf("%q is not a positive integer", v)
 		}
 		*field(o) = n
 		return nil
@@ -218,7 +232,7 @@ func setInitialCluster(o *options, v string) error {
 			return fmt.Errorf("%q is not NAME=HOST:PORT", part)
 		}
 		if _, twice := nodes[name]; twice {
-			return fmt.Errorf("it names %s twice", name)
+			return fmt.Errorf("%s is listed twice", name)
 		}
 		nodes[name] = addr
 	}
@@ -294,6 +308,11 @@ func setLogLevel(o *options, v string) error {
 	return nil
 }
 
+func setLogFormat(o *options, v string) error {
+	o.LogFormat = v
+	return checkLogFormat(v)
+}
+
 // envPrefix is the prefix of kvd's environment variables.
 const envPrefix = "KVD_"
 
@@ -337,7 +356,7 @@ func addSettings(flags *pflag.FlagSet) {
 			flags.Lookup(s.name).NoOptDefVal = "true"
 		}
 	}
-	flags.Var(&flagValue{kind: "FILE"}, configSetting, "YAML file with these settings, named as the flags are")
+	flags.Var(&flagValue{kind: "FILE"}, configSetting, "YAML configuration file, with flag names as keys")
 }
 
 // resolveSettings returns the options. Flags take precedence over the environment, and the environment over the
@@ -427,7 +446,7 @@ func readEnv(environ []string) (vars envVariables, _ error) {
 			vars.found[name] = value
 		case otherEnvRE.MatchString(key) || services.MatchString(key):
 		case suggest.Nearest(key, all) != "" || slices.ContainsFunc(all, func(name string) bool { return firstWord(name) == firstWord(key) }):
-			err := fmt.Errorf("%s: there is no such setting: unset it, or see 'kvd start --help' for the names", key)
+			err := fmt.Errorf("%s: unknown setting: unset it, or see 'kvd start --help' for valid names", key)
 			errs = append(errs, suggest.AddSimilarName(err, key, all))
 		default:
 			vars.ignored = append(vars.ignored, key)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/helptext"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard"
 )
@@ -16,11 +18,10 @@ import (
 func newStart(logs *logWriter) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "start",
-		Short: "Run one node of a cluster",
-		Long: "Runs one node of a cluster, or a cluster of one node.\n\n" +
-			"Each setting can also come from the environment (KVD_DATA_DIR for --data-dir),\n" +
-			"or from the YAML file given as --config (data-dir: DIR). Flags take precedence\n" +
-			"over the environment, and the environment over the file.",
+		Short: "Run a cluster node",
+		Long: "Run a node, either as a member of a cluster or on its own.\n\nEvery flag can also be set through an environment " +
+			"variable (KVD_DATA_DIR for --data-dir) or in the YAML file passed to --config (data-dir: DIR). Flags take precedence over " +
+			"the environment, and the environment over the file.",
 		Example: "  kvd start --name n1 --data-dir /var/lib/kvd --cluster-key-file cluster.key \\\n" +
 			"    --listen-client 10.0.0.1:7400 --listen-peer 10.0.0.1:7401 \\\n" +
 			"    --initial-cluster n1=10.0.0.1:7401,n2=10.0.0.2:7401,n3=10.0.0.3:7401",
@@ -30,12 +31,12 @@ func newStart(logs *logWriter) *cobra.Command {
 			if err != nil {
 				return &usageError{err}
 			}
-			o.Logger = newLogger(logs, o.LogLevel)
+			o.Logger = logs.newLogger(o.LogFormat, o.LogLevel)
 			for _, name := range o.ignoredEnv {
-				o.Logger.Warn("ignored an environment variable that is not a setting: see 'kvd start --help'", "variable", name)
+				o.Logger.Warn("ignoring unknown environment variable: see 'kvd start --help'", "variable", name)
 			}
 			if len(o.emptyEnv) > 0 {
-				o.Logger.Warn("ignored environment variables without a value", "variables", strings.Join(o.emptyEnv, " "))
+				o.Logger.Warn("ignoring empty environment variables", "variables", strings.Join(o.emptyEnv, " "))
 			}
 			o.Registry = logs.registry()
 			o.Version = version()
@@ -48,5 +49,10 @@ func newStart(logs *logWriter) *cobra.Command {
 		},
 	}
 	addSettings(cmd.Flags())
+	group := ""
+	for _, s := range settings {
+		group = cmp.Or(settingGroups[s.name], group)
+		helptext.GroupFlags(cmd, group+" Flags", s.name)
+	}
 	return cmd
 }

@@ -29,7 +29,7 @@ func (w *webServers) newServer(node *server.Node, logger *slog.Logger) http.Hand
 	cfg.Client.Endpoints, cfg.Client.Logger = node.ClientAddrs(), logger
 	s, err := web.Open(cfg)
 	if err != nil { // the configuration was validated before, so this is a bug
-		logger.Error("the HTTP port serves neither API nor dashboard", "error", err)
+		logger.Error("failed to start the HTTP API and dashboard", "error", err)
 		return http.NotFoundHandler()
 	}
 	w.mu.Lock()

@@ -45,7 +45,7 @@ func NewLogLimiter(logger *slog.Logger) *LogLimiter {
 }
 
 // peerArgs are the names of the arguments in which Raft logs the peer that a message is about.
-var peerArgs = map[string]bool{"peer": true, "target": true, "server-id": true, "from": true, "candidate": true}
+var peerArgs = map[string]bool{"peer": true, "from": true, "candidate": true}
 
 // messageKeyOf returns the identity of a message with arguments.
 func messageKeyOf(msg string, args []any) messageKey {
@@ -89,7 +89,7 @@ func (s *LogLimiter) shouldLog(msg string, args []any) bool {
 		return false
 	}
 	if r.times > 1 {
-		s.logger.Warn(msg+": goes on", append([]any{"times", suppressed + 1, "since", r.logged}, args...)...)
+		s.logger.Warn(msg+" (ongoing)", append([]any{"times", suppressed + 1, "since", r.logged}, args...)...)
 	}
 	r.logged = now
 	return r.times == 1
@@ -125,7 +125,7 @@ func (s *LogLimiter) logStopped(now time.Time) {
 		}
 		delete(s.repetitions, c)
 		if r.times > 1 {
-			s.logger.Info(c.msg+": no longer", "peer", c.peer, "times", r.times, "lasted", r.last.Sub(r.began).Round(time.Second))
+			s.logger.Info(c.msg+" (resolved)", "peer", c.peer, "times", r.times, "lasted", r.last.Sub(r.began).Round(time.Second))
 		}
 	}
 }

@@ -1,11 +1,14 @@
 package consensus
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"log"
 	"log/slog"
+	"slices"
+	"strings"
 
 	"github.com/hashicorp/go-hclog"
 )
@@ -30,16 +33,30 @@ func (l raftLogger) Log(level hclog.Level, msg string, args ...any) {
 	if level < hclog.Warn {
 		return
 	}
-	for i, arg := range args {
-		if f, ok := arg.(hclog.Format); ok && len(f) > 0 {
-			args[i] = fmt.Sprintf(fmt.Sprint(f[0]), f[1:]...)
-		}
-	}
+	args = slogArgs(args)
 	msg = l.name + ": " + msg
 	if aboutPeer := messageKeyOf(msg, args).peer != ""; (aboutPeer || level == hclog.Warn) && !l.limiter.shouldLog(msg, args) {
 		return
 	}
 	l.out.Log(context.Background(), slog.LevelWarn, msg, args...)
+}
+
+// renamedKeys maps Raft's log keys to kvd's. Raft's "time" is a duration, and would shadow the record's timestamp.
+var renamedKeys = map[string]string{"err": "error", "time": "duration", "server-id": "peer", "target": "peer"}
+
+var toSnakeCase = strings.NewReplacer("-", "_", " ", "_")
+
+// slogArgs converts Raft's key-value pairs to kvd's logging conventions.
+func slogArgs(args []any) []any {
+	args = slices.Clone(args)
+	for i := 0; i+1 < len(args); i += 2 {
+		key := fmt.Sprint(args[i])
+		args[i] = cmp.Or(renamedKeys[key], toSnakeCase.Replace(key))
+		if f, ok := args[i+1].(hclog.Format); ok && len(f) > 0 {
+			args[i+1] = fmt.Sprintf(fmt.Sprint(f[0]), f[1:]...)
+		}
+	}
+	return args
 }
 
 func (l raftLogger) Trace(string, ...any)           {}
@@ -62,7 +79,7 @@ func (l raftLogger) ResetNamed(name string) hclog.Logger {
 func (l raftLogger) SetLevel(hclog.Level)  {}
 func (l raftLogger) GetLevel() hclog.Level { return hclog.Warn }
 func (l raftLogger) With(args ...any) hclog.Logger {
-	l.out = l.out.With(args...)
+	l.out = l.out.With(slogArgs(args)...)
 	l.args = append(l.args[:len(l.args):len(l.args)], args...)
 	return l
 }

@@ -80,7 +80,8 @@ func TestOnlyNodesOverTLS(t *testing.T) {
 			says: "the peer requires TLS, but this node has no certificates",
 			told: "received plaintext",
 		},
-		{name: "another CA", a: func(_, theirs certs) *secure.Source { return theirs.node("a", 0) }, says: "use the ca.crt of this cluster", told: "rejected the handshake"},
+		{name: "another CA", a: func(_, theirs certs) *secure.Source { return theirs.node("a", 0) },
+			says: "use the ca.crt of this cluster", told: "rejected the handshake"},
 		{name: "certificate of another node", a: func(ours, _ certs) *secure.Source { return ours.node("c", 0) },
 			says: `the certificate was issued to node c, but the handshake is from "a"`, told: "the certificate was issued to node c"},
 		{
