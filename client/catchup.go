@@ -3,8 +3,6 @@ package client
 import (
 	"sync"
 	"time"
-
-	"github.com/kvd-io/kvd/internal/notify"
 )
 
 // A watch can return an event only when all shards have reported that they are complete up to its revision. Busy
@@ -60,6 +58,6 @@ func (w *watcher) catchUp() {
 		w.askShardsBehind(max(w.newestPendingRevision(), w.wantedRevision, w.startRevision, w.presentRevision))
 	}
 	if w.completeRevision() >= w.awaitedRevision() { // perhaps only since the shards were asked
-		notify.Wake(w.wake)
+		w.wakeConsumer()
 	}
 }

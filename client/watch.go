@@ -65,6 +65,8 @@ type watchOptions struct {
 	progressInterval            time.Duration
 	bufferBytes                 int
 	onStart                     func(*watcher) // called with the watcher when it has started
+	onReady                     func()         // see PollWatch; nil: the consumer waits for watcher.wake
+	resizeQuota                 func(int) bool // see BufferQuota; optional
 }
 
 type watchOption func(*watchOptions)
@@ -170,29 +172,47 @@ const defaultProgressInterval = 30 * time.Second
 //     many watches. Later the watch waits, and logs a warning.
 //   - ErrInvalid, ErrClosed and ctx.Err()
 func (c *Client) Watch(ctx context.Context, opts ...WatchOption) iter.Seq2[Update, error] {
-	o := watchOptions{includePuts: true, includeDeletes: true}
-	for _, opt := range opts {
-		opt.applyWatch(&o)
-	}
+	o := applyWatchOptions(opts)
 	return func(yield func(Update, error) bool) {
-		if err := c.watch(ctx, &o, func(u Update) bool { return yield(u, nil) }); err != nil {
-			yield(Update{}, &Error{Op: "watch", Key: cmp.Or(o.key, o.errorKey()), Err: c.clusterWideError(ctx, o.span(), err)})
+		if err := c.watch(ctx, o, func(u Update) bool { return yield(u, nil) }); err != nil {
+			yield(Update{}, c.watchError(ctx, o, err))
 		}
 	}
 }
 
-func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) bool) error {
+func applyWatchOptions(opts []WatchOption) *watchOptions {
+	o := &watchOptions{includePuts: true, includeDeletes: true}
+	for _, opt := range opts {
+		opt.applyWatch(o)
+	}
+	return o
+}
+
+// checkWatch returns an error if a watch cannot start.
+func (c *Client) checkWatch(o *watchOptions) error {
 	if err := cmp.Or(o.check(), c.checkRevision(max(o.fromRevision, 1)-1)); err != nil {
 		return err
 	}
 	if c.cluster.Closing() {
 		return ErrClosed
 	}
-	era := c.cluster.ReplacementCount()
-	after := uint64(0)
-	if o.fromRevision > 0 {
-		after = max(o.fromRevision, 2) - 1
+	return nil
+}
+
+// afterRevision returns the revision after which the watch starts, or 0 for the present.
+func (o *watchOptions) afterRevision() uint64 {
+	if o.fromRevision == 0 {
+		return 0
 	}
+	return max(o.fromRevision, 2) - 1
+}
+
+func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) bool) error {
+	if err := c.checkWatch(o); err != nil {
+		return err
+	}
+	era := c.cluster.ReplacementCount()
+	after := o.afterRevision()
 	if o.includeInitial {
 		var err error
 		after, err = c.yieldInitialKeys(ctx, o, yield)

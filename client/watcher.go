@@ -24,10 +24,10 @@ type watcher struct {
 	detachFromClient func() bool // stops the cancellation by the client's context
 	opts             *watchOptions
 	maxPendingBytes  int
-	wake             chan struct{}  // capacity 1: there may be something to do
+	wake             chan struct{}  // capacity 1: there may be something to do; nil for a PolledWatch
 	progressTimer    *time.Timer    // makes progressDue true
 	progressDue      atomic.Bool    // progressTimer has fired, so the consumer has to call askProgress
-	retryTimer       *time.Timer    // fires when the next attempt at a part is due
+	retryTimer       *time.Timer    // fires when the next attempt at a part is due; nil until one has to wait
 	retry            *cluster.Retry // for restarts of all parts after slots have moved
 	needsSubscribe   atomic.Bool    // a part may have no watch at a node
 	consumerWaits    bool           // the consumer waits for wake; used only by the consumer
@@ -43,6 +43,7 @@ type watcher struct {
 	returnedUpTo     uint64 // all events up to this revision have been returned
 	reportedRevision uint64 // returnedUpTo at the latest update
 	wantedRevision   uint64 // return an update at this revision, even without events
+	usesQuota        bool   // the last size that was reported to the BufferQuota is not 0
 	inCatchUps       bool   // the watcher is in Client.catchUps
 
 	asOfTime        time.Time // all writes that were acknowledged before this time are at or below returnedUpTo
@@ -59,12 +60,18 @@ func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) 
 	}
 	w := &watcher{
 		client: c, opts: o, maxPendingBytes: cmp.Or(o.bufferBytes, DefaultWatchBuffer), returnedUpTo: after, reportedRevision: after,
-		began: time.Now(), wake: make(chan struct{}, 1), retry: retry,
+		began: time.Now(), retry: retry,
+	}
+	if o.onReady == nil {
+		w.wake = make(chan struct{}, 1)
 	}
 	w.ctx, w.cancel = context.WithCancel(ctx)
 	retry.Ctx, retry.NoConnectTimeout = w.ctx, true
 	w.startTimers()
-	w.detachFromClient = context.AfterFunc(c.cluster.Context(), w.cancel)
+	w.detachFromClient = context.AfterFunc(c.cluster.Context(), func() {
+		w.cancel()
+		w.wakeConsumer()
+	})
 	for _, g := range groups {
 		w.parts = append(w.parts, &watchPart{watcher: w, slotGroup: g, receivedUpTo: after})
 	}
@@ -75,14 +82,22 @@ func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) 
 // startTimers starts the timers, which wake the consumer, as does the end of the context. Waiting for several
 // channels instead would cost more than handling the events.
 func (w *watcher) startTimers() {
-	wake := func() { notify.Wake(w.wake) }
 	w.progressTimer = time.AfterFunc(cmp.Or(w.opts.progressInterval, defaultProgressInterval), func() {
 		w.progressDue.Store(true)
-		wake()
+		w.wakeConsumer()
 	})
-	w.retryTimer = time.AfterFunc(endlessTimeout, w.resubscribe)
-	w.retryTimer.Stop()
-	context.AfterFunc(w.ctx, wake)
+	if w.wake != nil {
+		context.AfterFunc(w.ctx, w.wakeConsumer)
+	}
+}
+
+// wakeConsumer makes the consumer call poll.
+func (w *watcher) wakeConsumer() {
+	if w.wake == nil {
+		w.opts.onReady()
+		return
+	}
+	notify.Wake(w.wake)
 }
 
 // close ends the watches at the nodes.
@@ -90,8 +105,13 @@ func (w *watcher) close() {
 	w.detachFromClient()
 	w.cancel()
 	w.progressTimer.Stop()
-	w.retryTimer.Stop()
+	if w.retryTimer != nil {
+		w.retryTimer.Stop()
+	}
 	w.unsubscribe()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.resizeQuota(0)
 }
 
 // unsubscribe ends the watches at the nodes.
@@ -109,32 +129,37 @@ func (w *watcher) next() (Update, error) {
 		if w.consumerWaits {
 			<-w.wake
 		}
-		if err := w.ctx.Err(); err != nil {
-			return Update{}, w.endError(err)
-		}
-		if w.needsSubscribe.Swap(false) {
-			if err := w.subscribe(); err != nil {
-				return Update{}, err
-			}
-		}
-		if w.progressDue.Load() { // not in the wait above, because a busy consumer never gets there
-			w.progressDue.Store(false)
-			if err := w.regroup(); err != nil {
-				return Update{}, err
-			}
-			w.askProgress(time.Now())
-		}
-		u, send, err := w.nextUpdate()
+		u, send, err := w.poll()
 		if err != nil || send {
 			return u, err
 		}
 	}
 }
 
+// poll does the consumer's pending work. send is false if there is no update yet.
+func (w *watcher) poll() (u Update, send bool, err error) {
+	if err := w.ctx.Err(); err != nil {
+		return Update{}, false, w.endError(err)
+	}
+	if w.needsSubscribe.Swap(false) {
+		if err := w.subscribe(); err != nil {
+			return Update{}, false, err
+		}
+	}
+	if w.progressDue.Load() {
+		w.progressDue.Store(false)
+		if err := w.regroup(); err != nil {
+			return Update{}, false, err
+		}
+		w.askProgress(time.Now())
+	}
+	return w.nextUpdate()
+}
+
 // resubscribe makes the consumer start the watches that parts lack.
 func (w *watcher) resubscribe() {
 	w.needsSubscribe.Store(true)
-	notify.Wake(w.wake)
+	w.wakeConsumer()
 }
 
 // requestProgress requests an update when the watch is complete up to a revision, even without events.
@@ -184,6 +209,9 @@ func (w *watcher) nextUpdate() (u Update, send bool, err error) {
 	}
 	if complete := w.completeRevision(); complete >= w.startRevision {
 		u, send = w.takeUpdate(complete)
+	}
+	if w.usesQuota {
+		w.resizeQuota(w.pendingBytes)
 	}
 	w.resumeParts()
 	w.consumerWaits = !w.checkReady()
@@ -319,7 +347,11 @@ func (w *watcher) subscribe() error {
 			next = p.retryAt
 		}
 	}
-	if !next.IsZero() {
+	switch {
+	case next.IsZero():
+	case w.retryTimer == nil:
+		w.retryTimer = time.AfterFunc(time.Until(next), w.resubscribe)
+	default:
 		w.retryTimer.Reset(time.Until(next))
 	}
 	return nil
@@ -408,7 +440,7 @@ func (w *watcher) unlockAndWake() {
 	ready := w.checkReady()
 	w.mu.Unlock()
 	if ready {
-		notify.Wake(w.wake)
+		w.wakeConsumer()
 	}
 }
 

@@ -317,3 +317,32 @@ func TestLargeRevision(t *testing.T) {
 		t.Errorf("nothing waits (%d bytes), and the part is paused: %v", w.pendingBytes, p.state == partPaused)
 	}
 }
+
+// TestBufferQuota: a watch whose backlog exceeds the quota pauses without failing, and frees the quota when it catches up.
+func TestBufferQuota(t *testing.T) {
+	w := newTestWatcher(t, 1, DefaultWatchBuffer, 500)
+	charged := 0
+	w.opts.resizeQuota = func(bytes int) bool {
+		if bytes > 2500 {
+			return false
+		}
+		charged = bytes
+		return true
+	}
+	part := w.parts[0]
+	for _, rev := range []uint64{600, 700, 800} {
+		part.sub.push(newEventSegments(rev, 800), rev)
+	}
+	if part.state != partPaused {
+		t.Errorf("the part has state %d, want paused", part.state)
+	}
+	if u, _, err := w.nextUpdate(); len(u.Events) != 3 {
+		t.Errorf("got %d events and error %v, want 3 events", len(u.Events), err)
+	}
+	if charged != 0 {
+		t.Errorf("%d bytes are charged after the update, want 0", charged)
+	}
+	if part.state != partUnsubscribed {
+		t.Errorf("the part has state %d after the update, want it to subscribe again", part.state)
+	}
+}

@@ -238,6 +238,7 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 		return
 	}
 	late := w.consumerIsLate()
+	hasBacklog := w.pendingBytes > 0
 	if len(p.pending) == 0 && len(events) == 1 {
 		p.pending = p.pendingStorage[:0]
 	}
@@ -256,8 +257,10 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 	}
 	p.receivedUpTo = max(p.receivedUpTo, complete)
 	p.markBegun()
-	if w.pendingBytes > w.maxPendingBytes && p.hasWholeRevisions() {
-		w.consumerTooSlow = w.consumerTooSlow || late
+	full := w.pendingBytes > w.maxPendingBytes
+	overQuota := hasBacklog && !w.resizeQuota(w.pendingBytes)
+	if (full || overQuota) && p.hasWholeRevisions() {
+		w.consumerTooSlow = w.consumerTooSlow || (full && late)
 		p.unsubscribe(partPaused)
 		w.resubscribe() // other parts may wait for this one, and then it is resumed at once
 	}
