@@ -36,13 +36,13 @@ var (
 	// ErrStopping shows that the node stops. Clients should use another one.
 	ErrStopping = errors.New("the node is stopping")
 	// ErrTooManyClients shows that all clients in the pool are in use.
-	ErrTooManyClients = errors.New("too many users and addresses call this node at the same time")
+	ErrTooManyClients = errors.New("too many distinct users and hosts have requests in progress on this node")
 	// ErrInvalidToken shows that a token has characters that no token of the cluster has.
 	ErrInvalidToken = errors.New("the token is malformed")
 	// ErrUnknownCertificate shows that a certificate is valid, but belongs to no user.
-	ErrUnknownCertificate = errors.New("the certificate belongs to no user")
+	ErrUnknownCertificate = errors.New("the certificate does not belong to any user")
 	// ErrRightsUnavailable shows that this node cannot read the current users and rights.
-	ErrRightsUnavailable = errors.New("the node cannot read the current users and rights")
+	ErrRightsUnavailable = errors.New("the node cannot read the current users and permissions")
 )
 
 // luaDigits is the precision with which Lua prints numbers. Revisions have 15 or 16 digits, so Lua rounds them.

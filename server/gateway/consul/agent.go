@@ -138,12 +138,12 @@ func (c *call) deregisterService() (any, error) {
 // errUnknownService and errUnknownCheck begin with Consul's texts. They name the machine, because its address may have
 // changed since the registration.
 func (c *call) errUnknownService() error {
-	return notFound("Unknown service ID %q. Ensure that the service ID is passed, not the service name. The call came from the machine %s.",
+	return notFound("Unknown service ID %q. Ensure that the service ID is passed, not the service name. The request came from host %s.",
 		c.pathSuffix, c.callerMachine().name)
 }
 
 func (c *call) errUnknownCheck() error {
-	return notFound("Unknown check ID %q. Ensure that the check ID is passed, not the check name. The call came from the machine %s.",
+	return notFound("Unknown check ID %q. Ensure that the check ID is passed, not the check name. The request came from host %s.",
 		c.pathSuffix, c.callerMachine().name)
 }
 

@@ -15,14 +15,14 @@ type aliasTarget struct{ Machine, ID string }
 func (a aliasTarget) statusFrom(health map[aliasTarget]probe.Status) (status probe.Status, output string) {
 	status = worseStatus(probe.Passing, cmp.Or(health[aliasTarget{Machine: a.Machine}], probe.Passing))
 	if a.ID == "" {
-		return status, fmt.Sprintf("the machine %s is %s", a.Machine, status)
+		return status, fmt.Sprintf("node %s is %s", a.Machine, status)
 	}
 	its, ok := health[a]
 	if !ok {
-		return probe.Critical, fmt.Sprintf("there is no service %s on %s", a.ID, a.Machine)
+		return probe.Critical, fmt.Sprintf("service %s is not registered on %s", a.ID, a.Machine)
 	}
 	status = worseStatus(status, its)
-	return status, fmt.Sprintf("the service %s on %s is %s", a.ID, a.Machine, status)
+	return status, fmt.Sprintf("service %s on %s is %s", a.ID, a.Machine, status)
 }
 
 // updateAlias saves the new status of an alias check.

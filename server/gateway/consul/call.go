@@ -136,7 +136,7 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 // waits.
 func (c *call) acquireWorker() error {
 	if c.workerSlots.WaitAndTake(c.ctx, c.host(), 1) != nil {
-		return serverError("too many calls at this node: try again")
+		return serverError("the node is overloaded with requests: retry later")
 	}
 	c.hasWorker = true
 	return nil
@@ -216,7 +216,7 @@ func (c *call) uintParam(param string) (uint64, error) {
 	}
 	n, err := strconv.ParseUint(c.params.Get(param), 10, 64)
 	if err != nil {
-		return 0, badRequest("Invalid %s: %q is no number from 0 to 18446744073709551615", param, c.params.Get(param))
+		return 0, badRequest("Invalid %s: %q is not an integer from 0 to 18446744073709551615", param, c.params.Get(param))
 	}
 	return n, nil
 }

@@ -159,7 +159,7 @@ func (k *checkRunner) schedule(now time.Time, checks []*directoryCheck, health m
 	}
 	if late > 0 {
 		if _, ok := k.lateLog.Allow(now, lateWarningInterval); ok {
-			k.log.Warn("health checks are late and keep their last state: configure longer intervals, or shorter timeouts if services hang", "checks", late)
+			k.log.Warn("health checks are overdue and keep their last status: use longer intervals, or shorter timeouts if services hang", "checks", late)
 		}
 	}
 	k.startAllJobs()
@@ -207,7 +207,7 @@ func (k *checkRunner) deregister(l *directoryCheck, c *checkState) {
 		return
 	}
 	key, whole := k.keyLayout.recordKey(l.recordPath), k.keyLayout.subtreeSpan(l.recordPath)
-	k.log.Info("removing a service that has been critical for too long", "service", l.service, "id", l.id, "machine", l.machine, "check", l.checkID)
+	k.log.Info("removing a service that has been critical for too long", "service", l.service, "id", l.id, "host", l.machine, "check", l.checkID)
 	k.writeAs(login, l, func(ctx context.Context, by *client.Client) (uint64, error) {
 		res, err := by.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfModRevision(key, client.Equal, l.recordRevision), client.IfLease(key+aliveSuffix, client.Equal, 0)},
@@ -226,8 +226,8 @@ func (k *checkRunner) authorize(l *directoryCheck, c *checkState) (login gateway
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if !ok && !c.refusalLogged && k.stopCtx.Err() == nil {
-		k.log.Warn("a health check is not made, because its registration does not prove which user wanted it: register it again at a node with a certificate",
-			"service", l.service, "id", l.id, "machine", l.machine, "check", l.checkID, "error", err)
+		k.log.Warn("skipping a health check whose owner cannot be verified: register it again through a node with a certificate",
+			"service", l.service, "id", l.id, "host", l.machine, "check", l.checkID, "error", err)
 	}
 	c.refusalLogged = !ok
 	return login, ok
@@ -245,7 +245,7 @@ func (k *checkRunner) writeAs(login gateway.Login, l *directoryCheck, write func
 		k.recordWrite(revision)
 	}
 	if err != nil && k.stopCtx.Err() == nil {
-		k.log.Warn("cannot write the state of a health check", "service", l.service, "id", l.id, "machine", l.machine, "check", l.checkID, "error", err)
+		k.log.Warn("failed to store the status of a health check", "service", l.service, "id", l.id, "host", l.machine, "check", l.checkID, "error", err)
 	}
 }
 

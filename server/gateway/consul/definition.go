@@ -168,7 +168,7 @@ func (d *serviceDefinition) toService() (*service, []*checkDefinition, error) {
 		return nil, nil, badRequest("Invalid service address")
 	}
 	if d.Kind != "" || d.Connect.SidecarService != nil {
-		return nil, nil, badRequest("Invalid SidecarService: kvd has no service mesh, so it takes neither a Kind nor a SidecarService")
+		return nil, nil, badRequest("Invalid SidecarService: kvd has no service mesh, so Kind and SidecarService are not supported")
 	}
 	port, err := d.port()
 	if err != nil {
@@ -194,7 +194,7 @@ func (d *serviceDefinition) toService() (*service, []*checkDefinition, error) {
 	}
 	checks := slices.DeleteFunc(append(slices.Clone(d.Checks), d.Check), func(c *checkDefinition) bool { return c == nil })
 	if len(checks) > maxServiceChecks {
-		return nil, nil, badRequest("Invalid check: a service has at most %d checks", maxServiceChecks)
+		return nil, nil, badRequest("Invalid check: a service can have at most %d checks", maxServiceChecks)
 	}
 	return s, checks, nil
 }
@@ -208,11 +208,11 @@ func (d *serviceDefinition) port() (int, error) {
 		case strings.TrimSpace(p.Name) == "":
 			return 0, errors.New("Ports.Name cannot be empty")
 		case p.Port < 1 || p.Port > maxPort:
-			return 0, fmt.Errorf("Ports.Port %d is not from 1 to %d", p.Port, maxPort)
+			return 0, fmt.Errorf("Ports.Port %d is out of range (1 to %d)", p.Port, maxPort)
 		case names[p.Name]:
 			return 0, fmt.Errorf("Ports.Name %q has to be unique", p.Name)
 		case p.Default && port != 0 && port != p.Port:
-			return 0, errors.New("only one port can be marked as default, and Port is the same one")
+			return 0, errors.New("only one port can be marked as default, and it must equal Port")
 		}
 		names[p.Name] = true
 		if p.Default {
@@ -220,7 +220,7 @@ func (d *serviceDefinition) port() (int, error) {
 		}
 	}
 	if port < 0 || port > maxPort {
-		return 0, fmt.Errorf("the Port %d is not from 0 to %d", port, maxPort)
+		return 0, fmt.Errorf("port %d is out of range (0 to %d)", port, maxPort)
 	}
 	if len(d.Ports) > 0 && port == 0 {
 		return 0, errors.New("one of the Ports must be marked as Default")

@@ -163,7 +163,7 @@ func ParseCheckNetworks(text string) (networks []netip.Prefix, off bool, err err
 			n, err = netip.PrefixFrom(addr, addr.BitLen()), nil
 		}
 		if err != nil {
-			return nil, false, fmt.Errorf("%q is not a network: use networks such as 10.0.0.0/8, or off", part)
+			return nil, false, fmt.Errorf("%q is not a network: use CIDR notation such as 10.0.0.0/8, or off", part)
 		}
 		networks = append(networks, n.Masked())
 	}

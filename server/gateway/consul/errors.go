@@ -32,7 +32,7 @@ func notFound(format string, args ...any) error {
 }
 
 // errTokenWithoutTLS refuses tokens that others on the network could read.
-var errTokenWithoutTLS = &httpError{http.StatusForbidden, "Permission denied: send tokens over TLS only, because others could read them"}
+var errTokenWithoutTLS = &httpError{http.StatusForbidden, "Permission denied: tokens are only accepted over TLS"}
 
 // errNoCluster shows that this node still bootstraps or joins its cluster.
 var errNoCluster = &httpError{http.StatusInternalServerError, "No cluster leader: the node has not joined a cluster yet"}
@@ -40,7 +40,7 @@ var errNoCluster = &httpError{http.StatusInternalServerError, "No cluster leader
 // errUpgradeUnfinished is returned during an upgrade, while nodes of an earlier release may still run.
 var errUpgradeUnfinished = &httpError{
 	http.StatusInternalServerError,
-	"the cluster still has the features of an earlier release: run 'kvctl upgrade finish' to open this port",
+	"the cluster is still at the feature level of an earlier release: run 'kvctl upgrade finish' to enable this port",
 }
 
 // errorResponses maps errors of the cluster to responses; the first match counts. Consul's clients retry only after

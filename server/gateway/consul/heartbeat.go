@@ -61,7 +61,7 @@ func (c *call) heartbeat(now probe.Status, output string) error {
 }
 
 // errOutdatedRecord is returned if a record has changed since the directory read it.
-var errOutdatedRecord = errors.New("the record has changed meanwhile")
+var errOutdatedRecord = errors.New("the record was modified concurrently")
 
 // setStatus stores the status of a check. While the status stays the same, it only renews the check's lease, which
 // writes no key. It returns the revision of its write; 0: there was none. After errOutdatedRecord, nothing was written,

@@ -67,7 +67,7 @@ func decodeEntries(prefix string, kvs []client.KeyValue) []*entry {
 
 func (c *call) getKeys() (any, error) {
 	if strings.Contains(c.pathSuffix, "\x00") {
-		return nil, badRequest("Invalid key name: it has a zero byte")
+		return nil, badRequest("Invalid key name: it contains a NUL byte")
 	}
 	switch {
 	case c.params.Has("keys"):

@@ -41,7 +41,7 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 		switch {
 		case !isNode && d.hasNode(name): // a machine of the catalog that is no node
 		case !isNode:
-			k.log.Info("removing the services of a node that was removed from the cluster", "machine", name)
+			k.log.Info("removing the services of a node that was removed from the cluster", "host", name)
 			k.writeAsNode(name, func(by *client.Client) error { return k.deleteSpansAs(ctx, by, d.machineSpans(name)...) })
 		case downFor < nodeDeadAfter && markedDown:
 			k.writeAsNode(name, func(by *client.Client) error {
@@ -67,6 +67,6 @@ func (k *checkRunner) writeAsNode(machine string, write func(by *client.Client) 
 		err = write(by)
 	}
 	if err != nil {
-		k.log.Warn("cannot update the health of a node's machine", "machine", machine, "error", err)
+		k.log.Warn("failed to update the health of a catalog node", "host", machine, "error", err)
 	}
 }

@@ -60,7 +60,7 @@ func (r *registration) putCheck(now *checkRecord) error {
 	p := r.path
 	p.checkID = now.CheckID
 	if now.Alias != nil && *now.Alias == (aliasTarget{p.machine, p.id}) {
-		return badRequest("Invalid check: a check cannot be an alias of its own service or machine")
+		return badRequest("Invalid check: a check cannot be an alias of its own service or node")
 	}
 	var old *directoryCheck
 	if r.dir != nil {
@@ -74,7 +74,7 @@ func (r *registration) putCheck(now *checkRecord) error {
 		now.Status, now.Output = old.Status, old.Output
 		r.conditions = append(r.conditions, client.IfModRevision(r.keyLayout.recordKey(p), client.Equal, old.recordRevision))
 	} else if now.runsOnNodes() && r.dir != nil && r.dir.countNodeChecks() >= maxNodeChecks {
-		return badRequest("Invalid check: the nodes already make %d checks, which is the limit: remove some, or use TTL checks", maxNodeChecks)
+		return badRequest("Invalid check: the limit of %d active checks is reached: remove some, or use TTL checks", maxNodeChecks)
 	}
 	if err := r.sealCheck(r.keyLayout.recordKey(p), now); err != nil {
 		return err
@@ -187,7 +187,7 @@ func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
 	keep := map[string]bool{}
 	for i, d := range checks {
 		if d.isEmpty() {
-			c.log.Warn("ignoring an empty health check in the registration of a service", "service", s.Service, "id", s.ID, "machine", m.name)
+			c.log.Warn("ignoring an empty health check in a service registration", "service", s.Service, "id", s.ID, "host", m.name)
 			continue
 		}
 		record, err := d.toRecord()
@@ -309,14 +309,14 @@ func (c *call) authorizeCheck(r *checkRecord, m machine) error {
 		return nil
 	case c.node.Rights() == kvdpb.AccessState_RIGHTS_ON && !c.node.Vouches():
 		// The nodes would have to write as the caller, and only certificates let them act for users.
-		return badRequest("Invalid check: while rights are on, only nodes with certificates make %s checks: use a TTL check", r.Type)
+		return badRequest("Invalid check: if authentication is enabled, only nodes with certificates can run %s checks: use a TTL check", r.Type)
 	case r.Alias != nil:
 		return nil
 	case c.prober == nil:
 		return badRequest("Invalid check: %s", nodeChecksOffText(r.Type))
 	case c.request.Header.Get("X-Forwarded-For") != "":
 		// The proxy may run on the node's machine. Then anybody behind it could make the node call its own ports.
-		return badRequest("Invalid check: the request came through a proxy, which hides the caller's machine: use a TTL check")
+		return badRequest("Invalid check: the request came through a proxy, which hides the client's address: use a TTL check")
 	}
 	r.Machine = m.addr
 	return nil

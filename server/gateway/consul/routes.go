@@ -70,19 +70,19 @@ var routes = []route{
 
 // unsupportedPaths are the parts of Consul's API that kvd does not have, each with the explanation that callers receive.
 var unsupportedPaths = []struct{ path, text string }{
-	{"acl/", "'kvctl user' and 'kvctl role' change users and rights"},
+	{"acl/", "manage users and permissions with 'kvctl user' and 'kvctl role'"},
 	{"snapshot", "'kvctl backup' makes backups"},
-	{"event/", "it has no events: watch a key"},
-	{"query", "it has no prepared queries"},
-	{"coordinate/", "it has no network coordinates"},
-	{"connect/", "it has no service mesh"},
-	{"agent/connect/", "it has no service mesh"},
-	{"config", "it has no service mesh"},
-	{"discovery-chain/", "it has no service mesh"},
-	{"peering", "it has no service mesh"},
-	{"namespace", "it has no namespaces"},
-	{"partition", "it has no partitions"},
-	{"operator/", "'kvctl status' and 'kvctl node' show the cluster"},
+	{"event/", "user events are not supported; watch a key instead"},
+	{"query", "prepared queries are not supported"},
+	{"coordinate/", "network coordinates are not supported"},
+	{"connect/", "the service mesh is not supported"},
+	{"agent/connect/", "the service mesh is not supported"},
+	{"config", "the service mesh is not supported"},
+	{"discovery-chain/", "the service mesh is not supported"},
+	{"peering", "the service mesh is not supported"},
+	{"namespace", "namespaces are not supported"},
+	{"partition", "admin partitions are not supported"},
+	{"operator/", "inspect the cluster with 'kvctl status' and 'kvctl node'"},
 }
 
 const apiPath = "/v1/"
@@ -96,7 +96,7 @@ func findRoutes(path string) (found []*route, name string, err error) {
 	if path == "/" {
 		below = ""
 	} else if !ok {
-		return nil, "", notFound("this port serves Consul's API below /v1/, and no pages: the node's HTTP port has a dashboard")
+		return nil, "", notFound("this port serves only the Consul API under /v1/: the dashboard is on the node's HTTP port")
 	}
 	for i := range routes {
 		r := &routes[i]

@@ -19,7 +19,7 @@ type prober interface {
 
 // nodeChecksOffText explains why a check of a type cannot be made.
 func nodeChecksOffText(kind string) string {
-	return fmt.Sprintf("the nodes make no %s checks (--consul-checks off): use a TTL check instead", kind)
+	return fmt.Sprintf("%s checks are disabled (--consul-checks off): use a TTL check instead", kind)
 }
 
 // runsOnNodes reports whether nodes find out the check's status.

@@ -57,7 +57,7 @@ func (s *Server) readOrCreateSealSecret(ctx context.Context) ([]byte, error) {
 		}
 	}
 	if err != nil {
-		return nil, fmt.Errorf("read the secret of the nodes: %w", err)
+		return nil, fmt.Errorf("read the nodes' shared secret: %w", err)
 	}
 	s.secret.Store(&sealSecret{res.KV.Value, time.Now()})
 	return res.KV.Value, nil

@@ -49,7 +49,7 @@ type storedSession struct {
 func decodeSession(kv client.KeyValue) (*storedSession, error) {
 	s := new(storedSession)
 	if err := json.Unmarshal(kv.Value, s); err != nil {
-		return nil, serverError("the session %q cannot be read: %v", kv.Key, err)
+		return nil, serverError("cannot decode session %q: %v", kv.Key, err)
 	}
 	s.CreateIndex, s.ModifyIndex, s.lease = kv.CreateRevision, kv.ModRevision, kv.Lease
 	return s, nil
@@ -166,11 +166,11 @@ func (c *call) newSession(in *sessionRequest) (*storedSession, time.Duration, er
 	}
 	for _, check := range s.NodeChecks {
 		if check != gossipCheckID {
-			return nil, 0, serverError("Missing check '%s' registration: sessions of kvd end only by their TTL, and support no check except %s", check, gossipCheckID)
+			return nil, 0, serverError("Missing check '%s' registration: kvd sessions expire only by TTL, and support no check except %s", check, gossipCheckID)
 		}
 	}
 	if len(in.ServiceChecks) > 0 {
-		return nil, 0, serverError("Missing check '%s' registration: sessions of kvd end only by their TTL, and support no checks of services",
+		return nil, 0, serverError("Missing check '%s' registration: kvd sessions expire only by TTL, and do not support service checks",
 			in.ServiceChecks[0].ID)
 	}
 	if s.TTL == "" {

@@ -19,7 +19,7 @@ const (
 
 // serveRoot answers GET /, with which load balancers and new users try a port.
 func (c *call) serveRoot() (any, error) {
-	return nil, &httpError{http.StatusOK, "kvd serves Consul's API below /v1/. The node's HTTP port has a dashboard."}
+	return nil, &httpError{http.StatusOK, "kvd serves the Consul API under /v1/. The dashboard is on the node's HTTP port."}
 }
 
 // showLeader answers with the address of the node that leads the datacenter's shard, or with "" if there is no leader.

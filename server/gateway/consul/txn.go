@@ -69,7 +69,7 @@ type txnResult struct {
 	created, modified *uint64 // point to the indexes in the result; those that are 0 become the revision of this transaction
 }
 
-var errOperationRefused = errors.New("an operation was refused")
+var errOperationRefused = errors.New("an operation was rejected")
 
 // txn executes PUT /v1/txn.
 func (c *call) txn() (any, error) {

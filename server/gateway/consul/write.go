@@ -64,7 +64,7 @@ func checkKey(name string) error {
 	case name == "":
 		return badRequest("Missing key name")
 	case strings.Contains(name, "\x00"):
-		return badRequest("Invalid key name: it has a zero byte")
+		return badRequest("Invalid key name: it contains a NUL byte")
 	}
 	return nil
 }

@@ -115,7 +115,7 @@ func (s *Server) healthy(ctx context.Context) bool {
 
 // notReadyText is the reason for callers without a login. The node's own readiness page shows more to callers that may view
 // the cluster.
-const notReadyText = "the node does not serve all its shards"
+const notReadyText = "some shards of the node are not ready"
 
 // serveHealth answers health checks. With ?serializable=true they only check that the process is alive.
 func (s *Server) serveHealth(w http.ResponseWriter, r *http.Request) {

@@ -55,7 +55,7 @@ func (s *Server) loadIdentity(ctx context.Context) error {
 		return err
 	}
 	if tag == "" {
-		return status.Errorf(codes.FailedPrecondition, "kvd: there is no keyspace %s: create it with `%s`",
+		return status.Errorf(codes.FailedPrecondition, "kvd: keyspace %s does not exist: create it with `%s`",
 			s.keyspace.Name, shell.Command("kvctl etcd create", s.keyspace.Name))
 	}
 	own := &identity{clusterID: cluster, numericClusterID: numericID(cluster)}

@@ -124,7 +124,7 @@ func callContext(r *http.Request) (context.Context, context.CancelFunc, error) {
 	n, err := strconv.ParseUint(text[:last], 10, 32)
 	unit := timeUnits[text[last]]
 	if err != nil || unit == 0 {
-		return nil, nil, status.Errorf(codes.InvalidArgument, "invalid grpc-timeout: %q has to be a number with one of the units H, M, S, m, u and n", text)
+		return nil, nil, status.Errorf(codes.InvalidArgument, "invalid grpc-timeout: %q must be a number with one of the units H, M, S, m, u and n", text)
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Duration(min(float64(n)*float64(unit), float64(maxTimeout))))
 	return ctx, cancel, nil
@@ -154,7 +154,7 @@ func readBody(w http.ResponseWriter, r *http.Request) ([]byte, error) {
 		return nil, errTooLarge
 	}
 	if err != nil {
-		return nil, status.Errorf(codes.InvalidArgument, "the body is incomplete: %v", err)
+		return nil, status.Errorf(codes.InvalidArgument, "incomplete request body: %v", err)
 	}
 	return body, nil
 }

@@ -31,7 +31,7 @@ var (
 	errBadLeader           = status.Error(codes.FailedPrecondition, "etcdserver: bad leader transferee")
 	errNoDowngrade         = status.Error(codes.FailedPrecondition, "etcdserver: no inflight downgrade job")
 	errSnapshotUnsupported = status.Error(codes.Unimplemented,
-		"kvd: snapshots in etcd's format are not supported: 'kvctl backup' backs up the cluster, and 'etcdctl make-mirror' copies to an etcd")
+		"kvd: snapshots in etcd's format are not supported: 'kvctl backup' backs up the cluster, and 'etcdctl make-mirror' copies keys to an etcd cluster")
 )
 
 type maintenanceServer struct {

@@ -36,19 +36,19 @@ type call struct {
 func (c *call) parseParams(route *route) (err error) {
 	c.params, err = url.ParseQuery(c.request.URL.RawQuery)
 	if err != nil {
-		return badRequest("the parameters cannot be read: %v", err)
+		return badRequest("invalid query string: %v", err)
 	}
 	for name, values := range c.params {
 		if name != "timeout" && !slices.Contains(route.params, name) {
-			return badRequest("%s has no parameter %q: there are %s", route, name, strings.Join(slices.Concat(route.params, []string{"timeout"}), ", "))
+			return badRequest("%s has no parameter %q: valid parameters are %s", route, name, strings.Join(slices.Concat(route.params, []string{"timeout"}), ", "))
 		}
 		if len(values) > 1 && name != "fence" {
-			return badRequest("the parameter %q comes twice", name)
+			return badRequest("duplicate parameter %q", name)
 		}
 	}
 	if key, ok := c.params["key"]; ok && route.hasName {
 		if c.resourceName != "" {
-			return badRequest("the key is given twice: in the path and in the parameter key")
+			return badRequest("specify the key either in the path or in the key parameter, not both")
 		}
 		c.resourceName = key[0]
 	}
@@ -83,7 +83,7 @@ func (c *call) uintParam(param string, most uint64) (uint64, error) {
 	}
 	n, err := strconv.ParseUint(c.textParam(param), 10, 64)
 	if err != nil || n > most {
-		return 0, badRequest("%s is %q: must be a number of 0 to %d", param, c.textParam(param), most)
+		return 0, badRequest("%s is %q: must be an integer from 0 to %d", param, c.textParam(param), most)
 	}
 	return n, nil
 }
@@ -127,7 +127,7 @@ func (c *call) fenceParams() (all []client.Fence, err error) {
 		at := strings.LastIndex(text, "=")
 		token, err := strconv.ParseUint(text[at+1:], 10, 64)
 		if at < 1 || err != nil {
-			return nil, badRequest("fence is %q: must be LOCK=TOKEN, with the token that the lock's holder has got", text)
+			return nil, badRequest("fence is %q: must be LOCK=TOKEN, where TOKEN is the lock holder's fencing token", text)
 		}
 		all = append(all, client.Fence{Lock: text[:at], Token: token})
 	}
@@ -173,7 +173,7 @@ func findRoute(method, path string, hasKey bool) (*route, string, error) {
 	head, rest, _ := strings.Cut(path, "/")
 	name, err := url.PathUnescape(rest)
 	if err != nil {
-		return nil, "", badRequest("the path cannot be read: %v", err)
+		return nil, "", badRequest("invalid path: %v", err)
 	}
 	if method == http.MethodHead {
 		method = http.MethodGet
@@ -194,7 +194,7 @@ func findRoute(method, path string, hasKey bool) (*route, string, error) {
 		}
 	}
 	if allowed := strings.Join(methods, ", "); allowed != "" {
-		return nil, "", &methodError{apiError{http.StatusMethodNotAllowed, "invalid", fmt.Sprintf("/v1/%s takes %s", head, allowed), 0}, allowed}
+		return nil, "", &methodError{apiError{http.StatusMethodNotAllowed, "invalid", fmt.Sprintf("method not allowed: /v1/%s supports %s", head, allowed), 0}, allowed}
 	}
-	return nil, "", &apiError{http.StatusNotFound, "not_found", "there is no /v1/" + path + ": see /v1/openapi.yaml", 0}
+	return nil, "", &apiError{http.StatusNotFound, "not_found", "unknown endpoint /v1/" + path + ": see /v1/openapi.yaml", 0}
 }

@@ -74,7 +74,7 @@ func showPlan(ctx context.Context, c *call) error {
 func hideBusiestKeys(open []client.Move) {
 	for i := range open {
 		if m := &open[i]; m.Slots > 0 && m.ToShard == 0 {
-			m.Why = "it has far more load than the others: 'kvctl plan' says more"
+			m.Why = "its load is far above that of the other shards: run 'kvctl plan' for details"
 		}
 	}
 }

@@ -29,19 +29,19 @@ func badRequest(format string, args ...any) error {
 }
 
 var (
-	errTooManyCalls = &apiError{http.StatusServiceUnavailable, "overloaded", "too many HTTP calls at this node: try again", 0}
+	errTooManyCalls = &apiError{http.StatusServiceUnavailable, "overloaded", "the node is overloaded with HTTP requests: retry later", 0}
 	errWrongSecret  = &apiError{
 		http.StatusUnauthorized, "unauthenticated",
-		"open the complete address that 'kvctl ui' has printed, including the part after '#'", 0,
+		"open the full URL that 'kvctl ui' printed, including the part after '#'", 0,
 	}
 	errLoginRequired = &apiError{
 		http.StatusUnauthorized, "unauthenticated",
-		"this call needs a login: send a token, as in 'Authorization: Bearer TOKEN', or a certificate", 0,
+		"authentication required: send a token ('Authorization: Bearer TOKEN') or a client certificate", 0,
 	}
 	// errKeysNotServed protects the data in clusters without rights: operators may have opened this port to other
 	// machines when it served only metrics.
-	errKeysNotServed = &apiError{http.StatusForbidden, "denied", "other machines reach this port, so it serves keys once rights are on ('kvctl auth on'), " +
-		"or with --http-keys", 0}
+	errKeysNotServed = &apiError{http.StatusForbidden, "denied", "this port is reachable from other hosts, so it serves keys only if " +
+		"authentication is enabled ('kvctl auth on') or --http-keys is set", 0}
 )
 
 // gatewayErrors maps errors of package gateway to responses. Package view maps those of the client.

@@ -33,18 +33,18 @@ func (c *call) readOptions() (opts []client.ReadOption, err error) {
 		if err != nil {
 			ago, err := c.durationParam("as-of")
 			if err != nil {
-				return nil, badRequest("as-of is %q: must be a time such as 2026-01-31T12:00:00Z, or how long ago, such as 5m", c.textParam("as-of"))
+				return nil, badRequest("as-of is %q: must be a timestamp such as 2026-01-31T12:00:00Z or an age such as 5m", c.textParam("as-of"))
 			}
 			at = time.Now().Add(-ago)
 		}
 		if revision != 0 {
-			return nil, badRequest("revision contradicts as-of")
+			return nil, badRequest("revision and as-of are mutually exclusive")
 		}
 		revision = client.RevisionAt(at)
 	}
 	switch {
 	case revision != 0 && stale:
-		return nil, badRequest("stale contradicts revision and as-of")
+		return nil, badRequest("stale cannot be combined with revision or as-of")
 	case revision != 0:
 		return []client.ReadOption{client.AtRevision(revision)}, nil
 	case stale:
@@ -126,7 +126,7 @@ func writeIfExists(write func(client.WriteOption) error) error {
 			return err
 		}
 		if other.Revision == revision {
-			return fmt.Errorf("If-Match: * needs the right to read the key: %w", client.ErrDenied)
+			return fmt.Errorf("If-Match: * requires read permission on the key: %w", client.ErrDenied)
 		}
 		revision = other.Revision
 	}
@@ -138,7 +138,7 @@ func (c *call) revisionCondition() (revision uint64, demanded bool, err error) {
 	match, none := c.request.Header.Get("If-Match"), c.request.Header.Get("If-None-Match")
 	switch {
 	case match != "" && none != "":
-		return 0, false, badRequest("If-Match contradicts If-None-Match")
+		return 0, false, badRequest("If-Match and If-None-Match are mutually exclusive")
 	case none == "*":
 		return 0, true, nil
 	case none != "":
@@ -196,7 +196,7 @@ func putKey(ctx context.Context, c *call) error {
 	case err != nil:
 		return err
 	case ttl > 0 && lease != 0:
-		return badRequest("ttl contradicts lease: a lease has its time to live already")
+		return badRequest("ttl and lease are mutually exclusive: a lease already has a TTL")
 	case ttl > 0:
 		lease, err = c.client.Grant(ctx, ttl, client.ForLock(c.resourceName))
 		if err != nil {
@@ -261,7 +261,7 @@ func (c *call) resolveOutcome(err error) (client.Settled, error) {
 // deleteKey deletes one key. It is no error if the key does not exist.
 func deleteKey(ctx context.Context, c *call) error {
 	if c.request.Header.Get("If-None-Match") != "" {
-		return badRequest("If-None-Match cannot be used to delete a key, because the key would have to be missing")
+		return badRequest("If-None-Match is not supported for deletes")
 	}
 	demands, err := c.writeOptions()
 	if err != nil {
@@ -295,7 +295,7 @@ func deleteKey(ctx context.Context, c *call) error {
 func addToKey(ctx context.Context, c *call) error {
 	by, err := strconv.ParseInt(c.textParam("add"), 10, 64)
 	if err != nil {
-		return badRequest("add is %q: say what to add, a whole number of 64 bits", c.textParam("add"))
+		return badRequest("add is %q: must be a 64-bit integer", c.textParam("add"))
 	}
 	sum, err := c.client.Increment(ctx, c.resourceName, by)
 	if err != nil {

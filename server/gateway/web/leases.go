@@ -21,7 +21,7 @@ func grantLease(ctx context.Context, c *call) error {
 		return err
 	}
 	if ttl == 0 {
-		return badRequest("the parameter ttl is missing: how long the lease lives without renewal, such as 30s")
+		return badRequest("missing parameter ttl: pass the lease's time to live, such as 30s")
 	}
 	var opts []client.GrantOption
 	if lock := c.textParam("lock"); lock != "" {

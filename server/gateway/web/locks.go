@@ -44,7 +44,7 @@ func takeLock(ctx context.Context, c *call) error {
 		return err
 	}
 	if (req.Lease != 0) == (req.TTL != 0) {
-		return badRequest("a lease is missing: use lease=ID, or ttl=30s for a new one")
+		return badRequest("missing lease: use lease=ID, or ttl=30s for a new one")
 	}
 	req.Shared, err = c.boolParam("shared")
 	if err != nil {
@@ -60,7 +60,7 @@ func takeLock(ctx context.Context, c *call) error {
 	req.Try = wait == 0
 	got, err := c.client.AcquireLock(ctx, c.resourceName, req)
 	if errors.Is(err, client.ErrLeaseNotFound) {
-		return fmt.Errorf("%w; a lease holds the locks that it was granted for: POST /v1/leases?ttl=30s&lock=NAME", err)
+		return fmt.Errorf("%w; a lease can only hold the locks that it was granted for: POST /v1/leases?ttl=30s&lock=NAME", err)
 	}
 	if err != nil {
 		return c.withdrawUnknown(err)
@@ -86,7 +86,7 @@ func (c *call) withdrawUnknown(err error) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.request.Context()), cleanupTimeout)
 	defer cancel()
 	if err := c.client.ReleaseLock(ctx, c.resourceName, made.Token); err != nil && !errors.Is(err, client.ErrNotHeld) {
-		return fmt.Errorf("%w; the lock may be held until its lease ends: %w", client.ErrOutcomeUnknown, err)
+		return fmt.Errorf("%w; the lock may be held until its lease expires: %w", client.ErrOutcomeUnknown, err)
 	}
 	return fmt.Errorf("lock %q: %w, and the request was withdrawn", c.resourceName, client.ErrUnavailable)
 }
@@ -103,7 +103,7 @@ func (c *call) awaitLock(token uint64, wait time.Duration) error {
 	leaving, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
 	if err := c.client.ReleaseLock(leaving, c.resourceName, token); err != nil && !errors.Is(err, client.ErrNotHeld) {
-		return fmt.Errorf("%w; its request still waits, until its lease ends: %w", client.ErrLockHeld, err)
+		return fmt.Errorf("%w; the request remains queued until its lease expires: %w", client.ErrLockHeld, err)
 	}
 	if errors.Is(err, context.DeadlineExceeded) {
 		return fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld)
@@ -117,7 +117,7 @@ func releaseLock(ctx context.Context, c *call) error {
 		return err
 	}
 	if token == 0 {
-		return badRequest("the parameter token is missing: use the one from when the lock was acquired")
+		return badRequest("missing parameter token: pass the fencing token that was returned when the lock was acquired")
 	}
 	if err := c.client.ReleaseLock(ctx, c.resourceName, token); err != nil {
 		return err

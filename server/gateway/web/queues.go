@@ -24,7 +24,7 @@ func withQueue(do func(ctx context.Context, c *call, q concurrency.PriorityQueue
 		escaped, rest, _ := strings.Cut(path, "/")
 		name, err := url.PathUnescape(escaped)
 		if err != nil || name == "" {
-			return badRequest("the name of the queue is missing: use /v1/queues/NAME")
+			return badRequest("missing queue name: use /v1/queues/NAME")
 		}
 		visibility, err := c.durationParam("visibility")
 		if err != nil {
@@ -131,7 +131,7 @@ func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 
 var errUnknownQueuePath = &apiError{
 	http.StatusNotFound, "not_found",
-	"a queue has NAME, NAME/waiting, NAME/dead, NAME/pop and NAME/ID: see /v1/openapi.yaml", 0,
+	"unknown queue endpoint: use NAME, NAME/waiting, NAME/dead, NAME/pop or NAME/ID (see /v1/openapi.yaml)", 0,
 }
 
 // postQueue adds the body to a queue, or takes, returns or renews a message.
@@ -196,7 +196,7 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 
 func ackMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
 	if id == "" {
-		return badRequest("the ID of the message is missing: use DELETE /v1/queues/NAME/ID")
+		return badRequest("missing message ID: use DELETE /v1/queues/NAME/ID")
 	}
 	if err := q.Ack(ctx, id); err != nil {
 		return err

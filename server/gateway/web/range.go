@@ -23,7 +23,7 @@ var selectParams = []string{"prefix", "start", "end"}
 // selectOptions returns the options for selectParams; none: all keys.
 func (c *call) selectOptions() (opts []client.SelectOption, err error) {
 	if c.hasParam("prefix") && (c.hasParam("start") || c.hasParam("end")) {
-		return nil, badRequest("prefix contradicts start and end")
+		return nil, badRequest("prefix cannot be combined with start or end")
 	}
 	if start, end := c.textParam("start"), c.textParam("end"); end != "" && end <= start {
 		return nil, badRequest("the range is empty: its end %q is not after its start %q", end, start)
@@ -68,7 +68,7 @@ func listKeys(ctx context.Context, c *call) error {
 	}
 	if countOnly {
 		if reverse || keysOnly || c.hasParam("limit") || c.hasParam("token") {
-			return badRequest("count_only contradicts limit, token, reverse and keys_only")
+			return badRequest("count_only cannot be combined with limit, token, reverse or keys_only")
 		}
 		res, err := c.client.Count(ctx, opts...)
 		if err != nil {
@@ -144,4 +144,4 @@ func deleteKeys(ctx context.Context, c *call) error {
 	return c.answer(view.DeleteAnswer{Deleted: res.Deleted, Revision: res.Revision})
 }
 
-func deletedKeysNote(n uint64) string { return fmt.Sprintf(" (%d keys were deleted before)", n) }
+func deletedKeysNote(n uint64) string { return fmt.Sprintf(" (%d keys were already deleted)", n) }

@@ -250,7 +250,7 @@ func (s *Server) readBody(c *call, host string, limit int) (free func(), err err
 	}
 	free()
 	if errors.As(err, new(*http.MaxBytesError)) {
-		return nil, &apiError{http.StatusRequestEntityTooLarge, "value_too_large", fmt.Sprintf("the body has more than %d bytes", limit), 0}
+		return nil, &apiError{http.StatusRequestEntityTooLarge, "value_too_large", fmt.Sprintf("the request body exceeds %d bytes", limit), 0}
 	}
-	return nil, badRequest("the body is incomplete: %v", err)
+	return nil, badRequest("incomplete request body: %v", err)
 }

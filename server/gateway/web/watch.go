@@ -64,7 +64,7 @@ func (c *call) watchOptions() (opts []client.WatchOption, err error) {
 	}
 	if c.hasParam("key") {
 		if len(span) > 0 {
-			return nil, badRequest("key contradicts prefix, start and end")
+			return nil, badRequest("key cannot be combined with prefix, start or end")
 		}
 		opts = append(opts, client.Key(c.textParam("key")))
 	}
@@ -79,13 +79,13 @@ func (c *call) watchOptions() (opts []client.WatchOption, err error) {
 	if last := c.request.Header.Get("Last-Event-ID"); last != "" {
 		seen, err := strconv.ParseUint(last, 10, 64)
 		if err != nil {
-			return nil, badRequest("Last-Event-ID is %q: must be the id of an event", last)
+			return nil, badRequest("Last-Event-ID is %q: must be an event ID", last)
 		}
 		from, initial = seen+1, false
 	}
 	switch {
 	case from != 0 && initial:
-		return nil, badRequest("initial contradicts revision")
+		return nil, badRequest("initial and revision are mutually exclusive")
 	case from != 0:
 		opts = append(opts, client.FromRevision(from))
 	case initial:

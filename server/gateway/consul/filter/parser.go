@@ -97,7 +97,7 @@ func (p *parser) parseOperand(depth int) (node, error) {
 func (p *parser) parseCondition() (node, error) {
 	left := p.next()
 	if left.kind != bareWord && left.kind != quotedWord {
-		return nil, fmt.Errorf("unexpected %s: a condition is, for example, Service == \"web\"", left)
+		return nil, fmt.Errorf("unexpected %s: expected a condition such as Service == \"web\"", left)
 	}
 	for _, o := range operators {
 		if !p.accept(o.words...) {
@@ -108,7 +108,7 @@ func (p *parser) parseCondition() (node, error) {
 		if o.operator != opIsEmpty {
 			value = p.next()
 			if value.kind != bareWord && value.kind != quotedWord {
-				return nil, fmt.Errorf("unexpected %s behind %q", value, o.words[len(o.words)-1])
+				return nil, fmt.Errorf("unexpected %s after %q", value, o.words[len(o.words)-1])
 			}
 		}
 		if o.valueFirst {
@@ -116,5 +116,5 @@ func (p *parser) parseCondition() (node, error) {
 		}
 		return &c, c.resolveSelector(p.entry, selector, value.text)
 	}
-	return nil, fmt.Errorf("unexpected %s behind %s: use ==, !=, in, contains, matches or 'is empty'", p.peek(0), left)
+	return nil, fmt.Errorf("unexpected %s after %s: use ==, !=, in, contains, matches or 'is empty'", p.peek(0), left)
 }

@@ -81,7 +81,7 @@ func splitBareWord(text string) (w word, after string, err error) {
 			name = after[:n]
 		}
 		if name == "" {
-			return w, "", fmt.Errorf("unexpected %q: put text that has more than letters and digits into quotes", firstChar(after))
+			return w, "", fmt.Errorf("unexpected %q: values with characters other than letters and digits need quotes", firstChar(after))
 		}
 		w.path, after = append(w.path, name), after[len(name):]
 		for strings.HasPrefix(after, "[") {

@@ -28,7 +28,7 @@ func (d *dialer) dial(ctx context.Context, network, addr string) (net.Conn, erro
 	}
 	own, err := d.lookUp(ctx, d.machine)
 	if err != nil {
-		return nil, fmt.Errorf("look up the machine of the check: %w", err)
+		return nil, fmt.Errorf("resolve the host of the check: %w", err)
 	}
 	connect := net.Dialer{Resolver: d.Resolver, Control: func(_, addr string, _ syscall.RawConn) error {
 		at, err := netip.ParseAddrPort(addr)

@@ -119,8 +119,8 @@ func (t *Target) tlsConfig(host string) *tls.Config {
 
 var (
 	// Users read these errors in the output of a check.
-	errNotAllowed   = errors.New("nodes call only the machine that has registered the check, and the networks in kvd start --consul-checks")
-	errNeverAllowed = errors.New("health checks must not call link-local, multicast or unspecified addresses")
+	errNotAllowed   = errors.New("health checks may only connect to the host that registered them and to the networks in kvd start --consul-checks")
+	errNeverAllowed = errors.New("health checks must not connect to link-local, multicast or unspecified addresses")
 )
 
 // refusalReason returns the error for an address that allows has refused.
