@@ -171,7 +171,7 @@ func Reverse() RangeOption { return rangeOption(func(o *rangeOptions) { o.revers
 func KeysOnly() RangeOption { return rangeOption(func(o *rangeOptions) { o.keysOnly = true }) }
 
 // Info makes Range store its revision and staleness in *info when it ends. RangePage returns
-// them as a result.
+// them as a result. If the loop exits early, only the revision is stored.
 func Info(info *RangeInfo) RangeOption { return rangeOption(func(o *rangeOptions) { o.info = info }) }
 
 // PageToken continues a RangePage after the page that returned the token, at the same revisions. All other options must

@@ -49,6 +49,9 @@ func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(Key
 			break
 		}
 		if !yield(newKeyValue(kv, "")) {
+			if o.info != nil {
+				o.info.Revision = s.info.Revision
+			}
 			return nil
 		}
 	}

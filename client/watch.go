@@ -278,8 +278,11 @@ func (o *watchOptions) span() span {
 	return span{start: key, end: keyAfter(key), slot: slot.Of(key), oneSlot: true}
 }
 
-// initialPageKeys is the highest number of keys in an Initial update.
-const initialPageKeys = 1000
+// An Initial update is complete when it has initialPageKeys keys or initialPageBytes bytes.
+const (
+	initialPageKeys  = 1000
+	initialPageBytes = 1 << 20
+)
 
 // yieldInitialKeys returns the existing keys in Initial updates, and the revision at which it has read them, or 0 if
 // the consumer has ended the loop.
@@ -289,7 +292,7 @@ func (c *Client) yieldInitialKeys(ctx context.Context, o *watchOptions, yield fu
 		return 0, err
 	}
 	defer s.close()
-	u := Update{Initial: true}
+	u, size := Update{Initial: true}, 0
 	for {
 		kv, err := s.next()
 		if err != nil {
@@ -298,12 +301,13 @@ func (c *Client) yieldInitialKeys(ctx context.Context, o *watchOptions, yield fu
 		if kv == nil {
 			break
 		}
-		if len(u.Events) == initialPageKeys {
+		if len(u.Events) == initialPageKeys || size >= initialPageBytes {
 			if !yield(u) {
 				return 0, nil
 			}
-			u.Events = nil
+			u.Events, size = nil, 0
 		}
+		size += len(kv.Key) + len(kv.Value)
 		u.Events = append(u.Events, &Event{KV: newKeyValue(kv, "")})
 	}
 	u.Revision = s.info.Revision

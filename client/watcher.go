@@ -111,6 +111,10 @@ func (w *watcher) close() {
 	w.unsubscribe()
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	// A Prompt may still refer to the watcher.
+	for _, p := range w.parts {
+		p.pending, p.pendingStorage = nil, [1]eventSegment{}
+	}
 	w.resizeQuota(0)
 }
 

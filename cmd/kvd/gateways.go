@@ -29,7 +29,7 @@ func (c *consulServers) open(configs []server.Config, nodes []*server.Node) erro
 		if port == nil && configs[i].ListenConsulDNS == "" {
 			continue
 		}
-		cfg := consul.Config{Node: node, Datacenter: datacenter, Site: node.Site()}
+		cfg := consul.Config{Node: node, Budget: node.Memory(), Datacenter: datacenter, Site: node.Site()}
 		var err error
 		cfg.Checks, cfg.NoChecks, err = consul.ParseCheckNetworks(configs[i].ConsulChecks)
 		if err != nil {
@@ -160,7 +160,7 @@ func openEtcd(configs []server.Config, nodes []*server.Node) ([]*etcd.Server, er
 	for i, node := range nodes {
 		for _, port := range node.EtcdPorts() {
 			s, err := etcd.Open(etcd.Config{
-				Listener: port, Options: port.Options, Keyspace: port.Space,
+				Listener: port, Options: port.Options, Keyspace: port.Space, Budget: node.Memory(),
 				Node: node, Endpoints: node.ClientAddrs(), History: configs[i].Retention.History, Logger: configs[i].Logger,
 			})
 			if err != nil {

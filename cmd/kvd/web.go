@@ -25,7 +25,7 @@ func (w *webServers) addToConfigs(configs []server.Config) {
 
 // newServer returns the server for a node that is being opened.
 func (w *webServers) newServer(node *server.Node, logger *slog.Logger) http.Handler {
-	cfg := web.Config{Node: node, ServeUnprotectedKeys: node.ServesKeys()}
+	cfg := web.Config{Node: node, Budget: node.Memory(), ServeUnprotectedKeys: node.ServesKeys()}
 	cfg.Client.Endpoints, cfg.Client.Logger = node.ClientAddrs(), logger
 	s, err := web.Open(cfg)
 	if err != nil { // the configuration was validated before, so this is a bug

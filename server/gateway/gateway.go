@@ -9,9 +9,6 @@ import (
 	"errors"
 	"math"
 	"net"
-	"net/http"
-	"slices"
-	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
@@ -37,6 +34,8 @@ var (
 	ErrStopping = errors.New("the node is stopping")
 	// ErrTooManyClients shows that all clients in the pool are in use.
 	ErrTooManyClients = errors.New("too many distinct users and hosts have requests in progress on this node")
+	// ErrTooManyRequests shows that a request got no slot of the concurrency limit before its deadline.
+	ErrTooManyRequests = errors.New("too many concurrent requests on this node: retry later")
 	// ErrInvalidToken shows that a token has characters that no token of the cluster has.
 	ErrInvalidToken = errors.New("the token is malformed")
 	// ErrUnknownCertificate shows that a certificate is valid, but belongs to no user.
@@ -51,31 +50,3 @@ const luaDigits = 14
 // MaxLuaRoundingError returns the largest difference between a number printed by Lua, such as 9.0191969684275e+14, and the
 // original. exponent is the one in the text, here 14.
 func MaxLuaRoundingError(exponent int) uint64 { return uint64(math.Pow10(exponent-luaDigits+1)) / 2 }
-
-const (
-	// A caller has to read each chunkBytes of a response within chunkTimeout. Otherwise callers that do not read would
-	// hold their places in the limits for concurrent calls.
-	chunkBytes   = 64 << 10
-	chunkTimeout = 30 * time.Second
-)
-
-// DeadlineWriter writes a response in chunks, each with a deadline of its own: slow readers get all of it, and stalled
-// ones are cut off.
-type DeadlineWriter struct{ http.ResponseWriter }
-
-// Write implements http.ResponseWriter.
-func (w DeadlineWriter) Write(data []byte) (n int, err error) {
-	control := http.NewResponseController(w.ResponseWriter)
-	for chunk := range slices.Chunk(data, chunkBytes) {
-		_ = control.SetWriteDeadline(time.Now().Add(chunkTimeout)) // not all writers support deadlines
-		written, err := w.ResponseWriter.Write(chunk)
-		n += written
-		if err != nil {
-			return n, err
-		}
-	}
-	return n, nil
-}
-
-// Unwrap implements the interface that http.ResponseController looks for.
-func (w DeadlineWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }

@@ -70,7 +70,7 @@ func (c *call) readCallerService(id string) (*catalog, *instance, error) {
 	if at == nil || err != nil {
 		return nil, nil, err
 	}
-	now, err := readKeys(c.ctx, c.client, c.keyLayout.subtreeSpan(at.recordPath).union(c.keyLayout.subtreeSpan(recordPath{machine: at.machine})))
+	now, err := c.readKeys(c.keyLayout.subtreeSpan(at.recordPath).union(c.keyLayout.subtreeSpan(recordPath{machine: at.machine})))
 	if err != nil {
 		return nil, nil, err
 	}
@@ -94,7 +94,7 @@ func (c *call) showService() (any, error) {
 		}
 		key := c.keyLayout.recordKey(at.recordPath)
 		record := span{from: key, to: key + "\x00"} // without the checks, which the hash does not cover
-		now, err := readKeys(c.ctx, c.client, record)
+		now, err := c.readKeys(record)
 		if err != nil {
 			return nil, err
 		}
@@ -313,6 +313,5 @@ func (c *call) answerHealth(status int, text string, out any) (any, error) {
 		writeError(c.responseWriter, &httpError{status, text})
 		return nil, nil
 	}
-	c.answer(status, out)
-	return nil, nil
+	return nil, c.answer(status, out)
 }

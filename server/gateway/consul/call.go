@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"io"
 	"net"
 	"net/http"
 	"net/url"
@@ -14,7 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/share"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/textfile"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/secure"
@@ -35,7 +34,7 @@ const (
 // call is a request in progress.
 type call struct {
 	*Server
-	responseWriter http.ResponseWriter
+	responseWriter *gateway.Exchange
 	request        *http.Request
 	ctx            context.Context //nolint:containedctx // ends when the caller disconnects, and after the call's timeout
 	login          gateway.Login
@@ -48,11 +47,17 @@ type call struct {
 	maxIndexRounding uint64        // largest difference between index and the one that the caller has received: see parseIndex
 	waitTimeout      time.Duration // the longest time for which a blocking query waits
 
-	hasWorker bool // the call counts against Server.workerSlots
+	lastWait    waitOutcome
+	replaysWait bool // the request is being repeated after a wait for memory, and must not block again
 }
 
 func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
-	if err := s.execute(w, r); err != nil {
+	err := s.execute(w, r)
+	if errors.Is(err, errTruncated) {
+		// Close the connection, so that the client does not take the response for complete.
+		panic(http.ErrAbortHandler)
+	}
+	if err != nil {
 		writeError(w, err)
 	}
 }
@@ -85,7 +90,8 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 		}
 		return &httpError{http.StatusMethodNotAllowed, "method " + r.Method + " not allowed: use one of " + allowed}
 	}
-	c := &call{Server: s, responseWriter: w, request: r, pathSuffix: name}
+	c := &call{Server: s, responseWriter: s.memory.NewExchange(w, r, s.workerSlots), request: r, pathSuffix: name}
+	defer c.responseWriter.Release()
 	if err := c.parseParams(); err != nil {
 		return err
 	}
@@ -94,11 +100,7 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 		return errTokenWithoutTLS
 	}
 	if publicPaths[route.path] {
-		out, err := route.serve(c)
-		if err == nil {
-			c.answer(http.StatusOK, out)
-		}
-		return err
+		return c.serveAndAnswer(route)
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), callTimeout+c.waitTimeout)
 	defer cancel()
@@ -108,68 +110,70 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	c.recheckLogin = func() error { return c.login.Recheck(ctx, s.node, caller) }
-	if err := c.acquireWorker(); err != nil {
+	if err := c.responseWriter.AcquireSlot(ctx); err != nil {
 		return err
 	}
-	defer c.releaseWorker()
 	var done func(refused bool)
 	c.client, done, err = s.clients.Acquire(c.login)
 	if err != nil {
 		return err
 	}
-	out, err := route.serve(c)
+	if c.responseWriter.IsRead() {
+		err = c.responseWriter.Collect(ctx, func() error {
+			c.replaysWait = c.lastWait != notWaited
+			return c.serveAndAnswer(route)
+		})
+	} else {
+		err = c.serveAndAnswer(route)
+	}
 	own := new(httpError)
 	// With an httpError, perhaps no node has checked the token yet. So do not keep the client in that case either:
 	// otherwise a caller with invented tokens could fill the pool. A 404 comes only after a node has answered.
 	unchecked := c.login.Token != "" && errors.As(err, &own) && own.status != http.StatusNotFound
 	done(unchecked || errors.Is(err, client.ErrUnauthenticated))
-	switch {
-	case err == nil && out != nil:
-		c.answer(http.StatusOK, out)
-	case c.login.Token == "" && errors.Is(err, client.ErrUnauthenticated): // "ACL not found" would be about a token, and there was none
+	if c.login.Token == "" && errors.Is(err, client.ErrUnauthenticated) { // "ACL not found" would be about a token, and there was none
 		return &httpError{http.StatusForbidden, "Permission denied: " + err.Error()}
 	}
 	return err
 }
 
-// acquireWorker waits until the call may be executed: see maxCalls. A blocking query releases its worker while it
-// waits.
-func (c *call) acquireWorker() error {
-	if c.workerSlots.WaitAndTake(c.ctx, c.host(), 1) != nil {
-		return serverError("the node is overloaded with requests: retry later")
+func (c *call) serveAndAnswer(r *route) error {
+	out, err := r.serve(c)
+	if err != nil || out == nil {
+		return err
 	}
-	c.hasWorker = true
-	return nil
+	return c.answer(http.StatusOK, out)
 }
 
-func (c *call) releaseWorker() {
-	if c.hasWorker {
-		c.hasWorker = false
-		c.workerSlots.Return(c.host(), 1)
-	}
-}
-
-func (c *call) host() string { return share.HostOf(c.request.RemoteAddr) }
-
-// answer sends a value as JSON.
-func (c *call) answer(status int, v any) {
+// answer sends a value as JSON. If it returns an error, nothing was sent.
+func (c *call) answer(status int, v any) error {
 	body, ok := v.(jsonBody)
 	if !ok {
 		body = c.encode(v)
+	}
+	if err := c.responseWriter.ChargeEncoded(body); err != nil {
+		return err
 	}
 	h := c.responseWriter.Header()
 	h.Set("Content-Type", "application/json")
 	h.Set("Content-Length", strconv.Itoa(len(body)))
 	c.responseWriter.WriteHeader(status)
-	_, _ = gateway.DeadlineWriter{ResponseWriter: c.responseWriter}.Write(body) // the caller may have gone
+	_, _ = c.responseWriter.Write(body) // the client may have disconnected
+	return nil
+}
+
+// indent returns the indentation of the response.
+func (c *call) indent() string {
+	if c.params.Has("pretty") {
+		return "    "
+	}
+	return ""
 }
 
 func (c *call) encode(v any) jsonBody {
 	var out bytes.Buffer
 	enc := json.NewEncoder(&out)
-	if c.params.Has("pretty") {
-		enc.SetIndent("", "    ")
-	}
+	enc.SetIndent("", c.indent())
 	_ = enc.Encode(v) // all values can be encoded
 	return out.Bytes()
 }
@@ -265,17 +269,17 @@ func (c *call) decodeBodyWith(decode func(data []byte, out any) error, out any) 
 
 // readBody returns the body, which has to arrive within callTimeout and must not be longer than limit.
 func (c *call) readBody(limit int) ([]byte, error) {
-	control := http.NewResponseController(c.responseWriter)
-	_ = control.SetReadDeadline(time.Now().Add(callTimeout)) // not all writers support deadlines
-	data, err := io.ReadAll(http.MaxBytesReader(c.responseWriter, c.request.Body, int64(limit)))
+	data, err := c.responseWriter.ReadBody(c.ctx, limit, callTimeout)
+	if errors.Is(err, memory.ErrOverloaded) {
+		return nil, err
+	}
 	if errors.As(err, new(*http.MaxBytesError)) {
 		return nil, &httpError{http.StatusRequestEntityTooLarge, "Request body is too large, max size: " + strconv.Itoa(limit) + " bytes"}
 	}
 	if err != nil {
 		return nil, badRequest("Request decode failed: %v", err)
 	}
-	_ = control.SetReadDeadline(time.Time{}) // the HTTP server reads on, to notice when the caller disconnects
-	return data, nil
+	return data, c.responseWriter.AcquireSlot(c.ctx)
 }
 
 // setIndex sets X-Consul-Index, and the other headers that Consul's clients require.

@@ -376,8 +376,7 @@ func (c *call) nodeWithServices() (*catalogNode, []*service, error) {
 		return nil, nil, err
 	}
 	if len(cat.services)+len(cat.nodes)+len(cat.checks) == 0 {
-		c.answer(200, nil)
-		return nil, nil, nil
+		return nil, nil, c.answer(200, nil)
 	}
 	services := []*service{}
 	for _, s := range cat.services {

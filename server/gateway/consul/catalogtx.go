@@ -105,6 +105,9 @@ func (t *catalogTx) put(p recordPath, v any) error {
 	if err != nil && !errors.Is(err, client.ErrNotFound) {
 		return err
 	}
+	if full := t.checkCatalogSpace(); full != nil && err != nil {
+		return full
+	}
 	if err == nil && string(old.Value) == string(value) {
 		if sure, err := t.hasWriteRight(key); sure || err != nil {
 			return err

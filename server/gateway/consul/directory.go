@@ -11,6 +11,7 @@ import (
 	"sync"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/server/gateway"
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
@@ -57,7 +58,9 @@ func (l *directoryCheck) currentStatus() probe.Status {
 }
 
 // followCatalog keeps the directory up to date until ctx ends or the watch fails.
-func (d *directory) followCatalog(ctx context.Context, c *client.Client) {
+func (d *directory) followCatalog(ctx context.Context, c *client.Client, consumer *memory.Consumer) {
+	charged := directoryMemory{consumer.For(""), make(map[string]int)}
+	defer charged.reservation.Release()
 	all := d.keyLayout.catalogSpan()
 	err := client.ErrClosed
 	for u, wrong := range c.Watch(ctx, client.From(all.from), client.To(all.to), client.Initial(), client.PromptedBy(&d.progressRequest)) {
@@ -65,6 +68,7 @@ func (d *directory) followCatalog(ctx context.Context, c *client.Client) {
 			err = wrong
 			break
 		}
+		charged.apply(u.Events)
 		d.applyChanges(u)
 	}
 	d.mu.Lock()
@@ -219,7 +223,7 @@ func (s *Server) newDirectory(login gateway.Login) (*directory, error) {
 	d := &directory{keyLayout: s.keyLayout, nodes: make(map[string]*catalogNode)}
 	s.directories.goroutines.Go(func() {
 		defer done(false)
-		d.followCatalog(s.stopCtx, by)
+		d.followCatalog(s.stopCtx, by, s.catalogMemory)
 	})
 	return d, nil
 }

@@ -63,7 +63,13 @@ func (p publicCatalog) Service(ctx context.Context, name, tag string) ([]dns.Ins
 		return nil, err
 	}
 	defer done(false)
-	now, err := readKeys(ctx, by, prefixSpan(p.keyLayout.servicePrefix(name)).union(p.keyLayout.machinesSpan()))
+	response := p.memory.NewResponse("dns")
+	defer response.Release()
+	var now snapshot
+	err = response.Collect(ctx, func() (err error) {
+		now, err = readKeys(ctx, by, prefixSpan(p.keyLayout.servicePrefix(name)).union(p.keyLayout.machinesSpan()), response.Add)
+		return err
+	})
 	if err != nil {
 		return nil, toDNSError(err)
 	}

@@ -6,6 +6,7 @@ import (
 	"net/http"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -43,6 +44,9 @@ var errUpgradeUnfinished = &httpError{
 	"the cluster is still at the feature level of an earlier release: run 'kvctl upgrade finish' to enable this port",
 }
 
+// errTruncated shows that a streamed response failed after it had started.
+var errTruncated = errors.New("the response is truncated")
+
 // errorResponses maps errors of the cluster to responses; the first match counts. Consul's clients retry only after
 // status 500, so temporary errors have that status.
 var errorResponses = []struct {
@@ -58,6 +62,9 @@ var errorResponses = []struct {
 	{client.ErrValueTooLarge, http.StatusRequestEntityTooLarge, ""},
 	{client.ErrMessageTooLarge, http.StatusRequestEntityTooLarge, ""},
 	{client.ErrTooManyKeys, http.StatusRequestEntityTooLarge, ""},
+	{memory.ErrTooLarge, http.StatusRequestEntityTooLarge, "Response is too large, request fewer keys or services"},
+	{memory.ErrOverloaded, http.StatusInternalServerError, "Node is overloaded"},
+	{gateway.ErrTooManyRequests, http.StatusInternalServerError, "Node is overloaded"},
 	{client.ErrInvalid, http.StatusBadRequest, ""},
 	{client.ErrQuota, http.StatusInsufficientStorage, ""},
 	{client.ErrUnavailable, http.StatusInternalServerError, "No cluster leader"},

@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // entry is a key in the form of Consul's API.
@@ -71,13 +70,9 @@ func (c *call) getKeys() (any, error) {
 	}
 	switch {
 	case c.params.Has("keys"):
-		return c.listKeyNames()
+		return nil, c.listKeyNames()
 	case c.params.Has("recurse"):
-		all, err := c.readTree()
-		if err != nil || len(all) == 0 {
-			return nil, errOrNotFound(err)
-		}
-		return all, nil
+		return nil, c.listEntries()
 	case c.pathSuffix == "":
 		return nil, badRequest("Missing key name")
 	}
@@ -86,12 +81,15 @@ func (c *call) getKeys() (any, error) {
 	case err != nil || e == nil:
 		return nil, errOrNotFound(err)
 	case c.params.Has("raw"):
+		if err := c.responseWriter.ChargeEncoded(e.Value); err != nil {
+			return nil, err
+		}
 		h := c.responseWriter.Header()
 		h.Set("Content-Type", "text/plain")
 		h.Set("Content-Length", strconv.Itoa(len(e.Value)))
 		h.Set("X-Content-Type-Options", "nosniff") // keep browsers from running scripts in a value
 		h.Set("Content-Security-Policy", "sandbox")
-		_, _ = gateway.DeadlineWriter{ResponseWriter: c.responseWriter}.Write(e.Value) // the caller may have gone
+		_, _ = c.responseWriter.Write(e.Value) // the caller may have gone
 		return nil, nil
 	}
 	return []*entry{e}, nil
@@ -106,46 +104,12 @@ func errOrNotFound(err error) error {
 	return err
 }
 
-func (c *call) readTree() ([]*entry, error) {
-	now, err := c.blockingRead(prefixSpan(c.keyLayout.kvKey(c.pathSuffix)))
-	return decodeEntries(c.keyLayout.kvKey(""), now.kvs), err
-}
-
-// listKeyNames lists keys without their values. With ?separator=, keys that are equal up to the next separator are
-// listed as one.
-func (c *call) listKeyNames() (any, error) {
-	all, err := c.readTree()
-	if err != nil {
-		return nil, err
-	}
-	separator := c.params.Get("separator")
-	if separator == "" {
-		separator = c.params.Get("seperator") //nolint:misspell // the spelling of Consul's first releases
-	}
-	names := []string{}
-	for _, e := range all {
-		name := e.Key
-		if separator != "" {
-			if i := strings.Index(name[len(c.pathSuffix):], separator); i >= 0 {
-				name = name[:len(c.pathSuffix)+i+len(separator)]
-			}
-		}
-		if len(names) == 0 || names[len(names)-1] != name {
-			names = append(names, name)
-		}
-	}
-	if len(names) == 0 && c.pathSuffix != "" {
-		return nil, errOrNotFound(nil)
-	}
-	return names, nil
-}
-
 // readEntry returns an entry, or nil. A blocking query returns once the key has changed. The index of the response is
 // the entry's ModifyIndex, because programs compare the two. There is one exception: the end of a lock does not write
 // the key, so only the index rises.
 func (c *call) readEntry() (*entry, error) {
 	keys := suffixedKeySpan(c.keyLayout.kvKey(c.pathSuffix))
-	now, err := readKeys(c.ctx, c.client, keys)
+	now, err := c.readKeys(keys)
 	if err != nil {
 		return nil, err
 	}
@@ -169,7 +133,7 @@ func (c *call) readEntry() (*entry, error) {
 		return nil, err
 	}
 	if then.revision == 0 {
-		then, err = readKeys(c.ctx, c.client, keys)
+		then, err = c.readKeys(keys)
 		if err != nil {
 			return nil, err
 		}

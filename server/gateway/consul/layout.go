@@ -55,10 +55,19 @@ func (l layout) instancePrefix(name, machine, id string) string {
 
 // span is a range of keys: `from` is its first key, and `to` is the first key after it. It may have a second range,
 // before or after the first one.
-type span struct{ from, to, secondFrom, secondTo string }
+type span struct {
+	from, to, secondFrom, secondTo string
+
+	// How readKeys reads the span.
+	keysOnly bool
+	paged    bool   // stop after gateway.PageBytes; only without a second range
+	revision uint64 // 0: the present
+}
 
 // union returns a span with the ranges of both.
-func (s span) union(second span) span { return span{s.from, s.to, second.from, second.to} }
+func (s span) union(second span) span {
+	return span{from: s.from, to: s.to, secondFrom: second.from, secondTo: second.to}
+}
 
 // split returns each range as a span of its own.
 func (s span) split() []span {

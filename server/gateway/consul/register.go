@@ -22,6 +22,7 @@ type registration struct {
 	pendingOps   []client.Op
 	unchangedOps []client.Op // writes without an effect, if dirComplete is set
 	leases       []uint64    // granted for this registration, and revoked if it fails
+	addsRecords  bool        // the catalog grows
 	user         string      // see sealCheck; empty: not asked for yet
 }
 
@@ -40,6 +41,7 @@ func (r *registration) putService(s *service) {
 	write := client.OpPut(r.keyLayout.recordKey(r.path), encodeJSON(s))
 	if r.dir != nil {
 		old, ok := r.dir.exactService(r.path)
+		r.addsRecords = !ok
 		if ok && old.recordPath != r.path {
 			r.replaced = old.recordPath
 			whole := r.keyLayout.subtreeSpan(r.replaced)
@@ -70,6 +72,7 @@ func (r *registration) putCheck(now *checkRecord) error {
 			r.dropCheck(at.recordPath)
 		}
 	}
+	r.addsRecords = r.addsRecords || old == nil
 	if old != nil {
 		now.Status, now.Output = old.Status, old.Output
 		r.conditions = append(r.conditions, client.IfModRevision(r.keyLayout.recordKey(p), client.Equal, old.recordRevision))
@@ -132,6 +135,10 @@ func (r *registration) dropOtherChecks(keep map[string]bool) {
 // commit writes everything in one transaction. If nothing has changed, it only checks the caller's right to write. After
 // errOutdatedRecord, the registration has to be repeated.
 func (r *registration) commit() error {
+	if err := r.checkCatalogSpace(); err != nil && r.addsRecords {
+		r.revokeLeases(r.leases...)
+		return err
+	}
 	if !r.dirComplete { // the caller may not compare records either
 		r.pendingOps, r.conditions = append(r.pendingOps, r.unchangedOps...), nil
 	}

@@ -23,6 +23,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/drain"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
@@ -38,10 +39,9 @@ const (
 )
 
 const (
-	// maxCalls bounds the calls that are executed concurrently; others queue. maxWaitingCalls bounds the blocking queries.
-	// The callers on one host cannot use all of either: some always remain for other hosts.
-	maxCalls        = 256
-	maxWaitingCalls = 16_384
+	// maxCalls bounds the requests that execute concurrently, because a response is charged only once it has been read.
+	// Others queue. No host can use all slots.
+	maxCalls = 256
 	// callTimeout bounds a call. For a blocking query its wait is added.
 	callTimeout = 10 * time.Second
 	// headerTimeout bounds reading the headers of a request, and idleTimeout the time between two requests of a
@@ -64,6 +64,8 @@ type Config struct {
 	// NoChecks, nodes make no checks that call anything. See ParseCheckNetworks.
 	Checks   []netip.Prefix
 	NoChecks bool
+	// Budget is the node's memory budget; nil: the server has one of its own.
+	Budget *memory.Budget
 	// Site has the host names under which browsers may use the port. It is optional.
 	Site secure.Site
 }
@@ -100,7 +102,8 @@ type Server struct {
 	background    sync.WaitGroup // the checkRunner
 	secret        atomic.Pointer[sealSecret]
 	workerSlots   *share.Pool // limits calls that are executed
-	waitSlots     *share.Pool // limits blocking queries
+	memory        *gateway.Memory
+	catalogMemory *memory.Consumer
 
 	stopCtx context.Context //nolint:containedctx // ends when blocking queries have to return
 	stop    context.CancelFunc
@@ -118,8 +121,9 @@ func Open(cfg Config) (*Server, error) {
 	name := cmp.Or(cfg.Datacenter, DefaultDatacenter)
 	s := &Server{
 		datacenter: name, keyLayout: layoutOf(name), node: cfg.Node, site: cfg.Site, log: cfg.Client.Logger, clients: gateway.NewClientPool(cfg.Node, cfg.Client),
-		workerSlots: share.NewPool(maxCalls), waitSlots: share.NewPool(maxWaitingCalls),
+		workerSlots: share.NewPool(maxCalls), memory: gateway.NewMemory(cfg.Budget, "consul"),
 	}
+	s.catalogMemory = s.memory.Budget.Consumer("consul_catalog", memory.State)
 	if s.log == nil {
 		s.log = slog.New(slog.DiscardHandler)
 	}

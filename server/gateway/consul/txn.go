@@ -7,6 +7,7 @@ import (
 	"net/http"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // maxOperations is Consul's limit for a transaction.
@@ -91,10 +92,21 @@ func (c *call) txn() (any, error) {
 			return nil, err
 		}
 	}
+	var out any
+	err := c.responseWriter.Collect(c.ctx, func() (err error) {
+		out, err = c.executeTxn(in)
+		return err
+	})
+	return out, err
+}
+
+// executeTxn executes checked operations. If their results do not fit into memory, it fails before it commits.
+func (c *call) executeTxn(in []txnOperation) (any, error) {
 	var refused []refusedOperation
 	results := []*txnResult{}
 	var catalog *catalogTx
 	revision, err := c.client.Transact(c.ctx, func(tx *client.Tx) error {
+		c.responseWriter.Response.Restart()
 		refused, results, catalog = nil, results[:0], c.catalogIn(tx)
 		for i := range in {
 			shown, err := c.executeTxnOperation(catalog, &in[i])
@@ -176,7 +188,7 @@ func (c *call) executeKV(tx *client.Tx, o *kvOperation) (shown []*entry, refused
 	if err := checkKey(o.Key); err != nil {
 		return nil, "", err
 	}
-	kvs, err := readRangeIn(tx, suffixedKeySpan(c.keyLayout.kvKey(o.Key)))
+	kvs, err := c.readChargedIn(tx, suffixedKeySpan(c.keyLayout.kvKey(o.Key)))
 	if err != nil {
 		return nil, "", err
 	}
@@ -191,8 +203,22 @@ func (c *call) executeKV(tx *client.Tx, o *kvOperation) (shown []*entry, refused
 }
 
 func (c *call) readTreeIn(tx *client.Tx, name string) ([]*entry, error) {
-	kvs, err := readRangeIn(tx, prefixSpan(c.keyLayout.kvKey(name)))
+	kvs, err := c.readChargedIn(tx, prefixSpan(c.keyLayout.kvKey(name)))
 	return decodeEntries(c.keyLayout.kvKey(""), kvs), err
+}
+
+// readChargedIn is readRangeIn for keys that may become part of the response.
+func (c *call) readChargedIn(tx *client.Tx, keys span) (kvs []client.KeyValue, err error) {
+	for kv, err := range tx.Range(client.From(keys.from), client.To(keys.to)) {
+		if err != nil {
+			return nil, err
+		}
+		if err := c.responseWriter.Response.Add(keyCopies * gateway.SizeOf(&kv)); err != nil {
+			return nil, err
+		}
+		kvs = append(kvs, kv)
+	}
+	return kvs, nil
 }
 
 func readRangeIn(tx *client.Tx, keys span) (kvs []client.KeyValue, err error) {

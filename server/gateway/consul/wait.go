@@ -3,28 +3,66 @@ package consul
 import (
 	"context"
 	"errors"
+	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/server/gateway"
+)
+
+const (
+	// keyCopies is how often a key is in memory: as read, and decoded or encoded.
+	keyCopies = 2
+	// blockingQueryBytes is the cost of a waiting query, in addition to its connection.
+	blockingQueryBytes = 16 << 10
 )
 
 // snapshot has the keys of a span at a revision. Calls share it, so it is never changed.
 type snapshot struct {
 	kvs        []client.KeyValue
+	bytes      int            // the memory that kvs are charged with
+	rest       *span          // of a paged span; nil: this is the last page
 	revision   uint64         // 0: nothing was read
 	readNumber uint64         // counts the reads of a watcherGroup; 0: the call itself has read
 	responses  *responseCache // nil: the snapshot is not shared
 }
 
-func readKeys(ctx context.Context, from *client.Client, keys span) (snapshot, error) {
+// readKeys reads a span for the request. A write reads only single entries, briefly, and is not charged for them.
+func (c *call) readKeys(keys span) (snapshot, error) {
+	if c.responseWriter == nil || !c.responseWriter.IsRead() {
+		return readKeys(c.ctx, c.client, keys, func(int) error { return nil })
+	}
+	return readKeys(c.ctx, c.client, keys, c.responseWriter.Response.Add)
+}
+
+// readKeys reads a span, and calls charge with the memory for each key.
+func readKeys(ctx context.Context, from *client.Client, keys span, charge func(bytes int) error) (snapshot, error) {
 	var out snapshot
 	for _, part := range keys.split() {
 		var info client.RangeInfo
-		for kv, err := range from.Range(ctx, client.From(part.from), client.To(part.to), client.Info(&info)) {
+		opts := []client.RangeOption{client.From(part.from), client.To(part.to), client.AtRevision(keys.revision), client.Info(&info)}
+		if keys.keysOnly {
+			opts = append(opts, client.KeysOnly())
+		}
+		for kv, err := range from.Range(ctx, opts...) {
 			if err != nil {
 				return snapshot{}, err
 			}
+			// A page must not end between a value and its suffixed keys.
+			if keys.paged && out.bytes >= keyCopies*gateway.PageBytes && !strings.Contains(kv.Key, "\x00") {
+				out.rest = new(keys)
+				out.rest.from = strings.Clone(kv.Key)
+				break
+			}
+			bytes := keyCopies * gateway.SizeOf(&kv)
+			if err := charge(bytes); err != nil {
+				return snapshot{}, err
+			}
+			out.bytes += bytes
 			out.kvs = append(out.kvs, kv)
+		}
+		if out.rest != nil {
+			out.rest.revision = info.Revision
 		}
 		// Keep the revision of the first part, so that the next call notices changes between the two reads.
 		if out.revision == 0 {
@@ -54,7 +92,7 @@ func (c *call) blockingRead(keys span) (snapshot, error) {
 		}
 	}
 	if err == nil && now.revision == 0 {
-		now, err = readKeys(c.ctx, c.client, keys)
+		now, err = c.readKeys(keys)
 	}
 	if err != nil {
 		return snapshot{}, err
@@ -70,22 +108,40 @@ func (c *call) blockingRead(keys span) (snapshot, error) {
 // history, or comes from another cluster.
 var errHistoryUnavailable = errors.New("there is no history since this revision")
 
+// waitOutcome is how a blocking query has ended its wait.
+type waitOutcome uint8
+
+const (
+	notWaited waitOutcome = iota
+	waitTimedOut
+	waitSawChange
+)
+
 // waitForChange waits until a key in a span has changed after a revision, or until the call's wait is over. now has the
 // keys after the change. If its revision is 0, the caller has to read them.
 func (c *call) waitForChange(keys span, since uint64) (now snapshot, changed bool, err error) {
-	if !c.waitSlots.Take(c.host(), 1) {
-		return snapshot{}, false, serverError("too many blocking queries at this node: try again")
+	if c.replaysWait {
+		c.replaysWait = false
+		return snapshot{}, c.lastWait == waitSawChange, c.recheckLogin()
 	}
-	defer c.waitSlots.Return(c.host(), 1)
-	c.releaseWorker()
+	state := c.memory.Watches.For(c.responseWriter.Host)
+	if err := state.Resize(c.ctx, blockingQueryBytes); err != nil {
+		return snapshot{}, false, err
+	}
+	defer state.Release()
+	c.responseWriter.Release()
 	changed, now, err = c.waitInGroup(keys, since)
-	if err == nil {
-		err = c.acquireWorker()
+	c.lastWait = waitTimedOut
+	if changed || errors.Is(err, errHistoryUnavailable) {
+		c.lastWait = waitSawChange
 	}
-	if err == nil {
-		err = c.recheckLogin()
+	if err != nil {
+		return snapshot{}, false, err
 	}
-	return now, changed, err
+	if err := c.responseWriter.AcquireSlot(c.ctx); err != nil {
+		return snapshot{}, false, err
+	}
+	return now, changed, c.recheckLogin()
 }
 
 func (c *call) waitInGroup(keys span, since uint64) (changed bool, now snapshot, err error) {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
 )
 
 const (
@@ -14,6 +15,8 @@ const (
 	idleGroupTimeout = time.Minute
 	// If there are maxGroups groups or more, those without callers end at once.
 	maxGroups = 1024
+	// groupBytes is the cost of a group without its snapshot: its goroutines and watches.
+	groupBytes = 24 << 10
 )
 
 // watcherGroups has a watcherGroup for each client and span that blocking queries wait for.
@@ -35,16 +38,18 @@ type watcherGroup struct {
 	groupKey
 	since  uint64 // all changes after this revision are noticed
 	cancel context.CancelFunc
+	caches *memory.Consumer
 
 	waiting   map[*call]uint64 // the revision after which each call waits for a change
 	idleTimer *time.Timer      // ends a group without callers
 
 	readRequested chan struct{} // has an element if readLoop has to read
 
-	mu                 sync.Mutex    // guards the following fields
-	lastChangeRevision uint64        // 0: none
-	readCount          uint64        // number of reads that have started
-	latest             snapshot      // result of the last read; revision 0: none
+	mu                 sync.Mutex // guards the following fields
+	lastChangeRevision uint64     // 0: none
+	readCount          uint64     // number of reads that have started
+	latest             snapshot   // result of the last read; revision 0: none
+	latestMemory       memory.Reservation
 	err                error         // why the watch has ended
 	updated            chan struct{} // closed when latest or err changes
 }
@@ -59,7 +64,7 @@ func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup
 		if g != nil && len(g.waiting) == 0 {
 			g.cancel() // no caller is left that would end it
 		}
-		g = gs.start(of, since)
+		g = gs.start(c, of, since)
 	}
 	g.waiting[c] = since
 	g.idleTimer.Stop()
@@ -80,12 +85,13 @@ func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup
 }
 
 // start starts a new group. mu is held.
-func (gs *watcherGroups) start(of groupKey, since uint64) *watcherGroup {
+func (gs *watcherGroups) start(c *call, of groupKey, since uint64) *watcherGroup {
 	ctx, cancel := context.WithCancel(context.Background())
 	g := &watcherGroup{
 		groupKey:      of,
 		since:         since,
 		cancel:        cancel,
+		caches:        c.memory.Caches,
 		waiting:       make(map[*call]uint64),
 		readRequested: make(chan struct{}, 1),
 		updated:       make(chan struct{}),
@@ -104,7 +110,11 @@ func (gs *watcherGroups) start(of groupKey, since uint64) *watcherGroup {
 	if gs.closed {
 		cancel()
 	}
+	// The query is admitted already. This charge limits the next ones.
+	state := c.memory.Watches.For(c.responseWriter.Host)
+	state.ForceResize(groupBytes)
 	gs.background.Go(func() {
+		defer state.Release()
 		defer cancel()
 		err := g.run(ctx, gs)
 		gs.mu.Lock()
@@ -113,7 +123,7 @@ func (gs *watcherGroups) start(of groupKey, since uint64) *watcherGroup {
 		if gs.groups[of] == g {
 			delete(gs.groups, of)
 		}
-		g.publish(snapshot{}, err)
+		g.publish(snapshot{}, memory.Reservation{}, err)
 	})
 	return g
 }
@@ -174,9 +184,14 @@ func (g *watcherGroup) readLoop(ctx context.Context, gs *watcherGroups) {
 		last, read := g.lastChangeRevision, g.readCount
 		g.mu.Unlock()
 		if gs.hasWaiter(g, last) {
-			now, _ := readKeys(ctx, g.client, g.keys) // after an error each call reads for itself, and returns its own error
+			reservation := g.caches.For("")
+			now, err := readKeys(ctx, g.client, g.keys, func(bytes int) error { return reservation.Resize(ctx, reservation.Bytes()+bytes) })
+			if err != nil {
+				// Each query reads for itself, and returns its own error.
+				reservation.Release()
+			}
 			now.readNumber, now.responses = read, &responseCache{responses: make(map[string]func() jsonBody)}
-			g.publish(now, nil)
+			g.publish(now, reservation, nil)
 		}
 	}
 }
@@ -200,11 +215,12 @@ func (gs *watcherGroups) hasWaiter(g *watcherGroup, at uint64) bool {
 	return false
 }
 
-// publish wakes the waiting calls, with a new snapshot or an error.
-func (g *watcherGroup) publish(now snapshot, err error) {
+// publish wakes the waiting calls, with a new snapshot or an error. It takes over the reservation.
+func (g *watcherGroup) publish(now snapshot, reservation memory.Reservation, err error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.latest, g.err = now, err
+	g.latestMemory.Release()
+	g.latest, g.latestMemory, g.err = now, reservation, err
 	close(g.updated)
 	g.updated = make(chan struct{})
 }
@@ -214,6 +230,7 @@ func (g *watcherGroup) dropSnapshot() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.latest = snapshot{}
+	g.latestMemory.Release()
 }
 
 // state returns the revision of the last change, the last snapshot, and a channel that is closed when there is a newer

@@ -168,7 +168,7 @@ func (c *call) spansWithoutLockDelays(tree span) (parts []span, held []client.Co
 func (c *call) executeSingle(o *kvOperation) (any, error) {
 	keys := suffixedKeySpan(c.keyLayout.kvKey(o.Key))
 	from, to := client.From(keys.from), client.To(keys.to)
-	now, err := readKeys(c.ctx, c.client, keys)
+	now, err := c.readKeys(keys)
 	for err == nil {
 		tx := &optimisticTxn{call: c, If: []client.Compare{client.IfNoneNewer(now.revision, from, to).Exactly(uint64(len(now.kvs)))}}
 		_, refused, failure := c.newTxnKey(tx, o.Key, now.kvs).execute(o)
@@ -178,11 +178,11 @@ func (c *call) executeSingle(o *kvOperation) (any, error) {
 		res, failure := c.client.Txn(c.ctx, client.Txn{If: tx.If, Then: tx.Then, Else: []client.Op{client.OpRange(from, to)}})
 		switch {
 		case errors.Is(failure, client.ErrLeaseNotFound): // the session ended after it was read
-			now, err = readKeys(c.ctx, c.client, keys)
+			now, err = c.readKeys(keys)
 		case failure != nil || res.Succeeded:
 			return true, failure
 		case res.Results[0].More || res.Results[0].Err != nil:
-			now, err = readKeys(c.ctx, c.client, keys)
+			now, err = c.readKeys(keys)
 		default:
 			now = snapshot{kvs: res.Results[0].KVs, revision: res.Revision}
 		}
@@ -401,8 +401,7 @@ func (k *txnKey) deleteWithSuffixes(suffixes ...string) error {
 
 // answerConflict answers a transaction that was not executed, with the operations whose conditions do not hold.
 func (c *call) answerConflict(errs []refusedOperation) (any, error) {
-	c.answer(http.StatusConflict, map[string]any{"Results": nil, "Errors": errs})
-	return nil, nil
+	return nil, c.answer(http.StatusConflict, map[string]any{"Results": nil, "Errors": errs})
 }
 
 // keyRE matches the keys of Consul's API in the form in which kvd's own clients see them: see layout.

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -32,6 +33,10 @@ var (
 	errInvalidSort      = status.Error(codes.InvalidArgument, "etcdserver: invalid sort option")
 )
 
+// errResponseTooLarge has a code after which clients do not retry.
+var errResponseTooLarge = status.Error(codes.InvalidArgument,
+	"kvd: the response exceeds the node's memory budget: read the range in pages (set a limit), or raise --max-memory")
+
 // errorTable maps errors of kvd's client and of package gateway to those of etcd; the first match counts.
 var errorTable = []struct{ is, answer error }{
 	{client.ErrOutcomeUnknown, errTimeout}, // clients do not retry a write after a timeout
@@ -46,6 +51,8 @@ var errorTable = []struct{ is, answer error }{
 	{client.ErrMessageTooLarge, errTooLarge},
 	{client.ErrTooManyKeys, errTooLarge},
 	{client.ErrOverloaded, errTooManyRequests},
+	{memory.ErrOverloaded, errTooManyRequests},
+	{memory.ErrTooLarge, errResponseTooLarge},
 	{client.ErrQuota, errNoSpace},
 	{client.ErrDenied, errDenied},
 	{client.ErrUnauthenticated, errInvalidAuthToken},

@@ -25,7 +25,8 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 	}
 	var t *interpreter
 	var resp *etcdpb.TxnResponse
-	revision, err := c.Transact(ctx, func(tx *client.Tx) error {
+	evaluate := func(tx *client.Tx) error {
+		responseOf(ctx).Restart()
 		t = &interpreter{server: s, ctx: tx.Context(), client: c, stateBefore: at, snapshotReader: tx, pendingWrites: make(map[string]*etcdpb.KeyValue)}
 		var err error
 		resp, err = t.evaluateTxn(req)
@@ -33,6 +34,15 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 			return err
 		}
 		return t.addWrites(tx)
+	}
+	var revision uint64
+	err = responseOf(ctx).Collect(ctx, func() (err error) {
+		revision, err = c.Transact(ctx, evaluate)
+		if err != nil {
+			// Drop the keys before Collect waits.
+			t, resp = nil, nil
+		}
+		return err
 	})
 	if err != nil {
 		return nil, toEtcdError(err)
@@ -53,12 +63,21 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 // reconstructResponse returns the response to a transaction that was executed, but whose results were too large for
 // kvd's response. It evaluates the transaction again on the revision before it, without writing.
 func (s *Server) reconstructResponse(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest, res client.TxnResult) (*etcdpb.TxnResponse, error) {
-	t := &interpreter{server: s, ctx: ctx, client: c, snapshotReader: revisionReader{ctx, c, res.Revision - 1}, pendingWrites: make(map[string]*etcdpb.KeyValue)}
-	resp, err := t.evaluateTxn(req)
+	var resp *etcdpb.TxnResponse
+	before := revisionReader{ctx, c, res.Revision - 1}
+	err := responseOf(ctx).Collect(ctx, func() error {
+		t := &interpreter{server: s, ctx: ctx, client: c, snapshotReader: before, pendingWrites: make(map[string]*etcdpb.KeyValue)}
+		evaluated, err := t.evaluateTxn(req)
+		if err != nil {
+			return err
+		}
+		t.setRevision(int64(res.Revision))
+		resp = evaluated
+		return nil
+	})
 	if err != nil {
 		return nil, errTimeout // the transaction was executed
 	}
-	t.setRevision(int64(res.Revision))
 	resp.Header = s.header(res.Revision)
 	return resp, nil
 }
@@ -242,7 +261,7 @@ func (t *interpreter) readBefore(key, end []byte) ([]*etcdpb.KeyValue, error) {
 func (t *interpreter) collectKeys(all iter.Seq2[client.KeyValue, error]) (kvs []*etcdpb.KeyValue, err error) {
 	for kv, err := range all {
 		if err == nil {
-			err = t.server.reserveMemory(t.ctx, len(kv.Key)+len(kv.Value))
+			err = responseOf(t.ctx).addKey(&kv)
 		}
 		if err != nil {
 			return nil, err

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/server/gateway"
 )
@@ -30,9 +31,8 @@ const (
 	maxBodyBytes = 2 * MaxRequestBytes
 	// bodyTimeout bounds reading a body.
 	bodyTimeout = 30 * time.Second
-	// maxJSONBytes bounds a response before it is encoded as JSON, which takes jsonMemoryFactor times its memory.
-	maxJSONBytes     = 128 << 20
-	jsonMemoryFactor = 4
+	// jsonStreamBytes is the cost of an open stream without its request body: goroutines, timers and buffers.
+	jsonStreamBytes = 32 << 10
 )
 
 var (
@@ -79,29 +79,46 @@ func (s *Server) serveJSON(w http.ResponseWriter, r *http.Request) {
 		writeError(w, errOnlyPost)
 		return
 	}
-	body, err := readBody(w, r)
-	if err != nil {
+	exchange := s.memory.NewExchange(w, r, nil)
+	defer exchange.Release()
+	if err := s.executeJSON(exchange, r, m); err != nil {
 		writeError(w, err)
-		return
 	}
-	in := jsonMessageDecoder{json.NewDecoder(bytes.NewReader(body))}
+}
+
+// executeJSON executes a request. If it returns an error, nothing was sent.
+func (s *Server) executeJSON(w *gateway.Exchange, r *http.Request, m method) error {
 	ctx, cancel, err := callContext(r)
 	if err != nil {
-		writeError(w, err)
-		return
+		return err
 	}
 	defer cancel()
+	body, err := readBody(ctx, w)
+	if err != nil {
+		return err
+	}
+	in := jsonMessageDecoder{json.NewDecoder(bytes.NewReader(body))}
 	if m.streamDesc != nil {
-		s.streamJSON(ctx, messageChunkWriter{w}, m, in)
-		return
+		// A stream keeps its body for too long to count as a request.
+		w.Release()
+		state := s.streamMemory.For(w.Host)
+		if !state.TryResize(jsonStreamBytes + 2*len(body)) {
+			return errTooManyRequests
+		}
+		defer state.Release()
+		s.streamJSON(ctx, w, m, in)
+		return nil
 	}
 	resp, err := m.unaryDesc.Handler(m.impl, ctx, in.decodeSingle, s.interceptUnary)
-	if err == nil {
-		err = s.sendJSON(gateway.DeadlineWriter{ResponseWriter: w}, resp, "", "")
-	}
 	if err != nil {
-		writeError(w, err)
+		return err
 	}
+	data, err := encodeJSON(w, resp, "", "")
+	if err != nil {
+		return err
+	}
+	_, _ = w.Write(data) // the client may have disconnected
+	return nil
 }
 
 // timeUnits are the units of the header Grpc-Timeout.
@@ -145,11 +162,11 @@ func metadataOf(h http.Header) metadata.MD {
 }
 
 // readBody returns the body of a request.
-func readBody(w http.ResponseWriter, r *http.Request) ([]byte, error) {
-	control := http.NewResponseController(w)
-	_ = control.SetReadDeadline(time.Now().Add(bodyTimeout))    // not all writers support deadlines
-	defer func() { _ = control.SetReadDeadline(time.Time{}) }() // the HTTP server reads on, to notice when the caller disconnects
-	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBodyBytes))
+func readBody(ctx context.Context, w *gateway.Exchange) ([]byte, error) {
+	body, err := w.ReadBody(ctx, maxBodyBytes, bodyTimeout)
+	if errors.Is(err, memory.ErrOverloaded) {
+		return nil, errTooManyRequests
+	}
 	if errors.As(err, new(*http.MaxBytesError)) {
 		return nil, errTooLarge
 	}
@@ -201,27 +218,17 @@ func (in jsonMessageDecoder) decodeSingle(v any) error {
 	return nil
 }
 
-// sendJSON sends a message between two texts. Meanwhile its copies in memory count against Server.memory. If it returns
-// an error, nothing was sent.
-func (s *Server) sendJSON(w io.Writer, v any, before, after string) error {
-	if m, ok := v.(largeMessage); ok {
-		v = m.Message
-		if m.size > maxJSONBytes {
-			return errTooLarge
-		}
-		copies, _ := s.memory.reserve(m.host, jsonMemoryFactor*m.size)
-		defer copies.release()
-	}
+// encodeJSON encodes a message between two texts, and charges it to the exchange. The handler has waited for that memory.
+func encodeJSON(w *gateway.Exchange, v any, before, after string) ([]byte, error) {
 	data, err := jsonMarshalOptions.Marshal(v.(proto.Message))
 	if err != nil {
-		return status.Error(codes.Internal, err.Error())
+		return nil, status.Error(codes.Internal, err.Error())
 	}
 	out := bytes.NewBuffer(make([]byte, 0, len(before)+len(data)+len(after)))
 	out.WriteString(before)
 	_ = json.Compact(out, data) // protojson adds spaces, which differ between builds
 	out.WriteString(after)
-	_, _ = w.Write(out.Bytes()) // the caller may have gone
-	return nil
+	return out.Bytes(), toEtcdError(w.Response.Overdraw(out.Len()))
 }
 
 // writeError sends the error of a call.
@@ -263,26 +270,9 @@ type streamError struct {
 	HTTPStatus string     `json:"http_status"`
 }
 
-// messageChunkWriter sends each message of a stream as one HTTP chunk, because some clients, such as python-etcd3gw,
-// decode each chunk as a message.
-type messageChunkWriter struct{ http.ResponseWriter }
-
-// timeoutPerMiB is how long a client may take to read each MiB of a message.
-const timeoutPerMiB = 30 * time.Second
-
-// Write implements http.ResponseWriter.
-func (w messageChunkWriter) Write(data []byte) (int, error) {
-	most := timeoutPerMiB * time.Duration(1+len(data)>>20)
-	_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now().Add(most)) // not all writers support deadlines
-	return w.ResponseWriter.Write(data)
-}
-
-// Unwrap implements the interface that http.ResponseController looks for.
-func (w messageChunkWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
-
 // streamJSON serves a stream. Each message is a line of JSON.
-func (s *Server) streamJSON(ctx context.Context, w http.ResponseWriter, m method, in jsonMessageDecoder) {
-	out := &jsonStream{server: s, w: w, ctx: ctx, in: in}
+func (s *Server) streamJSON(ctx context.Context, w *gateway.Exchange, m method, in jsonMessageDecoder) {
+	out := &jsonStream{w: w, ctx: ctx, in: in}
 	err := s.interceptStream(m.impl, out, m.info(), m.streamDesc.Handler)
 	if err == nil {
 		return
@@ -299,8 +289,7 @@ func (s *Server) streamJSON(ctx context.Context, w http.ResponseWriter, m method
 
 // jsonStream implements grpc.ServerStream for a JSON request.
 type jsonStream struct {
-	server  *Server
-	w       http.ResponseWriter
+	w       *gateway.Exchange
 	ctx     context.Context //nolint:containedctx // a grpc.ServerStream has one
 	in      jsonMessageDecoder
 	started bool // something was sent
@@ -314,11 +303,14 @@ func (s *jsonStream) RecvMsg(v any) error { return s.in.decodeNext(v) }
 
 // SendMsg implements grpc.ServerStream.
 func (s *jsonStream) SendMsg(v any) error {
-	if err := s.server.sendJSON(s.w, v, `{"result":`, "}\n"); err != nil {
+	defer s.w.Release()
+	data, err := encodeJSON(s.w, v, `{"result":`, "}\n")
+	if err != nil {
 		return err
 	}
 	s.started = true
-	if err := http.NewResponseController(s.w).Flush(); err != nil {
+	// Some clients, such as python-etcd3gw, decode each HTTP chunk as a message.
+	if err := s.w.WriteChunk(data); err != nil {
 		return status.Error(codes.Canceled, err.Error())
 	}
 	return nil

@@ -45,6 +45,9 @@ func (s *kvServer) Put(ctx context.Context, req *etcdpb.PutRequest) (*etcdpb.Put
 		opts = append(opts, client.WithPrev())
 	}
 	res, err := c.Put(ctx, s.keyspace.storedKey(req.Key), req.Value, opts...)
+	if err == nil && res.Prev != nil {
+		err = responseOf(ctx).addResults([]client.OpResult{{KV: res.Prev}}, true)
+	}
 	if err != nil {
 		return nil, toEtcdError(err)
 	}

@@ -18,11 +18,10 @@ import (
 
 // callState is the state of a call in progress: its client and its share of the server's memory.
 type callState struct {
-	server *Server
+	server   *Server
+	response responseMemory
 
-	mu            sync.Mutex  // guards the following fields
-	reservedBytes int         // see Server.reserveMemory
-	reservation   reservation // of reservedBytes
+	mu            sync.Mutex // guards the following fields
 	login         gateway.Login
 	client        *client.Client // nil until clientOf is called
 	releaseClient func(refused bool)
@@ -102,7 +101,7 @@ func (v *callState) mapLoginError(err error) error {
 func (v *callState) release() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.reservation.release()
+	v.response.Release()
 	if v.releaseClient != nil {
 		v.releaseClient(v.loginRefused)
 	}

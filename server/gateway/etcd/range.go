@@ -1,22 +1,23 @@
 package etcd
 
 import (
+	"cmp"
 	"context"
-	"time"
+	"math"
+	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 const (
 	// A message of a RangeStream is complete when it has maxMessageKeys keys or maxMessageBytes bytes.
 	maxMessageKeys  = 1000
 	maxMessageBytes = 512 << 10
-	// sendTimeout is how long a client may take to receive such a message.
-	sendTimeout = 30 * time.Second
 )
 
 // rangeReader reads a range for a client.
@@ -25,6 +26,7 @@ type rangeReader struct {
 	ctx          context.Context //nolint:containedctx // of the request
 	client       *client.Client
 	req          *etcdpb.RangeRequest
+	response     *responseMemory
 	from, to     string
 	readRevision uint64 // for the header of the response; 0: not known before the read
 }
@@ -38,7 +40,7 @@ func (s *kvServer) newRangeReader(ctx context.Context, req *etcdpb.RangeRequest)
 	if err != nil {
 		return nil, err
 	}
-	r := &rangeReader{kvServer: s, ctx: ctx, client: c, req: req}
+	r := &rangeReader{kvServer: s, ctx: ctx, client: c, req: req, response: responseOf(ctx)}
 	r.from, r.to = s.keyspace.storedInterval(req.Key, req.RangeEnd)
 	if req.Revision <= 0 && r.from < r.to {
 		return r, nil
@@ -62,23 +64,10 @@ func (s *kvServer) Range(ctx context.Context, req *etcdpb.RangeRequest) (*etcdpb
 		return nil, err
 	}
 	var resp *etcdpb.RangeResponse
-	switch {
-	case r.from >= r.to:
-		resp = new(etcdpb.RangeResponse)
-	case len(req.RangeEnd) == 0:
-		resp, err = r.readKey()
-	case req.CountOnly:
-		resp, err = r.countKeys()
-	default:
-		resp = new(etcdpb.RangeResponse)
-		err = r.eachKey(func(kv *etcdpb.KeyValue) error {
-			resp.Kvs = append(resp.Kvs, kv)
-			return s.reserveMemory(ctx, len(kv.Key)+len(kv.Value))
-		}, resp)
-		if err == nil && r.needsAllKeys() {
-			resp = filterSortAndLimit(req, resp.Kvs)
-		}
-	}
+	err = r.response.Collect(ctx, func() (err error) {
+		resp, err = r.read()
+		return err
+	})
 	if err == nil {
 		err = s.setClientLeaseIDs(ctx, r.client, resp.Kvs...)
 	}
@@ -87,6 +76,23 @@ func (s *kvServer) Range(ctx context.Context, req *etcdpb.RangeRequest) (*etcdpb
 	}
 	resp.Header = s.header(r.readRevision)
 	return resp, nil
+}
+
+// read makes one attempt at the response, without its header.
+func (r *rangeReader) read() (*etcdpb.RangeResponse, error) {
+	switch {
+	case r.from >= r.to:
+		return new(etcdpb.RangeResponse), nil
+	case len(r.req.RangeEnd) == 0:
+		return r.readKey()
+	case r.req.CountOnly:
+		return r.countKeys()
+	}
+	resp, _, err := r.readKeys(math.MaxInt)
+	if err == nil && r.needsAllKeys() {
+		resp = filterSortAndLimit(r.req, resp.Kvs)
+	}
+	return resp, err
 }
 
 // needsAllKeys reports whether the range has to be read without its limit, because filterSortAndLimit sorts or filters it
@@ -108,6 +114,9 @@ func (r *rangeReader) readKey() (*etcdpb.RangeResponse, error) {
 	}
 	var kvs []*etcdpb.KeyValue
 	if res.Found {
+		if err := r.response.addKey(&res.KV); err != nil {
+			return nil, err
+		}
 		kvs = append(kvs, r.keyspace.toEtcdKeyValue(&res.KV))
 	}
 	return filterSortAndLimit(r.req, kvs), nil
@@ -122,8 +131,9 @@ func (r *rangeReader) countKeys() (*etcdpb.RangeResponse, error) {
 	return &etcdpb.RangeResponse{Count: int64(res.Count)}, err
 }
 
-// eachKey calls yield for all keys up to the limit. Then it sets More and Count in resp.
-func (r *rangeReader) eachKey(yield func(*etcdpb.KeyValue) error, resp *etcdpb.RangeResponse) error {
+// readKeys reads the keys up to the limit. If it stops early because they exceed maxBytes, next is the first unread key, and
+// More and Count are not set.
+func (r *rangeReader) readKeys(maxBytes int) (resp *etcdpb.RangeResponse, next string, err error) {
 	var info client.RangeInfo
 	opts := []client.RangeOption{client.From(r.from), client.To(r.to), client.AtRevision(r.requestedRevision()), client.Info(&info)}
 	if !r.needsAllKeys() && r.req.Limit > 0 {
@@ -132,26 +142,36 @@ func (r *rangeReader) eachKey(yield func(*etcdpb.KeyValue) error, resp *etcdpb.R
 	if needsNoValues(r.req) {
 		opts = append(opts, client.KeysOnly())
 	}
-	n, last := uint64(0), ""
+	resp = new(etcdpb.RangeResponse)
+	bytes, last := 0, ""
 	for kv, err := range r.client.Range(r.ctx, opts...) {
-		if err == nil {
-			err = yield(r.keyspace.toEtcdKeyValue(&kv))
-		}
 		if err != nil {
-			return err
+			return nil, "", err
 		}
-		n, last = n+1, kv.Key
+		if bytes >= maxBytes {
+			next = strings.Clone(kv.Key)
+			break
+		}
+		if err := r.response.addKey(&kv); err != nil {
+			return nil, "", err
+		}
+		resp.Kvs = append(resp.Kvs, r.keyspace.toEtcdKeyValue(&kv))
+		bytes += gateway.SizeOf(&kv)
+		last = kv.Key
 	}
 	if r.requestedRevision() == 0 {
 		r.readRevision = info.Revision
 	}
-	resp.More, resp.Count = info.More, int64(n)
-	if !info.More {
-		return nil
+	if next != "" {
+		return resp, next, nil
 	}
-	left, err := r.remaining.countAfterPage(r.ctx, r.client, keyRange{r.from, r.to, info.Revision}, n, last+"\x00")
+	resp.More, resp.Count = info.More, int64(len(resp.Kvs))
+	if !info.More {
+		return resp, "", nil
+	}
+	left, err := r.remaining.countAfterPage(r.ctx, r.client, keyRange{r.from, r.to, info.Revision}, uint64(resp.Count), last+"\x00")
 	resp.Count += int64(left)
-	return err
+	return resp, "", err
 }
 
 // RangeStream reads a range in several messages. The last one has the header and the number of keys.
@@ -171,37 +191,60 @@ func (s *kvServer) RangeStream(req *etcdpb.RangeRequest, stream etcdpb.KV_RangeS
 		}
 		return stream.Send(&etcdpb.RangeStreamResponse{RangeResponse: resp})
 	}
-	ctx, stop := context.WithCancel(stream.Context())
-	defer stop()
-	r, err := s.newRangeReader(ctx, req)
+	r, err := s.newRangeReader(stream.Context(), req)
 	if err != nil {
 		return err
 	}
-	send := func(page *etcdpb.RangeResponse) error {
-		if err := s.setClientLeaseIDs(r.ctx, r.client, page.Kvs...); err != nil {
-			return toEtcdError(err)
+	if r.from >= r.to {
+		return sendPage(stream, &etcdpb.RangeResponse{Header: s.header(r.readRevision)})
+	}
+	return toEtcdError(r.streamPages(stream))
+}
+
+// streamPages sends the range with one page in memory at a time. It narrows r to the keys that remain.
+func (r *rangeReader) streamPages(stream etcdpb.KV_RangeStreamServer) error {
+	for sent := int64(0); ; {
+		var page *etcdpb.RangeResponse
+		var next string
+		err := r.response.Collect(r.ctx, func() (err error) {
+			page, next, err = r.readKeys(gateway.PageBytes)
+			return err
+		})
+		if err != nil {
+			return err
 		}
-		// A client that does not receive must not keep a read open at the shard's leader.
-		late := time.AfterFunc(sendTimeout, stop)
-		defer late.Stop()
-		return stream.Send(&etcdpb.RangeStreamResponse{RangeResponse: page})
+		if err := r.setClientLeaseIDs(r.ctx, r.client, page.Kvs...); err != nil {
+			return err
+		}
+		if next == "" {
+			page.Header = r.header(r.readRevision)
+			page.Count += sent
+			return sendPage(stream, page)
+		}
+		sent += int64(len(page.Kvs))
+		r.from = next
+		r.req.Revision = int64(cmp.Or(r.requestedRevision(), r.readRevision))
+		if r.req.Limit > 0 {
+			r.req.Limit -= int64(len(page.Kvs))
+		}
+		if err := sendPage(stream, page); err != nil {
+			return err
+		}
 	}
-	last, bytes, total := new(etcdpb.RangeResponse), 0, new(etcdpb.RangeResponse)
-	if r.from < r.to {
-		err = r.eachKey(func(kv *etcdpb.KeyValue) error {
-			if len(last.Kvs) >= maxMessageKeys || bytes >= maxMessageBytes {
-				if err := send(last); err != nil {
-					return err
-				}
-				last, bytes = new(etcdpb.RangeResponse), 0
+}
+
+// sendPage splits a page into messages. The last one has the fields other than the keys.
+func sendPage(stream etcdpb.KV_RangeStreamServer, page *etcdpb.RangeResponse) error {
+	first, bytes := 0, 0
+	for i, kv := range page.Kvs {
+		if i-first >= maxMessageKeys || bytes >= maxMessageBytes {
+			if err := stream.Send(&etcdpb.RangeStreamResponse{RangeResponse: &etcdpb.RangeResponse{Kvs: page.Kvs[first:i]}}); err != nil {
+				return err
 			}
-			last.Kvs, bytes = append(last.Kvs, kv), bytes+len(kv.Key)+len(kv.Value)
-			return nil
-		}, total)
+			first, bytes = i, 0
+		}
+		bytes += len(kv.Key) + len(kv.Value)
 	}
-	if err != nil {
-		return toEtcdError(err)
-	}
-	last.Header, last.More, last.Count = s.header(r.readRevision), total.More, total.Count
-	return send(last)
+	page.Kvs = page.Kvs[first:]
+	return stream.Send(&etcdpb.RangeStreamResponse{RangeResponse: page})
 }

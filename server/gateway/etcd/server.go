@@ -16,6 +16,7 @@ import (
 	"net"
 	"net/http"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -27,10 +28,11 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/wire"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -44,11 +46,9 @@ const (
 	serverPingTimeout  = 10 * time.Second
 
 	// The same values as for the client port of a node, where they were measured.
-	maxStreams        = 16_384 // per connection
-	workersPerProc    = 16
-	bufferBytes       = 64 << 10
-	streamWindowBytes = 2 << 20
-	connWindowBytes   = 8 << 20
+	maxStreams     = 16_384 // per connection
+	workersPerProc = 16
+	bufferBytes    = 64 << 10
 )
 
 // MaxRequestBytes bounds a request. etcd's own limit is 1.5 MiB.
@@ -72,6 +72,8 @@ type Config struct {
 	// History is how long the cluster keeps old versions. The default is 10 minutes. Idle watches report their progress
 	// more often than that, so that clients can resume them after a failure.
 	History time.Duration
+	// Budget is the node's memory budget; nil: the server has one of its own.
+	Budget *memory.Budget
 	// Logger is optional.
 	Logger *slog.Logger
 }
@@ -108,11 +110,11 @@ type Server struct {
 	health          *health.Server
 	activeCalls     notify.ActiveCount // in progress, except those that may block
 	httpRequests    notify.ActiveCount // in progress
-	memory          memoryLimit
+	memory          *gateway.Memory
 	historyDuration time.Duration
-	// watchCount is the number of open watches: see maxPortWatches.
-	watchCount atomic.Int64
-	log        *slog.Logger
+	watchCount      atomic.Int64 // see maxPortWatches
+	streamMemory    *memory.Consumer
+	log             *slog.Logger
 
 	identity   atomic.Pointer[identity]
 	identityMu sync.Mutex                       // guards changes of identity
@@ -137,23 +139,27 @@ func Open(cfg Config) (*Server, error) {
 	s := &Server{
 		keyspace: Keyspace{Name: cfg.Keyspace}, node: cfg.Node, log: cfg.Logger, health: health.NewServer(), closing: make(chan struct{}),
 		config: client.Config{Endpoints: cfg.Endpoints, Logger: cfg.Logger}, historyDuration: cmp.Or(cfg.History, defaultHistory),
-		methods: make(map[string]method), memory: newMemoryLimit(),
+		methods: make(map[string]method), memory: gateway.NewMemory(cfg.Budget, "etcd"),
 	}
 	if err := s.config.Validate(); err != nil {
 		return nil, fmt.Errorf("etcd: %w", err)
 	}
 	s.streamsCtx, s.endStreams = context.WithCancel(context.Background())
 	s.clients = gateway.NewClientPool(s.node, s.config)
-	s.grpc = grpc.NewServer(append([]grpc.ServerOption{
-		grpc.ForceServerCodecV2(codec{wire.Codec{}, s.memory}), grpc.MaxRecvMsgSize(MaxRequestBytes + errorMarginBytes), grpc.WaitForHandlers(true),
+	s.streamMemory = s.memory.Budget.Consumer("etcd_streams", memory.State)
+	port := &grpcmem.Port{
+		Requests: s.memory.Requests, Responses: s.memory.Responses, Streams: s.streamMemory,
+		Codec: codec{}, MaxRequestBytes: MaxRequestBytes + errorMarginBytes, User: hostOf, Status: toEtcdError,
+	}
+	s.grpc = grpc.NewServer(slices.Concat(port.ServerOptions(), []grpc.ServerOption{
+		grpc.WaitForHandlers(true),
 		grpc.MaxConcurrentStreams(maxStreams), grpc.NumStreamWorkers(uint32(workersPerProc * runtime.GOMAXPROCS(0))),
 		grpc.ReadBufferSize(bufferBytes), grpc.WriteBufferSize(bufferBytes),
-		grpc.StaticStreamWindowSize(streamWindowBytes), grpc.StaticConnWindowSize(connWindowBytes),
 		grpc.UnknownServiceHandler(unknownMethod),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: minClientPingInterval, PermitWithoutStream: true}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: serverPingInterval, Timeout: serverPingTimeout}),
 		grpc.ChainUnaryInterceptor(s.interceptUnary), grpc.ChainStreamInterceptor(s.interceptStream),
-	}, cfg.Options...)...)
+	}, cfg.Options)...)
 	for _, service := range []struct {
 		desc grpc.ServiceDesc
 		impl any
@@ -169,9 +175,9 @@ func Open(cfg Config) (*Server, error) {
 	} {
 		s.addMethods(service.desc, service.impl)
 		service.desc.ServiceName = etcdpb.WireName(service.desc)
-		s.grpc.RegisterService(&service.desc, service.impl)
+		port.Registrar(s.grpc).RegisterService(&service.desc, service.impl)
 	}
-	grpc_health_v1.RegisterHealthServer(s.grpc, refreshingHealthServer{s.health, s.setHealth})
+	grpc_health_v1.RegisterHealthServer(port.Registrar(s.grpc), refreshingHealthServer{s.health, s.setHealth})
 	s.setHealth()
 	s.background.Go(s.healthLoop)
 	forHTTP := &httpListener{Listener: cfg.Listener, conns: make(chan net.Conn), closed: make(chan struct{})}
@@ -207,17 +213,14 @@ func (s *Server) interceptUnary(ctx context.Context, req any, info *grpc.UnarySe
 	} else {
 		defer s.activeCalls.Begin()()
 	}
-	v := &callState{server: s}
+	v := s.newCallState(ctx)
 	defer v.release()
 	ctx = context.WithValue(ctx, callStateKey{}, v)
-	if err := s.reserveForRequest(ctx, req); err != nil {
-		return nil, err
-	}
 	if err := s.loadIdentity(ctx); err != nil {
 		return nil, v.mapLoginError(err)
 	}
 	resp, err = handler(ctx, req)
-	return wrapIfLarge(ctx, resp), v.mapLoginError(err)
+	return resp, v.mapLoginError(err)
 }
 
 // interceptStream prepares the context of a stream, and maps its error.
@@ -229,7 +232,7 @@ func (s *Server) interceptStream(srv any, ss grpc.ServerStream, info *grpc.Strea
 	if strings.HasPrefix(info.FullMethod, healthMethods) {
 		return handler(srv, ss)
 	}
-	v := &callState{server: s}
+	v := s.newCallState(ss.Context())
 	defer v.release()
 	ctx, cancel := context.WithCancel(context.WithValue(ss.Context(), callStateKey{}, v))
 	defer cancel()
@@ -266,7 +269,7 @@ func (s *stream) SendMsg(m any) error {
 	if err := s.call.recheckLogin(s.ctx); err != nil {
 		return err
 	}
-	return s.ServerStream.SendMsg(wrapIfLarge(s.ctx, m))
+	return s.ServerStream.SendMsg(m)
 }
 
 // currentRevision returns a revision at or above all writes to the keyspace that were acknowledged before.

@@ -8,6 +8,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // clientStream is a stream of a client.
@@ -21,7 +23,7 @@ func (o clientStream) Context() context.Context { return o.ctx }
 // TestErrorsAfterWhichStreamsReopen: etcd's Go client reopens a stream of watches after a temporary error. After "no
 // leader", and after errors other than Unavailable, it ends all watches.
 func TestErrorsAfterWhichStreamsReopen(t *testing.T) {
-	s := &Server{streamsCtx: t.Context()}
+	s := &Server{streamsCtx: t.Context(), memory: gateway.NewMemory(nil, "etcd")}
 	s.identity.Store(&identity{})
 	wants := metadata.NewIncomingContext(t.Context(), metadata.Pairs("hasleader", "true"))
 	for _, c := range []struct {

@@ -4,10 +4,12 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
-	"google.golang.org/protobuf/proto"
 )
 
 // Txn executes a transaction.
@@ -71,7 +73,19 @@ func (s *Server) executeCheckedTxn(ctx context.Context, c *client.Client, req *e
 	if f == nil {
 		return s.interpretTxn(ctx, c, req)
 	}
-	res, err := c.Txn(ctx, f.txn)
+	var res client.TxnResult
+	response := responseOf(ctx)
+	err := response.Collect(ctx, func() error {
+		attempt, err := c.Txn(ctx, f.txn)
+		if err != nil {
+			return err
+		}
+		if err := response.addResults(attempt.Results, hasWritten(req, attempt.Succeeded)); err != nil {
+			return err
+		}
+		res = attempt
+		return nil
+	})
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
@@ -86,6 +100,15 @@ func (s *Server) executeCheckedTxn(ctx context.Context, c *client.Client, req *e
 	}
 	resp.Header = s.header(res.Revision)
 	return resp, nil
+}
+
+// hasWritten reports whether the executed branch of a transaction has operations other than reads.
+func hasWritten(req *etcdpb.TxnRequest, succeeded bool) bool {
+	branch := req.Failure
+	if succeeded {
+		branch = req.Success
+	}
+	return slices.ContainsFunc(branch, func(op *etcdpb.RequestOp) bool { return op.GetRequestRange() == nil })
 }
 
 // errIncompleteRead shows that a response of kvd was too small for all keys that the transaction has read.

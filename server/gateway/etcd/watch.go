@@ -36,14 +36,14 @@ var (
 	errStopped       = status.Error(codes.Unavailable, "etcdserver: server stopped")
 )
 
-// watchStream is a client's stream with its watches. Each watch has a goroutine that forwards the events of a watch of
-// kvd's client.
+// watchStream is a client's stream with its watches. A delivery forwards their events.
 type watchStream struct {
 	*Server
 	stream            etcdpb.Watch_WatchServer
 	client            *client.Client
 	cancel            context.CancelCauseFunc
-	goroutines        sync.WaitGroup
+	host              string
+	ready             readyQueue
 	progressRequested chan struct{} // capacity 1: the client has requested the progress of its watches
 	watchAdvanced     chan struct{} // capacity 1: a watch has reached the revision in progressDueRevision
 
@@ -68,6 +68,7 @@ func (s *watchServer) Watch(stream etcdpb.Watch_WatchServer) error {
 	w := &watchStream{
 		Server: s.Server, stream: stream, client: c, cancel: cancel, watches: make(map[int64]*watch),
 		progressRequested: make(chan struct{}, 1), watchAdvanced: make(chan struct{}, 1),
+		host: hostOf(ctx), ready: readyQueue{wake: make(chan struct{}, 1)},
 	}
 	if requiresLeader(ctx) {
 		defer s.leaders.addStream(w)()
@@ -78,12 +79,11 @@ func (s *watchServer) Watch(stream etcdpb.Watch_WatchServer) error {
 			cancel(err)
 		}
 	})
-	w.goroutines.Go(func() { w.progressLoop(ctx) })
-	<-ctx.Done()
-	w.mu.Lock()
-	w.closed = true // before Wait, so that no watch is added during it
-	w.mu.Unlock()
-	w.goroutines.Wait()
+	var progress sync.WaitGroup
+	progress.Go(func() { w.progressLoop(ctx) })
+	events := delivery{watchStream: w, reservation: s.memory.Responses.For(w.host)}
+	events.run(ctx)
+	progress.Wait()
 	if stream.Context().Err() != nil {
 		return errWatchCanceled
 	}
@@ -101,7 +101,7 @@ func (s *watchStream) readRequests(ctx context.Context) error {
 		case *etcdpb.WatchRequest_CreateRequest:
 			err = s.createWatch(ctx, r.CreateRequest)
 		case *etcdpb.WatchRequest_CancelRequest:
-			err = s.cancelWatch(r.CancelRequest.GetWatchId(), &etcdpb.WatchResponse{})
+			err = s.cancelWatch(r.CancelRequest.GetWatchId(), nil, &etcdpb.WatchResponse{})
 		case *etcdpb.WatchRequest_ProgressRequest:
 			notify.Wake(s.progressRequested)
 		}
@@ -125,9 +125,12 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 	if req.GetStartRevision() < 0 {
 		return s.refuseWatch(status.Convert(errCompacted).Message())
 	}
-	w := &watch{stream: s, req: req, filter: filterOf(req.GetFilters())}
+	w := &watch{
+		stream: s, id: req.GetWatchId(), filter: filterOf(req.GetFilters()), reservation: s.memory.Watches.For(s.host),
+		wantsPrev: req.GetPrevKv(), wantsProgress: req.GetProgressNotify(), acceptsFragments: req.GetFragment(),
+	}
 	w.from, w.to = s.keyspace.storedInterval(key, end)
-	present, compacted, err := w.checkAccess(ctx)
+	present, compacted, err := w.checkAccess(ctx, req.GetStartRevision() > 0)
 	if err != nil {
 		if why := toEtcdError(err); ctx.Err() == nil && !errors.Is(why, errStopped) {
 			return s.refuseWatch(why.Error()) // the stream's other watches go on
@@ -143,7 +146,7 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 		w.completeUpTo = start - 1
 	}
 	w.lastSentRevision = w.completeUpTo
-	return s.startWatch(ctx, w, present, compacted)
+	return s.startWatch(w, present, compacted)
 }
 
 // refuseWatch informs the client that its watch was not created, and why.
@@ -157,14 +160,13 @@ func (s *watchStream) refuseWatch(reason string) error {
 
 // startWatch informs the client that its watch was created, and starts it. A watch that starts before the compacted revision
 // is canceled at once.
-func (s *watchStream) startWatch(ctx context.Context, w *watch, present, compacted uint64) error {
+func (s *watchStream) startWatch(w *watch, present, compacted uint64) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
 		return context.Canceled
 	}
 	s.maxSentRevision = max(s.maxSentRevision, present)
-	w.id = w.req.GetWatchId()
 	if w.id == 0 {
 		for s.watches[s.nextID] != nil {
 			s.nextID++
@@ -183,7 +185,7 @@ func (s *watchStream) startWatch(ctx context.Context, w *watch, present, compact
 	if w.completeUpTo+1 < compacted {
 		return s.send(&etcdpb.WatchResponse{Header: s.header(s.maxSentRevision), WatchId: w.id, Canceled: true, CompactRevision: int64(compacted)})
 	}
-	if s.watchCount.Add(1) > maxPortWatches {
+	if s.watchCount.Add(1) > maxPortWatches || !w.reservation.TryResize(watchBytes+2*(len(w.from)+len(w.to))) {
 		s.watchCount.Add(-1)
 		return s.send(&etcdpb.WatchResponse{
 			Header: s.header(s.maxSentRevision), WatchId: w.id, Canceled: true, CancelReason: status.Convert(errTooManyRequests).Message(),
@@ -191,24 +193,22 @@ func (s *watchStream) startWatch(ctx context.Context, w *watch, present, compact
 	}
 	s.watches[w.id] = w
 	w.maxBufferBytes = max(maxStreamBufferBytes/len(s.watches), minWatchBufferBytes)
-	ctx, w.cancel = context.WithCancel(ctx)
-	s.goroutines.Go(func() {
-		defer s.watchCount.Add(-1)
-		w.run(ctx)
-	})
+	w.schedule()
 	return nil
 }
 
-// cancelWatch ends a watch, if it exists, and informs the client of the reason.
-func (s *watchStream) cancelWatch(id int64, why *etcdpb.WatchResponse) error {
+// cancelWatch ends a watch, if it exists, and informs the client of the reason. If only is not nil, it leaves
+// other watches alone, because the client may have reused the ID.
+func (s *watchStream) cancelWatch(id int64, only *watch, why *etcdpb.WatchResponse) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	w := s.watches[id]
-	if w == nil {
+	if w == nil || (only != nil && w != only) {
 		return nil
 	}
 	delete(s.watches, id)
-	w.cancel()
+	s.watchCount.Add(-1)
+	w.schedule()
 	why.Header, why.WatchId, why.Canceled = s.header(s.maxSentRevision), id, true
 	return s.send(why)
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
@@ -21,17 +22,26 @@ const (
 	minWatchBufferBytes  = 256 << 10 // the least that a watch gets
 )
 
+// watchBytes is the cost of a watch in the gateway and its client, without the keys. The client port charges its own part.
+const watchBytes = 2 << 10
+
 // watch is a watch of a watchStream.
 type watch struct {
-	stream          *watchStream
-	id              int64
-	req             *etcdpb.WatchCreateRequest
-	filter          filter
-	from, to        string // stored keys
-	startRevision   uint64 // older events are not sent
-	maxBufferBytes  int    // bytes of buffered events
-	cancel          context.CancelFunc
-	progressRequest client.Prompt
+	stream           *watchStream
+	id               int64
+	wantsPrev        bool
+	wantsProgress    bool
+	acceptsFragments bool
+	queued           bool // see readyQueue
+	filter           filter
+	from, to         string // stored keys
+	startRevision    uint64 // older events are not sent
+	maxBufferBytes   int    // bytes of buffered events
+	progressRequest  client.Prompt
+
+	// Once the watch has started, only the delivery uses these fields.
+	source      *client.PolledWatch // nil: it has to be opened
+	reservation memory.Reservation
 
 	// The stream's mu guards the following fields.
 	completeUpTo         uint64 // the client has received all events up to this revision
@@ -54,7 +64,7 @@ func filterOf(types []etcdpb.WatchCreateRequest_FilterType) (f filter) {
 
 // checkAccess checks that the caller may read all keys of the watch. It returns the present and the compacted revision
 // of the keyspace. Without a leader it waits, as the watch would for events.
-func (w *watch) checkAccess(ctx context.Context) (present, compacted uint64, err error) {
+func (w *watch) checkAccess(ctx context.Context, needsCompacted bool) (present, compacted uint64, err error) {
 	for {
 		var info client.RangeInfo
 		err = nil // the loop does not set err if the range has no keys
@@ -63,7 +73,7 @@ func (w *watch) checkAccess(ctx context.Context) (present, compacted uint64, err
 				break
 			}
 		}
-		if err == nil && w.req.GetStartRevision() > 0 {
+		if err == nil && needsCompacted {
 			var at keyspaceRevisions
 			at, err = w.stream.keyspaceRevisions(ctx, w.stream.client)
 			compacted = at.compactedRevision
@@ -80,43 +90,12 @@ func isTemporary(err error) bool {
 	return !errors.Is(err, errStopped) && (errors.Is(err, errTooManyRequests) || status.Code(err) == codes.Unavailable)
 }
 
-// run sends events until the watch ends. After a temporary failure it resumes the watch, without the client noticing.
-func (w *watch) run(ctx context.Context) {
-	defer w.cancel()
+// openSource starts to read events at a revision.
+func (w *watch) openSource(ctx context.Context, from uint64) (err error) {
 	s := w.stream
-	for ctx.Err() == nil {
-		err := w.forwardEvents(ctx)
-		var slow *client.SlowWatchError
-		var compacted *client.CompactedError
-		switch {
-		case ctx.Err() != nil:
-			return
-		case errors.As(err, &slow):
-			err = w.advance(slow.Revision)
-		case isTemporary(err):
-			continue
-		case errors.Is(toEtcdError(err), errStopped):
-			// The node stops, and clients resume their watches at another one.
-		case errors.As(err, &compacted):
-			err = s.cancelWatch(w.id, &etcdpb.WatchResponse{CompactRevision: int64(compacted.Oldest)})
-		default:
-			err = s.cancelWatch(w.id, &etcdpb.WatchResponse{CancelReason: toEtcdError(err).Error()})
-		}
-		if err != nil {
-			s.cancel(err)
-		}
-	}
-}
-
-// forwardEvents sends the events after the revision in completeUpTo.
-func (w *watch) forwardEvents(ctx context.Context) error {
-	s := w.stream
-	s.mu.Lock()
-	from := w.completeUpTo + 1
-	s.mu.Unlock()
 	opts := []client.WatchOption{
 		client.From(w.from), client.To(w.to), client.FromRevision(from),
-		client.Buffer(w.maxBufferBytes), client.PromptedBy(&w.progressRequest),
+		client.Buffer(w.maxBufferBytes), s.memory.BacklogQuota(s.host), client.PromptedBy(&w.progressRequest),
 	}
 	switch {
 	case w.filter.excludesPuts && !w.filter.excludesDeletes:
@@ -124,26 +103,23 @@ func (w *watch) forwardEvents(ctx context.Context) error {
 	case w.filter.excludesDeletes:
 		opts = append(opts, client.PutsOnly())
 	}
-	if w.req.GetPrevKv() {
+	if w.wantsPrev {
 		opts = append(opts, client.WithPrev())
 	}
-	for u, err := range s.client.Watch(ctx, opts...) {
-		if err != nil {
-			return err
-		}
-		if err := w.sendUpdate(ctx, &u); err != nil {
-			return err
-		}
+	w.source, err = s.client.PollWatch(ctx, w.schedule, opts...)
+	return err
+}
+
+// closeSource stops reading events, and drops those that were not sent.
+func (w *watch) closeSource() {
+	if w.source != nil {
+		w.source.Close()
+		w.source = nil
 	}
-	return ctx.Err()
 }
 
 // sendUpdate sends the events of an update, and the watch's progress if that is due.
-func (w *watch) sendUpdate(ctx context.Context, u *client.Update) error {
-	events, err := w.toEtcdEvents(ctx, u.Events)
-	if err != nil {
-		return err
-	}
+func (w *watch) sendUpdate(events []*etcdpb.Event, revision uint64) error {
 	s := w.stream
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -151,15 +127,15 @@ func (w *watch) sendUpdate(ctx context.Context, u *client.Update) error {
 		return context.Canceled
 	}
 	if len(events) == 0 { // clients would treat a message without events as a progress report
-		return w.advanceLocked(u.Revision)
+		return w.advanceLocked(revision)
 	}
 	w.lastSentRevision, w.idleSinceProgress = uint64(events[len(events)-1].Kv.ModRevision), false
 	s.maxSentRevision = max(s.maxSentRevision, w.lastSentRevision)
-	err = s.sendEvents(&etcdpb.WatchResponse{Header: s.header(w.lastSentRevision), WatchId: w.id, Events: events}, w.req.GetFragment())
+	err := s.sendEvents(&etcdpb.WatchResponse{Header: s.header(w.lastSentRevision), WatchId: w.id, Events: events}, w.acceptsFragments)
 	if err != nil {
 		return err
 	}
-	return w.advanceLocked(u.Revision)
+	return w.advanceLocked(revision)
 }
 
 // advance records that the client has received all events up to a revision.
@@ -183,15 +159,15 @@ func (w *watch) advanceLocked(revision uint64) error {
 }
 
 // toEtcdEvents returns events in the form of etcd's API, without those that the watch filters out.
-func (w *watch) toEtcdEvents(ctx context.Context, all []*client.Event) ([]*etcdpb.Event, error) {
+func (w *watch) toEtcdEvents(ctx context.Context, all []*client.Event, charge func(bytes int) error) ([]*etcdpb.Event, error) {
 	if len(all) == 0 || (w.filter.excludesPuts && w.filter.excludesDeletes) {
 		return nil, nil
 	}
 	s := w.stream
 	var more map[replacedVersion]client.KeyValue
-	if w.req.GetPrevKv() {
+	if w.wantsPrev {
 		var err error
-		more, err = w.readMissingPrev(ctx, all)
+		more, err = w.readMissingPrev(ctx, all, charge)
 		if err != nil {
 			return nil, err
 		}

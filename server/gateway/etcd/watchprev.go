@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // maxPrevVersionBytes bounds the previous versions that are read for an update. Further events are sent without theirs,
@@ -25,8 +26,8 @@ func prevVersionOf(e *client.Event) replacedVersion {
 }
 
 // readMissingPrev reads the previous versions that kvd leaves out of events when a single revision has replaced too
-// much data.
-func (w *watch) readMissingPrev(ctx context.Context, events []*client.Event) (map[replacedVersion]client.KeyValue, error) {
+// much data. It calls charge with the size of each.
+func (w *watch) readMissingPrev(ctx context.Context, events []*client.Event, charge func(bytes int) error) (map[replacedVersion]client.KeyValue, error) {
 	var found map[replacedVersion]client.KeyValue
 	for room := maxPrevVersionBytes; len(events) > 0 && room > 0; {
 		var keys []string
@@ -56,6 +57,9 @@ func (w *watch) readMissingPrev(ctx context.Context, events []*client.Event) (ma
 			found = make(map[replacedVersion]client.KeyValue)
 		}
 		for key, kv := range res.KVs {
+			if err := charge(gateway.SizeOf(&kv)); err != nil {
+				return nil, err
+			}
 			found[replacedVersion{key, at}] = kv
 			room -= len(key) + len(kv.Value)
 		}

@@ -96,9 +96,9 @@ func (s *watchStream) sendRequestedProgress(ctx context.Context) error {
 // sendRegularProgress sends the progress of watches with progress_notify that had no events since the last time.
 func (s *watchStream) sendRegularProgress(ctx context.Context) error {
 	s.mu.Lock()
-	due := make([]*watch, 0, len(s.watches))
+	var due []*watch
 	for _, w := range s.watches {
-		if w.idleSinceProgress && w.req.GetProgressNotify() {
+		if w.idleSinceProgress && w.wantsProgress {
 			due = append(due, w)
 		}
 		w.idleSinceProgress = true

@@ -1,6 +1,7 @@
 package web
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -14,11 +15,13 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/internal/duration"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // call is a request in progress.
 type call struct {
-	http.ResponseWriter
+	*gateway.Exchange
+	memory       *gateway.Memory
 	request      *http.Request
 	client       *client.Client // has the caller's login
 	recheckLogin func() error   // fails once the caller's certificate is no longer valid
@@ -134,24 +137,31 @@ func (c *call) fenceParams() (all []client.Fence, err error) {
 	return all, nil
 }
 
-// Unwrap implements the interface that http.ResponseController looks for.
-func (c *call) Unwrap() http.ResponseWriter { return c.ResponseWriter }
-
 // answer sends a value as JSON.
 func (c *call) answer(v any) error { return c.answerWithStatus(http.StatusOK, v) }
 
 func (c *call) answerWithStatus(status int, v any) error {
-	c.statusSent = true
-	sendJSON(c, status, v)
+	body := encodeJSON(v)
+	if err := c.ChargeEncoded(body); err != nil {
+		return err
+	}
+	c.statusSent, c.body = true, nil
+	sendJSON(c, status, body)
 	return nil
 }
 
-func sendJSON(w http.ResponseWriter, status int, v any) {
+func encodeJSON(v any) []byte {
+	var out bytes.Buffer
+	enc := json.NewEncoder(&out)
+	enc.SetEscapeHTML(false)
+	_ = enc.Encode(v) // all values can be encoded
+	return out.Bytes()
+}
+
+func sendJSON(w http.ResponseWriter, status int, body []byte) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
-	enc := json.NewEncoder(w)
-	enc.SetEscapeHTML(false)
-	_ = enc.Encode(v) // the caller may have gone
+	_, _ = w.Write(body) // the client may have disconnected
 }
 
 // route is a method on a path of the API.

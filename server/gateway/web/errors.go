@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -29,8 +30,7 @@ func badRequest(format string, args ...any) error {
 }
 
 var (
-	errTooManyCalls = &apiError{http.StatusServiceUnavailable, "overloaded", "the node is overloaded with HTTP requests: retry later", 0}
-	errWrongSecret  = &apiError{
+	errWrongSecret = &apiError{
 		http.StatusUnauthorized, "unauthenticated",
 		"open the full URL that 'kvctl ui' printed, including the part after '#'", 0,
 	}
@@ -48,6 +48,9 @@ var (
 var gatewayErrors = map[error]apiError{
 	gateway.ErrStopping:           {HTTPStatus: http.StatusServiceUnavailable, Reason: "stopping"},
 	gateway.ErrTooManyClients:     {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
+	gateway.ErrTooManyRequests:    {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
+	memory.ErrOverloaded:          {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
+	memory.ErrTooLarge:            {HTTPStatus: http.StatusBadRequest, Reason: "invalid"},
 	gateway.ErrRightsUnavailable:  {HTTPStatus: http.StatusServiceUnavailable, Reason: "unavailable"},
 	gateway.ErrInvalidToken:       {HTTPStatus: http.StatusUnauthorized, Reason: "unauthenticated"},
 	gateway.ErrUnknownCertificate: {HTTPStatus: http.StatusForbidden, Reason: "denied"},
@@ -87,7 +90,7 @@ func writeError(w http.ResponseWriter, r *http.Request, err error) {
 	if other, ok := errors.AsType[*methodError](err); ok {
 		w.Header().Set("Allow", other.allowed)
 	}
-	sendJSON(w, f.HTTPStatus, struct {
+	sendJSON(w, f.HTTPStatus, encodeJSON(struct {
 		Error *apiError `json:"error"`
-	}{f})
+	}{f}))
 }

@@ -70,6 +70,9 @@ func getKey(ctx context.Context, c *call) error {
 	if !res.Found {
 		return fmt.Errorf("get %q: %w", c.resourceName, client.ErrNotFound)
 	}
+	if err := c.Response.Add(len(res.KV.Value)); err != nil {
+		return err
+	}
 	c.Header().Set("ETag", formatETag(res.KV.ModRevision))
 	if matchesETag(c.request.Header.Get("If-None-Match"), res.KV.ModRevision) {
 		c.statusSent = true
@@ -325,6 +328,9 @@ func showHistory(ctx context.Context, c *call) error {
 		out.More = uint64(len(out.Versions)) == limit || size >= maxPageBytes
 		if out.More {
 			break
+		}
+		if err := c.Response.Add(viewCopies * len(v.Value)); err != nil {
+			return err
 		}
 		out.Versions = append(out.Versions, view.NewVersion(v))
 		size += len(v.Value)

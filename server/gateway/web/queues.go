@@ -123,6 +123,9 @@ func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 		if out.More {
 			break
 		}
+		if err := c.Response.Add(viewCopies * len(m.Value)); err != nil {
+			return err
+		}
 		out.Messages = append(out.Messages, view.NewListedMessage(&m))
 		size += len(m.Value)
 	}

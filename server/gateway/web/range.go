@@ -3,10 +3,12 @@ package web
 import (
 	"context"
 	"fmt"
+	"io"
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 const (
@@ -15,6 +17,10 @@ const (
 	maxPageSize     = 10_000
 	// maxPageBytes: a list of versions or messages ends early when its values have this size, like client.RangePage.
 	maxPageBytes = 8 << 20
+	// scanBytes is reserved before a range with values is read: for a page, and for what the client prefetches.
+	scanBytes = 2 * maxPageBytes
+	// viewCopies is the memory for a value that is converted to JSON, as a multiple of its size: it appears in base64 and as text.
+	viewCopies = 3
 )
 
 // selectParams select a range of keys.
@@ -82,19 +88,43 @@ func listKeys(ctx context.Context, c *call) error {
 	}
 	if keysOnly {
 		opts = append(opts, client.KeysOnly())
+	} else if err := c.Response.Add(scanBytes); err != nil {
+		return err
 	}
 	page, err := c.client.RangePage(ctx, opts...)
 	if err != nil {
 		return err
 	}
-	out := view.Page{KVs: make([]view.KeyValue, len(page.KVs)), Count: uint64(len(page.KVs)), Revision: page.Revision, NextToken: page.NextToken}
-	for i, kv := range page.KVs {
-		out.KVs[i] = view.NewKeyValue(kv, !keysOnly)
+	return c.streamPage(page, !keysOnly)
+}
+
+// streamPage sends a view.Page, and encodes one key at a time.
+func (c *call) streamPage(page client.Page, withValues bool) error {
+	total, largest := 0, 0
+	for i := range page.KVs {
+		size := gateway.SizeOf(&page.KVs[i])
+		total += size
+		largest = max(largest, size)
 	}
+	if err := c.Response.Set(total + viewCopies*largest); err != nil {
+		return err
+	}
+	summary := view.Page{Count: uint64(len(page.KVs)), Revision: page.Revision, NextToken: page.NextToken}
 	if c.hasParam("stale") {
-		out.StalenessMS = view.MillisecondsPtr(page.Staleness)
+		summary.StalenessMS = view.MillisecondsPtr(page.Staleness)
 	}
-	return c.answer(out)
+	c.statusSent = true
+	c.Header().Set("Content-Type", "application/json")
+	if _, err := io.WriteString(c, `{"kvs":`); err != nil {
+		return err
+	}
+	array := gateway.NewJSONArray(c, "", false)
+	for _, kv := range page.KVs {
+		if err := array.Add(view.NewKeyValue(kv, withValues)); err != nil {
+			return err
+		}
+	}
+	return array.End("," + string(encodeJSON(summary)[len("{"):]))
 }
 
 func (c *call) rangeOptions() (opts []client.RangeOption, err error) {

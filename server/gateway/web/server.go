@@ -9,12 +9,12 @@ import (
 	"crypto/subtle"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -24,10 +24,9 @@ import (
 )
 
 const (
-	// maxCalls bounds the calls in progress, and maxWatches the watches, because kvd's own clients need the memory. The
-	// callers on one host cannot use all of either: some always remain for other hosts.
-	maxCalls   = 256
-	maxWatches = 256
+	// maxCalls bounds the requests that execute concurrently, because a response is charged only once it has been read.
+	// Others queue. No host can use all slots.
+	maxCalls = 256
 	// defaultTimeout is for calls without ?timeout=, and maxTimeout bounds all others.
 	defaultTimeout = 10 * time.Second
 	maxTimeout     = 5 * time.Minute
@@ -44,6 +43,8 @@ type Config struct {
 	Client client.Config
 	// Node is the node beside which the server runs; nil: there is none, and all callers use the login of Client.
 	Node gateway.Node
+	// Budget is the node's memory budget; nil: the server has one of its own.
+	Budget *memory.Budget
 	// Secret is the token that callers have to send, instead of one of the cluster; empty: none.
 	Secret string
 	// ServeUnprotectedKeys serves keys, locks and queues even while rights are off, so that nothing protects them.
@@ -56,8 +57,7 @@ type Server struct {
 	pages      http.Handler
 	clients    *gateway.ClientPool
 	callSlots  *share.Pool
-	watchSlots *share.Pool
-	bodyBytes  *share.Pool        // see maxBodyBytes
+	memory     *gateway.Memory
 	inProgress notify.ActiveCount // calls, without watches
 
 	stopCtx context.Context //nolint:containedctx // ends when watches and blocking calls have to end
@@ -71,7 +71,7 @@ func Open(cfg Config) (*Server, error) {
 	}
 	s := &Server{
 		cfg: cfg, pages: dashboardHandler(), clients: gateway.NewClientPool(cfg.Node, cfg.Client),
-		callSlots: share.NewPool(maxCalls), watchSlots: share.NewPool(maxWatches), bodyBytes: share.NewPool(maxBodyBytes),
+		callSlots: share.NewPool(maxCalls), memory: gateway.NewMemory(cfg.Budget, "http"),
 	}
 	s.stopCtx, s.stop = context.WithCancel(context.Background())
 	return s, nil
@@ -116,7 +116,12 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // serve executes a call.
 func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, name string) error {
-	c := &call{ResponseWriter: gateway.DeadlineWriter{ResponseWriter: w}, request: r, resourceName: name}
+	slots := s.callSlots
+	if route.isLongLived {
+		slots = nil
+	}
+	c := &call{Exchange: s.memory.NewExchange(w, r, slots), memory: s.memory, request: r, resourceName: name}
+	defer c.Release()
 	if err := c.parseParams(route); err != nil {
 		return err
 	}
@@ -124,24 +129,12 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	if route.accessesData && c.hidesKeys {
 		return errKeysNotServed
 	}
-	slots := s.watchSlots
 	if !route.isLongLived {
-		slots = s.callSlots
 		defer s.inProgress.Begin()()
 	}
 	if s.stopCtx.Err() != nil { // after Begin: so Close waits for each call that passes this check
 		return gateway.ErrStopping
 	}
-	host := share.HostOf(r.RemoteAddr)
-	hasSlot := slots.Take(host, 1)
-	if !hasSlot {
-		return errTooManyCalls
-	}
-	defer func() {
-		if hasSlot {
-			slots.Return(host, 1)
-		}
-	}()
 	caller := credentialsOf(r)
 	if s.cfg.Secret != "" && subtle.ConstantTimeCompare([]byte(caller.Token), []byte(s.cfg.Secret)) == 0 {
 		return errWrongSecret
@@ -151,11 +144,6 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 		return err
 	}
 	c.recheckLogin = func() error { return login.Recheck(r.Context(), s.cfg.Node, caller) }
-	var done func(refused bool)
-	c.client, done, err = s.clients.Acquire(login)
-	if err != nil {
-		return err
-	}
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
 	defer context.AfterFunc(s.stopCtx, cancel)()
@@ -164,22 +152,15 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 		ctx, cancel = context.WithTimeout(r.Context(), c.timeout)
 		defer cancel()
 	}
-	err = s.verifyLogin(ctx, c, login)
-	if err == nil && route.maxBody > 0 {
-		slots.Return(host, 1) // do not count against the limit while a slow caller sends
-		var free func()
-		free, err = s.readBody(c, host, route.maxBody)
-		if err == nil {
-			defer free()
-		}
-		hasSlot = slots.Take(host, 1)
-		if !hasSlot {
-			err = errors.Join(err, errTooManyCalls)
-		}
+	if err := c.AcquireSlot(ctx); err != nil {
+		return err
 	}
-	if err == nil {
-		err = route.serve(ctx, c)
+	var done func(refused bool)
+	c.client, done, err = s.clients.Acquire(login)
+	if err != nil {
+		return err
 	}
+	err = s.execute(ctx, c, route, login)
 	// With an apiError, perhaps no node has checked the token yet. So do not keep the client in that case either:
 	// otherwise a caller with invented tokens could fill the pool.
 	done(errors.Is(err, client.ErrUnauthenticated) || errors.As(err, new(*apiError)))
@@ -187,6 +168,25 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 		return nil
 	}
 	return err
+}
+
+// execute reads the body, and runs the route within the limits for memory and concurrency.
+func (s *Server) execute(ctx context.Context, c *call, route *route, login gateway.Login) error {
+	if err := s.verifyLogin(ctx, c, login); err != nil {
+		return err
+	}
+	if route.maxBody > 0 {
+		if err := c.readBody(ctx, route.maxBody); err != nil {
+			return err
+		}
+	}
+	if c.IsRead() && !route.isLongLived {
+		return c.Collect(ctx, func() error { return route.serve(ctx, c) })
+	}
+	if err := c.AcquireSlot(ctx); err != nil {
+		return err
+	}
+	return route.serve(ctx, c)
 }
 
 // verifyLogin checks the login of a caller that sends a long body, because callers without a login must not fill the
@@ -221,36 +221,17 @@ func credentialsOf(r *http.Request) gateway.Credentials {
 	return out
 }
 
-const (
-	// maxBodyBytes bounds the memory for all bodies. Each body counts as minBodyBytes at least.
-	maxBodyBytes = 256 << 20
-	minBodyBytes = 4 << 10
-	// bodyTimeout bounds reading a body, unless the call's timeout is shorter.
-	bodyTimeout = 30 * time.Second
-)
+// bodyTimeout bounds reading a body, unless the request's timeout is shorter.
+const bodyTimeout = 30 * time.Second
 
-// readBody reads the body of a call into c.body. It may have limit bytes. free has to be called when the body is no
-// longer needed.
-func (s *Server) readBody(c *call, host string, limit int) (free func(), err error) {
-	size := limit
-	if sent := c.request.ContentLength; sent >= 0 { // otherwise the length is unknown
-		size = int(min(sent, int64(limit)))
+// readBody reads at most limit bytes into c.body.
+func (c *call) readBody(ctx context.Context, limit int) (err error) {
+	c.body, err = c.ReadBody(ctx, limit, min(c.timeout, bodyTimeout))
+	if err == nil || errors.Is(err, memory.ErrOverloaded) {
+		return err
 	}
-	size = max(size, minBodyBytes)
-	if !s.bodyBytes.Take(host, size) {
-		return nil, errTooManyCalls
-	}
-	free = func() { s.bodyBytes.Return(host, size) }
-	control := http.NewResponseController(c.ResponseWriter)
-	_ = control.SetReadDeadline(time.Now().Add(min(c.timeout, bodyTimeout))) // not all writers support deadlines
-	c.body, err = io.ReadAll(http.MaxBytesReader(c.ResponseWriter, c.request.Body, int64(limit)))
-	if err == nil {
-		_ = control.SetReadDeadline(time.Time{}) // the HTTP server reads on, to notice when the caller disconnects
-		return free, nil
-	}
-	free()
 	if errors.As(err, new(*http.MaxBytesError)) {
-		return nil, &apiError{http.StatusRequestEntityTooLarge, "value_too_large", fmt.Sprintf("the request body exceeds %d bytes", limit), 0}
+		return &apiError{http.StatusRequestEntityTooLarge, "value_too_large", fmt.Sprintf("the request body exceeds %d bytes", limit), 0}
 	}
-	return nil, badRequest("incomplete request body: %v", err)
+	return badRequest("incomplete request body: %v", err)
 }

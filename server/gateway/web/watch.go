@@ -11,11 +11,15 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // progressInterval is how often an idle watch sends the revision up to which it is complete. The first such event also
 // sends the HTTP status, and later ones keep proxies from closing the connection.
 const progressInterval = time.Second
+
+// watchBytes is the cost of an open watch, in addition to its connection.
+const watchBytes = 24 << 10
 
 var watchParams = slices.Concat(selectParams, []string{"key", "revision", "initial", "prev"})
 
@@ -28,18 +32,46 @@ func streamChanges(ctx context.Context, c *call) error {
 		return err
 	}
 	out := &eventStream{w: c, control: http.NewResponseController(c.ResponseWriter)}
-	for u, err := range c.client.Watch(ctx, opts...) {
-		if err == nil {
-			err = c.recheckLogin()
-		}
-		if err != nil && !c.statusSent {
+	out.from, out.initial, err = c.watchStart()
+	if err != nil {
+		return err
+	}
+	state := c.memory.Watches.For(c.Host)
+	if err := state.Resize(ctx, watchBytes); err != nil {
+		return err
+	}
+	defer state.Release()
+	err = c.Collect(ctx, func() error { return out.forward(ctx, opts) })
+	if err != nil && c.statusSent && ctx.Err() == nil {
+		_ = out.send("", "error", toAPIError(err)) // the client may have disconnected
+	}
+	return err
+}
+
+// forward sends updates until there is an error. If an update does not fit into memory, the next call resumes with it.
+func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) error {
+	c := s.w
+	start := client.FromRevision(s.from)
+	if s.initial {
+		// The initial keys cannot be resumed, so their memory is reserved in advance.
+		start = client.Initial()
+		if err := c.Response.Add(scanBytes); err != nil {
 			return err
 		}
+	}
+	for u, err := range c.client.Watch(ctx, append(slices.Clip(opts), start)...) {
 		if err != nil {
-			if ctx.Err() == nil {
-				_ = out.send("", "error", toAPIError(err)) // the caller may have gone
+			return err
+		}
+		if err := c.recheckLogin(); err != nil {
+			return err
+		}
+		if !u.Initial && len(u.Events) > 0 {
+			s.from, s.initial = u.Events[0].KV.ModRevision, false
+			// A client cannot page a watch, so no update is too large.
+			if err := c.Response.Set(min(viewCopies*gateway.SizeOfEvents(u.Events), c.memory.Responses.Max())); err != nil {
+				return err
 			}
-			return nil
 		}
 		if !c.statusSent {
 			c.statusSent = true
@@ -47,8 +79,14 @@ func streamChanges(ctx context.Context, c *call) error {
 			c.Header().Set("X-Accel-Buffering", "no") // keeps nginx from buffering events
 			c.WriteHeader(http.StatusOK)
 		}
-		if out.sendUpdate(u) != nil { // the caller has gone
-			return nil
+		if err := s.sendUpdate(u); err != nil {
+			return err
+		}
+		if u.Revision != 0 {
+			c.Response.Release()
+		}
+		if err := s.control.Flush(); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -68,40 +106,44 @@ func (c *call) watchOptions() (opts []client.WatchOption, err error) {
 		}
 		opts = append(opts, client.Key(c.textParam("key")))
 	}
-	from, err := c.uintParam("revision", 1<<63)
-	if err != nil {
-		return nil, err
-	}
-	initial, err := c.boolParam("initial")
-	if err != nil {
-		return nil, err
-	}
-	if last := c.request.Header.Get("Last-Event-ID"); last != "" {
-		seen, err := strconv.ParseUint(last, 10, 64)
-		if err != nil {
-			return nil, badRequest("Last-Event-ID is %q: must be an event ID", last)
-		}
-		from, initial = seen+1, false
-	}
-	switch {
-	case from != 0 && initial:
-		return nil, badRequest("initial and revision are mutually exclusive")
-	case from != 0:
-		opts = append(opts, client.FromRevision(from))
-	case initial:
-		opts = append(opts, client.Initial())
-	}
 	prev, err := c.boolParam("prev")
 	if prev {
 		opts = append(opts, client.WithPrev())
 	}
-	return append(opts, client.Progress(progressInterval)), err
+	return append(opts, client.Progress(progressInterval), c.memory.BacklogQuota(c.Host)), err
+}
+
+// watchStart returns the first revision to send, or 0 for the present, and whether to send the existing keys first.
+func (c *call) watchStart() (from uint64, initial bool, err error) {
+	from, err = c.uintParam("revision", 1<<63)
+	if err != nil {
+		return 0, false, err
+	}
+	initial, err = c.boolParam("initial")
+	if err != nil {
+		return 0, false, err
+	}
+	if last := c.request.Header.Get("Last-Event-ID"); last != "" {
+		seen, err := strconv.ParseUint(last, 10, 64)
+		if err != nil {
+			return 0, false, badRequest("Last-Event-ID is %q: must be an event ID", last)
+		}
+		return seen + 1, false, nil
+	}
+	if from != 0 && initial {
+		return 0, false, badRequest("initial and revision are mutually exclusive")
+	}
+	return from, initial, nil
 }
 
 // eventStream writes server-sent events.
 type eventStream struct {
-	w       http.ResponseWriter
+	w       *call
 	control *http.ResponseController
+
+	// Where forward starts: see watchStart.
+	from    uint64
+	initial bool
 }
 
 // sendUpdate sends an update. Only the last change of each revision has an ID, because a browser that reconnects after
@@ -122,7 +164,7 @@ func (s *eventStream) sendUpdate(u client.Update) error {
 			return err
 		}
 	}
-	return s.control.Flush()
+	return nil
 }
 
 func (s *eventStream) send(id, kind string, data any) error {

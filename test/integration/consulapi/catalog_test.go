@@ -338,7 +338,7 @@ func TestCatalogErrors(t *testing.T) {
 		{"PUT", "/agent/service/register", `{"Name":"a","Ports":[{"Port":1}]}`, 400, "Ports.Name cannot be empty"},
 		{"PUT", "/agent/service/register", `{"Name":"a","Ports":[{"Name":"a","Port":1,"Default":true},{"Name":"a","Port":2}]}`, 400, `"a" has to be unique`},
 		{"PUT", "/agent/service/register", `{"Name":"a","Ports":[{"Name":"a","Port":1,"Default":true},{"Name":"b","Port":2,"Default":true}]}`, 400, "only one port"},
-		{"PUT", "/agent/service/register", `{"Name":"a","Port":65536}`, 400, "Port 65536 is not from 0 to 65535"},
+		{"PUT", "/agent/service/register", `{"Name":"a","Port":65536}`, 400, "port 65536 is out of range (0 to 65535)"},
 		{"PUT", "/agent/check/register", `{"TTL":"1s"}`, 400, "Missing check name"},
 		{"PUT", "/agent/check/register", `{"Name":"a"}`, 400, "Invalid check: TTL must be > 0 for TTL checks"},
 		{"PUT", "/agent/check/register", `{"Name":"a","DeregisterCriticalServiceAfter":"1m"}`, 400, "Invalid check: TTL must be > 0 for TTL checks"},

@@ -74,7 +74,7 @@ func TestFirstFailure(t *testing.T) {
 	a.put(t, "/agent/service/register", `{"Name":"closed","Check":{"HTTP":"http://localhost:1/","Interval":"1s"}}`)
 	a.awaitHealth(t, "closed", "connection refused")
 	a.put(t, "/agent/service/register", `{"Name":"alias","Check":{"AliasService":"nothing"}}`)
-	a.awaitHealth(t, "alias", "there is no service nothing")
+	a.awaitHealth(t, "alias", "service nothing is not registered")
 	a.put(t, "/agent/service/register", `{"Name":"full","Check":{"TTL":"1m"}}`)
 	a.put(t, "/agent/check/fail/service:full?note=disk+full", "")
 	a.get(t, "/health/service/full").wantStatus(t, http.StatusOK, `"Output":"disk full"`)
@@ -146,11 +146,11 @@ func TestAliasCheck(t *testing.T) {
 	a.put(t, "/agent/service/register", `{"Name":"web","Check":{"TTL":"1m"}}`)
 	a.put(t, "/agent/service/register", `{"Name":"proxy","Check":{"AliasService":"web"}}`)
 	a.put(t, "/agent/check/pass/service:web", "")
-	a.awaitHealth(t, "proxy", "the service web on "+a.Name()+" is passing")
+	a.awaitHealth(t, "proxy", "service web on "+a.Name()+" is passing")
 	a.put(t, "/agent/check/warn/service:web", "")
 	a.awaitHealth(t, "proxy", `"warning"`)
 	a.put(t, "/agent/service/deregister/web", "")
-	a.awaitHealth(t, "proxy", "there is no service web")
+	a.awaitHealth(t, "proxy", "service web is not registered")
 	for check, text := range map[string]string{
 		`"AliasService":"proxy"`:               "alias of its own service",
 		`"AliasService":"web","Interval":"1s"`: "Interval cannot be set for Alias checks",

@@ -75,7 +75,7 @@ func startSecureAgent(t testing.TB, tlsDir string) *agent {
 		time.Sleep(time.Millisecond)
 	}
 	port, _ := n.ConsulPort()
-	cfg := consul.Config{Node: n}
+	cfg := consul.Config{Node: n, Budget: n.Memory()}
 	cfg.Client.Endpoints = n.ClientAddrs()
 	s, err := consul.Open(cfg)
 	if err != nil {

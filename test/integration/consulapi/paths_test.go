@@ -47,7 +47,7 @@ func TestHealthChecks(t *testing.T) {
 		root := *a
 		if path == "" {
 			root.url = strings.TrimSuffix(a.url, "/v1") + "/"
-			root.get(t, "").wantStatus(t, http.StatusOK, "Consul's API")
+			root.get(t, "").wantStatus(t, http.StatusOK, "Consul API")
 		}
 		if got := root.call(t, http.MethodOptions, path, "").wantStatus(t, http.StatusOK).Header.Get("Allow"); got != allowed {
 			t.Errorf("OPTIONS %s allows %q, want %q", path, got, allowed)

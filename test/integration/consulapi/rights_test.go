@@ -108,7 +108,7 @@ func TestServiceRights(t *testing.T) {
 	as("writer", http.MethodPut, "/agent/service/deregister/unread", "").wantStatus(t, http.StatusOK)
 	as("web", http.MethodGet, "/agent/services", "").wantStatus(t, http.StatusOK, `"web"`)
 	as("web", http.MethodPut, "/agent/service/register", `{"Name":"web","Check":{"HTTP":"http://localhost:1","Interval":"1s"}}`).
-		wantStatus(t, http.StatusBadRequest, "while rights are on, only nodes with certificates make http checks")
+		wantStatus(t, http.StatusBadRequest, "if authentication is enabled, only nodes with certificates can run http checks")
 	for _, path := range []string{
 		"/agent/check/pass/service:db", "/agent/service/deregister/db", "/agent/service/maintenance/db?enable=true",
 		"/agent/maintenance?enable=true",
@@ -260,7 +260,7 @@ func TestChecksWithRights(t *testing.T) {
 	a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"web","Check":{"HTTP":"%s/up","Interval":"1s"}}`, service.URL))
 	a.awaitHealth(t, "web", "200 OK")
 	a.put(t, "/agent/service/register", `{"ID":"proxy","Name":"web","Check":{"AliasService":"web"}}`)
-	a.awaitHealth(t, "web", "the service web on "+a.Name()+" is passing")
+	a.awaitHealth(t, "web", "service web on "+a.Name()+" is passing")
 	a.call(t, http.MethodPut, "/agent/service/register", `{"Name":"db"}`).wantStatus(t, http.StatusForbidden)
 	a.awaitAuditLine(t, `"user":"web"`, `"from":"127.0.0.1"`, `{consul/dc1}sweb/`, `"result":"ok"`)
 	a.awaitAuditLine(t, `"user":"web"`, `"from":"127.0.0.1"`, `{consul/dc1}sdb/`, `"result":"denied"`)

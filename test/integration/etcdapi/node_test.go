@@ -118,6 +118,7 @@ func startNode(t testing.TB, o Options) (node *server.Node, ports []etcdPort) {
 	for _, listener := range node.EtcdPorts() {
 		gateway := etcd.Config{
 			Listener: listener, Options: listener.Options, Keyspace: listener.Space, Node: node, Endpoints: []string{node.ClientAddr()},
+			Budget: node.Memory(),
 		}
 		if o.ChangePorts != nil {
 			o.ChangePorts(&gateway)

@@ -217,7 +217,7 @@ func TestConsulMirror(t *testing.T) {
 		if _, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{}); err != nil {
 			t.Fatal(err)
 		}
-		target.awaitText("health/service/proxy", "the service web on n1 is critical", true)
+		target.awaitText("health/service/proxy", "service web on n1 is critical", true)
 		target.awaitText("catalog/services", "web", true)
 		time.Sleep(2 * time.Minute)
 		target.awaitText("catalog/services", "web", false)

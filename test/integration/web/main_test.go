@@ -30,7 +30,7 @@ func startNode(t *testing.T, change func(*server.Config)) string {
 	}
 	var pages *web.Server
 	cfg.Web = func(n *server.Node) http.Handler {
-		webConfig := web.Config{Node: n, ServeUnprotectedKeys: n.ServesKeys()}
+		webConfig := web.Config{Node: n, Budget: n.Memory(), ServeUnprotectedKeys: n.ServesKeys()}
 		webConfig.Client.Endpoints = n.ClientAddrs()
 		var err error
 		pages, err = web.Open(webConfig)

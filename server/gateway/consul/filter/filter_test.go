@@ -92,7 +92,7 @@ func TestFilter(t *testing.T) {
 func TestInvalidFilters(t *testing.T) {
 	for text, want := range map[string]string{
 		``:                       "end of the filter",
-		`Port`:                   "behind",
+		`Port`:                   "after",
 		`Port ==`:                "end of the filter",
 		`Nothing == 1`:           `Selector "Nothing" is not valid`,
 		`Secret == 1`:            `Selector "Secret" is not valid`,

@@ -137,7 +137,7 @@ func TestOnlyOwnMachine(t *testing.T) {
 	}
 	b := netip.MustParseAddr(otherMachine).As4()
 	number := binary.BigEndian.Uint32(b[:])
-	if _, output := try(otherMachine); !strings.Contains(output, otherMachine+": nodes call only") || !strings.Contains(output, "--consul-checks") {
+	if _, output := try(otherMachine); !strings.Contains(output, otherMachine+": health checks may only connect") || !strings.Contains(output, "--consul-checks") {
 		t.Errorf("the output does not explain the refusal: %s", output)
 	}
 	for _, host := range []string{

@@ -1,0 +1,176 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"sync"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/proto/etcdpb"
+	"github.com/kvd-io/kvd/server/gateway"
+)
+
+// readyQueue has the watches of a stream that have work to do, each at most once.
+type readyQueue struct {
+	wake chan struct{} // capacity 1: a watch was added
+
+	// mu guards watches and their field queued. No other lock is taken while it is held.
+	mu      sync.Mutex
+	watches []*watch
+}
+
+// schedule makes the stream's delivery attend to the watch. It does not block.
+func (w *watch) schedule() {
+	q := &w.stream.ready
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if !w.queued {
+		w.queued = true
+		q.watches = append(q.watches, w)
+		notify.Wake(q.wake)
+	}
+}
+
+// pop removes the first watch, or returns nil.
+func (q *readyQueue) pop() *watch {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.watches) == 0 {
+		return nil
+	}
+	w := q.watches[0]
+	q.watches[0] = nil
+	q.watches = q.watches[1:]
+	w.queued = false
+	return w
+}
+
+// delivery sends the events of all watches of a stream on one goroutine, round-robin. A goroutine for each watch would
+// cost several times as much memory as the watch itself.
+type delivery struct {
+	*watchStream
+	// reservation is for the update that is being sent. After a wait, it is kept until reservedFor has read its update again.
+	reservation memory.Reservation
+	reservedFor *watch
+	updateBytes int // what the current update needs so far
+}
+
+// errUpdateMustWait makes the delivery drop an update, wait for memory, and read the update again.
+var errUpdateMustWait = errors.New("no memory for the events")
+
+// run delivers events until ctx is done, and then frees all watches.
+func (d *delivery) run(ctx context.Context) {
+	defer d.close()
+	for ctx.Err() == nil {
+		w := d.ready.pop()
+		if w == nil {
+			select {
+			case <-d.ready.wake:
+			case <-ctx.Done():
+			}
+			continue
+		}
+		if err := d.serve(ctx, w); err != nil {
+			d.cancel(err)
+		}
+		if d.reservedFor == nil {
+			d.reservation.Release()
+		}
+	}
+}
+
+func (d *delivery) close() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.closed = true
+	for _, w := range d.watches {
+		d.free(w)
+	}
+	d.watchCount.Add(-int64(len(d.watches)))
+	clear(d.watches)
+	for w := d.ready.pop(); w != nil; w = d.ready.pop() {
+		d.free(w)
+	}
+	d.reservation.Release()
+}
+
+// free releases the resources of a canceled watch. It is idempotent.
+func (d *delivery) free(w *watch) {
+	w.closeSource()
+	w.reservation.Release()
+	d.unreserve(w)
+}
+
+func (d *delivery) unreserve(w *watch) {
+	if d.reservedFor == w {
+		d.reservedFor = nil
+	}
+}
+
+// serve gives a watch one turn. After a temporary failure it resumes the watch, without the client noticing. An error ends
+// the stream.
+func (d *delivery) serve(ctx context.Context, w *watch) error {
+	d.mu.Lock()
+	active, from := d.watches[w.id] == w, w.completeUpTo+1
+	d.mu.Unlock()
+	if !active {
+		d.free(w)
+		return nil
+	}
+	err := d.forwardUpdate(ctx, w, from)
+	if err == nil {
+		return nil
+	}
+	w.closeSource()
+	w.schedule()
+	var slow *client.SlowWatchError
+	var compacted *client.CompactedError
+	switch {
+	case errors.Is(err, errUpdateMustWait):
+		d.reservedFor = w
+		return d.reservation.Resize(ctx, d.updateBytes)
+	case errors.As(err, &slow):
+		return w.advance(slow.Revision)
+	case ctx.Err() != nil, isTemporary(err):
+		return ctx.Err()
+	case errors.Is(toEtcdError(err), errStopped):
+		// Clients resume their watches at another node.
+		return err
+	case errors.As(err, &compacted):
+		return d.cancelWatch(w.id, w, &etcdpb.WatchResponse{CompactRevision: int64(compacted.Oldest)})
+	default:
+		return d.cancelWatch(w.id, w, &etcdpb.WatchResponse{CancelReason: toEtcdError(err).Error()})
+	}
+}
+
+// forwardUpdate sends the next update of a watch, if there is one.
+func (d *delivery) forwardUpdate(ctx context.Context, w *watch, from uint64) error {
+	if w.source == nil {
+		return w.openSource(ctx, from)
+	}
+	u, ok, err := w.source.Poll()
+	if !ok {
+		return err
+	}
+	d.unreserve(w)
+	d.updateBytes = 0
+	if err := d.charge(gateway.SizeOfEvents(u.Events)); err != nil {
+		return err
+	}
+	events, err := w.toEtcdEvents(ctx, u.Events, d.charge)
+	if err != nil {
+		return err
+	}
+	return w.sendUpdate(events, u.Revision)
+}
+
+// charge adds to the size of the current update. A client cannot page a watch, so no update is too large.
+func (d *delivery) charge(bytes int) error {
+	d.updateBytes = min(d.updateBytes+grpcCopies*bytes, d.memory.Responses.Max())
+	if d.updateBytes > d.reservation.Bytes() && !d.reservation.TryResize(d.updateBytes) {
+		return errUpdateMustWait
+	}
+	return nil
+}

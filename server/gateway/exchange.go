@@ -1,0 +1,177 @@
+package gateway
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/share"
+)
+
+const (
+	// A client has to read each chunkBytes of a response within chunkTimeout, even while the node has memory to spare.
+	chunkBytes   = 64 << 10
+	chunkTimeout = 30 * time.Second
+	// bodyCopies is how often a request body is in memory: as received, and encoded for the client port.
+	bodyCopies = 2
+)
+
+// Exchange is an HTTP response writer that holds the resources of its request: the memory of the body and the response,
+// and a slot of the port's concurrency limit. It gives up the slot whenever it waits for memory or for the client, so large
+// requests and slow clients do not delay small ones. It is not safe for concurrent use.
+type Exchange struct {
+	http.ResponseWriter
+	// Response is the memory that Write keeps in use.
+	Response Response
+	// Host is the client's.
+	Host string
+
+	request *http.Request
+	conn    *memory.Conn
+	body    memory.Reservation
+	slots   *share.Pool // nil: there is no concurrency limit
+	hasSlot bool
+}
+
+// NewExchange returns the exchange for a request, without a slot. The caller must release it.
+func (m *Memory) NewExchange(w http.ResponseWriter, r *http.Request, slots *share.Pool) *Exchange {
+	host := share.HostOf(r.RemoteAddr)
+	local, _ := r.Context().Value(http.LocalAddrContextKey).(net.Addr)
+	return &Exchange{
+		ResponseWriter: w, Response: m.NewResponse(host), Host: host,
+		request: r, conn: memory.ConnOf(local), body: m.Requests.For(host), slots: slots,
+	}
+}
+
+// Release frees the memory and the slot. The exchange can acquire them again.
+func (x *Exchange) Release() {
+	x.releaseSlot()
+	x.body.Release()
+	x.Response.Release()
+}
+
+// AcquireSlot waits until the request has a slot. It returns ErrTooManyRequests if ctx is done first.
+func (x *Exchange) AcquireSlot(ctx context.Context) error {
+	if x.hasSlot || x.slots == nil {
+		return nil
+	}
+	if x.slots.WaitAndTake(ctx, x.Host, 1) != nil {
+		return ErrTooManyRequests
+	}
+	x.hasSlot = true
+	return nil
+}
+
+func (x *Exchange) releaseSlot() {
+	if x.hasSlot {
+		x.hasSlot = false
+		x.slots.Return(x.Host, 1)
+	}
+}
+
+// Collect is Response.Collect, and holds a slot during each read.
+func (x *Exchange) Collect(ctx context.Context, read func() error) error {
+	return x.Response.Collect(ctx, func() error {
+		if err := x.AcquireSlot(ctx); err != nil {
+			return err
+		}
+		defer x.releaseSlot()
+		return read()
+	})
+}
+
+// ReadBody waits for memory, and then reads the request body within timeout. The caller acquires a slot afterwards. Errors:
+// memory.ErrOverloaded, *http.MaxBytesError if the body exceeds limit, and those of the connection.
+func (x *Exchange) ReadBody(ctx context.Context, limit int, timeout time.Duration) ([]byte, error) {
+	x.releaseSlot()
+	if x.request.ContentLength > int64(limit) {
+		return nil, &http.MaxBytesError{Limit: int64(limit)}
+	}
+	var data bytes.Buffer
+	source := http.MaxBytesReader(x.ResponseWriter, x.request.Body, int64(limit))
+	size := int(x.request.ContentLength)
+	if size < 0 {
+		// Most chunked bodies are small, and must not wait for the memory of the largest one.
+		err := x.receive(&data, io.LimitReader(source, memory.FreeBytes), timeout)
+		if err != nil || data.Len() < memory.FreeBytes {
+			return data.Bytes(), err
+		}
+		size = limit
+	}
+	if err := x.body.Resize(ctx, bodyCopies*size); err != nil {
+		return nil, err
+	}
+	data.Grow(int(x.request.ContentLength) + bytes.MinRead)
+	err := x.receive(&data, source, timeout)
+	x.body.ForceResize(bodyCopies * data.Len())
+	return data.Bytes(), err
+}
+
+func (x *Exchange) receive(data *bytes.Buffer, source io.Reader, timeout time.Duration) error {
+	defer x.conn.BeginReceive(&x.body).End()
+	control := http.NewResponseController(x.ResponseWriter)
+	_ = control.SetReadDeadline(time.Now().Add(timeout)) // not all writers support deadlines
+	if _, err := data.ReadFrom(source); err != nil {
+		return err
+	}
+	// The HTTP server keeps reading, to notice when the client disconnects.
+	_ = control.SetReadDeadline(time.Time{})
+	return nil
+}
+
+// IsRead reports whether the request has no side effects, so that Collect may repeat it.
+func (x *Exchange) IsRead() bool {
+	return x.request.Method == http.MethodGet || x.request.Method == http.MethodHead
+}
+
+// ChargeEncoded charges a complete response, before its status is sent. A read has to run in Collect.
+func (x *Exchange) ChargeEncoded(body []byte) error {
+	if x.IsRead() {
+		return x.Response.Set(len(body))
+	}
+	return x.Response.Overdraw(len(body))
+}
+
+// Write sends data in chunks, each with its own deadline: slow clients get all of it, and stalled ones are disconnected.
+func (x *Exchange) Write(data []byte) (n int, err error) {
+	defer x.beginSend().End()
+	for chunk := range slices.Chunk(data, chunkBytes) {
+		written, err := x.write(chunk)
+		n += written
+		if err != nil {
+			return n, err
+		}
+	}
+	return n, nil
+}
+
+// WriteChunk sends data as a single HTTP chunk, and flushes it.
+func (x *Exchange) WriteChunk(data []byte) error {
+	defer x.beginSend().End()
+	if _, err := x.write(data); err != nil {
+		return err
+	}
+	return http.NewResponseController(x.ResponseWriter).Flush()
+}
+
+func (x *Exchange) beginSend() *memory.Transfer {
+	x.releaseSlot()
+	x.body.Release()
+	return x.conn.BeginSend(&x.Response.reservation)
+}
+
+// write allows chunkTimeout for each MiB.
+func (x *Exchange) write(data []byte) (int, error) {
+	defer x.conn.Progress()
+	deadline := time.Now().Add(chunkTimeout * time.Duration(1+len(data)>>20))
+	_ = http.NewResponseController(x.ResponseWriter).SetWriteDeadline(deadline) // not all writers support deadlines
+	return x.ResponseWriter.Write(data)
+}
+
+// Unwrap implements the interface that http.ResponseController looks for.
+func (x *Exchange) Unwrap() http.ResponseWriter { return x.ResponseWriter }

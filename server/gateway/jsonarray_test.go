@@ -1,0 +1,42 @@
+package gateway
+
+import (
+	"encoding/json"
+	"strings"
+	"testing"
+	"testing/quick"
+)
+
+// TestJSONArray: a streamed array has the same bytes as one that is encoded as a whole.
+func TestJSONArray(t *testing.T) {
+	type element struct {
+		Key    string
+		Values []int
+	}
+	matches := func(elements []element, pretty, escapeHTML, large bool) bool {
+		indent := ""
+		if pretty {
+			indent = "    "
+		}
+		if large {
+			elements = append([]element{{Key: strings.Repeat("<", chunkBytes)}}, elements...)
+		}
+		var got, want strings.Builder
+		array := NewJSONArray(&got, indent, escapeHTML)
+		for _, e := range elements {
+			array.Add(e)
+		}
+		array.End("\n")
+		whole := json.NewEncoder(&want)
+		whole.SetIndent("", indent)
+		whole.SetEscapeHTML(escapeHTML)
+		whole.Encode(elements)
+		return got.String() == want.String()
+	}
+	if !matches([]element{}, true, true, false) {
+		t.Error("the empty array differs")
+	}
+	if err := quick.Check(matches, &quick.Config{MaxCount: 30}); err != nil {
+		t.Error(err)
+	}
+}

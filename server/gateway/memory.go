@@ -1,0 +1,144 @@
+package gateway
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
+)
+
+const (
+	// defaultBudgetBytes is the budget of a gateway that runs outside a node.
+	defaultBudgetBytes = 1 << 30
+	// PageBytes is how much of a streamed list a gateway reads at a time. It ends each read before it waits for its client,
+	// because the node disconnects stalled readers, and other requests share that connection.
+	PageBytes = 4 << 20
+	// keyOverheadBytes is the size of the structs for one key.
+	keyOverheadBytes = 128
+	// The events that queue up for the slow watchers of a port may use 1/backlogDivisor of the budget. They can be read
+	// again, so they must not crowd out connections and watches.
+	backlogDivisor = 8
+)
+
+// Memory has the consumers of the node's budget that each port needs.
+type Memory struct {
+	Budget                       *memory.Budget
+	Requests, Responses, Watches *memory.Consumer
+	// Caches is for data that the gateway could read again.
+	Caches *memory.Consumer
+}
+
+// NewMemory returns the consumers of a port. If budget is nil, the port gets a budget of its own.
+func NewMemory(budget *memory.Budget, port string) *Memory {
+	if budget == nil {
+		budget = memory.NewBudget(defaultBudgetBytes)
+	}
+	return &Memory{
+		Budget:    budget,
+		Requests:  budget.Consumer(port+"_requests", memory.GatewayRequests),
+		Responses: budget.Consumer(port+"_responses", memory.GatewayResponses),
+		Watches:   budget.Consumer(port+"_watches", memory.State),
+		Caches:    budget.Consumer(port+"_caches", memory.State),
+	}
+}
+
+// BacklogQuota returns an option for one watch that charges its queued events to a host.
+func (m *Memory) BacklogQuota(host string) client.WatchOption {
+	backlog := m.Caches.For(host)
+	return client.BufferQuota(func(bytes int) bool {
+		if bytes > backlog.Bytes() && m.Caches.Used() > m.Budget.Limit()/backlogDivisor {
+			return false
+		}
+		return backlog.TryResize(bytes)
+	})
+}
+
+// SizeOf returns the memory of a decoded key, which may be nil.
+func SizeOf(kv *client.KeyValue) int {
+	if kv == nil {
+		return 0
+	}
+	return keyOverheadBytes + len(kv.Key) + len(kv.Value)
+}
+
+// SizeOfEvents returns the memory of decoded events.
+func SizeOfEvents(events []*client.Event) (bytes int) {
+	for _, e := range events {
+		bytes += SizeOf(&e.KV) + SizeOf(e.Prev)
+	}
+	return bytes
+}
+
+// errMustWait makes Response.Collect wait for memory.
+var errMustWait = fmt.Errorf("%w", memory.ErrOverloaded)
+
+// Response is the memory of a response whose size is not known until it has been read. It is not safe for concurrent use.
+type Response struct {
+	consumer    *memory.Consumer
+	reservation memory.Reservation
+	bytes       int // in use; the reservation is larger after a wait
+}
+
+// NewResponse returns an empty response for a host. The caller must release it.
+func (m *Memory) NewResponse(host string) Response {
+	return Response{consumer: m.Responses, reservation: m.Responses.For(host)}
+}
+
+// Collect calls read, which charges its data with Add or Set. If they fail, read must drop the data, have no side effects, and
+// return their error. Collect then waits for memory and calls read again. So a waiting request holds no memory, and lists
+// that grow concurrently cannot deadlock. Errors: those of read, memory.ErrOverloaded and memory.ErrTooLarge.
+func (r *Response) Collect(ctx context.Context, read func() error) error {
+	for factor := 1; ; factor = 2 {
+		r.Restart()
+		if err := read(); !errors.Is(err, errMustWait) {
+			return err
+		}
+		// The first wait is exact for a single key. Doubling then keeps the repeated reads of a list linear in its size.
+		want := max(r.bytes, min(factor*r.bytes, r.consumer.Max()))
+		if err := r.reservation.Resize(ctx, want); err != nil {
+			return err
+		}
+	}
+}
+
+// Restart records that the data was dropped and will be read again. It keeps the reservation.
+func (r *Response) Restart() { r.bytes = 0 }
+
+// Add charges further bytes, without waiting.
+func (r *Response) Add(bytes int) error {
+	r.bytes += bytes
+	if r.bytes <= r.reservation.Bytes() {
+		return nil
+	}
+	return r.Set(r.bytes)
+}
+
+// Set charges exactly this size, without waiting.
+func (r *Response) Set(bytes int) error {
+	r.bytes = bytes
+	if !r.reservation.TryResize(bytes) {
+		return errMustWait
+	}
+	return nil
+}
+
+// Overdraw is Set for the response to an executed write, which cannot be read again. It may exceed the budget for responses by
+// half. Beyond that, it returns client.ErrAnswerLost for a large response.
+func (r *Response) Overdraw(bytes int) error {
+	if r.Set(bytes) == nil {
+		return nil
+	}
+	if bytes > memory.SmallBytes && r.consumer.Used() > r.consumer.Max()/2*3 {
+		return fmt.Errorf("%w: the node has no memory for the response", client.ErrAnswerLost)
+	}
+	r.reservation.ForceResize(bytes)
+	return nil
+}
+
+// Release frees the memory. The response can be used again.
+func (r *Response) Release() {
+	r.bytes = 0
+	r.reservation.Release()
+}

@@ -1,0 +1,43 @@
+// Package pressure makes the requests of a gateway wait for memory.
+//
+// This package is not a stable API; see docs/FORMATS.md.
+package pressure
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/memory"
+)
+
+// Exhaust takes all memory of a class that large messages can use, until release is called or the test ends.
+func Exhaust(t *testing.T, budget *memory.Budget, class memory.Class) (release func()) {
+	all := budget.Consumer("test", class).For("test")
+	all.ForceResize(budget.Limit())
+	t.Cleanup(all.Release)
+	return all.Release
+}
+
+// AwaitWaiter returns once a request waits for memory.
+func AwaitWaiter(t *testing.T, budget *memory.Budget) {
+	t.Helper()
+	await(t, budget, "a waiting request", func(u memory.Usage) bool { return u.Waiting > 0 })
+}
+
+// AwaitReleased returns once nothing is charged to the named consumers.
+func AwaitReleased(t *testing.T, budget *memory.Budget, consumers ...string) {
+	t.Helper()
+	for _, name := range consumers {
+		await(t, budget, "0 bytes for "+name, func(u memory.Usage) bool { return u.Name == name && u.Bytes == 0 })
+	}
+}
+
+func await(t *testing.T, budget *memory.Budget, want string, matches func(memory.Usage) bool) {
+	t.Helper()
+	for deadline := time.Now().Add(time.Minute); !slices.ContainsFunc(budget.Usage(), matches); time.Sleep(time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatalf("the usage is %+v, want %s", budget.Usage(), want)
+		}
+	}
+}
