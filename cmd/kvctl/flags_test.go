@@ -65,7 +65,7 @@ func TestEmptyFlags(t *testing.T) {
 		status int
 		want   string
 	}{
-		{endpoint + " range --prefix= --start= --end= --token=", cli.ExitFailed, "is kvd running there?"},
+		{endpoint + " range --prefix= --start= --end= --token=", cli.ExitFailed, "is kvd running?"},
 		{endpoint + " --ca= get k", cli.ExitUsage, "--ca is empty"},
 		{endpoint + " backup create --key-file= " + home + "/backup", cli.ExitUsage, "--key-file is empty"},
 		{endpoint + " user add u --role=", cli.ExitUsage, "--role is empty"},

@@ -17,22 +17,22 @@ func TestMessagesForMistakes(t *testing.T) {
 	t.Parallel()
 	nobody := loopback.Free(t, 1)[0]
 	for args, want := range map[string]string{
-		"get":                   "kvctl: write 'kvctl get KEY' - ",
-		"queue ack jobs":        "kvctl: write 'kvctl queue ack NAME ID' - ",
-		"get a --revision abc":  `for "--revision" flag: want a whole number - `,
+		"get":                   "kvctl: usage: kvctl get KEY - ",
+		"queue ack jobs":        "kvctl: usage: kvctl queue ack NAME ID - ",
+		"get a --revision abc":  `for "--revision" flag: must be an integer - `,
 		"get a --endpoints ::1": "write [::1]",
-		"put k":                 "no value: give VALUE or --from-file F, or pipe it in - ",
-		"put k -5":              "a value that begins with '-' goes after --",
-		"put k v --from-file f": "VALUE and --from-file exclude each other - ",
+		"put k":                 "a value is required: pass VALUE, use --from-file, or pipe it to stdin - ",
+		"put k -5":              "use -- before a value that starts with '-'",
+		"put k v --from-file f": "VALUE and --from-file are mutually exclusive - ",
 		"import nosuch.csv":     "no such file",
-		"import testdata":       "testdata is a folder: name a file in it - ",
-		"export keys":           "name it .jsonl or .csv",
+		"import testdata":       "testdata is a directory: specify a file - ",
+		"export keys":           "use a .jsonl or .csv extension",
 		"quota delete shop/":    "did you mean 'kvctl quota remove'?",
 		"user remove alice":     "did you mean 'kvctl user delete'?",
 		"get a --timeout 300ms --endpoints " + nobody:                "kvctl: cannot reach " + nobody + ": connection refused - ",
-		"bench put --timeout 300ms --endpoints " + nobody:            "kvctl: cannot reach " + nobody + ": connection refused - is kvd running there?",
+		"bench put --timeout 300ms --endpoints " + nobody:            "kvctl: cannot reach " + nobody + ": connection refused - is kvd running?",
 		"zookeeper copy " + nobody + " " + nobody:                    "kvctl: connect to " + nobody + ": zk: could not connect to a server",
-		"get a --timeout 300ms --endpoints " + nobody + "," + nobody: "kvctl: cannot reach any endpoint, such as " + nobody + ": connection refused - ",
+		"get a --timeout 300ms --endpoints " + nobody + "," + nobody: "kvctl: cannot reach any endpoint, including " + nobody + ": connection refused - ",
 	} {
 		if status, _, errs := kvctl(t, strings.Fields(args)...); status == cli.ExitOK || !strings.Contains(errs, want) {
 			t.Errorf("kvctl %s: status %d, %q, want %q", args, status, errs, want)
@@ -54,7 +54,7 @@ func TestNoNodeAnswers(t *testing.T) {
 			began := time.Now()
 			status, _, stderr := kvctl(t, append(strings.Fields(args), "--endpoints", nobody)...)
 			elapsed := time.Since(began)
-			if status != cli.ExitFailed || strings.Count(stderr, "\n") != 1 || !strings.Contains(stderr, " - is kvd running there?") || elapsed > limit {
+			if status != cli.ExitFailed || strings.Count(stderr, "\n") != 1 || !strings.Contains(stderr, " - is kvd running?") || elapsed > limit {
 				t.Errorf("kvctl %s: status %d after %v, %q", args, status, elapsed, stderr)
 			}
 		})
@@ -76,7 +76,7 @@ func TestNotReady(t *testing.T) {
 func TestInterrupted(t *testing.T) {
 	t.Parallel()
 	nobody := loopback.Free(t, 1)[0]
-	const ended = " - the command was stopped before it was done"
+	const ended = " - the command did not complete"
 	for args, want := range map[string]string{
 		"get a":           `get "a": interrupted` + ended,
 		"put a 1":         `put "a": interrupted` + ended,
@@ -84,7 +84,7 @@ func TestInterrupted(t *testing.T) {
 		"lock a":          `acquire lock "a": interrupted` + ended,
 		"status":          "status: interrupted" + ended,
 		"check health":    "health: interrupted" + ended,
-		"queue pop a":     "outcome unknown: interrupted - the write may have been executed: check before you repeat it",
+		"queue pop a":     "outcome unknown: interrupted - the write may have been applied: check before retrying",
 	} {
 		ctx, interrupt := context.WithCancel(t.Context())
 		time.AfterFunc(100*time.Millisecond, interrupt)

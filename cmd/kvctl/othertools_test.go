@@ -36,7 +36,6 @@ func TestDidYouMean(t *testing.T) {
 		"kv get --recurse k":        "kvctl get",
 		"SET k v":                   "kvctl put",
 		"user grant-role alice r":   "kvctl user grant",
-		"auth enable":               "kvctl auth on",
 		"acl token create":          "kvctl token add",
 		"get k --cacert ca.crt":     "--ca",
 		"get k --cert c --key k":    "--tls-dir",
@@ -51,8 +50,6 @@ func TestDidYouMean(t *testing.T) {
 		"downgrade enable 3.5":      "kvctl upgrade status",
 		"node add n4":               "kvd start",
 		"node status":               "kvctl node list",
-		"node decommission n2":      "kvctl node remove",
-		"node recommission n2":      "kvctl node keep",
 		"mget a b":                  "kvctl txn",
 		"catalog services":          "kvctl ls",
 	} {
@@ -70,7 +67,7 @@ func TestDidYouMean(t *testing.T) {
 func TestGroups(t *testing.T) {
 	for group, command := range map[string]string{"backup": "restore", "shard": "add", "node": "drain", "": "put"} {
 		status, stdout, stderr := kvctl(t, strings.Fields(group)...)
-		if status != cli.ExitUsage || stdout != "" || !strings.Contains("\n"+stderr, "\n  "+command+" ") || !strings.Contains(stderr, "name one of these commands") {
+		if status != cli.ExitUsage || stdout != "" || !strings.Contains("\n"+stderr, "\n  "+command+" ") || !strings.Contains(stderr, "a command is required") {
 			t.Errorf("kvctl %s: status %d, stdout %q, stderr %q", group, status, stdout, stderr)
 		}
 	}

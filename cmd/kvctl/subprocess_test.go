@@ -11,16 +11,16 @@ import (
 
 // TestCommandAfterDashes: a command that cannot be executed is an error before kvctl connects to the cluster.
 func TestCommandAfterDashes(t *testing.T) {
-	const goesOn = "--observe cannot print a table" // a mistake that is found later
+	const goesOn = "--observe does not support table output" // a mistake that is found later
 	endpoint := loopback.Free(t, 1)[0]
 	for _, c := range []struct {
 		args   string
 		status int
 		want   string
 	}{
-		{"watch k -- nosuchprogram", cli.ExitFailed, "name an executable"},
-		{"lock k -- nosuchprogram", cli.ExitFailed, "name an executable"},
-		{"queue pop k -- nosuchprogram", cli.ExitFailed, "name an executable"},
+		{"watch k -- nosuchprogram", cli.ExitFailed, "exists and is executable"},
+		{"lock k -- nosuchprogram", cli.ExitFailed, "exists and is executable"},
+		{"queue pop k -- nosuchprogram", cli.ExitFailed, "exists and is executable"},
 		{"elect k -- /bin/sh", cli.ExitUsage, "kvctl lock --name k -- COMMAND"},
 		{"elect k -- nosuchprogram --flag", cli.ExitUsage, "kvctl lock --name k -- COMMAND"},
 		{"elect k v -- sh", cli.ExitUsage, "kvctl lock --name k -- COMMAND"},

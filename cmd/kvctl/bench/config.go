@@ -157,7 +157,7 @@ func (c Config) Validate() error {
 	c = c.withDefaults()
 	between := func(name string, value, low, high int64) error {
 		if value < low || value > high {
-			return fmt.Errorf("%s is %d: must be from %d to %d", name, value, low, high)
+			return fmt.Errorf("invalid %s %d: must be between %d and %d", name, value, low, high)
 		}
 		return nil
 	}
@@ -181,16 +181,16 @@ func (c Config) Validate() error {
 	case c.Total < 0 || c.Duration < 0:
 		return fmt.Errorf("total and duration must not be negative")
 	case c.Rate < 0:
-		return fmt.Errorf("rate is %g: must not be negative", c.Rate)
+		return fmt.Errorf("invalid rate %g: must not be negative", c.Rate)
 	case c.Timeout < 0:
-		return fmt.Errorf("timeout is %s: must be positive", c.Timeout)
+		return fmt.Errorf("invalid timeout %s: must be positive", c.Timeout)
 	}
 	return nil
 }
 
 func oneOf(name, value string, allowed ...string) error {
 	if !slices.Contains(allowed, value) {
-		return fmt.Errorf("%s is %q: must be one of %v", name, value, allowed)
+		return fmt.Errorf("invalid %s %q: must be one of %v", name, value, allowed)
 	}
 	return nil
 }

@@ -137,7 +137,7 @@ func (r Result) String() string {
 	s += fmt.Sprintf("latency     mean %s  p50 %s  p90 %s  p99 %s  p99.9 %s  max %s\n",
 		us(r.Latency.Mean), us(r.Latency.P50), us(r.Latency.P90), us(r.Latency.P99), us(r.Latency.P999), us(r.Latency.Max))
 	if r.Misses > 0 {
-		s += fmt.Sprintf("misses      %d gets met no key\n", r.Misses)
+		s += fmt.Sprintf("misses      %d gets found no key\n", r.Misses)
 	}
 	for _, sample := range r.ErrorSamples {
 		s += fmt.Sprintf("error       %s\n", sample)

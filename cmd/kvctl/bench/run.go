@@ -43,7 +43,7 @@ func Run(ctx context.Context, target Target, cfg Config) (Result, error) {
 	switch cfg.Operation {
 	case Queue:
 		if _, ok := target.(Queuer); !ok {
-			return Result{}, errors.New("bench: the target has no queue")
+			return Result{}, errors.New("bench: the target does not support queues")
 		}
 	case Lock, LockHandOver, KeepAlive:
 		var err error
@@ -263,7 +263,7 @@ func (w *worker) txnKeys(number int64) ([]string, error) {
 			return keys, nil
 		}
 	}
-	return nil, fmt.Errorf("no %d keys on %d shards were drawn: use more keys, or fewer shards", w.cfg.TxnKeys, w.cfg.TxnShards)
+	return nil, fmt.Errorf("cannot pick %d keys spanning %d shards: use more keys or fewer shards", w.cfg.TxnKeys, w.cfg.TxnShards)
 }
 
 // context returns one with a deadline at least Timeout from now.

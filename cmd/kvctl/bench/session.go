@@ -40,7 +40,7 @@ type sessions struct {
 func openSessions(ctx context.Context, target Target, clients int) (s *sessions, err error) {
 	opener, ok := target.(SessionOpener)
 	if !ok {
-		return nil, errors.New("the target has no sessions")
+		return nil, errors.New("the target does not support sessions")
 	}
 	s = &sessions{all: make([]Session, clients)}
 	errs := make([]error, clients)

@@ -42,7 +42,8 @@ func TestEnableRights(t *testing.T) {
 	wantEqual(t, "user", created["user"], "root")
 	root := anonymous.withToken(jsonString(t, created["token"]))
 	out := root.runOK(t, "whoami")
-	if !strings.HasPrefix(out, "root by token "+jsonString(t, created["token"])[4:14]+", at n") || !strings.Contains(out, "roles: admin\nmay: admin\n") {
+	if !strings.HasPrefix(out, "root via token "+jsonString(t, created["token"])[4:14]+", connected to n") ||
+		!strings.Contains(out, "roles: admin\npermissions: admin\n") {
 		t.Errorf("whoami prints %q", out)
 	}
 	root.runOK(t, "role", "grant", "shop", "read,write", "shop/", "lock", "shop/")
@@ -76,7 +77,7 @@ func TestEnableRights(t *testing.T) {
 	cart.run(t, "get", "stock/7").wantDenied(t, `"stock/7"`)
 	cart.run(t, "user", "list").wantDenied(t, "admin")
 	anonymous.run(t, "get", "shop/1").wantDenied(t, "requires authentication")
-	pod.run(t, "get", "pod/1").wantDenied(t, "the file "+tokenFile, "KVCTL_TOKEN_FILE")
+	pod.run(t, "get", "pod/1").wantDenied(t, "token file "+tokenFile, "KVCTL_TOKEN_FILE")
 	if err := os.WriteFile(tokenFile, []byte(jsonString(t, created["token"])), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -88,7 +89,7 @@ func TestEnableRights(t *testing.T) {
 	// Disabling a user takes effect at once, even for running watches.
 	watch := cart.start(t, "watch", "--prefix", "shop/", "--initial")
 	watch.readLine(t)
-	if out := root.runOK(t, "user", "disable", "cart"); !strings.Contains(out, "in effect on n1, n2 and n3") {
+	if out := root.runOK(t, "user", "disable", "cart"); !strings.Contains(out, "applied on n1, n2 and n3") {
 		t.Errorf("disable prints %q", out)
 	}
 	cart.run(t, "get", "shop/1").wantDenied(t, "disabled")

@@ -325,7 +325,7 @@ func testNoQuorum(t *testing.T, c *cluster.Cluster) {
 		t.Errorf("status does not show two nodes as unreachable:\n%s", out)
 	}
 	wantEqual(t, "stale value", k.runOK(t, "get", "k", "--stale"), "v")
-	patient.awaitEnd(t).wantStatus(t, statusFailed, "nodes answer, but", "majority")
+	patient.awaitEnd(t).wantStatus(t, statusFailed, "the cluster is reachable, but", "quorum")
 	c.Kill(0)
-	k.run(t, "put", "k", "w", "--timeout", "5s").wantStatus(t, statusFailed, "is kvd running there")
+	k.run(t, "put", "k", "w", "--timeout", "5s").wantStatus(t, statusFailed, "is kvd running")
 }

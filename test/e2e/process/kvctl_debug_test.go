@@ -34,7 +34,7 @@ func TestDebugZip(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "report.zip")
 	out := wantFields(t, k.runJSON(t, "debug", "zip", name), "file:string", "bytes:number", "silent_nodes:list")
 	wantEqual(t, "silent nodes", out["silent_nodes"], "["+c.Node(2).Name+"]")
-	k.run(t, "debug", "zip", name).wantStatus(t, statusUsage, "exists: name another")
+	k.run(t, "debug", "zip", name).wantStatus(t, statusUsage, "exists: choose another")
 	data, err := os.ReadFile(name)
 	if err != nil {
 		t.Fatal(err)

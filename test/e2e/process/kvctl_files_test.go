@@ -58,5 +58,5 @@ func TestImportFromConsul(t *testing.T) {
 	if got := runImport("--into", "{consul/dc1}k", "--create-only"); !strings.Contains(got.stdout, "kept 2 existing keys") {
 		t.Errorf("with --create-only: %+v", got)
 	}
-	runImport().wantStatus(t, statusOK, "flags of Consul's keys were dropped")
+	runImport().wantStatus(t, statusOK, "Consul key flags were dropped")
 }

@@ -120,16 +120,16 @@ func TestMirror(t *testing.T) {
 	if _, err := m.appClients["west"].Put(t.Context(), "shop/x", nil); !errors.Is(err, client.ErrDenied) {
 		t.Errorf("the following cluster accepts writes: %v", err)
 	}
-	if out := m.runOK(t, "--context", "west", "mirror", "status"); !strings.Contains(out, "east  follows  yes") {
+	if out := m.runOK(t, "--context", "west", "mirror", "status"); !strings.Contains(out, "east    following  yes") {
 		t.Errorf("status prints %s", out)
 	}
 
 	waitForWrites := m.startWrites(t, "east", nil)
 	time.Sleep(500 * time.Millisecond)
 	m.runOK(t, "context", "add", "night", "--endpoints", strings.Join(m.clusters["west"].Endpoints(), ","), "--token-file", filepath.Join(m.dir, "west"))
-	wantEqual(t, "promote", m.runOK(t, "--context", "night", "mirror", "promote"), "night accepts writes; no change is missing\n")
+	wantEqual(t, "promote", m.runOK(t, "--context", "night", "mirror", "promote"), "night now accepts writes; no data was lost\n")
 	// East monitors the mirror by the name that the service has for it.
-	m.run(t, "--context", "east", "mirror", "forget", "west").wantStatus(t, statusNotFound, "these are monitored: none")
+	m.run(t, "--context", "east", "mirror", "forget", "west").wantStatus(t, statusNotFound, "currently monitored: none")
 	acknowledged, copied := waitForWrites(), m.shopKeys(t, "west")
 	for key := range acknowledged {
 		if !copied[key] {
@@ -154,7 +154,7 @@ func TestMirror(t *testing.T) {
 	close(stop)
 	acknowledged = waitForWrites()
 	m.clusters["west"].Kill(0)
-	m.run(t, "--context", "east", "mirror", "promote", "--timeout", "1s").wantStatus(t, statusFailed, "if it is lost, add --source-lost")
+	m.run(t, "--context", "east", "mirror", "promote", "--timeout", "1s").wantStatus(t, statusFailed, "is permanently lost, pass --source-lost")
 	lost := m.runJSON(t, "--context", "east", "mirror", "promote", "--source-lost")
 	upTo, err := time.Parse("2006-01-02T15:04:05.000Z", jsonString(t, lost["up_to"]))
 	if err != nil {

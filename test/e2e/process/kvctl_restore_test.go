@@ -65,7 +65,7 @@ func TestRestoreBeforeGap(t *testing.T) {
 		t.Fatal(err)
 	}
 	restored := newKvctl(t, cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1}).Endpoints()...)
-	restored.run(t, "backup", "restore", dir).wantStatus(t, statusOK, "cannot be restored")
+	restored.run(t, "backup", "restore", dir).wantStatus(t, statusOK, "cannot restore past")
 }
 
 // TestRestoreFromOlderBackup: the newest backup is damaged. The previous one, together with the changes since, still has

@@ -197,7 +197,8 @@ func (a kvctlResult) wantStatus(t testing.TB, status int, texts ...string) {
 		return
 	}
 	lines := slices.DeleteFunc(strings.Split(strings.TrimSuffix(a.stderr, "\n"), "\n"), func(line string) bool {
-		return status == statusUsage && strings.HasPrefix(line, "  ") // a command group lists its commands
+		// A command group lists its commands.
+		return status == statusUsage && (strings.HasPrefix(line, "  ") || strings.HasSuffix(line, "Commands:") || line == "")
 	})
 	last := lines[len(lines)-1]
 	if slices.Contains(a.args, "json") {

@@ -226,8 +226,8 @@ func TestUpgradeFinish(t *testing.T) {
 		}
 	}
 	k.run(t, "node", "drain", "n2", "--wait").wantStatus(t, statusConditionFailed, "kvctl upgrade finish")
-	if out := k.runOK(t, "upgrade", "status"); !strings.Contains(out, "no way back") {
-		t.Errorf("upgrade status does not warn that there is no way back:\n%s", out)
+	if out := k.runOK(t, "upgrade", "status"); !strings.Contains(out, "downgrading is no longer possible") {
+		t.Errorf("upgrade status does not warn that downgrading is no longer possible:\n%s", out)
 	}
 	k.runOK(t, "upgrade", "finish")
 	for deadline := time.Now().Add(startTimeout); fmt.Sprint(k.runJSON(t, "upgrade", "status")["level"]) != newest; time.Sleep(20 * time.Millisecond) {

@@ -37,7 +37,7 @@ func TestRecover(t *testing.T) {
 
 	file := filepath.Join(t.TempDir(), "plan.json")
 	out := k.runOK(t, "recover", "--plan", file)
-	for _, want := range []string{"meta", "n2 n3", "never start them again", "--apply " + file} {
+	for _, want := range []string{"meta", "n2 n3", "never restart them", "--apply " + file} {
 		if !strings.Contains(out, want) {
 			t.Errorf("the plan does not contain %q:\n%s", want, out)
 		}
@@ -50,7 +50,7 @@ func TestRecover(t *testing.T) {
 		"torn_transactions:list", "generation:number", "revision:number", "epoch:number")
 	wantEqual(t, "nodes given up", len(jsonList(t, plan["lost_nodes"])), 2)
 	wantEqual(t, "shards that have lost their majority", len(jsonList(t, plan["shards"])), len(jsonList(t, k.runJSON(t, "recover")["shards"])))
-	k.run(t, "recover", "--plan", file).wantStatus(t, statusUsage, "name another FILE")
+	k.run(t, "recover", "--plan", file).wantStatus(t, statusUsage, "choose another file name")
 
 	k.runOK(t, "recover", "--apply", file)
 	k.runOK(t, "recover", "--apply", file) // it can be repeated

@@ -89,14 +89,26 @@ func testTerminal(t *testing.T, k *kvctl) {
 	if err := errors.Join(os.WriteFile(file, []byte("kvd_x"), 0o600), os.Chmod(file, 0o644)); err != nil {
 		t.Fatal(err)
 	}
-	if got := k.runOnTerminal(t, "get", "tty/k", "--token-file", file); !strings.Contains(got, `a\u202e.token:`) {
+	if got := k.runOnTerminal(t, "get", "tty/k", "--token-file", file); !strings.Contains(got, `a\u202e.token is readable`) {
 		t.Errorf("a warning on a terminal shows %q, want U+202E escaped", got)
 	}
+	testColor(t, k)
 	testInterruptCommand(t, k)
 	testLoseLock(t, k)
 	shown := k.runOnTerminal(t, "bench", "put", "--duration", "2s", "--clients", "2")
 	if !strings.Contains(shown, "ops/s") || !strings.Contains(shown, "[###") {
 		t.Errorf("bench on a terminal shows no progress bar: %q", shown)
+	}
+}
+
+// testColor: states are colored on a terminal, unless NO_COLOR is set.
+func testColor(t *testing.T, k *kvctl) {
+	for noColor, want := range map[string]string{"": "  \x1b[32mready\x1b[0m\r\n", "1": "  ready\r\n"} {
+		withEnv := *k
+		withEnv.env = append([]string{"TERM=xterm", "NO_COLOR=" + noColor}, k.env...)
+		if got := withEnv.runOnTerminal(t, "status"); !strings.Contains(got, want) {
+			t.Errorf("status with NO_COLOR=%s: got %q, want it to contain %q", noColor, got, want)
+		}
 	}
 }
 

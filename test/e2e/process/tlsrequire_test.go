@@ -63,7 +63,7 @@ func TestClientsWithoutTLS(t *testing.T) {
 	}
 	resp.Body.Close()
 	wantEqual(t, "status of a scrape", resp.StatusCode, http.StatusOK)
-	k.run(t, "tls", "require").wantStatus(t, statusConditionFailed, "etcd client", "Prometheus/3.1", "because a node was restarted")
+	k.run(t, "tls", "require").wantStatus(t, statusConditionFailed, "etcd client", "Prometheus/3.1", "a node restarted, so")
 
 	probe := etcdapi.Dial(t, c.Node(0).ClientAddr, grpc.WithUserAgent("kube-probe/1.34"))
 	if _, err := grpc_health_v1.NewHealthClient(probe).Check(t.Context(), new(grpc_health_v1.HealthCheckRequest)); err != nil {

@@ -60,15 +60,15 @@ func newBackup(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "backup",
 		Short: "Back up and restore the cluster",
-		Long: "backup stores all keys of the cluster, as of one instant, in a directory or in a bucket of an S3-compatible object store. The\n" +
-			"files are compressed JSON lines, which zstdcat and jq can read, too. Leases, locks and keys attached to leases are not\n" +
+		Long: "Back up a consistent snapshot of the cluster to a directory or an S3-compatible bucket, and restore from it. Backup\n" +
+			"files are compressed JSON Lines, so you can inspect them with zstdcat and jq. Leases, locks and leased keys are not\n" +
 			"restored.\n\n" +
-			"For s3://BUCKET/PREFIX, the credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, from ~/.aws/credentials, or\n" +
-			"from the role of the machine. AWS_ENDPOINT_URL names a store other than AWS, AWS_REGION its region, and AWS_CA_BUNDLE the\n" +
-			"file with its CA.",
+			"For s3://BUCKET/PREFIX, credentials are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, ~/.aws/credentials,\n" +
+			"or the instance role. To use a provider other than AWS, set AWS_ENDPOINT_URL. AWS_REGION sets the region, and\n" +
+			"AWS_CA_BUNDLE the CA bundle.",
 	}
 	cmd.PersistentFlags().StringVar(&f.keyFile, "key-file", "",
-		"`file` with the secret that encrypts the archive: create one with 'openssl rand -hex 32' (env "+keyFileEnv+")")
+		"`file` containing the backup encryption key; generate one with 'openssl rand -hex 32' (env "+keyFileEnv+")")
 	cli.AddCommands(cmd, newBackupCreate(a, f), newBackupList(a, f), newBackupVerify(a, f),
 		newBackupRestore(a, f), newBackupFollow(a, f), newBackupPrune(a, f), newBackupDrill(a, f),
 		newBackupForget(a), newDrillFolder(a))
@@ -80,7 +80,7 @@ func (f *backupFlags) openArchive(place string) (*archive.Archive, error) {
 	// Metrics and alerts name a directory HOST:/DIR, which users may copy from there.
 	host, folder, named := strings.Cut(place, ":/")
 	if named && !strings.HasPrefix(folder, "/") && !strings.ContainsAny(host, `/\`) && filepath.VolumeName(place) == "" {
-		return nil, cli.Usagef("%s is a directory on the machine %s: run this command there, with /%s", place, host, folder)
+		return nil, cli.Usagef("%s is a directory on host %s: run this command on that host with /%s", place, host, folder)
 	}
 	var store archive.Store = archive.FolderStore(place)
 	if strings.Contains(place, "://") {
@@ -93,7 +93,7 @@ func (f *backupFlags) openArchive(place string) (*archive.Archive, error) {
 	keyFile := f.keyFile
 	if file, set := f.env[keyFileEnv]; set && keyFile == "" {
 		if file == "" { // an empty --key-file is an error, too: see refuseEmpty
-			return nil, cli.Usagef("%s is empty: give it a value, or unset it", keyFileEnv)
+			return nil, cli.Usagef("%s is empty: set a value or unset it", keyFileEnv)
 		}
 		keyFile = file
 	}
@@ -154,10 +154,10 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 	var noCheck bool
 	cmd := &cobra.Command{
 		Use:   "create DIR",
-		Short: "Write all keys, as of one instant, to a directory or bucket",
-		Long: "create reads all keys as of one instant while the cluster keeps serving, and finally compares the backup with the replicas.\n" +
-			"If it was interrupted, run the same command again: it continues the backup, and adds what has changed since. The user needs\n" +
-			"the right 'backup'.",
+		Short: "Back up a consistent snapshot to a directory or bucket",
+		Long: "Take a consistent snapshot of all keys while the cluster stays online, then verify it against the replicas. To\n" +
+			"resume an interrupted backup, rerun the command; it also picks up any changes made in the meantime. Requires the\n" +
+			"backup permission.",
 		Example: "  kvctl backup create /backups/kvd\n  kvctl backup create s3://backups/kvd --key-file /etc/kvd/backup.key",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -192,16 +192,16 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 				reportArchive(ctx, a, c, client.ArchiveNote{Archive: archive.GlobalName(args[0]), Revision: until})
 				row := newBackupJSON(m)
 				row.RestorableTo = client.TimeOf(until).UTC().Format(cli.TimeFormat)
-				compared := "; identical to the cluster"
+				compared := "; verified against the cluster"
 				if noCheck {
-					compared = "; not compared with the cluster"
+					compared = "; verification skipped"
 				}
-				return a.PrintRow(row, backupHeaders, row.cells(), fmt.Sprintf("all keys as of %s: %d keys, %s, %s stored, in %s%s",
+				return a.PrintRow(row, backupHeaders, row.cells(), fmt.Sprintf("created backup as of %s: %d keys, %s, %s stored, in %s%s",
 					row.RestorableTo, m.KeyCount, cli.BytesText(m.Bytes), cli.BytesText(uint64(m.StoredBytes)), time.Since(began).Round(100*time.Millisecond), compared))
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&noCheck, "no-check", false, "do not compare the backup with the replicas")
+	cmd.Flags().BoolVar(&noCheck, "no-check", false, "skip verifying the backup against the replicas")
 	return cmd
 }
 
@@ -215,6 +215,6 @@ func backupProgressText(keys uint64, stored int64) string {
 }
 
 func (f *backupFlags) addClusterFlag(cmd *cobra.Command) *cobra.Command {
-	cmd.Flags().StringVar(&f.cluster, "cluster", "", "only backups of the cluster with this `id`")
+	cmd.Flags().StringVar(&f.cluster, "cluster", "", "only consider backups of the cluster with this `id`")
 	return cmd
 }

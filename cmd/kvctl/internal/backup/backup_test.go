@@ -52,7 +52,7 @@ func TestRestoreIntoPrefix(t *testing.T) {
 func TestFolderOfOtherMachine(t *testing.T) {
 	for place, other := range map[string]bool{"web1:/backups/kvd": true, "/backups": false, "./web1:/backups": false, "backups": false} {
 		_, err := new(backupFlags).openArchive(place)
-		if (err != nil) != other || (other && !strings.Contains(err.Error(), "run this command there, with /backups/kvd")) {
+		if (err != nil) != other || (other && !strings.Contains(err.Error(), "run this command on that host with /backups/kvd")) {
 			t.Errorf("%s: %v", place, err)
 		}
 	}

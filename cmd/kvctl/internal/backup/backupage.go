@@ -24,7 +24,7 @@ func reportArchive(ctx context.Context, a *cli.App, c *client.Client, n client.A
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
 	if err := c.NoteArchive(ctx, n); err != nil {
-		a.PrintNotice("the backup is done, but its age could not be reported to the cluster: " + err.Error())
+		a.PrintNotice("backup completed, but reporting its age to the cluster failed: " + err.Error())
 	}
 }
 
@@ -46,8 +46,8 @@ func newBackupForget(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "forget DIR",
 		Short: "Stop monitoring the age of a backup",
-		Long: "forget is for backups that are no longer updated. The nodes stop exporting the age of the backup, so that no alert fires for\n" +
-			"it. The files of the backup are not changed. To name a directory of another machine, use HOST:/DIR as in the metric.",
+		Long: "Stop monitoring a backup that is no longer updated. Nodes stop exporting its age, so it no longer triggers alerts.\n" +
+			"The backup files are left untouched. For a directory on another host, use HOST:/DIR as shown in the metric.",
 		Example: "  kvctl backup forget /backups/old\n  kvctl backup forget web1:/backups/kvd",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -68,7 +68,7 @@ func newBackupForget(a *cli.App) *cobra.Command {
 func printForgotten(a *cli.App, name string) error {
 	return a.PrintRow(struct {
 		Forgotten string `json:"forgotten"`
-	}{name}, []string{"FORGOTTEN"}, []any{cli.FormatCell(name)}, "forgot "+cli.FormatCell(name))
+	}{name}, []string{"UNMONITORED"}, []any{cli.FormatCell(name)}, "stopped monitoring "+cli.FormatCell(name))
 }
 
 // backupName returns the name of a monitored backup. It returns false for notes that stand for something else.
@@ -104,7 +104,7 @@ type notMonitoredError struct {
 	monitored []string // the names of all others
 }
 
-func (e *notMonitoredError) Error() string { return "the cluster does not monitor " + e.name }
+func (e *notMonitoredError) Error() string { return "the cluster is not monitoring " + e.name }
 
 func monitoredNames(err error) any {
 	e, _ := errors.AsType[*notMonitoredError](err)

@@ -33,15 +33,16 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 	f := &restoreFlags{backupFlags: b}
 	var in string
 	cmd := b.addClusterFlag(&cobra.Command{
-		Use:   "drill DIR",
-		Short: "Test a backup by restoring it into a temporary cluster",
-		Long: "drill checks that a backup can be restored. It compares the backup with the hashes that the old cluster had, restores it into\n" +
-			"a temporary node on this machine, compares the keys in the node with the backup, and deletes the node. Then it prints how\n" +
-			"long the restore took. This needs the program kvd, in the directory of kvctl or in PATH, and disk space for the data.\n" +
-			"With --in, drill uses an empty cluster that nobody else uses instead of a temporary node, and deletes the keys there\n" +
-			"afterwards. Later revisions in that cluster will be above those of the backup.\n" +
-			"If the old cluster answers at --endpoints, its nodes export the time since the last drill as a metric.\n" +
-			"Run a drill once a week: only a backup that has been restored is known to work.",
+		Use:     "drill DIR",
+		Aliases: []string{"test"},
+		Short:   "Test a backup by restoring it into a temporary cluster",
+		Long: "Test that a backup can be restored. The drill verifies the backup against the hashes recorded by the source cluster,\n" +
+			"restores it into a temporary local node, compares the restored keys with the backup, removes the node, and reports\n" +
+			"the restore time. It requires enough disk space for the data, and the kvd binary next to kvctl or in PATH.\n\n" +
+			"With --in, the drill uses a dedicated empty cluster instead of a temporary node, and deletes the restored keys\n" +
+			"afterward. Subsequent revisions in that cluster will be higher than any in the backup.\n\n" +
+			"If the source cluster is reachable at --endpoints, its nodes export the time since the last drill as a metric. Run a\n" +
+			"drill weekly to confirm that your backups are usable.",
 		Example: "  kvctl backup drill /backups/kvd\n  kvctl backup drill s3://backups/kvd --in spare",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -87,10 +88,10 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 			return nil
 		},
 	})
-	cmd.Flags().Uint64Var(&f.revision, "revision", 0, "restore the backup with revision `R` (see 'kvctl backup list')")
+	cmd.Flags().Uint64Var(&f.revision, "revision", 0, "restore the backup at revision `R` (see 'kvctl backup list')")
 	cmd.Flags().StringVar(&f.asOf, "as-of", "",
-		"restore the keys as of a `time`, in the formats of 'kvctl backup restore'; with --revision, start from that backup")
-	cmd.Flags().StringVar(&in, "in", "", "use the empty cluster of this `context` (see 'kvctl context') instead of a temporary node")
+		"restore to this point in `time` (see 'kvctl backup restore' for formats); with --revision, start from that backup")
+	cmd.Flags().StringVar(&in, "in", "", "restore into the empty cluster at this `context` instead of a temporary node (see 'kvctl context')")
 	return cmd
 }
 
@@ -107,7 +108,7 @@ func findKvd() (string, error) {
 	}
 	path, err := exec.LookPath(name)
 	if err != nil {
-		return "", errors.New("kvd is neither in the directory of kvctl nor in PATH: install it on this machine")
+		return "", errors.New("kvd not found next to kvctl or in PATH: install it on this host")
 	}
 	return path, nil
 }
@@ -153,7 +154,7 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Conte
 	c, err := connectExclusively(ctx, socket, ports[0], caFile)
 	if err != nil {
 		said, _ := os.ReadFile(log.Name())
-		return fmt.Errorf("the temporary node does not serve: %w; last line of its log: %s", err, lastLine(said))
+		return fmt.Errorf("the temporary node did not become ready: %w; last log line: %s", err, lastLine(said))
 	}
 	defer func() { _ = c.Close() }()
 	return do(ctx, c)

@@ -31,14 +31,14 @@ func withEmptyCluster(ctx context.Context, a *cli.App, name, backedUp string, do
 		return err
 	}
 	if strings.HasPrefix(backedUp, is.ClusterID) {
-		return fmt.Errorf("%w: the backup was taken from %s: name another cluster", client.ErrRefused, name)
+		return fmt.Errorf("%w: the backup was taken from %s: specify a different cluster", client.ErrRefused, name)
 	}
 	there, err := c.Count(ctx)
 	if err != nil {
 		return fmt.Errorf("%w; if a restore or a drill in %s was interrupted, finish it with 'kvctl --context %s backup restore DIR --with-leased'", err, name, name)
 	}
 	if there.Count > 0 {
-		return fmt.Errorf("%w: %s has %d keys, but a drill needs an empty cluster", client.ErrRefused, name, there.Count)
+		return fmt.Errorf("%w: %s has %d keys, but a drill requires an empty cluster", client.ErrRefused, name, there.Count)
 	}
 	err = do(ctx, c)
 	if errors.Is(err, client.ErrRefused) {
@@ -51,8 +51,8 @@ func withEmptyCluster(ctx context.Context, a *cli.App, name, backedUp string, do
 		_, left = c.DeleteAll(ctx)
 	}
 	if left != nil {
-		return errors.Join(err, fmt.Errorf("%s still has keys from the backup: %w", name, left))
+		return errors.Join(err, fmt.Errorf("failed to delete the restored keys from %s: %w", name, left))
 	}
-	a.PrintNotice(name + " is empty again")
+	a.PrintNotice(name + " has been cleaned up")
 	return err
 }

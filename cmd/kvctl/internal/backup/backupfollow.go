@@ -19,17 +19,18 @@ const maxHistoryHold = 24 * time.Hour
 func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
 	var o archive.FollowOptions
 	cmd := &cobra.Command{
-		Use:   "follow DIR",
-		Short: "Back up continuously, for restores as of any time",
-		Long: "follow stores changes within about 15 seconds, so that the keys can be restored as of any time. Once a day, it writes a new\n" +
-			"full backup, called a base. It runs until it is stopped: run it as a service.\n" +
-			"The cluster keeps the history that follow needs, so follow can be down for as long as --hold allows. After a longer break, it\n" +
-			"reports which period cannot be restored, and continues with a new base.",
+		Use:     "follow DIR",
+		Aliases: []string{"continuous"},
+		Short:   "Back up continuously for point-in-time recovery",
+		Long: "Back up continuously for point-in-time recovery. Changes are saved within about 15 seconds, and a new base (full)\n" +
+			"backup is taken once a day. The command runs until stopped and is meant to be run as a service.\n\n" +
+			"If the command goes down, the cluster retains the history it needs for up to --hold. After a longer outage, it\n" +
+			"reports the period that cannot be restored and starts over from a new base backup.",
 		Example: "  kvctl backup follow /backups/kvd --keep 7d",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.HistoryHold > maxHistoryHold {
-				return cli.Usagef("--hold: the cluster keeps its history for %v at most", maxHistoryHold)
+				return cli.Usagef("--hold must not exceed %v", maxHistoryHold)
 			}
 			to, err := f.openArchive(args[0])
 			if err != nil {
@@ -49,24 +50,27 @@ func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
 			})
 		},
 	}
-	cli.DurationVar(cmd.Flags(), &o.StoreEvery, "every", archive.DefaultStoreEvery, "store changes at least this `often`")
-	cli.DurationVar(cmd.Flags(), &o.BaseEvery, "base", archive.DefaultBaseEvery, "`time` between two bases: a restore reads a base and the changes after it")
-	cli.DurationVar(cmd.Flags(), &o.HistoryHold, "hold", archive.DefaultHistoryHold, "how `long` the cluster keeps history while this command is down")
-	cli.DurationVar(cmd.Flags(), &o.Retention, "keep", 0, "delete backups and changes that are not needed to restore the last `DURATION` (0: keep all)")
+	cli.DurationVar(cmd.Flags(), &o.StoreEvery, "every", archive.DefaultStoreEvery, "maximum `interval` between saves of incremental changes")
+	cli.DurationVar(cmd.Flags(), &o.BaseEvery, "base", archive.DefaultBaseEvery,
+		"`interval` between base backups; a restore reads one base backup plus subsequent changes")
+	cli.DurationVar(cmd.Flags(), &o.HistoryHold, "hold", archive.DefaultHistoryHold,
+		"maximum `duration` for which the cluster retains history while this command is down")
+	cli.DurationVar(cmd.Flags(), &o.Retention, "keep", 0, "prune backups and changes outside a recovery window of this `duration` (0 keeps everything)")
 	return cmd
 }
 
 func newBackupPrune(a *cli.App, f *backupFlags) *cobra.Command {
 	var keep time.Duration
 	cmd := f.addClusterFlag(&cobra.Command{
-		Use:     "prune DIR",
-		Short:   "Delete old backups",
-		Long:    "prune deletes backups and changes that are not needed to restore the last --keep. It never deletes the newest backup.",
+		Use:   "prune DIR",
+		Short: "Delete old backups",
+		Long: "Delete backups and incremental changes that are not needed for the recovery window set by --keep. The latest backup\n" +
+			"is never deleted.",
 		Example: "  kvctl backup prune /backups/kvd --keep 7d",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if keep == 0 {
-				return cli.Usagef("--keep is missing: say how much must stay restorable, such as --keep 7d")
+				return cli.Usagef("--keep is required: specify the recovery window, such as --keep 7d")
 			}
 			from, all, damaged := f.listBackups(cmd.Context(), args[0])
 			if len(all) == 0 {
@@ -84,10 +88,10 @@ func newBackupPrune(a *cli.App, f *backupFlags) *cobra.Command {
 			}
 			_, left, damaged := f.listBackups(cmd.Context(), args[0])
 			n := len(all) - len(left)
-			return errors.Join(a.PrintRow(map[string]int{"deleted": n, "left": len(left)}, []string{"DELETED", "LEFT"}, []any{n, len(left)},
-				fmt.Sprintf("deleted %d backups, %d are left", n, len(left))), damaged)
+			return errors.Join(a.PrintRow(map[string]int{"deleted": n, "left": len(left)}, []string{"DELETED", "REMAINING"}, []any{n, len(left)},
+				fmt.Sprintf("deleted %d backups, %d remaining", n, len(left))), damaged)
 		},
 	})
-	cli.DurationVar(cmd.Flags(), &keep, "keep", 0, "keep everything that is needed to restore the last `DURATION`")
+	cli.DurationVar(cmd.Flags(), &keep, "keep", 0, "`duration` of the recovery window to preserve")
 	return cmd
 }

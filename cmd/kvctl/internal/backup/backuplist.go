@@ -42,8 +42,8 @@ func newBackupList(a *cli.App, f *backupFlags) *cobra.Command {
 	return f.addClusterFlag(&cobra.Command{
 		Use:   "list DIR",
 		Short: "List the backups in a directory or bucket, oldest first",
-		Long: "list shows each backup, and the latest time to which it can be restored with the changes that 'kvctl backup follow' has\n" +
-			"stored. GAP shows how long the period after that is for which nothing can be restored, until the next backup, and its cause.",
+		Long: "List each backup and the latest time it can be restored to, using the changes saved by 'kvctl backup follow'. If\n" +
+			"there is an unrecoverable period before the next backup, the GAP column shows its length and cause.",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			from, all, damaged := f.listBackups(cmd.Context(), args[0])

@@ -91,7 +91,7 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 		}
 		if !f.dryRun && done.Added+done.Changed+done.Deleted == 1 {
 			// Print this before the first write: a relative time means another moment when the command is run again.
-			a.PrintNotice("after an interruption, continue with " + again)
+			a.PrintNotice("if interrupted, resume with " + again)
 		}
 		if !f.dryRun || !a.Terminal { // with --dry-run on a terminal, the list of keys shows the progress
 			bar.Show(-1, fmt.Sprintf("%d keys", done.Same+done.Changed+done.Added))
@@ -136,23 +136,23 @@ func printPrefix(a *cli.App, done *prefixResult, f *prefixFlags, again string, p
 	if f.dryRun {
 		would = "would have "
 	}
-	text := fmt.Sprintf("%sadded %d keys, changed %d and deleted %d; %d are the same", would, done.Added, done.Changed, done.Deleted, done.Same)
+	text := fmt.Sprintf("%sadded %d keys, changed %d and deleted %d; %d unchanged", would, done.Added, done.Changed, done.Deleted, done.Same)
 	if done.Newer > 0 {
-		text += fmt.Sprintf("; kept %d that were created since (--delete deletes them)", done.Newer)
+		text += fmt.Sprintf("; kept %d newer keys (use --delete to remove them)", done.Newer)
 	}
 	if done.Kept > 0 {
-		text += fmt.Sprintf("; kept %d that were changed since", done.Kept)
+		text += fmt.Sprintf("; kept %d modified keys", done.Kept)
 	}
 	if done.SkippedLeased > 0 {
-		text += fmt.Sprintf("; skipped %d that were attached to leases (--with-leased restores them)", done.SkippedLeased)
+		text += fmt.Sprintf("; skipped %d leased keys (use --with-leased to restore them)", done.SkippedLeased)
 	}
-	text += fmt.Sprintf("; as of %s (to select this time again: %s)", done.Time, again)
+	text += fmt.Sprintf("; as of %s (to reuse this restore point, pass %s)", done.Time, again)
 	if f.dryRun {
 		if err := plan.printSummary(done); err != nil || a.Output == cli.OutputJSON {
 			return err
 		}
 	}
-	return a.PrintRow(done, []string{"ADDED", "CHANGED", "SAME", "DELETED", "NEWER", "LEFT OUT", "TIME", "KEPT"},
+	return a.PrintRow(done, []string{"ADDED", "CHANGED", "UNCHANGED", "DELETED", "NEWER", "SKIPPED", "TIME", "KEPT"},
 		[]any{done.Added, done.Changed, done.Same, done.Deleted, done.Newer, done.SkippedLeased, done.Time, done.Kept}, text)
 }
 

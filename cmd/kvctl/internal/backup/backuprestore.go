@@ -28,17 +28,19 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	f := &restoreFlags{backupFlags: b}
 	cmd := b.addClusterFlag(&cobra.Command{
 		Use:   "restore [DIR]",
-		Short: "Restore a backup into an empty cluster, or old versions of keys in a running one",
-		Long: "restore writes all keys of the newest backup in DIR, or of the one with --revision, into an empty cluster of any size. Until\n" +
-			"it is finished, other clients can neither read nor write there. If it was interrupted, run the same command again to\n" +
-			"continue. If you gave a relative --as-of such as 5m, the cluster refuses the new time, and the error names the one to use.\n" +
-			"Keys keep their revisions. New revisions and lock tokens are higher than all those of the old cluster.\n" +
-			"Leases, locks and keys attached to leases are not restored: their owners have to create them again.\n" +
-			"Everybody has access to a new cluster. To prevent that, restore users and roles first, with --access.\n\n" +
-			"With --prefix, restore resets keys of a running cluster to their old values, by ordinary writes. This includes keys that were\n" +
-			"changed since the backup, unless you add --missing, which only restores deleted keys. Use --dry-run first to see what would\n" +
-			"happen to each key.\n" +
-			"With --from-history, no backup is needed: the cluster keeps old versions of keys for some minutes ('kvd start --history').",
+		Short: "Restore a backup into an empty cluster, or roll back a prefix",
+		Long: "Restore the latest backup in DIR, or the one selected by --revision, into an empty cluster of any size. Other\n" +
+			"clients cannot read or write until the restore completes. To resume an interrupted restore, rerun the command. A\n" +
+			"relative --as-of such as 5m resolves to a different time on the rerun and is rejected; the error shows the time to\n" +
+			"use.\n\n" +
+			"Keys keep their revisions. New revisions and fencing tokens are higher than any issued by the source cluster.\n" +
+			"Leases, locks and leased keys are not restored, so their owners must recreate them. A new cluster allows\n" +
+			"unauthenticated access; to protect the data, restore users and roles first with --access.\n\n" +
+			"With --prefix, keys in a live cluster are rolled back using regular writes. Keys modified since the backup are\n" +
+			"overwritten unless you pass --missing, which restores only deleted keys. Use --dry-run to preview the effect on each\n" +
+			"key.\n\n" +
+			"With --from-history, no backup is needed: keys are restored from the cluster's MVCC history, which covers the last\n" +
+			"few minutes (see 'kvd start --history').",
 		Example: "  kvctl --endpoints unix:/var/lib/kvd/admin.sock backup restore /backups/kvd --access\n" +
 			"  kvctl backup restore /backups/kvd\n  kvctl backup restore /backups/kvd --as-of \"2026-12-20 14:03\"\n" +
 			"  kvctl backup restore --from-history 5m --prefix users/ --missing --dry-run",
@@ -63,34 +65,33 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	})
 	flags := cmd.Flags()
 	flags.Uint64Var(&f.revision, "revision", 0,
-		"restore the backup with revision `R` (see 'kvctl backup list'). With --as-of, also apply the changes from there to that time,\n"+
-			"which works even if later backups are damaged")
+		"restore the backup at revision `R` (see 'kvctl backup list'); with --as-of, also replay changes up to that time, even if later backups are corrupt")
 	flags.StringVar(&f.asOf, "as-of", "",
-		"restore the keys as of a `time`: \"2026-12-20 14:03\" in this machine's time zone, or 5m for five minutes ago. Needs the changes\n"+
-			"stored by 'kvctl backup follow' (default: the latest possible time; with --prefix, the time of the newest backup)")
-	flags.StringVar(&f.fromHistory, "from-history", "", "with --prefix: restore from the cluster's own history, as of a `time` in the formats of --as-of")
-	flags.StringVar(&f.prefix, "prefix", "", "restore only keys that begin with `P`, in a running cluster")
-	flags.StringVar(&f.into, "into", "", "with --prefix: restore the keys under the prefix `Q` instead; with --into r/, item/2 becomes r/2")
-	flags.BoolVar(&f.dryRun, "dry-run", false, "with --prefix: list what would change, without changing it")
-	flags.BoolVar(&f.onlyMissing, "missing", false, "with --prefix: restore only keys that do not exist now")
-	flags.BoolVar(&f.withDeletes, "delete", false, "with --prefix: delete keys that were created since")
+		"restore to this point in `time`, such as \"2026-12-20 14:03\" (local time) or 5m (five minutes ago); requires changes "+
+			"saved by 'kvctl backup follow' (default: the latest restorable time, or the latest backup with --prefix)")
+	flags.StringVar(&f.fromHistory, "from-history", "", "with --prefix, restore from the cluster's MVCC history at this `time` (same formats as --as-of)")
+	flags.StringVar(&f.prefix, "prefix", "", "restore only keys with prefix `P` into a live cluster")
+	flags.StringVar(&f.into, "into", "", "with --prefix, restore under prefix `Q` instead; for example, --into r/ restores item/2 as r/2")
+	flags.BoolVar(&f.dryRun, "dry-run", false, "with --prefix, list the changes without applying them")
+	flags.BoolVar(&f.onlyMissing, "missing", false, "with --prefix, restore only keys that no longer exist")
+	flags.BoolVar(&f.withDeletes, "delete", false, "with --prefix, delete keys created after the restore point")
 	flags.BoolVar(&f.withAccess, "access", false,
-		"restore users, roles, tokens and the replication policy instead of keys. The cluster must have no users; best done\n"+
-			"with --endpoints unix:DATA_DIR/admin.sock")
-	flags.BoolVar(&f.withLeased, "with-leased", false, "also restore keys that were attached to leases, as keys without a lease")
+		"restore users, roles, tokens and the replication policy instead of keys; the cluster must have no users, and "+
+			"--endpoints unix:DATA_DIR/admin.sock is recommended")
+	flags.BoolVar(&f.withLeased, "with-leased", false, "also restore leased keys, without their leases")
 	return cmd
 }
 
 func (f *restoreFlags) check(args []string) error {
 	switch {
 	case f.prefix == "" && (f.fromHistory != "" || f.into != "" || f.dryRun || f.withDeletes || f.onlyMissing):
-		return cli.Usagef("--from-history, --into, --missing, --dry-run and --delete need --prefix")
+		return cli.Usagef("--from-history, --into, --missing, --dry-run and --delete require --prefix")
 	case f.onlyMissing && f.withDeletes:
-		return cli.Usagef("--missing contradicts --delete: with --missing, no existing key is changed")
+		return cli.Usagef("--missing and --delete are mutually exclusive: --missing never modifies existing keys")
 	case f.fromHistory != "" && (len(args) > 0 || f.revision != 0 || f.asOf != ""):
-		return cli.Usagef("--from-history reads no backup: omit DIR, --revision and --as-of")
+		return cli.Usagef("--from-history does not use a backup: omit DIR, --revision and --as-of")
 	case f.fromHistory == "" && len(args) == 0:
-		return cli.Usagef("name the directory of the backup")
+		return cli.Usagef("a backup directory is required")
 	}
 	return nil
 }
@@ -169,7 +170,7 @@ func restoreAccess(a *cli.App, cmd *cobra.Command, stored *archive.Archive, clus
 		return err
 	}
 	moment := client.TimeOf(since).UTC().Format(cli.TimeFormat)
-	return a.ChangeAccess(cmd, cli.AccessChange{AsOf: moment}, "users and roles are restored as of "+moment,
+	return a.ChangeAccess(cmd, cli.AccessChange{AsOf: moment}, "restored users and roles as of "+moment,
 		func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 			return c.RestoreAccess(ctx, users)
 		})
@@ -181,7 +182,7 @@ func suggestOlderBackup(others []*archive.Manifest, err error) error {
 	if len(others) == 0 || err == nil {
 		return err
 	}
-	return fmt.Errorf("%w; to use another backup, add its --revision, and the latest time that 'kvctl backup list' shows for it as --as-of", err)
+	return fmt.Errorf("%w; to use another backup, pass its --revision and set --as-of to its RESTORABLE TO time from 'kvctl backup list'", err)
 }
 
 // segmentsAfter returns the changes that can be restored after a backup, and the revision up to which they reach.
@@ -199,7 +200,7 @@ func segmentsAfter(ctx context.Context, stored *archive.Archive, m *archive.Mani
 func warnOfMissingChanges(ctx context.Context, a *cli.App, stored *archive.Archive, m *archive.Manifest, at uint64) error {
 	all, err := stored.Segments(ctx, m.Cluster)
 	if behind := archive.OrphanedSegments([]*archive.Manifest{m}, all); len(behind) > 0 {
-		a.PrintNotice(fmt.Sprintf("changes after %s cannot be restored, because those before %s are missing: see 'kvctl backup verify'",
+		a.PrintNotice(fmt.Sprintf("cannot restore past %s because the changes preceding %s are missing: run 'kvctl backup verify'",
 			client.TimeOf(at).UTC().Format(cli.TimeFormat), behind[0].Name))
 	}
 	return err
@@ -224,14 +225,15 @@ func restoreCluster(ctx context.Context, a *cli.App, c *client.Client, stored *a
 		text = fmt.Sprintf("nothing to do: the cluster already has these %d keys as of %s", done.KeyCount, moment)
 	}
 	if done.SkippedLeased > 0 {
-		text += fmt.Sprintf("; skipped %d that were attached to leases (--with-leased restores them)", done.SkippedLeased)
+		text += fmt.Sprintf("; skipped %d leased keys (use --with-leased to restore them)", done.SkippedLeased)
 	}
 	return a.PrintRow(struct {
 		Keys     uint64 `json:"keys"`
 		LeftOut  uint64 `json:"left_out"`
 		Time     string `json:"time"`
 		Revision uint64 `json:"revision"`
-	}{done.KeyCount, done.SkippedLeased, moment, at}, []string{"KEYS", "LEFT OUT", "TIME", "REVISION"}, []any{done.KeyCount, done.SkippedLeased, moment, at}, text)
+	}{done.KeyCount, done.SkippedLeased, moment, at}, []string{"KEYS", "SKIPPED",
+		"TIME", "REVISION"}, []any{done.KeyCount, done.SkippedLeased, moment, at}, text)
 }
 
 // chooseBackup returns the backup of a revision, or the newest one with 0. If there are backups of several clusters, the
@@ -240,7 +242,7 @@ func chooseBackup(all []*archive.Manifest, revision uint64, cluster string) (*ar
 	last := all[len(all)-1]
 	if revision == 0 {
 		if cluster == "" && all[0].Cluster != last.Cluster {
-			return nil, cli.Usagef("there are backups of several clusters: name one with --cluster, or a backup with --revision")
+			return nil, cli.Usagef("found backups from multiple clusters: select a cluster with --cluster or a backup with --revision")
 		}
 		return last, nil
 	}
@@ -249,5 +251,5 @@ func chooseBackup(all []*archive.Manifest, revision uint64, cluster string) (*ar
 			return m, nil
 		}
 	}
-	return nil, fmt.Errorf("%w of revision %d", errNoBackup, revision)
+	return nil, fmt.Errorf("%w at revision %d", errNoBackup, revision)
 }

@@ -12,10 +12,10 @@ import (
 func newBackupVerify(a *cli.App, f *backupFlags) *cobra.Command {
 	return f.addClusterFlag(&cobra.Command{
 		Use:   "verify DIR",
-		Short: "Check all files of the backups for damage",
-		Long: "verify compares each backup with the hashes that the replicas of the cluster had, and with the previous backup plus the\n" +
-			"changes after it. For these changes, it needs space in the directory for temporary files. It names each file that is damaged,\n" +
-			"and each file that cannot be used because one before it is missing.",
+		Short: "Check backup files for corruption",
+		Long: "Verify each backup against the hashes recorded by the cluster's replicas, and against the previous backup with its\n" +
+			"incremental changes applied. Replaying the changes requires space in the temporary directory. The output lists every\n" +
+			"file that is corrupt, or unusable because an earlier file is missing.",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			from, all, damaged := f.listBackups(cmd.Context(), args[0])

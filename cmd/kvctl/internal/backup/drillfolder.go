@@ -62,7 +62,7 @@ func createDrillFolder(a *cli.App) (dir, socket string, remove func() error, err
 func newDrillFolder(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:    drillFolderCommand,
-		Short:  "Create a temporary directory, and delete it when stdin is closed",
+		Short:  "Create a temporary directory and delete it when stdin closes",
 		Hidden: true,
 		Args:   cli.UsageArgs(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {

@@ -35,10 +35,10 @@ func newExport(a *cli.App) *cobra.Command {
 	var f exportFlags
 	cmd := &cobra.Command{
 		Use:   "export FILE",
-		Short: "Write keys to a file of JSON lines or CSV",
-		Long: "export writes all keys, as of one instant, to a new file. The format follows from its name: .jsonl or .csv, plus .gz or .zst\n" +
-			"for compression. FILE - is stdout. 'kvctl import' can read the file.\n\n" +
-			"Keys attached to leases are skipped and counted. Once imported, they would have no lease, so nobody would delete them.",
+		Short: "Export keys to a JSON Lines or CSV file",
+		Long: "Export a consistent snapshot of all keys to a new file that 'kvctl import' can read. The extension determines the\n" +
+			"format: .jsonl or .csv, optionally followed by .gz or .zst for compression. If FILE is -, write to stdout.\n\n" +
+			"Leased keys are counted but skipped, because they would lose their leases on import and never expire.",
 		Example: "  kvctl export users.csv --prefix users/\n  kvctl export before.jsonl.zst --as-of 5m\n  kvctl export - --format jsonl | jq .key",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -46,15 +46,15 @@ func newExport(a *cli.App) *cobra.Command {
 				return err
 			}
 			if f.format != "" && !slices.Contains([]string{keyfile.JSONLines, keyfile.CSV}, f.format) {
-				return cli.Usagef("--format is %q: want %s or %s", f.format, keyfile.JSONLines, keyfile.CSV)
+				return cli.Usagef("invalid --format %q: must be %s or %s", f.format, keyfile.JSONLines, keyfile.CSV)
 			}
 			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error { return export(ctx, a, c, args[0], &f) })
 		},
 	}
 	f.AddFlags(cmd)
-	cmd.Flags().StringVar(&f.prefix, "prefix", "", "only keys that begin with `P`")
-	cmd.Flags().StringVar(&f.format, "format", "", "`jsonl` or csv, if the name of the file has no such extension")
-	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "also export keys that are attached to leases, as keys without a lease")
+	cmd.Flags().StringVar(&f.prefix, "prefix", "", "export only keys with prefix `P`")
+	cmd.Flags().StringVar(&f.format, "format", "", "file `format`, jsonl or csv, if it cannot be inferred from the extension")
+	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "also export leased keys, without their leases")
 	return cmd
 }
 
@@ -71,7 +71,7 @@ func export(ctx context.Context, a *cli.App, c *client.Client, name string, f *e
 	if done.SkippedLeased > 0 {
 		text += fmt.Sprintf("; skipped %d that are attached to leases (--with-leased exports them)", done.SkippedLeased)
 	}
-	return a.PrintRow(done, []string{"FILE", "KEYS", "LEFT OUT", "REVISION"}, []any{name, done.Keys, done.SkippedLeased, done.Revision}, text)
+	return a.PrintRow(done, []string{"FILE", "KEYS", "SKIPPED", "REVISION"}, []any{name, done.Keys, done.SkippedLeased, done.Revision}, text)
 }
 
 func exportTo(ctx context.Context, a *cli.App, c *client.Client, to io.Writer, f *exportFlags, done *exportResult) error {

@@ -12,6 +12,7 @@ import (
 
 // Group has the commands of this package.
 var Group = cli.Group{
+	Title: "Backup Commands",
 	Commands: func(a *cli.App) []*cobra.Command {
 		return []*cobra.Command{
 			newBackup(a), newMirror(a), newExport(a), newImport(a),
@@ -22,31 +23,31 @@ var Group = cli.Group{
 
 // outcomes has the exit status and advice for the errors of these commands.
 var outcomes = []cli.Outcome{
-	{Matches: cli.IsErrorType[*badFileError], Advice: "correct the file, and import it again"},
+	{Matches: cli.IsErrorType[*badFileError], Advice: "fix the file and retry the import"},
 	{Matches: cli.MatchesAny(mirror.ErrWouldReplace, mirror.ErrPromoted), Status: cli.ExitConditionFailed,
-		Advice: "nothing was changed: use --dry-run to see what would change"},
+		Advice: "nothing was changed: use --dry-run to preview the changes"},
 	{Matches: cli.MatchesAny(mirror.ErrCycle), Status: cli.ExitConditionFailed,
 		Advice: "nothing was changed; to reverse the direction, first run 'kvctl mirror promote' on the other cluster"},
 	{Matches: cli.MatchesAny(mirror.ErrInconsistent), Status: cli.ExitConditionFailed,
-		Advice: "wait until 'kvctl mirror status' shows WHOLE yes, or accept a mixture of old and new keys with --not-whole"},
+		Advice: "wait until 'kvctl mirror status' reports the standby as consistent, or pass --not-whole to accept a mix of old and new keys"},
 	{Matches: cli.MatchesAny(mirror.ErrStalled),
-		Advice: "nothing was changed, and the other cluster accepts writes again; if it is lost, add --source-lost"},
-	{Matches: cli.MatchesAny(mirror.ErrSourceUnavailable), Advice: "nothing was changed; if it is lost, add --source-lost"},
-	{Matches: cli.MatchesAny(mirror.ErrNotFollowing), Status: cli.ExitNotFound, Advice: "see 'kvctl context list' for the right cluster"},
+		Advice: "nothing was changed, and the source cluster is writable again; if it is permanently lost, pass --source-lost"},
+	{Matches: cli.MatchesAny(mirror.ErrSourceUnavailable), Advice: "nothing was changed; if the source cluster is permanently lost, pass --source-lost"},
+	{Matches: cli.MatchesAny(mirror.ErrNotFollowing), Status: cli.ExitNotFound, Advice: "check which cluster is selected with 'kvctl context list'"},
 	{Matches: cli.MatchesAny(mirror.ErrSameCluster), Status: cli.ExitUsage,
-		Advice: "select the cluster that follows with --context, and name the context of the other one as the argument"},
+		Advice: "select the standby with --context, and pass the source cluster's context as the argument"},
 	{Matches: cli.MatchesAny(client.ErrRefused), Command: "kvctl mirror promote", Status: cli.ExitConditionFailed,
-		Advice: "or stop all writers of the other cluster, and add --writers-stopped"},
-	{Matches: cli.IsErrorType[*notMonitoredError], Status: cli.ExitNotFound, Advice: "these are monitored: %s", AdviceArg: monitoredNames},
+		Advice: "alternatively, stop all writes to the source cluster and pass --writers-stopped"},
+	{Matches: cli.IsErrorType[*notMonitoredError], Status: cli.ExitNotFound, Advice: "currently monitored: %s", AdviceArg: monitoredNames},
 	{Matches: cli.MatchesAny(errNoBackup), Status: cli.ExitNotFound, Advice: "create one with 'kvctl backup create DIR'"},
 	{Matches: cli.MatchesAny(archive.ErrGap), Status: cli.ExitConditionFailed,
-		Advice: "give a time that can be restored as --as-of: see 'kvctl backup list'"},
-	{Matches: cli.IsErrorType[archive.KeyError], Advice: "check --key-file; if it is the right one, the file is damaged: " + useOlderBackup},
+		Advice: "set --as-of to a restorable time: see 'kvctl backup list'"},
+	{Matches: cli.IsErrorType[archive.KeyError], Advice: "check --key-file; if the key is correct, the file is corrupt: " + useOlderBackup},
 	{Matches: cli.IsErrorType[*archive.DamagedError], Advice: useOlderBackup},
 	{Matches: cli.MatchesAny(archive.ErrStoreUnavailable),
-		Advice: "run the command again when the object store is available: it continues where it stopped"},
+		Advice: "rerun the command once the object store is available; it resumes where it left off"},
 }
 
 // useOlderBackup is the advice for damaged files of a backup.
-const useOlderBackup = "restore the previous backup with --revision, " +
-	"plus the changes after it with --as-of ('kvctl backup list' shows the latest time); then create a new backup"
+const useOlderBackup = "restore the previous backup with --revision and replay later changes with --as-of ('kvctl backup list' shows the " +
+	"latest time), then take a new backup"

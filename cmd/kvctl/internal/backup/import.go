@@ -43,15 +43,15 @@ func newImport(a *cli.App) *cobra.Command {
 	var f importFlags
 	cmd := &cobra.Command{
 		Use:   "import FILE",
-		Short: "Import keys from a file, including files of etcd and Consul",
-		Long: "import writes the keys of a file to the cluster. It detects the format by the content, even if the file is compressed:\n" +
-			"  JSON lines    as written by 'kvctl export': {\"key\":\"a\",\"text\":\"1\"}; \"value\" instead of \"text\" is base64\n" +
-			"  CSV           with columns named key and value, separated by commas, semicolons or tabs\n" +
-			"  JSON          the array of 'consul kv export', or the output of 'kvctl range -o json' or 'etcdctl get -w json'\n" +
-			"  etcd          the uncompressed file of 'etcdctl snapshot save'\n\n" +
-			"import reads the whole file before it writes the first key, so a file with errors changes nothing. FILE - is stdin, which is\n" +
-			"written while it is read. You can import the same file again, for example after an interrupt. If a key occurs several times,\n" +
-			"the last value wins.",
+		Short: "Import keys from a file, an etcd snapshot or a Consul export",
+		Long: "Import keys from a file. The format is detected from the contents, even if the file is compressed:\n\n" +
+			"  JSON Lines  output of 'kvctl export', such as {\"key\":\"a\",\"text\":\"1\"}; use \"value\" instead of \"text\" for base64\n" +
+			"  CSV         columns named key and value, separated by commas, semicolons or tabs\n" +
+			"  JSON        output of 'consul kv export', 'kvctl range -o json' or 'etcdctl get -w json'\n" +
+			"  etcd        an uncompressed snapshot from 'etcdctl snapshot save'\n\n" +
+			"The entire file is validated first, so nothing is written if it contains errors. If FILE is -, keys are instead\n" +
+			"streamed from stdin and written as they arrive. An interrupted import is safe to rerun. If a key appears more than\n" +
+			"once, the last value wins.",
 		Example: "  kvctl import users.csv --dry-run\n  kvctl import snapshot.db --into etcd/\n  consul kv export | kvctl import -",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -62,12 +62,12 @@ func newImport(a *cli.App) *cobra.Command {
 			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error { return importFile(ctx, a, c, args[0], file, &f) })
 		},
 	}
-	cmd.Flags().StringVar(&f.Format, "format", "", "`FORMAT` of the file, if it cannot be detected: "+strings.Join(keyfile.Formats, ", "))
-	cmd.Flags().StringVar(&f.Charset, "charset", "", "code page of text that is not UTF-8, such as `windows-1252`")
-	cmd.Flags().StringVar(&f.into, "into", "", "add the prefix `P` to each key")
-	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "do not change existing keys")
-	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "count what would change, without writing")
-	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "also import keys that are attached to leases, as keys without a lease")
+	cmd.Flags().StringVar(&f.Format, "format", "", "file `format`, if it cannot be detected: "+strings.Join(keyfile.Formats, ", "))
+	cmd.Flags().StringVar(&f.Charset, "charset", "", "character `encoding` of non-UTF-8 input, such as windows-1252")
+	cmd.Flags().StringVar(&f.into, "into", "", "prepend prefix `P` to each key")
+	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "do not overwrite existing keys")
+	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "count the changes without applying them")
+	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "also import leased keys, without their leases")
 	return cmd
 }
 
@@ -95,7 +95,7 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 	}
 	done.Notes = file.Notes()
 	if l.droppedFlags {
-		done.Notes = append(done.Notes, "the flags of Consul's keys were dropped, because only keys under '{consul/DATACENTER}k' can have flags: see --into")
+		done.Notes = append(done.Notes, "Consul key flags were dropped because they are only supported under '{consul/DATACENTER}k': see --into")
 	}
 	if err != nil {
 		return done.withImportedCount(err)
@@ -107,7 +107,7 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 func (d *importResult) withImportedCount(err error) error {
 	switch {
 	case d.Keys > 0:
-		return fmt.Errorf("%d keys were written, the others were not; to continue, run the same command again: %w", d.Keys, err)
+		return fmt.Errorf("import stopped after writing %d keys; rerun the command to resume: %w", d.Keys, err)
 	case cli.IsErrorType[*badFileError](err):
 		return fmt.Errorf("nothing was written: %w", err)
 	}
@@ -128,7 +128,7 @@ func printImported(a *cli.App, done *importResult, f *importFlags) error {
 	for _, note := range done.Notes {
 		fmt.Fprintln(a.Stderr, "kvctl: "+note)
 	}
-	return a.PrintRow(done, []string{"FILE", "KEYS", "EXIST", "LEFT OUT", "ADDED", "CHANGED", "SAME"},
+	return a.PrintRow(done, []string{"FILE", "KEYS", "EXISTING", "SKIPPED", "ADDED", "CHANGED", "UNCHANGED"},
 		[]any{done.File, done.Keys, done.Existing, done.SkippedLeased, done.Added, done.Changed, done.Same}, text)
 }
 

@@ -56,9 +56,9 @@ func (l *loader) checkSize(e keyfile.Entry) error {
 	}
 	switch {
 	case len(e.Key) > client.MaxKeySize:
-		return &badFileError{fmt.Errorf("%s: %w: it has %d bytes, the limit is %d", where, client.ErrKeyTooLarge, len(e.Key), client.MaxKeySize)}
+		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d", where, client.ErrKeyTooLarge, len(e.Key), client.MaxKeySize)}
 	case len(e.Value) > longest:
-		return &badFileError{fmt.Errorf("%s: %w: it has %d bytes, the limit is %d", where, client.ErrValueTooLarge, len(e.Value), longest)}
+		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d", where, client.ErrValueTooLarge, len(e.Value), longest)}
 	}
 	return nil
 }
@@ -136,7 +136,7 @@ func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error 
 		}
 		if len(shards) > 0 {
 			cli.NewProgressBar(l.app.Stderr, "").Clear() // the message replaces the bar of the import
-			p.ShowMessage("waits until shard " + strings.Join(shards, ", ") + " has a leader: see `kvctl check health`")
+			p.ShowMessage("waiting for shard " + strings.Join(shards, ", ") + " to elect a leader: see 'kvctl check health'")
 		}
 	}
 }

@@ -96,7 +96,7 @@ func TestImportSurvivesOutage(t *testing.T) {
 		if err := <-imported; err != nil {
 			t.Errorf("import after an outage: %v", err)
 		}
-		if !strings.Contains(stderr.String(), "waits until shard 1, 2 has a leader") {
+		if !strings.Contains(stderr.String(), "waiting for shard 1, 2 to elect a leader") {
 			t.Errorf("import says %q", &stderr)
 		}
 	})

@@ -19,10 +19,10 @@ import (
 func newMirror(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "mirror",
-		Short: "Replicate a cluster to another one that can take over",
-		Long: "A mirror is a cluster that continuously copies all changes of another cluster, with a delay of about a second. It can take\n" +
-			"over if the other cluster is lost: see docs/operations/standby-cluster.md.\n" +
-			"Run the mirror commands against the cluster that follows. They find the other cluster by its context.",
+		Short: "Replicate to a standby cluster for disaster recovery",
+		Long: "A mirror is a standby cluster that continuously replicates a source cluster, with about one second of lag. If the\n" +
+			"source is lost, you can fail over to the standby. See docs/operations/standby-cluster.md.\n\n" +
+			"Run these commands against the standby, and identify the source by its context name.",
 		Example: "  kvctl --context west mirror follow east\n  kvctl --context west mirror status\n  kvctl --context west mirror promote",
 	}
 	cli.AddCommands(cmd, newMirrorFollow(a), newMirrorStatus(a), newMirrorPromote(a), newMirrorForget(a))
@@ -59,20 +59,22 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 	var o mirror.Options
 	var dryRun bool
 	cmd := &cobra.Command{
-		Use:   "follow CONTEXT",
-		Short: "Make this cluster follow the cluster of a context",
-		Long: "follow copies all keys that differ from the other cluster, and then each change, with a delay of about a second. It runs\n" +
-			"until it is stopped: run it as a service near the cluster that follows. You can run a second instance, which takes over if\n" +
-			"the first one fails. After an interruption, follow continues where it was. If the other cluster no longer has the history for\n" +
-			"that, it compares all keys again.\n" +
-			"The user needs the role backup in the other cluster, and admin in this one. If rights are on, this cluster is read-only for\n" +
-			"everybody else from then on.\n" +
-			"Users and roles are not copied. Use 'kvctl backup restore --access' for that.",
+		Use:     "follow CONTEXT",
+		Aliases: []string{"replicate"},
+		Short:   "Replicate a source cluster into this cluster",
+		Long: "Sync all keys that differ from the source cluster at CONTEXT, then stream its changes with about one second of lag.\n" +
+			"The command runs until stopped and is meant to be run as a service close to the standby. For high availability, run\n" +
+			"a second instance, which takes over if the first fails.\n\n" +
+			"After an interruption, replication resumes where it left off. If the source has already compacted that history, all\n" +
+			"keys are compared again.\n\n" +
+			"Requires the backup role on the source and the admin role on the standby. If authentication is enabled, the standby\n" +
+			"becomes read-only for other users. Users and roles are not replicated; copy them with 'kvctl backup restore\n" +
+			"--access'.",
 		Example: "  kvctl --context west mirror follow east --dry-run\n  kvctl --context west mirror follow east",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.HistoryHold > maxHistoryHold {
-				return cli.Usagef("--hold: the cluster keeps its history for %v at most", maxHistoryHold)
+				return cli.Usagef("--hold must not exceed %v", maxHistoryHold)
 			}
 			return withSource(a, cmd, args[0], func(ctx context.Context, source, target *client.Client) error {
 				if dryRun {
@@ -90,9 +92,11 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "count what would change, without changing it")
-	cmd.Flags().BoolVar(&o.AllowReplace, "replace", false, "allow to delete most keys of this cluster, or to overwrite a promoted one (not for use in a service)")
-	cli.DurationVar(cmd.Flags(), &o.HistoryHold, "hold", mirror.DefaultHistoryHold, "how `long` the other cluster keeps history while this command is down")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "count the changes without applying them")
+	cmd.Flags().BoolVar(&o.AllowReplace, "replace", false,
+		"allow deleting most of this cluster's keys or overwriting a promoted cluster (do not use in a service)")
+	cli.DurationVar(cmd.Flags(), &o.HistoryHold, "hold", mirror.DefaultHistoryHold,
+		"maximum `duration` for which the source retains history while this command is down")
 	return cmd
 }
 
@@ -107,17 +111,17 @@ func compareMirror(ctx context.Context, a *cli.App, source, target *client.Clien
 		Changed uint64 `json:"changed"`
 		Deleted uint64 `json:"deleted"`
 		Same    uint64 `json:"same"`
-	}{d.Added, d.Changed, d.Deleted, d.Same}, []string{"ADDED", "CHANGED", "DELETED", "SAME"}, []any{d.Added, d.Changed, d.Deleted, d.Same},
-		fmt.Sprintf("would add %d keys, change %d and delete %d; %d are the same", d.Added, d.Changed, d.Deleted, d.Same))
+	}{d.Added, d.Changed, d.Deleted, d.Same}, []string{"ADDED", "CHANGED", "DELETED", "UNCHANGED"}, []any{d.Added, d.Changed, d.Deleted, d.Same},
+		fmt.Sprintf("would add %d keys, change %d and delete %d; %d unchanged", d.Added, d.Changed, d.Deleted, d.Same))
 }
 
 func newMirrorStatus(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Show how far this cluster is behind the one that it follows",
-		Long: "status shows up to which time this cluster has the changes of the other one. STATE is follows, copies (while all keys are\n" +
-			"compared) or promoted. WHOLE is yes if all keys are as of the same time. Only then can this cluster take over without a\n" +
-			"mixture of old and new keys.",
+		Short: "Show the standby's replication state and lag",
+		Long: "Show how far replication from the source cluster has progressed. STATE is following, syncing (comparing all keys) or\n" +
+			"promoted; JSON output reports the first two as \"follows\" and \"copies\". CONSISTENT is yes if all keys reflect the\n" +
+			"same point in time. Promoting an inconsistent standby leaves a mix of old and new keys.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -138,8 +142,8 @@ func newMirrorStatus(a *cli.App) *cobra.Command {
 				if st.State == mirror.StateFollowing {
 					behind = st.Behind.Round(100 * time.Millisecond).String()
 				}
-				t := a.NewTable("FROM", "STATE", "WHOLE", "UP TO", "BEHIND")
-				t.AddRow(cli.FormatCell(cmp.Or(st.SourceName, st.SourceID)), st.State, whole, cli.OrDash(st.RevisionTime), behind)
+				t := a.NewTable("SOURCE", "STATE", "CONSISTENT", "REPLICATED TO", "LAG")
+				t.AddRow(cli.FormatCell(cmp.Or(st.SourceName, st.SourceID)), cli.StateOf(string(st.State)), whole, cli.OrDash(st.RevisionTime), behind)
 				return t.Flush()
 			})
 		},
@@ -152,16 +156,16 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 	var from string
 	cmd := &cobra.Command{
 		Use:   "promote",
-		Short: "Make this cluster accept writes, and stop following",
-		Long: "promote makes the other cluster read-only, waits for its last change, and then lets this cluster accept writes, so that no\n" +
-			"change is lost. If the last change does not arrive, nothing is changed.\n" +
-			"With --source-lost, it does not contact the other cluster, and prints up to which time this one has its changes. If the other\n" +
-			"cluster comes back, it must not accept writes: run 'kvctl auth read-only on' there before clients can reach it.",
+		Short: "Stop replicating and make the standby writable",
+		Long: "Fail over to this cluster without losing data: make the source read-only, wait for replication to catch up, and\n" +
+			"enable writes on the standby. If replication does not catch up, nothing is changed.\n\n" +
+			"With --source-lost, the source is not contacted, and the output shows how far replication got. If the source comes\n" +
+			"back, it must not accept writes: run 'kvctl auth read-only on' against it before clients can reconnect.",
 		Example: "  kvctl --context west mirror promote\n  kvctl --context west mirror promote --source-lost",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if lost && (o.WritersStopped || from != "") {
-				return cli.Usagef("--source-lost does not contact the other cluster: omit --writers-stopped and --source")
+				return cli.Usagef("--source-lost does not contact the source cluster: omit --writers-stopped and --source")
 			}
 			if lost {
 				return a.WithClientUntilDone(cmd, func(ctx context.Context, target *client.Client) error { return promote(ctx, a, target, o, false) })
@@ -186,11 +190,11 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&lost, "source-lost", false, "promote without the other cluster, whose last changes may be lost")
-	cmd.Flags().StringVar(&from, "source", "", "`context` of the other cluster, if its name differs from the one given to 'kvctl mirror follow'")
+	cmd.Flags().BoolVar(&lost, "source-lost", false, "promote without contacting the source; its most recent writes may be lost")
+	cmd.Flags().StringVar(&from, "source", "", "`context` of the source cluster, if different from the one passed to 'kvctl mirror follow'")
 	cmd.Flags().BoolVar(&o.WritersStopped, "writers-stopped", false,
-		"do not make the other cluster read-only, because nobody writes to it any more (for clusters with rights off)")
-	cmd.Flags().BoolVar(&o.AllowInconsistent, "not-whole", false, "promote even if the keys are not all as of the same time")
+		"confirm that writes to the source have stopped, instead of making it read-only (for clusters without authentication)")
+	cmd.Flags().BoolVar(&o.AllowInconsistent, "not-whole", false, "promote even if the standby is not consistent")
 	return cmd
 }
 
@@ -202,13 +206,13 @@ func forgetPromoted(ctx context.Context, a *cli.App, source *client.Client, from
 	}
 	if e, ok := errors.AsType[*notMonitoredError](err); ok {
 		if len(e.monitored) > 0 { // one of them may be this cluster, if an earlier release of kvctl follows
-			a.PrintNotice(fmt.Sprintf("%s monitors these mirrors: %s. If one of them is this cluster, run `%s`",
+			a.PrintNotice(fmt.Sprintf("%s is monitoring these mirrors: %s. If this cluster is one of them, run `%s`",
 				from, strings.Join(e.monitored, ", "), "kvctl --context "+shell.Quote(from)+" mirror forget NAME"))
 		}
 		return
 	}
 	if err != nil {
-		a.PrintNotice("this cluster was promoted, but " + from + " could not be told to stop monitoring it: " + err.Error())
+		a.PrintNotice("promoted this cluster, but failed to remove it from monitoring on " + from + ": " + err.Error())
 	}
 }
 
@@ -218,23 +222,24 @@ func promote(ctx context.Context, a *cli.App, target *client.Client, o mirror.Pr
 	if err != nil {
 		return err
 	}
-	text := fmt.Sprintf("%s accepts writes; no change is missing", a.TargetName())
+	text := fmt.Sprintf("%s now accepts writes; no data was lost", a.TargetName())
 	if !complete {
-		text = fmt.Sprintf("%s accepts writes; it has all changes up to %s, but none that %s accepted after that",
-			a.TargetName(), cmp.Or(c.RevisionTime, "no moment"), cmp.Or(c.SourceName, c.SourceID))
+		text = fmt.Sprintf("%s now accepts writes; it is current as of %s, and any later writes to %s are missing",
+			a.TargetName(), cmp.Or(c.RevisionTime, "an unknown time"), cmp.Or(c.SourceName, c.SourceID))
 	}
 	return a.PrintRow(struct {
 		mirror.Cursor
 		Missing bool `json:"missing"` // changes of the other cluster after UpTo may be missing
-	}{c, !complete}, []string{"STATE", "UP TO"}, []any{c.State, cli.OrDash(c.RevisionTime)}, text)
+	}{c, !complete}, []string{"STATE", "REPLICATED TO"}, []any{c.State, cli.OrDash(c.RevisionTime)}, text)
 }
 
 func newMirrorForget(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "forget NAME",
-		Short: "Stop monitoring a cluster that followed this one",
-		Long: "forget is for the cluster that was followed, after the mirror was removed. Its nodes stop exporting how far the mirror is\n" +
-			"behind, so that no alert fires. NAME is the label mirror of the metric kvd_mirror_behind_seconds.",
+		Short: "Stop monitoring a former standby cluster",
+		Long: "Stop monitoring a standby that has been removed. Run this against the source cluster. Its nodes stop exporting the\n" +
+			"standby's replication lag, so it no longer triggers alerts. NAME is the value of the mirror label on\n" +
+			"kvd_mirror_behind_seconds.",
 		Example: "  kvctl --context east mirror forget west",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {

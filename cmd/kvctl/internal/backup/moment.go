@@ -33,13 +33,13 @@ func parsePastTime(text string, now time.Time) (time.Time, error) {
 		case err != nil:
 			continue
 		case isZoneUnknown():
-			return now, cli.Usagef("the time zone TZ=%s is unknown, so %q is ambiguous: add the offset from UTC, as in 2026-12-20T14:03:00+01:00", os.Getenv("TZ"), text)
+			return now, cli.Usagef("unknown time zone TZ=%s makes %q ambiguous: include a UTC offset, as in 2026-12-20T14:03:00+01:00", os.Getenv("TZ"), text)
 		case formatClock(at.Add(time.Hour)) == formatClock(at), formatClock(at.Add(-time.Hour)) == formatClock(at):
-			return now, cli.Usagef("%q occurred twice, because the clocks were set back: add the offset from UTC, as in %s", text, at.Format(time.RFC3339))
+			return now, cli.Usagef("%q is ambiguous because of a daylight saving time change: include a UTC offset, as in %s", text, at.Format(time.RFC3339))
 		}
 		return requirePast(text, at, now)
 	}
-	return now, cli.Usagef("%q is not a time: write \"2026-12-20 14:03\", or 5m for five minutes ago", text)
+	return now, cli.Usagef(`invalid time %q: use a timestamp such as "2026-12-20 14:03", or 5m for five minutes ago`, text)
 }
 
 // formatClock returns what a wall clock shows, without the time zone.

@@ -42,7 +42,7 @@ func (p *restorePlan) add(key, change string) error {
 			p.table = p.NewTable("CHANGE", "KEY")
 		}
 		p.table.AddRow(change, cli.FormatCell(key))
-		if p.keys%cli.KeysPerPage == 0 { // align each page separately, because tabwriter buffers everything until a flush
+		if p.keys%cli.KeysPerPage == 0 { // align each page separately, because a table buffers everything until a flush
 			return p.table.Flush()
 		}
 		return nil

@@ -56,7 +56,7 @@ func (a *App) ChangeAccess(
 // printChanged prints the result of a change.
 func (a *App) printChanged(what AccessChange, done string, made client.AccessChanged) error {
 	if made.Token != "" && isReadableByOthers(a.RawStdout) {
-		fmt.Fprintln(a.Stderr, "kvctl: other users can read the file that the token is written to: protect it with chmod 600, or create it after umask 077")
+		fmt.Fprintln(a.Stderr, "kvctl: the token file is readable by other users: restrict it with chmod 600, or set umask 077 before creating it")
 	}
 	what.Token, what.Notes = made.Token, made.Notes
 	for _, l := range made.Late {
@@ -69,7 +69,7 @@ func (a *App) printChanged(what AccessChange, done string, made client.AccessCha
 		fmt.Fprintln(a.Stderr, "kvctl: "+OneLine(note))
 	}
 	if a.Output == OutputTable {
-		t := a.NewTable("CHANGED", "TOKEN", "NODES", "LATE")
+		t := a.NewTable("CHANGE", "TOKEN", "NODES", "PENDING")
 		late := make([]string, len(made.Late))
 		for i, l := range made.Late {
 			late[i] = l.Node
@@ -81,7 +81,7 @@ func (a *App) printChanged(what AccessChange, done string, made client.AccessCha
 		_, err := fmt.Fprintf(a.Stdout, "%s: %s\n", done, known)
 		return err
 	} else if a.Terminal {
-		fmt.Fprintf(a.Stderr, "kvctl: %s: %s. The token is shown this once:\n", done, known)
+		fmt.Fprintf(a.Stderr, "kvctl: %s: %s. Save this token; it will not be shown again:\n", done, known)
 	}
 	_, err := fmt.Fprintln(a.Stdout, made.Token) // nothing else on stdout, so that scripts can read the token
 	return err
@@ -100,11 +100,11 @@ func isReadableByOthers(out io.Writer) bool {
 func effectText(nodes []string) string {
 	switch len(nodes) {
 	case 0:
-		return "not in effect on any node yet"
+		return "not yet applied on any node"
 	case 1:
-		return "in effect on " + nodes[0]
+		return "applied on " + nodes[0]
 	default:
-		return "in effect on " + strings.Join(nodes[:len(nodes)-1], ", ") + " and " + nodes[len(nodes)-1]
+		return "applied on " + strings.Join(nodes[:len(nodes)-1], ", ") + " and " + nodes[len(nodes)-1]
 	}
 }
 
@@ -112,15 +112,15 @@ func effectText(nodes []string) string {
 func staleNodeTexts(late []client.LateNode) []string {
 	texts := make([]string, len(late))
 	for i, l := range late {
-		can := "it serves no shard meanwhile"
+		can := "it is not serving any shards"
 		if len(l.Shards) > 0 {
 			shards := make([]string, len(l.Shards))
 			for j, s := range l.Shards {
 				shards[j] = strconv.Itoa(int(s))
 			}
-			can = "until it is reachable, it may serve reads and writes of shards " + strings.Join(shards, ", ") + " with the old rights"
+			can = "until it reconnects, it may serve reads and writes for shards " + strings.Join(shards, ", ") + " with the old permissions"
 		}
-		texts[i] = fmt.Sprintf("%s still applies the old rights (%s): %s", l.Node, l.Why, can)
+		texts[i] = fmt.Sprintf("%s is still using the old permissions (%s): %s", l.Node, l.Why, can)
 	}
 	return texts
 }

@@ -30,12 +30,12 @@ func TestChangesNameStaleNodes(t *testing.T) {
 		return out.String(), failure.String()
 	}
 	stdout, stderr := printed(OutputText, made)
-	if stdout != "cart is disabled: in effect on n1 and n2\n" {
+	if stdout != "cart is disabled: applied on n1 and n2\n" {
 		t.Errorf("stdout is %q", stdout)
 	}
 	for _, want := range []string{
-		"n3 still applies the old rights (it does not answer): it serves no shard meanwhile\n",
-		"n4 still applies the old rights (it does not answer): until it is reachable, it may serve reads and writes of shards 3, 5 with the old rights\n",
+		"n3 is still using the old permissions (it does not answer): it is not serving any shards\n",
+		"n4 is still using the old permissions (it does not answer): until it reconnects, it may serve reads and writes for shards 3, 5 with the old permissions\n",
 		"2 locks end in 10 s\n",
 	} {
 		if !strings.Contains(stderr, "kvctl: "+want) {
@@ -72,7 +72,7 @@ func TestTokenInReadableFile(t *testing.T) {
 		if err := a.printChanged(AccessChange{}, "", client.AccessChanged{Token: "kvd_x"}); err != nil {
 			t.Fatal(err)
 		}
-		if got := strings.Contains(said.String(), "other users can read"); got != warns {
+		if got := strings.Contains(said.String(), "readable by other users"); got != warns {
 			t.Errorf("mode %v: stderr %q", mode, said.String())
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/client/contexts"
+	"github.com/kvd-io/kvd/internal/helptext"
 )
 
 const (
@@ -23,9 +24,16 @@ const (
 	LongTimeout    = 10 * time.Minute
 )
 
+func init() {
+	// Help lists commands in the order they are added, most common first. Cobra only has a global switch for this.
+	cobra.EnableCommandSorting = false
+}
+
 // Group is a set of related commands.
 type Group struct {
-	// Commands returns the top-level commands of the group.
+	// Title is the heading of the group in help.
+	Title string
+	// Commands returns the top-level commands of the group, in the order that help lists them.
 	Commands func(*App) []*cobra.Command
 	// Outcomes has a row for each error that only these commands return. The first matching row wins.
 	Outcomes []Outcome
@@ -115,10 +123,16 @@ func (p Program) Root() *cobra.Command { return (&App{Program: p}).newRoot() }
 func (a *App) newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvctl",
-		Short: "A command line client for kvd",
-		Long: "kvctl reads and writes the keys of a kvd cluster, and administers the cluster.\n\n" +
-			"Exit status: 0 success, 1 failure, 2 wrong usage, 3 condition not met or request refused, 4 not found,\n" +
-			"5 outcome unknown: the command may have been executed, so check before you repeat it.",
+		Short: "A command-line client for kvd",
+		Long: "kvctl is the command-line client for kvd. Use it to read and write keys and to administer a cluster.\n\n" +
+			"Exit status:\n" +
+			"  0  success\n" +
+			"  1  failure\n" +
+			"  2  usage error\n" +
+			"  3  condition not met or request rejected\n" +
+			"  4  not found\n" +
+			"  5  outcome unknown; the command may have taken effect, so check before retrying",
+		Example:           "  kvctl put greeting hello\n  kvctl get greeting\n  kvctl --endpoints 10.0.0.1:7400 status",
 		SilenceErrors:     true,
 		SilenceUsage:      true,
 		CompletionOptions: cobra.CompletionOptions{DisableDefaultCmd: true},
@@ -127,8 +141,8 @@ func (a *App) newRoot() *cobra.Command {
 	a.addFlags(root, a.Stderr)
 	flags := root.PersistentFlags()
 	DurationVar(flags, &a.Timeout, "timeout", 0,
-		"time limit of the command (default 5s; 10m for range, del of many keys, check disk and check consistency; none for watch,\n"+
-			"import and export). For bench, lock, elect, queue and lease keep-alive, it limits each request")
+		"command timeout (default 5s; 10m for range, multi-key del, check disk and check consistency; none for watch, import "+
+			"and export); applies per request for bench, lock, elect, queue and lease keep-alive")
 	flags.StringVarP(&a.Output, "output", "o", OutputText, "output `format`: text, json or table")
 	_ = root.RegisterFlagCompletionFunc("context", func(*cobra.Command, []string, string) ([]cobra.Completion, cobra.ShellCompDirective) {
 		return a.contextNames()
@@ -136,9 +150,9 @@ func (a *App) newRoot() *cobra.Command {
 	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(Outputs, cobra.ShellCompDirectiveNoFileComp))
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		if text, why, number := strings.Cut(err.Error(), "strconv."); number {
-			want := "want a whole number"
+			want := "must be an integer"
 			if strings.Contains(why, strconv.ErrRange.Error()) {
-				want = "it is too large"
+				want = "value out of range"
 			}
 			err = errors.New(text + want)
 		}
@@ -148,11 +162,15 @@ func (a *App) newRoot() *cobra.Command {
 		}
 		return &UsageError{meant}
 	})
-	commands := []*cobra.Command{a.newContext(), a.newVersionCommand(), a.newCompletion()}
 	for _, g := range a.Program.Groups {
-		commands = append(commands, g.Commands(a)...)
+		root.AddGroup(&cobra.Group{ID: g.Title, Title: g.Title})
+		for _, cmd := range g.Commands(a) {
+			cmd.GroupID = g.Title
+			root.AddCommand(cmd)
+		}
 	}
-	AddCommands(root, commands...)
+	AddCommands(root, a.newContext(), a.newVersionCommand(), a.newCompletion())
+	helptext.Install(root, helptext.Width(a.RawStdout, a.Env["COLUMNS"]))
 	checkHelp(root)
 	a.addVersionFlag(root)
 	return root
@@ -183,21 +201,18 @@ func AddCommands(to *cobra.Command, commands ...*cobra.Command) {
 		return nil
 	}
 	to.RunE = func(cmd *cobra.Command, _ []string) error {
-		for _, c := range cmd.Commands() {
-			if c.IsAvailableCommand() {
-				fmt.Fprintf(cmd.ErrOrStderr(), "  %-*s  %s\n", c.NamePadding(), c.Name(), c.Short)
-			}
-		}
-		return Usagef("name one of these commands")
+		stderr := cmd.ErrOrStderr()
+		fmt.Fprintln(stderr, strings.TrimPrefix(helptext.Commands(cmd, helptext.Width(unescaped(stderr), "")), "\n"))
+		return Usagef("a command is required")
 	}
 	to.AddCommand(commands...)
 }
 
 // flagHints has advice for unknown flags, by command.
 var flagHints = map[string]string{
-	"kvctl put":        "a value that begins with '-' goes after --: kvctl put KEY -- -5",
-	"kvctl queue push": "a value that begins with '-' goes after --: kvctl queue push NAME -- -5",
-	"kvctl lock":       "a command goes after --: kvctl lock NAME -- COMMAND ARGS",
+	"kvctl put":        "use -- before a value that starts with '-': kvctl put KEY -- -5",
+	"kvctl queue push": "use -- before a value that starts with '-': kvctl queue push NAME -- -5",
+	"kvctl lock":       "use -- before the command: kvctl lock NAME -- COMMAND ARGS",
 }
 
 func (a *App) checkFlags(flags *pflag.FlagSet) error {
@@ -252,7 +267,7 @@ func UsageArgs(check cobra.PositionalArgs) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if err := check(cmd, args); err != nil {
 			if strings.Contains(err.Error(), "arg(s)") {
-				err = fmt.Errorf("write '%s %s'", cmd.Parent().CommandPath(), cmd.Use)
+				err = fmt.Errorf("usage: %s %s", cmd.Parent().CommandPath(), cmd.Use)
 			}
 			return &UsageError{OtherToolWords.SuggestCommand(err, cmd, args)}
 		}

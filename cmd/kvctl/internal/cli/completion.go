@@ -23,9 +23,9 @@ const (
 func (a *App) newCompletion() *cobra.Command {
 	return &cobra.Command{
 		Use:   "completion bash|zsh|fish|powershell",
-		Short: "Print a completion script for a shell",
-		Long: "completion prints a completion script. The one for bash needs the package bash-completion.\n\n" +
-			"The script completes commands, flags, and the names of keys, locks and nodes, which it reads from the cluster.",
+		Short: "Generate a shell completion script",
+		Long: "Generate a completion script for the given shell. Bash requires the bash-completion package.\n\n" +
+			"The script completes commands and flags, and queries the cluster to complete key, lock and node names.",
 		Example: "  source <(kvctl completion bash)\n" +
 			"  kvctl completion zsh > \"${fpath[1]}/_kvctl\"\n" +
 			"  kvctl completion fish | source",

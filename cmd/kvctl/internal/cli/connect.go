@@ -108,7 +108,7 @@ func (a *App) diagnoseTimeout(ctx context.Context, c *client.Client, err error) 
 	if e, ok := errors.AsType[*client.UnreachableError](err); ok && e.Cause != nil {
 		where := a.Endpoints[0]
 		if len(a.Endpoints) > 1 {
-			where = "any endpoint, such as " + e.Addr
+			where = "any endpoint, including " + e.Addr
 		}
 		return &noAnswerError{where, e.Cause, err}
 	}
@@ -132,7 +132,7 @@ func SettleOutcome(ctx context.Context, err error, answered func(client.Settled)
 	case failed != nil:
 		return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, unknown.Cause)
 	case !s.Executed:
-		return fmt.Errorf("not done in time: %w", client.ErrVoid)
+		return fmt.Errorf("timed out: %w", client.ErrVoid)
 	case s.Err != nil:
 		return s.Err
 	}

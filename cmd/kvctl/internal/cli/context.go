@@ -22,11 +22,12 @@ type contextJSON struct {
 func (a *App) newContext() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "context",
-		Short: "Manage named clusters, and select the one that kvctl uses",
-		Long: "A context has the endpoints of a cluster, its CA or your client certificate, and your token file. Contexts are stored in\n" +
-			"~/.config/kvctl/config.yaml (env KVCTL_CONFIG). Go programs can use them, too: client.FromContext(\"prod\").\n\n" +
-			"Flags take precedence over environment variables such as KVCTL_ENDPOINTS, and these take precedence over the current context.\n" +
-			"A context selected with --context takes precedence over environment variables; --context '' selects none.",
+		Short: "Manage connection contexts and switch between clusters",
+		Long: "A context is a named set of connection settings: endpoints, a CA or client certificate, and a token file. Contexts\n" +
+			"are stored in ~/.config/kvctl/config.yaml (env KVCTL_CONFIG). Go applications can load them with\n" +
+			"client.FromContext(\"prod\").\n\n" +
+			"Flags override environment variables such as KVCTL_ENDPOINTS, which in turn override the current context. A context\n" +
+			"selected explicitly with --context overrides environment variables. Pass --context '' to ignore all contexts.",
 		Example: "  kvctl context add prod --endpoints 10.0.0.1,10.0.0.2 --tls-dir certs/alice --token-file prod.token\n" +
 			"  kvctl context use prod\n  kvctl --context staging status",
 	}
@@ -39,8 +40,8 @@ func (a *App) newContextAdd() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add NAME --endpoints HOST[:PORT],...",
 		Short: "Add a context",
-		Long: "add stores the values of --endpoints, --ca or --tls-dir, and --token-file as the context NAME. It stores the paths of files,\n" +
-			"not their contents. The first context becomes the current one.",
+		Long: "Save --endpoints, --ca or --tls-dir, and --token-file as context NAME. Only file paths are stored, not file\n" +
+			"contents. The first context you add becomes the current context.",
 		Example: "  kvctl context add prod --endpoints 10.0.0.1 --ca certs/ca.crt --token-file prod.token --use",
 		Args:    UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
@@ -48,9 +49,9 @@ func (a *App) newContextAdd() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return a.changeContexts(args[0], "was added", func(f *contexts.File) error {
+			return a.changeContexts(args[0], "added", func(f *contexts.File) error {
 				if _, err := f.Context(args[0]); err == nil && !replace {
-					return &FileError{fmt.Sprintf("%s already has %q: overwrite it with --replace, or choose another name", f.Path, args[0])}
+					return &FileError{fmt.Sprintf("%s already contains context %q: use --replace to overwrite it, or choose another name", f.Path, args[0])}
 				}
 				if err := f.Set(args[0], c); err != nil {
 					return &UsageError{err}
@@ -62,7 +63,7 @@ func (a *App) newContextAdd() *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&use, "use", false, "make it the current context")
+	cmd.Flags().BoolVar(&use, "use", false, "switch to the new context")
 	cmd.Flags().BoolVar(&replace, "replace", false, "overwrite an existing context")
 	return cmd
 }
@@ -70,7 +71,7 @@ func (a *App) newContextAdd() *cobra.Command {
 // validateContext checks the flags for a new context, and makes paths absolute, so that the context works in any directory.
 func validateContext(given contexts.Context) (contexts.Context, error) {
 	if len(given.Endpoints) == 0 {
-		return given, Usagef("--endpoints is missing: name the addresses of the cluster, as HOST[:PORT],...")
+		return given, Usagef("--endpoints is required: specify the cluster addresses as HOST[:PORT],...")
 	}
 	endpoints, err := parseEndpoints(given.Endpoints)
 	if err != nil {
@@ -117,12 +118,12 @@ func (a *App) changeContexts(name, done string, change func(*contexts.File) erro
 	}
 	for _, before := range []string{endpointsEnv, contextEnv} {
 		if file.Current == name && a.Env[before] != "" {
-			fmt.Fprintf(a.Stderr, "kvctl: %s is set, and takes precedence over the current context\n", before)
+			fmt.Fprintf(a.Stderr, "kvctl: %s is set and overrides the current context\n", before)
 		}
 	}
 	c, _ := file.Context(name) // empty after 'context remove'
 	if file.Current == name {
-		done += ", and is the current context"
+		done += " (current context)"
 	}
 	return a.PrintRow(contextJSON{name, file.Current == name, c}, []string{"NAME", "CURRENT"}, []any{FormatCell(name), currentMark(file.Current == name)},
 		fmt.Sprintf("%s: %s", name, done))
@@ -131,11 +132,11 @@ func (a *App) changeContexts(name, done string, change func(*contexts.File) erro
 func (a *App) newContextUse() *cobra.Command {
 	return a.completeContexts(&cobra.Command{
 		Use:     "use NAME",
-		Short:   "Make a context the current one",
+		Short:   "Set the current context",
 		Example: "  kvctl context use prod",
 		Args:    UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
-			return a.changeContexts(args[0], "was chosen", func(f *contexts.File) error { return f.SetCurrent(args[0]) })
+			return a.changeContexts(args[0], "selected", func(f *contexts.File) error { return f.SetCurrent(args[0]) })
 		},
 	})
 }
@@ -145,10 +146,10 @@ func (a *App) newContextRemove() *cobra.Command {
 		Use:     "remove NAME",
 		Aliases: []string{"rm", "delete"},
 		Short:   "Remove a context",
-		Long:    "remove removes a context, but not its certificates and its token file.",
+		Long:    "Remove a context. Its certificates and token file are not deleted.",
 		Args:    UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
-			return a.changeContexts(args[0], "was removed", func(f *contexts.File) error { return f.Remove(args[0]) })
+			return a.changeContexts(args[0], "removed", func(f *contexts.File) error { return f.Remove(args[0]) })
 		},
 	})
 }
@@ -157,7 +158,7 @@ func (a *App) newContextList() *cobra.Command {
 	return &cobra.Command{
 		Use:     "list",
 		Aliases: []string{"ls"},
-		Short:   "List the contexts",
+		Short:   "List contexts",
 		Args:    UsageArgs(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {
 			file, err := LoadContexts(a.Env)
@@ -183,7 +184,7 @@ func (a *App) newContextList() *cobra.Command {
 func (a *App) newContextShow() *cobra.Command {
 	return a.completeContexts(&cobra.Command{
 		Use:   "show [NAME]",
-		Short: "Show a context; without a name, the current one",
+		Short: "Show a context (the current one by default)",
 		Args:  UsageArgs(cobra.MaximumNArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
 			file, err := LoadContexts(a.Env)

@@ -24,7 +24,7 @@ func refuseEmpty(flags *pflag.FlagSet) (err error) {
 	none := map[string]string{"string": "", "stringSlice": "[]"} // by type; other types reject empty values themselves
 	flags.Visit(func(f *pflag.Flag) {
 		if empty, text := none[f.Value.Type()]; text && f.Value.String() == empty && !slices.Contains(mayBeEmpty, f.Name) {
-			err = Usagef("--%s is empty: give it a value, or omit it", f.Name)
+			err = Usagef("--%s is empty: specify a value or omit the flag", f.Name)
 		}
 	})
 	return err
@@ -33,7 +33,7 @@ func refuseEmpty(flags *pflag.FlagSet) (err error) {
 // RejectEmptyPrefix rejects an empty --prefix, which would select all keys. Commands of the first release accept it.
 func RejectEmptyPrefix(cmd *cobra.Command) error {
 	if f := cmd.Flags().Lookup("prefix"); f.Changed && f.Value.String() == "" {
-		return Usagef("--prefix is empty: give it a value, or omit it")
+		return Usagef("--prefix is empty: specify a value or omit the flag")
 	}
 	return nil
 }
@@ -48,22 +48,22 @@ type ReadFlags struct {
 
 // AddFlags adds the flags to cmd.
 func (f *ReadFlags) AddFlags(cmd *cobra.Command) {
-	cmd.Flags().BoolVar(&f.Stale, "stale", false, "let any replica answer, even if it lags behind, and print how old the result may be")
-	cmd.Flags().Uint64Var(&f.Revision, "revision", 0, "read as of revision `R`")
-	DurationVar(cmd.Flags(), &f.AsOf, "as-of", 0, "read as of `DURATION` ago, by the clock of this machine")
+	cmd.Flags().BoolVar(&f.Stale, "stale", false, "allow a stale read from any replica, and report the maximum staleness")
+	cmd.Flags().Uint64Var(&f.Revision, "revision", 0, "read at revision `R`")
+	DurationVar(cmd.Flags(), &f.AsOf, "as-of", 0, "read as of `DURATION` ago, according to the local clock")
 }
 
 // Check rejects flags that contradict each other.
 func (f *ReadFlags) Check(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("revision") && f.Revision == 0 {
-		return Usagef("--revision is 0: revisions begin at 1")
+		return Usagef("invalid --revision 0: revisions start at 1")
 	}
 	f.HasAsOf = cmd.Flags().Changed("as-of")
 	if f.Stale && (f.HasAsOf || f.Revision != 0) {
-		return Usagef("--stale contradicts --revision and --as-of: old versions never change")
+		return Usagef("--stale cannot be used with --revision or --as-of: historical reads are never stale")
 	}
 	if f.HasAsOf && f.Revision != 0 {
-		return Usagef("--as-of and --revision exclude each other")
+		return Usagef("--as-of and --revision are mutually exclusive")
 	}
 	return nil
 }
@@ -95,7 +95,7 @@ func (f *ReadFlags) WithStaleness(err error, age time.Duration) error {
 func ParseFencingToken(text string) (uint64, error) {
 	token, err := strconv.ParseUint(text, 10, 64)
 	if err != nil || token == 0 {
-		return 0, Usagef("%q is not a lock token: want the number that 'kvctl lock' has printed", text)
+		return 0, Usagef("invalid fencing token %q: expected the number printed by 'kvctl lock'", text)
 	}
 	return token, nil
 }
@@ -149,7 +149,7 @@ func (d *DurationFlag) Set(text string) error {
 // CheckTTL returns a usage error if a lease cannot have this TTL.
 func CheckTTL(ttl time.Duration) error {
 	if ttl < client.MinLeaseTTL || ttl > client.MaxLeaseTTL {
-		return Usagef("the TTL is %v: must be %v to %v", ttl, client.MinLeaseTTL, client.MaxLeaseTTL)
+		return Usagef("invalid TTL %v: must be between %v and %v", ttl, client.MinLeaseTTL, client.MaxLeaseTTL)
 	}
 	return nil
 }

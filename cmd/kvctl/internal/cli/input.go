@@ -16,7 +16,7 @@ const MaxInputBytes = 64 << 20
 // CheckKeyAndValueArgs rejects more than two arguments, which are most likely a value with unquoted spaces.
 func CheckKeyAndValueArgs(cmd *cobra.Command, args []string) error {
 	if len(args) > 2 {
-		return fmt.Errorf("%s takes one value, not %d: quote values that contain spaces", cmd.Name(), len(args)-1)
+		return fmt.Errorf("%s accepts one value, received %d: quote values that contain spaces", cmd.Name(), len(args)-1)
 	}
 	return cobra.MinimumNArgs(1)(cmd, args)
 }
@@ -30,7 +30,7 @@ func (a *App) ValueFromArgs(cmd *cobra.Command, args []string, file string) ([]b
 	case len(args) < 2:
 		return a.ReadValue(nil, hasFile, file)
 	case hasFile:
-		return nil, Usagef("VALUE and --from-file exclude each other")
+		return nil, Usagef("VALUE and --from-file are mutually exclusive")
 	case dash >= 0 && dash < len(args):
 		return []byte(args[1]), nil
 	}
@@ -54,7 +54,7 @@ func (a *App) ReadValue(args []string, hasFile bool, file string) ([]byte, error
 	case isPiped(a.Stdin):
 		return readBounded(a.Stdin, "stdin")
 	default:
-		return nil, Usagef("no value: give VALUE or --from-file F, or pipe it in")
+		return nil, Usagef("a value is required: pass VALUE, use --from-file, or pipe it to stdin")
 	}
 }
 
@@ -64,7 +64,7 @@ func readBounded(r io.Reader, name string) ([]byte, error) {
 		return nil, fmt.Errorf("read value from %s: %w", name, err)
 	}
 	if len(value) > MaxInputBytes {
-		return nil, fmt.Errorf("%w: %s has more than %d bytes, the limit is %d", client.ErrValueTooLarge, name, MaxInputBytes, client.MaxValueSize)
+		return nil, fmt.Errorf("%w: %s is larger than %d bytes (the limit is %d)", client.ErrValueTooLarge, name, MaxInputBytes, client.MaxValueSize)
 	}
 	return value, nil
 }

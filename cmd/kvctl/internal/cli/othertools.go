@@ -14,7 +14,7 @@ var OtherToolWords = suggest.Words{
 	{Theirs: "del --from-key", Ours: "kvctl del --start"},
 	{Theirs: "get --consistency", Ours: "kvctl get --stale"},
 	{Theirs: "member list", Ours: "kvctl node list"},
-	{Theirs: "member add", Ours: "kvd start", Note: "a new node joins by itself"},
+	{Theirs: "member add", Ours: "kvd start", Note: "new nodes join automatically"},
 	{Theirs: "member remove", Ours: "kvctl node remove"},
 	{Theirs: "member", Ours: "kvctl node"},
 	{Theirs: "endpoint health", Ours: "kvctl check health"},
@@ -24,33 +24,29 @@ var OtherToolWords = suggest.Words{
 	{Theirs: "check perf", Ours: "kvctl bench put"},
 	{Theirs: "compaction", Ours: "kvctl compact"},
 	{Theirs: "move-leader", Ours: "kvctl node drain"},
-	{Theirs: "auth enable", Ours: "kvctl auth on"},
-	{Theirs: "auth disable", Ours: "kvctl auth off"},
 	{Theirs: "user get", Ours: "kvctl user show"},
 	{Theirs: "user grant-role", Ours: "kvctl user grant"},
 	{Theirs: "user revoke-role", Ours: "kvctl user revoke"},
-	{Theirs: "user passwd", Ours: "kvctl token add", Note: "users have tokens, and no passwords"},
-	{Theirs: "role add", Ours: "kvctl role grant", Note: "makes the role, too"},
+	{Theirs: "user passwd", Ours: "kvctl token add", Note: "kvd uses tokens instead of passwords"},
+	{Theirs: "role add", Ours: "kvctl role grant", Note: "creates the role if needed"},
 	{Theirs: "role get", Ours: "kvctl role show"},
 	{Theirs: "role grant-permission", Ours: "kvctl role grant", Note: "ROLE read,write PREFIX"},
 	{Theirs: "role revoke-permission", Ours: "kvctl role revoke", Note: "ROLE read,write PREFIX"},
 	{Theirs: "snapshot save", Ours: "kvctl backup create"},
-	{Theirs: "snapshot restore", Ours: "kvctl backup restore", Note: "a file of etcd: kvctl import"},
+	{Theirs: "snapshot restore", Ours: "kvctl backup restore", Note: "for an etcd snapshot, use kvctl import"},
 	{Theirs: "snapshot status", Ours: "kvctl backup list"},
 	{Theirs: "snapshot", Ours: "kvctl backup"},
-	{Theirs: "alarm", Ours: "kvctl check health", Note: "kvd has no alarms to disarm: writes resume when there is disk space"},
-	{Theirs: "defrag", Ours: "kvctl compact", Note: "it drops the history; kvd defragments its files automatically"},
+	{Theirs: "alarm", Ours: "kvctl check health", Note: "kvd has no alarms to disarm: writes resume once disk space is available"},
+	{Theirs: "defrag", Ours: "kvctl compact", Note: "discards history; kvd defragments its files automatically"},
 	{Theirs: "make-mirror", Ours: "kvctl mirror follow", Note: "run it against the destination"},
 	{Theirs: "downgrade", Ours: "kvctl upgrade status", Note: "nodes can be downgraded until 'kvctl upgrade finish'"},
 	{Theirs: "diagnosis", Ours: "kvctl debug zip"},
 	{Theirs: "check datascale", Ours: "kvctl bench put"},
 
 	// cockroach
-	{Theirs: "node add", Ours: "kvd start", Note: "a new node joins by itself"},
+	{Theirs: "node add", Ours: "kvd start", Note: "new nodes join automatically"},
 	{Theirs: "node status", Ours: "kvctl node list"},
 	{Theirs: "node ls", Ours: "kvctl node list"},
-	{Theirs: "node decommission", Ours: "kvctl node remove"},
-	{Theirs: "node recommission", Ours: "kvctl node keep"},
 
 	// consul
 	{Theirs: "kv get", Ours: "kvctl get"},
@@ -64,10 +60,10 @@ var OtherToolWords = suggest.Words{
 	{Theirs: "info", Ours: "kvctl status"}, // redis, too
 	{Theirs: "operator raft list-peers", Ours: "kvctl status"},
 	{Theirs: "catalog nodes", Ours: "kvctl node list"},
-	{Theirs: "catalog", Ours: "kvctl ls", Note: "a service is a key that its program writes with a lease"},
-	{Theirs: "services register", Ours: "kvctl put --ttl", Note: "or with --lease, as long as a process lives"},
-	{Theirs: "services", Ours: "kvctl ls", Note: "a service is a key that its program writes with a lease"},
-	{Theirs: "login", Ours: "kvctl whoami", Note: "--token-file or KVCTL_TOKEN log in"},
+	{Theirs: "catalog", Ours: "kvctl ls", Note: "services register by writing a leased key"},
+	{Theirs: "services register", Ours: "kvctl put --ttl", Note: "or use --lease to tie the key to a running process"},
+	{Theirs: "services", Ours: "kvctl ls", Note: "services register by writing a leased key"},
+	{Theirs: "login", Ours: "kvctl whoami", Note: "authenticate with --token-file or KVCTL_TOKEN"},
 	{Theirs: "acl bootstrap", Ours: "kvctl user add", Note: "NAME --role admin --token, with --endpoints unix:DATA_DIR/admin.sock"},
 	{Theirs: "acl token create", Ours: "kvctl token add"},
 	{Theirs: "acl token list", Ours: "kvctl token list"},
@@ -87,7 +83,7 @@ var OtherToolWords = suggest.Words{
 	{Theirs: "incrby", Ours: "kvctl incr"},
 	{Theirs: "decr", Ours: "kvctl incr", Note: "KEY -1"},
 	{Theirs: "decrby", Ours: "kvctl incr", Note: "KEY -5"},
-	{Theirs: "mget", Ours: "kvctl txn", Note: "with a 'get' for each key; 'kvctl range' reads all with a prefix"},
+	{Theirs: "mget", Ours: "kvctl txn", Note: "use one 'get' per key, or 'kvctl range' to read a prefix"},
 	{Theirs: "mset", Ours: "kvctl txn"},
 	{Theirs: "multi", Ours: "kvctl txn"},
 	{Theirs: "keys", Ours: "kvctl range --keys-only"},
@@ -116,7 +112,7 @@ var OtherToolWords = suggest.Words{
 	{Theirs: "remove", Ours: "kvctl del"},
 	{Theirs: "list", Ours: "kvctl ls"},
 	{Theirs: "dir", Ours: "kvctl ls"},
-	{Theirs: "del -f", Ours: "kvctl rm -r", Note: "it never asks"},
+	{Theirs: "del -f", Ours: "kvctl rm -r", Note: "never prompts for confirmation"},
 	{Theirs: "cat", Ours: "kvctl get"},
 	{Theirs: "health", Ours: "kvctl check health"},
 	{Theirs: "start", Ours: "kvd start"},
@@ -137,8 +133,8 @@ var OtherToolWords = suggest.Words{
 	{Theirs: "--cacert", Ours: "--ca"},
 	{Theirs: "--ca-file", Ours: "--ca"},
 	{Theirs: "--trusted-ca-file", Ours: "--ca"},
-	{Theirs: "--tls", Ours: "--ca", Note: "the CA of the cluster"},
-	{Theirs: "--insecure-skip-tls-verify", Ours: "--ca", Note: "kvctl speaks to no node that it cannot verify"},
+	{Theirs: "--tls", Ours: "--ca", Note: "the cluster's CA certificate"},
+	{Theirs: "--insecure-skip-tls-verify", Ours: "--ca", Note: "kvctl always verifies node certificates"},
 	{Theirs: "--cert", Ours: "--tls-dir", Note: tlsDirNote},
 	{Theirs: "--key", Ours: "--tls-dir", Note: tlsDirNote},
 	{Theirs: "--client-cert", Ours: "--tls-dir", Note: tlsDirNote},
@@ -152,6 +148,6 @@ var OtherToolWords = suggest.Words{
 
 // Notes for users of other tools.
 const (
-	tlsDirNote = "a directory with ca.crt, tls.crt and tls.key"
-	tokenNote  = "users have tokens and no passwords; " + tokenEnv + " can have the token itself"
+	tlsDirNote = "a directory containing ca.crt, tls.crt and tls.key"
+	tokenNote  = "kvd uses tokens instead of passwords; you can also set " + tokenEnv + " to the token"
 )

@@ -17,12 +17,12 @@ func TestAdviceForErrors(t *testing.T) {
 		err         error
 		want, never string
 	}{
-		{&client.ConditionError{Revision: 7}, "repeat with its mod_revision", "choose another"},
-		{&fs.PathError{Op: "open", Path: "f", Err: missing}, "name a file", ""},
-		{&fs.PathError{Op: "read", Path: "f", Err: missing}, "name a file", ""},
-		{&fs.PathError{Op: "write", Path: "/dev/stdout", Err: missing}, "", "name a file"},
+		{&client.ConditionError{Revision: 7}, "retry with its mod_revision", "choose another"},
+		{&fs.PathError{Op: "open", Path: "f", Err: missing}, "check the file path", ""},
+		{&fs.PathError{Op: "read", Path: "f", Err: missing}, "check the file path", ""},
+		{&fs.PathError{Op: "write", Path: "/dev/stdout", Err: missing}, "", "check the file path"},
 		{client.ErrUnavailable, "--endpoints", ""},
-		{&slowError{&client.UnreachableError{Node: "n2", Addr: "10.0.0.2:7400"}}, "--advertise-client", "lost its majority"},
+		{&slowError{&client.UnreachableError{Node: "n2", Addr: "10.0.0.2:7400"}}, "--advertise-client", "lost quorum"},
 	} {
 		got := program.Advice("kvctl put", c.err)
 		if !strings.Contains(got, c.want) || (c.never != "" && strings.Contains(got, c.never)) {
@@ -31,7 +31,7 @@ func TestAdviceForErrors(t *testing.T) {
 	}
 	full := &fs.PathError{Op: "write", Path: "f", Err: syscall.ENOSPC}
 	for command, goesOn := range map[string]bool{"kvctl backup create": true, "kvctl export": false} {
-		if got := program.Advice(command, full); !strings.Contains(got, "free disk space") || strings.Contains(got, "backup") != goesOn {
+		if got := program.Advice(command, full); !strings.Contains(got, "free up disk space") || strings.Contains(got, "backup") != goesOn {
 			t.Errorf("%s on a full disk: advice is %q", command, got)
 		}
 	}

@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"text/tabwriter"
 	"time"
 	"unicode/utf8"
 
@@ -33,7 +32,7 @@ const maxCellWidth = 60
 
 func checkOutput(output string) error {
 	if !slices.Contains(Outputs, output) {
-		return Usagef("--output is %q: must be one of %s", output, strings.Join(Outputs, ", "))
+		return Usagef("invalid --output %q: must be one of %s", output, strings.Join(Outputs, ", "))
 	}
 	return nil
 }
@@ -70,18 +69,6 @@ func (a *App) PrintHint(format string, args ...any) {
 	}
 }
 
-// Table prints aligned columns under headers.
-type Table struct {
-	w *tabwriter.Writer
-}
-
-// NewTable starts a table on stdout.
-func (a *App) NewTable(headers ...string) *Table {
-	t := &Table{w: tabwriter.NewWriter(a.Stdout, 0, 0, 2, ' ', 0)}
-	t.AddRow(toAnySlice(headers)...)
-	return t
-}
-
 // PrintRow prints a result in the format of --output: as JSON, as a table with one row, or as text.
 func (a *App) PrintRow(asJSON any, headers []string, cells []any, text string) error {
 	switch a.Output {
@@ -97,31 +84,9 @@ func (a *App) PrintRow(asJSON any, headers []string, cells []any, text string) e
 	}
 }
 
-func toAnySlice(list []string) []any {
-	out := make([]any, len(list))
-	for i, s := range list {
-		out[i] = s
-	}
-	return out
-}
-
-// AddRow adds a row.
-func (t *Table) AddRow(cells ...any) {
-	for i, c := range cells {
-		if i > 0 {
-			fmt.Fprint(t.w, "\t")
-		}
-		fmt.Fprint(t.w, c)
-	}
-	fmt.Fprintln(t.w)
-}
-
-// Flush aligns and prints the rows so far.
-func (t *Table) Flush() error { return t.w.Flush() }
-
 // FormatCell formats a key or value for a table: printable, on one line, and shortened to maxCellWidth.
 func FormatCell(s string) string {
-	// IsPrint accepts the replacement character for invalid UTF-8, and the byte 0xff is the escape character of tabwriter.
+	// IsPrint accepts the replacement character for invalid UTF-8.
 	if !utf8.ValidString(s) || strings.ContainsFunc(s, func(r rune) bool { return !strconv.IsPrint(r) }) {
 		s = strconv.Quote(s)
 	}
@@ -158,7 +123,7 @@ func quoteIfAny(s, chars string) string {
 func WriteNewFile(name string, write func(*os.File) error) (size int64, err error) {
 	f, err := os.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600) //nolint:gosec // the user names it
 	if errors.Is(err, fs.ErrExist) {
-		return 0, Usagef("%s exists: name another FILE", name)
+		return 0, Usagef("%s already exists: choose another file name", name)
 	}
 	if err != nil {
 		return 0, err

@@ -34,7 +34,7 @@ func SplitCommand(cmd *cobra.Command, args []string) (own, command []string, err
 	case dash < 0:
 		return args, nil, nil
 	case dash == len(args):
-		return nil, nil, Usagef("no command after --")
+		return nil, nil, Usagef("missing command after --")
 	}
 	if _, err := exec.LookPath(args[dash]); err != nil {
 		return nil, nil, &startError{err}

@@ -64,11 +64,12 @@ func (f *targetFlags) addFlags(root *cobra.Command, warn io.Writer) {
 	f.warnings = warn
 	flags := root.PersistentFlags()
 	flags.StringSliceVar(&f.fromFlags.Endpoints, "endpoints", nil,
-		"client `addresses` of nodes; one running node is enough (env "+endpointsEnv+", default "+defaultEndpoint+")")
-	flags.StringVar(&f.context, "context", "", "`name` of the context to use: see 'kvctl context' (env "+contextEnv+")")
-	flags.StringVar(&f.fromFlags.CA, "ca", "", "`file` with the CA certificate of the cluster, for TLS (env "+caEnv+")")
-	flags.StringVar(&f.fromFlags.TLSDir, "tls-dir", "", "`directory` with ca.crt, tls.crt and tls.key, for TLS with a client certificate (env "+tlsDirEnv+")")
-	flags.StringVar(&f.fromFlags.TokenFile, "token-file", "", "`file` with the token to log in with (env "+tokenFileEnv+", or "+tokenEnv+" with the token itself)")
+		"node client `addresses`; any one live node is sufficient (env "+endpointsEnv+", default "+defaultEndpoint+")")
+	flags.StringVar(&f.context, "context", "", "`name` of the context to use; see 'kvctl context' (env "+contextEnv+")")
+	flags.StringVar(&f.fromFlags.CA, "ca", "", "connect over TLS and verify nodes with this CA certificate `file` (env "+caEnv+")")
+	flags.StringVar(&f.fromFlags.TLSDir, "tls-dir", "", "`directory` containing ca.crt, tls.crt and tls.key for mutual TLS (env "+tlsDirEnv+")")
+	flags.StringVar(&f.fromFlags.TokenFile, "token-file", "",
+		"`file` containing the authentication token (env "+tokenFileEnv+", or "+tokenEnv+" for the token itself)")
 }
 
 // resolve determines the target. Flags take precedence over the environment, and the environment over the current context. A
@@ -80,7 +81,7 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 		}
 	}
 	if f.fromFlags.CA != "" && f.fromFlags.TLSDir != "" {
-		return Usagef("--ca and --tls-dir exclude each other: the directory has its own ca.crt")
+		return Usagef("--ca and --tls-dir are mutually exclusive: the directory includes its own ca.crt")
 	}
 	f.CommandPrefix = "kvctl"
 	flags.Visit(func(flag *pflag.Flag) {
@@ -101,7 +102,7 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 		set.Endpoints = strings.Split(env[endpointsEnv], ",")
 	}
 	if set.CA != "" && set.TLSDir != "" {
-		return Usagef("%s and %s exclude each other: the directory has its own ca.crt", caEnv, tlsDirEnv)
+		return Usagef("%s and %s are mutually exclusive: the directory includes its own ca.crt", caEnv, tlsDirEnv)
 	}
 	if f.TokenFile == "" && env[tokenEnv] != "" {
 		f.token = env[tokenEnv]
@@ -132,7 +133,7 @@ func (t *target) UsesSocket() bool {
 // explainLogin adds to the error of a login, or of a connection without TLS, that the credentials could not be read.
 func (f *targetFlags) explainLogin(err error) error {
 	if f.contextsReadErr != nil && IsAnyError(err, client.ErrUnauthenticated, secure.ErrTLSRequired, secure.ErrTokenInClear) {
-		return fmt.Errorf("%w (the contexts file, which may have the CA and token, cannot be read: %s)", err, f.contextsReadErr.Error())
+		return fmt.Errorf("%w (cannot read the config file, which may specify the CA and token: %s)", err, f.contextsReadErr.Error())
 	}
 	if !f.tokenFileOptional || !errors.Is(err, client.ErrUnauthenticated) {
 		return err
@@ -140,7 +141,7 @@ func (f *targetFlags) explainLogin(err error) error {
 	if _, missing := os.Stat(f.TokenFile); !errors.Is(missing, fs.ErrNotExist) {
 		return err
 	}
-	return fmt.Errorf("%w: the file %s, set by %s, does not exist", err, f.TokenFile, tokenFileEnv)
+	return fmt.Errorf("%w: token file %s (from %s) does not exist", err, f.TokenFile, tokenFileEnv)
 }
 
 // useContext adds the settings of a context to the target. An empty name selects the current context, if there is one.
@@ -162,7 +163,7 @@ func (f *targetFlags) useContext(name string, env map[string]string) {
 		return
 	}
 	if f.emptyEndpoints && len(f.Endpoints) == 0 {
-		f.contextErr = Usagef("--endpoints is empty: omit it to use the cluster of the context, %s", strings.Join(c.Endpoints, ","))
+		f.contextErr = Usagef("--endpoints is empty: omit it to use the context's endpoints, %s", strings.Join(c.Endpoints, ","))
 		return
 	}
 	if trusted, given := c.CA+c.TLSDir, f.CA+f.TLSDir; (given != "" && given != trusted) || (trusted == "" && len(f.Endpoints) > 0) {
@@ -215,7 +216,7 @@ func (e *TargetError) Unwrap() error { return e.Err }
 // Configure copies the target to a client's configuration, and warns about exposed files.
 func (f *targetFlags) Configure(cfg *client.Config) error {
 	for _, name := range f.exposedFiles {
-		fmt.Fprintf(f.warnings, "kvctl: other users can read %s: %s\n", name, shell.Command("chmod 600", name))
+		fmt.Fprintf(f.warnings, "kvctl: %s is readable by other users: %s\n", name, shell.Command("chmod 600", name))
 	}
 	f.exposedFiles = nil
 	cfg.Endpoints = f.Endpoints

@@ -149,7 +149,7 @@ func TestCommandsRepeatTarget(t *testing.T) {
 // TestContexts: output and errors of 'kvctl context'.
 func TestContexts(t *testing.T) {
 	h := newHome(t)
-	if got := h.mustRun("context", "add", "prod", "--endpoints", "p1", "--ca", h.ca); !strings.Contains(got, "is the current context") {
+	if got := h.mustRun("context", "add", "prod", "--endpoints", "p1", "--ca", h.ca); !strings.Contains(got, "(current context)") {
 		t.Error(got)
 	}
 	h.mustRun("context", "add", "dev", "--endpoints", "d1", "--token-file", h.token)
@@ -217,8 +217,8 @@ func TestUnreadableContexts(t *testing.T) {
 func TestAdviceOnLogins(t *testing.T) {
 	for err, want := range map[error]string{
 		client.ErrUnauthenticated: "kvctl token add", client.ErrDenied: "kvctl whoami", client.ErrOnlySocket: "--endpoints",
-		secure.ErrTLSRequired: "add --ca FILE", secure.ErrTokenInClear: "add --ca FILE", secure.ErrPlaintext: "omit --ca",
-		secure.ErrUnknownCA: "the CA of this cluster", secure.ErrExpired: "kvctl cert show",
+		secure.ErrTLSRequired: "pass --ca FILE", secure.ErrTokenInClear: "pass --ca FILE", secure.ErrPlaintext: "omit --ca",
+		secure.ErrUnknownCA: "this cluster's CA", secure.ErrExpired: "kvctl cert show",
 	} {
 		if got := program.Advice("kvctl put", &client.Error{Op: "put", Key: "k", Err: err}); !strings.Contains(got, want) {
 			t.Errorf("%v: %q, want %q", err, got, want)

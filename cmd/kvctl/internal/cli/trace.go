@@ -15,8 +15,8 @@ import (
 // AddTraceFlag adds --trace.
 func (a *App) AddTraceFlag(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&a.trace, "trace", false,
-		"print to stderr which shard executed the operation, and how long each part took ('client' includes waiting for a leader):\n"+
-			"see 'Calls are slow' in docs/operations/troubleshooting.md")
+		"print the serving shard and a latency breakdown to stderr ('client' includes waiting for a leader); see 'Slow "+
+			"requests' in docs/operations/troubleshooting.md")
 }
 
 // printTrace prints how long the parts of an operation took. Retries repeat most parts, so the times of each part are added

@@ -22,7 +22,7 @@ func (a *App) Version() string {
 func (a *App) newVersionCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "version",
-		Short: "Print the version of kvctl (those of the nodes: kvctl status)",
+		Short: "Print the kvctl version (see 'kvctl status' for node versions)",
 		Args:  UsageArgs(cobra.NoArgs),
 		RunE:  func(*cobra.Command, []string) error { return a.printOwnVersion() },
 	}
@@ -30,7 +30,7 @@ func (a *App) newVersionCommand() *cobra.Command {
 
 // addVersionFlag adds --version as an alternative to the command version.
 func (a *App) addVersionFlag(root *cobra.Command) {
-	wanted := root.Flags().BoolP("version", "v", false, "print the version of kvctl")
+	wanted := root.Flags().BoolP("version", "v", false, "print the kvctl version")
 	otherwise := root.RunE
 	root.RunE = func(cmd *cobra.Command, args []string) error {
 		if *wanted {

@@ -35,7 +35,7 @@ func awaitTask(ctx context.Context, a *cli.App, t clusterTask) error {
 		case err == nil:
 			p.Show(left)
 		case ctx.Err() == nil:
-			p.ShowMessage("waits: the cluster does not answer: " + cli.OneLine(err.Error()))
+			p.ShowMessage("waiting: the cluster is unreachable: " + cli.OneLine(err.Error()))
 		}
 		if waitForNextPoll(ctx) != nil {
 			return &unfinishedError{t, ctx.Err()}
@@ -50,7 +50,7 @@ type unfinishedError struct {
 }
 
 func (e *unfinishedError) Error() string {
-	return fmt.Sprintf("not done yet: the cluster continues with %s in the background", e.task.subject)
+	return fmt.Sprintf("stopped waiting for %s; the operation continues in the background", e.task.subject)
 }
 
 func (e *unfinishedError) Unwrap() error { return e.err }
@@ -61,7 +61,9 @@ type revertedError struct {
 	command string // shows the state
 }
 
-func (e *revertedError) Error() string { return "somebody has reverted this meanwhile: " + e.state }
+func (e *revertedError) Error() string {
+	return "the operation was reverted by another client: " + e.state
+}
 
 // unfinishedHints returns how to follow and how to stop the task of an unfinishedError.
 func unfinishedHints(err error) any {

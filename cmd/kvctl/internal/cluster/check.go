@@ -45,24 +45,26 @@ func newCheck(a *cli.App) *cobra.Command {
 	var maxAge, wait time.Duration
 	cmd := &cobra.Command{
 		Use:   "check consistency|disk|health|ready",
-		Short: "Check the health of the cluster or of a node, the data on disk, or the consistency of replicas",
-		Long: "check health succeeds if all nodes answer and are ready, and every shard has a leader. It also prints warnings: which shards\n" +
-			"had calls that failed or took over a second within the last ten seconds, and what needs attention soon. With --wait, it waits\n" +
-			"until the cluster is healthy, for example between the restarts of two nodes, and prints what is missing.\n" +
-			"check ready asks only the nodes at --endpoints whether they are ready. Use it for the health check of a container.\n" +
-			"check disk makes every node verify all records of its replicas, and measures the sync latency of its disk. It reads all data.\n" +
-			"check consistency compares the replicas of each shard, by a hash of their contents at one revision. It reads all data, but\n" +
-			"does not block other requests.\n\n" +
-			"If a check finds a problem, it prints the problem, and the exit status is 1.",
+		Short: "Check health, readiness, disk integrity or replica consistency",
+		Long: "Run one of the following checks:\n\n" +
+			"  health       Check that every node is reachable and ready, and that every shard has a leader. Also warns about\n" +
+			"               issues that need attention soon, and about shards with failed or slow (over 1s) requests in the last\n" +
+			"               10 seconds. With --wait, report outstanding problems until the cluster is healthy, which is useful\n" +
+			"               during a rolling restart.\n" +
+			"  ready        Check the readiness of only the nodes in --endpoints. Suitable as a container health check.\n" +
+			"  disk         Verify every record on every node and measure fsync latency. Reads all data.\n" +
+			"  consistency  Compare each shard's replicas by hashing them at the same revision. Reads all data, but does not\n" +
+			"               block other requests.\n\n" +
+			"If the check fails, the command prints the problems and exits with status 1.",
 		Example:   "  kvctl check health --wait\n  kvctl check health --max-backup-age 1h",
 		ValidArgs: []string{consistency, disk, healthy, ready},
 		Args:      cobra.MatchAll(checkWaitValue, cli.UsageArgs(cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs))),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if cmd.Flags().Changed(maxBackupAgeFlag) && (args[0] != healthy || maxAge == 0) {
-				return cli.Usagef("--%s needs a duration such as 1h, and works only with 'check health'", maxBackupAgeFlag)
+				return cli.Usagef("--%s requires a duration such as 1h and only applies to 'check health'", maxBackupAgeFlag)
 			}
 			if cmd.Flags().Changed(waitFlag) && (args[0] != healthy || wait == 0) {
-				return cli.Usagef("--%s needs a duration such as --%s=1m, and works only with 'check health'", waitFlag, waitFlag)
+				return cli.Usagef("--%s requires a duration such as --%s=1m and only applies to 'check health'", waitFlag, waitFlag)
 			}
 			switch args[0] {
 			case consistency:
@@ -82,8 +84,8 @@ func newCheck(a *cli.App) *cobra.Command {
 			}
 		},
 	}
-	cli.DurationVar(cmd.Flags(), &maxAge, maxBackupAgeFlag, 0, "with health: fail if the newest backup is older than this `duration`")
-	cli.DurationVar(cmd.Flags(), &wait, waitFlag, 0, "with health: wait until the cluster is healthy, for at most this `duration`")
+	cli.DurationVar(cmd.Flags(), &maxAge, maxBackupAgeFlag, 0, "fail the health check if the latest backup is older than this `duration`")
+	cli.DurationVar(cmd.Flags(), &wait, waitFlag, 0, "wait up to this `duration` for the health check to pass")
 	cmd.Flags().Lookup(waitFlag).NoOptDefVal = defaultWait.String()
 	return cmd
 }
@@ -93,7 +95,7 @@ func newCheck(a *cli.App) *cobra.Command {
 func checkWaitValue(cmd *cobra.Command, args []string) error {
 	if len(args) == 2 && cmd.Flags().Changed(waitFlag) {
 		if _, err := duration.Parse(args[1]); err == nil {
-			return cli.Usagef("write --%s=%s", waitFlag, args[1])
+			return cli.Usagef("the duration requires an equals sign: use --%s=%s", waitFlag, args[1])
 		}
 	}
 	return nil
@@ -141,7 +143,7 @@ func getHealth(ctx context.Context, c *client.Client, maxAge time.Duration) (cli
 	case err == nil:
 		old = oldBackups(archives, maxAge)
 	case cli.IsAnyError(err, client.ErrUnavailable, context.DeadlineExceeded):
-		old = []string{"the age of the backups is unknown: " + err.Error()}
+		old = []string{"cannot determine backup age: " + err.Error()}
 	default:
 		return h, err
 	}
@@ -155,16 +157,16 @@ func printHealth(a *cli.App, h client.Health) error {
 		return a.PrintJSON(HealthJSON{Healthy: h.Healthy, Serving: h.Serving, Problems: append([]string{}, h.Problems...), Warnings: append([]string{}, warnings...)})
 	}
 	if h.Healthy {
-		fmt.Fprintf(a.Stdout, "healthy: %d nodes ready, %d shards led\n", len(h.Status.Nodes), len(h.Status.Shards))
+		a.PrintState(cli.State(fmt.Sprintf("healthy: %d nodes ready, %d shards available", len(h.Status.Nodes), len(h.Status.Shards))))
 	}
 	for _, p := range h.Problems {
 		fmt.Fprintln(a.Stdout, cli.OneLine(p))
 	}
 	if h.Serving && !h.Healthy {
-		fmt.Fprintln(a.Stdout, "every shard has a leader that answers")
+		fmt.Fprintln(a.Stdout, "all shards have a reachable leader")
 	}
 	for _, w := range warnings {
-		fmt.Fprintln(a.Stdout, w)
+		a.PrintState(cli.State(w))
 	}
 	return nil
 }
@@ -179,7 +181,7 @@ func checkDisk(ctx context.Context, a *cli.App, c *client.Client) error {
 		return err
 	}
 	if !out.Healthy {
-		return fmt.Errorf("%w: data is damaged, or a node is unreachable", errUnhealthy)
+		return fmt.Errorf("%w: data is corrupt or a node is unreachable", errUnhealthy)
 	}
 	return nil
 }
@@ -218,9 +220,9 @@ func printDisk(a *cli.App, d DiskJSON) error {
 		for _, r := range n.Replicas {
 			result := "ok"
 			if len(r.Faults) > 0 {
-				result = fmt.Sprintf("%d faults in %s", len(r.Faults), r.Path)
+				result = fmt.Sprintf("corrupt: %d errors in %s", len(r.Faults), r.Path)
 			}
-			t.AddRow(n.Node, r.Shard, r.Records, sync50, sync99, result)
+			t.AddRow(n.Node, r.Shard, r.Records, sync50, sync99, cli.State(result))
 		}
 	}
 	if err := t.Flush(); err != nil {
@@ -261,6 +263,6 @@ func oldBackups(all []client.ArchiveNote, maxAge time.Duration) (old []string) {
 }
 
 func oldBackupText(n *client.ArchiveNote) string {
-	return fmt.Sprintf("the newest data in %s is %s old, from %s",
+	return fmt.Sprintf("the latest backup in %s is %s old (as of %s)",
 		n.Archive, n.Age().Round(time.Second), client.TimeOf(n.Revision).UTC().Format(cli.TimeFormat))
 }

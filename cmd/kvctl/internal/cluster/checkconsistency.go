@@ -109,14 +109,14 @@ func printConsistency(a *cli.App, c ConsistencyJSON) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(c)
 	}
-	t := a.NewTable("SHARD", "REVISION", "NODE", "KEYS", "DATA", "STATE", "AT INDEX", "VERDICT")
+	t := a.NewTable("SHARD", "REVISION", "NODE", "KEYS", "DATA HASH", "STATE HASH", "APPLIED INDEX", "RESULT")
 	for _, s := range c.Shards {
 		for _, r := range s.Replicas {
 			if r.DataHash == "" {
-				t.AddRow(s.Shard, s.Revision, r.Node, "-", "-", "-", "-", r.Verdict)
+				t.AddRow(s.Shard, s.Revision, r.Node, "-", "-", "-", "-", cli.State(r.Verdict))
 				continue
 			}
-			t.AddRow(s.Shard, s.Revision, r.Node, r.Keys, r.DataHash, r.StateHash, r.Applied, r.Verdict)
+			t.AddRow(s.Shard, s.Revision, r.Node, r.Keys, r.DataHash, r.StateHash, r.Applied, cli.State(r.Verdict))
 		}
 	}
 	if err := t.Flush(); err != nil {
@@ -128,7 +128,7 @@ func printConsistency(a *cli.App, c ConsistencyJSON) error {
 	}
 	slices.Sort(copies)
 	if len(copies) > 0 {
-		fmt.Fprintf(a.Stdout, "not compared, because they are non-voting: copies on %s\n", strings.Join(slices.Compact(copies), " "))
+		fmt.Fprintf(a.Stdout, "skipped non-voting replicas on %s\n", strings.Join(slices.Compact(copies), " "))
 	}
 	for _, s := range c.Shards {
 		if s.Error != "" {

@@ -80,13 +80,13 @@ func checkEndpoint(ctx context.Context, a *cli.App, addr string) error {
 	resp, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 	switch text := status.Convert(err).Message(); {
 	case errors.Is(ctx.Err(), context.DeadlineExceeded):
-		return errors.New("no answer in time")
+		return errors.New("timed out")
 	case strings.Contains(text, "server preface"): // text of a gRPC error
-		return errors.New("this is not the client port of a node")
+		return errors.New("not a kvd client port")
 	case err != nil:
 		return errors.New(cli.LastCause(text))
 	case resp.Status != grpc_health_v1.HealthCheckResponse_SERVING:
-		return errors.New("the node is not ready: see GET /readyz on its HTTP port for the reason")
+		return errors.New("the node is not ready: see /readyz on its HTTP port for details")
 	}
 	return nil
 }

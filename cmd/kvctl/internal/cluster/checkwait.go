@@ -36,11 +36,11 @@ func awaitHealth(ctx context.Context, a *cli.App, timeout time.Duration, check f
 		case err == nil && h.Healthy, err != nil && (!late || secure.IsPermanent(err) || errors.Is(err, client.ErrMixedClusters)):
 			return h, err
 		case err != nil:
-			p.ShowMessage("waits: " + cli.OneLine(err.Error()))
+			p.ShowMessage("waiting: " + cli.OneLine(err.Error()))
 		default:
 			lines := make([]cli.ProgressLine, len(h.Problems))
 			for i, problem := range h.Problems {
-				lines[i] = cli.ProgressLine{Text: "waits: " + cli.OneLine(problem), State: problem}
+				lines[i] = cli.ProgressLine{Text: "waiting: " + cli.OneLine(problem), State: problem}
 			}
 			p.Show(lines)
 		}

@@ -27,7 +27,7 @@ func TestHealthWait(t *testing.T) {
 		}
 		return answers[asked-2], nil
 	})
-	if err != nil || !h.Healthy || asked != 4 || strings.Count(said.String(), "waits: node n3 is unreachable\n") != 1 {
+	if err != nil || !h.Healthy || asked != 4 || strings.Count(said.String(), "waiting: node n3 is unreachable\n") != 1 {
 		t.Errorf("%+v, %v after %d questions; it said %q", h, err, asked, said.String())
 	}
 	if _, err := awaitHealth(t.Context(), a, time.Minute, func(context.Context) (client.Health, error) {
@@ -39,11 +39,11 @@ func TestHealthWait(t *testing.T) {
 	f := startFakeCluster(t, &fakeCluster{nodeStatus: &kvdpb.NodeStatusResponse{Node: "n1", NotReady: "it copies data"}})
 	for _, limit := range [][]string{{"--wait=700ms"}, {"--wait", "--timeout=700ms"}} {
 		status, out, errs := f.kvctl(t.Context(), append([]string{"check", "health"}, limit...)...)
-		if status != cli.ExitFailed || !strings.Contains(out, "it copies data") || !strings.Contains(errs, "waits: node n1 is not ready: it copies data") {
+		if status != cli.ExitFailed || !strings.Contains(out, "it copies data") || !strings.Contains(errs, "waiting: node n1 is not ready: it copies data") {
 			t.Errorf("%q: status %d, stdout %q, stderr %q", limit, status, out, errs)
 		}
 	}
-	if status, _, errs := f.kvctl(t.Context(), "check", "health", "--wait", "60s"); status != cli.ExitUsage || !strings.Contains(errs, "write --wait=60s") {
+	if status, _, errs := f.kvctl(t.Context(), "check", "health", "--wait", "60s"); status != cli.ExitUsage || !strings.Contains(errs, "use --wait=60s") {
 		t.Errorf("status %d, stderr %q", status, errs)
 	}
 	if status, _, errs := f.kvctl(t.Context(), "check", "ready", "--wait"); status != cli.ExitUsage || !strings.Contains(errs, "--wait=1m") {

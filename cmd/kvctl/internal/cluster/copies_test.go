@@ -17,12 +17,12 @@ func TestCopiesAreShown(t *testing.T) {
 		nodeStatus: &kvdpb.NodeStatusResponse{Node: "n3", Replicas: []*kvdpb.ReplicaStatus{{Shard: 1, Role: "follower", Applied: 7}}},
 	})
 	for args, want := range map[string]string{
-		"status":                    "n1(unreachable) n3(copy)",
+		"status":                    "n1(unreachable) n3(learner)",
 		"status -o json":            `"copies":[{"node":"n3","role":"follower","applied":7}]`,
-		"ring":                      "n1 n3(copy)",
+		"ring":                      "n1 n3(learner)",
 		"ring -o json":              `"replicas":["n1"],"copies":["n3"]`,
-		"policy":                    "votes: 1 of 2 replicas, because an even number",
-		"check consistency":         "not compared, because they are non-voting: copies on n3",
+		"policy":                    "voters: 1 of 2 replicas (an even number",
+		"check consistency":         "skipped non-voting replicas on n3",
 		"check consistency -o json": `"copies":["n3"]`,
 	} {
 		if _, out, errs := f.kvctl(t.Context(), append(strings.Fields(args), "--timeout", "1s")...); !strings.Contains(out, want) {
@@ -35,7 +35,7 @@ func TestCopiesAreShown(t *testing.T) {
 func TestLaggingCopy(t *testing.T) {
 	s := client.ShardStatus{Leader: "n1", Applied: 7, Replicas: []client.ReplicaStatus{{Node: "n1", Role: "leader", Applied: 7}}}
 	s.Copies = []client.ReplicaStatus{{Node: "n3", Role: "follower", Applied: 2}}
-	if got := replicasText(s); got != "n1(leader) n3(copy, -5)" {
+	if got := replicasText(s); got != "n1(leader) n3(learner, -5)" {
 		t.Errorf("got %q", got)
 	}
 }

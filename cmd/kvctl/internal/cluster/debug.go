@@ -28,11 +28,12 @@ func newDebug(a *cli.App) *cobra.Command {
 func newDebugZip(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "zip [FILE]",
-		Short: "Write an archive for a bug report, without keys and values",
-		Long: "zip writes an archive with the versions, the cluster map, the state of the cluster, and the work in progress. It also\n" +
-			"contains the settings, metrics, recent log lines, goroutines and heap profile of each node. There are no keys, no values and\n" +
-			"no names of locks in the archive, but names and addresses of nodes.\n\n" +
-			"If data is missing, for example because a node is unreachable, README.txt in the archive lists it. FILE - is stdout.",
+		Short: "Create a diagnostic archive (excludes keys and values)",
+		Long: "Create a zip archive to attach to a bug report. It contains version information, the cluster map, cluster status and\n" +
+			"pending operations, along with each node's settings, metrics, recent logs, goroutine dump and heap profile. It\n" +
+			"includes node names and addresses, but no keys, values or lock names.\n\n" +
+			"Anything that could not be collected, such as data from an unreachable node, is listed in the archive's README.txt.\n" +
+			"If FILE is -, write to stdout.",
 		Example: "  kvctl debug zip\n  kvctl debug zip - | ssh desk 'cat > kvd.zip'",
 		Args:    cli.UsageArgs(cobra.MaximumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -41,7 +42,7 @@ func newDebugZip(a *cli.App) *cobra.Command {
 				name = args[0]
 			}
 			if name == "-" && a.Terminal {
-				return cli.Usagef("refusing to write an archive to a terminal: name a FILE")
+				return cli.Usagef("refusing to write an archive to a terminal: specify a FILE")
 			}
 			return a.WithClient(cmd, zipTimeout, func(ctx context.Context, c *client.Client) error {
 				m, err := c.Map(ctx)

@@ -31,12 +31,12 @@ var nodePages = []struct{ file, path string }{
 	{"heap.pprof", "/debug/pprof/heap"},
 }
 
-const debugReadme = `Diagnostic data for a bug report about kvd.
+const debugReadme = `Diagnostic data for a kvd bug report.
 
 cluster/  output of kvctl commands
-nodes/    settings, log, metrics and profiles of each node
+nodes/    each node's settings, logs, metrics and profiles
 
-The files contain names and addresses of nodes, but no keys, no values and no names of locks.
+These files include node names and addresses, but no keys, values or lock names.
 `
 
 // debugArchive is the zip file that 'kvctl debug zip' writes.
@@ -58,7 +58,7 @@ func writeDebugZip(ctx context.Context, a *cli.App, w io.Writer, m *client.Map) 
 	defer steps.Clear()
 	step := func(what string) {
 		if cli.IsTerminal(a.Stderr) {
-			steps.ShowMessage("reading from " + what)
+			steps.ShowMessage("collecting from " + what)
 		}
 	}
 	step("the cluster")
@@ -126,7 +126,7 @@ func hideKeys(plan []byte) []byte {
 	}
 	for i := range p.Open {
 		if m := &p.Open[i]; m.Slots > 0 && m.ToShard == 0 {
-			m.Why = "one key or {tag} has most of its load"
+			m.Why = "a single key or {tag} accounts for most of its load"
 		}
 	}
 	hidden, _ := json.MarshalIndent(p, "", "  ") // it was JSON before

@@ -15,9 +15,10 @@ import (
 func newEtcd(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "etcd",
-		Short: "Manage keyspaces for clients of etcd",
-		Long: "Nodes started with 'kvd start --listen-etcd HOST:PORT' serve clients of etcd. Every cluster has the keyspace \"default\" for\n" +
-			"them. Further keyspaces have their own ports, and can be on other shards.",
+		Short: "Manage keyspaces for etcd clients",
+		Long: "Manage keyspaces for etcd clients. Nodes serve the etcd API when started with 'kvd start --listen-etcd HOST:PORT'.\n" +
+			"Every cluster has a keyspace named \"default\". Additional keyspaces use separate ports and can be placed on different\n" +
+			"shards.",
 	}
 	cli.AddCommands(cmd, newEtcdCreate(a), newEtcdList(a))
 	return cmd
@@ -27,9 +28,9 @@ func newEtcdCreate(a *cli.App) *cobra.Command {
 	var shard uint32
 	cmd := &cobra.Command{
 		Use:   "create NAME",
-		Short: "Create a keyspace for clients of etcd",
-		Long: "create creates a keyspace, whose keys are all on one shard. To serve it, start nodes with\n" +
-			"'kvd start --listen-etcd HOST:PORT=NAME'. If the keyspace exists, nothing is changed.",
+		Short: "Create an etcd keyspace",
+		Long: "Create an etcd keyspace. All of its keys are stored on a single shard. To serve it, start nodes with 'kvd start\n" +
+			"--listen-etcd HOST:PORT=NAME'. This is a no-op if the keyspace already exists.",
 		Example: "  kvctl etcd create events\n  kvctl etcd create events --shard 2",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -43,24 +44,24 @@ func newEtcdCreate(a *cli.App) *cobra.Command {
 					return err
 				}
 				s := view.NewSpace(made, m)
-				text := fmt.Sprintf("the keyspace %s is on shard %d", s.Name, s.Shard)
+				text := fmt.Sprintf("keyspace %s is on shard %d", s.Name, s.Shard)
 				if len(s.Endpoints) == 0 {
-					text += fmt.Sprintf("; no node serves it yet: start them with --listen-etcd HOST:PORT=%s", s.Name)
+					text += fmt.Sprintf("; to serve it, start nodes with --listen-etcd HOST:PORT=%s", s.Name)
 				}
 				return a.PrintRow(s, spaceHeaders, spaceCells(s), text)
 			})
 		},
 	}
-	cmd.Flags().Uint32Var(&shard, "shard", 0, "shard for the keys (0: any)")
+	cmd.Flags().Uint32Var(&shard, "shard", 0, "shard to place the keyspace on (0 for any)")
 	return cmd
 }
 
 func newEtcdList(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
-		Short: "List the keyspaces for clients of etcd",
-		Long: "list shows the shard of each keyspace, and the nodes that serve it. To give a role access to a keyspace, grant it rights on\n" +
-			"the prefix of the keyspace: 'kvctl role grant NAME read,write PREFIX'.",
+		Short: "List etcd keyspaces",
+		Long: "List each etcd keyspace, its shard, and the nodes that serve it. To give a role access to a keyspace, grant\n" +
+			"permissions on its prefix with 'kvctl role grant NAME read,write PREFIX'.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {

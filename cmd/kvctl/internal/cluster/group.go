@@ -12,6 +12,7 @@ import (
 
 // Group has the commands of this package.
 var Group = cli.Group{
+	Title: "Cluster Commands",
 	Commands: func(a *cli.App) []*cobra.Command {
 		return []*cobra.Command{
 			newStatus(a), newTop(a), newRing(a), newCheck(a), newNode(a), newShard(a), newRebalance(a),
@@ -24,20 +25,20 @@ var Group = cli.Group{
 
 // outcomes has the exit status and advice for the errors of these commands.
 var outcomes = []cli.Outcome{
-	{Matches: cli.IsErrorType[*unfinishedError], Advice: "see the progress with %s", AdviceArg: unfinishedHints},
+	{Matches: cli.IsErrorType[*unfinishedError], Advice: "track progress with %s", AdviceArg: unfinishedHints},
 	{Matches: cli.IsErrorType[*revertedError], Advice: "see '%s'", AdviceArg: revertedCommand},
 	{Matches: cli.MatchesAny(errNoPlan), Status: cli.ExitNotFound, Advice: "see 'kvctl check health'"},
-	{Matches: cli.MatchesAny(errUnhealthy), Advice: "see 'kvctl status' and the logs of the nodes named above"},
-	{Matches: cli.MatchesAny(errDifferent), Advice: "mend one node at a time: see 'Replicas differ' in docs/operations/troubleshooting.md"},
-	{Matches: cli.MatchesAny(errNotCompared), Advice: "see 'kvctl status', and repeat the check when all nodes are ready"},
+	{Matches: cli.MatchesAny(errUnhealthy), Advice: "check 'kvctl status' and the logs of the nodes listed above"},
+	{Matches: cli.MatchesAny(errDifferent), Advice: "repair one node at a time: see 'Replicas differ' in docs/operations/troubleshooting.md"},
+	{Matches: cli.MatchesAny(errNotCompared), Advice: "check 'kvctl status' and retry once all nodes are ready"},
 	{Matches: cli.MatchesAny(errCountersTooLow),
-		Advice: "run it again with a higher --max-replay; if an ACL without ADMIN denies the writes, delete that znode from the copy first"},
-	{Matches: cli.MatchesAny(zk.ErrNoAuth, zk.ErrAuthFailed), Advice: "give logins with --from-logins and --to-logins"},
+		Advice: "retry with a higher --max-replay; if an ACL without ADMIN denies the writes, delete that znode from the destination first"},
+	{Matches: cli.MatchesAny(zk.ErrNoAuth, zk.ErrAuthFailed), Advice: "provide credentials with --from-logins and --to-logins"},
 }
 
 var (
 	// errNoPlan sets the exit status after an empty result has been printed.
-	errNoPlan = errors.New("there is nothing to recover")
+	errNoPlan = errors.New("nothing to recover")
 	// These errors set the exit status after the findings of a check have been printed.
 	errUnhealthy   = errors.New("check failed")
 	errDifferent   = errors.New("replicas differ")

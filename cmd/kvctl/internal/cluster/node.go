@@ -16,8 +16,9 @@ func newNode(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "node",
 		Short: "List, drain and remove nodes",
-		Long: "To add a node, start it with the --initial-cluster of the others: it joins by itself. To replace a node, start the new one\n" +
-			"first, and then remove the old one, so that the cluster keeps all replicas.",
+		Long: "List, drain and remove nodes.\n\n" +
+			"To add a node, start it with the same --initial-cluster as the existing nodes; it joins automatically. To replace a\n" +
+			"node, start the new one before removing the old one, so that shards stay fully replicated.",
 	}
 	cli.AddCommands(cmd, newNodeList(a), newNodeDrain(a), newNodeRemove(a), newNodeKeep(a))
 	return cmd
@@ -26,16 +27,17 @@ func newNode(a *cli.App) *cobra.Command {
 func newNodeList(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
-		Short: "List the nodes with their states and replicas",
-		Long: "list shows the state of each node:\n" +
-			"  in           it is a regular member with its share of the replicas\n" +
-			"  joining      it is receiving its share of the replicas\n" +
-			"  drained      it leads no shards and gets no new replicas (kvctl node drain)\n" +
-			"  leaving      its replicas move to other nodes (kvctl node remove)\n" +
-			"  unreachable  the other nodes cannot reach it; in JSON, the state is \"silent\"\n\n" +
-			"For an unreachable node, list also shows when and where its replicas are replaced: see 'kvctl policy set --heal-after'.\n" +
-			"REPLICAS and LEADS count the shards of 'kvctl status'. In JSON these are data_replicas and data_leads, while replicas\n" +
-			"and leads include the meta shard, which has the cluster map.",
+		Short: "List nodes with their state and replica count",
+		Long: "List nodes and their state:\n\n" +
+			"  active       a full member with its share of replicas (\"in\" in JSON)\n" +
+			"  joining      receiving its share of replicas\n" +
+			"  drained      leads no shards and receives no new replicas (see 'kvctl node drain')\n" +
+			"  leaving      moving its replicas to other nodes (see 'kvctl node remove')\n" +
+			"  unreachable  not responding to other nodes (\"silent\" in JSON)\n\n" +
+			"For an unreachable node, the output also shows when and where its replicas will be replaced (see 'kvctl policy set\n" +
+			"--heal-after').\n\n" +
+			"REPLICAS and LEADERS count only the data shards shown by 'kvctl status', and correspond to the JSON fields\n" +
+			"data_replicas and data_leads. The replicas and leads fields also count the meta shard, which stores the cluster map.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -59,18 +61,14 @@ func printMembers(a *cli.App, nodes []client.Member) error {
 			Nodes []view.Member `json:"nodes"`
 		}{out})
 	}
-	t := a.NewTable("NODE", "STATE", "ZONE", "REPLICAS", "LEADS", "DATA", "HEARD")
+	t := a.NewTable("NODE", "STATE", "ZONE", "REPLICAS", "LEADERS", "DATA", "LAST SEEN")
 	for _, member := range nodes {
 		n := view.NewMember(member)
 		replicas := fmt.Sprint(n.DataReplicas)
 		if n.DataReplicas < n.WantedDataReplicas {
 			replicas = fmt.Sprintf("%d of %d", n.DataReplicas, n.WantedDataReplicas)
 		}
-		state := n.State
-		if state == view.StateSilent {
-			state = "unreachable"
-		}
-		cells := []any{n.ID, state, cli.OrDash(n.Zone), replicas, n.LedDataShards, cli.BytesText(n.Bytes), lastHeardText(member.Heard)}
+		cells := []any{n.ID, cli.StateOf(n.State), cli.OrDash(n.Zone), replicas, n.LedDataShards, cli.BytesText(n.Bytes), lastHeardText(member.Heard)}
 		if n.Note != "" {
 			cells = append(cells, cli.OneLine(n.Note))
 		}

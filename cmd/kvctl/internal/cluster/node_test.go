@@ -181,11 +181,11 @@ func clusterRemovingNode() *kvdpb.ClusterState {
 
 func TestNodeList(t *testing.T) {
 	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
-	const table = `NODE  STATE        ZONE  REPLICAS  LEADS  DATA     HEARD
-n1    in           a     4         1      1.1 GiB  now
-n2    leaving      -     2         0      2.0 KiB  now
-n3    unreachable  -     4         0      0 B      4m ago  replaced in 6m, on n4
-n4    joining      -     2 of 4    0      0 B      now
+	const table = `NODE  STATE        ZONE  REPLICAS  LEADERS  DATA     LAST SEEN
+n1    active       a     4         1        1.1 GiB  now
+n2    leaving      -     2         0        2.0 KiB  now
+n3    unreachable  -     4         0        0 B      4m ago     replaced in 6m, on n4
+n4    joining      -     2 of 4    0        0 B      now
 `
 	if status, out, _ := f.kvctl(t.Context(), "node", "list"); status != cli.ExitOK || out != table {
 		t.Errorf("status %d, want 0, and it prints\n%s, want\n%s", status, out, table)
@@ -204,14 +204,14 @@ n4    joining      -     2 of 4    0      0 B      now
 func TestPlan(t *testing.T) {
 	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
 	const lines = `n3 is unreachable: replaced in 6m, on n4
-shard 3  n2 -> n4  copies 400.0 MiB of 1.1 GiB, 40.0 MiB/s, 17s left
-shard 5  n2 -> n4  waits 9m: only n1 and n2 answer of its voters n1 n2 n3; bring n3 back
+shard 3  n2 -> n4  copying 400.0 MiB of 1.1 GiB, 40.0 MiB/s, 17s left
+shard 5  n2 -> n4  waiting 9m: only n1 and n2 answer of its voters n1 n2 n3; bring n3 back
 `
 	if status, out, _ := f.kvctl(t.Context(), "plan"); status != cli.ExitOK || out != lines {
 		t.Errorf("status %d, want 0, and it prints\n%s, want\n%s", status, out, lines)
 	}
 	f.withLock(func() { f.state = &kvdpb.ClusterState{} })
-	if _, out, _ := f.kvctl(t.Context(), "plan"); !strings.HasPrefix(out, "nothing is open") {
+	if _, out, _ := f.kvctl(t.Context(), "plan"); !strings.HasPrefix(out, "no pending moves") {
 		t.Errorf("without open work it prints %q", out)
 	}
 	if _, out, _ := f.kvctl(t.Context(), "plan", "-o", "json"); out != `{"open":[],"silent":[]}`+"\n" {
@@ -249,8 +249,8 @@ func TestPlanNamesSilentNodes(t *testing.T) {
 // TestMoveWithoutTarget: a move without a new node is printed without an arrow.
 func TestMoveWithoutTarget(t *testing.T) {
 	for from, want := range map[string]string{
-		"n4": "shard 4  n4 leaves  waits: no node has space",
-		"":   "shard 4  lacks a copy  waits: no node has space",
+		"n4": "shard 4  n4 leaving  waiting: no node has space",
+		"":   "shard 4  under-replicated  waiting: no node has space",
 	} {
 		if got := moveText(client.Move{Shard: 4, From: from, Doing: "waits", Why: "no node has space", Of: 1}); got != want {
 			t.Errorf("got %q, want %q", got, want)
@@ -271,10 +271,10 @@ func TestRemoveWaits(t *testing.T) {
 		}
 	})
 	status, out, errs := f.kvctl(t.Context(), "node", "remove", "n2", "--wait")
-	if status != cli.ExitOK || !strings.Contains(out, "n2: left the cluster") {
+	if status != cli.ExitOK || !strings.Contains(out, "n2: removed from the cluster") {
 		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
 	}
-	for _, want := range []string{"shard 3  n2 -> n4  copies 400.0 MiB", "shard 5  n2 -> n4  waits 9m: only n1", "shard 3  n2  done"} {
+	for _, want := range []string{"shard 3  n2 -> n4  copying 400.0 MiB", "shard 5  n2 -> n4  waiting 9m: only n1", "shard 3  n2  done"} {
 		if strings.Count(errs, want) != 1 {
 			t.Errorf("%q is not there once in\n%s", want, errs)
 		}
@@ -294,7 +294,7 @@ func TestRemoveWaitsForMajority(t *testing.T) {
 		}
 	})
 	status, out, errs := f.kvctl(t.Context(), "node", "remove", "n1", "--wait")
-	if status != cli.ExitOK || !strings.HasPrefix(errs, "shard 1  waits: nobody leads\n") || strings.Contains(errs, "not on n1") {
+	if status != cli.ExitOK || !strings.HasPrefix(errs, "shard 1  waiting: nobody leads\n") || strings.Contains(errs, "not on n1") {
 		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
 	}
 }
@@ -312,7 +312,7 @@ func TestDrainWaits(t *testing.T) {
 		}
 	})
 	status, out, errs := f.kvctl(t.Context(), "node", "drain", "n1", "--wait")
-	if status != cli.ExitOK || out != "n1: leads no shards any more\n" || errs != "shard 1  is led by n1\n" {
+	if status != cli.ExitOK || out != "n1: drained\n" || errs != "shard 1  is led by n1\n" {
 		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
 	}
 }
@@ -323,7 +323,7 @@ func TestInterruptedRemove(t *testing.T) {
 	ctx, interrupt := context.WithCancel(t.Context())
 	f.onPoll(func(int) { time.AfterFunc(50*time.Millisecond, interrupt) })
 	status, out, errs := f.kvctl(ctx, "node", "remove", "n2", "--wait")
-	if status != cli.ExitFailed || out != "" || !strings.Contains(errs, "continues with n2 in the background") ||
+	if status != cli.ExitFailed || out != "" || !strings.Contains(errs, "n2; the operation continues in the background") ||
 		!strings.Contains(errs, "`kvctl --endpoints "+f.addr+" node keep n2`") {
 		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
 	}
@@ -339,7 +339,7 @@ func TestRevertedRemove(t *testing.T) {
 		}
 	})
 	status, _, errs := f.kvctl(t.Context(), "node", "remove", "n2", "--wait")
-	if status != cli.ExitFailed || !strings.Contains(errs, "somebody has reverted this") {
+	if status != cli.ExitFailed || !strings.Contains(errs, "reverted by another client") {
 		t.Errorf("status %d, stderr %q", status, errs)
 	}
 }
@@ -350,8 +350,8 @@ func TestNodeChanges(t *testing.T) {
 		{"remove n2 --dry-run", "STATE_LEAVING [n2] true", "nothing was changed"},
 		{"remove n4 n2", "STATE_LEAVING [n4 n2] false", "kvctl plan"},
 		{"rm n4", "STATE_LEAVING [n4] false", "kvctl plan"},
-		{"drain n2", "STATE_DRAINED [n2] false", "leaders move to other nodes. See the progress with 'kvctl node list' (LEADS)"},
-		{"keep n2", "STATE_UNSPECIFIED [n2] false", "n2: stays"},
+		{"drain n2", "STATE_DRAINED [n2] false", "transferring leadership to other nodes. Track progress with 'kvctl node list' (LEADERS column)"},
+		{"keep n2", "STATE_UNSPECIFIED [n2] false", "n2: allowed to remain"},
 	} {
 		status, out, errs := f.kvctl(t.Context(), append([]string{"node"}, strings.Fields(c.args)...)...)
 		if status != cli.ExitOK || !strings.Contains(out, c.says) || f.lastRequest() != c.want {
@@ -363,7 +363,7 @@ func TestNodeChanges(t *testing.T) {
 // TestRefusedNodeChange: the exit status is 3, and the error suggests a name for a mistyped one.
 func TestRefusedNodeChange(t *testing.T) {
 	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode(), refusalReason: "it cannot go"})
-	for name, says := range map[string]string{"n1": "it cannot go - ", "N2": "did you mean n2?", "n22": "did you mean n2?", "kvd-7": "the nodes are n1 n2 n3 n4"} {
+	for name, says := range map[string]string{"n1": "it cannot go - ", "N2": "did you mean n2?", "n22": "did you mean n2?", "kvd-7": "known nodes: n1 n2 n3 n4"} {
 		if status, _, errs := f.kvctl(t.Context(), "node", "remove", name, "--wait"); status != cli.ExitConditionFailed || !strings.Contains(errs, says) {
 			t.Errorf("%s: status %d, stderr %q, want %q", name, status, errs, says)
 		}
@@ -378,15 +378,15 @@ func TestUpgradeStatus(t *testing.T) {
 		levels []uint32
 		says   string
 	}{
-		{[]uint32{0, 1, 1, 1}, "finish' raises it to 1:\nnodes can join"},
+		{[]uint32{0, 1, 1, 1}, "finish' raises it to 1, which enables:\nadding, replacing"},
 		{[]uint32{1, 3, 3},
-			"finish' raises it to 3:\nConsul's clients can use the cluster; another cluster can mirror it; it can be made read-only; quotas can be set;\nZooKeeper's"},
-		{[]uint32{0, 1, 0, 0}, "the new release, too: n2 n3"},
-		{[]uint32{0, 0, 0}, "the new release, too: n1 n2"},
-		{[]uint32{1, 1, 2, 1}, "the new release, too: n1 n3"},
-		{[]uint32{level.Newest - 1, level.Newest - 1, level.Newest - 1}, "the new release, too: n1 n2"}, // kvctl is upgraded first
-		{[]uint32{level.Newest, level.Newest, level.Newest}, "nothing to finish"},
-		{[]uint32{level.Newest, 9, 9}, "raises it to 9:\nsee the manual"},
+			"finish' raises it to 3, which enables:\nthe Consul API; mirroring to a standby cluster; read-only mode; quotas;\nthe ZooKeeper API"},
+		{[]uint32{0, 1, 0, 0}, "before finalizing: n2 n3"},
+		{[]uint32{0, 0, 0}, "before finalizing: n1 n2"},
+		{[]uint32{1, 1, 2, 1}, "before finalizing: n1 n3"},
+		{[]uint32{level.Newest - 1, level.Newest - 1, level.Newest - 1}, "before finalizing: n1 n2"}, // kvctl is upgraded first
+		{[]uint32{level.Newest, level.Newest, level.Newest}, "No upgrade is pending"},
+		{[]uint32{level.Newest, 9, 9}, "raises it to 9, which enables:\nthe features described in that release's manual"},
 	} {
 		f := startFakeCluster(t, &fakeCluster{levels: c.levels})
 		if status, out, errs := f.kvctl(t.Context(), "upgrade", "status"); status != cli.ExitOK || !strings.Contains(out, c.says) {

@@ -38,7 +38,7 @@ func newNodeChange(a *cli.App, w nodeChange, cmd *cobra.Command) *cobra.Command 
 	cmd.RunE = func(cmd *cobra.Command, nodes []string) error {
 		w.nodes = nodes
 		if w.dryRun && w.wait {
-			return cli.Usagef("--wait and --dry-run exclude each other")
+			return cli.Usagef("--wait and --dry-run are mutually exclusive")
 		}
 		timeout := cli.DefaultTimeout
 		if w.wait {
@@ -46,9 +46,9 @@ func newNodeChange(a *cli.App, w nodeChange, cmd *cobra.Command) *cobra.Command 
 		}
 		return a.WithClient(cmd, timeout, func(ctx context.Context, c *client.Client) error { return changeNodes(ctx, a, c, w) })
 	}
-	cmd.Flags().BoolVar(&w.dryRun, "dry-run", false, "show what would be done, without starting it")
+	cmd.Flags().BoolVar(&w.dryRun, "dry-run", false, "preview the changes without applying them")
 	if w.isDone != nil {
-		cmd.Flags().BoolVar(&w.wait, "wait", false, "wait until it is done; after Ctrl-C, the cluster continues in the background")
+		cmd.Flags().BoolVar(&w.wait, "wait", false, "wait for completion; if interrupted, the operation continues in the background")
 	}
 	return cmd
 }
@@ -56,13 +56,13 @@ func newNodeChange(a *cli.App, w nodeChange, cmd *cobra.Command) *cobra.Command 
 func newNodeDrain(a *cli.App) *cobra.Command {
 	return newNodeChange(a, nodeChange{
 		change: client.Drain, runningState: "drained", isDone: func(n client.Member) bool { return n.Leads == 0 },
-		runningText: "leaders move to other nodes", statusHint: "'kvctl node list' (LEADS)", finishedText: "leads no shards any more",
+		runningText: "transferring leadership to other nodes", statusHint: "'kvctl node list' (LEADERS column)", finishedText: "drained",
 	}, &cobra.Command{
 		Use:   "drain ID...",
-		Short: "Move leaders away from nodes, for example before maintenance",
-		Long: "drain moves the leadership of shards from the given nodes to others, and assigns no new replicas to them. The nodes keep\n" +
-			"their replicas. To undo it, use 'kvctl node keep ID'.\n\n" +
-			"If the cluster refuses the request, nothing is changed and the exit status is 3.",
+		Short: "Transfer leadership away from nodes before maintenance",
+		Long: "Transfer shard leadership away from the given nodes and stop assigning new replicas to them. Existing replicas stay\n" +
+			"in place. To undo a drain, run 'kvctl node keep ID'.\n\n" +
+			"If the request is rejected, the command makes no changes and exits with status 3.",
 		Example: "  kvctl node drain n2 --wait",
 	})
 }
@@ -71,26 +71,29 @@ func newNodeRemove(a *cli.App) *cobra.Command {
 	return newNodeChange(a, nodeChange{
 		change: client.Remove, runningState: "leaving",
 		isDone:      func(client.Member) bool { return false }, // done when the node has disappeared from the list
-		runningText: "replicas move to other nodes", statusHint: "'kvctl plan'", finishedText: "left the cluster. Stop the process, and delete its data directory",
+		runningText: "moving replicas to other nodes",
+		statusHint:  "'kvctl plan'", finishedText: "removed from the cluster. Stop the process and delete its data directory",
 	}, &cobra.Command{
 		Use:     "remove ID...",
-		Aliases: []string{"rm"},
-		Short:   "Remove nodes after moving their data to others (also: rm)",
-		Long: "remove copies the data of the given nodes to others. A node leaves the cluster when it has no data left. All data keeps its\n" +
-			"number of replicas meanwhile. You can also remove an unreachable node. To stop the removal, use 'kvctl node keep ID'.\n\n" +
-			"With --wait, remove exits when the nodes have left. If the cluster refuses the request, nothing is changed and the exit\n" +
-			"status is 3.",
+		Aliases: []string{"rm", "decommission"},
+		Short:   "Decommission nodes, moving their replicas elsewhere",
+		Long: "Decommission the given nodes. Their replicas are moved to other nodes without reducing the replication factor, and\n" +
+			"each node leaves the cluster once it is empty. Unreachable nodes can also be removed. To cancel, run 'kvctl node\n" +
+			"keep ID'.\n\n" +
+			"With --wait, block until the nodes have left. If the request is rejected, the command makes no changes and exits\n" +
+			"with status 3.",
 		Example: "  kvctl node remove n2 --dry-run\n  kvctl node remove n4 n5 --wait",
 	})
 }
 
 func newNodeKeep(a *cli.App) *cobra.Command {
-	return newNodeChange(a, nodeChange{change: client.Keep, finishedText: "stays in the cluster, or may join it"}, &cobra.Command{
-		Use:   "keep ID...",
-		Short: "Cancel a drain or removal, or admit a node",
-		Long: "keep reverts 'kvctl node drain' and 'kvctl node remove'. Replicas that have already moved may move back.\n" +
-			"If the node has already left the cluster and is still running, it joins again as a new one. After\n" +
-			"'kvctl policy set --join ask', keep also admits new nodes.",
+	return newNodeChange(a, nodeChange{change: client.Keep, finishedText: "allowed to remain in or join the cluster"}, &cobra.Command{
+		Use:     "keep ID...",
+		Aliases: []string{"uncordon", "recommission"},
+		Short:   "Cancel a drain or removal, or admit a node",
+		Long: "Undo 'kvctl node drain' or 'kvctl node remove'. Replicas that have already moved may be moved back. A node that has\n" +
+			"already left the cluster but is still running rejoins as a new member.\n\n" +
+			"If joining requires approval ('kvctl policy set --join ask'), use this command to admit new nodes.",
 		Example: "  kvctl node keep n2",
 	})
 }
@@ -116,7 +119,7 @@ func changeNodes(ctx context.Context, a *cli.App, c *client.Client, w nodeChange
 		}
 		work = nil
 	case w.isDone != nil:
-		said = fmt.Sprintf("%s: %s. See the progress with %s, or cancel it with `%s`",
+		said = fmt.Sprintf("%s: %s. Track progress with %s, or cancel with `%s`",
 			names, w.runningText, w.statusHint, shell.Command(a.CommandPrefix+" node keep", w.nodes...))
 	}
 	if a.Output == cli.OutputJSON {
@@ -173,7 +176,7 @@ func (w *nodeChange) leaderLines(m *client.Map) (lines []cli.ProgressLine) {
 	for _, id := range slices.Sorted(maps.Keys(m.Leaders)) {
 		if node := m.Leaders[id]; slices.Contains(w.nodes, node) {
 			text := shardText(id) + "  is led by " + node
-			lines = append(lines, cli.ProgressLine{Text: text, State: node, DoneText: shardText(id) + "  has another leader"})
+			lines = append(lines, cli.ProgressLine{Text: text, State: node, DoneText: shardText(id) + "  leadership transferred"})
 		}
 	}
 	return lines
@@ -197,7 +200,7 @@ func (w *nodeChange) isPending(nodes []client.Member) (open bool, err error) {
 		switch {
 		case !slices.Contains(w.nodes, n.ID):
 		case n.State != w.runningState && n.State != view.StateSilent:
-			return false, &revertedError{fmt.Sprintf("node %s is %s", n.ID, n.State), "kvctl node list"}
+			return false, &revertedError{fmt.Sprintf("node %s is %s", n.ID, cli.StateOf(n.State)), "kvctl node list"}
 		case !w.isDone(n):
 			open = true
 		}
@@ -222,7 +225,7 @@ func suggestNodes(ctx context.Context, c *client.Client, names []string, refused
 		if near := suggest.Nearest(name, all); near != "" {
 			return fmt.Errorf("%w; did you mean %s?", refused, near)
 		}
-		return fmt.Errorf("%w; the nodes are %s", refused, strings.Join(all, " "))
+		return fmt.Errorf("%w; known nodes: %s", refused, strings.Join(all, " "))
 	}
 	return refused
 }

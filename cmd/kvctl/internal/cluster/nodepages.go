@@ -22,7 +22,7 @@ const (
 	maxPageBytes = 16 << 20
 )
 
-var errNoCA = errors.New("its HTTP port requires TLS: add --ca FILE or --tls-dir DIR")
+var errNoCA = errors.New("the node's HTTP port requires TLS: pass --ca FILE or --tls-dir DIR")
 
 // pageReader reads pages from the HTTP ports of nodes, with the credentials of kvctl.
 type pageReader struct {
@@ -98,8 +98,8 @@ func (p *pageReader) page(ctx context.Context, n client.MapNode, path string) ([
 		return io.ReadAll(io.LimitReader(resp.Body, maxPageBytes))
 	case http.StatusUnauthorized, http.StatusForbidden:
 		why, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<10))
-		return nil, fmt.Errorf("the node answers %s: %s", resp.Status, why)
+		return nil, fmt.Errorf("the node returned %s: %s", resp.Status, why)
 	default:
-		return nil, fmt.Errorf("the node answers %s", resp.Status)
+		return nil, fmt.Errorf("the node returned %s", resp.Status)
 	}
 }

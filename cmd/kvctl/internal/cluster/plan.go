@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,12 +27,13 @@ func newPlan(a *cli.App) *cobra.Command {
 	watch := false
 	cmd := &cobra.Command{
 		Use:   "plan",
-		Short: "Show the replicas and slots that are moving, with progress and reason",
-		Long: "plan shows the replicas and slots that the cluster is moving in the background, with progress and reason, and the unreachable\n" +
-			"nodes, with the time when their replicas are replaced. A slot is a part of the key space that moves between shards as a unit.\n" +
-			"Replicas move when nodes join, fail or are removed (kvctl node remove), when the number of replicas changes (kvctl policy\n" +
-			"set), and to balance the nodes. Slots move when shards are added or removed (kvctl shard), or to balance the load. To review\n" +
-			"moves before they start, use 'kvctl plan pause' first.",
+		Short: "Show, pause or resume replica and slot moves",
+		Long: "Show the replica and slot moves running in the background, with their progress and cause. The output also lists\n" +
+			"unreachable nodes and when their replicas will be replaced. A slot is a partition of the keyspace that moves between\n" +
+			"shards as a unit.\n\n" +
+			"Replicas move when nodes join, fail or are removed ('kvctl node remove'), when the replication factor changes\n" +
+			"('kvctl policy set'), or when nodes are unbalanced. Slots move when shards are added or removed ('kvctl shard'), or\n" +
+			"when load is uneven. To review moves before they start, run 'kvctl plan pause' first.",
 		Example: "  kvctl plan --watch",
 	}
 	cli.AddCommands(cmd, newPlanPause(a), newPlanResume(a))
@@ -40,21 +42,21 @@ func newPlan(a *cli.App) *cobra.Command {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error { return printPlan(ctx, a, c) })
 		}
 		if a.Output == cli.OutputTable {
-			return cli.Usagef("--watch cannot print a table, because its output has no end: use -o text or json")
+			return cli.Usagef("--watch does not support table output: use -o text or json")
 		}
 		return a.WithClient(cmd, 0, func(ctx context.Context, c *client.Client) error { return watchPlan(ctx, a, c) })
 	}
-	cmd.Flags().BoolVar(&watch, "watch", false, "print changes until interrupted; with -o json, one object per line")
+	cmd.Flags().BoolVar(&watch, "watch", false, "stream updates until interrupted (one object per line with -o json)")
 	return cmd
 }
 
 func newPlanPause(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "pause",
-		Short: "Stop moving replicas and slots, for example before maintenance",
-		Long: "pause stops all moves of replicas and slots: failed replicas are not replaced, nothing is balanced, and nodes and shards that\n" +
-			"are being removed keep their data. " +
-			"Replicas that are already being copied are completed, but moves of slots are suspended. Leaders still fail over as usual.",
+		Short: "Pause replica and slot moves, for example during maintenance",
+		Long: "Pause all replica and slot moves. While paused, the cluster does not replace failed replicas, rebalance, or move\n" +
+			"data off nodes and shards that are being removed. Replica transfers already in progress run to completion, but slot\n" +
+			"moves are suspended. Leader failover is not affected.",
 		Example: "  kvctl plan pause",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -66,12 +68,12 @@ func newPlanPause(a *cli.App) *cobra.Command {
 func newPlanResume(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "resume",
-		Short:   "Resume moves after 'kvctl plan pause'",
-		Long:    "resume ends 'kvctl plan pause'. The cluster continues with all moves that are due.",
+		Short:   "Resume replica and slot moves",
+		Long:    "Resume all pending replica and slot moves after 'kvctl plan pause'.",
 		Example: "  kvctl plan resume",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return pausePlan(a, cmd, false, "resumed: see 'kvctl plan' for the moves")
+			return pausePlan(a, cmd, false, "resumed: track progress with 'kvctl plan'")
 		},
 	}
 }
@@ -86,7 +88,7 @@ func pausePlan(a *cli.App, cmd *cobra.Command, paused bool, said string) error {
 	})
 }
 
-const nothingOpen = "nothing is open: all replicas and slots are where they should be"
+const nothingOpen = "no pending moves: all replicas and slots are in place"
 
 func printPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 	m, err := c.Members(ctx)
@@ -135,7 +137,7 @@ func pausedText(p client.Policy) string {
 
 func printMoves(a *cli.App, moves []client.Move) error {
 	if a.Output == cli.OutputTable {
-		t := a.NewTable("WHAT", "FROM", "TO", "STATE")
+		t := a.NewTable("MOVE", "FROM", "TO", "STATE")
 		for _, m := range moves {
 			if m.ToShard != 0 {
 				m.From, m.To = shardText(m.Shard), shardText(m.ToShard)
@@ -163,7 +165,7 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 		case err != nil && (first || !errors.Is(err, client.ErrUnavailable)):
 			return err
 		case err != nil:
-			fmt.Fprintln(a.Stderr, "kvctl: the cluster does not answer: "+cli.OneLine(err.Error()))
+			fmt.Fprintln(a.Stderr, "kvctl: the cluster is unreachable: "+cli.OneLine(err.Error()))
 		case a.Output == cli.OutputJSON:
 			plan := view.NewPlan(m)
 			line, err := cli.MarshalJSON(plan)
@@ -188,7 +190,7 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 	return nil
 }
 
-// moveText describes a move on one line, as in "shard 3  n2 -> n4  copies 412 of 1100 MiB, 18s left".
+// moveText describes a move on one line, as in "shard 3  n2 -> n4  copying 412 of 1100 MiB, 18s left".
 func moveText(m client.Move) string {
 	text := moveSubject(m)
 	for _, part := range []string{moveRoute(m), moveStatus(m)} {
@@ -223,9 +225,9 @@ func moveRoute(m client.Move) string {
 	case m.From == "" && m.To == "" && m.Of == 0: // the entry only explains a state, such as a slot with too much load
 		return ""
 	case m.From == "" && m.To == "":
-		return "lacks a copy"
+		return "under-replicated"
 	case m.To == "": // a replica is dropped, or its new node is not chosen yet
-		return m.From + " leaves"
+		return m.From + " leaving"
 	case m.From == "":
 		return "-> " + m.To
 	default:
@@ -233,9 +235,12 @@ func moveRoute(m client.Move) string {
 	}
 }
 
+// stepLabels maps the JSON values of Move.Doing to the terms that text output uses.
+var stepLabels = map[string]string{"begins": "starting", "copies": "copying", "changes": "reconfiguring", "waits": "waiting"}
+
 // moveStatus describes the current step of a move with its progress, or why it waits.
 func moveStatus(m client.Move) string {
-	text := m.Doing
+	text := cmp.Or(stepLabels[m.Doing], m.Doing)
 	switch {
 	case m.Copied > 0 && m.Copied < m.Of:
 		text += fmt.Sprintf(" %s of %s", cli.BytesText(m.Copied), cli.BytesText(m.Of))

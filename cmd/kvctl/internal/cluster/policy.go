@@ -18,7 +18,7 @@ import (
 func newPolicy(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "policy",
-		Short: "Show or change the number of replicas, and when failed ones are replaced",
+		Short: "Show or change the replication policy",
 	}
 	cli.AddCommands(cmd, newPolicySet(a))
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -44,7 +44,7 @@ func explainVotes(ctx context.Context, a *cli.App, c *client.Client) error {
 	}
 	for _, s := range m.Shards {
 		if votes := len(s.Replicas); len(s.Copies) > 0 {
-			_, err := fmt.Fprintf(a.Stdout, "votes: %d of %d replicas, because an even number of votes does not tolerate more failures\n", votes, votes+len(s.Copies))
+			_, err := fmt.Fprintf(a.Stdout, "voters: %d of %d replicas (an even number of voters adds no fault tolerance)\n", votes, votes+len(s.Copies))
 			return err
 		}
 	}
@@ -58,12 +58,12 @@ func newPolicySet(a *cli.App) *cobra.Command {
 	var join, autoShards string
 	cmd := &cobra.Command{
 		Use:   "set",
-		Short: "Change the number of replicas, and when failed ones are replaced",
-		Long: "set changes the given settings and keeps the others. The cluster creates, removes and replaces replicas in the background:\n" +
-			"see 'kvctl plan' for the progress. With 3 replicas, a shard tolerates the failure of one node, with 5 that of two. The value\n" +
-			"0 restores a default.\n\n" +
-			"If the cluster refuses the change, for example because there are fewer nodes than replicas, nothing is changed and the exit\n" +
-			"status is 3.",
+		Short: "Change the replication policy",
+		Long: "Change the replication policy. Settings you omit are left unchanged, and a value of 0 restores the default. Replicas\n" +
+			"are added, removed and replaced in the background; track progress with 'kvctl plan'. A shard tolerates one node\n" +
+			"failure with 3 replicas, and two with 5.\n\n" +
+			"If the change is rejected, for example because there are fewer nodes than replicas, the command makes no changes and\n" +
+			"exits with status 3.",
 		Example: "  kvctl policy set --replicas 5 --dry-run\n  kvctl policy set --heal-after 30m\n  kvctl policy set --heal-after never",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -81,11 +81,11 @@ func newPolicySet(a *cli.App) *cobra.Command {
 			}
 			switch {
 			case change == client.PolicyChange{}:
-				return cli.Usagef("nothing to set: give --replicas, --heal-after, --steps, --auto-shards or --join")
+				return cli.Usagef("nothing to set: specify --replicas, --heal-after, --steps, --auto-shards or --join")
 			case change.AutoShards != nil && autoShards != "on" && autoShards != "off":
-				return cli.Usagef("--auto-shards is %q: want on or off", autoShards)
+				return cli.Usagef("invalid --auto-shards %q: must be on or off", autoShards)
 			case join != view.FormatJoinPolicy(true) && join != view.FormatJoinPolicy(false):
-				return cli.Usagef("--join is %q: want open or ask", join)
+				return cli.Usagef("invalid --join %q: must be open or ask", join)
 			case replicas < 0 || steps < 0:
 				return cli.Usagef("--replicas and --steps must not be negative")
 			}
@@ -94,13 +94,14 @@ func newPolicySet(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().IntVar(&replicas, "replicas", 0, "number of replicas of each shard (0: three, or one per node if there are fewer nodes)")
-	cmd.Flags().Var(&healAfter, "heal-after", "how long a node may be unreachable before its replicas are replaced: at least 10s, or never (0: 10m)")
-	cmd.Flags().IntVar(&steps, "steps", 0, "maximum number of replicas, and of moves of slots, that are copied at the same time (0: limited per node only)")
+	cmd.Flags().IntVar(&replicas, "replicas", 0, "number of replicas per shard (0 for the default: 3, or one per node in smaller clusters)")
+	cmd.Flags().Var(&healAfter, "heal-after",
+		"how long a node can be unreachable before its replicas are replaced: at least 10s, or never (0 for the default of 10m)")
+	cmd.Flags().IntVar(&steps, "steps", 0, "maximum number of concurrent replica moves and of concurrent slot moves (0 applies only the per-node limit)")
 	cmd.Flags().StringVar(&join, "join", view.FormatJoinPolicy(false),
-		"which new nodes can join: open (all that have a certificate of the cluster) or ask (only those admitted with 'kvctl node keep ID')")
-	cmd.Flags().StringVar(&autoShards, "auto-shards", "", "whether the cluster adds shards until each node can lead one: on or off")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be done, without changing anything")
+		"join policy: open (any node with a cluster certificate) or ask (only nodes admitted with 'kvctl node keep ID')")
+	cmd.Flags().StringVar(&autoShards, "auto-shards", "", "automatically add shards until every node can lead one: on or off")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "preview the changes without applying them")
 	return cmd
 }
 
@@ -121,7 +122,7 @@ func (f *healAfterFlag) Set(text string) error {
 	}
 	d, err := duration.Parse(text)
 	if err != nil {
-		return errors.New("want a duration such as 10m, or never")
+		return errors.New("must be a duration such as 10m, or never")
 	}
 	*f = healAfterFlag(d)
 	return nil
@@ -155,7 +156,7 @@ func setPolicy(ctx context.Context, a *cli.App, c *client.Client, change client.
 	}{view.NewPolicy(policy), view.NewMoves(work)}); err != nil || a.Output != cli.OutputText {
 		return err
 	}
-	said := "see the progress with 'kvctl plan'"
+	said := "track progress with 'kvctl plan'"
 	if dryRun {
 		said = "nothing was changed"
 	} else if len(work) == 0 {
@@ -171,7 +172,7 @@ func setPolicy(ctx context.Context, a *cli.App, c *client.Client, change client.
 func printPolicy(a *cli.App, p client.Policy, asJSON any) error {
 	replicas, steps, paused := fmt.Sprint(p.Replicas), fmt.Sprint(p.Steps), "no"
 	if p.Replicas == 0 {
-		replicas = "3, or as many as there are nodes"
+		replicas = "3, or one per node in smaller clusters"
 	}
 	if p.Steps == 0 {
 		steps = "limited per node"

@@ -18,12 +18,12 @@ func TestPolicy(t *testing.T) {
 		policy     *kvdpb.Policy
 		text, json string
 	}{
-		{nil, "replicas: 3, or as many as there are nodes\nheal after: 10m\nsteps: limited per node\npaused: no\njoin: open\nauto shards: off\n",
+		{nil, "replicas: 3, or one per node in smaller clusters\nheal after: 10m\nsteps: limited per node\npaused: no\njoin: open\nauto shards: off\n",
 			`{"replicas":0,"heal_after_ms":0,"steps":0,"paused":false,"paused_ms":0,"join":"open","auto_shards":false}` + "\n"},
 		{&kvdpb.Policy{Replicas: 5, HealAfterMs: 5_400_000, Steps: 4}, "replicas: 5\nheal after: 1h30m\nsteps: 4\npaused: no\njoin: open\nauto shards: off\n",
 			`{"replicas":5,"heal_after_ms":5400000,"steps":4,"paused":false,"paused_ms":0,"join":"open","auto_shards":false}` + "\n"},
 		{&kvdpb.Policy{HealAfterMs: math.MaxUint64},
-			"replicas: 3, or as many as there are nodes\nheal after: never\nsteps: limited per node\npaused: no\njoin: open\nauto shards: off\n",
+			"replicas: 3, or one per node in smaller clusters\nheal after: never\nsteps: limited per node\npaused: no\njoin: open\nauto shards: off\n",
 			`{"replicas":0,"heal_after_ms":null,"steps":0,"paused":false,"paused_ms":0,"join":"open","auto_shards":false}` + "\n"},
 	} {
 		f.withLock(func() { f.state.Policy = c.policy })
@@ -62,10 +62,10 @@ func TestSetPolicy(t *testing.T) {
 		}
 	}
 	for args, says := range map[string]string{
-		"policy set": "nothing to set", "policy set --heal-after soon": "want a duration such as 10m, or never",
-		"policy set --auto-shards yes": "want on or off",
-		"policy set --heal-after -5m":  "want a duration", "policy set --steps -1": "must not be negative",
-		"policy set --join me": "want open or ask", "policy sit": "unknown command",
+		"policy set": "nothing to set", "policy set --heal-after soon": "must be a duration such as 10m, or never",
+		"policy set --auto-shards yes": "must be on or off",
+		"policy set --heal-after -5m":  "must be a duration", "policy set --steps -1": "must not be negative",
+		"policy set --join me": "must be open or ask", "policy sit": "unknown command",
 	} {
 		if status, _, errs := f.kvctl(t.Context(), strings.Fields(args)...); status != cli.ExitUsage || !strings.Contains(errs, says) {
 			t.Errorf("%s: status %d, stderr %q", args, status, errs)

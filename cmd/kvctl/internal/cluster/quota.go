@@ -15,11 +15,11 @@ import (
 func newQuota(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "quota",
-		Short: "Limit the keys and bytes under a prefix",
-		Long: "A quota limits the number and size of the keys with a prefix, so that one faulty program cannot fill the disks for all. When\n" +
-			"it is full, puts with this prefix are refused, but deletes still work. The usage is updated every few seconds, so it may\n" +
-			"exceed the limit a little.\n\n" +
-			"If rights are on, changing quotas requires the role operate.",
+		Short: "Manage per-prefix storage quotas",
+		Long: "A quota limits the number and total size of the keys under a prefix, so that one misbehaving application cannot fill\n" +
+			"the cluster's disks. Once a quota is reached, puts under that prefix are rejected, but deletes still succeed. Usage\n" +
+			"is updated every few seconds, so it can slightly exceed the limit.\n\n" +
+			"If authentication is enabled, changing quotas requires the operate role.",
 	}
 	cli.AddCommands(cmd, newQuotaSet(a), newQuotaList(a), newQuotaRemove(a))
 	return cmd
@@ -30,9 +30,10 @@ func newQuotaSet(a *cli.App) *cobra.Command {
 	var size cli.SizeFlag
 	cmd := &cobra.Command{
 		Use:   "set PREFIX",
-		Short: "Set limits for the keys under a prefix",
-		Long: "set changes the given limits and keeps the others. 0 removes a limit. Bytes are those of keys and values, without replicas\n" +
-			"and history. Keys that match several prefixes count for each of them.",
+		Short: "Set the quota for a prefix",
+		Long: "Set the quota for a prefix. Limits you omit are left unchanged, and a value of 0 removes a limit. The byte limit\n" +
+			"applies to keys and values, excluding replication and history. A key that matches multiple prefixes counts toward\n" +
+			"each quota.",
 		Example: "  kvctl quota set shop/ --bytes 10GiB --keys 5000000",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -45,30 +46,30 @@ func newQuotaSet(a *cli.App) *cobra.Command {
 			}
 			switch {
 			case change.Keys == nil && change.Bytes == nil:
-				return cli.Usagef("give a limit: --keys, --bytes or both")
+				return cli.Usagef("a limit is required: specify --keys, --bytes or both")
 			case size < 0:
 				return cli.Usagef("--bytes must not be negative")
 			}
 			return a.ChangeAccess(cmd, cli.AccessChange{Quota: view.PrintableName(args[0])},
-				"the quota of "+cli.FormatCell(args[0])+" is set",
+				"quota for "+cli.FormatCell(args[0])+" set",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 					return c.SetQuota(ctx, change)
 				})
 		},
 	}
 	cmd.Flags().Uint64Var(&keys, "keys", 0, "maximum number of keys")
-	cmd.Flags().Var(&size, "bytes", "maximum size of all keys and values in `bytes`, such as 10GiB")
+	cmd.Flags().Var(&size, "bytes", "maximum total `size` of keys and values, such as 10GiB")
 	return cmd
 }
 
 func newQuotaRemove(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "remove PREFIX",
-		Short: "Remove the quota of a prefix",
+		Short: "Remove the quota for a prefix",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{Quota: view.PrintableName(args[0])},
-				"the quota of "+cli.FormatCell(args[0])+" was removed",
+				"quota for "+cli.FormatCell(args[0])+" removed",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 					return c.RemoveQuota(ctx, args[0])
 				})
@@ -79,7 +80,7 @@ func newQuotaRemove(a *cli.App) *cobra.Command {
 func newQuotaList(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
-		Short: "List all quotas with their usage",
+		Short: "List quotas and their usage",
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -99,7 +100,7 @@ func printQuotas(a *cli.App, all []client.Quota) error {
 			Quotas []view.Quota `json:"quotas"`
 		}{view.NewQuotas(all)})
 	}
-	t := a.NewTable("PREFIX", "KEYS", "OF", "BYTES", "OF", "FULL")
+	t := a.NewTable("PREFIX", "KEYS", "KEY LIMIT", "BYTES", "BYTE LIMIT", "USAGE")
 	for _, q := range all {
 		t.AddRow(cli.FormatCell(q.Prefix), q.UsedKeys, limitText(q.Keys, strconv.FormatUint(q.Keys, 10)),
 			cli.BytesText(q.UsedBytes), limitText(q.Bytes, cli.BytesText(q.Bytes)), fullText(q))
@@ -123,9 +124,9 @@ func fullText(q client.Quota) string {
 		}
 		return 100 * float64(used) / float64(limit)
 	}
-	text := fmt.Sprintf("%.0f %%", max(percent(q.UsedKeys, q.Keys), percent(q.UsedBytes, q.Bytes)))
+	text := fmt.Sprintf("%.0f%%", max(percent(q.UsedKeys, q.Keys), percent(q.UsedBytes, q.Bytes)))
 	if q.Full {
-		text += ", puts are refused"
+		text += ", rejecting puts"
 	}
 	if q.Counting {
 		text += ", still counting"

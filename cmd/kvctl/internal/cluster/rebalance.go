@@ -16,17 +16,18 @@ func newRebalance(a *cli.App) *cobra.Command {
 	dryRun, wait := false, false
 	cmd := &cobra.Command{
 		Use:   "rebalance",
-		Short: "Balance the shards by moving slots between them",
-		Long: "rebalance moves slots away from overloaded shards. If there are none, it gives all shards the same number of slots. From then\n" +
-			"on, the cluster also moves slots by itself when a shard has far more load than the others. Clients of the first release\n" +
-			"cannot follow moved slots.\n\n" +
-			"A new leader needs a minute to measure the load of its shard. Until then, the cluster refuses to rebalance, and the exit\n" +
-			"status is 3. With --wait, kvctl repeats the request until it is accepted, and exits when all slots have moved.",
+		Short: "Rebalance slots across shards",
+		Long: "Move slots off overloaded shards or, if none are overloaded, spread slots evenly across all shards. This also\n" +
+			"enables automatic rebalancing whenever one shard carries far more load than the others. Clients from the first kvd\n" +
+			"release do not support slot moves.\n\n" +
+			"A newly elected leader takes a minute to measure its shard's load. During that time, the request is rejected and the\n" +
+			"command exits with status 3. With --wait, kvctl retries until the request is accepted, then waits for all slots to\n" +
+			"move.",
 		Example: "  kvctl rebalance --dry-run\n  kvctl rebalance --wait",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if dryRun && wait {
-				return cli.Usagef("--wait and --dry-run exclude each other")
+				return cli.Usagef("--wait and --dry-run are mutually exclusive")
 			}
 			timeout := cli.DefaultTimeout
 			if wait {
@@ -44,8 +45,8 @@ func newRebalance(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be done, without starting it")
-	cmd.Flags().BoolVar(&wait, "wait", false, "wait until it is done; after Ctrl-C, the cluster continues in the background")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "preview the changes without applying them")
+	cmd.Flags().BoolVar(&wait, "wait", false, "wait for completion; if interrupted, the operation continues in the background")
 	return cmd
 }
 
@@ -53,7 +54,7 @@ func newRebalance(a *cli.App) *cobra.Command {
 // the first request.
 func awaitRebalance(ctx context.Context, a *cli.App, c *client.Client, err error) error {
 	for p := cli.NewProgress(a.Stderr); errors.Is(err, client.ErrRefused); _, _, err = c.SetShards(ctx, client.ShardChange{Rebalance: true}, false) {
-		p.ShowMessage("waits: " + cli.OneLine(err.Error()))
+		p.ShowMessage("waiting: " + cli.OneLine(err.Error()))
 		if waitForNextPoll(ctx) != nil {
 			return err
 		}
@@ -63,7 +64,7 @@ func awaitRebalance(ctx context.Context, a *cli.App, c *client.Client, err error
 		return err
 	}
 	return awaitTask(ctx, a, clusterTask{
-		subject:    "the slots",
+		subject:    "the rebalance",
 		statusHint: "'kvctl plan'",
 		cancelHint: pauseHint(a),
 		poll: func(ctx context.Context) ([]cli.ProgressLine, bool, error) {
@@ -80,7 +81,7 @@ func printRebalance(a *cli.App, work []client.Move, dryRun bool) error {
 			Open []view.Move `json:"open"`
 		}{view.NewMoves(work)})
 	}
-	said := "see the progress with 'kvctl plan'"
+	said := "track progress with 'kvctl plan'"
 	switch {
 	case len(work) == 0:
 		said = "nothing to move: the shards are balanced"

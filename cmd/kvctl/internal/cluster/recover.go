@@ -23,20 +23,19 @@ func newRecover(a *cli.App) *cobra.Command {
 	file, apply := "", ""
 	cmd := &cobra.Command{
 		Use:   "recover",
-		Short: "Recover from the permanent loss of a majority of nodes",
-		Long: "recover restores service after a disaster in which shards have permanently lost a majority of their replicas. It collects the\n" +
-			"state of all remaining nodes, and prints a plan: the replica from which each shard continues, and what is lost. This changes\n" +
-			"nothing. With --apply, it carries out a plan.\n\n" +
-			"If the lost nodes or their disks can be repaired, do that instead, because then nothing is lost. Name all running nodes with\n" +
-			"--endpoints.\n\n" +
-			"The exit status is 3 if there is no plan, or if the given one no longer matches the state of the cluster. Then nothing was\n" +
-			"changed. After any other failure, run --apply again with the same plan. If there is nothing to recover, --plan writes no\n" +
-			"file, and the exit status is 4.",
+		Short: "Recover from a permanent loss of quorum",
+		Long: "Restore service after shards have permanently lost a majority of their replicas. By default, the command makes no\n" +
+			"changes: it inspects the surviving nodes and prints a plan showing which replica each shard would recover from and\n" +
+			"what would be lost. Use --apply to execute a plan. List all surviving nodes in --endpoints.\n\n" +
+			"Recovery can lose data. If the failed nodes or their disks can be repaired, repair them instead.\n\n" +
+			"If no plan can be made, or the given plan no longer matches the cluster state, the command makes no changes and\n" +
+			"exits with status 3. After any other failure, rerun --apply with the same plan. If there is nothing to recover,\n" +
+			"--plan exits with status 4 without writing a file.",
 		Example: "  kvctl recover --endpoints a:7400,b:7400 --plan plan.json\n  kvctl recover --endpoints a:7400,b:7400 --apply plan.json",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if apply != "" && file != "" {
-				return cli.Usagef("--plan and --apply exclude each other: one creates a plan, the other carries it out")
+				return cli.Usagef("--plan and --apply are mutually exclusive: create the plan first, then apply it")
 			}
 			if apply != "" {
 				return applyRecovery(a, cmd, apply)
@@ -50,8 +49,8 @@ func newRecover(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().StringVar(&file, "plan", "", "write the plan to this new `file` (- for stdout)")
-	cmd.Flags().StringVar(&apply, "apply", "", "recover the cluster by the plan in this `file` (- for stdin)")
+	cmd.Flags().StringVar(&file, "plan", "", "write the plan to a new `file` (- for stdout)")
+	cmd.Flags().StringVar(&apply, "apply", "", "execute the recovery plan in this `file` (- for stdin)")
 	return cmd
 }
 
@@ -71,9 +70,10 @@ func applyRecovery(a *cli.App, cmd *cobra.Command, file string) error {
 		if a.Output == cli.OutputJSON {
 			return a.PrintJSON(plan)
 		}
-		_, err := fmt.Fprintf(a.Stdout, "the cluster is recovered without these nodes: %s. Delete their data directories. With empty ones,\n"+
-			"they can join again if their --initial-cluster names a remaining node. Otherwise, they may create a second, empty cluster.\n"+
-			"See 'kvctl plan' for the replacement of the lost replicas.\n", lostNames(plan))
+		_, err := fmt.Fprintf(a.Stdout,
+			"recovered the cluster without these nodes: %s. Delete their data directories.\n"+
+				"They can then rejoin if their --initial-cluster lists a surviving node; otherwise they may bootstrap a separate, empty cluster.\n"+
+				"Track the replacement of lost replicas with 'kvctl plan'.\n", lostNames(plan))
 		return err
 	})
 }
@@ -96,7 +96,7 @@ func readPlan(a *cli.App, file string) (*client.RecoveryPlan, error) {
 		err = textfile.DecodeJSON(data, plan)
 	}
 	if err != nil {
-		return nil, cli.Usagef("%s is no plan of 'kvctl recover --plan': %w", file, err)
+		return nil, cli.Usagef("%s is not a valid plan from 'kvctl recover --plan': %w", file, err)
 	}
 	return plan, nil
 }
@@ -142,17 +142,17 @@ func printRecovery(a *cli.App, p *client.RecoveryPlan, file string) error {
 		return a.PrintJSON(p)
 	}
 	if len(p.Shards) == 0 {
-		_, err := fmt.Fprintln(a.Stdout, "nothing to recover: every shard has a majority of its replicas")
+		_, err := fmt.Fprintln(a.Stdout, "nothing to recover: every shard has a quorum")
 		return err
 	}
-	t := a.NewTable("SHARD", "GOES ON WITH", "HAS ALL WRITES UNTIL", "LAST ENTRY", "LOST")
+	t := a.NewTable("SHARD", "RECOVER FROM", "COMPLETE THROUGH", "LAST ENTRY", "LOST")
 	for _, s := range p.Shards {
 		name := fmt.Sprint(s.ID)
 		if s.ID == 0 {
 			name = "meta"
 		}
 		if s.Empty {
-			t.AddRow(name, s.Node, "all keys are lost, the shard restarts empty", "-", cli.OrDash(strings.Join(s.Lost, " ")))
+			t.AddRow(name, s.Node, "all keys lost; shard restarts empty", "-", cli.OrDash(strings.Join(s.Lost, " ")))
 			continue
 		}
 		t.AddRow(name, s.Node, clockText(s.Complete), clockText(s.Written), cli.OrDash(strings.Join(s.Lost, " ")))
@@ -173,10 +173,9 @@ func clockText(t time.Time) string {
 
 // explainRecovery explains the consequences of a plan, and the next step.
 func explainRecovery(a *cli.App, p *client.RecoveryPlan, file string) error {
-	fmt.Fprintln(a.Stdout, "\nLater writes to these shards may be lost, even if they were acknowledged.\n"+
-		"Transactions over several shards may be partially committed.")
+	fmt.Fprintln(a.Stdout, "\nLater writes to these shards may be lost, even if they were acknowledged.\nCross-shard transactions may be partially committed.")
 	if len(p.Torn) > 0 {
-		fmt.Fprintln(a.Stdout, "The nodes have found these, which may be partially committed:")
+		fmt.Fprintln(a.Stdout, "The following transactions may be affected:")
 		for _, t := range p.Torn {
 			fmt.Fprintf(a.Stdout, "  %s  %s\n", t.ID, cli.OrDash(strings.Join(view.PrintableNames(t.Keys), " ")))
 		}
@@ -184,13 +183,14 @@ func explainRecovery(a *cli.App, p *client.RecoveryPlan, file string) error {
 			fmt.Fprintf(a.Stdout, "  and up to %d more\n", p.MoreTorn)
 		}
 	}
-	fmt.Fprintf(a.Stdout, "\nThe plan abandons these nodes: %s. If you can repair them or their disks, do that instead, because then nothing is lost.\n"+
-		"Otherwise, never start them again with their old data. The other nodes would refuse a single one, but several of them together\n"+
-		"could form a majority without the others, and serve outdated data.\n", lostNames(p))
+	fmt.Fprintf(a.Stdout,
+		"\nThis plan abandons these nodes: %s. If you can repair them or their disks, do that instead to avoid data loss.\n"+
+			"Otherwise, never restart them with their old data. The cluster would reject a single stale node, but several\n"+
+			"could form their own quorum and serve stale data.\n", lostNames(p))
 	if file == "" {
 		file = "FILE"
 	}
-	_, err := fmt.Fprintf(a.Stdout, "\nTo carry out this plan, run `%s`.\n", a.CommandPrefix+" recover --apply "+shell.Quote(file))
+	_, err := fmt.Fprintf(a.Stdout, "\nTo apply this plan, run `%s`.\n", a.CommandPrefix+" recover --apply "+shell.Quote(file))
 	return err
 }
 

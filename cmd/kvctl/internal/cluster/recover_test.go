@@ -82,7 +82,7 @@ func TestRecoverKeepsExistingPlanFile(t *testing.T) {
 		t.Fatalf("status %d, stdout %q, stderr %q", status, out, errs)
 	}
 	status, out, errs := f.kvctl(t.Context(), "recover", "--plan", file)
-	if status != cli.ExitUsage || !strings.Contains(out, "n2 n3") || strings.Contains(out, file) || !strings.Contains(errs, "name another FILE") {
+	if status != cli.ExitUsage || !strings.Contains(out, "n2 n3") || strings.Contains(out, file) || !strings.Contains(errs, "choose another file name") {
 		t.Errorf("again: status %d, stdout %q, stderr %q", status, out, errs)
 	}
 	status, out, errs = f.kvctl(t.Context(), "recover", "--plan", "-")
@@ -98,7 +98,7 @@ func TestRecoverNamesTransactions(t *testing.T) {
 	f.survivor.plan.Shards = []*kvdpb.LostShard{{Shard: 7, Node: "n1"}}
 	f.survivor.plan.Torn, f.survivor.plan.MoreTorn = []*kvdpb.OpenTxn{{Id: "3-3-1-80", Keys: [][]byte{[]byte("a"), []byte("b")}}, {Id: "4-3-1-80"}}, 12
 	startFakeCluster(t, f)
-	const want = "may be partially committed.\nThe nodes have found these, which may be partially committed:\n" +
+	const want = "may be partially committed.\nThe following transactions may be affected:\n" +
 		"  3-3-1-80  a b\n  4-3-1-80  -\n  and up to 12 more\n"
 	if status, out, errs := f.kvctl(t.Context(), "recover"); status != cli.ExitOK || !strings.Contains(out, want) {
 		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
@@ -108,7 +108,7 @@ func TestRecoverNamesTransactions(t *testing.T) {
 // TestNothingToRecover: with --plan, the exit status shows that no plan was written.
 func TestNothingToRecover(t *testing.T) {
 	f := startFakeCluster(t, &fakeCluster{})
-	const said = "nothing to recover: every shard has a majority of its replicas\n"
+	const said = "nothing to recover: every shard has a quorum\n"
 	if status, out, errs := f.kvctl(t.Context(), "recover"); status != cli.ExitOK || out != said || errs != "" {
 		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
 	}

@@ -17,9 +17,9 @@ import (
 func newRing(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "ring [KEY]",
-		Short: "Show the distribution of the key space over the shards, or the shard of a key",
-		Long: "ring shows the shards with their shares of the key space, their leaders and their replicas. With KEY, it shows only the shard\n" +
-			"of this key, whether or not the key exists.",
+		Short: "Show how keys are distributed across shards, or locate a key",
+		Long: "Show each shard's share of the keyspace, its leader and its replicas. If KEY is given, show only the shard that owns\n" +
+			"it. The key does not have to exist.",
 		Example:           "  kvctl ring\n  kvctl ring users/17",
 		Args:              cli.UsageArgs(cobra.MaximumNArgs(1)),
 		ValidArgsFunction: a.CompleteKeys,
@@ -72,16 +72,16 @@ func printRing(a *cli.App, r view.Ring) error {
 		for _, s := range r.Shards {
 			most = max(most, s.Slots)
 		}
-		fmt.Fprintf(a.Stdout, "epoch %d, %d slots on %d shards, largest over mean %.3f\n\n",
+		fmt.Fprintf(a.Stdout, "epoch %d, %d slots on %d shards, max/mean ratio %.3f\n\n",
 			r.Epoch, r.Slots, len(r.Shards), float64(most*len(r.Shards))/float64(r.Slots))
 	}
 	t := a.NewTable("SHARD", "SLOTS", "SHARE", "WEIGHT", "LEADER", "REPLICAS")
 	for _, s := range r.Shards {
 		replicas := slices.Clone(s.Replicas)
 		for _, node := range s.Copies {
-			replicas = append(replicas, copyText(node))
+			replicas = append(replicas, learnerText(node))
 		}
-		t.AddRow(s.ID, s.Slots, fmt.Sprintf("%.2f %%", s.Share*100), s.Weight, cli.OrDash(s.Leader), strings.Join(replicas, " "))
+		t.AddRow(s.ID, s.Slots, fmt.Sprintf("%.2f%%", s.Share*100), s.Weight, cli.OrDash(s.Leader), strings.Join(replicas, " "))
 	}
 	return t.Flush()
 }

@@ -15,8 +15,9 @@ func newShard(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "shard",
 		Short: "List, add and remove shards",
-		Long: "Each shard has a part of the keys, and its own leader. More shards can use more cores and disks. The cluster moves keys\n" +
-			"between shards while it keeps serving. docs/operations/cluster.md recommends how many shards to have.",
+		Long: "List, add and remove shards. Each shard owns part of the keyspace and has its own leader, so adding shards lets the\n" +
+			"cluster use more cores and disks. Keys move between shards without downtime. For sizing guidance, see\n" +
+			"docs/operations/scaling.md.",
 	}
 	cli.AddCommands(cmd, newShardList(a), newShardAdd(a), newShardRemove(a))
 	return cmd
@@ -25,13 +26,13 @@ func newShard(a *cli.App) *cobra.Command {
 func newShardList(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
-		Short: "List the shards with their states and sizes",
-		Long: "list shows the state of each shard:\n" +
-			"  in       it has slots, which are parts of the key space\n" +
-			"  joining  it is receiving its first slots\n" +
-			"  leaving  its slots move to other shards (kvctl shard remove); it disappears some time after that\n\n" +
-			"KEYS and DATA include keys that have moved to other shards, until their history is deleted.\n" +
-			"'kvctl status' shows more about the replicas.",
+		Short: "List shards with their state and size",
+		Long: "List shards and their state:\n\n" +
+			"  active   owns slots, which are partitions of the keyspace (\"in\" in JSON)\n" +
+			"  joining  receiving its first slots\n" +
+			"  leaving  moving its slots to other shards, and will be deleted later (see 'kvctl shard remove')\n\n" +
+			"KEYS and DATA include keys that have moved to other shards until their history is compacted. For replica details,\n" +
+			"run 'kvctl status'.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -68,7 +69,7 @@ func printShards(a *cli.App, shards []client.ShardStatus, open []client.Move) er
 		if wanted := view.WantedSlots(s, open); wanted != s.Slots {
 			slots = fmt.Sprintf("%d -> %d", s.Slots, wanted)
 		}
-		t.AddRow(s.ID, view.ShardState(s), slots, fmt.Sprintf("%.2f %%", view.ShareOfSlots(s.Slots)*100),
+		t.AddRow(s.ID, cli.StateOf(view.ShardState(s)), slots, fmt.Sprintf("%.2f%%", view.ShareOfSlots(s.Slots)*100),
 			s.Keys, cli.BytesText(s.BytesInUse), cli.OrDash(s.Leader), replicasText(s))
 	}
 	return t.Flush()

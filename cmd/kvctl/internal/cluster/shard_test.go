@@ -67,12 +67,12 @@ func TestShardAdd(t *testing.T) {
 		}
 	})
 	status, out, errs := f.kvctl(t.Context(), "shard", "add", "--count", "2", "--wait")
-	if status != cli.ExitOK || out != "shards 5 6: done, each with its share of the keys\n" || f.polls != 4 {
+	if status != cli.ExitOK || out != "shards 5 6: added and rebalanced\n" || f.polls != 4 {
 		t.Errorf("status %d after %d polls, stdout %q, stderr %q", status, f.polls, out, errs)
 	}
 	for _, want := range []string{
-		"1365 slots  shard 1 -> shard 5  copies 100.0 MiB of 200.0 MiB", "shard 1 -> shard 5  done",
-		"1365 slots  waits: other slots move first",
+		"1365 slots  shard 1 -> shard 5  copying 100.0 MiB of 200.0 MiB", "shard 1 -> shard 5  done",
+		"1365 slots  waiting: other slots move first",
 	} {
 		if strings.Count(errs, want) != 1 {
 			t.Errorf("%q is not there once in\n%s", want, errs)
@@ -97,7 +97,7 @@ func TestShardAddUnanswered(t *testing.T) {
 		{"shard remove 1 --timeout 200ms", cli.ExitFailed}, // can be repeated
 	} {
 		status, _, errs := f.kvctl(t.Context(), strings.Fields(c.args)...)
-		if status != c.status || strings.Contains(errs, "see 'kvctl shard list' before you repeat this") != (status == cli.ExitOutcomeUnknown) {
+		if status != c.status || strings.Contains(errs, "check 'kvctl shard list' before retrying") != (status == cli.ExitOutcomeUnknown) {
 			t.Errorf("%s: status %d, stderr %q", c.args, status, errs)
 		}
 	}
@@ -108,7 +108,7 @@ func TestShardAddLosesNode(t *testing.T) {
 	t.Parallel()
 	f := startFakeCluster(t, &fakeCluster{dies: true})
 	status, _, errs := f.kvctl(t.Context(), "shard", "add")
-	if status != cli.ExitOutcomeUnknown || !strings.Contains(errs, "see 'kvctl shard list' before you repeat this") {
+	if status != cli.ExitOutcomeUnknown || !strings.Contains(errs, "check 'kvctl shard list' before retrying") {
 		t.Errorf("status %d, stderr %q", status, errs)
 	}
 }
@@ -126,7 +126,7 @@ func TestShardRemove(t *testing.T) {
 		}
 	})
 	status, out, errs := f.kvctl(t.Context(), "shard", "remove", "1", "--wait")
-	if status != cli.ExitOK || !strings.HasPrefix(out, "shard 1: empty") || f.polls != 3 {
+	if status != cli.ExitOK || !strings.HasPrefix(out, "shard 1: emptied") || f.polls != 3 {
 		t.Errorf("status %d after %d polls, stdout %q, stderr %q", status, f.polls, out, errs)
 	}
 }
@@ -155,9 +155,9 @@ func TestMergedMoveIsNotDone(t *testing.T) {
 	for _, open := range [][]client.Move{{one}, {one, two}, {one, two}, {two}, nil} {
 		p.Show(moveLines(open))
 	}
-	const want = `10 slots  shard 1 -> shard 5  waits: other slots move first
-30 slots  waits: other slots move first
-20 slots  shard 2 -> shard 5  waits: other slots move first
+	const want = `10 slots  shard 1 -> shard 5  waiting: other slots move first
+30 slots  waiting: other slots move first
+20 slots  shard 2 -> shard 5  waiting: other slots move first
 shard 1 -> shard 5  done
 shard 2 -> shard 5  done
 `
@@ -173,11 +173,11 @@ func TestShardChanges(t *testing.T) {
 		want *kvdpb.SetShardsRequest
 		says string
 	}{
-		"shard add": {&kvdpb.SetShardsRequest{Add: 1}, "1730 slots with 250.0 MiB move to shard 5. See the progress with 'kvctl plan'\n"},
+		"shard add": {&kvdpb.SetShardsRequest{Add: 1}, "moving 1730 slots (250.0 MiB) to shard 5. Track progress with 'kvctl plan'\n"},
 		"shard add --count 2 --dry-run": {&kvdpb.SetShardsRequest{Add: 2, DryRun: true},
-			"2730 slots with 400.0 MiB would move to shards 5 6. Dry run: nothing was changed\n"},
-		"shard remove 2 1 2":     {&kvdpb.SetShardsRequest{Remove: []uint32{2, 1}}, "move off shards 2 1."},
-		"shard rm 3":             {&kvdpb.SetShardsRequest{Remove: []uint32{3}}, "move off shard 3."},
+			"would move 2730 slots (400.0 MiB) to shards 5 6. Dry run: nothing was changed\n"},
+		"shard remove 2 1 2":     {&kvdpb.SetShardsRequest{Remove: []uint32{2, 1}}, " off shards 2 1."},
+		"shard rm 3":             {&kvdpb.SetShardsRequest{Remove: []uint32{3}}, " off shard 3."},
 		"shard remove 1 -o json": {&kvdpb.SetShardsRequest{Remove: []uint32{1}}, `{"shards":[1],"open":[{"shard":1,`},
 		"rebalance --dry-run":    {&kvdpb.SetShardsRequest{Rebalance: true, DryRun: true}, "dry run: nothing was changed\n"},
 		"rebalance":              {&kvdpb.SetShardsRequest{Rebalance: true}, "shard 3  n1 -> n2\n"},
@@ -201,10 +201,10 @@ func TestWrongShardChange(t *testing.T) {
 	f := startGrowingCluster(t)
 	for args, says := range map[string]string{
 		"shard add 2": "--count N", "shard add --count 0": "at least 1", "shard add --count -1": "at least 1", "shard add --count two": "--count",
-		"shard add --wait --dry-run": "exclude each other", "shard remove": "shard remove ID...",
+		"shard add --wait --dry-run": "mutually exclusive", "shard remove": "shard remove ID...",
 		"shard remove n1": "kvctl shard list", "shard remove -- -1": "kvctl shard list",
-		"shard remove 4294967299": "kvctl shard list", "shard remove 1 --wait --dry-run": "exclude each other",
-		"shard": "name one of these commands", "shard ad": "did you mean", "rebalance now": "rebalance",
+		"shard remove 4294967299": "kvctl shard list", "shard remove 1 --wait --dry-run": "mutually exclusive",
+		"shard": "a command is required", "shard ad": "did you mean", "rebalance now": "rebalance",
 	} {
 		if status, _, errs := f.kvctl(t.Context(), strings.Fields(args)...); status != cli.ExitUsage || !strings.Contains(errs, says) {
 			t.Errorf("%s: status %d, stderr %q, want %q", args, status, errs, says)
@@ -239,7 +239,7 @@ func TestRebalanceWaits(t *testing.T) {
 		}
 	})
 	status, out, errs := f.kvctl(t.Context(), "rebalance", "--wait")
-	if status != cli.ExitOK || f.polls != 2 || out != "nothing to move: the shards are balanced\n" || !strings.Contains(errs, "waits: ") {
+	if status != cli.ExitOK || f.polls != 2 || out != "nothing to move: the shards are balanced\n" || !strings.Contains(errs, "waiting: ") {
 		t.Errorf("status %d after %d polls, stdout %q, stderr %q", status, f.polls, out, errs)
 	}
 }
@@ -308,11 +308,11 @@ func TestAddedShardWithoutSlots(t *testing.T) {
 func TestShardList(t *testing.T) {
 	f := startGrowingCluster(t)
 	f.shards[1].Leaving = true
-	const table = `SHARD  STATE    SLOTS         SHARE    KEYS  DATA  LEADER  REPLICAS
-1      in       8192 -> 6827  50.00 %  0     0 B   -
-2      leaving  8192 -> 6827  50.00 %  0     0 B   -
-5      joining  0 -> 1730     0.00 %   0     0 B   -
-6      joining  0 -> 1000     0.00 %   0     0 B   -
+	const table = `SHARD  STATE    SLOTS         SHARE   KEYS  DATA  LEADER  REPLICAS
+1      active   8192 -> 6827  50.00%  0     0 B   -
+2      leaving  8192 -> 6827  50.00%  0     0 B   -
+5      joining  0 -> 1730     0.00%   0     0 B   -
+6      joining  0 -> 1000     0.00%   0     0 B   -
 `
 	status, out, errs := f.kvctl(t.Context(), "shard", "list", "--timeout", "1s")
 	lines := strings.Split(out, "\n")
@@ -331,11 +331,11 @@ func TestShardList(t *testing.T) {
 // TestPlanOfSlots: plan lists moves of slots next to those of replicas, with the time that all slots will take.
 func TestPlanOfSlots(t *testing.T) {
 	f := startGrowingCluster(t)
-	const lines = `1365 slots  shard 1 -> shard 5  copies 100.0 MiB of 200.0 MiB, 10.0 MiB/s, 10s left
-1365 slots  waits: other slots move first
-shard 3  waits: most of its load is for {job3}
-shard 3  n1 -> n2  copies
-in all 2730 slots with 400.0 MiB, 30s left
+	const lines = `1365 slots  shard 1 -> shard 5  copying 100.0 MiB of 200.0 MiB, 10.0 MiB/s, 10s left
+1365 slots  waiting: other slots move first
+shard 3  waiting: most of its load is for {job3}
+shard 3  n1 -> n2  copying
+total: 2730 slots (400.0 MiB), 30s left
 `
 	if status, out, _ := f.kvctl(t.Context(), "plan"); status != cli.ExitOK || out != lines {
 		t.Errorf("status %d, it prints\n%s, want\n%s", status, out, lines)

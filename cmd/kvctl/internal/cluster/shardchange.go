@@ -24,7 +24,7 @@ type shardChange struct {
 // changeShards requests a change of shards, and with --wait waits until it is done.
 func changeShards(a *cli.App, cmd *cobra.Command, w shardChange) error {
 	if w.dryRun && w.wait {
-		return cli.Usagef("--wait and --dry-run exclude each other")
+		return cli.Usagef("--wait and --dry-run are mutually exclusive")
 	}
 	timeout := cli.DefaultTimeout
 	if w.wait {
@@ -54,26 +54,26 @@ func newShardAdd(a *cli.App) *cobra.Command {
 	w := shardChange{ShardChange: client.ShardChange{Add: 1}}
 	cmd := &cobra.Command{
 		Use:   "add",
-		Short: "Add shards, and move a share of the keys to them",
-		Long: "add creates new shards, with as many replicas as the others have, and then moves a share of the keys to each of them. Clients\n" +
+		Short: "Add shards and rebalance keys onto them",
+		Long: "Create shards with the same replication factor as the existing ones, then move a share of the keys to each. Clients\n" +
 			"are not interrupted.\n\n" +
-			"With --wait, add exits when the new shards have their share. After Ctrl-C, the cluster continues in the background. If the\n" +
-			"cluster refuses the request, nothing is changed and the exit status is 3.",
+			"With --wait, block until the new shards have received their keys. If you press Ctrl-C, the operation continues in\n" +
+			"the background. If the request is rejected, the command makes no changes and exits with status 3.",
 		Example: "  kvctl shard add --count 2 --dry-run\n  kvctl shard add --count 2 --wait",
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 0 {
-				return cli.Usagef("the cluster chooses the IDs of new shards: give only their number, as --count N")
+				return cli.Usagef("shard IDs are assigned automatically: use --count N to set how many shards to add")
 			}
 			return nil
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if w.Add < 1 {
-				return cli.Usagef("--count is %d: want at least 1", w.Add)
+				return cli.Usagef("invalid --count %d: must be at least 1", w.Add)
 			}
 			return changeShards(a, cmd, w)
 		},
 	}
-	cmd.Flags().IntVar(&w.Add, "count", w.Add, "number of new shards")
+	cmd.Flags().IntVar(&w.Add, "count", w.Add, "number of shards to add")
 	w.addFlags(cmd)
 	return cmd
 }
@@ -83,11 +83,11 @@ func newShardRemove(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "remove ID...",
 		Aliases: []string{"rm"},
-		Short:   "Remove shards after moving their keys to the others (also: rm)",
-		Long: "remove moves the keys of the given shards to the others, while the cluster keeps serving. The empty shards remain in the list\n" +
-			"for a while, until no client can use an old map with them.\n\n" +
-			"With --wait, remove exits when the shards have no keys. After Ctrl-C, the cluster continues in the background. If the cluster\n" +
-			"refuses the request, nothing is changed and the exit status is 3.",
+		Short:   "Remove shards, moving their keys elsewhere",
+		Long: "Move all keys from the given shards to the remaining shards without downtime. The empty shards stay listed until no\n" +
+			"client can still be using a cluster map that refers to them.\n\n" +
+			"With --wait, block until the shards are empty. If you press Ctrl-C, the operation continues in the background. If\n" +
+			"the request is rejected, the command makes no changes and exits with status 3.",
 		Example: "  kvctl shard remove 3 --dry-run\n  kvctl shard remove 3 --wait",
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -95,7 +95,7 @@ func newShardRemove(a *cli.App) *cobra.Command {
 			for _, arg := range args {
 				id, err := strconv.ParseUint(arg, 10, 32)
 				if err != nil {
-					return cli.Usagef("%q is not a shard: want a number from 'kvctl shard list'", arg)
+					return cli.Usagef("invalid shard ID %q: expected a number from 'kvctl shard list'", arg)
 				}
 				if !slices.Contains(w.Remove, uint32(id)) {
 					w.Remove = append(w.Remove, uint32(id))
@@ -109,8 +109,8 @@ func newShardRemove(a *cli.App) *cobra.Command {
 }
 
 func (w *shardChange) addFlags(cmd *cobra.Command) {
-	cmd.Flags().BoolVar(&w.dryRun, "dry-run", false, "show what would be done, without starting it")
-	cmd.Flags().BoolVar(&w.wait, "wait", false, "wait until it is done; after Ctrl-C, the cluster continues in the background")
+	cmd.Flags().BoolVar(&w.dryRun, "dry-run", false, "preview the changes without applying them")
+	cmd.Flags().BoolVar(&w.wait, "wait", false, "wait for completion; if interrupted, the operation continues in the background")
 }
 
 // idsText formats IDs as arguments of a command.
@@ -139,18 +139,18 @@ func printShardChange(a *cli.App, w shardChange, ids []uint32, moves []client.Mo
 			return err
 		}
 	}
-	to, said := "off", "empty, and removed soon"
+	to, said := "off", "emptied and scheduled for removal"
 	if w.Add > 0 {
-		to, said = "to", "done, each with its share of the keys"
+		to, said = "to", "added and rebalanced"
 	}
 	names := shardNames(ids)
 	switch {
 	case w.wait:
 		said = fmt.Sprintf("%s: %s", names, said)
 	case w.dryRun:
-		said = fmt.Sprintf("%s would move %s %s. Dry run: nothing was changed", slotsText(moves), to, names)
+		said = fmt.Sprintf("would move %s %s %s. Dry run: nothing was changed", slotsText(moves), to, names)
 	default:
-		said = fmt.Sprintf("%s move %s %s. See the progress with 'kvctl plan'", slotsText(moves), to, names)
+		said = fmt.Sprintf("moving %s %s %s. Track progress with 'kvctl plan'", slotsText(moves), to, names)
 	}
 	_, err := fmt.Fprintln(a.Stdout, said)
 	return err

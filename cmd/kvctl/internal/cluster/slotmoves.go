@@ -47,7 +47,7 @@ func slotsText(moves []client.Move) string {
 	if bytes == 0 {
 		return fmt.Sprintf("%d slots", slots)
 	}
-	return fmt.Sprintf("%d slots with %s", slots, cli.BytesText(bytes))
+	return fmt.Sprintf("%d slots (%s)", slots, cli.BytesText(bytes))
 }
 
 // remainingSlotsText sums up the moves of slots with the estimated remaining time, as in "in all 5461 slots with 1.4
@@ -57,7 +57,7 @@ func remainingSlotsText(open []client.Move) string {
 	if len(moves) == 0 {
 		return ""
 	}
-	text := "in all " + slotsText(moves)
+	text := "total: " + slotsText(moves)
 	var rate, left float64 // in bytes per second, and in bytes
 	for _, m := range moves {
 		if m.Copied > 0 && m.Since >= time.Second {

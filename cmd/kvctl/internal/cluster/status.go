@@ -16,11 +16,12 @@ import (
 func newStatus(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Show the state of nodes, shards and replicas",
-		Long: "status shows the state of all nodes, shards and replicas. n2(-5) is a replica that is 5 log entries behind its leader.\n" +
-			"n3(copy) is a non-voting replica: either it is still being copied, or its vote would make the number of votes even, which\n" +
-			"does not tolerate more failures.\n" +
-			"The exit status is 0 even if a node is unreachable. Scripts should use 'kvctl check health'.",
+		Short: "Show the status of nodes, shards and replicas",
+		Long: "Show the status of all nodes, shards and replicas.\n\n" +
+			"In the REPLICAS column, n2(-5) means that the replica on n2 is 5 log entries behind the leader. n3(learner) marks a\n" +
+			"non-voting replica. A replica is a learner while it catches up, or if promoting it would result in an even number of\n" +
+			"voters, which adds no fault tolerance.\n\n" +
+			"The command exits with status 0 even if a node is unreachable. In scripts, use 'kvctl check health' instead.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -41,7 +42,7 @@ func printStatus(a *cli.App, st client.Status) error {
 	fmt.Fprintf(a.Stdout, "cluster %s, epoch %d, revision %d\n\n", st.ClusterID, st.Epoch, st.Revision)
 	nodes := a.NewTable("NODE", "CLIENT", "PEER", "HTTP", "VERSION", "STATE")
 	for _, n := range st.Nodes {
-		nodes.AddRow(n.ID, n.ClientAddr, n.PeerAddr, n.HTTPAddr, n.Version, nodeState(n))
+		nodes.AddRow(n.ID, n.ClientAddr, n.PeerAddr, n.HTTPAddr, n.Version, cli.State(nodeState(n)))
 	}
 	if err := nodes.Flush(); err != nil {
 		return err
@@ -58,8 +59,10 @@ func printStatus(a *cli.App, st client.Status) error {
 		fmt.Fprintln(a.Stdout, "\n"+text)
 	}
 	if warnings := warningsOf(st); len(warnings) > 0 {
-		_, err := fmt.Fprintln(a.Stdout, "\n"+strings.Join(warnings, "\n"))
-		return err
+		fmt.Fprintln(a.Stdout)
+		for _, w := range warnings {
+			a.PrintState(cli.State(w))
+		}
 	}
 	return nil
 }
@@ -75,7 +78,7 @@ func zookeeperText(nodes []client.NodeStatus) string {
 	if len(parts) == 0 {
 		return ""
 	}
-	return "connections of ZooKeeper's clients: " + strings.Join(parts, ", ")
+	return "ZooKeeper client connections: " + strings.Join(parts, ", ")
 }
 
 // warningsOf returns one line per warning of the nodes, with all nodes that report it. Further lines name the shards whose
@@ -100,10 +103,10 @@ func warningsOf(st client.Status) []string {
 			shard += ", now led by " + s.Leader
 		}
 		if s.FailedCalls > 0 {
-			texts = append(texts, fmt.Sprintf("%s: %d calls of the last ten seconds failed", shard, s.FailedCalls))
+			texts = append(texts, fmt.Sprintf("%s: %d requests failed in the last 10 seconds", shard, s.FailedCalls))
 		}
 		if s.SlowestCall > 0 {
-			texts = append(texts, fmt.Sprintf("%s: the slowest call of the last ten seconds took %v", shard, s.SlowestCall.Round(100*time.Millisecond)))
+			texts = append(texts, fmt.Sprintf("%s: the slowest request in the last 10 seconds took %v", shard, s.SlowestCall.Round(100*time.Millisecond)))
 		}
 	}
 	return texts
@@ -140,13 +143,13 @@ func replicasText(s client.ShardStatus) string {
 	}
 	for _, r := range s.Copies {
 		if r.Applied < s.Applied {
-			parts = append(parts, fmt.Sprintf("%s(copy, -%d)", r.Node, s.Applied-r.Applied))
+			parts = append(parts, fmt.Sprintf("%s(learner, -%d)", r.Node, s.Applied-r.Applied))
 		} else {
-			parts = append(parts, copyText(r.Node))
+			parts = append(parts, learnerText(r.Node))
 		}
 	}
 	return strings.Join(parts, " ")
 }
 
-// copyText formats a non-voting replica.
-func copyText(node string) string { return node + "(copy)" }
+// learnerText formats a non-voting replica.
+func learnerText(node string) string { return node + "(learner)" }

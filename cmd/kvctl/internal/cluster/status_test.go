@@ -21,7 +21,7 @@ func TestZooKeeperConnections(t *testing.T) {
 		args []string
 		want string
 	}{
-		{[]string{"status"}, "connections of ZooKeeper's clients: n1 5\n"},
+		{[]string{"status"}, "ZooKeeper client connections: n1 5\n"},
 		{[]string{"status", "-o", "json"}, `"zookeeper_connections":5`},
 	} {
 		if _, out, errs := f.kvctl(t.Context(), append(test.args, "--timeout", "1s")...); !strings.Contains(out, test.want) {
@@ -38,14 +38,14 @@ func TestCallWarnings(t *testing.T) {
 			{Shard: 1, Role: "leader", FailedCalls: 7, SlowestCallMs: 3120},
 		}},
 	})
-	const failed = "warning: shard 1, now led by n1: 7 calls of the last ten seconds failed"
-	const slow = "warning: shard 1, now led by n1: the slowest call of the last ten seconds took 3.1s"
+	const failed = "warning: shard 1, now led by n1: 7 requests failed in the last 10 seconds"
+	const slow = "warning: shard 1, now led by n1: the slowest request in the last 10 seconds took 3.1s"
 	for _, test := range []struct {
 		args []string
 		want string
 	}{
 		{[]string{"status"}, "\nwarning: n1: its certificate ends\n" + failed + "\n" + slow + "\n"},
-		{[]string{"check", "health"}, "healthy: 1 nodes ready, 1 shards led\nwarning: n1: its certificate ends\n" + failed + "\n" + slow + "\n"},
+		{[]string{"check", "health"}, "healthy: 1 nodes ready, 1 shards available\nwarning: n1: its certificate ends\n" + failed + "\n" + slow + "\n"},
 		{[]string{"check", "health", "-o", "json"}, `"warnings":["warning: n1: its certificate ends","` + failed + `","` + slow + `"]`},
 	} {
 		if status, out, errs := f.kvctl(t.Context(), append(test.args, "--timeout", "1s")...); status != cli.ExitOK || !strings.Contains(out, test.want) {
@@ -71,7 +71,7 @@ func TestHealthWithoutBackupAges(t *testing.T) {
 		registerServices: func(s *grpc.Server) { kvdpb.RegisterBackupServer(s, hungBackups{}) },
 	})
 	status, out, errs := f.kvctl(t.Context(), "check", "health", "--max-backup-age", "1h")
-	if status != cli.ExitFailed || !strings.Contains(out, "n1 is not ready: it copies data\n") || !strings.Contains(out, "the age of the backups is unknown: ") {
+	if status != cli.ExitFailed || !strings.Contains(out, "n1 is not ready: it copies data\n") || !strings.Contains(out, "cannot determine backup age: ") {
 		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
 	}
 }
@@ -80,7 +80,7 @@ func TestHealthWithoutBackupAges(t *testing.T) {
 func TestFailedCheckAsJSON(t *testing.T) {
 	f := startFakeCluster(t, &fakeCluster{nodeStatus: &kvdpb.NodeStatusResponse{Node: "n1", NotReady: "it copies data"}})
 	_, _, got := f.kvctl(t.Context(), "check", "health", "-o", "json")
-	for _, want := range []string{`{"error":{"reason":"failed","message":"check failed: `, `"advice":"see 'kvctl status'`} {
+	for _, want := range []string{`{"error":{"reason":"failed","message":"check failed: `, `"advice":"check 'kvctl status'`} {
 		if !strings.Contains(got, want) {
 			t.Errorf("stderr is %q, want %q in it", got, want)
 		}

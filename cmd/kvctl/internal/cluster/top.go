@@ -22,16 +22,14 @@ const (
 func newTop(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "top",
-		Short: "Show the current load by prefix and user, and running calls",
-		Long: "top shows the key prefixes and users that caused the most load in the last 10 seconds, estimated from samples. Small prefixes\n" +
-			"are included in the prefix above them, or in \"(others)\". Below that, it lists the calls that have been running for the\n" +
-			"longest time.\n" +
-			"ALL SHARDS lists the prefixes without a {tag} whose ranges, deletes and watches go to every shard. Prefixes that you may not\n" +
-			"read are included in \"(others)\".\n" +
-			"AT is what a call is waiting for: a conflicting transaction (turn), earlier writes (queue), the disk of the leader (log), or\n" +
-			"a follower, with its name, because of its disk or of the network.\n" +
-			"If users do not log in, USER is an address: that of the machine in the upper tables, and with the port of the program in the\n" +
-			"list of calls.",
+		Short: "Show load by prefix and user, and in-flight requests",
+		Long: "Show the key prefixes and users that generated the most load in the last 10 seconds, based on sampling, followed by\n" +
+			"the longest-running requests. Low-traffic prefixes are rolled up into their parent prefix or \"(others)\". Prefixes\n" +
+			"you do not have permission to read also count toward \"(others)\".\n\n" +
+			"  SCATTER-GATHER  prefixes without a {tag}, whose range reads, deletes and watches fan out to every shard\n" +
+			"  WAITING FOR     what is blocking a request: a conflicting transaction (turn), earlier writes (queue), the leader's\n" +
+			"                  disk (log), or the named follower's disk or network\n" +
+			"  USER            for unauthenticated clients, the client's address (including the port for in-flight requests)",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -49,7 +47,7 @@ func printTop(a *cli.App, top view.Top) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(top)
 	}
-	fmt.Fprintf(a.Stdout, "%.0f calls/s on %d of %d nodes\n", top.CallsPerSecond, top.Nodes, top.Nodes+len(top.Problems))
+	fmt.Fprintf(a.Stdout, "%.0f requests/s on %d of %d nodes\n", top.CallsPerSecond, top.Nodes, top.Nodes+len(top.Problems))
 	for _, p := range top.Problems {
 		fmt.Fprintf(a.Stdout, "%s is unreachable: %s\n", p.Node, p.Problem)
 	}
@@ -58,9 +56,9 @@ func printTop(a *cli.App, top view.Top) error {
 			return nil
 		}
 		fmt.Fprintln(a.Stdout)
-		t := a.NewTable(append([]string{title, "CALLS/S", "SHARE", "BYTES/S"}, more...)...)
+		t := a.NewTable(append([]string{title, "REQUESTS/S", "SHARE", "BYTES/S"}, more...)...)
 		for _, b := range all[:min(len(all), maxLoadRows)] {
-			cells := []any{name(b), fmt.Sprintf("%.0f", b.CallsPerSecond), fmt.Sprintf("%.0f %%", 100*b.Share), cli.BytesText(uint64(b.BytesPerSecond))}
+			cells := []any{name(b), fmt.Sprintf("%.0f", b.CallsPerSecond), fmt.Sprintf("%.0f%%", 100*b.Share), cli.BytesText(uint64(b.BytesPerSecond))}
 			if len(more) > 0 {
 				cells = append(cells, cli.OrDash(b.User))
 			}
@@ -81,7 +79,7 @@ func printTop(a *cli.App, top view.Top) error {
 		return nil
 	}
 	fmt.Fprintln(a.Stdout)
-	t := a.NewTable("UNDER WAY", "OP", "KEY", "CALLS", "USER", "NODE", "AT")
+	t := a.NewTable("ELAPSED", "OP", "KEY", "REQUESTS", "USER", "NODE", "WAITING FOR")
 	for _, w := range top.UnderWay[:min(len(top.UnderWay), maxCallRows)] {
 		age := time.Duration(w.Milliseconds * float64(time.Millisecond)).Round(100 * time.Microsecond)
 		t.AddRow(age, w.Op, cli.OrDash(cli.FormatCell(w.Key)), w.Calls, cli.OrDash(w.User), w.Node, w.WaitsFor())
@@ -94,7 +92,7 @@ func printAllShardLoads(a *cli.App, loads []view.AllShardLoad) error {
 		return nil
 	}
 	fmt.Fprintln(a.Stdout)
-	t := a.NewTable("ALL SHARDS", "REQUESTS/S", "WATCHES")
+	t := a.NewTable("SCATTER-GATHER", "REQUESTS/S", "WATCHES")
 	for _, l := range loads[:min(len(loads), maxLoadRows)] {
 		name := cli.FormatCell(l.Prefix + "*")
 		if l.Others {

@@ -22,21 +22,22 @@ import (
 func newUI(a *cli.App) *cobra.Command {
 	port := 0
 	cmd := &cobra.Command{
-		Use:   "ui",
-		Short: "Open a dashboard of the cluster",
-		Long: "ui serves the dashboard on this machine until it is interrupted, and prints its URL. The dashboard shows the cluster that\n" +
-			"kvctl is connected to, with the rights of your user. The URL contains a secret, so that other users of this machine have no\n" +
-			"access.",
+		Use:     "ui",
+		Aliases: []string{"dashboard"},
+		Short:   "Serve the web dashboard locally",
+		Long: "Serve the cluster's web dashboard on localhost until interrupted, and print its URL. The dashboard uses your kvctl\n" +
+			"connection settings and permissions. The URL includes a secret that keeps other users on this host from accessing\n" +
+			"it.",
 		Example: "  kvctl ui\n  kvctl --context prod ui",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if port < 0 || port > 65535 {
-				return cli.Usagef("--port is %d: must be 0 to 65535", port)
+				return cli.Usagef("invalid --port %d: must be between 0 and 65535", port)
 			}
 			return serveUI(cmd.Context(), a, port)
 		},
 	}
-	cmd.Flags().IntVar(&port, "port", 0, "local port (0: any free port)")
+	cmd.Flags().IntVar(&port, "port", 0, "local port to listen on (0 picks a free port)")
 	return cmd
 }
 
@@ -55,7 +56,7 @@ func serveUI(ctx context.Context, a *cli.App, port int) error {
 	defer pages.Close()
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(port)))
 	if err != nil {
-		return fmt.Errorf("open a port for the browser: %w", err)
+		return fmt.Errorf("start dashboard listener: %w", err)
 	}
 	var site secure.Site
 	server := &http.Server{Handler: drain.Handler(site.RequireLocalHost(site.BlockCrossOrigin(pages), l.Addr())), ReadHeaderTimeout: uiHeaderTimeout}
@@ -66,7 +67,7 @@ func serveUI(ctx context.Context, a *cli.App, port int) error {
 	if err := a.Stdout.Flush(); err != nil {
 		return err
 	}
-	a.PrintHint("open this URL in a browser; stop with Ctrl-C")
+	a.PrintHint("open this URL in a browser; press Ctrl-C to stop")
 	if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}

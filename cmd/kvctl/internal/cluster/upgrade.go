@@ -29,22 +29,23 @@ type upgradeNodeJSON struct {
 
 // levelFeatures describes the features of each level in package level.
 var levelFeatures = []string{
-	1: "nodes can join, be replaced, drained and removed; rights can be turned on, and TLS required;\n" +
-		"shards can be added, removed and rebalanced, which clients of the first release cannot follow",
-	2: "Consul's clients can use the cluster; another cluster can mirror it; it can be made read-only; quotas can be set",
-	3: "ZooKeeper's clients can use the cluster",
-	4: "long TTLs keep running across leader changes and restarts; a canceled copy of slots restarts immediately;\n" +
-		"shards can be added automatically as nodes join",
+	1: "adding, replacing, draining and removing nodes; authentication and mandatory TLS;\n" +
+		"adding, removing and rebalancing shards (not supported by clients from the first release)",
+	2: "the Consul API; mirroring to a standby cluster; read-only mode; quotas",
+	3: "the ZooKeeper API",
+	4: "long TTLs that keep counting down across leader changes and restarts; immediate restart of canceled slot moves;\n" +
+		"automatic shard creation as nodes join",
 }
 
-const noWayBack = "there is no way back to earlier releases"
+const noWayBack = "downgrading is no longer possible"
 
 func newUpgrade(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "upgrade",
-		Short: "Show the progress of an upgrade, and finish it",
-		Long: "To upgrade a cluster, replace the program of one node after the other. Until 'kvctl upgrade finish', the cluster writes only\n" +
-			"data that the previous release can read, so that each node can be downgraded again. After that, it uses the new features.",
+		Short: "Monitor and finalize a rolling upgrade",
+		Long: "To perform a rolling upgrade, replace the kvd binary on one node at a time. Until you run 'kvctl upgrade finish',\n" +
+			"the cluster only writes data that the previous release can read, so any node can still be rolled back. Finalizing\n" +
+			"the upgrade enables the new features.",
 	}
 	cli.AddCommands(cmd, newUpgradeStatus(a), newUpgradeFinish(a))
 	return cmd
@@ -53,7 +54,7 @@ func newUpgrade(a *cli.App) *cobra.Command {
 func newUpgradeStatus(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Show the release of each node, and what 'finish' would change",
+		Short: "Show node versions and what finalizing would enable",
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -85,12 +86,12 @@ func printUpgrade(a *cli.App, u UpgradeJSON) error {
 	}
 	t := a.NewTable("NODE", "VERSION", "LEVEL", "STATE")
 	for _, n := range u.Nodes {
-		t.AddRow(n.ID, cli.OrDash(n.Version), n.Level, n.state)
+		t.AddRow(n.ID, cli.OrDash(n.Version), n.Level, cli.State(n.state))
 	}
 	if err := t.Flush(); err != nil || a.Output == cli.OutputTable {
 		return err
 	}
-	_, err := fmt.Fprintf(a.Stdout, "\nThe cluster uses level %d. %s\n", u.Level, u.describeNextStep())
+	_, err := fmt.Fprintf(a.Stdout, "\nThe cluster is at feature level %d. %s\n", u.Level, u.describeNextStep())
 	return err
 }
 
@@ -112,27 +113,29 @@ func (u *UpgradeJSON) describeNextStep() string {
 	case u.Next > u.Level:
 		features := levelFeatures[min(u.Level+1, len(levelFeatures)):min(u.Next+1, len(levelFeatures))]
 		if len(features) == 0 { // the nodes are newer than this program
-			features = []string{"see the manual of that release"}
+			features = []string{"the features described in that release's manual"}
 		}
-		return fmt.Sprintf("'kvctl upgrade finish' raises it to %d:\n%s.\nAfter that %s.", u.Next, strings.Join(features, ";\n"), noWayBack)
+		return fmt.Sprintf("'kvctl upgrade finish' raises it to %d, which enables:\n%s.\nAfter that, %s.", u.Next, strings.Join(features, ";\n"), noWayBack)
 	case len(behind) > 0:
 		return fmt.Sprintf(
-			"The upgrade can be finished when these nodes run the new release, too: %s.\nUntil then, each node can be downgraded to the previous release.\n"+
+			"Upgrade these nodes before finalizing: %s.\n"+
+				"Until then, any node can be downgraded to the previous release.\n"+
 				"If a node is permanently lost, use 'kvctl upgrade finish --without NODE'.", strings.Join(behind, " "))
 	default:
-		return "There is nothing to finish."
+		return "No upgrade is pending."
 	}
 }
 
 func newUpgradeFinish(a *cli.App) *cobra.Command {
 	var without []string
 	cmd := &cobra.Command{
-		Use:   "finish",
-		Short: "Enable the features of the new release, which prevents a downgrade",
-		Long: "finish enables all features that the releases of all nodes support. After that, " + noWayBack + ",\n" +
-			"even for nodes that are unreachable now. Use 'kvctl upgrade status' to see what will change.\n\n" +
-			"If a node still runs an earlier release, nothing is changed and the exit status is 3. If such a node is permanently\n" +
-			"lost, exclude it with --without, and replace or remove it afterwards.",
+		Use:     "finish",
+		Aliases: []string{"finalize"},
+		Short:   "Finalize an upgrade and enable new features (irreversible)",
+		Long: "Finalize an upgrade by enabling the features that all nodes support. After that, " + noWayBack + ",\n" +
+			"even for nodes that are currently unreachable. Run 'kvctl upgrade status' to preview the change.\n\n" +
+			"If any node is still running an older release, the command makes no changes and exits with status 3.\n" +
+			"If that node is permanently lost, exclude it with --without, then replace or remove it.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -142,7 +145,7 @@ func newUpgradeFinish(a *cli.App) *cobra.Command {
 				}
 				return a.PrintRow(struct {
 					Level int `json:"level"`
-				}{reached}, []string{"LEVEL"}, []any{reached}, fmt.Sprintf("the cluster uses level %d: %s", reached, noWayBack))
+				}{reached}, []string{"LEVEL"}, []any{reached}, fmt.Sprintf("the cluster is at feature level %d: %s", reached, noWayBack))
 			})
 		},
 	}

@@ -67,9 +67,9 @@ func TestFinishWithOldNode(t *testing.T) {
 		{[]uint32{2, 3, 3}, "", cli.ExitConditionFailed, "install the new release on n1", 1},
 		{[]uint32{3, 2, 3}, "", cli.ExitConditionFailed, "install the new release on n2", 1},
 		{[]uint32{3, 3, 2}, "", cli.ExitConditionFailed, "install the new release on n3", 1},
-		{[]uint32{3, 3, 3}, "", cli.ExitOK, "uses level 3", 3},
-		{[]uint32{3, 3, 2}, "--without n3", cli.ExitOK, "uses level 3", 3},
-		{[]uint32{2, 3, 2}, "--without n2", cli.ExitOK, "uses level 2", 2},
+		{[]uint32{3, 3, 3}, "", cli.ExitOK, "is at feature level 3", 3},
+		{[]uint32{3, 3, 2}, "--without n3", cli.ExitOK, "is at feature level 3", 3},
+		{[]uint32{2, 3, 2}, "--without n2", cli.ExitOK, "is at feature level 2", 2},
 	} {
 		t.Run(fmt.Sprint(c.levels, c.flags), func(t *testing.T) {
 			mixed := &mixedCluster{level: 1}

@@ -22,8 +22,9 @@ import (
 func newZooKeeper(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "zookeeper",
-		Short: "Copy trees of ZooKeeper to kvd and back",
-		Long:  "Nodes started with 'kvd start --listen-zookeeper HOST:PORT' serve clients of ZooKeeper: see docs/compatibility/zookeeper.md.",
+		Short: "Migrate data to or from ZooKeeper",
+		Long: "Migrate data to or from ZooKeeper. Nodes serve the ZooKeeper API when started with 'kvd start --listen-zookeeper\n" +
+			"HOST:PORT'. See docs/compatibility/zookeeper.md.",
 	}
 	cli.AddCommands(cmd, newZooKeeperCopy(a))
 	return cmd
@@ -34,15 +35,17 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 	var maxReplay uint32
 	cmd := &cobra.Command{
 		Use:   "copy FROM TO",
-		Short: "Copy a tree from ZooKeeper to kvd, or back",
-		Long: "copy copies all znodes with their data, ACLs, versions and sequence counters. FROM and TO are ZooKeeper connect strings:\n" +
-			"HOST:PORT,HOST:PORT/PATH. With a PATH, only the tree below it is copied. One of them is usually a port of kvd.\n\n" +
-			"Stop the programs that write to the tree first. Ephemeral znodes are skipped and counted, because they belong to sessions.\n" +
-			"Containers and znodes with a TTL become ordinary ones, because clients cannot tell the difference. Existing znodes are\n" +
-			"overwritten, and none are deleted. After an interrupt, run the same command again.\n\n" +
-			"kvd sets the versions and the sequence counter of a znode in one write. ZooKeeper needs one write for each step, up to\n" +
-			"--max-replay. The output lists what was not preserved, and the command fails if a version or sequence counter is too low.\n\n" +
-			"An address that begins with tls: is reached by TLS, with the CA or the client certificate of --ca or --tls-dir.",
+		Short: "Copy a znode tree between ZooKeeper and kvd",
+		Long: "Copy all znodes, including their data, ACLs, versions and sequence counters. FROM and TO are ZooKeeper connect\n" +
+			"strings (HOST:PORT,HOST:PORT/PATH), one of which usually points to kvd. If PATH is given, only that subtree is\n" +
+			"copied.\n\n" +
+			"Stop all applications that write to the tree first. Ephemeral znodes belong to sessions, so they are counted but\n" +
+			"skipped. Container and TTL znodes become persistent znodes, because clients cannot distinguish them. Existing znodes\n" +
+			"are overwritten but never deleted. If the copy is interrupted, rerun the command.\n\n" +
+			"kvd sets a znode's versions and sequence counter in a single write, whereas ZooKeeper requires one write per\n" +
+			"increment, up to --max-replay. The output lists anything that was not preserved, and the command fails if a version\n" +
+			"or sequence counter ends up too low.\n\n" +
+			"To connect over TLS, prefix the address with tls: and provide certificates with --ca or --tls-dir.",
 		Example: "  kvctl zookeeper copy zk1:2181,zk2:2181 10.0.0.1:2181\n  kvctl zookeeper copy 10.0.0.1:2181/app zk1:2181/app --to-logins admin.txt",
 		Args:    cli.UsageArgs(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -68,7 +71,7 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 			bar.Clear()
 			err = cmp.Or(ctx.Err(), err)
 			if err != nil && c.result.Znodes > 0 {
-				err = fmt.Errorf("%d znodes were copied; to continue, run the same command again: %w", c.result.Znodes, err)
+				err = fmt.Errorf("stopped after copying %d znodes; rerun the command to resume: %w", c.result.Znodes, err)
 			}
 			if err != nil {
 				return err
@@ -76,9 +79,10 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 			return printCopyResult(a, c.result)
 		},
 	}
-	cmd.Flags().StringVar(&fromLogins, "from-logins", "", "`file` with logins for FROM, one USER:PASSWORD per line")
-	cmd.Flags().StringVar(&toLogins, "to-logins", "", "`file` with logins for TO; for kvd, the password is a token")
-	cmd.Flags().Uint32Var(&maxReplay, "max-replay", defaultMaxReplay, "maximum `number` of steps by which to raise one version or sequence counter in ZooKeeper")
+	cmd.Flags().StringVar(&fromLogins, "from-logins", "", "`file` containing credentials for FROM, one USER:PASSWORD per line")
+	cmd.Flags().StringVar(&toLogins, "to-logins", "", "`file` containing credentials for TO; for kvd, use a token as the password")
+	cmd.Flags().Uint32Var(&maxReplay, "max-replay", defaultMaxReplay,
+		"maximum `number` of increments to replay per version or sequence counter when copying to ZooKeeper")
 	return cmd
 }
 
@@ -87,7 +91,7 @@ func printCopyResult(a *cli.App, r copyResult) error {
 	var text strings.Builder
 	fmt.Fprintf(&text, "copied %d znodes", r.Znodes)
 	if r.Ephemeral > 0 {
-		fmt.Fprintf(&text, "; skipped %d that are ephemeral", r.Ephemeral)
+		fmt.Fprintf(&text, "; skipped %d ephemeral znodes", r.Ephemeral)
 	}
 	aclVersions := 0 // in ZooKeeper, nearly every znode with an ACL has a different one
 	for _, m := range r.NotPreserved {
@@ -173,7 +177,7 @@ func (t *zkTree) logIn(file string) error {
 		t.loggedIn = true
 		if err := t.AddAuth("digest", []byte(login)); err != nil {
 			user, _, _ := strings.Cut(login, ":")
-			return fmt.Errorf("log in as %q: %w", user, err)
+			return fmt.Errorf("authenticate as %q: %w", user, err)
 		}
 	}
 	return nil
@@ -195,7 +199,7 @@ func readLogins(file string) ([]string, error) {
 		}
 	}
 	if len(logins) == 0 {
-		return nil, errors.New(file + " has no logins")
+		return nil, errors.New(file + " contains no credentials")
 	}
 	return logins, nil
 }

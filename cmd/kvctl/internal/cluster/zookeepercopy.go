@@ -112,7 +112,7 @@ func (c *treeCopy) copyZnode(path string) error {
 		return fmt.Errorf("read the ACL of %s: %w", source, err)
 	}
 	if slices.ContainsFunc(acl, func(a zk.ACL) bool { return a.Scheme == "digest" && strings.HasSuffix(a.ID, ":x") }) {
-		return fmt.Errorf("read the ACL of %s: %w: only a login with the permission ADMIN gets its hashes", source, zk.ErrNoAuth)
+		return fmt.Errorf("read the ACL of %s: %w: reading digest hashes requires the ADMIN permission", source, zk.ErrNoAuth)
 	}
 	children, stat, err := c.from.Children(source)
 	if err != nil {

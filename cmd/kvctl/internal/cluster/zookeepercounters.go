@@ -28,7 +28,7 @@ const (
 )
 
 // errCountersTooLow is the result of a copy after which applications could reuse versions or sequence numbers.
-var errCountersTooLow = errors.New("versions or sequence counters of the copy are too low, so applications may reuse ids")
+var errCountersTooLow = errors.New("versions or sequence counters at the destination are too low, so applications may reuse IDs")
 
 // znodeCounters are the numbers of a znode that applications use as data. They are unsigned, because they wrap around.
 type znodeCounters struct {

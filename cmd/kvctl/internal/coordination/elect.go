@@ -30,19 +30,20 @@ func newElect(a *cli.App) *cobra.Command {
 	var f electFlags
 	cmd := &cobra.Command{
 		Use:   "elect NAME VALUE | elect NAME --observe",
-		Short: "Campaign in a leader election, or observe it",
-		Long: "elect NAME VALUE campaigns for the leadership of the election NAME. When it is elected, it prints the token of its\n" +
-			"leadership, and leads until it is interrupted. Others can read VALUE. If it loses the leadership, the exit status is 1.\n\n" +
-			"With --observe, elect prints the current leader, and then each new one, until it is interrupted. A line of text has the\n" +
-			"token, owner and value, separated by tabs, or \"nobody\". A line of JSON has an object whose leader is null if there is none.\n" +
-			"With both VALUE and --observe, elect campaigns and observes.\n\n" +
-			"An election is a lock with a value. 'kvctl lock show NAME' prints the leader and the candidates, and\n" +
-			"'kvctl lock release NAME --force' ends a leadership. Writes with --fence NAME=TOKEN are refused after the leadership has ended.",
+		Short: "Campaign in or observe a leader election",
+		Long: "Campaign in election NAME, publishing VALUE to observers. Once elected, the command prints a fencing token and\n" +
+			"remains leader until interrupted. It exits with status 1 if leadership is lost.\n\n" +
+			"With --observe, print the current leader and every leader change until interrupted. Each line contains the\n" +
+			"tab-separated token, owner and value, or \"nobody\" if there is no leader. With -o json, each line is an object, and\n" +
+			"its leader field is null if there is no leader. Pass both VALUE and --observe to campaign and observe at the same\n" +
+			"time.\n\n" +
+			"An election is a lock with a value. Use 'kvctl lock show NAME' to list the leader and candidates, and 'kvctl lock\n" +
+			"release NAME --force' to evict the leader. Writes with --fence NAME=TOKEN are rejected once leadership is lost.",
 		Example:           "  kvctl elect scheduler 10.0.0.7:80\n  kvctl elect scheduler --observe -o json",
 		ValidArgsFunction: completeLocks(a),
 		Args: cli.UsageArgs(func(cmd *cobra.Command, args []string) error {
 			if followedByCommand(cmd, args) {
-				return fmt.Errorf("elect runs no command: `%s -- COMMAND` runs one while it holds the lock", "kvctl lock --name "+shell.Quote(args[0]))
+				return fmt.Errorf("elect does not run commands: use `%s -- COMMAND` to run one while holding the lock", "kvctl lock --name "+shell.Quote(args[0]))
 			}
 			return cli.CheckKeyAndValueArgs(cmd, args)
 		}),
@@ -54,9 +55,9 @@ func newElect(a *cli.App) *cobra.Command {
 			}
 			switch {
 			case !f.isCandidate && !f.observe:
-				return cli.Usagef("give a VALUE to campaign with, or --observe")
+				return cli.Usagef("specify a VALUE to campaign with, or use --observe")
 			case f.observe && a.Output == cli.OutputTable:
-				return cli.Usagef("--observe cannot print a table, because its output has no end: use -o text or json")
+				return cli.Usagef("--observe does not support table output: use -o text or json")
 			}
 			if err := cli.CheckTTL(f.ttl); err != nil {
 				return err
@@ -65,7 +66,7 @@ func newElect(a *cli.App) *cobra.Command {
 		},
 	}
 	addTTLFlag(cmd, &f.ttl)
-	cmd.Flags().BoolVar(&f.observe, "observe", false, "print the current leader, and each new one")
+	cmd.Flags().BoolVar(&f.observe, "observe", false, "print the current leader and every leader change")
 	return cmd
 }
 

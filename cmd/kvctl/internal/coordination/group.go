@@ -12,6 +12,7 @@ import (
 
 // Group has the commands of this package.
 var Group = cli.Group{
+	Title: "Coordination Commands",
 	Commands: func(a *cli.App) []*cobra.Command {
 		return []*cobra.Command{
 			newLease(a), newLock(a), newElect(a), newQueue(a),
@@ -22,13 +23,13 @@ var Group = cli.Group{
 
 // outcomes has the exit status and advice for the errors of these commands.
 var outcomes = []cli.Outcome{
-	{Matches: cli.MatchesAny(errLockFree), Status: cli.ExitNotFound, Advice: "see which locks are held with 'kvctl lock list'"},
+	{Matches: cli.MatchesAny(errLockFree), Status: cli.ExitNotFound, Advice: "list held locks with 'kvctl lock list'"},
 	{Matches: cli.MatchesAny(concurrency.ErrQueueEmpty), Status: cli.ExitNotFound,
-		Advice: "wait for a message with --wait, or see 'kvctl queue depth'"},
+		Advice: "use --wait to wait for a message, or check 'kvctl queue depth'"},
 	{Matches: cli.MatchesAny(concurrency.ErrNotTaken), Status: cli.ExitConditionFailed,
-		Advice: "nothing was done: the message was already acknowledged or returned, or another consumer has it by now"},
+		Advice: "nothing was changed: the message was already acknowledged, requeued or delivered to another consumer"},
 	{Matches: cli.MatchesAny(errNoDeadLetter), Status: cli.ExitNotFound, Advice: "see 'kvctl queue dead list'"},
-	{Matches: cli.MatchesAny(errMessageLost), Advice: "use a longer --visibility, and see 'kvctl check health'"},
+	{Matches: cli.MatchesAny(errMessageLost), Advice: "increase --visibility and run 'kvctl check health'"},
 }
 
 // errNoDeadLetter sets the exit status after an empty result has been printed.

@@ -19,9 +19,9 @@ import (
 func newLease(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "lease grant|keep-alive|ttl|list|revoke",
-		Short: "Manage leases, which delete keys if their owner stops renewing them",
-		Long: "A lease expires if nobody renews it within its TTL. It also ends when it is revoked. Then all keys that are attached to it\n" +
-			"('kvctl put --lease') are deleted, and its locks are released.",
+		Short: "Manage leases",
+		Long: "A lease expires unless it is renewed within its TTL. When a lease expires or is revoked, all keys attached to it\n" +
+			"(see 'kvctl put --lease') are deleted and its locks are released.",
 		Example: "  LEASE=$(kvctl lease grant 30s)\n  kvctl put 'services/{web}/1' 10.0.0.7:80 --lease $LEASE\n  kvctl lease keep-alive $LEASE",
 	}
 	cli.AddCommands(cmd, newLeaseGrant(a), newLeaseKeepAlive(a), newLeaseTTL(a), newLeaseList(a), newLeaseRevoke(a))
@@ -31,14 +31,14 @@ func newLease(a *cli.App) *cobra.Command {
 func newLeaseGrant(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:     "grant TTL",
-		Short:   "Grant a lease, and print its ID",
-		Long:    "grant grants a lease and prints its ID. TTL is a duration such as 30s, or a number of seconds.",
+		Short:   "Grant a lease and print its ID",
+		Long:    "Grant a lease and print its ID. TTL is a duration such as 30s, or a number of seconds.",
 		Example: "  kvctl lease grant 30s\n  kvctl lease grant 24h -o json",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			ttl, err := duration.Parse(args[0])
 			if err != nil {
-				return cli.Usagef("%q is not a valid TTL: %w", args[0], err)
+				return cli.Usagef("invalid TTL %q: %w", args[0], err)
 			}
 			if err := cli.CheckTTL(ttl); err != nil {
 				return err
@@ -70,7 +70,7 @@ func leaseCommand(cmd cobra.Command, run func(cmd *cobra.Command, id uint64) err
 func newLeaseRevoke(a *cli.App) *cobra.Command {
 	return leaseCommand(cobra.Command{
 		Use:   "revoke ID",
-		Short: "Revoke a lease, and delete the keys that are attached to it",
+		Short: "Revoke a lease and delete its keys",
 	}, func(cmd *cobra.Command, id uint64) error {
 		return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 			if err := c.Revoke(ctx, id); err != nil {
@@ -86,11 +86,11 @@ func newLeaseKeepAlive(a *cli.App) *cobra.Command {
 	cmd := leaseCommand(cobra.Command{
 		Use:   "keep-alive ID",
 		Short: "Keep a lease alive until interrupted",
-		Long: "keep-alive renews a lease three times per TTL until it is interrupted, and prints the TTL each time. If the lease has expired\n" +
-			"or was revoked, the exit status is 4.",
+		Long: "Renew a lease three times per TTL until interrupted, printing the TTL after each renewal. Exits with status 4 if the\n" +
+			"lease has expired or been revoked.",
 	}, func(cmd *cobra.Command, id uint64) error {
 		if a.Output == cli.OutputTable && !once {
-			return cli.Usagef("keep-alive cannot print a table, because its output has no end: use -o text or json")
+			return cli.Usagef("keep-alive does not support table output: use -o text or json")
 		}
 		return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 			ttl, err := renewLease(ctx, a, c, id)
@@ -100,7 +100,7 @@ func newLeaseKeepAlive(a *cli.App) *cobra.Command {
 			return keepAlive(ctx, a, c, id, ttl)
 		})
 	})
-	cmd.Flags().BoolVar(&once, "once", false, "renew the lease once")
+	cmd.Flags().BoolVar(&once, "once", false, "renew the lease once and exit")
 	return cmd
 }
 
@@ -124,7 +124,7 @@ func keepAlive(ctx context.Context, a *cli.App, c *client.Client, id uint64, ttl
 		switch {
 		case ctx.Err() != nil: // the loop ends without an error
 		case cli.IsAnyError(err, client.ErrUnavailable, client.ErrOverloaded, context.DeadlineExceeded):
-			fmt.Fprintf(a.Stderr, "kvctl: %s - trying again\n", cli.OneLine(err.Error()))
+			fmt.Fprintf(a.Stderr, "kvctl: %s - retrying\n", cli.OneLine(err.Error()))
 			pause = 0 // the failed request has taken long enough
 		case err != nil:
 			return err
@@ -136,9 +136,9 @@ func keepAlive(ctx context.Context, a *cli.App, c *client.Client, id uint64, ttl
 func newLeaseTTL(a *cli.App) *cobra.Command {
 	return leaseCommand(cobra.Command{
 		Use:   "ttl ID",
-		Short: "Show the remaining time of a lease, with its keys and locks",
-		Long: "ttl shows the remaining time of a lease, the keys that are attached to it (up to 10,000 per shard), and the locks that it\n" +
-			"holds or waits for. If the lease has expired or was revoked, the exit status is 4.",
+		Short: "Show a lease's remaining TTL, keys and locks",
+		Long: "Show a lease's remaining TTL, its attached keys (up to 10,000 per shard), and the locks it holds or is waiting for.\n" +
+			"Exits with status 4 if the lease has expired or been revoked.",
 	}, func(cmd *cobra.Command, id uint64) error {
 		return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 			l, err := c.LeaseState(ctx, id)

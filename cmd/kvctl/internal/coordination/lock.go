@@ -31,14 +31,17 @@ func newLock(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "lock NAME [-- COMMAND ARGS...]",
 		Short: "Run a command while holding a lock",
-		Long: "lock acquires the lock NAME, holds it while COMMAND runs, and exits with the exit status of COMMAND. If the lock cannot be\n" +
-			"acquired with --try or within --wait, COMMAND does not run and the exit status is 3. Without COMMAND, lock prints the token\n" +
-			"of the lock, and holds the lock until it is interrupted.\n\n" +
-			"The environment of COMMAND has KVD_LOCK_NAME and KVD_LOCK_TOKEN. The lock is lost if somebody releases it by force, or if\n" +
-			"kvctl cannot renew it within --ttl. Then COMMAND gets SIGTERM, and SIGKILL after a twentieth of --ttl. The exit status is 1.\n\n" +
-			"If COMMAND is paused, it may continue to write after the lock was lost to another process. To prevent that, use the token for\n" +
-			"each write: 'kvctl put KEY VALUE --fence $KVD_LOCK_NAME=$KVD_LOCK_TOKEN' is refused once the lock is lost.\n\n" +
-			"If the name of a lock is also one of the subcommands below, use --name: kvctl lock --name list -- COMMAND",
+		Long: "Acquire lock NAME, hold it while COMMAND runs, and exit with COMMAND's exit status. If the lock cannot be acquired\n" +
+			"immediately (--try) or in time (--wait), kvctl exits with status 3 without running COMMAND. If COMMAND is omitted,\n" +
+			"kvctl prints the fencing token and holds the lock until interrupted.\n\n" +
+			"COMMAND runs with KVD_LOCK_NAME and KVD_LOCK_TOKEN set. The lock is lost if it is force-released or cannot be\n" +
+			"renewed within --ttl. In that case, COMMAND receives SIGTERM, followed by SIGKILL after 5% of --ttl, and kvctl exits\n" +
+			"with status 1.\n\n" +
+			"A stalled COMMAND can wake up and keep writing after another process has acquired the lock. To guard against this,\n" +
+			"pass the fencing token with every write. The following write is rejected once the lock is lost:\n\n" +
+			"  kvctl put KEY VALUE --fence $KVD_LOCK_NAME=$KVD_LOCK_TOKEN\n\n" +
+			"If the lock name collides with a subcommand, use --name:\n\n" +
+			"  kvctl lock --name list -- COMMAND",
 		Example: "  kvctl lock nightly --try -- ./backup.sh\n" +
 			"  kvctl lock nightly --wait 20s -- sh -c 'kvctl put report done --fence nightly=$KVD_LOCK_TOKEN'",
 		ValidArgsFunction: completeLocks(a),
@@ -50,10 +53,10 @@ func newLock(a *cli.App) *cobra.Command {
 		},
 	}
 	addTTLFlag(cmd, &f.ttl)
-	cmd.Flags().StringVar(&f.name, "name", "", "`NAME` of the lock, even if it is also a subcommand")
-	cmd.Flags().BoolVar(&f.shared, "shared", false, "share the lock with others that use --shared")
+	cmd.Flags().StringVar(&f.name, "name", "", "lock `NAME`, for names that collide with a subcommand")
+	cmd.Flags().BoolVar(&f.shared, "shared", false, "acquire the lock in shared mode")
 	cmd.Flags().BoolVar(&f.try, "try", false, "fail immediately if the lock is held")
-	cli.DurationVar(cmd.Flags(), &f.wait, "wait", 0, "wait at most `DURATION` for the lock (default: forever)")
+	cli.DurationVar(cmd.Flags(), &f.wait, "wait", 0, "wait up to `DURATION` for the lock (default: no limit)")
 	cmd.AddCommand(newLockList(a), newLockShow(a), newLockRelease(a))
 	return cmd
 }
@@ -67,19 +70,19 @@ func (f *lockFlags) check(cmd *cobra.Command, args []string) error {
 	changed := cmd.Flags().Changed
 	switch {
 	case len(args) > 1:
-		return cli.Usagef("accepts one name, received %d: a command goes after --", len(args))
+		return cli.Usagef("accepts one name, received %d: use -- before the command", len(args))
 	case len(args) == 1 && changed("name"):
-		return cli.Usagef("NAME and --name exclude each other")
+		return cli.Usagef("NAME and --name are mutually exclusive")
 	case len(args) == 1:
 		f.name = args[0]
 	case !changed("name"):
-		return cli.Usagef("name a lock")
+		return cli.Usagef("a lock name is required")
 	}
 	switch {
 	case f.try && changed("wait"):
-		return cli.Usagef("--try contradicts --wait")
+		return cli.Usagef("--try and --wait are mutually exclusive")
 	case changed("wait") && f.wait == 0:
-		return cli.Usagef("--wait is %v: must be positive (to not wait at all, use --try)", f.wait)
+		return cli.Usagef("invalid --wait %v: must be positive (use --try to fail immediately)", f.wait)
 	}
 	return cli.CheckTTL(f.ttl)
 }
@@ -96,7 +99,7 @@ func lock(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFlags)
 		if err := printToken(a, f.name, token); err != nil {
 			return err
 		}
-		a.PrintHint("held until Ctrl-C")
+		a.PrintHint("lock acquired; press Ctrl-C to release it")
 		<-ctx.Done()
 		return nil
 	})
@@ -148,7 +151,7 @@ func lockHeldError(ctx context.Context, c *client.Client, name string) error {
 	case len(owners) > 0:
 		err = fmt.Errorf("%w: %s", err, cli.FormatCell(strings.Join(owners, " ")))
 	case state.Delayed:
-		err = fmt.Errorf("%w: its last holder was lost, and had asked for a delay before others get the lock", err)
+		err = fmt.Errorf("%w: the previous holder lost its session, and its lock delay has not yet elapsed", err)
 	}
 	return err
 }

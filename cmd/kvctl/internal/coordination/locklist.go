@@ -14,12 +14,12 @@ import (
 )
 
 // errLockFree sets the exit status of "lock show" after an empty result has been printed.
-var errLockFree = errors.New("nobody holds this lock or waits for it")
+var errLockFree = errors.New("the lock has no holders or waiters")
 
 func newLockList(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
-		Short: "List the locks that are held, with their holders",
+		Short: "List held locks and their holders",
 		Args:  refuseLockArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
@@ -47,10 +47,9 @@ func refuseLockArgs(cmd *cobra.Command, args []string) error {
 
 func newLockShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use:   "show NAME",
-		Short: "Show the holders of a lock, and who waits for it",
-		Long: "show prints the holders of a lock, and the clients that wait for it, in the order of the queue (up to 1,000).\n" +
-			"If there are none, the exit status is 4.",
+		Use:               "show NAME",
+		Short:             "Show a lock's holders and waiters",
+		Long:              "Show a lock's holders and waiters in queue order (up to 1,000). Exits with status 4 if there are none.",
 		Args:              cli.UsageArgs(cobra.ExactArgs(1)),
 		ValidArgsFunction: completeLocks(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -99,11 +98,11 @@ func newLockRelease(a *cli.App) *cobra.Command {
 	token, force := "", false
 	cmd := &cobra.Command{
 		Use:   "release NAME --token T | --force",
-		Short: "Release a lock, also one that others hold",
-		Long: "release releases the lock that is held with --token, or withdraws the waiting request with that token. With --force, it takes\n" +
-			"the lock from the holder with --token, or from all holders. Their writes with --fence are refused from then on, and the nodes\n" +
-			"log who released the lock.\n" +
-			"If nobody holds the lock, or not with this token, the exit status is 3.",
+		Short: "Release a lock, optionally by force",
+		Long: "Release the lock held with --token, or cancel the pending request with that token.\n\n" +
+			"With --force, evict the holder identified by --token, or all holders if no token is given. Their fenced writes are\n" +
+			"then rejected, and the nodes log who released the lock.\n\n" +
+			"Exits with status 3 if the lock is not held or the token does not match.",
 		Example:           "  kvctl lock release nightly --force",
 		Args:              cli.UsageArgs(cobra.ExactArgs(1)),
 		ValidArgsFunction: completeLocks(a),
@@ -116,7 +115,7 @@ func newLockRelease(a *cli.App) *cobra.Command {
 					return err
 				}
 			} else if !force {
-				return cli.Usagef("give the --token with which the lock is held (see 'kvctl lock show'), or --force")
+				return cli.Usagef("specify the holder's --token (see 'kvctl lock show'), or use --force")
 			}
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) (err error) {
 				released := 1
@@ -132,8 +131,8 @@ func newLockRelease(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().StringVar(&token, "token", "", "token of the holder, a `NUMBER`")
-	cmd.Flags().BoolVar(&force, "force", false, "release the lock even though others hold it")
+	cmd.Flags().StringVar(&token, "token", "", "the holder's fencing `token`")
+	cmd.Flags().BoolVar(&force, "force", false, "release the lock even if another client holds it")
 	return cmd
 }
 

@@ -20,9 +20,9 @@ import (
 func newQueue(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "queue push|pop|ack|nack|renew|list|depth|dead",
-		Short: "Push, pop and manage messages in queues",
-		Long: "A queue delivers messages in the order in which they were pushed, higher priorities first. Consumers acknowledge each\n" +
-			"message. A message that is not acknowledged within --visibility is delivered again, so each one is delivered at least once.",
+		Short: "Push, pop and manage queue messages",
+		Long: "Queues deliver messages by priority, highest first, and in FIFO order within a priority. Delivery is at least once:\n" +
+			"a message that is not acknowledged within its visibility timeout (--visibility) is redelivered.",
 		Example: "  kvctl queue push jobs 'resize 17.png'\n" +
 			"  kvctl queue pop jobs --wait 1m -- ./resize.sh\n" +
 			"  kvctl queue pop jobs --visibility 5m\n" +
@@ -44,12 +44,12 @@ func newQueuePush(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "push NAME [VALUE]",
 		Short: "Add a message to a queue",
-		Long: "push adds a message to a queue. The message is VALUE, or the content of a file (--from-file), or of stdin (if VALUE is -, or\n" +
-			"if there is no VALUE and stdin is a pipe or a file). Values that begin with '-' have to follow after --.",
+		Long: "Add a message to a queue. The message is taken from VALUE, from a file (--from-file), or from stdin if VALUE is - or\n" +
+			"is omitted while stdin is redirected. Use -- before a value that starts with '-'.",
 		Args: cli.UsageArgs(cli.CheckKeyAndValueArgs),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if priority < 0 || priority > concurrency.MaxPriority {
-				return cli.Usagef("--priority is %d: must be 0 to %d", priority, concurrency.MaxPriority)
+				return cli.Usagef("invalid --priority %d: must be between 0 and %d", priority, concurrency.MaxPriority)
 			}
 			value, err := a.ValueFromArgs(cmd, args, fromFile)
 			if err != nil {
@@ -65,8 +65,8 @@ func newQueuePush(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().StringVar(&fromFile, "from-file", "", "read the message from this `file` (- is stdin)")
-	cmd.Flags().IntVar(&priority, "priority", 0, "priority from 0 to 9: higher ones are delivered first (Go programs need a PriorityQueue for that)")
+	cmd.Flags().StringVar(&fromFile, "from-file", "", "read the message from this `file` (- for stdin)")
+	cmd.Flags().IntVar(&priority, "priority", 0, "message priority from 0 to 9; higher values are delivered first (Go consumers must use a PriorityQueue)")
 	return cmd
 }
 
@@ -81,14 +81,15 @@ func newQueuePop(a *cli.App) *cobra.Command {
 	var f popFlags
 	cmd := &cobra.Command{
 		Use:   "pop NAME [-- COMMAND ARGS...]",
-		Short: "Take the next message from a queue",
-		Long: "pop takes the next message, and prints its ID and value, separated by a tab. The message is hidden from other consumers for\n" +
-			"--visibility, even after kvctl has exited. Within that time, use the ID to acknowledge the message ('kvctl queue ack'), to\n" +
-			"return it ('nack'), or to extend the time ('renew'). If there is no message, the exit status is 4.\n\n" +
-			"With COMMAND, pop runs COMMAND for the message, and exits with its exit status. The message stays hidden as long as COMMAND\n" +
-			"runs. If COMMAND succeeds, the message is acknowledged, otherwise it is returned to the queue. COMMAND gets the message on\n" +
-			"stdin, and the environment variables KVD_QUEUE_ID, KVD_QUEUE_ATTEMPTS and KVD_QUEUE_VALUE (unless the message is too large or\n" +
-			"has zero bytes).",
+		Short: "Receive the next message from a queue",
+		Long: "Receive the next message and print its ID and value, separated by a tab. The message stays hidden from other\n" +
+			"consumers for the visibility timeout (--visibility), even after kvctl exits. Before the timeout expires, use the ID\n" +
+			"to acknowledge the message ('kvctl queue ack'), requeue it ('nack'), or extend the timeout ('renew'). Exits with\n" +
+			"status 4 if the queue is empty.\n\n" +
+			"If COMMAND is given, kvctl runs it to process the message and exits with its exit status. The message stays hidden\n" +
+			"while COMMAND runs, and is acknowledged on success or requeued on failure. COMMAND receives the message on stdin,\n" +
+			"with KVD_QUEUE_ID, KVD_QUEUE_ATTEMPTS and KVD_QUEUE_VALUE set in its environment. KVD_QUEUE_VALUE is omitted if the\n" +
+			"message is too large or contains NUL bytes.",
 		Example: "  kvctl queue pop jobs --visibility 5m\n  kvctl queue pop jobs --wait 1h --max-attempts 5 -- ./resize.sh",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := f.check(cmd, args); err != nil {
@@ -109,18 +110,18 @@ func newQueuePop(a *cli.App) *cobra.Command {
 	}
 	addVisibilityFlag(cmd, &f.visibility)
 	cli.DurationVar(cmd.Flags(), &f.wait, "wait", 0, "how long to wait for a message if the queue is empty")
-	cmd.Flags().IntVar(&f.maxAttempts, "max-attempts", 0, "make the message a dead letter after `N` deliveries without an ack (0: never)")
+	cmd.Flags().IntVar(&f.maxAttempts, "max-attempts", 0, "dead-letter the message after `N` unacknowledged deliveries (0 for no limit)")
 	return cmd
 }
 
 func addVisibilityFlag(cmd *cobra.Command, d *time.Duration) {
 	cli.DurationVar(cmd.Flags(), d, "visibility", concurrency.DefaultVisibility,
-		"how long the message is hidden from other consumers (may take up to a quarter longer)")
+		"how long to hide the message from other consumers (the actual timeout can be up to 25% longer)")
 }
 
 func checkVisibility(d time.Duration) error {
 	if d < concurrency.MinVisibility {
-		return cli.Usagef("--visibility is %v: must be at least %v", d, concurrency.MinVisibility)
+		return cli.Usagef("invalid --visibility %v: must be at least %v", d, concurrency.MinVisibility)
 	}
 	return nil
 }
@@ -133,9 +134,9 @@ func (f *popFlags) check(cmd *cobra.Command, args []string) error {
 	f.command = command
 	switch {
 	case len(args) != 1:
-		return cli.Usagef("accepts one name, received %d: a command goes after --", len(args))
+		return cli.Usagef("accepts one name, received %d: use -- before the command", len(args))
 	case f.maxAttempts < 0:
-		return cli.Usagef("--max-attempts is %d: must not be negative", f.maxAttempts)
+		return cli.Usagef("invalid --max-attempts %d: must not be negative", f.maxAttempts)
 	}
 	f.name = args[0]
 	return checkVisibility(f.visibility)
@@ -161,7 +162,7 @@ func popMessage(ctx context.Context, q concurrency.PriorityQueue, wait time.Dura
 }
 
 // errMessageLost is returned if the message could not be kept hidden while the command was running.
-var errMessageLost = errors.New("the message could not be kept hidden: another consumer may have it by now")
+var errMessageLost = errors.New("failed to extend the visibility timeout: the message may have been delivered to another consumer")
 
 // runForMessage runs the program for a message. Interrupts are forwarded to the program, which decides when to end.
 func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue, m concurrency.Message, f *popFlags) error {
@@ -189,11 +190,11 @@ func printMessage(a *cli.App, m *concurrency.Message) error {
 }
 
 func newQueueAck(a *cli.App) *cobra.Command {
-	return newMessageEndCommand(a, "ack NAME ID", "Acknowledge a message, which deletes it", "acknowledged", concurrency.PriorityQueue.Ack)
+	return newMessageEndCommand(a, "ack NAME ID", "Acknowledge and delete a message", "acknowledged", concurrency.PriorityQueue.Ack)
 }
 
 func newQueueNack(a *cli.App) *cobra.Command {
-	return newMessageEndCommand(a, "nack NAME ID", "Return a message to the queue for immediate redelivery", "given back", concurrency.PriorityQueue.Nack)
+	return newMessageEndCommand(a, "nack NAME ID", "Requeue a message for immediate redelivery", "given back", concurrency.PriorityQueue.Nack)
 }
 
 // messageAction is a method of a queue for a message that was taken.
@@ -204,7 +205,7 @@ func newMessageEndCommand(a *cli.App, use, short, done string, end messageAction
 	return &cobra.Command{
 		Use:   use,
 		Short: short,
-		Long:  short + ".\nIf this delivery has ended already, or another consumer has the message by now, the exit status is 3.",
+		Long:  short + ".\nExits with status 3 if the message is no longer in flight or has been delivered to another consumer.",
 		Args:  cli.UsageArgs(cobra.ExactArgs(2)),
 		RunE:  func(cmd *cobra.Command, args []string) error { return withMessage(a, cmd, args, done, end) },
 	}
@@ -225,9 +226,9 @@ func newQueueRenew(a *cli.App) *cobra.Command {
 	var visibility time.Duration
 	cmd := &cobra.Command{
 		Use:   "renew NAME ID",
-		Short: "Extend the time for which a message is hidden",
-		Long: "renew hides a message from other consumers for --visibility from now on. Its ID does not change.\n" +
-			"If another consumer has the message by now, the exit status is 3.",
+		Short: "Extend a message's visibility timeout",
+		Long: "Reset a message's visibility timeout to --visibility from now. The message ID does not change. Exits with status 3\n" +
+			"if the message has been delivered to another consumer.",
 		Example: "  kvctl queue renew jobs ID --visibility 10m",
 		Args:    cli.UsageArgs(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -244,9 +245,11 @@ func newQueueRenew(a *cli.App) *cobra.Command {
 func newQueueDepth(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "depth NAME",
-		Short: "Count the messages of a queue",
-		Long: "depth counts the messages that are waiting, those that were taken but not acknowledged (including some whose --visibility may\n" +
-			"have passed), and the dead letters, which were delivered --max-attempts times.",
+		Short: "Count the messages in a queue",
+		Long: "Count the messages in a queue by state:\n\n" +
+			"  waiting  ready for delivery\n" +
+			"  taken    delivered but not acknowledged; the visibility timeout may already have expired\n" +
+			"  dead     dead-lettered after --max-attempts deliveries",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withQueue(a, cmd, args[0], nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
@@ -268,7 +271,7 @@ func newQueueList(a *cli.App) *cobra.Command {
 	dead, limit := false, 0
 	cmd := &cobra.Command{
 		Use:   "list NAME",
-		Short: "List the waiting messages without taking them",
+		Short: "List waiting messages without consuming them",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if dead {
@@ -277,8 +280,8 @@ func newQueueList(a *cli.App) *cobra.Command {
 			return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Waiting, limit, false)
 		},
 	}
-	cmd.Flags().BoolVar(&dead, "dead", false, "list dead letters instead, like 'kvctl queue dead list'")
-	cmd.Flags().IntVar(&limit, "limit", defaultMessages, "at most `N` messages")
+	cmd.Flags().BoolVar(&dead, "dead", false, "list dead letters instead (same as 'kvctl queue dead list')")
+	cmd.Flags().IntVar(&limit, "limit", defaultMessages, "list at most `N` messages")
 	return cmd
 }
 
@@ -287,7 +290,7 @@ func listQueue(
 	a *cli.App, cmd *cobra.Command, name string, list func(concurrency.PriorityQueue, context.Context, int) ([]concurrency.Message, error), limit int, ids bool,
 ) error {
 	if limit < 1 {
-		return cli.Usagef("--limit is %d: must be positive", limit)
+		return cli.Usagef("invalid --limit %d: must be positive", limit)
 	}
 	return withQueue(a, cmd, name, nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
 		all, err := list(q, ctx, limit+1)
@@ -326,7 +329,7 @@ func printMessages(a *cli.App, all []concurrency.Message, more, ids bool) error 
 		return err
 	}
 	if more {
-		fmt.Fprintln(a.Stderr, "kvctl: there are more messages: count them with 'kvctl queue depth', or increase --limit")
+		fmt.Fprintln(a.Stderr, "kvctl: output truncated: increase --limit, or count the messages with 'kvctl queue depth'")
 	}
 	return nil
 }

@@ -14,13 +14,13 @@ import (
 func newQueueDead(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dead list|retry|drop",
-		Short: "List, retry or delete messages that have failed too often",
-		Long: "A message becomes a dead letter if it was delivered --max-attempts times ('kvctl queue pop') without being acknowledged. Dead\n" +
-			"letters stay in the queue, but are no longer delivered.",
+		Short: "List, retry or delete dead letters",
+		Long: "A message becomes a dead letter after --max-attempts deliveries without an acknowledgment (see 'kvctl queue pop').\n" +
+			"Dead letters remain in the queue but are no longer delivered.",
 		Example: "  kvctl queue dead list jobs\n  kvctl queue dead retry jobs --all",
 	}
 	cli.AddCommands(cmd, newQueueDeadList(a),
-		newDeadLetterCommand(a, "retry", "Put dead letters back into the queue, with their attempts reset to 0", "put back", concurrency.PriorityQueue.RetryDead),
+		newDeadLetterCommand(a, "retry", "Requeue dead letters and reset their attempt counts", "put back", concurrency.PriorityQueue.RetryDead),
 		newDeadLetterCommand(a, "drop", "Delete dead letters", "dropped", concurrency.PriorityQueue.DropDead))
 	return cmd
 }
@@ -29,13 +29,13 @@ func newQueueDeadList(a *cli.App) *cobra.Command {
 	limit := 0
 	cmd := &cobra.Command{
 		Use:   "list NAME",
-		Short: "List the dead letters of a queue with their IDs",
+		Short: "List a queue's dead letters and their IDs",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Dead, limit, true)
 		},
 	}
-	cmd.Flags().IntVar(&limit, "limit", defaultMessages, "at most `N` messages")
+	cmd.Flags().IntVar(&limit, "limit", defaultMessages, "list at most `N` messages")
 	return cmd
 }
 
@@ -45,13 +45,13 @@ func newDeadLetterCommand(a *cli.App, name, short, done string, end func(concurr
 	cmd := &cobra.Command{
 		Use:     name + " NAME ID...",
 		Short:   short,
-		Long:    short + ". Give the IDs from 'kvctl queue dead list', or --all.\nIf no such dead letter exists, the exit status is 4.",
+		Long:    short + ". Specify IDs from 'kvctl queue dead list', or use --all.\nExits with status 4 if no dead letters match.",
 		Example: strings.ReplaceAll("  kvctl queue dead VERB jobs --all", "VERB", name),
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			queue, ids := args[0], args[1:]
 			if all == (len(ids) > 0) {
-				return cli.Usagef("select dead letters by their IDs, or use --all")
+				return cli.Usagef("specify either dead letter IDs or --all")
 			}
 			return withQueue(a, cmd, queue, nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
 				if all {

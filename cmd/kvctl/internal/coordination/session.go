@@ -23,7 +23,7 @@ func withSession(a *cli.App, cmd *cobra.Command, ttl time.Duration, do func(cont
 		closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), cli.DefaultTimeout)
 		defer cancel()
 		if closeErr := s.Close(closing); closeErr != nil {
-			fmt.Fprintf(a.Stderr, "kvctl: the locks could not be released, and expire within %v: %s\n", ttl, cli.OneLine(closeErr.Error()))
+			fmt.Fprintf(a.Stderr, "kvctl: failed to release locks; they will expire within %v: %s\n", ttl, cli.OneLine(closeErr.Error()))
 		}
 		return err
 	})
@@ -32,5 +32,5 @@ func withSession(a *cli.App, cmd *cobra.Command, ttl time.Duration, do func(cont
 // addTTLFlag adds --ttl, the time after which the locks of a session expire if kvctl is killed.
 func addTTLFlag(cmd *cobra.Command, ttl *time.Duration) {
 	cli.DurationVar(cmd.Flags(), ttl, "ttl", concurrency.DefaultTTL,
-		"time after which others get the lock if kvctl is killed, paused or disconnected: at least 1s")
+		"how long until the lock expires if kvctl is killed, suspended or disconnected (minimum 1s)")
 }

@@ -34,7 +34,7 @@ const (
 
 var (
 	errStopped = errors.New("stopped")
-	errDamaged = errors.New("the snapshot is damaged or cut off: take it anew with 'etcdctl snapshot save'")
+	errDamaged = errors.New("the snapshot is corrupt or truncated: take a new one with 'etcdctl snapshot save'")
 )
 
 // IsSnapshot reports whether head may be the beginning of a snapshot.
@@ -70,9 +70,9 @@ func Read(file io.ReaderAt, size int64, yield func(Key) bool) error {
 	case errors.Is(err, errStopped):
 		return nil
 	case again == nil && now.txid != t.txid:
-		return errors.New("another process writes to the file: use 'etcdctl snapshot save'")
+		return errors.New("another process is writing to the file: use 'etcdctl snapshot save'")
 	case err == nil && !found:
-		return errors.New("this bbolt file is not of etcd: it has no bucket named key")
+		return errors.New(`not an etcd snapshot: the bbolt file has no "key" bucket`)
 	}
 	return err
 }
@@ -83,7 +83,7 @@ func verifyFile(file io.ReaderAt, size, pages int64) error {
 	rest := size % pageSizeUnit
 	switch {
 	case size < pages, rest != 0 && rest != sha256.Size:
-		return fmt.Errorf("the snapshot is cut off: it has %d bytes of %d", size, pages+sha256.Size)
+		return fmt.Errorf("the snapshot is truncated: got %d of %d bytes", size, pages+sha256.Size)
 	case rest == 0:
 		return nil
 	}

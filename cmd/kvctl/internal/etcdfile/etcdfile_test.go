@@ -105,7 +105,7 @@ func TestSnapshot(t *testing.T) {
 		t.Error("it is not known as a snapshot")
 	}
 	data[len(data)/2] ^= 1
-	if _, err := readKeys(data); err == nil || !strings.Contains(err.Error(), "damaged") {
+	if _, err := readKeys(data); err == nil || !strings.Contains(err.Error(), "corrupt") {
 		t.Errorf("a changed byte: %v", err)
 	}
 }
@@ -185,7 +185,7 @@ func TestImpossibleSizes(t *testing.T) {
 		sum.Write(meta[:56])
 		binary.LittleEndian.PutUint64(meta[56:], sum.Sum64())
 	}
-	if got, err := readKeys(data); err == nil || !strings.Contains(err.Error(), "damaged") {
+	if got, err := readKeys(data); err == nil || !strings.Contains(err.Error(), "corrupt") {
 		t.Errorf("%q, %v", got, err)
 	}
 }

@@ -21,17 +21,17 @@ func decompress(r *bufio.Reader) (io.ReadCloser, error) {
 	case bytes.HasPrefix(head, []byte{0x1f, 0x8b}):
 		z, err := gzip.NewReader(r)
 		if err != nil {
-			return nil, fmt.Errorf("the gzip file is damaged or cut off: %w", err)
+			return nil, fmt.Errorf("the gzip file is corrupt or truncated: %w", err)
 		}
 		return z, nil
 	case bytes.Equal(head, []byte{0x28, 0xb5, 0x2f, 0xfd}):
 		z, err := zstd.NewReader(r, zstd.WithDecoderMaxWindow(maxWindowBytes))
 		if err != nil {
-			return nil, fmt.Errorf("the zstd file is damaged or cut off: %w", err)
+			return nil, fmt.Errorf("the zstd file is corrupt or truncated: %w", err)
 		}
 		return z.IOReadCloser(), nil
 	case bytes.HasPrefix(head, []byte("PK\x03\x04")):
-		return nil, fmt.Errorf("this is a ZIP archive, or a workbook of a spreadsheet: unpack it, or save the sheet as CSV")
+		return nil, fmt.Errorf("ZIP archives and spreadsheet workbooks are not supported: extract the archive, or save the sheet as CSV")
 	}
 	return io.NopCloser(r), nil
 }

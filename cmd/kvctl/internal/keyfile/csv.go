@@ -20,7 +20,7 @@ const maxTitleRows = 5
 // readCSV reads rows with a key and a value. The columns are found by their names.
 func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 	if head, _ := t.Peek(4 << 10); hasMacLineEnds(head) {
-		return errors.New("its lines end with a carriage return alone: save it as \"CSV UTF-8\", or with line ends of Unix or Windows")
+		return errors.New(`bare carriage return line endings are not supported: save the file as "CSV UTF-8", or with LF or CRLF line endings`)
 	}
 	comma, skipped := detectSeparator(t)
 	r := rowReader{csv.NewReader(t.Reader), t, skipped}
@@ -46,7 +46,7 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 		n, _ := r.FieldPos(0)
 		n += skipped
 		if len(row) > width && !isEmptyRow(row[width:]) {
-			return fmt.Errorf("line %d has more cells than the line with the names: put a value with %q into quotes", n, string(comma))
+			return fmt.Errorf("line %d has more fields than the header: quote values that contain %q", n, string(comma))
 		}
 		e, err := at.parseEntry(row)
 		if keys == 0 && err == nil && f.options.Format == "" {
@@ -61,7 +61,7 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 				err = fmt.Errorf("the %s %.40q is padded with spaces, as is the header: remove the padding from all lines, "+
 					"or only from the header if the spaces are data", name, cell)
 			default:
-				f.addNote("line %d: the %s %.40q has leading or trailing spaces: these are imported, also in other lines", n, name, cell)
+				f.addNote("line %d: the %s %.40q has leading or trailing spaces, which are preserved on all lines", n, name, cell)
 				warned = true
 			}
 		}
@@ -101,7 +101,7 @@ func (p columnIndexes) rejectEncodedHeader(row []string) error {
 	if _, err := decodeBase64(columns[1], value); err != nil || value == "" || p[2] >= 0 || !looksLikeBase64(key) {
 		return nil //nolint:nilerr // etcdctl would have encoded the value
 	}
-	return fmt.Errorf("the key %.60q may be a name, or another one in base64: for a name add --format %s, for base64 a column named base64 that says %q",
+	return fmt.Errorf("the key %.60q could be plain text or base64: for plain text, pass --format %s; for base64, add a column named base64 containing %q",
 		key, CSV, "key value")
 }
 
@@ -120,11 +120,11 @@ func (f *File) checkLastRow(at columnIndexes, row []string, width int, untermina
 		_, err := decodeBase64(name, cell)
 		switch {
 		case unterminated && len(row) < width:
-			return errors.New("the file is cut off")
+			return errors.New("the file is truncated")
 		case at[2] >= whole && cell != "" && err == nil && !slices.Contains(strings.Fields(said), name):
-			return fmt.Errorf("the file may be cut off, because nothing says whether the %s %.40q is in base64: if the file is whole, add an empty line", name, cell)
+			return fmt.Errorf("the file may be truncated: cannot tell whether the %s %.40q is base64; if the file is complete, append an empty line", name, cell)
 		case at[i] == whole:
-			f.addNote("the last line has no end: if the file was cut off, so is the %s %.40q", name, cell)
+			f.addNote("no newline at end of file: the %s %.40q may be truncated", name, cell)
 		}
 	}
 	return nil
@@ -149,9 +149,9 @@ func (r rowReader) Read() ([]string, error) {
 		err = fmt.Errorf("line %d, column %d: %w", r.skipped+wrong.Line, wrong.Column, wrong.Err)
 		switch {
 		case errors.Is(wrong.Err, csv.ErrBareQuote):
-			err = fmt.Errorf("%w: remove the spaces before an opening quote, or quote the whole cell and double the quotes in it", err)
+			err = fmt.Errorf("%w: remove any spaces before the opening quote, or quote the entire field and double the quotes inside it", err)
 		case r.atEnd():
-			err = fmt.Errorf("line %d: a quote is missing, or the file is cut off there: %w", r.skipped+wrong.StartLine, wrong.Err)
+			err = fmt.Errorf("line %d: a quote is missing or the file is truncated: %w", r.skipped+wrong.StartLine, wrong.Err)
 		}
 	}
 	return row, err
@@ -228,15 +228,15 @@ func (f *File) readHeader(r rowReader) (at columnIndexes, header []string, err e
 		}
 		for i, cell := range row {
 			if strings.TrimSpace(cell) != "" && !slices.Contains(at[:], i) {
-				f.addNote("column %q is not imported", cell)
+				f.addNote("ignoring column %q", cell)
 			}
 		}
 		if r.atEnd() && r.text.lines.unterminated {
-			return columnIndexes{}, nil, errors.New("the file is cut off in the line with the names")
+			return columnIndexes{}, nil, errors.New("the file is truncated in the header row")
 		}
 		return at, slices.Clone(row), nil
 	}
-	return columnIndexes{}, nil, fmt.Errorf("line 1 is %.60q: want a line with the names of the columns, key and value", first)
+	return columnIndexes{}, nil, fmt.Errorf("line 1 is %.60q: expected a header row with key and value columns", first)
 }
 
 func (p columnIndexes) parseEntry(row []string) (Entry, error) {
@@ -246,7 +246,7 @@ func (p columnIndexes) parseEntry(row []string) (Entry, error) {
 		case at >= 0 && at < len(row):
 			cells[i] = row[at]
 		case i < 2: // spreadsheets omit empty cells at the end, but key and value must exist
-			return Entry{}, fmt.Errorf("there are fewer cells than names, and the %s is missing", columns[i])
+			return Entry{}, fmt.Errorf("the row has fewer fields than the header: the %s is missing", columns[i])
 		}
 	}
 	encoded := strings.Fields(cells[2])
@@ -256,13 +256,13 @@ func (p columnIndexes) parseEntry(row []string) (Entry, error) {
 		}
 		data, err := decodeBase64(columns[i], cells[i])
 		if err != nil {
-			return Entry{}, fmt.Errorf("%w, and the column base64 says so", err)
+			return Entry{}, fmt.Errorf("%w, but the base64 column marks it as encoded", err)
 		}
 		cells[i] = string(data)
 	}
 	for _, name := range encoded {
 		if !slices.Contains(columns[:2], name) {
-			return Entry{}, fmt.Errorf("base64 is %q: want key, value, both or nothing", cells[2])
+			return Entry{}, fmt.Errorf("invalid base64 column %q: must list key, value, both or neither", cells[2])
 		}
 	}
 	if cells[0] == "" {

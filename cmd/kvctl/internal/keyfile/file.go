@@ -53,7 +53,7 @@ type File struct {
 // Open opens a file. The name "-" is stdin.
 func Open(name string, stdin io.Reader, o Options) (*File, error) {
 	if o.Format != "" && !slices.Contains(Formats, o.Format) {
-		return nil, fmt.Errorf("format %q: want one of %s", o.Format, strings.Join(Formats, ", "))
+		return nil, fmt.Errorf("invalid format %q: must be one of %s", o.Format, strings.Join(Formats, ", "))
 	}
 	if _, err := decoderForCharset(o.Charset); err != nil {
 		return nil, err
@@ -66,7 +66,7 @@ func Open(name string, stdin io.Reader, o Options) (*File, error) {
 		return nil, err
 	}
 	if info.IsDir() {
-		return nil, fmt.Errorf("%s is a folder: name a file in it", name)
+		return nil, fmt.Errorf("%s is a directory: specify a file", name)
 	}
 	if !info.Mode().IsRegular() {
 		f, err := os.Open(name) //nolint:gosec // the user names it
@@ -119,7 +119,7 @@ func (f *File) readEntries(yield func(Entry) bool) error {
 	raw := bufio.NewReaderSize(&countingReader{from, &f.readBytes}, 64<<10)
 	if isEtcd(raw) {
 		if f.path == "" {
-			return errors.New("a snapshot of etcd has to be a file, not a pipe")
+			return errors.New("an etcd snapshot must be read from a file, not a pipe")
 		}
 		return f.readEtcdSnapshot(yield)
 	}
@@ -130,7 +130,7 @@ func (f *File) readEntries(yield func(Entry) bool) error {
 	defer plain.Close()
 	unpacked := bufio.NewReader(plain)
 	if isEtcd(unpacked) {
-		return errors.New("this is a snapshot of etcd that is compressed: unpack it first")
+		return errors.New("compressed etcd snapshots are not supported: decompress the file first")
 	}
 	text, err := newTextReader(unpacked, f.options.Charset)
 	if err != nil {
@@ -158,7 +158,7 @@ func (f *File) format(t *textReader) (string, error) {
 	case err != nil:
 		return "", err
 	case f.options.Format == Etcd && first != '{' && first != '[':
-		return "", errors.New("this is neither a file of 'etcdctl snapshot save' nor of 'etcdctl get -w json'")
+		return "", errors.New("expected the output of 'etcdctl snapshot save' or 'etcdctl get -w json'")
 	case f.options.Format != "":
 		return f.options.Format, nil
 	case first == '{' || first == '[':

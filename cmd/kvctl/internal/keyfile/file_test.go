@@ -54,7 +54,7 @@ func TestPaddedCSV(t *testing.T) {
 		"key ;value\na;1\nb ;2\n":             `FILE: line 3: the key "b " is padded`,
 		"key,value \na,1\u00a0\n":             `FILE: line 2: the value "1\u00a0" is padded`,
 		"key,\tvalue\na,\t1\n":                `FILE: line 2: the value "\t1" is padded`,
-		"key, value\na, \"x, y\"\n":           `FILE: line 2, column 4: bare " in non-quoted-field: remove the spaces before an opening quote`,
+		"key, value\na, \"x, y\"\n":           `FILE: line 2, column 4: bare " in non-quoted-field: remove any spaces before the opening quote`,
 		"key,value\na, 1\nb, 2\n":             `2:a= 1 3:b= 2 line 2: the value " 1" has leading or trailing spaces`,
 		"key,value,base64\na , 1,\n":          `2:a = 1 line 2: the key "a " has leading or trailing spaces`,
 		"key,value,base64\na,1 \n":            `2:a=1  line 2: the value "1 " has leading or trailing spaces`,
@@ -85,8 +85,8 @@ func TestLeadingComments(t *testing.T) {
 		{"/* one\n * two **/ " + object, "", "2:a=1"},
 		{"# " + object + "\n" + `{"kvs":[{"key":"b","text":"2"}]}`, "", "2:b=2"},
 		{"# exported today\nkey,value\n{a},1\n", "", "3:{a}=1"},
-		{"#,key,value\n[1],a,1\n", "", `2:a=1 column "#" is not imported`},
-		{object + "\n# the end\n", "", "FILE: line 2 is not JSON: invalid character '#' looking for beginning of value"},
+		{"#,key,value\n[1],a,1\n", "", `2:a=1 ignoring column "#"`},
+		{object + "\n# the end\n", "", "FILE: line 2 is not valid JSON: invalid character '#' looking for beginning of value"},
 	} {
 		if got := readKeys(t, c.data, keyfile.Options{Format: c.format}); got != c.want {
 			t.Errorf("%q: got %q, want %q", c.data, got, c.want)
@@ -127,48 +127,49 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 		{"line feeds", strings.ReplaceAll(table, "\r", ""), keyfile.Options{}, want},
 		{"byte-order mark", "\ufeff" + table, keyfile.Options{}, want},
 		{"UTF-16", utf16, keyfile.Options{}, want},
-		{"UTF-16 without a mark", bare, keyfile.Options{}, "FILE: the text has NUL bytes: if it is UTF-16, add --charset utf-16le or save it as UTF-8"},
+		{"UTF-16 without a mark", bare, keyfile.Options{}, "FILE: the file contains NUL bytes: if it is UTF-16, pass --charset utf-16le or convert it to UTF-8"},
 		{"UTF-16 as told", bare, keyfile.Options{Charset: "UTF-16LE"}, want},
-		{"code page", page, keyfile.Options{}, "FILE: line 2 is not UTF-8: save the file as UTF-8, or name its code page, as with --charset windows-1252"},
+		{"code page", page, keyfile.Options{}, "FILE: line 2 is not valid UTF-8: convert the file to UTF-8, or specify its encoding, such as --charset windows-1252"},
 		{"code page as told", page, keyfile.Options{Charset: "cp1252"}, want},
 		{"gzip", packed(table), keyfile.Options{}, want},
 		{"etcd in gzip", packed(strings.Repeat("\x00", 16) + "\xed\xda\x0c\xed"),
-			keyfile.Options{}, "FILE: this is a snapshot of etcd that is compressed: unpack it first"},
+			keyfile.Options{}, "FILE: compressed etcd snapshots are not supported: decompress the file first"},
 		{"semicolons", strings.ReplaceAll(table, ",", ";"), keyfile.Options{}, want},
 		{"line ends of old Macs", strings.ReplaceAll(table, "\n", ""), keyfile.Options{},
-			`FILE: its lines end with a carriage return alone: save it as "CSV UTF-8", or with line ends of Unix or Windows`},
+			`FILE: bare carriage return line endings are not supported: save the file as "CSV UTF-8", or with LF or CRLF line endings`},
 		{"tabs", strings.ReplaceAll(table, ",", "\t"), keyfile.Options{}, want},
 		{"what Excel says first", "sep=;\r\n" + strings.ReplaceAll(table, ",", ";"), keyfile.Options{}, "3:straße/1=é 4:b=2"},
 		{"quotes", "\"Key\",\" VALUE \"\n\"a,b\",\"say \"\"x\"\"\nand y\"\n", keyfile.Options{}, "2:a,b=say \"x\"\nand y"},
 		{"a title, empty rows", "Our keys,\n,\nkey,value\na,1\n,\n\nb,\n", keyfile.Options{}, "4:a=1 7:b="},
-		{"more columns", "note,value,key\nx,1,a\n", keyfile.Options{}, `2:a=1 column "note" is not imported`},
-		{"no header", "a,1\nb,2\n", keyfile.Options{}, `FILE: line 1 is "a,1": want a line with the names of the columns, key and value`},
+		{"more columns", "note,value,key\nx,1,a\n", keyfile.Options{}, `2:a=1 ignoring column "note"`},
+		{"no header", "a,1\nb,2\n", keyfile.Options{}, `FILE: line 1 is "a,1": expected a header row with key and value columns`},
 		{"a quote too many", "key,value\na,\"1\nb,2\n", keyfile.Options{},
-			`FILE: line 2: a quote is missing, or the file is cut off there: extraneous or missing " in quoted-field`},
+			`FILE: line 2: a quote is missing or the file is truncated: extraneous or missing " in quoted-field`},
 		{"a key that is missing", "key,value\n,1\n", keyfile.Options{}, "FILE: line 2: the key is empty"},
 		{"a comma in a value", "key,value\nprice,1,5\n", keyfile.Options{},
-			`FILE: line 2 has more cells than the line with the names: put a value with "," into quotes`},
-		{"cut off in a value", "key,value,base64\na,1,\nb,AP", keyfile.Options{}, "FILE: line 3: the file is cut off"},
+			`FILE: line 2 has more fields than the header: quote values that contain ","`},
+		{"cut off in a value", "key,value,base64\na,1,\nb,AP", keyfile.Options{}, "FILE: line 3: the file is truncated"},
 		{"cut off behind a value", "key,value,base64\na,1,\nb,AP8B,", keyfile.Options{},
-			`FILE: line 3: the file may be cut off, because nothing says whether the value "AP8B" is in base64: if the file is whole, add an empty line`},
+			`FILE: line 3: the file may be truncated: cannot tell whether the value "AP8B" is base64; if the file is complete, append an empty line`},
 		{"the same, and whole", "key,value,base64\na,1,\nb,AP8B,\n\n", keyfile.Options{}, "2:a=1 3:b=AP8B"},
-		{"no line end", "key,value\na,1\nb,2", keyfile.Options{}, `2:a=1 3:b=2 the last line has no end: if the file was cut off, so is the value "2"`},
-		{"no value", "key,value\na\nb,2\n", keyfile.Options{}, "FILE: line 2: there are fewer cells than names, and the value is missing"},
-		{"as spreadsheets save empty cells", "key,value,base64,note\na,true\nb,2,,\n", keyfile.Options{}, `2:a=true 3:b=2 column "note" is not imported`},
-		{"cut off in the names", "key,value,ba", keyfile.Options{}, "FILE: the file is cut off in the line with the names"},
+		{"no line end", "key,value\na,1\nb,2", keyfile.Options{}, `2:a=1 3:b=2 no newline at end of file: the value "2" may be truncated`},
+		{"no value", "key,value\na\nb,2\n", keyfile.Options{}, "FILE: line 2: the row has fewer fields than the header: the value is missing"},
+		{"as spreadsheets save empty cells", "key,value,base64,note\na,true\nb,2,,\n", keyfile.Options{}, `2:a=true 3:b=2 ignoring column "note"`},
+		{"cut off in the names", "key,value,ba", keyfile.Options{}, "FILE: the file is truncated in the header row"},
 		{"cut off in a character", "key,value\na,\xc3", keyfile.Options{},
-			"FILE: line 2 cannot be read: the file ends within a character: it is cut off, or is not UTF-8"},
+			"FILE: cannot read line 2: incomplete character at end of file: the file is truncated or is not UTF-8"},
 		{"commas at the end", "key,value\na,1,,\n", keyfile.Options{}, "2:a=1"},
 		{"empty", "", keyfile.Options{}, "FILE: the file is empty"},
-		{"a workbook", "PK\x03\x04...", keyfile.Options{}, "FILE: this is a ZIP archive, or a workbook of a spreadsheet: unpack it, or save the sheet as CSV"},
-		{"an unknown code page", table, keyfile.Options{Charset: "dos"}, `charset "dos" is not known: name it as windows-1252, iso-8859-1 or utf-16le`},
+		{"a workbook", "PK\x03\x04...", keyfile.Options{},
+			"FILE: ZIP archives and spreadsheet workbooks are not supported: extract the archive, or save the sheet as CSV"},
+		{"an unknown code page", table, keyfile.Options{Charset: "dos"}, `unknown charset "dos": use a name such as windows-1252, iso-8859-1 or utf-16le`},
 
 		{"JSON lines", "{\"key\":\"a\",\"text\":\"1\"}\r\n\r\n{\"key\":\"b\",\"value\":\"Mg==\",\"lease\":\"7f\"}", keyfile.Options{}, "1:a=1 3:b=2(leased)"},
 		{"JSON over lines", "{\n \"key\": \"a\",\n \"text\": \"1\"\n}\n{\"key\":\"b\"}\n",
 			keyfile.Options{}, `FILE: line 5: "b" has no value: set "text", or "value" in base64`},
-		{"JSON, cut off", "{\"key\":\"a\",\"text\":\"1\"}\n{\"key\":", keyfile.Options{}, "FILE: line 2: the file is cut off"},
+		{"JSON, cut off", "{\"key\":\"a\",\"text\":\"1\"}\n{\"key\":", keyfile.Options{}, "FILE: line 2: the file is truncated"},
 		{"JSON, broken", "{\"key\":\"a\",\"text\":\"1\"}\n{key:1}\n", keyfile.Options{},
-			"FILE: line 2 is not JSON: invalid character 'k' looking for beginning of object key string"},
+			"FILE: line 2 is not valid JSON: invalid character 'k' looking for beginning of object key string"},
 		{"an answer of kvctl range",
 			"{\"kvs\":[\n{\"key\":\"a\",\"value\":\"MQ==\",\"text\":\"1\",\"create_revision\":7,\"mod_revision\":7,\"version\":1,\"lease\":\"\"}\n" +
 				"],\"count\":1,\"revision\":9}\n",
@@ -177,17 +178,17 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 			keyfile.Options{}, "2:a/= 7:b=2(flags 42)"},
 		{"consul's HTTP API", `[{"LockIndex":0,"Key":"a","Flags":0,"Value":null,"CreateIndex":5,"ModifyIndex":5}]`, keyfile.Options{}, "1:a="},
 		{"two exports in one file", "[{\"key\":\"a\",\"flags\":0,\"value\":\"\"}]\n[{\"key\":\"b\",\"flags\":0,\"value\":\"\"}]\n",
-			keyfile.Options{}, "FILE: line 2: there is something behind the keys: import one file at a time"},
+			keyfile.Options{}, "FILE: line 2: unexpected data after the keys: import one file at a time"},
 		{"changes of a backup", `{"key":"a","deleted":true,"mod_revision":9}`, keyfile.Options{},
-			`FILE: line 1: "a" is a deletion: this file has the changes of a backup, not keys; see 'kvctl backup restore --prefix'`},
+			`FILE: line 1: "a" is a deletion: this file contains incremental backup changes; use 'kvctl backup restore --prefix'`},
 		{"consul with flags as text", `[{"key":"a","flags":"0","value":""}]`, keyfile.Options{}, "1:a="},
 		{"consul with a lock's flags", `[{"key":"a","flags":3304740253564472344,"value":""}]`, keyfile.Options{}, "1:a=(flags 3304740253564472344)"},
 		{"consul with bad flags", `[{"key":"a","flags":-1,"value":""}]`,
-			keyfile.Options{}, `FILE: line 1: the flags "-1" are no number from 0 to 18446744073709551615`},
-		{"consul without texts", `[{"key":5,"flags":0,"value":""}]`, keyfile.Options{}, `FILE: line 1: "key" and "value" have to be texts in quotes`},
+			keyfile.Options{}, `FILE: line 1: invalid flags "-1": must be an integer between 0 and 18446744073709551615`},
+		{"consul without texts", `[{"key":5,"flags":0,"value":""}]`, keyfile.Options{}, `FILE: line 1: "key" and "value" must be strings`},
 		{"consul, as lines", "{\"key\":\"a\",\"flags\":0,\"value\":\"MQ==\"}\n", keyfile.Options{}, "1:a=1"},
-		{"consul with a text", `[{"key":"a","flags":0,"value":"hello, world"}]`, keyfile.Options{}, `FILE: line 1: the value "hello, world" is not in base64`},
-		{"not consul", `{"key":"a","text":"1"}`, keyfile.Options{Format: keyfile.Consul}, "FILE: line 1: this is no key of consul: it has no key, or no flags"},
+		{"consul with a text", `[{"key":"a","flags":0,"value":"hello, world"}]`, keyfile.Options{}, `FILE: line 1: the value "hello, world" is not valid base64`},
+		{"not consul", `{"key":"a","text":"1"}`, keyfile.Options{Format: keyfile.Consul}, "FILE: line 1: invalid Consul entry: missing key or flags"},
 	} {
 		if got := readKeys(t, test.data, test.options); got != test.want {
 			t.Errorf("%s:\n got %s\nwant %s", test.name, got, test.want)
@@ -204,8 +205,8 @@ func TestKeysOfEtcdAsJSON(t *testing.T) {
 		none    = `{"key":"YXBwL2M=","create_revision":4,"mod_revision":4,"version":1}`
 		header  = `"header":{"cluster_id":14841639068965178418,"revision":4}`
 		keys    = "1:app/a=one 1:app/bb=\xff\xff(leased) 1:app/c="
-		unclear = `FILE: line 1: the key "YXBwL2E=" may be a name, or "app/a" in base64, as etcd writes it: add --format jsonl or --format etcd`
-		novalue = "FILE: no key has a value, as after 'etcdctl get --keys-only': get them without it, or add --format etcd if they are empty"
+		unclear = `FILE: line 1: the key "YXBwL2E=" could be plain text or etcd's base64 encoding of "app/a": pass --format jsonl or --format etcd`
+		novalue = "FILE: no key has a value: export again without etcdctl's --keys-only, or pass --format etcd if the values really are empty"
 	)
 	kvs := "[" + one + "," + two + "," + none + "]"
 	for _, test := range []struct{ name, data, format, want string }{
@@ -220,19 +221,19 @@ func TestKeysOfEtcdAsJSON(t *testing.T) {
 		{"the same as names", `{"key":"YXBwL2E=","value":"b25l"}`, keyfile.JSONLines, "1:YXBwL2E==one"},
 		{"decoded with @base64d", `{"key":"app/a","value":"one"}`, "", `FILE: line 1: invalid base64 in "value" or "key_base64": use "text" or "key" for plain text`},
 		{"base64 by chance", `{"key":"app/a","value":"true"}`, "",
-			`FILE: line 1: the value "true" may be a text, which has to be named "text", or base64: for that add --format jsonl`},
+			`FILE: line 1: the value "true" could be plain text or base64: for plain text, rename the field to "text"; for base64, pass --format jsonl`},
 		{"a name that is base64", `{"key":"YXBwL2E=","value":"/w==","create_revision":7,"mod_revision":7,"version":1}`, "", "1:YXBwL2E==\xff"},
 		{"a table", "key,value\nYXBwL2E=,b25l\n", "",
-			`FILE: line 2: the key "YXBwL2E=" may be a name, or another one in base64: ` +
-				`for a name add --format csv, for base64 a column named base64 that says "key value"`},
+			`FILE: line 2: the key "YXBwL2E=" could be plain text or base64: ` +
+				`for plain text, pass --format csv; for base64, add a column named base64 containing "key value"`},
 		{"a table as told", "key,value,base64\nYXBwL2E=,b25l,key value\n", "", "2:app/a=one"},
 		{"etcdctl get --limit", "{" + header + `,"kvs":[` + one + `],"more":true,"count":3}`,
-			"", "1:app/a=one the file has 1 of 3 keys: the others were not asked for"},
+			"", "1:app/a=one the file contains only 1 of 3 keys: it was exported with a limit"},
 		{"etcdctl get --keys-only", "{" + header + `,"kvs":[` + none + `],"count":1}`, "", novalue},
 		{"many keys only", strings.Repeat(none+"\n", 2000) + one, "", novalue},
 		{"no value, as told", none, keyfile.Etcd, "1:app/c="},
 		{"no keys", "{" + header + "}", "", ""},
-		{"no JSON of etcd", `{"key":"app/a","value":"b25l"}`, keyfile.Etcd, `FILE: line 1: the key "app/a" is not in base64`},
+		{"no JSON of etcd", `{"key":"app/a","value":"b25l"}`, keyfile.Etcd, `FILE: line 1: the key "app/a" is not valid base64`},
 	} {
 		if got := readKeys(t, test.data, keyfile.Options{Format: test.format}); got != test.want {
 			t.Errorf("%s:\n got %s\nwant %s", test.name, got, test.want)

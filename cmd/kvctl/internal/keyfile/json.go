@@ -48,7 +48,7 @@ func (f *File) readJSON(t *textReader, yield func(Entry) bool) error {
 		return o.withLine(err)
 	}
 	if _, err := o.Token(); !errors.Is(err, io.EOF) {
-		return fmt.Errorf("line %d: there is something behind the keys: import one file at a time", o.text.lines.lineAt(o.beginOffset+o.InputOffset()))
+		return fmt.Errorf("line %d: unexpected data after the keys: import one file at a time", o.text.lines.lineAt(o.beginOffset+o.InputOffset()))
 	}
 	return o.checkValues()
 }
@@ -81,7 +81,7 @@ func (o *objectReader) readResponse() error {
 		}
 	}
 	if all, err := count.Int64(); err == nil && all > o.keyCount {
-		o.file.addNote("the file has %d of %d keys: the others were not asked for", o.keyCount, all)
+		o.file.addNote("the file contains only %d of %d keys: it was exported with a limit", o.keyCount, all)
 	}
 	_, err := o.Token()
 	return err
@@ -140,9 +140,9 @@ func (o *objectReader) withLine(err error) error {
 	case errors.As(err, new(*lineError)):
 		return err
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
-		return fmt.Errorf("line %d: the file is cut off", o.text.lines.lineAt(o.text.lines.offset))
+		return fmt.Errorf("line %d: the file is truncated", o.text.lines.lineAt(o.text.lines.offset))
 	case errors.As(err, &syntax):
-		return fmt.Errorf("line %d is not JSON: %w", o.text.lines.lineAt(o.beginOffset+syntax.Offset-1), err)
+		return fmt.Errorf("line %d is not valid JSON: %w", o.text.lines.lineAt(o.beginOffset+syntax.Offset-1), err)
 	}
 	return err
 }

@@ -26,11 +26,11 @@ var (
 	plainWordRE = regexp.MustCompile(`^([A-Z]?[a-z]+|[A-Z]+|[0-9]+)$`)
 )
 
-var errNotStrings = errors.New(`"key" and "value" have to be texts in quotes`)
+var errNotStrings = errors.New(`"key" and "value" must be strings`)
 
 func (o *objectReader) parseEntry(raw json.RawMessage) (Entry, error) {
 	if raw[0] != '{' {
-		return Entry{}, errors.New(`want an object such as {"key":"a","text":"1"}`)
+		return Entry{}, errors.New(`expected an object such as {"key":"a","text":"1"}`)
 	}
 	if o.format == "" {
 		var err error
@@ -52,7 +52,7 @@ func (o *objectReader) parseEntry(raw json.RawMessage) (Entry, error) {
 	case err != nil:
 		return Entry{}, err
 	case l.Deleted:
-		return Entry{}, fmt.Errorf("%.40q is a deletion: this file has the changes of a backup, not keys; see 'kvctl backup restore --prefix'", l.Key)
+		return Entry{}, fmt.Errorf("%.40q is a deletion: this file contains incremental backup changes; use 'kvctl backup restore --prefix'", l.Key)
 	}
 	return Entry{Key: l.Key, Value: l.Value, Leased: l.Lease != 0}, nil
 }
@@ -72,9 +72,10 @@ func detectFormat(raw json.RawMessage) (string, error) {
 	case encoded && byEtcd:
 		return Etcd, nil
 	case encoded || byEtcd:
-		return "", fmt.Errorf("the key %.60q may be a name, or %.60q in base64, as etcd writes it: add --format %s or --format %s", key, name, JSONLines, Etcd)
+		return "", fmt.Errorf("the key %.60q could be plain text or etcd's base64 encoding of %.60q: pass --format %s or --format %s", key, name, JSONLines, Etcd)
 	case err == nil && !utf8.Valid(data) && plainWordRE.MatchString(value):
-		return "", fmt.Errorf(`the value %q may be a text, which has to be named "text", or base64: for that add --format %s`, value, JSONLines)
+		return "", fmt.Errorf(`the value %q could be plain text or base64: for plain text, rename the field to "text"; for base64, pass --format %s`,
+			value, JSONLines)
 	}
 	return JSONLines, nil
 }
@@ -106,7 +107,7 @@ func (o *objectReader) parseEtcdKey(raw json.RawMessage) (Entry, error) {
 		return Entry{}, err
 	}
 	if len(name) == 0 {
-		return Entry{}, errors.New("this is no key of etcd: it has no name")
+		return Entry{}, errors.New("invalid etcd entry: missing key")
 	}
 	value, err := decodeBase64("value", k.Value)
 	o.hasValue = o.hasValue || len(value) > 0
@@ -123,11 +124,11 @@ func (o *objectReader) parseConsulKey(raw json.RawMessage) (Entry, error) {
 		return Entry{}, errNotStrings
 	}
 	if k.Key == "" || k.Flags == nil {
-		return Entry{}, errors.New("this is no key of consul: it has no key, or no flags")
+		return Entry{}, errors.New("invalid Consul entry: missing key or flags")
 	}
 	flags, err := strconv.ParseUint(k.Flags.String(), 10, 64)
 	if err != nil {
-		return Entry{}, fmt.Errorf("the flags %.40q are no number from 0 to 18446744073709551615", k.Flags.String())
+		return Entry{}, fmt.Errorf("invalid flags %.40q: must be an integer between 0 and 18446744073709551615", k.Flags.String())
 	}
 	value, err := decodeBase64("value", k.Value)
 	return Entry{Key: k.Key, Value: value, Flags: flags, HasFlags: true}, err
@@ -136,7 +137,7 @@ func (o *objectReader) parseConsulKey(raw json.RawMessage) (Entry, error) {
 func decodeBase64(what, text string) ([]byte, error) {
 	data, err := base64.StdEncoding.DecodeString(text)
 	if err != nil {
-		return nil, fmt.Errorf("the %s %.40q is not in base64", what, text)
+		return nil, fmt.Errorf("the %s %.40q is not valid base64", what, text)
 	}
 	return data, nil
 }
@@ -149,5 +150,5 @@ func (o *objectReader) checkValues() error {
 	if o.format != Etcd || o.file.options.Format == Etcd || o.hasValue || o.keyCount == 0 {
 		return nil
 	}
-	return fmt.Errorf("no key has a value, as after 'etcdctl get --keys-only': get them without it, or add --format %s if they are empty", Etcd)
+	return fmt.Errorf("no key has a value: export again without etcdctl's --keys-only, or pass --format %s if the values really are empty", Etcd)
 }

@@ -35,7 +35,7 @@ func newTextReader(r io.Reader, charset string) (*textReader, error) {
 // firstByte returns the first byte that is not a space, without consuming it.
 func (t *textReader) firstByte() (byte, error) {
 	if head, _ := t.Peek(4); bytes.IndexByte(head, 0) >= 0 {
-		return 0, errors.New("the text has NUL bytes: if it is UTF-16, add --charset utf-16le or save it as UTF-8")
+		return 0, errors.New("the file contains NUL bytes: if it is UTF-16, pass --charset utf-16le or convert it to UTF-8")
 	}
 	for {
 		b, err := t.ReadByte()
@@ -78,7 +78,7 @@ func decoderForCharset(name string) (transform.Transformer, error) {
 			return page.NewDecoder(), nil
 		}
 	}
-	return nil, fmt.Errorf("charset %q is not known: name it as windows-1252, iso-8859-1 or utf-16le", name)
+	return nil, fmt.Errorf("unknown charset %q: use a name such as windows-1252, iso-8859-1 or utf-16le", name)
 }
 
 // normalizeCharset maps different spellings to the same name: Windows-1252, cp1252, windows 1252.
@@ -123,16 +123,16 @@ func (l *lineCounter) Read(p []byte) (int, error) {
 	switch {
 	case err == nil, errors.Is(err, io.EOF):
 	case errors.Is(err, encoding.ErrInvalidUTF8):
-		err = fmt.Errorf("line %d is not UTF-8: save the file as UTF-8, or name its code page, as with --charset windows-1252", at)
+		err = fmt.Errorf("line %d is not valid UTF-8: convert the file to UTF-8, or specify its encoding, such as --charset windows-1252", at)
 	case errors.Is(err, io.ErrUnexpectedEOF): // returned for compressed files
-		err = fmt.Errorf("line %d: the file is cut off", at)
+		err = fmt.Errorf("line %d: the file is truncated", at)
 	default:
-		err = fmt.Errorf("line %d cannot be read: %w", at, err)
+		err = fmt.Errorf("cannot read line %d: %w", at, err)
 	}
 	return n, err
 }
 
-var errPartialCharacter = errors.New("the file ends within a character: it is cut off, or is not UTF-8")
+var errPartialCharacter = errors.New("incomplete character at end of file: the file is truncated or is not UTF-8")
 
 // utf8Validator is a transformer that rejects invalid UTF-8. If the text ends within a character, the error says so.
 type utf8Validator struct{ transform.Transformer }

@@ -39,7 +39,7 @@ func NewWriter(w io.Writer, name, format string) (*Writer, error) {
 		made.table = csv.NewWriter(made.out)
 		err = made.table.Write(columns)
 	default:
-		err = fmt.Errorf("%s: name it .jsonl or .csv, and .gz or .zst behind that to compress it, or add --format", name)
+		err = fmt.Errorf("%s: cannot infer the format: use a .jsonl or .csv extension (plus .gz or .zst to compress), or pass --format", name)
 	}
 	return made, err
 }

@@ -35,18 +35,20 @@ func newBench(a *cli.App) *cobra.Command {
 	operations := []string{bench.Put, bench.Get, bench.Mixed, bench.Txn, bench.Lock, bench.Queue}
 	cmd := &cobra.Command{
 		Use:   "bench put|get|mixed|txn|lock|queue | bench --clean",
-		Short: "Measure the throughput and latency of the cluster",
-		Long: "bench runs --clients goroutines that share one client, and prints throughput and latencies. It writes keys that consist of\n" +
-			"--prefix and a number, and keeps them for the next run. With --clean it deletes them at the end; without an operation it only\n" +
-			"deletes the keys of earlier runs.\n\n" +
-			"Without --rate, each client starts an operation when its previous one has finished (closed loop). With --rate, all clients\n" +
-			"together start operations at this rate. Latencies then include the time that an operation had to wait for a free client (open\n" +
-			"loop).\n\n" +
-			"txn reads and writes --keys-per-txn keys in an interactive transaction.\n" +
-			"lock acquires and releases one of --keys locks at a time, so that no client waits for another. With --contended, all clients\n" +
-			"compete for one lock, and the latency is the time from one holder to the next.\n" +
-			"queue pushes a message to a queue, pops the next one and acknowledges it.\n" +
-			"get and mixed read keys that 'kvctl bench put' has written before, or that --load writes first.",
+		Short: "Benchmark cluster throughput and latency",
+		Long: "Run a workload and report throughput and latency. The benchmark starts --clients goroutines that share one Go\n" +
+			"client. Keys are numbered under --prefix and are kept for the next run. Use --clean to delete them afterward, or on\n" +
+			"its own to clean up after earlier runs.\n\n" +
+			"By default, each client starts a new operation as soon as the previous one completes (closed loop). With --rate,\n" +
+			"operations start at a fixed total rate, and latency includes time spent waiting for a free client (open loop).\n\n" +
+			"Workloads:\n" +
+			"  put    Write keys.\n" +
+			"  get    Read keys written by an earlier 'kvctl bench put' or by --load.\n" +
+			"  mixed  Combine the get and put workloads.\n" +
+			"  txn    Read and write --keys-per-txn keys in an interactive transaction.\n" +
+			"  lock   Acquire and release one of --keys locks without contention. With --contended, all clients compete for a\n" +
+			"         single lock, and latency is the handoff time between holders.\n" +
+			"  queue  Push a message, then pop and acknowledge the next one.",
 		Example: "  kvctl bench put --clients 256 --duration 10s\n" +
 			"  kvctl bench get --clients 256 --load --keys 10000\n" +
 			"  kvctl bench mixed --rate 5000 --duration 1m -o json\n" +
@@ -80,25 +82,25 @@ func newBench(a *cli.App) *cobra.Command {
 		},
 	}
 	flags := cmd.Flags()
-	flags.IntVar(&f.Clients, "clients", bench.DefaultClients, "number of clients, each with one operation at a time")
-	flags.Int64Var(&f.Total, "total", 0, "number of operations (0: as many as --duration allows)")
-	cli.DurationVar(flags, &f.Duration, "duration", 0, "length of the run (default 10s unless --total is given)")
-	flags.IntVar(&f.Keys, "keys", bench.DefaultKeys, "number of different keys")
+	flags.IntVar(&f.Clients, "clients", bench.DefaultClients, "number of concurrent clients, each with one operation in flight")
+	flags.Int64Var(&f.Total, "total", 0, "total number of operations (0 runs for --duration)")
+	cli.DurationVar(flags, &f.Duration, "duration", 0, "how long to run (default 10s unless --total is set)")
+	flags.IntVar(&f.Keys, "keys", bench.DefaultKeys, "number of distinct keys")
 	f.KeySize, f.ValueSize = bench.DefaultKeySize, bench.DefaultValueSize
-	flags.Var((*cli.SizeFlag)(&f.KeySize), "key-size", "size of a key in bytes, including the prefix")
-	flags.Var((*cli.SizeFlag)(&f.ValueSize), "value-size", "size of a value, such as 4KiB")
-	flags.StringVar(&f.Prefix, "prefix", bench.DefaultPrefix, "`prefix` of all keys")
-	flags.StringVar(&f.Distribution, "distribution", bench.Uniform, "distribution of the operations over the keys: uniform or zipf")
-	flags.StringVar(&f.mode, "mode", modeGrouped, "grouped: concurrent operations share RPCs; unary: each operation is one RPC")
-	flags.Float64Var(&f.Rate, "rate", 0, "operations per second, over all clients (0: closed loop)")
-	flags.IntVar(&f.ReadPercent, "reads", bench.DefaultReadPercent, "percentage of gets in mixed (1 to 100)")
+	flags.Var((*cli.SizeFlag)(&f.KeySize), "key-size", "key size in bytes, including the prefix")
+	flags.Var((*cli.SizeFlag)(&f.ValueSize), "value-size", "value size, such as 4KiB")
+	flags.StringVar(&f.Prefix, "prefix", bench.DefaultPrefix, "key `prefix`")
+	flags.StringVar(&f.Distribution, "distribution", bench.Uniform, "key distribution: uniform or zipf")
+	flags.StringVar(&f.mode, "mode", modeGrouped, "RPC mode: grouped (batch concurrent operations) or unary (one RPC per operation)")
+	flags.Float64Var(&f.Rate, "rate", 0, "target operations per second across all clients (0 for closed loop)")
+	flags.IntVar(&f.ReadPercent, "reads", bench.DefaultReadPercent, "percentage of reads in the mixed workload (1 to 100)")
 	flags.IntVar(&f.TxnKeys, "keys-per-txn", bench.DefaultTxnKeys, "number of keys per transaction")
-	flags.IntVar(&f.TxnShards, "shards-per-txn", 0, "number of shards per transaction (0: any)")
-	flags.BoolVar(&f.Stale, "stale", false, "let any replica answer gets, perhaps with old values")
-	flags.BoolVar(&f.contended, "contended", false, "with lock: all clients compete for the same lock")
-	flags.BoolVar(&f.load, "load", false, "write all keys once before the measurement")
-	flags.BoolVar(&f.clean, "clean", false, "delete the keys of this run, and of earlier runs with the same --prefix")
-	flags.Uint64Var(&f.Seed, "seed", 1, "seed for the order of the keys and for the values")
+	flags.IntVar(&f.TxnShards, "shards-per-txn", 0, "number of shards per transaction (0 for any)")
+	flags.BoolVar(&f.Stale, "stale", false, "allow stale reads from any replica")
+	flags.BoolVar(&f.contended, "contended", false, "make all clients compete for one lock in the lock workload")
+	flags.BoolVar(&f.load, "load", false, "preload all keys before measuring")
+	flags.BoolVar(&f.clean, "clean", false, "delete keys written by this run and by earlier runs with the same --prefix")
+	flags.Uint64Var(&f.Seed, "seed", 1, "random seed for key order and values")
 	for flag, values := range map[string][]string{
 		"distribution": {bench.Uniform, bench.Zipf},
 		"mode":         {modeGrouped, modeUnary},
@@ -113,24 +115,24 @@ func validateBench(a *cli.App, cmd *cobra.Command, f *benchFlags) error {
 	changed := cmd.Flags().Changed
 	for _, name := range []string{"clients", "keys", "key-size", "reads", "keys-per-txn"} {
 		if v, _ := cmd.Flags().GetInt(name); v <= 0 {
-			return cli.Usagef("--%s is %d: must be positive", name, v)
+			return cli.Usagef("invalid --%s %d: must be positive", name, v)
 		}
 	}
 	switch {
 	case changed("duration") && f.Duration == 0:
-		return cli.Usagef("--duration is %s: must be positive", f.Duration)
+		return cli.Usagef("invalid --duration %s: must be positive", f.Duration)
 	case f.mode != modeGrouped && f.mode != modeUnary:
-		return cli.Usagef("--mode is %q: must be %s or %s", f.mode, modeGrouped, modeUnary)
+		return cli.Usagef("invalid --mode %q: must be %s or %s", f.mode, modeGrouped, modeUnary)
 	case f.Distribution != bench.Uniform && f.Distribution != bench.Zipf: // bench.EachKeyOnce is for --load only
-		return cli.Usagef("--distribution is %q: must be %s or %s", f.Distribution, bench.Uniform, bench.Zipf)
+		return cli.Usagef("invalid --distribution %q: must be %s or %s", f.Distribution, bench.Uniform, bench.Zipf)
 	case f.ValueSize < 0:
-		return cli.Usagef("--value-size is %d: must not be negative", f.ValueSize)
+		return cli.Usagef("invalid --value-size %d: must not be negative", f.ValueSize)
 	case f.ValueSize > client.MaxValueSize:
-		return cli.Usagef("--value-size is %d: the limit is %d", f.ValueSize, client.MaxValueSize)
+		return cli.Usagef("--value-size %d exceeds the limit of %d", f.ValueSize, client.MaxValueSize)
 	case f.KeySize > client.MaxKeySize:
-		return cli.Usagef("--key-size is %d: the limit is %d", f.KeySize, client.MaxKeySize)
+		return cli.Usagef("--key-size %d exceeds the limit of %d", f.KeySize, client.MaxKeySize)
 	case f.contended && f.Operation != bench.Lock:
-		return cli.Usagef("--contended is for lock")
+		return cli.Usagef("--contended only applies to the lock workload")
 	case f.ValueSize == 0:
 		f.ValueSize = bench.NoValue
 	}
@@ -161,7 +163,7 @@ func benchmark(ctx context.Context, a *cli.App, c *client.Client, f benchFlags) 
 			return err
 		}
 		if f.TxnShards > len(m.Shards) {
-			return cli.Usagef("--shards-per-txn is %d: the cluster has %d shards", f.TxnShards, len(m.Shards))
+			return cli.Usagef("invalid --shards-per-txn %d: the cluster has only %d shards", f.TxnShards, len(m.Shards))
 		}
 		f.ShardOf = func(key string) uint32 { return m.Owners[slot.Of([]byte(key))] }
 	}
@@ -184,7 +186,7 @@ func benchmark(ctx context.Context, a *cli.App, c *client.Client, f benchFlags) 
 		return errNoneSucceeded
 	}
 	if !f.clean {
-		a.PrintHint("to delete the keys of this run, use `%s`", cleanCommand(a, f.Prefix))
+		a.PrintHint("to delete the benchmark keys, run `%s`", cleanCommand(a, f.Prefix))
 	}
 	return err
 }
@@ -204,7 +206,7 @@ func cleanUp(ctx context.Context, a *cli.App, c bench.Client, prefix string) err
 		_, errs[pass] = c.DeleteKeys(ctx, prefix)
 	}
 	if err := errors.Join(errs[:]...); err != nil {
-		return fmt.Errorf("%w; `%s` deletes the rest", err, cleanCommand(a, prefix))
+		return fmt.Errorf("%w; run `%s` to delete the remaining keys", err, cleanCommand(a, prefix))
 	}
 	return nil
 }
@@ -215,8 +217,8 @@ func cleanCommand(a *cli.App, prefix string) string {
 }
 
 var (
-	errNoneSucceeded = errors.New("no operation succeeded")
-	errNotLoaded     = errors.New("not all keys could be loaded")
+	errNoneSucceeded = errors.New("all operations failed")
+	errNotLoaded     = errors.New("failed to preload all keys")
 )
 
 // checkReachable returns an error if the cluster does not answer within timeout.
@@ -282,7 +284,7 @@ func printBench(a *cli.App, res bench.Result, f benchFlags) error {
 		return err
 	}
 	if res.Misses > 0 && !f.load {
-		_, err := a.Stdout.WriteString("            write the keys first with --load\n")
+		_, err := a.Stdout.WriteString("            use --load to preload the keys\n")
 		return err
 	}
 	return nil

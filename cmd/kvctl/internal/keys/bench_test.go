@@ -17,13 +17,13 @@ func TestBenchFlags(t *testing.T) {
 	for _, c := range []struct{ args, want string }{
 		{"put --distribution normal", "must be uniform or zipf"},
 		{"put --distribution each", "must be uniform or zipf"},
-		{"put --key-size 5000", "the limit is 4096"},
-		{"put --key-size 1", "to 4096"},
-		{"put --value-size 2MiB", "--value-size is 2097152: the limit is 1048576"},
+		{"put --key-size 5000", "exceeds the limit of 4096"},
+		{"put --key-size 1", "and 4096"},
+		{"put --value-size 2MiB", "--value-size 2097152 exceeds the limit of 1048576"},
 		{"put --total -1", "must not be negative"},
 		{"put --rate -1", "must not be negative"},
 		{"put --duration 0s", "must be positive"},
-		{"queue --contended", "for lock"},
+		{"queue --contended", "only applies to the lock workload"},
 		{"keep-alive", "invalid argument"},
 	} {
 		var stdout, stderr bytes.Buffer

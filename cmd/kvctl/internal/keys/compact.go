@@ -16,21 +16,21 @@ func newCompact(a *cli.App) *cobra.Command {
 	var keep time.Duration
 	cmd := &cobra.Command{
 		Use:   "compact [REVISION | --keep DURATION]",
-		Short: "Delete old versions of all keys",
-		Long: "compact deletes the versions of keys that were replaced before REVISION, or longer ago than --keep. Without arguments, it\n" +
-			"deletes all old versions. Current versions are always kept. compact prints the oldest revision that can still be read.\n\n" +
-			"Nodes compact by themselves: they keep the history of the last 10 minutes, or of their --history.",
+		Short: "Compact the MVCC history",
+		Long: "Discard key versions that were superseded before REVISION, or more than --keep ago, and print the oldest readable\n" +
+			"revision. With no arguments, all superseded versions are discarded. Current versions are always kept.\n\n" +
+			"Nodes also compact automatically, retaining 10 minutes of history by default (see 'kvd start --history').",
 		Example: "  kvctl compact\n  kvctl compact --keep 1m\n  kvctl compact 893427187712000",
 		Args:    cli.UsageArgs(cobra.MaximumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			what := client.Compaction{Keep: keep}
 			switch {
 			case len(args) > 0 && cmd.Flags().Changed("keep"):
-				return cli.Usagef("REVISION and --keep exclude each other")
+				return cli.Usagef("REVISION and --keep are mutually exclusive")
 			case len(args) > 0:
 				rev, err := strconv.ParseUint(args[0], 10, 64)
 				if err != nil || rev == 0 {
-					return cli.Usagef("%q is not a revision: want a number of at least 1", args[0])
+					return cli.Usagef("invalid revision %q: must be a positive integer", args[0])
 				}
 				what.Before = rev
 			}
@@ -43,7 +43,7 @@ func newCompact(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cli.DurationVar(cmd.Flags(), &keep, "keep", 0, "keep the versions of the last `DURATION`")
+	cli.DurationVar(cmd.Flags(), &keep, "keep", 0, "retain history for the last `DURATION`")
 	return cmd
 }
 

@@ -27,15 +27,15 @@ type delFlags struct {
 func newDel(a *cli.App) *cobra.Command {
 	var f delFlags
 	cmd := &cobra.Command{
-		Use:     "del KEY | del -r FOLDER | del --prefix P | del --start S [--end E] | del --all",
+		Use:     "del KEY | del -r DIR | del --prefix P | del --start S [--end E] | del --all",
 		Aliases: []string{"rm"},
-		Short:   "Delete keys (also: rm)",
-		Long: "del deletes a key, or all keys with a prefix, or all keys from --start up to but not including --end. It prints the number of\n" +
-			"deleted keys, which may be 0.\n\n" +
-			"'del -r users' deletes the key users and all keys that begin with users/, but not users2: see 'kvctl ls'.\n\n" +
-			"kvd stores internal data such as queues in keys, too. If a range contains such keys, nothing is deleted and the exit status\n" +
-			"is 3, unless you add --internal or the range lies within such data.\n\n" +
-			"Deleting several keys is not atomic. They are deleted in batches of up to 1,000 keys of one shard.",
+		Short:   "Delete a key or a range of keys",
+		Long: "Delete a key, all keys with a prefix, or all keys from --start (inclusive) to --end (exclusive). Prints the number\n" +
+			"of keys deleted, which may be 0.\n\n" +
+			"'kvctl del -r users' deletes the key users and everything under users/, but not users2 (see 'kvctl ls').\n\n" +
+			"kvd also stores internal data, such as queues, as keys. If the range includes internal keys, the command deletes\n" +
+			"nothing and exits with status 3, unless you pass --internal or the range is entirely within that data.\n\n" +
+			"Range deletes are not atomic: keys are deleted in per-shard batches of up to 1,000.",
 		Example:           "  kvctl del greeting\n  kvctl del --prefix users/\n  kvctl rm -r users",
 		Args:              cli.UsageArgs(refuseSecondKey),
 		ValidArgsFunction: a.CompleteKeys,
@@ -49,14 +49,14 @@ func newDel(a *cli.App) *cobra.Command {
 			return delMany(a, cmd, args, f)
 		},
 	}
-	cmd.Flags().BoolVarP(&f.folder, "recursive", "r", false, "delete the key and the folder of this name")
-	cmd.Flags().StringVar(&f.prefix, "prefix", "", "delete all keys that begin with `P`")
+	cmd.Flags().BoolVarP(&f.folder, "recursive", "r", false, "delete KEY and everything under KEY/")
+	cmd.Flags().StringVar(&f.prefix, "prefix", "", "delete all keys with prefix `P`")
 	cmd.Flags().StringVar(&f.start, "start", "", "delete all keys at or after `S`, in byte order")
 	cmd.Flags().StringVar(&f.end, "end", "", "delete all keys before `E`, in byte order")
-	cmd.Flags().BoolVar(&f.all, "all", false, "delete all keys of the cluster, including internal ones")
-	cmd.Flags().BoolVar(&f.internal, internalFlag, false, "also delete internal keys of kvd")
+	cmd.Flags().BoolVar(&f.all, "all", false, "delete all keys in the cluster, including internal keys")
+	cmd.Flags().BoolVar(&f.internal, internalFlag, false, "also delete kvd's internal keys")
 	cmd.Flags().Uint64Var(&f.ifRevision, "if-revision", 0, "delete KEY only if its mod revision is `R`")
-	cmd.Flags().BoolVar(&f.prev, "prev", false, "print the deleted value of KEY (with -o json: the whole version)")
+	cmd.Flags().BoolVar(&f.prev, "prev", false, "print the deleted value (including metadata with -o json)")
 	f.fences.addFlags(cmd)
 	a.AddTraceFlag(cmd)
 	return cmd
@@ -65,7 +65,7 @@ func newDel(a *cli.App) *cobra.Command {
 // refuseSecondKey rejects a second argument. Other tools take it for another key, or for the end of a range.
 func refuseSecondKey(cmd *cobra.Command, args []string) error {
 	if len(args) > 1 {
-		return fmt.Errorf("%s takes one key, not %d: delete them one by one, atomically with 'kvctl txn', or as a range with --start and --end",
+		return fmt.Errorf("%s accepts one key, received %d: delete them individually, atomically with 'kvctl txn', or as a range with --start and --end",
 			cmd.CalledAs(), len(args))
 	}
 	return nil
@@ -82,17 +82,17 @@ func (f *delFlags) check(cmd *cobra.Command, args []string) error {
 	}
 	switch {
 	case ways != 1:
-		return cli.Usagef("select what to delete with one of KEY, -r FOLDER, --prefix, --start/--end, --all")
+		return cli.Usagef("specify exactly one of KEY, -r DIR, --prefix, --start/--end or --all")
 	case changed("prefix") && f.prefix == "", changed("start") && f.start == "" && f.end == "":
-		return cli.Usagef("an empty prefix or start would delete all keys: use --all if you mean that")
+		return cli.Usagef("an empty --prefix or --start would delete all keys: use --all if that is intended")
 	case changed("end") && f.end == "":
-		return cli.Usagef("--end is empty: omit it to delete up to the last key")
+		return cli.Usagef("--end is empty: omit it to delete through the last key")
 	case f.end != "" && f.end <= f.start:
-		return cli.Usagef("the range is empty: its end %q is not after its start %q", f.end, f.start)
+		return cli.Usagef("the range is empty: end %q must sort after start %q", f.end, f.start)
 	case f.folder && (len(args) == 0 || args[0] == ""):
-		return cli.Usagef("name a folder, or use --all to delete all keys")
+		return cli.Usagef("specify a directory, or use --all to delete all keys")
 	case (len(args) == 0 || f.folder) && (changed("if-revision") || f.prev || len(f.fences) > 0):
-		return cli.Usagef("--if-revision, --prev and --fence need a single KEY (for several keys, use 'kvctl txn')")
+		return cli.Usagef("--if-revision, --prev and --fence require a single KEY (for multiple keys, use 'kvctl txn')")
 	}
 	return nil
 }
@@ -148,7 +148,7 @@ func delMany(a *cli.App, cmd *cobra.Command, args []string, f delFlags) error {
 			res, err = c.DeleteRange(ctx, f.start, f.end)
 		}
 		if err != nil {
-			return fmt.Errorf("%w (%d keys were deleted before)", err, res.Deleted)
+			return fmt.Errorf("%w (%d keys were already deleted)", err, res.Deleted)
 		}
 		return printDel(a, res, false)
 	})

@@ -14,7 +14,7 @@ import (
 func TestDeleteTakesOneKey(t *testing.T) {
 	addr := clitest.StartNode(t, func(*grpc.Server) {})
 	status, _, errs := clitest.Run(t, program, "rm", "a", "b", "--endpoints", addr)
-	if status != cli.ExitUsage || !strings.Contains(errs, "rm takes one key, not 2") {
+	if status != cli.ExitUsage || !strings.Contains(errs, "rm accepts one key, received 2") {
 		t.Errorf("status %d, stderr %q", status, errs)
 	}
 }

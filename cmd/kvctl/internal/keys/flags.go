@@ -16,7 +16,7 @@ import (
 type fenceFlags []client.Fence
 
 func (f *fenceFlags) addFlags(cmd *cobra.Command) {
-	cmd.Flags().Var(f, "fence", "write only if the lock of `NAME=TOKEN` is still held with this token; may be repeated")
+	cmd.Flags().Var(f, "fence", "write only if the lock is still held with this fencing token, given as `NAME=TOKEN` (repeatable)")
 }
 
 // Type implements pflag.Value.
@@ -35,7 +35,7 @@ func (f *fenceFlags) String() string {
 func (f *fenceFlags) Set(text string) error {
 	at := strings.LastIndexByte(text, '=') // the name may contain '=', too
 	if at < 1 {
-		return errors.New("want NAME=TOKEN")
+		return errors.New("expected NAME=TOKEN")
 	}
 	token, err := cli.ParseFencingToken(text[at+1:])
 	if err != nil {

@@ -15,9 +15,9 @@ func newGet(a *cli.App) *cobra.Command {
 	var f cli.ReadFlags
 	cmd := &cobra.Command{
 		Use:   "get KEY",
-		Short: "Read a key",
-		Long: "get prints the value of a key, byte for byte. A newline follows only on a terminal.\n" +
-			"If the key does not exist, get prints no value, and the exit status is 4.",
+		Short: "Get the value of a key",
+		Long: "Print the value of a key exactly as stored. A trailing newline is added only if stdout is a terminal. Exits with\n" +
+			"status 4 if the key does not exist.",
 		Example:           "  kvctl get greeting\n  kvctl get greeting -o json",
 		Args:              cli.UsageArgs(cobra.ExactArgs(1)),
 		ValidArgsFunction: a.CompleteKeys,

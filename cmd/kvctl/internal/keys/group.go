@@ -11,10 +11,11 @@ import (
 
 // Group has the commands of this package.
 var Group = cli.Group{
+	Title: "Key-Value Commands",
 	Commands: func(a *cli.App) []*cobra.Command {
 		return []*cobra.Command{
-			newPut(a), newGet(a), newIncr(a), newDel(a), newLs(a), newRange(a),
-			newTxn(a), newHistory(a), newWatch(a), newCompact(a), newBench(a),
+			newGet(a), newPut(a), newDel(a), newRange(a), newLs(a), newWatch(a),
+			newTxn(a), newIncr(a), newHistory(a), newCompact(a), newBench(a),
 		}
 	},
 	Outcomes:    outcomes,
@@ -24,33 +25,33 @@ var Group = cli.Group{
 // outcomes has the exit status and advice for the errors of these commands.
 var outcomes = []cli.Outcome{
 	{Matches: cli.IsErrorType[*existsError], Status: cli.ExitConditionFailed,
-		Advice: "the key exists: choose another key, or replace its current value with --if-revision and its mod_revision"},
+		Advice: "the key already exists: choose another key, or overwrite it by passing its mod_revision to --if-revision"},
 	{Matches: cli.MatchesAny(errElseExecuted), Status: cli.ExitConditionFailed,
-		Advice: "read the compared keys again, and repeat the transaction with their current values"},
+		Advice: "reread the compared keys and retry the transaction with their current values"},
 	{Matches: cli.IsErrorType[*internalKeysError], Status: cli.ExitConditionFailed,
-		Advice: "nothing was deleted: add --internal to delete these, too, or select fewer keys"},
-	{Matches: cli.MatchesAny(errNoTxn), Status: cli.ExitNotFound, Advice: "see 'kvctl txn list' for running transactions"},
-	{Matches: cli.MatchesAny(errNoKeys), Status: cli.ExitNotFound, Advice: "see which keys there are: kvctl range --keys-only --limit 10"},
+		Advice: "nothing was deleted: pass --internal to include them, or narrow the range"},
+	{Matches: cli.MatchesAny(errNoTxn), Status: cli.ExitNotFound, Advice: "list in-flight transactions with 'kvctl txn list'"},
+	{Matches: cli.MatchesAny(errNoKeys), Status: cli.ExitNotFound, Advice: "list keys with 'kvctl range --keys-only --limit 10'"},
 	{Matches: cli.MatchesAny(errEmptyFolder), Status: cli.ExitNotFound,
-		Advice: "see which folders there are with 'kvctl ls', or write a key with 'kvctl put'"},
+		Advice: "list directories with 'kvctl ls', or create a key with 'kvctl put'"},
 	{Matches: cli.MatchesAny(errNoVersions), Status: cli.ExitNotFound,
-		Advice: "see which keys there are: kvctl range --keys-only --prefix P"},
+		Advice: "list keys with 'kvctl range --keys-only --prefix P'"},
 	{Matches: cli.MatchesAny(errNoneSucceeded, errNotLoaded), Advice: "see 'kvctl check health', or try fewer --clients"},
 	{Matches: cli.MatchesAny(errWatchNotStarted), Advice: "see 'kvctl check health'"},
-	{Matches: cli.IsErrorType[*commandError], Advice: "continue with --from-revision %d", AdviceArg: func(err error) any {
+	{Matches: cli.IsErrorType[*commandError], Advice: "resume with --from-revision %d", AdviceArg: func(err error) any {
 		e, _ := errors.AsType[*commandError](err)
 		return e.revision
 	}},
 	{Matches: cli.IsErrorType[*historyLostError],
-		Advice:    "earlier changes are no longer available: continue with --from-revision %d, or start from the current keys with --initial",
+		Advice:    "earlier changes have been compacted: resume with --from-revision %d, or start from the current state with --initial",
 		AdviceArg: cli.OldestReadableRevision},
 }
 
 var (
 	// These errors set the exit status after an empty result has been printed.
 	errNoKeys     = errors.New("no keys in this range")
-	errNoVersions = errors.New("the key has no versions in the history")
-	errNoTxn      = errors.New("no shard has prepared this transaction: it has finished, or does not exist")
+	errNoVersions = errors.New("no history for this key")
+	errNoTxn      = errors.New("the transaction is not prepared on any shard: it has already finished or does not exist")
 	// errWatchNotStarted ends a watch that timed out before all leaders had accepted it.
 	errWatchNotStarted = errors.New("the watch did not start within --timeout")
 )

@@ -15,23 +15,22 @@ func newHistory(a *cli.App) *cobra.Command {
 	limit := 0
 	cmd := &cobra.Command{
 		Use:   "history KEY",
-		Short: "Show the versions of a key",
-		Long: "history shows the versions of a key, newest first, as far back as the cluster keeps them. Each line of text has the time, the\n" +
-			"revision, put or delete, and the value, separated by tabs.\n" +
-			"If there are no versions, the exit status is 4.",
+		Short: "Show the version history of a key",
+		Long: "Show all retained versions of a key, newest first. Each line contains the time, revision, event type (put or delete)\n" +
+			"and value, separated by tabs. Exits with status 4 if the key has no history.",
 		Example:           "  kvctl history greeting\n  kvctl history greeting --limit 10 -o json",
 		Args:              cli.UsageArgs(cobra.ExactArgs(1)),
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if limit < 0 {
-				return cli.Usagef("--limit is %d: must not be negative", limit)
+				return cli.Usagef("invalid --limit %d: must not be negative", limit)
 			}
 			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
 				return history(ctx, a, c, args[0], limit)
 			})
 		},
 	}
-	cmd.Flags().IntVar(&limit, "limit", 0, "at most `N` versions (0: all)")
+	cmd.Flags().IntVar(&limit, "limit", 0, "show at most `N` versions (0 for no limit)")
 	return cmd
 }
 

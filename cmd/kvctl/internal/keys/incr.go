@@ -19,17 +19,17 @@ func newIncr(a *cli.App) *cobra.Command {
 	by := int64(1)
 	cmd := &cobra.Command{
 		Use:   incr + " KEY [BY]",
-		Short: "Increment the number stored in a key",
-		Long: "incr adds BY (default 1) to the number stored in a key, and prints the sum. A missing key counts as 0, and BY may be\n" +
-			"negative. Increments are atomic, so several clients can use the same key.\n\n" +
-			"If the value is not an integer, or the sum does not fit into 64 bits, nothing is written and the exit status is 3.",
+		Short: "Atomically increment a counter",
+		Long: "Add BY (default 1) to the integer stored at KEY and print the result. A missing key is treated as 0, and BY can be\n" +
+			"negative. Increments are atomic, so multiple clients can safely share a counter.\n\n" +
+			"If the value is not an integer or the result overflows 64 bits, the command writes nothing and exits with status 3.",
 		Example:           "  kvctl incr hits\n  kvctl incr stock/17 -5",
 		Args:              cli.UsageArgs(cobra.RangeArgs(1, 2)),
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 2 {
 				if cmd.Flags().Changed("by") {
-					return cli.Usagef("received two numbers: %s and %d", args[1], by)
+					return cli.Usagef("accepts one increment, received two: %s and %d", args[1], by)
 				}
 				var err error
 				by, err = strconv.ParseInt(args[1], 10, 64)

@@ -25,7 +25,7 @@ const internalFlag = "internal"
 type internalKeysError struct{ key string }
 
 func (e *internalKeysError) Error() string {
-	return fmt.Sprintf("the range includes internal keys of kvd, such as %q", e.key)
+	return fmt.Sprintf("the range includes internal kvd keys, such as %q", e.key)
 }
 
 // refuseInternalKeys returns an error if there are internal keys at or after start and before end. If start is itself the

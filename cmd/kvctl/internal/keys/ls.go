@@ -15,32 +15,33 @@ import (
 )
 
 // errEmptyFolder sets the exit status of an ls that found nothing.
-var errEmptyFolder = errors.New("no keys there")
+var errEmptyFolder = errors.New("no keys found")
 
 func newLs(a *cli.App) *cobra.Command {
 	limit, internal := 0, false
 	cmd := &cobra.Command{
-		Use:   "ls [FOLDER]",
-		Short: "List the keys and folders in a folder",
-		Long: "ls lists keys like files, with '/' as the separator. For the keys a, users/1 and users/2, 'ls' prints a and users/, and 'ls\n" +
-			"users/' prints users/1 and users/2. The names are complete keys, as other commands need them.\n" +
-			"All names are read as of one instant. Listing a folder is fast, even if its subfolders have many keys.\n" +
-			"Internal keys of kvd, such as those of queues, are hidden, unless FOLDER is one of their folders.\n\n" +
-			"If there are no keys, the exit status is 4.",
+		Use:   "ls [DIR]",
+		Short: "List keys as a directory tree, one level at a time",
+		Long: "List keys as if they were files, using '/' as the directory separator. Given the keys a, users/1 and users/2, 'kvctl\n" +
+			"ls' prints a and users/, and 'kvctl ls users/' prints users/1 and users/2. Keys are printed in full, so you can pass\n" +
+			"them to other commands.\n\n" +
+			"The listing comes from a consistent snapshot, and is fast even if subdirectories contain many keys. Internal keys,\n" +
+			"such as queue data, are hidden unless DIR is an internal directory.\n\n" +
+			"Exits with status 4 if no keys are found.",
 		Example:           "  kvctl ls\n  kvctl ls users/ --limit 20",
 		Args:              cli.UsageArgs(cobra.MaximumNArgs(1)),
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if limit < 0 {
-				return cli.Usagef("--limit is %d: must not be negative", limit)
+				return cli.Usagef("invalid --limit %d: must not be negative", limit)
 			}
 			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
 				return ls(ctx, a, c, strings.Join(args, ""), limit, internal)
 			})
 		},
 	}
-	cmd.Flags().IntVar(&limit, "limit", 1000, "at most `N` names (0: all)")
-	cmd.Flags().BoolVar(&internal, internalFlag, false, "also list internal keys of kvd")
+	cmd.Flags().IntVar(&limit, "limit", 1000, "list at most `N` entries (0 for no limit)")
+	cmd.Flags().BoolVar(&internal, internalFlag, false, "include kvd's internal keys")
 	return cmd
 }
 
@@ -78,10 +79,10 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, name string, limit in
 		return err
 	}
 	if more && a.Output != cli.OutputJSON {
-		fmt.Fprintf(a.Stderr, "kvctl: there are more than %d names: increase --limit to see them\n", limit)
+		fmt.Fprintf(a.Stderr, "kvctl: output truncated to %d entries: increase --limit to see more\n", limit)
 	}
 	if hidden > 0 {
-		a.PrintHint("internal keys of kvd are hidden: show them with --%s", internalFlag)
+		a.PrintHint("internal keys are hidden: use --%s to show them", internalFlag)
 	}
 	if count == 0 {
 		return errEmptyFolder

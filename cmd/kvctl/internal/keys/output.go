@@ -12,7 +12,7 @@ import (
 // printPrev prints the value that a write replaced.
 func printPrev(a *cli.App, prev *client.KeyValue) error {
 	if prev == nil {
-		_, err := fmt.Fprintln(a.Stderr, "kvctl: there was no previous value")
+		_, err := fmt.Fprintln(a.Stderr, "kvctl: no previous value")
 		return err
 	}
 	return a.PrintValue(prev.Value)

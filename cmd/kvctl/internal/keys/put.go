@@ -27,12 +27,12 @@ func newPut(a *cli.App) *cobra.Command {
 	var f putFlags
 	cmd := &cobra.Command{
 		Use:   "put KEY [VALUE]",
-		Short: "Write a key",
-		Long: "put writes a key, and prints the revision of the write.\n\n" +
-			"The value is VALUE, or the content of a file (--from-file), or of stdin (if VALUE is -, or if there is no VALUE and stdin is\n" +
-			"a pipe or a file). It is stored byte for byte. Values that begin with '-' have to follow after --.\n\n" +
-			"With --ttl, the key is deleted after that time. Writing the key again replaces the TTL, or removes it if the new put has\n" +
-			"none.",
+		Short: "Set the value of a key",
+		Long: "Set the value of a key and print the resulting revision.\n\n" +
+			"The value is taken from VALUE, from a file (--from-file), or from stdin if VALUE is - or is omitted while stdin is\n" +
+			"redirected. It is stored byte for byte. Use -- before a value that starts with '-'.\n\n" +
+			"With --ttl, the key expires after the given duration. Overwriting a key replaces its TTL, or clears it if --ttl is\n" +
+			"omitted.",
 		Example: "  kvctl put greeting hello\n" +
 			"  kvctl put config --from-file config.yaml\n" +
 			"  kvctl put counter --if-revision 8412345678901 -- -5\n" +
@@ -43,11 +43,11 @@ func newPut(a *cli.App) *cobra.Command {
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if f.createOnly && cmd.Flags().Changed("if-revision") {
-				return cli.Usagef("--create-only and --if-revision exclude each other")
+				return cli.Usagef("--create-only and --if-revision are mutually exclusive")
 			}
 			if cmd.Flags().Changed("ttl") {
 				if f.lease != 0 {
-					return cli.Usagef("--ttl and --lease exclude each other: a lease has its own TTL")
+					return cli.Usagef("--ttl and --lease are mutually exclusive: a lease has its own TTL")
 				}
 				if err := cli.CheckTTL(f.ttl); err != nil {
 					return err
@@ -60,12 +60,12 @@ func newPut(a *cli.App) *cobra.Command {
 			return put(a, cmd, args[0], value, f)
 		},
 	}
-	cmd.Flags().StringVar(&f.fromFile, "from-file", "", "read the value from this `file` (- is stdin)")
+	cmd.Flags().StringVar(&f.fromFile, "from-file", "", "read the value from this `file` (- for stdin)")
 	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "write only if the key does not exist")
-	cmd.Flags().Uint64Var(&f.ifRevision, "if-revision", 0, "write only if the key's mod revision is `R` (0: only if the key does not exist)")
-	cmd.Flags().BoolVar(&f.prev, "prev", false, "print the previous value (with -o json: the whole version)")
-	cmd.Flags().Var(&f.lease, "lease", "attach the key to the lease `ID`, and delete it when the lease ends (see kvctl lease)")
-	cli.DurationVar(cmd.Flags(), &f.ttl, "ttl", 0, "delete the key after this time, such as 30s")
+	cmd.Flags().Uint64Var(&f.ifRevision, "if-revision", 0, "compare-and-swap: write only if the key's mod revision is `R` (0 means the key must not exist)")
+	cmd.Flags().BoolVar(&f.prev, "prev", false, "print the previous value (including metadata with -o json)")
+	cmd.Flags().Var(&f.lease, "lease", "attach the key to lease `ID`, so it is deleted when the lease expires or is revoked (see 'kvctl lease')")
+	cli.DurationVar(cmd.Flags(), &f.ttl, "ttl", 0, "expire the key after this duration, such as 30s")
 	f.fences.addFlags(cmd)
 	a.AddTraceFlag(cmd)
 	return cmd

@@ -30,13 +30,13 @@ func newRange(a *cli.App) *cobra.Command {
 	var f rangeFlags
 	cmd := &cobra.Command{
 		Use:   "range [START [END]]",
-		Short: "Read many keys in order",
-		Long: "range reads keys in byte order, over all shards: those that begin with --prefix, from --start up to but not including --end,\n" +
-			"or all keys. Each line of text has a key and its value, separated by a tab. Keys and values with line breaks are quoted, and\n" +
-			"so are keys with a tab. For exact output, use -o json.\n" +
-			"If there are no keys, the exit status is 4 (with --count-only it is 0).\n\n" +
-			"All keys are read as of one instant, which lies between the call and its response. With --snapshot, the instant may be\n" +
-			"slightly before the call, which saves a round trip. With --stale, each shard is read as of its own instant.",
+		Short: "Get a range of keys in sorted order",
+		Long: "Read keys across all shards in byte order. Select keys with --prefix, or with --start (inclusive) and --end\n" +
+			"(exclusive); by default, all keys are returned. Exits with status 4 if no keys match, except with --count-only.\n\n" +
+			"Each line contains a key and its value, separated by a tab. Keys and values containing line breaks are quoted, as\n" +
+			"are keys containing tabs. For lossless output, use -o json.\n\n" +
+			"By default, the read is linearizable and all keys come from a single snapshot. --snapshot saves a round trip by\n" +
+			"allowing a slightly older snapshot. With --stale, each shard may be read at a different point in time.",
 		Example: "  kvctl range --prefix users/\n  kvctl range --keys-only --limit 100\n  kvctl range --prefix users/ --count-only",
 		Args:    cli.UsageArgs(cobra.MaximumNArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -52,15 +52,15 @@ func newRange(a *cli.App) *cobra.Command {
 		},
 	}
 	f.AddFlags(cmd)
-	cmd.Flags().StringVar(&f.prefix, "prefix", "", "keys that begin with `P`")
-	cmd.Flags().StringVar(&f.start, "start", "", "keys at or after `S`")
-	cmd.Flags().StringVar(&f.end, "end", "", "keys before `E`")
-	cmd.Flags().IntVar(&f.limit, "limit", 0, "return at most `N` keys (0: all)")
+	cmd.Flags().StringVar(&f.prefix, "prefix", "", "return keys with prefix `P`")
+	cmd.Flags().StringVar(&f.start, "start", "", "return keys starting at `S` (inclusive)")
+	cmd.Flags().StringVar(&f.end, "end", "", "return keys up to `E` (exclusive)")
+	cmd.Flags().IntVar(&f.limit, "limit", 0, "return at most `N` keys (0 for no limit)")
 	cmd.Flags().BoolVar(&f.reverse, "reverse", false, "return keys in descending order")
-	cmd.Flags().BoolVar(&f.keysOnly, "keys-only", false, "omit the values")
+	cmd.Flags().BoolVar(&f.keysOnly, "keys-only", false, "print keys without their values")
 	cmd.Flags().BoolVar(&f.countOnly, "count-only", false, "print only the number of keys")
-	cmd.Flags().BoolVar(&f.snapshot, "snapshot", false, "read as of an instant that may be slightly before the call")
-	cmd.Flags().StringVar(&f.token, "token", "", "continue a limited range with the `token` that it has printed; repeat its other flags")
+	cmd.Flags().BoolVar(&f.snapshot, "snapshot", false, "read from a consistent snapshot that may be slightly stale")
+	cmd.Flags().StringVar(&f.token, "token", "", "continuation `token` from the previous page; use the same flags as for that page")
 	return cmd
 }
 
@@ -68,7 +68,7 @@ func (f *rangeFlags) check(cmd *cobra.Command, args []string) error {
 	changed := cmd.Flags().Changed
 	if len(args) > 0 {
 		if changed("start") || changed("end") {
-			return cli.Usagef("START and END contradict --start and --end")
+			return cli.Usagef("START and END cannot be used with --start or --end")
 		}
 		f.start = args[0]
 	}
@@ -77,14 +77,14 @@ func (f *rangeFlags) check(cmd *cobra.Command, args []string) error {
 	}
 	switch {
 	case f.limit < 0:
-		return cli.Usagef("--limit is %d: must not be negative", f.limit)
+		return cli.Usagef("invalid --limit %d: must not be negative", f.limit)
 	case f.end != "" && f.end <= f.start:
-		return cli.Usagef("the range is empty: its end %q is not after its start %q", f.end, f.start)
+		return cli.Usagef("the range is empty: end %q must sort after start %q", f.end, f.start)
 	case f.countOnly && (changed("limit") || f.keysOnly || f.reverse || f.token != ""):
-		return cli.Usagef("--count-only contradicts --limit, --keys-only, --reverse and --token")
+		return cli.Usagef("--count-only cannot be used with --limit, --keys-only, --reverse or --token")
 	}
 	if f.snapshot && (f.Stale || f.Revision != 0 || changed("as-of")) {
-		return cli.Usagef("--snapshot contradicts --stale, --revision and --as-of")
+		return cli.Usagef("--snapshot cannot be used with --stale, --revision or --as-of")
 	}
 	return f.Check(cmd)
 }
@@ -290,6 +290,6 @@ func (w *rangeWriter) printNotes(staleness time.Duration, token string) {
 		printStaleness(w.App, staleness)
 	}
 	if token != "" {
-		fmt.Fprintf(w.Stderr, "kvctl: there are more keys: continue with --token %s\n", token)
+		fmt.Fprintf(w.Stderr, "kvctl: more keys available: continue with --token %s\n", token)
 	}
 }

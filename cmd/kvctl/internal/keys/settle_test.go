@@ -63,12 +63,12 @@ func TestSettleAfterTimeout(t *testing.T) {
 	}{
 		{"put k v", "", done, cli.ExitOK, "7\n", ""},
 		{"put k v", "", void, cli.ExitFailed, "", "nothing was written"},
-		{"put k v --create-only", "", exists, cli.ExitConditionFailed, "", "the key exists"},
+		{"put k v --create-only", "", exists, cli.ExitConditionFailed, "", "the key already exists"},
 		{"put k v --create-only", "", nil, cli.ExitOutcomeUnknown, "", "outcome unknown"},
 		{"del k", "", done, cli.ExitOK, "deleted 1\n", ""},
 		{"txn", "\nput k v\n", done, cli.ExitOK, "succeeded, revision 7\nput\n", ""},
 		{"txn", "\nput k v\n", otherwise, cli.ExitConditionFailed, "a compare did not hold, revision 7\n", "else branch"},
-		{"txn", "\ndel k\n", done, cli.ExitOutcomeUnknown, "", "do not repeat it"},
+		{"txn", "\ndel k\n", done, cli.ExitOutcomeUnknown, "", "do not retry it"},
 		{"txn", "\ndel k\n", void, cli.ExitFailed, "", "nothing was written"},
 	} {
 		t.Run(c.args, func(t *testing.T) {
@@ -133,7 +133,7 @@ func TestErrorsAsJSON(t *testing.T) {
 // TestAdviceForExistingKey: a put that may only create a key does not get the advice for other failed conditions.
 func TestAdviceForExistingKey(t *testing.T) {
 	advice := program.Advice("kvctl put", &existsError{&client.ConditionError{Revision: 7}})
-	if !strings.Contains(advice, "choose another") || strings.Contains(advice, "repeat with") {
+	if !strings.Contains(advice, "choose another") || strings.Contains(advice, "retry with") {
 		t.Errorf("advice is %q, want to choose another key", advice)
 	}
 	if got := program.ExitStatus(&existsError{&client.ConditionError{Revision: 7}}); got != cli.ExitConditionFailed {

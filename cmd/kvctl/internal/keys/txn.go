@@ -18,19 +18,22 @@ func newTxn(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "txn [-f FILE]",
 		Short: "Execute a transaction",
-		Long: "txn executes one of two lists of operations atomically: the first if all compares are true, otherwise the second. In the\n" +
-			"second case, the exit status is 3. The keys may be on any shards. Keys with a common {tag} are on the same shard, which saves\n" +
-			"one of two round trips.\n\n" +
-			"With -f, the transaction is read as JSON or YAML from a file, or from stdin (-):\n" +
-			"  if      compares: key, op (=, !=, < or >; default =), and one of value, version, create_revision, mod_revision, lease.\n" +
-			"          Or prefix (or start, end) and none_newer: no key in the range has a newer mod revision; with count, also their number\n" +
-			"  then, else  operations: put (key, value, lease, prev), get (key), delete (key, prev; or prefix, or start, end),\n" +
-			"          range (prefix, or start, end; limit, reverse, keys_only, count_only)\n" +
-			"  fences  lock, token: if one of these locks is not held, neither list is executed, and the exit status is 3\n" +
+		Long: "Execute an atomic if/then/else transaction. If all comparisons succeed, the \"then\" operations run. Otherwise, the\n" +
+			"\"else\" operations run and the command exits with status 3. Keys can be on any shard. Keys that share a {tag} are on\n" +
+			"the same shard, so the transaction takes one round trip instead of two.\n\n" +
+			"With -f, the transaction is read as JSON or YAML from a file (- for stdin), with these fields:\n\n" +
+			"  if          Comparisons. Each has key, op (=, !=, < or >; default =), and one of value, version, create_revision,\n" +
+			"              mod_revision or lease. To check that no key in a range has a newer mod revision, use prefix (or start\n" +
+			"              and end) with none_newer; add count to also check the number of keys.\n" +
+			"  then, else  Operations: put (key, value, lease, prev), get (key), delete (key, prev; or prefix; or start, end) and\n" +
+			"              range (prefix or start, end; limit, reverse, keys_only, count_only).\n" +
+			"  fences      Pairs of lock and token. If any of these locks is not held, neither branch runs and the command exits\n" +
+			"              with status 3.\n\n" +
 			"For binary keys and values, use key_base64 and value_base64.\n\n" +
-			"Without -f, txn reads three parts from stdin, each followed by an empty line: compares, operations if all compares are true,\n" +
-			"and operations if not. Compares are value(\"K\") = \"V\", and version, create, mod and lease with a number. Operations are\n" +
-			"put K V, get K, del K, and get and del with --prefix P. Arguments that contain spaces need quotes.",
+			"Without -f, three sections are read from stdin, each terminated by a blank line: comparisons, success operations and\n" +
+			"failure operations. A comparison has the form value(\"K\") = \"V\", or compares version, create, mod or lease to a\n" +
+			"number. The operations are put K V, get K and del K; get and del also accept --prefix P. Quote arguments that\n" +
+			"contain spaces.",
 		Example: `  kvctl txn -f - <<< '{"if":[{"key":"{a}x","version":0}],"then":[{"put":{"key":"{a}x","value":"1"}}],"else":[{"get":{"key":"{a}x"}}]}'` + "\n" +
 			`  printf 'version("{a}x") = "0"\n\nput {a}x 1\n\nget {a}x\n' | kvctl txn`,
 		Args: cli.UsageArgs(cobra.NoArgs),
@@ -43,7 +46,7 @@ func newTxn(a *cli.App) *cobra.Command {
 		},
 	}
 	cmd.AddCommand(newTxnList(a), newTxnResolve(a))
-	cmd.Flags().StringVarP(&file, "file", "f", "", "read the transaction, in JSON or YAML, from this `file` (- is stdin)")
+	cmd.Flags().StringVarP(&file, "file", "f", "", "read a JSON or YAML transaction from this `file` (- for stdin)")
 	a.AddTraceFlag(cmd)
 	fences.addFlags(cmd)
 	return cmd
@@ -65,7 +68,7 @@ func readTxn(a *cli.App, hasFile bool, file string) (*view.Txn, error) {
 }
 
 // errElseExecuted sets the exit status after the else branch was executed and its results were printed.
-var errElseExecuted = errors.New("a compare did not hold: the else branch was executed")
+var errElseExecuted = errors.New("comparison failed: the else branch was executed")
 
 func runTxn(a *cli.App, cmd *cobra.Command, file *view.Txn, fences fenceFlags) error {
 	txn, err := file.ToClient()

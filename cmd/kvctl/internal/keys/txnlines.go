@@ -18,9 +18,9 @@ import (
 
 // txnPrompts has the prompts for the three parts of a transaction.
 var txnPrompts = [...]string{
-	`compares, such as mod("key") > "0"; an empty line ends them:`,
-	"operations if all compares are true, such as put key value:",
-	"operations otherwise:",
+	`comparisons, such as mod("key") > "0" (end with a blank line):`,
+	"success operations, such as put key value:",
+	"failure operations:",
 }
 
 // readTxnText reads a transaction from stdin, line by line.
@@ -39,7 +39,7 @@ func readTxnText(a *cli.App) (*view.Txn, error) {
 				return nil, fmt.Errorf("read transaction: %w", err)
 			}
 			if !more && part == 0 && len(txn.If) > 0 {
-				return nil, cli.Usagef("the input ends after the compares: an empty line and the operations are missing")
+				return nil, cli.Usagef("unexpected end of input after the comparisons: expected a blank line followed by operations")
 			}
 			if !more || line == "" {
 				break
@@ -89,7 +89,8 @@ func addLine(t *view.Txn, part int, line string) error {
 	return err
 }
 
-var errCompareForm = errors.New(`a compare is TARGET("KEY") OP "VALUE": targets are value, version, create, mod and lease, and OP is =, !=, < or >`)
+var errCompareForm = errors.New(`invalid comparison: expected TARGET("KEY") OP "VALUE", ` +
+	`where TARGET is value, version, create, mod or lease, and OP is =, !=, < or >`)
 
 // parseCompare parses a compare such as mod("key") > "0".
 func parseCompare(line string) (c view.Compare, err error) {
@@ -145,7 +146,7 @@ func parseCompare(line string) (c view.Compare, err error) {
 	return c, nil
 }
 
-var errOpForm = errors.New("an operation is put KEY VALUE, get KEY, get --prefix P, del KEY or del --prefix P")
+var errOpForm = errors.New("invalid operation: expected put KEY VALUE, get KEY, get --prefix P, del KEY or del --prefix P")
 
 // parseOp parses an operation such as put key value.
 func parseOp(line string) (op view.Op, err error) {

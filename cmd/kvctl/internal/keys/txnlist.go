@@ -17,13 +17,13 @@ import (
 func newTxnList(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
-		Short: "List running transactions over several shards",
-		Long: "list shows the running transactions over several shards. There is a row for each shard that takes part, with the state there:\n" +
-			"  running   this shard decides about the commit, and has not decided yet\n" +
-			"  prepared  another shard decides; until then, other writes to the keys of the transaction wait\n" +
-			"  decided   this shard has decided, and the others have not all applied the decision yet\n" +
-			"Most transactions finish within milliseconds. If one stays prepared for seconds, it is waiting for a shard without a quorum.\n" +
-			"If a shard is unreachable, list prints the transactions of the others, and then an error.",
+		Short: "List in-flight cross-shard transactions",
+		Long: "List in-flight cross-shard transactions, with one row per participating shard. The states are:\n\n" +
+			"  running   this shard is the coordinator and has not yet decided the outcome\n" +
+			"  prepared  waiting for the coordinator's decision; other writes to the same keys are blocked\n" +
+			"  decided   this shard has decided the outcome, but some participants have not yet applied it\n\n" +
+			"Most transactions finish within milliseconds. One that stays prepared for seconds is waiting on a shard that has\n" +
+			"lost quorum. If a shard is unreachable, results from the other shards are printed, followed by an error.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -51,10 +51,10 @@ func printTxns(a *cli.App, all []client.TxnInfo) error {
 		}{out})
 	}
 	if len(all) == 0 {
-		_, err := fmt.Fprintln(a.Stdout, "no transaction of several shards is under way")
+		_, err := fmt.Fprintln(a.Stdout, "no cross-shard transactions in flight")
 		return err
 	}
-	t := a.NewTable("ID", "SHARD", "STATE", "SINCE", "DECIDES", "KEYS")
+	t := a.NewTable("ID", "SHARD", "STATE", "AGE", "COORDINATOR", "KEYS")
 	for i, x := range all {
 		t.AddRow(x.ID, x.Shard, x.State, x.Since.Round(time.Millisecond), x.Anchor, strings.Join(out[i].Keys, " "))
 	}
@@ -65,9 +65,10 @@ func newTxnResolve(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "resolve [ID ...]",
 		Short: "Resolve prepared transactions immediately",
-		Long: "resolve makes shards ask for the decision about prepared transactions, those with the given IDs or all, and apply it. Shards\n" +
-			"do this by themselves five times per second. For each transaction that remains, resolve prints the reason: it is still\n" +
-			"running, or the deciding shard is unreachable (\"silent\" in JSON). resolve never makes a decision itself.",
+		Long: "Make shards fetch and apply the outcome of the given prepared transactions, or of all of them if no IDs are given.\n" +
+			"Shards already do this automatically five times per second. For each unresolved transaction, the output shows\n" +
+			"whether it is still running or its coordinator is unreachable (\"silent\" in JSON). This command never forces a commit\n" +
+			"or abort.",
 		Args: cli.UsageArgs(cobra.ArbitraryArgs),
 		RunE: func(cmd *cobra.Command, ids []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -111,7 +112,7 @@ func printResolved(a *cli.App, all []client.ResolvedTxn) error {
 		}{out})
 	}
 	if len(all) == 0 {
-		_, err := fmt.Fprintln(a.Stdout, "nothing is prepared")
+		_, err := fmt.Fprintln(a.Stdout, "no prepared transactions")
 		return err
 	}
 	t := a.NewTable("ID", "SHARD", "OUTCOME", "REVISION")

@@ -36,13 +36,14 @@ func newWatch(a *cli.App) *cobra.Command {
 	var f watchFlags
 	cmd := &cobra.Command{
 		Use:   "watch [KEY] [-- COMMAND ARGS...]",
-		Short: "Print changes as they are committed",
-		Long: "watch prints changes until it is interrupted: those of KEY, of keys that begin with --prefix or lie between --start and\n" +
-			"--end, or of all keys. Changes are in the order of their revisions, over all shards. Each line of text has the revision, put\n" +
-			"or delete, the key and the value, separated by tabs and quoted as by 'kvctl range'. With -o json, each line is an object.\n\n" +
-			"With COMMAND, watch runs COMMAND for each event, one at a time. COMMAND gets the event as JSON on stdin, and the environment\n" +
-			"variables KVD_WATCH_TYPE, KVD_WATCH_REVISION, KVD_WATCH_KEY and KVD_WATCH_VALUE (the last two unless they are too long or\n" +
-			"have zero bytes). If COMMAND fails, watch exits.",
+		Short: "Watch keys for changes",
+		Long: "Stream changes until interrupted. Watch a single KEY, a --prefix, or a range from --start to --end; by default, all\n" +
+			"keys are watched. Events arrive in revision order across all shards. Each line contains the revision, event type\n" +
+			"(put or delete), key and value, separated by tabs and quoted as in 'kvctl range'. With -o json, each line is an\n" +
+			"object.\n\n" +
+			"If COMMAND is given, it is run sequentially, once per event. It receives the event as JSON on stdin, with\n" +
+			"KVD_WATCH_TYPE, KVD_WATCH_REVISION, KVD_WATCH_KEY and KVD_WATCH_VALUE set in its environment. The key and value\n" +
+			"variables are omitted if they are too long or contain NUL bytes. The watch stops if COMMAND fails.",
 		Example: "  kvctl watch --prefix 'services/{web}/' --initial\n  kvctl watch config --from-revision 773259273240576 -o json\n" +
 			"  kvctl watch config -- systemctl reload app",
 		ValidArgsFunction: a.CompleteKeys,
@@ -53,17 +54,17 @@ func newWatch(a *cli.App) *cobra.Command {
 			return a.WithClient(cmd, 0, func(ctx context.Context, c *client.Client) error { return watch(ctx, a, c, &f) })
 		},
 	}
-	cmd.Flags().StringVar(&f.prefix, "prefix", "", "keys that begin with `P`")
-	cmd.Flags().StringVar(&f.start, "start", "", "keys at or after `S`")
-	cmd.Flags().StringVar(&f.end, "end", "", "keys before `E`")
-	cmd.Flags().Uint64Var(&f.fromRevision, "from-revision", 0, "start with the changes of revision `R` (0: start now)")
-	cmd.Flags().BoolVar(&f.initial, "initial", false, "print the current keys first, as of one instant")
+	cmd.Flags().StringVar(&f.prefix, "prefix", "", "watch keys with prefix `P`")
+	cmd.Flags().StringVar(&f.start, "start", "", "watch keys starting at `S` (inclusive)")
+	cmd.Flags().StringVar(&f.end, "end", "", "watch keys up to `E` (exclusive)")
+	cmd.Flags().Uint64Var(&f.fromRevision, "from-revision", 0, "start watching at revision `R`, inclusive (0 starts from now)")
+	cmd.Flags().BoolVar(&f.initial, "initial", false, "print a consistent snapshot of the current keys first")
 	cmd.Flags().BoolVar(&f.prev, "prev", false,
-		"with -o json, include the replaced version of each key, up to 4 MiB per revision and as far back as history is kept")
-	cmd.Flags().BoolVar(&f.putsOnly, "puts-only", false, "print only puts")
-	cmd.Flags().BoolVar(&f.deletesOnly, "deletes-only", false, "print only deletions")
-	cli.DurationVar(cmd.Flags(), &f.progressInterval, "progress", 0, "with -o json, print the revision up to which the output is complete, at least this often")
-	cmd.Flags().IntVar(&f.limit, "limit", 0, "exit after `N` events (0: never)")
+		"with -o json, include each key's previous version unless it has been compacted (up to 4 MiB per revision)")
+	cmd.Flags().BoolVar(&f.putsOnly, "puts-only", false, "print only put events")
+	cmd.Flags().BoolVar(&f.deletesOnly, "deletes-only", false, "print only delete events")
+	cli.DurationVar(cmd.Flags(), &f.progressInterval, "progress", 0, "with -o json, report the revision the watch has caught up to at least this often")
+	cmd.Flags().IntVar(&f.limit, "limit", 0, "exit after `N` events (0 for no limit)")
 	return cmd
 }
 
@@ -75,26 +76,26 @@ func (f *watchFlags) check(cmd *cobra.Command, args []string, output string) err
 	f.command = command
 	changed := cmd.Flags().Changed
 	if len(args) > 1 {
-		return cli.Usagef("accepts at most one key, received %d: a command goes after --", len(args))
+		return cli.Usagef("accepts at most one key, received %d: use -- before the command", len(args))
 	}
 	if len(args) == 1 {
 		f.key, f.oneKey = args[0], true
 	}
 	switch {
 	case f.oneKey && (changed("prefix") || changed("start") || changed("end")):
-		return cli.Usagef("KEY contradicts --prefix, --start and --end")
+		return cli.Usagef("KEY cannot be used with --prefix, --start or --end")
 	case f.initial && changed("from-revision"):
-		return cli.Usagef("--initial contradicts --from-revision")
+		return cli.Usagef("--initial and --from-revision are mutually exclusive")
 	case f.putsOnly && f.deletesOnly:
-		return cli.Usagef("--puts-only contradicts --deletes-only")
+		return cli.Usagef("--puts-only and --deletes-only are mutually exclusive")
 	case f.limit < 0:
-		return cli.Usagef("--limit is %d: must not be negative", f.limit)
+		return cli.Usagef("invalid --limit %d: must not be negative", f.limit)
 	case f.end != "" && f.end <= max(f.start, f.prefix), f.prefix != "" && f.start > f.prefix && !strings.HasPrefix(f.start, f.prefix):
-		return cli.Usagef("the range is empty: no key lies in all of --prefix %q, --start %q and --end %q", f.prefix, f.start, f.end)
+		return cli.Usagef("the range is empty: no key can match --prefix %q, --start %q and --end %q", f.prefix, f.start, f.end)
 	case output == cli.OutputTable:
-		return cli.Usagef("watch cannot print a table, because its output has no end: use -o text or json")
+		return cli.Usagef("watch does not support table output: use -o text or json")
 	case output != cli.OutputJSON && (f.prev || f.progressInterval > 0) && len(f.command) == 0:
-		return cli.Usagef("--prev and --progress need -o json")
+		return cli.Usagef("--prev and --progress require -o json")
 	}
 	return nil
 }
@@ -138,7 +139,7 @@ func watch(ctx context.Context, a *cli.App, c *client.Client, f *watchFlags) err
 			return errWatchNotStarted
 		case err == nil, ctx.Err() != nil && errors.Is(err, ctx.Err()):
 			if w.printedUpTo != 0 {
-				fmt.Fprintf(a.Stderr, "kvctl: complete up to revision %d: continue with --from-revision %d\n", w.printedUpTo, w.printedUpTo+1)
+				fmt.Fprintf(a.Stderr, "kvctl: caught up to revision %d: resume with --from-revision %d\n", w.printedUpTo, w.printedUpTo+1)
 			}
 			return nil
 		}

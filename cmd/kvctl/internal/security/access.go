@@ -19,8 +19,8 @@ type tokenFlags struct {
 }
 
 func (f *tokenFlags) addFlags(flags *pflag.FlagSet) {
-	flags.Var(&f.expires, "expires", "how long the token is valid, such as 90d or 12h (default: until it is revoked)")
-	flags.StringVar(&f.note, "note", "", "`text` to show with the token in lists, such as its purpose")
+	flags.Var(&f.expires, "expires", "token lifetime, such as 90d or 12h (default: valid until revoked)")
+	flags.StringVar(&f.note, "note", "", "descriptive `text` shown in token listings, such as the token's purpose")
 }
 
 func (f *tokenFlags) toNewToken() client.NewToken {
@@ -38,7 +38,7 @@ type expiresFlag struct{ cli.DurationFlag }
 func (f *expiresFlag) Set(text string) error {
 	err := f.DurationFlag.Set(text)
 	if err == nil && f.DurationFlag == 0 {
-		err = errors.New("want a duration such as 90d or 12h")
+		err = errors.New("must be a duration such as 90d or 12h")
 	}
 	return err
 }

@@ -14,22 +14,24 @@ import (
 func newAuth(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "auth",
-		Short: "Turn the rights of users on or off",
-		Long: "Rights are checked in one of three modes:\n" +
-			"  off      everybody who reaches a node may do everything\n" +
-			"  observe  the same, but nodes count the calls that the rights would refuse\n" +
-			"  on       everybody may do what their roles allow\n\n" +
-			"To turn rights on, create users and roles, and give all clients their credentials. Then use 'kvctl auth observe' and\n" +
-			"'kvctl auth status' to see who would be refused, before you run 'kvctl auth on'. Rights need a finished upgrade (kvctl upgrade\n" +
-			"status).",
+		Short: "Enable or disable authentication",
+		Long: "Authentication and role-based access control (RBAC) have three modes:\n\n" +
+			"  off      any client that can reach a node has full access\n" +
+			"  observe  like off, but nodes count the requests that would be denied\n" +
+			"  on       clients have only the permissions granted by their roles\n\n" +
+			"To enable authentication, create users and roles and distribute credentials to all clients. Then run 'kvctl auth\n" +
+			"observe', check 'kvctl auth status' for clients that would be denied, and run 'kvctl auth on'. If the cluster was\n" +
+			"upgraded, finalize the upgrade first (see 'kvctl upgrade status').",
 	}
 	cli.AddCommands(cmd, newAuthStatus(a),
-		newAuthMode(a, client.AccessObserve, "rights are observed", "Count the calls that the rights would refuse, without refusing them",
-			"observe checks the rights for all calls, but refuses none. 'kvctl auth status' shows which users would be refused."),
-		newAuthMode(a, client.AccessOn, "rights are on", "Refuse calls that the rights do not allow",
-			"on has to be run by an administrator who has logged in with a token or certificate, not through the Unix socket. This\n"+
-				"proves that an administrator can still log in afterwards. on first shows what would have been refused in the last hour."),
-		newAuthMode(a, client.AccessOff, "rights are off", "Allow everybody everything", "off keeps users, roles and tokens, so that rights can be turned on again."),
+		newAuthMode(a, client.AccessObserve, "authentication is in observe mode", "Check permissions without enforcing them",
+			"Check permissions on every request without enforcing them. Run 'kvctl auth status' to see which users would be denied."),
+		newAuthMode(a, client.AccessOn, "authentication is enabled", "Enable authentication and enforce permissions",
+			"Enable authentication and enforce permissions. To prevent a lockout, you must run this command as an administrator\n"+
+				"authenticated by token or certificate, not over the Unix socket. It first reports any requests from the last hour\n"+
+				"that would have been denied.", "enable"),
+		newAuthMode(a, client.AccessOff, "authentication is disabled", "Disable authentication",
+			"Disable authentication, giving all clients full access. Users, roles and tokens are kept, so you can re-enable it later.", "disable"),
 		newAuthReadOnly(a))
 	return cmd
 }
@@ -37,17 +39,18 @@ func newAuth(a *cli.App) *cobra.Command {
 func newAuthReadOnly(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "read-only on|off",
-		Short: "Allow only administrators to write and lock, for example during maintenance",
-		Long: "read-only on refuses all writes and locks except those of administrators. Reads and the renewal of leases still work. When\n" +
-			"the command returns, the earlier writes of all others have completed. Rights have to be on.",
+		Short: "Make the cluster read-only for non-administrators",
+		Long: "Turn read-only mode on or off, for example during maintenance. In read-only mode, only administrators can write or\n" +
+			"acquire locks; reads and lease renewals are not affected. The command returns once other users' in-flight writes\n" +
+			"have completed. Authentication must be enabled.",
 		Example:   "  kvctl auth read-only on",
 		Args:      cli.UsageArgs(cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs)),
 		ValidArgs: []string{"on", "off"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			on := args[0] == "on"
-			done := "users may write as their rights allow"
+			done := "read-only mode is disabled"
 			if on {
-				done = "only administrators may write"
+				done = "only administrators can write"
 			}
 			return a.ChangeAccess(cmd, cli.AccessChange{ReadOnly: &on}, done, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 				return c.SetReadOnly(ctx, on)
@@ -59,7 +62,7 @@ func newAuthReadOnly(a *cli.App) *cobra.Command {
 func newAuthStatus(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Show whether rights are on, and who was refused in the last hour",
+		Short: "Show the authentication mode and requests denied in the last hour",
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -93,35 +96,36 @@ func printAuth(a *cli.App, me client.Login, callers client.Callers) error {
 	if a.Output == cli.OutputTable {
 		return printRefused(a, refused)
 	}
-	was := "was"
+	was := "were"
 	switch mode {
 	case client.AccessOff:
-		_, err := fmt.Fprintln(a.Stdout, "rights are off: everybody may do everything")
+		_, err := fmt.Fprintln(a.Stdout, "authentication is disabled: all clients have full access")
 		return err
 	case client.AccessObserve:
 		was = "would have been"
-		fmt.Fprintln(a.Stdout, "rights are observed: everybody may do everything, and nodes count what would be refused")
+		fmt.Fprintln(a.Stdout, "authentication is in observe mode: all clients have full access, and nodes count the requests that would be denied")
 	default:
-		fmt.Fprintln(a.Stdout, "rights are on")
+		fmt.Fprintln(a.Stdout, "authentication is enabled")
 		if me.ReadOnly {
-			fmt.Fprintln(a.Stdout, "the cluster is read-only: only administrators may write")
+			fmt.Fprintln(a.Stdout, "the cluster is read-only: only administrators can write")
 		}
 	}
 	if len(refused) == 0 {
-		_, err := fmt.Fprintf(a.Stdout, "nothing %s refused %s\n", was, callerPeriod(callers.Since))
+		_, err := fmt.Fprintf(a.Stdout, "no requests %s denied %s\n", was, callerPeriod(callers.Since))
 		return err
 	}
-	fmt.Fprintf(a.Stdout, "this %s refused %s:\n", was, callerPeriod(callers.Since))
+	fmt.Fprintf(a.Stdout, "these requests %s denied %s:\n", was, callerPeriod(callers.Since))
 	return printRefused(a, refused)
 }
 
 // newAuthMode returns the command that sets a mode. done is its confirmation.
-func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string) *cobra.Command {
+func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string, aliases ...string) *cobra.Command {
 	return &cobra.Command{
-		Use:   string(mode),
-		Short: short,
-		Long:  long,
-		Args:  cli.UsageArgs(cobra.NoArgs),
+		Use:     string(mode),
+		Aliases: aliases,
+		Short:   short,
+		Long:    long,
+		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{Rights: string(mode)}, done, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 				if mode == client.AccessOn && !a.UsesSocket() { // through the socket, 'auth on' is refused
@@ -140,7 +144,7 @@ func printWouldBeRefused(ctx context.Context, a *cli.App, c *client.Client) {
 		return // SetAccess reports the same error
 	}
 	for _, one := range filterCallers(callers.All, isRefused) {
-		fmt.Fprintf(a.Stderr, "kvctl: in the last hour, %d calls of %s from %s would have been refused, such as %s\n",
+		fmt.Fprintf(a.Stderr, "kvctl: in the last hour, %d requests by %s from %s would have been denied, such as %s\n",
 			one.Refused, one.User, one.Addr, cli.OneLine(one.Example))
 	}
 }

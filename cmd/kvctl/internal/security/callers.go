@@ -25,7 +25,7 @@ const callerRetention = time.Hour
 // because nodes keep the records in memory.
 func callerPeriod(since time.Time) string {
 	if known := time.Since(since); known < callerRetention {
-		return fmt.Sprintf("in the last hour (complete for the last %s only, because a node was restarted)", cli.ShortDurationText(max(0, known)))
+		return fmt.Sprintf("in the last hour (a node restarted, so data is complete only for the last %s)", cli.ShortDurationText(max(0, known)))
 	}
 	return "in the last hour"
 }
@@ -35,7 +35,7 @@ func isPlaintext(c client.Caller) bool { return c.Plaintext }
 
 // printRefused prints a table of callers that the rights have refused, or would refuse.
 func printRefused(a *cli.App, callers []client.Caller) error {
-	t := a.NewTable("USER", "ADDRESS", "NODE", "REFUSED", "LAST", "AS")
+	t := a.NewTable("USER", "ADDRESS", "NODE", "DENIED", "LAST SEEN", "EXAMPLE")
 	for _, c := range callers {
 		t.AddRow(c.User, c.Addr, c.Node, c.Refused, cli.ShortDurationText(time.Since(c.Last))+" ago", cli.FormatCell(c.Example))
 	}
@@ -44,7 +44,7 @@ func printRefused(a *cli.App, callers []client.Caller) error {
 
 // printPlaintext prints a table of callers that do not use TLS.
 func printPlaintext(a *cli.App, callers []client.Caller) error {
-	t := a.NewTable("ADDRESS", "USER", "VERSION", "NODE", "LAST")
+	t := a.NewTable("ADDRESS", "USER", "VERSION", "NODE", "LAST SEEN")
 	for _, c := range callers {
 		t.AddRow(c.Addr, c.User, cli.OrDash(c.Version), c.Node, cli.ShortDurationText(time.Since(c.Last))+" ago")
 	}
@@ -54,6 +54,6 @@ func printPlaintext(a *cli.App, callers []client.Caller) error {
 // printUnreachable prints which nodes did not report their callers.
 func printUnreachable(a *cli.App, silent []string) {
 	for _, node := range silent {
-		fmt.Fprintf(a.Stderr, "kvctl: %s is unreachable, so its callers are missing\n", node)
+		fmt.Fprintf(a.Stderr, "kvctl: %s is unreachable, so its clients are not listed\n", node)
 	}
 }

@@ -40,13 +40,13 @@ func newCert(a *cli.App) *cobra.Command {
 	c := &certCommand{app: a}
 	cmd := &cobra.Command{
 		Use:   "cert",
-		Short: "Create and show certificates for nodes and clients",
-		Long: "cert creates a CA for a cluster, and certificates for its nodes and users. It needs no connection to the cluster, and writes\n" +
-			"these files:\n" +
-			"  certs/ca.crt, ca.key                   the CA: whoever has ca.key can impersonate any node and user\n" +
-			"  certs/NAME/ca.crt, tls.crt, tls.key    everything that the node or user NAME needs\n\n" +
-			"To use the certificates, start nodes with 'kvd start --tls-dir certs/NAME', and kvctl with --tls-dir certs/NAME or --ca\n" +
-			"certs/ca.crt.",
+		Short: "Create and inspect TLS certificates",
+		Long: "Create a cluster CA and issue node and client certificates. These commands work offline and write the following\n" +
+			"files:\n\n" +
+			"  certs/ca.crt, ca.key                 the CA; anyone with ca.key can impersonate any node or user\n" +
+			"  certs/NAME/ca.crt, tls.crt, tls.key  the TLS files for node or user NAME\n\n" +
+			"To use the certificates, start each node with 'kvd start --tls-dir certs/NAME', and run kvctl with --tls-dir\n" +
+			"certs/NAME or --ca certs/ca.crt.",
 		Example: "  kvctl cert create-ca\n  kvctl cert create-node n1 10.0.0.1 db1.example.com\n  kvctl cert create-client alice",
 	}
 	cli.AddCommands(cmd, c.newCreateCA(), c.newCreateNode(), c.newCreateClient(), newCertShow(a), c.newRenew(), c.newCreateKey())
@@ -54,7 +54,7 @@ func newCert(a *cli.App) *cobra.Command {
 }
 
 func (c *certCommand) addCertsFlag(cmd *cobra.Command) *cobra.Command {
-	cmd.Flags().StringVar(&c.dir, "certs", "certs", "`directory` of the CA")
+	cmd.Flags().StringVar(&c.dir, "certs", "certs", "`directory` containing the CA")
 	return cmd
 }
 
@@ -66,14 +66,14 @@ func (c *certCommand) addReplaceFlag(cmd *cobra.Command) *cobra.Command {
 func (c *certCommand) newCreateCA() *cobra.Command {
 	return c.addReplaceFlag(&cobra.Command{
 		Use:   "create-ca",
-		Short: "Create the CA of a cluster",
-		Long: "create-ca creates a CA that is valid for 10 years. Do not copy its ca.key to the nodes.\n\n" +
-			"To replace the CA of a cluster, create the new one in another directory. After each of these steps, renew all certificates\n" +
-			"('kvctl cert renew'), copy their directories to the nodes and users, and certs/ca.crt to clients without a\n" +
-			"certificate, and wait 10 seconds:\n" +
-			"  1. append the new ca.crt to certs/ca.crt, so that both CAs are trusted\n" +
-			"  2. copy the new ca.key to certs/ca.key, so that the new CA signs\n" +
-			"  3. remove the old certificate from certs/ca.crt, which closes connections that still use the old CA",
+		Short: "Create a cluster CA",
+		Long: "Create a certificate authority (CA) that is valid for 10 years. Do not copy ca.key to the nodes.\n\n" +
+			"To rotate the CA, create a new one in a separate directory and follow the steps below. After each step, renew all\n" +
+			"certificates ('kvctl cert renew'), distribute their directories to nodes and users, copy certs/ca.crt to clients\n" +
+			"that have no certificate, and wait 10 seconds.\n\n" +
+			"  1.  Append the new ca.crt to certs/ca.crt, so that both CAs are trusted.\n" +
+			"  2.  Copy the new ca.key to certs/ca.key, so that certificates are signed by the new CA.\n" +
+			"  3.  Remove the old certificate from certs/ca.crt. This closes connections that still use the old CA.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {
 			made, err := ca.New(time.Now())
@@ -97,10 +97,10 @@ func (c *certCommand) newCreateCA() *cobra.Command {
 func (c *certCommand) newCreateNode() *cobra.Command {
 	return c.addReplaceFlag(&cobra.Command{
 		Use:   "create-node NAME HOST...",
-		Short: "Create the certificate of a node",
-		Long: "create-node creates a certificate for the node NAME (its --name in 'kvd start') that is valid for a year. Each HOST is a host\n" +
-			"name or IP address at which clients reach the node. Clients of kvd only check that the certificate belongs to a node; all\n" +
-			"other clients check the host.",
+		Short: "Create a node certificate",
+		Long: "Create a node certificate that is valid for one year. NAME must match the node's 'kvd start --name'. Each HOST is a\n" +
+			"hostname or IP address that clients use to reach the node. Native kvd clients only verify that the certificate\n" +
+			"belongs to a node; all other clients verify the hostname.",
 		Example: "  kvctl cert create-node n1 10.0.0.1 db1.example.com",
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(2)),
 		RunE: func(_ *cobra.Command, args []string) error {
@@ -112,8 +112,8 @@ func (c *certCommand) newCreateNode() *cobra.Command {
 func (c *certCommand) newCreateClient() *cobra.Command {
 	return c.addClusterKeyFlag(c.addReplaceFlag(&cobra.Command{
 		Use:     "create-client NAME",
-		Short:   "Create the certificate of a user",
-		Long:    "create-client creates a certificate for the user NAME that is valid for a year.",
+		Short:   "Create a client certificate",
+		Long:    "Create a client certificate for user NAME that is valid for one year.",
 		Example: "  kvctl cert create-client alice",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
@@ -126,8 +126,8 @@ func (c *certCommand) newRenew() *cobra.Command {
 	return c.addClusterKeyFlag(c.addCertsFlag(&cobra.Command{
 		Use:   "renew DIR",
 		Short: "Renew the certificate in a directory",
-		Long: "renew replaces the key and certificate in DIR by new ones for the same node or user, valid for a year. It also replaces the\n" +
-			"ca.crt in DIR by the current one of the CA. Then copy DIR to the node's --tls-dir, or to the user.",
+		Long: "Replace the key and certificate in DIR with new ones for the same node or user, valid for one year, and refresh\n" +
+			"ca.crt from the CA. Afterward, copy DIR to the node's --tls-dir or give it to the user.",
 		Example: "  kvctl cert renew certs/n1",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
@@ -148,7 +148,7 @@ func (c *certCommand) newRenew() *cobra.Command {
 				return fmt.Errorf("%s: %w", filepath.Join(args[0], secure.CertificateFile), err)
 			}
 			if !a.Trusts(old[0]) {
-				return &cli.FileError{Text: fmt.Sprintf("the certificate in %s was signed by %q, which is not in %s: name the directory of its CA with --certs",
+				return &cli.FileError{Text: fmt.Sprintf("the certificate in %s was signed by %q, which is not in %s: point --certs at the issuing CA's directory",
 					args[0], old[0].Issuer.CommonName, filepath.Join(c.dir, secure.CAFile))}
 			}
 			files, err := a.Renew(old[0], time.Now())
@@ -167,7 +167,7 @@ func (c *certCommand) issueCertificate(name string, sign func(*ca.Authority, tim
 		return &cli.UsageError{Err: err}
 	}
 	if name == secure.CAFile || name == caKeyFile {
-		return cli.Usagef("%q is a file of the CA: choose another name", name)
+		return cli.Usagef("%q is reserved for the CA: choose another name", name)
 	}
 	a, err := c.loadCA()
 	if err != nil {
@@ -191,7 +191,7 @@ func (c *certCommand) loadCA() (*ca.Authority, error) {
 		key, err = secure.ReadPEM(filepath.Join(c.dir, caKeyFile))
 	}
 	if missing, ok := errors.AsType[*fs.PathError](err); ok && errors.Is(err, fs.ErrNotExist) {
-		return nil, &cli.FileError{Text: fmt.Sprintf("%s is missing: create a CA with 'kvctl cert create-ca', or name its directory with --certs", missing.Path)}
+		return nil, &cli.FileError{Text: fmt.Sprintf("%s is missing: create a CA with 'kvctl cert create-ca', or point --certs at an existing one", missing.Path)}
 	}
 	if err != nil {
 		return nil, err
@@ -229,7 +229,7 @@ func (c *certCommand) writeCertificate(dir string, f secure.Files) error {
 func (c *certCommand) print(name, dir string, expires time.Time) error {
 	until := expires.UTC().Format(time.DateOnly)
 	return c.app.PrintRow(writtenCertJSON{name, dir, expires.UTC().Format(time.RFC3339)},
-		[]string{"NAME", "FOLDER", "EXPIRES"}, []any{name, dir, until}, fmt.Sprintf("%s: wrote %s, valid until %s", name, dir, until))
+		[]string{"NAME", "DIRECTORY", "EXPIRES"}, []any{name, dir, until}, fmt.Sprintf("%s: wrote %s, valid until %s", name, dir, until))
 }
 
 // write writes files to a directory. Unless c.replace is set, it fails if one of them exists.
@@ -246,7 +246,8 @@ func (c *certCommand) write(dir string, files ...fsync.File) error {
 		}
 	}
 	if len(exist) > 0 && !c.replace {
-		return &cli.FileError{Text: fmt.Sprintf("%s already has %s: overwrite with --replace, or choose another name or directory", dir, strings.Join(exist, ", "))}
+		return &cli.FileError{Text: fmt.Sprintf("%s already contains %s: use --replace to overwrite, or choose another name or directory",
+			dir, strings.Join(exist, ", "))}
 	}
 	return fsync.ReplaceFiles(dir, files...)
 }

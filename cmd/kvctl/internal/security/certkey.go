@@ -23,22 +23,21 @@ func (c *certCommand) newCreateKey() *cobra.Command {
 	keep := false
 	cmd := &cobra.Command{
 		Use:   "create-key FILE",
-		Short: "Create a secret from which nodes generate their own certificates",
-		Long: "create-key creates a cluster key: a secret from which all nodes of a cluster generate their own certificates. Copy FILE to\n" +
-			"all nodes, and start them with --cluster-key-file FILE. Whoever can read it can impersonate any node and user. create-key\n" +
-			"also writes the CA certificate for clients, to a file of the same name with the extension .crt. Use it with kvctl --ca\n" +
-			"cluster.crt.\n\n" +
-			"To replace the key, do each of these steps on all machines, and wait 10 seconds before the next one:\n" +
-			"  1. give nodes a file with both keys, the old one first, and clients a file with both .crt\n" +
-			"  2. give nodes a file with both keys, the new one first\n" +
-			"  3. renew the certificates of users with that file: kvctl cert renew DIR --cluster-key-file FILE\n" +
-			"  4. give nodes only the new key, and clients only its .crt",
+		Short: "Create a cluster key that nodes use to generate certificates",
+		Long: "Create a cluster key, a shared secret that nodes use to generate their own certificates. Copy FILE to every node and\n" +
+			"start the nodes with --cluster-key-file FILE. Anyone who can read the key can impersonate any node or user. The CA\n" +
+			"certificate for clients is written next to FILE with a .crt extension; pass it to kvctl with --ca.\n\n" +
+			"To rotate the key, complete each step on all hosts and wait 10 seconds before starting the next:\n\n" +
+			"  1.  Deploy a key file containing both keys, old key first, and give clients a bundle of both .crt files.\n" +
+			"  2.  Deploy a key file containing both keys, new key first.\n" +
+			"  3.  Renew client certificates with that file: 'kvctl cert renew DIR --cluster-key-file FILE'.\n" +
+			"  4.  Deploy only the new key to nodes, and only the new .crt file to clients.",
 		Example: "  kvctl cert create-key cluster.key\n  kvctl --ca cluster.crt status\n  kvctl cert create-client alice --cluster-key-file cluster.key",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
 			dir, name := filepath.Split(args[0])
 			if name == "" {
-				return cli.Usagef("%q is a directory: name a file", args[0])
+				return cli.Usagef("%q is a directory: specify a file", args[0])
 			}
 			crt := strings.TrimSuffix(name, ".key") + ".crt"
 			made := clusterKeyJSON{args[0], dir + crt}
@@ -56,17 +55,17 @@ func (c *certCommand) newCreateKey() *cobra.Command {
 			if err := c.write(filepath.Clean(dir), fsync.File{Name: crt, Data: certificate, Mode: 0o644}, fsync.File{Name: name, Data: key, Mode: 0o600}); err != nil {
 				return err
 			}
-			return report(fmt.Sprintf("wrote %s: copy it to all nodes, and keep it secret; %s is for clients", made.File, made.CA))
+			return report(fmt.Sprintf("wrote %s: copy it to all nodes and keep it secret; distribute %s to clients", made.File, made.CA))
 		},
 	}
-	cmd.Flags().BoolVar(&keep, "keep", false, "succeed without changes if FILE exists, for scripts that run again")
+	cmd.Flags().BoolVar(&keep, "keep", false, "do nothing if FILE already exists (for idempotent scripts)")
 	cmd.Flags().BoolVar(&c.replace, "replace", false, "overwrite existing files")
 	return cmd
 }
 
 // addClusterKeyFlag adds the flag for clusters that use a cluster key instead of a CA in files.
 func (c *certCommand) addClusterKeyFlag(cmd *cobra.Command) *cobra.Command {
-	cmd.Flags().StringVar(&c.keyFile, "cluster-key-file", "", "`file` with the cluster key, for clusters that use one instead of a CA in --certs")
+	cmd.Flags().StringVar(&c.keyFile, "cluster-key-file", "", "sign with the cluster key in this `file` instead of the CA in --certs")
 	return cmd
 }
 

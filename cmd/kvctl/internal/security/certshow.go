@@ -31,11 +31,11 @@ type certJSON struct {
 func newCertShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show FILE|DIR...",
-		Short: "Show certificates, and check those in a directory",
-		Long: "show prints whose certificates are in files or directories, who signed them, and when they expire. Two nodes, or a client and\n" +
-			"a node, trust each other if each ca.crt contains the CA of the other's certificate. Compare names and fingerprints to check\n" +
-			"that.\n\n" +
-			"The exit status is 1 if the files in a directory do not belong together, or if its certificate is not valid now.",
+		Short: "Inspect and validate certificates",
+		Long: "Show the subject, issuer and expiration date of the certificates in the given files or directories. Two peers trust\n" +
+			"each other if each one's ca.crt contains the CA that issued the other's certificate. To confirm this, compare names\n" +
+			"and fingerprints.\n\n" +
+			"Exits with status 1 if the files in a directory do not match, or if its certificate is expired or not yet valid.",
 		Example: "  kvctl cert show certs/n1\n  kvctl cert show certs/n1/ca.crt certs/alice/ca.crt",
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
@@ -105,7 +105,7 @@ func certOwner(cert *x509.Certificate) string {
 	}
 	who, err := secure.IdentityOf(cert)
 	if err != nil {
-		return "unclear: " + err.Error()
+		return "unknown: " + err.Error()
 	}
 	return who.String()
 }
@@ -116,7 +116,7 @@ func printCertificates(a *cli.App, shown []certJSON) error {
 			Certificates []certJSON `json:"certificates"`
 		}{shown})
 	}
-	t := a.NewTable("FILE", "OF", "SIGNED BY", "EXPIRES", "FINGERPRINT", "HOSTS")
+	t := a.NewTable("FILE", "SUBJECT", "ISSUER", "EXPIRES", "FINGERPRINT", "HOSTS")
 	for _, c := range shown {
 		day, _, _ := strings.Cut(c.Expires, "T")
 		t.AddRow(c.File, cli.FormatCell(c.Owner), cli.FormatCell(c.SignedBy), day, c.SHA256[:16], cli.FormatCell(cli.OrDash(strings.Join(c.Hosts, " "))))

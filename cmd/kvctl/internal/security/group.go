@@ -11,6 +11,7 @@ import (
 
 // Group has the commands of this package.
 var Group = cli.Group{
+	Title: "Security Commands",
 	Commands: func(a *cli.App) []*cobra.Command {
 		return []*cobra.Command{
 			newUser(a), newRole(a), newToken(a), newWhoAmI(a), newAuth(a), newTLS(a), newCert(a),

@@ -13,18 +13,19 @@ import (
 )
 
 // rightsHelp explains the arguments RIGHTS in the help of the role commands.
-const rightsHelp = "RIGHTS are pairs of a permission and a prefix P. Use =KEY for a single key, and \"\" for all keys:\n" +
-	"  read P        read and watch keys\n" +
-	"  write P       put and delete keys, which also reveals whether a key exists\n" +
-	"  create P      put keys that do not exist yet, without changing others\n" +
-	"  lock P        acquire and list locks\n" +
-	"  audit P       record all calls for these keys in the audit log\n" +
-	"  queue NAME    push to and pop from a queue; queue-push NAME allows only to push\n" +
-	"These permissions are for the whole cluster, and have no prefix:\n" +
-	"  view          see status and metrics\n" +
-	"  operate       view, and manage nodes, shards, policy, quotas, compaction, checks, and leases and locks of others\n" +
-	"  admin         operate, read and write all keys, and manage users, roles and TLS\n" +
-	"  backup        read all keys, roles and users"
+const rightsHelp = "Key permissions apply to a prefix P. Use =KEY for a single key, or \"\" for all keys:\n\n" +
+	"  read P      read and watch keys\n" +
+	"  write P     put and delete keys (also reveals whether a key exists)\n" +
+	"  create P    create new keys, but not modify existing ones\n" +
+	"  lock P      acquire and list locks\n" +
+	"  audit P     record all requests for these keys in the audit log\n" +
+	"  queue NAME  push to and pop from a queue; use queue-push NAME for push-only access\n\n" +
+	"Cluster-wide permissions do not take a prefix:\n\n" +
+	"  view        view status and metrics\n" +
+	"  operate     everything in view, plus manage nodes, shards, policy, quotas, compaction, checks, and other users'\n" +
+	"              leases and locks\n" +
+	"  admin       everything in operate, plus read and write all keys and manage users, roles and TLS\n" +
+	"  backup      read all keys, roles and users"
 
 // queueRights maps the permissions for queues to the rights on their keys.
 var queueRights = map[string]func(name string) []client.Right{
@@ -49,20 +50,20 @@ func parseRights(words []string) (rights []client.Right, err error) {
 			case queueRights[kind] == nil && !(client.Right{Kind: kind}).Known():
 				return nil, unknownRight(kind)
 			case takesName(kind) != takesName(kinds[0]):
-				return nil, cli.Usagef("%s: %s needs a prefix but %s has none: give them as separate arguments", strings.Join(kinds, ","), kind, kinds[0])
+				return nil, cli.Usagef("%s: only one of %s and %s takes a prefix: pass them as separate arguments", strings.Join(kinds, ","), kind, kinds[0])
 			}
 		}
 		name := ""
 		if takesName(kinds[0]) {
 			if len(words) == 0 {
-				return nil, cli.Usagef("%s needs a prefix, =KEY, or \"\" for all keys", strings.Join(kinds, ","))
+				return nil, cli.Usagef(`%s requires a prefix, =KEY, or "" for all keys`, strings.Join(kinds, ","))
 			}
 			name, words = words[0], words[1:]
 		}
 		for _, kind := range kinds {
 			if queue := queueRights[kind]; queue != nil {
 				if name == "" {
-					return nil, cli.Usagef("%s needs the name of a queue", kind)
+					return nil, cli.Usagef("%s requires a queue name", kind)
 				}
 				rights = append(rights, queue(name)...)
 				continue
@@ -85,7 +86,7 @@ func expandSubtrees(rights []client.Right) ([]client.Right, error) {
 	var expanded []client.Right
 	for _, r := range rights {
 		if r.Exact || !znodeKey.MatchString(r.Prefix) {
-			return nil, cli.Usagef("--subtree needs the key of a znode without a trailing slash, such as '{zookeeper/default}n/app': got %s", r)
+			return nil, cli.Usagef("--subtree requires a znode key without a trailing slash, such as '{zookeeper/default}n/app': got %s", r)
 		}
 		if strings.HasSuffix(r.Prefix, "/") { // the root has no siblings
 			expanded = append(expanded, r)
@@ -100,7 +101,7 @@ func expandSubtrees(rights []client.Right) ([]client.Right, error) {
 func unknownRight(kind string) error {
 	names := []string{"read", "write", "create", "lock", "audit", "queue", "queue-push", "view", "operate", "admin", "backup"}
 	if slices.Contains([]string{"readwrite", "rw"}, kind) { // as in etcdctl
-		return cli.Usagef("there is no right %q: want read,write", kind)
+		return cli.Usagef("unknown permission %q: use read,write", kind)
 	}
-	return &cli.UsageError{Err: suggest.AddSimilarName(cli.Usagef("there is no right %q: they are %s", kind, strings.Join(names, ", ")), kind, names)}
+	return &cli.UsageError{Err: suggest.AddSimilarName(cli.Usagef("unknown permission %q: must be one of %s", kind, strings.Join(names, ", ")), kind, names)}
 }

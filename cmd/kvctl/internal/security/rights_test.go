@@ -30,11 +30,11 @@ func TestParseRights(t *testing.T) {
 		t.Errorf("everything: %v, %v", rights, err)
 	}
 	for words, want := range map[string]string{
-		"read":           "read needs a prefix",
+		"read":           "read requires a prefix",
 		"raed shop/":     "did you mean 'read'?",
 		"readwrite k":    "read,write",
-		"read,view shop": "needs a prefix but",
-		"shop/":          "there is no right",
+		"read,view shop": "takes a prefix: pass them as separate",
+		"shop/":          "unknown permission",
 	} {
 		if _, err := parseRights(strings.Fields(words)); program.ExitStatus(err) != cli.ExitUsage || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", words, err, want)

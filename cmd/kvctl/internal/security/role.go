@@ -16,11 +16,11 @@ import (
 func newRole(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "role",
-		Short: "Manage roles and their rights",
-		Long:  "A role is a set of rights. A user has the rights of all its roles. There are no rules that deny something.\n\n" + rightsHelp,
+		Short: "Manage roles and permissions",
+		Long:  "A role is a named set of permissions. Users have the combined permissions of all their roles; there are no deny rules.\n\n" + rightsHelp,
 	}
-	cli.AddCommands(cmd, newRoleChange(a, "grant", "Grant rights to a role, which is created if it does not exist"),
-		newRoleChange(a, "revoke", "Revoke rights from a role"),
+	cli.AddCommands(cmd, newRoleChange(a, "grant", "Grant permissions to a role, creating it if needed"),
+		newRoleChange(a, "revoke", "Revoke permissions from a role"),
 		newRoleList(a), newRoleShow(a), newRoleDelete(a))
 	return cmd
 }
@@ -30,7 +30,7 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 	var users []string
 	var subtree bool
 	cmd := &cobra.Command{
-		Use:   verb + " NAME RIGHTS...",
+		Use:   verb + " NAME PERMISSIONS...",
 		Short: short,
 		Long:  short + ".\n\n" + rightsHelp,
 		Example: strings.ReplaceAll("  kvctl role VERB shop read,write shop/ lock shop/\n  kvctl role VERB shop queue orders\n"+
@@ -63,9 +63,9 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 				})
 		},
 	}
-	cmd.Flags().BoolVar(&subtree, "subtree", false, "each P names a ZooKeeper znode and its descendants: /app covers /app/a, but not /app-billing")
+	cmd.Flags().BoolVar(&subtree, "subtree", false, "treat each P as a ZooKeeper znode and its descendants: /app matches /app/a but not /app-billing")
 	if verb == "grant" {
-		cmd.Flags().StringArrayVar(&users, "user", nil, "also grant the role to the user `NAME`")
+		cmd.Flags().StringArrayVar(&users, "user", nil, "also grant the role to user `NAME`")
 	}
 	return cmd
 }
@@ -73,10 +73,10 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 func newRoleDelete(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "delete NAME",
-		Short: "Delete a role, also from its users",
+		Short: "Delete a role and revoke it from all users",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, "role "+args[0]+" was deleted",
+			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, "role "+args[0]+" deleted",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 					return c.DeleteRole(ctx, args[0])
 				})
@@ -95,7 +95,7 @@ func newRoleList(a *cli.App) *cobra.Command {
 				Roles []view.Role `json:"roles"`
 			}{out})
 		}
-		t := a.NewTable("ROLE", "RIGHTS", "USERS")
+		t := a.NewTable("ROLE", "PERMISSIONS", "USERS")
 		for _, r := range out {
 			t.AddRow(r.Role, cli.FormatCell(strings.Join(r.Rights, ", ")), len(r.Users))
 		}
@@ -106,7 +106,7 @@ func newRoleList(a *cli.App) *cobra.Command {
 func newRoleShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show NAME",
-		Short: "Show the rights and users of a role",
+		Short: "Show a role's permissions and users",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withAccess(a, cmd, func(all client.Access) error {
@@ -116,7 +116,7 @@ func newRoleShow(a *cli.App) *cobra.Command {
 					return errNoRole
 				}
 				r := view.NewRole(roles[i], all.Users)
-				return a.PrintRow(r, []string{"ROLE", "RIGHTS", "USERS"}, []any{r.Role, strings.Join(r.Rights, ", "), cli.OrDash(strings.Join(r.Users, " "))},
+				return a.PrintRow(r, []string{"ROLE", "PERMISSIONS", "USERS"}, []any{r.Role, strings.Join(r.Rights, ", "), cli.OrDash(strings.Join(r.Users, " "))},
 					fmt.Sprintf("%s\nusers: %s", strings.Join(r.Rights, "\n"), cli.OrDash(strings.Join(r.Users, ", "))))
 			})
 		},

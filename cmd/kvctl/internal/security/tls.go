@@ -22,16 +22,17 @@ type tlsNodeJSON struct {
 func newTLS(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "tls",
-		Short: "Find clients without TLS, and require TLS",
-		Long: "A node with certificates (kvd start --tls-dir) accepts both TLS and plaintext until the cluster requires TLS. To get there:\n" +
-			"  1. create certificates for the nodes (kvctl cert create-node), and restart each node with its own\n" +
-			"  2. give clients the ca.crt, and see in 'kvctl tls status' which ones still use plaintext\n" +
-			"  3. run 'kvctl tls require'\n" +
-			"Until then, an attacker between client and node can make them use plaintext.",
+		Short: "Find plaintext clients and enforce TLS",
+		Long: "A node that has certificates ('kvd start --tls-dir') accepts both TLS and plaintext connections until the cluster\n" +
+			"requires TLS. To enforce TLS:\n\n" +
+			"  1.  Create a certificate for each node ('kvctl cert create-node') and restart the node with it.\n" +
+			"  2.  Distribute ca.crt to clients, and use 'kvctl tls status' to find any that still use plaintext.\n" +
+			"  3.  Run 'kvctl tls require'.\n\n" +
+			"Until TLS is required, a man-in-the-middle attacker can downgrade connections to plaintext.",
 	}
 	cli.AddCommands(cmd, newTLSStatus(a), newTLSRequire(a), &cobra.Command{
 		Use:   "allow",
-		Short: "Accept connections without TLS again",
+		Short: "Allow plaintext connections",
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{TLS: "allow"}, "plaintext is allowed",
@@ -46,7 +47,7 @@ func newTLS(a *cli.App) *cobra.Command {
 func newTLSStatus(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Show which nodes have certificates, and which clients used plaintext in the last hour",
+		Short: "Show node TLS status and plaintext clients from the last hour",
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -130,10 +131,10 @@ func newTLSRequire(a *cli.App) *cobra.Command {
 	var force bool
 	cmd := &cobra.Command{
 		Use:   "require",
-		Short: "Refuse plaintext on all ports of all nodes",
-		Long: "require is refused, with exit status 3, if a node has no certificates or if clients have used plaintext in the last hour.\n" +
-			"With --force, such clients are locked out. To undo it, run 'kvctl tls allow', if necessary through the Unix socket in the\n" +
-			"data directory of a node.",
+		Short: "Require TLS on all ports of all nodes",
+		Long: "Require TLS on all ports of all nodes. The command exits with status 3 if any node lacks certificates or any client\n" +
+			"has used plaintext in the last hour. Use --force to proceed and lock those clients out.\n\n" +
+			"To undo this, run 'kvctl tls allow', using the Unix socket in a node's data directory if necessary.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{TLS: "require"}, "TLS is required", func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
@@ -146,7 +147,7 @@ func newTLSRequire(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&force, "force", false, "lock out clients that do not use TLS")
+	cmd.Flags().BoolVar(&force, "force", false, "proceed even if plaintext clients will be locked out")
 	return cmd
 }
 
@@ -154,7 +155,7 @@ func newTLSRequire(a *cli.App) *cobra.Command {
 func checkPlaintext(ctx context.Context, a *cli.App, c *client.Client) error {
 	if a.UsesSocket() {
 		return &plaintextError{
-			"through a Unix socket, only the clients of one node are known: use client addresses in --endpoints, or lock out clients without TLS with --force",
+			"only one node's clients can be checked over a Unix socket: pass client addresses in --endpoints, or use --force to lock out plaintext clients",
 		}
 	}
 	nodes, err := tlsNodes(ctx, c)
@@ -174,14 +175,15 @@ func checkPlaintext(ctx context.Context, a *cli.App, c *client.Client) error {
 	}
 	if len(who) > 0 {
 		return &plaintextError{
-			"these clients used plaintext " + callerPeriod(callers.Since) + ": " + strings.Join(who, ", ") + ". Give them the ca.crt, or lock them out with --force",
+			"these clients used plaintext " + callerPeriod(callers.Since) + ": " + strings.Join(who, ", ") +
+				". Configure them with ca.crt, or use --force to lock them out",
 		}
 	}
 	if len(callers.Silent) > 0 {
-		return &plaintextError{strings.Join(callers.Silent, ", ") + " is unreachable, so its clients are unknown: start it, or continue with --force"}
+		return &plaintextError{strings.Join(callers.Silent, ", ") + " is unreachable, so its clients cannot be checked: start it, or use --force to proceed"}
 	}
 	if time.Since(callers.Since) < callerRetention {
-		fmt.Fprintf(a.Stderr, "kvctl: all clients used TLS %s. If this locks out a client that connects less often, run 'kvctl tls allow'\n",
+		fmt.Fprintf(a.Stderr, "kvctl: all clients used TLS %s. If an infrequent client gets locked out, run 'kvctl tls allow'\n",
 			callerPeriod(callers.Since))
 	}
 	return nil

@@ -26,9 +26,10 @@ func tokenText(t client.UserToken) string {
 func newToken(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "token",
-		Short: "Manage the tokens with which users log in",
-		Long: "Users log in with a token, which kvctl reads from --token-file or KVCTL_TOKEN. Tokens are random, and shown only once,\n" +
-			"because the cluster stores only their hashes. To replace a token, add a new one, start using it, and revoke the old one.",
+		Short: "Manage authentication tokens",
+		Long: "Users authenticate with a token, which kvctl reads from --token-file or KVCTL_TOKEN. Tokens are randomly generated\n" +
+			"and shown only once, because the cluster stores only their hashes. To rotate a token, add a new one, switch clients\n" +
+			"over to it, and revoke the old one.",
 	}
 	cli.AddCommands(cmd, newTokenAdd(a), newTokenList(a), newTokenRevoke(a))
 	return cmd
@@ -38,11 +39,12 @@ func newTokenAdd(a *cli.App) *cobra.Command {
 	var token tokenFlags
 	cmd := &cobra.Command{
 		Use:     "add USER",
-		Short:   "Create another token for a user",
+		Aliases: []string{"create"},
+		Short:   "Create a token for a user",
 		Example: "  kvctl token add cart --expires 90d --note \"billing job\"",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.ChangeAccess(cmd, cli.AccessChange{User: args[0]}, "a token for "+args[0]+" was created",
+			return a.ChangeAccess(cmd, cli.AccessChange{User: args[0]}, "token for "+args[0]+" created",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 					return c.AddToken(ctx, args[0], token.toNewToken())
 				})
@@ -53,14 +55,14 @@ func newTokenAdd(a *cli.App) *cobra.Command {
 }
 
 func newTokenList(a *cli.App) *cobra.Command {
-	return newAccessList(a, "list", "List all tokens, without their secrets", func(all client.Access) error {
+	return newAccessList(a, "list", "List tokens (secrets are not shown)", func(all client.Access) error {
 		if a.Output == cli.OutputJSON {
 			return a.PrintJSON(struct {
 				Tokens []view.Token `json:"tokens"`
 			}{view.NewTokens(all.Tokens)})
 		}
 		if len(all.Tokens) == 0 {
-			_, err := fmt.Fprintln(a.Stdout, "there are no tokens: create one with 'kvctl token add'")
+			_, err := fmt.Fprintln(a.Stdout, "no tokens found: create one with 'kvctl token add'")
 			return err
 		}
 		t := a.NewTable("TOKEN", "USER", "CREATED", "EXPIRES", "NOTE")
@@ -80,9 +82,9 @@ const (
 func newTokenRevoke(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "revoke ID...",
-		Short: "Revoke tokens, and close the sessions that use them",
-		Long: "revoke takes IDs from 'kvctl token list', or complete tokens. It returns when all reachable nodes have applied the change,\n" +
-			"and names the others with the shards that they may still serve.",
+		Short: "Revoke tokens and close their sessions",
+		Long: "Revoke tokens by ID (see 'kvctl token list') or by their full value. The command returns once all reachable nodes\n" +
+			"have applied the change, and lists any unreachable nodes along with the shards they may still be serving.",
 		Args: cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			for i, arg := range args {
@@ -91,7 +93,7 @@ func newTokenRevoke(a *cli.App) *cobra.Command {
 				}
 			}
 			for _, id := range args {
-				if err := a.ChangeAccess(cmd, cli.AccessChange{Revoked: id}, "token "+id+" is revoked",
+				if err := a.ChangeAccess(cmd, cli.AccessChange{Revoked: id}, "token "+id+" revoked",
 					func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 						return c.RevokeToken(ctx, id)
 					}); err != nil {

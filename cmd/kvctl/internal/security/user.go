@@ -18,14 +18,15 @@ func newUser(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "user",
 		Short: "Manage users and their roles",
-		Long: "A user logs in with a token (kvctl user add NAME --token), or with a certificate for its name (kvctl cert create-client\n" +
-			"NAME). It has the rights of all its roles: see 'kvctl role'. Rights are checked after 'kvctl auth on'.\n\n" +
-			"Create the first administrator on a node, through the Unix socket in its data directory:\n" +
+		Long: "Users authenticate with a token ('kvctl user add NAME --token') or a client certificate issued in their name ('kvctl\n" +
+			"cert create-client NAME'). They have the combined permissions of all their roles (see 'kvctl role'). Permissions are\n" +
+			"enforced once you run 'kvctl auth on'.\n\n" +
+			"To create the first administrator, connect to the Unix socket in a node's data directory:\n\n" +
 			"  kvctl --endpoints unix:DATA_DIR/admin.sock user add root --role admin --token",
 	}
 	cli.AddCommands(cmd, newUserAdd(a), newUserList(a), newUserShow(a), newUserGrant(a), newUserRevoke(a),
-		newUserSwitch(a, "disable", "Reject all logins of a user, and abort its running calls", true),
-		newUserSwitch(a, "enable", "Allow a disabled user to log in again", false), newUserDelete(a))
+		newUserSwitch(a, "disable", "Disable a user and abort their in-flight requests", true),
+		newUserSwitch(a, "enable", "Re-enable a disabled user", false), newUserDelete(a))
 	return cmd
 }
 
@@ -36,11 +37,11 @@ func newUserAdd(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add NAME",
 		Short: "Create a user",
-		Long: "add creates a user. With --token, it also prints a token for the user, which cannot be shown again.\n" +
-			"The roles admin, operate, view and backup always exist. Create others with 'kvctl role grant'.\n" +
-			"The user \"anonymous\" stands for all clients that do not log in.\n\n" +
-			"If there was a user of that name before, its certificates become valid again. To reject them, use\n" +
-			"'kvctl user revoke NAME --old-certificates'.",
+		Long: "Create a user. With --token, also generate a token, which is shown only once.\n\n" +
+			"The admin, operate, view and backup roles are built in; create others with 'kvctl role grant'. The special user\n" +
+			"\"anonymous\" represents all unauthenticated clients.\n\n" +
+			"If you reuse the name of a deleted user, that user's certificates become valid again. To invalidate them, run 'kvctl\n" +
+			"user revoke NAME --old-certificates'.",
 		Example: "  kvctl user add cart --role shop --token --expires 90d\n  kvctl user add apiserver --role k8s --certificate cn:kube-apiserver-etcd-client",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -48,12 +49,12 @@ func newUserAdd(a *cli.App) *cobra.Command {
 			if withToken || token != (tokenFlags{}) {
 				change.Token = new(token.toNewToken())
 			}
-			return changeUser(a, cmd, change, "user "+args[0]+" was created")
+			return changeUser(a, cmd, change, "user "+args[0]+" created")
 		},
 	}
 	cmd.Flags().StringSliceVar(&roles, "role", nil, "`roles` to grant to the user")
-	cmd.Flags().StringSliceVar(&certificates, "certificate", nil, "accept certificates of other CAs with these `names` for the user: cn:NAME, dns:HOST or a URI")
-	cmd.Flags().BoolVar(&withToken, "token", false, "create a token for the user, and print it")
+	cmd.Flags().StringSliceVar(&certificates, "certificate", nil, "map these certificate `names` from external CAs to the user: cn:NAME, dns:HOST or a URI")
+	cmd.Flags().BoolVar(&withToken, "token", false, "generate and print a token for the user")
 	token.addFlags(cmd.Flags())
 	return cmd
 }
@@ -73,13 +74,13 @@ func newUserGrant(a *cli.App) *cobra.Command {
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 1 && len(certificates) == 0 {
-				return cli.Usagef("name the roles to grant: see 'kvctl role list'")
+				return cli.Usagef("specify the roles to grant: see 'kvctl role list'")
 			}
 			return changeUser(a, cmd, client.UserChange{Name: args[0], AddRoles: args[1:], AddCertificates: certificates},
-				args[0]+" has "+strings.Join(append(args[1:], certificates...), ", "))
+				args[0]+" now has "+strings.Join(append(args[1:], certificates...), ", "))
 		},
 	}
-	cmd.Flags().StringSliceVar(&certificates, "certificate", nil, "also accept certificates of other CAs with these `names` for the user")
+	cmd.Flags().StringSliceVar(&certificates, "certificate", nil, "also map these certificate `names` from external CAs to the user")
 	return cmd
 }
 
@@ -89,24 +90,25 @@ func newUserRevoke(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "revoke NAME ROLE...",
 		Short: "Revoke roles from a user",
-		Long: "revoke removes roles from a user. It returns when all reachable nodes have applied the change and aborted the running calls\n" +
-			"that are no longer allowed. It names the other nodes, with the shards that they may still serve.",
+		Long: "Revoke roles from a user. The command returns once all reachable nodes have applied the change and aborted any\n" +
+			"in-flight requests that are no longer permitted. It lists any unreachable nodes along with the shards they may still\n" +
+			"be serving.",
 		Example: "  kvctl user revoke cart shop\n  kvctl user revoke alice --old-certificates",
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			what := append(slices.Clone(args[1:]), certificates...)
 			if old {
-				what = append(what, "certificates issued before now")
+				what = append(what, "previously issued certificates")
 			}
 			if len(what) == 0 {
-				return cli.Usagef("name the roles to revoke: see `%s`", shell.Command("kvctl user show", args[0]))
+				return cli.Usagef("specify the roles to revoke: see `%s`", shell.Command("kvctl user show", args[0]))
 			}
 			return changeUser(a, cmd, client.UserChange{Name: args[0], RemoveRoles: args[1:], RemoveCertificates: certificates, RefuseOldCertificates: old},
 				args[0]+" no longer has "+strings.Join(what, ", "))
 		},
 	}
-	cmd.Flags().StringSliceVar(&certificates, "certificate", nil, "no longer accept certificates of other CAs with these `names`")
-	cmd.Flags().BoolVar(&old, "old-certificates", false, "reject all certificates of the user that were issued before now")
+	cmd.Flags().StringSliceVar(&certificates, "certificate", nil, "stop accepting these certificate `names` from external CAs")
+	cmd.Flags().BoolVar(&old, "old-certificates", false, "invalidate all certificates issued to the user so far")
 	return cmd
 }
 
@@ -125,13 +127,13 @@ func newUserSwitch(a *cli.App, verb, short string, disabled bool) *cobra.Command
 func newUserDelete(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "delete NAME",
-		Short: "Delete a user and its tokens",
-		Long: "delete deletes a user and its tokens. If you create a user of that name again, it does not get the old leases, but old\n" +
-			"certificates for the name become valid again, until 'kvctl user revoke NAME --old-certificates' rejects them. It is therefore\n" +
-			"safer to disable users: 'kvctl user disable NAME'.",
+		Short: "Delete a user and their tokens",
+		Long: "Delete a user and their tokens. A new user with the same name does not inherit the old leases, but the old\n" +
+			"certificates become valid again until you run 'kvctl user revoke NAME --old-certificates'. For that reason, 'kvctl\n" +
+			"user disable NAME' is the safer option.",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.ChangeAccess(cmd, cli.AccessChange{User: args[0]}, "user "+args[0]+" was deleted",
+			return a.ChangeAccess(cmd, cli.AccessChange{User: args[0]}, "user "+args[0]+" deleted",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 					return c.DeleteUser(ctx, args[0])
 				})
@@ -151,12 +153,12 @@ func newUserList(a *cli.App) *cobra.Command {
 			}{out})
 		}
 		if len(all.Users) == 0 {
-			_, err := fmt.Fprintln(a.Stdout, "there are no users: create one with 'kvctl user add'")
+			_, err := fmt.Fprintln(a.Stdout, "no users found: create one with 'kvctl user add'")
 			return err
 		}
 		t := a.NewTable("USER", "ROLES", "TOKENS", "STATE")
 		for _, u := range all.Users {
-			t.AddRow(u.Name, cli.OrDash(strings.Join(u.Roles, " ")), len(view.TokensOf(all.Tokens, u.Name)), userState(u))
+			t.AddRow(u.Name, cli.OrDash(strings.Join(u.Roles, " ")), len(view.TokensOf(all.Tokens, u.Name)), cli.State(userState(u)))
 		}
 		return t.Flush()
 	})
@@ -172,7 +174,7 @@ func userState(u client.User) string {
 func newUserShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show NAME",
-		Short: "Show the roles, rights and tokens of a user",
+		Short: "Show a user's roles, permissions and tokens",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withAccess(a, cmd, func(all client.Access) error {
@@ -198,7 +200,9 @@ func printUser(a *cli.App, u client.User, all client.Access) error {
 			rights = append(rights, name)
 		}
 	}
-	text := fmt.Sprintf("user: %s (%s)\nroles: %s\nmay: %s", u.Name, userState(u), cli.OrDash(strings.Join(u.Roles, ", ")), cli.OrDash(strings.Join(rights, ", ")))
+	text := fmt.Sprintf("user: %s (%s)\n"+
+		"roles: %s\n"+
+		"permissions: %s", u.Name, userState(u), cli.OrDash(strings.Join(u.Roles, ", ")), cli.OrDash(strings.Join(rights, ", ")))
 	if len(u.Certificates) > 0 {
 		text += "\ncertificates: " + strings.Join(u.Certificates, ", ")
 	}
@@ -212,7 +216,7 @@ func printUser(a *cli.App, u client.User, all client.Access) error {
 		view.User
 		Rights []string `json:"rights"`
 	}{view.NewUser(u, all.Tokens), append([]string{}, rights...)},
-		[]string{"USER", "ROLES", "RIGHTS", "STATE"}, []any{
+		[]string{"USER", "ROLES", "PERMISSIONS", "STATE"}, []any{
 			u.Name, cli.OrDash(strings.Join(u.Roles, " ")), cli.FormatCell(strings.Join(rights, ", ")), userState(u),
 		}, text)
 }

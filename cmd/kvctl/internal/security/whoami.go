@@ -15,7 +15,7 @@ import (
 func newWhoAmI(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "whoami",
-		Short: "Show your user and its rights",
+		Short: "Show the current user and their permissions",
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -33,19 +33,19 @@ func printLogin(a *cli.App, me client.Login) error {
 	rights := view.FormatRights(me.Rights)
 	text := me.User
 	if me.Credential != "" {
-		text += " by " + me.Credential
+		text += " via " + me.Credential
 	}
 	if me.Node != "" { // nodes do not reveal their name before the login
-		text += ", at " + me.Node
+		text += ", connected to " + me.Node
 	}
 	if !me.TLS && me.Credential != "socket" {
 		text += " without TLS"
 	}
-	text += fmt.Sprintf("\nroles: %s\nmay: %s", cli.OrDash(strings.Join(me.Roles, ", ")), cli.OrDash(strings.Join(rights, ", ")))
+	text += fmt.Sprintf("\nroles: %s\npermissions: %s", cli.OrDash(strings.Join(me.Roles, ", ")), cli.OrDash(strings.Join(rights, ", ")))
 	if me.Mode != client.AccessOn {
-		text += fmt.Sprintf("\nrights are not enforced (%s): everybody may do everything", me.Mode)
+		text += fmt.Sprintf("\npermissions are not enforced (mode: %s): all clients have full access", me.Mode)
 	}
 	return a.PrintRow(view.NewLogin(me),
-		[]string{"USER", "CREDENTIAL", "ROLES", "RIGHTS", "MODE"},
+		[]string{"USER", "CREDENTIAL", "ROLES", "PERMISSIONS", "MODE"},
 		[]any{me.User, cli.OrDash(me.Credential), cli.OrDash(strings.Join(me.Roles, " ")), cli.FormatCell(strings.Join(rights, ", ")), me.Mode}, text)
 }

@@ -29,7 +29,7 @@ func TestExposedToken(t *testing.T) {
 	}{{nil, root, app}, {[]string{"--token-file", app}, app, root}} {
 		var errs strings.Builder
 		program.Run(t.Context(), append([]string{"whoami", "--timeout", "1ms"}, c.args...), nil, &strings.Builder{}, &errs, []string{"KVCTL_CONFIG=" + config})
-		if !strings.Contains(errs.String(), "other users can read "+c.want) || strings.Contains(errs.String(), "other users can read "+c.not) {
+		if !strings.Contains(errs.String(), c.want+" is readable by other users") || strings.Contains(errs.String(), c.not+" is readable by other users") {
 			t.Errorf("%q: %q, want a warning of %s alone", c.args, errs.String(), c.want)
 		}
 	}
