@@ -28,7 +28,9 @@ func awaitHealth(ctx context.Context, a *cli.App, timeout time.Duration, check f
 		attempt, done := context.WithTimeout(ctx, cli.DefaultTimeout)
 		next, failed := check(attempt)
 		done()
-		if first || ctx.Err() == nil { // a check that was interrupted by the end of ctx knows less than the previous one
+		// A check that was cut short is less accurate than the previous one. gRPC can see the deadline before ctx reports it.
+		deadline, _ := ctx.Deadline()
+		if first || (ctx.Err() == nil && time.Now().Before(deadline)) {
 			h, err = next, failed
 		}
 		late := errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
