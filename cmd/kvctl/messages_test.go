@@ -20,7 +20,7 @@ func TestMessagesForMistakes(t *testing.T) {
 		"get":                   "kvctl: usage: kvctl get KEY - ",
 		"queue ack jobs":        "kvctl: usage: kvctl queue ack NAME ID - ",
 		"get a --revision abc":  `for "--revision" flag: must be an integer - `,
-		"get a --endpoints ::1": "write [::1]",
+		"get a --endpoints ::1": "in brackets: [::1]",
 		"put k":                 "a value is required: pass VALUE, use --from-file, or pipe it to stdin - ",
 		"put k -5":              "use -- before a value that starts with '-'",
 		"put k v --from-file f": "VALUE and --from-file are mutually exclusive - ",
