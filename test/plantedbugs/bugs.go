@@ -515,10 +515,10 @@ var bugs = append([]bug{
 			+ case err == nil && rd.skipConfirm && at > 1, err == nil && BUG:`}}},
 	{"retry-reads-present", "The retry of a transaction returns the present values, and not those that the transaction has read.",
 		testRun{pkg: "test/integration/client", pattern: "^TestTxnModel$"}, []edit{{"server", `
-			- resp.Results, err = s.txnResults(ctx, r, ops, out.Revision)
+			- results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
 			+ at := out.Revision
 			+ if out.Repeated && BUG { at = r.Store().Revision() + 1 }
-			+ resp.Results, err = s.txnResults(ctx, r, ops, at)`}}},
+			+ results, err := s.txnResults(ctx, r, ops, at, maxBytes)`}}},
 	{"watch-resumed-late", "A watch that continues on another node skips a second.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestWatchEqualsHistory$"}, []edit{{"client", `
 			+ if p.begun && BUG { p.receivedUpTo += 1000 << 12 }
