@@ -254,7 +254,7 @@ func (b *batchStream) writeRemainingAnswers(why error) error {
 
 // execute executes the operations of one message: first the writes, then the gets, then the renewals of leases.
 func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) *kvdpb.BatchResponse {
-	_, err := checkBatch(req)
+	err := checkBatch(req)
 	if err == nil && len(req.Writes) > 0 && req.HasUnknown() {
 		err = errUnknownFields(ctx)
 	}

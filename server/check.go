@@ -93,13 +93,12 @@ func checkRangeBounds(start, end []byte) error {
 	return nil
 }
 
-// checkBatch returns the size of a message's keys and values. It refuses only messages that are invalid as a whole. Invalid
-// operations are refused later, one by one.
-func checkBatch(req *kvdpb.BatchRequest) (int, error) {
+// checkBatch rejects messages that are invalid as a whole. Invalid operations are rejected later, one by one.
+func checkBatch(req *kvdpb.BatchRequest) error {
 	if n := len(req.Writes) + len(req.Gets) + len(req.KeepAlive); n == 0 || n > MaxBatchOps {
 		e := apiErrorf(kvdpb.Reason_REASON_INVALID, "the message has %d operations: send 1 to %d", n, MaxBatchOps)
 		e.pb.Limit = MaxBatchOps
-		return 0, e
+		return e
 	}
 	bytes := 0
 	for _, op := range req.Writes {
@@ -112,7 +111,7 @@ func checkBatch(req *kvdpb.BatchRequest) (int, error) {
 			bytes += len(w.Txn)
 		case *kvdpb.WriteOp_Lock:
 			if w.Lock.GetRelease().GetForce() {
-				return 0, apiErrorf(kvdpb.Reason_REASON_INVALID, "a lock can only be force-released through Lock.Write, which logs the caller")
+				return apiErrorf(kvdpb.Reason_REASON_INVALID, "a lock can only be force-released through Lock.Write, which logs the caller")
 			}
 			a := w.Lock.GetAcquire()
 			bytes += len(w.Lock.GetName()) + len(a.GetOwner()) + len(a.GetValue()) + len(w.Lock.GetUpdate().GetValue())
@@ -122,7 +121,7 @@ func checkBatch(req *kvdpb.BatchRequest) (int, error) {
 		bytes += len(op.Key)
 	}
 	if bytes > MaxBatchBytes {
-		return 0, tooLargeError(kvdpb.Reason_REASON_MESSAGE_TOO_LARGE, "message", bytes, MaxBatchBytes)
+		return tooLargeError(kvdpb.Reason_REASON_MESSAGE_TOO_LARGE, "message", bytes, MaxBatchBytes)
 	}
-	return bytes, nil
+	return nil
 }

@@ -95,6 +95,7 @@ type pager struct {
 	options        store.RangeOptions // of the next page
 	count          uint64             // keys that were read or counted
 	reservation    memory.Reservation // for the page that was read and not sent yet
+	sentPageBytes  int                // size of the latest page that was sent; 0: none
 }
 
 // sendKeys sends each page in a message of its own.
@@ -108,6 +109,7 @@ func (p *pager) sendKeys() error {
 		if last || len(page.Versions) > 0 {
 			resp := &kvdpb.RangeResponse{Header: p.header, Revision: page.Revision, Kvs: keyValues(page.Versions), More: last && page.More}
 			// Send charges the encoded page.
+			p.sentPageBytes = p.reservation.Bytes()
 			p.reservation.Release()
 			if err := p.stream.Send(resp); err != nil || last {
 				return err
@@ -163,10 +165,7 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 	if p.req.Limit > 0 {
 		p.options.Limit = int(min(p.req.Limit-p.count, uint64(maxKeys)))
 	}
-	page, err = memory.Load(p.ctx, &p.reservation, func() (store.RangePage, int, error) {
-		page, err := pages.Range(p.ctx, p.options)
-		return page, pageBytes(page), err
-	})
+	page, err = p.loadPage(pages)
 	if err := p.checkReadLayout(p.replica, p.req.Header, p.req.Start, p.req.End, p.options.Slots); err != nil {
 		return page, false, err
 	}
@@ -187,6 +186,31 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 	p.options = nextPageOptions(p.options, page)
 	p.options.MaxBytes = maxRangePageBytes
 	return page, !page.More || (p.req.Limit > 0 && p.count >= p.req.Limit), nil
+}
+
+// errRangeInterrupted suggests no backoff, because the next request waits for memory.
+var errRangeInterrupted = apiErrorf(kvdpb.Reason_REASON_OVERLOADED, "the node is short of memory: resume the range after its last key")
+
+// loadPage reads the next page, and reserves its memory.
+//
+// The Go client merges the streams of all shards, and reads none of them while it waits for one. If their unread pages
+// filled the budget, that wait would never end. So its streams are interrupted when memory is short. It resumes each one
+// when it needs the next page.
+func (p *pager) loadPage(pages fsm.PageReader) (store.RangePage, error) {
+	if p.sentPageBytes == 0 || metadataValue(p.ctx, clientVersionKey) == "" {
+		return memory.Load(p.ctx, &p.reservation, func() (store.RangePage, int, error) {
+			page, err := pages.Range(p.ctx, p.options)
+			return page, pageBytes(page), err
+		})
+	}
+	if !p.reservation.TryReadAhead(p.sentPageBytes) {
+		return store.RangePage{}, errRangeInterrupted
+	}
+	page, err := pages.Range(p.ctx, p.options)
+	if !p.reservation.TryReadAhead(pageBytes(page)) {
+		return store.RangePage{}, errRangeInterrupted
+	}
+	return page, err
 }
 
 // pageBytes returns the size of a page in a response.

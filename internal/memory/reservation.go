@@ -31,6 +31,19 @@ func (r *Reservation) Bytes() int { return r.bytes }
 // succeeds.
 func (r *Reservation) TryResize(n int) bool { return r.resize(n, n <= r.bytes) }
 
+// TryReadAhead is like TryResize, for data that the client may not read soon. It leaves half of the pool to data that clients
+// are waiting for.
+func (r *Reservation) TryReadAhead(n int) bool {
+	p := r.consumer.poolFor(n)
+	if p == nil || n <= r.bytes {
+		return r.TryResize(n)
+	}
+	p.budget.mu.Lock()
+	spare := p.used+n-r.bytes <= p.capacity()/2
+	p.budget.mu.Unlock()
+	return spare && r.TryResize(n)
+}
+
 // ForceResize sets the size to n bytes even if that exceeds the budget. It is for memory that is allocated already.
 func (r *Reservation) ForceResize(n int) { r.resize(n, true) }
 

@@ -12,4 +12,9 @@ var memoryBugs = []bug{
 		[]edit{{"internal/memory", `
 			- if t.isStalled(now) {
 			+ if t.isStalled(now) && !BUG {`}}},
+	{"read-ahead-fills-budget", "Unread pages of cross-shard ranges take the memory of the pages that their clients wait for.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestBurstsExceedMemoryBudget$", wantMessage: "clients were disconnected"},
+		[]edit{{"server", `
+			- if p.sentPageBytes == 0 || metadataValue(p.ctx, clientVersionKey) == "" {
+			+ if p.sentPageBytes == 0 || metadataValue(p.ctx, clientVersionKey) == "" || BUG {`}}},
 }

@@ -84,6 +84,8 @@ type Config struct {
 	OnTxnStep func(node string, step shard.TxnStep)
 	// MemtableBytes is how much data a shard applies before it writes a checkpoint.
 	MemtableBytes int64
+	// MaxMemory is the memory limit of each node; default: that of package server.
+	MaxMemory int64
 	// SlowCall is how long a call may take before the node logs it.
 	SlowCall time.Duration
 	// LogStore is the kind of Raft logs; default: that of package server.
@@ -207,7 +209,7 @@ func (c *Cluster) StartNode(name string) {
 		ListenEtcd:     listenEtcd,
 		InitialCluster: initial, Shards: c.cfg.Shards, Timing: c.cfg.Timing,
 		Retention: c.cfg.Retention, MemtableBytes: c.cfg.MemtableBytes, SlowCall: c.cfg.SlowCall, LogStore: c.cfg.LogStore,
-		Listen: host.Listen, Dial: host.Dial, FS: c.disks[name],
+		Listen: host.Listen, Dial: host.Dial, FS: c.disks[name], MaxMemory: c.cfg.MaxMemory,
 		WallClock: func() time.Time { return time.Now().Add(time.Duration(wall.Load())) },
 		Logger:    log, Registry: c.registries[name],
 		OnTxnStep: func(step shard.TxnStep) {
