@@ -121,7 +121,7 @@ func TestOldCopyIsNoticed(t *testing.T) {
 		}
 		time.Sleep(time.Second) // until all replicas have the writes
 		c.close(old)
-		const noticed = "lacks entries that it had acknowledged"
+		const noticed = "is missing entries that it had acknowledged"
 		if strings.Contains(logs.String(), noticed) {
 			t.Errorf("too early:\n%s", logs.String())
 		}
