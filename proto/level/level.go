@@ -2,6 +2,43 @@
 // feature. Below this level, the feature is not used. See docs/internals/formats.md. 'kvctl upgrade status' describes each level to
 // operators (cmd/kvctl/internal/cluster/upgrade.go).
 //
+// Every addition is either ignored by older nodes or gated on a level, so that they never receive it. What follows for
+// each level also applies to the levels below it.
+//
+// # Level 0
+//
+// Nodes ignore the COMMITTED file; the process and address in peerpb.Hello; Error.course; the kvd-client metadata;
+// newer fields of WatchAdvance, WatchResponse and Header; TLS settings and etcd addresses; and the meta shard's records
+// under sec/ and backup/.
+//
+// They never receive members, policy, recoveries, moves or keyspaces in the cluster map; data file format 4, peer
+// protocol 2 or node.json format 2; or log entries with lease owners, imported keys, layouts or moved slots.
+//
+// # Level 1
+//
+// Nodes ignore the out-of-space reason between peers (shard/transport/errors.go); create grants, which allow nothing on
+// them; and partially committed transactions in recover.proto. They reject a BatchRequest with the check field as
+// empty, which still shows the client that they are alive.
+//
+// They never receive Consul keys, which they would let cross-shard transactions write; data file format 5; or read-only
+// mode and quotas, which they would not enforce.
+//
+// # Level 2
+//
+// Nodes ignore GetMapRequest.newest, so clients do not treat an older map as a rollback below level 3.
+//
+// They never receive ZooKeeper keys, for the same reason as Consul keys, or logpb.SlotStep.epoch, which they would
+// reject.
+//
+// # Level 3
+//
+// Nodes ignore WatchCreate.seen_change, so their watches do not detect a rollback. They ignore only_leaders and
+// owners_hash in GetMapRequest and return the full map. They ignore the slots field of ranges, confirmations and
+// watches, and reject these requests because of their layout, so the client waits for a newer map.
+//
+// They never receive auto_shards in the policy; zones in the bootstrap layout; lease checkpoints or revision ages, in
+// log entries or data files; logpb.Resolve.generation; logpb.CopySlots.overwrite; or logpb.ForeignSlots.leftovers.
+//
 // This package is not a stable API; see docs/internals/formats.md.
 package level
 

@@ -23,6 +23,16 @@
 // Latches only save work, and decide nothing. Prepared parts are in the log, and the state
 // machine refuses every command that conflicts with them.
 //
+// # Latches for cross-shard reads
+//
+// A read's first latch expires after 50 ms. If an attempt takes longer, the next latch lasts four times as long as that
+// attempt, up to the node's limit. The client waits for the first shard and then tries the others concurrently. If one
+// is busy, it releases the shards with higher IDs before waiting.
+//
+// All read latches on a shard share time slices. A slice admits latches for its first 250 ms and ends with the last of
+// them. The next slice starts after an equally long pause, capped at 2 s. Writers thus get half of the time regardless
+// of the number of readers, but a read may have to wait for the slice of a slower one.
+//
 // This package is not a stable API; see docs/internals/formats.md.
 package latch
 
