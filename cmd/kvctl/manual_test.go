@@ -1,7 +1,6 @@
 package main
 
 import (
-	"os"
 	"reflect"
 	"slices"
 	"strings"
@@ -10,10 +9,8 @@ import (
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/backup"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cluster"
+	"github.com/kvd-io/kvd/test/harness/refpage"
 )
-
-// jsonPage is the page of the manual that lists the fields of JSON output.
-const jsonPage = "../../docs/reference/json.md"
 
 // jsonAnswer is the JSON output of a command.
 type jsonAnswer struct {
@@ -72,27 +69,13 @@ var jsonAnswers = []struct {
 	}},
 }
 
-// jsonText returns the generated part of the page, from the first heading on.
-func jsonText() string {
-	var b strings.Builder
-	for _, section := range jsonAnswers {
-		b.WriteString("\n## " + section.heading + "\n\n```\n")
-		for i, a := range section.all {
-			if i > 0 {
-				b.WriteByte('\n')
-			}
-			b.WriteString("kvctl " + a.command + "\n")
-			path := ""
-			if a.list != "" {
-				path = a.list + "[]"
-			}
-			for _, line := range fieldLines(reflect.TypeOf(a.answer), path) {
-				b.WriteString("  " + line + "\n")
-			}
-		}
-		b.WriteString("```\n")
+// fields returns the command, followed by the fields of its output.
+func (a jsonAnswer) fields() string {
+	path := ""
+	if a.list != "" {
+		path = a.list + "[]"
 	}
-	return b.String()
+	return "kvctl " + a.command + "\n  " + strings.Join(fieldLines(reflect.TypeOf(a.answer), path), "\n  ")
 }
 
 // fieldLines returns the line for an object, followed by those for the objects in it. path leads to the object.
@@ -103,7 +86,7 @@ func fieldLines(object reflect.Type, path string) []string {
 		path += "."
 	}
 	if object == reflect.TypeFor[view.KeyValue]() && path != "" {
-		return []string{prefix + "as 'kvctl get'"}
+		return []string{prefix + "same as 'kvctl get'"}
 	}
 	names, inner := fieldNames(object, path)
 	const width = 116
@@ -150,29 +133,28 @@ func fieldNames(object reflect.Type, path string) (names, inner []string) {
 	return names, inner
 }
 
-// TestJSONPage: the manual lists the current fields of commands that exist. MANUAL=write updates it.
-func TestJSONPage(t *testing.T) {
+// TestReferenceJSON: the manual lists the current output fields, and only for commands that exist.
+func TestReferenceJSON(t *testing.T) {
 	root := program.Root()
+	var page refpage.Page
 	for _, section := range jsonAnswers {
+		var outputs []string
 		for _, a := range section.all {
 			cmd, rest, err := root.Find(strings.Fields(a.command))
 			if err != nil || (len(rest) > 0 && !slices.Contains(cmd.ValidArgs, rest[0])) { // check has its checks as arguments
 				t.Errorf("there is no command kvctl %s: %v", a.command, err)
 			}
+			outputs = append(outputs, a.fields())
 		}
+		page.Section(section.heading)
+		page.Code("", strings.Join(outputs, "\n\n"))
 	}
-	page, err := os.ReadFile(jsonPage)
-	if err != nil {
-		t.Fatal(err)
-	}
-	intro, list, _ := strings.Cut(string(page), "\n## ")
-	switch want := jsonText(); {
-	case "\n## "+list == want:
-	case os.Getenv("MANUAL") == "write":
-		if err := os.WriteFile(jsonPage, []byte(strings.TrimRight(intro, "\n")+"\n"+want), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	default:
-		t.Error("docs/reference/json.md differs from what kvctl prints: run MANUAL=write go test ./cmd/kvctl -run JSONPage")
-	}
+	page.Check(t, "../../docs/reference/json.md")
+}
+
+// TestReferenceCommands: the manual has the current help of every command.
+func TestReferenceCommands(t *testing.T) {
+	var page refpage.Page
+	page.Commands(program.Root())
+	page.Check(t, "../../docs/reference/commands.md")
 }

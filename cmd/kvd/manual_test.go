@@ -1,20 +1,18 @@
 package main
 
 import (
-	"os"
-	"strings"
+	"io"
 	"testing"
+
+	"github.com/kvd-io/kvd/test/harness/refpage"
 )
 
-// settingsPage is the page of the manual with all settings.
-const settingsPage = "../../docs/reference/settings.md"
-
-// settingsText returns the generated part of the page, from the first heading on.
-func settingsText() string {
-	var b strings.Builder
+// TestReferenceSettings: the manual lists the current settings.
+func TestReferenceSettings(t *testing.T) {
+	var page refpage.Page
 	for _, s := range settings {
 		if group := settingGroups[s.name]; group != "" {
-			b.WriteString("\n## " + group + "\n\n")
+			page.Section(group)
 		}
 		flag := "--" + s.name
 		if s.kind != boolKind {
@@ -24,37 +22,16 @@ func settingsText() string {
 		if s.defaultText != "" {
 			text += " Default: " + s.defaultText + "."
 		}
-		b.WriteString("- " + strings.Join(wrap(text, 118), "\n  ") + "\n")
+		page.Item(0, text)
 	}
-	return b.String()
+	page.Check(t, "../../docs/reference/settings.md")
 }
 
-// wrap splits a text into lines of at most width characters.
-func wrap(text string, width int) (lines []string) {
-	line := ""
-	for _, word := range strings.Fields(text) {
-		if line != "" && len(line)+1+len(word) > width {
-			lines, line = append(lines, line), ""
-		}
-		line = strings.TrimSpace(line + " " + word)
-	}
-	return append(lines, line)
-}
-
-// TestSettingsPage: the manual lists the current settings. MANUAL=write updates it.
-func TestSettingsPage(t *testing.T) {
-	page, err := os.ReadFile(settingsPage)
-	if err != nil {
-		t.Fatal(err)
-	}
-	intro, list, _ := strings.Cut(string(page), "\n## ")
-	switch want := settingsText(); {
-	case "\n## "+list == want:
-	case os.Getenv("MANUAL") == "write":
-		if err := os.WriteFile(settingsPage, []byte(strings.TrimRight(intro, "\n")+"\n"+want), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	default:
-		t.Error("docs/reference/settings.md differs from the settings of 'kvd start': run MANUAL=write go test ./cmd/kvd -run SettingsPage")
-	}
+// TestReferenceCommands: the manual has the current help of every command.
+func TestReferenceCommands(t *testing.T) {
+	logs := newLogWriter(io.Discard)
+	defer logs.Close()
+	var page refpage.Page
+	page.Commands(newRoot(logs))
+	page.Check(t, "../../docs/reference/kvd.md")
 }

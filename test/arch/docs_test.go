@@ -171,6 +171,10 @@ func checkDates(_ *repository, p page, line string) []string {
 	if p.path == "docs/internals/benchmarks.md" && strings.HasPrefix(line, "Measured on ") {
 		return nil
 	}
+	// Help texts show timestamps as example arguments.
+	if p.path == "docs/reference/commands.md" {
+		return nil
+	}
 	return datePattern.FindAllString(line, -1)
 }
 

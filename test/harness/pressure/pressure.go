@@ -1,6 +1,6 @@
 // Package pressure makes the requests of a gateway wait for memory.
 //
-// This package is not a stable API; see docs/FORMATS.md.
+// This package is not a stable API; see docs/internals/formats.md.
 package pressure
 
 import (

@@ -34,7 +34,8 @@ func newTxn(a *cli.App) *cobra.Command {
 			"failure operations. A comparison has the form value(\"K\") = \"V\", or compares version, create, mod or lease to a\n" +
 			"number. The operations are put K V, get K and del K; get and del also accept --prefix P. Quote arguments that\n" +
 			"contain spaces.",
-		Example: `  kvctl txn -f - <<< '{"if":[{"key":"{a}x","version":0}],"then":[{"put":{"key":"{a}x","value":"1"}}],"else":[{"get":{"key":"{a}x"}}]}'` + "\n" +
+		Example: `  kvctl txn -f - <<< '{"if":[{"key":"{a}x","version":0}],` + "\n" +
+			`    "then":[{"put":{"key":"{a}x","value":"1"}}],"else":[{"get":{"key":"{a}x"}}]}'` + "\n" +
 			`  printf 'version("{a}x") = "0"\n\nput {a}x 1\n\nget {a}x\n' | kvctl txn`,
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
