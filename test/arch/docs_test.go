@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"unicode"
 	"unicode/utf8"
@@ -67,9 +68,10 @@ func TestDocRules(t *testing.T) {
 		{"docs/internals/benchmarks.md", "It was slower on 2026-12-20.", "2026-12-20"},
 		{"README.md", "Measured on 2026-12-20.", "2026-12-20"},
 		{"README.md", "As of December 2026.", "December 2026"},
-		{"README.md", "Released is " + cluster.Releases[0] + ".", ""},
+		{"README.md", "Released is " + cluster.Releases[0] + ".", cluster.Releases[0]},
 		{"README.md", "Fixed in 0ca7959.", "0ca7959"},
-		{"docs/internals/formats.md", "| a field | 0ca7959 |", ""},
+		{"docs/internals/formats.md", "| 0ca7959 | 0 |", "0ca7959"},
+		{"docs/internals/formats.md", "| " + cluster.Releases[0] + " | 0 |", ""},
 		{"README.md", "Revision 892740489347072, defaced.", ""},
 		{"README.md", "kvctl --endpoints 10.1.0.1 --ca cluster.crt --token-file my.token status", ""},
 		{"README.md", "kvctl --endpoints 10.1.0.1 --token-file my.token status", "no --ca"},
@@ -180,13 +182,13 @@ func checkDates(_ *repository, p page, line string) []string {
 
 var hashPattern = regexp.MustCompile(`\b[0-9a-f]{7,40}\b`)
 
-// checkHashes accepts released commits, and the commits in the table of formats.
+// checkHashes accepts only released commits, and only in the table of releases.
 func checkHashes(_ *repository, p page, line string) []string {
-	if p.path == "docs/internals/formats.md" && strings.HasPrefix(line, "|") {
+	if row := tableCells(line); p.path == "docs/internals/formats.md" && len(row) > 0 && slices.Contains(cluster.Releases, row[0]) {
 		return nil
 	}
 	return slices.DeleteFunc(hashPattern.FindAllString(line, -1), func(s string) bool {
-		return slices.Contains(cluster.Releases, s) || !strings.ContainsFunc(s, unicode.IsDigit) || !strings.ContainsFunc(s, unicode.IsLetter)
+		return !strings.ContainsFunc(s, unicode.IsDigit) || !strings.ContainsFunc(s, unicode.IsLetter)
 	})
 }
 
@@ -220,21 +222,24 @@ func (h *repository) hasAnchor(file, anchor string) bool {
 			continue
 		}
 		for _, m := range headingPattern.FindAllStringSubmatch(p.text, -1) {
-			made := strings.Map(func(r rune) rune {
-				switch {
-				case r == ' ':
-					return '-'
-				case r == '-' || r == '_' || unicode.IsLetter(r) || unicode.IsDigit(r):
-					return unicode.ToLower(r)
-				}
-				return -1
-			}, m[1])
-			if made == anchor {
+			if anchorOf(m[1]) == anchor {
 				return true
 			}
 		}
 	}
 	return false
+}
+
+func anchorOf(heading string) string {
+	return strings.Map(func(r rune) rune {
+		switch {
+		case r == ' ':
+			return '-'
+		case r == '-' || r == '_' || unicode.IsLetter(r) || unicode.IsDigit(r):
+			return unicode.ToLower(r)
+		}
+		return -1
+	}, heading)
 }
 
 var (
@@ -382,8 +387,17 @@ func tableCells(line string) []string {
 // buildDirs has the directories that builds and runs create. Their files may disappear at any time.
 var buildDirs = []string{"bin", "failures", "kvd-data"}
 
+// readRepository returns the repository. The tests share it, and must not change it.
 func readRepository(t *testing.T) *repository {
 	t.Helper()
+	h, err := loadRepository()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return h
+}
+
+var loadRepository = sync.OnceValues(func() (*repository, error) {
 	h := &repository{files: make(map[string]bool), declaredNames: make(map[string]bool), literals: make(map[string]bool)}
 	root := filepath.Join("..", "..")
 	err := filepath.WalkDir(root, func(file string, d fs.DirEntry, err error) error {
@@ -410,13 +424,14 @@ func readRepository(t *testing.T) *repository {
 		return nil
 	})
 	if err != nil {
-		t.Fatal(err)
+		return nil, err
 	}
-	for _, f := range sources(t) {
+	files, err := parseSources()
+	for _, f := range files {
 		h.indexFile(f)
 	}
-	return h
-}
+	return h, err
+})
 
 // indexFile adds the declarations and the string literals of a file.
 func (h *repository) indexFile(f file) {

@@ -1,0 +1,179 @@
+package arch
+
+import (
+	"go/ast"
+	"os"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+const manualIndex = "docs/README.md"
+
+// manualText returns the concatenated pages at or below the given paths.
+func (h *repository) manualText(paths ...string) string {
+	var text strings.Builder
+	for _, p := range h.pages {
+		if isUnderAny(p.path, paths...) {
+			text.WriteString(p.text)
+		}
+	}
+	return text.String()
+}
+
+func isUnderAny(file string, dirs ...string) bool {
+	return slices.ContainsFunc(dirs, func(dir string) bool { return isUnder(file, dir) })
+}
+
+// TestManualSize: the handwritten pages stay short enough to read in full.
+func TestManualSize(t *testing.T) {
+	const maxGuideBytes, maxInternalsBytes = 120_000, 70_000
+	h := readRepository(t)
+	if got := len(h.manualText("docs")) - len(h.manualText("docs/internals", "docs/reference")); got > maxGuideBytes {
+		t.Errorf("the pages for users and operators have %d bytes, want at most %d", got, maxGuideBytes)
+	}
+	if got := len(h.manualText("docs/internals")); got > maxInternalsBytes {
+		t.Errorf("docs/internals has %d bytes, want at most %d: move details to package comments", got, maxInternalsBytes)
+	}
+}
+
+// TestManualIndex: the index links to every page.
+func TestManualIndex(t *testing.T) {
+	h := readRepository(t)
+	index := h.manualText(manualIndex)
+	for _, p := range h.pages {
+		name, inManual := strings.CutPrefix(p.path, "docs/")
+		if inManual && p.path != manualIndex && !strings.Contains(index, "]("+name+")") {
+			t.Errorf("%s does not link to %s", manualIndex, name)
+		}
+	}
+}
+
+// TestManualUsesStandardTerms: readers find each feature under its usual name.
+func TestManualUsesStandardTerms(t *testing.T) {
+	text := strings.ToLower(readRepository(t).manualText("docs"))
+	for _, term := range []string{
+		"MVCC", "compare-and-swap", "idempotent", "RBAC", "point-in-time recovery", "rolling upgrade", "group commit", "read index",
+		"backpressure", "hybrid logical clock", "fencing token", "decommission", "disaster recovery", "scatter-gather", "mutation testing",
+	} {
+		if !strings.Contains(text, strings.ToLower(term)) {
+			t.Errorf("no line in docs contains %q", term)
+		}
+	}
+}
+
+// TestAllMetricsAreDocumented: the reference lists every metric name in the source.
+func TestAllMetricsAreDocumented(t *testing.T) {
+	text := readRepository(t).manualText("docs/reference/metrics.md")
+	for name, kind := range metricsAndPages(sources(t)) {
+		// kvd_conflicts is a field of ZooKeeper's mntr command, not a Prometheus metric.
+		if kind != "metric" || name == "kvd_conflicts" {
+			continue
+		}
+		// The dashboard also names the _sum and _count series of histograms.
+		histogram := strings.TrimSuffix(strings.TrimSuffix(name, "_sum"), "_count")
+		if !regexp.MustCompile("`(" + name + "|" + histogram + ")[`{]").MatchString(text) {
+			t.Errorf("docs/reference/metrics.md lacks %s: enable it in TestReferenceMetrics if necessary, and run 'make docs'", name)
+		}
+	}
+}
+
+// productTexts returns the text that users may see outside the manual: the string literals of shipped Go code, the
+// dashboard, the OpenAPI file, and the deployment files, which include the alerts.
+func (h *repository) productTexts(t *testing.T) (texts []page) {
+	t.Helper()
+	for _, f := range sources(t) {
+		if f.isTest || isUnder(f.dir, "test") || ast.IsGenerated(f.ast) {
+			continue
+		}
+		for _, text := range stringsOf(f.ast) {
+			texts = append(texts, page{f.path, text})
+		}
+	}
+	for name := range h.files {
+		if !isUnderAny(name, "deploy", "scripts", "Makefile", "server/gateway/web/ui", "server/gateway/web/openapi.yaml") {
+			continue
+		}
+		file := path.Join("../..", name)
+		if info, err := os.Stat(file); err == nil && info.IsDir() {
+			continue
+		}
+		text, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		texts = append(texts, page{name, string(text)})
+	}
+	return texts
+}
+
+// stringsOf returns the string literals of a file, with concatenated literals joined.
+func stringsOf(f *ast.File) (texts []string) {
+	continues := map[ast.Node]bool{}
+	for n := range ast.Preorder(f) {
+		switch n := n.(type) {
+		case *ast.BinaryExpr:
+			continues[n.Y] = textOf(n.X) != ""
+		case *ast.BasicLit:
+			if text := textOf(n); continues[n] {
+				texts[len(texts)-1] += text
+			} else if text != "" {
+				texts = append(texts, text)
+			}
+		}
+	}
+	return texts
+}
+
+// manualLinkPattern matches docs/PAGE.md, docs/PAGE.md#anchor, and 'Heading' in docs/PAGE.md.
+var manualLinkPattern = regexp.MustCompile(`(?:['"]([A-Z][^'"\n]*)['"]\s+in\s+)?(docs/[\w/-]+\.md)(#[\w-]+)?`)
+
+func (h *repository) brokenManualLinks(text string) (wrong []string) {
+	if !strings.Contains(text, "docs/") {
+		return nil
+	}
+	for _, m := range manualLinkPattern.FindAllStringSubmatch(text, -1) {
+		heading, file, anchor := m[1], m[2], m[3]
+		if heading != "" {
+			anchor = "#" + anchorOf(heading)
+		}
+		wrong = append(wrong, checkLinks(h, page{}, "]("+file+anchor+")")...)
+	}
+	return wrong
+}
+
+// TestLinksToManual: help texts, errors, alerts, the dashboard and comments refer to pages and sections that exist.
+func TestLinksToManual(t *testing.T) {
+	h := readRepository(t)
+	texts := h.productTexts(t)
+	for _, f := range sources(t) {
+		if f.dir == "test/arch" {
+			continue
+		}
+		for _, comment := range f.ast.Comments {
+			texts = append(texts, page{f.path, comment.Text()})
+		}
+	}
+	for _, p := range texts {
+		for _, wrong := range h.brokenManualLinks(p.text) {
+			t.Errorf("%s: %s", p.path, wrong)
+		}
+	}
+}
+
+// TestBrokenManualLinks: missing pages, anchors and quoted headings are all detected.
+func TestBrokenManualLinks(t *testing.T) {
+	h := &repository{pages: []page{{"docs/a.md", "## Slow disks\n"}}, files: map[string]bool{"docs/a.md": true}}
+	for text, want := range map[string]int{
+		"see docs/a.md, docs/a.md#slow-disks and 'Slow disks' in docs/a.md.": 0,
+		"see docs/b.md":                      1,
+		"https://example.com/docs/a.md#fast": 1,
+		"see 'Fast disks' in docs/a.md":      1,
+	} {
+		if got := h.brokenManualLinks(text); len(got) != want {
+			t.Errorf("%q: got %q, want %d broken links", text, got, want)
+		}
+	}
+}
