@@ -334,7 +334,7 @@ func (h *repository) hasFile(name string) bool {
 }
 
 // figuresHeading is the heading of the README's section with benchmark results.
-const figuresHeading = "## How fast"
+const figuresHeading = "## Performance"
 
 // checkFigures checks that the README's figures are in docs/internals/benchmarks.md, in a row with the same first cell.
 func (h *repository) checkFigures() (wrong []string) {
