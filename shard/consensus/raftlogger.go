@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
 )
 
 // raftLogger passes Raft's warnings and errors to slog, all as warnings: Raft logs an error when a peer is unreachable
@@ -52,6 +53,9 @@ func slogArgs(args []any) []any {
 	for i := 0; i+1 < len(args); i += 2 {
 		key := fmt.Sprint(args[i])
 		args[i] = cmp.Or(renamedKeys[key], toSnakeCase.Replace(key))
+		if server, ok := args[i+1].(raft.Server); ok {
+			args[i+1] = server.ID
+		}
 		if f, ok := args[i+1].(hclog.Format); ok && len(f) > 0 {
 			args[i+1] = fmt.Sprintf(fmt.Sprint(f[0]), f[1:]...)
 		}
