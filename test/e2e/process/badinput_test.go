@@ -109,7 +109,7 @@ func TestBadSettings(t *testing.T) {
 		{"node twice", []string{"--initial-cluster", "n1=h:1,n1=h:2"}, "", []string{"--initial-cluster", "twice"}},
 		{"address twice", []string{"--initial-cluster", "n1=h:1,n2=h:1"}, "", []string{"--initial-cluster", "same address"}},
 		{"other peer port", []string{"--initial-cluster", "n1=127.0.0.1:9"}, "", []string{"--listen-peer", "n1=127.0.0.1:9", "--advertise-peer"}},
-		{"contradicting peer address", []string{"--advertise-peer", "h:9"}, "", []string{"--advertise-peer", "contradicts"}},
+		{"contradicting peer address", []string{"--advertise-peer", "h:9"}, "", []string{"--advertise-peer", "conflicts with"}},
 		{"no certificates", []string{"--tls-dir", filepath.Join(dir, "none")}, "", []string{"--tls-dir", "does not exist", "kvctl cert create-node n1"}},
 		{"no cluster key", []string{"--cluster-key-file", filepath.Join(dir, "none")}, "", []string{"--cluster-key-file", "kvctl cert create-key"}},
 		{"absent file", []string{"--config", filepath.Join(dir, "none.yaml")}, "", []string{"none.yaml", "no such file"}},

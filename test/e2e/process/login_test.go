@@ -60,7 +60,7 @@ func TestContexts(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, test := range []struct{ args, want string }{
-		{"--context= --endpoints " + endpoint, endpoint + ": it requires TLS"},
+		{"--context= --endpoints " + endpoint, endpoint + ": the node requires TLS"},
 		{"--context= --endpoints " + endpoint + " --ca " + trusted, "this cluster requires authentication"},
 		{"--ca " + writeFile("other.crt", string(other.TrustedPEM())), "use the ca.crt of this cluster"},
 		{"--token-file " + writeFile("revoked", "kvd_"+strings.Repeat("x", 46)), "authentication failed"},
