@@ -120,10 +120,14 @@ func (c *Client) latchForTxn(ctx context.Context, keys []span, writes bool, sinc
 	if t == nil || ctx.Err() != nil {
 		return keyLatch{}
 	}
-	duration := min(max(latchTimeFactor*took, minLatchTime), maxLatchTime)
 	// If the error persists, the next attempt at the transaction reports it.
-	l, _ := c.latchKeys(ctx, latchRequests(t, keys), latchOptions{since: since, duration: duration, exclusive: writes})
+	l, _ := c.latchKeys(ctx, latchRequests(t, keys), latchOptions{since: since, duration: latchTime(took), exclusive: writes})
 	return l
+}
+
+// latchTime returns the duration of the latch for a transaction whose last attempt took the given time.
+func latchTime(took time.Duration) time.Duration {
+	return min(max(latchTimeFactor*took, minLatchTime), maxLatchTime)
 }
 
 // releaseUnusedShards releases the latch on shards where the transaction has executed nothing. The transaction has released

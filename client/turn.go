@@ -1,0 +1,93 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+)
+
+// Latch delays other writers of some keys while its holder prepares one transaction. It is for applications that build
+// transactions from their own cache of contended keys; Transact takes latches by itself. A latch is not a lock: it expires within
+// 2 s and is lost with the leader, so the transaction still needs its compares. It is not safe for concurrent use.
+type Latch struct {
+	held     keyLatch
+	revision uint64
+}
+
+// Latch waits for earlier latches on the keys, which must have the same {tag}, and latches them. expected is roughly how long
+// the transaction will take. The caller must call Release.
+//
+// Errors: ErrInvalid, ErrUnavailable if the latch was not granted, and all errors of Get.
+func (c *Client) Latch(ctx context.Context, expected time.Duration, keys ...string) (*Latch, error) {
+	spans, err := spansInOneSlot(keys)
+	if err != nil {
+		return nil, &Error{Op: "latch", Err: err}
+	}
+	t, err := c.cluster.WaitForTable(ctx, c.cfg.Timeout)
+	if err != nil {
+		return nil, &Error{Op: "latch", Err: err}
+	}
+	l := new(Latch)
+	l.held, err = c.latchKeys(ctx, latchRequests(t, spans), latchOptions{duration: latchTime(expected), exclusive: true})
+	if err == nil && l.held.id == 0 {
+		err = &explainedError{Kind: ErrUnavailable, Message: "other clients have latched the keys for too long"}
+	}
+	if err != nil {
+		return nil, &Error{Op: "latch", Err: err}
+	}
+	res, err := c.get(ctx, keys[0], &cluster.ReadOptions{Instant: true, SkipLeaderProof: true})
+	if err != nil {
+		l.Release(ctx)
+		return nil, &Error{Op: "latch", Err: err}
+	}
+	l.revision = res.Revision
+	return l, nil
+}
+
+func spansInOneSlot(keys []string) ([]span, error) {
+	if len(keys) == 0 {
+		return nil, &explainedError{Kind: ErrInvalid, Message: "a latch needs at least one key"}
+	}
+	spans := make([]span, len(keys))
+	for i, key := range keys {
+		if err := checkKeyValue(key, nil); err != nil {
+			return nil, err
+		}
+		spans[i] = keySpan([]byte(key))
+		if spans[i].slot != spans[0].slot {
+			return nil, &explainedError{Kind: ErrInvalid, Message: "the keys of a latch must have the same {tag}"}
+		}
+	}
+	return spans, nil
+}
+
+// Revision returns a revision that includes the transactions of earlier holders. The holder's cache should reach it first.
+func (l *Latch) Revision() uint64 { return l.revision }
+
+// Release ends the latch. It does nothing if l is nil or has been released.
+func (l *Latch) Release(ctx context.Context) {
+	if l != nil {
+		l.held.release(ctx)
+	}
+}
+
+// TxnWithLatch is Txn for the holder of a latch, which another Client may have taken. The transaction must be on the shard of the
+// latch, and releases it. l may be nil.
+func (c *Client) TxnWithLatch(ctx context.Context, t Txn, l *Latch) (TxnResult, error) {
+	if l == nil {
+		return c.Txn(ctx, t)
+	}
+	res, err := c.tryTxn(ctx, c.cluster.NewRetry(ctx).ClusterEra, t, &kvdpb.TxnRequest{Impatient: true, Hold: l.held.id})
+	if err == nil {
+		l.held = keyLatch{} // the leader has released it
+		return res, nil
+	}
+	l.Release(ctx)
+	if errors.Is(err, errKeysLocked) && !errors.Is(err, ErrOutcomeUnknown) {
+		return c.Txn(ctx, t)
+	}
+	return TxnResult{}, &Error{Op: "txn", Err: err}
+}
