@@ -107,6 +107,8 @@ type Config struct {
 	// these paths are not served. The node calls Web before loading its data, but routes /v1/ requests to the handler only
 	// once the data is loaded.
 	Web func(n *Node) http.Handler
+	// ReadinessCheck is an optional condition for /readyz and the gRPC health service, in addition to Node.Ready.
+	ReadinessCheck func() error
 	// HTTPKeys allows remote hosts to access keys at /v1/ even while authentication is disabled.
 	HTTPKeys bool
 

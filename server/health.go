@@ -18,6 +18,14 @@ import (
 //   - Is it ready (GET /readyz, and gRPC's health service)? If not, clients should use
 //     another node: it is opening, stopping, or has a shard without a leader.
 
+// probeReadiness returns the result of a readiness probe.
+func (n *Node) probeReadiness() error {
+	if err := n.Ready(); err != nil || n.cfg.ReadinessCheck == nil {
+		return err
+	}
+	return n.cfg.ReadinessCheck()
+}
+
 // readyWarning returns what an operator has to know about a node that is ready: its disk is nearly full, its certificates
 // need care, or it is in another cluster than --initial-cluster says. The node remains ready, because otherwise clients
 // could not delete keys.

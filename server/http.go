@@ -41,7 +41,7 @@ type httpPage struct {
 // httpPages are all pages of the HTTP port.
 var httpPages = []httpPage{
 	{"GET /livez", noGrant, func(n *Node) http.Handler { return n.healthPage(n.checkLiveness, func() error { return nil }) }},
-	{"GET /readyz", noGrant, func(n *Node) http.Handler { return n.healthPage(n.Ready, n.readyWarning) }},
+	{"GET /readyz", noGrant, func(n *Node) http.Handler { return n.healthPage(n.probeReadiness, n.readyWarning) }},
 	{"GET /version", kvdpb.Grant_KIND_VIEW, func(n *Node) http.Handler {
 		return jsonPage(map[string]string{
 			"node": n.cfg.Name, "version": n.cfg.Version,

@@ -262,7 +262,7 @@ func (n *Node) stopAfterFailure(err error) {
 // setHealth sets the gRPC health status to the node's readiness.
 func (n *Node) setHealth() {
 	status := grpc_health_v1.HealthCheckResponse_SERVING
-	if n.Ready() != nil {
+	if n.probeReadiness() != nil {
 		status = grpc_health_v1.HealthCheckResponse_NOT_SERVING
 	}
 	for _, service := range []string{

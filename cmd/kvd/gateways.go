@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"sync"
+	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -85,7 +86,24 @@ func checkZooKeeperTimeouts(c server.Config) error {
 // zookeeperServers serve clients of ZooKeeper, on the ports of all nodes in this process.
 type zookeeperServers struct {
 	all        []*zookeeper.Server
+	byNode     []atomic.Pointer[zookeeper.Server] // for readiness probes, which begin before open
 	goroutines sync.WaitGroup
+}
+
+// addToConfigs makes the readiness probes of nodes with a ZooKeeper port wait for the tree.
+func (z *zookeeperServers) addToConfigs(configs []server.Config) {
+	z.byNode = make([]atomic.Pointer[zookeeper.Server], len(configs))
+	for i := range configs {
+		if configs[i].ListenZooKeeper == "" {
+			continue
+		}
+		configs[i].ReadinessCheck = func() error {
+			if s := z.byNode[i].Load(); s != nil {
+				return s.Ready()
+			}
+			return zookeeper.ErrTreeLoading
+		}
+	}
 }
 
 func (z *zookeeperServers) open(configs []server.Config, nodes []*server.Node) error {
@@ -95,7 +113,7 @@ func (z *zookeeperServers) open(configs []server.Config, nodes []*server.Node) e
 			continue
 		}
 		cfg := zookeeper.Config{
-			Node: node, Tree: tree, Memory: configs[i].ZooKeeperMemory,
+			Node: node, Tree: tree, Memory: configs[i].ZooKeeperMemory, Budget: node.Memory(), HeapLimit: node.HeapLimit(),
 			MinSessionTimeout: configs[i].ZooKeeperMinSessionTimeout, MaxSessionTimeout: configs[i].ZooKeeperMaxSessionTimeout,
 		}
 		cfg.Client.Endpoints, cfg.Client.Logger = node.ClientAddrs(), configs[i].Logger
@@ -111,6 +129,7 @@ func (z *zookeeperServers) open(configs []server.Config, nodes []*server.Node) e
 			registerZooKeeper(configs[i].Registry, s)
 		}
 		z.all = append(z.all, s)
+		z.byNode[i].Store(s)
 		z.goroutines.Go(func() {
 			if err := s.Serve(port); !errors.Is(err, net.ErrClosed) {
 				configs[i].Logger.Error("zookeeper port failed", "error", err)

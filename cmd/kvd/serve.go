@@ -43,6 +43,8 @@ func serve(ctx context.Context, configs []server.Config, running func([]*server.
 		return err
 	}
 	defer faults.close()
+	var zookeeper zookeeperServers
+	zookeeper.addToConfigs(configs)
 	var web webServers
 	web.addToConfigs(configs)
 	defer web.close()
@@ -61,7 +63,6 @@ func serve(ctx context.Context, configs []server.Config, running func([]*server.
 		closeEtcd(etcd)
 		return errors.Join(err, closeAll(nodes))
 	}
-	var zookeeper zookeeperServers
 	if err := zookeeper.open(configs, nodes); err != nil {
 		consul.close()
 		closeEtcd(etcd)

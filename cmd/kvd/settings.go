@@ -124,7 +124,7 @@ var settings = []setting{
 	{"listen-zookeeper", "HOST:PORT", "address for ZooKeeper clients; HOST:PORT=NAME serves tree NAME instead of the default one", "",
 		nonEmptySetting(func(o *options) *string { return &o.ListenZooKeeper })},
 	{"zookeeper-memory", "BYTES", "memory limit for the ZooKeeper tree; once it is reached, writes that add data are rejected",
-		fmt.Sprintf("%d GiB", zookeeper.DefaultMemory>>30),
+		"half of the memory budget",
 		sizeSetting(func(o *options) *int64 { return &o.ZooKeeperMemory })},
 	{"zookeeper-min-session-timeout", "DURATION", "minimum ZooKeeper session timeout", zookeeper.DefaultMinSessionTimeout.String(),
 		durationSetting(func(o *options) *time.Duration { return &o.ZooKeeperMinSessionTimeout })},

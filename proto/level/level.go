@@ -89,6 +89,8 @@ const (
 	// ZooKeeperCounters lets one write raise the version of a znode by any amount. Earlier releases would send a watch event
 	// for each step.
 	ZooKeeperCounters = 4
+	// ZooKeeperEventOrder lets a batch of writes record the order of its watch events.
+	ZooKeeperEventOrder = 4
 
 	// Newest is the highest level that this program knows. Levels 1 to 3 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 4.

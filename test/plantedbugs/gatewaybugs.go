@@ -56,6 +56,26 @@ var gatewayBugs = []bug{
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestCloseDeletesEphemerals$"}, []edit{{"server/gateway/zookeeper", `
 			- if k.op == opCloseSession && k.write.code == 0 && c.awaitEphemeralsDeleted() != nil {
 			+ if k.op == opCloseSession && k.write.code == 0 && !BUG && c.awaitEphemeralsDeleted() != nil {`}}},
+	{"zookeeper-events-reordered", "ZooKeeper clients receive the events of pipelined writes in another order.",
+		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestPipelineEqualsSequence$"}, []edit{{"server/gateway/zookeeper", `
+			- case len(order) > 0:
+			+ case len(order) > 0 && !BUG:`}}},
+	{"zookeeper-event-overtakes-reply", "A ZooKeeper client receives an event before the reply to the read that set the watch.",
+		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestReadsShareCommits$"}, []edit{{"server/gateway/zookeeper", `
+			- to = &c.held[len(c.held)-1].frames
+			+ if !BUG { to = &c.held[len(c.held)-1].frames }`}}},
+	{"zookeeper-read-overtakes-write", "A pipelined ZooKeeper read misses an earlier write of its session.",
+		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestPipelineEqualsSequence$"}, []edit{{"server/gateway/zookeeper", `
+			- if w.isRead() && !writing[w.conn] {
+			+ if w.isRead() && (BUG || !writing[w.conn]) {`}}},
+	{"zookeeper-no-turns", "Nodes whose ZooKeeper clients write to one parent keep invalidating the batches of other nodes.",
+		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestNodesTakeTurns$"}, []edit{{"server/gateway/zookeeper", `
+			- t.lastConflict = time.Now()
+			+ if !BUG { t.lastConflict = time.Now() }`}}},
+	{"zookeeper-replies-unbounded", "Unread ZooKeeper replies exceed the memory budget.",
+		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestRepliesWaitForMemory$"}, []edit{{"server/gateway/zookeeper", `
+			- if r.TryResize(bytes) {
+			+ if BUG || r.TryResize(bytes) {`}}},
 	{"zookeeper-restored-key-blocks", "Clients of ZooKeeper's API cannot write after a restore, because a key without a lease reserves the tree.",
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestRestoredExclusiveKey$"}, []edit{{"server/gateway/zookeeper", `
 			- t.exclusiveRevision, t.hasExclusiveWriter = e.KV.ModRevision, e.KV.Lease != 0

@@ -200,7 +200,7 @@ func (c *conn) login(d *decoder) (add func(), code int32) {
 		var err error
 		id.isUser, err = c.checkToken(user, token)
 		if err != nil {
-			c.closeWithReason("its login cannot be checked", "error", err)
+			c.closeWithReason("cannot verify the credentials", "error", err)
 			return nil, codeAuthFailed
 		}
 		if !id.isUser && rights == kvdpb.AccessState_RIGHTS_ON {
@@ -221,7 +221,7 @@ func (c *conn) login(d *decoder) (add func(), code int32) {
 // checkToken reports whether a token belongs to a user. The cluster checks it, so that failed logins are in its audit log.
 func (c *conn) checkToken(user, token string) (bool, error) {
 	if ip, err := netip.ParseAddr(c.host); !c.overTLS && (err != nil || !ip.IsLoopback()) {
-		c.server.warn("tokens are refused without TLS", "host", c.host)
+		c.server.warn("rejected the token of a ZooKeeper client: tokens require TLS", "host", c.host)
 		return false, nil
 	}
 	ctx, cancel := context.WithTimeout(c.ctx, callTimeout)

@@ -1,5 +1,7 @@
 package zookeeper
 
+import "slices"
+
 // The node audits writes when it executes their transactions. Reads are served from the tree and never reach the node, so
 // the gateway reports them.
 
@@ -12,16 +14,39 @@ var auditedReads = map[int32]string{
 	opGetEphemerals: "getEphemerals", opCountDescendants: "getAllChildrenNumber", opAddWatch: "addWatch", opSetWatches: "setWatches",
 }
 
-// auditRead records a read in the audit log, if its level or the user's role asks for that. watchMu is held.
+// auditedRead is a read that flushAudit has yet to record.
+type auditedRead struct {
+	op     int32
+	denied bool
+	paths  []string
+}
+
+// auditRead saves a read for flushAudit, so that no line is encoded under the tree's locks.
 func (c *conn) auditRead(op int32, denied bool, paths ...string) {
 	if c.recordRead == nil || len(paths) == 0 || auditedReads[op] == "" {
 		return
 	}
-	keys := make([]string, len(paths))
-	for i, path := range paths {
-		keys[i] = c.server.prefix + nodeKey(path)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.unaudited = append(c.unaudited, auditedRead{op, denied, slices.Clone(paths)})
+}
+
+// flushAudit records the saved reads in the audit log, if its level or the user's role requires that.
+func (c *conn) flushAudit() {
+	if c.recordRead == nil {
+		return
 	}
-	c.recordRead(auditCall, auditedReads[op], denied, keys...)
+	c.mu.Lock()
+	reads := c.unaudited
+	c.unaudited = nil
+	c.mu.Unlock()
+	for _, r := range reads {
+		keys := make([]string, len(r.paths))
+		for i, path := range r.paths {
+			keys[i] = c.server.prefix + nodeKey(path)
+		}
+		c.recordRead(auditCall, auditedReads[r.op], r.denied, keys...)
+	}
 }
 
 // auditRestoredWatches records the watches of setWatches. Those on znodes that the client may not read count as denied,

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -34,40 +36,46 @@ func (t *tree) runWrites() {
 				return
 			}
 		}
-		for len(queue) < maxBatchWrites && len(t.writes) > 0 {
-			queue = append(queue, <-t.writes)
+		queue = t.refill(queue)
+		if len(queue) == 0 {
+			continue
 		}
+		turn := t.awaitTurn(nil)
+		queue = t.refill(queue)
 		limit := len(queue)
 		if oneByOne > 0 {
 			limit = 1
 			oneByOne--
 		}
-		executed, refused := t.runBatch(queue[:limit])
+		executed, refused := t.runBatch(queue[:limit], turn)
+		t.mixedBatch.Store(nil)
+		clear(queue[:executed])
 		queue = queue[executed:]
 		// One of the writes exceeds a limit or a right in kvd, and only that one may fail.
 		oneByOne = max(oneByOne, refused)
 	}
 }
 
+// refill adds the requests that have arrived to a queue. The result does not begin with a read.
+func (t *tree) refill(queue []*writeRequest) []*writeRequest {
+	for len(queue) < maxBatchWrites && len(t.writes) > 0 {
+		queue = append(queue, <-t.writes)
+	}
+	return t.executeLeadingReads(queue)
+}
+
 // runBatch executes the first writes of a queue in one transaction, and returns how many. If the cluster has refused a
 // transaction with several writes, it has executed none, and refused is their number.
-func (t *tree) runBatch(queue []*writeRequest) (executed, refused int) {
+func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, refused int) {
 	var lastRead map[string]uint64
-	var endExclusive func()
-	conflicts := 0
-	for stuck := 0; stuck < maxUnexplainedConflicts; {
-		t.awaitExclusive()
+	for stuck := 0; stuck < maxUnexplainedConflicts; turn = t.awaitTurn(lastRead) {
 		batch, o, txn := t.prepareBatch(queue)
-		var res client.TxnResult
-		var err error
-		if len(txn.If) > 0 {
-			res, err = t.executeTxn(o.login, txn)
-			// For a user who may create keys but not change them, the cluster adds the condition that the keys are new. If
-			// only that one fails, the batch can never succeed.
-			if err == nil && !res.Succeeded && maps.Equal(o.readRevisions, lastRead) {
-				if own, checkErr := t.executeTxn(o.login, client.Txn{If: txn.If}); checkErr == nil && own.Succeeded {
-					err = client.ErrDenied
-				}
+		res, err := t.commit(batch, o, txn, turn)
+		// For a user who may create keys but not change them, the cluster adds the condition that the keys are new. If
+		// only that one fails, the batch can never succeed.
+		if err == nil && !res.Succeeded && maps.Equal(o.readRevisions, lastRead) {
+			if own, checkErr := t.executeTxn(o.login, client.Txn{If: txn.If}, nil); checkErr == nil && own.Succeeded {
+				err = client.ErrDenied
 			}
 		}
 		if t.filledDisks(o, err) {
@@ -85,21 +93,18 @@ func (t *tree) runBatch(queue []*writeRequest) (executed, refused int) {
 			t.failBatch(batch, err)
 			return len(batch), 0
 		}
-		if (!res.Succeeded && len(txn.If) > 0) || len(txn.Then) > 0 {
-			t.progressRequest.UpTo(res.Revision)
-			if t.awaitRevision(t.ctx, res.Revision) != nil {
-				return len(batch), 0 // the connections are closed
-			}
+		switch {
+		case res.Succeeded && o.changedKey != "":
+			err = t.awaitRevision(t.ctx, res.Revision)
+		case !res.Succeeded, len(txn.Then) > 0:
+			err = t.catchUp(t.ctx, res.Revision)
 		}
-		if len(txn.If) > 0 && !res.Succeeded { // others have changed what the batch has read
+		if err != nil {
+			return len(batch), 0 // the connections are closed
+		}
+		if !res.Succeeded { // others have changed what the batch has read
 			t.server.conflictCount.Add(1)
-			conflicts++
-			if conflicts >= maxConflictsInARow && endExclusive == nil {
-				endExclusive = t.beginExclusive()
-				if endExclusive != nil {
-					defer endExclusive()
-				}
-			}
+			t.lastConflict = time.Now()
 			stuck++
 			if !maps.Equal(o.readRevisions, lastRead) {
 				stuck = 0
@@ -113,8 +118,26 @@ func (t *tree) runBatch(queue []*writeRequest) (executed, refused int) {
 		}
 		return len(batch), 0
 	}
+	turn.Release(t.ctx)
 	t.fail(errTreeDiverged)
 	return 0, 0
+}
+
+// commit executes the transaction of a batch, and ends the node's turn, which may be nil.
+func (t *tree) commit(batch []*writeRequest, o *overlay, txn client.Txn, turn *client.Latch) (client.TxnResult, error) {
+	mixed := &mixedBatch{key: o.changedKey, decided: make(chan struct{})}
+	defer close(mixed.decided)
+	if slices.ContainsFunc(batch, (*writeRequest).isRead) {
+		mixed.requests = slices.Clone(batch) // runWrites reuses the queue
+		t.mixedBatch.Store(mixed)
+	}
+	began := time.Now()
+	res, err := t.executeTxn(o.login, txn, turn)
+	t.lastCommitTime = time.Since(began)
+	if err == nil && res.Succeeded {
+		mixed.revision = res.Revision
+	}
+	return res, err
 }
 
 // filledDisks reports whether a batch was rejected because the disks have become full since it was prepared. If it is prepared
@@ -125,14 +148,15 @@ func (t *tree) filledDisks(o *overlay, err error) bool {
 }
 
 // executeTxn executes a transaction with the login of those who write.
-func (t *tree) executeTxn(login gateway.Login, txn client.Txn) (client.TxnResult, error) {
+func (t *tree) executeTxn(login gateway.Login, txn client.Txn, turn *client.Latch) (client.TxnResult, error) {
+	defer turn.Release(t.ctx)
 	by, release, err := t.server.clients.Acquire(login)
 	if err != nil {
 		return client.TxnResult{}, err
 	}
 	ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
 	defer cancel()
-	res, err := by.Txn(ctx, txn)
+	res, err := by.TxnWithLatch(ctx, txn, turn)
 	release(errors.Is(err, client.ErrUnauthenticated))
 	return res, err
 }
@@ -165,11 +189,20 @@ func (t *tree) loginOf(w *writeRequest) gateway.Login {
 func (t *tree) prepareBatch(queue []*writeRequest) ([]*writeRequest, *overlay, client.Txn) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
+	return t.prepareLocked(queue)
+}
+
+func (t *tree) prepareLocked(queue []*writeRequest) ([]*writeRequest, *overlay, client.Txn) {
 	o := newOverlay(t)
 	o.login = t.loginOf(queue[0])
 	o.readRevisions[exclusiveKey] = t.exclusiveRevision
+	firstRead := slices.IndexFunc(queue, (*writeRequest).isRead)
 	n, size := 0, 0
 	for _, w := range queue {
+		if w.isRead() {
+			n++
+			continue
+		}
 		size += w.size
 		if n > 0 && (t.loginOf(w) != o.login || size > maxBatchBytes || len(o.readRevisions) > maxBatchReads || o.needsNewBatch(w)) {
 			break
@@ -177,16 +210,28 @@ func (t *tree) prepareBatch(queue []*writeRequest) ([]*writeRequest, *overlay, c
 		n++
 		o.pendingZxid = int64(n)
 		w.node = nil
-		w.code = w.execute(o)
+		if firstRead < 0 {
+			w.code = w.execute(o)
+			continue
+		}
+		layer := o.newLayer()
+		w.code = w.execute(layer)
+		w.written = layer.nodes
+		layer.commitLayer()
 	}
-	return queue[:n], o, o.toTxn()
+	o.recordOrder()
+	txn := o.toTxn()
+	if o.changedKey == "" && firstRead >= 0 && firstRead < n { // there will be no revision at which to execute the reads
+		return t.prepareLocked(queue[:firstRead])
+	}
+	return queue[:n], o, txn
 }
 
 // failBatch ends a batch that was not executed, or whose outcome is unknown. It closes the connections, which clients
 // know as "connection loss". Their later writes are not executed, since writes of a client must not overtake each other.
 func (t *tree) failBatch(batch []*writeRequest, err error) {
 	if t.ctx.Err() == nil {
-		t.server.warn("writes of ZooKeeper's clients have failed", "error", err)
+		t.server.warn("a batch of ZooKeeper writes failed", "error", err)
 	}
 	if unknown := (*client.OutcomeUnknownError)(nil); errors.As(err, &unknown) {
 		ctx, cancel := context.WithTimeout(t.ctx, callTimeout)

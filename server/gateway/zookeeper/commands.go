@@ -58,6 +58,8 @@ func (c *conn) executeCommand(command string) string {
 		return "null"
 	case t == nil:
 		return notServing
+	case command == "isro" && s.cfg.Node.ReadOnly():
+		return "ro"
 	case command == "isro":
 		return "rw"
 	case command == "conf":
@@ -136,7 +138,7 @@ func (s *Server) newReport() *report {
 
 func (r *report) addActivity(t *tree) {
 	s := t.server
-	r.traffic, r.conflicts, r.pendingSyncs = s.traffic.totals(), s.conflictCount.Load(), s.pendingSyncs.Load()
+	r.traffic, r.conflicts, r.pendingSyncs = s.totalTraffic(), s.conflictCount.Load(), s.pendingSyncs.Load()
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	t.watchMu.Lock()

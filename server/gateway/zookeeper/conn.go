@@ -7,11 +7,11 @@ import (
 	"errors"
 	"io"
 	"net"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/server/gateway"
@@ -27,13 +27,6 @@ const (
 	// a call takes besides its frame.
 	maxPendingCalls   = 1000
 	callOverheadBytes = 512
-	// maxUnreadBytes is how much output a connection may have before the next call is answered. Events are added to it
-	// in any case. A connection with more than maxConnOutputBytes is closed.
-	maxUnreadBytes     = 1 << 20
-	maxConnOutputBytes = 64 << 20
-	// A client has to read each chunkBytes of output within chunkTimeout.
-	chunkBytes   = 64 << 10
-	chunkTimeout = 30 * time.Second
 	// callTimeout bounds the calls of the gateway to the cluster.
 	callTimeout = 10 * time.Second
 	// lingerTimeout is how long a connection waits for its client to close it, after the last reply.
@@ -47,6 +40,7 @@ type conn struct {
 	server  *Server
 	tree    *tree
 	netConn net.Conn
+	socket  *memory.Conn // nil if the listener is not the node's
 	reader  *bufio.Reader
 	host    string // of the client
 
@@ -69,27 +63,45 @@ type conn struct {
 	established time.Time
 	traffic     traffic
 
-	watchedPaths map[string]int // number of watches by path; guarded by the tree's watchMu
+	// The tree's watchMu guards these fields.
+	watchedPaths map[string]int // number of watches by path
+	watchBytes   int
+	watchMemory  memory.Reservation
 
 	closeRequested atomic.Bool    // the client has asked to close the session
 	readingStopped atomic.Bool    // no more calls are read
 	authFailed     atomic.Bool    // no more calls are executed
-	pendingReads   sync.WaitGroup // calls other than writes that are not answered yet
+	pendingReads   sync.WaitGroup // unfinished requests for which blocksWrites is true
 	writeWasLost   bool           // see tree.failBatch; only the goroutine of runWrites uses it
 	outputReady    chan struct{}  // wakes sendOutput
 	outputSent     chan struct{}  // wakes awaitOutput
 	lastReplySent  chan struct{}  // closed when nothing is added to the output any more
+	callFinished   chan struct{}  // wakes admit
 
-	mu     sync.Mutex // guards output
-	output encoder
+	// Only the goroutine of readCalls uses these fields.
+	lastWriteDone chan struct{}
+	largestWrite  int                // bytes, since the connection last had no unfinished write
+	sessionMemory memory.Reservation // sessionBytes and backlogBytes
+
+	backlogBytes atomic.Int64 // of unfinished small requests, and the expected replies to queued reads
+
+	mu           sync.Mutex // guards the fields below
+	output       encoder
+	held         []heldReply
+	sendingBytes int // taken from output, and being written
+	outputBytes  int // the sum of output, held and sendingBytes
+	eventBytes   int // added since output was last taken
+	outputMemory memory.Reservation
+	unaudited    []auditedRead
 }
 
 func newConn(s *Server, nc net.Conn) *conn {
 	c := &conn{
 		server: s, netConn: nc, reader: bufio.NewReader(nc), host: share.HostOf(nc.RemoteAddr().String()), watchedPaths: make(map[string]int),
-		established: time.Now(), traffic: traffic{parent: &s.traffic},
+		established: time.Now(), socket: memory.ConnOf(nc.LocalAddr()), callFinished: make(chan struct{}, 1),
 		outputReady: make(chan struct{}, 1), outputSent: make(chan struct{}, 1), lastReplySent: make(chan struct{}),
 	}
+	c.sessionMemory, c.watchMemory, c.outputMemory = s.memory.sessions.For(c.host), s.memory.watches.For(c.host), s.memory.responses.For(c.host)
 	c.ctx, c.close = context.WithCancel(s.ctx)
 	context.AfterFunc(c.ctx, func() { _ = nc.Close() }) // in another goroutine, because closing with TLS may take seconds
 	return c
@@ -98,7 +110,7 @@ func newConn(s *Server, nc net.Conn) *conn {
 // closeWithReason closes the connection, and logs why. Details belong into args: equal reasons are logged only now and then.
 func (c *conn) closeWithReason(why string, args ...any) {
 	if c.ctx.Err() == nil {
-		c.server.warn("closed a connection of ZooKeeper's clients: "+why, append([]any{"host", c.host}, args...)...)
+		c.server.warn("closed a ZooKeeper connection: "+why, append([]any{"host", c.host}, args...)...)
 	}
 	c.close()
 }
@@ -156,13 +168,19 @@ func (c *conn) serve() {
 	}
 	req, ok := decodeConnect(frame)
 	if !ok {
-		c.closeWithReason("its first request is malformed")
+		c.closeWithReason("malformed connect request")
 		return
 	}
 	if err := c.server.checkReady(); err != nil {
-		c.closeWithReason("the node cannot serve it", "error", err)
+		c.closeWithReason("the node is not ready", "error", err)
 		return
 	}
+	if !c.sessionMemory.TryResize(sessionBytes) {
+		c.closeWithReason("not enough memory for another session: raise --max-memory")
+		return
+	}
+	defer c.sessionMemory.Release()
+	defer c.outputMemory.Release()
 	c.negotiatedTimeout = min(max(req.timeout, c.server.cfg.MinSessionTimeout), c.server.cfg.MaxSessionTimeout)
 	// If this node is cut off, the client has to reach another one before its session expires.
 	ctx, cancel := context.WithTimeout(c.ctx, c.negotiatedTimeout/3)
@@ -170,17 +188,17 @@ func (c *conn) serve() {
 	// In this order: a rejected client must not keep its session alive, and the session of any other client must not expire
 	// while the tree is loading or catching up.
 	if err := c.loginByCertificate(ctx); err != nil {
-		c.closeWithReason("its login is not accepted", "error", err)
+		c.closeWithReason("authentication failed", "error", err)
 		return
 	}
 	renewed, err := c.server.renewRequested(ctx, req)
 	if err != nil {
-		c.closeWithReason("its session cannot be renewed", "error", err)
+		c.closeWithReason("cannot renew the session", "error", err)
 		return
 	}
 	t, err := c.server.awaitTree(ctx)
 	if err != nil {
-		c.closeWithReason("the tree is not available", "error", err)
+		c.closeWithReason("the tree is unavailable", "error", err)
 		return
 	}
 	defer context.AfterFunc(t.ctx, c.close)()
@@ -188,7 +206,7 @@ func (c *conn) serve() {
 	notify.Wake(t.clientArrived)
 	if err := c.connect(ctx, req, renewed); err != nil {
 		if !errors.Is(err, errSessionMoved) {
-			c.closeWithReason("it got no session", "error", err)
+			c.closeWithReason("cannot open a session", "error", err)
 		}
 		return
 	}
@@ -249,7 +267,9 @@ func (c *conn) connect(ctx context.Context, req connectRequest, renewed *renewed
 	} else if err := c.tree.register(ctx, c); err != nil {
 		return err
 	}
-	c.queueFrame(func(e *encoder) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.appendFrame(&c.output, func(e *encoder) {
 		e.int32(0)
 		e.int32(int32(c.negotiatedTimeout / time.Millisecond))
 		e.int64(c.sessionID)
@@ -286,95 +306,22 @@ func (c *conn) awaitClientClose() {
 	_, _ = io.Copy(io.Discard, c.netConn)                        // the client may have gone
 }
 
-func (c *conn) queueFrame(encode func(e *encoder)) {
-	c.mu.Lock()
-	start := len(c.output)
-	c.output.int32(0)
-	encode(&c.output)
-	size := len(c.output) - start
-	binary.BigEndian.PutUint32(c.output[start:], uint32(size-4))
-	total := len(c.output)
-	c.mu.Unlock()
-	c.traffic.countSent()
-	if fair := c.server.outputMemory.ForceTake(c.host, size); !fair || total > maxConnOutputBytes {
-		c.closeWithReason("it does not read what it has requested")
-	}
-	notify.Wake(c.outputReady)
-}
-
-// sendEvent queues an event for a watch, unless the client may not read the znode.
-func (c *conn) sendEvent(path string, event int32, acl []aclEntry) {
-	if !c.mayReadNode(path, acl) {
-		return
-	}
-	const connected = 3
-	c.queueFrame(func(e *encoder) {
-		e.int32(-1)
-		e.int64(-1)
-		e.int32(0)
-		e.int32(event)
-		e.int32(connected)
-		e.string(path)
-	})
-}
-
-// sendOutput sends queued frames until the last reply, or until the connection is closed.
-func (c *conn) sendOutput() {
-	stalled := time.AfterFunc(chunkTimeout, c.close)
-	defer stalled.Stop()
-	for last := false; !last; {
-		stalled.Stop()
-		select {
-		case <-c.outputReady:
-		case <-c.lastReplySent:
-			last = true
-		}
-		c.mu.Lock()
-		output := c.output
-		c.output = nil
-		c.mu.Unlock()
-		for chunk := range slices.Chunk(output, chunkBytes) {
-			stalled.Reset(chunkTimeout)
-			if _, err := c.netConn.Write(chunk); err != nil {
-				c.close()
-				break
-			}
-		}
-		c.server.outputMemory.Return(c.host, len(output))
-		notify.Wake(c.outputSent)
-	}
-}
-
-// awaitOutput waits until the client has read enough for the next reply.
-func (c *conn) awaitOutput() {
-	for {
-		c.mu.Lock()
-		unread := len(c.output)
-		c.mu.Unlock()
-		if unread <= maxUnreadBytes {
-			return
-		}
-		select {
-		case <-c.outputSent:
-		case <-c.ctx.Done():
-			return
-		}
-	}
-}
-
 // call is a request of a client.
 type call struct {
-	xid, op int32
-	arrived time.Time
-	body    decoder
-	size    int           // taken from Server.requestMemory
-	write   *writeRequest // nil for calls that do not write
+	xid, op      int32
+	arrived      time.Time
+	body         decoder
+	memory       memory.Reservation // of a large request
+	backlogBytes int                // see growBacklog
+	write        *writeRequest      // nil unless the request is in the write queue
 }
 
-// readCalls reads requests until the connection ends, and returns when all are answered. Writes are executed many at a
-// time. All other calls are executed when it is their turn to be answered. So a write has to wait until the calls before
-// it are answered: otherwise a read would return what its own client wrote later, and a login would not count for the
-// writes behind it.
+// blocksWrites reports whether later writes have to wait until the request is finished.
+func (k *call) blocksWrites() bool { return k.write == nil && k.op != opPing }
+
+// readCalls reads requests until the connection ends, and returns when all are finished. Writes, and the reads between them, are
+// executed in batches. All other requests are executed when their reply is due, and later writes wait for that: otherwise a read
+// would return what its own client wrote later, and credentials would not apply to the writes behind them.
 func (c *conn) readCalls() {
 	calls := make(chan *call, maxPendingCalls)
 	var answering sync.WaitGroup
@@ -383,33 +330,37 @@ func (c *conn) readCalls() {
 	answering.Go(func() {
 		for k := range calls {
 			c.answerCall(k)
+			c.flushAudit()
 			c.traffic.countAnswered(time.Since(k.arrived))
-			if k.write == nil {
+			if k.blocksWrites() {
 				c.pendingReads.Done()
 			}
-			c.server.requestMemory.Return(c.host, k.size)
+			c.releaseCall(k)
+			notify.Wake(c.callFinished)
 		}
 	})
 	renewed := time.Now()
 	for !c.closeRequested.Load() && c.setReadDeadline(c.negotiatedTimeout) {
 		n, err := c.readLength(maxFrameBytes)
 		if errors.Is(err, errFrameTooLong) {
-			c.closeWithReason("a request is too long", "bytes", n, "limit", maxFrameBytes)
+			c.closeWithReason("request too large", "bytes", n, "limit", maxFrameBytes)
 		}
 		if err != nil {
 			return
 		}
-		k := &call{size: int(n) + callOverheadBytes, arrived: time.Now()}
+		k := &call{arrived: time.Now()}
 		if k.arrived.Sub(renewed) > c.negotiatedTimeout/8 {
 			renewed = k.arrived
 			c.background.Go(c.renewLease)
 		}
-		if c.server.requestMemory.WaitAndTake(c.ctx, c.host, k.size) != nil {
+		if !c.admit(k, int(n)+callOverheadBytes) {
 			return
 		}
+		transfer := c.socket.BeginReceive(&k.memory)
 		frame, err := c.readBody(n)
+		transfer.End()
 		if err != nil || !c.enqueue(k, frame) {
-			c.server.requestMemory.Return(c.host, k.size)
+			c.releaseCall(k)
 			return
 		}
 		c.traffic.countReceived()
@@ -425,16 +376,22 @@ func (c *conn) enqueue(k *call, frame []byte) bool {
 	k.op = k.body.int32()
 	k.write = c.decodeWrite(k.op, &k.body)
 	if k.body.failed {
-		c.closeWithReason("a request is malformed")
+		c.closeWithReason("malformed request")
 		return false
 	}
 	if k.write == nil {
+		k.write = c.queueRead(k)
+	}
+	if k.blocksWrites() {
 		c.pendingReads.Add(1)
+	}
+	if k.write == nil {
 		return true
 	}
-	parts := len(k.write.parts) * callOverheadBytes
-	c.server.requestMemory.ForceTake(c.host, parts) // if that exceeds the bound, the next calls wait
-	k.size += parts
+	if k.write.isRead() {
+		return !c.authFailed.Load() && c.submit(k.write)
+	}
+	k.memory.ForceResize(k.memory.Bytes() + len(k.write.parts)*callOverheadBytes) // if that exceeds the budget, later requests wait
 	c.pendingReads.Wait()
 	if c.authFailed.Load() || c.ctx.Err() != nil {
 		return false
@@ -442,15 +399,21 @@ func (c *conn) enqueue(k *call, frame []byte) bool {
 	var err error
 	k.write.login, err = gateway.ResolveLogin(c.ctx, c.server.cfg.Node, c.credentials)
 	if err != nil {
-		c.closeWithReason("its login is not accepted", "error", err)
+		c.closeWithReason("authentication failed", "error", err)
 		return false
 	}
 	if k.op == opCloseSession {
 		c.closeRequested.Store(true)
 	}
 	k.write.size = len(frame) + callOverheadBytes
+	c.lastWriteDone, c.largestWrite = k.write.done, max(c.largestWrite, len(frame))
+	return c.submit(k.write)
+}
+
+// submit adds a request to the write queue. It returns false if the connection has to end.
+func (c *conn) submit(w *writeRequest) bool {
 	select {
-	case c.tree.writes <- k.write:
+	case c.tree.writes <- w:
 		return true
 	case <-c.ctx.Done():
 		return false

@@ -36,7 +36,7 @@ func (w *writeRequest) executeSetACL(o *overlay) int32 {
 		return w.setOrCheck(o, w.acl)
 	}
 	version, aclVersion, sequence, ok := parseCounters(w.acl[last].id)
-	if !ok || o.tree.server.cfg.Node.Map().GetFeatureLevel() < level.ZooKeeperCounters {
+	if !ok || !o.tree.hasFeature(level.ZooKeeperCounters) {
 		return codeInvalidACL
 	}
 	if code := w.setOrCheck(o, w.acl[:last]); code != 0 {

@@ -5,16 +5,19 @@ import (
 	"fmt"
 )
 
+// ErrTreeLoading means that the server cannot open sessions yet.
+var ErrTreeLoading = errors.New("the ZooKeeper tree is still loading")
+
 // Reasons to close connections, for the log.
 var (
 	errNoCluster         = errors.New("the node has not joined a cluster yet")
-	errUpgradeUnfinished = errors.New("the upgrade of the cluster is not finished: run 'kvctl upgrade finish'")
-	errNoCertificate     = errors.New("while rights are on, only nodes with certificates serve ZooKeeper's clients")
-	errTreeLoading       = errors.New("the tree is still being loaded")
-	errWatchEnded        = errors.New("the watch of the tree has ended")
-	errTreeDiverged      = errors.New("the tree in memory differs from that of the cluster")
-	errSessionMoved      = errors.New("the session has ended, or has a newer connection")
-	errSessionLimit      = fmt.Errorf("the tree has the maximum of %d sessions", maxSessions)
+	errUpgradeUnfinished = errors.New("the cluster upgrade is not finished: run 'kvctl upgrade finish'")
+	errNoCertificate     = errors.New("authentication is enabled, so the node needs a certificate to serve ZooKeeper clients")
+	errTreeTooLarge      = errors.New("the tree does not fit into the node's memory")
+	errWatchEnded        = errors.New("the watch on the tree was canceled")
+	errTreeDiverged      = errors.New("the in-memory tree has diverged from the stored one")
+	errSessionMoved      = errors.New("the session has expired or moved to another connection")
+	errSessionLimit      = fmt.Errorf("the tree has reached its limit of %d sessions", maxSessions)
 	errZxidAhead         = errors.New("the client has seen a zxid that this cluster has not reached")
 	errFrameTooLong      = errors.New("frame too long")
 )

@@ -2,6 +2,7 @@ package zookeeper
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
@@ -42,7 +43,7 @@ func (s *Server) awaitTree(ctx context.Context) (*tree, error) {
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return nil, errTreeLoading
+			return nil, ErrTreeLoading
 		}
 	}
 }
@@ -54,8 +55,14 @@ func (s *Server) keepTreeLoaded() {
 		pause := readyPollInterval
 		if s.checkReady() == nil {
 			err := s.runTree()
+			if errors.Is(err, errTreeTooLarge) {
+				s.log.Error("closed the ZooKeeper port: raise --max-memory and restart the node; no data is lost", "error", err)
+				s.closePort()
+				s.cancel()
+				return
+			}
 			if s.ctx.Err() == nil && s.checkReady() == nil {
-				s.warn("reloading the tree for ZooKeeper clients, which have to reconnect", "error", err)
+				s.warn("reloading the ZooKeeper tree; its clients have to reconnect", "error", err)
 			}
 			pause = reloadInterval
 		}
@@ -76,6 +83,8 @@ func (s *Server) runTree() error {
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer s.setTree(nil)
+	reservation := s.memory.tree.For("")
+	defer reservation.Release()
 	complete := false
 	for u, err := range t.client.Watch(t.ctx, client.Prefix(s.prefix), client.Initial(), client.PromptedBy(&t.progressRequest)) {
 		if err != nil {
@@ -83,11 +92,16 @@ func (s *Server) runTree() error {
 			break
 		}
 		t.apply(u)
+		if err := t.charge(&reservation); err != nil {
+			t.fail(err)
+			break
+		}
 		if !complete && u.Revision != 0 {
 			complete = true
 			running.Go(t.runWrites)
 			running.Go(t.deleteExpiredLoop)
 			s.setTree(t)
+			s.wasLoaded.Store(true)
 		}
 	}
 	t.fail(errWatchEnded) // this has no effect after the other calls of fail

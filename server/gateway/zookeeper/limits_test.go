@@ -11,15 +11,23 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/share"
+	"github.com/kvd-io/kvd/internal/memory"
 )
+
+// limitWatches gives the watches of the first gateway a budget of their own, which has the size of n watches on short paths.
+func (g *gateways) limitWatches(n int) {
+	s := g.servers[0]
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.memory.watches = newConsumers(memory.NewBudget(n * watchOverheadBytes)).watches
+}
 
 // TestClientLimits: a client that exceeds a limit loses its connection, or gets an error. Others go on.
 func TestClientLimits(t *testing.T) {
 	g := startGateways(t, "", func(cfg *Config) { cfg.Memory = 20_000 })
 	other := g.dial(1, nil)
 	other.mustExecute(newCreateWrite("/a", "", 0))
-	g.servers[0].watches = share.NewPool(100)
+	g.limitWatches(100)
 	c := g.dial(0, nil)
 	closed := false
 	for i := range 100 {
@@ -129,9 +137,9 @@ func TestPendingWrites(t *testing.T) {
 		frame.int32(1)
 		frame.int32(opMulti)
 		encodeWrite(&writeRequest{op: opMulti, parts: slices.Repeat([]*writeRequest{newDeleteWrite("/a")}, 100)})(&frame)
-		k := new(call)
-		if !c.enqueue(k, frame) || k.size < 100*callOverheadBytes {
-			t.Errorf("a multi with 100 parts counts as %d bytes", k.size)
+		k := &call{memory: s.memory.requests.For(c.host)}
+		if !c.enqueue(k, frame) || s.memory.requests.Used() < 100*callOverheadBytes {
+			t.Errorf("a multi with 100 parts counts as %d bytes", s.memory.requests.Used())
 		}
 		c.close()
 		answered := false
@@ -172,7 +180,7 @@ func TestUnreadCommand(t *testing.T) {
 // TestWatchesOnLongPaths: the limit on watches also bounds the memory of their paths.
 func TestWatchesOnLongPaths(t *testing.T) {
 	g := startGateways(t, "", nil)
-	g.servers[0].watches = share.NewPool(100)
+	g.limitWatches(100)
 	c := g.dial(0, nil)
 	tooLong := "/" + strings.Repeat("x", client.MaxKeySize)
 	if code, _ := c.call(opExists, encodePath(tooLong, false)); code != codeNoNode {

@@ -2,6 +2,7 @@ package zookeeper
 
 import (
 	"maps"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -13,7 +14,7 @@ import (
 // tree may lack a znode that another client has just created.
 type overlay struct {
 	tree              *tree    // its mu is held
-	batchOverlay      *overlay // for the overlay of a multi, which is discarded if one of its parts fails; otherwise nil
+	below             *overlay // nil for that of the batch: see newLayer
 	nodes             map[string]*znode
 	readRevisions     map[string]uint64 // by key without the tag; 0: there was no record
 	endedSessions     map[int64]bool
@@ -24,6 +25,11 @@ type overlay struct {
 	disksFull   bool
 	now         int64
 	pendingZxid int64 // of the write that is being executed: see resolveZxid
+
+	events     []pathEvent // that the batch will cause
+	order      []byte      // its order record, if it needs one
+	orderPath  string      // of the znode whose children record has it
+	changedKey string      // set by toTxn: any record of a znode that the batch changes; empty: there is none
 }
 
 func newOverlay(t *tree) *overlay {
@@ -33,19 +39,28 @@ func newOverlay(t *tree) *overlay {
 	}
 }
 
-// newMultiOverlay returns an overlay on top of that of the batch.
-func (o *overlay) newMultiOverlay() *overlay {
+// newLayer returns an overlay on top of o, whose changes are discarded unless commitLayer is called.
+func (o *overlay) newLayer() *overlay {
 	m := *o
-	m.batchOverlay, m.nodes = o, map[string]*znode{}
+	m.below, m.nodes, m.events = o, map[string]*znode{}, nil
 	return &m
 }
 
-// commitMulti adds the changes of a multi to the batch.
-func (o *overlay) commitMulti() { maps.Copy(o.batchOverlay.nodes, o.nodes) }
+// commitLayer adds the changes of a layer to the overlay below it.
+func (o *overlay) commitLayer() {
+	maps.Copy(o.below.nodes, o.nodes)
+	o.below.events = append(o.below.events, o.events...)
+	o.below.deletedEphemerals = o.deletedEphemerals
+}
+
+// addEvent records an event of the write that is being executed.
+func (o *overlay) addEvent(path string, event int32) {
+	o.events = append(o.events, pathEvent{path: path, event: event, place: o.pendingZxid})
+}
 
 // writtenZnode returns a znode that the batch has written. The znode is nil if the batch has deleted it.
 func (o *overlay) writtenZnode(path string) (n *znode, ok bool) {
-	for ; o != nil; o = o.batchOverlay {
+	for ; o != nil; o = o.below {
 		n, ok = o.nodes[path]
 		if ok {
 			return n, true
@@ -102,6 +117,12 @@ func (o *overlay) deleteNode(path string) {
 		p.childCount--
 		p.pzxid, p.childrenChanged = o.pendingZxid, true
 	}
+	if n := o.nodes[path]; n != nil && n.nodeChanged { // within a multi: the watch reports only the result
+		o.events = slices.DeleteFunc(o.events, func(e pathEvent) bool { return e.path == path })
+	}
+	if o.tree.nodes[path] != nil {
+		o.addEvent(path, eventDeleted)
+	}
 	o.nodes[path] = nil
 }
 
@@ -119,7 +140,7 @@ func (o *overlay) endSession(id int64, byClient bool) {
 		if o.deletedEphemerals == maxBatchWrites || o.tree.server.cfg.Node.ReadOnly() {
 			return
 		}
-		if n := o.read(path); n != nil && n.owner == id {
+		if n := o.readWithChildren(path); n != nil && n.owner == id {
 			o.deleteNode(path)
 			o.deletedEphemerals++
 		}
@@ -133,19 +154,16 @@ func (o *overlay) toTxn() client.Txn {
 	for key, revision := range o.readRevisions {
 		t.If = append(t.If, client.IfModRevision(prefix+key, client.Equal, revision))
 	}
-	for path, n := range o.nodes {
-		old := o.tree.nodes[path]
+	orderKey := childrenKey(o.orderPath)
+	for key, value := range o.tree.changedRecords(o.nodes) {
+		o.changedKey = prefix + key
 		switch {
-		case n == nil && old != nil:
-			t.Then = append(t.Then, client.OpDelete(prefix+nodeKey(path)))
-		case n != nil && n.nodeChanged:
-			t.Then = append(t.Then, client.OpPut(prefix+nodeKey(path), encodeNode(n)))
-		}
-		switch {
-		case n != nil && n.childrenChanged:
-			t.Then = append(t.Then, client.OpPut(prefix+childrenKey(path), encodeChildren(n)))
-		case old != nil && old.childrenRevision != 0 && (n == nil || n.childrenRevision == 0):
-			t.Then = append(t.Then, client.OpDelete(prefix+childrenKey(path)))
+		case value == nil:
+			t.Then = append(t.Then, client.OpDelete(o.changedKey))
+		case key == orderKey:
+			t.Then = append(t.Then, client.OpPut(o.changedKey, append(value, o.order...)))
+		default:
+			t.Then = append(t.Then, client.OpPut(o.changedKey, value))
 		}
 	}
 	for id := range o.endedSessions {
@@ -156,6 +174,28 @@ func (o *overlay) toTxn() client.Txn {
 	return t
 }
 
+// changedRecords returns the records that store the znodes of an overlay, by key without the tag. A nil value deletes the key.
+// mu is held.
+func (t *tree) changedRecords(nodes map[string]*znode) map[string][]byte {
+	records := make(map[string][]byte, len(nodes))
+	for path, n := range nodes {
+		old := t.nodes[path]
+		switch {
+		case n == nil && old != nil:
+			records[nodeKey(path)] = nil
+		case n != nil && n.nodeChanged:
+			records[nodeKey(path)] = encodeNode(n)
+		}
+		switch {
+		case n != nil && n.childrenChanged:
+			records[childrenKey(path)] = encodeChildren(n)
+		case old != nil && old.childrenRevision != 0 && (n == nil || isPlace(n.czxid)):
+			records[childrenKey(path)] = nil
+		}
+	}
+	return records
+}
+
 // needsNewBatch reports whether a write would create or delete a znode that the batch has already written. The watch
 // reports one change for each key and revision, so clients would miss an event.
 func (o *overlay) needsNewBatch(w *writeRequest) bool {
@@ -163,6 +203,8 @@ func (o *overlay) needsNewBatch(w *writeRequest) bool {
 	case opCreate, opCreate2, opCreateContainer, opCreateTTL, opDelete:
 		n, ok := o.nodes[w.path]
 		return ok && (n == nil || n.nodeChanged)
+	case opSetData: // a second write of the data may need an order record, which a full disk would reject as new data
+		return o.disksFull && o.nodes[w.path] != nil
 	case opMulti:
 		for _, part := range w.parts {
 			if o.needsNewBatch(part) {

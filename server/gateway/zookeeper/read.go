@@ -3,21 +3,14 @@ package zookeeper
 import (
 	"context"
 	"strings"
-)
 
-func (c *conn) sendReply(k *call, code int32, body encoder) {
-	c.queueFrame(func(e *encoder) {
-		e.int32(k.xid)
-		e.int64(c.tree.lastZxid)
-		e.int32(code)
-		*e = append(*e, body...)
-	})
-}
+	"github.com/kvd-io/kvd/internal/memory"
+)
 
 // answerCall replies to a call. Replies are queued under the tree's lock, so that no event gets between the state that a
 // client reads and the watch that it sets.
 func (c *conn) answerCall(k *call) {
-	c.awaitOutput()
+	c.awaitOutput(maxUnreadBytes)
 	if k.write != nil { // also if the client has gone, because the write takes memory until it is executed
 		select {
 		case <-k.write.done:
@@ -30,6 +23,15 @@ func (c *conn) answerCall(k *call) {
 	}
 	if k.write != nil {
 		c.answerWrite(k)
+		return
+	}
+	size := c.expectedReplyBytes(k)
+	if size > memory.SmallBytes { // a client that does not read must not get a second large reply
+		c.awaitOutput(0)
+	}
+	reply := c.server.memory.responses.For(c.host)
+	defer reply.Release()
+	if c.ctx.Err() != nil || !c.reserve(&reply, size) {
 		return
 	}
 	d := &k.body
@@ -53,7 +55,7 @@ func (c *conn) answerCall(k *call) {
 	defer t.mu.RUnlock()
 	t.watchMu.Lock()
 	defer t.watchMu.Unlock()
-	var body encoder
+	body := make(encoder, 0, size)
 	switch {
 	case code != 0: // a login has failed
 		c.authFailed.Store(true)
@@ -65,15 +67,13 @@ func (c *conn) answerCall(k *call) {
 	case k.op == opPing:
 	case k.op == opSync:
 		body.string(d.string())
-	case k.op == opMultiRead:
-		c.multiRead(d, &body)
 	case k.op == opSetWatches, k.op == opSetWatches2:
 		t.setWatches(c, d, k.op == opSetWatches2)
 	default:
 		code = c.executeRead(k.op, d, &body)
 	}
 	if d.failed {
-		c.closeWithReason("a request is malformed")
+		c.closeWithReason("malformed request")
 		return
 	}
 	c.sendReply(k, code, body)
@@ -83,6 +83,10 @@ func (c *conn) answerWrite(k *call) {
 	t := c.tree
 	if k.write.connectionLoss || k.write.code == codeSessionExpired {
 		c.close()
+		return
+	}
+	if k.write.isRead() {
+		c.releaseReply(k)
 		return
 	}
 	if k.op == opCloseSession && k.write.code == 0 && c.awaitEphemeralsDeleted() != nil {
@@ -111,7 +115,7 @@ func (c *conn) multiRead(d *decoder, e *encoder) {
 			return
 		}
 		if len(*e) > maxConnOutputBytes {
-			c.closeWithReason("it requests too much at once")
+			c.closeWithReason("multiRead response too large: read fewer znodes per request")
 			return
 		}
 		var body encoder
@@ -128,6 +132,10 @@ func (c *conn) multiRead(d *decoder, e *encoder) {
 // executeRead executes an operation that does not write, sets the watch that it asks for, and records it in the audit
 // log. It encodes nothing if the operation fails. The tree's mu and watchMu are held.
 func (c *conn) executeRead(op int32, d *decoder, e *encoder) int32 {
+	if op == opMultiRead {
+		c.multiRead(d, e)
+		return 0
+	}
 	if op == opWhoAmI {
 		e.int32(int32(len(c.identities)))
 		for _, i := range c.identities {

@@ -15,7 +15,7 @@ import (
 // Keys behind the tag of a tree. They and their values are permanent formats: see docs/internals/formats.md.
 //
 //	n PATH      a znode: see encodeNode
-//	n PATH 0 c  its children: see encodeChildren. Only if the znode has had children
+//	n PATH 0 c  its children: see encodeChildren. An order record may follow: see encodeOrder
 //	s ID        a session: the hash of its password. It is attached to the session's lease
 //	s exclusive see exclusiveKey
 //
@@ -59,8 +59,11 @@ const (
 	maxZxidBatchIndex  = 1<<zxidBatchIndexBits - 1
 )
 
+// isPlace reports whether a zxid still lacks its revision.
+func isPlace(z int64) bool { return z > 0 && z <= maxZxidBatchIndex }
+
 func resolveZxid(z int64, revision uint64) int64 {
-	if z > 0 && z <= maxZxidBatchIndex {
+	if isPlace(z) {
 		return int64(revision<<zxidBatchIndexBits) | z
 	}
 	return z
@@ -86,6 +89,7 @@ type znode struct {
 	childrenRevision uint64 // of the record with these two fields; 0: it has none
 
 	childCount int32
+	nameBytes  int32               // of all children
 	children   map[string]struct{} // names
 
 	nodeChanged, childrenChanged bool // in an overlay: the records that the batch has to write
@@ -128,6 +132,9 @@ func decodeNode(kv client.KeyValue) *znode {
 	n.pzxid = n.czxid
 	return n
 }
+
+// childrenRecordBytes is the size of a children record without an order record.
+const childrenRecordBytes = 12
 
 func encodeChildren(n *znode) []byte {
 	b := binary.BigEndian.AppendUint32(nil, uint32(n.childrenCreated))

@@ -103,6 +103,7 @@ func TestRights(t *testing.T) {
 	if code := app.login("app", appToken); code != 0 {
 		t.Fatalf("login: %d", code)
 	}
+	checkOrderNeedsNoGrant(app, "/app")
 	own := newCreateWrite("/app/own", "1", 0)
 	own.acl = []aclEntry{{31, "auth", ""}}
 	app.mustExecute(own)
@@ -194,6 +195,9 @@ func TestRights(t *testing.T) {
 	root.mustExecute(newCreateWrite("/app/ephemeral2", "", modeEphemeral))
 	if _, err := byRoot.SetReadOnly(t.Context(), true); err != nil {
 		t.Fatal(err)
+	}
+	if got := g.sendCommand("isro"); got != "ro" {
+		t.Errorf("isro in a read-only cluster: got %q, want ro", got)
 	}
 	if code, _ := root.call(opCloseSession, nil); code != 0 {
 		t.Errorf("close a session in a read-only cluster: %d", code)

@@ -8,7 +8,8 @@
 //   - Reads are answered from the tree, which also sends the events for watches. So no client reads a change before it
 //     has received the event for it: see tree and conn.answerCall.
 //   - Writes of all connections are executed in batches. Each batch is a transaction, which compares all records that
-//     it has read: see overlay and tree.runBatch.
+//     it has read: see overlay and tree.runBatch. Its events keep the order of the writes (order.go), reads between
+//     the writes do not split it (pipeline.go), and nodes whose batches conflict take turns (turns.go).
 //   - A session is a key with a lease. Every write compares this key, so nothing is written for a session that has
 //     ended or has moved to another connection: see overlay.ownsSession.
 //
@@ -21,6 +22,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -28,8 +30,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/loglimit"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/notify"
-	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
@@ -41,19 +43,9 @@ const (
 	// DefaultPort is ZooKeeper's port, and DefaultTree is the name of the tree unless Config has another.
 	DefaultPort = 2181
 	DefaultTree = "default"
-	// DefaultMemory is the default of Config.Memory.
-	DefaultMemory = 1 << 30
 	// DefaultMinSessionTimeout and DefaultMaxSessionTimeout are the bounds that ZooKeeper has with its usual tick of 2 s.
 	DefaultMinSessionTimeout = 4 * time.Second
 	DefaultMaxSessionTimeout = 40 * time.Second
-)
-
-// Bounds of what all connections use together. The clients on one host cannot use all of it: some always remains for
-// other hosts.
-const (
-	maxWatches      = 1_000_000
-	maxRequestBytes = 256 << 20 // of calls that are not answered yet
-	maxOutputBytes  = 256 << 20 // of replies and events that clients have not read yet
 )
 
 const (
@@ -77,8 +69,12 @@ type Config struct {
 	Node Node
 	// Tree is the name of the tree: letters, digits, '_' and '-'. The default is DefaultTree.
 	Tree string
-	// Memory bounds the size of the tree. Beyond it, writes that add data are refused.
+	// Memory bounds the size of the tree. Beyond it, writes that add data are rejected. The default is half of Budget.
 	Memory int64
+	// Budget is the node's memory budget.
+	Budget *memory.Budget
+	// HeapLimit is the node's whole heap in bytes; 0: unlimited. If the tree does not fit, the server closes its port.
+	HeapLimit int64
 	// MinSessionTimeout and MaxSessionTimeout bound the timeout of new sessions. The defaults are DefaultMinSessionTimeout
 	// and DefaultMaxSessionTimeout.
 	MinSessionTimeout, MaxSessionTimeout time.Duration
@@ -115,12 +111,11 @@ type Server struct {
 	log       *slog.Logger
 	clients   *gateway.ClientPool
 
-	watches       *share.Pool
-	requestMemory *share.Pool // bytes
-	outputMemory  *share.Pool // bytes
+	memory                     consumers
+	maxTreeBytes, maxLoadBytes int64 // see treeLimits
 
+	wasLoaded     atomic.Bool
 	started       time.Time
-	traffic       traffic       // of all connections
 	conflictCount atomic.Uint64 // for Stats
 	pendingSyncs  atomic.Int64  // sync requests that wait for the cluster
 	treeChanged   notify.Signal // when tree is set
@@ -130,12 +125,13 @@ type Server struct {
 	connections sync.WaitGroup
 	background  sync.WaitGroup // keepTreeLoaded and holdSession
 
-	mu           sync.Mutex // guards the fields below
-	closing      bool
-	listeners    []net.Listener
-	conns        map[*conn]struct{}
-	tree         *tree               // nil while it is being loaded
-	heldSessions map[int64]time.Time // until when: see holdSession
+	mu            sync.Mutex // guards the fields below
+	closing       bool
+	listeners     []net.Listener
+	conns         map[*conn]struct{}
+	closedTraffic trafficCounts       // of the connections that have left conns
+	tree          *tree               // nil while it is being loaded
+	heldSessions  map[int64]time.Time // until when: see holdSession
 
 	warnings loglimit.Keyed // by message
 }
@@ -146,7 +142,10 @@ func Open(cfg Config) (*Server, error) {
 		return nil, fmt.Errorf("zookeeper: %w", err)
 	}
 	cfg.Tree = cmp.Or(cfg.Tree, DefaultTree)
-	cfg.Memory = cmp.Or(cfg.Memory, DefaultMemory)
+	cfg.HeapLimit = cmp.Or(cfg.HeapLimit, math.MaxInt64)
+	if cfg.Budget == nil {
+		cfg.Budget = memory.NewBudget(defaultBudgetBytes)
+	}
 	cfg.MinSessionTimeout = cmp.Or(cfg.MinSessionTimeout, DefaultMinSessionTimeout)
 	cfg.MaxSessionTimeout = cmp.Or(cfg.MaxSessionTimeout, DefaultMaxSessionTimeout)
 	if err := CheckSessionTimeouts(cfg.MinSessionTimeout, cfg.MaxSessionTimeout); err != nil {
@@ -155,8 +154,9 @@ func Open(cfg Config) (*Server, error) {
 	s := &Server{
 		cfg: cfg, prefix: kvdpb.ZooKeeperKeyPrefix + cfg.Tree + "}", log: cfg.Client.Logger,
 		clients: gateway.NewClientPool(cfg.Node, cfg.Client), conns: make(map[*conn]struct{}), heldSessions: make(map[int64]time.Time), started: time.Now(),
-		watches: share.NewPool(maxWatches), requestMemory: share.NewPool(maxRequestBytes), outputMemory: share.NewPool(maxOutputBytes),
+		memory: newConsumers(cfg.Budget),
 	}
+	s.maxTreeBytes, s.maxLoadBytes = treeLimits(cfg)
 	if s.log == nil {
 		s.log = slog.New(slog.DiscardHandler)
 	}
@@ -181,7 +181,7 @@ func (s *Server) Serve(l net.Listener) error {
 			return err
 		}
 		if err != nil { // such as too many open files
-			s.warn("cannot accept connections of ZooKeeper's clients", "error", err)
+			s.warn("cannot accept a ZooKeeper connection", "error", err)
 			_ = notify.Pause(s.ctx, acceptPause) // after Close, Accept returns net.ErrClosed
 			continue
 		}
@@ -198,6 +198,7 @@ func (s *Server) Serve(l net.Listener) error {
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			delete(s.conns, c)
+			s.closedTraffic.add(c.traffic.totals())
 		})
 		s.mu.Unlock()
 	}
@@ -206,6 +207,17 @@ func (s *Server) Serve(l net.Listener) error {
 // Close answers the calls that have been read, and closes the connections. Sessions continue: their clients connect to
 // other nodes.
 func (s *Server) Close() {
+	s.closePort()
+	late := time.AfterFunc(closeTimeout, s.cancel)
+	s.connections.Wait()
+	late.Stop()
+	s.cancel()
+	s.background.Wait()
+	s.clients.Close()
+}
+
+// closePort stops accepting connections and reading requests.
+func (s *Server) closePort() {
 	s.mu.Lock()
 	s.closing = true
 	for _, l := range s.listeners {
@@ -215,12 +227,18 @@ func (s *Server) Close() {
 		c.stopReading()
 	}
 	s.mu.Unlock()
-	late := time.AfterFunc(closeTimeout, s.cancel)
-	s.connections.Wait()
-	late.Stop()
-	s.cancel()
-	s.background.Wait()
-	s.clients.Close()
+}
+
+// Ready returns an error until the tree has been loaded once, so that a rolling restart waits for it. It returns nil if only an
+// operator can make the port available, because the node's other ports have to stay in service.
+func (s *Server) Ready() error {
+	if s.wasLoaded.Load() || s.ctx.Err() != nil {
+		return nil
+	}
+	if err := s.checkReady(); errors.Is(err, errUpgradeUnfinished) || errors.Is(err, errNoCertificate) {
+		return nil
+	}
+	return ErrTreeLoading
 }
 
 // warn logs a warning, unless it has logged the same message within warnInterval.
@@ -263,8 +281,9 @@ type Stats struct {
 
 // Stats returns the current figures.
 func (s *Server) Stats() Stats {
+	requests := s.totalTraffic().received
 	s.mu.Lock()
-	out, t := Stats{Connections: len(s.conns), Calls: s.traffic.totals().received, Conflicts: s.conflictCount.Load()}, s.tree
+	out, t := Stats{Connections: len(s.conns), Calls: requests, Conflicts: s.conflictCount.Load()}, s.tree
 	s.mu.Unlock()
 	if t != nil {
 		t.mu.RLock()

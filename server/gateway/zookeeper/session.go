@@ -178,8 +178,7 @@ func (c *conn) createSession(ctx context.Context) ([]byte, error) {
 
 // register makes c the connection of its session. It fails if the session has ended or moved meanwhile.
 func (t *tree) register(ctx context.Context, c *conn) error {
-	t.progressRequest.UpTo(c.sessionRevision)
-	if err := t.awaitRevision(ctx, c.sessionRevision); err != nil {
+	if err := t.catchUp(ctx, c.sessionRevision); err != nil {
 		return err
 	}
 	t.mu.Lock()

@@ -49,16 +49,23 @@ func startSimGateways(t *testing.T, cfg sim.Config) *simGateways {
 	c.WaitReady(time.Minute, c.Names()...)
 	g := &simGateways{t: t, cluster: c, servers: map[string]*Server{}, ports: map[string]*pipeListener{}}
 	for _, name := range c.Names() {
-		n := c.Node(name)
-		s, err := Open(Config{Node: n, Client: client.Config{Endpoints: []string{n.ClientAddr()}}})
-		if err != nil {
-			t.Fatal(err)
-		}
-		port := &pipeListener{conns: make(chan net.Conn), closed: make(chan struct{})}
-		g.servers[name], g.ports[name] = s, port
-		go func() { _ = s.Serve(port) }()
+		g.start(name, Config{})
 	}
 	return g
+}
+
+// start starts the gateway of a node.
+func (g *simGateways) start(name string, cfg Config) {
+	g.t.Helper()
+	n := g.cluster.Node(name)
+	cfg.Node, cfg.Client.Endpoints = n, []string{n.ClientAddr()}
+	s, err := Open(cfg)
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	port := &pipeListener{conns: make(chan net.Conn), closed: make(chan struct{})}
+	g.servers[name], g.ports[name] = s, port
+	go func() { _ = s.Serve(port) }()
 }
 
 func (g *simGateways) close() {

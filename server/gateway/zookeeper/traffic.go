@@ -5,10 +5,8 @@ import (
 	"time"
 )
 
-// traffic counts the requests of a connection, or of all connections. It is safe for concurrent use.
+// traffic counts the requests of a connection. It is safe for concurrent use.
 type traffic struct {
-	parent *traffic // also counts everything; nil for the server's
-
 	mu     sync.Mutex // guards counts
 	counts trafficCounts
 }
@@ -20,26 +18,39 @@ type trafficCounts struct {
 	minLatency, maxLatency, totalLatency time.Duration
 }
 
-func (t *traffic) update(change func(*trafficCounts)) {
-	for ; t != nil; t = t.parent {
-		t.mu.Lock()
-		change(&t.counts)
-		t.mu.Unlock()
+func (c *trafficCounts) add(more trafficCounts) {
+	if more.answered > 0 && (c.answered == 0 || more.minLatency < c.minLatency) {
+		c.minLatency = more.minLatency
 	}
+	c.maxLatency = max(c.maxLatency, more.maxLatency)
+	c.totalLatency += more.totalLatency
+	c.received += more.received
+	c.answered += more.answered
+	c.sent += more.sent
 }
 
-func (t *traffic) countReceived() { t.update(func(c *trafficCounts) { c.received++ }) }
-func (t *traffic) countSent()     { t.update(func(c *trafficCounts) { c.sent++ }) }
+func (t *traffic) add(more trafficCounts) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.counts.add(more)
+}
+
+func (t *traffic) countReceived() { t.add(trafficCounts{received: 1}) }
+func (t *traffic) countSent()     { t.add(trafficCounts{sent: 1}) }
 
 func (t *traffic) countAnswered(latency time.Duration) {
-	t.update(func(c *trafficCounts) {
-		if c.answered == 0 || latency < c.minLatency {
-			c.minLatency = latency
-		}
-		c.maxLatency = max(c.maxLatency, latency)
-		c.totalLatency += latency
-		c.answered++
-	})
+	t.add(trafficCounts{answered: 1, minLatency: latency, maxLatency: latency, totalLatency: latency})
+}
+
+// totalTraffic sums the traffic of all connections on demand, so that their requests share no lock.
+func (s *Server) totalTraffic() trafficCounts {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	sum := s.closedTraffic
+	for c := range s.conns {
+		sum.add(c.traffic.totals())
+	}
+	return sum
 }
 
 func (t *traffic) totals() trafficCounts {

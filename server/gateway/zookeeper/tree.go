@@ -6,6 +6,8 @@ import (
 	"context"
 	"strings"
 	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -34,7 +36,13 @@ type tree struct {
 	ctx  context.Context //nolint:containedctx // ends when the tree is no longer kept up to date
 	fail context.CancelCauseFunc
 
-	updated notify.Signal // at each update
+	updated    notify.Signal              // at each update
+	mixedBatch atomic.Pointer[mixedBatch] // nil unless a batch with reads is in flight
+
+	// Only the goroutine of runWrites uses these fields.
+	lastConflict   time.Time
+	lastCommitTime time.Duration
+	featureLevel   uint32 // see hasFeature
 
 	mu             sync.RWMutex // guards the fields below
 	nodes          map[string]*znode
@@ -50,9 +58,8 @@ type tree struct {
 	// missingParents has the children, and the record about them, of paths that have no znode. An import may write keys in
 	// any order, and the tree has to become the same as if it were loaded afterwards.
 	missingParents map[string]*znode
-	// exclusiveRevision is the revision of exclusiveKey; 0: there is no such key. ownExclusiveRevision is the revision at
-	// which this node has written the key last.
-	exclusiveRevision, ownExclusiveRevision uint64
+	// exclusiveRevision is the revision of exclusiveKey; 0: there is no such key.
+	exclusiveRevision uint64
 	// hasExclusiveWriter is true while a node has the exclusive right to write. A restored key may have no lease, and then
 	// belongs to no node.
 	hasExclusiveWriter bool
@@ -123,7 +130,10 @@ func (t *tree) addToParent(path string) {
 		if p.children == nil {
 			p.children = make(map[string]struct{})
 		}
-		p.children[nameOf(path)] = struct{}{}
+		if _, ok := p.children[nameOf(path)]; !ok {
+			p.children[nameOf(path)] = struct{}{}
+			p.nameBytes += int32(len(nameOf(path)))
+		}
 	})
 }
 
@@ -146,7 +156,7 @@ func (t *tree) changeChildren(path string, change func(p *znode)) {
 
 // inheritChildren copies the fields about children from the znode that n replaces.
 func (n *znode) inheritChildren(old *znode) {
-	n.children, n.childCount = old.children, old.childCount
+	n.children, n.childCount, n.nameBytes = old.children, old.childCount, old.nameBytes
 	if old.childrenRevision != 0 { // if the record about its children is deleted, too, its event follows
 		n.childrenCreated, n.pzxid, n.childrenRevision = old.childrenCreated, old.pzxid, old.childrenRevision
 	}
@@ -164,12 +174,16 @@ func (t *tree) getOrAddSession(id int64) *session {
 
 // apply adds the changes of one or more revisions, and sends their events.
 func (t *tree) apply(u client.Update) {
+	mixed := t.awaitMixedBatch(u)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for events := u.Events; len(events) > 0; {
 		n := 1
 		for n < len(events) && (u.Initial || events[n].KV.ModRevision == events[0].KV.ModRevision) {
 			n++
+		}
+		if mixed != nil && mixed.revision == events[0].KV.ModRevision {
+			t.replay(mixed)
 		}
 		t.applyRevision(events[:n])
 		events = events[n:]
@@ -179,13 +193,6 @@ func (t *tree) apply(u client.Update) {
 	}
 	t.revision = max(t.revision, u.Revision)
 	t.updated.Notify()
-}
-
-// pathEvent is an event for the watches of a path.
-type pathEvent struct {
-	path  string
-	event int32
-	acl   []aclEntry
 }
 
 // applyRevision adds the changes of one revision. mu is held.
@@ -212,10 +219,14 @@ func (t *tree) applyRevision(events []*client.Event) {
 			t.addToParent(c.path)
 		}
 	}
+	var order []byte
 	for _, e := range others {
 		switch key := e.KV.Key[len(t.server.prefix):]; {
 		case strings.HasPrefix(key, nodeKind):
 			t.putChildren(strings.TrimSuffix(key[1:], childrenSuffix), e)
+			if len(e.KV.Value) > childrenRecordBytes {
+				order = e.KV.Value[childrenRecordBytes:]
+			}
 		case key == exclusiveKey:
 			t.exclusiveRevision, t.hasExclusiveWriter = e.KV.ModRevision, e.KV.Lease != 0
 			if e.Deleted {
@@ -227,16 +238,26 @@ func (t *tree) applyRevision(events []*client.Event) {
 			t.isMirror = !e.Deleted && !bytes.Contains(e.KV.Value, []byte(`"`+kvdpb.MirrorPromotedState+`"`))
 		}
 	}
-	// Send deletions first, and those of children before those of their parents.
-	for i := len(changes) - 1; i >= 0; i-- {
-		if changes[i].event == eventDeleted {
-			t.notifyWatchers(changes[i])
-		}
+	t.sendEvents(changes, order)
+}
+
+// sendEvents sends the events of one revision in the order of its writes. order is its order record, if it has one. mu is held.
+func (t *tree) sendEvents(events []pathEvent, order []byte) {
+	t.watchMu.Lock()
+	defer t.watchMu.Unlock()
+	switch {
+	case t.watchCount == 0:
+		return
+	case t.isMirror: // a mirror merges revisions, so places mean nothing
+		sortEvents(events)
+	case len(order) > 0:
+		sortEvents(events)
+		events = applyOrder(events, order)
+	default:
+		sortByZxids(events, t.nodes)
 	}
-	for _, c := range changes {
-		if c.event != eventDeleted {
-			t.notifyWatchers(c)
-		}
+	for _, e := range events {
+		t.notifyWatchers(e)
 	}
 }
 
@@ -261,8 +282,11 @@ func (t *tree) deleteNode(path string, changes []pathEvent) []pathEvent {
 	delete(t.expiringPaths, path)
 	delete(t.nodes, path)
 	t.changeChildren(path, func(p *znode) { p.inheritChildren(old) })
-	t.changeChildren(parentOf(path), func(p *znode) { delete(p.children, nameOf(path)) })
-	return append(changes, pathEvent{path, eventDeleted, old.acl})
+	t.changeChildren(parentOf(path), func(p *znode) {
+		delete(p.children, nameOf(path))
+		p.nameBytes -= int32(len(nameOf(path)))
+	})
+	return append(changes, pathEvent{path: path, event: eventDeleted, acl: old.acl})
 }
 
 // removeEphemeral removes a znode from the session that owns it.
@@ -283,8 +307,8 @@ func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 	}
 	old := t.nodes[path]
 	// A multi may delete a znode and create it again. The watch then reports one change, but the znode was created in this
-	// revision, and perhaps has another owner.
-	replaced := old != nil && old.revision != 0 && uint64(n.czxid)>>zxidBatchIndexBits == n.revision
+	// revision, and perhaps has another owner. If the old znode has the same revision, replay has put it.
+	replaced := old != nil && old.revision != 0 && old.revision != n.revision && uint64(n.czxid)>>zxidBatchIndexBits == n.revision
 	if old != nil {
 		t.count(path, old, -1)
 		n.inheritChildren(old)
@@ -307,9 +331,9 @@ func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 	writes := n.version // of its data, in this revision
 	switch {
 	case old == nil:
-		changes = append(changes, pathEvent{path, eventCreated, n.acl})
+		changes = append(changes, pathEvent{path: path, event: eventCreated, acl: n.acl})
 	case replaced:
-		changes = append(changes, pathEvent{path, eventDeleted, old.acl}, pathEvent{path, eventCreated, n.acl})
+		changes = append(changes, pathEvent{path: path, event: eventDeleted, acl: old.acl}, pathEvent{path: path, event: eventCreated, acl: n.acl})
 	case n.mzxid == old.mzxid: // the version may still have changed: see countersScheme
 		writes = 0
 	default:
@@ -319,7 +343,7 @@ func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 		writes = 0
 	}
 	for range min(writes, maxBatchWrites) { // the bound is for records that somebody has written without ZooKeeper's protocol
-		changes = append(changes, pathEvent{path, eventDataChanged, n.acl})
+		changes = append(changes, pathEvent{path: path, event: eventDataChanged, acl: n.acl})
 	}
 	return changes
 }
@@ -358,16 +382,26 @@ func (t *tree) putSession(key string, e *client.Event) {
 	}
 }
 
-// isFull reports whether no more data may be added. All nodes with this port hold the same tree, so they would otherwise
-// run out of memory together. mu is held.
-func (t *tree) isFull() bool { return t.memoryBytes >= t.server.cfg.Memory }
-
 // isStorablePath reports whether ZooKeeper accepts a path, and the keys of the znode are not too long for kvd.
 func (t *tree) isStorablePath(path string) bool {
 	return len(t.server.prefix)+len(childrenKey(path)) <= client.MaxKeySize && isValidPath(path)
 }
 
-// awaitRevision waits until the tree contains all changes up to a revision.
+// hasFeature reports whether the cluster has reached a feature level. The level is cached, because Node.Map copies the map.
+func (t *tree) hasFeature(level uint32) bool {
+	if t.featureLevel < level {
+		t.featureLevel = t.server.cfg.Node.Map().GetFeatureLevel()
+	}
+	return t.featureLevel >= level
+}
+
+// catchUp waits until the tree contains all changes up to a revision that the cluster has reached.
+func (t *tree) catchUp(ctx context.Context, revision uint64) error {
+	t.progressRequest.UpTo(revision)
+	return t.awaitRevision(ctx, revision)
+}
+
+// awaitRevision is catchUp for a revision that has changed a key of the tree, so that the watch needs no prompt.
 func (t *tree) awaitRevision(ctx context.Context, revision uint64) error {
 	return t.await(ctx, func() bool { return t.revision >= revision })
 }
@@ -400,6 +434,5 @@ func (t *tree) sync(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	t.progressRequest.UpTo(res.Revision)
-	return t.awaitRevision(ctx, res.Revision)
+	return t.catchUp(ctx, res.Revision)
 }

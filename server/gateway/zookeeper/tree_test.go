@@ -18,7 +18,7 @@ func (t *tree) describe() string {
 	text := fmt.Sprintln(t.memoryBytes, t.dataBytes, t.ephemeralCount, slices.Sorted(maps.Keys(t.missingParents)))
 	for _, path := range slices.Sorted(maps.Keys(t.nodes)) {
 		n := t.nodes[path]
-		text += fmt.Sprintln(path, slices.Sorted(maps.Keys(n.children)), n.childCount, n.childrenCreated, n.childrenRevision)
+		text += fmt.Sprintln(path, slices.Sorted(maps.Keys(n.children)), n.childCount, n.nameBytes, n.childrenCreated, n.childrenRevision)
 	}
 	return text
 }

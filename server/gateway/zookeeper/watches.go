@@ -8,21 +8,21 @@ import (
 // watchTable has the connections that watch a path.
 type watchTable map[string]map[*conn]struct{}
 
-// watchUnitBytes is the length of path for which a watch counts once more against maxWatches.
-const watchUnitBytes = 256
+// watchOverheadBytes is the memory of a watch besides its path, if no other connection watches that path.
+const watchOverheadBytes = 320
 
-// watchCost returns how much of maxWatches a watch takes, so that the limit also bounds the memory of paths.
-func watchCost(path string) int { return 1 + len(path)/watchUnitBytes }
+func watchCost(path string) int { return watchOverheadBytes + len(path) }
 
 // addWatch adds a watch of a connection, which it closes if there are too many watches. watchMu is held.
 func (t *tree) addWatch(w watchTable, path string, c *conn) {
 	if _, ok := w[path][c]; ok {
 		return
 	}
-	if !t.server.watches.Take(c.host, watchCost(path)) {
-		c.closeWithReason("it has too many watches")
+	if !c.watchMemory.TryResize(inSteps(c.watchBytes + watchCost(path))) {
+		c.closeWithReason("not enough memory for another watch: set fewer watches, or raise --max-memory")
 		return
 	}
+	c.watchBytes += watchCost(path)
 	t.watchCount++
 	if w[path] == nil {
 		w[path] = make(map[*conn]struct{})
@@ -45,14 +45,15 @@ func (t *tree) removeWatch(w watchTable, path string, c *conn) {
 		delete(c.watchedPaths, path)
 	}
 	t.watchCount--
-	t.server.watches.Return(c.host, watchCost(path))
+	c.watchBytes -= watchCost(path)
+	c.watchMemory.ForceResize(inSteps(c.watchBytes))
 }
 
 // removeWatches removes all watches of a connection.
 func (t *tree) removeWatches(c *conn) {
 	t.watchMu.Lock()
 	defer t.watchMu.Unlock()
-	for path := range maps.Clone(c.watchedPaths) {
+	for path := range c.watchedPaths {
 		for _, w := range []watchTable{t.dataWatches, t.childWatches, t.persistentWatches, t.recursiveWatches} {
 			t.removeWatch(w, path, c)
 		}
@@ -68,13 +69,9 @@ func (t *tree) takeWatchers(w watchTable, path string, watchers map[*conn]struct
 	}
 }
 
-// notifyWatchers sends the events of a change to those connections that watch the path and may read the znode. mu is held.
+// notifyWatchers sends the events of a change to the connections that watch the path and may read the znode. mu and watchMu
+// are held.
 func (t *tree) notifyWatchers(ch pathEvent) {
-	t.watchMu.Lock()
-	defer t.watchMu.Unlock()
-	if t.watchCount == 0 {
-		return
-	}
 	watchers := make(map[*conn]struct{})
 	t.takeWatchers(t.dataWatches, ch.path, watchers)
 	if ch.event == eventDeleted {

@@ -185,6 +185,6 @@ func FuzzCalls(f *testing.F) {
 				batch[0].encodeResult(&e)
 			}
 		}
-		s.outputMemory.Return(c.host, len(c.output))
+		c.outputMemory.Release()
 	})
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// writeRequest is a call that writes, or a part of a multi.
+// writeRequest is a request that writes, a part of a multi, or a read in the write queue.
 type writeRequest struct {
 	op       int32
 	path     string
@@ -21,6 +21,8 @@ type writeRequest struct {
 	conn     *conn           // nil: the gateway itself writes
 	login    gateway.Login   // of the connection: see tree.loginOf
 	size     int
+	read     *call             // see queueRead
+	written  map[string]*znode // what the write has changed, if its batch may have reads: see replay
 
 	// The result. It is complete when done is closed.
 	code           int32
@@ -143,6 +145,7 @@ func (w *writeRequest) setOrCheck(o *overlay, newACL []aclEntry) int32 {
 	} else {
 		n.data, n.mzxid, n.mtime = w.data, o.pendingZxid, o.now
 		n.version++
+		o.addEvent(w.path, eventDataChanged)
 	}
 	w.node = n
 	return 0
@@ -150,7 +153,7 @@ func (w *writeRequest) setOrCheck(o *overlay, newACL []aclEntry) int32 {
 
 // executeMulti executes all parts or none.
 func (w *writeRequest) executeMulti(o *overlay) {
-	all := o.newMultiOverlay()
+	all := o.newLayer()
 	for i, part := range w.parts {
 		part.code = part.execute(all)
 		if part.code != 0 {
@@ -160,7 +163,7 @@ func (w *writeRequest) executeMulti(o *overlay) {
 			return
 		}
 	}
-	all.commitMulti()
+	all.commitLayer()
 }
 
 func (w *writeRequest) executeCreate(o *overlay) int32 {
@@ -213,6 +216,7 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 		n.owner = ttlOwner | w.ttl
 	}
 	o.nodes[path] = n
+	o.addEvent(path, eventCreated)
 	w.createdPath, w.node = path, n
 	return 0
 }

@@ -19,7 +19,7 @@ import (
 )
 
 // TestRandomCalls makes the same random calls to ZooKeeper and to kvd, by several sessions on each side. All results,
-// errors, stats and events have to be equal.
+// errors, stats and events have to be equal, and so does the order of the events of pipelined writes.
 func TestRandomCalls(t *testing.T) {
 	kvd := cluster.Start(t, cluster.Options{Nodes: 1, ZooKeeper: true})
 	sides := []*testedSystem{{name: "ZooKeeper", addr: startZooKeeper(t)}, {name: "kvd", addr: kvd.Node(0).ZooKeeperAddr}}
@@ -41,6 +41,7 @@ func compareRandomCalls(t *testing.T, sides []*testedSystem, calls int) {
 		random[k] = rand.New(rand.NewPCG(seed, 0))
 		for i := range s.sessions {
 			s.connect(t, i)
+			s.sessions[i].takeEvents() // from the end of the previous run
 		}
 		deleteTree(s.sessions[0].client, serverPath)
 		if _, err := s.sessions[0].client.Create(root, nil, 0, zk.WorldACL(zk.PermAll)); err != nil {
@@ -54,6 +55,11 @@ func compareRandomCalls(t *testing.T, sides []*testedSystem, calls int) {
 			seen[k] = s.makeRandomCall(t, root, random[k])
 			for i := range s.sessions {
 				received := s.sessions[i].takeEvents()
+				// Within one transaction, kvd may send events in another order, and sends equal ones only once.
+				if strings.HasPrefix(seen[k], "multi") || strings.HasPrefix(seen[k], "new session") {
+					slices.Sort(received)
+					received = slices.Compact(received)
+				}
 				events += len(received)
 				seen[k] += fmt.Sprintf("\n    events of session %d: %v", i, received)
 			}
@@ -122,33 +128,64 @@ func (s *session) receive(e zk.Event) {
 }
 
 // takeEvents returns the events since the last call. The server sends them before the reply to a later request, so
-// after one more request all of them have arrived. Within one transaction, kvd may send them in another order, and
-// sends equal ones only once.
+// after one more request all of them have arrived.
 func (s *session) takeEvents() []string {
 	_, _, _ = s.client.Exists("/")
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	events := s.events
 	s.events = nil
-	slices.Sort(events)
-	return slices.Compact(events)
+	return events
 }
 
 // addWatch sends the call addWatch, which the client library lacks. The library passes all events to the callback, and
 // ignores the reply, whose number no other call has.
 func (s *session) addWatch(path string, recursive bool) error {
-	const xid, addWatch = 1 << 30, 106
-	body := binary.BigEndian.AppendUint32(nil, xid)
-	body = binary.BigEndian.AppendUint32(body, addWatch)
-	body = binary.BigEndian.AppendUint32(body, uint32(len(path)))
-	body = append(body, path...)
-	mode := uint32(0)
+	mode := 0
 	if recursive {
 		mode = 1
 	}
-	body = binary.BigEndian.AppendUint32(body, mode)
-	_, err := s.socket.Write(append(binary.BigEndian.AppendUint32(nil, uint32(len(body))), body...))
+	_, err := s.socket.Write(rawRequest(opAddWatch, path, mode))
 	return err
+}
+
+// Operation codes for rawRequest.
+const opCreate, opDelete, opGetData, opSetData, opGetChildren, opAddWatch = 1, 2, 4, 5, 8, 106
+
+// rawRequest encodes a request whose reply the client library ignores. Its fields are ints, strings and bytes.
+func rawRequest(op int, fields ...any) []byte {
+	const xid = 1 << 30
+	var body []byte
+	for _, field := range append([]any{xid, op}, fields...) {
+		switch v := field.(type) {
+		case int:
+			body = binary.BigEndian.AppendUint32(body, uint32(v))
+		case string:
+			body = append(binary.BigEndian.AppendUint32(body, uint32(len(v))), v...)
+		case byte:
+			body = append(body, v)
+		}
+	}
+	return append(binary.BigEndian.AppendUint32(nil, uint32(len(body))), body...)
+}
+
+// pipeline sends random writes, and reads that set watches, without waiting for replies. It returns when all are executed.
+func (s *session) pipeline(root string, r *rand.Rand) string {
+	const anyVersion, watch = -1, byte(1)
+	var requests []byte
+	text := "pipeline:"
+	for range 2 + r.IntN(20) {
+		op := []int{opCreate, opCreate, opSetData, opSetData, opDelete, opGetData, opGetChildren}[r.IntN(7)]
+		path := root + paths[r.IntN(8)]
+		requests = append(requests, rawRequest(op, map[int][]any{
+			opCreate: {path, "new", 1, int(zk.PermAll), "world", "anyone", 0}, opSetData: {path, "set", anyVersion}, opDelete: {path, anyVersion},
+			opGetData: {path, watch}, opGetChildren: {path, watch},
+		}[op]...)...)
+		text += fmt.Sprintf(" %d %s,", op, path)
+	}
+	_, writeErr := s.socket.Write(requests)
+	_, _, err := s.client.Exists("/")
+	return fmt.Sprint(text, errors.Join(writeErr, err))
 }
 
 // serverPath lies below a znode that the server itself has created.
@@ -175,7 +212,7 @@ func (s *testedSystem) makeRandomCall(t *testing.T, root string, r *rand.Rand) s
 	if path == serverPath {
 		mode = 0 // sequence numbers would depend on earlier runs
 	}
-	switch r.IntN(20) {
+	switch r.IntN(22) {
 	case 0, 1, 2, 3:
 		created, err := c.Create(path, data, mode, acl)
 		return fmt.Sprintf("create %s, mode %d: %s, %v", path, mode, created, err)
@@ -225,6 +262,8 @@ func (s *testedSystem) makeRandomCall(t *testing.T, root string, r *rand.Rand) s
 		i := r.IntN(4)
 		path, recursive := root+paths[i], i < 2 // one kind for each path: ZooKeeper forgets the first of two
 		return fmt.Sprintf("add watch %s, recursive %t: %v", path, recursive, s.sessions[watchSession].addWatch(path, recursive))
+	case 19, 20:
+		return s.sessions[r.IntN(watchSession)].pipeline(root, r)
 	default:
 		if r.IntN(6) > 0 {
 			return "no call"

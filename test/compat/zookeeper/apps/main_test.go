@@ -5,10 +5,12 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -50,9 +52,13 @@ func TestMain(m *testing.M) {
 }
 
 // killEachNode kills and restarts the nodes in turn. awaitWrites has to return when the application has acknowledged
-// writes that began after the call. healthy is called whenever all nodes are up again.
+// writes that began after the call. healthy is called whenever all nodes are up again. No session may expire.
 func killEachNode(t *testing.T, c *cluster.Cluster, awaitWrites, healthy func()) {
 	t.Helper()
+	sessions := connectedSessions(t, c)
+	if len(sessions) < 2 {
+		t.Fatalf("got the sessions %q, want one for each process of the application", sessions)
+	}
 	for i := range c.ZooKeeperEndpoints() {
 		c.Kill(i)
 		killed := time.Now()
@@ -63,7 +69,36 @@ func killEachNode(t *testing.T, c *cluster.Cluster, awaitWrites, healthy func())
 		c.StartNode(i)
 		c.WaitHealthy(waitTimeout)
 		healthy()
+		newApplication(t).await("the sessions from before the kills", func() error {
+			now := connectedSessions(t, c)
+			if slices.ContainsFunc(sessions, func(id string) bool { return !slices.Contains(now, id) }) {
+				return fmt.Errorf("got %q, want %q", now, sessions)
+			}
+			return nil
+		})
 	}
+}
+
+var sessionID = regexp.MustCompile(`sid=0x[0-9a-f]+`)
+
+// connectedSessions returns the ids of the sessions on all nodes.
+func connectedSessions(t *testing.T, c *cluster.Cluster) (ids []string) {
+	t.Helper()
+	for _, addr := range c.ZooKeeperEndpoints() {
+		conn, err := net.DialTimeout("tcp", addr, requestTimeout)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = conn.SetDeadline(time.Now().Add(requestTimeout))
+		_, _ = io.WriteString(conn, "cons") // the read fails if this does
+		response, err := io.ReadAll(conn)
+		conn.Close()
+		if err != nil {
+			t.Fatal(err)
+		}
+		ids = append(ids, sessionID.FindAllString(string(response), -1)...)
+	}
+	return ids
 }
 
 // process is a server of an application.

@@ -1,0 +1,158 @@
+package zookeeper
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/kvd-io/kvd/internal/memory"
+)
+
+// This file charges requests, replies and the tree to the node's memory budget. The protocol has no error for overload that all
+// clients understand, so a request that gets no memory in time closes its connection. The client retries in the same session.
+
+const (
+	// defaultBudgetBytes is the budget of a server whose Config has none.
+	defaultBudgetBytes = 1 << 30
+	// sessionBytes is the cost of a connection with a session, beyond what the listener charges.
+	sessionBytes = 32 << 10
+	// Counters that change with each request are charged in multiples of stepBytes, so that they rarely lock the budget.
+	stepBytes = 8 << 10
+	// replyOverheadBytes covers the header and the Stat of a reply.
+	replyOverheadBytes = 100
+)
+
+func inSteps(bytes int) int { return bytes / stepBytes * stepBytes }
+
+// consumers are the gateway's parts of the budget.
+type consumers struct {
+	tree, sessions, watches, requests, responses *memory.Consumer
+}
+
+func newConsumers(b *memory.Budget) consumers {
+	return consumers{
+		tree: b.Consumer("zookeeper_tree", memory.State), sessions: b.Consumer("zookeeper_sessions", memory.State),
+		watches:  b.Consumer("zookeeper_watches", memory.State),
+		requests: b.Consumer("zookeeper_requests", memory.GatewayRequests), responses: b.Consumer("zookeeper_responses", memory.GatewayResponses),
+	}
+}
+
+// treeLimits returns the size at which the tree stops growing, and the size beyond which the node cannot hold it. The first is
+// lower whatever the settings are, so that a node can always load what it has accepted.
+func treeLimits(cfg Config) (growth, load int64) {
+	growth = cfg.Memory
+	if growth == 0 {
+		growth = int64(cfg.Budget.Limit() / 2)
+	}
+	return min(growth, cfg.HeapLimit/4*3), cfg.HeapLimit / 8 * 7
+}
+
+// charge resizes the reservation of the tree, and returns errTreeTooLarge if the node cannot hold it.
+func (t *tree) charge(r *memory.Reservation) error {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	live := t.memoryBytes - int64(len(t.nodes))*znodeOverheadBytes/2 // the collector can do with less headroom
+	r.ForceResize(inSteps(int(live)))
+	if live > t.server.maxLoadBytes {
+		return fmt.Errorf("%w: it needs more than %d MiB", errTreeTooLarge, t.server.maxLoadBytes>>20)
+	}
+	return nil
+}
+
+// isFull reports whether no more data may be added. All nodes with this port hold the same tree, so they would otherwise
+// run out of memory together. mu is held.
+func (t *tree) isFull() bool {
+	full := t.memoryBytes >= t.server.maxTreeBytes
+	if full {
+		t.server.warn("the ZooKeeper tree is full, and writes that add data are rejected: delete znodes, or raise --zookeeper-memory or --max-memory",
+			"bytes", t.memoryBytes, "limit", t.server.maxTreeBytes)
+	}
+	return full
+}
+
+// reserve waits for memory for as long as the client waits for a reply. If that fails, it closes the connection.
+func (c *conn) reserve(r *memory.Reservation, bytes int) bool {
+	if r.TryResize(bytes) {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(c.ctx, c.negotiatedTimeout*2/3)
+	defer cancel()
+	err := r.Resize(ctx, bytes)
+	if err != nil {
+		c.closeWithReason("not enough memory for a request: send fewer or smaller requests, or raise --max-memory", "error", err)
+	}
+	return err == nil
+}
+
+// admit waits for the memory of a request. The budget does not charge small messages, but a connection can pipeline many. So they
+// count as its backlog, and without memory for that they wait for its earlier requests only.
+func (c *conn) admit(k *call, bytes int) bool {
+	k.memory = c.server.memory.requests.For(c.host)
+	if bytes > memory.FreeBytes {
+		return c.reserve(&k.memory, bytes)
+	}
+	for !c.growBacklog(k, bytes) {
+		select {
+		case <-c.callFinished:
+		case <-c.ctx.Done():
+			return false
+		}
+	}
+	return true
+}
+
+// growBacklog charges bytes to the connection until a request is finished. It may only be called by the goroutine of readCalls.
+// The reservation shrinks with the next request, at the latest a ping.
+func (c *conn) growBacklog(k *call, bytes int) bool {
+	if !c.sessionMemory.TryResize(sessionBytes + inSteps(int(c.backlogBytes.Load())+bytes)) {
+		return false
+	}
+	k.backlogBytes += bytes
+	c.backlogBytes.Add(int64(bytes))
+	return true
+}
+
+// releaseCall returns the memory of a request.
+func (c *conn) releaseCall(k *call) {
+	k.memory.Release()
+	c.backlogBytes.Add(-int64(k.backlogBytes))
+}
+
+// expectedReplyBytes returns roughly the size of the reply to a read if it were executed now.
+func (c *conn) expectedReplyBytes(k *call) int {
+	c.tree.mu.RLock()
+	defer c.tree.mu.RUnlock()
+	d := k.body // a copy
+	if k.op != opMultiRead {
+		return replyOverheadBytes + c.resultBytes(k.op, d.buffer())
+	}
+	size := 0
+	for op, end := d.multiHeader(); !end; op, end = d.multiHeader() {
+		size += replyOverheadBytes + c.resultBytes(op, d.buffer())
+		d.bool()
+	}
+	return size
+}
+
+// resultBytes returns the size of the variable part of a read's result. The tree's mu is held.
+func (c *conn) resultBytes(op int32, path []byte) (size int) {
+	if s := c.tree.sessions[c.sessionID]; op == opGetEphemerals && s != nil {
+		for p := range s.ephemerals {
+			size += 4 + len(p)
+		}
+		return size
+	}
+	n := c.tree.nodes[string(path)]
+	switch {
+	case n == nil:
+	case op == opGetData:
+		size = len(n.data)
+	case op == opGetChildren, op == opGetChildren2:
+		size = 4*len(n.children) + int(n.nameBytes)
+	case op == opGetACL:
+		size = sizeOfACL(n.acl)
+	}
+	if size > replyOverheadBytes && !c.mayReadNode(string(path), n.acl) { // a wait would reveal the size
+		return 0
+	}
+	return size
+}

@@ -1,0 +1,140 @@
+package zookeeper
+
+import (
+	"cmp"
+	"encoding/binary"
+	"slices"
+	"strings"
+
+	"github.com/kvd-io/kvd/proto/level"
+)
+
+// A batch is one revision, whose keys the watch reports in no useful order. Clients must still receive the events of separate
+// writes in the order of the writes. The zxids in the records usually imply that order: see impliedPlace. If they do not, the
+// batch appends an order record to the children record of one znode.
+//
+// The order record has no key of its own, so it needs no extra permission. A delete rewrites the children record of its parent
+// anyway, and frees more bytes than its entry takes, so deletes still work on a full disk or quota.
+
+// pathEvent is an event for the watches of a path.
+type pathEvent struct {
+	path  string
+	event int32
+	acl   []aclEntry
+	place int64 // of the write in its batch
+}
+
+// sortEvents sorts events by their places. Those of one write begin with its deletions, children before parents.
+func sortEvents(events []pathEvent) {
+	slices.SortStableFunc(events, func(a, b pathEvent) int {
+		switch {
+		case a.place != b.place:
+			return cmp.Compare(a.place, b.place)
+		case a.event == eventDeleted && b.event == eventDeleted:
+			return strings.Compare(b.path, a.path)
+		case a.event == eventDeleted:
+			return -1
+		case b.event == eventDeleted:
+			return 1
+		}
+		return strings.Compare(a.path, b.path)
+	})
+}
+
+// impliedPlace returns the place of an event as far as the final state of its znode shows it. A deletion leaves no record, and
+// of several writes of the data only the last one leaves its zxid.
+func impliedPlace(event int32, n *znode) int64 {
+	switch event {
+	case eventCreated:
+		return n.czxid & maxZxidBatchIndex
+	case eventDataChanged:
+		return n.mzxid & maxZxidBatchIndex
+	}
+	return 0
+}
+
+// sortByZxids sorts events into the order that the final znodes imply.
+func sortByZxids(events []pathEvent, nodes map[string]*znode) {
+	for i, e := range events {
+		events[i].place = impliedPlace(e.event, nodes[e.path])
+	}
+	sortEvents(events)
+}
+
+// recordOrder adds an order record to the batch if it needs one.
+func (o *overlay) recordOrder() {
+	if len(o.events) < 2 {
+		return
+	}
+	sortEvents(o.events)
+	implied := slices.Clone(o.events)
+	sortByZxids(implied, o.nodes)
+	inOrder := slices.EqualFunc(implied, o.events, func(a, b pathEvent) bool { return a.path == b.path })
+	if inOrder || !o.tree.hasFeature(level.ZooKeeperEventOrder) {
+		return
+	}
+	o.order = encodeOrder(o.events)
+	for path, n := range o.nodes {
+		if n != nil && n.childrenChanged {
+			o.orderPath = path
+			return
+		}
+	}
+	for _, e := range o.events { // the batch only writes data
+		if o.nodes[e.path] != nil {
+			o.orderPath = e.path
+			o.copyForWrite(e.path, o.readWithChildren(e.path)).childrenChanged = true
+			return
+		}
+	}
+}
+
+// sortedPaths returns the distinct paths of events.
+func sortedPaths(events []pathEvent) []string {
+	paths := make([]string, len(events))
+	for i, e := range events {
+		paths[i] = e.path
+	}
+	slices.Sort(paths)
+	return slices.Compact(paths)
+}
+
+// encodeOrder returns an order record, a list of unsigned varints: the number of distinct paths, and then for each event the
+// index of its path in sortedPaths.
+func encodeOrder(events []pathEvent) []byte {
+	paths := sortedPaths(events)
+	record := binary.AppendUvarint(nil, uint64(len(paths)))
+	for _, e := range events {
+		i, _ := slices.BinarySearch(paths, e.path)
+		record = binary.AppendUvarint(record, uint64(i))
+	}
+	return record
+}
+
+// applyOrder returns the events in the order of a record. An import may copy the record to a revision with other changes, so
+// whatever it contains, no event is lost and those of one path keep their order.
+func applyOrder(events []pathEvent, record []byte) []pathEvent {
+	paths := sortedPaths(events)
+	count, size := binary.Uvarint(record)
+	if size <= 0 || count != uint64(len(paths)) {
+		return events
+	}
+	remaining := make([][]pathEvent, len(paths))
+	for _, e := range events {
+		i, _ := slices.BinarySearch(paths, e.path)
+		remaining[i] = append(remaining[i], e)
+	}
+	ordered := make([]pathEvent, 0, len(events))
+	for record = record[size:]; len(record) > 0; record = record[size:] {
+		var i uint64
+		i, size = binary.Uvarint(record)
+		if size <= 0 || i >= count {
+			return events
+		}
+		if len(remaining[i]) > 0 {
+			ordered = append(ordered, remaining[i][0])
+			remaining[i] = remaining[i][1:]
+		}
+	}
+	return append(ordered, slices.Concat(remaining...)...)
+}

@@ -1,0 +1,175 @@
+package zookeeper
+
+import (
+	"encoding/binary"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/notify"
+)
+
+const (
+	// maxUnreadBytes is how much unsent output a connection may have before the next request is executed.
+	maxUnreadBytes = 48 << 10
+	// Events cannot wait. They close a connection with more than maxConnOutputBytes of them, or with more than
+	// guaranteedOutputBytes while the budget is exhausted.
+	guaranteedOutputBytes = 256 << 10
+	maxConnOutputBytes    = 64 << 20
+	// A client has to read each chunkBytes of output within chunkTimeout.
+	chunkBytes   = 64 << 10
+	chunkTimeout = 30 * time.Second
+)
+
+// heldReply is the reply to a queued read, which was executed before the replies to earlier requests were sent. Later events
+// wait behind it, because a client registers a watch only when it receives the reply.
+type heldReply struct {
+	call   *call
+	zxid   int64
+	frames encoder // the reply, and the events up to the next held reply
+}
+
+// appendFrame appends a frame to the output or to a held reply. mu is held.
+func (c *conn) appendFrame(to *encoder, encode func(e *encoder)) {
+	start := len(*to)
+	to.int32(0)
+	encode(to)
+	size := len(*to) - start
+	binary.BigEndian.PutUint32((*to)[start:], uint32(size-4))
+	c.outputBytes += size
+	c.traffic.countSent()
+	notify.Wake(c.outputReady)
+}
+
+// appendReply is appendFrame for a reply, whose memory was reserved before its request was executed. mu is held.
+func (c *conn) appendReply(to *encoder, k *call, zxid int64, code int32, body encoder) {
+	c.appendFrame(to, func(e *encoder) {
+		e.int32(k.xid)
+		e.int64(zxid)
+		e.int32(code)
+		*e = append(*e, body...)
+	})
+	c.outputMemory.ForceResize(inSteps(c.outputBytes))
+}
+
+// sendReply queues a reply. The tree's mu is held.
+func (c *conn) sendReply(k *call, code int32, body encoder) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	zxid := c.tree.lastZxid
+	if len(c.held) > 0 { // a client that reconnects with a later zxid would miss the held events
+		zxid = c.held[0].zxid
+	}
+	c.appendReply(&c.output, k, zxid, code, body)
+}
+
+// holdReply keeps a reply until releaseReply.
+func (c *conn) holdReply(k *call, zxid int64, code int32, body encoder) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.held = append(c.held, heldReply{call: k, zxid: zxid})
+	c.appendReply(&c.held[len(c.held)-1].frames, k, zxid, code, body)
+	if c.outputBytes > maxConnOutputBytes { // other clients have enlarged the znodes since the reads were queued
+		c.closeWithReason("the client reads its responses too slowly")
+	}
+}
+
+// releaseReply queues the held reply to a request, and the events behind it.
+func (c *conn) releaseReply(k *call) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(c.held) == 0 || c.held[0].call != k { // the tree was not updated with the read's batch
+		c.close()
+		return
+	}
+	c.output = append(c.output, c.held[0].frames...)
+	c.held[0] = heldReply{}
+	c.held = c.held[1:]
+	notify.Wake(c.outputReady)
+}
+
+// sendEvent queues an event for a watch, unless the client may not read the znode.
+func (c *conn) sendEvent(path string, event int32, acl []aclEntry) {
+	if c.ctx.Err() != nil || !c.mayReadNode(path, acl) {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	to := &c.output
+	if len(c.held) > 0 {
+		to = &c.held[len(c.held)-1].frames
+	}
+	before := c.outputBytes
+	const connected = 3
+	c.appendFrame(to, func(e *encoder) {
+		e.int32(-1)
+		e.int64(-1)
+		e.int32(0)
+		e.int32(event)
+		e.int32(connected)
+		e.string(path)
+	})
+	c.eventBytes += c.outputBytes - before
+	fits := c.outputMemory.TryResize(inSteps(c.outputBytes))
+	if c.eventBytes > maxConnOutputBytes || (!fits && c.eventBytes > guaranteedOutputBytes) {
+		c.closeWithReason("the client reads its events too slowly")
+	}
+	c.outputMemory.ForceResize(inSteps(c.outputBytes))
+}
+
+// sendOutput sends queued frames until the last reply, or until the connection is closed.
+func (c *conn) sendOutput() {
+	stalled := time.AfterFunc(chunkTimeout, c.close)
+	defer stalled.Stop()
+	for last := false; !last; {
+		stalled.Stop()
+		select {
+		case <-c.outputReady:
+		case <-c.lastReplySent:
+			last = true
+		}
+		c.mu.Lock()
+		output := c.output
+		c.output, c.sendingBytes, c.eventBytes = nil, len(output), 0
+		transfer := c.socket.BeginSend(&c.outputMemory)
+		c.mu.Unlock()
+		c.writeChunks(output, stalled)
+		c.mu.Lock()
+		transfer.End()
+		c.outputBytes -= c.sendingBytes
+		c.sendingBytes = 0
+		c.outputMemory.ForceResize(inSteps(c.outputBytes))
+		c.mu.Unlock()
+		notify.Wake(c.outputSent)
+	}
+}
+
+func (c *conn) writeChunks(output []byte, stalled *time.Timer) {
+	for chunk := range slices.Chunk(output, chunkBytes) {
+		if c.ctx.Err() != nil { // events are dropped from now on, so later replies must not arrive
+			return
+		}
+		stalled.Reset(chunkTimeout)
+		if _, err := c.netConn.Write(chunk); err != nil {
+			c.close()
+			return
+		}
+		c.socket.Progress()
+	}
+}
+
+// awaitOutput waits until at most limit bytes are unsent, apart from held replies.
+func (c *conn) awaitOutput(limit int) {
+	for {
+		c.mu.Lock()
+		unsent := len(c.output) + c.sendingBytes
+		c.mu.Unlock()
+		if unsent <= limit {
+			return
+		}
+		select {
+		case <-c.outputSent:
+		case <-c.ctx.Done():
+			return
+		}
+	}
+}

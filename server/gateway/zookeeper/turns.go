@@ -1,0 +1,52 @@
+package zookeeper
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// If clients of several nodes write to the same znodes, as in a lock or a queue, only one of the concurrent batches succeeds, and
+// the node with the slowest network could lose every time. So after a conflict, nodes take turns: each waits for a latch in the
+// memory of the shard's leader before it prepares a batch, and the commit passes the latch on. Turns only avoid conflicts.
+// Correctness depends on the compares alone.
+
+const (
+	// turnKey is latched for each turn, and never written.
+	turnKey = sessionKind + "turn"
+	// contentionPeriod is how long a node takes turns after a conflict.
+	contentionPeriod = 500 * time.Millisecond
+)
+
+// exclusiveKey is written by nodes of earlier releases after repeated conflicts. While it has a lease, no other node may write to
+// the tree. It lies among the sessions, because all writers may read those.
+const exclusiveKey = sessionKind + "exclusive"
+
+// awaitTurn waits until this node may prepare a batch. It returns nil if the node needs no latch or cannot get one.
+//
+// lastRead has the keys that a failed attempt has read. They are latched, too, which stops nodes that have won all their
+// conflicts and so take no turns yet.
+func (t *tree) awaitTurn(lastRead map[string]uint64) *client.Latch {
+	if t.await(t.ctx, func() bool { return !t.hasExclusiveWriter }) != nil || time.Since(t.lastConflict) > contentionPeriod {
+		return nil
+	}
+	keys := []string{t.server.prefix + turnKey}
+	for key := range lastRead {
+		if strings.HasPrefix(key, nodeKind) {
+			keys = append(keys, t.server.prefix+key)
+		}
+	}
+	ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
+	defer cancel()
+	turn, err := t.client.Latch(ctx, t.lastCommitTime, keys...)
+	if err != nil {
+		return nil
+	}
+	if t.catchUp(ctx, turn.Revision()) != nil {
+		turn.Release(ctx)
+		return nil
+	}
+	return turn
+}
