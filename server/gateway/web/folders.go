@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/client/view/internalkeys"
 )
 
 // searchTimeout bounds the search for one response. The caller continues it with the next request, or stops.
@@ -24,30 +25,62 @@ func (c *call) nameListCursor(param string) (after string, err error) {
 	}
 	name, err := base64.RawURLEncoding.DecodeString(c.textParam("token"))
 	if err != nil {
-		return "", badRequest("the token is invalid: use the next_token of the previous response")
+		return "", badRequest("invalid page token: use the next_token from the previous response")
 	}
 	return string(name), nil
 }
 
 func cursorToken(last string) string { return base64.RawURLEncoding.EncodeToString([]byte(last)) }
 
-// listFolder answers with the names that begin with a prefix, each cut off after the next '/'.
+// directoryPage extends view.Folder with the fields that the key browser needs.
+type directoryPage struct {
+	Entries   []directoryEntry `json:"entries"`
+	More      bool             `json:"more"`
+	NextToken string           `json:"next_token,omitempty"`
+}
+
+type directoryEntry struct {
+	view.Entry
+	Internal bool  `json:"internal,omitempty"`
+	Usage    usage `json:"usage,omitzero"`
+	name     string
+}
+
+// listFolder responds with the names under a prefix, each truncated after the next '/'.
 func (c *call) listFolder(ctx context.Context, limit int) error {
-	after, err := c.nameListCursor("folders")
+	page, err := c.readDirectory(ctx, limit)
 	if err != nil {
 		return err
 	}
+	return c.answer(page)
+}
+
+// readDirectory returns the page that ?prefix= and ?token= select.
+func (c *call) readDirectory(ctx context.Context, limit int) (*directoryPage, error) {
+	after, err := c.nameListCursor("folders")
+	if err != nil {
+		return nil, err
+	}
+	page := &directoryPage{Entries: []directoryEntry{}}
 	var found []client.Entry
 	for e, err := range c.client.List(ctx, c.textParam("prefix"), after) {
 		if err != nil {
-			return err
+			return nil, err
 		}
 		if len(found) == limit {
-			return c.answer(view.Folder{Entries: view.NewEntries(found), More: true, NextToken: cursorToken(found[limit-1].Name)})
+			page.More, page.NextToken = true, cursorToken(found[limit-1].Name)
+			break
 		}
 		found = append(found, e)
 	}
-	return c.answer(view.Folder{Entries: view.NewEntries(found)})
+	for i, e := range view.NewEntries(found) {
+		internal, err := internalkeys.MatchEntry(ctx, c.client, found[i])
+		if err != nil {
+			return nil, err
+		}
+		page.Entries = append(page.Entries, directoryEntry{Entry: e, Internal: internal, name: found[i].Name})
+	}
+	return page, nil
 }
 
 // searchKeys answers with the keys that begin with a prefix and contain a text after it.

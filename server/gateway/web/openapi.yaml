@@ -91,6 +91,20 @@ paths:
       responses:
         "200": {description: The number of deleted keys, content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}}
         default: {$ref: "#/components/responses/error"}
+  /usage:
+    get:
+      operationId: getUsage
+      summary: List a directory with key counts and sizes
+      description: |
+        Scans for up to 3 seconds. Entries that the scan does not reach have no usage. The size of a directory with more than
+        5,000 keys or 4 MiB is extrapolated from its first keys.
+      parameters:
+        - {$ref: "#/components/parameters/prefix"}
+        - {$ref: "#/components/parameters/limit"}
+        - {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}
+      responses:
+        "200": {description: A page of keys and directories, content: {application/json: {schema: {$ref: "#/components/schemas/Folder"}}}}
+        default: {$ref: "#/components/responses/error"}
   /history/{key}:
     parameters: [{$ref: "#/components/parameters/key"}]
     get:
@@ -377,7 +391,18 @@ components:
     Entry:
       type: object
       required: [folder]
-      properties: {key: {type: string}, key_base64: {type: string}, folder: {type: boolean, description: The entry is a directory (a common key prefix)}}
+      properties:
+        key: {type: string}
+        key_base64: {type: string}
+        folder: {type: boolean, description: The entry is a directory (a common key prefix)}
+        internal: {type: boolean, description: "The entry holds kvd's own data, such as queues. Not set in search results"}
+        usage:
+          type: object
+          required: [keys, bytes, accuracy]
+          properties:
+            keys: {type: integer, format: int64}
+            bytes: {type: integer, format: int64, description: The size of the keys and their current values}
+            accuracy: {type: string, enum: [exact, estimated, lower_bound], description: "If estimated, the key count is still exact"}
     Folder:
       type: object
       required: [entries, more]
@@ -589,6 +614,13 @@ components:
               reach_ms: {type: integer, format: int64}
               cpu: {type: number}
               memory_bytes: {type: number}
+              memory_budget:
+                type: object
+                description: The memory available to clients, and its use by requests, responses, watches, connections and other consumers
+                required: [limit_bytes, consumers]
+                properties:
+                  limit_bytes: {type: number}
+                  consumers: {type: array, items: {type: object, properties: {name: {type: string}, used_bytes: {type: number}}}}
               disk_share: {type: number}
               slow_sync_ms: {type: [number, "null"], description: The mean latency of recent Raft log writes}
         silences:

@@ -23,6 +23,7 @@ var routes = []route{
 	},
 	{method: http.MethodDelete, path: "keys", hasName: true, accessesData: true, params: []string{"key", "fence", "prev"}, serve: deleteKey},
 	{method: http.MethodPost, path: "keys", hasName: true, accessesData: true, params: []string{"key", "add"}, serve: addToKey},
+	{method: http.MethodGet, path: "usage", accessesData: true, params: []string{"prefix", "limit", "token"}, serve: showUsage},
 	{method: http.MethodGet, path: "history", hasName: true, accessesData: true, params: []string{"key", "limit"}, serve: showHistory},
 	{method: http.MethodGet, path: "watch", accessesData: true, isLongLived: true, params: watchParams, serve: streamChanges},
 	{method: http.MethodPost, path: "txn", accessesData: true, maxBody: maxTxnBody, serve: executeTxn},

@@ -226,6 +226,7 @@ GET /keys prefix
 GET /keys limit=1
 GET /keys folders=true
 GET /keys contains=i
+GET /usage
 GET /history/{key}
 GET /watch initial=true
 POST /txn

@@ -38,6 +38,8 @@ type Node struct {
 	// SlowSyncMS is the mean duration of a write to the log, in the newest sample with writes; null: there were none
 	// recently.
 	SlowSyncMS *float64 `json:"slow_sync_ms"`
+
+	MemoryBudget *MemoryBudget `json:"memory_budget,omitempty"`
 }
 
 // Silence is a time in which the other nodes could not reach a node.
@@ -68,10 +70,10 @@ func (v Values) MarshalJSON() ([]byte, error) {
 }
 
 // HourFigures are the figures that SummarizeHour needs.
-var HourFigures = []string{
+var HourFigures = append([]string{
 	"reads", "writes", "refused", "failed", "seconds", appendSecondsMetric, appendCountMetric,
 	"process_cpu_seconds_total", "process_resident_memory_bytes", fileBytesMetric, freeBytesMetric,
-}
+}, memoryMetrics()...)
 
 const (
 	appendSecondsMetric = "kvd_log_append_seconds_sum"
@@ -109,6 +111,7 @@ func (n *nodeSamples) summary() Node {
 	out.OldestSampleMS = n.oldestAge().Milliseconds()
 	out.CPU = n.lastValue("process_cpu_seconds_total") / n.Every.Seconds()
 	out.MemoryBytes = n.lastValue("process_resident_memory_bytes")
+	out.MemoryBudget = n.memoryBudget()
 	if used, free := n.lastValue(fileBytesMetric), n.lastValue(freeBytesMetric); used+free > 0 {
 		out.DiskShare = used / (used + free)
 	}

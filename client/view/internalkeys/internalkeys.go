@@ -1,0 +1,39 @@
+// Package internalkeys identifies the keys in which kvd stores its own data alongside user data: queues, one-time jobs,
+// double barriers, the position of a mirror, and the Consul, etcd and ZooKeeper keyspaces. kvctl and the dashboard hide
+// them by default. docs/using/limits.md lists them.
+//
+// This package is not a stable API; see docs/internals/formats.md.
+package internalkeys
+
+import (
+	"context"
+	"regexp"
+	"slices"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+var pattern = regexp.MustCompile(`^(?:(?:queue|once|barrier)/[^{]*\{|kvd/mirror$|\{(?:consul|etcd|zookeeper)/)`)
+
+// Directories contain the internal keys. Those that do not start with '{' can also contain user keys.
+var Directories = []string{"queue/", "once/", "barrier/", "kvd/", "{consul/", "{etcd/", "{zookeeper/"}
+
+// Match reports whether a key is internal.
+func Match(key string) bool { return pattern.MatchString(key) }
+
+// MatchEntry reports whether an entry is an internal key, or a directory with only internal keys. It checks only the
+// first and last key of a directory: internal keys contain a '{', which sorts after most other characters, so user keys
+// would most likely come first.
+func MatchEntry(ctx context.Context, c *client.Client, e client.Entry) (bool, error) {
+	if !slices.Contains(Directories, e.Name) {
+		return Match(e.Name), nil
+	}
+	for _, order := range [][]client.RangeOption{nil, {client.Reverse()}} {
+		for kv, err := range c.Range(ctx, append(order, client.Prefix(e.Name), client.Limit(1), client.KeysOnly())...) {
+			if err != nil || !Match(kv.Key) {
+				return false, err
+			}
+		}
+	}
+	return true, nil
+}

@@ -1,0 +1,48 @@
+package diagnostics
+
+const (
+	memoryBudgetMetric = "kvd_memory_budget_bytes"
+	memoryUsedMetric   = "kvd_memory_used_bytes"
+)
+
+// memoryGroups are the groups of consumers that nodes sample separately.
+var memoryGroups = []string{"requests", "responses", "watches", "connections"}
+
+func memoryGroupMetric(group string) string { return "memory_" + group + "_bytes" }
+
+func memoryMetrics() []string {
+	names := []string{memoryBudgetMetric, memoryUsedMetric}
+	for _, group := range memoryGroups {
+		names = append(names, memoryGroupMetric(group))
+	}
+	return names
+}
+
+// MemoryBudget is the memory that a node can spend on clients, and its current use.
+type MemoryBudget struct {
+	LimitBytes float64          `json:"limit_bytes"`
+	Consumers  []MemoryConsumer `json:"consumers"`
+}
+
+// MemoryConsumer is the memory that a group of consumers uses across all ports.
+type MemoryConsumer struct {
+	Name      string  `json:"name"`
+	UsedBytes float64 `json:"used_bytes"`
+}
+
+// memoryBudget returns nil if the node has no samples yet, or runs a release without a budget.
+func (n *nodeSamples) memoryBudget() *MemoryBudget {
+	budget := &MemoryBudget{LimitBytes: n.lastValue(memoryBudgetMetric)}
+	if budget.LimitBytes == 0 {
+		return nil
+	}
+	other := n.lastValue(memoryUsedMetric)
+	for _, group := range memoryGroups {
+		used := n.lastValue(memoryGroupMetric(group))
+		budget.Consumers = append(budget.Consumers, MemoryConsumer{group, used})
+		other -= used
+	}
+	// Samples are rounded to float32, so the remainder can be slightly negative.
+	budget.Consumers = append(budget.Consumers, MemoryConsumer{"other", max(0, other)})
+	return budget
+}

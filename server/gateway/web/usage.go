@@ -1,0 +1,113 @@
+package web
+
+import (
+	"cmp"
+	"context"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// Shards keep no statistics per prefix, so sizes come from a scan. These limits keep browsing cheap on a large cluster.
+const (
+	// Beyond maxSampleKeys or maxSampleBytes, the size of a directory is extrapolated from its key count.
+	maxSampleKeys  = 5000
+	maxSampleBytes = 4 << 20
+	// measureTimeout bounds the scans for one page. Entries that they have not reached have no usage.
+	measureTimeout = 3 * time.Second
+)
+
+type accuracy string
+
+const (
+	accuracyExact      accuracy = "exact"
+	accuracyEstimated  accuracy = "estimated" // the key count is exact
+	accuracyLowerBound accuracy = "lower_bound"
+)
+
+// usage is the number of keys in an entry, and the size of their names and current values.
+type usage struct {
+	Keys     uint64   `json:"keys"`
+	Bytes    uint64   `json:"bytes"`
+	Accuracy accuracy `json:"accuracy"`
+}
+
+// showUsage responds with a page of a directory, including the usage of each entry.
+func showUsage(ctx context.Context, c *call) error {
+	limit, err := c.uintParam("limit", maxPageSize)
+	if err != nil {
+		return err
+	}
+	page, err := c.readDirectory(ctx, cmp.Or(int(limit), defaultPageSize))
+	if err != nil {
+		return err
+	}
+	// Cancel instead of setting a deadline, because nodes count an exceeded deadline as a failed request.
+	scanCtx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer time.AfterFunc(measureTimeout, cancel).Stop()
+	if err := measure(scanCtx, c.client, c.textParam("prefix"), page.Entries); err != nil && scanCtx.Err() == nil {
+		return err
+	}
+	return c.answer(page)
+}
+
+// measure sets the usage of consecutive entries under a prefix. What it has set remains valid after an error. Large
+// directories are counted last, so that they cannot use up the time of the small ones.
+func measure(ctx context.Context, c *client.Client, prefix string, entries []directoryEntry) error {
+	for rest := entries; len(rest) > 0; {
+		done, err := sampleEntries(ctx, c, prefix, rest)
+		if err != nil {
+			return err
+		}
+		rest = rest[done:]
+	}
+	for i := range entries {
+		u := &entries[i].Usage
+		if u.Accuracy != accuracyLowerBound {
+			continue
+		}
+		res, err := c.Count(ctx, client.Prefix(entries[i].name))
+		if err != nil {
+			return err
+		}
+		*u = usage{Keys: res.Count, Bytes: u.Bytes * res.Count / u.Keys, Accuracy: accuracyEstimated}
+	}
+	return nil
+}
+
+// sampleEntries measures entries in a single scan, which stops in the first directory that exceeds the sample limits. It
+// returns the number of entries that it has covered.
+func sampleEntries(ctx context.Context, c *client.Client, prefix string, entries []directoryEntry) (done int, err error) {
+	for kv, err := range c.Range(ctx, client.Prefix(prefix), client.From(entries[0].name)) {
+		if err != nil {
+			return done, err
+		}
+		for kv.Key > entries[done].name && !entries[done].contains(kv.Key) {
+			entries[done].Usage.Accuracy = accuracyExact
+			done++
+			if done == len(entries) {
+				return done, nil
+			}
+		}
+		if !entries[done].contains(kv.Key) {
+			continue // created after the listing
+		}
+		u := &entries[done].Usage
+		if u.Keys >= maxSampleKeys || u.Bytes >= maxSampleBytes {
+			return done + 1, nil
+		}
+		u.Keys++
+		u.Bytes += uint64(len(kv.Key) + len(kv.Value))
+		u.Accuracy = accuracyLowerBound
+	}
+	for ; done < len(entries); done++ {
+		entries[done].Usage.Accuracy = accuracyExact
+	}
+	return done, nil
+}
+
+func (e *directoryEntry) contains(key string) bool {
+	return key == e.name || (e.Folder && strings.HasPrefix(key, e.name))
+}
