@@ -206,6 +206,18 @@ func (p *tab) awaitTrue(js string) {
 	}
 }
 
+// click waits for the button or link with a label, and clicks it.
+func (p *tab) click(label string) {
+	p.t.Helper()
+	p.awaitTrue(fmt.Sprintf(`{ const e = [...document.querySelectorAll("button, a")].find(e => e.innerText === %s); e?.click(); e != null }`, quoteJS(label)))
+}
+
+// search enters a text in the page's first filter box.
+func (p *tab) search(text string) {
+	p.t.Helper()
+	p.eval(fmt.Sprintf(`{ const e = document.querySelector("main [type=search]"); e.value = %s; e.dispatchEvent(new Event("input")) }`, quoteJS(text)))
+}
+
 // keyCodes has the codes of keys that type no character.
 var keyCodes = map[string]int{"Tab": 9, "Enter": 13, "Escape": 27, "ArrowLeft": 37}
 

@@ -30,12 +30,12 @@ func TestNodeDies(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{Shards: 6, Dir: inmemory.TempDir(t)}) // a slow disk would cause warnings
 	defer startLoad(t.Context(), c.Client())()
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/")
-	page.awaitText("All is well. Any one node may fail.")
+	page.awaitText("The cluster is healthy.")
 	if os.Getenv("PICTURES") != "" {
 		time.Sleep(graphTime)
 	}
 	c.Kill(2)
-	page.awaitText("One more failure would stop them.")
+	page.awaitText("they cannot tolerate another failure.")
 	page.awaitText("KvdNoSpare")
 	page.awaitTrue("[...document.querySelectorAll('.flag')].some(e => e.textContent === 'n3 unreachable')")
 	if os.Getenv("PICTURES") != "" {
@@ -43,12 +43,12 @@ func TestNodeDies(t *testing.T) {
 	}
 	page.screenshot("dashboard")
 	c.Kill(1)
-	page.awaitText("No shard serves.")
+	page.awaitText("The cluster is unavailable.")
 	page.awaitText("KvdNoLeader")
 	page.screenshot("no majority")
 	c.StartNode(1)
 	c.StartNode(2)
-	page.awaitText("All is well. Any one node may fail.")
+	page.awaitText("The cluster is healthy.")
 	page.awaitTrue("!document.querySelector('.findings')")
 	page.screenshot("healed")
 }

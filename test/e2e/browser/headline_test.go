@@ -88,29 +88,29 @@ func TestHeadline(t *testing.T) {
 		change func(*diagnostics.Cluster)
 		texts  []string
 	}{
-		{"well", func(*diagnostics.Cluster) {}, []string{"All is well. Any one node may fail.", "Nothing moves"}},
-		{"calls fail", func(c *diagnostics.Cluster) { shard2(c).FailedCalls = 57 }, []string{"Calls to shard 2 fail.", "KvdCallsFail"}},
+		{"well", func(*diagnostics.Cluster) {}, []string{"The cluster is healthy.", "Fault tolerance\n1 node", "No replica or slot moves"}},
+		{"calls fail", func(c *diagnostics.Cluster) { shard2(c).FailedCalls = 57 }, []string{"Requests to shard 2 are failing.", "KvdCallsFail"}},
 		{"calls are slow", func(c *diagnostics.Cluster) {
 			shard2(c).SlowestCall = 4 * time.Second
-		}, []string{"Calls to shard 2 take up to 4 s.", "led by n1", "Slowest call"}},
-		{"calls have failed", setFigure("failed", 0, 5), []string{"Calls have failed: 0.5 a second."}},
-		{"calls were slow", setFigure("seconds", 6.5536, 5), []string{"One call in a hundred takes 6 s."}},
+		}, []string{"Requests to shard 2 are taking up to 4 s.", "led by n1", "Max latency"}},
+		{"calls have failed", setFigure("failed", 0, 5), []string{"Requests are failing at a rate of 0.5/s."}},
+		{"calls were slow", setFigure("seconds", 6.5536, 5), []string{"Latency is high: p99 is 6.5 s."}},
 		{"a disk is slow", func(c *diagnostics.Cluster) {
 			n := &c.Health.Status.Nodes[1]
 			n.Slow = "the disk is slow: 3 of the last 64 log writes took 713ms on average. Other nodes lead until it has been fast for 30s"
 			n.Warnings = []string{n.Slow}
-		}, []string{"All shards serve, but n2 is slow.", "KvdDiskSlow"}},
+		}, []string{"All shards are available, but n2 is slow.", "KvdDiskSlow"}},
 		{"a node is dead", func(c *diagnostics.Cluster) {
 			setNodesDown(c, "n3")
-		}, []string{"One more failure would stop them.", "KvdNodeDown", "Start n3, which has them."}},
+		}, []string{"they cannot tolerate another failure.", "KvdNodeDown", "Bring n3 back online"}},
 		{"two nodes are dead", func(c *diagnostics.Cluster) {
 			setNodesDown(c, "n2", "n3")
-		}, []string{"No shard serves.", "KvdNoLeader", "Start n2 and n3, which have them."}},
+		}, []string{"The cluster is unavailable.", "KvdNoLeader", "Bring n2 and n3 back online"}},
 		{"an upgrade waits", func(c *diagnostics.Cluster) {
 			for i := range c.Health.Status.Nodes {
 				c.Health.Status.Nodes[i].FeatureLevel = 1
 			}
-		}, []string{"All is well.", "kvctl upgrade finish"}},
+		}, []string{"The cluster is healthy.", "kvctl upgrade finish"}},
 	} {
 		c := healthyCluster()
 		test.change(c)
@@ -119,8 +119,8 @@ func TestHeadline(t *testing.T) {
 			page.awaitText(text)
 		}
 		text := page.text()
-		if well := strings.HasPrefix(test.texts[0], "All is well."); strings.Contains(text, "All is well.") != well ||
-			(strings.Contains(text, "Nothing moves") && len(page.eval("[...document.querySelectorAll('.lost')].join()").(string)) > 0) {
+		if well := strings.HasPrefix(test.texts[0], "The cluster is healthy."); strings.Contains(text, "The cluster is healthy.") != well ||
+			(strings.Contains(text, "No replica or slot moves") && len(page.eval("[...document.querySelectorAll('.lost')].join()").(string)) > 0) {
 			t.Errorf("%s: the page contradicts itself:\n%s", test.name, text)
 		}
 		page.screenshot("headline " + test.name)
@@ -145,7 +145,7 @@ func TestConsistentPage(t *testing.T) {
 		if (text.includes("KvdNodeDown") !== text.includes("Node n2 is unreachable")) wrong.push(text) })` +
 		`.observe(document, { childList: true, subtree: true, characterData: true }) }`)
 	back.Store(true)
-	page.awaitText("All is well.")
+	page.awaitText("The cluster is healthy.")
 	if wrong := page.eval("wrong.join()"); wrong != "" {
 		t.Errorf("the page contradicted itself:\n%v", wrong)
 	}
@@ -164,18 +164,18 @@ func TestOutdatedPage(t *testing.T) {
 		return apiResponse(c, path)
 	})
 	page := startBrowser(t).openTab(node.URL + "/ui/")
-	page.awaitText("All is well.")
+	page.awaitText("The cluster is healthy.")
 	const markedAsOld = `document.querySelector("main.old") != null && ` +
 		`document.querySelector(".alarm").getBoundingClientRect().bottom <= document.querySelector("main").getBoundingClientRect().top + 1`
 	hangs.Store(true)
-	page.awaitText("This node takes long to answer. What you see is from")
+	page.awaitText("This node is responding slowly. Showing data from")
 	page.awaitTrue(markedAsOld)
 	hangs.Store(false)
 	close(resume)
 	page.awaitTrue("!document.querySelector('main.old') && document.querySelector('.alarm').hidden")
 	node.CloseClientConnections()
 	node.Close()
-	page.awaitText("This node is unreachable. What you see is from")
+	page.awaitText("This node is unreachable. Showing data from")
 	page.awaitTrue(markedAsOld)
 	page.screenshot("outdated page")
 }
@@ -187,5 +187,5 @@ func TestProxyPath(t *testing.T) {
 	node := fakeNode(t, func(path string) any { return apiResponse(c, path) })
 	proxy := httptest.NewServer(http.StripPrefix("/tools/kvd", node.Config.Handler))
 	defer proxy.Close()
-	startBrowser(t).openTab(proxy.URL + "/tools/kvd/ui/").awaitText("All is well.")
+	startBrowser(t).openTab(proxy.URL + "/tools/kvd/ui/").awaitText("The cluster is healthy.")
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -50,32 +51,30 @@ func fakeNode(t *testing.T, respond func(path string) any) *httptest.Server {
 	return server
 }
 
-// fakeLargeCluster serves a node of a cluster with manyNodes nodes, some of which are down.
-func fakeLargeCluster(t *testing.T, down int) *httptest.Server {
+// fakeLargeCluster serves a node of a cluster whose first `down` nodes are unreachable.
+func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 	t.Helper()
-	node := func(i int) string { return fmt.Sprintf("kvd-%d", i%manyNodes) }
+	node := func(i int) string { return fmt.Sprintf("kvd-%d", i%nodes) }
 	h := client.Health{Healthy: down == 0, Serving: true}
+	h.Status.ClusterID = "5f3a9c1e7b2d4086"
 	var members client.Members
-	samples := make([]client.NodeSamples, manyNodes)
-	for i := range manyNodes {
+	samples := make([]client.NodeSamples, nodes)
+	for i := range nodes {
 		alive := i >= down
 		h.Status.Nodes = append(h.Status.Nodes, client.NodeStatus{ID: node(i), Alive: alive, Version: "v2", ClientAddr: node(i) + ".kvd.svc:7400"})
 		m := client.Member{ID: node(i), State: "in", Zone: fmt.Sprint("zone-", i%3), Replicas: 30, Wanted: 30, Leads: 10, Bytes: 1 << 30}
 		if !alive {
-			m.State, m.Heard, m.Note = view.StateSilent, time.Minute, "in 9 minutes the others copy its data anew"
+			m.State, m.Heard, m.Note = view.StateSilent, time.Minute, "its replicas will be replaced in 9 minutes"
 		}
 		members.Nodes = append(members.Nodes, m)
-		samples[i] = client.NodeSamples{Node: node(i), Every: 10 * time.Second}
-		for _, figure := range diagnostics.HourFigures {
-			samples[i].Figures = append(samples[i].Figures, client.Figure{Name: figure, Values: make([]float32, 360)})
-		}
+		samples[i] = busyNodeSamples(node(i))
 	}
-	for i := range manyShards {
-		s := client.ShardStatus{ID: uint32(i + 1), Slots: 16, Keys: manyKeys / manyShards, BytesInUse: 1 << 30}
+	for i := range shards {
+		s := client.ShardStatus{ID: uint32(i + 1), Slots: 16384 / shards, Keys: uint64(manyKeys / shards), BytesInUse: uint64(1000+i) << 20}
 		alive := 0
 		for r := range 3 {
 			role := client.ReplicaStatus{Node: node(i + r), Role: "follower"}
-			if (i+r)%manyNodes < down {
+			if (i+r)%nodes < down {
 				role.Role = ""
 			} else {
 				alive++
@@ -91,6 +90,7 @@ func fakeLargeCluster(t *testing.T, down int) *httptest.Server {
 	for i := range names {
 		names[i] = client.Entry{Name: fmt.Sprintf("user-%07d/", i), Folder: true}
 	}
+	directory := view.Folder{Entries: view.NewEntries(names), More: true, NextToken: "more"}
 	answers := map[string]any{
 		"cluster": view.NewClusterHealth(h), "plan": view.NewMembers(members), "samples": diagnostics.SummarizeHour(samples),
 		"findings": map[string]any{
@@ -98,7 +98,7 @@ func fakeLargeCluster(t *testing.T, down int) *httptest.Server {
 			"findings": diagnostics.FindProblems(&diagnostics.Cluster{Health: h, Nodes: samples, Members: &members}),
 		},
 		"archives": view.Archives{Archives: []view.Archive{}}, "whoami": map[string]string{"mode": "off"},
-		"keys": view.Folder{Entries: view.NewEntries(names), More: true, NextToken: "more"},
+		"keys": directory, "usage": directory, "top": view.NewTop(nil),
 	}
 	return fakeNode(t, func(path string) any { return answers[path] })
 }
@@ -112,13 +112,13 @@ func TestLargeCluster(t *testing.T) {
 		page string
 		text string
 	}{
-		{0, "overview", "All 100 nodes are ready, and all 1,000 shards have all their copies."},
-		{2, "overview", "98 more nodes answer"},
-		{2, "nodes", "kvd-99"},
-		{2, "shards", "800 more serve"},
-		{0, "keys", "200 names. Show more"},
+		{0, "overview", "1,000 healthy"},
+		{2, "overview", "98 ready"},
+		{2, "nodes", "1–25 of 100"},
+		{2, "shards", "1–25 of 1,000"},
+		{0, "keys", "First 200 entries"},
 	} {
-		page := browser.openTab(fakeLargeCluster(t, c.down).URL + "/ui/#/" + c.page)
+		page := browser.openTab(fakeLargeCluster(t, manyNodes, manyShards, c.down).URL + "/ui/#/" + c.page)
 		page.awaitText(c.text)
 		t.Logf("%s with %d nodes down: %.0f ms, %v elements", c.page, c.down, page.eval("drawn"), page.eval("document.querySelectorAll('*').length"))
 		if rows := page.eval("document.querySelectorAll('main tr, main li').length").(float64); rows > 205 {
@@ -126,4 +126,56 @@ func TestLargeCluster(t *testing.T) {
 		}
 		page.screenshot(fmt.Sprint("large ", c.page, c.down))
 	}
+}
+
+// busyNodeSamples returns an hour of steady load with a p99 of 4 ms, and one latency spike of 3 s.
+func busyNodeSamples(node string) client.NodeSamples {
+	const length = 360
+	steady := func(v float32) []float32 { return slices.Repeat([]float32{v}, length) }
+	spike := steady(0)
+	spike[length/2] = 100
+	out := client.NodeSamples{Node: node, Every: 10 * time.Second, Figures: []client.Figure{
+		{Name: "seconds", UpTo: 0.004, Values: steady(1000)}, {Name: "seconds", UpTo: 3.2, Values: spike},
+	}}
+	for name, v := range map[string]float32{
+		"reads": 30_000, "writes": 9000, "refused": 0, "failed": 0, "process_cpu_seconds_total": 4, "process_resident_memory_bytes": 900 << 20,
+		"kvd_store_file_bytes": 30 << 30, "kvd_disk_free_bytes": 70 << 30, "kvd_log_append_seconds_sum": 2, "kvd_log_append_seconds_count": 1000,
+		"kvd_memory_budget_bytes": 512 << 20, "kvd_memory_used_bytes": 256 << 20,
+		"memory_requests_bytes": 40 << 20, "memory_responses_bytes": 120 << 20, "memory_watches_bytes": 50 << 20, "memory_connections_bytes": 16 << 20,
+	} {
+		out.Figures = append(out.Figures, client.Figure{Name: name, Values: steady(v)})
+	}
+	return out
+}
+
+// TestLargeTables: with 24 nodes and 256 shards, pages fit the screen, problems come first, and every shard can be
+// reached by paging, sorting or filtering.
+func TestLargeTables(t *testing.T) {
+	t.Parallel()
+	ui := fakeLargeCluster(t, 24, 256, 1).URL + "/ui/#/"
+	page := startBrowser(t).openTab(ui + "overview")
+	for _, text := range []string{"Cluster 5f3a9c1e", "23 of 24", "256 of 256", "Keys\n9,999,872", "Data size\n281.9 GiB", "31 under-replicated"} {
+		page.awaitText(text)
+	}
+	page.checkFit("24 nodes overview")
+	page.goTo(ui + "nodes")
+	page.awaitText("kvd-23.kvd.svc")
+	page.awaitText("256.0 MiB\t512.0 MiB\t40.0 MiB\t120.0 MiB\t50.0 MiB\t16.0 MiB\t30.0 MiB") // the memory budget
+	page.checkFit("24 nodes nodes")
+	page.goTo(ui + "shards")
+	page.awaitText("1–25 of 256")
+	page.checkFit("24 nodes shards")
+
+	const shardIDs = `[...document.querySelectorAll("[data-head=Shard]")].map(e => e.innerText).join()`
+	page.awaitTrue(shardIDs + `.startsWith("1,23,24,25,47,")`)
+	page.click("Data size")
+	page.awaitTrue(shardIDs + `.startsWith("256,255,")`)
+	page.click("Next")
+	page.eval(`document.querySelector(".footer").textContent = ""`)
+	page.awaitText("Last updated") // the order and the page survive a refresh
+	page.awaitTrue(shardIDs + `.startsWith("231,230,")`)
+	page.search("kvd-1")
+	page.awaitText("1–25 of 32") // excludes kvd-10 to kvd-19
+	page.goTo(ui + "shards/25")
+	page.awaitTrue(shardIDs + ` === "25"`)
 }

@@ -42,24 +42,24 @@ func TestLogin(t *testing.T) {
 	}
 
 	first := browser.openTab(ui)
-	first.awaitText("This cluster needs a login.")
+	first.awaitText("This cluster requires authentication.")
 	first.screenshot("login")
 	enter(first, "kvd_invented")
 	first.awaitTrue("document.querySelector('dialog[open]')?.innerText.includes('token')")
 	enter(first, made.Token)
-	first.awaitText("All is well.")
+	first.awaitText("The cluster is healthy.")
 
 	second := browser.openTab(ui + "#/keys/")
-	second.awaitText("There are no keys here.")
-	second.eval(`{ const f = document.querySelector("main details"); f.open = true; ` +
+	second.awaitText("No keys found.")
+	second.eval(`{ const f = document.querySelector(".new-key"); ` +
 		`f.querySelector("input").value = "a"; f.querySelector("textarea").value = "written before" }`)
 	second.eval(`sessionStorage.setItem("kvd-login", JSON.stringify({...JSON.parse(sessionStorage.getItem("kvd-login")), since: Date.now() - 13 * 3600_000}))`)
-	second.eval(`document.querySelector("main details form").requestSubmit()`)
+	second.eval(`document.querySelector(".new-key form").requestSubmit()`)
 	enter(second, made.Token)
 	second.awaitText("written before")
 
 	second.eval(`[...document.querySelectorAll("button")].find(b => b.innerText === "Log out").click()`)
-	first.awaitText("Who are you?")
+	first.awaitText("Log in to kvd")
 	if kept := first.eval("sessionStorage.length"); kept != 0.0 {
 		t.Error("another tab still has the login after the logout")
 	}

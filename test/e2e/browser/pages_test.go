@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/inmemory"
 )
 
 // TestPagesFit: no page is wider than the screen of a phone or a computer, even with very long names. None violates its
@@ -26,27 +27,53 @@ func TestPagesFit(t *testing.T) {
 		"waits", "backups", "access",
 	} {
 		page := browser.openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/" + at)
-		for _, width := range []int{390, 1280} {
-			for _, dark := range []bool{false, true} {
-				page.emulateScreen(width, dark)
-				page.awaitTrue("document.querySelector('main .card h2, main summary') != null")
-				if wide := page.eval("document.documentElement.scrollWidth - innerWidth"); wide != 0.0 {
-					t.Errorf("%.20s is %v pixels wider than a screen of %d", at, wide, width)
-				}
-				name, _, _ := strings.Cut(strings.ReplaceAll(at, "%2F", "/"), "-name")
-				page.screenshot(fmt.Sprintf("%.20s %d %v", strings.ReplaceAll(name, "/", "_"), width, dark))
+		page.awaitTrue("document.querySelector('main .card h2') != null && !document.querySelector('.loading')")
+		name, _, _ := strings.Cut(strings.NewReplacer("%2F", "_", "/", "_").Replace(at), "-name")
+		page.checkFit(fmt.Sprintf("%.20s", name))
+	}
+}
+
+// checkFit checks the page on a phone and a desktop screen, in light and dark mode.
+func (p *tab) checkFit(name string) {
+	p.t.Helper()
+	for _, width := range []int{390, 1280} {
+		for _, theme := range []string{"dark", "light"} {
+			p.emulateScreen(width, theme == "dark")
+			if got := p.eval("document.documentElement.scrollWidth"); got != float64(width) {
+				p.t.Errorf("%s is %v pixels wide on a screen of %d", name, got, width)
 			}
-		}
-		if stopped := page.eval("stopped.join()"); stopped != "" {
-			t.Errorf("%s violates its Content-Security-Policy: %v", at, stopped)
+			p.screenshot(fmt.Sprintf("%s %d %s", name, width, theme))
 		}
 	}
+	if stopped := p.eval("stopped.join()"); stopped != "" {
+		p.t.Errorf("%s violates its Content-Security-Policy: %v", name, stopped)
+	}
+}
+
+// TestKeyBrowser: directories show key counts and sizes, internal keys are hidden by default, and long lists are paged.
+func TestKeyBrowser(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	writeSampleData(t, c.Client())
+	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/keys/")
+	page.awaitText("directory\t300\t5.3 KiB")
+	if strings.Contains(page.text(), "queue/") {
+		t.Errorf("internal keys are visible by default:\n%s", page.text())
+	}
+	page.click("Show internal keys")
+	page.awaitText("queue/")
+	page.search("monday")
+	page.awaitText("shop/hours/monday")
+	page.search("")
+	page.click("users/")
+	page.click("Load more")
+	page.awaitTrue(`[...document.querySelectorAll("[data-head=Size]")].filter(e => e.innerText === "18 B").length === 300`)
 }
 
 // TestKeyboard: all parts of the page can be reached with the keyboard, and the focus is always visible.
 func TestKeyboard(t *testing.T) {
 	t.Parallel()
-	page := startBrowser(t).openTab(fakeLargeCluster(t, 1).URL + "/ui/")
+	page := startBrowser(t).openTab(fakeLargeCluster(t, manyNodes, manyShards, 1).URL + "/ui/")
 	page.awaitText("KvdNodeDown")
 	seen := map[any]bool{}
 	for range 40 {
@@ -57,13 +84,13 @@ func TestKeyboard(t *testing.T) {
 			t.Errorf("the focus on %v is not visible", page.eval("document.activeElement.outerHTML"))
 		}
 	}
-	for _, want := range []string{"Skip to content", "Shards", "Find a key, a node or a lock", "Light or dark", "kvd-0"} {
+	for _, want := range []string{"Skip to content", "Shards", "Search keys, nodes and locks", "Toggle dark mode", "kvd-0"} {
 		if !seen[want] {
 			t.Errorf("%s cannot be reached with Tab: %v", want, seen)
 		}
 	}
 	page.press("?")
-	page.awaitTrue("document.querySelector('dialog[open]')?.innerText.includes('move through a graph')")
+	page.awaitTrue("document.querySelector('dialog[open]')?.innerText.includes('Move the chart cursor')")
 	page.press("Escape")
 	page.awaitTrue("!document.querySelector('dialog[open]')")
 	page.press("3")
@@ -86,7 +113,7 @@ func TestFolderWithValue(t *testing.T) {
 	}
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/keys/shop%2F")
 	page.awaitText("value of shop/")
-	page.awaitText("Change or delete")
+	page.awaitText("Edit or delete")
 	page.awaitText("hours")
 }
 

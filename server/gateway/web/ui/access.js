@@ -1,18 +1,35 @@
 import { get } from "./api.js"
-import { card, commands, h, hint, name, table } from "./dom.js"
+import { commandCard, fact, h, name, state, totals } from "./dom.js"
+import { tableCard, text } from "./table.js"
+import { whole } from "./units.js"
+
+const modes = {
+  off: ["Disabled", { tone: "warn", note: "Every client has full access." }],
+  observe: ["Observe mode", { tone: "warn", note: "Violations are recorded but not denied." }],
+  on: ["Enabled"],
+}
+
+const wrapped = value => h("span", { class: "wrap" }, value)
+
+const userTable = tableCard({ kind: "half", title: "Users", empty: "No users.", columns: [
+  text("User", u => u.user, name),
+  text("Status", u => u.disabled ? "disabled" : "enabled", (label, u) => state(u.disabled ? "warn" : "ok", label)),
+  text("Roles", u => u.roles.join(", "), wrapped),
+  text("Tokens", u => u.tokens.map(t => t.expires ? `${t.id} (expires ${t.expires.slice(0, 10)})` : t.id).join(", "), wrapped),
+] })
+
+const roleTable = tableCard({ kind: "half", title: "Roles", empty: "No roles.", columns: [
+  text("Role", r => r.role, name),
+  text("Permissions", r => r.rights.join(", "), wrapped),
+  text("Users", r => r.users.join(", "), wrapped),
+] })
 
 export async function draw(_, signal) {
-  const [login, access] = await Promise.all([get("whoami", {}, signal), get("access", {}, signal)])
-  const modes = {
-    off: "Access control is off: anyone who can reach a node may do everything.",
-    observe: "Access control is being tried out: no call is refused yet, and 'kvctl auth status' lists those that would be.",
-    on: "Access control is on.",
-  }
+  const [caller, { users, roles }] = await Promise.all([get("whoami", {}, signal), get("access", {}, signal)])
   return [
-    card("all", "Access", null, h("p", {}, modes[login.mode], " ", login.tls ? "Your connection uses TLS." : "Your connection does not use TLS."),
-      commands(["kvctl auth status", "kvctl user add NAME --role ROLE --token"])),
-    card("all", "Users", null, access.users.length === 0 ? hint("There are no users.") : table(["User", "Roles", "Tokens", "State"],
-      access.users.map(u => [name(u.user), u.roles.join(", "), u.tokens.map(t => t.id + (t.expires ? " until " + t.expires.slice(0, 10) : "")).join(", "), u.disabled ? "disabled" : "enabled"]))),
-    card("all", "Roles", null, table(["Role", "Rights", "Users"], access.roles.map(r => [name(r.role), r.rights.join(", "), r.users.join(", ")]))),
+    totals(fact("Authentication", ...modes[caller.mode]), fact("Your connection", caller.tls ? "TLS" : "Unencrypted"),
+      fact("Users", whole(users.length)), fact("Roles", whole(roles.length))),
+    userTable(users), roleTable(roles),
+    commandCard("all", { "Show the authentication status": "kvctl auth status", "Create a user with a token": "kvctl user add NAME --role ROLE --token" }),
   ]
 }

@@ -1,5 +1,5 @@
 import { clearCache, Failure, get } from "./api.js"
-import { button, h, patch } from "./dom.js"
+import { addressOf, button, h, loading, patch } from "./dom.js"
 import { login } from "./login.js"
 import { clock, sentence } from "./units.js"
 import * as access from "./access.js"
@@ -19,17 +19,18 @@ const refreshEvery = 2000
 const main = h("main", { id: "main", tabindex: -1 })
 const footer = h("p", { class: "footer soft", role: "status" })
 const alarm = h("p", { class: "alarm", role: "alert", hidden: true })
+const clusterLabel = h("span", { class: "cluster clipped", hidden: true })
 const userInfo = h("span", { class: "user soft" })
 const nav = h("nav", { "aria-label": "Pages" }, Object.entries(titles).map(([name, title]) => h("a", { href: "#/" + name, "data-page": name }, title)))
-const searchBox = h("input", { type: "search", placeholder: "Key, node or lock", "aria-label": "Find a key, a node or a lock", autocapitalize: "off", spellcheck: "false" })
+const searchBox = h("input", { type: "search", placeholder: "Search", "aria-label": "Search keys, nodes and locks", autocapitalize: "off", spellcheck: "false" })
 
 document.body.append(
   h("a", { class: "skip", href: "#main", onclick: e => { e.preventDefault(); main.focus() } }, "Skip to content"),
-  h("header", { class: "bar" }, h("a", { class: "brand", href: "#/overview" }, h("img", { src: "icon.svg", alt: "", width: 22, height: 22 }), "kvd"), nav,
+  h("header", { class: "bar" }, h("a", { class: "brand", href: "#/overview" }, h("img", { src: "icon.svg", alt: "", width: 22, height: 22 }), "kvd"), clusterLabel, nav,
     h("form", { role: "search", onsubmit: e => { e.preventDefault(); search(searchBox.value) } }, searchBox, h("kbd", { "aria-hidden": true }, "/")),
     userInfo, button("◐", switchTheme, "theme")),
   alarm, main, footer)
-Object.assign(document.querySelector(".theme"), { title: "Light or dark", ariaLabel: "Light or dark" })
+Object.assign(document.querySelector(".theme"), { title: "Toggle dark mode", ariaLabel: "Toggle dark mode" })
 
 const theme = "kvd-theme"
 document.documentElement.dataset.theme = localStorage.getItem(theme) ?? ""
@@ -41,6 +42,7 @@ function switchTheme() {
 }
 
 let drawing = new AbortController() // aborts the latest show
+let currentPage
 let redraw // the timer of the next refresh
 let cluster // the latest state of the cluster
 let drawnAt // when the current page was last drawn; 0: never
@@ -52,7 +54,7 @@ const staleAfter = 10_000, maxRefresh = 5000
 // markStale greys out the page, and says why its data may be outdated.
 function markStale(why) {
   main.classList.add("old")
-  patch(alarm, [h("span", {}, `${why} What you see is from ${clock(drawnAt, { timeStyle: "medium" })}.`), linksToOtherNodes()])
+  patch(alarm, [h("span", {}, `${why} Showing data from ${clock(drawnAt, { timeStyle: "medium" })}.`), linksToOtherNodes()])
   alarm.hidden = false
 }
 
@@ -61,14 +63,24 @@ function unmarkStale() {
   alarm.hidden = true
 }
 
+// decode tolerates hand-typed addresses that are not percent-encoded, such as #/keys/50%off.
+function decode(text) {
+  try {
+    return decodeURIComponent(text)
+  } catch {
+    return text
+  }
+}
+
 // show draws the page that the address names. Each call aborts the one before.
 async function show(refresh) {
   clearTimeout(redraw)
   drawing.abort()
   drawing = new AbortController()
   const signal = drawing.signal
-  const [, name, rest] = location.hash.match(/^#\/(\w+)\/?(.*)$/s) ?? [null, "overview", ""]
-  const page = pages[name] ?? overview
+  const [, name, encoded] = location.hash.match(/^#\/(\w+)\/?(.*)$/s) ?? [null, "overview", ""]
+  const page = pages[name] ?? overview, rest = decode(encoded)
+  currentPage = page
   for (const a of nav.children) {
     if (a.dataset.page !== name) a.removeAttribute("aria-current")
     else if (!a.hasAttribute("aria-current")) {
@@ -80,25 +92,31 @@ async function show(refresh) {
   main.setAttribute("aria-busy", !refresh)
   const started = performance.now()
   if (!refresh) drawnAt = 0
-  const staleTimer = drawnAt && setTimeout(markStale, Math.max(500, drawnAt + staleAfter - Date.now()), "This node takes long to answer.")
+  if (!main.hasChildNodes()) {
+    main.append(loading())
+    footer.textContent = ""
+  }
+  const staleTimer = drawnAt && setTimeout(markStale, Math.max(500, drawnAt + staleAfter - Date.now()), "This node is responding slowly.")
   signal.addEventListener("abort", () => clearTimeout(staleTimer))
   try {
     const elements = await page.draw(rest, signal)
     if (signal.aborted) return
+    // A page that does not refresh holds on to its elements, so they must not be patched into older ones.
+    if (!page.refreshes) main.replaceChildren()
     patch(main, [elements].flat(Infinity).filter(Boolean))
     drawnAt = Date.now()
-    footer.textContent = page.refreshes ? "As of " + clock(drawnAt, { timeStyle: "medium" }) : ""
+    footer.textContent = page.refreshes ? "Last updated " + clock(drawnAt, { timeStyle: "medium" }) : ""
   } catch (err) {
     if (signal.aborted) return
     clearTimeout(staleTimer)
     if (!drawnAt) unmarkStale()
     if (!(err instanceof Failure) && !err.canceled) console.error(err)
     if (err.canceled) {
-      patch(main, [h("section", { class: "card" }, h("h1", {}, "This page needs a login"), h("p", {}, button("Log in", () => show(), "main")))])
+      patch(main, [h("section", { class: "card" }, h("h1", {}, "Authentication required"), h("p", {}, button("Log in", () => show(), "main")))])
       return
     }
     if (drawnAt) markStale(sentence(err.message))
-    else patch(main, [h("section", { class: "card verdict bad" }, h("div", {}, h("h1", {}, "This page cannot be shown"), h("p", {}, err.message, linksToOtherNodes())))])
+    else patch(main, [h("section", { class: "card verdict bad" }, h("div", {}, h("h1", {}, "Failed to load this page"), h("p", {}, sentence(err.message), linksToOtherNodes())))])
     if (page.refreshes && !document.hidden) redraw = setTimeout(() => show(true), refreshEvery)
     return
   }
@@ -118,30 +136,34 @@ function linksToOtherNodes() {
 // search opens the node or lock with that name, or else the key.
 async function search(text) {
   searchBox.blur()
-  if (cluster?.nodes.some(n => n.id === text)) location.hash = "#/nodes"
-  else if (text && (await get("locks/" + encodeURIComponent(text)).catch(() => null))?.queue.length > 0) location.hash = "#/waits"
-  else location.hash = keys.addressOf(text)
+  if (cluster?.nodes.some(n => n.id === text)) location.hash = addressOf("nodes", text)
+  else if (text && (await get("locks/" + encodeURIComponent(text)).catch(() => null))?.queue.length > 0) location.hash = addressOf("waits", text)
+  else location.hash = addressOf("keys", text)
 }
 
-async function showUser() {
+async function showIdentity() {
   try {
     const caller = await get("whoami")
     userInfo.replaceChildren(caller.mode === "off" ? "" : caller.user)
     if (login.token) userInfo.append(" ", button("Log out", () => { login.token = ""; login.changed() }, "quiet"))
     cluster = await get("cluster")
+    clusterLabel.textContent = cluster.cluster_name || "Cluster " + cluster.cluster_id.slice(0, 8)
+    clusterLabel.title = "Cluster ID: " + cluster.cluster_id
+    clusterLabel.hidden = false
   } catch {
     userInfo.replaceChildren()
   }
 }
 
 const help = h("dialog", { "aria-labelledby": "help", onclick: e => e.target === help && help.close() }, h("h2", { id: "help" }, "Keyboard shortcuts"),
-  h("dl", { class: "keys" }, Object.entries({ "/": "find a key, a node or a lock", "1 – 7": "open a page", "t": "switch between light and dark", "← →": "move through a graph", "?": "show this list" })
+  h("dl", { class: "keys" }, Object.entries({ "/": "Search keys, nodes and locks", "1 – 7": "Go to a page", "t": "Toggle dark mode", "← →": "Move the chart cursor", "?": "Show keyboard shortcuts" })
     .map(([key, action]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, action)])),
   h("p", {}, button("Close", () => help.close())))
 document.body.append(help)
 
 addEventListener("hashchange", () => { main.replaceChildren(); show(); scrollTo(0, 0) })
-document.addEventListener("visibilitychange", () => document.hidden || show(true))
+// Redrawing a page that does not refresh would discard its search results.
+document.addEventListener("visibilitychange", () => document.hidden || (drawnAt && !currentPage.refreshes) || show(true))
 addEventListener("keydown", e => {
   if (e.key === "Escape" && e.target === searchBox) searchBox.blur()
   if (e.target.matches("input, textarea") || e.ctrlKey || e.metaKey || e.altKey || document.querySelector("dialog[open]")) return
@@ -150,6 +172,12 @@ addEventListener("keydown", e => {
   if (e.key === "t") switchTheme()
   if (e.key in [...Array(8).keys()] && e.key > 0) location.hash = "#/" + Object.keys(pages)[e.key - 1]
 })
-login.changed = () => { clearCache(); showUser(); show() }
-showUser()
+login.changed = () => {
+  clearCache()
+  showIdentity()
+  // Keep unsaved edits when the user logs in again to submit them.
+  const editing = login.token && main.querySelector("form")
+  if (!editing) show()
+}
+showIdentity()
 show()

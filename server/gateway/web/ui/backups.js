@@ -1,17 +1,27 @@
 import { get } from "./api.js"
-import { card, commands, hint, name, state, table } from "./dom.js"
+import { card, commandCard, hint, name, state } from "./dom.js"
+import { number, table, text } from "./table.js"
 import { span } from "./units.js"
 
 export const refreshes = true
 
+const columns = [
+  text("Location", a => a.archive, name),
+  text("Mode", a => a.follows ? "continuous" : "periodic"),
+  text("Latest restore point", a => a.until ?? "none yet", (until, a) => a.until ? until.slice(0, 19).replace("T", " ") + " UTC" : state("warn", until)),
+  text("Last restore drill", a => a.drilled?.slice(0, 10) ?? "never"),
+  number("Age", a => a.until && a.age_ms, span),
+]
+
 export async function draw(_, signal) {
   const { archives } = await get("archives", {}, signal)
-  const rows = archives.map(a => [
-    name(a.archive), a.until ? `${a.until.replace("T", " ").replace("Z", "")} UTC` : state("warn", "nothing yet"),
-    a.until ? span(a.age_ms) : "", a.follows ? "continuously" : "at times", a.drilled ? a.drilled.slice(0, 10) : "never",
-  ])
-  return [card("all", "Backups", null, rows.length > 0
-    ? table(["Archive", "Can be restored up to", " Age", "Written", "Last test restore"], rows)
-    : hint("This cluster has no backup. The first command below creates one and keeps it up to date.")),
-  card("all", "Manage backups", "in a shell", commands(["kvctl backup follow PLACE", "kvctl backup drill PLACE", "kvctl backup restore --help"]))]
+  return [
+    card("major", "Backups", null, archives.length > 0 ? table(columns, archives)
+      : hint("No backups are registered. Start a continuous backup to enable point-in-time recovery.")),
+    commandCard("minor", {
+      "Start a continuous backup": "kvctl backup follow LOCATION",
+      "Test a restore": "kvctl backup drill LOCATION",
+      "Restore from a backup": "kvctl backup restore --help",
+    }),
+  ]
 }

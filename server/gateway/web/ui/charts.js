@@ -1,15 +1,16 @@
-// Graphs of the last hour. A line has a gap where no figures were collected. The times when nodes were unreachable are
-// marked.
+// Charts of the last hour. Missing samples leave a gap, and node outages are shaded.
 
+import { timeTicks } from "./axes.js"
 import { h, s } from "./dom.js"
-import { clock, short } from "./units.js"
+import { clock, latest } from "./units.js"
 
-const height = 140, left = 40, right = 4, top = 16, bottom = 20
+const height = 150, left = 54, right = 16, top = 22, bottom = 22
+const minTickSpacing = 56
 const redraws = [] // of all graphs, because they share the cursor
 let cursor = null // how many values before the newest one; null: no cursor
 
 // chart returns an element that is reused for each refresh. Its update takes a response of GET /v1/samples.
-export function chart(title, unit, lines) {
+export function chart(title, format, scaleOf, lines) {
   const when = h("span", { class: "soft" })
   const legend = h("p", { class: "legend" })
   const plot = s("svg", { class: "plot", role: "img", tabindex: 0 })
@@ -18,29 +19,30 @@ export function chart(title, unit, lines) {
 
   const draw = () => {
     const width = plot.clientWidth
-    if (!data || !width) return
+    if (!data?.every_ms || !width) return
     const series = lines.map(l => ({ ...l, values: data.figures[l.name] }))
     const steps = Math.max(2, ...series.map(x => x.values.length))
-    const shownSteps = [12, 30, 90, 360].find(n => steps <= n) ?? steps
+    const shownSteps = [30, 90, 180, 360].find(n => steps <= n) ?? steps
     const x = ago => width - right - ago / (shownSteps - 1) * (width - left - right)
-    const maxValue = roundUp(Math.max(1, ...series.flatMap(l => l.values)) * 1.05)
-    const y = v => height - bottom - v / maxValue * (height - top - bottom)
+    const scale = scaleOf(series.flatMap(l => l.values))
+    const y = v => height - bottom - scale.position(v) * (height - top - bottom)
     const at = ago => from - ago * data.every_ms
-    const value = l => (cursor == null ? l.values.findLast(v => v != null) : l.values.at(-1 - cursor)) ?? null
-    const readings = series.map(l => [l, value(l) == null ? "–" : short(value(l)) + " " + unit])
+    const value = l => (cursor == null ? latest(l.values) : l.values.at(-1 - cursor)) ?? null
+    const readings = series.map(l => [l, value(l) == null ? "–" : format(value(l))])
 
-    when.textContent = cursor == null ? shownSteps === 360 ? "the last hour" : `the last ${Math.round(shownSteps * data.every_ms / 60_000)} minutes` : clock(at(cursor), { timeStyle: "medium" })
+    when.textContent = cursor == null ? shownSteps === 360 ? "last hour" : `last ${Math.round(shownSteps * data.every_ms / 60_000)} minutes` : clock(at(cursor), { timeStyle: "medium" })
     legend.replaceChildren(...readings.map(([l, text]) => h("span", {}, s("svg", { viewBox: "0 0 18 8", "aria-hidden": true }, s("path", { d: "M0 4H18", class: l.look })), l.title, " ", h("b", {}, text))))
     plot.setAttribute("viewBox", `0 0 ${width} ${height}`)
     plot.setAttribute("aria-label", title + ": " + readings.map(([l, text]) => l.title + " " + text).join(", "))
     const marks = data.silences.map(q => ({ ...q, x: Math.max(left, x(q.began_ms / data.every_ms)), end: Math.max(left, x((q.ended_ms ?? 0) / data.every_ms)) })).filter(q => q.end > left)
-    const ticks = width < 300 ? [0, 1] : [0, 1 / 3, 2 / 3, 1]
+    const ticks = timeTicks(at(shownSteps - 1), from, (width - left - right) / minTickSpacing).map(t => ({ x: x((from - t) / data.every_ms), label: clock(t) }))
     plot.replaceChildren(
       ...marks.map(q => s("rect", { class: "mark", x: q.x, width: Math.max(2, q.end - q.x), y: top, height: height - top - bottom })),
-      ...[0, .5, 1].flatMap(f => [s("line", { class: "line", x1: left, x2: width - right, y1: y(f * maxValue), y2: y(f * maxValue) }), s("text", { x: left - 6, y: y(f * maxValue) + 4, "text-anchor": "end" }, short(f * maxValue))]),
-      ...ticks.map(f => s("text", { x: x((1 - f) * (shownSteps - 1)), y: height - 4, "text-anchor": f === 0 ? "start" : f === 1 ? "end" : "middle" }, clock(at((1 - f) * (shownSteps - 1))))),
+      ...scale.ticks.flatMap(v => [s("line", { class: "line", x1: left, x2: width - right, y1: y(v), y2: y(v) }), s("text", { class: "y", x: left - 6, y: y(v) + 4 }, format(v))]),
+      ...ticks.flatMap(t => [s("line", { class: "line", x1: t.x, x2: t.x, y1: height - bottom, y2: height - bottom + 5 }), s("text", { class: "x", x: t.x, y: height - 4 }, t.label)]),
+      ...series.some(l => l.values.some(v => v != null)) ? [] : [s("text", { x: (left + width - right) / 2, y: height / 2 - 8, "text-anchor": "middle" }, "No data yet")],
       ...series.map(l => s("path", { class: l.look, d: path(l.values, x, y) })),
-      ...labels(marks).map(q => s("text", { class: "flag", x: q.x > width / 2 ? q.x - 5 : q.x + 5, y: top + 11, "text-anchor": q.x > width / 2 ? "end" : "start" }, q.text)),
+      ...labels(marks).map(q => s("text", { class: "flag", x: q.x > width / 2 ? q.end : q.x, y: top - 6, "text-anchor": q.x > width / 2 ? "end" : "start" }, q.text)),
       ...(cursor == null ? [] : [s("line", { class: "cursor", x1: x(cursor), x2: x(cursor), y1: top, y2: height - bottom })]))
 
     const moveCursor = ago => { cursor = ago == null ? null : Math.max(0, Math.min(steps - 1, ago)); redraws.forEach(f => f()) }
@@ -81,12 +83,7 @@ function labels(marks) {
   for (const q of [...marks].sort((a, b) => a.x - b.x)) {
     const last = out.at(-1)
     if (last && q.x - last.x < 120) last.nodes.add(q.node)
-    else out.push({ x: q.x, nodes: new Set([q.node]) })
+    else out.push({ x: q.x, end: q.end, nodes: new Set([q.node]) })
   }
-  return out.map(({ x, nodes }) => ({ x, text: (nodes.size > 2 ? nodes.size + " nodes" : [...nodes].map(n => n.length > 12 ? n.slice(0, 11) + "…" : n).join(", ")) + " unreachable" }))
-}
-
-function roundUp(v) {
-  const p = 10 ** Math.floor(Math.log10(v))
-  return [1, 2, 3, 4, 5, 6, 8, 10].find(k => k * p >= v) * p
+  return out.map(({ x, end, nodes }) => ({ x, end, text: (nodes.size > 2 ? nodes.size + " nodes" : [...nodes].map(n => n.length > 12 ? n.slice(0, 11) + "…" : n).join(", ")) + " unreachable" }))
 }

@@ -56,21 +56,23 @@ export const card = (kind, title, note, ...body) => h("section", { class: "card 
 // name shows a name, which may be long.
 export const name = text => h("b", { class: "name", title: text }, text)
 
-// table shows rows of cells, and leaves out empty columns. A heading that begins with a space belongs to a column of
-// numbers. On a phone each row is a block, with the heading before each cell.
-export const table = (headings, rows) => {
-  const used = headings.map((_, i) => rows.some(cells => cells[i] !== ""))
-  headings = headings.filter((_, i) => used[i])
-  rows = rows.map(cells => cells.filter((_, i) => used[i]))
-  const alignment = i => headings[i].startsWith(" ") && "number"
-  return h("table", { class: "rows" },
-    h("thead", {}, h("tr", {}, headings.map((t, i) => h("th", { scope: "col", class: alignment(i) }, t.trim())))),
-    h("tbody", {}, rows.map(cells => h("tr", {}, cells.map((c, i) => h("td", { "data-head": headings[i].trim(), class: [alignment(i), c === "" && "empty"].filter(Boolean).join(" ") || null }, c))))))
-}
+// link points to an item on a page of the dashboard.
+export const addressOf = (page, item) => `#/${page}/${encodeURIComponent(item)}`
+export const link = (page, item, text = item) => h("a", { href: addressOf(page, item) }, text)
+
+// fact is one metric in a row of totals. An unknown value (null or undefined) is shown as a dash, never as zero.
+export const fact = (title, value, { note, tone } = {}) => h("div", { class: tone },
+  h("dt", {}, title), h("dd", {}, value ?? "–"), note && h("dd", { class: "soft" }, note))
+export const totals = (...facts) => h("dl", { class: "card facts", "data-key": "totals" }, facts)
+
+export const loading = () => h("p", { class: "soft loading", role: "status" }, "Loading…")
+
+// pending returns a placeholder for a result of cachedGet, or null once it has data.
+export const pending = ({ data, error }) => data ? null : error ? hint("Failed to load: " + error.message) : loading()
 
 // command shows a shell command. A click copies it. Over plain HTTP, browsers offer the clipboard on localhost only:
 // there the click selects the command instead.
-export const command = text => h("button", { class: "command", type: "button", title: "Copy", onclick: async e => {
+export const command = text => h("button", { class: "command", type: "button", title: "Copy to clipboard", onclick: async e => {
   const b = e.currentTarget
   try {
     await navigator.clipboard.writeText(text)
@@ -80,8 +82,13 @@ export const command = text => h("button", { class: "command", type: "button", t
   }
   b.dataset.copied = "yes"
   setTimeout(() => delete b.dataset.copied, 1200)
-} }, h("code", {}, text))
+} }, h("code", {}, text), s("svg", { viewBox: "0 0 16 16", "aria-hidden": true },
+  s("path", { class: "copy", d: "M5.5 5.5h8v8h-8zM2.5 10.5v-8h8" }), s("path", { class: "copied", d: "M2.5 8.5l4 4 7-9" })))
 export const commands = texts => texts.length > 0 && h("p", { class: "commands" }, texts.map(command))
+
+// commandCard lists shell commands, keyed by their purpose.
+export const commandCard = (kind, byPurpose) => card(kind, "Common commands", null, h("dl", { class: "tasks" },
+  Object.entries(byPurpose).map(([purpose, text]) => h("div", {}, h("dt", { class: "soft" }, purpose), h("dd", {}, command(text))))))
 
 // prose returns a text with the parts between backticks as code.
 export const prose = text => text.split("`").map((part, i) => i % 2 ? h("code", {}, part) : part)

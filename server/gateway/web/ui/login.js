@@ -53,19 +53,19 @@ let dialog, answered
 // and fails if the user cancels.
 export function askForLogin(why, signal) {
   answered ??= new Promise((done, fail) => {
-    const token = h("input", { type: "password", required: true, autocomplete: "off", "aria-label": "Token" })
+    const token = h("input", { type: "password", required: true, autocomplete: "off", placeholder: "Token", "aria-label": "Token" })
     dialog = h("dialog", { "aria-labelledby": "who", onclose: () => {
       dialog.remove()
       dialog = answered = null
-      login.token ? done() : fail(Object.assign(new Error("This call needs a login."), { status: 401, reason: "unauthenticated", canceled: true }))
-    } }, h("h2", { id: "who" }, "Who are you?"),
-    h("p", {}, login.token ? why : "This cluster needs a login. 'kvctl token add USER' creates a token. It stays in this browser's tabs."),
+      login.token ? done() : fail(Object.assign(new Error("Authentication is required."), { status: 401, reason: "unauthenticated", canceled: true }))
+    } }, h("h2", { id: "who" }, "Log in to kvd"),
+    h("p", {}, login.token ? why : "This cluster requires authentication. Enter a token, or create one with 'kvctl token add USER'. It is stored only for this browser session."),
     h("form", { onsubmit: e => {
       e.preventDefault()
       login.token = token.value.trim()
       dialog.close()
       login.changed()
-    } }, token, h("p", {}, h("button", { class: "main" }, "Log in"), " ", button("Not now", () => { login.token && (login.token = ""); dialog.close() }, "quiet"))))
+    } }, token, h("p", {}, h("button", { class: "main" }, "Log in"), " ", button("Cancel", () => { login.token && (login.token = ""); dialog.close() }, "quiet"))))
     document.body.append(dialog)
     dialog.showModal()
   })

@@ -1,48 +1,64 @@
 import { cachedGet, get } from "./api.js"
-import { card, commands, h, hint, name, state, table } from "./dom.js"
-import { bytes, percent, short, whole } from "./units.js"
+import { availableShards, badge, dataTotals, isUnderReplicated, shardStatus, worstFirst } from "./cluster.js"
+import { card, commandCard, fact, h, hint, name, pending, totals } from "./dom.js"
+import { number, table, tableCard, text } from "./table.js"
+import { bytes, latency, percent, short, whole } from "./units.js"
 
 export const refreshes = true
 
-const slots = 16_384
-// maxRows limits the table. The shards with a problem come first.
-const maxRows = 200
+function replicasOf(shard) {
+  const voters = shard.replicas.map(r => r.role ? r.node : r.node + " (unreachable)")
+  return [...voters.sort(), ...shard.copies.map(r => r.node + " (learner)")].join(", ")
+}
 
-export async function draw(_, signal) {
+// maxLag returns how many log entries the slowest reachable voter has yet to apply.
+const maxLag = shard => Math.max(0, ...shard.replicas.filter(r => r.role).map(r => shard.applied - r.applied))
+const ifAvailable = value => shard => shard.leader ? value(shard) : null
+
+const shardTable = tableCard({ kind: "all", title: "Shards", columns: [
+  text("Shard", x => x.id, id => h("b", {}, id)),
+  text("Status", x => shardStatus(x).label, (_, x) => badge(shardStatus(x))),
+  text("Leader", x => x.leader),
+  text("Replicas", replicasOf, list => h("span", { class: "wrap" }, list)),
+  number("Lag (entries)", ifAvailable(maxLag)),
+  number("Slots", x => x.slots),
+  number("Keys", ifAvailable(x => x.keys)),
+  number("Data size", ifAvailable(x => x.bytes_in_use), bytes),
+] })
+
+export async function draw(query, signal) {
   const [{ shards }, top] = await Promise.all([get("cluster", {}, signal), cachedGet("top", 2000)])
-  const severity = x => x.leader ? x.replicas.filter(r => !r.role).length + (x.failed_calls || x.slowest_call_ms ? 1 : 0) : x.replicas.length + 2
-  const stateOf = x => !x.leader ? state("bad", "no leader") : x.failed_calls ? state("bad", "calls fail") : x.slowest_call_ms ? state("warn", "slow")
-    : severity(x) ? state("warn", "lacks a copy") : state("ok", "serves")
-  const sorted = [...shards].sort((a, b) => severity(b) - severity(a) || a.id - b.id)
-  const rows = sorted.slice(0, maxRows).map(x => [
-    h("b", {}, String(x.id)), stateOf(x),
-    x.leader || "–", (100 * x.slots / slots).toFixed(1) + " %", whole(x.keys), bytes(x.bytes_in_use),
-    [...x.replicas.map(r => r.node + (r.role ? x.applied > r.applied ? ` (${whole(x.applied - r.applied)} behind)` : "" : " (unreachable)")), ...x.copies.map(r => r.node + " (no vote)")].join(", "),
-  ])
-  const rest = sorted.length - rows.length
-  return [card("all", "Shards", rest > 0 ? `the first ${rows.length}; ${whole(rest)} more serve` : null,
-    table(["Shard", "State", "Leader", " Share of keys", " Keys", " Data", "Copies"], rows)),
-  ...busy(top),
-  card("all", "Manage shards", "in a shell", commands(["kvctl shard list", "kvctl rebalance --help", "kvctl plan", "kvctl top"]))]
-}
-
-// maxBusy limits the tables of keys and calls, which begin with the busiest and the oldest.
-const maxBusy = 10
-
-// waitsFor describes what a call waits for.
-const waitsFor = c => ({
-  turn: "a transaction", queue: "writes before it", log: `the disk of ${c.node}`, apply: "writes being applied", prepare: "other shards",
-  followers: { disk: `the disk of ${c.follower}`, network: `the network to ${c.follower}` }[c.follower_at] ?? (c.follower || "followers"),
-  node: "the node itself",
-})[c.at] ?? c.at
-
-// busy shows the keys with the most calls, and the calls that have run for longest.
-function busy({ data, error }) {
-  if (!data) return [card("all", "Busiest keys", null, hint(error ? error.message : "The figures are being loaded."))]
+  const underReplicated = shards.filter(isUnderReplicated).length
   return [
-    card("all", "Busiest keys", `${short(data.calls_per_second)} calls a second`, data.prefixes.length === 0 ? hint("There are no calls.") : table(["Keys below", " Calls/s", " Share", " Data/s", "Main user"],
-      data.prefixes.slice(0, maxBusy).map(b => [name(b.prefix ?? "(all others)"), short(b.calls_per_second), percent(b.share), bytes(b.bytes_per_second), name(b.user)]))),
-    data.under_way.length > 0 && card("all", "Running calls", "the oldest first", table([" For", "Call", "Key", "By", "Node", "Waits for"],
-      data.under_way.slice(0, maxBusy).map(c => [whole(Math.round(c.ms)) + " ms", c.op, name(c.key ?? ""), name(c.user), c.node, waitsFor(c)]))),
-  ].filter(Boolean)
+    totals(availableShards(shards), fact("Under-replicated", whole(underReplicated), { tone: underReplicated > 0 && "warn" }), dataTotals(shards)),
+    shardTable(worstFirst(shards, shardStatus), query),
+    card("major", "Hot prefixes", top.data && `${short(top.data.calls_per_second)} requests/s in total`, pending(top) ?? hotPrefixes(top.data.prefixes)),
+    commandCard("minor", { "List shards": "kvctl shard list", "Rebalance the load": "kvctl rebalance --help", "Show pending moves": "kvctl plan", "Monitor requests": "kvctl top" }),
+    card("all", "In-flight requests", "oldest first", pending(top) ?? inFlight(top.data.under_way)),
+  ]
 }
+
+const maxTopRows = 10
+
+const hotPrefixes = prefixes => prefixes.length === 0 ? hint("No recent requests.") : table([
+  text("Prefix", p => p.prefix ?? "(other)", name),
+  text("Top client", p => p.user),
+  number("Requests/s", p => p.calls_per_second, short),
+  number("Share", p => p.share, percent),
+  number("Throughput", p => p.bytes_per_second, n => bytes(n) + "/s"),
+], prefixes.slice(0, maxTopRows))
+
+const waitingFor = r => ({
+  turn: "conflicting transaction", queue: "write queue", log: `disk on ${r.node}`, apply: "state machine", prepare: "other shards",
+  followers: { disk: `disk on ${r.follower}`, network: `network to ${r.follower}` }[r.follower_at] ?? (r.follower || "followers"),
+  node: "local processing",
+})[r.at] ?? r.at
+
+const inFlight = requests => requests.length === 0 ? hint("No requests in flight.") : table([
+  text("Operation", r => r.op),
+  text("Key", r => r.key, name),
+  text("Client", r => r.user),
+  text("Node", r => r.node),
+  text("Waiting for", waitingFor),
+  number("Elapsed", r => r.ms, latency),
+], requests.slice(0, maxTopRows))

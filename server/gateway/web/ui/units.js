@@ -2,8 +2,16 @@
 
 export const whole = n => Number(n).toLocaleString("en")
 export const short = n => n >= 1e6 ? +(n / 1e6).toPrecision(3) + "M" : n >= 1e4 ? +(n / 1e3).toPrecision(3) + "k" : n >= 100 ? whole(Math.round(n)) : String(+n.toPrecision(2))
-export const percent = share => Math.round(100 * share) + " %"
+export const percent = share => share > 0 && share < .005 ? "<1%" : Math.round(100 * share) + "%"
+export const rate = n => short(n) + "/s"
+export const latency = ms => ms >= 1000 ? short(ms / 1000) + " s" : short(ms) + " ms"
 export const count = (n, one, many = one + "s") => whole(n) + " " + (n === 1 ? one : many)
+
+export const sum = numbers => numbers.reduce((a, b) => a + b, 0)
+
+// latest returns the current value of a time series, if it has one. Nodes sample at different times, so the last few
+// samples count as current.
+export const latest = values => values.slice(-3).findLast(v => v != null)
 
 // list joins names for a sentence.
 export const list = names => names.length > 5 ? `${names.slice(0, 4).join(", ")} and ${names.length - 4} others` : names.join(", ").replace(/, ([^,]*)$/, " and $1")
@@ -11,7 +19,7 @@ export const list = names => names.length > 5 ? `${names.slice(0, 4).join(", ")}
 export const bytes = n => {
   let unit = 0
   for (n = Number(n); n >= 1024 && unit < 5; unit++) n /= 1024
-  return (unit === 0 ? n : n.toFixed(1)) + " " + ["B", "KiB", "MiB", "GiB", "TiB", "PiB"][unit]
+  return (unit === 0 ? Math.round(n) : n.toFixed(1)) + " " + ["B", "KiB", "MiB", "GiB", "TiB", "PiB"][unit]
 }
 
 export const span = ms => {

@@ -1,27 +1,49 @@
 import { cachedGet, get } from "./api.js"
-import { card, commands, h, hint, name, state, table } from "./dom.js"
-import { span, whole } from "./units.js"
+import { card, commandCard, fact, h, hint, name, pending, state, totals } from "./dom.js"
+import { number, table, tableCard, text } from "./table.js"
+import { span, sum, whole } from "./units.js"
 
 export const refreshes = true
 
-// maxRows limits each table. The locks that most callers wait for, and the leases that end first, are on top.
-const maxRows = 200
+const ofHolders = field => lock => lock.queue.filter(t => t.held).map(t => t[field]).join(", ")
+const code = value => h("code", { class: "wrap" }, value)
+const seconds = n => span(1000 * n)
 
-export async function draw(_, signal) {
-  const [{ locks }, { leases }, queues] = await Promise.all([get("locks", {}, signal), get("leases", {}, signal), cachedGet("queues", 5000)])
+const lockTable = tableCard({ kind: "all", title: "Locks", empty: "No locks are held.", columns: [
+  text("Lock", l => l.lock, name),
+  text("Holder", ofHolders("owner"), owners => h("span", { class: "name", title: owners }, owners)),
+  text("Fencing token", ofHolders("token"), code),
+  text("Lease", ofHolders("lease"), code),
+  number("Waiters", l => l.waiting),
+] })
+
+const leaseTable = tableCard({ kind: "half", title: "Leases", empty: "No active leases.", columns: [
+  text("Lease", l => l.lease, code),
+  number("Expires in", l => l.left_s, seconds),
+  number("TTL", l => l.ttl_s, seconds),
+] })
+
+const queueTable = queues => queues.length === 0 ? hint("No queued messages.") : table([
+  text("Queue", q => q.queue, name),
+  number("Pending", q => q.waiting),
+  number("In flight", q => q.taken),
+  number("Dead letters", q => q.dead, n => n > 0 ? state("warn", whole(n)) : "0"),
+], queues)
+
+export async function draw(query, signal) {
+  const [{ locks }, { leases }, request] = await Promise.all([get("locks", {}, signal), get("leases", {}, signal), cachedGet("queues", 5000)])
+  const { queues, more } = request.data ?? {}
   return [
-    card("all", "Locks", shownOf(locks), locks.length === 0 ? hint("No lock is held.") : table(["Lock", "Held by", " Wait", " Token", "Lease"],
-      [...locks].sort((a, b) => b.waiting - a.waiting).slice(0, maxRows).map(l => {
-        const held = l.queue.filter(t => t.held)
-        return [name(l.lock), h("span", { class: "name" }, held.map(t => t.owner).join(", ")), whole(l.waiting), held.map(t => String(t.token)).join(", "), h("code", { class: "id" }, held.map(t => t.lease).join(", "))]
-      }))),
-    card("all", "Queues", queues.data?.more ? "the first by name" : null, queues.error ? hint(queues.error.message) : !queues.data ? hint("The queues are being counted.")
-      : queues.data.queues.length === 0 ? hint("No queue has messages.") : table(["Queue", " Wait", " Taken", " Dead letters"],
-        queues.data.queues.map(q => [name(q.queue), whole(q.waiting), whole(q.taken), q.dead > 0 ? state("warn", whole(q.dead)) : "0"]))),
-    card("all", "Leases", shownOf(leases), leases.length === 0 ? hint("There are no leases.") : table(["Lease", " Left", " Time to live"],
-      [...leases].sort((a, b) => a.left_s - b.left_s).slice(0, maxRows).map(l => [h("code", {}, l.lease), span(1000 * l.left_s), span(1000 * l.ttl_s)]))),
-    card("all", "Manage locks, queues and leases", "in a shell", commands(["kvctl lock show NAME", "kvctl lock release NAME --force", "kvctl queue dead list NAME", "kvctl lease ttl ID"])),
+    totals(fact("Locks", whole(locks.length)), fact("Waiters", whole(sum(locks.map(l => l.waiting)))),
+      fact("Pending messages", queues && (more ? "≥ " : "") + whole(sum(queues.map(q => q.waiting)))), fact("Leases", whole(leases.length))),
+    lockTable(locks.toSorted((a, b) => b.waiting - a.waiting), query),
+    card("half", "Queues", more && `first ${queues.length} by name`, pending(request) ?? queueTable(queues)),
+    leaseTable(leases.toSorted((a, b) => a.left_s - b.left_s)),
+    commandCard("all", {
+      "Show holders and waiters": "kvctl lock show NAME",
+      "Force-release a lock": "kvctl lock release NAME --force",
+      "List dead letters": "kvctl queue dead list NAME",
+      "Inspect a lease": "kvctl lease ttl ID",
+    }),
   ]
 }
-
-const shownOf = list => list.length > maxRows ? `${maxRows} of ${whole(list.length)}` : null
