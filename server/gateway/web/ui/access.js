@@ -4,7 +4,7 @@ import { tableCard, text } from "./table.js"
 import { whole } from "./units.js"
 
 const modes = {
-  off: ["Disabled", { tone: "warn", note: "Every client has full access." }],
+  off: ["Disabled", { tone: "warn", note: "Any client can read and write all keys." }],
   observe: ["Observe mode", { tone: "warn", note: "Violations are recorded but not denied." }],
   on: ["Enabled"],
 }

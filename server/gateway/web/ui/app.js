@@ -147,7 +147,7 @@ async function showIdentity() {
     userInfo.replaceChildren(caller.mode === "off" ? "" : caller.user)
     if (login.token) userInfo.append(" ", button("Log out", () => { login.token = ""; login.changed() }, "quiet"))
     cluster = await get("cluster")
-    clusterLabel.textContent = cluster.cluster_name || "Cluster " + cluster.cluster_id.slice(0, 8)
+    clusterLabel.textContent = "Cluster " + cluster.cluster_id.slice(0, 8)
     clusterLabel.title = "Cluster ID: " + cluster.cluster_id
     clusterLabel.hidden = false
   } catch {

@@ -49,7 +49,8 @@ export async function directory(prefix, pageSignal, note) {
     const canHide = entries.some(e => e.internal) && (prefix === "" || entries.some(e => !e.internal))
     const visible = canHide && !showInternal ? entries.filter(e => !e.internal) : entries
     const toggle = button(showInternal ? "Hide internal keys" : "Show internal keys", () => { showInternal = !showInternal; render() }, "quiet")
-    patch(rows, [table(columns(prefix), visible), ...canHide ? [toggle] : []])
+    const footnote = entries.some(e => e.usage || e.measuring) ? "Sizes include keys and current values, but not history or storage overhead." : ""
+    patch(rows, [table(columns(prefix), visible), h("div", { class: "pager" }, hint(footnote), canHide && toggle)])
   }
 
   // Sizes need a scan, so a second request fills them in after the names are shown.

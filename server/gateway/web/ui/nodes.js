@@ -18,7 +18,7 @@ const nodeTable = tableCard({ kind: "all", title: "Nodes", columns: [
   text("Version", n => n.version),
   number("Replicas", n => n.member?.data_replicas, (have, n) => link("shards", n.id, have < n.member.data_wanted ? `${have} of ${n.member.data_wanted}` : whole(have))),
   number("Leaders", n => n.member?.data_leads),
-  number("Data size", n => n.member?.bytes, bytes),
+  number("Size on disk", n => n.member?.bytes, bytes),
   number("CPU", n => n.metrics?.cpu, percent),
   number("RSS", n => n.metrics?.memory_bytes || null, bytes),
   number("Disk", n => n.metrics?.disk_share, percent),
@@ -36,7 +36,7 @@ export async function draw(query, signal) {
   return [
     totals(readyNodes(nodes),
       fact("Replicas", members && whole(sum(members.map(m => m.data_replicas)))),
-      fact("Data size (all replicas)", members && bytes(sum(members.map(m => m.bytes)))),
+      fact("Size on disk (all replicas)", members && bytes(sum(members.map(m => m.bytes)))),
       fact("Feature level", cluster.feature_level)),
     withNotices.length > 0 && card("all", "Notices", null, table([text("Node", n => n.id, name), text("Details", noticesOf, t => h("span", { class: "wrap" }, t))], withNotices)),
     nodeTable(worstFirst(nodes, nodeStatus), query),

@@ -32,9 +32,9 @@ export async function draw(query, signal) {
   return [
     totals(availableShards(shards), fact("Under-replicated", whole(underReplicated), { tone: underReplicated > 0 && "warn" }), dataTotals(shards)),
     shardTable(worstFirst(shards, shardStatus), query),
-    card("major", "Hot prefixes", top.data && `${short(top.data.calls_per_second)} requests/s in total`, pending(top) ?? hotPrefixes(top.data.prefixes)),
-    commandCard("minor", { "List shards": "kvctl shard list", "Rebalance the load": "kvctl rebalance --help", "Show pending moves": "kvctl plan", "Monitor requests": "kvctl top" }),
+    card("all", "Hot prefixes", top.data && `${short(top.data.calls_per_second)} requests/s in total`, pending(top) ?? hotPrefixes(top.data.prefixes)),
     card("all", "In-flight requests", "oldest first", pending(top) ?? inFlight(top.data.under_way)),
+    commandCard("all", { "List shards": "kvctl shard list", "Rebalance the load": "kvctl rebalance --help", "Show pending moves": "kvctl plan", "Monitor requests": "kvctl top" }),
   ]
 }
 
