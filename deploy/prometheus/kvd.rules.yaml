@@ -250,6 +250,17 @@ groups:
           description: "The p99 wait for conflicting transactions is {{ $value | humanizeDuration }}. Run `kvctl txn list` to see open transactions."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdtxnswait
 
+      - alert: KvdMemoryPressure
+        expr: |
+          sum by (cluster, instance) (rate(kvd_memory_rejected_total[2m])) > 0
+            or sum by (cluster, instance) (kvd_memory_used_bytes) > 0.7 * sum by (cluster, instance) (kvd_memory_budget_bytes)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Memory budget is nearly exhausted
+          description: "{{ $labels.instance }} is using over 70% of its memory budget or rejecting requests to stay within it. Check kvd_memory_used_bytes for the largest consumer."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdmemorypressure
+
       - alert: KvdConnectionsRefused
         expr: sum by (cluster, instance) (increase(kvd_connections_refused_total[10m])) > 0
         labels: {severity: warning}

@@ -145,6 +145,8 @@ var thresholds = []struct {
 	{"KvdTxnInDoubt", map[string]string{"kvd_txn_in_doubt_seconds": "11+0x"}},
 	{"KvdMovesWait", map[string]string{"kvd_move_wait_seconds_bucket": "0+1x"}},
 	{"KvdTxnsWait", map[string]string{"kvd_txn_wait_seconds_bucket": "0+1x"}},
+	{"KvdMemoryPressure", map[string]string{"kvd_memory_used_bytes": "1e12+0x"}},
+	{"KvdMemoryPressure", map[string]string{"kvd_memory_rejected_total": "0+1x"}},
 	{"KvdConnectionsRefused", map[string]string{"kvd_connections_refused_total": "0+1x"}},
 	{"KvdLogLinesLost", map[string]string{"kvd_stderr_dropped_lines_total": "0+1x"}},
 	{"KvdAuditLogFails", map[string]string{"kvd_audit_failing": "1+0x"}},

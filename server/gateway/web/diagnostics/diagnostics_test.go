@@ -83,6 +83,8 @@ func TestFindings(t *testing.T) {
 		"KvdCheckpointsSlow": {withFigure("kvd_store_memtable_share", 0.81), "n2: memtables are 81% full"},
 		"KvdLogGrows": {withSamples(constantSamples("n2", map[string]float32{"kvd_nodelog_segments": 9, "kvd_nodelog_bytes": 4, "kvd_nodelog_live_bytes": 1})),
 			"n2"},
+		"KvdMemoryPressure": {withSamples(constantSamples("n2", map[string]float32{memoryBudgetMetric: 100, memoryUsedMetric: 71})),
+			"n2: 71% of the budget used"},
 		"KvdReadsFail":       {withFigure("kvd_shard_read_round_failures_total", 1), "n2: 6 failures"},
 		"KvdClockWrong":      {withFigure("kvd_clock_offset_seconds", -5), "n2: offset of 5 seconds"},
 		"KvdCertificateEnds": {withFigure("kvd_certificate_warning", 1), "n2"},
@@ -110,6 +112,16 @@ func TestFindings(t *testing.T) {
 		found := FindProblems(cluster)
 		if len(found) != 1 || found[0].Alert != a.Name || len(found[0].Text) == 0 || !strings.HasPrefix(strings.Join(found[0].Affected, " "), c.about) {
 			t.Errorf("%s: found %+v", a.Name, found)
+		}
+	}
+}
+
+// TestMemoryRejections: below the usage threshold, only rejections raise KvdMemoryPressure.
+func TestMemoryRejections(t *testing.T) {
+	for rejected, want := range map[float32]string{0: "", 2: "n2: 69% of the budget used, 12 rejections in the last minute"} {
+		n := nodeSamples(constantSamples("n2", map[string]float32{memoryBudgetMetric: 100, memoryUsedMetric: 69, memoryRejectedMetric: rejected}))
+		if got := n.memoryPressure(); got != want {
+			t.Errorf("got %q, want %q", got, want)
 		}
 	}
 }

@@ -145,6 +145,7 @@ var alertRules = map[string]func(c *Cluster) []string{
 	"KvdTxnsWait": forEachNode(func(n *nodeSamples) string {
 		return n.findingIf(n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute) > 0.01, "p99 contention time is above 800 ms")
 	}),
+	"KvdMemoryPressure":     forEachNode((*nodeSamples).memoryPressure),
 	"KvdConnectionsRefused": lossRule("kvd_connections_refused_total", "connections rejected"),
 	"KvdLogLinesLost":       lossRule("kvd_stderr_dropped_lines_total", "lines dropped"),
 	"KvdAuditLogFails": forEachNode(func(n *nodeSamples) string {

@@ -1,8 +1,11 @@
 package diagnostics
 
+import "time"
+
 const (
-	memoryBudgetMetric = "kvd_memory_budget_bytes"
-	memoryUsedMetric   = "kvd_memory_used_bytes"
+	memoryBudgetMetric   = "kvd_memory_budget_bytes"
+	memoryUsedMetric     = "kvd_memory_used_bytes"
+	memoryRejectedMetric = "kvd_memory_rejected_total"
 )
 
 // memoryGroups are the groups of consumers that nodes sample separately.
@@ -45,4 +48,13 @@ func (n *nodeSamples) memoryBudget() *MemoryBudget {
 	// Samples are rounded to float32, so the remainder can be slightly negative.
 	budget.Consumers = append(budget.Consumers, MemoryConsumer{"other", max(0, other)})
 	return budget
+}
+
+// memoryPressure is the rule for KvdMemoryPressure.
+func (n *nodeSamples) memoryPressure() string {
+	budget := n.lastValue(memoryBudgetMetric)
+	rejected := n.sumOfIncreases(memoryRejectedMetric, time.Minute)
+	nearlyFull := n.holdsThroughout(memoryUsedMetric, time.Minute, magnitudeAbove(0.7*budget))
+	return n.findingIf(rejected > 0 || nearlyFull, "%.0f%% of the budget used, %.0f rejections in the last minute",
+		100*n.lastValue(memoryUsedMetric)/budget, rejected)
 }
