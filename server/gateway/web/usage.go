@@ -39,6 +39,9 @@ func showUsage(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
+	if err := c.Response.Add(scanBytes); err != nil {
+		return err
+	}
 	page, err := c.readDirectory(ctx, cmp.Or(int(limit), defaultPageSize))
 	if err != nil {
 		return err

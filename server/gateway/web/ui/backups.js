@@ -19,8 +19,8 @@ export async function draw(_, signal) {
     card("major", "Backups", null, archives.length > 0 ? table(columns, archives)
       : hint("No backups are registered. Start a continuous backup to enable point-in-time recovery.")),
     commandCard("minor", {
-      "Start a continuous backup": "kvctl backup follow LOCATION",
-      "Test a restore": "kvctl backup drill LOCATION",
+      "Start a continuous backup": "kvctl backup follow DIR",
+      "Test a restore": "kvctl backup drill DIR",
       "Restore from a backup": "kvctl backup restore --help",
     }),
   ]
