@@ -138,6 +138,7 @@ func (c *chromium) call(session, method string, params, result any) {
 type tab struct {
 	*chromium
 	session string
+	target  string
 }
 
 // openTab opens a page in a new tab.
@@ -146,12 +147,18 @@ func (c *chromium) openTab(address string) *tab {
 	var made struct{ TargetID, SessionID string }
 	c.call("", "Target.createTarget", map[string]any{"url": "about:blank"}, &made)
 	c.call("", "Target.attachToTarget", map[string]any{"targetId": made.TargetID, "flatten": true}, &made)
-	p := &tab{c, made.SessionID}
+	p := &tab{c, made.SessionID, made.TargetID}
 	p.call(p.session, "Page.enable", nil, nil)
 	p.call(p.session, "Page.addScriptToEvaluateOnNewDocument", map[string]any{"source": observerScript}, nil)
 	p.emulateScreen(1280, false)
 	p.goTo(address)
 	return p
+}
+
+// close closes the tab, which otherwise keeps refreshing until the end of the test.
+func (p *tab) close() {
+	p.t.Helper()
+	p.call("", "Target.closeTarget", map[string]any{"targetId": p.target}, nil)
 }
 
 // observerScript is a script that sets two variables: "stopped" has the violations of the Content-Security-Policy, and

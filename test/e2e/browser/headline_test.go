@@ -124,6 +124,7 @@ func TestHeadline(t *testing.T) {
 			t.Errorf("%s: the page contradicts itself:\n%s", test.name, text)
 		}
 		page.screenshot("headline " + test.name)
+		page.close()
 	}
 }
 

@@ -125,6 +125,7 @@ func TestLargeCluster(t *testing.T) {
 			t.Errorf("%s has %v rows", c.page, rows)
 		}
 		page.screenshot(fmt.Sprint("large ", c.page, c.down))
+		page.close()
 	}
 }
 

@@ -30,6 +30,7 @@ func TestPagesFit(t *testing.T) {
 		page.awaitTrue("document.querySelector('main .card h2') != null && !document.querySelector('.loading')")
 		name, _, _ := strings.Cut(strings.NewReplacer("%2F", "_", "/", "_").Replace(at), "-name")
 		page.checkFit(fmt.Sprintf("%.20s", name))
+		page.close()
 	}
 }
 
