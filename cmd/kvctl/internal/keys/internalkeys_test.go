@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -17,7 +18,7 @@ func TestKeysOfOtherAPIs(t *testing.T) {
 	}
 	for _, keys := range slot.OtherAPIRanges() {
 		start := keys[0]
-		if !internalKeys.MatchString(start+"default}n/app") || !slices.Contains(internalFolders, start) {
+		if !internalkeys.Match(start+"default}n/app") || !slices.Contains(internalkeys.Directories, start) {
 			t.Errorf("kvctl takes keys that begin with %s for those of users", start)
 		}
 		if !strings.Contains(string(manual), "\n| `"+start+"` |") {

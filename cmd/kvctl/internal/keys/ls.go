@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
@@ -48,13 +49,13 @@ func newLs(a *cli.App) *cobra.Command {
 func ls(ctx context.Context, a *cli.App, c *client.Client, name string, limit int, internal bool) error {
 	var found []client.Entry // nil for text, which is printed immediately
 	count, hidden, more := 0, 0, false
-	internal = internal || internalKeys.MatchString(name)
+	internal = internal || internalkeys.Match(name)
 	for e, err := range listFolder(ctx, c, name) {
 		if err != nil {
 			return err
 		}
 		if !internal {
-			own, err := isInternal(ctx, c, e)
+			own, err := internalkeys.MatchEntry(ctx, c, e)
 			if err != nil {
 				return err
 			}
