@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -27,10 +28,12 @@ var (
 // added until there are more than MaxBatchBytes. So the response has at most that and one more result, which is less than
 // MaxMessageBytes. It is safe for concurrent use.
 type responseLimit struct {
+	usedBytes     atomic.Int64
+	reservedBytes atomic.Int64 // size of the reservation, so that results within it need no lock
+	outOfMemory   atomic.Bool  // a result did not fit into the budget
+
 	mu          sync.Mutex // guards the fields below
-	usedBytes   int
-	outOfMemory bool // a result did not fit into the budget
-	waiting     bool // awaitMemory uses the reservation, without holding mu
+	waiting     bool       // awaitMemory uses the reservation, without holding mu
 	reservation memory.Reservation
 }
 
@@ -59,7 +62,7 @@ func addResult[T any](ctx context.Context, l *responseLimit, read func() (result
 			return result, nil
 		}
 		if !fits {
-			if err := l.awaitMemory(ctx, granted, size); err != nil {
+			if err := l.awaitMemory(ctx, size); err != nil {
 				return none, err
 			}
 		}
@@ -69,56 +72,65 @@ func addResult[T any](ctx context.Context, l *responseLimit, read func() (result
 
 // reached reports whether the response takes no further values.
 func (l *responseLimit) reached() bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.usedBytes > MaxBatchBytes || l.outOfMemory
+	return l.usedBytes.Load() > MaxBatchBytes || l.outOfMemory.Load()
 }
 
-// resizeResult changes the size of a result, and reports whether the response and the budget have space for that.
+// resizeResult changes the size of a result, and reports whether the response and the budget have space for that. If they
+// do not, the result's size is 0.
 func (l *responseLimit) resizeResult(from, to int) bool {
+	total := l.usedBytes.Add(int64(to - from))
+	if to <= from {
+		return true
+	}
+	if total-int64(to) <= MaxBatchBytes && l.tryReserve(total) {
+		return true
+	}
+	l.usedBytes.Add(int64(-to))
+	return false
+}
+
+// tryReserve grows the reservation to at least total bytes, if that is possible without waiting.
+func (l *responseLimit) tryReserve(total int64) bool {
+	if total <= max(l.reservedBytes.Load(), memory.FreeBytes) {
+		return true
+	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	others := l.usedBytes - from
-	if to > from && (l.waiting || others > MaxBatchBytes) {
+	if l.waiting || !l.reservation.TryResize(max(roundToStep(total), l.reservation.Bytes())) {
 		return false
 	}
-	if !l.waiting && !l.reservation.TryResize(roundToStep(others+to)) {
-		return false
-	}
-	l.usedBytes = others + to
+	l.reservedBytes.Store(int64(l.reservation.Bytes()))
 	return true
 }
 
-// awaitMemory is like resizeResult, but waits. After an error, the result's size is 0.
-func (l *responseLimit) awaitMemory(ctx context.Context, from, to int) error {
+// awaitMemory waits for the memory of a result, and adds its size.
+func (l *responseLimit) awaitMemory(ctx context.Context, size int) error {
+	l.outOfMemory.Store(true)
 	l.mu.Lock()
-	l.usedBytes -= from
-	l.outOfMemory = true
-	if l.waiting || l.usedBytes > memory.FreeBytes {
+	if l.waiting || l.usedBytes.Load() > memory.FreeBytes {
 		l.mu.Unlock()
 		return errResponseFull
 	}
 	l.waiting = true
-	total := l.usedBytes + to
+	l.reservedBytes.Store(0)
 	l.mu.Unlock()
 
-	err := l.reservation.Resize(ctx, roundToStep(total))
+	err := l.reservation.Resize(ctx, roundToStep(int64(size)+memory.FreeBytes))
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.waiting = false
-	if err == nil {
-		l.usedBytes += to
-		l.outOfMemory = false
+	if err != nil {
+		return err
 	}
-	return err
+	l.usedBytes.Add(int64(size))
+	l.reservedBytes.Store(int64(l.reservation.Bytes()))
+	l.outOfMemory.Store(false)
+	return nil
 }
 
-func roundToStep(bytes int) int {
-	if bytes <= memory.FreeBytes {
-		return bytes
-	}
-	return (bytes + responseStepBytes - 1) / responseStepBytes * responseStepBytes
+func roundToStep(bytes int64) int {
+	return int(bytes+responseStepBytes-1) / responseStepBytes * responseStepBytes
 }
 
 // keyValueBytes returns the size of a result with one key, which may be nil.

@@ -37,6 +37,11 @@ func TestSamples(t *testing.T) {
 		switch f.Name {
 		case "reads", "writes", "seconds", "refused", "failed": // tested by TestSamplesOfCalls
 		case "kvd_stderr_dropped_lines_total", "kvd_certificate_warning", "kvd_shard_staleness_seconds": // these metrics only exist with cmd/kvd, TLS or followers
+		case "memory_requests_bytes", "memory_responses_bytes", "memory_watches_bytes", "memory_connections_bytes":
+			purpose := strings.Split(f.Name, "_")[1]
+			if series := `kvd_memory_used_bytes{consumer="client_` + purpose + `"}`; !strings.Contains(metrics, series) {
+				t.Errorf("the node has no series %s", series)
+			}
 		default:
 			if !strings.Contains(metrics, "\n"+f.Name) {
 				t.Errorf("the node has no metric %s", f.Name)
