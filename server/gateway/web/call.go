@@ -204,7 +204,8 @@ func findRoute(method, path string, hasKey bool) (*route, string, error) {
 		}
 	}
 	if allowed := strings.Join(methods, ", "); allowed != "" {
-		return nil, "", &methodError{apiError{http.StatusMethodNotAllowed, "invalid", fmt.Sprintf("method not allowed: /v1/%s supports %s", head, allowed), 0}, allowed}
+		message := fmt.Sprintf("method not allowed: /v1/%s supports %s", head, allowed)
+		return nil, "", &methodError{apiError{http.StatusMethodNotAllowed, "invalid", message, 0}, allowed}
 	}
 	return nil, "", &apiError{http.StatusNotFound, "not_found", "unknown endpoint /v1/" + path + ": see /v1/openapi.yaml", 0}
 }

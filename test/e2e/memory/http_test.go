@@ -5,12 +5,14 @@ package memory
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
 	"regexp"
 	"strings"
+	"syscall"
 )
 
 const httpListKeys = 40
@@ -51,7 +53,8 @@ func (c httpClient) do(ctx context.Context, method, path string, body []byte) ([
 	switch {
 	case resp.StatusCode == http.StatusOK:
 		return data, resp.Header, err
-	case bytes.Contains(data, []byte("overloaded")):
+	case resp.StatusCode == http.StatusServiceUnavailable, resp.StatusCode == http.StatusInternalServerError:
+		// Clients of the HTTP API retry after 503, and Consul clients after 500.
 		return nil, nil, fmt.Errorf("%w: %s: %s", errOverloaded, resp.Status, data)
 	}
 	return nil, nil, fmt.Errorf("%s %s: %s: %s", method, path, resp.Status, data)
@@ -68,6 +71,10 @@ func (c httpClient) get(ctx context.Context, path string) (data []byte, err erro
 
 func (c httpClient) put(ctx context.Context, path string, value []byte) error {
 	_, _, err := c.do(ctx, http.MethodPut, path, value)
+	// The transport keeps spare connections of a burst, which the node closes if no request arrives within seconds.
+	if errors.Is(err, syscall.EPIPE) {
+		return fmt.Errorf("%w: %w", errOverloaded, err)
+	}
 	return err
 }
 
