@@ -82,8 +82,12 @@ func (x moveCase) run(t *testing.T, dir string) bool {
 	var armed atomic.Bool
 	var before atomic.Int64
 	reached := make(chan string, 1)
+	awaitSecondMove := newMoveBarrier(t)
 	var c *Cluster
 	c = Start(t, Config{Dir: dir, Latency: time.Millisecond, OnTxnStep: func(node string, step shard.TxnStep) {
+		if step == replica.StepCopied {
+			awaitSecondMove()
+		}
 		if !armed.Load() || string(step) != x.step || before.Add(1) <= x.stepsToSkip || !armed.CompareAndSwap(true, false) {
 			return
 		}
@@ -137,4 +141,21 @@ func (x moveCase) run(t *testing.T, dir string) bool {
 		t.Error(err)
 	}
 	return victim != ""
+}
+
+// newMoveBarrier returns a function that blocks the first move until a second one calls it. Without it, a move of so few keys
+// completes before the next one starts.
+func newMoveBarrier(t *testing.T) func() {
+	var arrived atomic.Int64
+	second := make(chan struct{})
+	return func() {
+		if arrived.Add(1) == 2 {
+			close(second)
+		}
+		select {
+		case <-second:
+		case <-time.After(nodeDownTime):
+			t.Error("only one move has started, want concurrent moves")
+		}
+	}
 }
