@@ -66,6 +66,8 @@ func ShardAdvice(f Facts) string {
 	}
 	problem := fmt.Sprintf("%d of %d nodes cannot lead a data shard because there are too few shards", missing, len(nodes))
 	switch {
+	case f.Map.GetPolicy().GetAutoShards() && f.Map.GetPolicy().GetPaused():
+		return problem + ". The cluster will add shards after `kvctl plan resume`"
 	case f.Map.GetPolicy().GetAutoShards():
 		return fmt.Sprintf("%s. The cluster will add shards once its membership has been stable for %s", problem, roundDuration(StableNodesAfter))
 	case f.Map.GetFeatureLevel() < level.AutoShards:

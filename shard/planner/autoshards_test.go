@@ -75,6 +75,10 @@ func TestShardsWait(t *testing.T) {
 	if got := ShardAdvice(s.facts()); !strings.Contains(got, want) {
 		t.Errorf("the advice is %q, want it to contain %q", got, want)
 	}
+	s.clusterMap.Policy = &kvdpb.Policy{AutoShards: true, Paused: true}
+	if got := ShardAdvice(s.facts()); !strings.Contains(got, "kvctl plan resume") {
+		t.Errorf("the advice is %q, want it to mention resuming the plan", got)
+	}
 }
 
 // TestRemovalEndsAutoShards: the planner does not undo an operator's removal of shards.

@@ -465,7 +465,11 @@ func TestMovesShareRoom(t *testing.T) {
 		t.Fatalf("%d moves begin with room for all", len(two))
 	}
 	room := two[0] + two[1]/2
-	if some := begun(room); len(some) == 0 || (len(some) == 2 && some[0]+some[1] > room) { // a smaller second move may fit
+	some, total := begun(room), uint64(0)
+	for _, size := range some {
+		total += size
+	}
+	if len(some) == 0 || total > room { // a smaller second move may fit
 		t.Errorf("moves of %v bytes begin with room for %d", some, room)
 	}
 	if none := begun(two[0] / 2); len(none) > 0 && none[0] > two[0]/2 {
