@@ -221,6 +221,12 @@ func (f *fetch) request() (req *kvdpb.RangeRequest, probing bool) {
 		Stale:     f.allowsStale(),
 		Slots:     f.group.encodedSlots(),
 	}
+	// The map can list the new owner of slots before it has the old owner's new layout. A lagging follower of the old owner
+	// would accept that layout, and return the same keys as the new owner.
+	slotsHaveMoved := req.Header.Layouts != 0
+	if slotsHaveMoved && f.group.table != nil && (req.Stale || f.preferReplica) {
+		req.Slots = f.group.allSlots()[:]
+	}
 	if f.opts.limit > 0 && f.remaining == 0 {
 		req.Limit, req.KeysOnly = 1, true
 		return req, true

@@ -39,6 +39,9 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 		return nil, err
 	}
 	layout := r.Store().LayoutRevision() // before the revision is chosen: see pager
+	if slots != nil && req.Header.GetLayout() == layout && *slots == *ownedSlots(r) {
+		slots = nil // a range of the whole shard needs no filter, and can use cached counts
+	}
 	firstCtx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	var (

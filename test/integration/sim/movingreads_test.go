@@ -130,6 +130,10 @@ func TestReadsWhileMapIsBehind(t *testing.T) {
 		}
 		source := c.leaderOfShard(removed)
 		writer := c.Connect("writer", client.Config{})
+		const staticKeys = 60
+		for i := range staticKeys {
+			put(t, writer, fmt.Sprint("static/", i), "x")
+		}
 		defer readDuringMoves(t, writer, c.Connect("reader", client.Config{}), time.Second)()
 		if _, _, err := writer.SetShards(t.Context(), client.ShardChange{Remove: []uint32{uint32(removed)}}, false); err != nil {
 			t.Fatal(err)
@@ -144,6 +148,13 @@ func TestReadsWhileMapIsBehind(t *testing.T) {
 		time.Sleep(4 * time.Second)
 		if err := rangeByMap(t, c, meta, source, uint32(removed)); status.Code(err) != codes.FailedPrecondition {
 			t.Errorf("a range by the newest map returned %v, want a rejection because the map is behind", err)
+		}
+		// The meta leader's replica of the removed shard lags, and still has the keys that have moved.
+		stale := c.Connect("stale", client.Config{ReadFrom: client.RandomReplica})
+		for range 30 {
+			if got, err := stale.Count(t.Context(), client.Prefix("static/"), client.Stale()); err != nil || got.Count != staticKeys {
+				t.Errorf("a stale count returned %d, %v, want %d", got.Count, err, staticKeys)
+			}
 		}
 		c.Net.Heal()
 		time.Sleep(2 * time.Second)
