@@ -99,9 +99,9 @@ func newDev(logs *logWriter) *cobra.Command {
 	flags.IntVar(&d.nodes, "nodes", 1, "number of nodes, 1 or 3")
 	flags.IntVar(&d.shards, "shards", 0, fmt.Sprintf("number of shards in a new cluster (default %d)", server.DefaultShards))
 	flags.IntVar(&d.port, "port", 7400,
-		"client port of the first node; the next two ports are for peers and HTTP, and each additional node's ports are 10 higher")
+		"client port of the first node; the next two ports are for peers and HTTP, and ports are offset by 10 for each additional node")
 	flags.IntVar(&d.etcd.port, d.etcd.flagName(), defaultEtcdPort,
-		"etcd port of the first node, or 0 to disable; 10 higher for each additional node; the default port is skipped if it is in use")
+		"etcd port of the first node, or 0 to disable; incremented by 10 for each additional node; the default port is skipped if it is in use")
 	flags.IntVar(&d.consul.port, d.consul.flagName(), defaultConsulPort, "Consul port of the first node; see --etcd-port")
 	flags.IntVar(&d.zookeeper.port, d.zookeeper.flagName(), defaultZooKeeperPort, "ZooKeeper port of the first node; see --etcd-port")
 	flags.StringSliceVar(&d.allowedHosts, "allowed-hosts", nil,

@@ -187,7 +187,7 @@ func TestNodeNotes(t *testing.T) {
 	s = newSimulation(t, 3, 2, 3)
 	s.downFor["n2"] = 0
 	s.run(time.Minute)
-	expect("n2", "not replaced: no node is available for a new replica. Add one")
+	expect("n2", "not replaced: no spare node is available. Add a node to the cluster")
 }
 
 // TestHalfSilent: nothing is replaced while half of the nodes are silent.

@@ -169,7 +169,7 @@ func (c *cluster) whyNoNode(s *shard) string {
 			return why
 		}
 	}
-	return "no node is available for a new replica. Add one"
+	return "no spare node is available. Add a node to the cluster"
 }
 
 func diskFullReason(node string) string {

@@ -37,7 +37,7 @@ func TestCopyTree(t *testing.T) {
 		if err := kvctl.Run(); err != nil {
 			t.Fatal(err)
 		}
-		remark := "; skipped 1 ephemeral znodes"
+		remark := "; skipped 1 ephemeral znode"
 		if addrs[1] == other { // with --to-logins, kvctl sets each ACL once; only /readonly had that happen in the source, too
 			remark = fmt.Sprintf("\nnot preserved: ACL versions of %d znodes", len(want)-1)
 		}

@@ -145,7 +145,7 @@ func TestBackupFollow(t *testing.T) {
 	k.runUntilOK(t, "check", "health", "--max-backup-age", "1h")
 	hasOneProblem := func(maxAge string) func() bool { // on a busy machine, a slow node can be another problem for a moment
 		return func() bool {
-			return strings.Contains(k.run(t, "check", "health", "--max-backup-age", maxAge, "-o", "json").stderr, " 1 problems")
+			return strings.Contains(k.run(t, "check", "health", "--max-backup-age", maxAge, "-o", "json").stderr, " 1 problem")
 		}
 	}
 	eventually(t, hasOneProblem("1ms"))

@@ -196,8 +196,9 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 				if noCheck {
 					compared = "; verification skipped"
 				}
-				return a.PrintRow(row, backupHeaders, row.cells(), fmt.Sprintf("created backup as of %s: %d keys, %s, %s stored, in %s%s",
-					row.RestorableTo, m.KeyCount, cli.BytesText(m.Bytes), cli.BytesText(uint64(m.StoredBytes)), time.Since(began).Round(100*time.Millisecond), compared))
+				return a.PrintRow(row, backupHeaders, row.cells(), fmt.Sprintf("created backup as of %s: %s, %s, %s stored, in %s%s",
+					row.RestorableTo, cli.CountText(m.KeyCount, "key"), cli.BytesText(m.Bytes), cli.BytesText(uint64(m.StoredBytes)),
+					time.Since(began).Round(100*time.Millisecond), compared))
 			})
 		},
 	}
@@ -209,9 +210,9 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 // until then, and "0 B stored" would look like a failure.
 func backupProgressText(keys uint64, stored int64) string {
 	if stored == 0 {
-		return fmt.Sprintf("%d keys", keys)
+		return cli.CountText(keys, "key")
 	}
-	return fmt.Sprintf("%d keys  %s stored", keys, cli.BytesText(uint64(stored)))
+	return fmt.Sprintf("%s  %s stored", cli.CountText(keys, "key"), cli.BytesText(uint64(stored)))
 }
 
 func (f *backupFlags) addClusterFlag(cmd *cobra.Command) *cobra.Command {

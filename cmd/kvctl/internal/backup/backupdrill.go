@@ -91,7 +91,7 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 	cmd.Flags().Uint64Var(&f.revision, "revision", 0, "restore the backup at revision `R` (see 'kvctl backup list')")
 	cmd.Flags().StringVar(&f.asOf, "as-of", "",
 		"restore to this point in `time` (see 'kvctl backup restore' for formats); with --revision, start from that backup")
-	cmd.Flags().StringVar(&in, "in", "", "restore into the empty cluster at this `context` instead of a temporary node (see 'kvctl context')")
+	cmd.Flags().StringVar(&in, "in", "", "restore into the empty cluster specified by this `context` instead of a temporary node (see 'kvctl context')")
 	return cmd
 }
 

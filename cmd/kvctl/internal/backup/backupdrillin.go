@@ -38,7 +38,7 @@ func withEmptyCluster(ctx context.Context, a *cli.App, name, backedUp string, do
 		return fmt.Errorf("%w; if a restore or a drill in %s was interrupted, finish it with 'kvctl --context %s backup restore DIR --with-leased'", err, name, name)
 	}
 	if there.Count > 0 {
-		return fmt.Errorf("%w: %s has %d keys, but a drill requires an empty cluster", client.ErrRefused, name, there.Count)
+		return fmt.Errorf("%w: %s has %s, but a drill requires an empty cluster", client.ErrRefused, name, cli.CountText(there.Count, "key"))
 	}
 	err = do(ctx, c)
 	if errors.Is(err, client.ErrRefused) {

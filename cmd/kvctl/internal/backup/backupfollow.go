@@ -22,9 +22,9 @@ func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
 		Use:     "follow DIR",
 		Aliases: []string{"continuous"},
 		Short:   "Back up continuously for point-in-time recovery",
-		Long: "Back up continuously for point-in-time recovery. Changes are saved within about 15 seconds, and a new base (full)\n" +
+		Long: "Back up continuously for point-in-time recovery. Changes are saved within about 15 seconds, and a new base\n" +
 			"backup is taken once a day. The command runs until stopped and is meant to be run as a service.\n\n" +
-			"If the command goes down, the cluster retains the history it needs for up to --hold. After a longer outage, it\n" +
+			"If the process stops, the cluster retains the history it needs for up to --hold. After a longer outage, it\n" +
 			"reports the period that cannot be restored and starts over from a new base backup.",
 		Example: "  kvctl backup follow /backups/kvd --keep 7d",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
@@ -50,11 +50,11 @@ func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
 			})
 		},
 	}
-	cli.DurationVar(cmd.Flags(), &o.StoreEvery, "every", archive.DefaultStoreEvery, "maximum `interval` between saves of incremental changes")
+	cli.DurationVar(cmd.Flags(), &o.StoreEvery, "every", archive.DefaultStoreEvery, "flush incremental changes at this `interval`")
 	cli.DurationVar(cmd.Flags(), &o.BaseEvery, "base", archive.DefaultBaseEvery,
 		"`interval` between base backups; a restore reads one base backup plus subsequent changes")
 	cli.DurationVar(cmd.Flags(), &o.HistoryHold, "hold", archive.DefaultHistoryHold,
-		"maximum `duration` for which the cluster retains history while this command is down")
+		"maximum `duration` to retain history while the backup is not running")
 	cli.DurationVar(cmd.Flags(), &o.Retention, "keep", 0, "prune backups and changes outside a recovery window of this `duration` (0 keeps everything)")
 	return cmd
 }
@@ -89,7 +89,7 @@ func newBackupPrune(a *cli.App, f *backupFlags) *cobra.Command {
 			_, left, damaged := f.listBackups(cmd.Context(), args[0])
 			n := len(all) - len(left)
 			return errors.Join(a.PrintRow(map[string]int{"deleted": n, "left": len(left)}, []string{"DELETED", "REMAINING"}, []any{n, len(left)},
-				fmt.Sprintf("deleted %d backups, %d remaining", n, len(left))), damaged)
+				fmt.Sprintf("deleted %s, %d remaining", cli.CountText(n, "backup"), len(left))), damaged)
 		},
 	})
 	cli.DurationVar(cmd.Flags(), &keep, "keep", 0, "`duration` of the recovery window to preserve")

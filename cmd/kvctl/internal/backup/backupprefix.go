@@ -94,7 +94,7 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 			a.PrintNotice("if interrupted, resume with " + again)
 		}
 		if !f.dryRun || !a.Terminal { // with --dry-run on a terminal, the list of keys shows the progress
-			bar.Show(-1, fmt.Sprintf("%d keys", done.Same+done.Changed+done.Added))
+			bar.Show(-1, cli.CountText(done.Same+done.Changed+done.Added, "key"))
 		}
 		switch {
 		case f.dryRun:
@@ -136,7 +136,8 @@ func printPrefix(a *cli.App, done *prefixResult, f *prefixFlags, again string, p
 	if f.dryRun {
 		would = "would have "
 	}
-	text := fmt.Sprintf("%sadded %d keys, changed %d and deleted %d; %d unchanged", would, done.Added, done.Changed, done.Deleted, done.Same)
+	text := fmt.Sprintf("%sadded %s, changed %d and deleted %d; %d unchanged",
+		would, cli.CountText(done.Added, "key"), done.Changed, done.Deleted, done.Same)
 	if done.Newer > 0 {
 		text += fmt.Sprintf("; kept %d newer keys (use --delete to remove them)", done.Newer)
 	}

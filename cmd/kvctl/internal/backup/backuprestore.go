@@ -211,7 +211,7 @@ func restoreCluster(ctx context.Context, a *cli.App, c *client.Client, stored *a
 	began := time.Now()
 	bar := cli.NewProgressBar(a.Stderr, "restoring")
 	o.Progress = func(keys uint64) {
-		bar.Show(float64(keys)/max(float64(m.KeyCount), 1), fmt.Sprintf("%d keys", keys))
+		bar.Show(float64(keys)/max(float64(m.KeyCount), 1), cli.CountText(keys, "key"))
 	}
 	done, err := stored.Restore(ctx, c, m, o)
 	bar.Clear()
@@ -220,9 +220,9 @@ func restoreCluster(ctx context.Context, a *cli.App, c *client.Client, stored *a
 	}
 	at := done.Revision
 	moment := client.TimeOf(at).UTC().Format(cli.TimeFormat)
-	text := fmt.Sprintf("restored %d keys as of %s, in %s", done.KeyCount, moment, time.Since(began).Round(100*time.Millisecond))
+	text := fmt.Sprintf("restored %s as of %s, in %s", cli.CountText(done.KeyCount, "key"), moment, time.Since(began).Round(100*time.Millisecond))
 	if done.Unchanged {
-		text = fmt.Sprintf("nothing to do: the cluster already has these %d keys as of %s", done.KeyCount, moment)
+		text = fmt.Sprintf("nothing to do: the cluster already has the %s as of %s", cli.CountText(done.KeyCount, "key"), moment)
 	}
 	if done.SkippedLeased > 0 {
 		text += fmt.Sprintf("; skipped %d leased keys (use --with-leased to restore them)", done.SkippedLeased)

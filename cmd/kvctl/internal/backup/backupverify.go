@@ -23,7 +23,7 @@ func newBackupVerify(a *cli.App, f *backupFlags) *cobra.Command {
 			for _, m := range all {
 				bar := cli.NewProgressBar(a.Stderr, "reading "+newBackupJSON(m).Time)
 				err := from.VerifyBase(cmd.Context(), m, func(keys uint64) {
-					bar.Show(float64(keys)/max(float64(m.KeyCount), 1), fmt.Sprintf("%d keys", keys))
+					bar.Show(float64(keys)/max(float64(m.KeyCount), 1), cli.CountText(keys, "key"))
 				})
 				bar.Clear()
 				if err != nil {
@@ -42,7 +42,7 @@ func newBackupVerify(a *cli.App, f *backupFlags) *cobra.Command {
 				return damaged
 			}
 			return a.PrintRow(map[string]any{"backups": whole, "keys": keys}, []string{"BACKUPS", "KEYS"}, []any{whole, keys},
-				fmt.Sprintf("%d backups with %d keys are intact", whole, keys))
+				fmt.Sprintf("verified %s with %s: no corruption found", cli.CountText(whole, "backup"), cli.CountText(keys, "key")))
 		},
 	})
 }

@@ -67,7 +67,7 @@ func export(ctx context.Context, a *cli.App, c *client.Client, name string, f *e
 	if err != nil {
 		return err
 	}
-	text := fmt.Sprintf("wrote %d keys to %s, as of revision %d", done.Keys, name, done.Revision)
+	text := fmt.Sprintf("wrote %s to %s, as of revision %d", cli.CountText(done.Keys, "key"), name, done.Revision)
 	if done.SkippedLeased > 0 {
 		text += fmt.Sprintf("; skipped %d that are attached to leases (--with-leased exports them)", done.SkippedLeased)
 	}
@@ -106,7 +106,7 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, to io.Writer, f
 			return err
 		}
 		done.Keys++
-		bar.Show(-1, fmt.Sprintf("%d keys", done.Keys))
+		bar.Show(-1, cli.CountText(done.Keys, "key"))
 	}
 	done.Revision = info.Revision
 	return w.Close()

@@ -52,7 +52,7 @@ func newImport(a *cli.App) *cobra.Command {
 			"The entire file is validated first, so nothing is written if it contains errors. If FILE is -, keys are instead\n" +
 			"streamed from stdin and written as they arrive. An interrupted import is safe to rerun. If a key appears more than\n" +
 			"once, the last value wins.",
-		Example: "  kvctl import users.csv --dry-run\n  kvctl import snapshot.db --into etcd/\n  consul kv export | kvctl import -",
+		Example: "  kvctl import users.csv --dry-run\n  kvctl import snapshot.db --into '{etcd/default/1}k'\n  consul kv export | kvctl import -",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			file, err := keyfile.Open(args[0], a.Stdin, f.Options)
@@ -107,7 +107,7 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 func (d *importResult) withImportedCount(err error) error {
 	switch {
 	case d.Keys > 0:
-		return fmt.Errorf("import stopped after writing %d keys; rerun the command to resume: %w", d.Keys, err)
+		return fmt.Errorf("import stopped after writing %s; rerun the command to resume: %w", cli.CountText(d.Keys, "key"), err)
 	case cli.IsErrorType[*badFileError](err):
 		return fmt.Errorf("nothing was written: %w", err)
 	}
@@ -115,9 +115,9 @@ func (d *importResult) withImportedCount(err error) error {
 }
 
 func printImported(a *cli.App, done *importResult, f *importFlags) error {
-	text := fmt.Sprintf("wrote %d keys", done.Keys)
+	text := fmt.Sprintf("wrote %s", cli.CountText(done.Keys, "key"))
 	if f.dryRun {
-		text = fmt.Sprintf("would add %d keys and change %d; %d are the same", done.Added, done.Changed, done.Same)
+		text = fmt.Sprintf("would add %s and change %d; %d are the same", cli.CountText(done.Added, "key"), done.Changed, done.Same)
 	}
 	if done.Existing > 0 {
 		text += fmt.Sprintf("; kept %d existing keys", done.Existing)
@@ -153,7 +153,7 @@ func eachEntry(ctx context.Context, a *cli.App, file *keyfile.File, label string
 		if read, size := file.Progress(); size > 0 {
 			fraction = float64(read) / float64(size)
 		}
-		bar.Show(fraction, fmt.Sprintf("%d keys", n))
+		bar.Show(fraction, cli.CountText(n, "key"))
 	}
 	return nil
 }

@@ -20,7 +20,7 @@ func newMirror(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "mirror",
 		Short: "Replicate to a standby cluster for disaster recovery",
-		Long: "A mirror is a standby cluster that continuously replicates a source cluster, with about one second of lag. If the\n" +
+		Long: "A mirror continuously replicates a source cluster to a standby cluster, with about one second of lag. If the\n" +
 			"source is lost, you can fail over to the standby. See docs/operations/standby-cluster.md.\n\n" +
 			"Run these commands against the standby, and identify the source by its context name.",
 		Example: "  kvctl --context west mirror follow east\n  kvctl --context west mirror status\n  kvctl --context west mirror promote",
@@ -62,7 +62,7 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 		Use:     "follow CONTEXT",
 		Aliases: []string{"replicate"},
 		Short:   "Replicate a source cluster into this cluster",
-		Long: "Sync all keys that differ from the source cluster at CONTEXT, then stream its changes with about one second of lag.\n" +
+		Long: "Perform an initial sync from the source cluster specified by CONTEXT, then stream its changes.\n" +
 			"The command runs until stopped and is meant to be run as a service close to the standby. For high availability, run\n" +
 			"a second instance, which takes over if the first fails.\n\n" +
 			"After an interruption, replication resumes where it left off. If the source has already compacted that history, all\n" +
@@ -96,7 +96,7 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 	cmd.Flags().BoolVar(&o.AllowReplace, "replace", false,
 		"allow deleting most of this cluster's keys or overwriting a promoted cluster (do not use in a service)")
 	cli.DurationVar(cmd.Flags(), &o.HistoryHold, "hold", mirror.DefaultHistoryHold,
-		"maximum `duration` for which the source retains history while this command is down")
+		"maximum `duration` to retain history on the source while the mirror is not running")
 	return cmd
 }
 
@@ -112,7 +112,7 @@ func compareMirror(ctx context.Context, a *cli.App, source, target *client.Clien
 		Deleted uint64 `json:"deleted"`
 		Same    uint64 `json:"same"`
 	}{d.Added, d.Changed, d.Deleted, d.Same}, []string{"ADDED", "CHANGED", "DELETED", "UNCHANGED"}, []any{d.Added, d.Changed, d.Deleted, d.Same},
-		fmt.Sprintf("would add %d keys, change %d and delete %d; %d unchanged", d.Added, d.Changed, d.Deleted, d.Same))
+		fmt.Sprintf("would add %s, change %d and delete %d; %d unchanged", cli.CountText(d.Added, "key"), d.Changed, d.Deleted, d.Same))
 }
 
 func newMirrorStatus(a *cli.App) *cobra.Command {
@@ -159,7 +159,7 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 		Short: "Stop replicating and make the standby writable",
 		Long: "Fail over to this cluster without losing data: make the source read-only, wait for replication to catch up, and\n" +
 			"enable writes on the standby. If replication does not catch up, nothing is changed.\n\n" +
-			"With --source-lost, the source is not contacted, and the output shows how far replication got. If the source comes\n" +
+			"With --source-lost, the source is not contacted, and the output shows the last replicated point in time. If the source comes\n" +
 			"back, it must not accept writes: run 'kvctl auth read-only on' against it before clients can reconnect.",
 		Example: "  kvctl --context west mirror promote\n  kvctl --context west mirror promote --source-lost",
 		Args:    cli.UsageArgs(cobra.NoArgs),

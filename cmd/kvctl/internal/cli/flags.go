@@ -50,7 +50,7 @@ type ReadFlags struct {
 func (f *ReadFlags) AddFlags(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&f.Stale, "stale", false, "allow a stale read from any replica, and report the maximum staleness")
 	cmd.Flags().Uint64Var(&f.Revision, "revision", 0, "read at revision `R`")
-	DurationVar(cmd.Flags(), &f.AsOf, "as-of", 0, "read as of `DURATION` ago, according to the local clock")
+	DurationVar(cmd.Flags(), &f.AsOf, "as-of", 0, "read historical data from `DURATION` ago, such as 5m, according to the local clock")
 }
 
 // Check rejects flags that contradict each other.

@@ -166,5 +166,13 @@ func OrDash(s string) string {
 	return s
 }
 
+// CountText formats a count of a regular noun, such as "1 key" or "2 keys".
+func CountText[N int | int64 | uint32 | uint64](n N, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	return fmt.Sprintf("%d %ss", n, noun)
+}
+
 // BytesText formats a size, such as 1.4 GiB.
 func BytesText(n uint64) string { return bytesize.Format(n) }

@@ -51,10 +51,10 @@ func newCheck(a *cli.App) *cobra.Command {
 			"               issues that need attention soon, and about shards with failed or slow (over 1s) requests in the last\n" +
 			"               10 seconds. With --wait, report outstanding problems until the cluster is healthy, which is useful\n" +
 			"               during a rolling restart.\n" +
-			"  ready        Check the readiness of only the nodes in --endpoints. Suitable as a container health check.\n" +
+			"  ready        Check that the nodes in --endpoints are ready. Suitable as a container health check.\n" +
 			"  disk         Verify every record on every node and measure fsync latency. Reads all data.\n" +
-			"  consistency  Compare each shard's replicas by hashing them at the same revision. Reads all data, but does not\n" +
-			"               block other requests.\n\n" +
+			"  consistency  Compare each shard's replicas by hashing them at the same revision. Reads all data, and may\n" +
+			"               briefly delay writes.\n\n" +
 			"If the check fails, the command prints the problems and exits with status 1.",
 		Example:   "  kvctl check health --wait\n  kvctl check health --max-backup-age 1h",
 		ValidArgs: []string{consistency, disk, healthy, ready},
@@ -120,7 +120,7 @@ func checkHealth(ctx context.Context, a *cli.App, c *client.Client, maxAge, wait
 		return err
 	}
 	if !h.Healthy {
-		return fmt.Errorf("%w: %d problems", errUnhealthy, len(h.Problems))
+		return fmt.Errorf("%w: %s", errUnhealthy, cli.CountText(len(h.Problems), "problem"))
 	}
 	return nil
 }
@@ -157,7 +157,8 @@ func printHealth(a *cli.App, h client.Health) error {
 		return a.PrintJSON(HealthJSON{Healthy: h.Healthy, Serving: h.Serving, Problems: append([]string{}, h.Problems...), Warnings: append([]string{}, warnings...)})
 	}
 	if h.Healthy {
-		a.PrintState(cli.State(fmt.Sprintf("healthy: %d nodes ready, %d shards available", len(h.Status.Nodes), len(h.Status.Shards))))
+		a.PrintState(cli.State(fmt.Sprintf("healthy: %s ready, %s available",
+			cli.CountText(len(h.Status.Nodes), "node"), cli.CountText(len(h.Status.Shards), "shard"))))
 	}
 	for _, p := range h.Problems {
 		fmt.Fprintln(a.Stdout, cli.OneLine(p))
@@ -220,7 +221,7 @@ func printDisk(a *cli.App, d DiskJSON) error {
 		for _, r := range n.Replicas {
 			result := "ok"
 			if len(r.Faults) > 0 {
-				result = fmt.Sprintf("corrupt: %d errors in %s", len(r.Faults), r.Path)
+				result = fmt.Sprintf("corrupt: %s in %s", cli.CountText(len(r.Faults), "error"), r.Path)
 			}
 			t.AddRow(n.Node, r.Shard, r.Records, sync50, sync99, cli.State(result))
 		}

@@ -211,7 +211,7 @@ func shardText(id uint32) string {
 // moveSubject returns what is moved: a shard's replica, or slots.
 func moveSubject(m client.Move) string {
 	if m.ToShard != 0 {
-		return fmt.Sprintf("%d slots", m.Slots)
+		return cli.CountText(m.Slots, "slot")
 	}
 	return shardText(m.Shard)
 }

@@ -96,11 +96,11 @@ func newPolicySet(a *cli.App) *cobra.Command {
 	}
 	cmd.Flags().IntVar(&replicas, "replicas", 0, "number of replicas per shard (0 for the default: 3, or one per node in smaller clusters)")
 	cmd.Flags().Var(&healAfter, "heal-after",
-		"how long a node can be unreachable before its replicas are replaced: at least 10s, or never (0 for the default of 10m)")
+		"how long a node can be unreachable before its replicas are replaced: at least 10s, or never; 0 restores the default")
 	cmd.Flags().IntVar(&steps, "steps", 0, "maximum number of concurrent replica moves and of concurrent slot moves (0 applies only the per-node limit)")
 	cmd.Flags().StringVar(&join, "join", view.FormatJoinPolicy(false),
 		"join policy: open (any node with a cluster certificate) or ask (only nodes admitted with 'kvctl node keep ID')")
-	cmd.Flags().StringVar(&autoShards, "auto-shards", "", "automatically add shards until every node can lead one: on or off")
+	cmd.Flags().StringVar(&autoShards, "auto-shards", "", "automatically add shards until there is one per node: on or off")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "preview the changes without applying them")
 	return cmd
 }

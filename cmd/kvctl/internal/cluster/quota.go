@@ -17,8 +17,8 @@ func newQuota(a *cli.App) *cobra.Command {
 		Use:   "quota",
 		Short: "Manage per-prefix storage quotas",
 		Long: "A quota limits the number and total size of the keys under a prefix, so that one misbehaving application cannot fill\n" +
-			"the cluster's disks. Once a quota is reached, puts under that prefix are rejected, but deletes still succeed. Usage\n" +
-			"is updated every few seconds, so it can slightly exceed the limit.\n\n" +
+			"the cluster's disks. Once a quota is reached, writes that add data are rejected, but you can still delete keys or\n" +
+			"overwrite them with values that are no larger. Usage is updated every few seconds, so it can slightly exceed the limit.\n\n" +
 			"If authentication is enabled, changing quotas requires the operate role.",
 	}
 	cli.AddCommands(cmd, newQuotaSet(a), newQuotaList(a), newQuotaRemove(a))

@@ -28,7 +28,7 @@ func newRecover(a *cli.App) *cobra.Command {
 			"changes: it inspects the surviving nodes and prints a plan showing which replica each shard would recover from and\n" +
 			"what would be lost. Use --apply to execute a plan. List all surviving nodes in --endpoints.\n\n" +
 			"Recovery can lose data. If the failed nodes or their disks can be repaired, repair them instead.\n\n" +
-			"If no plan can be made, or the given plan no longer matches the cluster state, the command makes no changes and\n" +
+			"If recovery is not possible, or the given plan no longer matches the cluster state, the command makes no changes and\n" +
 			"exits with status 3. After any other failure, rerun --apply with the same plan. If there is nothing to recover,\n" +
 			"--plan exits with status 4 without writing a file.",
 		Example: "  kvctl recover --endpoints a:7400,b:7400 --plan plan.json\n  kvctl recover --endpoints a:7400,b:7400 --apply plan.json",

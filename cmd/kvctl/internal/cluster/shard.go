@@ -30,9 +30,9 @@ func newShardList(a *cli.App) *cobra.Command {
 		Long: "List shards and their state:\n\n" +
 			"  active   owns slots, which are partitions of the keyspace (\"in\" in JSON)\n" +
 			"  joining  receiving its first slots\n" +
-			"  leaving  moving its slots to other shards, and will be deleted later (see 'kvctl shard remove')\n\n" +
-			"KEYS and DATA include keys that have moved to other shards until their history is compacted. For replica details,\n" +
-			"run 'kvctl status'.",
+			"  leaving  moving its slots to other shards before it is deleted (see 'kvctl shard remove')\n\n" +
+			"KEYS counts only the keys that the shard owns. DATA also includes history, and moved keys that have not yet been\n" +
+			"compacted. For replica details, run 'kvctl status'.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {

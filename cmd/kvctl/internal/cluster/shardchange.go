@@ -84,8 +84,8 @@ func newShardRemove(a *cli.App) *cobra.Command {
 		Use:     "remove ID...",
 		Aliases: []string{"rm"},
 		Short:   "Remove shards, moving their keys elsewhere",
-		Long: "Move all keys from the given shards to the remaining shards without downtime. The empty shards stay listed until no\n" +
-			"client can still be using a cluster map that refers to them.\n\n" +
+		Long: "Move all keys from the given shards to the remaining shards without downtime. The empty shards stay listed until\n" +
+			"clients can no longer retry writes against them.\n\n" +
 			"With --wait, block until the shards are empty. If you press Ctrl-C, the operation continues in the background. If\n" +
 			"the request is rejected, the command makes no changes and exits with status 3.",
 		Example: "  kvctl shard remove 3 --dry-run\n  kvctl shard remove 3 --wait",

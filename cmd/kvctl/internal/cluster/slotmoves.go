@@ -45,9 +45,9 @@ func slotsText(moves []client.Move) string {
 		slots, bytes = slots+m.Slots, bytes+m.Of
 	}
 	if bytes == 0 {
-		return fmt.Sprintf("%d slots", slots)
+		return cli.CountText(slots, "slot")
 	}
-	return fmt.Sprintf("%d slots (%s)", slots, cli.BytesText(bytes))
+	return fmt.Sprintf("%s (%s)", cli.CountText(slots, "slot"), cli.BytesText(bytes))
 }
 
 // remainingSlotsText sums up the moves of slots with the estimated remaining time, as in "in all 5461 slots with 1.4

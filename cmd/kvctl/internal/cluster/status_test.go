@@ -45,7 +45,7 @@ func TestCallWarnings(t *testing.T) {
 		want string
 	}{
 		{[]string{"status"}, "\nwarning: n1: its certificate ends\n" + failed + "\n" + slow + "\n"},
-		{[]string{"check", "health"}, "healthy: 1 nodes ready, 1 shards available\nwarning: n1: its certificate ends\n" + failed + "\n" + slow + "\n"},
+		{[]string{"check", "health"}, "healthy: 1 node ready, 1 shard available\nwarning: n1: its certificate ends\n" + failed + "\n" + slow + "\n"},
 		{[]string{"check", "health", "-o", "json"}, `"warnings":["warning: n1: its certificate ends","` + failed + `","` + slow + `"]`},
 	} {
 		if status, out, errs := f.kvctl(t.Context(), append(test.args, "--timeout", "1s")...); status != cli.ExitOK || !strings.Contains(out, test.want) {

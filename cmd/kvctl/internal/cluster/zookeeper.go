@@ -67,11 +67,11 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 			defer to.Close()
 			c := newTreeCopy(from, to, maxReplay)
 			bar := cli.NewProgressBar(a.Stderr, "copying")
-			err = c.run(ctx, func() { bar.Show(-1, fmt.Sprintf("%d znodes", c.copiedZnodes())) })
+			err = c.run(ctx, func() { bar.Show(-1, cli.CountText(c.copiedZnodes(), "znode")) })
 			bar.Clear()
 			err = cmp.Or(ctx.Err(), err)
 			if err != nil && c.result.Znodes > 0 {
-				err = fmt.Errorf("stopped after copying %d znodes; rerun the command to resume: %w", c.result.Znodes, err)
+				err = fmt.Errorf("stopped after copying %s; rerun the command to resume: %w", cli.CountText(c.result.Znodes, "znode"), err)
 			}
 			if err != nil {
 				return err
@@ -89,9 +89,9 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 // printCopyResult prints the result of a copy. It returns errCountersTooLow if applications should not use the copy.
 func printCopyResult(a *cli.App, r copyResult) error {
 	var text strings.Builder
-	fmt.Fprintf(&text, "copied %d znodes", r.Znodes)
+	fmt.Fprintf(&text, "copied %s", cli.CountText(r.Znodes, "znode"))
 	if r.Ephemeral > 0 {
-		fmt.Fprintf(&text, "; skipped %d ephemeral znodes", r.Ephemeral)
+		fmt.Fprintf(&text, "; skipped %s", cli.CountText(r.Ephemeral, "ephemeral znode"))
 	}
 	aclVersions := 0 // in ZooKeeper, nearly every znode with an ACL has a different one
 	for _, m := range r.NotPreserved {
@@ -102,7 +102,7 @@ func printCopyResult(a *cli.App, r copyResult) error {
 		fmt.Fprintf(&text, "\nnot preserved: %s of %s is %d instead of %d", m.Counter, cli.OneLine(m.Path), m.Copy, m.Source)
 	}
 	if aclVersions > 0 {
-		fmt.Fprintf(&text, "\nnot preserved: ACL versions of %d znodes", aclVersions)
+		fmt.Fprintf(&text, "\nnot preserved: ACL versions of %s", cli.CountText(aclVersions, "znode"))
 	}
 	err := a.PrintRow(r, []string{"ZNODES", "EPHEMERAL", "NOT PRESERVED"}, []any{r.Znodes, r.Ephemeral, len(r.NotPreserved)}, text.String())
 	if err == nil && slices.ContainsFunc(r.NotPreserved, counterMismatch.allowsReuse) {

@@ -21,7 +21,8 @@ func newQueue(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "queue push|pop|ack|nack|renew|list|depth|dead",
 		Short: "Push, pop and manage queue messages",
-		Long: "Queues deliver messages by priority, highest first, and in FIFO order within a priority. Delivery is at least once:\n" +
+		Long: "Queues deliver messages by priority, highest first, and in FIFO order within a priority, although messages\n" +
+			"pushed within a second of each other may be reordered. Delivery is at least once:\n" +
 			"a message that is not acknowledged within its visibility timeout (--visibility) is redelivered.",
 		Example: "  kvctl queue push jobs 'resize 17.png'\n" +
 			"  kvctl queue pop jobs --wait 1m -- ./resize.sh\n" +
@@ -205,7 +206,7 @@ func newMessageEndCommand(a *cli.App, use, short, done string, end messageAction
 	return &cobra.Command{
 		Use:   use,
 		Short: short,
-		Long:  short + ".\nExits with status 3 if the message is no longer in flight or has been delivered to another consumer.",
+		Long:  short + ".\nExits with status 3 if the message has already been acknowledged, requeued or taken by another consumer.",
 		Args:  cli.UsageArgs(cobra.ExactArgs(2)),
 		RunE:  func(cmd *cobra.Command, args []string) error { return withMessage(a, cmd, args, done, end) },
 	}

@@ -17,7 +17,7 @@ func newCompact(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "compact [REVISION | --keep DURATION]",
 		Short: "Compact the MVCC history",
-		Long: "Discard key versions that were superseded before REVISION, or more than --keep ago, and print the oldest readable\n" +
+		Long: "Discard key versions that were superseded before REVISION or the --keep retention window, and print the oldest readable\n" +
 			"revision. With no arguments, all superseded versions are discarded. Current versions are always kept.\n\n" +
 			"Nodes also compact automatically, retaining 10 minutes of history by default (see 'kvd start --history').",
 		Example: "  kvctl compact\n  kvctl compact --keep 1m\n  kvctl compact 893427187712000",

@@ -34,7 +34,7 @@ func newDel(a *cli.App) *cobra.Command {
 			"of keys deleted, which may be 0.\n\n" +
 			"'kvctl del -r users' deletes the key users and everything under users/, but not users2 (see 'kvctl ls').\n\n" +
 			"kvd also stores internal data, such as queues, as keys. If the range includes internal keys, the command deletes\n" +
-			"nothing and exits with status 3, unless you pass --internal or the range is entirely within that data.\n\n" +
+			"nothing and exits with status 3, unless you pass --internal or the range is entirely within a reserved prefix.\n\n" +
 			"Range deletes are not atomic: keys are deleted in per-shard batches of up to 1,000.",
 		Example:           "  kvctl del greeting\n  kvctl del --prefix users/\n  kvctl rm -r users",
 		Args:              cli.UsageArgs(refuseSecondKey),

@@ -18,9 +18,9 @@ const incr = "incr"
 func newIncr(a *cli.App) *cobra.Command {
 	by := int64(1)
 	cmd := &cobra.Command{
-		Use:   incr + " KEY [BY]",
+		Use:   incr + " KEY [DELTA]",
 		Short: "Atomically increment a counter",
-		Long: "Add BY (default 1) to the integer stored at KEY and print the result. A missing key is treated as 0, and BY can be\n" +
+		Long: "Add DELTA (default 1) to the integer stored at KEY and print the result. A missing key is treated as 0, and DELTA can be\n" +
 			"negative. Increments are atomic, so multiple clients can safely share a counter.\n\n" +
 			"If the value is not an integer or the result overflows 64 bits, the command writes nothing and exits with status 3.",
 		Example:           "  kvctl incr hits\n  kvctl incr stock/17 -5",

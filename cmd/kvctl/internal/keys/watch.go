@@ -63,7 +63,7 @@ func newWatch(a *cli.App) *cobra.Command {
 		"with -o json, include each key's previous version unless it has been compacted (up to 4 MiB per revision)")
 	cmd.Flags().BoolVar(&f.putsOnly, "puts-only", false, "print only put events")
 	cmd.Flags().BoolVar(&f.deletesOnly, "deletes-only", false, "print only delete events")
-	cli.DurationVar(cmd.Flags(), &f.progressInterval, "progress", 0, "with -o json, report the revision the watch has caught up to at least this often")
+	cli.DurationVar(cmd.Flags(), &f.progressInterval, "progress", 0, "with -o json, emit a progress notification at this interval")
 	cmd.Flags().IntVar(&f.limit, "limit", 0, "exit after `N` events (0 for no limit)")
 	return cmd
 }

@@ -27,11 +27,7 @@ func (c *certCommand) newCreateKey() *cobra.Command {
 		Long: "Create a cluster key, a shared secret that nodes use to generate their own certificates. Copy FILE to every node and\n" +
 			"start the nodes with --cluster-key-file FILE. Anyone who can read the key can impersonate any node or user. The CA\n" +
 			"certificate for clients is written next to FILE with a .crt extension; pass it to kvctl with --ca.\n\n" +
-			"To rotate the key, complete each step on all hosts and wait 10 seconds before starting the next:\n\n" +
-			"  1.  Deploy a key file containing both keys, old key first, and give clients a bundle of both .crt files.\n" +
-			"  2.  Deploy a key file containing both keys, new key first.\n" +
-			"  3.  Renew client certificates with that file: 'kvctl cert renew DIR --cluster-key-file FILE'.\n" +
-			"  4.  Deploy only the new key to nodes, and only the new .crt file to clients.",
+			"To rotate the key, see docs/operations/security.md#rotate-the-cluster-key.",
 		Example: "  kvctl cert create-key cluster.key\n  kvctl --ca cluster.crt status\n  kvctl cert create-client alice --cluster-key-file cluster.key",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {

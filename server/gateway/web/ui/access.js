@@ -1,7 +1,7 @@
 import { get } from "./api.js"
 import { commandCard, fact, h, name, state, totals } from "./dom.js"
 import { tableCard, text } from "./table.js"
-import { whole } from "./units.js"
+import { dateTime, whole } from "./units.js"
 
 const modes = {
   off: ["Disabled", { tone: "warn", note: "Any client can read and write all keys." }],
@@ -15,7 +15,7 @@ const userTable = tableCard({ kind: "half", title: "Users", empty: "No users.", 
   text("User", u => u.user, name),
   text("Status", u => u.disabled ? "disabled" : "enabled", (label, u) => state(u.disabled ? "warn" : "ok", label)),
   text("Roles", u => u.roles.join(", "), wrapped),
-  text("Tokens", u => u.tokens.map(t => t.expires ? `${t.id} (expires ${t.expires.slice(0, 10)})` : t.id).join(", "), wrapped),
+  text("Tokens", u => u.tokens.map(t => t.expires ? `${t.id} (expires ${dateTime(t.expires)})` : t.id).join(", "), wrapped),
 ] })
 
 const roleTable = tableCard({ kind: "half", title: "Roles", empty: "No roles.", columns: [
@@ -30,6 +30,6 @@ export async function draw(_, signal) {
     totals(fact("Authentication", ...modes[caller.mode]), fact("Your connection", caller.tls ? "TLS" : "Unencrypted"),
       fact("Users", whole(users.length)), fact("Roles", whole(roles.length))),
     userTable(users), roleTable(roles),
-    commandCard("all", { "Show the authentication status": "kvctl auth status", "Create a user with a token": "kvctl user add NAME --role ROLE --token" }),
+    commandCard("all", { "Show authentication status": "kvctl auth status", "Create a user with a token": "kvctl user add NAME --role ROLE --token" }),
   ]
 }

@@ -1,16 +1,16 @@
 import { get } from "./api.js"
 import { card, commandCard, hint, name, state } from "./dom.js"
 import { number, table, text } from "./table.js"
-import { span } from "./units.js"
+import { dateTime, span } from "./units.js"
 
 export const refreshes = true
 
 const columns = [
   text("Location", a => a.archive, name),
   text("Mode", a => a.follows ? "continuous" : "periodic"),
-  text("Latest restore point", a => a.until ?? "none yet", (until, a) => a.until ? until.slice(0, 19).replace("T", " ") + " UTC" : state("warn", until)),
-  text("Last restore drill", a => a.drilled?.slice(0, 10) ?? "never"),
-  number("Age", a => a.until && a.age_ms, span),
+  text("Latest restore point", a => a.until ?? "none yet", (until, a) => a.until ? dateTime(until) : state("warn", until)),
+  text("Last restore drill", a => a.drilled ? dateTime(a.drilled) : "never"),
+  number("Restore point age", a => a.until && a.age_ms, span),
 ]
 
 export async function draw(_, signal) {

@@ -56,8 +56,8 @@ export function availableShards(shards) {
 }
 
 // dataTotals counts available shards only, so the totals are lower bounds during an outage.
-export function dataTotals(shards) {
+export function dataTotals(shards, notes = {}) {
   const available = shards.filter(x => x.leader)
   const total = (field, format) => available.length === 0 ? null : (available.length < shards.length ? "≥ " : "") + format(sum(available.map(x => x[field])))
-  return [fact("Keys", total("keys", whole)), fact("Data size", total("bytes_in_use", bytes))]
+  return [fact("Keys", total("keys", whole), { note: notes.keys }), fact("Data size", total("bytes_in_use", bytes), { note: notes.size })]
 }

@@ -2,7 +2,7 @@ import { call, Failure, get } from "./api.js"
 import { dataTotals } from "./cluster.js"
 import { directory } from "./directory.js"
 import { addressOf, button, card, fact, h, hint, link, patch, totals } from "./dom.js"
-import { ago, clock, count, timeOf, whole } from "./units.js"
+import { ago, count, dateTime, timeOf, whole } from "./units.js"
 
 // maxShown limits how much of a value is displayed. A download contains all of it.
 const maxShown = 64 << 10
@@ -24,7 +24,8 @@ export async function draw(name, signal) {
 // keyspaceTotals loads in the background, because an unreachable node delays the cluster status. The totals stay unknown
 // for users who can read keys but not the status.
 function keyspaceTotals() {
-  const facts = cluster => [...dataTotals(cluster?.shards ?? []), fact("Revision", cluster?.revision)]
+  const notes = { keys: "including hidden internal keys", size: "including history" }
+  const facts = cluster => [...dataTotals(cluster?.shards ?? [], notes), fact("Revision", cluster?.revision)]
   const box = totals(facts(null))
   get("cluster").catch(() => null).then(cluster => patch(box, facts(cluster)))
   return box
@@ -50,7 +51,7 @@ async function key(name, signal) {
 // version shows an earlier version of a key, and its difference from the current one.
 function version(v, now, newest) {
   const at = timeOf(v.mod_revision)
-  const when = h("span", { class: "soft" }, `${at.toLocaleDateString()} ${clock(at, { timeStyle: "medium" })}, revision ${v.mod_revision}`)
+  const when = h("span", { class: "soft" }, `${dateTime(at)}, revision ${v.mod_revision}`)
   if (v.type === "delete") return h("li", {}, h("i", {}, "deleted"), " ", when)
   if (v.text == null) return h("li", {}, h("i", {}, "binary value"), " ", when)
   const begin = v.text.slice(0, 200).replace(/\s+/g, " ")

@@ -21,7 +21,7 @@ const nodeTable = tableCard({ kind: "all", title: "Nodes", columns: [
   number("Size on disk", n => n.member?.bytes, bytes),
   number("CPU", n => n.metrics?.cpu, percent),
   number("RSS", n => n.metrics?.memory_bytes || null, bytes),
-  number("Disk", n => n.metrics?.disk_share, percent),
+  number("Disk used", n => n.metrics?.disk_share, percent),
   number("fsync", n => n.metrics?.slow_sync_ms, latency),
 ] })
 

@@ -4,7 +4,7 @@ import { chart } from "./charts.js"
 import { availableShards, dataTotals, failuresLeft, isUnderReplicated, joinNodes, readyNodes } from "./cluster.js"
 import { card, commands, fact, h, hint, pending, prose, state, totals } from "./dom.js"
 import { replicaMap } from "./replicas.js"
-import { count, latency, latest, list, rate, sentence, span, whole } from "./units.js"
+import { count, dateTime, latency, latest, list, rate, sentence, span, whole } from "./units.js"
 
 export const refreshes = true
 
@@ -104,7 +104,7 @@ function lastBackup(response) {
   if (!response) return fact("Last backup", null)
   const [newest] = response.archives.filter(a => a.until).sort((a, b) => a.age_ms - b.age_ms)
   if (!newest) return fact("Last backup", "None")
-  return fact("Last backup", span(newest.age_ms) + " ago", { note: newest.drilled ? "tested " + newest.drilled.slice(0, 10) : "restore not tested" })
+  return fact("Last backup", span(newest.age_ms) + " ago", { note: newest.drilled ? "tested " + dateTime(newest.drilled) : "restore not tested" })
 }
 
 const item = (title, detail, extra) => h("li", {}, h("b", {}, title), h("span", { class: "soft" }, detail), extra)

@@ -41,7 +41,7 @@ function matrix(nodes, shards) {
     h("div", { class: "wide" }, h("table", { class: "grid" },
       h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Node"), h("th", { scope: "col" }, "Status"),
         shards.map(x => h("th", { scope: "col", class: "shard", title: "Shard " + x.id }, String(x.id))),
-        ["CPU", "Disk", "fsync"].map(title => h("th", { scope: "col", class: "number extra" }, title)))),
+        ["CPU", "Disk used", "fsync"].map(title => h("th", { scope: "col", class: "number extra" }, title)))),
       h("tbody", {}, rows))),
     h("p", { class: "key soft" }, Object.keys(symbols).filter(role => roles.has(role)).map(role => h("span", {}, symbol(role), role))))
 }

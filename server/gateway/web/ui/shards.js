@@ -34,7 +34,7 @@ export async function draw(query, signal) {
     shardTable(worstFirst(shards, shardStatus), query),
     card("all", "Hot prefixes", top.data && `${short(top.data.calls_per_second)} requests/s in total`, pending(top) ?? hotPrefixes(top.data.prefixes)),
     card("all", "In-flight requests", "oldest first", pending(top) ?? inFlight(top.data.under_way)),
-    commandCard("all", { "List shards": "kvctl shard list", "Rebalance the load": "kvctl rebalance --help", "Show pending moves": "kvctl plan", "Monitor requests": "kvctl top" }),
+    commandCard("all", { "List shards": "kvctl shard list", "Rebalance shards": "kvctl rebalance --help", "Show pending moves": "kvctl plan", "Monitor requests": "kvctl top" }),
   ]
 }
 

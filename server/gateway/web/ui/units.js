@@ -34,4 +34,8 @@ export const span = ms => {
 export const timeOf = revision => new Date(Date.UTC(2020, 0, 1) + Math.floor(revision / 4096))
 export const ago = revision => span(Math.max(0, Date.now() - timeOf(revision))) + " ago"
 export const clock = (ms, parts = { hour: "2-digit", minute: "2-digit" }) => new Date(ms).toLocaleTimeString([], { ...parts, hourCycle: "h23" })
+
+// dateTime formats a timestamp in UTC, such as 2030-01-31 14:03:00 UTC. All dates in the dashboard use this format.
+export const dateTime = time => new Date(time).toISOString().slice(0, 19).replace("T", " ") + " UTC"
+
 export const sentence = text => text && text[0].toUpperCase() + text.slice(1) + (/[.!?]$/.test(text) ? "" : ".")

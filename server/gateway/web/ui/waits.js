@@ -25,8 +25,8 @@ const leaseTable = tableCard({ kind: "half", title: "Leases", empty: "No active 
 
 const queueTable = queues => queues.length === 0 ? hint("No queued messages.") : table([
   text("Queue", q => q.queue, name),
-  number("Pending", q => q.waiting),
-  number("In flight", q => q.taken),
+  number("Waiting", q => q.waiting),
+  number("Taken", q => q.taken),
   number("Dead letters", q => q.dead, n => n > 0 ? state("warn", whole(n)) : "0"),
 ], queues)
 
@@ -35,7 +35,7 @@ export async function draw(query, signal) {
   const { queues, more } = request.data ?? {}
   return [
     totals(fact("Locks", whole(locks.length)), fact("Waiters", whole(sum(locks.map(l => l.waiting)))),
-      fact("Pending messages", queues && (more ? "≥ " : "") + whole(sum(queues.map(q => q.waiting)))), fact("Leases", whole(leases.length))),
+      fact("Waiting messages", queues && (more ? "≥ " : "") + whole(sum(queues.map(q => q.waiting)))), fact("Leases", whole(leases.length))),
     lockTable(locks.toSorted((a, b) => b.waiting - a.waiting), query),
     card("half", "Queues", more && `first ${queues.length} by name`, pending(request) ?? queueTable(queues)),
     leaseTable(leases.toSorted((a, b) => a.left_s - b.left_s)),
