@@ -57,6 +57,9 @@ func (t *tree) removeWatches(c *conn) {
 		for _, w := range []watchTable{t.dataWatches, t.childWatches, t.persistentWatches, t.recursiveWatches} {
 			t.removeWatch(w, path, c)
 		}
+		// There may be a million paths, and all reads need the lock.
+		t.watchMu.Unlock()
+		t.watchMu.Lock()
 	}
 }
 
