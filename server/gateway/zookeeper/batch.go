@@ -125,7 +125,7 @@ func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, re
 
 // commit executes the transaction of a batch, and ends the node's turn, which may be nil.
 func (t *tree) commit(batch []*writeRequest, o *overlay, txn client.Txn, turn *client.Latch) (client.TxnResult, error) {
-	mixed := &mixedBatch{key: o.changedKey, decided: make(chan struct{})}
+	mixed := &mixedBatch{key: o.changedKey, value: o.changedValue, decided: make(chan struct{})}
 	defer close(mixed.decided)
 	if slices.ContainsFunc(batch, (*writeRequest).isRead) {
 		mixed.requests = slices.Clone(batch) // runWrites reuses the queue

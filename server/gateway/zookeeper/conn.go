@@ -85,14 +85,16 @@ type conn struct {
 
 	backlogBytes atomic.Int64 // of unfinished small requests, and the expected replies to queued reads
 
-	mu           sync.Mutex // guards the fields below
-	output       encoder
-	held         []heldReply
-	sendingBytes int // taken from output, and being written
-	outputBytes  int // the sum of output, held and sendingBytes
-	eventBytes   int // added since output was last taken
-	outputMemory memory.Reservation
-	unaudited    []auditedRead
+	mu            sync.Mutex // guards the fields below
+	output        encoder
+	held          []heldReply
+	sendingBytes  int // taken from output, and being written
+	outputBytes   int // the sum of output, held and sendingBytes
+	eventBytes    int // added since output was last taken
+	outputMemory  memory.Reservation
+	transfer      *memory.Transfer // of the current write
+	transferBytes int              // the size of outputMemory when it began
+	unaudited     []auditedRead
 }
 
 func newConn(s *Server, nc net.Conn) *conn {

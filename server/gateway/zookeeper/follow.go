@@ -102,6 +102,9 @@ func (s *Server) runTree() error {
 			running.Go(t.deleteExpiredLoop)
 			s.setTree(t)
 			s.wasLoaded.Store(true)
+			if reservation.Bytes() > s.cfg.Budget.Limit()/8*5 {
+				s.warn("the ZooKeeper tree leaves little memory for connections and watches: raise --max-memory", "bytes", reservation.Bytes())
+			}
 		}
 	}
 	t.fail(errWatchEnded) // this has no effect after the other calls of fail

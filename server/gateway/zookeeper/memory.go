@@ -43,7 +43,7 @@ func treeLimits(cfg Config) (growth, load int64) {
 	if growth == 0 {
 		growth = int64(cfg.Budget.Limit() / 2)
 	}
-	return min(growth, cfg.HeapLimit/4*3), cfg.HeapLimit / 8 * 7
+	return min(growth, cfg.HeapLimit/3*2), cfg.HeapLimit / 5 * 4
 }
 
 // charge resizes the reservation of the tree, and returns errTreeTooLarge if the node cannot hold it.
@@ -117,17 +117,21 @@ func (c *conn) releaseCall(k *call) {
 	c.backlogBytes.Add(-int64(k.backlogBytes))
 }
 
-// expectedReplyBytes returns roughly the size of the reply to a read if it were executed now.
-func (c *conn) expectedReplyBytes(k *call) int {
+// expectedReplyBytes returns roughly the size of the reply to a read if it were executed now, and each znode had growth more bytes.
+func (c *conn) expectedReplyBytes(k *call, growth int) int {
 	c.tree.mu.RLock()
 	defer c.tree.mu.RUnlock()
+	return c.replyBytesLocked(k, growth)
+}
+
+func (c *conn) replyBytesLocked(k *call, growth int) int {
 	d := k.body // a copy
 	if k.op != opMultiRead {
-		return replyOverheadBytes + c.resultBytes(k.op, d.buffer())
+		return replyOverheadBytes + growth + c.resultBytes(k.op, d.buffer())
 	}
 	size := 0
 	for op, end := d.multiHeader(); !end; op, end = d.multiHeader() {
-		size += replyOverheadBytes + c.resultBytes(op, d.buffer())
+		size += replyOverheadBytes + growth + c.resultBytes(op, d.buffer())
 		d.bool()
 	}
 	return size

@@ -14,7 +14,8 @@ import (
 // batch appends an order record to the children record of one znode.
 //
 // The order record has no key of its own, so it needs no extra permission. A delete rewrites the children record of its parent
-// anyway, and frees more bytes than its entry takes, so deletes still work on a full disk or quota.
+// anyway, and frees more bytes than its entry takes, so deletes still work on a full disk or quota. A batch that only
+// writes data may have to add a children record. If a quota or a grant rejects that, runWrites executes its writes one by one.
 
 // pathEvent is an event for the watches of a path.
 type pathEvent struct {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
@@ -48,7 +49,7 @@ func (c *conn) appendReply(to *encoder, k *call, zxid int64, code int32, body en
 		e.int32(code)
 		*e = append(*e, body...)
 	})
-	c.outputMemory.ForceResize(inSteps(c.outputBytes))
+	c.chargeOutput()
 }
 
 // sendReply queues a reply. The tree's mu is held.
@@ -113,7 +114,24 @@ func (c *conn) sendEvent(path string, event int32, acl []aclEntry) {
 	if c.eventBytes > maxConnOutputBytes || (!fits && c.eventBytes > guaranteedOutputBytes) {
 		c.closeWithReason("the client reads its events too slowly")
 	}
-	c.outputMemory.ForceResize(inSteps(c.outputBytes))
+	c.chargeOutput()
+}
+
+// chargeOutput resizes the reservation of the output. If that grows during a write, it may move to another pool of the budget,
+// which has to find the transfer in order to disconnect a stalled client. mu is held.
+func (c *conn) chargeOutput() {
+	size := inSteps(c.outputBytes)
+	c.outputMemory.ForceResize(size)
+	crossed := func(limit int) bool { return c.transferBytes <= limit && size > limit }
+	if c.sendingBytes > 0 && (crossed(memory.FreeBytes) || crossed(memory.SmallBytes)) {
+		c.transfer.End()
+		c.beginTransfer()
+	}
+}
+
+// beginTransfer tells the budget that the output waits for the client. mu is held.
+func (c *conn) beginTransfer() {
+	c.transfer, c.transferBytes = c.socket.BeginSend(&c.outputMemory), c.outputMemory.Bytes()
 }
 
 // sendOutput sends queued frames until the last reply, or until the connection is closed.
@@ -130,14 +148,15 @@ func (c *conn) sendOutput() {
 		c.mu.Lock()
 		output := c.output
 		c.output, c.sendingBytes, c.eventBytes = nil, len(output), 0
-		transfer := c.socket.BeginSend(&c.outputMemory)
+		c.beginTransfer()
 		c.mu.Unlock()
 		c.writeChunks(output, stalled)
 		c.mu.Lock()
-		transfer.End()
+		c.transfer.End()
+		c.transfer = nil
 		c.outputBytes -= c.sendingBytes
 		c.sendingBytes = 0
-		c.outputMemory.ForceResize(inSteps(c.outputBytes))
+		c.chargeOutput()
 		c.mu.Unlock()
 		notify.Wake(c.outputSent)
 	}

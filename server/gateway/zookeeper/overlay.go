@@ -26,10 +26,11 @@ type overlay struct {
 	now         int64
 	pendingZxid int64 // of the write that is being executed: see resolveZxid
 
-	events     []pathEvent // that the batch will cause
-	order      []byte      // its order record, if it needs one
-	orderPath  string      // of the znode whose children record has it
-	changedKey string      // set by toTxn: any record of a znode that the batch changes; empty: there is none
+	events       []pathEvent // that the batch will cause
+	order        []byte      // its order record, if it needs one
+	orderPath    string      // of the znode whose children record has it
+	changedKey   string      // set by toTxn: any record of a znode that the batch changes; empty: there is none
+	changedValue []byte
 }
 
 func newOverlay(t *tree) *overlay {
@@ -156,14 +157,16 @@ func (o *overlay) toTxn() client.Txn {
 	}
 	orderKey := childrenKey(o.orderPath)
 	for key, value := range o.tree.changedRecords(o.nodes) {
-		o.changedKey = prefix + key
+		if o.changedKey == "" || len(value) > len(o.changedValue) { // other nodes are unlikely to write the same znode record
+			o.changedKey, o.changedValue = prefix+key, value
+		}
 		switch {
 		case value == nil:
-			t.Then = append(t.Then, client.OpDelete(o.changedKey))
+			t.Then = append(t.Then, client.OpDelete(prefix+key))
 		case key == orderKey:
-			t.Then = append(t.Then, client.OpPut(o.changedKey, append(value, o.order...)))
+			t.Then = append(t.Then, client.OpPut(prefix+key, append(value, o.order...)))
 		default:
-			t.Then = append(t.Then, client.OpPut(o.changedKey, value))
+			t.Then = append(t.Then, client.OpPut(prefix+key, value))
 		}
 	}
 	for id := range o.endedSessions {

@@ -1,6 +1,7 @@
 package zookeeper
 
 import (
+	"bytes"
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
@@ -29,8 +30,8 @@ func (c *conn) queueRead(k *call) *writeRequest {
 	if !mayQueue(k.op) || !c.hasUnfinishedWrite() {
 		return nil
 	}
-	c.pendingReads.Wait()                            // as for a write: see readCalls
-	size := c.expectedReplyBytes(k) + c.largestWrite // the read may return what that write stores
+	c.pendingReads.Wait()                           // as for a write: see readCalls
+	size := c.expectedReplyBytes(k, c.largestWrite) // the read may return what that write stores
 	if c.backlogBytes.Load()+int64(size) > maxBacklogBytes || !c.growBacklog(k, size) {
 		return nil
 	}
@@ -79,6 +80,13 @@ func (c *conn) executeQueuedRead(k *call, zxid int64) {
 	if c.ctx.Err() != nil { // its watches may have been removed already
 		return
 	}
+	// Other clients may have enlarged the znodes since the read was queued.
+	excess := c.server.memory.responses.For(c.host)
+	defer excess.Release()
+	if !excess.TryResize(max(0, c.replyBytesLocked(k, 0)-k.backlogBytes)) {
+		c.closeWithReason("not enough memory for a pipelined read: raise --max-memory")
+		return
+	}
 	var body encoder
 	code := c.executeRead(k.op, &k.body, &body)
 	if k.body.failed {
@@ -92,6 +100,7 @@ func (c *conn) executeQueuedRead(k *call, zxid int64) {
 type mixedBatch struct {
 	requests []*writeRequest
 	key      string        // one that the transaction changes
+	value    []byte        // its new value, without an order record
 	decided  chan struct{} // closed when the transaction has returned
 	revision uint64        // 0: it is not known to have succeeded
 }
@@ -100,7 +109,7 @@ type mixedBatch struct {
 // before the response to the transaction, and only that response identifies the revision.
 func (t *tree) awaitMixedBatch(u client.Update) *mixedBatch {
 	b := t.mixedBatch.Load()
-	if b == nil || !slices.ContainsFunc(u.Events, func(e *client.Event) bool { return e.KV.Key == b.key }) {
+	if b == nil || !slices.ContainsFunc(u.Events, func(e *client.Event) bool { return e.KV.Key == b.key && bytes.HasPrefix(e.KV.Value, b.value) }) {
 		return nil
 	}
 	<-b.decided // within callTimeout
@@ -115,11 +124,23 @@ func (t *tree) replay(b *mixedBatch) {
 			w.conn.executeQueuedRead(w.read, resolveZxid(int64(i+1), b.revision))
 			continue
 		}
+		t.refreshStat(w)
 		var events []*client.Event
 		for key, value := range t.changedRecords(w.written) {
 			kv := client.KeyValue{Key: t.server.prefix + key, Value: value, ModRevision: b.revision}
 			events = append(events, &client.Event{KV: kv, Deleted: value == nil})
 		}
 		t.applyRevision(events)
+	}
+}
+
+// refreshStat updates the fields about children in the result of setData or setACL. These writes do not compare the children
+// record, so an earlier read of the batch may have seen a newer one. mu is held.
+func (t *tree) refreshStat(w *writeRequest) {
+	for _, part := range w.parts {
+		t.refreshStat(part)
+	}
+	if current := t.nodes[w.path]; current != nil && w.node != nil && !w.node.childrenChanged && !isPlace(w.node.czxid) {
+		w.node.inheritChildren(current)
 	}
 }

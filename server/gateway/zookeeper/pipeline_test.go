@@ -194,3 +194,31 @@ func TestPipelinesOfSeveralNodes(t *testing.T) {
 		}
 	})
 }
+
+// TestStatFollowsReads: while another node creates children, a write never reports fewer of them than the read before it.
+func TestStatFollowsReads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := startSimGateways(t, sim.Config{Shards: 1, Latency: time.Millisecond})
+		defer g.close()
+		c, creator := g.dial("n1", nil), g.dial("n2", nil)
+		c.mustExecute(newCreateWrite("/a", "", 0))
+		var creating sync.WaitGroup
+		defer creating.Wait()
+		creating.Go(func() {
+			for range 30 {
+				creator.mustExecute(newCreateWrite("/a/", "", modeSequential))
+			}
+		})
+		requests := slices.Repeat(append(asRequests(newSetWrite("/a", "")), testRequest{opExists, encodePath("/a", false)}), 3)
+		last := int32(0)
+		for range 30 {
+			for _, reply := range c.pipeline(requests) {
+				_, children := reply.body.bytes(56), reply.body.int32()
+				if children < last {
+					t.Errorf("got %d children after %d", children, last)
+				}
+				last = children
+			}
+		}
+	})
+}

@@ -25,7 +25,7 @@ func (c *conn) answerCall(k *call) {
 		c.answerWrite(k)
 		return
 	}
-	size := c.expectedReplyBytes(k)
+	size := c.expectedReplyBytes(k, 0)
 	if size > memory.SmallBytes { // a client that does not read must not get a second large reply
 		c.awaitOutput(0)
 	}
