@@ -13,6 +13,7 @@ type kvServer struct {
 	etcdpb.UnimplementedKVServer
 	*Server
 	remaining remainingCounts
+	readSlots *readSlots
 }
 
 // Put writes a key.

@@ -19,6 +19,7 @@ import (
 // callState is the state of a call in progress: its client and its share of the server's memory.
 type callState struct {
 	server   *Server
+	caller   gateway.Credentials
 	response responseMemory
 
 	mu            sync.Mutex // guards the following fields
@@ -42,9 +43,9 @@ func (s *Server) clientOf(ctx context.Context) (*client.Client, error) {
 		return v.client, nil
 	}
 	var err error
-	v.login, err = s.loginOf(ctx)
+	v.login, err = gateway.ResolveLogin(ctx, s.node, v.caller)
 	if err != nil {
-		return nil, err
+		return nil, toEtcdError(err)
 	}
 	v.client, v.releaseClient, err = s.clients.Acquire(v.login)
 	return v.client, toEtcdError(err)
@@ -115,11 +116,7 @@ func (s *Server) rightsState() kvdpb.AccessState_Rights {
 	return s.node.Rights()
 }
 
-// loginOf returns the login of a request's caller.
-func (s *Server) loginOf(ctx context.Context) (gateway.Login, error) {
-	return s.loginWithToken(ctx, tokenOf(ctx))
-}
-
+// loginWithToken returns the login of a request's caller, with the given token.
 func (s *Server) loginWithToken(ctx context.Context, token string) (gateway.Login, error) {
 	l, err := gateway.ResolveLogin(ctx, s.node, credentialsOf(ctx, token))
 	return l, toEtcdError(err)

@@ -5,6 +5,7 @@ import (
 	"net/http"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -22,16 +23,19 @@ type responseMemory struct {
 }
 
 func (s *Server) newCallState(ctx context.Context) *callState {
-	v := &callState{server: s, response: responseMemory{s.memory.NewResponse(hostOf(ctx)), grpcCopies}}
+	caller := credentialsOf(ctx, tokenOf(ctx))
+	v := &callState{server: s, caller: caller, response: responseMemory{s.memory.NewResponse(share.HostOf(caller.Addr)), grpcCopies}}
 	if ctx.Value(http.ServerContextKey) != nil {
 		v.response.copies = jsonCopies
 	}
 	return v
 }
 
+func stateOf(ctx context.Context) *callState { return ctx.Value(callStateKey{}).(*callState) }
+
 // responseOf returns the memory for the response to a request. Only the goroutine of the handler may use it.
 func responseOf(ctx context.Context) *responseMemory {
-	return &ctx.Value(callStateKey{}).(*callState).response
+	return &stateOf(ctx).response
 }
 
 // addKey charges a key of the response: see gateway.Response.Collect.

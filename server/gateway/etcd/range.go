@@ -64,9 +64,11 @@ func (s *kvServer) Range(ctx context.Context, req *etcdpb.RangeRequest) (*etcdpb
 		return nil, err
 	}
 	var resp *etcdpb.RangeResponse
-	err = r.response.Collect(ctx, func() (err error) {
-		resp, err = r.read()
-		return err
+	err = r.response.Collect(ctx, func() error {
+		return s.readSlots.run(ctx, stateOf(ctx).caller.Addr, func() (err error) {
+			resp, err = r.read()
+			return err
+		})
 	})
 	if err == nil {
 		err = s.setClientLeaseIDs(ctx, r.client, resp.Kvs...)

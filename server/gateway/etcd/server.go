@@ -164,7 +164,7 @@ func Open(cfg Config) (*Server, error) {
 		desc grpc.ServiceDesc
 		impl any
 	}{
-		{etcdpb.KV_ServiceDesc, &kvServer{Server: s}},
+		{etcdpb.KV_ServiceDesc, &kvServer{Server: s, readSlots: newReadSlots()}},
 		{etcdpb.Watch_ServiceDesc, &watchServer{Server: s}},
 		{etcdpb.Lease_ServiceDesc, &leaseServer{Server: s}},
 		{etcdpb.Cluster_ServiceDesc, &clusterServer{Server: s}},

@@ -1,0 +1,39 @@
+package etcd
+
+import (
+	"context"
+	"hash/maphash"
+)
+
+const (
+	maxReadsPerConnection = 256
+	readSlotBuckets       = 256
+)
+
+// readSlots limits the concurrent reads of each connection. The connections of a host share one client of the cluster, so a
+// small request would otherwise queue behind the whole of another connection's burst of large reads. Connections are hashed
+// to buckets, so that a connection needs no state of its own.
+type readSlots struct {
+	seed    maphash.Seed
+	buckets [readSlotBuckets]chan struct{}
+}
+
+func newReadSlots() *readSlots {
+	s := &readSlots{seed: maphash.MakeSeed()}
+	for i := range s.buckets {
+		s.buckets[i] = make(chan struct{}, maxReadsPerConnection)
+	}
+	return s
+}
+
+// run calls read once the connection with a remote address has a free slot.
+func (s *readSlots) run(ctx context.Context, addr string, read func() error) error {
+	bucket := s.buckets[maphash.String(s.seed, addr)%readSlotBuckets]
+	select {
+	case bucket <- struct{}{}:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	defer func() { <-bucket }()
+	return read()
+}
