@@ -162,7 +162,7 @@ func (x *Exchange) WriteChunk(data []byte) error {
 func (x *Exchange) beginSend() *memory.Transfer {
 	x.releaseSlot()
 	x.body.Release()
-	return x.conn.BeginSend(&x.Response.reservation)
+	return x.Response.BeginSend(x.conn)
 }
 
 // write allows chunkTimeout for each MiB.

@@ -137,6 +137,11 @@ func (r *Response) Overdraw(bytes int) error {
 	return nil
 }
 
+// BeginSend records that the memory waits for a client to read, so that the client is disconnected if it stalls.
+func (r *Response) BeginSend(conn *memory.Conn) *memory.Transfer {
+	return conn.BeginSend(&r.reservation)
+}
+
 // Release frees the memory. The response can be used again.
 func (r *Response) Release() {
 	r.bytes = 0

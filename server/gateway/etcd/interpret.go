@@ -62,23 +62,23 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 
 // reconstructResponse returns the response to a transaction that was executed, but whose results were too large for
 // kvd's response. It evaluates the transaction again on the revision before it, without writing.
-func (s *Server) reconstructResponse(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest, res client.TxnResult) (*etcdpb.TxnResponse, error) {
+func (s *Server) reconstructResponse(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest, revision uint64) (*etcdpb.TxnResponse, error) {
 	var resp *etcdpb.TxnResponse
-	before := revisionReader{ctx, c, res.Revision - 1}
+	before := revisionReader{ctx, c, revision - 1}
 	err := responseOf(ctx).Collect(ctx, func() error {
 		t := &interpreter{server: s, ctx: ctx, client: c, snapshotReader: before, pendingWrites: make(map[string]*etcdpb.KeyValue)}
 		evaluated, err := t.evaluateTxn(req)
 		if err != nil {
 			return err
 		}
-		t.setRevision(int64(res.Revision))
+		t.setRevision(int64(revision))
 		resp = evaluated
 		return nil
 	})
 	if err != nil {
 		return nil, errTimeout // the transaction was executed
 	}
-	resp.Header = s.header(res.Revision)
+	resp.Header = s.header(revision)
 	return resp, nil
 }
 
@@ -207,7 +207,11 @@ func (t *interpreter) evaluateTxn(req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, 
 
 // evaluateCompare reports whether a comparison holds for all keys of a range. If there are none, a missing key is compared.
 func (t *interpreter) evaluateCompare(c *etcdpb.Compare) (bool, error) {
-	kvs, err := t.readBefore(c.Key, c.RangeEnd)
+	var opts []client.RangeOption
+	if c.Target != etcdpb.Compare_VALUE {
+		opts = append(opts, client.KeysOnly())
+	}
+	kvs, err := t.readBefore(c.Key, c.RangeEnd, opts...)
 	if err != nil {
 		return false, err
 	}
@@ -245,10 +249,10 @@ func compareHolds(c *etcdpb.Compare, kv *etcdpb.KeyValue) bool {
 }
 
 // readBefore returns keys as they were before the transaction.
-func (t *interpreter) readBefore(key, end []byte) ([]*etcdpb.KeyValue, error) {
+func (t *interpreter) readBefore(key, end []byte, rangeOpts ...client.RangeOption) ([]*etcdpb.KeyValue, error) {
 	if len(end) > 0 {
 		from, to := t.server.keyspace.storedInterval(key, end)
-		return t.collectKeys(t.snapshotReader.Range(client.From(from), client.To(to)))
+		return t.collectKeys(t.snapshotReader.Range(append(rangeOpts, client.From(from), client.To(to))...))
 	}
 	return t.collectKeys(func(yield func(client.KeyValue, error) bool) { // kvd allows more single keys than ranges in a transaction
 		if kv, err := t.snapshotReader.Get(t.server.keyspace.storedKey(key)); !errors.Is(err, client.ErrNotFound) {

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/server/gateway"
 )
@@ -237,6 +238,8 @@ func (r *rangeReader) streamPages(stream etcdpb.KV_RangeStreamServer) error {
 
 // sendPage splits a page into messages. The last one has the fields other than the keys.
 func sendPage(stream etcdpb.KV_RangeStreamServer, page *etcdpb.RangeResponse) error {
+	ctx := stream.Context()
+	defer responseOf(ctx).BeginSend(grpcmem.ConnOf(ctx)).End()
 	first, bytes := 0, 0
 	for i, kv := range page.Kvs {
 		if i-first >= maxMessageKeys || bytes >= maxMessageBytes {

@@ -92,7 +92,7 @@ func (s *Server) executeCheckedTxn(ctx context.Context, c *client.Client, req *e
 	resp, err := f.toResponse(res)
 	switch {
 	case errors.Is(err, errIncompleteRead) && f.hasWrites:
-		return s.reconstructResponse(ctx, c, req, res)
+		return s.reconstructResponse(ctx, c, req, res.Revision)
 	case errors.Is(err, errIncompleteRead):
 		return s.interpretTxn(ctx, c, req)
 	case err != nil:

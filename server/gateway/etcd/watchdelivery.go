@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/server/gateway"
@@ -125,6 +126,9 @@ func (d *delivery) serve(ctx context.Context, w *watch) error {
 	}
 	w.closeSource()
 	w.schedule()
+	// A new watch that the node rejects must fail, or its client would wait for events in vain.
+	rejected := !w.established && errors.Is(err, client.ErrOverloaded)
+	w.established = true
 	var slow *client.SlowWatchError
 	var compacted *client.CompactedError
 	switch {
@@ -133,7 +137,7 @@ func (d *delivery) serve(ctx context.Context, w *watch) error {
 		return d.reservation.Resize(ctx, d.updateBytes)
 	case errors.As(err, &slow):
 		return w.advance(slow.Revision)
-	case ctx.Err() != nil, isTemporary(err):
+	case ctx.Err() != nil, isTemporary(err) && !rejected:
 		return ctx.Err()
 	case errors.Is(toEtcdError(err), errStopped):
 		// Clients resume their watches at another node.
@@ -155,6 +159,7 @@ func (d *delivery) forwardUpdate(ctx context.Context, w *watch, from uint64) err
 		return err
 	}
 	d.unreserve(w)
+	w.established = true
 	d.updateBytes = 0
 	if err := d.charge(gateway.SizeOfEvents(u.Events)); err != nil {
 		return err
@@ -163,6 +168,7 @@ func (d *delivery) forwardUpdate(ctx context.Context, w *watch, from uint64) err
 	if err != nil {
 		return err
 	}
+	defer grpcmem.ConnOf(ctx).BeginSend(&d.reservation).End()
 	return w.sendUpdate(events, u.Revision)
 }
 

@@ -42,6 +42,7 @@ type watch struct {
 	// Once the watch has started, only the delivery uses these fields.
 	source      *client.PolledWatch // nil: it has to be opened
 	reservation memory.Reservation
+	established bool // the watch has had an update, or was resumed
 
 	// The stream's mu guards the following fields.
 	completeUpTo         uint64 // the client has received all events up to this revision

@@ -88,7 +88,7 @@ func listKeys(ctx context.Context, c *call) error {
 	}
 	if keysOnly {
 		opts = append(opts, client.KeysOnly())
-	} else if err := c.Response.Add(scanBytes); err != nil {
+	} else if err := c.Response.Add(min(scanBytes/client.MaxSpaceValueSize, int(limit)) * client.MaxSpaceValueSize); err != nil {
 		return err
 	}
 	page, err := c.client.RangePage(ctx, opts...)

@@ -10,11 +10,13 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/server/gateway/etcd"
+	"github.com/kvd-io/kvd/test/harness/etcdclient"
 	"github.com/kvd-io/kvd/test/harness/pressure"
 )
 
@@ -137,4 +139,28 @@ func TestWatchSize(t *testing.T) {
 	if size >= limit {
 		t.Errorf("a watch takes %d bytes, want less than %d", size, limit)
 	}
+}
+
+// TestDroppedResponseReleasesMemory: an unread response is charged until its client disconnects.
+func TestDroppedResponseReleasesMemory(t *testing.T) {
+	t.Parallel()
+	n := Start(t, Options{})
+	n.put(t, "k", strings.Repeat("v", 1<<20))
+	conn, err := etcdclient.New(n.EtcdAddr, grpc.WithStaticStreamWindowSize(64<<10))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	stream, err := conn.KV.RangeStream(t.Context(), &etcdpb.RangeRequest{Key: []byte("k")})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := stream.Header(); err != nil {
+		t.Fatal(err)
+	}
+	if used := n.Kvd.Memory().Consumer("etcd_responses", memory.GatewayResponses).Used(); used < 1<<20 {
+		t.Errorf("%d bytes are charged for the unread response, want at least 1 MiB", used)
+	}
+	conn.Close()
+	pressure.AwaitReleased(t, n.Kvd.Memory(), "etcd_responses")
 }
