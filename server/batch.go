@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -101,11 +102,21 @@ func (b *batchStream) read() {
 		case <-ctx.Done():
 			return
 		}
-		req, err := b.stream.Recv()
-		if err != nil {
+		req := new(kvdpb.BatchRequest)
+		err := b.stream.RecvMsg(req)
+		if err != nil && !errors.Is(err, grpcmem.ErrShed) {
 			return // the client has closed the stream, or is gone
 		}
 		b.inFlightMessages.Add(1)
+		if usesLeases(req) {
+			b.conn.SetUrgent()
+		}
+		if err != nil {
+			resp := b.errorResponse(err, 0)
+			resp.Id, resp.Error.RetryAfterMs = req.Id, uint32(shedRetryDelay/time.Millisecond)
+			b.responses <- queuedResponse{message: resp}
+			continue
+		}
 		select {
 		case <-b.closing: // refuse it at once, because the answers to earlier messages may take long
 			b.responses <- queuedResponse{message: &kvdpb.BatchResponse{Id: req.Id, Header: b.responseHeader(0), Error: errStreamClosing.pb}}
@@ -127,6 +138,11 @@ func (b *batchStream) read() {
 		request.ForceResize(req.SizeVT())
 		b.startWorker(working, cancel, req, request)
 	}
+}
+
+// usesLeases reports whether a message shows that its client renews leases.
+func usesLeases(req *kvdpb.BatchRequest) bool {
+	return len(req.KeepAlive) > 0 || slices.ContainsFunc(req.Writes, func(op *kvdpb.WriteOp) bool { return op.GetLock() != nil })
 }
 
 // startWorker handles a message in a new goroutine, which then releases the message's context and memory.

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -45,6 +46,7 @@ func (s *service) routeLease(c *caller, h *kvdpb.Header, lease uint64) (*shard.R
 
 // Grant implements kvdpb.LeaseServer.
 func (s *leaseService) Grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) (*kvdpb.LeaseGrantResponse, error) {
+	grpcmem.ConnOf(ctx).SetUrgent()
 	r, out, err := s.grant(ctx, req)
 	if err != nil {
 		return nil, s.statusError(err, r)

@@ -51,6 +51,9 @@ const (
 	maxInFlightMessages = 384
 	// overloadRetryDelay is the backoff that the error "overloaded" suggests to the client.
 	overloadRetryDelay = 50 * time.Millisecond
+	// shedRetryDelay is the backoff for a large message that was rejected so that lease renewals can pass. It is long,
+	// because the client sends the data again.
+	shedRetryDelay = 900 * time.Millisecond
 	// diskFullRetryDelay is the pause that the error for a full disk suggests.
 	diskFullRetryDelay = time.Second
 	// maxConcurrentStreams is the most calls in flight on one connection.

@@ -148,3 +148,24 @@ func TestLargeWritesAreNotRejected(t *testing.T) {
 		}
 	}
 }
+
+// A write that gets no memory is rejected as overloaded if lease renewals would have to wait behind it.
+func TestRenewalPassesWaitingWrite(t *testing.T) {
+	node := startCluster(t, 1).nodes["n1"]
+	conn := dial(t, node.ClientAddr())
+	lease, err := kvdpb.NewLeaseClient(conn).Grant(testContext(t), &kvdpb.LeaseGrantRequest{TtlMs: 600_000})
+	if err != nil {
+		t.Fatal(err)
+	}
+	full := node.Memory().Consumer("test", memory.Requests).For("")
+	full.ForceResize(node.Memory().Limit())
+	b := openBatch(t, kvdpb.NewKVClient(conn))
+	resp := b.call(&kvdpb.BatchRequest{Id: 1, Writes: []*kvdpb.WriteOp{putOp("k", strings.Repeat("v", server.MaxValueBytes))}})
+	if got := resp.Error.GetReason(); got != kvdpb.Reason_REASON_OVERLOADED {
+		t.Errorf("large put: got %v, want overloaded", got)
+	}
+	resp = b.call(&kvdpb.BatchRequest{Id: 2, Header: &kvdpb.Header{Shard: lease.Header.Shard}, KeepAlive: []uint64{lease.Lease}})
+	if len(resp.Kept) != 1 || resp.Kept[0].Error != nil {
+		t.Errorf("renewal: got %v, want one renewed lease", resp)
+	}
+}

@@ -18,6 +18,7 @@ type Conn struct {
 	net.Conn
 	budget       *Budget
 	lastProgress atomic.Int64 // see Budget.now
+	urgent       atomic.Bool
 	closeOnce    sync.Once
 	reservation  Reservation
 	transfers    map[*Transfer]struct{} // nil once the connection is closed
@@ -64,6 +65,16 @@ func ConnOf(local net.Addr) *Conn {
 	addr, _ := local.(connAddr)
 	return addr.conn
 }
+
+// SetUrgent records that the client's streams carry messages that must not wait behind others, such as lease renewals.
+func (c *Conn) SetUrgent() {
+	if c != nil {
+		c.urgent.Store(true)
+	}
+}
+
+// IsUrgent reports whether SetUrgent was called.
+func (c *Conn) IsUrgent() bool { return c != nil && c.urgent.Load() }
 
 // Close implements net.Conn. It ends the connection's transfers.
 func (c *Conn) Close() error {

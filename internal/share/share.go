@@ -70,17 +70,6 @@ func (p *Pool) take(user string, n int) bool {
 	return true
 }
 
-// ForceTake takes n for a user unconditionally, and reports whether the user was within its fair share before. The pool
-// may exceed its limit.
-func (p *Pool) ForceTake(user string, n int) bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	fair := WithinFairShare(p.byUser[user], p.limit-p.used)
-	p.used += n
-	p.byUser[user] += n
-	return fair
-}
-
 // WaitAndTake is like Take, but waits until n is available. The calls of one user are served in order. If ctx ends first, it
 // returns the cause.
 func (p *Pool) WaitAndTake(ctx context.Context, user string, n int) error {

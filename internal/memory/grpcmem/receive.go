@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -15,6 +16,9 @@ import (
 
 	"github.com/kvd-io/kvd/internal/memory"
 )
+
+// maxUrgentWait is how long a message may block a stream of an urgent connection: see memory.Conn.SetUrgent.
+const maxUrgentWait = 100 * time.Millisecond
 
 // transportStream has the methods of grpc-go's stream that read a message in two steps. They are exported, but their type
 // is internal. TestWaitingRequestStaysAtClient fails if an upgrade changes them.
@@ -61,10 +65,10 @@ func (r *receiver) free() {
 	receivers.Put(r)
 }
 
-// receive is like grpc.ServerStream.RecvMsg: any error but io.EOF ends the RPC.
+// receive is like grpc.ServerStream.RecvMsg: any error but io.EOF and ErrShed ends the RPC.
 func (r *receiver) receive(m any) error {
 	err := r.readMessage(m)
-	if err == nil || (r.streaming && errors.Is(err, io.EOF)) {
+	if err == nil || errors.Is(err, ErrShed) || (r.streaming && errors.Is(err, io.EOF)) {
 		return err
 	}
 	st, ok := status.FromError(err)
@@ -81,8 +85,10 @@ func (r *receiver) readMessage(m any) error {
 	if err != nil {
 		return err
 	}
+	shed := false
 	if size > memory.FreeBytes {
-		if err := r.reserve(size); err != nil {
+		shed, err = r.reserve(size)
+		if err != nil {
 			return r.port.Status(err)
 		}
 		defer ConnOf(r.ctx).BeginReceive(&r.reservation).End()
@@ -97,6 +103,9 @@ func (r *receiver) readMessage(m any) error {
 	defer data.Free()
 	if err := r.port.Codec.Unmarshal(data, m); err != nil {
 		return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
+	}
+	if shed {
+		return ErrShed
 	}
 	if r.streaming {
 		return nil
@@ -132,12 +141,12 @@ func (r *receiver) readEnd() error {
 	}
 }
 
-// reserve waits for the memory of a message.
-func (r *receiver) reserve(size int) error {
+// reserve waits for the memory of a message. If shed is true, the memory is only for reading past the message.
+func (r *receiver) reserve(size int) (shed bool, err error) {
 	user := r.port.User(r.ctx)
 	r.reservation = r.port.Requests.For(user)
 	if r.reservation.TryResize(size) {
-		return nil
+		return false, nil
 	}
 	// The client fills the stream's window meanwhile.
 	window := r.port.windowBytes()
@@ -146,8 +155,28 @@ func (r *receiver) reserve(size int) error {
 	}
 	buffered := r.port.Streams.For(user)
 	if !buffered.TryResize(window) {
-		return memory.ErrOverloaded
+		return false, memory.ErrOverloaded
 	}
 	defer buffered.Release()
-	return r.reservation.Resize(r.ctx, size)
+	for r.streaming && ConnOf(r.ctx).IsUrgent() && r.ctx.Err() == nil {
+		if r.waitBriefly(size) {
+			return false, nil
+		}
+		if skipped := r.port.Streams.For(user); skipped.TryResize(size) {
+			r.reservation = skipped
+			return true, nil
+		}
+	}
+	return false, r.reservation.Resize(r.ctx, size)
+}
+
+// waitBriefly reserves the memory of a message, or returns false after maxUrgentWait.
+func (r *receiver) waitBriefly(size int) bool {
+	ctx, cancel := context.WithTimeout(r.ctx, maxUrgentWait)
+	defer cancel()
+	if r.reservation.Resize(ctx, size) == nil {
+		return true
+	}
+	<-ctx.Done()
+	return false
 }

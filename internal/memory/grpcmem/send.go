@@ -3,6 +3,7 @@ package grpcmem
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"sync/atomic"
 
 	"google.golang.org/grpc/encoding"
@@ -54,6 +55,7 @@ type response struct {
 	conn       *memory.Conn
 	transfer   *memory.Transfer
 	pooled     *[]byte // from buffers, or nil
+	cleanup    runtime.Cleanup
 	chunksLeft atomic.Int32
 }
 
@@ -84,6 +86,8 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 		return nil, fmt.Errorf("marshal %T: %w", r.message, err)
 	}
 	r.message = nil
+	// gRPC drops a message without freeing it if the stream is reset just before the message is queued.
+	r.cleanup = runtime.AddCleanup(r, (*memory.Transfer).End, r.transfer)
 	return r.split(data), nil
 }
 
@@ -122,6 +126,7 @@ func (r *response) Put(*[]byte) {
 	if r.chunksLeft.Add(-1) > 0 {
 		return
 	}
+	r.cleanup.Stop()
 	if r.pooled != nil {
 		buffers.Put(r.pooled)
 	}
