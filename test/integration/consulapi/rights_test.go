@@ -74,7 +74,7 @@ func TestAdvisedRights(t *testing.T) {
 		{http.MethodGet, "/agent/services", "read '{consul/dc1}s'"},
 	} {
 		got := a.call(t, c.method, c.path, "", "X-Consul-Token", token).wantStatus(t, http.StatusForbidden).body
-		if _, advice, _ := strings.Cut(got, "An administrator can: "); strings.TrimSpace(advice) != "kvctl role grant app "+c.advice {
+		if _, advice, _ := strings.Cut(got, "An administrator can run: "); strings.TrimSpace(advice) != "kvctl role grant app "+c.advice {
 			t.Errorf("%s %s: %s, want %s", c.method, c.path, got, c.advice)
 		}
 	}
