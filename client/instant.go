@@ -58,6 +58,26 @@ func newKeyReadSet(t *cluster.RoutingTable, keys iter.Seq[string]) (readSet, err
 	return set, nil
 }
 
+// regroupKeys assigns the keys of the set to their shards in t, if that table is newer. Gets find moved keys without updating
+// the groups, so a latch would miss the new owner, and the old one would reject the confirmation.
+func (set *readSet) regroupKeys(t *cluster.RoutingTable) {
+	if len(set.keysByShard) == 0 || t == nil {
+		return
+	}
+	if old := set.groups[0].table; t == old || t.ClusterEra != old.ClusterEra {
+		return
+	}
+	var keys []string
+	for _, ofShard := range set.keysByShard {
+		for _, key := range ofShard {
+			keys = append(keys, string(key))
+		}
+	}
+	if next, err := newKeyReadSet(t, slices.Values(keys)); err == nil {
+		*set = next
+	}
+}
+
 // confirmRequest returns a request with what is read in a group, or nil if that is nothing.
 func (set *readSet) confirmRequest(g slotGroup) *kvdpb.ConfirmRequest {
 	switch {
@@ -96,6 +116,7 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 	for attempt := 1; ; attempt++ {
 		began := time.Now()
 		if attempt > attemptsBeforeDelay {
+			rd.readSet.regroupKeys(c.cluster.RoutingTable())
 			var err error
 			latch, err = c.latchKeys(ctx, rd.readSet.latchRequests(), latchOptions{since: since, duration: delayLimit})
 			if err != nil {
@@ -106,6 +127,7 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 		groups, err := rd.readAt(at, rd.readSet.groups)
 		if err == nil {
 			rd.readSet.groups = groups
+			rd.readSet.regroupKeys(c.cluster.RoutingTable())
 		}
 		switch {
 		case err == nil && rd.skipConfirm && at > 1:
