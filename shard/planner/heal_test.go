@@ -180,7 +180,7 @@ func TestNodeNotes(t *testing.T) {
 	s.run(2 * tick)
 	expect("n4", "4s left")
 	s.run(time.Hour)
-	expect("n1", "replaced: start it, or `kvctl node remove n1`")
+	expect("n1", "replaced: start it, or run `kvctl node remove n1`")
 	s.downFor["n2"] = 0
 	s.run(time.Minute)
 	expect("n2", "not replaced: "+outageReason)

@@ -94,7 +94,7 @@ var errorOutcomes = []Outcome{
 
 	// No node answered in time.
 	{Matches: func(err error) bool { return unreachableNode(err) != "" },
-		Advice: "other nodes are responding, but %s is down or unreachable at its advertised address (kvd --advertise-client); shards" +
+		Advice: "the cluster is reachable, but %s is down or not accessible at its advertised address (kvd --advertise-client); shards" +
 			" remain available as long as they have a quorum: see 'kvctl check health'", AdviceArg: func(err error) any { return unreachableNode(err) }},
 	{Matches: IsErrorType[*slowError],
 		Advice: "the cluster is reachable, but the command timed out: a shard may have lost quorum (see 'kvctl check health'), or --timeout may be too short"},
