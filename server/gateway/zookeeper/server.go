@@ -232,8 +232,9 @@ func (s *Server) closePort() {
 // Ready returns an error until the tree has been loaded once, so that a rolling restart waits for it. It returns nil if only an
 // operator can make the port available, because the node's other ports have to stay in service.
 func (s *Server) Ready() error {
-	if s.wasLoaded.Load() || s.ctx.Err() != nil {
-		return nil
+	portClosed := s.ctx.Err() != nil
+	if s.wasLoaded.Load() || portClosed {
+		return nil //nolint:nilerr // a closed port must not make the node unready
 	}
 	if err := s.checkReady(); errors.Is(err, errUpgradeUnfinished) || errors.Is(err, errNoCertificate) {
 		return nil

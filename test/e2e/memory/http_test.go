@@ -50,10 +50,10 @@ func (c httpClient) do(ctx context.Context, method, path string, body []byte) ([
 	}
 	defer resp.Body.Close()
 	data, err := io.ReadAll(resp.Body)
-	switch {
-	case resp.StatusCode == http.StatusOK:
+	switch resp.StatusCode {
+	case http.StatusOK:
 		return data, resp.Header, err
-	case resp.StatusCode == http.StatusServiceUnavailable, resp.StatusCode == http.StatusInternalServerError:
+	case http.StatusServiceUnavailable, http.StatusInternalServerError:
 		// Clients of the HTTP API retry after 503, and Consul clients after 500.
 		return nil, nil, fmt.Errorf("%w: %s: %s", errOverloaded, resp.Status, data)
 	}
