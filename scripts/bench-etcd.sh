@@ -1,18 +1,20 @@
 #!/usr/bin/env bash
 # Benchmarks kvd on this host, in most cases against etcd.
-# usage: scripts/bench-etcd.sh [COMMAND] [--quick] [--json] [--only ROW,...] [--check] ...
+# usage: scripts/bench-etcd.sh [COMMAND] [--quick] [--json] [--only ROW,...] [--check] [--baseline BINARY|REVISION] ...
 # Approximate run times are in minutes, without and with --quick.
-#   compare     throughput and latency compared with etcd (the default; 20, 7)
-#   etcd-api    etcd's tools/benchmark against both systems (15, 3)
+#   compare     throughput and latency compared with etcd (the default; 25, 5); --quick skips
+#               the rows with more shards or a million keys, unless --only names them
+#   etcd-api    etcd's tools/benchmark against both systems (20, 3)
 #   load        load rate, memory, disk usage and write amplification for 5 million keys
 #   restart     restart time with 0.1, 1 and 5 million keys
 #   shards      1, 4, 16 and 64 shards, under load and idle
 #   scale-out   throughput of 3, 6 and 12 nodes (--nodes) at an equal CPU budget per node,
 #               compared with 3 and 5 etcd nodes (11, 3)
+#   chart       print an SVG chart of the file that scale-out wrote with --results
 #   grow        growth from 3 to 6 to 12 nodes under load (4)
 #   watch       impact of 100 watches on writes (3, 2)
 #   delay       extra latency of cross-shard watches, with and without clock skew (2)
-#   txn         interactive transactions with and without contention (6; 3 with --quick --rounds 1)
+#   txn         interactive transactions with and without contention (9, 3)
 #   locks       lease renewal and mass expiration, lock handoff, idle waiters and queues (10, 3)
 #   compact     put latency and reclaimed space when compacting a million keys (10)
 #   space       2, 8 and 12 GiB of 8 KiB values through the etcd API; needs 100 GB of disk
@@ -31,12 +33,48 @@ mkdir -p bin
 
 # Each in its own module: kvd depends neither on etcd nor on its client.
 build() { (cd "$1" && CGO_ENABLED=0 go build -trimpath -o "$root/bin/$2" "${@:3}") >&2; }
+build test/bench kvd-bench .
+if [ "${1:-}" = chart ]; then
+	exec bin/kvd-bench "$@"
+fi
+
+# Sets baseline to the binary that $1 names. A git revision is built once and kept in bin.
+resolve_baseline() {
+	baseline=$1
+	[ -f "$baseline" ] && return
+	local commit
+	if ! commit=$(git rev-parse --quiet --verify --short=12 --end-of-options "$1^{commit}"); then
+		echo "bench: --baseline: '$1' is neither a file nor a git revision" >&2
+		exit 2
+	fi
+	baseline=bin/kvd-$commit
+	[ -f "$baseline" ] && return
+	(
+		source=$(mktemp -d)
+		trap 'rm -rf "$source"' EXIT
+		git archive "$commit" | tar -x -C "$source"
+		build "$source" "kvd-$commit" ./cmd/kvd
+	)
+}
+args=()
+previous=
+for arg; do
+	if [ "$previous" = --baseline ]; then
+		resolve_baseline "$arg"
+		arg=$baseline
+	elif [[ $arg == --baseline=* ]]; then
+		resolve_baseline "${arg#*=}"
+		arg=--baseline=$baseline
+	fi
+	args+=("$arg")
+	previous=$arg
+done
+
 build . kvd ./cmd/kvd
-case "${1:-}" in
-scale-out | grow) ;;
+case "${1:-compare}" in
+-* | compare | etcd-api | txn | scale-out | grow) ;;
 *) build . kvd-faults -tags faults ./cmd/kvd ;;
 esac
-build test/bench kvd-bench .
 build test/bench/etcdserver etcd go.etcd.io/etcd/server/v3
 if [ "${1:-}" = etcd-api ]; then
 	build test/bench/etcdtool etcd-benchmark go.etcd.io/etcd/v3/tools/benchmark
@@ -46,4 +84,4 @@ if [ "${1:-}" = backup ]; then
 	build test/bench/etcdutl etcdutl go.etcd.io/etcd/etcdutl/v3
 fi
 
-exec bin/kvd-bench "$@"
+exec bin/kvd-bench "${args[@]}"

@@ -1,4 +1,4 @@
-// Command bench compares kvd with etcd on one machine. It runs three server processes of one system at a time, puts the same
+// Command bench compares kvd with etcd on one machine. It runs three server processes of each system, puts the same
 // load on both systems (cmd/kvctl/bench), and prints their ratios. Other commands measure failover times, larger
 // clusters, or kvd alone.
 //

@@ -2,11 +2,11 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -24,85 +24,55 @@ const (
 	toolTimeout = 5 * time.Minute
 )
 
-// toolRow is a row that etcd's benchmark tool measures.
-type toolRow struct {
-	row
+// toolLoad is a run of etcd's benchmark tool.
+type toolLoad struct {
 	args         []string
 	requestCount int    // number of requests; a tenth of it with --quick
-	flag         string // the tool's flag for the number of requests
+	flag         string // the tool's flag for the number of requests; default: total
 	addUpReports bool   // the tool reports reads and writes separately, and the row shows their sum
+	preloadKeys  int    // number of keys to add before the first round
 }
 
-// toolRows returns the rows in the order of their measurement. The mixed transactions are measured before and after the
-// puts, because their reads become slower with the number of keys.
-func toolRows() []toolRow {
+// toolRows returns the rows in the order of their measurement. The mixed transactions come first, because their ranges
+// count all keys in the cluster.
+func toolRows() []row {
 	value := fmt.Sprintf("--val-size=%d", valueSize)
 	keys := fmt.Sprintf("--key-space-size=%d", toolKeys)
-	return []toolRow{
+	mixed := []string{"txn-mixed", "range", "--limit=100", "--key-space-size=1000", value}
+	return []row{
 		{
-			row:  row{name: "txn-mixed", label: "txn-mixed, reads of 100 of 1,000 keys and puts", wantedRatio: 1.5},
-			args: []string{"txn-mixed", "range", "--limit=100", "--key-space-size=1000", value}, requestCount: 50_000, flag: "total", addUpReports: true,
-		},
-		{row: row{name: "put", label: "put", wantedRatio: 2}, args: []string{"put", keys, value}, requestCount: 200_000, flag: "total"},
-		{
-			row:  row{name: "txn-pages", label: "txn-mixed, reads of 100 of all keys that were put, and puts", wantedRatio: 1},
-			args: []string{"txn-mixed", "range", "--limit=100", "--key-space-size=1000", value}, requestCount: 20_000, flag: "total", addUpReports: true,
-		},
-		{row: row{name: "range", label: "range of a key", wantedRatio: 1.5}, args: []string{"range", rangeKey}, requestCount: 200_000, flag: "total"},
-		{
-			row:          row{name: "txn-put", label: "txn-put, 4 puts", wantedRatio: 1.5},
-			args:         []string{"txn-put", "--txn-ops=4", keys, value},
-			requestCount: 100_000,
-			flag:         "total",
+			name: "txn-mixed", label: "puts and ranges, 1,000 keys", wantedRatio: 1.5,
+			tool: &toolLoad{args: mixed, requestCount: 50_000, addUpReports: true},
 		},
 		{
-			row:          row{name: "stm", label: "stm, 2 of 1,000 keys", wantedRatio: 1.5},
-			args:         []string{"stm", "--keys=1000", "--keys-per-txn=2", value},
-			requestCount: 50_000,
-			flag:         "total",
+			name: "txn-pages", label: "puts and ranges, 20,000 keys", wantedRatio: 1.2,
+			tool: &toolLoad{args: mixed, requestCount: 15_000, addUpReports: true, preloadKeys: 19_000},
 		},
-		{row: row{name: "lease-keepalive", label: "lease-keepalive", wantedRatio: 1}, args: []string{"lease-keepalive"}, requestCount: 100_000, flag: "total"},
+		{name: "put", label: "put", wantedRatio: 2, tool: &toolLoad{args: []string{"put", keys, value}, requestCount: 120_000}},
+		{name: "range", label: "single-key range", wantedRatio: 1.5, tool: &toolLoad{args: []string{"range", rangeKey}, requestCount: 200_000}},
 		{
-			row:  row{name: "watch", label: "watch, events to 100 watches of a key", wantedRatio: 1},
-			args: []string{"watch", "--streams=10", "--watch-per-stream=10"}, requestCount: 20_000, flag: "put-total",
+			name: "txn-put", label: "4-put transaction", wantedRatio: 1.5,
+			tool: &toolLoad{args: []string{"txn-put", "--txn-ops=4", keys, value}, requestCount: 70_000},
 		},
 		{
-			row:  row{name: "watch-latency", label: "watch-latency, 100 watches, p50", comparesLatency: true, wantedRatio: 1},
-			args: []string{"watch-latency", "--streams=10", "--watchers-per-stream=10", value}, requestCount: 1000, flag: "put-total",
+			name: "stm", label: "STM on 2 of 1,000 keys", wantedRatio: 1.5,
+			tool: &toolLoad{args: []string{"stm", "--keys=1000", "--keys-per-txn=2", value}, requestCount: 35_000},
 		},
+		{
+			name: "watch", label: "events to 100 watchers", wantedRatio: 1.2,
+			tool: &toolLoad{args: []string{"watch", "--streams=10", "--watch-per-stream=10"}, requestCount: 20_000, flag: "put-total"},
+		},
+		{
+			name: "watch-latency", label: "watch latency, p50", comparesLatency: true, wantedRatio: 1,
+			tool: &toolLoad{args: []string{"watch-latency", "--streams=10", "--watchers-per-stream=10", value}, requestCount: 1000, flag: "put-total"},
+		},
+		// This row is last, because its leases would expire during later rows.
+		{name: "lease-keepalive", label: "lease keep-alive", wantedRatio: 1.2, tool: &toolLoad{args: []string{"lease-keepalive"}, requestCount: 100_000}},
 	}
 }
 
 // runEtcdAPI compares the systems with the benchmark tool from etcd's repository.
-func runEtcdAPI(ctx context.Context, o options) error {
-	o.systems = o.systemsOrDefault(etcdName, kvdName)
-	selected := toolRows()
-	for _, name := range o.onlyRows {
-		if !slices.ContainsFunc(selected, func(r toolRow) bool { return r.name == name }) {
-			return fmt.Errorf("--only: there is no row %q", name)
-		}
-	}
-	if len(o.onlyRows) > 0 {
-		selected = slices.DeleteFunc(selected, func(r toolRow) bool { return !slices.Contains(o.onlyRows, r.name) })
-	}
-	p, all := o.plan(), make(map[string]samples)
-	for _, r := range selected {
-		all[r.name] = make(samples)
-	}
-	for round := range p.rounds {
-		for _, kind := range o.systems {
-			o.printProgress("round %d of %d: %s\n", round+1, p.rounds, kind)
-			if err := measureTool(ctx, o, p, selected, kind, all); err != nil {
-				return fmt.Errorf("%s, round %d: %w", kind, round+1, err)
-			}
-		}
-	}
-	var rows []row
-	for _, r := range selected {
-		rows = append(rows, r.row)
-	}
-	return reportRows(o, rows, all)
-}
+func runEtcdAPI(ctx context.Context, o options) error { return compareAndReport(ctx, o, toolRows()) }
 
 // etcdEndpoints returns the addresses of a system for etcd clients.
 func etcdEndpoints(sys system) []string {
@@ -115,39 +85,17 @@ func etcdEndpoints(sys system) []string {
 	return nil
 }
 
-// measureTool measures all rows on a new cluster.
-func measureTool(ctx context.Context, o options, p plan, rows []toolRow, kind string, all map[string]samples) (err error) {
-	dir := filepath.Join(o.dir, "api-"+kind)
-	sys, err := newSystem(kind, o, dir, o.shards)
+// preload writes preloadKeys keys through the etcd API.
+func (l *toolLoad) preload(ctx context.Context, sys system) error {
+	t, err := new(etcd).connect(1, etcdEndpoints(sys))
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, sys.nodes().kill(), o.removeUnlessKept(dir)) }()
-	if k, ok := sys.(*kvd); ok {
-		k.serveEtcd()
+	keys := make([]string, l.preloadKeys)
+	for i := range keys {
+		keys[i] = numberedKey(i)
 	}
-	if err := launch(ctx, sys, p.settleTime); err != nil {
-		return err
-	}
-	if err := writeRangeKey(ctx, etcdEndpoints(sys)); err != nil {
-		return err
-	}
-	for _, r := range rows {
-		if _, err := waitIdle(ctx, sys); err != nil {
-			return err
-		}
-		if o.quick {
-			r.requestCount /= 10
-		}
-		s, err := r.measure(ctx, o, sys)
-		if err != nil {
-			return fmt.Errorf("%s: %w", r.name, err)
-		}
-		o.printProgress("  %-16s %10.0f/s  p50 %8.0f us  p99 %8.0f us  CPU %5.1f + %4.1f us/op  errors %d\n",
-			r.name, s.OpsPerSecond, s.Latency.P50, s.Latency.P99, s.ServerCPU, s.ClientCPU, s.Errors)
-		all[r.name][kind] = append(all[r.name][kind], s)
-	}
-	return sys.nodes().checkRunning()
+	return errors.Join(storeKeys(ctx, t, keys, randomValue(valueSize)), t.close())
 }
 
 // writeRangeKey writes rangeKey through each node, and so waits until each of them serves.
@@ -169,14 +117,18 @@ func writeRangeKey(ctx context.Context, endpoints []string) error {
 }
 
 // measure runs the tool once.
-func (r toolRow) measure(ctx context.Context, o options, sys system) (s sample, err error) {
+func (l *toolLoad) measure(ctx context.Context, o options, sys system) (s sample, err error) {
 	before, err := sys.nodes().usage()
 	if err != nil {
 		return s, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, toolTimeout)
 	defer cancel()
-	args := append(slices.Clone(r.args), fmt.Sprintf("--%s=%d", r.flag, r.requestCount), "--precise",
+	requests := l.requestCount
+	if o.quick {
+		requests /= 10
+	}
+	args := append(slices.Clone(l.args), fmt.Sprintf("--%s=%d", cmp.Or(l.flag, "total"), requests), "--precise",
 		"--endpoints="+strings.Join(etcdEndpoints(sys), ","), fmt.Sprintf("--conns=%d", toolConns), fmt.Sprintf("--clients=%d", toolClients))
 	cmd := exec.CommandContext(ctx, o.etcdBenchmark, args...)
 	var out, problems bytes.Buffer
@@ -194,7 +146,7 @@ func (r toolRow) measure(ctx context.Context, o options, sys system) (s sample, 
 		return s, fmt.Errorf("the tool printed no report: %s", out.String())
 	}
 	s.Result = reports[len(reports)-1]
-	if r.addUpReports {
+	if l.addUpReports {
 		for _, other := range reports[:len(reports)-1] {
 			s.Result = addReports(s.Result, other)
 		}
@@ -207,6 +159,7 @@ func (r toolRow) measure(ctx context.Context, o options, sys system) (s sample, 
 func addReports(a, b bench.Result) bench.Result {
 	a.Ops, a.Errors, a.OpsPerSecond = a.Ops+b.Ops, a.Errors+b.Errors, a.OpsPerSecond+b.OpsPerSecond
 	a.Latency.P50, a.Latency.P99 = max(a.Latency.P50, b.Latency.P50), max(a.Latency.P99, b.Latency.P99)
+	a.ErrorSamples = slices.Concat(a.ErrorSamples, b.ErrorSamples)
 	return a
 }
 

@@ -27,6 +27,7 @@ type options struct {
 	keep            bool
 	kvdBinary       string
 	kvdFaultsBinary string
+	baselineBinary  string
 	etcdBinary      string
 	etcdBenchmark   string
 	etcdClients     int
@@ -74,6 +75,7 @@ var commands = []command{
 	{"restart", "time to serve again after a stop and after kill -9, by number of keys", runRestart},
 	{"shards", "1, 4, 16 and 64 shards under the same load, and idle", runShards},
 	{"scale-out", "throughput of 3, 6 and 12 nodes at an equal CPU budget per node, compared with 3 and 5 nodes of etcd", runScaleOut},
+	{"chart", "print an SVG chart of the file that scale-out wrote with --results", runChart},
 	{"grow", "a default cluster grows from 3 to 6 to 12 nodes under load: time, failed requests, pauses, balance", runGrow},
 	{"watch", "the effect of 100 watches on writes, and the events that they receive", runWatch},
 	{"delay", "how much later events arrive at a watch of all shards than at a watch of one shard", runDelays},
@@ -138,16 +140,18 @@ func parseFlags(args []string) (options, error) {
 		flags.PrintDefaults()
 	}
 	flags.BoolVar(&o.json, "json", false, "print JSON, a line per row")
-	flags.BoolVar(&o.quick, "quick", false, "a short version, about five minutes")
+	flags.BoolVar(&o.quick, "quick", false, "shorter measurements")
 	flags.BoolVar(&o.checkAims, "check", false, "exit with status 3 if an aim is missed")
 	flags.StringVar(&only, "only", "", "compare, etcd-api, failover, locks, scale-out, space (GiB): only these `rows`, separated by commas")
-	flags.IntVar(&o.rounds, "rounds", 0, "rounds (compare, etcd-api, watch, scale-out: default 3, quick 1; failover: 5 of each fault, quick 2)")
+	flags.IntVar(&o.rounds, "rounds", 0, "rounds (compare, etcd-api, txn: default 3; watch, scale-out: 3, quick 1; failover: 5 of each fault, quick 2)")
 	flags.StringVar(&systems, "systems", "etcd,kvd", "`systems` to measure (load, restart and shards: default kvd)")
 	flags.IntVar(&o.shards, "shards", 4, "shards of kvd")
 	flags.IntVar(&o.etcdClients, "etcd-clients", 1, "etcd clients that share the load")
 	flags.StringVar(&o.dir, "dir", "bin", "`directory` on the disk to measure; data goes below it and is removed")
 	flags.BoolVar(&o.keep, "keep", false, "keep data and logs")
 	flags.StringVar(&o.kvdBinary, "kvd", "bin/kvd", "kvd `binary`")
+	flags.StringVar(&o.baselineBinary, "baseline", "",
+		"compare, etcd-api, txn: also measure this kvd `binary`; scripts/bench-etcd.sh accepts a git revision, too")
 	flags.StringVar(&o.kvdFaultsBinary, "kvd-faults", "bin/kvd-faults", "kvd `binary` built with the tag faults (failover, delay)")
 	flags.StringVar(&o.etcdBinary, "etcd", "bin/etcd", "etcd `binary`")
 	flags.StringVar(&o.etcdBenchmark, "etcd-benchmark", "bin/etcd-benchmark", "`binary` of etcd's tools/benchmark (etcd-api)")
@@ -201,38 +205,4 @@ func runInTempDir(ctx context.Context, o options, run func(context.Context, opti
 	}
 	o.printProgress("%s\n", o.machine)
 	return run(ctx, o)
-}
-
-func runCompare(ctx context.Context, o options) error {
-	o.systems = o.systemsOrDefault(etcdName, kvdName)
-	selected, err := selectRows(o.onlyRows)
-	if err != nil {
-		return err
-	}
-	p := o.plan()
-	start := time.Now()
-	all, err := compare(ctx, o, p, selected)
-	if err != nil {
-		return err
-	}
-	o.printProgress("%d rounds in %s\n", p.rounds, time.Since(start).Round(time.Second))
-	return reportRows(o, selected, all)
-}
-
-func selectRows(only []string) ([]row, error) {
-	if len(only) == 0 {
-		return rows(), nil
-	}
-	wanted := make(map[string]bool)
-	for _, name := range only {
-		i := slices.IndexFunc(rows(), func(r row) bool { return r.name == name })
-		if i < 0 {
-			return nil, fmt.Errorf("--only: there is no row %q", name)
-		}
-		wanted[name] = true
-		if baselineRow := rows()[i].baselineRow; baselineRow != "" {
-			wanted[baselineRow] = true
-		}
-	}
-	return slices.DeleteFunc(rows(), func(r row) bool { return !wanted[r.name] }), nil
 }

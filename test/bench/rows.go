@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/cmd/kvctl/bench"
@@ -32,10 +33,24 @@ type row struct {
 	// others.
 	wantedRatio float64
 	// shards is the number of shards of a separate kvd cluster for this row. 0 means the cluster of the other rows. A
-	// row with its own cluster is compared with kvd's result in baselineRow, and its p99 must not exceed etcd's p99
-	// there.
-	shards      int
-	baselineRow string
+	// separate cluster is compared with that of the other rows, and its p99 must not exceed etcd's.
+	shards int
+	// tool is set if etcd's benchmark tool generates the load.
+	tool *toolLoad
+}
+
+// selectRows returns the rows that --only names, or all if it names none.
+func selectRows(all []row, only []string) ([]row, error) {
+	var names []string
+	for _, r := range all {
+		names = append(names, r.name)
+	}
+	for _, name := range only {
+		if !slices.Contains(names, name) {
+			return nil, fmt.Errorf("--only: there is no row %q, only %v", name, names)
+		}
+	}
+	return slices.DeleteFunc(all, func(r row) bool { return len(only) > 0 && !slices.Contains(only, r.name) }), nil
 }
 
 const (
@@ -50,11 +65,11 @@ func (r row) unit() string {
 	return unitOps
 }
 
-func (r row) comparedValue(res bench.Result) float64 {
+func (r row) comparedValue(s sample) float64 {
 	if r.comparesLatency {
-		return res.Latency.P50
+		return s.Latency.P50
 	}
-	return res.OpsPerSecond
+	return s.OpsPerSecond
 }
 
 func (r row) isAimReached(ratio float64) bool {
@@ -79,23 +94,20 @@ func millionLoad(c bench.Config) bench.Config {
 func rows() []row {
 	return []row{
 		{name: "put-1-p50", label: "put, 1 client, p50", load: hotLoad(bench.Put, 1), comparesLatency: true, wantedRatio: 1},
+		// Two-phase commit needs two log entries in sequence, where etcd needs one.
+		{name: "txn-2x-1-p50", label: "2-shard txn, 1 client, p50", load: txnLoad(1, 2), comparesLatency: true, wantedRatio: 2},
 		{name: "put-256", label: "put, 256 clients", load: hotLoad(bench.Put, 256), wantedRatio: 6},
 		{name: "put-1024", label: "put, 1,024 clients", load: hotLoad(bench.Put, 1024), wantedRatio: 12},
 		{name: "put-256-unary", label: "put, 256 clients, unary", unary: true, load: hotLoad(bench.Put, 256), wantedRatio: 1.7},
 		{name: "get-256", label: "linearizable get, 256 clients", load: hotLoad(bench.Get, 256), wantedRatio: 8},
-		{name: "get-256-unary", label: "linearizable get, 256 clients, unary", unary: true, load: hotLoad(bench.Get, 256), wantedRatio: 1.5},
-		{name: "get-stale-256", label: "stale get, 256 clients (etcd: serializable)", load: staleLoad(hotLoad(bench.Get, 256)), wantedRatio: 8},
+		{name: "get-256-unary", label: "get, 256 clients, unary", unary: true, load: hotLoad(bench.Get, 256), wantedRatio: 1.5},
+		{name: "get-stale-256", label: "stale get, 256 clients", load: staleLoad(hotLoad(bench.Get, 256)), wantedRatio: 8},
+		{name: "txn-2-256", label: "1-shard txn, 256 clients", load: txnLoad(256, 1), wantedRatio: 4},
+		{name: "txn-2x-256", label: "2-shard txn, 256 clients", load: txnLoad(256, 2), wantedRatio: 1.2},
+		{name: "stm-64", label: "interactive txn, 64 clients", load: stmLoad(0), wantedRatio: 3},
+		{name: "stm-64-1", label: "1-shard interactive txn, 64 clients", load: stmLoad(1), wantedRatio: 3},
 		{
-			name: "put-256-1m", label: "put, 256 clients, zipf over 1 million keys", wantedRatio: 3,
-			load:    millionLoad(bench.Config{Operation: bench.Put, Clients: 256, Distribution: bench.Zipf}),
-			preload: millionLoad(bench.Config{}),
-		},
-		{name: "txn-2-256", label: "transaction of 2 puts on 1 shard, 256 clients", load: txnLoad(256, 1), wantedRatio: 4},
-		{name: "txn-2x-256", label: "transaction of 2 puts on 2 shards, 256 clients", load: txnLoad(256, 2), wantedRatio: 1.2},
-		{name: "stm-64", label: "interactive transaction, 64 clients", load: stmLoad(0), wantedRatio: 3},
-		{name: "stm-64-1", label: "interactive transaction on 1 shard, 64 clients", load: stmLoad(1), wantedRatio: 3},
-		{
-			name: "lease-64", label: "keep-alive of a lease, 64 clients", wantedRatio: 4,
+			name: "lease-64", label: "lease keep-alive, 64 clients", wantedRatio: 4,
 			load: bench.Config{Operation: bench.KeepAlive, Clients: 64},
 		},
 		{
@@ -104,6 +116,12 @@ func rows() []row {
 		},
 		shardsRow(16, 0.9),
 		shardsRow(64, 0.8),
+		// This row is last, because its keys would slow down the checkpoints of all later rows.
+		{
+			name: "put-256-1m", label: "put, 256 clients, Zipf, 1M keys", wantedRatio: 3,
+			load:    millionLoad(bench.Config{Operation: bench.Put, Clients: 256, Distribution: bench.Zipf}),
+			preload: millionLoad(bench.Config{}),
+		},
 	}
 }
 
@@ -111,7 +129,7 @@ func rows() []row {
 func shardsRow(shards int, aim float64) row {
 	return row{
 		name: fmt.Sprintf("put-256-s%d", shards), label: fmt.Sprintf("put, 256 clients, %d shards", shards),
-		load: hotLoad(bench.Put, 256), wantedRatio: aim, shards: shards, baselineRow: "put-256",
+		load: hotLoad(bench.Put, 256), wantedRatio: aim, shards: shards,
 	}
 }
 

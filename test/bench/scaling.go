@@ -38,7 +38,7 @@ func (s *scalingOptions) addFlags(flags *flag.FlagSet) {
 	s.kvdSizes, s.etcdSizes = clusterSizes{3, 6, 12}, clusterSizes{3, 5}
 	flags.Var(&s.kvdSizes, "nodes", "scale-out, grow: ascending `sizes` of the kvd cluster, separated by commas")
 	flags.Var(&s.etcdSizes, "etcd-nodes", "scale-out: ascending `sizes` of the etcd cluster")
-	flags.StringVar(&s.resultsFile, "results", "", "scale-out, grow: also write the settings and all measurements to this JSON `file`")
+	flags.StringVar(&s.resultsFile, "results", "", "compare, etcd-api, scale-out, grow: also write the results to this JSON `file`; chart: read it")
 	flags.Float64Var(&s.budgetPercent, "budget", 8, "scale-out: CPU budget of each node, in `percent` of a core")
 	flags.StringVar(&s.limiter, "limiter", "", "scale-out: `how` to enforce the budget: cgroup or signals (default: cgroup if permitted)")
 	flags.DurationVar(&s.window, "window", 3*time.Second, "scale-out: length of one measurement, without its warm-up")

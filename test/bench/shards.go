@@ -56,6 +56,9 @@ func measureShards(ctx context.Context, o options, shards int) (line []string, e
 	}
 	line = []string{fmt.Sprint(shards)}
 	for _, operation := range []string{bench.Put, bench.Get} {
+		if _, err := waitIdle(ctx, sys); err != nil {
+			return nil, err
+		}
 		s, err := measureRow(ctx, p, sys, row{load: hotLoad(operation, 256)})
 		if err != nil {
 			return nil, err

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"slices"
@@ -35,19 +34,18 @@ func txnRows() []row {
 
 // runTxns measures interactive transactions on both systems.
 func runTxns(ctx context.Context, o options) error {
-	o.systems = o.systemsOrDefault(etcdName, kvdName)
-	rows := slices.DeleteFunc(txnRows(), func(r row) bool { return len(o.onlyRows) > 0 && !slices.Contains(o.onlyRows, r.name) })
-	if len(rows) == 0 {
-		return errors.New("no such row")
+	rows, err := selectRows(txnRows(), o.onlyRows)
+	if err != nil {
+		return err
 	}
-	got, err := compare(ctx, o, o.plan(), rows)
+	got, err := compare(ctx, o, rows)
 	if err != nil {
 		return err
 	}
 	fmt.Printf("\nthe others read their keys and write them, with their client library, in a loop; CPU: the three servers + the clients\n\n")
 	t := markdownTable{{"work", "system", "txns/s", "p50", "p99", "longest", "CPU us/txn"}}
 	for _, r := range rows {
-		for _, kind := range o.systems {
+		for _, kind := range o.contenderNames() {
 			s := slices.SortedFunc(slices.Values(got[r.name][kind]), func(a, b sample) int { return cmp.Compare(a.OpsPerSecond, b.OpsPerSecond) })
 			m := s[len(s)/2]
 			t = append(t, []string{
