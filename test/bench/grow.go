@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// A step is complete when the cluster has been settled for growQuietTime. The CPU usage is measured meanwhile.
+	// A step is complete when the cluster has been settled for growQuietTime.
 	growQuietTime = 6 * time.Second
 	// The aims: no request waits longer than wantedPause, and in the end no node has more than wantedImbalance times
 	// the mean load.
@@ -37,8 +37,9 @@ type growStep struct {
 	Settled bool    `json:"settled"`
 	Seconds float64 `json:"seconds"`
 	Maps    uint64  `json:"maps"`
-	// BusiestCPU is the CPU usage of the busiest node at the end of the step, divided by the mean.
-	BusiestCPU float64 `json:"busiest_cpu"`
+	// CPU is measured after the step, under the same load. UniformCPU is measured after the last step, without hot keys.
+	CPU        *cpuBalance `json:"cpu,omitempty"`
+	UniformCPU *cpuBalance `json:"uniform_cpu,omitempty"`
 	growPauses
 }
 
@@ -47,8 +48,7 @@ type clusterShape struct {
 	Nodes        int `json:"nodes"`
 	Shards       int `json:"shards"`
 	LeadingNodes int `json:"leading_nodes"`
-	// BusiestSlots is the highest number of slots that a node leads, divided by the mean. The keys of the load are
-	// spread evenly over the slots, so this is also the ratio of their requests.
+	// BusiestSlots is the highest number of slots that a node leads, divided by the mean.
 	BusiestSlots float64 `json:"busiest_slots"`
 
 	epoch uint64
@@ -103,13 +103,21 @@ func measureGrowth(ctx context.Context, o options, results *growResults) (err er
 	for _, size := range o.scaling.kvdSizes {
 		o.printProgress("%d nodes\n", size)
 		step, err := growTo(ctx, o, k, observer, size)
+		if err == nil && step.Settled {
+			step.CPU, err = measureBalance(ctx, o, k, observer, min(watchedPrefixes, o.scaling.watchers))
+		}
 		if err != nil {
 			return fmt.Errorf("%d nodes: %w", size, err)
 		}
 		step.growPauses = load.takePauses()
 		results.Steps = append(results.Steps, step)
 	}
-	return nil
+	if err := load.stop(); err != nil {
+		return err
+	}
+	o.printProgress("uniform puts\n")
+	results.Steps[len(results.Steps)-1].UniformCPU, err = measureUniformBalance(ctx, o, k, observer)
+	return err
 }
 
 // growTo starts nodes until the cluster has size of them, and waits until it is settled: every node leads data, no move
@@ -130,36 +138,26 @@ func growTo(ctx context.Context, o options, k *kvd, observer *client.Client, siz
 		}
 	}
 	step.clusterShape = first
-	lastChange, err := k.nodes().readCPU()
-	if err != nil {
-		return step, err
-	}
+	lastChange := time.Now()
 	for {
 		if err := errors.Join(pause(ctx, movesPoll), k.nodes().checkRunning()); err != nil {
 			return step, err
 		}
 		// An unavailable meta shard means that the cluster is not settled. The load counts the requests that fail.
 		shape, moving, observeErr := observeShape(ctx, observer)
-		now, err := k.nodes().readCPU()
-		if err != nil {
-			return step, err
-		}
+		now := time.Now()
 		changed := observeErr == nil && shape != step.clusterShape
 		if changed {
 			step.clusterShape = shape
 			o.printProgress("  %5.1f s: map %d, %d nodes, %d shards, %d nodes lead data\n",
-				now.at.Sub(began).Seconds(), shape.epoch, shape.Nodes, shape.Shards, shape.LeadingNodes)
+				now.Sub(began).Seconds(), shape.epoch, shape.Nodes, shape.Shards, shape.LeadingNodes)
 		}
 		if changed || moving || observeErr != nil || step.LeadingNodes < size {
 			lastChange = now
 		}
-		step.Settled = now.at.Sub(lastChange.at) >= growQuietTime
-		if step.Settled {
-			busiest, mean, _ := now.coresSince(lastChange)
-			step.BusiestCPU = busiest / mean
-		}
-		step.Seconds, step.Maps = roundToTenth(lastChange.at.Sub(began).Seconds()), step.epoch-first.epoch
-		if step.Settled || lastChange.at.Sub(began) > o.scaling.stepTimeout {
+		step.Settled = now.Sub(lastChange) >= growQuietTime
+		step.Seconds, step.Maps = roundToTenth(lastChange.Sub(began).Seconds()), step.epoch-first.epoch
+		if step.Settled || lastChange.Sub(began) > o.scaling.stepTimeout {
 			return step, nil
 		}
 	}
@@ -192,24 +190,27 @@ func missedGrowAims(steps []growStep) (missed []string) {
 		if i == len(steps)-1 && s.BusiestSlots > wantedImbalance {
 			missed = append(missed, fmt.Sprintf("%d nodes: the busiest leads more than %g times the mean", s.Nodes, wantedImbalance))
 		}
+		if s.UniformCPU != nil && s.UniformCPU.Busiest > wantedImbalance {
+			missed = append(missed, fmt.Sprintf("%d nodes: under uniform puts, the busiest uses more than %g times the mean CPU", s.Nodes, wantedImbalance))
+		}
 	}
 	return missed
 }
 
 func printGrowTable(w io.Writer, steps []growStep) error {
-	t := markdownTable{{"nodes", "time", "maps", "shards", "leading", "failed", "pause: put", "range", "watch", "busiest: keys", "CPU"}}
+	t := markdownTable{{"nodes", "time", "maps", "shards", "leading", "failed", "pause: put", "range", "watch", "busiest: keys", "CPU", "uniform"}}
 	millis := func(n int64) string { return formatNumber(float64(n)) + " ms" }
 	for i, s := range steps {
-		label, took, cpu := fmt.Sprint(s.Nodes), "", fmt.Sprintf("%.2f", s.BusiestCPU)
+		label, took := fmt.Sprint(s.Nodes), ""
 		if i > 0 {
 			label, took = fmt.Sprintf("%d to %d", steps[i-1].Nodes, s.Nodes), fmt.Sprintf("%.0f s", s.Seconds)
 		}
 		if !s.Settled {
-			took, cpu = "timed out", ""
+			took = "timed out"
 		}
 		t = append(t, []string{
 			label, took, fmt.Sprint(s.Maps), fmt.Sprint(s.Shards), fmt.Sprint(s.LeadingNodes), fmt.Sprint(s.Failed),
-			millis(s.PutMillis), millis(s.RangeMillis), millis(s.WatchMillis), fmt.Sprintf("%.2f", s.BusiestSlots), cpu,
+			millis(s.PutMillis), millis(s.RangeMillis), millis(s.WatchMillis), fmt.Sprintf("%.2f", s.BusiestSlots), s.CPU.cell(), s.UniformCPU.cell(),
 		})
 	}
 	fmt.Fprintln(w)
@@ -217,6 +218,7 @@ func printGrowTable(w io.Writer, steps []growStep) error {
 		return err
 	}
 	fmt.Fprintln(w, "\nleading: nodes that lead data. busiest: the keys that it leads and its CPU usage, divided by the mean.")
+	fmt.Fprintln(w, "uniform: the same for CPU usage under puts without hot keys.")
 	for _, text := range missedGrowAims(steps) {
 		fmt.Fprintf(w, "Aim missed: %s.\n", text)
 	}

@@ -103,7 +103,7 @@ func (l *growLoad) start(ctx context.Context, k *kvd, o scalingOptions) error {
 		l.clients = append(l.clients, c)
 	}
 	writer, reader, watchers := kvdTarget{bench.Client{KV: l.clients[0]}}, kvdTarget{bench.Client{KV: l.clients[1]}}, l.clients[2:]
-	keys := o.dataMiB << 20 / growValueSize
+	keys := o.growKeys()
 	if err := storeGrowKeys(ctx, writer, keys); err != nil {
 		return fmt.Errorf("load keys: %w", err)
 	}
@@ -116,7 +116,7 @@ func (l *growLoad) start(ctx context.Context, k *kvd, o scalingOptions) error {
 		counter := 0
 		l.repeat(ctx, &l.puts, func() error {
 			counter++
-			return writer.Put(ctx, watchedPrefix(i)+"counter", []byte(strconv.Itoa(counter)))
+			return writer.Put(ctx, watchedKey(i), []byte(strconv.Itoa(counter)))
 		})
 	}
 	for i, c := range watchers {
@@ -130,6 +130,10 @@ func (l *growLoad) start(ctx context.Context, k *kvd, o scalingOptions) error {
 	}
 	return nil
 }
+
+func (s *scalingOptions) growKeys() int { return s.dataMiB << 20 / growValueSize }
+
+func watchedKey(i int) string { return watchedPrefix(i) + "counter" }
 
 func watchedPrefix(i int) string {
 	if i == 0 {
@@ -199,11 +203,13 @@ func (l *growLoad) takePauses() growPauses {
 	return p
 }
 
+// stop is idempotent.
 func (l *growLoad) stop() (err error) {
 	l.cancel()
 	l.running.Wait()
 	for _, c := range l.clients {
 		err = errors.Join(err, c.Close())
 	}
+	l.clients = nil
 	return err
 }
