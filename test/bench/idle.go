@@ -87,6 +87,18 @@ func cpuAboveIdle(windows []cpuWindow) (total time.Duration) {
 	return total
 }
 
+// waitCheckpointed waits until all writes are in the data files. Unlike waitQuiet, it works for clusters of any size.
+func waitCheckpointed(ctx context.Context, sys system) error {
+	ctx, cancel := context.WithTimeout(ctx, idleTimeout)
+	defer cancel()
+	for pause(ctx, quietWindow) == nil {
+		if pending, err := hasPendingCheckpoint(ctx, sys); err != nil || !pending {
+			return err
+		}
+	}
+	return fmt.Errorf("wait for checkpoints: %w", ctx.Err())
+}
+
 // hasPendingCheckpoint reports whether a kvd node has writes that are not in its data files. etcd commits every 100 ms.
 func hasPendingCheckpoint(ctx context.Context, sys system) (bool, error) {
 	k, ok := sys.(*kvd)

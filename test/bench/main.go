@@ -117,7 +117,11 @@ func mainStatus(args []string) int {
 		fmt.Fprintf(os.Stderr, "bench: %v\n", err)
 		return exitUsage
 	}
-	err = runInTempDir(ctx, o, commands[i].run)
+	if name == "chart" { // measures nothing
+		err = commands[i].run(ctx, o)
+	} else {
+		err = runInTempDir(ctx, o, commands[i].run)
+	}
 	switch {
 	case errors.Is(err, errAimMissed):
 		return exitAimMissed

@@ -18,8 +18,6 @@ const (
 	// nodeProcs is the GOMAXPROCS that Go chooses in a container with a quota of up to two cores. Setting it makes the
 	// nodes behave alike with both limiters and on any host.
 	nodeProcs = "GOMAXPROCS=2"
-	// scaleSettleTime lets kvd write the checkpoint of the loaded keys, which begins after a second without writes.
-	scaleSettleTime = 2 * time.Second
 	// idleWindow is how long the CPU usage of a cluster without requests is measured.
 	idleWindow = time.Second
 	// maxNodesShare is the share of the host that the budgets of all nodes may add up to. The load generator needs the rest.
@@ -203,6 +201,9 @@ func prepareScaleRun(ctx context.Context, sys system, o scalingOptions) (*scaleR
 	if err := r.fill(ctx); err != nil {
 		return nil, errors.Join(err, r.close())
 	}
+	if err := waitCheckpointed(ctx, sys); err != nil {
+		return nil, errors.Join(err, r.close())
+	}
 	return r, nil
 }
 
@@ -240,7 +241,7 @@ func (r *scaleRun) fill(ctx context.Context) (err error) {
 	if err := ranges.Wait(); err != nil {
 		return fmt.Errorf("connect clients: %w", err)
 	}
-	return pause(ctx, scaleSettleTime)
+	return nil
 }
 
 func (r *scaleRun) close() (err error) {
