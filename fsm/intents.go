@@ -149,7 +149,11 @@ func newIntent(pb *logpb.Intent, bytes int) *intent {
 
 // AccessesOf returns the keys, ranges, locks and leases that a transaction reads or writes.
 func AccessesOf(op *logpb.Txn) []conflict.Access {
-	all := make([]conflict.Access, 0, len(op.Compares)+len(op.Then)+len(op.Otherwise)+len(op.Reads))
+	return AppendTxnAccesses(make([]conflict.Access, 0, len(op.Compares)+len(op.Then)+len(op.Otherwise)+len(op.Reads)), op)
+}
+
+// AppendTxnAccesses appends AccessesOf(op) to all.
+func AppendTxnAccesses(all []conflict.Access, op *logpb.Txn) []conflict.Access {
 	for _, c := range op.Compares {
 		if u, ok := c.Target.(*logpb.Compare_Unchanged); ok {
 			all = append(all, conflict.Range(c.Key, u.Unchanged.GetEnd(), false))
@@ -192,7 +196,7 @@ func AppendAccesses(all []conflict.Access, c *logpb.Command) []conflict.Access {
 	case *logpb.Command_DeleteRange:
 		return append(all, conflict.Range(op.DeleteRange.Start, op.DeleteRange.End, true))
 	case *logpb.Command_Txn:
-		return append(all, AccessesOf(op.Txn)...)
+		return AppendTxnAccesses(all, op.Txn)
 	case *logpb.Command_Lock:
 		if op.Lock.GetRelease() != nil {
 			return append(all, conflict.Lock(op.Lock.Name, true))

@@ -33,6 +33,7 @@ type writeGroup struct {
 	txns          map[int]*txn // transactions among the writes, by index; nil: none
 	ownTxn        *txn         // a transaction that makes its own commands; nil: none
 	leaseToAttach uint64       // a put attaches its key to this lease first; 0: none
+	batch         *txnBatch    // cross-shard transactions that are coordinated together; nil: none
 }
 
 // isClosed reports whether the group takes no further writes.
@@ -67,7 +68,7 @@ func (m *message) executeWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResu
 // groupWrites divides the writes that are admitted into groups, and sets the results of the others.
 func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult) []writeGroup {
 	r, slab := m.replica, newCommandSlab(len(ops))
-	var groups []writeGroup
+	var groups, batches []writeGroup
 	var deadline slotHandOverDeadline
 	bytes := 0 // of the last group
 	for i, op := range ops {
@@ -75,6 +76,9 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		switch {
 		case err != nil:
 			results[i] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, r.ID())}
+			continue
+		case t != nil && t.roundParticipant != 0 && len(ops) > 1:
+			batches = m.addToTxnBatch(batches, i, t)
 			continue
 		case t != nil && t.needsOwnEntry():
 			groups = append(groups, writeGroup{logGroup: m.attempt.newGroup(), writeIndexes: []int{i}, ownTxn: t})
@@ -100,7 +104,7 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		g.writeIndexes = append(g.writeIndexes, i)
 		bytes += n
 	}
-	return groups
+	return append(groups, batches...)
 }
 
 // unattachedLease returns the lease of a put if the key's slot does not know that lease yet, so that it has to be
@@ -116,6 +120,10 @@ func (m *message) unattachedLease(op *kvdpb.WriteOp) uint64 {
 // proposeGroup executes a group of writes, and sets their results.
 func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult) error {
 	ctx, r := m.ctx, m.replica
+	if g.batch != nil {
+		m.executeTxnBatch(g, ops, results)
+		return nil
+	}
 	if t := g.ownTxn; t != nil {
 		i := g.writeIndexes[0]
 		out, err := m.executeTxn(ctx, m.caller, r, g.logGroup, ops[i].Seq, t)

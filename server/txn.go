@@ -110,6 +110,7 @@ func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadli
 	if len(t.partByShard) > 1 && t.singleShardOnly {
 		return errSingleShardOnly
 	}
+	t.roundParticipant = r.Txns().RoundParticipant(t.partByShard)
 	return nil
 }
 
@@ -137,7 +138,8 @@ func (s *service) executeTxn(ctx context.Context, c *caller, r *shard.Replica, g
 	if err := s.authorizeTxnLeases(ctx, c, r, t); err != nil {
 		return nil, err
 	}
-	if len(t.partByShard) == 1 {
+	switch {
+	case len(t.partByShard) == 1:
 		layout := r.Store().LayoutRevision()
 		if err := r.Lessor().EnsureAttachments(ctx, t.command); err != nil {
 			return nil, err
@@ -147,17 +149,25 @@ func (s *service) executeTxn(ctx context.Context, c *caller, r *shard.Replica, g
 		if err == nil {
 			out.CorrectForLayout(layout, r.Store().LayoutRevision())
 		}
-	} else {
-		t.partByShard[r.ID()].Slot = t.command.Slot
-		out, err = r.Txns().Execute(ctx, &twophase.Txn{
-			Group: g, Seq: seq, ClientLatch: t.req.Hold, FirstTryRevision: t.req.Since, Impatient: t.req.Impatient,
-			Slot: uint16(t.command.GetSlot()), Parts: t.partByShard,
-		})
+	case t.roundParticipant != 0:
+		res := r.Txns().ExecuteBatch(ctx, t.roundParticipant, []*twophase.Txn{t.forCoordinator(r.ID(), g, seq)})[0]
+		out, err = res.Outcome, res.Err
+	default:
+		out, err = r.Txns().Execute(ctx, t.forCoordinator(r.ID(), g, seq))
 	}
 	if err == nil {
 		r.ReleaseLatch(t.req.Hold)
 	}
 	return out, err
+}
+
+// forCoordinator returns a cross-shard transaction as the leader of its anchor executes it.
+func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophase.Txn {
+	t.partByShard[anchor].Slot = t.command.Slot
+	return &twophase.Txn{
+		Group: g, Seq: seq, ClientLatch: t.req.Hold, FirstTryRevision: t.req.Since, Impatient: t.req.Impatient,
+		Slot: uint16(t.command.GetSlot()), Parts: t.partByShard,
+	}
 }
 
 // txnResponse returns the answer to a transaction with an outcome.

@@ -23,6 +23,7 @@ type txn struct {
 	singleShardOnly   bool                  // it writes keys that only transactions of a single shard may write
 	featureLevel      uint32                // of the cluster
 	partByShard       map[uint32]*logpb.Txn // by shard, set by split
+	roundParticipant  uint32                // see twophase.Txns.RoundParticipant; set by split
 }
 
 // newTxn checks and authorizes a transaction, and converts it for the log.

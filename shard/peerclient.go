@@ -79,6 +79,7 @@ func newPeerClient(n *Node) *peerClient {
 // fails with slot.ErrWrongShard if the shard does not own the slots of the request.
 func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	req.Shard, req.Revision = shard, c.clock.HighestApplied()
+	req.User = []byte(replica.CallOf(ctx).User)
 	body, err := proto.Marshal(req)
 	if err != nil {
 		return nil, fmt.Errorf("encode request: %w", err)
@@ -87,7 +88,8 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 	switch req.What.(type) {
 	case *peerpb.ShardRequest_Answer:
 		method = methodShardAnswer
-	case *peerpb.ShardRequest_Resolve, *peerpb.ShardRequest_Inquire, *peerpb.ShardRequest_LeaseNote, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_Slots:
+	case *peerpb.ShardRequest_Resolve, *peerpb.ShardRequest_Round, *peerpb.ShardRequest_Inquire,
+		*peerpb.ShardRequest_LeaseNote, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_Slots:
 		method = methodShardEnd
 	case *peerpb.ShardRequest_Meta:
 		method = methodShardMeta
@@ -184,9 +186,6 @@ func (c *peerClient) sendToNode(ctx context.Context, node string, method uint8, 
 	if node != c.node {
 		return c.transport.Call(ctx, node, method, body)
 	}
-	// The request is the cluster's own, as it is on other nodes. With the permissions of the original caller, it would be
-	// refused at each attempt once they have changed. They are checked with the entry that executes the caller's write.
-	ctx = replica.WithCall(ctx, &replica.Call{User: replica.CallOf(ctx).User, RightsRevision: replica.InternalRightsRevision})
 	type answer struct {
 		data []byte
 		err  error
@@ -248,6 +247,9 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 	if !ok {
 		return proto.Marshal(&peerpb.ShardReply{NotLeader: true})
 	}
+	// The request is the cluster's own, even if it comes from this node. With the permissions of the original caller, it would be
+	// rejected at each attempt once they have changed. They are checked with the entry that executes the caller's write.
+	ctx = replica.WithCall(ctx, &replica.Call{User: string(req.User), RightsRevision: replica.InternalRightsRevision})
 	// The client waits as long as this node is alive, so tell it when another node may lead.
 	ctx, stop := cancelWhen(ctx, shardCallTimeout, func() error {
 		if r.Group().MayBeDeposed() {
@@ -273,7 +275,10 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 
 func (c *peerClient) serveShard(ctx context.Context, from string, r *Replica, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	if !r.Recovered() { // some of its slots may belong to another shard
-		switch req.What.(type) {
+		switch what := req.What.(type) {
+		case *peerpb.ShardRequest_Round:
+			// Decline only the prepares, because the recovery may be waiting for the resolves.
+			what.Round = &peerpb.RoundRequest{Resolve: what.Round.GetResolve()}
 		case *peerpb.ShardRequest_Prepare, *peerpb.ShardRequest_Answer,
 			*peerpb.ShardRequest_LeaseNote, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_LeaseDrop:
 			return nil, r.NotLeader()
@@ -326,6 +331,8 @@ func answerForRemoved(shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardRepl
 		return &peerpb.ShardReply{What: &peerpb.ShardReply_Inquire{Inquire: &peerpb.InquireReply{Verdicts: verdicts, Term: math.MaxUint64, Floor: 1}}}, nil
 	case *peerpb.ShardRequest_Resolve:
 		return &peerpb.ShardReply{What: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, nil
+	case *peerpb.ShardRequest_Round:
+		return &peerpb.ShardReply{What: &peerpb.ShardReply_Round{Round: &peerpb.RoundReply{}}}, nil
 	}
 	return nil, fmt.Errorf("shard %d was removed: %w", shard, slot.ErrWrongShard)
 }

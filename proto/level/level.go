@@ -34,10 +34,12 @@
 //
 // Nodes ignore WatchCreate.seen_change, so their watches do not detect a rollback. They ignore only_leaders and
 // owners_hash in GetMapRequest and return the full map. They ignore the slots field of ranges, confirmations and
-// watches, and reject these requests because of their layout, so the client waits for a newer map.
+// watches, and reject these requests because of their layout, so the client waits for a newer map. They ignore
+// peerpb.ShardRequest.user.
 //
 // They never receive auto_shards in the policy; zones in the bootstrap layout; lease checkpoints or revision ages, in
-// log entries or data files; logpb.Resolve.generation; logpb.CopySlots.overwrite; or logpb.ForeignSlots.leftovers.
+// log entries or data files; logpb.Resolve.generation; logpb.CopySlots.overwrite; logpb.ForeignSlots.leftovers; or
+// peerpb.RoundRequest.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package level
@@ -91,6 +93,8 @@ const (
 	ZooKeeperCounters = 4
 	// ZooKeeperEventOrder lets a batch of writes record the order of its watch events.
 	ZooKeeperEventOrder = 4
+	// TxnRounds carry the prepares and resolves of many cross-shard transactions in one peer message.
+	TxnRounds = 4
 
 	// Newest is the highest level that this program knows. Levels 1 to 3 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 4.

@@ -2436,8 +2436,10 @@ type ShardRequest struct {
 	//	*ShardRequest_LeaseOwner
 	//	*ShardRequest_Copy
 	//	*ShardRequest_Slots
+	//	*ShardRequest_Round
 	What          isShardRequest_What `protobuf_oneof:"what"`
 	Hold          uint64              `protobuf:"fixed64,7,opt,name=hold,proto3" json:"hold,omitempty"` // with prepare: the transaction's own hold
+	User          []byte              `protobuf:"bytes,15,opt,name=user,proto3" json:"user,omitempty"`  // whose share of the proposer's queue the request uses; empty: the cluster's
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2583,11 +2585,27 @@ func (x *ShardRequest) GetSlots() bool {
 	return false
 }
 
+func (x *ShardRequest) GetRound() *RoundRequest {
+	if x != nil {
+		if x, ok := x.What.(*ShardRequest_Round); ok {
+			return x.Round
+		}
+	}
+	return nil
+}
+
 func (x *ShardRequest) GetHold() uint64 {
 	if x != nil {
 		return x.Hold
 	}
 	return 0
+}
+
+func (x *ShardRequest) GetUser() []byte {
+	if x != nil {
+		return x.User
+	}
+	return nil
 }
 
 type isShardRequest_What interface {
@@ -2634,6 +2652,10 @@ type ShardRequest_Slots struct {
 	Slots bool `protobuf:"varint,13,opt,name=slots,proto3,oneof"` // asks which slots the shard has, for a shard that may have lost some
 }
 
+type ShardRequest_Round struct {
+	Round *RoundRequest `protobuf:"bytes,14,opt,name=round,proto3,oneof"` // requires feature level 4
+}
+
 func (*ShardRequest_Prepare) isShardRequest_What() {}
 
 func (*ShardRequest_Resolve) isShardRequest_What() {}
@@ -2653,6 +2675,8 @@ func (*ShardRequest_LeaseOwner) isShardRequest_What() {}
 func (*ShardRequest_Copy) isShardRequest_What() {}
 
 func (*ShardRequest_Slots) isShardRequest_What() {}
+
+func (*ShardRequest_Round) isShardRequest_What() {}
 
 type ShardReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2675,6 +2699,7 @@ type ShardReply struct {
 	//	*ShardReply_Meta
 	//	*ShardReply_Copy
 	//	*ShardReply_Slots
+	//	*ShardReply_Round
 	What          isShardReply_What `protobuf_oneof:"what"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2826,6 +2851,15 @@ func (x *ShardReply) GetSlots() *SlotsReply {
 	return nil
 }
 
+func (x *ShardReply) GetRound() *RoundReply {
+	if x != nil {
+		if x, ok := x.What.(*ShardReply_Round); ok {
+			return x.Round
+		}
+	}
+	return nil
+}
+
 type isShardReply_What interface {
 	isShardReply_What()
 }
@@ -2866,6 +2900,10 @@ type ShardReply_Slots struct {
 	Slots *SlotsReply `protobuf:"bytes,14,opt,name=slots,proto3,oneof"`
 }
 
+type ShardReply_Round struct {
+	Round *RoundReply `protobuf:"bytes,15,opt,name=round,proto3,oneof"`
+}
+
 func (*ShardReply_Prepare) isShardReply_What() {}
 
 func (*ShardReply_Resolve) isShardReply_What() {}
@@ -2883,6 +2921,8 @@ func (*ShardReply_Meta) isShardReply_What() {}
 func (*ShardReply_Copy) isShardReply_What() {}
 
 func (*ShardReply_Slots) isShardReply_What() {}
+
+func (*ShardReply_Round) isShardReply_What() {}
 
 // SlotsReply says which slots a shard has.
 type SlotsReply struct {
@@ -4412,6 +4452,113 @@ func (*ResolveReply) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{50}
 }
 
+// RoundRequest carries resolves and prepares from one anchor, which the participant proposes as one group.
+type RoundRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Resolve       *ResolveRequest        `protobuf:"bytes,1,opt,name=resolve,proto3" json:"resolve,omitempty"`
+	Prepares      []byte                 `protobuf:"bytes,2,opt,name=prepares,proto3" json:"prepares,omitempty"`                                      // a kvd.log.v1.Group of Prepare commands
+	PrepareHolds  []uint64               `protobuf:"fixed64,3,rep,packed,name=prepare_holds,json=prepareHolds,proto3" json:"prepare_holds,omitempty"` // for each prepare: the transaction's own hold, or 0
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RoundRequest) Reset() {
+	*x = RoundRequest{}
+	mi := &file_peerpb_peer_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RoundRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RoundRequest) ProtoMessage() {}
+
+func (x *RoundRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RoundRequest.ProtoReflect.Descriptor instead.
+func (*RoundRequest) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *RoundRequest) GetResolve() *ResolveRequest {
+	if x != nil {
+		return x.Resolve
+	}
+	return nil
+}
+
+func (x *RoundRequest) GetPrepares() []byte {
+	if x != nil {
+		return x.Prepares
+	}
+	return nil
+}
+
+func (x *RoundRequest) GetPrepareHolds() []uint64 {
+	if x != nil {
+		return x.PrepareHolds
+	}
+	return nil
+}
+
+// RoundReply confirms all resolves of a round.
+type RoundReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One reply per prepare, or none if the participant declined them all.
+	Prepares      []*PrepareReply `protobuf:"bytes,1,rep,name=prepares,proto3" json:"prepares,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RoundReply) Reset() {
+	*x = RoundReply{}
+	mi := &file_peerpb_peer_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RoundReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RoundReply) ProtoMessage() {}
+
+func (x *RoundReply) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RoundReply.ProtoReflect.Descriptor instead.
+func (*RoundReply) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *RoundReply) GetPrepares() []*PrepareReply {
+	if x != nil {
+		return x.Prepares
+	}
+	return nil
+}
+
 // InquireRequest asks the anchor for the outcome of attempts.
 type InquireRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4422,7 +4569,7 @@ type InquireRequest struct {
 
 func (x *InquireRequest) Reset() {
 	*x = InquireRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[51]
+	mi := &file_peerpb_peer_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4434,7 +4581,7 @@ func (x *InquireRequest) String() string {
 func (*InquireRequest) ProtoMessage() {}
 
 func (x *InquireRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[51]
+	mi := &file_peerpb_peer_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4447,7 +4594,7 @@ func (x *InquireRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InquireRequest.ProtoReflect.Descriptor instead.
 func (*InquireRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{51}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *InquireRequest) GetIds() []*logpb.TxnID {
@@ -4471,7 +4618,7 @@ type InquireReply struct {
 
 func (x *InquireReply) Reset() {
 	*x = InquireReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[52]
+	mi := &file_peerpb_peer_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4483,7 +4630,7 @@ func (x *InquireReply) String() string {
 func (*InquireReply) ProtoMessage() {}
 
 func (x *InquireReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[52]
+	mi := &file_peerpb_peer_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4496,7 +4643,7 @@ func (x *InquireReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InquireReply.ProtoReflect.Descriptor instead.
 func (*InquireReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{52}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *InquireReply) GetVerdicts() []*Verdict {
@@ -4542,7 +4689,7 @@ type Verdict struct {
 
 func (x *Verdict) Reset() {
 	*x = Verdict{}
-	mi := &file_peerpb_peer_proto_msgTypes[53]
+	mi := &file_peerpb_peer_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4554,7 +4701,7 @@ func (x *Verdict) String() string {
 func (*Verdict) ProtoMessage() {}
 
 func (x *Verdict) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[53]
+	mi := &file_peerpb_peer_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4567,7 +4714,7 @@ func (x *Verdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Verdict.ProtoReflect.Descriptor instead.
 func (*Verdict) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{53}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Verdict) GetRunning() bool {
@@ -4610,7 +4757,7 @@ type AnswerRequest struct {
 
 func (x *AnswerRequest) Reset() {
 	*x = AnswerRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[54]
+	mi := &file_peerpb_peer_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4622,7 +4769,7 @@ func (x *AnswerRequest) String() string {
 func (*AnswerRequest) ProtoMessage() {}
 
 func (x *AnswerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[54]
+	mi := &file_peerpb_peer_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4635,7 +4782,7 @@ func (x *AnswerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerRequest.ProtoReflect.Descriptor instead.
 func (*AnswerRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{54}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *AnswerRequest) GetRevision() uint64 {
@@ -4668,7 +4815,7 @@ type AnswerReply struct {
 
 func (x *AnswerReply) Reset() {
 	*x = AnswerReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[55]
+	mi := &file_peerpb_peer_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4680,7 +4827,7 @@ func (x *AnswerReply) String() string {
 func (*AnswerReply) ProtoMessage() {}
 
 func (x *AnswerReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[55]
+	mi := &file_peerpb_peer_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4693,7 +4840,7 @@ func (x *AnswerReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerReply.ProtoReflect.Descriptor instead.
 func (*AnswerReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{55}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *AnswerReply) GetResults() []*kvdpb.TxnResult {
@@ -4912,7 +5059,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\bconsumed\x18\x01 \x01(\x03R\bconsumed\"@\n" +
 	"\x10SnapshotResponse\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x18\n" +
-	"\asuccess\x18\x02 \x01(\bR\asuccess\"\xc0\x04\n" +
+	"\asuccess\x18\x02 \x01(\bR\asuccess\"\x87\x05\n" +
 	"\fShardRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12/\n" +
@@ -4929,9 +5076,11 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\vlease_owner\x18\v \x01(\x06H\x00R\n" +
 	"leaseOwner\x12.\n" +
 	"\x04copy\x18\f \x01(\v2\x18.kvd.peer.v1.CopyRequestH\x00R\x04copy\x12\x16\n" +
-	"\x05slots\x18\r \x01(\bH\x00R\x05slots\x12\x12\n" +
-	"\x04hold\x18\a \x01(\x06R\x04holdB\x06\n" +
-	"\x04what\"\xea\x04\n" +
+	"\x05slots\x18\r \x01(\bH\x00R\x05slots\x121\n" +
+	"\x05round\x18\x0e \x01(\v2\x19.kvd.peer.v1.RoundRequestH\x00R\x05round\x12\x12\n" +
+	"\x04hold\x18\a \x01(\x06R\x04hold\x12\x12\n" +
+	"\x04user\x18\x0f \x01(\fR\x04userB\x06\n" +
+	"\x04what\"\x9b\x05\n" +
 	"\n" +
 	"ShardReply\x12\x1d\n" +
 	"\n" +
@@ -4951,7 +5100,8 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x04meta\x18\n" +
 	" \x01(\v2\x16.kvd.peer.v1.MetaReplyH\x00R\x04meta\x12,\n" +
 	"\x04copy\x18\r \x01(\v2\x16.kvd.peer.v1.CopyReplyH\x00R\x04copy\x12/\n" +
-	"\x05slots\x18\x0e \x01(\v2\x17.kvd.peer.v1.SlotsReplyH\x00R\x05slotsB\x06\n" +
+	"\x05slots\x18\x0e \x01(\v2\x17.kvd.peer.v1.SlotsReplyH\x00R\x05slots\x12/\n" +
+	"\x05round\x18\x0f \x01(\v2\x17.kvd.peer.v1.RoundReplyH\x00R\x05roundB\x06\n" +
 	"\x04what\"\xc4\x01\n" +
 	"\n" +
 	"SlotsReply\x12\x14\n" +
@@ -5067,7 +5217,14 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x0eResolveRequest\x12/\n" +
 	"\bresolves\x18\x01 \x03(\v2\x13.kvd.log.v1.ResolveR\bresolves\x12\x14\n" +
 	"\x05holds\x18\x02 \x03(\x06R\x05holds\"\x0e\n" +
-	"\fResolveReply\"5\n" +
+	"\fResolveReply\"\x86\x01\n" +
+	"\fRoundRequest\x125\n" +
+	"\aresolve\x18\x01 \x01(\v2\x1b.kvd.peer.v1.ResolveRequestR\aresolve\x12\x1a\n" +
+	"\bprepares\x18\x02 \x01(\fR\bprepares\x12#\n" +
+	"\rprepare_holds\x18\x03 \x03(\x06R\fprepareHolds\"C\n" +
+	"\n" +
+	"RoundReply\x125\n" +
+	"\bprepares\x18\x01 \x03(\v2\x19.kvd.peer.v1.PrepareReplyR\bprepares\"5\n" +
 	"\x0eInquireRequest\x12#\n" +
 	"\x03ids\x18\x01 \x03(\v2\x11.kvd.log.v1.TxnIDR\x03ids\"\x8a\x01\n" +
 	"\fInquireReply\x120\n" +
@@ -5117,7 +5274,7 @@ func file_peerpb_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_peerpb_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_peerpb_peer_proto_goTypes = []any{
 	(Refusal)(0),                     // 0: kvd.peer.v1.Refusal
 	(*Hello)(nil),                    // 1: kvd.peer.v1.Hello
@@ -5171,108 +5328,114 @@ var file_peerpb_peer_proto_goTypes = []any{
 	(*PrepareReply)(nil),             // 49: kvd.peer.v1.PrepareReply
 	(*ResolveRequest)(nil),           // 50: kvd.peer.v1.ResolveRequest
 	(*ResolveReply)(nil),             // 51: kvd.peer.v1.ResolveReply
-	(*InquireRequest)(nil),           // 52: kvd.peer.v1.InquireRequest
-	(*InquireReply)(nil),             // 53: kvd.peer.v1.InquireReply
-	(*Verdict)(nil),                  // 54: kvd.peer.v1.Verdict
-	(*AnswerRequest)(nil),            // 55: kvd.peer.v1.AnswerRequest
-	(*AnswerReply)(nil),              // 56: kvd.peer.v1.AnswerReply
-	(*kvdpb.Node)(nil),               // 57: kvd.v1.Node
-	(*kvdpb.ClusterMap)(nil),         // 58: kvd.v1.ClusterMap
-	(*logpb.Prepare)(nil),            // 59: kvd.log.v1.Prepare
-	(*logpb.LeaseNote)(nil),          // 60: kvd.log.v1.LeaseNote
-	(*logpb.LeaseDrop)(nil),          // 61: kvd.log.v1.LeaseDrop
-	(*logpb.Version)(nil),            // 62: kvd.log.v1.Version
-	(*logpb.SlotRecord)(nil),         // 63: kvd.log.v1.SlotRecord
-	(*kvdpb.RecoveryPlan)(nil),       // 64: kvd.v1.RecoveryPlan
-	(*kvdpb.NoteArchiveRequest)(nil), // 65: kvd.v1.NoteArchiveRequest
-	(kvdpb.Wish_State)(0),            // 66: kvd.v1.Wish.State
-	(*kvdpb.Policy)(nil),             // 67: kvd.v1.Policy
-	(*kvdpb.Member)(nil),             // 68: kvd.v1.Member
-	(*kvdpb.ClusterState)(nil),       // 69: kvd.v1.ClusterState
-	(*kvdpb.Space)(nil),              // 70: kvd.v1.Space
-	(*kvdpb.ArchiveNote)(nil),        // 71: kvd.v1.ArchiveNote
-	(*kvdpb.QuotaUse)(nil),           // 72: kvd.v1.QuotaUse
-	(*kvdpb.AccessChange)(nil),       // 73: kvd.v1.AccessChange
-	(*kvdpb.AccessState)(nil),        // 74: kvd.v1.AccessState
-	(*kvdpb.Role)(nil),               // 75: kvd.v1.Role
-	(*kvdpb.User)(nil),               // 76: kvd.v1.User
-	(*kvdpb.Token)(nil),              // 77: kvd.v1.Token
-	(*logpb.LeaseSlot)(nil),          // 78: kvd.log.v1.LeaseSlot
-	(*logpb.Resolve)(nil),            // 79: kvd.log.v1.Resolve
-	(*logpb.TxnID)(nil),              // 80: kvd.log.v1.TxnID
-	(*kvdpb.TxnOp)(nil),              // 81: kvd.v1.TxnOp
-	(*kvdpb.TxnResult)(nil),          // 82: kvd.v1.TxnResult
+	(*RoundRequest)(nil),             // 52: kvd.peer.v1.RoundRequest
+	(*RoundReply)(nil),               // 53: kvd.peer.v1.RoundReply
+	(*InquireRequest)(nil),           // 54: kvd.peer.v1.InquireRequest
+	(*InquireReply)(nil),             // 55: kvd.peer.v1.InquireReply
+	(*Verdict)(nil),                  // 56: kvd.peer.v1.Verdict
+	(*AnswerRequest)(nil),            // 57: kvd.peer.v1.AnswerRequest
+	(*AnswerReply)(nil),              // 58: kvd.peer.v1.AnswerReply
+	(*kvdpb.Node)(nil),               // 59: kvd.v1.Node
+	(*kvdpb.ClusterMap)(nil),         // 60: kvd.v1.ClusterMap
+	(*logpb.Prepare)(nil),            // 61: kvd.log.v1.Prepare
+	(*logpb.LeaseNote)(nil),          // 62: kvd.log.v1.LeaseNote
+	(*logpb.LeaseDrop)(nil),          // 63: kvd.log.v1.LeaseDrop
+	(*logpb.Version)(nil),            // 64: kvd.log.v1.Version
+	(*logpb.SlotRecord)(nil),         // 65: kvd.log.v1.SlotRecord
+	(*kvdpb.RecoveryPlan)(nil),       // 66: kvd.v1.RecoveryPlan
+	(*kvdpb.NoteArchiveRequest)(nil), // 67: kvd.v1.NoteArchiveRequest
+	(kvdpb.Wish_State)(0),            // 68: kvd.v1.Wish.State
+	(*kvdpb.Policy)(nil),             // 69: kvd.v1.Policy
+	(*kvdpb.Member)(nil),             // 70: kvd.v1.Member
+	(*kvdpb.ClusterState)(nil),       // 71: kvd.v1.ClusterState
+	(*kvdpb.Space)(nil),              // 72: kvd.v1.Space
+	(*kvdpb.ArchiveNote)(nil),        // 73: kvd.v1.ArchiveNote
+	(*kvdpb.QuotaUse)(nil),           // 74: kvd.v1.QuotaUse
+	(*kvdpb.AccessChange)(nil),       // 75: kvd.v1.AccessChange
+	(*kvdpb.AccessState)(nil),        // 76: kvd.v1.AccessState
+	(*kvdpb.Role)(nil),               // 77: kvd.v1.Role
+	(*kvdpb.User)(nil),               // 78: kvd.v1.User
+	(*kvdpb.Token)(nil),              // 79: kvd.v1.Token
+	(*logpb.LeaseSlot)(nil),          // 80: kvd.log.v1.LeaseSlot
+	(*logpb.Resolve)(nil),            // 81: kvd.log.v1.Resolve
+	(*logpb.TxnID)(nil),              // 82: kvd.log.v1.TxnID
+	(*kvdpb.TxnOp)(nil),              // 83: kvd.v1.TxnOp
+	(*kvdpb.TxnResult)(nil),          // 84: kvd.v1.TxnResult
 }
 var file_peerpb_peer_proto_depIdxs = []int32{
 	0,  // 0: kvd.peer.v1.HelloReply.refusal:type_name -> kvd.peer.v1.Refusal
 	5,  // 1: kvd.peer.v1.AppendRequest.records:type_name -> kvd.peer.v1.LogRecord
 	12, // 2: kvd.peer.v1.Heartbeats.beats:type_name -> kvd.peer.v1.Heartbeat
 	14, // 3: kvd.peer.v1.HeartbeatsReply.results:type_name -> kvd.peer.v1.HeartbeatResult
-	57, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
+	59, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
 	20, // 5: kvd.peer.v1.JoinReply.layout:type_name -> kvd.peer.v1.Layout
 	19, // 6: kvd.peer.v1.JoinReply.founders:type_name -> kvd.peer.v1.Founder
-	58, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
+	60, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
 	22, // 8: kvd.peer.v1.NodeReport.replicas:type_name -> kvd.peer.v1.ReplicaReport
 	26, // 9: kvd.peer.v1.ReplicaReport.members:type_name -> kvd.peer.v1.MemberReport
 	24, // 10: kvd.peer.v1.ReplicaReport.moves:type_name -> kvd.peer.v1.MoveReport
 	25, // 11: kvd.peer.v1.ReplicaReport.busy:type_name -> kvd.peer.v1.SlotLoad
 	23, // 12: kvd.peer.v1.ReplicaReport.uses:type_name -> kvd.peer.v1.PrefixUse
-	59, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
+	61, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
 	50, // 14: kvd.peer.v1.ShardRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	52, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
-	55, // 16: kvd.peer.v1.ShardRequest.answer:type_name -> kvd.peer.v1.AnswerRequest
-	60, // 17: kvd.peer.v1.ShardRequest.lease_note:type_name -> kvd.log.v1.LeaseNote
-	61, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
+	54, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
+	57, // 16: kvd.peer.v1.ShardRequest.answer:type_name -> kvd.peer.v1.AnswerRequest
+	62, // 17: kvd.peer.v1.ShardRequest.lease_note:type_name -> kvd.log.v1.LeaseNote
+	63, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
 	36, // 19: kvd.peer.v1.ShardRequest.meta:type_name -> kvd.peer.v1.MetaRequest
 	34, // 20: kvd.peer.v1.ShardRequest.copy:type_name -> kvd.peer.v1.CopyRequest
-	49, // 21: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
-	51, // 22: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
-	53, // 23: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
-	56, // 24: kvd.peer.v1.ShardReply.answer:type_name -> kvd.peer.v1.AnswerReply
-	47, // 25: kvd.peer.v1.ShardReply.lease_note:type_name -> kvd.peer.v1.LeaseNoteReply
-	48, // 26: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
-	41, // 27: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
-	35, // 28: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
-	32, // 29: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
-	33, // 30: kvd.peer.v1.SlotsReply.left:type_name -> kvd.peer.v1.LeftSlots
-	62, // 31: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
-	63, // 32: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
-	21, // 33: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
-	37, // 34: kvd.peer.v1.MetaRequest.wish:type_name -> kvd.peer.v1.NodeWish
-	40, // 35: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
-	57, // 36: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
-	64, // 37: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
-	43, // 38: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
-	39, // 39: kvd.peer.v1.MetaRequest.space:type_name -> kvd.peer.v1.NewSpace
-	65, // 40: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
-	38, // 41: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardWish
-	66, // 42: kvd.peer.v1.NodeWish.state:type_name -> kvd.v1.Wish.State
-	67, // 43: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
-	67, // 44: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
-	68, // 45: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
-	69, // 46: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
-	58, // 47: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
-	44, // 48: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
-	70, // 49: kvd.peer.v1.MetaReply.space:type_name -> kvd.v1.Space
-	71, // 50: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
-	42, // 51: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUses
-	72, // 52: kvd.peer.v1.QuotaUses.all:type_name -> kvd.v1.QuotaUse
-	73, // 53: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
-	74, // 54: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
-	75, // 55: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
-	76, // 56: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
-	77, // 57: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	78, // 58: kvd.peer.v1.LeaseDropReply.left:type_name -> kvd.log.v1.LeaseSlot
-	79, // 59: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
-	80, // 60: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
-	54, // 61: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
-	81, // 62: kvd.peer.v1.AnswerRequest.ops:type_name -> kvd.v1.TxnOp
-	82, // 63: kvd.peer.v1.AnswerReply.results:type_name -> kvd.v1.TxnResult
-	64, // [64:64] is the sub-list for method output_type
-	64, // [64:64] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	52, // 21: kvd.peer.v1.ShardRequest.round:type_name -> kvd.peer.v1.RoundRequest
+	49, // 22: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
+	51, // 23: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
+	55, // 24: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
+	58, // 25: kvd.peer.v1.ShardReply.answer:type_name -> kvd.peer.v1.AnswerReply
+	47, // 26: kvd.peer.v1.ShardReply.lease_note:type_name -> kvd.peer.v1.LeaseNoteReply
+	48, // 27: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
+	41, // 28: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
+	35, // 29: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
+	32, // 30: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
+	53, // 31: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
+	33, // 32: kvd.peer.v1.SlotsReply.left:type_name -> kvd.peer.v1.LeftSlots
+	64, // 33: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
+	65, // 34: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
+	21, // 35: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
+	37, // 36: kvd.peer.v1.MetaRequest.wish:type_name -> kvd.peer.v1.NodeWish
+	40, // 37: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
+	59, // 38: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
+	66, // 39: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
+	43, // 40: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
+	39, // 41: kvd.peer.v1.MetaRequest.space:type_name -> kvd.peer.v1.NewSpace
+	67, // 42: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
+	38, // 43: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardWish
+	68, // 44: kvd.peer.v1.NodeWish.state:type_name -> kvd.v1.Wish.State
+	69, // 45: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
+	69, // 46: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
+	70, // 47: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
+	71, // 48: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
+	60, // 49: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
+	44, // 50: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
+	72, // 51: kvd.peer.v1.MetaReply.space:type_name -> kvd.v1.Space
+	73, // 52: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
+	42, // 53: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUses
+	74, // 54: kvd.peer.v1.QuotaUses.all:type_name -> kvd.v1.QuotaUse
+	75, // 55: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
+	76, // 56: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
+	77, // 57: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
+	78, // 58: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
+	79, // 59: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
+	80, // 60: kvd.peer.v1.LeaseDropReply.left:type_name -> kvd.log.v1.LeaseSlot
+	81, // 61: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
+	50, // 62: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
+	49, // 63: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
+	82, // 64: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
+	56, // 65: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
+	83, // 66: kvd.peer.v1.AnswerRequest.ops:type_name -> kvd.v1.TxnOp
+	84, // 67: kvd.peer.v1.AnswerReply.results:type_name -> kvd.v1.TxnResult
+	68, // [68:68] is the sub-list for method output_type
+	68, // [68:68] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_peerpb_peer_proto_init() }
@@ -5291,6 +5454,7 @@ func file_peerpb_peer_proto_init() {
 		(*ShardRequest_LeaseOwner)(nil),
 		(*ShardRequest_Copy)(nil),
 		(*ShardRequest_Slots)(nil),
+		(*ShardRequest_Round)(nil),
 	}
 	file_peerpb_peer_proto_msgTypes[30].OneofWrappers = []any{
 		(*ShardReply_Prepare)(nil),
@@ -5302,6 +5466,7 @@ func file_peerpb_peer_proto_init() {
 		(*ShardReply_Meta)(nil),
 		(*ShardReply_Copy)(nil),
 		(*ShardReply_Slots)(nil),
+		(*ShardReply_Round)(nil),
 	}
 	file_peerpb_peer_proto_msgTypes[35].OneofWrappers = []any{
 		(*MetaRequest_Members)(nil),
@@ -5317,14 +5482,14 @@ func file_peerpb_peer_proto_init() {
 		(*MetaRequest_Archive)(nil),
 		(*MetaRequest_Shards)(nil),
 	}
-	file_peerpb_peer_proto_msgTypes[54].OneofWrappers = []any{}
+	file_peerpb_peer_proto_msgTypes[56].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_peerpb_peer_proto_rawDesc), len(file_peerpb_peer_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   56,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -175,6 +175,21 @@ func (t *Table) Acquire(ctx context.Context, q Request) error {
 	}
 }
 
+// TryAcquire is Acquire, but returns ErrLocked instead of waiting.
+func (t *Table) TryAcquire(q Request) error {
+	l, err := t.addOrShare(q)
+	if err != nil {
+		return err
+	}
+	select {
+	case <-l.granted:
+		return nil
+	default:
+		t.ReleaseShare(q.ID)
+		return ErrLocked
+	}
+}
+
 // addOrShare adds the latch behind all that conflict with it, or finds the one with its ID.
 func (t *Table) addOrShare(q Request) (*latch, error) {
 	t.mu.Lock()

@@ -130,6 +130,8 @@ func (v view) ProposeInTurn(ctx context.Context, term uint64, g *logpb.Group, al
 }
 
 func (v view) Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-	defer CallOf(ctx).beginStep(StepPrepare)()
+	defer v.TracePrepare(ctx)()
 	return v.replica.cfg.Host.CallLeader(ctx, shard, req)
 }
+
+func (view) TracePrepare(ctx context.Context) (end func()) { return CallOf(ctx).beginStep(StepPrepare) }

@@ -42,8 +42,17 @@ type Txn struct {
 	FinishCopy func(ctx context.Context, above uint64) (*logpb.TakeSlots, error)
 }
 
-// errRetry means that nothing was done, and that the transaction should be tried again.
-var errRetry = errors.New("transaction must be retried")
+var (
+	// errRetry means that nothing was done, and that the transaction should be tried again.
+	errRetry = errors.New("transaction must be retried")
+	// errDied is errRetry after a conflict with an older transaction or a client latch.
+	errDied = fmt.Errorf("%w: %w", errRetry, latch.ErrDied)
+	// errRetryAlone is errRetry without backoff, for a transaction that a round could not prepare.
+	errRetryAlone = fmt.Errorf("%w individually", errRetry)
+)
+
+// tookEffect reports whether a part was prepared or a transaction was executed, in either branch.
+func tookEffect(code fsm.Code) bool { return code == fsm.OK || code == fsm.ElseExecuted }
 
 // others returns all participating shards but one.
 func (x *Txn) others(shard uint32) []uint32 {
@@ -82,19 +91,30 @@ func (t *Txns) Execute(ctx context.Context, x *Txn) (*fsm.Outcome, error) {
 	age := t.ageOf(x)
 	ctx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
-	pause := txnBackoff.Min
-	for {
+	out, err := t.executeOnce(ctx, x, age)
+	if errors.Is(err, errRetry) {
+		return t.retry(ctx, x, age, err)
+	}
+	return out, err
+}
+
+// retry continues Execute after an attempt has failed with cause, which wraps errRetry.
+func (t *Txns) retry(ctx context.Context, x *Txn, age fsm.Age, cause error) (*fsm.Outcome, error) {
+	for pause := txnBackoff.Min; ; pause = txnBackoff.Next(pause) {
+		if x.Impatient && errors.Is(cause, latch.ErrDied) {
+			return nil, fmt.Errorf("%w: %w", latch.ErrLocked, cause)
+		}
+		if !errors.Is(cause, errRetryAlone) {
+			_ = notify.Pause(ctx, backoff.JitterAround(pause))
+		}
+		if ctx.Err() != nil {
+			return nil, fmt.Errorf("transaction of shard %d: %w: %w", t.cfg.Shard, context.Cause(ctx), cause)
+		}
 		out, err := t.executeOnce(ctx, x, age)
 		if !errors.Is(err, errRetry) {
 			return out, err
 		}
-		if x.Impatient && errors.Is(err, latch.ErrDied) {
-			return nil, fmt.Errorf("%w: %w", latch.ErrLocked, err)
-		}
-		if notify.Pause(ctx, backoff.JitterAround(pause)) != nil {
-			return nil, fmt.Errorf("transaction of shard %d: %w: %w", t.cfg.Shard, context.Cause(ctx), err)
-		}
-		pause = txnBackoff.Next(pause)
+		cause = err
 	}
 }
 
@@ -123,7 +143,7 @@ func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outco
 	start := time.Now()
 	p := t.prepareAll(ctx, latches, x, &logpb.Prepare{Id: id.PB(), Floor: floor, Age: age.PB()})
 	if p.err == nil {
-		t.metrics.phase(phasePrepare).Observe(time.Since(start).Seconds())
+		t.metrics.observePhase(phasePrepare, start, 1)
 	}
 	var take *logpb.TakeSlots
 	if p.err == nil && x.FinishCopy != nil {
@@ -140,13 +160,11 @@ func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outco
 		return nil, err
 	}
 	t.attempts.end(id)
-	others := x.others(t.cfg.Shard)
-	if err == nil && !out.Repeated && (out.Code == fsm.OK || out.Code == fsm.ElseExecuted) {
+	res := newResolution(id.PB(), out, x.ClientLatch)
+	if res.pb.Committed {
 		t.cfg.OnStep(StepDecided)
-		t.resolver.sendDecision(&logpb.Decision{Id: id.PB(), Otherwise: out.Code == fsm.ElseExecuted, Revision: out.Revision, Participants: others}, x.ClientLatch)
-		return out, nil
 	}
-	t.resolver.sendAbort(id, others)
+	t.resolver.enqueue(x.others(t.cfg.Shard), res)
 	if err == nil {
 		_, now := t.cfg.Replica.Slots()
 		out.CorrectForLayout(layout, now)
@@ -206,6 +224,7 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 			return res
 		}
 	}
+	t.metrics.countPrepares(viaIndividual, len(x.Parts)-1)
 	var all sync.WaitGroup
 	for shard, part := range x.Parts {
 		if shard == t.cfg.Shard {
@@ -222,7 +241,7 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 			case r == nil:
 				fail(0, ErrWrongAnswer)
 			case r.Died:
-				fail(0, fmt.Errorf("%w: %w", errRetry, latch.ErrDied))
+				fail(0, errDied)
 			default:
 				switch code := fsm.Code(r.Code); code {
 				case fsm.OK, fsm.ElseExecuted:
@@ -267,12 +286,10 @@ func (t *Txns) decide(ctx context.Context, x *Txn, id fsm.TxnID, p *prepareResul
 	case p.err != nil:
 		return nil, p.err
 	}
-	own := x.Parts[t.cfg.Shard]
-	op := &logpb.Txn{
-		Compares: slices.Clone(own.Compares), Then: own.Then, Otherwise: own.Otherwise,
-		Slot: own.Slot, Reads: own.Reads, Fences: own.Fences, Layout: own.Layout, Take: take,
-		Decide: &logpb.Decide{Id: id.PB(), Failed: p.compareFailed, Participants: x.others(t.cfg.Shard)},
-	}
+	command := t.decideCommand(x, &logpb.Decide{Id: id.PB(), Failed: p.compareFailed, Participants: x.others(t.cfg.Shard)})
+	op := command.GetTxn()
+	op.Take = take
+	op.Compares = slices.Clone(op.Compares)
 	next := 0
 	for i, c := range op.Compares {
 		if u := c.GetUnchanged(); u != nil && u.Partial && u.Count != nil {
@@ -282,23 +299,37 @@ func (t *Txns) decide(ctx context.Context, x *Txn, id fsm.TxnID, p *prepareResul
 			next++
 		}
 	}
-	t.cfg.Clock.ObserveIssued(p.maxRevision)
-	t.cfg.OnStep(StepDecide)
-	start := time.Now()
-	outcomes, err := t.cfg.Replica.ProposeToCompletion(ctx, &logpb.Group{
-		ClientId: x.Group.ClientId, Acked: x.Group.Acked, FirstRev: x.Group.FirstRev,
-		Commands: []*logpb.Command{{Seq: x.Seq, Op: &logpb.Command_Txn{Txn: op}}},
-	}, p.maxRevision)
-	t.metrics.phase(phaseDecide).Observe(time.Since(start).Seconds())
+	outcomes, err := t.proposeDecisions(ctx, x.Group, []*logpb.Command{command}, p.maxRevision)
 	if err != nil {
 		return nil, err
 	}
-	switch out := &outcomes[0]; out.Code {
-	case fsm.Blocked, fsm.AttemptEnded:
+	return decisionResult(&outcomes[0])
+}
+
+// decideCommand returns the command that decides an attempt and executes this shard's part.
+func (t *Txns) decideCommand(x *Txn, d *logpb.Decide) *logpb.Command {
+	own := x.Parts[t.cfg.Shard]
+	return &logpb.Command{Seq: x.Seq, Op: &logpb.Command_Txn{Txn: &logpb.Txn{
+		Compares: own.Compares, Then: own.Then, Otherwise: own.Otherwise,
+		Slot: own.Slot, Reads: own.Reads, Fences: own.Fences, Layout: own.Layout, Decide: d,
+	}}}
+}
+
+// proposeDecisions proposes the decisions of one client. above is the highest revision at which their parts were prepared.
+func (t *Txns) proposeDecisions(ctx context.Context, client *logpb.Group, commands []*logpb.Command, above uint64) ([]fsm.Outcome, error) {
+	t.cfg.Clock.ObserveIssued(above)
+	t.cfg.OnStep(StepDecide)
+	defer t.metrics.observePhase(phaseDecide, time.Now(), len(commands))
+	group := &logpb.Group{ClientId: client.ClientId, Acked: client.Acked, FirstRev: client.FirstRev, Commands: commands}
+	return t.cfg.Replica.ProposeToCompletion(ctx, group, above)
+}
+
+// decisionResult returns the outcome of a decision if it is final, and otherwise errRetry.
+func decisionResult(out *fsm.Outcome) (*fsm.Outcome, error) {
+	if out.Code == fsm.Blocked || out.Code == fsm.AttemptEnded {
 		return nil, fmt.Errorf("%w: %s", errRetry, out.Code)
-	default:
-		return out, nil
 	}
+	return out, nil
 }
 
 // refusedOutcome returns the outcome of an attempt that a participant refuses for good. But an earlier attempt may have

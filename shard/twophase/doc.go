@@ -21,6 +21,12 @@
 // A participant that has waited for 0.2 s asks the anchor for the decision: its sweep sends a request, which
 // Txns.inquire answers on the anchor. So Resolve messages save time, but correctness does not depend on them.
 //
+// # Rounds
+//
+// [Txns.ExecuteBatch] takes the same steps for several transactions at a time. Their prepares travel in one message, a
+// round, which the participant proposes as one group. If another batch is already waiting for that participant, they join
+// the resolver's next message instead: a shared round. Rounds never wait for latches, and carry only first attempts.
+//
 // # Invariants
 //
 //   - An attempt is only decided by an entry of the term that started it. So the anchor's leader can always determine

@@ -3,6 +3,7 @@ package twophase
 import (
 	"errors"
 	"strconv"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -15,6 +16,7 @@ import (
 type Metrics struct {
 	attempts *prometheus.CounterVec
 	phases   *prometheus.HistogramVec
+	prepares *prometheus.CounterVec
 	settled  *prometheus.CounterVec
 }
 
@@ -31,12 +33,16 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Help: "Two-phase commit latency by phase: prepare (all other participants), decide, resolve (from the decision until a " +
 				"participant has executed its part), forget (from the decision until its record is removed).",
 		}, []string{"shard", "phase"}),
+		prepares: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_txn_prepares_total",
+			Help: "Prepares sent by this shard, by message type: individual, round (one client's batch) or shared_round.",
+		}, []string{"shard", "via"}),
 		settled: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_txn_settled_total",
 			Help: "Prepared intents whose decision never arrived and had to be requested from the coordinator, by outcome: executed or aborted.",
 		}, []string{"shard", "outcome"}),
 	}
-	reg.MustRegister(m.attempts, m.phases, m.settled)
+	reg.MustRegister(m.attempts, m.phases, m.prepares, m.settled)
 	return m
 }
 
@@ -67,6 +73,25 @@ func (m *shardMetrics) phase(name string) prometheus.Observer {
 	return m.phases.WithLabelValues(m.label, name)
 }
 
+// observePhase records a phase that several transactions began at start and have just finished.
+func (m *shardMetrics) observePhase(name string, start time.Time, txns int) {
+	phase, seconds := m.phase(name), time.Since(start).Seconds()
+	for range txns {
+		phase.Observe(seconds)
+	}
+}
+
+// Messages that carry prepares.
+const (
+	viaIndividual  = "individual"
+	viaRound       = "round"
+	viaSharedRound = "shared_round"
+)
+
+func (m *shardMetrics) countPrepares(via string, n int) {
+	m.prepares.WithLabelValues(m.label, via).Add(float64(n))
+}
+
 // countAttempt counts an attempt by its result.
 func (m *shardMetrics) countAttempt(out *fsm.Outcome, err error) {
 	outcome := "failed"
@@ -80,7 +105,7 @@ func (m *shardMetrics) countAttempt(out *fsm.Outcome, err error) {
 	case err != nil:
 	case out.Repeated:
 		outcome = "repeated"
-	case out.Code == fsm.OK || out.Code == fsm.ElseExecuted:
+	case tookEffect(out.Code):
 		outcome = "executed"
 	default:
 		outcome = "refused"

@@ -20,6 +20,9 @@ func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.Sha
 	case *peerpb.ShardRequest_Resolve:
 		err := t.resolve(ctx, what.Resolve.Resolves, what.Resolve.Holds)
 		return &peerpb.ShardReply{What: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, err
+	case *peerpb.ShardRequest_Round:
+		reply, err := t.serveRound(ctx, what.Round)
+		return &peerpb.ShardReply{What: &peerpb.ShardReply_Round{Round: reply}}, err
 	case *peerpb.ShardRequest_Inquire:
 		reply, err := t.inquire(ctx, what.Inquire.Ids)
 		return &peerpb.ShardReply{What: &peerpb.ShardReply_Inquire{Inquire: reply}}, err
@@ -61,7 +64,7 @@ func (t *Txns) prepare(ctx context.Context, p *logpb.Prepare, clientLatch uint64
 	o := &outcomes[0]
 	_, now := t.cfg.Replica.Slots()
 	o.CorrectForLayout(layout, now)
-	if (o.Code != fsm.OK && o.Code != fsm.ElseExecuted) || moves {
+	if !tookEffect(o.Code) || moves {
 		latches.ReleaseShare(id) // nothing is left to protect: the part was refused, or the shard has given up the slots
 	}
 	return &peerpb.PrepareReply{Code: uint32(o.Code), Revision: o.Revision, Counts: o.RangeCounts}, nil
@@ -69,26 +72,39 @@ func (t *Txns) prepare(ctx context.Context, p *logpb.Prepare, clientLatch uint64
 
 // resolve executes or drops prepared parts, as their anchors have decided. It also releases client latches.
 func (t *Txns) resolve(ctx context.Context, all []*logpb.Resolve, clientLatches []uint64) error {
+	if len(all) == 0 {
+		return nil
+	}
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
 	if err != nil {
 		return err
 	}
 	latches := t.cfg.Replica.Latches(term)
-	group := &logpb.Group{Commands: make([]*logpb.Command, len(all))}
-	above := uint64(0)
-	for i, op := range all {
-		group.Commands[i] = &logpb.Command{Op: &logpb.Command_Resolve{Resolve: op}}
-		above = max(above, op.Revision)
-	}
-	t.cfg.Clock.ObserveIssued(above)
+	group, above := t.resolveGroup(all)
 	t.cfg.OnStep(StepResolve)
 	outcomes, err := t.cfg.Replica.Propose(ctx, group, above)
 	if err != nil {
 		return err
 	}
 	t.cfg.OnStep(StepResolved)
-	err = nil
-	for i := range outcomes {
+	return t.releaseResolved(latches, all, outcomes, clientLatches)
+}
+
+// resolveGroup returns the commands for resolves, and the revision above which they must be proposed. It advances the
+// clock to that revision.
+func (t *Txns) resolveGroup(all []*logpb.Resolve) (group *logpb.Group, above uint64) {
+	group = &logpb.Group{Commands: make([]*logpb.Command, len(all))}
+	for i, op := range all {
+		group.Commands[i] = &logpb.Command{Op: &logpb.Command_Resolve{Resolve: op}}
+		above = max(above, op.Revision)
+	}
+	t.cfg.Clock.ObserveIssued(above)
+	return group, above
+}
+
+// releaseResolved releases the latches of applied resolves, whose outcomes come first. It fails if any was rejected.
+func (t *Txns) releaseResolved(latches *latch.Table, all []*logpb.Resolve, outcomes []fsm.Outcome, clientLatches []uint64) (err error) {
+	for i := range all {
 		id := fsm.TxnIDOf(all[i].Id)
 		if code := outcomes[i].Code; code != fsm.OK {
 			err = errors.Join(err, fmt.Errorf("resolve transaction %s on shard %d: %s", id, t.cfg.Shard, code))

@@ -25,7 +25,7 @@ const (
 )
 
 // resolver sends the decisions of this shard to the participants until they have executed them, and then removes the
-// decisions.
+// decisions. Queued prepares travel in the same messages; see round.go.
 type resolver struct {
 	cfg     *Config
 	metrics *shardMetrics
@@ -38,6 +38,9 @@ type resolver struct {
 	queues     map[uint32][]*resolution  // by participant; an entry exists while a goroutine drains it
 	executed   []*logpb.TxnID            // decisions to remove, because all participants have executed them
 	forgetIdle bool                      // no goroutine removes decisions
+
+	activeCalls map[uint32]int            // by participant: batches whose prepares are queued or in flight
+	queuedCalls map[uint32][]*prepareCall // by participant: prepares for the next shared round
 }
 
 // resolution is the outcome of a transaction, which participants have to receive.
@@ -57,7 +60,7 @@ func (v *resolver) run(ctx context.Context) {
 	v.decisions, v.queues, v.executed = make(map[fsm.TxnID]*resolution), make(map[uint32][]*resolution), nil
 	v.mu.Unlock()
 	for _, d := range v.cfg.Replica.Intents().Decisions() {
-		v.sendDecision(d, 0)
+		v.enqueue(d.Participants, &resolution{pb: &logpb.Resolve{Id: d.Id, Committed: true, Otherwise: d.Otherwise, Revision: d.Revision}})
 	}
 	<-ctx.Done()
 	v.mu.Lock()
@@ -66,57 +69,70 @@ func (v *resolver) run(ctx context.Context) {
 	v.working.Wait()
 }
 
-// sendDecision makes the participants execute a transaction, and release the client's latch (0: none).
-func (v *resolver) sendDecision(d *logpb.Decision, clientLatch uint64) {
-	res := &resolution{pb: &logpb.Resolve{Id: d.Id, Committed: true, Otherwise: d.Otherwise, Revision: d.Revision}, clientLatch: clientLatch}
-	v.enqueue(res, d.Participants)
+// newResolution returns the resolution of an attempt that has ended; out is nil if it failed. A repeated outcome belongs
+// to an earlier attempt, so this one aborts. A commit also releases the client's latch (0: none).
+func newResolution(id *logpb.TxnID, out *fsm.Outcome, clientLatch uint64) *resolution {
+	if out == nil || out.Repeated || !tookEffect(out.Code) {
+		return &resolution{pb: &logpb.Resolve{Id: id}, abortUntil: time.Now().Add(abortTimeout)}
+	}
+	return &resolution{pb: &logpb.Resolve{Id: id, Committed: true, Otherwise: out.Code == fsm.ElseExecuted, Revision: out.Revision}, clientLatch: clientLatch}
 }
 
-// sendAbort makes the participants drop a transaction.
-func (v *resolver) sendAbort(id fsm.TxnID, participants []uint32) {
-	v.enqueue(&resolution{pb: &logpb.Resolve{Id: id.PB()}, abortUntil: time.Now().Add(abortTimeout)}, participants)
-}
-
-func (v *resolver) enqueue(res *resolution, participants []uint32) {
+// enqueue queues resolutions that have the same participants.
+func (v *resolver) enqueue(participants []uint32, all ...*resolution) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	id := fsm.TxnIDOf(res.pb.Id)
-	if v.ctx == nil || v.decisions[id] != nil {
+	if v.ctx == nil {
 		return // the next leader begins with all decisions
 	}
-	res.decidedAt = time.Now()
-	res.remaining = len(participants)
-	if res.pb.Committed {
-		v.decisions[id] = res
-	}
-	for _, shard := range participants {
-		q, busy := v.queues[shard]
-		if !res.pb.Committed && len(q) >= maxAborts {
-			continue // it asks the anchor itself if it has to
+	now := time.Now()
+	for _, res := range all {
+		id := fsm.TxnIDOf(res.pb.Id)
+		if v.decisions[id] != nil {
+			continue
 		}
-		v.queues[shard] = append(q, res)
-		if !busy {
-			ctx := v.ctx
-			v.working.Go(func() { v.drain(ctx, shard) })
+		res.decidedAt = now
+		res.remaining = len(participants)
+		if res.pb.Committed {
+			v.decisions[id] = res
+		}
+		for _, shard := range participants {
+			if !res.pb.Committed && len(v.queues[shard]) >= maxAborts {
+				continue // it asks the anchor itself if it has to
+			}
+			v.startDrain(shard)
+			v.queues[shard] = append(v.queues[shard], res)
 		}
 	}
 }
 
-// drain sends resolutions to a participant until its queue is empty or ctx ends.
+// startDrain starts the goroutine that sends to a participant, unless it is running. The caller holds mu, and ctx is set.
+func (v *resolver) startDrain(shard uint32) {
+	if _, running := v.queues[shard]; running {
+		return
+	}
+	v.queues[shard] = nil
+	ctx := v.ctx
+	v.working.Go(func() { v.drain(ctx, shard) })
+}
+
+// drain sends resolutions and queued prepares to a participant until none are left or ctx ends.
 func (v *resolver) drain(ctx context.Context, shard uint32) {
 	for {
 		v.mu.Lock()
-		q := v.queues[shard]
-		if len(q) == 0 || ctx.Err() != nil {
+		calls := v.queuedCalls[shard]
+		delete(v.queuedCalls, shard)
+		if len(v.queues[shard])+len(calls) == 0 || ctx.Err() != nil {
 			if v.ctx == ctx {
 				delete(v.queues, shard)
 			}
 			v.mu.Unlock()
+			failCalls(calls)
 			return
 		}
 		batch := v.takeBatch(shard)
 		v.mu.Unlock()
-		if len(batch) > 0 && !v.sendBatch(ctx, shard, batch) {
+		if len(batch)+len(calls) > 0 && !v.sendBatch(ctx, shard, batch, calls) {
 			v.requeue(ctx, shard, batch)
 			_ = notify.Pause(ctx, resolvePause)
 		}
@@ -138,8 +154,9 @@ func (v *resolver) takeBatch(shard uint32) []*resolution {
 	return batch
 }
 
-// sendBatch sends a batch to a participant. It returns false if the participant may not have executed all of it.
-func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolution) bool {
+// sendBatch sends resolutions and prepares to a participant. It returns false if the participant may not have executed all
+// resolutions. Without prepares it sends no round, so it works at every feature level.
+func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolution, calls []*prepareCall) bool {
 	req := &peerpb.ResolveRequest{Resolves: make([]*logpb.Resolve, len(batch))}
 	for i, res := range batch {
 		pb := res.pb
@@ -150,9 +167,17 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 			req.Holds = append(req.Holds, res.clientLatch)
 		}
 	}
-	v.cfg.OnStep(StepSendDecision)
+	if len(batch) > 0 {
+		v.cfg.OnStep(StepSendDecision)
+	}
 	// No time limit of its own: a participant with slow disks would need as long for the next call, and never be done.
-	if _, err := v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Resolve{Resolve: req}}); err != nil {
+	var err error
+	if len(calls) > 0 {
+		err = v.sendSharedRound(ctx, shard, req, calls)
+	} else {
+		_, err = v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Resolve{Resolve: req}})
+	}
+	if err != nil {
 		v.cfg.Logger.Debug("transaction participant is unreachable", "participant", shard, "transactions", len(batch), "error", err)
 		return false
 	}
@@ -161,8 +186,9 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 	if v.ctx != ctx {
 		return true
 	}
+	phase, now := v.metrics.phase(phaseResolve), time.Now()
 	for _, res := range batch {
-		v.metrics.phase(phaseResolve).Observe(time.Since(res.decidedAt).Seconds())
+		phase.Observe(now.Sub(res.decidedAt).Seconds())
 		res.remaining--
 		if res.remaining == 0 && res.pb.Committed {
 			v.executed = append(v.executed, res.pb.Id)
@@ -212,10 +238,11 @@ func (v *resolver) forgetDecisions(ctx context.Context) {
 			if err != nil {
 				v.executed = append(v.executed, ids...)
 			} else {
+				phase, now := v.metrics.phase(phaseForget), time.Now()
 				for _, pb := range ids {
 					id := fsm.TxnIDOf(pb)
 					if res := v.decisions[id]; res != nil {
-						v.metrics.phase(phaseForget).Observe(time.Since(res.decidedAt).Seconds())
+						phase.Observe(now.Sub(res.decidedAt).Seconds())
 					}
 					delete(v.decisions, id)
 				}

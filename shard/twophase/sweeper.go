@@ -141,8 +141,5 @@ func (t *Txns) askAnchor(ctx context.Context, anchor uint32, ids []*logpb.TxnID,
 		below := fsm.TxnID{AnchorShard: anchor, Term: answer.Term, Seq: answer.Floor - 1}
 		all = append(all, &logpb.Resolve{Id: below.PB(), Floor: answer.Floor})
 	}
-	if len(all) == 0 {
-		return verdicts, nil
-	}
 	return verdicts, t.resolve(ctx, all, nil)
 }

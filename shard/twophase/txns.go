@@ -49,6 +49,10 @@ type Replica interface {
 
 	// Call sends a request to the leader of a shard, on whichever node that is, and retries until the leader answers.
 	Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error)
+	// TracePrepare records that the request of ctx waits for a participant until end is called. Call does this itself.
+	TracePrepare(ctx context.Context) (end func())
+	// FeatureLevel returns the feature level of the cluster.
+	FeatureLevel() uint32
 }
 
 // Config configures Txns. All fields are required.
@@ -78,7 +82,10 @@ type Txns struct {
 // New returns a shard's transactions. RunAsLeader must run while the replica leads.
 func New(cfg Config) *Txns {
 	t := &Txns{cfg: cfg, metrics: cfg.Metrics.forShard(cfg.Shard), attempts: newAttempts(cfg.Shard), partPrepared: make(chan struct{}, 1)}
-	t.resolver = &resolver{cfg: &t.cfg, metrics: t.metrics, floor: t.attempts.floor}
+	t.resolver = &resolver{
+		cfg: &t.cfg, metrics: t.metrics, floor: t.attempts.floor,
+		activeCalls: make(map[uint32]int), queuedCalls: make(map[uint32][]*prepareCall),
+	}
 	return t
 }
 

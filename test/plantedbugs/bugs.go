@@ -537,4 +537,4 @@ var bugs = append([]bug{
 			  return nil
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
-}, slices.Concat(leaseBugs, storeBugs, slowDiskBugs, slowNodeBugs, gatewayBugs, clientBugs, memoryBugs)...)
+}, slices.Concat(roundBugs, leaseBugs, storeBugs, slowDiskBugs, slowNodeBugs, gatewayBugs, clientBugs, memoryBugs)...)

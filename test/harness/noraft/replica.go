@@ -145,3 +145,6 @@ func (s *Shard) Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest
 		}
 	}
 }
+
+// TracePrepare does nothing, because these shards do not trace requests.
+func (s *Shard) TracePrepare(context.Context) (end func()) { return func() {} }

@@ -51,6 +51,7 @@ const (
 	leaseClients    = 2                // clients of locks, leases or queues
 	watchClients    = 2                // each watches one of three ranges
 	etcdClients     = 2
+	pairClients     = 2
 	diskBytes       = 128 << 20
 	recoverTimeout  = time.Minute      // until all nodes are ready after the faults
 	moveTimeout     = 2 * time.Minute  // until all replicas are where they should be
@@ -255,6 +256,12 @@ func (r *faultRun) run(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	m, err := c.Connect("mapper", client.Config{}).Map(timeoutContext(t, recoverTimeout))
+	if err != nil {
+		t.Fatal(err)
+	}
+	tagByShard := check.KeyPerShard(m, "tag")
+	tags := [2]string{tagByShard[1], tagByShard[2]}
 	work := workload.Registers{
 		Recorder: &r.recorder, TagsPerEpoch: 3, EpochLength: 20 * time.Second,
 		BurstLength: 150 * time.Millisecond, BurstInterval: 3 * time.Second, CallTimeout: 3 * time.Second,
@@ -284,6 +291,12 @@ func (r *faultRun) run(t *testing.T) {
 		rng, otherRng := rand.New(rand.NewPCG(r.seed, uint64(100+i))), rand.New(rand.NewPCG(r.seed, uint64(200+i)))
 		all.Go(func() { lists.Run(ctx, cl, i, rng) })
 		all.Go(func() { counters.Run(ctx, cl, i, otherRng) })
+	}
+	pairs := workload.Pairs{Recorder: &r.recorder, Bursts: &work, Tags: tags, PerClient: 2, CallTimeout: 3 * time.Second}
+	for i := range pairClients {
+		cl := c.Connect(fmt.Sprintf("pairs%d", i), client.Config{Unary: i%2 == 0})
+		rng := rand.New(rand.NewPCG(r.seed, uint64(1000+i)))
+		all.Go(func() { pairs.Run(ctx, cl, i, rng) })
 	}
 	for i := range registerClients {
 		cl := c.Connect(fmt.Sprintf("app%d", i), client.Config{Unary: i%2 == 0})
@@ -327,7 +340,6 @@ func (r *faultRun) run(t *testing.T) {
 	if r.drill != nil {
 		r.checkRecovery(t, c, work.BurstOnFaults(c))
 	}
-	var err error
 	r.faultCounts, err = schedule.Play(t.Context(), r.schedule, work.BurstOnFaults(c))
 	if err != nil {
 		t.Error(err)
@@ -373,7 +385,7 @@ func (r *faultRun) run(t *testing.T) {
 	defer time.AfterFunc(recoverTimeout, unwatch).Stop()
 	watched.Wait()
 	reading := timeoutContext(t, recoverTimeout)
-	if err := errors.Join(r.watches.CheckFinalKeys(reading, reader), work.ReadAll(reading, reader, registerClients),
+	if err := errors.Join(r.watches.CheckFinalKeys(reading, reader), work.ReadAll(reading, reader, registerClients), pairs.Check(reading, reader),
 		lists.ReadAll(reading, reader, listClients), counters.Check(reading, reader), bank.Check(reading, reader), rooms.Check(reading, reader)); err != nil {
 		t.Error(err)
 	}
@@ -384,6 +396,13 @@ func (r *faultRun) run(t *testing.T) {
 	if err := check.Replicas(timeoutContext(t, recoverTimeout), reader); err != nil {
 		t.Error(err)
 	}
+	prepares := make(map[string]float64)
+	for name := range c.nodes {
+		for _, via := range prepareMessages {
+			prepares[via] += c.Metric(name, "kvd_txn_prepares_total", via)
+		}
+	}
+	t.Logf("prepares since the last restart of each node: %v", prepares)
 	t.Log(&bank)
 	t.Log(&rooms)
 	t.Log(held)

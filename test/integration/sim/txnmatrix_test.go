@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"path/filepath"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -45,14 +46,24 @@ type txnCase struct {
 	step        string
 	onOtherNode bool // the node that leads the other shard has the fault
 	fault       nodeFault
+	via         string // one of prepareMessages
 }
+
+// prepareMessages are the values of the label "via" of kvd_txn_prepares_total.
+var prepareMessages = []string{viaIndividual, viaRound, viaSharedRound}
+
+const (
+	viaIndividual  = "individual" // the transaction has a range
+	viaRound       = "round"
+	viaSharedRound = "shared_round" // several clients commit transactions until the fault occurs
+)
 
 func (c txnCase) String() string {
 	where := "on this node"
 	if c.onOtherNode {
 		where = "on the other node"
 	}
-	return fmt.Sprintf("%s/%s %s", c.step, c.fault, where)
+	return fmt.Sprintf("%s/%s %s/%s", c.step, c.fault, where, c.via)
 }
 
 // TestTxnMatrix crashes, cuts off or slows down a node, or makes the client disappear, at every step of a transaction
@@ -61,11 +72,18 @@ func (c txnCase) String() string {
 func TestTxnMatrix(t *testing.T) {
 	var cells []txnCase
 	for i, step := range twophase.Steps {
-		cells = append(cells, txnCase{step, false, faultClientLeaves}, txnCase{step, false, faultSlow})
+		faults := []txnCase{{step: step, fault: faultClientLeaves}, {step: step, fault: faultSlow}}
 		for k, fault := range []nodeFault{faultCrash, faultCutOff, faultReceivesNothing, faultSendsNothing} {
-			both := []txnCase{{step, false, fault}, {step, true, fault}}
+			both := []txnCase{{step: step, fault: fault}, {step: step, onOtherNode: true, fault: fault}}
 			one := (i + k) % 2
-			cells = append(cells, unlessShort(both, both[one:one+1])...)
+			faults = append(faults, unlessShort(both, both[one:one+1])...)
+		}
+		for k, x := range faults {
+			one := (i + k) % len(prepareMessages)
+			for _, via := range unlessShort(prepareMessages, prepareMessages[one:one+1]) {
+				x.via = via
+				cells = append(cells, x)
+			}
 		}
 	}
 	var (
@@ -100,7 +118,7 @@ func TestTxnMatrix(t *testing.T) {
 
 // run tests one case. It returns the client's result, and how long after the fault the transaction was resolved.
 func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) {
-	var armed atomic.Bool
+	var armed, injected atomic.Bool
 	var c *Cluster
 	ctx, leave := context.WithTimeout(t.Context(), maxMatrixTime)
 	defer leave()
@@ -110,25 +128,30 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 		if string(step) != x.step || !armed.CompareAndSwap(true, false) {
 			return
 		}
+		injected.Store(true)
 		x.fault.inject(c, victim, leave)
 		reached <- time.Now()
 	}})
 	defer c.Close()
 	c.WaitReady(recoverTimeout, c.Names()...)
 	reader := c.Connect("reader", client.Config{})
-	keys := keysByLeader(t, reader, 2) // the shard of keys[0] is the anchor
-	for _, key := range keys {
-		put(t, reader, key, "0")
+	writers := x.connectWriters(t, c, reader)
+	repeat := x.via == viaSharedRound
+	if repeat {
+		time.AfterFunc(30*time.Millisecond, func() { armed.Store(true) })
+	} else {
+		armed.Store(true)
 	}
-	cl := c.Connect("app", client.Config{})
-	if _, err := cl.GetMany(ctx, keys); err != nil { // connects the client
-		t.Fatal(err)
+	var writing sync.WaitGroup
+	for _, w := range writers {
+		writing.Go(func() {
+			for w.increment(ctx, x.via == viaIndividual) && repeat && !injected.Load() {
+				// Let the resolve finish, so that the next transaction does not conflict with it and leave its round.
+				time.Sleep(5 * time.Millisecond)
+			}
+		})
 	}
-	armed.Store(true)
-	res, err := cl.Txn(ctx, client.Txn{
-		If:   []client.Compare{client.IfValue(keys[0], client.Equal, []byte("0")), client.IfValue(keys[1], client.Equal, []byte("0"))},
-		Then: []client.Op{client.OpPut(keys[0], []byte("1")), client.OpPut(keys[1], []byte("1"))},
-	})
+	writing.Wait()
 	var start time.Time
 	select {
 	case start = <-reached:
@@ -140,11 +163,17 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 		t.Errorf("the transaction was resolved %v after the fault", took)
 	}
 	time.Sleep(nodeDownTime - time.Since(start))
+	if c.Metric("n1", "kvd_txn_prepares_total", x.via) == 0 {
+		t.Errorf("no prepare was sent via %s", x.via)
+	}
 	x.fault.repair(c, victim)
 	c.AwaitRecovery(recoverTimeout)
-	end, err = check.TxnEffect(timeoutContext(t, recoverTimeout), reader, keys, "0", "1", res, err)
-	if err != nil {
-		t.Error(err)
+	for _, w := range writers {
+		var err error
+		end, err = check.TxnEffect(timeoutContext(t, recoverTimeout), reader, w.keys, strconv.Itoa(w.value-1), strconv.Itoa(w.value), w.result, w.err)
+		if err != nil {
+			t.Error(err)
+		}
 	}
 	if err := check.Replicas(timeoutContext(t, recoverTimeout), reader); err != nil {
 		t.Error(err)
@@ -152,6 +181,52 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 	awaitNoTxns(t, reader, time.Now())
 	checkNoTxnRecords(t, c, dir, 2)
 	return end, took
+}
+
+// txnWriter increments two keys in one transaction.
+type txnWriter struct {
+	client *client.Client
+	keys   []string // the shard of the first one is the anchor
+	value  int      // written by the last transaction
+	result client.TxnResult
+	err    error
+}
+
+// connectWriters returns the writers of a case, each with keys of its own.
+func (x txnCase) connectWriters(t *testing.T, c *Cluster, reader *client.Client) []*txnWriter {
+	tags := keysByLeader(t, reader, 2)
+	writers := make([]*txnWriter, 1)
+	if x.via == viaSharedRound {
+		writers = make([]*txnWriter, 4)
+	}
+	for i := range writers {
+		w := &txnWriter{client: c.Connect(fmt.Sprint("app", i), client.Config{})}
+		for _, tag := range tags {
+			key := fmt.Sprintf("{%s}%d", tag, i)
+			put(t, reader, key, "0")
+			w.keys = append(w.keys, key)
+		}
+		if _, err := w.client.GetMany(timeoutContext(t, recoverTimeout), w.keys); err != nil { // connects the client
+			t.Fatal(err)
+		}
+		writers[i] = w
+	}
+	return writers
+}
+
+// increment runs the next transaction, and reports whether it succeeded.
+func (w *txnWriter) increment(ctx context.Context, withRange bool) bool {
+	w.value++
+	var txn client.Txn
+	for _, key := range w.keys {
+		txn.If = append(txn.If, client.IfValue(key, client.Equal, []byte(strconv.Itoa(w.value-1))))
+		txn.Then = append(txn.Then, client.OpPut(key, []byte(strconv.Itoa(w.value))))
+	}
+	if withRange {
+		txn.Else = []client.Op{client.OpDeleteRange(client.Prefix(w.keys[1] + "/"))}
+	}
+	w.result, w.err = w.client.Txn(ctx, txn)
+	return w.err == nil && w.result.Succeeded
 }
 
 // victim returns the node with the fault. n1 leads the anchor, which is the shard that decides the transaction. n2

@@ -34,7 +34,7 @@ var levelFeatures = []string{
 	2: "the Consul API; mirroring to a standby cluster; read-only mode; quotas",
 	3: "the ZooKeeper API",
 	4: "long TTLs that keep counting down across leader changes and restarts; immediate restart of canceled slot moves;\n" +
-		"automatic shard creation as nodes join",
+		"automatic shard creation as nodes join; faster cross-shard transactions",
 }
 
 const noWayBack = "downgrading is no longer possible"

@@ -1,0 +1,333 @@
+package twophase
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/shard/consensus"
+	"github.com/kvd-io/kvd/shard/latch"
+	"github.com/kvd-io/kvd/test/harness/noraft"
+)
+
+// testReplica adds an older feature level and a full disk to a shard.
+type testReplica struct {
+	*noraft.Shard
+	beforeRounds, diskFull atomic.Bool
+}
+
+func (r *testReplica) FeatureLevel() uint32 {
+	if r.beforeRounds.Load() {
+		return level.TxnRounds - 1
+	}
+	return level.Newest
+}
+
+func (r *testReplica) ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
+	for _, c := range g.Commands {
+		writes := c.GetPrepare().GetTxn().GetThen()
+		if r.diskFull.Load() && len(writes) > 0 && writes[0].GetPut() != nil {
+			return nil, errors.New("disk is full")
+		}
+	}
+	return r.Shard.ProposeToCompletion(ctx, g, above)
+}
+
+func (s *shards) replica(id uint32) *testReplica {
+	return s.coordinators[id].cfg.Replica.(*testReplica)
+}
+
+// txnOn returns a transaction that puts key i of each shard.
+func (s *shards) txnOn(i int) *Txn {
+	x := s.txn()
+	x.Seq += uint64(i)
+	for id, part := range x.Parts {
+		part.Then[0].GetPut().Key = s.KeyOnShard(id, i)
+	}
+	return x
+}
+
+func (s *shards) executeBatch(t *testing.T, all ...*Txn) []Result {
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	return s.coordinators[1].ExecuteBatch(ctx, 2, all)
+}
+
+// shareRounds makes all later batches use shared rounds, as if another batch were in flight.
+func (s *shards) shareRounds() {
+	synctest.Wait()
+	v := s.coordinators[1].resolver
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.activeCalls[2]++
+}
+
+// recordRounds delays each request to shard 2 by a millisecond. The result returns the rounds so far.
+func (s *shards) recordRounds() func() []*peerpb.RoundRequest {
+	var mu sync.Mutex
+	var rounds []*peerpb.RoundRequest
+	s.Shard(2).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
+		time.Sleep(time.Millisecond)
+		if round := req.GetRound(); round != nil {
+			mu.Lock()
+			rounds = append(rounds, round)
+			mu.Unlock()
+		}
+		return s.coordinators[2].Serve(ctx, req)
+	}
+	return func() []*peerpb.RoundRequest {
+		mu.Lock()
+		defer mu.Unlock()
+		return slices.Clone(rounds)
+	}
+}
+
+func expectCode(t *testing.T, got Result, want fsm.Code) {
+	t.Helper()
+	if got.Err != nil || got.Outcome.Code != want {
+		t.Errorf("got outcome %+v and error %v, want %v", got.Outcome, got.Err, want)
+	}
+}
+
+// expectValues waits for cleanup. Key i must then have want[i] on both shards, and no transaction or latch may remain.
+func (s *shards) expectValues(t *testing.T, want ...string) {
+	t.Helper()
+	time.Sleep(3 * time.Second)
+	s.expectDone(t, want[0] != "")
+	for id := range s.coordinators {
+		for i := range want {
+			if got := s.Shard(id).Get(t, s.KeyOnShard(id, i)); got != want[i] {
+				t.Errorf("key %d of shard %d is %q, want %q", i, id, got, want[i])
+			}
+		}
+		term, _ := s.Shard(id).AwaitLeadership(t.Context())
+		if n, _ := s.Shard(id).Latches(term).Len(); n != 0 {
+			t.Errorf("shard %d has %d latches, want none", id, n)
+		}
+	}
+}
+
+// Rounds require their feature level, and exclude ranges, leases and further participants.
+func TestRoundParticipant(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		for _, c := range []struct {
+			name   string
+			change func(x *Txn)
+			want   uint32
+		}{
+			{"two puts", func(*Txn) {}, 2},
+			{"three shards", func(x *Txn) { x.Parts[3] = &logpb.Txn{} }, 0},
+			{"range", func(x *Txn) { x.Parts[2].Reads = []*logpb.Read{{Range: &logpb.Range{}}} }, 0},
+			{"lease", func(x *Txn) { x.Parts[1].Then[0].GetPut().Lease = 1 }, 0},
+			{"older feature level", func(*Txn) { s.replica(1).beforeRounds.Store(true) }, 0},
+		} {
+			x := s.txn()
+			c.change(x)
+			if got := s.coordinators[1].RoundParticipant(x.Parts); got != c.want {
+				t.Errorf("%s: got participant %d, want %d", c.name, got, c.want)
+			}
+		}
+		rounds := s.recordRounds()
+		out, err := s.coordinators[1].Execute(t.Context(), s.txn())
+		expectCode(t, Result{out, err}, fsm.OK)
+		s.expectValues(t, "x")
+		if n := len(rounds()); n != 0 {
+			t.Errorf("got %d rounds at an older feature level, want none", n)
+		}
+	})
+}
+
+// Batches that arrive during a round share the next one, and each transaction gets its own outcome.
+func TestSharedRound(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		rounds := s.recordRounds()
+		var clients sync.WaitGroup
+		for i, want := range []fsm.Code{fsm.OK, fsm.OK, fsm.OK, fsm.ElseExecuted, fsm.Fenced, fsm.OK} {
+			x := s.txnOn(i)
+			switch want {
+			case fsm.ElseExecuted:
+				x.Parts[2].Compares = []*logpb.Compare{{Key: s.KeyOnShard(2, i), Target: &logpb.Compare_Version{Version: 7}}}
+			case fsm.Fenced:
+				x.Parts[2].Fences = []*logpb.Fence{{Name: s.KeyOnShard(2, i), Token: 7}}
+			}
+			clients.Go(func() { expectCode(t, s.executeBatch(t, x)[0], want) })
+			time.Sleep(time.Microsecond)
+		}
+		clients.Wait()
+		s.expectValues(t, "x", "x", "x", "", "", "x")
+		var got [][2]int
+		for _, r := range rounds() {
+			got = append(got, [2]int{len(r.Resolve.GetResolves()), len(r.PrepareHolds)})
+		}
+		if want := [][2]int{{0, 1}, {0, 1}, {1, 4}}; !slices.Equal(got, want) {
+			t.Errorf("got rounds with %v resolves and prepares, want %v", got, want)
+		}
+	})
+}
+
+// Neither a lone batch nor one that overflows the shared round waits for the message in flight.
+func TestUnsharedRounds(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		s.recordRounds()
+		for i := range 4 {
+			x := s.txnOn(i)
+			if i >= 2 {
+				s.shareRounds()
+				x.Parts[2].Then[0].GetPut().Value = make([]byte, maxSharedRoundBytes)
+			}
+			synctest.Wait() // the previous resolve is now in flight
+			start := time.Now()
+			expectCode(t, s.executeBatch(t, x)[0], fsm.OK)
+			if took := time.Since(start); took != time.Millisecond {
+				t.Errorf("transaction %d took %v, want one round trip of 1ms", i, took)
+			}
+		}
+	})
+}
+
+// A transaction that must wait for a latch leaves its batch, and delays no other.
+func TestConflictLeavesBatch(t *testing.T) {
+	for _, shard := range []uint32{1, 2} {
+		withShards(t, func(t *testing.T, s *shards) {
+			s.shareRounds()
+			latches := s.Shard(shard).Latches(1)
+			younger, client := latches.NewWriteID(), latch.ID{ClientLatch: 9}
+			latches.Grant(latch.Request{ID: younger, Age: latch.YoungestAge, Accesses: []conflict.Access{conflict.Key(s.KeyOnShard(shard, 0), true)}})
+			latches.Grant(latch.Request{ID: client, Accesses: []conflict.Access{conflict.Key(s.KeyOnShard(shard, 2), true)}})
+			time.AfterFunc(time.Second, func() {
+				got := []string{s.Shard(2).Get(t, s.KeyOnShard(2, 0)), s.Shard(2).Get(t, s.KeyOnShard(2, 1))}
+				if want := []string{"", "x"}; !slices.Equal(got, want) {
+					t.Errorf("while shard %d has the latch, the keys are %q, want %q", shard, got, want)
+				}
+				latches.Release(younger)
+				latches.Release(client)
+			})
+			impatient := s.txnOn(2)
+			impatient.Impatient = true
+			results := s.executeBatch(t, s.txnOn(0), s.txnOn(1), impatient)
+			expectCode(t, results[0], fsm.OK)
+			expectCode(t, results[1], fsm.OK)
+			if !errors.Is(results[2].Err, latch.ErrLocked) {
+				t.Errorf("the impatient transaction returned %v, want ErrLocked", results[2].Err)
+			}
+			s.expectValues(t, "x", "x", "")
+		})
+	}
+}
+
+// A transaction passes and then releases its client's latches, which unblocks the rest of its batch.
+func TestBatchReleasesClientLatches(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		blocked, holder := s.txn(), s.txn()
+		holder.Seq, holder.ClientLatch = 2, 9
+		for id, part := range holder.Parts {
+			s.Shard(id).Latches(1).Grant(latch.Request{ID: latch.ID{ClientLatch: 9}, Accesses: fsm.AccessesOf(part)})
+		}
+		s.shareRounds()
+		for _, res := range s.executeBatch(t, blocked, holder) {
+			expectCode(t, res, fsm.OK)
+		}
+		s.expectValues(t, "x")
+	})
+}
+
+// A batch is executed exactly once, at whichever step a leader changes.
+func TestBatchSurvivesLeaderChange(t *testing.T) {
+	for _, step := range Steps {
+		t.Run(step, func(t *testing.T) {
+			withShards(t, func(t *testing.T, s *shards) {
+				var changed atomic.Bool
+				s.onStep = func(shard uint32, at string) {
+					if at == step && changed.CompareAndSwap(false, true) {
+						go s.Shard(shard).Elect()
+						time.Sleep(300 * time.Millisecond)
+					}
+				}
+				s.shareRounds()
+				all := []*Txn{s.txnOn(0), s.txnOn(1)}
+				s.executeBatch(t, all...)
+				time.Sleep(time.Second)
+				for _, res := range s.executeBatch(t, all...) {
+					expectCode(t, res, fsm.OK)
+				}
+				s.expectValues(t, "x", "x")
+				if !changed.Load() {
+					t.Error("the step was not reached")
+				}
+				if v, _, _ := s.Shard(2).Store().Get(t.Context(), s.KeyOnShard(2, 1), 0); v.Version != 1 {
+					t.Errorf("the key was written %d times, want once", v.Version)
+				}
+			})
+		})
+	}
+}
+
+// Attempts whose decisions may still commit are not aborted before the next term.
+func TestUnknownBatchStaysLive(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		s.Shard(1).LoseOutcome()
+		for _, res := range s.executeBatch(t, s.txnOn(0), s.txnOn(1)) {
+			if !errors.Is(res.Err, consensus.ErrOutcomeUnknown) {
+				t.Errorf("got %v, want ErrOutcomeUnknown", res.Err)
+			}
+		}
+		time.Sleep(time.Second)
+		if n := len(s.Shard(2).Intents().All()); n != 2 {
+			t.Errorf("the participant has %d intents, want 2", n)
+		}
+		s.Shard(1).Elect()
+		s.expectValues(t, "", "")
+	})
+}
+
+// A put that a full disk rejects blocks neither the resolves nor the deletes in its round.
+func TestRoundOnFullDisk(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		rounds := s.recordRounds()
+		deleting := s.txnOn(0)
+		deleting.Seq = 9
+		for id, part := range deleting.Parts {
+			part.Then[0].Op = &logpb.Write_Delete{Delete: &logpb.Delete{Key: s.KeyOnShard(id, 0)}}
+		}
+		// The resolve of the first transaction is in flight while the second one is decided.
+		go s.executeBatch(t, s.txnOn(0))
+		s.shareRounds()
+		large := s.txnOn(1)
+		large.Parts[2].Otherwise = []*logpb.Write{{Op: &logpb.Write_Put{Put: &logpb.Put{Key: s.KeyOnShard(2, 1), Value: make([]byte, maxSharedRoundBytes)}}}}
+		time.Sleep(time.Microsecond)
+		expectCode(t, s.executeBatch(t, large)[0], fsm.OK)
+
+		s.replica(2).diskFull.Store(true)
+		results := s.executeBatch(t, s.txnOn(2), deleting)
+		if results[0].Err == nil {
+			t.Errorf("the put returned %+v, want an error", results[0].Outcome)
+		}
+		expectCode(t, results[1], fsm.OK)
+		if n := len(rounds()[2].Resolve.GetResolves()); n != 1 {
+			t.Errorf("the rejected round has %d resolves, want 1", n)
+		}
+		s.expectValues(t, "", "x", "")
+	})
+}
+
+// A malformed round is rejected before it reaches the log.
+func TestMalformedRound(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		put, _ := (&logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Put{Put: &logpb.Put{Key: s.KeyOnShard(2, 0)}}}}}).MarshalVT()
+		for _, req := range []*peerpb.RoundRequest{{Prepares: []byte{0xff}}, {PrepareHolds: []uint64{0}}, {Prepares: put, PrepareHolds: []uint64{0}}} {
+			if reply, err := s.coordinators[2].serveRound(t.Context(), req); err == nil {
+				t.Errorf("round %v returned %v, want an error", req, reply)
+			}
+		}
+	})
+}

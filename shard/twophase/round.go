@@ -1,0 +1,128 @@
+package twophase
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/shard/latch"
+)
+
+// maxSharedRoundBytes limits the encoded prepares that wait for a participant's next shared round. Shared rounds mix
+// users and count toward no user's share of the proposer's queue, so the limit is what that queue allows a light user.
+const maxSharedRoundBytes = 32 << 10
+
+// prepareCall has the prepares of one batch. They are encoded, so that a round that outlives the client's request does
+// not retain the request's memory.
+type prepareCall struct {
+	group         []byte   // a logpb.Group; concatenated groups decode as one
+	clientLatches []uint64 // one per prepare
+	// replies receives once from a shared round: a reply per prepare, or nil if the round failed or was declined.
+	replies chan []*peerpb.PrepareReply
+}
+
+// prepare sends prepares to a participant in a round, and returns a reply for each. After an error, the participant may
+// have prepared any of them.
+func (v *resolver) prepare(ctx context.Context, shard uint32, commands []*logpb.Command, clientLatches []uint64) ([]*peerpb.PrepareReply, error) {
+	group, err := (&logpb.Group{Commands: commands}).MarshalVT()
+	if err != nil {
+		return nil, fmt.Errorf("encode prepares: %w", err)
+	}
+	call := &prepareCall{group: group, clientLatches: clientLatches}
+	shared := v.addCall(shard, call)
+	defer v.removeCall(shard, call)
+	var replies []*peerpb.PrepareReply
+	if shared {
+		v.metrics.countPrepares(viaSharedRound, len(commands))
+		replies = v.awaitSharedRound(ctx, call)
+	} else {
+		v.metrics.countPrepares(viaRound, len(commands))
+		replies, err = v.callRound(ctx, shard, &peerpb.RoundRequest{Prepares: group, PrepareHolds: clientLatches})
+	}
+	if err == nil && len(replies) == 0 {
+		return nil, errRetryAlone
+	}
+	return replies, err
+}
+
+// addCall registers a call, and reports whether it was queued for the next shared round. Otherwise the caller sends a
+// round of its own: a lone batch never waits, and no batch waits for more than the round in flight.
+func (v *resolver) addCall(shard uint32, call *prepareCall) (shared bool) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.activeCalls[shard]++
+	bytes := len(call.group)
+	for _, c := range v.queuedCalls[shard] {
+		bytes += len(c.group)
+	}
+	if v.ctx == nil || v.activeCalls[shard] == 1 || bytes > maxSharedRoundBytes {
+		return false
+	}
+	call.replies = make(chan []*peerpb.PrepareReply, 1)
+	v.queuedCalls[shard] = append(v.queuedCalls[shard], call)
+	v.startDrain(shard)
+	return true
+}
+
+// removeCall undoes addCall.
+func (v *resolver) removeCall(shard uint32, call *prepareCall) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.activeCalls[shard]--
+	v.queuedCalls[shard] = slices.DeleteFunc(v.queuedCalls[shard], func(c *prepareCall) bool { return c == call })
+}
+
+// awaitSharedRound returns the replies to a queued call, or nil. It gives up shortly before the deadline, which leaves
+// time for an individual attempt to report why the participant does not respond.
+func (v *resolver) awaitSharedRound(ctx context.Context, call *prepareCall) []*peerpb.PrepareReply {
+	defer v.cfg.Replica.TracePrepare(ctx)()
+	ctx, cancel := latch.WithEarlierDeadline(ctx)
+	defer cancel()
+	select {
+	case replies := <-call.replies:
+		return replies
+	case <-ctx.Done():
+		return nil
+	}
+}
+
+// sendSharedRound sends resolves and queued prepares in one round, and replies to the calls. If it returns nil, the
+// participant has executed the resolves.
+func (v *resolver) sendSharedRound(ctx context.Context, shard uint32, resolve *peerpb.ResolveRequest, calls []*prepareCall) error {
+	req := &peerpb.RoundRequest{Resolve: resolve}
+	for _, c := range calls {
+		req.Prepares = append(req.Prepares, c.group...)
+		req.PrepareHolds = append(req.PrepareHolds, c.clientLatches...)
+	}
+	replies, err := v.callRound(ctx, shard, req)
+	if len(replies) == 0 {
+		failCalls(calls)
+		return err
+	}
+	for _, c := range calls {
+		c.replies <- replies[:len(c.clientLatches)]
+		replies = replies[len(c.clientLatches):]
+	}
+	return nil
+}
+
+func failCalls(calls []*prepareCall) {
+	for _, c := range calls {
+		c.replies <- nil
+	}
+}
+
+// callRound sends a round. It returns a reply for each prepare, or none if the participant declined them all.
+func (v *resolver) callRound(ctx context.Context, shard uint32, req *peerpb.RoundRequest) ([]*peerpb.PrepareReply, error) {
+	reply, err := v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Round{Round: req}})
+	if err != nil {
+		return nil, err
+	}
+	round := reply.GetRound()
+	if round == nil || (len(round.Prepares) != 0 && len(round.Prepares) != len(req.PrepareHolds)) {
+		return nil, ErrWrongAnswer
+	}
+	return round.Prepares, nil
+}

@@ -1,0 +1,95 @@
+package twophase
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/shard/consensus"
+	"github.com/kvd-io/kvd/shard/latch"
+)
+
+// serveRound proposes the resolves of a round, and those prepares whose latches are free, as one group. It never waits
+// for a latch, because the resolve that releases it may be in the next round. Repeating a round is harmless.
+func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerpb.RoundReply, error) {
+	prepares, err := decodePrepares(req)
+	if err != nil {
+		return nil, err
+	}
+	term, err := t.cfg.Replica.AwaitLeadership(ctx)
+	if err != nil {
+		return nil, err
+	}
+	latches := t.cfg.Replica.Latches(term)
+	resolves, clientLatches := req.Resolve.GetResolves(), req.Resolve.GetHolds()
+	replies, latched := tryLatches(latches, prepares, req.PrepareHolds)
+	if len(latched) == 0 {
+		return &peerpb.RoundReply{Prepares: replies}, t.resolve(ctx, resolves, clientLatches)
+	}
+	group, above := t.resolveGroup(resolves)
+	for _, i := range latched {
+		group.Commands = append(group.Commands, prepares[i])
+	}
+	if len(resolves) > 0 {
+		t.cfg.OnStep(StepResolve)
+	}
+	t.cfg.OnStep(StepPrepare)
+	outcomes, err := t.cfg.Replica.ProposeToCompletion(ctx, group, above)
+	for k, i := range latched {
+		if err == nil {
+			out := &outcomes[len(resolves)+k]
+			replies[i].Code, replies[i].Revision = uint32(out.Code), out.Revision
+		}
+		if !tookEffect(fsm.Code(replies[i].Code)) {
+			latches.ReleaseShare(latch.ID{Txn: fsm.TxnIDOf(prepares[i].GetPrepare().Id)})
+		}
+	}
+	if err != nil {
+		if errors.Is(err, consensus.ErrOutcomeUnknown) || ctx.Err() != nil || !t.cfg.Replica.Leads(term) {
+			return nil, err
+		}
+		// A full disk rejects the whole group if any prepare has a put. That must not block resolves or deletes, so decline
+		// the prepares, which the coordinator then sends individually.
+		return &peerpb.RoundReply{}, t.resolve(ctx, resolves, clientLatches)
+	}
+	if len(resolves) > 0 {
+		t.cfg.OnStep(StepResolved)
+	}
+	t.cfg.OnStep(StepPrepared)
+	return &peerpb.RoundReply{Prepares: replies}, t.releaseResolved(latches, resolves, outcomes, clientLatches)
+}
+
+// decodePrepares returns the Prepare commands of a round. They share memory with the request.
+func decodePrepares(req *peerpb.RoundRequest) ([]*logpb.Command, error) {
+	var group logpb.Group
+	if err := group.UnmarshalVTUnsafe(req.Prepares); err != nil {
+		return nil, fmt.Errorf("decode the prepares of a round: %w", err)
+	}
+	if len(group.Commands) != len(req.PrepareHolds) {
+		return nil, fmt.Errorf("round has %d prepares but %d holds", len(group.Commands), len(req.PrepareHolds))
+	}
+	if slices.ContainsFunc(group.Commands, func(c *logpb.Command) bool { return c.GetPrepare().GetTxn() == nil }) {
+		return nil, errors.New("round has a command that does not prepare a transaction")
+	}
+	return group.Commands, nil
+}
+
+// tryLatches returns the indexes of the prepares whose latches it acquired. The replies are final for the others.
+func tryLatches(latches *latch.Table, prepares []*logpb.Command, clientLatches []uint64) (replies []*peerpb.PrepareReply, latched []int) {
+	replies, latched = make([]*peerpb.PrepareReply, len(prepares)), make([]int, 0, len(prepares))
+	for i, c := range prepares {
+		p := c.GetPrepare()
+		err := latches.TryAcquire(latch.Request{
+			ID: latch.ID{Txn: fsm.TxnIDOf(p.Id)}, Age: fsm.AgeOf(p.Age), Accesses: fsm.AccessesOf(p.Txn), OwnClientLatch: clientLatches[i],
+		})
+		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked), Died: errors.Is(err, latch.ErrDied)}
+		if err == nil {
+			latched = append(latched, i)
+		}
+	}
+	return replies, latched
+}
