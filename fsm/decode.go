@@ -1,7 +1,10 @@
 package fsm
 
 import (
+	"bytes"
+
 	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/proto/logpb"
 )
@@ -32,7 +35,8 @@ type putCommand struct {
 // generated code.
 const maxDecoderCommands = 4096
 
-// decode is like Decode. The entry is valid until release is called.
+// decode is like Decode. The entry is valid until release is called, except for its Prepare messages. Intents keep those,
+// so they share no memory with the decoder or with data.
 func (d *decoder) decode(data []byte) (*logpb.Entry, error) {
 	body, err := verifyEntry(data)
 	if err != nil {
@@ -44,7 +48,17 @@ func (d *decoder) decode(data []byte) (*logpb.Entry, error) {
 	// Such entries are rare: they have revision ages, or are very large. The generated code decides whether they are valid.
 	d.release()
 	e := new(logpb.Entry)
-	return e, unmarshal(body, e)
+	if err := unmarshal(body, e); err != nil {
+		return nil, err
+	}
+	for _, g := range e.Groups {
+		for _, c := range g.Commands {
+			if op, ok := c.Op.(*logpb.Command_Prepare); ok {
+				op.Prepare = proto.CloneOf(op.Prepare)
+			}
+		}
+	}
+	return e, nil
 }
 
 // release drops the entry, so that the memory of its log data can be freed.
@@ -71,8 +85,9 @@ const (
 	groupFirstRevTag = 3<<3 | byte(protowire.VarintType)
 	groupCommandsTag = 4<<3 | byte(protowire.BytesType)
 
-	commandSeqTag = 1<<3 | byte(protowire.VarintType)
-	commandPutTag = 2<<3 | byte(protowire.BytesType)
+	commandSeqTag     = 1<<3 | byte(protowire.VarintType)
+	commandPutTag     = 2<<3 | byte(protowire.BytesType)
+	commandPrepareTag = 8<<3 | byte(protowire.BytesType)
 )
 
 // readEntry decodes an entry. It returns false if the generated code must decode it.
@@ -148,6 +163,9 @@ func (c *putCommand) read(body []byte) bool {
 			c.op.Put = &c.put
 			c.command.Op = &c.op
 		case c.command.Op == nil: // any other operation
+			if r.tag == commandPrepareTag {
+				body = bytes.Clone(body)
+			}
 			c.command.Reset()
 			return c.command.UnmarshalVTUnsafe(body) == nil
 		default:

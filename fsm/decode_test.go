@@ -118,3 +118,23 @@ func FuzzDecoder(f *testing.F) {
 		requireSameDecoding(t, &d, addEntryHeader(body))
 	})
 }
+
+// An intent outlives its entry, so a decoded Prepare must not retain the entry's memory.
+func TestDecoderCopiesPrepares(t *testing.T) {
+	prepare := &logpb.Prepare{Txn: &logpb.Txn{Reads: []*logpb.Read{{Key: []byte("key")}}}}
+	// Entries with revision ages are decoded by the generated code.
+	for _, ages := range []*logpb.RevisionAges{nil, {}} {
+		data := encode(t, &logpb.Entry{RevisionAges: ages, Groups: []*logpb.Group{group(0, &logpb.Command{Op: &logpb.Command_Prepare{Prepare: prepare}})}})
+		var d decoder
+		e, err := d.decode(data)
+		if err != nil {
+			t.Fatal(err)
+		}
+		got := e.Groups[0].Commands[0].GetPrepare()
+		d.release()
+		clear(data)
+		if !proto.Equal(got, prepare) {
+			t.Errorf("after the entry was overwritten, got %v, want %v", got, prepare)
+		}
+	}
+}

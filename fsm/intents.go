@@ -305,6 +305,12 @@ func (x *Intents) conflicts(all ...conflict.Access) bool {
 	return false
 }
 
+// blocks reports whether an intent conflicts with a transaction.
+func (x *Intents) blocks(op *logpb.Txn) bool {
+	// The constant capacity keeps the accesses of small transactions on the stack.
+	return x.nonEmpty() && x.conflicts(AppendTxnAccesses(make([]conflict.Access, 0, 4), op)...)
+}
+
 // publish removes the intents that the entry has resolved, and wakes the callers that wait for them. It runs after the
 // commit, when the writes are readable.
 func (x *Intents) publish(onResolved func(TxnID)) {
@@ -465,6 +471,9 @@ func (x *Intents) CompleteRevision(at uint64) (rev uint64, more <-chan struct{})
 
 // lowestRevision returns the lowest revision at which an intent was prepared, but at most limit.
 func (x *Intents) lowestRevision(limit uint64) uint64 {
+	if limit == 0 { // most entries compact nothing
+		return 0
+	}
 	low := limit
 	for _, in := range x.intentsByID { // any order: the result is the minimum
 		if in.slots == nil { // an intent that gives up slots writes no keys

@@ -29,7 +29,7 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 	case !r.ownsAll(op.Txn) || r.layoutChanged(op.Txn.Layout):
 		o.Code = WrongShard
 		return nil
-	case x.nonEmpty() && x.conflicts(AccessesOf(op.Txn)...):
+	case x.blocks(op.Txn):
 		// An earlier attempt of the same transaction may be the one that conflicts, and may still be executed. So check
 		// this before anything that refuses the transaction for good.
 		o.Code = Blocked
@@ -56,14 +56,8 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 // addIntent stores an intent until it is resolved.
 func (r *applier) addIntent(pb *logpb.Intent, o *Outcome) error {
 	x, id := &r.fsm.intents, TxnIDOf(pb.Prepare.Id)
-	// Decode the record again, so that the intent in memory refers to the record and not to the log entry, whose memory can
-	// then be freed.
 	record, err := pb.MarshalVT()
 	if err != nil {
-		return fmt.Errorf("encode intent: %w", err)
-	}
-	pb = new(logpb.Intent)
-	if err := pb.UnmarshalVTUnsafe(record); err != nil {
 		return fmt.Errorf("encode intent: %w", err)
 	}
 	in := newIntent(pb, len(record))
@@ -126,7 +120,7 @@ func (r *applier) recordDecision(d *logpb.Decide, code Code) error {
 		return nil
 	}
 	id := TxnIDOf(d.Id)
-	pb := &logpb.Decision{Id: id.PB(), Otherwise: code == ElseExecuted, Revision: r.rev, Participants: d.Participants}
+	pb := &logpb.Decision{Id: d.Id, Otherwise: code == ElseExecuted, Revision: r.rev, Participants: d.Participants}
 	record, err := pb.MarshalVT()
 	if err != nil {
 		return fmt.Errorf("encode decision: %w", err)

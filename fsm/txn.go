@@ -134,7 +134,7 @@ func CheckWrites(writes []*logpb.Write) error {
 		start, end []byte // an empty end is the end of the key space
 		one        bool   // the span is only the key start
 	}
-	spans := make([]span, 0, len(writes))
+	spans := slices.Grow(make([]span, 0, 4), len(writes)) // on the stack if there are few
 	for _, w := range writes {
 		if d, ok := w.Op.(*logpb.Write_DeleteRange); ok {
 			start, end := d.DeleteRange.GetStart(), d.DeleteRange.GetEnd()
@@ -198,7 +198,7 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 	case r.layoutChanged(op.Layout):
 		o.Code = WrongShard
 		return nil
-	case r.fsm.intents.nonEmpty() && r.fsm.intents.conflicts(AccessesOf(op)...):
+	case r.fsm.intents.blocks(op):
 		o.Code = Blocked
 		return nil
 	}

@@ -107,8 +107,11 @@ func (t *Table[T]) Add(owner T, all []Access) {
 			t.ranges = append(t.ranges, rangeAccess[T]{owner, a})
 			continue
 		}
-		same, _ := t.accessesByKey[a.Kind].Get(string(a.Start))
-		t.accessesByKey[a.Kind].Set(string(a.Start), append(same, keyAccess[T]{owner, a.IsWrite}))
+		// Most keys have a single access, for which Add and Remove search the tree only once.
+		key, added := string(a.Start), keyAccess[T]{owner, a.IsWrite}
+		if same, ok := t.accessesByKey[a.Kind].Set(key, []keyAccess[T]{added}); ok {
+			t.accessesByKey[a.Kind].Set(key, append(same, added))
+		}
 	}
 }
 
@@ -120,11 +123,9 @@ func (t *Table[T]) Remove(owner T, all []Access) {
 		if a.IsRange {
 			continue
 		}
-		same, _ := t.accessesByKey[a.Kind].Get(string(a.Start))
+		same, _ := t.accessesByKey[a.Kind].Delete(string(a.Start))
 		same = slices.DeleteFunc(same, func(k keyAccess[T]) bool { return k.owner == owner })
-		if len(same) == 0 {
-			t.accessesByKey[a.Kind].Delete(string(a.Start))
-		} else {
+		if len(same) > 0 {
 			t.accessesByKey[a.Kind].Set(string(a.Start), same)
 		}
 	}

@@ -104,11 +104,11 @@ type latch struct {
 	behindClient bool          // is a client latch, or has waited behind one: no transaction waits for it
 	waiters      []*latch      // latches that wait for this one
 	granted      chan struct{} // closed when blockerCount is 0
-	released     chan struct{} // closed when the latch is released
+	released     chan struct{} // closed when the latch is released; nil until a caller waits for that
 }
 
 func newLatch(q Request) *latch {
-	return &latch{Request: q, shared: 1, behindClient: q.ID.ClientLatch != 0, granted: make(chan struct{}), released: make(chan struct{})}
+	return &latch{Request: q, shared: 1, behindClient: q.ID.ClientLatch != 0, granted: closedChannel}
 }
 
 // New returns an empty table. It calls waited with the time of each call of Acquire that had
@@ -125,9 +125,7 @@ func (t *Table) NewWriteID() ID { return ID{WriteNumber: t.lastWriteNumber.Add(1
 func (t *Table) Grant(q Request) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	l := newLatch(q)
-	close(l.granted)
-	t.add(l)
+	t.add(newLatch(q))
 }
 
 // add enters a latch into the table. The caller holds mu.
@@ -146,7 +144,9 @@ func (t *Table) remove(l *latch) {
 	if l.ID.ClientLatch != 0 {
 		t.clientLatches.Add(-1)
 	}
-	close(l.released)
+	if l.released != nil {
+		close(l.released)
+	}
 }
 
 // Acquire waits until the latch is granted. A repeated call with the same ID shares the
@@ -236,8 +236,8 @@ func (t *Table) addOrShare(q Request) (*latch, error) {
 		}
 	}
 	l.blockerCount = len(inWay)
-	if l.blockerCount == 0 {
-		close(l.granted)
+	if l.blockerCount > 0 {
+		l.granted, l.released = make(chan struct{}), make(chan struct{})
 	}
 	t.add(l)
 	return l, nil
@@ -332,13 +332,15 @@ func (t *Table) Done(id ID) <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if l := t.latches[id]; l != nil {
+		if l.released == nil {
+			l.released = make(chan struct{})
+		}
 		return l.released
 	}
-	return released
+	return closedChannel
 }
 
-// released is closed.
-var released = func() chan struct{} {
+var closedChannel = func() chan struct{} {
 	c := make(chan struct{})
 	close(c)
 	return c

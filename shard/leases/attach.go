@@ -174,6 +174,9 @@ func (l *Lessor) EnsureAttachments(ctx context.Context, t *logpb.Txn) error {
 			}
 		}
 	}
+	if len(needed) == 0 {
+		return nil
+	}
 	// failed is done after the first error, and only then. Attachments in progress are not canceled.
 	attaching, failed := errgroup.WithContext(context.WithoutCancel(ctx))
 	attaching.SetLimit(maxParallelAttachments)
