@@ -425,6 +425,17 @@ func (x *Intents) Conflicting(all []conflict.Access, upTo uint64) []IntentInfo {
 	return sortedByRevision(found)
 }
 
+// HasConflict reports whether Conflicting would return any intent.
+func (x *Intents) HasConflict(all []conflict.Access, upTo uint64) bool {
+	if x.count.Load() == 0 {
+		return false
+	}
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	preparedLater := func(in *intent) bool { return upTo != 0 && in.pb.Revision > upTo }
+	return slices.ContainsFunc(all, func(a conflict.Access) bool { return !x.accesses.Conflicts(a, preparedLater) })
+}
+
 // All returns all intents.
 func (x *Intents) All() []IntentInfo {
 	if x.count.Load() == 0 {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/stack"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -42,6 +43,9 @@ func (g *writeGroup) isClosed() bool { return g.ownTxn != nil || g.leaseToAttach
 // executeWrites proposes writes, and sets a result for each. If it returns an error, that applies to all of them, and
 // results is undefined.
 func (m *message) executeWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult) error {
+	if len(ops) > 0 && ops[0].GetTxn() != nil {
+		stack.Grow()
+	}
 	m.longReads.countSmallOps(len(ops))
 	groups := m.groupWrites(ops, results)
 	switch len(groups) {
@@ -51,16 +55,23 @@ func (m *message) executeWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResu
 		return m.proposeGroup(groups[0], ops, results)
 	}
 	// Propose all groups at the same time. Otherwise each would wait until the one before it is committed.
-	var wg sync.WaitGroup
-	for _, g := range groups {
-		wg.Go(func() {
-			if err := m.proposeGroup(g, ops, results); err != nil {
-				for _, i := range g.writeIndexes {
-					results[i] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, m.replica.ID())}
-				}
+	propose := func(g writeGroup) {
+		if err := m.proposeGroup(g, ops, results); err != nil {
+			for _, i := range g.writeIndexes {
+				results[i] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, m.replica.ID())}
 			}
+		}
+	}
+	var wg sync.WaitGroup
+	for _, g := range groups[1:] {
+		wg.Go(func() {
+			if g.batch != nil { // a message has few batches, but may have a thousand other groups
+				stack.Grow()
+			}
+			propose(g)
 		})
 	}
+	propose(groups[0])
 	wg.Wait()
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/stack"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -192,6 +193,7 @@ func (c *peerClient) sendToNode(ctx context.Context, node string, method uint8, 
 	}
 	answered := make(chan answer, 1)
 	c.localCalls.Go(func() {
+		stack.Grow()
 		data, err := c.serve(ctx, node, body)
 		answered <- answer{data, err}
 	})

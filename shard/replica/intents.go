@@ -42,7 +42,7 @@ func (r *Replica) AwaitIntents(ctx context.Context, accesses []conflict.Access, 
 // HasConflict reports whether a transaction that was prepared at or below revision upTo (0: any) conflicts with
 // accesses.
 func (r *Replica) HasConflict(upTo uint64, all ...conflict.Access) bool {
-	return len(r.fsm.Intents().Conflicting(all, upTo)) > 0
+	return r.fsm.Intents().HasConflict(all, upTo)
 }
 
 // Unresolved returns the prepared transactions, and a channel that is closed when one of them is resolved and its

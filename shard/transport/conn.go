@@ -3,6 +3,7 @@ package transport
 import (
 	"bufio"
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -28,13 +29,14 @@ type conn struct {
 	handle  func(c *conn, h header, body []byte)
 	metrics classMetrics
 
-	done chan struct{} // closed when the connection has failed or was closed
-	wake chan struct{} // capacity 1: there is something to write
+	ctx    context.Context //nolint:containedctx // canceled when the connection has failed or was closed
+	cancel context.CancelFunc
+	wake   chan struct{} // capacity 1: there is something to write
 
 	queueDrained notify.Signal // bytes have left the queue
 
 	mu          sync.Mutex // guards the fields below
-	err         error      // why done is closed
+	err         error      // why ctx is canceled
 	queue       []*frame
 	queuedBytes int              // bytes reserved in the queue
 	pending     map[uint64]*call // requests that wait for their answer
@@ -64,9 +66,11 @@ type call struct {
 }
 
 func newConn(t *Transport, nc net.Conn, p *peer, l connClass, handle func(*conn, header, []byte)) *conn {
+	ctx, cancel := context.WithCancel(context.Background())
 	return &conn{
 		transport: t, netConn: nc, raw: secure.RawConnOf(nc), peer: p, class: l, handle: handle, metrics: t.cfg.Metrics.class(l),
-		done:         make(chan struct{}),
+		ctx:          ctx,
+		cancel:       cancel,
 		wake:         make(chan struct{}, 1),
 		pending:      make(map[uint64]*call),
 		handlerSlots: make(chan struct{}, maxHandlers),
@@ -111,7 +115,7 @@ func (c *conn) fail(err error) {
 	pending := c.pending
 	c.pending = nil
 	c.mu.Unlock()
-	close(c.done)
+	c.cancel()
 	hangUp(c.netConn)
 	down := &PeerDownError{Node: c.peer.node, Err: err}
 	for _, cl := range pending {
@@ -143,7 +147,7 @@ func (c *conn) reserveQueue(n int, stop <-chan struct{}, timer *time.Timer) erro
 		c.mu.Unlock()
 		select {
 		case <-room:
-		case <-c.done:
+		case <-c.ctx.Done():
 		case <-stop:
 			return errStopped
 		case <-timer.C:
@@ -233,7 +237,7 @@ func (c *conn) writeLoop() {
 		if len(batch) == 0 {
 			select {
 			case <-c.wake:
-			case <-c.done:
+			case <-c.ctx.Done():
 				return
 			case <-ping.C:
 				if idle := time.Since(last); idle < pingInterval {
@@ -241,7 +245,7 @@ func (c *conn) writeLoop() {
 					continue
 				}
 				ping.Reset(pingInterval)
-				_ = c.sendFrame(0, newFrame(kindPing, 0)) // fails only when done is closed
+				_ = c.sendFrame(0, newFrame(kindPing, 0)) // fails only when ctx is canceled
 			}
 			continue
 		}

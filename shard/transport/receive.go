@@ -8,6 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvd-io/kvd/internal/stack"
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
@@ -249,7 +250,8 @@ func (c *conn) serveCall(id uint64, m *peerpb.CallRequest, h *Handler) {
 	}
 	timeout := min(time.Duration(m.TimeoutMs)*time.Millisecond, maxCallTimeout)
 	c.goIn(slots, id, func() {
-		ctx, cancel := context.WithTimeout(doneContext{c.done}, timeout)
+		stack.Grow()
+		ctx, cancel := context.WithTimeout(c.ctx, timeout)
 		defer cancel()
 		resp, err := (*h)(ctx, c.peer.node, m.Body)
 		if err != nil {
@@ -262,19 +264,3 @@ func (c *conn) serveCall(id uint64, m *peerpb.CallRequest, h *Handler) {
 
 // maxCallTimeout bounds how long a handler works for a caller.
 const maxCallTimeout = 10 * time.Minute
-
-// doneContext is a context that ends when a channel is closed.
-type doneContext struct{ done <-chan struct{} }
-
-func (doneContext) Deadline() (time.Time, bool) { return time.Time{}, false }
-func (c doneContext) Done() <-chan struct{}     { return c.done }
-func (doneContext) Value(any) any               { return nil }
-
-func (c doneContext) Err() error {
-	select {
-	case <-c.done:
-		return context.Canceled
-	default:
-		return nil
-	}
-}

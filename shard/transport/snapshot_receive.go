@@ -147,7 +147,7 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	case s.replica.consumer <- rpc:
 	case <-s.replica.done:
 		return nil, ErrReplicaClosed
-	case <-s.conn.done:
+	case <-s.conn.ctx.Done():
 		return nil, errAborted
 	case <-time.After(appendTimeout):
 		return nil, fmt.Errorf("raft is not accepting snapshots: %w", ErrTimeout)
@@ -225,7 +225,7 @@ func (s *snapshotReceive) nextChunk() error {
 		return nil
 	case <-s.abort:
 		return errAborted
-	case <-s.conn.done:
+	case <-s.conn.ctx.Done():
 		return fmt.Errorf("%w: connection lost", errAborted)
 	case <-s.replica.done:
 		return ErrReplicaClosed

@@ -174,7 +174,7 @@ func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, con
 			return false, fmt.Errorf("snapshot to node %s stalled: %w", s.node, ErrTimeout)
 		case <-r.done:
 			return false, ErrReplicaClosed
-		case <-c.done:
+		case <-c.ctx.Done():
 			// onReply is about to set the reason.
 			select {
 			case <-s.change:

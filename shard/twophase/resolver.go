@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/stack"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
@@ -118,6 +119,7 @@ func (v *resolver) startDrain(shard uint32) {
 
 // drain sends resolutions and queued prepares to a participant until none are left or ctx ends.
 func (v *resolver) drain(ctx context.Context, shard uint32) {
+	stack.Grow()
 	for {
 		v.mu.Lock()
 		calls := v.queuedCalls[shard]
