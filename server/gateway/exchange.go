@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	// A client has to read each chunkBytes of a response within chunkTimeout, even while the node has memory to spare.
+	// ChunkTimeout is how long a client may take to read each chunkBytes of a response, even while the node has memory to spare.
+	ChunkTimeout = 30 * time.Second
 	chunkBytes   = 64 << 10
-	chunkTimeout = 30 * time.Second
 	// bodyCopies is how often a request body is in memory: as received, and encoded for the client port.
 	bodyCopies = 2
 )
@@ -140,8 +140,13 @@ func (x *Exchange) ChargeEncoded(body []byte) error {
 // Write sends data in chunks, each with its own deadline: slow clients get all of it, and stalled ones are disconnected.
 func (x *Exchange) Write(data []byte) (n int, err error) {
 	defer x.beginSend().End()
+	return WriteInChunks(data, x.write)
+}
+
+// WriteInChunks passes data to write in chunks, and stops at the first error. write must enforce ChunkTimeout.
+func WriteInChunks(data []byte, write func(chunk []byte) (int, error)) (n int, err error) {
 	for chunk := range slices.Chunk(data, chunkBytes) {
-		written, err := x.write(chunk)
+		written, err := write(chunk)
 		n += written
 		if err != nil {
 			return n, err
@@ -165,10 +170,10 @@ func (x *Exchange) beginSend() *memory.Transfer {
 	return x.Response.BeginSend(x.conn)
 }
 
-// write allows chunkTimeout for each MiB.
+// write allows ChunkTimeout for each MiB.
 func (x *Exchange) write(data []byte) (int, error) {
 	defer x.conn.Progress()
-	deadline := time.Now().Add(chunkTimeout * time.Duration(1+len(data)>>20))
+	deadline := time.Now().Add(ChunkTimeout * time.Duration(1+len(data)>>20))
 	_ = http.NewResponseController(x.ResponseWriter).SetWriteDeadline(deadline) // not all writers support deadlines
 	return x.ResponseWriter.Write(data)
 }

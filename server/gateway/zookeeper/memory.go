@@ -11,8 +11,6 @@ import (
 // clients understand, so a request that gets no memory in time closes its connection. The client retries in the same session.
 
 const (
-	// defaultBudgetBytes is the budget of a server whose Config has none.
-	defaultBudgetBytes = 1 << 30
 	// sessionBytes is the cost of a connection with a session, beyond what the listener charges.
 	sessionBytes = 32 << 10
 	// Counters that change with each request are charged in multiples of stepBytes, so that they rarely lock the budget.

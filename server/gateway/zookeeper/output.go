@@ -2,11 +2,11 @@ package zookeeper
 
 import (
 	"encoding/binary"
-	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 const (
@@ -16,9 +16,6 @@ const (
 	// guaranteedOutputBytes while the budget is exhausted.
 	guaranteedOutputBytes = 256 << 10
 	maxConnOutputBytes    = 64 << 20
-	// A client has to read each chunkBytes of output within chunkTimeout.
-	chunkBytes   = 64 << 10
-	chunkTimeout = 30 * time.Second
 )
 
 // heldReply is the reply to a queued read, which was executed before the replies to earlier requests were sent. Later events
@@ -136,7 +133,7 @@ func (c *conn) beginTransfer() {
 
 // sendOutput sends queued frames until the last reply, or until the connection is closed.
 func (c *conn) sendOutput() {
-	stalled := time.AfterFunc(chunkTimeout, c.close)
+	stalled := time.AfterFunc(gateway.ChunkTimeout, c.close)
 	defer stalled.Stop()
 	for last := false; !last; {
 		stalled.Stop()
@@ -163,16 +160,16 @@ func (c *conn) sendOutput() {
 }
 
 func (c *conn) writeChunks(output []byte, stalled *time.Timer) {
-	for chunk := range slices.Chunk(output, chunkBytes) {
-		if c.ctx.Err() != nil { // events are dropped from now on, so later replies must not arrive
-			return
+	_, err := gateway.WriteInChunks(output, func(chunk []byte) (int, error) {
+		if err := c.ctx.Err(); err != nil { // events are dropped from now on, so later replies must not arrive
+			return 0, err
 		}
-		stalled.Reset(chunkTimeout)
-		if _, err := c.netConn.Write(chunk); err != nil {
-			c.close()
-			return
-		}
-		c.socket.Progress()
+		stalled.Reset(gateway.ChunkTimeout)
+		defer c.socket.Progress()
+		return c.netConn.Write(chunk)
+	})
+	if err != nil {
+		c.close()
 	}
 }
 

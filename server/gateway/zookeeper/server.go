@@ -144,7 +144,7 @@ func Open(cfg Config) (*Server, error) {
 	cfg.Tree = cmp.Or(cfg.Tree, DefaultTree)
 	cfg.HeapLimit = cmp.Or(cfg.HeapLimit, math.MaxInt64)
 	if cfg.Budget == nil {
-		cfg.Budget = memory.NewBudget(defaultBudgetBytes)
+		cfg.Budget = gateway.NewMemory(nil, "zookeeper").Budget
 	}
 	cfg.MinSessionTimeout = cmp.Or(cfg.MinSessionTimeout, DefaultMinSessionTimeout)
 	cfg.MaxSessionTimeout = cmp.Or(cfg.MaxSessionTimeout, DefaultMaxSessionTimeout)

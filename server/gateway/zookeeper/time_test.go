@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/server/gateway"
 	"github.com/kvd-io/kvd/test/harness/check"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
@@ -270,10 +271,10 @@ func TestExpiryInVirtualTime(t *testing.T) {
 
 		// A client that does not read the replies loses its connection, although it is not silent.
 		deaf, began := dial("n1", nil), time.Now()
-		for err := error(nil); err == nil && time.Since(began) < 2*chunkTimeout; time.Sleep(time.Second) {
+		for err := error(nil); err == nil && time.Since(began) < 2*gateway.ChunkTimeout; time.Sleep(time.Second) {
 			_, err = deaf.conn.Write([]byte{0, 0, 0, 8, 0, 0, 0, 1, 0, 0, 0, opPing})
 		}
-		if took := time.Since(began); took > chunkTimeout+2*time.Second {
+		if took := time.Since(began); took > gateway.ChunkTimeout+2*time.Second {
 			t.Errorf("a client that does not read has kept its connection for %v", took)
 		}
 	})
