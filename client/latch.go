@@ -33,9 +33,10 @@ const (
 // keyLatch keeps other clients away from some keys during one attempt. Transactions and reads of several shards take a
 // latch when writers keep overtaking them. They then get their turn before younger calls.
 type keyLatch struct {
-	id             uint64                            // 0: there is no latch
-	asked          map[latchTarget]cluster.ShardConn // where the latch was requested; a node may grant it even if its response is lost
-	latestRevision uint64                            // no write so far is above it
+	id              uint64                            // 0: there is no latch
+	asked           map[latchTarget]cluster.ShardConn // where the latch was requested; a node may grant it even if its response is lost
+	latestRevision  uint64                            // no write so far is above it
+	appliedRevision uint64                            // of the last applied write; 0: the node is too old to report it
 }
 
 // latchTarget is a shard's replica on one node.
@@ -105,6 +106,7 @@ func (h *keyLatch) request(ctx context.Context, c *Client, shards []*cluster.Sha
 					return nil, nil
 				}
 				h.latestRevision = max(h.latestRevision, resp.GetPresent())
+				h.appliedRevision = max(h.appliedRevision, resp.GetApplied())
 				return resp.GetHeader(), err
 			})
 		})

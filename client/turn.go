@@ -1,11 +1,11 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
 
-	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -38,12 +38,7 @@ func (c *Client) Latch(ctx context.Context, expected time.Duration, keys ...stri
 	if err != nil {
 		return nil, &Error{Op: "latch", Err: err}
 	}
-	res, err := c.get(ctx, keys[0], &cluster.ReadOptions{Instant: true, SkipLeaderProof: true})
-	if err != nil {
-		l.Release(ctx)
-		return nil, &Error{Op: "latch", Err: err}
-	}
-	l.revision = res.Revision
+	l.revision = cmp.Or(l.held.appliedRevision, l.held.latestRevision)
 	return l, nil
 }
 

@@ -21,7 +21,7 @@ func (s *kvService) Hold(ctx context.Context, req *kvdpb.HoldRequest) (*kvdpb.Ho
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	return &kvdpb.HoldResponse{Header: s.responseHeader(r.ID()), Present: s.shardNode.Clock().Now()}, nil
+	return &kvdpb.HoldResponse{Header: s.responseHeader(r.ID()), Present: s.shardNode.Clock().Now(), Applied: r.Store().Revision()}, nil
 }
 
 // takeLatch takes a client latch on keys, or ends it if the request names no keys.

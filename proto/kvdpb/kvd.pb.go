@@ -4322,7 +4322,9 @@ type HoldResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	// An upper bound on the revisions of all writes so far.
-	Present       uint64 `protobuf:"varint,2,opt,name=present,proto3" json:"present,omitempty"`
+	Present uint64 `protobuf:"varint,2,opt,name=present,proto3" json:"present,omitempty"`
+	// The revision of the shard's last applied write. Older nodes return 0.
+	Applied       uint64 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4367,6 +4369,13 @@ func (x *HoldResponse) GetHeader() *ResponseHeader {
 func (x *HoldResponse) GetPresent() uint64 {
 	if x != nil {
 		return x.Present
+	}
+	return 0
+}
+
+func (x *HoldResponse) GetApplied() uint64 {
+	if x != nil {
+		return x.Applied
 	}
 	return 0
 }
@@ -10693,10 +10702,11 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x06for_ms\x18\b \x01(\rR\x05forMs\"2\n" +
 	"\bKeyRange\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x02 \x01(\fR\x03end\"X\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\"r\n" +
 	"\fHoldResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x18\n" +
-	"\apresent\x18\x02 \x01(\x04R\apresent\"\xba\x01\n" +
+	"\apresent\x18\x02 \x01(\x04R\apresent\x12\x18\n" +
+	"\aapplied\x18\x03 \x01(\x04R\aapplied\"\xba\x01\n" +
 	"\x0eConfirmRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x12\n" +

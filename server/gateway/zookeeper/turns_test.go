@@ -39,6 +39,27 @@ func TestNodesTakeTurns(t *testing.T) {
 	})
 }
 
+// TestTurnStartsAtLastWrite: a latch reports the revision of the last write, which a watch reaches without another log entry.
+func TestTurnStartsAtLastWrite(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := startSimGateways(t, sim.Config{Nodes: 1, Shards: 1, Latency: time.Millisecond})
+		defer g.close()
+		kv := g.cluster.Connect("holder", client.Config{})
+		written, err := kv.Put(t.Context(), "a", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		turn, err := kv.Latch(t.Context(), 0, "a")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer turn.Release(t.Context())
+		if got := turn.Revision(); got != written.Revision {
+			t.Errorf("got revision %d, want %d", got, written.Revision)
+		}
+	})
+}
+
 // TestAbandonedTurn: a node that dies during its turn delays the others for less than a second.
 func TestAbandonedTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
