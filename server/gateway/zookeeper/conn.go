@@ -248,10 +248,13 @@ func decodeConnect(frame []byte) (r connectRequest, ok bool) {
 
 // connect executes the first request of the connection, and queues the reply. renewed is the session to resume, or nil.
 func (c *conn) connect(ctx context.Context, req connectRequest, renewed *renewedSession) error {
-	if err := c.tree.syncBeyond(ctx, req.lastZxidSeen); err != nil {
+	if req.sessionID == 0 && req.lastZxidSeen == 0 {
+		// No sync is needed: register waits for the session's key, and so for all earlier writes.
+		defer c.closeIfPartitioned(ctx)()
+	} else if err := c.tree.syncBeyond(ctx, req.lastZxidSeen); err != nil {
 		return err
 	}
-	// The cluster has answered, so this node is not cut off. The writes below take long if most disks are slow.
+	// Both branches detect a partition in time. The writes below take longer if most disks are slow.
 	ctx, cancel := context.WithTimeout(c.ctx, c.negotiatedTimeout)
 	defer cancel()
 	password := req.password

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/notify"
 )
 
 // Limits of Config.MinSessionTimeout and Config.MaxSessionTimeout. The protocol has 31 bits for the milliseconds.
@@ -32,6 +33,9 @@ func CheckSessionTimeouts(minimum, maximum time.Duration) error {
 
 // maxSessionHold is how long after a client's last attempt to reconnect a node that is loading the tree renews its session.
 const maxSessionHold = time.Minute
+
+// quorumCheckDelay is how long opening a session may take before the node checks whether it is partitioned.
+const quorumCheckDelay = 50 * time.Millisecond
 
 const passwordBytes = 16
 
@@ -153,6 +157,22 @@ func (c *conn) awaitEphemeralsDeleted() error {
 	return t.await(ctx, func() bool { return t.sessions[c.sessionID] == nil || t.isMirror || c.server.cfg.Node.ReadOnly() })
 }
 
+// closeIfPartitioned closes the connection unless the cluster responds to a read before the deadline of ctx, or stop is called
+// first. The read distinguishes a partition from slow disks, and is not sent before quorumCheckDelay.
+func (c *conn) closeIfPartitioned(ctx context.Context) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	c.background.Go(func() {
+		err := notify.Pause(ctx, quorumCheckDelay)
+		if err == nil {
+			err = c.tree.sync(ctx)
+		}
+		if err != nil && !errors.Is(ctx.Err(), context.Canceled) {
+			c.closeWithReason("cannot open a session", "error", err)
+		}
+	})
+	return cancel
+}
+
 func (c *conn) createSession(ctx context.Context) ([]byte, error) {
 	t := c.tree
 	t.mu.RLock()
@@ -178,7 +198,7 @@ func (c *conn) createSession(ctx context.Context) ([]byte, error) {
 
 // register makes c the connection of its session. It fails if the session has ended or moved meanwhile.
 func (t *tree) register(ctx context.Context, c *conn) error {
-	if err := t.catchUp(ctx, c.sessionRevision); err != nil {
+	if err := t.awaitRevision(ctx, c.sessionRevision); err != nil {
 		return err
 	}
 	t.mu.Lock()

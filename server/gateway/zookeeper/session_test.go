@@ -148,3 +148,38 @@ func TestSessionTimeoutRange(t *testing.T) {
 		t.Errorf("conf: got %q, want %q", got, want)
 	}
 }
+
+// TestNewSessionSeesEarlierWrites: a new session reads what was acknowledged before it connected, also on a node that lags.
+func TestNewSessionSeesEarlierWrites(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := startSimGateways(t, sim.Config{Shards: 1, Latency: time.Millisecond})
+		defer g.close()
+		g.dial("n1", nil)
+		leader := g.cluster.Node("n1").Leader(g.servers["n1"].prefix)
+		far := g.cluster.NamesExcept(leader)[0]
+		g.dial(far, nil)
+		g.cluster.Net.SetLatency(leader, far, 10*time.Millisecond)
+		g.dial(leader, nil).mustExecute(newCreateWrite("/a", "new", 0))
+		if got := g.dial(far, nil).get("/a"); got != "new" {
+			t.Errorf("got %q, want %q", got, "new")
+		}
+	})
+}
+
+// TestNewSessionOnPartitionedNode: the node closes the connection after a third of the timeout, so that the client tries another.
+func TestNewSessionOnPartitionedNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := startSimGateways(t, sim.Config{Shards: 1, Latency: time.Millisecond})
+		defer g.close()
+		g.dial("n2", nil)
+		g.cluster.Net.Partition([]string{"n2"}, []string{"n1", "n3"})
+		defer g.cluster.Net.Heal()
+		began := time.Now()
+		if g.tryResume("n2", &testClient{t: t, timeout: 6000}, nil) {
+			t.Error("a partitioned node has opened a session")
+		}
+		if took := time.Since(began); took > 2*time.Second {
+			t.Errorf("the connection was closed after %v, want at most 2s", took)
+		}
+	})
+}
