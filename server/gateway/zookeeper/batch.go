@@ -18,6 +18,9 @@ const (
 	maxBatchWrites  = 500 // writes; below maxZxidBatchIndex
 	maxBatchBytes   = 1 << 20
 	maxBatchReads   = 4 * maxBatchWrites
+	// After a batch of at least minRequestsForDelay requests, the next one waits up to maxCommitDelay: see delayCommit.
+	minRequestsForDelay = 4
+	maxCommitDelay      = 3 * time.Millisecond
 	// maxUnexplainedConflicts is how often a batch may fail although nothing that it reads has changed. Then the
 	// tree in memory is wrong, and has to be loaded from the cluster again.
 	maxUnexplainedConflicts = 100
@@ -49,11 +52,44 @@ func (t *tree) runWrites() {
 		}
 		executed, refused := t.runBatch(queue[:limit], turn)
 		t.mixedBatch.Store(nil)
+		answered := countClientRequests(queue[:executed])
 		clear(queue[:executed])
 		queue = queue[executed:]
 		// One of the writes exceeds a limit or a right in kvd, and only that one may fail.
 		oneByOne = max(oneByOne, refused)
+		// Waiting for a turn has the same effect, and a batch that was cut short cannot grow.
+		if answered >= minRequestsForDelay && turn == nil && len(queue) == 0 {
+			queue = t.delayCommit(queue, answered)
+		}
 	}
+}
+
+// countClientRequests returns the number of requests after which a client may send another.
+func countClientRequests(batch []*writeRequest) (n int) {
+	for _, w := range batch {
+		if w.conn != nil && w.op != opCloseSession {
+			n++
+		}
+	}
+	return n
+}
+
+// delayCommit fills an empty queue until as many new requests have arrived as were just answered, for at most half the duration of
+// the last commit. Otherwise clients that wait for each write split into two groups, each of which waits for the other's commit.
+// With 64 such clients, it saves 40% of the log entries.
+func (t *tree) delayCommit(queue []*writeRequest, answered int) []*writeRequest {
+	want := min(len(t.writes)+answered, maxBatchWrites)
+	timeout := time.NewTimer(min(t.lastCommitTime/2, maxCommitDelay))
+	defer timeout.Stop()
+	for len(queue) < want {
+		select {
+		case w := <-t.writes:
+			queue = append(queue, w)
+		case <-timeout.C:
+			return queue
+		}
+	}
+	return queue
 }
 
 // refill adds the requests that have arrived to a queue. The result does not begin with a read.
@@ -94,10 +130,10 @@ func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, re
 			return len(batch), 0
 		}
 		switch {
-		case res.Succeeded && o.changedKey != "":
-			err = t.awaitRevision(t.ctx, res.Revision)
-		case !res.Succeeded, len(txn.Then) > 0:
+		case !res.Succeeded:
 			err = t.catchUp(t.ctx, res.Revision)
+		case len(txn.Then) > 0:
+			err = t.awaitRevision(t.ctx, res.Revision)
 		}
 		if err != nil {
 			return len(batch), 0 // the connections are closed
