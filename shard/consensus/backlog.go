@@ -151,24 +151,10 @@ func (g *Group) FullFollowers() (all []member.ID) {
 	return all
 }
 
-// groupLog is the log as Raft uses it. After a snapshot Raft cuts the log from its first entry on, but since trim has
-// chosen the end, entries may have been added and followers may have fallen behind. So DeleteRange checks again what
-// they need.
+// groupLog is the log as Raft uses it. It traces when entries are stored.
 type groupLog struct {
 	*raftlog.Log
 	group *Group
-}
-
-// DeleteRange implements raft.LogStore.
-func (l groupLog) DeleteRange(low, high uint64) error {
-	last, err := l.LastIndex()
-	if err != nil {
-		return err
-	}
-	if high < last { // otherwise this is a follower, which removes entries that contradict its leader
-		high = l.group.trimmableUpTo(high)
-	}
-	return l.Log.DeleteRange(low, high)
 }
 
 // StoreLogs implements raft.LogStore.

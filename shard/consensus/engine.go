@@ -26,33 +26,34 @@ const (
 	maxUnapplied = 16 << 20
 	// stopTimeout limits the wait for Raft to stop. It never stops while the disk hangs.
 	stopTimeout = 10 * time.Second
-	// snapshotNever turns off Raft's own snapshots. trim requests them, after checkpoints.
+	// snapshotNever turns off Raft's own snapshots. The store's checkpoints take their place.
 	snapshotNever = 24 * time.Hour
 )
 
 // engine is one raft.Raft object with all that it needs. A group may have several, one after another, because a Raft
 // object that is stuck is replaced.
 type engine struct {
-	raft                *raft.Raft
-	started             time.Time
-	peers               *transport.Replica  // connection to the other replicas
-	leadershipChanges   chan bool           // receives when Raft wins or loses the leadership
-	drained             chan struct{}       // closed when Raft has stopped, and nobody reads leadershipChanges any more
-	expediteCheckpoints func() (end func()) // makes the store's checkpoints run without pauses
-	stopping            atomic.Bool
-	stopped             chan struct{} // closed when Raft answers nothing any more
-	stopErr             error         // set before stopped is closed
+	raft              *raft.Raft
+	started           time.Time
+	peers             *transport.Replica // connection to the other replicas
+	leadershipChanges chan bool          // receives when Raft wins or loses the leadership
+	drained           chan struct{}      // closed when Raft has stopped, and nobody reads leadershipChanges any more
+	stopping          atomic.Bool
+	stopped           chan struct{} // closed when Raft answers nothing any more
+	stopErr           error         // set before stopped is closed
 }
 
 // startEngine starts a Raft object that uses the replica's log and store.
 func (g *Group) startEngine() (*engine, error) {
+	g.trimLock <- struct{}{}
+	defer func() { <-g.trimLock }()
 	var running atomic.Pointer[raft.Raft] // set later, because the transport and Raft need each other
 	peers, err := g.cfg.Transport.AddReplica(hooks{g, &running}.config())
 	if err != nil {
 		return nil, fmt.Errorf("open transport group: %w", err)
 	}
 	e := &engine{
-		started: time.Now(), peers: peers, expediteCheckpoints: g.cfg.Store.ExpediteBackgroundWork,
+		started: time.Now(), peers: peers,
 		leadershipChanges: make(chan bool, 1), drained: make(chan struct{}), stopped: make(chan struct{}),
 	}
 	conf := g.raftConfig(e.leadershipChanges)
@@ -136,7 +137,6 @@ func (e *engine) stop() error {
 		}
 	}
 	defer close(e.stopped)
-	defer e.expediteCheckpoints()() // Raft may be taking a snapshot, which waits for a checkpoint
 	// In this order: no late message may meet a Raft or a store that is closing.
 	e.stopErr = e.peers.Close()
 	if e.stopErr != nil {

@@ -97,7 +97,8 @@ type Group struct {
 	electionTimeoutNs atomic.Int64 // how long a candidate waits for votes, in ns; 0: not set yet
 	reloadMu          sync.Mutex   // held while Raft's configuration is changed
 
-	diskFull atomic.Bool // the log is cut to 1/fullDiskDivisor, because the disk is nearly full
+	trimLock chan struct{} // capacity 1; held to truncate the log, and while a starting Raft object reads it
+	diskFull atomic.Bool   // the log is cut to 1/fullDiskDivisor, because the disk is nearly full
 
 	refusals       transferRefusals
 	transferFailed atomic.Pointer[time.Time] // time of the last failed transfer
@@ -114,6 +115,7 @@ func Open(cfg Config) (*Group, error) {
 		logger:           cfg.Logger,
 		raftStateChanged: make(chan struct{}, 1),
 		raftStuck:        make(chan struct{}, 1),
+		trimLock:         make(chan struct{}, 1),
 		done:             make(chan struct{}),
 	}
 	e, err := g.startEngine()

@@ -2,17 +2,13 @@ package consensus
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"time"
-
-	"github.com/hashicorp/raft"
 
 	"github.com/kvd-io/kvd/shard/member"
 )
 
-// The log is cut once it exceeds the retention by this part (1/n). A cut needs a checkpoint, which must not cause the
-// next cut.
+// The log is cut once it exceeds the retention by this part (1/n).
 const trimDivisor = 4
 
 // On a nearly full disk, the log keeps this part (1/n) of the usual retention. Followers that answer still get the
@@ -37,15 +33,17 @@ func (g *Group) trim(ctx context.Context) {
 		case <-g.cfg.Checkpointed:
 		case <-tick:
 		}
-		if err := g.trimOnce(ctx); err != nil && ctx.Err() == nil {
+		if err := g.trimOnce(); err != nil && ctx.Err() == nil {
 			g.logger.Warn("failed to truncate the raft log", "error", err)
 		}
 	}
 }
 
-// trimOnce cuts the log if it is long enough. Raft cuts its log when it takes a snapshot, for which it uses the last
-// checkpoint.
-func (g *Group) trimOnce(ctx context.Context) error {
+// trimOnce truncates the log if it is long enough, at most up to the last checkpoint. It bypasses Raft, which truncates
+// only after a snapshot of the applied index: that would cost a second checkpoint right after the first.
+func (g *Group) trimOnce() error {
+	g.trimLock <- struct{}{}
+	defer func() { <-g.trimLock }()
 	meta := g.cfg.Store.CheckpointMeta()
 	if meta.Index == 0 {
 		return nil
@@ -73,16 +71,9 @@ func (g *Group) trimOnce(ctx context.Context) error {
 	if g.diskFull.Load() && wanted >= meta.Index+minExcess {
 		g.cfg.Store.CheckpointSoon() // the log may take up the space that this replica needs to accept entries
 	}
-	if excess := g.trimmableUpTo(min(wanted, meta.Index)); excess < first+minExcess {
+	upTo := g.trimmableUpTo(min(wanted, meta.Index))
+	if upTo < first+minExcess {
 		return nil
 	}
-	e := g.engine.Load()
-	if err := g.reloadConfig(e.raft, func(conf *raft.ReloadableConfig) { conf.TrailingLogs = trailing }); err != nil {
-		return err
-	}
-	err = e.await(ctx, e.raft.Snapshot())
-	if errors.Is(err, raft.ErrNothingNewToSnapshot) {
-		return nil // nothing was applied since the start, so the log is short already
-	}
-	return err
+	return g.cfg.Log.DeleteRange(first, upTo)
 }
