@@ -125,7 +125,8 @@ type Config struct {
 	// other uses for its memory. See also Node.HeapLimit.
 	MaxMemory int64
 	// MemtableBytes limits the writes that a shard has applied in memory but not yet checkpointed to its data file.
-	// UncheckpointedBytes limits the total across all shards.
+	// UncheckpointedBytes limits the total across all shards. If MemtableBytes is 0, a shard whose writes are scattered over
+	// a large file may exceed DefaultMemtableBytes, up to its share of the total.
 	MemtableBytes, UncheckpointedBytes int64
 	// UncheckpointedDefault overrides DefaultUncheckpointedBytes as the default for UncheckpointedBytes, for applications
 	// that know the node's memory limit. The default is reduced on small disks.

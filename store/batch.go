@@ -451,32 +451,13 @@ func (s *Store) endBatch() {
 	s.applyProgress.end()
 }
 
-// historyDroppable reports whether at least half of the history in the file can be dropped. Only a checkpoint drops
-// history, and a store with few writes might not write one for a long time.
-func (s *Store) historyDroppable() bool {
-	state, dropped := s.publishedState.Load(), s.compactedByCheckpoint.Load()
-	if state.CompactedRevision <= dropped {
-		return false
-	}
-	droppable := segmentOf(state.CompactedRevision) - segmentOf(dropped)
-	kept := segmentOf(max(state.Revision, state.CompactedRevision)) - segmentOf(state.CompactedRevision)
-	return droppable > 0 && droppable >= kept
-}
-
 // afterCommit runs after each batch. It wakes the callers that wait for the entry, updates the memory accounting, and
 // requests a checkpoint if one is due.
 func (s *Store) afterCommit() {
 	s.appliedWaiters.wake(s.AppliedIndex())
-	active := s.view.Load().active
-	size := active.bytes.Load()
-	s.charge(active, size)
-	toWrite := s.estimateDirtyPageBytes(active)
-	b, small := s.config.Budget, size+toWrite >= smallCheckpointBytes && s.checkpoint.smallCheckpointAllowed.Load()
-	// Entries that change only records leave the memtable small, but the log still grows.
-	full := max(size, s.budgetUsage.logBytes.Load()) >= b.config.MemtableBytes
-	replaying := s.AppliedIndex() < s.replayEnd.Load()
-	dueBySize := (small || full) && !replaying
-	if dueBySize || s.estimateCheckpointMemory() >= b.pressureThreshold() || s.historyDroppable() {
+	v := s.view.Load()
+	s.charge(v.active, v.active.bytes.Load())
+	if s.checkpointDue(v) {
 		s.requestCheckpoint()
 	} else {
 		s.checkpoint.notifyDirty()

@@ -13,7 +13,7 @@ import (
 
 // BudgetConfig limits the memory for writes that are applied but not checkpointed, in bytes.
 type BudgetConfig struct {
-	MemtableBytes int64 // of one store; 0: 64 MiB
+	MemtableBytes int64 // of one store; 0: 64 MiB, or more for scattered writes (see MemoryBudget.memtableLimit)
 	NodeBytes     int64 // of all stores of a node together; 0: 256 MiB
 }
 
@@ -35,6 +35,7 @@ type MemoryBudget struct {
 	limit           atomic.Int64  // NodeBytes, or less if there is little free disk space; see LimitToSpace
 	lowSpace        atomic.Bool   // see SetLowSpace
 	usedBytes       atomic.Int64  // memory for writes that are applied but not checkpointed
+	storeCount      atomic.Int64  // len(stores), for use without mu
 	urgentCallers   atomic.Int32  // callers of ExpediteBackgroundWork in all stores
 	checkpointToken chan struct{} // holds one token, which allows one store to write a checkpoint
 	rewriteToken    chan struct{} // holds one token, which allows one store to rewrite its file
@@ -64,9 +65,6 @@ const (
 
 // NewMemoryBudget creates a budget. Fields of c that are zero get their defaults.
 func NewMemoryBudget(c BudgetConfig) *MemoryBudget {
-	if c.MemtableBytes <= 0 {
-		c.MemtableBytes = DefaultMemtableBytes
-	}
 	if c.NodeBytes <= 0 {
 		c.NodeBytes = DefaultNodeBytes
 	}
@@ -106,6 +104,20 @@ const requiredSpacePerByte = 2 * maxWritesPerByte
 
 // pressureThreshold returns the memory use above which the store with the most to write must write a checkpoint.
 func (b *MemoryBudget) pressureThreshold() int64 { return b.limit.Load() / 4 * 3 }
+
+// minMemtableShares limits a memtable to a sixth of the budget. The four shards of a default cluster then stay below
+// pressureThreshold even if they fill up together. Larger memtables gain little, and take longer to replay after a crash.
+const minMemtableShares = 6
+
+// memtableLimit returns the size at which a memtable is full, given the size of the pages that it dirties. The stores can
+// divide the whole budget among them, because their checkpoints are staggered: on average, a memtable is half full.
+func (b *MemoryBudget) memtableLimit(dirtyPageBytes int64) int64 {
+	if b.config.MemtableBytes > 0 {
+		return b.config.MemtableBytes
+	}
+	share := b.limit.Load() / max(b.storeCount.Load(), minMemtableShares)
+	return max(min(dirtyPageBytes, share), DefaultMemtableBytes)
+}
 
 // UsedBytes returns the memory for writes that are applied but not checkpointed.
 func (b *MemoryBudget) UsedBytes() int64 { return b.usedBytes.Load() }
@@ -267,11 +279,13 @@ func (b *MemoryBudget) fileBytes() (bytes int64) {
 func (b *MemoryBudget) addStore(s *Store) {
 	b.mu.Lock()
 	b.stores = append(b.stores, s)
+	b.storeCount.Store(int64(len(b.stores)))
 	b.mu.Unlock()
 }
 
 func (b *MemoryBudget) removeStore(s *Store) {
 	b.mu.Lock()
 	b.stores = slices.DeleteFunc(b.stores, func(o *Store) bool { return o == s })
+	b.storeCount.Store(int64(len(b.stores)))
 	b.mu.Unlock()
 }

@@ -255,8 +255,7 @@ func (s *Store) takeCheckpoint(dropping bool) (worked time.Duration, ok bool) {
 		_ = s.fail(fmt.Errorf("checkpoint: %w", err)) // calls OnFailure
 		return 0, false
 	}
-	after := f.file.pageUse()
-	f.file.lastReplacedBytes.Store(after.free - before.free + after.written - before.written - (after.size - before.size))
+	f.file.recordReplacedPages(before)
 	worked = timer.elapsed() - pacer.totalPause
 	if !dropping {
 		// Do this before publishCheckpoint wakes waiting writers, whose delay depends on it.
@@ -266,8 +265,15 @@ func (s *Store) takeCheckpoint(dropping bool) (worked time.Duration, ok bool) {
 	s.updateUsage()
 	s.publishCheckpoint(f, meta, found)
 	s.emptyReplacedMaps(f.file)
+	// Without this, the file would hold two generations of replaced pages. On a nearly full disk, the additional freelist
+	// may not fit, so checkSpace decides.
+	if f.file.turnoverBytes.Load() > 0 && !s.config.Budget.lowSpace.Load() {
+		if err := s.reclaimPages(); err != nil {
+			return 0, false
+		}
+	}
 	elapsed := timer.elapsed()
-	s.config.Metrics.recordCheckpoint(s, elapsed, f.memtable.keyCount)
+	s.config.Metrics.recordCheckpoint(s, elapsed, f.memtable.keyCount, f.file.pageUse().written-before.written)
 	s.log.Debug("checkpoint", "index", meta.Index, "keys", f.memtable.keyCount,
 		"bytes", f.memtable.bytes.Load(), "seconds", elapsed.Seconds())
 	if found {

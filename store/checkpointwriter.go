@@ -3,6 +3,7 @@ package store
 import (
 	"bytes"
 	"fmt"
+	"time"
 
 	"go.etcd.io/bbolt"
 )
@@ -93,14 +94,29 @@ func (w *checkpointWriter) raiseFormat() error {
 	return nil
 }
 
+// prefetchWindowKeys is the number of keys whose pages a checkpoint prefetches at a time, at most 16 MiB. Under memory
+// pressure, the kernel would evict the pages of a whole checkpoint before they are used.
+const prefetchWindowKeys = 4096
+
 // writeKeys writes `cur` and `hist`.
-func (w *checkpointWriter) writeKeys() (err error) {
-	w.frozen.memtable.byKey.ascend(nil, func(e *keyEntry) bool {
-		err = w.writeKey(e)
-		w.pacer.maybePause()
-		return err == nil
-	})
-	return err
+func (w *checkpointWriter) writeKeys() error {
+	m, leaves := w.frozen.memtable, newLeafPrefetcher(w.frozen.file, w.cur)
+	window := m.appendEntries(make([]*keyEntry, 0, min(m.keyCount, prefetchWindowKeys)), nil, false, false)
+	for len(window) > 0 {
+		for _, e := range window {
+			leaves.add(e.key)
+			w.pacer.store.writeProgress.advance()
+		}
+		leaves.flush()
+		for _, e := range window {
+			if err := w.writeKey(e); err != nil {
+				return err
+			}
+			w.pacer.maybePause()
+		}
+		window = m.appendEntries(window[:0], window[len(window)-1].key, true, false)
+	}
+	return nil
 }
 
 // writeKey writes the newest version of a key to `cur`, and all versions that it has replaced to `hist`.
@@ -209,12 +225,17 @@ func (w *checkpointWriter) writeRecords() error {
 	return nil
 }
 
+// bytesPerHistoryDrop is the memtable size for which a checkpoint gets one Config.maxHistoryDropTime. Large checkpoints are
+// rare, so each must be able to drop as much history as it adds.
+const bytesPerHistoryDrop = 2 << 20
+
 // dropOldSegments drops segments that are older than the compacted revision. There may be thousands, and dropping one
-// takes long if it is on disk and not in memory. So it stops after Config.maxHistoryDropTime, and the next checkpoint
+// takes long if it is on disk and not in memory. So it stops at a time limit, and the next checkpoint
 // continues after a pause for the other stores of the node. But it always drops at least one segment, and twice as many
 // large values as this checkpoint has added to `old`, so that old data cannot pile up.
 func (w *checkpointWriter) dropOldSegments() error {
 	store, working, rested := w.pacer.store, startStopwatch(), w.pacer.totalPause
+	timeLimit := store.config.maxHistoryDropTime * time.Duration(max(w.frozen.memtable.bytes.Load()/bytesPerHistoryDrop, 1))
 	kinds := []*segmentWriter{&w.hist.segmentWriter, &w.chg.segmentWriter}
 	if w.values.val != nil {
 		kinds = append(kinds, &w.values.old)
@@ -225,7 +246,7 @@ func (w *checkpointWriter) dropOldSegments() error {
 			dropped, least = 0, 2*w.values.movedToOld
 		}
 		err := w.forEachOldSegment(s, func(parent *bbolt.Bucket, name []byte) (goOn bool, err error) {
-			if dropped > least && working.elapsed()-(w.pacer.totalPause-rested) > store.config.maxHistoryDropTime {
+			if dropped > least && working.elapsed()-(w.pacer.totalPause-rested) > timeLimit {
 				w.moreToDrop = true
 				return false, nil
 			}

@@ -67,7 +67,7 @@ type Config struct {
 	// RewriteFreePercent is the percentage of free pages at which the file is rewritten; 0: 50.
 	RewriteFreePercent int
 
-	// maxHistoryDropTime limits how long a checkpoint drops old segments; 0: 20 ms.
+	// maxHistoryDropTime limits how long a small checkpoint drops old segments; 0: 20 ms.
 	maxHistoryDropTime time.Duration
 	// keysPerCountedRange is the number of keys in a new range of the countCache, which makes Count fast; 0: 1000.
 	keysPerCountedRange int

@@ -12,7 +12,7 @@
 //     the new version to the active memtable (memtable.write). A replay after a crash reads the result of the lookup
 //     from a hint file instead (hints.go).
 //  3. [Batch.Commit] publishes the new [State]. From then on, readers see the whole entry.
-//  4. Store.afterCommit updates the memory accounting, and requests a checkpoint when there is enough to write.
+//  4. Store.afterCommit updates the memory accounting, and requests a checkpoint if one is due (checkpointdue.go).
 //
 // # A checkpoint
 //
@@ -63,7 +63,7 @@
 // file to rebuild it. Nodes with 1 GiB or more of data files always persist it, because the scan would take too long.
 //
 // bbolt would wait for all readers before remapping a growing file. The store adds a larger mapping instead, and keeps
-// the old one until the file is closed. If an entry needs several keys from disk, they are prefetched concurrently.
+// the old one until the file is closed. Batches and checkpoints prefetch the pages of their keys (leafpages.go).
 //
 // # Invariants
 //

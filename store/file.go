@@ -35,6 +35,7 @@ type file struct {
 	// show an older state, and keep old pages from being reused.
 	generation        atomic.Uint64
 	lastReplacedBytes atomic.Int64 // bytes of the pages that the last checkpoint has replaced
+	turnoverBytes     atomic.Int64 // see recordReplacedPages
 	openSnapshots     atomic.Int32 // number of snapshots that are being streamed, and of checks
 
 	mu          sync.Mutex // guards the fields below
@@ -335,6 +336,21 @@ func (f *file) pageUse() pageUse {
 	free, _ := f.freeBytes()
 	stats := f.db.Stats()
 	return pageUse{f.writer.fileSize, free, stats.TxStats.GetPageAlloc()}
+}
+
+// recordReplacedPages records the effect of a checkpoint, given the use of pages before it. Its turnover is the space that
+// it has both freed and allocated, which a similar checkpoint will need again. That of a small checkpoint is negligible,
+// and counts as 0.
+func (f *file) recordReplacedPages(before pageUse) {
+	after := f.pageUse()
+	written := after.written - before.written
+	replaced := after.free - before.free + written - (after.size - before.size)
+	f.lastReplacedBytes.Store(replaced)
+	turnover := min(replaced, written)
+	if turnover <= smallCheckpointBytes {
+		turnover = 0
+	}
+	f.turnoverBytes.Store(turnover)
 }
 
 // catchFaults calls fn, and returns an error if bbolt panics because the file is damaged, or if a read of the memory

@@ -51,6 +51,9 @@ func (m *fileMap) grow(size int64) error {
 //go:norace
 func (m *fileMap) setCurrent(larger []byte) { *m.bboltData = unsafe.Pointer(&larger[0]) }
 
+// current returns the first size bytes of the map in use. size is that of an open transaction, which the map covers.
+func (m *fileMap) current(size int64) []byte { return unsafe.Slice((*byte)(*m.bboltData), size) }
+
 // takeReplaced returns the maps that were replaced since the last call.
 func (m *fileMap) takeReplaced() [][]byte {
 	before := m.takenCount

@@ -18,8 +18,9 @@ type fileReader struct {
 	revision          uint64 // revision of that checkpoint
 	compactedRevision uint64 // older history may be missing in the file
 	curCursor         *bbolt.Cursor
-	segments          []histSegment // opened segments of `hist`, in ascending order
-	lowestOpenSegment uint64        // all segments with this id or a higher one are in segments
+	curLeaves         *leafPrefetcher // created on first use
+	segments          []histSegment   // opened segments of `hist`, in ascending order
+	lowestOpenSegment uint64          // all segments with this id or a higher one are in segments
 	scratch           []byte
 }
 

@@ -72,6 +72,7 @@ type memtableBase struct {
 type memtable struct {
 	seed maphash.Seed
 	base memtableBase
+	age  stopwatch
 	mu   sync.RWMutex // guards byHash, byKey and the slices of slabs against inserts
 
 	byHash map[uint64]*keyEntry
@@ -103,6 +104,7 @@ func newMemtable(seed maphash.Seed, on State) *memtable {
 	return &memtable{
 		seed:   seed,
 		base:   memtableBase{index: on.AppliedIndex, revision: on.Revision},
+		age:    startStopwatch(),
 		byHash: make(map[uint64]*keyEntry),
 	}
 }

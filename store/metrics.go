@@ -11,6 +11,7 @@ import (
 type Metrics struct {
 	checkpointSeconds *prometheus.HistogramVec
 	checkpointKeys    *prometheus.CounterVec
+	checkpointBytes   *prometheus.CounterVec
 	failures          *prometheus.CounterVec
 	stores            *collector
 }
@@ -27,13 +28,17 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Name: "kvd_store_checkpoint_keys_total",
 			Help: "Keys written by checkpoints.",
 		}, []string{"shard"}),
+		checkpointBytes: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_store_checkpoint_bytes_total",
+			Help: "Bytes written to the data file by checkpoints.",
+		}, []string{"shard"}),
 		failures: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_store_failures_total",
 			Help: "Stores that stopped because of a disk error or corruption.",
 		}, []string{"shard"}),
 		stores: newCollector(),
 	}
-	reg.MustRegister(m.checkpointSeconds, m.checkpointKeys, m.failures, m.stores)
+	reg.MustRegister(m.checkpointSeconds, m.checkpointKeys, m.checkpointBytes, m.failures, m.stores)
 	return m
 }
 
@@ -57,9 +62,10 @@ func (m *Metrics) countFailure(s *Store) {
 	}
 }
 
-func (m *Metrics) recordCheckpoint(s *Store, elapsed time.Duration, keys int) {
+func (m *Metrics) recordCheckpoint(s *Store, elapsed time.Duration, keys int, bytes int64) {
 	if m != nil {
 		m.checkpointSeconds.WithLabelValues(s.shardLabel()).Observe(elapsed.Seconds())
 		m.checkpointKeys.WithLabelValues(s.shardLabel()).Add(float64(keys))
+		m.checkpointBytes.WithLabelValues(s.shardLabel()).Add(float64(bytes))
 	}
 }

@@ -1,19 +1,15 @@
 package store
 
-import (
-	"sync"
-	"sync/atomic"
-	"syscall"
-)
+import "syscall"
 
-// maxPrefetchHelpers limits the number of goroutines that help a batch to read keys.
-const maxPrefetchHelpers = 7
+// blocksPerPage converts Rusage.Inblock, which Linux counts in units of 512 bytes, to pages of 4 KiB.
+const blocksPerPage = 8
 
 // lookupStats has statistics about the lookups of batches.
 type lookupStats struct {
-	sink            uint64 // keeps the compiler from removing reads whose result is not used
-	fileLookups     int64  // lookups in the file since majorPageFaults was updated
-	majorPageFaults int64  // page faults of the process that had to read from disk
+	sink        uint64 // keeps the compiler from removing reads whose result is not used
+	fileLookups int64  // lookups in the file since diskReads was updated
+	diskReads   int64  // pages that the process has read from disk
 }
 
 // Prefetch loads the keys that the batch will look up. A lookup in memory is a chain of cache misses, and one in the file
@@ -24,16 +20,13 @@ func (b *Batch) Prefetch(keys [][]byte) {
 			b.lookupStats.sink += uint64(e.key[0]) + e.newestVersion.Load().modRevision
 		}
 	}
-	if b.view.file.fallback { // the batch may have a read transaction, so it must not wait for others
-		return
-	}
 	if !b.store.hints.hasEntry(b.logEntryID.index) && b.lookupStats.shouldPrefetch() {
 		b.prefetchFromFile(keys)
 	}
 }
 
-// shouldPrefetch reports whether at least a quarter of the recent lookups had to read from disk. It counts the page
-// faults of the whole process, so it may be wrong, which only costs some processor time.
+// shouldPrefetch reports whether at least a quarter of the recent lookups had to read from disk. It counts the reads
+// of the whole process, so it may be wrong, which only costs some processor time.
 func (p *lookupStats) shouldPrefetch() bool {
 	if p.fileLookups == 0 {
 		return false
@@ -42,48 +35,32 @@ func (p *lookupStats) shouldPrefetch() bool {
 	if syscall.Getrusage(syscall.RUSAGE_SELF, &usage) != nil {
 		return false
 	}
-	faults, lookups := usage.Majflt-p.majorPageFaults, p.fileLookups
-	p.majorPageFaults, p.fileLookups = usage.Majflt, 0
-	return faults*4 >= lookups
+	// Prefetched pages cause no major faults, and not every kernel counts blocks.
+	total := max(usage.Majflt, usage.Inblock/blocksPerPage)
+	reads, lookups := total-p.diskReads, p.fileLookups
+	p.diskReads, p.fileLookups = total, 0
+	return reads*4 >= lookups
 }
 
-// prefetchFromFile reads the keys that are only in the file, several at a time if there are free readSlots. It ignores
-// errors, because the batch itself will get them again.
+// prefetchFromFile starts reading the pages of the keys that no memtable has. It ignores errors, because the lookups will
+// report them.
 func (b *Batch) prefetchFromFile(keys [][]byte) {
-	var taken atomic.Int64
-	read := func() {
-		_ = catchFaults(func() error {
-			f := b.view.file
-			r, err := f.acquireReader()
-			if err != nil {
-				return err
-			}
-			defer f.releaseReader(r)
-			for i := taken.Add(1) - 1; i < int64(len(keys)); i = taken.Add(1) - 1 {
-				if b.inMemory(keys[i]) {
-					continue
-				}
-				if _, _, err := r.findLive(keys[i]); err != nil {
-					return err
-				}
-			}
-			return nil
-		})
-	}
-	var helpers sync.WaitGroup
-	slots := b.store.config.Budget.readSlots
-	for range min(len(keys)-1, maxPrefetchHelpers) {
-		select {
-		case slots <- struct{}{}:
-			helpers.Go(func() {
-				defer func() { <-slots }()
-				read()
-			})
-		default:
+	_ = catchFaults(func() error {
+		r, err := b.fileReader()
+		if err != nil {
+			return err
 		}
-	}
-	read()
-	helpers.Wait()
+		if r.curLeaves == nil {
+			r.curLeaves = newLeafPrefetcher(r.file, r.curCursor.Bucket())
+		}
+		defer r.curLeaves.flush()
+		for _, key := range keys {
+			if !b.inMemory(key) {
+				r.curLeaves.add(key)
+			}
+		}
+		return nil
+	})
 }
 
 // inMemory reports whether a memtable has the key.

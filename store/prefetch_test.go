@@ -47,12 +47,12 @@ func TestPrefetch(t *testing.T) {
 		}
 	}
 	budget := s.config.Budget
-	for _, taken := range []int{0, cap(budget.readSlots)} { // with and without helpers
+	for _, taken := range []int{0, cap(budget.readSlots)} { // a batch needs no read slot
 		for range taken {
 			budget.readSlots <- struct{}{}
 		}
 		b := s.Begin(s.AppliedIndex()+1, 1)
-		b.lookupStats.fileLookups, b.lookupStats.majorPageFaults = 1, math.MinInt32
+		b.lookupStats.fileLookups, b.lookupStats.diskReads = 1, math.MinInt32
 		b.Prefetch(keys)
 		if b.lookupStats.fileLookups != 0 {
 			t.Error("the file was not taken for cold")

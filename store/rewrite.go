@@ -63,7 +63,12 @@ func (s *Store) considerRewrite() {
 
 // mostlyFree reports whether the file is large enough for a rewrite, and mostly free.
 func (s *Store) mostlyFree() bool {
-	_, free := s.view.Load().file.sizeAndFreeBytes()
+	f := s.view.Load().file
+	_, free := f.sizeAndFreeBytes()
+	// A busy file would regain its turnover with the next checkpoint, and be rewritten over and over.
+	if !s.shrinkEagerly.Load() && !s.config.Budget.lowSpace.Load() {
+		free -= f.turnoverBytes.Load()
+	}
 	// Ignore the space that bbolt has reserved at the end of the file, because it uses no disk space.
 	total := s.durableMeta.Load().Size
 	least := s.config.RewriteMinBytes

@@ -115,6 +115,9 @@ func (s *Store) reclaimPages() error {
 	if err == nil {
 		f.expireReaders()
 		s.mu.Lock()
+		meta := *s.durableMeta.Load()
+		meta.Size = f.writer.fileSize // the new freelist may have extended the file
+		s.durableMeta.Store(&meta)
 		if !s.batchOpen {
 			s.dropBatchReader()
 		}

@@ -1,0 +1,47 @@
+package store
+
+import "time"
+
+// maxAmortizeTime is how long a memtable of scattered writes may put off early checkpoints. It bounds the delay until
+// compacted history is dropped, and returns a store to small checkpoints when its load has decreased.
+const maxAmortizeTime = 5 * time.Minute
+
+// checkpointDue reports whether the active memtable should be written now. Only the writer may call it.
+//
+// Writes that are scattered over a large file dirty a page each, and only get cheaper when several of them share a page.
+// So a memtable may grow until it is as large as its dirty pages, as far as the budget allows. With 1.25 million small
+// keys, that nearly halves the bytes written. For other writes, a larger memtable would only slow down recovery.
+func (s *Store) checkpointDue(v *view) bool {
+	budget := s.config.Budget
+	if s.estimateCheckpointMemory() >= budget.pressureThreshold() {
+		return true
+	}
+	if s.AppliedIndex() < s.replayEnd.Load() {
+		return false
+	}
+	size, pages := v.active.bytes.Load(), s.estimateDirtyPageBytes(v.active)
+	limit := budget.memtableLimit(pages)
+	// A new memtable is too small to judge, so it is presumed to be like the one that is being written.
+	scattered := min(pages, limit) > DefaultMemtableBytes || (v.frozen != nil && v.frozen.bytes.Load() > DefaultMemtableBytes)
+	earlyAllowed := !scattered || v.active.age.elapsed() >= maxAmortizeTime
+	if earlyAllowed && s.historyDroppable() {
+		return true
+	}
+	if earlyAllowed && size+pages >= smallCheckpointBytes && s.checkpoint.smallCheckpointAllowed.Load() {
+		return true
+	}
+	// Entries that change only records leave the memtable small, but the log still grows.
+	return max(size, s.budgetUsage.logBytes.Load()) >= limit
+}
+
+// historyDroppable reports whether at least half of the history in the file can be dropped. Only a checkpoint drops
+// history, and a store with few writes might not write one for a long time.
+func (s *Store) historyDroppable() bool {
+	state, dropped := s.publishedState.Load(), s.compactedByCheckpoint.Load()
+	if state.CompactedRevision <= dropped {
+		return false
+	}
+	droppable := segmentOf(state.CompactedRevision) - segmentOf(dropped)
+	kept := segmentOf(max(state.Revision, state.CompactedRevision)) - segmentOf(state.CompactedRevision)
+	return droppable > 0 && droppable >= kept
+}

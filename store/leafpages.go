@@ -1,0 +1,92 @@
+package store
+
+import (
+	"bytes"
+	"encoding/binary"
+	"slices"
+	"sort"
+
+	"go.etcd.io/bbolt"
+	"golang.org/x/sys/unix"
+)
+
+const (
+	// maxPrefetchBytes limits one read-ahead request. Linux truncates a request to the device's read-ahead size, for which
+	// this is the default.
+	maxPrefetchBytes = 128 << 10
+	// maxBranchLevels stops the descent in a corrupt tree that has a cycle.
+	maxBranchLevels = 64
+)
+
+// leafPrefetcher makes the kernel read the leaf pages of many keys concurrently, instead of one page fault at a time. It
+// finds them through the branch pages, which are few and usually cached. On a cold file, that saves a third of the store's
+// CPU time per put.
+//
+// It sees the tree as of the start of the bucket's transaction, and is valid until that ends. Use it within catchFaults.
+type leafPrefetcher struct {
+	data         []byte // the memory map of the file
+	pageSize     uint64
+	root         uint64
+	branchLevels int      // 0: there is nothing to prefetch
+	pages        []uint64 // added since the last flush
+}
+
+// newLeafPrefetcher returns a prefetcher for a bucket of f. It does nothing in the fallback, which has no access to the
+// memory map.
+func newLeafPrefetcher(f *file, b *bbolt.Bucket) *leafPrefetcher {
+	p := &leafPrefetcher{pageSize: uint64(f.pageSize), root: uint64(b.Root())}
+	if f.fallback || p.root == 0 { // a tiny bucket is stored inline, without a root page
+		return p
+	}
+	p.data = f.maps.current(b.Tx().Size())
+	for id := p.root; p.branchLevels < maxBranchLevels && p.isBranch(id); id = p.child(id, nil) {
+		p.branchLevels++
+	}
+	return p
+}
+
+func (p *leafPrefetcher) isBranch(id uint64) bool {
+	return binary.NativeEndian.Uint16(p.data[id*p.pageSize+8:]) == boltBranch
+}
+
+// child returns the child of a branch page that covers key. See pages.go for the layout.
+func (p *leafPrefetcher) child(id uint64, key []byte) uint64 {
+	page := p.data[id*p.pageSize:]
+	count, elements := int(binary.NativeEndian.Uint16(page[10:])), page[boltHeaderSize:]
+	above := sort.Search(count, func(i int) bool {
+		element := elements[i*boltElementSize:]
+		offset, length := binary.NativeEndian.Uint32(element), binary.NativeEndian.Uint32(element[4:])
+		return bytes.Compare(element[offset:][:length], key) > 0
+	})
+	return binary.NativeEndian.Uint64(elements[max(above-1, 0)*boltElementSize+8:])
+}
+
+// add queues the leaf page that holds key, or would hold it.
+func (p *leafPrefetcher) add(key []byte) {
+	if p.branchLevels == 0 {
+		return
+	}
+	id := p.root
+	for range p.branchLevels {
+		id = p.child(id, key)
+	}
+	if n := len(p.pages); n == 0 || p.pages[n-1] != id {
+		p.pages = append(p.pages, id)
+	}
+}
+
+// flush starts reading the queued pages in the background. Adjacent pages share a request.
+func (p *leafPrefetcher) flush() {
+	pages := p.pages
+	p.pages = p.pages[:0]
+	slices.Sort(pages)
+	for len(pages) > 0 {
+		n := 1
+		for n < len(pages) && pages[n] <= pages[n-1]+1 && (pages[n]-pages[0])*p.pageSize < maxPrefetchBytes {
+			n++
+		}
+		// Unlike fadvise, madvise exists on every Unix. If it fails, the pages are read on demand.
+		_ = unix.Madvise(p.data[pages[0]*p.pageSize:(pages[n-1]+1)*p.pageSize], unix.MADV_WILLNEED)
+		pages = pages[n:]
+	}
+}
