@@ -7,6 +7,7 @@
 #   etcd-api    etcd's tools/benchmark against both systems (20, 3)
 #   load        load rate, memory, disk usage and write amplification for 5 million keys
 #   restart     restart time with 0.1, 1 and 5 million keys
+#   many-keys   overwrites and crash recovery with 5 million keys; needs root and 24 GiB of memory (17)
 #   shards      1, 4, 16 and 64 shards, under load and idle
 #   scale-out   throughput of 3, 6 and 12 nodes (--nodes) at an equal CPU budget per node,
 #               compared with 3 and 5 etcd nodes (11, 3)

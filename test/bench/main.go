@@ -56,6 +56,7 @@ type options struct {
 	faultTime time.Duration
 	parallel  int
 	scaling   scalingOptions
+	manyKeys  manyKeysOptions
 }
 
 // printProgress prints to stderr.
@@ -73,6 +74,7 @@ var commands = []command{
 	{"etcd-api", "the same comparison with etcd's own benchmark tool; kvd serves it with --listen-etcd", runEtcdAPI},
 	{"load", "load many keys: rate over time, memory, disk, write amplification", runLoad},
 	{"restart", "time to serve again after a stop and after kill -9, by number of keys", runRestart},
+	{"many-keys", "overwrites and crash recovery with 5 million keys, compared with 100,000", runManyKeys},
 	{"shards", "1, 4, 16 and 64 shards under the same load, and idle", runShards},
 	{"scale-out", "throughput of 3, 6 and 12 nodes at an equal CPU budget per node, compared with 3 and 5 nodes of etcd", runScaleOut},
 	{"chart", "print an SVG chart of the file that scale-out wrote with --results", runChart},
@@ -160,12 +162,13 @@ func parseFlags(args []string) (options, error) {
 	flags.StringVar(&o.etcdBinary, "etcd", "bin/etcd", "etcd `binary`")
 	flags.StringVar(&o.etcdBenchmark, "etcd-benchmark", "bin/etcd-benchmark", "`binary` of etcd's tools/benchmark (etcd-api)")
 	flags.StringVar(&nodeArgs, "kvd-args", "", "more `flags` for the kvd nodes, separated by spaces")
-	flags.Int64Var(&o.keys, "keys", 5_000_000, "load, restart: keys to load")
+	flags.Int64Var(&o.keys, "keys", 5_000_000, "load, restart, many-keys: keys to load")
 	flags.IntVar(&o.clients, "clients", loadClients, "load, restart: clients that load")
 	flags.DurationVar(&o.faultTime, "fault-time", 25*time.Second, "slow-nodes: how long the nodes are slow")
 	flags.IntVar(&o.parallel, "parallel", 1, "slow-nodes: clusters to measure at the same time")
 	flags.IntVar(&o.ports.next, "first-port", 0, "give the nodes consecutive ports from this `port` on (default: the kernel chooses)")
 	o.scaling.addFlags(flags)
+	o.manyKeys.addFlags(flags)
 	if err := flags.Parse(args); err != nil {
 		return o, err
 	}
