@@ -17,7 +17,7 @@ const (
 	// pageLockInterval is how often a pageLock looks for new data and checks the available memory.
 	pageLockInterval = 200 * time.Millisecond
 	// pageLockReserve is the memory that a pageLock leaves available. It covers the growth of the heaps in one interval.
-	pageLockReserve = 1 << 30
+	pageLockReserve = 512 << 20
 	// pageLockMapBytes is the address space for each file, which leaves room for its growth.
 	pageLockMapBytes = 256 << 30
 	// pageLockReadBytes is the size of a read-ahead request. The kernel may truncate larger ones.
