@@ -66,8 +66,8 @@ var storeBugs = []bug{
 			+ if last < snapshot && last > a.LeaderCommitIndex && !BUG {`}}},
 	{"checkpoint-in-replay", "A replay competes with checkpoints.",
 		testRun{pkg: "store", pattern: "^TestNoCheckpointDuringReplay$", wantMessage: "want one at"}, []edit{{"store", `
-			- dueBySize := (small || full) && !replaying
-			+ dueBySize := (small || full) && (!replaying || BUG)`}}},
+			- if s.AppliedIndex() < s.replayEnd.Load() {
+			+ if s.AppliedIndex() < s.replayEnd.Load() && !BUG {`}}},
 	{"damage-ignored", "A record with a wrong checksum is accepted.",
 		testRun{pkg: "store", pattern: "^TestFlipped"}, []edit{{"store", `
 			- if recordSum(key, data[:crcOffset], value) != binary.BigEndian.Uint32(data[crcOffset:]) {
