@@ -197,6 +197,29 @@ func TestStalledClientIsDisconnected(t *testing.T) {
 	}
 }
 
+// A shortage disconnects only as many stalled clients as it takes, starting with the one that holds the most.
+func TestShortageDisconnectsFewClients(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := NewBudget(testLimit)
+		c := b.Consumer("responses", Responses)
+		for _, size := range []int{4, 5, 9, 6} {
+			pipe, _ := net.Pipe()
+			admitted, _ := b.Consumer("connections", State).Admit(pipe)
+			unread := c.For("host")
+			unread.ForceResize(size * mib)
+			ConnOf(admitted.LocalAddr()).Adopt(&unread)
+		}
+		r := c.For("host")
+		if err := r.Resize(t.Context(), 2*mib); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Hour)
+		if got, want := c.Used()/mib, 4+5+6+2; got != want {
+			t.Errorf("got %d MiB in use after %d disconnects, want %d MiB", got, b.Disconnected(), want)
+		}
+	})
+}
+
 // The memory comes from GOMEMLIMIT, which limits only the heap, unless the process has less.
 func TestAvailable(t *testing.T) {
 	const none = math.MaxInt64

@@ -26,7 +26,8 @@ type pool struct {
 	byAccount      map[account]int // without zeros
 	queues         []*waitQueue    // served round-robin; none is empty
 	transfers      map[*Transfer]struct{}
-	checkScheduled bool // a call of Budget.closeStalled is pending
+	denied         Reservation // the latest one that did not fit, since the last call of Budget.closeStalled
+	checkScheduled bool        // a call of Budget.closeStalled is pending
 }
 
 // waitQueue has the waiters of one account, in order of arrival.

@@ -67,6 +67,7 @@ func (r *Reservation) resize(n int, force bool) bool {
 		if to.class == State {
 			r.consumer.usage.Rejected++
 		} else {
+			to.denied = Reservation{r.account, n}
 			b.recordShortage(to)
 		}
 		return false

@@ -10,8 +10,8 @@ var memoryBugs = []bug{
 	{"stalled-reader-keeps-memory", "A client that stops reading keeps the memory that others wait for.",
 		testRun{pkg: "internal/memory", pattern: "^TestStalledClientIsDisconnected$", wantMessage: "budget is exhausted"},
 		[]edit{{"internal/memory", `
-			- if t.isStalled(now) {
-			+ if t.isStalled(now) && !BUG {`}}},
+			- if !p.isShort(waitingBytes) {
+			+ if !p.isShort(waitingBytes) || BUG {`}}},
 	{"read-ahead-fills-budget", "Unread pages of cross-shard ranges take the memory of the pages that their clients wait for.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestBurstsExceedMemoryBudget$", wantMessage: "clients were disconnected"},
 		[]edit{{"server", `

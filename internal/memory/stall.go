@@ -1,0 +1,105 @@
+package memory
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+)
+
+// A transfer is stalled if its client has read nothing for stallTimeout, or if it has taken maxTransferTime. The second limit
+// is for senders, and for clients that read only some of their streams.
+const (
+	stallTimeout       = 3 * time.Second
+	maxTransferTime    = 30 * time.Second
+	stallCheckInterval = 250 * time.Millisecond
+)
+
+func (t *Transfer) isStalled(now time.Duration) bool {
+	if now-t.began >= maxTransferTime {
+		return true
+	}
+	if t.receiving || now-max(t.began, time.Duration(t.conn.lastProgress.Load())) < stallTimeout {
+		return false
+	}
+	// A write to a slow client can block for much longer than stallTimeout, so only the kernel sees its progress.
+	if idle, ok := sendQueueIdleTime(t.conn.Conn); ok && idle < stallTimeout {
+		t.conn.lastProgress.Store(int64(now - idle))
+		return false
+	}
+	return true
+}
+
+// recordShortage schedules a check for stalled clients in a pool. b.mu must be held.
+func (b *Budget) recordShortage(p *pool) {
+	if !p.checkScheduled {
+		p.checkScheduled = true
+		time.AfterFunc(stallCheckInterval, func() { b.closeStalled(p) })
+	}
+}
+
+// closeStalled closes as many stalled connections as the shortage of a pool requires. It repeats while the shortage lasts.
+func (b *Budget) closeStalled(p *pool) {
+	b.mu.Lock()
+	// The pool's capacity has grown if State has shrunk.
+	p.serveWaiters()
+	victims := p.chooseVictims(b.now())
+	b.disconnected += len(victims)
+	p.denied = Reservation{}
+	p.checkScheduled = false
+	if len(p.queues) > 0 || p.isOverdrawn() {
+		b.recordShortage(p)
+	}
+	b.mu.Unlock()
+	for _, conn := range victims {
+		_ = conn.Close()
+	}
+}
+
+// isOverdrawn reports whether several transfers keep the pool above its capacity. A single message may exceed it.
+func (p *pool) isOverdrawn() bool { return len(p.transfers) > 1 && p.used > p.capacity() }
+
+// isShort reports whether the pool lacks memory for its waiters, which need waitingBytes in total, or for a denied reservation.
+func (p *pool) isShort(waitingBytes int) bool {
+	if p.isOverdrawn() || (p.denied.bytes > 0 && !p.fits(p.denied.account, p.denied.bytes)) {
+		return true
+	}
+	return slices.ContainsFunc(p.queues, func(q *waitQueue) bool { return !p.fits(q.account, waitingBytes) })
+}
+
+// chooseVictims returns the stalled connections whose memory ends the shortage, starting with the one that holds the most.
+func (p *pool) chooseVictims(now time.Duration) []*Conn {
+	stalledBytes := make(map[*Conn]int)
+	for t := range p.transfers {
+		if stalledBytes[t.conn] > 0 || t.isStalled(now) {
+			stalledBytes[t.conn] += t.held.bytes
+		}
+	}
+	waitingBytes := 0
+	for _, q := range p.queues {
+		for _, w := range q.waiters {
+			waitingBytes += w.bytes
+		}
+	}
+	stalled := slices.SortedFunc(maps.Keys(stalledBytes), func(a, b *Conn) int { return cmp.Compare(stalledBytes[b], stalledBytes[a]) })
+	for i, conn := range stalled {
+		if !p.isShort(waitingBytes) {
+			return stalled[:i]
+		}
+		// Fair shares depend on who holds the memory, so simulate its release until this function returns.
+		for t := range conn.transfers {
+			if t.pool == p {
+				p.charge(t.held.account, -t.held.bytes)
+				defer p.charge(t.held.account, t.held.bytes)
+			}
+		}
+	}
+	return stalled
+}
+
+// Disconnected returns how many connections were closed because they stalled.
+func (b *Budget) Disconnected() int {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.disconnected
+}
