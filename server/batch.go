@@ -44,8 +44,9 @@ type batchStream struct {
 
 // queuedResponse is a response that waits to be sent.
 type queuedResponse struct {
-	message *kvdpb.BatchResponse
-	memory  *memory.Transfer // nil: the message is not charged
+	message  *kvdpb.BatchResponse
+	memory   *memory.Transfer // nil: the message is not charged
+	dequeued chan struct{}    // closed when the response leaves the queue; optional
 }
 
 // Batch implements kvdpb.KVServer.
@@ -85,7 +86,7 @@ func (b *batchStream) dropResponses() {
 	for {
 		select {
 		case resp := <-b.responses:
-			resp.memory.End()
+			resp.release()
 		default:
 			return
 		}
@@ -112,9 +113,7 @@ func (b *batchStream) read() {
 			b.conn.SetUrgent()
 		}
 		if err != nil {
-			resp := b.errorResponse(err, 0)
-			resp.Id, resp.Error.RetryAfterMs = req.Id, uint32(shedRetryDelay/time.Millisecond)
-			b.responses <- queuedResponse{message: resp}
+			b.rejectOverloaded(req.Id, shedRetryDelay)
 			continue
 		}
 		select {
@@ -129,6 +128,11 @@ func (b *batchStream) read() {
 			b.responses <- queuedResponse{message: resp}
 			continue
 		}
+		limit, ok := b.reserveResponse(req)
+		if !ok {
+			b.rejectOverloaded(req.Id, overloadRetryDelay)
+			continue
+		}
 		working, cancel := context.WithTimeout(ctx, messageTimeout(req.TimeoutMs))
 		b.mu.Lock()
 		b.cancelByID[req.Id] = cancel
@@ -136,7 +140,7 @@ func (b *batchStream) read() {
 		// Recv has waited for this memory. Charge it again before the next message is received.
 		request := b.memory.Requests.For(b.user)
 		request.ForceResize(req.SizeVT())
-		b.startWorker(working, cancel, req, request)
+		b.startWorker(working, cancel, req, request, limit)
 	}
 }
 
@@ -146,13 +150,13 @@ func usesLeases(req *kvdpb.BatchRequest) bool {
 }
 
 // startWorker handles a message in a new goroutine, which then releases the message's context and memory.
-func (b *batchStream) startWorker(ctx context.Context, cancel context.CancelFunc, req *kvdpb.BatchRequest, request memory.Reservation) {
+func (b *batchStream) startWorker(ctx context.Context, cancel context.CancelFunc, req *kvdpb.BatchRequest, request memory.Reservation, limit *responseLimit) {
 	b.goroutines.Go(func() {
 		defer cancel()
 		// The copy keeps the reservation off the heap.
 		held := request
 		defer held.Release()
-		b.handle(ctx, req)
+		b.handle(ctx, req, limit)
 	})
 }
 
@@ -180,7 +184,7 @@ func (b *batchStream) cancelUnawaited(awaited []uint64) *kvdpb.BatchResponse {
 }
 
 // handle executes a message, and passes its answer to write.
-func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest) {
+func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) {
 	start := time.Now()
 	ctx, call := b.auth.newCallContext(ctx, len(req.Writes) > 0)
 	active := &activeCall{
@@ -188,7 +192,6 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest) {
 		targetOfCall: func(i int) callTarget { return targetInBatch(req, i) },
 	}
 	b.traffic.addCall(active)
-	limit := b.newResponseLimit(ctx)
 	resp := b.execute(ctx, req, limit)
 	resp.Id = req.Id
 	now := time.Now()
@@ -198,7 +201,7 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest) {
 	b.metrics.observeBatch(ctx, req, resp, elapsed)
 	b.slowCalls.logIfSlow(active, resp.Header, elapsed)
 	b.auditor.logBatch(ctx, req, resp, start)
-	b.responses <- queuedResponse{resp, b.conn.Adopt(&limit.reservation)}
+	b.responses <- queuedResponse{message: resp, memory: b.conn.Adopt(&limit.reservation)}
 	if b.writerDone.Load() {
 		b.dropResponses()
 	}
@@ -214,7 +217,7 @@ func (b *batchStream) write() error {
 	for ended != nil || b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
-			resp.memory.End()
+			resp.release()
 			if failed == nil {
 				failed = b.stream.Send(resp.message)
 			}
@@ -256,7 +259,7 @@ func (b *batchStream) writeRemainingAnswers(why error) error {
 	for b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
-			resp.memory.End()
+			resp.release()
 			if err := b.stream.Send(resp.message); err != nil {
 				return err
 			}

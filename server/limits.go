@@ -51,8 +51,8 @@ const (
 	maxInFlightMessages = 384
 	// overloadRetryDelay is the backoff that the error "overloaded" suggests to the client.
 	overloadRetryDelay = 50 * time.Millisecond
-	// shedRetryDelay is the backoff for a large message that was rejected so that lease renewals can pass. It is long,
-	// because the client sends the data again.
+	// shedRetryDelay is the backoff for a large message that got no memory in time. It is long, because
+	// the client sends the data again.
 	shedRetryDelay = 900 * time.Millisecond
 	// diskFullRetryDelay is the pause that the error for a full disk suggests.
 	diskFullRetryDelay = time.Second

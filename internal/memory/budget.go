@@ -26,8 +26,8 @@ const (
 var classEighths = [classCount]int{State: 6, GatewayRequests: 1, GatewayResponses: 4, Requests: 1, Responses: 2}
 
 const (
-	// FreeBytes is the size up to which a message is not charged. Lease renewals, health checks and most puts and gets
-	// therefore never wait, and take no lock.
+	// FreeBytes is the size up to which a message is not charged individually. Lease renewals, health checks and most puts and
+	// gets therefore never wait, and take no lock. Ports charge such messages where they accumulate.
 	FreeBytes = 4 << 10
 	// SmallBytes is the size up to which a message is charged to the reserve of its class, which larger ones cannot use.
 	SmallBytes = 64 << 10

@@ -19,6 +19,7 @@ type Conn struct {
 	budget       *Budget
 	lastProgress atomic.Int64 // see Budget.now
 	urgent       atomic.Bool
+	requests     atomic.Int32
 	closeOnce    sync.Once
 	reservation  Reservation
 	transfers    map[*Transfer]struct{} // nil once the connection is closed
@@ -75,6 +76,14 @@ func (c *Conn) SetUrgent() {
 
 // IsUrgent reports whether SetUrgent was called.
 func (c *Conn) IsUrgent() bool { return c != nil && c.urgent.Load() }
+
+// AddRequests changes the number of the connection's charged requests, and returns the result. It returns 0 for a nil Conn.
+func (c *Conn) AddRequests(delta int32) int32 {
+	if c == nil {
+		return 0
+	}
+	return c.requests.Add(delta)
+}
 
 // Close implements net.Conn. It ends the connection's transfers.
 func (c *Conn) Close() error {

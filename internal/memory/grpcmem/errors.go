@@ -6,6 +6,6 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
-// ErrShed is returned by RecvMsg on an urgent connection for a message that got no memory in time. The message is decoded so
-// that the handler can reject it, and the stream remains usable.
+// ErrShed is returned by RecvMsg for a request with an ID that got no memory in time. Only its leading fields are decoded, so
+// that the handler can reject it. The stream remains usable.
 var ErrShed = fmt.Errorf("request shed: %w", memory.ErrOverloaded)

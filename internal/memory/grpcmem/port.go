@@ -3,6 +3,7 @@ package grpcmem
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding"
@@ -20,18 +21,25 @@ const (
 	minWindowBytes  = 64 << 10
 	maxWindowBytes  = 2 << 20
 	connWindowBytes = 8 << 20
+	// unaryBytes is the cost of a running unary RPC: its goroutine, stream and free messages. To keep the budget's lock off
+	// the hot path, RPCs are charged only beyond 1/freeUnaryDivisor of the budget.
+	unaryBytes       = 24 << 10
+	freeUnaryDivisor = 8
+	// guaranteedUnary RPCs of each connection are never rejected, so a burst does not lock out other clients on its host.
+	guaranteedUnary = 4
 )
 
-// Port configures the accounting for one gRPC server. All fields are required.
+// Port configures the accounting for one gRPC server. All exported fields are required.
 //
-// Sending never waits for memory. A handler that builds a large response waits for a reservation of Responses first, and
+// Sending waits only for the client. A handler that builds a large response waits for a reservation of Responses first, and
 // releases it when it returns or has sent the response.
 type Port struct {
 	// Requests is charged for a unary request until its handler returns, and for a streamed one until RecvMsg returns.
 	Requests *memory.Consumer
 	// Responses is charged for encoded responses.
 	Responses *memory.Consumer
-	// Streams is charged for open streams, and for the received part of requests that wait. Its class is memory.State.
+	// Streams is charged for open streams and unary RPCs, and for the received part of requests that wait. Its class is
+	// memory.State.
 	Streams *memory.Consumer
 
 	Codec           encoding.CodecV2
@@ -40,6 +48,8 @@ type Port struct {
 	User func(context.Context) string
 	// Status converts an error of package memory to a gRPC status.
 	Status func(error) error
+
+	runningUnary atomic.Int64
 }
 
 // ServerOptions returns the options for the server. They must precede other stream interceptors.
@@ -78,6 +88,15 @@ func (r registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 
 func (p *Port) wrapUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 	return func(srv any, ctx context.Context, decode func(any) error, interceptor grpc.UnaryServerInterceptor) (any, error) {
+		running := p.runningUnary.Add(1)
+		defer p.runningUnary.Add(-1)
+		if running*unaryBytes > int64(p.Streams.Budget().Limit()/freeUnaryDivisor) {
+			release, ok := p.chargeUnary(ctx)
+			if !ok {
+				return nil, p.Status(memory.ErrOverloaded)
+			}
+			defer release()
+		}
 		if r := p.newReceiver(ctx, false); r != nil {
 			defer r.free()
 			decode = r.receiveFunc
@@ -86,8 +105,26 @@ func (p *Port) wrapUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 		if err != nil {
 			return nil, err
 		}
-		return p.wrapResponse(ctx, resp), nil
+		if size := Size(resp); size > memory.FreeBytes {
+			return p.wrapResponse(ctx, resp, size), nil
+		}
+		return resp, nil
 	}
+}
+
+// chargeUnary charges a unary RPC. It cannot wait for memory, because waiting costs as much as running.
+func (p *Port) chargeUnary(ctx context.Context) (release func(), ok bool) {
+	conn, reservation := ConnOf(ctx), p.Streams.For(p.User(ctx))
+	if conn.AddRequests(1) <= guaranteedUnary {
+		reservation.ForceResize(unaryBytes)
+	} else if !reservation.TryResize(unaryBytes) {
+		conn.AddRequests(-1)
+		return nil, false
+	}
+	return func() {
+		conn.AddRequests(-1)
+		reservation.Release()
+	}, true
 }
 
 func (p *Port) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
@@ -98,27 +135,6 @@ func (p *Port) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamS
 	defer open.Release()
 	// The receiver is not freed, because a goroutine of the handler may still be in RecvMsg when the handler returns.
 	return handler(srv, &stream{ServerStream: ss, port: p, receiver: p.newReceiver(ss.Context(), info.IsClientStream)})
-}
-
-// stream is a stream whose messages are charged.
-type stream struct {
-	grpc.ServerStream
-	port     *Port
-	receiver *receiver // nil: gRPC receives the messages
-}
-
-// RecvMsg implements grpc.ServerStream.
-func (s *stream) RecvMsg(m any) error {
-	if s.receiver == nil {
-		return s.ServerStream.RecvMsg(m)
-	}
-	defer s.receiver.reservation.Release()
-	return s.receiver.receive(m)
-}
-
-// SendMsg implements grpc.ServerStream.
-func (s *stream) SendMsg(m any) error {
-	return s.ServerStream.SendMsg(s.port.wrapResponse(s.Context(), m))
 }
 
 // ConnOf returns the connection of a request, or nil.

@@ -71,6 +71,14 @@ func startEcho(t *testing.T) *echoServer {
 			m := new(wrapperspb.BytesValue)
 			return m, decode(m)
 		},
+	}}, Streams: []grpc.StreamDesc{{
+		StreamName: "Flood", ServerStreams: true,
+		Handler: func(_ any, stream grpc.ServerStream) (err error) {
+			for err == nil {
+				err = stream.SendMsg(wrapperspb.Bytes(make([]byte, 1000)))
+			}
+			return err
+		},
 	}}}, nil)
 	go server.Serve(s)
 	t.Cleanup(server.Stop)
@@ -194,6 +202,74 @@ func TestInvalidRequests(t *testing.T) {
 		}
 		if got := s.Requests.Used(); got != 0 {
 			t.Errorf("got %d bytes charged, want 0", got)
+		}
+	})
+}
+
+// Unread streams of free messages are charged. They are disconnected if they exhaust the pool, and a reader is not delayed.
+func TestUnreadFreeMessagesAreCharged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := startEcho(t)
+		flood := func() grpc.ClientStream {
+			rpc, err := s.client.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, "/test.Echo/Flood")
+			if err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+			return rpc
+		}
+		flood()
+		if got := s.Responses.Used(); got < clientQueueBytes {
+			t.Errorf("an unread stream is charged %d bytes, want at least %d", got, clientQueueBytes)
+		}
+		for range 100 {
+			flood()
+		}
+		before, began := s.Responses.Used(), time.Now()
+		reader := flood()
+		if got := s.Responses.Used() - before; got > 2*groupBytes {
+			t.Errorf("without memory, a stream queued %d bytes, want at most %d", got, 2*groupBytes)
+		}
+		for range 1000 {
+			if err := reader.RecvMsg(new(wrapperspb.BytesValue)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if got := time.Since(began); got != 0 {
+			t.Errorf("the reader waited for %v, want no delay", got)
+		}
+		time.Sleep(5 * time.Second)
+		if got := s.Responses.Budget().Used(); got != 0 {
+			t.Errorf("got %d bytes in use after the stall, want 0", got)
+		}
+	})
+}
+
+// Concurrent unary RPCs are bounded by the budget, however small their messages are.
+func TestUnaryBurstIsBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := startEcho(t)
+		limit := s.Streams.Budget().Limit()
+		full := s.Streams.For("other")
+		s.send(t.Context(), t, 1)
+		full.ForceResize(limit)
+		ctx, cancel := context.WithCancel(t.Context())
+		want := limit/freeUnaryDivisor/unaryBytes + guaranteedUnary
+		for range want + 10 {
+			// The RPC runs until it gets its request.
+			s.client.NewStream(ctx, &grpc.StreamDesc{}, echoMethod)
+			synctest.Wait()
+		}
+		if err := s.send(ctx, t, 1).RecvMsg(new(wrapperspb.BytesValue)); status.Code(err) != codes.ResourceExhausted {
+			t.Errorf("during the burst: got %v, want ResourceExhausted", err)
+		}
+		if got := int(s.runningUnary.Load()); got != want {
+			t.Errorf("got %d running RPCs, want %d", got, want)
+		}
+		cancel()
+		synctest.Wait()
+		if err := s.send(t.Context(), t, 1).RecvMsg(new(wrapperspb.BytesValue)); err != nil {
+			t.Errorf("after the burst: %v", err)
 		}
 	})
 }

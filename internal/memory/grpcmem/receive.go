@@ -6,7 +6,6 @@ import (
 	"errors"
 	"io"
 	"sync"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -16,9 +15,6 @@ import (
 
 	"github.com/kvd-io/kvd/internal/memory"
 )
-
-// maxUrgentWait is how long a message may block a stream of an urgent connection: see memory.Conn.SetUrgent.
-const maxUrgentWait = 100 * time.Millisecond
 
 // transportStream has the methods of grpc-go's stream that read a message in two steps. They are exported, but their type
 // is internal. TestWaitingRequestStaysAtClient fails if an upgrade changes them.
@@ -38,6 +34,10 @@ type receiver struct {
 	streaming   bool               // the client may send any number of messages
 	prefix      [5]byte            // of a message: its compression flag and its length
 	reservation memory.Reservation // for the latest message
+	unread      int                // bytes of the latest message
+	offset      int64              // bytes read of all messages
+	delays      []delay            // oldest first
+	shedding    bool               // the latest charged message was shed
 	receiveFunc func(any) error    // receive; kept, because making it allocates
 }
 
@@ -81,36 +81,49 @@ func (r *receiver) receive(m any) error {
 }
 
 func (r *receiver) readMessage(m any) error {
+	if err := r.discardShed(); err != nil {
+		return err
+	}
 	size, err := r.readPrefix()
 	if err != nil {
 		return err
 	}
-	shed := false
+	r.unread = size
+	var head []byte
 	if size > memory.FreeBytes {
-		shed, err = r.reserve(size)
+		head, err = r.reserve(m, size)
+		r.shedding = errors.Is(err, ErrShed)
 		if err != nil {
-			return r.port.Status(err)
+			return err
 		}
 		defer ConnOf(r.ctx).BeginReceive(&r.reservation).End()
 	}
-	data, err := r.transport.Read(size)
-	if errors.Is(err, io.EOF) {
-		return io.ErrUnexpectedEOF
-	}
+	data, err := r.read(r.unread)
 	if err != nil {
 		return err
+	}
+	if head != nil {
+		data = append(mem.BufferSlice{mem.SliceBuffer(head)}, data...)
 	}
 	defer data.Free()
 	if err := r.port.Codec.Unmarshal(data, m); err != nil {
 		return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
 	}
-	if shed {
-		return ErrShed
-	}
 	if r.streaming {
 		return nil
 	}
 	return r.readEnd()
+}
+
+// read returns the next n bytes of the current message.
+func (r *receiver) read(n int) (mem.BufferSlice, error) {
+	r.unread -= n
+	r.offset += int64(n)
+	data, err := r.transport.Read(n)
+	if errors.Is(err, io.EOF) {
+		return nil, io.ErrUnexpectedEOF
+	}
+	return data, err
 }
 
 // readPrefix returns the size of the next message.
@@ -139,44 +152,4 @@ func (r *receiver) readEnd() error {
 	default:
 		return err
 	}
-}
-
-// reserve waits for the memory of a message. If shed is true, the memory is only for reading past the message.
-func (r *receiver) reserve(size int) (shed bool, err error) {
-	user := r.port.User(r.ctx)
-	r.reservation = r.port.Requests.For(user)
-	if r.reservation.TryResize(size) {
-		return false, nil
-	}
-	// The client fills the stream's window meanwhile.
-	window := r.port.windowBytes()
-	if !r.streaming {
-		window = min(window, size)
-	}
-	buffered := r.port.Streams.For(user)
-	if !buffered.TryResize(window) {
-		return false, memory.ErrOverloaded
-	}
-	defer buffered.Release()
-	for r.streaming && ConnOf(r.ctx).IsUrgent() && r.ctx.Err() == nil {
-		if r.waitBriefly(size) {
-			return false, nil
-		}
-		if skipped := r.port.Streams.For(user); skipped.TryResize(size) {
-			r.reservation = skipped
-			return true, nil
-		}
-	}
-	return false, r.reservation.Resize(r.ctx, size)
-}
-
-// waitBriefly reserves the memory of a message, or returns false after maxUrgentWait.
-func (r *receiver) waitBriefly(size int) bool {
-	ctx, cancel := context.WithTimeout(r.ctx, maxUrgentWait)
-	defer cancel()
-	if r.reservation.Resize(ctx, size) == nil {
-		return true
-	}
-	<-ctx.Done()
-	return false
 }

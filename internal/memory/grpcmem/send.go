@@ -57,14 +57,11 @@ type response struct {
 	pooled     *[]byte // from buffers, or nil
 	cleanup    runtime.Cleanup
 	chunksLeft atomic.Int32
+	written    chan struct{} // closed after the last chunk; optional
 }
 
-// wrapResponse charges a message, unless it is small enough to be free. The result must be passed to the codec.
-func (p *Port) wrapResponse(ctx context.Context, m any) any {
-	size := Size(m)
-	if size <= memory.FreeBytes {
-		return m
-	}
+// wrapResponse charges a message. The result must be passed to the codec.
+func (p *Port) wrapResponse(ctx context.Context, m any, size int) *response {
 	reservation := p.Responses.For(p.User(ctx))
 	reservation.ForceResize(size)
 	conn := ConnOf(ctx)
@@ -131,4 +128,7 @@ func (r *response) Put(*[]byte) {
 		buffers.Put(r.pooled)
 	}
 	r.transfer.End()
+	if r.written != nil {
+		close(r.written)
+	}
 }

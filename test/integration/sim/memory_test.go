@@ -1,6 +1,8 @@
 package sim
 
 import (
+	"bytes"
+	"errors"
 	"fmt"
 	"sync"
 	"testing"
@@ -8,6 +10,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/test/harness/pressure"
 )
 
 // Concurrent writers and cross-shard ranges need several times the memory budget. All complete, and no client is
@@ -47,6 +51,40 @@ func TestBurstsExceedMemoryBudget(t *testing.T) {
 		running.Wait()
 		if got := c.Node("n1").Memory().Disconnected(); got != 0 {
 			t.Errorf("%d reading clients were disconnected, want 0", got)
+		}
+	})
+}
+
+// Writes that only wait for memory have a definite outcome, also behind each other on a stream. One that gets its memory in
+// time arrives intact.
+func TestWaitingWriteIsOverloaded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := Start(t, Config{Nodes: 1, Shards: 2, MaxMemory: 512 << 20, Latency: time.Millisecond})
+		defer c.Close()
+		c.WaitReady(recoverTimeout, c.Names()...)
+		writer, value := c.Connect("writer", client.Config{}), bytes.Repeat([]byte("0123456"), 40_000)
+		release := pressure.Exhaust(t, c.Node("n1").Memory(), memory.Requests)
+		var running sync.WaitGroup
+		for i := range 8 {
+			running.Go(func() {
+				_, err := writer.Put(timeoutContext(t, 3*time.Second), fmt.Sprint("k", i), value)
+				if !errors.Is(err, client.ErrOverloaded) || errors.Is(err, client.ErrOutcomeUnknown) {
+					t.Errorf("put %d: got %v, want overloaded", i, err)
+				}
+			})
+		}
+		running.Wait()
+		time.AfterFunc(time.Second, release)
+		ctx := timeoutContext(t, time.Minute)
+		if _, err := writer.Put(ctx, "k", value); err != nil {
+			t.Fatal(err)
+		}
+		page, err := writer.RangePage(ctx, client.Prefix("k"))
+		if len(page.KVs) != 1 {
+			t.Fatalf("got %d keys and error %v, want only the last one", len(page.KVs), err)
+		}
+		if !bytes.Equal(page.KVs[0].Value, value) {
+			t.Error("the value differs from the one that was sent")
 		}
 	})
 }

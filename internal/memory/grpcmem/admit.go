@@ -1,0 +1,149 @@
+package grpcmem
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvd-io/kvd/internal/memory"
+)
+
+const (
+	// maxUrgentWait is how long a message may block a stream of an urgent connection: see memory.Conn.SetUrgent.
+	maxUrgentWait = 100 * time.Millisecond
+	// After a request was shed, the next ones stop waiting sheddingMargin earlier. Otherwise each would use up most of the time
+	// that is left for those behind it.
+	sheddingMargin = time.Second
+	// headBytes is how much of a waiting request is read to find its ID and timeout.
+	headBytes = 256
+	// clientQueueBytes is how much a grpc-go client queues on a stream beyond the window.
+	clientQueueBytes = 64 << 10
+)
+
+// sheddable is a streamed request that can be rejected without ending its stream. Its ID and timeout must have lower field
+// numbers than its payload.
+type sheddable interface {
+	proto.Message
+	GetId() uint64
+	GetTimeoutMs() uint32
+}
+
+// delay is a wait for memory. It may have used up the timeouts of all messages that start before an offset in the stream.
+type delay struct {
+	duration  time.Duration
+	endOffset int64
+}
+
+// reserve waits for the memory of the message m. It returns the bytes that it has read of the message, if any.
+func (r *receiver) reserve(m any, size int) (head []byte, err error) {
+	r.reservation = r.port.Requests.For(r.port.User(r.ctx))
+	if r.reservation.TryResize(size) {
+		return nil, nil
+	}
+	req, canShed := m.(sheddable)
+	ctx := r.ctx
+	if canShed {
+		head, err = r.readHead(req)
+		if err != nil {
+			return nil, err
+		}
+		// Encoders are free to put the ID last.
+		canShed = req.GetId() != 0
+		if limit, ok := r.maxWait(req); ok && canShed {
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithTimeout(ctx, limit)
+			defer cancel()
+			defer r.recordDelay(time.Now())
+		}
+	}
+	switch err := r.wait(ctx, size); {
+	case err != nil && canShed:
+		return nil, ErrShed
+	case err != nil:
+		return nil, r.port.Status(err)
+	case req != nil:
+		proto.Reset(req)
+	}
+	return head, nil
+}
+
+// wait reserves size bytes. Meanwhile it charges the stream's window, which the client fills.
+func (r *receiver) wait(ctx context.Context, size int) error {
+	window := r.port.windowBytes()
+	if !r.streaming {
+		window = min(window, size)
+	}
+	buffered := r.port.Streams.For(r.port.User(ctx))
+	if !buffered.TryResize(window) {
+		return memory.ErrOverloaded
+	}
+	defer buffered.Release()
+	return r.reservation.Resize(ctx, size)
+}
+
+// readHead reads the start of a message, and decodes the fields that are complete.
+func (r *receiver) readHead(m proto.Message) ([]byte, error) {
+	data, err := r.read(headBytes)
+	if err != nil {
+		return nil, err
+	}
+	defer data.Free()
+	head := data.Materialize()
+	for end := 0; ; {
+		_, _, n := protowire.ConsumeField(head[end:])
+		if n < 0 {
+			return head, proto.Unmarshal(head[:end], m)
+		}
+		end += n
+	}
+}
+
+// maxWait returns how long a request may wait so that its client receives the rejection in time, and knows that it was not
+// executed. A tenth of the timeout is left for the requests behind it. ok is false if there is no limit.
+func (r *receiver) maxWait(req sheddable) (limit time.Duration, ok bool) {
+	r.delays = slices.DeleteFunc(r.delays, func(d delay) bool { return d.endOffset < r.offset })
+	urgent := ConnOf(r.ctx).IsUrgent()
+	if req.GetTimeoutMs() == 0 {
+		return maxUrgentWait, urgent
+	}
+	limit = time.Duration(req.GetTimeoutMs()) * time.Millisecond / 10 * 9
+	for _, d := range r.delays {
+		limit -= d.duration
+	}
+	if r.shedding {
+		limit -= sheddingMargin
+	}
+	if urgent {
+		limit = min(limit, maxUrgentWait)
+	}
+	return limit, true
+}
+
+func (r *receiver) recordDelay(began time.Time) {
+	r.delays = append(r.delays, delay{time.Since(began), r.offset + int64(r.unread+r.port.windowBytes()+clientQueueBytes)})
+}
+
+// discardShed skips the rest of a message that was shed. In small steps that needs no memory, but a round trip for each window.
+// So urgent connections take a single step if possible.
+func (r *receiver) discardShed() error {
+	if r.unread == 0 {
+		return nil
+	}
+	step := chunkBytes
+	whole := r.port.Streams.For(r.port.User(r.ctx))
+	defer whole.Release()
+	if ConnOf(r.ctx).IsUrgent() && whole.TryResize(r.unread) {
+		step = r.unread
+	}
+	for r.unread > 0 {
+		data, err := r.read(min(step, r.unread))
+		if err != nil {
+			return err
+		}
+		data.Free()
+	}
+	return nil
+}

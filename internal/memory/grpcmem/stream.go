@@ -1,0 +1,69 @@
+package grpcmem
+
+import (
+	"google.golang.org/grpc"
+
+	"github.com/kvd-io/kvd/internal/memory"
+)
+
+const (
+	// groupBytes is the size at which consecutive free messages of a stream are charged as a group.
+	groupBytes = 16 << 10
+	// queuedMessageBytes is the overhead of a message in gRPC's send queue.
+	queuedMessageBytes = 192
+)
+
+// stream is a stream whose messages are charged.
+type stream struct {
+	grpc.ServerStream
+	port     *Port
+	receiver *receiver // nil: gRPC receives the messages
+
+	unchargedBytes int           // of the free messages since the last group
+	groupWritten   chan struct{} // closed once gRPC has written the last group; nil before the first one
+}
+
+// RecvMsg implements grpc.ServerStream.
+func (s *stream) RecvMsg(m any) error {
+	if s.receiver == nil {
+		return s.ServerStream.RecvMsg(m)
+	}
+	defer s.receiver.reservation.Release()
+	return s.receiver.receive(m)
+}
+
+// SendMsg implements grpc.ServerStream.
+func (s *stream) SendMsg(m any) error {
+	size := Size(m)
+	if size > memory.FreeBytes {
+		return s.ServerStream.SendMsg(s.port.wrapResponse(s.Context(), m, size))
+	}
+	s.unchargedBytes += size + queuedMessageBytes
+	if s.unchargedBytes < groupBytes || size == 0 {
+		return s.ServerStream.SendMsg(m)
+	}
+	return s.ServerStream.SendMsg(s.endGroup(m, size))
+}
+
+// endGroup charges a group to its last message, which gRPC writes after the others. Without memory, it waits until the client
+// has read the previous group, so a client that keeps up never waits for one that does not.
+func (s *stream) endGroup(last any, size int) *response {
+	ctx := s.Context()
+	user := s.port.User(ctx)
+	group := s.port.Responses.For(user)
+	if !group.TryResize(s.unchargedBytes) && s.groupWritten != nil {
+		// The handler stops receiving, so the client may fill the stream's window.
+		window := s.port.Streams.For(user)
+		window.ForceResize(s.port.windowBytes())
+		select {
+		case <-s.groupWritten:
+		case <-ctx.Done():
+		}
+		window.Release()
+	}
+	group.ForceResize(s.unchargedBytes)
+	s.unchargedBytes = 0
+	s.groupWritten = make(chan struct{})
+	conn := ConnOf(ctx)
+	return &response{message: last, size: size, conn: conn, transfer: conn.Adopt(&group), written: s.groupWritten}
+}
