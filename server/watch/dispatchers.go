@@ -52,6 +52,7 @@ type Dispatchers struct {
 	metrics         *Metrics
 	closedRevisions closedRevisionTracker
 	goroutines      sync.WaitGroup // goroutines of dispatchers, feeds and the tracker
+	readSlots       chan struct{}  // has an element for each page that is being read
 
 	mu      sync.Mutex // guards byShard
 	byShard map[uint32]*dispatcher
@@ -79,7 +80,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 
 // NewDispatchers returns the dispatchers of a node without watches.
 func NewDispatchers(m *Metrics) *Dispatchers {
-	all := &Dispatchers{metrics: m, byShard: make(map[uint32]*dispatcher)}
+	all := &Dispatchers{metrics: m, readSlots: make(chan struct{}, maxConcurrentReads), byShard: make(map[uint32]*dispatcher)}
 	all.closedRevisions.dispatchers = all
 	return all
 }

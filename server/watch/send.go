@@ -20,6 +20,9 @@ const (
 	// maxWatchIDBytes each), or because of many events of one revision.
 	maxMessageBytes = 4 << 20
 	maxWatchIDBytes = 10
+
+	// maxConcurrentReads bounds the pages that are read but not charged yet. One write can wake thousands of feeds.
+	maxConcurrentReads = 16
 )
 
 // sendChanges sends a page of changes to the synced watches, and one to the unsynced ones. busy reports whether there are
@@ -126,21 +129,39 @@ func (s *sender) addOtherShards(resp *kvdpb.WatchResponse, at uint64) {
 func (s *sender) readChanges(ctx context.Context, o store.ChangesOptions) (store.Changes, error) {
 	s.pageMemory = s.stream.account.Events.For(s.stream.account.User)
 	for {
-		page, err := s.shard.Store().Changes(ctx, o)
-		size := 0
-		for i := range page.Changes {
-			c := &page.Changes[i]
-			size += len(c.Key) + len(c.Value) + len(c.PrevVersion.Value)
-		}
-		if err != nil || s.pageMemory.TryResize(size) {
+		page, size, fits, err := s.tryReadChanges(ctx, o)
+		if err != nil || fits {
 			return page, err
 		}
-		// The buffer would keep the values alive during the wait.
-		clear(o.Buffer[:cap(o.Buffer)])
 		if err := s.pageMemory.Resize(ctx, size); err != nil {
 			return store.Changes{}, err
 		}
 	}
+}
+
+// tryReadChanges reads and charges a page of changes. If the page does not fit, it returns only its size.
+func (s *sender) tryReadChanges(ctx context.Context, o store.ChangesOptions) (page store.Changes, size int, fits bool, err error) {
+	slots := s.stream.dispatchers.readSlots
+	select {
+	case slots <- struct{}{}:
+		defer func() { <-slots }()
+	case <-ctx.Done():
+		return page, 0, false, ctx.Err()
+	}
+	page, err = s.shard.Store().Changes(ctx, o)
+	if err != nil {
+		return page, 0, false, err
+	}
+	for i := range page.Changes {
+		c := &page.Changes[i]
+		size += len(c.Key) + len(c.Value) + len(c.PrevVersion.Value)
+	}
+	if s.pageMemory.TryResize(size) {
+		return page, size, true, nil
+	}
+	// The buffer would keep the values alive during the wait.
+	clear(o.Buffer[:cap(o.Buffer)])
+	return store.Changes{}, size, false, nil
 }
 
 // changeBuffers has memory for pages of changes.
