@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"os"
 	"runtime/debug"
+	"runtime/metrics"
+	"strings"
 	"sync"
 	"time"
 
@@ -17,6 +19,9 @@ import (
 const (
 	// gcPercent applies unless GOGC is set. The live heap is bounded, so the collector can run rarely below its soft limit.
 	gcPercent = 300
+	// Watches do not count toward that growth, down to minGCPercent of the live heap. They are long-lived and mostly idle, and
+	// gcPercent would quadruple their cost.
+	minGCPercent = 40
 	// Every softLimitInterval, the soft limit is raised by heapPerClientByte for each byte that clients use: one for the
 	// data, and one for garbage.
 	softLimitInterval = time.Second
@@ -52,32 +57,34 @@ func setMemoryBudgets(configs []server.Config, available int64) (normalHeap int6
 	return normalHeap
 }
 
-// tuneCollector configures the garbage collector for a soft limit of the heap, unless GOGC and GOMEMLIMIT do.
-func tuneCollector(heap int64) {
+// tuneCollector configures the garbage collector with a soft limit and a growth percentage, unless GOGC and GOMEMLIMIT do.
+func tuneCollector(heap int64, percent int) {
 	if os.Getenv("GOGC") == "" {
-		debug.SetGCPercent(gcPercent)
+		debug.SetGCPercent(percent)
 	}
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(heap)
 	}
 }
 
-// adjustSoftLimit makes the soft limit follow the memory that clients use, until stop is called. With a constant limit at
+// adjustCollector makes the collector follow the memory that clients use, until stop is called. With a constant limit at
 // the maximum, garbage would displace the page cache.
-func adjustSoftLimit(nodes []*server.Node, normalHeap int64) (stop func()) {
+func adjustCollector(nodes []*server.Node, normalHeap int64) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() {
-		current := normalHeap
+		limit, percent := normalHeap, gcPercent
 		for notify.Pause(ctx, softLimitInterval) == nil {
-			var used, maxHeap int64
+			var used, watches, maxHeap int64
 			for _, n := range nodes {
 				used += int64(n.Memory().Used())
+				watches += watchBytes(n.Memory())
 				maxHeap += n.HeapLimit()
 			}
-			if next := softLimit(normalHeap, maxHeap, used); next != current {
-				current = next
-				tuneCollector(next)
+			nextLimit, nextPercent := softLimit(normalHeap, maxHeap, used), growthPercent(liveHeap(), watches)
+			if nextLimit != limit || nextPercent != percent {
+				limit, percent = nextLimit, nextPercent
+				tuneCollector(limit, percent)
 			}
 		}
 	})
@@ -91,4 +98,32 @@ func adjustSoftLimit(nodes []*server.Node, normalHeap int64) (stop func()) {
 func softLimit(normalHeap, maxHeap, used int64) int64 {
 	const step = 64 << 20
 	return min(normalHeap+heapPerClientByte*(used/step*step), maxHeap)
+}
+
+// growthPercent returns the collector's percentage for a live heap that includes some bytes of watches. Like the soft limit, it
+// changes in steps. Below minWatchBytes, the saving would not be worth more frequent collections.
+func growthPercent(live, watches int64) int {
+	const step, minWatchBytes = 20, 16 << 20
+	if watches < minWatchBytes {
+		return gcPercent
+	}
+	percent := int(gcPercent - gcPercent*watches/max(live, watches))
+	return max(percent/step*step, minGCPercent)
+}
+
+// watchBytes returns the memory of the watches on all ports.
+func watchBytes(budget *memory.Budget) (bytes int64) {
+	for _, u := range budget.Usage() {
+		if strings.HasSuffix(u.Name, "_watches") {
+			bytes += int64(u.Bytes)
+		}
+	}
+	return bytes
+}
+
+// liveHeap returns the size of the heap after the last collection.
+func liveHeap() int64 {
+	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
+	metrics.Read(sample)
+	return int64(sample[0].Value.Uint64())
 }

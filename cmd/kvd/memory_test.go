@@ -65,3 +65,12 @@ func TestSoftLimit(t *testing.T) {
 		}
 	}
 }
+
+// The heap may grow less between collections, the more of it is watches.
+func TestGrowthPercent(t *testing.T) {
+	for watches, want := range map[int64]int{0: gcPercent, 10: gcPercent, 60: 200, 200: minGCPercent, 400: minGCPercent} {
+		if got := growthPercent(200<<20, watches<<20); got != want {
+			t.Errorf("%d of 200 MiB are watches: got %d%%, want %d%%", watches, got, want)
+		}
+	}
+}

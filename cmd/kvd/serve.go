@@ -36,7 +36,7 @@ func serve(ctx context.Context, configs []server.Config, running func([]*server.
 	defer reload.close()
 
 	normalHeap := setMemoryBudgets(configs, memory.Available())
-	tuneCollector(normalHeap)
+	tuneCollector(normalHeap, gcPercent)
 	defer adjustProcessors(cgroup.HasCPUQuota, reload.activity)()
 	faults, err := injectFaults(configs)
 	if err != nil {
@@ -53,7 +53,7 @@ func serve(ctx context.Context, configs []server.Config, running func([]*server.
 		return errors.Join(err, closeAll(nodes))
 	}
 	reload.nodes.Store(&nodes)
-	defer adjustSoftLimit(nodes, normalHeap)()
+	defer adjustCollector(nodes, normalHeap)()
 	etcd, err := openEtcd(configs, nodes)
 	if err != nil {
 		return errors.Join(err, closeAll(nodes))
