@@ -27,6 +27,12 @@ func (c *Client) RangePage(ctx context.Context, opts ...RangeOption) (Page, erro
 	return page, nil
 }
 
+// PageQuota lets a proxy account for the memory of a RangePage. After each key, grow is called with the size in bytes of the
+// keys and values so far. If it returns an error, RangePage fails with it.
+func PageQuota(grow func(bytes int) error) RangeOption {
+	return rangeOption(func(o *rangeOptions) { o.pageQuota = grow })
+}
+
 func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 	if o.limit == 0 {
 		o.limit = DefaultPageSize
@@ -61,6 +67,11 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 		}
 		page.KVs = append(page.KVs, newKeyValue(kv, ""))
 		size += len(kv.Key) + len(kv.Value)
+		if o.pageQuota != nil {
+			if err := o.pageQuota(size); err != nil {
+				return Page{}, err
+			}
+		}
 	}
 	more, err := s.hasMoreKeys()
 	if err != nil {

@@ -17,8 +17,10 @@ const (
 	maxPageSize     = 10_000
 	// maxPageBytes: a list of versions or messages ends early when its values have this size, like client.RangePage.
 	maxPageBytes = 8 << 20
-	// scanBytes is reserved before a range with values is read: for a page, and for what the client prefetches.
+	// scanBytes is reserved for a large range with values: for a page, and for what the client prefetches.
 	scanBytes = 2 * maxPageBytes
+	// smallScanBytes is reserved instead until the page exceeds half of it.
+	smallScanBytes = 1 << 20
 	// viewCopies is the memory for a value that is converted to JSON, as a multiple of its size: it appears in base64 and as text.
 	viewCopies = 3
 )
@@ -88,14 +90,30 @@ func listKeys(ctx context.Context, c *call) error {
 	}
 	if keysOnly {
 		opts = append(opts, client.KeysOnly())
-	} else if err := c.Response.Add(min(scanBytes/client.MaxSpaceValueSize, int(limit)) * client.MaxSpaceValueSize); err != nil {
-		return err
+	} else {
+		quota, err := c.reserveScan(int(limit))
+		if err != nil {
+			return err
+		}
+		opts = append(opts, quota)
 	}
 	page, err := c.client.RangePage(ctx, opts...)
 	if err != nil {
 		return err
 	}
 	return c.streamPage(page, !keysOnly)
+}
+
+// reserveScan reserves memory for a small page of at most limit values. The option reserves the rest if the page is large.
+func (c *call) reserveScan(limit int) (client.RangeOption, error) {
+	large := false
+	return client.PageQuota(func(bytes int) error {
+		if large || bytes <= smallScanBytes/2 {
+			return nil
+		}
+		large = true
+		return c.Response.Add(min(scanBytes/client.MaxSpaceValueSize, limit)*client.MaxSpaceValueSize - smallScanBytes)
+	}), c.Response.Add(smallScanBytes)
 }
 
 // streamPage sends a view.Page, and encodes one key at a time.

@@ -56,3 +56,23 @@ func TestWatchWaitsForMemory(t *testing.T) {
 	events.close()
 	pressure.AwaitReleased(t, budget, "http_requests", "http_responses", "http_watches", "http_caches")
 }
+
+// TestListReservesBySize: a small list needs little memory, and a large one waits for more.
+func TestListReservesBySize(t *testing.T) {
+	t.Parallel()
+	addr, budget := startNodeWithBudget(t)
+	call(t, http.MethodPut, addr, "/v1/keys/small", "v").wantStatus(t, http.StatusOK)
+	call(t, http.MethodPut, addr, "/v1/keys/large", strings.Repeat("v", 1<<20)).wantStatus(t, http.StatusOK)
+	responses := budget.Consumer("test", memory.GatewayResponses)
+	others := responses.For("test")
+	others.ForceResize(responses.Max() - 4<<20)
+	call(t, http.MethodGet, addr, "/v1/keys?prefix=small", "").wantStatus(t, http.StatusOK)
+	go func() {
+		defer others.Release()
+		pressure.AwaitWaiter(t, budget)
+	}()
+	if got := len(call(t, http.MethodGet, addr, "/v1/keys", "").wantStatus(t, http.StatusOK).body); got < 1<<20 {
+		t.Errorf("got %d bytes, want at least 1 MiB", got)
+	}
+	pressure.AwaitReleased(t, budget, "test", "http_responses")
+}
