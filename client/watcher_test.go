@@ -336,8 +336,11 @@ func TestBufferQuota(t *testing.T) {
 	if part.state != partPaused {
 		t.Errorf("the part has state %d, want paused", part.state)
 	}
-	if u, _, err := w.nextUpdate(); len(u.Events) != 3 {
-		t.Errorf("got %d events and error %v, want 3 events", len(u.Events), err)
+	if u, _, err := w.nextUpdate(); len(u.Events) != 2 {
+		t.Errorf("got %d events and error %v, want the 2 events within the quota", len(u.Events), err)
+	}
+	if part.receivedUpTo != 700 {
+		t.Errorf("the part resumes after revision %d, want 700", part.receivedUpTo)
 	}
 	if charged != 0 {
 		t.Errorf("%d bytes are charged after the update, want 0", charged)

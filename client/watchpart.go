@@ -238,7 +238,7 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 		return
 	}
 	late := w.consumerIsLate()
-	hasBacklog := w.pendingBytes > 0
+	receivedBefore := p.completeUpTo()
 	if len(p.pending) == 0 && len(events) == 1 {
 		p.pending = p.pendingStorage[:0]
 	}
@@ -258,8 +258,13 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 	p.receivedUpTo = max(p.receivedUpTo, complete)
 	p.markBegun()
 	full := w.pendingBytes > w.maxPendingBytes
-	overQuota := hasBacklog && !w.resizeQuota(w.pendingBytes)
-	if (full || overQuota) && p.hasWholeRevisions() {
+	overQuota := w.opts.resizeQuota != nil && p.hasWholeRevisions() && !w.resizeQuota(w.pendingBytes)
+	// With several parts the events are kept, because the consumer may need them to take the others.
+	if overQuota && len(w.parts) == 1 && receivedBefore > 0 {
+		// unsubscribe drops the events above this revision.
+		p.receivedUpTo = receivedBefore
+	}
+	if overQuota || (full && p.hasWholeRevisions()) {
 		w.consumerTooSlow = w.consumerTooSlow || (full && late)
 		p.unsubscribe(partPaused)
 		w.resubscribe() // other parts may wait for this one, and then it is resumed at once

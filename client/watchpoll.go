@@ -49,10 +49,10 @@ func (p *PolledWatch) Poll() (u Update, ok bool, err error) {
 // Close cancels the watch.
 func (p *PolledWatch) Close() { p.watcher.close() }
 
-// BufferQuota lets watches share a memory limit, in addition to the Buffer of each. While events queue up for a slow
-// consumer, the watch calls resize with their size in bytes, and with 0 once the consumer has caught up or the watch has
-// ended. If resize returns false, the watch pauses, and later reads the further events from the history. resize must not
-// block or use the watch.
+// BufferQuota lets watches share a memory limit, in addition to the Buffer of each. The watch calls resize with the size in
+// bytes of the events that wait for the consumer, and with 0 once the consumer has caught up or the watch has ended. If resize
+// returns false, the watch pauses, and later reads the events from the history. To make progress, resize must eventually
+// accept growth from 0 to any size. It must not block or use the watch.
 func BufferQuota(resize func(bytes int) bool) WatchOption {
 	return watchOption(func(o *watchOptions) { o.resizeQuota = resize })
 }

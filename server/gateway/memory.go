@@ -17,9 +17,6 @@ const (
 	PageBytes = 4 << 20
 	// keyOverheadBytes is the size of the structs for one key.
 	keyOverheadBytes = 128
-	// The events that queue up for the slow watchers of a port may use 1/backlogDivisor of the budget. They can be read
-	// again, so they must not crowd out connections and watches.
-	backlogDivisor = 8
 )
 
 // Memory has the consumers of the node's budget that each port needs.
@@ -42,17 +39,6 @@ func NewMemory(budget *memory.Budget, port string) *Memory {
 		Watches:   budget.Consumer(port+"_watches", memory.State),
 		Caches:    budget.Consumer(port+"_caches", memory.State),
 	}
-}
-
-// BacklogQuota returns an option for one watch that charges its queued events to a host.
-func (m *Memory) BacklogQuota(host string) client.WatchOption {
-	backlog := m.Caches.For(host)
-	return client.BufferQuota(func(bytes int) bool {
-		if bytes > backlog.Bytes() && m.Caches.Used() > m.Budget.Limit()/backlogDivisor {
-			return false
-		}
-		return backlog.TryResize(bytes)
-	})
 }
 
 // SizeOf returns the memory of a decoded key, which may be nil.

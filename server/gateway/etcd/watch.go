@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/etcdpb"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 type watchServer struct {
@@ -43,6 +44,7 @@ type watchStream struct {
 	client            *client.Client
 	cancel            context.CancelCauseFunc
 	host              string
+	backlog           *gateway.Backlog
 	ready             readyQueue
 	progressRequested chan struct{} // capacity 1: the client has requested the progress of its watches
 	watchAdvanced     chan struct{} // capacity 1: a watch has reached the revision in progressDueRevision
@@ -68,7 +70,7 @@ func (s *watchServer) Watch(stream etcdpb.Watch_WatchServer) error {
 	w := &watchStream{
 		Server: s.Server, stream: stream, client: c, cancel: cancel, watches: make(map[int64]*watch),
 		progressRequested: make(chan struct{}, 1), watchAdvanced: make(chan struct{}, 1),
-		host: hostOf(ctx), ready: readyQueue{wake: make(chan struct{}, 1)},
+		host: hostOf(ctx), backlog: s.memory.NewBacklog(hostOf(ctx)), ready: readyQueue{wake: make(chan struct{}, 1)},
 	}
 	if requiresLeader(ctx) {
 		defer s.leaders.addStream(w)()

@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -34,6 +36,22 @@ func (w *watch) schedule() {
 	}
 }
 
+// resume ends the pause of a watch.
+func (w *watch) resume() {
+	w.paused.Store(false)
+	w.schedule()
+}
+
+// reopenBackoff delays a watch after a temporary failure.
+var reopenBackoff = backoff.Policy{Min: 10 * time.Millisecond, Max: time.Second}
+
+// backOff pauses a watch, for longer after each consecutive failure.
+func (w *watch) backOff() {
+	w.paused.Store(true)
+	w.retryDelay = reopenBackoff.Next(w.retryDelay)
+	time.AfterFunc(backoff.Jitter(w.retryDelay), w.resume)
+}
+
 // pop removes the first watch, or returns nil.
 func (q *readyQueue) pop() *watch {
 	q.mu.Lock()
@@ -52,10 +70,9 @@ func (q *readyQueue) pop() *watch {
 // cost several times as much memory as the watch itself.
 type delivery struct {
 	*watchStream
-	// reservation is for the update that is being sent. After a wait, it is kept until reservedFor has read its update again.
-	reservation memory.Reservation
-	reservedFor *watch
-	updateBytes int // what the current update needs so far
+	waits       memoryWaits
+	reservation memory.Reservation // for the update that is being sent
+	updateBytes int                // what the current update needs so far
 }
 
 // errUpdateMustWait makes the delivery drop an update, wait for memory, and read the update again.
@@ -65,6 +82,7 @@ var errUpdateMustWait = errors.New("no memory for the events")
 func (d *delivery) run(ctx context.Context) {
 	defer d.close()
 	for ctx.Err() == nil {
+		d.waits.startNext(ctx)
 		w := d.ready.pop()
 		if w == nil {
 			select {
@@ -76,9 +94,7 @@ func (d *delivery) run(ctx context.Context) {
 		if err := d.serve(ctx, w); err != nil {
 			d.cancel(err)
 		}
-		if d.reservedFor == nil {
-			d.reservation.Release()
-		}
+		d.reservation.Release()
 	}
 }
 
@@ -86,6 +102,7 @@ func (d *delivery) close() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.closed = true
+	d.waits.queue = nil
 	for _, w := range d.watches {
 		d.free(w)
 	}
@@ -94,20 +111,13 @@ func (d *delivery) close() {
 	for w := d.ready.pop(); w != nil; w = d.ready.pop() {
 		d.free(w)
 	}
-	d.reservation.Release()
 }
 
 // free releases the resources of a canceled watch. It is idempotent.
 func (d *delivery) free(w *watch) {
 	w.closeSource()
 	w.reservation.Release()
-	d.unreserve(w)
-}
-
-func (d *delivery) unreserve(w *watch) {
-	if d.reservedFor == w {
-		d.reservedFor = nil
-	}
+	d.waits.remove(w)
 }
 
 // serve gives a watch one turn. After a temporary failure it resumes the watch, without the client noticing. An error ends
@@ -118,6 +128,9 @@ func (d *delivery) serve(ctx context.Context, w *watch) error {
 	d.mu.Unlock()
 	if !active {
 		d.free(w)
+		return nil
+	}
+	if w.paused.Load() {
 		return nil
 	}
 	err := d.forwardUpdate(ctx, w, from)
@@ -133,12 +146,15 @@ func (d *delivery) serve(ctx context.Context, w *watch) error {
 	var compacted *client.CompactedError
 	switch {
 	case errors.Is(err, errUpdateMustWait):
-		d.reservedFor = w
-		return d.reservation.Resize(ctx, d.updateBytes)
+		d.waits.add(w, d.updateBytes)
+		return nil
 	case errors.As(err, &slow):
 		return w.advance(slow.Revision)
-	case ctx.Err() != nil, isTemporary(err) && !rejected:
+	case ctx.Err() != nil:
 		return ctx.Err()
+	case isTemporary(err) && !rejected:
+		w.backOff()
+		return nil
 	case errors.Is(toEtcdError(err), errStopped):
 		// Clients resume their watches at another node.
 		return err
@@ -158,7 +174,9 @@ func (d *delivery) forwardUpdate(ctx context.Context, w *watch, from uint64) err
 	if !ok {
 		return err
 	}
-	d.unreserve(w)
+	if len(u.Events) > 0 && d.waits.isCurrent(w) {
+		d.reservation = d.waits.finish()
+	}
 	w.established = true
 	d.updateBytes = 0
 	if err := d.charge(gateway.SizeOfEvents(u.Events)); err != nil {
@@ -168,6 +186,7 @@ func (d *delivery) forwardUpdate(ctx context.Context, w *watch, from uint64) err
 	if err != nil {
 		return err
 	}
+	w.retryDelay = 0
 	defer grpcmem.ConnOf(ctx).BeginSend(&d.reservation).End()
 	return w.sendUpdate(events, u.Revision)
 }

@@ -3,6 +3,8 @@ package etcd
 import (
 	"context"
 	"errors"
+	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -34,15 +36,17 @@ type watch struct {
 	acceptsFragments bool
 	queued           bool // see readyQueue
 	filter           filter
-	from, to         string // stored keys
-	startRevision    uint64 // older events are not sent
-	maxBufferBytes   int    // bytes of buffered events
+	paused           atomic.Bool // the source stays closed until resume is called
+	from, to         string      // stored keys
+	startRevision    uint64      // older events are not sent
+	maxBufferBytes   int         // bytes of buffered events
 	progressRequest  client.Prompt
 
 	// Once the watch has started, only the delivery uses these fields.
 	source      *client.PolledWatch // nil: it has to be opened
 	reservation memory.Reservation
-	established bool // the watch has had an update, or was resumed
+	retryDelay  time.Duration // the last backoff; 0 after an update
+	established bool          // the watch has had an update, or was resumed
 
 	// The stream's mu guards the following fields.
 	completeUpTo         uint64 // the client has received all events up to this revision
@@ -96,7 +100,7 @@ func (w *watch) openSource(ctx context.Context, from uint64) (err error) {
 	s := w.stream
 	opts := []client.WatchOption{
 		client.From(w.from), client.To(w.to), client.FromRevision(from),
-		client.Buffer(w.maxBufferBytes), s.memory.BacklogQuota(s.host), client.PromptedBy(&w.progressRequest),
+		client.Buffer(w.maxBufferBytes), s.backlog.Quota(), client.PromptedBy(&w.progressRequest),
 	}
 	switch {
 	case w.filter.excludesPuts && !w.filter.excludesDeletes:

@@ -110,7 +110,7 @@ func (c *call) watchOptions() (opts []client.WatchOption, err error) {
 	if prev {
 		opts = append(opts, client.WithPrev())
 	}
-	return append(opts, client.Progress(progressInterval), c.memory.BacklogQuota(c.Host)), err
+	return append(opts, client.Progress(progressInterval), c.memory.NewBacklog(c.Host).Quota()), err
 }
 
 // watchStart returns the first revision to send, or 0 for the present, and whether to send the existing keys first.

@@ -82,7 +82,7 @@ func TestRangeBeyondBudget(t *testing.T) {
 	pressure.AwaitReleased(t, budget, "etcd_requests", "etcd_responses")
 }
 
-// TestWatchWaitsForMemory: watches that have to wait for memory get each event once, in order.
+// TestWatchWaitsForMemory: watches that have to wait for memory get each event once, in order, and do not delay others.
 func TestWatchWaitsForMemory(t *testing.T) {
 	t.Parallel()
 	const watches, events = 3, 5
@@ -98,6 +98,9 @@ func TestWatchWaitsForMemory(t *testing.T) {
 		n.put(t, "k", strings.Repeat("v", 100_000))
 	}
 	pressure.AwaitWaiter(t, n.Kvd.Memory())
+	w.create(&etcdpb.WatchCreateRequest{Key: []byte("small")})
+	n.put(t, "small", "v")
+	w.nextEvents(watches, 1)
 	release()
 	var versions [watches]int64
 	for slices.Min(versions[:]) < events {

@@ -1,0 +1,70 @@
+package gateway
+
+import (
+	"sync/atomic"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
+)
+
+const (
+	// The events that queue up for the watchers of a port may use 1/backlogDivisor of the budget. They can be read again, so
+	// they must not crowd out connections and watches.
+	backlogDivisor = 8
+	// freeBacklogBytes of each watch are not charged, so that most events are delivered without locking the budget.
+	freeBacklogBytes = 1 << 10
+	// Without memory, a watch still accepts one batch of events while its stream holds less than maxOverdraftBytes of such
+	// batches. So slow clients cannot stop the others.
+	maxOverdraftBytes = 64 << 10
+)
+
+// Backlog limits the queued events of the watches that share a stream. It is safe for concurrent use.
+type Backlog struct {
+	caches    *memory.Consumer
+	host      string
+	overdraft atomic.Int64
+}
+
+// NewBacklog returns the backlog for a stream of a host.
+func (m *Memory) NewBacklog(host string) *Backlog { return &Backlog{caches: m.Caches, host: host} }
+
+// Quota returns the option that adds one watch to the backlog.
+func (b *Backlog) Quota() client.WatchOption { return client.BufferQuota(b.newWatch().resize) }
+
+// watchBacklog is the part of a Backlog for one watch.
+type watchBacklog struct {
+	stream           *Backlog
+	reservation      memory.Reservation
+	bytes, overdraft int
+}
+
+func (b *Backlog) newWatch() *watchBacklog {
+	return &watchBacklog{stream: b, reservation: b.caches.For(b.host)}
+}
+
+func (w *watchBacklog) resize(bytes int) bool {
+	overdraft := 0
+	if !w.charge(bytes) {
+		if w.bytes > 0 || w.stream.overdraft.Load() >= maxOverdraftBytes {
+			return false
+		}
+		overdraft = bytes
+	}
+	if overdraft != w.overdraft {
+		w.stream.overdraft.Add(int64(overdraft - w.overdraft))
+	}
+	w.bytes, w.overdraft = bytes, overdraft
+	return true
+}
+
+func (w *watchBacklog) charge(bytes int) bool {
+	if bytes <= freeBacklogBytes {
+		w.reservation.Release()
+		return true
+	}
+	caches := w.stream.caches
+	if bytes > w.reservation.Bytes() && caches.Used() > caches.Budget().Limit()/backlogDivisor {
+		return false
+	}
+	return w.reservation.TryResize(bytes)
+}

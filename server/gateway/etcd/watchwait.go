@@ -1,0 +1,91 @@
+package etcd
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/notify"
+)
+
+// grantTimeout is how long memory stays reserved for a watch to read its update again. The delivery cannot release it while
+// it is blocked by a client that does not read.
+const grantTimeout = 3 * time.Second
+
+// memoryWaits has the watches of a stream whose next update needs memory. They wait one at a time, in the background, so the
+// other watches continue. Only the delivery uses it.
+type memoryWaits struct {
+	current *memoryWait // nil: no wait has started
+	queue   []*memoryWait
+}
+
+type memoryWait struct {
+	watch       *watch
+	bytes       int
+	cancel      context.CancelFunc
+	running     sync.WaitGroup
+	reservation memory.Reservation // belongs to run until that returns
+	expired     atomic.Bool
+}
+
+// add pauses a watch until bytes are reserved for it.
+func (q *memoryWaits) add(w *watch, bytes int) {
+	w.paused.Store(true)
+	q.queue = append(q.queue, &memoryWait{watch: w, bytes: bytes, reservation: w.stream.memory.Responses.For(w.stream.host)})
+}
+
+// remove cancels the wait of a watch, if it has one.
+func (q *memoryWaits) remove(w *watch) {
+	if q.isCurrent(w) {
+		unused := q.finish()
+		unused.Release()
+	}
+	if w.paused.Load() {
+		q.queue = slices.DeleteFunc(q.queue, func(m *memoryWait) bool { return m.watch == w })
+	}
+}
+
+func (q *memoryWaits) isCurrent(w *watch) bool { return q.current != nil && q.current.watch == w }
+
+// finish ends the current wait, and returns its reservation, which may be empty.
+func (q *memoryWaits) finish() memory.Reservation {
+	m := q.current
+	q.current = nil
+	m.cancel()
+	m.running.Wait()
+	return m.reservation
+}
+
+// startNext starts the first wait in the queue, unless another one is in progress.
+func (q *memoryWaits) startNext(ctx context.Context) {
+	if q.current != nil && q.current.expired.Load() {
+		q.finish()
+	}
+	if q.current != nil || len(q.queue) == 0 {
+		return
+	}
+	m := q.queue[0]
+	q.current, q.queue = m, q.queue[1:]
+	waitCtx, cancel := context.WithCancel(ctx)
+	m.cancel = cancel
+	m.running.Go(func() { m.run(waitCtx) })
+}
+
+func (m *memoryWait) run(ctx context.Context) {
+	// Resize fails immediately if too many requests are waiting.
+	for m.reservation.Resize(ctx, m.bytes) != nil {
+		if notify.Pause(ctx, backoff.Jitter(reopenBackoff.Max)) != nil {
+			return
+		}
+	}
+	m.watch.resume()
+	if notify.Pause(ctx, grantTimeout) == nil {
+		m.reservation.Release()
+		m.expired.Store(true)
+		m.watch.schedule()
+	}
+}
