@@ -2,7 +2,9 @@ package server
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -67,8 +69,10 @@ func splitOps(m slotOwners, ops []*kvdpb.TxnOp) (parts map[uint32]*shardOps, loc
 }
 
 // gatherResults gets the results of a transaction at a revision from all shards that have a part of the branch, and merges
-// them.
-func (s *service) gatherResults(ctx context.Context, m slotOwners, ops []*kvdpb.TxnOp, parts map[uint32]*shardOps, at uint64) ([]*kvdpb.TxnResult, error) {
+// them. It returns errExceedsGrant if the results of a shard exceed maxBytes.
+func (s *service) gatherResults(
+	ctx context.Context, m slotOwners, ops []*kvdpb.TxnOp, parts map[uint32]*shardOps, at uint64, maxBytes int,
+) ([]*kvdpb.TxnResult, error) {
 	requests, ctx := errgroup.WithContext(ctx)
 	var mu sync.Mutex // guards answers
 	answers := make(map[uint32][]*kvdpb.TxnResult)
@@ -77,7 +81,7 @@ func (s *service) gatherResults(ctx context.Context, m slotOwners, ops []*kvdpb.
 			continue
 		}
 		requests.Go(func() error {
-			results, err := s.requestResults(ctx, m, id, p, at)
+			results, err := s.requestResults(ctx, m, id, p, at, maxBytes)
 			if err != nil {
 				return fmt.Errorf("shard %d: %w", id, err)
 			}
@@ -105,10 +109,13 @@ func (s *service) gatherResults(ctx context.Context, m slotOwners, ops []*kvdpb.
 }
 
 // requestResults gets the results of a part from the leader of its shard.
-func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p *shardOps, at uint64) ([]*kvdpb.TxnResult, error) {
-	reply, err := s.shardNode.AskLeader(ctx, id, &peerpb.AnswerRequest{Revision: at, Ops: p.ops, Layout: m.layoutOf(id)})
+func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p *shardOps, at uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
+	reply, err := s.shardNode.AskLeader(ctx, id, &peerpb.AnswerRequest{Revision: at, Ops: p.ops, Layout: m.layoutOf(id), MaxBytes: uint32(maxBytes)})
 	if err != nil {
 		return nil, err
+	}
+	if reply.ExceedsMaxBytes {
+		return nil, errExceedsGrant
 	}
 	if len(reply.Results) != len(p.ops) {
 		return nil, fmt.Errorf("got %d results for %d operations", len(reply.Results), len(p.ops))
@@ -138,7 +145,10 @@ func (s *service) answerTxnPart(ctx context.Context, r *shard.Replica, req *peer
 	}
 	defer end()
 	layout := r.Store().LayoutRevision()
-	results, err := readResults(ctx, r.Store(), req.Ops, before, req.Revision, MaxTxnBytes)
+	results, err := readResults(ctx, r.Store(), req.Ops, before, req.Revision, int(min(cmp.Or(req.MaxBytes, MaxTxnBytes), MaxTxnBytes)))
+	if errors.Is(err, errExceedsGrant) {
+		return &peerpb.AnswerReply{ExceedsMaxBytes: true}, nil
+	}
 	if err == nil && !ownedAllKeys(r.Store(), layout, req.Ops, req.Layout) {
 		return nil, slot.ErrWrongShard // after an apiError, the other node would ask this shard again
 	}

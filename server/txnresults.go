@@ -33,7 +33,7 @@ func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn,
 	case limit.reached():
 		return nil, errResponseFull
 	}
-	full, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
+	full, err := addTxnResponse(ctx, limit, len(t.partByShard), func(maxBytes int) (*kvdpb.TxnResponse, error) {
 		results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
 		return &kvdpb.TxnResponse{Succeeded: resp.Succeeded, Revision: resp.Revision, Results: results}, err
 	})
@@ -47,15 +47,18 @@ func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn,
 // txnGrantGrowth is the factor by which the reservation for a transaction's results grows. Two steps reach MaxTxnBytes.
 const txnGrantGrowth = 20
 
+// maxTxnGrantBytes bounds that reservation, so that it fits into the smallest budget.
+const maxTxnGrantBytes = 3 * MaxTxnBytes
+
 // addTxnResponse is addResult for a transaction, whose results are too large to read before their memory is reserved. read
-// returns errExceedsGrant if they exceed maxBytes.
-func addTxnResponse(ctx context.Context, limit *responseLimit, read func(maxBytes int) (*kvdpb.TxnResponse, error)) (*kvdpb.TxnResponse, error) {
+// returns errExceedsGrant if those of one of its shards exceed maxBytes.
+func addTxnResponse(ctx context.Context, limit *responseLimit, shards int, read func(maxBytes int) (*kvdpb.TxnResponse, error)) (*kvdpb.TxnResponse, error) {
 	maxBytes := memory.SmallBytes
 	return addResult(ctx, limit, func() (*kvdpb.TxnResponse, int, error) {
 		resp, err := read(maxBytes)
 		if errors.Is(err, errExceedsGrant) {
 			maxBytes = min(maxBytes*txnGrantGrowth, MaxTxnBytes)
-			return nil, maxBytes, err
+			return nil, min(shards*maxBytes, maxTxnGrantBytes), err
 		}
 		return resp, resp.SizeVT(), err
 	})
@@ -78,7 +81,7 @@ func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb
 		}
 		return results, err
 	}
-	return s.gatherResults(ctx, m, ops, parts, at)
+	return s.gatherResults(ctx, m, ops, parts, at, maxBytes)
 }
 
 // readResults returns what the operations of a branch have changed and read. `before` and `after` are the revisions

@@ -4747,10 +4747,12 @@ func (x *Verdict) GetRevision() uint64 {
 
 // AnswerRequest asks a shard for the results of its operations in an executed transaction.
 type AnswerRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Revision      uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the transaction; 0: read the latest state instead
-	Ops           []*kvdpb.TxnOp         `protobuf:"bytes,2,rep,name=ops,proto3" json:"ops,omitempty"`
-	Layout        *uint64                `protobuf:"varint,3,opt,name=layout,proto3,oneof" json:"layout,omitempty"` // layout by which the ranges were divided; a shard with another one does not answer
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Revision uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the transaction; 0: read the latest state instead
+	Ops      []*kvdpb.TxnOp         `protobuf:"bytes,2,rep,name=ops,proto3" json:"ops,omitempty"`
+	Layout   *uint64                `protobuf:"varint,3,opt,name=layout,proto3,oneof" json:"layout,omitempty"` // layout by which the ranges were divided; a shard with another one does not answer
+	// Memory that the sender has reserved for the results; 0: the maximum. Older nodes ignore it, and return all results.
+	MaxBytes      uint32 `protobuf:"varint,4,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4806,11 +4808,19 @@ func (x *AnswerRequest) GetLayout() uint64 {
 	return 0
 }
 
+func (x *AnswerRequest) GetMaxBytes() uint32 {
+	if x != nil {
+		return x.MaxBytes
+	}
+	return 0
+}
+
 type AnswerReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Results       []*kvdpb.TxnResult     `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Results         []*kvdpb.TxnResult     `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	ExceedsMaxBytes bool                   `protobuf:"varint,2,opt,name=exceeds_max_bytes,json=exceedsMaxBytes,proto3" json:"exceeds_max_bytes,omitempty"` // there are no results: repeat the request with a higher max_bytes
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AnswerReply) Reset() {
@@ -4848,6 +4858,13 @@ func (x *AnswerReply) GetResults() []*kvdpb.TxnResult {
 		return x.Results
 	}
 	return nil
+}
+
+func (x *AnswerReply) GetExceedsMaxBytes() bool {
+	if x != nil {
+		return x.ExceedsMaxBytes
+	}
+	return false
 }
 
 var File_peerpb_peer_proto protoreflect.FileDescriptor
@@ -5238,14 +5255,16 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\arunning\x18\x01 \x01(\bR\arunning\x12\x1c\n" +
 	"\tcommitted\x18\x02 \x01(\bR\tcommitted\x12\x1c\n" +
 	"\totherwise\x18\x03 \x01(\bR\totherwise\x12\x1a\n" +
-	"\brevision\x18\x04 \x01(\x04R\brevision\"t\n" +
+	"\brevision\x18\x04 \x01(\x04R\brevision\"\x91\x01\n" +
 	"\rAnswerRequest\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x1f\n" +
 	"\x03ops\x18\x02 \x03(\v2\r.kvd.v1.TxnOpR\x03ops\x12\x1b\n" +
-	"\x06layout\x18\x03 \x01(\x04H\x00R\x06layout\x88\x01\x01B\t\n" +
-	"\a_layout\":\n" +
+	"\x06layout\x18\x03 \x01(\x04H\x00R\x06layout\x88\x01\x01\x12\x1b\n" +
+	"\tmax_bytes\x18\x04 \x01(\rR\bmaxBytesB\t\n" +
+	"\a_layout\"f\n" +
 	"\vAnswerReply\x12+\n" +
-	"\aresults\x18\x01 \x03(\v2\x11.kvd.v1.TxnResultR\aresults*\x8c\x02\n" +
+	"\aresults\x18\x01 \x03(\v2\x11.kvd.v1.TxnResultR\aresults\x12*\n" +
+	"\x11exceeds_max_bytes\x18\x02 \x01(\bR\x0fexceedsMaxBytes*\x8c\x02\n" +
 	"\aRefusal\x12\x10\n" +
 	"\fREFUSAL_NONE\x10\x00\x12\x13\n" +
 	"\x0fREFUSAL_VERSION\x10\x01\x12\x1b\n" +
