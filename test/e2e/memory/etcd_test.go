@@ -21,6 +21,8 @@ var etcdCases = []loadCase{
 	{name: "etcd-range-burst", fill: fillEtcd(hotKeys), load: etcdRangeBurst, probe: probeEtcd},
 	{name: "etcd-put", load: etcdPutBurst, probe: probeEtcd},
 	{name: "etcd-watchers-unread", load: etcdWatchersUnread, probe: probeEtcd},
+	{name: "etcd-watcher-behind", load: etcdWatcherBehind, probe: probeEtcd},
+	{name: "etcd-small-burst", load: etcdSmallBurst, probe: probeEtcd},
 	{name: "etcd-watches", load: etcdWatches, probe: probeEtcd},
 	{name: "etcd-idle", load: idleConnections(openEtcd), probe: probeEtcd},
 }
@@ -118,6 +120,45 @@ func etcdWatchersUnread(ctx context.Context, n *node) error {
 	}
 	conn := n.dialGRPC(n.EtcdAddr, loadHost)
 	return writeEvents(ctx, func() error { return etcdPut(ctx, conn, "hot", largeValue) })
+}
+
+// etcdWatcherBehind watches 600 keys on one stream, and reads their events only after each has received a large value.
+func etcdWatcherBehind(ctx context.Context, n *node) error {
+	const keys = 600
+	stream, err := n.dialGRPC(n.EtcdAddr, loadHost).Watch.Watch(ctx)
+	if err != nil {
+		return err
+	}
+	for i := range keys {
+		if err := stream.Send(etcdWatchRequest(key(i))); err != nil {
+			return err
+		}
+		if _, err := stream.Recv(); err != nil {
+			return err
+		}
+	}
+	if err := fillEtcd(keys)(ctx, n); err != nil {
+		return err
+	}
+	notified := make(map[int64]bool)
+	for range keys {
+		resp, err := stream.Recv()
+		if err := wantCount("events", len(resp.GetEvents()), 1, err); err != nil {
+			return err
+		}
+		notified[resp.WatchId] = true
+	}
+	return wantCount("watches with an event", len(notified), keys, nil)
+}
+
+// etcdSmallBurst sends 40,000 concurrent puts that are too small to be charged individually.
+func etcdSmallBurst(ctx context.Context, n *node) error {
+	return burst(4, func(int) error {
+		conn := n.dialGRPC(n.EtcdAddr, loadHost)
+		return burst(10_000, func(i int) error {
+			return retry(ctx, func() error { return etcdPut(ctx, conn, key(i), largeValue[:3000]) })
+		})
+	})
 }
 
 // etcdWatches starts 50,000 watches, and never cancels them. The node may reject some, but has to accept 10 per MiB of its memory.

@@ -23,6 +23,8 @@ const (
 
 var nativeCases = []loadCase{
 	{name: "native-batch-unread", short: true, fill: fillNative(hotKeys, mib), load: nativeBatchUnread, probe: probeNative},
+	{name: "native-small-unread", fill: fillNative(1, 4000), load: nativeSmallUnread, probe: probeNative},
+	{name: "native-txn-burst", fill: fillNative(hotKeys, mib), load: nativeTxnBurst, probe: probeNative},
 	{name: "native-get-unread", fill: fillNative(hotKeys, mib), load: nativeGetUnread, probe: probeNative},
 	{name: "native-get-burst", short: true, fill: fillNative(hotKeys, mib), load: nativeGetBurst, probe: probeNative},
 	{name: "native-clients-get", fill: fillNative(hotKeys, mib), load: nativeClientsGet(100, 20), probe: probeNative},
@@ -115,6 +117,41 @@ func nativeBatchUnread(ctx context.Context, n *node) error {
 	}
 	sendUnread(ctx, n.dialGRPC(n.ClientAddr, loadHost), kvdpb.KV_Batch_FullMethodName, true, requests...)
 	return nil
+}
+
+// nativeSmallUnread requests 2 GB in responses that are too small to be charged individually.
+func nativeSmallUnread(ctx context.Context, n *node) error {
+	var requests []any
+	for id := range uint64(500) {
+		requests = append(requests, &kvdpb.BatchRequest{Id: id + 1, Gets: []*kvdpb.GetOp{getOp(0)}})
+	}
+	conn := n.dialGRPC(n.ClientAddr, loadHost)
+	return burst(1000, func(int) error {
+		sendUnread(ctx, conn, kvdpb.KV_Batch_FullMethodName, true, requests...)
+		return nil
+	})
+}
+
+// nativeTxnBurst runs cross-shard transactions that return 7 MiB each.
+func nativeTxnBurst(ctx context.Context, n *node) error {
+	const values = 7
+	return n.withClients(ctx, 150, func(c *client.Client, i int) error {
+		ops := []client.Op{client.OpPut(fmt.Sprint("txn/", i), nil)}
+		for k := range values {
+			ops = append(ops, client.OpGet(key(k)))
+		}
+		res, err := c.Txn(ctx, client.Txn{Then: ops})
+		if err != nil {
+			return err
+		}
+		bytes := 0
+		for _, r := range res.Results {
+			if r.KV != nil {
+				bytes += len(r.KV.Value)
+			}
+		}
+		return wantCount("bytes", bytes, values*mib, nil)
+	})
 }
 
 func nativeGetUnread(ctx context.Context, n *node) error {
