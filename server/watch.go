@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/watch"
@@ -19,7 +20,7 @@ import (
 type watchStream struct {
 	*service
 	stream    kvdpb.KV_WatchServer
-	responses chan *kvdpb.WatchResponse // to write
+	responses chan *kvdpb.WatchResponse // unbuffered; write skips nil
 	watches   *watch.Stream
 }
 
@@ -61,6 +62,9 @@ func (w *watchStream) write(ctx context.Context) error {
 	for {
 		select {
 		case resp := <-w.responses:
+			if resp == nil {
+				continue
+			}
 			if err := w.stream.Send(resp); err != nil {
 				return err
 			}
@@ -79,8 +83,18 @@ func (w *watchStream) write(ctx context.Context) error {
 	}
 }
 
-// send passes a message to write.
+// send passes a message to write, and returns once it is charged. If the caller released its own reservation earlier, all
+// waiting feeds could get that memory in turn before any of their writers runs.
 func (w *watchStream) send(ctx context.Context, resp *kvdpb.WatchResponse) error {
+	free := resp.SizeVT() <= memory.FreeBytes
+	if err := w.handOff(ctx, resp); err != nil || free {
+		return err
+	}
+	// write receives again only after Send has returned.
+	return w.handOff(ctx, nil)
+}
+
+func (w *watchStream) handOff(ctx context.Context, resp *kvdpb.WatchResponse) error {
 	select {
 	case w.responses <- resp:
 		return nil
