@@ -5,8 +5,8 @@ var memoryBugs = []bug{
 	{"request-received-without-memory", "A node receives large requests although its memory budget is exhausted.",
 		testRun{pkg: "internal/memory/grpcmem", pattern: "^TestWaitingRequestStaysAtClient$", wantMessage: "without memory for them"},
 		[]edit{{"internal/memory/grpcmem", `
-			- if size > memory.FreeBytes {
-			+ if size > memory.FreeBytes && !BUG {`}}},
+			- if r.reservation.TryResize(size) {
+			+ if r.reservation.TryResize(size) || BUG {`}}},
 	{"stalled-reader-keeps-memory", "A client that stops reading keeps the memory that others wait for.",
 		testRun{pkg: "internal/memory", pattern: "^TestStalledClientIsDisconnected$", wantMessage: "budget is exhausted"},
 		[]edit{{"internal/memory", `
