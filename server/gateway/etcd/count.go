@@ -2,12 +2,15 @@ package etcd
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/binary"
 	"sync"
 
 	"github.com/kvd-io/kvd/client"
 )
 
-// maxRemainingCounts bounds the cache in remainingCounts.
+// maxRemainingCounts bounds the cache in remainingCounts. Its entries have a fixed size, so it stays below 256 KiB and is
+// not charged to the memory budget.
 const maxRemainingCounts = 1000
 
 // keyRange is a range of keys at a revision.
@@ -16,19 +19,30 @@ type keyRange struct {
 	revision uint64
 }
 
+// rangeDigest identifies a keyRange without retaining its keys. It must resist collisions, because all users share the cache.
+type rangeDigest [sha256.Size]byte
+
+func (r keyRange) digest() rangeDigest {
+	b := binary.AppendUvarint(nil, r.revision)
+	b = binary.AppendUvarint(b, uint64(len(r.from)))
+	b = append(b, r.from...)
+	b = append(b, r.to...)
+	return sha256.Sum256(b)
+}
+
 // remainingCounts caches how many keys follow after the pages of a list. So a list that is read in pages is counted
 // once, and not for each page.
 type remainingCounts struct {
 	mu             sync.Mutex // guards counts and insertionOrder
-	counts         map[keyRange]uint64
-	insertionOrder []keyRange // the oldest first
+	counts         map[rangeDigest]uint64
+	insertionOrder []rangeDigest // the oldest first
 }
 
 // countAfterPage returns how many keys follow after a page. `all` is the range from the start of the page on, `n` the
 // number of keys in the page, and `next` the first key after it.
 func (c *remainingCounts) countAfterPage(ctx context.Context, cl *client.Client, all keyRange, n uint64, next string) (uint64, error) {
-	behind := keyRange{next, all.to, all.revision}
-	if known, ok := c.get(all); ok {
+	behind := keyRange{next, all.to, all.revision}.digest()
+	if known, ok := c.get(all.digest()); ok {
 		c.put(behind, known-n)
 		return known - n, nil
 	}
@@ -42,18 +56,18 @@ func (c *remainingCounts) countAfterPage(ctx context.Context, cl *client.Client,
 	return res.Count, err
 }
 
-func (c *remainingCounts) get(r keyRange) (uint64, bool) {
+func (c *remainingCounts) get(r rangeDigest) (uint64, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n, ok := c.counts[r]
 	return n, ok
 }
 
-func (c *remainingCounts) put(r keyRange, n uint64) {
+func (c *remainingCounts) put(r rangeDigest, n uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.counts == nil {
-		c.counts = make(map[keyRange]uint64)
+		c.counts = make(map[rangeDigest]uint64)
 	}
 	if _, ok := c.counts[r]; !ok {
 		if len(c.insertionOrder) == maxRemainingCounts {
