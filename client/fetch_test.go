@@ -40,3 +40,21 @@ func TestValuesKeepNoMessage(t *testing.T) {
 		t.Error("the value is a part of the message")
 	}
 }
+
+// TestNoCopy: only a range with NoCopy in the executed branch shares the message, and appending to a value leaves the next
+// key intact.
+func TestNoCopy(t *testing.T) {
+	txn := Txn{Then: []Op{OpRange(NoCopy())}, Else: []Op{OpRange()}}
+	for _, succeeded := range []bool{true, false} {
+		message := []byte("a1b2")
+		kvs := []*kvdpb.KeyValue{{Key: message[0:1], Value: message[1:2]}, {Key: message[2:3], Value: message[3:4]}}
+		got := txn.newResult(&kvdpb.TxnResponse{Succeeded: succeeded, Results: []*kvdpb.TxnResult{{Kvs: kvs}}}).Results[0].KVs
+		if shared := &got[0].Value[0] == &message[1]; shared != succeeded {
+			t.Errorf("succeeded %v: the value shares the message: got %v, want %v", succeeded, shared, succeeded)
+		}
+		got[0].Value = append(got[0].Value, 'x')
+		if got[1].Key != "b" {
+			t.Errorf("succeeded %v: the second key is %q, want b", succeeded, got[1].Key)
+		}
+	}
+}

@@ -55,6 +55,7 @@ type rangeOptions struct {
 	limit         int
 	reverse       bool
 	keysOnly      bool
+	noCopy        bool
 	countOnly     bool
 	info          *RangeInfo
 	pageToken     string
@@ -170,6 +171,10 @@ func Reverse() RangeOption { return rangeOption(func(o *rangeOptions) { o.revers
 
 // KeysOnly omits the values.
 func KeysOnly() RangeOption { return rangeOption(func(o *rangeOptions) { o.keysOnly = true }) }
+
+// NoCopy makes Range and OpRange return keys and values that point into the received message, which saves two allocations
+// per key. Retaining any of them keeps the whole message in memory, so it suits proxies that only forward the result.
+func NoCopy() RangeOption { return rangeOption(func(o *rangeOptions) { o.noCopy = true }) }
 
 // Info makes Range store its revision and staleness in *info when it ends. RangePage returns
 // them as a result. If the loop exits early, only the revision is stored.

@@ -48,7 +48,7 @@ func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(Key
 		if kv == nil {
 			break
 		}
-		if !yield(newKeyValue(kv, "")) {
+		if !yield(newRangeKeyValue(kv, o.noCopy)) {
 			if o.info != nil {
 				o.info.Revision = s.info.Revision
 			}

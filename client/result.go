@@ -2,7 +2,9 @@ package client
 
 import (
 	"bytes"
+	"slices"
 	"time"
+	"unsafe"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -80,14 +82,28 @@ func newKeyValue(kv *kvdpb.KeyValue, key string) KeyValue {
 	if key == "" {
 		key = string(kv.Key)
 	}
+	return keyValueWith(kv, key, bytes.Clone(kv.Value))
+}
+
+// keyValueWith combines the metadata of kv with a key and a value.
+func keyValueWith(kv *kvdpb.KeyValue, key string, value []byte) KeyValue {
 	return KeyValue{
 		Key:            key,
-		Value:          bytes.Clone(kv.Value),
+		Value:          value,
 		CreateRevision: kv.CreateRevision,
 		ModRevision:    kv.ModRevision,
 		Version:        kv.Version,
 		Lease:          kv.Lease,
 	}
+}
+
+// newRangeKeyValue converts a key of a range: see NoCopy.
+func newRangeKeyValue(kv *kvdpb.KeyValue, noCopy bool) KeyValue {
+	if !noCopy {
+		return newKeyValue(kv, "")
+	}
+	// The key is immutable: wire.Codec never reuses a message's buffer, and appending to a clipped value cannot reach it.
+	return keyValueWith(kv, unsafe.String(unsafe.SliceData(kv.Key), len(kv.Key)), slices.Clip(kv.Value))
 }
 
 func newPrevKeyValue(kv *kvdpb.KeyValue, key string) *KeyValue {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
@@ -152,6 +153,7 @@ type Op struct {
 	pb      *kvdpb.TxnOp
 	span    span
 	isWrite bool
+	noCopy  bool
 	bytes   int
 	err     error
 }
@@ -219,8 +221,8 @@ func OpGet(key string) Op {
 	return Op{pb: &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Get{Get: &kvdpb.GetOp{Key: k}}}, span: keySpan(k), err: checkKeyValue(key, nil)}
 }
 
-// OpRange reads the keys that the options select. Besides the options that select keys, Limit, Reverse and KeysOnly
-// apply. If the keys are too large for the response, the result has the first ones, and OpResult.More is true.
+// OpRange reads the keys that the options select. Besides the options that select keys, Limit, Reverse, KeysOnly and
+// NoCopy apply. If the keys are too large for the response, the result has the first ones, and OpResult.More is true.
 func OpRange(opts ...RangeOption) Op { return opRange(applyRangeOptions(opts), false) }
 
 // OpCount counts the keys that the options select.
@@ -242,7 +244,7 @@ func opRange(o rangeOptions, count bool) Op {
 	case o.limit < 0:
 		err = &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("limit %d is negative", o.limit)}
 	}
-	return Op{span: sp, err: err, pb: &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{
+	return Op{span: sp, noCopy: o.noCopy, err: err, pb: &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{
 		Start: sp.start, End: sp.end, Limit: uint64(max(o.limit, 0)), Reverse: o.reverse, KeysOnly: o.keysOnly, CountOnly: count,
 	}}}}
 }
@@ -315,7 +317,7 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 		if err != nil {
 			return res, err
 		}
-		return newTxnResult(batched.Txn), nil
+		return t.newResult(batched.Txn), nil
 	}
 	err = c.cluster.Execute(ctx, w, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {
 		req.Header, req.Attempt = t.Header, a
@@ -325,7 +327,7 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 	if err != nil {
 		return res, err
 	}
-	return newTxnResult(resp), nil
+	return t.newResult(resp), nil
 }
 
 // maxBatchedTxnBytes is the size of the largest transaction that shares a message with other calls.
@@ -438,13 +440,20 @@ func (t *Txn) fillRequest(req *kvdpb.TxnRequest) (w cluster.Operation, err error
 	return w, nil
 }
 
-func newTxnResult(resp *kvdpb.TxnResponse) TxnResult {
+// newResult converts the response to the transaction.
+func (t *Txn) newResult(resp *kvdpb.TxnResponse) TxnResult {
+	ops := t.Else
+	if resp.Succeeded {
+		ops = t.Then
+	}
 	res := TxnResult{Succeeded: resp.Succeeded, Revision: resp.Revision, Results: make([]OpResult, len(resp.Results))}
 	for i, r := range resp.Results {
 		out := &res.Results[i]
 		out.KV, out.Count, out.More = newPrevKeyValue(r.Kv, ""), r.Count, r.More
+		noCopy := i < len(ops) && ops[i].noCopy
+		out.KVs = slices.Grow(out.KVs, len(r.Kvs))
 		for _, kv := range r.Kvs {
-			out.KVs = append(out.KVs, newKeyValue(kv, ""))
+			out.KVs = append(out.KVs, newRangeKeyValue(kv, noCopy))
 		}
 		if r.Error != nil {
 			_, out.Err = classifyNodeError(r.Error)

@@ -35,3 +35,11 @@ plugins:
       - kvd.peer.v1.TimeoutNowResponse
       - kvd.peer.v1.VoteRequest
       - kvd.peer.v1.VoteResponse
+  # The etcd gateway's frequent responses. Its requests keep the standard decoder, which limits recursion.
+  - local: protoc-gen-go-vtproto
+    out: .
+    opt: [paths=source_relative, features=marshal+size]
+    types:
+      - kvd.etcd.RangeStreamResponse
+      - kvd.etcd.TxnResponse
+      - kvd.etcd.WatchResponse

@@ -119,6 +119,9 @@ type resultReader struct {
 	truncated                     bool // a value or a part of a range did not fit
 	responseFull                  bool // a value did not fit, so no more values are read
 
+	pageKeys      int              // in the latest page that was read from the store
+	freeKeyValues []kvdpb.KeyValue // see appendKeyValue
+
 	// What the operations so far have written. No two of them write the same key.
 	writtenKeys   map[string]bool // true: the key was put; false: it was deleted
 	deletedRanges []keyRange      // sorted by their starts
@@ -262,7 +265,7 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 		if op.CountOnly {
 			res.Count++
 		} else {
-			res.Kvs = append(res.Kvs, keys.ToKeyValue(v))
+			res.Kvs = r.appendKeyValue(res.Kvs, &v)
 		}
 		return true
 	}
@@ -299,6 +302,18 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 		_, failed = putBefore(nil)
 	}
 	return errors.Join(err, failed)
+}
+
+// appendKeyValue appends a version to the result of a range. The messages for one page of the store are allocated together.
+func (r *resultReader) appendKeyValue(kvs []*kvdpb.KeyValue, v *store.Version) []*kvdpb.KeyValue {
+	if len(r.freeKeyValues) == 0 {
+		r.freeKeyValues = make([]kvdpb.KeyValue, max(min(r.pageKeys, r.bytesLeft/versionOverheadBytes), 1))
+		kvs = slices.Grow(kvs, len(r.freeKeyValues))
+	}
+	kv := &r.freeKeyValues[0]
+	r.freeKeyValues = r.freeKeyValues[1:]
+	keys.FillKeyValue(kv, v)
+	return append(kvs, kv)
 }
 
 // countRange sets a result to the number of keys in a range, as changed by the transaction so far.
@@ -345,6 +360,7 @@ func (r *resultReader) eachKeyBeforeTxn(o store.RangeOptions, yield func(store.V
 		if err != nil {
 			return err
 		}
+		r.pageKeys = len(page.Versions)
 		for _, v := range page.Versions {
 			if r.store.OwnsSlot(slot.Of(v.Key)) && !yield(v) {
 				return nil

@@ -7,6 +7,7 @@ import (
 	"hash/maphash"
 	"runtime"
 	"runtime/debug"
+	"slices"
 
 	"github.com/kvd-io/kvd/proto/slot"
 )
@@ -229,6 +230,7 @@ type rangePager struct {
 	bytes        int
 	countedBytes uint64 // of all keys and values, even if they are only counted
 	lastKey      []byte // the last key that was looked at
+	freeChunk    []byte // see clone
 }
 
 func newRangePager(o RangeOptions, state *appliedState, at uint64) rangePager {
@@ -289,18 +291,52 @@ func (p *rangePager) addKey(m *mergeIterator) (err error) {
 	if p.options.CountOnly {
 		return nil
 	}
-	if p.options.KeysOnly {
+	p.growVersions()
+	switch {
+	case p.options.KeysOnly:
 		rec.value = nil
-	} else {
+	case rec.externalLength == 0:
+		rec.value = p.clone(rec.value)
+	default:
 		rec, err = m.copyRecord()
 		if err != nil {
 			return err
 		}
 	}
-	key := append(make([]byte, 0, len(m.key)), m.key...)
+	key := p.clone(m.key)
 	p.bytes += len(key) + len(rec.value)
 	p.page.Versions = append(p.page.Versions, rec.version(key))
 	return nil
+}
+
+// growVersions makes space for one more version. It grows faster than append, but not beyond the limit of the page.
+func (p *rangePager) growVersions() {
+	const growth, maxStep = 10, 1000
+	if n := len(p.page.Versions); n == cap(p.page.Versions) {
+		limit, _ := p.limits()
+		p.page.Versions = slices.Grow(p.page.Versions, min(growth*n+1, maxStep, limit-n))
+	}
+}
+
+// Keys and values of up to maxChunkedBytes share chunks of up to maxChunkBytes, which saves two allocations per key.
+const (
+	maxChunkBytes   = 8 << 10
+	maxChunkedBytes = maxChunkBytes / 8
+)
+
+// clone returns a copy of a key or value for the page. It is never nil.
+func (p *rangePager) clone(b []byte) []byte {
+	n := len(b)
+	if n == 0 || n > maxChunkedBytes {
+		return append([]byte{}, b...)
+	}
+	if n > len(p.freeChunk) {
+		p.freeChunk = make([]byte, min(p.bytes+n, maxChunkBytes))
+	}
+	copied := p.freeChunk[:n:n]
+	p.freeChunk = p.freeChunk[n:]
+	copy(copied, b)
+	return copied
 }
 
 // Limits for the number of concurrent reads. A read that is not in the page cache waits for the disk, and blocks one of the

@@ -19,9 +19,12 @@ var _ encoding.CodecV2 = Codec{}
 // standardCodec encodes the messages that have no generated marshallers.
 var standardCodec = encoding.GetCodecV2(proto.Name)
 
-type vtMessage interface {
+type vtMarshaler interface {
 	SizeVT() int
 	MarshalToSizedBufferVT([]byte) (int, error)
+}
+
+type vtUnmarshaler interface {
 	UnmarshalVTUnsafe([]byte) error
 }
 
@@ -30,7 +33,7 @@ func (Codec) Name() string { return "proto" }
 
 // Marshal implements encoding.CodecV2.
 func (Codec) Marshal(v any) (mem.BufferSlice, error) {
-	m, ok := v.(vtMessage)
+	m, ok := v.(vtMarshaler)
 	if !ok {
 		return standardCodec.Marshal(v)
 	}
@@ -53,7 +56,7 @@ func (Codec) Marshal(v any) (mem.BufferSlice, error) {
 
 // Unmarshal implements encoding.CodecV2. The message keeps no reference to data itself.
 func (Codec) Unmarshal(data mem.BufferSlice, v any) error {
-	m, ok := v.(vtMessage)
+	m, ok := v.(vtUnmarshaler)
 	if !ok {
 		return standardCodec.Unmarshal(data, v)
 	}

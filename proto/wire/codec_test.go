@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	_ "github.com/kvd-io/kvd/proto/etcdpb"
 	_ "github.com/kvd-io/kvd/proto/kvdpb"
 	_ "github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/test/harness/seeded"

@@ -42,9 +42,9 @@ func FuzzCodec(f *testing.F) {
 		if err != nil {
 			f.Fatal(err)
 		}
-		f.Add(uint8(i), data[:min(len(data), 500)])
+		f.Add(uint16(i), data[:min(len(data), 500)])
 	}
-	f.Fuzz(func(t *testing.T, which uint8, data []byte) {
+	f.Fuzz(func(t *testing.T, which uint16, data []byte) {
 		mt := types[int(which)%len(types)]
 		name := mt.Descriptor().FullName()
 		decoded := mt.New().Interface()

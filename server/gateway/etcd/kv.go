@@ -70,14 +70,3 @@ func (s *kvServer) DeleteRange(ctx context.Context, req *etcdpb.DeleteRangeReque
 	deleted.Header = resp.Header
 	return deleted, nil
 }
-
-// toEtcdKeyValue returns a key in the form of etcd's API; nil for nil.
-func (s Keyspace) toEtcdKeyValue(kv *client.KeyValue) *etcdpb.KeyValue {
-	if kv == nil {
-		return nil
-	}
-	return &etcdpb.KeyValue{
-		Key: s.clientKey(kv.Key), Value: kv.Value, Lease: int64(kv.Lease),
-		CreateRevision: int64(kv.CreateRevision), ModRevision: int64(kv.ModRevision), Version: int64(kv.Version),
-	}
-}

@@ -138,7 +138,7 @@ func (r *rangeReader) countKeys() (*etcdpb.RangeResponse, error) {
 // More and Count are not set.
 func (r *rangeReader) readKeys(maxBytes int) (resp *etcdpb.RangeResponse, next string, err error) {
 	var info client.RangeInfo
-	opts := []client.RangeOption{client.From(r.from), client.To(r.to), client.AtRevision(r.requestedRevision()), client.Info(&info)}
+	opts := []client.RangeOption{client.From(r.from), client.To(r.to), client.AtRevision(r.requestedRevision()), client.Info(&info), client.NoCopy()}
 	if !r.needsAllKeys() && r.req.Limit > 0 {
 		opts = append(opts, client.Limit(int(r.req.Limit)))
 	}

@@ -1,6 +1,10 @@
 package etcd
 
-import "github.com/kvd-io/kvd/proto/kvdpb"
+import (
+	"unsafe"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+)
 
 // DefaultKeyspace is the name of the keyspace that exists in every cluster.
 const DefaultKeyspace = kvdpb.DefaultSpace
@@ -41,5 +45,8 @@ func (s Keyspace) storedInterval(key, end []byte) (from, to string) {
 	}
 }
 
-// clientKey returns the client's form of a stored key.
-func (s Keyspace) clientKey(stored string) []byte { return []byte(stored[len(s.tag)+len(keyPrefix):]) }
+// clientKey returns the client's form of a stored key. It shares the memory of the string, and must not be modified.
+func (s Keyspace) clientKey(stored string) []byte {
+	key := stored[len(s.tag)+len(keyPrefix):]
+	return unsafe.Slice(unsafe.StringData(key), len(key))
+}

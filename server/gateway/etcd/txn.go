@@ -144,12 +144,14 @@ func flattenTxn(s Keyspace, req *etcdpb.TxnRequest) *flatTxn {
 	return f
 }
 
+var relations = map[etcdpb.Compare_CompareResult]client.Relation{
+	etcdpb.Compare_EQUAL: client.Equal, etcdpb.Compare_NOT_EQUAL: client.NotEqual,
+	etcdpb.Compare_LESS: client.Less, etcdpb.Compare_GREATER: client.Greater,
+}
+
 // toClientCompare returns a comparison in the form of kvd. It returns false if kvd does not support it.
 func (s Keyspace) toClientCompare(c *etcdpb.Compare) (client.Compare, bool) {
-	is, ok := map[etcdpb.Compare_CompareResult]client.Relation{
-		etcdpb.Compare_EQUAL: client.Equal, etcdpb.Compare_NOT_EQUAL: client.NotEqual,
-		etcdpb.Compare_LESS: client.Less, etcdpb.Compare_GREATER: client.Greater,
-	}[c.Result]
+	is, ok := relations[c.Result]
 	key := s.storedKey(c.Key)
 	n := comparedNumber(c)
 	if !ok || len(c.RangeEnd) > 0 || n < 0 {
@@ -255,7 +257,7 @@ func (f *flatTxn) convertDelete(r *etcdpb.DeleteRangeRequest) ([]client.Op, resu
 		resp := &etcdpb.DeleteRangeResponse{Header: &etcdpb.ResponseHeader{Revision: revision}}
 		var err error
 		if r.PrevKv {
-			resp.PrevKvs, err = f.keyspace.toEtcdKeyValues(results[0])
+			resp.PrevKvs, err = f.keyspace.completeRange(results[0])
 			results = results[1:]
 		}
 		resp.Deleted = int64(results[0].Count)
@@ -299,27 +301,23 @@ func (f *flatTxn) convertRange(r *etcdpb.RangeRequest) ([]client.Op, resultDecod
 				return answer(&etcdpb.RangeResponse{Count: int64(results[0].Count)}, revision), results[1:], results[0].Err
 			}
 	}
-	opts := []client.RangeOption{client.From(from), client.To(to)}
+	opts := []client.RangeOption{client.From(from), client.To(to), client.NoCopy()}
 	if needsNoValues(r) {
 		opts = append(opts, client.KeysOnly())
 	}
 	return []client.Op{client.OpRange(opts...)},
 		func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
-			kvs, err := f.keyspace.toEtcdKeyValues(results[0])
+			kvs, err := f.keyspace.completeRange(results[0])
 			return answer(filterSortAndLimit(r, kvs), revision), results[1:], err
 		}
 }
 
-// toEtcdKeyValues returns the keys in the result of a read without a limit.
-func (s Keyspace) toEtcdKeyValues(res client.OpResult) ([]*etcdpb.KeyValue, error) {
+// completeRange returns the keys in the result of a read without a limit.
+func (s Keyspace) completeRange(res client.OpResult) ([]*etcdpb.KeyValue, error) {
 	if res.Err == nil && res.More {
 		return nil, errIncompleteRead
 	}
-	kvs := make([]*etcdpb.KeyValue, len(res.KVs))
-	for i := range res.KVs {
-		kvs[i] = s.toEtcdKeyValue(&res.KVs[i])
-	}
-	return kvs, res.Err
+	return s.toEtcdKeyValues(res.KVs), res.Err
 }
 
 // toResponse returns the response without its header.
@@ -346,7 +344,7 @@ func (f *flatTxn) toResponse(res client.TxnResult) (*etcdpb.TxnResponse, error) 
 // transaction reads and counts the range.
 func (f *flatTxn) convertLimitedRange(r *etcdpb.RangeRequest) ([]client.Op, resultDecoder) {
 	from, to := f.keyspace.storedInterval(r.Key, r.RangeEnd)
-	opts := []client.RangeOption{client.From(from), client.To(to), client.Limit(int(r.Limit))}
+	opts := []client.RangeOption{client.From(from), client.To(to), client.NoCopy(), client.Limit(int(r.Limit))}
 	if needsNoValues(r) {
 		opts = append(opts, client.KeysOnly())
 	}
@@ -358,9 +356,7 @@ func (f *flatTxn) convertLimitedRange(r *etcdpb.RangeRequest) ([]client.Op, resu
 				return nil, nil, errIncompleteRead
 			}
 			resp := &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: revision}, More: some.More, Count: int64(count.Count)}
-			for i := range some.KVs {
-				resp.Kvs = append(resp.Kvs, f.keyspace.toEtcdKeyValue(&some.KVs[i]))
-			}
+			resp.Kvs = f.keyspace.toEtcdKeyValues(some.KVs)
 			return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseRange{ResponseRange: resp}}, results[2:], cmp.Or(some.Err, count.Err)
 		}
 }

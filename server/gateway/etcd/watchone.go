@@ -179,11 +179,16 @@ func (w *watch) toEtcdEvents(ctx context.Context, all []*client.Event, charge fu
 	}
 	events := make([]*etcdpb.Event, 0, len(all))
 	kvs := make([]*etcdpb.KeyValue, 0, 2*len(all))
-	for _, e := range all {
+	slab := make([]struct {
+		event etcdpb.Event
+		kv    etcdpb.KeyValue
+	}, len(all))
+	for i, e := range all {
 		if e.KV.ModRevision < w.startRevision {
 			continue
 		}
-		event := &etcdpb.Event{Kv: s.keyspace.toEtcdKeyValue(&e.KV), PrevKv: s.keyspace.toEtcdKeyValue(e.Prev)}
+		event := &slab[i].event
+		event.Kv, event.PrevKv = s.keyspace.fillKeyValue(&slab[i].kv, &e.KV), s.keyspace.toEtcdKeyValue(e.Prev)
 		if e.Deleted {
 			event.Type = etcdpb.Event_DELETE
 		}
@@ -198,14 +203,14 @@ func (w *watch) toEtcdEvents(ctx context.Context, all []*client.Event, charge fu
 // sendEvents sends a message with events. If the client accepts fragments, a long message is split as in etcd. mu is
 // held.
 func (s *watchStream) sendEvents(resp *etcdpb.WatchResponse, fragment bool) error {
-	if !fragment || len(resp.Events) < 2 || proto.Size(resp) < MaxRequestBytes {
+	if !fragment || len(resp.Events) < 2 || resp.SizeVT() < MaxRequestBytes {
 		return s.send(resp)
 	}
 	all, base := resp.Events, proto.Size(&etcdpb.WatchResponse{Header: resp.Header, WatchId: resp.WatchId, Fragment: true})
 	for len(all) > 0 {
 		n, size := 0, base
 		for n < len(all) {
-			size += 1 + protowire.SizeBytes(proto.Size(all[n])) // one byte for the field's tag
+			size += 1 + protowire.SizeBytes(all[n].SizeVT()) // one byte for the field's tag
 			if n > 0 && size >= MaxRequestBytes {
 				break
 			}
