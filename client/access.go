@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Right is a permission granted by a role.
-type Right struct {
+// Permission is a permission granted by a role.
+type Permission struct {
 	// Kind is the type of permission. For a prefix of keys and locks it is read, write, create, lock or audit; audit
 	// records all requests by the role's users for these keys in the audit log. The cluster-wide kinds are view,
 	// operate, admin and backup.
@@ -24,9 +24,9 @@ type Right struct {
 }
 
 // String formats the permission, for example as "read shop/", "write =shop/open" or "admin".
-func (r Right) String() string { return r.grant().DisplayText() }
+func (r Permission) String() string { return r.grant().DisplayText() }
 
-func (r Right) grant() *kvdpb.Grant {
+func (r Permission) grant() *kvdpb.Grant {
 	return &kvdpb.Grant{Kind: grantKindOf(r.Kind), Prefix: []byte(r.Prefix), Exact: r.Exact}
 }
 
@@ -36,20 +36,20 @@ func grantKindOf(name string) kvdpb.Grant_Kind {
 }
 
 // OnKeys reports whether the permission applies to keys or locks rather than to the whole cluster.
-func (r Right) OnKeys() bool { return grantKindOf(r.Kind).AppliesToKeys() }
+func (r Permission) OnKeys() bool { return grantKindOf(r.Kind).AppliesToKeys() }
 
 // Known reports whether Kind is valid.
-func (r Right) Known() bool { return grantKindOf(r.Kind) != kvdpb.Grant_KIND_UNSPECIFIED }
+func (r Permission) Known() bool { return grantKindOf(r.Kind) != kvdpb.Grant_KIND_UNSPECIFIED }
 
-func rightsOf(grants []*kvdpb.Grant) []Right {
-	rights := make([]Right, len(grants))
+func rightsOf(grants []*kvdpb.Grant) []Permission {
+	rights := make([]Permission, len(grants))
 	for i, g := range grants {
-		rights[i] = Right{Kind: g.Kind.DisplayName(), Prefix: string(g.Prefix), Exact: g.Exact}
+		rights[i] = Permission{Kind: g.Kind.DisplayName(), Prefix: string(g.Prefix), Exact: g.Exact}
 	}
 	return rights
 }
 
-func grantsOf(rights []Right) []*kvdpb.Grant {
+func grantsOf(rights []Permission) []*kvdpb.Grant {
 	grants := make([]*kvdpb.Grant, len(rights))
 	for i, r := range rights {
 		grants[i] = r.grant()
@@ -57,12 +57,12 @@ func grantsOf(rights []Right) []*kvdpb.Grant {
 	return grants
 }
 
-// Login describes the identity of this client.
-type Login struct {
+// Identity describes the identity of this client.
+type Identity struct {
 	User       string // "anonymous" if unauthenticated
 	Credential string // "token ID", "certificate", "socket", or empty
 	Roles      []string
-	Rights     []Right // the permissions from all roles
+	Rights     []Permission // the permissions from all roles
 	Mode       AccessMode
 	Node       string // the node that responded
 	TLS        bool   // whether the connection uses TLS
@@ -98,7 +98,7 @@ type Access struct {
 // Role is a set of permissions. Every cluster also has the built-in roles admin, operate, view and backup.
 type Role struct {
 	Name   string
-	Rights []Right
+	Rights []Permission
 }
 
 // User is an identity that clients can authenticate as.
@@ -134,7 +134,7 @@ type Caller struct {
 	Last      time.Time
 }
 
-// Callers is the result of Client.Callers.
+// Callers is the result of Admin.NoncompliantClients.
 type Callers struct {
 	All    []Caller
 	Silent []string // nodes that did not respond
@@ -145,25 +145,25 @@ type Callers struct {
 
 // WhoAmI returns the identity of this client. Errors: ErrUnavailable, ErrClosed, and ErrRefused if all nodes run an
 // earlier release.
-func (c *Client) WhoAmI(ctx context.Context) (Login, error) {
+func (a *Admin) WhoAmI(ctx context.Context) (Identity, error) {
 	var resp *kvdpb.WhoAmIResponse
-	err := c.callAccess(ctx, "who am I", cluster.ReadOnly, func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
+	err := a.callAccess(ctx, "who am I", cluster.ReadOnly, func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
 		resp, err = cl.WhoAmI(ctx, &kvdpb.WhoAmIRequest{Header: h})
 		return resp.GetHeader(), err
 	})
 	if err != nil {
-		return Login{}, err
+		return Identity{}, err
 	}
-	return Login{
+	return Identity{
 		User: resp.User, Credential: resp.Credential, Roles: resp.Roles, Rights: rightsOf(resp.Grants),
 		Mode: modeOf(resp.Rights), Node: resp.Node, TLS: resp.Tls, ReadOnly: resp.ReadOnly,
 	}, nil
 }
 
-// Access returns all users, roles and tokens. It requires the admin permission. It returns the same errors as WhoAmI.
-func (c *Client) Access(ctx context.Context) (Access, error) {
+// AccessControl returns all users, roles and tokens. It requires the admin permission. It returns the same errors as WhoAmI.
+func (a *Admin) AccessControl(ctx context.Context) (Access, error) {
 	var resp *kvdpb.GetAccessResponse
-	err := c.callAccess(ctx, "read permissions", cluster.ReadOnly,
+	err := a.callAccess(ctx, "read permissions", cluster.ReadOnly,
 		func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
 			resp, err = cl.GetAccess(ctx, &kvdpb.GetAccessRequest{Header: h})
 			return resp.GetHeader(), err
@@ -171,28 +171,28 @@ func (c *Client) Access(ctx context.Context) (Access, error) {
 	if err != nil {
 		return Access{}, err
 	}
-	a := Access{Mode: modeOf(resp.State.GetRights()), RequireTLS: resp.State.GetTls() == kvdpb.AccessState_TLS_REQUIRE, ReadOnly: resp.State.GetReadOnly()}
+	access := Access{Mode: modeOf(resp.State.GetRights()), RequireTLS: resp.State.GetTls() == kvdpb.AccessState_TLS_REQUIRE, ReadOnly: resp.State.GetReadOnly()}
 	for _, r := range resp.Roles {
-		a.Roles = append(a.Roles, Role{Name: r.Name, Rights: rightsOf(r.Grants)})
+		access.Roles = append(access.Roles, Role{Name: r.Name, Rights: rightsOf(r.Grants)})
 	}
 	for _, u := range resp.Users {
-		a.Users = append(a.Users, User{
+		access.Users = append(access.Users, User{
 			Name: u.Name, Roles: u.Roles, Certificates: u.Certificates, CertificatesSince: timeFromMillis(u.CertificatesSinceMs), Disabled: u.Disabled,
 		})
 	}
 	for _, t := range resp.Tokens {
-		a.Tokens = append(a.Tokens, UserToken{ID: t.Id, User: t.User, Note: t.Note, Created: timeFromMillis(t.CreatedMs), Ends: timeFromMillis(t.EndsMs)})
+		access.Tokens = append(access.Tokens, UserToken{ID: t.Id, User: t.User, Note: t.Note, Created: timeFromMillis(t.CreatedMs), Ends: timeFromMillis(t.EndsMs)})
 	}
-	return a, nil
+	return access, nil
 }
 
-// Callers returns the clients that lack TLS or the required permissions. It queries all nodes, or only the local node
+// NoncompliantClients returns the clients that lack TLS or the required permissions. It queries all nodes, or only the local node
 // if the only endpoint is an admin socket. It returns the same errors as WhoAmI.
-func (c *Client) Callers(ctx context.Context) (Callers, error) {
+func (a *Admin) NoncompliantClients(ctx context.Context) (Callers, error) {
 	var mu sync.Mutex // guards found
 	var found Callers
-	unreachable, err := c.cluster.AskAllAccess(ctx, func(ctx context.Context, cl kvdpb.AccessClient) error {
-		resp, err := cl.GetCallers(ctx, &kvdpb.GetCallersRequest{Header: c.cluster.Header(0)})
+	unreachable, err := a.client.cluster.AskAllAccess(ctx, func(ctx context.Context, cl kvdpb.AccessClient) error {
+		resp, err := cl.GetCallers(ctx, &kvdpb.GetCallersRequest{Header: a.client.cluster.Header(0)})
 		mu.Lock()
 		defer mu.Unlock()
 		for _, one := range resp.GetCallers() {
@@ -215,12 +215,12 @@ func (c *Client) Callers(ctx context.Context) (Callers, error) {
 }
 
 // callAccess makes an RPC of the Access service.
-func (c *Client) callAccess(
+func (a *Admin) callAccess(
 	ctx context.Context, op string, kind cluster.ChangeKind, rpc func(context.Context, kvdpb.AccessClient, *kvdpb.Header) (*kvdpb.ResponseHeader, error),
 ) error {
-	err := c.cluster.AskAccess(ctx, kind, func(ctx context.Context, cl kvdpb.AccessClient) error {
-		header, err := rpc(ctx, cl, c.cluster.Header(0))
-		c.cluster.ObserveHeader(header)
+	err := a.client.cluster.AskAccess(ctx, kind, func(ctx context.Context, cl kvdpb.AccessClient) error {
+		header, err := rpc(ctx, cl, a.client.cluster.Header(0))
+		a.client.cluster.ObserveHeader(header)
 		return err
 	})
 	switch {

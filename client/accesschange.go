@@ -16,7 +16,7 @@ import (
 // RoleChange creates a role or changes its permissions.
 type RoleChange struct {
 	Name          string
-	Grant, Revoke []Right
+	Grant, Revoke []Permission
 }
 
 // UserChange changes or creates a user.
@@ -41,11 +41,11 @@ type AccessChanged struct {
 	Token, TokenID string   // the new token and its id; the token cannot be read again later
 	Notes          []string // remarks for the operator
 	Nodes          []string // nodes that already apply the change
-	Late           []LateNode
+	Late           []LaggingNode
 }
 
-// LateNode is a node that has not applied a change yet.
-type LateNode struct {
+// LaggingNode is a node that has not applied a change yet.
+type LaggingNode struct {
 	Node string
 	Why  string
 	// Shards lists the shards for which the node may enforce the old permissions while it is partitioned from the
@@ -65,21 +65,21 @@ type LateNode struct {
 // Nothing was changed, except perhaps after ErrOutcomeUnknown. Most changes are retried on other nodes if one does not
 // answer. Those that create a token fail instead, because the token is lost with the answer.
 
-// ChangeRole creates a role or changes its permissions.
-func (c *Client) ChangeRole(ctx context.Context, change RoleChange) (AccessChanged, error) {
-	return c.changeAccess(ctx, "change role "+change.Name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{
+// UpdateRole creates a role or changes its permissions.
+func (a *Admin) UpdateRole(ctx context.Context, change RoleChange) (AccessChanged, error) {
+	return a.changeAccess(ctx, "change role "+change.Name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{
 		Name: change.Name, Grant: grantsOf(change.Grant), Revoke: grantsOf(change.Revoke),
 	}}})
 }
 
 // DeleteRole deletes a role and revokes it from its users.
-func (c *Client) DeleteRole(ctx context.Context, name string) (AccessChanged, error) {
-	return c.changeAccess(ctx, "delete role "+name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteRole{DeleteRole: name}})
+func (a *Admin) DeleteRole(ctx context.Context, name string) (AccessChanged, error) {
+	return a.changeAccess(ctx, "delete role "+name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteRole{DeleteRole: name}})
 }
 
-// ChangeUser changes or creates a user.
-func (c *Client) ChangeUser(ctx context.Context, change UserChange) (AccessChanged, error) {
-	return c.changeAccess(ctx, "change user "+change.Name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{
+// UpdateUser changes or creates a user.
+func (a *Admin) UpdateUser(ctx context.Context, change UserChange) (AccessChanged, error) {
+	return a.changeAccess(ctx, "change user "+change.Name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{
 		Name: change.Name, Create: change.Create, AddRoles: change.AddRoles, RemoveRoles: change.RemoveRoles,
 		AddCertificates: change.AddCertificates, RemoveCertificates: change.RemoveCertificates,
 		Disabled: change.Disabled, RefuseOldCertificates: change.RefuseOldCertificates, Token: change.Token.toProto(change.Name),
@@ -87,49 +87,49 @@ func (c *Client) ChangeUser(ctx context.Context, change UserChange) (AccessChang
 }
 
 // DeleteUser deletes a user and all of the user's tokens. A new user with the same name inherits nothing.
-func (c *Client) DeleteUser(ctx context.Context, name string) (AccessChanged, error) {
-	return c.changeAccess(ctx, "delete user "+name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteUser{DeleteUser: name}})
+func (a *Admin) DeleteUser(ctx context.Context, name string) (AccessChanged, error) {
+	return a.changeAccess(ctx, "delete user "+name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteUser{DeleteUser: name}})
 }
 
-// AddToken creates another token for a user.
-func (c *Client) AddToken(ctx context.Context, user string, t NewToken) (AccessChanged, error) {
-	return c.changeAccess(ctx, "add token", &kvdpb.AccessChange{What: &kvdpb.AccessChange_AddToken{AddToken: t.toProto(user)}})
+// CreateToken creates another token for a user.
+func (a *Admin) CreateToken(ctx context.Context, user string, t NewToken) (AccessChanged, error) {
+	return a.changeAccess(ctx, "add token", &kvdpb.AccessChange{What: &kvdpb.AccessChange_AddToken{AddToken: t.toProto(user)}})
 }
 
 // RevokeToken revokes the token with the given id.
-func (c *Client) RevokeToken(ctx context.Context, id string) (AccessChanged, error) {
-	return c.changeAccess(ctx, "revoke token", &kvdpb.AccessChange{What: &kvdpb.AccessChange_RevokeToken{RevokeToken: id}})
+func (a *Admin) RevokeToken(ctx context.Context, id string) (AccessChanged, error) {
+	return a.changeAccess(ctx, "revoke token", &kvdpb.AccessChange{What: &kvdpb.AccessChange_RevokeToken{RevokeToken: id}})
 }
 
-// SetAccess enables or disables authentication. To prevent a lockout, only an administrator who is authenticated by
+// SetAccessMode enables or disables authentication. To prevent a lockout, only an administrator who is authenticated by
 // token or certificate can enable it.
-func (c *Client) SetAccess(ctx context.Context, mode AccessMode) (AccessChanged, error) {
+func (a *Admin) SetAccessMode(ctx context.Context, mode AccessMode) (AccessChanged, error) {
 	rights, ok := kvdpb.AccessState_Rights_value[rightsPrefix+strings.ToUpper(string(mode))]
 	if !ok {
 		return AccessChanged{}, &Error{Op: "set authentication mode",
 			Err: &explainedError{Kind: ErrInvalid, Message: "the mode must be AccessOff, AccessObserve or AccessOn"}}
 	}
-	return c.changeAccess(ctx, "set authentication to "+
+	return a.changeAccess(ctx, "set authentication to "+
 		string(mode), &kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_Rights(rights)}})
 }
 
 // RequireTLS sets whether nodes reject plaintext connections.
-func (c *Client) RequireTLS(ctx context.Context, require bool) (AccessChanged, error) {
+func (a *Admin) RequireTLS(ctx context.Context, require bool) (AccessChanged, error) {
 	op, tls := "allow plaintext", kvdpb.AccessState_TLS_ALLOW
 	if require {
 		op, tls = "require TLS", kvdpb.AccessState_TLS_REQUIRE
 	}
-	return c.changeAccess(ctx, op, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Tls{Tls: tls}})
+	return a.changeAccess(ctx, op, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Tls{Tls: tls}})
 }
 
 // SetReadOnly sets whether only administrators may write and acquire locks. It requires AccessOn. If the result lists
 // no late nodes, all in-flight writes by other users have completed.
-func (c *Client) SetReadOnly(ctx context.Context, readOnly bool) (AccessChanged, error) {
+func (a *Admin) SetReadOnly(ctx context.Context, readOnly bool) (AccessChanged, error) {
 	op := "make the cluster writable"
 	if readOnly {
 		op = "make the cluster read-only"
 	}
-	return c.changeAccess(ctx, op, &kvdpb.AccessChange{What: &kvdpb.AccessChange_ReadOnly{ReadOnly: readOnly}})
+	return a.changeAccess(ctx, op, &kvdpb.AccessChange{What: &kvdpb.AccessChange_ReadOnly{ReadOnly: readOnly}})
 }
 
 func (t *NewToken) toProto(user string) *kvdpb.Token {
@@ -143,14 +143,14 @@ func (t *NewToken) toProto(user string) *kvdpb.Token {
 	return pb
 }
 
-func (c *Client) changeAccess(ctx context.Context, op string, change *kvdpb.AccessChange) (AccessChanged, error) {
+func (a *Admin) changeAccess(ctx context.Context, op string, change *kvdpb.AccessChange) (AccessChanged, error) {
 	var resp *kvdpb.ChangeAccessResponse
 	kind := cluster.RepeatableChange
 	if change.GetAddToken() != nil || change.GetUser().GetToken() != nil {
 		kind = cluster.OneTimeChange
 	}
 	change.Id = rand.Uint64() | 1
-	err := c.callAccess(ctx, op, kind, func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
+	err := a.callAccess(ctx, op, kind, func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
 		resp, err = cl.ChangeAccess(ctx, &kvdpb.ChangeAccessRequest{Header: h, Change: change})
 		return resp.GetHeader(), err
 	})
@@ -159,16 +159,16 @@ func (c *Client) changeAccess(ctx context.Context, op string, change *kvdpb.Acce
 	}
 	made := AccessChanged{Token: resp.Token, TokenID: resp.TokenId, Notes: resp.Notes, Nodes: resp.Nodes}
 	for _, l := range resp.Late {
-		made.Late = append(made.Late, LateNode{Node: l.Node, Why: l.Why, Shards: l.Shards})
+		made.Late = append(made.Late, LaggingNode{Node: l.Node, Why: l.Why, Shards: l.Shards})
 	}
 	return made, nil
 }
 
-// AccessBackup returns all users, roles and token hashes as JSON, for RestoreAccess. It requires the backup permission.
+// BackupAccess returns all users, roles and token hashes as JSON, for RestoreAccess. It requires the backup permission.
 // It returns the same errors as WhoAmI.
-func (c *Client) AccessBackup(ctx context.Context) ([]byte, error) {
+func (a *Admin) BackupAccess(ctx context.Context) ([]byte, error) {
 	var records *kvdpb.AccessRecords
-	err := c.callAccess(ctx, "back up permissions", cluster.ReadOnly,
+	err := a.callAccess(ctx, "back up permissions", cluster.ReadOnly,
 		func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
 			records, err = cl.GetAccessRecords(ctx, &kvdpb.GetAccessRecordsRequest{Header: h})
 			return nil, err
@@ -179,14 +179,14 @@ func (c *Client) AccessBackup(ctx context.Context) ([]byte, error) {
 	return protojson.Marshal(records)
 }
 
-// RestoreAccess restores the result of AccessBackup into a cluster that has no users, which makes the old tokens and
+// RestoreAccess restores the result of BackupAccess into a cluster that has no users, which makes the old tokens and
 // certificates valid again. It requires the admin permission or a node's admin socket. It returns the same errors as
-// ChangeRole.
-func (c *Client) RestoreAccess(ctx context.Context, backup []byte) (AccessChanged, error) {
+// UpdateRole.
+func (a *Admin) RestoreAccess(ctx context.Context, backup []byte) (AccessChanged, error) {
 	records := new(kvdpb.AccessRecords)
 	if err := protojson.Unmarshal(backup, records); err != nil {
 		return AccessChanged{}, &Error{Op: "restore permissions",
 			Err: &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("not a backup of users and roles: %v", err)}}
 	}
-	return c.changeAccess(ctx, "restore permissions", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: records}})
+	return a.changeAccess(ctx, "restore permissions", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: records}})
 }

@@ -76,8 +76,8 @@ func HoldAs(owner string) HoldOption {
 // HoldHistory protects the history of all shards from compaction. All revisions after the call remain readable until
 // Close. If disks are nearly full, the cluster cancels the hold and Lost is closed. HoldHistory requires the backup
 // permission, and fails with ErrCompacted if the revision passed to HoldSince has been compacted.
-func (c *Client) HoldHistory(ctx context.Context, opts ...HoldOption) (*HistoryHold, error) {
-	h := &HistoryHold{client: c, id: rand.Uint64() | 1, ttl: defaultHoldTTL, done: make(chan struct{}), shardsWithHold: make(map[uint32]bool)}
+func (a *Admin) HoldHistory(ctx context.Context, opts ...HoldOption) (*HistoryHold, error) {
+	h := &HistoryHold{client: a.client, id: rand.Uint64() | 1, ttl: defaultHoldTTL, done: make(chan struct{}), shardsWithHold: make(map[uint32]bool)}
 	for _, o := range opts {
 		o(h)
 	}
@@ -178,40 +178,40 @@ func (c *Client) callBackupOnShard(ctx context.Context, sh *cluster.Shard, rpc b
 	})
 }
 
-// CloseForRestore closes an empty cluster to clients so that Import can populate it. Clients block until
-// OpenAfterRestore. All later revisions are higher than the given one, which must exceed every revision ever read from
+// BeginRestore closes an empty cluster to clients so that Import can populate it. Clients block until
+// FinishRestore. All later revisions are higher than the given one, which must exceed every revision ever read from
 // the backed-up cluster.
 //
-// CloseForRestore is idempotent. Like OpenAfterRestore and Import, it requires the admin permission. If the cluster
+// BeginRestore is idempotent. Like FinishRestore and Import, it requires the admin permission. If the cluster
 // contains data, it fails with ErrRefused and leaves the cluster open.
-func (c *Client) CloseForRestore(ctx context.Context, above uint64) error {
-	if err := c.closeForRestore(ctx, above); err != nil {
+func (a *Admin) BeginRestore(ctx context.Context, above uint64) error {
+	if err := a.beginRestore(ctx, above); err != nil {
 		return &Error{Op: "close the cluster for a restore", Err: err}
 	}
 	return nil
 }
 
-// closeForRestore first closes the shards with data, which refuse that unless a restore has closed them before. So a
+// beginRestore first closes the shards with data, which refuse that unless a restore has closed them before. So a
 // cluster in use remains open, even its empty shards.
-func (c *Client) closeForRestore(ctx context.Context, above uint64) error {
-	full, err := c.shardsWithData(ctx)
+func (a *Admin) beginRestore(ctx context.Context, above uint64) error {
+	full, err := a.shardsWithData(ctx)
 	if err != nil {
 		return err
 	}
 	for _, sh := range full {
-		refused := c.callBackupOnShard(ctx, sh, closeShard(above))
+		refused := a.client.callBackupOnShard(ctx, sh, closeShard(above))
 		if refused == nil {
 			continue
 		}
 		// A restore opens the shards after it has filled all. If it died while opening them, some are still closed.
 		if errors.Is(refused, ErrRefused) {
-			err = c.OpenAfterRestore(ctx)
+			err = a.FinishRestore(ctx)
 		}
 		return cmp.Or(err, refused)
 	}
-	refused := c.callBackupOnAllShards(ctx, closeShard(above))
+	refused := a.client.callBackupOnAllShards(ctx, closeShard(above))
 	if errors.Is(refused, ErrRefused) { // a shard has just got data, or has a prepared transaction
-		err = c.OpenAfterRestore(ctx)
+		err = a.FinishRestore(ctx)
 	}
 	return cmp.Or(err, refused)
 }
@@ -225,12 +225,12 @@ func closeShard(above uint64) backupCall {
 
 // shardsWithData returns the shards that have keys on any replica. But if a shard has keys or leases and is not closed,
 // shardsWithData returns this shard alone. Every lock has a lease in its shard.
-func (c *Client) shardsWithData(ctx context.Context) (all []*cluster.Shard, err error) {
-	st, err := c.Status(ctx)
+func (a *Admin) shardsWithData(ctx context.Context) (all []*cluster.Shard, err error) {
+	st, err := a.Status(ctx)
 	if err != nil {
 		return nil, err
 	}
-	t := c.cluster.RoutingTable()
+	t := a.client.cluster.RoutingTable()
 	for _, s := range st.Shards {
 		i := slices.IndexFunc(t.ShardsWithSlots, func(sh *cluster.Shard) bool { return sh.ID == s.ID })
 		if i >= 0 && slices.ContainsFunc(s.Replicas, func(r ReplicaStatus) bool { return r.Keys > 0 }) {
@@ -238,16 +238,16 @@ func (c *Client) shardsWithData(ctx context.Context) (all []*cluster.Shard, err 
 		}
 	}
 	if len(all) == 0 { // slots bring their leases along, and a shard that expects some cannot be closed
-		if err := c.awaitSlotMoves(ctx); err != nil {
+		if err := a.awaitSlotMoves(ctx); err != nil {
 			return nil, err
 		}
 	}
-	for _, sh := range c.cluster.RoutingTable().ShardsWithSlots {
+	for _, sh := range a.client.cluster.RoutingTable().ShardsWithSlots {
 		// Shards accept no such revision, but those with data refuse the request before they look at the revision.
-		err := c.callBackupOnShard(ctx, sh, closeShard(math.MaxUint64))
+		err := a.client.callBackupOnShard(ctx, sh, closeShard(math.MaxUint64))
 		hasData := errors.Is(err, ErrRefused)
 		if errors.Is(err, ErrInvalid) { // earlier releases check the revision before the leases
-			err = c.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+			err = a.client.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 				resp, err := kvdpb.NewLeaseClient(at.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: at.Header, Limit: 1})
 				hasData = len(resp.GetLeases()) > 0
 				return resp.GetHeader(), err
@@ -265,9 +265,9 @@ func (c *Client) shardsWithData(ctx context.Context) (all []*cluster.Shard, err 
 
 // awaitSlotMoves waits until no slots move or are about to, but no longer than maxSlotMovesWait: slots of shards that an
 // interrupted restore has closed cannot move.
-func (c *Client) awaitSlotMoves(ctx context.Context) error {
+func (a *Admin) awaitSlotMoves(ctx context.Context) error {
 	for began := time.Now(); time.Since(began) < maxSlotMovesWait; {
-		m, err := c.Members(ctx)
+		m, err := a.Members(ctx)
 		if err != nil {
 			return err
 		}
@@ -278,14 +278,14 @@ func (c *Client) awaitSlotMoves(ctx context.Context) error {
 			return err
 		}
 	}
-	_, err := c.cluster.GetNewestMap(ctx) // updates the routing table
+	_, err := a.client.cluster.GetNewestMap(ctx) // updates the routing table
 	return err
 }
 
-// OpenAfterRestore reopens the cluster after a restore. Earlier history is not available: watches fail with a
+// FinishRestore reopens the cluster after a restore. Earlier history is not available: watches fail with a
 // *CompactedError, and retries of old writes are rejected.
-func (c *Client) OpenAfterRestore(ctx context.Context) error {
-	err := c.callBackupOnAllShards(ctx, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+func (a *Admin) FinishRestore(ctx context.Context) error {
+	err := a.client.callBackupOnAllShards(ctx, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		resp, err := b.OpenShard(ctx, &kvdpb.OpenShardRequest{Header: h})
 		return resp.GetHeader(), err
 	})
@@ -296,8 +296,8 @@ func (c *Client) OpenAfterRestore(ctx context.Context) error {
 }
 
 // Import writes keys with their original revisions into a closed cluster, without their leases.
-func (c *Client) Import(ctx context.Context, kvs []KeyValue) error {
-	t, err := c.cluster.WaitForTable(ctx, time.Until(c.cluster.Deadline(ctx)))
+func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
+	t, err := a.client.cluster.WaitForTable(ctx, time.Until(a.client.cluster.Deadline(ctx)))
 	if err != nil {
 		return &Error{Op: "import", Err: err}
 	}
@@ -311,7 +311,7 @@ func (c *Client) Import(ctx context.Context, kvs []KeyValue) error {
 	}
 	var imports errgroup.Group
 	for sh, versions := range byShard {
-		imports.Go(func() error { return c.importInto(ctx, sh, versions) })
+		imports.Go(func() error { return a.importInto(ctx, sh, versions) })
 	}
 	if err := imports.Wait(); err != nil {
 		return &Error{Op: "import", Err: err}
@@ -319,7 +319,7 @@ func (c *Client) Import(ctx context.Context, kvs []KeyValue) error {
 	return nil
 }
 
-func (c *Client) importInto(ctx context.Context, sh *cluster.Shard, versions []*kvdpb.KeyValue) error {
+func (a *Admin) importInto(ctx context.Context, sh *cluster.Shard, versions []*kvdpb.KeyValue) error {
 	for len(versions) > 0 {
 		n, bytes := 0, 0
 		for n < len(versions) && n < maxImportKeys && bytes < maxImportBytes {
@@ -328,7 +328,7 @@ func (c *Client) importInto(ctx context.Context, sh *cluster.Shard, versions []*
 		}
 		some := versions[:n]
 		versions = versions[n:]
-		err := c.callBackupOnShard(ctx, sh, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+		err := a.client.callBackupOnShard(ctx, sh, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 			resp, err := b.Import(ctx, &kvdpb.ImportRequest{Header: h, Versions: some})
 			return resp.GetHeader(), err
 		})
@@ -346,11 +346,11 @@ type ShardData struct {
 	Hash  uint64 // of all versions, in the order of their keys
 }
 
-// DataAt describes the data of each shard at a previously read revision, or at the current one if the revision is 0.
-// owners maps each slot to the shard that owned it at that revision. One replica per shard computes the hash. DataAt
+// ShardDigests describes the data of each shard at a previously read revision, or at the current one if the revision is 0.
+// owners maps each slot to the shard that owned it at that revision. One replica per shard computes the hash. ShardDigests
 // fails with ErrUnavailable if slots have moved since and no replica of their former shard still has the data.
-func (c *Client) DataAt(ctx context.Context, revision uint64, owners []uint32) ([]ShardData, error) {
-	resp, err := c.cluster.GetMap(ctx)
+func (a *Admin) ShardDigests(ctx context.Context, revision uint64, owners []uint32) ([]ShardData, error) {
+	resp, err := a.client.cluster.GetMap(ctx)
 	if err != nil {
 		return nil, &Error{Op: "hash the data", Err: err}
 	}
@@ -367,7 +367,7 @@ func (c *Client) DataAt(ctx context.Context, revision uint64, owners []uint32) (
 		if i < 0 {
 			return nil, &Error{Op: "hash the data", Err: fmt.Errorf("shard %d: %w: it was removed", id, ErrUnavailable)}
 		}
-		one, err := c.readShardData(ctx, resp.Map.Shards[i], revision, sets[id][:])
+		one, err := a.readShardData(ctx, resp.Map.Shards[i], revision, sets[id][:])
 		if err != nil {
 			return nil, &Error{Op: "hash the data", Err: err}
 		}
@@ -376,8 +376,8 @@ func (c *Client) DataAt(ctx context.Context, revision uint64, owners []uint32) (
 	return all, nil
 }
 
-func (c *Client) readShardData(ctx context.Context, s *kvdpb.Shard, revision uint64, slots []byte) (ShardData, error) {
-	written, last := c.fetchShardRevision(ctx, s.Id, s.Replicas)
+func (a *Admin) readShardData(ctx context.Context, s *kvdpb.Shard, revision uint64, slots []byte) (ShardData, error) {
+	written, last := a.fetchShardRevision(ctx, s.Id, s.Replicas)
 	if last != nil {
 		return ShardData{}, fmt.Errorf("shard %d: %w", s.Id, last)
 	}
@@ -386,12 +386,12 @@ func (c *Client) readShardData(ctx context.Context, s *kvdpb.Shard, revision uin
 	if revision == 0 || written < revision {
 		revision = written
 	}
-	t := c.cluster.RoutingTable()
+	t := a.client.cluster.RoutingTable()
 	for _, node := range s.Replicas {
 		r := ReplicaConsistency{Node: node, Verdict: VerdictUnreachable, Err: errNoAddress}
 		if n := t.Nodes[node]; n != nil {
 			r.Err = nil
-			r.fetchDigest(ctx, c, n, s.Id, revision, slots)
+			r.fetchDigest(ctx, a.client, n, s.Id, revision, slots)
 		}
 		switch {
 		case r.Err == nil:

@@ -47,13 +47,13 @@ func (d DiskCheck) OK() bool {
 // CheckDisk has all nodes verify every record of every replica and measure their disk latency. This can take a long
 // time, so there is no default timeout. Corruption and unreachable nodes are reported in the result, not as errors.
 // Errors: ErrUnavailable if no node returns the cluster map, ErrClosed and ctx.Err().
-func (c *Client) CheckDisk(ctx context.Context) ([]DiskCheck, error) {
-	m, err := c.Map(ctx)
+func (a *Admin) CheckDisk(ctx context.Context) ([]DiskCheck, error) {
+	m, err := a.ClusterMap(ctx)
 	if err != nil {
 		return nil, &Error{Op: "check disk", Err: errors.Unwrap(err)}
 	}
 	checks := make([]DiskCheck, len(m.Nodes))
-	errs := c.askByName(m.nodeNames(), func(i int, n *cluster.Node) error { return c.checkDisk(ctx, n, &checks[i]) })
+	errs := a.askByName(m.nodeNames(), func(i int, n *cluster.Node) error { return a.checkDisk(ctx, n, &checks[i]) })
 	for i, err := range errs {
 		if isAccessError(err) {
 			return nil, &Error{Op: "check disk", Err: err}
@@ -63,9 +63,9 @@ func (c *Client) CheckDisk(ctx context.Context) ([]DiskCheck, error) {
 	return checks, nil
 }
 
-func (c *Client) checkDisk(ctx context.Context, n *cluster.Node, d *DiskCheck) error {
-	err := c.cluster.AskWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) error {
-		stream, err := kvdpb.NewClusterClient(conn).CheckDisk(ctx, &kvdpb.CheckDiskRequest{Header: c.cluster.Header(0)})
+func (a *Admin) checkDisk(ctx context.Context, n *cluster.Node, d *DiskCheck) error {
+	err := a.client.cluster.AskWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) error {
+		stream, err := kvdpb.NewClusterClient(conn).CheckDisk(ctx, &kvdpb.CheckDiskRequest{Header: a.client.cluster.Header(0)})
 		for err == nil {
 			var resp *kvdpb.CheckDiskResponse
 			resp, err = stream.Recv()

@@ -50,6 +50,13 @@ func NewFor(user, from string, cfg Config) (*Client, error) {
 	}, nil
 }
 
+// Admin provides cluster administration: status, membership, sharding, access control, quotas, backups and disaster
+// recovery. Obtain one from [Client.Admin]. It is safe for concurrent use.
+type Admin struct{ client *Client }
+
+// Admin returns the administrative API. It shares the client's connections and credentials, and needs no closing.
+func (c *Client) Admin() *Admin { return &Admin{client: c} }
+
 // Close waits up to Config.CloseTimeout for running operations, then cancels the rest and closes all connections. Later
 // operations fail with ErrClosed. The returned error is always nil.
 func (c *Client) Close() error {

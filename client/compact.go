@@ -22,34 +22,34 @@ type Compaction struct {
 // the oldest revision that can still be read. Nodes also compact automatically after the retention period, which is ten
 // minutes by default.
 //
-// Errors means that ErrInvalid if both fields are set, ErrUnavailable, ErrClusterReplaced and ErrClosed. After an
+// Errors: ErrInvalid if both fields are set, ErrUnavailable, ErrClusterReplaced and ErrClosed. After an
 // error, some shards may have been compacted. It is safe to retry.
-func (c *Client) Compact(ctx context.Context, what Compaction) (oldest uint64, err error) {
-	oldest, err = c.compact(ctx, what)
+func (a *Admin) Compact(ctx context.Context, what Compaction) (oldest uint64, err error) {
+	oldest, err = a.compact(ctx, what)
 	if err != nil {
 		return 0, &Error{Op: "compact", Err: err}
 	}
 	return oldest, nil
 }
 
-func (c *Client) compact(ctx context.Context, what Compaction) (oldest uint64, err error) {
+func (a *Admin) compact(ctx context.Context, what Compaction) (oldest uint64, err error) {
 	if what.Keep < 0 || (what.Before != 0 && what.Keep != 0) {
 		return 0, &explainedError{Kind: ErrInvalid, Message: "specify a revision or a non-negative retention period"}
 	}
-	if c.cluster.Closing() {
+	if a.client.cluster.Closing() {
 		return 0, ErrClosed
 	}
-	t, err := c.cluster.WaitForTable(ctx, time.Until(c.cluster.Deadline(ctx)))
+	t, err := a.client.cluster.WaitForTable(ctx, time.Until(a.client.cluster.Deadline(ctx)))
 	if err != nil {
 		return 0, err
 	}
-	return c.compactShards(ctx, t.ShardsWithSlots, what)
+	return a.compactShards(ctx, t.ShardsWithSlots, what)
 }
 
-func (c *Client) compactShards(ctx context.Context, shards []*cluster.Shard, what Compaction) (oldest uint64, err error) {
+func (a *Admin) compactShards(ctx context.Context, shards []*cluster.Shard, what Compaction) (oldest uint64, err error) {
 	var mu sync.Mutex // guards oldest
 	err = forEachShard(shards, func(sh *cluster.Shard, _ func() bool) error {
-		return c.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+		return a.client.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 			resp, err := at.KV.Compact(ctx, &kvdpb.CompactRequest{
 				Header: at.Header, Revision: what.Before, KeepMs: uint64(what.Keep.Milliseconds()),
 			})
@@ -75,6 +75,6 @@ func (c *Client) clusterWideError(ctx context.Context, sp span, err error) error
 		return err
 	}
 	// There is nothing before revision 1, so this drops nothing, and returns the oldest revision.
-	oldest, _ := c.compactShards(ctx, shards, Compaction{Before: 1})
+	oldest, _ := c.Admin().compactShards(ctx, shards, Compaction{Before: 1})
 	return &CompactedError{Oldest: max(compacted.Oldest, oldest)}
 }

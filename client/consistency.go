@@ -75,18 +75,18 @@ type ReplicaConsistency struct {
 // CheckConsistency compares the replicas of each shard in turn, at a revision that the leader has applied. It reads all
 // data while the cluster stays online, so there is no default timeout. Diverged and unreachable replicas are reported
 // in the result, not as errors. Errors: ErrUnavailable if no node returns the cluster map, ErrClosed and ctx.Err().
-func (c *Client) CheckConsistency(ctx context.Context) ([]ShardConsistency, error) {
-	resp, err := c.cluster.GetMap(ctx)
+func (a *Admin) CheckConsistency(ctx context.Context) ([]ShardConsistency, error) {
+	resp, err := a.client.cluster.GetMap(ctx)
 	if err != nil {
 		return nil, &Error{Op: "check consistency", Err: err}
 	}
 	silent := make(map[string]error) // nodes that have not answered
-	found := []ShardConsistency{c.checkShard(ctx, 0, resp.Map.MetaReplicas, silent)}
+	found := []ShardConsistency{a.checkShard(ctx, 0, resp.Map.MetaReplicas, silent)}
 	if err := found[0].Err; isAccessError(err) {
 		return nil, &Error{Op: "check consistency", Err: err}
 	}
 	for _, s := range resp.Map.Shards {
-		one := c.checkShard(ctx, s.Id, s.Replicas, silent)
+		one := a.checkShard(ctx, s.Id, s.Replicas, silent)
 		one.Copies = nonVotingNodes(s)
 		found = append(found, one)
 	}
@@ -95,12 +95,12 @@ func (c *Client) CheckConsistency(ctx context.Context) ([]ShardConsistency, erro
 
 // checkShard compares the replicas of a shard, and tries again if history was compacted or replicas have moved
 // meanwhile.
-func (c *Client) checkShard(ctx context.Context, id uint32, replicas []string, silent map[string]error) ShardConsistency {
+func (a *Admin) checkShard(ctx context.Context, id uint32, replicas []string, silent map[string]error) ShardConsistency {
 	for try := 1; ; try++ {
-		s := c.compareShard(ctx, id, replicas, silent)
+		s := a.compareShard(ctx, id, replicas, silent)
 		moved := false
 		if s.Verdict == VerdictUnreachable {
-			now := c.currentReplicas(ctx, id)
+			now := a.currentReplicas(ctx, id)
 			moved, replicas = len(now) > 0 && !slices.Equal(now, replicas), now
 		}
 		worthRetrying := s.Verdict == VerdictCompacted || moved
@@ -111,8 +111,8 @@ func (c *Client) checkShard(ctx context.Context, id uint32, replicas []string, s
 }
 
 // currentReplicas asks a node which nodes have replicas of a shard, and returns nil if that fails.
-func (c *Client) currentReplicas(ctx context.Context, id uint32) []string {
-	resp, err := c.cluster.GetMap(ctx)
+func (a *Admin) currentReplicas(ctx context.Context, id uint32) []string {
+	resp, err := a.client.cluster.GetMap(ctx)
 	if err != nil {
 		return nil
 	}
@@ -129,13 +129,13 @@ func (c *Client) currentReplicas(ctx context.Context, id uint32) []string {
 
 // compareShard compares the replicas of a shard at one revision. It adds nodes that do not answer to silent, with the
 // errors, so that later shards do not wait for them again.
-func (c *Client) compareShard(ctx context.Context, id uint32, replicas []string, silent map[string]error) ShardConsistency {
+func (a *Admin) compareShard(ctx context.Context, id uint32, replicas []string, silent map[string]error) ShardConsistency {
 	s := ShardConsistency{Shard: id, Replicas: make([]ReplicaConsistency, len(replicas))}
 	for i, node := range replicas {
 		s.Replicas[i] = ReplicaConsistency{Node: node, Verdict: VerdictUnreachable}
 	}
 	answering := slices.DeleteFunc(slices.Clone(replicas), func(node string) bool { return silent[node] != nil })
-	s.Revision, s.Err = c.fetchShardRevision(ctx, id, append(answering, replicas...))
+	s.Revision, s.Err = a.fetchShardRevision(ctx, id, append(answering, replicas...))
 	if s.Err != nil {
 		s.Verdict = VerdictUnreachable
 		for i := range s.Replicas {
@@ -143,12 +143,12 @@ func (c *Client) compareShard(ctx context.Context, id uint32, replicas []string,
 		}
 		return s
 	}
-	errs := c.askByName(replicas, func(i int, n *cluster.Node) error {
+	errs := a.askByName(replicas, func(i int, n *cluster.Node) error {
 		r := &s.Replicas[i]
 		if err := silent[r.Node]; err != nil {
 			return err
 		}
-		r.fetchDigest(ctx, c, n, id, s.Revision, nil)
+		r.fetchDigest(ctx, a.client, n, id, s.Revision, nil)
 		return r.Err
 	})
 	for i, err := range errs {
@@ -163,20 +163,20 @@ func (c *Client) compareShard(ctx context.Context, id uint32, replicas []string,
 
 // fetchShardRevision returns the revision that a shard's leader has applied. It asks one replica after another until the
 // leader answers, because the cluster map does not have the leader of the meta shard.
-func (c *Client) fetchShardRevision(ctx context.Context, id uint32, replicas []string) (uint64, error) {
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.Timeout)
+func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []string) (uint64, error) {
+	ctx, cancel := context.WithTimeout(ctx, a.client.cfg.Timeout)
 	defer cancel()
-	r := c.cluster.NewRetry(ctx)
+	r := a.client.cluster.NewRetry(ctx)
 	var next *cluster.Node
 	for turn := 0; ; turn++ {
 		n := next
-		if t := c.cluster.RoutingTable(); n == nil && len(replicas) > 0 {
+		if t := a.client.cluster.RoutingTable(); n == nil && len(replicas) > 0 {
 			n = t.Nodes[replicas[turn%len(replicas)]]
 		}
 		o := cluster.Outcome{Decision: cluster.RetryLater, Err: errNoAddress}
 		if n != nil {
 			var revision uint64
-			revision, o = c.askShardRevision(r, n, id)
+			revision, o = a.askShardRevision(r, n, id)
 			if o.Err == nil {
 				return revision, nil
 			}
@@ -184,7 +184,7 @@ func (c *Client) fetchShardRevision(ctx context.Context, id uint32, replicas []s
 		if o.Decision == cluster.Final || o.Decision == cluster.MaybeExecutedFinal {
 			return 0, o.Err
 		}
-		r.LastErr, next = o.Err, c.cluster.LeaderFromError(o.NodeErr)
+		r.LastErr, next = o.Err, a.client.cluster.LeaderFromError(o.NodeErr)
 		if notify.Pause(ctx, r.NextPause()) != nil {
 			return 0, r.TimeoutError()
 		}
@@ -192,17 +192,17 @@ func (c *Client) fetchShardRevision(ctx context.Context, id uint32, replicas []s
 }
 
 // askShardRevision makes one attempt to get the revision from a node.
-func (c *Client) askShardRevision(r *cluster.Retry, n *cluster.Node, id uint32) (uint64, cluster.Outcome) {
+func (a *Admin) askShardRevision(r *cluster.Retry, n *cluster.Node, id uint32) (uint64, cluster.Outcome) {
 	ctx, cancel := r.AttemptContext()
 	defer cancel()
 	conn, err := n.Conn(ctx)
 	if err != nil {
-		return 0, c.cluster.RPCOutcome(err)
+		return 0, a.client.cluster.RPCOutcome(err)
 	}
 	resp, err := kvdpb.NewClusterClient(conn).ShardRevision(ctx,
-		&kvdpb.ShardRevisionRequest{Header: c.cluster.Header(0), Shard: id})
+		&kvdpb.ShardRevisionRequest{Header: a.client.cluster.Header(0), Shard: id})
 	if err != nil {
-		return 0, c.cluster.RPCOutcome(err)
+		return 0, a.client.cluster.RPCOutcome(err)
 	}
 	n.ObserveHeader(resp.Header)
 	return resp.Revision, cluster.Outcome{}
@@ -275,21 +275,21 @@ func markMinority[V comparable](all []ReplicaConsistency, group func(*ReplicaCon
 	}
 }
 
-// Digest returns the hash of a shard's data on one node at a revision, waiting a few seconds for the node to apply it.
+// ReplicaDigest returns the hash of a shard's data on one node at a revision, waiting a few seconds for the node to apply it.
 // The hash should be the same on all nodes, which CheckConsistency verifies.
 //
 // It requires the operate or backup permission. Errors: ErrCompacted and ErrUnavailable.
-func (c *Client) Digest(ctx context.Context, node string, shard uint32, revision uint64) (ReplicaConsistency, error) {
+func (a *Admin) ReplicaDigest(ctx context.Context, node string, shard uint32, revision uint64) (ReplicaConsistency, error) {
 	const op = "digest"
 	r := ReplicaConsistency{Node: node}
-	if _, err := c.cluster.WaitForTable(ctx, c.cfg.Timeout); err != nil {
+	if _, err := a.client.cluster.WaitForTable(ctx, a.client.cfg.Timeout); err != nil {
 		return r, &Error{Op: op, Err: err}
 	}
-	n := c.cluster.RoutingTable().Nodes[node]
+	n := a.client.cluster.RoutingTable().Nodes[node]
 	if n == nil {
 		return r, &Error{Op: op, Err: &explainedError{Kind: ErrUnavailable, Message: "the cluster has no node " + node}}
 	}
-	r.fetchDigest(ctx, c, n, shard, revision, nil)
+	r.fetchDigest(ctx, a.client, n, shard, revision, nil)
 	if r.Err != nil {
 		return r, &Error{Op: op, Err: r.Err}
 	}

@@ -190,7 +190,7 @@ func TestCheckConsistency(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newFakeNodes(t, 0, map[string]func(context.Context, uint64) (*kvdpb.DigestResponse, error){"n1": good, "n2": good, "n3": test.n3})
 				began := time.Now()
-				all, err := c.CheckConsistency(t.Context())
+				all, err := c.Admin().CheckConsistency(t.Context())
 				if err != nil || len(all) != 1 {
 					t.Fatal(all, err)
 				}
@@ -217,7 +217,7 @@ func TestCheckConsistencyWaitsOnce(t *testing.T) {
 		}
 		c := newFakeNodes(t, 100, map[string]func(context.Context, uint64) (*kvdpb.DigestResponse, error){"n2": good, "n3": good})
 		began := time.Now()
-		all, err := c.CheckConsistency(t.Context())
+		all, err := c.Admin().CheckConsistency(t.Context())
 		if err != nil || len(all) != 101 || time.Since(began) > 10*time.Second {
 			t.Errorf("%d shards after %v, %v", len(all), time.Since(began), err)
 		}

@@ -16,7 +16,7 @@ import (
 //
 // Concurrent increments are each applied exactly once. The key remains attached to its lease.
 //
-// Errors means that ErrNotNumber if the value is not an integer or the sum overflows an int64, and any error from
+// Errors: ErrNotNumber if the value is not an integer or the sum overflows an int64, and any error from
 // Transact.
 func (c *Client) Increment(ctx context.Context, key string, delta int64) (int64, error) {
 	return c.IncrementFenced(ctx, key, delta)

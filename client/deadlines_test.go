@@ -29,7 +29,7 @@ func TestDeadlinesWithoutReachableNodes(t *testing.T) {
 			"prefix": func(ctx context.Context) error { _, err := c.DeletePrefix(ctx, "k"); return err },
 			"count":  func(ctx context.Context) error { _, err := c.Count(ctx); return err },
 			"page":   func(ctx context.Context) error { _, err := c.RangePage(ctx); return err },
-			"map":    func(ctx context.Context) error { _, err := c.Map(ctx); return err },
+			"map":    func(ctx context.Context) error { _, err := c.Admin().ClusterMap(ctx); return err },
 			"range": func(ctx context.Context) error {
 				for _, err := range c.Range(ctx) {
 					return err
@@ -93,7 +93,7 @@ func TestOperationsAfterClose(t *testing.T) {
 		if _, err := c.RangePage(t.Context()); !errors.Is(err, ErrClosed) {
 			t.Errorf("range: %v", err)
 		}
-		if _, err := c.Status(t.Context()); !errors.Is(err, ErrClosed) {
+		if _, err := c.Admin().Status(t.Context()); !errors.Is(err, ErrClosed) {
 			t.Errorf("status: %v", err)
 		}
 		if _, err := c.DeletePrefix(t.Context(), "k"); !errors.Is(err, ErrClosed) {

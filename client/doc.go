@@ -35,15 +35,18 @@
 //   - keys that are deleted when their owner dies: [Client.Grant], [WithLease], [Client.KeepAlive], [Client.Revoke]
 //   - writes that only the holder of a lock can make: [WithFence], [Tx.Fence], [Client.IncrementFenced]
 //   - who holds what: [Client.LockState], [Client.Locks], [Client.ObserveLock], [Client.LeaseState], [Client.Leases]
-//   - low-level lock operations: [Client.AcquireLock], [Client.AwaitLock], [Client.ReleaseLock]
+//   - low-level lock operations: [Client.AcquireLock], [Client.AwaitLock], [Client.ReleaseLock], [Client.ForceReleaseLock]
 //
-// # Operate
+// # Administration
 //
-//   - cluster health: [Client.Health], [Client.Status], [Client.Map]
-//   - data integrity: [Client.CheckConsistency], [Client.CheckDisk]
-//   - drop history: [Client.Compact]; break a lock: [Client.ForceReleaseLock]
-//   - access control: [Client.WhoAmI], [Client.Access], [Client.ChangeUser], [Client.ChangeRole], [Client.SetAccess]
-//   - transactions that wait for a shard: [Client.Txns], [Client.ResolveTxns]
+// [Client.Admin] returns the API for operators:
+//
+//   - monitoring: [Admin.Health], [Admin.Status], [Admin.ClusterMap], [Admin.Metrics], [Admin.Top]
+//   - nodes and shards: [Admin.Members], [Admin.SetNodeState], [Admin.Reshard], [Admin.SetPolicy], [Admin.FinishUpgrade]
+//   - storage: [Admin.CheckConsistency], [Admin.CheckDisk], [Admin.Compact], [Admin.SetQuota]
+//   - access control: [Admin.WhoAmI], [Admin.AccessControl], [Admin.UpdateUser], [Admin.UpdateRole], [Admin.SetAccessMode]
+//   - backup and disaster recovery: [Admin.HoldHistory], [Admin.BeginRestore], [Admin.PlanRecovery]
+//   - blocked transactions: [Admin.PendingTxns], [Admin.ResolveTxns]
 //
 // # TLS and authentication
 //

@@ -375,7 +375,7 @@ func ExampleClient_Health() {
 		log.Fatal(err)
 	}
 	defer c.Close()
-	health, err := c.Health(context.Background())
+	health, err := c.Admin().Health(context.Background())
 	if err != nil {
 		log.Fatal(err)
 	}

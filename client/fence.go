@@ -119,7 +119,7 @@ func WithFence(lock string, token uint64) WriteOption { return fenceOption{lock,
 // The fence is checked at the commit, and not if fn fails. If the token is still queued for its lock, a transaction
 // that writes fails with ErrNotHeld, and one that only reads waits for the lock.
 //
-// Errors means that ErrInvalid, with which the commit then fails, too.
+// Errors: ErrInvalid, with which the commit then fails, too.
 func (tx *Tx) Fence(lock string, token uint64) error {
 	f := Fence{Lock: lock, Token: token}
 	if !slices.Contains(tx.fences, f) {

@@ -18,8 +18,8 @@ type Health struct {
 }
 
 // Health derives the health of the cluster from its Status. It returns the same errors as Status.
-func (c *Client) Health(ctx context.Context) (Health, error) {
-	st, err := c.Status(ctx)
+func (a *Admin) Health(ctx context.Context) (Health, error) {
+	st, err := a.Status(ctx)
 	if err != nil {
 		return Health{}, &Error{Op: "health", Err: errors.Unwrap(err)}
 	}

@@ -65,7 +65,7 @@ type LockGrant struct {
 // AcquireLock requests a lock. The request is granted immediately or queued behind earlier ones. To stop waiting,
 // release the token.
 //
-// Errors means that ErrLockHeld with Try, ErrLeaseNotFound, and any error from Put.
+// Errors: ErrLockHeld with Try, ErrLeaseNotFound, and any error from Put.
 func (c *Client) AcquireLock(ctx context.Context, name string, req LockRequest) (LockGrant, error) {
 	res, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Acquire{Acquire: &kvdpb.LockAcquire{
 		Lease: req.Lease, Owner: []byte(req.Owner), Shared: req.Shared, Limit: uint32(max(req.Limit, 0)),

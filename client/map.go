@@ -25,7 +25,7 @@ type Map struct {
 	// FeatureLevel determines which features the nodes use; see FinishUpgrade.
 	FeatureLevel int
 	// Spaces lists the etcd keyspaces, starting with the default one.
-	Spaces []Space
+	Spaces []Keyspace
 	// Generation changes with each recovery from quorum loss. It is 0 if there has been none.
 	Generation uint64
 }
@@ -63,26 +63,26 @@ type MapShard struct {
 	Leaving  bool     // the shard is being removed: its slots move to other shards
 }
 
-// Map returns one node's view of the cluster map, which may be stale. Errors: ErrUnavailable, ErrClosed and ctx.Err().
-func (c *Client) Map(ctx context.Context) (*Map, error) {
-	return c.addLeaders(c.newMap(c.cluster.GetMap(ctx)))
+// ClusterMap returns one node's view of the cluster map, which may be stale. Errors: ErrUnavailable, ErrClosed and ctx.Err().
+func (a *Admin) ClusterMap(ctx context.Context) (*Map, error) {
+	return a.addLeaders(a.newMap(a.client.cluster.GetMap(ctx)))
 }
 
-// NewestMap returns a cluster map that includes all changes made before the call. Unlike Map, it fails with
+// LatestClusterMap returns a cluster map that includes all changes made before the call. Unlike ClusterMap, it fails with
 // ErrUnavailable if the meta shard has no quorum. The map can still be stale while the leader of the meta shard runs an
 // earlier release.
-func (c *Client) NewestMap(ctx context.Context) (*Map, error) {
-	return c.addLeaders(c.newMap(c.cluster.GetNewestMap(ctx)))
+func (a *Admin) LatestClusterMap(ctx context.Context) (*Map, error) {
+	return a.addLeaders(a.newMap(a.client.cluster.GetNewestMap(ctx)))
 }
 
 // addLeaders adds the leaders that the client remembers, because a node knows only those of its own replicas.
-func (c *Client) addLeaders(m *Map, err error) (*Map, error) {
+func (a *Admin) addLeaders(m *Map, err error) (*Map, error) {
 	if err != nil {
 		return nil, err
 	}
 	for _, s := range m.Shards {
 		if _, known := m.Leaders[s.ID]; !known {
-			if leader := c.cluster.LeaderOf(s.ID); leader != "" {
+			if leader := a.client.cluster.LeaderOf(s.ID); leader != "" {
 				m.Leaders[s.ID] = leader
 			}
 		}
@@ -90,7 +90,7 @@ func (c *Client) addLeaders(m *Map, err error) (*Map, error) {
 	return m, nil
 }
 
-func (c *Client) newMap(resp *kvdpb.GetMapResponse, err error) (*Map, error) {
+func (a *Admin) newMap(resp *kvdpb.GetMapResponse, err error) (*Map, error) {
 	if err != nil {
 		return nil, &Error{Op: "map", Err: err}
 	}
@@ -99,7 +99,7 @@ func (c *Client) newMap(resp *kvdpb.GetMapResponse, err error) (*Map, error) {
 		Epoch:        pb.Epoch,
 		ClusterID:    pb.ClusterId,
 		Leaders:      make(map[uint32]string),
-		Revision:     c.cluster.Revision(),
+		Revision:     a.client.cluster.Revision(),
 		FeatureLevel: int(pb.FeatureLevel),
 		Generation:   pb.Generation,
 	}

@@ -62,9 +62,9 @@ type Move struct {
 
 // Members returns the nodes of the cluster and the changes in progress. Errors: ErrUnavailable, ErrClosed, and
 // ErrRefused if all nodes run the first release.
-func (c *Client) Members(ctx context.Context) (Members, error) {
+func (a *Admin) Members(ctx context.Context) (Members, error) {
 	var state *kvdpb.ClusterState
-	err := c.askCluster(ctx, "list nodes", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err := a.askCluster(ctx, "list nodes", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		resp, err := cl.GetState(ctx, &kvdpb.GetStateRequest{Header: h})
 		state = resp.GetState()
 		return resp.GetHeader(), err
@@ -94,36 +94,36 @@ func newMoves(all []*kvdpb.OpenWork) []Move {
 	return out
 }
 
-// Wish is the desired state of a node.
-type Wish uint8
+// NodeState is the desired state of a node.
+type NodeState uint8
 
 const (
-	// Keep leaves the node in the cluster. It cancels Drain and Remove.
-	Keep Wish = iota
-	// Drain transfers leadership away from the node and places no new replicas on it. It keeps its existing replicas.
-	Drain
-	// Remove decommissions the node: its replicas move to other nodes, and then it leaves the cluster.
-	Remove
+	// NodeActive leaves the node in the cluster. It cancels NodeDrained and NodeDecommissioned.
+	NodeActive NodeState = iota
+	// NodeDrained transfers leadership away from the node and places no new replicas on it. It keeps its existing replicas.
+	NodeDrained
+	// NodeDecommissioned removes the node: its replicas move to other nodes, and then it leaves the cluster.
+	NodeDecommissioned
 )
 
-// wishStates has the protocol's value for each Wish.
-var wishStates = [...]kvdpb.Wish_State{
-	Keep: kvdpb.Wish_STATE_UNSPECIFIED, Drain: kvdpb.Wish_STATE_DRAINED, Remove: kvdpb.Wish_STATE_LEAVING,
+// wireNodeStates has the protocol's value for each NodeState.
+var wireNodeStates = [...]kvdpb.Wish_State{
+	NodeActive: kvdpb.Wish_STATE_UNSPECIFIED, NodeDrained: kvdpb.Wish_STATE_DRAINED, NodeDecommissioned: kvdpb.Wish_STATE_LEAVING,
 }
 
-// WishFor sets the desired state of nodes and returns the required changes. The cluster applies them in the background,
+// SetNodeState sets the desired state of nodes and returns the required changes. The cluster applies them in the background,
 // and Members reports the progress. With dryRun, nothing is changed.
 //
 // It fails with ErrRefused, and changes nothing, unless the state is possible for all of the nodes. See Members for
 // other errors. It is safe to retry.
-func (c *Client) WishFor(ctx context.Context, w Wish, dryRun bool, nodes ...string) ([]Move, error) {
+func (a *Admin) SetNodeState(ctx context.Context, state NodeState, dryRun bool, nodes ...string) ([]Move, error) {
 	const op = "change nodes"
-	if int(w) >= len(wishStates) || len(nodes) == 0 {
+	if int(state) >= len(wireNodeStates) || len(nodes) == 0 {
 		return nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "specify a valid Wish and at least one node"}}
 	}
 	var work []Move
-	err := c.askCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-		resp, err := cl.SetWish(ctx, &kvdpb.SetWishRequest{Header: h, Nodes: nodes, State: wishStates[w], DryRun: dryRun})
+	err := a.askCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+		resp, err := cl.SetWish(ctx, &kvdpb.SetWishRequest{Header: h, Nodes: nodes, State: wireNodeStates[state], DryRun: dryRun})
 		work = newMoves(resp.GetWork())
 		return resp.GetHeader(), err
 	})
@@ -132,9 +132,9 @@ func (c *Client) WishFor(ctx context.Context, w Wish, dryRun bool, nodes ...stri
 
 // FinishUpgrade finalizes a rolling upgrade: it enables all features that every node supports and returns the new
 // feature level. The cluster cannot be downgraded afterwards. To ignore permanently lost nodes, list them in without.
-// It returns ErrRefused if any other node runs an earlier release than the rest. See WishFor for other errors.
-func (c *Client) FinishUpgrade(ctx context.Context, without ...string) (level int, err error) {
-	err = c.askCluster(ctx, "finish upgrade", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+// It returns ErrRefused if any other node runs an earlier release than the rest. See SetNodeState for other errors.
+func (a *Admin) FinishUpgrade(ctx context.Context, without ...string) (level int, err error) {
+	err = a.askCluster(ctx, "finish upgrade", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		// A node raises the level to that of its own release, so an outdated node would report success.
 		known, err := cl.GetMap(ctx, &kvdpb.GetMapRequest{Header: h})
 		if err != nil {
@@ -166,12 +166,12 @@ func isOutdated(m *kvdpb.ClusterMap, node string, lost []string) bool {
 }
 
 // askCluster makes an RPC of the Cluster service, which any node can answer.
-func (c *Client) askCluster(
+func (a *Admin) askCluster(
 	ctx context.Context, op string, rpc func(context.Context, kvdpb.ClusterClient, *kvdpb.Header) (*kvdpb.ResponseHeader, error),
 ) error {
-	err := c.cluster.AskAny(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
-		header, err := rpc(ctx, kvdpb.NewClusterClient(conn), c.cluster.Header(0))
-		c.cluster.ObserveHeader(header)
+	err := a.client.cluster.AskAny(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
+		header, err := rpc(ctx, kvdpb.NewClusterClient(conn), a.client.cluster.Header(0))
+		a.client.cluster.ObserveHeader(header)
 		return err
 	})
 	if errors.Is(err, cluster.ErrEarlierRelease) {

@@ -22,7 +22,7 @@ type Policy struct {
 	// already running complete.
 	Paused      bool
 	PausedSince time.Time
-	// AskToJoin requires new nodes to be approved with WishFor(ctx, Keep, false, name). Otherwise any node with a
+	// AskToJoin requires new nodes to be approved with SetNodeState(ctx, Keep, false, name). Otherwise any node with a
 	// cluster certificate can join or, without TLS, any node that can reach the others.
 	AskToJoin bool
 	// AutoShards makes the cluster add shards until each node can lead one. It is enabled in new clusters that were
@@ -46,8 +46,8 @@ type PolicyChange struct {
 
 // SetPolicy changes the placement policy. It returns the new policy and the required changes. The cluster applies them
 // in the background, and Members reports the progress. With dryRun, nothing is changed. It returns the same errors as
-// WishFor.
-func (c *Client) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool) (Policy, []Move, error) {
+// SetNodeState.
+func (a *Admin) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool) (Policy, []Move, error) {
 	const op = "set policy"
 	if change.negative() {
 		return Policy{}, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "policy values must not be negative"}}
@@ -57,7 +57,7 @@ func (c *Client) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool
 		AskToJoin: change.AskToJoin, AutoShards: change.AutoShards,
 	}}
 	var resp *kvdpb.SetPolicyResponse
-	err := c.askCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err := a.askCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		var err error
 		req.Header = h
 		resp, err = cl.SetPolicy(ctx, req)

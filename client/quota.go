@@ -26,25 +26,25 @@ type QuotaChange struct {
 }
 
 // SetQuota creates or changes the quota of a prefix. If authentication is enabled, it requires the operate permission.
-// Like ChangeRole, it returns once all nodes have applied the change, and it returns the same errors.
-func (c *Client) SetQuota(ctx context.Context, change QuotaChange) (AccessChanged, error) {
-	return c.changeQuota(ctx, "set quota", &kvdpb.QuotaChange{Prefix: []byte(change.Prefix), Keys: change.Keys, Bytes: change.Bytes})
+// Like UpdateRole, it returns once all nodes have applied the change, and it returns the same errors.
+func (a *Admin) SetQuota(ctx context.Context, change QuotaChange) (AccessChanged, error) {
+	return a.changeQuota(ctx, "set quota", &kvdpb.QuotaChange{Prefix: []byte(change.Prefix), Keys: change.Keys, Bytes: change.Bytes})
 }
 
 // RemoveQuota removes the quota of a prefix. It returns the same errors as SetQuota.
-func (c *Client) RemoveQuota(ctx context.Context, prefix string) (AccessChanged, error) {
-	return c.changeQuota(ctx, "remove quota", &kvdpb.QuotaChange{Prefix: []byte(prefix), Remove: true})
+func (a *Admin) RemoveQuota(ctx context.Context, prefix string) (AccessChanged, error) {
+	return a.changeQuota(ctx, "remove quota", &kvdpb.QuotaChange{Prefix: []byte(prefix), Remove: true})
 }
 
-func (c *Client) changeQuota(ctx context.Context, op string, change *kvdpb.QuotaChange) (AccessChanged, error) {
-	return c.changeAccess(ctx, op, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Quota{Quota: change}})
+func (a *Admin) changeQuota(ctx context.Context, op string, change *kvdpb.QuotaChange) (AccessChanged, error) {
+	return a.changeAccess(ctx, op, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Quota{Quota: change}})
 }
 
 // Quotas returns all quotas, sorted by prefix. If authentication is enabled, it requires the view permission. It
 // returns the same errors as WhoAmI.
-func (c *Client) Quotas(ctx context.Context) ([]Quota, error) {
+func (a *Admin) Quotas(ctx context.Context) ([]Quota, error) {
 	var resp *kvdpb.GetQuotasResponse
-	err := c.callAccess(ctx, "read quotas", cluster.ReadOnly,
+	err := a.callAccess(ctx, "read quotas", cluster.ReadOnly,
 		func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
 			resp, err = cl.GetQuotas(ctx, &kvdpb.GetQuotasRequest{Header: h})
 			return resp.GetHeader(), err

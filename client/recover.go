@@ -69,15 +69,15 @@ type TornTxn struct {
 
 // PlanRecovery queries the replicas of all nodes and returns a recovery plan without changing anything.
 // Config.Endpoints must list all surviving nodes, because their cluster map may be outdated. It fails with ErrRefused
-// if no plan is possible. See Map for other errors.
-func (c *Client) PlanRecovery(ctx context.Context) (*RecoveryPlan, error) {
+// if no plan is possible. See ClusterMap for other errors.
+func (a *Admin) PlanRecovery(ctx context.Context) (*RecoveryPlan, error) {
 	plan := new(kvdpb.RecoveryPlan)
 	for range 2 { // with the first plan, the nodes find the transactions that it leaves partially committed
-		survivors, err := c.inspectNodes(ctx, plan)
+		survivors, err := a.inspectNodes(ctx, plan)
 		var resp *kvdpb.PlanResponse
 		if err == nil {
-			err = c.askRecovery(ctx, survivors[0].node, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
-				resp, err = cl.Plan(ctx, &kvdpb.PlanRequest{Header: c.cluster.Header(0), Nodes: inspections(survivors)})
+			err = a.askRecovery(ctx, survivors[0].node, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
+				resp, err = cl.Plan(ctx, &kvdpb.PlanRequest{Header: a.client.cluster.Header(0), Nodes: inspections(survivors)})
 				return err
 			})
 		}
@@ -97,11 +97,11 @@ const recoveryRetryPause = 100 * time.Millisecond
 
 // Recover executes a plan and returns when all of its shards have leaders again. If the plan is outdated, it fails with
 // ErrRefused and changes nothing. After any other error, it is safe to retry with the same plan.
-func (c *Client) Recover(ctx context.Context, plan *RecoveryPlan) error {
-	ctx, cancel := context.WithDeadline(ctx, c.cluster.Deadline(ctx))
+func (a *Admin) Recover(ctx context.Context, plan *RecoveryPlan) error {
+	ctx, cancel := context.WithDeadline(ctx, a.client.cluster.Deadline(ctx))
 	defer cancel()
 	for mayHaveBegun := false; ; {
-		begun, err := c.tryRecovery(ctx, plan.toProto())
+		begun, err := a.tryRecovery(ctx, plan.toProto())
 		mayHaveBegun = mayHaveBegun || begun
 		refused := errors.Is(err, ErrRefused)
 		if refused && mayHaveBegun {
@@ -112,7 +112,7 @@ func (c *Client) Recover(ctx context.Context, plan *RecoveryPlan) error {
 			}
 		}
 		if err == nil {
-			err = c.checkLeaders(ctx, plan)
+			err = a.checkLeaders(ctx, plan)
 		}
 		if err == nil {
 			return nil
@@ -125,8 +125,8 @@ func (c *Client) Recover(ctx context.Context, plan *RecoveryPlan) error {
 
 // tryRecovery makes one attempt to change the cluster map as planned. After an error, it also returns whether a node may
 // have begun the recovery, now or at an earlier call.
-func (c *Client) tryRecovery(ctx context.Context, plan *kvdpb.RecoveryPlan) (mayHaveBegun bool, err error) {
-	survivors, err := c.inspectNodes(ctx, nil)
+func (a *Admin) tryRecovery(ctx context.Context, plan *kvdpb.RecoveryPlan) (mayHaveBegun bool, err error) {
+	survivors, err := a.inspectNodes(ctx, nil)
 	if err != nil {
 		return false, err
 	}
@@ -138,17 +138,17 @@ func (c *Client) tryRecovery(ctx context.Context, plan *kvdpb.RecoveryPlan) (may
 		}
 		to = survivors[i].node
 	}
-	err = c.cluster.AskWithoutTimeout(ctx, to, func(ctx context.Context, conn *grpc.ClientConn) error {
+	err = a.client.cluster.AskWithoutTimeout(ctx, to, func(ctx context.Context, conn *grpc.ClientConn) error {
 		mayHaveBegun = true
-		_, err := kvdpb.NewRecoveryClient(conn).Recover(ctx, &kvdpb.RecoverRequest{Header: c.cluster.Header(0), Plan: plan, Nodes: inspections(survivors)})
+		_, err := kvdpb.NewRecoveryClient(conn).Recover(ctx, &kvdpb.RecoverRequest{Header: a.client.cluster.Header(0), Plan: plan, Nodes: inspections(survivors)})
 		return err
 	})
 	return mayHaveBegun && !errors.Is(err, ErrRefused), err
 }
 
 // checkLeaders returns an error if a shard of the plan has no leader yet.
-func (c *Client) checkLeaders(ctx context.Context, plan *RecoveryPlan) error {
-	st, err := c.Status(ctx)
+func (a *Admin) checkLeaders(ctx context.Context, plan *RecoveryPlan) error {
+	st, err := a.Status(ctx)
 	if err != nil {
 		return err
 	}
@@ -176,15 +176,15 @@ func inspections(survivors []survivor) []*kvdpb.Inspection {
 
 // inspectNodes asks all nodes which replicas they have, and returns those that answer. It fails if none does. If plan
 // is not empty, the nodes also look for transactions that it would leave partially committed.
-func (c *Client) inspectNodes(ctx context.Context, plan *kvdpb.RecoveryPlan) ([]survivor, error) {
-	if _, err := c.cluster.WaitForTable(ctx, time.Until(c.cluster.Deadline(ctx))); err != nil {
+func (a *Admin) inspectNodes(ctx context.Context, plan *kvdpb.RecoveryPlan) ([]survivor, error) {
+	if _, err := a.client.cluster.WaitForTable(ctx, time.Until(a.client.cluster.Deadline(ctx))); err != nil {
 		return nil, err
 	}
-	all := c.cluster.AllNodes()
+	all := a.client.cluster.AllNodes()
 	answers := make([]*kvdpb.Inspection, len(all))
 	errs := cluster.AskAll(all, func(i int, n *cluster.Node) error {
-		return c.askRecovery(ctx, n, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
-			answers[i], err = cl.Inspect(ctx, &kvdpb.InspectRequest{Header: c.cluster.Header(0), Plan: plan})
+		return a.askRecovery(ctx, n, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
+			answers[i], err = cl.Inspect(ctx, &kvdpb.InspectRequest{Header: a.client.cluster.Header(0), Plan: plan})
 			return err
 		})
 	})
@@ -204,9 +204,9 @@ func (c *Client) inspectNodes(ctx context.Context, plan *kvdpb.RecoveryPlan) ([]
 }
 
 // askRecovery makes one attempt at an RPC of the Recovery service.
-func (c *Client) askRecovery(ctx context.Context, n *cluster.Node, rpc func(context.Context, kvdpb.RecoveryClient) error) error {
+func (a *Admin) askRecovery(ctx context.Context, n *cluster.Node, rpc func(context.Context, kvdpb.RecoveryClient) error) error {
 	earlier := false
-	err := c.cluster.NewRetry(ctx).Ask(n, func(ctx context.Context, conn *grpc.ClientConn) error {
+	err := a.client.cluster.NewRetry(ctx).Ask(n, func(ctx context.Context, conn *grpc.ClientConn) error {
 		err := rpc(ctx, kvdpb.NewRecoveryClient(conn))
 		earlier = status.Code(err) == codes.Unimplemented
 		return err

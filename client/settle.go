@@ -55,7 +55,7 @@ func newOutcomeUnknownError(w *cluster.UnsettledWrite, cause error) error {
 
 // Settle returns the outcome of the write. If the write was not executed yet, Settle ensures that it never will be.
 //
-// Errors means that ErrRequestExpired if the cluster no longer knows the outcome, and will not execute the write any
+// Errors: ErrRequestExpired if the cluster no longer knows the outcome, and will not execute the write any
 // more. After ErrUnavailable, ErrClusterReplaced, ErrClosed and the context's error it may be called again.
 func (e *OutcomeUnknownError) Settle(ctx context.Context) (Settled, error) {
 	key := string(e.unsettled.Key)

@@ -97,18 +97,18 @@ type ReplicaStatus struct {
 // Status queries all nodes and merges their responses. A node that does not respond within Config.AttemptTimeout is
 // reported as not alive. Errors: ErrUnavailable if no node returns the cluster map, ErrMixedClusters if an endpoint
 // belongs to another cluster, ErrDenied without the view permission, ErrClosed and ctx.Err().
-func (c *Client) Status(ctx context.Context) (Status, error) {
-	own, err := c.cluster.GetMap(ctx)
-	m, err := c.newMap(own, err) // without the leaders that the client remembers, which may be dead
+func (a *Admin) Status(ctx context.Context) (Status, error) {
+	own, err := a.client.cluster.GetMap(ctx)
+	m, err := a.newMap(own, err) // without the leaders that the client remembers, which may be dead
 	if err != nil {
 		return Status{}, &Error{Op: "status", Err: errors.Unwrap(err)}
 	}
 	mixed := make(chan error, 1)
-	go func() { mixed <- c.cluster.CheckEndpoints(ctx, own) }()
+	go func() { mixed <- a.client.cluster.CheckEndpoints(ctx, own) }()
 	answers := make([]*kvdpb.NodeStatusResponse, len(m.Nodes))
 	st := Status{Epoch: m.Epoch, ClusterID: m.ClusterID, Nodes: make([]NodeStatus, len(m.Nodes)), FeatureLevel: m.FeatureLevel}
-	failed := c.askNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
-		resp, err := cl.NodeStatus(ctx, &kvdpb.NodeStatusRequest{Header: c.cluster.Header(0)})
+	failed := a.askNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
+		resp, err := cl.NodeStatus(ctx, &kvdpb.NodeStatusRequest{Header: a.client.cluster.Header(0)})
 		if err == nil {
 			answers[i] = resp
 		}
@@ -135,17 +135,17 @@ func (c *Client) Status(ctx context.Context) (Status, error) {
 	for _, ms := range m.Shards {
 		st.Shards = append(st.Shards, mergeShard(ms, m.Leaders[ms.ID], answers))
 	}
-	st.Revision = c.cluster.Revision()
+	st.Revision = a.client.cluster.Revision()
 	return st, nil
 }
 
 // askNodes makes one attempt at an RPC to each node of a map, all at once. It returns the error of each.
-func (c *Client) askNodes(ctx context.Context, m *Map, rpc func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error)) []error {
-	return c.askByName(m.nodeNames(), func(i int, n *cluster.Node) error {
-		return c.cluster.NewRetry(ctx).Ask(n, func(ctx context.Context, conn *grpc.ClientConn) error {
+func (a *Admin) askNodes(ctx context.Context, m *Map, rpc func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error)) []error {
+	return a.askByName(m.nodeNames(), func(i int, n *cluster.Node) error {
+		return a.client.cluster.NewRetry(ctx).Ask(n, func(ctx context.Context, conn *grpc.ClientConn) error {
 			header, err := rpc(ctx, i, kvdpb.NewClusterClient(conn))
 			if err == nil {
-				c.cluster.ObserveHeader(header)
+				a.client.cluster.ObserveHeader(header)
 			}
 			return err
 		})
@@ -153,8 +153,8 @@ func (c *Client) askNodes(ctx context.Context, m *Map, rpc func(ctx context.Cont
 }
 
 // askByName is cluster.AskAll for the nodes with these names. Nodes without a known address get errNoAddress.
-func (c *Client) askByName(names []string, ask func(i int, n *cluster.Node) error) []error {
-	t := c.cluster.RoutingTable()
+func (a *Admin) askByName(names []string, ask func(i int, n *cluster.Node) error) []error {
+	t := a.client.cluster.RoutingTable()
 	nodes := make([]*cluster.Node, len(names))
 	for i, name := range names {
 		nodes[i] = t.Nodes[name]

@@ -15,9 +15,9 @@ type NodeTop struct {
 	Err error
 	// Samples is a sample of the requests that completed within the last Window.
 	Window  time.Duration
-	Samples []CallSample
+	Samples []RequestSample
 	// UnderWay lists the longest-running requests in flight.
-	UnderWay []CallUnderWay
+	UnderWay []InFlightRequest
 	// AllShards is the load of prefixes without a tag. Only one node counts each request, so add up all nodes.
 	AllShards []AllShardLoad
 }
@@ -31,16 +31,16 @@ type AllShardLoad struct {
 	Watches           uint64
 }
 
-// CallSample represents a number of similar requests. Key is the first key of the request, truncated to 256 bytes. User
+// RequestSample represents a number of similar requests. Key is the first key of the request, truncated to 256 bytes. User
 // is the user name or, for an unauthenticated client, its address. Bytes is the combined size of the request and the
 // response.
-type CallSample struct {
+type RequestSample struct {
 	Op, Key, User string
 	Calls, Bytes  uint64
 }
 
-// CallUnderWay is an in-flight batch of requests. Key is its first key.
-type CallUnderWay struct {
+// InFlightRequest is an in-flight batch of requests. Key is its first key.
+type InFlightRequest struct {
 	Op, Key, User string
 	Shard         uint32
 	Calls         int
@@ -52,15 +52,15 @@ type CallUnderWay struct {
 
 // Top returns the current load on all nodes. It works without a quorum. Nodes that do not respond within
 // Config.AttemptTimeout are reported in the result. It returns the same errors as Status.
-func (c *Client) Top(ctx context.Context) ([]NodeTop, error) {
+func (a *Admin) Top(ctx context.Context) ([]NodeTop, error) {
 	const op = "top"
-	m, err := c.Map(ctx)
+	m, err := a.ClusterMap(ctx)
 	if err != nil {
 		return nil, &Error{Op: op, Err: errors.Unwrap(err)}
 	}
 	all := make([]NodeTop, len(m.Nodes))
-	failed := c.askNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
-		resp, err := cl.GetTop(ctx, &kvdpb.GetTopRequest{Header: c.cluster.Header(0)})
+	failed := a.askNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
+		resp, err := cl.GetTop(ctx, &kvdpb.GetTopRequest{Header: a.client.cluster.Header(0)})
 		all[i] = newNodeTop(resp)
 		return resp.GetHeader(), err
 	})
@@ -76,13 +76,13 @@ func (c *Client) Top(ctx context.Context) ([]NodeTop, error) {
 func newNodeTop(resp *kvdpb.GetTopResponse) NodeTop {
 	out := NodeTop{Window: time.Duration(resp.GetWindowMs()) * time.Millisecond}
 	for _, s := range resp.GetSamples() {
-		out.Samples = append(out.Samples, CallSample{s.Op, string(s.Key), s.User, s.Calls, s.Bytes})
+		out.Samples = append(out.Samples, RequestSample{s.Op, string(s.Key), s.User, s.Calls, s.Bytes})
 	}
 	for _, l := range resp.GetAllShards() {
 		out.AllShards = append(out.AllShards, AllShardLoad{l.Prefix, l.Others, l.RequestsPerSecond, l.Watches})
 	}
 	for _, w := range resp.GetUnderWay() {
-		out.UnderWay = append(out.UnderWay, CallUnderWay{
+		out.UnderWay = append(out.UnderWay, InFlightRequest{
 			Op: w.Op, Key: string(w.Key), User: w.User, Shard: w.Shard, Calls: int(w.Calls), Age: time.Duration(w.AgeUs) * time.Microsecond, At: w.At,
 			Follower: w.Follower, FollowerAt: w.FollowerAt,
 		})

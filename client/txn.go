@@ -254,7 +254,7 @@ func opRange(o rangeOptions, count bool) Op {
 // The keys may be on any shards. If they all share a {tag}, the transaction takes one round trip instead of two. For
 // read-modify-write transactions, use Transact.
 //
-// Errors means that ErrTooManyKeys, and any error from Put except *ConditionError. After an *OutcomeUnknownError, the
+// Errors: ErrTooManyKeys, and any error from Put except *ConditionError. After an *OutcomeUnknownError, the
 // transaction was executed completely or not at all.
 func (c *Client) Txn(ctx context.Context, t Txn) (TxnResult, error) {
 	res, err := c.runTxn(ctx, t)

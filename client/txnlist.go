@@ -46,15 +46,15 @@ type TxnInfo struct {
 	Keys  []string // the first of its keys on this shard
 }
 
-// Txns lists the cross-shard transactions in progress, once per participating shard. Most last a few milliseconds. To
+// PendingTxns lists the cross-shard transactions in progress, once per participating shard. Most last a few milliseconds. To
 // execute a transaction, use Txn or Transact. Errors: ErrUnavailable, ErrClusterReplaced and ErrClosed. If some shards
 // do not respond, Txns returns partial results along with the error.
-func (c *Client) Txns(ctx context.Context) ([]TxnInfo, error) {
+func (a *Admin) PendingTxns(ctx context.Context) ([]TxnInfo, error) {
 	var (
 		mu  sync.Mutex // guards all
 		all []TxnInfo
 	)
-	err := c.askAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+	err := a.client.askAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 		resp, err := at.KV.ListTxns(ctx, &kvdpb.ListTxnsRequest{Header: at.Header})
 		mu.Lock()
 		defer mu.Unlock()
@@ -93,12 +93,12 @@ type ResolvedTxn struct {
 // ids, it resolves all transactions. It is rarely needed, because shards do this automatically: a transaction that
 // stays prepared for more than a few seconds is waiting for a shard without a quorum. It returns the same errors as
 // Txns, along with partial results.
-func (c *Client) ResolveTxns(ctx context.Context, ids ...string) ([]ResolvedTxn, error) {
+func (a *Admin) ResolveTxns(ctx context.Context, ids ...string) ([]ResolvedTxn, error) {
 	var (
 		mu  sync.Mutex // guards all
 		all []ResolvedTxn
 	)
-	err := c.askAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+	err := a.client.askAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 		resp, err := at.KV.ResolveTxns(ctx, &kvdpb.ResolveTxnsRequest{Header: at.Header, Ids: ids})
 		mu.Lock()
 		defer mu.Unlock()

@@ -105,22 +105,22 @@ func Buffer(bytes int) WatchOption {
 	return watchOption(func(o *watchOptions) { o.bufferBytes = bytes })
 }
 
-// Prompt requests updates from a running watch. The zero value is ready for use. Pass it to one Watch, with
-// PromptedBy. It is safe for concurrent use.
-type Prompt struct {
+// ProgressRequester requests updates from a running watch. The zero value is ready for use. Pass it to one Watch, with
+// WithProgressRequester. It is safe for concurrent use.
+type ProgressRequester struct {
 	mu       sync.Mutex // guards the fields below
 	revision uint64     // highest revision that was requested
 	watcher  *watcher   // nil until the watch has started
 }
 
-// PromptedBy makes the watch return the updates that p requests.
-func PromptedBy(p *Prompt) WatchOption {
+// WithProgressRequester makes the watch return the updates that p requests.
+func WithProgressRequester(p *ProgressRequester) WatchOption {
 	return watchOption(func(o *watchOptions) { o.onStart = p.attach })
 }
 
 // UpTo makes the watch return an Update as soon as it is complete up to a revision, without events if there are none.
 // If an earlier Update has already shown that, there is no further Update. The cluster must have reached the revision.
-func (p *Prompt) UpTo(revision uint64) {
+func (p *ProgressRequester) UpTo(revision uint64) {
 	p.mu.Lock()
 	p.revision = max(p.revision, revision)
 	w := p.watcher
@@ -131,7 +131,7 @@ func (p *Prompt) UpTo(revision uint64) {
 }
 
 // attach connects the watcher, and passes on what was requested before.
-func (p *Prompt) attach(w *watcher) {
+func (p *ProgressRequester) attach(w *watcher) {
 	p.mu.Lock()
 	p.watcher = w
 	revision := p.revision

@@ -111,7 +111,7 @@ func (w *watcher) close() {
 	w.unsubscribe()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	// A Prompt may still refer to the watcher.
+	// A ProgressRequester may still refer to the watcher.
 	for _, p := range w.parts {
 		p.pending, p.pendingStorage = nil, [1]eventSegment{}
 	}

@@ -120,7 +120,7 @@ func (f *archiveSink) storeUsersAndRoles(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	current, err := f.client.AccessBackup(ctx)
+	current, err := f.client.Admin().BackupAccess(ctx)
 	if err != nil || bytes.Equal(current, f.usersAndRoles.stored) {
 		return err
 	}

@@ -47,7 +47,7 @@ func (f *archiveSink) reportAge(ctx context.Context) {
 	f.ageReports.lastReport = time.Now()
 	ctx, cancel := context.WithTimeout(ctx, ageTimeout)
 	defer cancel()
-	err := f.client.NoteArchive(ctx, client.ArchiveNote{Archive: GlobalName(f.opts.Location), Revision: f.storedUpTo, Follows: true})
+	err := f.client.Admin().ReportArchive(ctx, client.ArchiveReport{Archive: GlobalName(f.opts.Location), Revision: f.storedUpTo, Follows: true})
 	if err != nil && !f.ageReports.lastReportFailed && ctx.Err() == nil {
 		f.opts.reportf("report the age of this backup to the cluster: %v", err)
 	}

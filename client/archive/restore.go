@@ -58,7 +58,7 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 		return result, err
 	}
 	above := max(o.Revision, m.Revision, last, revision.FromTime(time.Now().Add(m.ClusterClockAhead))) + revision.FromDuration(revisionMargin)
-	refused := c.CloseForRestore(ctx, above)
+	refused := c.Admin().BeginRestore(ctx, above)
 	if refused != nil && !errors.Is(refused, client.ErrRefused) {
 		return result, refused
 	}
@@ -85,7 +85,7 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 	if err := a.importAll(ctx, c, m, o, &result); err != nil {
 		return result, err
 	}
-	if err := c.OpenAfterRestore(ctx); err != nil {
+	if err := c.Admin().FinishRestore(ctx); err != nil {
 		return result, err
 	}
 	deleteRestoreNote(ctx, c, m)
@@ -103,7 +103,7 @@ func (a *Archive) lastSegmentEnd(ctx context.Context, m *Manifest) (last uint64,
 
 // hasKeys reports whether any replica has keys. Unlike a read it works in a closed cluster, too.
 func hasKeys(ctx context.Context, c *client.Client) (bool, error) {
-	st, err := c.Status(ctx)
+	st, err := c.Admin().Status(ctx)
 	return slices.ContainsFunc(st.Shards, func(s client.ShardStatus) bool {
 		return s.Slots > 0 && slices.ContainsFunc(s.Replicas, func(r client.ReplicaStatus) bool { return r.Keys > 0 })
 	}), err
@@ -120,7 +120,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 	var batch []client.KeyValue
 	size := 0
 	flush := func() error {
-		err := c.Import(ctx, batch)
+		err := c.Admin().Import(ctx, batch)
 		batch, size = batch[:0], 0
 		return err
 	}
@@ -195,22 +195,22 @@ func restoreNoteName(m *Manifest, isDefault bool) string {
 // only has to name the revision after an interruption.
 func storeRestoreNote(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions) {
 	deleteRestoreNote(ctx, c, m) // an older note may have a higher revision, which a new one cannot lower
-	_ = c.NoteArchive(ctx, client.ArchiveNote{Archive: restoreNoteName(m, o.RevisionIsDefault), Revision: max(o.Revision, m.Revision)})
+	_ = c.Admin().ReportArchive(ctx, client.ArchiveReport{Archive: restoreNoteName(m, o.RevisionIsDefault), Revision: max(o.Revision, m.Revision)})
 }
 
 // deleteRestoreNote deletes the note. Errors are ignored, because a note does nothing in a cluster that is not being
 // restored.
 func deleteRestoreNote(ctx context.Context, c *client.Client, m *Manifest) {
-	_ = c.ForgetArchive(ctx, restoreNoteName(m, true))
-	_ = c.ForgetArchive(ctx, restoreNoteName(m, false))
+	_ = c.Admin().UnregisterArchive(ctx, restoreNoteName(m, true))
+	_ = c.Admin().UnregisterArchive(ctx, restoreNoteName(m, false))
 }
 
 // resumeRestore returns the base and options of an interrupted restore, as the cluster's note has them. It fails if that
 // restore was for another revision, and a user has chosen one of the two revisions. Without a note it returns m and o
 // unchanged.
 func (a *Archive) resumeRestore(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions) (*Manifest, RestoreOptions, error) {
-	notes, err := c.Archives(ctx)
-	i := slices.IndexFunc(notes, func(n client.ArchiveNote) bool {
+	notes, err := c.Admin().Archives(ctx)
+	i := slices.IndexFunc(notes, func(n client.ArchiveReport) bool {
 		return n.Archive == restoreNoteName(m, true) || n.Archive == restoreNoteName(m, false)
 	})
 	wanted := max(o.Revision, m.Revision)

@@ -13,7 +13,7 @@ import (
 )
 
 // shardHasher computes a hash for each shard over its keys in byte order. Nodes compute the same hashes of their replicas
-// (client.DataAt).
+// (client.Admin.ShardDigests).
 type shardHasher struct {
 	owners []uint32 // shard of each slot
 	shards map[uint32]*shardHash

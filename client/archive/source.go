@@ -50,7 +50,7 @@ const closeTimeout = 5 * time.Second
 
 // Begin implements Source. It holds the history before it reads the revision, which could be compacted at once otherwise.
 func (s *clusterSource) Begin(ctx context.Context) (at uint64, err error) {
-	s.hold, err = s.client.HoldHistory(ctx)
+	s.hold, err = s.client.Admin().HoldHistory(ctx)
 	if err != nil {
 		return 0, err
 	}
@@ -59,7 +59,7 @@ func (s *clusterSource) Begin(ctx context.Context) (at uint64, err error) {
 
 // HistoryIDAndOwners implements Source.
 func (s *clusterSource) HistoryIDAndOwners(ctx context.Context) (string, []uint32, error) {
-	m, err := s.client.Map(ctx)
+	m, err := s.client.Admin().ClusterMap(ctx)
 	if err != nil {
 		return "", nil, err
 	}
@@ -90,19 +90,19 @@ func (s *clusterSource) Keys(ctx context.Context, start string, at uint64) iter.
 
 // Changes implements Source.
 func (s *clusterSource) Changes(ctx context.Context, after, upTo uint64) iter.Seq2[client.Update, error] {
-	var prompt client.Prompt
+	var prompt client.ProgressRequester
 	prompt.UpTo(upTo)
-	return s.client.Watch(ctx, client.FromRevision(after+1), client.PromptedBy(&prompt))
+	return s.client.Watch(ctx, client.FromRevision(after+1), client.WithProgressRequester(&prompt))
 }
 
 // UsersAndRoles implements Source.
 func (s *clusterSource) UsersAndRoles(ctx context.Context) ([]byte, error) {
-	return s.client.AccessBackup(ctx)
+	return s.client.Admin().BackupAccess(ctx)
 }
 
 // Hashes implements Source.
 func (s *clusterSource) Hashes(ctx context.Context, at uint64, owners []uint32) ([]Shard, error) {
-	data, err := s.client.DataAt(ctx, at, owners)
+	data, err := s.client.Admin().ShardDigests(ctx, at, owners)
 	all := make([]Shard, len(data))
 	for i, d := range data {
 		all[i] = Shard{d.Shard, d.Keys, fmt.Sprintf("%016x", d.Hash)}

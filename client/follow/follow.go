@@ -214,7 +214,7 @@ func (f *Follower) holdHistory(ctx context.Context, since uint64) (err error) {
 	if f.opts.Owner != "" {
 		opts = append(opts, client.HoldAs(f.opts.Owner))
 	}
-	hold, err := f.client.HoldHistory(ctx, opts...)
+	hold, err := f.client.Admin().HoldHistory(ctx, opts...)
 	if err == nil {
 		f.hold = hold
 	}

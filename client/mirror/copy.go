@@ -56,7 +56,7 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 	if err := f.HoldHistory(ctx); err != nil {
 		return 0, nil, fmt.Errorf("hold history on the source: %w", err)
 	}
-	hold, err := m.target.HoldHistory(ctx, client.HoldFor(targetHoldTime))
+	hold, err := m.target.Admin().HoldHistory(ctx, client.HoldFor(targetHoldTime))
 	if err != nil {
 		return 0, nil, fmt.Errorf("hold history on the target: %w", err)
 	}

@@ -100,7 +100,7 @@ func Follow(ctx context.Context, source, target *client.Client, o Options) error
 	if o.HistoryHold == 0 {
 		o.HistoryHold = DefaultHistoryHold
 	}
-	targetMap, err := target.Map(ctx)
+	targetMap, err := target.Admin().ClusterMap(ctx)
 	if err != nil {
 		return err
 	}
@@ -136,11 +136,11 @@ func (m *mirror) readClusters(ctx context.Context, at uint64, createSpaces bool)
 	if err != nil {
 		return fmt.Errorf("query the target: %w", err)
 	}
-	source, err := m.source.NewestMap(ctx)
+	source, err := m.source.Admin().LatestClusterMap(ctx)
 	if err != nil {
 		return fmt.Errorf("query the source: %w", err)
 	}
-	target, err := m.target.NewestMap(ctx)
+	target, err := m.target.Admin().LatestClusterMap(ctx)
 	if err != nil {
 		return fmt.Errorf("query the target: %w", err)
 	}
@@ -221,7 +221,7 @@ func (m *mirror) protectTarget(ctx context.Context) error {
 	if m.started {
 		return nil
 	}
-	me, err := m.target.WhoAmI(ctx)
+	me, err := m.target.Admin().WhoAmI(ctx)
 	if err != nil || me.ReadOnly {
 		return err
 	}
@@ -229,7 +229,7 @@ func (m *mirror) protectTarget(ctx context.Context) error {
 		m.opts.reportf("authentication is disabled on the target, so any client can write to it; such writes will be lost")
 		return nil
 	}
-	_, err = m.target.SetReadOnly(ctx, true)
+	_, err = m.target.Admin().SetReadOnly(ctx, true)
 	if errors.Is(err, client.ErrRefused) {
 		m.opts.reportf("other clients can write to the target, and such writes will be lost: %v", err)
 		return nil

@@ -46,7 +46,7 @@ func (m *mirror) findPartitions(ctx context.Context, tags []string, source, targ
 	for _, s := range source.Spaces {
 		tag := cmp.Or(targetTags[s.Name], s.Tag) // without the keyspace, the target has no keys with either tag
 		if createSpaces && targetTags[s.Name] == "" {
-			created, err := m.target.CreateSpace(ctx, s.Name, 0)
+			created, err := m.target.Admin().CreateKeyspace(ctx, s.Name, 0)
 			if err != nil {
 				return fmt.Errorf("create the keyspace %s in the target: %w", s.Name, err)
 			}

@@ -34,7 +34,7 @@ func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 	if m.progress.sourceFeatureLevel >= level.Mirrors { // earlier releases would show the mirror as a backup
 		ctx, cancel := context.WithTimeout(ctx, progressTimeout)
 		defer cancel()
-		err := m.source.NoteArchive(ctx, client.ArchiveNote{Archive: kvdpb.MirrorNotePrefix + m.opts.TargetName, Revision: m.receivedUpTo, Follows: true})
+		err := m.source.Admin().ReportArchive(ctx, client.ArchiveReport{Archive: kvdpb.MirrorNotePrefix + m.opts.TargetName, Revision: m.receivedUpTo, Follows: true})
 		if err != nil && !m.progress.lastReportFailed && ctx.Err() == nil {
 			m.opts.reportf("report mirror progress to the source: %v", err)
 		}
@@ -45,5 +45,5 @@ func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 
 // ForgetTarget makes a source stop exporting the delay of a target that no longer follows it.
 func ForgetTarget(ctx context.Context, source *client.Client, targetName string) error {
-	return source.ForgetArchive(ctx, kvdpb.MirrorNotePrefix+targetName)
+	return source.Admin().UnregisterArchive(ctx, kvdpb.MirrorNotePrefix+targetName)
 }

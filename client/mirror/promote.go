@@ -67,7 +67,7 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Curs
 	case o.Source == nil:
 		return promoteTarget(ctx, target)
 	}
-	source, err := o.Source.Map(ctx)
+	source, err := o.Source.Admin().ClusterMap(ctx)
 	switch {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, client.ErrUnavailable):
 		return c, fmt.Errorf("%w: %w", ErrSourceUnavailable, err)
@@ -103,7 +103,7 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Curs
 	if !o.WritersStopped && !errors.Is(err, errNoUndo) {
 		undoCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
 		defer cancel()
-		if _, undoErr := o.Source.SetReadOnly(undoCtx, false); undoErr != nil {
+		if _, undoErr := o.Source.Admin().SetReadOnly(undoCtx, false); undoErr != nil {
 			return c, fmt.Errorf("%w; the source is still read-only (%w): run 'kvctl auth read-only off' to make it writable", err, undoErr)
 		}
 	}
@@ -116,7 +116,7 @@ func checkReadOnly(ctx context.Context, o PromoteOptions) error {
 	if o.WritersStopped {
 		return nil
 	}
-	me, err := o.Source.WhoAmI(ctx)
+	me, err := o.Source.Admin().WhoAmI(ctx)
 	if err != nil {
 		return fmt.Errorf("query the source: %w", err)
 	}
@@ -128,7 +128,7 @@ func checkReadOnly(ctx context.Context, o PromoteOptions) error {
 
 // makeReadOnly makes the source read-only, and fails if one of its nodes may still take writes.
 func makeReadOnly(ctx context.Context, source *client.Client) error {
-	changed, err := source.SetReadOnly(ctx, true)
+	changed, err := source.Admin().SetReadOnly(ctx, true)
 	switch {
 	case errors.Is(err, client.ErrDenied):
 		return fmt.Errorf("%w: %w; if authentication is disabled on it, stop all writers and pass --writers-stopped", errNoUndo, err)
@@ -179,7 +179,7 @@ func promoteTarget(ctx context.Context, target *client.Client) (Cursor, error) {
 	if err != nil {
 		return Cursor{}, err
 	}
-	clusterMap, err := target.NewestMap(ctx) // a new keyspace has a cursor, too
+	clusterMap, err := target.Admin().LatestClusterMap(ctx) // a new keyspace has a cursor, too
 	if err != nil {
 		return Cursor{}, err
 	}
@@ -211,9 +211,9 @@ func (p *partition) promote(ctx context.Context, target *client.Client) error {
 }
 
 func allowWrites(ctx context.Context, target *client.Client) error {
-	me, err := target.WhoAmI(ctx)
+	me, err := target.Admin().WhoAmI(ctx)
 	if err == nil && me.ReadOnly {
-		_, err = target.SetReadOnly(ctx, false)
+		_, err = target.Admin().SetReadOnly(ctx, false)
 	}
 	return err
 }

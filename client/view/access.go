@@ -75,7 +75,7 @@ func NewRole(r client.Role, users []client.User) Role {
 func AllRoles(all client.Access) []client.Role {
 	roles := slices.Clone(all.Roles)
 	for _, name := range []string{"admin", "backup", "operate", "view"} {
-		roles = append(roles, client.Role{Name: name, Rights: []client.Right{{Kind: name}}})
+		roles = append(roles, client.Role{Name: name, Rights: []client.Permission{{Kind: name}}})
 	}
 	return roles
 }
@@ -110,7 +110,7 @@ func TimeOrNil(t time.Time) *string {
 }
 
 // FormatRights returns rights as texts such as "read shop/".
-func FormatRights(rights []client.Right) []string {
+func FormatRights(rights []client.Permission) []string {
 	texts := make([]string, len(rights))
 	for i, r := range rights {
 		texts[i] = r.String()
@@ -130,7 +130,7 @@ type Login struct {
 }
 
 // NewLogin returns a login.
-func NewLogin(me client.Login) Login {
+func NewLogin(me client.Identity) Login {
 	return Login{me.User, me.Credential, append([]string{}, me.Roles...), FormatRights(me.Rights), string(me.Mode), me.Node, me.TLS}
 }
 

@@ -17,7 +17,7 @@ type Archive struct {
 }
 
 // NewArchives returns the backups among all notes. Mirrors write notes, too.
-func NewArchives(all []client.ArchiveNote) Archives {
+func NewArchives(all []client.ArchiveReport) Archives {
 	out := Archives{[]Archive{}}
 	for _, n := range all {
 		if !n.OfBackups() {

@@ -13,7 +13,7 @@ type Space struct {
 }
 
 // NewSpace returns a keyspace with its endpoints from a cluster map.
-func NewSpace(s client.Space, m *client.Map) Space {
+func NewSpace(s client.Keyspace, m *client.Map) Space {
 	out := Space{Name: s.Name, Shard: s.Shard, Prefix: s.Tag, Endpoints: []string{}}
 	for i := range m.Nodes {
 		if addr := m.Nodes[i].EtcdAddrOf(s.Name); addr != "" {

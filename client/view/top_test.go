@@ -13,15 +13,15 @@ import (
 // are listed.
 func TestTop(t *testing.T) {
 	one := client.NodeTop{Node: "n1", Window: 10 * time.Second}
-	one.Samples = append(one.Samples, client.CallSample{Op: "put", Key: "queue/{job}/7", User: "batch", Calls: 5000, Bytes: 100})
+	one.Samples = append(one.Samples, client.RequestSample{Op: "put", Key: "queue/{job}/7", User: "batch", Calls: 5000, Bytes: 100})
 	for i := range 100 { // each folder is small, but not all of them together
-		one.Samples = append(one.Samples, client.CallSample{Op: "get", Key: fmt.Sprintf("shop/cart/%d/items", i), User: "cart", Calls: 49, Bytes: 10})
+		one.Samples = append(one.Samples, client.RequestSample{Op: "get", Key: fmt.Sprintf("shop/cart/%d/items", i), User: "cart", Calls: 49, Bytes: 10})
 	}
-	one.UnderWay = []client.CallUnderWay{{Op: "put", Key: "a", Age: time.Millisecond}}
+	one.UnderWay = []client.InFlightRequest{{Op: "put", Key: "a", Age: time.Millisecond}}
 	for _, port := range []string{"1", "2"} { // connections of one program to two nodes
-		one.Samples = append(one.Samples, client.CallSample{Op: "get", Key: "lonely", User: "192.0.2.1:" + port, Calls: 50, Bytes: 10})
+		one.Samples = append(one.Samples, client.RequestSample{Op: "get", Key: "lonely", User: "192.0.2.1:" + port, Calls: 50, Bytes: 10})
 	}
-	two := client.NodeTop{Node: "n2", Window: 10 * time.Second, UnderWay: []client.CallUnderWay{{Op: "txn", Key: "b", Age: time.Second, At: "turn"}}}
+	two := client.NodeTop{Node: "n2", Window: 10 * time.Second, UnderWay: []client.InFlightRequest{{Op: "txn", Key: "b", Age: time.Second, At: "turn"}}}
 	top := NewTop([]client.NodeTop{one, two, {Node: "n3", Err: errors.New("no answer")}})
 	if top.CallsPerSecond != 1000 || top.Nodes != 2 || len(top.Problems) != 1 || top.Problems[0].Node != "n3" {
 		t.Errorf("%+v", top)

@@ -1,10 +1,12 @@
 package arch
 
 import (
+	"cmp"
 	"go/ast"
 	"go/parser"
 	"go/types"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -24,15 +26,16 @@ func TestReleasedAPI(t *testing.T) {
 	current := exportedNames(all)
 	maps.Copy(current, metricsAndPages(all))
 	maps.Copy(current, describedAPI(t, "../../server/gateway/web/openapi.yaml"))
+	renamed := findTypeAliases(all)
 	var names []string
 	for name, typ := range current {
 		names = append(names, strings.TrimSuffix(name+": "+typ, ": "))
 	}
 	for _, line := range golden.ReleasedNames(t, "api.txt", cluster.Releases, names) {
 		name, typ, _ := strings.Cut(line, ": ")
-		if is, ok := current[name]; !ok {
+		if is, ok := current[renamed.resolve(name, name)]; !ok {
 			t.Errorf("%s was removed, which breaks users' programs", name)
-		} else if is != typ {
+		} else if renamed.resolve(name, is) != renamed.resolve(name, typ) {
 			t.Errorf("%s was released as %q, but is %q", name, typ, is)
 		}
 	}
@@ -48,6 +51,57 @@ func TestReleasedAPI(t *testing.T) {
 		name, typ, _ := strings.Cut(line, ": ")
 		if change := packages.incompatibility(name, typ); change != "" {
 			t.Errorf("%s %s, which breaks users' programs", name, change)
+		}
+	}
+}
+
+// typeAliases maps the former name of a renamed type, such as client.Wish, to its current name in the same package.
+type typeAliases map[string]string
+
+func findTypeAliases(files []file) typeAliases {
+	all := typeAliases{}
+	for _, f := range files {
+		if f.isTest || !slices.Contains(releasedPackages, f.dir) {
+			continue
+		}
+		for n := range ast.Preorder(f.ast) {
+			spec, ok := n.(*ast.TypeSpec)
+			if !ok || !spec.Assign.IsValid() {
+				continue
+			}
+			if target, ok := spec.Type.(*ast.Ident); ok && target.IsExported() {
+				all[f.dir+"."+spec.Name.Name] = target.Name
+			}
+		}
+	}
+	return all
+}
+
+// typeReference matches an identifier and its package, if it has one.
+var typeReference = regexp.MustCompile(`\.?[\w/]+(\.\w+)?`)
+
+// resolve replaces the aliases in text, which is the name or the type of a declaration.
+func (a typeAliases) resolve(declaration, text string) string {
+	dir, _, _ := strings.Cut(declaration, ".")
+	return typeReference.ReplaceAllStringFunc(text, func(name string) string {
+		if target, ok := a[name]; ok {
+			pkg, _, _ := strings.Cut(name, ".")
+			return pkg + "." + target
+		}
+		return cmp.Or(a[dir+"."+name], name)
+	})
+}
+
+// TestTypeAliases: an alias stands for its type, but not for a member or another package's type with the same name.
+func TestTypeAliases(t *testing.T) {
+	aliases := typeAliases{"client.Old": "New"}
+	for text, want := range map[string]string{
+		"client.Old.Old":        "client.New.Old",
+		"client.T.Old":          "client.T.Old",
+		"func([]Old) other.Old": "func([]New) other.Old",
+	} {
+		if got := aliases.resolve("client.T", text); got != want {
+			t.Errorf("%s: got %s, want %s", text, got, want)
 		}
 	}
 }

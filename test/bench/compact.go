@@ -40,7 +40,7 @@ func (k *kvd) compact(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
-	_, err = c.Compact(ctx, client.Compaction{})
+	_, err = c.Admin().Compact(ctx, client.Compaction{})
 	return err
 }
 

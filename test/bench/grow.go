@@ -164,11 +164,11 @@ func growTo(ctx context.Context, o options, k *kvd, observer *client.Client, siz
 }
 
 func observeShape(ctx context.Context, c *client.Client) (shape clusterShape, moving bool, err error) {
-	members, err := c.Members(ctx)
+	members, err := c.Admin().Members(ctx)
 	if err != nil {
 		return shape, false, err
 	}
-	m, err := c.Map(ctx)
+	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return shape, false, err
 	}

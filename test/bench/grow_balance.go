@@ -35,7 +35,7 @@ type nodeLoad struct {
 // measureBalance compares the nodes under the current load, which writes hotKeys watched keys. The observer is silent
 // meanwhile, because its requests would all go to one node.
 func measureBalance(ctx context.Context, o options, k *kvd, observer *client.Client, hotKeys int) (*cpuBalance, error) {
-	m, err := observer.Map(ctx)
+	m, err := observer.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, err
 	}

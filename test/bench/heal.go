@@ -149,7 +149,7 @@ func (k *kvd) measureHealing(ctx context.Context, n *node, start func() error) (
 
 // healedSize returns the size of a node's data, or an error if the node does not have all of its data yet.
 func healedSize(ctx context.Context, c *client.Client, node string) (size string, err error) {
-	m, err := c.Members(ctx)
+	m, err := c.Admin().Members(ctx)
 	if err != nil {
 		return "", err
 	}

@@ -92,12 +92,12 @@ func (k *kvd) createBenchSpace(ctx context.Context) (key string, err error) {
 		return "", err
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
-	m, err := c.Map(ctx)
+	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return "", err
 	}
 	shard := m.Owners[slot.Of([]byte("{consul/dc1}"))]
-	if _, err := c.CreateSpace(ctx, benchSpace, shard); err != nil {
+	if _, err := c.Admin().CreateKeyspace(ctx, benchSpace, shard); err != nil {
 		return "", err
 	}
 	return keyOn(m, shard)
@@ -194,7 +194,7 @@ func (k *kvd) connectTarget(unary bool) (target, error) {
 }
 
 func (t kvdTarget) shardOf(ctx context.Context) (func(key string) uint32, error) {
-	m, err := t.KV.Map(ctx)
+	m, err := t.KV.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -217,7 +217,7 @@ func (k *kvd) probes(ctx context.Context) (probes []probe, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
-	m, err := c.Map(ctx)
+	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, err
 	}

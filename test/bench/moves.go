@@ -99,11 +99,11 @@ func putUntilDone(ctx context.Context, o options, sys system, do func(context.Co
 
 // addShards adds shards, and waits until they have received their slots.
 func addShards(ctx context.Context, cl *client.Client, n int) error {
-	if _, _, err := cl.SetShards(ctx, client.ShardChange{Add: n}, false); err != nil {
+	if _, _, err := cl.Admin().Reshard(ctx, client.ShardChange{Add: n}, false); err != nil {
 		return err
 	}
 	for {
-		state, err := cl.Members(ctx)
+		state, err := cl.Admin().Members(ctx)
 		if err != nil {
 			return err
 		}

@@ -22,7 +22,7 @@ import (
 // never receive its contents: they read the records with their own rights.
 type directory struct {
 	keyLayout       layout
-	progressRequest client.Prompt
+	progressRequest client.ProgressRequester
 
 	mu       sync.Mutex // guards the following fields
 	revision uint64     // the copy has all changes up to it; 0: the catalog is still being read
@@ -63,7 +63,7 @@ func (d *directory) followCatalog(ctx context.Context, c *client.Client, consume
 	defer charged.reservation.Release()
 	all := d.keyLayout.catalogSpan()
 	err := client.ErrClosed
-	for u, wrong := range c.Watch(ctx, client.From(all.from), client.To(all.to), client.Initial(), client.PromptedBy(&d.progressRequest)) {
+	for u, wrong := range c.Watch(ctx, client.From(all.from), client.To(all.to), client.Initial(), client.WithProgressRequester(&d.progressRequest)) {
 		if wrong != nil {
 			err = wrong
 			break

@@ -335,7 +335,7 @@ func (c *call) hasWriteRight(key string) (sure bool, err error) {
 	if c.node.Rights() != kvdpb.AccessState_RIGHTS_ON {
 		return true, nil
 	}
-	who, err := c.client.WhoAmI(c.ctx)
+	who, err := c.client.Admin().WhoAmI(c.ctx)
 	for _, r := range who.Rights {
 		if r.Kind == "write" && (r.Prefix == key || (!r.Exact && strings.HasPrefix(key, r.Prefix))) {
 			return true, err

@@ -79,7 +79,7 @@ func (r *registration) sealCheck(key string, now *checkRecord) error {
 		return nil
 	}
 	if r.user == "" {
-		who, err := r.client.WhoAmI(r.ctx)
+		who, err := r.client.Admin().WhoAmI(r.ctx)
 		if err != nil || who.User == "" {
 			return err
 		}

@@ -65,7 +65,7 @@ func (s *authServer) Authenticate(ctx context.Context, req *etcdpb.AuthenticateR
 	if err != nil {
 		return nil, refused
 	}
-	who, err := c.WhoAmI(ctx)
+	who, err := c.Admin().WhoAmI(ctx)
 	done(errors.Is(err, client.ErrUnauthenticated))
 	switch {
 	case errors.Is(err, client.ErrUnauthenticated) || (err == nil && who.User != req.Name):

@@ -22,7 +22,7 @@ func (s *clusterServer) MemberList(ctx context.Context, _ *etcdpb.MemberListRequ
 	if err != nil {
 		return nil, err
 	}
-	m, err := c.Map(ctx)
+	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}

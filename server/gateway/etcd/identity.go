@@ -107,7 +107,7 @@ func (s *Server) lookUpKeyspace(ctx context.Context) (cluster, tag string, err e
 	if err != nil {
 		return "", "", err
 	}
-	m, err := c.Map(ctx)
+	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return "", "", toEtcdError(err)
 	}

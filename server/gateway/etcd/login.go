@@ -67,7 +67,7 @@ func (s *Server) verifyToken(ctx context.Context) error {
 	}
 	c, err := s.clientOf(ctx)
 	if err == nil {
-		_, err = c.WhoAmI(ctx)
+		_, err = c.Admin().WhoAmI(ctx)
 	}
 	if errors.Is(err, client.ErrUnauthenticated) || errors.Is(err, errInvalidAuthToken) {
 		return errInvalidAuthToken

@@ -50,7 +50,7 @@ func (s *maintenanceServer) Status(ctx context.Context, _ *etcdpb.StatusRequest)
 	limited, cancel := context.WithTimeout(ctx, currentRevisionTimeout)
 	present, revisionErr := s.currentRevision(limited, c)
 	cancel()
-	m, err := c.Map(ctx)
+	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
@@ -110,11 +110,11 @@ func (s *maintenanceServer) HashKV(ctx context.Context, req *etcdpb.HashKVReques
 			return nil, toEtcdError(err) // the shard has no such old history
 		}
 	}
-	m, err := c.Map(ctx)
+	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
-	found, err := c.Digest(ctx, s.node.Name(), s.keyspaceShard(m), at)
+	found, err := c.Admin().ReplicaDigest(ctx, s.node.Name(), s.keyspaceShard(m), at)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
@@ -164,7 +164,7 @@ func (s *maintenanceServer) MoveLeader(ctx context.Context, req *etcdpb.MoveLead
 	if err != nil {
 		return nil, err
 	}
-	m, err := c.Map(ctx)
+	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
@@ -180,11 +180,11 @@ func (s *maintenanceServer) MoveLeader(ctx context.Context, req *etcdpb.MoveLead
 
 // requireOperate returns an error if the caller has no right to operate the cluster.
 func (s *Server) requireOperate(ctx context.Context, c *client.Client) error {
-	who, err := c.WhoAmI(ctx)
+	who, err := c.Admin().WhoAmI(ctx)
 	switch {
 	case err != nil:
 		return toEtcdError(err)
-	case who.Mode != client.AccessOn || slices.ContainsFunc(who.Rights, func(r client.Right) bool { return r.Kind == "operate" || r.Kind == "admin" }):
+	case who.Mode != client.AccessOn || slices.ContainsFunc(who.Rights, func(r client.Permission) bool { return r.Kind == "operate" || r.Kind == "admin" }):
 		return nil
 	default:
 		return errDenied

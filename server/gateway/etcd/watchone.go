@@ -40,7 +40,7 @@ type watch struct {
 	from, to         string      // stored keys
 	startRevision    uint64      // older events are not sent
 	maxBufferBytes   int         // bytes of buffered events
-	progressRequest  client.Prompt
+	progressRequest  client.ProgressRequester
 
 	// Once the watch has started, only the delivery uses these fields.
 	source      *client.PolledWatch // nil: it has to be opened
@@ -100,7 +100,7 @@ func (w *watch) openSource(ctx context.Context, from uint64) (err error) {
 	s := w.stream
 	opts := []client.WatchOption{
 		client.From(w.from), client.To(w.to), client.FromRevision(from),
-		client.Buffer(w.maxBufferBytes), s.backlog.Quota(), client.PromptedBy(&w.progressRequest),
+		client.Buffer(w.maxBufferBytes), s.backlog.Quota(), client.WithProgressRequester(&w.progressRequest),
 	}
 	switch {
 	case w.filter.excludesPuts && !w.filter.excludesDeletes:

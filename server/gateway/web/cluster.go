@@ -12,7 +12,7 @@ import (
 
 // showCluster answers with the state of all nodes and shards, and their problems.
 func showCluster(ctx context.Context, c *call) error {
-	h, err := c.client.Health(ctx)
+	h, err := c.client.Admin().Health(ctx)
 	if err != nil {
 		return err
 	}
@@ -21,7 +21,7 @@ func showCluster(ctx context.Context, c *call) error {
 
 // showSamples answers with the last hour of the cluster.
 func showSamples(ctx context.Context, c *call) error {
-	all, err := c.client.Samples(ctx, diagnostics.HourFigures...)
+	all, err := c.client.Admin().Metrics(ctx, diagnostics.HourFigures...)
 	if err != nil {
 		return err
 	}
@@ -37,16 +37,16 @@ func showFindings(ctx context.Context, c *call) error {
 	var known diagnostics.Cluster
 	var failed error
 	var asking sync.WaitGroup
-	asking.Go(func() { known.Health, failed = c.client.Health(ctx) })
-	asking.Go(func() { known.Nodes, _ = c.client.Samples(ctx) }) // if it fails, so does Health
+	asking.Go(func() { known.Health, failed = c.client.Admin().Health(ctx) })
+	asking.Go(func() { known.Nodes, _ = c.client.Admin().Metrics(ctx) }) // if it fails, so does Health
 	short, cancel := context.WithTimeout(ctx, majorityTimeout)
 	defer cancel()
 	asking.Go(func() {
-		if m, err := c.client.Members(short); err == nil {
+		if m, err := c.client.Admin().Members(short); err == nil {
 			known.Members = &m
 		}
 	})
-	asking.Go(func() { known.Archives, _ = c.client.Archives(short) }) // needs the same majority
+	asking.Go(func() { known.Archives, _ = c.client.Admin().Archives(short) }) // needs the same majority
 	asking.Wait()
 	if failed != nil {
 		return failed
@@ -59,7 +59,7 @@ func showFindings(ctx context.Context, c *call) error {
 
 // showPlan answers with the nodes of the cluster, and with the slots and replicas that move.
 func showPlan(ctx context.Context, c *call) error {
-	m, err := c.client.Members(ctx)
+	m, err := c.client.Admin().Members(ctx)
 	if err != nil {
 		return err
 	}
@@ -81,7 +81,7 @@ func hideBusiestKeys(open []client.Move) {
 
 // showTop answers with the busiest keys and users, and with the calls in progress.
 func showTop(ctx context.Context, c *call) error {
-	nodes, err := c.client.Top(ctx)
+	nodes, err := c.client.Admin().Top(ctx)
 	if err != nil {
 		return err
 	}
@@ -89,7 +89,7 @@ func showTop(ctx context.Context, c *call) error {
 }
 
 func whoAmI(ctx context.Context, c *call) error {
-	me, err := c.client.WhoAmI(ctx)
+	me, err := c.client.Admin().WhoAmI(ctx)
 	if err != nil {
 		return err
 	}
@@ -98,7 +98,7 @@ func whoAmI(ctx context.Context, c *call) error {
 
 // showAccess answers with the users, roles and tokens, without the tokens' secrets.
 func showAccess(ctx context.Context, c *call) error {
-	all, err := c.client.Access(ctx)
+	all, err := c.client.Admin().AccessControl(ctx)
 	if err != nil {
 		return err
 	}
@@ -107,7 +107,7 @@ func showAccess(ctx context.Context, c *call) error {
 
 // showArchives answers with the backups that are registered in the cluster.
 func showArchives(ctx context.Context, c *call) error {
-	all, err := c.client.Archives(ctx)
+	all, err := c.client.Admin().Archives(ctx)
 	if err != nil {
 		return err
 	}

@@ -199,7 +199,7 @@ func (s *Server) verifyLogin(ctx context.Context, c *call, login gateway.Login) 
 	if login.Token == "" && login.User == "" {
 		return errLoginRequired
 	}
-	_, err := c.client.WhoAmI(ctx)
+	_, err := c.client.Admin().WhoAmI(ctx)
 	return err
 }
 

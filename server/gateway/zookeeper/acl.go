@@ -237,7 +237,7 @@ func (c *conn) checkToken(user, token string) (bool, error) {
 		}
 		return false, err
 	}
-	who, err := by.WhoAmI(ctx)
+	who, err := by.Admin().WhoAmI(ctx)
 	refused := errors.Is(err, client.ErrUnauthenticated)
 	release(refused)
 	if refused {

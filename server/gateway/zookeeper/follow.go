@@ -86,7 +86,7 @@ func (s *Server) runTree() error {
 	reservation := s.memory.tree.For("")
 	defer reservation.Release()
 	complete := false
-	for u, err := range t.client.Watch(t.ctx, client.Prefix(s.prefix), client.Initial(), client.PromptedBy(&t.progressRequest)) {
+	for u, err := range t.client.Watch(t.ctx, client.Prefix(s.prefix), client.Initial(), client.WithProgressRequester(&t.progressRequest)) {
 		if err != nil {
 			t.fail(err)
 			break

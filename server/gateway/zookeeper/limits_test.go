@@ -85,7 +85,8 @@ func TestClientLimits(t *testing.T) {
 // TestFullQuota: in a full tree, new clients can still delete znodes.
 func TestFullQuota(t *testing.T) {
 	g := startGateways(t, "", nil)
-	if _, err := g.newKvdClient().SetQuota(t.Context(), client.QuotaChange{Prefix: g.servers[0].prefix, Keys: new(uint64(1)), Bytes: new(uint64(1))}); err != nil {
+	change := client.QuotaChange{Prefix: g.servers[0].prefix, Keys: new(uint64(1)), Bytes: new(uint64(1))}
+	if _, err := g.newKvdClient().Admin().SetQuota(t.Context(), change); err != nil {
 		t.Fatal(err)
 	}
 	c, code := g.dial(0, nil), int32(0)

@@ -67,7 +67,7 @@ func TestOrderWithoutSpace(t *testing.T) {
 		"disk": func(g *simGateways) { g.cluster.Disk("n1").SetSpace(600<<20, 10<<30) },
 		"quota": func(g *simGateways) {
 			quota := client.QuotaChange{Prefix: g.servers["n1"].prefix, Keys: new(uint64(1)), Bytes: new(uint64(1))}
-			if _, err := g.cluster.Connect("admin", client.Config{}).SetQuota(g.t.Context(), quota); err != nil {
+			if _, err := g.cluster.Connect("admin", client.Config{}).Admin().SetQuota(g.t.Context(), quota); err != nil {
 				g.t.Fatal(err)
 			}
 		},

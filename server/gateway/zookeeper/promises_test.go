@@ -475,7 +475,7 @@ func TestFourLetterCommands(t *testing.T) {
 	first, kv := g.dial(0, nil), g.newKvdClient() // at the node's own port, whose connections the node counts
 	for want := 1; want >= 0; want-- {
 		for deadline := time.Now().Add(testTimeout); ; time.Sleep(time.Millisecond) {
-			st, err := kv.Status(t.Context())
+			st, err := kv.Admin().Status(t.Context())
 			if err == nil && st.Nodes[0].ZooKeeperConnections == want {
 				break
 			}

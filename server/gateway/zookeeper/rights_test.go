@@ -21,7 +21,7 @@ type administrator struct {
 
 func (a administrator) newToken(user string, create bool, roles ...string) string {
 	a.t.Helper()
-	made, err := a.ChangeUser(a.t.Context(), client.UserChange{Name: user, Create: create, AddRoles: roles, Token: new(client.NewToken)})
+	made, err := a.Admin().UpdateUser(a.t.Context(), client.UserChange{Name: user, Create: create, AddRoles: roles, Token: new(client.NewToken)})
 	if err != nil {
 		a.t.Fatal(err)
 	}
@@ -30,7 +30,7 @@ func (a administrator) newToken(user string, create bool, roles ...string) strin
 
 func (a administrator) changeRole(c client.RoleChange) {
 	a.t.Helper()
-	if _, err := a.ChangeRole(a.t.Context(), c); err != nil {
+	if _, err := a.Admin().UpdateRole(a.t.Context(), c); err != nil {
 		a.t.Fatal(err)
 	}
 }
@@ -69,15 +69,15 @@ func TestRights(t *testing.T) {
 	earlier.mustExecute(newCreateWrite("/earlier", "", 0))
 
 	const tree = "{zookeeper/default}"
-	rights := []client.Right{{Kind: "read", Prefix: tree + "n/app"}, {Kind: "write", Prefix: tree + "n/app"}}
-	admin.changeRole(client.RoleChange{Name: "app", Grant: append(rights, client.Right{Kind: "read", Prefix: tree + "s"})})
+	rights := []client.Permission{{Kind: "read", Prefix: tree + "n/app"}, {Kind: "write", Prefix: tree + "n/app"}}
+	admin.changeRole(client.RoleChange{Name: "app", Grant: append(rights, client.Permission{Kind: "read", Prefix: tree + "s"})})
 	appToken, rootToken := admin.newToken("app", true, "app"), admin.newToken("root", true, "admin")
 	byRoot, err := client.New(client.Config{Endpoints: g.node.ClientAddrs(), Token: rootToken, TLSDir: dir + "/ca.crt"})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer byRoot.Close()
-	if _, err := byRoot.SetAccess(t.Context(), client.AccessOn); err != nil {
+	if _, err := byRoot.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
 
@@ -124,7 +124,7 @@ func TestRights(t *testing.T) {
 	}
 
 	// The cluster adds a condition to the writes of those who may only create keys. Other clients go on.
-	admin.changeRole(client.RoleChange{Name: "creator", Grant: []client.Right{{Kind: "read", Prefix: tree}, {Kind: "create", Prefix: tree + "n/app"}}})
+	admin.changeRole(client.RoleChange{Name: "creator", Grant: []client.Permission{{Kind: "read", Prefix: tree}, {Kind: "create", Prefix: tree + "n/app"}}})
 	creator, creatorToken := g.dial(1, nil), admin.newToken("creator", true, "creator")
 	if code := creator.login("creator", creatorToken); code != 0 {
 		t.Fatalf("login: %d", code)
@@ -168,7 +168,7 @@ func TestRights(t *testing.T) {
 	// Who loses the right receives no more events, also for watches from before.
 	app.call(opExists, encodePath("/app/new", true))
 	app.call(opExists, encodePath("/app/still", true))
-	admin.changeRole(client.RoleChange{Name: "app", Revoke: rights[:1], Grant: []client.Right{{Kind: "read", Prefix: tree + "n/app/still"}}})
+	admin.changeRole(client.RoleChange{Name: "app", Revoke: rights[:1], Grant: []client.Permission{{Kind: "read", Prefix: tree + "n/app/still"}}})
 	root.mustExecute(newCreateWrite("/app/new", "", 0))
 	root.mustExecute(newCreateWrite("/app/still", "", 0))
 	app.awaitEvents("1 /app/still")
@@ -193,7 +193,7 @@ func TestRights(t *testing.T) {
 
 	// While the cluster is read-only, clients can still connect and read. The end of a session deletes nothing.
 	root.mustExecute(newCreateWrite("/app/ephemeral2", "", modeEphemeral))
-	if _, err := byRoot.SetReadOnly(t.Context(), true); err != nil {
+	if _, err := byRoot.Admin().SetReadOnly(t.Context(), true); err != nil {
 		t.Fatal(err)
 	}
 	if got := g.sendCommand("isro"); got != "ro" {

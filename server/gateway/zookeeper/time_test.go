@@ -147,7 +147,7 @@ func TestMoveSlotOfTree(t *testing.T) {
 			change client.ShardChange
 			want   []uint32
 		}{{client.ShardChange{Add: 1}, []uint32{1, 2, 3}}, {client.ShardChange{Remove: []uint32{1, 2}}, []uint32{3}}} {
-			if _, _, err := admin.SetShards(ctx, step.change, false); err != nil {
+			if _, _, err := admin.Admin().Reshard(ctx, step.change, false); err != nil {
 				t.Fatal(err)
 			}
 			if err := check.AwaitShards(ctx, admin, step.want...); err != nil {
@@ -181,7 +181,7 @@ func TestNodeWithSlowNetworkCanWrite(t *testing.T) {
 		const near, far, limit = 300 * time.Microsecond, 2 * time.Millisecond, 3 * time.Second
 		g := startSimGateways(t, sim.Config{Shards: 1, Latency: near})
 		defer g.close()
-		st, err := g.cluster.Connect("admin", client.Config{}).Status(t.Context())
+		st, err := g.cluster.Connect("admin", client.Config{}).Admin().Status(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -27,11 +27,11 @@ func (s *session) hasEnded() bool { return s.revision == 0 || !s.hasLease }
 // a client never reads a change before it has received the event for it.
 type tree struct {
 	server          *Server
-	client          *client.Client     // has the login of the gateway itself
-	progressRequest client.Prompt      // asks the watch for its progress
-	writes          chan *writeRequest // to be executed: see runWrites
-	clientArrived   chan struct{}      // starts deleteExpiredLoop
-	sessionEnded    chan struct{}      // wakes deleteExpired when a session has ended
+	client          *client.Client           // has the login of the gateway itself
+	progressRequest client.ProgressRequester // asks the watch for its progress
+	writes          chan *writeRequest       // to be executed: see runWrites
+	clientArrived   chan struct{}            // starts deleteExpiredLoop
+	sessionEnded    chan struct{}            // wakes deleteExpired when a session has ended
 
 	ctx  context.Context //nolint:containedctx // ends when the tree is no longer kept up to date
 	fail context.CancelCauseFunc

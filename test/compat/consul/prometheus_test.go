@@ -160,13 +160,13 @@ func TestPrometheusToken(t *testing.T) {
 	if err := dial(t, c.Node(0).ConsulAddr).Agent().ServiceRegister(&api.AgentServiceRegistration{Name: "web", Port: 80}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := socket.ChangeRole(t.Context(),
-		client.RoleChange{Name: "monitoring", Grant: []client.Right{{Kind: "read", Prefix: "{consul/dc1}s"}}}); err != nil {
+	if _, err := socket.Admin().UpdateRole(t.Context(),
+		client.RoleChange{Name: "monitoring", Grant: []client.Permission{{Kind: "read", Prefix: "{consul/dc1}s"}}}); err != nil {
 		t.Fatal(err)
 	}
 	var tokens []string
 	for _, user := range [][2]string{{"root", "admin"}, {"prometheus", "monitoring"}} {
-		made, err := socket.ChangeUser(t.Context(), client.UserChange{Name: user[0], Create: true, AddRoles: user[1:], Token: new(client.NewToken)})
+		made, err := socket.Admin().UpdateUser(t.Context(), client.UserChange{Name: user[0], Create: true, AddRoles: user[1:], Token: new(client.NewToken)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -177,7 +177,7 @@ func TestPrometheusToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer root.Close()
-	if _, err := root.SetAccess(t.Context(), client.AccessOn); err != nil {
+	if _, err := root.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
 	host, _, _ := net.SplitHostPort(c.Node(0).ConsulAddr)

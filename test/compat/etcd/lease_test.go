@@ -10,7 +10,7 @@ import (
 func TestLeasesWithoutOtherShards(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Etcd: true, Shards: 3, Args: []string{"--replicas", "1"}})
-	m, err := c.Client().Map(testContext(t))
+	m, err := c.Client().Admin().ClusterMap(testContext(t))
 	if err != nil {
 		t.Fatal(err)
 	}

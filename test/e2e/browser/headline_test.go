@@ -21,7 +21,7 @@ func healthyCluster() *diagnostics.Cluster {
 	for _, id := range []string{"n1", "n2", "n3"} {
 		c.Health.Status.Nodes = append(c.Health.Status.Nodes, client.NodeStatus{ID: id, Alive: true})
 		c.Members.Nodes = append(c.Members.Nodes, client.Member{ID: id, State: "in"})
-		c.Nodes = append(c.Nodes, client.NodeSamples{Node: id, Every: 10 * time.Second})
+		c.Nodes = append(c.Nodes, client.NodeMetrics{Node: id, Every: 10 * time.Second})
 	}
 	for id := range uint32(2) {
 		s := client.ShardStatus{ID: id + 1, Leader: "n1"}
@@ -79,7 +79,7 @@ func TestHeadline(t *testing.T) {
 	browser := startBrowser(t)
 	setFigure := func(name string, upTo float64, v float32) func(*diagnostics.Cluster) {
 		return func(c *diagnostics.Cluster) {
-			c.Nodes[0].Figures = []client.Figure{{Name: name, UpTo: upTo, Values: []float32{v}}}
+			c.Nodes[0].Figures = []client.TimeSeries{{Name: name, UpTo: upTo, Values: []float32{v}}}
 		}
 	}
 	shard2 := func(c *diagnostics.Cluster) *client.ShardStatus { return &c.Health.Status.Shards[1] }

@@ -58,7 +58,7 @@ func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 	h := client.Health{Healthy: down == 0, Serving: true}
 	h.Status.ClusterID = "5f3a9c1e7b2d4086"
 	var members client.Members
-	samples := make([]client.NodeSamples, nodes)
+	samples := make([]client.NodeMetrics, nodes)
 	for i := range nodes {
 		alive := i >= down
 		h.Status.Nodes = append(h.Status.Nodes, client.NodeStatus{ID: node(i), Alive: alive, Version: "v2", ClientAddr: node(i) + ".kvd.svc:7400"})
@@ -130,12 +130,12 @@ func TestLargeCluster(t *testing.T) {
 }
 
 // busyNodeSamples returns an hour of steady load with a p99 of 4 ms, and one latency spike of 3 s.
-func busyNodeSamples(node string) client.NodeSamples {
+func busyNodeSamples(node string) client.NodeMetrics {
 	const length = 360
 	steady := func(v float32) []float32 { return slices.Repeat([]float32{v}, length) }
 	spike := steady(0)
 	spike[length/2] = 100
-	out := client.NodeSamples{Node: node, Every: 10 * time.Second, Figures: []client.Figure{
+	out := client.NodeMetrics{Node: node, Every: 10 * time.Second, Figures: []client.TimeSeries{
 		{Name: "seconds", UpTo: 0.004, Values: steady(1000)}, {Name: "seconds", UpTo: 3.2, Values: spike},
 	}}
 	for name, v := range map[string]float32{
@@ -144,7 +144,7 @@ func busyNodeSamples(node string) client.NodeSamples {
 		"kvd_memory_budget_bytes": 512 << 20, "kvd_memory_used_bytes": 256 << 20,
 		"memory_requests_bytes": 40 << 20, "memory_responses_bytes": 120 << 20, "memory_watches_bytes": 50 << 20, "memory_connections_bytes": 16 << 20,
 	} {
-		out.Figures = append(out.Figures, client.Figure{Name: name, Values: steady(v)})
+		out.Figures = append(out.Figures, client.TimeSeries{Name: name, Values: steady(v)})
 	}
 	return out
 }

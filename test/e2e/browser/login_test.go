@@ -21,7 +21,7 @@ func TestLogin(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer admin.Close()
-	made, err := admin.ChangeUser(t.Context(), client.UserChange{Name: "root", Create: true, AddRoles: []string{"admin"}, Token: &client.NewToken{}})
+	made, err := admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "root", Create: true, AddRoles: []string{"admin"}, Token: &client.NewToken{}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -30,7 +30,7 @@ func TestLogin(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer root.Close()
-	if _, err := root.SetAccess(t.Context(), client.AccessOn); err != nil {
+	if _, err := root.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
 	ui := "https://" + c.Node(0).HTTPAddr + "/ui/"

@@ -213,7 +213,7 @@ func writeSampleData(t *testing.T, c *client.Client) {
 			t.Fatal(err)
 		}
 	}
-	if err := c.NoteArchive(ctx, client.ArchiveNote{Archive: "s3://backups/kvd", Revision: lastRevision(t, c), Follows: true}); err != nil {
+	if err := c.Admin().ReportArchive(ctx, client.ArchiveReport{Archive: "s3://backups/kvd", Revision: lastRevision(t, c), Follows: true}); err != nil {
 		t.Fatal(err)
 	}
 }

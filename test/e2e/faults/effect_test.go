@@ -84,11 +84,11 @@ func (x *faultTarget) metric(ctx context.Context, node int, series string) (floa
 func (x *faultTarget) leaderOfKey(t *testing.T, cl *client.Client, key string) (leader int) {
 	t.Helper()
 	awaitSuccess(t, func(ctx context.Context) error {
-		st, err := cl.Status(ctx)
+		st, err := cl.Admin().Status(ctx)
 		if err != nil {
 			return err
 		}
-		m, err := cl.Map(ctx)
+		m, err := cl.Admin().ClusterMap(ctx)
 		if err != nil {
 			return err
 		}

@@ -210,7 +210,7 @@ func awaitReplicasCaughtUp(t *testing.T, cl *client.Client) {
 	t.Helper()
 	applied := make(map[uint32]uint64) // by the leader of each shard, at the first call
 	caughtUp := func() bool {
-		st, err := cl.Status(t.Context())
+		st, err := cl.Admin().Status(t.Context())
 		if err != nil {
 			return false
 		}
@@ -235,7 +235,7 @@ func awaitReplicasCaughtUp(t *testing.T, cl *client.Client) {
 // checkDisk checks that all records on the disks of all nodes are valid.
 func checkDisk(t *testing.T, cl *client.Client) {
 	t.Helper()
-	reports, err := cl.CheckDisk(t.Context())
+	reports, err := cl.Admin().CheckDisk(t.Context())
 	if err != nil {
 		t.Fatalf("check disk: %v", err)
 	}

@@ -141,7 +141,7 @@ func testMetrics(t *testing.T, c *cluster.Cluster, cl *client.Client) {
 		t.Fatal(err)
 	}
 	for _, name := range []string{"/backups", kvdpb.MirrorNotePrefix + "west"} {
-		if err := cl.NoteArchive(t.Context(), client.ArchiveNote{Archive: name, Revision: 1, Drilled: time.Now()}); err != nil {
+		if err := cl.Admin().ReportArchive(t.Context(), client.ArchiveReport{Archive: name, Revision: 1, Drilled: time.Now()}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -183,11 +183,11 @@ func TestForgetBackup(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1})
 	k := newKvctl(t, c.Endpoints()...)
 	for _, name := range []string{"/backups", archive.GlobalName("/backups")} {
-		if err := c.Client().NoteArchive(t.Context(), client.ArchiveNote{Archive: name, Revision: 1}); err != nil {
+		if err := c.Client().Admin().ReportArchive(t.Context(), client.ArchiveReport{Archive: name, Revision: 1}); err != nil {
 			t.Fatal(err)
 		}
 		k.runOK(t, "backup", "forget", "/backups")
-		if left, err := c.Client().Archives(t.Context()); err != nil || len(left) != 0 {
+		if left, err := c.Client().Admin().Archives(t.Context()); err != nil || len(left) != 0 {
 			t.Errorf("after backup forget, the nodes still have %[2]v for %[1]s, %[3]v", name, left, err)
 		}
 	}
@@ -199,7 +199,7 @@ func TestRestoreIsNoBackup(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1})
 	k := newKvctl(t, c.Endpoints()...)
 	for _, name := range []string{client.RestoreNote + "old", "/backups"} {
-		if err := c.Client().NoteArchive(t.Context(), client.ArchiveNote{Archive: name, Revision: 1}); err != nil {
+		if err := c.Client().Admin().ReportArchive(t.Context(), client.ArchiveReport{Archive: name, Revision: 1}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -129,13 +129,13 @@ func TestStallingDisk(t *testing.T) {
 // shardAndLeaderOf returns the shard of a key, and the name of the node that leads it.
 func shardAndLeaderOf(ctx context.Context, t *testing.T, cl *client.Client, key string) (shard uint32, leader string) {
 	t.Helper()
-	m, err := cl.Map(ctx)
+	m, err := cl.Admin().ClusterMap(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}
 	shard = m.Owners[slot.Of([]byte(key))]
 	eventually(t, func() bool { // there may be an election
-		st, err := cl.Status(ctx)
+		st, err := cl.Admin().Status(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}

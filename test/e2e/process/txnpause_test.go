@@ -140,7 +140,7 @@ func TestTxnInDoubt(t *testing.T) {
 	cl, k := c.Client(), newKvctl(t, c.Endpoints()...)
 	ctx, cancel := context.WithTimeout(t.Context(), 3*startTimeout)
 	defer cancel()
-	m, err := cl.Map(ctx)
+	m, err := cl.Admin().ClusterMap(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}

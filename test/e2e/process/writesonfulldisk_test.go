@@ -146,7 +146,7 @@ func testFullDisk(t *testing.T, nodes int) {
 		if n := fillDisks(t, cl, func() bool { return false }); n < 20 {
 			t.Fatalf("disks of 100 MiB are full after %d values of 512 KiB", n)
 		}
-		if h, err := cl.Health(t.Context()); err != nil || h.Healthy || !h.Serving || !strings.Contains(fmt.Sprint(h.Problems), "nearly full") {
+		if h, err := cl.Admin().Health(t.Context()); err != nil || h.Healthy || !h.Serving || !strings.Contains(fmt.Sprint(h.Problems), "nearly full") {
 			t.Errorf("health on full disks: %+v, %v", h, err)
 		}
 		for i := range nodes {

@@ -28,7 +28,7 @@ func PendingMoves(m client.Members) []client.Move {
 // Placement returns nil if each shard has exactly the replicas that it should have. A dead node may keep its place in
 // the meta shard, but no other shard may still want a replica there.
 func Placement(ctx context.Context, cl *client.Client, dead ...string) error {
-	m, err := cl.Members(ctx)
+	m, err := cl.Admin().Members(ctx)
 	if err != nil {
 		return err
 	}
@@ -66,7 +66,7 @@ func checkMembers(ctx context.Context, cl *client.Client, nodes []string) error 
 	if err := Placement(ctx, cl); err != nil {
 		return err
 	}
-	m, err := cl.Members(ctx)
+	m, err := cl.Admin().Members(ctx)
 	if err != nil {
 		return err
 	}
@@ -86,7 +86,7 @@ func checkMembers(ctx context.Context, cl *client.Client, nodes []string) error 
 // replicas that the cluster map gives it. dirs has the data directory of each node. No replicas may move meanwhile.
 func AwaitDirectories(ctx context.Context, cl *client.Client, dirs map[string]string) error {
 	for {
-		m, err := cl.Map(ctx)
+		m, err := cl.Admin().ClusterMap(ctx)
 		if err != nil {
 			return err
 		}
@@ -142,7 +142,7 @@ func AwaitShards(ctx context.Context, cl *client.Client, want ...uint32) error {
 // AwaitNoMoves waits until the cluster has no pending moves.
 func AwaitNoMoves(ctx context.Context, cl *client.Client) error {
 	for {
-		state, err := cl.Members(ctx)
+		state, err := cl.Admin().Members(ctx)
 		if err == nil && len(PendingMoves(state)) == 0 {
 			return nil
 		}
@@ -155,7 +155,7 @@ func AwaitNoMoves(ctx context.Context, cl *client.Client) error {
 }
 
 func checkShards(ctx context.Context, cl *client.Client, want []uint32) error {
-	m, err := cl.Map(ctx)
+	m, err := cl.Admin().ClusterMap(ctx)
 	if err != nil {
 		return err
 	}
@@ -169,7 +169,7 @@ func checkShards(ctx context.Context, cl *client.Client, want []uint32) error {
 	if !slices.Equal(have, want) {
 		return fmt.Errorf("%w: slots are on the shards %v", errReplicasMisplaced, have)
 	}
-	state, err := cl.Members(ctx)
+	state, err := cl.Admin().Members(ctx)
 	if open := PendingMoves(state); err == nil && len(open) > 0 {
 		err = fmt.Errorf("%w: %+v", errReplicasMisplaced, open)
 	}

@@ -28,11 +28,11 @@ const applyPause = 100 * time.Millisecond
 // of them then report the entry of this write as applied.
 func awaitSameApplied(ctx context.Context, cl *client.Client) ([]client.ShardConsistency, error) {
 	for {
-		shards, err := cl.CheckConsistency(ctx)
+		shards, err := cl.Admin().CheckConsistency(ctx)
 		if err != nil {
 			return shards, err
 		}
-		m, err := cl.Map(ctx)
+		m, err := cl.Admin().ClusterMap(ctx)
 		if err != nil {
 			return shards, err
 		}
@@ -61,7 +61,7 @@ func awaitSameApplied(ctx context.Context, cl *client.Client) ([]client.ShardCon
 
 // writeToEachShard writes one key in each shard that has slots.
 func writeToEachShard(ctx context.Context, cl *client.Client) error {
-	m, err := cl.Map(ctx)
+	m, err := cl.Admin().ClusterMap(ctx)
 	if err != nil {
 		return err
 	}
@@ -86,7 +86,7 @@ func Replicas(ctx context.Context, cl *client.Client) error {
 			errs = append(errs, fmt.Errorf("shard %d at revision %d: %s: %+v: %w", s.Shard, s.Revision, s.Verdict, s.Replicas, cmp.Or(s.Err, errReplicasDiffer)))
 		}
 	}
-	disks, err := cl.CheckDisk(ctx)
+	disks, err := cl.Admin().CheckDisk(ctx)
 	errs = append(errs, err)
 	if len(disks) == 0 {
 		errs = append(errs, errors.New("no disk was checked"))

@@ -35,7 +35,7 @@ func KeyPerShard(m *client.Map, prefix string) map[uint32]string {
 // shard, in this order.
 func AwaitMatchingLeaders(ctx context.Context, cl *client.Client, shards int) ([]string, error) {
 	for {
-		m, err := cl.Map(ctx)
+		m, err := cl.Admin().ClusterMap(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -60,7 +60,7 @@ func AwaitMatchingLeaders(ctx context.Context, cl *client.Client, shards int) ([
 // AwaitNoTxns waits until no transaction over several shards is in progress.
 func AwaitNoTxns(ctx context.Context, cl *client.Client) error {
 	for {
-		all, err := cl.Txns(ctx)
+		all, err := cl.Admin().PendingTxns(ctx)
 		if err != nil || len(all) == 0 {
 			return err
 		}

@@ -49,7 +49,7 @@ func (o *Operator) AllowWipe(node string, ready func(ctx context.Context, node s
 
 // SetHealAfter makes the cluster replace nodes that are silent for HealAfter.
 func (o *Operator) SetHealAfter(ctx context.Context) error {
-	_, _, err := o.client.SetPolicy(ctx, client.PolicyChange{HealAfter: new(HealAfter)}, false)
+	_, _, err := o.client.Admin().SetPolicy(ctx, client.PolicyChange{HealAfter: new(HealAfter)}, false)
 	return err
 }
 
@@ -57,7 +57,7 @@ func (o *Operator) SetHealAfter(ctx context.Context) error {
 func (o *Operator) AllowDeath(node string, ready func(ctx context.Context, node string) error) error {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
-	m, err := o.client.Members(ctx)
+	m, err := o.client.Admin().Members(ctx)
 	if err != nil {
 		return fmt.Errorf("%w: %w", schedule.ErrNoEffect, err)
 	}
@@ -94,7 +94,7 @@ func (o *Operator) RemoveDead(ctx context.Context) error {
 	if err := o.AwaitHealed(ctx); err != nil {
 		return err
 	}
-	_, err := o.client.WishFor(ctx, client.Remove, false, o.deadNodes...)
+	_, err := o.client.Admin().SetNodeState(ctx, client.NodeDecommissioned, false, o.deadNodes...)
 	return err
 }
 
@@ -102,7 +102,7 @@ func (o *Operator) RemoveDead(ctx context.Context) error {
 func (o *Operator) Remove(node string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
-	if _, err := o.client.WishFor(ctx, client.Remove, false, node); errors.Is(err, client.ErrRefused) {
+	if _, err := o.client.Admin().SetNodeState(ctx, client.NodeDecommissioned, false, node); errors.Is(err, client.ErrRefused) {
 		return fmt.Errorf("%w: %w", schedule.ErrNoEffect, err)
 	}
 	return nil // after any other error, the change may have started
@@ -112,7 +112,7 @@ func (o *Operator) Remove(node string) error {
 func (o *Operator) IsRemoved(node string) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
-	m, err := o.client.Members(ctx)
+	m, err := o.client.Admin().Members(ctx)
 	return err == nil && !slices.ContainsFunc(m.Nodes, func(n client.Member) bool { return n.ID == node })
 }
 
@@ -127,7 +127,7 @@ func (o *Operator) RetryCancellations() bool {
 	o.removalsToCancel = slices.DeleteFunc(o.removalsToCancel, func(node string) bool {
 		ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 		defer cancel()
-		_, err := o.client.WishFor(ctx, client.Keep, false, node)
+		_, err := o.client.Admin().SetNodeState(ctx, client.NodeActive, false, node)
 		return err == nil
 	})
 	return len(o.removalsToCancel) == 0
@@ -159,7 +159,7 @@ func (o *Operator) RemoveShard() error {
 func (o *Operator) setShards(choose func(all []uint32) client.ShardChange) error {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
-	m, err := o.client.Map(ctx)
+	m, err := o.client.Admin().ClusterMap(ctx)
 	if err != nil {
 		return fmt.Errorf("%w: %w", schedule.ErrNoEffect, err)
 	}
@@ -173,7 +173,7 @@ func (o *Operator) setShards(choose func(all []uint32) client.ShardChange) error
 	if change.Add == 0 && change.Remove == nil {
 		return schedule.ErrNoEffect
 	}
-	if _, _, err := o.client.SetShards(ctx, change, false); errors.Is(err, client.ErrRefused) {
+	if _, _, err := o.client.Admin().Reshard(ctx, change, false); errors.Is(err, client.ErrRefused) {
 		return fmt.Errorf("%w: %w", schedule.ErrNoEffect, err)
 	}
 	return nil // after any other error, the change may have started

@@ -12,7 +12,7 @@ import (
 
 // AllShardsWriter returns a function that concurrently writes one key on each shard that now owns slots.
 func AllShardsWriter(ctx context.Context, cl *client.Client) (write func(context.Context) error, err error) {
-	m, err := cl.Map(ctx)
+	m, err := cl.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("get the cluster map: %w", err)
 	}

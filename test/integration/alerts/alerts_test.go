@@ -88,7 +88,7 @@ func reportBackup(c *sim.Cluster) {
 	defer cl.Close()
 	now, err := cl.Put(ctx, "key", nil)
 	if err == nil {
-		err = cl.NoteArchive(ctx, client.ArchiveNote{Archive: "/backups/kvd", Revision: now.Revision, Follows: true})
+		err = cl.Admin().ReportArchive(ctx, client.ArchiveReport{Archive: "/backups/kvd", Revision: now.Revision, Follows: true})
 	}
 	if err != nil {
 		panic(err)

@@ -60,7 +60,7 @@ func TestCreateTokenOnce(t *testing.T) {
 				}
 				cl, done := f.connect(client.Config{}, names...)
 				defer done()
-				got, err := cl.ChangeUser(timeoutContext(t, time.Minute), client.UserChange{Name: "cart", Create: true, Token: &client.NewToken{}})
+				got, err := cl.Admin().UpdateUser(timeoutContext(t, time.Minute), client.UserChange{Name: "cart", Create: true, Token: &client.NewToken{}})
 				if !errors.Is(err, c.want) || (err != nil && !strings.Contains(err.Error(), c.message)) || executed != c.executed {
 					t.Fatalf("executed %d times, %v, want %d, %v", executed, err, c.executed, c.want)
 				}
@@ -89,7 +89,7 @@ func TestRepeatAccessChange(t *testing.T) {
 		}
 		cl, done := f.connect(client.Config{}, "n1", "n2")
 		defer done()
-		got, err := cl.ChangeUser(timeoutContext(t, time.Minute), client.UserChange{Name: "alice", Disabled: new(true)})
+		got, err := cl.Admin().UpdateUser(timeoutContext(t, time.Minute), client.UserChange{Name: "alice", Disabled: new(true)})
 		if err != nil || len(got.Nodes) != 1 || len(ids) != 2 || ids[0] == 0 || ids[0] != ids[1] {
 			t.Errorf("%+v, %v; ids %v", got, err, ids)
 		}

@@ -29,10 +29,10 @@ func TestClientOfABadClock(t *testing.T) {
 		// After this time, the node ignores the clocks of the others. Then its own clock jumps.
 		for _, ahead := range []time.Duration{0, time.Hour} {
 			c.JumpClock(bad, ahead)
-			if _, err := cl.Status(timeoutContext(t, 20*time.Second)); err != nil {
+			if _, err := cl.Admin().Status(timeoutContext(t, 20*time.Second)); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := cl.Map(timeoutContext(t, 20*time.Second)); err != nil {
+			if _, err := cl.Admin().ClusterMap(timeoutContext(t, 20*time.Second)); err != nil {
 				t.Fatal(err)
 			}
 		}

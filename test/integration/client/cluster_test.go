@@ -63,7 +63,7 @@ func leaderOf(t *testing.T, cl *client.Client, key string) string {
 	t.Helper()
 	shard := shardOf(t, cl, key)
 	for range 100 {
-		st, err := cl.Status(timeoutContext(t, 20*time.Second))
+		st, err := cl.Admin().Status(timeoutContext(t, 20*time.Second))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -23,7 +23,7 @@ func TestSilentEndpoint(t *testing.T) {
 		cl, done := f.connect(client.Config{}, "silent", "n1")
 		defer done()
 		began := time.Now()
-		if _, err := cl.Map(timeoutContext(t, time.Minute)); err != nil {
+		if _, err := cl.Admin().ClusterMap(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
 		if elapsed := time.Since(began); elapsed > 100*time.Millisecond {
@@ -52,7 +52,7 @@ func TestNoNodeAtEndpoint(t *testing.T) {
 		defer done()
 		began := time.Now()
 		_, putErr := cl.Put(timeoutContext(t, time.Minute), "k", nil)
-		_, mapErr := cl.Map(timeoutContext(t, time.Minute))
+		_, mapErr := cl.Admin().ClusterMap(timeoutContext(t, time.Minute))
 		for _, err := range []error{putErr, mapErr} {
 			if !errors.Is(err, client.ErrUnavailable) || !strings.Contains(err.Error(), "not a kvd node") || !strings.Contains(err.Error(), clientAddr("web")) {
 				t.Errorf("after %v: %v", time.Since(began), err)
@@ -75,7 +75,7 @@ func TestConnectTimeout(t *testing.T) {
 			for name, do := range map[string]func() error{
 				"put":   func() error { _, err := cl.Put(timeoutContext(t, time.Hour), "k", nil); return err },
 				"range": func() error { return firstError(cl.Range(timeoutContext(t, time.Hour), client.AtRevision(0))) },
-				"map":   func() error { _, err := cl.Map(timeoutContext(t, time.Hour)); return err },
+				"map":   func() error { _, err := cl.Admin().ClusterMap(timeoutContext(t, time.Hour)); return err },
 			} {
 				began := time.Now()
 				err := do()
@@ -113,7 +113,7 @@ func TestAdvertisedAddressUnreachable(t *testing.T) {
 		if !errors.As(err, &node) || node.Node != "inside" || node.Addr != clientAddr("inside") {
 			t.Errorf("put: %v", err)
 		}
-		h, err := cl.Health(timeoutContext(t, 10*time.Second))
+		h, err := cl.Admin().Health(timeoutContext(t, 10*time.Second))
 		if said := strings.Join(h.Problems, "\n"); err != nil || h.Serving || strings.Contains(said, "no leader") || !strings.Contains(said, "its leader inside") {
 			t.Errorf("health: %+v, %v", h, err)
 		}

@@ -41,8 +41,8 @@ func TestCallsAfterClose(t *testing.T) {
 			"history":       func() error { return firstError(cl.History(ctx, "k")) },
 			"txn":           func() error { _, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpGet("k")}}); return err },
 			"transact":      func() error { _, err := cl.Transact(ctx, func(*client.Tx) error { return nil }); return err },
-			"txns":          func() error { _, err := cl.Txns(ctx); return err },
-			"compact":       func() error { _, err := cl.Compact(ctx, client.Compaction{}); return err },
+			"txns":          func() error { _, err := cl.Admin().PendingTxns(ctx); return err },
+			"compact":       func() error { _, err := cl.Admin().Compact(ctx, client.Compaction{}); return err },
 			"watch":         func() error { return firstError(cl.Watch(ctx)) },
 			"initial watch": func() error { return firstError(cl.Watch(ctx, client.Initial())) },
 			"cache":         func() error { _, err := cl.NewCache(ctx, "k"); return err },
@@ -53,8 +53,8 @@ func TestCallsAfterClose(t *testing.T) {
 			"await":         func() error { return cl.AwaitLock(ctx, "k", 1) },
 			"observe":       func() error { return firstError(cl.ObserveLock(ctx, "k")) },
 			"locks":         func() error { _, err := cl.Locks(ctx); return err },
-			"status":        func() error { _, err := cl.Status(ctx); return err },
-			"health":        func() error { _, err := cl.Health(ctx); return err },
+			"status":        func() error { _, err := cl.Admin().Status(ctx); return err },
+			"health":        func() error { _, err := cl.Admin().Health(ctx); return err },
 		} {
 			began := time.Now()
 			if err := do(); !errors.Is(err, client.ErrClosed) || time.Since(began) > 0 {

@@ -303,7 +303,7 @@ func TestAttachBlocksNoOthers(t *testing.T) {
 // appliedEntries returns how many log entries all shards have applied.
 func appliedEntries(t *testing.T, cl *client.Client) (n uint64) {
 	t.Helper()
-	status, err := cl.Status(t.Context())
+	status, err := cl.Admin().Status(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -316,7 +316,7 @@ func appliedEntries(t *testing.T, cl *client.Client) (n uint64) {
 // keyPerShard returns one key of each shard, by shard.
 func keyPerShard(t *testing.T, cl *client.Client) map[uint32]string {
 	t.Helper()
-	m, err := cl.Map(t.Context())
+	m, err := cl.Admin().ClusterMap(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -363,7 +363,7 @@ func TestOnlyAdminSocket(t *testing.T) {
 		defer cl.Close()
 		began := time.Now()
 		_, putErr := cl.Put(timeoutContext(t, time.Minute), "k", nil)
-		_, mapErr := cl.Map(timeoutContext(t, time.Minute))
+		_, mapErr := cl.Admin().ClusterMap(timeoutContext(t, time.Minute))
 		for _, err := range []error{putErr, mapErr} {
 			if !errors.Is(err, client.ErrUnavailable) || !strings.Contains(err.Error(), "HOST:PORT") || time.Since(began) > time.Second {
 				t.Errorf("after %v: %v", time.Since(began), err)

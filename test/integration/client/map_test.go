@@ -10,21 +10,21 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestNewestMap: whichever node a client asks, NewestMap returns a map with a keyspace that was just created. Without a
-// majority, NewestMap fails, and Map still works.
+// TestNewestMap: whichever node a client asks, LatestClusterMap returns a map with a keyspace that was just created. Without a
+// majority, LatestClusterMap fails, and ClusterMap still works.
 func TestNewestMap(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		creator, done := connect(t, c, client.Config{})
 		defer done()
 		for _, node := range c.Names() {
 			name := "for-" + node
-			if _, err := creator.CreateSpace(timeoutContext(t, 20*time.Second), name, 0); err != nil {
+			if _, err := creator.Admin().CreateKeyspace(timeoutContext(t, 20*time.Second), name, 0); err != nil {
 				t.Fatal(err)
 			}
 			reader, done := connect(t, c, client.Config{}, node)
-			m, err := reader.NewestMap(timeoutContext(t, 20*time.Second))
+			m, err := reader.Admin().LatestClusterMap(timeoutContext(t, 20*time.Second))
 			done()
-			if err != nil || !slices.ContainsFunc(m.Spaces, func(s client.Space) bool { return s.Name == name }) {
+			if err != nil || !slices.ContainsFunc(m.Spaces, func(s client.Keyspace) bool { return s.Name == name }) {
 				t.Errorf("after %s was created, %s returns %+v, %v", name, node, m.Spaces, err)
 			}
 		}
@@ -32,10 +32,10 @@ func TestNewestMap(t *testing.T) {
 		for _, node := range c.Names()[1:] {
 			c.Crash(node)
 		}
-		if _, err := creator.NewestMap(timeoutContext(t, 20*time.Second)); !errors.Is(err, client.ErrUnavailable) {
+		if _, err := creator.Admin().LatestClusterMap(timeoutContext(t, 20*time.Second)); !errors.Is(err, client.ErrUnavailable) {
 			t.Errorf("without a majority: %v", err)
 		}
-		if _, err := creator.Map(timeoutContext(t, 20*time.Second)); err != nil {
+		if _, err := creator.Admin().ClusterMap(timeoutContext(t, 20*time.Second)); err != nil {
 			t.Error(err)
 		}
 	})
@@ -54,7 +54,7 @@ func TestStatusOfLostShard(t *testing.T) {
 			c.Crash(node)
 		}
 		time.Sleep(5 * time.Second)
-		st, err := cl.Status(timeoutContext(t, 20*time.Second))
+		st, err := cl.Admin().Status(timeoutContext(t, 20*time.Second))
 		if err != nil {
 			t.Fatal(err)
 		}

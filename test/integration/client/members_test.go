@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestWishForTriesAllNodes: WishFor succeeds if any node can execute it, while other nodes are of the first release, do
+// TestWishForTriesAllNodes: SetNodeState succeeds if any node can execute it, while other nodes are of the first release, do
 // not answer, or have no leader.
 func TestWishForTriesAllNodes(t *testing.T) {
 	type wishHandler = func(context.Context, *kvdpb.SetWishRequest) (*kvdpb.SetWishResponse, error)
@@ -54,7 +54,7 @@ func TestWishForTriesAllNodes(t *testing.T) {
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
 				began := time.Now()
-				work, err := cl.WishFor(timeoutContext(t, 10*time.Second), client.Remove, true, "n2")
+				work, err := cl.Admin().SetNodeState(timeoutContext(t, 10*time.Second), client.NodeDecommissioned, true, "n2")
 				if !errors.Is(err, c.want) || (err != nil && !strings.Contains(err.Error(), c.message)) {
 					t.Fatalf("got %v, want %v", err, c.want)
 				}

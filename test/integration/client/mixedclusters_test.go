@@ -22,8 +22,8 @@ func TestEndpointsOfTwoClusters(t *testing.T) {
 			t.Helper()
 			ctx := timeoutContext(t, time.Second)
 			_, putErr := cl.Put(ctx, "k", nil)
-			_, mapErr := cl.Map(ctx)
-			_, healthErr := cl.Health(ctx)
+			_, mapErr := cl.Admin().ClusterMap(ctx)
+			_, healthErr := cl.Admin().Health(ctx)
 			for _, err := range []error{putErr, mapErr, healthErr, firstError(cl.Watch(ctx))} {
 				if !errors.Is(err, client.ErrMixedClusters) {
 					t.Fatalf("%s: got %v, want ErrMixedClusters", when, err)
@@ -55,10 +55,10 @@ func TestStatusChecksSlowEndpoint(t *testing.T) {
 		defer f.startNode("n2", &fakeNode{clusterMap: newClusterMap("west", 1, 2, "n2"), mapDelay: 700 * time.Millisecond})()
 		cl, done := f.connect(client.Config{}, "n1", "n2")
 		defer done()
-		if _, err := cl.Status(timeoutContext(t, time.Minute)); !errors.Is(err, client.ErrMixedClusters) {
+		if _, err := cl.Admin().Status(timeoutContext(t, time.Minute)); !errors.Is(err, client.ErrMixedClusters) {
 			t.Errorf("Status: got %v, want ErrMixedClusters", err)
 		}
-		if _, err := cl.Health(timeoutContext(t, time.Minute)); !errors.Is(err, client.ErrMixedClusters) {
+		if _, err := cl.Admin().Health(timeoutContext(t, time.Minute)); !errors.Is(err, client.ErrMixedClusters) {
 			t.Errorf("Health: got %v, want ErrMixedClusters", err)
 		}
 	})

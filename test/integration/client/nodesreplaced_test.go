@@ -87,7 +87,7 @@ func TestAllNodesReplaced(t *testing.T) {
 				t.Fatal(err)
 			}
 			removed := fmt.Sprintf("n%d", i+1)
-			if _, err := cl.WishFor(ctx, client.Remove, false, removed); err != nil {
+			if _, err := cl.Admin().SetNodeState(ctx, client.NodeDecommissioned, false, removed); err != nil {
 				t.Fatal(err)
 			}
 			if err := check.AwaitMembers(timeoutContext(t, 5*time.Minute), cl, append([]string{"n1", "n2", "n3"}[i+1:], joined[:i+1]...)); err != nil {
@@ -104,7 +104,7 @@ func TestAllNodesReplaced(t *testing.T) {
 		if events == 0 {
 			t.Error("the watch returned no events")
 		}
-		m, err := cl.Map(ctx)
+		m, err := cl.Admin().ClusterMap(ctx)
 		if err != nil || len(m.Nodes) != 3 || strings.Contains(fmt.Sprint(m.Nodes), "n1") {
 			t.Errorf("after all replacements, the nodes are %v, %v", m.Nodes, err)
 		}

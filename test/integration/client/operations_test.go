@@ -20,7 +20,7 @@ import (
 // shardOf returns the shard of a key.
 func shardOf(t *testing.T, cl *client.Client, key string) uint32 {
 	t.Helper()
-	m, err := cl.Map(timeoutContext(t, 20*time.Second))
+	m, err := cl.Admin().ClusterMap(timeoutContext(t, 20*time.Second))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -107,7 +107,7 @@ func TestOneEndpoint(t *testing.T) {
 		cl, done := connect(t, c, client.Config{}, "n2")
 		defer done()
 		time.Sleep(time.Second) // n2 receives the addresses of the others
-		st, err := cl.Status(timeoutContext(t, 20*time.Second))
+		st, err := cl.Admin().Status(timeoutContext(t, 20*time.Second))
 		if err != nil || len(st.Nodes) != 3 || len(st.Shards) != 3 {
 			t.Fatalf("status: %+v, %v", st, err)
 		}
@@ -120,17 +120,17 @@ func TestOneEndpoint(t *testing.T) {
 		for i := range 20 {
 			testOneKey(t, cl, fmt.Sprintf("without%d", i))
 		}
-		h, err := cl.Health(timeoutContext(t, 20*time.Second))
+		h, err := cl.Admin().Health(timeoutContext(t, 20*time.Second))
 		if err != nil || h.Healthy || !h.Serving {
 			t.Fatalf("health without a node: %+v, %v", h, err)
 		}
 		c.StartNode("n2")
 		c.WaitReady(30*time.Second, c.Names()...)
-		h, err = cl.Health(timeoutContext(t, 20*time.Second))
+		h, err = cl.Admin().Health(timeoutContext(t, 20*time.Second))
 		if err != nil || !h.Healthy {
 			t.Fatalf("health: %+v, %v", h, err)
 		}
-		checks, err := cl.CheckDisk(timeoutContext(t, time.Minute))
+		checks, err := cl.Admin().CheckDisk(timeoutContext(t, time.Minute))
 		if err != nil || len(checks) != 3 {
 			t.Fatalf("check disk: %+v, %v", checks, err)
 		}
@@ -152,7 +152,7 @@ func TestCheckDistantNode(t *testing.T) {
 		cl, done := connect(t, c, client.Config{}, "n1")
 		defer done()
 		time.Sleep(time.Second) // n1 receives the addresses of the others
-		checks, err := cl.CheckDisk(timeoutContext(t, time.Minute))
+		checks, err := cl.Admin().CheckDisk(timeoutContext(t, time.Minute))
 		if err != nil || len(checks) != 3 {
 			t.Fatalf("check disk: %+v, %v", checks, err)
 		}

@@ -151,7 +151,7 @@ func TestCompact(t *testing.T) {
 			revisions = append(revisions, info.Revision)
 		}
 		for _, bad := range []client.Compaction{{Keep: -1}, {Keep: 1, Before: 1}} {
-			if _, err := cl.Compact(ctx, bad); !errors.Is(err, client.ErrInvalid) {
+			if _, err := cl.Admin().Compact(ctx, bad); !errors.Is(err, client.ErrInvalid) {
 				t.Errorf("compact %+v: %v", bad, err)
 			}
 		}
@@ -175,15 +175,15 @@ func TestCompact(t *testing.T) {
 			}
 		}
 		checkReadable(0)
-		if oldest, err := cl.Compact(ctx, client.Compaction{Keep: time.Hour}); err != nil || oldest > revisions[0] {
+		if oldest, err := cl.Admin().Compact(ctx, client.Compaction{Keep: time.Hour}); err != nil || oldest > revisions[0] {
 			t.Errorf("keep an hour: oldest %d, %v", oldest, err)
 		}
 		checkReadable(0)
-		if oldest, err := cl.Compact(ctx, client.Compaction{Before: revisions[1]}); err != nil || oldest > revisions[1] {
+		if oldest, err := cl.Admin().Compact(ctx, client.Compaction{Before: revisions[1]}); err != nil || oldest > revisions[1] {
 			t.Errorf("before %d: oldest %d, %v", revisions[1], oldest, err)
 		}
 		checkReadable(1)
-		oldest, err := cl.Compact(ctx, client.Compaction{})
+		oldest, err := cl.Admin().Compact(ctx, client.Compaction{})
 		if err != nil || oldest > revisions[2] {
 			t.Errorf("all: oldest %d, %v", oldest, err)
 		}

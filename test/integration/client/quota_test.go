@@ -17,7 +17,7 @@ import (
 func waitForQuota(t *testing.T, cl *client.Client, want bool) {
 	t.Helper()
 	for {
-		all, err := cl.Quotas(t.Context())
+		all, err := cl.Admin().Quotas(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -44,7 +44,7 @@ func TestFullQueue(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if _, err := cl.SetQuota(t.Context(), client.QuotaChange{Prefix: "queue/{q}/", Bytes: new(uint64(100))}); err != nil {
+		if _, err := cl.Admin().SetQuota(t.Context(), client.QuotaChange{Prefix: "queue/{q}/", Bytes: new(uint64(100))}); err != nil {
 			t.Fatal(err)
 		}
 		waitForQuota(t, cl, true)
@@ -89,7 +89,7 @@ func TestFullQuotaAcrossShards(t *testing.T) {
 			fewer, more = append(fewer, client.OpDelete(key)), append(more, client.OpDelete(fmt.Sprint("a/none", i)))
 		}
 		fewer, more = append(fewer, client.OpPut("a/new", []byte("12345"))), append(more, client.OpPut("a/new", nil))
-		if _, err := cl.SetQuota(t.Context(), client.QuotaChange{Prefix: "a/", Bytes: new(uint64(8 * 8))}); err != nil {
+		if _, err := cl.Admin().SetQuota(t.Context(), client.QuotaChange{Prefix: "a/", Bytes: new(uint64(8 * 8))}); err != nil {
 			t.Fatal(err)
 		}
 		waitForQuota(t, cl, true)

@@ -48,9 +48,9 @@ func TestRecoverLosesItsNode(t *testing.T) {
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
 				plan := &client.RecoveryPlan{Shards: []client.LostShard{{ID: lost, Node: "n1"}}}
-				err := cl.Recover(timeoutContext(t, 10*time.Second), plan)
+				err := cl.Admin().Recover(timeoutContext(t, 10*time.Second), plan)
 				if lost == 0 { // while n1 is dead, another call does not know either whether it has begun
-					err = errors.Join(err, cl.Recover(timeoutContext(t, 10*time.Second), plan))
+					err = errors.Join(err, cl.Admin().Recover(timeoutContext(t, 10*time.Second), plan))
 				}
 				if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrRefused) {
 					t.Errorf("Recover returns %v", err)

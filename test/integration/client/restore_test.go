@@ -52,7 +52,7 @@ func TestRestoreRefusedByEarlierRelease(t *testing.T) {
 		defer f.startNode("n1", &fakeNode{clusterMap: newClusterMap("c", 1, 2, "n1"), backup: n, leases: n})()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
-		if err := cl.CloseForRestore(timeoutContext(t, time.Minute), 1); !errors.Is(err, client.ErrRefused) || n.closed.Load() > 0 {
+		if err := cl.Admin().BeginRestore(timeoutContext(t, time.Minute), 1); !errors.Is(err, client.ErrRefused) || n.closed.Load() > 0 {
 			t.Errorf("%v; closed %d times", err, n.closed.Load())
 		}
 	})

@@ -61,7 +61,7 @@ func TestSettleFencedWrites(t *testing.T) {
 			return err
 		})
 		p.setFaults(faultCounts{})
-		if _, err := other.Compact(t.Context(), client.Compaction{}); err != nil {
+		if _, err := other.Admin().Compact(t.Context(), client.Compaction{}); err != nil {
 			t.Fatal(err)
 		}
 		if s := mustSettle(t, unknown); !s.Executed || s.Revision == 0 || !errors.Is(s.Err, client.ErrAnswerLost) {

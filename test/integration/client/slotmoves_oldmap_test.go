@@ -94,7 +94,7 @@ func TestOldLayouts(t *testing.T) {
 			moved = strconv.Itoa(i)
 		}
 		c.MoveSlots(slots, 2)
-		m, err := cl.Map(ctx)
+		m, err := cl.Admin().ClusterMap(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -287,7 +287,7 @@ func TestEarlyRangeAtNewShard(t *testing.T) {
 		early := openRange(timeoutContext(t, 50*time.Second), "{"+key+"}")
 		time.Sleep(time.Second)
 		putAll(t, cl, "new", "{"+key+"}")
-		if _, _, err := cl.SetShards(ctx, client.ShardChange{Remove: []uint32{1}}, false); err != nil {
+		if _, _, err := cl.Admin().Reshard(ctx, client.ShardChange{Remove: []uint32{1}}, false); err != nil {
 			t.Fatal(err)
 		}
 		if err := check.AwaitShards(timeoutContext(t, 40*time.Second), cl, 2); err != nil {

@@ -184,7 +184,7 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 			client.ShardChange
 			want []uint32
 		}{{client.ShardChange{Add: 2}, []uint32{1, 2, 3, 4}}, {client.ShardChange{Remove: []uint32{1}}, []uint32{2, 3, 4}}} {
-			if _, _, err := cl.SetShards(ctx, change.ShardChange, false); err != nil {
+			if _, _, err := cl.Admin().Reshard(ctx, change.ShardChange, false); err != nil {
 				t.Fatal(err)
 			}
 			if err := check.AwaitShards(timeoutContext(t, time.Hour), cl, change.want...); err != nil {
@@ -219,7 +219,7 @@ func ignoreIfDone(ctx context.Context, err error) error {
 // evenSlotsOf returns the slots of a shard whose numbers are even.
 func evenSlotsOf(t *testing.T, cl *client.Client, shard uint32) *slot.Set {
 	t.Helper()
-	m, err := cl.Map(timeoutContext(t, time.Minute))
+	m, err := cl.Admin().ClusterMap(timeoutContext(t, time.Minute))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -378,7 +378,7 @@ func TestRangesOfMovingSlots(t *testing.T) {
 			})
 		}
 		for _, change := range []client.ShardChange{{Add: 3}, {Remove: []uint32{1, 2}}} {
-			if _, _, err := cl.SetShards(ctx, change, false); err != nil {
+			if _, _, err := cl.Admin().Reshard(ctx, change, false); err != nil {
 				t.Fatal(err)
 			}
 			want := []uint32{1, 2, 3, 4}

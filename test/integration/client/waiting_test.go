@@ -142,7 +142,7 @@ func TestFullSendBuffer(t *testing.T) {
 		if _, err := cl.Put(timeoutContext(t, 20*time.Second), "k", nil); err != nil {
 			t.Fatal(err)
 		}
-		m, err := cl.Map(timeoutContext(t, 20*time.Second))
+		m, err := cl.Admin().ClusterMap(timeoutContext(t, 20*time.Second))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -36,7 +36,7 @@ func TestSlashesInPaths(t *testing.T) {
 func TestHealthChecks(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
-	a.enableAccess(t, map[string][]client.Right{})
+	a.enableAccess(t, map[string][]client.Permission{})
 	a.get(t, "/status/leader").wantStatus(t, http.StatusOK, `"127.0.0.1:8300"`)
 	a.get(t, "/status/peers").wantStatus(t, http.StatusOK, `["127.0.0.1:8300"]`)
 	a.call(t, http.MethodHead, "/status/leader", "").wantStatus(t, http.StatusOK)

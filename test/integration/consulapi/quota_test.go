@@ -13,7 +13,8 @@ import (
 // fillQuota sets a quota for all data of Consul's clients that is always full, and waits until writes are refused.
 func (a *agent) fillQuota(t *testing.T) {
 	t.Helper()
-	if _, err := a.kvdClient(t).SetQuota(t.Context(), client.QuotaChange{Prefix: "{consul/dc1}", Keys: new(uint64(1)), Bytes: new(uint64(1))}); err != nil {
+	change := client.QuotaChange{Prefix: "{consul/dc1}", Keys: new(uint64(1)), Bytes: new(uint64(1))}
+	if _, err := a.kvdClient(t).Admin().SetQuota(t.Context(), change); err != nil {
 		t.Fatal(err)
 	}
 	for i := 0; a.call(t, http.MethodPut, fmt.Sprint("/kv/", i), "x").StatusCode != http.StatusInsufficientStorage; i++ {

@@ -21,7 +21,7 @@ import (
 )
 
 // enableAccess creates a user with a role for each entry, turns access control on, and returns the users' tokens.
-func (a *agent) enableAccess(t *testing.T, users map[string][]client.Right) map[string]string {
+func (a *agent) enableAccess(t *testing.T, users map[string][]client.Permission) map[string]string {
 	t.Helper()
 	c, err := client.New(client.Config{Endpoints: []string{"unix:" + a.adminSocket}})
 	if err != nil {
@@ -30,14 +30,14 @@ func (a *agent) enableAccess(t *testing.T, users map[string][]client.Right) map[
 	defer c.Close()
 	tokens := map[string]string{}
 	add := func(name, role string) string {
-		made, err := c.ChangeUser(t.Context(), client.UserChange{Name: name, Create: true, AddRoles: []string{role}, Token: new(client.NewToken)})
+		made, err := c.Admin().UpdateUser(t.Context(), client.UserChange{Name: name, Create: true, AddRoles: []string{role}, Token: new(client.NewToken)})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return made.Token
 	}
 	for name, rights := range users {
-		if _, err := c.ChangeRole(t.Context(), client.RoleChange{Name: name, Grant: rights}); err != nil {
+		if _, err := c.Admin().UpdateRole(t.Context(), client.RoleChange{Name: name, Grant: rights}); err != nil {
 			t.Fatal(err)
 		}
 		tokens[name] = add(name, name)
@@ -51,7 +51,7 @@ func (a *agent) enableAccess(t *testing.T, users map[string][]client.Right) map[
 		t.Fatal(err)
 	}
 	defer root.Close()
-	if _, err := root.SetAccess(t.Context(), client.AccessOn); err != nil {
+	if _, err := root.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
 	return tokens
@@ -62,7 +62,7 @@ func (a *agent) enableAccess(t *testing.T, users map[string][]client.Right) map[
 func TestAdvisedRights(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
-	token := a.enableAccess(t, map[string][]client.Right{"app": {
+	token := a.enableAccess(t, map[string][]client.Permission{"app": {
 		{Kind: "read", Prefix: "{consul/dc1}kapp/"}, {Kind: "write", Prefix: "{consul/dc1}kapp/"},
 		{Kind: "read", Prefix: "{consul/dc1}kseen"}, {Kind: "write", Prefix: "{consul/dc1}e"},
 	}})["app"]
@@ -86,8 +86,8 @@ func TestServiceRights(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/agent/service/register", `{"Name":"db","Check":{"TTL":"1m"}}`)
-	read, write := client.Right{Kind: "read", Prefix: "{consul/dc1}s"}, client.Right{Kind: "write", Prefix: "{consul/dc1}sweb/"}
-	tokens := a.enableAccess(t, map[string][]client.Right{"writer": {write}, "web": {read, write}, "reader": {read}})
+	read, write := client.Permission{Kind: "read", Prefix: "{consul/dc1}s"}, client.Permission{Kind: "write", Prefix: "{consul/dc1}sweb/"}
+	tokens := a.enableAccess(t, map[string][]client.Permission{"writer": {write}, "web": {read, write}, "reader": {read}})
 	as := func(user, method, path, body string) answer {
 		return a.call(t, method, path, body, "X-Consul-Token", tokens[user])
 	}
@@ -127,11 +127,11 @@ func TestKeyRights(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/kv/other", "secret")
-	var all []client.Right
+	var all []client.Permission
 	for _, prefix := range []string{"{consul/dc1}kapp/", "{consul/dc1}e"} {
-		all = append(all, client.Right{Kind: "read", Prefix: prefix}, client.Right{Kind: "write", Prefix: prefix})
+		all = append(all, client.Permission{Kind: "read", Prefix: prefix}, client.Permission{Kind: "write", Prefix: prefix})
 	}
-	tokens := a.enableAccess(t, map[string][]client.Right{"app": all, "reader": {{Kind: "read", Prefix: "{consul/dc1}kapp/"}}})
+	tokens := a.enableAccess(t, map[string][]client.Permission{"app": all, "reader": {{Kind: "read", Prefix: "{consul/dc1}kapp/"}}})
 	as := func(user, method, path, body string) answer {
 		return a.call(t, method, path, body, "Authorization", "Bearer "+tokens[user])
 	}
@@ -165,7 +165,7 @@ func TestRevokedWhileWaiting(t *testing.T) {
 	a := startAgent(t)
 	a.put(t, "/kv/a", "1")
 	index := a.getEntry(t, "a").ModifyIndex
-	tokens := a.enableAccess(t, map[string][]client.Right{"app": {{Kind: "read", Prefix: "{consul/dc1}k"}}})
+	tokens := a.enableAccess(t, map[string][]client.Permission{"app": {{Kind: "read", Prefix: "{consul/dc1}k"}}})
 	pending := make(pendingRead, 1)
 	go func() {
 		defer close(pending)
@@ -180,7 +180,8 @@ func TestRevokedWhileWaiting(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	if _, err := c.ChangeRole(t.Context(), client.RoleChange{Name: "app", Revoke: []client.Right{{Kind: "read", Prefix: "{consul/dc1}k"}}}); err != nil {
+	change := client.RoleChange{Name: "app", Revoke: []client.Permission{{Kind: "read", Prefix: "{consul/dc1}k"}}}
+	if _, err := c.Admin().UpdateRole(t.Context(), change); err != nil {
 		t.Fatal(err)
 	}
 	pending.awaitAnswer(t).wantStatus(t, http.StatusForbidden, "Permission denied")
@@ -255,7 +256,7 @@ func TestChecksWithRights(t *testing.T) {
 		w.WriteHeader(int(status.Load()))
 	}))
 	defer service.Close()
-	tokens := a.enableAccess(t, map[string][]client.Right{"web": {{Kind: "read", Prefix: "{consul/dc1}s"}, {Kind: "write", Prefix: "{consul/dc1}sweb/"}}})
+	tokens := a.enableAccess(t, map[string][]client.Permission{"web": {{Kind: "read", Prefix: "{consul/dc1}s"}, {Kind: "write", Prefix: "{consul/dc1}sweb/"}}})
 	a.token = tokens["web"]
 	a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"web","Check":{"HTTP":"%s/up","Interval":"1s"}}`, service.URL))
 	a.awaitHealth(t, "web", "200 OK")

@@ -165,7 +165,8 @@ func TestTxnRights(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/catalog/register", `{"Node":"db1","Address":"10.1.1.1"}`)
-	a.token = a.enableAccess(t, map[string][]client.Right{"web": {{Kind: "read", Prefix: "{consul/dc1}s"}, {Kind: "write", Prefix: "{consul/dc1}sweb/"}}})["web"]
+	roles := map[string][]client.Permission{"web": {{Kind: "read", Prefix: "{consul/dc1}s"}, {Kind: "write", Prefix: "{consul/dc1}sweb/"}}}
+	a.token = a.enableAccess(t, roles)["web"]
 	const web = `{"Service":{"Verb":"set","Node":"db1","Service":{"Service":"web"}}}`
 	for _, more := range []string{
 		`{"Service":{"Verb":"set","Node":"db1","Service":{"Service":"db"}}}`, `{"Node":{"Verb":"set","Node":{"Node":"db1","Address":"10.1.1.1"}}}`,

@@ -21,7 +21,7 @@ func TestMembers(t *testing.T) {
 	if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "kvctl etcd create events") {
 		t.Errorf("a read in a keyspace that does not exist: %v", err)
 	}
-	if _, err := kvdClient(t, client.Config{Endpoints: []string{node.ClientAddr()}}).CreateSpace(t.Context(), "events", 2); err != nil {
+	if _, err := kvdClient(t, client.Config{Endpoints: []string{node.ClientAddr()}}).Admin().CreateKeyspace(t.Context(), "events", 2); err != nil {
 		t.Fatal(err)
 	}
 	for i, p := range ports {

@@ -17,10 +17,10 @@ import (
 // it.
 func TestAuditedAddress(t *testing.T) {
 	g := startSecureNode(t)
-	if _, err := g.admin.ChangeUser(t.Context(), client.UserChange{Name: "eve", Create: true}); err != nil {
+	if _, err := g.admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "eve", Create: true}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := g.admin.SetAccess(t.Context(), client.AccessOn); err != nil {
+	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
 	dialFrom := func(host, user string) *Conn {

@@ -235,7 +235,7 @@ func TestJSONLogins(t *testing.T) {
 		!strings.Contains(body, "authentication is not enabled") {
 		t.Errorf("a login while rights are off: %d %s", code, body)
 	}
-	if _, err := g.admin.SetAccess(t.Context(), client.AccessOn); err != nil {
+	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
 	const put = `{"key":"aw==","value":"dg=="}`

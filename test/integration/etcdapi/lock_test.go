@@ -130,11 +130,11 @@ func TestFullQuota(t *testing.T) {
 	t.Parallel()
 	n := Start(t, Options{})
 	cl := n.Client(t)
-	m, err := cl.Map(t.Context())
+	m, err := cl.Admin().ClusterMap(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := cl.SetQuota(t.Context(), client.QuotaChange{Prefix: m.Spaces[0].Tag, Keys: new(uint64(1)), Bytes: new(uint64(1))}); err != nil {
+	if _, err := cl.Admin().SetQuota(t.Context(), client.QuotaChange{Prefix: m.Spaces[0].Tag, Keys: new(uint64(1)), Bytes: new(uint64(1))}); err != nil {
 		t.Fatal(err)
 	}
 	var revision int64

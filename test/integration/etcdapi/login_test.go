@@ -65,16 +65,17 @@ func startSecureNode(t *testing.T) *secureNode {
 	}})
 	g.Node, g.addr = node, ports[0].addr
 	localAdmin := kvdClient(t, client.Config{Endpoints: []string{"unix:" + socket}})
-	made, err := localAdmin.ChangeUser(t.Context(), client.UserChange{Name: "root", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)})
+	change := client.UserChange{Name: "root", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)}
+	made, err := localAdmin.Admin().UpdateUser(t.Context(), change)
 	if err != nil {
 		t.Fatal(err)
 	}
 	g.adminToken = made.Token
 	g.admin = kvdClient(t, client.Config{Endpoints: []string{node.ClientAddr()}, TLSDir: filepath.Join(g.certDir, "ca.crt"), Token: g.adminToken})
-	_, err = g.admin.ChangeRole(t.Context(), client.RoleChange{Name: "app", Grant: []client.Right{
+	_, err = g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "app", Grant: []client.Permission{
 		{Kind: "read", Prefix: "{etcd/default"}, {Kind: "write", Prefix: "{etcd/default"},
 	}})
-	_, err2 := g.admin.ChangeUser(t.Context(), client.UserChange{Name: "alice", Create: true, AddRoles: []string{"app"}})
+	_, err2 := g.admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "alice", Create: true, AddRoles: []string{"app"}})
 	if err := errors.Join(err, err2); err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +142,7 @@ func TestLogins(t *testing.T) {
 			t.Errorf("a put while rights are off: %v", err)
 		}
 	}
-	if _, err := g.admin.SetAccess(t.Context(), client.AccessOn); err != nil {
+	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
 	if !isOn() {
@@ -179,12 +180,12 @@ func TestLogins(t *testing.T) {
 	if resp, err := watch.Recv(); err != nil || !resp.Created {
 		t.Fatalf("the watch of a user begins with %v, %v", resp, err)
 	}
-	_, err = g.admin.ChangeRole(t.Context(), client.RoleChange{Name: "app", Revoke: []client.Right{{Kind: "write", Prefix: "{etcd/default"}}})
+	_, err = g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "app", Revoke: []client.Permission{{Kind: "write", Prefix: "{etcd/default"}}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	wantError(t, "a put without the right", putAs(t, alice, ""), codes.PermissionDenied, "etcdserver: permission denied")
-	if _, err := g.admin.ChangeUser(t.Context(), client.UserChange{Name: "alice", RefuseOldCertificates: true}); err != nil {
+	if _, err := g.admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "alice", RefuseOldCertificates: true}); err != nil {
 		t.Fatal(err)
 	}
 	if err := putAs(t, anonymous, token); err != nil {
@@ -243,7 +244,7 @@ func TestNewCertificates(t *testing.T) {
 		t.Errorf("a put after new certificates: %v", err)
 	}
 	for _, require := range []bool{false, true} {
-		if _, err := g.admin.RequireTLS(t.Context(), require); err != nil {
+		if _, err := g.admin.Admin().RequireTLS(t.Context(), require); err != nil {
 			t.Fatal(err)
 		}
 		if err := putAs(t, Dial(t, g.addr), ""); (err != nil) != require {

@@ -23,7 +23,7 @@ func TestKeyspaceMoves(t *testing.T) {
 	if _, err := n.KV.Put(timeoutContext(t), &etcdpb.PutRequest{Key: []byte("leased"), Value: []byte("v"), Lease: lease.ID}); err != nil {
 		t.Fatal(err)
 	}
-	m, err := cl.Map(timeoutContext(t))
+	m, err := cl.Admin().ClusterMap(timeoutContext(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -50,7 +50,7 @@ func TestKeyspaceMoves(t *testing.T) {
 		}
 	})
 	time.Sleep(200 * time.Millisecond)
-	if _, _, err := cl.SetShards(timeoutContext(t), client.ShardChange{Remove: []uint32{oldShard}}, false); err != nil {
+	if _, _, err := cl.Admin().Reshard(timeoutContext(t), client.ShardChange{Remove: []uint32{oldShard}}, false); err != nil {
 		t.Fatal(err)
 	}
 	if err := check.AwaitShards(timeoutContext(t), cl, 3-oldShard); err != nil {
@@ -59,7 +59,7 @@ func TestKeyspaceMoves(t *testing.T) {
 	time.Sleep(200 * time.Millisecond)
 	stop()
 	writing.Wait()
-	m, err = cl.Map(timeoutContext(t))
+	m, err = cl.Admin().ClusterMap(timeoutContext(t))
 	if err != nil || m.Spaces[0].Shard == oldShard {
 		t.Errorf("the keyspace is still on shard %d, %v", oldShard, err)
 	}

@@ -23,12 +23,12 @@ func TestRestoreKeyspace(t *testing.T) {
 		c.AdminSocket = socket
 	}})
 	admin, cl := kvdClient(t, client.Config{Endpoints: []string{"unix:" + socket}}), kvdClient(t, client.Config{Endpoints: []string{node.ClientAddr()}})
-	made, err := cl.CreateSpace(t.Context(), "events", 0)
+	made, err := cl.Admin().CreateKeyspace(t.Context(), "events", 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 	const old = "{etcd/events/7}"
-	backup, err := cl.AccessBackup(t.Context())
+	backup, err := cl.Admin().BackupAccess(t.Context())
 	if err != nil || !strings.Contains(string(backup), made.Tag) {
 		t.Fatalf("the backup has no %s: %s, %v", made.Tag, backup, err)
 	}
@@ -36,12 +36,12 @@ func TestRestoreKeyspace(t *testing.T) {
 	// restore restores the backup, waits until the keyspace has the given tag, and returns the notes.
 	restore := func(tag string) (notes string) {
 		t.Helper()
-		changed, err := admin.RestoreAccess(t.Context(), backup)
+		changed, err := admin.Admin().RestoreAccess(t.Context(), backup)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for ctx := timeoutContext(t); ; time.Sleep(time.Millisecond) { // the cluster map changes after the answer
-			m, err := cl.Map(ctx)
+			m, err := cl.Admin().ClusterMap(ctx)
 			if err != nil {
 				t.Fatalf("the keyspace does not get the tag %s: %v", tag, err)
 			}

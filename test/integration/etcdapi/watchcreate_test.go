@@ -132,7 +132,7 @@ func TestWatchCompacted(t *testing.T) {
 	}
 	check(first, second)
 	third := n.put(t, "k", "4")
-	if _, err := cl.Compact(t.Context(), client.Compaction{Before: uint64(third)}); err != nil {
+	if _, err := cl.Admin().Compact(t.Context(), client.Compaction{Before: uint64(third)}); err != nil {
 		t.Fatal(err)
 	}
 	check(second, third)

@@ -119,7 +119,7 @@ func TestResumeIdleWatch(t *testing.T) {
 	if _, err := n.KV.Compact(t.Context(), &etcdpb.CompactionRequest{Revision: last}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := n.Client(t).Compact(t.Context(), client.Compaction{Before: uint64(last)}); err != nil {
+	if _, err := n.Client(t).Admin().Compact(t.Context(), client.Compaction{Before: uint64(last)}); err != nil {
 		t.Fatal(err)
 	}
 	fail()

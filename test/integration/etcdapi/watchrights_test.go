@@ -12,14 +12,14 @@ import (
 func TestWatchRights(t *testing.T) {
 	const want = "rpc error: code = PermissionDenied desc = etcdserver: permission denied" // as etcd has it
 	g := startSecureNode(t)
-	if _, err := g.admin.SetAccess(t.Context(), client.AccessOn); err != nil {
+	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
 	w := openWatches(t.Context(), t, g.dial(t, "alice"))
 	if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("k")}); resp.Canceled {
 		t.Fatalf("a watch with the right to read was answered with %v", resp)
 	}
-	_, err := g.admin.ChangeRole(t.Context(), client.RoleChange{Name: "app", Revoke: []client.Right{{Kind: "read", Prefix: "{etcd/default"}}})
+	_, err := g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "app", Revoke: []client.Permission{{Kind: "read", Prefix: "{etcd/default"}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -35,15 +35,15 @@ func TestWatchRights(t *testing.T) {
 // refused.
 func TestRightsOnPrefix(t *testing.T) {
 	g := startSecureNode(t)
-	_, err := g.admin.ChangeRole(t.Context(), client.RoleChange{
+	_, err := g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{
 		Name:   "app",
-		Grant:  []client.Right{{Kind: "read", Prefix: "{etcd/default/1}kapp/"}, {Kind: "write", Prefix: "{etcd/default/1}kapp/"}},
-		Revoke: []client.Right{{Kind: "read", Prefix: "{etcd/default"}, {Kind: "write", Prefix: "{etcd/default"}},
+		Grant:  []client.Permission{{Kind: "read", Prefix: "{etcd/default/1}kapp/"}, {Kind: "write", Prefix: "{etcd/default/1}kapp/"}},
+		Revoke: []client.Permission{{Kind: "read", Prefix: "{etcd/default"}, {Kind: "write", Prefix: "{etcd/default"}},
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := g.admin.SetAccess(t.Context(), client.AccessOn); err != nil {
+	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
 	c := g.dial(t, "alice")

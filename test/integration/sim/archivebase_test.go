@@ -52,11 +52,11 @@ func TestFollowWhileBaseIsWritten(t *testing.T) {
 		f.awaitStored(put(t, cl, "due", "1"))
 		f.awaitStored(put(t, cl, "b", "1"))
 
-		m, err := cl.Map(timeoutContext(t, recoverTimeout))
+		m, err := cl.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := cl.ChangeUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "leaver", Create: true}); err != nil {
+		if _, err := cl.Admin().UpdateUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "leaver", Create: true}); err != nil {
 			t.Fatal(err)
 		}
 		hasUser := func() bool {
@@ -70,7 +70,7 @@ func TestFollowWhileBaseIsWritten(t *testing.T) {
 		if !hasUser() {
 			t.Error("the new user is not in the archive")
 		}
-		if _, err := cl.DeleteUser(timeoutContext(t, recoverTimeout), "leaver"); err != nil {
+		if _, err := cl.Admin().DeleteUser(timeoutContext(t, recoverTimeout), "leaver"); err != nil {
 			t.Fatal(err)
 		}
 		if hasUser() {
@@ -96,11 +96,11 @@ func TestDeletedUserStaysDeleted(t *testing.T) {
 			put(t, cl, fmt.Sprint("b", i), string(make([]byte, 900<<10)))
 			time.Sleep(time.Second)
 		}
-		if _, err := cl.ChangeUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "leaver", Create: true}); err != nil {
+		if _, err := cl.Admin().UpdateUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "leaver", Create: true}); err != nil {
 			t.Fatal(err)
 		}
 		m := backUp(t, cl, store)
-		if _, err := cl.DeleteUser(timeoutContext(t, recoverTimeout), "leaver"); err != nil {
+		if _, err := cl.Admin().DeleteUser(timeoutContext(t, recoverTimeout), "leaver"); err != nil {
 			t.Fatal(err)
 		}
 		f.start()

@@ -126,20 +126,20 @@ func TestFollowDuringRecovery(t *testing.T) {
 		}
 		time.Sleep(quietTime)
 		operator := c.Connect("recoverer", client.Config{})
-		plan, err := operator.PlanRecovery(timeoutContext(t, recoverTimeout))
+		plan, err := operator.Admin().PlanRecovery(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
 		f := startArchiveFollower(t, c.Connect("backup", client.Config{}), store)
 		defer func() { f.stop() }()
 		time.Sleep(time.Second) // until the follower waits for the quorum
-		if err := operator.Recover(timeoutContext(t, recoverTimeout), plan); err != nil {
+		if err := operator.Admin().Recover(timeoutContext(t, recoverTimeout), plan); err != nil {
 			t.Fatal(err)
 		}
 		f.awaitStored(put(t, operator, "a", "1"))
 		last := put(t, operator, "a", "2")
 		f.awaitStored(last)
-		m, err := operator.NewestMap(timeoutContext(t, recoverTimeout))
+		m, err := operator.Admin().LatestClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -204,7 +204,7 @@ func TestFollowRolledBackCluster(t *testing.T) {
 				if reports := f.takeReports(); !slices.ContainsFunc(reports, func(text string) bool { return strings.Contains(text, "rolled back") }) {
 					t.Errorf("the follower reported %q", reports)
 				}
-				m, err := cl.Map(timeoutContext(t, recoverTimeout))
+				m, err := cl.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -23,7 +23,7 @@ import (
 // halfOfSlots returns about half of the slots that a shard owns.
 func halfOfSlots(t *testing.T, cl *client.Client, rng *rand.Rand, shard uint32) *slot.Set {
 	t.Helper()
-	m, err := cl.Map(timeoutContext(t, recoverTimeout))
+	m, err := cl.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -180,7 +180,7 @@ func TestArchiveWhileShardsComeAndGo(t *testing.T) {
 			return last
 		}
 		change := func(change client.ShardChange, want ...uint32) {
-			if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), change, false); err != nil {
+			if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), change, false); err != nil {
 				t.Fatal(err)
 			}
 			if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, want...); err != nil {
@@ -190,7 +190,7 @@ func TestArchiveWhileShardsComeAndGo(t *testing.T) {
 		}
 		write("first")
 		archivist := c.Connect("archivist", client.Config{})
-		hold, err := archivist.HoldHistory(timeoutContext(t, recoverTimeout)) // keeps the history until the follower starts
+		hold, err := archivist.Admin().HoldHistory(timeoutContext(t, recoverTimeout)) // keeps the history until the follower starts
 		if err != nil {
 			t.Fatal(err)
 		}

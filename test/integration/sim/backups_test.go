@@ -56,7 +56,7 @@ func TestBackups(t *testing.T) {
 		all.Go(func() {
 			for ctx.Err() == nil {
 				time.Sleep(time.Second)
-				if _, err := operator.Compact(ctx, client.Compaction{}); err != nil && ctx.Err() == nil {
+				if _, err := operator.Admin().Compact(ctx, client.Compaction{}); err != nil && ctx.Err() == nil {
 					t.Errorf("compact: %v", err)
 				}
 			}

@@ -176,16 +176,16 @@ func TestCacheWithoutReadRight(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, "n1")
 		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
-		read := []client.Right{{Kind: "read", Prefix: "shop/"}}
+		read := []client.Permission{{Kind: "read", Prefix: "shop/"}}
 		change := func(role client.RoleChange) {
 			t.Helper()
 			role.Name = "app"
-			if _, err := admin.ChangeRole(timeoutContext(t, recoverTimeout), role); err != nil {
+			if _, err := admin.Admin().UpdateRole(timeoutContext(t, recoverTimeout), role); err != nil {
 				t.Fatal(err)
 			}
 		}
 		change(client.RoleChange{Grant: read})
-		made, err := admin.ChangeUser(timeoutContext(t, recoverTimeout),
+		made, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout),
 			client.UserChange{Name: "app", Create: true, AddRoles: []string{"app"}, Token: new(client.NewToken)})
 		if err != nil {
 			t.Fatal(err)
@@ -202,7 +202,7 @@ func TestCacheWithoutReadRight(t *testing.T) {
 		defer cache.Close()
 		change(client.RoleChange{Revoke: read})
 		time.Sleep(time.Minute)
-		callers, err := admin.Callers(timeoutContext(t, recoverTimeout))
+		callers, err := admin.Admin().NoncompliantClients(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -215,7 +215,7 @@ func TestCacheWithoutReadRight(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := app.WhoAmI(timeoutContext(t, recoverTimeout)); err != nil { // the client learns the newest revision
+		if _, err := app.Admin().WhoAmI(timeoutContext(t, recoverTimeout)); err != nil { // the client learns the newest revision
 			t.Fatal(err)
 		}
 		if err := cache.Sync(timeoutContext(t, recoverTimeout)); !errors.Is(err, client.ErrDenied) {

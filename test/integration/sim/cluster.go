@@ -498,7 +498,7 @@ func (c *Cluster) EnableAccessControl(ctx context.Context) *client.Client {
 		c.t.Fatal(err)
 	}
 	admin := c.Connect("admin", client.Config{Token: made.Token})
-	if _, err := admin.SetAccess(ctx, client.AccessOn); err != nil {
+	if _, err := admin.Admin().SetAccessMode(ctx, client.AccessOn); err != nil {
 		c.t.Fatal(err)
 	}
 	return admin

@@ -87,7 +87,7 @@ func testConsulNodeDies(t *testing.T, secret string, rights bool) {
 	admin, token := c.Connect("app", client.Config{}), ""
 	if rights {
 		admin = c.EnableAccessControl(timeoutContext(t, recoverTimeout))
-		made, err := admin.ChangeUser(timeoutContext(t, recoverTimeout),
+		made, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout),
 			client.UserChange{Name: "web", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)})
 		if err != nil {
 			t.Fatal(err)
@@ -124,7 +124,7 @@ func testConsulNodeDies(t *testing.T, secret string, rights bool) {
 	nodes["n1"].awaitText("health/service/web?passing", "n4", true)
 	nodes["n1"].awaitText("health/service/db?passing", "n4", true)
 
-	if _, err := admin.WishFor(timeoutContext(t, recoverTimeout), client.Remove, false, "n4"); err != nil {
+	if _, err := admin.Admin().SetNodeState(timeoutContext(t, recoverTimeout), client.NodeDecommissioned, false, "n4"); err != nil {
 		t.Fatal(err)
 	}
 	nodes["n1"].awaitText("catalog/services", "web", false)

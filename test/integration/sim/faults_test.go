@@ -256,7 +256,7 @@ func (r *faultRun) run(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	m, err := c.Connect("mapper", client.Config{}).Map(timeoutContext(t, recoverTimeout))
+	m, err := c.Connect("mapper", client.Config{}).Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 	if err != nil {
 		t.Fatal(err)
 	}

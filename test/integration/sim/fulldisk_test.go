@@ -68,7 +68,7 @@ func TestDisksFillUp(t *testing.T) {
 		}
 		check("release", cl.ReleaseLock(ctx, "lock", lock.Token))
 		check("revoke", cl.Revoke(ctx, lease))
-		_, err = cl.Compact(ctx, client.Compaction{})
+		_, err = cl.Admin().Compact(ctx, client.Compaction{})
 		check("compact", err)
 
 		setFree([]string{"n1", "n2"}, 5<<30)

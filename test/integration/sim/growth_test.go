@@ -80,14 +80,14 @@ func TestClusterGrowsByItself(t *testing.T) {
 		time.Sleep(planner.StableNodesAfter)
 		for !eachNodeLeadsData(t, cl, nodes) {
 			if time.Since(began) > planner.StableNodesAfter+2*moveTimeout {
-				m, err := cl.Members(timeoutContext(t, recoverTimeout))
+				m, err := cl.Admin().Members(timeoutContext(t, recoverTimeout))
 				t.Fatalf("not all nodes lead data after %v: %+v, %v", time.Since(began), m, err)
 			}
 			time.Sleep(2 * time.Second)
 		}
 		stop()
 		all.Wait()
-		m, err := cl.Map(timeoutContext(t, recoverTimeout))
+		m, err := cl.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -110,7 +110,7 @@ func TestClusterGrowsByItself(t *testing.T) {
 
 // eachNodeLeadsData reports whether nothing moves, and all nodes lead a shard other than the meta shard.
 func eachNodeLeadsData(t *testing.T, cl *client.Client, nodes int) bool {
-	m, err := cl.Members(timeoutContext(t, recoverTimeout))
+	m, err := cl.Admin().Members(timeoutContext(t, recoverTimeout))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -125,7 +125,7 @@ func TestAutoShardsPolicy(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
-		m, err := cl.Members(timeoutContext(t, recoverTimeout))
+		m, err := cl.Admin().Members(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -133,7 +133,7 @@ func TestAutoShardsPolicy(t *testing.T) {
 			t.Errorf("the policy is %+v, and the advice %q; want AutoShards off, and advice", m.Policy, m.ShardAdvice)
 		}
 		for _, on := range []bool{true, false} {
-			if p, _, err := cl.SetPolicy(timeoutContext(t, recoverTimeout), client.PolicyChange{AutoShards: &on}, false); err != nil || p.AutoShards != on {
+			if p, _, err := cl.Admin().SetPolicy(timeoutContext(t, recoverTimeout), client.PolicyChange{AutoShards: &on}, false); err != nil || p.AutoShards != on {
 				t.Errorf("the policy is %+v, %v; want AutoShards %t", p, err, on)
 			}
 		}
@@ -149,7 +149,7 @@ func TestBootstrapRespectsZones(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
-		m, err := cl.Map(timeoutContext(t, recoverTimeout))
+		m, err := cl.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -30,12 +30,12 @@ func TestReadersCannotBlockWriters(t *testing.T) {
 		for name, kinds := range map[string][]string{"mallory": {"read"}, "reader": {"read"}, "writer": {"write"}} {
 			role := client.RoleChange{Name: name}
 			for _, kind := range kinds {
-				role.Grant = append(role.Grant, client.Right{Kind: kind, Prefix: "shop/"})
+				role.Grant = append(role.Grant, client.Permission{Kind: kind, Prefix: "shop/"})
 			}
-			if _, err := admin.ChangeRole(timeoutContext(t, recoverTimeout), role); err != nil {
+			if _, err := admin.Admin().UpdateRole(timeoutContext(t, recoverTimeout), role); err != nil {
 				t.Fatal(err)
 			}
-			made, err := admin.ChangeUser(timeoutContext(t, recoverTimeout),
+			made, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout),
 				client.UserChange{Name: name, Create: true, AddRoles: []string{name}, Token: new(client.NewToken)})
 			if err != nil {
 				t.Fatal(err)

@@ -300,7 +300,7 @@ func TestGetMapOmitsKnownParts(t *testing.T) {
 		if got := getMap(&kvdpb.GetMapRequest{Header: old, OnlyLeaders: true}, 0, 0).Map.Epoch; got <= old.Epoch {
 			t.Errorf("with only leaders: got epoch %d, want more than %d", got, old.Epoch)
 		}
-		m, err := cl.NewestMap(t.Context())
+		m, err := cl.Admin().LatestClusterMap(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -311,7 +311,7 @@ func TestGetMapOmitsKnownParts(t *testing.T) {
 			t.Errorf("the client received %d bytes for a new node, want less than the %d of slot owners", got, slot.Count)
 		}
 
-		if _, _, err := cl.SetShards(t.Context(), client.ShardChange{Add: 1}, false); err != nil {
+		if _, _, err := cl.Admin().Reshard(t.Context(), client.ShardChange{Add: 1}, false); err != nil {
 			t.Fatal(err)
 		}
 		if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, 1, 2); err != nil {

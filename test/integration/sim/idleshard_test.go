@@ -39,7 +39,7 @@ func TestCompactFreesSpaceOnIdleShard(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(20 * time.Second)
-		if _, err := cl.Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
+		if _, err := cl.Admin().Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(30 * time.Second)

@@ -25,14 +25,14 @@ func TestQueuedWritesAreReauthorized(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, "n1")
 		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
-		if _, err := admin.ChangeRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: "shop", Grant: []client.Right{
+		if _, err := admin.Admin().UpdateRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: "shop", Grant: []client.Permission{
 			{Kind: "read", Prefix: "shop/"}, {Kind: "write", Prefix: "shop/"},
 		}}); err != nil {
 			t.Fatal(err)
 		}
 		tokens, clients := make(map[string]string), make(map[string]*client.Client)
 		for _, name := range []string{"mallory", "alice"} {
-			made, err := admin.ChangeUser(timeoutContext(t, recoverTimeout),
+			made, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout),
 				client.UserChange{Name: name, Create: true, AddRoles: []string{"shop"}, Token: new(client.NewToken)})
 			if err != nil {
 				t.Fatal(err)
@@ -125,7 +125,7 @@ func TestQueuedWritesAreReauthorized(t *testing.T) {
 			keys[key(14)] = "late"
 		})
 		time.Sleep(500 * time.Millisecond)
-		if _, err := admin.ChangeUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "mallory", Disabled: new(true)}); err != nil {
+		if _, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "mallory", Disabled: new(true)}); err != nil {
 			t.Fatal(err)
 		}
 		all.Wait()
@@ -148,7 +148,7 @@ func TestQueuedOperationsAreReauthorized(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
-		made, err := admin.ChangeUser(timeoutContext(t, recoverTimeout),
+		made, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout),
 			client.UserChange{Name: "mallory", Create: true, AddRoles: []string{"backup"}, Token: new(client.NewToken)})
 		if err != nil {
 			t.Fatal(err)
@@ -159,7 +159,7 @@ func TestQueuedOperationsAreReauthorized(t *testing.T) {
 		for _, follower := range []string{"n2", "n3"} {
 			c.Disk(follower).SetSyncDelay(2 * time.Second)
 		}
-		m, err := admin.Map(timeoutContext(t, recoverTimeout))
+		m, err := admin.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -178,7 +178,7 @@ func TestQueuedOperationsAreReauthorized(t *testing.T) {
 			}
 		})
 		time.Sleep(100 * time.Millisecond)
-		if _, err := admin.ChangeUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "mallory", Disabled: new(true)}); err != nil {
+		if _, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "mallory", Disabled: new(true)}); err != nil {
 			t.Fatal(err)
 		}
 		all.Wait()

@@ -171,7 +171,7 @@ func (x memberCase) startChange(t *testing.T, c *Cluster, cl *client.Client) {
 		}
 		c.StartNode("n3")
 	case changeRemove:
-		if _, err := cl.WishFor(timeoutContext(t, recoverTimeout), client.Remove, false, "n1"); err != nil {
+		if _, err := cl.Admin().SetNodeState(timeoutContext(t, recoverTimeout), client.NodeDecommissioned, false, "n1"); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -41,7 +41,7 @@ func TestMembersComeAndGo(t *testing.T) {
 		}
 		remove := func() {
 			t.Helper()
-			if _, err := cl.WishFor(timeoutContext(t, recoverTimeout), client.Remove, false, "n4"); err != nil {
+			if _, err := cl.Admin().SetNodeState(timeoutContext(t, recoverTimeout), client.NodeDecommissioned, false, "n4"); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -60,7 +60,7 @@ func TestMembersComeAndGo(t *testing.T) {
 		if err := c.nodes["n4"].Ready(); err == nil || !strings.Contains(err.Error(), "removed") {
 			t.Fatalf("n4 was removed, but after its restart it reports: %v", err)
 		}
-		if _, err := cl.WishFor(timeoutContext(t, recoverTimeout), client.Keep, false, "n4"); err != nil {
+		if _, err := cl.Admin().SetNodeState(timeoutContext(t, recoverTimeout), client.NodeActive, false, "n4"); err != nil {
 			t.Fatal(err)
 		}
 		checkMembers("n4 was taken back", c.Names()...)
@@ -97,7 +97,7 @@ func TestJoinWithoutFounders(t *testing.T) {
 		if err := c.ensureOperator().RemoveDead(timeoutContext(t, moveTimeout)); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := cl.WishFor(timeoutContext(t, recoverTimeout), client.Remove, false, "n2", "n3"); err != nil {
+		if _, err := cl.Admin().SetNodeState(timeoutContext(t, recoverTimeout), client.NodeDecommissioned, false, "n2", "n3"); err != nil {
 			t.Fatal(err)
 		}
 		if err := c.awaitMembers(timeoutContext(t, moveTimeout), cl, []string{"n4", "n5", "n6"}); err != nil {
@@ -161,7 +161,7 @@ func TestCutOffPlanner(t *testing.T) {
 		time.Sleep(quietTime) // leaderships move to the preferred nodes
 		// A replacement can begin and end between two checks, so compare the result instead of looking for open moves.
 		placement := func() map[uint32][]string {
-			m, err := cl.Map(timeoutContext(t, recoverTimeout))
+			m, err := cl.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 			if err != nil {
 				t.Fatal(err)
 			}

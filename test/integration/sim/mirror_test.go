@@ -118,7 +118,7 @@ func TestMirror(t *testing.T) {
 		for i := range 100 {
 			put(t, from, fmt.Sprint("a", i), "old")
 		}
-		space, err := from.CreateSpace(timeoutContext(t, recoverTimeout), "k8s", 0)
+		space, err := from.Admin().CreateKeyspace(timeoutContext(t, recoverTimeout), "k8s", 0)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -76,7 +76,7 @@ func TestMirrorBank(t *testing.T) {
 				time.Sleep(time.Duration(rng.Int64N(int64(20 * time.Second))))
 				c.Net.Heal()
 			case 2:
-				if _, err := east.clients["app0"].Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
+				if _, err := east.clients["app0"].Admin().Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
 					t.Error(err)
 				}
 			default:

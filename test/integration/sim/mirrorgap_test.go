@@ -42,7 +42,7 @@ func TestMirrorCopiesAgain(t *testing.T) {
 					if _, err := from.Delete(timeoutContext(t, recoverTimeout), "kept1"); err != nil {
 						t.Fatal(err)
 					}
-					if _, err := from.Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
+					if _, err := from.Admin().Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
 						t.Fatal(err)
 					}
 					m.start()

@@ -15,12 +15,12 @@ import (
 )
 
 // newUser creates a user with these rights, and returns a client of that user.
-func newUser(t *testing.T, c *Cluster, admin *client.Client, name string, rights ...client.Right) *client.Client {
+func newUser(t *testing.T, c *Cluster, admin *client.Client, name string, rights ...client.Permission) *client.Client {
 	t.Helper()
-	if _, err := admin.ChangeRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: name, Grant: rights}); err != nil {
+	if _, err := admin.Admin().UpdateRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: name, Grant: rights}); err != nil {
 		t.Fatal(err)
 	}
-	made, err := admin.ChangeUser(timeoutContext(t, recoverTimeout),
+	made, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout),
 		client.UserChange{Name: name, Create: true, AddRoles: []string{name}, Token: new(client.NewToken)})
 	if err != nil {
 		t.Fatal(err)
@@ -35,11 +35,11 @@ func TestPromote(t *testing.T) {
 		east, west := startTwoClusters(t, 3)
 		defer west.Close()
 		defer east.Close()
-		write := client.Right{Kind: "write"}
+		write := client.Permission{Kind: "write"}
 		var admins, apps [2]*client.Client
 		for i, c := range []*Cluster{east, west} {
 			admins[i] = c.EnableAccessControl(timeoutContext(t, recoverTimeout))
-			apps[i] = newUser(t, c, admins[i], "app", write, client.Right{Kind: "read"})
+			apps[i] = newUser(t, c, admins[i], "app", write, client.Permission{Kind: "read"})
 		}
 		put(t, apps[0], "first", "1")
 		m := startMirror(t, admins[0], admins[1], mirror.Options{})
@@ -102,7 +102,7 @@ func TestPromoteWithoutLastChange(t *testing.T) {
 		defer west.Close()
 		defer east.Close()
 		from, to := east.EnableAccessControl(timeoutContext(t, recoverTimeout)), west.EnableAccessControl(timeoutContext(t, recoverTimeout))
-		app := newUser(t, east, from, "app", client.Right{Kind: "write"})
+		app := newUser(t, east, from, "app", client.Permission{Kind: "write"})
 		if _, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{Source: from}); !errors.Is(err, mirror.ErrNotFollowing) {
 			t.Errorf("promote a cluster that follows nobody: %v", err)
 		}
@@ -140,7 +140,7 @@ func TestPromoteTwice(t *testing.T) {
 		defer west.Close()
 		defer east.Close()
 		from, to := east.EnableAccessControl(timeoutContext(t, recoverTimeout)), west.EnableAccessControl(timeoutContext(t, recoverTimeout))
-		app := newUser(t, east, from, "app", client.Right{Kind: "write"})
+		app := newUser(t, east, from, "app", client.Permission{Kind: "write"})
 		m := startMirror(t, from, to, mirror.Options{})
 		m.awaitCopied(put(t, app, "a", "1"))
 		m.stop()
@@ -164,14 +164,14 @@ func TestPromoteTwice(t *testing.T) {
 		}
 
 		for c, readOnly := range map[*client.Client]bool{from: false, to: true} { // the source serves again
-			if _, err := c.SetReadOnly(timeoutContext(t, recoverTimeout), readOnly); err != nil {
+			if _, err := c.Admin().SetReadOnly(timeoutContext(t, recoverTimeout), readOnly); err != nil {
 				t.Fatal(err)
 			}
 		}
 		if _, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{Source: from}); !errors.Is(err, mirror.ErrPromoted) {
 			t.Errorf("promote the cluster that no longer follows: %v", err)
 		}
-		if me, err := to.WhoAmI(timeoutContext(t, recoverTimeout)); err != nil || !me.ReadOnly {
+		if me, err := to.Admin().WhoAmI(timeoutContext(t, recoverTimeout)); err != nil || !me.ReadOnly {
 			t.Errorf("both clusters take writes: %v", err)
 		}
 	})
@@ -186,7 +186,7 @@ func TestPromoteTwiceWithSource(t *testing.T) {
 		defer west.Close()
 		defer east.Close()
 		from, to := east.EnableAccessControl(timeoutContext(t, recoverTimeout)), west.EnableAccessControl(timeoutContext(t, recoverTimeout))
-		app := newUser(t, east, from, "app", client.Right{Kind: "write"})
+		app := newUser(t, east, from, "app", client.Permission{Kind: "write"})
 		m := startMirror(t, from, to, mirror.Options{})
 		m.awaitCopied(put(t, app, "a", "1"))
 		m.stop()
@@ -208,7 +208,7 @@ func TestPromoteTwiceWithSource(t *testing.T) {
 			t.Errorf("the promotions ended with %v and %v", first, second)
 		}
 		put(t, app, "goes on", "1")
-		if me, err := to.WhoAmI(timeoutContext(t, recoverTimeout)); err != nil || !me.ReadOnly {
+		if me, err := to.Admin().WhoAmI(timeoutContext(t, recoverTimeout)); err != nil || !me.ReadOnly {
 			t.Errorf("both clusters take writes: %v", err)
 		}
 	})

@@ -19,10 +19,10 @@ func TestMirrorSpaceTags(t *testing.T) {
 		defer west.Close()
 		defer east.Close()
 		from, to := east.Connect("app", client.Config{}), west.Connect("app", client.Config{})
-		var spaces [2]client.Space
+		var spaces [2]client.Keyspace
 		for i, c := range []*client.Client{from, to} {
 			var err error
-			spaces[i], err = c.CreateSpace(timeoutContext(t, recoverTimeout), "k8s", uint32(i+1))
+			spaces[i], err = c.Admin().CreateKeyspace(timeoutContext(t, recoverTimeout), "k8s", uint32(i+1))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -41,7 +41,7 @@ func TestMirrorSpaceTags(t *testing.T) {
 		m.stop()
 		time.Sleep(time.Minute) // until the source no longer keeps its history for the mirror
 		put(t, from, spaces[0].Tag+"kpod", "2")
-		if _, err := from.Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
+		if _, err := from.Admin().Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
 			t.Fatal(err)
 		}
 		m.start()
@@ -72,7 +72,7 @@ func TestMirrorNewTags(t *testing.T) {
 		last := uint64(0)
 		for i := range each {
 			put(t, from, fmt.Sprintf("{consul/dc%d}kx", each-i), "1")
-			space, err := from.CreateSpace(timeoutContext(t, recoverTimeout), fmt.Sprint("k8s-", each-i), 0)
+			space, err := from.Admin().CreateKeyspace(timeoutContext(t, recoverTimeout), fmt.Sprint("k8s-", each-i), 0)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -83,7 +83,7 @@ func TestMirrorNewTags(t *testing.T) {
 		if want := (mirror.Differences{Same: 2 * each}); err != nil || d != want {
 			t.Errorf("after the copy, the differences are %+v, %v", d, err)
 		}
-		target, err := to.NewestMap(timeoutContext(t, recoverTimeout))
+		target, err := to.Admin().LatestClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil || len(target.Spaces) != 1+each {
 			t.Errorf("the target has the keyspaces %v, %v", target.Spaces, err)
 		}

@@ -117,7 +117,7 @@ func (x moveCase) run(t *testing.T, dir string) bool {
 	})
 	time.Sleep(quietTime)
 	armed.Store(true)
-	if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 2}, false); err != nil {
+	if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 2}, false); err != nil {
 		t.Fatal(err)
 	}
 	victim := ""

@@ -52,7 +52,7 @@ func TestMoveHardlyDelaysWrites(t *testing.T) {
 		}
 		time.Sleep(5 * time.Second)
 		from := time.Since(began)
-		if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 4}, false); err != nil {
+		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 4}, false); err != nil {
 			t.Fatal(err)
 		}
 		if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, 1, 2, 3, 4, 5, 6, 7, 8); err != nil {
@@ -102,12 +102,12 @@ func TestMovePause(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
+		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
 			t.Fatal(err)
 		}
 		<-copied
 		for _, paused := range []bool{true, false} {
-			if _, _, err := cl.SetPolicy(timeoutContext(t, recoverTimeout), client.PolicyChange{Paused: &paused}, false); err != nil {
+			if _, _, err := cl.Admin().SetPolicy(timeoutContext(t, recoverTimeout), client.PolicyChange{Paused: &paused}, false); err != nil {
 				t.Fatal(err)
 			}
 			if paused {
@@ -158,7 +158,7 @@ func TestCanceledCopyRestarts(t *testing.T) {
 		for i := range keys {
 			put(fmt.Sprint("key", i), 10<<10)
 		}
-		if _, _, err := cl.SetShards(ctx, client.ShardChange{Remove: []uint32{2}}, false); err != nil {
+		if _, _, err := cl.Admin().Reshard(ctx, client.ShardChange{Remove: []uint32{2}}, false); err != nil {
 			t.Fatal(err)
 		}
 		select {
@@ -226,7 +226,7 @@ func TestCanceledCopyRestarts(t *testing.T) {
 // wantOwnedKeys checks the sum of the key counts in the status. Some keys must be stored on two shards at that time.
 func wantOwnedKeys(t *testing.T, cl *client.Client, want uint64) {
 	t.Helper()
-	status, err := cl.Status(timeoutContext(t, recoverTimeout))
+	status, err := cl.Admin().Status(timeoutContext(t, recoverTimeout))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -29,7 +29,7 @@ func TestMoveOnSlowDisks(t *testing.T) {
 				setDelay(delay)
 				cl := c.Connect("app", client.Config{})
 				before := longestIncrement(t, cl)
-				if _, _, err := cl.SetShards(timeoutContext(t, time.Minute), client.ShardChange{Add: 1}, false); err != nil {
+				if _, _, err := cl.Admin().Reshard(timeoutContext(t, time.Minute), client.ShardChange{Add: 1}, false); err != nil {
 					t.Fatal(err)
 				}
 				// The first log entries of the new shard cannot be avoided. Each may delay another entry by one sync, on the
@@ -37,7 +37,7 @@ func TestMoveOnSlowDisks(t *testing.T) {
 				if during := longestIncrement(t, cl); during > before+2*delay+delay/10 {
 					t.Errorf("an increment took %v while a shard was added, and at most %v before", during, before)
 				}
-				if state, err := cl.Members(timeoutContext(t, time.Minute)); err != nil || len(state.Open) != 1 || state.Open[0].Why == "" {
+				if state, err := cl.Admin().Members(timeoutContext(t, time.Minute)); err != nil || len(state.Open) != 1 || state.Open[0].Why == "" {
 					t.Errorf("the slots have moved, or the plan does not say why they wait: %+v, %v", state.Open, err)
 				}
 				if during := longestIncrement(t, cl); during > before+delay/10 {

@@ -135,7 +135,7 @@ func TestReadsWhileMapIsBehind(t *testing.T) {
 			put(t, writer, fmt.Sprint("static/", i), "x")
 		}
 		defer readDuringMoves(t, writer, c.Connect("reader", client.Config{}), time.Second)()
-		if _, _, err := writer.SetShards(t.Context(), client.ShardChange{Remove: []uint32{uint32(removed)}}, false); err != nil {
+		if _, _, err := writer.Admin().Reshard(t.Context(), client.ShardChange{Remove: []uint32{uint32(removed)}}, false); err != nil {
 			t.Fatal(err)
 		}
 		select {
@@ -191,7 +191,7 @@ func TestReadsWhileLayoutsKeepChanging(t *testing.T) {
 		defer readDuringMoves(t, writer, reader, 5*time.Second)()
 		added := unlessShort(20, 6)
 		for range added {
-			if _, _, err := writer.SetShards(t.Context(), client.ShardChange{Add: 1}, false); err != nil {
+			if _, _, err := writer.Admin().Reshard(t.Context(), client.ShardChange{Add: 1}, false); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(time.Second)
@@ -254,7 +254,7 @@ func TestStaleRangeFollowsSlotsOfIdleShard(t *testing.T) {
 			if len(got) > 1 {
 				continue
 			}
-			if _, _, err := cl.SetShards(t.Context(), client.ShardChange{Remove: []uint32{idle}}, false); err != nil {
+			if _, _, err := cl.Admin().Reshard(t.Context(), client.ShardChange{Remove: []uint32{idle}}, false); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(history / 4) // the slots move

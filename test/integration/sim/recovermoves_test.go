@@ -59,7 +59,7 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 	}
 	time.Sleep(quietTime) // let all replicas apply the writes
 	armed.Store(true)
-	if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
+	if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
 		t.Fatal(err)
 	}
 	<-copied
@@ -90,11 +90,11 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 	time.Sleep(quietTime)
 
 	operator := c.Connect("recoverer", client.Config{})
-	plan, err := operator.PlanRecovery(timeoutContext(t, recoverTimeout))
+	plan, err := operator.Admin().PlanRecovery(timeoutContext(t, recoverTimeout))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := operator.Recover(timeoutContext(t, recoverTimeout), plan); err != nil {
+	if err := operator.Admin().Recover(timeoutContext(t, recoverTimeout), plan); err != nil {
 		t.Fatal(err)
 	}
 	for i := range keys {
@@ -122,7 +122,7 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 func awaitMap(t *testing.T, cl *client.Client, good func(*client.Map) bool) *client.Map {
 	t.Helper()
 	for ctx := timeoutContext(t, recoverTimeout); ; time.Sleep(time.Millisecond) {
-		m, err := cl.Map(ctx)
+		m, err := cl.Admin().ClusterMap(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}

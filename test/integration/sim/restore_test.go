@@ -192,7 +192,7 @@ func TestRestoreRefusedDuringMoves(t *testing.T) {
 		if _, err := cl.Grant(timeoutContext(t, recoverTimeout), time.Hour); err != nil {
 			t.Fatal(err)
 		}
-		if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 3}, false); err != nil {
+		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 3}, false); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := store.Restore(timeoutContext(t, recoverTimeout), cl, m, archive.RestoreOptions{}); !errors.Is(err, client.ErrRefused) {
@@ -385,7 +385,7 @@ func TestRestoreAfterNewShard(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl = c.Connect("restorer", client.Config{})
-		if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
+		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
 			t.Fatal(err)
 		}
 		if err := check.AwaitShards(timeoutContext(t, recoverTimeout), cl, 1, 2, 3); err != nil {
@@ -408,7 +408,7 @@ func TestOpenDuringRemoval(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
-		if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Remove: []uint32{3}}, false); err != nil {
+		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Remove: []uint32{3}}, false); err != nil {
 			t.Fatal(err)
 		}
 		ctx, stop := context.WithCancel(t.Context())
@@ -424,7 +424,7 @@ func TestOpenDuringRemoval(t *testing.T) {
 			})
 			all.Go(func() {
 				for ctx.Err() == nil {
-					_ = cl.OpenAfterRestore(ctx) // fails if the shard is gone
+					_ = cl.Admin().FinishRestore(ctx) // fails if the shard is gone
 					time.Sleep(time.Millisecond)
 				}
 			})

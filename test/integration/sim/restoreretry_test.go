@@ -61,7 +61,7 @@ func TestRestoreWhileArchiveGrows(t *testing.T) {
 		if err != nil || done.KeyCount != keys || done.Revision != first || o.Revision <= first {
 			t.Errorf("the second attempt restores %+v, %v; the first one began with %d", done, err, first)
 		}
-		if records, err := restorer.Archives(timeoutContext(t, recoverTimeout)); err != nil || len(records) != 0 {
+		if records, err := restorer.Admin().Archives(timeoutContext(t, recoverTimeout)); err != nil || len(records) != 0 {
 			t.Errorf("the restored cluster has records of archives: %v, %v", records, err)
 		}
 	})
@@ -128,7 +128,7 @@ func TestRestoreOfChosenRevision(t *testing.T) {
 // latestRestorePoint returns the newest state of a cluster that an archive can restore, as kvctl does by default.
 func latestRestorePoint(t *testing.T, store *archive.Archive, cl *client.Client) (*archive.Manifest, archive.RestoreOptions) {
 	t.Helper()
-	c, err := cl.Map(timeoutContext(t, time.Minute))
+	c, err := cl.Admin().ClusterMap(timeoutContext(t, time.Minute))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -57,7 +57,7 @@ func (u *revokedUser) disable(t *testing.T, admin *client.Client) client.AccessC
 	t.Helper()
 	ctx := timeoutContext(t, recoverTimeout)
 	for {
-		change, err := admin.ChangeUser(ctx, client.UserChange{Name: u.name, Disabled: new(true)})
+		change, err := admin.Admin().UpdateUser(ctx, client.UserChange{Name: u.name, Disabled: new(true)})
 		if !errors.Is(err, client.ErrOutcomeUnknown) && !errors.Is(err, client.ErrUnavailable) {
 			if err != nil {
 				t.Fatalf("%s is not disabled: %v", u.name, err)
@@ -77,7 +77,7 @@ func TestRevocation(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
-		if _, err := admin.ChangeRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: "guest", Grant: []client.Right{
+		if _, err := admin.Admin().UpdateRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: "guest", Grant: []client.Permission{
 			{Kind: "read", Prefix: "guests/"}, {Kind: "write", Prefix: "guests/"},
 		}}); err != nil {
 			t.Fatal(err)
@@ -89,7 +89,7 @@ func TestRevocation(t *testing.T) {
 		users := make([]*revokedUser, 8)
 		for i := range users {
 			u := &revokedUser{name: fmt.Sprint("guest-", i)}
-			made, err := admin.ChangeUser(timeoutContext(t, recoverTimeout),
+			made, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout),
 				client.UserChange{Name: u.name, Create: true, AddRoles: []string{"guest"}, Token: new(client.NewToken)})
 			if err != nil {
 				t.Fatal(err)
@@ -124,7 +124,7 @@ func TestRevocation(t *testing.T) {
 		}
 		cancel()
 		all.Wait()
-		owners, err := admin.Map(timeoutContext(t, recoverTimeout))
+		owners, err := admin.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -83,11 +83,11 @@ func (t *rollbackTest) wantCached(cache *client.Cache, key, want string) {
 // changeShards changes the shards, and waits until their slots have moved.
 func (t *rollbackTest) changeShards(change client.ShardChange, want int) {
 	ctx := timeoutContext(t.T, 10*recoverTimeout)
-	_, _, err := t.app.SetShards(ctx, change, false)
+	_, _, err := t.app.Admin().Reshard(ctx, change, false)
 	t.check(nil, err)
 	for {
 		time.Sleep(200 * time.Millisecond)
-		m, err := t.app.Map(ctx)
+		m, err := t.app.Admin().ClusterMap(ctx)
 		t.check(nil, err)
 		if len(m.Shards) == want && m.Shards[want-1].Slots > 0 {
 			return
@@ -183,7 +183,7 @@ func TestNoFalseRollback(t *testing.T) {
 			func() { c.StartNode("n2"); t.restartAll(restart) },
 			func() { t.changeShards(client.ShardChange{Add: 1}, 3); t.restartAll(restart) },
 			func() {
-				t.check(t.app.Compact(timeoutContext(t.T, recoverTimeout), client.Compaction{}))
+				t.check(t.app.Admin().Compact(timeoutContext(t.T, recoverTimeout), client.Compaction{}))
 				t.restartAll(restart)
 			},
 		}

@@ -127,7 +127,7 @@ func (c *countedCluster) prepare(t *testing.T) {
 		put(t, c.client, fmt.Sprint(countedPlainPrefix, i), countedValue)
 	}
 	time.Sleep(4 * time.Second)
-	m, err := c.client.Map(t.Context())
+	m, err := c.client.Admin().ClusterMap(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

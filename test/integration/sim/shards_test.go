@@ -55,7 +55,7 @@ func TestShardsComeAndGo(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		change := func(what string, change client.ShardChange, want ...uint32) {
 			began, before := time.Now(), calls.Load()
-			if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), change, false); err != nil {
+			if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), change, false); err != nil {
 				t.Fatal(err)
 			}
 			if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, want...); err != nil {
@@ -142,7 +142,7 @@ func TestAddShardAfterIdleTime(t *testing.T) {
 			}
 		}
 		time.Sleep(time.Minute)
-		if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
+		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
 			t.Fatal(err)
 		}
 		if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, 1, 2, 3); err != nil {

@@ -93,7 +93,7 @@ func TestSlowCalls(t *testing.T) {
 			test.begin()
 			time.Sleep(time.Second) // heartbeats measure the delay
 			time.AfterFunc(test.listAfter, func() {
-				nodes, err := app.Top(timeoutContext(t, 10*time.Second))
+				nodes, err := app.Admin().Top(timeoutContext(t, 10*time.Second))
 				top := view.NewTop(nodes)
 				if len(top.UnderWay) != 1 || top.UnderWay[0].Op != "put" || top.UnderWay[0].Key != "k" ||
 					top.UnderWay[0].Step != test.slowest || top.UnderWay[0].Node != leader || top.UnderWay[0].FollowerStep != test.follower {
@@ -143,7 +143,7 @@ func TestStatusNamesSlowShard(t *testing.T) {
 		c.WaitReady(recoverTimeout, c.Names()...)
 		app := c.Connect("app", client.Config{})
 		slow := func() (ids []uint32, written uint32) {
-			st, err := app.Status(timeoutContext(t, 10*time.Second))
+			st, err := app.Admin().Status(timeoutContext(t, 10*time.Second))
 			if err != nil {
 				t.Fatal(err)
 			}

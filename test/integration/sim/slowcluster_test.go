@@ -123,6 +123,6 @@ func allCalls(app, unary *client.Client, session *concurrency.Session, lease uin
 			}
 			return l.Unlock(ctx)
 		},
-		"members": func(ctx context.Context) error { _, err := app.Members(ctx); return err },
+		"members": func(ctx context.Context) error { _, err := app.Admin().Members(ctx); return err },
 	}
 }

@@ -169,7 +169,7 @@ func TestRestoreKeyspaceOnSlowDisks(t *testing.T) {
 		s := newSlowDiskCluster(t)
 		defer s.Close()
 		ctx := timeoutContext(t, time.Minute)
-		made, err := s.app.CreateSpace(ctx, "events", 0)
+		made, err := s.app.Admin().CreateKeyspace(ctx, "events", 0)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -188,8 +188,8 @@ func TestRestoreKeyspaceOnSlowDisks(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(10 * time.Second) // all nodes get the new cluster map
-		m, err := s.app.Map(ctx)
-		if err != nil || !slices.ContainsFunc(m.Spaces, func(k client.Space) bool { return k.Tag == tag }) {
+		m, err := s.app.Admin().ClusterMap(ctx)
+		if err != nil || !slices.ContainsFunc(m.Spaces, func(k client.Keyspace) bool { return k.Tag == tag }) {
 			t.Errorf("the keyspaces are %+v, %v", m.Spaces, err)
 		}
 	})
@@ -259,7 +259,7 @@ func (s *slowDiskCluster) leaderOf(shard uint32) string {
 		if time.Since(began) > time.Minute {
 			s.t.Fatalf("shard %d has no leader", shard)
 		}
-		m, err := s.app.Map(timeoutContext(s.t, 10*time.Second))
+		m, err := s.app.Admin().ClusterMap(timeoutContext(s.t, 10*time.Second))
 		if err != nil {
 			s.t.Fatal(err)
 		}

@@ -241,7 +241,7 @@ func withOneShardCluster(t *testing.T, test func(t *testing.T, c *Cluster, app *
 		if _, err := app.Put(timeoutContext(t, 10*time.Second), "k", nil); err != nil {
 			t.Fatal(err)
 		}
-		m, err := app.Map(timeoutContext(t, 10*time.Second))
+		m, err := app.Admin().ClusterMap(timeoutContext(t, 10*time.Second))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -99,7 +99,7 @@ func TestFullDiskCatchesUpFromLog(t *testing.T) {
 // checkReplicas checks that all replicas have the same data.
 func checkReplicas(t *testing.T, cl *client.Client) {
 	t.Helper()
-	shards, err := cl.CheckConsistency(t.Context())
+	shards, err := cl.Admin().CheckConsistency(t.Context())
 	if err != nil {
 		t.Error(err)
 	}

@@ -164,12 +164,12 @@ func TestRecoveryDiscardsLeaseCheckpoints(t *testing.T) {
 		c.Net.Heal()
 		time.Sleep(quietTime)
 		operator := c.Connect("operator", client.Config{})
-		plan, err := operator.PlanRecovery(timeoutContext(t, recoverTimeout))
+		plan, err := operator.Admin().PlanRecovery(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
 		began := time.Now()
-		if err := operator.Recover(timeoutContext(t, recoverTimeout), plan); err != nil {
+		if err := operator.Admin().Recover(timeoutContext(t, recoverTimeout), plan); err != nil {
 			t.Fatal(err)
 		}
 		left := leaseTimeLeft(t, operator, lease)

@@ -50,10 +50,10 @@ func TestAllShardLoadByPrefix(t *testing.T) {
 		var watching sync.WaitGroup
 		defer func() { cancel(); watching.Wait() }()
 		admin := c.EnableAccessControl(ctx)
-		if _, err := admin.ChangeRole(ctx, client.RoleChange{Name: "public", Grant: []client.Right{{Kind: "read", Prefix: "public/"}}}); err != nil {
+		if _, err := admin.Admin().UpdateRole(ctx, client.RoleChange{Name: "public", Grant: []client.Permission{{Kind: "read", Prefix: "public/"}}}); err != nil {
 			t.Fatal(err)
 		}
-		user, err := admin.ChangeUser(ctx, client.UserChange{Name: "ops", Create: true, AddRoles: []string{"operate", "public"}, Token: new(client.NewToken)})
+		user, err := admin.Admin().UpdateUser(ctx, client.UserChange{Name: "ops", Create: true, AddRoles: []string{"operate", "public"}, Token: new(client.NewToken)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -70,7 +70,7 @@ func TestAllShardLoadByPrefix(t *testing.T) {
 			})
 		}
 		time.Sleep(time.Second)
-		nodes, err := c.Connect("ops", client.Config{Token: user.Token}).Top(ctx)
+		nodes, err := c.Connect("ops", client.Config{Token: user.Token}).Admin().Top(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -32,7 +32,7 @@ func TestTxnsOfLostShard(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		reader := c.Connect("reader", client.Config{})
-		m, err := reader.Map(timeoutContext(t, recoverTimeout))
+		m, err := reader.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -52,7 +52,7 @@ func TestTxnsOfLostShard(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
-		all, err := reader.Txns(ctx)
+		all, err := reader.Admin().PendingTxns(ctx)
 		if len(all) != 1 || all[0].State != client.TxnPrepared || all[0].Shard != 2 || !slices.Equal(all[0].Keys, keys[1:]) {
 			t.Errorf("the transactions in progress are %+v", all)
 		}
@@ -61,7 +61,7 @@ func TestTxnsOfLostShard(t *testing.T) {
 		}
 		ctx, cancel = context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
-		resolved, err := reader.ResolveTxns(ctx)
+		resolved, err := reader.Admin().ResolveTxns(ctx)
 		if len(resolved) != 1 || resolved[0].ID != all[0].ID || !resolved[0].Silent || err == nil || strings.Contains(err.Error(), "shard 2: ") {
 			t.Errorf("resolved: %+v, %v", resolved, err)
 		}
@@ -102,7 +102,7 @@ func TestStalenessOfTxns(t *testing.T) {
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
 		ctx := timeoutContext(t, recoverTimeout)
-		m, err := cl.Map(ctx)
+		m, err := cl.Admin().ClusterMap(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}

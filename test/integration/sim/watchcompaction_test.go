@@ -50,7 +50,7 @@ func TestIdleWatchOutlivesCompaction(t *testing.T) {
 					time.Sleep(100 * time.Millisecond)
 				}
 				if c.compact {
-					if _, err := cl.Compact(ctx, client.Compaction{}); err != nil {
+					if _, err := cl.Admin().Compact(ctx, client.Compaction{}); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -75,7 +75,7 @@ func TestQuietWatchOutlivesMove(t *testing.T) {
 		cl := c.Connect("app", client.Config{})
 		addShard := func(want ...uint32) {
 			t.Helper()
-			if _, _, err := cl.SetShards(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
+			if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
 				t.Fatal(err)
 			}
 			if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, want...); err != nil {
@@ -83,7 +83,7 @@ func TestQuietWatchOutlivesMove(t *testing.T) {
 			}
 		}
 		addShard(1, 2) // the first change writes to all shards, and later ones only where slots move
-		m, err := cl.Map(t.Context())
+		m, err := cl.Admin().ClusterMap(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -316,7 +316,7 @@ func TestWatchCompacted(t *testing.T) {
 		ctx := t.Context()
 		first := put(t, cl, "c/1", "1")
 		second := put(t, cl, "c/1", "2")
-		oldest, err := cl.Compact(ctx, client.Compaction{Before: second})
+		oldest, err := cl.Admin().Compact(ctx, client.Compaction{Before: second})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -28,7 +28,7 @@ func TestSamples(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	samples, err := c.Samples(t.Context())
+	samples, err := c.Admin().Metrics(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -189,7 +189,7 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				reportArchive(ctx, a, c, client.ArchiveNote{Archive: archive.GlobalName(args[0]), Revision: until})
+				reportArchive(ctx, a, c, client.ArchiveReport{Archive: archive.GlobalName(args[0]), Revision: until})
 				row := newBackupJSON(m)
 				row.RestorableTo = client.TimeOf(until).UTC().Format(cli.TimeFormat)
 				compared := "; verified against the cluster"

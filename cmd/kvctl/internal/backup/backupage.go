@@ -20,10 +20,10 @@ const reportTimeout = 5 * time.Second
 
 // reportArchive reports a finished backup to the cluster, whose nodes export its age as a metric. If that fails, the backup
 // can still be restored, so kvctl only prints a message.
-func reportArchive(ctx context.Context, a *cli.App, c *client.Client, n client.ArchiveNote) {
+func reportArchive(ctx context.Context, a *cli.App, c *client.Client, n client.ArchiveReport) {
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
-	if err := c.NoteArchive(ctx, n); err != nil {
+	if err := c.Admin().ReportArchive(ctx, n); err != nil {
 		a.PrintNotice("backup completed, but reporting its age to the cluster failed: " + err.Error())
 	}
 }
@@ -33,11 +33,11 @@ func reportDrill(a *cli.App, cmd *cobra.Command, m *archive.Manifest, place stri
 	_ = a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 		ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 		defer cancel()
-		now, err := c.Map(ctx)
+		now, err := c.Admin().ClusterMap(ctx)
 		if err != nil || !strings.HasPrefix(m.Cluster, now.ClusterID) {
 			return nil // the old cluster may be gone, or the endpoints are those of another cluster
 		}
-		reportArchive(ctx, a, c, client.ArchiveNote{Archive: place, Drilled: time.Now()})
+		reportArchive(ctx, a, c, client.ArchiveReport{Archive: place, Drilled: time.Now()})
 		return nil
 	})
 }
@@ -54,7 +54,7 @@ func newBackupForget(a *cli.App) *cobra.Command {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 				name, err := findMonitored(ctx, c, backupName, args[0], archive.GlobalName(args[0]))
 				if err == nil {
-					err = c.ForgetArchive(ctx, name)
+					err = c.Admin().UnregisterArchive(ctx, name)
 				}
 				if err != nil {
 					return err
@@ -72,12 +72,12 @@ func printForgotten(a *cli.App, name string) error {
 }
 
 // backupName returns the name of a monitored backup. It returns false for notes that stand for something else.
-func backupName(n *client.ArchiveNote) (string, bool) { return n.Archive, n.OfBackups() }
+func backupName(n *client.ArchiveReport) (string, bool) { return n.Archive, n.OfBackups() }
 
 // findMonitored returns the first of some names that the cluster monitors, or a notMonitoredError. nameOf selects backups or
 // mirrors. Without the right 'view', nobody can tell, and the last name is returned.
-func findMonitored(ctx context.Context, c *client.Client, nameOf func(*client.ArchiveNote) (string, bool), names ...string) (string, error) {
-	notes, err := c.Archives(ctx)
+func findMonitored(ctx context.Context, c *client.Client, nameOf func(*client.ArchiveReport) (string, bool), names ...string) (string, error) {
+	notes, err := c.Admin().Archives(ctx)
 	if errors.Is(err, client.ErrDenied) {
 		return names[len(names)-1], nil
 	}

@@ -211,7 +211,7 @@ func connectExclusively(ctx context.Context, socket, port, caFile string) (*clie
 		return nil, err
 	}
 	defer func() { _ = local.Close() }()
-	made, err := local.ChangeUser(ctx, client.UserChange{Name: "drill", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)})
+	made, err := local.Admin().UpdateUser(ctx, client.UserChange{Name: "drill", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)})
 	if err != nil {
 		return nil, err
 	}
@@ -219,7 +219,7 @@ func connectExclusively(ctx context.Context, socket, port, caFile string) (*clie
 	if err != nil {
 		return nil, err
 	}
-	if _, err := c.SetAccess(ctx, client.AccessOn); err != nil {
+	if _, err := c.Admin().SetAccessMode(ctx, client.AccessOn); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
 	return c, nil

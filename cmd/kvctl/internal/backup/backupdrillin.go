@@ -26,7 +26,7 @@ func withEmptyCluster(ctx context.Context, a *cli.App, name, backedUp string, do
 		return &cli.TargetError{Err: err}
 	}
 	defer func() { _ = c.Close() }()
-	is, err := c.Map(ctx)
+	is, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return err
 	}
@@ -46,7 +46,7 @@ func withEmptyCluster(ctx context.Context, a *cli.App, name, backedUp string, do
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), drillCleanupTimeout)
 	defer cancel()
-	left := c.OpenAfterRestore(ctx) // a failed restore leaves the cluster closed for other clients
+	left := c.Admin().FinishRestore(ctx) // a failed restore leaves the cluster closed for other clients
 	if left == nil {
 		_, left = c.DeleteAll(ctx)
 	}

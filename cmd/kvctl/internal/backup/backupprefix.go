@@ -163,7 +163,7 @@ func printPrefix(a *cli.App, done *prefixResult, f *prefixFlags, again string, p
 func holdHistory(ctx context.Context, c *client.Client, since uint64) (release func()) {
 	asking, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
-	hold, err := c.HoldHistory(asking, client.HoldSince(since))
+	hold, err := c.Admin().HoldHistory(asking, client.HoldSince(since))
 	if err != nil {
 		return func() {}
 	}

@@ -172,7 +172,7 @@ func restoreAccess(a *cli.App, cmd *cobra.Command, stored *archive.Archive, clus
 	moment := client.TimeOf(since).UTC().Format(cli.TimeFormat)
 	return a.ChangeAccess(cmd, cli.AccessChange{AsOf: moment}, "restored users and roles as of "+moment,
 		func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-			return c.RestoreAccess(ctx, users)
+			return c.Admin().RestoreAccess(ctx, users)
 		})
 }
 

@@ -126,7 +126,7 @@ func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error 
 		case <-time.After(cli.ReprintInterval):
 		}
 		checking, cancel := context.WithTimeout(ctx, cli.DefaultTimeout)
-		st, _ := l.client.Status(checking)
+		st, _ := l.client.Admin().Status(checking)
 		cancel()
 		var shards []string
 		for _, s := range st.Shards {

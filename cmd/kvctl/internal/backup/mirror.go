@@ -200,7 +200,7 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 
 // forgetPromoted makes the source stop monitoring this cluster, which the service has reported to it as name.
 func forgetPromoted(ctx context.Context, a *cli.App, source *client.Client, from, name string) {
-	_, err := findMonitored(ctx, source, (*client.ArchiveNote).Mirror, name)
+	_, err := findMonitored(ctx, source, (*client.ArchiveReport).Mirror, name)
 	if err == nil {
 		err = mirror.ForgetTarget(ctx, source, name)
 	}
@@ -244,7 +244,7 @@ func newMirrorForget(a *cli.App) *cobra.Command {
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				name, err := findMonitored(ctx, c, (*client.ArchiveNote).Mirror, args[0])
+				name, err := findMonitored(ctx, c, (*client.ArchiveReport).Mirror, args[0])
 				if err == nil {
 					err = mirror.ForgetTarget(ctx, c, name)
 				}

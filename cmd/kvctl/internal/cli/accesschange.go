@@ -109,7 +109,7 @@ func effectText(nodes []string) string {
 }
 
 // staleNodeTexts describes the nodes that still apply the old rights, with the shards that they may serve meanwhile.
-func staleNodeTexts(late []client.LateNode) []string {
+func staleNodeTexts(late []client.LaggingNode) []string {
 	texts := make([]string, len(late))
 	for i, l := range late {
 		can := "it is not serving any shards"

@@ -17,7 +17,7 @@ import (
 func TestChangesNameStaleNodes(t *testing.T) {
 	made := client.AccessChanged{
 		Nodes: []string{"n1", "n2"}, Notes: []string{"2 locks end in 10 s"},
-		Late: []client.LateNode{{Node: "n3", Why: "it does not answer"}, {Node: "n4", Why: "it does not answer", Shards: []uint32{3, 5}}},
+		Late: []client.LaggingNode{{Node: "n3", Why: "it does not answer"}, {Node: "n4", Why: "it does not answer", Shards: []uint32{3, 5}}},
 	}
 	printed := func(output string, made client.AccessChanged) (stdout, stderr string) {
 		t.Helper()

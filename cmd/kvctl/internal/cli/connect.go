@@ -102,7 +102,7 @@ func (e *noAnswerError) Unwrap() error { return e.err }
 func (a *App) diagnoseTimeout(ctx context.Context, c *client.Client, err error) error {
 	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
 	defer cancel()
-	if _, mapErr := c.Map(ctx); mapErr == nil {
+	if _, mapErr := c.Admin().ClusterMap(ctx); mapErr == nil {
 		return &slowError{err}
 	}
 	if e, ok := errors.AsType[*client.UnreachableError](err); ok && e.Cause != nil {

@@ -131,13 +131,13 @@ const backupAgeTimeout = 2 * time.Second
 
 // getHealth returns the health of the cluster. If maxAge is not 0, older backups are a problem, and so are unknown ages.
 func getHealth(ctx context.Context, c *client.Client, maxAge time.Duration) (client.Health, error) {
-	h, err := c.Health(ctx)
+	h, err := c.Admin().Health(ctx)
 	if err != nil || maxAge == 0 {
 		return h, err
 	}
 	limited, cancel := context.WithTimeout(ctx, backupAgeTimeout)
 	defer cancel()
-	archives, err := c.Archives(limited)
+	archives, err := c.Admin().Archives(limited)
 	var old []string
 	switch {
 	case err == nil:
@@ -173,7 +173,7 @@ func printHealth(a *cli.App, h client.Health) error {
 }
 
 func checkDisk(ctx context.Context, a *cli.App, c *client.Client) error {
-	checks, err := c.CheckDisk(ctx)
+	checks, err := c.Admin().CheckDisk(ctx)
 	if err != nil {
 		return err
 	}
@@ -241,8 +241,8 @@ func printDisk(a *cli.App, d DiskJSON) error {
 
 // oldBackups describes the backups that are older than maxAge. Archives that are continuously updated are checked one by
 // one. Of all others, only the newest backup counts.
-func oldBackups(all []client.ArchiveNote, maxAge time.Duration) (old []string) {
-	var newest *client.ArchiveNote
+func oldBackups(all []client.ArchiveReport, maxAge time.Duration) (old []string) {
+	var newest *client.ArchiveReport
 	for i, n := range all {
 		if n.Revision == 0 || !n.OfBackups() {
 			continue
@@ -263,7 +263,7 @@ func oldBackups(all []client.ArchiveNote, maxAge time.Duration) (old []string) {
 	return old
 }
 
-func oldBackupText(n *client.ArchiveNote) string {
+func oldBackupText(n *client.ArchiveReport) string {
 	return fmt.Sprintf("the latest backup in %s is %s old (as of %s)",
 		n.Archive, n.Age().Round(time.Second), client.TimeOf(n.Revision).UTC().Format(cli.TimeFormat))
 }

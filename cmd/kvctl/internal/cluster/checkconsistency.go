@@ -39,7 +39,7 @@ type replicaConsistencyJSON struct {
 }
 
 func checkConsistency(ctx context.Context, a *cli.App, c *client.Client) error {
-	shards, err := c.CheckConsistency(ctx)
+	shards, err := c.Admin().CheckConsistency(ctx)
 	if err != nil {
 		return err
 	}

@@ -45,7 +45,7 @@ func newDebugZip(a *cli.App) *cobra.Command {
 				return cli.Usagef("refusing to write an archive to a terminal: specify a FILE")
 			}
 			return a.WithClient(cmd, zipTimeout, func(ctx context.Context, c *client.Client) error {
-				m, err := c.Map(ctx)
+				m, err := c.Admin().ClusterMap(ctx)
 				if err != nil {
 					return err
 				}

@@ -35,11 +35,11 @@ func newEtcdCreate(a *cli.App) *cobra.Command {
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				made, err := c.CreateSpace(ctx, args[0], shard)
+				made, err := c.Admin().CreateKeyspace(ctx, args[0], shard)
 				if err != nil {
 					return err
 				}
-				m, err := c.NewestMap(ctx)
+				m, err := c.Admin().LatestClusterMap(ctx)
 				if err != nil {
 					return err
 				}
@@ -65,7 +65,7 @@ func newEtcdList(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				m, err := c.NewestMap(ctx)
+				m, err := c.Admin().LatestClusterMap(ctx)
 				if err != nil {
 					return err
 				}

@@ -41,7 +41,7 @@ func newNodeList(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				m, err := c.Members(ctx)
+				m, err := c.Admin().Members(ctx)
 				if err != nil {
 					return err
 				}

@@ -19,7 +19,7 @@ import (
 
 // nodeChange has the flags and texts of a command that drains, removes or keeps nodes.
 type nodeChange struct {
-	change client.Wish
+	change client.NodeState
 	nodes  []string
 	dryRun bool
 	wait   bool
@@ -55,7 +55,7 @@ func newNodeChange(a *cli.App, w nodeChange, cmd *cobra.Command) *cobra.Command 
 
 func newNodeDrain(a *cli.App) *cobra.Command {
 	return newNodeChange(a, nodeChange{
-		change: client.Drain, runningState: "drained", isDone: func(n client.Member) bool { return n.Leads == 0 },
+		change: client.NodeDrained, runningState: "drained", isDone: func(n client.Member) bool { return n.Leads == 0 },
 		runningText: "transferring leadership to other nodes", statusHint: "'kvctl node list' (LEADERS column)", finishedText: "drained",
 	}, &cobra.Command{
 		Use:   "drain ID...",
@@ -69,7 +69,7 @@ func newNodeDrain(a *cli.App) *cobra.Command {
 
 func newNodeRemove(a *cli.App) *cobra.Command {
 	return newNodeChange(a, nodeChange{
-		change: client.Remove, runningState: "leaving",
+		change: client.NodeDecommissioned, runningState: "leaving",
 		isDone:      func(client.Member) bool { return false }, // done when the node has disappeared from the list
 		runningText: "moving replicas to other nodes",
 		statusHint:  "'kvctl plan'", finishedText: "removed from the cluster. Stop the process and delete its data directory",
@@ -87,7 +87,7 @@ func newNodeRemove(a *cli.App) *cobra.Command {
 }
 
 func newNodeKeep(a *cli.App) *cobra.Command {
-	return newNodeChange(a, nodeChange{change: client.Keep, finishedText: "allowed to remain in or join the cluster"}, &cobra.Command{
+	return newNodeChange(a, nodeChange{change: client.NodeActive, finishedText: "allowed to remain in or join the cluster"}, &cobra.Command{
 		Use:     "keep ID...",
 		Aliases: []string{"uncordon", "recommission"},
 		Short:   "Cancel a drain or removal, or admit a node",
@@ -100,7 +100,7 @@ func newNodeKeep(a *cli.App) *cobra.Command {
 
 // changeNodes requests a change of nodes, and with --wait waits until it is done.
 func changeNodes(ctx context.Context, a *cli.App, c *client.Client, w nodeChange) error {
-	work, err := c.WishFor(ctx, w.change, w.dryRun, w.nodes...)
+	work, err := c.Admin().SetNodeState(ctx, w.change, w.dryRun, w.nodes...)
 	if errors.Is(err, client.ErrRefused) {
 		return suggestNodes(ctx, c, w.nodes, err)
 	}
@@ -154,16 +154,16 @@ func newNodeTask(a *cli.App, c *client.Client, w nodeChange) clusterTask {
 		statusHint: w.statusHint,
 		cancelHint: fmt.Sprintf("cancel it with `%s`", shell.Command(a.CommandPrefix+" node keep", w.nodes...)),
 		poll: func(ctx context.Context) ([]cli.ProgressLine, bool, error) {
-			members, err := c.Members(ctx)
+			members, err := c.Admin().Members(ctx)
 			if err != nil {
 				return nil, false, err
 			}
-			m, err := c.Map(ctx)
+			m, err := c.Admin().ClusterMap(ctx)
 			if err != nil {
 				return nil, false, err
 			}
 			open, err := w.isPending(members.Nodes)
-			if w.change == client.Drain {
+			if w.change == client.NodeDrained {
 				return w.leaderLines(m), !open && err == nil, err
 			}
 			return moveLines(w.blockingMoves(members.Open, m)), !open && err == nil, err
@@ -210,7 +210,7 @@ func (w *nodeChange) isPending(nodes []client.Member) (open bool, err error) {
 
 // suggestNodes adds a suggestion to a refusal if one of names is not a node.
 func suggestNodes(ctx context.Context, c *client.Client, names []string, refused error) error {
-	m, err := c.Members(ctx)
+	m, err := c.Admin().Members(ctx)
 	if err != nil {
 		return refused
 	}
@@ -234,7 +234,7 @@ func suggestNodes(ctx context.Context, c *client.Client, names []string, refused
 func completeNodes(a *cli.App) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, args []string, start string) ([]cobra.Completion, cobra.ShellCompDirective) {
 		return a.CompleteNames(cmd, start, func(ctx context.Context, c *client.Client) (names []string, err error) {
-			m, err := c.Map(ctx)
+			m, err := c.Admin().ClusterMap(ctx)
 			if err != nil {
 				return nil, err
 			}

@@ -80,7 +80,7 @@ func newPlanResume(a *cli.App) *cobra.Command {
 
 func pausePlan(a *cli.App, cmd *cobra.Command, paused bool, said string) error {
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-		policy, _, err := c.SetPolicy(ctx, client.PolicyChange{Paused: &paused}, false)
+		policy, _, err := c.Admin().SetPolicy(ctx, client.PolicyChange{Paused: &paused}, false)
 		if err != nil {
 			return err
 		}
@@ -91,7 +91,7 @@ func pausePlan(a *cli.App, cmd *cobra.Command, paused bool, said string) error {
 const nothingOpen = "no pending moves: all replicas and slots are in place"
 
 func printPlan(ctx context.Context, a *cli.App, c *client.Client) error {
-	m, err := c.Members(ctx)
+	m, err := c.Admin().Members(ctx)
 	if err != nil {
 		return err
 	}
@@ -159,7 +159,7 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 	p := cli.NewProgress(a.RawStdout)
 	last := ""
 	for first := true; ctx.Err() == nil; first = false {
-		m, err := c.Members(ctx)
+		m, err := c.Admin().Members(ctx)
 		switch {
 		case ctx.Err() != nil: // the user has seen enough
 		case err != nil && (first || !errors.Is(err, client.ErrUnavailable)):

@@ -23,7 +23,7 @@ func newPolicy(a *cli.App) *cobra.Command {
 	cli.AddCommands(cmd, newPolicySet(a))
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-			m, err := c.Members(ctx)
+			m, err := c.Admin().Members(ctx)
 			if err != nil {
 				return err
 			}
@@ -38,7 +38,7 @@ func newPolicy(a *cli.App) *cobra.Command {
 
 // explainVotes explains why some replicas are non-voting although all moves are done.
 func explainVotes(ctx context.Context, a *cli.App, c *client.Client) error {
-	m, err := c.Map(ctx)
+	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return err
 	}
@@ -146,7 +146,7 @@ func healAfterText(d time.Duration) string {
 
 // setPolicy changes the policy, and prints the new policy with the moves that follow from it.
 func setPolicy(ctx context.Context, a *cli.App, c *client.Client, change client.PolicyChange, dryRun bool) error {
-	policy, work, err := c.SetPolicy(ctx, change, dryRun)
+	policy, work, err := c.Admin().SetPolicy(ctx, change, dryRun)
 	if err != nil {
 		return err
 	}

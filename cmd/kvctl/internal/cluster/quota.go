@@ -53,7 +53,7 @@ func newQuotaSet(a *cli.App) *cobra.Command {
 			return a.ChangeAccess(cmd, cli.AccessChange{Quota: view.PrintableName(args[0])},
 				"quota for "+cli.FormatCell(args[0])+" set",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-					return c.SetQuota(ctx, change)
+					return c.Admin().SetQuota(ctx, change)
 				})
 		},
 	}
@@ -71,7 +71,7 @@ func newQuotaRemove(a *cli.App) *cobra.Command {
 			return a.ChangeAccess(cmd, cli.AccessChange{Quota: view.PrintableName(args[0])},
 				"quota for "+cli.FormatCell(args[0])+" removed",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-					return c.RemoveQuota(ctx, args[0])
+					return c.Admin().RemoveQuota(ctx, args[0])
 				})
 		},
 	}
@@ -84,7 +84,7 @@ func newQuotaList(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				all, err := c.Quotas(ctx)
+				all, err := c.Admin().Quotas(ctx)
 				if err != nil {
 					return err
 				}

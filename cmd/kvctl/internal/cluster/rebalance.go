@@ -34,7 +34,7 @@ func newRebalance(a *cli.App) *cobra.Command {
 				timeout = 0
 			}
 			return a.WithClient(cmd, timeout, func(ctx context.Context, c *client.Client) error {
-				_, work, err := c.SetShards(ctx, client.ShardChange{Rebalance: true}, dryRun)
+				_, work, err := c.Admin().Reshard(ctx, client.ShardChange{Rebalance: true}, dryRun)
 				if wait {
 					work, err = nil, awaitRebalance(ctx, a, c, err)
 				}
@@ -53,7 +53,7 @@ func newRebalance(a *cli.App) *cobra.Command {
 // awaitRebalance repeats the request while the cluster refuses it, and then waits until no slots move. err is the result of
 // the first request.
 func awaitRebalance(ctx context.Context, a *cli.App, c *client.Client, err error) error {
-	for p := cli.NewProgress(a.Stderr); errors.Is(err, client.ErrRefused); _, _, err = c.SetShards(ctx, client.ShardChange{Rebalance: true}, false) {
+	for p := cli.NewProgress(a.Stderr); errors.Is(err, client.ErrRefused); _, _, err = c.Admin().Reshard(ctx, client.ShardChange{Rebalance: true}, false) {
 		p.ShowMessage("waiting: " + cli.OneLine(err.Error()))
 		if waitForNextPoll(ctx) != nil {
 			return err
@@ -68,7 +68,7 @@ func awaitRebalance(ctx context.Context, a *cli.App, c *client.Client, err error
 		statusHint: "'kvctl plan'",
 		cancelHint: pauseHint(a),
 		poll: func(ctx context.Context) ([]cli.ProgressLine, bool, error) {
-			m, err := c.Members(ctx)
+			m, err := c.Admin().Members(ctx)
 			open := slotMoves(m.Open)
 			return moveLines(open), err == nil && len(open) == 0, err
 		},

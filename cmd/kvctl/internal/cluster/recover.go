@@ -41,7 +41,7 @@ func newRecover(a *cli.App) *cobra.Command {
 				return applyRecovery(a, cmd, apply)
 			}
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				plan, err := c.PlanRecovery(ctx)
+				plan, err := c.Admin().PlanRecovery(ctx)
 				if err != nil {
 					return err
 				}
@@ -64,7 +64,7 @@ func applyRecovery(a *cli.App, cmd *cobra.Command, file string) error {
 		return err
 	}
 	return a.WithClient(cmd, recoverTimeout, func(ctx context.Context, c *client.Client) error {
-		if err := c.Recover(ctx, plan); err != nil {
+		if err := c.Admin().Recover(ctx, plan); err != nil {
 			return err
 		}
 		if a.Output == cli.OutputJSON {

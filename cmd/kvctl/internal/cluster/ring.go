@@ -28,7 +28,7 @@ func newRing(a *cli.App) *cobra.Command {
 				return client.ErrKeyEmpty
 			}
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				m, err := c.Map(ctx)
+				m, err := c.Admin().ClusterMap(ctx)
 				if err != nil {
 					return err
 				}
@@ -48,7 +48,7 @@ func newRing(a *cli.App) *cobra.Command {
 // findLeaders asks all nodes who leads the shards that have no leader in the cluster map. The node that sent the map knows
 // only the leaders of its own replicas.
 func findLeaders(ctx context.Context, c *client.Client, shards []view.RingShard) {
-	st, err := c.Status(ctx)
+	st, err := c.Admin().Status(ctx)
 	if err != nil {
 		return
 	}

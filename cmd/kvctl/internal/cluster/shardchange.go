@@ -31,7 +31,7 @@ func changeShards(a *cli.App, cmd *cobra.Command, w shardChange) error {
 		timeout = 0
 	}
 	return a.WithClient(cmd, timeout, func(ctx context.Context, c *client.Client) error {
-		added, work, err := c.SetShards(ctx, w.ShardChange, w.dryRun)
+		added, work, err := c.Admin().Reshard(ctx, w.ShardChange, w.dryRun)
 		if err != nil {
 			return err
 		}
@@ -182,11 +182,11 @@ func newShardTask(a *cli.App, c *client.Client, w shardChange, ids []uint32, sta
 		statusHint: "'kvctl plan'",
 		cancelHint: cancelHint,
 		poll: func(ctx context.Context) ([]cli.ProgressLine, bool, error) {
-			members, err := c.Members(ctx)
+			members, err := c.Admin().Members(ctx)
 			if err != nil {
 				return nil, false, err
 			}
-			m, err := c.Map(ctx)
+			m, err := c.Admin().ClusterMap(ctx)
 			if err != nil {
 				return nil, false, err
 			}

@@ -25,7 +25,7 @@ func newStatus(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				st, err := c.Status(ctx)
+				st, err := c.Admin().Status(ctx)
 				if err != nil {
 					return err
 				}

@@ -33,7 +33,7 @@ func newTop(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				nodes, err := c.Top(ctx)
+				nodes, err := c.Admin().Top(ctx)
 				if err != nil {
 					return err
 				}

@@ -58,7 +58,7 @@ func newUpgradeStatus(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				st, err := c.Status(ctx)
+				st, err := c.Admin().Status(ctx)
 				if err != nil {
 					return err
 				}
@@ -139,7 +139,7 @@ func newUpgradeFinish(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				reached, err := c.FinishUpgrade(ctx, without...)
+				reached, err := c.Admin().FinishUpgrade(ctx, without...)
 				if err != nil {
 					return err
 				}

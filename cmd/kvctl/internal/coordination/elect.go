@@ -86,7 +86,7 @@ func elect(ctx context.Context, a *cli.App, s *concurrency.Session, f *electFlag
 	if !f.observe {
 		return f.lead(ctx, e, func(token uint64) error { return printToken(a, f.name, token) })
 	}
-	if _, err := s.Client().Map(ctx); err != nil { // without a cluster, Observe would wait forever
+	if _, err := s.Client().Admin().ClusterMap(ctx); err != nil { // without a cluster, Observe would wait forever
 		return err
 	}
 	ctx, stop := context.WithCancel(ctx)

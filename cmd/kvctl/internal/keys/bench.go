@@ -158,7 +158,7 @@ func benchmark(ctx context.Context, a *cli.App, c *client.Client, f benchFlags) 
 		return err
 	}
 	if f.TxnShards > 0 {
-		m, err := c.Map(ctx)
+		m, err := c.Admin().ClusterMap(ctx)
 		if err != nil {
 			return err
 		}

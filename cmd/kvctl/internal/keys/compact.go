@@ -35,7 +35,7 @@ func newCompact(a *cli.App) *cobra.Command {
 				what.Before = rev
 			}
 			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-				oldest, err := c.Compact(ctx, what)
+				oldest, err := c.Admin().Compact(ctx, what)
 				if err != nil {
 					return err
 				}

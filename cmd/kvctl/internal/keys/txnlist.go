@@ -27,7 +27,7 @@ func newTxnList(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				all, err := c.Txns(ctx)
+				all, err := c.Admin().PendingTxns(ctx)
 				if err != nil && len(all) == 0 {
 					return err
 				}
@@ -72,7 +72,7 @@ func newTxnResolve(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.ArbitraryArgs),
 		RunE: func(cmd *cobra.Command, ids []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				all, err := c.ResolveTxns(ctx, ids...)
+				all, err := c.Admin().ResolveTxns(ctx, ids...)
 				switch {
 				case err != nil && len(all) == 0:
 					return err

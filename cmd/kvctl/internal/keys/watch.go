@@ -124,7 +124,7 @@ func (f *watchFlags) options() []client.WatchOption {
 // started. If the output or the program cannot keep up, the client ends the watch. Then watch starts a new one at the next
 // revision.
 func watch(ctx context.Context, a *cli.App, c *client.Client, f *watchFlags) error {
-	if _, err := c.Map(ctx); err != nil {
+	if _, err := c.Admin().ClusterMap(ctx); err != nil {
 		return err
 	}
 	w := &watchWriter{App: a, flags: f}
@@ -167,9 +167,9 @@ type watchWriter struct {
 
 // printAll prints events until the watch ends or --limit is reached.
 func (w *watchWriter) printAll(ctx context.Context, c *client.Client) error {
-	var begun client.Prompt
+	var begun client.ProgressRequester
 	begun.UpTo(max(w.flags.fromRevision, 1)) // request an update as soon as all leaders have accepted the watch, even if no key changes
-	for u, err := range c.Watch(ctx, append(w.flags.options(), client.PromptedBy(&begun))...) {
+	for u, err := range c.Watch(ctx, append(w.flags.options(), client.WithProgressRequester(&begun))...) {
 		if err != nil {
 			return err
 		}

@@ -53,7 +53,7 @@ func newAuthReadOnly(a *cli.App) *cobra.Command {
 				done = "only administrators can write"
 			}
 			return a.ChangeAccess(cmd, cli.AccessChange{ReadOnly: &on}, done, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-				return c.SetReadOnly(ctx, on)
+				return c.Admin().SetReadOnly(ctx, on)
 			})
 		},
 	}
@@ -66,11 +66,11 @@ func newAuthStatus(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				me, err := c.WhoAmI(ctx)
+				me, err := c.Admin().WhoAmI(ctx)
 				if err != nil {
 					return err
 				}
-				callers, err := c.Callers(ctx)
+				callers, err := c.Admin().NoncompliantClients(ctx)
 				if err != nil {
 					return err
 				}
@@ -80,7 +80,7 @@ func newAuthStatus(a *cli.App) *cobra.Command {
 	}
 }
 
-func printAuth(a *cli.App, me client.Login, callers client.Callers) error {
+func printAuth(a *cli.App, me client.Identity, callers client.Callers) error {
 	mode := me.Mode
 	refused := filterCallers(callers.All, isRefused)
 	if a.Output == cli.OutputJSON {
@@ -131,7 +131,7 @@ func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string, a
 				if mode == client.AccessOn && !a.UsesSocket() { // through the socket, 'auth on' is refused
 					printWouldBeRefused(ctx, a, c)
 				}
-				return c.SetAccess(ctx, mode)
+				return c.Admin().SetAccessMode(ctx, mode)
 			})
 		},
 	}
@@ -139,7 +139,7 @@ func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string, a
 
 // printWouldBeRefused prints which calls the rights would have refused.
 func printWouldBeRefused(ctx context.Context, a *cli.App, c *client.Client) {
-	callers, err := c.Callers(ctx)
+	callers, err := c.Admin().NoncompliantClients(ctx)
 	if err != nil {
 		return // SetAccess reports the same error
 	}

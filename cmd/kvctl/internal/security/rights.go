@@ -28,26 +28,26 @@ const rightsHelp = "Key permissions apply to a prefix P. Use =KEY for a single k
 	"  backup      read all keys, roles and users"
 
 // queueRights maps the permissions for queues to the rights on their keys.
-var queueRights = map[string]func(name string) []client.Right{
-	"queue": func(name string) []client.Right {
+var queueRights = map[string]func(name string) []client.Permission{
+	"queue": func(name string) []client.Permission {
 		keys := concurrency.QueuePrefix(name)
-		return []client.Right{{Kind: "read", Prefix: keys}, {Kind: "write", Prefix: keys}}
+		return []client.Permission{{Kind: "read", Prefix: keys}, {Kind: "write", Prefix: keys}}
 	},
-	"queue-push": func(name string) []client.Right {
+	"queue-push": func(name string) []client.Permission {
 		writes, reads := concurrency.PushKeys(name)
-		return []client.Right{{Kind: "read", Prefix: reads}, {Kind: "create", Prefix: writes}}
+		return []client.Permission{{Kind: "read", Prefix: reads}, {Kind: "create", Prefix: writes}}
 	},
 }
 
 // parseRights parses arguments such as "read,write shop/ lock shop/ view".
-func parseRights(words []string) (rights []client.Right, err error) {
+func parseRights(words []string) (rights []client.Permission, err error) {
 	for len(words) > 0 {
 		kinds := strings.Split(words[0], ",")
 		words = words[1:]
-		takesName := func(kind string) bool { return queueRights[kind] != nil || (client.Right{Kind: kind}).OnKeys() }
+		takesName := func(kind string) bool { return queueRights[kind] != nil || (client.Permission{Kind: kind}).OnKeys() }
 		for _, kind := range kinds {
 			switch {
-			case queueRights[kind] == nil && !(client.Right{Kind: kind}).Known():
+			case queueRights[kind] == nil && !(client.Permission{Kind: kind}).Known():
 				return nil, unknownRight(kind)
 			case takesName(kind) != takesName(kinds[0]):
 				return nil, cli.Usagef("%s: only one of %s and %s takes a prefix: pass them as separate arguments", strings.Join(kinds, ","), kind, kinds[0])
@@ -69,7 +69,7 @@ func parseRights(words []string) (rights []client.Right, err error) {
 				continue
 			}
 			key, exact := strings.CutPrefix(name, "=")
-			rights = append(rights, client.Right{Kind: kind, Prefix: key, Exact: exact})
+			rights = append(rights, client.Permission{Kind: kind, Prefix: key, Exact: exact})
 		}
 	}
 	return rights, nil
@@ -82,8 +82,8 @@ const znodeChildrenSuffix = "\x00c"
 
 // expandSubtrees replaces each permission on the key of a znode with those on exactly its subtree. They are ordinary grants,
 // which nodes of all releases enforce.
-func expandSubtrees(rights []client.Right) ([]client.Right, error) {
-	var expanded []client.Right
+func expandSubtrees(rights []client.Permission) ([]client.Permission, error) {
+	var expanded []client.Permission
 	for _, r := range rights {
 		if r.Exact || !znodeKey.MatchString(r.Prefix) {
 			return nil, cli.Usagef("--subtree requires a znode key without a trailing slash, such as '{zookeeper/default}n/app': got %s", r)
@@ -92,8 +92,8 @@ func expandSubtrees(rights []client.Right) ([]client.Right, error) {
 			expanded = append(expanded, r)
 			continue
 		}
-		expanded = append(expanded, client.Right{Kind: r.Kind, Prefix: r.Prefix, Exact: true},
-			client.Right{Kind: r.Kind, Prefix: r.Prefix + znodeChildrenSuffix, Exact: true}, client.Right{Kind: r.Kind, Prefix: r.Prefix + "/"})
+		expanded = append(expanded, client.Permission{Kind: r.Kind, Prefix: r.Prefix, Exact: true},
+			client.Permission{Kind: r.Kind, Prefix: r.Prefix + znodeChildrenSuffix, Exact: true}, client.Permission{Kind: r.Kind, Prefix: r.Prefix + "/"})
 	}
 	return expanded, nil
 }

@@ -45,13 +45,13 @@ func TestParseRights(t *testing.T) {
 // TestExpandSubtrees: --subtree covers the two keys of a znode and its descendants, and accepts only keys of znodes.
 func TestExpandSubtrees(t *testing.T) {
 	const tag = "{zookeeper/default}"
-	for key, want := range map[string][]client.Right{
+	for key, want := range map[string][]client.Permission{
 		tag + "n/a/b": {
 			{Kind: "read", Prefix: tag + "n/a/b", Exact: true}, {Kind: "read", Prefix: tag + "n/a/b\x00c", Exact: true}, {Kind: "read", Prefix: tag + "n/a/b/"},
 		},
 		tag + "n/": {{Kind: "read", Prefix: tag + "n/"}},
 	} {
-		if got, err := expandSubtrees([]client.Right{{Kind: "read", Prefix: key}}); !slices.Equal(got, want) {
+		if got, err := expandSubtrees([]client.Permission{{Kind: "read", Prefix: key}}); !slices.Equal(got, want) {
 			t.Errorf("%s: got %v, %v, want %v", key, got, err, want)
 		}
 	}

@@ -53,10 +53,10 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 			}
 			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, args[0]+done+strings.Join(view.FormatRights(rights), ", "),
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-					made, err := c.ChangeRole(ctx, change)
+					made, err := c.Admin().UpdateRole(ctx, change)
 					for i := 0; i < len(users) && err == nil; i++ {
 						notes := made.Notes
-						made, err = c.ChangeUser(ctx, client.UserChange{Name: users[i], AddRoles: args[:1]})
+						made, err = c.Admin().UpdateUser(ctx, client.UserChange{Name: users[i], AddRoles: args[:1]})
 						made.Notes = append(notes, made.Notes...)
 					}
 					return made, err
@@ -78,7 +78,7 @@ func newRoleDelete(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, "role "+args[0]+" deleted",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-					return c.DeleteRole(ctx, args[0])
+					return c.Admin().DeleteRole(ctx, args[0])
 				})
 		},
 	}

@@ -37,7 +37,7 @@ func newTLS(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{TLS: "allow"}, "plaintext is allowed",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-					return c.RequireTLS(ctx, false)
+					return c.Admin().RequireTLS(ctx, false)
 				})
 		},
 	})
@@ -51,7 +51,7 @@ func newTLSStatus(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				all, err := c.Access(ctx)
+				all, err := c.Admin().AccessControl(ctx)
 				if err != nil {
 					return err
 				}
@@ -62,7 +62,7 @@ func newTLSStatus(a *cli.App) *cobra.Command {
 						return err
 					}
 				}
-				callers, err := c.Callers(ctx)
+				callers, err := c.Admin().NoncompliantClients(ctx)
 				if err != nil {
 					return err
 				}
@@ -73,7 +73,7 @@ func newTLSStatus(a *cli.App) *cobra.Command {
 }
 
 func tlsNodes(ctx context.Context, c *client.Client) ([]tlsNodeJSON, error) {
-	m, err := c.Map(ctx)
+	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -143,7 +143,7 @@ func newTLSRequire(a *cli.App) *cobra.Command {
 						return client.AccessChanged{}, err
 					}
 				}
-				return c.RequireTLS(ctx, true)
+				return c.Admin().RequireTLS(ctx, true)
 			})
 		},
 	}
@@ -165,7 +165,7 @@ func checkPlaintext(ctx context.Context, a *cli.App, c *client.Client) error {
 	if without := withoutTLS(nodes); len(without) > 0 {
 		return &plaintextError{"these nodes have no certificates: " + strings.Join(without, ", ") + ". Start them with --tls-dir first"}
 	}
-	callers, err := c.Callers(ctx)
+	callers, err := c.Admin().NoncompliantClients(ctx)
 	if err != nil {
 		return err
 	}

@@ -46,7 +46,7 @@ func newTokenAdd(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{User: args[0]}, "token for "+args[0]+" created",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-					return c.AddToken(ctx, args[0], token.toNewToken())
+					return c.Admin().CreateToken(ctx, args[0], token.toNewToken())
 				})
 		},
 	}
@@ -95,7 +95,7 @@ func newTokenRevoke(a *cli.App) *cobra.Command {
 			for _, id := range args {
 				if err := a.ChangeAccess(cmd, cli.AccessChange{Revoked: id}, "token "+id+" revoked",
 					func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-						return c.RevokeToken(ctx, id)
+						return c.Admin().RevokeToken(ctx, id)
 					}); err != nil {
 					return err
 				}

@@ -61,7 +61,7 @@ func newUserAdd(a *cli.App) *cobra.Command {
 
 func changeUser(a *cli.App, cmd *cobra.Command, change client.UserChange, done string) error {
 	return a.ChangeAccess(cmd, cli.AccessChange{User: change.Name}, done, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-		return c.ChangeUser(ctx, change)
+		return c.Admin().UpdateUser(ctx, change)
 	})
 }
 
@@ -135,7 +135,7 @@ func newUserDelete(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{User: args[0]}, "user "+args[0]+" deleted",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-					return c.DeleteUser(ctx, args[0])
+					return c.Admin().DeleteUser(ctx, args[0])
 				})
 		},
 	}
@@ -196,7 +196,7 @@ func printUser(a *cli.App, u client.User, all client.Access) error {
 		}
 	}
 	for _, name := range u.Roles {
-		if r := (client.Right{Kind: name}); r.Known() && !r.OnKeys() { // a predefined role
+		if r := (client.Permission{Kind: name}); r.Known() && !r.OnKeys() { // a predefined role
 			rights = append(rights, name)
 		}
 	}

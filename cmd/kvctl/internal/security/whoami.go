@@ -19,7 +19,7 @@ func newWhoAmI(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				me, err := c.WhoAmI(ctx)
+				me, err := c.Admin().WhoAmI(ctx)
 				if err != nil {
 					return err
 				}
@@ -29,7 +29,7 @@ func newWhoAmI(a *cli.App) *cobra.Command {
 	}
 }
 
-func printLogin(a *cli.App, me client.Login) error {
+func printLogin(a *cli.App, me client.Identity) error {
 	rights := view.FormatRights(me.Rights)
 	text := me.User
 	if me.Credential != "" {

@@ -16,20 +16,20 @@ import (
 const sampleInterval = 10 * time.Second
 
 // constantSamples returns samples of a node in which each figure is constant.
-func constantSamples(name string, values map[string]float32) client.NodeSamples {
-	out := client.NodeSamples{Node: name, Every: sampleInterval, Age: time.Second}
+func constantSamples(name string, values map[string]float32) client.NodeMetrics {
+	out := client.NodeMetrics{Node: name, Every: sampleInterval, Age: time.Second}
 	for figure, v := range values {
-		out.Figures = append(out.Figures, client.Figure{Name: figure, Values: slices.Repeat([]float32{v}, 360)})
+		out.Figures = append(out.Figures, client.TimeSeries{Name: figure, Values: slices.Repeat([]float32{v}, 360)})
 	}
 	return out
 }
 
 // histogramSamples returns samples of a node that records a histogram with the bound 0.8192. Each sample has the given
 // numbers of observations below and above it.
-func histogramSamples(name, figure string, below, above float32) client.NodeSamples {
+func histogramSamples(name, figure string, below, above float32) client.NodeMetrics {
 	out := constantSamples(name, nil)
 	for end, v := range map[float64]float32{0.8192: below, math.Inf(1): above} {
-		out.Figures = append(out.Figures, client.Figure{Name: figure, UpTo: end, Values: slices.Repeat([]float32{v}, 360)})
+		out.Figures = append(out.Figures, client.TimeSeries{Name: figure, UpTo: end, Values: slices.Repeat([]float32{v}, 360)})
 	}
 	return out
 }
@@ -47,7 +47,7 @@ func healthyCluster() *Cluster {
 	return c
 }
 
-func withSamples(n client.NodeSamples) func(c *Cluster) { return func(c *Cluster) { c.Nodes[1] = n } }
+func withSamples(n client.NodeMetrics) func(c *Cluster) { return func(c *Cluster) { c.Nodes[1] = n } }
 
 func withFigure(name string, v float32) func(c *Cluster) {
 	return withSamples(constantSamples("n2", map[string]float32{name: v}))
@@ -63,7 +63,7 @@ func TestFindings(t *testing.T) {
 		"KvdNodeNotWatched": "it is about Prometheus",
 		"KvdNodeRestarts":   "a node loses its samples when it restarts",
 	}
-	old := client.ArchiveNote{Archive: "/backups", Revision: 1, Follows: true}
+	old := client.ArchiveReport{Archive: "/backups", Revision: 1, Follows: true}
 	cases := map[string]struct {
 		change func(c *Cluster)
 		about  string
@@ -88,9 +88,9 @@ func TestFindings(t *testing.T) {
 		"KvdReadsFail":       {withFigure("kvd_shard_read_round_failures_total", 1), "n2: 6 failures"},
 		"KvdClockWrong":      {withFigure("kvd_clock_offset_seconds", -5), "n2: offset of 5 seconds"},
 		"KvdCertificateEnds": {withFigure("kvd_certificate_warning", 1), "n2"},
-		"KvdBackupOld":       {func(c *Cluster) { c.Archives = []client.ArchiveNote{old} }, "/backups"},
+		"KvdBackupOld":       {func(c *Cluster) { c.Archives = []client.ArchiveReport{old} }, "/backups"},
 		"KvdMirrorBehind": {func(c *Cluster) {
-			c.Archives = []client.ArchiveNote{{Archive: "mirror west", Revision: 1, Follows: true}}
+			c.Archives = []client.ArchiveReport{{Archive: "mirror west", Revision: 1, Follows: true}}
 		}, "west, "},
 		"KvdTxnInDoubt":         {withFigure("kvd_txn_in_doubt_seconds", 11), "n2: in doubt for 11 seconds"},
 		"KvdTxnsWait":           {withSamples(histogramSamples("n2", "kvd_txn_wait_seconds", 95, 5)), "n2"},
@@ -148,12 +148,12 @@ func TestSlowDiskShows(t *testing.T) {
 		{[]float32{1, 10, 0}, []float32{1000, 20, 0}, 500},
 		{[]float32{10, 10, 1}, []float32{20, 20, 1000}, 1},
 	} {
-		n := client.NodeSamples{
+		n := client.NodeMetrics{
 			Node:    "n1",
 			Every:   sampleInterval,
-			Figures: []client.Figure{{Name: appendSecondsMetric, Values: test.sums}, {Name: appendCountMetric, Values: test.counts}},
+			Figures: []client.TimeSeries{{Name: appendSecondsMetric, Values: test.sums}, {Name: appendCountMetric, Values: test.counts}},
 		}
-		if ms := *SummarizeHour([]client.NodeSamples{n}).Nodes[0].SlowSyncMS; math.Abs(ms-test.ms) > 0.1 {
+		if ms := *SummarizeHour([]client.NodeMetrics{n}).Nodes[0].SlowSyncMS; math.Abs(ms-test.ms) > 0.1 {
 			t.Errorf("after %v writes in %v s one takes %v ms, want %v", test.counts, test.sums, ms, test.ms)
 		}
 	}
@@ -162,7 +162,7 @@ func TestSlowDiskShows(t *testing.T) {
 // TestNoFindingsJustAfterStart: a node that replays its log sees old transactions, which have ended long ago.
 func TestNoFindingsJustAfterStart(t *testing.T) {
 	c := healthyCluster()
-	c.Nodes[1] = client.NodeSamples{Node: "n2", Every: sampleInterval, Figures: []client.Figure{{Name: "kvd_txn_in_doubt_seconds", Values: []float32{180}}}}
+	c.Nodes[1] = client.NodeMetrics{Node: "n2", Every: sampleInterval, Figures: []client.TimeSeries{{Name: "kvd_txn_in_doubt_seconds", Values: []float32{180}}}}
 	if found := FindProblems(c); len(found) > 0 {
 		t.Errorf("just after a start: %+v", found)
 	}
@@ -172,13 +172,13 @@ func TestNoFindingsJustAfterStart(t *testing.T) {
 // sample, the sum is this sample. If neither has one, there is a gap.
 func TestSummaryOfLastHour(t *testing.T) {
 	nan := float32(math.NaN())
-	node := func(name string, age time.Duration, reads []float32, fast, late float32) client.NodeSamples {
-		return client.NodeSamples{Node: name, Every: sampleInterval, Age: age, Figures: []client.Figure{
+	node := func(name string, age time.Duration, reads []float32, fast, late float32) client.NodeMetrics {
+		return client.NodeMetrics{Node: name, Every: sampleInterval, Age: age, Figures: []client.TimeSeries{
 			{Name: "reads", Values: reads},
 			{Name: "seconds", UpTo: 0.001, Values: []float32{fast}}, {Name: "seconds", UpTo: 0.1, Values: []float32{late}},
 		}}
 	}
-	h := SummarizeHour([]client.NodeSamples{
+	h := SummarizeHour([]client.NodeMetrics{
 		node("n1", time.Second, []float32{10, nan, nan, 40}, 97, 0),
 		node("n2", 17*time.Second, []float32{nan, 60}, 0, 3), // it has no newer sample
 		{Node: "n3", Err: errors.New("does not answer")},
@@ -198,18 +198,18 @@ func TestSummaryOfLastHour(t *testing.T) {
 // TestSilences: a node was unreachable if most others reported it. A node that was cut off reports all others.
 func TestSilences(t *testing.T) {
 	names := []string{"n1", "n2", "n3"}
-	var all []client.NodeSamples
+	var all []client.NodeMetrics
 	for _, name := range names {
 		all = append(all, constantSamples(name, map[string]float32{"reads": 1}))
 	}
-	all[0].Silences = []client.Silence{{Node: "n3", Began: 10 * time.Minute, Ended: 5 * time.Minute}, {Node: "n3", Began: time.Minute}}
-	all[1].Silences = []client.Silence{{Node: "n3", Began: 10*time.Minute - time.Second, Ended: 5 * time.Minute}, {Node: "n3", Began: time.Minute}}
-	all[2].Silences = []client.Silence{
+	all[0].Silences = []client.Outage{{Node: "n3", Began: 10 * time.Minute, Ended: 5 * time.Minute}, {Node: "n3", Began: time.Minute}}
+	all[1].Silences = []client.Outage{{Node: "n3", Began: 10*time.Minute - time.Second, Ended: 5 * time.Minute}, {Node: "n3", Began: time.Minute}}
+	all[2].Silences = []client.Outage{
 		{Node: "n1", Began: 10 * time.Minute, Ended: 5 * time.Minute},
 		{Node: "n2", Began: 10 * time.Minute, Ended: 5 * time.Minute},
 	}
 	// it has just started
-	all = append(all, client.NodeSamples{Node: "n4", Every: sampleInterval, Age: time.Second, Figures: []client.Figure{{Name: "reads", Values: []float32{1}}}})
+	all = append(all, client.NodeMetrics{Node: "n4", Every: sampleInterval, Age: time.Second, Figures: []client.TimeSeries{{Name: "reads", Values: []float32{1}}}})
 	got := SummarizeHour(all).Silences
 	if len(got) != 2 || got[0].Node != "n3" || got[0].BeganAgoMS != 600_000 || *got[0].EndedAgoMS != 300_000 || got[1].EndedAgoMS != nil {
 		t.Errorf("the silences are %+v", got)

@@ -29,9 +29,9 @@ type Finding struct {
 // Cluster is the input for FindProblems. Members and Archives are nil if the cluster did not return them.
 type Cluster struct {
 	Health   client.Health
-	Nodes    []client.NodeSamples
+	Nodes    []client.NodeMetrics
 	Members  *client.Members
-	Archives []client.ArchiveNote
+	Archives []client.ArchiveReport
 }
 
 // FindProblems returns the problems of a cluster, critical ones first.

@@ -83,7 +83,7 @@ const (
 )
 
 // SummarizeHour adds up the samples of all nodes.
-func SummarizeHour(all []client.NodeSamples) HourSummary {
+func SummarizeHour(all []client.NodeMetrics) HourSummary {
 	out := HourSummary{Nodes: make([]Node, len(all)), Silences: findSilences(all)}
 	for i := range all {
 		n := (*nodeSamples)(&all[i])
@@ -92,7 +92,7 @@ func SummarizeHour(all []client.NodeSamples) HourSummary {
 	}
 	f := &out.Figures
 	for name, to := range map[string]*Values{"reads": &f.Reads, "writes": &f.Writes, "refused": &f.Refused, "failed": &f.Failed} {
-		*to = sumFigures(all, func(x client.Figure) bool { return x.Name == name })
+		*to = sumFigures(all, func(x client.TimeSeries) bool { return x.Name == name })
 		for i := range *to {
 			(*to)[i] *= 1000 / float64(out.EveryMS)
 		}
@@ -125,7 +125,7 @@ func (n *nodeSamples) summary() Node {
 const recentPeriod = 5 * time.Minute
 
 // sumFigures adds up the matching figures of all nodes. It adds samples that are about equally old.
-func sumFigures(all []client.NodeSamples, is func(client.Figure) bool) Values {
+func sumFigures(all []client.NodeMetrics, is func(client.TimeSeries) bool) Values {
 	var backwards Values // the newest first
 	for _, n := range all {
 		if n.Every <= 0 {
@@ -156,7 +156,7 @@ func sumFigures(all []client.NodeSamples, is func(client.Figure) bool) Values {
 }
 
 // callDurationPercentiles returns the median and the 99th percentile of the duration of calls, over all nodes.
-func callDurationPercentiles(all []client.NodeSamples) (median, slow Values) {
+func callDurationPercentiles(all []client.NodeMetrics) (median, slow Values) {
 	ends := map[float64]Values{}
 	for _, n := range all {
 		for _, f := range n.Figures {
@@ -168,7 +168,7 @@ func callDurationPercentiles(all []client.NodeSamples) (median, slow Values) {
 	order := slices.Sorted(maps.Keys(ends))
 	length := 0
 	for _, end := range order {
-		ends[end] = sumFigures(all, func(f client.Figure) bool { return f.Name == "seconds" && f.UpTo == end })
+		ends[end] = sumFigures(all, func(f client.TimeSeries) bool { return f.Name == "seconds" && f.UpTo == end })
 		length = max(length, len(ends[end]))
 	}
 	for i := range length {

@@ -9,7 +9,7 @@ import (
 )
 
 // nodeSamples are the samples of one node.
-type nodeSamples client.NodeSamples
+type nodeSamples client.NodeMetrics
 
 // oldestAge returns the age of the oldest sample.
 func (n *nodeSamples) oldestAge() time.Duration {

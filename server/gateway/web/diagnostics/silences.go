@@ -10,10 +10,10 @@ import (
 
 // findSilences returns when nodes were unreachable for most of the others that answer now. A majority is needed because
 // a node that was cut off reports all others as unreachable.
-func findSilences(all []client.NodeSamples) []Silence {
+func findSilences(all []client.NodeMetrics) []Silence {
 	found := []Silence{}
 	for _, of := range all {
-		var reports []client.Silence // by all others
+		var reports []client.Outage // by all others
 		for _, by := range all {
 			for _, s := range by.Silences {
 				if s.Node == of.Node {
@@ -21,7 +21,7 @@ func findSilences(all []client.NodeSamples) []Silence {
 				}
 			}
 		}
-		slices.SortFunc(reports, func(a, b client.Silence) int { return cmp.Compare(b.Began, a.Began) })
+		slices.SortFunc(reports, func(a, b client.Outage) int { return cmp.Compare(b.Began, a.Began) })
 		for len(reports) > 0 {
 			one, ended, same := reports[0], reports[0].Ended, 0
 			for _, s := range reports {
@@ -41,7 +41,7 @@ func findSilences(all []client.NodeSamples) []Silence {
 
 // countObservers returns how many nodes, of those that answer now, were already watching another node at a given time
 // ago.
-func countObservers(all []client.NodeSamples, of string, ago time.Duration) (n int) {
+func countObservers(all []client.NodeMetrics, of string, ago time.Duration) (n int) {
 	for i := range all {
 		by := (*nodeSamples)(&all[i])
 		if by.Node != of && by.Err == nil && by.oldestAge() >= ago {

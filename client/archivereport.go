@@ -12,9 +12,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// ArchiveNote is the state of a backup archive as reported to the cluster. The nodes export the archive's age as a
+// ArchiveReport is the state of a backup archive as reported to the cluster. The nodes export the archive's age as a
 // metric.
-type ArchiveNote struct {
+type ArchiveReport struct {
 	Archive string // directory or URL of the archive
 	// Revision is the latest one that can be restored; 0 if unknown.
 	Revision uint64
@@ -28,40 +28,40 @@ type ArchiveNote struct {
 const RestoreNote = kvdpb.RestoreNotePrefix
 
 // OfBackups reports whether the note describes an archive rather than a restore or a mirror.
-func (n *ArchiveNote) OfBackups() bool { return kvdpb.IsBackupNote(n.Archive) }
+func (n *ArchiveReport) OfBackups() bool { return kvdpb.IsBackupNote(n.Archive) }
 
 // Mirror returns the name of the cluster that mirrors this one, if the note describes a mirror.
-func (n *ArchiveNote) Mirror() (name string, ok bool) {
+func (n *ArchiveReport) Mirror() (name string, ok bool) {
 	return strings.CutPrefix(n.Archive, kvdpb.MirrorNotePrefix)
 }
 
 // Age returns the age of the latest restorable revision according to the local clock.
-func (n *ArchiveNote) Age() time.Duration { return max(time.Since(TimeOf(n.Revision)), 0) }
+func (n *ArchiveReport) Age() time.Duration { return max(time.Since(TimeOf(n.Revision)), 0) }
 
-// NoteArchive reports the state of an archive to the cluster. Zero fields keep their current values, and no value ever
+// ReportArchive reports the state of an archive to the cluster. Zero fields keep their current values, and no value ever
 // decreases. It requires the backup permission. See Members for other errors.
-func (c *Client) NoteArchive(ctx context.Context, n ArchiveNote) error {
+func (a *Admin) ReportArchive(ctx context.Context, n ArchiveReport) error {
 	note := &kvdpb.ArchiveNote{Archive: n.Archive, Revision: n.Revision, Follows: n.Follows}
 	if !n.Drilled.IsZero() {
 		note.DrilledMs = uint64(n.Drilled.UnixMilli())
 	}
-	return c.sendArchiveNote(ctx, "record archive", &kvdpb.NoteArchiveRequest{Note: note})
+	return a.sendArchiveReport(ctx, "record archive", &kvdpb.NoteArchiveRequest{Note: note})
 }
 
-// ForgetArchive removes an archive from the metrics of the cluster. The archive itself is not changed. It returns the
-// same errors as NoteArchive.
-func (c *Client) ForgetArchive(ctx context.Context, archive string) error {
-	return c.sendArchiveNote(ctx, "forget archive", &kvdpb.NoteArchiveRequest{Note: &kvdpb.ArchiveNote{Archive: archive}, Forget: true})
+// UnregisterArchive removes an archive from the metrics of the cluster. The archive itself is not changed. It returns the
+// same errors as ReportArchive.
+func (a *Admin) UnregisterArchive(ctx context.Context, archive string) error {
+	return a.sendArchiveReport(ctx, "forget archive", &kvdpb.NoteArchiveRequest{Note: &kvdpb.ArchiveNote{Archive: archive}, Forget: true})
 }
 
 // Archives returns the reported state of all archives, sorted by name. It returns the same errors as Members.
-func (c *Client) Archives(ctx context.Context) ([]ArchiveNote, error) {
-	var all []ArchiveNote
-	err := c.askBackup(ctx, "list archives", func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+func (a *Admin) Archives(ctx context.Context) ([]ArchiveReport, error) {
+	var all []ArchiveReport
+	err := a.askBackup(ctx, "list archives", func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		resp, err := b.ListArchives(ctx, &kvdpb.ListArchivesRequest{Header: h})
-		all = make([]ArchiveNote, len(resp.GetArchives()))
+		all = make([]ArchiveReport, len(resp.GetArchives()))
 		for i, a := range resp.GetArchives() {
-			all[i] = ArchiveNote{Archive: a.Archive, Revision: a.Revision, Follows: a.Follows}
+			all[i] = ArchiveReport{Archive: a.Archive, Revision: a.Revision, Follows: a.Follows}
 			if a.DrilledMs > 0 {
 				all[i].Drilled = time.UnixMilli(int64(a.DrilledMs))
 			}
@@ -71,8 +71,8 @@ func (c *Client) Archives(ctx context.Context) ([]ArchiveNote, error) {
 	return all, err
 }
 
-func (c *Client) sendArchiveNote(ctx context.Context, op string, req *kvdpb.NoteArchiveRequest) error {
-	return c.askBackup(ctx, op, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+func (a *Admin) sendArchiveReport(ctx context.Context, op string, req *kvdpb.NoteArchiveRequest) error {
+	return a.askBackup(ctx, op, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		req.Header = h
 		resp, err := b.NoteArchive(ctx, req)
 		return resp.GetHeader(), err
@@ -80,10 +80,10 @@ func (c *Client) sendArchiveNote(ctx context.Context, op string, req *kvdpb.Note
 }
 
 // askBackup makes an RPC of the Backup service that any node can answer.
-func (c *Client) askBackup(ctx context.Context, op string, rpc backupCall) error {
-	err := c.cluster.AskAny(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
-		header, err := rpc(ctx, kvdpb.NewBackupClient(conn), c.cluster.Header(0))
-		c.cluster.ObserveHeader(header)
+func (a *Admin) askBackup(ctx context.Context, op string, rpc backupCall) error {
+	err := a.client.cluster.AskAny(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
+		header, err := rpc(ctx, kvdpb.NewBackupClient(conn), a.client.cluster.Header(0))
+		a.client.cluster.ObserveHeader(header)
 		return err
 	})
 	if errors.Is(err, cluster.ErrEarlierRelease) {

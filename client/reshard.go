@@ -17,12 +17,12 @@ type ShardChange struct {
 	Rebalance bool     // move slots away from busy shards; if none is busy, give each shard its share of the slots
 }
 
-// SetShards adds or removes shards, or rebalances the slots. It returns the ids of the new shards and the required
+// Reshard adds or removes shards, or rebalances the slots. It returns the ids of the new shards and the required
 // changes. The cluster applies them online, and Members reports the progress. With dryRun, nothing is changed. It
-// returns the same errors as WishFor.
+// returns the same errors as SetNodeState.
 //
-// After ErrOutcomeUnknown, use Map to check whether shards were added.
-func (c *Client) SetShards(ctx context.Context, change ShardChange, dryRun bool) (added []uint32, work []Move, err error) {
+// After ErrOutcomeUnknown, use ClusterMap to check whether shards were added.
+func (a *Admin) Reshard(ctx context.Context, change ShardChange, dryRun bool) (added []uint32, work []Move, err error) {
 	const op = "change shards"
 	if change.Add < 0 || (change.Add == 0 && len(change.Remove) == 0 && !change.Rebalance) {
 		return nil, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "specify shards to add or remove, or request a rebalance"}}
@@ -33,7 +33,7 @@ func (c *Client) SetShards(ctx context.Context, change ShardChange, dryRun bool)
 	}
 	var resp *kvdpb.SetShardsResponse
 	sent := false // a node may have got the request
-	err = c.askCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err = a.askCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		var err error
 		req.Header, sent = h, true
 		resp, err = cl.SetShards(ctx, req)

@@ -1,0 +1,74 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+)
+
+// NodeMetrics contains a node's metrics for the last hour.
+type NodeMetrics struct {
+	Node string
+	// Err is set if the node did not respond. Nodes that run earlier releases have no samples.
+	Err error
+	// Every is the time between two samples, and Age is the time since the last one.
+	Every, Age time.Duration
+	Figures    []TimeSeries
+	// Silences lists the periods in which a peer was unreachable from this node.
+	Silences []Outage
+}
+
+// TimeSeries is a time series. Name is a metric name, or one of reads, writes, seconds (request latency), refused (requests
+// that clients retry) and failed.
+type TimeSeries struct {
+	Name string
+	// UpTo is the upper bound of a histogram bucket in the unit of the metric, or 0 if the series is not a histogram.
+	UpTo float64
+	// Values has one value for each sample, the newest last. For counters, that is the increase since the previous
+	// sample. Missing samples are NaN.
+	Values []float32
+}
+
+// Outage is a period in which Node was unreachable from the reporting node.
+type Outage struct {
+	Node string
+	// Began and Ended are how long ago the outage began and ended. Ended is 0 if it still lasts.
+	Began, Ended time.Duration
+}
+
+// Metrics returns the last hour of the named time series from all nodes, or all series if no names are given. It works
+// without a quorum. Nodes that do not respond within Config.AttemptTimeout are reported in the result. It returns the
+// same errors as Status.
+func (a *Admin) Metrics(ctx context.Context, figures ...string) ([]NodeMetrics, error) {
+	const op = "samples"
+	m, err := a.ClusterMap(ctx)
+	if err != nil {
+		return nil, &Error{Op: op, Err: errors.Unwrap(err)}
+	}
+	all := make([]NodeMetrics, len(m.Nodes))
+	failed := a.askNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
+		resp, err := cl.GetSamples(ctx, &kvdpb.GetSamplesRequest{Header: a.client.cluster.Header(0), Figures: figures})
+		all[i] = newNodeMetrics(resp)
+		return resp.GetHeader(), err
+	})
+	for i, err := range failed {
+		if isAccessError(err) {
+			return nil, &Error{Op: op, Err: err}
+		}
+		all[i].Node, all[i].Err = m.Nodes[i].ID, err
+	}
+	return all, nil
+}
+
+func newNodeMetrics(resp *kvdpb.GetSamplesResponse) NodeMetrics {
+	out := NodeMetrics{Every: time.Duration(resp.GetStepMs()) * time.Millisecond, Age: time.Duration(resp.GetAgeMs()) * time.Millisecond}
+	for _, s := range resp.GetSamples() {
+		out.Figures = append(out.Figures, TimeSeries{s.Figure, s.Le, s.Values})
+	}
+	for _, s := range resp.GetSilences() {
+		out.Silences = append(out.Silences, Outage{s.Node, time.Duration(s.BeganMs) * time.Millisecond, time.Duration(s.EndedMs) * time.Millisecond})
+	}
+	return out
+}
