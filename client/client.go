@@ -39,7 +39,7 @@ func NewFor(user, from string, cfg Config) (*Client, error) {
 	errs := cluster.ErrorConstructors{
 		ClassifyNodeError: classifyNodeError, NewUnreachableError: newUnreachableError, NewOutcomeUnknownError: newOutcomeUnknownError,
 	}
-	conn, err := cluster.NewFor(user, from, cluster.Config(cfg), errs, lookupHost)
+	conn, err := cluster.NewFor(user, from, cfg.clusterConfig(), errs, lookupHost)
 	if err != nil {
 		return nil, fmt.Errorf("client: %w", err)
 	}

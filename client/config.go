@@ -190,6 +190,32 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
+// clusterConfig converts the configuration for the routing layer.
+func (c Config) clusterConfig() cluster.Config {
+	return cluster.Config{
+		Endpoints:          c.Endpoints,
+		Dial:               c.Dial,
+		TLSDir:             c.TLSDir,
+		TLS:                c.TLS,
+		Token:              c.Token,
+		TokenFile:          c.TokenFile,
+		TokenFileOptional:  c.TokenFileOptional,
+		Unary:              c.Unary,
+		DisableRawSyscalls: c.DisableRawSyscalls,
+		Timeout:            c.Timeout,
+		AttemptTimeout:     c.AttemptTimeout,
+		ConnectTimeout:     c.ConnectTimeout,
+		MaxPending:         c.MaxPending,
+		MaxPendingBytes:    c.MaxPendingBytes,
+		CloseTimeout:       c.CloseTimeout,
+		ReadFrom:           c.ReadFrom,
+		Zone:               c.Zone,
+		Weights:            c.Weights,
+		Trace:              convertTraceHook(c.Trace),
+		Logger:             c.Logger,
+	}
+}
+
 // FromContext returns the configuration of the named kvctl context (see 'kvctl context'), or of the current context if
 // the name is empty. It reads the file named by KVCTL_CONFIG, which defaults to ~/.config/kvctl/config.yaml.
 func FromContext(name string) (Config, error) {
@@ -228,9 +254,3 @@ const (
 
 // maxWeight is the highest weight in Config.Weights.
 const maxWeight = 1_000_000
-
-// Trace is the latency breakdown of an operation. See Config.Trace.
-type Trace = cluster.Trace
-
-// TracePart is one phase of a Trace.
-type TracePart = cluster.TracePart

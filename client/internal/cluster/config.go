@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// Config has the same fields as client.Config, which documents them, so that one converts to the other.
+// Config has the same fields as client.Config, which documents them.
 type Config struct {
 	Endpoints          []string
 	Dial               func(ctx context.Context, addr string) (net.Conn, error)

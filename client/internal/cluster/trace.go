@@ -8,49 +8,23 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Trace says where the time of an operation went.
+// Trace has the same fields as client.Trace, which documents them.
 type Trace struct {
-	Op    string // put, delete, get, txn, lock or keep-alive
-	Began time.Time
-	Took  time.Duration
-	Err   error // error of the operation; nil if it succeeded
-
-	// Parts follow each other without gaps, over all attempts.
-	Parts []TracePart
-
-	// The shard of the last attempt, the index of its log entry, and the number of commands in that entry; 0 if
-	// unknown. Operations with the same shard and entry waited together.
+	Op       string
+	Began    time.Time
+	Took     time.Duration
+	Err      error
+	Parts    []TracePart
 	Shard    uint32
 	Entry    uint64
 	Commands uint32
 }
 
-// TracePart is a part of an operation's time. Parts of less than a microsecond are left out.
-//
-// These parts are spent in the client and on the way to the node:
-//
-//   - client: until the message was sent
-//   - network: from there to the answer, without the parts of the node
-//   - unanswered: from there to the end of an attempt without an answer
-//
-// And these in the node:
-//
-//   - turn: waiting for other transactions
-//   - queue: waiting for a log entry
-//   - log: writing the entry to the leader's disk
-//   - followers: until enough followers had the entry, or had confirmed the leader to a read
-//   - apply: applying the entry
-//   - prepare: preparing a transaction on other shards
-//   - node: all other work
+// TracePart has the same fields as client.TracePart, which documents them.
 type TracePart struct {
-	Name  string
-	After time.Duration // since the operation began
-	Took  time.Duration
-
-	// Only for "followers": the node whose confirmation was waited for, and whether most of that time went to its
-	// "disk" or to the "network". Empty if unknown.
-	Follower   string
-	FollowerAt string
+	Name                 string
+	After, Took          time.Duration
+	Follower, FollowerAt string
 }
 
 // traceRecorder collects the Trace of an operation. It is nil without Config.Trace.
