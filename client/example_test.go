@@ -13,7 +13,8 @@ import (
 )
 
 func Example() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	// endpoints returns the addresses of some nodes, such as []string{"127.0.0.1:7400"}.
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -28,7 +29,8 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Printf("%s at revision %d\n", kv.Value, kv.ModRevision)
+	fmt.Printf("%s\n", kv.Value)
+	// Output: hello
 }
 
 // New reports mistakes in the configuration before it connects.
@@ -40,7 +42,7 @@ func ExampleNew() {
 
 // Count, even if others do so at the same time.
 func ExampleClient_Increment() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -50,42 +52,45 @@ func ExampleClient_Increment() {
 		log.Fatal(err)
 	}
 	fmt.Println("visits:", visits)
+	// Output: visits: 1
 }
 
 // Change a value, unless others have changed it meanwhile. For numbers there is Increment.
 func ExampleClient_Put_compareAndSet() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
 	ctx := context.Background()
 	for {
-		kv, err := c.Get(ctx, "visits")
+		kv, err := c.Get(ctx, "downloads")
 		if err != nil && !errors.Is(err, client.ErrNotFound) {
 			log.Fatal(err)
 		}
 		n, _ := strconv.Atoi(string(kv.Value))
 		// The revision of a key that does not exist is 0: then it is created.
-		_, err = c.Put(ctx, "visits", []byte(strconv.Itoa(n+1)), client.IfRevision(kv.ModRevision))
+		_, err = c.Put(ctx, "downloads", []byte(strconv.Itoa(n+1)), client.IfRevision(kv.ModRevision))
 		if errors.Is(err, client.ErrConditionFailed) {
 			continue
 		}
 		if err != nil {
 			log.Fatal(err)
 		}
+		fmt.Println("downloads:", n+1)
 		return
 	}
+	// Output: downloads: 1
 }
 
 // Find out the outcome of a write if its answer did not arrive in time.
 func ExampleOutcomeUnknownError_Settle() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
-	ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
+	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	_, err = c.Put(ctx, "order/17", []byte("paid"), client.CreateOnly())
 
@@ -98,38 +103,49 @@ func ExampleOutcomeUnknownError_Settle() {
 		case !settled.Executed:
 			fmt.Println("not written, and never will be")
 		case settled.Err != nil:
-			fmt.Println("refused:", settled.Err)
+			fmt.Println("rejected:", settled.Err)
 		default:
-			fmt.Println("written at revision", settled.Revision)
+			fmt.Println("written")
 		}
+		return
 	}
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println("written")
+	// Output: written
 }
 
 // Read all keys with a prefix, in order, however many there are.
 func ExampleClient_Range() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
-	for kv, err := range c.Range(context.Background(), client.Prefix("order/"), client.KeysOnly()) {
+	mustPut(c, map[string]string{"user/bob": "Bob", "user/alice": "Alice"})
+	for kv, err := range c.Range(context.Background(), client.Prefix("user/"), client.KeysOnly()) {
 		if err != nil {
 			log.Fatal(err)
 		}
 		fmt.Println(kv.Key)
 	}
+	// Output:
+	// user/alice
+	// user/bob
 }
 
 // Return a long range page by page, as a web service does.
 func ExampleClient_RangePage() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
+	mustPut(c, map[string]string{"item/1": "pen", "item/2": "ink", "item/3": "paper"})
 	token := ""
 	for {
-		page, err := c.RangePage(context.Background(), client.Prefix("order/"), client.Limit(100), client.PageToken(token))
+		page, err := c.RangePage(context.Background(), client.Prefix("item/"), client.Limit(2), client.PageToken(token))
 		if err != nil {
 			log.Fatal(err)
 		}
@@ -139,36 +155,43 @@ func ExampleClient_RangePage() {
 			return
 		}
 	}
+	// Output:
+	// 2 keys
+	// 1 keys
 }
 
 // Delete all keys with a prefix, and count them.
 func ExampleClient_DeletePrefix() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
+	mustPut(c, map[string]string{"session/1": "alice", "session/2": "bob"})
 	res, err := c.DeletePrefix(context.Background(), "session/")
 	if err != nil {
 		log.Fatal(err)
 	}
 	fmt.Println(res.Deleted, "keys deleted")
+	// Output: 2 keys deleted
 }
 
 // Read from any replica, without asking the leader.
 func ExampleStale() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
-	res, err := c.GetWithInfo(context.Background(), "greeting", client.Stale())
+	mustPut(c, map[string]string{"banner": "welcome"})
+	res, err := c.GetWithInfo(context.Background(), "banner", client.Stale())
 	if err != nil {
 		log.Fatal(err)
 	}
-	if res.Found {
-		fmt.Printf("%s, at most %s old\n", res.KV.Value, res.Staleness)
+	if res.Found && res.Staleness < time.Minute {
+		fmt.Printf("%s\n", res.KV.Value)
 	}
+	// Output: welcome
 }
 
 // The error of a failed condition has the current revision of the key.
@@ -186,11 +209,12 @@ func ExampleConditionError() {
 
 // Keep a copy of a configuration: read the current keys, and then each change. The tag keeps them on one shard.
 func ExampleClient_Watch() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
+	mustPut(c, map[string]string{"{config}/log": "info"})
 	config := make(map[string]string)
 	for update, err := range c.Watch(context.Background(), client.Prefix("{config}/"), client.Initial()) {
 		if err != nil {
@@ -203,13 +227,23 @@ func ExampleClient_Watch() {
 				config[e.KV.Key] = string(e.KV.Value)
 			}
 		}
-		fmt.Println(len(config), "settings as of", update.Revision)
+		if update.Revision == 0 {
+			continue // more initial keys follow
+		}
+		fmt.Println("log level:", config["{config}/log"])
+		if !update.Initial {
+			break
+		}
+		mustPut(c, map[string]string{"{config}/log": "debug"})
 	}
+	// Output:
+	// log level: info
+	// log level: debug
 }
 
 // Move money between two accounts, unless one of them has changed meanwhile.
 func ExampleClient_Txn() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -217,6 +251,7 @@ func ExampleClient_Txn() {
 	ctx := context.Background()
 	// The common {tag} puts them into one shard.
 	const from, to = "account/{bank}/alice", "account/{bank}/bob"
+	mustPut(c, map[string]string{from: "100", to: "0"})
 	accounts, err := c.GetMany(ctx, []string{from, to})
 	if err != nil {
 		log.Fatal(err)
@@ -239,17 +274,19 @@ func ExampleClient_Txn() {
 		log.Fatal(err)
 	}
 	fmt.Println("moved:", res.Succeeded)
+	// Output: moved: true
 }
 
 // Move money between two accounts. If others change one of them meanwhile, the function runs again.
 func ExampleClient_Transact() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
 	const from, to = "account/{bank}/alice", "account/{bank}/bob"
-	errTooLittle := errors.New("there is too little on the account")
+	mustPut(c, map[string]string{from: "100", to: "0"})
+	errInsufficientFunds := errors.New("insufficient funds")
 	_, err = c.Transact(context.Background(), func(tx *client.Tx) error {
 		balance := func(key string) (int, error) {
 			kv, err := tx.Get(key)
@@ -268,20 +305,24 @@ func ExampleClient_Transact() {
 			return err
 		}
 		if a < 10 {
-			return errTooLittle // nothing is written
+			return errInsufficientFunds // nothing is written
 		}
 		return errors.Join(tx.Put(from, []byte(strconv.Itoa(a-10))), tx.Put(to, []byte(strconv.Itoa(b+10))))
 	})
-	if errors.Is(err, errTooLittle) {
-		fmt.Println(err)
-	} else if err != nil {
+	if err != nil {
 		log.Fatal(err)
 	}
+	bob, err := c.Get(context.Background(), to)
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Printf("bob has %s\n", bob.Value)
+	// Output: bob has 10
 }
 
 // Announce a service that disappears when its process dies.
 func ExampleClient_Grant() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -304,11 +345,12 @@ func ExampleClient_Grant() {
 	}
 	_, err = c.Get(ctx, "services/{web}/1")
 	fmt.Println("announced:", !errors.Is(err, client.ErrNotFound))
+	// Output: announced: false
 }
 
 // Write only while a lock is held, even if the process was paused in between.
 func ExampleWithFence() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -326,11 +368,12 @@ func ExampleWithFence() {
 		log.Fatal(err)
 	}
 	fmt.Println("reported")
+	// Output: reported
 }
 
 // Read, decide and write as the leader. A former leader that has not noticed its loss cannot commit.
 func ExampleTx_Fence() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -366,11 +409,12 @@ func ExampleTx_Fence() {
 	} else if err != nil {
 		log.Fatal(err)
 	}
+	// Output: jobs started: 1
 }
 
 // Find out whether the cluster can serve, and what it lacks.
-func ExampleClient_Health() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+func ExampleAdmin_Health() {
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -383,4 +427,14 @@ func ExampleClient_Health() {
 		fmt.Println(problem)
 	}
 	fmt.Println("serving:", health.Serving)
+	// Output: serving: true
+}
+
+// mustPut writes the keys that an example needs.
+func mustPut(c *client.Client, values map[string]string) {
+	for key, value := range values {
+		if _, err := c.Put(context.Background(), key, []byte(value)); err != nil {
+			log.Fatal(err)
+		}
+	}
 }

@@ -1,8 +1,15 @@
 // Package server runs a kvd node. It serves the client API over gRPC, and metrics and health checks over HTTP.
 //
-// To embed a node in an application or test, call [Open] with a [Config], and [Node.Close] to stop it. All external
-// dependencies, such as listeners, the clock and the file system, can be injected through the Config, so tests can run
-// many nodes in one process and in virtual time.
+// # Embedding
+//
+// Call [Open] with a [Config], connect a client to [Node.ClientAddr], and stop the node with [Node.Close], as the example
+// shows. Set Config.MaxMemory to the node's share of the process, and watch [Node.Done] for failures. To form a cluster,
+// give each node its own Name and the same InitialCluster. The gateways and the dashboard are not started.
+//
+// For tests, [github.com/kvd-io/kvd/server/kvdtest] starts a cluster in one line. Listeners, the clock and the file system
+// can be injected through the Config, so nodes can also run in virtual time.
+//
+// # Implementation
 //
 // The remaining sections describe the implementation. API messages are converted in this package, never in those below it.
 //

@@ -11,7 +11,7 @@ import (
 
 // Do something on one machine at a time.
 func ExampleSession_Mutex() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -29,11 +29,12 @@ func ExampleSession_Mutex() {
 	if err := held.Unlock(context.Background()); err != nil {
 		log.Fatal(err)
 	}
+	// Output: locked: backup
 }
 
 // Run a function on one of many machines. When that fails, another one takes over.
 func ExampleElection_Lead() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -50,12 +51,13 @@ func ExampleElection_Lead() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	// Output: leading
 }
 
 // Hand out work: a message is hidden while a function works on it. If the function fails, or its
 // process dies, the message is delivered again.
 func ExampleSession_Queue() {
-	c, err := client.New(client.Config{Endpoints: []string{"127.0.0.1:7400"}})
+	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -80,4 +82,5 @@ func ExampleSession_Queue() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	// Output: send welcome
 }

@@ -16,7 +16,7 @@ import (
 )
 
 // releasedPackages has the packages that users' programs import.
-var releasedPackages = []string{"client", "client/concurrency", "server"}
+var releasedPackages = []string{"client", "client/concurrency", "server", "server/kvdtest"}
 
 // TestReleasedAPI fails if an exported name of a release was removed, or has another type. Names are only added and
 // deprecated. The same applies to metrics, and to the pages, parameters and fields of the HTTP API, and to

@@ -81,6 +81,7 @@ var importExceptions = map[string][]string{
 	"client/archive/s3": {"github.com/minio"},           // kvctl stores backups in object stores
 	"server/watch":      {modulePrefix + "shard/latch"}, // has the error for a transaction that is in the way
 	"store":             {"hash/maphash"},               // finds keys in memory by hash, and orders nothing by it
+	"server/kvdtest":    {modulePrefix + "client"},      // returns a client to the test
 	// Gateways use the client library. The server package does not import them: cmd/kvd starts them.
 	"server/gateway": {modulePrefix + "client", modulePrefix + "server/gateway"},
 	// kvctl ui serves the dashboard. Imports and restores set the flags of Consul's keys, and keep their locks. That needs
@@ -131,6 +132,10 @@ func TestImports(t *testing.T) {
 			path, err := strconv.Unquote(spec.Path.Value)
 			if err != nil {
 				t.Fatal(err)
+			}
+			if f.isTest && path == modulePrefix+"server/kvdtest" {
+				// The client's examples need a node. TestClientDependencies checks that applications do not link it.
+				continue
 			}
 			for _, r := range importRules {
 				if !isUnder(f.dir, r.from) || (f.isTest && !strings.HasPrefix(r.from, "client")) || mayImport(f.dir, path) {

@@ -266,7 +266,7 @@ type Unreachable struct { Field int }`
 		return typeCheck(t, [][2]string{
 			{"shard/moved", "type Step string; func (Step) Last() bool"},
 			{"shard", `import "` + modulePrefix + `shard/moved"; var _ moved.Step;` + shard},
-			{"client", ""}, {"client/concurrency", ""},
+			{"client", ""}, {"client/concurrency", ""}, {"server/kvdtest", ""},
 			{"server", `import "` + modulePrefix + `shard"; func Open() map[string]shard.Config`},
 		})
 	}

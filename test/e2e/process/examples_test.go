@@ -3,6 +3,7 @@ package process
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -16,17 +17,14 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// endlessExamples has the examples that never return.
-var endlessExamples = map[string]bool{"ExampleClient_Watch": true}
-
 // TestExamples: the examples in the documentation of the client work on a real cluster.
 func TestExamples(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 4})
 	printed := runExamples(t, c, "../../../client/example_test.go") + runExamples(t, c, "../../../client/concurrency/example_test.go")
 	for _, line := range []string{
-		"hello at revision ", "visits: 1", "keys deleted", " old", "moved: true", "announced: false", "reported", "serving: true",
-		"jobs started: 1", "locked: backup", "leading", "send welcome",
+		"hello", "visits: 1", "2 keys deleted", "\nwelcome", "moved: true", "announced: false", "reported", "serving: true",
+		"jobs started: 1", "locked: backup", "leading", "send welcome", "log level: debug",
 	} {
 		if !strings.Contains(printed, line) {
 			t.Errorf("the examples print\n%s, without %q", printed, line)
@@ -46,9 +44,9 @@ func runExamples(t *testing.T, c *cluster.Cluster, file string) string {
 		t.Fatal(err)
 	}
 	program := strings.Replace(string(source), "package "+parsed.Name.Name, "package main", 1)
-	program = strings.ReplaceAll(program, "127.0.0.1:7400", c.Endpoints()[0]) + "\nfunc main() {\n"
+	program += fmt.Sprintf("\nfunc endpoints() []string { return %#v }\nfunc main() {\n", c.Endpoints())
 	for _, decl := range parsed.Decls {
-		if f, ok := decl.(*ast.FuncDecl); ok && strings.HasPrefix(f.Name.Name, "Example") && !endlessExamples[f.Name.Name] {
+		if f, ok := decl.(*ast.FuncDecl); ok && strings.HasPrefix(f.Name.Name, "Example") {
 			program += f.Name.Name + "()\n"
 		}
 	}
