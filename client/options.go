@@ -174,6 +174,8 @@ func KeysOnly() RangeOption { return rangeOption(func(o *rangeOptions) { o.keysO
 
 // NoCopy makes Range and OpRange return keys and values that point into the received message, which saves two allocations
 // per key. Retaining any of them keeps the whole message in memory, so it suits proxies that only forward the result.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
 func NoCopy() RangeOption { return rangeOption(func(o *rangeOptions) { o.noCopy = true }) }
 
 // Info makes Range store its revision and staleness in *info when it ends. RangePage returns
