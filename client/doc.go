@@ -65,4 +65,8 @@
 // Share one Client among all goroutines. Concurrent requests are batched per shard, and a single request is never
 // delayed to fill a batch. Keys with a common {tag} live on one shard: transactions on them take one round instead of
 // two.
+//
+// # Stability
+//
+// The API is stable, except for declarations marked Experimental and the methods of such types.
 package client

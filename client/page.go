@@ -29,6 +29,8 @@ func (c *Client) RangePage(ctx context.Context, opts ...RangeOption) (Page, erro
 
 // PageQuota lets a proxy account for the memory of a RangePage. After each key, grow is called with the size in bytes of the
 // keys and values so far. If it returns an error, RangePage fails with it.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
 func PageQuota(grow func(bytes int) error) RangeOption {
 	return rangeOption(func(o *rangeOptions) { o.pageQuota = grow })
 }

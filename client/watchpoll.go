@@ -7,11 +7,15 @@ import (
 
 // PolledWatch is a watch without a goroutine of its own, for proxies that serve tens of thousands of watches. Other
 // applications should use Watch. It is not safe for concurrent use.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
 type PolledWatch struct{ watcher *watcher }
 
 // PollWatch is like Watch, but calls ready whenever Poll has work to do, for the first time before it returns. ready must
 // not block or use the watch. It is not called when ctx is canceled. The option Initial is not supported. The caller must
 // close the watch.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
 func (c *Client) PollWatch(ctx context.Context, ready func(), opts ...WatchOption) (*PolledWatch, error) {
 	o := applyWatchOptions(opts)
 	o.onReady = ready
@@ -53,6 +57,8 @@ func (p *PolledWatch) Close() { p.watcher.close() }
 // bytes of the events that wait for the consumer, and with 0 once the consumer has caught up or the watch has ended. If resize
 // returns false, the watch pauses, and later reads the events from the history. To make progress, resize must eventually
 // accept growth from 0 to any size. It must not block or use the watch.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
 func BufferQuota(resize func(bytes int) bool) WatchOption {
 	return watchOption(func(o *watchOptions) { o.resizeQuota = resize })
 }

@@ -31,7 +31,7 @@ func TestReleasedAPI(t *testing.T) {
 	for name, typ := range current {
 		names = append(names, strings.TrimSuffix(name+": "+typ, ": "))
 	}
-	for _, line := range golden.ReleasedNames(t, "api.txt", cluster.Releases, names) {
+	for _, line := range golden.ReleasedNames(t, "api.txt", cluster.Releases, withoutExperimental(all, names)) {
 		name, typ, _ := strings.Cut(line, ": ")
 		if is, ok := current[renamed.resolve(name, name)]; !ok {
 			t.Errorf("%s was removed, which breaks users' programs", name)
@@ -52,6 +52,43 @@ func TestReleasedAPI(t *testing.T) {
 		if change := packages.incompatibility(name, typ); change != "" {
 			t.Errorf("%s %s, which breaks users' programs", name, change)
 		}
+	}
+}
+
+// withoutExperimental removes the declarations that are marked Experimental, and their members, from the lines to be
+// recorded for a release. Marking a name that is already recorded has no effect.
+func withoutExperimental(files []file, lines []string) []string {
+	for _, f := range files {
+		marked := &ast.File{}
+		for _, decl := range f.ast.Decls {
+			var doc *ast.CommentGroup
+			switch decl := decl.(type) {
+			case *ast.FuncDecl:
+				doc = decl.Doc
+			case *ast.GenDecl:
+				doc = decl.Doc
+			}
+			if strings.Contains(doc.Text(), "\nExperimental: ") {
+				marked.Decls = append(marked.Decls, decl)
+			}
+		}
+		f.ast = marked
+		for name := range exportedNames([]file{f}) {
+			lines = slices.DeleteFunc(lines, func(line string) bool {
+				return line == name || strings.HasPrefix(line, name+":") || strings.HasPrefix(line, name+".")
+			})
+		}
+	}
+	return lines
+}
+
+// TestWithoutExperimental: a release does not freeze the parts of the client that exist only for the gateways.
+func TestWithoutExperimental(t *testing.T) {
+	got := withoutExperimental(sources(t), []string{
+		"client.Latch: struct", "client.Latch.Release: func", "client.Client.PollWatch: func", "client.BufferQuota: func", "client.Buffer: func",
+	})
+	if want := []string{"client.Buffer: func"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }
 

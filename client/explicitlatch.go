@@ -12,6 +12,8 @@ import (
 // Latch delays other writers of some keys while its holder prepares one transaction. It is for applications that build
 // transactions from their own cache of contended keys; Transact takes latches by itself. A latch is not a lock: it expires within
 // 2 s and is lost with the leader, so the transaction still needs its compares. It is not safe for concurrent use.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
 type Latch struct {
 	held     keyLatch
 	revision uint64
@@ -21,6 +23,8 @@ type Latch struct {
 // the transaction will take. The caller must call Release.
 //
 // Errors: ErrInvalid, ErrUnavailable if the latch was not granted, and all errors of Get.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
 func (c *Client) Latch(ctx context.Context, expected time.Duration, keys ...string) (*Latch, error) {
 	spans, err := spansInOneSlot(keys)
 	if err != nil {
@@ -71,6 +75,8 @@ func (l *Latch) Release(ctx context.Context) {
 
 // TxnWithLatch is Txn for the holder of a latch, which another Client may have taken. The transaction must be on the shard of the
 // latch, and releases it. l may be nil.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
 func (c *Client) TxnWithLatch(ctx context.Context, t Txn, l *Latch) (TxnResult, error) {
 	if l == nil {
 		return c.Txn(ctx, t)
