@@ -36,7 +36,7 @@ type putCommand struct {
 const maxDecoderCommands = 4096
 
 // decode is like Decode. The entry is valid until release is called, except for its Prepare messages. Intents keep those,
-// so they share no memory with the decoder or with data.
+// so they share no memory with the decoder or with data. The same holds for Decide messages.
 func (d *decoder) decode(data []byte) (*logpb.Entry, error) {
 	body, err := verifyEntry(data)
 	if err != nil {

@@ -22,7 +22,8 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 		o.Code = AttemptEnded
 		return nil
 	case len(op.Slots) > 0:
-		return r.giveUpSlots(op, o)
+		r.giveUpSlots(op, o)
+		return nil
 	case !validWrites(op.Txn.Then) || !validWrites(op.Txn.Otherwise):
 		o.Code = Invalid
 		return nil
@@ -50,28 +51,24 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 		o.Code = TooManyKeys
 		return nil
 	}
-	return r.addIntent(pb, o)
+	r.addIntent(pb, o)
+	return nil
 }
 
 // addIntent stores an intent until it is resolved.
-func (r *applier) addIntent(pb *logpb.Intent, o *Outcome) error {
+func (r *applier) addIntent(pb *logpb.Intent, o *Outcome) {
 	x, id := &r.fsm.intents, TxnIDOf(pb.Prepare.Id)
-	record, err := pb.MarshalVT()
-	if err != nil {
-		return fmt.Errorf("encode intent: %w", err)
-	}
-	in := newIntent(pb, len(record))
+	in := newIntent(pb, pb.SizeVT())
 	if x.exceedsLimits(in) {
 		o.Code = LimitReached
-		return nil
+		return
 	}
-	r.fsm.store.Records(store.Intents).Put(id.recordKey(intentKeyPrefix), record)
+	r.fsm.store.Records(store.Intents).PutMessage(id.recordKey(intentKeyPrefix), pb)
 	x.mu.Lock()
 	x.add(in)
 	x.mu.Unlock()
 	r.fsm.cfg.OnPrepared()
 	*o = in.outcome()
-	return nil
 }
 
 // evaluatePart evaluates the compares of this shard's part, and stores the results in `in`. Counts over several shards are
@@ -115,22 +112,17 @@ func (in *intent) outcome() Outcome {
 }
 
 // recordDecision records that a transaction was executed, until all participants have resolved their parts.
-func (r *applier) recordDecision(d *logpb.Decide, code Code) error {
+func (r *applier) recordDecision(d *logpb.Decide, code Code) {
 	if len(d.Participants) == 0 {
-		return nil
+		return
 	}
 	id := TxnIDOf(d.Id)
 	pb := &logpb.Decision{Id: d.Id, Otherwise: code == ElseExecuted, Revision: r.rev, Participants: d.Participants}
-	record, err := pb.MarshalVT()
-	if err != nil {
-		return fmt.Errorf("encode decision: %w", err)
-	}
-	r.fsm.store.Records(store.Decisions).Put(id.recordKey(decisionKeyPrefix), record)
+	r.fsm.store.Records(store.Decisions).PutMessage(id.recordKey(decisionKeyPrefix), pb)
 	x := &r.fsm.intents
 	x.mu.Lock()
 	x.decisions[id] = pb
 	x.mu.Unlock()
-	return nil
 }
 
 // resolve is the second phase: it executes one branch of a prepared part, or drops the part. After that, the attempt can no
@@ -176,31 +168,31 @@ func (r *applier) resolve(op *logpb.Resolve, o *Outcome) error {
 
 // giveUpSlots prepares the part of a transaction that moves slots away from this shard. From then on the shard does not own
 // them. No other transaction may be prepared, because it could write keys that soon belong to the other shard.
-func (r *applier) giveUpSlots(op *logpb.Prepare, o *Outcome) error {
+func (r *applier) giveUpSlots(op *logpb.Prepare, o *Outcome) {
 	if len(op.Slots) != slot.SetBytes || len(AccessesOf(op.Txn)) > 0 {
 		o.Code = Invalid
-		return nil
+		return
 	}
 	slots := (*slot.Set)(op.Slots)
 	switch {
 	case slots.Len() == 0:
 		o.Code = Invalid
-		return nil
+		return
 	case r.fsm.intents.hasUnresolved():
 		o.Code = Blocked // perhaps by an earlier attempt to move the same slots
-		return nil
+		return
 	case !containsAll(r.fsm.slots, slots):
 		o.Code = WrongShard
-		return nil
+		return
 	}
-	if err := r.addIntent(&logpb.Intent{Prepare: op, Revision: r.rev}, o); o.Code != OK || err != nil {
-		return err
+	r.addIntent(&logpb.Intent{Prepare: op, Revision: r.rev}, o)
+	if o.Code != OK {
+		return
 	}
 	left := *r.fsm.slots
 	left.Subtract(slots)
 	r.setSlots(left, r.rev)
 	r.fsm.leases.PauseCheckpoints(slots) // the leases cannot be renewed now, and the next shard has another clock
-	return nil
 }
 
 // resolveSlots completes giveUpSlots: the slots have left, or the shard owns them again.

@@ -237,9 +237,7 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 		return nil
 	}
 	if op.Decide != nil {
-		if err := r.recordDecision(op.Decide, code); err != nil {
-			return err
-		}
+		r.recordDecision(op.Decide, code)
 	}
 	if op.Take != nil {
 		if err := r.takeSlots(op.Take); err != nil {

@@ -37,26 +37,49 @@ func (k RecordKind) bucket() []byte {
 type Records struct {
 	kind             RecordKind
 	valuesByKey      map[string][]byte
-	checkpointedKeys map[string]bool // keys in the last checkpoint
-	dirtyKeys        map[string]bool // keys that have changed since then
-	hashSum          uint64          // sum of the hashes of all records
+	checkpointedKeys map[string]bool          // keys in the last checkpoint
+	dirtyKeys        map[string]bool          // keys that have changed since then
+	hashSum          uint64                   // sum of the hashes of the records in valuesByKey
+	messagesByKey    map[string]RecordMessage // records that are not in valuesByKey; see PutMessage
 }
 
+// RecordMessage is a protobuf message that is the value of a record.
+type RecordMessage interface{ MarshalVT() ([]byte, error) }
+
 func (r *Records) reset() {
+	r.messagesByKey = make(map[string]RecordMessage)
 	r.valuesByKey, r.checkpointedKeys, r.dirtyKeys, r.hashSum = make(map[string][]byte), make(map[string]bool), make(map[string]bool), 0
 }
 
 // Put sets a record. Neither key nor value may be modified afterwards.
 func (r *Records) Put(key string, value []byte) {
+	delete(r.messagesByKey, key)
 	r.hashSum -= r.hash(key)
 	r.valuesByKey[key] = value
 	r.hashSum += r.hash(key)
 	r.dirtyKeys[key] = true
 }
 
+// PutMessage is Put for a short-lived record. It is encoded only if it still exists at a checkpoint or digest.
+func (r *Records) PutMessage(key string, m RecordMessage) {
+	r.Delete(key)
+	r.messagesByKey[key] = m
+}
+
+// get returns the encoded value of a record.
+func (r *Records) get(key string) (value []byte, ok bool) {
+	if m := r.messagesByKey[key]; m != nil {
+		value, _ = m.MarshalVT() // the generated encoders cannot fail
+		return value, true
+	}
+	value, ok = r.valuesByKey[key]
+	return value, ok
+}
+
 // Delete deletes a record, if it exists.
 func (r *Records) Delete(key string) {
-	if _, ok := r.valuesByKey[key]; ok {
+	if _, ok := r.valuesByKey[key]; ok || r.messagesByKey[key] != nil {
+		delete(r.messagesByKey, key)
 		r.hashSum -= r.hash(key)
 		delete(r.valuesByKey, key)
 		if r.checkpointedKeys[key] {
@@ -69,8 +92,11 @@ func (r *Records) Delete(key string) {
 
 // Each calls fn for the records in the order of their keys.
 func (r *Records) Each(fn func(key string, value []byte) error) error {
-	for _, key := range slices.Sorted(maps.Keys(r.valuesByKey)) {
-		if err := fn(key, r.valuesByKey[key]); err != nil {
+	keys := slices.AppendSeq(slices.Collect(maps.Keys(r.valuesByKey)), maps.Keys(r.messagesByKey))
+	slices.Sort(keys)
+	for _, key := range keys {
+		value, _ := r.get(key)
+		if err := fn(key, value); err != nil {
 			return err
 		}
 	}
@@ -78,11 +104,17 @@ func (r *Records) Each(fn func(key string, value []byte) error) error {
 }
 
 // Hash returns a hash of all records. It is equal on all replicas with the same state.
-func (r *Records) Hash() uint64 { return r.hashSum }
+func (r *Records) Hash() uint64 {
+	sum := r.hashSum
+	for key := range r.messagesByKey { // any order: the result is a sum
+		sum += r.hash(key)
+	}
+	return sum
+}
 
 // hash returns the hash of one record, or 0 if it does not exist.
 func (r *Records) hash(key string) uint64 {
-	value, ok := r.valuesByKey[key]
+	value, ok := r.get(key)
 	if !ok {
 		return 0
 	}
@@ -104,12 +136,17 @@ type recordChange struct {
 
 // takeChanges returns the records that have changed since the last call, in any order. No batch may be open.
 func (r *Records) takeChanges() []recordChange {
+	for key := range r.messagesByKey { // any order: each is independent
+		if !r.checkpointedKeys[key] {
+			r.dirtyKeys[key] = true
+		}
+	}
 	if len(r.dirtyKeys) == 0 {
 		return nil
 	}
 	changes := make([]recordChange, 0, len(r.dirtyKeys))
 	for key := range r.dirtyKeys { // any order: writeRecords sorts them
-		value, ok := r.valuesByKey[key]
+		value, ok := r.get(key)
 		changes = append(changes, recordChange{key, value})
 		if ok {
 			r.checkpointedKeys[key] = true
