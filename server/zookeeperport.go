@@ -3,6 +3,7 @@ package server
 import (
 	"net"
 
+	"github.com/kvd-io/kvd/internal/socket"
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
@@ -28,10 +29,11 @@ func (n *Node) ZooKeeperPort() (l net.Listener, tree string) {
 		return nil, ""
 	}
 	p := all[0]
+	l = socket.Listener{Listener: p.listener}
 	if n.certificates == nil {
-		return p.listener, p.name
+		return l, p.name
 	}
 	port := secure.Port{TLS: n.certificates.ConfigFromClients(), AllowsPlaintext: n.acceptsPlaintext}
-	p.plaintextConns.Listener, p.plaintextConns.acceptsPlaintext = secure.Listen(p.listener, port, n.log), port.AllowsPlaintext
+	p.plaintextConns.Listener, p.plaintextConns.acceptsPlaintext = secure.Listen(l, port, n.log), port.AllowsPlaintext
 	return &p.plaintextConns, p.name
 }
