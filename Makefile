@@ -156,7 +156,7 @@ planted-bugs: ## run the mutation tests; BUGS="NAME ..." selects a subset
 	@go run ./test/plantedbugs $(BUGS)
 
 .PHONY: demo
-demo: build ## run a 30-second failover demo on three nodes; KVD_CLUSTER_PORT=8400 changes the ports
+demo: build ## demonstrate failover and scale-out under load; KVD_CLUSTER_PORT=8400 changes the ports
 	@scripts/demo.sh
 
 .PHONY: cluster

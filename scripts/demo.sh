@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# The story of kvd in half a minute: three nodes, a write, kill -9 of a leader,
-# the write is still there, and new writes go on.
+# Demonstrates failover and scale-out: kills a leader of a three-node cluster, then adds a node and two shards under load.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 work=$(mktemp -d)
@@ -8,7 +7,9 @@ export KVD_CLUSTER_DIR=$work KVD_CLUSTER_PORT=${KVD_CLUSTER_PORT:-17400}
 p=$KVD_CLUSTER_PORT
 export KVCTL_ENDPOINTS=127.0.0.1:$p,127.0.0.1:$((p + 10)),127.0.0.1:$((p + 20))
 cleanup() {
+	for pid in $(jobs -p); do kill "$pid" 2>/dev/null || true; done
 	"$root/scripts/cluster.sh" stop >/dev/null 2>&1 || true
+	wait
 	rm -rf "$work"
 }
 trap cleanup EXIT
@@ -33,7 +34,7 @@ run get greeting | cat; echo
 say "3. Show the leader of each shard"
 run status -o table
 
-# Of four shards, the second has the key greeting: where a key belongs is for ever.
+# In a new cluster of four shards, the key "greeting" always hashes to shard 2.
 leader=
 for _ in $(seq 150); do # it has none while an election is under way
 	leader=$("$kvctl" status -o json | tr -d ' \n' | grep -o '"id":2,"leader":"[^"]*"' | field leader) || true
@@ -54,9 +55,40 @@ say "6. Restart $leader and let it catch up"
 "$root/scripts/cluster.sh" start
 run status -o table
 
+say "7. Start writing 1,000 keys per second in the background"
+"$kvctl" --timeout 30s bench put --rate 1000 --keys 5000 --duration 10m >"$work/load.txt" &
+load=$!
+
+say "8. Start a fourth node, which joins automatically"
+"$root/bin/kvd" start --name n4 --data-dir "$work/n4" \
+	--listen-client "127.0.0.1:$((p + 30))" --listen-peer "127.0.0.1:$((p + 31))" --listen-http "127.0.0.1:$((p + 32))" \
+	--initial-cluster "n1=127.0.0.1:$((p + 1)),n2=127.0.0.1:$((p + 11)),n3=127.0.0.1:$((p + 21))" >"$work/n4.log" 2>&1 &
+n4=$!
+deadline=$((SECONDS + 60))
+until "$kvctl" node list 2>/dev/null | grep -w n4 >/dev/null; do
+	if ! kill -0 "$n4" 2>/dev/null || ((SECONDS > deadline)); then
+		echo "n4 did not join; last lines of its log:" >&2
+		tail -n 3 "$work/n4.log" >&2
+		exit 1
+	fi
+	sleep 0.2
+done
+echo "n4 joined"
+
+say "9. Add two shards, which take over a third of the keys"
+run shard add --count 2 --wait
+run shard list -o table
+
+say "10. Stop the load and check that no write failed"
+kill "$load"
+wait "$load" || true # an interrupted benchmark still prints its results
+cat "$work/load.txt"
+grep -q ' errors 0 ' "$work/load.txt" || { echo "writes failed while the cluster was growing" >&2; exit 1; }
+
 say "What happened"
 cat <<EOF
-Each shard is a Raft group with a replica on every node. The write was on a
+Each shard is a Raft group with three replicas. The write was on a
 majority of disks before it was acknowledged, so it survived the crash. The
 remaining nodes elected new leaders, and the client failed over automatically.
+The cluster then moved keys to the new shards while it kept serving writes.
 EOF
