@@ -71,7 +71,8 @@ func (g *Group) trimOnce() error {
 	if g.diskFull.Load() && wanted >= meta.Index+minExcess {
 		g.cfg.Store.CheckpointSoon() // the log may take up the space that this replica needs to accept entries
 	}
-	upTo := g.trimmableUpTo(min(wanted, meta.Index))
+	// The checkpoint's own entry stays: Raft reads it to resume replication after sending that checkpoint as a snapshot.
+	upTo := g.trimmableUpTo(min(wanted, meta.Index-1))
 	if upTo < first+minExcess {
 		return nil
 	}

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// TestTrimNeedsNoCheckpoint: the log is truncated up to the last checkpoint and no further, without writing another one.
+// TestTrimNeedsNoCheckpoint: the log is truncated up to the last checkpoint, whose entry stays, without writing another one.
 func TestTrimNeedsNoCheckpoint(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := openGroup(t, func(context.Context, *Leadership, time.Time) error { return nil }, func() {})
@@ -34,8 +34,8 @@ func TestTrimNeedsNoCheckpoint(t *testing.T) {
 			t.Fatal(err)
 		}
 		synctest.Wait()
-		if first, _ := g.cfg.Log.FirstIndex(); first != checkpoint+1 {
-			t.Errorf("the log begins at %d, want %d", first, checkpoint+1)
+		if first, _ := g.cfg.Log.FirstIndex(); first != checkpoint {
+			t.Errorf("the log begins at %d, want %d", first, checkpoint)
 		}
 		if got := g.cfg.Store.CheckpointMeta().Index; got != checkpoint {
 			t.Errorf("the checkpoint is at %d, want it to stay at %d", got, checkpoint)

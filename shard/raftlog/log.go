@@ -23,7 +23,7 @@ const placeholder raft.LogType = 0xFF
 
 // Log is the Raft log and stable state of one shard. It implements raft.LogStore and
 // raft.StableStore. Reads are safe for concurrent use, also with a write. Writes come from
-// Raft's main goroutine alone, and deletions also from its snapshot goroutine.
+// Raft's main goroutine alone, and deletions also from the goroutine that truncates the log.
 type Log struct {
 	shard     uint32
 	path      string
