@@ -89,7 +89,11 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 	switch req.What.(type) {
 	case *peerpb.ShardRequest_Answer:
 		method = methodShardAnswer
-	case *peerpb.ShardRequest_Resolve, *peerpb.ShardRequest_Round, *peerpb.ShardRequest_Inquire,
+	case *peerpb.ShardRequest_Round:
+		if req.GetRound().Resolve != nil {
+			method = methodShardEnd
+		}
+	case *peerpb.ShardRequest_Resolve, *peerpb.ShardRequest_Inquire,
 		*peerpb.ShardRequest_LeaseNote, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_Slots:
 		method = methodShardEnd
 	case *peerpb.ShardRequest_Meta:

@@ -174,6 +174,9 @@ func (b *batch) decideAttempts(ctx context.Context, all []*batchedTxn, above uin
 		}
 		return
 	}
+	if proposeErr != nil && len(all) > 1 {
+		proposeErr = errRetryAlone // a full disk rejects the whole group, including transactions that only delete
+	}
 	resolutions := make([]*resolution, len(all))
 	for i, x := range all {
 		var out *fsm.Outcome

@@ -35,7 +35,7 @@ func (r *testReplica) FeatureLevel() uint32 {
 
 func (r *testReplica) ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
 	for _, c := range g.Commands {
-		writes := c.GetPrepare().GetTxn().GetThen()
+		writes := slices.Concat(c.GetPrepare().GetTxn().GetThen(), c.GetTxn().GetThen())
 		if r.diskFull.Load() && len(writes) > 0 && writes[0].GetPut() != nil {
 			return nil, errors.New("disk is full")
 		}
@@ -329,5 +329,25 @@ func TestMalformedRound(t *testing.T) {
 				t.Errorf("round %v returned %v, want an error", req, reply)
 			}
 		}
+	})
+}
+
+// If the coordinator's disk is full, a put does not keep a delete in its batch from freeing space.
+func TestBatchOnFullCoordinator(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		for _, res := range s.executeBatch(t, s.txnOn(0), s.txnOn(1)) {
+			expectCode(t, res, fsm.OK)
+		}
+		s.replica(1).diskFull.Store(true)
+		del := s.txnOn(3)
+		for id, part := range del.Parts {
+			part.Then[0].Op = &logpb.Write_Delete{Delete: &logpb.Delete{Key: s.KeyOnShard(id, 1)}}
+		}
+		results := s.executeBatch(t, s.txnOn(2), del)
+		if results[0].Err == nil {
+			t.Error("the put succeeded on a full disk")
+		}
+		expectCode(t, results[1], fsm.OK)
+		s.expectValues(t, "x", "", "")
 	})
 }
