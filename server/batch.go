@@ -16,7 +16,7 @@ import (
 )
 
 // batchStream is one client's stream of messages, each with operations for one shard. One goroutine reads the stream, and
-// starts another for each message. The goroutine that gRPC gave the stream writes the answers.
+// hands each message to a worker. The goroutine that gRPC gave the stream writes the answers.
 type batchStream struct {
 	*service
 	stream kvdpb.KV_BatchServer
@@ -149,9 +149,9 @@ func usesLeases(req *kvdpb.BatchRequest) bool {
 	return len(req.KeepAlive) > 0 || slices.ContainsFunc(req.Writes, func(op *kvdpb.WriteOp) bool { return op.GetLock() != nil })
 }
 
-// startWorker handles a message in a new goroutine, which then releases the message's context and memory.
+// startWorker handles a message on a pooled goroutine, which then releases the message's context and memory.
 func (b *batchStream) startWorker(ctx context.Context, cancel context.CancelFunc, req *kvdpb.BatchRequest, request memory.Reservation, limit *responseLimit) {
-	b.goroutines.Go(func() {
+	b.workers.start(func() {
 		defer cancel()
 		// The copy keeps the reservation off the heap.
 		held := request

@@ -15,7 +15,7 @@
 //
 // # The path of a put
 //
-//  1. batchStream.read (batch.go) receives a message with operations for one shard. It starts a goroutine for each message,
+//  1. batchStream.read (batch.go) receives a message with operations for one shard. It starts a worker for each message,
 //     which calls execute.
 //  2. service.route (service.go) finds the shard's replica on this node, if the caller has permission.
 //  3. message.admitWrite (admit.go) validates each write and checks permissions, quotas and disk space. groupWrites

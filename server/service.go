@@ -39,16 +39,19 @@ type service struct {
 
 	closing    chan struct{}  // closed when Batch streams are to end
 	goroutines sync.WaitGroup // goroutines that read and work for Batch streams
+	workers    *workerPool    // handles the messages of Batch streams
 }
 
 func newService(node *shard.Node, budget *memory.Budget, log *slog.Logger, m *metrics, auth *authenticator, a *auditor, slow time.Duration) *service {
-	return &service{
+	s := &service{
 		shardNode: node, log: log, metrics: m, auth: auth, auditor: a,
 		slowCalls: &slowCalls{threshold: slow, log: log}, longReads: newLongReads(),
 		memory: newPortMemory(budget, auth), rangeSemaphore: share.NewPool(maxConcurrentRanges),
 		watchMemory:      budget.Consumer("client_watches", memory.State),
 		watchDispatchers: watch.NewDispatchers(m.watches), closing: make(chan struct{}),
 	}
+	s.workers = newWorkerPool(&s.goroutines, s.closing)
+	return s
 }
 
 // featureLevel returns the feature level of the cluster.
