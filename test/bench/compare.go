@@ -105,7 +105,8 @@ func (cs lineup) compareRow(ctx context.Context, o options, r row, index int) (g
 	got = make(samples)
 	for _, c := range interleave(cs, index, o.interleavedPlan().rounds) {
 		s, err := c.measure(ctx, o, r, cs.nodesExcept(c))
-		if err == nil && s.StandbyCores > maxStandbyCores {
+		// Repeating a measurement with failed requests would hide them.
+		if err == nil && s.Errors == 0 && s.StandbyCores > maxStandbyCores {
 			o.printProgress("  another cluster was busy: measuring %s again\n", c.name)
 			s, err = c.measure(ctx, o, r, cs.nodesExcept(c))
 		}

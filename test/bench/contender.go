@@ -68,6 +68,9 @@ func keepWarm(ctx context.Context, o options, sys system) (unlock func()) {
 		if err != nil {
 			o.printProgress("warning: the page cache of %s may be cold: %v\n", sys.name(), err)
 		}
+		if err != nil && !o.json {
+			fmt.Printf("The data files of %s were not locked in the page cache.\n\n", sys.name())
+		}
 	}
 	lock, err := lockDataFiles(ctx, sys.nodes())
 	if err != nil {
