@@ -59,7 +59,7 @@ type rangeOptions struct {
 	countOnly     bool
 	info          *RangeInfo
 	pageToken     string
-	pageQuota     func(bytes int) error
+	pageQuota     func(shards, bytes int) error
 	preferReplica bool // the caller has chosen the revision, by itself or with a page token
 	skipPreferred bool // see cluster.Retry
 }

@@ -27,11 +27,10 @@ func (c *Client) RangePage(ctx context.Context, opts ...RangeOption) (Page, erro
 	return page, nil
 }
 
-// PageQuota lets a proxy account for the memory of a RangePage. After each key, grow is called with the size in bytes of the
-// keys and values so far. If it returns an error, RangePage fails with it.
-//
-// Experimental: intended for the kvd gateways. It may change or be removed in any release.
-func PageQuota(grow func(bytes int) error) RangeOption {
+// PageQuota lets a proxy account for the memory of a RangePage. Before the read and after each key, grow is called with the
+// number of shards that are read concurrently, and the size in bytes of the keys and values so far. If it returns an error,
+// RangePage fails with it.
+func PageQuota(grow func(shards, bytes int) error) RangeOption {
 	return rangeOption(func(o *rangeOptions) { o.pageQuota = grow })
 }
 
@@ -53,6 +52,17 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 			o.from = tok.lastKey + "\x00"
 		}
 	}
+	shards := 0
+	if o.pageQuota != nil {
+		groups, err := c.groupsFor(ctx, c.cluster.NewRetry(ctx), o.span())
+		if err != nil {
+			return Page{}, err
+		}
+		shards = len(groups)
+		if err := o.pageQuota(shards, 0); err != nil {
+			return Page{}, err
+		}
+	}
 	s, err := c.scan(ctx, o, revisions)
 	if err != nil {
 		return Page{}, err
@@ -70,7 +80,7 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 		page.KVs = append(page.KVs, newKeyValue(kv, ""))
 		size += len(kv.Key) + len(kv.Value)
 		if o.pageQuota != nil {
-			if err := o.pageQuota(size); err != nil {
+			if err := o.pageQuota(shards, size); err != nil {
 				return Page{}, err
 			}
 		}

@@ -27,6 +27,8 @@ type batchStream struct {
 	messageWindow chan struct{}
 	// responses has room for the whole window, so that no worker blocks on it.
 	responses chan queuedResponse
+	// rejections has an element for each queued response of rejectOverloaded.
+	rejections chan struct{}
 	// requestsEnded is closed when the client has sent all its messages, or is gone.
 	requestsEnded chan struct{}
 	// refusalReason receives the reason why the caller may no longer send anything, once.
@@ -44,9 +46,9 @@ type batchStream struct {
 
 // queuedResponse is a response that waits to be sent.
 type queuedResponse struct {
-	message  *kvdpb.BatchResponse
-	memory   *memory.Transfer // nil: the message is not charged
-	dequeued chan struct{}    // closed when the response leaves the queue; optional
+	message   *kvdpb.BatchResponse
+	memory    *memory.Transfer // nil: the message is not charged
+	rejection bool             // it has an element in batchStream.rejections
 }
 
 // Batch implements kvdpb.KVServer.
@@ -58,6 +60,7 @@ func (s *kvService) Batch(stream kvdpb.KV_BatchServer) error {
 		user:          memoryUser(stream.Context()),
 		messageWindow: make(chan struct{}, maxInFlightMessages),
 		responses:     make(chan queuedResponse, maxInFlightMessages),
+		rejections:    make(chan struct{}, maxQueuedRejections),
 		requestsEnded: make(chan struct{}),
 		refusalReason: make(chan error, 1),
 		cancelByID:    make(map[uint64]context.CancelFunc),
@@ -86,7 +89,7 @@ func (b *batchStream) dropResponses() {
 	for {
 		select {
 		case resp := <-b.responses:
-			resp.release()
+			b.release(resp)
 		default:
 			return
 		}
@@ -217,7 +220,7 @@ func (b *batchStream) write() error {
 	for ended != nil || b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
-			resp.release()
+			b.release(resp)
 			if failed == nil {
 				failed = b.stream.Send(resp.message)
 			}
@@ -259,7 +262,7 @@ func (b *batchStream) writeRemainingAnswers(why error) error {
 	for b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
-			resp.release()
+			b.release(resp)
 			if err := b.stream.Send(resp.message); err != nil {
 				return err
 			}

@@ -13,6 +13,8 @@ const (
 	// Each further one reserves inFlightMessageBytes for its goroutine and small values, and resultBytes for each operation.
 	inFlightMessageBytes = 8 << 10
 	resultBytes          = 96
+	// maxQueuedRejections bounds the rejections for a client that does not read. They are not charged.
+	maxQueuedRejections = 32
 )
 
 // reserveResponse returns the limit for the response to a message, or false if the message has to be rejected. It does not
@@ -35,23 +37,22 @@ func (b *batchStream) reserveResponse(req *kvdpb.BatchRequest) (*responseLimit, 
 	return nil, false
 }
 
-// rejectOverloaded rejects a message for lack of memory. It waits for the writer, so that rejections do not accumulate for a
-// client that does not read.
+// rejectOverloaded rejects a message for lack of memory. It blocks while maxQueuedRejections are queued.
 func (b *batchStream) rejectOverloaded(id uint64, retryAfter time.Duration) {
-	resp := b.errorResponse(memory.ErrOverloaded, 0)
-	resp.Id, resp.Error.RetryAfterMs = id, uint32(retryAfter/time.Millisecond)
-	dequeued := make(chan struct{})
-	b.responses <- queuedResponse{message: resp, dequeued: dequeued}
+	resp := queuedResponse{message: b.errorResponse(memory.ErrOverloaded, 0)}
+	resp.message.Id, resp.message.Error.RetryAfterMs = id, uint32(retryAfter/time.Millisecond)
 	select {
-	case <-dequeued:
+	case b.rejections <- struct{}{}:
+		resp.rejection = true
 	case <-b.stream.Context().Done():
 	}
+	b.responses <- resp
 }
 
-// release is called when the response leaves the queue.
-func (r queuedResponse) release() {
-	r.memory.End()
-	if r.dequeued != nil {
-		close(r.dequeued)
+// release is called when a response leaves the queue.
+func (b *batchStream) release(resp queuedResponse) {
+	resp.memory.End()
+	if resp.rejection {
+		<-b.rejections
 	}
 }

@@ -103,6 +103,19 @@ func (l *responseLimit) tryReserve(total int64) bool {
 	return true
 }
 
+// trim releases the unused part of a large reservation.
+func (l *responseLimit) trim() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.waiting || l.reservation.Bytes() <= memory.SmallBytes {
+		return
+	}
+	// In this order: a concurrent result is either included in usedBytes, or waits for mu.
+	l.reservedBytes.Store(0)
+	l.reservation.ForceResize(min(roundToStep(l.usedBytes.Load()), l.reservation.Bytes()))
+	l.reservedBytes.Store(int64(l.reservation.Bytes()))
+}
+
 // awaitMemory waits for the memory of a result, and adds its size.
 func (l *responseLimit) awaitMemory(ctx context.Context, size int) error {
 	l.outOfMemory.Store(true)

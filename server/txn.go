@@ -210,7 +210,7 @@ func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t 
 		if err != nil {
 			return nil, err
 		}
-		resp, err := addTxnResponse(ctx, limit, 1, func(maxBytes int) (*kvdpb.TxnResponse, error) {
+		resp, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
 			return s.executeReadOnlyTxnAt(ctx, r, t, at, maxBytes)
 		})
 		switch {

@@ -68,13 +68,23 @@ func splitOps(m slotOwners, ops []*kvdpb.TxnOp) (parts map[uint32]*shardOps, loc
 	return parts, len(parts) == 0 || (len(parts) == 1 && parts[m.ownShard] != nil)
 }
 
+// partsExceedGrantError is errExceedsGrant for a cross-shard transaction.
+type partsExceedGrantError struct {
+	shards     int // whose results exceed the grant
+	otherBytes int // of the other shards' results
+}
+
+func (partsExceedGrantError) Error() string { return errExceedsGrant.Error() }
+func (partsExceedGrantError) Unwrap() error { return errExceedsGrant }
+
 // gatherResults gets the results of a transaction at a revision from all shards that have a part of the branch, and merges
 // them. It returns errExceedsGrant if the results of a shard exceed maxBytes.
 func (s *service) gatherResults(
 	ctx context.Context, m slotOwners, ops []*kvdpb.TxnOp, parts map[uint32]*shardOps, at uint64, maxBytes int,
 ) ([]*kvdpb.TxnResult, error) {
 	requests, ctx := errgroup.WithContext(ctx)
-	var mu sync.Mutex // guards answers
+	var mu sync.Mutex // guards answers and exceeded
+	var exceeded partsExceedGrantError
 	answers := make(map[uint32][]*kvdpb.TxnResult)
 	for id, p := range parts {
 		if !anyHasResult(p.ops) {
@@ -82,17 +92,27 @@ func (s *service) gatherResults(
 		}
 		requests.Go(func() error {
 			results, err := s.requestResults(ctx, m, id, p, at, maxBytes)
+			mu.Lock()
+			defer mu.Unlock()
+			if errors.Is(err, errExceedsGrant) {
+				exceeded.shards++
+				return nil
+			}
 			if err != nil {
 				return fmt.Errorf("shard %d: %w", id, err)
 			}
-			mu.Lock()
-			defer mu.Unlock()
+			for _, res := range results {
+				exceeded.otherBytes += res.SizeVT()
+			}
 			answers[id] = results
 			return nil
 		})
 	}
 	if err := requests.Wait(); err != nil {
 		return nil, err
+	}
+	if exceeded.shards > 0 {
+		return nil, exceeded
 	}
 	byOp := make([][]*kvdpb.TxnResult, len(ops)) // by operation
 	for id, p := range parts {

@@ -33,7 +33,7 @@ func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn,
 	case limit.reached():
 		return nil, errResponseFull
 	}
-	full, err := addTxnResponse(ctx, limit, len(t.partByShard), func(maxBytes int) (*kvdpb.TxnResponse, error) {
+	full, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
 		results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
 		return &kvdpb.TxnResponse{Succeeded: resp.Succeeded, Revision: resp.Revision, Results: results}, err
 	})
@@ -52,13 +52,18 @@ const maxTxnGrantBytes = 3 * MaxTxnBytes
 
 // addTxnResponse is addResult for a transaction, whose results are too large to read before their memory is reserved. read
 // returns errExceedsGrant if those of one of its shards exceed maxBytes.
-func addTxnResponse(ctx context.Context, limit *responseLimit, shards int, read func(maxBytes int) (*kvdpb.TxnResponse, error)) (*kvdpb.TxnResponse, error) {
+func addTxnResponse(ctx context.Context, limit *responseLimit, read func(maxBytes int) (*kvdpb.TxnResponse, error)) (*kvdpb.TxnResponse, error) {
 	maxBytes := memory.SmallBytes
+	defer limit.trim()
 	return addResult(ctx, limit, func() (*kvdpb.TxnResponse, int, error) {
 		resp, err := read(maxBytes)
 		if errors.Is(err, errExceedsGrant) {
 			maxBytes = min(maxBytes*txnGrantGrowth, MaxTxnBytes)
-			return nil, min(shards*maxBytes, maxTxnGrantBytes), err
+			parts, crossShard := errors.AsType[partsExceedGrantError](err)
+			if !crossShard {
+				return nil, maxBytes, err
+			}
+			return nil, min(parts.shards*maxBytes+parts.otherBytes, maxTxnGrantBytes), err
 		}
 		return resp, resp.SizeVT(), err
 	})

@@ -14,9 +14,11 @@ import (
 const (
 	// maxUrgentWait is how long a message may block a stream of an urgent connection: see memory.Conn.SetUrgent.
 	maxUrgentWait = 100 * time.Millisecond
-	// After a request was shed, the next ones stop waiting sheddingMargin earlier. Otherwise each would use up most of the time
+	// After a request was shed, the next ones stop waiting up to sheddingMargin earlier. Otherwise each would use up most of the time
 	// that is left for those behind it.
 	sheddingMargin = time.Second
+	// A request that arrives delayExpiry after the last wait was not queued behind it.
+	delayExpiry = time.Second
 	// headBytes is how much of a waiting request is read to find its ID and timeout.
 	headBytes = 256
 	// clientQueueBytes is how much a grpc-go client queues on a stream beyond the window.
@@ -76,7 +78,7 @@ func (r *receiver) wait(ctx context.Context, size int) error {
 	if !r.streaming {
 		window = min(window, size)
 	}
-	buffered := r.port.Streams.For(r.port.User(ctx))
+	buffered := r.port.requestState(ctx)
 	if !buffered.TryResize(window) {
 		return memory.ErrOverloaded
 	}
@@ -104,6 +106,9 @@ func (r *receiver) readHead(m proto.Message) ([]byte, error) {
 // maxWait returns how long a request may wait so that its client receives the rejection in time, and knows that it was not
 // executed. A tenth of the timeout is left for the requests behind it. ok is false if there is no limit.
 func (r *receiver) maxWait(req sheddable) (limit time.Duration, ok bool) {
+	if time.Since(r.lastWaitEnd) > delayExpiry {
+		r.delays, r.shedding = nil, false
+	}
 	r.delays = slices.DeleteFunc(r.delays, func(d delay) bool { return d.endOffset < r.offset })
 	urgent := ConnOf(r.ctx).IsUrgent()
 	if req.GetTimeoutMs() == 0 {
@@ -114,7 +119,7 @@ func (r *receiver) maxWait(req sheddable) (limit time.Duration, ok bool) {
 		limit -= d.duration
 	}
 	if r.shedding {
-		limit -= sheddingMargin
+		limit -= min(sheddingMargin, limit/4*3)
 	}
 	if urgent {
 		limit = min(limit, maxUrgentWait)
@@ -123,6 +128,7 @@ func (r *receiver) maxWait(req sheddable) (limit time.Duration, ok bool) {
 }
 
 func (r *receiver) recordDelay(began time.Time) {
+	r.lastWaitEnd = time.Now()
 	r.delays = append(r.delays, delay{time.Since(began), r.offset + int64(r.unread+r.port.windowBytes()+clientQueueBytes)})
 }
 
@@ -133,7 +139,7 @@ func (r *receiver) discardShed() error {
 		return nil
 	}
 	step := chunkBytes
-	whole := r.port.Streams.For(r.port.User(r.ctx))
+	whole := r.port.requestState(r.ctx)
 	defer whole.Release()
 	if ConnOf(r.ctx).IsUrgent() && whole.TryResize(r.unread) {
 		step = r.unread

@@ -112,9 +112,15 @@ func (p *Port) wrapUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 	}
 }
 
+// requestState returns a reservation for the overhead of a request. It has a fair share of its own, so that a user's burst does
+// not get that user's new streams rejected.
+func (p *Port) requestState(ctx context.Context) memory.Reservation {
+	return p.Streams.For(p.User(ctx) + "\x00requests")
+}
+
 // chargeUnary charges a unary RPC. It cannot wait for memory, because waiting costs as much as running.
 func (p *Port) chargeUnary(ctx context.Context) (release func(), ok bool) {
-	conn, reservation := ConnOf(ctx), p.Streams.For(p.User(ctx))
+	conn, reservation := ConnOf(ctx), p.requestState(ctx)
 	if conn.AddRequests(1) <= guaranteedUnary {
 		reservation.ForceResize(unaryBytes)
 	} else if !reservation.TryResize(unaryBytes) {

@@ -273,3 +273,21 @@ func TestUnaryBurstIsBounded(t *testing.T) {
 		}
 	})
 }
+
+// A user whose requests have used up their share can still open a stream.
+func TestBurstLeavesMemoryForStreams(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := startEcho(t)
+		for ok := true; ok; {
+			r := s.requestState(t.Context())
+			ok = r.TryResize(unaryBytes)
+		}
+		rpc, err := s.client.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, "/test.Echo/Flood")
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := rpc.RecvMsg(new(wrapperspb.BytesValue)); err != nil {
+			t.Error(err)
+		}
+	})
+}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -38,7 +39,8 @@ type receiver struct {
 	offset      int64              // bytes read of all messages
 	delays      []delay            // oldest first
 	shedding    bool               // the latest charged message was shed
-	receiveFunc func(any) error    // receive; kept, because making it allocates
+	lastWaitEnd time.Time
+	receiveFunc func(any) error // receive; kept, because making it allocates
 }
 
 var receivers = sync.Pool{New: func() any {

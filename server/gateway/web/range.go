@@ -19,8 +19,8 @@ const (
 	maxPageBytes = 8 << 20
 	// scanBytes is reserved for a large range with values: for a page, and for what the client prefetches.
 	scanBytes = 2 * maxPageBytes
-	// smallScanBytes is reserved instead until the page exceeds half of it.
-	smallScanBytes = 1 << 20
+	// shardScanBytes for each shard is reserved instead, until the page exceeds half of one such share.
+	shardScanBytes = 1 << 20
 	// viewCopies is the memory for a value that is converted to JSON, as a multiple of its size: it appears in base64 and as text.
 	viewCopies = 3
 )
@@ -91,11 +91,7 @@ func listKeys(ctx context.Context, c *call) error {
 	if keysOnly {
 		opts = append(opts, client.KeysOnly())
 	} else {
-		quota, err := c.reserveScan(int(limit))
-		if err != nil {
-			return err
-		}
-		opts = append(opts, quota)
+		opts = append(opts, c.scanQuota(int(limit)))
 	}
 	page, err := c.client.RangePage(ctx, opts...)
 	if err != nil {
@@ -104,16 +100,18 @@ func listKeys(ctx context.Context, c *call) error {
 	return c.streamPage(page, !keysOnly)
 }
 
-// reserveScan reserves memory for a small page of at most limit values. The option reserves the rest if the page is large.
-func (c *call) reserveScan(limit int) (client.RangeOption, error) {
-	large := false
-	return client.PageQuota(func(bytes int) error {
-		if large || bytes <= smallScanBytes/2 {
-			return nil
+// scanQuota returns the option that reserves the memory for a page of at most limit values.
+func (c *call) scanQuota(limit int) client.RangeOption {
+	reserved := 0
+	return client.PageQuota(func(shards, bytes int) error {
+		want := min(shards*shardScanBytes, c.memory.Responses.Max())
+		if bytes > shardScanBytes/2 {
+			want = max(want, min(scanBytes/client.MaxSpaceValueSize, limit)*client.MaxSpaceValueSize)
 		}
-		large = true
-		return c.Response.Add(min(scanBytes/client.MaxSpaceValueSize, limit)*client.MaxSpaceValueSize - smallScanBytes)
-	}), c.Response.Add(smallScanBytes)
+		growth := want - reserved
+		reserved = want
+		return c.Response.Add(growth)
+	})
 }
 
 // streamPage sends a view.Page, and encodes one key at a time.

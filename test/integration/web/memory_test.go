@@ -65,7 +65,7 @@ func TestListReservesBySize(t *testing.T) {
 	call(t, http.MethodPut, addr, "/v1/keys/large", strings.Repeat("v", 1<<20)).wantStatus(t, http.StatusOK)
 	responses := budget.Consumer("test", memory.GatewayResponses)
 	others := responses.For("test")
-	others.ForceResize(responses.Max() - 4<<20)
+	others.ForceResize(responses.Max() - 8<<20)
 	call(t, http.MethodGet, addr, "/v1/keys?prefix=small", "").wantStatus(t, http.StatusOK)
 	go func() {
 		defer others.Release()
