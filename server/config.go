@@ -133,7 +133,7 @@ type Config struct {
 	UncheckpointedDefault int64
 	// DrainTimeout limits how long Close waits for in-flight requests.
 	DrainTimeout time.Duration
-	// Version is the version reported to operators.
+	// Version is the version reported to operators. It defaults to [Version].
 	Version string
 	// Settings holds the user's explicit settings, keyed by flag name. They are exposed on the HTTP port and must not
 	// contain secrets.
@@ -182,7 +182,7 @@ func (c Config) withDefaults() Config {
 	c.ListenHTTP = cmp.Or(c.ListenHTTP, DefaultListenHTTP)
 	c.DrainTimeout = cmp.Or(c.DrainTimeout, DefaultDrainTimeout)
 	c.SlowCall = cmp.Or(c.SlowCall, DefaultSlowCall)
-	c.Version = cmp.Or(c.Version, "devel")
+	c.Version = cmp.Or(c.Version, Version)
 	if c.AdvertisePeer == "" {
 		c.AdvertisePeer = c.InitialCluster[c.Name]
 	}

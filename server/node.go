@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/secure"
@@ -27,7 +28,7 @@ import (
 )
 
 // Version is the kvd version. It can be set at link time.
-var Version = "devel"
+var Version = release.Version
 
 const (
 	// healthInterval is how often the gRPC health status is updated.

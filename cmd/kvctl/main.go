@@ -13,10 +13,11 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/coordination"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/security"
+	"github.com/kvd-io/kvd/internal/release"
 )
 
-// version is set by the linker (-X main.version=...).
-var version = ""
+// version can be overridden at link time (-X main.version=...).
+var version = release.Version
 
 // program is kvctl with all its commands.
 var program = cli.Program{

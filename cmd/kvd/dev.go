@@ -146,7 +146,7 @@ func (d *devFlags) newConfigs(logs *logWriter) ([]server.Config, error) {
 			ListenClient: loopbackAddr(port), ListenPeer: loopbackAddr(port + 1), ListenHTTP: loopbackAddr(port + 2),
 			InitialCluster: cluster, Timing: shard.Timing(timing.ForElectionTimeout(devElectionTimeout)),
 			ListenEtcd: d.etcd.addr(i), ListenConsul: d.consul.addr(i), ListenZooKeeper: d.zookeeper.addr(i), AllowedHosts: d.allowedHosts,
-			Logger: logger, Version: version(), Registry: logs.registry(),
+			Logger: logger, Version: server.Version, Registry: logs.registry(),
 		}
 	}
 	for _, c := range configs {

@@ -63,7 +63,7 @@ func injectFaults(configs []server.Config) (*faults, error) {
 		c := &configs[i]
 		c.Dial, c.WallClock, c.Retention, c.FS = newProxyDialer(os.Getenv(envDial)), wall, retention, f.disk
 		c.OnTxnStep = f.pauseAt
-		c.Version = cmp.Or(c.Version, version()) + "+faults" // to distinguish it from a release
+		c.Version = cmp.Or(c.Version, server.Version) + "+faults" // to distinguish it from a release
 	}
 	if addr := os.Getenv(envControl); addr != "" {
 		f.listen, err = new(net.ListenConfig).Listen(ctx, "tcp", addr)

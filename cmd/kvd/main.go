@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/signal"
 	"runtime"
-	"runtime/debug"
 	"strings"
 	"syscall"
 
@@ -69,7 +68,7 @@ func newRoot(logs *logWriter) *cobra.Command {
 		Short: "A sharded, Raft-replicated key-value store",
 		Long: "kvd is the server for a sharded, Raft-replicated key-value store.\n\nUse 'kvd dev' to try it without any configuration, " +
 			"or 'kvd start' to run a cluster node.",
-		Version:       version(), // for --version
+		Version:       server.Version, // for --version
 		SilenceErrors: true,
 		SilenceUsage:  true,
 		Args:          usageArgs(cobra.NoArgs),
@@ -123,16 +122,5 @@ func newVersionCommand() *cobra.Command {
 }
 
 func versionLine() string {
-	return fmt.Sprintf("kvd %s %s %s/%s\n", version(), runtime.Version(), runtime.GOOS, runtime.GOARCH)
-}
-
-// version returns the version set by the linker, or else the one recorded by the go command.
-func version() string {
-	if server.Version != "devel" {
-		return server.Version
-	}
-	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" && info.Main.Version != "(devel)" {
-		return info.Main.Version
-	}
-	return "dev"
+	return fmt.Sprintf("kvd %s %s %s/%s\n", server.Version, runtime.Version(), runtime.GOOS, runtime.GOARCH)
 }

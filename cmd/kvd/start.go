@@ -39,7 +39,7 @@ func newStart(logs *logWriter) *cobra.Command {
 				o.Logger.Warn("ignoring empty environment variables", "variables", strings.Join(o.emptyEnv, " "))
 			}
 			o.Registry = logs.registry()
-			o.Version = version()
+			o.Version = server.Version
 			err = serve(cmd.Context(), []server.Config{o.Config}, nil)
 			inside := filepath.Join(o.DataDir, server.DefaultName)
 			if _, missing := os.Stat(filepath.Join(inside, "node.json")); errors.Is(err, shard.ErrForeignDir) && missing == nil {

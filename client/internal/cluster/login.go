@@ -5,7 +5,6 @@ import (
 	"errors"
 	"io/fs"
 	"log/slog"
-	"runtime/debug"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 )
@@ -38,7 +38,7 @@ type login struct {
 }
 
 func newLogin(token string) *login {
-	l := &login{metadata: []string{versionMetadataKey, version()}, token: token, replaced: make(chan struct{})}
+	l := &login{metadata: []string{versionMetadataKey, release.Version}, token: token, replaced: make(chan struct{})}
 	if token != "" {
 		l.metadata = append(l.metadata, tokenMetadataKey, loginScheme+token)
 	}
@@ -188,19 +188,3 @@ func (n *Node) loginStream(
 
 // versionMetadataKey is the metadata key for the version of the client library.
 const versionMetadataKey = "kvd-client"
-
-const modulePath = "github.com/kvd-io/kvd"
-
-// version returns the version of this library in the running program.
-var version = sync.OnceValue(func() string {
-	info, ok := debug.ReadBuildInfo()
-	if !ok {
-		return "unknown"
-	}
-	for _, m := range append([]*debug.Module{&info.Main}, info.Deps...) {
-		if m.Path == modulePath && m.Version != "" {
-			return m.Version
-		}
-	}
-	return "devel"
-})

@@ -43,7 +43,7 @@ type Group struct {
 
 // Program is kvctl with a choice of command groups.
 type Program struct {
-	// Version is the version set by the linker, if any.
+	// Version is the kvctl version.
 	Version string
 	Groups  []Group
 }

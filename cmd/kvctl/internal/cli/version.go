@@ -3,21 +3,12 @@ package cli
 import (
 	"fmt"
 	"runtime"
-	"runtime/debug"
 
 	"github.com/spf13/cobra"
 )
 
-// Version returns the version set by the linker, or else the one recorded by the go command.
-func (a *App) Version() string {
-	if a.Program.Version != "" {
-		return a.Program.Version
-	}
-	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" && info.Main.Version != "(devel)" {
-		return info.Main.Version
-	}
-	return "dev"
-}
+// Version returns the kvctl version.
+func (a *App) Version() string { return a.Program.Version }
 
 func (a *App) newVersionCommand() *cobra.Command {
 	return &cobra.Command{
