@@ -4,7 +4,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 MODULE  := github.com/kvd-io/kvd
-VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
+VERSION ?= $(shell sed -n 's/^const Version = "\(.*\)"$$/\1/p' internal/release/release.go)
 LDFLAGS := -X $(MODULE)/server.Version=$(VERSION) -X main.version=$(VERSION)
 TOOLS   := $(CURDIR)/.tools
 # Without cgo, programs need no library of the system. With -trimpath, the result does not depend on the folder. All targets,
@@ -74,7 +74,7 @@ cover: ## print the statement coverage of "make test" and "make test-all" by pac
 
 # Each part is a target that ends within an hour.
 PARTS ?= test-all race soak-virtual soak etcd-suite etcd-common etcd-robustness consul-suite zookeeper-suite kubernetes-suite kubernetes \
-	zookeeper-apps slow-nodes test-memory s3-suite test-patroni test-browser test-deploy planted-bugs
+	test-chart zookeeper-apps slow-nodes test-memory s3-suite test-patroni test-browser test-deploy planted-bugs
 
 .PHONY: long
 long: ## run all tests at full length (takes hours); PARTS="race kubernetes" selects a subset
@@ -129,9 +129,10 @@ test-memory: ## check that careless clients cannot drive a node out of memory; S
 	go test $(SHORT) -count=1 -timeout $(TEST_TIMEOUT) -tags memory -run 'TestMemory/$(RUN)' -v ./test/e2e/memory
 
 .PHONY: test-deploy
-test-deploy: ## test the packages and configurations in deploy/ (requires root on Debian; installs podman and HAProxy)
+test-deploy: ## test the packages and configurations in deploy/ (requires root on Debian; installs podman, HAProxy and Helm)
 	@scripts/tools.sh engine
 	@scripts/tools.sh haproxy
+	@scripts/tools.sh helm
 	go test -count=1 -timeout $(TEST_TIMEOUT) -tags deploy -run '$(RUN)' -v ./test/e2e/deploy
 
 .PHONY: test-browser
@@ -215,6 +216,12 @@ kubernetes: DURATION = 40m
 kubernetes: ## run Kubernetes API servers for DURATION=40m while killing leaders (the first build takes 15 minutes)
 	cd test/compat/kubernetes && go run . -for $(DURATION)
 
+.PHONY: test-chart
+test-chart: ## apply the Helm chart over each release's manifests on a real API server (builds it, unless KUBE_APISERVER=PATH)
+	@scripts/tools.sh helm
+	@scripts/tools.sh kubectl
+	cd test/compat/kubernetes && go test -count=1 -timeout 60m -run TestChart -v .
+
 .PHONY: kubernetes-suite
 kubernetes-suite: ## run the Kubernetes storage tests against kvd and list the skipped ones
 	test/compat/kubernetes/suite.sh etcd3
@@ -233,6 +240,11 @@ proto-check: proto ## fail if the generated code is out of date
 docs: ## regenerate the pages in docs/reference
 	MANUAL=write go test -count=1 -run '^TestReference' ./cmd/kvd ./cmd/kvctl ./docs
 
+.PHONY: manifests
+manifests: ## regenerate deploy/kubernetes from the Helm chart (installs Helm)
+	@scripts/tools.sh helm
+	scripts/manifests.sh
+
 .PHONY: fmt
 fmt: ## format the Go code
 	gofmt -w $$(git ls-files '*.go')
@@ -244,6 +256,11 @@ lint: ## run gofmt, go vet and golangci-lint
 	if [ -n "$$unformatted" ]; then echo "not formatted (run 'make fmt'):" >&2; echo "$$unformatted" >&2; exit 1; fi
 	@scripts/tools.sh lint
 	$(TOOLS)/golangci-lint run --allow-parallel-runners --build-tags faults,deploy,browser,patroni,memory ./...
+
+.PHONY: lint-workflows
+lint-workflows: ## check the GitHub workflows (installs actionlint)
+	@scripts/tools.sh actionlint
+	$(TOOLS)/actionlint .github/workflows/*.yml
 
 .PHONY: clean
 clean: ## remove build output and tools, but keep data

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that a check needs: into .tools, or, for a C compiler, a container
 # engine, a browser, Patroni and ZooKeeper, from the system's packages.
-# usage: scripts/tools.sh proto|lint|promtool|cc|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps
+# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|actionlint|cc|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -41,6 +41,16 @@ install_conda() { # NAME PACKAGE=VERSION...: from conda-forge into .tools/NAME, 
 	echo "$*" >"$prefix/.packages"
 }
 
+install_conda_or_go() { # NAME VERSION PACKAGE MODULE: prefers conda-forge, because compiling takes minutes
+	if command -v micromamba >/dev/null; then
+		install_conda "$1-env" "$3=$2"
+		ln -sf "$1-env/bin/$1" ".tools/$1"
+	else
+		[ ! -L ".tools/$1" ] || rm ".tools/$1"
+		install_go "$1" "$4@v$2"
+	fi
+}
+
 case "${1:-}" in
 proto)
 	# The plugins have the versions of the run-time libraries in go.mod.
@@ -55,6 +65,17 @@ lint)
 promtool)
 	# Without the clients of all clouds, which find targets there.
 	install_go promtool github.com/prometheus/prometheus/cmd/promtool@v0.316.0 -tags=remove_all_sd
+	;;
+helm)
+	install_conda_or_go helm 4.2.0 kubernetes-helm helm.sh/helm/v4/cmd/helm
+	;;
+kubectl)
+	# "go install" cannot build kubectl, because its module has replace directives.
+	install_conda kubectl-env kubernetes-client=1.34.3
+	ln -sf kubectl-env/bin/kubectl .tools/kubectl
+	;;
+actionlint)
+	install_conda_or_go actionlint 1.7.12 actionlint github.com/rhysd/actionlint/cmd/actionlint
 	;;
 cc)
 	command -v "${CC:-gcc}" >/dev/null || install_packages "gcc, which the race detector needs" gcc libc6-dev
@@ -82,7 +103,7 @@ engine)
 		install_packages "podman, podman-compose and debootstrap" podman podman-compose runc netavark aardvark-dns iptables debootstrap
 	;;
 *)
-	echo "usage: scripts/tools.sh proto|lint|promtool|cc|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps" >&2
+	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|actionlint|cc|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps" >&2
 	exit 2
 	;;
 esac

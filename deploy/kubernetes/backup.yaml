@@ -10,6 +10,8 @@
 #
 #   openssl rand -hex 32 >backup.key     # keep a copy elsewhere: the backup cannot be restored without it
 #   kubectl create secret generic kvd-backup-key --from-file=backup.key
+#
+# The rest of this file is generated from deploy/helm/kvd by "make manifests".
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -26,24 +28,29 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: follow
-          image: registry.example.com/kvd:1.0.0
+          image: "registry.example.com/kvd:1.0.0"
           command: [kvctl]
           args: [backup, follow, $(BACKUP), --keep=$(KEEP)]
-          envFrom: [{secretRef: {name: kvd-backup}}]
+          envFrom: [{secretRef: {name: "kvd-backup"}}]
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            - {name: KVCTL_ENDPOINTS, value: kvd.$(NAMESPACE).svc:7400}
+            - {name: KVCTL_ENDPOINTS, value: "kvd.$(NAMESPACE).svc:7400"}
             - {name: KVCTL_CA, value: /etc/kvd/ca.crt}
           resources:
-            requests: {cpu: 100m, memory: 256Mi}
+            requests:
+              cpu: 100m
+              memory: 256Mi
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: files, mountPath: /etc/kvd, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - name: files # ca.crt and, optionally, backup.key
-          projected: {sources: [{configMap: {name: kvd-ca}}, {secret: {name: kvd-backup-key, optional: true}}]}
+        - name: files
+          projected:
+            sources:
+              - configMap: {name: "kvd-ca"}
+              - secret: {name: "kvd-backup-key", optional: true}
         - {name: tmp, emptyDir: {}}
 ---
 apiVersion: batch/v1
@@ -66,10 +73,10 @@ spec:
           securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
           initContainers:
             - name: verify
-              image: &image registry.example.com/kvd:1.0.0
+              image: &image "registry.example.com/kvd:1.0.0"
               command: [kvctl]
               args: [backup, verify, $(BACKUP)]
-              envFrom: &settings [{secretRef: {name: kvd-backup}}]
+              envFrom: &settings [{secretRef: {name: "kvd-backup"}}]
               securityContext: &confined {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
               volumeMounts: &mounts
                 - {name: files, mountPath: /etc/kvd, readOnly: true}
@@ -83,13 +90,18 @@ spec:
               env: # the cluster that records the time of the last drill
                 - name: NAMESPACE
                   valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-                - {name: KVCTL_ENDPOINTS, value: kvd.$(NAMESPACE).svc:7400}
+                - {name: KVCTL_ENDPOINTS, value: "kvd.$(NAMESPACE).svc:7400"}
                 - {name: KVCTL_CA, value: /etc/kvd/ca.crt}
               resources:
-                requests: {cpu: 500m, memory: 1Gi}
+                requests:
+                  cpu: 500m
+                  memory: 1Gi
               securityContext: *confined
               volumeMounts: *mounts
           volumes:
-            - name: files # ca.crt and, optionally, backup.key
-              projected: {sources: [{configMap: {name: kvd-ca}}, {secret: {name: kvd-backup-key, optional: true}}]}
+            - name: files
+              projected:
+                sources:
+                  - configMap: {name: "kvd-ca"}
+                  - secret: {name: "kvd-backup-key", optional: true}
             - {name: tmp, emptyDir: {}} # data directory of the temporary node; the root is read-only

@@ -7,6 +7,8 @@
 # See docs/operations/deployment.md for how to connect and scale. After new pods have joined, add them to
 # --initial-cluster. Run "kvctl node remove" before you scale down. If your network plugin enforces
 # NetworkPolicy, the ports are reachable only from this namespace.
+#
+# The rest of this file is generated from deploy/helm/kvd by "make manifests".
 apiVersion: v1
 kind: Service
 metadata:
@@ -34,8 +36,12 @@ spec:
   ingress:
     - from: [{podSelector: {matchLabels: {app: kvd}}}]
       ports: [{port: peer}]
-    - from: [{podSelector: {}}]
-      ports: [{port: client}, {port: http}, {port: etcd}]
+    - from:
+        - podSelector: {}
+      ports:
+        - port: client
+        - port: http
+        - port: etcd
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -91,17 +97,17 @@ spec:
           labelSelector: {matchLabels: {app: kvd}}
       containers:
         - name: kvd
-          image: registry.example.com/kvd:1.0.0
+          image: "registry.example.com/kvd:1.0.0"
           args:
             - start
             - --name=$(POD)
             - --listen-client=:7400
-            - --listen-peer=:7401
-            - --listen-http=:7402
-            - --listen-etcd=:2379 # for etcd clients: docs/compatibility/etcd.md
             - --advertise-client=$(POD).kvd.$(NAMESPACE).svc:7400
+            - --listen-peer=:7401
             - --advertise-peer=$(POD).kvd.$(NAMESPACE).svc:7401
+            - --listen-http=:7402
             - --advertise-http=$(POD).kvd.$(NAMESPACE).svc:7402
+            - --listen-etcd=:2379
             - --advertise-etcd=$(POD).kvd.$(NAMESPACE).svc:2379
             - --cluster-key-file=/etc/kvd/cluster.key # each pod derives its certificate from this key
             - --initial-cluster=kvd-0=kvd-0.kvd.$(NAMESPACE).svc:7401,kvd-1=kvd-1.kvd.$(NAMESPACE).svc:7401,kvd-2=kvd-2.kvd.$(NAMESPACE).svc:7401
@@ -130,8 +136,11 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            requests: {cpu: 500m, memory: 2Gi}
-            limits: {memory: 2Gi}
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: 500m
+              memory: 2Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -144,7 +153,7 @@ spec:
           projected:
             defaultMode: 0440
             sources:
-              - secret: {name: kvd}
+              - secret: {name: "kvd"}
               - secret: {name: kvd-operator, optional: true} # see docs/operations/deployment.md
   volumeClaimTemplates:
     - metadata:

@@ -9,6 +9,8 @@
 #
 #   kubectl create secret generic kvd-mirror --from-file=DIRECTORY
 #   kubectl apply -f deploy/kubernetes/mirror.yaml
+#
+# The rest of this file is generated from deploy/helm/kvd by "make manifests".
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -25,15 +27,17 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: follow
-          image: registry.example.com/kvd:1.0.0
+          image: "registry.example.com/kvd:1.0.0"
           command: [kvctl]
-          args: [--context=west, mirror, follow, east]
+          args: ["--context=west", mirror, follow, "east"]
           env:
             - {name: KVCTL_CONFIG, value: /etc/kvd/contexts.yaml}
           resources:
-            requests: {cpu: 100m, memory: 256Mi}
+            requests:
+              cpu: 100m
+              memory: 256Mi
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: contexts, mountPath: /etc/kvd, readOnly: true}
       volumes:
-        - {name: contexts, secret: {secretName: kvd-mirror, defaultMode: 0440}}
+        - {name: contexts, secret: {secretName: "kvd-mirror", defaultMode: 0440}}

@@ -1,0 +1,26 @@
+{{- if .Values.networkPolicy.enabled }}
+{{- $name := include "kvd.name" . -}}
+{{- $ports := include "kvd.ports" . | fromJsonArray -}}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name }}
+  labels: {app: {{ $name }}}
+spec:
+  podSelector: {matchLabels: {app: {{ $name }}}}
+  policyTypes: [Ingress]
+  ingress:
+    - from: [{podSelector: {matchLabels: {app: {{ $name }}}}}]
+      ports: [{port: peer}]
+    - from:
+        - podSelector: {}
+        {{- range .Values.networkPolicy.allowedNamespaces }}
+        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ quote . }}}}
+        {{- end }}
+      ports:
+        {{- range $ports }}
+        {{- if ne .name "peer" }}
+        - port: {{ .name }}
+        {{- end }}
+        {{- end }}
+{{- end }}
