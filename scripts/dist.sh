@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds what is handed out, into dist/ (or DIST): an archive for each system, Debian packages,
 # and SHA256SUMS. The same commit and the same Go give the same bytes.
-# usage: VERSION=1.2.0 scripts/dist.sh [OS/ARCH ...]     (default: all)
+# usage: make dist [TARGETS="OS/ARCH ..."]     (default: all)
 # Needed, beside Go and git: GNU tar and dpkg-deb, as every Debian and Ubuntu has them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -44,7 +44,12 @@ debian() { # ARCH DIR: a package of the programs in DIR
 	install -D -m 644 -t "$root/usr/share/kvd/grafana" deploy/grafana/*
 	install -D -m 644 -t "$root/usr/share/kvd/haproxy" deploy/haproxy/*
 	install -D -m 644 -t "$root/usr/share/doc/kvd" deploy/debian/copyright "$2/THIRD-PARTY-LICENSES"
-	install -D -m 644 "$stage/completion" "$root/usr/share/bash-completion/completions/kvctl"
+	cp -r "$stage/manual/." "$root/usr/share/doc/kvd"
+	install -D -m 644 -t "$root/usr/share/man/man1" "$2"/man/man1/*
+	gzip -9n "$root"/usr/share/man/man1/*
+	install -D -m 644 -t "$root/usr/share/bash-completion/completions" "$2"/completions/bash/*
+	install -D -m 644 -t "$root/usr/share/zsh/vendor-completions" "$2"/completions/zsh/*
+	install -D -m 644 -t "$root/usr/share/fish/vendor_completions.d" "$2"/completions/fish/*
 	install -D -m 755 -t "$root/DEBIAN" deploy/debian/{postinst,prerm,postrm}
 	printf '/etc/kvd/%s\n' kvd.yaml backup.env mirror.env >"$root/DEBIAN/conffiles"
 	size=$(find "$root" -type f -printf '%s\n' | awk '{sum += $1} END {print int(sum / 1024)}')
@@ -52,8 +57,25 @@ debian() { # ARCH DIR: a package of the programs in DIR
 	dpkg-deb --root-owner-group --build "$root" "$dist/kvd_${version}_$1.deb" >/dev/null
 }
 
+# Stages the manual, and the man pages and shell completions of each binary.
+documentation() {
+	local file program
+	git ls-files README.md SECURITY.md CONTRIBUTING.md docs ':!*.go' | while read -r file; do
+		install -D -m 644 "$file" "$stage/manual/$file"
+	done
+	go run ./internal/mangen "$version" docs/reference/kvd.md "$stage/kvd/man/man1"
+	go run ./internal/mangen "$version" docs/reference/commands.md "$stage/kvctl/man/man1"
+	go build -ldflags '-s -w' -o "$stage/host/" ./cmd/kvd ./cmd/kvctl
+	for program in kvd kvctl; do
+		for file in "bash/$program" "zsh/_$program" "fish/$program.fish" "powershell/$program.ps1"; do
+			mkdir -p "$stage/$program/completions/${file%/*}"
+			"$stage/host/$program" completion "${file%/*}" >"$stage/$program/completions/$file"
+		done
+	done
+}
+
 licences >"$stage/THIRD-PARTY-LICENSES"
-go run ./cmd/kvctl completion bash >"$stage/completion"
+documentation
 for target in "${targets[@]}"; do
 	os=${target%/*} arch=${target#*/}
 	name=kvd-$version-$os-$arch programs=(./cmd/kvd ./cmd/kvctl)
@@ -62,8 +84,11 @@ for target in "${targets[@]}"; do
 	mkdir "$stage/$name"
 	GOOS=$os GOARCH=$arch go build -trimpath -buildvcs=false -ldflags "-s -w $LDFLAGS" -o "$stage/$name/" "${programs[@]}"
 	cp LICENSE "$stage/THIRD-PARTY-LICENSES" "$stage/$name"
+	for part in manual "${programs[@]##*/}"; do
+		cp -r "$stage/$part/." "$stage/$name"
+	done
 	if [ "$os" = linux ]; then
-		cp -r deploy/{systemd,prometheus,grafana,haproxy} "$stage/$name"
+		cp -r deploy/{systemd,prometheus,grafana,haproxy,helm,kubernetes} "$stage/$name"
 		debian "$arch" "$stage/$name"
 	fi
 	pack "$name"

@@ -72,6 +72,17 @@ func TestDebianPackage(t *testing.T) {
 		t.Fatal(err)
 	}
 	m.exec(t, "dpkg", "--install", "/kvd.deb")
+	for _, file := range []string{
+		"doc/kvd/README.md", "doc/kvd/docs/operations/upgrades.md", "man/man1/kvd-start.1.gz", "man/man1/kvctl.1.gz",
+		"bash-completion/completions/kvctl", "zsh/vendor-completions/_kvd", "fish/vendor_completions.d/kvctl.fish",
+	} {
+		m.exec(t, "test", "-s", "/usr/share/"+file)
+	}
+	for _, binary := range []string{"kvd", "kvctl"} {
+		if got := m.exec(t, binary, "version"); !strings.HasPrefix(got, binary+" v1.2.3 ") {
+			t.Errorf("%s version = %q, want the version passed to make", binary, got)
+		}
+	}
 	out := m.exec(t, "systemd-analyze", "verify", "kvd.service", "kvd-backup.service", "kvd-backup-check.service", "kvd-backup-check.timer", "kvd-mirror.service")
 	if out != "" {
 		t.Errorf("systemd-analyze reports about the units:\n%s", out)
