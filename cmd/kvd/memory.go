@@ -48,7 +48,7 @@ func setMemoryBudgets(configs []server.Config, available int64) (normalHeap int6
 		plan := memory.NewPlan(c.MaxMemory, c.UncheckpointedBytes)
 		c.UncheckpointedDefault = plan.DefaultWrites
 		if plan.Tight {
-			c.Logger.Info("low memory limit: the default of --uncheckpointed-bytes is reduced",
+			c.Logger.Info("low memory limit: write throughput may be reduced",
 				"node", cmp.Or(c.Name, server.DefaultName), "memory", c.MaxMemory, "heap", plan.Heap,
 				"uncheckpointed_bytes", cmp.Or(c.UncheckpointedBytes, c.UncheckpointedDefault))
 		}
