@@ -3,7 +3,7 @@
 image:
   # Required. Build deploy/Containerfile and push the image to your registry.
   repository: ""
-  # Defaults to the chart's appVersion.
+  # Defaults to the chart's appVersion. Quote a numeric tag, or use --set-string.
   tag: ""
   # Names of Secrets with registry credentials.
   pullSecrets: []
@@ -26,6 +26,7 @@ zones:
   # The failure domain across which kvd spreads each shard's replicas:
   #   zone  The host's topology.kubernetes.io/zone label (Kubernetes 1.35 or later). Each pod needs its own host.
   #   host  The host itself. Pods may share a host, so use this if you have fewer hosts than pods.
+  #         Host names must not exceed 63 characters.
   failureDomain: zone
   # Leave a pod pending rather than spread the pods unevenly across zones.
   requireEvenSpread: false

@@ -26,6 +26,13 @@ func TestChart(t *testing.T) {
 		// ServiceMonitor is not a built-in kind.
 		n.installChart("--values=test/e2e/deploy/testdata/values.yaml", "--set=serviceMonitor.enabled=false")
 		n.checkStatefulSet("--listen-zookeeper")
+		scaleDown := []string{"upgrade", "kvd", "deploy/helm/kvd", "--reset-then-reuse-values", "--set=replicas=1"}
+		if out, err := n.command("helm", scaleDown...).CombinedOutput(); err == nil || !strings.Contains(string(out), "decommission") {
+			t.Errorf("scaling down with Helm alone: got %v and %q, want advice to decommission nodes", err, out)
+		}
+		n.run("kubectl", "scale", "statefulset/kvd", "--replicas=1")
+		n.run("helm", scaleDown...)
+		n.checkStatefulSet("--listen-zookeeper")
 	})
 
 	table, err := os.ReadFile(filepath.Join(repositoryRoot, "docs/internals/formats.md"))
@@ -93,12 +100,17 @@ func newNamespace(t *testing.T, kubeconfig string) testNamespace {
 	return n
 }
 
-func (n testNamespace) run(tool string, args ...string) string {
-	n.t.Helper()
+func (n testNamespace) command(tool string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(n.t.Context(), ".tools/"+tool, append(args, "--kubeconfig="+n.kubeconfig, "--namespace="+n.name)...)
 	cmd.Dir = repositoryRoot
 	// Inherit nothing: variables such as HELM_KUBEAPISERVER override the kubeconfig.
 	cmd.Env = []string{"HOME=" + filepath.Dir(n.kubeconfig)}
+	return cmd
+}
+
+func (n testNamespace) run(tool string, args ...string) string {
+	n.t.Helper()
+	cmd := n.command(tool, args...)
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		n.t.Fatalf("%s: %v\n%s", cmd, err, out)

@@ -3,6 +3,9 @@
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,38}$" .Release.Name) -}}
 {{- fail "the release name must start with a letter and have at most 39 lowercase letters, digits and hyphens" -}}
 {{- end -}}
+{{- if regexMatch "^(y|n|yes|no|on|off|true|false|null)$" .Release.Name -}}
+{{- fail (printf "choose another release name: %s is a YAML keyword" .Release.Name) -}}
+{{- end -}}
 {{- .Release.Name -}}
 {{- end -}}
 

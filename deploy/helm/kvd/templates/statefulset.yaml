@@ -1,6 +1,11 @@
 {{- $name := include "kvd.name" . -}}
 {{- $ports := include "kvd.ports" . | fromJsonArray -}}
 {{- $service := printf "%s.$(NAMESPACE).svc" $name -}}
+{{- /* Stopping pods that still hold replicas can lose quorum, and "helm upgrade --set" silently resets the other values. */ -}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int -}}
+{{- if gt $running (int .Values.replicas) -}}
+{{- fail (printf "replicas is %v, but the StatefulSet has %d: set replicas=%d, or decommission nodes and run kubectl scale first" .Values.replicas $running $running) -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
