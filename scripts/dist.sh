@@ -16,9 +16,8 @@ export SOURCE_DATE_EPOCH CGO_ENABLED=0 TZ=UTC
 umask 022
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
-dist=${DIST:-dist}
-rm -rf "$dist"
-mkdir "$dist"
+dist=$stage/dist
+mkdir -p "$dist" "${DIST:-dist}"
 
 # The licences of all modules that the programs contain.
 licences() {
@@ -60,7 +59,7 @@ debian() { # ARCH DIR: a package of the programs in DIR
 # Stages the manual, and the man pages and shell completions of each binary.
 documentation() {
 	local file program
-	git ls-files README.md SECURITY.md CONTRIBUTING.md docs ':!*.go' | while read -r file; do
+	git ls-files README.md SECURITY.md CONTRIBUTING.md docs examples ':!docs/*.go' ':!*_test.go' | while read -r file; do
 		install -D -m 644 "$file" "$stage/manual/$file"
 	done
 	go run ./internal/mangen "$version" docs/reference/kvd.md "$stage/kvd/man/man1"
@@ -94,3 +93,4 @@ for target in "${targets[@]}"; do
 	pack "$name"
 done
 (cd "$dist" && sha256sum -- * >"$stage/sums" && cp "$stage/sums" SHA256SUMS)
+mv "$dist"/* "${DIST:-dist}"
