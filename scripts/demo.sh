@@ -83,7 +83,7 @@ say "10. Stop the load and check that no write failed"
 kill "$load"
 wait "$load" || true # an interrupted benchmark still prints its results
 cat "$work/load.txt"
-grep -q ' errors 0 ' "$work/load.txt" || { echo "writes failed while the cluster was growing" >&2; exit 1; }
+grep -Eq 'ops [1-9][0-9]* +errors 0 ' "$work/load.txt" || { echo "writes failed while the cluster was growing" >&2; exit 1; }
 
 say "What happened"
 cat <<EOF
