@@ -95,6 +95,7 @@ func (b *batch) beginAttempt(ctx context.Context, x *batchedTxn) bool {
 		return false
 	}
 	x.id = id
+	b.cfg.OnStep(StepBegun)
 	err := b.latches.TryAcquire(latch.Request{
 		ID: latch.ID{Txn: id}, Age: x.age, Accesses: fsm.AccessesOf(x.Parts[b.cfg.Shard]), OwnClientLatch: x.ClientLatch,
 	})
@@ -119,7 +120,6 @@ func (b *batch) prepareAttempts(ctx context.Context, all []*batchedTxn) (prepare
 		commands[i] = &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &x.prepare}}
 		clientLatches[i] = x.ClientLatch
 	}
-	b.cfg.OnStep(StepBegun)
 	start := time.Now()
 	replies, err := b.resolver.prepare(ctx, b.participants[0], commands, clientLatches)
 	if err != nil {
