@@ -43,14 +43,14 @@ type engine struct {
 	stopErr           error         // set before stopped is closed
 }
 
-// startEngine starts a Raft object that uses the replica's log and store.
-func (g *Group) startEngine() (*engine, error) {
+// startEngine starts a Raft object that uses the replica's log and store, and makes it the current one.
+func (g *Group) startEngine() error {
 	g.trimLock <- struct{}{}
 	defer func() { <-g.trimLock }()
 	var running atomic.Pointer[raft.Raft] // set later, because the transport and Raft need each other
 	peers, err := g.cfg.Transport.AddReplica(hooks{g, &running}.config())
 	if err != nil {
-		return nil, fmt.Errorf("open transport group: %w", err)
+		return fmt.Errorf("open transport group: %w", err)
 	}
 	e := &engine{
 		started: time.Now(), peers: peers,
@@ -67,7 +67,7 @@ func (g *Group) startEngine() (*engine, error) {
 		return err
 	})
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("start raft: %w", err), peers.Close())
+		return errors.Join(fmt.Errorf("start raft: %w", err), peers.Close())
 	}
 	running.Store(e.raft)
 	go func() {
@@ -77,7 +77,8 @@ func (g *Group) startEngine() (*engine, error) {
 			notify.Wake(g.raftStateChanged)
 		}
 	}()
-	return e, nil
+	g.engine.Store(e)
+	return nil
 }
 
 // notifyingTerms makes the group end its leadership before Raft stores the next leader's term, because that may take
@@ -172,20 +173,6 @@ func (g *Group) raftConfig(notify chan<- bool) *raft.Config {
 	c.NotifyCh = notify
 	c.Logger = newRaftLogger(g.logger, g.cfg.LogLimiter)
 	return c
-}
-
-// reloadConfig changes Raft's configuration. Raft replaces all fields at once, so without the lock a concurrent caller could
-// restore the timeouts of an earlier role.
-func (g *Group) reloadConfig(ra *raft.Raft, change func(*raft.ReloadableConfig)) error {
-	g.reloadMu.Lock()
-	defer g.reloadMu.Unlock()
-	old := ra.ReloadableConfig()
-	conf := old
-	change(&conf)
-	if conf == old {
-		return nil
-	}
-	return ra.ReloadConfig(conf)
 }
 
 // bootstrap stores the first configuration of a new group, which is the same on all founders. A replica that goes on

@@ -95,7 +95,7 @@ type Group struct {
 	traces entryTraces
 
 	electionTimeoutNs atomic.Int64 // how long a candidate waits for votes, in ns; 0: not set yet
-	reloadMu          sync.Mutex   // held while Raft's configuration is changed
+	reloadMu          sync.Mutex   // serializes setTimeouts, which could otherwise restore the timeouts of an earlier role
 
 	trimLock chan struct{} // capacity 1; held to truncate the log, and while a starting Raft object reads it
 	diskFull atomic.Bool   // the log is cut to 1/fullDiskDivisor, because the disk is nearly full
@@ -118,11 +118,9 @@ func Open(cfg Config) (*Group, error) {
 		trimLock:         make(chan struct{}, 1),
 		done:             make(chan struct{}),
 	}
-	e, err := g.startEngine()
-	if err != nil {
+	if err := g.startEngine(); err != nil {
 		return nil, err
 	}
-	g.engine.Store(e)
 	return g, nil
 }
 

@@ -115,14 +115,18 @@ func (g *Group) staleLeader() string {
 //
 // Raft restarts its running timer when HeartbeatTimeout decreases, so a shorter timeout applies immediately.
 func (g *Group) setTimeouts() {
+	g.reloadMu.Lock()
+	defer g.reloadMu.Unlock()
 	ra := g.engine.Load().raft
-	err := g.reloadConfig(ra, func(conf *raft.ReloadableConfig) {
-		conf.ElectionTimeout, conf.HeartbeatTimeout = g.cfg.Timing.Election, g.cfg.Timing.Heartbeat
-		if election := g.electionTimeout(); ra.State() != raft.Leader && election > g.cfg.Timing.Election {
-			conf.ElectionTimeout, conf.HeartbeatTimeout = election, election
-		}
-	})
-	if err != nil {
+	conf := ra.ReloadableConfig()
+	conf.ElectionTimeout, conf.HeartbeatTimeout = g.cfg.Timing.Election, g.cfg.Timing.Heartbeat
+	if election := g.electionTimeout(); ra.State() != raft.Leader && election > g.cfg.Timing.Election {
+		conf.ElectionTimeout, conf.HeartbeatTimeout = election, election
+	}
+	if conf == ra.ReloadableConfig() {
+		return
+	}
+	if err := ra.ReloadConfig(conf); err != nil {
 		g.logger.Warn("failed to update raft timeouts", "error", err)
 	}
 }

@@ -144,10 +144,7 @@ func (g *Group) replaceEngine() {
 	if g.retireReason.Load() != nil {
 		return // the group is closing
 	}
-	e, err := g.startEngine()
-	if err != nil {
+	if err := g.startEngine(); err != nil {
 		g.cfg.OnFailure(fmt.Errorf("restart raft: %w", err))
-		return
 	}
-	g.engine.Store(e)
 }

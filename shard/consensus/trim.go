@@ -72,7 +72,8 @@ func (g *Group) trimOnce() error {
 		g.cfg.Store.CheckpointSoon() // the log may take up the space that this replica needs to accept entries
 	}
 	// The checkpoint's own entry stays: Raft reads it to resume replication after sending that checkpoint as a snapshot.
-	upTo := g.trimmableUpTo(min(wanted, meta.Index-1))
+	// A restarted Raft object replays the log from an earlier checkpoint, so it can be behind the store.
+	upTo := g.trimmableUpTo(min(wanted, meta.Index-1, g.engine.Load().raft.AppliedIndex()))
 	if upTo < first+minExcess {
 		return nil
 	}
