@@ -76,10 +76,12 @@ func wantCount(what string, got, want int, err error) error {
 	return err
 }
 
-// idleConnections opens 5,000 connections. The node may reject some, but has to accept 1,000.
+// idleConnections opens 5,000 connections. The node may reject some, but has to accept 1,000, or 768 with the
+// minimum memory.
 func idleConnections(open step) step {
 	return func(ctx context.Context, n *node) error {
-		const attempts, want = 5000, 1000
+		const attempts = 5000
+		want := min(1000, 3*n.limitMiB)
 		ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 		defer cancel()
 		var opened atomic.Int64

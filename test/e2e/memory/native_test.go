@@ -233,6 +233,10 @@ func nativeWatchersUnread(ctx context.Context, n *node) error {
 		requests = append(requests, &kvdpb.WatchRequest{Header: &kvdpb.Header{Shard: shard + 1}, Request: &kvdpb.WatchRequest_Create{Create: create}})
 	}
 	conn, writer := n.dialGRPC(n.ClientAddr, loadHost), n.newClient(loadHost)
+	// With the minimum memory, the watchers use up their host's share of streams. So the writer opens its stream first.
+	if err := put(ctx, writer, "hot", nil); err != nil {
+		return err
+	}
 	for range 1000 {
 		sendUnread(ctx, conn, kvdpb.KV_Watch_FullMethodName, true, requests...)
 	}
