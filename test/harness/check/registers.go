@@ -35,7 +35,7 @@ func Registers(ops []history.Op, limit time.Duration, ties bool) error {
 		})
 	}
 	for _, tag := range tags {
-		switch result := porcupine.CheckOperationsTimeout(registersModel, byTag[tag], limit); result {
+		switch result := porcupine.CheckOperationsTimeout(registersModel, withoutImpliedGets(byTag[tag]), limit); result {
 		case porcupine.Ok:
 		case porcupine.Illegal:
 			return fmt.Errorf("the operations on %s are not linearizable:\n%s", tag, formatOps(byTag[tag]))
@@ -44,6 +44,20 @@ func Registers(ops []history.Op, limit time.Duration, ties bool) error {
 		}
 	}
 	return WriteOrder(ops, ByRevision, ties)
+}
+
+// withoutImpliedGets removes each stale get whose interval contains that of another get with the same result. It can be
+// linearized next to that one, so the verdict stays the same. All stale gets of a partitioned replica overlap, and the
+// checker would try every subset of them.
+func withoutImpliedGets(ops []porcupine.Operation) []porcupine.Operation {
+	return slices.DeleteFunc(slices.Clone(ops), func(outer porcupine.Operation) bool {
+		a := outer.Input.(history.Op)
+		return a.Kind == history.Get && a.Stale && slices.ContainsFunc(ops, func(inner porcupine.Operation) bool {
+			b := inner.Input.(history.Op)
+			sameResult := b.Kind == history.Get && a.Key == b.Key && a.Found == b.Found && a.Value == b.Value && a.Revision == b.Revision
+			return sameResult && outer.Call <= inner.Call && inner.Return < outer.Return
+		})
+	})
 }
 
 // maxListedOps is how many operations an error lists.

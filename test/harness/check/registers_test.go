@@ -128,3 +128,23 @@ func TestRanges(t *testing.T) {
 		}
 	}
 }
+
+// TestOverlappingStaleGets: the checker reaches a verdict on many stale gets from one partitioned replica, and still finds
+// the one that understates its staleness.
+func TestOverlappingStaleGets(t *testing.T) {
+	staleGet := func(since, at time.Duration) history.Op {
+		op := withTimes(at, at+1, get("b", 6))
+		op.Stale, op.Staleness = true, at-since
+		return op
+	}
+	ops := []history.Op{withTimes(0, 1, put("a", 5)), withTimes(2, 9, put("b", 6)), withTimes(4, 5, get("a", 5)), withTimes(10, 11, put("c", 7))}
+	for i := range time.Duration(60) {
+		ops = append(ops, staleGet(3, 20+i))
+	}
+	if err := Registers(ops, time.Minute, false); err != nil {
+		t.Error(err)
+	}
+	if err := Registers(append(ops, staleGet(12, 100)), time.Minute, false); err == nil || !strings.Contains(err.Error(), "not linearizable") {
+		t.Errorf("got %v, want a violation", err)
+	}
+}
