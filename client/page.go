@@ -30,6 +30,8 @@ func (c *Client) RangePage(ctx context.Context, opts ...RangeOption) (Page, erro
 // PageQuota lets a proxy account for the memory of a RangePage. Before the read and after each key, grow is called with the
 // number of shards that are read concurrently, and the size in bytes of the keys and values so far. If it returns an error,
 // RangePage fails with it.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
 func PageQuota(grow func(shards, bytes int) error) RangeOption {
 	return rangeOption(func(o *rangeOptions) { o.pageQuota = grow })
 }
