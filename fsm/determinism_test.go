@@ -159,22 +159,13 @@ func (r *replica) installFrom(t *testing.T, other *replica, logs []*raft.Log, rn
 	}
 }
 
-// takeSnapshot takes a snapshot in the same way as Raft.
+// takeSnapshot writes a checkpoint. Those of earlier releases may have an index above that of the last applied entry.
 func takeSnapshot(t *testing.T, r *replica, index, term uint64) {
 	t.Helper()
-	snap, err := r.fsm.Snapshot()
-	if err != nil {
-		t.Fatal(err)
+	if r.store.AppliedIndex() < index {
+		r.store.Begin(index, term).Commit(0)
 	}
-	defer snap.Release()
-	sink, err := r.snapshots.Create(raft.SnapshotVersionMax, index, term, raft.Configuration{}, 0, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := snap.Persist(sink); err != nil {
-		t.Fatal(err)
-	}
-	if err := sink.Close(); err != nil {
+	if err := r.store.Checkpoint(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 }

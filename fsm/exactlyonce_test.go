@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"errors"
 	"testing"
 
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -326,17 +325,4 @@ func TestDedupeFloorBoundsRecords(t *testing.T) {
 	if n := m.fsm.DedupeRecords(); n < 500 {
 		t.Errorf("only %d records are left", n)
 	}
-}
-
-func TestSnapshotOfAStoppedMachine(t *testing.T) {
-	m := newMachine(t)
-	snap, err := m.fsm.Snapshot()
-	if err != nil {
-		t.Fatal(err)
-	}
-	m.applyLog(m.nextLog(nil))
-	if err := m.fsm.raiseAppliedIndex(m.index, m.term); !errors.Is(err, ErrStopped) {
-		t.Errorf("witness: %v", err)
-	}
-	snap.Release()
 }

@@ -1,60 +1,17 @@
 package fsm
 
 import (
-	"context"
+	"errors"
 	"fmt"
 	"io"
 
 	"github.com/hashicorp/raft"
 )
 
-// Snapshot implements raft.FSM. A snapshot is the next checkpoint of the store, which Persist writes while entries are
-// applied.
+// Snapshot implements raft.FSM. Raft must be configured never to call it: the store writes checkpoints by itself, and
+// SnapshotStore presents the last one as the snapshot.
 func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
-	if err := f.checkRunning(); err != nil {
-		return nil, err
-	}
-	return snapshot{f}, nil
-}
-
-type snapshot struct{ fsm *FSM }
-
-// Persist implements raft.FSMSnapshot. When it returns, a durable checkpoint has everything up to the snapshot's index, so
-// Raft may truncate its log.
-func (s snapshot) Persist(raftSink raft.SnapshotSink) error {
-	sink, ok := raftSink.(*snapshotSink)
-	if !ok {
-		return ErrForeignSnapshot
-	}
-	if err := s.fsm.raiseAppliedIndex(sink.meta.Index, sink.meta.Term); err != nil {
-		return err
-	}
-	// No deadline is needed: the store returns an error when it is closed or fails.
-	if err := s.fsm.store.CheckpointInBackground(context.Background()); err != nil {
-		return fmt.Errorf("checkpoint for snapshot: %w", err)
-	}
-	if have := s.fsm.store.CheckpointMeta().Index; have < sink.meta.Index {
-		return fmt.Errorf("checkpoint for snapshot: is at index %d, want %d", have, sink.meta.Index)
-	}
-	sink.persisted = true
-	return nil
-}
-
-// Release implements raft.FSMSnapshot.
-func (snapshot) Release() {}
-
-// raiseAppliedIndex raises the applied index to that of Raft's snapshot. Raft also counts records that it does not pass to
-// the state machine, such as no-ops, and truncates them. Without this call, a restart would look for them in the log.
-func (f *FSM) raiseAppliedIndex(index, term uint64) error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.failure != nil {
-		return fmt.Errorf("%w: %w", ErrStopped, f.failure)
-	}
-	if f.store.AppliedIndex() < index {
-		f.store.Begin(index, term).Commit(0)
-	}
-	return nil
+	return nil, errors.Join(errors.ErrUnsupported, f.checkRunning())
 }
 
 // Restore implements raft.FSM. It replaces the store's data file with the file that the SnapshotStore has received, without

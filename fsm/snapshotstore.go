@@ -44,7 +44,7 @@ func (s *SnapshotStore) Close() error {
 	return nil
 }
 
-// Create implements raft.SnapshotStore, for this replica's own snapshots and for those from a leader.
+// Create implements raft.SnapshotStore, for a snapshot from a leader.
 func (s *SnapshotStore) Create(version raft.SnapshotVersion, index, term uint64,
 	configuration raft.Configuration, configurationIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
 	if version != raft.SnapshotVersionMax {
@@ -155,13 +155,11 @@ func decodeConfiguration(data []byte) (c raft.Configuration, err error) {
 	return raft.DecodeConfiguration(data), nil
 }
 
-// snapshotSink is the destination of one snapshot. For this replica's own snapshot nothing is written, and Persist only sets
-// persisted. A snapshot from a leader is written to a file beside the data file.
+// snapshotSink writes a snapshot from a leader to a file beside the data file.
 type snapshotSink struct {
-	store     *SnapshotStore
-	meta      raft.SnapshotMeta
-	persisted bool
-	install   *store.Install // nil until the first Write
+	store   *SnapshotStore
+	meta    raft.SnapshotMeta
+	install *store.Install // nil until the first Write
 }
 
 // ID implements raft.SnapshotSink. After Close, Open accepts this id.
@@ -185,10 +183,7 @@ func (s *snapshotSink) Write(p []byte) (int, error) {
 // Close implements raft.SnapshotSink.
 func (s *snapshotSink) Close() error {
 	if s.install == nil {
-		if !s.persisted {
-			return fmt.Errorf("close snapshot %d: nothing was written", s.meta.Index)
-		}
-		return nil
+		return fmt.Errorf("close snapshot %d: nothing was written", s.meta.Index)
 	}
 	install := s.install
 	s.install = nil
@@ -204,7 +199,6 @@ func (s *snapshotSink) Close() error {
 	r := &receivedSnapshot{meta: s.meta, install: install}
 	s.store.setReceived(r)
 	s.meta.ID = r.meta.ID
-	s.persisted = true
 	return nil
 }
 

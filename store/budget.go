@@ -36,7 +36,7 @@ type MemoryBudget struct {
 	lowSpace        atomic.Bool   // see SetLowSpace
 	usedBytes       atomic.Int64  // memory for writes that are applied but not checkpointed
 	storeCount      atomic.Int64  // len(stores), for use without mu
-	urgentCallers   atomic.Int32  // callers of ExpediteBackgroundWork in all stores
+	urgentCallers   atomic.Int32  // callers of expediteBackgroundWork in all stores
 	checkpointToken chan struct{} // holds one token, which allows one store to write a checkpoint
 	rewriteToken    chan struct{} // holds one token, which allows one store to rewrite its file
 	clock           stopwatch

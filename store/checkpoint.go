@@ -75,19 +75,14 @@ func (s *Store) countSkippedTombstones(m *mergeIterator) {
 // Checkpoint waits until everything that was applied before the call is durable in the data file. Meanwhile, background
 // work on the node runs without its usual pauses. The error is ErrNoSpace while the disk has too little free space.
 func (s *Store) Checkpoint(ctx context.Context) error {
-	defer s.ExpediteBackgroundWork()()
-	return s.CheckpointInBackground(ctx)
-}
-
-// CheckpointSoon requests a checkpoint and returns at once.
-func (s *Store) CheckpointSoon() { s.requestCheckpoint() }
-
-// CheckpointInBackground is like Checkpoint, but background work keeps its pauses, so that requests are not delayed.
-func (s *Store) CheckpointInBackground(ctx context.Context) error {
+	defer s.expediteBackgroundWork()()
 	index := s.AppliedIndex()
 	s.CheckPath()
 	return s.awaitCheckpoint(ctx, func() bool { return s.durableMeta.Load().Index >= index && !s.pathState.lost.Load() })
 }
+
+// CheckpointSoon requests a checkpoint and returns at once.
+func (s *Store) CheckpointSoon() { s.requestCheckpoint() }
 
 // awaitCheckpoint requests checkpoints until reached returns true after one of them.
 func (s *Store) awaitCheckpoint(ctx context.Context, reached func() bool) error {
@@ -126,9 +121,9 @@ func (s *Store) UpgradeFormat(ctx context.Context, format uint32) error {
 	return s.awaitCheckpoint(ctx, func() bool { return s.view.Load().file.format.Load() >= format })
 }
 
-// ExpediteBackgroundWork makes the background work of the node run without pauses, and stops a rewrite of this store,
+// expediteBackgroundWork makes the background work of the node run without pauses, and stops a rewrite of this store,
 // until the caller calls end. It is for callers that wait for a checkpoint.
-func (s *Store) ExpediteBackgroundWork() (end func()) {
+func (s *Store) expediteBackgroundWork() (end func()) {
 	s.urgentCallers.Add(1)
 	s.config.Budget.urgentCallers.Add(1)
 	return func() {

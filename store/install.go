@@ -155,7 +155,7 @@ func (s *Store) Install(i *Install, replaceState func(swap func() error) error) 
 		i.Abort()
 		return nil
 	}
-	defer s.ExpediteBackgroundWork()()
+	defer s.expediteBackgroundWork()()
 	if !s.acquireToken(s.checkpoint.fileToken) {
 		return s.checkUsable()
 	}

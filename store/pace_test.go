@@ -149,7 +149,7 @@ func TestRewritesPause(t *testing.T) {
 			b.Commit(0)
 		}, workTime * (1 + pauseFactor)},
 		"a checkpoint is wanted": {(*Store).requestCheckpoint, workTime},
-		"it is waited for":       {func(s *Store) { s.ExpediteBackgroundWork() }, workTime},
+		"it is waited for":       {func(s *Store) { s.expediteBackgroundWork() }, workTime},
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()

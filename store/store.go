@@ -59,7 +59,7 @@ type Store struct {
 	pathState         pathState
 	applyProgress     progressTracker // the open batch
 	writeProgress     progressTracker // the running checkpoint or rewrite
-	urgentCallers     atomic.Int32    // callers of ExpediteBackgroundWork
+	urgentCallers     atomic.Int32    // callers of expediteBackgroundWork
 	shrinkEagerly     atomic.Bool     // see ShrinkEagerly
 	waitsForSpace     atomic.Bool     // the next checkpoint needs more free disk space
 	replayEnd         atomic.Uint64   // see SetReplayEnd
