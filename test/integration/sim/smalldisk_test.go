@@ -96,6 +96,28 @@ func TestFullDiskCatchesUpFromLog(t *testing.T) {
 	})
 }
 
+// TestFullFollowerGetsCheckpoint: if a follower with a full disk needs a snapshot, its leader writes a checkpoint even though it
+// is never idle and has few changes.
+func TestFullFollowerGetsCheckpoint(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, cl := startOneShard(t, Config{})
+		defer c.Close()
+		leader := c.leaderOfShard(1)
+		c.Disk(c.NamesExcept(leader)[0]).SetSpace(1<<20, 1<<30)
+		time.Sleep(5 * time.Second)
+		put(t, cl, "key", strings.Repeat("v", 16<<10))
+		time.Sleep(5 * time.Second)
+		before := c.Metric(leader, "kvd_store_checkpoint_keys_total", "1")
+		for range 100 {
+			put(t, cl, "key", strings.Repeat("v", 16<<10))
+			time.Sleep(300 * time.Millisecond)
+		}
+		if c.Metric(leader, "kvd_store_checkpoint_keys_total", "1") == before {
+			t.Error("the leader wrote no checkpoint")
+		}
+	})
+}
+
 // checkReplicas checks that all replicas have the same data.
 func checkReplicas(t *testing.T, cl *client.Client) {
 	t.Helper()
