@@ -145,7 +145,9 @@ func lockHeldError(ctx context.Context, c *client.Client, name string) error {
 	err = fmt.Errorf("lock %q: %w", name, client.ErrLockHeld)
 	var owners []string
 	for _, h := range state.Holders() {
-		owners = append(owners, h.Owner)
+		if h.Owner != "" {
+			owners = append(owners, h.Owner)
+		}
 	}
 	switch {
 	case len(owners) > 0:
