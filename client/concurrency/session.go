@@ -48,7 +48,8 @@ func Owner(owner string) SessionOption { return func(s *Session) { s.owner = own
 
 // Session holds locks and keys for a process and renews their leases. If any lease is lost, the session is lost: it
 // closes Done and stops renewing the other leases, which expire slightly later so that their users have time to stop.
-// If another client releases one of its locks, only that lock is lost. A Session is safe for concurrent use.
+// If another client releases one of its locks, only that lock is lost. The same applies to an expiry that Unlock is the
+// first to detect. A Session is safe for concurrent use.
 type Session struct {
 	client *client.Client
 	ttl    time.Duration
