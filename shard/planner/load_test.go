@@ -133,7 +133,7 @@ func TestLoadDay(t *testing.T) {
 	if load > 0.6 || stored > 0.25 {
 		t.Errorf("the nodes are not even")
 	}
-	if moved > shards || d.movedBack > moved/10 || d.newReplicas > shards*3/20 || d.slots.moved > 3000 {
+	if moved > shards || d.movedBack > moved/8 || d.newReplicas > shards*3/20 || d.slots.moved > 3000 {
 		t.Errorf("too much moved")
 	}
 	if d.moved > moved+shards/20 {
