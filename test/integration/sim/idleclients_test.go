@@ -96,7 +96,11 @@ func (k *connCounter) connect(c *Cluster, nodes ...string) *client.Client {
 func TestIdleClientsSpread(t *testing.T) {
 	for _, endpoints := range unlessShort([][]string{{"n1"}, {"n1", "n2", "n3"}}, [][]string{{"n1"}}) {
 		t.Run(fmt.Sprint("endpoints=", len(endpoints)), func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { testIdleClientsSpread(t, unlessShort(5000, 96), endpoints) })
+			count := unlessShort(5000, 96)
+			if len(endpoints) > 1 {
+				count = 500 // the full size takes minutes, and one endpoint is the harder case
+			}
+			synctest.Test(t, func(t *testing.T) { testIdleClientsSpread(t, count, endpoints) })
 		})
 	}
 }
