@@ -68,6 +68,7 @@ var exampleCatalog = catalog{
 		"one ":     {instanceAt("two.service.consul", 80, 1)},
 		"two ":     {instanceAt("one.service.consul", 80, 1)},
 		"dead ":    {instanceAt("none.service.consul", 80, 1)},
+		"flaky ":   {instanceAt("broken.service.consul", 80, 1)},
 		"onnode ":  {instanceAt("n1.node.consul", 80, 1)},
 		"consul ":  {instanceAt("10.0.0.1", 8300, 1)},
 		"many ":    manyInstances(100),
@@ -175,6 +176,8 @@ func TestAnswersByName(t *testing.T) {
 		{"none.service.consul.", a, missing, ""},
 		{"secret.service.consul.", a, refused, ""},
 		{"broken.service.consul.", a, dnsmessage.RCodeServerFailure, ""},
+		{"flaky.service.consul.", a, dnsmessage.RCodeServerFailure, ""},
+		{"flaky.service.consul.", srv, 0, "broken.service.consul.:80/1"},
 
 		{"web.service.dc1.consul.", a, 0, "10.0.0.7"},
 		{"web.service.dc1.dc.consul.", a, 0, "10.0.0.7"},

@@ -30,6 +30,7 @@ type lookup struct {
 	recordType    dnsmessage.Type
 	resolvedNames map[string]bool // names whose addresses are in the reply, in lower case
 	lookupCount   int             // see maxLookups
+	targetFailed  bool            // the addresses of a CNAME or SRV target could not be read
 }
 
 // resolve fills in the response code and the records.
@@ -89,6 +90,10 @@ func (l *lookup) addAnswers(q question) dnsmessage.RCode {
 		l.addInstances(hosts)
 	default:
 		l.answers = l.toAddressRecords(l.name, hosts, l.recordType)
+		if l.targetFailed { // stub resolvers report a CNAME without addresses as "no such host", and do not retry
+			l.answers = nil
+			return dnsmessage.RCodeServerFailure
+		}
 	}
 	return dnsmessage.RCodeSuccess
 }
@@ -196,7 +201,10 @@ func (l *lookup) lookUpAddresses(name dnsmessage.Name, kind dnsmessage.Type) []d
 		}
 		l.lookupCount++
 	}
-	hosts, _ := l.findHosts(q) // after an error, the client still has the name, and can ask for it
+	hosts, err := l.findHosts(q)
+	if err != nil && !errors.Is(err, ErrRefused) {
+		l.targetFailed = true
+	}
 	return l.toAddressRecords(name, hosts, kind)
 }
 
