@@ -24,7 +24,7 @@ var slowDiskBugs = []bug{
 			- func (s Summary) IsSlow() bool { return s.SlowWrites >= slowWrites && s.SlowTime >= timing.SlowDisk }
 			+ func (s Summary) IsSlow() bool { return s.SlowWrites >= slowWrites && s.SlowTime >= timing.SlowDisk || BUG && s.SlowWrites > 0 }`}}},
 	{"heartbeats-stop-needlessly", "A leader stops its heartbeats during a long write, although no majority writes faster.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestSlowDisk$/^all$/3s", wantMessage: "moved"}, []edit{{"shard/consensus", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestReadDuringLongWrite$", wantMessage: "a get took"}, []edit{{"shard/consensus", `
 			- return majority
 			+ return majority || BUG`}}},
 	{"entry-waits-for-heartbeat", "An entry waits for a delayed heartbeat that was requested during the leader's write.",

@@ -22,13 +22,17 @@ func TestSlowDisk(t *testing.T) {
 		delays = append(delays, 200*time.Millisecond, 1100*time.Millisecond)
 	}
 	for _, delay := range delays {
+		leaderGap := 2 * time.Second
+		if delay > leaderGap { // after 1 s, the stalled leader prompts an election, which is faster than missing heartbeats
+			leaderGap = 1400 * time.Millisecond
+		}
 		for _, test := range []struct {
 			name  string
 			slow  func(s *slowDiskCluster) []string
 			moves bool          // the leadership moves, because a majority of the disks is faster
 			gap   time.Duration // the longest time without a successful put
 		}{
-			{"leader", func(s *slowDiskCluster) []string { return []string{s.leader()} }, true, 2 * time.Second},
+			{"leader", func(s *slowDiskCluster) []string { return []string{s.leader()} }, true, leaderGap},
 			{"follower", func(s *slowDiskCluster) []string { return s.NamesExcept(s.leader())[:1] }, false, time.Second},
 			{"leader and follower", func(s *slowDiskCluster) []string { return append(s.NamesExcept(s.leader())[:1], s.leader()) }, false, 4*delay + time.Second},
 			{"all", func(s *slowDiskCluster) []string { return s.Names() }, false, 4*delay + time.Second},
@@ -59,6 +63,32 @@ func TestSlowDisk(t *testing.T) {
 			})
 		}
 	}
+}
+
+// TestReadDuringLongWrite blocks a leader in a long write while all disks are slow. No other node would do better, so the
+// leader must keep serving linearizable reads.
+func TestReadDuringLongWrite(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newSlowDiskCluster(t)
+		defer s.Close()
+		ctx := timeoutContext(t, time.Minute)
+		if _, err := s.app.Put(ctx, "unchanged", nil); err != nil {
+			t.Fatal(err)
+		}
+		for _, name := range s.Names() {
+			s.Disk(name).SetSyncDelay(3 * time.Second)
+		}
+		var writer sync.WaitGroup
+		defer writer.Wait()
+		writer.Go(func() { s.putContinuously(20 * time.Second) })
+		for range 100 {
+			time.Sleep(200 * time.Millisecond)
+			began := time.Now()
+			if _, err := s.app.Get(ctx, "unchanged"); err != nil || time.Since(began) > 100*time.Millisecond {
+				t.Fatalf("a get took %v: %v", time.Since(began), err)
+			}
+		}
+	})
 }
 
 // TestDiskSlowAgain slows a leader's disk down twice. The second time, the disk has to be fast for twice as long before its
