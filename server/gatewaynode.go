@@ -124,6 +124,17 @@ func (n *Node) Followers(key string) (reachable, replicas, synced int, leads boo
 	return len(alive), replicas, synced, true
 }
 
+// CallZooKeeper sends a request to the ZooKeeper gateway of a peer. It returns no response and no error if the request
+// was not delivered. It is intended for the gateway only.
+func (n *Node) CallZooKeeper(ctx context.Context, node string, req []byte) ([]byte, error) {
+	return n.shardNode.CallZooKeeper(ctx, node, req)
+}
+
+// HandleZooKeeper sets the handler for requests that peers send with CallZooKeeper. It is intended for the gateway only.
+func (n *Node) HandleZooKeeper(handle func(ctx context.Context, req []byte) ([]byte, error)) {
+	n.shardNode.HandleZooKeeper(handle)
+}
+
 // ReadOnly reports whether only administrators may write to the cluster.
 func (n *Node) ReadOnly() bool { return n.shardNode.KnownAccess().ReadOnly() }
 

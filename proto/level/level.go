@@ -38,8 +38,8 @@
 // peerpb.ShardRequest.user.
 //
 // They never receive auto_shards in the policy; zones in the bootstrap layout; lease checkpoints or revision ages, in
-// log entries or data files; logpb.Resolve.generation; logpb.CopySlots.overwrite; logpb.ForeignSlots.leftovers; or
-// peerpb.RoundRequest.
+// log entries or data files; logpb.Resolve.generation; logpb.CopySlots.overwrite; logpb.ForeignSlots.leftovers;
+// peerpb.RoundRequest; or forwarded ZooKeeper writes.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package level
@@ -93,6 +93,8 @@ const (
 	ZooKeeperCounters = 4
 	// ZooKeeperEventOrder lets a batch of writes record the order of its watch events.
 	ZooKeeperEventOrder = 4
+	// ZooKeeperForwarding lets a gateway send contended writes to the gateway on the shard's leader.
+	ZooKeeperForwarding = 4
 	// TxnRounds carry the prepares and resolves of many cross-shard transactions in one peer message.
 	TxnRounds = 4
 

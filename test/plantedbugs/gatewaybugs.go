@@ -72,6 +72,14 @@ var gatewayBugs = []bug{
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestNodesTakeTurns$"}, []edit{{"server/gateway/zookeeper", `
 			- t.lastConflict = time.Now()
 			+ if !BUG { t.lastConflict = time.Now() }`}}},
+	{"zookeeper-forward-cycle", "Two ZooKeeper gateways that forward to each other deadlock.",
+		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestForwardingCycle$"}, []edit{{"server/gateway/zookeeper", `
+			- t.isForwarding.Store(true)
+			+ t.isForwarding.Store(!BUG)`}}},
+	{"zookeeper-forward-retried", "A forwarded ZooKeeper write is executed again after its response was lost.",
+		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestForwardedResponseLost$"}, []edit{{"server/gateway/zookeeper", `
+			- if err == nil && len(resp) == 0 {
+			+ if (err == nil || BUG) && len(resp) == 0 {`}}},
 	{"zookeeper-replies-unbounded", "Unread ZooKeeper replies exceed the memory budget.",
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestRepliesWaitForMemory$"}, []edit{{"server/gateway/zookeeper", `
 			- if r.TryResize(bytes) {

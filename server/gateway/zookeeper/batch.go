@@ -43,25 +43,47 @@ func (t *tree) runWrites() {
 		if len(queue) == 0 {
 			continue
 		}
-		turn := t.awaitTurn(nil)
-		queue = t.refill(queue)
-		limit := len(queue)
-		if oneByOne > 0 {
-			limit = 1
-			oneByOne--
+		var turn *client.Latch
+		executed, refused := t.forward(queue), 0
+		if executed == 0 {
+			turn = t.awaitTurn(nil)
+			queue = t.refill(queue)
+			limit := len(queue)
+			if oneByOne > 0 {
+				limit = 1
+			}
+			executed, refused = t.runBatch(queue[:limit], turn)
+			t.mixedBatch.Store(nil)
 		}
-		executed, refused := t.runBatch(queue[:limit], turn)
-		t.mixedBatch.Store(nil)
 		answered := countClientRequests(queue[:executed])
 		clear(queue[:executed])
 		queue = queue[executed:]
 		// One of the writes exceeds a limit or a right in kvd, and only that one may fail.
-		oneByOne = max(oneByOne, refused)
+		oneByOne = max(oneByOne-executed, refused)
 		// Waiting for a turn has the same effect, and a batch that was cut short cannot grow.
 		if answered >= minRequestsForDelay && turn == nil && len(queue) == 0 {
 			queue = t.delayCommit(queue, answered)
 		}
 	}
+}
+
+// executeAll queues writes and waits for their results. It returns an error if the tree fails first.
+func (t *tree) executeAll(writes []*writeRequest) error {
+	for _, w := range writes {
+		select {
+		case t.writes <- w:
+		case <-t.ctx.Done():
+			return context.Cause(t.ctx)
+		}
+	}
+	for _, w := range writes {
+		select {
+		case <-w.done:
+		case <-t.ctx.Done():
+			return context.Cause(t.ctx)
+		}
+	}
+	return nil
 }
 
 // countClientRequests returns the number of requests after which a client may send another.
@@ -141,6 +163,9 @@ func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, re
 		if !res.Succeeded { // others have changed what the batch has read
 			t.server.conflictCount.Add(1)
 			t.lastConflict = time.Now()
+			if len(batch) >= minWritesToForward {
+				t.forwardUntil = time.Now().Add(forwardPeriod)
+			}
 			stuck++
 			if !maps.Equal(o.readRevisions, lastRead) {
 				stuck = 0

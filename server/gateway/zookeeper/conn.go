@@ -410,7 +410,7 @@ func (c *conn) enqueue(k *call, frame []byte) bool {
 	if k.op == opCloseSession {
 		c.closeRequested.Store(true)
 	}
-	k.write.size = len(frame) + callOverheadBytes
+	k.write.frame, k.write.size = frame, len(frame)+callOverheadBytes
 	c.lastWriteDone, c.largestWrite = k.write.done, max(c.largestWrite, len(frame))
 	return c.submit(k.write)
 }

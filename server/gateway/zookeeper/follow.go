@@ -139,19 +139,10 @@ func (t *tree) deleteExpired(now time.Time) {
 		if len(expired) == 0 || t.server.cfg.Node.ReadOnly() {
 			return
 		}
-		for _, w := range expired {
-			select {
-			case t.writes <- w:
-			case <-t.ctx.Done():
-				return
-			}
+		if t.executeAll(expired) != nil {
+			return
 		}
 		for _, w := range expired {
-			select {
-			case <-w.done:
-			case <-t.ctx.Done():
-				return
-			}
 			// codeNoNode means that another node has deleted the znode first.
 			if (w.code != 0 && w.code != codeNoNode) || w.connectionLoss {
 				return // try again later

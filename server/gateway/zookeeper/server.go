@@ -9,7 +9,8 @@
 //     has received the event for it: see tree and conn.answerCall.
 //   - Writes of all connections are executed in batches. Each batch is a transaction, which compares all records that
 //     it has read: see overlay and tree.runBatch. Its events keep the order of the writes (order.go), reads between
-//     the writes do not split it (pipeline.go), and nodes whose batches conflict take turns (turns.go).
+//     the writes do not split it (pipeline.go), and nodes whose batches conflict take turns (turns.go) or forward
+//     their writes to one node (forward.go).
 //   - A session is a key with a lease. Every write compares this key, so nothing is written for a session that has
 //     ended or has moved to another connection: see overlay.ownsSession.
 //
@@ -101,6 +102,10 @@ type Node interface {
 	// Followers counts the other nodes that are reachable, those of them with a replica of the shard of a key, and those
 	// whose replica is up to date. leads is false if this node does not lead the shard.
 	Followers(key string) (reachable, replicas, synced int, leads bool)
+	// CallZooKeeper sends a request to the handler that a peer has set with HandleZooKeeper. It returns no response and no
+	// error if the request was not delivered.
+	CallZooKeeper(ctx context.Context, node string, req []byte) ([]byte, error)
+	HandleZooKeeper(handle func(ctx context.Context, req []byte) ([]byte, error))
 }
 
 // Server answers ZooKeeper's clients.
@@ -122,7 +127,7 @@ type Server struct {
 
 	ctx         context.Context //nolint:containedctx // ends when connections and trees have to end at once
 	cancel      context.CancelFunc
-	connections sync.WaitGroup
+	connections sync.WaitGroup // and forwarded requests
 	background  sync.WaitGroup // keepTreeLoaded and holdSession
 
 	mu            sync.Mutex // guards the fields below
@@ -162,6 +167,7 @@ func Open(cfg Config) (*Server, error) {
 	}
 	s.leaseSlot = uint64(slot.Of([]byte(s.prefix))) << sessionIDBits
 	s.ctx, s.cancel = context.WithCancel(context.Background())
+	cfg.Node.HandleZooKeeper(s.serveForwarded)
 	s.background.Go(s.keepTreeLoaded)
 	return s, nil
 }

@@ -59,7 +59,10 @@ func startSimGateways(t *testing.T, cfg sim.Config) *simGateways {
 func (g *simGateways) start(name string, cfg Config) {
 	g.t.Helper()
 	n := g.cluster.Node(name)
-	cfg.Node, cfg.Client.Endpoints = n, []string{n.ClientAddr()}
+	if cfg.Node == nil {
+		cfg.Node = n
+	}
+	cfg.Client.Endpoints = []string{n.ClientAddr()}
 	s, err := Open(cfg)
 	if err != nil {
 		g.t.Fatal(err)

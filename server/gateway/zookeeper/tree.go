@@ -36,11 +36,13 @@ type tree struct {
 	ctx  context.Context //nolint:containedctx // ends when the tree is no longer kept up to date
 	fail context.CancelCauseFunc
 
-	updated    notify.Signal              // at each update
-	mixedBatch atomic.Pointer[mixedBatch] // nil unless a batch with reads is in flight
+	updated      notify.Signal              // at each update
+	mixedBatch   atomic.Pointer[mixedBatch] // nil unless a batch with reads is in flight
+	isForwarding atomic.Bool                // runWrites is waiting for another node
 
 	// Only the goroutine of runWrites uses these fields.
 	lastConflict   time.Time
+	forwardUntil   time.Time
 	lastCommitTime time.Duration
 	featureLevel   uint32 // see hasFeature
 

@@ -1,6 +1,7 @@
 package zookeeper
 
 import (
+	"context"
 	"encoding/hex"
 	"fmt"
 	"math/rand/v2"
@@ -124,6 +125,8 @@ func TestDecodeWrite(t *testing.T) {
 
 // fakeNode is a node without rights.
 type fakeNode struct{ Node }
+
+func (fakeNode) HandleZooKeeper(func(context.Context, []byte) ([]byte, error)) {}
 
 func (fakeNode) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OFF }
 func (fakeNode) Vouches() bool                    { return false }

@@ -21,6 +21,7 @@ type writeRequest struct {
 	conn     *conn           // nil: the gateway itself writes
 	login    gateway.Login   // of the connection: see tree.loginOf
 	size     int
+	frame    []byte            // as sent by a client of this node; nil: the request cannot be forwarded
 	read     *call             // see queueRead
 	written  map[string]*znode // what the write has changed, if its batch may have reads: see replay
 
@@ -29,7 +30,8 @@ type writeRequest struct {
 	createdPath    string
 	node           *znode // for its Stat
 	revision       uint64
-	connectionLoss bool // the outcome is unknown, so the connection has to be closed
+	encodedResult  []byte // replaces the three fields above if the write was forwarded
+	connectionLoss bool   // the outcome is unknown, so the connection has to be closed
 	done           chan struct{}
 }
 
@@ -249,6 +251,10 @@ func (w *writeRequest) executeDelete(o *overlay) int32 {
 }
 
 func (w *writeRequest) encodeResult(e *encoder) {
+	if w.encodedResult != nil {
+		*e = append(*e, w.encodedResult...)
+		return
+	}
 	switch w.op {
 	case opCreate:
 		e.string(w.createdPath)

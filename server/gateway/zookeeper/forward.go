@@ -1,0 +1,131 @@
+package zookeeper
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kvd-io/kvd/proto/level"
+)
+
+// When nodes take turns (turns.go), each commit carries the writes of only one node. So under heavy contention, a node forwards
+// its writes to the gateway on the shard's leader, which adds them to its own batches. Otherwise it commits them itself: that
+// saves a hop, and its connections survive a leader failure.
+//
+// Any gateway can execute any write, because the transaction compares everything that the write has read, including its session.
+// A node has one batch in flight, whether local or forwarded, which preserves the order of each session's writes.
+
+const (
+	// A conflict in a batch of at least minWritesToForward writes makes the node forward for forwardPeriod. Smaller
+	// batches, such as those of a lock handoff, are no faster when forwarded.
+	minWritesToForward = 4
+	forwardPeriod      = 10 * time.Second
+	// maxForwardBytes bounds a request, because it shares a connection with Raft heartbeats.
+	maxForwardBytes = 128 << 10
+	// forwardTimeout allows for the batch that the receiver is already committing.
+	forwardTimeout = 2 * callTimeout
+)
+
+// forward has the leader's gateway execute the first writes of a queue, and returns how many are finished. If it returns 0,
+// none will be executed there.
+func (t *tree) forward(queue []*writeRequest) int {
+	if !time.Now().Before(t.forwardUntil) || !t.hasFeature(level.ZooKeeperForwarding) {
+		return 0
+	}
+	req, batch := t.prepareForward(queue)
+	if len(batch) == 0 {
+		return 0
+	}
+	began := time.Now()
+	resp, err := t.callLeader(req)
+	if err == nil && len(resp) == 0 {
+		t.forwardUntil = time.Time{}
+		return 0
+	}
+	t.lastCommitTime = time.Since(began)
+	var revision uint64
+	if err == nil {
+		revision, err = decodeForwardResponse(resp, batch)
+	}
+	if err == nil {
+		err = t.catchUp(t.ctx, revision) // clients must be able to read their own writes
+	}
+	if err != nil {
+		// The writes may still be executed, but not after their client has reconnected: see resumeSession.
+		t.forwardUntil = time.Time{}
+		t.failBatch(batch, fmt.Errorf("forward to the shard's leader: %w", err))
+		return len(batch)
+	}
+	for _, w := range batch {
+		w.conn.writeWasLost = w.conn.writeWasLost || w.connectionLoss
+		close(w.done)
+	}
+	return len(batch)
+}
+
+// prepareForward encodes as many writes as fit into a request. It returns none if any of them needs a local batch, because
+// splitting the queue at each pipelined read would cost more commits than forwarding saves.
+func (t *tree) prepareForward(queue []*writeRequest) (req encoder, batch []*writeRequest) {
+	req.string(t.server.prefix)
+	for i, w := range queue {
+		exposesToken := w.login.Token != "" && !t.server.cfg.Node.Vouches() // this node has no TLS
+		if w.frame == nil || w.conn.writeWasLost || exposesToken {
+			return nil, nil
+		}
+		before := len(req)
+		req.forwardedWrite(w)
+		if len(req) > maxForwardBytes {
+			return req[:before], queue[:i]
+		}
+	}
+	return req, queue
+}
+
+func (t *tree) callLeader(req []byte) ([]byte, error) {
+	t.isForwarding.Store(true)
+	defer t.isForwarding.Store(false)
+	ctx, cancel := context.WithTimeout(t.ctx, forwardTimeout)
+	defer cancel()
+	node := t.server.cfg.Node
+	return node.CallZooKeeper(ctx, node.Leader(t.server.prefix), req)
+}
+
+// serveForwarded executes the writes of another node. An empty response declines them all.
+func (s *Server) serveForwarded(_ context.Context, req []byte) ([]byte, error) {
+	t := s.loadedTree()
+	// During a leader change, two nodes may forward to each other. If both accepted, they would deadlock.
+	if t == nil || t.isForwarding.Load() || !s.beginForwarded() {
+		return nil, nil
+	}
+	defer s.connections.Done()
+	prefix, batch, err := decodeForwardRequest(req)
+	if err != nil || prefix != s.prefix {
+		return nil, err
+	}
+	size := len(req)
+	for _, w := range batch {
+		size += w.size + len(w.parts)*callOverheadBytes
+	}
+	reservation := s.memory.requests.For("")
+	defer reservation.Release()
+	if !reservation.TryResize(size) {
+		return nil, nil
+	}
+	// Wait even if the sender has given up, because the writes hold memory until they are executed.
+	if err := t.executeAll(batch); err != nil {
+		return nil, err
+	}
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return encodeForwardResponse(t.revision, batch), nil
+}
+
+// beginForwarded makes Close wait for a forwarded request. It returns false if the server is already closing.
+func (s *Server) beginForwarded() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.closing {
+		s.connections.Add(1)
+	}
+	return !s.closing
+}

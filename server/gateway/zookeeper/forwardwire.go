@@ -1,0 +1,93 @@
+package zookeeper
+
+import (
+	"bytes"
+	"errors"
+
+	"github.com/kvd-io/kvd/server/gateway"
+)
+
+// Forwarded writes are encoded in jute. A request is the tree's tag followed by the writes, and a response is the receiver's
+// revision followed by a result for each write. Changing either requires a new feature level.
+
+var errMalformedForward = errors.New("malformed message from another ZooKeeper gateway")
+
+// forwardedWrite encodes a client's request, along with everything that executing it needs from the connection.
+func (e *encoder) forwardedWrite(w *writeRequest) {
+	e.int64(w.conn.sessionID)
+	e.int64(int64(w.conn.sessionRevision))
+	e.int32(int32(len(w.conn.identities)))
+	for _, i := range w.conn.identities {
+		e.string(i.scheme)
+		e.string(i.id)
+		e.bool(i.isUser)
+	}
+	e.string(w.login.Token)
+	e.string(w.login.User)
+	e.string(w.login.Host)
+	e.buffer(w.frame)
+}
+
+// decodeForwardRequest returns writes whose conn has only a session and identities. They have no frame, so they are not
+// forwarded again.
+func decodeForwardRequest(req []byte) (prefix string, batch []*writeRequest, err error) {
+	type connKey struct {
+		session  int64
+		revision uint64
+	}
+	conns := make(map[connKey]*conn) // the writes of a connection share its writeWasLost
+	d := decoder{unread: bytes.Clone(req)}
+	text := func() string { return string(d.buffer()) } // credentials need not be UTF-8
+	prefix = text()
+	for len(d.unread) > 0 && len(batch) < maxBatchWrites {
+		key := connKey{d.int64(), uint64(d.int64())}
+		identities := decodeList(&d, func() identity { return identity{text(), text(), d.bool()} })
+		if conns[key] == nil { // identities do not change while a connection has unfinished writes
+			conns[key] = &conn{sessionID: key.session, sessionRevision: key.revision, identities: identities}
+		}
+		login := gateway.Login{Token: text(), User: text(), Host: text()}
+		frame := decoder{unread: d.buffer()}
+		size := len(frame.unread) + callOverheadBytes
+		frame.int32() // xid
+		w := conns[key].decodeWrite(frame.int32(), &frame)
+		if w == nil || frame.failed {
+			return "", nil, errMalformedForward
+		}
+		w.login, w.size = login, size
+		batch = append(batch, w)
+	}
+	if d.failed || len(d.unread) > 0 {
+		return "", nil, errMalformedForward
+	}
+	return prefix, batch, nil
+}
+
+func encodeForwardResponse(revision uint64, batch []*writeRequest) []byte {
+	var e encoder
+	e.int64(int64(revision))
+	result := encoder{} // never null: see writeRequest.encodedResult
+	for _, w := range batch {
+		result = result[:0]
+		if w.code == 0 && !w.connectionLoss {
+			w.encodeResult(&result)
+		}
+		e.int32(w.code)
+		e.bool(w.connectionLoss)
+		e.buffer(result)
+	}
+	return e
+}
+
+// decodeForwardResponse stores the results in the writes, and returns a revision that includes them all.
+func decodeForwardResponse(resp []byte, batch []*writeRequest) (revision uint64, err error) {
+	d := decoder{unread: resp}
+	revision = uint64(d.int64())
+	for _, w := range batch {
+		w.code, w.connectionLoss, w.encodedResult = d.int32(), d.bool(), bytes.Clone(d.buffer())
+		d.failed = d.failed || w.encodedResult == nil
+	}
+	if d.failed || len(d.unread) > 0 {
+		return 0, errMalformedForward
+	}
+	return revision, nil
+}

@@ -1,0 +1,41 @@
+package shard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/kvd-io/kvd/shard/transport"
+)
+
+// methodZooKeeper carries opaque messages between the ZooKeeper gateways of two nodes.
+const methodZooKeeper uint8 = 13
+
+// HandleZooKeeper sets the handler for CallZooKeeper.
+func (n *Node) HandleZooKeeper(handle func(ctx context.Context, req []byte) ([]byte, error)) {
+	n.transport.Handle(methodZooKeeper, func(ctx context.Context, _ string, req []byte) ([]byte, error) { return handle(ctx, req) })
+}
+
+// CallZooKeeper sends a request to the ZooKeeper gateway of a peer, without retries. It returns no response and no error if
+// node is not a reachable peer or has no such gateway. After an error, the request may or may not be handled.
+func (n *Node) CallZooKeeper(ctx context.Context, node string, req []byte) ([]byte, error) {
+	checkPeer := func() error {
+		if n.sinceHeard(node) > peerSilenceTimeout {
+			return fmt.Errorf("node %s is not responding", node)
+		}
+		return nil
+	}
+	if reachable := node != "" && node != n.cfg.Node && checkPeer() == nil; !reachable {
+		return nil, nil
+	}
+	ctx, stop := cancelWhen(ctx, shardCallTimeout, checkPeer)
+	defer stop()
+	resp, err := n.transport.Call(ctx, node, methodZooKeeper, req)
+	switch {
+	case errors.Is(err, transport.ErrUnknownMethod):
+		return nil, nil
+	case err != nil && ctx.Err() != nil:
+		return nil, context.Cause(ctx)
+	}
+	return resp, err
+}
