@@ -177,6 +177,7 @@ func TestAnswersByName(t *testing.T) {
 		{"secret.service.consul.", a, refused, ""},
 		{"broken.service.consul.", a, dnsmessage.RCodeServerFailure, ""},
 		{"flaky.service.consul.", a, dnsmessage.RCodeServerFailure, ""},
+		{"flaky.service.consul.", dnsmessage.TypeCNAME, 0, "broken.service.consul."},
 		{"flaky.service.consul.", srv, 0, "broken.service.consul.:80/1"},
 
 		{"web.service.dc1.consul.", a, 0, "10.0.0.7"},

@@ -90,7 +90,8 @@ func (l *lookup) addAnswers(q question) dnsmessage.RCode {
 		l.addInstances(hosts)
 	default:
 		l.answers = l.toAddressRecords(l.name, hosts, l.recordType)
-		if l.targetFailed { // stub resolvers report a CNAME without addresses as "no such host", and do not retry
+		// Stub resolvers report a CNAME without addresses as "no such host", and do not retry.
+		if l.targetFailed && l.recordType != dnsmessage.TypeCNAME {
 			l.answers = nil
 			return dnsmessage.RCodeServerFailure
 		}
