@@ -25,7 +25,7 @@ func (n *Node) CallZooKeeper(ctx context.Context, node string, req []byte) ([]by
 		}
 		return nil
 	}
-	if reachable := node != "" && node != n.cfg.Node && checkPeer() == nil; !reachable {
+	if reachable := node != "" && node != n.cfg.Node && checkPeer() == nil && n.transport.Connected(node); !reachable {
 		return nil, nil
 	}
 	ctx, stop := cancelWhen(ctx, shardCallTimeout, checkPeer)

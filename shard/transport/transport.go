@@ -177,6 +177,12 @@ func (t *Transport) peerTime(node string, what func(*peer) int64) time.Time {
 	return t.began.Add(time.Duration(since))
 }
 
+// Connected reports whether Call currently has a connection to a peer.
+func (t *Transport) Connected(node string) bool {
+	c, _ := t.peer(node).link(classFast).currentConn() // the reason does not matter
+	return c != nil
+}
+
 // Call runs the handler of a method on another node, or on this one, and returns its
 // answer of at most MaxFrameBytes. After an error other than a *RemoteError the handler may
 // or may not have run.

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -240,7 +239,7 @@ func refusalCode(err error) int32 {
 // loginOf returns the login with which a write is executed. While rights are off, all connections share that of the
 // gateway, and so their batches.
 func (t *tree) loginOf(w *writeRequest) gateway.Login {
-	if w.conn == nil || w.op == opCloseSession || t.server.cfg.Node.Rights() == kvdpb.AccessState_RIGHTS_OFF {
+	if w.conn == nil || w.op == opCloseSession || !t.server.authenticates() {
 		return t.server.nodeLogin()
 	}
 	return w.login

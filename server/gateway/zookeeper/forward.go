@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 )
 
@@ -14,6 +15,8 @@ import (
 //
 // Any gateway can execute any write, because the transaction compares everything that the write has read, including its session.
 // A node has one batch in flight, whether local or forwarded, which preserves the order of each session's writes.
+//
+// Nothing is forwarded while authentication is enabled, because different users and hosts cannot share a commit: see loginOf.
 
 const (
 	// A conflict in a batch of at least minWritesToForward writes makes the node forward for forwardPeriod. Smaller
@@ -24,12 +27,14 @@ const (
 	maxForwardBytes = 128 << 10
 	// forwardTimeout allows for the batch that the receiver is already committing.
 	forwardTimeout = 2 * callTimeout
+	// maxReceiverLag is how long the receiver's tree may take to catch up with the sender's.
+	maxReceiverLag = 500 * time.Millisecond
 )
 
 // forward has the leader's gateway execute the first writes of a queue, and returns how many are finished. If it returns 0,
 // none will be executed there.
 func (t *tree) forward(queue []*writeRequest) int {
-	if !time.Now().Before(t.forwardUntil) || !t.hasFeature(level.ZooKeeperForwarding) {
+	if !time.Now().Before(t.forwardUntil) || !t.hasFeature(level.ZooKeeperForwarding) || t.server.authenticates() {
 		return 0
 	}
 	req, batch := t.prepareForward(queue)
@@ -66,10 +71,11 @@ func (t *tree) forward(queue []*writeRequest) int {
 // prepareForward encodes as many writes as fit into a request. It returns none if any of them needs a local batch, because
 // splitting the queue at each pipelined read would cost more commits than forwarding saves.
 func (t *tree) prepareForward(queue []*writeRequest) (req encoder, batch []*writeRequest) {
-	req.string(t.server.prefix)
+	t.mu.RLock()
+	req.forwardHeader(t.server.prefix, t.revision)
+	t.mu.RUnlock()
 	for i, w := range queue {
-		exposesToken := w.login.Token != "" && !t.server.cfg.Node.Vouches() // this node has no TLS
-		if w.frame == nil || w.conn.writeWasLost || exposesToken {
+		if w.frame == nil || w.conn.writeWasLost {
 			return nil, nil
 		}
 		before := len(req)
@@ -91,34 +97,39 @@ func (t *tree) callLeader(req []byte) ([]byte, error) {
 }
 
 // serveForwarded executes the writes of another node. An empty response declines them all.
-func (s *Server) serveForwarded(_ context.Context, req []byte) ([]byte, error) {
+func (s *Server) serveForwarded(ctx context.Context, message []byte) ([]byte, error) {
 	t := s.loadedTree()
 	// During a leader change, two nodes may forward to each other. If both accepted, they would deadlock.
-	if t == nil || t.isForwarding.Load() || !s.beginForwarded() {
+	if t == nil || t.isForwarding.Load() || s.authenticates() || !s.beginForwarded() {
 		return nil, nil
 	}
 	defer s.connections.Done()
-	prefix, batch, err := decodeForwardRequest(req)
-	if err != nil || prefix != s.prefix {
+	req, err := decodeForwardRequest(message)
+	if err != nil || req.prefix != s.prefix {
 		return nil, err
 	}
-	size := len(req)
-	for _, w := range batch {
+	size := len(message)
+	for _, w := range req.batch {
 		size += w.size + len(w.parts)*callOverheadBytes
 	}
 	reservation := s.memory.requests.For("")
 	defer reservation.Release()
-	if !reservation.TryResize(size) {
+	ctx, cancel := context.WithTimeout(ctx, maxReceiverLag)
+	defer cancel()
+	// Parts of a Stat are not compared, so this tree must include everything that the sender's clients have seen.
+	if ready := reservation.TryResize(size) && t.catchUp(ctx, req.revision) == nil; !ready {
 		return nil, nil
 	}
 	// Wait even if the sender has given up, because the writes hold memory until they are executed.
-	if err := t.executeAll(batch); err != nil {
+	if err := t.executeAll(req.batch); err != nil {
 		return nil, err
 	}
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return encodeForwardResponse(t.revision, batch), nil
+	return encodeForwardResponse(t.revision, req.batch), nil
 }
+
+func (s *Server) authenticates() bool { return s.cfg.Node.Rights() != kvdpb.AccessState_RIGHTS_OFF }
 
 // beginForwarded makes Close wait for a forwarded request. It returns false if the server is already closing.
 func (s *Server) beginForwarded() bool {

@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvd-io/kvd/server/gateway"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -181,6 +181,45 @@ func TestForwardingUnavailable(t *testing.T) {
 	}
 }
 
+type authenticatingNode struct{ Node }
+
+func (authenticatingNode) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OBSERVE }
+
+// TestForwardingDeclined: a gateway executes nothing if its tree is behind the sender's, or authentication has been enabled.
+func TestForwardingDeclined(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := startForwarding(t, nil)
+		defer g.close()
+		g.start(g.leader, Config{Node: authenticatingNode{g.cluster.Node(g.leader)}})
+		g.dial(g.leader, nil)
+		accepts := func(node string, revision uint64) bool {
+			var req encoder
+			req.forwardHeader(g.servers[node].prefix, revision)
+			req.forwardedWrite(newForwardable(newDeleteWrite("/a")))
+			resp, err := g.servers[node].serveForwarded(t.Context(), req)
+			return err != nil || len(resp) > 0
+		}
+		got := []bool{accepts(g.followers[0], 1), accepts(g.leader, 1), accepts(g.followers[0], 1<<53)}
+		if want := []bool{true, false, false}; !slices.Equal(got, want) {
+			t.Errorf("accepted %v, want %v", got, want)
+		}
+	})
+}
+
+// TestForwardingAfterCrash: a write that arrives after the leader has crashed waits for the election, and keeps its connection.
+func TestForwardingAfterCrash(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := startForwarding(t, nil)
+		defer g.close()
+		c := g.dial(g.followers[0], nil)
+		synctest.Wait()
+		g.servers[g.followers[0]].loadedTree().forwardUntil = time.Now().Add(forwardPeriod)
+		g.cluster.Crash(g.leader)
+		time.Sleep(20 * time.Millisecond)
+		c.mustExecute(newSetWrite("/queue", ""))
+	})
+}
+
 // TestForwardingCycle: two nodes that each consider the other the leader do not deadlock.
 func TestForwardingCycle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -243,7 +282,7 @@ func newForwardable(w *writeRequest) *writeRequest {
 	frame.int32(7)
 	frame.int32(w.op)
 	encodeWrite(w)(&frame)
-	w.frame, w.login = frame, gateway.Login{Token: "t", User: "u", Host: "h"}
+	w.frame = frame
 	w.conn = &conn{sessionID: 1, sessionRevision: 2, identities: []identity{{"s", "\xff", true}}}
 	return w
 }
@@ -252,16 +291,16 @@ func newForwardable(w *writeRequest) *writeRequest {
 func TestForwardFormat(t *testing.T) {
 	w := newForwardable(newDeleteWrite("/a"))
 	var req encoder
-	req.string("p")
+	req.forwardHeader("p", 9)
 	req.forwardedWrite(w)
-	const wantReq = "0000000170" + "0000000000000001" + "0000000000000002" + "00000001" + "000000017300000001ff01" +
-		"000000017400000001750000000168" + "00000012" + "0000000700000002000000022f61ffffffff"
+	const wantReq = "0000000170" + "0000000000000009" + "0000000000000001" + "0000000000000002" + "00000001" + "000000017300000001ff01" +
+		"00000012" + "0000000700000002000000022f61ffffffff"
 	if got := fmt.Sprintf("%x", req); got != wantReq {
 		t.Errorf("got request %s, want %s", got, wantReq)
 	}
-	prefix, batch, err := decodeForwardRequest(req)
-	if err != nil || prefix != "p" || len(batch) != 1 || batch[0].path != "/a" || batch[0].login != w.login || !reflect.DeepEqual(batch[0].conn, w.conn) {
-		t.Errorf("decoded %q, %+v, %v", prefix, batch, err)
+	got, err := decodeForwardRequest(req)
+	if err != nil || got.prefix != "p" || got.revision != 9 || len(got.batch) != 1 || got.batch[0].path != "/a" || !reflect.DeepEqual(got.batch[0].conn, w.conn) {
+		t.Errorf("decoded %+v, %v", got, err)
 	}
 	const wantResp = "0000000000000003" + "000000000000000006000000022f61" + "ffffff9b0000000000" + "000000000100000000"
 	results := []*writeRequest{{op: opCreate, createdPath: "/a"}, {code: codeNoNode}, {op: opSetData, connectionLoss: true}}
@@ -275,14 +314,14 @@ func FuzzForwarded(f *testing.F) {
 	r := rand.New(rand.NewPCG(1, 2))
 	for range 50 {
 		var req encoder
-		req.string("p")
+		req.forwardHeader("p", 9)
 		req.forwardedWrite(newForwardable(randomWrite(r, 0)))
 		f.Add([]byte(req))
 	}
 	f.Add(encodeForwardResponse(1, []*writeRequest{{op: opCreate, createdPath: "/a"}}))
 	f.Fuzz(func(t *testing.T, message []byte) {
 		for _, decode := range []func([]byte) error{
-			func(b []byte) error { _, _, err := decodeForwardRequest(b); return err },
+			func(b []byte) error { _, err := decodeForwardRequest(b); return err },
 			func(b []byte) error { _, err := decodeForwardResponse(b, []*writeRequest{{}}); return err },
 		} {
 			if decode(message) == nil && decode(message[:len(message)-1]) == nil {

@@ -3,14 +3,23 @@ package zookeeper
 import (
 	"bytes"
 	"errors"
-
-	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// Forwarded writes are encoded in jute. A request is the tree's tag followed by the writes, and a response is the receiver's
+// Forwarded writes are encoded in jute. A request is a header followed by the writes, and a response is the receiver's
 // revision followed by a result for each write. Changing either requires a new feature level.
 
 var errMalformedForward = errors.New("malformed message from another ZooKeeper gateway")
+
+type forwardRequest struct {
+	prefix   string // identifies the tree
+	revision uint64 // of the sender's tree
+	batch    []*writeRequest
+}
+
+func (e *encoder) forwardHeader(prefix string, revision uint64) {
+	e.string(prefix)
+	e.int64(int64(revision))
+}
 
 // forwardedWrite encodes a client's request, along with everything that executing it needs from the connection.
 func (e *encoder) forwardedWrite(w *writeRequest) {
@@ -22,44 +31,40 @@ func (e *encoder) forwardedWrite(w *writeRequest) {
 		e.string(i.id)
 		e.bool(i.isUser)
 	}
-	e.string(w.login.Token)
-	e.string(w.login.User)
-	e.string(w.login.Host)
 	e.buffer(w.frame)
 }
 
 // decodeForwardRequest returns writes whose conn has only a session and identities. They have no frame, so they are not
 // forwarded again.
-func decodeForwardRequest(req []byte) (prefix string, batch []*writeRequest, err error) {
+func decodeForwardRequest(message []byte) (forwardRequest, error) {
 	type connKey struct {
 		session  int64
 		revision uint64
 	}
 	conns := make(map[connKey]*conn) // the writes of a connection share its writeWasLost
-	d := decoder{unread: bytes.Clone(req)}
-	text := func() string { return string(d.buffer()) } // credentials need not be UTF-8
-	prefix = text()
-	for len(d.unread) > 0 && len(batch) < maxBatchWrites {
+	d := decoder{unread: bytes.Clone(message)}
+	text := func() string { return string(d.buffer()) } // user names need not be UTF-8
+	req := forwardRequest{prefix: text(), revision: uint64(d.int64())}
+	for len(d.unread) > 0 && len(req.batch) < maxBatchWrites {
 		key := connKey{d.int64(), uint64(d.int64())}
 		identities := decodeList(&d, func() identity { return identity{text(), text(), d.bool()} })
 		if conns[key] == nil { // identities do not change while a connection has unfinished writes
 			conns[key] = &conn{sessionID: key.session, sessionRevision: key.revision, identities: identities}
 		}
-		login := gateway.Login{Token: text(), User: text(), Host: text()}
 		frame := decoder{unread: d.buffer()}
 		size := len(frame.unread) + callOverheadBytes
 		frame.int32() // xid
 		w := conns[key].decodeWrite(frame.int32(), &frame)
 		if w == nil || frame.failed {
-			return "", nil, errMalformedForward
+			return forwardRequest{}, errMalformedForward
 		}
-		w.login, w.size = login, size
-		batch = append(batch, w)
+		w.size = size
+		req.batch = append(req.batch, w)
 	}
 	if d.failed || len(d.unread) > 0 {
-		return "", nil, errMalformedForward
+		return forwardRequest{}, errMalformedForward
 	}
-	return prefix, batch, nil
+	return req, nil
 }
 
 func encodeForwardResponse(revision uint64, batch []*writeRequest) []byte {
