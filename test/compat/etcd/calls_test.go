@@ -42,6 +42,24 @@ func TestCalls(t *testing.T) {
 	}
 }
 
+// TestNestedPutAndDelete: a key that a transaction creates and deletes again causes no event, whereas etcd sends two.
+func TestNestedPutAndDelete(t *testing.T) {
+	t.Parallel()
+	c, ctx := dial(t, start(t).EtcdEndpoints()...), testContext(t)
+	nested := func(op clientv3.Op) clientv3.Op { return clientv3.OpTxn(nil, []clientv3.Op{op}, nil) }
+	resp, err := c.Txn(ctx).Then(nested(clientv3.OpPut("a", "")), nested(clientv3.OpDelete("a")), clientv3.OpPut("b", "")).Commit()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := resp.Responses[1].GetResponseTxn().Responses[0].GetResponseDeleteRange().Deleted; got != 1 {
+		t.Errorf("deleted %d keys, want 1", got)
+	}
+	events := (<-c.Watch(ctx, "", clientv3.WithPrefix(), clientv3.WithRev(resp.Header.Revision))).Events
+	if len(events) != 1 || string(events[0].Kv.Key) != "b" {
+		t.Errorf("got events %v, want only the put of b", events)
+	}
+}
+
 // makeRandomCalls makes n calls, and returns a line for each. The last line has the events of a watch over the whole time.
 func makeRandomCalls(t testing.TB, c *clientv3.Client, seed uint64, n int) *randomCaller {
 	t.Helper()
@@ -211,6 +229,11 @@ func (p *randomCaller) randomTxn(depth int) (clientv3.Op, string) {
 			op, text := p.randomOp(depth)
 			// etcd accepts transactions that put keys and delete them by a range without an end. kvd refuses them.
 			if strings.HasPrefix(text, "delete from") || strings.HasPrefix(text, "delete all") {
+				op, text = p.randomGet()
+			}
+			// etcd's duplicate check misses a put and a later delete in sibling transactions: see TestNestedPutAndDelete.
+			nestedPut := func(s string) bool { return strings.HasPrefix(s, "txn") && strings.Contains(s, "put ") }
+			if op.IsTxn() && strings.Contains(text, "delete ") && slices.ContainsFunc(texts[i+1], nestedPut) {
 				op, text = p.randomGet()
 			}
 			branches[i], texts[i+1] = append(branches[i], op), append(texts[i+1], text)
