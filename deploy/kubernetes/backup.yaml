@@ -28,7 +28,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: follow
-          image: "registry.example.com/kvd:1.0.0"
+          image: "registry.example.com/kvd:1.1.0"
           command: [kvctl]
           args: [backup, follow, $(BACKUP), --keep=$(KEEP)]
           envFrom: [{secretRef: {name: "kvd-backup"}}]
@@ -73,7 +73,7 @@ spec:
           securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
           initContainers:
             - name: verify
-              image: &image "registry.example.com/kvd:1.0.0"
+              image: &image "registry.example.com/kvd:1.1.0"
               command: [kvctl]
               args: [backup, verify, $(BACKUP)]
               envFrom: &settings [{secretRef: {name: "kvd-backup"}}]

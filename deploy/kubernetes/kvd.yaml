@@ -97,7 +97,7 @@ spec:
           labelSelector: {matchLabels: {app: kvd}}
       containers:
         - name: kvd
-          image: "registry.example.com/kvd:1.0.0"
+          image: "registry.example.com/kvd:1.1.0"
           args:
             - start
             - --name=$(POD)

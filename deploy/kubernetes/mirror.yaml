@@ -27,7 +27,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: follow
-          image: "registry.example.com/kvd:1.0.0"
+          image: "registry.example.com/kvd:1.1.0"
           command: [kvctl]
           args: ["--context=west", mirror, follow, "east"]
           env:

@@ -98,7 +98,7 @@ const (
 	// TxnRounds carry the prepares and resolves of many cross-shard transactions in one peer message.
 	TxnRounds = 4
 
-	// Newest is the highest level that this program knows. Levels 1 to 3 were released and must not change: a new feature
-	// that nodes of these releases do not support belongs to level 4.
+	// Newest is the highest level that this program knows. Levels 1 to 4 were released and must not change: a new feature
+	// that nodes of these releases do not support belongs to level 5.
 	Newest = 4
 )

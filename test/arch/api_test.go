@@ -33,6 +33,9 @@ func TestReleasedAPI(t *testing.T) {
 	}
 	for _, line := range golden.ReleasedNames(t, "api.txt", cluster.Releases, withoutExperimental(all, names)) {
 		name, typ, _ := strings.Cut(line, ": ")
+		if target, isAlias := renamed[name]; isAlias && target == typ {
+			continue // released as this alias; its target has a line of its own
+		}
 		if is, ok := current[renamed.resolve(name, name)]; !ok {
 			t.Errorf("%s was removed, which breaks users' programs", name)
 		} else if renamed.resolve(name, is) != renamed.resolve(name, typ) {
