@@ -127,6 +127,7 @@ func (t *Txns) askAnchor(ctx context.Context, anchor uint32, ids []*logpb.TxnID,
 	if len(verdicts) != len(ids) {
 		return nil, ErrWrongAnswer
 	}
+
 	var all []*logpb.Resolve
 	for i, v := range verdicts {
 		if !v.Running {
@@ -134,12 +135,17 @@ func (t *Txns) askAnchor(ctx context.Context, anchor uint32, ids []*logpb.TxnID,
 			all = append(all, &logpb.Resolve{Id: ids[i], Committed: v.Committed, Otherwise: v.Otherwise, Revision: v.Revision, Generation: answer.Generation})
 		}
 	}
+
 	known, remembered := t.cfg.Replica.Intents().FinishedByAnchor()[anchor]
 	if (remembered && (answer.Term > known.Term || answer.Floor > known.Floor)) || len(all) > 0 {
-		// Pass the new floor to the state machine, in a Resolve of the last attempt below it. This attempt has ended, so the
-		// Resolve has no other effect.
-		below := fsm.TxnID{AnchorShard: anchor, Term: answer.Term, Seq: answer.Floor - 1}
-		all = append(all, &logpb.Resolve{Id: below.PB(), Floor: answer.Floor})
+		all = append(all, floorUpdate(anchor, answer.Term, answer.Floor))
 	}
 	return verdicts, t.resolve(ctx, all, nil)
+}
+
+// floorUpdate returns the command that raises an anchor's floor without resolving an intent. It is a Resolve, because
+// every release applies that, and has no sequence number: attempts are numbered from 1. It must not name an attempt below
+// the floor, which may be committed and still be prepared here.
+func floorUpdate(anchor uint32, term, floor uint64) *logpb.Resolve {
+	return &logpb.Resolve{Id: fsm.TxnID{AnchorShard: anchor, Term: term}.PB(), Floor: floor}
 }

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"testing"
@@ -8,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/check"
 )
 
 // timeoutContext returns a context that ends after d of virtual time.
@@ -27,6 +29,56 @@ func put(t *testing.T, cl *client.Client, key, value string) uint64 {
 		t.Fatal(err)
 	}
 	return res.Revision
+}
+
+// withSettledCluster runs a test once the leaders are on their preferred nodes. Links have a latency of 1 ms by default.
+func withSettledCluster(t *testing.T, cfg Config, test func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		c, cl, m := startWithClient(t, cfg)
+		defer c.Close()
+		test(t, c, cl, m)
+	})
+}
+
+// startWithClient is withSettledCluster for a test that is already in a bubble. The caller closes the cluster.
+func startWithClient(t *testing.T, cfg Config) (*Cluster, *client.Client, *client.Map) {
+	t.Helper()
+	cfg.Latency = cmp.Or(cfg.Latency, time.Millisecond)
+	c := Start(t, cfg)
+	c.WaitReady(time.Minute, c.Names()...)
+	time.Sleep(10 * time.Second)
+
+	cl := c.Connect("app", client.Config{})
+	m, err := cl.Admin().ClusterMap(t.Context())
+	noError(t, err)
+	return c, cl, m
+}
+
+// noError ends the test if err is not nil.
+func noError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// tagOnShard returns a tagged prefix whose keys are on a shard.
+func tagOnShard(m *client.Map, id uint32) string { return "{" + check.KeyPerShard(m, "tag")[id] + "}/" }
+
+// removeShardAndWait removes a shard, and waits until the remaining ones own its slots.
+func removeShardAndWait(t *testing.T, cl *client.Client, id uint32, remaining ...uint32) {
+	t.Helper()
+	_, _, err := cl.Admin().Reshard(t.Context(), client.ShardChange{Remove: []uint32{id}}, false)
+	noError(t, err)
+	noError(t, check.AwaitShards(timeoutContext(t, 2*time.Minute), cl, remaining...))
+}
+
+// setSyncDelays sets how long a sync takes on every node.
+func (c *Cluster) setSyncDelays(d time.Duration) {
+	for _, name := range c.Names() {
+		c.Disk(name).SetSyncDelay(d)
+	}
 }
 
 // leaderOfShard returns the node that leads a shard, or "" if none does.
