@@ -111,9 +111,9 @@ func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, to
 	if n.readRevision != 0 {
 		n.client.cluster.ObserveReadRevision(n.readRevision)
 	}
-	if tx.skipLeaderProof && len(tx.writes) == 0 && tx.shardCount == 1 {
-		// Reads of one shard can only conflict if they do not prove its leadership. Those of the next attempt do, so
-		// let the first of them choose the revision.
+	if tx.skipLeaderProof && len(tx.writes) == 0 && tx.readCount() == 1 {
+		// A single read can only conflict if it does not prove leadership. The next attempt does, if its read chooses the
+		// revision.
 		n.readRevision = 0
 	}
 	return latched

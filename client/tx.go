@@ -24,7 +24,6 @@ type Tx struct {
 	readRevision    uint64 // revision at which the attempt reads; 0: it has not read yet
 	readsMayBeOld   bool   // readRevision was not returned by a leader that proved its leadership, so the reads may be older than the call
 	skipLeaderProof bool   // reads do not prove leadership, because the commit does
-	shardCount      int    // number of shards with keys that were read; set by checkReads
 	hasConflict     bool   // readRevision is compacted, or something that was read has changed since
 	latestRevision  uint64 // with conflict: at least the revision of every write so far
 	seenRevision    uint64 // highest revision that the client had seen before the first attempt
@@ -369,10 +368,17 @@ func (tx *Tx) commit() (uint64, error) {
 }
 
 // checkReads checks whether everything that was read was valid at one instant after the call, and otherwise sets
-// conflict. Reads of a single shard are valid if its leader has proved its leadership. Reads of several shards may be
-// too old: other shards may have acknowledged writes before the call that are above the revision of the reads. With
-// fences, the reads must always be valid now: see commit.
-func (tx *Tx) checkReads() error { return tx.client.retryIfSlotsMoved(tx.ctx, tx.tryCheckReads) }
+// conflict. The first read is linearizable if it proved leadership. Later reads use its revision, and so can miss a write
+// that was acknowledged before the call: one on another shard, or a committed transaction that the same shard has not
+// resolved yet. With fences, the reads must always be valid now: see commit.
+func (tx *Tx) checkReads() error {
+	if tx.readCount() < 2 && !tx.readsMayBeOld && len(tx.fences) == 0 {
+		return nil
+	}
+	return tx.client.retryIfSlotsMoved(tx.ctx, tx.tryCheckReads)
+}
+
+func (tx *Tx) readCount() int { return len(tx.readKeys) + len(tx.readRanges) }
 
 func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 	c := tx.client
@@ -381,6 +387,7 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 	if err != nil {
 		return err
 	}
+
 	keys, err := newKeyReadSet(t, maps.Keys(tx.readKeys))
 	if err != nil {
 		return err
@@ -396,17 +403,7 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 		}
 		sets = append(sets, readSet{groups: groups, span: read.span})
 	}
-	shards := make(map[uint32]bool)
-	for _, set := range sets {
-		for _, g := range set.groups {
-			shards[g.shard.ID] = true
-		}
-	}
-	tx.shardCount = len(shards)
-	singleRead := len(shards) < 2 || len(tx.readKeys)+len(tx.readRanges) < 2
-	if singleRead && !tx.readsMayBeOld && len(tx.fences) == 0 {
-		return nil
-	}
+
 	for i := 0; i < len(sets) && !tx.hasConflict; i++ {
 		changed, present, err := c.askIfChanged(tx.ctx, &sets[i], tx.readRevision, tx.latchID)
 		tx.hasConflict = changed

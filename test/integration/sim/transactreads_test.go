@@ -1,0 +1,83 @@
+package sim
+
+import (
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/twophase"
+	"github.com/kvd-io/kvd/test/harness/check"
+)
+
+// TestTransactSeesUnresolvedWrite: the second read of a Transact sees an acknowledged cross-shard write that its shard
+// has not resolved yet.
+func TestTransactSeesUnresolvedWrite(t *testing.T) {
+	delayDecision := func(_ string, step shard.TxnStep) {
+		if step == twophase.StepSendDecision {
+			time.Sleep(50 * time.Millisecond)
+		}
+	}
+	withSettledCluster(t, Config{OnTxnStep: delayDecision}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		c.setSyncDelays(2 * time.Millisecond)
+		a, b := tagOnShard(m, 1), tagOnShard(m, 2)
+		put(t, cl, b+"name", "x")
+
+		// In the first iteration, a stale read makes the function fail. Later, it returns the previous balance.
+		for i := range 20 {
+			want := fmt.Sprint(i)
+			_, err := cl.Txn(t.Context(), client.Txn{Then: []client.Op{client.OpPut(a+"balance", nil), client.OpPut(b+"balance", []byte(want))}})
+			noError(t, err)
+
+			var got client.KeyValue
+			_, err = cl.Transact(t.Context(), func(tx *client.Tx) (err error) {
+				if i%2 == 0 {
+					_, err = tx.Get(b + "name")
+				} else {
+					for _, rangeErr := range tx.Range(client.Prefix(b + "n")) {
+						err = rangeErr
+					}
+				}
+				if err != nil {
+					return err
+				}
+				got, err = tx.Get(b + "balance")
+				return err
+			})
+			noError(t, err)
+			if string(got.Value) != want {
+				t.Errorf("got balance %q, want %q", got.Value, want)
+			}
+			time.Sleep(100 * time.Millisecond)
+		}
+	})
+}
+
+// TestTransactWhileShardsMerge: reads of two shards are validated even if one shard owns both keys by the commit.
+func TestTransactWhileShardsMerge(t *testing.T) {
+	withSettledCluster(t, Config{}, func(t *testing.T, _ *Cluster, cl *client.Client, m *client.Map) {
+		keys := check.KeyPerShard(m, "key")
+		put(t, cl, keys[2], "old")
+		put(t, cl, keys[1], "x")
+		time.Sleep(time.Second)
+		put(t, cl, keys[2], "new")
+
+		var got client.KeyValue
+		merge := sync.OnceFunc(func() { removeShardAndWait(t, cl, 2, 1) })
+		_, err := cl.Transact(timeoutContext(t, time.Minute), func(tx *client.Tx) (err error) {
+			if _, err := tx.Get(keys[1]); err != nil {
+				return err
+			}
+			got, err = tx.Get(keys[2])
+			merge()
+			return err
+		})
+
+		noError(t, err)
+		if string(got.Value) != "new" {
+			t.Errorf("got %q, want the value that was written before the call", got.Value)
+		}
+	})
+}
