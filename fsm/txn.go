@@ -311,8 +311,8 @@ func (r *applier) findRangeDeletes(writes []*logpb.Write, left *int) (all []rang
 	return all, nil
 }
 
-// ownsAll reports whether the shard owns the slots of all single keys and locks in the transaction. Ranges do not matter,
-// because each shard executes its own part of them.
+// ownsAll reports whether the shard owns the slots of all single keys and locks in the transaction. ReadSlots has those
+// of its single-slot ranges. Of any other range, each shard executes its own part, and layoutChanged checks the division.
 func (r *applier) ownsAll(op *logpb.Txn) bool {
 	owns := r.fsm.slots.Has
 	if op.Slot != nil && !owns(uint16(*op.Slot)) {

@@ -243,6 +243,15 @@ func (o slotOwners) setLayouts(t *txn, ownLayout uint64) {
 	if t.rangeCount == 0 || o.FeatureLevel < level.Layout {
 		return
 	}
+
+	// During a handover ownerOfSlot guesses, so a matching layout does not prove that a shard owns the slot of a range.
+	// List the slots for the state machine to check.
+	for _, slotID := range t.rangeSlots {
+		part := t.partByShard[o.ownerOfSlot(slotID)]
+		part.ReadSlots = append(part.ReadSlots, uint32(slotID))
+	}
+	t.command.ReadSlots = t.partByShard[o.ownShard].ReadSlots
+
 	for id, part := range t.partByShard {
 		if !hasRanges(part) {
 			continue

@@ -970,7 +970,7 @@ type Txn struct {
 	Otherwise []*Write `protobuf:"bytes,3,rep,name=otherwise,proto3" json:"otherwise,omitempty"`
 	// The slot that remembers the outcome; none: the transaction has ranges alone.
 	Slot *uint32 `protobuf:"varint,4,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
-	// Slots of keys that it reads, in entries without `reads`.
+	// Further slots that the shard must own: for single-slot ranges and, in entries without `reads`, for keys that are read.
 	ReadSlots []uint32 `protobuf:"varint,5,rep,packed,name=read_slots,json=readSlots,proto3" json:"read_slots,omitempty"`
 	// Keys and ranges that it reads, and neither compares nor writes.
 	Reads []*Read `protobuf:"bytes,6,rep,name=reads,proto3" json:"reads,omitempty"`

@@ -310,8 +310,15 @@ func (t *Txns) decide(ctx context.Context, x *Txn, id fsm.TxnID, p *prepareResul
 func (t *Txns) decideCommand(x *Txn, d *logpb.Decide) *logpb.Command {
 	own := x.Parts[t.cfg.Shard]
 	return &logpb.Command{Seq: x.Seq, Op: &logpb.Command_Txn{Txn: &logpb.Txn{
-		Compares: own.Compares, Then: own.Then, Otherwise: own.Otherwise,
-		Slot: own.Slot, Reads: own.Reads, Fences: own.Fences, Layout: own.Layout, Decide: d,
+		Compares:  own.Compares,
+		Then:      own.Then,
+		Otherwise: own.Otherwise,
+		Slot:      own.Slot,
+		Reads:     own.Reads,
+		ReadSlots: own.ReadSlots,
+		Fences:    own.Fences,
+		Layout:    own.Layout,
+		Decide:    d,
 	}}}
 }
 
