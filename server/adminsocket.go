@@ -9,14 +9,6 @@ import (
 	"path/filepath"
 	"syscall"
 	"time"
-
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/peer"
-
-	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/wire"
 )
 
 // maxSocketPath is the longest path of a Unix socket.
@@ -109,57 +101,4 @@ func removeStaleSocket(ctx context.Context, path string) error {
 		return &PortError{adminSocketFlag, path, err}
 	}
 	return nil
-}
-
-// newAdminGRPCServer returns the server for the administrator's socket. It only has the service Access.
-func newAdminGRPCServer(m *metrics, c *inFlightCalls, service *accessService) *grpc.Server {
-	unary := []grpc.UnaryServerInterceptor{c.interceptUnary, m.interceptUnary, service.auth.interceptSocketCall}
-	if service.auditor != nil {
-		unary = append(unary, service.auditor.interceptUnary)
-	}
-	s := grpc.NewServer(
-		grpc.Creds(socketCredentials{insecure.NewCredentials()}),
-		grpc.ForceServerCodecV2(wire.Codec{}),
-		grpc.MaxRecvMsgSize(MaxMessageBytes),
-		grpc.MaxSendMsgSize(MaxMessageBytes),
-		grpc.ConnectionTimeout(handshakeTimeout),
-		grpc.WaitForHandlers(true),
-		grpc.ChainUnaryInterceptor(append(unary, service.auth.interceptUnary, refuseUnknownFields)...),
-	)
-	kvdpb.RegisterAccessServer(s, service)
-	return s
-}
-
-// socketCredentials finds out which user of the machine is at the other end of a Unix socket.
-type socketCredentials struct {
-	credentials.TransportCredentials
-}
-
-// socketPeer is the user at the other end of a Unix socket.
-type socketPeer struct {
-	credentials.CommonAuthInfo
-	name string
-}
-
-// AuthType implements credentials.AuthInfo.
-func (socketPeer) AuthType() string { return "socket" }
-
-// ServerHandshake implements credentials.TransportCredentials.
-func (socketCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return conn, socketPeer{credentials.CommonAuthInfo{SecurityLevel: credentials.NoSecurity}, socketUser(conn)}, nil
-}
-
-// Clone implements credentials.TransportCredentials.
-func (u socketCredentials) Clone() credentials.TransportCredentials { return u }
-
-// interceptSocketCall logs in every caller as an administrator, because only the owner of the socket can open it.
-func (a *authenticator) interceptSocketCall(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	who := "a user of the machine"
-	if p, ok := peer.FromContext(ctx); ok {
-		if info, ok := p.AuthInfo.(socketPeer); ok {
-			who = info.name
-		}
-	}
-	l := &login{auth: a, socketUser: who, addr: who, clientVersion: metadataValue(ctx, clientVersionKey)}
-	return handler(context.WithValue(ctx, loginKey{}, l), req)
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/proto/secure/ca"
+	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 
 // openCertificates returns the certificates of a node, or nil if it has none and its ports have no TLS. The error is a
@@ -199,7 +200,7 @@ func (n *Node) clusterKeyWarning() error {
 
 // openAccessWarning returns a warning if other machines reach the node, and it serves everybody.
 func (n *Node) openAccessWarning() error {
-	if n.cfg.Insecure || !slices.ContainsFunc(n.ports.all(), func(l *listener) bool { return isReachableByOthers(l.Addr()) }) {
+	if n.cfg.Insecure || !slices.ContainsFunc(n.ports.all(), func(l *connlimit.Listener) bool { return isReachableByOthers(l.Addr()) }) {
 		return nil
 	}
 	if n.certificates == nil {

@@ -4,6 +4,7 @@ import (
 	"net"
 
 	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 
 // validateConsul checks what validateAddresses does not.
@@ -42,10 +43,10 @@ func (n *Node) ConsulPort() (l net.Listener, datacenter string) {
 
 // httpListener is a listener for HTTP servers. A stopping HTTP server would wait for the first bytes of each
 // connection, so Close closes unused connections.
-type httpListener struct{ *listener }
+type httpListener struct{ *connlimit.Listener }
 
 // Close implements net.Listener.
 func (l httpListener) Close() error {
-	l.closeUnusedConns()
-	return l.listener.Close()
+	l.CloseUnusedConns()
+	return l.Listener.Close()
 }

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 
 // EtcdPort is a port for etcd clients. The node opens it with the same limits and TLS settings as the client port, and
@@ -79,7 +80,7 @@ func (n *Node) EtcdPorts() []EtcdPort {
 	for _, p := range n.ports.gatewayListenersFor(etcdAPI) {
 		listener, credentials := n.newGRPCListener(p.listener, &p.plaintextConns, true)
 		all = append(all, EtcdPort{Listener: listener, Space: p.name, Options: []grpc.ServerOption{
-			grpc.Creds(credentials), grpc.ConnectionTimeout(handshakeTimeout),
+			grpc.Creds(credentials), grpc.ConnectionTimeout(connlimit.HandshakeTimeout),
 		}})
 	}
 	return all
@@ -90,12 +91,12 @@ func (n *Node) EtcdPorts() []EtcdPort {
 func (n *Node) EtcdCall(ctx context.Context, method string, stream bool) (ended func(error)) {
 	removePlaintext := func() {}
 	if n.certificates != nil {
-		removePlaintext = n.auth.recordEtcdPlaintext(ctx, stream)
+		removePlaintext = n.auth.RecordEtcdPlaintext(ctx, stream)
 	}
 	if stream {
 		return func(error) { removePlaintext() }
 	}
-	done := n.svc.metrics.measureEtcdCall(ctx, method)
+	done := n.api.MeasureEtcdCall(ctx, method)
 	return func(err error) {
 		done(err)
 		removePlaintext()

@@ -12,7 +12,7 @@ import (
 )
 
 // Services returns the services of a node's client port with their methods.
-func Services(n *Node) map[string]grpc.ServiceInfo { return n.grpcServer.GetServiceInfo() }
+func Services(n *Node) map[string]grpc.ServiceInfo { return n.api.Client.GetServiceInfo() }
 
 // Pages returns the patterns of the HTTP port's pages.
 func Pages() (patterns []string) {
@@ -53,8 +53,5 @@ func PrepareStuck(ctx context.Context, n *Node, id uint32, key string) (resolve 
 
 // NewWatchStream returns a stream of watches at a node that sends its messages with send, and the node's shards for it.
 func NewWatchStream(n *Node, send func(context.Context, *kvdpb.WatchResponse) error) (s *watch.Stream, shard func(id uint32) watch.Shard) {
-	return n.svc.watchDispatchers.NewStream(send, n.svc.watchAccount(context.Background())), func(id uint32) watch.Shard {
-		r, _ := n.shardNode.Replica(id)
-		return watchedShard{r, n.svc}
-	}
+	return n.api.NewWatchStream(send)
 }

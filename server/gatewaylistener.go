@@ -4,6 +4,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 
 // gatewayListener is a port for another API, such as etcd's. The node opens it, with its own limits and TLS, and a
@@ -11,7 +13,7 @@ import (
 type gatewayListener struct {
 	gatewayAddr
 
-	listener       *listener
+	listener       *connlimit.Listener
 	plaintextConns plaintextListener // if there are certificates
 }
 

@@ -12,6 +12,8 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
 	"github.com/kvd-io/kvd/server/audit"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/replica"
 )
@@ -77,7 +79,7 @@ func (n *Node) DialClient(ctx context.Context, addr string, asNode bool) (net.Co
 // Replica returns the state of the local replica of the key's shard, or nil if there is none.
 func (n *Node) Replica(key string) *kvdpb.ReplicaStatus {
 	if r, ok := n.shardNode.Replica(n.shardNode.Map().ShardOfKey([]byte(key))); ok {
-		return replicaStatus(r.Status())
+		return grpcapi.ReplicaStatus(r.Status())
 	}
 	return nil
 }
@@ -156,7 +158,7 @@ func (n *Node) KeyReader(token, addr string, certificate grpctls.Info) (mayRead 
 	l := n.gatewayLogin(token, addr, certificate)
 	return func(key string) bool {
 		rules := n.shardNode.KnownAccess()
-		return rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF || l.callerByRules(rules).requireRead([]byte(key)).granted
+		return rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF || l.CallerByRules(rules).RequireRead([]byte(key)).Granted
 	}
 }
 
@@ -164,41 +166,41 @@ func (n *Node) KeyReader(token, addr string, certificate grpctls.Info) (mayRead 
 // their own memory. It logs the same reads as the client port: denied reads, reads covered by the user's audit
 // permission, and every read at level "all". ReadAuditor returns nil if the node has no audit log.
 func (n *Node) ReadAuditor(token, addr string, certificate grpctls.Info) (record func(call, op string, denied bool, keys ...string)) {
-	a := newAuditor(n.auditLog.Load(), n.auth)
+	a := grpcapi.NewAuditor(n.auditLog.Load(), n.auth)
 	if a == nil {
 		return nil
 	}
 	l := n.gatewayLogin(token, addr, certificate)
 	return func(call, op string, denied bool, keys ...string) {
-		c := l.callerByRules(n.shardNode.KnownAccess())
-		isAudited := func(key string) bool { return c.user != nil && c.user.IsAudited([]byte(key)) }
-		if !denied && !a.log.Enabled(audit.LevelAll) && !slices.ContainsFunc(keys, isAudited) {
+		c := l.CallerByRules(n.shardNode.KnownAccess())
+		isAudited := func(key string) bool { return c.User != nil && c.User.IsAudited([]byte(key)) }
+		if !denied && !a.Log.Enabled(audit.LevelAll) && !slices.ContainsFunc(keys, isAudited) {
 			return
 		}
-		e := a.newEntry(c, call, op, auditResultOf(nil), time.Now())
+		e := a.NewEntry(c, call, op, grpcapi.AuditResultOf(nil), time.Now())
 		e.Keys = keys
 		if denied {
-			e.Result = resultDenied
+			e.Result = grpcapi.ResultDenied
 		}
-		if denied && !c.onlyCountsDenials && !c.hasLogin() {
-			note, ok := n.auth.failedLogins.allow(addr, e.Time)
+		if denied && !c.OnlyCountsDenials && !c.HasLogin() {
+			note, ok := n.auth.FailedLogins.Allow(addr, e.Time)
 			if !ok {
 				return
 			}
-			e.Result, e.Description = resultUnauthenticated, strings.TrimSpace(note)
+			e.Result, e.Description = grpcapi.ResultUnauthenticated, strings.TrimSpace(note)
 		}
-		a.log.Add(e)
+		a.Log.Add(e)
 	}
 }
 
 // gatewayLogin returns the login of a gateway's caller.
-func (n *Node) gatewayLogin(token, addr string, certificate grpctls.Info) *login {
-	return &login{
-		auth:                n.auth,
-		token:               token,
-		certificateIdentity: certificate.Peer,
-		certificateIssued:   certificate.NotBefore(),
-		addr:                addr,
-		overTLS:             certificate.HasTLS(),
+func (n *Node) gatewayLogin(token, addr string, certificate grpctls.Info) *authz.Login {
+	return &authz.Login{
+		Auth:                n.auth,
+		Token:               token,
+		CertificateIdentity: certificate.Peer,
+		CertificateIssued:   certificate.NotBefore(),
+		Addr:                addr,
+		OverTLS:             certificate.HasTLS(),
 	}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/drain"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/server/internal/apierr"
 )
 
 // Time limits of the HTTP port. Responses have none, because a profile takes as long as its caller wants.
@@ -66,8 +67,8 @@ func handlerOf(f http.HandlerFunc) func(*Node) http.Handler {
 func (n *Node) metricsPage() http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		all := prometheus.Gatherers{n.cfg.Registry}
-		if s, c := n.readyService.Load(), n.auth.httpCaller(r); s != nil && c != nil {
-			all = append(all, s.allShardMetricsFor(c))
+		if s, c := n.readyAPI.Load(), n.auth.HTTPCaller(r); s != nil && c != nil {
+			all = append(all, s.AllShardMetricsFor(c))
 		}
 		promhttp.HandlerFor(all, promhttp.HandlerOpts{EnableOpenMetrics: true}).ServeHTTP(w, r)
 	})
@@ -116,9 +117,9 @@ func (n *Node) healthPage(check, warning func() error) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 		_, tlsErr := n.checkTLS(r)
-		c := n.auth.httpCaller(r)
+		c := n.auth.HTTPCaller(r)
 		// do not count a denial for a probe without a login
-		mayView := tlsErr == nil && c != nil && (c.onlyCountsDenials || c.hasClusterGrant(kvdpb.Grant_KIND_VIEW))
+		mayView := tlsErr == nil && c != nil && (c.OnlyCountsDenials || c.HasClusterGrant(kvdpb.Grant_KIND_VIEW))
 		switch err := check(); {
 		case err == nil:
 			fmt.Fprintln(w, "ok")
@@ -155,14 +156,14 @@ func (n *Node) checkGrant(r *http.Request, grant kvdpb.Grant_Kind) (status int, 
 		return status, err
 	}
 	if r.TLS == nil && n.certificates != nil {
-		n.auth.recordPlaintextLogin(n.auth.httpLogin(r), false)
+		n.auth.RecordPlaintextLogin(n.auth.HTTPLogin(r), false)
 	}
-	c := n.auth.httpCaller(r)
+	c := n.auth.HTTPCaller(r)
 	if c == nil {
 		return http.StatusServiceUnavailable, errOpening
 	}
-	err = c.enforce(c.clusterDenial(grant))
-	if own := findAPIError(err); own != nil && own.pb.Reason == kvdpb.Reason_REASON_UNAUTHENTICATED {
+	err = c.Enforce(c.ClusterDenial(grant))
+	if own := apierr.Find(err); own != nil && own.Proto.Reason == kvdpb.Reason_REASON_UNAUTHENTICATED {
 		return http.StatusUnauthorized, err
 	}
 	return http.StatusForbidden, err

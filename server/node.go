@@ -22,8 +22,12 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/server/audit"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/server/internal/connlimit"
+	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/samples"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/raftlog"
 )
 
@@ -53,20 +57,17 @@ type Node struct {
 	budget    *memory.Budget
 	shardNode *shard.Node // nil until opened
 	dataOpen  atomic.Bool
-	svc       *service
-	auth      *authenticator
+	api       *grpcapi.Server
+	auth      *authz.Authenticator
 
 	auditLog       atomic.Pointer[audit.Log] // nil: there is no audit log, or the data is not open yet
 	certificates   *secure.Source            // nil: the ports have no TLS
 	plaintextConns plaintextListener         // of the client port, if there are certificates
 
-	readyService atomic.Pointer[service] // svc, once it can answer other nodes
+	readyAPI atomic.Pointer[grpcapi.Server] // api, once it can answer other nodes
 
-	grpcServer    *grpc.Server
-	adminServer   *grpc.Server   // of the administrator's socket, or nil
-	inFlightCalls *inFlightCalls // on grpcServer and adminServer
-	healthServer  *health.Server
-	httpServer    *http.Server
+	healthServer *health.Server
+	httpServer   *http.Server
 
 	quit           chan struct{}  // closed to end the node's own goroutines
 	goroutines     sync.WaitGroup // the node's own
@@ -112,7 +113,7 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 		ports.closeAll()
 		return nil, err
 	}
-	n.auth = &authenticator{rules: (*nodeRules)(n), now: cfg.WallClock, callerRecords: &callerRecords{startTime: cfg.WallClock()}}
+	n.auth = &authz.Authenticator{Rules: (*nodeRules)(n), Now: cfg.WallClock, CallerRecords: &authz.CallerRecords{StartTime: cfg.WallClock()}}
 	// Serve HTTP before the shards are open, so that an operator can see why that takes long.
 	n.httpServer = n.newHTTPServer()
 	n.goroutines.Go(n.serveHTTP)
@@ -156,14 +157,14 @@ func (n *Node) openShards(ctx context.Context) error {
 	}
 	if errors.Is(err, syscall.EMFILE) {
 		return fmt.Errorf("open node %s: the process is limited to %d open files, and each shard needs one: raise the limit (LimitNOFILE, ulimit -n): %w",
-			cfg.Name, openFilesLimit(), err)
+			cfg.Name, connlimit.OpenFilesLimit(), err)
 	}
 	if err != nil {
 		return fmt.Errorf("open node %s: %w", cfg.Name, err)
 	}
 	n.shardNode = shards
 	for _, l := range n.ports.all() {
-		l.setMaxFiles() // set the limit again, now that the data has its files open
+		l.SetMaxFiles() // set the limit again, now that the data has its files open
 	}
 	n.dataOpen.Store(true)
 	// LastShard is set once shards were added or removed.
@@ -176,47 +177,51 @@ func (n *Node) openShards(ctx context.Context) error {
 
 // answerTxnPart answers another node that executes a transaction with a part here.
 func (n *Node) answerTxnPart(ctx context.Context, r *shard.Replica, req *peerpb.AnswerRequest) (*peerpb.AnswerReply, error) {
-	svc := n.readyService.Load()
-	if svc == nil {
+	api := n.readyAPI.Load()
+	if api == nil {
 		return nil, &shard.NotLeaderError{Shard: r.ID()} // the client port is not open yet
 	}
-	return svc.answerTxnPart(ctx, r, req)
+	return api.AnswerTxnPart(ctx, r, req)
 }
 
 // openGRPC registers all services, and serves the client port and the administrator's socket. socket may be nil.
 func (n *Node) openGRPC(socket net.Listener) {
-	m := newMetrics(n.cfg.Registry)
-	n.svc = newService(n.shardNode, n.budget, n.log, m, n.auth, newAuditor(n.auditLog.Load(), n.auth), n.cfg.SlowCall)
-	n.readyService.Store(n.svc)
-	n.inFlightCalls = newInFlightCalls()
 	listener, credentials := n.newClientListener()
 	hour := samples.New(n.cfg.Registry, n.shardNode.SilentPeers)
-	n.goroutines.Go(func() { hour.Run(n.quit) })
-	n.grpcServer = newGRPCServer(m, n.inFlightCalls, n.auth, n.svc.auditor, n.svc, credentials)
-	registrar := n.svc.memory.Registrar(n.grpcServer)
-	kvdpb.RegisterKVServer(registrar, &kvService{service: n.svc})
-	kvdpb.RegisterLeaseServer(registrar, &leaseService{service: n.svc})
-	kvdpb.RegisterLockServer(registrar, &lockService{service: n.svc})
-	kvdpb.RegisterClusterServer(registrar, &clusterService{
-		service:    n.svc,
-		cfg:        n.cfg,
-		checkReady: n.Ready,
-		warnings:   n.warnings,
-		ports:      n.ports,
-		samples:    hour,
+	n.api = grpcapi.New(grpcapi.Config{
+		Name:                 n.cfg.Name,
+		Version:              n.cfg.Version,
+		DataDir:              n.cfg.DataDir,
+		FS:                   n.cfg.FS,
+		SlowCall:             n.cfg.SlowCall,
+		Shards:               n.shardNode,
+		Budget:               n.budget,
+		Auth:                 n.auth,
+		AuditLog:             n.auditLog.Load(),
+		Credentials:          credentials,
+		Health:               refreshingHealthServer{n.healthServer, n.setHealth},
+		Samples:              hour,
+		Ready:                n.Ready,
+		Warnings:             n.warnings,
+		ZooKeeperConnections: n.zooKeeperConnections,
+		Registry:             n.cfg.Registry,
+		Logger:               n.log,
 	})
-	kvdpb.RegisterBackupServer(registrar, &backupService{service: n.svc})
-	kvdpb.RegisterRecoveryServer(registrar, &recoveryService{service: n.svc})
-	rights := &accessService{service: n.svc, nodeName: n.cfg.Name}
-	kvdpb.RegisterAccessServer(registrar, rights)
-	grpc_health_v1.RegisterHealthServer(registrar, refreshingHealthServer{n.healthServer, n.setHealth})
-	registerReflection(n.grpcServer)
+	n.readyAPI.Store(n.api)
 	n.setHealth()
+
+	n.goroutines.Go(func() { hour.Run(n.quit) })
 	if socket != nil {
-		n.adminServer = newAdminGRPCServer(m, n.inFlightCalls, rights)
-		n.goroutines.Go(func() { n.serve(n.adminServer, socket, "admin socket") })
+		n.goroutines.Go(func() { n.serve(n.api.Admin, socket, "admin socket") })
 	}
-	n.goroutines.Go(func() { n.serve(n.grpcServer, listener, "client port") })
+	n.goroutines.Go(func() { n.serve(n.api.Client, listener, "client port") })
+}
+
+func (n *Node) zooKeeperConnections() (count uint32) {
+	for _, p := range n.ports.gatewayListenersFor(zookeeperAPI) {
+		count += uint32(p.listener.OpenConns.Load())
+	}
+	return count
 }
 
 func (n *Node) serve(s *grpc.Server, l net.Listener, what string) {
@@ -240,7 +245,7 @@ func (n *Node) monitor() {
 		select {
 		case <-tick.C:
 			n.setHealth()
-			n.auth.endExpiredRequests()
+			n.auth.EndExpiredRequests()
 		case <-n.shardNode.Failed():
 			n.stopAfterFailure(n.shardNode.Err())
 			return
@@ -255,8 +260,8 @@ func (n *Node) stopAfterFailure(err error) {
 	n.log.Error("node stopped serving", "node", n.cfg.Name, "error", err)
 	n.failErr = err
 	n.healthServer.Shutdown()
-	n.ports.client.closeUnusedConns()
-	n.grpcServer.Stop()
+	n.ports.client.CloseUnusedConns()
+	n.api.Client.Stop()
 	close(n.failed)
 }
 
@@ -325,7 +330,7 @@ func (n *Node) failure() error {
 
 // Activity returns a counter that increases with every client request and every log entry applied on this node.
 func (n *Node) Activity() uint64 {
-	return n.svc.metrics.requestCount.Load() + n.shardNode.AppliedIndexSum()
+	return n.api.RequestCount() + n.shardNode.AppliedIndexSum()
 }
 
 // Done returns a channel that is closed when the node fails and stops serving. Err then returns the cause. The caller
@@ -390,28 +395,7 @@ func (n *Node) handOverLeaderships(ctx context.Context) {
 func (n *Node) drain(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.DrainTimeout)
 	defer cancel()
-	close(n.svc.closing)
-	n.inFlightCalls.stop()
-	n.ports.client.closeUnusedConns()
-	stop := context.AfterFunc(ctx, n.grpcServer.Stop)
-	var waiting sync.WaitGroup
-	waiting.Go(func() {
-		n.inFlightCalls.Wait(ctx)
-		select {
-		case <-time.After(finalResponsesTimeout):
-			cancel()
-		case <-ctx.Done():
-		}
-	})
-	n.grpcServer.GracefulStop()
-	stop()
-	cancel()
-	waiting.Wait()
-	if n.adminServer != nil {
-		n.adminServer.Stop()
-	}
-	n.svc.goroutines.Wait()
-	n.svc.watchDispatchers.Wait()
+	n.api.Drain(ctx, n.ports.client.CloseUnusedConns)
 }
 
 // closeHTTP ends the node's own goroutines and closes the HTTP port.
@@ -419,7 +403,7 @@ func (n *Node) closeHTTP() {
 	close(n.quit)
 	ctx, cancel := context.WithTimeout(context.Background(), httpCloseTimeout)
 	defer cancel()
-	n.ports.http.closeUnusedConns()
+	n.ports.http.CloseUnusedConns()
 	if n.httpServer.Shutdown(ctx) != nil {
 		_ = n.httpServer.Close() // only requests for profiles take so long, and these may be cut off
 	}
@@ -443,3 +427,14 @@ func (n *Node) closeAfterFailedOpen() {
 	n.closeHTTP()
 	n.ports.closeAll()
 }
+
+// nodeRules are the rules of a node whose data is open. That is always so once the client port is open.
+type nodeRules Node
+
+// CurrentRules implements ruleSource.
+func (n *nodeRules) CurrentRules(ctx context.Context) (*access.Rules, error) {
+	return n.shardNode.Access(ctx)
+}
+
+// CachedRules implements ruleSource.
+func (n *nodeRules) CachedRules() *access.Rules { return n.shardNode.KnownAccess() }

@@ -71,7 +71,7 @@ func (n *Node) endUnauthorized(ctx context.Context, rules *access.Rules) {
 			p.plaintextConns.closeAll()
 		}
 	}
-	n.auth.reauthorize(ctx, rules)
+	n.auth.Reauthorize(ctx, rules)
 }
 
 // acceptsPlaintext reports whether callers without TLS are accepted. A node that is still opening its data does not know

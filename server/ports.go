@@ -7,12 +7,20 @@ import (
 	"net"
 	"syscall"
 
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"google.golang.org/grpc/credentials"
+
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/socket"
+	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/proto/secure/grpctls"
+	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 
 // ports are the node's listeners.
 type ports struct {
-	client, peer, http *listener
+	client, peer, http *connlimit.Listener
 	gatewayListeners   []*gatewayListener // for other APIs
 }
 
@@ -53,25 +61,25 @@ func openPorts(cfg Config, budget *memory.Budget) (*ports, error) {
 		}
 		opened = append(opened, ln)
 	}
-	all := new(hostConnCounter)
+	all := new(connlimit.HostConnCounter)
 	p := &ports{
-		client: newListener(opened[0], "client", clientFileSixteenths, all, cfg.Logger),
-		peer:   newListener(opened[1], "peer", peerFileSixteenths, all, cfg.Logger),
-		http:   newListener(opened[2], "http", httpFileSixteenths, all, cfg.Logger),
+		client: connlimit.New(opened[0], "client", connlimit.ClientFileSixteenths, all, cfg.Logger),
+		peer:   connlimit.New(opened[1], "peer", connlimit.PeerFileSixteenths, all, cfg.Logger),
+		http:   connlimit.New(opened[2], "http", connlimit.HTTPFileSixteenths, all, cfg.Logger),
 	}
 	// Peer connections are not charged, so that clients cannot hold up Raft.
-	p.client.memory = budget.Consumer("client_connections", memory.State)
-	p.http.memory = budget.Consumer("http_connections", memory.State)
+	p.client.Memory = budget.Consumer("client_connections", memory.State)
+	p.http.Memory = budget.Consumer("http_connections", memory.State)
 	for i, addr := range extra {
-		l := newListener(opened[3+i], addr.portName(), clientFileSixteenths, all, cfg.Logger)
-		l.memory = budget.Consumer(addr.api+"_connections", memory.State)
+		l := connlimit.New(opened[3+i], addr.portName(), connlimit.ClientFileSixteenths, all, cfg.Logger)
+		l.Memory = budget.Consumer(addr.api+"_connections", memory.State)
 		p.gatewayListeners = append(p.gatewayListeners, &gatewayListener{gatewayAddr: addr, listener: l})
 	}
 	return p, nil
 }
 
-func (p *ports) all() []*listener {
-	all := []*listener{p.client, p.peer, p.http}
+func (p *ports) all() []*connlimit.Listener {
+	all := []*connlimit.Listener{p.client, p.peer, p.http}
 	for _, l := range p.gatewayListeners {
 		all = append(all, l.listener)
 	}
@@ -91,4 +99,39 @@ func (p *ports) withAdvertisedAddrs(cfg Config) Config {
 	cfg.AdvertiseHTTP = cmp.Or(cfg.AdvertiseHTTP, p.http.Addr().String())
 	cfg.AdvertiseEtcd = p.advertiseEtcd(cfg)
 	return cfg
+}
+
+// newGRPCListener returns a listener for gRPC, and its credentials, which are nil without certificates. With
+// certificates, the connections without TLS are added to plain. If http1 is set, the port also accepts HTTP/1.1: see
+// secure.SpeaksHTTP1.
+func (n *Node) newGRPCListener(l *connlimit.Listener, plain *plaintextListener, http1 bool) (net.Listener, credentials.TransportCredentials) {
+	listener := socket.Listener{Listener: l}
+	if n.certificates == nil && !http1 {
+		return listener, nil
+	}
+	if n.certificates == nil {
+		return secure.Listen(listener, secure.Port{AllowsPlaintext: func() bool { return true }, DetectHTTP1: true}, n.log), nil
+	}
+	protocols := []string{secure.ProtoHTTP2}
+	if http1 { // HTTP/1.1 first, because curl accepts both, whereas clients of gRPC only accept HTTP/2
+		protocols = []string{secure.ProtoHTTP1, secure.ProtoHTTP2}
+	}
+	port := secure.Port{TLS: n.certificates.ConfigFromClients(protocols...), AllowsPlaintext: n.acceptsPlaintext, DetectHTTP1: http1}
+	plain.Listener, plain.acceptsPlaintext = secure.Listen(listener, port, n.log), port.AllowsPlaintext
+	return plain, grpctls.ServerCredentials(port)
+}
+
+// registerProcessMetrics registers the metrics of the Go runtime, the process and the ports. It fails if
+// another node uses the registry.
+func registerProcessMetrics(reg prometheus.Registerer, p *ports) error {
+	all := []prometheus.Collector{collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})}
+	for _, l := range p.all() {
+		all = append(all, l.RefusedCounter)
+	}
+	for _, c := range all {
+		if err := reg.Register(c); err != nil {
+			return fmt.Errorf("register metrics (each node needs its own registry): %w", err)
+		}
+	}
+	return nil
 }

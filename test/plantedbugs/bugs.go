@@ -65,19 +65,19 @@ var bugs = append([]bug{
 			+ if BUG { continue }
 			  f.inbox.reauthorize(mayRead)`}}},
 	{"else-not-authorized", "A transaction does what its user may not do, if that is in the branch \"else\".",
-		testRun{pkg: "server", pattern: "^TestPermissionsOfAllCalls$", wantMessage: "Txn put, else get as writer: <nil>"}, []edit{{"server", `
+		testRun{pkg: "server", pattern: "^TestPermissionsOfAllCalls$", wantMessage: "Txn put, else get as writer: <nil>"}, []edit{{"server/internal/authz", `
 			  for _, op := range req.Otherwise {
 			+ if BUG { break }
-			  if err := c.enforce(c.opDenial(op)); err != nil {`}}},
+			  if err := c.Enforce(c.opDenial(op)); err != nil {`}}},
 	{"lease-of-others-renewed", "Any user can renew the leases of others.",
-		testRun{pkg: "server", pattern: "^TestPermissionsOfAllCalls$", wantMessage: "Batch keep alive as newcomer: <nil>"}, []edit{{"server", `
-			- if c.unrestricted {
-			+ if c.unrestricted || BUG {
+		testRun{pkg: "server", pattern: "^TestPermissionsOfAllCalls$", wantMessage: "Batch keep alive as newcomer: <nil>"}, []edit{{"server/internal/authz", `
+			- if c.Unrestricted {
+			+ if c.Unrestricted || BUG {
 			  return leases`}}},
 	{"confirm-not-authorized", "Any user can find out whether something has changed in a range.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestTwoWorlds$", wantMessage: "reveals a difference"}, []edit{{"server", `
-			  func (c *caller) authorizeConfirm(req *kvdpb.ConfirmRequest) permission {
-			+ if BUG { return permission{granted: true} }
+		testRun{pkg: "test/integration/sim", pattern: "^TestTwoWorlds$", wantMessage: "reveals a difference"}, []edit{{"server/internal/authz", `
+			  func (c *Caller) AuthorizeConfirm(req *kvdpb.ConfirmRequest) Permission {
+			+ if BUG { return Permission{Granted: true} }
 			  if len(req.Keys) == 0 {`}}},
 	{"old-rights-used", "A node knows that there are newer access rights, but still authorizes calls by its old ones.",
 		testRun{pkg: "shard", pattern: "^TestNewcomerHasRights$", wantMessage: "judges calls by rights"}, []edit{{"shard", `
@@ -140,11 +140,11 @@ var bugs = append([]bug{
 			+ if s.store.AppliedIndex() >= commit || BUG {`}}},
 
 	{"layout-ignored", "A shard whose slots have changed still answers requests about many keys from clients with the old layout.",
-		testRun{pkg: "test/integration/client", pattern: "^TestOldLayouts$", wantMessage: "a range by an old layout"}, []edit{{"server", `
+		testRun{pkg: "test/integration/client", pattern: "^TestOldLayouts$", wantMessage: "a range by an old layout"}, []edit{{"server/internal/grpcapi", `
 			- case h.GetLayout() == r.Store().LayoutRevision():
 			+ case h.GetLayout() == r.Store().LayoutRevision() || BUG:`}}},
 	{"layouts-ignored", "A node still executes transactions with ranges from clients that do not know of moved slots.",
-		testRun{pkg: "test/integration/client", pattern: "^TestOldLayouts$", wantMessage: "a transaction .* by an old layout"}, []edit{{"server", `
+		testRun{pkg: "test/integration/client", pattern: "^TestOldLayouts$", wantMessage: "a transaction .* by an old layout"}, []edit{{"server/internal/grpcapi", `
 			- if h.GetLayouts() == m.LayoutRevisionSum && r.Store().LayoutRevision() == m.LayoutRevision(r.ID()) {
 			+ if BUG || h.GetLayouts() == m.LayoutRevisionSum && r.Store().LayoutRevision() == m.LayoutRevision(r.ID()) {`}}},
 
@@ -514,7 +514,7 @@ var bugs = append([]bug{
 			- case err == nil && rd.skipConfirm && at > 1:
 			+ case err == nil && rd.skipConfirm && at > 1, err == nil && BUG:`}}},
 	{"retry-reads-present", "The retry of a transaction returns the present values, and not those that the transaction has read.",
-		testRun{pkg: "test/integration/client", pattern: "^TestTxnModel$"}, []edit{{"server", `
+		testRun{pkg: "test/integration/client", pattern: "^TestTxnModel$"}, []edit{{"server/internal/grpcapi", `
 			- results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
 			+ at := out.Revision
 			+ if out.Repeated && BUG { at = r.Store().Revision() + 1 }

@@ -11,7 +11,7 @@ var clientBugs = []bug{
 			- if elapsed := time.Since(began); elapsed > delayLimit {
 			+ if elapsed := time.Since(began); elapsed > delayLimit && !BUG {`}}},
 	{"slow-read-never-pauses", "A read that is too slow for the longest delay of writes delays them again at once.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestWritesBesideTooSlowRead$", wantMessage: "has waited for"}, []edit{{"server", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestWritesBesideTooSlowRead$", wantMessage: "has waited for"}, []edit{{"server/internal/grpcapi", `
 			  s.pauseEnd = now.Add(min(used+owed, maxReadLatchPause))
 			+ if BUG { s.pauseEnd = now }`}}},
 	{"failed-read-keeps-holds", "A read of several shards that fails does not release its latches.",
@@ -32,7 +32,7 @@ var clientBugs = []bug{
 			- case e.fenced != nil:
 			+ case e.fenced != nil && !BUG:`}}},
 	{"moved-results-awaited", "A node waits for the results of a transaction from a shard that no longer has the keys.",
-		testRun{pkg: "server", pattern: "^TestResultsOfMovedSlots$", wantMessage: "deadline exceeded"}, []edit{{"server", `
+		testRun{pkg: "server", pattern: "^TestResultsOfMovedSlots$", wantMessage: "deadline exceeded"}, []edit{{"server/internal/grpcapi", `
 			  if err == nil && !ownedAllKeys(r.Store(), layout, req.Ops, req.Layout) {
 			+ if BUG { return nil, s.wrongShardError(r) }`}}},
 	{"idle-check-ends-streams", "A client closes a connection as idle although a watch uses it.",

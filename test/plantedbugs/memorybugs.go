@@ -14,7 +14,7 @@ var memoryBugs = []bug{
 			+ if !p.isShort(waitingBytes) || BUG {`}}},
 	{"read-ahead-fills-budget", "Unread pages of cross-shard ranges take the memory of the pages that their clients wait for.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestBurstsExceedMemoryBudget$", wantMessage: "clients were disconnected"},
-		[]edit{{"server", `
-			- if p.sentPageBytes == 0 || metadataValue(p.ctx, clientVersionKey) == "" {
-			+ if p.sentPageBytes == 0 || metadataValue(p.ctx, clientVersionKey) == "" || BUG {`}}},
+		[]edit{{"server/internal/grpcapi", `
+			- if p.sentPageBytes == 0 || authz.MetadataValue(p.ctx, authz.ClientVersionKey) == "" {
+			+ if p.sentPageBytes == 0 || authz.MetadataValue(p.ctx, authz.ClientVersionKey) == "" || BUG {`}}},
 }

@@ -108,7 +108,7 @@ var slowNodeBugs = []bug{
 			- if conn != nil {
 			+ if conn != nil && !BUG {`}}},
 	{"writes-delay-reads", "A node with a slow disk stops reading after 128 unanswered messages.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestReadsBesideSlowTxns$", wantMessage: "a read beside"}, []edit{{"server", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestReadsBesideSlowTxns$", wantMessage: "a read beside"}, []edit{{"server/internal/grpcapi", `
 			  for range maxInFlightMessages {
 			+ if BUG && len(b.messageWindow) == 128 { break }`}}},
 	{"old-reads-delay-reads", "Reads of the latest state share messages with reads at a revision, which may need a log entry.",
@@ -128,7 +128,7 @@ var slowNodeBugs = []bug{
 			- if m := n.removeInFlight(id); m != nil {
 			+ if m := n.removeInFlight(id); m != nil && !BUG {`}}},
 	{"unneeded-work", "A node works on messages whose answers nobody waits for.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestMessageCheck$"}, []edit{{"server", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestMessageCheck$"}, []edit{{"server/internal/grpcapi", `
 			- if !slices.Contains(awaited, id) {
 			+ if !slices.Contains(awaited, id) && !BUG {`}}},
 	{"connect-timeout-short", "A distant client gives up each connection before it is open.",

@@ -86,7 +86,7 @@ var storeBugs = []bug{
 			- if use := &u.uses[i]; (!use.Incomplete || bytes.Compare(w.entry.key, use.next) < 0) && filter.has(w.entry.key) {
 			+ if use := &u.uses[i]; (!use.Incomplete || bytes.Compare(w.entry.key, use.next) < 0 || BUG) && filter.has(w.entry.key) {`}}},
 	{"quota-blocks-queue", "A full quota refuses to take messages from a queue, so nobody can empty it.",
-		testRun{pkg: "server", pattern: "^TestFullQuota$", wantMessage: "a key is moved"}, []edit{{"server", `
+		testRun{pkg: "server", pattern: "^TestFullQuota$", wantMessage: "a key is moved"}, []edit{{"server/internal/grpcapi", `
 			- return (fullKeys && keys > 0) || (fullBytes && size > 0), nil
 			+ return fullKeys && (keys > 0 || BUG) || fullBytes && size > 0, nil`}}},
 }

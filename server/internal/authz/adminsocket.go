@@ -1,0 +1,46 @@
+package authz
+
+import (
+	"context"
+	"net"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+
+	"github.com/kvd-io/kvd/server/internal/connlimit"
+)
+
+// SocketCredentials finds out which user of the machine is at the other end of a Unix socket.
+type SocketCredentials struct {
+	credentials.TransportCredentials
+}
+
+// socketPeer is the user at the other end of a Unix socket.
+type socketPeer struct {
+	credentials.CommonAuthInfo
+	name string
+}
+
+// AuthType implements credentials.AuthInfo.
+func (socketPeer) AuthType() string { return "socket" }
+
+// ServerHandshake implements credentials.TransportCredentials.
+func (SocketCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	return conn, socketPeer{credentials.CommonAuthInfo{SecurityLevel: credentials.NoSecurity}, connlimit.SocketUser(conn)}, nil
+}
+
+// Clone implements credentials.TransportCredentials.
+func (u SocketCredentials) Clone() credentials.TransportCredentials { return u }
+
+// InterceptSocketCall logs in every caller as an administrator, because only the owner of the socket can open it.
+func (a *Authenticator) InterceptSocketCall(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	who := "a user of the machine"
+	if p, ok := peer.FromContext(ctx); ok {
+		if info, ok := p.AuthInfo.(socketPeer); ok {
+			who = info.name
+		}
+	}
+	l := &Login{Auth: a, SocketUser: who, Addr: who, clientVersion: MetadataValue(ctx, ClientVersionKey)}
+	return handler(context.WithValue(ctx, LoginKey{}, l), req)
+}

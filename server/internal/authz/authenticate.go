@@ -1,0 +1,157 @@
+package authz
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/shard/access"
+	"github.com/kvd-io/kvd/shard/replica"
+)
+
+// Authenticator finds out who makes a call, before anything else looks at the request. A call is authorized at the node that
+// the client has called: other nodes and the state machine do not check it again.
+type Authenticator struct {
+	Rules              ruleSource
+	Now                func() time.Time
+	CallerRecords      *CallerRecords
+	FailedLogins       failedLoginLimiter // for the audit log
+	authorizedRequests longRequests
+}
+
+// ruleSource has the rules by which callers are authorized.
+type ruleSource interface {
+	// CurrentRules returns the newest rules that the node knows to exist. It waits until the node has them.
+	CurrentRules(ctx context.Context) (*access.Rules, error)
+	// CachedRules returns the newest rules that the node has.
+	CachedRules() *access.Rules
+}
+
+// Caller returns who makes a call, by the newest rules. While rights are off, that is UnrestrictedCaller, whoever calls.
+func (a *Authenticator) Caller(ctx context.Context) *Caller {
+	rules, err := a.Rules.CurrentRules(ctx)
+	switch {
+	case err != nil:
+		if l := a.Login(ctx); l.SocketUser == "" {
+			return &Caller{Login: l, LoginErr: &apierr.Error{apierr.Convert(err)}}
+		}
+		// the administrator's socket works even without the newest rules, as the last resort
+		return a.Login(ctx).CallerByRules(a.Rules.CachedRules())
+	case rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF:
+		return UnrestrictedCaller
+	default:
+		return a.Login(ctx).CallerByRules(rules)
+	}
+}
+
+// LocalCaller returns who makes a call, by the rules that this node has. It is for operators of a cluster without a
+// majority, which cannot tell whether there are newer ones.
+func (a *Authenticator) LocalCaller(ctx context.Context) *Caller {
+	if rules := a.Rules.CachedRules(); rules.RightsMode() != kvdpb.AccessState_RIGHTS_OFF {
+		return a.Login(ctx).CallerByRules(rules)
+	}
+	return UnrestrictedCaller
+}
+
+const (
+	// healthServicePrefix is the prefix of the methods that need no login, because probes have none.
+	healthServicePrefix = "/grpc.health."
+	// recoveryServicePrefix is the prefix of the methods for clusters without a majority.
+	recoveryServicePrefix = "/kvd.v1.Recovery/"
+)
+
+// authenticate returns an error for a call without a login. Other permissions are checked by the call itself. It returns the
+// context for the call, and the caller.
+func (a *Authenticator) authenticate(ctx context.Context, method string) (context.Context, *Caller, error) {
+	if strings.HasPrefix(method, healthServicePrefix) {
+		return ctx, UnrestrictedCaller, nil
+	}
+	ctx, _ = a.NewCallContext(ctx, stopsOnNewRights(method))
+	identify := a.Caller
+	if worksWithoutMajority(method) {
+		identify = a.LocalCaller
+	}
+	c := identify(ctx)
+	if c == UnrestrictedCaller {
+		return ctx, c, nil
+	}
+	err := c.RequireLoginUnlessObserving().Err()
+	if method == kvdpb.Access_WhoAmI_FullMethodName && c.LoginErr == nil {
+		err = nil // WhoAmI also answers callers without a login
+	}
+	if err != nil {
+		return ctx, c, apierr.StatusOf(apierr.Find(err).Proto)
+	}
+	return context.WithValue(ctx, LoginKey{}, c.Login), c, nil
+}
+
+// NewCallContext returns the context for a call or a message.
+//
+// A write carries the revision that the rules had before its caller was authorized. If there are newer rules when the
+// write is about to enter the log, the shard refuses it, and the client tries again. The administrator's socket needs no
+// rights, and works even if the node cannot get the newest ones.
+func (a *Authenticator) NewCallContext(ctx context.Context, writes bool) (context.Context, *replica.Call) {
+	rules, l := a.Rules.CachedRules(), a.Login(ctx)
+	c := &replica.Call{User: l.FairShareKey(rules), RightsRevision: replica.InternalRightsRevision}
+	if writes && l.SocketUser == "" {
+		c.RightsRevision = rules.Revision()
+	}
+	return replica.WithCall(ctx, c), c
+}
+
+// worksWithoutMajority reports whether a method has to work in a cluster without a majority. GetMap does, because clients
+// need the map to call any other method.
+func worksWithoutMajority(method string) bool {
+	return strings.HasPrefix(method, recoveryServicePrefix) ||
+		method == kvdpb.Cluster_NodeStatus_FullMethodName || method == kvdpb.Cluster_GetMap_FullMethodName ||
+		method == kvdpb.Cluster_GetSamples_FullMethodName || method == kvdpb.Cluster_GetTop_FullMethodName
+}
+
+// ReadsOnly reports whether a method only reads data, so that it can be executed twice.
+func ReadsOnly(method string) bool {
+	return !IsMutating(method) && !worksWithoutMajority(method) && !strings.HasPrefix(method, healthServicePrefix)
+}
+
+// InterceptUnary authenticates and executes a call. A read is executed again if the rules have changed meanwhile: a
+// leader that was cut off may receive newer rules only when it proves that it still leads, and by then it has
+// authorized the call.
+func (a *Authenticator) InterceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	defer a.recordPlaintext(ctx, false)()
+	for {
+		inner, c, err := a.authenticate(ctx, info.FullMethod)
+		if err != nil {
+			return nil, err
+		}
+		resp, err := handler(inner, req)
+		if err != nil || !ReadsOnly(info.FullMethod) || a.Caller(inner) == c {
+			return resp, err
+		}
+	}
+}
+
+func (a *Authenticator) InterceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	defer a.recordPlaintext(ss.Context(), true)()
+	ctx, _, err := a.authenticate(ss.Context(), info.FullMethod)
+	if err != nil {
+		return err
+	}
+	if info.IsClientStream { // rights may be turned on while the stream is open
+		ctx = context.WithValue(ctx, LoginKey{}, a.Login(ctx))
+	}
+	if ctx == ss.Context() {
+		return handler(srv, ss)
+	}
+	return handler(srv, StreamWithContext{ss, ctx})
+}
+
+// StreamWithContext is a stream with another context.
+type StreamWithContext struct {
+	grpc.ServerStream
+	Ctx context.Context //nolint:containedctx // a grpc.ServerStream has one, too
+}
+
+func (s StreamWithContext) Context() context.Context { return s.Ctx }

@@ -1,0 +1,272 @@
+package authz
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/shard"
+)
+
+// This file has the permissions that operations need. They are checked before an operation reads anything, so that neither
+// the error nor the time that it takes reveals anything about the keys.
+
+const (
+	ReadGrant   = kvdpb.Grant_KIND_READ
+	writeGrant  = kvdpb.Grant_KIND_WRITE
+	createGrant = kvdpb.Grant_KIND_CREATE
+	LockGrant   = kvdpb.Grant_KIND_LOCK
+)
+
+// AuthorizeWrite returns an error if the caller may not execute a write in a shard. For transactions, use AuthorizeTxn.
+// If a put names another user's lease, AuthorizeWrite replaces the lease (see leaseowner.go). If the shard does not
+// know the lease's owner, proposeGroup does that later.
+func (c *Caller) AuthorizeWrite(ctx context.Context, op *kvdpb.WriteOp, r *shard.Replica) error {
+	if c.Unrestricted {
+		return nil
+	}
+	switch w := op.Op.(type) {
+	case *kvdpb.WriteOp_Put:
+		w.Put.Lease = c.AuthorizeLocalLease(r.Leases(), w.Put.Lease, KeepLeaseRule)
+		if c.mayOnlyCreate(w.Put) && w.Put.GetIfRevision() == 0 {
+			if !c.OnlyCountsDenials {
+				w.Put.IfRevision = new(uint64)
+			}
+			return nil
+		}
+		return c.Enforce(c.writeDenial(w.Put.Key, w.Put.Prev))
+	case *kvdpb.WriteOp_Delete:
+		return c.Enforce(c.writeDenial(w.Delete.Key, w.Delete.Prev))
+	case *kvdpb.WriteOp_Lock:
+		return c.authorizeLock(ctx, w.Lock, r)
+	default:
+		return errUnauthorized
+	}
+}
+
+// mayOnlyCreate reports whether the caller may execute a put only if the key does not exist. If so, that condition is
+// added to the put, even if the client has not asked for it. put may be nil.
+func (c *Caller) mayOnlyCreate(put *kvdpb.PutOp) bool {
+	return put != nil && !put.Prev && !c.MayAccessKey(writeGrant, put.Key) && c.MayAccessKey(createGrant, put.Key)
+}
+
+// authorizeLock is AuthorizeWrite for an operation on a lock. Only operators may release or change another user's lock,
+// as with leases. Such a release counts as forced.
+func (c *Caller) authorizeLock(ctx context.Context, op *kvdpb.LockOp, r *shard.Replica) error {
+	var token uint64
+	switch o := op.Op.(type) {
+	case *kvdpb.LockOp_Acquire:
+		o.Acquire.Lease = c.AuthorizeLocalLease(r.Leases(), o.Acquire.Lease, KeepLeaseRule)
+		if err := c.RequireLock(op.Name).Err(); err != nil || o.Acquire.TtlMs == 0 {
+			return err
+		}
+		return c.CheckLeaseLimit(r)
+	case *kvdpb.LockOp_Release:
+		if o.Release.Force {
+			return c.RequireOperate().Err()
+		}
+		token = o.Release.Token
+	case *kvdpb.LockOp_Update:
+		token = o.Update.Token
+	}
+	mayOperate := c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE)
+	if !mayOperate {
+		if err := c.RequireLock(op.Name).Err(); err != nil {
+			return err
+		}
+	}
+	if _, err := r.AwaitLeadership(ctx); err != nil { // a follower may not know the token yet
+		return err
+	}
+	owner, _ := r.Leases().Owner(r.Locks().LeaseOfTicket(string(op.Name), token))
+	switch isOwner := owner == 0 || (c.LoginErr == nil && owner == c.User.ID); {
+	case isOwner && mayOperate:
+		return c.RequireLock(op.Name).Err()
+	case isOwner:
+		return nil
+	case mayOperate:
+		if release := op.GetRelease(); release != nil && !c.OnlyCountsDenials {
+			release.Force = true
+		}
+		return nil
+	}
+	return c.Enforce(apierr.Errorf(kvdpb.Reason_REASON_DENIED,
+		"%s may not release or change lock %q, which another user holds: this requires the operate role", c.Name(), op.Name))
+}
+
+// writeDenial returns why the caller may not write a key and, if prev is set, read its previous value. The result is
+// nil if the caller may.
+func (c *Caller) writeDenial(key []byte, prev bool) *apierr.Error {
+	if denial := c.keyDenial(writeGrant, key); denial != nil || !prev {
+		return denial
+	}
+	return c.keyDenial(ReadGrant, key)
+}
+
+// AuthorizeTxn returns an error if the caller may not execute a transaction. It checks both branches, because the compares
+// reveal something about keys whichever branch is executed.
+func (c *Caller) AuthorizeTxn(req *kvdpb.TxnRequest) error {
+	if c.Unrestricted {
+		return nil
+	}
+	for _, cmp := range req.Compares {
+		if err := c.Enforce(c.compareDenial(cmp)); err != nil {
+			return err
+		}
+	}
+	for _, f := range req.Fences {
+		if err := c.RequireLock(f.Name).Err(); err != nil {
+			return err
+		}
+	}
+	for _, op := range req.Then {
+		if c.mayOnlyCreate(op.GetPut()) {
+			continue // ComparesForCreateOnlyPuts adds the condition that the key is new
+		}
+		if err := c.Enforce(c.opDenial(op)); err != nil {
+			return err
+		}
+	}
+	for _, op := range req.Otherwise {
+		if err := c.Enforce(c.opDenial(op)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// ComparesForCreateOnlyPuts returns a compare for each put whose caller may only create the key.
+func (c *Caller) ComparesForCreateOnlyPuts(then []*kvdpb.TxnOp) (compares []*logpb.Compare) {
+	if c.Unrestricted || c.OnlyCountsDenials {
+		return nil
+	}
+	for _, op := range then {
+		if put := op.GetPut(); c.mayOnlyCreate(put) {
+			compares = append(compares, &logpb.Compare{Key: put.Key, Relation: logpb.Relation_RELATION_EQUAL, Target: &logpb.Compare_ModRevision{}})
+		}
+	}
+	return compares
+}
+
+func (c *Caller) compareDenial(cmp *kvdpb.Compare) *apierr.Error {
+	if u := cmp.GetUnchanged(); u != nil {
+		return c.rangeDenial(ReadGrant, cmp.Key, u.End)
+	}
+	return c.keyDenial(ReadGrant, cmp.Key)
+}
+
+func (c *Caller) opDenial(op *kvdpb.TxnOp) *apierr.Error {
+	switch o := op.Op.(type) {
+	case *kvdpb.TxnOp_Put:
+		return c.writeDenial(o.Put.GetKey(), o.Put.GetPrev())
+	case *kvdpb.TxnOp_Delete:
+		return c.writeDenial(o.Delete.GetKey(), o.Delete.GetPrev())
+	case *kvdpb.TxnOp_DeleteRange:
+		return c.rangeDenial(writeGrant, o.DeleteRange.GetStart(), o.DeleteRange.GetEnd())
+	case *kvdpb.TxnOp_Get:
+		return c.keyDenial(ReadGrant, o.Get.GetKey())
+	case *kvdpb.TxnOp_Range:
+		return c.rangeDenial(ReadGrant, o.Range.GetStart(), o.Range.GetEnd())
+	default:
+		return errUnauthorized
+	}
+}
+
+// AuthorizeLatch returns the keys and ranges that a request latches, and its permission. An exclusive latch keeps readers
+// only from keys that the caller may write. All other keys are held against writers alone, because the caller's
+// transaction can only read them. readOnly is true if the caller may not write all of the keys: see readLatch.
+func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (all []conflict.Access, readOnly bool, perm Permission) {
+	all = make([]conflict.Access, 0, len(req.Keys)+len(req.Ranges))
+	var denial *apierr.Error
+	for _, key := range req.Keys {
+		writes := c.MayAccessKey(writeGrant, key)
+		readOnly = readOnly || !writes
+		writes = writes && req.Exclusive
+		if !writes {
+			denial = cmp.Or(denial, c.keyDenial(ReadGrant, key))
+		}
+		all = append(all, conflict.Key(key, writes || (req.Exclusive && c.OnlyCountsDenials))) // observe mode ignores missing rights
+	}
+	for _, kr := range req.Ranges {
+		writes := c.MayAccessRange(writeGrant, kr.Start, kr.End)
+		readOnly = readOnly || !writes
+		writes = writes && req.Exclusive
+		if !writes {
+			denial = cmp.Or(denial, c.rangeDenial(ReadGrant, kr.Start, kr.End))
+		}
+		all = append(all, conflict.Range(kr.Start, kr.End, writes || (req.Exclusive && c.OnlyCountsDenials)))
+	}
+	if len(all) == 0 { // the request releases the latch; only the client that took it knows its number
+		return nil, false, c.RequireLogin()
+	}
+	return all, readOnly && !c.OnlyCountsDenials, c.permissionUnless(denial)
+}
+
+// AuthorizeConfirm returns the permission for a request that asks whether keys have changed.
+func (c *Caller) AuthorizeConfirm(req *kvdpb.ConfirmRequest) Permission {
+	if len(req.Keys) == 0 {
+		return c.RequireReadRange(req.Start, req.End)
+	}
+	for _, key := range req.Keys {
+		if denial := c.keyDenial(ReadGrant, key); denial != nil {
+			return c.permissionUnless(denial)
+		}
+	}
+	return Permission{Granted: true}
+}
+
+// AuthorizeGets sets an error in the results of gets that the caller may not execute. It returns the other gets, and their
+// indexes if some were denied.
+func (c *Caller) AuthorizeGets(ops []*kvdpb.GetOp, results []*kvdpb.GetResult) (allowed []*kvdpb.GetOp, indexes []int) {
+	if c.Unrestricted {
+		return ops, nil
+	}
+	allowed = ops
+	for i, op := range ops {
+		err := c.RequireRead(op.GetKey()).Err()
+		if err != nil && indexes == nil {
+			allowed, indexes = make([]*kvdpb.GetOp, 0, len(ops)), make([]int, 0, len(ops))
+			for k := range i {
+				allowed, indexes = append(allowed, ops[k]), append(indexes, k)
+			}
+		}
+		switch {
+		case err != nil:
+			results[i] = &kvdpb.GetResult{Error: apierr.Find(err).Proto}
+		case indexes != nil:
+			allowed, indexes = append(allowed, op), append(indexes, i)
+		}
+	}
+	return allowed, indexes
+}
+
+// ReadableKeys returns the keys that the caller may read.
+func (c *Caller) ReadableKeys(keys [][]byte) [][]byte {
+	if c.Unrestricted || c.OnlyCountsDenials {
+		return keys
+	}
+	var readable [][]byte
+	for _, key := range keys {
+		if c.MayAccessKey(ReadGrant, key) {
+			readable = append(readable, key)
+		}
+	}
+	return readable
+}
+
+// hiddenRevision replaces the revision of a key that the caller may not read. It is lower than all real ones.
+const hiddenRevision = 1
+
+// HideRevision returns an outcome without the revision at which a condition has failed, if the caller may not read the key.
+// A revision is a time, and such a caller may only learn that the key exists. While denials are only counted, nothing
+// is hidden.
+func (c *Caller) HideRevision(out *fsm.Outcome, key []byte) *fsm.Outcome {
+	if out.Code != fsm.ConditionFailed || out.PrevRevision == 0 || c.OnlyCountsDenials || c.MayAccessKey(ReadGrant, key) {
+		return out
+	}
+	return &fsm.Outcome{Code: out.Code, PrevRevision: hiddenRevision}
+}

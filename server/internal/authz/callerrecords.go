@@ -1,0 +1,212 @@
+package authz
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/peer"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/secure/grpctls"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+)
+
+const (
+	// maxCallerRecords bounds the records. See evict.
+	maxCallerRecords = 1024
+	// callerRecordTTL is how long a caller is remembered. This time is divided into callerRecordParts, and denials are
+	// counted for each part.
+	callerRecordTTL   = time.Hour
+	callerRecordParts = 12
+	// A client's version and the text of a denial are cut to these lengths.
+	maxVersionBytes = 64
+	maxExampleBytes = 512
+)
+
+// CallerRecords remembers who calls this node without TLS although it has certificates, and who was denied something.
+type CallerRecords struct {
+	StartTime time.Time
+
+	mu   sync.Mutex // guards byID
+	byID map[callerID]*callerRecord
+}
+
+// callerID identifies a caller to an operator, who has to find it to give it credentials or rights.
+type callerID struct {
+	user, address, version string
+	plaintext              bool
+}
+
+type callerRecord struct {
+	lastSeen         time.Time
+	plainStreams     int                       // open streams without TLS
+	denials          [callerRecordParts]uint64 // in the current part of callerRecordTTL, in the one before, and so on
+	currentPart      int64                     // number of the current part
+	latestDenialText string
+}
+
+// addDenial counts a denial. In observe mode, these are the denials that would happen if rights were on.
+func (r *CallerRecords) addDenial(c *Caller, why *apierr.Error) {
+	now := c.Login.Auth.Now()
+	id := c.Login.callerID(c.Name())
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	rec := r.getOrAddRecord(id, now)
+	rec.rotateDenials(now)
+	rec.denials[0]++
+	rec.latestDenialText = why.Proto.Message
+	if len(rec.latestDenialText) > maxExampleBytes {
+		// do not cut a command in two, because the first part might do something else
+		whole, _, _ := strings.Cut(rec.latestDenialText, adminAdvice)
+		rec.latestDenialText = truncate(whole, maxExampleBytes)
+	}
+}
+
+// addPlaintext records a call without TLS, or the start (1) or end (-1) of a stream.
+func (r *CallerRecords) addPlaintext(id callerID, now time.Time, streams int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	rec := r.getOrAddRecord(id, now)
+	rec.plainStreams = max(0, rec.plainStreams+streams)
+}
+
+// getOrAddRecord returns the record of a caller who is active now. The caller holds mu.
+func (r *CallerRecords) getOrAddRecord(id callerID, now time.Time) *callerRecord {
+	rec := r.byID[id]
+	if rec == nil {
+		if len(r.byID) >= maxCallerRecords {
+			r.evict(now)
+		}
+		if r.byID == nil {
+			r.byID = make(map[callerID]*callerRecord)
+		}
+		rec = new(callerRecord)
+		r.byID[id] = rec
+	}
+	rec.lastSeen = now
+	return rec
+}
+
+// evict makes room for another record. It drops the one that has been inactive for longest, among those of the user with the
+// most records. So callers without a login, who can claim any version, push out nobody else. The caller holds mu.
+func (r *CallerRecords) evict(now time.Time) {
+	maps.DeleteFunc(r.byID, func(_ callerID, rec *callerRecord) bool { return !rec.isRecent(now) })
+	if len(r.byID) < maxCallerRecords {
+		return
+	}
+	records := make(map[string]int)
+	for id := range r.byID {
+		records[id.user]++
+	}
+	var oldest callerID
+	var last time.Time
+	for id, rec := range r.byID {
+		more := records[id.user] - records[oldest.user]
+		if last.IsZero() || more > 0 || (more == 0 && rec.lastSeen.Before(last)) {
+			oldest, last = id, rec.lastSeen
+		}
+	}
+	delete(r.byID, oldest)
+}
+
+func (rec *callerRecord) isRecent(now time.Time) bool {
+	return rec.plainStreams > 0 || now.Sub(rec.lastSeen) < callerRecordTTL
+}
+
+// rotateDenials shifts the counts of denials if another part has begun.
+func (rec *callerRecord) rotateDenials(now time.Time) {
+	part := now.UnixNano() / int64(callerRecordTTL/callerRecordParts)
+	passed := min(max(part-rec.currentPart, 0), callerRecordParts)
+	copy(rec.denials[passed:], rec.denials[:])
+	clear(rec.denials[:passed])
+	rec.currentPart = max(part, rec.currentPart)
+}
+
+// List returns all callers of the last hour.
+func (r *CallerRecords) List(now time.Time) []*kvdpb.Caller {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var list []*kvdpb.Caller
+	for id, rec := range r.byID {
+		if !rec.isRecent(now) {
+			continue
+		}
+		rec.rotateDenials(now)
+		pb := &kvdpb.Caller{User: id.user, Address: id.address, Version: id.version, Plaintext: id.plaintext, LastMs: uint64(rec.lastSeen.UnixMilli())}
+		for _, n := range rec.denials {
+			pb.Refused += n
+		}
+		if pb.Refused > 0 {
+			pb.Example = rec.latestDenialText
+		}
+		if rec.plainStreams > 0 {
+			pb.LastMs = uint64(now.UnixMilli())
+		}
+		list = append(list, pb)
+	}
+	slices.SortFunc(list, func(a, b *kvdpb.Caller) int {
+		return cmp.Or(cmp.Compare(a.User, b.User), cmp.Compare(a.Address, b.Address), cmp.Compare(a.Version, b.Version))
+	})
+	return list
+}
+
+// callerID returns the caller in the form in which operators see it. user is empty if the login failed.
+func (l *Login) callerID(user string) callerID {
+	host, _, err := net.SplitHostPort(l.Addr)
+	if err != nil {
+		host = l.Addr
+	}
+	return callerID{cmp.Or(user, "?"), host, truncate(cmp.Or(l.clientVersion, l.userAgent), maxVersionBytes), !l.OverTLS && l.SocketUser == ""}
+}
+
+// truncate returns the first bytes of a text, without half a character at the end.
+func truncate(text string, most int) string {
+	return strings.ToValidUTF8(text[:min(len(text), most)], "")
+}
+
+// recordPlaintext records a call or stream that comes without TLS to a port with TLS. ended is called at its end. Probes are
+// recorded, too, because they fail once TLS is required.
+func (a *Authenticator) recordPlaintext(ctx context.Context, stream bool) (ended func()) {
+	if !isPlaintextOnTLSPort(ctx) {
+		return func() {}
+	}
+	return a.RecordPlaintextLogin(a.Login(ctx), stream)
+}
+
+// RecordEtcdPlaintext is recordPlaintext for etcd's clients, which have metadata of their own.
+func (a *Authenticator) RecordEtcdPlaintext(ctx context.Context, stream bool) (ended func()) {
+	if !isPlaintextOnTLSPort(ctx) {
+		return func() {}
+	}
+	l := a.Login(ctx)
+	l.Token = cmp.Or(MetadataValue(ctx, "token"), l.Token)
+	l.userAgent = "etcd client " + cmp.Or(MetadataValue(ctx, "client-api-version"), l.userAgent)
+	return a.RecordPlaintextLogin(l, stream)
+}
+
+// RecordPlaintextLogin records a call or stream without TLS.
+func (a *Authenticator) RecordPlaintextLogin(l *Login, stream bool) (ended func()) {
+	id := l.callerID(l.Identify(a.Rules.CachedRules()).Name())
+	if !stream {
+		a.CallerRecords.addPlaintext(id, a.Now(), 0)
+		return func() {}
+	}
+	a.CallerRecords.addPlaintext(id, a.Now(), 1)
+	return func() { a.CallerRecords.addPlaintext(id, a.Now(), -1) }
+}
+
+// isPlaintextOnTLSPort reports whether a call comes without TLS to a port with TLS.
+func isPlaintextOnTLSPort(ctx context.Context) bool {
+	p, ok := peer.FromContext(ctx)
+	if !ok {
+		return false
+	}
+	info, ok := p.AuthInfo.(grpctls.Info)
+	return ok && !info.HasTLS()
+}

@@ -1,0 +1,80 @@
+package authz
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+)
+
+// TestCallerRecordsExpire: denials and calls without TLS are remembered for an hour, and streams without TLS while they are
+// open.
+func TestCallerRecordsExpire(t *testing.T) {
+	now := time.Unix(2e9, 0)
+	d := &Authenticator{Now: func() time.Time { return now }, CallerRecords: new(CallerRecords)}
+	cart := &Caller{Login: &Login{Auth: d, Addr: "10.0.0.7:51000", clientVersion: strings.Repeat("v", 100), OverTLS: true}}
+	why := apierr.Errorf(kvdpb.Reason_REASON_DENIED, "cart may not write it")
+	wants := func(when string, refused ...uint64) {
+		t.Helper()
+		list := d.CallerRecords.List(now)
+		if len(list) != len(refused) {
+			t.Fatalf("%s: %v", when, list)
+		}
+		for i, one := range list {
+			if one.Refused != refused[i] || one.Address != "10.0.0.7" || len(one.Version) > maxVersionBytes || (one.Example != "") != (refused[i] > 0) {
+				t.Errorf("%s: %v, want %d refusals", when, one, refused[i])
+			}
+		}
+	}
+	for range 6 {
+		d.CallerRecords.addDenial(cart, why)
+		now = now.Add(10 * time.Minute)
+	}
+	wants("after an hour", 5) // the first one is too old
+	now = now.Add(25 * time.Minute)
+	wants("later", 3)
+	plain := (&Login{Addr: "10.0.0.7:1"}).callerID("eve")
+	d.CallerRecords.addPlaintext(plain, now, 1)
+	now = now.Add(2 * time.Hour)
+	wants("with an open stream", 0)
+	d.CallerRecords.addPlaintext(plain, now, -1)
+	now = now.Add(2 * time.Hour)
+	wants("in the end")
+}
+
+// TestCallerRecordsAreBounded: the number of records is bounded, and the oldest ones are dropped first.
+func TestCallerRecordsAreBounded(t *testing.T) {
+	now := time.Unix(2e9, 0)
+	all := new(CallerRecords)
+	for i := range 3 * maxCallerRecords {
+		now = now.Add(time.Millisecond)
+		all.addPlaintext(callerID{user: fmt.Sprint(i)}, now, 0)
+	}
+	list := all.List(now)
+	if len(list) != maxCallerRecords || len(all.byID) != maxCallerRecords {
+		t.Fatalf("%d callers, want %d", len(list), maxCallerRecords)
+	}
+	for _, one := range list {
+		if one.LastMs <= uint64(now.UnixMilli()-maxCallerRecords) {
+			t.Fatalf("%v is remembered", one)
+		}
+	}
+}
+
+// TestEvictionSparesOtherUsers: a flood of requests without a login, each with another version, does not evict the records
+// of users.
+func TestEvictionSparesOtherUsers(t *testing.T) {
+	now := time.Unix(2e9, 0)
+	all := new(CallerRecords)
+	all.addPlaintext(callerID{user: "carol"}, now, 0)
+	for i := range 3 * maxCallerRecords {
+		now = now.Add(time.Millisecond)
+		all.addPlaintext(callerID{user: "anonymous", version: fmt.Sprint(i)}, now, 0)
+	}
+	if list := all.List(now); len(list) != maxCallerRecords || list[len(list)-1].User != "carol" {
+		t.Errorf("of %d callers, the last is %v", len(list), list[len(list)-1])
+	}
+}

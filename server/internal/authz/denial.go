@@ -1,0 +1,153 @@
+package authz
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/kvd-io/kvd/internal/shell"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/keys"
+	"github.com/kvd-io/kvd/shard/access"
+)
+
+// This file has the errors for requests that are denied. Each names what the caller wanted, what it may do, and the command
+// with which an administrator can grant the rest. The caller may know all of that.
+
+// adminAdvice begins the part of an error that says how to get the missing right. A command follows.
+const adminAdvice = ". An administrator can run: "
+
+// newLoginRequiredError returns the error for a caller without a login, or with one that is invalid. The message begins with
+// `what`, which names the denied request, and may be empty.
+func (c *Caller) newLoginRequiredError(what string) *apierr.Error {
+	if c.LoginErr != nil {
+		return c.LoginErr
+	}
+	return apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%sthis cluster requires authentication: use --token-file, KVCTL_TOKEN or a context",
+		what)
+}
+
+// newDenial returns the error for a caller who may not do something with all keys or locks of a range. `what` describes
+// the range. `grant` is the right that would allow the call: a prefix, or =KEY. It is empty if no single right would,
+// so that the caller has to ask for a smaller range.
+func (c *Caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, what, grant string) *apierr.Error {
+	if c.LoginErr != nil {
+		return c.LoginErr
+	}
+	what = fmt.Sprintf("%s may not %s %s", c.User.Name, kind.DisplayName(), what)
+	if c.User == c.Rules.Anonymous() {
+		return c.newLoginRequiredError(what + ": ")
+	}
+	if c.Rules.ReadOnly() && kind != kvdpb.Grant_KIND_READ {
+		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only except for administrators", what)
+	}
+	what += ": the user has " + c.User.DescribeGrants(kind, start, end)
+	name := strings.TrimPrefix(grant, "=")
+	switch {
+	case strings.HasPrefix(name, nodeOnlyKeyPrefix):
+		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s. The nodes store a secret there: do not grant this permission to anyone", what)
+	case grant == "" || (strings.LastIndexByte(name, '{') > strings.LastIndexByte(name, '}') && name == grant):
+		// The prefix ends within a tag, so it would cover many tags.
+		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s. Specify a prefix that an administrator can grant access to", what)
+	}
+	right := []string{kind.DisplayName(), grant}
+	if queue := QueueName(name); queue != "" && kind != kvdpb.Grant_KIND_LOCK {
+		right = []string{"queue", queue}
+		if kind == ReadGrant && strings.HasSuffix(grant, "}/t/") && grant != name { // the grant that concurrency.PushKeys needs
+			right[0] = "queue-push"
+		}
+	}
+	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", what, adminAdvice, c.grantCommand(right...))
+}
+
+// QueueName returns the name of the queue that has all keys with a prefix, or "" if there is none. It is the inverse of
+// concurrency.QueuePrefix.
+func QueueName(prefix string) string {
+	rest, ok := strings.CutPrefix(prefix, "queue/")
+	tagEnd := strings.IndexByte(rest, '}') // if the name has no tag, all of it is the tag
+	if !ok || tagEnd < 0 {
+		return ""
+	}
+	after, _, ok := strings.Cut(rest[tagEnd:], "/")
+	if !ok {
+		return ""
+	}
+	name := rest[:tagEnd] + after
+	if tag := slot.Tag([]byte(name)); len(tag) == len(name)-2 {
+		return string(tag)
+	}
+	return name
+}
+
+// nodeOnlyKeyPrefix begins the keys that only nodes may use.
+const nodeOnlyKeyPrefix = kvdpb.ConsulKeyPrefix + "}"
+
+// smallestGrant returns the smallest grant that covers a key, in the form in which roles have it: =KEY, or a prefix. Some
+// APIs need a prefix, because they have several keys in kvd for each of theirs, or choose new names all the time.
+func smallestGrant(key string) string {
+	tag, name, _ := strings.Cut(key, "}")
+	switch {
+	case strings.HasPrefix(tag, "{etcd/") && strings.HasPrefix(name, kvdpb.SpaceLeasePrefix):
+		return tag + "}" + kvdpb.SpaceLeasePrefix
+	case strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix) && strings.HasPrefix(name, kvdpb.ZooKeeperSessionPrefix):
+		return tag + "}" + kvdpb.ZooKeeperSessionPrefix
+	case strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix): // a znode
+	case !strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix) || strings.HasPrefix(key, nodeOnlyKeyPrefix):
+		return "=" + key
+	case strings.HasPrefix(name, kvdpb.ConsulSessionPrefix):
+		return tag + "}" + kvdpb.ConsulSessionPrefix
+	}
+	all, _, _ := strings.Cut(key, "\x00")
+	return all
+}
+
+func (c *Caller) newKeyDenial(kind kvdpb.Grant_Kind, key []byte) *apierr.Error {
+	return c.newDenial(kind, key, append(slices.Clip(key), 0), strconv.Quote(string(key)), smallestGrant(string(key)))
+}
+
+func (c *Caller) newRangeDenial(kind kvdpb.Grant_Kind, start, end []byte) *apierr.Error {
+	switch {
+	case keys.IsSingleKey(start, end):
+		return c.newKeyDenial(kind, start)
+	case len(start) == 0 && len(end) == 0:
+		return c.newDenial(kind, start, end, "all keys", "")
+	case keys.IsPrefix(start, end):
+		return c.newDenial(kind, start, end, fmt.Sprintf("all of %q", start), string(start))
+	case len(end) == 0:
+		return c.newDenial(kind, start, end, fmt.Sprintf("all keys from %q onward", start), "")
+	}
+	n := 0
+	for n < min(len(start), len(end)) && start[n] == end[n] {
+		n++
+	}
+	if n < len(start) && keys.IsPrefix(start[:n+1], end) {
+		n++ // end is the first key without this prefix
+	}
+	return c.newDenial(kind, start, end, fmt.Sprintf("all keys from %q to %q", start, end), strings.TrimPrefix(smallestGrant(string(start[:n])), "="))
+}
+
+// newClusterDenial returns the error for a caller who may not view, operate or administrate the cluster.
+func (c *Caller) newClusterDenial(kind kvdpb.Grant_Kind) *apierr.Error {
+	if c.LoginErr != nil {
+		return c.LoginErr
+	}
+	what := fmt.Sprintf("%s may not perform this operation: it requires the %s role", c.User.Name, kind.DisplayName())
+	if c.User == c.Rules.Anonymous() {
+		return c.newLoginRequiredError(what + ": ")
+	}
+	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", what, adminAdvice, shell.Command("kvctl user grant", c.User.Name, kind.DisplayName()))
+}
+
+// grantCommand returns the command that gives the caller a right, through a role that the administrators have made. A user
+// without such a role gets a new one with the user's name.
+func (c *Caller) grantCommand(right ...string) string {
+	for _, name := range c.User.Roles() {
+		if !access.IsBuiltInRole(name) {
+			return shell.Command("kvctl role grant", append([]string{name}, right...)...)
+		}
+	}
+	return shell.Command("kvctl role grant --user "+shell.Quote(c.User.Name), append([]string{c.User.Name}, right...)...)
+}

@@ -1,0 +1,2 @@
+// Package authz authenticates clients and authorizes their requests.
+package authz

@@ -1,0 +1,66 @@
+package authz
+
+import (
+	"fmt"
+	"net"
+	"sync"
+	"time"
+)
+
+const (
+	// failedLoginInterval is how often failed logins and denied pages from one address get a line in the audit log.
+	// Otherwise a loop of them would soon push everything else out of the log.
+	failedLoginInterval = time.Second
+	// maxFailedLoginAddrs bounds the addresses that are told apart. All others share one entry. If there are more, those
+	// without failed logins for failedLoginMemory are forgotten.
+	maxFailedLoginAddrs = 1024
+	failedLoginMemory   = time.Minute
+)
+
+// failedLoginLimiter limits the lines about failed logins in the audit log, by address. It is safe for concurrent use.
+type failedLoginLimiter struct {
+	mu     sync.Mutex // guards byAddr
+	byAddr map[string]*failedLogins
+}
+
+type failedLogins struct {
+	lastLogged    time.Time // time of the latest line
+	unloggedCount int       // failed logins since then
+}
+
+// Allow reports whether a failed login from an address gets a line now. If so, note says how many had none before.
+func (l *failedLoginLimiter) Allow(addr string, now time.Time) (note string, ok bool) {
+	if host, _, err := net.SplitHostPort(addr); err == nil {
+		addr = host
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.byAddr == nil {
+		l.byAddr = make(map[string]*failedLogins)
+	}
+	entry := l.byAddr[addr]
+	if entry == nil && len(l.byAddr) >= maxFailedLoginAddrs {
+		for addr, old := range l.byAddr {
+			if idle := now.Sub(old.lastLogged); idle >= failedLoginMemory || (idle >= failedLoginInterval && old.unloggedCount == 0) {
+				delete(l.byAddr, addr)
+			}
+		}
+		if len(l.byAddr) >= maxFailedLoginAddrs {
+			addr = ""
+			entry = l.byAddr[addr]
+		}
+	}
+	if entry == nil {
+		entry = new(failedLogins)
+		l.byAddr[addr] = entry
+	}
+	if !entry.lastLogged.IsZero() && now.Sub(entry.lastLogged) < failedLoginInterval {
+		entry.unloggedCount++
+		return "", false
+	}
+	if entry.unloggedCount > 0 {
+		note = fmt.Sprintf(" (and %d earlier failures from the same source)", entry.unloggedCount)
+	}
+	entry.lastLogged, entry.unloggedCount = now, 0
+	return note, true
+}

@@ -1,0 +1,110 @@
+package grpcapi
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard/meta"
+)
+
+// accessService implements the gRPC service Access: who may do what.
+type accessService struct {
+	kvdpb.UnimplementedAccessServer
+	*service
+	nodeName string
+}
+
+var _ kvdpb.AccessServer = (*accessService)(nil)
+
+// WhoAmI implements kvdpb.AccessServer. While rights are on, a caller without a login gets no information about the node or
+// the cluster, and does not advance the node's clock.
+func (s *accessService) WhoAmI(ctx context.Context, req *kvdpb.WhoAmIRequest) (*kvdpb.WhoAmIResponse, error) {
+	rules, l := s.shardNode.KnownAccess(), s.auth.Login(ctx)
+	c := l.Identify(rules)
+	noUser := c.LoginErr != nil && l.Token == "" && l.OnBehalfOfUser == "" && rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF
+	if noUser { // while rights are off, certificates may be for TLS alone, without a user
+		c = &authz.Caller{Login: l, Rules: rules, User: rules.Anonymous()}
+	}
+	if c.LoginErr != nil {
+		return nil, s.statusError(c.LoginErr, nil)
+	}
+	resp := &kvdpb.WhoAmIResponse{User: c.Name(), Credential: c.Credential(), Rights: rules.RightsMode(), Tls: l.OverTLS, ReadOnly: rules.ReadOnly()}
+	if noUser {
+		resp.Credential = fmt.Sprintf("the certificate of %v, which does not identify a user", l.CertificateIdentity)
+	}
+	if c.HasLogin() || rules.RightsMode() != kvdpb.AccessState_RIGHTS_ON {
+		if err := s.admitRequest(authz.UnrestrictedCaller.RequireLoginUnlessObserving(), req.Header); err != nil { // authorized by the authenticator
+			return nil, s.statusError(err, nil)
+		}
+		resp.Header, resp.Node = s.responseHeader(0), s.nodeName
+	}
+	if c.User != nil {
+		resp.Roles, resp.Grants = c.User.Roles(), c.User.Grants()
+	} else { // by the administrator's socket
+		resp.Roles, resp.Grants = []string{"admin"}, []*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_ADMIN}}
+	}
+	return resp, nil
+}
+
+// GetAccess implements kvdpb.AccessServer.
+func (s *accessService) GetAccess(ctx context.Context, req *kvdpb.GetAccessRequest) (*kvdpb.GetAccessResponse, error) {
+	if err := s.admitRequest(s.caller(ctx).RequireAdmin(), req.Header); err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	r := s.shardNode.KnownAccess().Records()
+	resp := &kvdpb.GetAccessResponse{
+		Header: s.responseHeader(0), State: &kvdpb.AccessState{
+			Rights:   r.State.GetRights(),
+			Tls:      r.State.GetTls(),
+			Changes:  r.State.GetChanges(),
+			ReadOnly: r.State.GetReadOnly(),
+		},
+		Roles: r.Roles, Users: r.Users, Tokens: make([]*kvdpb.Token, len(r.Tokens)),
+	}
+	for i, t := range r.Tokens { // all but the hashes
+		resp.Tokens[i] = &kvdpb.Token{Id: t.Id, User: t.User, UserId: t.UserId, EndsMs: t.EndsMs, Note: t.Note, CreatedMs: t.CreatedMs}
+	}
+	return resp, nil
+}
+
+// newestMapTimeout bounds how long a backup waits for the newest cluster map.
+const newestMapTimeout = time.Second
+
+// GetAccessRecords implements kvdpb.AccessServer.
+func (s *accessService) GetAccessRecords(ctx context.Context, req *kvdpb.GetAccessRecordsRequest) (*kvdpb.AccessRecords, error) {
+	if err := s.admitRequest(s.caller(ctx).RequireBackup(), req.Header); err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	records := s.shardNode.KnownAccess().Records().Backup()
+	ctx, cancel := context.WithTimeout(ctx, newestMapTimeout)
+	defer cancel()
+	m, err := s.shardNode.NewestMap(ctx)
+	if err != nil { // the meta shard may have lost its majority, and the other shards still need a backup
+		m = s.shardNode.Map()
+	}
+	records.Policy, records.Spaces = meta.PolicyForBackup(m.Policy), m.Spaces
+	return records, nil
+}
+
+// GetCallers implements kvdpb.AccessServer.
+func (s *accessService) GetCallers(ctx context.Context, req *kvdpb.GetCallersRequest) (*kvdpb.GetCallersResponse, error) {
+	c := s.caller(ctx)
+	if err := s.admitRequest(c.RequireView(), req.Header); err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	resp := &kvdpb.GetCallersResponse{
+		Header:  s.responseHeader(0),
+		Node:    s.nodeName,
+		Callers: s.auth.CallerRecords.List(s.auth.Now()),
+		SinceMs: uint64(s.auth.CallerRecords.StartTime.UnixMilli()),
+	}
+	if !c.Unrestricted && !c.OnlyCountsDenials && !c.User.HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
+		for _, one := range resp.Callers {
+			one.Example = "" // it names keys, which users with the role view may not know
+		}
+	}
+	return resp, nil
+}

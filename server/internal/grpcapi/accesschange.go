@@ -1,0 +1,284 @@
+package grpcapi
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/lock"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/access"
+)
+
+const (
+	// metaLeaderTimeout is how long a change waits for a leader of the meta shard. An election takes less.
+	metaLeaderTimeout = 3 * time.Second
+	// changeAttemptTimeout is how long a change may take before it is sent again.
+	changeAttemptTimeout = 3 * time.Second
+	// awaitAccessTimeout bounds how long a change waits, after it was made, for nodes that do not apply it yet.
+	awaitAccessTimeout = 20 * time.Second
+	// maxShownLocks is how many locks of a disabled user the answer names.
+	maxShownLocks = 5
+)
+
+// ChangeAccess implements kvdpb.AccessServer.
+func (s *accessService) ChangeAccess(ctx context.Context, req *kvdpb.ChangeAccessRequest) (*kvdpb.ChangeAccessResponse, error) {
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	resp, err := s.changeAccess(ctx, req)
+	if err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	resp.Header = s.responseHeader(0)
+	return resp, nil
+}
+
+func (s *accessService) changeAccess(ctx context.Context, req *kvdpb.ChangeAccessRequest) (*kvdpb.ChangeAccessResponse, error) {
+	if req.Change == nil {
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request specifies no change")
+	}
+	if err := checkQuotaLevel(req.Change, s.featureLevel()); err != nil {
+		return nil, err
+	}
+	by, err := s.authorizeChange(ctx, req.Change)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.admitRequest(authz.UnrestrictedCaller.RequireLoginUnlessObserving(), req.Header); err != nil { // authorized above
+		return nil, err
+	}
+	change, token, err := prepareChange(req.Change)
+	if err != nil {
+		return nil, err
+	}
+	before := s.shardNode.KnownAccess()
+	reply, err := s.sendChange(ctx, by, change)
+	if err != nil {
+		return nil, err
+	}
+	resp := &kvdpb.ChangeAccessResponse{Notes: slices.Concat(reply.Notes, s.remainingLeasesNotes(before, change))}
+	if token.text != "" {
+		resp.Token, resp.TokenId = token.text, token.id
+	}
+	s.awaitNodesApply(context.WithoutCancel(ctx), reply.Revision, resp)
+	if change.GetUser().GetRefuseOldCertificates() {
+		// Certificates give their time in whole seconds, so all of the current second are refused. Wait, so that those
+		// created after the answer are accepted.
+		_ = notify.Pause(ctx, time.Second)
+	}
+	return resp, nil
+}
+
+// authorizeChange returns who makes a change, for the log, or an error if the caller may not make it.
+//
+// Only administrators change users and rights, even while rights are off: otherwise the first caller could take over
+// the cluster. There are two exceptions: operators may change quotas, and as long as there is no administrator,
+// everybody may require TLS, and callers with a certificate of the cluster may allow plaintext again.
+func (s *accessService) authorizeChange(ctx context.Context, change *kvdpb.AccessChange) (by string, err error) {
+	l := s.auth.Login(ctx)
+	if l.SocketUser != "" {
+		if change.GetRights() == kvdpb.AccessState_RIGHTS_ON {
+			return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+				"authentication cannot be enabled through the admin socket, to prevent a lockout: use --endpoints HOST:PORT with an "+
+					"administrator's token or certificate")
+		}
+		return "the socket (" + l.SocketUser + ")", nil
+	}
+	if change.GetQuota() != nil { // a quota gives nobody access
+		c := s.caller(ctx)
+		return c.Name(), c.RequireOperate().Err()
+	}
+	rules, err := s.shardNode.Access(ctx)
+	if err != nil {
+		return "", err
+	}
+	c := l.Identify(rules)
+	tls, isTLS := change.What.(*kvdpb.AccessChange_Tls)
+	switch {
+	case rules.RightsMode() == kvdpb.AccessState_RIGHTS_ON:
+		if err := c.RequireAdmin().Err(); err != nil {
+			return "", err
+		}
+	case isTLS && !rules.HasAdministrator(): // there may be no users yet
+		if tls.Tls != kvdpb.AccessState_TLS_REQUIRE && !l.HasCertificate() {
+			return "", apierr.Errorf(kvdpb.Reason_REASON_DENIED,
+				"without TLS, anyone who can reach the nodes could impersonate one: connect with a certificate from this cluster "+
+					"(--tls-dir), or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`")
+		}
+		return cmp.Or(c.Name(), l.CertificateIdentity.String()), nil
+	case c.LoginErr != nil:
+		return "", c.LoginErr
+	case !c.User.HasClusterGrant(kvdpb.Grant_KIND_ADMIN):
+		return "", apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not change users or permissions, even while authentication is "+
+			"disabled: authenticate as an administrator, or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", c.User.Name)
+	}
+	if change.GetRights() == kvdpb.AccessState_RIGHTS_ON && c.Credential() == "" {
+		return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+			"to prevent a lockout, only an administrator can enable authentication: use an administrator's token or certificate")
+	}
+	if c.Credential() == "" {
+		return c.Name(), nil
+	}
+	return c.Name() + " by " + c.Credential(), nil
+}
+
+// createdToken is a new token. Its text is only in the answer to the caller.
+type createdToken struct{ text, id string }
+
+// prepareChange returns a change as it is sent to the cluster: with an id, by which the cluster recognizes it if it is sent
+// again, and with the hash of a new token. A change with a token always gets a new id, because its token is generated here.
+func prepareChange(asked *kvdpb.AccessChange) (*kvdpb.AccessChange, createdToken, error) {
+	change := proto.CloneOf(asked)
+	if change.Id == 0 || change.GetAddToken() != nil || change.GetUser().GetToken() != nil {
+		change.Id = rand.Uint64()
+	}
+	if id, ok := access.FindTokenID([]byte(change.GetRevokeToken())); ok {
+		change.What = &kvdpb.AccessChange_RevokeToken{RevokeToken: id}
+	}
+	// Search for tokens only now that the one to revoke is replaced by its id: whatever is left in the change gets into
+	// the cluster's log, and into messages.
+	whole, err := proto.Marshal(change)
+	if err != nil {
+		return nil, createdToken{}, fmt.Errorf("encode the change: %w", err)
+	}
+	if id, ok := access.FindTokenID(whole); ok {
+		return nil, createdToken{}, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the request exposes token %s in a field that other users can read: revoke that token", id)
+	}
+	t := change.GetAddToken()
+	if u := change.GetUser(); u != nil {
+		t = u.Token
+	}
+	if t == nil {
+		return change, createdToken{}, nil
+	}
+	var made createdToken
+	made.text, made.id, t.Hash = access.NewToken()
+	t.Id = made.id
+	return change, made, nil
+}
+
+// sendChange sends a change to the leader of the meta shard, again and again until it is answered. The cluster makes
+// the change only once, because all attempts have the same id.
+func (s *accessService) sendChange(ctx context.Context, by string, change *kvdpb.AccessChange) (*peerpb.AccessReply, error) {
+	for sent := false; ; sent = true {
+		if !s.awaitMetaLeader(ctx) {
+			why := fmt.Sprintf("managing users and permissions requires a quorum, and %s cannot find a leader: start the other nodes, or "+
+				"see `kvctl recover` if they are permanently lost", s.nodeName)
+			if sent {
+				return nil, apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been applied, or may still be applied: %s", why)
+			}
+			return nil, apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "nothing was changed: %s", why)
+		}
+		try, cancel := context.WithTimeout(ctx, changeAttemptTimeout)
+		reply, err := s.shardNode.ChangeAccess(try, by, change)
+		unanswered := try.Err() != nil
+		cancel()
+		switch {
+		case err == nil, errors.Is(err, shard.ErrRefused), !unanswered:
+			return reply, err
+		case ctx.Err() != nil:
+			return nil, apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been applied, or may still be applied: %v", err)
+		}
+	}
+}
+
+// awaitMetaLeader waits until this node knows the leader of the meta shard, for as long as an election may take. It returns
+// false if there is none.
+func (s *accessService) awaitMetaLeader(ctx context.Context) bool {
+	r, ok := s.shardNode.Replica(shard.MetaShard)
+	if !ok {
+		return true // without a replica, this node asks others for the leader
+	}
+	ctx, cancel := context.WithTimeout(ctx, metaLeaderTimeout)
+	defer cancel()
+	tick := time.NewTicker(metaLeaderTimeout / 100)
+	defer tick.Stop()
+	for {
+		if leader, _ := r.Leader(); leader != "" {
+			return true
+		}
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return false
+		}
+	}
+}
+
+// awaitNodesApply waits until the nodes apply a change, and adds to the answer which nodes do, and which do not yet.
+func (s *accessService) awaitNodesApply(ctx context.Context, revision uint64, resp *kvdpb.ChangeAccessResponse) {
+	ctx, cancel := context.WithTimeout(ctx, awaitAccessTimeout)
+	defer cancel()
+	var err error
+	resp.Nodes, resp.Late, err = s.shardNode.AwaitAccess(ctx, revision)
+	if err != nil {
+		resp.Notes = append(resp.Notes, err.Error())
+	}
+}
+
+// remainingLeasesNotes returns notes about the leases and locks of a user who was disabled or deleted. They end by
+// themselves, because the user can no longer renew them.
+func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.AccessChange) []string {
+	name := change.GetDeleteUser()
+	if u := change.GetUser(); u.GetDisabled() {
+		name = u.Name
+	}
+	u, err := rules.UserByName(name)
+	if err != nil || u.ID == 0 {
+		return nil
+	}
+	var notes, unseen []string
+	for _, sh := range s.shardNode.Map().Shards {
+		if _, ok := s.shardNode.Replica(sh.Id); !ok {
+			unseen = append(unseen, fmt.Sprint(sh.Id))
+		}
+	}
+	if len(unseen) > 0 {
+		notes = append(notes, fmt.Sprintf("%s may have leases and locks on shards %s, which %s did not check because it has no replicas of them",
+			name, strings.Join(unseen, ", "), s.nodeName))
+	}
+	var leases []lock.LeaseInfo
+	var longest lock.LeaseInfo
+	for _, r := range s.shardNode.Replicas() {
+		for _, l := range r.Leases().All() {
+			if l.Owner == u.ID {
+				leases = append(leases, l)
+				if l.TTLMs > longest.TTLMs {
+					longest = l
+				}
+			}
+		}
+	}
+	if len(leases) == 0 {
+		return notes
+	}
+	var locks []string
+	for _, r := range s.shardNode.Replicas() {
+		for _, l := range leases {
+			for _, name := range r.Locks().NamesOfLease(l.ID) {
+				locks = append(locks, kvdpb.KeyText([]byte(name)))
+			}
+		}
+	}
+	note := fmt.Sprintf("leases held by %s, expiring within %s: %d", name, time.Duration(longest.TTLMs)*time.Millisecond, len(leases))
+	if more := len(locks) - maxShownLocks; more > 0 {
+		locks = append(locks[:maxShownLocks], fmt.Sprintf("%d more", more))
+	}
+	if len(locks) > 0 {
+		note += ", with the locks " + strings.Join(locks, ", ")
+	}
+	return append([]string{note + fmt.Sprintf(". Run `kvctl lease revoke %x` to revoke the longest one now", longest.ID)}, notes...)
+}

@@ -1,0 +1,34 @@
+package grpcapi
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/proto/slot"
+)
+
+// TestAllShardPrefixesAreBounded: many prefixes lose no request, take bounded space, and make way for new ones once unused.
+func TestAllShardPrefixesAreBounded(t *testing.T) {
+	var l allShardLoad
+	now, mayRead := time.Now(), func([]byte) bool { return true }
+	add := func(prefix string) { l.add("range", []byte(prefix+"page2"), slot.EndOfPrefix([]byte(prefix)), now) }
+	for i := range 1000 {
+		add(fmt.Sprintf("tenant%d/users/%d/", i, i))
+	}
+	loads, total := l.report(nil, mayRead, now), uint64(0)
+	for _, load := range loads {
+		total += load.totalByOp["range"]
+	}
+	if len(loads) != maxAllShardPrefixes+1 {
+		t.Errorf("%d prefixes, want %d and the others", len(loads), maxAllShardPrefixes)
+	}
+	if total != 1000 {
+		t.Errorf("%d requests, want 1000", total)
+	}
+	now = now.Add(2 * allShardPrefixTTL)
+	add("/registry/pods/default/")
+	if loads := l.report(nil, mayRead, now); loads[prefixName{"/registry/pods/", true}] == nil {
+		t.Errorf("the report has %v, want /registry/pods/", loads)
+	}
+}

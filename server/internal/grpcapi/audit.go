@@ -1,0 +1,282 @@
+package grpcapi
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/audit"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard/access"
+)
+
+// auditor writes lines into the audit log, one for each call or message. Its interceptors run before the
+// authenticator's, because denied calls have lines, too. It is nil on a node without an audit log.
+type auditor struct {
+	Log           *audit.Log
+	auth          *authz.Authenticator
+	repeatedCalls repeatedCalls
+}
+
+// NewAuditor returns the auditor of a log; nil: there is none.
+func NewAuditor(log *audit.Log, auth *authz.Authenticator) *auditor {
+	if log == nil {
+		return nil
+	}
+	return &auditor{Log: log, auth: auth}
+}
+
+// rightsChangeLogTimeout bounds how long a change of rights waits until its line is written.
+const rightsChangeLogTimeout = 5 * time.Second
+
+func (a *auditor) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	began := time.Now()
+	ctx = context.WithValue(ctx, authz.LoginKey{}, a.auth.Login(ctx)) // the authenticator reuses this login
+	resp, err := handler(ctx, req)
+	e := a.entryForCall(ctx, info.FullMethod, req, err, began)
+	if e == nil {
+		return resp, err
+	}
+	if r, ok := resp.(interface{ GetRevision() uint64 }); ok && err == nil {
+		e.Revision = r.GetRevision()
+	}
+	if changed, ok := resp.(*kvdpb.ChangeAccessResponse); ok && err == nil {
+		a.logChange(ctx, e, changed)
+	} else {
+		a.Log.Add(e)
+	}
+	return resp, err
+}
+
+// logChange writes the line of a change of rights before the change is answered. If that fails, the answer says so, and the
+// change remains in force: a full disk must not keep a stolen token valid.
+func (a *auditor) logChange(ctx context.Context, e *audit.Entry, resp *kvdpb.ChangeAccessResponse) {
+	if resp.TokenId != "" {
+		e.Description += " " + resp.TokenId
+	}
+	ctx, cancel := context.WithTimeout(ctx, rightsChangeLogTimeout)
+	defer cancel()
+	if err := a.Log.AddAndWait(ctx, e); err != nil {
+		resp.Notes = append(resp.Notes, fmt.Sprintf("this change may be missing from the node's audit log: %v", err))
+	}
+}
+
+func (a *auditor) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	s := &auditedStream{
+		ServerStream: ss, ctx: context.WithValue(ss.Context(), authz.LoginKey{}, a.auth.Login(ss.Context())),
+		auditor: a, method: info.FullMethod, startTime: time.Now(),
+		lineWritten: info.IsClientStream, // its messages have lines of their own
+	}
+	err := handler(srv, s)
+	if !s.lineWritten || IsDenial(AuditResultOf(err)) {
+		s.writeLine(err)
+	}
+	return err
+}
+
+// auditedStream is a call with many answers, which may last for days. Its line is written with the first answer. If the call
+// is denied later, it gets another line.
+type auditedStream struct {
+	grpc.ServerStream
+	ctx         context.Context //nolint:containedctx // of the stream
+	auditor     *auditor
+	method      string
+	startTime   time.Time
+	req         any
+	lineWritten bool
+}
+
+func (s *auditedStream) Context() context.Context { return s.ctx }
+
+func (s *auditedStream) RecvMsg(m any) error {
+	err := s.ServerStream.RecvMsg(m)
+	if err == nil && !s.lineWritten {
+		s.req = m
+	}
+	return err
+}
+
+func (s *auditedStream) SendMsg(m any) error {
+	if !s.lineWritten {
+		s.lineWritten = true
+		s.writeLine(nil)
+	}
+	return s.ServerStream.SendMsg(m)
+}
+
+func (s *auditedStream) writeLine(err error) {
+	if e := s.auditor.entryForCall(s.ctx, s.method, s.req, err, s.startTime); e != nil {
+		s.auditor.Log.Add(e)
+	}
+}
+
+// entryForCall returns the line for a call, or nil if it has none.
+func (a *auditor) entryForCall(ctx context.Context, method string, req any, err error, began time.Time) *audit.Entry {
+	r, known := authz.RPCs[method]
+	level := r.AuditLevel
+	if lock, ok := req.(*kvdpb.LockRequest); ok && isForcedRelease(lock.Op) {
+		level = audit.LevelAdmin
+	}
+	c, result := a.caller(ctx), AuditResultOf(err)
+	if a.repeatedCalls.isRepetition(method, c, req, result, a.auth.Now()) {
+		level = audit.LevelAll
+	}
+	wanted := (known && a.Log.Enabled(level)) || IsDenial(result)
+	if !wanted && !hasAuditedKeys(c.User) {
+		return nil
+	}
+	target := targetOfRequest(req)
+	if !wanted && !target.isAudited(c.User) {
+		return nil
+	}
+	skipped := ""
+	if result == ResultUnauthenticated {
+		note, ok := a.auth.FailedLogins.Allow(c.Login.Addr, a.auth.Now())
+		if !ok {
+			return nil
+		}
+		skipped = note
+	}
+	e := a.NewEntry(c, authz.CallName(method), target.op, result, began)
+	e.Description = target.description
+	if result == ResultUnauthenticated {
+		e.Description = status.Convert(err).Message() + skipped // says why the login failed
+	}
+	e.AddKeys(target.keys, target.ranges)
+	return e
+}
+
+// NewEntry returns an entry without keys.
+func (a *auditor) NewEntry(c *authz.Caller, call, op, result string, began time.Time) *audit.Entry {
+	return &audit.Entry{
+		Time: a.auth.Now(), User: c.Name(), Credential: AuditCredential(c), CallerAddr: c.Login.Addr,
+		Call: call, Op: op, Result: result, AllKeys: a.Log.Enabled(audit.LevelWrite), Duration: time.Since(began),
+	}
+}
+
+// AuditCredential returns how a caller has logged in, in the form token:ID.
+func AuditCredential(c *authz.Caller) string {
+	cred := strings.Replace(c.Credential(), " ", ":", 1)
+	if c.Login != nil && c.Login.SocketUser != "" {
+		cred += ":" + c.Login.SocketUser
+	}
+	return cred
+}
+
+// caller returns who makes a call, even while rights are off.
+func (a *auditor) caller(ctx context.Context) *authz.Caller {
+	return a.auth.Login(ctx).CallerByRules(a.auth.Rules.CachedRules())
+}
+
+// logWatch writes the line of a new watch, which the node may have refused.
+func (a *auditor) logWatch(ctx context.Context, create *kvdpb.WatchCreate, err *kvdpb.Error, began time.Time) {
+	if a == nil {
+		return
+	}
+	var failed error
+	if err != nil {
+		failed = apierr.StatusOf(err)
+	}
+	if e := a.entryForCall(ctx, kvdpb.KV_Watch_FullMethodName, create, failed, began); e != nil {
+		a.Log.Add(e)
+	}
+}
+
+// logBatch writes the lines of a message: one for all operations of the same kind with the same result.
+func (a *auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *kvdpb.BatchResponse, began time.Time) {
+	if a == nil {
+		return
+	}
+	c := a.caller(ctx)
+	var lines []*audit.Entry
+	add := func(level audit.Level, failed *kvdpb.Error, rev uint64, op func() callTarget) {
+		if resp.Error != nil {
+			failed = resp.Error
+		}
+		result := auditResultOfError(failed)
+		wanted := a.Log.Enabled(level) || IsDenial(result)
+		if !wanted && !hasAuditedKeys(c.User) {
+			return
+		}
+		target := op()
+		if !wanted && !target.isAudited(c.User) {
+			return
+		}
+		i := slices.IndexFunc(lines, func(e *audit.Entry) bool { return e.Op == target.op && e.Result == result })
+		if i < 0 {
+			i, lines = len(lines), append(lines, a.NewEntry(c, "Batch", target.op, result, began))
+		}
+		lines[i].AddKeys(target.keys, target.ranges)
+		lines[i].Revision = max(lines[i].Revision, rev)
+	}
+	for i, w := range req.Writes {
+		level := audit.LevelWrite
+		if isForcedRelease(w.GetLock()) {
+			level = audit.LevelAdmin
+		}
+		var res *kvdpb.WriteResult
+		if i < len(resp.Writes) {
+			res = resp.Writes[i]
+		}
+		add(level, res.GetError(), res.GetRevision(), func() callTarget { return targetOfWrite(w) })
+	}
+	for i, g := range req.Gets {
+		var failed *kvdpb.Error
+		if i < len(resp.Gets) {
+			failed = resp.Gets[i].GetError()
+		}
+		add(audit.LevelAll, failed, 0, func() callTarget { return callTarget{op: "get", keys: [][]byte{g.Key}} })
+	}
+	for i := range req.KeepAlive {
+		var failed *kvdpb.Error
+		if i < len(resp.Kept) {
+			failed = resp.Kept[i].GetError()
+		}
+		add(audit.LevelAll, failed, 0, func() callTarget { return callTarget{op: "keep-alive"} })
+	}
+	for _, e := range lines {
+		a.Log.Add(e)
+	}
+}
+
+// Results of calls whose caller lacks a permission.
+const (
+	ResultDenied          = "denied"
+	ResultUnauthenticated = "unauthenticated"
+)
+
+func IsDenial(result string) bool { return result == ResultDenied || result == ResultUnauthenticated }
+
+// AuditResultOf returns the result of a call in the audit log: ok, or the reason of its error.
+func AuditResultOf(err error) string {
+	if err == nil {
+		return "ok"
+	}
+	if own := apierr.Find(err); own != nil {
+		return auditResultOfError(own.Proto)
+	}
+	return strings.ToLower(status.Code(err).String())
+}
+
+func auditResultOfError(e *kvdpb.Error) string {
+	if e == nil {
+		return "ok"
+	}
+	return strings.ToLower(strings.TrimPrefix(e.Reason.String(), "REASON_"))
+}
+
+// hasAuditedKeys reports whether there are keys for which all calls of a user have a line.
+func hasAuditedKeys(u *access.User) bool { return u != nil && u.IsAnyAudited(nil, nil) }
+
+// isAudited reports whether all calls of a user for one of these keys have a line.
+func (t *callTarget) isAudited(u *access.User) bool {
+	return u != nil && (slices.ContainsFunc(t.keys, u.IsAudited) ||
+		slices.ContainsFunc(t.ranges, func(r [2][]byte) bool { return u.IsAnyAudited(r[0], r[1]) }))
+}

@@ -1,0 +1,195 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/revision"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
+)
+
+// backupService implements the gRPC service Backup.
+type backupService struct {
+	kvdpb.UnimplementedBackupServer
+	*service
+}
+
+var _ kvdpb.BackupServer = (*backupService)(nil)
+
+// maxHistoryHold is the longest TTL of a hold, so that a client that has died does not fill the disks.
+const maxHistoryHold = 24 * time.Hour
+
+// maxRestoreAhead is how far ahead of this cluster's clock the revisions in a backup may be. The clocks of the
+// backed-up cluster may have been wrong.
+const maxRestoreAhead = 24 * time.Hour
+
+// maxClockSkew is how far ahead the clock of the node that issued a revision may be.
+const maxClockSkew = time.Minute
+
+var errUpgradeUnfinished = apierr.Errorf(kvdpb.Reason_REASON_REFUSED, "some nodes may not support this operation: run `kvctl upgrade finish` first")
+
+// routeRequest returns the replica for a request of this service. It refuses the request if the cluster's feature level
+// is below level.Backups, because not all nodes may understand it.
+func (s *backupService) routeRequest(perm authz.Permission, h *kvdpb.Header) (*shard.Replica, error) {
+	r, err := s.route(perm, h, nil)
+	if err == nil && s.shardNode.Map().FeatureLevel < level.Backups {
+		err = errUpgradeUnfinished
+	}
+	return r, err
+}
+
+// checkOutcome returns the status for err, or for an outcome that is not OK.
+func (s *backupService) checkOutcome(r *shard.Replica, out *fsm.Outcome, err error) error {
+	if err == nil && out.Code != fsm.OK {
+		err = &apierr.Error{s.outcomeError(r, out)}
+	}
+	if err != nil {
+		return s.statusError(err, r)
+	}
+	return nil
+}
+
+// HoldHistory implements kvdpb.BackupServer.
+func (s *backupService) HoldHistory(ctx context.Context, req *kvdpb.HoldHistoryRequest) (*kvdpb.HoldHistoryResponse, error) {
+	r, err := s.routeRequest(s.caller(ctx).RequireBackup(), req.Header)
+	switch {
+	case err != nil:
+	case req.Id == 0:
+		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a history hold requires an ID")
+	case req.TtlMs > uint64(maxHistoryHold.Milliseconds()):
+		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "history can be held for at most %v at a time: renew the hold to keep it longer",
+			maxHistoryHold)
+	}
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	since, out, err := r.HoldHistory(ctx, req.Id, req.Since, time.Duration(req.TtlMs)*time.Millisecond, req.Renew)
+	if err := s.checkOutcome(r, out, err); err != nil {
+		return nil, err
+	}
+	return &kvdpb.HoldHistoryResponse{Header: s.responseHeader(r.ID()), Since: since}, nil
+}
+
+// CloseShard implements kvdpb.BackupServer.
+func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardRequest) (*kvdpb.CloseShardResponse, error) {
+	r, err := s.routeRequest(s.caller(ctx).RequireAdmin(), req.Header)
+	if err == nil {
+		err = s.linearize(ctx, r) // another replica than the leader may lack the newest data
+	}
+	// Check for data and for a wrong revision before the proposal: its log entry would advance the clocks of all shards to
+	// the revision, even if the state machine refused it.
+	switch {
+	case err != nil:
+	case (r.Store().Stats().Keys > 0 || r.Leases().Len() > 0) && r.Store().State().Slots.Len() > 0: // a closed shard owns no slots
+		err = apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.ShardNotEmpty})
+	case req.Above > s.shardNode.Clock().Now()+revision.FromDuration(maxRestoreAhead):
+		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "revision %d is more than %v in the future: check the clocks", req.Above, maxRestoreAhead)
+	}
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	out, err := r.CloseForRestore(ctx, req.Above)
+	if err := s.checkOutcome(r, out, err); err != nil {
+		return nil, err
+	}
+	return &kvdpb.CloseShardResponse{Header: s.responseHeader(r.ID())}, nil
+}
+
+// Import implements kvdpb.BackupServer.
+func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*kvdpb.ImportResponse, error) {
+	r, err := s.routeRequest(s.caller(ctx).RequireAdmin(), req.Header)
+	if err == nil {
+		err = s.shardNode.CheckSpace(r.ID())
+	}
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	versions := make([]*logpb.Version, len(req.Versions))
+	for i, v := range req.Versions {
+		if err := checkValue(v.Key, v.Value, s.featureLevel()); err != nil {
+			return nil, s.statusError(apierr.AddContext(err, "%.60q", v.Key), r)
+		}
+		versions[i] = &logpb.Version{Key: v.Key, Value: v.Value, CreateRevision: v.CreateRevision, ModRevision: v.ModRevision, Version: v.Version}
+	}
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	out, err := r.Import(ctx, versions)
+	if err := s.checkOutcome(r, out, err); err != nil {
+		return nil, err
+	}
+	return &kvdpb.ImportResponse{Header: s.responseHeader(r.ID())}, nil
+}
+
+// OpenShard implements kvdpb.BackupServer.
+func (s *backupService) OpenShard(ctx context.Context, req *kvdpb.OpenShardRequest) (*kvdpb.OpenShardResponse, error) {
+	r, err := s.routeRequest(s.caller(ctx).RequireAdmin(), req.Header)
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	if err := r.Linearize(ctx); err != nil {
+		return nil, s.statusError(err, r)
+	}
+	// This node's map may still list slots that the shard has handed over. Opening the shard would give it these slots back,
+	// although another shard owns them now.
+	held, listed := r.FSM().HeldSlots(), s.shardNode.Map().SlotsOf(r.ID())
+	handedOver := func(f *logpb.ForeignSlots) bool { return listed.Intersects((*slot.Set)(f.Slots)) }
+	if held.Slots.Len() > 0 || slices.ContainsFunc(r.FSM().UnownedSlots(), handedOver) { // it is open
+		return &kvdpb.OpenShardResponse{Header: s.responseHeader(r.ID())}, nil
+	}
+	out, err := r.OpenAfterRestore(ctx)
+	if err := s.checkOutcome(r, out, err); err != nil {
+		return nil, err
+	}
+	return &kvdpb.OpenShardResponse{Header: s.responseHeader(r.ID())}, nil
+}
+
+// NoteArchive implements kvdpb.BackupServer.
+func (s *backupService) NoteArchive(ctx context.Context, req *kvdpb.NoteArchiveRequest) (*kvdpb.NoteArchiveResponse, error) {
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	err := s.admitRequest(s.caller(ctx).RequireBackup(), req.Header)
+	switch {
+	case err != nil:
+	case req.Note == nil:
+		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request has no note")
+	case s.shardNode.Map().FeatureLevel < level.Backups:
+		err = errUpgradeUnfinished
+	case req.Note.Revision > s.shardNode.Clock().Now()+revision.FromDuration(maxClockSkew):
+		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this cluster has not reached revision %d yet", req.Note.Revision)
+	default:
+		_, err = s.shardNode.NoteArchive(ctx, req.Note, req.Forget)
+	}
+	if err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	return &kvdpb.NoteArchiveResponse{Header: s.responseHeader(0)}, nil
+}
+
+// ListArchives implements kvdpb.BackupServer.
+func (s *backupService) ListArchives(ctx context.Context, req *kvdpb.ListArchivesRequest) (*kvdpb.ListArchivesResponse, error) {
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	err := s.admitRequest(s.caller(ctx).RequireView(), req.Header)
+	var all []*kvdpb.ArchiveNote
+	if err == nil && s.shardNode.Map().FeatureLevel >= level.Backups { // otherwise there are none
+		all, err = s.shardNode.NoteArchive(ctx, nil, false)
+	}
+	if err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	return &kvdpb.ListArchivesResponse{Header: s.responseHeader(0), Archives: all}, nil
+}

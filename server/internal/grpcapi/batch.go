@@ -1,0 +1,386 @@
+package grpcapi
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+)
+
+// batchStream is one client's stream of messages, each with operations for one shard. One goroutine reads the stream, and
+// hands each message to a worker. The goroutine that gRPC gave the stream writes the answers.
+type batchStream struct {
+	*service
+	stream kvdpb.KV_BatchServer
+	conn   *memory.Conn
+	user   string // is charged for the requests
+	// messageWindow has an element for each further message that may be read. Reading a message takes one, and writing its
+	// answer returns it. So the node stops reading from a client that does not read its answers.
+	messageWindow chan struct{}
+	// responses has room for the whole window, so that no worker blocks on it.
+	responses chan queuedResponse
+	// rejections has an element for each queued response of rejectOverloaded.
+	rejections chan struct{}
+	// requestsEnded is closed when the client has sent all its messages, or is gone.
+	requestsEnded chan struct{}
+	// refusalReason receives the reason why the caller may no longer send anything, once.
+	refusalReason chan error
+	// inFlightMessages counts messages that were read and not answered yet.
+	inFlightMessages atomic.Int32
+	// writerDone is set once responses are no longer sent.
+	writerDone atomic.Bool
+
+	mu sync.Mutex // guards cancelByID
+	// cancelByID has the function that cancels the work on a message, by the message's id. A message is removed after its
+	// answer was passed to write.
+	cancelByID map[uint64]context.CancelFunc
+}
+
+// queuedResponse is a response that waits to be sent.
+type queuedResponse struct {
+	message   *kvdpb.BatchResponse
+	memory    *memory.Transfer // nil: the message is not charged
+	rejection bool             // it has an element in batchStream.rejections
+}
+
+// Batch implements kvdpb.KVServer.
+func (s *kvService) Batch(stream kvdpb.KV_BatchServer) error {
+	b := &batchStream{
+		service:       s.service,
+		stream:        stream,
+		conn:          grpcmem.ConnOf(stream.Context()),
+		user:          memoryUser(stream.Context()),
+		messageWindow: make(chan struct{}, maxInFlightMessages),
+		responses:     make(chan queuedResponse, maxInFlightMessages),
+		rejections:    make(chan struct{}, maxQueuedRejections),
+		requestsEnded: make(chan struct{}),
+		refusalReason: make(chan error, 1),
+		cancelByID:    make(map[uint64]context.CancelFunc),
+	}
+	done, err := s.auth.AuthorizeWhileOpen(stream.Context(), func(c *authz.Caller) error { return c.RequireLoginUnlessObserving().Err() }, b.endStream)
+	if err != nil {
+		return s.statusError(err, nil)
+	}
+	defer done()
+	for range maxInFlightMessages {
+		b.messageWindow <- struct{}{}
+	}
+	s.metrics.streams.Inc()
+	defer s.metrics.streams.Dec()
+	// The reader outlives this call by a moment, because its Recv returns only when the call
+	// has ended. Node.drain waits for it.
+	s.goroutines.Go(b.read)
+	err = b.write()
+	b.writerDone.Store(true)
+	b.dropResponses()
+	return err
+}
+
+// dropResponses releases the memory of the queued responses after the stream has ended.
+func (b *batchStream) dropResponses() {
+	for {
+		select {
+		case resp := <-b.responses:
+			b.release(resp)
+		default:
+			return
+		}
+	}
+}
+
+// read receives messages, and starts a worker for each, until the stream ends.
+func (b *batchStream) read() {
+	defer close(b.requestsEnded)
+	ctx := b.stream.Context()
+	for {
+		select {
+		case <-b.messageWindow:
+		case <-ctx.Done():
+			return
+		}
+		req := new(kvdpb.BatchRequest)
+		err := b.stream.RecvMsg(req)
+		if err != nil && !errors.Is(err, grpcmem.ErrShed) {
+			return // the client has closed the stream, or is gone
+		}
+		b.inFlightMessages.Add(1)
+		if usesLeases(req) {
+			b.conn.SetUrgent()
+		}
+		if err != nil {
+			b.rejectOverloaded(req.Id, apierr.ShedRetryDelay)
+			continue
+		}
+		select {
+		case <-b.closing: // refuse it at once, because the answers to earlier messages may take long
+			b.responses <- queuedResponse{message: &kvdpb.BatchResponse{Id: req.Id, Header: b.responseHeader(0), Error: apierr.ErrStreamClosing.Proto}}
+			continue
+		default:
+		}
+		if req.Check {
+			resp := b.cancelUnawaited(req.Awaited)
+			resp.Id = req.Id
+			b.responses <- queuedResponse{message: resp}
+			continue
+		}
+		limit, ok := b.reserveResponse(req)
+		if !ok {
+			b.rejectOverloaded(req.Id, apierr.OverloadRetryDelay)
+			continue
+		}
+		working, cancel := context.WithTimeout(ctx, messageTimeout(req.TimeoutMs))
+		b.mu.Lock()
+		b.cancelByID[req.Id] = cancel
+		b.mu.Unlock()
+		// Recv has waited for this memory. Charge it again before the next message is received.
+		request := b.memory.Requests.For(b.user)
+		request.ForceResize(req.SizeVT())
+		b.startWorker(working, cancel, req, request, limit)
+	}
+}
+
+// usesLeases reports whether a message shows that its client renews leases.
+func usesLeases(req *kvdpb.BatchRequest) bool {
+	return len(req.KeepAlive) > 0 || slices.ContainsFunc(req.Writes, func(op *kvdpb.WriteOp) bool { return op.GetLock() != nil })
+}
+
+// startWorker handles a message on a pooled goroutine, which then releases the message's context and memory.
+func (b *batchStream) startWorker(ctx context.Context, cancel context.CancelFunc, req *kvdpb.BatchRequest, request memory.Reservation, limit *responseLimit) {
+	b.workers.start(func() {
+		defer cancel()
+		// The copy keeps the reservation off the heap.
+		held := request
+		defer held.Release()
+		b.handle(ctx, req, limit)
+	})
+}
+
+// cancelUnawaited cancels the work on messages for which the client no longer waits. The response names the awaited
+// messages on which the node does not work. If such a message was answered, its answer was passed to write before this
+// response, so the client gets the answer first.
+func (b *batchStream) cancelUnawaited(awaited []uint64) *kvdpb.BatchResponse {
+	if len(awaited) > MaxBatchOps {
+		return b.errorResponse(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the client is waiting for %d messages: the limit is %d", len(awaited), MaxBatchOps), 0)
+	}
+	resp := &kvdpb.BatchResponse{Header: b.responseHeader(0)}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, id := range awaited {
+		if b.cancelByID[id] == nil {
+			resp.Lost = append(resp.Lost, id)
+		}
+	}
+	for id, cancel := range b.cancelByID {
+		if !slices.Contains(awaited, id) {
+			cancel()
+		}
+	}
+	return resp
+}
+
+// handle executes a message, and passes its answer to write.
+func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) {
+	start := time.Now()
+	ctx, call := b.auth.NewCallContext(ctx, len(req.Writes) > 0)
+	active := &activeCall{
+		call: call, shard: req.Header.GetShard(), startTime: start, callCount: len(req.Writes) + len(req.Gets) + len(req.KeepAlive),
+		targetOfCall: func(i int) callTarget { return targetInBatch(req, i) },
+	}
+	b.traffic.addCall(active)
+	resp := b.execute(ctx, req, limit)
+	resp.Id = req.Id
+	now := time.Now()
+	elapsed := now.Sub(start)
+	b.endCall(active, now, countCalls(ctx, resp, active.callCount), func(i int) int { return sizeInBatch(req, resp, i) })
+	resp.Header.Took = stepTimes(call, elapsed)
+	b.metrics.observeBatch(ctx, req, resp, elapsed)
+	b.slowCalls.logIfSlow(active, resp.Header, elapsed)
+	b.auditor.logBatch(ctx, req, resp, start)
+	b.responses <- queuedResponse{message: resp, memory: b.conn.Adopt(&limit.reservation)}
+	if b.writerDone.Load() {
+		b.dropResponses()
+	}
+	b.mu.Lock()
+	delete(b.cancelByID, req.Id)
+	b.mu.Unlock()
+}
+
+// write sends answers until the client has ended the stream and each message is answered.
+func (b *batchStream) write() error {
+	var failed error
+	ended, closing := b.requestsEnded, b.closing
+	for ended != nil || b.inFlightMessages.Load() > 0 {
+		select {
+		case resp := <-b.responses:
+			b.release(resp)
+			if failed == nil {
+				failed = b.stream.Send(resp.message)
+			}
+			b.countAnswer()
+		case <-ended:
+			ended = nil
+		case <-closing:
+			return b.writeRemainingAnswers(apierr.ErrStreamClosing)
+		case err := <-b.refusalReason:
+			return b.writeRemainingAnswers(err)
+		}
+	}
+	// The context has ended if the client is gone, and not if it has only closed its side.
+	if err := b.stream.Context().Err(); err != nil {
+		return status.FromContextError(err).Err()
+	}
+	return failed
+}
+
+// countAnswer records that an answer was written, so that another message may be read.
+func (b *batchStream) countAnswer() {
+	b.inFlightMessages.Add(-1)
+	b.messageWindow <- struct{}{}
+}
+
+// endStream ends the stream, because its caller no longer has a login.
+func (b *batchStream) endStream(why error) {
+	select {
+	case b.refusalReason <- why:
+	default: // it is ending already
+	}
+}
+
+// writeRemainingAnswers ends the stream of a stopping node, or of a caller without a login. It still writes the answers
+// to messages that were read, within the time that Close gives. The status tells the client that no other messages were
+// executed.
+func (b *batchStream) writeRemainingAnswers(why error) error {
+	ctx := b.stream.Context()
+	for b.inFlightMessages.Load() > 0 {
+		select {
+		case resp := <-b.responses:
+			b.release(resp)
+			if err := b.stream.Send(resp.message); err != nil {
+				return err
+			}
+			b.countAnswer()
+		case <-ctx.Done():
+			return status.FromContextError(ctx.Err()).Err()
+		}
+	}
+	return b.statusError(why, nil)
+}
+
+// execute executes the operations of one message: first the writes, then the gets, then the renewals of leases.
+func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) *kvdpb.BatchResponse {
+	err := checkBatch(req)
+	if err == nil && len(req.Writes) > 0 && req.HasUnknown() {
+		err = errUnknownFields(ctx)
+	}
+	if err != nil {
+		return b.errorResponse(err, 0)
+	}
+	c := b.caller(ctx)
+	r, err := b.route(c.RequireLoginUnlessObserving(), req.Header, firstKey(req))
+	if err != nil {
+		return b.errorResponse(err, 0)
+	}
+	resp := new(kvdpb.BatchResponse)
+	m := &message{
+		service: b.service, ctx: ctx, caller: c, replica: r, header: req.Header, waitForTxns: req.Wait, responseLimit: limit,
+		attempt: attempt{clientID: req.ClientId, ackedSeq: req.Acked, revisionAtFirstTry: req.FirstRev},
+	}
+	if len(req.Writes) > 0 {
+		resp.Writes = make([]*kvdpb.WriteResult, len(req.Writes))
+		if err := m.executeWrites(req.Writes, resp.Writes); err != nil {
+			if len(req.Gets) == 0 {
+				return b.errorResponse(err, r.ID())
+			}
+			failWritesWithoutResult(resp.Writes, b.apiErrorOf(err, r.ID()))
+		}
+	}
+	var age time.Duration
+	if len(req.Gets) > 0 {
+		resp.Gets = make([]*kvdpb.GetResult, len(req.Gets))
+		age, err = m.executeGets(req.Gets, req.Stale, resp.Gets)
+		if now := b.caller(ctx); now != c && err == nil { // see authenticator.InterceptUnary
+			now.AuthorizeGets(req.Gets, resp.Gets)
+		}
+		if err != nil {
+			if len(req.Writes) == 0 {
+				return b.errorResponse(err, r.ID())
+			}
+			e := b.apiErrorOf(err, r.ID())
+			for i := range resp.Gets {
+				resp.Gets[i] = &kvdpb.GetResult{Error: e}
+			}
+		}
+	}
+	if len(req.KeepAlive) > 0 {
+		resp.Kept, err = b.keepAlive(ctx, c, r, req.KeepAlive)
+		if err != nil {
+			if len(req.Writes)+len(req.Gets) == 0 {
+				return b.errorResponse(err, r.ID())
+			}
+			resp.Kept = failedKeepAlives(req.KeepAlive, b.apiErrorOf(err, r.ID()))
+		}
+	}
+	resp.Header = b.responseHeaderWithAge(r.ID(), age)
+	return resp
+}
+
+// failWritesWithoutResult sets an error for each write without a result.
+func failWritesWithoutResult(results []*kvdpb.WriteResult, e *kvdpb.Error) {
+	for i := range results {
+		if results[i] == nil {
+			results[i] = &kvdpb.WriteResult{Error: e}
+		}
+	}
+}
+
+// errorResponse returns the answer to a message that failed as a whole.
+func (b *batchStream) errorResponse(err error, shardID uint32) *kvdpb.BatchResponse {
+	pb := b.apiErrorOf(err, shardID)
+	if pb.Reason == kvdpb.Reason_REASON_UNAUTHENTICATED {
+		b.endStream(err) // a new login requires a new stream
+	}
+	return &kvdpb.BatchResponse{Header: b.responseHeader(shardID), Error: pb}
+}
+
+// firstKey returns the key that routes a message without a shard in its header.
+func firstKey(req *kvdpb.BatchRequest) []byte {
+	if len(req.Writes) > 0 {
+		return keyOfWrite(req.Writes[0])
+	}
+	if len(req.Gets) == 0 {
+		return nil
+	}
+	return req.Gets[0].GetKey()
+}
+
+// keyOfWrite returns the key of a write, or the name of its lock. It returns nil for a transaction.
+func keyOfWrite(op *kvdpb.WriteOp) []byte {
+	switch w := op.Op.(type) {
+	case *kvdpb.WriteOp_Put:
+		return w.Put.GetKey()
+	case *kvdpb.WriteOp_Delete:
+		return w.Delete.GetKey()
+	case *kvdpb.WriteOp_Lock:
+		return w.Lock.GetName()
+	}
+	return nil
+}
+
+// messageTimeout returns how long a message may take. maxTimeout does not apply, because the work ends in any case once the
+// client has gone or no longer waits.
+func messageTimeout(ms uint32) time.Duration {
+	if ms == 0 {
+		return defaultTimeout
+	}
+	return time.Duration(ms) * time.Millisecond
+}

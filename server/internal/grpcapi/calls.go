@@ -1,0 +1,51 @@
+package grpcapi
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/server/internal/authz"
+)
+
+// finalResponsesTimeout is how long the last answers may take to reach their clients once no call is in flight. After that,
+// only paused or dead clients still have connections.
+const finalResponsesTimeout = time.Second
+
+// ownServicePrefix is the prefix of kvd's services. A stopping node finishes their calls, but not those of the health
+// service.
+const ownServicePrefix = "/kvd."
+
+// inFlightCalls counts the calls in flight. A stopping node waits for them, but not for connections without a call.
+type inFlightCalls struct {
+	notify.ActiveCount
+	stopCtx context.Context //nolint:containedctx // ends when the node begins to stop
+	stop    context.CancelFunc
+}
+
+func newInFlightCalls() *inFlightCalls {
+	c := &inFlightCalls{}
+	c.stopCtx, c.stop = context.WithCancel(context.Background())
+	return c
+}
+
+func (c *inFlightCalls) interceptUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	defer c.Begin()()
+	return handler(ctx, req)
+}
+
+// InterceptStream also ends the streams of other services when the node stops, such as those that watch the node's
+// health. Nothing else would end them.
+func (c *inFlightCalls) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	if strings.HasPrefix(info.FullMethod, ownServicePrefix) {
+		defer c.Begin()()
+		return handler(srv, ss)
+	}
+	ctx, cancel := context.WithCancel(ss.Context())
+	defer cancel()
+	defer context.AfterFunc(c.stopCtx, cancel)()
+	return handler(srv, authz.StreamWithContext{ServerStream: ss, Ctx: ctx})
+}

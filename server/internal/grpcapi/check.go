@@ -1,0 +1,128 @@
+package grpcapi
+
+import (
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+)
+
+// checkKey refuses an empty key, and one that is too long.
+func checkKey(key []byte) error {
+	switch {
+	case len(key) == 0:
+		return apierr.Errorf(kvdpb.Reason_REASON_KEY_EMPTY, "the key is empty: keys must be 1 to %d bytes long", MaxKeyBytes)
+	case len(key) > MaxKeyBytes:
+		return tooLargeError(kvdpb.Reason_REASON_KEY_TOO_LARGE, "key", len(key), MaxKeyBytes)
+	default:
+		return nil
+	}
+}
+
+// tooLargeError returns the error for something with more bytes than its limit.
+func tooLargeError(reason kvdpb.Reason, what string, size, limit int) error {
+	e := apierr.Errorf(reason, "the %s is %d bytes: the limit is %d bytes", what, size, limit)
+	e.Proto.Limit = uint64(limit)
+	return e
+}
+
+// checkValue refuses a value that is too long for its key in a cluster with the given feature level.
+func checkValue(key, value []byte, featureLevel uint32) error {
+	limit := MaxValueBytes
+	if featureLevel >= level.Spaces && slot.InEtcdKeyspace(key) {
+		limit = MaxSpaceValueBytes
+	}
+	if len(value) > limit {
+		return tooLargeError(kvdpb.Reason_REASON_VALUE_TOO_LARGE, "value", len(value), limit)
+	}
+	return nil
+}
+
+func checkPut(op *kvdpb.PutOp, featureLevel uint32) error {
+	if err := checkKey(op.GetKey()); err != nil {
+		return err
+	}
+	return checkValue(op.Key, op.Value, featureLevel)
+}
+
+// checkWrite returns the size of a write's keys and values, or an error if the write is invalid in a cluster with the
+// given feature level.
+func checkWrite(op *kvdpb.WriteOp, featureLevel uint32) (int, error) {
+	switch w := op.Op.(type) {
+	case *kvdpb.WriteOp_Put:
+		if err := checkPut(w.Put, featureLevel); err != nil {
+			return 0, err
+		}
+		return len(w.Put.Key) + len(w.Put.Value), nil
+	case *kvdpb.WriteOp_Delete:
+		if err := checkKey(w.Delete.GetKey()); err != nil {
+			return 0, err
+		}
+		return len(w.Delete.Key), nil
+	case *kvdpb.WriteOp_Lock:
+		return checkLock(w.Lock)
+	default:
+		return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support this write type")
+	}
+}
+
+// checkAttempt refuses an attempt without the fields that make its retries safe.
+func checkAttempt(clientID, seq, firstRev uint64) error {
+	if clientID == 0 {
+		return nil
+	}
+	if seq == 0 || firstRev == 0 {
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"a request with a client ID requires a nonzero sequence number and a nonzero first_rev (the revision known at the first attempt)")
+	}
+	return nil
+}
+
+// checkRangeBounds refuses a range with a bound that is too long, or that ends before it starts.
+func checkRangeBounds(start, end []byte) error {
+	// A range may end with the first key after the longest one, which is a byte longer.
+	const limit = MaxKeyBytes + 1
+	if len(start) > limit {
+		return tooLargeError(kvdpb.Reason_REASON_KEY_TOO_LARGE, "start of the range", len(start), limit)
+	}
+	if len(end) > limit {
+		return tooLargeError(kvdpb.Reason_REASON_KEY_TOO_LARGE, "end of the range", len(end), limit)
+	}
+	if len(end) > 0 && string(start) > string(end) {
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the range ends before it starts")
+	}
+	return nil
+}
+
+// checkBatch rejects messages that are invalid as a whole. Invalid operations are rejected later, one by one.
+func checkBatch(req *kvdpb.BatchRequest) error {
+	if n := len(req.Writes) + len(req.Gets) + len(req.KeepAlive); n == 0 || n > MaxBatchOps {
+		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the message has %d operations: send 1 to %d", n, MaxBatchOps)
+		e.Proto.Limit = MaxBatchOps
+		return e
+	}
+	bytes := 0
+	for _, op := range req.Writes {
+		switch w := op.Op.(type) {
+		case *kvdpb.WriteOp_Put:
+			bytes += len(w.Put.GetKey()) + len(w.Put.GetValue())
+		case *kvdpb.WriteOp_Delete:
+			bytes += len(w.Delete.GetKey())
+		case *kvdpb.WriteOp_Txn:
+			bytes += len(w.Txn)
+		case *kvdpb.WriteOp_Lock:
+			if w.Lock.GetRelease().GetForce() {
+				return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a lock can only be force-released through Lock.Write, which logs the caller")
+			}
+			a := w.Lock.GetAcquire()
+			bytes += len(w.Lock.GetName()) + len(a.GetOwner()) + len(a.GetValue()) + len(w.Lock.GetUpdate().GetValue())
+		}
+	}
+	for _, op := range req.Gets {
+		bytes += len(op.Key)
+	}
+	if bytes > MaxBatchBytes {
+		return tooLargeError(kvdpb.Reason_REASON_MESSAGE_TOO_LARGE, "message", bytes, MaxBatchBytes)
+	}
+	return nil
+}

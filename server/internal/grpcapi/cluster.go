@@ -1,0 +1,215 @@
+package grpcapi
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/replica"
+	"github.com/kvd-io/kvd/store"
+	"github.com/kvd-io/kvd/store/vfs"
+)
+
+// clusterService implements the gRPC service Cluster: the cluster map, and the state of this node.
+type clusterService struct {
+	kvdpb.UnimplementedClusterServer
+	*service
+	cfg Config
+}
+
+var _ kvdpb.ClusterServer = (*clusterService)(nil)
+
+// GetMap implements kvdpb.ClusterServer.
+func (s *clusterService) GetMap(ctx context.Context, req *kvdpb.GetMapRequest) (*kvdpb.GetMapResponse, error) {
+	if err := s.admitRequest(s.auth.LocalCaller(ctx).RequireLogin(), req.Header); err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	m := s.shardNode.Map()
+	if req.Newest {
+		ctx, cancel := withRequestTimeout(ctx)
+		defer cancel()
+		var err error
+		m, err = s.shardNode.NewestMap(ctx)
+		if err != nil {
+			return nil, s.statusError(err, nil)
+		}
+	}
+	if m.Epoch == 0 { // the cluster does not exist yet, and the planned map has no client addresses
+		why := "try again"
+		if err := s.cfg.Ready(); err != nil {
+			why = err.Error()
+		}
+		return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "node %s has no cluster map yet: %s", s.cfg.Name, why), nil)
+	}
+	resp := &kvdpb.GetMapResponse{Header: s.responseHeader(0), Map: m.ForClients(), Node: s.cfg.Name, Layouts: m.LayoutRevisionSum}
+	hasMap := req.Header.GetEpoch() == m.Epoch
+	switch {
+	case req.OnlyLeaders, hasMap && req.OnlyChanges:
+		resp.Map = &kvdpb.ClusterMap{Epoch: m.Epoch, ClusterId: m.ClusterId}
+	case !hasMap:
+		resp.OwnersHash = m.OwnersHash()
+		if req.OwnersHash != resp.OwnersHash {
+			resp.SlotOwners = m.Owners[:]
+		}
+	}
+	// The client sends this revision with its first writes, where 0 is not allowed. 1 is correct, because the map itself was
+	// written.
+	resp.Header.Revision = max(resp.Header.Revision, 1)
+	for _, l := range s.shardNode.Leaders() {
+		resp.Leaders = append(resp.Leaders, &kvdpb.ShardLeader{Shard: l.Shard, Node: l.Node, Term: l.Term})
+	}
+	return resp, nil
+}
+
+// NodeStatus implements kvdpb.ClusterServer.
+func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRequest) (*kvdpb.NodeStatusResponse, error) {
+	if err := s.admitRequest(s.auth.LocalCaller(ctx).RequireView(), req.Header); err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	resp := &kvdpb.NodeStatusResponse{
+		Header: s.responseHeader(0), Node: s.cfg.Name, Version: s.cfg.Version,
+		AlivePeers:    s.shardNode.AlivePeers(),
+		ClockOffsetMs: s.shardNode.Clock().Offset().Milliseconds(),
+		FeatureLevel:  shard.FeatureLevel,
+		Warnings:      s.cfg.Warnings(),
+		Slow:          s.shardNode.SlowDiskProblem(),
+	}
+	err := s.cfg.Ready()
+	if err == nil { // a ready node reports its disk here, because clients of all releases show this field
+		err = s.shardNode.DiskWarning()
+	}
+	if err != nil {
+		resp.NotReady = err.Error()
+	}
+	resp.ZookeeperConnections = s.cfg.ZooKeeperConnections()
+	now := time.Now()
+	longest := s.traffic.longestByShard(now, s.shardOfCall)
+	for _, r := range s.shardNode.Status() {
+		pb := ReplicaStatus(r)
+		if local, ok := s.shardNode.Replica(r.Shard); ok {
+			if owned, ok := local.CountOwnedKeys(ctx); ok {
+				pb.OwnedKeys = &owned.Count
+			}
+		}
+		failed, slowest := s.callProblems.recentProblems(r.Shard, now)
+		pb.FailedCalls, pb.SlowestCallMs = uint32(failed), uint32(max(slowest, longest[r.Shard]).Milliseconds())
+		resp.Replicas = append(resp.Replicas, pb)
+	}
+	return resp, nil
+}
+
+// GetSamples implements kvdpb.ClusterServer.
+func (s *clusterService) GetSamples(ctx context.Context, req *kvdpb.GetSamplesRequest) (*kvdpb.GetSamplesResponse, error) {
+	if err := s.admitRequest(s.auth.LocalCaller(ctx).RequireView(), req.Header); err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	resp := s.cfg.Samples.Read(req.Figures)
+	resp.Header, resp.Node = s.responseHeader(0), s.cfg.Name
+	return resp, nil
+}
+
+// GetTop implements kvdpb.ClusterServer.
+func (s *clusterService) GetTop(ctx context.Context, req *kvdpb.GetTopRequest) (*kvdpb.GetTopResponse, error) {
+	if err := s.admitRequest(s.auth.LocalCaller(ctx).RequireOperate(), req.Header); err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	resp := s.traffic.report(time.Now(), func(w *activeCall, told *kvdpb.CallUnderWay) {
+		id := s.shardOfCall(w)
+		at, f := w.call.CurrentStep(), w.call.AwaitedFollower()
+		if r, ok := s.shardNode.Replica(id); ok {
+			at, f = r.StepOf(w.call)
+		}
+		told.Shard, told.At, told.Follower, told.FollowerAt = id, at.String(), f.Node, f.SlowPart
+	})
+	resp.AllShards = s.allShardLoadForTop(s.auth.LocalCaller(ctx))
+	resp.Header, resp.Node = s.responseHeader(0), s.cfg.Name
+	return resp, nil
+}
+
+func ReplicaStatus(r replica.Status) *kvdpb.ReplicaStatus {
+	return &kvdpb.ReplicaStatus{
+		Shard: r.Shard, Role: r.Role, Leader: r.Leader, Term: r.Term,
+		Applied: r.AppliedIndex, Committed: r.CommitIndex, Revision: r.Revision,
+		Keys: r.Store.Keys, Bytes: uint64(r.Store.FileBytes), BytesInUse: uint64(r.Store.FileBytesInUse),
+		MemtableBytes: uint64(r.Store.MemtableBytes), CheckpointRevision: r.Store.CheckpointRevision,
+	}
+}
+
+// CheckDisk implements kvdpb.ClusterServer.
+func (s *clusterService) CheckDisk(req *kvdpb.CheckDiskRequest, stream kvdpb.Cluster_CheckDiskServer) error {
+	ctx := stream.Context()
+	if err := s.admitRequest(s.caller(ctx).RequireOperate(), req.Header); err != nil {
+		return s.statusError(err, nil)
+	}
+	for _, r := range s.shardNode.Replicas() {
+		resp := &kvdpb.CheckDiskResponse{Shard: new(r.ID())}
+		result, err := r.Store().Check(ctx)
+		switch {
+		case ctx.Err() != nil:
+			return s.statusError(ctx.Err(), r)
+		case errors.Is(err, store.ErrClosed): // the replica was removed
+			continue
+		case err != nil:
+			resp.Faults = []string{err.Error()}
+		default:
+			resp.Records, resp.Faults = result.Records, result.Faults
+		}
+		if err := stream.Send(resp); err != nil {
+			return err
+		}
+	}
+	resp := &kvdpb.CheckDiskResponse{Path: s.cfg.DataDir}
+	p50, p99, err := measureSync(ctx, s.cfg.FS, s.cfg.DataDir)
+	if err != nil {
+		resp.Faults = []string{err.Error()}
+	}
+	resp.SyncP50Us, resp.SyncP99Us = uint64(p50.Microseconds()), uint64(p99.Microseconds())
+	return stream.Send(resp)
+}
+
+// measureSync writes syncProbeCount blocks of syncProbeBytes.
+const (
+	syncProbeCount = 100
+	syncProbeBytes = 4 << 10
+)
+
+// measureSync writes and syncs a file beside the data, as the log does. It returns the median and the 99th percentile of the
+// durations.
+func measureSync(ctx context.Context, fs vfs.FS, dir string) (p50, p99 time.Duration, err error) {
+	name := filepath.Join(dir, "sync-probe.tmp")
+	f, err := fs.OpenFile(name, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
+	if err != nil {
+		return 0, 0, fmt.Errorf("measure sync: %w", err)
+	}
+	defer func() {
+		f.Close()
+		if e := fs.Remove(name); e != nil && err == nil {
+			err = fmt.Errorf("measure sync: %w", e)
+		}
+	}()
+	block := bytes.Repeat([]byte{0x5a}, syncProbeBytes)
+	times := make([]time.Duration, 0, syncProbeCount)
+	for range syncProbeCount {
+		if err := ctx.Err(); err != nil {
+			return 0, 0, fmt.Errorf("measure sync: %w", err)
+		}
+		start := time.Now()
+		if _, err := f.Write(block); err != nil {
+			return 0, 0, fmt.Errorf("measure sync: %w", err)
+		}
+		if err := f.Sync(); err != nil {
+			return 0, 0, fmt.Errorf("measure sync: %w", err)
+		}
+		times = append(times, time.Since(start))
+	}
+	slices.Sort(times)
+	return times[len(times)/2], times[len(times)*99/100], nil
+}

@@ -1,0 +1,177 @@
+package grpcapi
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/replica"
+	"github.com/kvd-io/kvd/store"
+)
+
+// Hold implements kvdpb.KVServer.
+func (s *kvService) Hold(ctx context.Context, req *kvdpb.HoldRequest) (*kvdpb.HoldResponse, error) {
+	r, err := s.takeLatch(ctx, req)
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	return &kvdpb.HoldResponse{Header: s.responseHeader(r.ID()), Present: s.shardNode.Clock().Now(), Applied: r.Store().Revision()}, nil
+}
+
+// takeLatch takes a client latch on keys, or ends it if the request names no keys.
+func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard.Replica, error) {
+	n := len(req.Keys) + len(req.Ranges)
+	switch {
+	case req.Hold == 0:
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a Hold request requires a nonzero number")
+	case n > 2*MaxTxnOps: // up to MaxTxnOps keys are read, and as many are written
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the Hold request has %d keys and ranges: the limit is %d", n, 2*MaxTxnOps)
+	case len(req.Ranges) > MaxTxnRanges:
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the Hold request has %d ranges: the limit is %d", len(req.Ranges), MaxTxnRanges)
+	}
+	for _, key := range req.Keys {
+		if err := checkKey(key); err != nil {
+			return nil, err
+		}
+	}
+	for _, kr := range req.Ranges {
+		if err := checkRangeBounds(kr.Start, kr.End); err != nil {
+			return nil, err
+		}
+	}
+	c := s.caller(ctx)
+	all, readOnly, perm := c.AuthorizeLatch(req)
+	r, err := s.route(perm, req.Header, nil)
+	if err != nil {
+		return nil, err
+	}
+	if n == 0 {
+		r.ReleaseLatch(req.Hold)
+		return r, nil
+	}
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	since := req.Since
+	if since == 0 { // the client knows no revision yet
+		since = s.shardNode.Clock().Now()
+	}
+	h := replica.ClientLatch{
+		ID: req.Hold, Age: fsm.Age{Revision: since, ClientID: req.Hold}, Accesses: all,
+		AlwaysWaits: req.Patient, Duration: time.Duration(req.ForMs) * time.Millisecond,
+	}
+	if req.Exclusive && !readOnly {
+		_, err = r.LatchKeys(ctx, h)
+		return r, err
+	}
+	l := &readLatch{shard: r.ID(), duration: h.Duration, readOnly: readOnly, forTxn: req.Exclusive, failsIfBusy: !req.Patient}
+	if c.User != nil {
+		l.user = c.User.ID
+	}
+	return r, s.latchForRead(ctx, r, h, l)
+}
+
+// Confirm implements kvdpb.KVServer.
+//
+// A client that has read several shards at revision T asks each of them whether one of the keys was written above T. If none
+// was, the read shows all shards at one instant. Before that, T has to be closed on all shards, so that every later write is
+// above T.
+//
+// If clients did not call Confirm, a read could miss an acknowledged write on a shard whose clock is ahead, and see a later
+// write on another shard.
+func (s *kvService) Confirm(ctx context.Context, req *kvdpb.ConfirmRequest) (*kvdpb.ConfirmResponse, error) {
+	r, changed, err := s.confirm(ctx, req)
+	if err != nil {
+		return nil, s.statusError(withOwnedSlots(err, r), r)
+	}
+	return &kvdpb.ConfirmResponse{Header: s.responseHeader(r.ID()), Changed: changed, Present: s.shardNode.Clock().Now()}, nil
+}
+
+func (s *service) confirm(ctx context.Context, req *kvdpb.ConfirmRequest) (r *shard.Replica, changed bool, err error) {
+	if err := checkConfirm(req); err != nil {
+		return nil, false, err
+	}
+	slots, err := parseSlots(req.Slots)
+	if err != nil {
+		return nil, false, err
+	}
+	r, err = s.route(s.caller(ctx).AuthorizeConfirm(req), req.Header, nil)
+	if err != nil {
+		return nil, false, err
+	}
+	defer r.ReleaseLatch(req.Hold)
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	if err := r.Linearize(ctx); err != nil {
+		return r, false, err
+	}
+	// Wait for transactions that were decided before the call. In this shard they may still be only prepared, and then
+	// their writes are not in the store yet.
+	if err := r.AwaitIntents(ctx, accessesOfConfirm(req), 0); err != nil {
+		return r, false, err
+	}
+	layout := r.Store().LayoutRevision()
+	changed, err = r.Store().AnyChanged(ctx, req.Revision, readKeyFilter(req))
+	// In this order: slots that arrive after the read must not pass the first check unnoticed.
+	if len(req.Keys) == 0 {
+		if moved := s.checkReadLayout(r, req.Header, req.Start, req.End, slots); moved != nil {
+			return r, false, moved
+		}
+	}
+	if r.Store().LayoutRevision() != layout {
+		return r, false, s.wrongShardError(r)
+	}
+	for _, key := range req.Keys {
+		if moved := s.checkSlotOwner(r, slot.Of(key), layout); moved != nil {
+			return r, false, moved
+		}
+	}
+	if errors.Is(err, store.ErrCompacted) {
+		return r, true, nil // the history needed for the answer was dropped, so the client has to try again
+	}
+	return r, changed, err
+}
+
+// accessesOfConfirm returns the keys that the client has read.
+func accessesOfConfirm(req *kvdpb.ConfirmRequest) []conflict.Access {
+	if len(req.Keys) == 0 {
+		return []conflict.Access{conflict.Range(req.Start, req.End, false)}
+	}
+	all := make([]conflict.Access, len(req.Keys))
+	for i, key := range req.Keys {
+		all[i] = conflict.Key(key, false)
+	}
+	return all
+}
+
+func checkConfirm(req *kvdpb.ConfirmRequest) error {
+	if req.Revision == 0 {
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request is missing the revision at which the keys were read")
+	}
+	for _, key := range req.Keys {
+		if err := checkKey(key); err != nil {
+			return err
+		}
+	}
+	return checkRangeBounds(req.Start, req.End)
+}
+
+// readKeyFilter returns a function that reports whether the client has read a key.
+func readKeyFilter(req *kvdpb.ConfirmRequest) func(key []byte) bool {
+	if len(req.Keys) == 0 {
+		return func(key []byte) bool {
+			return bytes.Compare(key, req.Start) >= 0 && (len(req.End) == 0 || bytes.Compare(key, req.End) < 0)
+		}
+	}
+	keys := make(map[string]bool, len(req.Keys))
+	for _, key := range req.Keys {
+		keys[string(key)] = true
+	}
+	return func(key []byte) bool { return keys[string(key)] }
+}

@@ -1,0 +1,90 @@
+package grpcapi
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
+)
+
+// ShardRevision implements kvdpb.ClusterServer.
+func (s *clusterService) ShardRevision(ctx context.Context, req *kvdpb.ShardRevisionRequest) (*kvdpb.ShardRevisionResponse, error) {
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	r, err := s.routeReplica(s.caller(ctx).RequireCompare(), req.Header, req.Shard)
+	if err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	if err := r.Linearize(ctx); err != nil {
+		return nil, s.statusError(err, r)
+	}
+	rev := r.Store().Revision()
+	if rev == 0 {
+		return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "shard %d has applied nothing yet: try again", r.ID()), r)
+	}
+	return &kvdpb.ShardRevisionResponse{Header: s.responseHeader(r.ID()), Revision: rev}, nil
+}
+
+// Digest implements kvdpb.ClusterServer. It counts as a range, because it reads all data, one page at a time. If the replica
+// has not reached the revision in time, that is a valid answer, and no error.
+func (s *clusterService) Digest(ctx context.Context, req *kvdpb.DigestRequest) (*kvdpb.DigestResponse, error) {
+	r, err := s.routeReplica(s.caller(ctx).RequireCompare(), req.Header, req.Shard)
+	if err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	resp, err := s.digest(ctx, r, req)
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	resp.Header, resp.AppliedRevision = s.responseHeader(r.ID()), r.Store().Revision()
+	return resp, nil
+}
+
+func (s *clusterService) digest(ctx context.Context, r *shard.Replica, req *kvdpb.DigestRequest) (*kvdpb.DigestResponse, error) {
+	if req.Revision == 0 {
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request has no revision: pass the one returned by ShardRevision")
+	}
+	waiting, cancel := context.WithTimeout(ctx, min(time.Duration(req.WaitMs)*time.Millisecond, maxTimeout))
+	err := r.AwaitRevision(waiting, req.Revision)
+	cancel()
+	if err != nil && (waiting.Err() == nil || ctx.Err() != nil) {
+		return nil, err
+	}
+	end, err := s.beginRange(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer end()
+	var d fsm.ReplicaDigest
+	if len(req.Slots) == 0 {
+		d, err = r.Digest(ctx, req.Revision, s.longReads.throttle(r.Store()))
+	} else if slots, bad := slot.ParseSet(req.Slots); bad != nil {
+		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "slots: %v", bad)
+	} else {
+		d.Keys, d.DataHash, err = r.SlotsDigest(ctx, req.Revision, slots, s.longReads.throttle(r.Store()))
+	}
+	switch {
+	case errors.Is(err, fsm.ErrReplicaBehind):
+		return &kvdpb.DigestResponse{Behind: true}, nil
+	case err != nil:
+		return nil, err
+	}
+	return &kvdpb.DigestResponse{Keys: d.Keys, DataHash: d.DataHash, Applied: d.Index, StateHash: d.StateHash}, nil
+}
+
+// routeReplica is route for requests in which shard 0 is the meta shard.
+func (s *clusterService) routeReplica(perm authz.Permission, h *kvdpb.Header, id uint32) (*shard.Replica, error) {
+	if err := s.admitRequest(perm, h); err != nil {
+		return nil, err
+	}
+	if r, ok := s.shardNode.Replica(id); ok {
+		return r, nil
+	}
+	return nil, s.noReplicaError(s.shardNode.Map(), id)
+}

@@ -1,0 +1,2 @@
+// Package grpcapi implements the native gRPC services of a node.
+package grpcapi

@@ -1,0 +1,33 @@
+package grpcapi
+
+import (
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
+)
+
+// apiErrorOf returns an error in the form in which the client gets it.
+func (s *service) apiErrorOf(err error, shardID uint32) *kvdpb.Error {
+	if own := apierr.Find(err); own != nil {
+		return own.Proto
+	}
+	pb := apierr.Convert(err)
+	pb.Course, pb.Shard, pb.Epoch = pb.Reason.Course(), shardID, s.epoch()
+	pb.LeaderAddr = s.clientAddr(pb.Leader)
+	if pb.Reason == kvdpb.Reason_REASON_INTERNAL {
+		s.log.Error("request failed with an unexpected error", "shard", shardID, "error", err)
+	}
+	return pb
+}
+
+// outcomeError returns the error for an outcome other than OK.
+func (s *service) outcomeError(r *shard.Replica, out *fsm.Outcome) *kvdpb.Error {
+	if out.Code == fsm.LeaseNotFound {
+		return authz.ErrLeaseNotFound.Proto // the same error as for another user's lease: see leaseowner.go
+	}
+	e := apierr.OutcomeErrorWithoutShard(out)
+	e.Proto.Shard, e.Proto.Epoch = r.ID(), s.epoch()
+	return e.Proto
+}

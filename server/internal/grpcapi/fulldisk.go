@@ -1,0 +1,203 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/replica"
+)
+
+// While full disks keep a shard from accepting new data, it still accepts cleanup writes: puts that free space or end
+// ownership. This file recognizes them by their keys and by what they replace, because clients of earlier releases cannot mark
+// them. Package shard bounds how much of the reserve they use.
+const (
+	// maxRecordValueBytes bounds the value of a cleanup record. The longest is the UUID of a Consul session.
+	maxRecordValueBytes = 64
+	// maxSmallValueBytes bounds the values of a shard.CleanupShrink, and what the release of a Consul lock may add to its key.
+	maxSmallValueBytes = 1 << 10
+)
+
+// checkSpace returns nil if the disks of r's shard have space for a transaction on that shard alone, or if the transaction is a
+// cleanup write that may use the reserve.
+func (s *service) checkSpace(ctx context.Context, r *shard.Replica, t *logpb.Txn) error {
+	noSpace := s.shardNode.CheckSpace(r.ID())
+	if noSpace == nil {
+		return nil
+	}
+	if _, err := r.AwaitLeadership(ctx); err != nil { // a follower may lack the latest writes
+		return err
+	}
+	cleanup, ok, err := s.asCleanup(ctx, r, t)
+	if err != nil {
+		return err
+	}
+	if !ok {
+		return noSpace
+	}
+	if err := s.shardNode.AdmitCleanup(r, cleanup); err != nil {
+		return err
+	}
+	replica.CallOf(ctx).AllowReserve()
+	return nil
+}
+
+// checkSpaceForPut is checkSpace for a put.
+func (s *service) checkSpaceForPut(ctx context.Context, r *shard.Replica, put *kvdpb.PutOp) error {
+	if s.shardNode.CheckSpace(r.ID()) == nil { // saves the allocations below
+		return nil
+	}
+	write := &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: put.Key, Value: put.Value, Lease: put.Lease}}}
+	t := &logpb.Txn{Then: []*logpb.Write{write}}
+	if put.IfRevision != nil {
+		target := &logpb.Compare_ModRevision{ModRevision: *put.IfRevision}
+		t.Compares = []*logpb.Compare{{Key: put.Key, Relation: logpb.Relation_RELATION_EQUAL, Target: target}}
+	}
+	return s.checkSpace(ctx, r, t)
+}
+
+// asCleanup describes a transaction as a cleanup write. ok is false if it would add new data.
+func (s *service) asCleanup(ctx context.Context, r *shard.Replica, t *logpb.Txn) (c shard.Cleanup, ok bool, err error) {
+	then, err := s.effectOf(ctx, r, t.Then)
+	if err != nil {
+		return c, false, err
+	}
+	otherwise, err := s.effectOf(ctx, r, t.Otherwise)
+	if err != nil {
+		return c, false, err
+	}
+	c.Bytes = then.putBytes + otherwise.putBytes
+	if then.isCleanup() && otherwise.isCleanup() {
+		c.Kind, c.Grows = max(then.kind(), otherwise.kind()), then.growth > 0 || otherwise.growth > 0
+		return c, true, nil
+	}
+	// If another client has been faster, or this is a retry, the keys that the transaction would delete are gone and it looks
+	// like new data. Its client has to get the outcome, instead of waiting for disk space.
+	st, keysLeft := r.Store(), fsm.MaxTxnKeys
+	succeeds, err := fsm.ComparesHold(storeView{ctx, st, s.shardNode.Clock().Now()}, st.OwnsSlot, t.Compares, &keysLeft)
+	selected := otherwise
+	if succeeds {
+		selected = then
+	}
+	c.Kind, c.Grows = shard.CleanupOtherBranch, selected.growth > 0
+	return c, selected.isCleanup(), err
+}
+
+// branchEffect is what a branch of a transaction would do to the keys that exist now.
+type branchEffect struct {
+	putBytes      int // of the keys and values that it puts
+	growth        int // putBytes, minus the keys and values that it replaces or deletes
+	allowedGrowth int // what its cleanup records, moved messages and released locks may add
+	onlyRecords   bool
+	hasLargeValue bool
+}
+
+// isCleanup reports whether the branch may be executed on a full disk. A put that replaces a value with one of the same size
+// may not: nothing would bound how often clients repeat it.
+func (e branchEffect) isCleanup() bool {
+	return e.putBytes == 0 || e.growth < 0 || (e.allowedGrowth > 0 && e.growth <= e.allowedGrowth)
+}
+
+func (e branchEffect) kind() shard.CleanupKind {
+	switch {
+	case e.putBytes == 0, e.growth < 0 && !e.hasLargeValue:
+		return shard.CleanupShrink
+	case e.onlyRecords:
+		return shard.CleanupRecord
+	}
+	return shard.CleanupRewrite
+}
+
+// effectOf reads the keys that a branch writes, and returns its effect. That of a branch without puts is zero.
+func (s *service) effectOf(ctx context.Context, r *shard.Replica, branch []*logpb.Write) (branchEffect, error) {
+	if !slices.ContainsFunc(branch, func(w *logpb.Write) bool { return w.GetPut() != nil }) {
+		return branchEffect{}, nil
+	}
+	reads := make([]*kvdpb.TxnOp, len(branch))
+	for i, w := range branch {
+		switch op := w.Op.(type) {
+		case *logpb.Write_Put:
+			reads[i] = newGetOp(op.Put.Key)
+		case *logpb.Write_Delete:
+			reads[i] = newGetOp(op.Delete.Key)
+		case *logpb.Write_DeleteRange:
+			reads[i] = &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: op.DeleteRange.Start, End: op.DeleteRange.End}}}
+		}
+	}
+	existing, err := s.txnResults(ctx, r, reads, s.shardNode.Clock().Now()+1, MaxTxnBytes)
+	if err != nil {
+		return branchEffect{}, err
+	}
+	return newBranchEffect(branch, existing), nil
+}
+
+// newBranchEffect returns the effect of a branch. existing has the present keys for each of its writes.
+func newBranchEffect(branch []*logpb.Write, existing []*kvdpb.TxnResult) branchEffect {
+	e := branchEffect{onlyRecords: true}
+	for i, w := range branch {
+		put := w.GetPut()
+		for _, old := range append(existing[i].Kvs, existing[i].Kv) {
+			if old == nil {
+				continue
+			}
+			e.growth -= len(old.Key) + len(old.Value)
+			if put == nil {
+				e.allowedGrowth += growthAllowedByDeleting(string(old.Key))
+			}
+		}
+		if put == nil {
+			continue
+		}
+		size := len(put.Key) + len(put.Value)
+		e.putBytes += size
+		e.growth += size
+		e.hasLargeValue = e.hasLargeValue || len(put.Value) > maxSmallValueBytes
+		if isCleanupRecord(put) {
+			e.allowedGrowth += size
+		} else {
+			e.onlyRecords = false
+		}
+	}
+	return e
+}
+
+// growthAllowedByDeleting returns how many bytes a write may add if it deletes this key.
+func growthAllowedByDeleting(key string) int {
+	switch {
+	case authz.QueueName(key) != "": // a message moves to a longer key when a consumer takes it
+		return takenMessageExtraBytes
+	case strings.HasPrefix(key, kvdpb.ConsulKeyPrefix) && strings.HasSuffix(key, kvdpb.ConsulHolderSuffix): // a release sets a value, too
+		return maxSmallValueBytes
+	}
+	return 0
+}
+
+// isCleanupRecord reports whether a put writes a small record without which clients cannot free space or end ownership:
+//
+//	{zookeeper/...}s...   a session, or the exclusive right of a node to write the tree
+//	{consul/...}...\x00l  a lock delay, which is attached to a new lease when its session is destroyed
+//	{etcd/...}afloor      the revision to which a keyspace is compacted
+//	queue/{...}/t/LEASE   the visibility timeout of messages that a consumer takes
+func isCleanupRecord(put *logpb.Put) bool {
+	if len(put.Value) > maxRecordValueBytes {
+		return false
+	}
+	key := string(put.Key)
+	tag, name, _ := strings.Cut(key, "}")
+	switch {
+	case kvdpb.IsKeyspaceRecord(put.Key):
+		return name == kvdpb.SpaceCompactedKey
+	case put.Lease == 0:
+		return false
+	case strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix):
+		return strings.HasPrefix(name, kvdpb.ZooKeeperSessionPrefix)
+	case strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix):
+		return strings.HasSuffix(name, kvdpb.ConsulLockDelaySuffix)
+	}
+	return len(put.Value) == 0 && authz.QueueName(key) != "" && strings.Contains(name, "/t/")
+}

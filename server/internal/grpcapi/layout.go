@@ -1,0 +1,287 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/store"
+)
+
+// A shard's layout is the revision since which it has had its present slots. A request for a range over several slots
+// carries the layout that the client expects. Without it, a client that reads one shard before a slot moves there, and
+// another shard after the slot has left it, would miss the keys of that slot. So a shard with another layout refuses
+// the request, and the client begins anew with a newer map. A range within one slot only needs the shard that owns the
+// slot, so its request carries kvdpb.SingleSlotLayout instead.
+//
+// Reads and watches need not wait for that map. The error has the slots that the shard owns, and the client continues with
+// requests that list their slots, which the shard accepts as long as it owns all of them.
+//
+// A transaction with ranges is divided among the shards by the node that decides it. If client and node know different
+// layouts, one of them has an old map, and nothing is executed. The client sends the same attempt again, with a newer map,
+// to the shard that has the record of earlier attempts by then.
+//
+// Slots may move between these checks and the log entry. So the entry has the layout, too, and the state machine checks it.
+
+// checkLayout returns an error unless the shard has all keys of a range that the client expects it to have. It is called
+// after the proof of leadership and after the read, whose result is worthless if there is an error.
+func (s *service) checkLayout(r *shard.Replica, h *kvdpb.Header, start, end []byte) error {
+	at, one := slot.OfKeyOrRange(start, end)
+	switch {
+	case h.GetLayout() == r.Store().LayoutRevision():
+		return nil
+	case one && h.GetLayout() == kvdpb.SingleSlotLayout:
+		return s.checkSlotOwner(r, at, r.Store().LayoutRevision())
+	case one && isFirstReleaseClient(h): // its next request uses a newer map
+		return apierr.AddContext(s.checkSlotOwner(r, at, r.Store().LayoutRevision()),
+			"slots have moved, and this client version is slow to follow them: upgrade the client")
+	}
+	return s.layoutChangedError(r, h)
+}
+
+// parseSlots returns the slots that a request lists, or nil if it lists none.
+func parseSlots(encoded []byte) (*slot.Set, error) {
+	if len(encoded) == 0 {
+		return nil, nil
+	}
+	slots, err := slot.ParseSet(encoded)
+	if err != nil {
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the slots field is %d bytes: it must be %d bytes or empty", len(encoded), slot.SetBytes)
+	}
+	return slots, nil
+}
+
+// checkReadLayout is checkLayout for a read or watch, which may list its slots.
+func (s *service) checkReadLayout(r *shard.Replica, h *kvdpb.Header, start, end []byte, slots *slot.Set) error {
+	if slots == nil {
+		return s.checkLayout(r, h, start, end)
+	}
+	missing := *slots
+	missing.Subtract(ownedSlots(r))
+	if missing.Len() > 0 {
+		return s.wrongShardError(r)
+	}
+	return nil
+}
+
+// ownedSlots returns the slots that a shard owns. They must not be modified.
+func ownedSlots(r *shard.Replica) *slot.Set {
+	if owned := r.Store().State().Slots; owned != nil {
+		return owned
+	}
+	return new(slot.Set)
+}
+
+// withOwnedSlots adds the slots of a shard to its rejection of a read or watch. It returns other errors unchanged.
+func withOwnedSlots(err error, r *shard.Replica) error {
+	own := apierr.Find(err)
+	if r == nil || own == nil || own.Proto.Reason != kvdpb.Reason_REASON_WRONG_SHARD {
+		return err
+	}
+	pb := proto.CloneOf(own.Proto)
+	pb.OwnedSlots = ownedSlots(r)[:]
+	return &apierr.Error{pb}
+}
+
+// isFirstReleaseClient reports whether a client is of the first release, which knows no layouts. Such a client reads a range
+// within one slot from the shard that owns the slot.
+func isFirstReleaseClient(h *kvdpb.Header) bool { return h.GetLayout() == 0 && h.GetCluster() == 0 }
+
+// errClientTooOld returns the error for clients of the first release, which cannot continue once slots have moved.
+func errClientTooOld() *apierr.Error {
+	return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+		"slots have moved between shards, and this client version cannot follow them: upgrade the client")
+}
+
+// layoutChangedError returns the error for a client that expects the shard to have another layout.
+func (s *service) layoutChangedError(r *shard.Replica, h *kvdpb.Header) error {
+	if isFirstReleaseClient(h) {
+		return errClientTooOld()
+	}
+	e := apierr.Errorf(kvdpb.Reason_REASON_WRONG_SHARD, "the slots of shard %d do not match layout %d: refresh the cluster map", r.ID(), h.GetLayout())
+	e.Proto.Shard, e.Proto.Epoch = r.ID(), s.epoch()
+	return e
+}
+
+// layoutForDelete is checkLayout for a deletion. It returns the layout for the log entry, so that the state machine can
+// check it again.
+func (s *service) layoutForDelete(ctx context.Context, r *shard.Replica, h *kvdpb.Header, start, end []byte) (layout *uint64, err error) {
+	if _, err := r.AwaitLeadership(ctx); err != nil {
+		return nil, err
+	}
+	if s.featureLevel() >= level.Layout {
+		layout = new(r.Store().LayoutRevision()) // get the layout first: if slots move afterwards, the state machine refuses the entry
+	}
+	return layout, s.checkLayout(r, h, start, end)
+}
+
+// slotHandOverTimeout bounds how long the writes of a message wait until their slots arrive at a shard. After that, the
+// client asks the old owner, which owns the slots again if the hand-over has failed.
+const slotHandOverTimeout = 200 * time.Millisecond
+
+// slotHandOverDeadline is when the writes of a message stop waiting for their slots. The time begins with the first call of
+// remaining.
+type slotHandOverDeadline struct{ at time.Time }
+
+func (p *slotHandOverDeadline) remaining() time.Duration {
+	if p.at.IsZero() {
+		p.at = time.Now().Add(slotHandOverTimeout)
+	}
+	return time.Until(p.at)
+}
+
+// awaitSlot returns an error if the shard does not own the slot of a write. If the slot is about to arrive, awaitSlot
+// waits a moment for it. This only keeps writes out of the log that would be refused anyway: the state machine decides
+// whether the shard owns the slot.
+func (s *service) awaitSlot(ctx context.Context, r *shard.Replica, slotID uint16, deadline *slotHandOverDeadline) error {
+	st := r.Store()
+	if st.OwnsSlot(slotID) || !r.IsLeader() {
+		return nil
+	}
+	if !slices.ContainsFunc(s.shardNode.Map().Moves, func(m *kvdpb.Move) bool { return m.To == r.ID() && movesSlot(m, slotID) }) {
+		return s.wrongShardError(r)
+	}
+	ctx, cancel := context.WithTimeout(ctx, deadline.remaining())
+	defer cancel()
+	for {
+		more, end := st.NotifyApplied(st.AppliedIndex() + 1) // before the check, because an entry may be applied at any time
+		if st.OwnsSlot(slotID) {
+			end()
+			return nil
+		}
+		select {
+		case <-more:
+			end()
+		case <-ctx.Done():
+			end()
+			return s.wrongShardError(r)
+		}
+	}
+}
+
+// movesSlot reports whether a slot is among those of a move.
+func movesSlot(m *kvdpb.Move, slotID uint16) bool {
+	return len(m.Slots) == slot.SetBytes && (*slot.Set)(m.Slots).Has(slotID)
+}
+
+// checkLayouts returns an error unless a transaction with ranges can be divided among the shards by map m. For that, the
+// client must know the same layouts of all shards, and this shard must have the one in the map.
+func (s *service) checkLayouts(ctx context.Context, r *shard.Replica, m *shard.Map, h *kvdpb.Header) error {
+	if _, err := r.AwaitLeadership(ctx); err != nil {
+		return err
+	}
+	if h.GetLayouts() == m.LayoutRevisionSum && r.Store().LayoutRevision() == m.LayoutRevision(r.ID()) {
+		return nil
+	}
+	return s.layoutChangedError(r, h)
+}
+
+// slotOwners finds the shard that owns a slot. A shard of this node knows at once which slots it has, whereas the cluster
+// map is late when slots have moved.
+type slotOwners struct {
+	*shard.Map
+	ownShard uint32               // a shard with a replica on this node
+	ownsSlot func(at uint16) bool // reports whether ownShard owns a slot
+}
+
+func (s *service) slotOwners(r *shard.Replica) slotOwners {
+	return newSlotOwners(s.shardNode.Map(), r.ID(), r.Store())
+}
+
+// newSlotOwners returns the owners by a map, and by the slots that the store of a shard has now. Later changes of the
+// store's slots have no effect: otherwise a slot could leave between the look-ups of two of its keys, and a transaction
+// of one shard would seem to span several.
+func newSlotOwners(m *shard.Map, own uint32, st *store.Store) slotOwners {
+	return slotOwners{m, own, st.State().Slots.Has}
+}
+
+func (o slotOwners) ownerOfSlot(slotID uint16) uint32 {
+	owner := o.Owners[slotID]
+	switch {
+	case o.ownsSlot(slotID):
+		return o.ownShard
+	case owner != o.ownShard:
+		return owner
+	}
+	for _, m := range o.Moves { // the slot has left ownShard
+		if m.From == o.ownShard && movesSlot(m, slotID) {
+			return m.To
+		}
+	}
+	return owner
+}
+
+// Owner implements twophase.Map.
+func (o slotOwners) Owner(key []byte) uint32 { return o.ownerOfSlot(slot.Of(key)) }
+
+// ShardsInRange implements twophase.Map.
+func (o slotOwners) ShardsInRange(start, end []byte) []uint32 {
+	if at, one := slot.OfRange(start, end); one {
+		return []uint32{o.ownerOfSlot(at)}
+	}
+	return o.ShardsOfRange(start, end)
+}
+
+// layoutOf returns the layout by which ranges are divided, or nil if the cluster's feature level does not let slots move.
+func (o slotOwners) layoutOf(id uint32) *uint64 {
+	if o.FeatureLevel < level.Layout {
+		return nil
+	}
+	return new(o.LayoutRevision(id))
+}
+
+// setLayouts adds to the parts of a transaction the layouts by which its ranges were divided. ownLayout is the layout
+// that the deciding shard had before the ranges were divided.
+func (o slotOwners) setLayouts(t *txn, ownLayout uint64) {
+	if t.rangeCount == 0 || o.FeatureLevel < level.Layout {
+		return
+	}
+
+	// During a handover ownerOfSlot guesses, so a matching layout does not prove that a shard owns the slot of a range.
+	// List the slots for the state machine to check.
+	for _, slotID := range t.rangeSlots {
+		part := t.partByShard[o.ownerOfSlot(slotID)]
+		part.ReadSlots = append(part.ReadSlots, uint32(slotID))
+	}
+	t.command.ReadSlots = t.partByShard[o.ownShard].ReadSlots
+
+	for id, part := range t.partByShard {
+		if !hasRanges(part) {
+			continue
+		}
+		part.Layout = o.layoutOf(id)
+		if id == o.ownShard {
+			part.Layout, t.command.Layout = &ownLayout, &ownLayout
+		}
+	}
+}
+
+// hasRanges reports whether a part of a transaction has ranges, and not only keys.
+func hasRanges(part *logpb.Txn) bool {
+	for _, c := range part.Compares {
+		if c.GetUnchanged() != nil {
+			return true
+		}
+	}
+	for _, r := range part.Reads {
+		if r.Range != nil {
+			return true
+		}
+	}
+	for _, writes := range [][]*logpb.Write{part.Then, part.Otherwise} {
+		for _, w := range writes {
+			if w.GetDeleteRange() != nil {
+				return true
+			}
+		}
+	}
+	return false
+}

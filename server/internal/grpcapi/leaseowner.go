@@ -1,0 +1,58 @@
+package grpcapi
+
+import (
+	"context"
+
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
+)
+
+// ownerOfNewLease returns the id of the user who owns a lease that the call creates; 0: nobody. It identifies the user even
+// while rights are off, so that the lease has an owner once they are on.
+func (s *service) ownerOfNewLease(ctx context.Context) uint64 {
+	c := s.auth.Login(ctx).CallerByRules(s.auth.Rules.CachedRules())
+	if c.User == nil {
+		return 0
+	}
+	return s.shardNode.LeaseOwner(c.User.ID)
+}
+
+// authorizeRemoteLease is AuthorizeLease for a shard that may have to ask another one for the lease's owner.
+func (s *service) authorizeRemoteLease(ctx context.Context, c *authz.Caller, r *shard.Replica, id uint64, use authz.LeaseRule) (uint64, error) {
+	if c.Unrestricted || id == 0 {
+		return id, nil
+	}
+	owner, known, err := r.Lessor().Owner(ctx, id)
+	if err != nil || !known {
+		return id, err
+	}
+	return c.AuthorizeLease(id, owner, use), nil
+}
+
+// authorizeTxnLeases is authorizeRemoteLease for the leases to which a transaction attaches keys.
+func (s *service) authorizeTxnLeases(ctx context.Context, c *authz.Caller, r *shard.Replica, t *txn) error {
+	if c.Unrestricted || !t.attachesLeases {
+		return nil
+	}
+	ids := make(map[uint64]uint64)
+	for _, writes := range [][]*logpb.Write{t.command.Then, t.command.Otherwise} {
+		for _, w := range writes {
+			put := w.GetPut()
+			if put.GetLease() == 0 {
+				continue
+			}
+			id, known := ids[put.Lease]
+			if !known {
+				var err error
+				id, err = s.authorizeRemoteLease(ctx, c, r, put.Lease, authz.KeepLeaseRule)
+				if err != nil {
+					return err
+				}
+				ids[put.Lease] = id
+			}
+			put.Lease = id
+		}
+	}
+	return nil
+}

@@ -1,0 +1,308 @@
+package grpcapi
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
+	"github.com/kvd-io/kvd/lock"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/leases"
+)
+
+// leaseService implements the gRPC service Lease. Leases are renewed by messages of KV.Batch.
+type leaseService struct {
+	kvdpb.UnimplementedLeaseServer
+	*service
+}
+
+var _ kvdpb.LeaseServer = (*leaseService)(nil)
+
+// routeSlot returns this node's replica of the shard in the header, or else of the shard that
+// owns the slot.
+func (s *service) routeSlot(perm authz.Permission, h *kvdpb.Header, slotID uint32) (*shard.Replica, error) {
+	if slotID >= slot.Count {
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "invalid slot %d: must be 0 to %d", slotID, slot.Count-1)
+	}
+	if h.GetShard() != 0 {
+		return s.route(perm, h, nil)
+	}
+	return s.route(perm, &kvdpb.Header{Shard: s.shardNode.Map().Owners[slotID], Epoch: h.GetEpoch(), Revision: h.GetRevision()}, nil)
+}
+
+// routeLease is routeSlot for the slot in which a lease is stored. Only that shard knows the lease's owner, so the caller is
+// authorized there.
+func (s *service) routeLease(c *authz.Caller, h *kvdpb.Header, lease uint64) (*shard.Replica, error) {
+	if lease == 0 {
+		return nil, authz.ErrLeaseNotFound
+	}
+	return s.routeSlot(c.RequireLogin(), h, uint32(slot.OfLease(lease)))
+}
+
+// Grant implements kvdpb.LeaseServer.
+func (s *leaseService) Grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) (*kvdpb.LeaseGrantResponse, error) {
+	grpcmem.ConnOf(ctx).SetUrgent()
+	r, out, err := s.grant(ctx, req)
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	return &kvdpb.LeaseGrantResponse{Header: s.responseHeader(r.ID()), Lease: out.Lease}, nil
+}
+
+// checkTTL refuses a TTL that no lease may have.
+func checkTTL(ms uint64) error {
+	const least, most = uint64(MinLeaseTTL / time.Millisecond), uint64(MaxLeaseTTL / time.Millisecond)
+	if ms >= least && ms <= most {
+		return nil
+	}
+	e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "invalid lease TTL of %d ms: must be %d ms (1 second) to %d ms (10 years)", ms, least, most)
+	e.Proto.Limit = most
+	return e
+}
+
+func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) (*shard.Replica, *fsm.Outcome, error) {
+	if err := checkTTL(req.TtlMs); err != nil {
+		return nil, nil, err
+	}
+	c := s.caller(ctx)
+	r, err := s.routeSlot(c.RequireLeases(), req.Header, req.Slot)
+	if err == nil {
+		err = c.CheckLeaseLimit(r)
+	}
+	if err != nil {
+		return r, nil, err
+	}
+	out, err := s.proposeLease(ctx, r, req.Attempt, &logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{
+		Grant: &logpb.LeaseGrant{Slot: req.Slot, TtlMs: req.TtlMs, Owner: s.ownerOfNewLease(ctx)},
+	}})
+	return r, out, err
+}
+
+// proposeLease proposes one command on a lease.
+func (s *leaseService) proposeLease(ctx context.Context, r *shard.Replica, at *kvdpb.Attempt, op *logpb.LeaseOp) (*fsm.Outcome, error) {
+	a := attemptOf(at)
+	if err := checkAttempt(a.clientID, at.GetSeq(), a.revisionAtFirstTry); err != nil {
+		return nil, err
+	}
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	g := a.newGroup()
+	g.Commands = []*logpb.Command{{Seq: at.GetSeq(), Op: &logpb.Command_Lease{Lease: op}}}
+	out, err := r.ProposeInTurn(ctx, g, 0)
+	if err == nil && out.Code != fsm.OK {
+		return nil, &apierr.Error{s.outcomeError(r, out)}
+	}
+	return out, err
+}
+
+// Revoke implements kvdpb.LeaseServer.
+func (s *leaseService) Revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest) (*kvdpb.LeaseRevokeResponse, error) {
+	r, err := s.revoke(ctx, req)
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	return &kvdpb.LeaseRevokeResponse{Header: s.responseHeader(r.ID())}, nil
+}
+
+func (s *leaseService) revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest) (*shard.Replica, error) {
+	a := attemptOf(req.Attempt)
+	if err := checkAttempt(a.clientID, req.Attempt.GetSeq(), a.revisionAtFirstTry); err != nil {
+		return nil, err
+	}
+	c := s.caller(ctx)
+	r, err := s.routeLease(c, req.Header, req.Lease)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	lease, err := s.authorizeRemoteLease(ctx, c, r, req.Lease, authz.EndLeaseRule)
+	if err != nil {
+		return r, err
+	}
+	g := a.newGroup()
+	g.Commands = []*logpb.Command{{Seq: req.Attempt.GetSeq(), Op: &logpb.Command_Lease{
+		Lease: fsm.LeaseRevoke{Lease: lease}.Op(),
+	}}}
+	out, err := r.Lessor().Revoke(ctx, g, lease)
+	if err == nil && out.Code != fsm.OK {
+		err = &apierr.Error{s.outcomeError(r, out)}
+	}
+	return r, err
+}
+
+// Get implements kvdpb.LeaseServer.
+func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kvdpb.LeaseGetResponse, error) {
+	c := s.caller(ctx)
+	r, err := s.routeLease(c, req.Header, req.Lease)
+	if err == nil {
+		err = s.linearize(ctx, r)
+	}
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	layout := r.Store().LayoutRevision()
+	info, ok := r.Leases().Get(c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.EndLeaseRule))
+	if err := s.checkSlotOwner(r, slot.OfLease(req.Lease), layout); err != nil {
+		return nil, s.statusError(err, r)
+	}
+	if !ok {
+		return nil, s.statusError(authz.ErrLeaseNotFound, r)
+	}
+	pb := leaseInfo(r, info)
+	pb.Slots = slices.Clone(info.Slots)
+	for _, name := range r.Locks().NamesOfLease(req.Lease) {
+		pb.Locks = append(pb.Locks, []byte(name))
+	}
+	pb.Locks = pb.Locks[:countFitting(pb.Locks)]
+	return &kvdpb.LeaseGetResponse{Header: s.responseHeader(r.ID()), Lease: pb}, nil
+}
+
+// linearize waits until the replica has all writes that were acknowledged before the call.
+func (s *service) linearize(ctx context.Context, r *shard.Replica) error {
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	return r.Linearize(ctx)
+}
+
+func leaseInfo(r *shard.Replica, info lock.LeaseInfo) *kvdpb.LeaseInfo {
+	return &kvdpb.LeaseInfo{
+		Lease: info.ID, TtlMs: info.TTLMs, LeftMs: uint64(r.Lessor().TimeLeft(info.ID) / time.Millisecond),
+		Revision: info.GrantRevision, Ending: info.Ending,
+	}
+}
+
+// Keys implements kvdpb.LeaseServer.
+func (s *leaseService) Keys(ctx context.Context, req *kvdpb.LeaseKeysRequest) (*kvdpb.LeaseKeysResponse, error) {
+	c := s.caller(ctx)
+	r, err := s.route(c.RequireLogin(), req.Header, nil)
+	if err == nil {
+		err = s.linearize(ctx, r)
+	}
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	keys, more := r.Leases().Keys(c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.EndLeaseRule), maxLeaseKeys)
+	if err := s.checkLayout(r, req.Header, nil, nil); err != nil {
+		return nil, s.statusError(err, r)
+	}
+	n := countFitting(keys)
+	return &kvdpb.LeaseKeysResponse{Header: s.responseHeader(r.ID()), Keys: keys[:n], More: more || n < len(keys)}, nil
+}
+
+// countFitting returns how many of the first names fit into an answer.
+func countFitting(names [][]byte) int {
+	bytesLeft := maxListedBytes
+	for i, name := range names {
+		bytesLeft -= len(name) + listedItemOverheadBytes
+		if bytesLeft < 0 {
+			return i
+		}
+	}
+	return len(names)
+}
+
+// List implements kvdpb.LeaseServer.
+func (s *leaseService) List(ctx context.Context, req *kvdpb.LeaseListRequest) (*kvdpb.LeaseListResponse, error) {
+	c := s.caller(ctx)
+	r, err := s.route(c.RequireLogin(), req.Header, nil)
+	if err == nil {
+		err = s.linearize(ctx, r)
+	}
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	infos, more, err := listVisible(ctx, r.Leases().List, req.After, pageSize(req.Limit), func(info lock.LeaseInfo) (id uint64, mine bool) {
+		return info.ID, c.OnlyCountsDenials || c.MayEndLease(info.Owner)
+	})
+	if err == nil {
+		err = s.checkLayout(r, req.Header, nil, nil)
+	}
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	resp := &kvdpb.LeaseListResponse{Header: s.responseHeader(r.ID()), More: more}
+	for _, info := range infos {
+		resp.Leases = append(resp.Leases, leaseInfo(r, info))
+	}
+	return resp, nil
+}
+
+// listVisible returns a page of the elements that the caller may see. more is true if the page is not the last one. visible
+// reports whether the caller may see an element, and returns the cursor after it.
+//
+// The caller may see few of many elements, so listVisible reads many at a time.
+func listVisible[T, At any](
+	ctx context.Context, list func(after At, limit int) ([]T, bool), after At, limit int, visible func(T) (At, bool),
+) (page []T, more bool, err error) {
+	for {
+		if err := ctx.Err(); err != nil {
+			return nil, false, err
+		}
+		batch, moreInList := list(after, max(limit+1, maxListedItems))
+		for _, element := range batch {
+			at, ok := visible(element)
+			after = at
+			if ok {
+				page = append(page, element)
+			}
+		}
+		if len(page) > limit {
+			return page[:limit], true, nil
+		}
+		if !moreInList {
+			return page, false, nil
+		}
+	}
+}
+
+// pageSize returns how many elements a page of a list has.
+func pageSize(limit uint32) int {
+	if limit == 0 {
+		return maxListedItems
+	}
+	return int(min(limit, maxListedItems))
+}
+
+// keepAlive renews leases, and returns a result for each.
+func (s *service) keepAlive(ctx context.Context, c *authz.Caller, r *shard.Replica, ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
+	layout := r.Store().LayoutRevision()
+	ttls, err := r.Lessor().KeepAlive(ctx, c.AuthorizeRenewals(r.Leases(), ids))
+	if err != nil {
+		return nil, err
+	}
+	all := make([]kvdpb.KeepAliveResult, len(ids))
+	results := make([]*kvdpb.KeepAliveResult, len(ids))
+	for i, ttl := range ttls {
+		results[i] = &all[i]
+		if err := s.checkSlotOwner(r, slot.OfLease(ids[i]), layout); err != nil {
+			all[i].Error = s.apiErrorOf(err, r.ID())
+			continue
+		}
+		switch ttl {
+		case 0:
+			all[i].Error = authz.ErrLeaseNotFound.Proto
+		case leases.Unconfirmed:
+			all[i].Error = apierr.OverloadedErrorf("the renewal of lease %d is waiting for the log of shard %d: retry it", ids[i], r.ID()).Proto
+		default:
+			all[i].TtlMs = uint64(ttl / time.Millisecond)
+		}
+	}
+	return results, nil
+}
+
+// failedKeepAlives returns a result with the same error for each lease.
+func failedKeepAlives(leases []uint64, e *kvdpb.Error) []*kvdpb.KeepAliveResult {
+	results := make([]*kvdpb.KeepAliveResult, len(leases))
+	for i := range results {
+		results[i] = &kvdpb.KeepAliveResult{Error: e}
+	}
+	return results
+}

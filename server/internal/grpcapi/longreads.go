@@ -1,0 +1,77 @@
+package grpcapi
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/store"
+)
+
+const (
+	// maxLongReadPageBytes and maxLongReadPageKeys bound a page while the node serves small operations, because these may
+	// have to wait for as long as a page takes.
+	maxLongReadPageBytes = 64 << 10
+	maxLongReadPageKeys  = 1000
+	// pausePerOp is how much longer the pause after a page gets for each small operation that was served meanwhile. The
+	// pause is at most maxPauseRatio times as long as the page took, and at most maxLongReadPause: the page may have been slow
+	// only because the disk or the process stalled.
+	pausePerOp       = time.Millisecond
+	maxPauseRatio    = 15
+	maxLongReadPause = 250 * time.Millisecond
+)
+
+// longReads makes reads of much data, such as ranges and digests, give way to small operations. One page is read at a
+// time on the whole node. After it, all long reads pause: the more puts and gets were served meanwhile, the longer. If
+// there were none, they go on at once.
+type longReads struct {
+	readSemaphore  chan struct{} // capacity 1, full while a long read pauses or reads
+	smallOpsServed atomic.Int64  // small operations so far
+
+	// Only the long read that has filled readSemaphore uses the fields below.
+	smallOpsAtLastPage int64     // smallOpsServed at the end of the last page
+	pauseEnd           time.Time // end of the pause
+}
+
+func newLongReads() *longReads { return &longReads{readSemaphore: make(chan struct{}, 1)} }
+
+func (l *longReads) countSmallOps(n int) { l.smallOpsServed.Add(int64(n)) }
+
+// throttle returns data with its pages read like those of a long read: one at a time, with pauses.
+func (l *longReads) throttle(data fsm.PageReader) fsm.PageReader { return throttledPages{l, data} }
+
+type throttledPages struct {
+	*longReads
+	data fsm.PageReader
+}
+
+// Range implements fsm.PageReader. It waits for other long reads and for the end of the pause.
+func (l throttledPages) Range(ctx context.Context, o store.RangeOptions) (store.RangePage, error) {
+	select {
+	case l.readSemaphore <- struct{}{}:
+		defer func() { <-l.readSemaphore }()
+	case <-ctx.Done():
+		return store.RangePage{}, fmt.Errorf("wait for other long reads: %w", context.Cause(ctx))
+	}
+	if pause := time.Until(l.pauseEnd); pause > 0 {
+		o.MaxBytes = min(cmp.Or(o.MaxBytes, maxLongReadPageBytes), maxLongReadPageBytes)
+		o.Limit = min(cmp.Or(o.Limit, maxLongReadPageKeys), maxLongReadPageKeys)
+		timer := time.NewTimer(pause)
+		defer timer.Stop()
+		select {
+		case <-timer.C:
+		case <-ctx.Done():
+			return store.RangePage{}, fmt.Errorf("wait for small operations: %w", context.Cause(ctx))
+		}
+	}
+	start := time.Now()
+	page, err := l.data.Range(ctx, o)
+	end := time.Now()
+	served := l.smallOpsServed.Load()
+	pause := time.Duration(served-l.smallOpsAtLastPage) * pausePerOp
+	l.smallOpsAtLastPage, l.pauseEnd = served, end.Add(min(pause, maxPauseRatio*end.Sub(start), maxLongReadPause))
+	return page, err
+}

@@ -1,0 +1,154 @@
+package grpcapi
+
+import (
+	"bytes"
+	"context"
+	"strconv"
+	"strings"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
+)
+
+// A full quota refuses only writes that add to it. Writes that take a message from a queue, or update the state of something
+// that exists, are allowed although they may add a few bytes. These constants bound how many.
+const (
+	// When a client takes a message from a queue, the message's key gets up to takenMessageExtraBytes longer, because it
+	// then names the client's lease.
+	takenMessageExtraBytes = 32
+	// The value of a key with a lease may grow up to maxLeasedValueBytes, and a record of Consul's catalog, which has the
+	// output of a health check, up to maxCatalogValueBytes.
+	maxLeasedValueBytes  = 1 << 10
+	maxCatalogValueBytes = 32 << 10
+	// minLeaseDigits is the length of the shortest name that onlyShowsLiveness treats as the id of a lease.
+	minLeaseDigits = 10
+)
+
+// addsToQuota reports whether a branch of a transaction would add to a full quota. It compares the branch with the keys that
+// exist now. If others write meanwhile, the next count of the quota includes that.
+func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*logpb.Write, use *kvdpb.QuotaUse) (bool, error) {
+	covered := keyRange{use.Quota.Prefix, slot.EndOfPrefix(use.Quota.Prefix)}
+	var ops []*kvdpb.TxnOp // to read what the branch would change
+	var puts []*logpb.Put  // by operation; nil: it deletes
+	anyPut := false
+	for _, w := range branch {
+		switch op := w.Op.(type) {
+		case *logpb.Write_Put:
+			if covered.contains(op.Put.Key) && !onlyShowsLiveness(op.Put) {
+				ops, puts, anyPut = append(ops, newGetOp(op.Put.Key)), append(puts, op.Put), true
+			}
+		case *logpb.Write_Delete:
+			if covered.contains(op.Delete.Key) {
+				ops, puts = append(ops, newGetOp(op.Delete.Key)), append(puts, nil)
+			}
+		case *logpb.Write_DeleteRange:
+			if part := covered.intersect(keyRange{op.DeleteRange.Start, op.DeleteRange.End}); part.contains(part.start) {
+				ops, puts = append(ops, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: part.start, End: part.end}}}), append(puts, nil)
+			}
+		}
+	}
+	if !anyPut {
+		return false, nil
+	}
+	if _, err := r.AwaitLeadership(ctx); err != nil { // a follower may lack the latest writes
+		return false, err
+	}
+	existing, err := s.txnResults(ctx, r, ops, s.shardNode.Clock().Now()+1, MaxTxnBytes)
+	if err != nil {
+		return false, err
+	}
+	keys, size, receipts := 0, 0, 0
+	for i, old := range existing {
+		oldSize := 0
+		for _, kv := range append(old.Kvs, old.Kv) {
+			if kv != nil {
+				keys, oldSize = keys-1, oldSize+len(kv.Key)+len(kv.Value)
+			}
+		}
+		if old.Error != nil { // the old value does not fit into an answer, so it is larger than what the transaction writes
+			keys--
+		}
+		size -= oldSize
+		put := puts[i]
+		if put == nil {
+			continue
+		}
+		keys++
+		if newSize := len(put.Key) + len(put.Value); old.Kv == nil || newSize < oldSize || !updatesState(put, old.Kv) {
+			size += newSize
+		} else {
+			size += oldSize
+		}
+		if authz.QueueName(string(put.Key)) != "" {
+			receipts++
+		}
+	}
+	if keys <= 0 {
+		size -= receipts * takenMessageExtraBytes
+	}
+	fullKeys, fullBytes := reachedQuotaLimits(use)
+	return (fullKeys && keys > 0) || (fullBytes && size > 0), nil
+}
+
+func newGetOp(key []byte) *kvdpb.TxnOp {
+	return &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Get{Get: &kvdpb.GetOp{Key: key}}}
+}
+
+// reachedQuotaLimits reports which limits of a full quota are in force: keys, bytes, or both. A quota remains full until
+// 5 % of it are free, so the prefix may be below both limits by now. Then only the limit to which it is closer is in force.
+func reachedQuotaLimits(use *kvdpb.QuotaUse) (keys, size bool) {
+	usage := func(n, most uint64) float64 { return float64(n) / float64(max(most, 1)) }
+	k, b := usage(use.Keys, use.Quota.Keys), usage(use.Bytes, use.Quota.Bytes)
+	if use.Quota.Keys == 0 {
+		k = -1
+	}
+	if use.Quota.Bytes == 0 {
+		b = -1
+	}
+	reached := min(1, max(k, b))
+	return k >= reached, b >= reached
+}
+
+// onlyShowsLiveness reports whether a put only shows that a client or a service is alive, with a small key that is
+// attached to a lease. Without such keys a full prefix could not be emptied, and no health check could pass:
+//
+//	.../LEASE            a client takes messages from a queue, or waits for a lock of etcd's clients
+//	{consul/...}...\x00t a check of Consul's API passes
+//	{zookeeper/...}s...  a session of ZooKeeper's clients, which need one to delete anything
+//
+// It also returns true for the record that says how far a keyspace of etcd's API was compacted.
+//
+// Only the key shows this. The clients of etcd write the keys of their locks themselves, and cannot mark them for kvd.
+func onlyShowsLiveness(put *logpb.Put) bool {
+	if len(put.Value) > maxLeasedValueBytes {
+		return false
+	}
+	tag, name, _ := strings.Cut(string(put.Key), "}")
+	switch {
+	case kvdpb.IsKeyspaceRecord(put.Key) && name == kvdpb.SpaceCompactedKey:
+		return true
+	case put.Lease == 0:
+		return false
+	case strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix) && strings.HasPrefix(name, kvdpb.ZooKeeperSessionPrefix):
+		return true
+	case len(put.Value) != 0:
+		return false
+	case strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix):
+		return strings.HasSuffix(name, kvdpb.ConsulAliveSuffix)
+	}
+	lease := string(put.Key[bytes.LastIndexByte(put.Key, '/')+1:])
+	_, err := strconv.ParseUint(lease, 16, 64)
+	return err == nil && len(lease) >= minLeaseDigits
+}
+
+// updatesState reports whether a put updates the state of something that exists, such as who leads, or how healthy a service
+// is.
+func updatesState(put *logpb.Put, old *kvdpb.KeyValue) bool {
+	if tag, name, _ := strings.Cut(string(put.Key), "}"); strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix) && strings.HasPrefix(name, kvdpb.ConsulCatalogPrefix) {
+		return len(put.Value) <= maxCatalogValueBytes
+	}
+	return old.Lease != 0 && put.Lease != 0 && len(put.Value) <= maxLeasedValueBytes
+}

@@ -1,0 +1,278 @@
+package grpcapi
+
+import (
+	"context"
+	"math"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/server/keys"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/store"
+)
+
+// Range implements kvdpb.KVServer. It has one page in memory at a time. The stream's flow
+// control makes it wait for a slow client.
+func (s *kvService) Range(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) error {
+	r, err := s.sendRange(req, stream)
+	if err != nil {
+		return s.statusError(withOwnedSlots(err, r), r)
+	}
+	return nil
+}
+
+// sendRange makes the replica ready for the range, and sends its pages.
+func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) (*shard.Replica, error) {
+	if err := checkRangeBounds(req.Start, req.End); err != nil {
+		return nil, err
+	}
+	slots, err := parseSlots(req.Slots)
+	if err != nil {
+		return nil, err
+	}
+	ctx := stream.Context()
+	r, err := s.route(s.caller(ctx).RequireReadRange(req.Start, req.End), req.Header, nil)
+	if err != nil {
+		return nil, err
+	}
+	layout := r.Store().LayoutRevision() // before the revision is chosen: see pager
+	if slots != nil && req.Header.GetLayout() == layout && *slots == *ownedSlots(r) {
+		slots = nil // a range of the whole shard needs no filter, and can use cached counts
+	}
+	firstCtx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	var (
+		keys = []conflict.Access{conflict.Range(req.Start, req.End, false)}
+		at   = req.Revision
+		age  time.Duration
+	)
+	switch {
+	case req.Stale:
+		age, err = staleness(r, at, keys)
+	case at != 0:
+		err = s.prepareReadAt(firstCtx, r, at, keys)
+	default:
+		err = prepareRead(firstCtx, r, keys)
+		if err == nil {
+			at, err = currentRevision(firstCtx, r, keys)
+		}
+	}
+	if err != nil {
+		return r, err
+	}
+	if slots == nil {
+		s.allShards.count(r, "range", req.Start, req.End)
+	}
+	p := &pager{
+		kvService: s, ctx: ctx, replica: r, req: req, stream: stream, header: s.responseHeaderWithAge(r.ID(), age), layoutRevision: layout,
+		reservation: s.memory.Responses.For(memoryUser(ctx)),
+		options: store.RangeOptions{
+			Start: req.Start, End: req.End, Revision: at, MaxBytes: maxFirstPageBytes, Slots: slots,
+			Reverse: req.Reverse && !req.CountOnly, KeysOnly: req.KeysOnly, CountOnly: req.CountOnly,
+		},
+	}
+	defer p.reservation.Release()
+	if len(req.End) == 0 {
+		p.options.End = nil
+	}
+	if req.CountOnly {
+		return r, p.sendCount()
+	}
+	return r, p.sendKeys()
+}
+
+// pager reads a range page by page, all as of one revision.
+type pager struct {
+	*kvService
+	ctx     context.Context //nolint:containedctx // of the stream
+	replica *shard.Replica
+	req     *kvdpb.RangeRequest
+	stream  kvdpb.KV_RangeServer
+	header  *kvdpb.ResponseHeader
+	// layoutRevision is the layout that the shard had before the revision was chosen and the page was read. If slots have
+	// arrived or left since then, the page may lack their keys, and the revision may be older than their last writes.
+	layoutRevision uint64
+	options        store.RangeOptions // of the next page
+	count          uint64             // keys that were read or counted
+	reservation    memory.Reservation // for the page that was read and not sent yet
+	sentPageBytes  int                // size of the latest page that was sent; 0: none
+}
+
+// sendKeys sends each page in a message of its own.
+func (p *pager) sendKeys() error {
+	var pages fsm.PageReader = firstPageReader{p.service, p.replica.Store()}
+	for maxKeys := maxFirstPageKeys; ; maxKeys = math.MaxInt32 {
+		page, last, err := p.readPage(pages, maxKeys)
+		if err != nil {
+			return err
+		}
+		if last || len(page.Versions) > 0 {
+			resp := &kvdpb.RangeResponse{Header: p.header, Revision: page.Revision, Kvs: keyValues(page.Versions), More: last && page.More}
+			// Send charges the encoded page.
+			p.sentPageBytes = p.reservation.Bytes()
+			p.reservation.Release()
+			if err := p.stream.Send(resp); err != nil || last {
+				return err
+			}
+		}
+		if maxKeys == maxFirstPageKeys {
+			pages = p.longReads.throttle(p.replica.Store())
+		}
+		// If other slots have arrived or left, a range within one slot can go on. For other ranges, readPage returns an
+		// error.
+		p.layoutRevision = p.replica.Store().LayoutRevision()
+	}
+}
+
+// sendCount sends the number of keys. It counts towards maxConcurrentRanges from the first page to the last, because it
+// does not wait for the client.
+func (p *pager) sendCount() error {
+	end, err := p.beginRange(p.ctx)
+	if err != nil {
+		return err
+	}
+	defer end()
+	if p.req.Revision != 0 { // tell the client at once that the revision is closed, because counting may take long
+		if err := p.checkReadLayout(p.replica, p.req.Header, p.req.Start, p.req.End, p.options.Slots); err != nil {
+			return err
+		}
+		if err := p.stream.Send(&kvdpb.RangeResponse{Header: p.header, Revision: p.req.Revision}); err != nil {
+			return err
+		}
+	}
+	var data fsm.PageReader = p.replica.Store()
+	if p.req.Limit == 0 && p.options.Slots == nil { // the cached counts are those of all owned slots
+		data = pageCounter{p.replica.Store()}
+	}
+	pages := data
+	for maxKeys := maxFirstPageKeys; ; maxKeys = math.MaxInt32 {
+		page, last, err := p.readPage(pages, maxKeys)
+		if err != nil {
+			return err
+		}
+		if last {
+			return p.stream.Send(&kvdpb.RangeResponse{Header: p.header, Revision: page.Revision, More: page.More, Count: p.count})
+		}
+		pages = p.longReads.throttle(data)
+		p.layoutRevision = p.replica.Store().LayoutRevision()
+	}
+}
+
+// readPage reads a page of at most maxKeys keys. last is true if the client wants no more. It returns an error if slots have
+// arrived or left, or if the caller may no longer read the range.
+func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePage, last bool, err error) {
+	p.options.Limit = maxKeys
+	if p.req.Limit > 0 {
+		p.options.Limit = int(min(p.req.Limit-p.count, uint64(maxKeys)))
+	}
+	page, err = p.loadPage(pages)
+	if err := p.checkReadLayout(p.replica, p.req.Header, p.req.Start, p.req.End, p.options.Slots); err != nil {
+		return page, false, err
+	}
+	if p.replica.Store().LayoutRevision() != p.layoutRevision {
+		return page, false, p.wrongShardError(p.replica)
+	}
+	if err != nil {
+		return page, false, err
+	}
+	if err := p.caller(p.ctx).RequireReadRange(p.req.Start, p.req.End).Err(); err != nil {
+		return page, false, err // the rights may have changed since the previous page
+	}
+	p.header.Revision = max(p.header.Revision, page.Revision)
+	p.count += uint64(len(page.Versions))
+	if p.req.CountOnly {
+		p.count += uint64(page.Count)
+	}
+	p.options = nextPageOptions(p.options, page)
+	p.options.MaxBytes = maxRangePageBytes
+	return page, !page.More || (p.req.Limit > 0 && p.count >= p.req.Limit), nil
+}
+
+// errRangeInterrupted suggests no backoff, because the next request waits for memory.
+var errRangeInterrupted = apierr.Errorf(kvdpb.Reason_REASON_OVERLOADED, "the node is short of memory: resume the range after its last key")
+
+// loadPage reads the next page, and reserves its memory.
+//
+// The Go client merges the streams of all shards, and reads none of them while it waits for one. If their unread pages
+// filled the budget, that wait would never end. So its streams are interrupted when memory is short. It resumes each one
+// when it needs the next page.
+func (p *pager) loadPage(pages fsm.PageReader) (store.RangePage, error) {
+	if p.sentPageBytes == 0 || authz.MetadataValue(p.ctx, authz.ClientVersionKey) == "" {
+		return memory.Load(p.ctx, &p.reservation, func() (store.RangePage, int, error) {
+			page, err := pages.Range(p.ctx, p.options)
+			return page, pageBytes(page), err
+		})
+	}
+	if !p.reservation.TryReadAhead(p.sentPageBytes) {
+		return store.RangePage{}, errRangeInterrupted
+	}
+	page, err := pages.Range(p.ctx, p.options)
+	if !p.reservation.TryReadAhead(pageBytes(page)) {
+		return store.RangePage{}, errRangeInterrupted
+	}
+	return page, err
+}
+
+// pageBytes returns the size of a page in a response.
+func pageBytes(page store.RangePage) (bytes int) {
+	for i := range page.Versions {
+		bytes += versionOverheadBytes + len(page.Versions[i].Key) + len(page.Versions[i].Value)
+	}
+	return bytes
+}
+
+// firstPageReader reads the first page of a range. It waits for one of maxConcurrentRanges places, but not for small
+// operations, because the range may be small itself. It gives the place back before the page is sent, because the
+// client may be slow.
+type firstPageReader struct {
+	*service
+	data fsm.PageReader
+}
+
+// Range implements fsm.PageReader.
+func (f firstPageReader) Range(ctx context.Context, o store.RangeOptions) (store.RangePage, error) {
+	end, err := f.beginRange(ctx)
+	if err != nil {
+		return store.RangePage{}, err
+	}
+	defer end()
+	return f.data.Range(ctx, o)
+}
+
+// pageCounter counts the keys of each page instead of returning them.
+type pageCounter struct{ *store.Store }
+
+// Range implements fsm.PageReader.
+func (c pageCounter) Range(ctx context.Context, o store.RangeOptions) (store.RangePage, error) {
+	return c.CountPage(ctx, o)
+}
+
+// nextPageOptions returns the options for the page after another one, at the same revision.
+func nextPageOptions(o store.RangeOptions, page store.RangePage) store.RangeOptions {
+	o.Revision = page.Revision
+	if o.Reverse {
+		o.End = page.Next
+	} else {
+		o.Start = page.Next
+	}
+	return o
+}
+
+// keyValues converts the versions of a page, in two allocations.
+func keyValues(versions []store.Version) []*kvdpb.KeyValue {
+	if len(versions) == 0 {
+		return nil
+	}
+	slab := make([]kvdpb.KeyValue, len(versions))
+	kvs := make([]*kvdpb.KeyValue, len(versions))
+	for i := range versions {
+		kvs[i] = &slab[i]
+		keys.FillKeyValue(kvs[i], &versions[i])
+	}
+	return kvs
+}

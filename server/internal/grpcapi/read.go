@@ -1,0 +1,270 @@
+package grpcapi
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/keys"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/store"
+)
+
+// A replica has to be made ready before its store is read. There are three kinds of reads, each with a function of its own:
+//
+//   - prepareRead: the read sees every write that was acknowledged before the call.
+//   - prepareReadAt: the read sees the keys as they were at a revision.
+//   - staleness: the read sees what the replica has, whoever leads the shard.
+//
+// The first two wait for prepared transactions that may write the keys.
+
+// prepareRead makes the replica ready for a linearizable read of keys.
+func prepareRead(ctx context.Context, r *shard.Replica, keys []conflict.Access) error {
+	if err := r.Linearize(ctx); err != nil {
+		return err
+	}
+	// Wait for intents only now that every write that was acknowledged before the call is either applied or prepared in
+	// this shard.
+	return r.AwaitIntents(ctx, keys, 0)
+}
+
+// prepareReadAt makes the replica ready for reads of keys at revisions up to rev. From now on, such a read always gives the
+// same answer.
+func (s *service) prepareReadAt(ctx context.Context, r *shard.Replica, rev uint64, keys []conflict.Access) error {
+	if err := s.closeRevisionsUpTo(ctx, r, rev, keys); err != nil {
+		return err
+	}
+	return r.AwaitIntents(ctx, keys, rev)
+}
+
+// closeRevisionsUpTo makes all later writes to keys get revisions above rev.
+func (s *service) closeRevisionsUpTo(ctx context.Context, r *shard.Replica, rev uint64, keys []conflict.Access) error {
+	if err := s.shardNode.Clock().Observe(rev); err != nil {
+		return err
+	}
+	_, err := r.CloseRevision(ctx, rev, keys)
+	return err
+}
+
+// staleness returns how old the replica's data of keys may be. It refuses a revision other than 0 (none), because the
+// replica may lack writes up to it.
+func staleness(r *shard.Replica, rev uint64, keys []conflict.Access) (age time.Duration, err error) {
+	if rev != 0 {
+		return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"a stale read cannot specify a revision, because this replica may not have reached it: use one or the other")
+	}
+	age, known := r.Staleness(keys...)
+	if !known {
+		return 0, apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE,
+			"this replica cannot bound its staleness: it has not caught up with a leader since it started, or an earlier transaction "+
+				"is still in progress")
+	}
+	return age, nil
+}
+
+// currentRevision returns the revision of the present. prepareRead has to be called for the same keys before. From now on, a
+// read of them at that revision always gives the same answer.
+func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Access) (uint64, error) {
+	rev := r.Store().Revision()
+	return rev, r.AwaitIntents(ctx, keys, rev)
+}
+
+// prepareGets makes the replica ready for the gets of one message, which may be of different kinds. If wait is false,
+// it does not wait for prepared transactions, and the caller has to check for each get whether one is in the way.
+func (s *service) prepareGets(ctx context.Context, r *shard.Replica, ops []*kvdpb.GetOp, wait bool) error {
+	var (
+		rev      uint64 // highest revision at which a get reads
+		present  bool   // a get is linearizable
+		unproven bool   // a get trusts that this node still leads the shard
+		keys     []conflict.Access
+		err      error
+	)
+	for _, op := range ops {
+		rev = max(rev, op.GetRevision())
+		unproven = unproven || op.GetUnproven()
+		present = present || (op.GetRevision() == 0 && !op.GetUnproven())
+	}
+	if wait || rev != 0 {
+		keys = keysOfGets(ops)
+	}
+	if rev != 0 {
+		if err := s.closeRevisionsUpTo(ctx, r, rev, keys); err != nil {
+			return err
+		}
+	}
+	switch {
+	case present:
+		err = r.Linearize(ctx)
+	case unproven:
+		_, err = r.AwaitLeadership(ctx)
+	}
+	if err != nil || !wait {
+		return err
+	}
+	if present || unproven {
+		if err := r.AwaitIntents(ctx, keys, 0); err != nil {
+			return err
+		}
+	}
+	if rev == 0 {
+		return nil
+	}
+	return r.AwaitIntents(ctx, keys, rev)
+}
+
+// keysOfGets returns the keys of gets.
+func keysOfGets(ops []*kvdpb.GetOp) []conflict.Access {
+	keys := make([]conflict.Access, len(ops))
+	for i, op := range ops {
+		keys[i] = conflict.Key(op.GetKey(), false)
+	}
+	return keys
+}
+
+// stalenessOfGets is staleness for the gets of one message.
+func stalenessOfGets(r *shard.Replica, ops []*kvdpb.GetOp) (age time.Duration, err error) {
+	var rev uint64
+	for _, op := range ops {
+		rev = max(rev, op.GetRevision())
+	}
+	return staleness(r, rev, keysOfGets(ops))
+}
+
+// responseHeaderWithAge returns the header of the answer to a read. age is 0 unless it was stale.
+func (s *service) responseHeaderWithAge(shardID uint32, age time.Duration) *kvdpb.ResponseHeader {
+	h := s.responseHeader(shardID)
+	h.StalenessMs = uint64((age + time.Millisecond - 1) / time.Millisecond)
+	return h
+}
+
+// executeGets authorizes and executes gets, and sets a result for each. If it returns an error, that applies to all of them.
+func (m *message) executeGets(ops []*kvdpb.GetOp, stale bool, results []*kvdpb.GetResult) (age time.Duration, err error) {
+	m.longReads.countSmallOps(len(ops))
+	allowed, indexes := m.caller.AuthorizeGets(ops, results)
+	if indexes == nil {
+		return m.executeAllowedGets(ops, stale, results)
+	}
+	if len(allowed) == 0 {
+		return 0, nil
+	}
+	partial := make([]*kvdpb.GetResult, len(allowed))
+	age, err = m.executeAllowedGets(allowed, stale, partial)
+	for k, i := range indexes {
+		results[i] = partial[k]
+	}
+	return age, err
+}
+
+// executeAllowedGets is executeGets for gets that the caller may execute.
+func (m *message) executeAllowedGets(ops []*kvdpb.GetOp, stale bool, results []*kvdpb.GetResult) (age time.Duration, err error) {
+	r := m.replica
+	if stale {
+		age, err = stalenessOfGets(r, ops)
+	} else {
+		err = m.prepareGets(m.ctx, r, ops, m.waitForTxns)
+	}
+	if err != nil {
+		return 0, err
+	}
+	r.CountGets(ops)
+	filled := make([]kvdpb.GetResult, len(ops))
+	for i, op := range ops {
+		results[i] = &filled[i]
+		if m.responseLimit.reached() {
+			results[i].Error = errGetDoesNotFit.Proto
+			continue
+		}
+		if !stale && !m.waitForTxns && r.HasConflict(op.GetRevision(), conflict.Key(op.GetKey(), false)) {
+			results[i].Error = apierr.ErrLocked().Proto // answer now, so that the other gets need not wait for the transaction
+			continue
+		}
+		m.executeGet(op, results[i])
+	}
+	return age, nil
+}
+
+// executeGet sets the result of a get. The replica has to be ready for the read.
+func (m *message) executeGet(op *kvdpb.GetOp, res *kvdpb.GetResult) {
+	r := m.replica
+	kv, err := addResult(m.ctx, m.responseLimit, func() (kv *kvdpb.KeyValue, size int, err error) {
+		if op.GetInstant() {
+			kv, res.Revision, err = m.getAtCurrentRevision(m.ctx, r, op, m.waitForTxns)
+		} else {
+			kv, err = m.getAtRevision(m.ctx, r, op, op.GetRevision(), r.Store().LayoutRevision())
+		}
+		return kv, keyValueBytes(kv), err
+	})
+	switch {
+	case err == nil:
+		res.Kv = kv
+	case errors.Is(err, errResponseFull):
+		res.Error = errGetDoesNotFit.Proto
+	default:
+		res.Error = m.apiErrorOf(err, r.ID())
+	}
+}
+
+// getAtCurrentRevision reads a key at the present revision, and returns that revision. From now on, a read of the key
+// at that revision always gives the same answer.
+func (s *service) getAtCurrentRevision(ctx context.Context, r *shard.Replica, op *kvdpb.GetOp, wait bool) (*kvdpb.KeyValue, uint64, error) {
+	if op.Revision != 0 {
+		return nil, 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the get specifies a revision and also requests the current one: use one or the other")
+	}
+	read := []conflict.Access{conflict.Key(op.GetKey(), false)}
+	for {
+		// before the revision is chosen: it could be older than the last writes to a slot that arrives in between
+		layout := r.Store().LayoutRevision()
+		at := r.Store().Revision()
+		switch {
+		case wait:
+			if err := r.AwaitIntents(ctx, read, at); err != nil {
+				return nil, 0, err
+			}
+		case r.HasConflict(at, read...):
+			return nil, 0, apierr.ErrLocked()
+		}
+		kv, err := s.getAtRevision(ctx, r, op, at, layout)
+		if !errors.Is(err, store.ErrCompacted) { // the history up to that revision was dropped meanwhile: try again
+			return kv, at, err
+		}
+	}
+}
+
+// getAtRevision reads a key at a revision (0: the latest). It returns nil if there is no such key. The replica has to
+// be ready for the read. layout is the layout that the shard had before the read: see checkSlotOwner.
+func (s *service) getAtRevision(ctx context.Context, r *shard.Replica, op *kvdpb.GetOp, at, layout uint64) (*kvdpb.KeyValue, error) {
+	if err := checkKey(op.GetKey()); err != nil {
+		return nil, err
+	}
+	v, ok, err := r.Store().Get(ctx, op.Key, at)
+	if moved := s.checkSlotOwner(r, slot.Of(op.Key), layout); moved != nil {
+		return nil, moved
+	}
+	if err != nil || !ok {
+		return nil, err
+	}
+	return keys.ToKeyValue(v), nil
+}
+
+// checkSlotOwner returns an error if another shard owns a slot, or if slots have arrived or left since the shard had the
+// given layout. What was read of the slot is worthless then, because the other shard may have newer writes.
+//
+// A read has to prove the leadership, get the layout, read the store, and call checkSlotOwner, in this order.
+func (s *service) checkSlotOwner(r *shard.Replica, slotID uint16, layout uint64) error {
+	if !r.Store().OwnsSlot(slotID) || r.Store().LayoutRevision() != layout {
+		return s.wrongShardError(r)
+	}
+	return nil
+}
+
+// wrongShardError returns the error for a key in a slot of another shard.
+func (s *service) wrongShardError(r *shard.Replica) error {
+	e := apierr.Errorf(kvdpb.Reason_REASON_WRONG_SHARD, "shard %d does not own the key's slot: refresh the cluster map", r.ID())
+	e.Proto.Shard, e.Proto.Epoch = r.ID(), s.epoch()
+	return e
+}

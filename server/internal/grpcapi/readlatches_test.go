@@ -1,0 +1,183 @@
+package grpcapi
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvd-io/kvd/shard"
+)
+
+// takeReadLatch waits until a latch is admitted, grants it, and returns when it expires.
+func takeReadLatch(t *testing.T, slices *timeSlices, l *readLatch) time.Time {
+	t.Helper()
+	if err := slices.admit(t.Context(), l); err != nil {
+		t.Fatal(err)
+	}
+	return slices.granted(l)
+}
+
+// timeToAdmit returns how long a short latch waits for a slice of a shard.
+func timeToAdmit(t *testing.T, slices *timeSlices, shard uint32) time.Duration {
+	t.Helper()
+	began, l := time.Now(), &readLatch{shard: shard, user: 99, duration: time.Millisecond}
+	takeReadLatch(t, slices, l)
+	slices.release(l)
+	return time.Since(began)
+}
+
+// TestLongLatchesShareTimeSlice: reads that ask for a whole slice join the one that has begun, and end with it. A read that
+// comes too late waits for the next slice, and so does a transaction.
+func TestLongLatchesShareTimeSlice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var slices timeSlices
+		began := time.Now()
+		checkLatch := func(forTxn bool, wantStart, wantEnd time.Duration) {
+			t.Helper()
+			l := &readLatch{shard: 1, user: 1, duration: readTimeSlice, readOnly: true, forTxn: forTxn}
+			end := takeReadLatch(t, &slices, l)
+			if time.Since(began) != wantStart || end.Sub(began) != wantEnd {
+				t.Errorf("the latch lasts from %v to %v, want from %v to %v", time.Since(began), end.Sub(began), wantStart, wantEnd)
+			}
+			time.AfterFunc(time.Until(end), func() { slices.release(l) })
+		}
+		checkLatch(false, 0, readTimeSlice)
+		time.Sleep(readTimeSlice - minSliceTimeToJoin)
+		checkLatch(false, readTimeSlice-minSliceTimeToJoin, readTimeSlice)
+		time.Sleep(time.Millisecond)
+		checkLatch(false, 2*readTimeSlice, 3*readTimeSlice)
+		time.Sleep(time.Millisecond)
+		checkLatch(true, 4*readTimeSlice, 5*readTimeSlice)
+	})
+}
+
+// TestTimeSlicesArePerShard: a user who may write gets the whole duration of a latch. The pause after it applies to all users
+// of the shard, and to no other shard.
+func TestTimeSlicesArePerShard(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var slices timeSlices
+		l := &readLatch{shard: 1, user: 1, duration: time.Second}
+		if got := time.Until(takeReadLatch(t, &slices, l)); got != time.Second {
+			t.Errorf("the latch lasts %v, want 1s", got)
+		}
+		time.AfterFunc(time.Second, func() { slices.release(l) })
+		time.Sleep(readTimeSlice)
+		if got := timeToAdmit(t, &slices, 2); got != 0 {
+			t.Errorf("a latch in another shard waited %v, want 0s", got)
+		}
+		if got, want := timeToAdmit(t, &slices, 1), 2*time.Second-readTimeSlice; got != want {
+			t.Errorf("a latch of another user waited %v, want %v", got, want)
+		}
+	})
+}
+
+// TestLatchGrantedDuringPause: a latch that waits for writers blocks no other read. If it is granted during a pause, writers
+// get the rest of that pause afterwards.
+func TestLatchGrantedDuringPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var slices timeSlices
+		late, first := &readLatch{duration: time.Second}, &readLatch{duration: time.Second}
+		if err := slices.admit(t.Context(), late); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		takeReadLatch(t, &slices, first)
+		time.Sleep(300 * time.Millisecond)
+		slices.release(first)
+		time.Sleep(100 * time.Millisecond)
+		slices.granted(late)
+		time.AfterFunc(400*time.Millisecond, func() { slices.release(late) })
+		if got := timeToAdmit(t, &slices, 0); got != time.Second {
+			t.Errorf("the next latch waited %v, want 400ms for the slice and 600ms for the pauses", got)
+		}
+	})
+}
+
+// TestPauseAfterFrozenSlice: a process that is frozen during a time slice does not make readers wait as long again.
+func TestPauseAfterFrozenSlice(t *testing.T) {
+	for _, c := range []struct {
+		latch readLatch
+		want  time.Duration
+	}{
+		{readLatch{duration: time.Millisecond, readOnly: true}, readTimeSlice},
+		{readLatch{duration: time.Millisecond}, time.Millisecond},
+		{readLatch{duration: time.Hour}, maxReadLatchPause},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var slices timeSlices
+			takeReadLatch(t, &slices, &c.latch)
+			time.Sleep(20 * time.Second)
+			slices.release(&c.latch)
+			if got := timeToAdmit(t, &slices, 0); got > c.want {
+				t.Errorf("after a latch of %v, the next one waited %v, want at most %v", c.latch.duration, got, c.want)
+			}
+		})
+	}
+}
+
+// TestReadLatchesAreBounded: a user cannot queue more than the limit of latches. Other users can, and requests that were
+// canceled do not count.
+func TestReadLatchesAreBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var slices timeSlices
+		request := func(ctx context.Context, user uint64) error {
+			return slices.admit(ctx, &readLatch{user: user, duration: time.Millisecond, readOnly: true})
+		}
+		for range maxReadOnlyUserLatches {
+			if err := request(t.Context(), 1); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := request(t.Context(), 1); err == nil {
+			t.Error("a latch beyond the limit was admitted")
+		}
+		if err := request(t.Context(), 2); err != nil {
+			t.Errorf("a latch of another user: %v", err)
+		}
+		time.Sleep(readTimeSlice)
+		canceled, cancel := context.WithCancel(t.Context())
+		cancel()
+		if err := request(canceled, 3); err == nil {
+			t.Error("a latch was admitted after the end of the slice")
+		}
+		if got := slices.byShard[0].latchesByUser[3]; got != 0 {
+			t.Errorf("%d latches are counted for a canceled request, want 0", got)
+		}
+	})
+}
+
+// TestWaitingTxnJoinsNextSlice: a transaction that has waited for a slice joins it, even if a read wakes up a moment earlier.
+// In virtual time both would wake up at the same instant, so the test passes the times itself.
+func TestWaitingTxnJoinsNextSlice(t *testing.T) {
+	var s timeSlice
+	start := time.Now()
+	s.activate(&readLatch{readOnly: true}, start)
+	now := start.Add(time.Millisecond)
+	if !s.admits(now, start.Add(-time.Second), readTimeSlice) {
+		t.Error("a transaction that has waited for the slice was not admitted")
+	}
+	if s.admits(now, now, readTimeSlice) {
+		t.Error("a transaction that arrived during the slice was admitted")
+	}
+	if s.admits(start.Add(readTimeSlice), start.Add(-time.Second), readTimeSlice) {
+		t.Error("a transaction was admitted at the end of the slice")
+	}
+}
+
+// TestConcurrentLatchSkipsClosedSlice: a latch that is requested from many shards concurrently does not wait for a running
+// slice, whose holders may wait for its client in another shard.
+func TestConcurrentLatchSkipsClosedSlice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var slices timeSlices
+		takeReadLatch(t, &slices, &readLatch{duration: time.Second})
+		time.Sleep(readTimeSlice)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		err := slices.admit(ctx, &readLatch{duration: time.Second, failsIfBusy: true})
+		if !errors.Is(err, shard.ErrLocked) {
+			t.Errorf("the latch got %v, want ErrLocked", err)
+		}
+	})
+}

@@ -1,0 +1,130 @@
+package grpcapi
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/server/audit"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/server/samples"
+	"github.com/kvd-io/kvd/server/watch"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/store/vfs"
+)
+
+// Config is everything that the gRPC services use of their node.
+type Config struct {
+	Name     string
+	Version  string
+	DataDir  string
+	FS       vfs.FS
+	SlowCall time.Duration
+
+	Shards      *shard.Node
+	Budget      *memory.Budget
+	Auth        *authz.Authenticator
+	AuditLog    *audit.Log                       // optional
+	Credentials credentials.TransportCredentials // optional
+	Health      grpc_health_v1.HealthServer
+	Samples     *samples.Recorder
+	Registry    *prometheus.Registry
+	Logger      *slog.Logger
+
+	Ready                func() error
+	Warnings             func() []string
+	ZooKeeperConnections func() uint32
+}
+
+// Server holds the gRPC servers of the client port and the admin socket.
+type Server struct {
+	Client *grpc.Server
+	Admin  *grpc.Server
+
+	svc           *service
+	inFlightCalls *inFlightCalls
+}
+
+// New registers all services. The caller serves the listeners.
+func New(cfg Config) *Server {
+	m := newMetrics(cfg.Registry)
+	svc := newService(cfg.Shards, cfg.Budget, cfg.Logger, m, cfg.Auth, NewAuditor(cfg.AuditLog, cfg.Auth), cfg.SlowCall)
+	access := &accessService{service: svc, nodeName: cfg.Name}
+
+	s := &Server{svc: svc, inFlightCalls: newInFlightCalls()}
+	s.Client = newGRPCServer(m, s.inFlightCalls, cfg.Auth, svc.auditor, svc, cfg.Credentials)
+	s.Admin = newAdminGRPCServer(m, s.inFlightCalls, access)
+
+	registrar := svc.memory.Registrar(s.Client)
+	kvdpb.RegisterKVServer(registrar, &kvService{service: svc})
+	kvdpb.RegisterLeaseServer(registrar, &leaseService{service: svc})
+	kvdpb.RegisterLockServer(registrar, &lockService{service: svc})
+	kvdpb.RegisterClusterServer(registrar, &clusterService{service: svc, cfg: cfg})
+	kvdpb.RegisterBackupServer(registrar, &backupService{service: svc})
+	kvdpb.RegisterRecoveryServer(registrar, &recoveryService{service: svc})
+	kvdpb.RegisterAccessServer(registrar, access)
+	grpc_health_v1.RegisterHealthServer(registrar, cfg.Health)
+	registerReflection(s.Client)
+	return s
+}
+
+// Drain stops both servers. Requests in flight are canceled when ctx is done.
+func (s *Server) Drain(ctx context.Context, closeUnusedConns func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	close(s.svc.closing)
+	s.inFlightCalls.stop()
+	closeUnusedConns()
+	stop := context.AfterFunc(ctx, s.Client.Stop)
+	var waiting sync.WaitGroup
+	waiting.Go(func() {
+		s.inFlightCalls.Wait(ctx)
+		select {
+		case <-time.After(finalResponsesTimeout):
+			cancel()
+		case <-ctx.Done():
+		}
+	})
+	s.Client.GracefulStop()
+	stop()
+	cancel()
+	waiting.Wait()
+	s.Admin.Stop()
+	s.svc.goroutines.Wait()
+	s.svc.watchDispatchers.Wait()
+}
+
+// AnswerTxnPart returns this shard's results of a transaction that another node coordinates.
+func (s *Server) AnswerTxnPart(ctx context.Context, r *shard.Replica, req *peerpb.AnswerRequest) (*peerpb.AnswerReply, error) {
+	return s.svc.answerTxnPart(ctx, r, req)
+}
+
+// RequestCount returns the number of requests so far.
+func (s *Server) RequestCount() uint64 { return s.svc.metrics.requestCount.Load() }
+
+// MeasureEtcdCall records an etcd request in the metrics.
+func (s *Server) MeasureEtcdCall(ctx context.Context, method string) (done func(error)) {
+	return s.svc.metrics.measureEtcdCall(ctx, method)
+}
+
+// AllShardMetricsFor returns the scatter-gather metrics that a caller may see.
+func (s *Server) AllShardMetricsFor(c *authz.Caller) prometheus.Gatherer {
+	return s.svc.allShardMetricsFor(c)
+}
+
+// NewWatchStream returns a watch stream without gRPC, and the node's shards for it. It is for tests.
+func (s *Server) NewWatchStream(send func(context.Context, *kvdpb.WatchResponse) error) (*watch.Stream, func(id uint32) watch.Shard) {
+	return s.svc.watchDispatchers.NewStream(send, s.svc.watchAccount(context.Background())), func(id uint32) watch.Shard {
+		r, _ := s.svc.shardNode.Replica(id)
+		return watchedShard{r, s.svc}
+	}
+}

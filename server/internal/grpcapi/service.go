@@ -1,0 +1,180 @@
+package grpcapi
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
+	"github.com/kvd-io/kvd/internal/share"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/server/watch"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/replica"
+)
+
+// service is what all gRPC services of the node share. It is safe for concurrent use.
+type service struct {
+	shardNode    *shard.Node
+	log          *slog.Logger
+	metrics      *metrics
+	auth         *authz.Authenticator
+	auditor      *auditor // nil: there is no audit log
+	slowCalls    *slowCalls
+	traffic      traffic
+	allShards    allShardLoad
+	callProblems callProblems
+
+	watchDispatchers *watch.Dispatchers
+	watchMemory      *memory.Consumer
+
+	cachedClusterHash atomic.Uint64 // see clusterHash
+	memory            *grpcmem.Port
+	rangeSemaphore    *share.Pool // for reads of ranges, see maxConcurrentRanges
+	longReads         *longReads
+	timeSlices        timeSlices
+
+	closing    chan struct{}  // closed when Batch streams are to end
+	goroutines sync.WaitGroup // goroutines that read and work for Batch streams
+	workers    *workerPool    // handles the messages of Batch streams
+}
+
+func newService(node *shard.Node, budget *memory.Budget, log *slog.Logger, m *metrics, auth *authz.Authenticator, a *auditor, slow time.Duration) *service {
+	s := &service{
+		shardNode: node, log: log, metrics: m, auth: auth, auditor: a,
+		slowCalls: &slowCalls{threshold: slow, log: log}, longReads: newLongReads(),
+		memory: newPortMemory(budget, auth), rangeSemaphore: share.NewPool(maxConcurrentRanges),
+		watchMemory:      budget.Consumer("client_watches", memory.State),
+		watchDispatchers: watch.NewDispatchers(m.watches), closing: make(chan struct{}),
+	}
+	s.workers = newWorkerPool(&s.goroutines, s.closing)
+	return s
+}
+
+// featureLevel returns the feature level of the cluster.
+func (s *service) featureLevel() uint32 { return s.shardNode.Map().FeatureLevel }
+
+func (s *service) epoch() uint64 { return s.shardNode.Map().Epoch }
+
+// clientAddr returns the address at which clients reach a node; empty if it is unknown.
+func (s *service) clientAddr(node string) string {
+	if n := s.shardNode.Map().NodeByID(node); n != nil {
+		return n.ClientAddr
+	}
+	return ""
+}
+
+// responseHeader returns the header of a response.
+func (s *service) responseHeader(shardID uint32) *kvdpb.ResponseHeader {
+	return &kvdpb.ResponseHeader{Revision: s.shardNode.Clock().HighestApplied(), Epoch: s.epoch(), Shard: shardID}
+}
+
+// admitRequest returns an error if a request lacks its permission, or is for another cluster. Otherwise it advances the
+// node's clock to the highest revision that the client knows.
+func (s *service) admitRequest(perm authz.Permission, h *kvdpb.Header) error {
+	// Check the permission first: nobody else may advance the clock.
+	if err := perm.Err(); err != nil {
+		return err
+	}
+	if asked := h.GetCluster(); asked != 0 {
+		// Check the cluster before advancing the clock to a revision of another one.
+		if own := s.clusterHash(); own != 0 && own != asked {
+			return apierr.Errorf(kvdpb.Reason_REASON_OTHER_CLUSTER, "cluster ID mismatch: this node belongs to cluster %s: refresh the cluster map",
+				s.shardNode.Map().ClusterId)
+		}
+	}
+	if h.GetRevision() == 0 {
+		return nil
+	}
+	return s.shardNode.Clock().Observe(h.Revision)
+}
+
+// clusterHash returns the hash of the cluster's id; 0: the node does not know it yet. The id never changes, so it is hashed
+// once.
+func (s *service) clusterHash() uint64 {
+	own := s.cachedClusterHash.Load()
+	if own == 0 {
+		own = kvdpb.ClusterHash(s.shardNode.Map().ClusterId)
+		s.cachedClusterHash.Store(own)
+	}
+	return own
+}
+
+// route returns this node's replica of the shard in the header, or else of the shard that owns the key. perm is the
+// permission that the request needs. No other function returns replicas for requests of clients.
+func (s *service) route(perm authz.Permission, h *kvdpb.Header, key []byte) (*shard.Replica, error) {
+	if err := s.admitRequest(perm, h); err != nil {
+		return nil, err
+	}
+	m := s.shardNode.Map()
+	id := h.GetShard()
+	if id == 0 {
+		if len(key) == 0 {
+			return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request has neither a shard nor a key: set header.shard")
+		}
+		id = m.ShardOfKey(key)
+	}
+	r, ok := s.shardNode.Replica(id)
+	switch {
+	case !ok:
+		return nil, s.noReplicaError(m, id)
+	case !r.Recovered():
+		return nil, &shard.NotLeaderError{Shard: id}
+	}
+	return r, nil
+}
+
+// noReplicaError returns the error for a shard without a replica on this node.
+func (s *service) noReplicaError(m *shard.Map, id uint32) error {
+	if replicas := m.Replicas(id); len(replicas) > 0 {
+		// The client asks the preferred leader next, which knows the current one.
+		return &shard.WrongNodeError{Shard: id, Replicas: replicas}
+	}
+	e := apierr.Errorf(kvdpb.Reason_REASON_UNKNOWN_SHARD, "shard %d does not exist", id)
+	if m.IsRemoved(id) {
+		e = apierr.Errorf(kvdpb.Reason_REASON_WRONG_SHARD, "shard %d was removed: refresh the cluster map", id)
+	}
+	e.Proto.Shard, e.Proto.Epoch = id, m.Epoch
+	return e
+}
+
+// statusError returns the gRPC status for a failed request. r is nil if no replica was found.
+func (s *service) statusError(err error, r *shard.Replica) error {
+	var id uint32
+	if r != nil {
+		id = r.ID()
+	}
+	pb := s.apiErrorOf(err, id)
+	return apierr.StatusWithCode(apierr.CodeOfError(pb, err), pb)
+}
+
+// withRequestTimeout returns ctx with a deadline: its own, but at most maxTimeout from now.
+func withRequestTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	deadline, ok := ctx.Deadline()
+	if !ok {
+		return context.WithTimeout(ctx, defaultTimeout)
+	}
+	if time.Until(deadline) > maxTimeout {
+		return context.WithTimeout(ctx, maxTimeout)
+	}
+	return ctx, func() {}
+}
+
+// beginRange waits until one more read of ranges may run on this node. The caller calls end when it is done.
+func (s *service) beginRange(ctx context.Context) (end func(), err error) {
+	waiting, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	user := replica.CallOf(ctx).User
+	if s.rangeSemaphore.WaitAndTake(waiting, user, 1) != nil {
+		return nil, apierr.OverloadedErrorf("too many concurrent range reads: you have used your share of the node's %d; retry later", s.rangeSemaphore.Limit())
+	}
+	return func() { s.rangeSemaphore.Return(user, 1) }, nil
+}
+
+// caller returns who makes a call, by the newest rules.
+func (s *service) caller(ctx context.Context) *authz.Caller { return s.auth.Caller(ctx) }

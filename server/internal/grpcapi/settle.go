@@ -1,0 +1,88 @@
+package grpcapi
+
+import (
+	"context"
+	"errors"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
+)
+
+// Settle finds out whether an earlier attempt to write was executed. If it was not, Settle makes sure that it never
+// will be, even if its message arrives later.
+func (s *kvService) Settle(ctx context.Context, req *kvdpb.SettleRequest) (*kvdpb.SettleResponse, error) {
+	c := s.caller(ctx)
+	r, out, err := s.proposeSettle(ctx, c, req)
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	resp := &kvdpb.SettleResponse{Header: s.responseHeader(r.ID())}
+	if out.Code == fsm.AttemptVoid {
+		resp.Void = true
+		return resp, nil
+	}
+	resp.Result = &kvdpb.WriteResult{Revision: out.Revision, Deleted: uint64(out.DeletedCount)}
+	resp.Otherwise, resp.Token = out.Code == fsm.ElseExecuted, out.Token
+	if out.Code != fsm.OK && out.Code != fsm.ElseExecuted && out.Code != fsm.TicketWaiting {
+		resp.Result.Error = s.outcomeError(r, c.HideRevision(out, s.keyIfWritten(ctx, r, req.Key, out.PrevRevision)))
+	} else if out.PrevRevision != 0 && len(c.ReadableKeys([][]byte{req.Key})) > 0 {
+		// The request does not say whether the write has asked for the previous version, so return it if the history still
+		// has it.
+		if prev, err := previousVersion(ctx, r.Store(), req.Key, out); err == nil {
+			resp.Result.Prev = prev
+		}
+	}
+	return resp, nil
+}
+
+// keyIfWritten returns key if it was written at the revision, and nil otherwise: a settle request may name another key
+// of the slot than the write did. For nil, HideRevision shows the revision only to callers who may read all keys.
+func (s *kvService) keyIfWritten(ctx context.Context, r *shard.Replica, key []byte, revision uint64) []byte {
+	if v, ok, err := r.Store().Get(ctx, key, revision); err == nil && ok && v.ModRevision == revision {
+		return key
+	}
+	return nil
+}
+
+func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvdpb.SettleRequest) (*shard.Replica, *fsm.Outcome, error) {
+	if err := checkKey(req.Key); err != nil {
+		return nil, nil, err
+	}
+	if req.ClientId == 0 {
+		return nil, nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "client_id must not be 0")
+	}
+	if err := checkAttempt(req.ClientId, req.Seq, req.FirstRev); err != nil {
+		return nil, nil, err
+	}
+	// A login is enough, because only the client that made the attempt knows its id. The key only identifies the slot, so
+	// the client needs no right to it.
+	r, err := s.route(c.RequireLogin(), req.Header, req.Key)
+	if e := (*apierr.Error)(nil); errors.As(err, &e) && e.Proto.Reason == kvdpb.Reason_REASON_WRONG_SHARD {
+		return nil, nil, apierr.Errorf(kvdpb.Reason_REASON_REQUEST_EXPIRED, "shard %d was removed, along with its deduplication records", e.Proto.Shard)
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	// The command needs no attempt of its own, because settling twice gives the same answer.
+	out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{
+		Op: &logpb.Command_Settle{Settle: &logpb.Settle{
+			ClientId: req.ClientId, Seq: req.Seq, FirstRev: req.FirstRev, Slot: uint32(slot.Of(req.Key)),
+		}},
+	})
+	if err != nil {
+		return r, nil, err
+	}
+	switch out.Code {
+	case fsm.OK, fsm.ElseExecuted, fsm.TicketWaiting, fsm.ConditionFailed, fsm.AttemptVoid:
+		return r, out, nil // all possible results of the attempt
+	default:
+		return r, nil, &apierr.Error{s.outcomeError(r, out)}
+	}
+}

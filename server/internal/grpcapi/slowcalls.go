@@ -1,0 +1,154 @@
+package grpcapi
+
+import (
+	"context"
+	"log/slog"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvd-io/kvd/internal/loglimit"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard/replica"
+)
+
+// slowLogInterval is how often a slow call is logged. Those in between are counted.
+const slowLogInterval = time.Second
+
+// slowCalls logs slow calls, with the steps that took their time. The lines have no keys, so that the log can be attached to
+// a report of a bug.
+type slowCalls struct {
+	threshold time.Duration // calls that take this long are slow
+	log       *slog.Logger
+	limiter   loglimit.Limiter
+}
+
+// stepFields has all steps of a call except replica.StepNode, each with its field in kvdpb.Took.
+var stepFields = []struct {
+	step  replica.Step
+	field func(*kvdpb.Took) *uint64
+}{
+	{replica.StepAwaitTurn, func(t *kvdpb.Took) *uint64 { return &t.Turn }},
+	{replica.StepQueue, func(t *kvdpb.Took) *uint64 { return &t.Queue }},
+	{replica.StepLog, func(t *kvdpb.Took) *uint64 { return &t.Log }},
+	{replica.StepFollowers, func(t *kvdpb.Took) *uint64 { return &t.Followers }},
+	{replica.StepApply, func(t *kvdpb.Took) *uint64 { return &t.Apply }},
+	{replica.StepPrepare, func(t *kvdpb.Took) *uint64 { return &t.Prepare }},
+}
+
+// stepTimes returns how long each step of a call took. elapsed is the duration of the whole call.
+func stepTimes(c *replica.Call, elapsed time.Duration) *kvdpb.Took {
+	t := &kvdpb.Took{Node: uint64(elapsed.Microseconds())}
+	t.Entry, t.Commands = c.Entry()
+	f := c.AwaitedFollower()
+	t.Follower, t.FollowerAt = f.Node, f.SlowPart
+	var sum time.Duration
+	for _, s := range stepFields {
+		sum += c.StepTime(s.step)
+	}
+	for _, s := range stepFields {
+		took := c.StepTime(s.step)
+		if sum > elapsed { // steps that overlapped share the time
+			took = time.Duration(float64(took) * float64(elapsed) / float64(sum))
+		}
+		*s.field(t) = uint64(took.Microseconds())
+	}
+	return t
+}
+
+// logIfSlow logs a call if it was slow.
+func (s *slowCalls) logIfSlow(c *activeCall, header *kvdpb.ResponseHeader, elapsed time.Duration) {
+	if elapsed < s.threshold {
+		return
+	}
+	skipped, ok := s.limiter.Allow(time.Now(), slowLogInterval)
+	if !ok {
+		return
+	}
+
+	times := header.GetTook()
+	if times == nil { // the call has failed
+		times = stepTimes(c.call, elapsed)
+	}
+	rest := times.Node
+	longestStep, longest := replica.StepNode, uint64(0)
+	var fields []any
+	for _, step := range stepFields {
+		n := *step.field(times)
+		rest -= min(n, rest)
+		if n > longest {
+			longestStep, longest = step.step, n
+		}
+		if n >= 1000 {
+			fields = append(fields, step.step.String(), roundToMillis(n))
+			if step.step == replica.StepFollowers && times.Follower != "" {
+				fields = append(fields, "follower", times.Follower, "follower_at", times.FollowerAt)
+			}
+		}
+	}
+	if rest > longest {
+		longestStep = replica.StepNode
+	}
+	line := append([]any{
+		"op", c.targetOfCall(0).op, "user", c.call.User, "shard", header.GetShard(),
+		"took", roundToMillis(times.Node), "most", longestStep.String(),
+	}, fields...)
+	s.log.Warn("slow request", append(line, "others", skipped)...)
+}
+
+func roundToMillis(micros uint64) time.Duration {
+	return (time.Duration(micros) * time.Microsecond).Round(time.Millisecond)
+}
+
+// measureCall adds the times of the steps to the response, and records the call for slowCalls, traffic and callProblems.
+func (s *service) measureCall(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	if !isMeasured(info.FullMethod) {
+		return handler(ctx, req)
+	}
+	active := &activeCall{call: replica.CallOf(ctx), startTime: time.Now(), callCount: 1, targetOfCall: func(int) callTarget {
+		t := targetOfRequest(req)
+		t.op = strings.ToLower(authz.CallName(info.FullMethod))
+		return t
+	}}
+	if r, ok := req.(interface{ GetHeader() *kvdpb.Header }); ok {
+		active.shard = r.GetHeader().GetShard()
+	}
+	s.traffic.addCall(active)
+	resp, err := handler(ctx, req)
+	now := time.Now()
+	var ended callCounts
+	ended.add(countedCode(ctx, status.Code(err)), 1)
+	s.endCall(active, now, ended, func(int) int { return sizeOf(req) + sizeOf(resp) })
+	elapsed := now.Sub(active.startTime)
+	var header *kvdpb.ResponseHeader
+	if r, ok := resp.(interface{ GetHeader() *kvdpb.ResponseHeader }); ok && err == nil {
+		header = r.GetHeader()
+	}
+	if header != nil {
+		header.Took = stepTimes(active.call, elapsed)
+	}
+	s.slowCalls.logIfSlow(active, header, elapsed)
+	return resp, err
+}
+
+func sizeOf(message any) int {
+	if m, ok := message.(proto.Message); ok {
+		return proto.Size(m)
+	}
+	return 0
+}
+
+// isMeasured reports whether the duration of a call says something about the node. A wait for a lock depends on the lock's
+// holder.
+func isMeasured(method string) bool {
+	for _, service := range []string{kvdpb.KV_ServiceDesc.ServiceName, kvdpb.Lease_ServiceDesc.ServiceName, kvdpb.Lock_ServiceDesc.ServiceName} {
+		if strings.HasPrefix(method, "/"+service+"/") {
+			return method != kvdpb.Lock_Await_FullMethodName
+		}
+	}
+	return false
+}

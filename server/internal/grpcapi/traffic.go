@@ -1,0 +1,181 @@
+package grpcapi
+
+import (
+	"bytes"
+	"cmp"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/shard/replica"
+)
+
+const (
+	// minSampleInterval is the shortest time between two samples, and sampleRetention how long they are kept.
+	minSampleInterval = 2500 * time.Microsecond
+	sampleRetention   = 10 * time.Second
+	maxSamples        = int(sampleRetention / minSampleInterval)
+	// maxSampleKeyBytes is the length to which keys are cut.
+	maxSampleKeyBytes = 256
+	// maxActiveCalls is how many calls in progress are reported.
+	maxActiveCalls = 100
+)
+
+// traffic has the calls in progress, and samples of those that have ended, for `kvctl top`. Its zero value is ready for use.
+type traffic struct {
+	mu          sync.Mutex // guards the fields below
+	startTime   time.Time  // start of the first call
+	activeCalls map[*activeCall]struct{}
+	samples     []callSample // oldest first
+	nextSample  callSample   // chosen at random among the calls since the last sample
+}
+
+// callSample is a sample, with the time at which it was taken.
+type callSample struct {
+	takenAt time.Time
+	*kvdpb.CallSample
+}
+
+// activeCall is a call or a message on which the node works.
+type activeCall struct {
+	call      *replica.Call
+	shard     uint32 // 0: the shard of the first key
+	startTime time.Time
+	callCount int // calls in the message, or 1
+	// targetOfCall returns what the i-th call is about. It reads the request, so it must not be called after the end.
+	targetOfCall func(i int) callTarget
+}
+
+func (t *traffic) addCall(c *activeCall) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.activeCalls == nil {
+		t.activeCalls = make(map[*activeCall]struct{})
+		t.startTime = c.startTime
+	}
+	t.activeCalls[c] = struct{}{}
+}
+
+// removeCall removes a call or message that has ended. `answered` is how many of its calls count: clients repeat the others.
+// size returns the bytes of the i-th call.
+func (t *traffic) removeCall(c *activeCall, now time.Time, answered int, size func(i int) int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	delete(t.activeCalls, c)
+	if answered == 0 {
+		return
+	}
+	if t.nextSample.CallSample == nil {
+		t.nextSample.CallSample = new(kvdpb.CallSample)
+	}
+	s := t.nextSample.CallSample
+	s.Calls += uint64(answered)
+	if rand.Uint64N(s.Calls) < uint64(answered) { // each call is chosen with the same probability
+		i := rand.IntN(c.callCount)
+		about := c.targetOfCall(i)
+		s.Op, s.Key, s.User, s.Bytes = about.op, about.firstKey(), c.call.User, uint64(size(i))
+	}
+	t.nextSample.takenAt = now
+	if len(t.samples) == 0 || now.Sub(t.samples[len(t.samples)-1].takenAt) >= minSampleInterval {
+		t.addSample(now)
+	}
+}
+
+// addSample adds nextSample to the samples, and drops old ones. The caller holds mu.
+func (t *traffic) addSample(now time.Time) {
+	if t.nextSample.CallSample != nil {
+		t.samples = append(t.samples, t.nextSample)
+		t.nextSample = callSample{}
+	}
+	old := 0
+	for old < len(t.samples) && (len(t.samples)-old > maxSamples || now.Sub(t.samples[old].takenAt) > sampleRetention) {
+		old++
+	}
+	t.samples = t.samples[old:]
+}
+
+// longestByShard returns for each shard how long the oldest slow call has been in progress.
+func (t *traffic) longestByShard(now time.Time, shardOf func(*activeCall) uint32) map[uint32]time.Duration {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	out := make(map[uint32]time.Duration)
+	for c := range t.activeCalls {
+		if c.isSlow(now) {
+			id := shardOf(c)
+			out[id] = max(out[id], now.Sub(c.startTime))
+		}
+	}
+	return out
+}
+
+// report returns the samples and the calls in progress. addStep adds to a call its shard, and what it waits for.
+func (t *traffic) report(now time.Time, addStep func(c *activeCall, pb *kvdpb.CallUnderWay)) *kvdpb.GetTopResponse {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.addSample(now)
+	out := &kvdpb.GetTopResponse{WindowMs: uint64(min(now.Sub(t.startTime), sampleRetention).Milliseconds())}
+	for _, s := range t.samples {
+		out.Samples = append(out.Samples, s.CallSample)
+	}
+	oldest := make([]*activeCall, 0, len(t.activeCalls))
+	for c := range t.activeCalls {
+		oldest = append(oldest, c)
+	}
+	slices.SortFunc(oldest, func(a, b *activeCall) int { return a.startTime.Compare(b.startTime) })
+	for _, c := range oldest[:min(len(oldest), maxActiveCalls)] {
+		about := c.targetOfCall(0)
+		pb := &kvdpb.CallUnderWay{
+			Op: about.op, Key: about.firstKey(), User: c.call.User, Calls: uint32(c.callCount), AgeUs: uint64(now.Sub(c.startTime).Microseconds()),
+		}
+		addStep(c, pb)
+		out.UnderWay = append(out.UnderWay, pb)
+	}
+	return out
+}
+
+// firstKey returns a copy of the first key, or of the start of the first range, cut to maxSampleKeyBytes.
+func (t callTarget) firstKey() []byte {
+	var key []byte
+	switch {
+	case len(t.keys) > 0:
+		key = t.keys[0]
+	case len(t.ranges) > 0:
+		key = t.ranges[0][0]
+	}
+	return bytes.Clone(key[:min(len(key), maxSampleKeyBytes)])
+}
+
+// targetInBatch returns what the i-th call of a message is about.
+func targetInBatch(req *kvdpb.BatchRequest, i int) callTarget {
+	if i < len(req.Writes) {
+		t := targetOfWrite(req.Writes[i])
+		t.op = cmp.Or(t.op, "write") // it is malformed
+		return t
+	}
+	i -= len(req.Writes)
+	if i < len(req.Gets) {
+		return callTarget{op: "get", keys: [][]byte{req.Gets[i].GetKey()}}
+	}
+	return callTarget{op: "keep-alive"}
+}
+
+// sizeInBatch returns the size of the i-th call of a message and of its result.
+func sizeInBatch(req *kvdpb.BatchRequest, resp *kvdpb.BatchResponse, i int) (size int) {
+	if i < len(req.Writes) {
+		size = req.Writes[i].SizeVT()
+		if i < len(resp.Writes) {
+			size += resp.Writes[i].SizeVT()
+		}
+		return size
+	}
+	i -= len(req.Writes)
+	if i < len(req.Gets) {
+		size = req.Gets[i].SizeVT()
+		if i < len(resp.Gets) {
+			size += resp.Gets[i].SizeVT()
+		}
+	}
+	return size
+}

@@ -1,0 +1,302 @@
+package grpcapi
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/twophase"
+	"github.com/kvd-io/kvd/store"
+)
+
+// Txn implements kvdpb.KVServer.
+func (s *kvService) Txn(ctx context.Context, req *kvdpb.TxnRequest) (*kvdpb.TxnResponse, error) {
+	r, resp, err := s.executeTxnRequest(ctx, req)
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	resp.Header = s.responseHeader(r.ID())
+	return resp, nil
+}
+
+// executeTxnRequest executes a transaction, and returns the replica to which it was routed.
+func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest) (*shard.Replica, *kvdpb.TxnResponse, error) {
+	a := attemptOf(req.Attempt)
+	if err := checkAttempt(a.clientID, req.Attempt.GetSeq(), a.revisionAtFirstTry); err != nil {
+		return nil, nil, err
+	}
+	c := s.caller(ctx)
+	t, err := newTxn(c, req, s.featureLevel())
+	if err != nil {
+		return nil, nil, err
+	}
+	r, err := s.route(c.RequireLoginUnlessObserving(), req.Header, t.outcomeKey)
+	if err != nil {
+		return nil, nil, err
+	}
+	limit := s.newResponseLimit(ctx)
+	defer limit.release()
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	if err := s.admitTxn(ctx, r, t, new(slotHandOverDeadline)); err != nil {
+		return r, nil, err
+	}
+	if len(t.partByShard) == 1 && !t.mayWrite() {
+		defer r.ReleaseLatch(req.Hold)
+		resp, err := s.executeReadOnlyTxn(ctx, r, t, limit)
+		if now := s.caller(ctx); now != c && err == nil { // see authenticator.InterceptUnary
+			err = now.AuthorizeTxn(req)
+		}
+		return r, resp, err
+	}
+	out, err := s.executeTxn(ctx, c, r, a.newGroup(), req.Attempt.GetSeq(), t)
+	if err != nil {
+		return r, nil, err
+	}
+	resp, err := s.txnResponse(ctx, r, t, out, limit)
+	return r, resp, err
+}
+
+// decodeTxn decodes, checks and authorizes a transaction that is one of the writes of the message.
+func (m *message) decodeTxn(data []byte) (*txn, error) {
+	req := new(kvdpb.TxnRequest)
+	if err := req.UnmarshalVTUnsafe(data); err != nil {
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the transaction cannot be decoded: %v", err)
+	}
+	if req.HasUnknown() {
+		return nil, errUnknownFields(m.ctx)
+	}
+	req.Header = m.header
+	t, err := newTxn(m.caller, req, m.featureLevel())
+	if err == nil && !t.mayWrite() {
+		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the transaction is read-only: use the Txn RPC")
+	}
+	return t, err
+}
+
+// splitTxn divides a transaction into parts, one for each shard. The shard of r decides the transaction, and remembers its
+// outcome.
+func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadline *slotHandOverDeadline) error {
+	if t.outcomeKey != nil {
+		if err := s.awaitSlot(ctx, r, slot.Of(t.outcomeKey), deadline); err != nil {
+			return err
+		}
+	}
+	// get the layout first: if slots move afterwards, the state machine refuses the entry
+	layout, m := r.Store().LayoutRevision(), s.slotOwners(r)
+	if t.hasMultiSlotRange {
+		if err := s.checkLayouts(ctx, r, m.Map, t.req.Header); err != nil {
+			return err
+		}
+	}
+	if t.outcomeKey == nil {
+		outcomeSlot, ok := outcomeSlotOfRanges(m, t.req)
+		if !ok {
+			return s.wrongShardError(r)
+		}
+		t.command.Slot = &outcomeSlot
+	}
+	t.partByShard = twophase.Split(m, t.command)
+	if t.partByShard[r.ID()] == nil {
+		return s.wrongShardError(r) // the shard has no part of the transaction
+	}
+	m.setLayouts(t, layout)
+	if len(t.partByShard) > 1 && t.singleShardOnly {
+		return errSingleShardOnly
+	}
+	t.roundParticipant = r.Txns().RoundParticipant(t.partByShard)
+	return nil
+}
+
+// errSingleShardOnly refuses a transaction of several shards that writes keys of etcd's, Consul's or ZooKeeper's clients.
+// It could be executed at a revision below one that these clients have seen.
+var errSingleShardOnly = apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+	"a cross-shard transaction cannot write etcd, Consul or ZooKeeper keys ({etcd/...}, {consul/...}, {zookeeper/...}): these can "+
+		"only be written together with keys on the same shard")
+
+// outcomeSlotOfRanges returns the slot that remembers the outcome of a transaction that has only ranges. ok is false if the
+// deciding shard does not own it.
+//
+// Clients of the first release choose the deciding shard by another rule. For them, it is any slot of that shard, as long as
+// no slots have moved.
+func outcomeSlotOfRanges(m slotOwners, req *kvdpb.TxnRequest) (outcomeSlot uint32, ok bool) {
+	at := slot.OfRanges(req.Ranges())
+	if m.ownerOfSlot(at) == m.ownShard {
+		return uint32(at), true
+	}
+	return m.AnySlotOf(m.ownShard), req.Header.GetCluster() == 0 && m.LayoutRevisionSum == 0
+}
+
+// executeTxn executes a transaction. The group g has the attempt, and no commands yet.
+func (s *service) executeTxn(ctx context.Context, c *authz.Caller, r *shard.Replica, g *logpb.Group, seq uint64, t *txn) (out *fsm.Outcome, err error) {
+	if err := s.authorizeTxnLeases(ctx, c, r, t); err != nil {
+		return nil, err
+	}
+	switch {
+	case len(t.partByShard) == 1:
+		layout := r.Store().LayoutRevision()
+		if err := r.Lessor().EnsureAttachments(ctx, t.command); err != nil {
+			return nil, err
+		}
+		g.Commands = []*logpb.Command{{Seq: seq, Op: &logpb.Command_Txn{Txn: t.command}}}
+		out, err = r.ProposeInTurn(ctx, g, t.req.Hold)
+		if err == nil {
+			out.CorrectForLayout(layout, r.Store().LayoutRevision())
+		}
+	case t.roundParticipant != 0:
+		res := r.Txns().ExecuteBatch(ctx, t.roundParticipant, []*twophase.Txn{t.forCoordinator(r.ID(), g, seq)})[0]
+		out, err = res.Outcome, res.Err
+	default:
+		out, err = r.Txns().Execute(ctx, t.forCoordinator(r.ID(), g, seq))
+	}
+	if err == nil {
+		r.ReleaseLatch(t.req.Hold)
+	}
+	return out, err
+}
+
+// forCoordinator returns a cross-shard transaction as the leader of its anchor executes it.
+func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophase.Txn {
+	t.partByShard[anchor].Slot = t.command.Slot
+	return &twophase.Txn{
+		Group: g, Seq: seq, ClientLatch: t.req.Hold, FirstTryRevision: t.req.Since, Impatient: t.req.Impatient,
+		Slot: uint16(t.command.GetSlot()), Parts: t.partByShard,
+	}
+}
+
+// txnResponse returns the answer to a transaction with an outcome.
+func (s *service) txnResponse(ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, limit *responseLimit) (*kvdpb.TxnResponse, error) {
+	if out.Code != fsm.OK && out.Code != fsm.ElseExecuted {
+		return nil, &apierr.Error{s.outcomeError(r, out)}
+	}
+	resp, err := s.readTxnResponse(ctx, r, t, out, limit)
+	if err != nil {
+		return nil, fmt.Errorf("%w: the transaction was executed, but reading its results timed out: %w", shard.ErrOutcomeUnknown, err)
+	}
+	return resp, nil
+}
+
+// fillTxnResult fills in the result of a transaction among the writes of a message.
+func (s *service) fillTxnResult(ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, res *kvdpb.WriteResult, limit *responseLimit) {
+	var err error
+	res.Txn, err = s.txnResponse(ctx, r, t, out, limit)
+	if err != nil {
+		res.Error = s.apiErrorOf(err, r.ID())
+		return
+	}
+	res.Revision = out.Revision
+}
+
+// executeReadOnlyTxn executes a transaction that reads one shard and writes nothing. It needs no log entry.
+func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t *txn, limit *responseLimit) (*kvdpb.TxnResponse, error) {
+	st, read := r.Store(), fsm.AccessesOf(t.command)
+	for {
+		if err := prepareRead(ctx, r, read); err != nil {
+			return nil, err
+		}
+		layout := st.LayoutRevision()
+		// Check the locks before the revision is chosen, and again in executeReadOnlyTxnAt. If they are held both
+		// times, they were held at that revision.
+		if err := s.checkSlotsAndFences(r, t); err != nil {
+			return nil, err
+		}
+		at, err := currentRevision(ctx, r, read)
+		if err != nil {
+			return nil, err
+		}
+		resp, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
+			return s.executeReadOnlyTxnAt(ctx, r, t, at, maxBytes)
+		})
+		switch {
+		case err != nil:
+		case t.hasMultiSlotRange:
+			err = s.checkLayouts(ctx, r, s.shardNode.Map(), t.req.Header)
+		case st.LayoutRevision() != layout: // checkSlotsAndFences has found that the shard had all slots before
+			err = s.wrongShardError(r)
+		}
+		// If history up to this revision was dropped meanwhile, the answer may lack something.
+		if !errors.Is(err, store.ErrCompacted) && (err != nil || st.State().CompactedRevision <= at) {
+			return resp, err
+		}
+		limit.resizeResult(resp.SizeVT(), 0)
+	}
+}
+
+// executeReadOnlyTxnAt is executeReadOnlyTxn at a revision for which currentRevision has made the replica ready.
+func (s *kvService) executeReadOnlyTxnAt(ctx context.Context, r *shard.Replica, t *txn, at uint64, maxBytes int) (*kvdpb.TxnResponse, error) {
+	st := r.Store()
+	if t.rangeCount > 0 {
+		end, err := s.beginRange(ctx)
+		if err != nil {
+			return nil, err
+		}
+		defer end()
+	}
+	if err := s.checkSlotsAndFences(r, t); err != nil {
+		return nil, err
+	}
+	keysLeft := fsm.MaxTxnKeys
+	succeeded, err := fsm.ComparesHold(storeView{ctx, st, at}, st.OwnsSlot, t.command.Compares, &keysLeft)
+	if err == nil && keysLeft < 0 {
+		err = apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.TooManyKeys})
+	}
+	if err != nil {
+		return nil, err
+	}
+	resp := &kvdpb.TxnResponse{Succeeded: succeeded, Revision: at}
+	resp.Results, err = readResults(ctx, st, t.executedBranch(succeeded), at, at, maxBytes)
+	return resp, err
+}
+
+// checkSlotsAndFences returns an error unless the shard owns all slots of a transaction, and all its fences hold.
+func (s *service) checkSlotsAndFences(r *shard.Replica, t *txn) error {
+	code := fsm.CheckFences(r.Locks(), t.command.Fences)
+	switch {
+	case !t.allSlotsOwned(r.Store().OwnsSlot): // after the locks were read: see checkSlotOwner
+		return s.wrongShardError(r)
+	case code != fsm.OK:
+		return apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: code})
+	}
+	return nil
+}
+
+// storeView is a store at a revision, as package fsm reads it.
+type storeView struct {
+	ctx      context.Context //nolint:containedctx // of the request
+	store    *store.Store
+	revision uint64
+}
+
+func (v storeView) GetMeta(key []byte) (store.Version, bool, error) {
+	return v.store.Get(v.ctx, key, v.revision)
+}
+
+func (v storeView) CompareValue(key, value []byte) (order int, found bool, err error) {
+	have, found, err := v.GetMeta(key)
+	return bytes.Compare(have.Value, value), found, err
+}
+
+func (v storeView) Versions(start, end []byte, limit int) (all []store.Version, more bool, err error) {
+	for {
+		page, err := v.store.Range(v.ctx, store.RangeOptions{Start: start, End: end, Revision: v.revision, Limit: limit + 1 - len(all), KeysOnly: true})
+		if err != nil {
+			return nil, false, err
+		}
+		all = append(all, page.Versions...)
+		if len(all) > limit {
+			return all[:limit], true, nil
+		}
+		if !page.More {
+			return all, false, nil
+		}
+		start = page.Next
+	}
+}

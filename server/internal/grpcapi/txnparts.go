@@ -1,0 +1,279 @@
+package grpcapi
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/store"
+)
+
+// anyHasResult reports whether an operation has a result. Only a put without its previous version
+// has none.
+func anyHasResult(ops []*kvdpb.TxnOp) bool {
+	return slices.ContainsFunc(ops, func(op *kvdpb.TxnOp) bool {
+		put, ok := op.Op.(*kvdpb.TxnOp_Put)
+		return !ok || put.Put.Prev
+	})
+}
+
+// shardOps has the operations of a branch that concern one shard.
+type shardOps struct {
+	ops       []*kvdpb.TxnOp
+	opIndexes []int // of the operations in the branch
+}
+
+// splitOps divides the operations of a branch among the shards that have their keys. local is true if all belong to
+// m.ownShard.
+func splitOps(m slotOwners, ops []*kvdpb.TxnOp) (parts map[uint32]*shardOps, local bool) {
+	parts = make(map[uint32]*shardOps)
+	add := func(shard uint32, i int, op *kvdpb.TxnOp) {
+		p := parts[shard]
+		if p == nil {
+			p = &shardOps{}
+			parts[shard] = p
+		}
+		p.ops, p.opIndexes = append(p.ops, op), append(p.opIndexes, i)
+	}
+	for i, op := range ops {
+		switch o := op.Op.(type) {
+		case *kvdpb.TxnOp_Put: // without the value, which the shard has
+			slim := &kvdpb.PutOp{Key: o.Put.Key, Prev: o.Put.Prev}
+			add(m.Owner(o.Put.Key), i, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: slim}})
+		case *kvdpb.TxnOp_Delete:
+			add(m.Owner(o.Delete.Key), i, op)
+		case *kvdpb.TxnOp_Get:
+			add(m.Owner(o.Get.Key), i, op)
+		case *kvdpb.TxnOp_DeleteRange:
+			for _, shard := range m.ShardsInRange(o.DeleteRange.Start, o.DeleteRange.End) {
+				add(shard, i, op)
+			}
+		case *kvdpb.TxnOp_Range:
+			for _, shard := range m.ShardsInRange(o.Range.Start, o.Range.End) {
+				add(shard, i, op)
+			}
+		}
+	}
+	return parts, len(parts) == 0 || (len(parts) == 1 && parts[m.ownShard] != nil)
+}
+
+// partsExceedGrantError is errExceedsGrant for a cross-shard transaction.
+type partsExceedGrantError struct {
+	shards     int // whose results exceed the grant
+	otherBytes int // of the other shards' results
+}
+
+func (partsExceedGrantError) Error() string { return errExceedsGrant.Error() }
+func (partsExceedGrantError) Unwrap() error { return errExceedsGrant }
+
+// gatherResults gets the results of a transaction at a revision from all shards that have a part of the branch, and merges
+// them. It returns errExceedsGrant if the results of a shard exceed maxBytes.
+func (s *service) gatherResults(
+	ctx context.Context, m slotOwners, ops []*kvdpb.TxnOp, parts map[uint32]*shardOps, at uint64, maxBytes int,
+) ([]*kvdpb.TxnResult, error) {
+	requests, ctx := errgroup.WithContext(ctx)
+	var mu sync.Mutex // guards answers and exceeded
+	var exceeded partsExceedGrantError
+	answers := make(map[uint32][]*kvdpb.TxnResult)
+	for id, p := range parts {
+		if !anyHasResult(p.ops) {
+			continue
+		}
+		requests.Go(func() error {
+			results, err := s.requestResults(ctx, m, id, p, at, maxBytes)
+			mu.Lock()
+			defer mu.Unlock()
+			if errors.Is(err, errExceedsGrant) {
+				exceeded.shards++
+				return nil
+			}
+			if err != nil {
+				return fmt.Errorf("shard %d: %w", id, err)
+			}
+			for _, res := range results {
+				exceeded.otherBytes += res.SizeVT()
+			}
+			answers[id] = results
+			return nil
+		})
+	}
+	if err := requests.Wait(); err != nil {
+		return nil, err
+	}
+	if exceeded.shards > 0 {
+		return nil, exceeded
+	}
+	byOp := make([][]*kvdpb.TxnResult, len(ops)) // by operation
+	for id, p := range parts {
+		for k, res := range answers[id] {
+			byOp[p.opIndexes[k]] = append(byOp[p.opIndexes[k]], res)
+		}
+	}
+	results := make([]*kvdpb.TxnResult, len(ops))
+	bytesLeft := MaxTxnBytes
+	for i, op := range ops {
+		results[i] = mergeResults(op, byOp[i], &bytesLeft, at)
+	}
+	return results, nil
+}
+
+// requestResults gets the results of a part from the leader of its shard.
+func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p *shardOps, at uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
+	reply, err := s.shardNode.AskLeader(ctx, id, &peerpb.AnswerRequest{Revision: at, Ops: p.ops, Layout: m.layoutOf(id), MaxBytes: uint32(maxBytes)})
+	if err != nil {
+		return nil, err
+	}
+	if reply.ExceedsMaxBytes {
+		return nil, errExceedsGrant
+	}
+	if len(reply.Results) != len(p.ops) {
+		return nil, fmt.Errorf("got %d results for %d operations", len(reply.Results), len(p.ops))
+	}
+	return reply.Results, nil
+}
+
+// answerTxnPart returns the results of those operations of an executed transaction that concern this shard. The node that
+// answers the client requests them from the shard's leader. Without a revision, it returns what the operations read now.
+func (s *service) answerTxnPart(ctx context.Context, r *shard.Replica, req *peerpb.AnswerRequest) (*peerpb.AnswerReply, error) {
+	var before uint64 // the revision just before the transaction
+	var err error
+	if req.Revision == 0 {
+		err = prepareRead(ctx, r, opAccesses(req.Ops))
+	} else {
+		before = req.Revision - 1
+		s.shardNode.Clock().ObserveIssued(req.Revision)
+		err = s.prepareReadAt(ctx, r, req.Revision, opAccesses(req.Ops))
+	}
+	if err != nil {
+		return nil, err
+	}
+	// Acquire the place after the waits above, so that waiting ranges have none.
+	end, err := s.beginRange(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer end()
+	layout := r.Store().LayoutRevision()
+	results, err := readResults(ctx, r.Store(), req.Ops, before, req.Revision, int(min(cmp.Or(req.MaxBytes, MaxTxnBytes), MaxTxnBytes)))
+	if errors.Is(err, errExceedsGrant) {
+		return &peerpb.AnswerReply{ExceedsMaxBytes: true}, nil
+	}
+	if err == nil && !ownedAllKeys(r.Store(), layout, req.Ops, req.Layout) {
+		return nil, slot.ErrWrongShard // after an Error, the other node would ask this shard again
+	}
+	return &peerpb.AnswerReply{Results: results}, err
+}
+
+// ownedAllKeys reports whether a shard has owned all keys of some operations while their results were read. `before` is
+// the shard's layout from before the read, and `layout` is the one by which ranges were divided among the shards; nil:
+// slots cannot have moved.
+func ownedAllKeys(st *store.Store, before uint64, ops []*kvdpb.TxnOp, layout *uint64) bool {
+	for _, a := range opAccesses(ops) {
+		at, one := slot.Of(a.Start), true
+		if a.IsRange {
+			at, one = slot.OfRange(a.Start, a.End)
+		}
+		if (one && !st.OwnsSlot(at)) || (!one && layout != nil && *layout != st.LayoutRevision()) {
+			return false
+		}
+	}
+	return st.LayoutRevision() == before
+}
+
+// opAccesses returns the keys that the results of operations need.
+func opAccesses(ops []*kvdpb.TxnOp) []conflict.Access {
+	all := make([]conflict.Access, 0, len(ops))
+	for _, op := range ops {
+		switch o := op.Op.(type) {
+		case *kvdpb.TxnOp_Put:
+			all = append(all, conflict.Key(o.Put.Key, false))
+		case *kvdpb.TxnOp_Delete:
+			all = append(all, conflict.Key(o.Delete.Key, false))
+		case *kvdpb.TxnOp_Get:
+			all = append(all, conflict.Key(o.Get.Key, false))
+		case *kvdpb.TxnOp_DeleteRange:
+			all = append(all, conflict.Range(o.DeleteRange.Start, o.DeleteRange.End, false))
+		case *kvdpb.TxnOp_Range:
+			all = append(all, conflict.Range(o.Range.Start, o.Range.End, false))
+		}
+	}
+	return all
+}
+
+// mergeResults merges the results that the shards have for one operation.
+func mergeResults(op *kvdpb.TxnOp, all []*kvdpb.TxnResult, bytesLeft *int, at uint64) *kvdpb.TxnResult {
+	out := new(kvdpb.TxnResult)
+	for _, res := range all {
+		if res.Error != nil {
+			return &kvdpb.TxnResult{Error: res.Error}
+		}
+		out.Count += res.Count
+		out.More = out.More || res.More
+		out.Kvs = append(out.Kvs, res.Kvs...)
+		if res.Kv == nil {
+			continue
+		}
+		*bytesLeft -= versionOverheadBytes + len(res.Kv.Key) + len(res.Kv.Value)
+		if *bytesLeft < 0 {
+			out.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST,
+				"the transaction was executed, but this result does not fit in the response: read it at revision %d", at).Proto
+			return out
+		}
+		out.Kv = res.Kv
+	}
+	rng := op.GetRange()
+	if rng == nil {
+		return out
+	}
+	if rng.Limit > 0 && out.Count > rng.Limit {
+		out.Count, out.More = rng.Limit, true
+	}
+	slices.SortFunc(out.Kvs, func(a, b *kvdpb.KeyValue) int {
+		if rng.Reverse {
+			a, b = b, a
+		}
+		return bytes.Compare(a.Key, b.Key)
+	})
+	// A shard whose answer was full may have more keys after its last one. So the result ends
+	// at the first such place.
+	for i, kv := range out.Kvs {
+		*bytesLeft -= versionOverheadBytes + len(kv.Key) + len(kv.Value)
+		if *bytesLeft < 0 || (rng.Limit > 0 && uint64(i) >= rng.Limit) || isBeyondReturnedKeys(kv.Key, all, rng.Reverse) {
+			out.Kvs, out.More = out.Kvs[:i], true
+			break
+		}
+	}
+	return out
+}
+
+// isBeyondReturnedKeys reports whether a key sorts after the last key of a shard that has more keys than it has returned.
+func isBeyondReturnedKeys(key []byte, all []*kvdpb.TxnResult, reverse bool) bool {
+	for _, res := range all {
+		if !res.More {
+			continue
+		}
+		if len(res.Kvs) == 0 {
+			return true
+		}
+		order := bytes.Compare(key, res.Kvs[len(res.Kvs)-1].Key)
+		if reverse {
+			order = -order
+		}
+		if order > 0 {
+			return true
+		}
+	}
+	return false
+}

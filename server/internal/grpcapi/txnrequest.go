@@ -1,0 +1,281 @@
+package grpcapi
+
+import (
+	"slices"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+)
+
+// txn is a transaction that has been checked and authorized.
+type txn struct {
+	req               *kvdpb.TxnRequest
+	command           *logpb.Txn
+	outcomeKey        []byte // its slot remembers the outcome; nil: there are only ranges
+	sizeBytes         int    // size of keys and values
+	keys              [][]byte
+	rangeCount        int                   // number of ranges in compares and operations
+	rangeSlots        []uint16              // slots of the ranges that lie within one slot
+	hasMultiSlotRange bool                  // a range spans several slots
+	attachesLeases    bool                  // a put attaches its key to a lease
+	singleShardOnly   bool                  // it writes keys that only transactions of a single shard may write
+	featureLevel      uint32                // of the cluster
+	partByShard       map[uint32]*logpb.Txn // by shard, set by split
+	roundParticipant  uint32                // see twophase.Txns.RoundParticipant; set by split
+}
+
+// newTxn checks and authorizes a transaction, and converts it for the log.
+func newTxn(c *authz.Caller, req *kvdpb.TxnRequest, featureLevel uint32) (*txn, error) {
+	compares, ops := len(req.Compares), len(req.Then)+len(req.Otherwise)
+	if n := max(compares, ops); n == 0 || n > MaxTxnOps {
+		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the transaction has %d compares and %d operations: send at least one, and up to %d of each",
+			compares, ops, MaxTxnOps)
+		e.Proto.Limit = MaxTxnOps
+		return nil, e
+	}
+	t := &txn{req: req, command: &logpb.Txn{}, featureLevel: featureLevel}
+	var err error
+	t.command.Compares, err = t.convertCompares(req.Compares)
+	if err != nil {
+		return nil, err
+	}
+	if err := t.convertFences(req.Fences); err != nil {
+		return nil, err
+	}
+	compared := t.keys
+	t.keys = nil
+	t.command.Then, err = t.convertBranch("then", req.Then)
+	if err == nil {
+		t.command.Otherwise, err = t.convertBranch("else", req.Otherwise)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if t.rangeCount > MaxTxnRanges {
+		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the transaction has %d ranges in its compares and operations: the limit is %d", t.rangeCount, MaxTxnRanges)
+		e.Proto.Limit = MaxTxnRanges
+		return nil, e
+	}
+	if t.sizeBytes > MaxTxnBytes {
+		return nil, tooLargeError(kvdpb.Reason_REASON_MESSAGE_TOO_LARGE, "transaction", t.sizeBytes, MaxTxnBytes)
+	}
+	if err := c.AuthorizeTxn(req); err != nil {
+		return nil, err
+	}
+	t.command.Compares = append(t.command.Compares, c.ComparesForCreateOnlyPuts(req.Then)...)
+	t.setOutcomeKey(compared)
+	t.keys = append(t.keys, compared...)
+	return t, nil
+}
+
+// setOutcomeKey chooses the key whose slot remembers the outcome: the first key that is written, or else the first one that
+// is read or compared.
+func (t *txn) setOutcomeKey(compared [][]byte) {
+	for _, writes := range [][]*logpb.Write{t.command.Then, t.command.Otherwise} {
+		for _, w := range writes {
+			if t.outcomeKey != nil {
+				break
+			}
+			switch op := w.Op.(type) {
+			case *logpb.Write_Put:
+				t.outcomeKey = op.Put.Key
+			case *logpb.Write_Delete:
+				t.outcomeKey = op.Delete.Key
+			}
+		}
+	}
+	for _, key := range slices.Concat(t.keys, compared) {
+		if t.outcomeKey == nil {
+			t.outcomeKey = key
+		}
+	}
+	if t.outcomeKey != nil {
+		at := uint32(slot.Of(t.outcomeKey))
+		t.command.Slot = &at
+	}
+}
+
+// mayWrite reports whether the transaction may write.
+func (t *txn) mayWrite() bool { return len(t.command.Then)+len(t.command.Otherwise) > 0 }
+
+// mayPut reports whether the transaction may put a key.
+func (t *txn) mayPut() bool {
+	put := func(w *logpb.Write) bool { return w.GetPut() != nil }
+	return slices.ContainsFunc(t.command.Then, put) || slices.ContainsFunc(t.command.Otherwise, put)
+}
+
+// needsOwnEntry reports whether the transaction cannot be one of several commands in a log entry.
+func (t *txn) needsOwnEntry() bool {
+	return len(t.partByShard) > 1 || t.req.Hold != 0 || t.attachesLeases
+}
+
+// allSlotsOwned reports whether `owns` returns true for the slots of all keys, and of all ranges within one slot.
+func (t *txn) allSlotsOwned(owns func(uint16) bool) bool {
+	for _, at := range t.rangeSlots {
+		if !owns(at) {
+			return false
+		}
+	}
+	for _, key := range t.keys {
+		if !owns(slot.Of(key)) {
+			return false
+		}
+	}
+	return true
+}
+
+func (t *txn) convertCompares(list []*kvdpb.Compare) ([]*logpb.Compare, error) {
+	all := make([]*logpb.Compare, len(list))
+	for i, c := range list {
+		var err error
+		all[i], err = t.convertCompare(c)
+		if err != nil {
+			return nil, apierr.AddContext(err, "compare %d", i+1)
+		}
+	}
+	return all, nil
+}
+
+func (t *txn) convertFences(list []*kvdpb.Fence) error {
+	if len(list) > MaxTxnFences {
+		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the transaction has %d fences: the limit is %d", len(list), MaxTxnFences)
+		e.Proto.Limit = MaxTxnFences
+		return e
+	}
+	for i, f := range list {
+		if err := checkFence(f); err != nil {
+			return apierr.AddContext(err, "fence %d", i+1)
+		}
+		t.keys = append(t.keys, f.Name)
+		t.sizeBytes += len(f.Name)
+		t.command.Fences = append(t.command.Fences, &logpb.Fence{Name: f.Name, Token: f.Token})
+	}
+	return nil
+}
+
+func (t *txn) convertCompare(c *kvdpb.Compare) (*logpb.Compare, error) {
+	t.sizeBytes += len(c.Key)
+	if c.Relation < 0 || c.Relation > kvdpb.Relation_RELATION_GREATER {
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support relation %d", c.Relation)
+	}
+	out := &logpb.Compare{Key: c.Key, Relation: logpb.Relation(max(c.Relation, kvdpb.Relation_RELATION_EQUAL))}
+	switch target := c.Target.(type) {
+	case *kvdpb.Compare_Unchanged:
+		u := target.Unchanged
+		t.addRange(c.Key, u.GetEnd())
+		t.sizeBytes += len(u.GetEnd())
+		out.Relation = logpb.Relation_RELATION_UNSPECIFIED
+		out.Target = &logpb.Compare_Unchanged{Unchanged: &logpb.Unchanged{End: u.GetEnd(), Since: u.GetSince(), Count: u.Count}}
+		return out, checkRangeBounds(c.Key, u.GetEnd())
+	case *kvdpb.Compare_Value:
+		if err := checkValue(c.Key, target.Value, t.featureLevel); err != nil {
+			return nil, err
+		}
+		t.sizeBytes += len(target.Value)
+		out.Target = &logpb.Compare_Value{Value: target.Value}
+	case *kvdpb.Compare_Version:
+		out.Target = &logpb.Compare_Version{Version: target.Version}
+	case *kvdpb.Compare_CreateRevision:
+		out.Target = &logpb.Compare_CreateRevision{CreateRevision: target.CreateRevision}
+	case *kvdpb.Compare_ModRevision:
+		out.Target = &logpb.Compare_ModRevision{ModRevision: target.ModRevision}
+	case *kvdpb.Compare_Lease:
+		out.Target = &logpb.Compare_Lease{Lease: target.Lease}
+	default:
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support the compare target")
+	}
+	t.keys = append(t.keys, c.Key)
+	return out, checkKey(c.Key)
+}
+
+// executedBranch returns the operations of the branch that is executed.
+func (t *txn) executedBranch(succeeded bool) []*kvdpb.TxnOp {
+	if succeeded {
+		return t.req.Then
+	}
+	return t.req.Otherwise
+}
+
+// convertBranch checks the operations of a branch, and converts those that write.
+func (t *txn) convertBranch(name string, ops []*kvdpb.TxnOp) (writes []*logpb.Write, err error) {
+	for i, op := range ops {
+		w, err := t.convertOp(op)
+		if err != nil {
+			return nil, apierr.AddContext(err, "operation %d of %s", i+1, name)
+		}
+		if w != nil {
+			writes = append(writes, w)
+		}
+	}
+	if fsm.CheckWrites(writes) != nil { // the keys are valid, so two of them are equal
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "two operations of %s write the same key: a transaction can write each key only once",
+			name)
+	}
+	return writes, nil
+}
+
+// convertOp checks an operation, and converts it if it writes. Otherwise it returns nil.
+func (t *txn) convertOp(op *kvdpb.TxnOp) (*logpb.Write, error) {
+	switch o := op.Op.(type) {
+	case *kvdpb.TxnOp_Put:
+		put := o.Put
+		if put.GetIfRevision() != 0 || (put != nil && put.IfRevision != nil) {
+			return nil, errConditionInOp
+		}
+		t.addKey(put.GetKey(), len(put.GetValue()))
+		t.attachesLeases = t.attachesLeases || put.GetLease() != 0
+		t.singleShardOnly = t.singleShardOnly || slot.RequiresOneShard(put.GetKey(), t.featureLevel)
+		return &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: put.GetKey(), Value: put.GetValue(), Lease: put.GetLease()}}}, checkPut(put, t.featureLevel)
+	case *kvdpb.TxnOp_Delete:
+		del := o.Delete
+		if del != nil && del.IfRevision != nil {
+			return nil, errConditionInOp
+		}
+		t.addKey(del.GetKey(), 0)
+		t.singleShardOnly = t.singleShardOnly || slot.RequiresOneShard(del.GetKey(), t.featureLevel)
+		return &logpb.Write{Op: &logpb.Write_Delete{Delete: &logpb.Delete{Key: del.GetKey()}}}, checkKey(del.GetKey())
+	case *kvdpb.TxnOp_DeleteRange:
+		start, end := o.DeleteRange.GetStart(), o.DeleteRange.GetEnd()
+		t.addRange(start, end)
+		t.sizeBytes += len(start) + len(end)
+		t.singleShardOnly = t.singleShardOnly || slot.RangeRequiresOneShard(start, end, t.featureLevel)
+		return &logpb.Write{Op: &logpb.Write_DeleteRange{DeleteRange: &logpb.DeleteRange{Start: start, End: end}}}, checkRangeBounds(start, end)
+	case *kvdpb.TxnOp_Get:
+		if o.Get.GetRevision() != 0 || o.Get.GetInstant() || o.Get.GetUnproven() {
+			return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a get in a transaction cannot specify a revision")
+		}
+		t.addKey(o.Get.GetKey(), 0)
+		t.command.Reads = append(t.command.Reads, &logpb.Read{Key: o.Get.GetKey()})
+		return nil, checkKey(o.Get.GetKey())
+	case *kvdpb.TxnOp_Range:
+		t.sizeBytes += len(o.Range.GetStart()) + len(o.Range.GetEnd())
+		t.command.Reads = append(t.command.Reads, &logpb.Read{Range: &logpb.Range{Start: o.Range.GetStart(), End: o.Range.GetEnd()}})
+		t.addRange(o.Range.GetStart(), o.Range.GetEnd())
+		return nil, checkRangeBounds(o.Range.GetStart(), o.Range.GetEnd())
+	}
+	return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support the operation")
+}
+
+// addRange adds a range to those that the transaction concerns.
+func (t *txn) addRange(start, end []byte) {
+	t.rangeCount++
+	if at, one := slot.OfRange(start, end); one {
+		t.rangeSlots = append(t.rangeSlots, at)
+	} else {
+		t.hasMultiSlotRange = true
+	}
+}
+
+// errConditionInOp refuses a condition in an operation: a transaction has compares for that.
+var errConditionInOp = apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+	"if_revision is not allowed in a transaction: compare the key's mod revision instead")
+
+// addKey adds a key to those that the transaction concerns, and the size of its value.
+func (t *txn) addKey(key []byte, value int) {
+	t.keys = append(t.keys, key)
+	t.sizeBytes += len(key) + value
+}

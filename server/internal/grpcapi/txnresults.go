@@ -1,0 +1,380 @@
+package grpcapi
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/keys"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/store"
+)
+
+// readTxnResponse returns the answer to an executed transaction. It reads the history just before and just after the
+// transaction's revision, so that a retry gets the same answer.
+func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, limit *responseLimit) (*kvdpb.TxnResponse, error) {
+	resp := &kvdpb.TxnResponse{Succeeded: out.Code == fsm.OK, Revision: out.Revision}
+	ops := t.executedBranch(resp.Succeeded)
+	switch {
+	case t.req.Brief:
+		return resp, nil
+	case !anyHasResult(ops):
+		none := make([]kvdpb.TxnResult, len(ops))
+		resp.Results = make([]*kvdpb.TxnResult, len(ops))
+		for i := range none {
+			resp.Results[i] = &none[i]
+		}
+		return resp, nil
+	case limit.reached():
+		return nil, errResponseFull
+	}
+	full, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
+		results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
+		return &kvdpb.TxnResponse{Succeeded: resp.Succeeded, Revision: resp.Revision, Results: results}, err
+	})
+	if errors.Is(err, memory.ErrOverloaded) {
+		// "Overloaded" would claim that the transaction was not executed.
+		return nil, errResponseFull
+	}
+	return full, err
+}
+
+// txnGrantGrowth is the factor by which the reservation for a transaction's results grows. Two steps reach MaxTxnBytes.
+const txnGrantGrowth = 20
+
+// maxTxnGrantBytes bounds that reservation, so that it fits into the smallest budget.
+const maxTxnGrantBytes = 3 * MaxTxnBytes
+
+// addTxnResponse is addResult for a transaction, whose results are too large to read before their memory is reserved. read
+// returns errExceedsGrant if those of one of its shards exceed maxBytes.
+func addTxnResponse(ctx context.Context, limit *responseLimit, read func(maxBytes int) (*kvdpb.TxnResponse, error)) (*kvdpb.TxnResponse, error) {
+	maxBytes := memory.SmallBytes
+	defer limit.trim()
+	return addResult(ctx, limit, func() (*kvdpb.TxnResponse, int, error) {
+		resp, err := read(maxBytes)
+		if errors.Is(err, errExceedsGrant) {
+			maxBytes = min(maxBytes*txnGrantGrowth, MaxTxnBytes)
+			parts, crossShard := errors.AsType[partsExceedGrantError](err)
+			if !crossShard {
+				return nil, maxBytes, err
+			}
+			return nil, min(parts.shards*maxBytes+parts.otherBytes, maxTxnGrantBytes), err
+		}
+		return resp, resp.SizeVT(), err
+	})
+}
+
+// txnResults returns the results of the operations of a transaction that was executed at a revision.
+func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb.TxnOp, at uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
+	m := s.slotOwners(r)
+	parts, local := splitOps(m, ops)
+	if local {
+		end, err := s.beginRange(ctx)
+		if err != nil {
+			return nil, err
+		}
+		defer end()
+		layout := r.Store().LayoutRevision()
+		results, err := readResults(ctx, r.Store(), ops, at-1, at, maxBytes)
+		if err == nil && !ownedAllKeys(r.Store(), layout, ops, m.layoutOf(r.ID())) {
+			err = s.wrongShardError(r) // the next attempt finds out who has the keys now
+		}
+		return results, err
+	}
+	return s.gatherResults(ctx, m, ops, parts, at, maxBytes)
+}
+
+// readResults returns what the operations of a branch have changed and read. `before` and `after` are the revisions
+// just before and just after the transaction. Results are truncated at MaxTxnBytes. If they exceed a lower maxBytes, it
+// returns errExceedsGrant.
+func readResults(ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, before, after uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
+	results := make([]*kvdpb.TxnResult, len(ops))
+	r := resultReader{ctx: ctx, store: st, beforeRevision: before, afterRevision: after, bytesLeft: maxBytes, writtenKeys: make(map[string]bool)}
+	for i, op := range ops {
+		res := new(kvdpb.TxnResult)
+		results[i] = res
+		if err := ctx.Err(); err != nil {
+			return nil, err
+		}
+		err := r.read(op, res)
+		switch {
+		case r.truncated && maxBytes < MaxTxnBytes:
+			return nil, errExceedsGrant
+		case errors.Is(err, store.ErrCompacted):
+			res.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST, "the transaction was executed, but the result of this operation has since been compacted").Proto
+		case err != nil:
+			return nil, err
+		}
+	}
+	return results, nil
+}
+
+// resultReader reads the results of the operations of a branch, in their order. Each operation sees the writes of those
+// before it.
+type resultReader struct {
+	ctx                           context.Context //nolint:containedctx // of the request
+	store                         *store.Store
+	beforeRevision, afterRevision uint64
+	bytesLeft                     int  // in the answer
+	truncated                     bool // a value or a part of a range did not fit
+	responseFull                  bool // a value did not fit, so no more values are read
+
+	pageKeys      int              // in the latest page that was read from the store
+	freeKeyValues []kvdpb.KeyValue // see appendKeyValue
+
+	// What the operations so far have written. No two of them write the same key.
+	writtenKeys   map[string]bool // true: the key was put; false: it was deleted
+	deletedRanges []keyRange      // sorted by their starts
+}
+
+// keyRange has the keys from start on and before end. An empty end is the end of all keys.
+type keyRange struct{ start, end []byte }
+
+func (d keyRange) contains(key []byte) bool {
+	return bytes.Compare(key, d.start) >= 0 && (len(d.end) == 0 || bytes.Compare(key, d.end) < 0)
+}
+
+// intersect returns the keys that are in both ranges.
+func (d keyRange) intersect(e keyRange) keyRange {
+	if bytes.Compare(d.start, e.start) < 0 {
+		d.start = e.start
+	}
+	if len(d.end) == 0 || (len(e.end) > 0 && bytes.Compare(e.end, d.end) < 0) {
+		d.end = e.end
+	}
+	return d
+}
+
+// read sets the result of an operation.
+func (r *resultReader) read(op *kvdpb.TxnOp, res *kvdpb.TxnResult) error {
+	switch o := op.Op.(type) {
+	case *kvdpb.TxnOp_Put:
+		r.writtenKeys[string(o.Put.Key)] = true
+		if o.Put.Prev {
+			return r.readKey(o.Put.Key, r.beforeRevision, res)
+		}
+	case *kvdpb.TxnOp_Delete:
+		r.writtenKeys[string(o.Delete.Key)] = false
+		_, there, err := r.store.Get(r.ctx, o.Delete.Key, r.beforeRevision)
+		if there {
+			res.Count = 1
+		}
+		if err != nil || !o.Delete.Prev {
+			return err
+		}
+		return r.readKey(o.Delete.Key, r.beforeRevision, res)
+	case *kvdpb.TxnOp_DeleteRange:
+		d := keyRange{o.DeleteRange.Start, o.DeleteRange.End}
+		if !d.contains(d.start) {
+			return nil // the range is empty
+		}
+		var err error
+		i, _ := r.searchDeleted(d.start)
+		r.deletedRanges = slices.Insert(r.deletedRanges, i, d)
+		res.Count, err = r.store.Count(r.ctx, d.start, d.end, r.beforeRevision)
+		return err
+	case *kvdpb.TxnOp_Get:
+		at := r.beforeRevision
+		if r.isWritten(o.Get.Key) {
+			at = r.afterRevision
+		}
+		return r.readKey(o.Get.Key, at, res)
+	case *kvdpb.TxnOp_Range:
+		return r.readRange(o.Range, res)
+	}
+	return nil
+}
+
+// isWritten reports whether one of the operations so far has written the key.
+func (r *resultReader) isWritten(key []byte) bool {
+	if _, ok := r.writtenKeys[string(key)]; ok {
+		return true
+	}
+	i, exact := r.searchDeleted(key)
+	return exact || (i > 0 && r.deletedRanges[i-1].contains(key))
+}
+
+// searchDeleted returns the index in deletedRanges of the range that starts at a key, or where it would be.
+func (r *resultReader) searchDeleted(key []byte) (int, bool) {
+	return slices.BinarySearchFunc(r.deletedRanges, key, func(d keyRange, key []byte) int { return bytes.Compare(d.start, key) })
+}
+
+// readKey sets a result to a key at a revision.
+func (r *resultReader) readKey(key []byte, at uint64, res *kvdpb.TxnResult) error {
+	var v store.Version
+	if !r.responseFull {
+		var ok bool
+		var err error
+		v, ok, err = r.store.Get(r.ctx, key, at)
+		if err != nil || !ok {
+			return err
+		}
+		r.responseFull = !r.reserve(v)
+	}
+	if r.responseFull {
+		res.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST,
+			"the transaction was executed, but this result does not fit in the response: read it at revision %d", at).Proto
+		return nil
+	}
+	res.Kv = keys.ToKeyValue(v)
+	return nil
+}
+
+// versionOverheadBytes is the most that a version takes in a message besides its key and value.
+const versionOverheadBytes = 64
+
+// reserve reports whether a version fits into the answer, and reserves the space.
+func (r *resultReader) reserve(v store.Version) bool {
+	n := versionOverheadBytes + len(v.Key) + len(v.Value)
+	if n > r.bytesLeft {
+		r.truncated = true
+		return false
+	}
+	r.bytesLeft -= n
+	return true
+}
+
+// readRange sets a result to the keys of a range: those from before the transaction, without what it has deleted so
+// far, merged with what it has put.
+func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error {
+	if op.CountOnly && op.Limit == 0 {
+		return r.countRange(keyRange{op.Start, op.End}, res)
+	}
+	o := store.RangeOptions{Start: op.Start, End: op.End, Reverse: op.Reverse, KeysOnly: op.KeysOnly || op.CountOnly}
+	if op.Limit > 0 && op.Limit < maxFirstPageKeys {
+		o.Limit = int(op.Limit) + 1 // so that take sees whether there are more
+	}
+	within := keyRange{op.Start, op.End}
+	var put [][]byte
+	for key, there := range r.writtenKeys {
+		if there && within.contains([]byte(key)) {
+			put = append(put, []byte(key))
+		}
+	}
+	order := bytes.Compare
+	if op.Reverse {
+		order = func(x, y []byte) int { return bytes.Compare(y, x) }
+	}
+	slices.SortFunc(put, order)
+	take := func(v store.Version) bool {
+		full := op.Limit > 0 && max(res.Count, uint64(len(res.Kvs))) >= op.Limit
+		if full || (!op.CountOnly && !r.reserve(v)) {
+			res.More = true
+			return false
+		}
+		if op.CountOnly {
+			res.Count++
+		} else {
+			res.Kvs = r.appendKeyValue(res.Kvs, &v)
+		}
+		return true
+	}
+	// putBefore takes the keys that were put and sort before key, or all if key is nil.
+	putBefore := func(key []byte) (bool, error) {
+		for len(put) > 0 && (key == nil || order(put[0], key) < 0) {
+			v, _, err := r.store.Get(r.ctx, put[0], r.afterRevision)
+			if err != nil {
+				return false, err
+			}
+			put = put[1:]
+			if op.KeysOnly {
+				v.Value = nil
+			}
+			if !take(v) {
+				return false, nil
+			}
+		}
+		return true, nil
+	}
+	var failed error
+	fits := true
+	err := r.eachKeyBeforeTxn(o, func(v store.Version) bool {
+		if r.isWritten(v.Key) {
+			return true
+		}
+		fits, failed = putBefore(v.Key)
+		if failed == nil && fits {
+			fits = take(v)
+		}
+		return failed == nil && fits
+	})
+	if err == nil && failed == nil && fits {
+		_, failed = putBefore(nil)
+	}
+	return errors.Join(err, failed)
+}
+
+// appendKeyValue appends a version to the result of a range. The messages for one page of the store are allocated together.
+func (r *resultReader) appendKeyValue(kvs []*kvdpb.KeyValue, v *store.Version) []*kvdpb.KeyValue {
+	if len(r.freeKeyValues) == 0 {
+		r.freeKeyValues = make([]kvdpb.KeyValue, max(min(r.pageKeys, r.bytesLeft/versionOverheadBytes), 1))
+		kvs = slices.Grow(kvs, len(r.freeKeyValues))
+	}
+	kv := &r.freeKeyValues[0]
+	r.freeKeyValues = r.freeKeyValues[1:]
+	keys.FillKeyValue(kv, v)
+	return append(kvs, kv)
+}
+
+// countRange sets a result to the number of keys in a range, as changed by the transaction so far.
+func (r *resultReader) countRange(within keyRange, res *kvdpb.TxnResult) (err error) {
+	res.Count, err = r.store.Count(r.ctx, within.start, within.end, r.beforeRevision)
+	if err != nil {
+		return err
+	}
+	for key, there := range r.writtenKeys {
+		if !within.contains([]byte(key)) {
+			continue
+		}
+		switch _, before, err := r.store.Get(r.ctx, []byte(key), r.beforeRevision); {
+		case err != nil:
+			return err
+		case there && !before:
+			res.Count++
+		case before && !there:
+			res.Count--
+		}
+	}
+	for _, d := range r.deletedRanges {
+		both := d.intersect(within)
+		if !both.contains(both.start) {
+			continue
+		}
+		n, err := r.store.Count(r.ctx, both.start, both.end, r.beforeRevision)
+		if err != nil {
+			return err
+		}
+		res.Count -= n
+	}
+	return nil
+}
+
+// eachKeyBeforeTxn calls yield for the keys that a range had before the transaction, until yield returns false.
+func (r *resultReader) eachKeyBeforeTxn(o store.RangeOptions, yield func(store.Version) bool) error {
+	o.Revision, o.MaxBytes = r.beforeRevision, maxRangePageBytes
+	if len(o.End) == 0 {
+		o.End = nil
+	}
+	for {
+		page, err := r.store.Range(r.ctx, o)
+		if err != nil {
+			return err
+		}
+		r.pageKeys = len(page.Versions)
+		for _, v := range page.Versions {
+			if r.store.OwnsSlot(slot.Of(v.Key)) && !yield(v) {
+				return nil
+			}
+		}
+		if !page.More {
+			return nil
+		}
+		o = nextPageOptions(o, page)
+	}
+}

@@ -1,0 +1,212 @@
+package grpcapi
+
+import (
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/memory/grpcmem"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/server/watch"
+	"github.com/kvd-io/kvd/shard"
+)
+
+// watchStream is one client's stream of watches, which are in package watch. One goroutine reads requests. The
+// goroutine that gRPC gave the stream sends messages.
+type watchStream struct {
+	*service
+	stream    kvdpb.KV_WatchServer
+	responses chan *kvdpb.WatchResponse // unbuffered; write skips nil
+	watches   *watch.Stream
+}
+
+// Watch implements kvdpb.KVServer.
+func (s *kvService) Watch(stream kvdpb.KV_WatchServer) error {
+	w := &watchStream{service: s.service, stream: stream, responses: make(chan *kvdpb.WatchResponse)}
+	w.watches = s.watchDispatchers.NewStream(w.send, s.watchAccount(stream.Context()))
+	ctx, cancel := context.WithCancelCause(stream.Context())
+	done, err := s.auth.AuthorizeWhileOpen(ctx, w.reauthorize, cancel)
+	if err != nil {
+		cancel(err)
+		return s.statusError(err, nil)
+	}
+	defer done()
+	// The reader and the watches outlive this call by a moment: the node waits for them.
+	s.goroutines.Go(func() { cancel(w.read(ctx)) })
+	err = w.write(ctx)
+	cancel(err)
+	return err
+}
+
+// watchAccount returns where the memory of a stream's watches is charged.
+func (s *service) watchAccount(ctx context.Context) watch.Account {
+	return watch.Account{Watches: s.watchMemory, Events: s.memory.Responses, User: memoryUser(ctx), Conn: grpcmem.ConnOf(ctx)}
+}
+
+// reauthorize ends the watches that the caller may no longer have. If the caller has no login any more, it returns an error,
+// which ends the stream.
+func (w *watchStream) reauthorize(c *authz.Caller) error {
+	if err := c.RequireLoginUnlessObserving().Err(); err != nil {
+		return err
+	}
+	w.watches.Reauthorize(func(start, end []byte) error { return c.RequireReadRange(start, end).Err() })
+	return nil
+}
+
+// write sends messages until the stream ends.
+func (w *watchStream) write(ctx context.Context) error {
+	for {
+		select {
+		case resp := <-w.responses:
+			if resp == nil {
+				continue
+			}
+			if err := w.stream.Send(resp); err != nil {
+				return err
+			}
+		case <-ctx.Done():
+			switch err := context.Cause(ctx); {
+			case errors.Is(err, io.EOF): // the client has closed the stream
+				return nil
+			case w.stream.Context().Err() != nil:
+				return status.FromContextError(w.stream.Context().Err()).Err()
+			default:
+				return w.statusError(err, nil)
+			}
+		case <-w.closing:
+			return apierr.StatusOf(apierr.ErrStreamClosing.Proto)
+		}
+	}
+}
+
+// send passes a message to write, and returns once it is charged. If the caller released its own reservation earlier, all
+// waiting feeds could get that memory in turn before any of their writers runs.
+func (w *watchStream) send(ctx context.Context, resp *kvdpb.WatchResponse) error {
+	free := resp.SizeVT() <= memory.FreeBytes
+	if err := w.handOff(ctx, resp); err != nil || free {
+		return err
+	}
+	// write receives again only after Send has returned.
+	return w.handOff(ctx, nil)
+}
+
+func (w *watchStream) handOff(ctx context.Context, resp *kvdpb.WatchResponse) error {
+	select {
+	case w.responses <- resp:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// read handles requests until the stream ends, and returns the reason for its end.
+func (w *watchStream) read(ctx context.Context) error {
+	for {
+		req, err := w.stream.Recv()
+		if err != nil {
+			return err
+		}
+		if err := w.handle(ctx, req); err != nil {
+			return err
+		}
+	}
+}
+
+// handle handles a request. An error ends the stream. A mistake in a watch ends that watch alone, and is reported to the
+// client.
+func (w *watchStream) handle(ctx context.Context, req *kvdpb.WatchRequest) error {
+	id := req.Header.GetShard()
+	switch {
+	case req.GetCancel() != nil:
+		w.watches.CancelWatch(id, req.GetCancel().Watch)
+	case req.GetAdvance() != nil:
+		w.watches.RequestProgress(id, req.GetAdvance())
+	case req.GetCreate() != nil:
+		began, create := time.Now(), req.GetCreate()
+		var failed *kvdpb.Error
+		if err := w.create(ctx, req.Header, create); err != nil {
+			failed = w.apiErrorOf(err, id)
+		}
+		w.auditor.logWatch(ctx, create, failed, began)
+		if failed != nil {
+			return w.send(ctx, &kvdpb.WatchResponse{Header: w.responseHeader(id), Ended: []uint64{create.Watch}, Error: failed})
+		}
+	}
+	return nil
+}
+
+// create checks and authorizes a watch, and starts it.
+func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb.WatchCreate) error {
+	if err := checkRangeBounds(create.Start, create.End); err != nil {
+		return err
+	}
+	if create.NoPuts && create.NoDeletes {
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a watch cannot filter out both puts and deletes")
+	}
+	c := w.caller(ctx)
+	r, err := w.route(c.RequireReadRange(create.Start, create.End), h, nil)
+	if err != nil {
+		return err
+	}
+	if create.After != 0 {
+		if err := w.shardNode.Clock().Observe(create.After); err != nil {
+			return err
+		}
+	}
+	if err := w.watches.CreateWatch(ctx, watchedShard{r, w.service}, h, create); err != nil {
+		return err
+	}
+	if now := w.caller(ctx); now != c { // the rights have changed, perhaps before the watch was added
+		return w.reauthorize(now)
+	}
+	return nil
+}
+
+// watchedShard is a shard as package watch sees it.
+type watchedShard struct {
+	*shard.Replica
+	service *service
+}
+
+var _ watch.Shard = watchedShard{}
+
+// AdvanceClock implements watch.Shard.
+func (w watchedShard) AdvanceClock(rev uint64) error { return w.service.shardNode.Clock().Observe(rev) }
+
+// CheckLayout implements watch.Shard.
+func (w watchedShard) CheckLayout(h *kvdpb.Header, create *kvdpb.WatchCreate) error {
+	slots, err := parseSlots(create.Slots)
+	if err != nil {
+		return err
+	}
+	err = w.service.checkReadLayout(w.Replica, h, create.Start, create.End, slots)
+	if err == nil {
+		return nil
+	}
+	if leader, _ := w.Leader(); !w.IsLeader() {
+		return &shard.NotLeaderError{Shard: w.ID(), Leader: leader}
+	}
+	if isFirstReleaseClient(h) { // the client would ask this shard forever
+		return errClientTooOld()
+	}
+	return withOwnedSlots(err, w.Replica)
+}
+
+// LayoutChangedError implements watch.Shard.
+func (w watchedShard) LayoutChangedError(layout uint64) error {
+	return w.service.layoutChangedError(w.Replica, &kvdpb.Header{Layout: layout, Cluster: w.service.clusterHash()})
+}
+
+// Header implements watch.Shard.
+func (w watchedShard) Header() *kvdpb.ResponseHeader { return w.service.responseHeader(w.ID()) }
+
+// APIError implements watch.Shard.
+func (w watchedShard) APIError(err error) *kvdpb.Error {
+	return w.service.apiErrorOf(withOwnedSlots(err, w.Replica), w.ID())
+}

@@ -1,0 +1,52 @@
+package grpcapi
+
+import (
+	"sync"
+	"sync/atomic"
+)
+
+// maxIdleWorkers bounds the goroutines, and thus the stacks, that a workerPool keeps for reuse.
+const maxIdleWorkers = 32
+
+// workerPool runs tasks on reused goroutines, whose stacks have already grown. With small batches of gets, growing a new
+// stack for each message takes 6% of a node's CPU time. The pool does not limit concurrency.
+type workerPool struct {
+	owner *sync.WaitGroup // waits for the workers
+	stop  <-chan struct{} // once it is closed, workers exit instead of waiting for a task
+	tasks chan func()     // unbuffered, so a task never waits behind another
+	idle  atomic.Int32
+}
+
+func newWorkerPool(owner *sync.WaitGroup, stop <-chan struct{}) *workerPool {
+	return &workerPool{owner: owner, stop: stop, tasks: make(chan func())}
+}
+
+// start runs a task on an idle worker, or on a new one. It does not block.
+func (p *workerPool) start(task func()) {
+	select {
+	case p.tasks <- task:
+	default:
+		// Capturing the task itself would keep its request in memory for as long as the worker lives.
+		first := make(chan func(), 1)
+		first <- task
+		p.owner.Go(func() {
+			for task := <-first; task != nil; task = p.nextTask() {
+				task()
+			}
+		})
+	}
+}
+
+// nextTask waits for a task. It returns nil if the worker should exit.
+func (p *workerPool) nextTask() func() {
+	defer p.idle.Add(-1)
+	if p.idle.Add(1) > maxIdleWorkers {
+		return nil
+	}
+	select {
+	case task := <-p.tasks:
+		return task
+	case <-p.stop:
+		return nil
+	}
+}
