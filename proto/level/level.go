@@ -100,5 +100,5 @@ const (
 
 	// Newest is the highest level that this program knows. Levels 1 to 4 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 5.
-	Newest = 4
+	Newest = 5
 )
