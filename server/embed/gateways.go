@@ -1,0 +1,179 @@
+package embed
+
+import (
+	"errors"
+	"net"
+	"net/http"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/gateway"
+	"github.com/kvd-io/kvd/server/gateway/consul"
+	"github.com/kvd-io/kvd/server/gateway/etcd"
+	"github.com/kvd-io/kvd/server/gateway/web"
+	"github.com/kvd-io/kvd/server/gateway/zookeeper"
+)
+
+// OpenWeb returns an additional handler for the HTTP API and the dashboard; see [Node.OpenConsul].
+func (n *Node) OpenWeb(via gateway.Node) (*web.Server, error) {
+	return web.Open(web.Config{
+		Client:               n.clientConfig(),
+		Node:                 via,
+		Budget:               n.Memory(),
+		ServeUnprotectedKeys: n.ServesKeys(),
+	})
+}
+
+// startWeb implements Config.Web, which server.Open calls before it returns the node.
+func (n *Node) startWeb(node *server.Node) http.Handler {
+	n.Node = node
+	s, err := n.OpenWeb(node)
+	if err != nil {
+		n.cfg.Logger.Error("failed to start the HTTP API and dashboard", "error", err)
+		return http.NotFoundHandler()
+	}
+	n.closers = append(n.closers, s.Close)
+	return s
+}
+
+func (n *Node) startEtcd() error {
+	for _, port := range n.EtcdPorts() {
+		s, err := etcd.Open(etcd.Config{
+			Listener:  port,
+			Options:   port.Options,
+			Keyspace:  port.Space,
+			Node:      n.Node,
+			Budget:    n.Memory(),
+			Endpoints: n.ClientAddrs(),
+			History:   n.cfg.Retention.History,
+			Logger:    n.cfg.Logger,
+		})
+		if err != nil {
+			return err
+		}
+		n.closers = append(n.closers, func() { _ = s.Close() }) // its error is always nil
+		n.etcdAddrs = append(n.etcdAddrs, port.Addr().String())
+	}
+	return nil
+}
+
+// OpenConsul returns an additional Consul gateway with the node's settings and memory budget, but without a port. It
+// reaches the node through via, which is n or a wrapper that injects faults. The caller must close it before the node.
+func (n *Node) OpenConsul(via consul.Node) (*consul.Server, error) {
+	checks, noChecks, err := consul.ParseCheckNetworks(n.cfg.ConsulChecks)
+	if err != nil {
+		return nil, err
+	}
+	return consul.Open(consul.Config{
+		Client:     n.clientConfig(),
+		Node:       via,
+		Budget:     n.Memory(),
+		Datacenter: n.datacenter,
+		Site:       n.Site(),
+		Checks:     checks,
+		NoChecks:   noChecks,
+	})
+}
+
+func (n *Node) startConsul() error {
+	port, datacenter := n.ConsulPort()
+	if port == nil && n.cfg.ListenConsulDNS == "" {
+		return nil
+	}
+	n.datacenter = datacenter
+
+	s, err := n.OpenConsul(n.Node)
+	if err != nil {
+		return err
+	}
+	n.consul = s
+	n.closers = append(n.closers, s.Close)
+	n.warnBelowLevel("Consul", level.Consul)
+
+	if addr := n.cfg.ListenConsulDNS; addr != "" {
+		if err := s.ServeDNS(addr); err != nil {
+			return &server.PortError{Field: "listen-consul-dns", Addr: addr, Err: err}
+		}
+	}
+	if port != nil {
+		n.consulAddr = port.Addr().String()
+		n.serve("consul", s.Serve, port, http.ErrServerClosed)
+	}
+	return nil
+}
+
+func (n *Node) startZooKeeper() error {
+	port, tree := n.ZooKeeperPort()
+	if port == nil {
+		return nil
+	}
+
+	s, err := zookeeper.Open(zookeeper.Config{
+		Client:            n.clientConfig(),
+		Node:              n.Node,
+		Budget:            n.Memory(),
+		HeapLimit:         n.HeapLimit(),
+		Tree:              tree,
+		Memory:            n.cfg.ZooKeeperMemory,
+		MinSessionTimeout: n.cfg.ZooKeeperMinSessionTimeout,
+		MaxSessionTimeout: n.cfg.ZooKeeperMaxSessionTimeout,
+	})
+	if err != nil {
+		return err
+	}
+	n.closers = append(n.closers, s.Close)
+	n.warnBelowLevel("ZooKeeper", level.ZooKeeper)
+
+	registerZooKeeper(n.cfg.Registry, s)
+	n.zookeeper = s
+	n.zookeeperAddr = port.Addr().String()
+	n.serve("zookeeper", s.Serve, port, net.ErrClosed)
+	return nil
+}
+
+func (n *Node) clientConfig() client.Config {
+	return client.Config{Endpoints: n.ClientAddrs(), Logger: n.cfg.Logger}
+}
+
+func (n *Node) serve(api string, serve func(net.Listener) error, port net.Listener, errClosed error) {
+	n.goroutines.Go(func() {
+		if err := serve(port); !errors.Is(err, errClosed) {
+			n.cfg.Logger.Error(api+" port failed", "error", err)
+		}
+	})
+}
+
+func (n *Node) warnBelowLevel(api string, required uint32) {
+	// A new cluster has no map yet.
+	if m := n.Map(); m != nil && m.FeatureLevel < required {
+		n.cfg.Logger.Warn(api + " clients are rejected until the cluster upgrade is finished: run 'kvctl upgrade finish'")
+	}
+}
+
+// registerZooKeeper adds the gateway's statistics to the node's metrics.
+func registerZooKeeper(reg *prometheus.Registry, s *zookeeper.Server) {
+	for _, m := range []struct {
+		name, help string
+		counter    bool
+		value      func(zookeeper.Stats) float64
+	}{
+		{"kvd_zookeeper_connections", "Open ZooKeeper client connections.", false, func(s zookeeper.Stats) float64 { return float64(s.Connections) }},
+		{"kvd_zookeeper_znodes", "Znodes in the node's in-memory tree; 0 while it is loading.", false, func(s zookeeper.Stats) float64 {
+			return float64(s.Znodes)
+		}},
+		{"kvd_zookeeper_watches", "Watches set by ZooKeeper clients.", false, func(s zookeeper.Stats) float64 { return float64(s.Watches) }},
+		{"kvd_zookeeper_calls_total", "Requests from ZooKeeper clients.", true, func(s zookeeper.Stats) float64 { return float64(s.Calls) }},
+		{"kvd_zookeeper_conflicts_total", "ZooKeeper write batches retried because of a conflicting write.",
+			true, func(s zookeeper.Stats) float64 { return float64(s.Conflicts) }},
+	} {
+		value := func() float64 { return m.value(s.Stats()) }
+		if m.counter {
+			reg.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{Name: m.name, Help: m.help}, value))
+		} else {
+			reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: m.name, Help: m.help}, value))
+		}
+	}
+}
