@@ -11,6 +11,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -30,7 +31,7 @@ import (
 	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/proto/wire"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/server/gateway/etcd"
+	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/test/harness/disk"
@@ -42,11 +43,13 @@ import (
 
 // Ports of each node.
 const (
-	ClientPort = "7400"
-	PeerPort   = "7401"
-	HTTPPort   = "7402"
-	AdminPort  = "7403" // instead of a Unix socket, which would need real time
-	EtcdPort   = "7404"
+	ClientPort    = "7400"
+	PeerPort      = "7401"
+	HTTPPort      = "7402"
+	AdminPort     = "7403" // instead of a Unix socket, which would need real time
+	EtcdPort      = "7404"
+	ConsulPort    = "7405"
+	ZooKeeperPort = "7406"
 )
 
 // closeTimeout limits the orderly stop of a node, in virtual time.
@@ -90,8 +93,8 @@ type Config struct {
 	SlowCall time.Duration
 	// LogStore is the kind of Raft logs; default: that of package server.
 	LogStore raftlog.Kind
-	// Etcd opens a port for etcd's clients on each node.
-	Etcd bool
+	// Etcd, Consul and ZooKeeper start that gateway on each node. The HTTP API is always served.
+	Etcd, Consul, ZooKeeper bool
 	// ClusterKeyFile makes the nodes use TLS, and so do the clients of Connect.
 	ClusterKeyFile string
 	// ClockAhead is how far a node's wall clock is ahead, by name.
@@ -109,8 +112,7 @@ type Cluster struct {
 	// peersAfterWipe has the peers that a node is started with after it lost its data. The initial peers may no longer
 	// exist by then.
 	peersAfterWipe map[string]map[string]string
-	nodes          map[string]*server.Node
-	etcdServers    map[string]*etcd.Server // ports for etcd's clients, by node
+	nodes          map[string]*embed.Node
 	disks          map[string]*faultfs.FS
 	occupiedBytes  map[string]int64 // see Occupy
 	registries     map[string]*prometheus.Registry
@@ -145,7 +147,7 @@ func Start(t testing.TB, cfg Config) *Cluster {
 	c := &Cluster{
 		t: t, cfg: cfg, Net: memnet.New(),
 		peers: map[string]string{}, initialPeers: map[string]string{}, peersAfterWipe: map[string]map[string]string{},
-		nodes: map[string]*server.Node{}, etcdServers: map[string]*etcd.Server{},
+		nodes: map[string]*embed.Node{},
 		disks: map[string]*faultfs.FS{}, occupiedBytes: map[string]int64{}, registries: map[string]*prometheus.Registry{}, conns: map[string]*grpc.ClientConn{},
 		clockOffsets: map[string]*atomic.Int64{}, clients: map[string]*client.Client{}, logs: map[string]*os.File{},
 	}
@@ -194,20 +196,26 @@ func (c *Cluster) StartNode(name string) {
 		c.disks[name].SetDiskSize(c.dataDir(name), bytes)
 		c.disks[name].OccupyBytes(c.occupiedBytes[name])
 	}
-	listenEtcd := ""
-	if c.cfg.Etcd {
-		listenEtcd = net.JoinHostPort(name, EtcdPort)
+	gatewayAddr := func(enabled bool, port string) string {
+		if !enabled {
+			return ""
+		}
+		return net.JoinHostPort(name, port)
 	}
+
 	defer disk.PauseForks()() // the node opens files that were just closed, and locks them
-	n, err := server.Open(c.t.Context(), server.Config{
+	n, err := embed.Open(c.t.Context(), server.Config{
 		Name: name, DataDir: c.dataDir(name), Zone: c.cfg.Zones[name],
-		ListenClient:   net.JoinHostPort(name, ClientPort),
-		ListenPeer:     c.peers[name],
-		ListenHTTP:     net.JoinHostPort(name, HTTPPort),
-		AdminSocket:    net.JoinHostPort(name, AdminPort),
-		ClusterKeyFile: c.cfg.ClusterKeyFile,
-		ListenEtcd:     listenEtcd,
-		InitialCluster: initial, Shards: c.cfg.Shards, Timing: c.cfg.Timing,
+		ListenClient:    net.JoinHostPort(name, ClientPort),
+		ListenPeer:      c.peers[name],
+		ListenHTTP:      net.JoinHostPort(name, HTTPPort),
+		AdminSocket:     net.JoinHostPort(name, AdminPort),
+		ClusterKeyFile:  c.cfg.ClusterKeyFile,
+		ListenEtcd:      gatewayAddr(c.cfg.Etcd, EtcdPort),
+		ListenConsul:    gatewayAddr(c.cfg.Consul, ConsulPort),
+		ListenZooKeeper: gatewayAddr(c.cfg.ZooKeeper, ZooKeeperPort),
+		HTTPKeys:        true,
+		InitialCluster:  initial, Shards: c.cfg.Shards, Timing: c.cfg.Timing,
 		Retention: c.cfg.Retention, MemtableBytes: c.cfg.MemtableBytes, SlowCall: c.cfg.SlowCall, LogStore: c.cfg.LogStore,
 		Listen: host.Listen, Dial: host.Dial, FS: c.disks[name], MaxMemory: c.cfg.MaxMemory,
 		WallClock: func() time.Time { return time.Now().Add(time.Duration(wall.Load())) },
@@ -222,22 +230,6 @@ func (c *Cluster) StartNode(name string) {
 		c.t.Fatalf("open %s: %v", name, err)
 	}
 	c.nodes[name] = n
-	for _, port := range n.EtcdPorts() {
-		c.etcdServers[name], err = etcd.Open(etcd.Config{
-			Listener: port, Options: port.Options, Node: n, Endpoints: []string{n.ClientAddr()}, History: c.cfg.Retention.History, Logger: log,
-		})
-		if err != nil {
-			c.t.Fatalf("open %s for etcd's clients: %v", name, err)
-		}
-	}
-}
-
-// closeEtcd closes a node's port for etcd's clients.
-func (c *Cluster) closeEtcd(name string) {
-	if s := c.etcdServers[name]; s != nil {
-		_ = s.Close() // always nil
-		delete(c.etcdServers, name)
-	}
 }
 
 func (c *Cluster) openLog(name string) {
@@ -291,6 +283,12 @@ func (c *Cluster) ConnectEtcd(host string) (nodes []*etcdclient.Conn) {
 	return nodes
 }
 
+// HTTPClient returns a client on a host, for the HTTP, Consul and etcd ports. It keeps no idle connections.
+func (c *Cluster) HTTPClient(host string) *http.Client {
+	dial := func(ctx context.Context, _, addr string) (net.Conn, error) { return c.Net.Host(host).Dial(ctx, addr) }
+	return &http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}
+}
+
 // dataDir returns the directory with a node's data.
 func (c *Cluster) dataDir(name string) string {
 	if d := c.cfg.Disks[name]; d != nil {
@@ -303,7 +301,7 @@ func (c *Cluster) dataDir(name string) string {
 func (c *Cluster) JumpClock(name string, d time.Duration) { c.clockOffsets[name].Add(int64(d)) }
 
 // Node returns a node, or nil if it does not run.
-func (c *Cluster) Node(name string) *server.Node { return c.nodes[name] }
+func (c *Cluster) Node(name string) *embed.Node { return c.nodes[name] }
 
 // Occupy makes other programs take this much space on a node's disk, which needs Config.DiskSizes. It stays so after
 // a restart.
@@ -321,7 +319,6 @@ func (c *Cluster) StopNode(name string) {
 	defer disk.PauseForks()()
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	c.closeEtcd(name)
 	if err := c.nodes[name].Close(ctx); err != nil {
 		c.t.Errorf("close %s: %v", name, err)
 	}
@@ -338,8 +335,9 @@ func (c *Cluster) Crash(name string) {
 	c.Net.Crash(name)
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	_ = c.nodes[name].Close(ctx) // this ends the goroutines of the node
-	c.closeEtcd(name)
+	// This ends the goroutines. The node goes first, so that it cannot take part in Raft while the gateways drain.
+	_ = c.nodes[name].Node.Close(ctx)
+	c.nodes[name].CloseGateways()
 	delete(c.nodes, name)
 }
 

@@ -24,11 +24,15 @@ type consulNode struct {
 	token string
 }
 
-// serveConsul starts the API for Consul's clients on a running node.
+// serveConsul returns the Consul gateway of a running node. Without Config.Consul, it starts one, which the caller must
+// close.
 func serveConsul(t *testing.T, c *Cluster, name, token string) consulNode {
 	t.Helper()
 	n := c.Node(name)
-	s, err := consul.Open(consul.Config{Node: n, Client: client.Config{Endpoints: []string{n.ClientAddr()}}})
+	if s := n.Consul(); s != nil {
+		return consulNode{s, t, token}
+	}
+	s, err := n.OpenConsul(n)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -80,7 +84,7 @@ func TestConsulNodeDies(t *testing.T) {
 }
 
 func testConsulNodeDies(t *testing.T, secret string, rights bool) {
-	c := Start(t, Config{Nodes: 4, Joiners: 1, ClusterKeyFile: secret})
+	c := Start(t, Config{Nodes: 4, Joiners: 1, ClusterKeyFile: secret, Consul: true})
 	defer c.Close()
 	c.StartNode("n4")
 	c.WaitReady(recoverTimeout, c.Names()...)
@@ -98,11 +102,6 @@ func testConsulNodeDies(t *testing.T, secret string, rights bool) {
 	for _, name := range c.Names() {
 		nodes[name] = serveConsul(t, c, name, token)
 	}
-	defer func() {
-		for _, n := range nodes {
-			n.Close()
-		}
-	}()
 	for _, n := range nodes { // including the node without a replica of the shard that stores the services
 		n.awaitText("status/leader", ":8300", true)
 	}
@@ -112,7 +111,6 @@ func testConsulNodeDies(t *testing.T, secret string, rights bool) {
 	nodes["n1"].awaitText("health/service/web?passing", "n4", true)
 
 	c.Crash("n4")
-	nodes["n4"].Close()
 	nodes["n1"].awaitText("health/service/web?passing", "n4", false)
 	nodes["n1"].awaitText("health/node/n4", "Agent not live or unreachable", true)
 	nodes["n1"].awaitText("health/service/db?passing", "n4", false)
@@ -137,12 +135,11 @@ func testConsulNodeDies(t *testing.T, secret string, rights bool) {
 // One of the four nodes has no replica of the shard that stores the services, and must notice, too.
 func TestConsulNodeCutOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := Start(t, Config{Nodes: 4})
+		c := Start(t, Config{Nodes: 4, Consul: true})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		for _, name := range c.Names() {
 			n := serveConsul(t, c, name, "")
-			defer n.Close()
 			n.awaitText("status/leader", ":8300", true)
 			c.Net.Partition([]string{name}, c.NamesExcept(name))
 			n.awaitText("status/leader", ":8300", false)
@@ -157,10 +154,9 @@ func TestConsulNodeCutOff(t *testing.T) {
 func TestConsulLockDelayAfterRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const delay, poll = 15 * time.Second, time.Second
-		c, _ := startOneShard(t, Config{Nodes: 1})
+		c, _ := startOneShard(t, Config{Nodes: 1, Consul: true})
 		defer c.Close()
 		n := serveConsul(t, c, "n1", "")
-		defer func() { n.Close() }()
 		createSession := func(body string) string {
 			var made struct{ ID string }
 			if err := json.Unmarshal([]byte(n.call(http.MethodPut, "session/create", body)), &made); err != nil {
@@ -176,7 +172,6 @@ func TestConsulLockDelayAfterRestart(t *testing.T) {
 			t.Fatal("the first session did not get the free lock")
 		}
 		time.Sleep(40 * time.Second)
-		n.Close()
 		c.StopNode("n1")
 		c.StartNode("n1")
 		c.WaitReady(recoverTimeout, "n1")

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/http/httptest"
 	"strings"
 	"sync"
 	"testing"
@@ -17,7 +16,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/proto/etcdpb"
-	"github.com/kvd-io/kvd/server/gateway/web"
 )
 
 // These tests check that whatever frees space or ends ownership works on full disks, through each API. The test of the
@@ -202,18 +200,13 @@ func drainQueue(ctx context.Context, q *concurrency.Queue) error {
 // TestFullDisksHTTP: HTTP clients delete keys, unlock, revoke leases and drain queues.
 func TestFullDisksHTTP(t *testing.T) {
 	onFullDisks(t, Config{Shards: 1}, func(t *testing.T, c *Cluster, fill func()) {
-		n := c.Node("n1")
-		api, err := web.Open(web.Config{Node: n, Client: client.Config{Endpoints: []string{n.ClientAddr()}}, ServeUnprotectedKeys: true})
-		stepChecker(t)("open", err)
-		defer api.Close()
 		call := func(method, path, body string) (response map[string]any) {
 			t.Helper()
-			w := httptest.NewRecorder()
-			api.ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), method, "/v1/"+path, strings.NewReader(body)))
-			d := json.NewDecoder(strings.NewReader(w.Body.String()))
+			text := requestPort(t, c, method, "n1:"+HTTPPort+"/v1/"+path, body)
+			d := json.NewDecoder(strings.NewReader(text))
 			d.UseNumber()
-			if err := d.Decode(&response); err != nil || w.Code >= http.StatusMultipleChoices {
-				t.Fatalf("%s %s: %d %s", method, path, w.Code, w.Body)
+			if err := d.Decode(&response); err != nil {
+				t.Fatalf("%s %s: got %q, want JSON: %v", method, path, text, err)
 			}
 			return response
 		}
@@ -282,9 +275,8 @@ func TestFullDisksEtcd(t *testing.T) {
 
 // TestFullDisksConsul: Consul clients release locks and semaphores, destroy sessions, delete keys and deregister.
 func TestFullDisksConsul(t *testing.T) {
-	onFullDisks(t, Config{Shards: 1}, func(t *testing.T, c *Cluster, fill func()) {
+	onFullDisks(t, Config{Shards: 1, Consul: true}, func(t *testing.T, c *Cluster, fill func()) {
 		n := serveConsul(t, c, "n1", "")
-		defer n.Close()
 		succeeds := func(method, path, body string) {
 			t.Helper()
 			if got := n.call(method, path, body); strings.TrimSpace(got) != "true" {
