@@ -124,11 +124,7 @@ func startTestNodeAt(t *testing.T, clock func() time.Time) *testNode {
 	cfg := singleNodeConfig(t.TempDir())
 	cfg.WallClock = clock
 	cfg.AdminSocket = filepath.Join(cfg.DataDir, "admin.sock")
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { closeNode(t, n) })
+	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	w := &testNode{t: t, node: n, conn: dial(t, n.ClientAddr()), tokens: make(map[string]string)}
 	socket := accessClient(t, "unix:"+cfg.AdminSocket)

@@ -6,18 +6,13 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/server"
 )
 
 // TestFullAuditDisk: a node that cannot write its audit log still serves, and warns administrators who change rights.
 func TestFullAuditDisk(t *testing.T) {
 	cfg := singleNodeConfig(t.TempDir())
 	cfg.AdminSocket, cfg.AuditLog, cfg.AuditLevel = filepath.Join(cfg.DataDir, "admin.sock"), "/dev/full", "all"
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer n.Close(t.Context())
+	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	kv := kvdpb.NewKVClient(dial(t, n.ClientAddr()))
 	for range 100 {

@@ -35,10 +35,7 @@ func startAuditedNode(t *testing.T, level string, nodeLog io.Writer) (c *cluster
 	cfg := c.config("n1")
 	cfg.AuditLog, cfg.AuditLevel = filepath.Join(t.TempDir(), "audit.log"), level
 	cfg.Logger = slog.New(slog.NewTextHandler(nodeLog, &slog.HandlerOptions{Level: slog.LevelDebug}))
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
+	n := openNode(t, cfg)
 	c.nodes["n1"] = n
 	c.waitReady()
 	return c, cfg.AuditLog, func() (lines []auditLine) {
@@ -231,11 +228,7 @@ func TestRepeatedCallsAuditedOnce(t *testing.T) {
 func TestStartWithoutAuditLog(t *testing.T) {
 	cfg := singleNodeConfig(t.TempDir())
 	cfg.AuditLog = filepath.Join(t.TempDir(), "unmounted", "audit.log")
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer n.Close(t.Context())
+	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	eventually(t, func() error {
 		status, err := kvdpb.NewClusterClient(dial(t, n.ClientAddr())).NodeStatus(testContext(t), new(kvdpb.NodeStatusRequest))
@@ -251,10 +244,7 @@ func TestAuditedPrefix(t *testing.T) {
 	dir := t.TempDir()
 	cfg := singleNodeConfig(dir)
 	cfg.AdminSocket, cfg.AuditLog = filepath.Join(dir, "admin.sock"), filepath.Join(dir, "audit.log")
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
+	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	admin := accessClient(t, "unix:"+cfg.AdminSocket)
 	if _, err := admin.ChangeAccess(testContext(t), &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{

@@ -65,10 +65,7 @@ func callClientPort(t *testing.T, addr string, creds credentials.TransportCreden
 func plaintextClusterConfig(t *testing.T) server.Config {
 	t.Helper()
 	cfg := newCluster(t, 1).config("n1")
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
+	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	if err := n.Close(t.Context()); err != nil {
 		t.Fatal(err)
@@ -83,11 +80,7 @@ func TestTLSPorts(t *testing.T) {
 	files, err := a.IssueNode("n1", []string{"127.0.0.1"}, time.Now())
 	cfg := plaintextClusterConfig(t)
 	cfg.TLSDir = writeCertificates(t, files, err)
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer n.Close(t.Context())
+	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 
 	files, err = a.IssueUser("alice", time.Now())
@@ -125,11 +118,7 @@ func TestTLSRequired(t *testing.T) {
 	files, err := newAuthority(t).IssueNode("n1", []string{"127.0.0.1"}, time.Now())
 	cfg := newCluster(t, 1).config("n1")
 	cfg.TLSDir = writeCertificates(t, files, err)
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer n.Close(t.Context())
+	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	if err := callClientPort(t, n.ClientAddr(), grpctls.ClientCredentials(nil)); err == nil || !strings.Contains(err.Error(), "the node requires TLS") {
 		t.Errorf("plaintext: %v", err)
@@ -225,10 +214,7 @@ func TestUnprotectedNodeWarns(t *testing.T) {
 			cfg.AdvertiseHTTP = loopback.Free(t, 1)[0]
 			var log strings.Builder
 			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
-			n, err := server.Open(t.Context(), cfg)
-			if err != nil {
-				t.Fatal(err)
-			}
+			n := openNode(t, cfg)
 			eventually(t, n.Ready)
 			conn, err := grpc.NewClient(n.ClientAddr(), grpc.WithTransportCredentials(insecure.NewCredentials()))
 			if err != nil {
@@ -270,11 +256,7 @@ func TestUnusableNewCertificatesWarn(t *testing.T) {
 	good := sign(now)
 	cfg := plaintextClusterConfig(t)
 	cfg.TLSDir = writeCertificates(t, good, nil)
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer n.Close(t.Context())
+	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	ready, metrics := fetchNodePage(t, n, "/readyz"), fetchNodePage(t, n, "/metrics")
 	if ready != "ok\n" || !strings.Contains(metrics, "\nkvd_certificate_warning 0\n") ||

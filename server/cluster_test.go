@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/test/harness/loopback"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // testTiming lets a single node elect itself at once. With several nodes, a leader would lose its shard whenever the machine
@@ -101,10 +102,7 @@ func (c *cluster) listenOnHeldPort(network, addr string) (net.Listener, error) {
 
 func (c *cluster) start(name string) *server.Node {
 	c.t.Helper()
-	n, err := server.Open(c.t.Context(), c.config(name))
-	if err != nil {
-		c.t.Fatalf("open %s: %v", name, err)
-	}
+	n := openNodeWithoutCleanup(c.t, c.config(name))
 	c.nodes[name] = n
 	return n
 }
@@ -131,17 +129,7 @@ func (c *cluster) stopAll() {
 // eventually calls f until it returns nil.
 func eventually(t *testing.T, f func() error) {
 	t.Helper()
-	deadline := time.Now().Add(testTimeout)
-	for {
-		err := f()
-		if err == nil {
-			return
-		}
-		if time.Now().After(deadline) {
-			t.Fatalf("not in time: %v", err)
-		}
-		time.Sleep(10 * time.Millisecond)
-	}
+	poll.Eventually(t, testTimeout, 10*time.Millisecond, f)
 }
 
 func (c *cluster) waitReady() {

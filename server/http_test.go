@@ -5,19 +5,13 @@ import (
 	"net/http"
 	"strings"
 	"testing"
-
-	"github.com/kvd-io/kvd/server"
 )
 
 // TestLoopbackPagesNeedLocalHostName: a web page whose own host name resolves to 127.0.0.1 cannot read the node's pages.
 func TestLoopbackPagesNeedLocalHostName(t *testing.T) {
 	cfg := newCluster(t, 1).config("n1")
 	cfg.AdvertiseHTTP = "n1.example:7402"
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer n.Close(t.Context())
+	n := openNode(t, cfg)
 	for host, want := range map[string]int{
 		"localhost": http.StatusOK, "LocalHost.": http.StatusOK, "kvd.localhost": http.StatusOK, "N1.Example": http.StatusOK,
 		"localhost:7402": http.StatusOK, "127.0.0.1": http.StatusOK, "[::1]:7402": http.StatusOK, n.HTTPAddr(): http.StatusOK,

@@ -344,17 +344,8 @@ func TestNotReady(t *testing.T) {
 
 func openNode(t *testing.T, cfg server.Config) *server.Node {
 	t.Helper()
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
-		defer cancel()
-		if err := n.Close(ctx); err != nil {
-			t.Errorf("close: %v", err)
-		}
-	})
+	n := openNodeWithoutCleanup(t, cfg)
+	t.Cleanup(func() { closeNode(t, n) })
 	return n
 }
 

@@ -23,11 +23,7 @@ func TestTLSWithoutUsers(t *testing.T) {
 	files, err := a.IssueNode("n1", []string{"127.0.0.1"}, time.Now())
 	cfg := plaintextClusterConfig(t)
 	cfg.TLSDir = writeCertificates(t, files, err)
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer n.Close(t.Context())
+	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 
 	open := func(files secure.Files, err error) kvdpb.AccessClient {
@@ -69,11 +65,7 @@ func TestPlaintextAPICallersAreListed(t *testing.T) {
 	cfg := plaintextClusterConfig(t)
 	cfg.TLSDir = writeCertificates(t, files, err)
 	cfg.Web = func(*server.Node) http.Handler { return http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}) }
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer n.Close(t.Context())
+	n := openNode(t, cfg)
 	req, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+n.HTTPAddr()+"/v1/keys/a", nil)
 	if err != nil {
 		t.Fatal(err)

@@ -7,8 +7,6 @@ import (
 	"strings"
 	"testing"
 	"time"
-
-	"github.com/kvd-io/kvd/server"
 )
 
 // TestPeerPortOnLoopbackWarns: a node whose peer port listens on loopback warns while it misses nodes on other machines.
@@ -30,11 +28,7 @@ func TestPeerPortOnLoopbackWarns(t *testing.T) {
 				cfg.InitialCluster["n1"] = c.advertised
 			}
 			cfg.Dial = func(context.Context, string) (net.Conn, error) { return nil, errors.New("there is no such machine") }
-			n, err := server.Open(t.Context(), cfg)
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer n.Close(t.Context())
+			n := openNode(t, cfg)
 			const says = "which other hosts cannot reach"
 			for end := time.Now().Add(testTimeout); c.warns && !strings.Contains(n.Ready().Error(), says); time.Sleep(time.Millisecond) {
 				if time.Now().After(end) {

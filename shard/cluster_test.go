@@ -24,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 	"github.com/kvd-io/kvd/store/vfs"
 	"github.com/kvd-io/kvd/test/harness/faultfs"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // network is how the nodes of a test cluster reach each other.
@@ -224,17 +225,7 @@ func (c *cluster) stop() {
 // waitUntil waits until cond returns nil; its error says what is missing.
 func (c *cluster) waitUntil(limit time.Duration, cond func() error) {
 	c.t.Helper()
-	deadline := time.Now().Add(limit)
-	for {
-		err := cond()
-		if err == nil {
-			return
-		}
-		if time.Now().After(deadline) {
-			c.t.Fatalf("after %v: %v", limit, err)
-		}
-		time.Sleep(5 * time.Millisecond)
-	}
+	poll.Eventually(c.t, limit, 5*time.Millisecond, cond)
 }
 
 func (c *cluster) awaitReady() {

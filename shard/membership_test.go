@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/shard/member"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/test/harness/memnet"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // withManualMembership runs f on a cluster of four nodes. Shard 1 is on n1, n2 and n3, and n1 leads it.
@@ -331,9 +332,7 @@ func TestLearnerRestarts(t *testing.T) {
 	withManualMembership(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		n4 := c.openReplica("n4", 57)
 		c.changeMember((*consensus.Leadership).AddLearner, "n4", 57)
-		for n4.Store().AppliedIndex() == 0 {
-			time.Sleep(10 * time.Microsecond)
-		}
+		poll.Eventually(t, time.Minute, 10*time.Microsecond, poll.True("the snapshot", func() bool { return n4.Store().AppliedIndex() != 0 }))
 		net.Partition([]string{"n4"}, c.otherNodes("n4"))
 		if conf := n4.Group().Configuration(); len(conf.Members) != 3 {
 			t.Fatalf("the learner has %+v", conf)

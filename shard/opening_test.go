@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/store/vfs"
 	"github.com/kvd-io/kvd/test/harness/memnet"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // delayedFS waits before it opens the first file of a shard.
@@ -52,8 +53,6 @@ func TestNoLeadershipWhileOpening(t *testing.T) {
 		}
 		c.start(preferred)
 		c.awaitReady()
-		for c.leader(1).Member().Node != preferred {
-			time.Sleep(balanceInterval)
-		}
+		poll.Eventually(t, 10*time.Minute, balanceInterval, poll.True("the preferred leader", func() bool { return c.leader(1).Member().Node == preferred }))
 	})
 }

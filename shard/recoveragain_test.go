@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/test/harness/memnet"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 func (c *cluster) inspect(nodes ...string) (all []*kvdpb.Inspection) {
@@ -96,9 +97,7 @@ func TestRecoveryLosesItsNode(t *testing.T) {
 			defer cancel()
 			_ = n.Recover(ctx, plan, c.inspect("n1", "n2"))
 		}()
-		for c.nodes[other].Map().Generation == 0 {
-			time.Sleep(time.Millisecond)
-		}
+		poll.Eventually(t, time.Minute, time.Millisecond, poll.True("a new generation", func() bool { return c.nodes[other].Map().Generation != 0 }))
 		c.crash(first)
 		<-done
 		time.Sleep(20 * time.Second)

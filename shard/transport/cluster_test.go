@@ -22,6 +22,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/test/harness/memnet"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // network connects the nodes of a test cluster.
@@ -380,13 +381,7 @@ func (c *cluster) leader(group uint32, except ...string) *node {
 // eventually waits for a condition.
 func eventually(t testing.TB, what string, f func() bool) {
 	t.Helper()
-	deadline := time.Now().Add(20 * time.Second)
-	for !f() {
-		if time.Now().After(deadline) {
-			t.Fatalf("not in time: %s", what)
-		}
-		time.Sleep(2 * time.Millisecond)
-	}
+	poll.Eventually(t, 20*time.Second, 2*time.Millisecond, poll.True(what, f))
 }
 
 func (c *cluster) apply(nd *node, group uint32, data []byte) error {

@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
+	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/singlenode"
 )
 
@@ -48,14 +49,12 @@ func startGateways(t *testing.T, certificates string, change func(*Config)) *gat
 	if err != nil {
 		t.Fatal(err)
 	}
-	for g.node.Ready() != nil {
-		time.Sleep(time.Millisecond)
-	}
 	t.Cleanup(func() {
 		if err := g.node.Close(context.Background()); err != nil {
 			t.Error(err)
 		}
 	})
+	poll.Eventually(t, testTimeout, time.Millisecond, g.node.Ready)
 	own, _ := g.node.ZooKeeperPort()
 	other, err := net.Listen("tcp", anyPort)
 	if err != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/schedule"
 )
 
@@ -53,17 +54,7 @@ func awaitSuccess(t *testing.T, cond func(context.Context) error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), effectWait)
 	defer cancel()
-	for {
-		err := cond(ctx)
-		if err == nil {
-			return
-		}
-		select {
-		case <-time.After(20 * time.Millisecond):
-		case <-ctx.Done():
-			t.Fatalf("after %v: %v", effectWait, err)
-		}
-	}
+	poll.Eventually(t, effectWait, 20*time.Millisecond, func() error { return cond(ctx) })
 }
 
 // metric returns the value of a node's metric, or 0 if the node has no such metric.

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // Exit statuses of kvctl, on which scripts of users rely.
@@ -300,9 +301,5 @@ func wantEqual(t testing.TB, what string, got any, want any) {
 // eventually waits until a condition is true.
 func eventually(t testing.TB, condition func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(startTimeout); !condition(); time.Sleep(50 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatal("the condition does not become true")
-		}
-	}
+	poll.Eventually(t, startTimeout, 50*time.Millisecond, poll.True("the condition", condition))
 }

@@ -4,11 +4,13 @@
 package pressure
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // Exhaust takes all memory of a class that large messages can use, until release is called or the test ends.
@@ -35,9 +37,10 @@ func AwaitReleased(t *testing.T, budget *memory.Budget, consumers ...string) {
 
 func await(t *testing.T, budget *memory.Budget, want string, matches func(memory.Usage) bool) {
 	t.Helper()
-	for deadline := time.Now().Add(time.Minute); !slices.ContainsFunc(budget.Usage(), matches); time.Sleep(time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("the usage is %+v, want %s", budget.Usage(), want)
+	poll.Eventually(t, time.Minute, time.Millisecond, func() error {
+		if usage := budget.Usage(); !slices.ContainsFunc(usage, matches) {
+			return fmt.Errorf("the usage is %+v, want %s", usage, want)
 		}
-	}
+		return nil
+	})
 }

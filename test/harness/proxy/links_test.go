@@ -8,6 +8,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // waitTimeout bounds the wait for an expected event. silenceTime is how long a test waits to see that nothing happens.
@@ -78,11 +80,7 @@ func (n *network) connect(from, to string) (near, far net.Conn) {
 // awaitCondition waits until a condition is true. The error message describes the condition with the text `what`.
 func (n *network) awaitCondition(what string, condition func() bool) {
 	n.t.Helper()
-	for end := time.Now().Add(waitTimeout); !condition(); time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			n.t.Fatalf("still false after %v: %s", waitTimeout, what)
-		}
-	}
+	poll.Eventually(n.t, waitTimeout, time.Millisecond, poll.True(what, condition))
 }
 
 // sawClose reports whether the link to a host has noticed that a connection was closed by the host that made it.

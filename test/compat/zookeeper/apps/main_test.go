@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 const (
@@ -171,7 +172,7 @@ func (a *application) kill(name string) {
 // await polls until check returns nil.
 func (a *application) await(what string, check func() error) {
 	a.t.Helper()
-	for deadline := time.Now().Add(waitTimeout); ; time.Sleep(pollInterval) {
+	poll.Eventually(a.t, waitTimeout, pollInterval, func() error {
 		for _, p := range a.running {
 			select {
 			case <-p.exited:
@@ -179,14 +180,11 @@ func (a *application) await(what string, check func() error) {
 			default:
 			}
 		}
-		err := check()
-		if err == nil {
-			return
+		if err := check(); err != nil {
+			return fmt.Errorf("waiting for %s: %w", what, err)
 		}
-		if time.Now().After(deadline) {
-			a.t.Fatalf("waited %v for %s: %v", waitTimeout, what, err)
-		}
-	}
+		return nil
+	})
 }
 
 // checkNoErrorsLogged fails the test if a running process has logged an error that contains none of the expected texts.
