@@ -31,7 +31,6 @@ import (
 	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/proto/wire"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/test/harness/disk"
@@ -39,6 +38,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/faultfs"
 	"github.com/kvd-io/kvd/test/harness/memnet"
 	"github.com/kvd-io/kvd/test/harness/operator"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // Ports of each node.
@@ -112,7 +112,8 @@ type Cluster struct {
 	// peersAfterWipe has the peers that a node is started with after it lost its data. The initial peers may no longer
 	// exist by then.
 	peersAfterWipe map[string]map[string]string
-	nodes          map[string]*embed.Node
+	nodes          map[string]*server.Node
+	embedded       map[string]EmbeddedNode // the same nodes, with their gateways
 	disks          map[string]*faultfs.FS
 	occupiedBytes  map[string]int64 // see Occupy
 	registries     map[string]*prometheus.Registry
@@ -147,7 +148,7 @@ func Start(t testing.TB, cfg Config) *Cluster {
 	c := &Cluster{
 		t: t, cfg: cfg, Net: memnet.New(),
 		peers: map[string]string{}, initialPeers: map[string]string{}, peersAfterWipe: map[string]map[string]string{},
-		nodes: map[string]*embed.Node{},
+		nodes: map[string]*server.Node{}, embedded: map[string]EmbeddedNode{},
 		disks: map[string]*faultfs.FS{}, occupiedBytes: map[string]int64{}, registries: map[string]*prometheus.Registry{}, conns: map[string]*grpc.ClientConn{},
 		clockOffsets: map[string]*atomic.Int64{}, clients: map[string]*client.Client{}, logs: map[string]*os.File{},
 	}
@@ -204,7 +205,7 @@ func (c *Cluster) StartNode(name string) {
 	}
 
 	defer disk.PauseForks()() // the node opens files that were just closed, and locks them
-	n, err := embed.Open(c.t.Context(), server.Config{
+	n, err := openNode(c.t.Context(), server.Config{
 		Name: name, DataDir: c.dataDir(name), Zone: c.cfg.Zones[name],
 		ListenClient:    net.JoinHostPort(name, ClientPort),
 		ListenPeer:      c.peers[name],
@@ -229,7 +230,8 @@ func (c *Cluster) StartNode(name string) {
 	if err != nil {
 		c.t.Fatalf("open %s: %v", name, err)
 	}
-	c.nodes[name] = n
+	c.nodes[name] = n.Server()
+	c.embedded[name] = n
 }
 
 func (c *Cluster) openLog(name string) {
@@ -301,7 +303,10 @@ func (c *Cluster) dataDir(name string) string {
 func (c *Cluster) JumpClock(name string, d time.Duration) { c.clockOffsets[name].Add(int64(d)) }
 
 // Node returns a node, or nil if it does not run.
-func (c *Cluster) Node(name string) *embed.Node { return c.nodes[name] }
+func (c *Cluster) Node(name string) *server.Node { return c.nodes[name] }
+
+// Embedded returns the *embed.Node of a running node.
+func (c *Cluster) Embedded(name string) EmbeddedNode { return c.embedded[name] }
 
 // Occupy makes other programs take this much space on a node's disk, which needs Config.DiskSizes. It stays so after
 // a restart.
@@ -319,10 +324,11 @@ func (c *Cluster) StopNode(name string) {
 	defer disk.PauseForks()()
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	if err := c.nodes[name].Close(ctx); err != nil {
+	if err := c.embedded[name].Close(ctx); err != nil {
 		c.t.Errorf("close %s: %v", name, err)
 	}
 	delete(c.nodes, name)
+	delete(c.embedded, name)
 }
 
 // errCrash is the error of all file operations of a crashed node.
@@ -336,9 +342,10 @@ func (c *Cluster) Crash(name string) {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	// This ends the goroutines. The node goes first, so that it cannot take part in Raft while the gateways drain.
-	_ = c.nodes[name].Node.Close(ctx)
-	c.nodes[name].CloseGateways()
+	_ = c.nodes[name].Close(ctx)
+	c.embedded[name].CloseGateways()
 	delete(c.nodes, name)
+	delete(c.embedded, name)
 }
 
 // Close stops all clients and nodes.
@@ -391,21 +398,16 @@ func (c *Cluster) connToAddr(addr string) *grpc.ClientConn {
 func (c *Cluster) WaitReady(limit time.Duration, names ...string) time.Duration {
 	c.t.Helper()
 	start := time.Now()
-	for {
-		var err error
+	poll.Eventually(c.t, limit, 10*time.Millisecond, func() error {
+		var errs []error
 		for _, name := range names {
-			if e := c.nodes[name].Ready(); e != nil {
-				err = errors.Join(err, fmt.Errorf("%s: %w", name, e))
+			if err := c.embedded[name].Ready(); err != nil {
+				errs = append(errs, fmt.Errorf("%s is not ready within the limit: %w", name, err))
 			}
 		}
-		if err == nil {
-			return time.Since(start)
-		}
-		if time.Since(start) > limit {
-			c.t.Fatalf("not ready within %s: %v", limit, err)
-		}
-		time.Sleep(10 * time.Millisecond)
-	}
+		return errors.Join(errs...)
+	})
+	return time.Since(start)
 }
 
 var errNotExecuted = errors.New("no node executed the call")

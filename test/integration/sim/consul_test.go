@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/server/gateway/consul"
 )
 
@@ -28,7 +29,7 @@ type consulNode struct {
 // close.
 func serveConsul(t *testing.T, c *Cluster, name, token string) consulNode {
 	t.Helper()
-	n := c.Node(name)
+	n := c.Embedded(name).(*embed.Node)
 	if s := n.Consul(); s != nil {
 		return consulNode{s, t, token}
 	}
