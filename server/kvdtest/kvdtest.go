@@ -3,8 +3,8 @@
 //	c := kvdtest.Start(t).Client()
 //
 // The nodes are real: they listen on free loopback ports and store their data in a temporary directory. They serve the
-// native API without TLS or authentication, and do not run the gateways. Clusters are independent, so tests can run in
-// parallel. To share one cluster among tests, call [Open] in TestMain.
+// native API and the HTTP API without TLS or authentication; [Gateways] adds the others. Clusters are independent, so
+// tests can run in parallel. To share one cluster among tests, call [Open] in TestMain.
 package kvdtest
 
 import (
@@ -14,6 +14,9 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -21,6 +24,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/embed"
 )
 
 const (
@@ -32,7 +36,10 @@ const (
 // Option configures a cluster.
 type Option func(*options)
 
-type options struct{ nodes, shards int }
+type options struct {
+	nodes, shards int
+	gateways      bool
+}
 
 // Nodes sets the number of nodes. The default is 1.
 func Nodes(n int) Option { return func(o *options) { o.nodes = n } }
@@ -40,12 +47,28 @@ func Nodes(n int) Option { return func(o *options) { o.nodes = n } }
 // Shards sets the number of shards. The default is [server.DefaultShards].
 func Shards(n int) Option { return func(o *options) { o.shards = n } }
 
-// Cluster is a running in-process cluster.
+// Gateways makes each node serve the etcd, Consul and ZooKeeper APIs; see [Cluster.Addrs].
+func Gateways() Option { return func(o *options) { o.gateways = true } }
+
+// Cluster is a running in-process cluster. Its methods are safe for concurrent use. Nodes are indexed from 0, in the order
+// of [Cluster.Endpoints], and methods panic if an index is out of range.
 type Cluster struct {
 	dir           string
 	peerListeners []net.Listener
-	nodes         []*server.Node
+	configs       []server.Config // for restarts, with the ports that the first start chose
 	client        *client.Client
+
+	mu     sync.Mutex    // guards the fields below
+	nodes  []*embed.Node // nil while stopped
+	closed bool
+}
+
+// Addrs holds the addresses of a node, as HOST:PORT. They do not change when it restarts.
+type Addrs struct {
+	// Client serves the native API. HTTP serves the HTTP API, the dashboard and metrics.
+	Client, HTTP string
+	// Etcd, Consul and ZooKeeper are empty without the Gateways option.
+	Etcd, Consul, ZooKeeper string
 }
 
 // Start starts a cluster, waits until it is ready, and closes it when the test finishes. It fails the test on error.
@@ -100,9 +123,10 @@ func (c *Cluster) start(ctx context.Context, o options) (err error) {
 		c.peerListeners = append(c.peerListeners, l)
 		peers[nodeName(i)] = l.Addr().String()
 	}
+
 	for i, peerListener := range c.peerListeners {
 		name := nodeName(i)
-		node, err := server.Open(ctx, server.Config{
+		cfg := server.Config{
 			Name:           name,
 			DataDir:        filepath.Join(c.dir, name),
 			InitialCluster: peers,
@@ -116,12 +140,20 @@ func (c *Cluster) start(ctx context.Context, o options) (err error) {
 				}
 				return new(net.ListenConfig).Listen(ctx, network, addr)
 			},
-		})
+		}
+		if o.gateways {
+			cfg.ListenEtcd = anyLoopbackPort
+			cfg.ListenConsul = anyLoopbackPort
+			cfg.ListenZooKeeper = anyLoopbackPort
+		}
+		node, err := embed.Open(ctx, cfg)
 		if err != nil {
 			return fmt.Errorf("start node %s: %w", name, err)
 		}
 		c.nodes = append(c.nodes, node)
+		c.configs = append(c.configs, withPortsOf(node, cfg))
 	}
+
 	for _, node := range c.nodes {
 		if err := waitUntilReady(ctx, node); err != nil {
 			return fmt.Errorf("node %s is not ready: %w", node.Name(), err)
@@ -131,9 +163,20 @@ func (c *Cluster) start(ctx context.Context, o options) (err error) {
 	return err
 }
 
+// withPortsOf returns a configuration that reopens the ports of node.
+func withPortsOf(node *embed.Node, cfg server.Config) server.Config {
+	cfg.Listen = nil
+	cfg.ListenClient = node.ClientAddr()
+	cfg.ListenHTTP = node.HTTPAddr()
+	cfg.ListenEtcd = strings.Join(node.EtcdAddrs(), ",")
+	cfg.ListenConsul = node.ConsulAddr()
+	cfg.ListenZooKeeper = node.ZooKeeperAddr()
+	return cfg
+}
+
 func nodeName(i int) string { return fmt.Sprintf("n%d", i+1) }
 
-func waitUntilReady(ctx context.Context, node *server.Node) error {
+func waitUntilReady(ctx context.Context, node *embed.Node) error {
 	for node.Ready() != nil {
 		select {
 		case <-time.After(readyInterval):
@@ -151,21 +194,83 @@ func (c *Cluster) Client() *client.Client { return c.client }
 
 // Endpoints returns the client addresses of the nodes, for applications that create their own client.
 func (c *Cluster) Endpoints() []string {
-	addrs := make([]string, len(c.nodes))
-	for i, node := range c.nodes {
-		addrs[i] = node.ClientAddr()
+	addrs := make([]string, len(c.configs))
+	for i := range addrs {
+		addrs[i] = c.Addrs(i).Client
 	}
 	return addrs
 }
 
+// Addrs returns the addresses of node i, even while it is stopped.
+func (c *Cluster) Addrs(i int) Addrs {
+	cfg := &c.configs[i]
+	return Addrs{
+		Client:    cfg.ListenClient,
+		HTTP:      cfg.ListenHTTP,
+		Etcd:      cfg.ListenEtcd,
+		Consul:    cfg.ListenConsul,
+		ZooKeeper: cfg.ListenZooKeeper,
+	}
+}
+
+// StopNode shuts node i down gracefully and keeps its data. It does nothing if the node is already stopped.
+func (c *Cluster) StopNode(ctx context.Context, i int) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.stopLocked(ctx, i)
+}
+
+func (c *Cluster) stopLocked(ctx context.Context, i int) error {
+	node := c.nodes[i]
+	if node == nil {
+		return nil
+	}
+	c.nodes[i] = nil
+	return node.Close(ctx)
+}
+
+// RestartNode stops node i if it is running, and starts it with the same data and addresses. It returns once the node
+// accepts connections, without waiting for a quorum, which may need other stopped nodes. It fails with a
+// [server.PortError] if another socket has taken one of the ports in the meantime.
+func (c *Cluster) RestartNode(ctx context.Context, i int) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed {
+		return fmt.Errorf("kvdtest: restart node %s: the cluster is closed", nodeName(i))
+	}
+	if err := c.stopLocked(ctx, i); err != nil {
+		return err
+	}
+
+	node, err := embed.Open(ctx, c.configs[i])
+	if err != nil {
+		return fmt.Errorf("kvdtest: restart node %s: %w", nodeName(i), err)
+	}
+	c.nodes[i] = node
+	return nil
+}
+
 // Close stops the cluster and deletes its data.
 func (c *Cluster) Close() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.closed = true
+
 	var clientErr error
 	if c.client != nil {
 		clientErr = c.client.Close()
 	}
+
+	// Gateways need a quorum to drain, so all of them close before any node.
+	running := slices.DeleteFunc(slices.Clone(c.nodes), func(node *embed.Node) bool { return node == nil })
+	var draining sync.WaitGroup
+	for _, node := range running {
+		draining.Go(node.CloseGateways)
+	}
+	draining.Wait()
+
 	var closing errgroup.Group
-	for _, node := range c.nodes {
+	for _, node := range running {
 		closing.Go(func() error { return node.Close(context.Background()) })
 	}
 	// After a failed start, some listeners have no node to close them.
