@@ -13,18 +13,12 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/harness/testnode"
 )
 
 // TestSpans: with the example, an operation and its parts become spans in the trace of the caller.
 func TestSpans(t *testing.T) {
-	node, err := server.Open(t.Context(), server.Config{
-		DataDir: t.TempDir(), ListenClient: "127.0.0.1:0", ListenPeer: "127.0.0.1:0", ListenHTTP: "127.0.0.1:0",
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer node.Close(context.WithoutCancel(t.Context())) //nolint:errcheck // the test is over
+	node := testnode.Open(t, testnode.Config(t))
 	spans := tracetest.NewInMemoryExporter()
 	provider := sdktrace.NewTracerProvider(sdktrace.WithSyncer(spans))
 	tracer := provider.Tracer("app")

@@ -14,8 +14,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
-	"github.com/kvd-io/kvd/server/gateway/web"
 	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
+	"github.com/kvd-io/kvd/test/harness/testnode"
 )
 
 const (
@@ -28,7 +28,8 @@ const (
 // returns nil, it serves the error of a node without a majority.
 func fakeNode(t *testing.T, respond func(path string) any) *httptest.Server {
 	t.Helper()
-	pages, err := web.Open(web.Config{Client: client.Config{Endpoints: []string{"127.0.0.1:1"}}}) // the pages themselves need no node
+	n := testnode.Open(t, testnode.Config(t))
+	pages, err := n.OpenWeb(n)
 	if err != nil {
 		t.Fatal(err)
 	}

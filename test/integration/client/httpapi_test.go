@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/server/gateway/web"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 	"github.com/kvd-io/kvd/test/integration/sim"
@@ -25,17 +26,21 @@ type httpAPI struct {
 	proxies *proxies
 }
 
+// proxiedNode connects its gateway to the cluster through the proxies.
+type proxiedNode struct{ *embed.Node }
+
+func (n proxiedNode) DialClient(ctx context.Context, addr string, asNode bool) (net.Conn, error) {
+	return n.Node.DialClient(ctx, proxyPrefix+addr, asNode)
+}
+
 // runWithHTTPAPI runs a test with the HTTP API of a cluster, and a client that loses no answers.
 func runWithHTTPAPI(t *testing.T, seed uint64, test func(t *testing.T, api httpAPI, cl *client.Client)) {
 	t.Helper()
 	runInCluster(t, sim.Config{Shards: 1}, func(t *testing.T, c *sim.Cluster) {
 		p := startProxies(t, c, seed)
 		defer p.close()
-		dial := c.Net.Host("gateway").Dial
-		s, err := web.Open(web.Config{ServeUnprotectedKeys: true, Client: client.Config{
-			Endpoints: []string{clientAddr(c.Names()[0])},
-			Dial:      func(ctx context.Context, addr string) (net.Conn, error) { return dial(ctx, proxyPrefix+addr) },
-		}})
+		n := c.Embedded(c.Names()[0]).(*embed.Node)
+		s, err := n.OpenWeb(proxiedNode{n})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -165,9 +170,8 @@ func TestHTTPWriteIfExistsWithoutRead(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s, err := web.Open(web.Config{ServeUnprotectedKeys: true, Client: client.Config{
-			Endpoints: []string{clientAddr(c.Names()[0])}, Token: made.Token, Dial: c.Net.Host("gateway").Dial,
-		}})
+		n := c.Embedded(c.Names()[0]).(*embed.Node)
+		s, err := n.OpenWeb(n)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -176,6 +180,7 @@ func TestHTTPWriteIfExistsWithoutRead(t *testing.T) {
 			for key, want := range map[string]int{"there": http.StatusForbidden, "missing": http.StatusPreconditionFailed} {
 				req := httptest.NewRequestWithContext(t.Context(), method, "/v1/keys/"+key+"?timeout=1s", strings.NewReader("2"))
 				req.Header.Set("If-Match", "*")
+				req.Header.Set("Authorization", "Bearer "+made.Token)
 				w := httptest.NewRecorder()
 				s.ServeHTTP(w, req)
 				if w.Code != want {

@@ -9,8 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
-	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/server/gateway/consul"
+	"github.com/kvd-io/kvd/server/embed"
 )
 
 // TestForeignPages: web pages of other sites can neither read nor write, even if their host name leads to the port.
@@ -52,7 +51,7 @@ func TestAgentSelf(t *testing.T) {
 }
 
 // nodeOfOlderCluster is a node whose cluster still has the feature level of an earlier release.
-type nodeOfOlderCluster struct{ *server.Node }
+type nodeOfOlderCluster struct{ *embed.Node }
 
 func (nodeOfOlderCluster) Map() *kvdpb.ClusterMap {
 	return &kvdpb.ClusterMap{FeatureLevel: level.Consul - 1}
@@ -63,9 +62,7 @@ func (nodeOfOlderCluster) Map() *kvdpb.ClusterMap {
 func TestBeforeUpgradeIsFinished(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
-	cfg := consul.Config{Node: nodeOfOlderCluster{a.Node}}
-	cfg.Client.Endpoints = a.ClientAddrs()
-	s, err := consul.Open(cfg)
+	s, err := a.OpenConsul(nodeOfOlderCluster{a.Node})
 	if err != nil {
 		t.Fatal(err)
 	}

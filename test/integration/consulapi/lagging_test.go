@@ -11,8 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/server/gateway/consul"
+	"github.com/kvd-io/kvd/server/embed"
 )
 
 // laggingAgent is a second server for Consul's clients on a node. Its copy of the catalog can lag behind, as on a busy
@@ -25,9 +24,7 @@ type laggingAgent struct {
 func (a *agent) startLaggingAgent(t *testing.T) *laggingAgent {
 	t.Helper()
 	n := &pausableNode{Node: a.Node}
-	cfg := consul.Config{Node: n}
-	cfg.Client.Endpoints = a.ClientAddrs()
-	s, err := consul.Open(cfg)
+	s, err := a.OpenConsul(n)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,7 +55,7 @@ func (a *laggingAgent) callDuring(t *testing.T, change func(), machine, path, bo
 
 // pausableNode is a node whose present connections can be paused.
 type pausableNode struct {
-	*server.Node
+	*embed.Node
 	received atomic.Int64 // how often a connection has received something
 
 	mu    sync.Mutex // guards conns

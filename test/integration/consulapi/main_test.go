@@ -5,7 +5,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"io"
 	"net/http"
 	"os"
@@ -16,11 +15,11 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/server/gateway/consul"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
 	"github.com/kvd-io/kvd/test/harness/parallel"
-	"github.com/kvd-io/kvd/test/harness/singlenode"
+	"github.com/kvd-io/kvd/test/harness/testnode"
 )
 
 func TestMain(m *testing.M) {
@@ -37,7 +36,7 @@ const callTimeout = time.Minute
 
 // agent is a node with a port for Consul's clients. These call a node of kvd as they would call Consul's agent.
 type agent struct {
-	*server.Node
+	*embed.Node
 	consul      *consul.Server
 	url         string // URL of the API, without a slash at the end
 	adminSocket string
@@ -57,42 +56,24 @@ func startAgent(t testing.TB) *agent {
 // audit log.
 func startSecureAgent(t testing.TB, tlsDir string) *agent {
 	t.Helper()
-	const anyPort = "127.0.0.1:0"
-	dir := t.TempDir()
-	socket := filepath.Join(dir, "admin.sock")
-	auditLog, level := "", ""
+	cfg := testnode.Config(t)
+	cfg.ListenConsul = testnode.AnyPort
+	cfg.AdminSocket = filepath.Join(cfg.DataDir, "admin.sock")
 	if tlsDir != "" {
-		auditLog, level = filepath.Join(tlsDir, "audit.log"), "write"
+		cfg.TLSDir = tlsDir
+		cfg.AuditLog = filepath.Join(tlsDir, "audit.log")
+		cfg.AuditLevel = "write"
 	}
-	n, err := server.Open(t.Context(), server.Config{
-		DataDir: dir, AdminSocket: socket, ListenClient: anyPort, ListenPeer: anyPort, ListenHTTP: anyPort, ListenConsul: anyPort, Timing: singlenode.Timing,
-		TLSDir: tlsDir, AuditLog: auditLog, AuditLevel: level,
-	})
-	if err != nil {
-		t.Fatal(err)
+
+	n := testnode.Start(t, cfg)
+	return &agent{
+		Node:        n,
+		consul:      n.Consul(),
+		url:         "http://" + n.ConsulAddr() + "/v1",
+		adminSocket: cfg.AdminSocket,
+		tlsDir:      tlsDir,
+		transport:   http.DefaultTransport,
 	}
-	for n.Ready() != nil {
-		time.Sleep(time.Millisecond)
-	}
-	port, _ := n.ConsulPort()
-	cfg := consul.Config{Node: n, Budget: n.Memory()}
-	cfg.Client.Endpoints = n.ClientAddrs()
-	s, err := consul.Open(cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	served := make(chan error, 1)
-	go func() { served <- s.Serve(port) }()
-	t.Cleanup(func() {
-		s.Close()
-		if !errors.Is(<-served, http.ErrServerClosed) {
-			t.Error("the port has failed")
-		}
-		if err := n.Close(context.Background()); err != nil {
-			t.Error(err)
-		}
-	})
-	return &agent{Node: n, consul: s, url: "http://" + port.Addr().String() + "/v1", adminSocket: socket, tlsDir: tlsDir, transport: http.DefaultTransport}
 }
 
 // kvdClient returns a client of kvd's own API.

@@ -16,16 +16,15 @@ import (
 // TestMembers: clients get the addresses of the nodes. Each keyspace has ports and addresses of its own.
 func TestMembers(t *testing.T) {
 	t.Parallel()
-	node, ports := startNode(t, Options{ChangeNode: func(c *server.Config) { c.ListenEtcd += "," + anyAddr + "=events" }})
-	_, err := Dial(t, ports[1].addr).KV.Range(t.Context(), &etcdpb.RangeRequest{Key: []byte("k")})
+	node := startNode(t, Options{ChangeNode: func(c *server.Config) { c.ListenEtcd += "," + anyAddr + "=events" }})
+	_, err := Dial(t, node.EtcdAddrs()[1]).KV.Range(t.Context(), &etcdpb.RangeRequest{Key: []byte("k")})
 	if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "kvctl etcd create events") {
 		t.Errorf("a read in a keyspace that does not exist: %v", err)
 	}
 	if _, err := kvdClient(t, client.Config{Endpoints: []string{node.ClientAddr()}}).Admin().CreateKeyspace(t.Context(), "events", 2); err != nil {
 		t.Fatal(err)
 	}
-	for i, p := range ports {
-		addr := p.addr
+	for i, addr := range node.EtcdAddrs() {
 		c := Dial(t, addr)
 		list, err := c.Cluster.MemberList(t.Context(), &etcdpb.MemberListRequest{})
 		if err != nil {
@@ -54,21 +53,21 @@ func TestMembers(t *testing.T) {
 			t.Errorf("after a put at %d, the status is %v", put.Header.Revision, state)
 		}
 	}
-	for _, p := range ports { // each keyspace has its own value
-		got, err := Dial(t, p.addr).KV.Range(t.Context(), &etcdpb.RangeRequest{Key: []byte("k")})
+	for _, addr := range node.EtcdAddrs() { // each keyspace has its own value
+		got, err := Dial(t, addr).KV.Range(t.Context(), &etcdpb.RangeRequest{Key: []byte("k")})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(got.Kvs) != 1 || string(got.Kvs[0].Value) != p.addr {
-			t.Errorf("the port at %s has %v", p.addr, got.Kvs)
+		if len(got.Kvs) != 1 || string(got.Kvs[0].Value) != addr {
+			t.Errorf("the port at %s has %v", addr, got.Kvs)
 		}
 	}
 }
 
 // TestMaintenance: calls for operators work as in etcd, or are refused with etcd's errors.
 func TestMaintenance(t *testing.T) {
-	_, ports := startNode(t, Options{})
-	c := Dial(t, ports[0].addr)
+	node := startNode(t, Options{})
+	c := Dial(t, node.EtcdAddrs()[0])
 	put := func(value string) int64 {
 		resp, err := c.KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("k"), Value: []byte(value)})
 		if err != nil {

@@ -275,8 +275,8 @@ func TestJSONLogins(t *testing.T) {
 // TestJSONStop: when the port closes, pending calls are answered, and watches end with an error.
 func TestJSONStop(t *testing.T) {
 	t.Parallel()
-	_, ports := startNode(t, Options{})
-	url := "http://" + ports[0].addr
+	node := startNode(t, Options{})
+	url := "http://" + node.EtcdAddrs()[0]
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url+"/v3/watch", strings.NewReader(`{"create_request":{"key":"aw=="}}`))
 	if err != nil {
 		t.Fatal(err)
@@ -301,9 +301,7 @@ func TestJSONStop(t *testing.T) {
 		waiting <- fmt.Sprint(code, " ", body)
 	}()
 	time.Sleep(100 * time.Millisecond) // until the call waits for the lock
-	if err := ports[0].Close(); err != nil {
-		t.Error(err)
-	}
+	node.CloseGateways()
 	if got := <-waiting; got != `503 {"code":14,"message":"etcdserver: server stopped"}` {
 		t.Errorf("the call that waits for a lock gets %s", got)
 	}

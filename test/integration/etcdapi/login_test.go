@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
@@ -38,7 +39,7 @@ func putAs(t *testing.T, c *Conn, token string) error {
 
 // secureNode is a node with TLS and users.
 type secureNode struct {
-	*server.Node
+	*embed.Node
 	addr       string // for etcd's clients
 	authority  *ca.Authority
 	admin      *client.Client
@@ -60,10 +61,10 @@ func startSecureNode(t *testing.T) *secureNode {
 	}
 	g.writeCertificate(t)
 	socket := filepath.Join(dir, "admin.sock")
-	node, ports := startNode(t, Options{ChangeNode: func(c *server.Config) {
+	node := startNode(t, Options{ChangeNode: func(c *server.Config) {
 		c.TLSDir, c.AuditLog, c.AuditLevel, c.AdminSocket = g.certDir, g.auditLog, "write", socket
 	}})
-	g.Node, g.addr = node, ports[0].addr
+	g.Node, g.addr = node, node.EtcdAddrs()[0]
 	localAdmin := kvdClient(t, client.Config{Endpoints: []string{"unix:" + socket}})
 	change := client.UserChange{Name: "root", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)}
 	made, err := localAdmin.Admin().UpdateUser(t.Context(), change)
@@ -255,8 +256,8 @@ func TestNewCertificates(t *testing.T) {
 
 // TestSilentConnection: a connection that sends nothing does not delay the stop of the node.
 func TestSilentConnection(t *testing.T) {
-	node, ports := startNode(t, Options{})
-	conn, err := net.Dial("tcp", ports[0].addr)
+	node := startNode(t, Options{})
+	conn, err := net.Dial("tcp", node.EtcdAddrs()[0])
 	if err != nil {
 		t.Fatal(err)
 	}

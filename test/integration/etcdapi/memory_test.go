@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/etcdpb"
-	"github.com/kvd-io/kvd/server/gateway/etcd"
+	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
 	"github.com/kvd-io/kvd/test/harness/pressure"
 )
@@ -46,8 +46,16 @@ func TestReadsWaitForMemory(t *testing.T) {
 func TestRangeBeyondBudget(t *testing.T) {
 	t.Parallel()
 	const keys = 18
-	budget := memory.NewBudget(64 << 20)
-	n := Start(t, Options{ChangePorts: func(c *etcd.Config) { c.Budget = budget }})
+	// These settings leave a budget of 64 MiB for clients.
+	n := Start(t, Options{ChangeNode: func(c *server.Config) {
+		c.MaxMemory = 256 << 20
+		c.UncheckpointedBytes = (112 << 20) / 3
+	}})
+	budget := n.Kvd.Memory()
+	if got := budget.Limit() >> 20; got != 64 {
+		t.Fatalf("got a budget of %d MiB, want 64", got)
+	}
+
 	for i := range keys {
 		n.put(t, fmt.Sprintf("k%02d", i), strings.Repeat("v", 1<<20))
 	}

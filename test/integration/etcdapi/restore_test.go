@@ -18,7 +18,7 @@ import (
 // the new keyspace only if it is empty. The port of the replaced keyspace then asks for a restart of the node.
 func TestRestoreKeyspace(t *testing.T) {
 	socket := filepath.Join(t.TempDir(), "admin.sock")
-	node, ports := startNode(t, Options{ChangeNode: func(c *server.Config) {
+	node := startNode(t, Options{ChangeNode: func(c *server.Config) {
 		c.ListenEtcd += "," + anyAddr + "=events"
 		c.AdminSocket = socket
 	}})
@@ -50,7 +50,7 @@ func TestRestoreKeyspace(t *testing.T) {
 			}
 		}
 	}
-	events := Dial(t, ports[1].addr)
+	events := Dial(t, node.EtcdAddrs()[1])
 	if _, err := events.KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("a")}); err != nil {
 		t.Fatal(err)
 	}

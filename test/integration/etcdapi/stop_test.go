@@ -14,8 +14,8 @@ import (
 // TestStopFinishesCalls: when the port closes, it finishes all puts that it has received, and ends watches so that
 // their clients continue at other nodes.
 func TestStopFinishesCalls(t *testing.T) {
-	_, ports := startNode(t, Options{})
-	c := Dial(t, ports[0].addr)
+	node := startNode(t, Options{})
+	c := Dial(t, node.EtcdAddrs()[0])
 	watch, err := c.Watch.Watch(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -42,9 +42,7 @@ func TestStopFinishesCalls(t *testing.T) {
 		})
 	}
 	begun.Wait()
-	if err := ports[0].Close(); err != nil {
-		t.Error(err)
-	}
+	node.CloseGateways()
 	ended.Wait()
 	for _, err := range ends {
 		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "dial") {

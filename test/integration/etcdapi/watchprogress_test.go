@@ -8,12 +8,14 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
-	"github.com/kvd-io/kvd/server/gateway/etcd"
+	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/test/harness/seeded"
+	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
 var progressRequest = &etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_ProgressRequest{ProgressRequest: &etcdpb.WatchProgressRequest{}}}
@@ -102,8 +104,16 @@ func TestReadAfterProgress(t *testing.T) {
 // TestResumeIdleWatch: a watch without events can be resumed after a failure, even if the history since its start was
 // compacted. Clients such as clientv3 resume after the last revision that they have received, which may be that of
 // progress.
-func TestResumeIdleWatch(t *testing.T) {
-	n := Start(t, Options{ChangePorts: func(c *etcd.Config) { c.History = time.Second }})
+func TestResumeIdleWatch(t *testing.T) { synctest.Test(t, testResumeIdleWatch) }
+
+func testResumeIdleWatch(t *testing.T) {
+	retention := shard.DefaultRetention
+	retention.History = time.Second
+	c := sim.Start(t, sim.Config{Nodes: 1, Shards: 4, Etcd: true, Retention: retention})
+	defer c.Close()
+	c.WaitReady(readyWait, c.Names()...)
+	n := &Node{Conn: &Conn{c.ConnectEtcd("app")[0]}}
+
 	ctx, fail := context.WithCancel(t.Context())
 	defer fail()
 	w := openWatches(ctx, t, n.Conn)
@@ -119,7 +129,7 @@ func TestResumeIdleWatch(t *testing.T) {
 	if _, err := n.KV.Compact(t.Context(), &etcdpb.CompactionRequest{Revision: last}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := n.Client(t).Admin().Compact(t.Context(), client.Compaction{Before: uint64(last)}); err != nil {
+	if _, err := c.Connect("admin", client.Config{}).Admin().Compact(t.Context(), client.Compaction{Before: uint64(last)}); err != nil {
 		t.Fatal(err)
 	}
 	fail()

@@ -14,12 +14,13 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/server/gateway/web"
+	"github.com/kvd-io/kvd/server/embed"
+	"github.com/kvd-io/kvd/test/harness/testnode"
 )
 
 // secureNode pretends that access control is on, and that all certificates belong to ann until they are refused.
 type secureNode struct {
-	*server.Node
+	*embed.Node
 	certificatesRefused atomic.Bool
 }
 
@@ -36,26 +37,23 @@ func (n *secureNode) UserOf(context.Context, grpctls.Info) (string, error) {
 // Anonymous.
 func startSecureNode(t *testing.T) (*secureNode, string) {
 	t.Helper()
-	var node secureNode
-	addr := startNode(t, func(cfg *server.Config) {
-		cfg.Web = func(n *server.Node) http.Handler {
-			node.Node = n
-			webConfig := web.Config{Node: &node}
-			webConfig.Client.Endpoints = n.ClientAddrs()
-			pages, err := web.Open(webConfig)
-			if err != nil {
-				t.Fatal(err)
-			}
-			t.Cleanup(pages.Close)
-			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				if r.Header.Get("Anonymous") == "" {
-					r.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{NotBefore: time.Unix(1, 0)}}}
-				}
-				pages.ServeHTTP(w, r)
-			})
+	mux := http.NewServeMux()
+	cfg := testnode.Config(t)
+	cfg.Web = func(*server.Node) http.Handler { return mux }
+	node := &secureNode{Node: testnode.Open(t, cfg)}
+
+	pages, err := node.OpenWeb(node)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(pages.Close)
+	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Anonymous") == "" {
+			r.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{NotBefore: time.Unix(1, 0)}}}
 		}
+		pages.ServeHTTP(w, r)
 	})
-	return &node, addr
+	return node, node.HTTPAddr()
 }
 
 // TestRefusedCertificate: a watch ends once the certificate of its caller is refused.

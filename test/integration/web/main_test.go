@@ -14,9 +14,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/server/gateway/web"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
-	"github.com/kvd-io/kvd/test/harness/singlenode"
+	"github.com/kvd-io/kvd/test/harness/testnode"
 )
 
 func TestMain(m *testing.M) { os.Exit(inmemory.Run(m)) }
@@ -24,37 +23,11 @@ func TestMain(m *testing.M) { os.Exit(inmemory.Run(m)) }
 // startNode starts a node with the HTTP API, and returns its address.
 func startNode(t *testing.T, change func(*server.Config)) string {
 	t.Helper()
-	cfg := server.Config{
-		DataDir: t.TempDir(), ListenClient: "127.0.0.1:0", ListenPeer: "127.0.0.1:0", ListenHTTP: "127.0.0.1:0",
-		Timing: singlenode.Timing,
-	}
-	var pages *web.Server
-	cfg.Web = func(n *server.Node) http.Handler {
-		webConfig := web.Config{Node: n, Budget: n.Memory(), ServeUnprotectedKeys: n.ServesKeys()}
-		webConfig.Client.Endpoints = n.ClientAddrs()
-		var err error
-		pages, err = web.Open(webConfig)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return pages
-	}
+	cfg := testnode.Config(t)
 	if change != nil {
 		change(&cfg)
 	}
-	n, err := server.Open(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if pages != nil { // nil if change has replaced cfg.Web
-			pages.Close()
-		}
-		if err := n.Close(context.Background()); err != nil {
-			t.Error(err)
-		}
-	})
-	return n.HTTPAddr()
+	return testnode.Open(t, cfg).HTTPAddr()
 }
 
 // answer is the response to a call, and its body.

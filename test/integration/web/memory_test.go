@@ -6,20 +6,14 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/internal/memory"
-	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/test/harness/pressure"
+	"github.com/kvd-io/kvd/test/harness/testnode"
 )
 
 func startNodeWithBudget(t *testing.T) (addr string, budget *memory.Budget) {
 	t.Helper()
-	addr = startNode(t, func(cfg *server.Config) {
-		open := cfg.Web
-		cfg.Web = func(n *server.Node) http.Handler {
-			budget = n.Memory()
-			return open(n)
-		}
-	})
-	return addr, budget
+	n := testnode.Open(t, testnode.Config(t))
+	return n.HTTPAddr(), n.Memory()
 }
 
 // TestBodiesWaitForMemory: without memory, a large put fails as overloaded at its deadline, and a small one succeeds.

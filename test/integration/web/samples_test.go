@@ -6,17 +6,14 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
+	"github.com/kvd-io/kvd/test/harness/testnode"
 )
 
 // TestSamples: a node has samples from its start on. They are named after metrics that exist.
 func TestSamples(t *testing.T) {
-	var node *server.Node
-	addr := startNode(t, func(cfg *server.Config) {
-		web := cfg.Web
-		cfg.Web = func(n *server.Node) http.Handler { node = n; return web(n) }
-	})
+	node := testnode.Open(t, testnode.Config(t))
+	addr := node.HTTPAddr()
 	call(t, http.MethodPut, addr, "/v1/keys/a", "1").wantStatus(t, http.StatusOK)
 	var hour diagnostics.HourSummary
 	call(t, http.MethodGet, addr, "/v1/samples", "").wantStatus(t, http.StatusOK).decodeInto(t, &hour)

@@ -9,28 +9,15 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
-	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/server/gateway/web"
+	"github.com/kvd-io/kvd/test/harness/poll"
+	"github.com/kvd-io/kvd/test/harness/testnode"
 )
 
 // TestStopEndsWaits: when a node stops, a call that waits for a lock ends, and its ticket is removed from the queue.
 // Otherwise the lock would be granted to a ticket whose token nobody has.
 func TestStopEndsWaits(t *testing.T) {
-	var node *server.Node
-	var pages *web.Server
-	addr := startNode(t, func(cfg *server.Config) {
-		cfg.Web = func(n *server.Node) http.Handler {
-			webConfig := web.Config{Node: n, ServeUnprotectedKeys: true}
-			webConfig.Client.Endpoints = n.ClientAddrs()
-			var err error
-			pages, err = web.Open(webConfig)
-			if err != nil {
-				t.Fatal(err)
-			}
-			node = n
-			return pages
-		}
-	})
+	node := testnode.Open(t, testnode.Config(t))
+	addr := node.HTTPAddr()
 	call(t, http.MethodPost, addr, "/v1/locks/nightly?ttl=1m", "").wantStatus(t, http.StatusOK)
 	c, err := client.New(client.Config{Endpoints: node.ClientAddrs()})
 	if err != nil {
@@ -47,10 +34,8 @@ func TestStopEndsWaits(t *testing.T) {
 	}
 	pending := make(chan answer, 1)
 	go func() { pending <- call(t, http.MethodPost, addr, "/v1/locks/nightly?ttl=1m&wait=1m", "") }()
-	for inQueue() < 2 {
-		time.Sleep(time.Millisecond)
-	}
-	pages.Close()
+	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("a second ticket", func() bool { return inQueue() >= 2 }))
+	node.CloseGateways()
 	(<-pending).wantStatus(t, http.StatusServiceUnavailable)
 	if late := call(t, http.MethodGet, addr, "/v1/keys/a", "").wantStatus(t, http.StatusServiceUnavailable); !strings.Contains(late.body, `"stopping"`) {
 		t.Errorf("a call to a stopped node returned %s", late.body)

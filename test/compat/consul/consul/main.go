@@ -13,6 +13,8 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -20,7 +22,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/server/gateway/consul"
+	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/shard"
 )
 
@@ -62,9 +64,9 @@ func run(args []string) error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
 	const anyPort = "127.0.0.1:0"
-	node, err := server.Open(ctx, server.Config{
+	node, err := embed.Open(ctx, server.Config{
 		Name: cfg.NodeName, DataDir: filepath.Join(cfg.DataDir, "kvd"), ListenClient: anyPort, ListenPeer: anyPort, ListenHTTP: anyPort,
-		ListenConsul: net.JoinHostPort("127.0.0.1", fmt.Sprint(cfg.Ports.HTTP)),
+		ListenConsul: anyPort,
 		// The node elects itself quickly, as with kvd dev.
 		Timing: shard.Timing{
 			Silence: 150 * time.Millisecond, Heartbeat: 240 * time.Millisecond, Election: 240 * time.Millisecond,
@@ -77,23 +79,20 @@ func run(args []string) error {
 	return errors.Join(serve(ctx, node, cfg), node.Close(context.Background()))
 }
 
-// serve serves the port until ctx ends.
-func serve(ctx context.Context, node *server.Node, cfg config) error {
-	port, _ := node.ConsulPort()
-	gatewayConfig := consul.Config{Node: node}
-	gatewayConfig.Client.Endpoints = node.ClientAddrs()
-	s, err := consul.Open(gatewayConfig)
+// serve forwards the agent's port to the node's Consul port until ctx is done.
+func serve(ctx context.Context, node *embed.Node, cfg config) error {
+	port, err := new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort("127.0.0.1", fmt.Sprint(cfg.Ports.HTTP)))
 	if err != nil {
 		return err
 	}
-	if err := registerMachine(ctx, s, cfg); err != nil {
+	defer port.Close()
+	if err := registerMachine(ctx, node.Consul(), cfg); err != nil {
 		return err
 	}
-	pages := &http.Server{Handler: answerMeshRoots(s), ReadHeaderTimeout: time.Minute}
-	context.AfterFunc(ctx, func() {
-		s.Close()
-		_ = pages.Close()
-	})
+
+	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: node.ConsulAddr()})
+	pages := &http.Server{Handler: answerMeshRoots(proxy), ReadHeaderTimeout: time.Minute}
+	context.AfterFunc(ctx, func() { _ = pages.Close() })
 	if err := pages.Serve(port); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}
