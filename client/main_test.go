@@ -1,34 +1,12 @@
 package client_test
 
 import (
-	"context"
-	"log"
 	"testing"
 
-	"github.com/kvd-io/kvd/server/kvdtest"
+	"github.com/kvd-io/kvd/test/harness/examplenode"
 )
 
-// exampleCluster is shared by the examples, which run one at a time after all tests.
-var exampleCluster *kvdtest.Cluster
+func TestMain(m *testing.M) { examplenode.Main(m) }
 
-// endpoints starts exampleCluster on first use, so that it does not disturb tests and benchmarks.
-func endpoints() []string {
-	if exampleCluster == nil {
-		var err error
-		exampleCluster, err = kvdtest.Open(context.Background())
-		if err != nil {
-			log.Fatal(err)
-		}
-	}
-	return exampleCluster.Endpoints()
-}
-
-func TestMain(m *testing.M) {
-	m.Run()
-	if exampleCluster == nil {
-		return
-	}
-	if err := exampleCluster.Close(); err != nil {
-		log.Fatal(err)
-	}
-}
+// endpoints returns the address of the node that the examples use.
+func endpoints() []string { return examplenode.Endpoints() }
