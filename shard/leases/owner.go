@@ -32,6 +32,13 @@ func (l *Lessor) localOwner(ctx context.Context, lease uint64) (*peerpb.ShardRep
 	if _, err := l.replica.AwaitLeadership(ctx); err != nil {
 		return nil, err
 	}
+	// A deposed leader may lack the lease.
+	if _, found := l.replica.Leases().Get(lease); !found {
+		if err := l.replica.Linearize(ctx); err != nil {
+			return nil, err
+		}
+	}
+
 	owned, layout := l.replica.Slots()
 	info, found := l.replica.Leases().Get(lease)
 	// The owner slot may have moved during the lookup, to this shard or away from it.

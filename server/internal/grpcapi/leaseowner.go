@@ -3,7 +3,9 @@ package grpcapi
 import (
 	"context"
 
+	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard"
 )
@@ -23,11 +25,20 @@ func (s *service) authorizeRemoteLease(ctx context.Context, c *authz.Caller, r *
 	if c.Unrestricted || id == 0 {
 		return id, nil
 	}
+
+	local := r.Store().OwnsSlot(slot.OfLease(id))
 	owner, known, err := r.Lessor().Owner(ctx, id)
-	if err != nil || !known {
+	switch {
+	case err != nil:
 		return id, err
+	case known:
+		return c.AuthorizeLease(id, owner, use), nil
+	case local:
+		// The state machine does not check owners, and may grant this ID to another user before it applies the request.
+		return lock.UnusedID(id), nil
 	}
-	return c.AuthorizeLease(id, owner, use), nil
+	// The response does not prove that the lease is missing: in earlier releases, a deposed leader may send it.
+	return id, nil
 }
 
 // authorizeTxnLeases is authorizeRemoteLease for the leases to which a transaction attaches keys.
