@@ -30,7 +30,8 @@
 //     lease's checkpoint, and the old one stops ([Lessor.OnSlotsMoved]). An end, a checkpoint or an attachment that was
 //     proposed before the shard's slots changed has no effect.
 //   - After a successful renewal, the lease lives for at least its full TTL from the time at which the leader received the
-//     request. Once its end is proposed, a lease cannot be renewed.
+//     request. A leader that has proposed the end of a lease no longer renews it, but reports it as gone only once that
+//     entry is applied.
 //
 // # Checkpoints
 //

@@ -11,8 +11,8 @@ import (
 // log must not cost a client its short leases.
 const maxSharedClearWait = 200 * time.Millisecond
 
-// Unconfirmed is returned by KeepAlive instead of a TTL if the lease's checkpoint is not cleared yet. The client has to
-// retry the renewal.
+// Unconfirmed is returned by KeepAlive instead of a TTL if the lease's checkpoint is not cleared yet, or its expiry is
+// not committed yet. The client has to retry the renewal.
 const Unconfirmed time.Duration = -1
 
 // KeepAlive restarts the TTLs of leases, and returns them: 0 for each lease that has ended or does not exist, and

@@ -2,7 +2,6 @@ package leases
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -140,10 +139,7 @@ func (l *Lessor) Revoke(ctx context.Context, g *logpb.Group, lease uint64) (*fsm
 	if err != nil || (out.Code != fsm.OK && out.Code != fsm.LeaseNotFound) {
 		return out, err
 	}
-	switch err := l.awaitForgotten(ctx, lease); {
-	case errors.Is(err, slot.ErrWrongShard):
-		return nil, err
-	case err != nil:
+	if err := l.awaitForgotten(ctx, lease); err != nil {
 		return nil, fmt.Errorf("%w: the lease is revoked, but some of its keys may not have been deleted yet: %w", consensus.ErrOutcomeUnknown, err)
 	}
 	return out, nil
@@ -252,10 +248,19 @@ func (l *Lessor) endDelays(ctx context.Context) {
 				Name: []byte(d.Name), Op: &logpb.LockOp_Open{Open: &logpb.LockOpen{Since: d.SinceRevision}},
 			}}})
 		}
-		if _, err := l.replica.Propose(ctx, g, 0); err != nil {
+		outcomes, err := l.replica.Propose(ctx, g, 0)
+		if err != nil {
 			return
 		}
-		l.timers.removeDelays(some)
+
+		// A rejected command leaves its delay in place. If the slot has returned since, the delay needs its new timer.
+		var ended []lock.Delay
+		for i, d := range some {
+			if code := outcomes[i].Code; code == fsm.OK || code == fsm.LockNotHeld {
+				ended = append(ended, d)
+			}
+		}
+		l.timers.removeDelays(ended)
 	}
 }
 

@@ -317,7 +317,8 @@ func (t *timers) renew(ids []uint64) (term uint64, outdated []*timer) {
 	return t.term, outdated
 }
 
-// ttls returns the TTL of each lease, or 0 if it has ended or its end was proposed.
+// ttls returns the TTL of each lease, or 0 if it has ended. If its end is only proposed, the result is Unconfirmed,
+// because the lease survives if the entry is lost with this leader.
 func (t *timers) ttls(ids []uint64) []time.Duration {
 	// Read the state while holding mu. Even if a lease ends during that, its timer stays until mu is released, and
 	// still says that the lease is expiring.
@@ -326,11 +327,13 @@ func (t *timers) ttls(ids []uint64) []time.Duration {
 	t.syncSlotsIfMoved() // a lease that has left and returned may still have its earlier timer
 	all := make([]time.Duration, len(ids))
 	for i, id := range ids {
-		if info, ok := t.state.Leases().Get(id); ok && !info.Ending {
-			all[i] = milliseconds(info.TTLMs)
+		info, ok := t.state.Leases().Get(id)
+		if !ok || info.Ending {
+			continue
 		}
+		all[i] = milliseconds(info.TTLMs)
 		if l := t.leases[id]; l != nil && l.expiring {
-			all[i] = 0
+			all[i] = Unconfirmed
 		}
 	}
 	return all
