@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"strings"
 	"time"
@@ -35,6 +36,12 @@ const nestedMark = "}/"
 // enterUndoTimeout is how long Enter waits after an error until its key is removed.
 const enterUndoTimeout = time.Second
 
+// countProgressInterval is how often the revision of an unchanged count advances, so that an undo finds the history since.
+const countProgressInterval = 10 * time.Second
+
+// noRevisionLimit makes advanceCount wait for future events.
+const noRevisionLimit = math.MaxUint64
+
 // participantCount is the number of participants at a revision.
 type participantCount struct {
 	entered       int
@@ -49,6 +56,9 @@ type participantCount struct {
 // succeeds instead. Resolving this race can take up to a second after ctx is done; if it cannot be resolved, the error
 // also matches client.ErrOutcomeUnknown. Other errors: client.ErrInvalid, ErrSessionLost, ErrSessionClosed, and
 // ctx.Err().
+//
+// If another participant both enters and calls Leave while the race is being resolved, Enter succeeds, but the Leave calls of
+// the others may not wait for this participant.
 func (b DoubleBarrier) Enter(ctx context.Context) error {
 	if b.size < 1 {
 		return fmt.Errorf("barrier: %w: %d participants, must be at least 1", client.ErrInvalid, b.size)
@@ -106,13 +116,8 @@ func (b DoubleBarrier) executeAndWait(ctx context.Context, do client.Op, enough 
 	for _, kv := range res.Results[1].KVs {
 		count.add(b, kv.Key, 1)
 	}
-	for was := enough(count.entered); !was; {
-		was, err = b.nextCount(ctx, &count, enough)
-		if err != nil {
-			return count, err
-		}
-	}
-	return count, nil
+	_, err = b.advanceCount(ctx, &count, noRevisionLimit, enough)
+	return count, err
 }
 
 // add adds n participants with a key to the count.
@@ -123,15 +128,27 @@ func (c *participantCount) add(b DoubleBarrier, key string, n int) {
 	}
 }
 
-// nextCount waits until the number of participants changes, and reports whether the function enough has returned true
-// for any of the new numbers.
-func (b DoubleBarrier) nextCount(ctx context.Context, count *participantCount, enough func(in int) bool) (was bool, err error) {
-	for up, err := range b.session.client.Watch(ctx, client.Prefix(b.prefix), client.FromRevision(count.revision+1)) {
+// advanceCount applies events to the count until enough returns true for a number of participants, or until the count has
+// reached the revision upTo. It reports whether there were enough.
+func (b DoubleBarrier) advanceCount(ctx context.Context, count *participantCount, upTo uint64, enough func(in int) bool) (was bool, err error) {
+	was = enough(count.entered)
+	if was || count.revision >= upTo {
+		return was, nil
+	}
+
+	var progress client.ProgressRequester
+	if upTo != noRevisionLimit {
+		progress.UpTo(upTo)
+	}
+	updates := b.session.client.Watch(ctx, client.Prefix(b.prefix), client.FromRevision(count.revision+1),
+		client.Progress(countProgressInterval), client.WithProgressRequester(&progress))
+	for up, err := range updates {
 		if err != nil {
 			return false, fmt.Errorf("barrier: %w", errors.Join(context.Cause(ctx), err))
 		}
 		for _, ev := range up.Events {
 			switch {
+			case ev.KV.ModRevision > upTo:
 			case ev.Deleted:
 				count.add(b, ev.KV.Key, -1)
 			case ev.KV.Version == 1:
@@ -139,8 +156,10 @@ func (b DoubleBarrier) nextCount(ctx context.Context, count *participantCount, e
 			}
 			was = was || enough(count.entered)
 		}
-		count.revision = up.Revision
-		return was, nil
+		count.revision = min(up.Revision, upTo)
+		if was || count.revision == upTo {
+			return was, nil
+		}
 	}
 	return false, context.Cause(ctx)
 }
@@ -196,22 +215,29 @@ func (b DoubleBarrier) recount(ctx context.Context, count *participantCount) err
 }
 
 // removeUnlessEntered removes the participant, unless all participants were in at some moment.
+//
+// The compare misses a participant that has entered and left since the count, so only the events are conclusive. They are
+// read before the removal, so that the key remains for the Leave of the others, and again up to the removal.
 func (b DoubleBarrier) removeUnlessEntered(ctx context.Context, count *participantCount) (entered bool, err error) {
-	for entered = b.isFull(count.entered); !entered; {
-		res, err := b.session.client.Txn(ctx, client.Txn{
+	res, err := b.session.client.Txn(ctx, client.Txn{Then: []client.Op{client.OpGet(b.key)}})
+	if err != nil {
+		return false, err
+	}
+
+	for removed := false; ; removed = res.Succeeded {
+		entered, err = b.advanceCount(ctx, count, res.Revision, b.isFull)
+		if err != nil || entered || removed {
+			return entered, err
+		}
+
+		res, err = b.session.client.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfNoneNewer(count.revision, client.Prefix(b.prefix)).Exactly(uint64(count.keyCount))},
 			Then: []client.Op{client.OpDelete(b.key)},
 		})
-		if err != nil || res.Succeeded {
-			return false, err
-		}
-		// The number of participants has changed.
-		entered, err = b.nextCount(ctx, count, b.isFull)
 		if err != nil {
 			return false, err
 		}
 	}
-	return entered, nil
 }
 
 // removeLater returns a function for Session.cleanUp that removes the participant. Its key was written at the

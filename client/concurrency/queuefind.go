@@ -54,13 +54,16 @@ func (q *Queue) findWaiting(ctx context.Context, most int) (found []candidate, a
 		at, again = res.Revision, false
 		for i, r := range res.Results {
 			messages := q.parseMessages(r.KVs)
-			if len(messages) == 0 && r.More { // none of the keys is a message
+			if len(messages) == 0 && len(r.KVs) > 0 && r.More { // none of the keys is a message
 				again = true
 				q.mu.Lock()
 				q.cursors[q.priorities[i]] = q.keyAfter(r.KVs[len(r.KVs)-1].Key)
 				q.mu.Unlock()
 			}
 			found = append(found, messages[:min(len(messages), most-len(found))]...)
+			if r.More {
+				break // lower priorities must not overtake the rest of this one
+			}
 		}
 	}
 	return found, at, nil
