@@ -72,11 +72,13 @@ func (q *Queue) RetryDead(ctx context.Context, ids ...string) (n int, err error)
 }
 
 // DropDead deletes the dead letters with the given ids and returns the number deleted. It returns the same errors as
-// client.Txn.
+// client.Txn. After client.ErrAnswerLost, all are deleted, but the number may be too low.
 func (q *Queue) DropDead(ctx context.Context, ids ...string) (n int, err error) {
 	if err := q.checkDead(ids); err != nil {
 		return 0, err
 	}
+
+	var lostResult error
 	for some := range slices.Chunk(ids, maxBatchMessages) {
 		ops := make([]client.Op, len(some))
 		for i, id := range some {
@@ -88,9 +90,12 @@ func (q *Queue) DropDead(ctx context.Context, ids ...string) (n int, err error) 
 		}
 		for _, r := range res.Results {
 			n += int(r.Count)
+			if r.Err != nil {
+				lostResult = fmt.Errorf("queue %q: %w", q.name, r.Err)
+			}
 		}
 	}
-	return n, nil
+	return n, lostResult
 }
 
 func (q *Queue) checkDead(ids []string) error {

@@ -1,6 +1,7 @@
 package concurrency
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -256,10 +257,13 @@ func (q *Queue) searchAgain(b bucket, lives bool) {
 type ackOrNackRequest struct {
 	id       string
 	giveBack bool
+	// lostResult is the error of a delete that was executed, and may have found the message.
+	lostResult error
 }
 
 // Ack acknowledges a message, so that it is not delivered again. Errors: ErrNotTaken if others have taken the message
 // after its visibility timeout, client.ErrInvalid, ErrSessionLost, ErrSessionClosed, and any error from client.Txn.
+// After client.ErrAnswerLost, the delivery is over, but it is unknown whether others had taken the message.
 func (q *Queue) Ack(ctx context.Context, id string) error {
 	return q.endDelivery(ctx, &ackOrNackRequest{id: id})
 }
@@ -327,6 +331,7 @@ func (q *Queue) ackAll(ctx context.Context, batch []*batchedRequest[*ackOrNackRe
 		var missing []*batchedRequest[*ackOrNackRequest]
 		for i, r := range batch {
 			if res.Results[i].Count == 0 {
+				r.op.lostResult = cmp.Or(r.op.lostResult, res.Results[i].Err)
 				missing = append(missing, r)
 			} else {
 				r.done <- nil
@@ -338,7 +343,7 @@ func (q *Queue) ackAll(ctx context.Context, batch []*batchedRequest[*ackOrNackRe
 		}
 	}
 	for _, r := range batch {
-		r.done <- fmt.Errorf("queue %q: message %q: %w", q.name, r.op.id, ErrNotTaken)
+		r.done <- fmt.Errorf("queue %q: message %q: %w", q.name, r.op.id, cmp.Or(r.op.lostResult, ErrNotTaken))
 	}
 }
 

@@ -23,6 +23,7 @@ type UnsettledWrite struct {
 	slot       uint16
 	clusterEra uint32
 	shard      *Shard // the shard that executes the write; nil: the owner of slot
+	returnPrev bool   // a put or delete has requested the version that it replaces
 }
 
 // unsettled returns the call as an Unsettled, whose Settle finds out what the call did.
@@ -32,8 +33,16 @@ func (cl *call) unsettled(c *Cluster) *UnsettledWrite {
 		key = keyInSlot(cl.slot)
 	}
 	return &UnsettledWrite{
-		Key: key, LockHasOwnLease: cl.lockOp.Lock.GetAcquire().GetTtlMs() != 0,
-		cluster: c, seqSpace: cl.seqSpace, seq: cl.seq, firstRev: cl.firstRev, slot: cl.slot, clusterEra: cl.clusterEra, shard: cl.shard,
+		Key:             key,
+		LockHasOwnLease: cl.lockOp.Lock.GetAcquire().GetTtlMs() != 0,
+		cluster:         c,
+		seqSpace:        cl.seqSpace,
+		seq:             cl.seq,
+		firstRev:        cl.firstRev,
+		slot:            cl.slot,
+		clusterEra:      cl.clusterEra,
+		shard:           cl.shard,
+		returnPrev:      (cl.kind == opPut && cl.put.Prev) || (cl.kind == opDelete && cl.del.Prev),
 	}
 }
 
@@ -59,11 +68,19 @@ func (u *UnsettledWrite) Settle(ctx context.Context) (resp *kvdpb.SettleResponse
 		// The shard has no record of the write. Since then it has given up the slot of the key, so it refuses the
 		// write if that should still arrive.
 		resp, err = &kvdpb.SettleResponse{Void: true}, nil
+	case err == nil && u.returnPrev && lacksPrev(resp):
+		resp.Result.Error = &kvdpb.Error{Reason: kvdpb.Reason_REASON_ANSWER_LOST, Message: "the previous value can no longer be read"}
 	}
 	if err == nil {
 		u.seqSpace.lockAndFinish(u.seq)
 	}
 	return resp, err
+}
+
+// lacksPrev reports whether a put or delete has replaced a version that the response omits. For these writes, Token is the
+// revision of that version.
+func lacksPrev(resp *kvdpb.SettleResponse) bool {
+	return resp.Token != 0 && resp.Result != nil && resp.Result.Error == nil && resp.Result.Prev == nil
 }
 
 // keyOnShard returns a key in one of the shard's slots, because the cluster keeps the record of a write to a whole
