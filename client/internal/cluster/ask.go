@@ -81,7 +81,10 @@ func (r *Retry) askInTurn(nodes func() []*Node, kind ChangeKind, attempt func(*N
 			unknown := o.NodeErr == nil && status.Code(err) == codes.Unimplemented
 			unimplemented = unimplemented || unknown
 			switch {
-			case o.Decision == Final, o.Decision == MaybeExecutedFinal:
+			case o.Decision == Final:
+				return o.Err
+			case o.Decision == MaybeExecutedFinal:
+				maybeExecuted = kind != ReadOnly
 				return o.Err
 			case kind != ReadOnly && o.Decision == MaybeExecuted && !unknown:
 				maybeExecuted = true

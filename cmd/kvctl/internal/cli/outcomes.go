@@ -31,6 +31,12 @@ var errorOutcomes = []Outcome{
 	{Matches: MatchesAny(concurrency.ErrLockLost, concurrency.ErrSessionLost),
 		Advice: "another client may now hold the lock: writes that pass the old token to --fence are rejected"},
 
+	// An unknown outcome wraps the error of the last attempt, which says nothing about earlier ones.
+	{Matches: MatchesAny(client.ErrOutcomeUnknown), Command: "kvctl shard add",
+		Advice: "the shards may have been added: check 'kvctl shard list' before retrying"},
+	{Matches: MatchesAny(client.ErrOutcomeUnknown), Status: ExitOutcomeUnknown,
+		Advice: "the write may have been applied: check before retrying"},
+
 	// A condition was not met, or something does not exist.
 	{Matches: MatchesAny(client.ErrConditionFailed), Status: ExitConditionFailed,
 		Advice: "reread the key (kvctl get KEY -o json) and retry with its mod_revision"},
@@ -60,10 +66,6 @@ var errorOutcomes = []Outcome{
 	{Matches: IsErrorType[*TargetError], Advice: "check --ca, --tls-dir, --token-file and 'kvctl context show'"},
 
 	// A node returned an error.
-	{Matches: MatchesAny(client.ErrOutcomeUnknown), Command: "kvctl shard add",
-		Advice: "the shards may have been added: check 'kvctl shard list' before retrying"},
-	{Matches: MatchesAny(client.ErrOutcomeUnknown), Status: ExitOutcomeUnknown,
-		Advice: "the write may have been applied: check before retrying"},
 	{Matches: MatchesAny(client.ErrRequestExpired), Status: ExitOutcomeUnknown,
 		Advice: "the write may have been applied, but is no longer in flight: check before retrying"},
 	{Matches: MatchesAny(client.ErrAnswerLost), Status: ExitOutcomeUnknown, Advice: "the write was applied: do not retry it"},

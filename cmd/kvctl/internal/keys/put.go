@@ -105,7 +105,9 @@ func put(a *cli.App, cmd *cobra.Command, key string, value []byte, f putFlags) e
 			res = client.PutResult{Revision: s.Revision, Prev: s.Prev}
 			return nil
 		})
-		if f.ttl > 0 && err != nil && !cli.IsAnyError(err, client.ErrOutcomeUnknown, client.ErrAnswerLost) {
+		// The key may be attached to the lease, and in a replaced cluster the ID may belong to another client.
+		keepLease := cli.IsAnyError(err, client.ErrOutcomeUnknown, client.ErrRequestExpired, client.ErrAnswerLost, client.ErrClusterReplaced)
+		if f.ttl > 0 && err != nil && !keepLease {
 			_ = c.Revoke(ctx, uint64(f.lease)) // if this fails, the lease expires
 		}
 		if onlyCreate && errors.Is(err, client.ErrConditionFailed) {
