@@ -321,6 +321,14 @@ func (m *mirror) flush(ctx context.Context, f *follow.Follower) error {
 	err := f.Store(ctx, m.receivedUpTo, func() error {
 		ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 		defer cancel()
+
+		// Readers and Promote rely on the first partition's cursor for the consistency of all partitions.
+		if slices.ContainsFunc(m.partitions[1:], (*partition).needsSeveralTxns) {
+			if err := m.partitions[0].writePartial(ctx, m.target, nil, Cursor{Revision: m.receivedUpTo}); err != nil {
+				return err
+			}
+		}
+
 		// In this order: the cursor of the first partition says how far the whole target is, so it comes last.
 		for i, p := range slices.Backward(m.partitions) {
 			if i > 0 && len(p.pending) == 0 {

@@ -197,9 +197,7 @@ func (p *partition) flush(ctx context.Context, target *client.Client, lease uint
 	bytes := 0
 	for key, e := range p.pending {
 		if len(ops) == maxTxnOps || bytes+changeSize(e) > maxTxnBytes {
-			partial := p.cursor
-			partial.Consistent, partial.PartialTo = false, max(next.Revision, partial.PartialTo)
-			if err := p.writeWithCursor(ctx, target, ops, partial); err != nil {
+			if err := p.writePartial(ctx, target, ops, next); err != nil {
 				return err
 			}
 			ops, bytes = nil, 0
@@ -209,6 +207,19 @@ func (p *partition) flush(ctx context.Context, target *client.Client, lease uint
 	}
 	p.pendingBytes = 0
 	return p.writeWithCursor(ctx, target, ops, next)
+}
+
+// writePartial executes operations, and records that the target is inconsistent until the cursor has reached next.
+func (p *partition) writePartial(ctx context.Context, target *client.Client, ops []client.Op, next Cursor) error {
+	partial := p.cursor
+	partial.State = cmp.Or(partial.State, next.State) // a new partition has no cursor yet
+	partial.Consistent, partial.PartialTo = false, max(next.Revision, partial.PartialTo)
+	return p.writeWithCursor(ctx, target, ops, partial)
+}
+
+// needsSeveralTxns reports whether flush has to split the pending changes.
+func (p *partition) needsSeveralTxns() bool {
+	return len(p.pending) > maxTxnOps || p.pendingBytes > maxTxnBytes
 }
 
 // opForEvent returns the operation that makes a change in the target. Keys with leases are attached to lease.

@@ -65,7 +65,7 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Curs
 	case c.State != StatePromoted && !c.Consistent && !o.AllowInconsistent:
 		return c, ErrInconsistent
 	case o.Source == nil:
-		return promoteTarget(ctx, target)
+		return promoteTarget(ctx, target, o.AllowInconsistent)
 	}
 	source, err := o.Source.Admin().ClusterMap(ctx)
 	switch {
@@ -81,7 +81,7 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Curs
 		if err := checkReadOnly(ctx, o); err != nil {
 			return c, err
 		}
-		return promoteTarget(ctx, target)
+		return promoteTarget(ctx, target, o.AllowInconsistent)
 	}
 	if !o.WritersStopped {
 		err = makeReadOnly(ctx, o.Source)
@@ -98,7 +98,7 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Curs
 	}
 	if err == nil {
 		// Even if this fails, the target may be promoted already. So the source must not take writes again.
-		return promoteTarget(ctx, target)
+		return promoteTarget(ctx, target, o.AllowInconsistent)
 	}
 	if !o.WritersStopped && !errors.Is(err, errNoUndo) {
 		undoCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
@@ -173,7 +173,7 @@ func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 
 // promoteTarget sets all cursors of the target to StatePromoted, and lets it take writes. From then on a mirror that
 // still runs cannot write, because its transactions check the cursor. It is safe to repeat.
-func promoteTarget(ctx context.Context, target *client.Client) (Cursor, error) {
+func promoteTarget(ctx context.Context, target *client.Client, allowInconsistent bool) (Cursor, error) {
 	m := &mirror{source: target, target: target} // only the partitions of the target matter here
 	tags, err := m.listTags(ctx, target, 0)
 	if err != nil {
@@ -186,8 +186,9 @@ func promoteTarget(ctx context.Context, target *client.Client) (Cursor, error) {
 	if err := m.findPartitions(ctx, tags, clusterMap, clusterMap, false); err != nil {
 		return Cursor{}, err
 	}
-	for _, p := range m.partitions {
-		if err := p.promote(ctx, target); err != nil {
+	for i, p := range m.partitions {
+		// The first cursor covers the whole target, and its promotion is the commit point.
+		if err := p.promote(ctx, target, allowInconsistent || i > 0); err != nil {
 			return m.partitions[0].cursor, fmt.Errorf("%w: neither cluster accepts writes until the promotion is retried", err)
 		}
 	}
@@ -195,8 +196,12 @@ func promoteTarget(ctx context.Context, target *client.Client) (Cursor, error) {
 }
 
 // promote sets the partition's cursor to StatePromoted, if it has one. It retries if a mirror has moved the cursor meanwhile.
-func (p *partition) promote(ctx context.Context, target *client.Client) error {
+func (p *partition) promote(ctx context.Context, target *client.Client, allowInconsistent bool) error {
 	for p.cursor.State != StatePromoted && p.cursor.State != "" {
+		if !p.cursor.Consistent && !allowInconsistent {
+			return ErrInconsistent
+		}
+
 		next := p.cursor
 		next.State, next.Consistent = StatePromoted, false
 		err := p.writeWithCursor(ctx, target, nil, next)
