@@ -222,9 +222,9 @@ func (f *fetch) request() (req *kvdpb.RangeRequest, probing bool) {
 		Slots:     f.group.encodedSlots(),
 	}
 	// The map can list the new owner of slots before it has the old owner's new layout. A lagging follower of the old owner
-	// would accept that layout, and return the same keys as the new owner.
+	// would accept that layout, and return the same keys as the new owner. Any follower serves a revision that it has applied.
 	slotsHaveMoved := req.Header.Layouts != 0
-	if slotsHaveMoved && f.group.table != nil && (req.Stale || f.preferReplica) {
+	if slotsHaveMoved && f.group.table != nil && (req.Stale || req.Revision != 0) {
 		req.Slots = f.group.allSlots()[:]
 	}
 	if f.opts.limit > 0 && f.remaining == 0 {

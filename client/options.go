@@ -183,7 +183,8 @@ func NoCopy() RangeOption { return rangeOption(func(o *rangeOptions) { o.noCopy 
 func Info(info *RangeInfo) RangeOption { return rangeOption(func(o *rangeOptions) { o.info = info }) }
 
 // PageToken continues a RangePage after the page that returned the token, at the same revisions. All other options must
-// be the same as for that page, except Limit. AtRevision has no effect.
+// be the same as for that page, except Limit. AtRevision has no effect. With Stale, only the first page reports the
+// staleness, and slot moves can advance a shard's snapshot, as for Range.
 func PageToken(token string) RangeOption {
 	return rangeOption(func(o *rangeOptions) { o.pageToken = token })
 }

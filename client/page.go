@@ -48,6 +48,7 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 			return Page{}, err
 		}
 		revisions = tok.revisions
+		o.AtRevision = 0
 		if o.reverse {
 			o.to = tok.lastKey
 		} else {
@@ -134,8 +135,8 @@ func (s *scan) encodePageToken(last string, sum uint32, revisions map[uint32]uin
 		t.revisions[id] = rev
 	}
 	for _, src := range s.sources {
-		if src.revision != 0 {
-			t.revisions[src.group.shard.ID] = src.revision
+		if id := src.group.shard.ID; src.revision > t.revisions[id] {
+			t.revisions[id] = src.revision
 		}
 	}
 	return t.encode(sum)

@@ -17,7 +17,8 @@ import (
 // parallel, using bounded memory. Use RangePage to read a single page.
 //
 // All keys come from one snapshot, taken between the call and the first result, even across leader changes. With
-// Snapshot, it may slightly predate the call. With Stale, each shard has its own snapshot.
+// Snapshot, it may slightly predate the call. With Stale, each shard has its own snapshot, and a shard whose slots
+// move during the range may continue at a later one.
 //
 // If the context has no deadline, Config.Timeout applies to each page of a shard rather than to the whole range. An
 // error ends the iteration. It returns the same errors as Get, except ErrNotFound.
@@ -205,7 +206,7 @@ func (s *scan) begin() error {
 	}
 	return s.client.readAtOneInstant(s.ctx, multiShardRead{
 		readAt: func(at uint64, groups []slotGroup) ([]slotGroup, error) {
-			err := s.startFetches(groups, func(*cluster.Shard) uint64 { return at })
+			err := s.startFetches(groups, func(slotGroup) uint64 { return at })
 			if err == nil {
 				groups, err = s.awaitAnswers()
 			}
@@ -220,15 +221,18 @@ func (s *scan) begin() error {
 	})
 }
 
-// readRevision returns the revision at which to read a shard, or 0 for now. A shard that has got slots since the
-// range began is read at the revision of the others.
-func (s *scan) readRevision(sh *cluster.Shard) uint64 {
+// readRevision returns the revision at which to read a group, or 0 for now. Only a stale range has a revision for each shard.
+// Slots that arrived after that revision may have newer keys, so a group that may have such slots is read at the highest one.
+func (s *scan) readRevision(g slotGroup) uint64 {
 	if s.lastKey != nil {
 		return s.info.Revision
 	}
-	if rev := s.revisions[sh.ID]; rev != 0 {
+
+	wholeShard := g.table != nil && g.slots == nil
+	if rev, ok := s.revisions[g.shard.ID]; ok && wholeShard && rev >= g.shard.LayoutRevision && !g.table.IsMoveSource(g.shard) {
 		return rev
 	}
+
 	newest := s.opts.AtRevision
 	for _, rev := range s.revisions {
 		newest = max(newest, rev)
@@ -237,7 +241,7 @@ func (s *scan) readRevision(sh *cluster.Shard) uint64 {
 }
 
 // startFetches starts to read each group at a revision. 0 means now.
-func (s *scan) startFetches(groups []slotGroup, at func(*cluster.Shard) uint64) error {
+func (s *scan) startFetches(groups []slotGroup, at func(slotGroup) uint64) error {
 	c := s.client
 	if err := c.cluster.BeginOperation(s.ctx); err != nil {
 		return err
@@ -248,7 +252,7 @@ func (s *scan) startFetches(groups []slotGroup, at func(*cluster.Shard) uint64) 
 	s.fetchCtx, s.cancel = context.WithCancel(s.ctx)
 	s.detachFromClient = context.AfterFunc(c.cluster.Context(), s.cancel)
 	for _, g := range groups {
-		s.addSource(c.newFetch(g, &s.opts, s.span, at(g.shard), len(groups)))
+		s.addSource(c.newFetch(g, &s.opts, s.span, at(g), len(groups)))
 	}
 	return nil
 }
@@ -283,7 +287,7 @@ func (s *scan) followSlots(src *shardSource) error {
 	for _, g := range groups {
 		next := f.continueWith(g)
 		if s.opts.Stale && next.revision != 0 { // the revision of an idle shard may be compacted where its slots are now
-			next.revision = max(next.revision, s.readRevision(g.shard))
+			next.revision = max(next.revision, s.readRevision(g))
 		}
 		s.addSource(next)
 	}

@@ -88,18 +88,12 @@ func (c *Client) splitGroup(g slotGroup, rejection *kvdpb.Error) []slotGroup {
 	return groups
 }
 
-// allSlots returns the slots of the group.
+// allSlots returns the slots of the group. They must not be modified.
 func (g slotGroup) allSlots() *slot.Set {
 	if g.slots != nil {
 		return g.slots
 	}
-	all := new(slot.Set)
-	for s, sh := range g.table.ShardBySlot {
-		if sh == g.shard {
-			all.Add(uint16(s))
-		}
-	}
-	return all
+	return g.table.SlotsByShard[g.shard]
 }
 
 // backoff returns how long to wait before the group's first request.

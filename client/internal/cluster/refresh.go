@@ -314,14 +314,20 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		}
 		t.shards[ms.Id] = sh
 	}
-	owns := make(map[*Shard]bool, len(t.shards))
+	t.SlotsByShard = make(map[*Shard]*slot.Set, len(t.shards))
 	for s, id := range t.slotOwners {
 		sh := t.shards[id]
 		t.ShardBySlot[s] = sh
-		if sh != nil && !owns[sh] {
-			owns[sh] = true
+		if sh == nil {
+			continue
+		}
+		owned := t.SlotsByShard[sh]
+		if owned == nil {
+			owned = new(slot.Set)
+			t.SlotsByShard[sh] = owned
 			t.ShardsWithSlots = append(t.ShardsWithSlots, sh)
 		}
+		owned.Add(uint16(s))
 	}
 	for _, m := range m.Moves {
 		set, err := slot.ParseSet(m.Slots)

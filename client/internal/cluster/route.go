@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -18,9 +19,16 @@ type RoutingTable struct {
 	ownersHash      uint64 // see kvdpb.GetMapResponse; 0 if unknown
 	shards          map[uint32]*Shard
 	Nodes           map[string]*Node
-	ShardBySlot     *[slot.Count]*Shard // owner of each slot; nil if unknown
-	ShardsWithSlots []*Shard            // shards that own slots, by id
+	ShardBySlot     *[slot.Count]*Shard  // owner of each slot; nil if unknown
+	ShardsWithSlots []*Shard             // shards that own slots, by id
+	SlotsByShard    map[*Shard]*slot.Set // for each of ShardsWithSlots
 	slotMoves       []slotMove
+}
+
+// IsMoveSource reports whether slots are moving away from a shard. If so, the map may give the shard slots that arrived after
+// its LayoutRevision, which rises only when all of its slots match.
+func (t *RoutingTable) IsMoveSource(sh *Shard) bool {
+	return slices.ContainsFunc(t.slotMoves, func(m slotMove) bool { return m.from.ID == sh.ID })
 }
 
 // LeaderOf returns the node that leads a shard, as far as the client knows, or "".
