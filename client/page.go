@@ -6,6 +6,9 @@ import (
 	"encoding/binary"
 	"hash/crc32"
 	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/proto/revision"
 )
 
 const (
@@ -13,6 +16,8 @@ const (
 	DefaultPageSize = 1000
 	// maxPageBytes: a page of this size ends early.
 	maxPageBytes = 8 << 20
+	// maxTokenLag is how far the revision of a new token may be behind the cluster's.
+	maxTokenLag = 5 * time.Second
 )
 
 // RangePage returns the first keys that the options select, and a token for the next page (see PageToken). All pages
@@ -20,7 +25,16 @@ const (
 // the token belongs to other options.
 func (c *Client) RangePage(ctx context.Context, opts ...RangeOption) (Page, error) {
 	o := applyRangeOptions(opts)
+	readsPresent := o.AtRevision == 0 && o.pageToken == "" && !o.Stale
 	page, err := c.rangePage(ctx, &o)
+
+	// A single shard is read at its last write. If that is old, a slot move can compact it at any time, so the token needs a
+	// recent revision. Reading at a higher revision is still linearizable.
+	recent := c.cluster.Revision()
+	if readsPresent && page.NextToken != "" && page.Revision+revision.FromDuration(maxTokenLag) < recent {
+		o.AtRevision = recent
+		page, err = c.rangePage(ctx, &o)
+	}
 	if err != nil {
 		return Page{}, &Error{Op: "range", Key: o.errorKey(), Err: c.clusterWideError(ctx, o.span(), err)}
 	}
