@@ -2,6 +2,7 @@ package grpcapi
 
 import (
 	"context"
+	"errors"
 	"math"
 	"time"
 
@@ -53,7 +54,9 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 	)
 	switch {
 	case req.Stale:
+		// In this order: the age has to cover a transaction that is resolved in between.
 		age, err = staleness(r, at, keys)
+		at = staleRevision(r, keys)
 	case at != 0:
 		err = s.prepareReadAt(firstCtx, r, at, keys)
 	default:
@@ -177,6 +180,9 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 	if p.replica.Store().LayoutRevision() != p.layoutRevision {
 		return page, false, p.wrongShardError(p.replica)
 	}
+	if errors.Is(err, store.ErrCompacted) && p.req.Revision == 0 && p.count == 0 {
+		return page, false, errCompactedAtStart
+	}
 	if err != nil {
 		return page, false, err
 	}
@@ -192,6 +198,9 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 	p.options.MaxBytes = maxRangePageBytes
 	return page, !page.More || (p.req.Limit > 0 && p.count >= p.req.Limit), nil
 }
+
+// errCompactedAtStart makes the client retry. It has neither requested nor seen the revision that was compacted.
+var errCompactedAtStart = apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "the shard was compacted as the range began: try again")
 
 // errRangeInterrupted suggests no backoff, because the next request waits for memory.
 var errRangeInterrupted = apierr.Errorf(kvdpb.Reason_REASON_OVERLOADED, "the node is short of memory: resume the range after its last key")

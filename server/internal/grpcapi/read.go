@@ -66,6 +66,16 @@ func staleness(r *shard.Replica, rev uint64, keys []conflict.Access) (age time.D
 	return age, nil
 }
 
+// staleRevision returns the highest revision at which a read of keys is repeatable on this replica without waiting. A prepared
+// transaction can still write at any revision above that of its prepare.
+func staleRevision(r *shard.Replica, keys []conflict.Access) uint64 {
+	rev := r.Store().Revision()
+	if prepared := r.FSM().Intents().Conflicting(keys, rev); len(prepared) > 0 {
+		return prepared[0].Revision
+	}
+	return rev
+}
+
 // currentRevision returns the revision of the present. prepareRead has to be called for the same keys before. From now on, a
 // read of them at that revision always gives the same answer.
 func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Access) (uint64, error) {
