@@ -197,6 +197,8 @@ func (tx *Tx) bufferWrite(key string, op Op) error {
 // options that select keys, Limit and KeysOnly apply. If others write to the range, the transaction runs again. If the
 // loop ends early, only the part up to the last key counts. An error ends the iteration. It returns the same errors as
 // Client.Range.
+//
+// The range includes the transaction's writes from before the loop, but none that are made within it.
 func (tx *Tx) Range(opts ...RangeOption) iter.Seq2[KeyValue, error] {
 	o := applyRangeOptions(opts)
 	return func(yield func(KeyValue, error) bool) {
@@ -210,7 +212,11 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 	if err := cmp.Or(tx.checkActive(), opRange(*o, false).err); err != nil {
 		return err
 	}
-	m := txMerge{tx: tx, options: o, yield: yield, ownKeys: tx.ownKeysIn(o)}
+	m := txMerge{options: o, yield: yield, ownKeys: tx.ownKeysIn(o), ownWrites: make(map[string]Op)}
+	for _, key := range m.ownKeys {
+		m.ownWrites[key] = tx.writes[key]
+	}
+
 	base := *o
 	base.AtRevision = tx.readRevision
 	if o.limit > 0 {
@@ -261,10 +267,10 @@ func (tx *Tx) ownKeysIn(o *rangeOptions) (own []string) {
 
 // txMerge merges the keys of a range with those that the transaction itself has written.
 type txMerge struct {
-	tx      *Tx
-	options *rangeOptions
-	yield   func(KeyValue) bool
-	ownKeys []string // remaining keys that the transaction has written
+	options   *rangeOptions
+	yield     func(KeyValue) bool
+	ownKeys   []string      // remaining keys that the transaction has written
+	ownWrites map[string]Op // their writes when the range began
 
 	yieldedKeys     int
 	clusterKeyCount uint64 // number of keys that were read from the cluster
@@ -308,7 +314,7 @@ func (m *txMerge) yieldOwnKey() bool {
 	key := m.ownKeys[0]
 	m.ownKeys = m.ownKeys[1:]
 	m.lastKey = key
-	kv, err := m.tx.writes[key].resultingKeyValue()
+	kv, err := m.ownWrites[key].resultingKeyValue()
 	if err != nil {
 		return true // the transaction has deleted the key
 	}
