@@ -3,6 +3,8 @@ package client
 import (
 	"sync"
 	"time"
+
+	"github.com/kvd-io/kvd/proto/revision"
 )
 
 // A watch can return an event only when all shards have reported that they are complete up to its revision. Busy
@@ -55,9 +57,58 @@ func (w *watcher) catchUp() {
 	defer w.mu.Unlock()
 	w.inCatchUps = false
 	if w.completeRevision() < w.awaitedRevision() {
-		w.askShardsBehind(max(w.newestPendingRevision(), w.wantedRevision, w.startRevision, w.presentRevision))
+		at := max(w.newestPendingRevision(), w.startRevision, w.presentRevision)
+		if w.wantsFutureRevision() {
+			w.pollPresent()
+		} else {
+			at = max(at, w.wantedRevision)
+		}
+		if at != 0 {
+			w.askShardsBehind(at)
+		}
 	}
 	if w.completeRevision() >= w.awaitedRevision() { // perhaps only since the shards were asked
 		w.wakeConsumer()
 	}
+}
+
+// requestProgress requests an update when the watch is complete up to a revision, even without events.
+func (w *watcher) requestProgress(at uint64) {
+	w.mu.Lock()
+	defer w.unlockAndWake()
+	w.wantedRevision = max(w.wantedRevision, at)
+	if !w.wantsFutureRevision() {
+		w.askShardsBehind(at)
+	}
+}
+
+// A node holds a progress request until its revision is reached, and all watches of a shard share one open request. So a
+// revision that is more than maxProgressLead beyond what the client has seen is never requested. Its watch polls instead.
+const (
+	maxProgressLead     = time.Second
+	presentPollInterval = 100 * time.Millisecond
+)
+
+// wantsFutureRevision reports whether the cluster may be far from reaching wantedRevision. The caller holds mu.
+func (w *watcher) wantsFutureRevision() bool {
+	return w.wantedRevision > max(w.client.cluster.Revision(), w.returnedUpTo)+revision.FromDuration(maxProgressLead)
+}
+
+// pollPresent requests progress up to the present, at most once per presentPollInterval. The caller holds mu.
+func (w *watcher) pollPresent() {
+	if w.pollsPresent || w.ctx.Err() != nil {
+		return
+	}
+	for _, p := range w.parts {
+		if p.state == partJoined {
+			p.sub.stream.awaitPresent(p.sub)
+		}
+	}
+
+	w.pollsPresent = true
+	time.AfterFunc(presentPollInterval, func() {
+		w.mu.Lock()
+		defer w.unlockAndWake()
+		w.pollsPresent = false
+	})
 }

@@ -85,6 +85,18 @@ func (s *watchStream) awaitProgress(sub *subscription, at uint64) {
 	s.requestProgress(p, false)
 }
 
+// awaitPresent is awaitProgress for the present revision, but requests it even if the shard's progress is recent.
+func (s *watchStream) awaitPresent(sub *subscription) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.subs[sub.id] != sub {
+		return
+	}
+	sub.progress.waitingSubs[sub] = true
+	sub.progress.wantsPresentRevision = true
+	s.requestProgress(sub.progress, false)
+}
+
 // requestProgress sends the request for which the watches of a shard wait, unless one is open. Unless alone is true, it
 // requests the progress of all shards together, if the node supports that. The caller holds mu.
 func (s *watchStream) requestProgress(p *shardProgress, alone bool) {

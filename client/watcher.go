@@ -43,6 +43,7 @@ type watcher struct {
 	returnedUpTo     uint64 // all events up to this revision have been returned
 	reportedRevision uint64 // returnedUpTo at the latest update
 	wantedRevision   uint64 // return an update at this revision, even without events
+	pollsPresent     bool   // pollPresent has run within the last presentPollInterval
 	usesQuota        bool   // the last size that was reported to the BufferQuota is not 0
 	inCatchUps       bool   // the watcher is in Client.catchUps
 
@@ -164,14 +165,6 @@ func (w *watcher) poll() (u Update, send bool, err error) {
 func (w *watcher) resubscribe() {
 	w.needsSubscribe.Store(true)
 	w.wakeConsumer()
-}
-
-// requestProgress requests an update when the watch is complete up to a revision, even without events.
-func (w *watcher) requestProgress(revision uint64) {
-	w.mu.Lock()
-	defer w.unlockAndWake()
-	w.wantedRevision = max(w.wantedRevision, revision)
-	w.askShardsBehind(revision)
 }
 
 // askProgress asks the shards for their present revisions. All writes that were acknowledged before are at or below the
@@ -423,9 +416,10 @@ func (w *watcher) resetParts() error {
 	if !w.progressAskedAt.IsZero() {
 		w.progressAskedAt = time.Now() // earlier reports may lack writes to slots that have moved since
 	}
+	begun := !unreported && slices.ContainsFunc(w.parts, func(p *watchPart) bool { return p.begun })
 	w.parts, w.pendingBytes = nil, 0
 	for _, g := range groups {
-		w.parts = append(w.parts, &watchPart{watcher: w, slotGroup: g, receivedUpTo: w.returnedUpTo, begun: !unreported})
+		w.parts = append(w.parts, &watchPart{watcher: w, slotGroup: g, receivedUpTo: w.returnedUpTo, begun: begun})
 	}
 	w.resubscribe()
 	return nil
