@@ -128,11 +128,19 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 		}
 	}
 	if todo.request.upToNow {
+		intents, _ := f.shard.Unresolved()
 		present, err := f.shard.CloseRevision(ctx, 0, nil)
 		if err != nil {
 			return err
 		}
 		f.dispatcher.setClosedRevision(present)
+
+		// A prepared transaction may already be acknowledged, at a revision above this node's clock. A feed that watches its
+		// keys passes the revision of the prepare only once it is resolved.
+		if len(intents) > 0 {
+			present++
+			todo.request.coversIntents = true
+		}
 		todo.request.revision = max(todo.request.revision, present)
 	}
 	at = max(at, todo.request.revision)

@@ -40,6 +40,8 @@ type progressRequest struct {
 	revision  uint64
 	upToNow   bool // up to the present, even if revision is lower
 	allShards bool // report the other shards of the stream as well
+	// coversIntents extends the request to the writes of the transactions that were prepared below revision.
+	coversIntents bool
 }
 
 // merge extends the request so that it covers another one.
@@ -48,6 +50,7 @@ func (r *progressRequest) merge(other progressRequest) {
 	r.revision = max(r.revision, other.revision)
 	r.upToNow = r.upToNow || other.upToNow
 	r.allShards = r.allShards || other.allShards
+	r.coversIntents = r.coversIntents || other.coversIntents
 }
 
 // errFeedEnded means that a feed takes no more watches, and that the shard needs another feed.

@@ -91,7 +91,7 @@ func (s *sender) sendToSynced(ctx context.Context, reportDue bool) error {
 	}
 	if !more {
 		s.cursor = max(s.cursor, s.pendingUpTo)
-		if s.cursor >= s.pendingRequest.revision {
+		if s.advanceRequest() {
 			resp.Advanced = s.pendingRequest.id
 		}
 	}
@@ -112,6 +112,17 @@ func (s *sender) sendToSynced(ctx context.Context, reportDue bool) error {
 	s.answeredRequestID = max(s.answeredRequestID, resp.Advanced)
 	resp.Complete = s.cursor
 	return s.send(ctx, resp)
+}
+
+// advanceRequest reports whether the cursor has reached the pending progress request. Once the transactions that the request
+// covers are resolved, it raises the request's revision to include their writes.
+func (s *sender) advanceRequest() bool {
+	r := &s.pendingRequest
+	if r.coversIntents && s.cursor >= r.revision {
+		r.revision = max(r.revision, s.shard.Store().Revision())
+		r.coversIntents = false
+	}
+	return s.cursor >= r.revision
 }
 
 // addOtherShards adds to a message which shards of the stream are complete up to a revision. If some are not, the client is

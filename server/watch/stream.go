@@ -76,16 +76,19 @@ func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, cr
 	if err := shard.CheckLayout(h, create); err != nil {
 		return nil, err
 	}
-	switch {
-	case !started:
-		f = newFeed(s, shard, layout)
-	case f.layoutRevision != layout:
+	if started && f.layoutRevision != layout {
 		return f.endSent, nil
 	}
+
+	// In this order: a new feed has to run, or its dispatcher never exits.
 	reservation := s.account.Watches.For(s.account.User)
 	if !reservation.TryResize(watchBytes + 2*(len(create.Start)+len(create.End))) {
 		return nil, memory.ErrOverloaded
 	}
+	if !started {
+		f = newFeed(s, shard, layout)
+	}
+
 	_, narrow := slot.OfKeyOrRange(create.Start, create.End)
 	err = f.inbox.add(&watch{
 		id: create.Watch, start: create.Start, end: create.End,
