@@ -47,7 +47,7 @@ func (c *Client) IncrementFenced(ctx context.Context, key string, delta int64, f
 		switch {
 		case err == nil:
 			return sum, nil
-		case errors.Is(err, ErrLeaseNotFound) && notify.Pause(ctx, r.NextPause()) == nil:
+		case errors.Is(err, ErrLeaseNotFound) && !mayHaveExecuted(err) && notify.Pause(ctx, r.NextPause()) == nil:
 			continue // the key is deleted with its lease, and the next attempt creates it
 		}
 		if unknown, ok := errors.AsType[*OutcomeUnknownError](err); ok {

@@ -45,7 +45,7 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 		switch {
 		case errors.Is(err, ErrFenced):
 			return 0, err
-		case err != nil && attempt > 1 && ended && !errors.Is(err, ErrOutcomeUnknown) && !errors.Is(err, ErrClusterReplaced) && !lacksNode(err):
+		case err != nil && attempt > 1 && ended && !mayHaveExecuted(err) && !errors.Is(err, ErrClusterReplaced) && !lacksNode(err):
 			return 0, tx.timeoutError(attempt - 1) // the earlier attempts have used up its time
 		case err != nil:
 			return 0, err
@@ -59,6 +59,11 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 			return 0, tx.timeoutError(attempt)
 		}
 	}
+}
+
+// mayHaveExecuted reports whether a write may have taken effect despite its error (invariant 7).
+func mayHaveExecuted(err error) bool {
+	return errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrRequestExpired) || errors.Is(err, ErrAnswerLost)
 }
 
 // lacksNode reports whether an attempt failed because the cluster could not serve it, and not because other transactions
