@@ -30,6 +30,11 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry
 	return func(yield func(Entry, error) bool) {
 		read := RangeInfo{More: true}
 		from := max(prefix, firstKeyAfter(after))
+		if after != "" && after == prefix {
+			// This entry is a key, even if it ends in the separator.
+			from = prefix + "\x00"
+		}
+
 		for page := maxKeysBeforeSkip; read.More; {
 			var last Entry
 			entries := 0

@@ -220,3 +220,20 @@ func TestTxRangeIgnoresWritesInLoop(t *testing.T) {
 		}
 	})
 }
+
+// TestListResumesAfterPrefixKey: a key that equals the prefix is not a directory, so a listing continues after it.
+func TestListResumesAfterPrefixKey(t *testing.T) {
+	withSettledCluster(t, Config{Shards: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		put(t, cl, "users/", "")
+		put(t, cl, "users/1", "")
+
+		var got []string
+		for entry, err := range cl.List(t.Context(), "users/", "users/") {
+			noError(t, err)
+			got = append(got, entry.Name)
+		}
+		if want := []string{"users/1"}; !slices.Equal(got, want) {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	})
+}
