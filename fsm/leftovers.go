@@ -66,7 +66,7 @@ func (f *FSM) DeleteLeftovers(ctx context.Context, state *logpb.ForeignSlots, pa
 	var deletions []*logpb.Version
 	for _, old := range own.Versions {
 		if _, exists := slices.BinarySearchFunc(page.Versions, old.Key, byKey); !exists {
-			// A watch may start at Since, so stay below it. That is impossible only if the key was really deleted at Since.
+			// The history at Since is readable, so stay below it. That is impossible only if the key was really deleted at Since.
 			deletions = append(deletions, &logpb.Version{Key: old.Key, ModRevision: max(old.ModRevision+1, page.Since-1), Deleted: true})
 		}
 	}

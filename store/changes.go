@@ -42,8 +42,8 @@ type Changes struct {
 	More         bool   // there are already more changes, up to ChangesOptions.UpToRevision
 }
 
-// Changes returns the changes above a revision, in the order of revisions. If some of them may have been dropped because
-// the revision is below State.CompactedRevision, it returns a *CompactedError.
+// Changes returns the changes above a revision, in the order of revisions. If some of them may be missing because of
+// a compaction, it returns a *CompactedError; see oldestChange.
 func (s *Store) Changes(ctx context.Context, o ChangesOptions) (Changes, error) {
 	p := changePager{options: o, page: Changes{Changes: o.Buffer}}
 	if err := s.gatherChanges(ctx, &p); err != nil {
@@ -120,9 +120,9 @@ func (s *Store) gatherChanges(ctx context.Context, p *changePager) error {
 		state := s.publishedState.Load() // before the view, as in Get
 		p.start(state.Revision)
 		p.filter = state.slotFilter(p.options.Slots)
-		switch {
-		case p.options.AfterRevision+1 < state.CompactedRevision:
-			return &CompactedError{OldestRevision: state.CompactedRevision}
+		switch oldest := state.oldestChange(p.options.Slots); {
+		case p.options.AfterRevision+1 < oldest:
+			return &CompactedError{OldestRevision: oldest}
 		case state.Revision <= p.options.AfterRevision:
 			return nil
 		}

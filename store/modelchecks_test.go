@@ -41,7 +41,11 @@ func (w *randomWriter) checkReads(t testing.TB, s *Store, rng *rand.Rand, n int)
 			t.Fatalf("Get below KeepSince: %v", err)
 		}
 		none := func([]byte, bool) (bool, bool) { return false, false }
-		if _, err := s.Changes(context.Background(), ChangesOptions{AfterRevision: m.compactedRevision - 2, Select: none}); !isCompacted(err, m.compactedRevision) {
+		oldest := m.compactedRevision
+		if s.LayoutRevision() > oldest { // moved slots may lack the deletions at that revision
+			oldest++
+		}
+		if _, err := s.Changes(context.Background(), ChangesOptions{AfterRevision: oldest - 2, Select: none}); !isCompacted(err, oldest) {
 			t.Fatalf("Changes from below KeepSince: %v", err)
 		}
 	}

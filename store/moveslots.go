@@ -25,6 +25,19 @@ func (s *appliedState) slotFilter(requested *slot.Set) slotFilter {
 
 func (s slotFilter) has(key []byte) bool { return s.slots == nil || s.slots.Has(slot.Of(key)) }
 
+// oldestChange returns the oldest revision whose changes a reader of some slots may get. nil means the slots that the shard
+// owns, of which it must have every change. A reader that lists slots gets what the store has of them.
+//
+// A move copies the live keys at the source's compacted revision and the changes above it. So slots that have arrived since
+// the compacted revision may lack the deletions at that revision. Revision 1, at which the copy of a source that was never
+// compacted begins, cannot have deleted anything.
+func (s *appliedState) oldestChange(requested *slot.Set) uint64 {
+	if requested == nil && s.CompactedRevision > 1 && s.LayoutRevision > s.CompactedRevision {
+		return s.CompactedRevision + 1
+	}
+	return s.CompactedRevision
+}
+
 // CopyVersion writes a version of a key, or its deletion, in a slot that another shard is about to hand over. The version
 // keeps its revisions and its lease. The versions of a key must come in ascending order. If the key exists, versions that
 // the store already has are skipped.
