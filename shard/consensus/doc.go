@@ -55,6 +55,8 @@
 //   - may delete committed entries for a stale leader; kvd keeps them and stops the node (TestOldCopyOfADisk).
 //   - may resend a snapshot forever after a conflict; kvd replaces the entries with the snapshot and keeps the term of
 //     its last entry, which the next append is checked against (TestLibraryComparesEntriesByTerm).
+//   - forgets membership changes after an installed snapshot; kvd skips a snapshot whose entries are in the log
+//     (TestSnapshotKeepsLaterMembers).
 //   - may delete entries that a follower needs; kvd retains them, up to a limit (TestLearnerUnderLoad).
 //   - reads the oldest entry even after shutdown; kvd reports no first index (TestOldestEntryIsLeftAlone).
 //   - rejects candidates that joined while it was offline; kvd votes for them (TestLibraryStoresVoteInOrder).

@@ -26,7 +26,7 @@ func (h hooks) config() transport.ReplicaConfig {
 		ShardID: cfg.Shard, Number: cfg.Number,
 		TermAndRole: h.termAndRole, Leads: h.leads, Votes: h.votes, CommitIndex: h.commitIndex, Healthy: h.healthy, OnHeartbeat: cfg.OnHeartbeat,
 		CandidateIDForVote: h.candidateIDForVote, CheckLog: h.checkLog, CheckEntrySpace: h.checkEntrySpace,
-		CheckSnapshotSpace: h.checkSnapshotSpace, HasApplied: h.hasApplied,
+		CheckSnapshotSpace: h.checkSnapshotSpace, HasEntry: h.hasEntry,
 		Campaigns: h.campaigns, StaleLeader: h.staleLeader,
 		AppendedAt:  cfg.Log.AppendedAt,
 		OnConfirmed: h.onConfirmed, AwaitMemory: h.awaitMemory,
@@ -73,7 +73,8 @@ func (h hooks) commitIndex() (index uint64, provedAgo time.Duration) {
 	if proved.IsZero() {
 		return UnknownCommit, 0
 	}
-	return index, time.Since(proved)
+	// The last command may be in a snapshot instead of the log.
+	return max(index, h.group.cfg.Store.AppliedIndex()), time.Since(proved)
 }
 
 func (h hooks) candidateIDForVote(id string, lastTerm, last uint64) string {
@@ -91,7 +92,9 @@ func (h hooks) checkLog(a *raft.AppendEntriesRequest, prevAt int64) error {
 	return h.group.cfg.Log.SkipTrimmed(a)
 }
 
-func (h hooks) hasApplied(index uint64) bool { return index <= h.group.cfg.Store.AppliedIndex() }
+func (h hooks) hasEntry(index, term uint64) bool {
+	return h.group.cfg.Log.HasEntry(index, term) || index <= h.group.cfg.Store.AppliedIndex()
+}
 
 func (h hooks) checkEntrySpace(a *raft.AppendEntriesRequest) (entries int, err error) {
 	before := 0

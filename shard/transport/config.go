@@ -270,8 +270,8 @@ type ReplicaConfig struct {
 	CheckEntrySpace func(a *raft.AppendEntriesRequest) (entries int, err error)
 	// CheckSnapshotSpace returns an error if there is no disk space for a snapshot of this size. Default: all fit.
 	CheckSnapshotSpace func(bytes int64) error
-	// HasApplied reports whether the replica's state includes the entry with an index. Default: it does not.
-	HasApplied func(index uint64) bool
+	// HasEntry reports whether the replica has a committed entry, in its log or applied to its state. Default: it does not.
+	HasEntry func(index, term uint64) bool
 	// AppendedAt returns when an entry was appended, for prevAppendedAt of CheckLog. Default: 0.
 	AppendedAt func(index, term uint64) int64
 	// OnConfirmed is called when a follower has confirmed entries, before Raft gets the answer. at is what took most of the
@@ -324,8 +324,8 @@ func (c *ReplicaConfig) setDefaults() {
 	if c.CheckSnapshotSpace == nil {
 		c.CheckSnapshotSpace = func(int64) error { return nil }
 	}
-	if c.HasApplied == nil {
-		c.HasApplied = func(uint64) bool { return false }
+	if c.HasEntry == nil {
+		c.HasEntry = func(uint64, uint64) bool { return false }
 	}
 	if c.AppendedAt == nil {
 		c.AppendedAt = func(uint64, uint64) int64 { return 0 }

@@ -167,7 +167,7 @@ func TestOldSnapshot(t *testing.T) {
 			tr := c.open(node, nil, nil)
 			t.Cleanup(func() { _ = tr.Close() })
 			r, err := tr.AddReplica(ReplicaConfig{
-				ShardID: 1, TermAndRole: func() (uint64, bool) { return 5, true }, HasApplied: func(index uint64) bool { return index <= 7 },
+				ShardID: 1, TermAndRole: func() (uint64, bool) { return 5, true }, HasEntry: func(index, _ uint64) bool { return index <= 7 },
 			})
 			if err != nil {
 				t.Fatal(err)

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"time"
@@ -11,12 +12,17 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
+// errRedundantSnapshot stops Raft from installing a snapshot. The leader's retry succeeds without a transfer.
+var errRedundantSnapshot = errors.New("the replica already has the snapshot's entries")
+
 // snapshotReceive is a snapshot that arrives. The connection's reader puts chunks in, and
 // Raft's main goroutine reads them, as an io.Reader.
 type snapshotReceive struct {
 	replica *Replica
 	conn    *conn
 	id      uint64
+
+	lastIndex, lastTerm uint64 // of the snapshot's last entry
 
 	chunks chan []byte   // has the capacity of the window; closed after the last
 	abort  chan struct{} // closed when the sender gives up
@@ -75,9 +81,11 @@ func (t *Transport) beginSnapshot(c *conn, id uint64, body []byte) error {
 	}
 	s := &snapshotReceive{
 		replica: r, conn: c, id: id,
-		chunks:  make(chan []byte, snapshotWindow/chunkBytes+1),
-		abort:   make(chan struct{}),
-		drained: make(chan struct{}),
+		lastIndex: m.LastLogIndex,
+		lastTerm:  m.LastLogTerm,
+		chunks:    make(chan []byte, snapshotWindow/chunkBytes+1),
+		abort:     make(chan struct{}),
+		drained:   make(chan struct{}),
 	}
 	c.mu.Lock()
 	if c.incoming == nil {
@@ -123,8 +131,7 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	if err := s.replica.cfg.CheckLog(has, 0); err != nil {
 		return nil, err
 	}
-	// Raft would go back to the snapshot's index, and then need entries that the log no longer has.
-	if s.replica.cfg.HasApplied(m.LastLogIndex) {
+	if s.isRedundant() {
 		return &peerpb.SnapshotResponse{Term: term, Success: true}, nil
 	}
 	if err := s.replica.cfg.CheckSnapshotSpace(m.Size); err != nil {
@@ -165,6 +172,10 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	}
 	return &peerpb.SnapshotResponse{Term: r.Term, Success: r.Success}, nil
 }
+
+// isRedundant reports whether the replica has the snapshot's last entry, and so all earlier ones. Raft must not install it
+// then: it would forget later membership changes in the log, or go back to entries that the log no longer has.
+func (s *snapshotReceive) isRedundant() bool { return s.replica.cfg.HasEntry(s.lastIndex, s.lastTerm) }
 
 // awaitRaft waits for Raft's answer. While data arrives, nextChunk enforces the timeout. After the last
 // chunk, awaitRaft does, and reports progress to the sender until Raft has installed the snapshot.
@@ -214,6 +225,11 @@ func (s *snapshotReceive) Read(p []byte) (int, error) {
 
 // nextChunk waits for a chunk.
 func (s *snapshotReceive) nextChunk() error {
+	// Raft may have been storing entries when install checked. It stores none while it reads the snapshot.
+	if s.consumed == 0 && s.isRedundant() {
+		return errRedundantSnapshot
+	}
+
 	s.timer.Reset(snapshotStallTimeout)
 	select {
 	case chunk, ok := <-s.chunks:
