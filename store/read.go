@@ -49,6 +49,15 @@ func (s *Store) findRecord(ctx context.Context, key []byte, at uint64, inFile fu
 			return record{}, &CompactedError{OldestRevision: state.CompactedRevision}
 		}
 		view := s.view.Load()
+		if view.oldestMemtableBase().index > state.AppliedIndex {
+			// The view may be that of a snapshot whose state is about to be published. Until then, the caller would check the
+			// result against outdated slots.
+			if err := ctx.Err(); err != nil {
+				return record{}, err
+			}
+			runtime.Gosched()
+			continue
+		}
 		if v := view.find(key, hash, at, state.AppliedIndex); v != nil {
 			return v.record, nil
 		}
