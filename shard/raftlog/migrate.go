@@ -37,6 +37,10 @@ func Migrate(cfg Config, to Kind) ([]uint32, error) {
 	if err != nil {
 		return nil, err
 	}
+	// A migration that was killed may have changed the kind without a sync. A power loss must not restore a deleted kind.
+	if err := cfg.FS.SyncDir(cfg.Dir); err != nil {
+		return nil, err
+	}
 	if from == to { // an interrupted migration may have left logs of the old kind
 		return nil, deleteLogs(cfg, shards, otherKind(to))
 	}

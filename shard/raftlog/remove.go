@@ -27,10 +27,12 @@ func (f *Factory) remove(shard uint32) error {
 		if _, err := f.commitFile.WriteAt(make([]byte, committedRecordSize), int64(shard)*committedRecordSize); err != nil {
 			return err
 		}
-		if err := f.commitFile.Sync(); err != nil {
-			return err
-		}
 	}
+	// Even if the index reads as 0: a process that was killed may have cleared it without a sync.
+	if err := f.commitFile.Sync(); err != nil {
+		return err
+	}
+
 	if f.nodeLog != nil {
 		return f.nodeLog.Shard(shard).Remove()
 	}

@@ -115,8 +115,15 @@ func (l *Log) ResetIfBehind(index, term uint64) error {
 	if err != nil && !errors.Is(err, raft.ErrLogNotFound) {
 		return err
 	}
-	behind := first > 0 && last < index
-	if behind || (err == nil && entry.Term != term) {
+	conflicts := err == nil && entry.Term != term
+	_, lastTerm, err := l.LastEntry()
+	if err != nil {
+		return err
+	}
+
+	// Terms never decrease in a log, so later entries of an earlier term are from a deposed leader; see SetSnapshot.
+	behind := first > 0 && (last < index || lastTerm < term)
+	if behind || conflicts {
 		l.logger.Info("log is behind the installed snapshot; deleting its entries",
 			"first", first, "last", last, "applied", index)
 		if err := l.DeleteRange(first, last); err != nil {
