@@ -34,15 +34,18 @@ func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb
 		if err != nil {
 			return err
 		}
-		reply.Archives, err = Archives(ctx, r.Store())
-		if err != nil || change.Note == nil {
-			return err
-		}
-		key := []byte(archivePrefix + change.Note.Archive)
+
+		// In this order: the write's condition must not be newer than the note from which it is computed.
+		key := []byte(archivePrefix + change.Note.GetArchive())
 		was, _, err := r.Store().Get(ctx, key, 0)
 		if err != nil {
 			return err
 		}
+		reply.Archives, err = Archives(ctx, r.Store())
+		if err != nil || change.Note == nil {
+			return err
+		}
+
 		var write *access.RecordWrite
 		write, reply.Archives, err = editArchives(reply.Archives, change)
 		if err != nil || write == nil {
