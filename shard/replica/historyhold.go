@@ -71,13 +71,19 @@ func (r *Replica) HoldHistory(ctx context.Context, id, since uint64, ttl time.Du
 		if err := r.Linearize(ctx); err != nil {
 			return 0, nil, err
 		}
-		if still := r.fsm.HistoryHolds()[id]; still != nil {
-			return still.Since, &fsm.Outcome{Code: fsm.OK}, nil
+		// Another request may have moved or ended the hold meanwhile.
+		now = r.fsm.HistoryHolds()[id]
+		if now != nil && (since == 0 || since == now.Since) {
+			return now.Since, &fsm.Outcome{Code: fsm.OK}, nil
 		}
 	}
 	if renew && now == nil {
 		return 0, &fsm.Outcome{Code: fsm.HistoryGone, PrevRevision: r.store.State().CompactedRevision}, r.Linearize(ctx)
 	}
+	if renew && since == 0 {
+		since = now.Since
+	}
+
 	out, err = r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Since: since, TtlMs: ms})
 	if err != nil || out.Code != fsm.OK {
 		return 0, out, err

@@ -308,6 +308,9 @@ func (v *mover) requestPage(ctx context.Context, slots *slot.Set, req *peerpb.Co
 	if page == nil {
 		return nil, twophase.ErrWrongAnswer
 	}
+	if !page.Gone && req.Since != 0 && page.Since != req.Since { // possible if the source runs 1.0.0 or earlier
+		return nil, fmt.Errorf("shard %d sent a page as of revision %d instead of %d", v.move.From, page.Since, req.Since)
+	}
 	v.lastAnswer = time.Now()
 	m, _ := v.replica.cfg.ClusterMap.Get()
 	v.totalBytes = max(v.totalBytes, estimateSlotBytes(m.Owners, v.move.From, slots, page.Bytes))
