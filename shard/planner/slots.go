@@ -119,7 +119,13 @@ func (p *slotPlan) writeTo(m *kvdpb.ClusterMap) {
 func (c *cluster) syncSlots() bool {
 	var newer []*shard // with a later layout than in the map
 	for _, s := range c.shards[1:] {
-		if c.slots.owners != nil && s.group != nil && s.group.Slots != nil && s.group.LayoutRevision > s.layoutRevision {
+		if s.group == nil || s.group.Slots == nil || s.group.LayoutRevision <= s.layoutRevision {
+			continue
+		}
+		if c.facts.Map.GetGeneration() > 0 && s.group.Slots.Len() > 0 {
+			c.storeOwners() // a recovery may have gone back to a map from before the first move
+		}
+		if c.slots.owners != nil {
 			newer = append(newer, s)
 		}
 	}

@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"math"
 	"sync"
 	"time"
 
@@ -23,6 +24,15 @@ const recoveryPause = 20 * time.Millisecond
 // history.
 func (r *Replica) Recovered() bool {
 	return r.cfg.Recovery.Term == 0 || r.store.State().CompactedRevision >= r.cfg.Recovery.Revision
+}
+
+// recoveryCompactionLimit returns how far the history may be compacted. The compacted revision records the end of a recovery,
+// so neither retention nor a full disk may raise it that far before prepareToServe has done the other steps.
+func (r *Replica) recoveryCompactionLimit() uint64 {
+	if r.Recovered() || r.mayEndRecovery.Load() {
+		return math.MaxUint64
+	}
+	return r.cfg.Recovery.Revision - 1
 }
 
 // loggableGeneration returns the revision of the cluster's last recovery, or 0 if log entries must not have it yet.
@@ -58,7 +68,7 @@ func (r *Replica) finishRecovery(ctx context.Context, term uint64) {
 
 // prepareToServe does the remaining steps before the shard can serve clients.
 func (r *Replica) prepareToServe(ctx context.Context) error {
-	// First, because the shard may count as recovered after any of the other steps.
+	// First, because the shard counts as recovered once adoptSlots has changed its slots.
 	if err := r.lessor.DiscardCheckpoints(ctx); err != nil {
 		return err
 	}
@@ -78,6 +88,7 @@ func (r *Replica) prepareToServe(ctx context.Context) error {
 			return err
 		}
 	}
+	r.mayEndRecovery.Store(true)
 	_, err := r.Compact(ctx, r.cfg.Recovery.Revision)
 	return err
 }

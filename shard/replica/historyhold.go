@@ -99,11 +99,11 @@ func (r *Replica) proposeHold(ctx context.Context, op *logpb.HoldHistory) (*fsm.
 	return r.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_HoldHistory{HoldHistory: op}}, 0)
 }
 
-// compactionLimit returns the revision below which no transaction or hold needs the history. The result is never higher
-// than the argument at.
+// compactionLimit returns the revision below which no transaction, hold or recovery needs the history. The result is never
+// higher than the argument at.
 func (r *Replica) compactionLimit(at uint64) uint64 {
 	at, _ = r.CompleteRevision(at) // prepared transactions keep history
-	return r.fsm.OldestHeldRevision(at)
+	return r.fsm.OldestHeldRevision(min(at, r.recoveryCompactionLimit()))
 }
 
 // expireHistoryHolds ends the holds that are not renewed or keep too much, while this replica leads in term.

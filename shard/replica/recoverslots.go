@@ -172,8 +172,10 @@ func assignSlots(all []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uin
 // one: no request may use a lost layout.
 func (r *Replica) adoptSlots(ctx context.Context) error {
 	m, _ := r.cfg.ClusterMap.Get()
-	if r.store.State().Slots == nil || len(m.ClusterMap.Owners) == 0 {
-		return nil // slots have never moved
+	// Slots may have moved even if the map has no owners, because the meta shard may have lost more than this one.
+	slots := r.store.State().Slots
+	if slots == nil || (len(m.ClusterMap.Owners) == 0 && slots.Len() == 0 && len(r.fsm.UnownedSlots()) == 0) {
+		return nil // the shard is closed for a restore
 	}
 	all, err := r.consistentHoldings(ctx)
 	if err != nil {

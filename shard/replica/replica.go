@@ -60,6 +60,7 @@ type Replica struct {
 	holdTimers     holdTimers
 	layoutRevision atomic.Uint64                     // last change of the slots, as of the last resolved transaction
 	moving         atomic.Pointer[peerpb.MoveReport] // state of the move to this shard; nil: there is none
+	mayEndRecovery atomic.Bool                       // see recoveryCompactionLimit
 
 	exported atomic.Pointer[exportedSlots] // records that are being sent to the new owner of slots, between two pages
 
