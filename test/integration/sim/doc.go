@@ -1,8 +1,8 @@
-// Package sim runs whole clusters in virtual time. The nodes are those of package server. Their connections use a
+// Package sim runs whole clusters in virtual time. The nodes are those of server/embed. Their connections use a
 // network in memory (test/harness/memnet), and their data is in real files. Time is that of a testing/synctest bubble, where
 // an hour passes within a minute.
 //
-// Call Start in a bubble to start a cluster:
+// Call [Register] once per test package, and Start in a bubble to start a cluster:
 //
 //	synctest.Test(t, func(t *testing.T) {
 //		c := sim.Start(t, sim.Config{Shards: 4, Latency: time.Millisecond})
