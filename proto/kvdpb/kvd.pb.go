@@ -9443,9 +9443,12 @@ type NodeState struct {
 	// An optional human-readable description of what will happen to the node next.
 	Note string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
 	// The meta shard's contribution (0 or 1) to replicas, wanted and leads. Not set by older releases.
-	MetaReplicas  uint32 `protobuf:"varint,10,opt,name=meta_replicas,json=metaReplicas,proto3" json:"meta_replicas,omitempty"`
-	MetaWanted    uint32 `protobuf:"varint,11,opt,name=meta_wanted,json=metaWanted,proto3" json:"meta_wanted,omitempty"`
-	MetaLeads     uint32 `protobuf:"varint,12,opt,name=meta_leads,json=metaLeads,proto3" json:"meta_leads,omitempty"`
+	MetaReplicas uint32 `protobuf:"varint,10,opt,name=meta_replicas,json=metaReplicas,proto3" json:"meta_replicas,omitempty"`
+	MetaWanted   uint32 `protobuf:"varint,11,opt,name=meta_wanted,json=metaWanted,proto3" json:"meta_wanted,omitempty"`
+	MetaLeads    uint32 `protobuf:"varint,12,opt,name=meta_leads,json=metaLeads,proto3" json:"meta_leads,omitempty"`
+	// Whether any other node receives messages from this one. heard_ms is only the view of the meta shard's leader. Not
+	// set by older releases.
+	HeardByPeers  *bool `protobuf:"varint,13,opt,name=heard_by_peers,json=heardByPeers,proto3,oneof" json:"heard_by_peers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -9562,6 +9565,13 @@ func (x *NodeState) GetMetaLeads() uint32 {
 		return x.MetaLeads
 	}
 	return 0
+}
+
+func (x *NodeState) GetHeardByPeers() bool {
+	if x != nil && x.HeardByPeers != nil {
+		return *x.HeardByPeers
+	}
+	return false
 }
 
 // OpenWork is a pending replica change or slot move.
@@ -11117,7 +11127,7 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x05nodes\x18\x01 \x03(\v2\x11.kvd.v1.NodeStateR\x05nodes\x12$\n" +
 	"\x04open\x18\x02 \x03(\v2\x10.kvd.v1.OpenWorkR\x04open\x12&\n" +
 	"\x06policy\x18\x03 \x01(\v2\x0e.kvd.v1.PolicyR\x06policy\x12!\n" +
-	"\fshard_advice\x18\x04 \x01(\tR\vshardAdvice\"\xbd\x02\n" +
+	"\fshard_advice\x18\x04 \x01(\tR\vshardAdvice\"\xfb\x02\n" +
 	"\tNodeState\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x12\n" +
@@ -11133,7 +11143,9 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\vmeta_wanted\x18\v \x01(\rR\n" +
 	"metaWanted\x12\x1d\n" +
 	"\n" +
-	"meta_leads\x18\f \x01(\rR\tmetaLeads\"\xe0\x01\n" +
+	"meta_leads\x18\f \x01(\rR\tmetaLeads\x12)\n" +
+	"\x0eheard_by_peers\x18\r \x01(\bH\x00R\fheardByPeers\x88\x01\x01B\x11\n" +
+	"\x0f_heard_by_peers\"\xe0\x01\n" +
 	"\bOpenWork\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
@@ -11743,6 +11755,7 @@ func file_kvdpb_kvd_proto_init() {
 	file_kvdpb_kvd_proto_msgTypes[87].OneofWrappers = []any{}
 	file_kvdpb_kvd_proto_msgTypes[98].OneofWrappers = []any{}
 	file_kvdpb_kvd_proto_msgTypes[109].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[117].OneofWrappers = []any{}
 	file_kvdpb_kvd_proto_msgTypes[122].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

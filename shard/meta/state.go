@@ -55,6 +55,9 @@ func nodeStates(f planner.Facts, silent func(node string) time.Duration) []*kvdp
 	var all []*kvdpb.NodeState
 	for _, n := range f.Map.Nodes {
 		s := &kvdpb.NodeState{Node: n.Id, Zone: n.Zone, HeardMs: uint64(silent(n.Id).Milliseconds())}
+		if upgraded {
+			s.HeardByPeers = new(f.Nodes[n.Id].SeenByPeers)
+		}
 		for _, bytes := range f.Nodes[n.Id].Replicas {
 			s.Bytes += bytes
 		}
