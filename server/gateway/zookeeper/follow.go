@@ -3,6 +3,7 @@ package zookeeper
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
@@ -15,6 +16,9 @@ const expiryInterval = 10 * time.Second
 
 // maxExpiryRounds bounds how many batches of znodes are deleted before the gateway pauses.
 const maxExpiryRounds = 1000
+
+// clockKey is never written: see confirmTTLs.
+const clockKey = sessionKind + "clock"
 
 // loadedTree returns the tree, or nil while it is not complete.
 func (s *Server) loadedTree() *tree {
@@ -135,11 +139,11 @@ func (t *tree) deleteExpiredLoop() {
 
 func (t *tree) deleteExpired(now time.Time) {
 	for range maxExpiryRounds {
-		expired := t.findExpired(now)
-		if len(expired) == 0 || t.server.cfg.Node.ReadOnly() {
+		if t.server.cfg.Node.ReadOnly() {
 			return
 		}
-		if t.executeAll(expired) != nil {
+		expired := t.confirmTTLs(t.findExpired(now))
+		if len(expired) == 0 || t.executeAll(expired) != nil {
 			return
 		}
 		for _, w := range expired {
@@ -149,6 +153,28 @@ func (t *tree) deleteExpired(now time.Time) {
 			}
 		}
 	}
+}
+
+// confirmTTLs drops the deletes of TTL znodes that have not expired in cluster time. findExpired compares this node's wall
+// clock with the writer's, and either may be wrong, whereas revisions ignore a clock that is off.
+func (t *tree) confirmTTLs(writes []*writeRequest) []*writeRequest {
+	hasTTL := func(w *writeRequest) bool { return w.expired != nil && w.expired.owner != containerOwner }
+	if !slices.ContainsFunc(writes, hasTTL) {
+		return writes
+	}
+
+	// The revision of an idle shard advances only with a write, so delete a key that never exists.
+	res, err := t.executeTxn(t.server.nodeLogin(), client.Txn{Then: []client.Op{client.OpDelete(t.server.prefix + clockKey)}}, nil)
+	if err != nil {
+		return slices.DeleteFunc(writes, hasTTL) // try again later
+	}
+	return slices.DeleteFunc(writes, func(w *writeRequest) bool {
+		if !hasTTL(w) {
+			return false
+		}
+		modified := client.TimeOf(uint64(w.expired.mzxid) >> zxidBatchIndexBits)
+		return client.TimeOf(res.Revision).Sub(modified).Milliseconds() <= w.expired.owner&maxTTL
+	})
 }
 
 // findExpired returns writes that delete up to maxBatchWrites znodes. There are none while the tree is a copy of that of
@@ -180,6 +206,7 @@ func (t *tree) findExpired(now time.Time) (all []*writeRequest) {
 		if n.childCount == 0 && (emptied || outlived) && len(all) < maxBatchWrites {
 			w := newWrite(opDelete)
 			w.path, w.version = path, n.version
+			w.expired = new(*n)
 		}
 	}
 	return all

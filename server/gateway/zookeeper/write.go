@@ -16,6 +16,7 @@ type writeRequest struct {
 	version  int32
 	mode     int32
 	ttl      int64
+	expired  *znode          // a delete by the gateway applies only to this revision of the znode
 	parts    []*writeRequest // of a multi
 	sessions []int64         // closeSession: the sessions whose znodes are deleted
 	conn     *conn           // nil: the gateway itself writes
@@ -239,7 +240,7 @@ func (w *writeRequest) executeDelete(o *overlay) int32 {
 	switch {
 	case !w.conn.hasPermission(parent.acl, permDelete):
 		return codeNoAuth
-	case n == nil:
+	case n == nil, w.expired != nil && w.expired.revision != n.revision:
 		return codeNoNode
 	case w.version != -1 && w.version != n.version:
 		return codeBadVersion
