@@ -225,7 +225,8 @@ func putKey(ctx context.Context, c *call) error {
 		res = client.PutResult{Revision: made.Revision, Prev: made.Prev}
 	}
 	if err != nil {
-		if ttl > 0 && !errors.Is(err, client.ErrOutcomeUnknown) && !errors.Is(err, client.ErrAnswerLost) {
+		mayBeExecuted := errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrAnswerLost) || errors.Is(err, client.ErrRequestExpired)
+		if ttl > 0 && !mayBeExecuted {
 			_ = c.client.Revoke(ctx, lease) // if this fails, the lease expires
 		}
 		return err

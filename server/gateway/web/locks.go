@@ -103,7 +103,7 @@ func (c *call) awaitLock(token uint64, wait time.Duration) error {
 	leaving, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
 	if err := c.client.ReleaseLock(leaving, c.resourceName, token); err != nil && !errors.Is(err, client.ErrNotHeld) {
-		return fmt.Errorf("%w; the request remains queued until its lease expires: %w", client.ErrLockHeld, err)
+		return fmt.Errorf("%w; the request remains queued until its lease expires: %w", client.ErrOutcomeUnknown, err)
 	}
 	if errors.Is(err, context.DeadlineExceeded) {
 		return fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld)
