@@ -201,52 +201,23 @@ func (c *call) destroySession() (any, error) {
 	if err != nil || s == nil {
 		return err == nil, err
 	}
-	if s.Delay != 0 {
-		if err := c.startLockDelays(s); err != nil {
-			return nil, err
-		}
-	}
+
+	// Finish even if the caller disconnects, because a retry may no longer find the session and its leases.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.ctx), callTimeout)
+	defer cancel()
 	for _, lease := range []uint64{s.lease, s.Delay} {
 		if lease == 0 {
 			continue
 		}
-		if err := c.client.Revoke(c.ctx, lease); err != nil && !errors.Is(err, client.ErrLeaseNotFound) {
+		// The second round finds the locks that were acquired during the first, or were too many for it.
+		if err := c.startLockDelays(ctx, s); err != nil {
+			return nil, err
+		}
+		if err := c.client.Revoke(ctx, lease); err != nil && !errors.Is(err, client.ErrLeaseNotFound) {
 			return nil, err
 		}
 	}
 	return true, nil
-}
-
-// startLockDelays attaches the lock delays of a session to a new lease, which ends after the lock delay. The old one
-// would last longer, because it is meant to outlive a session that is still renewed.
-func (c *call) startLockDelays(s *storedSession) error {
-	state, err := c.client.LeaseState(c.ctx, s.Delay)
-	if errors.Is(err, client.ErrLeaseNotFound) || (err == nil && len(state.Keys) == 0) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	short, err := c.client.Grant(c.ctx, min(s.LockDelay, maxLockDelay), client.ForLock(string(c.keyLayout)))
-	if err != nil {
-		return err
-	}
-	_, err = c.client.Transact(c.ctx, func(tx *client.Tx) error {
-		for _, key := range state.Keys {
-			kv, err := tx.Get(key)
-			if errors.Is(err, client.ErrNotFound) || (err == nil && kv.Lease != s.Delay) { // the lock was released meanwhile
-				continue
-			}
-			if err == nil {
-				err = tx.Put(key, kv.Value, client.WithLease(short))
-			}
-			if err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-	return err
 }
 
 func (c *call) renewSession() (any, error) {
@@ -266,15 +237,18 @@ func (c *call) renewSession() (any, error) {
 	return []session{s.session}, nil
 }
 
-// renewLeases renews the leases of a session. The lock delays come first, because they must not end before the session.
+// renewLeases renews the leases of a session. The lease of the lock delays is renewed first, so that it outlives the session
+// even if the request fails, and again last, so that a stall in between does not shorten them.
 func (c *call) renewLeases(s *storedSession) error {
-	if s.Delay != 0 {
-		if _, err := c.client.KeepAlive(c.ctx, s.Delay); err != nil {
+	for _, lease := range []uint64{s.Delay, s.lease, s.Delay} {
+		if lease == 0 {
+			continue
+		}
+		if _, err := c.client.KeepAlive(c.ctx, lease); err != nil {
 			return err
 		}
 	}
-	_, err := c.client.KeepAlive(c.ctx, s.lease)
-	return err
+	return nil
 }
 
 func (c *call) showSession() (any, error) {
