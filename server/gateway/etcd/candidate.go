@@ -83,6 +83,10 @@ func (s *Server) waitForTurn(ctx context.Context, c *client.Client, name []byte,
 	}
 	if err != nil {
 		s.leave(ctx, c, name, me.key, me.writeRevision, me.writeRevision == me.createRevision)
+		if errors.Is(err, client.ErrUnavailable) {
+			// leave has probably failed too, so the candidate may still win.
+			err = errorAfterWrite(err)
+		}
 		return false, 0, toEtcdError(err)
 	}
 	return mine.Found && mine.KV.CreateRevision == me.createRevision, mine.Revision, nil

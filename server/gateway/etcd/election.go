@@ -85,7 +85,7 @@ func (s *electionServer) Proclaim(ctx context.Context, req *etcdpb.ProclaimReque
 		return nil, err
 	}
 	header, err := s.currentHeader(ctx, c)
-	return &etcdpb.ProclaimResponse{Header: header}, err
+	return &etcdpb.ProclaimResponse{Header: header}, errorAfterWrite(err)
 }
 
 // Resign gives up the leadership. It is no error if the caller has already lost it.
@@ -102,7 +102,7 @@ func (s *electionServer) Resign(ctx context.Context, req *etcdpb.ResignRequest) 
 		return nil, err
 	}
 	header, err := s.currentHeader(ctx, c)
-	return &etcdpb.ResignResponse{Header: header}, err
+	return &etcdpb.ResignResponse{Header: header}, errorAfterWrite(err)
 }
 
 // currentLeader returns the candidate that leads, or nil, and the revision of the read.

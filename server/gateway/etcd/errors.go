@@ -68,6 +68,15 @@ var errorTable = []struct{ is, answer error }{
 	{context.DeadlineExceeded, status.Error(codes.DeadlineExceeded, "etcdserver: context deadline exceeded")},
 }
 
+// errorAfterWrite converts the error, which may be nil, of a step that follows an executed write. Any error but a timeout
+// would tell the client that the write was rejected.
+func errorAfterWrite(err error) error {
+	if err != nil {
+		return errTimeout
+	}
+	return nil
+}
+
 // toEtcdError returns the error of etcd that corresponds to an error of kvd's client or of package gateway.
 func toEtcdError(err error) error {
 	if err == nil {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // interpretTxn executes a transaction that kvd does not support directly: with nested transactions, comparisons of ranges,
@@ -23,6 +24,11 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 	if err != nil {
 		return nil, err
 	}
+	if !mayWrite(req.Success) && !mayWrite(req.Failure) {
+		resp, err := s.evaluateAt(ctx, c, req, at, at.revision)
+		return resp, toEtcdError(err)
+	}
+
 	var t *interpreter
 	var resp *etcdpb.TxnResponse
 	evaluate := func(tx *client.Tx) error {
@@ -63,10 +69,16 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 // reconstructResponse returns the response to a transaction that was executed, but whose results were too large for
 // kvd's response. It evaluates the transaction again on the revision before it, without writing.
 func (s *Server) reconstructResponse(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest, revision uint64) (*etcdpb.TxnResponse, error) {
+	resp, err := s.evaluateAt(ctx, c, req, keyspaceRevisions{revision: revision - 1}, revision)
+	return resp, errorAfterWrite(err)
+}
+
+// evaluateAt evaluates a transaction on a state of the keyspace, without writing. revision is for the response.
+func (s *Server) evaluateAt(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest, at keyspaceRevisions, revision uint64) (*etcdpb.TxnResponse, error) {
 	var resp *etcdpb.TxnResponse
-	before := revisionReader{ctx, c, revision - 1}
+	snapshot := gateway.NewSnapshot(ctx, c, at.revision)
 	err := responseOf(ctx).Collect(ctx, func() error {
-		t := &interpreter{server: s, ctx: ctx, client: c, snapshotReader: before, pendingWrites: make(map[string]*etcdpb.KeyValue)}
+		t := &interpreter{server: s, ctx: ctx, client: c, stateBefore: at, snapshotReader: snapshot, pendingWrites: make(map[string]*etcdpb.KeyValue)}
 		evaluated, err := t.evaluateTxn(req)
 		if err != nil {
 			return err
@@ -76,7 +88,7 @@ func (s *Server) reconstructResponse(ctx context.Context, c *client.Client, req 
 		return nil
 	})
 	if err != nil {
-		return nil, errTimeout // the transaction was executed
+		return nil, err
 	}
 	resp.Header = s.header(revision)
 	return resp, nil
@@ -99,23 +111,6 @@ type interpreter struct {
 type reader interface {
 	Get(key string) (client.KeyValue, error)
 	Range(opts ...client.RangeOption) iter.Seq2[client.KeyValue, error]
-}
-
-// revisionReader is a reader at a fixed revision.
-type revisionReader struct {
-	ctx           context.Context //nolint:containedctx // of the request
-	client        *client.Client
-	fixedRevision uint64
-}
-
-// Get implements reader.
-func (p revisionReader) Get(key string) (client.KeyValue, error) {
-	return p.client.Get(p.ctx, key, client.AtRevision(p.fixedRevision))
-}
-
-// Range implements reader.
-func (p revisionReader) Range(opts ...client.RangeOption) iter.Seq2[client.KeyValue, error] {
-	return p.client.Range(p.ctx, append(opts, client.AtRevision(p.fixedRevision))...)
 }
 
 // pendingRevision stands for the revision of the transaction until it is known. It is greater than all others.

@@ -53,7 +53,7 @@ func (s *kvServer) Put(ctx context.Context, req *etcdpb.PutRequest) (*etcdpb.Put
 		return nil, toEtcdError(err)
 	}
 	resp := &etcdpb.PutResponse{Header: s.header(res.Revision), PrevKv: s.keyspace.toEtcdKeyValue(res.Prev)}
-	return resp, toEtcdError(s.setClientLeaseIDs(ctx, c, resp.PrevKv))
+	return resp, errorAfterWrite(s.setClientLeaseIDs(ctx, c, resp.PrevKv))
 }
 
 // DeleteRange deletes a key or a range in one transaction.

@@ -51,7 +51,7 @@ func (s *leaseServer) LeaseGrant(ctx context.Context, req *etcdpb.LeaseGrantRequ
 		return nil, toEtcdError(err)
 	}
 	resp.Header, err = s.currentHeader(ctx, c)
-	return resp, err
+	return resp, errorAfterWrite(err)
 }
 
 // currentHeader returns a header with a revision at or above all writes that were acknowledged before.
@@ -77,7 +77,7 @@ func (s *leaseServer) LeaseRevoke(ctx context.Context, req *etcdpb.LeaseRevokeRe
 		return nil, toEtcdError(err)
 	}
 	header, err := s.currentHeader(ctx, c)
-	return &etcdpb.LeaseRevokeResponse{Header: header}, err
+	return &etcdpb.LeaseRevokeResponse{Header: header}, errorAfterWrite(err)
 }
 
 // LeaseTimeToLive returns the remaining TTL of a lease, and its keys. TTL -1 means that the lease does not exist.

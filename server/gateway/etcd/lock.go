@@ -50,5 +50,5 @@ func (s *lockServer) Unlock(ctx context.Context, req *etcdpb.UnlockRequest) (*et
 		return nil, toEtcdError(err)
 	}
 	header, err := s.currentHeader(ctx, c)
-	return &etcdpb.UnlockResponse{Header: header}, err
+	return &etcdpb.UnlockResponse{Header: header}, errorAfterWrite(err)
 }

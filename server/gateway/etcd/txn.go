@@ -61,10 +61,15 @@ func (s *Server) executeTxn(ctx context.Context, c *client.Client, req *etcdpb.T
 		return nil, toEtcdError(err)
 	}
 	resp, err := s.executeCheckedTxn(ctx, c, req)
-	if err == nil {
-		err = toEtcdError(s.setClientLeaseIDs(ctx, c, keyValuesInResponse(resp)...))
+	if err != nil {
+		return nil, err
 	}
-	return resp, err
+
+	err = s.setClientLeaseIDs(ctx, c, keyValuesInResponse(resp)...)
+	if hasWritten(req, resp.Succeeded) {
+		err = errorAfterWrite(err)
+	}
+	return resp, toEtcdError(err)
 }
 
 // executeCheckedTxn executes a transaction that was checked. kvd executes a flatTxn in one step. All others are interpreted.
@@ -95,6 +100,8 @@ func (s *Server) executeCheckedTxn(ctx context.Context, c *client.Client, req *e
 		return s.reconstructResponse(ctx, c, req, res.Revision)
 	case errors.Is(err, errIncompleteRead):
 		return s.interpretTxn(ctx, c, req)
+	case err != nil && hasWritten(req, res.Succeeded):
+		return nil, errorAfterWrite(err)
 	case err != nil:
 		return nil, toEtcdError(err)
 	}
@@ -108,7 +115,17 @@ func hasWritten(req *etcdpb.TxnRequest, succeeded bool) bool {
 	if succeeded {
 		branch = req.Success
 	}
-	return slices.ContainsFunc(branch, func(op *etcdpb.RequestOp) bool { return op.GetRequestRange() == nil })
+	return mayWrite(branch)
+}
+
+// mayWrite reports whether there is a put or a delete among the operations, or in their nested transactions.
+func mayWrite(ops []*etcdpb.RequestOp) bool {
+	return slices.ContainsFunc(ops, func(op *etcdpb.RequestOp) bool {
+		if nested := op.GetRequestTxn(); nested != nil {
+			return mayWrite(nested.Success) || mayWrite(nested.Failure)
+		}
+		return op.GetRequestRange() == nil
+	})
 }
 
 // errIncompleteRead shows that a response of kvd was too small for all keys that the transaction has read.

@@ -180,7 +180,8 @@ func (s *watchStream) startWatch(w *watch, present, compacted uint64) error {
 			Header: s.header(s.maxSentRevision), WatchId: noWatchID, Created: true, Canceled: true, CancelReason: reasonDuplicateID,
 		})
 	}
-	err := s.send(&etcdpb.WatchResponse{Header: s.header(s.maxSentRevision), WatchId: w.id, Created: true})
+	// Clients resume a watch from this revision, so it must not be later than the first event, as maxSentRevision can be.
+	err := s.send(&etcdpb.WatchResponse{Header: s.header(present), WatchId: w.id, Created: true})
 	if err != nil {
 		return err
 	}
