@@ -9,12 +9,12 @@ var gatewayBugs = []bug{
 	{"etcd-compare-ignored", "A nested transaction of etcd's API is executed although its compares no longer hold.",
 		randomFaultsTest.withMessage("the key had revision"), []edit{{"server/gateway/etcd", `
 			  var err error
-			+ if BUG { t.snapshotReader = revisionReader{tx.Context(), c, at.revision} }
+			+ if BUG { t.snapshotReader = gateway.NewSnapshot(tx.Context(), c, at.revision) }
 			  resp, err = t.evaluateTxn(req)`}}},
 	{"consul-index-ignored", "A write of Consul's API with an index is executed although the key has changed since.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestCheckAndSet$"}, []edit{{"server/gateway/consul", `
-			- if o.Index != old.ModifyIndex {
-			+ if o.Index != old.ModifyIndex && !BUG {`}}},
+			- if !matchesIndex(o.Index, k.entry != nil, old.ModifyIndex) {
+			+ if !matchesIndex(o.Index, k.entry != nil, old.ModifyIndex) && !BUG {`}}},
 	{"consul-lock-held-twice", "A session of Consul's API gets a lock that another one holds.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestLock$"}, []edit{{"server/gateway/consul", `
 			- if old.Session != "" || (k.delayedSession != "" && k.delayedSession != o.Session) {

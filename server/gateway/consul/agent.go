@@ -236,8 +236,21 @@ func (c *call) setMaintenance(p recordPath, on bool, name, what string) error {
 		notes = fmt.Sprintf(defaultMaintenanceNote, what)
 	}
 	record := &checkRecord{check: check{CheckID: p.checkID, Name: name, Notes: notes, Status: probe.Critical, Type: "maintenance"}}
-	res, err := c.client.Put(c.ctx, c.keyLayout.recordKey(p), encodeJSON(record))
-	c.recordWrite(res.Revision)
+
+	owner := servicePath(p.service, p.machine, p.id)
+	r, err := c.newRegistration(owner)
+	if err != nil {
+		return err
+	}
+	r.pendingOps = []client.Op{client.OpPut(c.keyLayout.recordKey(p), encodeJSON(record))}
+	if p.id != "" {
+		r.conditions = []client.Compare{client.IfExists(c.keyLayout.recordKey(owner))}
+	}
+
+	err = r.commit()
+	if errors.Is(err, errOutdatedRecord) {
+		return c.errUnknownService()
+	}
 	return err
 }
 

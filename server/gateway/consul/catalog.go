@@ -202,13 +202,20 @@ func (c *call) wholeCatalog(now snapshot) *catalog {
 	return cat
 }
 
-// machineCatalog reads the machine with its services and checks. It takes their keys from the directory.
+// machineCatalog reads the machine with its services and checks. It takes their keys from the directory, so it has to
+// read them at the revision of the directory.
 func (c *call) machineCatalog(name string) (*catalog, error) {
-	d, err := c.freshDirectory()
+	// The directory may be ahead of the last write. With its revision as the index, later indexes could seem to go back.
+	index, err := c.client.GetWithInfo(c.ctx, c.keyLayout.catalogSpan().from, client.Instant())
 	if err != nil {
 		return nil, err
 	}
-	services, checks := d.recordsOnMachine(name)
+	d, err := c.directoryFor(c.ctx, c.login, index.Revision)
+	if err != nil {
+		return nil, err
+	}
+
+	services, checks, revision := d.recordsOnMachine(name)
 	keys := []string{c.keyLayout.recordKey(recordPath{machine: name})}
 	for _, p := range services {
 		keys = append(keys, c.keyLayout.recordKey(p))
@@ -216,20 +223,17 @@ func (c *call) machineCatalog(name string) (*catalog, error) {
 	for _, l := range checks {
 		keys = append(keys, c.keyLayout.recordKey(l.recordPath), c.keyLayout.recordKey(l.recordPath)+aliveSuffix)
 	}
+
 	var kvs []client.KeyValue
-	index := uint64(0)
 	for part := range slices.Chunk(keys, client.MaxGetMany) {
-		res, err := c.client.GetMany(c.ctx, part)
+		res, err := c.client.GetMany(c.ctx, part, client.AtRevision(revision))
 		if err != nil {
 			return nil, err
-		}
-		if index == 0 {
-			index = res.Revision
 		}
 		kvs = slices.AppendSeq(kvs, maps.Values(res.KVs))
 	}
 	slices.SortFunc(kvs, func(a, b client.KeyValue) int { return strings.Compare(a.Key, b.Key) })
-	c.setIndex(index)
+	c.setIndex(index.Revision)
 	return c.keyLayout.decodeCatalog(kvs), nil
 }
 

@@ -38,7 +38,7 @@ func (t *catalogTx) executeOperation(o catalogOperation) (*txnResult, error) {
 		return nil, serverError("%s doesn't exist", name)
 	case verb == "get":
 		return old, nil
-	case verb == "cas" && index != now: // index 0: the object must not exist
+	case verb == "cas" && !matchesIndex(index, old != nil, now):
 		return nil, serverError("failed to set %s, index is stale", name)
 	case verb == "set", verb == "cas":
 		if err := o.put(t); err != nil {
@@ -74,7 +74,7 @@ func (o *nodeOperation) readCurrent(t *catalogTx) (*txnResult, error) {
 	if err != nil {
 		return nil, err
 	}
-	if services, checks := t.dir.recordsOnMachine(name); cat.nodes[name] == nil && !t.isNode(name) && len(services)+len(checks) == 0 {
+	if services, checks, _ := t.dir.recordsOnMachine(name); cat.nodes[name] == nil && !t.isNode(name) && len(services)+len(checks) == 0 {
 		return nil, nil
 	}
 	a := t.catalogNode(cat, name)
@@ -126,7 +126,7 @@ func (o *serviceOperation) describe() (verb, kind, name string, index uint64) {
 }
 
 func (o *serviceOperation) readCurrent(t *catalogTx) (*txnResult, error) {
-	s, _, err := t.readService(o.id())
+	s, _, err := t.readService(o.id(), o.Service.Service)
 	if s == nil || err != nil {
 		return nil, err
 	}
@@ -144,7 +144,7 @@ func (o *serviceOperation) put(t *catalogTx) error {
 		return serverError("Missing node registration")
 	}
 	p := servicePath(s.Service, o.Node, s.ID)
-	old, was, err := t.readService(o.id())
+	old, was, err := t.readService(o.id(), o.Service.Service)
 	if err == nil && old != nil && was != p { // ids are unique on a machine
 		err = t.delete(t.keyLayout.subtreeSpan(was))
 	}
@@ -156,8 +156,8 @@ func (o *serviceOperation) put(t *catalogTx) error {
 }
 
 func (o *serviceOperation) remove(t *catalogTx) error {
-	_, p, err := t.readService(o.id())
-	if err != nil {
+	s, p, err := t.readService(o.id(), o.Service.Service)
+	if s == nil {
 		return err
 	}
 	return t.delete(t.keyLayout.subtreeSpan(p))
@@ -177,7 +177,7 @@ func (o *checkOperation) describe() (verb, kind, name string, index uint64) {
 }
 
 func (o *checkOperation) readCurrent(t *catalogTx) (*txnResult, error) {
-	r, _, err := t.readCheck(o.id())
+	r, _, err := t.readCheck(o.id(), o.Check.ServiceID)
 	if r == nil || err != nil {
 		return nil, err
 	}
@@ -200,7 +200,7 @@ func (o *checkOperation) put(t *catalogTx) error {
 	}
 	p := recordPath{machine: k.Node}
 	if k.ServiceID != "" {
-		s, at, err := t.readService(idOnMachine{k.Node, k.ServiceID})
+		s, at, err := t.readService(idOnMachine{k.Node, k.ServiceID}, "")
 		if err != nil {
 			return err
 		}
@@ -210,7 +210,7 @@ func (o *checkOperation) put(t *catalogTx) error {
 		p = at
 	}
 	p.checkID = k.CheckID
-	r, was, err := t.readCheck(o.id())
+	r, was, err := t.readCheck(o.id(), o.Check.ServiceID)
 	switch {
 	case err != nil:
 		return err
@@ -229,8 +229,8 @@ func (o *checkOperation) put(t *catalogTx) error {
 }
 
 func (o *checkOperation) remove(t *catalogTx) error {
-	_, p, err := t.readCheck(o.id())
-	if err != nil {
+	r, p, err := t.readCheck(o.id(), o.Check.ServiceID)
+	if r == nil {
 		return err
 	}
 	return t.delete(suffixedKeySpan(t.keyLayout.recordKey(p)))

@@ -11,14 +11,14 @@ import (
 // in the transaction. So if others change them meanwhile, the transaction is repeated.
 type catalogTx struct {
 	*call
-	tx       *client.Tx
+	tx       rangeTxn
 	dir      *directory                 // see loadDirectory
 	nodes    map[string]bool            // machines that this transaction has registered (true) or deleted (false)
 	services map[idOnMachine]recordPath // written by this transaction
 	checks   map[idOnMachine]recordPath // written by this transaction
 }
 
-func (c *call) catalogIn(tx *client.Tx) *catalogTx {
+func (c *call) catalogIn(tx rangeTxn) *catalogTx {
 	return &catalogTx{call: c, tx: tx, nodes: make(map[string]bool), services: make(map[idOnMachine]recordPath), checks: make(map[idOnMachine]recordPath)}
 }
 
@@ -40,14 +40,23 @@ func (t *catalogTx) hasNode(name string) bool {
 	return err == nil || t.isNode(name) || t.dir.hasNode(name)
 }
 
-// readService reads a service, and returns its path. The service is nil if it does not exist. It may still have a path
-// then, from the directory.
-func (t *catalogTx) readService(at idOnMachine) (*instance, recordPath, error) {
+// readService reads a service, and returns its path. The service is nil if it does not exist. If the request has the
+// service's name, readService also reads the key for that name, so that the transaction conflicts with a creation that the
+// directory lacks.
+func (t *catalogTx) readService(at idOnMachine, name string) (*instance, recordPath, error) {
 	p, ok := t.services[at]
 	if !ok {
 		s, _ := t.dir.exactService(recordPath{machine: at.machine, id: at.id})
 		p = s.recordPath
 	}
+	s, p, err := t.readServiceAt(p)
+	if s != nil || err != nil || name == "" {
+		return s, p, err
+	}
+	return t.readServiceAt(servicePath(name, at.machine, at.id))
+}
+
+func (t *catalogTx) readServiceAt(p recordPath) (*instance, recordPath, error) {
 	if p.id == "" {
 		return nil, p, nil
 	}
@@ -58,15 +67,33 @@ func (t *catalogTx) readService(at idOnMachine) (*instance, recordPath, error) {
 	return cat.services[0], p, nil
 }
 
-// readCheck is like service, for a check.
-func (t *catalogTx) readCheck(at idOnMachine) (*checkRecord, recordPath, error) {
-	p, ok := t.checks[at]
-	if !ok {
-		l, ok := t.dir.exactCheck(recordPath{machine: at.machine, checkID: at.id})
-		if !ok {
-			return nil, p, nil
-		}
+// readCheck is like readService, for a check. serviceID is the one in the request.
+func (t *catalogTx) readCheck(at idOnMachine, serviceID string) (*checkRecord, recordPath, error) {
+	p, written := t.checks[at]
+	if l, ok := t.dir.exactCheck(recordPath{machine: at.machine, checkID: at.id}); ok && !written {
 		p = l.recordPath
+	}
+	r, p, err := t.readCheckAt(p)
+	if r != nil || err != nil {
+		return r, p, err
+	}
+
+	// Read the key at which the request would create the check.
+	p = recordPath{machine: at.machine}
+	if serviceID != "" {
+		var s *instance
+		s, p, err = t.readService(idOnMachine{at.machine, serviceID}, "")
+		if s == nil {
+			return nil, p, err
+		}
+	}
+	p.checkID = at.id
+	return t.readCheckAt(p)
+}
+
+func (t *catalogTx) readCheckAt(p recordPath) (*checkRecord, recordPath, error) {
+	if p.checkID == "" {
+		return nil, p, nil
 	}
 	of := p
 	of.checkID = ""

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/loglimit"
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/gateway"
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
@@ -44,6 +45,8 @@ const (
 // rights are on, the runner writes with the rights of the user who has registered the check.
 type checkRunner struct {
 	*Server
+	ctx context.Context //nolint:containedctx // canceled when the node stops or loses leadership
+
 	saveStatus func(login gateway.Login, l *directoryCheck, status probe.Status, output string) // writeStatus, except in tests
 	jobs       sync.WaitGroup
 	lateLog    loglimit.Limiter // for warnings about late checks
@@ -60,7 +63,7 @@ type checkRunner struct {
 
 func newCheckRunner(s *Server) *checkRunner {
 	k := &checkRunner{
-		Server: s, states: make(map[idOnMachine]*checkState),
+		Server: s, ctx: s.stopCtx, states: make(map[idOnMachine]*checkState),
 		fastCalls: workQueue{freeWorkers: maxFastCalls}, slowCalls: workQueue{freeWorkers: maxSlowCalls}, writes: workQueue{freeWorkers: maxConcurrentWrites},
 	}
 	k.saveStatus = k.writeStatus
@@ -73,6 +76,7 @@ type idOnMachine struct{ machine, id string }
 // checkState is what the runner remembers of a check.
 type checkState struct {
 	path            recordPath
+	interval        time.Duration
 	dueTime         time.Time
 	queue           *workQueue // queue of the running job; nil: no job runs
 	started         time.Time  // start of the last job
@@ -82,9 +86,35 @@ type checkState struct {
 	successes       int        // successful calls since the last failure
 	failures        int        // failed calls since the last success
 	criticalSince   time.Time  // when this node first saw the check critical; zero: it is not critical
+	resetRevision   uint64     // of the directoryCheck to which criticalSince applies
 }
 
-// run makes checks until the server stops.
+// runChecksWhileLeader starts a checkRunner whenever this node becomes the leader, until the server stops. Losing leadership
+// cancels the runner's probes and writes: a partitioned node would otherwise store its timeouts when it returns. The runner
+// cannot detect this itself, because a partition blocks its tick.
+func (s *Server) runChecksWhileLeader() {
+	for s.awaitLeadership(true) {
+		ctx, cancel := context.WithCancel(s.stopCtx)
+		k := newCheckRunner(s)
+		k.ctx = ctx
+		s.background.Go(k.run)
+
+		s.awaitLeadership(false)
+		cancel()
+	}
+}
+
+// awaitLeadership waits until isLeader returns want. It returns false if the server stops first.
+func (s *Server) awaitLeadership(want bool) bool {
+	for notify.Pause(s.stopCtx, tickInterval) == nil {
+		if s.isLeader() == want {
+			return true
+		}
+	}
+	return false
+}
+
+// run makes checks until ctx is canceled.
 func (k *checkRunner) run() {
 	ticker := time.NewTicker(tickInterval)
 	defer ticker.Stop()
@@ -93,36 +123,35 @@ func (k *checkRunner) run() {
 		select {
 		case now := <-ticker.C:
 			k.tick(now)
-		case <-k.stopCtx.Done():
+		case <-k.ctx.Done():
 			return
 		}
 	}
 }
 
-// tick reads the registered checks and schedules those that are due. If this node does not lead the shard, it schedules
-// none.
+// tick reads the registered checks and schedules those that are due.
 func (k *checkRunner) tick(now time.Time) {
-	var checks []*directoryCheck
-	var health map[aliasTarget]probe.Status
-	if k.isLeader() {
-		ctx, cancel := context.WithTimeout(k.stopCtx, writeTimeout)
-		defer cancel()
-		d, err := k.directoryFor(ctx, k.nodeLogin(), 0)
-		if err != nil {
-			return // the next tick tries again
-		}
-		if now.Sub(k.eligibilityChecked) >= eligibilityInterval && !d.isEmpty() {
-			k.eligibilityChecked, k.eligible = now, k.isEligible(ctx)
-			if k.eligible {
-				k.updateNodeHealth(ctx, d)
-			}
-		}
+	ctx, cancel := context.WithTimeout(k.ctx, writeTimeout)
+	defer cancel()
+	d, err := k.directoryFor(ctx, k.nodeLogin(), 0)
+	if err != nil {
+		return // the next tick tries again
+	}
+
+	if now.Sub(k.eligibilityChecked) >= eligibilityInterval && !d.isEmpty() {
+		k.eligibilityChecked, k.eligible = now, k.isEligible(ctx)
 		if k.eligible {
-			checks = d.checksForNodes()
+			k.updateNodeHealth(ctx, d)
 		}
-		if slices.ContainsFunc(checks, func(l *directoryCheck) bool { return l.Alias != nil }) {
-			health = d.worstStatuses()
-		}
+	}
+
+	var checks []*directoryCheck
+	if k.eligible {
+		checks = d.checksForNodes()
+	}
+	var health map[aliasTarget]probe.Status
+	if slices.ContainsFunc(checks, func(l *directoryCheck) bool { return l.Alias != nil }) {
+		health = d.worstStatuses()
 	}
 	k.schedule(now, checks, health)
 }
@@ -138,8 +167,8 @@ func (k *checkRunner) schedule(now time.Time, checks []*directoryCheck, health m
 	for _, l := range checks {
 		at := idOnMachine{l.machine, l.checkID}
 		c := k.states[at]
-		if c == nil || c.path != l.recordPath {
-			c = &checkState{path: l.recordPath, dueTime: now, ended: now}
+		if c == nil || c.path != l.recordPath || c.interval != l.Every {
+			c = &checkState{path: l.recordPath, interval: l.Every, dueTime: now, ended: now}
 			if now.Sub(client.TimeOf(l.recordRevision)) > l.Every { // registered earlier, so this node takes over from another: spread the checks
 				c.dueTime = now.Add(rand.N(l.Every + 1))
 			}
@@ -165,8 +194,8 @@ func (k *checkRunner) schedule(now time.Time, checks []*directoryCheck, health m
 	k.startAllJobs()
 }
 
-func (k *checkRunner) isLeader() bool {
-	return k.checkReady() == nil && k.node.Replica(string(k.keyLayout)).GetRole() == "leader"
+func (s *Server) isLeader() bool {
+	return s.checkReady() == nil && s.node.Replica(string(s.keyLayout)).GetRole() == "leader"
 }
 
 // scheduleCheck queues the job that is due for a check, if there is one. mu is held.
@@ -174,8 +203,9 @@ func (k *checkRunner) scheduleCheck(l *directoryCheck, c *checkState, now time.T
 	switch {
 	case l.currentStatus() != probe.Critical:
 		c.criticalSince = time.Time{}
-	case c.criticalSince.IsZero():
+	case c.criticalSince.IsZero(), c.resetRevision != l.resetRevision:
 		c.criticalSince = now
+		c.resetRevision = l.resetRevision
 	}
 	switch {
 	case c.queue != nil:
@@ -220,12 +250,12 @@ func (k *checkRunner) deregister(l *directoryCheck, c *checkState) {
 // authorize returns the login with which the runner works for a check. ok is false if the check's registration does not
 // authorize that: see loginFor.
 func (k *checkRunner) authorize(l *directoryCheck, c *checkState) (login gateway.Login, ok bool) {
-	ctx, cancel := context.WithTimeout(k.stopCtx, writeTimeout)
+	ctx, cancel := context.WithTimeout(k.ctx, writeTimeout)
 	defer cancel()
 	login, ok, err := k.loginFor(ctx, l)
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if !ok && !c.refusalLogged && k.stopCtx.Err() == nil {
+	if !ok && !c.refusalLogged && k.ctx.Err() == nil {
 		k.log.Warn("skipping a health check whose owner cannot be verified: register it again through a node with a certificate",
 			"service", l.service, "id", l.id, "host", l.machine, "check", l.checkID, "error", err)
 	}
@@ -238,13 +268,13 @@ func (k *checkRunner) writeAs(login gateway.Login, l *directoryCheck, write func
 	by, done, err := k.clients.Acquire(login)
 	if err == nil {
 		defer done(false)
-		ctx, cancel := context.WithTimeout(k.stopCtx, writeTimeout)
+		ctx, cancel := context.WithTimeout(k.ctx, writeTimeout)
 		defer cancel()
 		var revision uint64
 		revision, err = write(ctx, by)
 		k.recordWrite(revision)
 	}
-	if err != nil && k.stopCtx.Err() == nil {
+	if err != nil && k.ctx.Err() == nil {
 		k.log.Warn("failed to store the status of a health check", "service", l.service, "id", l.id, "host", l.machine, "check", l.checkID, "error", err)
 	}
 }

@@ -47,6 +47,8 @@ type directoryCheck struct {
 
 	recordRevision uint64
 	aliveLease     uint64 // of the check's key with the aliveSuffix; 0: it has expired
+	// resetRevision is that of the last registration or recovery, which restarts the countdown of DeregisterAfter.
+	resetRevision uint64
 }
 
 // currentStatus returns the status, which is critical if the lease has expired.
@@ -129,8 +131,15 @@ func (d *directory) changeCheck(p recordPath, alive bool, e *client.Event) {
 		d.checks.remove(p.machine, p.checkID)
 		return
 	default:
+		old := now.check
 		now.checkRecord, now.recordRevision = checkRecord{}, e.KV.ModRevision
 		_ = json.Unmarshal(e.KV.Value, &now.checkRecord) // as above
+
+		// A registration keeps the output or clears it, so a new output comes from a probe or a heartbeat.
+		reportsFailure := now.Status == probe.Critical && now.Output != "" && now.Output != old.Output
+		if !reportsFailure {
+			now.resetRevision = e.KV.ModRevision
+		}
 	}
 	d.checks.set(p.machine, p.checkID, now)
 }
@@ -164,8 +173,8 @@ func (d *directory) hasEnded() bool {
 	return d.err != nil
 }
 
-// recordsOnMachine returns the services and checks on a machine, sorted by ID.
-func (d *directory) recordsOnMachine(machine string) (services []recordPath, checks []*directoryCheck) {
+// recordsOnMachine returns the services and checks on a machine, sorted by ID, and the revision of this list.
+func (d *directory) recordsOnMachine(machine string) (services []recordPath, checks []*directoryCheck, revision uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	here := d.services.byMachine[machine]
@@ -176,7 +185,7 @@ func (d *directory) recordsOnMachine(machine string) (services []recordPath, che
 	for _, id := range slices.Sorted(maps.Keys(checked)) {
 		checks = append(checks, checked[id])
 	}
-	return services, checks
+	return services, checks, d.revision
 }
 
 // directoryCache has the directory that all calls share.
@@ -278,7 +287,7 @@ func (d *directory) isEmpty() bool {
 
 // machineSpans returns the keys of a machine with its services and checks.
 func (d *directory) machineSpans(machine string) (all []span) {
-	services, _ := d.recordsOnMachine(machine)
+	services, _, _ := d.recordsOnMachine(machine)
 	for _, p := range append(services, recordPath{machine: machine}) {
 		all = append(all, d.keyLayout.subtreeSpan(p))
 	}
@@ -286,23 +295,23 @@ func (d *directory) machineSpans(machine string) (all []span) {
 }
 
 // namedMachines returns the machines with services or checks, but only those that have a name instead of an address.
-func (d *directory) namedMachines() (all []string) {
+// It reports for each whether the machine itself is registered at the revision.
+func (d *directory) namedMachines() (registered map[string]bool, revision uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	registered = make(map[string]bool)
 	add := func(name string) {
 		if _, err := netip.ParseAddr(name); err != nil {
-			all = append(all, name)
+			registered[name] = d.nodes[name] != nil
 		}
 	}
 	for name := range d.services.byMachine {
 		add(name)
 	}
 	for name := range d.checks.byMachine {
-		if len(d.services.byMachine[name]) == 0 {
-			add(name)
-		}
+		add(name)
 	}
-	return all
+	return registered, d.revision
 }
 
 // addressesByMachine returns the addresses of all machines by name. A machine that was not registered itself has its

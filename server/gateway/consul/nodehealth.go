@@ -2,9 +2,11 @@ package consul
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
@@ -22,7 +24,7 @@ const (
 // from the cluster, it removes the registrations on its machine.
 func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 	// Read the machines before the cluster's nodes. Otherwise a node that has just joined could look like a removed one.
-	machines := d.namedMachines()
+	machines, revision := d.namedMachines()
 	if len(machines) == 0 {
 		return
 	}
@@ -30,24 +32,25 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 	if err != nil {
 		return // the next update tries again
 	}
-	unreachable := make(map[string]time.Duration)
+	nodes := make(map[string]*kvdpb.NodeState)
 	for _, n := range cluster.GetNodes() {
-		unreachable[n.Node] = time.Duration(n.HeardMs) * time.Millisecond //nolint:gosec // a few days at most
+		nodes[n.Node] = n
 	}
-	for _, name := range machines {
+
+	for name, registered := range machines {
 		p := recordPath{machine: name, checkID: gossipCheckID}
-		downFor, isNode := unreachable[name]
+		n, isNode := nodes[name]
 		_, markedDown := d.exactCheck(p)
 		switch {
-		case !isNode && d.hasNode(name): // a machine of the catalog that is no node
+		case !isNode && registered: // an external machine
 		case !isNode:
 			k.log.Info("removing the services of a node that was removed from the cluster", "host", name)
-			k.writeAsNode(name, func(by *client.Client) error { return k.deleteSpansAs(ctx, by, d.machineSpans(name)...) })
-		case downFor < nodeDeadAfter && markedDown:
+			k.writeAsNode(name, func(by *client.Client) error { return k.removeMachine(ctx, by, d, name, revision) })
+		case markedDown && !k.isDown(n, markedDown):
 			k.writeAsNode(name, func(by *client.Client) error {
 				return k.deleteSpansAs(ctx, by, suffixedKeySpan(k.keyLayout.recordKey(p)))
 			})
-		case downFor >= nodeDeadAfter && !markedDown:
+		case !markedDown && k.isDown(n, markedDown):
 			k.writeAsNode(name, func(by *client.Client) error {
 				res, err := by.Put(ctx, k.keyLayout.recordKey(p), encodeJSON(&checkRecord{check: check{
 					CheckID: gossipCheckID, Name: gossipCheckName, Status: probe.Critical, Output: "Agent not live or unreachable",
@@ -59,6 +62,37 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 	}
 }
 
+// isDown reports whether the check of a node should be critical.
+func (k *checkRunner) isDown(n *kvdpb.NodeState, markedDown bool) bool {
+	switch {
+	case n.GetHeardByPeers(), n.Node == k.node.Name():
+		return false
+	case markedDown && n.HeardByPeers != nil:
+		// A low HeardMs does not prove a recovery, because it restarts at 0 with the meta leader.
+		return true
+	}
+	return n.HeardMs >= uint64(nodeDeadAfter/time.Millisecond)
+}
+
+// removeMachine deletes the services and checks of a machine, unless it or they were written after the revision.
+func (k *checkRunner) removeMachine(ctx context.Context, by *client.Client, d *directory, name string, revision uint64) error {
+	for spans := range slices.Chunk(d.machineSpans(name), client.MaxTxnRanges/2) {
+		t := client.Txn{If: []client.Compare{client.IfMissing(k.keyLayout.recordKey(recordPath{machine: name}))}}
+		for _, keys := range spans {
+			from, to := client.From(keys.from), client.To(keys.to)
+			t.If = append(t.If, client.IfNoneNewer(revision, from, to))
+			t.Then = append(t.Then, client.OpDeleteRange(from, to))
+		}
+
+		res, err := by.Txn(ctx, t)
+		k.recordWrite(res.Revision)
+		if err != nil || !res.Succeeded {
+			return err // the next update decides again
+		}
+	}
+	return nil
+}
+
 // writeAsNode calls write with this node's own rights, and logs an error.
 func (k *checkRunner) writeAsNode(machine string, write func(by *client.Client) error) {
 	by, done, err := k.clients.Acquire(k.nodeLogin())
@@ -66,7 +100,7 @@ func (k *checkRunner) writeAsNode(machine string, write func(by *client.Client) 
 		defer done(false)
 		err = write(by)
 	}
-	if err != nil {
+	if err != nil && k.ctx.Err() == nil {
 		k.log.Warn("failed to update the health of a catalog node", "host", machine, "error", err)
 	}
 }

@@ -86,7 +86,8 @@ func (r *registration) putCheck(now *checkRecord) error {
 	healthy := now.needsLease() && now.Status != probe.Critical
 	switch {
 	case old != nil && old.TTL == now.TTL: // it keeps its lease, if that has not expired
-		if string(encodeJSON(old.checkRecord)) == string(encodeJSON(now)) {
+		restartsCountdown := now.DeregisterAfter != 0 && old.currentStatus() == probe.Critical // see resetRevision
+		if !restartsCountdown && string(encodeJSON(old.checkRecord)) == string(encodeJSON(now)) {
 			r.unchangedOps = append(r.unchangedOps, write)
 			return nil
 		}
@@ -124,7 +125,7 @@ func (r *registration) dropOtherChecks(keep map[string]bool) {
 	if r.dir == nil {
 		return
 	}
-	_, checks := r.dir.recordsOnMachine(r.path.machine)
+	_, checks, _ := r.dir.recordsOnMachine(r.path.machine)
 	for _, at := range checks {
 		if at.service == r.path.service && at.id == r.path.id && !keep[at.checkID] {
 			r.dropCheck(at.recordPath)

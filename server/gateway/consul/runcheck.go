@@ -55,8 +55,8 @@ func (k *checkRunner) runCheck(l *directoryCheck, c *checkState) {
 		}
 		return
 	}
-	status, output := k.prober.Call(k.stopCtx, l.Machine, l.Target)
-	if k.stopCtx.Err() != nil {
+	status, output := k.prober.Call(k.ctx, l.Machine, l.Target)
+	if k.ctx.Err() != nil {
 		return
 	}
 	k.mu.Lock()
@@ -66,10 +66,15 @@ func (k *checkRunner) runCheck(l *directoryCheck, c *checkState) {
 	} else {
 		c.successes, c.failures = c.successes+1, 0
 	}
-	if (status == probe.Critical && c.failures < l.Failures) || (status != probe.Critical && c.successes < l.Successes) {
-		status, output = l.Status, l.Output // Successes or Failures is not reached yet
-	}
+	belowThreshold := (status == probe.Critical && c.failures < l.Failures) || (status != probe.Critical && c.successes < l.Successes)
 	k.mu.Unlock()
+
+	if belowThreshold {
+		if l.currentStatus() == probe.Critical {
+			return // saving the stored status would restore one that has expired
+		}
+		status, output = l.Status, l.Output
+	}
 	k.saveStatus(login, l, status, output)
 }
 

@@ -132,7 +132,7 @@ func Open(cfg Config) (*Server, error) {
 	}
 	s.handler = cfg.Site.BlockCrossOrigin(http.HandlerFunc(s.serve))
 	s.stopCtx, s.stop = context.WithCancel(context.Background())
-	s.background.Go(newCheckRunner(s).run)
+	s.background.Go(s.runChecksWhileLeader)
 	return s, nil
 }
 

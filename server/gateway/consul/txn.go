@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"iter"
 	"net/http"
+	"slices"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/server/gateway"
@@ -105,7 +107,7 @@ func (c *call) executeTxn(in []txnOperation) (any, error) {
 	var refused []refusedOperation
 	results := []*txnResult{}
 	var catalog *catalogTx
-	revision, err := c.client.Transact(c.ctx, func(tx *client.Tx) error {
+	revision, err := c.transact(in, func(tx rangeTxn) error {
 		c.responseWriter.Response.Restart()
 		refused, results, catalog = nil, results[:0], c.catalogIn(tx)
 		for i := range in {
@@ -139,6 +141,27 @@ func (c *call) executeTxn(in []txnOperation) (any, error) {
 	return map[string]any{"Results": results, "Errors": nil}, nil
 }
 
+// rangeTxn is a client.Tx, or a gateway.Snapshot if no operation writes.
+type rangeTxn interface {
+	kvTxn
+	Range(opts ...client.RangeOption) iter.Seq2[client.KeyValue, error]
+}
+
+// transact calls execute in a transaction that is suitable for the operations, and returns its revision.
+func (c *call) transact(in []txnOperation, execute func(rangeTxn) error) (uint64, error) {
+	if len(in) < 2 || slices.ContainsFunc(in, func(o txnOperation) bool { return o.KV == nil || !slices.Contains(readOnlyVerbs, o.KV.Verb) }) {
+		return c.client.Transact(c.ctx, func(tx *client.Tx) error { return execute(tx) })
+	}
+
+	revision, err := clusterRevision(c.ctx, c.client, suffixedKeySpan(c.keyLayout.kvKey(in[0].KV.Key)))
+	if err != nil {
+		return 0, err
+	}
+	return revision, execute(gateway.NewSnapshot(c.ctx, c.client, revision))
+}
+
+var readOnlyVerbs = []string{"get", "get-tree", "get-or-empty", "check-index", "check-session", "check-not-exists"}
+
 // executeTxnOperation executes an operation and returns its results. An httpError refuses the operation; any other
 // error ends the transaction.
 func (c *call) executeTxnOperation(catalog *catalogTx, o *txnOperation) (shown []*txnResult, err error) {
@@ -171,7 +194,7 @@ func (c *call) executeTxnOperation(catalog *catalogTx, o *txnOperation) (shown [
 
 // executeKV executes an operation on keys and returns the entries to show. Like Consul, it leaves out their values
 // unless the operation is a read.
-func (c *call) executeKV(tx *client.Tx, o *kvOperation) (shown []*entry, refused string, err error) {
+func (c *call) executeKV(tx rangeTxn, o *kvOperation) (shown []*entry, refused string, err error) {
 	switch o.Verb {
 	case "get-tree":
 		shown, err = c.readTreeIn(tx, o.Key)
@@ -202,13 +225,13 @@ func (c *call) executeKV(tx *client.Tx, o *kvOperation) (shown []*entry, refused
 	return []*entry{e}, "", nil
 }
 
-func (c *call) readTreeIn(tx *client.Tx, name string) ([]*entry, error) {
+func (c *call) readTreeIn(tx rangeTxn, name string) ([]*entry, error) {
 	kvs, err := c.readChargedIn(tx, prefixSpan(c.keyLayout.kvKey(name)))
 	return decodeEntries(c.keyLayout.kvKey(""), kvs), err
 }
 
 // readChargedIn is readRangeIn for keys that may become part of the response.
-func (c *call) readChargedIn(tx *client.Tx, keys span) (kvs []client.KeyValue, err error) {
+func (c *call) readChargedIn(tx rangeTxn, keys span) (kvs []client.KeyValue, err error) {
 	for kv, err := range tx.Range(client.From(keys.from), client.To(keys.to)) {
 		if err != nil {
 			return nil, err
@@ -221,7 +244,7 @@ func (c *call) readChargedIn(tx *client.Tx, keys span) (kvs []client.KeyValue, e
 	return kvs, nil
 }
 
-func readRangeIn(tx *client.Tx, keys span) (kvs []client.KeyValue, err error) {
+func readRangeIn(tx rangeTxn, keys span) (kvs []client.KeyValue, err error) {
 	for kv, err := range tx.Range(client.From(keys.from), client.To(keys.to)) {
 		if err != nil {
 			return nil, err

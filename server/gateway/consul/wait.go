@@ -64,10 +64,9 @@ func readKeys(ctx context.Context, from *client.Client, keys span, charge func(b
 		if out.rest != nil {
 			out.rest.revision = info.Revision
 		}
-		// Keep the revision of the first part, so that the next call notices changes between the two reads.
-		if out.revision == 0 {
-			out.revision = info.Revision
-		}
+		// Read both parts at one revision. Otherwise a service could appear without the failing checks of its machine.
+		keys.revision = info.Revision
+		out.revision = info.Revision
 	}
 	return out, nil
 }

@@ -26,7 +26,7 @@ func (q *workQueue) add(due time.Time, c *checkState, do func()) {
 // startJobs starts as many pending jobs as the queue's limit allows. Each job that ends starts the next one. mu is
 // held.
 func (k *checkRunner) startJobs(q *workQueue) {
-	for q.freeWorkers > 0 && len(q.pending) > 0 && k.stopCtx.Err() == nil {
+	for q.freeWorkers > 0 && len(q.pending) > 0 && k.ctx.Err() == nil {
 		t := q.pending[0]
 		q.pending = q.pending[1:]
 		c := t.check

@@ -264,7 +264,7 @@ func (k *txnKey) execute(o *kvOperation) (shown *entry, refused string, err erro
 	case "set":
 		shown, err = k.put(o, old)
 	case "cas":
-		if o.Index != old.ModifyIndex {
+		if !matchesIndex(o.Index, k.entry != nil, old.ModifyIndex) {
 			return nil, fmt.Sprintf("failed to set key %q, index is stale", o.Key), nil
 		}
 		shown, err = k.put(o, old)
@@ -283,7 +283,7 @@ func (k *txnKey) execute(o *kvOperation) (shown *entry, refused string, err erro
 			shown, err = k.put(o, old)
 		}
 	case "delete-cas":
-		if k.entry != nil && o.Index != old.ModifyIndex {
+		if k.entry != nil && !matchesIndex(o.Index, true, old.ModifyIndex) {
 			return nil, fmt.Sprintf("failed to delete key %q, index is stale", o.Key), nil
 		}
 		err = k.delete()
@@ -293,6 +293,15 @@ func (k *txnKey) execute(o *kvOperation) (shown *entry, refused string, err erro
 		return k.executeReadOnly(o, old)
 	}
 	return shown, "", err
+}
+
+// matchesIndex reports whether an object has the index in a request, where 0 means that it must not exist. An object that
+// the same transaction has written exists, although its modifyIndex is still 0.
+func matchesIndex(want uint64, exists bool, modifyIndex uint64) bool {
+	if want == 0 {
+		return !exists
+	}
+	return want == modifyIndex
 }
 
 // executeReadOnly executes the operations that write nothing.
@@ -310,7 +319,7 @@ func (k *txnKey) executeReadOnly(o *kvOperation, old entry) (shown *entry, refus
 		}
 		refused = fmt.Sprintf("key %q exists", o.Key)
 	case "check-index":
-		if missing || old.ModifyIndex != o.Index {
+		if missing || !matchesIndex(o.Index, true, old.ModifyIndex) {
 			refused = fmt.Sprintf("failed index check for key %q, current modify index %d != %d", o.Key, old.ModifyIndex, o.Index)
 		}
 	case "check-session":
