@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client/contexts"
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/internal/timing"
+	"github.com/kvd-io/kvd/proto/limits"
 )
 
 // Default values for Config.
@@ -28,10 +29,10 @@ const (
 
 // Limits enforced by the cluster. The client checks them before it sends a request.
 const (
-	MaxKeySize   = 4 << 10
-	MaxValueSize = 1 << 20
+	MaxKeySize   = limits.MaxKeyBytes
+	MaxValueSize = limits.MaxValueBytes
 	// MaxSpaceValueSize replaces MaxValueSize for keys in etcd keyspaces, which begin with {etcd/.
-	MaxSpaceValueSize = 2 << 20
+	MaxSpaceValueSize = limits.MaxSpaceValueBytes
 )
 
 const maxPort = 1<<16 - 1

@@ -8,10 +8,11 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/limits"
 )
 
 // maxKeysPerDelete is the highest number of keys to delete with one request.
-const maxKeysPerDelete = 1000
+const maxKeysPerDelete = limits.MaxDeleteRange
 
 // DeletePrefix deletes all keys that begin with prefix, like DeleteRange. An empty prefix is rejected with ErrInvalid.
 func (c *Client) DeletePrefix(ctx context.Context, prefix string) (DeleteResult, error) {

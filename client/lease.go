@@ -10,13 +10,14 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // Bounds of a lease's TTL.
 const (
-	MinLeaseTTL = time.Second
-	MaxLeaseTTL = 10 * 365 * 24 * time.Hour
+	MinLeaseTTL = limits.MinLeaseTTL
+	MaxLeaseTTL = limits.MaxLeaseTTL
 )
 
 // GrantOption is an option for Grant.

@@ -11,16 +11,17 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // Lock limits.
 const (
 	// MaxLockValueSize is the longest LockRequest.Value, MaxLockOwnerSize the longest Owner.
-	MaxLockValueSize = 64 << 10
-	MaxLockOwnerSize = 1 << 10
+	MaxLockValueSize = limits.MaxLockValueBytes
+	MaxLockOwnerSize = limits.MaxLockOwnerBytes
 	// MaxLockDelay is the longest LockRequest.Delay.
-	MaxLockDelay = time.Hour
+	MaxLockDelay = limits.MaxLockDelay
 )
 
 // LockRequest describes how to acquire a lock. Applications usually use package concurrency, which also renews

@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -17,13 +18,13 @@ import (
 const (
 	// MaxTxnOps is the maximum number of operations in both branches of a transaction combined, and also the maximum
 	// number of compares.
-	MaxTxnOps = 10_000
+	MaxTxnOps = limits.MaxTxnOps
 	// MaxTxnRanges is the maximum number of range operations and range compares.
-	MaxTxnRanges = 256
+	MaxTxnRanges = limits.MaxTxnRanges
 	// MaxTxnBytes is the largest size of all keys and values in a transaction, and also in its result.
-	MaxTxnBytes = 8 << 20
+	MaxTxnBytes = limits.MaxTxnBytes
 	// MaxTxnKeys is how many keys in ranges one transaction may delete or compare.
-	MaxTxnKeys = 10_000
+	MaxTxnKeys = limits.MaxTxnKeys
 )
 
 // Txn is a transaction. If all compares in If hold, it executes Then, otherwise Else. All writes have the same

@@ -6,6 +6,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/store"
@@ -13,7 +14,7 @@ import (
 )
 
 // MaxDeleteRangeKeys is the maximum number of keys that one DeleteRange reads.
-const MaxDeleteRangeKeys = 1000
+const MaxDeleteRangeKeys = limits.MaxDeleteRange
 
 // applier executes the commands of one entry.
 type applier struct {

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/store"
@@ -13,7 +14,7 @@ import (
 const (
 	// MaxTxnKeys is the maximum number of keys in a shard that the deletes and compares of ranges in one transaction may
 	// read together.
-	MaxTxnKeys = 10_000
+	MaxTxnKeys = limits.MaxTxnKeys
 	// maxUnownedKeys is the maximum number of additional keys in a range that belong to slots which the shard does not own.
 	maxUnownedKeys = 10 * MaxTxnKeys
 )

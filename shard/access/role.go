@@ -13,11 +13,12 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // maxPrefixBytes is the limit for keys, because no key begins with a longer prefix.
-const maxPrefixBytes = 4 << 10
+const maxPrefixBytes = limits.MaxKeyBytes
 
 // builtInRoles exist in every cluster and have one grant each.
 var builtInRoles = map[string]kvdpb.Grant_Kind{

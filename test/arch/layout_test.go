@@ -11,7 +11,7 @@ import (
 var layout = map[string][]string{
 	".":     {"client", "cmd", "docs", "examples", "fsm", "internal", "lock", "proto", "server", "shard", "store", "test"},
 	"cmd":   {"kvctl", "kvd"},
-	"proto": {"etcdpb", "kvdpb", "level", "logpb", "peerpb", "revision", "secure", "slot", "wire"},
+	"proto": {"etcdpb", "kvdpb", "level", "limits", "logpb", "peerpb", "revision", "secure", "slot", "wire"},
 	"test":  {"arch", "bench", "compat", "e2e", "harness", "integration", "plantedbugs"},
 }
 

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/kvd-io/kvd/proto/limits"
 )
 
 // Target is the store under load. Its methods are called by many goroutines at
@@ -65,7 +67,7 @@ const (
 const (
 	MaxClients   = 100_000
 	MaxKeys      = 100_000_000
-	MaxKeySize   = 4 << 10
+	MaxKeySize   = limits.MaxKeyBytes
 	MaxKeyBytes  = 4 << 30 // of all keys together, which are held in memory
 	MaxValueSize = 64 << 20
 	MaxTxnKeys   = 1000
