@@ -32,15 +32,6 @@ type Digest struct {
 	ConfigurationIndex uint64
 }
 
-// Digest computes the digest of the current state. Entries are applied meanwhile, so the history must be kept until it
-// returns.
-func (f *FSM) Digest(ctx context.Context) (Digest, error) {
-	_, d := f.unversionedDigest()
-	var err error
-	d.Keys, d.DataHash, err = DataHash(ctx, f.store, d.Revision, slot.FullSet())
-	return d, err
-}
-
 // unversionedDigest returns the digest without Keys and DataHash, and the index of the last entry that it includes.
 func (f *FSM) unversionedDigest() (index uint64, d Digest) {
 	f.mu.Lock()

@@ -312,6 +312,3 @@ func (f *FSM) RecordedOutcomeOf(clientID uint64, c *logpb.Command) (Outcome, boo
 	}
 	return outcomeOf(record, c), true
 }
-
-// DedupeRecords returns the number of dedupe records.
-func (f *FSM) DedupeRecords() int { return int(f.dedupeRecords.Load()) }

@@ -194,7 +194,7 @@ func TestWatch(t *testing.T) {
 // comes once the node has seen that revision. If the request were dropped, the watch would stop.
 func TestWatchProgressAheadOfClock(t *testing.T) {
 	_, w := startClusterWithWatch(t)
-	ahead := revision.FromTime(time.Now().Add(hlc.DefaultMaxAhead + 300*time.Millisecond))
+	ahead := revision.FromTime(time.Now().Add(hlc.MaxAhead + 300*time.Millisecond))
 	w.send(&kvdpb.WatchRequest{Request: &kvdpb.WatchRequest_Advance{Advance: &kvdpb.WatchAdvance{Id: 1, Revision: ahead}}})
 	r := w.receiveUntil("what is ahead", func(r *kvdpb.WatchResponse) bool { return r.Advanced == 1 })
 	if r.Complete < ahead {

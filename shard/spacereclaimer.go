@@ -77,7 +77,7 @@ func (r *spaceReclaimer) dropHistory(ctx context.Context, one *Replica, full boo
 		r.lastWrite[one.ID()] = last
 	}
 	wall, issued := r.clock.Reading()
-	clockSetBack := revision.Time(issued).Sub(wall) > hlc.DefaultMaxAhead
+	clockSetBack := revision.Time(issued).Sub(wall) > hlc.MaxAhead
 	needsNewRevision := clockSetBack
 	if store.HistoryDropped(r.lastWrite[one.ID()], keepSince) {
 		needsNewRevision = !idle

@@ -9,17 +9,14 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// DefaultMaxAhead is how far a wall clock may be off the median of all nodes' clocks before
-// it is ignored.
-const DefaultMaxAhead = 2 * time.Second
+// MaxAhead is how far a wall clock may be off the median of all nodes' clocks before
+// it is ignored, and how far ahead of now a client's revision may be.
+const MaxAhead = 2 * time.Second
 
 // Config configures a Clock.
 type Config struct {
 	// WallClock is the wall clock; default time.Now. Called concurrently.
 	WallClock func() time.Time
-	// MaxAhead bounds how far this node's wall clock may be off the median of all nodes'
-	// clocks, and how far ahead of now a client's revision may be. Default DefaultMaxAhead.
-	MaxAhead time.Duration
 	// Nodes is how many nodes the cluster has, as far as is known at the start. With more
 	// than one, the clock does not use the wall clock before it has a peer's reading, or
 	// before PeerReadingTTL has passed without one. Default 1.
@@ -32,17 +29,14 @@ func (c Config) withDefaults() Config {
 	if c.WallClock == nil {
 		c.WallClock = time.Now
 	}
-	if c.MaxAhead <= 0 {
-		c.MaxAhead = DefaultMaxAhead
-	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	return c
 }
 
-// Clock is a node's hybrid logical clock. All methods are safe for concurrent use. Now, Next, ObserveIssued and
-// HighestKnown take no lock in the steady state.
+// Clock is a node's hybrid logical clock. All methods are safe for concurrent use. Now, Next and ObserveIssued
+// take no lock in the steady state.
 type Clock struct {
 	cfg   Config
 	start time.Time // base of the monotonic time
@@ -144,7 +138,7 @@ func (c *Clock) Observe(rev uint64) error {
 		// other nodes have served.
 		t = c.cfg.WallClock()
 	}
-	limit := max(known, revision.FromTime(t.Add(c.cfg.MaxAhead)))
+	limit := max(known, revision.FromTime(t.Add(MaxAhead)))
 	if rev > limit && !c.allowAhead(rev) {
 		if m := c.cfg.Metrics; m != nil {
 			m.refused.Inc()
@@ -165,7 +159,7 @@ func (c *Clock) allowAhead(rev uint64) bool {
 	if told == 0 {
 		return false
 	}
-	most := revision.FromDuration(c.cfg.MaxAhead)
+	most := revision.FromDuration(MaxAhead)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	passed := (c.elapsed() - c.creditAt).Truncate(time.Millisecond)
@@ -180,9 +174,6 @@ func (c *Clock) allowAhead(rev uint64) bool {
 	}
 	return true
 }
-
-// HighestKnown returns the highest revision that this node has issued or received; 0: none.
-func (c *Clock) HighestKnown() uint64 { return c.highestKnown.Load() }
 
 // Reading returns what heartbeats carry to the peers: the time of this node's wall clock, even
 // if it is ignored here, and the highest known revision.
@@ -202,7 +193,7 @@ func (c *Clock) trustedTime() (t time.Time, ok bool) {
 		return time.Time{}, false
 	}
 	own := offsetOf(c.cfg.WallClock(), elapsed)
-	offset, good := b.trustedOffset(own, c.cfg.MaxAhead)
+	offset, good := b.trustedOffset(own, MaxAhead)
 	if c.wallClockIgnored.Load() == good {
 		c.report(own-offset, elapsed, good)
 	}

@@ -118,11 +118,11 @@ func TestOneBadClock(t *testing.T) {
 						time.Sleep(99 * time.Millisecond)
 						for _, n := range nodes {
 							rev := n.Now()
-							if a := aheadOfTrueTime(rev); a > DefaultMaxAhead+300*time.Millisecond {
+							if a := aheadOfTrueTime(rev); a > MaxAhead+300*time.Millisecond {
 								t.Fatalf("%s would issue a revision %v ahead", n.name, a)
 							}
 							// With more than two nodes, no revision is far behind the true time either.
-							if a := aheadOfTrueTime(rev); size > 2 && a < -DefaultMaxAhead-300*time.Millisecond {
+							if a := aheadOfTrueTime(rev); size > 2 && a < -MaxAhead-300*time.Millisecond {
 								t.Fatalf("%s would issue a revision %v behind", n.name, -a)
 							}
 							n.ObserveIssued(rev + 1)
@@ -249,7 +249,7 @@ func TestIssuedIsAlwaysAccepted(t *testing.T) {
 		if err := nodes[0].Observe(far); !errors.As(err, &refused) || refused.Revision != far {
 			t.Fatalf("observe 1000 hours ahead: %v, want an *AheadError", err)
 		}
-		if nodes[0].HighestKnown() != 0 {
+		if nodes[0].highestKnown.Load() != 0 {
 			t.Error("a refused revision is known")
 		}
 		nodes[0].ObserveIssued(far)
@@ -258,7 +258,7 @@ func TestIssuedIsAlwaysAccepted(t *testing.T) {
 			if err := n.Observe(far); err != nil {
 				t.Errorf("%s: observe an issued revision: %v", n.name, err)
 			}
-			if n.Now() < far || n.HighestKnown() != far {
+			if n.Now() < far || n.highestKnown.Load() != far {
 				t.Errorf("%s: now is below a revision that was issued", n.name)
 			}
 			if _, issued := n.Reading(); issued != far {
@@ -271,11 +271,11 @@ func TestIssuedIsAlwaysAccepted(t *testing.T) {
 func TestObserveNearTheLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNodes(trueTime(), accurate)[0]
-		near := revision.FromTime(trueTime().Add(DefaultMaxAhead))
+		near := revision.FromTime(trueTime().Add(MaxAhead))
 		if err := n.Observe(near); err != nil {
 			t.Errorf("observe at the limit: %v", err)
 		}
-		if n.HighestKnown() != near || n.Now() != near {
+		if n.highestKnown.Load() != near || n.Now() != near {
 			t.Error("an observed revision is not merged")
 		}
 		err := n.Observe(near + 1<<revision.CounterBits)
@@ -302,7 +302,7 @@ func TestClientOfAnotherNodeIsServedAtStart(t *testing.T) {
 func TestSlowReadingsSayNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNodes(trueTime(), accurate, accurate)[0]
-		n.ObservePeerClock("n2", trueTime().Add(time.Hour), DefaultMaxAhead+1)
+		n.ObservePeerClock("n2", trueTime().Add(time.Hour), MaxAhead+1)
 		n.ObservePeerClock("n2", trueTime().Add(time.Hour), -1)
 		if n.Offset() != 0 || n.Now() != 0 {
 			t.Error("a reading that took too long counts")
@@ -326,7 +326,7 @@ func TestCausality(t *testing.T) {
 		for range 2000 {
 			i, j := rng.IntN(len(nodes)), rng.IntN(len(nodes))
 			from, to := nodes[i], nodes[j]
-			heard := from.HighestKnown()
+			heard := from.highestKnown.Load()
 			rev := from.Next()
 			if rev <= heard || rev < from.Now() {
 				t.Fatalf("%s has heard of %d and issues %d", from.name, heard, rev)
@@ -337,7 +337,7 @@ func TestCausality(t *testing.T) {
 				to.ObservePeerClock(from.name, wall, 0)
 				to.ObserveIssued(issued)
 			}
-			if now := to.Now(); now < rev || to.HighestKnown() < rev {
+			if now := to.Now(); now < rev || to.highestKnown.Load() < rev {
 				t.Fatalf("%s has heard of %d and says that now is %d", to.name, rev, now)
 			}
 			time.Sleep(time.Duration(rng.Int64N(int64(300 * time.Millisecond))))
@@ -396,8 +396,8 @@ func TestConcurrentUse(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	if n.HighestKnown() != 7999 {
-		t.Errorf("known is %d, want the highest issued", n.HighestKnown())
+	if n.highestKnown.Load() != 7999 {
+		t.Errorf("known is %d, want the highest issued", n.highestKnown.Load())
 	}
 }
 
@@ -427,7 +427,7 @@ func TestHighestApplied(t *testing.T) {
 		far := revision.FromTime(trueTime().Add(time.Hour))
 		n.ObserveApplied(7)
 		n.ObserveIssued(far)
-		if told, known := n.HighestApplied(), n.HighestKnown(); told != 7 || known != far {
+		if told, known := n.HighestApplied(), n.highestKnown.Load(); told != 7 || known != far {
 			t.Errorf("told %d of %d known, want 7 of %d", told, known, far)
 		}
 		n.ObserveApplied(far)
@@ -449,26 +449,26 @@ func TestRunningAhead(t *testing.T) {
 		n := nodes[0]
 		start := trueTime().Add(time.Hour)
 		n.ObserveApplied(revision.FromTime(start))
-		time.Sleep(DefaultMaxAhead)
+		time.Sleep(MaxAhead)
 		began := trueTime()
 		accepted := time.Duration(0)
 		for range 100 {
-			step := accepted + DefaultMaxAhead/4
+			step := accepted + MaxAhead/4
 			if n.Observe(revision.FromTime(start.Add(step))) == nil {
 				accepted = step
-				n.ObserveApplied(n.HighestKnown() + 1)
+				n.ObserveApplied(n.highestKnown.Load() + 1)
 			}
 			time.Sleep(10 * time.Millisecond)
 		}
 		for range 5000 { // however often it is asked
-			if n.Observe(n.HighestKnown()+revision.FromDuration(time.Millisecond)) == nil {
+			if n.Observe(n.highestKnown.Load()+revision.FromDuration(time.Millisecond)) == nil {
 				accepted += time.Millisecond
 			}
 			time.Sleep(200 * time.Microsecond)
 		}
 		took := trueTime().Sub(began)
-		if accepted < DefaultMaxAhead+took*9/10 || accepted > DefaultMaxAhead+took {
-			t.Errorf("in %v revisions were moved on by %v, want that and %v", took, accepted, DefaultMaxAhead)
+		if accepted < MaxAhead+took*9/10 || accepted > MaxAhead+took {
+			t.Errorf("in %v revisions were moved on by %v, want that and %v", took, accepted, MaxAhead)
 		}
 	})
 }

@@ -108,7 +108,7 @@ func (b *bounds) trustedOffset(own offset, tolerance time.Duration) (offset, boo
 // whose round trip took rtt. It should be called at the first exchange with a peer, and then
 // about every second.
 func (c *Clock) ObservePeerClock(node string, wall time.Time, rtt time.Duration) {
-	if rtt < 0 || rtt > c.cfg.MaxAhead {
+	if rtt < 0 || rtt > MaxAhead {
 		return // too inexact
 	}
 	elapsed := c.elapsed()
@@ -173,7 +173,7 @@ func (c *Clock) computeBounds(elapsed time.Duration) *bounds {
 // trusted. One that was wrong is ignored until it is back where the peers' clocks were.
 func (c *Clock) boundsWithoutReadings(elapsed time.Duration) *bounds {
 	last := c.bounds.Load()
-	if _, good := last.trustedOffset(offsetOf(c.cfg.WallClock(), elapsed), c.cfg.MaxAhead); good {
+	if _, good := last.trustedOffset(offsetOf(c.cfg.WallClock(), elapsed), MaxAhead); good {
 		return unbounded()
 	}
 	return &bounds{low: last.low, high: last.high, expires: elapsed + PeerReadingTTL}
@@ -196,5 +196,5 @@ func (c *Clock) report(off offset, elapsed time.Duration, good bool) {
 		return
 	}
 	c.cfg.Logger.Warn("wall clock is too far out of sync with the other nodes; ignoring it",
-		"off", off.minus(0), "limit", c.cfg.MaxAhead)
+		"off", off.minus(0), "limit", MaxAhead)
 }

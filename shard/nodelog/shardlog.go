@@ -46,18 +46,6 @@ type decodedRun struct {
 // Shard returns the log of a shard.
 func (l *Log) Shard(id uint32) *ShardLog { return &ShardLog{log: l, id: id} }
 
-// Shards returns the ids of the shards that the log has something of.
-func (l *Log) Shards() []uint32 {
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-	var ids []uint32
-	for id := range l.shards {
-		ids = append(ids, id)
-	}
-	slices.Sort(ids)
-	return ids
-}
-
 // FirstIndex returns the index of the first entry; 0 if there is none.
 func (s *ShardLog) FirstIndex() (uint64, error) {
 	first, _ := s.indexRange()

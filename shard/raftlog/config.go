@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
-	"time"
 
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/shard/latency"
@@ -13,11 +12,11 @@ import (
 )
 
 const (
-	// DefaultCacheBytes bounds the entries that each log keeps in memory.
-	DefaultCacheBytes = 16 << 20
-	// DefaultStallAfter is how long a write may take before the disk counts as hanging.
-	DefaultStallAfter = timing.StalledWrite
-	// A write that takes hungStallFactor times as long as StallAfter may never end.
+	// maxCacheBytes bounds the entries that each log keeps in memory; the newest is always kept.
+	maxCacheBytes = 16 << 20
+	// stallAfter is how long a write may take before the disk counts as hanging.
+	stallAfter = timing.StalledWrite
+	// A write that takes hungStallFactor times as long as stallAfter may never end.
 	hungStallFactor = int64(timing.HungWrite / timing.StalledWrite)
 )
 
@@ -31,16 +30,10 @@ type Config struct {
 	FS   vfs.FS // default vfs.OS
 	// SegmentBytes is how large the files of a node's log get; default: see nodelog.
 	SegmentBytes int64
-	// CacheBytes bounds the entries that each log keeps in memory; the newest is always
-	// kept. Default DefaultCacheBytes.
-	CacheBytes int64
 	// TotalCacheBytes bounds the caches of all open logs, which get equal shares. 0: no limit.
 	TotalCacheBytes int64
-	// StallAfter is how long a write may take before Stalled returns true. Default
-	// DefaultStallAfter.
-	StallAfter time.Duration
-	Logger     *slog.Logger // default: none
-	Metrics    *Metrics     // default: none
+	Logger          *slog.Logger // default: none
+	Metrics         *Metrics     // default: none
 	// Latency receives the durations of the writes to all logs. Default: a new window.
 	Latency *latency.Window
 }
@@ -53,8 +46,8 @@ func (c *Config) Validate() error {
 	if c.Kind != "" && !slices.Contains(Kinds, c.Kind) {
 		return fmt.Errorf("log: unknown kind %q", c.Kind)
 	}
-	if c.CacheBytes < 0 || c.StallAfter < 0 || c.SegmentBytes < 0 {
-		return errors.New("log: negative size or stall time")
+	if c.SegmentBytes < 0 {
+		return errors.New("log: negative segment size")
 	}
 	return nil
 }
@@ -62,12 +55,6 @@ func (c *Config) Validate() error {
 func (c Config) withDefaults() Config {
 	if c.FS == nil {
 		c.FS = vfs.OS
-	}
-	if c.CacheBytes == 0 {
-		c.CacheBytes = DefaultCacheBytes
-	}
-	if c.StallAfter == 0 {
-		c.StallAfter = DefaultStallAfter
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)

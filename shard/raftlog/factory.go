@@ -90,7 +90,7 @@ func (f *Factory) divideCache() {
 	for _, l := range f.open {
 		if l != nil {
 			l.mu.Lock()
-			l.cache.setLimit(min(f.cfg.CacheBytes, f.cfg.TotalCacheBytes/int64(len(f.open))))
+			l.cache.setLimit(min(maxCacheBytes, f.cfg.TotalCacheBytes/int64(len(f.open))))
 			l.mu.Unlock()
 		}
 	}

@@ -63,11 +63,11 @@ func newLog(cfg Config, shard uint32, path string, disk backend, found storedLog
 		onFailure:  onFailure,
 		onClose:    func() {},
 		appendLock: make(chan struct{}, 1),
-		writeWatch: writeWatch{createdAt: time.Now(), stallAfter: cfg.StallAfter, latency: cfg.Latency},
+		writeWatch: writeWatch{createdAt: time.Now(), stallAfter: stallAfter, latency: cfg.Latency},
 		first:      found.first,
 		last:       found.last,
 		entrySizes: found.entrySizes,
-		cache:      cache{limit: cfg.CacheBytes},
+		cache:      cache{limit: maxCacheBytes},
 		commitFile: commits,
 	}
 	l.committed.Store(readCommitted(commits, shard))

@@ -312,11 +312,11 @@ func testStalled(t *testing.T, deleting bool) {
 		}
 		done := make(chan error, 1)
 		go func() { done <- l.StoreLogs(entries(1, 11, 11)) }()
-		time.Sleep(DefaultStallAfter / 2)
+		time.Sleep(stallAfter / 2)
 		if l.Stalled() {
 			t.Error("stalled too early")
 		}
-		time.Sleep(DefaultStallAfter)
+		time.Sleep(stallAfter)
 		if !l.Stalled() {
 			t.Error("a write that hangs was not noticed")
 		}

@@ -24,7 +24,6 @@ type Member struct {
 // Ring is a placement of all slots. It is immutable.
 type Ring struct {
 	owners [slot.Count]uint32
-	counts map[uint32]int
 }
 
 // New places the slots on the shards, whose order does not matter. Of two members with the same
@@ -43,23 +42,11 @@ func New(shards []Member) *Ring {
 		}
 		r.owners[s] = points[next%len(points)].shard // after the last point, the circle begins again
 	}
-	r.counts = slot.CountByShard(r.owners[:])
 	return r
 }
 
 // Owners returns the owner of each slot. It must not be modified.
 func (r *Ring) Owners() *[slot.Count]uint32 { return &r.owners }
-
-// Owner returns the shard that owns the slot.
-func (r *Ring) Owner(s uint16) uint32 { return r.owners[s] }
-
-// SlotCount returns how many slots the shard owns.
-func (r *Ring) SlotCount(shard uint32) int { return r.counts[shard] }
-
-// Share returns the part of the slots that the shard owns, from 0 to 1.
-func (r *Ring) Share(shard uint32) float64 {
-	return float64(r.counts[shard]) / slot.Count
-}
 
 // point is a virtual node: a place on the circle of 64-bit numbers.
 type point struct {

@@ -9,7 +9,7 @@ import (
 
 func mergeSlots(t *testing.T, to, from *Table, slots *slot.Set) {
 	t.Helper()
-	to.RaiseFloor(from.Floor())
+	to.RaiseFloor(from.floor)
 	for _, b := range from.Export(slots) {
 		if err := CheckBlob(b.Data); err != nil {
 			t.Fatal(err)
@@ -87,7 +87,7 @@ func TestMergeAfterReload(t *testing.T) {
 		}
 		disk := map[uint64][]byte{}
 		writeBlobs(disk, to.TakeChangedBlobs())
-		again := loadBlobs(t, disk, to.Floor())
+		again := loadBlobs(t, disk, to.floor)
 		again.sweep()
 		moved := slot.SetOf(0)
 		mergeSlots(t, to, from, moved)
@@ -95,7 +95,7 @@ func TestMergeAfterReload(t *testing.T) {
 		if to.Hash() != again.Hash() {
 			t.Fatal("the table that was read from disk differs")
 		}
-		from.RaiseFloor(to.Floor())
+		from.RaiseFloor(to.floor)
 		for client := range uint64(5) {
 			for seq := range uint64(13) {
 				r, v := from.Lookup(client, seq)
@@ -110,7 +110,7 @@ func TestMergeAfterReload(t *testing.T) {
 			t.Fatal("what comes twice changes something")
 		}
 		writeBlobs(disk, again.TakeChangedBlobs())
-		if loadBlobs(t, disk, again.Floor()).Hash() != again.Hash() {
+		if loadBlobs(t, disk, again.floor).Hash() != again.Hash() {
 			t.Fatal("what was merged is not on disk")
 		}
 		for range 2 {

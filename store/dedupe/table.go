@@ -195,9 +195,6 @@ func (t *Table) removeExpired(c *client) {
 	}
 }
 
-// Floor returns the floor.
-func (t *Table) Floor() uint64 { return t.floor }
-
 // Len returns the number of records and acks in memory. Some may be below the floor, and no
 // longer count.
 func (t *Table) Len() int { return t.recordCount }

@@ -79,8 +79,8 @@ func TestFloorDropsByFirstRevision(t *testing.T) {
 		t.Errorf("Len = %d, want 2", table.Len())
 	}
 	table.RaiseFloor(15 * revisionsPerStep) // never down
-	if table.Floor() != 20*revisionsPerStep {
-		t.Errorf("Floor = %d steps", table.Floor()/revisionsPerStep)
+	if table.floor != 20*revisionsPerStep {
+		t.Errorf("Floor = %d steps", table.floor/revisionsPerStep)
 	}
 	table.RaiseFloor(31 * revisionsPerStep)
 	if table.Len() != 0 || len(table.clients) != 0 || len(table.order) != 0 {
@@ -145,7 +145,7 @@ func TestSaveAndLoad(t *testing.T) {
 	if _, ok := disk[3]; ok {
 		t.Error("client 3 stays on disk")
 	}
-	if got := loadBlobs(t, disk, table.Floor()); got.Hash() != table.Hash() {
+	if got := loadBlobs(t, disk, table.floor); got.Hash() != table.Hash() {
 		t.Error("the loaded table differs")
 	}
 }

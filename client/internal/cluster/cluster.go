@@ -76,12 +76,11 @@ type Cluster struct {
 	closing atomic.Bool
 }
 
-// New returns a Cluster without waiting for the first map: calls do that, within their deadlines. It fails if
+// NewFor returns a Cluster without waiting for the first map: calls do that, within their deadlines. It fails if
 // certificates or the token cannot be read. Fields of cfg that have no default may be zero.
-func New(cfg Config, errs ErrorConstructors) (*Cluster, error) { return NewFor("", "", cfg, errs, nil) }
-
-// NewFor is New for a node that makes calls on behalf of a user, or forwards the token of a caller. from is the address
-// of that user or caller. lookupHost resolves the names in Config.Endpoints. If it is nil, Config.Dial gets them unresolved.
+//
+// A node sets user to send requests on behalf of that user, and from to the address of its own client.
+// lookupHost resolves the names in Config.Endpoints. If it is nil, Config.Dial gets them unresolved.
 func NewFor(user, from string, cfg Config, errs ErrorConstructors, lookupHost LookupFunc) (*Cluster, error) {
 	logins, err := openLogins(&cfg)
 	if err != nil {
