@@ -356,10 +356,11 @@ func (c Config) validateCluster() error {
 		}
 		addrs[addr] = name
 	}
-	if other := addrs[cmp.Or(c.AdvertisePeer, c.ListenPeer)]; other != "" && !listed {
+	peerAddr := cmp.Or(c.AdvertisePeer, c.ListenPeer)
+	if other := addrs[peerAddr]; other != "" && !listed {
 		errs = append(errs,
 			configErrorf("initial-cluster", "this node's address, %s, is listed under the name %s: fix --name, or use a different address for %s=HOST:PEERPORT",
-				c.Name, other, c.Name))
+				peerAddr, other, c.Name))
 	}
 	// a node that is not listed joins a cluster, which has its own number of replicas
 	if listed && (c.Replicas < 1 || c.Replicas > nodes) {

@@ -2,6 +2,7 @@ package server
 
 import (
 	"reflect"
+	"strings"
 	"testing"
 
 	"github.com/kvd-io/kvd/store/vfs"
@@ -48,5 +49,14 @@ func setZeroFields(v reflect.Value) {
 		for i := range v.NumField() {
 			setZeroFields(v.Field(i))
 		}
+	}
+}
+
+// TestAddressListedUnderOtherName: the error for a mistyped node name shows the peer address and the name that it belongs to.
+func TestAddressListedUnderOtherName(t *testing.T) {
+	cfg := Config{Name: "n4", DataDir: t.TempDir(), ListenPeer: "127.0.0.1:7401", InitialCluster: map[string]string{"n1": "127.0.0.1:7401"}}
+	const want = "this node's address, 127.0.0.1:7401, is listed under the name n1"
+	if err := cfg.Validate(); err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got error %v, want one that contains %q", err, want)
 	}
 }
