@@ -2,7 +2,9 @@ package grpcmem
 
 import (
 	"context"
+	"log/slog"
 	"slices"
+	"sync"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
@@ -48,8 +50,11 @@ type Port struct {
 	User func(context.Context) string
 	// Status converts an error of package memory to a gRPC status.
 	Status func(error) error
+	// Logger receives one warning if requests cannot be charged.
+	Logger *slog.Logger
 
-	runningUnary atomic.Int64
+	runningUnary     atomic.Int64
+	unchargedWarning sync.Once
 }
 
 // ServerOptions returns the options for the server. They must precede other stream interceptors.

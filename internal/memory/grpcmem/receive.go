@@ -53,12 +53,24 @@ var receivers = sync.Pool{New: func() any {
 // application that embeds a node, and registers a compressor or uses an incompatible version of gRPC.
 func (p *Port) newReceiver(ctx context.Context, streaming bool) *receiver {
 	t, ok := grpc.ServerTransportStreamFromContext(ctx).(transportStream)
-	if !ok || (t.RecvCompress() != "" && t.RecvCompress() != encoding.Identity) {
+	if !ok {
+		p.warnUncharged("the grpc-go version is incompatible: build with the one in kvd's go.mod")
 		return nil
 	}
+	if t.RecvCompress() != "" && t.RecvCompress() != encoding.Identity {
+		p.warnUncharged("a client compresses its requests: disable compression in the client")
+		return nil
+	}
+
 	r := receivers.Get().(*receiver)
 	*r = receiver{port: p, ctx: ctx, transport: t, streaming: streaming, receiveFunc: r.receiveFunc}
 	return r
+}
+
+func (p *Port) warnUncharged(reason string) {
+	p.unchargedWarning.Do(func() {
+		p.Logger.Warn("gRPC requests bypass the memory budget", "reason", reason, "grpc_version", grpc.Version)
+	})
 }
 
 func (r *receiver) free() {

@@ -150,6 +150,7 @@ func Open(cfg Config) (*Server, error) {
 	port := &grpcmem.Port{
 		Requests: s.memory.Requests, Responses: s.memory.Responses, Streams: s.streamMemory,
 		Codec: codec{}, MaxRequestBytes: MaxRequestBytes + errorMarginBytes, User: hostOf, Status: toEtcdError,
+		Logger: s.log,
 	}
 	s.grpc = grpc.NewServer(slices.Concat(port.ServerOptions(), []grpc.ServerOption{
 		grpc.WaitForHandlers(true),

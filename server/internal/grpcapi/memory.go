@@ -2,6 +2,7 @@ package grpcapi
 
 import (
 	"context"
+	"log/slog"
 	"strings"
 
 	"google.golang.org/grpc"
@@ -17,13 +18,14 @@ import (
 )
 
 // newPortMemory returns the accounting for the client port.
-func newPortMemory(b *memory.Budget, auth *authz.Authenticator) *grpcmem.Port {
+func newPortMemory(b *memory.Budget, auth *authz.Authenticator, log *slog.Logger) *grpcmem.Port {
 	return &grpcmem.Port{
 		Requests:        b.Consumer("client_requests", memory.Requests),
 		Responses:       b.Consumer("client_responses", memory.Responses),
 		Streams:         b.Consumer("client_streams", memory.State),
 		Codec:           wire.Codec{},
 		MaxRequestBytes: MaxMessageBytes,
+		Logger:          log,
 		User: func(ctx context.Context) string {
 			return withoutPort(auth.Login(ctx).FairShareKey(auth.Rules.CachedRules()))
 		},

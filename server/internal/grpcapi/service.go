@@ -48,7 +48,7 @@ func newService(node *shard.Node, budget *memory.Budget, log *slog.Logger, m *me
 	s := &service{
 		shardNode: node, log: log, metrics: m, auth: auth, auditor: a,
 		slowCalls: &slowCalls{threshold: slow, log: log}, longReads: newLongReads(),
-		memory: newPortMemory(budget, auth), rangeSemaphore: share.NewPool(maxConcurrentRanges),
+		memory: newPortMemory(budget, auth, log), rangeSemaphore: share.NewPool(maxConcurrentRanges),
 		watchMemory:      budget.Consumer("client_watches", memory.State),
 		watchDispatchers: watch.NewDispatchers(m.watches), closing: make(chan struct{}),
 	}
