@@ -236,6 +236,18 @@ proto: ## generate the protobuf code
 proto-check: proto ## fail if the generated code is out of date
 	@git diff --exit-code --stat -- proto || { echo "generated code is stale: run 'make proto' and commit" >&2; exit 1; }
 
+RELEASES = $(shell grep '^var Releases' test/harness/cluster/build.go | grep -oE '[0-9a-f]{7,}')
+
+.PHONY: proto-breaking
+proto-breaking: ## fail if a protobuf field's number or type differs from that of any release
+	@scripts/tools.sh proto
+	@dir=$$(mktemp -d); trap 'rm -r "$$dir"' EXIT; \
+	for release in $(or $(RELEASES),$(error found no releases in test/harness/cluster/build.go)); do \
+		echo "checking against $$release"; \
+		git archive --output "$$dir/proto.tar" $$release:proto; \
+		$(TOOLS)/buf breaking proto --against "$$dir/proto.tar"; \
+	done
+
 .PHONY: docs
 docs: ## regenerate the pages in docs/reference
 	MANUAL=write go test -count=1 -run '^TestReference' ./cmd/kvd ./cmd/kvctl ./docs
