@@ -12,41 +12,6 @@
 //
 // # Implementation
 //
-// The remaining sections describe the implementation. API messages are converted in this package, never in those below it.
-//
-// # The path of a put
-//
-//  1. batchStream.read (batch.go) receives a message with operations for one shard. It starts a worker for each message,
-//     which calls execute.
-//  2. service.route (service.go) finds the shard's replica on this node, if the caller has permission.
-//  3. message.admitWrite (admit.go) validates each write and checks permissions, quotas and disk space. groupWrites
-//     (message.go) collects the writes into one group, or several if they are large. A log entry batches the groups of
-//     many messages.
-//  4. message.proposeGroup calls Replica.Propose in package shard/replica, which returns the outcomes once the entry is
-//     committed and applied on this node.
-//  5. message.fillResult converts each outcome, and batchStream.write sends the response.
-//
-// # The path of a get
-//
-// Gets arrive in the same messages. message.executeGets (read.go) first calls prepareGets, which confirms that this node still
-// leads the shard and has applied all acknowledged writes. Then service.getAtRevision reads the store.
-//
-// # The path of a range
-//
-// kvService.Range (range.go) prepares the replica with prepareRead, prepareReadAt or staleness. Then a pager streams the
-// keys a page at a time, all at the same revision. After the first page, longReads (longreads.go) gives priority to puts
-// and gets.
-//
-// # The path of a watch
-//
-// kvService.Watch (watch.go) receives and authorizes watch requests. Package server/watch implements the watches and
-// describes how events are delivered.
-//
-// # Authorization
-//
-// The authenticator (authenticate.go) identifies the client by its token or certificate. The caller (caller.go) has a
-// method for each permission that service.route may need, such as requireRead(key) and requireOperate(). authorize.go checks
-// individual operations, and denial.go builds the errors. Streams are reauthorized when permissions change (longrequests.go).
-//
-// The table in errors.go maps every error to a gRPC status.
+// This package has a node's configuration, ports and life cycle. The gRPC handlers are in server/internal/grpcapi, whose
+// package comment traces a put, a read and a watch. Authentication and authorization are in server/internal/authz.
 package server

@@ -5,14 +5,10 @@ import (
 	"errors"
 	"net"
 	"slices"
-	"strings"
-	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
-	"github.com/kvd-io/kvd/server/audit"
-	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/replica"
@@ -155,10 +151,9 @@ func (n *Node) MoveLeader(ctx context.Context, key, to string) error {
 // permissions. The client is identified by a token or certificate, or is anonymous. The function reflects a permission
 // change as soon as it reaches this node, which ChangeAccess waits for.
 func (n *Node) KeyReader(token, addr string, certificate grpctls.Info) (mayRead func(key string) bool) {
-	l := n.gatewayLogin(token, addr, certificate)
+	l := n.auth.GatewayLogin(token, addr, certificate)
 	return func(key string) bool {
-		rules := n.shardNode.KnownAccess()
-		return rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF || l.CallerByRules(rules).RequireRead([]byte(key)).Granted
+		return n.Rights() == kvdpb.AccessState_RIGHTS_OFF || l.Caller().RequireRead([]byte(key)).Err() == nil
 	}
 }
 
@@ -166,41 +161,12 @@ func (n *Node) KeyReader(token, addr string, certificate grpctls.Info) (mayRead 
 // their own memory. It logs the same reads as the client port: denied reads, reads covered by the user's audit
 // permission, and every read at level "all". ReadAuditor returns nil if the node has no audit log.
 func (n *Node) ReadAuditor(token, addr string, certificate grpctls.Info) (record func(call, op string, denied bool, keys ...string)) {
-	a := grpcapi.NewAuditor(n.auditLog.Load(), n.auth)
+	a := n.auditor.Load()
 	if a == nil {
 		return nil
 	}
-	l := n.gatewayLogin(token, addr, certificate)
+	l := n.auth.GatewayLogin(token, addr, certificate)
 	return func(call, op string, denied bool, keys ...string) {
-		c := l.CallerByRules(n.shardNode.KnownAccess())
-		isAudited := func(key string) bool { return c.User != nil && c.User.IsAudited([]byte(key)) }
-		if !denied && !a.Log.Enabled(audit.LevelAll) && !slices.ContainsFunc(keys, isAudited) {
-			return
-		}
-		e := a.NewEntry(c, call, op, grpcapi.AuditResultOf(nil), time.Now())
-		e.Keys = keys
-		if denied {
-			e.Result = grpcapi.ResultDenied
-		}
-		if denied && !c.OnlyCountsDenials && !c.HasLogin() {
-			note, ok := n.auth.FailedLogins.Allow(addr, e.Time)
-			if !ok {
-				return
-			}
-			e.Result, e.Description = grpcapi.ResultUnauthenticated, strings.TrimSpace(note)
-		}
-		a.Log.Add(e)
-	}
-}
-
-// gatewayLogin returns the login of a gateway's caller.
-func (n *Node) gatewayLogin(token, addr string, certificate grpctls.Info) *authz.Login {
-	return &authz.Login{
-		Auth:                n.auth,
-		Token:               token,
-		CertificateIdentity: certificate.Peer,
-		CertificateIssued:   certificate.NotBefore(),
-		Addr:                addr,
-		OverTLS:             certificate.HasTLS(),
+		a.LogGatewayRead(l.Caller(), call, op, denied, keys)
 	}
 }

@@ -119,7 +119,7 @@ func (n *Node) healthPage(check, warning func() error) http.Handler {
 		_, tlsErr := n.checkTLS(r)
 		c := n.auth.HTTPCaller(r)
 		// do not count a denial for a probe without a login
-		mayView := tlsErr == nil && c != nil && (c.OnlyCountsDenials || c.HasClusterGrant(kvdpb.Grant_KIND_VIEW))
+		mayView := tlsErr == nil && c != nil && (c.OnlyCountsDenials() || c.HasClusterGrant(kvdpb.Grant_KIND_VIEW))
 		switch err := check(); {
 		case err == nil:
 			fmt.Fprintln(w, "ok")
@@ -138,7 +138,7 @@ func (n *Node) healthPage(check, warning func() error) http.Handler {
 func (n *Node) requireGrant(grant kvdpb.Grant_Kind, page http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		status, err := n.checkGrant(r, grant)
-		n.auditPage(r, grant, err)
+		n.auditor.Load().LogPage(r, grant, err)
 		if err != nil {
 			if status == http.StatusUnauthorized {
 				w.Header().Set("WWW-Authenticate", `Basic realm="kvd: any name, and a token as the password"`)
@@ -156,13 +156,13 @@ func (n *Node) checkGrant(r *http.Request, grant kvdpb.Grant_Kind) (status int, 
 		return status, err
 	}
 	if r.TLS == nil && n.certificates != nil {
-		n.auth.RecordPlaintextLogin(n.auth.HTTPLogin(r), false)
+		n.auth.RecordHTTPPlaintext(r)
 	}
 	c := n.auth.HTTPCaller(r)
 	if c == nil {
 		return http.StatusServiceUnavailable, errOpening
 	}
-	err = c.Enforce(c.ClusterDenial(grant))
+	err = c.RequireClusterGrant(grant).Err()
 	if own := apierr.Find(err); own != nil && own.Proto.Reason == kvdpb.Reason_REASON_UNAUTHENTICATED {
 		return http.StatusUnauthorized, err
 	}

@@ -60,9 +60,10 @@ type Node struct {
 	api       *grpcapi.Server
 	auth      *authz.Authenticator
 
-	auditLog       atomic.Pointer[audit.Log] // nil: there is no audit log, or the data is not open yet
-	certificates   *secure.Source            // nil: the ports have no TLS
-	plaintextConns plaintextListener         // of the client port, if there are certificates
+	auditLog       atomic.Pointer[audit.Log]       // nil: there is no audit log, or the data is not open yet
+	auditor        atomic.Pointer[grpcapi.Auditor] // writes to auditLog; nil without one
+	certificates   *secure.Source                  // nil: the ports have no TLS
+	plaintextConns plaintextListener               // of the client port, if there are certificates
 
 	readyAPI atomic.Pointer[grpcapi.Server] // api, once it can answer other nodes
 
@@ -113,7 +114,7 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 		ports.closeAll()
 		return nil, err
 	}
-	n.auth = &authz.Authenticator{Rules: (*nodeRules)(n), Now: cfg.WallClock, CallerRecords: &authz.CallerRecords{StartTime: cfg.WallClock()}}
+	n.auth = authz.New((*nodeRules)(n), cfg.WallClock)
 	// Serve HTTP before the shards are open, so that an operator can see why that takes long.
 	n.httpServer = n.newHTTPServer()
 	n.goroutines.Go(n.serveHTTP)
@@ -187,7 +188,7 @@ func (n *Node) answerTxnPart(ctx context.Context, r *shard.Replica, req *peerpb.
 // openGRPC registers all services, and serves the client port and the administrator's socket. socket may be nil.
 func (n *Node) openGRPC(socket net.Listener) {
 	listener, credentials := n.newClientListener()
-	hour := samples.New(n.cfg.Registry, n.shardNode.SilentPeers)
+	recorder := samples.New(n.cfg.Registry, n.shardNode.SilentPeers)
 	n.api = grpcapi.New(grpcapi.Config{
 		Name:                 n.cfg.Name,
 		Version:              n.cfg.Version,
@@ -197,10 +198,10 @@ func (n *Node) openGRPC(socket net.Listener) {
 		Shards:               n.shardNode,
 		Budget:               n.budget,
 		Auth:                 n.auth,
-		AuditLog:             n.auditLog.Load(),
+		Auditor:              n.auditor.Load(),
 		Credentials:          credentials,
 		Health:               refreshingHealthServer{n.healthServer, n.setHealth},
-		Samples:              hour,
+		Samples:              recorder,
 		Ready:                n.Ready,
 		Warnings:             n.warnings,
 		ZooKeeperConnections: n.zooKeeperConnections,
@@ -210,7 +211,7 @@ func (n *Node) openGRPC(socket net.Listener) {
 	n.readyAPI.Store(n.api)
 	n.setHealth()
 
-	n.goroutines.Go(func() { hour.Run(n.quit) })
+	n.goroutines.Go(func() { recorder.Run(n.quit) })
 	if socket != nil {
 		n.goroutines.Go(func() { n.serve(n.api.Admin, socket, "admin socket") })
 	}
@@ -431,10 +432,10 @@ func (n *Node) closeAfterFailedOpen() {
 // nodeRules are the rules of a node whose data is open. That is always so once the client port is open.
 type nodeRules Node
 
-// CurrentRules implements ruleSource.
+// CurrentRules implements authz.RuleSource.
 func (n *nodeRules) CurrentRules(ctx context.Context) (*access.Rules, error) {
 	return n.shardNode.Access(ctx)
 }
 
-// CachedRules implements ruleSource.
+// CachedRules implements authz.RuleSource.
 func (n *nodeRules) CachedRules() *access.Rules { return n.shardNode.KnownAccess() }

@@ -49,7 +49,7 @@ func (n *Node) guardAPI(web http.Handler) http.Handler {
 			return
 		}
 		if r.TLS == nil && n.certificates != nil {
-			n.auth.RecordPlaintextLogin(n.auth.HTTPLogin(r), false)
+			n.auth.RecordHTTPPlaintext(r)
 		}
 		if r.TLS == nil && r.Header.Get(authorizationHeader) != "" && !n.isLocal(r) {
 			writeAPIError(w, r, http.StatusForbidden, "credentials must be sent over TLS to prevent eavesdropping: see docs/operations/security.md")

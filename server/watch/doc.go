@@ -10,7 +10,7 @@
 //
 // A revision of a shard is closed once no later write can get it or a lower one.
 //
-// Package server has the other side: it receives the requests of clients, authorizes them, and implements [Shard].
+// Package grpcapi has the other side: it receives client requests, authorizes them, and implements [Shard].
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package watch

@@ -1,6 +1,7 @@
 package arch
 
 import (
+	"go/ast"
 	"maps"
 	"slices"
 	"strings"
@@ -9,10 +10,12 @@ import (
 
 // layout lists the directories with Go code that each of these directories may have.
 var layout = map[string][]string{
-	".":     {"client", "cmd", "docs", "examples", "fsm", "internal", "lock", "proto", "server", "shard", "store", "test"},
-	"cmd":   {"kvctl", "kvd"},
-	"proto": {"etcdpb", "kvdpb", "level", "limits", "logpb", "peerpb", "revision", "secure", "slot", "wire"},
-	"test":  {"arch", "bench", "compat", "e2e", "harness", "integration", "plantedbugs"},
+	".":               {"client", "cmd", "docs", "examples", "fsm", "internal", "lock", "proto", "server", "shard", "store", "test"},
+	"cmd":             {"kvctl", "kvd"},
+	"proto":           {"etcdpb", "kvdpb", "level", "limits", "logpb", "peerpb", "revision", "secure", "slot", "wire"},
+	"server":          {"audit", "embed", "gateway", "internal", "keys", "kvdtest", "samples", "watch"},
+	"server/internal": {"apierr", "authz", "connlimit", "grpcapi"},
+	"test":            {"arch", "bench", "compat", "e2e", "harness", "integration", "plantedbugs"},
 }
 
 // TestLayout: proto holds only the protocol, cmd only the binaries, and test only its documented groups.
@@ -72,5 +75,31 @@ func TestUnstablePackagesSaySo(t *testing.T) {
 		if want := !slices.Contains(releasedPackages, dir); got != want {
 			t.Errorf("package comment of %s contains %q: got %v, want %v", dir, unstableNotice, got, want)
 		}
+	}
+}
+
+// TestPermissionsCannotBeForged: only package authz can set the fields that decide whether a request is authorized.
+func TestPermissionsCannotBeForged(t *testing.T) {
+	sealed := []string{"Authenticator", "Login", "Caller", "Permission"}
+	found := 0
+	for _, f := range sources(t) {
+		if f.dir != "server/internal/authz" {
+			continue
+		}
+		for node := range ast.Preorder(f.ast) {
+			spec, ok := node.(*ast.TypeSpec)
+			if !ok || !slices.Contains(sealed, spec.Name.Name) {
+				continue
+			}
+			found++
+			for _, field := range spec.Type.(*ast.StructType).Fields.List {
+				if len(field.Names) == 0 || slices.ContainsFunc(field.Names, (*ast.Ident).IsExported) {
+					t.Errorf("%s: authz.%s has an exported or embedded field: add a method instead", fset.Position(field.Pos()), spec.Name)
+				}
+			}
+		}
+	}
+	if found != len(sealed) {
+		t.Errorf("found %d of the types %v, want all", found, sealed)
 	}
 }

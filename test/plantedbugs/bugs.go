@@ -68,16 +68,16 @@ var bugs = append([]bug{
 		testRun{pkg: "server", pattern: "^TestPermissionsOfAllCalls$", wantMessage: "Txn put, else get as writer: <nil>"}, []edit{{"server/internal/authz", `
 			  for _, op := range req.Otherwise {
 			+ if BUG { break }
-			  if err := c.Enforce(c.opDenial(op)); err != nil {`}}},
+			  if err := c.enforce(c.opDenial(op)); err != nil {`}}},
 	{"lease-of-others-renewed", "Any user can renew the leases of others.",
 		testRun{pkg: "server", pattern: "^TestPermissionsOfAllCalls$", wantMessage: "Batch keep alive as newcomer: <nil>"}, []edit{{"server/internal/authz", `
-			- if c.Unrestricted {
-			+ if c.Unrestricted || BUG {
+			- if c.unrestricted {
+			+ if c.unrestricted || BUG {
 			  return leases`}}},
 	{"confirm-not-authorized", "Any user can find out whether something has changed in a range.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTwoWorlds$", wantMessage: "reveals a difference"}, []edit{{"server/internal/authz", `
 			  func (c *Caller) AuthorizeConfirm(req *kvdpb.ConfirmRequest) Permission {
-			+ if BUG { return Permission{Granted: true} }
+			+ if BUG { return Permission{granted: true} }
 			  if len(req.Keys) == 0 {`}}},
 	{"old-rights-used", "A node knows that there are newer access rights, but still authorizes calls by its old ones.",
 		testRun{pkg: "shard", pattern: "^TestNewcomerHasRights$", wantMessage: "judges calls by rights"}, []edit{{"shard", `

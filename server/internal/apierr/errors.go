@@ -252,6 +252,7 @@ func CodeOfError(pb *kvdpb.Error, err error) codes.Code {
 // StatusOf returns an error as a gRPC status, with the error in its details.
 func StatusOf(pb *kvdpb.Error) error { return StatusWithCode(CodeOfReason(pb.Reason), pb) }
 
+// StatusWithCode is StatusOf with an explicit gRPC code.
 func StatusWithCode(code codes.Code, pb *kvdpb.Error) error {
 	st := status.New(code, pb.Message)
 	if detailed, err := st.WithDetails(pb); err == nil {

@@ -6,13 +6,18 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/peer"
 
 	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 
-// SocketCredentials finds out which user of the machine is at the other end of a Unix socket.
-type SocketCredentials struct {
+// SocketCredentials returns credentials that identify the operating system user at the other end of a Unix socket.
+func SocketCredentials() credentials.TransportCredentials {
+	return socketCredentials{insecure.NewCredentials()}
+}
+
+type socketCredentials struct {
 	credentials.TransportCredentials
 }
 
@@ -26,12 +31,12 @@ type socketPeer struct {
 func (socketPeer) AuthType() string { return "socket" }
 
 // ServerHandshake implements credentials.TransportCredentials.
-func (SocketCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (socketCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	return conn, socketPeer{credentials.CommonAuthInfo{SecurityLevel: credentials.NoSecurity}, connlimit.SocketUser(conn)}, nil
 }
 
 // Clone implements credentials.TransportCredentials.
-func (u SocketCredentials) Clone() credentials.TransportCredentials { return u }
+func (u socketCredentials) Clone() credentials.TransportCredentials { return u }
 
 // InterceptSocketCall logs in every caller as an administrator, because only the owner of the socket can open it.
 func (a *Authenticator) InterceptSocketCall(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
@@ -41,6 +46,6 @@ func (a *Authenticator) InterceptSocketCall(ctx context.Context, req any, _ *grp
 			who = info.name
 		}
 	}
-	l := &Login{Auth: a, SocketUser: who, Addr: who, clientVersion: MetadataValue(ctx, ClientVersionKey)}
-	return handler(context.WithValue(ctx, LoginKey{}, l), req)
+	l := &Login{auth: a, socketUser: who, addr: who, clientVersion: MetadataValue(ctx, ClientVersionKey)}
+	return handler(context.WithValue(ctx, loginKey{}, l), req)
 }

@@ -16,45 +16,49 @@ import (
 // Authenticator finds out who makes a call, before anything else looks at the request. A call is authorized at the node that
 // the client has called: other nodes and the state machine do not check it again.
 type Authenticator struct {
-	Rules              ruleSource
-	Now                func() time.Time
-	CallerRecords      *CallerRecords
-	FailedLogins       failedLoginLimiter // for the audit log
+	rules              RuleSource
+	now                func() time.Time
+	callerRecords      *callerRecords
 	authorizedRequests longRequests
 }
 
-// ruleSource has the rules by which callers are authorized.
-type ruleSource interface {
+// RuleSource has the rules by which callers are authorized.
+type RuleSource interface {
 	// CurrentRules returns the newest rules that the node knows to exist. It waits until the node has them.
 	CurrentRules(ctx context.Context) (*access.Rules, error)
 	// CachedRules returns the newest rules that the node has.
 	CachedRules() *access.Rules
 }
 
-// Caller returns who makes a call, by the newest rules. While rights are off, that is UnrestrictedCaller, whoever calls.
+// New returns a node's authenticator. now is the wall clock by which tokens expire.
+func New(rules RuleSource, now func() time.Time) *Authenticator {
+	return &Authenticator{rules: rules, now: now, callerRecords: &callerRecords{startTime: now()}}
+}
+
+// Caller identifies the client of a request by the newest rules. While authentication is disabled, every caller is unrestricted.
 func (a *Authenticator) Caller(ctx context.Context) *Caller {
-	rules, err := a.Rules.CurrentRules(ctx)
+	rules, err := a.rules.CurrentRules(ctx)
 	switch {
 	case err != nil:
-		if l := a.Login(ctx); l.SocketUser == "" {
-			return &Caller{Login: l, LoginErr: &apierr.Error{apierr.Convert(err)}}
+		if l := a.Login(ctx); l.socketUser == "" {
+			return &Caller{login: l, loginErr: &apierr.Error{Proto: apierr.Convert(err)}}
 		}
 		// the administrator's socket works even without the newest rules, as the last resort
-		return a.Login(ctx).CallerByRules(a.Rules.CachedRules())
+		return a.Login(ctx).callerByRules(a.rules.CachedRules())
 	case rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF:
-		return UnrestrictedCaller
+		return unrestrictedCaller
 	default:
-		return a.Login(ctx).CallerByRules(rules)
+		return a.Login(ctx).callerByRules(rules)
 	}
 }
 
 // LocalCaller returns who makes a call, by the rules that this node has. It is for operators of a cluster without a
 // majority, which cannot tell whether there are newer ones.
 func (a *Authenticator) LocalCaller(ctx context.Context) *Caller {
-	if rules := a.Rules.CachedRules(); rules.RightsMode() != kvdpb.AccessState_RIGHTS_OFF {
-		return a.Login(ctx).CallerByRules(rules)
+	if rules := a.rules.CachedRules(); rules.RightsMode() != kvdpb.AccessState_RIGHTS_OFF {
+		return a.Login(ctx).callerByRules(rules)
 	}
-	return UnrestrictedCaller
+	return unrestrictedCaller
 }
 
 const (
@@ -68,7 +72,7 @@ const (
 // context for the call, and the caller.
 func (a *Authenticator) authenticate(ctx context.Context, method string) (context.Context, *Caller, error) {
 	if strings.HasPrefix(method, healthServicePrefix) {
-		return ctx, UnrestrictedCaller, nil
+		return ctx, unrestrictedCaller, nil
 	}
 	ctx, _ = a.NewCallContext(ctx, stopsOnNewRights(method))
 	identify := a.Caller
@@ -76,17 +80,17 @@ func (a *Authenticator) authenticate(ctx context.Context, method string) (contex
 		identify = a.LocalCaller
 	}
 	c := identify(ctx)
-	if c == UnrestrictedCaller {
+	if c == unrestrictedCaller {
 		return ctx, c, nil
 	}
 	err := c.RequireLoginUnlessObserving().Err()
-	if method == kvdpb.Access_WhoAmI_FullMethodName && c.LoginErr == nil {
+	if method == kvdpb.Access_WhoAmI_FullMethodName && c.loginErr == nil {
 		err = nil // WhoAmI also answers callers without a login
 	}
 	if err != nil {
 		return ctx, c, apierr.StatusOf(apierr.Find(err).Proto)
 	}
-	return context.WithValue(ctx, LoginKey{}, c.Login), c, nil
+	return context.WithValue(ctx, loginKey{}, c.login), c, nil
 }
 
 // NewCallContext returns the context for a call or a message.
@@ -95,9 +99,9 @@ func (a *Authenticator) authenticate(ctx context.Context, method string) (contex
 // write is about to enter the log, the shard refuses it, and the client tries again. The administrator's socket needs no
 // rights, and works even if the node cannot get the newest ones.
 func (a *Authenticator) NewCallContext(ctx context.Context, writes bool) (context.Context, *replica.Call) {
-	rules, l := a.Rules.CachedRules(), a.Login(ctx)
-	c := &replica.Call{User: l.FairShareKey(rules), RightsRevision: replica.InternalRightsRevision}
-	if writes && l.SocketUser == "" {
+	rules, l := a.rules.CachedRules(), a.Login(ctx)
+	c := &replica.Call{User: l.fairShareKey(rules), RightsRevision: replica.InternalRightsRevision}
+	if writes && l.socketUser == "" {
 		c.RightsRevision = rules.Revision()
 	}
 	return replica.WithCall(ctx, c), c
@@ -133,6 +137,7 @@ func (a *Authenticator) InterceptUnary(ctx context.Context, req any, info *grpc.
 	}
 }
 
+// InterceptStream authenticates and executes a streaming call.
 func (a *Authenticator) InterceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	defer a.recordPlaintext(ss.Context(), true)()
 	ctx, _, err := a.authenticate(ss.Context(), info.FullMethod)
@@ -140,7 +145,7 @@ func (a *Authenticator) InterceptStream(srv any, ss grpc.ServerStream, info *grp
 		return err
 	}
 	if info.IsClientStream { // rights may be turned on while the stream is open
-		ctx = context.WithValue(ctx, LoginKey{}, a.Login(ctx))
+		ctx = a.WithLogin(ctx)
 	}
 	if ctx == ss.Context() {
 		return handler(srv, ss)
@@ -154,4 +159,5 @@ type StreamWithContext struct {
 	Ctx context.Context //nolint:containedctx // a grpc.ServerStream has one, too
 }
 
+// Context implements grpc.ServerStream.
 func (s StreamWithContext) Context() context.Context { return s.Ctx }

@@ -15,6 +15,7 @@ import (
 // This file has the permissions that operations need. They are checked before an operation reads anything, so that neither
 // the error nor the time that it takes reveals anything about the keys.
 
+// Kinds of permissions on keys.
 const (
 	ReadGrant   = kvdpb.Grant_KIND_READ
 	writeGrant  = kvdpb.Grant_KIND_WRITE
@@ -24,23 +25,23 @@ const (
 
 // AuthorizeWrite returns an error if the caller may not execute a write in a shard. For transactions, use AuthorizeTxn.
 // If a put names another user's lease, AuthorizeWrite replaces the lease (see leaseowner.go). If the shard does not
-// know the lease's owner, proposeGroup does that later.
+// know the lease's owner, the handler does that later.
 func (c *Caller) AuthorizeWrite(ctx context.Context, op *kvdpb.WriteOp, r *shard.Replica) error {
-	if c.Unrestricted {
+	if c.unrestricted {
 		return nil
 	}
 	switch w := op.Op.(type) {
 	case *kvdpb.WriteOp_Put:
 		w.Put.Lease = c.AuthorizeLocalLease(r.Leases(), w.Put.Lease, KeepLeaseRule)
 		if c.mayOnlyCreate(w.Put) && w.Put.GetIfRevision() == 0 {
-			if !c.OnlyCountsDenials {
+			if !c.onlyCountsDenials {
 				w.Put.IfRevision = new(uint64)
 			}
 			return nil
 		}
-		return c.Enforce(c.writeDenial(w.Put.Key, w.Put.Prev))
+		return c.enforce(c.writeDenial(w.Put.Key, w.Put.Prev))
 	case *kvdpb.WriteOp_Delete:
-		return c.Enforce(c.writeDenial(w.Delete.Key, w.Delete.Prev))
+		return c.enforce(c.writeDenial(w.Delete.Key, w.Delete.Prev))
 	case *kvdpb.WriteOp_Lock:
 		return c.authorizeLock(ctx, w.Lock, r)
 	default:
@@ -83,18 +84,18 @@ func (c *Caller) authorizeLock(ctx context.Context, op *kvdpb.LockOp, r *shard.R
 		return err
 	}
 	owner, _ := r.Leases().Owner(r.Locks().LeaseOfTicket(string(op.Name), token))
-	switch isOwner := owner == 0 || (c.LoginErr == nil && owner == c.User.ID); {
+	switch isOwner := owner == 0 || (c.loginErr == nil && owner == c.user.ID); {
 	case isOwner && mayOperate:
 		return c.RequireLock(op.Name).Err()
 	case isOwner:
 		return nil
 	case mayOperate:
-		if release := op.GetRelease(); release != nil && !c.OnlyCountsDenials {
+		if release := op.GetRelease(); release != nil && !c.onlyCountsDenials {
 			release.Force = true
 		}
 		return nil
 	}
-	return c.Enforce(apierr.Errorf(kvdpb.Reason_REASON_DENIED,
+	return c.enforce(apierr.Errorf(kvdpb.Reason_REASON_DENIED,
 		"%s may not release or change lock %q, which another user holds: this requires the operate role", c.Name(), op.Name))
 }
 
@@ -110,11 +111,11 @@ func (c *Caller) writeDenial(key []byte, prev bool) *apierr.Error {
 // AuthorizeTxn returns an error if the caller may not execute a transaction. It checks both branches, because the compares
 // reveal something about keys whichever branch is executed.
 func (c *Caller) AuthorizeTxn(req *kvdpb.TxnRequest) error {
-	if c.Unrestricted {
+	if c.unrestricted {
 		return nil
 	}
 	for _, cmp := range req.Compares {
-		if err := c.Enforce(c.compareDenial(cmp)); err != nil {
+		if err := c.enforce(c.compareDenial(cmp)); err != nil {
 			return err
 		}
 	}
@@ -127,12 +128,12 @@ func (c *Caller) AuthorizeTxn(req *kvdpb.TxnRequest) error {
 		if c.mayOnlyCreate(op.GetPut()) {
 			continue // ComparesForCreateOnlyPuts adds the condition that the key is new
 		}
-		if err := c.Enforce(c.opDenial(op)); err != nil {
+		if err := c.enforce(c.opDenial(op)); err != nil {
 			return err
 		}
 	}
 	for _, op := range req.Otherwise {
-		if err := c.Enforce(c.opDenial(op)); err != nil {
+		if err := c.enforce(c.opDenial(op)); err != nil {
 			return err
 		}
 	}
@@ -141,7 +142,7 @@ func (c *Caller) AuthorizeTxn(req *kvdpb.TxnRequest) error {
 
 // ComparesForCreateOnlyPuts returns a compare for each put whose caller may only create the key.
 func (c *Caller) ComparesForCreateOnlyPuts(then []*kvdpb.TxnOp) (compares []*logpb.Compare) {
-	if c.Unrestricted || c.OnlyCountsDenials {
+	if c.unrestricted || c.onlyCountsDenials {
 		return nil
 	}
 	for _, op := range then {
@@ -178,7 +179,7 @@ func (c *Caller) opDenial(op *kvdpb.TxnOp) *apierr.Error {
 
 // AuthorizeLatch returns the keys and ranges that a request latches, and its permission. An exclusive latch keeps readers
 // only from keys that the caller may write. All other keys are held against writers alone, because the caller's
-// transaction can only read them. readOnly is true if the caller may not write all of the keys: see readLatch.
+// transaction can only read them. readOnly is true if the caller may not write all of the keys.
 func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (all []conflict.Access, readOnly bool, perm Permission) {
 	all = make([]conflict.Access, 0, len(req.Keys)+len(req.Ranges))
 	var denial *apierr.Error
@@ -189,7 +190,7 @@ func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (all []conflict.Access, 
 		if !writes {
 			denial = cmp.Or(denial, c.keyDenial(ReadGrant, key))
 		}
-		all = append(all, conflict.Key(key, writes || (req.Exclusive && c.OnlyCountsDenials))) // observe mode ignores missing rights
+		all = append(all, conflict.Key(key, writes || (req.Exclusive && c.onlyCountsDenials))) // observe mode ignores missing rights
 	}
 	for _, kr := range req.Ranges {
 		writes := c.MayAccessRange(writeGrant, kr.Start, kr.End)
@@ -198,12 +199,12 @@ func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (all []conflict.Access, 
 		if !writes {
 			denial = cmp.Or(denial, c.rangeDenial(ReadGrant, kr.Start, kr.End))
 		}
-		all = append(all, conflict.Range(kr.Start, kr.End, writes || (req.Exclusive && c.OnlyCountsDenials)))
+		all = append(all, conflict.Range(kr.Start, kr.End, writes || (req.Exclusive && c.onlyCountsDenials)))
 	}
 	if len(all) == 0 { // the request releases the latch; only the client that took it knows its number
 		return nil, false, c.RequireLogin()
 	}
-	return all, readOnly && !c.OnlyCountsDenials, c.permissionUnless(denial)
+	return all, readOnly && !c.onlyCountsDenials, c.permissionUnless(denial)
 }
 
 // AuthorizeConfirm returns the permission for a request that asks whether keys have changed.
@@ -216,13 +217,13 @@ func (c *Caller) AuthorizeConfirm(req *kvdpb.ConfirmRequest) Permission {
 			return c.permissionUnless(denial)
 		}
 	}
-	return Permission{Granted: true}
+	return Permission{granted: true}
 }
 
 // AuthorizeGets sets an error in the results of gets that the caller may not execute. It returns the other gets, and their
 // indexes if some were denied.
 func (c *Caller) AuthorizeGets(ops []*kvdpb.GetOp, results []*kvdpb.GetResult) (allowed []*kvdpb.GetOp, indexes []int) {
-	if c.Unrestricted {
+	if c.unrestricted {
 		return ops, nil
 	}
 	allowed = ops
@@ -246,7 +247,7 @@ func (c *Caller) AuthorizeGets(ops []*kvdpb.GetOp, results []*kvdpb.GetResult) (
 
 // ReadableKeys returns the keys that the caller may read.
 func (c *Caller) ReadableKeys(keys [][]byte) [][]byte {
-	if c.Unrestricted || c.OnlyCountsDenials {
+	if c.unrestricted || c.onlyCountsDenials {
 		return keys
 	}
 	var readable [][]byte
@@ -265,7 +266,7 @@ const hiddenRevision = 1
 // A revision is a time, and such a caller may only learn that the key exists. While denials are only counted, nothing
 // is hidden.
 func (c *Caller) HideRevision(out *fsm.Outcome, key []byte) *fsm.Outcome {
-	if out.Code != fsm.ConditionFailed || out.PrevRevision == 0 || c.OnlyCountsDenials || c.MayAccessKey(ReadGrant, key) {
+	if out.Code != fsm.ConditionFailed || out.PrevRevision == 0 || c.onlyCountsDenials || c.MayAccessKey(ReadGrant, key) {
 		return out
 	}
 	return &fsm.Outcome{Code: out.Code, PrevRevision: hiddenRevision}

@@ -1,6 +1,8 @@
 package authz
 
 import (
+	"strings"
+
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/shard/access"
@@ -8,24 +10,41 @@ import (
 
 // Caller is who makes a call, with its permissions by one version of the rules. It is immutable.
 //
-// Methods named require return a permission, without which service.route returns no replica. Single operations are
+// The Require methods return a Permission, without which a handler gets no replica. Single operations are
 // authorized with MayAccessKey and MayAccessRange.
 type Caller struct {
-	Login             *Login        // nil while rights are off
-	Rules             *access.Rules // nil while rights are off
-	User              *access.User  // nil: the login failed, or the caller is unrestricted
+	login             *Login        // nil while authentication is disabled
+	rules             *access.Rules // nil while authentication is disabled
+	user              *access.User  // nil: the login failed, or the caller is unrestricted
 	token             *kvdpb.Token  // the one used to log in, or nil
-	LoginErr          *apierr.Error // why the login failed
-	Unrestricted      bool          // every permission is granted
-	OnlyCountsDenials bool          // denials are counted, and nothing is denied
+	loginErr          *apierr.Error // why the login failed
+	unrestricted      bool          // every permission is granted
+	onlyCountsDenials bool          // denials are counted, and nothing is denied
 }
 
-// UnrestrictedCaller makes all calls while rights are off.
-var UnrestrictedCaller = &Caller{Unrestricted: true}
+// unrestrictedCaller makes all calls while authentication is disabled.
+var unrestrictedCaller = &Caller{unrestricted: true}
+
+// User returns the caller's user, or nil if authentication failed or the caller is unrestricted.
+func (c *Caller) User() *access.User { return c.user }
+
+// Unrestricted reports whether the caller has every permission, because authentication is disabled or it uses the admin socket.
+func (c *Caller) Unrestricted() bool { return c.unrestricted }
+
+// OnlyCountsDenials reports whether denials are counted instead of enforced, as in observe mode.
+func (c *Caller) OnlyCountsDenials() bool { return c.onlyCountsDenials }
+
+// Addr returns the client's address, or "" if the caller was not identified because authentication is disabled.
+func (c *Caller) Addr() string {
+	if c.login == nil {
+		return ""
+	}
+	return c.login.addr
+}
 
 // Permission is the result of an authorization. Its zero value denies the request, so that nothing is served without one.
 type Permission struct {
-	Granted bool
+	granted bool
 	denial  error // why the request is denied
 }
 
@@ -35,7 +54,7 @@ var errUnauthorized = apierr.Errorf(kvdpb.Reason_REASON_INTERNAL, "the request w
 // Err returns why the request is denied, or nil.
 func (p Permission) Err() error {
 	switch {
-	case p.Granted:
+	case p.granted:
 		return nil
 	case p.denial != nil:
 		return p.denial
@@ -46,15 +65,15 @@ func (p Permission) Err() error {
 
 // permissionUnless returns the permission for a request with a denial. It is granted if denial is nil.
 func (c *Caller) permissionUnless(denial *apierr.Error) Permission {
-	err := c.Enforce(denial)
-	return Permission{Granted: err == nil, denial: err}
+	err := c.enforce(denial)
+	return Permission{granted: err == nil, denial: err}
 }
 
 // RequireLoginUnlessObserving is for requests whose operations are authorized one by one, later. Without a login all of
 // them would be denied, so this requires one. In observe mode the operations count the denials.
 func (c *Caller) RequireLoginUnlessObserving() Permission {
-	if c.OnlyCountsDenials {
-		return Permission{Granted: true}
+	if c.onlyCountsDenials {
+		return Permission{granted: true}
 	}
 	return c.RequireLogin()
 }
@@ -62,43 +81,52 @@ func (c *Caller) RequireLoginUnlessObserving() Permission {
 // RequireLogin grants the request to everybody who has logged in.
 func (c *Caller) RequireLogin() Permission {
 	if c.HasLogin() {
-		return Permission{Granted: true}
+		return Permission{granted: true}
 	}
 	return c.permissionUnless(c.newLoginRequiredError(""))
 }
 
 // HasLogin reports whether the caller has logged in, or need not.
-func (c *Caller) HasLogin() bool { return c.Unrestricted || (c.LoginErr == nil && c.User.ID != 0) }
+func (c *Caller) HasLogin() bool { return c.unrestricted || (c.loginErr == nil && c.user.ID != 0) }
 
+// RequireRead requires permission to read a key.
 func (c *Caller) RequireRead(key []byte) Permission {
 	return c.permissionUnless(c.keyDenial(kvdpb.Grant_KIND_READ, key))
 }
 
+// RequireLock requires permission to use a lock.
 func (c *Caller) RequireLock(name []byte) Permission {
 	return c.permissionUnless(c.keyDenial(kvdpb.Grant_KIND_LOCK, name))
 }
 
+// RequireReadRange requires permission to read all keys of a range.
 func (c *Caller) RequireReadRange(start, end []byte) Permission {
 	return c.permissionUnless(c.rangeDenial(kvdpb.Grant_KIND_READ, start, end))
 }
 
+// RequireWriteRange requires permission to write all keys of a range.
 func (c *Caller) RequireWriteRange(start, end []byte) Permission {
 	return c.permissionUnless(c.rangeDenial(kvdpb.Grant_KIND_WRITE, start, end))
 }
 
+// RequireClusterGrant requires a permission on the cluster as a whole.
+func (c *Caller) RequireClusterGrant(kind kvdpb.Grant_Kind) Permission {
+	return c.permissionUnless(c.clusterDenial(kind))
+}
+
 // RequireView is for those who may see the state of the cluster.
 func (c *Caller) RequireView() Permission {
-	return c.permissionUnless(c.ClusterDenial(kvdpb.Grant_KIND_VIEW))
+	return c.RequireClusterGrant(kvdpb.Grant_KIND_VIEW)
 }
 
 // RequireOperate is for those who may run the cluster.
 func (c *Caller) RequireOperate() Permission {
-	return c.permissionUnless(c.ClusterDenial(kvdpb.Grant_KIND_OPERATE))
+	return c.RequireClusterGrant(kvdpb.Grant_KIND_OPERATE)
 }
 
 // RequireBackup is for those who may back up the cluster, and so read all keys.
 func (c *Caller) RequireBackup() Permission {
-	return c.permissionUnless(c.ClusterDenial(kvdpb.Grant_KIND_BACKUP))
+	return c.RequireClusterGrant(kvdpb.Grant_KIND_BACKUP)
 }
 
 // RequireCompare is for those who may compare replicas, either as operators or to verify a backup.
@@ -111,19 +139,19 @@ func (c *Caller) RequireCompare() Permission {
 
 // RequireAdmin is for those who may change users and rights.
 func (c *Caller) RequireAdmin() Permission {
-	return c.permissionUnless(c.ClusterDenial(kvdpb.Grant_KIND_ADMIN))
+	return c.RequireClusterGrant(kvdpb.Grant_KIND_ADMIN)
 }
 
 // MayAccessKey reports whether the caller may read, write or lock a key. Everybody with a login may read the records that a
 // keyspace of etcd's API has about itself.
 func (c *Caller) MayAccessKey(kind kvdpb.Grant_Kind, key []byte) bool {
-	if c.Unrestricted {
+	if c.unrestricted {
 		return true
 	}
-	if c.LoginErr != nil {
+	if c.loginErr != nil {
 		return false
 	}
-	return c.User.MayAccess(kind, key) || (kind == ReadGrant && c.User.ID != 0 && kvdpb.IsKeyspaceRecord(key))
+	return c.user.MayAccess(kind, key) || (kind == ReadGrant && c.user.ID != 0 && kvdpb.IsKeyspaceRecord(key))
 }
 
 // keyDenial returns why the caller may not read, write or lock a key, or nil if it may.
@@ -136,7 +164,7 @@ func (c *Caller) keyDenial(kind kvdpb.Grant_Kind, key []byte) *apierr.Error {
 
 // MayAccessRange reports whether the caller may read or write all keys of a range.
 func (c *Caller) MayAccessRange(kind kvdpb.Grant_Kind, start, end []byte) bool {
-	return c.Unrestricted || (c.LoginErr == nil && c.User.MayAccessRange(kind, start, end))
+	return c.unrestricted || (c.loginErr == nil && c.user.MayAccessRange(kind, start, end))
 }
 
 // rangeDenial returns why the caller may not read or write all keys of a range, or nil if it may.
@@ -149,24 +177,24 @@ func (c *Caller) rangeDenial(kind kvdpb.Grant_Kind, start, end []byte) *apierr.E
 
 // HasClusterGrant reports whether the caller may view, operate or administrate the cluster.
 func (c *Caller) HasClusterGrant(kind kvdpb.Grant_Kind) bool {
-	return c.Unrestricted || (c.LoginErr == nil && c.User.HasClusterGrant(kind))
+	return c.unrestricted || (c.loginErr == nil && c.user.HasClusterGrant(kind))
 }
 
-// ClusterDenial returns why the caller may not view, operate or administrate the cluster, or nil if it may.
-func (c *Caller) ClusterDenial(kind kvdpb.Grant_Kind) *apierr.Error {
+// clusterDenial returns why the caller may not view, operate or administrate the cluster, or nil if it may.
+func (c *Caller) clusterDenial(kind kvdpb.Grant_Kind) *apierr.Error {
 	if c.HasClusterGrant(kind) {
 		return nil
 	}
 	return c.newClusterDenial(kind)
 }
 
-// Enforce counts a denial and returns it. In observe mode, it only counts. nil is no denial.
-func (c *Caller) Enforce(denial *apierr.Error) error {
+// enforce counts a denial and returns it. In observe mode, it only counts. nil is no denial.
+func (c *Caller) enforce(denial *apierr.Error) error {
 	if denial == nil {
 		return nil
 	}
-	c.Login.Auth.CallerRecords.addDenial(c, denial)
-	if c.OnlyCountsDenials {
+	c.login.auth.callerRecords.addDenial(c, denial)
+	if c.onlyCountsDenials {
 		return nil
 	}
 	return denial
@@ -174,17 +202,17 @@ func (c *Caller) Enforce(denial *apierr.Error) error {
 
 // tokenExpired reports whether the caller's token has expired since the login was checked.
 func (c *Caller) tokenExpired() bool {
-	return c.token.GetEndsMs() != 0 && uint64(c.Login.Auth.Now().UnixMilli()) >= c.token.EndsMs
+	return c.token.GetEndsMs() != 0 && uint64(c.login.auth.now().UnixMilli()) >= c.token.EndsMs
 }
 
 // Name returns the name of the caller's user, or "" if the login failed.
 func (c *Caller) Name() string {
 	switch {
-	case c.User != nil:
-		return c.User.Name
-	case c.Login != nil && c.Login.SocketUser != "":
+	case c.user != nil:
+		return c.user.Name
+	case c.login != nil && c.login.socketUser != "":
 		return "socket"
-	case c.Unrestricted:
+	case c.unrestricted:
 		return access.Anonymous
 	default:
 		return ""
@@ -193,18 +221,27 @@ func (c *Caller) Name() string {
 
 // Credential describes how the caller has logged in, for people.
 func (c *Caller) Credential() string {
-	switch l := c.Login; {
-	case l == nil || c.LoginErr != nil:
+	switch l := c.login; {
+	case l == nil || c.loginErr != nil:
 		return ""
-	case l.SocketUser != "":
+	case l.socketUser != "":
 		return "socket"
-	case l.OnBehalfOfUser != "":
-		return "node " + l.CertificateIdentity.Node
+	case l.onBehalfOfUser != "":
+		return "node " + l.certificateIdentity.Node
 	case c.token != nil:
 		return "token " + c.token.Id
-	case c.User != nil && c.User != c.Rules.Anonymous():
+	case c.user != nil && c.user != c.rules.Anonymous():
 		return "certificate"
 	default:
 		return ""
 	}
+}
+
+// AuditCredential is Credential in the format of the audit log, such as token:ID.
+func (c *Caller) AuditCredential() string {
+	credential := strings.Replace(c.Credential(), " ", ":", 1)
+	if c.login != nil && c.login.socketUser != "" {
+		credential += ":" + c.login.socketUser
+	}
+	return credential
 }

@@ -37,7 +37,7 @@ func newTestRules(rights kvdpb.AccessState_Rights) *testRules {
 		Users:  []*kvdpb.User{{Name: "alice", Id: 1, Roles: []string{"admin"}}, {Name: "cart", Id: 2, Roles: []string{"shop"}}},
 		Tokens: []*kvdpb.Token{{Id: id, User: "cart", UserId: 2, Hash: hash, EndsMs: uint64(g.now.Add(time.Hour).UnixMilli())}},
 	})
-	g.auth = &Authenticator{Rules: g, Now: func() time.Time { return g.now }, CallerRecords: new(CallerRecords)}
+	g.auth = &Authenticator{rules: g, now: func() time.Time { return g.now }, callerRecords: new(callerRecords)}
 	return g
 }
 
@@ -85,14 +85,14 @@ func TestIdentify(t *testing.T) {
 			t.Errorf("%s: it is %q by %q, not %q by %q", c.name, who.Name(), who.Credential(), c.user, c.cred)
 		}
 		failed := c.user == ""
-		if err := apierr.Find(who.RequireLogin().Err()); failed != (who.LoginErr != nil) || (err != nil) != (failed || c.user == "anonymous") {
+		if err := apierr.Find(who.RequireLogin().Err()); failed != (who.loginErr != nil) || (err != nil) != (failed || c.user == "anonymous") {
 			t.Errorf("%s: its login gives %v", c.name, err)
 		} else if err != nil && err.Proto.Reason != kvdpb.Reason_REASON_UNAUTHENTICATED {
 			t.Errorf("%s: refused for %v", c.name, err.Proto.Reason)
 		}
 		if failed &&
-			(who.MayAccessKey(writeGrant, []byte("shop/1")) || who.RequireOperate().Granted ||
-				who.RequireReadRange(nil, nil).Granted || who.RequireLoginUnlessObserving().Granted) {
+			(who.MayAccessKey(writeGrant, []byte("shop/1")) || who.RequireOperate().granted ||
+				who.RequireReadRange(nil, nil).granted || who.RequireLoginUnlessObserving().granted) {
 			t.Errorf("%s: it may do something", c.name)
 		}
 	}
@@ -105,8 +105,8 @@ func TestOnlyNodesForwardAddresses(t *testing.T) {
 		who  secure.Identity
 		want string
 	}{{secure.Identity{Node: "n1"}, "10.0.0.7"}, {secure.Identity{User: "alice"}, "127.0.0.1:5"}, {secure.Identity{}, "127.0.0.1:5"}} {
-		if l := g.auth.Login(callContext(c.who, "kvd-from", "10.0.0.7")); l.Addr != c.want {
-			t.Errorf("a call of %v comes from %s, want %s", c.who, l.Addr, c.want)
+		if l := g.auth.Login(callContext(c.who, "kvd-from", "10.0.0.7")); l.addr != c.want {
+			t.Errorf("a call of %v comes from %s, want %s", c.who, l.addr, c.want)
 		}
 	}
 }
@@ -116,17 +116,17 @@ func TestExpiredTokenLosesRights(t *testing.T) {
 	g := newTestRules(kvdpb.AccessState_RIGHTS_ON)
 	ctx := callContext(secure.Identity{}, "authorization", "Bearer "+g.token)
 	l := g.auth.Login(ctx)
-	first := l.CallerByRules(g.rules)
-	if again := l.CallerByRules(g.rules); again != first || !first.MayAccessKey(writeGrant, []byte("shop/1")) {
+	first := l.callerByRules(g.rules)
+	if again := l.callerByRules(g.rules); again != first || !first.MayAccessKey(writeGrant, []byte("shop/1")) {
 		t.Fatal("the same rules give another answer")
 	}
 	g.now = g.now.Add(time.Hour)
-	if c := l.CallerByRules(g.rules); c.RequireLoginUnlessObserving().Granted || c.MayAccessKey(writeGrant, []byte("shop/1")) {
+	if c := l.callerByRules(g.rules); c.RequireLoginUnlessObserving().granted || c.MayAccessKey(writeGrant, []byte("shop/1")) {
 		t.Error("the token goes on after its end")
 	}
 	g.now = g.now.Add(-time.Minute)
 	g.rules = access.NewRules(access.Records{Revision: 2, State: g.rules.Records().State})
-	if l.CallerByRules(g.rules).RequireLoginUnlessObserving().Granted {
+	if l.callerByRules(g.rules).RequireLoginUnlessObserving().granted {
 		t.Error("a revoked token goes on")
 	}
 }
@@ -188,7 +188,7 @@ func TestAuthorizationAllocatesNothing(t *testing.T) {
 	for _, rights := range []kvdpb.AccessState_Rights{kvdpb.AccessState_RIGHTS_OFF, kvdpb.AccessState_RIGHTS_ON} {
 		g := newTestRules(rights)
 		ctx := callContext(secure.Identity{}, "authorization", "Bearer "+g.token)
-		ctx = context.WithValue(ctx, LoginKey{}, g.auth.Login(ctx)) // as in the context of a stream
+		ctx = context.WithValue(ctx, loginKey{}, g.auth.Login(ctx)) // as in the context of a stream
 		refused := 0
 		n := testing.AllocsPerRun(100, func() {
 			c := g.auth.Caller(ctx)

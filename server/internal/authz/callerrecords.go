@@ -5,6 +5,7 @@ import (
 	"context"
 	"maps"
 	"net"
+	"net/http"
 	"slices"
 	"strings"
 	"sync"
@@ -29,9 +30,9 @@ const (
 	maxExampleBytes = 512
 )
 
-// CallerRecords remembers who calls this node without TLS although it has certificates, and who was denied something.
-type CallerRecords struct {
-	StartTime time.Time
+// callerRecords remembers who calls this node without TLS although it has certificates, and who was denied something.
+type callerRecords struct {
+	startTime time.Time
 
 	mu   sync.Mutex // guards byID
 	byID map[callerID]*callerRecord
@@ -52,9 +53,9 @@ type callerRecord struct {
 }
 
 // addDenial counts a denial. In observe mode, these are the denials that would happen if rights were on.
-func (r *CallerRecords) addDenial(c *Caller, why *apierr.Error) {
-	now := c.Login.Auth.Now()
-	id := c.Login.callerID(c.Name())
+func (r *callerRecords) addDenial(c *Caller, why *apierr.Error) {
+	now := c.login.auth.now()
+	id := c.login.callerID(c.Name())
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	rec := r.getOrAddRecord(id, now)
@@ -69,7 +70,7 @@ func (r *CallerRecords) addDenial(c *Caller, why *apierr.Error) {
 }
 
 // addPlaintext records a call without TLS, or the start (1) or end (-1) of a stream.
-func (r *CallerRecords) addPlaintext(id callerID, now time.Time, streams int) {
+func (r *callerRecords) addPlaintext(id callerID, now time.Time, streams int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	rec := r.getOrAddRecord(id, now)
@@ -77,7 +78,7 @@ func (r *CallerRecords) addPlaintext(id callerID, now time.Time, streams int) {
 }
 
 // getOrAddRecord returns the record of a caller who is active now. The caller holds mu.
-func (r *CallerRecords) getOrAddRecord(id callerID, now time.Time) *callerRecord {
+func (r *callerRecords) getOrAddRecord(id callerID, now time.Time) *callerRecord {
 	rec := r.byID[id]
 	if rec == nil {
 		if len(r.byID) >= maxCallerRecords {
@@ -95,7 +96,7 @@ func (r *CallerRecords) getOrAddRecord(id callerID, now time.Time) *callerRecord
 
 // evict makes room for another record. It drops the one that has been inactive for longest, among those of the user with the
 // most records. So callers without a login, who can claim any version, push out nobody else. The caller holds mu.
-func (r *CallerRecords) evict(now time.Time) {
+func (r *callerRecords) evict(now time.Time) {
 	maps.DeleteFunc(r.byID, func(_ callerID, rec *callerRecord) bool { return !rec.isRecent(now) })
 	if len(r.byID) < maxCallerRecords {
 		return
@@ -128,8 +129,13 @@ func (rec *callerRecord) rotateDenials(now time.Time) {
 	rec.currentPart = max(part, rec.currentPart)
 }
 
-// List returns all callers of the last hour.
-func (r *CallerRecords) List(now time.Time) []*kvdpb.Caller {
+// RecentCallers returns the clients of the last hour that were denied or did not use TLS, and when recording began.
+func (a *Authenticator) RecentCallers() (callers []*kvdpb.Caller, since time.Time) {
+	return a.callerRecords.list(a.now()), a.callerRecords.startTime
+}
+
+// list returns all callers of the last hour.
+func (r *callerRecords) list(now time.Time) []*kvdpb.Caller {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var list []*kvdpb.Caller
@@ -158,11 +164,11 @@ func (r *CallerRecords) List(now time.Time) []*kvdpb.Caller {
 
 // callerID returns the caller in the form in which operators see it. user is empty if the login failed.
 func (l *Login) callerID(user string) callerID {
-	host, _, err := net.SplitHostPort(l.Addr)
+	host, _, err := net.SplitHostPort(l.addr)
 	if err != nil {
-		host = l.Addr
+		host = l.addr
 	}
-	return callerID{cmp.Or(user, "?"), host, truncate(cmp.Or(l.clientVersion, l.userAgent), maxVersionBytes), !l.OverTLS && l.SocketUser == ""}
+	return callerID{cmp.Or(user, "?"), host, truncate(cmp.Or(l.clientVersion, l.userAgent), maxVersionBytes), !l.overTLS && l.socketUser == ""}
 }
 
 // truncate returns the first bytes of a text, without half a character at the end.
@@ -176,7 +182,7 @@ func (a *Authenticator) recordPlaintext(ctx context.Context, stream bool) (ended
 	if !isPlaintextOnTLSPort(ctx) {
 		return func() {}
 	}
-	return a.RecordPlaintextLogin(a.Login(ctx), stream)
+	return a.recordPlaintextLogin(a.Login(ctx), stream)
 }
 
 // RecordEtcdPlaintext is recordPlaintext for etcd's clients, which have metadata of their own.
@@ -185,20 +191,25 @@ func (a *Authenticator) RecordEtcdPlaintext(ctx context.Context, stream bool) (e
 		return func() {}
 	}
 	l := a.Login(ctx)
-	l.Token = cmp.Or(MetadataValue(ctx, "token"), l.Token)
+	l.token = cmp.Or(MetadataValue(ctx, "token"), l.token)
 	l.userAgent = "etcd client " + cmp.Or(MetadataValue(ctx, "client-api-version"), l.userAgent)
-	return a.RecordPlaintextLogin(l, stream)
+	return a.recordPlaintextLogin(l, stream)
 }
 
-// RecordPlaintextLogin records a call or stream without TLS.
-func (a *Authenticator) RecordPlaintextLogin(l *Login, stream bool) (ended func()) {
-	id := l.callerID(l.Identify(a.Rules.CachedRules()).Name())
+// RecordHTTPPlaintext records an HTTP request without TLS.
+func (a *Authenticator) RecordHTTPPlaintext(r *http.Request) {
+	a.recordPlaintextLogin(a.httpLogin(r), false)
+}
+
+// recordPlaintextLogin records a call or stream without TLS.
+func (a *Authenticator) recordPlaintextLogin(l *Login, stream bool) (ended func()) {
+	id := l.callerID(l.identify(a.rules.CachedRules()).Name())
 	if !stream {
-		a.CallerRecords.addPlaintext(id, a.Now(), 0)
+		a.callerRecords.addPlaintext(id, a.now(), 0)
 		return func() {}
 	}
-	a.CallerRecords.addPlaintext(id, a.Now(), 1)
-	return func() { a.CallerRecords.addPlaintext(id, a.Now(), -1) }
+	a.callerRecords.addPlaintext(id, a.now(), 1)
+	return func() { a.callerRecords.addPlaintext(id, a.now(), -1) }
 }
 
 // isPlaintextOnTLSPort reports whether a call comes without TLS to a port with TLS.

@@ -14,12 +14,12 @@ import (
 // open.
 func TestCallerRecordsExpire(t *testing.T) {
 	now := time.Unix(2e9, 0)
-	d := &Authenticator{Now: func() time.Time { return now }, CallerRecords: new(CallerRecords)}
-	cart := &Caller{Login: &Login{Auth: d, Addr: "10.0.0.7:51000", clientVersion: strings.Repeat("v", 100), OverTLS: true}}
+	d := &Authenticator{now: func() time.Time { return now }, callerRecords: new(callerRecords)}
+	cart := &Caller{login: &Login{auth: d, addr: "10.0.0.7:51000", clientVersion: strings.Repeat("v", 100), overTLS: true}}
 	why := apierr.Errorf(kvdpb.Reason_REASON_DENIED, "cart may not write it")
 	wants := func(when string, refused ...uint64) {
 		t.Helper()
-		list := d.CallerRecords.List(now)
+		list := d.callerRecords.list(now)
 		if len(list) != len(refused) {
 			t.Fatalf("%s: %v", when, list)
 		}
@@ -30,17 +30,17 @@ func TestCallerRecordsExpire(t *testing.T) {
 		}
 	}
 	for range 6 {
-		d.CallerRecords.addDenial(cart, why)
+		d.callerRecords.addDenial(cart, why)
 		now = now.Add(10 * time.Minute)
 	}
 	wants("after an hour", 5) // the first one is too old
 	now = now.Add(25 * time.Minute)
 	wants("later", 3)
-	plain := (&Login{Addr: "10.0.0.7:1"}).callerID("eve")
-	d.CallerRecords.addPlaintext(plain, now, 1)
+	plain := (&Login{addr: "10.0.0.7:1"}).callerID("eve")
+	d.callerRecords.addPlaintext(plain, now, 1)
 	now = now.Add(2 * time.Hour)
 	wants("with an open stream", 0)
-	d.CallerRecords.addPlaintext(plain, now, -1)
+	d.callerRecords.addPlaintext(plain, now, -1)
 	now = now.Add(2 * time.Hour)
 	wants("in the end")
 }
@@ -48,12 +48,12 @@ func TestCallerRecordsExpire(t *testing.T) {
 // TestCallerRecordsAreBounded: the number of records is bounded, and the oldest ones are dropped first.
 func TestCallerRecordsAreBounded(t *testing.T) {
 	now := time.Unix(2e9, 0)
-	all := new(CallerRecords)
+	all := new(callerRecords)
 	for i := range 3 * maxCallerRecords {
 		now = now.Add(time.Millisecond)
 		all.addPlaintext(callerID{user: fmt.Sprint(i)}, now, 0)
 	}
-	list := all.List(now)
+	list := all.list(now)
 	if len(list) != maxCallerRecords || len(all.byID) != maxCallerRecords {
 		t.Fatalf("%d callers, want %d", len(list), maxCallerRecords)
 	}
@@ -68,13 +68,13 @@ func TestCallerRecordsAreBounded(t *testing.T) {
 // of users.
 func TestEvictionSparesOtherUsers(t *testing.T) {
 	now := time.Unix(2e9, 0)
-	all := new(CallerRecords)
+	all := new(callerRecords)
 	all.addPlaintext(callerID{user: "carol"}, now, 0)
 	for i := range 3 * maxCallerRecords {
 		now = now.Add(time.Millisecond)
 		all.addPlaintext(callerID{user: "anonymous", version: fmt.Sprint(i)}, now, 0)
 	}
-	if list := all.List(now); len(list) != maxCallerRecords || list[len(list)-1].User != "carol" {
+	if list := all.list(now); len(list) != maxCallerRecords || list[len(list)-1].User != "carol" {
 		t.Errorf("of %d callers, the last is %v", len(list), list[len(list)-1])
 	}
 }

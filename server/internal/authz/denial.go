@@ -23,8 +23,8 @@ const adminAdvice = ". An administrator can run: "
 // newLoginRequiredError returns the error for a caller without a login, or with one that is invalid. The message begins with
 // `what`, which names the denied request, and may be empty.
 func (c *Caller) newLoginRequiredError(what string) *apierr.Error {
-	if c.LoginErr != nil {
-		return c.LoginErr
+	if c.loginErr != nil {
+		return c.loginErr
 	}
 	return apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%sthis cluster requires authentication: use --token-file, KVCTL_TOKEN or a context",
 		what)
@@ -34,17 +34,17 @@ func (c *Caller) newLoginRequiredError(what string) *apierr.Error {
 // the range. `grant` is the right that would allow the call: a prefix, or =KEY. It is empty if no single right would,
 // so that the caller has to ask for a smaller range.
 func (c *Caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, what, grant string) *apierr.Error {
-	if c.LoginErr != nil {
-		return c.LoginErr
+	if c.loginErr != nil {
+		return c.loginErr
 	}
-	what = fmt.Sprintf("%s may not %s %s", c.User.Name, kind.DisplayName(), what)
-	if c.User == c.Rules.Anonymous() {
+	what = fmt.Sprintf("%s may not %s %s", c.user.Name, kind.DisplayName(), what)
+	if c.user == c.rules.Anonymous() {
 		return c.newLoginRequiredError(what + ": ")
 	}
-	if c.Rules.ReadOnly() && kind != kvdpb.Grant_KIND_READ {
+	if c.rules.ReadOnly() && kind != kvdpb.Grant_KIND_READ {
 		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only except for administrators", what)
 	}
-	what += ": the user has " + c.User.DescribeGrants(kind, start, end)
+	what += ": the user has " + c.user.DescribeGrants(kind, start, end)
 	name := strings.TrimPrefix(grant, "=")
 	switch {
 	case strings.HasPrefix(name, nodeOnlyKeyPrefix):
@@ -131,23 +131,23 @@ func (c *Caller) newRangeDenial(kind kvdpb.Grant_Kind, start, end []byte) *apier
 
 // newClusterDenial returns the error for a caller who may not view, operate or administrate the cluster.
 func (c *Caller) newClusterDenial(kind kvdpb.Grant_Kind) *apierr.Error {
-	if c.LoginErr != nil {
-		return c.LoginErr
+	if c.loginErr != nil {
+		return c.loginErr
 	}
-	what := fmt.Sprintf("%s may not perform this operation: it requires the %s role", c.User.Name, kind.DisplayName())
-	if c.User == c.Rules.Anonymous() {
+	what := fmt.Sprintf("%s may not perform this operation: it requires the %s role", c.user.Name, kind.DisplayName())
+	if c.user == c.rules.Anonymous() {
 		return c.newLoginRequiredError(what + ": ")
 	}
-	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", what, adminAdvice, shell.Command("kvctl user grant", c.User.Name, kind.DisplayName()))
+	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", what, adminAdvice, shell.Command("kvctl user grant", c.user.Name, kind.DisplayName()))
 }
 
 // grantCommand returns the command that gives the caller a right, through a role that the administrators have made. A user
 // without such a role gets a new one with the user's name.
 func (c *Caller) grantCommand(right ...string) string {
-	for _, name := range c.User.Roles() {
+	for _, name := range c.user.Roles() {
 		if !access.IsBuiltInRole(name) {
 			return shell.Command("kvctl role grant", append([]string{name}, right...)...)
 		}
 	}
-	return shell.Command("kvctl role grant --user "+shell.Quote(c.User.Name), append([]string{c.User.Name}, right...)...)
+	return shell.Command("kvctl role grant --user "+shell.Quote(c.user.Name), append([]string{c.user.Name}, right...)...)
 }

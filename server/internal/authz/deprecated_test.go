@@ -21,7 +21,7 @@ func TestDeprecatedIssued(t *testing.T) {
 	issued := time.Unix(1e9, 0)
 	g := newTestRules(kvdpb.AccessState_RIGHTS_ON)
 	ctx := peer.NewContext(context.Background(), &peer.Peer{Addr: &net.TCPAddr{}, AuthInfo: grpctls.Info{Issued: issued}})
-	if got := g.auth.Login(ctx).CertificateIssued; !got.Equal(issued) {
+	if got := g.auth.Login(ctx).certificateIssued; !got.Equal(issued) {
 		t.Errorf("the certificate counts as issued at %v, want %v", got, issued)
 	}
 }

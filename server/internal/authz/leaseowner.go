@@ -13,11 +13,12 @@ import (
 // A lease belongs to the user who was granted it. Ids of leases can be guessed, so in a request with another user's lease
 // the id is replaced by one that never existed. The answer then does not reveal whether there is such a lease.
 
+// ErrLeaseNotFound is the error both for a lease that does not exist and for another user's lease.
 var ErrLeaseNotFound = apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.LeaseNotFound})
 
 // MayEndLease reports whether the caller may end a lease of an owner, and see its details.
 func (c *Caller) MayEndLease(owner uint64) bool {
-	return c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE) || (c.LoginErr == nil && owner != 0 && owner == c.User.ID)
+	return c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE) || (c.loginErr == nil && owner != 0 && owner == c.user.ID)
 }
 
 // maxUserLeases is how many leases one user may have in a shard. Leases without an owner, which earlier releases have
@@ -26,7 +27,7 @@ const maxUserLeases = lock.MaxLeases / 4
 
 // RequireLeases is for those who may write or lock something. Nobody else has a use for leases.
 func (c *Caller) RequireLeases() Permission {
-	if !c.HasLogin() || c.Unrestricted || c.User.MayUseLeases() {
+	if !c.HasLogin() || c.unrestricted || c.user.MayUseLeases() {
 		return c.RequireLogin()
 	}
 	return c.permissionUnless(apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not use leases: this requires permission to write keys or use locks", c.Name()))
@@ -34,7 +35,7 @@ func (c *Caller) RequireLeases() Permission {
 
 // CheckLeaseLimit returns an error if the caller has maxUserLeases in a shard.
 func (c *Caller) CheckLeaseLimit(r *shard.Replica) error {
-	if c.Unrestricted || c.OnlyCountsDenials || r.Leases().CountOwnedBy(c.User.ID) < maxUserLeases {
+	if c.unrestricted || c.onlyCountsDenials || r.Leases().CountOwnedBy(c.user.ID) < maxUserLeases {
 		return nil
 	}
 	return apierr.OverloadedErrorf("%s has reached the per-user limit of %d leases in shard %d: revoke some, or wait for them to expire",
@@ -45,11 +46,11 @@ func (c *Caller) CheckLeaseLimit(r *shard.Replica) error {
 type LeaseRule func(c *Caller, owner uint64) bool
 
 // EndLeaseRule is the rule for those who revoke a lease or read its details.
-var EndLeaseRule LeaseRule = (*Caller).MayEndLease
+func EndLeaseRule(c *Caller, owner uint64) bool { return c.MayEndLease(owner) }
 
 // KeepLeaseRule is the rule for those who renew a lease or attach something to it. Everybody may do that with a lease
 // without an owner, because its holder may have had no login when the lease was granted.
-var KeepLeaseRule LeaseRule = func(c *Caller, owner uint64) bool { return owner == 0 || c.MayEndLease(owner) }
+func KeepLeaseRule(c *Caller, owner uint64) bool { return owner == 0 || c.MayEndLease(owner) }
 
 // AuthorizeLease returns the id of a lease, or one that never existed if the caller may not use the lease.
 func (c *Caller) AuthorizeLease(id, owner uint64, use LeaseRule) uint64 {
@@ -58,7 +59,7 @@ func (c *Caller) AuthorizeLease(id, owner uint64, use LeaseRule) uint64 {
 	}
 	denial := apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not use lease %d, which belongs to another user: this requires the operate role",
 		c.Name(), id)
-	if c.Enforce(denial) == nil {
+	if c.enforce(denial) == nil {
 		return id
 	}
 	return lock.UnusedID(id)
@@ -66,7 +67,7 @@ func (c *Caller) AuthorizeLease(id, owner uint64, use LeaseRule) uint64 {
 
 // AuthorizeLocalLease is AuthorizeLease for a lease whose owner the shard may know. If it does not, the id stays the same.
 func (c *Caller) AuthorizeLocalLease(leases *lock.Leases, id uint64, use LeaseRule) uint64 {
-	if c.Unrestricted || id == 0 {
+	if c.unrestricted || id == 0 {
 		return id
 	}
 	if owner, ok := leases.Owner(id); ok {
@@ -77,7 +78,7 @@ func (c *Caller) AuthorizeLocalLease(leases *lock.Leases, id uint64, use LeaseRu
 
 // AuthorizeRenewals is AuthorizeLocalLease for the leases that a message renews.
 func (c *Caller) AuthorizeRenewals(local *lock.Leases, leases []uint64) []uint64 {
-	if c.Unrestricted {
+	if c.unrestricted {
 		return leases
 	}
 	ids := slices.Clone(leases)

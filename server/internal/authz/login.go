@@ -24,52 +24,75 @@ const (
 	onBehalfOfUserKey = "kvd-for"       // the user for whom a node calls; only valid with a node's certificate
 	onBehalfOfAddrKey = "kvd-from"      // the address of that user; only valid with a node's certificate
 	userAgentKey      = "user-agent"
+
+	// ClientVersionKey has the version of a Go client.
+	ClientVersionKey = "kvd-client"
 )
 
 // Login is what a caller has presented: a token, a certificate, or nothing. It stays the same while a call or stream lasts,
 // whereas the caller's rights may change.
 type Login struct {
-	Auth *Authenticator
+	auth *Authenticator
 
-	Token               string
-	CertificateIdentity secure.Identity
-	CertificateIssued   time.Time // when the certificate became valid
-	OnBehalfOfUser      string    // value of onBehalfOfUserKey
-	SocketUser          string    // user at the other end of the administrator's socket; empty: it came through a port
+	token               string
+	certificateIdentity secure.Identity
+	certificateIssued   time.Time // when the certificate became valid
+	onBehalfOfUser      string    // value of onBehalfOfUserKey
+	socketUser          string    // user at the other end of the administrator's socket; empty: it came through a port
 
-	Addr          string // address of the connection, or value of onBehalfOfAddrKey
+	addr          string // address of the connection, or value of onBehalfOfAddrKey
 	forwarded     bool   // by a node, on behalf of a client
-	OverTLS       bool   // the connection has TLS
+	overTLS       bool   // the connection has TLS
 	clientVersion string // as the client reports it
 	userAgent     string // program name of clients that report no version
 
 	lastCaller atomic.Pointer[Caller] // result of the latest check
 }
 
-type LoginKey struct{}
+type loginKey struct{}
 
 // Login returns what the caller of a request has presented.
 func (a *Authenticator) Login(ctx context.Context) *Login {
-	if l, ok := ctx.Value(LoginKey{}).(*Login); ok {
+	if l, ok := ctx.Value(loginKey{}).(*Login); ok {
 		return l
 	}
 	l := &Login{
-		Auth: a, Token: bearerToken(MetadataValue(ctx, authorizationKey)), OnBehalfOfUser: MetadataValue(ctx, onBehalfOfUserKey),
+		auth: a, token: bearerToken(MetadataValue(ctx, authorizationKey)), onBehalfOfUser: MetadataValue(ctx, onBehalfOfUserKey),
 		clientVersion: MetadataValue(ctx, ClientVersionKey), userAgent: MetadataValue(ctx, userAgentKey),
 	}
 	if p, ok := peer.FromContext(ctx); ok {
 		if p.Addr != nil {
-			l.Addr = p.Addr.String()
+			l.addr = p.Addr.String()
 		}
 		if info, ok := p.AuthInfo.(grpctls.Info); ok {
-			l.CertificateIdentity, l.CertificateIssued, l.OverTLS = info.Peer, info.NotBefore(), info.HasTLS()
-			if from := MetadataValue(ctx, onBehalfOfAddrKey); from != "" && l.CertificateIdentity.Node != "" {
-				l.Addr, l.forwarded = from, true
+			l.certificateIdentity, l.certificateIssued, l.overTLS = info.Peer, info.NotBefore(), info.HasTLS()
+			if from := MetadataValue(ctx, onBehalfOfAddrKey); from != "" && l.certificateIdentity.Node != "" {
+				l.addr, l.forwarded = from, true
 			}
 		}
 	}
 	return l
 }
+
+// WithLogin returns a context that caches the request's credentials, so that they are parsed and verified only once.
+func (a *Authenticator) WithLogin(ctx context.Context) context.Context {
+	return context.WithValue(ctx, loginKey{}, a.Login(ctx))
+}
+
+// GatewayLogin returns the credentials of a gateway's client.
+func (a *Authenticator) GatewayLogin(token, addr string, certificate grpctls.Info) *Login {
+	return &Login{
+		auth:                a,
+		token:               token,
+		certificateIdentity: certificate.Peer,
+		certificateIssued:   certificate.NotBefore(),
+		addr:                addr,
+		overTLS:             certificate.HasTLS(),
+	}
+}
+
+// Caller identifies the client by the rules that this node has, even while authentication is disabled.
+func (l *Login) Caller() *Caller { return l.callerByRules(l.auth.rules.CachedRules()) }
 
 // MetadataValue returns a value of the request's metadata. Several values are joined, which makes an invalid token of two
 // valid ones.
@@ -86,51 +109,53 @@ func bearerToken(header string) string {
 	return header
 }
 
-// CallerByRules returns the caller by the given rules. It checks the login again only if the rules have changed, or the
+// callerByRules returns the caller by the given rules. It checks the login again only if the rules have changed, or the
 // token has expired.
-func (l *Login) CallerByRules(rules *access.Rules) *Caller {
-	if c := l.lastCaller.Load(); c != nil && c.Rules == rules && !c.tokenExpired() {
+func (l *Login) callerByRules(rules *access.Rules) *Caller {
+	if c := l.lastCaller.Load(); c != nil && c.rules == rules && !c.tokenExpired() {
 		return c
 	}
-	c := l.Identify(rules)
+	c := l.identify(rules)
 	l.lastCaller.Store(c)
 	return c
 }
 
-// Identify checks the login against the rules, even while rights are off.
-func (l *Login) Identify(rules *access.Rules) *Caller {
-	c := &Caller{Login: l, Rules: rules, OnlyCountsDenials: rules.RightsMode() != kvdpb.AccessState_RIGHTS_ON}
+// identify checks the login against the rules, even while authentication is disabled.
+func (l *Login) identify(rules *access.Rules) *Caller {
+	c := &Caller{login: l, rules: rules, onlyCountsDenials: rules.RightsMode() != kvdpb.AccessState_RIGHTS_ON}
 	var err error
 	switch {
-	case l.SocketUser != "":
-		c.Unrestricted = true
-	case l.OnBehalfOfUser != "" && l.CertificateIdentity.Node == "":
-		err = fmt.Errorf("%w: acting on behalf of %.100q requires a node certificate", access.ErrLogin, l.OnBehalfOfUser)
-	case l.OnBehalfOfUser != "":
-		c.User, err = rules.UserByName(l.OnBehalfOfUser)
-	case l.Token != "":
-		c.User, c.token, err = rules.UserByToken(l.Token, l.Auth.Now())
-	case l.HasCertificate():
-		c.User, err = rules.UserByCertificate(l.CertificateIdentity, l.CertificateIssued)
+	case l.socketUser != "":
+		c.unrestricted = true
+	case l.onBehalfOfUser != "" && l.certificateIdentity.Node == "":
+		err = fmt.Errorf("%w: acting on behalf of %.100q requires a node certificate", access.ErrLogin, l.onBehalfOfUser)
+	case l.onBehalfOfUser != "":
+		c.user, err = rules.UserByName(l.onBehalfOfUser)
+	case l.token != "":
+		c.user, c.token, err = rules.UserByToken(l.token, l.auth.now())
+	case l.hasCertificate():
+		c.user, err = rules.UserByCertificate(l.certificateIdentity, l.certificateIssued)
 	default:
-		c.User = rules.Anonymous()
+		c.user = rules.Anonymous()
 	}
 	if err != nil {
-		c.User, c.LoginErr = nil, apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%v", err)
+		c.user, c.loginErr = nil, apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%v", err)
 	}
 	return c
 }
 
 // FairShareKey returns whose fair share of the node's resources the caller uses: the user's name, or the address of a caller
 // who has not logged in.
-func (l *Login) FairShareKey(rules *access.Rules) string {
+func (l *Login) FairShareKey() string { return l.fairShareKey(l.auth.rules.CachedRules()) }
+
+func (l *Login) fairShareKey(rules *access.Rules) string {
 	if rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF {
-		return l.Addr
+		return l.addr
 	}
-	if c := l.CallerByRules(rules); c.User != nil && c.User != rules.Anonymous() {
-		return c.User.Name
+	if c := l.callerByRules(rules); c.user != nil && c.user != rules.Anonymous() {
+		return c.user.Name
 	}
-	return l.Addr
+	return l.addr
 }
 
 // HTTPCaller returns who requests a page, by the rules that this node has. It returns nil while the node has none, because
@@ -141,33 +166,30 @@ func (a *Authenticator) HTTPCaller(r *http.Request) *Caller {
 		return nil
 	}
 	if rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF {
-		return UnrestrictedCaller
+		return unrestrictedCaller
 	}
-	return a.HTTPLogin(r).CallerByRules(rules)
+	return a.httpLogin(r).callerByRules(rules)
 }
 
-// HTTPLogin returns what the caller of a page has presented. Programs that cannot send a bearer token send it as the
+// httpLogin returns what the caller of a page has presented. Programs that cannot send a bearer token send it as the
 // password of any user.
-func (a *Authenticator) HTTPLogin(r *http.Request) *Login {
+func (a *Authenticator) httpLogin(r *http.Request) *Login {
 	l := &Login{
-		Auth: a, Token: bearerToken(r.Header.Get(authorizationKey)), OnBehalfOfUser: r.Header.Get(onBehalfOfUserKey),
-		Addr: r.RemoteAddr, OverTLS: r.TLS != nil, userAgent: r.UserAgent(),
+		auth: a, token: bearerToken(r.Header.Get(authorizationKey)), onBehalfOfUser: r.Header.Get(onBehalfOfUserKey),
+		addr: r.RemoteAddr, overTLS: r.TLS != nil, userAgent: r.UserAgent(),
 	}
 	if _, password, ok := r.BasicAuth(); ok {
-		l.Token = password
+		l.token = password
 	}
 	if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
 		cert := r.TLS.PeerCertificates[0]
-		l.CertificateIdentity, _ = secure.IdentityOf(cert) // the handshake refuses a certificate without a unique name
-		l.CertificateIssued = cert.NotBefore
+		l.certificateIdentity, _ = secure.IdentityOf(cert) // the handshake refuses a certificate without a unique name
+		l.certificateIssued = cert.NotBefore
 	}
 	return l
 }
 
-// HasCertificate reports whether the caller has shown a certificate of its own.
-func (l *Login) HasCertificate() bool {
-	return !l.forwarded && (l.CertificateIdentity.Node != "" || l.CertificateIdentity.User != "" || len(l.CertificateIdentity.Names) > 0)
+// hasCertificate reports whether the caller has shown a certificate of its own.
+func (l *Login) hasCertificate() bool {
+	return !l.forwarded && (l.certificateIdentity.Node != "" || l.certificateIdentity.User != "" || len(l.certificateIdentity.Names) > 0)
 }
-
-// ClientVersionKey is the metadata key with the client's version.
-const ClientVersionKey = "kvd-client"

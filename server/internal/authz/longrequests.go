@@ -40,8 +40,8 @@ func (a *Authenticator) AuthorizeWhileOpen(ctx context.Context, authorize func(*
 		delete(a.authorizedRequests.openRequests, r)
 		a.authorizedRequests.mu.Unlock()
 	}
-	// Authorize the request after it was added: reauthorize may have run for newer rules just before.
-	if err := authorize(a.Caller(context.WithValue(ctx, LoginKey{}, r.login))); err != nil {
+	// Authorize the request after it was added: Reauthorize may have run for newer rules just before.
+	if err := authorize(a.Caller(context.WithValue(ctx, loginKey{}, r.login))); err != nil {
 		done()
 		return nil, err
 	}
@@ -53,9 +53,9 @@ func (a *Authenticator) AuthorizeWhileOpen(ctx context.Context, authorize func(*
 func (a *Authenticator) Reauthorize(_ context.Context, rules *access.Rules) {
 	a.authorizedRequests.lastRules.Store(rules)
 	for _, r := range a.listLongRequests() {
-		c := UnrestrictedCaller
+		c := unrestrictedCaller
 		if rules.RightsMode() != kvdpb.AccessState_RIGHTS_OFF {
-			c = r.login.CallerByRules(rules)
+			c = r.login.callerByRules(rules)
 		}
 		if err := r.authorize(c); err != nil {
 			r.cancel(err)
@@ -72,7 +72,7 @@ func (a *Authenticator) EndExpiredRequests() {
 	}
 	for _, r := range a.listLongRequests() {
 		if c := r.login.lastCaller.Load(); c != nil && c.tokenExpired() {
-			if err := r.authorize(r.login.CallerByRules(rules)); err != nil {
+			if err := r.authorize(r.login.callerByRules(rules)); err != nil {
 				r.cancel(err)
 			}
 		}

@@ -1,6 +1,8 @@
 package authz
 
 import (
+	"iter"
+	"maps"
 	"strings"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -9,7 +11,7 @@ import (
 
 // rpc has the settings for one method.
 type rpc struct {
-	AuditLevel audit.Level // lowest audit level at which the calls get a line
+	auditLevel audit.Level // lowest audit level at which the calls get a line
 	readOnly   bool        // onlyReads or mayChange
 }
 
@@ -21,12 +23,12 @@ const (
 	mayChange = false
 )
 
-// RPCs has all methods of kvd's own services. Batch counts as a read, because the node checks each of its messages later.
+// rpcs has all methods of kvd's own services. Batch counts as a read, because the node checks each of its messages later.
 // Hold does, because it only delays writes.
 //
 // These settings are not options in kvd.proto, because each program with the Go client would then link the descriptors of
 // protobuf's own options. TestRPCsAreListed keeps the table complete.
-var RPCs = map[string]rpc{
+var rpcs = map[string]rpc{
 	kvdpb.KV_Put_FullMethodName:         {audit.LevelWrite, mayChange},
 	kvdpb.KV_Delete_FullMethodName:      {audit.LevelWrite, mayChange},
 	kvdpb.KV_DeleteRange_FullMethodName: {audit.LevelWrite, mayChange},
@@ -88,9 +90,18 @@ var RPCs = map[string]rpc{
 	kvdpb.Access_GetAccessRecords_FullMethodName: {audit.LevelAdmin, onlyReads},
 }
 
+// Methods returns the full names of all methods of kvd's own services.
+func Methods() iter.Seq[string] { return maps.Keys(rpcs) }
+
+// AuditLevel returns the lowest audit level at which a method's requests are logged. known is false if it is not among Methods.
+func AuditLevel(method string) (level audit.Level, known bool) {
+	r, known := rpcs[method]
+	return r.auditLevel, known
+}
+
 // IsMutating reports whether a call may change something.
 func IsMutating(method string) bool {
-	r, known := RPCs[method]
+	r, known := rpcs[method]
 	return known && !r.readOnly
 }
 

@@ -18,9 +18,9 @@ func TestRPCsAreListed(t *testing.T) {
 			s := f.Services().Get(i)
 			for j := range s.Methods().Len() {
 				name := fmt.Sprintf("/%s/%s", s.FullName(), s.Methods().Get(j).Name())
-				if r, ok := RPCs[name]; !ok {
+				if r, ok := rpcs[name]; !ok {
 					t.Errorf("%s is not in rpcs", name)
-				} else if r.AuditLevel == audit.LevelWrite && r.readOnly {
+				} else if r.auditLevel == audit.LevelWrite && r.readOnly {
 					t.Errorf("%s is audited as a write, but counts as a read", name)
 				}
 				methods++
@@ -28,7 +28,7 @@ func TestRPCsAreListed(t *testing.T) {
 		}
 		return true
 	})
-	if methods != len(RPCs) {
-		t.Errorf("rpcs has %d methods, there are %d", len(RPCs), methods)
+	if methods != len(rpcs) {
+		t.Errorf("rpcs has %d methods, there are %d", len(rpcs), methods)
 	}
 }

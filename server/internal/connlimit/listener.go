@@ -57,6 +57,8 @@ type unusedConn struct {
 	acceptedAt time.Time
 }
 
+// New limits a listener. port names it in logs and metrics, and share is its part of the available files, in sixteenths.
+// All listeners of a node use the same counter.
 func New(inner net.Listener, port string, share int64, all *HostConnCounter, log *slog.Logger) *Listener {
 	l := &Listener{
 		Listener:        inner,

@@ -2,11 +2,9 @@ package grpcapi
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
@@ -22,29 +20,15 @@ var _ kvdpb.AccessServer = (*accessService)(nil)
 // WhoAmI implements kvdpb.AccessServer. While rights are on, a caller without a login gets no information about the node or
 // the cluster, and does not advance the node's clock.
 func (s *accessService) WhoAmI(ctx context.Context, req *kvdpb.WhoAmIRequest) (*kvdpb.WhoAmIResponse, error) {
-	rules, l := s.shardNode.KnownAccess(), s.auth.Login(ctx)
-	c := l.Identify(rules)
-	noUser := c.LoginErr != nil && l.Token == "" && l.OnBehalfOfUser == "" && rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF
-	if noUser { // while rights are off, certificates may be for TLS alone, without a user
-		c = &authz.Caller{Login: l, Rules: rules, User: rules.Anonymous()}
+	resp, nodeInfo, err := s.auth.WhoAmI(ctx)
+	if err != nil {
+		return nil, s.statusError(err, nil)
 	}
-	if c.LoginErr != nil {
-		return nil, s.statusError(c.LoginErr, nil)
-	}
-	resp := &kvdpb.WhoAmIResponse{User: c.Name(), Credential: c.Credential(), Rights: rules.RightsMode(), Tls: l.OverTLS, ReadOnly: rules.ReadOnly()}
-	if noUser {
-		resp.Credential = fmt.Sprintf("the certificate of %v, which does not identify a user", l.CertificateIdentity)
-	}
-	if c.HasLogin() || rules.RightsMode() != kvdpb.AccessState_RIGHTS_ON {
-		if err := s.admitRequest(authz.UnrestrictedCaller.RequireLoginUnlessObserving(), req.Header); err != nil { // authorized by the authenticator
+	if nodeInfo.Err() == nil {
+		if err := s.admitRequest(nodeInfo, req.Header); err != nil {
 			return nil, s.statusError(err, nil)
 		}
 		resp.Header, resp.Node = s.responseHeader(0), s.nodeName
-	}
-	if c.User != nil {
-		resp.Roles, resp.Grants = c.User.Roles(), c.User.Grants()
-	} else { // by the administrator's socket
-		resp.Roles, resp.Grants = []string{"admin"}, []*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_ADMIN}}
 	}
 	return resp, nil
 }
@@ -95,13 +79,14 @@ func (s *accessService) GetCallers(ctx context.Context, req *kvdpb.GetCallersReq
 	if err := s.admitRequest(c.RequireView(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
+	callers, since := s.auth.RecentCallers()
 	resp := &kvdpb.GetCallersResponse{
 		Header:  s.responseHeader(0),
 		Node:    s.nodeName,
-		Callers: s.auth.CallerRecords.List(s.auth.Now()),
-		SinceMs: uint64(s.auth.CallerRecords.StartTime.UnixMilli()),
+		Callers: callers,
+		SinceMs: uint64(since.UnixMilli()),
 	}
-	if !c.Unrestricted && !c.OnlyCountsDenials && !c.User.HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
+	if !c.OnlyCountsDenials() && !c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
 		for _, one := range resp.Callers {
 			one.Example = "" // it names keys, which users with the role view may not know
 		}

@@ -1,7 +1,6 @@
 package grpcapi
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,7 +16,6 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/server/internal/apierr"
-	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/access"
 )
@@ -52,11 +50,8 @@ func (s *accessService) changeAccess(ctx context.Context, req *kvdpb.ChangeAcces
 	if err := checkQuotaLevel(req.Change, s.featureLevel()); err != nil {
 		return nil, err
 	}
-	by, err := s.authorizeChange(ctx, req.Change)
-	if err != nil {
-		return nil, err
-	}
-	if err := s.admitRequest(authz.UnrestrictedCaller.RequireLoginUnlessObserving(), req.Header); err != nil { // authorized above
+	by, perm := s.auth.AuthorizeAccessChange(ctx, req.Change)
+	if err := s.admitRequest(perm, req.Header); err != nil {
 		return nil, err
 	}
 	change, token, err := prepareChange(req.Change)
@@ -79,59 +74,6 @@ func (s *accessService) changeAccess(ctx context.Context, req *kvdpb.ChangeAcces
 		_ = notify.Pause(ctx, time.Second)
 	}
 	return resp, nil
-}
-
-// authorizeChange returns who makes a change, for the log, or an error if the caller may not make it.
-//
-// Only administrators change users and rights, even while rights are off: otherwise the first caller could take over
-// the cluster. There are two exceptions: operators may change quotas, and as long as there is no administrator,
-// everybody may require TLS, and callers with a certificate of the cluster may allow plaintext again.
-func (s *accessService) authorizeChange(ctx context.Context, change *kvdpb.AccessChange) (by string, err error) {
-	l := s.auth.Login(ctx)
-	if l.SocketUser != "" {
-		if change.GetRights() == kvdpb.AccessState_RIGHTS_ON {
-			return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
-				"authentication cannot be enabled through the admin socket, to prevent a lockout: use --endpoints HOST:PORT with an "+
-					"administrator's token or certificate")
-		}
-		return "the socket (" + l.SocketUser + ")", nil
-	}
-	if change.GetQuota() != nil { // a quota gives nobody access
-		c := s.caller(ctx)
-		return c.Name(), c.RequireOperate().Err()
-	}
-	rules, err := s.shardNode.Access(ctx)
-	if err != nil {
-		return "", err
-	}
-	c := l.Identify(rules)
-	tls, isTLS := change.What.(*kvdpb.AccessChange_Tls)
-	switch {
-	case rules.RightsMode() == kvdpb.AccessState_RIGHTS_ON:
-		if err := c.RequireAdmin().Err(); err != nil {
-			return "", err
-		}
-	case isTLS && !rules.HasAdministrator(): // there may be no users yet
-		if tls.Tls != kvdpb.AccessState_TLS_REQUIRE && !l.HasCertificate() {
-			return "", apierr.Errorf(kvdpb.Reason_REASON_DENIED,
-				"without TLS, anyone who can reach the nodes could impersonate one: connect with a certificate from this cluster "+
-					"(--tls-dir), or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`")
-		}
-		return cmp.Or(c.Name(), l.CertificateIdentity.String()), nil
-	case c.LoginErr != nil:
-		return "", c.LoginErr
-	case !c.User.HasClusterGrant(kvdpb.Grant_KIND_ADMIN):
-		return "", apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not change users or permissions, even while authentication is "+
-			"disabled: authenticate as an administrator, or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", c.User.Name)
-	}
-	if change.GetRights() == kvdpb.AccessState_RIGHTS_ON && c.Credential() == "" {
-		return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
-			"to prevent a lockout, only an administrator can enable authentication: use an administrator's token or certificate")
-	}
-	if c.Credential() == "" {
-		return c.Name(), nil
-	}
-	return c.Name() + " by " + c.Credential(), nil
 }
 
 // createdToken is a new token. Its text is only in the answer to the caller.

@@ -19,7 +19,7 @@ import (
 //  5. The space on the disks of the shards that would get new data.
 func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) (t *txn, size int, err error) {
 	if op.HasUnknown() {
-		return nil, 0, errUnknownFields(m.ctx)
+		return nil, 0, m.errUnknownFields(m.ctx)
 	}
 	if err := checkAttempt(m.attempt.clientID, op.Seq, m.attempt.revisionAtFirstTry); err != nil {
 		return nil, 0, err

@@ -17,28 +17,30 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
-// auditor writes lines into the audit log, one for each call or message. Its interceptors run before the
+// Auditor writes lines into the audit log, one for each call or message. Its interceptors run before the
 // authenticator's, because denied calls have lines, too. It is nil on a node without an audit log.
-type auditor struct {
-	Log           *audit.Log
+type Auditor struct {
+	log           *audit.Log
 	auth          *authz.Authenticator
+	now           func() time.Time
+	failedLogins  failedLoginLimiter
 	repeatedCalls repeatedCalls
 }
 
 // NewAuditor returns the auditor of a log; nil: there is none.
-func NewAuditor(log *audit.Log, auth *authz.Authenticator) *auditor {
+func NewAuditor(log *audit.Log, auth *authz.Authenticator, now func() time.Time) *Auditor {
 	if log == nil {
 		return nil
 	}
-	return &auditor{Log: log, auth: auth}
+	return &Auditor{log: log, auth: auth, now: now}
 }
 
 // rightsChangeLogTimeout bounds how long a change of rights waits until its line is written.
 const rightsChangeLogTimeout = 5 * time.Second
 
-func (a *auditor) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (a *Auditor) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	began := time.Now()
-	ctx = context.WithValue(ctx, authz.LoginKey{}, a.auth.Login(ctx)) // the authenticator reuses this login
+	ctx = a.auth.WithLogin(ctx) // the authenticator reuses this login
 	resp, err := handler(ctx, req)
 	e := a.entryForCall(ctx, info.FullMethod, req, err, began)
 	if e == nil {
@@ -50,32 +52,32 @@ func (a *auditor) interceptUnary(ctx context.Context, req any, info *grpc.UnaryS
 	if changed, ok := resp.(*kvdpb.ChangeAccessResponse); ok && err == nil {
 		a.logChange(ctx, e, changed)
 	} else {
-		a.Log.Add(e)
+		a.log.Add(e)
 	}
 	return resp, err
 }
 
 // logChange writes the line of a change of rights before the change is answered. If that fails, the answer says so, and the
 // change remains in force: a full disk must not keep a stolen token valid.
-func (a *auditor) logChange(ctx context.Context, e *audit.Entry, resp *kvdpb.ChangeAccessResponse) {
+func (a *Auditor) logChange(ctx context.Context, e *audit.Entry, resp *kvdpb.ChangeAccessResponse) {
 	if resp.TokenId != "" {
 		e.Description += " " + resp.TokenId
 	}
 	ctx, cancel := context.WithTimeout(ctx, rightsChangeLogTimeout)
 	defer cancel()
-	if err := a.Log.AddAndWait(ctx, e); err != nil {
+	if err := a.log.AddAndWait(ctx, e); err != nil {
 		resp.Notes = append(resp.Notes, fmt.Sprintf("this change may be missing from the node's audit log: %v", err))
 	}
 }
 
-func (a *auditor) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+func (a *Auditor) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	s := &auditedStream{
-		ServerStream: ss, ctx: context.WithValue(ss.Context(), authz.LoginKey{}, a.auth.Login(ss.Context())),
+		ServerStream: ss, ctx: a.auth.WithLogin(ss.Context()),
 		auditor: a, method: info.FullMethod, startTime: time.Now(),
 		lineWritten: info.IsClientStream, // its messages have lines of their own
 	}
 	err := handler(srv, s)
-	if !s.lineWritten || IsDenial(AuditResultOf(err)) {
+	if !s.lineWritten || isDenial(auditResultOf(err)) {
 		s.writeLine(err)
 	}
 	return err
@@ -86,7 +88,7 @@ func (a *auditor) interceptStream(srv any, ss grpc.ServerStream, info *grpc.Stre
 type auditedStream struct {
 	grpc.ServerStream
 	ctx         context.Context //nolint:containedctx // of the stream
-	auditor     *auditor
+	auditor     *Auditor
 	method      string
 	startTime   time.Time
 	req         any
@@ -113,70 +115,60 @@ func (s *auditedStream) SendMsg(m any) error {
 
 func (s *auditedStream) writeLine(err error) {
 	if e := s.auditor.entryForCall(s.ctx, s.method, s.req, err, s.startTime); e != nil {
-		s.auditor.Log.Add(e)
+		s.auditor.log.Add(e)
 	}
 }
 
 // entryForCall returns the line for a call, or nil if it has none.
-func (a *auditor) entryForCall(ctx context.Context, method string, req any, err error, began time.Time) *audit.Entry {
-	r, known := authz.RPCs[method]
-	level := r.AuditLevel
+func (a *Auditor) entryForCall(ctx context.Context, method string, req any, err error, began time.Time) *audit.Entry {
+	level, known := authz.AuditLevel(method)
 	if lock, ok := req.(*kvdpb.LockRequest); ok && isForcedRelease(lock.Op) {
 		level = audit.LevelAdmin
 	}
-	c, result := a.caller(ctx), AuditResultOf(err)
-	if a.repeatedCalls.isRepetition(method, c, req, result, a.auth.Now()) {
+	c, result := a.caller(ctx), auditResultOf(err)
+	if a.repeatedCalls.isRepetition(method, c, req, result, a.now()) {
 		level = audit.LevelAll
 	}
-	wanted := (known && a.Log.Enabled(level)) || IsDenial(result)
-	if !wanted && !hasAuditedKeys(c.User) {
+	wanted := (known && a.log.Enabled(level)) || isDenial(result)
+	if !wanted && !hasAuditedKeys(c.User()) {
 		return nil
 	}
 	target := targetOfRequest(req)
-	if !wanted && !target.isAudited(c.User) {
+	if !wanted && !target.isAudited(c.User()) {
 		return nil
 	}
 	skipped := ""
-	if result == ResultUnauthenticated {
-		note, ok := a.auth.FailedLogins.Allow(c.Login.Addr, a.auth.Now())
+	if result == resultUnauthenticated {
+		note, ok := a.failedLogins.allow(c.Addr(), a.now())
 		if !ok {
 			return nil
 		}
 		skipped = note
 	}
-	e := a.NewEntry(c, authz.CallName(method), target.op, result, began)
+	e := a.newEntry(c, authz.CallName(method), target.op, result, began)
 	e.Description = target.description
-	if result == ResultUnauthenticated {
+	if result == resultUnauthenticated {
 		e.Description = status.Convert(err).Message() + skipped // says why the login failed
 	}
 	e.AddKeys(target.keys, target.ranges)
 	return e
 }
 
-// NewEntry returns an entry without keys.
-func (a *auditor) NewEntry(c *authz.Caller, call, op, result string, began time.Time) *audit.Entry {
+// newEntry returns an entry without keys.
+func (a *Auditor) newEntry(c *authz.Caller, call, op, result string, began time.Time) *audit.Entry {
 	return &audit.Entry{
-		Time: a.auth.Now(), User: c.Name(), Credential: AuditCredential(c), CallerAddr: c.Login.Addr,
-		Call: call, Op: op, Result: result, AllKeys: a.Log.Enabled(audit.LevelWrite), Duration: time.Since(began),
+		Time: a.now(), User: c.Name(), Credential: c.AuditCredential(), CallerAddr: c.Addr(),
+		Call: call, Op: op, Result: result, AllKeys: a.log.Enabled(audit.LevelWrite), Duration: time.Since(began),
 	}
-}
-
-// AuditCredential returns how a caller has logged in, in the form token:ID.
-func AuditCredential(c *authz.Caller) string {
-	cred := strings.Replace(c.Credential(), " ", ":", 1)
-	if c.Login != nil && c.Login.SocketUser != "" {
-		cred += ":" + c.Login.SocketUser
-	}
-	return cred
 }
 
 // caller returns who makes a call, even while rights are off.
-func (a *auditor) caller(ctx context.Context) *authz.Caller {
-	return a.auth.Login(ctx).CallerByRules(a.auth.Rules.CachedRules())
+func (a *Auditor) caller(ctx context.Context) *authz.Caller {
+	return a.auth.Login(ctx).Caller()
 }
 
 // logWatch writes the line of a new watch, which the node may have refused.
-func (a *auditor) logWatch(ctx context.Context, create *kvdpb.WatchCreate, err *kvdpb.Error, began time.Time) {
+func (a *Auditor) logWatch(ctx context.Context, create *kvdpb.WatchCreate, err *kvdpb.Error, began time.Time) {
 	if a == nil {
 		return
 	}
@@ -185,12 +177,12 @@ func (a *auditor) logWatch(ctx context.Context, create *kvdpb.WatchCreate, err *
 		failed = apierr.StatusOf(err)
 	}
 	if e := a.entryForCall(ctx, kvdpb.KV_Watch_FullMethodName, create, failed, began); e != nil {
-		a.Log.Add(e)
+		a.log.Add(e)
 	}
 }
 
 // logBatch writes the lines of a message: one for all operations of the same kind with the same result.
-func (a *auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *kvdpb.BatchResponse, began time.Time) {
+func (a *Auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *kvdpb.BatchResponse, began time.Time) {
 	if a == nil {
 		return
 	}
@@ -201,17 +193,17 @@ func (a *auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *k
 			failed = resp.Error
 		}
 		result := auditResultOfError(failed)
-		wanted := a.Log.Enabled(level) || IsDenial(result)
-		if !wanted && !hasAuditedKeys(c.User) {
+		wanted := a.log.Enabled(level) || isDenial(result)
+		if !wanted && !hasAuditedKeys(c.User()) {
 			return
 		}
 		target := op()
-		if !wanted && !target.isAudited(c.User) {
+		if !wanted && !target.isAudited(c.User()) {
 			return
 		}
 		i := slices.IndexFunc(lines, func(e *audit.Entry) bool { return e.Op == target.op && e.Result == result })
 		if i < 0 {
-			i, lines = len(lines), append(lines, a.NewEntry(c, "Batch", target.op, result, began))
+			i, lines = len(lines), append(lines, a.newEntry(c, "Batch", target.op, result, began))
 		}
 		lines[i].AddKeys(target.keys, target.ranges)
 		lines[i].Revision = max(lines[i].Revision, rev)
@@ -242,20 +234,20 @@ func (a *auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *k
 		add(audit.LevelAll, failed, 0, func() callTarget { return callTarget{op: "keep-alive"} })
 	}
 	for _, e := range lines {
-		a.Log.Add(e)
+		a.log.Add(e)
 	}
 }
 
 // Results of calls whose caller lacks a permission.
 const (
-	ResultDenied          = "denied"
-	ResultUnauthenticated = "unauthenticated"
+	resultDenied          = "denied"
+	resultUnauthenticated = "unauthenticated"
 )
 
-func IsDenial(result string) bool { return result == ResultDenied || result == ResultUnauthenticated }
+func isDenial(result string) bool { return result == resultDenied || result == resultUnauthenticated }
 
-// AuditResultOf returns the result of a call in the audit log: ok, or the reason of its error.
-func AuditResultOf(err error) string {
+// auditResultOf returns the result of a call in the audit log: ok, or the reason of its error.
+func auditResultOf(err error) string {
 	if err == nil {
 		return "ok"
 	}

@@ -98,7 +98,7 @@ func TestAuditLinesHaveNoSecrets(t *testing.T) {
 			t.Errorf("%s does not name its keys: %s", name, text)
 		}
 	}
-	for method := range authz.RPCs {
+	for method := range authz.Methods() {
 		service, name, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/")
 		d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service))
 		if err != nil {

@@ -49,7 +49,7 @@ func (s *backupService) routeRequest(perm authz.Permission, h *kvdpb.Header) (*s
 // checkOutcome returns the status for err, or for an outcome that is not OK.
 func (s *backupService) checkOutcome(r *shard.Replica, out *fsm.Outcome, err error) error {
 	if err == nil && out.Code != fsm.OK {
-		err = &apierr.Error{s.outcomeError(r, out)}
+		err = &apierr.Error{Proto: s.outcomeError(r, out)}
 	}
 	if err != nil {
 		return s.statusError(err, r)

@@ -280,7 +280,7 @@ func (b *batchStream) writeRemainingAnswers(why error) error {
 func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) *kvdpb.BatchResponse {
 	err := checkBatch(req)
 	if err == nil && len(req.Writes) > 0 && req.HasUnknown() {
-		err = errUnknownFields(ctx)
+		err = b.errUnknownFields(ctx)
 	}
 	if err != nil {
 		return b.errorResponse(err, 0)

@@ -71,8 +71,8 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 		return r, err
 	}
 	l := &readLatch{shard: r.ID(), duration: h.Duration, readOnly: readOnly, forTxn: req.Exclusive, failsIfBusy: !req.Patient}
-	if c.User != nil {
-		l.user = c.User.ID
+	if c.User() != nil {
+		l.user = c.User().ID
 	}
 	return r, s.latchForRead(ctx, r, h, l)
 }

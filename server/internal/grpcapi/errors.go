@@ -25,7 +25,7 @@ func (s *service) apiErrorOf(err error, shardID uint32) *kvdpb.Error {
 // outcomeError returns the error for an outcome other than OK.
 func (s *service) outcomeError(r *shard.Replica, out *fsm.Outcome) *kvdpb.Error {
 	if out.Code == fsm.LeaseNotFound {
-		return authz.ErrLeaseNotFound.Proto // the same error as for another user's lease: see leaseowner.go
+		return authz.ErrLeaseNotFound.Proto // the same error as for another user's lease
 	}
 	e := apierr.OutcomeErrorWithoutShard(out)
 	e.Proto.Shard, e.Proto.Epoch = r.ID(), s.epoch()

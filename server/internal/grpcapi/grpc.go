@@ -6,7 +6,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
@@ -30,9 +29,10 @@ const (
 )
 
 // newGRPCServer returns the server for the client port. credentials are nil if the port has no TLS.
-func newGRPCServer(m *metrics, c *inFlightCalls, auth *authz.Authenticator, a *auditor, s *service, credentials credentials.TransportCredentials) *grpc.Server {
-	unary, stream := []grpc.UnaryServerInterceptor{c.interceptUnary, m.interceptUnary}, []grpc.StreamServerInterceptor{c.interceptStream, m.interceptStream}
-	if a != nil {
+func newGRPCServer(s *service, calls *inFlightCalls, credentials credentials.TransportCredentials) *grpc.Server {
+	unary := []grpc.UnaryServerInterceptor{calls.interceptUnary, s.metrics.interceptUnary}
+	stream := []grpc.StreamServerInterceptor{calls.interceptStream, s.metrics.interceptStream}
+	if a := s.auditor; a != nil {
 		unary, stream = append(unary, a.interceptUnary), append(stream, a.interceptStream)
 	}
 	return grpc.NewServer(append(s.memory.ServerOptions(),
@@ -46,8 +46,8 @@ func newGRPCServer(m *metrics, c *inFlightCalls, auth *authz.Authenticator, a *a
 		grpc.WaitForHandlers(true),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: minClientPingInterval, PermitWithoutStream: true}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: serverPingInterval, Timeout: serverPingTimeout}),
-		grpc.ChainUnaryInterceptor(append(unary, auth.InterceptUnary, s.measureCall, refuseUnknownFields, s.awaitResponseMemory)...),
-		grpc.ChainStreamInterceptor(append(stream, auth.InterceptStream)...),
+		grpc.ChainUnaryInterceptor(append(unary, s.auth.InterceptUnary, s.measureCall, s.rejectUnknownFields, s.awaitResponseMemory)...),
+		grpc.ChainStreamInterceptor(append(stream, s.auth.InterceptStream)...),
 	)...)
 }
 
@@ -55,19 +55,19 @@ func newGRPCServer(m *metrics, c *inFlightCalls, auth *authz.Authenticator, a *a
 func registerReflection(s *grpc.Server) { reflection.Register(s) }
 
 // newAdminGRPCServer returns the server for the administrator's socket. It only has the service Access.
-func newAdminGRPCServer(m *metrics, c *inFlightCalls, service *accessService) *grpc.Server {
-	unary := []grpc.UnaryServerInterceptor{c.interceptUnary, m.interceptUnary, service.auth.InterceptSocketCall}
+func newAdminGRPCServer(service *accessService, calls *inFlightCalls) *grpc.Server {
+	unary := []grpc.UnaryServerInterceptor{calls.interceptUnary, service.metrics.interceptUnary, service.auth.InterceptSocketCall}
 	if service.auditor != nil {
 		unary = append(unary, service.auditor.interceptUnary)
 	}
 	s := grpc.NewServer(
-		grpc.Creds(authz.SocketCredentials{insecure.NewCredentials()}),
+		grpc.Creds(authz.SocketCredentials()),
 		grpc.ForceServerCodecV2(wire.Codec{}),
 		grpc.MaxRecvMsgSize(MaxMessageBytes),
 		grpc.MaxSendMsgSize(MaxMessageBytes),
 		grpc.ConnectionTimeout(connlimit.HandshakeTimeout),
 		grpc.WaitForHandlers(true),
-		grpc.ChainUnaryInterceptor(append(unary, service.auth.InterceptUnary, refuseUnknownFields)...),
+		grpc.ChainUnaryInterceptor(append(unary, service.auth.InterceptUnary, service.rejectUnknownFields)...),
 	)
 	kvdpb.RegisterAccessServer(s, service)
 	return s

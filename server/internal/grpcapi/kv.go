@@ -72,7 +72,7 @@ func (s *kvService) executeSingleWrite(
 		return r, nil, err
 	}
 	if e := results[0].Error; e != nil {
-		return r, nil, &apierr.Error{e}
+		return r, nil, &apierr.Error{Proto: e}
 	}
 	return r, results[0], nil
 }
@@ -155,7 +155,7 @@ func (s *kvService) deleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 		return r, nil, err
 	}
 	if out.Code != fsm.OK {
-		return r, nil, &apierr.Error{s.outcomeError(r, out)}
+		return r, nil, &apierr.Error{Proto: s.outcomeError(r, out)}
 	}
 	return r, out, nil
 }

@@ -88,7 +88,7 @@ func withOwnedSlots(err error, r *shard.Replica) error {
 	}
 	pb := proto.CloneOf(own.Proto)
 	pb.OwnedSlots = ownedSlots(r)[:]
-	return &apierr.Error{pb}
+	return &apierr.Error{Proto: pb}
 }
 
 // isFirstReleaseClient reports whether a client is of the first release, which knows no layouts. Such a client reads a range

@@ -13,16 +13,16 @@ import (
 // ownerOfNewLease returns the id of the user who owns a lease that the call creates; 0: nobody. It identifies the user even
 // while rights are off, so that the lease has an owner once they are on.
 func (s *service) ownerOfNewLease(ctx context.Context) uint64 {
-	c := s.auth.Login(ctx).CallerByRules(s.auth.Rules.CachedRules())
-	if c.User == nil {
+	c := s.auth.Login(ctx).Caller()
+	if c.User() == nil {
 		return 0
 	}
-	return s.shardNode.LeaseOwner(c.User.ID)
+	return s.shardNode.LeaseOwner(c.User().ID)
 }
 
 // authorizeRemoteLease is AuthorizeLease for a shard that may have to ask another one for the lease's owner.
 func (s *service) authorizeRemoteLease(ctx context.Context, c *authz.Caller, r *shard.Replica, id uint64, use authz.LeaseRule) (uint64, error) {
-	if c.Unrestricted || id == 0 {
+	if c.Unrestricted() || id == 0 {
 		return id, nil
 	}
 
@@ -43,7 +43,7 @@ func (s *service) authorizeRemoteLease(ctx context.Context, c *authz.Caller, r *
 
 // authorizeTxnLeases is authorizeRemoteLease for the leases to which a transaction attaches keys.
 func (s *service) authorizeTxnLeases(ctx context.Context, c *authz.Caller, r *shard.Replica, t *txn) error {
-	if c.Unrestricted || !t.attachesLeases {
+	if c.Unrestricted() || !t.attachesLeases {
 		return nil
 	}
 	ids := make(map[uint64]uint64)

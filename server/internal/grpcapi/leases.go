@@ -97,7 +97,7 @@ func (s *leaseService) proposeLease(ctx context.Context, r *shard.Replica, at *k
 	g.Commands = []*logpb.Command{{Seq: at.GetSeq(), Op: &logpb.Command_Lease{Lease: op}}}
 	out, err := r.ProposeInTurn(ctx, g, 0)
 	if err == nil && out.Code != fsm.OK {
-		return nil, &apierr.Error{s.outcomeError(r, out)}
+		return nil, &apierr.Error{Proto: s.outcomeError(r, out)}
 	}
 	return out, err
 }
@@ -133,7 +133,7 @@ func (s *leaseService) revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest
 	}}}
 	out, err := r.Lessor().Revoke(ctx, g, lease)
 	if err == nil && out.Code != fsm.OK {
-		err = &apierr.Error{s.outcomeError(r, out)}
+		err = &apierr.Error{Proto: s.outcomeError(r, out)}
 	}
 	return r, err
 }
@@ -220,7 +220,7 @@ func (s *leaseService) List(ctx context.Context, req *kvdpb.LeaseListRequest) (*
 		return nil, s.statusError(err, r)
 	}
 	infos, more, err := listVisible(ctx, r.Leases().List, req.After, pageSize(req.Limit), func(info lock.LeaseInfo) (id uint64, mine bool) {
-		return info.ID, c.OnlyCountsDenials || c.MayEndLease(info.Owner)
+		return info.ID, c.OnlyCountsDenials() || c.MayEndLease(info.Owner)
 	})
 	if err == nil {
 		err = s.checkLayout(r, req.Header, nil, nil)

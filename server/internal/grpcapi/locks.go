@@ -313,7 +313,7 @@ func (s *lockService) List(ctx context.Context, req *kvdpb.LockListRequest) (*kv
 		return nil, s.statusError(err, r)
 	}
 	states, more, err := listVisible(ctx, r.Locks().List, string(req.After), pageSize(req.Limit), func(state lock.State) (name string, mine bool) {
-		return state.Name, c.OnlyCountsDenials || c.MayAccessKey(authz.LockGrant, []byte(state.Name))
+		return state.Name, c.OnlyCountsDenials() || c.MayAccessKey(authz.LockGrant, []byte(state.Name))
 	})
 	if err == nil {
 		err = s.checkLayout(r, req.Header, nil, nil)

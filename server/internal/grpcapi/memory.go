@@ -27,7 +27,7 @@ func newPortMemory(b *memory.Budget, auth *authz.Authenticator, log *slog.Logger
 		MaxRequestBytes: MaxMessageBytes,
 		Logger:          log,
 		User: func(ctx context.Context) string {
-			return withoutPort(auth.Login(ctx).FairShareKey(auth.Rules.CachedRules()))
+			return withoutPort(auth.Login(ctx).FairShareKey())
 		},
 		Status: func(err error) error { return apierr.StatusOf(apierr.Convert(err)) },
 	}

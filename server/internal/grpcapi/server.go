@@ -14,7 +14,6 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
-	"github.com/kvd-io/kvd/server/audit"
 	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/server/samples"
 	"github.com/kvd-io/kvd/server/watch"
@@ -33,7 +32,7 @@ type Config struct {
 	Shards      *shard.Node
 	Budget      *memory.Budget
 	Auth        *authz.Authenticator
-	AuditLog    *audit.Log                       // optional
+	Auditor     *Auditor                         // optional
 	Credentials credentials.TransportCredentials // optional
 	Health      grpc_health_v1.HealthServer
 	Samples     *samples.Recorder
@@ -56,13 +55,12 @@ type Server struct {
 
 // New registers all services. The caller serves the listeners.
 func New(cfg Config) *Server {
-	m := newMetrics(cfg.Registry)
-	svc := newService(cfg.Shards, cfg.Budget, cfg.Logger, m, cfg.Auth, NewAuditor(cfg.AuditLog, cfg.Auth), cfg.SlowCall)
+	svc := newService(cfg)
 	access := &accessService{service: svc, nodeName: cfg.Name}
 
 	s := &Server{svc: svc, inFlightCalls: newInFlightCalls()}
-	s.Client = newGRPCServer(m, s.inFlightCalls, cfg.Auth, svc.auditor, svc, cfg.Credentials)
-	s.Admin = newAdminGRPCServer(m, s.inFlightCalls, access)
+	s.Client = newGRPCServer(svc, s.inFlightCalls, cfg.Credentials)
+	s.Admin = newAdminGRPCServer(access, s.inFlightCalls)
 
 	registrar := svc.memory.Registrar(s.Client)
 	kvdpb.RegisterKVServer(registrar, &kvService{service: svc})

@@ -20,11 +20,12 @@ import (
 
 // service is what all gRPC services of the node share. It is safe for concurrent use.
 type service struct {
+	version      string
 	shardNode    *shard.Node
 	log          *slog.Logger
 	metrics      *metrics
 	auth         *authz.Authenticator
-	auditor      *auditor // nil: there is no audit log
+	auditor      *Auditor // nil: there is no audit log
 	slowCalls    *slowCalls
 	traffic      traffic
 	allShards    allShardLoad
@@ -44,13 +45,22 @@ type service struct {
 	workers    *workerPool    // handles the messages of Batch streams
 }
 
-func newService(node *shard.Node, budget *memory.Budget, log *slog.Logger, m *metrics, auth *authz.Authenticator, a *auditor, slow time.Duration) *service {
+func newService(cfg Config) *service {
+	m := newMetrics(cfg.Registry)
 	s := &service{
-		shardNode: node, log: log, metrics: m, auth: auth, auditor: a,
-		slowCalls: &slowCalls{threshold: slow, log: log}, longReads: newLongReads(),
-		memory: newPortMemory(budget, auth, log), rangeSemaphore: share.NewPool(maxConcurrentRanges),
-		watchMemory:      budget.Consumer("client_watches", memory.State),
-		watchDispatchers: watch.NewDispatchers(m.watches), closing: make(chan struct{}),
+		version:          cfg.Version,
+		shardNode:        cfg.Shards,
+		log:              cfg.Logger,
+		metrics:          m,
+		auth:             cfg.Auth,
+		auditor:          cfg.Auditor,
+		slowCalls:        &slowCalls{threshold: cfg.SlowCall, log: cfg.Logger},
+		longReads:        newLongReads(),
+		memory:           newPortMemory(cfg.Budget, cfg.Auth, cfg.Logger),
+		rangeSemaphore:   share.NewPool(maxConcurrentRanges),
+		watchMemory:      cfg.Budget.Consumer("client_watches", memory.State),
+		watchDispatchers: watch.NewDispatchers(m.watches),
+		closing:          make(chan struct{}),
 	}
 	s.workers = newWorkerPool(&s.goroutines, s.closing)
 	return s

@@ -83,6 +83,6 @@ func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvd
 	case fsm.OK, fsm.ElseExecuted, fsm.TicketWaiting, fsm.ConditionFailed, fsm.AttemptVoid:
 		return r, out, nil // all possible results of the attempt
 	default:
-		return r, nil, &apierr.Error{s.outcomeError(r, out)}
+		return r, nil, &apierr.Error{Proto: s.outcomeError(r, out)}
 	}
 }

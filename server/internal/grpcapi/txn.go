@@ -72,7 +72,7 @@ func (m *message) decodeTxn(data []byte) (*txn, error) {
 		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the transaction cannot be decoded: %v", err)
 	}
 	if req.HasUnknown() {
-		return nil, errUnknownFields(m.ctx)
+		return nil, m.errUnknownFields(m.ctx)
 	}
 	req.Header = m.header
 	t, err := newTxn(m.caller, req, m.featureLevel())
@@ -175,7 +175,7 @@ func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophas
 // txnResponse returns the answer to a transaction with an outcome.
 func (s *service) txnResponse(ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, limit *responseLimit) (*kvdpb.TxnResponse, error) {
 	if out.Code != fsm.OK && out.Code != fsm.ElseExecuted {
-		return nil, &apierr.Error{s.outcomeError(r, out)}
+		return nil, &apierr.Error{Proto: s.outcomeError(r, out)}
 	}
 	resp, err := s.readTxnResponse(ctx, r, t, out, limit)
 	if err != nil {

@@ -8,15 +8,14 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/server/internal/authz"
 )
 
-// refuseUnknownFields refuses calls that change something and have fields of a later release. The messages of Batch are
+// rejectUnknownFields rejects calls that change something and have fields of a later release. The messages of Batch are
 // checked by their methods HasUnknown.
-func refuseUnknownFields(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (s *service) rejectUnknownFields(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	unknown := false
 	switch r := req.(type) {
 	case *kvdpb.PutRequest:
@@ -29,18 +28,18 @@ func refuseUnknownFields(ctx context.Context, req any, info *grpc.UnaryServerInf
 		}
 	}
 	if unknown {
-		return nil, apierr.StatusOf(errUnknownFields(ctx).Proto)
+		return nil, apierr.StatusOf(s.errUnknownFields(ctx).Proto)
 	}
 	return handler(ctx, req)
 }
 
 // errUnknownFields returns the error for a write with fields of a later release. If the node ignored them, it might do
 // something else than the client wants.
-func errUnknownFields(ctx context.Context) *apierr.Error {
+func (s *service) errUnknownFields(ctx context.Context) *apierr.Error {
 	install := "the client's release"
 	if md, _ := metadata.FromIncomingContext(ctx); len(md.Get(authz.ClientVersionKey)) > 0 {
 		install = fmt.Sprintf("%s (the client's release)", md.Get(authz.ClientVersionKey)[0])
 	}
 	return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
-		"this node (kvd %s) does not recognize some fields of the request: install %s or later on all nodes", release.Version, install)
+		"this node (kvd %s) does not recognize some fields of the request: install %s or later on all nodes", s.version, install)
 }

@@ -1,4 +1,4 @@
-package authz
+package grpcapi
 
 import (
 	"fmt"
@@ -28,8 +28,8 @@ type failedLogins struct {
 	unloggedCount int       // failed logins since then
 }
 
-// Allow reports whether a failed login from an address gets a line now. If so, note says how many had none before.
-func (l *failedLoginLimiter) Allow(addr string, now time.Time) (note string, ok bool) {
+// allow reports whether a failed login from an address gets a line now. If so, note says how many had none before.
+func (l *failedLoginLimiter) allow(addr string, now time.Time) (note string, ok bool) {
 	if host, _, err := net.SplitHostPort(addr); err == nil {
 		addr = host
 	}

@@ -1,0 +1,94 @@
+package authz
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+)
+
+// WhoAmI describes the caller of a request, even while authentication is disabled. The permission is for information about
+// the node and the cluster, which unauthenticated callers do not get while authentication is enabled.
+func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Permission, error) {
+	rules, l := a.rules.CachedRules(), a.Login(ctx)
+	c := l.identify(rules)
+	credential := c.Credential()
+	if c.loginErr != nil {
+		if l.token != "" || l.onBehalfOfUser != "" || rules.RightsMode() != kvdpb.AccessState_RIGHTS_OFF {
+			return nil, Permission{}, c.loginErr
+		}
+		// While authentication is disabled, a certificate may be for TLS alone.
+		c = &Caller{login: l, rules: rules, user: rules.Anonymous()}
+		credential = fmt.Sprintf("the certificate of %v, which does not identify a user", l.certificateIdentity)
+	}
+
+	resp := &kvdpb.WhoAmIResponse{User: c.Name(), Credential: credential, Rights: rules.RightsMode(), Tls: l.overTLS, ReadOnly: rules.ReadOnly()}
+	if c.user != nil {
+		resp.Roles, resp.Grants = c.user.Roles(), c.user.Grants()
+	} else { // the admin socket
+		resp.Roles, resp.Grants = []string{"admin"}, []*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_ADMIN}}
+	}
+	return resp, Permission{granted: c.HasLogin() || rules.RightsMode() != kvdpb.AccessState_RIGHTS_ON}, nil
+}
+
+// AuthorizeAccessChange returns who makes a change, for the log, and the permission for it.
+//
+// Only administrators change users and permissions, even while authentication is disabled: otherwise the first caller could
+// take over the cluster. There are two exceptions: operators may change quotas, and as long as there is no administrator,
+// any caller may require TLS, and callers with a certificate of the cluster may allow plaintext again.
+func (a *Authenticator) AuthorizeAccessChange(ctx context.Context, change *kvdpb.AccessChange) (by string, perm Permission) {
+	by, err := a.authorizeChange(ctx, change)
+	return by, Permission{granted: err == nil, denial: err}
+}
+
+func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.AccessChange) (by string, err error) {
+	l := a.Login(ctx)
+	if l.socketUser != "" {
+		if change.GetRights() == kvdpb.AccessState_RIGHTS_ON {
+			return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+				"authentication cannot be enabled through the admin socket, to prevent a lockout: use --endpoints HOST:PORT with an "+
+					"administrator's token or certificate")
+		}
+		return "the socket (" + l.socketUser + ")", nil
+	}
+	if change.GetQuota() != nil { // a quota gives nobody access
+		c := a.Caller(ctx)
+		return c.Name(), c.RequireOperate().Err()
+	}
+
+	rules, err := a.rules.CurrentRules(ctx)
+	if err != nil {
+		return "", err
+	}
+	c := l.identify(rules)
+	tls, isTLS := change.What.(*kvdpb.AccessChange_Tls)
+	switch {
+	case rules.RightsMode() == kvdpb.AccessState_RIGHTS_ON:
+		if err := c.RequireAdmin().Err(); err != nil {
+			return "", err
+		}
+	case isTLS && !rules.HasAdministrator(): // there may be no users yet
+		if tls.Tls != kvdpb.AccessState_TLS_REQUIRE && !l.hasCertificate() {
+			return "", apierr.Errorf(kvdpb.Reason_REASON_DENIED,
+				"without TLS, anyone who can reach the nodes could impersonate one: connect with a certificate from this cluster "+
+					"(--tls-dir), or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`")
+		}
+		return cmp.Or(c.Name(), l.certificateIdentity.String()), nil
+	case c.loginErr != nil:
+		return "", c.loginErr
+	case !c.user.HasClusterGrant(kvdpb.Grant_KIND_ADMIN):
+		return "", apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not change users or permissions, even while authentication is "+
+			"disabled: authenticate as an administrator, or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", c.user.Name)
+	}
+
+	if change.GetRights() == kvdpb.AccessState_RIGHTS_ON && c.Credential() == "" {
+		return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+			"to prevent a lockout, only an administrator can enable authentication: use an administrator's token or certificate")
+	}
+	if c.Credential() == "" {
+		return c.Name(), nil
+	}
+	return c.Name() + " by " + c.Credential(), nil
+}
