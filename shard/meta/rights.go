@@ -136,6 +136,14 @@ func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 		if to.Rights != kvdpb.AccessState_RIGHTS_OFF {
 			feature = "permissions"
 		}
+	case *kvdpb.AccessChange_Restore:
+		// restoreKeyspaces runs after the users are committed, which is too late to reject the change.
+		if len(to.Restore.GetSpaces()) > 0 && m.FeatureLevel < level.Replicas {
+			return Refuse("some nodes may not support keyspaces: run `kvctl upgrade finish`")
+		}
+		if to.Restore.GetState().GetRights() != kvdpb.AccessState_RIGHTS_OFF {
+			feature = "permissions"
+		}
 	case *kvdpb.AccessChange_Tls:
 		if to.Tls == kvdpb.AccessState_TLS_REQUIRE {
 			feature = "TLS"
