@@ -15,7 +15,7 @@ import (
 type Caller struct {
 	login             *Login        // nil while authentication is disabled
 	rules             *access.Rules // nil while authentication is disabled
-	user              *access.User  // nil: the login failed, or the caller is unrestricted
+	user              *access.User  // nil: the caller is unidentified or unrestricted
 	token             *kvdpb.Token  // the one used to log in, or nil
 	loginErr          *apierr.Error // why the login failed
 	unrestricted      bool          // every permission is granted
@@ -25,7 +25,7 @@ type Caller struct {
 // unrestrictedCaller makes all calls while authentication is disabled.
 var unrestrictedCaller = &Caller{unrestricted: true}
 
-// User returns the caller's user, or nil if authentication failed or the caller is unrestricted.
+// User returns the caller's user, or nil if the caller is unidentified or unrestricted.
 func (c *Caller) User() *access.User { return c.user }
 
 // Unrestricted reports whether the caller has every permission, because authentication is disabled or it uses the admin socket.
@@ -222,7 +222,7 @@ func (c *Caller) Name() string {
 // Credential describes how the caller has logged in, for people.
 func (c *Caller) Credential() string {
 	switch l := c.login; {
-	case l == nil || c.loginErr != nil:
+	case l == nil || (c.loginErr != nil && c.user == nil):
 		return ""
 	case l.socketUser != "":
 		return "socket"

@@ -46,7 +46,8 @@ type Login struct {
 	clientVersion string // as the client reports it
 	userAgent     string // program name of clients that report no version
 
-	lastCaller atomic.Pointer[Caller] // result of the latest check
+	lastCaller      atomic.Pointer[Caller] // result of the latest check
+	lastValidCaller atomic.Pointer[Caller] // result of the latest check that succeeded
 }
 
 type loginKey struct{}
@@ -94,6 +95,18 @@ func (a *Authenticator) GatewayLogin(token, addr string, certificate grpctls.Inf
 // Caller identifies the client by the rules that this node has, even while authentication is disabled.
 func (l *Login) Caller() *Caller { return l.callerByRules(l.auth.rules.CachedRules()) }
 
+// AuditedCaller is like Caller, but still identifies a client whose credentials became invalid during its request. It is for
+// attribution only, so the result has no permissions in that case.
+func (l *Login) AuditedCaller() *Caller {
+	c, valid := l.Caller(), l.lastValidCaller.Load()
+	if c.loginErr == nil || valid == nil {
+		return c
+	}
+	revoked := *valid
+	revoked.loginErr = c.loginErr
+	return &revoked
+}
+
 // MetadataValue returns a value of the request's metadata. Several values are joined, which makes an invalid token of two
 // valid ones.
 func MetadataValue(ctx context.Context, key string) string {
@@ -140,7 +153,9 @@ func (l *Login) identify(rules *access.Rules) *Caller {
 	}
 	if err != nil {
 		c.user, c.loginErr = nil, apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%v", err)
+		return c
 	}
+	l.lastValidCaller.Store(c)
 	return c
 }
 

@@ -15,6 +15,7 @@ type longRequest struct {
 	login     *Login
 	authorize func(*Caller) error // returns an error if the caller may no longer have it
 	cancel    func(error)         // may be called several times
+	expired   bool                // EndExpiredRequests has handled the expiry of its token
 }
 
 // longRequests are the long requests of a node that have not ended.
@@ -64,17 +65,21 @@ func (a *Authenticator) Reauthorize(_ context.Context, rules *access.Rules) {
 }
 
 // EndExpiredRequests cancels the long requests whose token has expired. It is called several times a second, so it
-// checks little more than the time.
+// checks little more than the time. It must not be called concurrently.
 func (a *Authenticator) EndExpiredRequests() {
 	rules := a.authorizedRequests.lastRules.Load()
 	if rules == nil || rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF {
 		return
 	}
 	for _, r := range a.listLongRequests() {
-		if c := r.login.lastCaller.Load(); c != nil && c.tokenExpired() {
-			if err := r.authorize(r.login.callerByRules(rules)); err != nil {
-				r.cancel(err)
-			}
+		// Not lastCaller: it has no token once a message on the stream has noticed the expiry.
+		if valid := r.login.lastValidCaller.Load(); r.expired || valid == nil || !valid.tokenExpired() {
+			continue
+		}
+		c := r.login.callerByRules(rules)
+		r.expired = c.loginErr != nil
+		if err := r.authorize(c); err != nil {
+			r.cancel(err)
 		}
 	}
 }

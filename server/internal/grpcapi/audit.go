@@ -164,7 +164,7 @@ func (a *Auditor) newEntry(c *authz.Caller, call, op, result string, began time.
 
 // caller returns who makes a call, even while rights are off.
 func (a *Auditor) caller(ctx context.Context) *authz.Caller {
-	return a.auth.Login(ctx).Caller()
+	return a.auth.Login(ctx).AuditedCaller()
 }
 
 // logWatch writes the line of a new watch, which the node may have refused.
