@@ -227,6 +227,9 @@ func mergeResults(op *kvdpb.TxnOp, all []*kvdpb.TxnResult, bytesLeft *int, at ui
 		}
 		*bytesLeft -= versionOverheadBytes + len(res.Kv.Key) + len(res.Kv.Value)
 		if *bytesLeft < 0 {
+			if res.Kv.ModRevision < at {
+				at-- // the transaction may have replaced this version
+			}
 			out.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST,
 				"the transaction was executed, but this result does not fit in the response: read it at revision %d", at).Proto
 			return out
