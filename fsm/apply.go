@@ -379,21 +379,39 @@ func (r *applier) settleAttempt(op *logpb.Settle, o *Outcome) {
 		o.Code = Invalid
 		return
 	}
-	table := r.fsm.store.Dedupe()
-	record, verdict := table.Lookup(op.ClientId, op.Seq)
+	if r.fsm.lookupAttempt(op, o) {
+		return
+	}
+
+	o.Code = AttemptVoid
+	r.fsm.store.Dedupe().Put(op.ClientId, o.toRecord(op.Seq, op.FirstRev, uint16(op.Slot)))
+}
+
+// MayHaveExecuted returns false if an attempt was certainly not executed so far. Otherwise it returns the recorded outcome,
+// or why this shard cannot know: AttemptExpired or WrongShard. It waits for the batch that is being applied.
+func (f *FSM) MayHaveExecuted(attempt *logpb.Settle) (o Outcome, maybe bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	maybe = f.lookupAttempt(attempt, &o)
+	return o, maybe
+}
+
+// lookupAttempt is MayHaveExecuted for a caller that holds mu.
+func (f *FSM) lookupAttempt(op *logpb.Settle, o *Outcome) bool {
+	record, verdict := f.store.Dedupe().Lookup(op.ClientId, op.Seq)
 	switch {
 	case verdict == dedupe.Found:
 		*o = outcomeOf(record, nil)
 	case verdict == dedupe.Acked:
 		o.Code = AttemptExpired
-	case op.FirstRev < r.fsm.dedupeFloor: // even if the slot has left: a range deletion may have been executed here before
+	case op.FirstRev < f.dedupeFloor: // even if the slot has left: a range deletion may have been executed here before
 		o.Code = AttemptExpired
-	case !r.fsm.slots.Has(uint16(op.Slot)):
+	case !f.slots.Has(uint16(op.Slot)):
 		o.Code = WrongShard
 	default:
-		o.Code = AttemptVoid
-		table.Put(op.ClientId, o.toRecord(op.Seq, op.FirstRev, uint16(op.Slot)))
+		return false
 	}
+	return true
 }
 
 func validKey(key []byte) bool { return len(key) > 0 && len(key) <= store.MaxKeyBytes }

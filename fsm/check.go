@@ -223,7 +223,7 @@ func checkTxnIDs(ids ...*logpb.TxnID) error {
 
 func checkTxn(txn *logpb.Txn) error {
 	if d := txn.Decide; d != nil {
-		if hasUnknownFields(d) {
+		if hasUnknownFields(d) || (d.Rejections != nil && hasUnknownFields(d.Rejections)) {
 			return fmt.Errorf("%w: unknown field in decide", ErrNewerVersion)
 		}
 		if err := checkTxnIDs(d.Id); err != nil {

@@ -428,7 +428,7 @@ func (g *generator) prepare() *logpb.Command {
 		op.Reads = append(op.Reads, read)
 	}
 	age := &logpb.Age{Revision: g.entryRevision, ClientId: 7, Seq: id.Seq}
-	return &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{Id: id, Floor: g.raiseFloor(id.Shard), Age: age, Txn: op}}}
+	return &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{Id: id, Floor: g.raiseFloor(id.Shard), Age: age, Txn: op, PerBranch: id.Seq%2 == 0}}}
 }
 
 func (g *generator) resolve() *logpb.Command {

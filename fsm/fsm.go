@@ -86,6 +86,10 @@ type FSM struct {
 	revisionAges       revisionAges
 	prefetchKeys       [][]byte // reused by prefetch
 
+	// recentAborts has the latest intents that were dropped, to tell a commit of one from a duplicate commit. It is not
+	// replicated state, so it must affect only logs and metrics.
+	recentAborts []TxnID
+
 	dedupeRecords     atomic.Int64  // number of dedupe records
 	wantedDedupeFloor atomic.Uint64 // see DedupeFloor
 }

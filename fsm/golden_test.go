@@ -70,6 +70,11 @@ func goldenEntries() map[string]*logpb.Entry {
 	adopt := slotStepCommand(logpb.SlotStep_KIND_ADOPT, slot.SetOf(1, 2, 3))
 	adopt.GetSlotStep().Layout = 1 << 38
 	entries["slots-adopt"] = &logpb.Entry{Groups: []*logpb.Group{group(0, adopt)}}
+	rejected := &logpb.Decide{Id: id, Rejections: &logpb.BranchRejections{Then: uint32(LeaseNotFound), Otherwise: uint32(TooManyKeys)}}
+	entries["per-branch"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
+		&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{Id: id, Age: &logpb.Age{Revision: 8}, Txn: &logpb.Txn{}, PerBranch: true}}},
+		&logpb.Command{Op: &logpb.Command_Txn{Txn: &logpb.Txn{Decide: rejected}}},
+	)}}
 	entries["txn-decide"] = &logpb.Entry{Groups: []*logpb.Group{group(42, &logpb.Command{Seq: 2, Op: &logpb.Command_Txn{Txn: decide}})}}
 	entries["txn-parts"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{

@@ -13,6 +13,7 @@ type Metrics struct {
 	commands      *prometheus.CounterVec
 	txns          *prometheus.CounterVec
 	voidEntries   *prometheus.CounterVec
+	violations    *prometheus.CounterVec
 	dedupeRecords *prometheus.GaugeVec
 	applySeconds  *prometheus.HistogramVec
 	batchCommands *prometheus.HistogramVec
@@ -31,6 +32,8 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			[]string{"shard", "branch"}),
 		voidEntries: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_fsm_void_entries_total", Help: "Log entries that had no effect, by reason."}, []string{"shard", "reason"}),
+		violations: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_fsm_commit_violations_total", Help: "Commits of cross-shard transactions that this shard could not apply. Must be 0."}, shard),
 		dedupeRecords: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_fsm_dedupe_records", Help: "Outcomes and acknowledgements retained to deduplicate retries."}, shard),
 		applySeconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
@@ -40,7 +43,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Name: "kvd_fsm_batch_commands", Help: "Commands per batch of log entries.",
 			Buckets: prometheus.ExponentialBuckets(1, 4, 9)}, shard),
 	}
-	reg.MustRegister(m.entries, m.commands, m.txns, m.voidEntries, m.dedupeRecords, m.applySeconds, m.batchCommands)
+	reg.MustRegister(m.entries, m.commands, m.txns, m.voidEntries, m.violations, m.dedupeRecords, m.applySeconds, m.batchCommands)
 	return m
 }
 
@@ -50,6 +53,7 @@ type shardMetrics struct {
 	commands      prometheus.Counter
 	txns          [2]prometheus.Counter // then, else
 	voidEntries   [2]prometheus.Counter // by VoidReason - 1
+	violations    prometheus.Counter
 	dedupeRecords prometheus.Gauge
 	applySeconds  prometheus.Observer
 	batchCommands prometheus.Observer
@@ -68,6 +72,7 @@ func (m *Metrics) forShard(id uint32) shardMetrics {
 			m.voidEntries.WithLabelValues(label, VoidOtherTerm.String()),
 			m.voidEntries.WithLabelValues(label, VoidOldBase.String()),
 		},
+		violations:    m.violations.WithLabelValues(label),
 		dedupeRecords: m.dedupeRecords.WithLabelValues(label),
 		applySeconds:  m.applySeconds.WithLabelValues(label),
 		batchCommands: m.batchCommands.WithLabelValues(label),

@@ -124,6 +124,8 @@ type Outcome struct {
 	// DeletedCount is the number of deleted keys, or of released tickets of a lock.
 	DeletedCount uint32
 	Code         Code
+	// Rejections is a result of a Prepare.
+	Rejections Rejections
 	// More is set if a DeleteRange has reached its limit, or if another command has to be repeated to finish its work.
 	More bool
 	// Repeated is set for the recorded outcome of an earlier attempt.
@@ -133,8 +135,13 @@ type Outcome struct {
 // CorrectForLayout changes LeaseNotFound to WrongShard if the layout has changed since the leases of a write were attached.
 // The lease may have moved to another shard in the meantime.
 func (o *Outcome) CorrectForLayout(layout, now uint64) {
-	if o.Code == LeaseNotFound && layout != now {
-		o.Code = WrongShard
+	if layout == now {
+		return
+	}
+	for _, code := range []*Code{&o.Code, &o.Rejections.Then, &o.Rejections.Otherwise} {
+		if *code == LeaseNotFound {
+			*code = WrongShard
+		}
 	}
 }
 

@@ -39,9 +39,10 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 	if !r.checkFences(op.Txn.Fences, o) {
 		return nil
 	}
-	if !r.checkLeases(op.Txn.Then, o) || !r.checkLeases(op.Txn.Otherwise, o) {
+	if !op.PerBranch && (!r.checkLeases(op.Txn.Then, o) || !r.checkLeases(op.Txn.Otherwise, o)) {
 		return nil
 	}
+
 	pb := &logpb.Intent{Prepare: op, Revision: r.rev}
 	ok, err := r.evaluatePart(op.Txn, pb)
 	if err != nil {
@@ -94,6 +95,11 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 		}
 		in.Counts = append(in.Counts, uint64(len(all)))
 	}
+
+	if in.Prepare.PerBranch {
+		in.Rejections, err = r.checkBranches(op, left)
+		return true, err
+	}
 	for _, writes := range [][]*logpb.Write{op.Then, op.Otherwise} {
 		if _, err := r.findRangeDeletes(writes, &left); err != nil || left < 0 {
 			return false, err
@@ -104,7 +110,7 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 
 // outcome returns the outcome of the prepare.
 func (in *intent) outcome() Outcome {
-	o := Outcome{Code: OK, Revision: in.pb.Revision, RangeCounts: in.pb.Counts}
+	o := Outcome{Code: OK, Revision: in.pb.Revision, RangeCounts: in.pb.Counts, Rejections: RejectionsOf(in.pb.Rejections)}
 	if in.pb.Failed {
 		o.Code = ElseExecuted
 	}
@@ -123,47 +129,6 @@ func (r *applier) recordDecision(d *logpb.Decide, code Code) {
 	x.mu.Lock()
 	x.decisions[id] = pb
 	x.mu.Unlock()
-}
-
-// resolve is the second phase: it executes one branch of a prepared part, or drops the part. After that, the attempt can no
-// longer be prepared here.
-func (r *applier) resolve(op *logpb.Resolve, o *Outcome) error {
-	x, id := &r.fsm.intents, TxnIDOf(op.Id)
-	in := x.intentsByID[id]
-	if in != nil && in.resolved {
-		in = nil
-	}
-	// The part is written at the revision of the transaction. That must be above the revision of the prepare, and below
-	// this entry.
-	if op.Committed && (op.Revision >= r.rev || (in != nil && op.Revision <= in.pb.Revision)) {
-		o.Code = Invalid
-		return nil
-	}
-	first := x.finishAttempt(id, op.Floor)
-	o.Code, o.Revision = OK, r.rev
-	if in == nil {
-		if first && op.Committed {
-			r.fsm.cfg.Logger.Error("a transaction was committed, but its part in this shard was not prepared", "transaction", id, "revision", op.Revision)
-		}
-		return nil
-	}
-	switch {
-	case in.slots != nil:
-		r.resolveSlots(in, op)
-	case op.Committed:
-		writes := in.pb.Prepare.Txn.Then
-		if op.Otherwise {
-			writes = in.pb.Prepare.Txn.Otherwise
-		}
-		left := MaxTxnKeys // the number of keys was checked by prepare, and cannot have changed since
-		if _, err := r.applyWrites(writes, op.Revision, &left); err != nil {
-			return err
-		}
-	}
-	in.resolved = true
-	x.newlyResolved = append(x.newlyResolved, in)
-	r.fsm.store.Records(store.Intents).Delete(id.recordKey(intentKeyPrefix))
-	return nil
 }
 
 // giveUpSlots prepares the part of a transaction that moves slots away from this shard. From then on the shard does not own

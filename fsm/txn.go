@@ -206,6 +206,7 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 	if !r.checkFences(op.Fences, o) {
 		return nil
 	}
+
 	left := MaxTxnKeys
 	held, err := ComparesHold(r.batch, r.fsm.slots.Has, op.Compares, &left)
 	if err != nil {
@@ -215,6 +216,11 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 	code, writes := OK, op.Then
 	if !held {
 		code, writes = ElseExecuted, op.Otherwise
+	}
+
+	if rejection := RejectionsOf(op.Decide.GetRejections()).ofBranch(held); rejection != 0 {
+		o.Code = rejection
+		return nil
 	}
 	if !r.checkLeases(writes, o) {
 		return nil
@@ -229,6 +235,7 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 			return nil
 		}
 	}
+
 	done, err := r.applyWrites(writes, r.rev, &left)
 	if err != nil {
 		return err
@@ -258,6 +265,11 @@ func (r *applier) applyWrites(writes []*logpb.Write, rev uint64, left *int) (boo
 	if err != nil || *left < 0 {
 		return false, err
 	}
+	return true, r.executeWrites(writes, ranges, rev)
+}
+
+// executeWrites executes the writes of a branch at revision rev. ranges has the keys of its range deletes.
+func (r *applier) executeWrites(writes []*logpb.Write, ranges []rangeDelete, rev uint64) (err error) {
 	for _, w := range writes {
 		switch op := w.Op.(type) {
 		case *logpb.Write_Put:
@@ -266,15 +278,15 @@ func (r *applier) applyWrites(writes []*logpb.Write, rev uint64, left *int) (boo
 			_, _, err = r.deleteKey(rev, op.Delete.Key)
 		}
 		if err != nil {
-			return false, err
+			return err
 		}
 	}
 	for _, d := range ranges {
 		if err := r.deleteAll(rev, d); err != nil {
-			return false, err
+			return err
 		}
 	}
-	return true, nil
+	return nil
 }
 
 // rangeDelete has the keys that the deletion of a range deletes.

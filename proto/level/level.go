@@ -41,6 +41,10 @@
 // log entries or data files; logpb.Resolve.generation; logpb.CopySlots.overwrite; logpb.ForeignSlots.leftovers;
 // peerpb.RoundRequest; or forwarded ZooKeeper writes.
 //
+// # Level 4
+//
+// Nodes never receive logpb.Prepare.per_branch or logpb.BranchRejections.
+//
 // This package is not a stable API; see docs/internals/formats.md.
 package level
 
@@ -97,6 +101,9 @@ const (
 	ZooKeeperForwarding = 4
 	// TxnRounds carry the prepares and resolves of many cross-shard transactions in one peer message.
 	TxnRounds = 4
+
+	// PerBranchPrepare makes a participant check each branch of a transaction separately, and apply no limit after the commit.
+	PerBranchPrepare = 5
 
 	// Newest is the highest level that this program knows. Levels 1 to 4 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 5.

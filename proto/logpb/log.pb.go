@@ -139,7 +139,7 @@ func (x SlotStep_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotStep_Kind.Descriptor instead.
 func (SlotStep_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{25, 0}
+	return file_logpb_log_proto_rawDescGZIP(), []int{26, 0}
 }
 
 type SlotRecord_Kind int32
@@ -194,7 +194,7 @@ func (x SlotRecord_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotRecord_Kind.Descriptor instead.
 func (SlotRecord_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{29, 0}
+	return file_logpb_log_proto_rawDescGZIP(), []int{30, 0}
 }
 
 // Entry is the payload of one Raft log record, after a format byte and a
@@ -1384,7 +1384,10 @@ type Prepare struct {
 	Txn   *Txn                   `protobuf:"bytes,4,opt,name=txn,proto3" json:"txn,omitempty"`
 	// A set as in SlotStep. The shard gives these slots up: for good if the transaction is executed, else
 	// until Resolve. `txn` is empty then.
-	Slots         []byte `protobuf:"bytes,5,opt,name=slots,proto3" json:"slots,omitempty"`
+	Slots []byte `protobuf:"bytes,5,opt,name=slots,proto3" json:"slots,omitempty"`
+	// From feature level 5 on: a branch that cannot be executed does not fail the Prepare, but is reported as a
+	// BranchRejections. Resolve applies no limit.
+	PerBranch     bool `protobuf:"varint,6,opt,name=per_branch,json=perBranch,proto3" json:"per_branch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1454,19 +1457,81 @@ func (x *Prepare) GetSlots() []byte {
 	return nil
 }
 
+func (x *Prepare) GetPerBranch() bool {
+	if x != nil {
+		return x.PerBranch
+	}
+	return false
+}
+
+// BranchRejections has the reason, an fsm.Code, why a participant cannot execute each branch. No code is 0, which means
+// that it can.
+type BranchRejections struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Then          uint32                 `protobuf:"varint,1,opt,name=then,proto3" json:"then,omitempty"`
+	Otherwise     uint32                 `protobuf:"varint,2,opt,name=otherwise,proto3" json:"otherwise,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BranchRejections) Reset() {
+	*x = BranchRejections{}
+	mi := &file_logpb_log_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BranchRejections) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BranchRejections) ProtoMessage() {}
+
+func (x *BranchRejections) ProtoReflect() protoreflect.Message {
+	mi := &file_logpb_log_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BranchRejections.ProtoReflect.Descriptor instead.
+func (*BranchRejections) Descriptor() ([]byte, []int) {
+	return file_logpb_log_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *BranchRejections) GetThen() uint32 {
+	if x != nil {
+		return x.Then
+	}
+	return 0
+}
+
+func (x *BranchRejections) GetOtherwise() uint32 {
+	if x != nil {
+		return x.Otherwise
+	}
+	return 0
+}
+
 // Decide has what the anchor knows of the other shards when it decides.
 type Decide struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            *TxnID                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Participants  []uint32               `protobuf:"varint,2,rep,packed,name=participants,proto3" json:"participants,omitempty"` // shards that have prepared the other parts
 	Failed        bool                   `protobuf:"varint,3,opt,name=failed,proto3" json:"failed,omitempty"`                    // a compare on one of them does not hold
+	Rejections    *BranchRejections      `protobuf:"bytes,4,opt,name=rejections,proto3" json:"rejections,omitempty"`             // see Prepare.per_branch
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Decide) Reset() {
 	*x = Decide{}
-	mi := &file_logpb_log_proto_msgTypes[15]
+	mi := &file_logpb_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1478,7 +1543,7 @@ func (x *Decide) String() string {
 func (*Decide) ProtoMessage() {}
 
 func (x *Decide) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[15]
+	mi := &file_logpb_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1491,7 +1556,7 @@ func (x *Decide) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decide.ProtoReflect.Descriptor instead.
 func (*Decide) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{15}
+	return file_logpb_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Decide) GetId() *TxnID {
@@ -1515,8 +1580,15 @@ func (x *Decide) GetFailed() bool {
 	return false
 }
 
+func (x *Decide) GetRejections() *BranchRejections {
+	if x != nil {
+		return x.Rejections
+	}
+	return nil
+}
+
 // Resolve executes a branch of a prepared part, or drops the part. A part that was not prepared
-// yet cannot be prepared any more.
+// yet cannot be prepared any more. Attempts are numbered from 1: without id.seq, it only raises the floor.
 type Resolve struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Id        *TxnID                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1533,7 +1605,7 @@ type Resolve struct {
 
 func (x *Resolve) Reset() {
 	*x = Resolve{}
-	mi := &file_logpb_log_proto_msgTypes[16]
+	mi := &file_logpb_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1545,7 +1617,7 @@ func (x *Resolve) String() string {
 func (*Resolve) ProtoMessage() {}
 
 func (x *Resolve) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[16]
+	mi := &file_logpb_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1558,7 +1630,7 @@ func (x *Resolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resolve.ProtoReflect.Descriptor instead.
 func (*Resolve) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{16}
+	return file_logpb_log_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Resolve) GetId() *TxnID {
@@ -1613,7 +1685,7 @@ type Forget struct {
 
 func (x *Forget) Reset() {
 	*x = Forget{}
-	mi := &file_logpb_log_proto_msgTypes[17]
+	mi := &file_logpb_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1625,7 +1697,7 @@ func (x *Forget) String() string {
 func (*Forget) ProtoMessage() {}
 
 func (x *Forget) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[17]
+	mi := &file_logpb_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1638,7 +1710,7 @@ func (x *Forget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Forget.ProtoReflect.Descriptor instead.
 func (*Forget) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{17}
+	return file_logpb_log_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Forget) GetIds() []*TxnID {
@@ -1655,13 +1727,14 @@ type Intent struct {
 	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"` // of the Prepare: the transaction's is above it
 	Failed        bool                   `protobuf:"varint,3,opt,name=failed,proto3" json:"failed,omitempty"`     // a compare does not hold
 	Counts        []uint64               `protobuf:"varint,4,rep,packed,name=counts,proto3" json:"counts,omitempty"`
+	Rejections    *BranchRejections      `protobuf:"bytes,5,opt,name=rejections,proto3" json:"rejections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Intent) Reset() {
 	*x = Intent{}
-	mi := &file_logpb_log_proto_msgTypes[18]
+	mi := &file_logpb_log_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1673,7 +1746,7 @@ func (x *Intent) String() string {
 func (*Intent) ProtoMessage() {}
 
 func (x *Intent) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[18]
+	mi := &file_logpb_log_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1686,7 +1759,7 @@ func (x *Intent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Intent.ProtoReflect.Descriptor instead.
 func (*Intent) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{18}
+	return file_logpb_log_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Intent) GetPrepare() *Prepare {
@@ -1717,6 +1790,13 @@ func (x *Intent) GetCounts() []uint64 {
 	return nil
 }
 
+func (x *Intent) GetRejections() *BranchRejections {
+	if x != nil {
+		return x.Rejections
+	}
+	return nil
+}
+
 // Decision is the anchor's record of a committed transaction. It stays in the state until all
 // participants have executed their parts.
 type Decision struct {
@@ -1731,7 +1811,7 @@ type Decision struct {
 
 func (x *Decision) Reset() {
 	*x = Decision{}
-	mi := &file_logpb_log_proto_msgTypes[19]
+	mi := &file_logpb_log_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1743,7 +1823,7 @@ func (x *Decision) String() string {
 func (*Decision) ProtoMessage() {}
 
 func (x *Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[19]
+	mi := &file_logpb_log_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1756,7 +1836,7 @@ func (x *Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decision.ProtoReflect.Descriptor instead.
 func (*Decision) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{19}
+	return file_logpb_log_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Decision) GetId() *TxnID {
@@ -1800,7 +1880,7 @@ type Anchor struct {
 
 func (x *Anchor) Reset() {
 	*x = Anchor{}
-	mi := &file_logpb_log_proto_msgTypes[20]
+	mi := &file_logpb_log_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1812,7 +1892,7 @@ func (x *Anchor) String() string {
 func (*Anchor) ProtoMessage() {}
 
 func (x *Anchor) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[20]
+	mi := &file_logpb_log_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1825,7 +1905,7 @@ func (x *Anchor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Anchor.ProtoReflect.Descriptor instead.
 func (*Anchor) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{20}
+	return file_logpb_log_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Anchor) GetShard() uint32 {
@@ -1870,7 +1950,7 @@ type Write struct {
 
 func (x *Write) Reset() {
 	*x = Write{}
-	mi := &file_logpb_log_proto_msgTypes[21]
+	mi := &file_logpb_log_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1882,7 +1962,7 @@ func (x *Write) String() string {
 func (*Write) ProtoMessage() {}
 
 func (x *Write) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[21]
+	mi := &file_logpb_log_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1895,7 +1975,7 @@ func (x *Write) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Write.ProtoReflect.Descriptor instead.
 func (*Write) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{21}
+	return file_logpb_log_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Write) GetOp() isWrite_Op {
@@ -1975,7 +2055,7 @@ type Compare struct {
 
 func (x *Compare) Reset() {
 	*x = Compare{}
-	mi := &file_logpb_log_proto_msgTypes[22]
+	mi := &file_logpb_log_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1987,7 +2067,7 @@ func (x *Compare) String() string {
 func (*Compare) ProtoMessage() {}
 
 func (x *Compare) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[22]
+	mi := &file_logpb_log_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2000,7 +2080,7 @@ func (x *Compare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compare.ProtoReflect.Descriptor instead.
 func (*Compare) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{22}
+	return file_logpb_log_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Compare) GetKey() []byte {
@@ -2135,7 +2215,7 @@ type Unchanged struct {
 
 func (x *Unchanged) Reset() {
 	*x = Unchanged{}
-	mi := &file_logpb_log_proto_msgTypes[23]
+	mi := &file_logpb_log_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2147,7 +2227,7 @@ func (x *Unchanged) String() string {
 func (*Unchanged) ProtoMessage() {}
 
 func (x *Unchanged) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[23]
+	mi := &file_logpb_log_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2160,7 +2240,7 @@ func (x *Unchanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unchanged.ProtoReflect.Descriptor instead.
 func (*Unchanged) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{23}
+	return file_logpb_log_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Unchanged) GetEnd() []byte {
@@ -2211,7 +2291,7 @@ type Settle struct {
 
 func (x *Settle) Reset() {
 	*x = Settle{}
-	mi := &file_logpb_log_proto_msgTypes[24]
+	mi := &file_logpb_log_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2223,7 +2303,7 @@ func (x *Settle) String() string {
 func (*Settle) ProtoMessage() {}
 
 func (x *Settle) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[24]
+	mi := &file_logpb_log_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2236,7 +2316,7 @@ func (x *Settle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settle.ProtoReflect.Descriptor instead.
 func (*Settle) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{24}
+	return file_logpb_log_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Settle) GetClientId() uint64 {
@@ -2285,7 +2365,7 @@ type SlotStep struct {
 
 func (x *SlotStep) Reset() {
 	*x = SlotStep{}
-	mi := &file_logpb_log_proto_msgTypes[25]
+	mi := &file_logpb_log_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2297,7 +2377,7 @@ func (x *SlotStep) String() string {
 func (*SlotStep) ProtoMessage() {}
 
 func (x *SlotStep) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[25]
+	mi := &file_logpb_log_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2310,7 +2390,7 @@ func (x *SlotStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotStep.ProtoReflect.Descriptor instead.
 func (*SlotStep) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{25}
+	return file_logpb_log_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SlotStep) GetKind() SlotStep_Kind {
@@ -2352,7 +2432,7 @@ type Import struct {
 
 func (x *Import) Reset() {
 	*x = Import{}
-	mi := &file_logpb_log_proto_msgTypes[26]
+	mi := &file_logpb_log_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2364,7 +2444,7 @@ func (x *Import) String() string {
 func (*Import) ProtoMessage() {}
 
 func (x *Import) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[26]
+	mi := &file_logpb_log_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2377,7 +2457,7 @@ func (x *Import) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Import.ProtoReflect.Descriptor instead.
 func (*Import) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{26}
+	return file_logpb_log_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Import) GetVersions() []*Version {
@@ -2404,7 +2484,7 @@ type Version struct {
 
 func (x *Version) Reset() {
 	*x = Version{}
-	mi := &file_logpb_log_proto_msgTypes[27]
+	mi := &file_logpb_log_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2416,7 +2496,7 @@ func (x *Version) String() string {
 func (*Version) ProtoMessage() {}
 
 func (x *Version) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[27]
+	mi := &file_logpb_log_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2429,7 +2509,7 @@ func (x *Version) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Version.ProtoReflect.Descriptor instead.
 func (*Version) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{27}
+	return file_logpb_log_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Version) GetKey() []byte {
@@ -2509,7 +2589,7 @@ type CopySlots struct {
 
 func (x *CopySlots) Reset() {
 	*x = CopySlots{}
-	mi := &file_logpb_log_proto_msgTypes[28]
+	mi := &file_logpb_log_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2521,7 +2601,7 @@ func (x *CopySlots) String() string {
 func (*CopySlots) ProtoMessage() {}
 
 func (x *CopySlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[28]
+	mi := &file_logpb_log_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2534,7 +2614,7 @@ func (x *CopySlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopySlots.ProtoReflect.Descriptor instead.
 func (*CopySlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{28}
+	return file_logpb_log_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CopySlots) GetMove() uint64 {
@@ -2626,7 +2706,7 @@ type SlotRecord struct {
 
 func (x *SlotRecord) Reset() {
 	*x = SlotRecord{}
-	mi := &file_logpb_log_proto_msgTypes[29]
+	mi := &file_logpb_log_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2638,7 +2718,7 @@ func (x *SlotRecord) String() string {
 func (*SlotRecord) ProtoMessage() {}
 
 func (x *SlotRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[29]
+	mi := &file_logpb_log_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2651,7 +2731,7 @@ func (x *SlotRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRecord.ProtoReflect.Descriptor instead.
 func (*SlotRecord) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{29}
+	return file_logpb_log_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SlotRecord) GetKind() SlotRecord_Kind {
@@ -2688,7 +2768,7 @@ type TakeSlots struct {
 
 func (x *TakeSlots) Reset() {
 	*x = TakeSlots{}
-	mi := &file_logpb_log_proto_msgTypes[30]
+	mi := &file_logpb_log_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2700,7 +2780,7 @@ func (x *TakeSlots) String() string {
 func (*TakeSlots) ProtoMessage() {}
 
 func (x *TakeSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[30]
+	mi := &file_logpb_log_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2713,7 +2793,7 @@ func (x *TakeSlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeSlots.ProtoReflect.Descriptor instead.
 func (*TakeSlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{30}
+	return file_logpb_log_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TakeSlots) GetMove() uint64 {
@@ -2758,7 +2838,7 @@ type ForeignSlots struct {
 
 func (x *ForeignSlots) Reset() {
 	*x = ForeignSlots{}
-	mi := &file_logpb_log_proto_msgTypes[31]
+	mi := &file_logpb_log_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2770,7 +2850,7 @@ func (x *ForeignSlots) String() string {
 func (*ForeignSlots) ProtoMessage() {}
 
 func (x *ForeignSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[31]
+	mi := &file_logpb_log_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2783,7 +2863,7 @@ func (x *ForeignSlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForeignSlots.ProtoReflect.Descriptor instead.
 func (*ForeignSlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{31}
+	return file_logpb_log_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ForeignSlots) GetSlots() []byte {
@@ -2870,7 +2950,7 @@ type PurgeSlots struct {
 
 func (x *PurgeSlots) Reset() {
 	*x = PurgeSlots{}
-	mi := &file_logpb_log_proto_msgTypes[32]
+	mi := &file_logpb_log_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2882,7 +2962,7 @@ func (x *PurgeSlots) String() string {
 func (*PurgeSlots) ProtoMessage() {}
 
 func (x *PurgeSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[32]
+	mi := &file_logpb_log_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2895,7 +2975,7 @@ func (x *PurgeSlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeSlots.ProtoReflect.Descriptor instead.
 func (*PurgeSlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{32}
+	return file_logpb_log_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PurgeSlots) GetLimit() uint32 {
@@ -2927,7 +3007,7 @@ type HoldHistory struct {
 
 func (x *HoldHistory) Reset() {
 	*x = HoldHistory{}
-	mi := &file_logpb_log_proto_msgTypes[33]
+	mi := &file_logpb_log_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2939,7 +3019,7 @@ func (x *HoldHistory) String() string {
 func (*HoldHistory) ProtoMessage() {}
 
 func (x *HoldHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[33]
+	mi := &file_logpb_log_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2952,7 +3032,7 @@ func (x *HoldHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldHistory.ProtoReflect.Descriptor instead.
 func (*HoldHistory) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{33}
+	return file_logpb_log_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *HoldHistory) GetId() uint64 {
@@ -2994,7 +3074,7 @@ type HistoryHold struct {
 
 func (x *HistoryHold) Reset() {
 	*x = HistoryHold{}
-	mi := &file_logpb_log_proto_msgTypes[34]
+	mi := &file_logpb_log_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3006,7 +3086,7 @@ func (x *HistoryHold) String() string {
 func (*HistoryHold) ProtoMessage() {}
 
 func (x *HistoryHold) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[34]
+	mi := &file_logpb_log_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3019,7 +3099,7 @@ func (x *HistoryHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryHold.ProtoReflect.Descriptor instead.
 func (*HistoryHold) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{34}
+	return file_logpb_log_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *HistoryHold) GetSince() uint64 {
@@ -3058,7 +3138,7 @@ type LeaseOp struct {
 
 func (x *LeaseOp) Reset() {
 	*x = LeaseOp{}
-	mi := &file_logpb_log_proto_msgTypes[35]
+	mi := &file_logpb_log_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3070,7 +3150,7 @@ func (x *LeaseOp) String() string {
 func (*LeaseOp) ProtoMessage() {}
 
 func (x *LeaseOp) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[35]
+	mi := &file_logpb_log_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3083,7 +3163,7 @@ func (x *LeaseOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseOp.ProtoReflect.Descriptor instead.
 func (*LeaseOp) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{35}
+	return file_logpb_log_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *LeaseOp) GetOp() isLeaseOp_Op {
@@ -3230,7 +3310,7 @@ type LeaseGrant struct {
 
 func (x *LeaseGrant) Reset() {
 	*x = LeaseGrant{}
-	mi := &file_logpb_log_proto_msgTypes[36]
+	mi := &file_logpb_log_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3242,7 +3322,7 @@ func (x *LeaseGrant) String() string {
 func (*LeaseGrant) ProtoMessage() {}
 
 func (x *LeaseGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[36]
+	mi := &file_logpb_log_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3255,7 +3335,7 @@ func (x *LeaseGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrant.ProtoReflect.Descriptor instead.
 func (*LeaseGrant) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{36}
+	return file_logpb_log_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *LeaseGrant) GetSlot() uint32 {
@@ -3296,7 +3376,7 @@ type LeaseEnd struct {
 
 func (x *LeaseEnd) Reset() {
 	*x = LeaseEnd{}
-	mi := &file_logpb_log_proto_msgTypes[37]
+	mi := &file_logpb_log_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3308,7 +3388,7 @@ func (x *LeaseEnd) String() string {
 func (*LeaseEnd) ProtoMessage() {}
 
 func (x *LeaseEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[37]
+	mi := &file_logpb_log_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3321,7 +3401,7 @@ func (x *LeaseEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseEnd.ProtoReflect.Descriptor instead.
 func (*LeaseEnd) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{37}
+	return file_logpb_log_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *LeaseEnd) GetLeases() []uint64 {
@@ -3356,7 +3436,7 @@ type LeaseNote struct {
 
 func (x *LeaseNote) Reset() {
 	*x = LeaseNote{}
-	mi := &file_logpb_log_proto_msgTypes[38]
+	mi := &file_logpb_log_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3368,7 +3448,7 @@ func (x *LeaseNote) String() string {
 func (*LeaseNote) ProtoMessage() {}
 
 func (x *LeaseNote) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[38]
+	mi := &file_logpb_log_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3381,7 +3461,7 @@ func (x *LeaseNote) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseNote.ProtoReflect.Descriptor instead.
 func (*LeaseNote) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{38}
+	return file_logpb_log_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaseNote) GetLease() uint64 {
@@ -3415,7 +3495,7 @@ type LeaseStub struct {
 
 func (x *LeaseStub) Reset() {
 	*x = LeaseStub{}
-	mi := &file_logpb_log_proto_msgTypes[39]
+	mi := &file_logpb_log_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3427,7 +3507,7 @@ func (x *LeaseStub) String() string {
 func (*LeaseStub) ProtoMessage() {}
 
 func (x *LeaseStub) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[39]
+	mi := &file_logpb_log_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3440,7 +3520,7 @@ func (x *LeaseStub) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseStub.ProtoReflect.Descriptor instead.
 func (*LeaseStub) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{39}
+	return file_logpb_log_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LeaseStub) GetLease() uint64 {
@@ -3489,7 +3569,7 @@ type LeaseDrop struct {
 
 func (x *LeaseDrop) Reset() {
 	*x = LeaseDrop{}
-	mi := &file_logpb_log_proto_msgTypes[40]
+	mi := &file_logpb_log_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3501,7 +3581,7 @@ func (x *LeaseDrop) String() string {
 func (*LeaseDrop) ProtoMessage() {}
 
 func (x *LeaseDrop) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[40]
+	mi := &file_logpb_log_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3514,7 +3594,7 @@ func (x *LeaseDrop) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDrop.ProtoReflect.Descriptor instead.
 func (*LeaseDrop) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{40}
+	return file_logpb_log_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LeaseDrop) GetSlots() []*LeaseSlot {
@@ -3541,7 +3621,7 @@ type LeaseSlot struct {
 
 func (x *LeaseSlot) Reset() {
 	*x = LeaseSlot{}
-	mi := &file_logpb_log_proto_msgTypes[41]
+	mi := &file_logpb_log_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3553,7 +3633,7 @@ func (x *LeaseSlot) String() string {
 func (*LeaseSlot) ProtoMessage() {}
 
 func (x *LeaseSlot) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[41]
+	mi := &file_logpb_log_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3566,7 +3646,7 @@ func (x *LeaseSlot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseSlot.ProtoReflect.Descriptor instead.
 func (*LeaseSlot) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{41}
+	return file_logpb_log_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LeaseSlot) GetLease() uint64 {
@@ -3593,7 +3673,7 @@ type LeaseForget struct {
 
 func (x *LeaseForget) Reset() {
 	*x = LeaseForget{}
-	mi := &file_logpb_log_proto_msgTypes[42]
+	mi := &file_logpb_log_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3605,7 +3685,7 @@ func (x *LeaseForget) String() string {
 func (*LeaseForget) ProtoMessage() {}
 
 func (x *LeaseForget) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[42]
+	mi := &file_logpb_log_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3618,7 +3698,7 @@ func (x *LeaseForget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseForget.ProtoReflect.Descriptor instead.
 func (*LeaseForget) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{42}
+	return file_logpb_log_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaseForget) GetLeases() []uint64 {
@@ -3643,7 +3723,7 @@ type LeaseCheckpoint struct {
 
 func (x *LeaseCheckpoint) Reset() {
 	*x = LeaseCheckpoint{}
-	mi := &file_logpb_log_proto_msgTypes[43]
+	mi := &file_logpb_log_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3655,7 +3735,7 @@ func (x *LeaseCheckpoint) String() string {
 func (*LeaseCheckpoint) ProtoMessage() {}
 
 func (x *LeaseCheckpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[43]
+	mi := &file_logpb_log_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3668,7 +3748,7 @@ func (x *LeaseCheckpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseCheckpoint.ProtoReflect.Descriptor instead.
 func (*LeaseCheckpoint) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{43}
+	return file_logpb_log_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaseCheckpoint) GetTerm() uint64 {
@@ -3717,7 +3797,7 @@ type LeaseElapsed struct {
 
 func (x *LeaseElapsed) Reset() {
 	*x = LeaseElapsed{}
-	mi := &file_logpb_log_proto_msgTypes[44]
+	mi := &file_logpb_log_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3729,7 +3809,7 @@ func (x *LeaseElapsed) String() string {
 func (*LeaseElapsed) ProtoMessage() {}
 
 func (x *LeaseElapsed) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[44]
+	mi := &file_logpb_log_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3742,7 +3822,7 @@ func (x *LeaseElapsed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseElapsed.ProtoReflect.Descriptor instead.
 func (*LeaseElapsed) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{44}
+	return file_logpb_log_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LeaseElapsed) GetLease() uint64 {
@@ -3768,7 +3848,7 @@ type LeaseDiscardCheckpoints struct {
 
 func (x *LeaseDiscardCheckpoints) Reset() {
 	*x = LeaseDiscardCheckpoints{}
-	mi := &file_logpb_log_proto_msgTypes[45]
+	mi := &file_logpb_log_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3780,7 +3860,7 @@ func (x *LeaseDiscardCheckpoints) String() string {
 func (*LeaseDiscardCheckpoints) ProtoMessage() {}
 
 func (x *LeaseDiscardCheckpoints) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[45]
+	mi := &file_logpb_log_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3793,7 +3873,7 @@ func (x *LeaseDiscardCheckpoints) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDiscardCheckpoints.ProtoReflect.Descriptor instead.
 func (*LeaseDiscardCheckpoints) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{45}
+	return file_logpb_log_proto_rawDescGZIP(), []int{46}
 }
 
 // Lease is the record of a lease at its home.
@@ -3814,7 +3894,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_logpb_log_proto_msgTypes[46]
+	mi := &file_logpb_log_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3826,7 +3906,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[46]
+	mi := &file_logpb_log_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3839,7 +3919,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{46}
+	return file_logpb_log_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Lease) GetTtlMs() uint64 {
@@ -3908,7 +3988,7 @@ type LockOp struct {
 
 func (x *LockOp) Reset() {
 	*x = LockOp{}
-	mi := &file_logpb_log_proto_msgTypes[47]
+	mi := &file_logpb_log_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3920,7 +4000,7 @@ func (x *LockOp) String() string {
 func (*LockOp) ProtoMessage() {}
 
 func (x *LockOp) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[47]
+	mi := &file_logpb_log_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3933,7 +4013,7 @@ func (x *LockOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockOp.ProtoReflect.Descriptor instead.
 func (*LockOp) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{47}
+	return file_logpb_log_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LockOp) GetName() []byte {
@@ -4038,7 +4118,7 @@ type LockAcquire struct {
 
 func (x *LockAcquire) Reset() {
 	*x = LockAcquire{}
-	mi := &file_logpb_log_proto_msgTypes[48]
+	mi := &file_logpb_log_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4050,7 +4130,7 @@ func (x *LockAcquire) String() string {
 func (*LockAcquire) ProtoMessage() {}
 
 func (x *LockAcquire) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[48]
+	mi := &file_logpb_log_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4063,7 +4143,7 @@ func (x *LockAcquire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAcquire.ProtoReflect.Descriptor instead.
 func (*LockAcquire) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{48}
+	return file_logpb_log_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LockAcquire) GetLease() uint64 {
@@ -4147,7 +4227,7 @@ type LockRelease struct {
 
 func (x *LockRelease) Reset() {
 	*x = LockRelease{}
-	mi := &file_logpb_log_proto_msgTypes[49]
+	mi := &file_logpb_log_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4159,7 +4239,7 @@ func (x *LockRelease) String() string {
 func (*LockRelease) ProtoMessage() {}
 
 func (x *LockRelease) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[49]
+	mi := &file_logpb_log_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4172,7 +4252,7 @@ func (x *LockRelease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockRelease.ProtoReflect.Descriptor instead.
 func (*LockRelease) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{49}
+	return file_logpb_log_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LockRelease) GetToken() uint64 {
@@ -4200,7 +4280,7 @@ type LockUpdate struct {
 
 func (x *LockUpdate) Reset() {
 	*x = LockUpdate{}
-	mi := &file_logpb_log_proto_msgTypes[50]
+	mi := &file_logpb_log_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4212,7 +4292,7 @@ func (x *LockUpdate) String() string {
 func (*LockUpdate) ProtoMessage() {}
 
 func (x *LockUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[50]
+	mi := &file_logpb_log_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4225,7 +4305,7 @@ func (x *LockUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockUpdate.ProtoReflect.Descriptor instead.
 func (*LockUpdate) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{50}
+	return file_logpb_log_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *LockUpdate) GetToken() uint64 {
@@ -4252,7 +4332,7 @@ type LockOpen struct {
 
 func (x *LockOpen) Reset() {
 	*x = LockOpen{}
-	mi := &file_logpb_log_proto_msgTypes[51]
+	mi := &file_logpb_log_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4264,7 +4344,7 @@ func (x *LockOpen) String() string {
 func (*LockOpen) ProtoMessage() {}
 
 func (x *LockOpen) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[51]
+	mi := &file_logpb_log_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4277,7 +4357,7 @@ func (x *LockOpen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockOpen.ProtoReflect.Descriptor instead.
 func (*LockOpen) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{51}
+	return file_logpb_log_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *LockOpen) GetSince() uint64 {
@@ -4299,7 +4379,7 @@ type Ticket struct {
 
 func (x *Ticket) Reset() {
 	*x = Ticket{}
-	mi := &file_logpb_log_proto_msgTypes[52]
+	mi := &file_logpb_log_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4311,7 +4391,7 @@ func (x *Ticket) String() string {
 func (*Ticket) ProtoMessage() {}
 
 func (x *Ticket) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[52]
+	mi := &file_logpb_log_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4324,7 +4404,7 @@ func (x *Ticket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ticket.ProtoReflect.Descriptor instead.
 func (*Ticket) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{52}
+	return file_logpb_log_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Ticket) GetAcquire() *LockAcquire {
@@ -4445,17 +4525,25 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x03Age\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\x06R\bclientId\x12\x10\n" +
-	"\x03seq\x18\x03 \x01(\x04R\x03seq\"\x9e\x01\n" +
+	"\x03seq\x18\x03 \x01(\x04R\x03seq\"\xbd\x01\n" +
 	"\aPrepare\x12!\n" +
 	"\x02id\x18\x01 \x01(\v2\x11.kvd.log.v1.TxnIDR\x02id\x12\x14\n" +
 	"\x05floor\x18\x02 \x01(\x04R\x05floor\x12!\n" +
 	"\x03age\x18\x03 \x01(\v2\x0f.kvd.log.v1.AgeR\x03age\x12!\n" +
 	"\x03txn\x18\x04 \x01(\v2\x0f.kvd.log.v1.TxnR\x03txn\x12\x14\n" +
-	"\x05slots\x18\x05 \x01(\fR\x05slots\"g\n" +
+	"\x05slots\x18\x05 \x01(\fR\x05slots\x12\x1d\n" +
+	"\n" +
+	"per_branch\x18\x06 \x01(\bR\tperBranch\"D\n" +
+	"\x10BranchRejections\x12\x12\n" +
+	"\x04then\x18\x01 \x01(\rR\x04then\x12\x1c\n" +
+	"\totherwise\x18\x02 \x01(\rR\totherwise\"\xa5\x01\n" +
 	"\x06Decide\x12!\n" +
 	"\x02id\x18\x01 \x01(\v2\x11.kvd.log.v1.TxnIDR\x02id\x12\"\n" +
 	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x12\x16\n" +
-	"\x06failed\x18\x03 \x01(\bR\x06failed\"\xba\x01\n" +
+	"\x06failed\x18\x03 \x01(\bR\x06failed\x12<\n" +
+	"\n" +
+	"rejections\x18\x04 \x01(\v2\x1c.kvd.log.v1.BranchRejectionsR\n" +
+	"rejections\"\xba\x01\n" +
 	"\aResolve\x12!\n" +
 	"\x02id\x18\x01 \x01(\v2\x11.kvd.log.v1.TxnIDR\x02id\x12\x14\n" +
 	"\x05floor\x18\x02 \x01(\x04R\x05floor\x12\x1c\n" +
@@ -4466,12 +4554,15 @@ const file_logpb_log_proto_rawDesc = "" +
 	"generation\x18\x06 \x01(\x04R\n" +
 	"generation\"-\n" +
 	"\x06Forget\x12#\n" +
-	"\x03ids\x18\x01 \x03(\v2\x11.kvd.log.v1.TxnIDR\x03ids\"\x83\x01\n" +
+	"\x03ids\x18\x01 \x03(\v2\x11.kvd.log.v1.TxnIDR\x03ids\"\xc1\x01\n" +
 	"\x06Intent\x12-\n" +
 	"\aprepare\x18\x01 \x01(\v2\x13.kvd.log.v1.PrepareR\aprepare\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
 	"\x06failed\x18\x03 \x01(\bR\x06failed\x12\x16\n" +
-	"\x06counts\x18\x04 \x03(\x04R\x06counts\"\x8b\x01\n" +
+	"\x06counts\x18\x04 \x03(\x04R\x06counts\x12<\n" +
+	"\n" +
+	"rejections\x18\x05 \x01(\v2\x1c.kvd.log.v1.BranchRejectionsR\n" +
+	"rejections\"\x8b\x01\n" +
 	"\bDecision\x12!\n" +
 	"\x02id\x18\x01 \x01(\v2\x11.kvd.log.v1.TxnIDR\x02id\x12\x1c\n" +
 	"\totherwise\x18\x02 \x01(\bR\totherwise\x12\x1a\n" +
@@ -4698,7 +4789,7 @@ func file_logpb_log_proto_rawDescGZIP() []byte {
 }
 
 var file_logpb_log_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_logpb_log_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
+var file_logpb_log_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_logpb_log_proto_goTypes = []any{
 	(Relation)(0),                   // 0: kvd.log.v1.Relation
 	(SlotStep_Kind)(0),              // 1: kvd.log.v1.SlotStep.Kind
@@ -4718,44 +4809,45 @@ var file_logpb_log_proto_goTypes = []any{
 	(*TxnID)(nil),                   // 15: kvd.log.v1.TxnID
 	(*Age)(nil),                     // 16: kvd.log.v1.Age
 	(*Prepare)(nil),                 // 17: kvd.log.v1.Prepare
-	(*Decide)(nil),                  // 18: kvd.log.v1.Decide
-	(*Resolve)(nil),                 // 19: kvd.log.v1.Resolve
-	(*Forget)(nil),                  // 20: kvd.log.v1.Forget
-	(*Intent)(nil),                  // 21: kvd.log.v1.Intent
-	(*Decision)(nil),                // 22: kvd.log.v1.Decision
-	(*Anchor)(nil),                  // 23: kvd.log.v1.Anchor
-	(*Write)(nil),                   // 24: kvd.log.v1.Write
-	(*Compare)(nil),                 // 25: kvd.log.v1.Compare
-	(*Unchanged)(nil),               // 26: kvd.log.v1.Unchanged
-	(*Settle)(nil),                  // 27: kvd.log.v1.Settle
-	(*SlotStep)(nil),                // 28: kvd.log.v1.SlotStep
-	(*Import)(nil),                  // 29: kvd.log.v1.Import
-	(*Version)(nil),                 // 30: kvd.log.v1.Version
-	(*CopySlots)(nil),               // 31: kvd.log.v1.CopySlots
-	(*SlotRecord)(nil),              // 32: kvd.log.v1.SlotRecord
-	(*TakeSlots)(nil),               // 33: kvd.log.v1.TakeSlots
-	(*ForeignSlots)(nil),            // 34: kvd.log.v1.ForeignSlots
-	(*PurgeSlots)(nil),              // 35: kvd.log.v1.PurgeSlots
-	(*HoldHistory)(nil),             // 36: kvd.log.v1.HoldHistory
-	(*HistoryHold)(nil),             // 37: kvd.log.v1.HistoryHold
-	(*LeaseOp)(nil),                 // 38: kvd.log.v1.LeaseOp
-	(*LeaseGrant)(nil),              // 39: kvd.log.v1.LeaseGrant
-	(*LeaseEnd)(nil),                // 40: kvd.log.v1.LeaseEnd
-	(*LeaseNote)(nil),               // 41: kvd.log.v1.LeaseNote
-	(*LeaseStub)(nil),               // 42: kvd.log.v1.LeaseStub
-	(*LeaseDrop)(nil),               // 43: kvd.log.v1.LeaseDrop
-	(*LeaseSlot)(nil),               // 44: kvd.log.v1.LeaseSlot
-	(*LeaseForget)(nil),             // 45: kvd.log.v1.LeaseForget
-	(*LeaseCheckpoint)(nil),         // 46: kvd.log.v1.LeaseCheckpoint
-	(*LeaseElapsed)(nil),            // 47: kvd.log.v1.LeaseElapsed
-	(*LeaseDiscardCheckpoints)(nil), // 48: kvd.log.v1.LeaseDiscardCheckpoints
-	(*Lease)(nil),                   // 49: kvd.log.v1.Lease
-	(*LockOp)(nil),                  // 50: kvd.log.v1.LockOp
-	(*LockAcquire)(nil),             // 51: kvd.log.v1.LockAcquire
-	(*LockRelease)(nil),             // 52: kvd.log.v1.LockRelease
-	(*LockUpdate)(nil),              // 53: kvd.log.v1.LockUpdate
-	(*LockOpen)(nil),                // 54: kvd.log.v1.LockOpen
-	(*Ticket)(nil),                  // 55: kvd.log.v1.Ticket
+	(*BranchRejections)(nil),        // 18: kvd.log.v1.BranchRejections
+	(*Decide)(nil),                  // 19: kvd.log.v1.Decide
+	(*Resolve)(nil),                 // 20: kvd.log.v1.Resolve
+	(*Forget)(nil),                  // 21: kvd.log.v1.Forget
+	(*Intent)(nil),                  // 22: kvd.log.v1.Intent
+	(*Decision)(nil),                // 23: kvd.log.v1.Decision
+	(*Anchor)(nil),                  // 24: kvd.log.v1.Anchor
+	(*Write)(nil),                   // 25: kvd.log.v1.Write
+	(*Compare)(nil),                 // 26: kvd.log.v1.Compare
+	(*Unchanged)(nil),               // 27: kvd.log.v1.Unchanged
+	(*Settle)(nil),                  // 28: kvd.log.v1.Settle
+	(*SlotStep)(nil),                // 29: kvd.log.v1.SlotStep
+	(*Import)(nil),                  // 30: kvd.log.v1.Import
+	(*Version)(nil),                 // 31: kvd.log.v1.Version
+	(*CopySlots)(nil),               // 32: kvd.log.v1.CopySlots
+	(*SlotRecord)(nil),              // 33: kvd.log.v1.SlotRecord
+	(*TakeSlots)(nil),               // 34: kvd.log.v1.TakeSlots
+	(*ForeignSlots)(nil),            // 35: kvd.log.v1.ForeignSlots
+	(*PurgeSlots)(nil),              // 36: kvd.log.v1.PurgeSlots
+	(*HoldHistory)(nil),             // 37: kvd.log.v1.HoldHistory
+	(*HistoryHold)(nil),             // 38: kvd.log.v1.HistoryHold
+	(*LeaseOp)(nil),                 // 39: kvd.log.v1.LeaseOp
+	(*LeaseGrant)(nil),              // 40: kvd.log.v1.LeaseGrant
+	(*LeaseEnd)(nil),                // 41: kvd.log.v1.LeaseEnd
+	(*LeaseNote)(nil),               // 42: kvd.log.v1.LeaseNote
+	(*LeaseStub)(nil),               // 43: kvd.log.v1.LeaseStub
+	(*LeaseDrop)(nil),               // 44: kvd.log.v1.LeaseDrop
+	(*LeaseSlot)(nil),               // 45: kvd.log.v1.LeaseSlot
+	(*LeaseForget)(nil),             // 46: kvd.log.v1.LeaseForget
+	(*LeaseCheckpoint)(nil),         // 47: kvd.log.v1.LeaseCheckpoint
+	(*LeaseElapsed)(nil),            // 48: kvd.log.v1.LeaseElapsed
+	(*LeaseDiscardCheckpoints)(nil), // 49: kvd.log.v1.LeaseDiscardCheckpoints
+	(*Lease)(nil),                   // 50: kvd.log.v1.Lease
+	(*LockOp)(nil),                  // 51: kvd.log.v1.LockOp
+	(*LockAcquire)(nil),             // 52: kvd.log.v1.LockAcquire
+	(*LockRelease)(nil),             // 53: kvd.log.v1.LockRelease
+	(*LockUpdate)(nil),              // 54: kvd.log.v1.LockUpdate
+	(*LockOpen)(nil),                // 55: kvd.log.v1.LockOpen
+	(*Ticket)(nil),                  // 56: kvd.log.v1.Ticket
 }
 var file_logpb_log_proto_depIdxs = []int32{
 	6,  // 0: kvd.log.v1.Entry.groups:type_name -> kvd.log.v1.Group
@@ -4765,64 +4857,66 @@ var file_logpb_log_proto_depIdxs = []int32{
 	8,  // 4: kvd.log.v1.Command.put:type_name -> kvd.log.v1.Put
 	9,  // 5: kvd.log.v1.Command.delete:type_name -> kvd.log.v1.Delete
 	10, // 6: kvd.log.v1.Command.delete_range:type_name -> kvd.log.v1.DeleteRange
-	27, // 7: kvd.log.v1.Command.settle:type_name -> kvd.log.v1.Settle
-	28, // 8: kvd.log.v1.Command.slot_step:type_name -> kvd.log.v1.SlotStep
+	28, // 7: kvd.log.v1.Command.settle:type_name -> kvd.log.v1.Settle
+	29, // 8: kvd.log.v1.Command.slot_step:type_name -> kvd.log.v1.SlotStep
 	11, // 9: kvd.log.v1.Command.txn:type_name -> kvd.log.v1.Txn
 	17, // 10: kvd.log.v1.Command.prepare:type_name -> kvd.log.v1.Prepare
-	19, // 11: kvd.log.v1.Command.resolve:type_name -> kvd.log.v1.Resolve
-	20, // 12: kvd.log.v1.Command.forget:type_name -> kvd.log.v1.Forget
-	38, // 13: kvd.log.v1.Command.lease:type_name -> kvd.log.v1.LeaseOp
-	50, // 14: kvd.log.v1.Command.lock:type_name -> kvd.log.v1.LockOp
-	29, // 15: kvd.log.v1.Command.import:type_name -> kvd.log.v1.Import
-	36, // 16: kvd.log.v1.Command.hold_history:type_name -> kvd.log.v1.HoldHistory
-	31, // 17: kvd.log.v1.Command.copy_slots:type_name -> kvd.log.v1.CopySlots
-	35, // 18: kvd.log.v1.Command.purge_slots:type_name -> kvd.log.v1.PurgeSlots
-	25, // 19: kvd.log.v1.Txn.compares:type_name -> kvd.log.v1.Compare
-	24, // 20: kvd.log.v1.Txn.then:type_name -> kvd.log.v1.Write
-	24, // 21: kvd.log.v1.Txn.otherwise:type_name -> kvd.log.v1.Write
+	20, // 11: kvd.log.v1.Command.resolve:type_name -> kvd.log.v1.Resolve
+	21, // 12: kvd.log.v1.Command.forget:type_name -> kvd.log.v1.Forget
+	39, // 13: kvd.log.v1.Command.lease:type_name -> kvd.log.v1.LeaseOp
+	51, // 14: kvd.log.v1.Command.lock:type_name -> kvd.log.v1.LockOp
+	30, // 15: kvd.log.v1.Command.import:type_name -> kvd.log.v1.Import
+	37, // 16: kvd.log.v1.Command.hold_history:type_name -> kvd.log.v1.HoldHistory
+	32, // 17: kvd.log.v1.Command.copy_slots:type_name -> kvd.log.v1.CopySlots
+	36, // 18: kvd.log.v1.Command.purge_slots:type_name -> kvd.log.v1.PurgeSlots
+	26, // 19: kvd.log.v1.Txn.compares:type_name -> kvd.log.v1.Compare
+	25, // 20: kvd.log.v1.Txn.then:type_name -> kvd.log.v1.Write
+	25, // 21: kvd.log.v1.Txn.otherwise:type_name -> kvd.log.v1.Write
 	13, // 22: kvd.log.v1.Txn.reads:type_name -> kvd.log.v1.Read
-	18, // 23: kvd.log.v1.Txn.decide:type_name -> kvd.log.v1.Decide
+	19, // 23: kvd.log.v1.Txn.decide:type_name -> kvd.log.v1.Decide
 	12, // 24: kvd.log.v1.Txn.fences:type_name -> kvd.log.v1.Fence
-	33, // 25: kvd.log.v1.Txn.take:type_name -> kvd.log.v1.TakeSlots
+	34, // 25: kvd.log.v1.Txn.take:type_name -> kvd.log.v1.TakeSlots
 	14, // 26: kvd.log.v1.Read.range:type_name -> kvd.log.v1.Range
 	15, // 27: kvd.log.v1.Prepare.id:type_name -> kvd.log.v1.TxnID
 	16, // 28: kvd.log.v1.Prepare.age:type_name -> kvd.log.v1.Age
 	11, // 29: kvd.log.v1.Prepare.txn:type_name -> kvd.log.v1.Txn
 	15, // 30: kvd.log.v1.Decide.id:type_name -> kvd.log.v1.TxnID
-	15, // 31: kvd.log.v1.Resolve.id:type_name -> kvd.log.v1.TxnID
-	15, // 32: kvd.log.v1.Forget.ids:type_name -> kvd.log.v1.TxnID
-	17, // 33: kvd.log.v1.Intent.prepare:type_name -> kvd.log.v1.Prepare
-	15, // 34: kvd.log.v1.Decision.id:type_name -> kvd.log.v1.TxnID
-	8,  // 35: kvd.log.v1.Write.put:type_name -> kvd.log.v1.Put
-	9,  // 36: kvd.log.v1.Write.delete:type_name -> kvd.log.v1.Delete
-	10, // 37: kvd.log.v1.Write.delete_range:type_name -> kvd.log.v1.DeleteRange
-	0,  // 38: kvd.log.v1.Compare.relation:type_name -> kvd.log.v1.Relation
-	26, // 39: kvd.log.v1.Compare.unchanged:type_name -> kvd.log.v1.Unchanged
-	1,  // 40: kvd.log.v1.SlotStep.kind:type_name -> kvd.log.v1.SlotStep.Kind
-	30, // 41: kvd.log.v1.Import.versions:type_name -> kvd.log.v1.Version
-	30, // 42: kvd.log.v1.CopySlots.versions:type_name -> kvd.log.v1.Version
-	32, // 43: kvd.log.v1.CopySlots.records:type_name -> kvd.log.v1.SlotRecord
-	2,  // 44: kvd.log.v1.SlotRecord.kind:type_name -> kvd.log.v1.SlotRecord.Kind
-	39, // 45: kvd.log.v1.LeaseOp.grant:type_name -> kvd.log.v1.LeaseGrant
-	40, // 46: kvd.log.v1.LeaseOp.end:type_name -> kvd.log.v1.LeaseEnd
-	41, // 47: kvd.log.v1.LeaseOp.note:type_name -> kvd.log.v1.LeaseNote
-	42, // 48: kvd.log.v1.LeaseOp.stub:type_name -> kvd.log.v1.LeaseStub
-	43, // 49: kvd.log.v1.LeaseOp.drop:type_name -> kvd.log.v1.LeaseDrop
-	45, // 50: kvd.log.v1.LeaseOp.forget:type_name -> kvd.log.v1.LeaseForget
-	46, // 51: kvd.log.v1.LeaseOp.checkpoint:type_name -> kvd.log.v1.LeaseCheckpoint
-	48, // 52: kvd.log.v1.LeaseOp.discard_checkpoints:type_name -> kvd.log.v1.LeaseDiscardCheckpoints
-	44, // 53: kvd.log.v1.LeaseDrop.slots:type_name -> kvd.log.v1.LeaseSlot
-	47, // 54: kvd.log.v1.LeaseCheckpoint.set:type_name -> kvd.log.v1.LeaseElapsed
-	51, // 55: kvd.log.v1.LockOp.acquire:type_name -> kvd.log.v1.LockAcquire
-	52, // 56: kvd.log.v1.LockOp.release:type_name -> kvd.log.v1.LockRelease
-	53, // 57: kvd.log.v1.LockOp.update:type_name -> kvd.log.v1.LockUpdate
-	54, // 58: kvd.log.v1.LockOp.open:type_name -> kvd.log.v1.LockOpen
-	51, // 59: kvd.log.v1.Ticket.acquire:type_name -> kvd.log.v1.LockAcquire
-	60, // [60:60] is the sub-list for method output_type
-	60, // [60:60] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	18, // 31: kvd.log.v1.Decide.rejections:type_name -> kvd.log.v1.BranchRejections
+	15, // 32: kvd.log.v1.Resolve.id:type_name -> kvd.log.v1.TxnID
+	15, // 33: kvd.log.v1.Forget.ids:type_name -> kvd.log.v1.TxnID
+	17, // 34: kvd.log.v1.Intent.prepare:type_name -> kvd.log.v1.Prepare
+	18, // 35: kvd.log.v1.Intent.rejections:type_name -> kvd.log.v1.BranchRejections
+	15, // 36: kvd.log.v1.Decision.id:type_name -> kvd.log.v1.TxnID
+	8,  // 37: kvd.log.v1.Write.put:type_name -> kvd.log.v1.Put
+	9,  // 38: kvd.log.v1.Write.delete:type_name -> kvd.log.v1.Delete
+	10, // 39: kvd.log.v1.Write.delete_range:type_name -> kvd.log.v1.DeleteRange
+	0,  // 40: kvd.log.v1.Compare.relation:type_name -> kvd.log.v1.Relation
+	27, // 41: kvd.log.v1.Compare.unchanged:type_name -> kvd.log.v1.Unchanged
+	1,  // 42: kvd.log.v1.SlotStep.kind:type_name -> kvd.log.v1.SlotStep.Kind
+	31, // 43: kvd.log.v1.Import.versions:type_name -> kvd.log.v1.Version
+	31, // 44: kvd.log.v1.CopySlots.versions:type_name -> kvd.log.v1.Version
+	33, // 45: kvd.log.v1.CopySlots.records:type_name -> kvd.log.v1.SlotRecord
+	2,  // 46: kvd.log.v1.SlotRecord.kind:type_name -> kvd.log.v1.SlotRecord.Kind
+	40, // 47: kvd.log.v1.LeaseOp.grant:type_name -> kvd.log.v1.LeaseGrant
+	41, // 48: kvd.log.v1.LeaseOp.end:type_name -> kvd.log.v1.LeaseEnd
+	42, // 49: kvd.log.v1.LeaseOp.note:type_name -> kvd.log.v1.LeaseNote
+	43, // 50: kvd.log.v1.LeaseOp.stub:type_name -> kvd.log.v1.LeaseStub
+	44, // 51: kvd.log.v1.LeaseOp.drop:type_name -> kvd.log.v1.LeaseDrop
+	46, // 52: kvd.log.v1.LeaseOp.forget:type_name -> kvd.log.v1.LeaseForget
+	47, // 53: kvd.log.v1.LeaseOp.checkpoint:type_name -> kvd.log.v1.LeaseCheckpoint
+	49, // 54: kvd.log.v1.LeaseOp.discard_checkpoints:type_name -> kvd.log.v1.LeaseDiscardCheckpoints
+	45, // 55: kvd.log.v1.LeaseDrop.slots:type_name -> kvd.log.v1.LeaseSlot
+	48, // 56: kvd.log.v1.LeaseCheckpoint.set:type_name -> kvd.log.v1.LeaseElapsed
+	52, // 57: kvd.log.v1.LockOp.acquire:type_name -> kvd.log.v1.LockAcquire
+	53, // 58: kvd.log.v1.LockOp.release:type_name -> kvd.log.v1.LockRelease
+	54, // 59: kvd.log.v1.LockOp.update:type_name -> kvd.log.v1.LockUpdate
+	55, // 60: kvd.log.v1.LockOp.open:type_name -> kvd.log.v1.LockOpen
+	52, // 61: kvd.log.v1.Ticket.acquire:type_name -> kvd.log.v1.LockAcquire
+	62, // [62:62] is the sub-list for method output_type
+	62, // [62:62] is the sub-list for method input_type
+	62, // [62:62] is the sub-list for extension type_name
+	62, // [62:62] is the sub-list for extension extendee
+	0,  // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_logpb_log_proto_init() }
@@ -4851,12 +4945,12 @@ func file_logpb_log_proto_init() {
 	file_logpb_log_proto_msgTypes[6].OneofWrappers = []any{}
 	file_logpb_log_proto_msgTypes[7].OneofWrappers = []any{}
 	file_logpb_log_proto_msgTypes[8].OneofWrappers = []any{}
-	file_logpb_log_proto_msgTypes[21].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[22].OneofWrappers = []any{
 		(*Write_Put)(nil),
 		(*Write_Delete)(nil),
 		(*Write_DeleteRange)(nil),
 	}
-	file_logpb_log_proto_msgTypes[22].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[23].OneofWrappers = []any{
 		(*Compare_Value)(nil),
 		(*Compare_Version)(nil),
 		(*Compare_CreateRevision)(nil),
@@ -4864,8 +4958,8 @@ func file_logpb_log_proto_init() {
 		(*Compare_Lease)(nil),
 		(*Compare_Unchanged)(nil),
 	}
-	file_logpb_log_proto_msgTypes[23].OneofWrappers = []any{}
-	file_logpb_log_proto_msgTypes[35].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[24].OneofWrappers = []any{}
+	file_logpb_log_proto_msgTypes[36].OneofWrappers = []any{
 		(*LeaseOp_Grant)(nil),
 		(*LeaseOp_End)(nil),
 		(*LeaseOp_Note)(nil),
@@ -4875,7 +4969,7 @@ func file_logpb_log_proto_init() {
 		(*LeaseOp_Checkpoint)(nil),
 		(*LeaseOp_DiscardCheckpoints)(nil),
 	}
-	file_logpb_log_proto_msgTypes[47].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[48].OneofWrappers = []any{
 		(*LockOp_Acquire)(nil),
 		(*LockOp_Release)(nil),
 		(*LockOp_Update)(nil),
@@ -4887,7 +4981,7 @@ func file_logpb_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_logpb_log_proto_rawDesc), len(file_logpb_log_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   53,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

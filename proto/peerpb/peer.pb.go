@@ -4296,11 +4296,12 @@ func (x *LeaseDropReply) GetLeft() []*logpb.LeaseSlot {
 }
 
 type PrepareReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Code          uint32                 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`         // fsm.Code
-	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"` // at which it was prepared
-	Counts        []uint64               `protobuf:"varint,3,rep,packed,name=counts,proto3" json:"counts,omitempty"`
-	Died          bool                   `protobuf:"varint,4,opt,name=died,proto3" json:"died,omitempty"` // an older transaction is in the way: nothing was proposed
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Code          uint32                  `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`         // fsm.Code
+	Revision      uint64                  `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"` // at which it was prepared
+	Counts        []uint64                `protobuf:"varint,3,rep,packed,name=counts,proto3" json:"counts,omitempty"`
+	Died          bool                    `protobuf:"varint,4,opt,name=died,proto3" json:"died,omitempty"` // an older transaction is in the way: nothing was proposed
+	Rejections    *logpb.BranchRejections `protobuf:"bytes,5,opt,name=rejections,proto3" json:"rejections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4361,6 +4362,13 @@ func (x *PrepareReply) GetDied() bool {
 		return x.Died
 	}
 	return false
+}
+
+func (x *PrepareReply) GetRejections() *logpb.BranchRejections {
+	if x != nil {
+		return x.Rejections
+	}
+	return nil
 }
 
 type ResolveRequest struct {
@@ -5225,12 +5233,15 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x05noted\x18\x01 \x01(\bR\x05noted\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\x04R\x05owner\";\n" +
 	"\x0eLeaseDropReply\x12)\n" +
-	"\x04left\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\x04left\"j\n" +
+	"\x04left\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\x04left\"\xa8\x01\n" +
 	"\fPrepareReply\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
 	"\x06counts\x18\x03 \x03(\x04R\x06counts\x12\x12\n" +
-	"\x04died\x18\x04 \x01(\bR\x04died\"W\n" +
+	"\x04died\x18\x04 \x01(\bR\x04died\x12<\n" +
+	"\n" +
+	"rejections\x18\x05 \x01(\v2\x1c.kvd.log.v1.BranchRejectionsR\n" +
+	"rejections\"W\n" +
 	"\x0eResolveRequest\x12/\n" +
 	"\bresolves\x18\x01 \x03(\v2\x13.kvd.log.v1.ResolveR\bresolves\x12\x14\n" +
 	"\x05holds\x18\x02 \x03(\x06R\x05holds\"\x0e\n" +
@@ -5376,10 +5387,11 @@ var file_peerpb_peer_proto_goTypes = []any{
 	(*kvdpb.User)(nil),               // 78: kvd.v1.User
 	(*kvdpb.Token)(nil),              // 79: kvd.v1.Token
 	(*logpb.LeaseSlot)(nil),          // 80: kvd.log.v1.LeaseSlot
-	(*logpb.Resolve)(nil),            // 81: kvd.log.v1.Resolve
-	(*logpb.TxnID)(nil),              // 82: kvd.log.v1.TxnID
-	(*kvdpb.TxnOp)(nil),              // 83: kvd.v1.TxnOp
-	(*kvdpb.TxnResult)(nil),          // 84: kvd.v1.TxnResult
+	(*logpb.BranchRejections)(nil),   // 81: kvd.log.v1.BranchRejections
+	(*logpb.Resolve)(nil),            // 82: kvd.log.v1.Resolve
+	(*logpb.TxnID)(nil),              // 83: kvd.log.v1.TxnID
+	(*kvdpb.TxnOp)(nil),              // 84: kvd.v1.TxnOp
+	(*kvdpb.TxnResult)(nil),          // 85: kvd.v1.TxnResult
 }
 var file_peerpb_peer_proto_depIdxs = []int32{
 	0,  // 0: kvd.peer.v1.HelloReply.refusal:type_name -> kvd.peer.v1.Refusal
@@ -5443,18 +5455,19 @@ var file_peerpb_peer_proto_depIdxs = []int32{
 	78, // 58: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
 	79, // 59: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
 	80, // 60: kvd.peer.v1.LeaseDropReply.left:type_name -> kvd.log.v1.LeaseSlot
-	81, // 61: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
-	50, // 62: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	49, // 63: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
-	82, // 64: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
-	56, // 65: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
-	83, // 66: kvd.peer.v1.AnswerRequest.ops:type_name -> kvd.v1.TxnOp
-	84, // 67: kvd.peer.v1.AnswerReply.results:type_name -> kvd.v1.TxnResult
-	68, // [68:68] is the sub-list for method output_type
-	68, // [68:68] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	81, // 61: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
+	82, // 62: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
+	50, // 63: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
+	49, // 64: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
+	83, // 65: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
+	56, // 66: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
+	84, // 67: kvd.peer.v1.AnswerRequest.ops:type_name -> kvd.v1.TxnOp
+	85, // 68: kvd.peer.v1.AnswerReply.results:type_name -> kvd.v1.TxnResult
+	69, // [69:69] is the sub-list for method output_type
+	69, // [69:69] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_peerpb_peer_proto_init() }

@@ -54,6 +54,10 @@ func (v view) RecordedOutcome(clientID, seq uint64) (fsm.Outcome, bool) {
 	return v.replica.fsm.RecordedOutcome(clientID, seq)
 }
 
+func (v view) MayHaveExecuted(attempt *logpb.Settle) (fsm.Outcome, bool) {
+	return v.replica.fsm.MayHaveExecuted(attempt)
+}
+
 func (v view) Leases() *lock.Leases { return v.replica.fsm.Leases() }
 
 func (v view) Locks() *lock.Locks { return v.replica.fsm.Locks() }

@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -174,12 +175,13 @@ func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outco
 
 // prepareResults collects the answers of the participants.
 type prepareResults struct {
-	mu            sync.Mutex // guards what follows
-	maxRevision   uint64     // highest revision at which a part was prepared
-	compareFailed bool       // a compare does not hold
-	counts        []uint64   // for each compare that counts keys: their number in the other parts
-	code          fsm.Code   // result of the first part that could not be prepared
-	err           error      // error of that part
+	mu            sync.Mutex     // guards what follows
+	maxRevision   uint64         // highest revision at which a part was prepared
+	compareFailed bool           // a compare does not hold
+	rejections    fsm.Rejections // branches that a prepared part cannot execute
+	counts        []uint64       // for each compare that counts keys: their number in the other parts
+	code          fsm.Code       // result of the first part that could not be prepared
+	err           error          // error of that part
 }
 
 // prepareAll asks all participants concurrently to prepare their parts, and meanwhile acquires the latch for the
@@ -224,6 +226,8 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 			return res
 		}
 	}
+
+	perBranch := t.cfg.Replica.FeatureLevel() >= level.PerBranchPrepare
 	t.metrics.countPrepares(viaIndividual, len(x.Parts)-1)
 	var all sync.WaitGroup
 	for shard, part := range x.Parts {
@@ -232,7 +236,7 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 		}
 		all.Go(func() {
 			req := &peerpb.ShardRequest{Hold: x.ClientLatch, What: &peerpb.ShardRequest_Prepare{
-				Prepare: &logpb.Prepare{Id: p.Id, Floor: p.Floor, Age: p.Age, Txn: part, Slots: slotBytes(x.Slots)},
+				Prepare: &logpb.Prepare{Id: p.Id, Floor: p.Floor, Age: p.Age, Txn: part, Slots: slotBytes(x.Slots), PerBranch: perBranch},
 			}}
 			reply, err := t.cfg.Replica.Call(ctx, shard, req)
 			switch r := reply.GetPrepare(); {
@@ -267,13 +271,12 @@ func (p *prepareResults) add(r *peerpb.PrepareReply) {
 	defer p.mu.Unlock()
 	p.maxRevision = max(p.maxRevision, r.Revision)
 	p.compareFailed = p.compareFailed || fsm.Code(r.Code) == fsm.ElseExecuted
-	if p.counts == nil {
-		p.counts = make([]uint64, len(r.Counts))
-	}
+	p.rejections = p.rejections.Merge(fsm.RejectionsOf(r.Rejections))
 	for i, n := range r.Counts {
-		if i < len(p.counts) {
-			p.counts[i] += n
+		if i == len(p.counts) {
+			p.counts = append(p.counts, 0)
 		}
+		p.counts[i] += n
 	}
 }
 
@@ -289,6 +292,7 @@ func (t *Txns) decide(ctx context.Context, x *Txn, id fsm.TxnID, p *prepareResul
 	command := t.decideCommand(x, &logpb.Decide{Id: id.PB(), Failed: p.compareFailed, Participants: x.others(t.cfg.Shard)})
 	op := command.GetTxn()
 	op.Take = take
+	op.Decide.Rejections = p.rejections.PB()
 	op.Compares = slices.Clone(op.Compares)
 	next := 0
 	for i, c := range op.Compares {
@@ -346,7 +350,10 @@ func (t *Txns) refusedOutcome(ctx context.Context, x *Txn, why fsm.Code) (*fsm.O
 	if err := t.cfg.Replica.Linearize(ctx); err != nil {
 		return nil, err
 	}
-	if out, ok := t.cfg.Replica.RecordedOutcome(x.Group.ClientId, x.Seq); ok {
+
+	// A missing record proves nothing if it may have expired, or moved away with its slot.
+	attempt := &logpb.Settle{ClientId: x.Group.ClientId, Seq: x.Seq, FirstRev: x.Group.FirstRev, Slot: uint32(x.Slot)}
+	if out, ok := t.cfg.Replica.MayHaveExecuted(attempt); ok && attempt.ClientId != 0 {
 		return &out, nil
 	}
 	return &fsm.Outcome{Code: why}, nil

@@ -67,7 +67,7 @@ func (t *Txns) prepare(ctx context.Context, p *logpb.Prepare, clientLatch uint64
 	if !tookEffect(o.Code) || moves {
 		latches.ReleaseShare(id) // nothing is left to protect: the part was refused, or the shard has given up the slots
 	}
-	return &peerpb.PrepareReply{Code: uint32(o.Code), Revision: o.Revision, Counts: o.RangeCounts}, nil
+	return &peerpb.PrepareReply{Code: uint32(o.Code), Revision: o.Revision, Counts: o.RangeCounts, Rejections: o.Rejections.PB()}, nil
 }
 
 // resolve executes or drops prepared parts, as their anchors have decided. It also releases client latches.

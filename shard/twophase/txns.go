@@ -25,6 +25,8 @@ type Replica interface {
 	Intents() *fsm.Intents
 	// RecordedOutcome returns the outcome of a client's operation if it was executed already.
 	RecordedOutcome(clientID, seq uint64) (fsm.Outcome, bool)
+	// MayHaveExecuted is fsm.FSM.MayHaveExecuted.
+	MayHaveExecuted(attempt *logpb.Settle) (fsm.Outcome, bool)
 
 	// AwaitLeadership waits until the replica leads and is ready to serve, and returns the term.
 	AwaitLeadership(ctx context.Context) (term uint64, err error)

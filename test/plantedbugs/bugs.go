@@ -174,7 +174,7 @@ var bugs = append([]bug{
 	{"void-forgotten", "There is no record of an attempt that was settled as void.",
 		testRun{pkg: "fsm", pattern: "^TestSettle"}, []edit{{"fsm", `
 			+ if BUG { return }
-			  table.Put(op.ClientId, o.toRecord(op.Seq, op.FirstRev, uint16(op.Slot)))`}}},
+			  r.fsm.store.Dedupe().Put(op.ClientId, o.toRecord(op.Seq, op.FirstRev, uint16(op.Slot)))`}}},
 	{"executed-settled-as-void", "An attempt that was executed is settled as void.",
 		randomFaultsTest, []edit{{"fsm", `
 			+ case verdict == dedupe.Found && BUG:
@@ -310,8 +310,8 @@ var bugs = append([]bug{
 			+ if !BUG { r.raiseCompactedRevision(f.pb.KeepSince) }`}}},
 	{"settled-while-moving", "A shard settles an attempt as void although it has given up the slot.",
 		randomMovesTest.withMessage("executed"), []edit{{"fsm", `
-			- case !r.fsm.slots.Has(uint16(op.Slot)):
-			+ case !r.fsm.slots.Has(uint16(op.Slot)) && !BUG:`}}},
+			- case !f.slots.Has(uint16(op.Slot)):
+			+ case !f.slots.Has(uint16(op.Slot)) && !BUG:`}}},
 	{"old-layout-in-txn", "A shard executes its part of a range although it has gained or lost slots since the range was divided.",
 		randomMovesTest.withMessage("has left out|is written at|is told|version"), []edit{{"fsm", `
 			- return layout != nil && *layout != r.fsm.layoutRevision
@@ -391,8 +391,8 @@ var bugs = append([]bug{
 			+ if BUG { acked, rev = max(acked, c.ackedSeq), c.ackedRev } else { acked, rev = max(acked, c.ackedSeq), max(rev, c.ackedRev) }`}}},
 	{"lease-lost-by-move", "A put is refused because its lease has ended, although the lease has only moved.",
 		testRun{pkg: "shard/twophase", pattern: "^TestLeaseMovesMeanwhile$"}, []edit{{"fsm", `
-			- if o.Code == LeaseNotFound && layout != now {
-			+ if o.Code == LeaseNotFound && layout != now && !BUG {`}}},
+			- if *code == LeaseNotFound {
+			+ if *code == LeaseNotFound && !BUG {`}}},
 	{"prepared-during-recovery", "A shard that has lost its data takes part in transactions before it knows which slots it owns.",
 		testRun{pkg: "shard", pattern: "^TestTransactionDuringRecovery$", wantMessage: "to one shard and"}, []edit{{"shard", `
 			- if !r.Recovered() {
@@ -537,4 +537,4 @@ var bugs = append([]bug{
 			  return nil
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
-}, slices.Concat(roundBugs, leaseBugs, storeBugs, slowDiskBugs, slowNodeBugs, gatewayBugs, clientBugs, memoryBugs)...)
+}, slices.Concat(txnBugs, roundBugs, leaseBugs, storeBugs, slowDiskBugs, slowNodeBugs, gatewayBugs, clientBugs, memoryBugs)...)

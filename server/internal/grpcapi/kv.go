@@ -161,7 +161,7 @@ func (s *kvService) deleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 }
 
 // proposeCommand proposes one command, and returns its outcome.
-func (s *kvService) proposeCommand(ctx context.Context, r *shard.Replica, a attempt, cmd *logpb.Command) (*fsm.Outcome, error) {
+func (s *service) proposeCommand(ctx context.Context, r *shard.Replica, a attempt, cmd *logpb.Command) (*fsm.Outcome, error) {
 	g := a.newGroup()
 	g.Commands = []*logpb.Command{cmd}
 	return r.ProposeInTurn(ctx, g, 0)

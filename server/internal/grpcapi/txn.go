@@ -157,8 +157,23 @@ func (s *service) executeTxn(ctx context.Context, c *authz.Caller, r *shard.Repl
 	default:
 		out, err = r.Txns().Execute(ctx, t.forCoordinator(r.ID(), g, seq))
 	}
-	if err == nil {
-		r.ReleaseLatch(t.req.Hold)
+	if err != nil {
+		return nil, err
+	}
+
+	r.ReleaseLatch(t.req.Hold)
+	if out.Code == fsm.LeaseNotFound && g.ClientId != 0 && len(t.command.Then) > 0 && len(t.command.Otherwise) > 0 {
+		return s.makeRejectionFinal(ctx, r, &logpb.Settle{ClientId: g.ClientId, Seq: seq, FirstRev: g.FirstRev, Slot: t.command.GetSlot()}, out)
+	}
+	return out, nil
+}
+
+// makeRejectionFinal voids a transaction whose chosen branch was rejected, because a delayed duplicate could still execute
+// the other branch. If one already has, it returns that outcome instead of the rejection.
+func (s *service) makeRejectionFinal(ctx context.Context, r *shard.Replica, settle *logpb.Settle, rejection *fsm.Outcome) (*fsm.Outcome, error) {
+	out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{Op: &logpb.Command_Settle{Settle: settle}})
+	if err == nil && out.Code == fsm.AttemptVoid {
+		return rejection, nil
 	}
 	return out, err
 }

@@ -45,6 +45,7 @@ var requiredMetrics = []struct{ name, kind, label string }{
 	{"kvd_txn_wait_seconds", "histogram", "for"},
 	{"kvd_txn_settled_total", "counter", "outcome"},
 	{"kvd_txn_prepared", "gauge", "shard"},
+	{"kvd_fsm_commit_violations_total", "counter", "shard"},
 	{"kvd_txn_in_doubt_seconds", "gauge", "shard"},
 	{"kvd_txn_decided", "gauge", "shard"},
 	{"kvd_shard_load", "gauge", "shard"},

@@ -36,6 +36,11 @@ func (s *Shard) RecordedOutcome(clientID, seq uint64) (fsm.Outcome, bool) {
 	return s.fsm.RecordedOutcome(clientID, seq)
 }
 
+// MayHaveExecuted is fsm.FSM.MayHaveExecuted.
+func (s *Shard) MayHaveExecuted(attempt *logpb.Settle) (fsm.Outcome, bool) {
+	return s.fsm.MayHaveExecuted(attempt)
+}
+
 // EnsureAttachments does nothing, because the transactions of these tests use no leases.
 func (s *Shard) EnsureAttachments(context.Context, *logpb.Txn) error { return nil }
 

@@ -1,0 +1,133 @@
+package fsm
+
+import (
+	"slices"
+
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/store"
+)
+
+// maxRecentAborts bounds FSM.recentAborts.
+const maxRecentAborts = 1024
+
+// resolve is the second phase: it executes one branch of a prepared part, or drops the part. After that, the attempt can no
+// longer be prepared here.
+func (r *applier) resolve(op *logpb.Resolve, o *Outcome) error {
+	x, id := &r.fsm.intents, TxnIDOf(op.Id)
+	in := x.intentsByID[id]
+	if in != nil && in.resolved {
+		in = nil
+	}
+
+	// The part is written at the revision of the transaction. That must be above the revision of the prepare, and below
+	// this entry.
+	if op.Committed && (op.Revision >= r.rev || (in != nil && op.Revision <= in.pb.Revision)) {
+		r.reportViolation(op, "the commit revision is out of order")
+		o.Code = Invalid
+		return nil
+	}
+
+	first := x.finishAttempt(id, op.Floor)
+	o.Code, o.Revision = OK, r.rev
+	if in == nil {
+		switch {
+		case op.Committed && first:
+			r.reportViolation(op, "the part was never prepared")
+		case op.Committed && slices.Contains(r.fsm.recentAborts, id):
+			r.reportViolation(op, "the part was already aborted")
+		}
+		return nil
+	}
+
+	if !op.Committed {
+		r.fsm.rememberAbort(id)
+	}
+	switch {
+	case in.slots != nil:
+		r.resolveSlots(in, op)
+	case op.Committed:
+		if err := r.commitPart(in, op); err != nil {
+			return err
+		}
+	}
+
+	in.resolved = true
+	x.newlyResolved = append(x.newlyResolved, in)
+	r.fsm.store.Records(store.Intents).Delete(id.recordKey(intentKeyPrefix))
+	return nil
+}
+
+// commitPart executes the branch of a prepared part that the anchor has chosen.
+func (r *applier) commitPart(in *intent, op *logpb.Resolve) error {
+	writes := in.pb.Prepare.Txn.Then
+	if op.Otherwise {
+		writes = in.pb.Prepare.Txn.Otherwise
+	}
+	if RejectionsOf(in.pb.Rejections).ofBranch(!op.Otherwise) != 0 {
+		r.reportViolation(op, "this shard had rejected the committed branch")
+		return nil
+	}
+
+	if !in.pb.Prepare.PerBranch {
+		// Older releases apply the key limits again, and all replicas must agree. An incoming slot copy can exceed them.
+		left := MaxTxnKeys
+		done, err := r.applyWrites(writes, op.Revision, &left)
+		if err == nil && !done {
+			r.reportViolation(op, "a range exceeded its key limit after the commit")
+		}
+		return err
+	}
+
+	var ranges []rangeDelete
+	for _, w := range writes {
+		if d := w.GetDeleteRange(); d != nil {
+			found, err := r.findAllOwnedKeys(d.Start, d.End)
+			if err != nil {
+				return err
+			}
+			ranges = append(ranges, found)
+		}
+	}
+	return r.executeWrites(writes, ranges, op.Revision)
+}
+
+// findAllOwnedKeys returns the keys that a committed range delete deletes. It has no limit of its own: prepare has checked
+// the number of owned keys, and the intent has blocked writes to the range since.
+func (r *applier) findAllOwnedKeys(start, end []byte) (rangeDelete, error) {
+	found := rangeDelete{noOtherKeys: true}
+	for {
+		page, more, err := r.batch.Versions(start, end, MaxTxnKeys)
+		if err != nil {
+			return rangeDelete{}, err
+		}
+		if more {
+			start = append(slices.Clip(page[len(page)-1].Key), 0)
+		}
+
+		owned := slices.DeleteFunc(page, func(v store.Version) bool { return !r.fsm.slots.Has(slot.Of(v.Key)) })
+		found.keys = append(found.keys, owned...)
+		found.noOtherKeys = found.noOtherKeys && len(owned) == len(page)
+		if !more {
+			return found, nil
+		}
+	}
+}
+
+// rememberAbort adds a dropped intent to recentAborts.
+func (f *FSM) rememberAbort(id TxnID) {
+	if len(f.recentAborts) == maxRecentAborts {
+		f.recentAborts = f.recentAborts[1:]
+	}
+	f.recentAborts = append(f.recentAborts, id)
+}
+
+// reportViolation reports that this shard did not apply its part of a committed transaction. The replica keeps running:
+// all replicas apply the same entry, so halting would only make the shard unavailable too.
+func (r *applier) reportViolation(op *logpb.Resolve, cause string) {
+	r.fsm.cfg.Logger.Error("a committed transaction was not applied on this shard: see KvdTxnTorn in docs/operations/alerts.md",
+		"transaction", TxnIDOf(op.Id), "revision", op.Revision, "cause", cause)
+	if c := r.fsm.metrics.violations; c != nil {
+		c.Inc()
+	}
+}
