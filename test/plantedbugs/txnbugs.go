@@ -1,0 +1,33 @@
+package main
+
+// txnBugs break the atomicity or serializability of transactions, or misreport their outcome.
+var txnBugs = []bug{
+	{"floor-update-aborts", "A participant records a floor by aborting the attempt below it, which may be committed.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestInquiryOvertakesResolve$", wantMessage: "acknowledged key"}, []edit{{"shard/twophase", `
+			+ if BUG { return &logpb.Resolve{Id: fsm.TxnID{AnchorShard: anchor, Term: term, Seq: floor - 1}.PB(), Floor: floor} }
+			  return &logpb.Resolve{Id: fsm.TxnID{AnchorShard: anchor, Term: term}.PB(), Floor: floor}`}}},
+	{"one-shard-not-validated", "A read-only Transact is not validated if all its keys are on one shard.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTransactSeesUnresolvedWrite$", wantMessage: "balance"}, []edit{{"client", `
+			+ if BUG && len(keys.groups) == 1 && len(tx.readRanges)+len(tx.fences) == 0 && !tx.readsMayBeOld { return nil }
+			  sets := []readSet{keys}`}}},
+	{"range-slot-not-checked", "A shard executes a tagged range of a slot that it does not own.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTaggedRangeDuringHandover$", wantMessage: "range delete|got Succeeded"}, []edit{{"fsm", `
+			  for _, s := range op.ReadSlots {
+			+ if BUG { break }`}}},
+	{"limit-after-commit", "A participant applies the key limit to a committed part.",
+		testRun{pkg: "fsm", pattern: "^TestNoLimitAfterCommit$"}, []edit{{"fsm", `
+			- if !in.pb.Prepare.PerBranch {
+			+ if !in.pb.Prepare.PerBranch || BUG {`}}},
+	{"rejected-branch-commits", "A coordinator commits a branch that a participant cannot execute.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestOnlyExecutedBranchCounts$"}, []edit{{"shard/twophase", `
+			- op.Decide.Rejections = p.rejections.PB()
+			+ if !BUG { op.Decide.Rejections = p.rejections.PB() }`}}},
+	{"expired-record-rejects", "A retry whose record has expired is reported as never executed.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestFencedRetryAfterRecordExpired$"}, []edit{{"shard/twophase", `
+			  if out, ok := t.cfg.Replica.MayHaveExecuted(attempt); ok && attempt.ClientId != 0 {
+			+ if BUG && !out.Repeated { out.Code = why }`}}},
+	{"rejected-txn-executes", "A duplicate of a transaction that was rejected for its lease executes the other branch.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRejectedTxnStaysRejected$", wantMessage: "duplicate"}, []edit{{"server/internal/grpcapi", `
+			+ if BUG { return rejection, nil }
+			  out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{Op: &logpb.Command_Settle{Settle: settle}})`}}},
+}
