@@ -63,6 +63,14 @@ groups:
           description: "{{ $labels.instance }} is not accepting new data. Add disk space or delete keys. `kvctl shard list` shows the size of each shard."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvddisknearlyfull
 
+      - alert: KvdTxnTorn
+        expr: max by (cluster, shard) (kvd_fsm_commit_violations_total) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A committed transaction was applied only in part
+          description: "Shard {{ $labels.shard }} did not apply its part of a transaction. Its error log has the revision."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdtxntorn
+
       - alert: KvdDiskFills
         expr: |
           sum by (cluster, instance) (kvd_store_file_bytes)

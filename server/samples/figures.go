@@ -82,6 +82,7 @@ var recordedMetrics = []recordedMetric{
 	{name: "kvd_shard_read_round_failures_total", kind: kindIncrease},
 	{name: "kvd_shard_queue_bytes", kind: kindMaxMagnitude},
 	{name: "kvd_shard_staleness_seconds", kind: kindMaxMagnitude},
+	{name: "kvd_fsm_commit_violations_total", kind: kindSum},
 	{name: "kvd_txn_in_doubt_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_clock_offset_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_certificate_warning", kind: kindMaxMagnitude},

@@ -142,6 +142,7 @@ var thresholds = []struct {
 	{"KvdCertificateEnds", map[string]string{"kvd_certificate_warning": "1+0x"}},
 	{"KvdBackupOld", map[string]string{"kvd_backup_age_seconds": "1e5+0x"}},
 	{"KvdMirrorBehind", map[string]string{"kvd_mirror_behind_seconds": "120+0x"}},
+	{"KvdTxnTorn", map[string]string{"kvd_fsm_commit_violations_total": "1+0x"}},
 	{"KvdTxnInDoubt", map[string]string{"kvd_txn_in_doubt_seconds": "11+0x"}},
 	{"KvdMovesWait", map[string]string{"kvd_move_wait_seconds_bucket": "0+1x"}},
 	{"KvdTxnsWait", map[string]string{"kvd_txn_wait_seconds_bucket": "0+1x"}},

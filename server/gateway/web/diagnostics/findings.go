@@ -142,6 +142,9 @@ var alertRules = map[string]func(c *Cluster) []string{
 		return n.findingIf(n.holdsThroughout("kvd_txn_in_doubt_seconds", 2*n.Every, magnitudeAbove(10)), "in doubt for %s",
 			formatSeconds(n.lastValue("kvd_txn_in_doubt_seconds")))
 	}),
+	"KvdTxnTorn": forEachNode(func(n *nodeSamples) string {
+		return n.findingIf(n.lastValue("kvd_fsm_commit_violations_total") > 0, "see the node's error log")
+	}),
 	"KvdTxnsWait": forEachNode(func(n *nodeSamples) string {
 		return n.findingIf(n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute) > 0.01, "p99 contention time is above 800 ms")
 	}),
