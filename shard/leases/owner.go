@@ -5,12 +5,14 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/lock"
+	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// Owner returns the id of the user who owns a lease, or 0 if nobody does. known is false if the lease has ended. If
-// this shard has neither the lease nor an attachment for it, Owner asks the lease's shard. The owner never changes.
+// Owner returns the id of the user who owns a lease, or 0 if nobody does. If known is false, the lease was not live at
+// some point during the call. If this shard has neither the lease nor an attachment for it, Owner asks the lease's shard.
+// The owner never changes.
 func (l *Lessor) Owner(ctx context.Context, lease uint64) (owner uint64, known bool, err error) {
 	if owner, known := l.replica.Leases().Owner(lease); known {
 		return owner, true, nil
@@ -21,6 +23,12 @@ func (l *Lessor) Owner(ctx context.Context, lease uint64) (owner uint64, known b
 		return reply.GetLeaseNote().GetOwner(), reply.GetLeaseNote().GetNoted(), err
 	}
 	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease}})
+	if err == nil && !reply.GetLeaseNote().GetNoted() {
+		// In earlier releases, a deposed leader may report a lease as missing. All releases respond to a LeaseNote from the
+		// log, and recording the lease's own slot is harmless.
+		note := &logpb.LeaseNote{Lease: lease, Slot: uint32(slot.OfLease(lease))}
+		reply, err = l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseNote{LeaseNote: note}})
+	}
 	if err != nil {
 		return 0, false, fmt.Errorf("look up the owner of lease %d: %w", lease, err)
 	}

@@ -2,7 +2,7 @@ package authz
 
 import (
 	"cmp"
-	"context"
+	"math"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
@@ -25,14 +25,18 @@ const (
 
 // AuthorizeWrite returns an error if the caller may not execute a write in a shard. For transactions, use AuthorizeTxn.
 // If a put names another user's lease, AuthorizeWrite replaces the lease (see leaseowner.go). If the shard does not
-// know the lease's owner, the handler does that later.
-func (c *Caller) AuthorizeWrite(ctx context.Context, op *kvdpb.WriteOp, r *shard.Replica) error {
+// know the lease's owner, the handler does that later. An operation on a lock also needs AuthorizeLockOwner.
+func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
 	if c.unrestricted {
 		return nil
 	}
 	switch w := op.Op.(type) {
 	case *kvdpb.WriteOp_Put:
-		w.Put.Lease = c.AuthorizeLocalLease(r.Leases(), w.Put.Lease, KeepLeaseRule)
+		if w.Put.Lease != 0 {
+			if owner, known := r.Leases().Owner(w.Put.Lease); known {
+				w.Put.Lease = c.AuthorizeLease(w.Put.Lease, owner, KeepLeaseRule)
+			}
+		}
 		if c.mayOnlyCreate(w.Put) && w.Put.GetIfRevision() == 0 {
 			if !c.onlyCountsDenials {
 				w.Put.IfRevision = new(uint64)
@@ -43,7 +47,7 @@ func (c *Caller) AuthorizeWrite(ctx context.Context, op *kvdpb.WriteOp, r *shard
 	case *kvdpb.WriteOp_Delete:
 		return c.enforce(c.writeDenial(w.Delete.Key, w.Delete.Prev))
 	case *kvdpb.WriteOp_Lock:
-		return c.authorizeLock(ctx, w.Lock, r)
+		return c.authorizeLock(w.Lock, r)
 	default:
 		return errUnauthorized
 	}
@@ -55,35 +59,49 @@ func (c *Caller) mayOnlyCreate(put *kvdpb.PutOp) bool {
 	return put != nil && !put.Prev && !c.MayAccessKey(writeGrant, put.Key) && c.MayAccessKey(createGrant, put.Key)
 }
 
-// authorizeLock is AuthorizeWrite for an operation on a lock. Only operators may release or change another user's lock,
-// as with leases. Such a release counts as forced.
-func (c *Caller) authorizeLock(ctx context.Context, op *kvdpb.LockOp, r *shard.Replica) error {
-	var token uint64
+// authorizeLock is AuthorizeWrite for an operation on a lock.
+func (c *Caller) authorizeLock(op *kvdpb.LockOp, r *shard.Replica) error {
+	switch {
+	case op.GetRelease().GetForce():
+		return c.RequireOperate().Err()
+	case op.GetAcquire() == nil && c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE):
+		return nil
+	}
+	if err := c.RequireLock(op.Name).Err(); err != nil || op.GetAcquire().GetTtlMs() == 0 {
+		return err
+	}
+	return c.CheckLeaseLimit(r)
+}
+
+// unusedToken is above all revisions, so no ticket ever gets it.
+const unusedToken = math.MaxUint64
+
+// AuthorizeLockOwner checks the owner of the lease or ticket that an operation on a lock names. Only operators may release or
+// change another user's lock, as with leases. Such a release counts as forced.
+//
+// It replaces an unknown lease or token, with the same precondition as AuthorizeLocalLease. It cannot reject these, because
+// only the state machine knows whether an earlier attempt was executed.
+func (c *Caller) AuthorizeLockOwner(op *kvdpb.LockOp, r *shard.Replica) error {
+	var token *uint64
 	switch o := op.Op.(type) {
 	case *kvdpb.LockOp_Acquire:
 		o.Acquire.Lease = c.AuthorizeLocalLease(r.Leases(), o.Acquire.Lease, KeepLeaseRule)
-		if err := c.RequireLock(op.Name).Err(); err != nil || o.Acquire.TtlMs == 0 {
-			return err
-		}
-		return c.CheckLeaseLimit(r)
+		return nil
 	case *kvdpb.LockOp_Release:
-		if o.Release.Force {
-			return c.RequireOperate().Err()
-		}
-		token = o.Release.Token
+		token = &o.Release.Token
 	case *kvdpb.LockOp_Update:
-		token = o.Update.Token
+		token = &o.Update.Token
+	default:
+		return errUnauthorized
 	}
+
+	lease := r.Locks().LeaseOfTicket(string(op.Name), *token)
+	if lease == 0 {
+		*token = unusedToken
+	}
+
+	owner, _ := r.Leases().Owner(lease)
 	mayOperate := c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE)
-	if !mayOperate {
-		if err := c.RequireLock(op.Name).Err(); err != nil {
-			return err
-		}
-	}
-	if _, err := r.AwaitLeadership(ctx); err != nil { // a follower may not know the token yet
-		return err
-	}
-	owner, _ := r.Leases().Owner(r.Locks().LeaseOfTicket(string(op.Name), token))
 	switch isOwner := owner == 0 || (c.loginErr == nil && owner == c.user.ID); {
 	case isOwner && mayOperate:
 		return c.RequireLock(op.Name).Err()

@@ -65,7 +65,9 @@ func (c *Caller) AuthorizeLease(id, owner uint64, use LeaseRule) uint64 {
 	return lock.UnusedID(id)
 }
 
-// AuthorizeLocalLease is AuthorizeLease for a lease whose owner the shard may know. If it does not, the id stays the same.
+// AuthorizeLocalLease is AuthorizeLease for a lease of this shard. It also replaces an unknown id, which may be granted to
+// another user before the request takes effect. So the replica must know the lease, or have linearized since the request
+// arrived.
 func (c *Caller) AuthorizeLocalLease(leases *lock.Leases, id uint64, use LeaseRule) uint64 {
 	if c.unrestricted || id == 0 {
 		return id
@@ -73,7 +75,7 @@ func (c *Caller) AuthorizeLocalLease(leases *lock.Leases, id uint64, use LeaseRu
 	if owner, ok := leases.Owner(id); ok {
 		return c.AuthorizeLease(id, owner, use)
 	}
-	return id
+	return lock.UnusedID(id)
 }
 
 // AuthorizeRenewals is AuthorizeLocalLease for the leases that a message renews.

@@ -14,7 +14,8 @@ import (
 //
 //  1. The form of the write, on which the other steps rely.
 //  2. The caller's rights, before any key is read: neither an error nor the time it takes may reveal anything about keys.
-//  3. The slot, because only its owner has the present values, with which the quota compares the new ones.
+//  3. The slot, because only its owner has the present values, with which the quota compares the new ones, and knows
+//     which user holds a lock.
 //  4. The quota, before the space: a full quota is final, but clients repeat a write that finds no space.
 //  5. The space on the disks of the shards that would get new data.
 func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) (t *txn, size int, err error) {
@@ -35,7 +36,7 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 	if err != nil {
 		return nil, 0, err
 	}
-	if err := m.caller.AuthorizeWrite(m.ctx, op, m.replica); err != nil {
+	if err := m.caller.AuthorizeWrite(op, m.replica); err != nil {
 		return nil, 0, err
 	}
 	if err := m.awaitSlot(m.ctx, m.replica, slot.Of(keyOfWrite(op)), deadline); err != nil {
@@ -46,6 +47,9 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 			return nil, 0, err
 		}
 		return nil, size, m.checkSpaceForPut(m.ctx, m.replica, put)
+	}
+	if err := m.authorizeLockOwner(op.GetLock()); err != nil {
+		return nil, 0, err
 	}
 	if l := op.GetLock(); len(l.GetAcquire().GetValue())+len(l.GetUpdate().GetValue()) > replica.MaxLockValueWhenFull {
 		return nil, size, m.shardNode.CheckSpace(m.replica.ID())

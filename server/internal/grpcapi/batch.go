@@ -322,7 +322,7 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 		}
 	}
 	if len(req.KeepAlive) > 0 {
-		resp.Kept, err = b.keepAlive(ctx, c, r, req.KeepAlive)
+		resp.Kept, err = m.keepAlive(req.KeepAlive)
 		if err != nil {
 			if len(req.Writes)+len(req.Gets) == 0 {
 				return b.errorResponse(err, r.ID())

@@ -1,9 +1,11 @@
 package grpcapi
 
 import (
+	"cmp"
 	"context"
 
 	"github.com/kvd-io/kvd/lock"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/authz"
@@ -26,19 +28,52 @@ func (s *service) authorizeRemoteLease(ctx context.Context, c *authz.Caller, r *
 		return id, nil
 	}
 
-	local := r.Store().OwnsSlot(slot.OfLease(id))
 	owner, known, err := r.Lessor().Owner(ctx, id)
 	switch {
 	case err != nil:
 		return id, err
 	case known:
 		return c.AuthorizeLease(id, owner, use), nil
-	case local:
-		// The state machine does not check owners, and may grant this ID to another user before it applies the request.
-		return lock.UnusedID(id), nil
 	}
-	// The response does not prove that the lease is missing: in earlier releases, a deposed leader may send it.
-	return id, nil
+	// The state machine does not check owners, and may grant this ID to another user before it applies the request.
+	return lock.UnusedID(id), nil
+}
+
+// linearizeIfUnknown linearizes the replica, at most once per message, if it does not know one of the leases. A lease that is
+// still unknown afterwards has ended, or was not granted before the message arrived.
+func (m *message) linearizeIfUnknown(leases ...uint64) error {
+	if m.caller.Unrestricted() || m.linearized {
+		return nil
+	}
+	for _, id := range leases {
+		if _, known := m.replica.Leases().Get(id); !known {
+			err := m.replica.Linearize(m.ctx)
+			m.linearized = err == nil
+			return err
+		}
+	}
+	return nil
+}
+
+// authorizeLockOwner calls AuthorizeLockOwner once the replica's state is recent enough. op may be nil.
+func (m *message) authorizeLockOwner(op *kvdpb.LockOp) error {
+	if op == nil || m.caller.Unrestricted() || op.GetAcquire().GetTtlMs() != 0 || op.GetRelease().GetForce() {
+		return nil
+	}
+
+	r := m.replica
+	layout := r.Store().LayoutRevision()
+	lease := op.GetAcquire().GetLease()
+	if op.GetAcquire() == nil {
+		lease = r.Locks().LeaseOfTicket(string(op.Name), cmp.Or(op.GetRelease().GetToken(), op.GetUpdate().GetToken()))
+	}
+	if err := m.linearizeIfUnknown(lease); err != nil {
+		return err
+	}
+
+	// In this order: the decision is void if slots have moved meanwhile.
+	denial := m.caller.AuthorizeLockOwner(op, r)
+	return cmp.Or(m.checkSlotOwner(r, slot.Of(op.Name), layout), denial)
 }
 
 // authorizeTxnLeases is authorizeRemoteLease for the leases to which a transaction attaches keys.

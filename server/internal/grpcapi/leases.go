@@ -272,9 +272,14 @@ func pageSize(limit uint32) int {
 }
 
 // keepAlive renews leases, and returns a result for each.
-func (s *service) keepAlive(ctx context.Context, c *authz.Caller, r *shard.Replica, ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
+func (m *message) keepAlive(ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
+	r := m.replica
 	layout := r.Store().LayoutRevision()
-	ttls, err := r.Lessor().KeepAlive(ctx, c.AuthorizeRenewals(r.Leases(), ids))
+	if err := m.linearizeIfUnknown(ids...); err != nil {
+		return nil, err
+	}
+
+	ttls, err := r.Lessor().KeepAlive(m.ctx, m.caller.AuthorizeRenewals(r.Leases(), ids))
 	if err != nil {
 		return nil, err
 	}
@@ -282,8 +287,8 @@ func (s *service) keepAlive(ctx context.Context, c *authz.Caller, r *shard.Repli
 	results := make([]*kvdpb.KeepAliveResult, len(ids))
 	for i, ttl := range ttls {
 		results[i] = &all[i]
-		if err := s.checkSlotOwner(r, slot.OfLease(ids[i]), layout); err != nil {
-			all[i].Error = s.apiErrorOf(err, r.ID())
+		if err := m.checkSlotOwner(r, slot.OfLease(ids[i]), layout); err != nil {
+			all[i].Error = m.apiErrorOf(err, r.ID())
 			continue
 		}
 		switch ttl {

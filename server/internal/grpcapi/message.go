@@ -26,6 +26,7 @@ type message struct {
 	// waitForTxns waits for a prepared transaction that is in the way, instead of answering "locked"
 	waitForTxns   bool
 	responseLimit *responseLimit // for the response
+	linearized    bool           // see linearizeIfUnknown
 }
 
 // writeGroup has those writes of a message that become one group in one log entry.
@@ -84,6 +85,8 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 	var deadline slotHandOverDeadline
 	bytes := 0 // of the last group
 	for i, op := range ops {
+		// In this order: admitWrite checks the lease's owner if the attachment already exists, and proposeGroup otherwise.
+		unattached := m.unattachedLease(op)
 		t, n, err := m.admitWrite(op, &deadline)
 		switch {
 		case err != nil:
@@ -95,8 +98,8 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		case t != nil && t.needsOwnEntry():
 			groups = append(groups, writeGroup{logGroup: m.attempt.newGroup(), writeIndexes: []int{i}, ownTxn: t})
 			continue
-		case len(groups) == 0 || groups[len(groups)-1].isClosed() || bytes+n > maxGroupBytes || m.unattachedLease(op) != 0:
-			groups = append(groups, writeGroup{logGroup: m.attempt.newGroup(), writeIndexes: make([]int, 0, len(ops)-i), leaseToAttach: m.unattachedLease(op)})
+		case len(groups) == 0 || groups[len(groups)-1].isClosed() || bytes+n > maxGroupBytes || unattached != 0:
+			groups = append(groups, writeGroup{logGroup: m.attempt.newGroup(), writeIndexes: make([]int, 0, len(ops)-i), leaseToAttach: unattached})
 			groups[len(groups)-1].logGroup.Commands = make([]*logpb.Command, 0, len(ops)-i)
 			bytes = 0
 		}
@@ -150,7 +153,7 @@ func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kv
 	if g.leaseToAttach != 0 {
 		put := g.logGroup.Commands[0].GetPut()
 		var err error
-		put.Lease, err = m.authorizeRemoteLease(ctx, m.caller, r, g.leaseToAttach, authz.KeepLeaseRule)
+		put.Lease, err = m.authorizeRemoteLease(ctx, m.caller, r, put.Lease, authz.KeepLeaseRule)
 		if err != nil {
 			return err
 		}
