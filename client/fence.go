@@ -25,13 +25,21 @@ func (c *Client) executeFenced(ctx context.Context, name, key string, o *writeOp
 	if o.Conditional {
 		t.If, t.Else = []Compare{IfModRevision(key, Equal, o.IfRevision)}, []Op{OpGet(key)}
 	}
+
 	res, err := c.runTxn(ctx, t)
+	if err == nil && !res.Succeeded && res.Results[0].Err != nil {
+		// The revision that failed the condition can no longer be read. Nothing was written, so a new attempt is safe.
+		res, err = c.runTxn(ctx, t)
+	}
+
 	if unknown := (*OutcomeUnknownError)(nil); errors.As(err, &unknown) {
 		unknown.errIfComparesFail = ErrConditionFailed
 		unknown.fenced = &fencedWrite{client: c, isDelete: op.pb.GetDelete() != nil, returnPrev: o.ReturnPrev}
 	}
 	switch {
 	case err != nil:
+	case !res.Succeeded && res.Results[0].Err != nil:
+		err = &explainedError{Kind: ErrConditionFailed, Message: "the key's revision could not be read"}
 	case !res.Succeeded:
 		refused := new(ConditionError)
 		if kv := res.Results[0].KV; kv != nil {

@@ -93,3 +93,22 @@ func TestSettleCompactedPrev(t *testing.T) {
 		}
 	})
 }
+
+// TestFencedConditionCompacted: a fenced write does not report a key as missing if the version that failed its condition
+// is compacted.
+func TestFencedConditionCompacted(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		ctx, worker := t.Context(), c.Connect("worker", client.Config{})
+		grant, err := worker.AcquireLock(ctx, "lock", client.LockRequest{TTL: time.Minute})
+		noError(t, err)
+		put(t, worker, "other", "old")
+
+		err = withCompactedResult(t, c, cl, func() error {
+			_, err := worker.Put(ctx, "other", nil, client.IfRevision(0), client.WithFence("lock", grant.Token))
+			return err
+		})
+		if failed, ok := errors.AsType[*client.ConditionError](err); !ok || failed.Revision == 0 {
+			t.Errorf("got %v, want a ConditionError with the key's revision", err)
+		}
+	})
+}
