@@ -138,7 +138,7 @@ func (t *NewToken) toProto(user string) *kvdpb.Token {
 	}
 	pb := &kvdpb.Token{User: user, Note: t.Note}
 	if !t.Ends.IsZero() {
-		pb.EndsMs = uint64(t.Ends.UnixMilli())
+		pb.EndsMs = uint64(max(t.Ends.UnixMilli(), 1)) // 0 would never expire
 	}
 	return pb
 }
