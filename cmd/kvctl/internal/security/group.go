@@ -24,9 +24,12 @@ var Group = cli.Group{
 var outcomes = []cli.Outcome{
 	{Matches: cli.MatchesAny(errNoUser), Status: cli.ExitNotFound, Advice: "see 'kvctl user list'"},
 	{Matches: cli.MatchesAny(errNoRole), Status: cli.ExitNotFound, Advice: "see 'kvctl role list'"},
+	// A row with a Command leaves the exit status to the cause.
+	{Matches: cli.MatchesAny(errRoleOnly), Command: "kvctl role grant", Advice: "check the role's permissions and users with 'kvctl role show'"},
 }
 
 var (
-	errNoUser = errors.New("no such user")
-	errNoRole = errors.New("no such role")
+	errNoUser   = errors.New("no such user")
+	errNoRole   = errors.New("no such role")
+	errRoleOnly = errors.New("the role was updated, but granting it to a user failed")
 )

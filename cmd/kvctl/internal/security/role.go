@@ -58,6 +58,9 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 						notes := made.Notes
 						made, err = c.Admin().UpdateUser(ctx, client.UserChange{Name: users[i], AddRoles: args[:1]})
 						made.Notes = append(notes, made.Notes...)
+						if err != nil {
+							err = fmt.Errorf("%w: %w", errRoleOnly, err)
+						}
 					}
 					return made, err
 				})
