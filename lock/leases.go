@@ -3,6 +3,7 @@ package lock
 import (
 	"encoding/binary"
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 
@@ -366,7 +367,8 @@ func (l *Leases) NotifyGone(id uint64) <-chan struct{} {
 
 // All returns all leases, sorted by id. Safe for concurrent use.
 func (l *Leases) All() []LeaseInfo {
-	all, _ := l.List(0, MaxLeases)
+	// A shard can exceed MaxLeases when slots move to it.
+	all, _ := l.List(0, math.MaxInt)
 	return all
 }
 
