@@ -26,7 +26,8 @@ var (
 	ErrAnswerLost = errors.New("write executed, but its response was lost")
 	// ErrVoid means that the write was not executed and never will be, because Settle was called for it.
 	ErrVoid = errors.New("write is void")
-	// ErrUnavailable means that no node that can serve the request responded in time. The request had no effect.
+	// ErrUnavailable means that no node that can serve the request responded in time. The request had no effect,
+	// except that an idempotent change by Admin, such as SetPolicy or FinishUpgrade, may have been made: retry it.
 	ErrUnavailable = cluster.ErrUnavailable
 	// ErrOverloaded means that the client or the cluster had no capacity for the request before its deadline, or the
 	// client has too many watches. The request had no effect.
