@@ -152,6 +152,12 @@ test-patroni: ## test PostgreSQL failover with Patroni (requires root on Debian;
 	@scripts/tools.sh patroni
 	go test $(SHORT) -count=1 -timeout $(TEST_TIMEOUT) -tags patroni -run '$(RUN)' -v ./test/compat/patroni
 
+.PHONY: model
+model: ## check the Spin model of two-phase commit (installs Spin and a C compiler if needed)
+	@scripts/tools.sh cc
+	@scripts/tools.sh spin
+	test/model/check.sh
+
 .PHONY: planted-bugs
 planted-bugs: ## run the mutation tests; BUGS="NAME ..." selects a subset
 	@go run ./test/plantedbugs $(BUGS)

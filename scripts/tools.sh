@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that a check needs: into .tools, or, for a C compiler, a container
 # engine, a browser, Patroni and ZooKeeper, from the system's packages.
-# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|actionlint|cc|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps
+# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|actionlint|cc|spin|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -80,6 +80,9 @@ actionlint)
 cc)
 	command -v "${CC:-gcc}" >/dev/null || install_packages "gcc, which the race detector needs" gcc libc6-dev
 	;;
+spin)
+	command -v spin >/dev/null || install_packages "the Spin model checker" spin
+	;;
 browser)
 	command -v chromium >/dev/null || install_packages "Chromium, for the dashboard" chromium
 	;;
@@ -103,7 +106,7 @@ engine)
 		install_packages "podman, podman-compose and debootstrap" podman podman-compose runc netavark aardvark-dns iptables debootstrap
 	;;
 *)
-	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|actionlint|cc|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps" >&2
+	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|actionlint|cc|spin|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps" >&2
 	exit 2
 	;;
 esac
