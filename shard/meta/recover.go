@@ -64,6 +64,7 @@ func applyRecoveryPlan(m *kvdpb.ClusterMap, plan *kvdpb.RecoveryPlan, meta uint6
 		switch {
 		case l.Shard == ShardID:
 			rebuildMetaMembers(m, l.Node, meta, plan.Epoch)
+			retireLostShardIDs(m)
 		case i >= 0:
 			m.LastReplica++
 			survivor := &kvdpb.Member{Node: l.Node, Number: m.LastReplica, Alone: plan.Epoch}
@@ -74,6 +75,22 @@ func applyRecoveryPlan(m *kvdpb.ClusterMap, plan *kvdpb.RecoveryPlan, meta uint6
 		}
 	}
 	return nil
+}
+
+// retireLostShardIDs skips the IDs of shards that only the lost maps may have had. These shards then count as removed, so
+// the others abort the transactions and handovers that they coordinated, and no new shard inherits their attempts.
+func retireLostShardIDs(m *kvdpb.ClusterMap) {
+	m.LastShard = highestShardID(m) + planner.MaxShards
+	m.LastRequest = 0 // its shards no longer end at LastShard
+}
+
+// highestShardID returns the highest ID that a map has assigned to a shard.
+func highestShardID(m *kvdpb.ClusterMap) uint32 {
+	highest := m.LastShard
+	for _, s := range m.Shards {
+		highest = max(highest, s.Id)
+	}
+	return highest
 }
 
 // formerReplicas returns the surviving replicas of a shard, without the one that continues the shard, marked as

@@ -157,7 +157,7 @@ func (r *survivors) isTorn(lost []*kvdpb.LostShard, t *kvdpb.OpenTxn) bool {
 	hasLost := func(shard uint32, decided bool) bool {
 		i := slices.IndexFunc(lost, func(s *kvdpb.LostShard) bool { return s.Shard == shard })
 		if i < 0 {
-			return false
+			return shard > highestShardID(r.clusterMap) // it was added by a lost map
 		}
 		left := r.replicasOf(shard)
 		if !decided && t.Revision > 0 && t.Revision <= lost[i].Executed {

@@ -128,11 +128,13 @@ func (t *Txns) askAnchor(ctx context.Context, anchor uint32, ids []*logpb.TxnID,
 		return nil, ErrWrongAnswer
 	}
 
+	// An anchor that a recovery has dropped from the map cannot report that recovery.
+	generation := max(answer.GetGeneration(), t.cfg.Generation())
 	var all []*logpb.Resolve
 	for i, v := range verdicts {
 		if !v.Running {
 			t.metrics.countInquired(v.Committed)
-			all = append(all, &logpb.Resolve{Id: ids[i], Committed: v.Committed, Otherwise: v.Otherwise, Revision: v.Revision, Generation: answer.Generation})
+			all = append(all, &logpb.Resolve{Id: ids[i], Committed: v.Committed, Otherwise: v.Otherwise, Revision: v.Revision, Generation: generation})
 		}
 	}
 
