@@ -107,6 +107,18 @@ func (l *Log) LastEntry() (index, term uint64, err error) {
 	return last, entry.Term, nil
 }
 
+// LastRecoverableEntry is LastEntry without a deposed leader's entries after the snapshot. A running Raft still votes by
+// them (see SetSnapshot), but ResetIfBehind drops them when the replica is reopened.
+func (l *Log) LastRecoverableEntry() (index, term uint64, err error) {
+	index, term, err = l.LastEntry()
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	if err == nil && term < l.snapshotTerm {
+		return l.snapshotIndex, l.snapshotTerm, nil
+	}
+	return index, term, err
+}
+
 // HasEntry reports whether the log has the entry with an index and a term.
 func (l *Log) HasEntry(index, term uint64) bool {
 	var entry raft.Log
@@ -172,11 +184,14 @@ func (l *Log) readDisk(index uint64, out *raft.Log) error {
 	return err
 }
 
-// CommandsBackwards returns the data of the commands in the log, the newest first. It ends at the first entry
-// that the log does not have, or cannot read.
+// CommandsBackwards returns the data of the commands in the log, from LastRecoverableEntry down. It ends at the
+// first entry that the log does not have, or cannot read.
 func (l *Log) CommandsBackwards() iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
-		_, last := l.indexRange()
+		last, _, err := l.LastRecoverableEntry()
+		if err != nil {
+			return
+		}
 		for ; last > 0; last-- {
 			var entry raft.Log
 			if l.readEntry(last, &entry) != nil || (entry.Type == raft.LogCommand && !yield(entry.Data)) {

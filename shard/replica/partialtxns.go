@@ -19,7 +19,7 @@ func (r *Replica) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Remains {
 	for _, id := range r.group.Voters() {
 		out.Voters = append(out.Voters, &kvdpb.Member{Node: id.Node, Number: id.Number})
 	}
-	if index, term, err := r.log.LastEntry(); err == nil { // otherwise the log cannot be read
+	if index, term, err := r.log.LastRecoverableEntry(); err == nil { // otherwise the log cannot be read
 		out.LastIndex, out.LastTerm = index, term
 		if at := r.log.AppendedAt(index, term); at > 0 {
 			out.WrittenMs = uint64(time.Unix(0, at).UnixMilli())
