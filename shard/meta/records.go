@@ -103,24 +103,30 @@ func (s *Records) newestMapAndReplica(ctx context.Context) (m *kvdpb.ClusterMap,
 // ChangeMap applies edit to the newest map, and writes the result with the next epoch. It calls edit again if the map has
 // changed meanwhile, and writes nothing if edit changes nothing. This node must lead the meta shard.
 func (s *Records) ChangeMap(ctx context.Context, edit func(m *kvdpb.ClusterMap) error) error {
+	return s.changeMapAndRecords(ctx, func(m *kvdpb.ClusterMap, _ Replica, _ *logpb.Txn) error { return edit(m) })
+}
+
+// changeMapAndRecords is ChangeMap, but edit can add writes to txn, which are committed atomically with the map.
+func (s *Records) changeMapAndRecords(ctx context.Context, edit func(m *kvdpb.ClusterMap, r Replica, txn *logpb.Txn) error) error {
 	for {
 		m, revision, r, err := s.newestMapAndReplica(ctx)
 		if err != nil {
 			return err
 		}
 		before := proto.CloneOf(m)
-		if err := edit(m); err != nil {
+		txn := new(logpb.Txn)
+		if err := edit(m, r, txn); err != nil {
 			return err
 		}
 		if proto.Equal(before, m) {
 			return nil
 		}
-		txn := new(logpb.Txn)
 		if m.Generation != before.Generation {
-			txn, err = rewriteRights(ctx, r.Store())
+			rights, err := rewriteRights(ctx, r.Store())
 			if err != nil {
 				return err
 			}
+			proto.Merge(txn, rights)
 		}
 		if err := s.writeMap(ctx, r, m, revision, txn); !errors.Is(err, errConflict) {
 			return err

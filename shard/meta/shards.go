@@ -2,20 +2,38 @@ package meta
 
 import (
 	"context"
+	"encoding/binary"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/planner"
+)
+
+// The record at additionsKey lists the latest requests that added shards, newest first, so that their retries add none. An
+// entry is the request ID (8 bytes) and the ID of its first shard (4 bytes), both big-endian. The record is written only
+// together with the map, whose compare-and-swap protects it.
+const (
+	additionsKey  = "shard-additions"
+	additionBytes = 8 + 4
+	maxAdditions  = 256
 )
 
 // setShards adds, removes or rebalances shards. It implements Node.SetShards of package shard.
 func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.MetaReply) error {
 	wish := req.GetShards()
-	return c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
+	return c.records.changeMapAndRecords(ctx, func(m *kvdpb.ClusterMap, r Replica, txn *logpb.Txn) error {
+		additions, _, err := r.Store().Get(ctx, []byte(additionsKey), 0)
+		if err != nil {
+			return err
+		}
+
 		// Check for a retry before waiting for reports, so that a new leader can reply at once.
-		reply.Shards = addedByRequest(m, wish)
+		reply.Shards = addedByRequest(m, additions.Value, wish)
 		if len(reply.Shards) > 0 {
 			reply.State = &kvdpb.ClusterState{Open: planner.AllOpenWork(c.reports.facts(proto.CloneOf(m)))}
 			return nil
@@ -33,6 +51,8 @@ func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.M
 			overwrite(m, next)
 			if len(added) > 0 {
 				m.LastRequest = wish.Request
+				record := withAddition(additions.Value, wish.Request, added[0])
+				txn.Then = append(txn.Then, toLogWrite(access.RecordWrite{Key: additionsKey, Value: record}))
 			}
 		}
 		reply.State = &kvdpb.ClusterState{Open: planner.AllOpenWork(facts)}
@@ -41,12 +61,32 @@ func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.M
 }
 
 // addedByRequest returns the shards that a request has added already, if it is a retry after a lost reply.
-func addedByRequest(m *kvdpb.ClusterMap, wish *peerpb.ShardWish) (ids []uint32) {
-	if wish.Request == 0 || wish.Request != m.LastRequest {
+func addedByRequest(m *kvdpb.ClusterMap, additions []byte, wish *peerpb.ShardWish) []uint32 {
+	if wish.Request == 0 || wish.Add > planner.MaxShards {
 		return nil
 	}
-	for id := m.LastShard - wish.Add + 1; id <= m.LastShard; id++ {
-		ids = append(ids, id)
+	for entry := range slices.Chunk(additions, additionBytes) {
+		if binary.BigEndian.Uint64(entry) == wish.Request {
+			return consecutiveIDs(binary.BigEndian.Uint32(entry[8:]), wish.Add)
+		}
+	}
+	if wish.Request == m.LastRequest { // a leader that runs 1.0.0 or earlier records only this
+		return consecutiveIDs(m.LastShard-wish.Add+1, wish.Add)
+	}
+	return nil
+}
+
+// withAddition returns the record of additions with a new entry. If it is full, the oldest entry is dropped.
+func withAddition(additions []byte, request uint64, firstShard uint32) []byte {
+	record := binary.BigEndian.AppendUint64(nil, request)
+	record = binary.BigEndian.AppendUint32(record, firstShard)
+	record = append(record, additions...)
+	return record[:min(len(record), maxAdditions*additionBytes)]
+}
+
+func consecutiveIDs(first, count uint32) (ids []uint32) {
+	for i := range count {
+		ids = append(ids, first+i)
 	}
 	return ids
 }

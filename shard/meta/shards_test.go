@@ -19,7 +19,7 @@ func TestShardsAddedOnce(t *testing.T) {
 		{&peerpb.ShardWish{Add: 2, Request: 8}, nil},
 		{&peerpb.ShardWish{Add: 2}, nil},
 	} {
-		if got := addedByRequest(m, c.wish); !slices.Equal(got, c.want) {
+		if got := addedByRequest(m, nil, c.wish); !slices.Equal(got, c.want) {
 			t.Errorf("%v: added before are %v, want %v", c.wish, got, c.want)
 		}
 	}
