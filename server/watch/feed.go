@@ -117,12 +117,16 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 	if err := f.checkSeenChanges(ctx, todo.watches); err != nil {
 		return err
 	}
-	at, fromNow := uint64(0), false
+	at, fromNow, spansShards := uint64(0), false, false
 	for _, w := range todo.watches {
 		at = max(at, w.afterRevision)
 		fromNow = fromNow || w.fromNow
+		spansShards = spansShards || w.spansShards
 	}
-	if fromNow || todo.request.upToNow {
+
+	// The map can list the new owner of slots before it has the old owner's new layout. A deposed leader of the old owner
+	// would accept that layout, and send a cross-shard watch the same events as the new owner.
+	if spansShards || fromNow || todo.request.upToNow {
 		if err := f.shard.Linearize(ctx); err != nil {
 			return err
 		}
