@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -101,7 +102,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 	if err := r.openFiles(ctx); err != nil {
 		return nil, err
 	}
-	r.staleness = &staleness{store: r.store, commitRoseAt: time.Now()}
+	r.staleness = &staleness{store: r.store, intents: r.fsm.Intents(), commitRoseAt: time.Now()}
 	r.proposer = newProposer(r)
 	r.readIndex = newReadIndex(r)
 	r.group, err = consensus.Open(r.groupConfig())
@@ -362,7 +363,8 @@ func (r *Replica) Staleness(read ...conflict.Access) (age time.Duration, ok bool
 	age, ok = r.age()
 	if all := r.fsm.Intents().Conflicting(read, 0); ok && len(all) > 0 {
 		var prepared time.Duration
-		prepared, ok = r.staleness.maxPreparedAge(all[0].Revision)
+		forRange := slices.ContainsFunc(read, func(a conflict.Access) bool { return a.IsRange })
+		prepared, ok = r.staleness.maxPreparedAge(all[0].Revision, forRange)
 		age = max(age, prepared)
 	}
 	return age, ok

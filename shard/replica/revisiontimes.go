@@ -13,6 +13,8 @@ type revisionTimes []revisionTime
 type revisionTime struct {
 	asOf     time.Time
 	revision uint64
+	// oldestIntent is the prepare revision of the oldest unresolved transaction, or math.MaxUint64 if there was none.
+	oldestIntent uint64
 }
 
 const (
@@ -24,16 +26,18 @@ const (
 	revisionTimeSpacing = 8
 )
 
-// add adds an entry, unless the last one is too recent.
-func (m *revisionTimes) add(asOf time.Time, revision uint64) {
+// isDue reports whether the last entry is old enough to add another.
+func (m revisionTimes) isDue(asOf time.Time) bool {
+	return len(m) == 0 || asOf.Sub(m[len(m)-1].asOf) >= revisionTimeInterval
+}
+
+// add adds an entry, which must be due.
+func (m *revisionTimes) add(entry revisionTime) {
 	all := *m
-	if n := len(all); n > 0 && asOf.Sub(all[n-1].asOf) < revisionTimeInterval {
-		return
-	}
 	if len(all) == maxRevisionTimes {
 		all = all.thin()
 	}
-	*m = append(all, revisionTime{asOf, revision})
+	*m = append(all, entry)
 }
 
 // thin drops entries whose neighbours are close enough to each other.
@@ -49,12 +53,12 @@ func (m revisionTimes) thin() revisionTimes {
 	return append(kept, last)
 }
 
-// timeBefore returns the time of the last entry below a revision.
-func (m revisionTimes) timeBefore(revision uint64) (asOf time.Time, ok bool) {
+// lastBelow returns the last entry below a revision.
+func (m revisionTimes) lastBelow(revision uint64) (entry revisionTime, ok bool) {
 	for _, one := range slices.Backward(m) {
 		if one.revision < revision {
-			return one.asOf, true
+			return one, true
 		}
 	}
-	return asOf, false
+	return entry, false
 }

@@ -1,9 +1,11 @@
 package replica
 
 import (
+	"math"
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/store"
 )
@@ -12,7 +14,8 @@ import (
 // all commands committed by asOf have at most that index. Once the follower has applied the index, its data is complete
 // as of asOf.
 type staleness struct {
-	store *store.Store
+	store   *store.Store
+	intents *fsm.Intents
 
 	mu           sync.Mutex // guards what follows
 	completeAsOf time.Time
@@ -59,7 +62,7 @@ func (s *staleness) sinceCommit() time.Duration {
 func (s *staleness) setComplete(asOf time.Time) {
 	if asOf.After(s.completeAsOf) {
 		s.completeAsOf = asOf
-		s.times.add(asOf, s.store.Revision())
+		s.recordTime(asOf)
 	}
 }
 
@@ -67,16 +70,32 @@ func (s *staleness) setComplete(asOf time.Time) {
 func (s *staleness) recordLeaderProof(asOf time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.times.add(asOf, s.store.Revision())
+	s.recordTime(asOf)
+}
+
+// recordTime records the present state, which has everything that was committed by a time. The caller holds mu.
+func (s *staleness) recordTime(asOf time.Time) {
+	if !s.times.isDue(asOf) {
+		return
+	}
+	// In this order: the revision has to cover a transaction that is resolved in between.
+	oldest, _ := s.intents.CompleteRevision(math.MaxUint64)
+	s.times.add(revisionTime{asOf: asOf, revision: s.store.Revision(), oldestIntent: oldest})
 }
 
 // maxPreparedAge returns the longest time that a transaction can have been prepared, given its revision in this shard;
 // ok is false if that is not known.
-func (s *staleness) maxPreparedAge(revision uint64) (age time.Duration, ok bool) {
+//
+// A range reads at that revision, so its age also covers the transactions that were unresolved then. One of them may have
+// been acknowledged earlier and still have a higher revision, because that comes from its anchor's clock.
+func (s *staleness) maxPreparedAge(revision uint64, forRange bool) (age time.Duration, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	asOf, ok := s.times.timeBefore(revision)
-	return time.Since(asOf), ok
+	before, ok := s.times.lastBelow(revision)
+	if ok && forRange {
+		before, ok = s.times.lastBelow(min(revision, before.oldestIntent))
+	}
+	return time.Since(before.asOf), ok
 }
 
 // applyPendingHeartbeat updates completeAsOf if the pending heartbeat's index has been applied. The caller holds mu.

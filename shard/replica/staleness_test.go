@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/store"
 )
@@ -18,7 +19,7 @@ func TestStaleness(t *testing.T) {
 	defer st.Close()
 	st.SetConfiguration(5, 1, nil)
 	synctest.Test(t, func(t *testing.T) {
-		s := &staleness{store: st}
+		s := &staleness{store: st, intents: new(fsm.Intents)}
 		s.onHeartbeat("n1", 2, consensus.UnknownCommit, time.Now())
 		s.onHeartbeat("n1", 2, 5, time.Time{})
 		if age, ok := s.age(); ok {
