@@ -3,6 +3,7 @@ package fsm
 import (
 	"slices"
 
+	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/store"
@@ -112,6 +113,17 @@ func (r *applier) findAllOwnedKeys(start, end []byte) (rangeDelete, error) {
 			return found, nil
 		}
 	}
+}
+
+// ResolvedRevision returns the applied revision, and whether no intent conflicts with the accesses at that same instant.
+// It is safe for concurrent use.
+func (f *FSM) ResolvedRevision(all []conflict.Access) (rev uint64, resolved bool) {
+	// An intent is added before its entry becomes visible, and removed after its writes are. Both need the lock.
+	x := &f.intents
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	hasIntent := func(a conflict.Access) bool { return !x.accesses.Conflicts(a, func(*intent) bool { return false }) }
+	return f.store.Revision(), !x.nonEmpty() || !slices.ContainsFunc(all, hasIntent)
 }
 
 // rememberAbort adds a dropped intent to recentAborts.

@@ -10,6 +10,10 @@ var txnBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestTransactSeesUnresolvedWrite$", wantMessage: "balance"}, []edit{{"client", `
 			+ if BUG && len(keys.groups) == 1 && len(tx.readRanges)+len(tx.fences) == 0 && !tx.readsMayBeOld { return nil }
 			  sets := []readSet{keys}`}}},
+	{"read-below-commit", "A read of one shard chooses its revision while its keys have an intent.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSingleShardReadOrder$", wantMessage: "first write"}, []edit{{"server/internal/grpcapi", `
+			+ if BUG { return rev, r.AwaitIntents(ctx, keys, rev) }
+			  for waits := 0; !resolved; waits++ {`}}},
 	{"range-slot-not-checked", "A shard executes a tagged range of a slot that it does not own.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTaggedRangeDuringHandover$", wantMessage: "range delete|got Succeeded"}, []edit{{"fsm", `
 			  for _, s := range op.ReadSlots {

@@ -3,6 +3,7 @@ package grpcapi
 import (
 	"context"
 	"errors"
+	"math/rand/v2"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm/conflict"
@@ -11,6 +12,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/server/keys"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/latch"
+	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/store"
 )
 
@@ -76,11 +79,47 @@ func staleRevision(r *shard.Replica, keys []conflict.Access) uint64 {
 	return rev
 }
 
+// waitsBeforeLatch is how often currentRevision lets new transactions overtake a read before it delays them.
+const waitsBeforeLatch = 2
+
 // currentRevision returns the revision of the present. prepareRead has to be called for the same keys before. From now on, a
 // read of them at that revision always gives the same answer.
+//
+// The keys must have no intent when the revision is chosen. Its transaction could already be acknowledged at a higher
+// revision, from a coordinator whose clock is ahead. The read would miss it, and yet see later writes.
 func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Access) (uint64, error) {
-	rev := r.Store().Revision()
-	return rev, r.AwaitIntents(ctx, keys, rev)
+	rev, resolved := r.FSM().ResolvedRevision(keys)
+	for waits := 0; !resolved; waits++ {
+		var latchID uint64
+		if waits >= waitsBeforeLatch {
+			latchID = tryLatch(ctx, r, keys)
+		}
+		err := r.AwaitIntents(ctx, keys, 0)
+		rev, resolved = r.FSM().ResolvedRevision(keys)
+		r.ReleaseLatch(latchID)
+		if err != nil {
+			return 0, err
+		}
+	}
+	return rev, nil
+}
+
+// tryLatch keeps new transactions away from keys, and returns the ID of the latch, or 0 if it is not granted in time. It
+// needs no time slice, because writers have just had their turn, and the read releases it once earlier ones are done.
+func tryLatch(ctx context.Context, r *shard.Replica, keys []conflict.Access) uint64 {
+	ctx, cancel := context.WithTimeout(ctx, replica.MaxClientLatchTime)
+	defer cancel()
+	h := replica.ClientLatch{
+		ID:          rand.Uint64() | 1,
+		Age:         latch.YoungestAge,
+		Accesses:    keys,
+		AlwaysWaits: true,
+		Duration:    replica.MaxClientLatchTime,
+	}
+	if _, err := r.LatchKeys(ctx, h); err != nil {
+		return 0
+	}
+	return h.ID
 }
 
 // prepareGets makes the replica ready for the gets of one message, which may be of different kinds. If wait is false,
