@@ -50,18 +50,19 @@ func (o *getOptions) check() error {
 
 type rangeOptions struct {
 	getOptions
-	prefix        string
-	from, to      string
-	limit         int
-	reverse       bool
-	keysOnly      bool
-	noCopy        bool
-	countOnly     bool
-	info          *RangeInfo
-	pageToken     string
-	pageQuota     func(shards, bytes int) error
-	preferReplica bool // the caller has chosen the revision, by itself or with a page token
-	skipPreferred bool // see cluster.Retry
+	prefix         string
+	from, to       string
+	limit          int
+	reverse        bool
+	keysOnly       bool
+	noCopy         bool
+	countOnly      bool
+	info           *RangeInfo
+	pageToken      string
+	pageQuota      func(shards, bytes int) error
+	preferReplica  bool // the caller has chosen the revision, by itself or with a page token
+	recentRevision bool // read even a single shard at the latest revision that the client knows, and confirm the read
+	skipPreferred  bool // see cluster.Retry
 }
 
 type ifRevisionOption uint64

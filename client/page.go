@@ -29,10 +29,9 @@ func (c *Client) RangePage(ctx context.Context, opts ...RangeOption) (Page, erro
 	page, err := c.rangePage(ctx, &o)
 
 	// A single shard is read at its last write. If that is old, a slot move can compact it at any time, so the token needs a
-	// recent revision. Reading at a higher revision is still linearizable.
-	recent := c.cluster.Revision()
-	if readsPresent && page.NextToken != "" && page.Revision+revision.FromDuration(maxTokenLag) < recent {
-		o.AtRevision = recent
+	// recent revision.
+	if readsPresent && page.NextToken != "" && page.Revision+revision.FromDuration(maxTokenLag) < c.cluster.Revision() {
+		o.recentRevision = true
 		page, err = c.rangePage(ctx, &o)
 	}
 	if err != nil {

@@ -200,7 +200,7 @@ func (s *scan) begin() error {
 	}
 	o := &s.opts
 	// After a restart, the slots of a map's only shard may be on several.
-	oneShard := len(groups) == 1 && (s.span.oneSlot || !s.restarted)
+	oneShard := len(groups) == 1 && (s.span.oneSlot || !s.restarted) && !o.recentRevision
 	if s.lastKey != nil || o.Stale || o.AtRevision != 0 || len(s.revisions) > 0 || oneShard {
 		return s.startFetches(groups, s.readRevision)
 	}
