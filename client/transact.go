@@ -49,6 +49,8 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 			return 0, tx.timeoutError(attempt - 1) // the earlier attempts have used up its time
 		case err != nil:
 			return 0, err
+		case !tx.hasConflict && len(tx.writes) == 0: // no commit has released the latch
+			return revision, nil
 		case !tx.hasConflict:
 			next.latch.releaseUnusedShards(ctx, c, tx.spans())
 			next.latch = keyLatch{}
@@ -80,16 +82,17 @@ func lacksNode(err error) bool {
 type nextTx struct {
 	client       *Client
 	clusterEra   uint32
-	seenRevision uint64   // highest revision that the client had seen before the first attempt
-	readRevision uint64   // revision to read at; 0: chosen by the first read
-	latch        keyLatch // keeps other transactions away from the keys
+	seenRevision uint64      // highest revision that the client had seen before the first attempt
+	readRevision uint64      // revision to read at; 0: chosen by the first read
+	latch        keyLatch    // keeps other transactions away from the keys
+	snapshot     *txSnapshot // at readRevision; nil: none
 }
 
 // newAttempt returns the Tx for the next attempt.
 func (n *nextTx) newAttempt(ctx context.Context, attempt int) *Tx {
 	return &Tx{
 		client: n.client, ctx: ctx, clusterEra: n.clusterEra, readRevision: n.readRevision,
-		readsMayBeOld: n.readRevision != 0, seenRevision: n.seenRevision, latchID: n.latch.id,
+		readsMayBeOld: n.readRevision != 0, seenRevision: n.seenRevision, latchID: n.latch.id, snapshot: n.snapshot,
 		skipLeaderProof: attempt == 1 && n.client.lastTxnWrote.Load(),
 		writes:          make(map[string]Op), readKeys: make(map[string]KeyValue),
 	}
@@ -101,14 +104,24 @@ func (n *nextTx) newAttempt(ctx context.Context, attempt int) *Tx {
 func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, took time.Duration) (latched bool) {
 	n.latch.release(ctx)
 	n.latch = keyLatch{}
+	n.snapshot = nil
 	if n.seenRevision == 0 { // the client had seen no revision before
 		n.seenRevision = n.client.cluster.Revision()
 	}
+
 	latched = true
-	if len(tx.writes) > 0 || attempt > attemptsBeforeDelay {
+	switch {
+	case len(tx.writes) > 0 || attempt > attemptsBeforeDelay:
 		n.latch = n.client.latchForTxn(ctx, tx.spans(), len(tx.writes) > 0, n.seenRevision, took)
 		latched = n.latch.id != 0
+	case tx.readsChanged && tx.readCount() > 1 && len(tx.fences) == 0:
+		n.snapshot = tx.takeSnapshot()
 	}
+	if n.snapshot != nil {
+		n.readRevision = n.snapshot.revision
+		return true
+	}
+
 	// The first read of a transaction chooses the latest revision of its shard. If that shard is idle, other shards may
 	// have compacted this revision, or have newer writes. So the next attempt uses a revision that is valid for all
 	// shards.

@@ -25,6 +25,7 @@ type Tx struct {
 	readsMayBeOld   bool   // readRevision was not returned by a leader that proved its leadership, so the reads may be older than the call
 	skipLeaderProof bool   // reads do not prove leadership, because the commit does
 	hasConflict     bool   // readRevision is compacted, or something that was read has changed since
+	readsChanged    bool   // checkReads has found the conflict
 	latestRevision  uint64 // with conflict: at least the revision of every write so far
 	seenRevision    uint64 // highest revision that the client had seen before the first attempt
 	fnReturned      bool
@@ -34,6 +35,7 @@ type Tx struct {
 	readKeys   map[string]KeyValue // keys that were read; ModRevision is 0 if the key did not exist
 	readRanges []txRange
 	fences     []Fence
+	snapshot   *txSnapshot // reads that need no validation; nil: none
 }
 
 // txRange is a range that was read, with the number of its keys.
@@ -378,7 +380,8 @@ func (tx *Tx) commit() (uint64, error) {
 // that was acknowledged before the call: one on another shard, or a committed transaction that the same shard has not
 // resolved yet. With fences, the reads must always be valid now: see commit.
 func (tx *Tx) checkReads() error {
-	if tx.readCount() < 2 && !tx.readsMayBeOld && len(tx.fences) == 0 {
+	singleRead := tx.readCount() < 2 && !tx.readsMayBeOld
+	if len(tx.fences) == 0 && (singleRead || tx.snapshot.covers(tx)) {
 		return nil
 	}
 	return tx.client.retryIfSlotsMoved(tx.ctx, tx.tryCheckReads)
@@ -410,9 +413,10 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 		sets = append(sets, readSet{groups: groups, span: read.span})
 	}
 
+	// The requests do not name the latch: the first one would release it, and expose the remaining sets to writers.
 	for i := 0; i < len(sets) && !tx.hasConflict; i++ {
-		changed, present, err := c.askIfChanged(tx.ctx, &sets[i], tx.readRevision, tx.latchID)
-		tx.hasConflict = changed
+		changed, present, err := c.askIfChanged(tx.ctx, &sets[i], tx.readRevision, 0)
+		tx.hasConflict, tx.readsChanged = changed, changed
 		tx.latestRevision = max(tx.latestRevision, present)
 		if err != nil {
 			return err
