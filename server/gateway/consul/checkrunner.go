@@ -94,14 +94,18 @@ type checkState struct {
 // cannot detect this itself, because a partition blocks its tick.
 func (s *Server) runChecksWhileLeader() {
 	for s.awaitLeadership(true) {
-		ctx, cancel := context.WithCancel(s.stopCtx)
-		k := newCheckRunner(s)
-		k.ctx = ctx
-		s.background.Go(k.run)
-
-		s.awaitLeadership(false)
-		cancel()
+		s.runChecksUntilDeposed()
 	}
+}
+
+func (s *Server) runChecksUntilDeposed() {
+	ctx, cancel := context.WithCancel(s.stopCtx)
+	defer cancel()
+
+	k := newCheckRunner(s)
+	k.ctx = ctx
+	s.background.Go(k.run)
+	s.awaitLeadership(false)
 }
 
 // awaitLeadership waits until isLeader returns want. It returns false if the server stops first.

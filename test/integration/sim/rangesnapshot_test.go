@@ -10,6 +10,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/replica"
+	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
@@ -59,7 +61,7 @@ func TestStalePagesKeepMovedKeys(t *testing.T) {
 // TestStalePagesShowWholeTransactions: a transaction that a shard resolves between two stale pages is in neither.
 func TestStalePagesShowWholeTransactions(t *testing.T) {
 	cfg := Config{Shards: 2, OnTxnStep: func(_ string, step shard.TxnStep) {
-		if step == shard.StepResolve {
+		if step == twophase.StepResolve {
 			time.Sleep(2 * time.Second)
 		}
 	}}
@@ -143,7 +145,7 @@ func TestPastRangeOnLaggingFollower(t *testing.T) {
 	var metaLeader atomic.Value
 	var copying, partitioned atomic.Bool
 	cfg := Config{Shards: 4, OnTxnStep: func(node string, step shard.TxnStep) {
-		for step == shard.StepCopied && node != metaLeader.Load() && !partitioned.Load() {
+		for step == replica.StepCopied && node != metaLeader.Load() && !partitioned.Load() {
 			copying.Store(true)
 			time.Sleep(time.Millisecond)
 		}
