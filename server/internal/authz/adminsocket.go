@@ -39,13 +39,17 @@ func (socketCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.A
 func (u socketCredentials) Clone() credentials.TransportCredentials { return u }
 
 // InterceptSocketCall logs in every caller as an administrator, because only the owner of the socket can open it.
+// It denies requests whose connection did not use [SocketCredentials].
 func (a *Authenticator) InterceptSocketCall(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	who := "a user of the machine"
-	if p, ok := peer.FromContext(ctx); ok {
-		if info, ok := p.AuthInfo.(socketPeer); ok {
-			who = info.name
-		}
+	p, ok := peer.FromContext(ctx)
+	if !ok {
+		return nil, errUnauthorized
 	}
-	l := &Login{auth: a, socketUser: who, addr: who, clientVersion: MetadataValue(ctx, ClientVersionKey)}
+	user, ok := p.AuthInfo.(socketPeer)
+	if !ok {
+		return nil, errUnauthorized
+	}
+
+	l := &Login{auth: a, socketUser: user.name, addr: user.name, clientVersion: MetadataValue(ctx, ClientVersionKey)}
 	return handler(context.WithValue(ctx, loginKey{}, l), req)
 }
