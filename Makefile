@@ -244,6 +244,7 @@ proto-check: proto ## fail if the generated code is out of date
 
 RELEASES = $(shell grep '^var Releases' test/harness/cluster/build.go | grep -oE '[0-9a-f]{7,}')
 
+# The peer protocol's group IDs were widened to 64 bits after the first release, so only that comparison exempts its types.
 .PHONY: proto-breaking
 proto-breaking: ## fail if a protobuf field's number or type differs from that of any release
 	@scripts/tools.sh proto
@@ -251,7 +252,9 @@ proto-breaking: ## fail if a protobuf field's number or type differs from that o
 	for release in $(or $(RELEASES),$(error found no releases in test/harness/cluster/build.go)); do \
 		echo "checking against $$release"; \
 		git archive --output "$$dir/proto.tar" $$release:proto; \
-		$(TOOLS)/buf breaking proto --against "$$dir/proto.tar"; \
+		cp proto/buf.yaml "$$dir"; \
+		[ $$release != $(firstword $(RELEASES)) ] || echo '  ignore_only: {FIELD_SAME_TYPE: [peerpb/peer.proto]}' >>"$$dir/buf.yaml"; \
+		(cd proto; $(TOOLS)/buf breaking --config "$$dir/buf.yaml" --against "$$dir/proto.tar"); \
 	done
 
 .PHONY: docs

@@ -7,6 +7,3 @@ breaking:
   use: [WIRE, FIELD_SAME_NAME, FIELD_SAME_TYPE, ENUM_VALUE_SAME_NAME]
   # Numbers are reserved for future use. Reusing a released one still fails the check against that release.
   except: [RESERVED_MESSAGE_NO_DELETE]
-  ignore_only:
-    # Group IDs were widened to 64 bits after the first release.
-    FIELD_SAME_TYPE: [peerpb/peer.proto]
