@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/shard/member"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/test/harness/memnet"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // writeAndReadBack writes numbers to a shard until the context ends, and reads each back. No write may fail.
@@ -91,9 +92,9 @@ func TestRemoveNode(t *testing.T) {
 						t.Fatal(err)
 					}
 					began := time.Now()
-					for count.Load() < at && (c.nodes["n4"].Map().NodeByID("n1") != nil || c.checkRemoved("n1") != nil) {
-						time.Sleep(time.Millisecond)
-					}
+					poll.Eventually(t, 10*time.Minute, time.Millisecond, poll.True("the step or the removal", func() bool {
+						return count.Load() >= at || (c.nodes["n4"].Map().NodeByID("n1") == nil && c.checkRemoved("n1") == nil)
+					}))
 					name := c.leader(victim).Member().Node
 					c.crash(name)
 					time.Sleep(2 * time.Second)
@@ -308,10 +309,13 @@ func TestVoterWithHangingDisk(t *testing.T) {
 			t.Error(err)
 		}
 		hangs.Store(true)
-		for !waits.Load() { // until the log needs its next file
+		poll.Eventually(t, 10*time.Minute, 10*time.Millisecond, poll.True("the next log file", func() bool {
+			if waits.Load() {
+				return true
+			}
 			c.put(1, c.keyInShard(1, 0), make([]byte, 4<<10))
-			time.Sleep(10 * time.Millisecond)
-		}
+			return false
+		}))
 		c.waitUntil(10*time.Second, func() error { return level(false) })
 		goOn()
 		c.waitUntil(10*time.Second, func() error { return level(true) })

@@ -314,9 +314,8 @@ func TestLearnerLosesItsLeader(t *testing.T) {
 			bytes := c.leader(1).Leadership().BytesBehind(member.ID{Node: "n4", Number: 57})
 			return bytes
 		}
-		for all := lacks(); lacks() >= all; {
-			time.Sleep(10 * time.Millisecond)
-		}
+		total := lacks()
+		poll.Eventually(t, time.Minute, 10*time.Millisecond, poll.True("snapshot progress", func() bool { return lacks() < total }))
 		if n4.Store().AppliedIndex() > 0 {
 			t.Fatal("the snapshot has come too soon")
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/shard/transport"
 	"github.com/kvd-io/kvd/store"
 	"github.com/kvd-io/kvd/test/harness/memnet"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // openGroup joins a group of one node, with a store and a log.
@@ -80,9 +81,8 @@ func TestLifeOfAGroup(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { g.Run(ctx) })
-	for g.Status().Role != RoleLeader {
-		time.Sleep(time.Millisecond) // AwaitLeadership fails until Raft leads
-	}
+	// AwaitLeadership fails until Raft leads.
+	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("leadership", func() bool { return g.Status().Role == RoleLeader }))
 	term, err := g.AwaitLeadership(ctx)
 	if err != nil {
 		t.Fatal(err)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
@@ -242,12 +243,10 @@ func TestLatchesEnd(t *testing.T) {
 			ended <- table.Acquire(t.Context(), Request{ID: ID{ClientLatch: 7}, Accesses: key, AlwaysWaits: true})
 		}()
 	}
-	for {
-		if _, waiting := table.Len(); waiting == 1 {
-			break
-		}
-		time.Sleep(time.Millisecond)
-	}
+	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("a waiter", func() bool {
+		_, waiting := table.Len()
+		return waiting == 1
+	}))
 	table.Close()
 	for range 2 {
 		if err := <-ended; !errors.Is(err, ErrClosed) {

@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/kvd-io/kvd/store/vfs"
 	"github.com/kvd-io/kvd/test/harness/faultfs"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 func entry(index uint64, data string) *raft.Log {
@@ -374,11 +374,11 @@ func TestSharedSync(t *testing.T) {
 	for i := uint32(1); i < groups; i++ {
 		store(i)
 	}
-	for n := 0; n < groups-1; runtime.Gosched() {
+	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("the queued writes", func() bool {
 		l.queueMu.Lock()
-		n = len(l.queue)
-		l.queueMu.Unlock()
-	}
+		defer l.queueMu.Unlock()
+		return len(l.queue) >= groups-1
+	}))
 	close(goOn)
 	all.Wait()
 	if syncs != 2 {
@@ -427,11 +427,11 @@ func TestIdleShardKeepsNoSegments(t *testing.T) {
 		if err := l.clean(); err != nil { // in case the cleaner has not done it yet
 			t.Fatal(err)
 		}
-		files, _ := filepath.Glob(filepath.Join(cfg.Dir, "*.log"))
-		for len(files) > segmentCount(l) { // the cleaner is still removing one
-			time.Sleep(time.Millisecond)
+		var files []string
+		poll.Eventually(t, time.Minute, time.Millisecond, poll.True("the cleaner", func() bool {
 			files, _ = filepath.Glob(filepath.Join(cfg.Dir, "*.log"))
-		}
+			return len(files) <= segmentCount(l)
+		}))
 		for _, file := range files {
 			info, err := os.Stat(file)
 			if err != nil {

@@ -37,8 +37,11 @@ func (g *simGateway) wantLockDelays(holders []string, longest time.Duration) {
 	var all sync.WaitGroup
 	for _, id := range holders {
 		all.Go(func() {
-			for g.shows("session/info/"+id, id) {
-				time.Sleep(poll)
+			for start := time.Now(); g.shows("session/info/"+id, id); time.Sleep(poll) {
+				if time.Since(start) > time.Hour {
+					g.t.Errorf("session %s still exists after an hour, want it invalidated", id)
+					return
+				}
 			}
 			lost := time.Now()
 			for g.put("kv/"+id+"?acquire="+rival, "") != "true" && time.Since(lost) < 2*longest {

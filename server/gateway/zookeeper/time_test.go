@@ -260,7 +260,7 @@ func TestExpiryInVirtualTime(t *testing.T) {
 		// A node that is cut off sends its clients away before their sessions expire.
 		c.Net.Partition([]string{"n2"}, []string{"n1", "n3"})
 		cut := time.Now()
-		for code := int32(0); code == 0; code, _ = reader.call(opPing, nil) {
+		for code := int32(0); code == 0 && time.Since(cut) < time.Minute; code, _ = reader.call(opPing, nil) {
 			time.Sleep(time.Second)
 		}
 		if took := time.Since(cut); took > 8*time.Second {

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestLocksWhileLeadersDie has 16 clients take turns at a lock while nodes are killed. The history of the lock must
@@ -32,9 +33,8 @@ func TestLocksWhileLeadersDie(t *testing.T) {
 		clients.Go(func() { takeTurns(ctx, nodes, &api.KVPair{Key: "leader", Session: session}, &terms) })
 	}
 	for i := range nodes {
-		for before := terms.Load(); terms.Load() < before+20; {
-			time.Sleep(time.Millisecond)
-		}
+		want := terms.Load() + 20
+		poll.Eventually(t, testTimeout, time.Millisecond, poll.True("20 more terms", func() bool { return terms.Load() >= want }))
 		cluster.Kill(i)
 		cluster.StartNode(i)
 		cluster.WaitHealthy(testTimeout)

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // awaitHealth waits until the health of a service contains a text.
@@ -35,9 +37,8 @@ func TestHTTPCheck(t *testing.T) {
 	a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"web","Check":{"HTTP":"%s/up","Interval":"1s"}}`, web.URL))
 	a.awaitHealth(t, "web", "200 OK Output: /up")
 	before := a.Replica("{consul/dc1}").Applied
-	for now := calls.Load(); calls.Load() < now+3; {
-		time.Sleep(10 * time.Millisecond)
-	}
+	wantChecks := calls.Load() + 3
+	poll.Eventually(t, callTimeout, 10*time.Millisecond, poll.True("three more checks", func() bool { return calls.Load() >= wantChecks }))
 	if wrote := a.Replica("{consul/dc1}").Applied - before; wrote > 1 {
 		t.Errorf("checks with the same result have caused %d log entries", wrote)
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // enableAccess creates a user with a role for each entry, turns access control on, and returns the users' tokens.
@@ -282,9 +283,8 @@ func TestChecksWithRights(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for now := registered.Load(); registered.Load() < now+3; {
-		time.Sleep(10 * time.Millisecond)
-	}
+	wantChecks := registered.Load() + 3
+	poll.Eventually(t, callTimeout, 10*time.Millisecond, poll.True("three more checks", func() bool { return registered.Load() >= wantChecks }))
 	if n := forged.Load(); n != 0 {
 		t.Errorf("the node made %d checks that nobody has registered", n)
 	}

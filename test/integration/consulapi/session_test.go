@@ -6,6 +6,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // tryLock tries to acquire a key for a session, and returns "true" or "false".
@@ -98,9 +100,7 @@ func TestLockDelay(t *testing.T) {
 		if c.delay != `"1s"` {
 			continue
 		}
-		for a.tryLock(t, key, next) != "true" { // until the delay has passed
-			time.Sleep(20 * time.Millisecond)
-		}
+		poll.Eventually(t, callTimeout, 20*time.Millisecond, poll.True("the end of the delay", func() bool { return a.tryLock(t, key, next) == "true" }))
 	}
 }
 

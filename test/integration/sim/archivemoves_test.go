@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/client/archive/line"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/test/harness/check"
+	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
@@ -115,12 +116,11 @@ func TestArchiveWhileSlotsMove(t *testing.T) {
 			}
 			newBase()
 		}
-		for done := false; !done; {
-			time.Sleep(time.Second)
+		poll.Eventually(t, 10*time.Minute, time.Second, poll.True("the archive to catch up", func() bool {
 			mu.Lock()
-			done = storedUpTo >= slices.Max(revisions)
-			mu.Unlock()
-		}
+			defer mu.Unlock()
+			return storedUpTo >= slices.Max(revisions)
+		}))
 		stop()
 		following.Wait()
 		t.Logf("the follower reported %q", reports)

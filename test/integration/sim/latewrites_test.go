@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestQueuedWritesAreReauthorized disables a user whose writes are waiting in the node, one for each call that can
@@ -153,9 +154,9 @@ func TestQueuedOperationsAreReauthorized(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for c.leaderOfShard(1) != "n1" || c.leaderOfShard(0) != "n1" { // as the cluster prefers
-			time.Sleep(time.Second)
-		}
+		poll.Eventually(t, 10*time.Minute, time.Second, poll.True("the preferred leaders", func() bool {
+			return c.leaderOfShard(1) == "n1" && c.leaderOfShard(0) == "n1"
+		}))
 		for _, follower := range []string{"n2", "n3"} {
 			c.Disk(follower).SetSyncDelay(2 * time.Second)
 		}
