@@ -90,6 +90,11 @@ const waitsBeforeLatch = 2
 func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Access) (uint64, error) {
 	rev, resolved := r.FSM().ResolvedRevision(keys)
 	for waits := 0; !resolved; waits++ {
+		// A former leader cannot latch, so the new leader's transactions could overtake the read forever.
+		if r.Leadership() == nil {
+			return 0, r.NotLeader()
+		}
+
 		var latchID uint64
 		if waits >= waitsBeforeLatch {
 			latchID = tryLatch(ctx, r, keys)
