@@ -37,6 +37,8 @@ type batchStream struct {
 	refusalReason chan error
 	// inFlightMessages counts messages that were read and not answered yet.
 	inFlightMessages atomic.Int32
+	// finalError is set once the stream is ending. Messages that are read afterwards are rejected with it.
+	finalError atomic.Pointer[kvdpb.Error]
 	// writerDone is set once responses are no longer sent.
 	writerDone atomic.Bool
 
@@ -126,6 +128,10 @@ func (b *batchStream) read() {
 			b.responses <- queuedResponse{message: &kvdpb.BatchResponse{Id: req.Id, Header: b.responseHeader(0), Error: apierr.ErrStreamClosing.Proto}}
 			continue
 		default:
+		}
+		if final := b.finalError.Load(); final != nil {
+			b.responses <- queuedResponse{message: &kvdpb.BatchResponse{Id: req.Id, Header: b.responseHeader(0), Error: final}}
+			continue
 		}
 		if req.Check {
 			resp := b.cancelUnawaited(req.Awaited)
@@ -261,6 +267,9 @@ func (b *batchStream) endStream(why error) {
 // executed.
 func (b *batchStream) writeRemainingAnswers(why error) error {
 	ctx := b.stream.Context()
+
+	// In this order: read counts a message before it checks finalError, so each message is either awaited here or rejected.
+	b.finalError.Store(b.apiErrorOf(why, 0))
 	for b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
