@@ -124,15 +124,27 @@ const anyETag = "*"
 func writeIfExists(write func(client.WriteOption) error) error {
 	for revision := uint64(1); ; {
 		err := write(client.IfRevision(revision))
-		other := new(client.ConditionError)
-		if !errors.As(err, &other) || other.Revision == 0 {
+		if !mayBeWrongGuess(err) {
 			return err
+		}
+		other, ok := errors.AsType[*client.ConditionError](err)
+		if !ok {
+			return fmt.Errorf("%w, and the write was not executed: the key's revision could not be read", client.ErrUnavailable)
 		}
 		if other.Revision == revision {
 			return fmt.Errorf("If-Match: * requires read permission on the key: %w", client.ErrDenied)
 		}
 		revision = other.Revision
 	}
+}
+
+// mayBeWrongGuess reports whether a condition of writeIfExists has failed without proving that the key is missing. The error
+// of a fenced write may lack the key's revision.
+func mayBeWrongGuess(err error) bool {
+	if failed, ok := errors.AsType[*client.ConditionError](err); ok {
+		return failed.Revision != 0
+	}
+	return errors.Is(err, client.ErrConditionFailed)
 }
 
 // revisionCondition returns the revision that the key must have for a write, from the headers If-Match and
@@ -249,9 +261,7 @@ func (c *call) resolveOutcome(err error) (client.Settled, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.request.Context()), resolveOutcomeTimeout)
 	defer cancel()
 	made, wrong := unknown.Settle(ctx)
-	other := new(client.ConditionError)
-	// writeIfExists guesses revisions, so another one does not mean that the caller's condition has failed.
-	wasGuess := c.request.Header.Get("If-Match") == anyETag && errors.As(made.Err, &other) && other.Revision != 0
+	wasGuess := c.request.Header.Get("If-Match") == anyETag && mayBeWrongGuess(made.Err)
 	switch {
 	case wrong != nil:
 		return made, err
