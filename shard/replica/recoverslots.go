@@ -35,7 +35,7 @@ const (
 	maxHoldingRequests = 256
 )
 
-// errSlotsMoved means that slots have moved between the two rounds of requests.
+// errSlotsMoved means that slots may have moved while the shards were asked.
 var errSlotsMoved = errors.New("slots are moving")
 
 // slotHolding is a shard's answer about its slots.
@@ -137,9 +137,27 @@ func (r *Replica) askHolding(ctx context.Context, shard uint32) (h slotHolding, 
 	return h, nil
 }
 
+// checkNoNewShards returns an error if shards were added after a map. Their slots would appear to have no owner.
+func (r *Replica) checkNoNewShards(ctx context.Context, m *meta.Map) error {
+	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
+	defer cancel()
+	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Members{Members: meta.ShardID}})
+	if err != nil {
+		return fmt.Errorf("read the newest cluster map: %w", err)
+	}
+	newest, err := r.cfg.ClusterMap.Await(ctx, func(m *meta.Map) bool { return m.Epoch >= reply.Epoch })
+	if err != nil {
+		return fmt.Errorf("wait for the newest cluster map: %w", err)
+	}
+	if newest.LastShard != m.LastShard {
+		return errSlotsMoved
+	}
+	return nil
+}
+
 // assignSlots returns the owner of each slot after a recovery; 0: none. If no shard has data of a slot, it goes to its
-// owner in the cluster map, but only if that has lost its quorum: other shards may have no slots because they are
-// closed for a restore.
+// owner in the cluster map, but only if that has lost its quorum or owns other slots: otherwise it may be closed for a
+// restore.
 func assignSlots(all []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uint32 {
 	owners := new([slot.Count]uint32)
 	for s := range uint16(slot.Count) {
@@ -151,7 +169,7 @@ func assignSlots(all []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uin
 			if h.slots.Has(s) && (owner == nil || outranksOwner) {
 				owner = h
 			}
-			if h.recovering && h.shard == mapped[s] && newest == 0 {
+			if h.shard == mapped[s] && newest == 0 && (h.recovering || h.slots.Len() > 0) {
 				owners[s] = h.shard
 			}
 			for _, l := range h.departedSlots {
@@ -181,6 +199,10 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if err := r.checkNoNewShards(ctx, m); err != nil {
+		return err
+	}
+
 	var ownHolding slotHolding
 	for _, h := range all {
 		if h.shard == r.id {
@@ -241,11 +263,18 @@ func (r *Replica) regainSlots(ctx context.Context) {
 	})
 }
 
-// regainOnce takes back slots that have left and were lost, if the shard still has data of any.
+// regainOnce takes back slots that have left and were lost, if the shard still has data of any or the map lists any.
 func (r *Replica) regainOnce(ctx context.Context) error {
 	// Linearize first, so that the latest hand-over is applied here.
-	if err := r.Linearize(ctx); err != nil || len(r.fsm.HeldSlots().FormerSlots) == 0 {
+	if err := r.Linearize(ctx); err != nil {
 		return err
+	}
+
+	m, _ := r.cfg.ClusterMap.Get()
+	held, missing := r.fsm.HeldSlots(), *m.SlotsOf(r.id)
+	missing.Subtract(&held.Slots)
+	if len(held.FormerSlots) == 0 && missing.Len() == 0 {
+		return nil
 	}
 	return r.adoptSlots(ctx)
 }
