@@ -145,9 +145,14 @@ func (l *Lessor) EnsureAttachment(ctx context.Context, lease uint64, s uint16) e
 	if err != nil {
 		return fmt.Errorf("attach to lease %d: %w", lease, err)
 	}
-	if !reply.GetLeaseNote().GetNoted() || !l.pending.mayPropose(at) {
-		return nil
+
+	if !reply.GetLeaseNote().GetNoted() {
+		return l.cancelPending(ctx, key.attachment)
 	}
+	if !l.pending.mayPropose(at) {
+		return l.EnsureAttachment(ctx, lease, s) // only the lease's shard can confirm that the lease has ended
+	}
+
 	outcomes, err := l.replica.ProposeToCompletion(ctx, leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Stub{
 		Stub: &logpb.LeaseStub{Lease: lease, Slot: key.slot, Term: term, Owner: reply.GetLeaseNote().Owner, Layout: layout},
 	}}), 0)
@@ -161,6 +166,16 @@ func (l *Lessor) EnsureAttachment(ctx context.Context, lease uint64, s uint16) e
 		return l.replica.NotLeader() // a new term has begun, so the caller tries again
 	}
 	return nil
+}
+
+// cancelPending ensures that an attachment of an ended lease either exists already or is never created. The state machine
+// does not record LeaseNotFound, so a later attachment would let a duplicate of a rejected put execute (invariant 7).
+func (l *Lessor) cancelPending(ctx context.Context, a attachment) error {
+	term, err := l.replica.AwaitLeadership(ctx)
+	if err != nil {
+		return err
+	}
+	return l.pending.cancel(ctx, attemptKey{term, a})
 }
 
 // EnsureAttachments calls EnsureAttachment for all keys that a transaction puts with a lease. The shard must own their

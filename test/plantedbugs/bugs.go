@@ -376,10 +376,8 @@ var bugs = append([]bug{
 			+ if expired && (op.End.Term != r.term || op.End.Layout != r.fsm.layoutRevision && !BUG) {`}}},
 	{"attached-to-returned-slot", "A slot gets a lease attachment although it was in another shard since the lease recorded it.",
 		testRun{pkg: "shard/leases", pattern: "^TestAttachmentOfMovedSlot$"}, []edit{{"shard/leases", `
-			  if !reply.GetLeaseNote().GetNoted() || !l.pending.mayPropose(at) {
-			  return nil
-			  }
-			+ if BUG { _, layout = l.replica.Slots() }`}}},
+			+ if BUG { _, layout = l.replica.Slots() }
+			  if !l.pending.mayPropose(at) {`}}},
 	{"moved-keys-not-deleted", "The shard of an ended lease believes that a slot has deleted its keys, although the slot has only moved.",
 		testRun{pkg: "shard/leases", pattern: "^TestEndReachesOneOfTwo$"}, []edit{{"shard/leases", `
 			- if l.replica.Leases().HasAttachment(s.Lease, uint16(s.Slot)) || !owned.Has(uint16(s.Slot)) {
