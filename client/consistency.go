@@ -90,6 +90,9 @@ func (a *Admin) CheckConsistency(ctx context.Context) ([]ShardConsistency, error
 		one.Copies = nonVotingNodes(s)
 		found = append(found, one)
 	}
+	if err := ctx.Err(); err != nil {
+		return nil, &Error{Op: "check consistency", Err: err}
+	}
 	return found, nil
 }
 
