@@ -171,11 +171,29 @@ func (s *maintenanceServer) MoveLeader(ctx context.Context, req *etcdpb.MoveLead
 	if r := s.keyspaceReplica(); r == nil || r.Leader != s.node.Name() {
 		return nil, errNotLeader
 	}
-	i := slices.IndexFunc(m.Nodes, func(n client.MapNode) bool { return numericID(m.ClusterID, n.ID) == req.TargetID })
-	if i < 0 || s.node.MoveLeader(ctx, s.keyspace.tag, m.Nodes[i].ID) != nil {
-		return nil, errBadLeader
+	if err := s.transferLeadership(ctx, m, req.TargetID); err != nil {
+		return nil, err
 	}
 	return &etcdpb.MoveLeaderResponse{Header: s.header(0)}, nil
+}
+
+// transferLeadership transfers leadership of the keyspace's shard to a member, and returns an etcd error.
+func (s *Server) transferLeadership(ctx context.Context, m *client.Map, member uint64) error {
+	i := slices.IndexFunc(m.Nodes, func(n client.MapNode) bool { return numericID(m.ClusterID, n.ID) == member })
+	if i < 0 {
+		return errBadLeader
+	}
+	target := m.Nodes[i].ID
+	if s.node.MoveLeader(ctx, s.keyspace.tag, target) == nil {
+		return nil
+	}
+
+	shard := m.Owners[slot.Of([]byte(s.keyspace.tag))]
+	isVoter := slices.ContainsFunc(m.Shards, func(sh client.MapShard) bool { return sh.ID == shard && slices.Contains(sh.Replicas, target) })
+	if isVoter && target != s.node.Name() {
+		return errTimeout // the transfer may still complete, or succeed on a retry
+	}
+	return errBadLeader
 }
 
 // requireOperate returns an error if the caller has no right to operate the cluster.
