@@ -75,6 +75,8 @@ func goldenEntries() map[string]*logpb.Entry {
 		&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{Id: id, Age: &logpb.Age{Revision: 8}, Txn: &logpb.Txn{}, PerBranch: true}}},
 		&logpb.Command{Op: &logpb.Command_Txn{Txn: &logpb.Txn{Decide: rejected}}},
 	)}}
+	closing := &logpb.Prepare{Id: id, Age: &logpb.Age{Revision: 8}, Txn: &logpb.Txn{}, CloseAttachments: true}
+	entries["close-attachments"] = &logpb.Entry{Groups: []*logpb.Group{group(0, &logpb.Command{Op: &logpb.Command_Prepare{Prepare: closing}})}}
 	entries["txn-decide"] = &logpb.Entry{Groups: []*logpb.Group{group(42, &logpb.Command{Seq: 2, Op: &logpb.Command_Txn{Txn: decide}})}}
 	entries["txn-parts"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{

@@ -178,6 +178,18 @@ func (r *applier) holdsFencedLock(lease uint64) bool {
 	return false
 }
 
+// closeEndedAttachments closes this shard's attachments of its ended leases. Until now, the lease itself has rejected puts.
+// Once a handover separates the two, an open attachment would accept a delayed duplicate of such a put.
+func (r *applier) closeEndedAttachments() {
+	for _, lease := range r.fsm.leases.Ending() {
+		for _, s := range lease.Slots {
+			if r.ownsSlot(uint16(s)) {
+				r.fsm.leases.CloseAttachment(lease.ID, uint16(s))
+			}
+		}
+	}
+}
+
 // dropLeases deletes the keys in some slots that are attached to ended leases, and then the attachments of these slots.
 // Keys that a prepared transaction accesses remain, and the outcome has More set.
 func (r *applier) dropLeases(op *logpb.LeaseDrop, o *Outcome) error {

@@ -32,7 +32,8 @@ func (g *generator) move() *logpb.Command {
 	case 0, 1:
 		id := g.txnID()
 		return &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{
-			Id: id, Floor: g.raiseFloor(id.Shard), Age: &logpb.Age{Revision: g.entryRevision}, Txn: &logpb.Txn{}, Slots: g.someSlots()[:],
+			CloseAttachments: true,
+			Id:               id, Floor: g.raiseFloor(id.Shard), Age: &logpb.Age{Revision: g.entryRevision}, Txn: &logpb.Txn{}, Slots: g.someSlots()[:],
 		}}}
 	case 2, 3:
 		take := &logpb.TakeSlots{Move: g.moveID, Pieces: g.lastPiece}

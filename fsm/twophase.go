@@ -154,6 +154,10 @@ func (r *applier) giveUpSlots(op *logpb.Prepare, o *Outcome) {
 	if o.Code != OK {
 		return
 	}
+
+	if op.CloseAttachments {
+		r.closeEndedAttachments()
+	}
 	left := *r.fsm.slots
 	left.Subtract(slots)
 	r.setSlots(left, r.rev)

@@ -43,7 +43,7 @@
 //
 // # Level 4
 //
-// Nodes never receive logpb.Prepare.per_branch or logpb.BranchRejections.
+// Nodes never receive logpb.Prepare.per_branch, logpb.Prepare.close_attachments or logpb.BranchRejections.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package level
@@ -104,6 +104,8 @@ const (
 
 	// PerBranchPrepare makes a participant check each branch of a transaction separately, and apply no limit after the commit.
 	PerBranchPrepare = 5
+	// CloseAttachments makes a slot handover close the attachments of ended leases.
+	CloseAttachments = 5
 
 	// Newest is the highest level that this program knows. Levels 1 to 4 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 5.

@@ -1387,9 +1387,11 @@ type Prepare struct {
 	Slots []byte `protobuf:"bytes,5,opt,name=slots,proto3" json:"slots,omitempty"`
 	// From feature level 5 on: a branch that cannot be executed does not fail the Prepare, but is reported as a
 	// BranchRejections. Resolve applies no limit.
-	PerBranch     bool `protobuf:"varint,6,opt,name=per_branch,json=perBranch,proto3" json:"per_branch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	PerBranch bool `protobuf:"varint,6,opt,name=per_branch,json=perBranch,proto3" json:"per_branch,omitempty"`
+	// With `slots`, from feature level 5 on: first close the attachments of the shard's ended leases.
+	CloseAttachments bool `protobuf:"varint,7,opt,name=close_attachments,json=closeAttachments,proto3" json:"close_attachments,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Prepare) Reset() {
@@ -1460,6 +1462,13 @@ func (x *Prepare) GetSlots() []byte {
 func (x *Prepare) GetPerBranch() bool {
 	if x != nil {
 		return x.PerBranch
+	}
+	return false
+}
+
+func (x *Prepare) GetCloseAttachments() bool {
+	if x != nil {
+		return x.CloseAttachments
 	}
 	return false
 }
@@ -4525,7 +4534,7 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x03Age\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\x06R\bclientId\x12\x10\n" +
-	"\x03seq\x18\x03 \x01(\x04R\x03seq\"\xbd\x01\n" +
+	"\x03seq\x18\x03 \x01(\x04R\x03seq\"\xea\x01\n" +
 	"\aPrepare\x12!\n" +
 	"\x02id\x18\x01 \x01(\v2\x11.kvd.log.v1.TxnIDR\x02id\x12\x14\n" +
 	"\x05floor\x18\x02 \x01(\x04R\x05floor\x12!\n" +
@@ -4533,7 +4542,8 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x03txn\x18\x04 \x01(\v2\x0f.kvd.log.v1.TxnR\x03txn\x12\x14\n" +
 	"\x05slots\x18\x05 \x01(\fR\x05slots\x12\x1d\n" +
 	"\n" +
-	"per_branch\x18\x06 \x01(\bR\tperBranch\"D\n" +
+	"per_branch\x18\x06 \x01(\bR\tperBranch\x12+\n" +
+	"\x11close_attachments\x18\a \x01(\bR\x10closeAttachments\"D\n" +
 	"\x10BranchRejections\x12\x12\n" +
 	"\x04then\x18\x01 \x01(\rR\x04then\x12\x1c\n" +
 	"\totherwise\x18\x02 \x01(\rR\totherwise\"\xa5\x01\n" +

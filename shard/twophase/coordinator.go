@@ -227,7 +227,7 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 		}
 	}
 
-	perBranch := t.cfg.Replica.FeatureLevel() >= level.PerBranchPrepare
+	featureLevel := t.cfg.Replica.FeatureLevel()
 	t.metrics.countPrepares(viaIndividual, len(x.Parts)-1)
 	var all sync.WaitGroup
 	for shard, part := range x.Parts {
@@ -235,9 +235,8 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 			continue
 		}
 		all.Go(func() {
-			req := &peerpb.ShardRequest{Hold: x.ClientLatch, What: &peerpb.ShardRequest_Prepare{
-				Prepare: &logpb.Prepare{Id: p.Id, Floor: p.Floor, Age: p.Age, Txn: part, Slots: slotBytes(x.Slots), PerBranch: perBranch},
-			}}
+			prepare := x.prepareFor(p, part, featureLevel)
+			req := &peerpb.ShardRequest{Hold: x.ClientLatch, What: &peerpb.ShardRequest_Prepare{Prepare: prepare}}
 			reply, err := t.cfg.Replica.Call(ctx, shard, req)
 			switch r := reply.GetPrepare(); {
 			case err != nil:
@@ -263,6 +262,19 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 	}
 	all.Wait()
 	return res
+}
+
+// prepareFor returns the Prepare of one part. attempt has the fields that identify the attempt.
+func (x *Txn) prepareFor(attempt *logpb.Prepare, part *logpb.Txn, featureLevel uint32) *logpb.Prepare {
+	return &logpb.Prepare{
+		Id:               attempt.Id,
+		Floor:            attempt.Floor,
+		Age:              attempt.Age,
+		Txn:              part,
+		Slots:            slotBytes(x.Slots),
+		PerBranch:        featureLevel >= level.PerBranchPrepare,
+		CloseAttachments: x.Slots != nil && featureLevel >= level.CloseAttachments,
+	}
 }
 
 // add records the answer of a participant that has prepared its part.

@@ -26,7 +26,8 @@ func (c *Cluster) StartMove(t testing.TB, from, to uint32, slots ...uint16) *Slo
 	c.lastMoveID++
 	m.id = &logpb.TxnID{Shard: to, Term: m.to.term, Seq: c.lastMoveID}
 	m.execute(m.from, &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{
-		Id: m.id, Age: &logpb.Age{Revision: 1}, Txn: &logpb.Txn{}, Slots: m.slots[:],
+		CloseAttachments: true,
+		Id:               m.id, Age: &logpb.Age{Revision: 1}, Txn: &logpb.Txn{}, Slots: m.slots[:],
 	}}})
 	return m
 }
