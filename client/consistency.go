@@ -74,7 +74,8 @@ type ReplicaConsistency struct {
 
 // CheckConsistency compares the replicas of each shard in turn, at a revision that the leader has applied. It reads all
 // data while the cluster stays online, so there is no default timeout. Diverged and unreachable replicas are reported
-// in the result, not as errors. Errors: ErrUnavailable if no node returns the cluster map, ErrClosed and ctx.Err().
+// in the result, not as errors. If ctx ends midway, the remaining replicas count as unreachable. Errors, if no node returns
+// the cluster map: ErrUnavailable, ErrClosed and ctx.Err().
 func (a *Admin) CheckConsistency(ctx context.Context) ([]ShardConsistency, error) {
 	resp, err := a.client.cluster.GetMap(ctx)
 	if err != nil {
@@ -89,9 +90,6 @@ func (a *Admin) CheckConsistency(ctx context.Context) ([]ShardConsistency, error
 		one := a.checkShard(ctx, s.Id, s.Replicas, silent)
 		one.Copies = nonVotingNodes(s)
 		found = append(found, one)
-	}
-	if err := ctx.Err(); err != nil {
-		return nil, &Error{Op: "check consistency", Err: err}
 	}
 	return found, nil
 }
