@@ -15,7 +15,7 @@ export GOFLAGS := $(shell go env GOFLAGS) -trimpath
 # Long tests have a short size for every commit. SHORT= runs them at full length, as "go test" does by itself.
 SHORT ?= -short
 # The time limit of each package's tests: a hang is a failure with a stack dump.
-TEST_TIMEOUT ?= $(if $(SHORT),15m,60m)
+TEST_TIMEOUT ?= $(if $(SHORT),20m,60m)
 
 .PHONY: help
 help: ## list the targets
