@@ -101,6 +101,7 @@ type LeaseInfo struct {
 	Left     time.Duration // until it expires, unless it is renewed
 	Revision uint64        // at which it was granted
 	Ending   bool          // the lease has expired or was revoked, and its keys are being deleted
+	ForKey   bool          // the cluster granted the lease for the TTL of one key
 	Keys     []string      // attached keys, in order
 	Locks    []string      // locks that the lease holds or waits for
 }
@@ -108,7 +109,7 @@ type LeaseInfo struct {
 func newLeaseInfo(pb *kvdpb.LeaseInfo) LeaseInfo {
 	info := LeaseInfo{
 		ID: pb.Lease, TTL: time.Duration(pb.TtlMs) * time.Millisecond, Left: time.Duration(pb.LeftMs) * time.Millisecond,
-		Revision: pb.Revision, Ending: pb.Ending,
+		Revision: pb.Revision, Ending: pb.Ending, ForKey: pb.ForKey,
 	}
 	for _, name := range pb.Locks {
 		info.Locks = append(info.Locks, string(name))

@@ -38,6 +38,7 @@ var errorsByReason = map[kvdpb.Reason]struct {
 	kvdpb.Reason_REASON_DISK_FAILED:     {cluster.MaybeExecuted, errDiskFailed},
 	kvdpb.Reason_REASON_DEADLINE:        {cluster.RetryLater, errServerLate},
 	kvdpb.Reason_REASON_LEASE_NOT_FOUND: {cluster.Final, ErrLeaseNotFound},
+	kvdpb.Reason_REASON_NOT_NUMBER:      {cluster.Final, ErrNotNumber},
 	kvdpb.Reason_REASON_FENCED:          {cluster.Final, ErrFenced},
 	kvdpb.Reason_REASON_NOT_HELD:        {cluster.Final, ErrNotHeld},
 	kvdpb.Reason_REASON_TOO_MANY_KEYS:   {cluster.Final, ErrTooManyKeys},

@@ -144,6 +144,8 @@ const (
 	// The shard is missing a change that the client has seen (WatchCreate.seen_change) because its nodes were restored
 	// from a snapshot.
 	Reason_REASON_ROLLED_BACK Reason = 32
+	// PutOp.add found a value that is not a 64-bit integer, or the sum overflows. Nothing was written.
+	Reason_REASON_NOT_NUMBER Reason = 33
 )
 
 // Enum value maps for Reason.
@@ -182,6 +184,7 @@ var (
 		30: "REASON_REFUSED",
 		31: "REASON_QUOTA",
 		32: "REASON_ROLLED_BACK",
+		33: "REASON_NOT_NUMBER",
 	}
 	Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":       0,
@@ -217,6 +220,7 @@ var (
 		"REASON_REFUSED":           30,
 		"REASON_QUOTA":             31,
 		"REASON_ROLLED_BACK":       32,
+		"REASON_NOT_NUMBER":        33,
 	}
 )
 
@@ -878,7 +882,14 @@ type PutOp struct {
 	// Write only if the key has this mod revision. 0 requires that the key not exist.
 	IfRevision *uint64 `protobuf:"varint,4,opt,name=if_revision,json=ifRevision,proto3,oneof" json:"if_revision,omitempty"`
 	// Return the previous version of the key.
-	Prev          bool `protobuf:"varint,5,opt,name=prev,proto3" json:"prev,omitempty"`
+	Prev bool `protobuf:"varint,5,opt,name=prev,proto3" json:"prev,omitempty"`
+	// Instead of `lease`, expire the key after 1 second to 10 years. With `add`, it applies only if the put creates the
+	// key. Requires feature level 5.
+	TtlMs uint64 `protobuf:"varint,6,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// Instead of writing `value`, add this to the key's decimal integer and keep its lease. A missing key counts as 0.
+	// Excludes `value`, `lease` and `prev`. In a transaction, it must be the first operation of `then`. Requires feature
+	// level 5 and read permission.
+	Add           *int64 `protobuf:"zigzag64,7,opt,name=add,proto3,oneof" json:"add,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -946,6 +957,20 @@ func (x *PutOp) GetPrev() bool {
 		return x.Prev
 	}
 	return false
+}
+
+func (x *PutOp) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *PutOp) GetAdd() int64 {
+	if x != nil && x.Add != nil {
+		return *x.Add
+	}
+	return 0
 }
 
 type DeleteOp struct {
@@ -1213,6 +1238,7 @@ type WriteResult struct {
 	Error         *Error       `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	Txn           *TxnResponse `protobuf:"bytes,5,opt,name=txn,proto3" json:"txn,omitempty"` // The header is omitted.
 	Lock          *LockResult  `protobuf:"bytes,6,opt,name=lock,proto3" json:"lock,omitempty"`
+	Sum           int64        `protobuf:"zigzag64,7,opt,name=sum,proto3" json:"sum,omitempty"` // The result of PutOp.add.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1287,6 +1313,13 @@ func (x *WriteResult) GetLock() *LockResult {
 		return x.Lock
 	}
 	return nil
+}
+
+func (x *WriteResult) GetSum() int64 {
+	if x != nil {
+		return x.Sum
+	}
+	return 0
 }
 
 type GetResult struct {
@@ -2117,6 +2150,7 @@ type PutResponse struct {
 	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	Prev          *KeyValue              `protobuf:"bytes,3,opt,name=prev,proto3" json:"prev,omitempty"`
+	Sum           int64                  `protobuf:"zigzag64,4,opt,name=sum,proto3" json:"sum,omitempty"` // The result of PutOp.add.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2170,6 +2204,13 @@ func (x *PutResponse) GetPrev() *KeyValue {
 		return x.Prev
 	}
 	return nil
+}
+
+func (x *PutResponse) GetSum() int64 {
+	if x != nil {
+		return x.Sum
+	}
+	return 0
 }
 
 type GetRequest struct {
@@ -3262,6 +3303,7 @@ type TxnResponse struct {
 	Revision uint64 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
 	// One result for each operation in the executed branch, in order.
 	Results       []*TxnResult `protobuf:"bytes,4,rep,name=results,proto3" json:"results,omitempty"`
+	Sum           int64        `protobuf:"zigzag64,5,opt,name=sum,proto3" json:"sum,omitempty"` // The result of PutOp.add.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3322,6 +3364,13 @@ func (x *TxnResponse) GetResults() []*TxnResult {
 		return x.Results
 	}
 	return nil
+}
+
+func (x *TxnResponse) GetSum() int64 {
+	if x != nil {
+		return x.Sum
+	}
+	return 0
 }
 
 type ListTxnsRequest struct {
@@ -5686,8 +5735,10 @@ type LeaseInfo struct {
 	// The lease has expired or been revoked, and its keys are being deleted.
 	Ending bool `protobuf:"varint,5,opt,name=ending,proto3" json:"ending,omitempty"`
 	// Slots that have, or once had, keys attached to the lease.
-	Slots         []uint32 `protobuf:"varint,6,rep,packed,name=slots,proto3" json:"slots,omitempty"`
-	Locks         [][]byte `protobuf:"bytes,7,rep,name=locks,proto3" json:"locks,omitempty"` // Locks held or awaited with this lease.
+	Slots []uint32 `protobuf:"varint,6,rep,packed,name=slots,proto3" json:"slots,omitempty"`
+	Locks [][]byte `protobuf:"bytes,7,rep,name=locks,proto3" json:"locks,omitempty"` // Locks held or awaited with this lease.
+	// The lease was granted for PutOp.ttl_ms, and is removed when its key is overwritten or deleted.
+	ForKey        bool `protobuf:"varint,8,opt,name=for_key,json=forKey,proto3" json:"for_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5769,6 +5820,13 @@ func (x *LeaseInfo) GetLocks() [][]byte {
 		return x.Locks
 	}
 	return nil
+}
+
+func (x *LeaseInfo) GetForKey() bool {
+	if x != nil {
+		return x.ForKey
+	}
+	return false
 }
 
 type LeaseKeysRequest struct {
@@ -10445,15 +10503,18 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x0fcreate_revision\x18\x03 \x01(\x04R\x0ecreateRevision\x12!\n" +
 	"\fmod_revision\x18\x04 \x01(\x04R\vmodRevision\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x14\n" +
-	"\x05lease\x18\x06 \x01(\x04R\x05lease\"\x8f\x01\n" +
+	"\x05lease\x18\x06 \x01(\x04R\x05lease\"\xc5\x01\n" +
 	"\x05PutOp\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x14\n" +
 	"\x05lease\x18\x03 \x01(\x04R\x05lease\x12$\n" +
 	"\vif_revision\x18\x04 \x01(\x04H\x00R\n" +
 	"ifRevision\x88\x01\x01\x12\x12\n" +
-	"\x04prev\x18\x05 \x01(\bR\x04prevB\x0e\n" +
-	"\f_if_revision\"f\n" +
+	"\x04prev\x18\x05 \x01(\bR\x04prev\x12\x15\n" +
+	"\x06ttl_ms\x18\x06 \x01(\x04R\x05ttlMs\x12\x15\n" +
+	"\x03add\x18\a \x01(\x12H\x01R\x03add\x88\x01\x01B\x0e\n" +
+	"\f_if_revisionB\x06\n" +
+	"\x04_add\"f\n" +
 	"\bDeleteOp\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12$\n" +
 	"\vif_revision\x18\x02 \x01(\x04H\x00R\n" +
@@ -10471,14 +10532,15 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x12\x12\n" +
 	"\x03txn\x18\x04 \x01(\fH\x00R\x03txn\x12$\n" +
 	"\x04lock\x18\x05 \x01(\v2\x0e.kvd.v1.LockOpH\x00R\x04lockB\x04\n" +
-	"\x02op\"\xdd\x01\n" +
+	"\x02op\"\xef\x01\n" +
 	"\vWriteResult\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x18\n" +
 	"\adeleted\x18\x02 \x01(\x04R\adeleted\x12$\n" +
 	"\x04prev\x18\x03 \x01(\v2\x10.kvd.v1.KeyValueR\x04prev\x12#\n" +
 	"\x05error\x18\x04 \x01(\v2\r.kvd.v1.ErrorR\x05error\x12%\n" +
 	"\x03txn\x18\x05 \x01(\v2\x13.kvd.v1.TxnResponseR\x03txn\x12&\n" +
-	"\x04lock\x18\x06 \x01(\v2\x12.kvd.v1.LockResultR\x04lock\"n\n" +
+	"\x04lock\x18\x06 \x01(\v2\x12.kvd.v1.LockResultR\x04lock\x12\x10\n" +
+	"\x03sum\x18\a \x01(\x12R\x03sum\"n\n" +
 	"\tGetResult\x12 \n" +
 	"\x02kv\x18\x01 \x01(\v2\x10.kvd.v1.KeyValueR\x02kv\x12#\n" +
 	"\x05error\x18\x02 \x01(\v2\r.kvd.v1.ErrorR\x05error\x12\x1a\n" +
@@ -10544,11 +10606,12 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"PutRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12)\n" +
 	"\aattempt\x18\x02 \x01(\v2\x0f.kvd.v1.AttemptR\aattempt\x12\x1d\n" +
-	"\x02op\x18\x03 \x01(\v2\r.kvd.v1.PutOpR\x02op\"\x7f\n" +
+	"\x02op\x18\x03 \x01(\v2\r.kvd.v1.PutOpR\x02op\"\x91\x01\n" +
 	"\vPutResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12$\n" +
-	"\x04prev\x18\x03 \x01(\v2\x10.kvd.v1.KeyValueR\x04prev\"i\n" +
+	"\x04prev\x18\x03 \x01(\v2\x10.kvd.v1.KeyValueR\x04prev\x12\x10\n" +
+	"\x03sum\x18\x04 \x01(\x12R\x03sum\"i\n" +
 	"\n" +
 	"GetRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x1d\n" +
@@ -10627,12 +10690,13 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\areverse\x18\x04 \x01(\bR\areverse\x12\x1b\n" +
 	"\tkeys_only\x18\x05 \x01(\bR\bkeysOnly\x12\x1d\n" +
 	"\n" +
-	"count_only\x18\x06 \x01(\bR\tcountOnly\"\xa4\x01\n" +
+	"count_only\x18\x06 \x01(\bR\tcountOnly\"\xb6\x01\n" +
 	"\vTxnResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x1c\n" +
 	"\tsucceeded\x18\x02 \x01(\bR\tsucceeded\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\x04R\brevision\x12+\n" +
-	"\aresults\x18\x04 \x03(\v2\x11.kvd.v1.TxnResultR\aresults\"9\n" +
+	"\aresults\x18\x04 \x03(\v2\x11.kvd.v1.TxnResultR\aresults\x12\x10\n" +
+	"\x03sum\x18\x05 \x01(\x12R\x03sum\"9\n" +
 	"\x0fListTxnsRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"g\n" +
 	"\x10ListTxnsResponse\x12.\n" +
@@ -10811,7 +10875,7 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x05lease\x18\x02 \x01(\x04R\x05lease\"k\n" +
 	"\x10LeaseGetResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12'\n" +
-	"\x05lease\x18\x02 \x01(\v2\x11.kvd.v1.LeaseInfoR\x05lease\"\xb1\x01\n" +
+	"\x05lease\x18\x02 \x01(\v2\x11.kvd.v1.LeaseInfoR\x05lease\"\xca\x01\n" +
 	"\tLeaseInfo\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\x17\n" +
@@ -10819,7 +10883,8 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\brevision\x18\x04 \x01(\x04R\brevision\x12\x16\n" +
 	"\x06ending\x18\x05 \x01(\bR\x06ending\x12\x14\n" +
 	"\x05slots\x18\x06 \x03(\rR\x05slots\x12\x14\n" +
-	"\x05locks\x18\a \x03(\fR\x05locks\"P\n" +
+	"\x05locks\x18\a \x03(\fR\x05locks\x12\x17\n" +
+	"\afor_key\x18\b \x01(\bR\x06forKey\"P\n" +
 	"\x10LeaseKeysRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x14\n" +
 	"\x05lease\x18\x02 \x01(\x04R\x05lease\"k\n" +
@@ -11218,7 +11283,7 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x0eRELATION_EQUAL\x10\x01\x12\x16\n" +
 	"\x12RELATION_NOT_EQUAL\x10\x02\x12\x11\n" +
 	"\rRELATION_LESS\x10\x03\x12\x14\n" +
-	"\x10RELATION_GREATER\x10\x04*\x9c\x06\n" +
+	"\x10RELATION_GREATER\x10\x04*\xb3\x06\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eREASON_INVALID\x10\x01\x12\x14\n" +
@@ -11253,7 +11318,8 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\rREASON_DENIED\x10\x1d\x12\x12\n" +
 	"\x0eREASON_REFUSED\x10\x1e\x12\x10\n" +
 	"\fREASON_QUOTA\x10\x1f\x12\x16\n" +
-	"\x12REASON_ROLLED_BACK\x10 *X\n" +
+	"\x12REASON_ROLLED_BACK\x10 \x12\x15\n" +
+	"\x11REASON_NOT_NUMBER\x10!*X\n" +
 	"\x06Course\x12\x16\n" +
 	"\x12COURSE_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fCOURSE_RETRY\x10\x01\x12\x10\n" +

@@ -44,6 +44,7 @@
 // # Level 4
 //
 // Nodes never receive logpb.Prepare.per_branch, logpb.Prepare.close_attachments or logpb.BranchRejections.
+// Nor do they receive logpb.Put.ttl, logpb.Put.add or logpb.Lease.for_key.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package level
@@ -106,6 +107,10 @@ const (
 	PerBranchPrepare = 5
 	// CloseAttachments makes a slot handover close the attachments of ended leases.
 	CloseAttachments = 5
+	// KeyTTL lets a put grant the lease of its key.
+	KeyTTL = 5
+	// Increment lets a put add to the number in its key.
+	Increment = 5
 
 	// Newest is the highest level that this program knows. Levels 1 to 4 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 5.

@@ -139,7 +139,7 @@ func (x SlotStep_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotStep_Kind.Descriptor instead.
 func (SlotStep_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{26, 0}
+	return file_logpb_log_proto_rawDescGZIP(), []int{27, 0}
 }
 
 type SlotRecord_Kind int32
@@ -194,7 +194,7 @@ func (x SlotRecord_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotRecord_Kind.Descriptor instead.
 func (SlotRecord_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{30, 0}
+	return file_logpb_log_proto_rawDescGZIP(), []int{31, 0}
 }
 
 // Entry is the payload of one Raft log record, after a format byte and a
@@ -773,7 +773,13 @@ type Put struct {
 	Value []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Lease uint64                 `protobuf:"varint,3,opt,name=lease,proto3" json:"lease,omitempty"`
 	// Apply only if the key's mod revision is this; 0: only if there is no key.
-	IfRevision    *uint64 `protobuf:"varint,4,opt,name=if_revision,json=ifRevision,proto3,oneof" json:"if_revision,omitempty"`
+	IfRevision *uint64 `protobuf:"varint,4,opt,name=if_revision,json=ifRevision,proto3,oneof" json:"if_revision,omitempty"`
+	// The fields below are written from feature level 5 on.
+	// Instead of `lease`: grant a key lease. With `add`, only if the put creates the key.
+	Ttl *KeyTTL `protobuf:"bytes,5,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	// Instead of `value` and `lease`: add this to the key's decimal integer, and keep its lease. In a Txn, only the first
+	// write of `then` may have it. That write belongs to the anchor, so it is never prepared.
+	Add           *int64 `protobuf:"zigzag64,6,opt,name=add,proto3,oneof" json:"add,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -836,6 +842,82 @@ func (x *Put) GetIfRevision() uint64 {
 	return 0
 }
 
+func (x *Put) GetTtl() *KeyTTL {
+	if x != nil {
+		return x.Ttl
+	}
+	return nil
+}
+
+func (x *Put) GetAdd() int64 {
+	if x != nil && x.Add != nil {
+		return *x.Add
+	}
+	return 0
+}
+
+// KeyTTL describes a key lease: a lease in the slot of one key, which is removed when the key is overwritten or deleted.
+type KeyTTL struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	TtlMs uint64                 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	Owner uint64                 `protobuf:"varint,2,opt,name=owner,proto3" json:"owner,omitempty"` // as in LeaseGrant
+	// Reject the put if the owner already has this many leases in the shard.
+	OwnerLimit    *uint32 `protobuf:"varint,3,opt,name=owner_limit,json=ownerLimit,proto3,oneof" json:"owner_limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyTTL) Reset() {
+	*x = KeyTTL{}
+	mi := &file_logpb_log_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyTTL) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyTTL) ProtoMessage() {}
+
+func (x *KeyTTL) ProtoReflect() protoreflect.Message {
+	mi := &file_logpb_log_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyTTL.ProtoReflect.Descriptor instead.
+func (*KeyTTL) Descriptor() ([]byte, []int) {
+	return file_logpb_log_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *KeyTTL) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *KeyTTL) GetOwner() uint64 {
+	if x != nil {
+		return x.Owner
+	}
+	return 0
+}
+
+func (x *KeyTTL) GetOwnerLimit() uint32 {
+	if x != nil && x.OwnerLimit != nil {
+		return *x.OwnerLimit
+	}
+	return 0
+}
+
 type Delete struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -846,7 +928,7 @@ type Delete struct {
 
 func (x *Delete) Reset() {
 	*x = Delete{}
-	mi := &file_logpb_log_proto_msgTypes[6]
+	mi := &file_logpb_log_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -858,7 +940,7 @@ func (x *Delete) String() string {
 func (*Delete) ProtoMessage() {}
 
 func (x *Delete) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[6]
+	mi := &file_logpb_log_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -871,7 +953,7 @@ func (x *Delete) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delete.ProtoReflect.Descriptor instead.
 func (*Delete) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{6}
+	return file_logpb_log_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Delete) GetKey() []byte {
@@ -903,7 +985,7 @@ type DeleteRange struct {
 
 func (x *DeleteRange) Reset() {
 	*x = DeleteRange{}
-	mi := &file_logpb_log_proto_msgTypes[7]
+	mi := &file_logpb_log_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -915,7 +997,7 @@ func (x *DeleteRange) String() string {
 func (*DeleteRange) ProtoMessage() {}
 
 func (x *DeleteRange) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[7]
+	mi := &file_logpb_log_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -928,7 +1010,7 @@ func (x *DeleteRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRange.ProtoReflect.Descriptor instead.
 func (*DeleteRange) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{7}
+	return file_logpb_log_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DeleteRange) GetStart() []byte {
@@ -987,7 +1069,7 @@ type Txn struct {
 
 func (x *Txn) Reset() {
 	*x = Txn{}
-	mi := &file_logpb_log_proto_msgTypes[8]
+	mi := &file_logpb_log_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -999,7 +1081,7 @@ func (x *Txn) String() string {
 func (*Txn) ProtoMessage() {}
 
 func (x *Txn) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[8]
+	mi := &file_logpb_log_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1012,7 +1094,7 @@ func (x *Txn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Txn.ProtoReflect.Descriptor instead.
 func (*Txn) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{8}
+	return file_logpb_log_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Txn) GetCompares() []*Compare {
@@ -1096,7 +1178,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_logpb_log_proto_msgTypes[9]
+	mi := &file_logpb_log_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1108,7 +1190,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[9]
+	mi := &file_logpb_log_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1121,7 +1203,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{9}
+	return file_logpb_log_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Fence) GetName() []byte {
@@ -1148,7 +1230,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_logpb_log_proto_msgTypes[10]
+	mi := &file_logpb_log_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1160,7 +1242,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[10]
+	mi := &file_logpb_log_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1173,7 +1255,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{10}
+	return file_logpb_log_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Read) GetKey() []byte {
@@ -1200,7 +1282,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_logpb_log_proto_msgTypes[11]
+	mi := &file_logpb_log_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1294,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[11]
+	mi := &file_logpb_log_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1307,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{11}
+	return file_logpb_log_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Range) GetStart() []byte {
@@ -1256,7 +1338,7 @@ type TxnID struct {
 
 func (x *TxnID) Reset() {
 	*x = TxnID{}
-	mi := &file_logpb_log_proto_msgTypes[12]
+	mi := &file_logpb_log_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1268,7 +1350,7 @@ func (x *TxnID) String() string {
 func (*TxnID) ProtoMessage() {}
 
 func (x *TxnID) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[12]
+	mi := &file_logpb_log_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1281,7 +1363,7 @@ func (x *TxnID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnID.ProtoReflect.Descriptor instead.
 func (*TxnID) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{12}
+	return file_logpb_log_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *TxnID) GetSlot() uint32 {
@@ -1325,7 +1407,7 @@ type Age struct {
 
 func (x *Age) Reset() {
 	*x = Age{}
-	mi := &file_logpb_log_proto_msgTypes[13]
+	mi := &file_logpb_log_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1337,7 +1419,7 @@ func (x *Age) String() string {
 func (*Age) ProtoMessage() {}
 
 func (x *Age) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[13]
+	mi := &file_logpb_log_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1350,7 +1432,7 @@ func (x *Age) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Age.ProtoReflect.Descriptor instead.
 func (*Age) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{13}
+	return file_logpb_log_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Age) GetRevision() uint64 {
@@ -1396,7 +1478,7 @@ type Prepare struct {
 
 func (x *Prepare) Reset() {
 	*x = Prepare{}
-	mi := &file_logpb_log_proto_msgTypes[14]
+	mi := &file_logpb_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1408,7 +1490,7 @@ func (x *Prepare) String() string {
 func (*Prepare) ProtoMessage() {}
 
 func (x *Prepare) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[14]
+	mi := &file_logpb_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1421,7 +1503,7 @@ func (x *Prepare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Prepare.ProtoReflect.Descriptor instead.
 func (*Prepare) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{14}
+	return file_logpb_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Prepare) GetId() *TxnID {
@@ -1485,7 +1567,7 @@ type BranchRejections struct {
 
 func (x *BranchRejections) Reset() {
 	*x = BranchRejections{}
-	mi := &file_logpb_log_proto_msgTypes[15]
+	mi := &file_logpb_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1497,7 +1579,7 @@ func (x *BranchRejections) String() string {
 func (*BranchRejections) ProtoMessage() {}
 
 func (x *BranchRejections) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[15]
+	mi := &file_logpb_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1510,7 +1592,7 @@ func (x *BranchRejections) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchRejections.ProtoReflect.Descriptor instead.
 func (*BranchRejections) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{15}
+	return file_logpb_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BranchRejections) GetThen() uint32 {
@@ -1540,7 +1622,7 @@ type Decide struct {
 
 func (x *Decide) Reset() {
 	*x = Decide{}
-	mi := &file_logpb_log_proto_msgTypes[16]
+	mi := &file_logpb_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1552,7 +1634,7 @@ func (x *Decide) String() string {
 func (*Decide) ProtoMessage() {}
 
 func (x *Decide) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[16]
+	mi := &file_logpb_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1565,7 +1647,7 @@ func (x *Decide) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decide.ProtoReflect.Descriptor instead.
 func (*Decide) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{16}
+	return file_logpb_log_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Decide) GetId() *TxnID {
@@ -1614,7 +1696,7 @@ type Resolve struct {
 
 func (x *Resolve) Reset() {
 	*x = Resolve{}
-	mi := &file_logpb_log_proto_msgTypes[17]
+	mi := &file_logpb_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1626,7 +1708,7 @@ func (x *Resolve) String() string {
 func (*Resolve) ProtoMessage() {}
 
 func (x *Resolve) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[17]
+	mi := &file_logpb_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1639,7 +1721,7 @@ func (x *Resolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resolve.ProtoReflect.Descriptor instead.
 func (*Resolve) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{17}
+	return file_logpb_log_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Resolve) GetId() *TxnID {
@@ -1694,7 +1776,7 @@ type Forget struct {
 
 func (x *Forget) Reset() {
 	*x = Forget{}
-	mi := &file_logpb_log_proto_msgTypes[18]
+	mi := &file_logpb_log_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1706,7 +1788,7 @@ func (x *Forget) String() string {
 func (*Forget) ProtoMessage() {}
 
 func (x *Forget) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[18]
+	mi := &file_logpb_log_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1719,7 +1801,7 @@ func (x *Forget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Forget.ProtoReflect.Descriptor instead.
 func (*Forget) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{18}
+	return file_logpb_log_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Forget) GetIds() []*TxnID {
@@ -1743,7 +1825,7 @@ type Intent struct {
 
 func (x *Intent) Reset() {
 	*x = Intent{}
-	mi := &file_logpb_log_proto_msgTypes[19]
+	mi := &file_logpb_log_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1755,7 +1837,7 @@ func (x *Intent) String() string {
 func (*Intent) ProtoMessage() {}
 
 func (x *Intent) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[19]
+	mi := &file_logpb_log_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1768,7 +1850,7 @@ func (x *Intent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Intent.ProtoReflect.Descriptor instead.
 func (*Intent) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{19}
+	return file_logpb_log_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Intent) GetPrepare() *Prepare {
@@ -1820,7 +1902,7 @@ type Decision struct {
 
 func (x *Decision) Reset() {
 	*x = Decision{}
-	mi := &file_logpb_log_proto_msgTypes[20]
+	mi := &file_logpb_log_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1832,7 +1914,7 @@ func (x *Decision) String() string {
 func (*Decision) ProtoMessage() {}
 
 func (x *Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[20]
+	mi := &file_logpb_log_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1845,7 +1927,7 @@ func (x *Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decision.ProtoReflect.Descriptor instead.
 func (*Decision) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{20}
+	return file_logpb_log_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Decision) GetId() *TxnID {
@@ -1889,7 +1971,7 @@ type Anchor struct {
 
 func (x *Anchor) Reset() {
 	*x = Anchor{}
-	mi := &file_logpb_log_proto_msgTypes[21]
+	mi := &file_logpb_log_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1901,7 +1983,7 @@ func (x *Anchor) String() string {
 func (*Anchor) ProtoMessage() {}
 
 func (x *Anchor) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[21]
+	mi := &file_logpb_log_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1914,7 +1996,7 @@ func (x *Anchor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Anchor.ProtoReflect.Descriptor instead.
 func (*Anchor) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{21}
+	return file_logpb_log_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Anchor) GetShard() uint32 {
@@ -1959,7 +2041,7 @@ type Write struct {
 
 func (x *Write) Reset() {
 	*x = Write{}
-	mi := &file_logpb_log_proto_msgTypes[22]
+	mi := &file_logpb_log_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1971,7 +2053,7 @@ func (x *Write) String() string {
 func (*Write) ProtoMessage() {}
 
 func (x *Write) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[22]
+	mi := &file_logpb_log_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1984,7 +2066,7 @@ func (x *Write) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Write.ProtoReflect.Descriptor instead.
 func (*Write) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{22}
+	return file_logpb_log_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Write) GetOp() isWrite_Op {
@@ -2064,7 +2146,7 @@ type Compare struct {
 
 func (x *Compare) Reset() {
 	*x = Compare{}
-	mi := &file_logpb_log_proto_msgTypes[23]
+	mi := &file_logpb_log_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2076,7 +2158,7 @@ func (x *Compare) String() string {
 func (*Compare) ProtoMessage() {}
 
 func (x *Compare) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[23]
+	mi := &file_logpb_log_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2089,7 +2171,7 @@ func (x *Compare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compare.ProtoReflect.Descriptor instead.
 func (*Compare) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{23}
+	return file_logpb_log_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Compare) GetKey() []byte {
@@ -2224,7 +2306,7 @@ type Unchanged struct {
 
 func (x *Unchanged) Reset() {
 	*x = Unchanged{}
-	mi := &file_logpb_log_proto_msgTypes[24]
+	mi := &file_logpb_log_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2236,7 +2318,7 @@ func (x *Unchanged) String() string {
 func (*Unchanged) ProtoMessage() {}
 
 func (x *Unchanged) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[24]
+	mi := &file_logpb_log_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2249,7 +2331,7 @@ func (x *Unchanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unchanged.ProtoReflect.Descriptor instead.
 func (*Unchanged) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{24}
+	return file_logpb_log_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Unchanged) GetEnd() []byte {
@@ -2300,7 +2382,7 @@ type Settle struct {
 
 func (x *Settle) Reset() {
 	*x = Settle{}
-	mi := &file_logpb_log_proto_msgTypes[25]
+	mi := &file_logpb_log_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2312,7 +2394,7 @@ func (x *Settle) String() string {
 func (*Settle) ProtoMessage() {}
 
 func (x *Settle) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[25]
+	mi := &file_logpb_log_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2325,7 +2407,7 @@ func (x *Settle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settle.ProtoReflect.Descriptor instead.
 func (*Settle) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{25}
+	return file_logpb_log_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Settle) GetClientId() uint64 {
@@ -2374,7 +2456,7 @@ type SlotStep struct {
 
 func (x *SlotStep) Reset() {
 	*x = SlotStep{}
-	mi := &file_logpb_log_proto_msgTypes[26]
+	mi := &file_logpb_log_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2386,7 +2468,7 @@ func (x *SlotStep) String() string {
 func (*SlotStep) ProtoMessage() {}
 
 func (x *SlotStep) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[26]
+	mi := &file_logpb_log_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2399,7 +2481,7 @@ func (x *SlotStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotStep.ProtoReflect.Descriptor instead.
 func (*SlotStep) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{26}
+	return file_logpb_log_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SlotStep) GetKind() SlotStep_Kind {
@@ -2441,7 +2523,7 @@ type Import struct {
 
 func (x *Import) Reset() {
 	*x = Import{}
-	mi := &file_logpb_log_proto_msgTypes[27]
+	mi := &file_logpb_log_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2453,7 +2535,7 @@ func (x *Import) String() string {
 func (*Import) ProtoMessage() {}
 
 func (x *Import) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[27]
+	mi := &file_logpb_log_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2466,7 +2548,7 @@ func (x *Import) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Import.ProtoReflect.Descriptor instead.
 func (*Import) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{27}
+	return file_logpb_log_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Import) GetVersions() []*Version {
@@ -2493,7 +2575,7 @@ type Version struct {
 
 func (x *Version) Reset() {
 	*x = Version{}
-	mi := &file_logpb_log_proto_msgTypes[28]
+	mi := &file_logpb_log_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2505,7 +2587,7 @@ func (x *Version) String() string {
 func (*Version) ProtoMessage() {}
 
 func (x *Version) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[28]
+	mi := &file_logpb_log_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2518,7 +2600,7 @@ func (x *Version) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Version.ProtoReflect.Descriptor instead.
 func (*Version) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{28}
+	return file_logpb_log_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Version) GetKey() []byte {
@@ -2598,7 +2680,7 @@ type CopySlots struct {
 
 func (x *CopySlots) Reset() {
 	*x = CopySlots{}
-	mi := &file_logpb_log_proto_msgTypes[29]
+	mi := &file_logpb_log_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2610,7 +2692,7 @@ func (x *CopySlots) String() string {
 func (*CopySlots) ProtoMessage() {}
 
 func (x *CopySlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[29]
+	mi := &file_logpb_log_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2623,7 +2705,7 @@ func (x *CopySlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopySlots.ProtoReflect.Descriptor instead.
 func (*CopySlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{29}
+	return file_logpb_log_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CopySlots) GetMove() uint64 {
@@ -2715,7 +2797,7 @@ type SlotRecord struct {
 
 func (x *SlotRecord) Reset() {
 	*x = SlotRecord{}
-	mi := &file_logpb_log_proto_msgTypes[30]
+	mi := &file_logpb_log_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2727,7 +2809,7 @@ func (x *SlotRecord) String() string {
 func (*SlotRecord) ProtoMessage() {}
 
 func (x *SlotRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[30]
+	mi := &file_logpb_log_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2740,7 +2822,7 @@ func (x *SlotRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRecord.ProtoReflect.Descriptor instead.
 func (*SlotRecord) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{30}
+	return file_logpb_log_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SlotRecord) GetKind() SlotRecord_Kind {
@@ -2777,7 +2859,7 @@ type TakeSlots struct {
 
 func (x *TakeSlots) Reset() {
 	*x = TakeSlots{}
-	mi := &file_logpb_log_proto_msgTypes[31]
+	mi := &file_logpb_log_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2789,7 +2871,7 @@ func (x *TakeSlots) String() string {
 func (*TakeSlots) ProtoMessage() {}
 
 func (x *TakeSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[31]
+	mi := &file_logpb_log_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2802,7 +2884,7 @@ func (x *TakeSlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeSlots.ProtoReflect.Descriptor instead.
 func (*TakeSlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{31}
+	return file_logpb_log_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *TakeSlots) GetMove() uint64 {
@@ -2847,7 +2929,7 @@ type ForeignSlots struct {
 
 func (x *ForeignSlots) Reset() {
 	*x = ForeignSlots{}
-	mi := &file_logpb_log_proto_msgTypes[32]
+	mi := &file_logpb_log_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2859,7 +2941,7 @@ func (x *ForeignSlots) String() string {
 func (*ForeignSlots) ProtoMessage() {}
 
 func (x *ForeignSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[32]
+	mi := &file_logpb_log_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2872,7 +2954,7 @@ func (x *ForeignSlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForeignSlots.ProtoReflect.Descriptor instead.
 func (*ForeignSlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{32}
+	return file_logpb_log_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ForeignSlots) GetSlots() []byte {
@@ -2959,7 +3041,7 @@ type PurgeSlots struct {
 
 func (x *PurgeSlots) Reset() {
 	*x = PurgeSlots{}
-	mi := &file_logpb_log_proto_msgTypes[33]
+	mi := &file_logpb_log_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2971,7 +3053,7 @@ func (x *PurgeSlots) String() string {
 func (*PurgeSlots) ProtoMessage() {}
 
 func (x *PurgeSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[33]
+	mi := &file_logpb_log_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2984,7 +3066,7 @@ func (x *PurgeSlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeSlots.ProtoReflect.Descriptor instead.
 func (*PurgeSlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{33}
+	return file_logpb_log_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PurgeSlots) GetLimit() uint32 {
@@ -3016,7 +3098,7 @@ type HoldHistory struct {
 
 func (x *HoldHistory) Reset() {
 	*x = HoldHistory{}
-	mi := &file_logpb_log_proto_msgTypes[34]
+	mi := &file_logpb_log_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3028,7 +3110,7 @@ func (x *HoldHistory) String() string {
 func (*HoldHistory) ProtoMessage() {}
 
 func (x *HoldHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[34]
+	mi := &file_logpb_log_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3041,7 +3123,7 @@ func (x *HoldHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldHistory.ProtoReflect.Descriptor instead.
 func (*HoldHistory) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{34}
+	return file_logpb_log_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *HoldHistory) GetId() uint64 {
@@ -3083,7 +3165,7 @@ type HistoryHold struct {
 
 func (x *HistoryHold) Reset() {
 	*x = HistoryHold{}
-	mi := &file_logpb_log_proto_msgTypes[35]
+	mi := &file_logpb_log_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3095,7 +3177,7 @@ func (x *HistoryHold) String() string {
 func (*HistoryHold) ProtoMessage() {}
 
 func (x *HistoryHold) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[35]
+	mi := &file_logpb_log_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3108,7 +3190,7 @@ func (x *HistoryHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryHold.ProtoReflect.Descriptor instead.
 func (*HistoryHold) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{35}
+	return file_logpb_log_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *HistoryHold) GetSince() uint64 {
@@ -3147,7 +3229,7 @@ type LeaseOp struct {
 
 func (x *LeaseOp) Reset() {
 	*x = LeaseOp{}
-	mi := &file_logpb_log_proto_msgTypes[36]
+	mi := &file_logpb_log_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3159,7 +3241,7 @@ func (x *LeaseOp) String() string {
 func (*LeaseOp) ProtoMessage() {}
 
 func (x *LeaseOp) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[36]
+	mi := &file_logpb_log_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3172,7 +3254,7 @@ func (x *LeaseOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseOp.ProtoReflect.Descriptor instead.
 func (*LeaseOp) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{36}
+	return file_logpb_log_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *LeaseOp) GetOp() isLeaseOp_Op {
@@ -3319,7 +3401,7 @@ type LeaseGrant struct {
 
 func (x *LeaseGrant) Reset() {
 	*x = LeaseGrant{}
-	mi := &file_logpb_log_proto_msgTypes[37]
+	mi := &file_logpb_log_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3331,7 +3413,7 @@ func (x *LeaseGrant) String() string {
 func (*LeaseGrant) ProtoMessage() {}
 
 func (x *LeaseGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[37]
+	mi := &file_logpb_log_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3344,7 +3426,7 @@ func (x *LeaseGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrant.ProtoReflect.Descriptor instead.
 func (*LeaseGrant) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{37}
+	return file_logpb_log_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *LeaseGrant) GetSlot() uint32 {
@@ -3385,7 +3467,7 @@ type LeaseEnd struct {
 
 func (x *LeaseEnd) Reset() {
 	*x = LeaseEnd{}
-	mi := &file_logpb_log_proto_msgTypes[38]
+	mi := &file_logpb_log_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3397,7 +3479,7 @@ func (x *LeaseEnd) String() string {
 func (*LeaseEnd) ProtoMessage() {}
 
 func (x *LeaseEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[38]
+	mi := &file_logpb_log_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3410,7 +3492,7 @@ func (x *LeaseEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseEnd.ProtoReflect.Descriptor instead.
 func (*LeaseEnd) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{38}
+	return file_logpb_log_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaseEnd) GetLeases() []uint64 {
@@ -3445,7 +3527,7 @@ type LeaseNote struct {
 
 func (x *LeaseNote) Reset() {
 	*x = LeaseNote{}
-	mi := &file_logpb_log_proto_msgTypes[39]
+	mi := &file_logpb_log_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3457,7 +3539,7 @@ func (x *LeaseNote) String() string {
 func (*LeaseNote) ProtoMessage() {}
 
 func (x *LeaseNote) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[39]
+	mi := &file_logpb_log_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3470,7 +3552,7 @@ func (x *LeaseNote) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseNote.ProtoReflect.Descriptor instead.
 func (*LeaseNote) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{39}
+	return file_logpb_log_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LeaseNote) GetLease() uint64 {
@@ -3504,7 +3586,7 @@ type LeaseStub struct {
 
 func (x *LeaseStub) Reset() {
 	*x = LeaseStub{}
-	mi := &file_logpb_log_proto_msgTypes[40]
+	mi := &file_logpb_log_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3516,7 +3598,7 @@ func (x *LeaseStub) String() string {
 func (*LeaseStub) ProtoMessage() {}
 
 func (x *LeaseStub) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[40]
+	mi := &file_logpb_log_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3529,7 +3611,7 @@ func (x *LeaseStub) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseStub.ProtoReflect.Descriptor instead.
 func (*LeaseStub) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{40}
+	return file_logpb_log_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LeaseStub) GetLease() uint64 {
@@ -3578,7 +3660,7 @@ type LeaseDrop struct {
 
 func (x *LeaseDrop) Reset() {
 	*x = LeaseDrop{}
-	mi := &file_logpb_log_proto_msgTypes[41]
+	mi := &file_logpb_log_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3590,7 +3672,7 @@ func (x *LeaseDrop) String() string {
 func (*LeaseDrop) ProtoMessage() {}
 
 func (x *LeaseDrop) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[41]
+	mi := &file_logpb_log_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3603,7 +3685,7 @@ func (x *LeaseDrop) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDrop.ProtoReflect.Descriptor instead.
 func (*LeaseDrop) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{41}
+	return file_logpb_log_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LeaseDrop) GetSlots() []*LeaseSlot {
@@ -3630,7 +3712,7 @@ type LeaseSlot struct {
 
 func (x *LeaseSlot) Reset() {
 	*x = LeaseSlot{}
-	mi := &file_logpb_log_proto_msgTypes[42]
+	mi := &file_logpb_log_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3642,7 +3724,7 @@ func (x *LeaseSlot) String() string {
 func (*LeaseSlot) ProtoMessage() {}
 
 func (x *LeaseSlot) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[42]
+	mi := &file_logpb_log_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3655,7 +3737,7 @@ func (x *LeaseSlot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseSlot.ProtoReflect.Descriptor instead.
 func (*LeaseSlot) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{42}
+	return file_logpb_log_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaseSlot) GetLease() uint64 {
@@ -3682,7 +3764,7 @@ type LeaseForget struct {
 
 func (x *LeaseForget) Reset() {
 	*x = LeaseForget{}
-	mi := &file_logpb_log_proto_msgTypes[43]
+	mi := &file_logpb_log_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3694,7 +3776,7 @@ func (x *LeaseForget) String() string {
 func (*LeaseForget) ProtoMessage() {}
 
 func (x *LeaseForget) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[43]
+	mi := &file_logpb_log_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3707,7 +3789,7 @@ func (x *LeaseForget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseForget.ProtoReflect.Descriptor instead.
 func (*LeaseForget) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{43}
+	return file_logpb_log_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaseForget) GetLeases() []uint64 {
@@ -3732,7 +3814,7 @@ type LeaseCheckpoint struct {
 
 func (x *LeaseCheckpoint) Reset() {
 	*x = LeaseCheckpoint{}
-	mi := &file_logpb_log_proto_msgTypes[44]
+	mi := &file_logpb_log_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3744,7 +3826,7 @@ func (x *LeaseCheckpoint) String() string {
 func (*LeaseCheckpoint) ProtoMessage() {}
 
 func (x *LeaseCheckpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[44]
+	mi := &file_logpb_log_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3757,7 +3839,7 @@ func (x *LeaseCheckpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseCheckpoint.ProtoReflect.Descriptor instead.
 func (*LeaseCheckpoint) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{44}
+	return file_logpb_log_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LeaseCheckpoint) GetTerm() uint64 {
@@ -3806,7 +3888,7 @@ type LeaseElapsed struct {
 
 func (x *LeaseElapsed) Reset() {
 	*x = LeaseElapsed{}
-	mi := &file_logpb_log_proto_msgTypes[45]
+	mi := &file_logpb_log_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3818,7 +3900,7 @@ func (x *LeaseElapsed) String() string {
 func (*LeaseElapsed) ProtoMessage() {}
 
 func (x *LeaseElapsed) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[45]
+	mi := &file_logpb_log_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3831,7 +3913,7 @@ func (x *LeaseElapsed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseElapsed.ProtoReflect.Descriptor instead.
 func (*LeaseElapsed) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{45}
+	return file_logpb_log_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *LeaseElapsed) GetLease() uint64 {
@@ -3857,7 +3939,7 @@ type LeaseDiscardCheckpoints struct {
 
 func (x *LeaseDiscardCheckpoints) Reset() {
 	*x = LeaseDiscardCheckpoints{}
-	mi := &file_logpb_log_proto_msgTypes[46]
+	mi := &file_logpb_log_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3869,7 +3951,7 @@ func (x *LeaseDiscardCheckpoints) String() string {
 func (*LeaseDiscardCheckpoints) ProtoMessage() {}
 
 func (x *LeaseDiscardCheckpoints) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[46]
+	mi := &file_logpb_log_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3882,7 +3964,7 @@ func (x *LeaseDiscardCheckpoints) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDiscardCheckpoints.ProtoReflect.Descriptor instead.
 func (*LeaseDiscardCheckpoints) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{46}
+	return file_logpb_log_proto_rawDescGZIP(), []int{47}
 }
 
 // Lease is the record of a lease at its home.
@@ -3897,13 +3979,14 @@ type Lease struct {
 	// lease does not age with the clock: it has no checkpoint, or its slot was moved since.
 	ElapsedMs     uint64 `protobuf:"varint,6,opt,name=elapsed_ms,json=elapsedMs,proto3" json:"elapsed_ms,omitempty"`
 	ClockMs       uint64 `protobuf:"varint,7,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	ForKey        bool   `protobuf:"varint,8,opt,name=for_key,json=forKey,proto3" json:"for_key,omitempty"` // see KeyTTL
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_logpb_log_proto_msgTypes[47]
+	mi := &file_logpb_log_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3915,7 +3998,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[47]
+	mi := &file_logpb_log_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3928,7 +4011,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{47}
+	return file_logpb_log_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Lease) GetTtlMs() uint64 {
@@ -3980,6 +4063,13 @@ func (x *Lease) GetClockMs() uint64 {
 	return 0
 }
 
+func (x *Lease) GetForKey() bool {
+	if x != nil {
+		return x.ForKey
+	}
+	return false
+}
+
 // LockOp acquires, releases, updates or opens a lock.
 type LockOp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3997,7 +4087,7 @@ type LockOp struct {
 
 func (x *LockOp) Reset() {
 	*x = LockOp{}
-	mi := &file_logpb_log_proto_msgTypes[48]
+	mi := &file_logpb_log_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4009,7 +4099,7 @@ func (x *LockOp) String() string {
 func (*LockOp) ProtoMessage() {}
 
 func (x *LockOp) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[48]
+	mi := &file_logpb_log_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4022,7 +4112,7 @@ func (x *LockOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockOp.ProtoReflect.Descriptor instead.
 func (*LockOp) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{48}
+	return file_logpb_log_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LockOp) GetName() []byte {
@@ -4127,7 +4217,7 @@ type LockAcquire struct {
 
 func (x *LockAcquire) Reset() {
 	*x = LockAcquire{}
-	mi := &file_logpb_log_proto_msgTypes[49]
+	mi := &file_logpb_log_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4139,7 +4229,7 @@ func (x *LockAcquire) String() string {
 func (*LockAcquire) ProtoMessage() {}
 
 func (x *LockAcquire) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[49]
+	mi := &file_logpb_log_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4152,7 +4242,7 @@ func (x *LockAcquire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAcquire.ProtoReflect.Descriptor instead.
 func (*LockAcquire) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{49}
+	return file_logpb_log_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LockAcquire) GetLease() uint64 {
@@ -4236,7 +4326,7 @@ type LockRelease struct {
 
 func (x *LockRelease) Reset() {
 	*x = LockRelease{}
-	mi := &file_logpb_log_proto_msgTypes[50]
+	mi := &file_logpb_log_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4248,7 +4338,7 @@ func (x *LockRelease) String() string {
 func (*LockRelease) ProtoMessage() {}
 
 func (x *LockRelease) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[50]
+	mi := &file_logpb_log_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4261,7 +4351,7 @@ func (x *LockRelease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockRelease.ProtoReflect.Descriptor instead.
 func (*LockRelease) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{50}
+	return file_logpb_log_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *LockRelease) GetToken() uint64 {
@@ -4289,7 +4379,7 @@ type LockUpdate struct {
 
 func (x *LockUpdate) Reset() {
 	*x = LockUpdate{}
-	mi := &file_logpb_log_proto_msgTypes[51]
+	mi := &file_logpb_log_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4301,7 +4391,7 @@ func (x *LockUpdate) String() string {
 func (*LockUpdate) ProtoMessage() {}
 
 func (x *LockUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[51]
+	mi := &file_logpb_log_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4314,7 +4404,7 @@ func (x *LockUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockUpdate.ProtoReflect.Descriptor instead.
 func (*LockUpdate) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{51}
+	return file_logpb_log_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *LockUpdate) GetToken() uint64 {
@@ -4341,7 +4431,7 @@ type LockOpen struct {
 
 func (x *LockOpen) Reset() {
 	*x = LockOpen{}
-	mi := &file_logpb_log_proto_msgTypes[52]
+	mi := &file_logpb_log_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4353,7 +4443,7 @@ func (x *LockOpen) String() string {
 func (*LockOpen) ProtoMessage() {}
 
 func (x *LockOpen) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[52]
+	mi := &file_logpb_log_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4366,7 +4456,7 @@ func (x *LockOpen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockOpen.ProtoReflect.Descriptor instead.
 func (*LockOpen) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{52}
+	return file_logpb_log_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *LockOpen) GetSince() uint64 {
@@ -4388,7 +4478,7 @@ type Ticket struct {
 
 func (x *Ticket) Reset() {
 	*x = Ticket{}
-	mi := &file_logpb_log_proto_msgTypes[53]
+	mi := &file_logpb_log_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4400,7 +4490,7 @@ func (x *Ticket) String() string {
 func (*Ticket) ProtoMessage() {}
 
 func (x *Ticket) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[53]
+	mi := &file_logpb_log_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4413,7 +4503,7 @@ func (x *Ticket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ticket.ProtoReflect.Descriptor instead.
 func (*Ticket) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{53}
+	return file_logpb_log_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Ticket) GetAcquire() *LockAcquire {
@@ -4483,14 +4573,23 @@ const file_logpb_log_proto_rawDesc = "" +
 	"copy_slots\x18\x0f \x01(\v2\x15.kvd.log.v1.CopySlotsH\x00R\tcopySlots\x129\n" +
 	"\vpurge_slots\x18\x10 \x01(\v2\x16.kvd.log.v1.PurgeSlotsH\x00R\n" +
 	"purgeSlotsB\x04\n" +
-	"\x02opJ\x04\b\x11\x10\x15\"y\n" +
+	"\x02opJ\x04\b\x11\x10\x15\"\xbe\x01\n" +
 	"\x03Put\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x14\n" +
 	"\x05lease\x18\x03 \x01(\x04R\x05lease\x12$\n" +
 	"\vif_revision\x18\x04 \x01(\x04H\x00R\n" +
-	"ifRevision\x88\x01\x01B\x0e\n" +
-	"\f_if_revision\"P\n" +
+	"ifRevision\x88\x01\x01\x12$\n" +
+	"\x03ttl\x18\x05 \x01(\v2\x12.kvd.log.v1.KeyTTLR\x03ttl\x12\x15\n" +
+	"\x03add\x18\x06 \x01(\x12H\x01R\x03add\x88\x01\x01B\x0e\n" +
+	"\f_if_revisionB\x06\n" +
+	"\x04_add\"k\n" +
+	"\x06KeyTTL\x12\x15\n" +
+	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMs\x12\x14\n" +
+	"\x05owner\x18\x02 \x01(\x04R\x05owner\x12$\n" +
+	"\vowner_limit\x18\x03 \x01(\rH\x00R\n" +
+	"ownerLimit\x88\x01\x01B\x0e\n" +
+	"\f_owner_limit\"P\n" +
 	"\x06Delete\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12$\n" +
 	"\vif_revision\x18\x02 \x01(\x04H\x00R\n" +
@@ -4736,7 +4835,7 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x05lease\x18\x01 \x01(\x06R\x05lease\x12\x1d\n" +
 	"\n" +
 	"elapsed_ms\x18\x02 \x01(\x04R\telapsedMs\"\x19\n" +
-	"\x17LeaseDiscardCheckpoints\"\xb8\x01\n" +
+	"\x17LeaseDiscardCheckpoints\"\xd1\x01\n" +
 	"\x05Lease\x12\x15\n" +
 	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMs\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
@@ -4745,7 +4844,8 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x05owner\x18\x05 \x01(\x04R\x05owner\x12\x1d\n" +
 	"\n" +
 	"elapsed_ms\x18\x06 \x01(\x04R\telapsedMs\x12\x19\n" +
-	"\bclock_ms\x18\a \x01(\x04R\aclockMs\"\xea\x01\n" +
+	"\bclock_ms\x18\a \x01(\x04R\aclockMs\x12\x17\n" +
+	"\afor_key\x18\b \x01(\bR\x06forKey\"\xea\x01\n" +
 	"\x06LockOp\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\fR\x04name\x123\n" +
 	"\aacquire\x18\x02 \x01(\v2\x17.kvd.log.v1.LockAcquireH\x00R\aacquire\x123\n" +
@@ -4799,7 +4899,7 @@ func file_logpb_log_proto_rawDescGZIP() []byte {
 }
 
 var file_logpb_log_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_logpb_log_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
+var file_logpb_log_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
 var file_logpb_log_proto_goTypes = []any{
 	(Relation)(0),                   // 0: kvd.log.v1.Relation
 	(SlotStep_Kind)(0),              // 1: kvd.log.v1.SlotStep.Kind
@@ -4810,54 +4910,55 @@ var file_logpb_log_proto_goTypes = []any{
 	(*Group)(nil),                   // 6: kvd.log.v1.Group
 	(*Command)(nil),                 // 7: kvd.log.v1.Command
 	(*Put)(nil),                     // 8: kvd.log.v1.Put
-	(*Delete)(nil),                  // 9: kvd.log.v1.Delete
-	(*DeleteRange)(nil),             // 10: kvd.log.v1.DeleteRange
-	(*Txn)(nil),                     // 11: kvd.log.v1.Txn
-	(*Fence)(nil),                   // 12: kvd.log.v1.Fence
-	(*Read)(nil),                    // 13: kvd.log.v1.Read
-	(*Range)(nil),                   // 14: kvd.log.v1.Range
-	(*TxnID)(nil),                   // 15: kvd.log.v1.TxnID
-	(*Age)(nil),                     // 16: kvd.log.v1.Age
-	(*Prepare)(nil),                 // 17: kvd.log.v1.Prepare
-	(*BranchRejections)(nil),        // 18: kvd.log.v1.BranchRejections
-	(*Decide)(nil),                  // 19: kvd.log.v1.Decide
-	(*Resolve)(nil),                 // 20: kvd.log.v1.Resolve
-	(*Forget)(nil),                  // 21: kvd.log.v1.Forget
-	(*Intent)(nil),                  // 22: kvd.log.v1.Intent
-	(*Decision)(nil),                // 23: kvd.log.v1.Decision
-	(*Anchor)(nil),                  // 24: kvd.log.v1.Anchor
-	(*Write)(nil),                   // 25: kvd.log.v1.Write
-	(*Compare)(nil),                 // 26: kvd.log.v1.Compare
-	(*Unchanged)(nil),               // 27: kvd.log.v1.Unchanged
-	(*Settle)(nil),                  // 28: kvd.log.v1.Settle
-	(*SlotStep)(nil),                // 29: kvd.log.v1.SlotStep
-	(*Import)(nil),                  // 30: kvd.log.v1.Import
-	(*Version)(nil),                 // 31: kvd.log.v1.Version
-	(*CopySlots)(nil),               // 32: kvd.log.v1.CopySlots
-	(*SlotRecord)(nil),              // 33: kvd.log.v1.SlotRecord
-	(*TakeSlots)(nil),               // 34: kvd.log.v1.TakeSlots
-	(*ForeignSlots)(nil),            // 35: kvd.log.v1.ForeignSlots
-	(*PurgeSlots)(nil),              // 36: kvd.log.v1.PurgeSlots
-	(*HoldHistory)(nil),             // 37: kvd.log.v1.HoldHistory
-	(*HistoryHold)(nil),             // 38: kvd.log.v1.HistoryHold
-	(*LeaseOp)(nil),                 // 39: kvd.log.v1.LeaseOp
-	(*LeaseGrant)(nil),              // 40: kvd.log.v1.LeaseGrant
-	(*LeaseEnd)(nil),                // 41: kvd.log.v1.LeaseEnd
-	(*LeaseNote)(nil),               // 42: kvd.log.v1.LeaseNote
-	(*LeaseStub)(nil),               // 43: kvd.log.v1.LeaseStub
-	(*LeaseDrop)(nil),               // 44: kvd.log.v1.LeaseDrop
-	(*LeaseSlot)(nil),               // 45: kvd.log.v1.LeaseSlot
-	(*LeaseForget)(nil),             // 46: kvd.log.v1.LeaseForget
-	(*LeaseCheckpoint)(nil),         // 47: kvd.log.v1.LeaseCheckpoint
-	(*LeaseElapsed)(nil),            // 48: kvd.log.v1.LeaseElapsed
-	(*LeaseDiscardCheckpoints)(nil), // 49: kvd.log.v1.LeaseDiscardCheckpoints
-	(*Lease)(nil),                   // 50: kvd.log.v1.Lease
-	(*LockOp)(nil),                  // 51: kvd.log.v1.LockOp
-	(*LockAcquire)(nil),             // 52: kvd.log.v1.LockAcquire
-	(*LockRelease)(nil),             // 53: kvd.log.v1.LockRelease
-	(*LockUpdate)(nil),              // 54: kvd.log.v1.LockUpdate
-	(*LockOpen)(nil),                // 55: kvd.log.v1.LockOpen
-	(*Ticket)(nil),                  // 56: kvd.log.v1.Ticket
+	(*KeyTTL)(nil),                  // 9: kvd.log.v1.KeyTTL
+	(*Delete)(nil),                  // 10: kvd.log.v1.Delete
+	(*DeleteRange)(nil),             // 11: kvd.log.v1.DeleteRange
+	(*Txn)(nil),                     // 12: kvd.log.v1.Txn
+	(*Fence)(nil),                   // 13: kvd.log.v1.Fence
+	(*Read)(nil),                    // 14: kvd.log.v1.Read
+	(*Range)(nil),                   // 15: kvd.log.v1.Range
+	(*TxnID)(nil),                   // 16: kvd.log.v1.TxnID
+	(*Age)(nil),                     // 17: kvd.log.v1.Age
+	(*Prepare)(nil),                 // 18: kvd.log.v1.Prepare
+	(*BranchRejections)(nil),        // 19: kvd.log.v1.BranchRejections
+	(*Decide)(nil),                  // 20: kvd.log.v1.Decide
+	(*Resolve)(nil),                 // 21: kvd.log.v1.Resolve
+	(*Forget)(nil),                  // 22: kvd.log.v1.Forget
+	(*Intent)(nil),                  // 23: kvd.log.v1.Intent
+	(*Decision)(nil),                // 24: kvd.log.v1.Decision
+	(*Anchor)(nil),                  // 25: kvd.log.v1.Anchor
+	(*Write)(nil),                   // 26: kvd.log.v1.Write
+	(*Compare)(nil),                 // 27: kvd.log.v1.Compare
+	(*Unchanged)(nil),               // 28: kvd.log.v1.Unchanged
+	(*Settle)(nil),                  // 29: kvd.log.v1.Settle
+	(*SlotStep)(nil),                // 30: kvd.log.v1.SlotStep
+	(*Import)(nil),                  // 31: kvd.log.v1.Import
+	(*Version)(nil),                 // 32: kvd.log.v1.Version
+	(*CopySlots)(nil),               // 33: kvd.log.v1.CopySlots
+	(*SlotRecord)(nil),              // 34: kvd.log.v1.SlotRecord
+	(*TakeSlots)(nil),               // 35: kvd.log.v1.TakeSlots
+	(*ForeignSlots)(nil),            // 36: kvd.log.v1.ForeignSlots
+	(*PurgeSlots)(nil),              // 37: kvd.log.v1.PurgeSlots
+	(*HoldHistory)(nil),             // 38: kvd.log.v1.HoldHistory
+	(*HistoryHold)(nil),             // 39: kvd.log.v1.HistoryHold
+	(*LeaseOp)(nil),                 // 40: kvd.log.v1.LeaseOp
+	(*LeaseGrant)(nil),              // 41: kvd.log.v1.LeaseGrant
+	(*LeaseEnd)(nil),                // 42: kvd.log.v1.LeaseEnd
+	(*LeaseNote)(nil),               // 43: kvd.log.v1.LeaseNote
+	(*LeaseStub)(nil),               // 44: kvd.log.v1.LeaseStub
+	(*LeaseDrop)(nil),               // 45: kvd.log.v1.LeaseDrop
+	(*LeaseSlot)(nil),               // 46: kvd.log.v1.LeaseSlot
+	(*LeaseForget)(nil),             // 47: kvd.log.v1.LeaseForget
+	(*LeaseCheckpoint)(nil),         // 48: kvd.log.v1.LeaseCheckpoint
+	(*LeaseElapsed)(nil),            // 49: kvd.log.v1.LeaseElapsed
+	(*LeaseDiscardCheckpoints)(nil), // 50: kvd.log.v1.LeaseDiscardCheckpoints
+	(*Lease)(nil),                   // 51: kvd.log.v1.Lease
+	(*LockOp)(nil),                  // 52: kvd.log.v1.LockOp
+	(*LockAcquire)(nil),             // 53: kvd.log.v1.LockAcquire
+	(*LockRelease)(nil),             // 54: kvd.log.v1.LockRelease
+	(*LockUpdate)(nil),              // 55: kvd.log.v1.LockUpdate
+	(*LockOpen)(nil),                // 56: kvd.log.v1.LockOpen
+	(*Ticket)(nil),                  // 57: kvd.log.v1.Ticket
 }
 var file_logpb_log_proto_depIdxs = []int32{
 	6,  // 0: kvd.log.v1.Entry.groups:type_name -> kvd.log.v1.Group
@@ -4865,68 +4966,69 @@ var file_logpb_log_proto_depIdxs = []int32{
 	5,  // 2: kvd.log.v1.RevisionAges.samples:type_name -> kvd.log.v1.RevisionAge
 	7,  // 3: kvd.log.v1.Group.commands:type_name -> kvd.log.v1.Command
 	8,  // 4: kvd.log.v1.Command.put:type_name -> kvd.log.v1.Put
-	9,  // 5: kvd.log.v1.Command.delete:type_name -> kvd.log.v1.Delete
-	10, // 6: kvd.log.v1.Command.delete_range:type_name -> kvd.log.v1.DeleteRange
-	28, // 7: kvd.log.v1.Command.settle:type_name -> kvd.log.v1.Settle
-	29, // 8: kvd.log.v1.Command.slot_step:type_name -> kvd.log.v1.SlotStep
-	11, // 9: kvd.log.v1.Command.txn:type_name -> kvd.log.v1.Txn
-	17, // 10: kvd.log.v1.Command.prepare:type_name -> kvd.log.v1.Prepare
-	20, // 11: kvd.log.v1.Command.resolve:type_name -> kvd.log.v1.Resolve
-	21, // 12: kvd.log.v1.Command.forget:type_name -> kvd.log.v1.Forget
-	39, // 13: kvd.log.v1.Command.lease:type_name -> kvd.log.v1.LeaseOp
-	51, // 14: kvd.log.v1.Command.lock:type_name -> kvd.log.v1.LockOp
-	30, // 15: kvd.log.v1.Command.import:type_name -> kvd.log.v1.Import
-	37, // 16: kvd.log.v1.Command.hold_history:type_name -> kvd.log.v1.HoldHistory
-	32, // 17: kvd.log.v1.Command.copy_slots:type_name -> kvd.log.v1.CopySlots
-	36, // 18: kvd.log.v1.Command.purge_slots:type_name -> kvd.log.v1.PurgeSlots
-	26, // 19: kvd.log.v1.Txn.compares:type_name -> kvd.log.v1.Compare
-	25, // 20: kvd.log.v1.Txn.then:type_name -> kvd.log.v1.Write
-	25, // 21: kvd.log.v1.Txn.otherwise:type_name -> kvd.log.v1.Write
-	13, // 22: kvd.log.v1.Txn.reads:type_name -> kvd.log.v1.Read
-	19, // 23: kvd.log.v1.Txn.decide:type_name -> kvd.log.v1.Decide
-	12, // 24: kvd.log.v1.Txn.fences:type_name -> kvd.log.v1.Fence
-	34, // 25: kvd.log.v1.Txn.take:type_name -> kvd.log.v1.TakeSlots
-	14, // 26: kvd.log.v1.Read.range:type_name -> kvd.log.v1.Range
-	15, // 27: kvd.log.v1.Prepare.id:type_name -> kvd.log.v1.TxnID
-	16, // 28: kvd.log.v1.Prepare.age:type_name -> kvd.log.v1.Age
-	11, // 29: kvd.log.v1.Prepare.txn:type_name -> kvd.log.v1.Txn
-	15, // 30: kvd.log.v1.Decide.id:type_name -> kvd.log.v1.TxnID
-	18, // 31: kvd.log.v1.Decide.rejections:type_name -> kvd.log.v1.BranchRejections
-	15, // 32: kvd.log.v1.Resolve.id:type_name -> kvd.log.v1.TxnID
-	15, // 33: kvd.log.v1.Forget.ids:type_name -> kvd.log.v1.TxnID
-	17, // 34: kvd.log.v1.Intent.prepare:type_name -> kvd.log.v1.Prepare
-	18, // 35: kvd.log.v1.Intent.rejections:type_name -> kvd.log.v1.BranchRejections
-	15, // 36: kvd.log.v1.Decision.id:type_name -> kvd.log.v1.TxnID
-	8,  // 37: kvd.log.v1.Write.put:type_name -> kvd.log.v1.Put
-	9,  // 38: kvd.log.v1.Write.delete:type_name -> kvd.log.v1.Delete
-	10, // 39: kvd.log.v1.Write.delete_range:type_name -> kvd.log.v1.DeleteRange
-	0,  // 40: kvd.log.v1.Compare.relation:type_name -> kvd.log.v1.Relation
-	27, // 41: kvd.log.v1.Compare.unchanged:type_name -> kvd.log.v1.Unchanged
-	1,  // 42: kvd.log.v1.SlotStep.kind:type_name -> kvd.log.v1.SlotStep.Kind
-	31, // 43: kvd.log.v1.Import.versions:type_name -> kvd.log.v1.Version
-	31, // 44: kvd.log.v1.CopySlots.versions:type_name -> kvd.log.v1.Version
-	33, // 45: kvd.log.v1.CopySlots.records:type_name -> kvd.log.v1.SlotRecord
-	2,  // 46: kvd.log.v1.SlotRecord.kind:type_name -> kvd.log.v1.SlotRecord.Kind
-	40, // 47: kvd.log.v1.LeaseOp.grant:type_name -> kvd.log.v1.LeaseGrant
-	41, // 48: kvd.log.v1.LeaseOp.end:type_name -> kvd.log.v1.LeaseEnd
-	42, // 49: kvd.log.v1.LeaseOp.note:type_name -> kvd.log.v1.LeaseNote
-	43, // 50: kvd.log.v1.LeaseOp.stub:type_name -> kvd.log.v1.LeaseStub
-	44, // 51: kvd.log.v1.LeaseOp.drop:type_name -> kvd.log.v1.LeaseDrop
-	46, // 52: kvd.log.v1.LeaseOp.forget:type_name -> kvd.log.v1.LeaseForget
-	47, // 53: kvd.log.v1.LeaseOp.checkpoint:type_name -> kvd.log.v1.LeaseCheckpoint
-	49, // 54: kvd.log.v1.LeaseOp.discard_checkpoints:type_name -> kvd.log.v1.LeaseDiscardCheckpoints
-	45, // 55: kvd.log.v1.LeaseDrop.slots:type_name -> kvd.log.v1.LeaseSlot
-	48, // 56: kvd.log.v1.LeaseCheckpoint.set:type_name -> kvd.log.v1.LeaseElapsed
-	52, // 57: kvd.log.v1.LockOp.acquire:type_name -> kvd.log.v1.LockAcquire
-	53, // 58: kvd.log.v1.LockOp.release:type_name -> kvd.log.v1.LockRelease
-	54, // 59: kvd.log.v1.LockOp.update:type_name -> kvd.log.v1.LockUpdate
-	55, // 60: kvd.log.v1.LockOp.open:type_name -> kvd.log.v1.LockOpen
-	52, // 61: kvd.log.v1.Ticket.acquire:type_name -> kvd.log.v1.LockAcquire
-	62, // [62:62] is the sub-list for method output_type
-	62, // [62:62] is the sub-list for method input_type
-	62, // [62:62] is the sub-list for extension type_name
-	62, // [62:62] is the sub-list for extension extendee
-	0,  // [0:62] is the sub-list for field type_name
+	10, // 5: kvd.log.v1.Command.delete:type_name -> kvd.log.v1.Delete
+	11, // 6: kvd.log.v1.Command.delete_range:type_name -> kvd.log.v1.DeleteRange
+	29, // 7: kvd.log.v1.Command.settle:type_name -> kvd.log.v1.Settle
+	30, // 8: kvd.log.v1.Command.slot_step:type_name -> kvd.log.v1.SlotStep
+	12, // 9: kvd.log.v1.Command.txn:type_name -> kvd.log.v1.Txn
+	18, // 10: kvd.log.v1.Command.prepare:type_name -> kvd.log.v1.Prepare
+	21, // 11: kvd.log.v1.Command.resolve:type_name -> kvd.log.v1.Resolve
+	22, // 12: kvd.log.v1.Command.forget:type_name -> kvd.log.v1.Forget
+	40, // 13: kvd.log.v1.Command.lease:type_name -> kvd.log.v1.LeaseOp
+	52, // 14: kvd.log.v1.Command.lock:type_name -> kvd.log.v1.LockOp
+	31, // 15: kvd.log.v1.Command.import:type_name -> kvd.log.v1.Import
+	38, // 16: kvd.log.v1.Command.hold_history:type_name -> kvd.log.v1.HoldHistory
+	33, // 17: kvd.log.v1.Command.copy_slots:type_name -> kvd.log.v1.CopySlots
+	37, // 18: kvd.log.v1.Command.purge_slots:type_name -> kvd.log.v1.PurgeSlots
+	9,  // 19: kvd.log.v1.Put.ttl:type_name -> kvd.log.v1.KeyTTL
+	27, // 20: kvd.log.v1.Txn.compares:type_name -> kvd.log.v1.Compare
+	26, // 21: kvd.log.v1.Txn.then:type_name -> kvd.log.v1.Write
+	26, // 22: kvd.log.v1.Txn.otherwise:type_name -> kvd.log.v1.Write
+	14, // 23: kvd.log.v1.Txn.reads:type_name -> kvd.log.v1.Read
+	20, // 24: kvd.log.v1.Txn.decide:type_name -> kvd.log.v1.Decide
+	13, // 25: kvd.log.v1.Txn.fences:type_name -> kvd.log.v1.Fence
+	35, // 26: kvd.log.v1.Txn.take:type_name -> kvd.log.v1.TakeSlots
+	15, // 27: kvd.log.v1.Read.range:type_name -> kvd.log.v1.Range
+	16, // 28: kvd.log.v1.Prepare.id:type_name -> kvd.log.v1.TxnID
+	17, // 29: kvd.log.v1.Prepare.age:type_name -> kvd.log.v1.Age
+	12, // 30: kvd.log.v1.Prepare.txn:type_name -> kvd.log.v1.Txn
+	16, // 31: kvd.log.v1.Decide.id:type_name -> kvd.log.v1.TxnID
+	19, // 32: kvd.log.v1.Decide.rejections:type_name -> kvd.log.v1.BranchRejections
+	16, // 33: kvd.log.v1.Resolve.id:type_name -> kvd.log.v1.TxnID
+	16, // 34: kvd.log.v1.Forget.ids:type_name -> kvd.log.v1.TxnID
+	18, // 35: kvd.log.v1.Intent.prepare:type_name -> kvd.log.v1.Prepare
+	19, // 36: kvd.log.v1.Intent.rejections:type_name -> kvd.log.v1.BranchRejections
+	16, // 37: kvd.log.v1.Decision.id:type_name -> kvd.log.v1.TxnID
+	8,  // 38: kvd.log.v1.Write.put:type_name -> kvd.log.v1.Put
+	10, // 39: kvd.log.v1.Write.delete:type_name -> kvd.log.v1.Delete
+	11, // 40: kvd.log.v1.Write.delete_range:type_name -> kvd.log.v1.DeleteRange
+	0,  // 41: kvd.log.v1.Compare.relation:type_name -> kvd.log.v1.Relation
+	28, // 42: kvd.log.v1.Compare.unchanged:type_name -> kvd.log.v1.Unchanged
+	1,  // 43: kvd.log.v1.SlotStep.kind:type_name -> kvd.log.v1.SlotStep.Kind
+	32, // 44: kvd.log.v1.Import.versions:type_name -> kvd.log.v1.Version
+	32, // 45: kvd.log.v1.CopySlots.versions:type_name -> kvd.log.v1.Version
+	34, // 46: kvd.log.v1.CopySlots.records:type_name -> kvd.log.v1.SlotRecord
+	2,  // 47: kvd.log.v1.SlotRecord.kind:type_name -> kvd.log.v1.SlotRecord.Kind
+	41, // 48: kvd.log.v1.LeaseOp.grant:type_name -> kvd.log.v1.LeaseGrant
+	42, // 49: kvd.log.v1.LeaseOp.end:type_name -> kvd.log.v1.LeaseEnd
+	43, // 50: kvd.log.v1.LeaseOp.note:type_name -> kvd.log.v1.LeaseNote
+	44, // 51: kvd.log.v1.LeaseOp.stub:type_name -> kvd.log.v1.LeaseStub
+	45, // 52: kvd.log.v1.LeaseOp.drop:type_name -> kvd.log.v1.LeaseDrop
+	47, // 53: kvd.log.v1.LeaseOp.forget:type_name -> kvd.log.v1.LeaseForget
+	48, // 54: kvd.log.v1.LeaseOp.checkpoint:type_name -> kvd.log.v1.LeaseCheckpoint
+	50, // 55: kvd.log.v1.LeaseOp.discard_checkpoints:type_name -> kvd.log.v1.LeaseDiscardCheckpoints
+	46, // 56: kvd.log.v1.LeaseDrop.slots:type_name -> kvd.log.v1.LeaseSlot
+	49, // 57: kvd.log.v1.LeaseCheckpoint.set:type_name -> kvd.log.v1.LeaseElapsed
+	53, // 58: kvd.log.v1.LockOp.acquire:type_name -> kvd.log.v1.LockAcquire
+	54, // 59: kvd.log.v1.LockOp.release:type_name -> kvd.log.v1.LockRelease
+	55, // 60: kvd.log.v1.LockOp.update:type_name -> kvd.log.v1.LockUpdate
+	56, // 61: kvd.log.v1.LockOp.open:type_name -> kvd.log.v1.LockOpen
+	53, // 62: kvd.log.v1.Ticket.acquire:type_name -> kvd.log.v1.LockAcquire
+	63, // [63:63] is the sub-list for method output_type
+	63, // [63:63] is the sub-list for method input_type
+	63, // [63:63] is the sub-list for extension type_name
+	63, // [63:63] is the sub-list for extension extendee
+	0,  // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_logpb_log_proto_init() }
@@ -4955,12 +5057,13 @@ func file_logpb_log_proto_init() {
 	file_logpb_log_proto_msgTypes[6].OneofWrappers = []any{}
 	file_logpb_log_proto_msgTypes[7].OneofWrappers = []any{}
 	file_logpb_log_proto_msgTypes[8].OneofWrappers = []any{}
-	file_logpb_log_proto_msgTypes[22].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[9].OneofWrappers = []any{}
+	file_logpb_log_proto_msgTypes[23].OneofWrappers = []any{
 		(*Write_Put)(nil),
 		(*Write_Delete)(nil),
 		(*Write_DeleteRange)(nil),
 	}
-	file_logpb_log_proto_msgTypes[23].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[24].OneofWrappers = []any{
 		(*Compare_Value)(nil),
 		(*Compare_Version)(nil),
 		(*Compare_CreateRevision)(nil),
@@ -4968,8 +5071,8 @@ func file_logpb_log_proto_init() {
 		(*Compare_Lease)(nil),
 		(*Compare_Unchanged)(nil),
 	}
-	file_logpb_log_proto_msgTypes[24].OneofWrappers = []any{}
-	file_logpb_log_proto_msgTypes[36].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[25].OneofWrappers = []any{}
+	file_logpb_log_proto_msgTypes[37].OneofWrappers = []any{
 		(*LeaseOp_Grant)(nil),
 		(*LeaseOp_End)(nil),
 		(*LeaseOp_Note)(nil),
@@ -4979,7 +5082,7 @@ func file_logpb_log_proto_init() {
 		(*LeaseOp_Checkpoint)(nil),
 		(*LeaseOp_DiscardCheckpoints)(nil),
 	}
-	file_logpb_log_proto_msgTypes[48].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[49].OneofWrappers = []any{
 		(*LockOp_Acquire)(nil),
 		(*LockOp_Release)(nil),
 		(*LockOp_Update)(nil),
@@ -4991,7 +5094,7 @@ func file_logpb_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_logpb_log_proto_rawDesc), len(file_logpb_log_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   54,
+			NumMessages:   55,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

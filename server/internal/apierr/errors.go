@@ -59,6 +59,7 @@ var Table = []errorRow{
 	{kvdpb.Reason_REASON_DEADLINE, codes.DeadlineExceeded, []error{context.DeadlineExceeded, context.Canceled}},
 	{kvdpb.Reason_REASON_LEASE_NOT_FOUND, codes.NotFound, nil},
 	{kvdpb.Reason_REASON_NOT_HELD, codes.FailedPrecondition, nil},
+	{kvdpb.Reason_REASON_NOT_NUMBER, codes.FailedPrecondition, nil},
 	{kvdpb.Reason_REASON_FENCED, codes.FailedPrecondition, nil},
 	{kvdpb.Reason_REASON_TOO_MANY_KEYS, codes.FailedPrecondition, nil},
 	{kvdpb.Reason_REASON_OTHER_CLUSTER, codes.FailedPrecondition, nil},
