@@ -434,11 +434,13 @@ func (x *OpenShardResponse) GetHeader() *ResponseHeader {
 
 // ArchiveNote is stored in the meta shard as "backup/ARCHIVE".
 type ArchiveNote struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Archive       string                 `protobuf:"bytes,1,opt,name=archive,proto3" json:"archive,omitempty"`                       // The archive's directory or URL.
-	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`                    // The latest restorable revision, or 0 if unknown.
-	Follows       bool                   `protobuf:"varint,3,opt,name=follows,proto3" json:"follows,omitempty"`                      // Whether the backup is continuous.
-	DrilledMs     uint64                 `protobuf:"varint,4,opt,name=drilled_ms,json=drilledMs,proto3" json:"drilled_ms,omitempty"` // The Unix time of the last test restore, or 0 if there has been none.
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Archive   string                 `protobuf:"bytes,1,opt,name=archive,proto3" json:"archive,omitempty"`                       // The archive's directory or URL.
+	Revision  uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`                    // The latest restorable revision, or 0 if unknown.
+	Follows   bool                   `protobuf:"varint,3,opt,name=follows,proto3" json:"follows,omitempty"`                      // Whether the backup is continuous.
+	DrilledMs uint64                 `protobuf:"varint,4,opt,name=drilled_ms,json=drilledMs,proto3" json:"drilled_ms,omitempty"` // The Unix time of the last test restore, or 0 if there has been none.
+	// A problem with the reporter's certificate. Every note with a revision replaces it, even if it is empty.
+	Warning       string `protobuf:"bytes,5,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +501,13 @@ func (x *ArchiveNote) GetDrilledMs() uint64 {
 		return x.DrilledMs
 	}
 	return 0
+}
+
+func (x *ArchiveNote) GetWarning() string {
+	if x != nil {
+		return x.Warning
+	}
+	return ""
 }
 
 type NoteArchiveRequest struct {
@@ -729,13 +738,14 @@ const file_kvdpb_backup_proto_rawDesc = "" +
 	"\x10OpenShardRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"C\n" +
 	"\x11OpenShardResponse\x12.\n" +
-	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\"|\n" +
+	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\"\x96\x01\n" +
 	"\vArchiveNote\x12\x18\n" +
 	"\aarchive\x18\x01 \x01(\tR\aarchive\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x18\n" +
 	"\afollows\x18\x03 \x01(\bR\afollows\x12\x1d\n" +
 	"\n" +
-	"drilled_ms\x18\x04 \x01(\x04R\tdrilledMs\"}\n" +
+	"drilled_ms\x18\x04 \x01(\x04R\tdrilledMs\x12\x18\n" +
+	"\awarning\x18\x05 \x01(\tR\awarning\"}\n" +
 	"\x12NoteArchiveRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12'\n" +
 	"\x04note\x18\x02 \x01(\v2\x13.kvd.v1.ArchiveNoteR\x04note\x12\x16\n" +

@@ -2934,6 +2934,7 @@ type SlotsReply struct {
 	Generation uint64                 `protobuf:"varint,5,opt,name=generation,proto3" json:"generation,omitempty"` // of the cluster map by which the answer was given
 	// Slots that the shard no longer owns, but for which it has all data up to a revision.
 	Left          []*LeftSlots `protobuf:"bytes,6,rep,name=left,proto3" json:"left,omitempty"`
+	Importing     bool         `protobuf:"varint,7,opt,name=importing,proto3" json:"importing,omitempty"` // the shard is closed for a restore, and has imported keys
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3008,6 +3009,13 @@ func (x *SlotsReply) GetLeft() []*LeftSlots {
 		return x.Left
 	}
 	return nil
+}
+
+func (x *SlotsReply) GetImporting() bool {
+	if x != nil {
+		return x.Importing
+	}
+	return false
 }
 
 type LeftSlots struct {
@@ -5127,7 +5135,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x04copy\x18\r \x01(\v2\x16.kvd.peer.v1.CopyReplyH\x00R\x04copy\x12/\n" +
 	"\x05slots\x18\x0e \x01(\v2\x17.kvd.peer.v1.SlotsReplyH\x00R\x05slots\x12/\n" +
 	"\x05round\x18\x0f \x01(\v2\x17.kvd.peer.v1.RoundReplyH\x00R\x05roundB\x06\n" +
-	"\x04what\"\xc4\x01\n" +
+	"\x04what\"\xe2\x01\n" +
 	"\n" +
 	"SlotsReply\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\fR\x05slots\x12\x16\n" +
@@ -5139,7 +5147,8 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x05 \x01(\x04R\n" +
 	"generation\x12*\n" +
-	"\x04left\x18\x06 \x03(\v2\x16.kvd.peer.v1.LeftSlotsR\x04left\"6\n" +
+	"\x04left\x18\x06 \x03(\v2\x16.kvd.peer.v1.LeftSlotsR\x04left\x12\x1c\n" +
+	"\timporting\x18\a \x01(\bR\timporting\"6\n" +
 	"\tLeftSlots\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\fR\x05slots\x12\x13\n" +
 	"\x05up_to\x18\x02 \x01(\x04R\x04upTo\"\xab\x01\n" +
