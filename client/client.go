@@ -16,7 +16,7 @@ type Client struct {
 
 	lastTxnWrote atomic.Bool // the last transaction had writes, and so may the next one
 	streams      watchStreams
-	waits        cluster.Waits
+	waits        *cluster.Waits
 	catchUps     catchUpBatch
 }
 
@@ -36,18 +36,28 @@ func NewFor(user, from string, cfg Config) (*Client, error) {
 		lookupHost = net.DefaultResolver.LookupHost
 	}
 	cfg = cfg.withDefaults()
-	errs := cluster.ErrorConstructors{
-		ClassifyNodeError: classifyNodeError, NewUnreachableError: newUnreachableError, NewOutcomeUnknownError: newOutcomeUnknownError,
-	}
-	conn, err := cluster.NewFor(user, from, cfg.clusterConfig(), errs, lookupHost)
+	conn, err := cluster.NewFor(user, from, cfg.clusterConfig(), errorConstructors(), lookupHost)
 	if err != nil {
 		return nil, fmt.Errorf("client: %w", err)
 	}
+	return newClient(cfg, conn, new(cluster.Waits)), nil
+}
+
+func errorConstructors() cluster.ErrorConstructors {
+	return cluster.ErrorConstructors{
+		ClassifyNodeError:      classifyNodeError,
+		NewUnreachableError:    newUnreachableError,
+		NewOutcomeUnknownError: newOutcomeUnknownError,
+	}
+}
+
+func newClient(cfg Config, conn *cluster.Cluster, waits *cluster.Waits) *Client {
 	return &Client{
 		cfg:     cfg,
 		cluster: conn,
 		streams: watchStreams{byNode: make(map[*cluster.Node]*watchStream)},
-	}, nil
+		waits:   waits,
+	}
 }
 
 // Admin provides cluster administration: status, membership, sharding, access control, quotas, backups and disaster

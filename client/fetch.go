@@ -177,7 +177,7 @@ func (f *fetch) attempt(ctx context.Context, r *cluster.Retry) (progress bool, e
 	}
 	f.truncated = false
 	req, probing := f.request()
-	stream, err := kvdpb.NewKVClient(conn).Range(ctx, req)
+	stream, err := kvdpb.NewKVClient(conn).Range(f.client.cluster.WithUser(ctx), req)
 	for err == nil {
 		var resp *kvdpb.RangeResponse
 		w.Arm()

@@ -24,7 +24,7 @@ func (c *Client) callLockLeader(ctx context.Context, name string, call lockCall)
 	if c.cluster.Closing() {
 		return ErrClosed
 	}
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := context.WithCancel(c.cluster.WithUser(ctx))
 	defer cancel()
 	defer context.AfterFunc(c.cluster.Context(), cancel)()
 	var r *cluster.Retry

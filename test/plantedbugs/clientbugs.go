@@ -37,6 +37,6 @@ var clientBugs = []bug{
 			+ if BUG { return nil, s.wrongShardError(r) }`}}},
 	{"idle-check-ends-streams", "A client closes a connection as idle although a watch uses it.",
 		testRun{pkg: "client/internal/cluster", pattern: "^TestOpenStreamKeepsConnection$", wantMessage: "the stream ended"}, []edit{{"client/internal/cluster", `
-			- if n.activeRPCs.Load() > 0 || len(n.inFlight) > 0 {
+			- busy := n.activeRPCs.Load() > 0
 			+ if (n.activeRPCs.Load() > 0 && !BUG) || len(n.inFlight) > 0 {`}}},
 }

@@ -125,8 +125,8 @@ var slowNodeBugs = []bug{
 			+ case slow && m.inWindow && room > 0 && !BUG:`}}},
 	{"lost-message-awaited", "A client waits for the answer to a message that the node has never received.",
 		testRun{pkg: "test/integration/client", pattern: "^TestLostMessage$", wantMessage: "a put took"}, []edit{{"client/internal/cluster", `
-			- if m := n.removeInFlight(id); m != nil {
-			+ if m := n.removeInFlight(id); m != nil && !BUG {`}}},
+			- if m := s.removeInFlight(id); m != nil {
+			+ if m := s.removeInFlight(id); m != nil && !BUG {`}}},
 	{"unneeded-work", "A node works on messages whose answers nobody waits for.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMessageCheck$"}, []edit{{"server/internal/grpcapi", `
 			- if !slices.Contains(awaited, id) {

@@ -13,6 +13,7 @@ import (
 // order of arrival.
 type admission struct {
 	maxOps, maxBytes int64
+	parent           *admission // counts one operation while this one has any; may be nil
 
 	ops, bytes  atomic.Int64
 	waiterCount atomic.Int64 // len(waiters), so that leave needs no lock when nobody waits
@@ -61,23 +62,32 @@ func (p *admission) enter(ctx context.Context, size int, deadline time.Time) err
 }
 
 // addOp counts a lease renewal, or a call that belongs to an operation which was already admitted. It never waits.
-func (p *admission) addOp() {
-	if p.ops.Add(1) == 1 {
+func (p *admission) addOp() (ops int64) {
+	ops = p.ops.Add(1)
+	switch {
+	case ops != 1:
+	case p.parent != nil:
+		p.parent.addOp()
+	default:
 		notify.Wake(p.becameBusy)
+	}
+	return ops
+}
+
+func (p *admission) removeOp() {
+	if p.ops.Add(-1) == 0 && p.parent != nil {
+		p.parent.removeOp()
 	}
 }
 
 // tryEnter admits an operation if that keeps the bounds.
 func (p *admission) tryEnter(size int64) bool {
-	ops, bytes := p.ops.Add(1), p.bytes.Add(size)
+	ops, bytes := p.addOp(), p.bytes.Add(size)
 	// A single operation is admitted whatever its size, or it would wait for ever.
 	if ops <= p.maxOps && (bytes <= p.maxBytes || ops == 1) {
-		if ops == 1 {
-			notify.Wake(p.becameBusy)
-		}
 		return true
 	}
-	p.ops.Add(-1)
+	p.removeOp()
 	p.bytes.Add(-size)
 	return false
 }
@@ -85,7 +95,7 @@ func (p *admission) tryEnter(size int64) bool {
 // leave ends an operation, and wakes the one that has waited longest.
 func (p *admission) leave(size int) {
 	p.bytes.Add(-int64(size))
-	p.ops.Add(-1)
+	p.removeOp()
 	if p.waiterCount.Load() > 0 {
 		p.wakeNext()
 	}

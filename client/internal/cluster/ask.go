@@ -152,7 +152,7 @@ func (c *Cluster) AskWithoutTimeout(ctx context.Context, n *Node, rpc nodeCall) 
 	if err != nil {
 		return c.RPCOutcome(err).Err
 	}
-	ctx, cancel := context.WithCancelCause(ctx)
+	ctx, cancel := context.WithCancelCause(c.WithUser(ctx))
 	defer cancel(nil)
 	w := c.WatchNode(ctx, n, cancel)
 	defer w.Stop()

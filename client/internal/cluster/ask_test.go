@@ -13,7 +13,7 @@ import (
 
 // TestChangeAfterInternalError: a change that fails with an internal error may have been executed, like any other write.
 func TestChangeAfterInternalError(t *testing.T) {
-	c := &Cluster{cfg: Config{Timeout: time.Minute}, started: time.Now()}
+	c := unstartedCluster(&sharedState{cfg: Config{Timeout: time.Minute}, started: time.Now()})
 	c.errs.ClassifyNodeError = func(*kvdpb.Error) (Decision, error) { return MaybeExecutedFinal, errTest }
 	st, err := status.New(codes.Internal, "failed").WithDetails(&kvdpb.Error{Reason: kvdpb.Reason_REASON_INTERNAL})
 	if err != nil {

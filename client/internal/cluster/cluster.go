@@ -18,6 +18,21 @@ import (
 // Cluster is a client's view of its cluster: the nodes, the leader of each shard, and the calls in progress. It is
 // safe for concurrent use.
 type Cluster struct {
+	*sharedState
+
+	admission   *admission
+	lifetime    context.Context //nolint:containedctx // see Context
+	endLifetime context.CancelFunc
+	closing     atomic.Bool
+
+	forwarded *forwardedUser // nil unless ForUser has returned this Cluster
+}
+
+// sharedState is what a proxy has in common with its users (see ForUser).
+type sharedState struct {
+	root      *Cluster  // owns the nodes and the goroutines
+	proxyNode ProxyNode // nil unless root is a proxy
+
 	cfg        Config
 	errs       ErrorConstructors
 	lookupHost LookupFunc // nil if Config.Dial resolves names itself
@@ -38,8 +53,7 @@ type Cluster struct {
 	tick         atomic.Uint32 // incremented by sweepLoop, which times all attempts with it
 	revision     atomic.Uint64 // highest revision in a response header
 	readRevision atomic.Uint64 // highest revision at which a read over several shards has completed; may be above revision
-	admission    *admission
-	callPool     *sync.Pool // of *call
+	callPool     *sync.Pool    // of *call
 
 	table            atomic.Pointer[RoutingTable] // nil until a node has returned the cluster map
 	firstMapReceived chan struct{}                // closed when table is first set
@@ -72,8 +86,6 @@ type Cluster struct {
 	onReplaced  map[*func()]func()
 	// When nodes began to return only older maps than the client's; zero if the latest one was not older.
 	onlyOlderMapsSince time.Time
-
-	closing atomic.Bool
 }
 
 // NewFor returns a Cluster without waiting for the first map: calls do that, within their deadlines. It fails if
@@ -82,6 +94,10 @@ type Cluster struct {
 // A node sets user to send requests on behalf of that user, and from to the address of its own client.
 // lookupHost resolves the names in Config.Endpoints. If it is nil, Config.Dial gets them unresolved.
 func NewFor(user, from string, cfg Config, errs ErrorConstructors, lookupHost LookupFunc) (*Cluster, error) {
+	return open(user, from, cfg, errs, lookupHost, nil)
+}
+
+func open(user, from string, cfg Config, errs ErrorConstructors, lookupHost LookupFunc, proxyNode ProxyNode) (*Cluster, error) {
 	logins, err := openLogins(&cfg)
 	if err != nil {
 		return nil, err
@@ -93,7 +109,10 @@ func NewFor(user, from string, cfg Config, errs ErrorConstructors, lookupHost Lo
 	if err != nil {
 		return nil, err
 	}
-	c := &Cluster{
+	c := &Cluster{admission: newAdmission(cfg.MaxPending, cfg.MaxPendingBytes)}
+	c.sharedState = &sharedState{
+		root:             c,
+		proxyNode:        proxyNode,
 		certs:            source,
 		logins:           logins,
 		anonymousLogin:   newLogin(""),
@@ -101,7 +120,6 @@ func NewFor(user, from string, cfg Config, errs ErrorConstructors, lookupHost Lo
 		errs:             errs,
 		lookupHost:       lookupHost,
 		readOffset:       rand.Uint32N(1 << 16),
-		admission:        newAdmission(cfg.MaxPending, cfg.MaxPendingBytes),
 		callPool:         newCalls(),
 		started:          time.Now(),
 		firstMapReceived: make(chan struct{}),
@@ -114,6 +132,7 @@ func NewFor(user, from string, cfg Config, errs ErrorConstructors, lookupHost Lo
 	}
 	c.tick.Store(1) // 0 means "never" where ticks are stored
 	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.lifetime, c.endLifetime = c.ctx, c.cancel
 	for _, addr := range cfg.Endpoints {
 		if adminSocketPath(addr) != "" {
 			c.adminSockets = append(c.adminSockets, c.newNode("", addr))
@@ -140,16 +159,23 @@ func NewFor(user, from string, cfg Config, errs ErrorConstructors, lookupHost Lo
 var ErrOnlySocket = errors.New("the admin socket only manages users, roles and tokens: specify a node's client address (HOST:PORT)")
 
 // Close waits for at most Config.CloseTimeout until the calls in progress have returned. Then it cancels the rest and
-// closes all connections.
+// closes all connections, unless they belong to a proxy.
 func (c *Cluster) Close() {
 	if c.closing.Swap(true) {
-		c.running.Wait()
+		if c.forwarded == nil {
+			c.running.Wait()
+		}
 		return
 	}
 	deadline := time.Now().Add(c.cfg.CloseTimeout)
 	for wait := closeBackoff.Min; !c.admission.idle() && time.Now().Before(deadline); wait = closeBackoff.Next(wait) {
 		_ = notify.Pause(context.Background(), wait)
 	}
+	if c.forwarded != nil {
+		c.closeUser()
+		return
+	}
+
 	c.mu.Lock()
 	c.closed = true
 	c.mu.Unlock()
@@ -243,7 +269,7 @@ func (c *Cluster) RoutingTable() *RoutingTable { return c.table.Load() }
 func (c *Cluster) Closing() bool { return c.closing.Load() }
 
 // Context returns the context of the client's goroutines, which Close cancels.
-func (c *Cluster) Context() context.Context { return c.ctx }
+func (c *Cluster) Context() context.Context { return c.lifetime }
 
 // BeginOperation admits an operation. It waits within the deadline of ctx, or for Config.Timeout if ctx has none. Unless it
 // fails, the caller must call EndOperation.
@@ -292,7 +318,7 @@ func (c *Cluster) WaitForTable(ctx context.Context, within time.Duration) (*Rout
 			continue
 		case <-c.firstMapReceived:
 			return c.table.Load(), nil
-		case <-c.ctx.Done():
+		case <-c.lifetime.Done():
 			return nil, ErrClosed
 		case <-ctx.Done():
 			err = ctx.Err()

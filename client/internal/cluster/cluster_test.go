@@ -35,3 +35,9 @@ func newTestConfig(endpoint string, dial func(context.Context, string) (net.Conn
 		MaxPending: 1000, MaxPendingBytes: 1 << 20, CloseTimeout: time.Second, Logger: slog.New(slog.DiscardHandler),
 	}
 }
+
+// unstartedCluster returns a Cluster without goroutines.
+func unstartedCluster(state *sharedState) *Cluster {
+	state.root = &Cluster{sharedState: state, lifetime: context.Background()}
+	return state.root
+}

@@ -55,7 +55,8 @@ func (h linkCredentials) Clone() credentials.TransportCredentials { return h }
 // ClientHandshake implements credentials.TransportCredentials.
 func (h linkCredentials) ClientHandshake(ctx context.Context, _ string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	made, info, err := h.TransportCredentials.ClientHandshake(ctx, h.link.node.addr, conn)
-	if err == nil && h.link.node.login().token != "" && !isPrivate(conn, info) {
+	h.link.private.Store(err == nil && isPrivate(conn, info))
+	if err == nil && h.link.node.login().token != "" && !h.link.private.Load() {
 		_ = conn.Close()
 		err = secure.ErrTokenInClear
 	}

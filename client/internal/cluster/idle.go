@@ -145,7 +145,11 @@ func (n *Node) keepConnected() {
 // under mu, so no request is sent on a connection that is about to be closed.
 func (n *Node) closeIfIdle() {
 	n.mu.Lock()
-	if n.activeRPCs.Load() > 0 || len(n.inFlight) > 0 {
+	busy := n.activeRPCs.Load() > 0
+	for _, s := range n.senders {
+		busy = s.checkIdle() || busy
+	}
+	if busy {
 		n.idleFor = 0
 	}
 	n.idleFor += IdleCheckInterval
@@ -154,7 +158,8 @@ func (n *Node) closeIfIdle() {
 		return
 	}
 	current, former := n.currentLink, n.formerLink
-	n.currentLink, n.formerLink, n.stream = nil, nil, nil // the stream ends with its link
+	n.currentLink, n.formerLink = nil, nil
+	n.senderFor(n.cluster).stream = nil // the stream ends with its link
 	n.mu.Unlock()
 	current.close()
 	former.close()

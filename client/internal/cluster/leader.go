@@ -173,7 +173,7 @@ func (r *Retry) attemptAt(rep *Replica, sh *Shard, rpc leaderCall) (header *kvdp
 		}
 		return nil, err
 	}
-	to := ShardConn{KV: kvdpb.NewKVClient(l.conn), Conn: l.conn, shard: sh, Header: r.cluster.HeaderFor(sh)}
+	to := ShardConn{KV: kvdpb.NewKVClient(userConn{l.conn, r.cluster}), Conn: l.conn, shard: sh, Header: r.cluster.HeaderFor(sh)}
 	if r.AllowStale || r.PreferReplica { // do not wait long, because another replica may answer sooner
 		rep.Node.AddStaleReads(1)
 		defer rep.Node.AddStaleReads(-1)

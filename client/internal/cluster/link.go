@@ -26,6 +26,7 @@ type link struct {
 	conn            *grpc.ClientConn
 	verifySemaphore chan struct{} // semaphore for verify
 
+	private          atomic.Bool   // tokens may be sent; see isPrivate
 	lastReceivedTick atomic.Uint32 // tick at which bytes last arrived; 0: none have
 	readCount        atomic.Uint64 // number of reads that returned bytes; unlike ticks, it also rises while no operation runs
 	deadAfterTicks   atomic.Uint32 // number of ticks without any bytes after which the connection counts as dead
@@ -173,7 +174,7 @@ func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRes
 			req.Header.Epoch = t.clusterMap.Epoch
 		}
 	}
-	resp, err := kvdpb.NewClusterClient(l.conn).GetMap(ctx, req)
+	resp, err := l.sendGetMap(ctx, req, query)
 	switch {
 	case status.Code(err) == codes.Unimplemented: // another gRPC service, such as the etcd port: all releases have GetMap
 		l.setConnectErr(errNotClientPort)

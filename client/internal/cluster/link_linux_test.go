@@ -27,13 +27,13 @@ func TestDisableRawSyscalls(t *testing.T) {
 	defer listener.Close()
 	for _, disable := range []bool{false, true} {
 		var writes atomic.Int64
-		c := &Cluster{cfg: Config{DisableRawSyscalls: disable, Dial: func(ctx context.Context, addr string) (net.Conn, error) {
+		c := unstartedCluster(&sharedState{cfg: Config{DisableRawSyscalls: disable, Dial: func(ctx context.Context, addr string) (net.Conn, error) {
 			conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
 			if err != nil {
 				return nil, err
 			}
 			return writeCountingConn{conn.(*net.TCPConn), &writes}, nil
-		}}}
+		}}})
 		l := &link{node: c.newNode("", listener.Addr().String())}
 		conn, err := l.dial(t.Context(), "")
 		if err != nil {

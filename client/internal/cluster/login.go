@@ -25,6 +25,8 @@ const (
 	onBehalfOfKey = "kvd-for"
 	// callerAddrKey is the metadata key for the address of that user.
 	callerAddrKey = "kvd-from"
+	// gatewayKey marks the requests of a node's gateways, which may name a user only while the node is a member.
+	gatewayKey = "kvd-gateway"
 	// tokenFileInterval is how often Config.TokenFile is read.
 	tokenFileInterval = 10 * time.Second
 )
@@ -174,16 +176,36 @@ func (n *Node) login() *login {
 // LoginReplaced returns a channel that is closed when the current login is replaced.
 func (n *Node) LoginReplaced() <-chan struct{} { return n.login().replaced }
 
+// addLogin returns the context with the metadata of the client's login, or of the proxy's user who makes the request.
+func (l *link) addLogin(ctx context.Context) (context.Context, error) {
+	current := l.node.login()
+	if user, ok := ctx.Value(userKey{l.node.cluster}).(*login); ok {
+		if user.token != "" && !l.private.Load() {
+			return nil, tokenInClearError()
+		}
+		current = user
+	}
+	return metadata.AppendToOutgoingContext(ctx, current.metadata...), nil
+}
+
 // loginUnary adds the login to a unary call.
-func (n *Node) loginUnary(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-	return invoke(metadata.AppendToOutgoingContext(ctx, n.login().metadata...), method, req, reply, conn, opts...)
+func (l *link) loginUnary(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	ctx, err := l.addLogin(ctx)
+	if err != nil {
+		return err
+	}
+	return invoke(ctx, method, req, reply, conn, opts...)
 }
 
 // loginStream adds the login to a stream.
-func (n *Node) loginStream(
+func (l *link) loginStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	return open(metadata.AppendToOutgoingContext(ctx, n.login().metadata...), desc, conn, method, opts...)
+	ctx, err := l.addLogin(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return open(ctx, desc, conn, method, opts...)
 }
 
 // versionMetadataKey is the metadata key for the version of the client library.

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/mem"
 
-	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/wire"
 )
 
@@ -55,38 +54,28 @@ type Node struct {
 	needsProbe atomic.Bool            // a stale read got no answer, so read policies skip the node until it answers a probe
 	probing    atomic.Bool            // the probe is in progress
 
-	mu                   sync.Mutex // guards the fields below
-	closed               bool
-	currentLink          *link   // nil until needed
-	formerLink           *link   // the one before currentLink, whose streams may still be ending
-	stream               *stream // nil until needed
-	queues               map[queueKey]*batchQueue
-	readyQueues          []*batchQueue       // queues that may send, in the order of their turns
-	inFlight             map[uint64]*message // unanswered messages by id
-	rpcs                 map[*rpcAttempt]struct{}
-	nextID               uint64
-	senderRunning        bool          // sendLoop has been started
-	inFlightBlockedByTxn int           // unanswered messages with calls that wait for a transaction at the node
-	runningProbe         *nodeProbe    // nil if there is none
-	leaderCheckedTick    uint32        // tick of the last checkLeader
-	idleFor              time.Duration // since the last use; it advances with each idle check
-	// needsReconcile asks the sender to compare the messages in flight with those that the node has.
-	needsReconcile bool
-
-	wake chan struct{} // capacity 1: a queue may send, or the node was closed
+	mu                sync.Mutex // guards the fields below
+	closed            bool
+	currentLink       *link // nil until needed
+	formerLink        *link // the one before currentLink, whose streams may still be ending
+	rpcs              map[*rpcAttempt]struct{}
+	runningProbe      *nodeProbe           // nil if there is none
+	leaderCheckedTick uint32               // tick of the last checkLeader
+	idleFor           time.Duration        // since the last use; it advances with each idle check
+	senders           map[*Cluster]*sender // by owner; the root always has one
 }
 
 func (c *Cluster) newNode(id, addr string) *Node {
-	return &Node{
-		cluster:     c,
+	n := &Node{
+		cluster:     c.root,
 		id:          id,
 		addr:        addr,
 		adminSocket: adminSocketPath(addr),
-		queues:      make(map[queueKey]*batchQueue),
-		inFlight:    make(map[uint64]*message),
 		rpcs:        make(map[*rpcAttempt]struct{}),
-		wake:        make(chan struct{}, 1),
+		senders:     make(map[*Cluster]*sender),
 	}
+	n.senderFor(c.root)
+	return n
 }
 
 func (n *Node) String() string {
@@ -113,8 +102,8 @@ func (n *Node) newLink() (*link, error) {
 		grpc.WithDisableRetry(), // Retry does that
 		grpc.WithDisableServiceConfig(),
 		grpc.WithIdleTimeout(0), // closeIfIdle does that
-		grpc.WithChainUnaryInterceptor(n.countUnary, n.loginUnary),
-		grpc.WithChainStreamInterceptor(n.countStream, n.loginStream),
+		grpc.WithChainUnaryInterceptor(n.countUnary, l.loginUnary),
+		grpc.WithChainStreamInterceptor(n.countStream, l.loginStream),
 		grpc.WithInitialWindowSize(streamWindowBytes),
 		grpc.WithInitialConnWindowSize(connWindowBytes),
 		grpc.WithReadBufferSize(ioBufferBytes),
@@ -156,12 +145,12 @@ func (n *Node) avoided() bool {
 // which TCP would notice only after minutes.
 func (n *Node) resetConnection() {
 	n.mu.Lock()
-	current, former, st := n.currentLink, n.formerLink, n.stream
+	current, former := n.currentLink, n.formerLink
 	n.currentLink, n.formerLink = nil, nil
-	n.mu.Unlock()
-	if st != nil {
-		st.cancel()
+	for _, s := range n.senders {
+		s.cancelStream()
 	}
+	n.mu.Unlock()
 	current.close()
 	former.close()
 }
@@ -170,60 +159,29 @@ func (n *Node) resetConnection() {
 func (n *Node) close() {
 	n.mu.Lock()
 	n.closed = true
+	for _, s := range n.senders {
+		s.stop()
+	}
 	n.mu.Unlock()
-	n.wakeSender()
 	n.resetConnection()
 }
-
-func (n *Node) wakeSender() { notify.Wake(n.wake) }
 
 // newReplica returns the node's replica of a shard.
 func (n *Node) newReplica(sh *Shard) *Replica {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	s := n.senderFor(n.cluster)
 	return &Replica{
 		Node:           n,
-		writes:         n.queueFor(sh, queueWrites),
-		txns:           n.queueFor(sh, queueTxns),
-		gets:           n.queueFor(sh, queueGets),
-		staleGets:      n.queueFor(sh, queueStaleGets),
-		getsAtRevision: n.queueFor(sh, queueGetsAtRevision),
-		keepAlive:      n.queueFor(sh, queueKeepAlive),
+		writes:         s.queueFor(sh, queueWrites),
+		txns:           s.queueFor(sh, queueTxns),
+		gets:           s.queueFor(sh, queueGets),
+		staleGets:      s.queueFor(sh, queueStaleGets),
+		getsAtRevision: s.queueFor(sh, queueGetsAtRevision),
+		keepAlive:      s.queueFor(sh, queueKeepAlive),
 
-		writesBlockedByTxn: n.queueFor(sh, queueWritesBlockedByTxn),
-		getsBlockedByTxn:   n.queueFor(sh, queueGetsBlockedByTxn),
-	}
-}
-
-// queueFor returns the queue for calls of one kind to a shard. The caller holds mu.
-func (n *Node) queueFor(sh *Shard, kind queueKind) *batchQueue {
-	key := queueKey{sh.ID, kind}
-	q := n.queues[key]
-	if q == nil {
-		q = &batchQueue{kind: kind, shard: sh}
-		n.queues[key] = q
-	}
-	return q
-}
-
-// enqueue queues a call, and wakes the sender if the queue may send.
-func (n *Node) enqueue(q *batchQueue, cl *call) {
-	n.mu.Lock()
-	if n.closed {
-		n.mu.Unlock()
-		cl.fail(ErrNotSent, nil, false)
-		return
-	}
-	n.idleFor = 0
-	q.push(cl)
-	signal := n.makeReady(q)
-	if !n.senderRunning {
-		n.senderRunning = true
-		n.cluster.running.Go(n.sendLoop)
-	}
-	n.mu.Unlock()
-	if signal {
-		n.wakeSender()
+		writesBlockedByTxn: s.queueFor(sh, queueWritesBlockedByTxn),
+		getsBlockedByTxn:   s.queueFor(sh, queueGetsBlockedByTxn),
 	}
 }
 
@@ -235,17 +193,6 @@ func (n *Node) Go(f func()) bool {
 		n.cluster.running.Go(f)
 	}
 	return !n.closed
-}
-
-// makeReady adds q to readyQueues if it may send and is not there yet, and reports whether it was added. The caller
-// holds mu.
-func (n *Node) makeReady(q *batchQueue) bool {
-	if q.inReadyQueues || !q.maySend() || (q.kind.hasCallsBlockedByTxn() && n.inFlightBlockedByTxn >= maxInFlightBlockedByTxn) {
-		return false
-	}
-	q.inReadyQueues = true
-	n.readyQueues = append(n.readyQueues, q)
-	return true
 }
 
 // codec is wire.Codec, but passes on the data of an encodedMessage.

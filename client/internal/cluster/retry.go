@@ -75,7 +75,7 @@ func (r *Retry) setCall(cl *call) {
 
 // NewRetryUntil is NewRetry for an operation with a deadline of its own.
 func (c *Cluster) NewRetryUntil(ctx context.Context, deadline time.Time) *Retry {
-	return &Retry{cluster: c, ClusterEra: c.ReplacementCount(), Ctx: ctx, Deadline: deadline, began: time.Now()}
+	return &Retry{cluster: c, ClusterEra: c.ReplacementCount(), Ctx: c.WithUser(ctx), Deadline: deadline, began: time.Now()}
 }
 
 // attemptTimeout returns the timeout of the next attempt.
@@ -168,7 +168,7 @@ func (r *Retry) BackOff(sh *Shard, rep *Replica, o Outcome) error {
 	if r.Ctx.Err() != nil || !time.Now().Before(r.Deadline) || r.isLastAttempt(o, took) {
 		return r.TimeoutError()
 	}
-	if r.cluster.ctx.Err() != nil {
+	if r.cluster.lifetime.Err() != nil {
 		return ErrClosed
 	}
 	r.attemptBegan = time.Now()
@@ -314,7 +314,7 @@ func (r *Retry) Restart(moved error) error {
 		return r.TimeoutError()
 	}
 	switch {
-	case r.cluster.ctx.Err() != nil:
+	case r.cluster.lifetime.Err() != nil:
 		return ErrClosed
 	case r.cluster.ReplacementCount() != r.ClusterEra:
 		return ErrClusterReplaced

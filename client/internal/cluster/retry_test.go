@@ -25,7 +25,7 @@ func TestRetryPausesGrow(t *testing.T) {
 }
 
 func TestAttemptTimeoutGrows(t *testing.T) {
-	r := &Retry{cluster: &Cluster{cfg: Config{AttemptTimeout: time.Second}}}
+	r := &Retry{cluster: unstartedCluster(&sharedState{cfg: Config{AttemptTimeout: time.Second}})}
 	for silent, want := range []time.Duration{time.Second, 2 * time.Second, 4 * time.Second, 4 * time.Second} {
 		r.unansweredAttempts = silent
 		if got := r.attemptTimeout(); got != want {
@@ -37,7 +37,7 @@ func TestAttemptTimeoutGrows(t *testing.T) {
 // TestExpiredWrites: if the first attempt of a write has expired, the write gets a new identity. If an earlier attempt may
 // have been executed, the outcome is unknown.
 func TestExpiredWrites(t *testing.T) {
-	c := &Cluster{errs: testErrors}
+	c := unstartedCluster(&sharedState{errs: testErrors})
 	for _, maybe := range []bool{false, true} {
 		sp := newSeqSpace()
 		cl := &call{kind: opPut, seqSpace: sp, seq: sp.issue(), firstRev: 5}
@@ -58,12 +58,12 @@ func TestExpiredWrites(t *testing.T) {
 // still repeated until a node answers it.
 func TestAskInTurnBesideSocket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := &Cluster{
+		c := unstartedCluster(&sharedState{
 			cfg:              Config{Timeout: time.Minute},
 			started:          time.Now(),
 			refreshRequested: make(chan struct{}, 1),
 			adminSockets:     []*Node{{adminSocket: "admin.sock"}},
-		}
+		})
 		nodes, attempts := []*Node{{cluster: c}}, 0
 		err := c.NewRetry(t.Context()).askInTurn(func() []*Node { return nodes }, ReadOnly, func(*Node) error {
 			attempts++
@@ -93,7 +93,7 @@ func TestErrorIsNotRepeated(t *testing.T) {
 }
 
 func TestNodeErrorFromStatus(t *testing.T) {
-	c := new(Cluster)
+	c := unstartedCluster(new(sharedState))
 	st, err := status.New(codes.FailedPrecondition, "message of the status").WithDetails(&kvdpb.Error{Reason: kvdpb.Reason_REASON_NOT_LEADER, Leader: "n2"})
 	if err != nil {
 		t.Fatal(err)

@@ -122,7 +122,7 @@ func TestReportedLeaderIsUsed(t *testing.T) {
 // TestUnseenRevision: a revision at which a read has completed is not ahead, even if no response header had it. So the
 // client retries if a node that has crashed does not know the revision yet.
 func TestUnseenRevision(t *testing.T) {
-	c := new(Cluster)
+	c := unstartedCluster(new(sharedState))
 	c.observeRevision(5)
 	storeMax(&c.readRevision, 9)
 	storeMax(&c.readRevision, 7)

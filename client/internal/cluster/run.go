@@ -80,7 +80,7 @@ func (c *Cluster) runOrFree(ctx context.Context, cl *call) (err error) {
 	cl.slot = cl.targetSlot()
 	t := c.startTrace(ctx, cl)
 	defer func() { t.finish(err) }()
-	if c.cfg.Unary && cl.kind != opKeepAlive {
+	if (c.cfg.Unary && cl.kind != opKeepAlive) || c.isOccasionalGet(cl) {
 		return c.runUnary(ctx, cl, t)
 	}
 	weight := cl.approxBytes
@@ -149,7 +149,7 @@ func (r *Retry) attemptBatched(rep *Replica) error {
 		defer rep.Node.AddStaleReads(-1)
 	}
 	cl.startAttempt(r.newAttemptTiming())
-	rep.Node.enqueue(rep.queueFor(cl), cl)
+	rep.Node.enqueue(r.cluster, rep.queueFor(cl), cl)
 	abandoned, sent := cl.wait(r.Ctx)
 	switch {
 	case !abandoned:

@@ -22,54 +22,54 @@ type stream struct {
 	login  *login // with which the stream was opened
 }
 
-// sendLoop sends messages from the queues that are ready, one queue after another, until the node is closed.
-func (n *Node) sendLoop() {
-	for range n.wake {
-		for n.sendNext() {
+// sendLoop sends messages from the queues that are ready, one queue after another, until the sender is closed.
+func (s *sender) sendLoop() {
+	for range s.wake {
+		for s.sendNext() {
 		}
-		n.mu.Lock()
-		closed := n.closed
-		n.mu.Unlock()
+		s.mu.Lock()
+		closed := s.stopped
+		s.mu.Unlock()
 		if closed {
-			n.failQueued(nil)
+			s.failQueued(nil)
 			return
 		}
 	}
 }
 
 // sendNext sends a message, and reports whether there may be more to send.
-func (n *Node) sendNext() bool {
-	n.mu.Lock()
-	waiting, closed, reconcile := len(n.readyQueues) > 0, n.closed, n.needsReconcile && n.stream != nil
-	n.needsReconcile = false
-	n.mu.Unlock()
+func (s *sender) sendNext() bool {
+	s.mu.Lock()
+	waiting, closed, reconcile := len(s.readyQueues) > 0, s.stopped, s.needsReconcile && s.stream != nil
+	s.needsReconcile = false
+	s.mu.Unlock()
 	if (!waiting && !reconcile) || closed {
 		return false
 	}
-	st, err := n.openStream()
+	st, err := s.openStream()
 	if err != nil {
-		n.failQueued(err)
+		s.failQueued(err)
 		return false
 	}
 	if reconcile {
-		n.reconcileMessages(st)
+		s.reconcileMessages(st)
 	}
 	// Let callers that have just got their answers make their next calls first. That makes messages larger, and costs
 	// nothing if no other goroutine is ready.
 	runtime.Gosched()
-	m := n.formNext()
+	m := s.formNext()
 	if m == nil {
 		return true
 	}
 	m.stream = st
 	data, err := codec{}.Marshal(&m.req)
 	if err != nil {
-		n.failUnsentMessage(m, err)
+		s.failUnsentMessage(m, err)
 		return true
 	}
-	if !n.addInFlight(m) {
+	if !s.addInFlight(m) {
 		data.Free()
-		n.failUnsentMessage(m, ErrConnBroken)
+		s.failUnsentMessage(m, ErrConnBroken)
 		return true
 	}
 	// From here on, the calls end with the answer, in sweep, or with the stream.
@@ -81,49 +81,49 @@ func (n *Node) sendNext() bool {
 
 // reconcileMessages sends the node a list of the messages that still need an answer. The node stops its work on all
 // other messages, and reports those in the list that it does not have.
-func (n *Node) reconcileMessages(st *stream) {
+func (s *sender) reconcileMessages(st *stream) {
 	req := &kvdpb.BatchRequest{Header: new(kvdpb.Header), Check: true}
-	n.cluster.setRouting(req.Header)
-	n.mu.Lock()
-	n.nextID++
-	req.Id = n.nextID
-	for id, m := range n.inFlight {
+	s.cluster.setRouting(req.Header)
+	s.mu.Lock()
+	s.nextID++
+	req.Id = s.nextID
+	for id, m := range s.inFlight {
 		if m.stream == st {
 			req.Awaited = append(req.Awaited, id)
 		}
 	}
-	n.mu.Unlock()
+	s.mu.Unlock()
 	if err := st.grpc.SendMsg(req); err != nil && !errors.Is(err, io.EOF) { // receiveLoop gets the error
 		st.cancel()
 	}
 }
 
 // formNext forms a message from the first queue that is ready.
-func (n *Node) formNext() *message {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for len(n.readyQueues) > 0 {
-		q := n.readyQueues[0]
-		n.readyQueues = append(n.readyQueues[:0], n.readyQueues[1:]...)
+func (s *sender) formNext() *message {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for len(s.readyQueues) > 0 {
+		q := s.readyQueues[0]
+		s.readyQueues = append(s.readyQueues[:0], s.readyQueues[1:]...)
 		q.inReadyQueues = false
-		if q.head == nil || (q.kind.hasCallsBlockedByTxn() && n.inFlightBlockedByTxn >= maxInFlightBlockedByTxn) {
+		if q.head == nil || (q.kind.hasCallsBlockedByTxn() && s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn) {
 			continue
 		}
-		m := q.formMessage(n.cluster.revision.Load())
+		m := q.formMessage(s.cluster.revision.Load())
 		if m != nil {
 			q.inFlight++
 			m.inWindow = true
 			if q.kind.hasCallsBlockedByTxn() {
-				n.inFlightBlockedByTxn++
+				s.inFlightBlockedByTxn++
 			}
-			n.cluster.setRouting(&m.header)
-			m.sentTick = n.cluster.tick.Load()
+			s.cluster.setRouting(&m.header)
+			m.sentTick = s.cluster.tick.Load()
 			m.req.TimeoutMs = m.timeoutMillis()
-			n.nextID++
-			m.id, m.req.Id = n.nextID, n.nextID
-			n.cluster.markSent(m)
+			s.nextID++
+			m.id, m.req.Id = s.nextID, s.nextID
+			s.cluster.markSent(m)
 		}
-		n.makeReady(q)
+		s.makeReady(q)
 		return m
 	}
 	return nil
@@ -158,21 +158,21 @@ func (m *message) timeoutMillis() uint32 {
 
 // addInFlight adds the message to those in flight, where receiveLoop and sweep find it. It returns false if the stream
 // has ended.
-func (n *Node) addInFlight(m *message) bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.stream != m.stream || n.closed {
+func (s *sender) addInFlight(m *message) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.stream != m.stream || s.stopped {
 		return false
 	}
-	n.inFlight[m.id] = m
+	s.inFlight[m.id] = m
 	return true
 }
 
 // failUnsentMessage fails the calls of a message that was not sent.
-func (n *Node) failUnsentMessage(m *message, cause error) {
-	n.mu.Lock()
-	n.leaveWindow(m)
-	n.mu.Unlock()
+func (s *sender) failUnsentMessage(m *message, cause error) {
+	s.mu.Lock()
+	s.leaveWindow(m)
+	s.mu.Unlock()
 	for _, cl := range m.calls {
 		cl.fail(ErrNotSent, cause, false)
 	}
@@ -181,7 +181,7 @@ func (n *Node) failUnsentMessage(m *message, cause error) {
 
 // leaveWindow stops counting the message as one of its queue's unanswered messages, so that the next one may be sent.
 // The caller holds mu.
-func (n *Node) leaveWindow(m *message) {
+func (s *sender) leaveWindow(m *message) {
 	if !m.inWindow {
 		return
 	}
@@ -189,26 +189,26 @@ func (n *Node) leaveWindow(m *message) {
 	m.queue.inFlight--
 	signal := false
 	if m.queue.kind.hasCallsBlockedByTxn() {
-		n.inFlightBlockedByTxn--
-		for _, q := range n.queues { // other queues of calls blocked by transactions may have waited for this message
-			signal = (q.kind.hasCallsBlockedByTxn() && n.makeReady(q)) || signal
+		s.inFlightBlockedByTxn--
+		for _, q := range s.queues { // other queues of calls blocked by transactions may have waited for this message
+			signal = (q.kind.hasCallsBlockedByTxn() && s.makeReady(q)) || signal
 		}
 	}
-	if n.makeReady(m.queue) || signal {
-		n.wakeSender()
+	if s.makeReady(m.queue) || signal {
+		s.wakeSender()
 	}
 }
 
 // openStream returns the current stream. It opens a new one if there is none, or if the login has changed. The old
 // stream ends when its messages are answered.
-func (n *Node) openStream() (*stream, error) {
-	current := n.login()
-	n.mu.Lock()
-	st := n.stream
+func (s *sender) openStream() (*stream, error) {
+	current := s.login()
+	s.mu.Lock()
+	st := s.stream
 	if st != nil && st.login != current {
-		n.stream = nil
+		s.stream = nil
 	}
-	n.mu.Unlock()
+	s.mu.Unlock()
 	switch {
 	case st == nil:
 	case st.login == current:
@@ -217,81 +217,81 @@ func (n *Node) openStream() (*stream, error) {
 		_ = st.grpc.CloseSend() // it never fails
 	}
 	// If the connection opens but the node then sends nothing, sweep ends this earlier.
-	connecting, done := context.WithTimeout(n.cluster.ctx, connectTimeout)
+	connecting, done := context.WithTimeout(s.owner.lifetime, connectTimeout)
 	defer done()
-	l, err := n.verifiedLink(connecting)
+	l, err := s.verifiedLink(connecting)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithCancel(n.cluster.ctx)
+	ctx, cancel := context.WithCancel(s.owner.lifetime)
 	g, err := kvdpb.NewKVClient(l.conn).Batch(ctx)
 	if err != nil {
 		cancel()
-		return nil, fmt.Errorf("open stream to %s: %w", n, err)
+		return nil, fmt.Errorf("open stream to %s: %w", s, err)
 	}
 	st = &stream{grpc: g, cancel: cancel, link: l, login: current}
-	n.mu.Lock()
-	if n.closed {
-		n.mu.Unlock()
+	s.mu.Lock()
+	if s.stopped {
+		s.mu.Unlock()
 		cancel()
 		return nil, ErrNotSent
 	}
-	n.stream = st
-	n.cluster.running.Go(func() { n.receiveLoop(st) })
-	n.mu.Unlock()
+	s.stream = st
+	s.cluster.running.Go(func() { s.receiveLoop(st) })
+	s.mu.Unlock()
 	return st, nil
 }
 
 // receiveLoop delivers the answers on a stream to the calls, until the stream ends.
-func (n *Node) receiveLoop(st *stream) {
+func (s *sender) receiveLoop(st *stream) {
 	defer st.cancel()
 	var resp kvdpb.BatchResponse
 	for {
 		resp = kvdpb.BatchResponse{Writes: resp.Writes[:0], Gets: resp.Gets[:0], Kept: resp.Kept[:0]}
 		if err := st.grpc.RecvMsg(&resp); err != nil {
-			n.endStream(st, err)
+			s.endStream(st, err)
 			return
 		}
-		n.ObserveHeader(resp.Header)
+		s.ObserveHeader(resp.Header)
 		for _, id := range resp.Lost {
-			if m := n.removeInFlight(id); m != nil {
+			if m := s.removeInFlight(id); m != nil {
 				m.fail(errMessageLost)
 			}
 		}
-		if m := n.removeInFlight(resp.Id); m != nil {
-			n.cluster.deliver(m, &resp)
+		if m := s.removeInFlight(resp.Id); m != nil {
+			s.cluster.deliver(m, &resp)
 		}
 	}
 }
 
 // removeInFlight returns the message with the id, and removes it from those in flight. It returns nil if the message
 // has timed out.
-func (n *Node) removeInFlight(id uint64) *message {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	m := n.inFlight[id]
+func (s *sender) removeInFlight(id uint64) *message {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	m := s.inFlight[id]
 	if m != nil {
-		delete(n.inFlight, id)
-		n.leaveWindow(m)
+		delete(s.inFlight, id)
+		s.leaveWindow(m)
 	}
 	return m
 }
 
 // endStream fails the calls that were sent on the stream and are not answered.
-func (n *Node) endStream(st *stream, cause error) {
+func (s *sender) endStream(st *stream, cause error) {
 	var lost []*message
-	n.mu.Lock()
-	if n.stream == st {
-		n.stream = nil
+	s.mu.Lock()
+	if s.stream == st {
+		s.stream = nil
 	}
-	for id, m := range n.inFlight {
+	for id, m := range s.inFlight {
 		if m.stream == st {
-			delete(n.inFlight, id)
-			n.leaveWindow(m)
+			delete(s.inFlight, id)
+			s.leaveWindow(m)
 			lost = append(lost, m)
 		}
 	}
-	n.mu.Unlock()
+	s.mu.Unlock()
 	for _, m := range lost {
 		m.fail(cause)
 	}
@@ -313,15 +313,15 @@ func (m *message) fail(cause error) {
 }
 
 // failQueued fails all calls that are not sent yet.
-func (n *Node) failQueued(cause error) {
-	n.mu.Lock()
-	lists := make([]*call, 0, len(n.queues))
-	for _, q := range n.queues {
+func (s *sender) failQueued(cause error) {
+	s.mu.Lock()
+	lists := make([]*call, 0, len(s.queues))
+	for _, q := range s.queues {
 		lists = append(lists, q.drain())
 		q.inReadyQueues = false
 	}
-	n.readyQueues = n.readyQueues[:0]
-	n.mu.Unlock()
+	s.readyQueues = s.readyQueues[:0]
+	s.mu.Unlock()
 	refused := accessError(cause)
 	for _, list := range lists {
 		if refused != nil {

@@ -18,12 +18,13 @@ func TestStreamIsNotReplaced(t *testing.T) {
 		defer c.Close()
 		n := c.newNode("", "a:1")
 		defer n.close()
-		n.Go(n.sendLoop) // close ends it
-		if _, err := n.openStream(); err != nil {
+		s := n.senderFor(c)
+		n.Go(s.sendLoop) // close ends it
+		if _, err := s.openStream(); err != nil {
 			t.Error(err)
 		}
 		synctest.Wait()
-		if n.stream != nil {
+		if s.stream != nil {
 			t.Error("the stream has not ended")
 		}
 		if got := opened.Load(); got != 1 {

@@ -65,19 +65,22 @@ func (c *Cluster) sweepLoop() {
 func (n *Node) sweep(tick uint32) {
 	s := nodeSweep{node: n, tick: tick, now: time.Now()}
 	n.mu.Lock()
-	s.checkMessages()
 	s.checkRPCs()
-	s.checkQueues()
+	for _, sender := range n.senders {
+		s.checkMessages(sender)
+		s.checkQueues(sender)
+	}
 	check := s.hasSlowAttempt && tick-n.leaderCheckedTick >= slowTicks
 	if check {
 		n.leaderCheckedTick = tick
 	}
-	n.needsReconcile = n.needsReconcile || check || s.droppedMessage
-	reconcile := n.needsReconcile
-	n.mu.Unlock()
-	if reconcile {
-		n.wakeSender()
+	for _, sender := range n.senders {
+		sender.needsReconcile = sender.needsReconcile || (check && len(sender.inFlight) > 0)
+		if sender.needsReconcile {
+			sender.wakeSender()
+		}
 	}
+	n.mu.Unlock()
 	if check {
 		n.checkLeader()
 	}
@@ -97,7 +100,6 @@ type nodeSweep struct {
 	hasSlowAttempt bool // there is an attempt older than slowTicks
 	hasDeadConn    bool // nothing has arrived on the connection of a slow attempt for too long
 	unresponsive   bool // an attempt has failed because its connection is dead
-	droppedMessage bool // a message was dropped because none of its calls is waited for any more
 
 	failedUnsent, failedSent *call // linked lists of calls whose attempts have failed
 }
@@ -123,14 +125,13 @@ func (s *nodeSweep) callHasFailed(cl *call, dead bool, otherLeader uint32) bool 
 }
 
 // checkMessages ends the failed attempts in the messages in flight.
-func (s *nodeSweep) checkMessages() {
-	n := s.node
-	room := maxInFlightPerNode - len(n.inFlight) // number of slow messages that need not delay others
-	for id, m := range n.inFlight {
+func (s *nodeSweep) checkMessages(sender *sender) {
+	room := maxInFlightPerNode - len(sender.inFlight) // number of slow messages that need not delay others
+	for id, m := range sender.inFlight {
 		slow, dead, otherLeader := s.tick-m.sentTick >= slowTicks, false, uint32(0)
 		if slow {
 			dead = m.stream.link.isDead(s.tick, m.sentTick)
-			otherLeader = m.queue.shard.otherLeaderTick(n)
+			otherLeader = m.queue.shard.otherLeaderTick(s.node)
 			m.queue.shard.askReplicasFirst()
 			s.hasSlowAttempt, s.hasDeadConn = true, s.hasDeadConn || dead
 		}
@@ -143,16 +144,16 @@ func (s *nodeSweep) checkMessages() {
 		}
 		switch {
 		case m.liveCalls == 0:
-			delete(n.inFlight, id)
-			n.leaveWindow(m)
+			delete(sender.inFlight, id)
+			sender.leaveWindow(m)
 			if dead {
 				m.stream.cancel() // markUnresponsive closes only the current link, and this may be the former one
 			}
 			m.free()
-			s.droppedMessage = true
+			sender.needsReconcile = true
 		case slow && m.inWindow && room > 0:
 			room--
-			n.leaveWindow(m)
+			sender.leaveWindow(m)
 		}
 	}
 }
@@ -175,9 +176,9 @@ func (s *nodeSweep) checkRPCs() {
 
 // checkQueues removes the calls that have failed before they were sent, while they waited for answers to others or
 // for a connection.
-func (s *nodeSweep) checkQueues() {
-	dead := s.hasDeadConn || s.node.stream == nil
-	for _, q := range s.node.queues {
+func (s *nodeSweep) checkQueues(sender *sender) {
+	dead := s.hasDeadConn || sender.stream == nil
+	for _, q := range sender.queues {
 		if q.head == nil {
 			continue
 		}

@@ -1,0 +1,147 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/secure"
+)
+
+// A proxy sends the requests of many users with one routing table and one connection per node. The identity travels in the
+// metadata of each RPC and stream, which nodes of all releases read. The proxy itself is anonymous, so a request that has lost
+// its user gains no permissions.
+
+const (
+	// proxyAddr is the client address of requests that have no other. Without one, nodes would take the proxy's certificate
+	// for the user's.
+	proxyAddr = "localhost"
+	// A user's gets are batched after maxOccasionalGets in a row, each within occasionalGetGap of the previous one.
+	maxOccasionalGets = 8
+	occasionalGetGap  = 100 * time.Millisecond
+)
+
+// ProxyNode is the node in which a proxy runs.
+type ProxyNode interface {
+	// InternalUser returns a user on whose behalf the node may request the cluster map, or "" if that needs no credentials.
+	// ok is false if the node has no identity that its peers accept.
+	InternalUser() (user string, ok bool)
+	// LocalMap returns the node's complete cluster map, and the leaders that it knows.
+	LocalMap() *kvdpb.GetMapResponse
+}
+
+// forwardedUser is a user of a proxy.
+type forwardedUser struct {
+	login      *login
+	lastGet    atomic.Int64 // in nanoseconds since Cluster.started
+	recentGets atomic.Int64
+}
+
+// userKey is the context key for the login of a proxy's user. It names the proxy, because a context may reach other clients.
+type userKey struct{ proxy *Cluster }
+
+// NewProxy returns a Cluster for ForUser.
+func NewProxy(node ProxyNode, cfg Config, errs ErrorConstructors) (*Cluster, error) {
+	return open("", proxyAddr, cfg, errs, nil, node)
+}
+
+// ForUser returns a view of the proxy for a user, who is identified by name or by token, and connects from the address from.
+// It has its own streams and limits of pending operations.
+func (c *Cluster) ForUser(user, from, token string) *Cluster {
+	l := newLoginFor(user, cmp.Or(from, proxyAddr), token)
+	l.metadata = append(l.metadata, gatewayKey, "true")
+
+	view := &Cluster{
+		sharedState: c.sharedState,
+		admission:   newAdmission(c.cfg.MaxPending, c.cfg.MaxPendingBytes),
+		forwarded:   &forwardedUser{login: l},
+	}
+	view.admission.parent = c.admission
+	view.lifetime, view.endLifetime = context.WithCancel(view.WithUser(c.ctx))
+	return view
+}
+
+// WithUser returns a context whose RPCs have the identity of this Cluster's user. Context and Retry.Ctx have it already.
+func (c *Cluster) WithUser(ctx context.Context) context.Context {
+	if c.forwarded == nil {
+		return ctx
+	}
+	return context.WithValue(ctx, userKey{c.root}, c.forwarded.login)
+}
+
+// userConn makes unary RPCs as a user. A ShardConn may outlive the context of its attempt, for example to release a latch.
+type userConn struct {
+	*grpc.ClientConn
+	user *Cluster
+}
+
+// Invoke implements grpc.ClientConnInterface.
+func (c userConn) Invoke(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error {
+	return c.ClientConn.Invoke(c.user.WithUser(ctx), method, req, reply, opts...)
+}
+
+// closeUser ends the streams of a proxy's user.
+func (c *Cluster) closeUser() {
+	c.endLifetime()
+	for _, n := range c.AllNodes() {
+		n.mu.Lock()
+		if s := n.senders[c]; s != nil {
+			s.stop()
+		}
+		n.mu.Unlock()
+	}
+}
+
+// isOccasionalGet reports whether a call is a get by a proxy's user who reads too rarely to be worth a Batch stream. Most
+// users only read once in a while, or before they watch.
+func (c *Cluster) isOccasionalGet(cl *call) bool {
+	user := c.forwarded
+	if user == nil || cl.kind != opGet {
+		return false
+	}
+
+	now := time.Since(c.started)
+	previous := time.Duration(user.lastGet.Swap(int64(now)))
+	if now-previous > occasionalGetGap {
+		user.recentGets.Store(0)
+	}
+	return user.recentGets.Add(1) <= maxOccasionalGets
+}
+
+// sendGetMap sends a GetMap request. A proxy's routing must not depend on the credentials of any of its users, so it uses
+// those of its node. If there are none, it takes the node's own map, and only checks that the link is alive. Nodes of
+// another cluster still reject its requests, by their header.
+func (l *link) sendGetMap(ctx context.Context, req *kvdpb.GetMapRequest, query mapQuery) (*kvdpb.GetMapResponse, error) {
+	c := l.node.cluster
+	requestedByUser := query >= wholeMap && ctx.Value(userKey{c}) != nil
+	if c.proxyNode == nil || requestedByUser {
+		return kvdpb.NewClusterClient(l.conn).GetMap(ctx, req)
+	}
+
+	user, ok := c.proxyNode.InternalUser()
+	ctx = context.WithValue(ctx, userKey{c}, newLoginFor(user, proxyAddr, ""))
+	if ok || req.Newest {
+		resp, err := kvdpb.NewClusterClient(l.conn).GetMap(ctx, req)
+		if accessError(err) == nil || req.Newest {
+			return resp, err
+		}
+	}
+
+	if _, err := healthpb.NewHealthClient(l.conn).Check(ctx, new(healthpb.HealthCheckRequest)); err != nil {
+		return nil, err
+	}
+	return c.proxyNode.LocalMap(), nil
+}
+
+// tokenInClearError rejects a request like a node, so that it is not retried and the link stays open for other users.
+func tokenInClearError() error {
+	st, err := status.New(codes.Unauthenticated, secure.ErrTokenInClear.Error()).WithDetails(&kvdpb.Error{Reason: kvdpb.Reason_REASON_UNAUTHENTICATED})
+	return cmp.Or(err, st.Err())
+}

@@ -1,0 +1,117 @@
+package cluster
+
+import "github.com/kvd-io/kvd/internal/notify"
+
+// sender batches the calls of one user to one node. Each user of a proxy needs its own, because nodes authenticate streams.
+// The node's mutex guards the fields that change.
+type sender struct {
+	*Node
+	owner *Cluster
+	wake  chan struct{} // capacity 1: a queue may send, or the sender was stopped
+
+	stopped              bool
+	running              bool    // sendLoop has been started
+	used                 bool    // since the last idle check
+	stream               *stream // nil until needed
+	queues               map[queueKey]*batchQueue
+	readyQueues          []*batchQueue       // queues that may send, in the order of their turns
+	inFlight             map[uint64]*message // unanswered messages by id
+	nextID               uint64
+	inFlightBlockedByTxn int // unanswered messages with calls that wait for a transaction at the node
+	// needsReconcile asks sendLoop to compare the messages in flight with those that the node has.
+	needsReconcile bool
+}
+
+// senderFor returns the sender of a user, and creates it if necessary. The caller holds mu.
+func (n *Node) senderFor(owner *Cluster) *sender {
+	s := n.senders[owner]
+	if s == nil {
+		s = &sender{
+			Node:     n,
+			owner:    owner,
+			wake:     make(chan struct{}, 1),
+			queues:   make(map[queueKey]*batchQueue),
+			inFlight: make(map[uint64]*message),
+		}
+		n.senders[owner] = s
+	}
+	return s
+}
+
+// enqueue adds a call to the owner's equivalent of q, which is a queue of the root, and wakes the sender if it may send.
+func (n *Node) enqueue(owner *Cluster, q *batchQueue, cl *call) {
+	n.mu.Lock()
+	if n.closed {
+		n.mu.Unlock()
+		cl.fail(ErrNotSent, nil, false)
+		return
+	}
+
+	s := n.senderFor(owner)
+	if owner != n.cluster {
+		q = s.queueFor(q.shard, q.kind)
+	}
+	n.idleFor = 0
+	s.used = true
+	q.push(cl)
+	signal := s.makeReady(q)
+	if !s.running {
+		s.running = true
+		n.cluster.running.Go(s.sendLoop)
+	}
+	n.mu.Unlock()
+
+	if signal {
+		s.wakeSender()
+	}
+}
+
+// queueFor returns the queue for calls of one kind to a shard. The caller holds mu.
+func (s *sender) queueFor(sh *Shard, kind queueKind) *batchQueue {
+	key := queueKey{sh.ID, kind}
+	q := s.queues[key]
+	if q == nil {
+		q = &batchQueue{kind: kind, shard: sh}
+		s.queues[key] = q
+	}
+	return q
+}
+
+// makeReady adds q to readyQueues if it may send and is not there yet, and reports whether it was added. The caller
+// holds mu.
+func (s *sender) makeReady(q *batchQueue) bool {
+	if q.inReadyQueues || !q.maySend() || (q.kind.hasCallsBlockedByTxn() && s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn) {
+		return false
+	}
+	q.inReadyQueues = true
+	s.readyQueues = append(s.readyQueues, q)
+	return true
+}
+
+func (s *sender) wakeSender() { notify.Wake(s.wake) }
+
+// cancelStream ends the current stream, if any. The caller holds mu.
+func (s *sender) cancelStream() {
+	if s.stream != nil {
+		s.stream.cancel()
+	}
+}
+
+// stop fails the sender's calls, ends its goroutines and removes it from the node. The caller holds mu.
+func (s *sender) stop() {
+	s.stopped = true
+	s.cancelStream()
+	s.wakeSender()
+	delete(s.senders, s.owner)
+}
+
+// checkIdle reports whether the sender has unanswered messages. It stops an unused sender of a proxy's user, because the node
+// charges each stream to its memory budget. The caller holds mu.
+func (s *sender) checkIdle() (busy bool) {
+	busy = len(s.inFlight) > 0
+	if s.owner != s.cluster && !busy && !s.used && len(s.readyQueues) == 0 {
+		s.stop()
+	}
+	s.used = busy
+	return busy
+}

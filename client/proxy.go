@@ -1,0 +1,44 @@
+package client
+
+import (
+	"fmt"
+
+	"github.com/kvd-io/kvd/client/internal/cluster"
+)
+
+// Proxy creates clients that share one routing table and one connection to each node. It is intended for the gateways inside a
+// node, and is not a stable API; other proxies use [NewFor]. It is safe for concurrent use.
+type Proxy struct {
+	cfg     Config
+	cluster *cluster.Cluster
+	waits   cluster.Waits // shared, because streams are limited per connection
+}
+
+// NewProxy returns a proxy that runs in a node. It ignores the token in cfg.
+func NewProxy(node cluster.ProxyNode, cfg Config) (*Proxy, error) {
+	cfg.Token, cfg.TokenFile = "", ""
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+
+	cfg = cfg.withDefaults()
+	conn, err := cluster.NewProxy(node, cfg.clusterConfig(), errorConstructors())
+	if err != nil {
+		return nil, fmt.Errorf("client: %w", err)
+	}
+	return &Proxy{cfg: cfg, cluster: conn}, nil
+}
+
+// Client is like [NewFor] with a token, which may be empty. It fails if the token is malformed. Closing the client leaves the
+// connections open.
+func (p *Proxy) Client(user, from, token string) (*Client, error) {
+	cfg := p.cfg
+	cfg.Token = token
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	return newClient(cfg, p.cluster.ForUser(user, from, token), &p.waits), nil
+}
+
+// Close waits up to Config.CloseTimeout for the operations of all clients, and closes the connections.
+func (p *Proxy) Close() { p.cluster.Close() }
