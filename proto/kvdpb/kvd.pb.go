@@ -357,7 +357,7 @@ func (x TxnInfo_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TxnInfo_State.Descriptor instead.
 func (TxnInfo_State) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{37, 0}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{39, 0}
 }
 
 type Wish_State int32
@@ -406,7 +406,7 @@ func (x Wish_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Wish_State.Descriptor instead.
 func (Wish_State) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{88, 0}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{90, 0}
 }
 
 // Header is included in every request.
@@ -1325,9 +1325,12 @@ func (x *WriteResult) GetSum() int64 {
 type GetResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Unset if the key does not exist.
-	Kv            *KeyValue `protobuf:"bytes,1,opt,name=kv,proto3" json:"kv,omitempty"`
-	Error         *Error    `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
-	Revision      uint64    `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"` // Set if GetOp.instant was requested.
+	Kv       *KeyValue `protobuf:"bytes,1,opt,name=kv,proto3" json:"kv,omitempty"`
+	Error    *Error    `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	Revision uint64    `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"` // Set if GetOp.instant was requested.
+	// With `revision`: the shard had no prepared writes, so a read of any key in the slot at that revision is as recent
+	// as this one.
+	Resolved      bool `protobuf:"varint,4,opt,name=resolved,proto3" json:"resolved,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1383,7 +1386,267 @@ func (x *GetResult) GetRevision() uint64 {
 	return 0
 }
 
-// BatchRequest carries writes, gets or both.
+func (x *GetResult) GetResolved() bool {
+	if x != nil {
+		return x.Resolved
+	}
+	return false
+}
+
+// ShardRead reads keys or the first page of a range on one shard, and can validate them in the same step.
+type ShardRead struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Header *Header                `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"` // The shard is required.
+	// Up to 256 keys. If there are none, the read is for a range, with the same fields as a RangeRequest.
+	Keys     [][]byte `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	Start    []byte   `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
+	End      []byte   `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
+	Slots    []byte   `protobuf:"bytes,5,opt,name=slots,proto3" json:"slots,omitempty"`
+	Limit    uint64   `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
+	Reverse  bool     `protobuf:"varint,7,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	KeysOnly bool     `protobuf:"varint,8,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
+	// The revision to close and read at, or 0 for the latest.
+	Revision uint64 `protobuf:"varint,9,opt,name=revision,proto3" json:"revision,omitempty"`
+	// If set, check for changes above this revision, like Confirm. A read that has changed returns no keys.
+	Since *uint64 `protobuf:"varint,10,opt,name=since,proto3,oneof" json:"since,omitempty"`
+	// Return no keys in any case.
+	CheckOnly bool `protobuf:"varint,11,opt,name=check_only,json=checkOnly,proto3" json:"check_only,omitempty"`
+	// If the range has changed, return its first changed key along with the page.
+	LocateChange  bool `protobuf:"varint,12,opt,name=locate_change,json=locateChange,proto3" json:"locate_change,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardRead) Reset() {
+	*x = ShardRead{}
+	mi := &file_kvdpb_kvd_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardRead) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardRead) ProtoMessage() {}
+
+func (x *ShardRead) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_kvd_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardRead.ProtoReflect.Descriptor instead.
+func (*ShardRead) Descriptor() ([]byte, []int) {
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ShardRead) GetHeader() *Header {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *ShardRead) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *ShardRead) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *ShardRead) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *ShardRead) GetSlots() []byte {
+	if x != nil {
+		return x.Slots
+	}
+	return nil
+}
+
+func (x *ShardRead) GetLimit() uint64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *ShardRead) GetReverse() bool {
+	if x != nil {
+		return x.Reverse
+	}
+	return false
+}
+
+func (x *ShardRead) GetKeysOnly() bool {
+	if x != nil {
+		return x.KeysOnly
+	}
+	return false
+}
+
+func (x *ShardRead) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *ShardRead) GetSince() uint64 {
+	if x != nil && x.Since != nil {
+		return *x.Since
+	}
+	return 0
+}
+
+func (x *ShardRead) GetCheckOnly() bool {
+	if x != nil {
+		return x.CheckOnly
+	}
+	return false
+}
+
+func (x *ShardRead) GetLocateChange() bool {
+	if x != nil {
+		return x.LocateChange
+	}
+	return false
+}
+
+type ShardReadResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Error *Error                 `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
+	// The keys that exist, in the requested order.
+	Kvs []*KeyValue `protobuf:"bytes,2,rep,name=kvs,proto3" json:"kvs,omitempty"`
+	// A limit truncated the result.
+	More bool `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
+	// The revision of the read.
+	Revision uint64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
+	// The remaining fields are set with `since`. If that revision is old, the shard may report a change without looking.
+	Changed bool `protobuf:"varint,5,opt,name=changed,proto3" json:"changed,omitempty"`
+	// With locate_change, no key before this one has changed. Empty if unknown.
+	FirstChange []byte `protobuf:"bytes,6,opt,name=first_change,json=firstChange,proto3" json:"first_change,omitempty"`
+	// All writes up to `resolved` are applied for the keys of the read, and up to `complete` for all keys.
+	Resolved uint64 `protobuf:"varint,7,opt,name=resolved,proto3" json:"resolved,omitempty"`
+	Complete uint64 `protobuf:"varint,8,opt,name=complete,proto3" json:"complete,omitempty"`
+	// Identifies the leadership and layout for which these revisions hold.
+	Tenure        uint64 `protobuf:"fixed64,9,opt,name=tenure,proto3" json:"tenure,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardReadResult) Reset() {
+	*x = ShardReadResult{}
+	mi := &file_kvdpb_kvd_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardReadResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardReadResult) ProtoMessage() {}
+
+func (x *ShardReadResult) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_kvd_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardReadResult.ProtoReflect.Descriptor instead.
+func (*ShardReadResult) Descriptor() ([]byte, []int) {
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ShardReadResult) GetError() *Error {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
+func (x *ShardReadResult) GetKvs() []*KeyValue {
+	if x != nil {
+		return x.Kvs
+	}
+	return nil
+}
+
+func (x *ShardReadResult) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+func (x *ShardReadResult) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *ShardReadResult) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
+func (x *ShardReadResult) GetFirstChange() []byte {
+	if x != nil {
+		return x.FirstChange
+	}
+	return nil
+}
+
+func (x *ShardReadResult) GetResolved() uint64 {
+	if x != nil {
+		return x.Resolved
+	}
+	return 0
+}
+
+func (x *ShardReadResult) GetComplete() uint64 {
+	if x != nil {
+		return x.Complete
+	}
+	return 0
+}
+
+func (x *ShardReadResult) GetTenure() uint64 {
+	if x != nil {
+		return x.Tenure
+	}
+	return 0
+}
+
+// BatchRequest carries writes, gets or both, or else shard reads.
 type BatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Chosen by the client, unique among the requests in flight on the stream.
@@ -1406,15 +1669,17 @@ type BatchRequest struct {
 	KeepAlive []uint64 `protobuf:"fixed64,11,rep,packed,name=keep_alive,json=keepAlive,proto3" json:"keep_alive,omitempty"`
 	// Marks a liveness check, which has no operations. `awaited` lists the requests on this stream that the client is
 	// still waiting for. The node cancels all others and reports any that it does not have.
-	Check         bool     `protobuf:"varint,12,opt,name=check,proto3" json:"check,omitempty"`
-	Awaited       []uint64 `protobuf:"varint,13,rep,packed,name=awaited,proto3" json:"awaited,omitempty"`
+	Check   bool     `protobuf:"varint,12,opt,name=check,proto3" json:"check,omitempty"`
+	Awaited []uint64 `protobuf:"varint,13,rep,packed,name=awaited,proto3" json:"awaited,omitempty"`
+	// Reads on any shards that the node leads, from feature level 5. Mutually exclusive with other operations.
+	Reads         []*ShardRead `protobuf:"bytes,14,rep,name=reads,proto3" json:"reads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BatchRequest) Reset() {
 	*x = BatchRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[11]
+	mi := &file_kvdpb_kvd_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1426,7 +1691,7 @@ func (x *BatchRequest) String() string {
 func (*BatchRequest) ProtoMessage() {}
 
 func (x *BatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[11]
+	mi := &file_kvdpb_kvd_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1439,7 +1704,7 @@ func (x *BatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchRequest.ProtoReflect.Descriptor instead.
 func (*BatchRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{11}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *BatchRequest) GetId() uint64 {
@@ -1533,6 +1798,13 @@ func (x *BatchRequest) GetAwaited() []uint64 {
 	return nil
 }
 
+func (x *BatchRequest) GetReads() []*ShardRead {
+	if x != nil {
+		return x.Reads
+	}
+	return nil
+}
+
 type BatchResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Id     uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1543,14 +1815,15 @@ type BatchResponse struct {
 	Gets   []*GetResult       `protobuf:"bytes,5,rep,name=gets,proto3" json:"gets,omitempty"`
 	Kept   []*KeepAliveResult `protobuf:"bytes,6,rep,name=kept,proto3" json:"kept,omitempty"`
 	// In response to `check`, the awaited requests that the node never received or has already completed.
-	Lost          []uint64 `protobuf:"varint,7,rep,packed,name=lost,proto3" json:"lost,omitempty"`
+	Lost          []uint64           `protobuf:"varint,7,rep,packed,name=lost,proto3" json:"lost,omitempty"`
+	Reads         []*ShardReadResult `protobuf:"bytes,8,rep,name=reads,proto3" json:"reads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BatchResponse) Reset() {
 	*x = BatchResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[12]
+	mi := &file_kvdpb_kvd_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1562,7 +1835,7 @@ func (x *BatchResponse) String() string {
 func (*BatchResponse) ProtoMessage() {}
 
 func (x *BatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[12]
+	mi := &file_kvdpb_kvd_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1575,7 +1848,7 @@ func (x *BatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchResponse.ProtoReflect.Descriptor instead.
 func (*BatchResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{12}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BatchResponse) GetId() uint64 {
@@ -1627,6 +1900,13 @@ func (x *BatchResponse) GetLost() []uint64 {
 	return nil
 }
 
+func (x *BatchResponse) GetReads() []*ShardReadResult {
+	if x != nil {
+		return x.Reads
+	}
+	return nil
+}
+
 // KeepAliveResult reports that a lease was renewed for its full TTL.
 type KeepAliveResult struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1638,7 +1918,7 @@ type KeepAliveResult struct {
 
 func (x *KeepAliveResult) Reset() {
 	*x = KeepAliveResult{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[13]
+	mi := &file_kvdpb_kvd_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1650,7 +1930,7 @@ func (x *KeepAliveResult) String() string {
 func (*KeepAliveResult) ProtoMessage() {}
 
 func (x *KeepAliveResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[13]
+	mi := &file_kvdpb_kvd_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1663,7 +1943,7 @@ func (x *KeepAliveResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepAliveResult.ProtoReflect.Descriptor instead.
 func (*KeepAliveResult) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{13}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *KeepAliveResult) GetTtlMs() uint64 {
@@ -1697,7 +1977,7 @@ type LockOp struct {
 
 func (x *LockOp) Reset() {
 	*x = LockOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[14]
+	mi := &file_kvdpb_kvd_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1709,7 +1989,7 @@ func (x *LockOp) String() string {
 func (*LockOp) ProtoMessage() {}
 
 func (x *LockOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[14]
+	mi := &file_kvdpb_kvd_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1722,7 +2002,7 @@ func (x *LockOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockOp.ProtoReflect.Descriptor instead.
 func (*LockOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{14}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LockOp) GetName() []byte {
@@ -1816,7 +2096,7 @@ type LockAcquire struct {
 
 func (x *LockAcquire) Reset() {
 	*x = LockAcquire{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[15]
+	mi := &file_kvdpb_kvd_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1828,7 +2108,7 @@ func (x *LockAcquire) String() string {
 func (*LockAcquire) ProtoMessage() {}
 
 func (x *LockAcquire) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[15]
+	mi := &file_kvdpb_kvd_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1841,7 +2121,7 @@ func (x *LockAcquire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAcquire.ProtoReflect.Descriptor instead.
 func (*LockAcquire) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{15}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LockAcquire) GetLease() uint64 {
@@ -1919,7 +2199,7 @@ type LockRelease struct {
 
 func (x *LockRelease) Reset() {
 	*x = LockRelease{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[16]
+	mi := &file_kvdpb_kvd_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1931,7 +2211,7 @@ func (x *LockRelease) String() string {
 func (*LockRelease) ProtoMessage() {}
 
 func (x *LockRelease) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[16]
+	mi := &file_kvdpb_kvd_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1944,7 +2224,7 @@ func (x *LockRelease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockRelease.ProtoReflect.Descriptor instead.
 func (*LockRelease) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{16}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LockRelease) GetToken() uint64 {
@@ -1971,7 +2251,7 @@ type LockUpdate struct {
 
 func (x *LockUpdate) Reset() {
 	*x = LockUpdate{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[17]
+	mi := &file_kvdpb_kvd_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1983,7 +2263,7 @@ func (x *LockUpdate) String() string {
 func (*LockUpdate) ProtoMessage() {}
 
 func (x *LockUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[17]
+	mi := &file_kvdpb_kvd_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1996,7 +2276,7 @@ func (x *LockUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockUpdate.ProtoReflect.Descriptor instead.
 func (*LockUpdate) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{17}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LockUpdate) GetToken() uint64 {
@@ -2029,7 +2309,7 @@ type LockResult struct {
 
 func (x *LockResult) Reset() {
 	*x = LockResult{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[18]
+	mi := &file_kvdpb_kvd_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2041,7 +2321,7 @@ func (x *LockResult) String() string {
 func (*LockResult) ProtoMessage() {}
 
 func (x *LockResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[18]
+	mi := &file_kvdpb_kvd_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2054,7 +2334,7 @@ func (x *LockResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockResult.ProtoReflect.Descriptor instead.
 func (*LockResult) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{18}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LockResult) GetToken() uint64 {
@@ -2096,7 +2376,7 @@ type PutRequest struct {
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[19]
+	mi := &file_kvdpb_kvd_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2108,7 +2388,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[19]
+	mi := &file_kvdpb_kvd_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2121,7 +2401,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{19}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PutRequest) GetHeader() *Header {
@@ -2157,7 +2437,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[20]
+	mi := &file_kvdpb_kvd_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2169,7 +2449,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[20]
+	mi := &file_kvdpb_kvd_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2182,7 +2462,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{20}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PutResponse) GetHeader() *ResponseHeader {
@@ -2224,7 +2504,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[21]
+	mi := &file_kvdpb_kvd_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2236,7 +2516,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[21]
+	mi := &file_kvdpb_kvd_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2249,7 +2529,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{21}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetRequest) GetHeader() *Header {
@@ -2284,7 +2564,7 @@ type GetResponse struct {
 
 func (x *GetResponse) Reset() {
 	*x = GetResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[22]
+	mi := &file_kvdpb_kvd_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2296,7 +2576,7 @@ func (x *GetResponse) String() string {
 func (*GetResponse) ProtoMessage() {}
 
 func (x *GetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[22]
+	mi := &file_kvdpb_kvd_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2309,7 +2589,7 @@ func (x *GetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResponse.ProtoReflect.Descriptor instead.
 func (*GetResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{22}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetResponse) GetHeader() *ResponseHeader {
@@ -2344,7 +2624,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[23]
+	mi := &file_kvdpb_kvd_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2356,7 +2636,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[23]
+	mi := &file_kvdpb_kvd_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2369,7 +2649,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{23}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeleteRequest) GetHeader() *Header {
@@ -2406,7 +2686,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[24]
+	mi := &file_kvdpb_kvd_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2418,7 +2698,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[24]
+	mi := &file_kvdpb_kvd_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2431,7 +2711,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{24}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeleteResponse) GetHeader() *ResponseHeader {
@@ -2477,7 +2757,7 @@ type DeleteRangeRequest struct {
 
 func (x *DeleteRangeRequest) Reset() {
 	*x = DeleteRangeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[25]
+	mi := &file_kvdpb_kvd_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2489,7 +2769,7 @@ func (x *DeleteRangeRequest) String() string {
 func (*DeleteRangeRequest) ProtoMessage() {}
 
 func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[25]
+	mi := &file_kvdpb_kvd_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2502,7 +2782,7 @@ func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRangeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{25}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeleteRangeRequest) GetHeader() *Header {
@@ -2555,7 +2835,7 @@ type DeleteRangeResponse struct {
 
 func (x *DeleteRangeResponse) Reset() {
 	*x = DeleteRangeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[26]
+	mi := &file_kvdpb_kvd_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2567,7 +2847,7 @@ func (x *DeleteRangeResponse) String() string {
 func (*DeleteRangeResponse) ProtoMessage() {}
 
 func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[26]
+	mi := &file_kvdpb_kvd_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2580,7 +2860,7 @@ func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRangeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{26}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeleteRangeResponse) GetHeader() *ResponseHeader {
@@ -2646,7 +2926,7 @@ type TxnRequest struct {
 
 func (x *TxnRequest) Reset() {
 	*x = TxnRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[27]
+	mi := &file_kvdpb_kvd_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2658,7 +2938,7 @@ func (x *TxnRequest) String() string {
 func (*TxnRequest) ProtoMessage() {}
 
 func (x *TxnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[27]
+	mi := &file_kvdpb_kvd_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2671,7 +2951,7 @@ func (x *TxnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRequest.ProtoReflect.Descriptor instead.
 func (*TxnRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{27}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TxnRequest) GetHeader() *Header {
@@ -2754,7 +3034,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[28]
+	mi := &file_kvdpb_kvd_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2766,7 +3046,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[28]
+	mi := &file_kvdpb_kvd_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2779,7 +3059,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{28}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Fence) GetName() []byte {
@@ -2817,7 +3097,7 @@ type Compare struct {
 
 func (x *Compare) Reset() {
 	*x = Compare{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[29]
+	mi := &file_kvdpb_kvd_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2829,7 +3109,7 @@ func (x *Compare) String() string {
 func (*Compare) ProtoMessage() {}
 
 func (x *Compare) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[29]
+	mi := &file_kvdpb_kvd_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2842,7 +3122,7 @@ func (x *Compare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compare.ProtoReflect.Descriptor instead.
 func (*Compare) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{29}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Compare) GetKey() []byte {
@@ -2975,7 +3255,7 @@ type Unchanged struct {
 
 func (x *Unchanged) Reset() {
 	*x = Unchanged{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[30]
+	mi := &file_kvdpb_kvd_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2987,7 +3267,7 @@ func (x *Unchanged) String() string {
 func (*Unchanged) ProtoMessage() {}
 
 func (x *Unchanged) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[30]
+	mi := &file_kvdpb_kvd_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3000,7 +3280,7 @@ func (x *Unchanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unchanged.ProtoReflect.Descriptor instead.
 func (*Unchanged) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{30}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Unchanged) GetEnd() []byte {
@@ -3040,7 +3320,7 @@ type TxnOp struct {
 
 func (x *TxnOp) Reset() {
 	*x = TxnOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[31]
+	mi := &file_kvdpb_kvd_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3052,7 +3332,7 @@ func (x *TxnOp) String() string {
 func (*TxnOp) ProtoMessage() {}
 
 func (x *TxnOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[31]
+	mi := &file_kvdpb_kvd_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3065,7 +3345,7 @@ func (x *TxnOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnOp.ProtoReflect.Descriptor instead.
 func (*TxnOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{31}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *TxnOp) GetOp() isTxnOp_Op {
@@ -3166,7 +3446,7 @@ type DeleteRangeOp struct {
 
 func (x *DeleteRangeOp) Reset() {
 	*x = DeleteRangeOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[32]
+	mi := &file_kvdpb_kvd_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3178,7 +3458,7 @@ func (x *DeleteRangeOp) String() string {
 func (*DeleteRangeOp) ProtoMessage() {}
 
 func (x *DeleteRangeOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[32]
+	mi := &file_kvdpb_kvd_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3191,7 +3471,7 @@ func (x *DeleteRangeOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeOp.ProtoReflect.Descriptor instead.
 func (*DeleteRangeOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{32}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DeleteRangeOp) GetStart() []byte {
@@ -3224,7 +3504,7 @@ type RangeOp struct {
 
 func (x *RangeOp) Reset() {
 	*x = RangeOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[33]
+	mi := &file_kvdpb_kvd_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3236,7 +3516,7 @@ func (x *RangeOp) String() string {
 func (*RangeOp) ProtoMessage() {}
 
 func (x *RangeOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[33]
+	mi := &file_kvdpb_kvd_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3249,7 +3529,7 @@ func (x *RangeOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeOp.ProtoReflect.Descriptor instead.
 func (*RangeOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{33}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RangeOp) GetStart() []byte {
@@ -3310,7 +3590,7 @@ type TxnResponse struct {
 
 func (x *TxnResponse) Reset() {
 	*x = TxnResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[34]
+	mi := &file_kvdpb_kvd_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3322,7 +3602,7 @@ func (x *TxnResponse) String() string {
 func (*TxnResponse) ProtoMessage() {}
 
 func (x *TxnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[34]
+	mi := &file_kvdpb_kvd_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3335,7 +3615,7 @@ func (x *TxnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResponse.ProtoReflect.Descriptor instead.
 func (*TxnResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{34}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TxnResponse) GetHeader() *ResponseHeader {
@@ -3382,7 +3662,7 @@ type ListTxnsRequest struct {
 
 func (x *ListTxnsRequest) Reset() {
 	*x = ListTxnsRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[35]
+	mi := &file_kvdpb_kvd_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3394,7 +3674,7 @@ func (x *ListTxnsRequest) String() string {
 func (*ListTxnsRequest) ProtoMessage() {}
 
 func (x *ListTxnsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[35]
+	mi := &file_kvdpb_kvd_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3407,7 +3687,7 @@ func (x *ListTxnsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTxnsRequest.ProtoReflect.Descriptor instead.
 func (*ListTxnsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{35}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListTxnsRequest) GetHeader() *Header {
@@ -3427,7 +3707,7 @@ type ListTxnsResponse struct {
 
 func (x *ListTxnsResponse) Reset() {
 	*x = ListTxnsResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[36]
+	mi := &file_kvdpb_kvd_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3439,7 +3719,7 @@ func (x *ListTxnsResponse) String() string {
 func (*ListTxnsResponse) ProtoMessage() {}
 
 func (x *ListTxnsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[36]
+	mi := &file_kvdpb_kvd_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3452,7 +3732,7 @@ func (x *ListTxnsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTxnsResponse.ProtoReflect.Descriptor instead.
 func (*ListTxnsResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{36}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListTxnsResponse) GetHeader() *ResponseHeader {
@@ -3485,7 +3765,7 @@ type TxnInfo struct {
 
 func (x *TxnInfo) Reset() {
 	*x = TxnInfo{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[37]
+	mi := &file_kvdpb_kvd_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3497,7 +3777,7 @@ func (x *TxnInfo) String() string {
 func (*TxnInfo) ProtoMessage() {}
 
 func (x *TxnInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[37]
+	mi := &file_kvdpb_kvd_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3510,7 +3790,7 @@ func (x *TxnInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnInfo.ProtoReflect.Descriptor instead.
 func (*TxnInfo) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{37}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *TxnInfo) GetId() string {
@@ -3572,7 +3852,7 @@ type ResolveTxnsRequest struct {
 
 func (x *ResolveTxnsRequest) Reset() {
 	*x = ResolveTxnsRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[38]
+	mi := &file_kvdpb_kvd_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3584,7 +3864,7 @@ func (x *ResolveTxnsRequest) String() string {
 func (*ResolveTxnsRequest) ProtoMessage() {}
 
 func (x *ResolveTxnsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[38]
+	mi := &file_kvdpb_kvd_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3597,7 +3877,7 @@ func (x *ResolveTxnsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTxnsRequest.ProtoReflect.Descriptor instead.
 func (*ResolveTxnsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{38}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ResolveTxnsRequest) GetHeader() *Header {
@@ -3624,7 +3904,7 @@ type ResolveTxnsResponse struct {
 
 func (x *ResolveTxnsResponse) Reset() {
 	*x = ResolveTxnsResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[39]
+	mi := &file_kvdpb_kvd_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3636,7 +3916,7 @@ func (x *ResolveTxnsResponse) String() string {
 func (*ResolveTxnsResponse) ProtoMessage() {}
 
 func (x *ResolveTxnsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[39]
+	mi := &file_kvdpb_kvd_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3649,7 +3929,7 @@ func (x *ResolveTxnsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTxnsResponse.ProtoReflect.Descriptor instead.
 func (*ResolveTxnsResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{39}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ResolveTxnsResponse) GetHeader() *ResponseHeader {
@@ -3682,7 +3962,7 @@ type ResolvedTxn struct {
 
 func (x *ResolvedTxn) Reset() {
 	*x = ResolvedTxn{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[40]
+	mi := &file_kvdpb_kvd_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3694,7 +3974,7 @@ func (x *ResolvedTxn) String() string {
 func (*ResolvedTxn) ProtoMessage() {}
 
 func (x *ResolvedTxn) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[40]
+	mi := &file_kvdpb_kvd_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3707,7 +3987,7 @@ func (x *ResolvedTxn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolvedTxn.ProtoReflect.Descriptor instead.
 func (*ResolvedTxn) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{40}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ResolvedTxn) GetId() string {
@@ -3762,7 +4042,7 @@ type TxnResult struct {
 
 func (x *TxnResult) Reset() {
 	*x = TxnResult{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[41]
+	mi := &file_kvdpb_kvd_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3774,7 +4054,7 @@ func (x *TxnResult) String() string {
 func (*TxnResult) ProtoMessage() {}
 
 func (x *TxnResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[41]
+	mi := &file_kvdpb_kvd_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3787,7 +4067,7 @@ func (x *TxnResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResult.ProtoReflect.Descriptor instead.
 func (*TxnResult) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{41}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *TxnResult) GetKv() *KeyValue {
@@ -3848,7 +4128,7 @@ type RangeRequest struct {
 
 func (x *RangeRequest) Reset() {
 	*x = RangeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[42]
+	mi := &file_kvdpb_kvd_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3860,7 +4140,7 @@ func (x *RangeRequest) String() string {
 func (*RangeRequest) ProtoMessage() {}
 
 func (x *RangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[42]
+	mi := &file_kvdpb_kvd_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3873,7 +4153,7 @@ func (x *RangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRequest.ProtoReflect.Descriptor instead.
 func (*RangeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{42}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RangeRequest) GetHeader() *Header {
@@ -3962,7 +4242,7 @@ type RangeResponse struct {
 
 func (x *RangeResponse) Reset() {
 	*x = RangeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[43]
+	mi := &file_kvdpb_kvd_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3974,7 +4254,7 @@ func (x *RangeResponse) String() string {
 func (*RangeResponse) ProtoMessage() {}
 
 func (x *RangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[43]
+	mi := &file_kvdpb_kvd_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3987,7 +4267,7 @@ func (x *RangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeResponse.ProtoReflect.Descriptor instead.
 func (*RangeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{43}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RangeResponse) GetHeader() *ResponseHeader {
@@ -4039,7 +4319,7 @@ type HistoryRequest struct {
 
 func (x *HistoryRequest) Reset() {
 	*x = HistoryRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[44]
+	mi := &file_kvdpb_kvd_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4051,7 +4331,7 @@ func (x *HistoryRequest) String() string {
 func (*HistoryRequest) ProtoMessage() {}
 
 func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[44]
+	mi := &file_kvdpb_kvd_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4064,7 +4344,7 @@ func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryRequest.ProtoReflect.Descriptor instead.
 func (*HistoryRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{44}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *HistoryRequest) GetHeader() *Header {
@@ -4107,7 +4387,7 @@ type HistoryResponse struct {
 
 func (x *HistoryResponse) Reset() {
 	*x = HistoryResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[45]
+	mi := &file_kvdpb_kvd_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4119,7 +4399,7 @@ func (x *HistoryResponse) String() string {
 func (*HistoryResponse) ProtoMessage() {}
 
 func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[45]
+	mi := &file_kvdpb_kvd_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4132,7 +4412,7 @@ func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryResponse.ProtoReflect.Descriptor instead.
 func (*HistoryResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{45}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *HistoryResponse) GetHeader() *ResponseHeader {
@@ -4167,7 +4447,7 @@ type KeyVersion struct {
 
 func (x *KeyVersion) Reset() {
 	*x = KeyVersion{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[46]
+	mi := &file_kvdpb_kvd_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4179,7 +4459,7 @@ func (x *KeyVersion) String() string {
 func (*KeyVersion) ProtoMessage() {}
 
 func (x *KeyVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[46]
+	mi := &file_kvdpb_kvd_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4192,7 +4472,7 @@ func (x *KeyVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyVersion.ProtoReflect.Descriptor instead.
 func (*KeyVersion) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{46}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *KeyVersion) GetKv() *KeyValue {
@@ -4231,7 +4511,7 @@ type HoldRequest struct {
 
 func (x *HoldRequest) Reset() {
 	*x = HoldRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[47]
+	mi := &file_kvdpb_kvd_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4243,7 +4523,7 @@ func (x *HoldRequest) String() string {
 func (*HoldRequest) ProtoMessage() {}
 
 func (x *HoldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[47]
+	mi := &file_kvdpb_kvd_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4256,7 +4536,7 @@ func (x *HoldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldRequest.ProtoReflect.Descriptor instead.
 func (*HoldRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{47}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *HoldRequest) GetHeader() *Header {
@@ -4325,7 +4605,7 @@ type KeyRange struct {
 
 func (x *KeyRange) Reset() {
 	*x = KeyRange{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[48]
+	mi := &file_kvdpb_kvd_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4337,7 +4617,7 @@ func (x *KeyRange) String() string {
 func (*KeyRange) ProtoMessage() {}
 
 func (x *KeyRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[48]
+	mi := &file_kvdpb_kvd_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4350,7 +4630,7 @@ func (x *KeyRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRange.ProtoReflect.Descriptor instead.
 func (*KeyRange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{48}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *KeyRange) GetStart() []byte {
@@ -4380,7 +4660,7 @@ type HoldResponse struct {
 
 func (x *HoldResponse) Reset() {
 	*x = HoldResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[49]
+	mi := &file_kvdpb_kvd_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4392,7 +4672,7 @@ func (x *HoldResponse) String() string {
 func (*HoldResponse) ProtoMessage() {}
 
 func (x *HoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[49]
+	mi := &file_kvdpb_kvd_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4405,7 +4685,7 @@ func (x *HoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldResponse.ProtoReflect.Descriptor instead.
 func (*HoldResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{49}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *HoldResponse) GetHeader() *ResponseHeader {
@@ -4448,7 +4728,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[50]
+	mi := &file_kvdpb_kvd_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4460,7 +4740,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[50]
+	mi := &file_kvdpb_kvd_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4473,7 +4753,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{50}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ConfirmRequest) GetHeader() *Header {
@@ -4537,7 +4817,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[51]
+	mi := &file_kvdpb_kvd_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4549,7 +4829,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[51]
+	mi := &file_kvdpb_kvd_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4562,7 +4842,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{51}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ConfirmResponse) GetHeader() *ResponseHeader {
@@ -4601,7 +4881,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[52]
+	mi := &file_kvdpb_kvd_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4613,7 +4893,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[52]
+	mi := &file_kvdpb_kvd_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4626,7 +4906,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{52}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *WatchRequest) GetHeader() *Header {
@@ -4719,7 +4999,7 @@ type WatchCreate struct {
 
 func (x *WatchCreate) Reset() {
 	*x = WatchCreate{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[53]
+	mi := &file_kvdpb_kvd_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4731,7 +5011,7 @@ func (x *WatchCreate) String() string {
 func (*WatchCreate) ProtoMessage() {}
 
 func (x *WatchCreate) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[53]
+	mi := &file_kvdpb_kvd_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4744,7 +5024,7 @@ func (x *WatchCreate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchCreate.ProtoReflect.Descriptor instead.
 func (*WatchCreate) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{53}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *WatchCreate) GetWatch() uint64 {
@@ -4819,7 +5099,7 @@ type WatchCancel struct {
 
 func (x *WatchCancel) Reset() {
 	*x = WatchCancel{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[54]
+	mi := &file_kvdpb_kvd_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4831,7 +5111,7 @@ func (x *WatchCancel) String() string {
 func (*WatchCancel) ProtoMessage() {}
 
 func (x *WatchCancel) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[54]
+	mi := &file_kvdpb_kvd_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4844,7 +5124,7 @@ func (x *WatchCancel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchCancel.ProtoReflect.Descriptor instead.
 func (*WatchCancel) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{54}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *WatchCancel) GetWatch() uint64 {
@@ -4869,7 +5149,7 @@ type WatchAdvance struct {
 
 func (x *WatchAdvance) Reset() {
 	*x = WatchAdvance{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[55]
+	mi := &file_kvdpb_kvd_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4881,7 +5161,7 @@ func (x *WatchAdvance) String() string {
 func (*WatchAdvance) ProtoMessage() {}
 
 func (x *WatchAdvance) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[55]
+	mi := &file_kvdpb_kvd_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4894,7 +5174,7 @@ func (x *WatchAdvance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchAdvance.ProtoReflect.Descriptor instead.
 func (*WatchAdvance) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{55}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *WatchAdvance) GetId() uint64 {
@@ -4947,7 +5227,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[56]
+	mi := &file_kvdpb_kvd_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4959,7 +5239,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[56]
+	mi := &file_kvdpb_kvd_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4972,7 +5252,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{56}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *WatchResponse) GetHeader() *ResponseHeader {
@@ -5067,7 +5347,7 @@ type WatchEvent struct {
 
 func (x *WatchEvent) Reset() {
 	*x = WatchEvent{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[57]
+	mi := &file_kvdpb_kvd_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5079,7 +5359,7 @@ func (x *WatchEvent) String() string {
 func (*WatchEvent) ProtoMessage() {}
 
 func (x *WatchEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[57]
+	mi := &file_kvdpb_kvd_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5092,7 +5372,7 @@ func (x *WatchEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
 func (*WatchEvent) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{57}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *WatchEvent) GetWatches() []uint64 {
@@ -5136,7 +5416,7 @@ type CompactRequest struct {
 
 func (x *CompactRequest) Reset() {
 	*x = CompactRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[58]
+	mi := &file_kvdpb_kvd_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5148,7 +5428,7 @@ func (x *CompactRequest) String() string {
 func (*CompactRequest) ProtoMessage() {}
 
 func (x *CompactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[58]
+	mi := &file_kvdpb_kvd_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5161,7 +5441,7 @@ func (x *CompactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactRequest.ProtoReflect.Descriptor instead.
 func (*CompactRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{58}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *CompactRequest) GetHeader() *Header {
@@ -5196,7 +5476,7 @@ type CompactResponse struct {
 
 func (x *CompactResponse) Reset() {
 	*x = CompactResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[59]
+	mi := &file_kvdpb_kvd_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5208,7 +5488,7 @@ func (x *CompactResponse) String() string {
 func (*CompactResponse) ProtoMessage() {}
 
 func (x *CompactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[59]
+	mi := &file_kvdpb_kvd_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5221,7 +5501,7 @@ func (x *CompactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactResponse.ProtoReflect.Descriptor instead.
 func (*CompactResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{59}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *CompactResponse) GetHeader() *ResponseHeader {
@@ -5252,7 +5532,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[60]
+	mi := &file_kvdpb_kvd_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5264,7 +5544,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[60]
+	mi := &file_kvdpb_kvd_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5277,7 +5557,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{60}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *SettleRequest) GetHeader() *Header {
@@ -5332,7 +5612,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[61]
+	mi := &file_kvdpb_kvd_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5344,7 +5624,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[61]
+	mi := &file_kvdpb_kvd_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5357,7 +5637,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{61}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *SettleResponse) GetHeader() *ResponseHeader {
@@ -5409,7 +5689,7 @@ type LeaseGrantRequest struct {
 
 func (x *LeaseGrantRequest) Reset() {
 	*x = LeaseGrantRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[62]
+	mi := &file_kvdpb_kvd_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5421,7 +5701,7 @@ func (x *LeaseGrantRequest) String() string {
 func (*LeaseGrantRequest) ProtoMessage() {}
 
 func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[62]
+	mi := &file_kvdpb_kvd_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5434,7 +5714,7 @@ func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGrantRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{62}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *LeaseGrantRequest) GetHeader() *Header {
@@ -5476,7 +5756,7 @@ type LeaseGrantResponse struct {
 
 func (x *LeaseGrantResponse) Reset() {
 	*x = LeaseGrantResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[63]
+	mi := &file_kvdpb_kvd_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5488,7 +5768,7 @@ func (x *LeaseGrantResponse) String() string {
 func (*LeaseGrantResponse) ProtoMessage() {}
 
 func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[63]
+	mi := &file_kvdpb_kvd_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5501,7 +5781,7 @@ func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGrantResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{63}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *LeaseGrantResponse) GetHeader() *ResponseHeader {
@@ -5529,7 +5809,7 @@ type LeaseRevokeRequest struct {
 
 func (x *LeaseRevokeRequest) Reset() {
 	*x = LeaseRevokeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[64]
+	mi := &file_kvdpb_kvd_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5541,7 +5821,7 @@ func (x *LeaseRevokeRequest) String() string {
 func (*LeaseRevokeRequest) ProtoMessage() {}
 
 func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[64]
+	mi := &file_kvdpb_kvd_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5554,7 +5834,7 @@ func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{64}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *LeaseRevokeRequest) GetHeader() *Header {
@@ -5587,7 +5867,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[65]
+	mi := &file_kvdpb_kvd_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5599,7 +5879,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[65]
+	mi := &file_kvdpb_kvd_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5612,7 +5892,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{65}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *LeaseRevokeResponse) GetHeader() *ResponseHeader {
@@ -5632,7 +5912,7 @@ type LeaseGetRequest struct {
 
 func (x *LeaseGetRequest) Reset() {
 	*x = LeaseGetRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[66]
+	mi := &file_kvdpb_kvd_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5644,7 +5924,7 @@ func (x *LeaseGetRequest) String() string {
 func (*LeaseGetRequest) ProtoMessage() {}
 
 func (x *LeaseGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[66]
+	mi := &file_kvdpb_kvd_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5657,7 +5937,7 @@ func (x *LeaseGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGetRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGetRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{66}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *LeaseGetRequest) GetHeader() *Header {
@@ -5684,7 +5964,7 @@ type LeaseGetResponse struct {
 
 func (x *LeaseGetResponse) Reset() {
 	*x = LeaseGetResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[67]
+	mi := &file_kvdpb_kvd_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5696,7 +5976,7 @@ func (x *LeaseGetResponse) String() string {
 func (*LeaseGetResponse) ProtoMessage() {}
 
 func (x *LeaseGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[67]
+	mi := &file_kvdpb_kvd_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5709,7 +5989,7 @@ func (x *LeaseGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGetResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGetResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{67}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *LeaseGetResponse) GetHeader() *ResponseHeader {
@@ -5745,7 +6025,7 @@ type LeaseInfo struct {
 
 func (x *LeaseInfo) Reset() {
 	*x = LeaseInfo{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[68]
+	mi := &file_kvdpb_kvd_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5757,7 +6037,7 @@ func (x *LeaseInfo) String() string {
 func (*LeaseInfo) ProtoMessage() {}
 
 func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[68]
+	mi := &file_kvdpb_kvd_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5770,7 +6050,7 @@ func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseInfo.ProtoReflect.Descriptor instead.
 func (*LeaseInfo) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{68}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *LeaseInfo) GetLease() uint64 {
@@ -5839,7 +6119,7 @@ type LeaseKeysRequest struct {
 
 func (x *LeaseKeysRequest) Reset() {
 	*x = LeaseKeysRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[69]
+	mi := &file_kvdpb_kvd_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5851,7 +6131,7 @@ func (x *LeaseKeysRequest) String() string {
 func (*LeaseKeysRequest) ProtoMessage() {}
 
 func (x *LeaseKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[69]
+	mi := &file_kvdpb_kvd_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5864,7 +6144,7 @@ func (x *LeaseKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeysRequest.ProtoReflect.Descriptor instead.
 func (*LeaseKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{69}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *LeaseKeysRequest) GetHeader() *Header {
@@ -5893,7 +6173,7 @@ type LeaseKeysResponse struct {
 
 func (x *LeaseKeysResponse) Reset() {
 	*x = LeaseKeysResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[70]
+	mi := &file_kvdpb_kvd_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5905,7 +6185,7 @@ func (x *LeaseKeysResponse) String() string {
 func (*LeaseKeysResponse) ProtoMessage() {}
 
 func (x *LeaseKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[70]
+	mi := &file_kvdpb_kvd_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5918,7 +6198,7 @@ func (x *LeaseKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeysResponse.ProtoReflect.Descriptor instead.
 func (*LeaseKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{70}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *LeaseKeysResponse) GetHeader() *ResponseHeader {
@@ -5953,7 +6233,7 @@ type LeaseListRequest struct {
 
 func (x *LeaseListRequest) Reset() {
 	*x = LeaseListRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[71]
+	mi := &file_kvdpb_kvd_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5965,7 +6245,7 @@ func (x *LeaseListRequest) String() string {
 func (*LeaseListRequest) ProtoMessage() {}
 
 func (x *LeaseListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[71]
+	mi := &file_kvdpb_kvd_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5978,7 +6258,7 @@ func (x *LeaseListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseListRequest.ProtoReflect.Descriptor instead.
 func (*LeaseListRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{71}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *LeaseListRequest) GetHeader() *Header {
@@ -6013,7 +6293,7 @@ type LeaseListResponse struct {
 
 func (x *LeaseListResponse) Reset() {
 	*x = LeaseListResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[72]
+	mi := &file_kvdpb_kvd_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6025,7 +6305,7 @@ func (x *LeaseListResponse) String() string {
 func (*LeaseListResponse) ProtoMessage() {}
 
 func (x *LeaseListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[72]
+	mi := &file_kvdpb_kvd_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6038,7 +6318,7 @@ func (x *LeaseListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseListResponse.ProtoReflect.Descriptor instead.
 func (*LeaseListResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{72}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *LeaseListResponse) GetHeader() *ResponseHeader {
@@ -6073,7 +6353,7 @@ type LockRequest struct {
 
 func (x *LockRequest) Reset() {
 	*x = LockRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[73]
+	mi := &file_kvdpb_kvd_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6085,7 +6365,7 @@ func (x *LockRequest) String() string {
 func (*LockRequest) ProtoMessage() {}
 
 func (x *LockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[73]
+	mi := &file_kvdpb_kvd_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6098,7 +6378,7 @@ func (x *LockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockRequest.ProtoReflect.Descriptor instead.
 func (*LockRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{73}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *LockRequest) GetHeader() *Header {
@@ -6132,7 +6412,7 @@ type LockResponse struct {
 
 func (x *LockResponse) Reset() {
 	*x = LockResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[74]
+	mi := &file_kvdpb_kvd_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6144,7 +6424,7 @@ func (x *LockResponse) String() string {
 func (*LockResponse) ProtoMessage() {}
 
 func (x *LockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[74]
+	mi := &file_kvdpb_kvd_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6157,7 +6437,7 @@ func (x *LockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockResponse.ProtoReflect.Descriptor instead.
 func (*LockResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{74}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *LockResponse) GetHeader() *ResponseHeader {
@@ -6187,7 +6467,7 @@ type LockAwaitRequest struct {
 
 func (x *LockAwaitRequest) Reset() {
 	*x = LockAwaitRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[75]
+	mi := &file_kvdpb_kvd_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6199,7 +6479,7 @@ func (x *LockAwaitRequest) String() string {
 func (*LockAwaitRequest) ProtoMessage() {}
 
 func (x *LockAwaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[75]
+	mi := &file_kvdpb_kvd_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6212,7 +6492,7 @@ func (x *LockAwaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAwaitRequest.ProtoReflect.Descriptor instead.
 func (*LockAwaitRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{75}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *LockAwaitRequest) GetHeader() *Header {
@@ -6254,7 +6534,7 @@ type LockAwaitResponse struct {
 
 func (x *LockAwaitResponse) Reset() {
 	*x = LockAwaitResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[76]
+	mi := &file_kvdpb_kvd_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6266,7 +6546,7 @@ func (x *LockAwaitResponse) String() string {
 func (*LockAwaitResponse) ProtoMessage() {}
 
 func (x *LockAwaitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[76]
+	mi := &file_kvdpb_kvd_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6279,7 +6559,7 @@ func (x *LockAwaitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAwaitResponse.ProtoReflect.Descriptor instead.
 func (*LockAwaitResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{76}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *LockAwaitResponse) GetHeader() *ResponseHeader {
@@ -6306,7 +6586,7 @@ type LockObserveRequest struct {
 
 func (x *LockObserveRequest) Reset() {
 	*x = LockObserveRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[77]
+	mi := &file_kvdpb_kvd_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6318,7 +6598,7 @@ func (x *LockObserveRequest) String() string {
 func (*LockObserveRequest) ProtoMessage() {}
 
 func (x *LockObserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[77]
+	mi := &file_kvdpb_kvd_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6331,7 +6611,7 @@ func (x *LockObserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockObserveRequest.ProtoReflect.Descriptor instead.
 func (*LockObserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{77}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *LockObserveRequest) GetHeader() *Header {
@@ -6358,7 +6638,7 @@ type LockGetRequest struct {
 
 func (x *LockGetRequest) Reset() {
 	*x = LockGetRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[78]
+	mi := &file_kvdpb_kvd_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6370,7 +6650,7 @@ func (x *LockGetRequest) String() string {
 func (*LockGetRequest) ProtoMessage() {}
 
 func (x *LockGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[78]
+	mi := &file_kvdpb_kvd_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6383,7 +6663,7 @@ func (x *LockGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockGetRequest.ProtoReflect.Descriptor instead.
 func (*LockGetRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{78}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *LockGetRequest) GetHeader() *Header {
@@ -6416,7 +6696,7 @@ type LockState struct {
 
 func (x *LockState) Reset() {
 	*x = LockState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[79]
+	mi := &file_kvdpb_kvd_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6428,7 +6708,7 @@ func (x *LockState) String() string {
 func (*LockState) ProtoMessage() {}
 
 func (x *LockState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[79]
+	mi := &file_kvdpb_kvd_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6441,7 +6721,7 @@ func (x *LockState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockState.ProtoReflect.Descriptor instead.
 func (*LockState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{79}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *LockState) GetHeader() *ResponseHeader {
@@ -6494,7 +6774,7 @@ type LockTicket struct {
 
 func (x *LockTicket) Reset() {
 	*x = LockTicket{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[80]
+	mi := &file_kvdpb_kvd_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6506,7 +6786,7 @@ func (x *LockTicket) String() string {
 func (*LockTicket) ProtoMessage() {}
 
 func (x *LockTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[80]
+	mi := &file_kvdpb_kvd_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6519,7 +6799,7 @@ func (x *LockTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockTicket.ProtoReflect.Descriptor instead.
 func (*LockTicket) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{80}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *LockTicket) GetToken() uint64 {
@@ -6582,7 +6862,7 @@ type LockListRequest struct {
 
 func (x *LockListRequest) Reset() {
 	*x = LockListRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[81]
+	mi := &file_kvdpb_kvd_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6594,7 +6874,7 @@ func (x *LockListRequest) String() string {
 func (*LockListRequest) ProtoMessage() {}
 
 func (x *LockListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[81]
+	mi := &file_kvdpb_kvd_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6607,7 +6887,7 @@ func (x *LockListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockListRequest.ProtoReflect.Descriptor instead.
 func (*LockListRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{81}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *LockListRequest) GetHeader() *Header {
@@ -6642,7 +6922,7 @@ type LockListResponse struct {
 
 func (x *LockListResponse) Reset() {
 	*x = LockListResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[82]
+	mi := &file_kvdpb_kvd_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6654,7 +6934,7 @@ func (x *LockListResponse) String() string {
 func (*LockListResponse) ProtoMessage() {}
 
 func (x *LockListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[82]
+	mi := &file_kvdpb_kvd_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6667,7 +6947,7 @@ func (x *LockListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockListResponse.ProtoReflect.Descriptor instead.
 func (*LockListResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{82}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *LockListResponse) GetHeader() *ResponseHeader {
@@ -6717,7 +6997,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[83]
+	mi := &file_kvdpb_kvd_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6729,7 +7009,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[83]
+	mi := &file_kvdpb_kvd_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6742,7 +7022,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{83}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *Error) GetReason() Reason {
@@ -6864,7 +7144,7 @@ type ClusterMap struct {
 
 func (x *ClusterMap) Reset() {
 	*x = ClusterMap{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[84]
+	mi := &file_kvdpb_kvd_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6876,7 +7156,7 @@ func (x *ClusterMap) String() string {
 func (*ClusterMap) ProtoMessage() {}
 
 func (x *ClusterMap) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[84]
+	mi := &file_kvdpb_kvd_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6889,7 +7169,7 @@ func (x *ClusterMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap.ProtoReflect.Descriptor instead.
 func (*ClusterMap) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{84}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ClusterMap) GetEpoch() uint64 {
@@ -7055,7 +7335,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[85]
+	mi := &file_kvdpb_kvd_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7067,7 +7347,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[85]
+	mi := &file_kvdpb_kvd_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7080,7 +7360,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{85}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *Node) GetId() string {
@@ -7172,7 +7452,7 @@ type Shard struct {
 
 func (x *Shard) Reset() {
 	*x = Shard{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[86]
+	mi := &file_kvdpb_kvd_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7184,7 +7464,7 @@ func (x *Shard) String() string {
 func (*Shard) ProtoMessage() {}
 
 func (x *Shard) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[86]
+	mi := &file_kvdpb_kvd_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7197,7 +7477,7 @@ func (x *Shard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shard.ProtoReflect.Descriptor instead.
 func (*Shard) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{86}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *Shard) GetId() uint32 {
@@ -7264,7 +7544,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[87]
+	mi := &file_kvdpb_kvd_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7276,7 +7556,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[87]
+	mi := &file_kvdpb_kvd_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7289,7 +7569,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{87}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *Member) GetNode() string {
@@ -7346,7 +7626,7 @@ type Wish struct {
 
 func (x *Wish) Reset() {
 	*x = Wish{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[88]
+	mi := &file_kvdpb_kvd_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7358,7 +7638,7 @@ func (x *Wish) String() string {
 func (*Wish) ProtoMessage() {}
 
 func (x *Wish) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[88]
+	mi := &file_kvdpb_kvd_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7371,7 +7651,7 @@ func (x *Wish) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wish.ProtoReflect.Descriptor instead.
 func (*Wish) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{88}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *Wish) GetNode() string {
@@ -7417,7 +7697,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[89]
+	mi := &file_kvdpb_kvd_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7429,7 +7709,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[89]
+	mi := &file_kvdpb_kvd_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7442,7 +7722,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{89}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *Policy) GetReplicas() uint32 {
@@ -7507,7 +7787,7 @@ type Move struct {
 
 func (x *Move) Reset() {
 	*x = Move{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[90]
+	mi := &file_kvdpb_kvd_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7519,7 +7799,7 @@ func (x *Move) String() string {
 func (*Move) ProtoMessage() {}
 
 func (x *Move) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[90]
+	mi := &file_kvdpb_kvd_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7532,7 +7812,7 @@ func (x *Move) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Move.ProtoReflect.Descriptor instead.
 func (*Move) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{90}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *Move) GetId() uint64 {
@@ -7574,7 +7854,7 @@ type Space struct {
 
 func (x *Space) Reset() {
 	*x = Space{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[91]
+	mi := &file_kvdpb_kvd_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7586,7 +7866,7 @@ func (x *Space) String() string {
 func (*Space) ProtoMessage() {}
 
 func (x *Space) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[91]
+	mi := &file_kvdpb_kvd_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7599,7 +7879,7 @@ func (x *Space) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Space.ProtoReflect.Descriptor instead.
 func (*Space) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{91}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *Space) GetName() string {
@@ -7626,7 +7906,7 @@ type SlotOverride struct {
 
 func (x *SlotOverride) Reset() {
 	*x = SlotOverride{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[92]
+	mi := &file_kvdpb_kvd_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7638,7 +7918,7 @@ func (x *SlotOverride) String() string {
 func (*SlotOverride) ProtoMessage() {}
 
 func (x *SlotOverride) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[92]
+	mi := &file_kvdpb_kvd_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7651,7 +7931,7 @@ func (x *SlotOverride) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotOverride.ProtoReflect.Descriptor instead.
 func (*SlotOverride) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{92}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *SlotOverride) GetSlot() uint32 {
@@ -7686,7 +7966,7 @@ type GetMapRequest struct {
 
 func (x *GetMapRequest) Reset() {
 	*x = GetMapRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[93]
+	mi := &file_kvdpb_kvd_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7698,7 +7978,7 @@ func (x *GetMapRequest) String() string {
 func (*GetMapRequest) ProtoMessage() {}
 
 func (x *GetMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[93]
+	mi := &file_kvdpb_kvd_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7711,7 +7991,7 @@ func (x *GetMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMapRequest.ProtoReflect.Descriptor instead.
 func (*GetMapRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{93}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *GetMapRequest) GetHeader() *Header {
@@ -7770,7 +8050,7 @@ type GetMapResponse struct {
 
 func (x *GetMapResponse) Reset() {
 	*x = GetMapResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[94]
+	mi := &file_kvdpb_kvd_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7782,7 +8062,7 @@ func (x *GetMapResponse) String() string {
 func (*GetMapResponse) ProtoMessage() {}
 
 func (x *GetMapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[94]
+	mi := &file_kvdpb_kvd_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7795,7 +8075,7 @@ func (x *GetMapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMapResponse.ProtoReflect.Descriptor instead.
 func (*GetMapResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{94}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *GetMapResponse) GetHeader() *ResponseHeader {
@@ -7858,7 +8138,7 @@ type ShardLeader struct {
 
 func (x *ShardLeader) Reset() {
 	*x = ShardLeader{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[95]
+	mi := &file_kvdpb_kvd_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7870,7 +8150,7 @@ func (x *ShardLeader) String() string {
 func (*ShardLeader) ProtoMessage() {}
 
 func (x *ShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[95]
+	mi := &file_kvdpb_kvd_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7883,7 +8163,7 @@ func (x *ShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeader.ProtoReflect.Descriptor instead.
 func (*ShardLeader) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{95}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *ShardLeader) GetShard() uint32 {
@@ -7916,7 +8196,7 @@ type NodeStatusRequest struct {
 
 func (x *NodeStatusRequest) Reset() {
 	*x = NodeStatusRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[96]
+	mi := &file_kvdpb_kvd_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7928,7 +8208,7 @@ func (x *NodeStatusRequest) String() string {
 func (*NodeStatusRequest) ProtoMessage() {}
 
 func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[96]
+	mi := &file_kvdpb_kvd_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7941,7 +8221,7 @@ func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusRequest.ProtoReflect.Descriptor instead.
 func (*NodeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{96}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *NodeStatusRequest) GetHeader() *Header {
@@ -7977,7 +8257,7 @@ type NodeStatusResponse struct {
 
 func (x *NodeStatusResponse) Reset() {
 	*x = NodeStatusResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[97]
+	mi := &file_kvdpb_kvd_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7989,7 +8269,7 @@ func (x *NodeStatusResponse) String() string {
 func (*NodeStatusResponse) ProtoMessage() {}
 
 func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[97]
+	mi := &file_kvdpb_kvd_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8002,7 +8282,7 @@ func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusResponse.ProtoReflect.Descriptor instead.
 func (*NodeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{97}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *NodeStatusResponse) GetHeader() *ResponseHeader {
@@ -8111,7 +8391,7 @@ type ReplicaStatus struct {
 
 func (x *ReplicaStatus) Reset() {
 	*x = ReplicaStatus{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[98]
+	mi := &file_kvdpb_kvd_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8123,7 +8403,7 @@ func (x *ReplicaStatus) String() string {
 func (*ReplicaStatus) ProtoMessage() {}
 
 func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[98]
+	mi := &file_kvdpb_kvd_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8136,7 +8416,7 @@ func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStatus.ProtoReflect.Descriptor instead.
 func (*ReplicaStatus) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{98}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *ReplicaStatus) GetShard() uint32 {
@@ -8253,7 +8533,7 @@ type GetTopRequest struct {
 
 func (x *GetTopRequest) Reset() {
 	*x = GetTopRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[99]
+	mi := &file_kvdpb_kvd_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8265,7 +8545,7 @@ func (x *GetTopRequest) String() string {
 func (*GetTopRequest) ProtoMessage() {}
 
 func (x *GetTopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[99]
+	mi := &file_kvdpb_kvd_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8278,7 +8558,7 @@ func (x *GetTopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopRequest.ProtoReflect.Descriptor instead.
 func (*GetTopRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{99}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *GetTopRequest) GetHeader() *Header {
@@ -8304,7 +8584,7 @@ type GetTopResponse struct {
 
 func (x *GetTopResponse) Reset() {
 	*x = GetTopResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[100]
+	mi := &file_kvdpb_kvd_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8316,7 +8596,7 @@ func (x *GetTopResponse) String() string {
 func (*GetTopResponse) ProtoMessage() {}
 
 func (x *GetTopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[100]
+	mi := &file_kvdpb_kvd_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8329,7 +8609,7 @@ func (x *GetTopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopResponse.ProtoReflect.Descriptor instead.
 func (*GetTopResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{100}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *GetTopResponse) GetHeader() *ResponseHeader {
@@ -8388,7 +8668,7 @@ type AllShardLoad struct {
 
 func (x *AllShardLoad) Reset() {
 	*x = AllShardLoad{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[101]
+	mi := &file_kvdpb_kvd_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8400,7 +8680,7 @@ func (x *AllShardLoad) String() string {
 func (*AllShardLoad) ProtoMessage() {}
 
 func (x *AllShardLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[101]
+	mi := &file_kvdpb_kvd_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8413,7 +8693,7 @@ func (x *AllShardLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllShardLoad.ProtoReflect.Descriptor instead.
 func (*AllShardLoad) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{101}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *AllShardLoad) GetPrefix() string {
@@ -8461,7 +8741,7 @@ type CallSample struct {
 
 func (x *CallSample) Reset() {
 	*x = CallSample{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[102]
+	mi := &file_kvdpb_kvd_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8473,7 +8753,7 @@ func (x *CallSample) String() string {
 func (*CallSample) ProtoMessage() {}
 
 func (x *CallSample) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[102]
+	mi := &file_kvdpb_kvd_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8486,7 +8766,7 @@ func (x *CallSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallSample.ProtoReflect.Descriptor instead.
 func (*CallSample) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{102}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *CallSample) GetOp() string {
@@ -8544,7 +8824,7 @@ type CallUnderWay struct {
 
 func (x *CallUnderWay) Reset() {
 	*x = CallUnderWay{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[103]
+	mi := &file_kvdpb_kvd_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8556,7 +8836,7 @@ func (x *CallUnderWay) String() string {
 func (*CallUnderWay) ProtoMessage() {}
 
 func (x *CallUnderWay) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[103]
+	mi := &file_kvdpb_kvd_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8569,7 +8849,7 @@ func (x *CallUnderWay) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallUnderWay.ProtoReflect.Descriptor instead.
 func (*CallUnderWay) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{103}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *CallUnderWay) GetOp() string {
@@ -8646,7 +8926,7 @@ type GetSamplesRequest struct {
 
 func (x *GetSamplesRequest) Reset() {
 	*x = GetSamplesRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[104]
+	mi := &file_kvdpb_kvd_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8658,7 +8938,7 @@ func (x *GetSamplesRequest) String() string {
 func (*GetSamplesRequest) ProtoMessage() {}
 
 func (x *GetSamplesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[104]
+	mi := &file_kvdpb_kvd_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8671,7 +8951,7 @@ func (x *GetSamplesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSamplesRequest.ProtoReflect.Descriptor instead.
 func (*GetSamplesRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{104}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *GetSamplesRequest) GetHeader() *Header {
@@ -8704,7 +8984,7 @@ type GetSamplesResponse struct {
 
 func (x *GetSamplesResponse) Reset() {
 	*x = GetSamplesResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[105]
+	mi := &file_kvdpb_kvd_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8716,7 +8996,7 @@ func (x *GetSamplesResponse) String() string {
 func (*GetSamplesResponse) ProtoMessage() {}
 
 func (x *GetSamplesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[105]
+	mi := &file_kvdpb_kvd_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8729,7 +9009,7 @@ func (x *GetSamplesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSamplesResponse.ProtoReflect.Descriptor instead.
 func (*GetSamplesResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{105}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *GetSamplesResponse) GetHeader() *ResponseHeader {
@@ -8790,7 +9070,7 @@ type Samples struct {
 
 func (x *Samples) Reset() {
 	*x = Samples{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[106]
+	mi := &file_kvdpb_kvd_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8802,7 +9082,7 @@ func (x *Samples) String() string {
 func (*Samples) ProtoMessage() {}
 
 func (x *Samples) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[106]
+	mi := &file_kvdpb_kvd_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8815,7 +9095,7 @@ func (x *Samples) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Samples.ProtoReflect.Descriptor instead.
 func (*Samples) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{106}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *Samples) GetFigure() string {
@@ -8853,7 +9133,7 @@ type Silence struct {
 
 func (x *Silence) Reset() {
 	*x = Silence{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[107]
+	mi := &file_kvdpb_kvd_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8865,7 +9145,7 @@ func (x *Silence) String() string {
 func (*Silence) ProtoMessage() {}
 
 func (x *Silence) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[107]
+	mi := &file_kvdpb_kvd_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8878,7 +9158,7 @@ func (x *Silence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Silence.ProtoReflect.Descriptor instead.
 func (*Silence) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{107}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *Silence) GetNode() string {
@@ -8911,7 +9191,7 @@ type CheckDiskRequest struct {
 
 func (x *CheckDiskRequest) Reset() {
 	*x = CheckDiskRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[108]
+	mi := &file_kvdpb_kvd_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8923,7 +9203,7 @@ func (x *CheckDiskRequest) String() string {
 func (*CheckDiskRequest) ProtoMessage() {}
 
 func (x *CheckDiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[108]
+	mi := &file_kvdpb_kvd_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8936,7 +9216,7 @@ func (x *CheckDiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckDiskRequest.ProtoReflect.Descriptor instead.
 func (*CheckDiskRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{108}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *CheckDiskRequest) GetHeader() *Header {
@@ -8963,7 +9243,7 @@ type CheckDiskResponse struct {
 
 func (x *CheckDiskResponse) Reset() {
 	*x = CheckDiskResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[109]
+	mi := &file_kvdpb_kvd_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8975,7 +9255,7 @@ func (x *CheckDiskResponse) String() string {
 func (*CheckDiskResponse) ProtoMessage() {}
 
 func (x *CheckDiskResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[109]
+	mi := &file_kvdpb_kvd_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8988,7 +9268,7 @@ func (x *CheckDiskResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckDiskResponse.ProtoReflect.Descriptor instead.
 func (*CheckDiskResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{109}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *CheckDiskResponse) GetShard() uint32 {
@@ -9044,7 +9324,7 @@ type ShardRevisionRequest struct {
 
 func (x *ShardRevisionRequest) Reset() {
 	*x = ShardRevisionRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[110]
+	mi := &file_kvdpb_kvd_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9056,7 +9336,7 @@ func (x *ShardRevisionRequest) String() string {
 func (*ShardRevisionRequest) ProtoMessage() {}
 
 func (x *ShardRevisionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[110]
+	mi := &file_kvdpb_kvd_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9069,7 +9349,7 @@ func (x *ShardRevisionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRevisionRequest.ProtoReflect.Descriptor instead.
 func (*ShardRevisionRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{110}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *ShardRevisionRequest) GetHeader() *Header {
@@ -9096,7 +9376,7 @@ type ShardRevisionResponse struct {
 
 func (x *ShardRevisionResponse) Reset() {
 	*x = ShardRevisionResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[111]
+	mi := &file_kvdpb_kvd_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9108,7 +9388,7 @@ func (x *ShardRevisionResponse) String() string {
 func (*ShardRevisionResponse) ProtoMessage() {}
 
 func (x *ShardRevisionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[111]
+	mi := &file_kvdpb_kvd_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9121,7 +9401,7 @@ func (x *ShardRevisionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRevisionResponse.ProtoReflect.Descriptor instead.
 func (*ShardRevisionResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{111}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *ShardRevisionResponse) GetHeader() *ResponseHeader {
@@ -9156,7 +9436,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[112]
+	mi := &file_kvdpb_kvd_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9168,7 +9448,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[112]
+	mi := &file_kvdpb_kvd_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9181,7 +9461,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{112}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *DigestRequest) GetHeader() *Header {
@@ -9239,7 +9519,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[113]
+	mi := &file_kvdpb_kvd_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9251,7 +9531,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[113]
+	mi := &file_kvdpb_kvd_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9264,7 +9544,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{113}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *DigestResponse) GetHeader() *ResponseHeader {
@@ -9325,7 +9605,7 @@ type GetStateRequest struct {
 
 func (x *GetStateRequest) Reset() {
 	*x = GetStateRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[114]
+	mi := &file_kvdpb_kvd_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9337,7 +9617,7 @@ func (x *GetStateRequest) String() string {
 func (*GetStateRequest) ProtoMessage() {}
 
 func (x *GetStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[114]
+	mi := &file_kvdpb_kvd_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9350,7 +9630,7 @@ func (x *GetStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStateRequest.ProtoReflect.Descriptor instead.
 func (*GetStateRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{114}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *GetStateRequest) GetHeader() *Header {
@@ -9370,7 +9650,7 @@ type GetStateResponse struct {
 
 func (x *GetStateResponse) Reset() {
 	*x = GetStateResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[115]
+	mi := &file_kvdpb_kvd_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9382,7 +9662,7 @@ func (x *GetStateResponse) String() string {
 func (*GetStateResponse) ProtoMessage() {}
 
 func (x *GetStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[115]
+	mi := &file_kvdpb_kvd_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9395,7 +9675,7 @@ func (x *GetStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStateResponse.ProtoReflect.Descriptor instead.
 func (*GetStateResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{115}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *GetStateResponse) GetHeader() *ResponseHeader {
@@ -9427,7 +9707,7 @@ type ClusterState struct {
 
 func (x *ClusterState) Reset() {
 	*x = ClusterState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[116]
+	mi := &file_kvdpb_kvd_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9439,7 +9719,7 @@ func (x *ClusterState) String() string {
 func (*ClusterState) ProtoMessage() {}
 
 func (x *ClusterState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[116]
+	mi := &file_kvdpb_kvd_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9452,7 +9732,7 @@ func (x *ClusterState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterState.ProtoReflect.Descriptor instead.
 func (*ClusterState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{116}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *ClusterState) GetNodes() []*NodeState {
@@ -9513,7 +9793,7 @@ type NodeState struct {
 
 func (x *NodeState) Reset() {
 	*x = NodeState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[117]
+	mi := &file_kvdpb_kvd_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9525,7 +9805,7 @@ func (x *NodeState) String() string {
 func (*NodeState) ProtoMessage() {}
 
 func (x *NodeState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[117]
+	mi := &file_kvdpb_kvd_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9538,7 +9818,7 @@ func (x *NodeState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeState.ProtoReflect.Descriptor instead.
 func (*NodeState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{117}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *NodeState) GetNode() string {
@@ -9657,7 +9937,7 @@ type OpenWork struct {
 
 func (x *OpenWork) Reset() {
 	*x = OpenWork{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[118]
+	mi := &file_kvdpb_kvd_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9669,7 +9949,7 @@ func (x *OpenWork) String() string {
 func (*OpenWork) ProtoMessage() {}
 
 func (x *OpenWork) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[118]
+	mi := &file_kvdpb_kvd_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9682,7 +9962,7 @@ func (x *OpenWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWork.ProtoReflect.Descriptor instead.
 func (*OpenWork) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{118}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *OpenWork) GetShard() uint32 {
@@ -9769,7 +10049,7 @@ type SetWishRequest struct {
 
 func (x *SetWishRequest) Reset() {
 	*x = SetWishRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[119]
+	mi := &file_kvdpb_kvd_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9781,7 +10061,7 @@ func (x *SetWishRequest) String() string {
 func (*SetWishRequest) ProtoMessage() {}
 
 func (x *SetWishRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[119]
+	mi := &file_kvdpb_kvd_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9794,7 +10074,7 @@ func (x *SetWishRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetWishRequest.ProtoReflect.Descriptor instead.
 func (*SetWishRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{119}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *SetWishRequest) GetHeader() *Header {
@@ -9836,7 +10116,7 @@ type SetWishResponse struct {
 
 func (x *SetWishResponse) Reset() {
 	*x = SetWishResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[120]
+	mi := &file_kvdpb_kvd_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9848,7 +10128,7 @@ func (x *SetWishResponse) String() string {
 func (*SetWishResponse) ProtoMessage() {}
 
 func (x *SetWishResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[120]
+	mi := &file_kvdpb_kvd_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9861,7 +10141,7 @@ func (x *SetWishResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetWishResponse.ProtoReflect.Descriptor instead.
 func (*SetWishResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{120}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *SetWishResponse) GetHeader() *ResponseHeader {
@@ -9890,7 +10170,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[121]
+	mi := &file_kvdpb_kvd_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9902,7 +10182,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[121]
+	mi := &file_kvdpb_kvd_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9915,7 +10195,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{121}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *SetPolicyRequest) GetHeader() *Header {
@@ -9954,7 +10234,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[122]
+	mi := &file_kvdpb_kvd_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9966,7 +10246,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[122]
+	mi := &file_kvdpb_kvd_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9979,7 +10259,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{122}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *PolicyChange) GetReplicas() uint32 {
@@ -10036,7 +10316,7 @@ type SetPolicyResponse struct {
 
 func (x *SetPolicyResponse) Reset() {
 	*x = SetPolicyResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[123]
+	mi := &file_kvdpb_kvd_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10048,7 +10328,7 @@ func (x *SetPolicyResponse) String() string {
 func (*SetPolicyResponse) ProtoMessage() {}
 
 func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[123]
+	mi := &file_kvdpb_kvd_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10061,7 +10341,7 @@ func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*SetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{123}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *SetPolicyResponse) GetHeader() *ResponseHeader {
@@ -10103,7 +10383,7 @@ type SetShardsRequest struct {
 
 func (x *SetShardsRequest) Reset() {
 	*x = SetShardsRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[124]
+	mi := &file_kvdpb_kvd_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10115,7 +10395,7 @@ func (x *SetShardsRequest) String() string {
 func (*SetShardsRequest) ProtoMessage() {}
 
 func (x *SetShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[124]
+	mi := &file_kvdpb_kvd_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10128,7 +10408,7 @@ func (x *SetShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardsRequest.ProtoReflect.Descriptor instead.
 func (*SetShardsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{124}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *SetShardsRequest) GetHeader() *Header {
@@ -10185,7 +10465,7 @@ type SetShardsResponse struct {
 
 func (x *SetShardsResponse) Reset() {
 	*x = SetShardsResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[125]
+	mi := &file_kvdpb_kvd_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10197,7 +10477,7 @@ func (x *SetShardsResponse) String() string {
 func (*SetShardsResponse) ProtoMessage() {}
 
 func (x *SetShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[125]
+	mi := &file_kvdpb_kvd_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10210,7 +10490,7 @@ func (x *SetShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardsResponse.ProtoReflect.Descriptor instead.
 func (*SetShardsResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{125}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *SetShardsResponse) GetHeader() *ResponseHeader {
@@ -10245,7 +10525,7 @@ type CreateSpaceRequest struct {
 
 func (x *CreateSpaceRequest) Reset() {
 	*x = CreateSpaceRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[126]
+	mi := &file_kvdpb_kvd_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10257,7 +10537,7 @@ func (x *CreateSpaceRequest) String() string {
 func (*CreateSpaceRequest) ProtoMessage() {}
 
 func (x *CreateSpaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[126]
+	mi := &file_kvdpb_kvd_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10270,7 +10550,7 @@ func (x *CreateSpaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSpaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateSpaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{126}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *CreateSpaceRequest) GetHeader() *Header {
@@ -10305,7 +10585,7 @@ type CreateSpaceResponse struct {
 
 func (x *CreateSpaceResponse) Reset() {
 	*x = CreateSpaceResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[127]
+	mi := &file_kvdpb_kvd_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10317,7 +10597,7 @@ func (x *CreateSpaceResponse) String() string {
 func (*CreateSpaceResponse) ProtoMessage() {}
 
 func (x *CreateSpaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[127]
+	mi := &file_kvdpb_kvd_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10330,7 +10610,7 @@ func (x *CreateSpaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSpaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateSpaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{127}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *CreateSpaceResponse) GetHeader() *ResponseHeader {
@@ -10365,7 +10645,7 @@ type FinishUpgradeRequest struct {
 
 func (x *FinishUpgradeRequest) Reset() {
 	*x = FinishUpgradeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[128]
+	mi := &file_kvdpb_kvd_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10377,7 +10657,7 @@ func (x *FinishUpgradeRequest) String() string {
 func (*FinishUpgradeRequest) ProtoMessage() {}
 
 func (x *FinishUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[128]
+	mi := &file_kvdpb_kvd_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10390,7 +10670,7 @@ func (x *FinishUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinishUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{128}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *FinishUpgradeRequest) GetHeader() *Header {
@@ -10418,7 +10698,7 @@ type FinishUpgradeResponse struct {
 
 func (x *FinishUpgradeResponse) Reset() {
 	*x = FinishUpgradeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[129]
+	mi := &file_kvdpb_kvd_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10430,7 +10710,7 @@ func (x *FinishUpgradeResponse) String() string {
 func (*FinishUpgradeResponse) ProtoMessage() {}
 
 func (x *FinishUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[129]
+	mi := &file_kvdpb_kvd_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10443,7 +10723,7 @@ func (x *FinishUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinishUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{129}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *FinishUpgradeResponse) GetHeader() *ResponseHeader {
@@ -10540,11 +10820,38 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x05error\x18\x04 \x01(\v2\r.kvd.v1.ErrorR\x05error\x12%\n" +
 	"\x03txn\x18\x05 \x01(\v2\x13.kvd.v1.TxnResponseR\x03txn\x12&\n" +
 	"\x04lock\x18\x06 \x01(\v2\x12.kvd.v1.LockResultR\x04lock\x12\x10\n" +
-	"\x03sum\x18\a \x01(\x12R\x03sum\"n\n" +
+	"\x03sum\x18\a \x01(\x12R\x03sum\"\x8a\x01\n" +
 	"\tGetResult\x12 \n" +
 	"\x02kv\x18\x01 \x01(\v2\x10.kvd.v1.KeyValueR\x02kv\x12#\n" +
 	"\x05error\x18\x02 \x01(\v2\r.kvd.v1.ErrorR\x05error\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\x04R\brevision\"\xfa\x02\n" +
+	"\brevision\x18\x03 \x01(\x04R\brevision\x12\x1a\n" +
+	"\bresolved\x18\x04 \x01(\bR\bresolved\"\xd7\x02\n" +
+	"\tShardRead\x12&\n" +
+	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x12\n" +
+	"\x04keys\x18\x02 \x03(\fR\x04keys\x12\x14\n" +
+	"\x05start\x18\x03 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x04 \x01(\fR\x03end\x12\x14\n" +
+	"\x05slots\x18\x05 \x01(\fR\x05slots\x12\x14\n" +
+	"\x05limit\x18\x06 \x01(\x04R\x05limit\x12\x18\n" +
+	"\areverse\x18\a \x01(\bR\areverse\x12\x1b\n" +
+	"\tkeys_only\x18\b \x01(\bR\bkeysOnly\x12\x1a\n" +
+	"\brevision\x18\t \x01(\x04R\brevision\x12\x19\n" +
+	"\x05since\x18\n" +
+	" \x01(\x04H\x00R\x05since\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"check_only\x18\v \x01(\bR\tcheckOnly\x12#\n" +
+	"\rlocate_change\x18\f \x01(\bR\flocateChangeB\b\n" +
+	"\x06_since\"\x97\x02\n" +
+	"\x0fShardReadResult\x12#\n" +
+	"\x05error\x18\x01 \x01(\v2\r.kvd.v1.ErrorR\x05error\x12\"\n" +
+	"\x03kvs\x18\x02 \x03(\v2\x10.kvd.v1.KeyValueR\x03kvs\x12\x12\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\x12\x1a\n" +
+	"\brevision\x18\x04 \x01(\x04R\brevision\x12\x18\n" +
+	"\achanged\x18\x05 \x01(\bR\achanged\x12!\n" +
+	"\ffirst_change\x18\x06 \x01(\fR\vfirstChange\x12\x1a\n" +
+	"\bresolved\x18\a \x01(\x04R\bresolved\x12\x1a\n" +
+	"\bcomplete\x18\b \x01(\x04R\bcomplete\x12\x16\n" +
+	"\x06tenure\x18\t \x01(\x06R\x06tenure\"\xa3\x03\n" +
 	"\fBatchRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12&\n" +
 	"\x06header\x18\x02 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x1d\n" +
@@ -10561,7 +10868,8 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\n" +
 	"keep_alive\x18\v \x03(\x06R\tkeepAlive\x12\x14\n" +
 	"\x05check\x18\f \x01(\bR\x05check\x12\x18\n" +
-	"\aawaited\x18\r \x03(\x04R\aawaited\"\x89\x02\n" +
+	"\aawaited\x18\r \x03(\x04R\aawaited\x12'\n" +
+	"\x05reads\x18\x0e \x03(\v2\x11.kvd.v1.ShardReadR\x05reads\"\xb8\x02\n" +
 	"\rBatchResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12.\n" +
 	"\x06header\x18\x02 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12#\n" +
@@ -10569,7 +10877,8 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x06writes\x18\x04 \x03(\v2\x13.kvd.v1.WriteResultR\x06writes\x12%\n" +
 	"\x04gets\x18\x05 \x03(\v2\x11.kvd.v1.GetResultR\x04gets\x12+\n" +
 	"\x04kept\x18\x06 \x03(\v2\x17.kvd.v1.KeepAliveResultR\x04kept\x12\x12\n" +
-	"\x04lost\x18\a \x03(\x04R\x04lost\"M\n" +
+	"\x04lost\x18\a \x03(\x04R\x04lost\x12-\n" +
+	"\x05reads\x18\b \x03(\v2\x17.kvd.v1.ShardReadResultR\x05reads\"M\n" +
 	"\x0fKeepAliveResult\x12\x15\n" +
 	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMs\x12#\n" +
 	"\x05error\x18\x02 \x01(\v2\r.kvd.v1.ErrorR\x05error\"\xb2\x01\n" +
@@ -11383,7 +11692,7 @@ func file_kvdpb_kvd_proto_rawDescGZIP() []byte {
 }
 
 var file_kvdpb_kvd_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_kvdpb_kvd_proto_msgTypes = make([]protoimpl.MessageInfo, 130)
+var file_kvdpb_kvd_proto_msgTypes = make([]protoimpl.MessageInfo, 132)
 var file_kvdpb_kvd_proto_goTypes = []any{
 	(Relation)(0),                 // 0: kvd.v1.Relation
 	(Reason)(0),                   // 1: kvd.v1.Reason
@@ -11401,382 +11710,389 @@ var file_kvdpb_kvd_proto_goTypes = []any{
 	(*WriteOp)(nil),               // 13: kvd.v1.WriteOp
 	(*WriteResult)(nil),           // 14: kvd.v1.WriteResult
 	(*GetResult)(nil),             // 15: kvd.v1.GetResult
-	(*BatchRequest)(nil),          // 16: kvd.v1.BatchRequest
-	(*BatchResponse)(nil),         // 17: kvd.v1.BatchResponse
-	(*KeepAliveResult)(nil),       // 18: kvd.v1.KeepAliveResult
-	(*LockOp)(nil),                // 19: kvd.v1.LockOp
-	(*LockAcquire)(nil),           // 20: kvd.v1.LockAcquire
-	(*LockRelease)(nil),           // 21: kvd.v1.LockRelease
-	(*LockUpdate)(nil),            // 22: kvd.v1.LockUpdate
-	(*LockResult)(nil),            // 23: kvd.v1.LockResult
-	(*PutRequest)(nil),            // 24: kvd.v1.PutRequest
-	(*PutResponse)(nil),           // 25: kvd.v1.PutResponse
-	(*GetRequest)(nil),            // 26: kvd.v1.GetRequest
-	(*GetResponse)(nil),           // 27: kvd.v1.GetResponse
-	(*DeleteRequest)(nil),         // 28: kvd.v1.DeleteRequest
-	(*DeleteResponse)(nil),        // 29: kvd.v1.DeleteResponse
-	(*DeleteRangeRequest)(nil),    // 30: kvd.v1.DeleteRangeRequest
-	(*DeleteRangeResponse)(nil),   // 31: kvd.v1.DeleteRangeResponse
-	(*TxnRequest)(nil),            // 32: kvd.v1.TxnRequest
-	(*Fence)(nil),                 // 33: kvd.v1.Fence
-	(*Compare)(nil),               // 34: kvd.v1.Compare
-	(*Unchanged)(nil),             // 35: kvd.v1.Unchanged
-	(*TxnOp)(nil),                 // 36: kvd.v1.TxnOp
-	(*DeleteRangeOp)(nil),         // 37: kvd.v1.DeleteRangeOp
-	(*RangeOp)(nil),               // 38: kvd.v1.RangeOp
-	(*TxnResponse)(nil),           // 39: kvd.v1.TxnResponse
-	(*ListTxnsRequest)(nil),       // 40: kvd.v1.ListTxnsRequest
-	(*ListTxnsResponse)(nil),      // 41: kvd.v1.ListTxnsResponse
-	(*TxnInfo)(nil),               // 42: kvd.v1.TxnInfo
-	(*ResolveTxnsRequest)(nil),    // 43: kvd.v1.ResolveTxnsRequest
-	(*ResolveTxnsResponse)(nil),   // 44: kvd.v1.ResolveTxnsResponse
-	(*ResolvedTxn)(nil),           // 45: kvd.v1.ResolvedTxn
-	(*TxnResult)(nil),             // 46: kvd.v1.TxnResult
-	(*RangeRequest)(nil),          // 47: kvd.v1.RangeRequest
-	(*RangeResponse)(nil),         // 48: kvd.v1.RangeResponse
-	(*HistoryRequest)(nil),        // 49: kvd.v1.HistoryRequest
-	(*HistoryResponse)(nil),       // 50: kvd.v1.HistoryResponse
-	(*KeyVersion)(nil),            // 51: kvd.v1.KeyVersion
-	(*HoldRequest)(nil),           // 52: kvd.v1.HoldRequest
-	(*KeyRange)(nil),              // 53: kvd.v1.KeyRange
-	(*HoldResponse)(nil),          // 54: kvd.v1.HoldResponse
-	(*ConfirmRequest)(nil),        // 55: kvd.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),       // 56: kvd.v1.ConfirmResponse
-	(*WatchRequest)(nil),          // 57: kvd.v1.WatchRequest
-	(*WatchCreate)(nil),           // 58: kvd.v1.WatchCreate
-	(*WatchCancel)(nil),           // 59: kvd.v1.WatchCancel
-	(*WatchAdvance)(nil),          // 60: kvd.v1.WatchAdvance
-	(*WatchResponse)(nil),         // 61: kvd.v1.WatchResponse
-	(*WatchEvent)(nil),            // 62: kvd.v1.WatchEvent
-	(*CompactRequest)(nil),        // 63: kvd.v1.CompactRequest
-	(*CompactResponse)(nil),       // 64: kvd.v1.CompactResponse
-	(*SettleRequest)(nil),         // 65: kvd.v1.SettleRequest
-	(*SettleResponse)(nil),        // 66: kvd.v1.SettleResponse
-	(*LeaseGrantRequest)(nil),     // 67: kvd.v1.LeaseGrantRequest
-	(*LeaseGrantResponse)(nil),    // 68: kvd.v1.LeaseGrantResponse
-	(*LeaseRevokeRequest)(nil),    // 69: kvd.v1.LeaseRevokeRequest
-	(*LeaseRevokeResponse)(nil),   // 70: kvd.v1.LeaseRevokeResponse
-	(*LeaseGetRequest)(nil),       // 71: kvd.v1.LeaseGetRequest
-	(*LeaseGetResponse)(nil),      // 72: kvd.v1.LeaseGetResponse
-	(*LeaseInfo)(nil),             // 73: kvd.v1.LeaseInfo
-	(*LeaseKeysRequest)(nil),      // 74: kvd.v1.LeaseKeysRequest
-	(*LeaseKeysResponse)(nil),     // 75: kvd.v1.LeaseKeysResponse
-	(*LeaseListRequest)(nil),      // 76: kvd.v1.LeaseListRequest
-	(*LeaseListResponse)(nil),     // 77: kvd.v1.LeaseListResponse
-	(*LockRequest)(nil),           // 78: kvd.v1.LockRequest
-	(*LockResponse)(nil),          // 79: kvd.v1.LockResponse
-	(*LockAwaitRequest)(nil),      // 80: kvd.v1.LockAwaitRequest
-	(*LockAwaitResponse)(nil),     // 81: kvd.v1.LockAwaitResponse
-	(*LockObserveRequest)(nil),    // 82: kvd.v1.LockObserveRequest
-	(*LockGetRequest)(nil),        // 83: kvd.v1.LockGetRequest
-	(*LockState)(nil),             // 84: kvd.v1.LockState
-	(*LockTicket)(nil),            // 85: kvd.v1.LockTicket
-	(*LockListRequest)(nil),       // 86: kvd.v1.LockListRequest
-	(*LockListResponse)(nil),      // 87: kvd.v1.LockListResponse
-	(*Error)(nil),                 // 88: kvd.v1.Error
-	(*ClusterMap)(nil),            // 89: kvd.v1.ClusterMap
-	(*Node)(nil),                  // 90: kvd.v1.Node
-	(*Shard)(nil),                 // 91: kvd.v1.Shard
-	(*Member)(nil),                // 92: kvd.v1.Member
-	(*Wish)(nil),                  // 93: kvd.v1.Wish
-	(*Policy)(nil),                // 94: kvd.v1.Policy
-	(*Move)(nil),                  // 95: kvd.v1.Move
-	(*Space)(nil),                 // 96: kvd.v1.Space
-	(*SlotOverride)(nil),          // 97: kvd.v1.SlotOverride
-	(*GetMapRequest)(nil),         // 98: kvd.v1.GetMapRequest
-	(*GetMapResponse)(nil),        // 99: kvd.v1.GetMapResponse
-	(*ShardLeader)(nil),           // 100: kvd.v1.ShardLeader
-	(*NodeStatusRequest)(nil),     // 101: kvd.v1.NodeStatusRequest
-	(*NodeStatusResponse)(nil),    // 102: kvd.v1.NodeStatusResponse
-	(*ReplicaStatus)(nil),         // 103: kvd.v1.ReplicaStatus
-	(*GetTopRequest)(nil),         // 104: kvd.v1.GetTopRequest
-	(*GetTopResponse)(nil),        // 105: kvd.v1.GetTopResponse
-	(*AllShardLoad)(nil),          // 106: kvd.v1.AllShardLoad
-	(*CallSample)(nil),            // 107: kvd.v1.CallSample
-	(*CallUnderWay)(nil),          // 108: kvd.v1.CallUnderWay
-	(*GetSamplesRequest)(nil),     // 109: kvd.v1.GetSamplesRequest
-	(*GetSamplesResponse)(nil),    // 110: kvd.v1.GetSamplesResponse
-	(*Samples)(nil),               // 111: kvd.v1.Samples
-	(*Silence)(nil),               // 112: kvd.v1.Silence
-	(*CheckDiskRequest)(nil),      // 113: kvd.v1.CheckDiskRequest
-	(*CheckDiskResponse)(nil),     // 114: kvd.v1.CheckDiskResponse
-	(*ShardRevisionRequest)(nil),  // 115: kvd.v1.ShardRevisionRequest
-	(*ShardRevisionResponse)(nil), // 116: kvd.v1.ShardRevisionResponse
-	(*DigestRequest)(nil),         // 117: kvd.v1.DigestRequest
-	(*DigestResponse)(nil),        // 118: kvd.v1.DigestResponse
-	(*GetStateRequest)(nil),       // 119: kvd.v1.GetStateRequest
-	(*GetStateResponse)(nil),      // 120: kvd.v1.GetStateResponse
-	(*ClusterState)(nil),          // 121: kvd.v1.ClusterState
-	(*NodeState)(nil),             // 122: kvd.v1.NodeState
-	(*OpenWork)(nil),              // 123: kvd.v1.OpenWork
-	(*SetWishRequest)(nil),        // 124: kvd.v1.SetWishRequest
-	(*SetWishResponse)(nil),       // 125: kvd.v1.SetWishResponse
-	(*SetPolicyRequest)(nil),      // 126: kvd.v1.SetPolicyRequest
-	(*PolicyChange)(nil),          // 127: kvd.v1.PolicyChange
-	(*SetPolicyResponse)(nil),     // 128: kvd.v1.SetPolicyResponse
-	(*SetShardsRequest)(nil),      // 129: kvd.v1.SetShardsRequest
-	(*SetShardsResponse)(nil),     // 130: kvd.v1.SetShardsResponse
-	(*CreateSpaceRequest)(nil),    // 131: kvd.v1.CreateSpaceRequest
-	(*CreateSpaceResponse)(nil),   // 132: kvd.v1.CreateSpaceResponse
-	(*FinishUpgradeRequest)(nil),  // 133: kvd.v1.FinishUpgradeRequest
-	(*FinishUpgradeResponse)(nil), // 134: kvd.v1.FinishUpgradeResponse
+	(*ShardRead)(nil),             // 16: kvd.v1.ShardRead
+	(*ShardReadResult)(nil),       // 17: kvd.v1.ShardReadResult
+	(*BatchRequest)(nil),          // 18: kvd.v1.BatchRequest
+	(*BatchResponse)(nil),         // 19: kvd.v1.BatchResponse
+	(*KeepAliveResult)(nil),       // 20: kvd.v1.KeepAliveResult
+	(*LockOp)(nil),                // 21: kvd.v1.LockOp
+	(*LockAcquire)(nil),           // 22: kvd.v1.LockAcquire
+	(*LockRelease)(nil),           // 23: kvd.v1.LockRelease
+	(*LockUpdate)(nil),            // 24: kvd.v1.LockUpdate
+	(*LockResult)(nil),            // 25: kvd.v1.LockResult
+	(*PutRequest)(nil),            // 26: kvd.v1.PutRequest
+	(*PutResponse)(nil),           // 27: kvd.v1.PutResponse
+	(*GetRequest)(nil),            // 28: kvd.v1.GetRequest
+	(*GetResponse)(nil),           // 29: kvd.v1.GetResponse
+	(*DeleteRequest)(nil),         // 30: kvd.v1.DeleteRequest
+	(*DeleteResponse)(nil),        // 31: kvd.v1.DeleteResponse
+	(*DeleteRangeRequest)(nil),    // 32: kvd.v1.DeleteRangeRequest
+	(*DeleteRangeResponse)(nil),   // 33: kvd.v1.DeleteRangeResponse
+	(*TxnRequest)(nil),            // 34: kvd.v1.TxnRequest
+	(*Fence)(nil),                 // 35: kvd.v1.Fence
+	(*Compare)(nil),               // 36: kvd.v1.Compare
+	(*Unchanged)(nil),             // 37: kvd.v1.Unchanged
+	(*TxnOp)(nil),                 // 38: kvd.v1.TxnOp
+	(*DeleteRangeOp)(nil),         // 39: kvd.v1.DeleteRangeOp
+	(*RangeOp)(nil),               // 40: kvd.v1.RangeOp
+	(*TxnResponse)(nil),           // 41: kvd.v1.TxnResponse
+	(*ListTxnsRequest)(nil),       // 42: kvd.v1.ListTxnsRequest
+	(*ListTxnsResponse)(nil),      // 43: kvd.v1.ListTxnsResponse
+	(*TxnInfo)(nil),               // 44: kvd.v1.TxnInfo
+	(*ResolveTxnsRequest)(nil),    // 45: kvd.v1.ResolveTxnsRequest
+	(*ResolveTxnsResponse)(nil),   // 46: kvd.v1.ResolveTxnsResponse
+	(*ResolvedTxn)(nil),           // 47: kvd.v1.ResolvedTxn
+	(*TxnResult)(nil),             // 48: kvd.v1.TxnResult
+	(*RangeRequest)(nil),          // 49: kvd.v1.RangeRequest
+	(*RangeResponse)(nil),         // 50: kvd.v1.RangeResponse
+	(*HistoryRequest)(nil),        // 51: kvd.v1.HistoryRequest
+	(*HistoryResponse)(nil),       // 52: kvd.v1.HistoryResponse
+	(*KeyVersion)(nil),            // 53: kvd.v1.KeyVersion
+	(*HoldRequest)(nil),           // 54: kvd.v1.HoldRequest
+	(*KeyRange)(nil),              // 55: kvd.v1.KeyRange
+	(*HoldResponse)(nil),          // 56: kvd.v1.HoldResponse
+	(*ConfirmRequest)(nil),        // 57: kvd.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),       // 58: kvd.v1.ConfirmResponse
+	(*WatchRequest)(nil),          // 59: kvd.v1.WatchRequest
+	(*WatchCreate)(nil),           // 60: kvd.v1.WatchCreate
+	(*WatchCancel)(nil),           // 61: kvd.v1.WatchCancel
+	(*WatchAdvance)(nil),          // 62: kvd.v1.WatchAdvance
+	(*WatchResponse)(nil),         // 63: kvd.v1.WatchResponse
+	(*WatchEvent)(nil),            // 64: kvd.v1.WatchEvent
+	(*CompactRequest)(nil),        // 65: kvd.v1.CompactRequest
+	(*CompactResponse)(nil),       // 66: kvd.v1.CompactResponse
+	(*SettleRequest)(nil),         // 67: kvd.v1.SettleRequest
+	(*SettleResponse)(nil),        // 68: kvd.v1.SettleResponse
+	(*LeaseGrantRequest)(nil),     // 69: kvd.v1.LeaseGrantRequest
+	(*LeaseGrantResponse)(nil),    // 70: kvd.v1.LeaseGrantResponse
+	(*LeaseRevokeRequest)(nil),    // 71: kvd.v1.LeaseRevokeRequest
+	(*LeaseRevokeResponse)(nil),   // 72: kvd.v1.LeaseRevokeResponse
+	(*LeaseGetRequest)(nil),       // 73: kvd.v1.LeaseGetRequest
+	(*LeaseGetResponse)(nil),      // 74: kvd.v1.LeaseGetResponse
+	(*LeaseInfo)(nil),             // 75: kvd.v1.LeaseInfo
+	(*LeaseKeysRequest)(nil),      // 76: kvd.v1.LeaseKeysRequest
+	(*LeaseKeysResponse)(nil),     // 77: kvd.v1.LeaseKeysResponse
+	(*LeaseListRequest)(nil),      // 78: kvd.v1.LeaseListRequest
+	(*LeaseListResponse)(nil),     // 79: kvd.v1.LeaseListResponse
+	(*LockRequest)(nil),           // 80: kvd.v1.LockRequest
+	(*LockResponse)(nil),          // 81: kvd.v1.LockResponse
+	(*LockAwaitRequest)(nil),      // 82: kvd.v1.LockAwaitRequest
+	(*LockAwaitResponse)(nil),     // 83: kvd.v1.LockAwaitResponse
+	(*LockObserveRequest)(nil),    // 84: kvd.v1.LockObserveRequest
+	(*LockGetRequest)(nil),        // 85: kvd.v1.LockGetRequest
+	(*LockState)(nil),             // 86: kvd.v1.LockState
+	(*LockTicket)(nil),            // 87: kvd.v1.LockTicket
+	(*LockListRequest)(nil),       // 88: kvd.v1.LockListRequest
+	(*LockListResponse)(nil),      // 89: kvd.v1.LockListResponse
+	(*Error)(nil),                 // 90: kvd.v1.Error
+	(*ClusterMap)(nil),            // 91: kvd.v1.ClusterMap
+	(*Node)(nil),                  // 92: kvd.v1.Node
+	(*Shard)(nil),                 // 93: kvd.v1.Shard
+	(*Member)(nil),                // 94: kvd.v1.Member
+	(*Wish)(nil),                  // 95: kvd.v1.Wish
+	(*Policy)(nil),                // 96: kvd.v1.Policy
+	(*Move)(nil),                  // 97: kvd.v1.Move
+	(*Space)(nil),                 // 98: kvd.v1.Space
+	(*SlotOverride)(nil),          // 99: kvd.v1.SlotOverride
+	(*GetMapRequest)(nil),         // 100: kvd.v1.GetMapRequest
+	(*GetMapResponse)(nil),        // 101: kvd.v1.GetMapResponse
+	(*ShardLeader)(nil),           // 102: kvd.v1.ShardLeader
+	(*NodeStatusRequest)(nil),     // 103: kvd.v1.NodeStatusRequest
+	(*NodeStatusResponse)(nil),    // 104: kvd.v1.NodeStatusResponse
+	(*ReplicaStatus)(nil),         // 105: kvd.v1.ReplicaStatus
+	(*GetTopRequest)(nil),         // 106: kvd.v1.GetTopRequest
+	(*GetTopResponse)(nil),        // 107: kvd.v1.GetTopResponse
+	(*AllShardLoad)(nil),          // 108: kvd.v1.AllShardLoad
+	(*CallSample)(nil),            // 109: kvd.v1.CallSample
+	(*CallUnderWay)(nil),          // 110: kvd.v1.CallUnderWay
+	(*GetSamplesRequest)(nil),     // 111: kvd.v1.GetSamplesRequest
+	(*GetSamplesResponse)(nil),    // 112: kvd.v1.GetSamplesResponse
+	(*Samples)(nil),               // 113: kvd.v1.Samples
+	(*Silence)(nil),               // 114: kvd.v1.Silence
+	(*CheckDiskRequest)(nil),      // 115: kvd.v1.CheckDiskRequest
+	(*CheckDiskResponse)(nil),     // 116: kvd.v1.CheckDiskResponse
+	(*ShardRevisionRequest)(nil),  // 117: kvd.v1.ShardRevisionRequest
+	(*ShardRevisionResponse)(nil), // 118: kvd.v1.ShardRevisionResponse
+	(*DigestRequest)(nil),         // 119: kvd.v1.DigestRequest
+	(*DigestResponse)(nil),        // 120: kvd.v1.DigestResponse
+	(*GetStateRequest)(nil),       // 121: kvd.v1.GetStateRequest
+	(*GetStateResponse)(nil),      // 122: kvd.v1.GetStateResponse
+	(*ClusterState)(nil),          // 123: kvd.v1.ClusterState
+	(*NodeState)(nil),             // 124: kvd.v1.NodeState
+	(*OpenWork)(nil),              // 125: kvd.v1.OpenWork
+	(*SetWishRequest)(nil),        // 126: kvd.v1.SetWishRequest
+	(*SetWishResponse)(nil),       // 127: kvd.v1.SetWishResponse
+	(*SetPolicyRequest)(nil),      // 128: kvd.v1.SetPolicyRequest
+	(*PolicyChange)(nil),          // 129: kvd.v1.PolicyChange
+	(*SetPolicyResponse)(nil),     // 130: kvd.v1.SetPolicyResponse
+	(*SetShardsRequest)(nil),      // 131: kvd.v1.SetShardsRequest
+	(*SetShardsResponse)(nil),     // 132: kvd.v1.SetShardsResponse
+	(*CreateSpaceRequest)(nil),    // 133: kvd.v1.CreateSpaceRequest
+	(*CreateSpaceResponse)(nil),   // 134: kvd.v1.CreateSpaceResponse
+	(*FinishUpgradeRequest)(nil),  // 135: kvd.v1.FinishUpgradeRequest
+	(*FinishUpgradeResponse)(nil), // 136: kvd.v1.FinishUpgradeResponse
 }
 var file_kvdpb_kvd_proto_depIdxs = []int32{
 	7,   // 0: kvd.v1.ResponseHeader.took:type_name -> kvd.v1.Took
 	10,  // 1: kvd.v1.WriteOp.put:type_name -> kvd.v1.PutOp
 	11,  // 2: kvd.v1.WriteOp.delete:type_name -> kvd.v1.DeleteOp
-	19,  // 3: kvd.v1.WriteOp.lock:type_name -> kvd.v1.LockOp
+	21,  // 3: kvd.v1.WriteOp.lock:type_name -> kvd.v1.LockOp
 	9,   // 4: kvd.v1.WriteResult.prev:type_name -> kvd.v1.KeyValue
-	88,  // 5: kvd.v1.WriteResult.error:type_name -> kvd.v1.Error
-	39,  // 6: kvd.v1.WriteResult.txn:type_name -> kvd.v1.TxnResponse
-	23,  // 7: kvd.v1.WriteResult.lock:type_name -> kvd.v1.LockResult
+	90,  // 5: kvd.v1.WriteResult.error:type_name -> kvd.v1.Error
+	41,  // 6: kvd.v1.WriteResult.txn:type_name -> kvd.v1.TxnResponse
+	25,  // 7: kvd.v1.WriteResult.lock:type_name -> kvd.v1.LockResult
 	9,   // 8: kvd.v1.GetResult.kv:type_name -> kvd.v1.KeyValue
-	88,  // 9: kvd.v1.GetResult.error:type_name -> kvd.v1.Error
-	5,   // 10: kvd.v1.BatchRequest.header:type_name -> kvd.v1.Header
-	13,  // 11: kvd.v1.BatchRequest.writes:type_name -> kvd.v1.WriteOp
-	12,  // 12: kvd.v1.BatchRequest.gets:type_name -> kvd.v1.GetOp
-	6,   // 13: kvd.v1.BatchResponse.header:type_name -> kvd.v1.ResponseHeader
-	88,  // 14: kvd.v1.BatchResponse.error:type_name -> kvd.v1.Error
-	14,  // 15: kvd.v1.BatchResponse.writes:type_name -> kvd.v1.WriteResult
-	15,  // 16: kvd.v1.BatchResponse.gets:type_name -> kvd.v1.GetResult
-	18,  // 17: kvd.v1.BatchResponse.kept:type_name -> kvd.v1.KeepAliveResult
-	88,  // 18: kvd.v1.KeepAliveResult.error:type_name -> kvd.v1.Error
-	20,  // 19: kvd.v1.LockOp.acquire:type_name -> kvd.v1.LockAcquire
-	21,  // 20: kvd.v1.LockOp.release:type_name -> kvd.v1.LockRelease
-	22,  // 21: kvd.v1.LockOp.update:type_name -> kvd.v1.LockUpdate
-	5,   // 22: kvd.v1.PutRequest.header:type_name -> kvd.v1.Header
-	8,   // 23: kvd.v1.PutRequest.attempt:type_name -> kvd.v1.Attempt
-	10,  // 24: kvd.v1.PutRequest.op:type_name -> kvd.v1.PutOp
-	6,   // 25: kvd.v1.PutResponse.header:type_name -> kvd.v1.ResponseHeader
-	9,   // 26: kvd.v1.PutResponse.prev:type_name -> kvd.v1.KeyValue
-	5,   // 27: kvd.v1.GetRequest.header:type_name -> kvd.v1.Header
-	12,  // 28: kvd.v1.GetRequest.op:type_name -> kvd.v1.GetOp
-	6,   // 29: kvd.v1.GetResponse.header:type_name -> kvd.v1.ResponseHeader
-	9,   // 30: kvd.v1.GetResponse.kv:type_name -> kvd.v1.KeyValue
-	5,   // 31: kvd.v1.DeleteRequest.header:type_name -> kvd.v1.Header
-	8,   // 32: kvd.v1.DeleteRequest.attempt:type_name -> kvd.v1.Attempt
-	11,  // 33: kvd.v1.DeleteRequest.op:type_name -> kvd.v1.DeleteOp
-	6,   // 34: kvd.v1.DeleteResponse.header:type_name -> kvd.v1.ResponseHeader
-	9,   // 35: kvd.v1.DeleteResponse.prev:type_name -> kvd.v1.KeyValue
-	5,   // 36: kvd.v1.DeleteRangeRequest.header:type_name -> kvd.v1.Header
-	8,   // 37: kvd.v1.DeleteRangeRequest.attempt:type_name -> kvd.v1.Attempt
-	6,   // 38: kvd.v1.DeleteRangeResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 39: kvd.v1.TxnRequest.header:type_name -> kvd.v1.Header
-	8,   // 40: kvd.v1.TxnRequest.attempt:type_name -> kvd.v1.Attempt
-	34,  // 41: kvd.v1.TxnRequest.compares:type_name -> kvd.v1.Compare
-	36,  // 42: kvd.v1.TxnRequest.then:type_name -> kvd.v1.TxnOp
-	36,  // 43: kvd.v1.TxnRequest.otherwise:type_name -> kvd.v1.TxnOp
-	33,  // 44: kvd.v1.TxnRequest.fences:type_name -> kvd.v1.Fence
-	0,   // 45: kvd.v1.Compare.relation:type_name -> kvd.v1.Relation
-	35,  // 46: kvd.v1.Compare.unchanged:type_name -> kvd.v1.Unchanged
-	10,  // 47: kvd.v1.TxnOp.put:type_name -> kvd.v1.PutOp
-	12,  // 48: kvd.v1.TxnOp.get:type_name -> kvd.v1.GetOp
-	11,  // 49: kvd.v1.TxnOp.delete:type_name -> kvd.v1.DeleteOp
-	37,  // 50: kvd.v1.TxnOp.delete_range:type_name -> kvd.v1.DeleteRangeOp
-	38,  // 51: kvd.v1.TxnOp.range:type_name -> kvd.v1.RangeOp
-	6,   // 52: kvd.v1.TxnResponse.header:type_name -> kvd.v1.ResponseHeader
-	46,  // 53: kvd.v1.TxnResponse.results:type_name -> kvd.v1.TxnResult
-	5,   // 54: kvd.v1.ListTxnsRequest.header:type_name -> kvd.v1.Header
-	6,   // 55: kvd.v1.ListTxnsResponse.header:type_name -> kvd.v1.ResponseHeader
-	42,  // 56: kvd.v1.ListTxnsResponse.txns:type_name -> kvd.v1.TxnInfo
-	3,   // 57: kvd.v1.TxnInfo.state:type_name -> kvd.v1.TxnInfo.State
-	5,   // 58: kvd.v1.ResolveTxnsRequest.header:type_name -> kvd.v1.Header
-	6,   // 59: kvd.v1.ResolveTxnsResponse.header:type_name -> kvd.v1.ResponseHeader
-	45,  // 60: kvd.v1.ResolveTxnsResponse.txns:type_name -> kvd.v1.ResolvedTxn
-	9,   // 61: kvd.v1.TxnResult.kv:type_name -> kvd.v1.KeyValue
-	9,   // 62: kvd.v1.TxnResult.kvs:type_name -> kvd.v1.KeyValue
-	88,  // 63: kvd.v1.TxnResult.error:type_name -> kvd.v1.Error
-	5,   // 64: kvd.v1.RangeRequest.header:type_name -> kvd.v1.Header
-	6,   // 65: kvd.v1.RangeResponse.header:type_name -> kvd.v1.ResponseHeader
-	9,   // 66: kvd.v1.RangeResponse.kvs:type_name -> kvd.v1.KeyValue
-	5,   // 67: kvd.v1.HistoryRequest.header:type_name -> kvd.v1.Header
-	6,   // 68: kvd.v1.HistoryResponse.header:type_name -> kvd.v1.ResponseHeader
-	51,  // 69: kvd.v1.HistoryResponse.versions:type_name -> kvd.v1.KeyVersion
-	9,   // 70: kvd.v1.KeyVersion.kv:type_name -> kvd.v1.KeyValue
-	5,   // 71: kvd.v1.HoldRequest.header:type_name -> kvd.v1.Header
-	53,  // 72: kvd.v1.HoldRequest.ranges:type_name -> kvd.v1.KeyRange
-	6,   // 73: kvd.v1.HoldResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 74: kvd.v1.ConfirmRequest.header:type_name -> kvd.v1.Header
-	6,   // 75: kvd.v1.ConfirmResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 76: kvd.v1.WatchRequest.header:type_name -> kvd.v1.Header
-	58,  // 77: kvd.v1.WatchRequest.create:type_name -> kvd.v1.WatchCreate
-	59,  // 78: kvd.v1.WatchRequest.cancel:type_name -> kvd.v1.WatchCancel
-	60,  // 79: kvd.v1.WatchRequest.advance:type_name -> kvd.v1.WatchAdvance
-	6,   // 80: kvd.v1.WatchResponse.header:type_name -> kvd.v1.ResponseHeader
-	62,  // 81: kvd.v1.WatchResponse.events:type_name -> kvd.v1.WatchEvent
-	88,  // 82: kvd.v1.WatchResponse.error:type_name -> kvd.v1.Error
-	9,   // 83: kvd.v1.WatchEvent.kv:type_name -> kvd.v1.KeyValue
-	9,   // 84: kvd.v1.WatchEvent.prev:type_name -> kvd.v1.KeyValue
-	5,   // 85: kvd.v1.CompactRequest.header:type_name -> kvd.v1.Header
-	6,   // 86: kvd.v1.CompactResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 87: kvd.v1.SettleRequest.header:type_name -> kvd.v1.Header
-	6,   // 88: kvd.v1.SettleResponse.header:type_name -> kvd.v1.ResponseHeader
-	14,  // 89: kvd.v1.SettleResponse.result:type_name -> kvd.v1.WriteResult
-	5,   // 90: kvd.v1.LeaseGrantRequest.header:type_name -> kvd.v1.Header
-	8,   // 91: kvd.v1.LeaseGrantRequest.attempt:type_name -> kvd.v1.Attempt
-	6,   // 92: kvd.v1.LeaseGrantResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 93: kvd.v1.LeaseRevokeRequest.header:type_name -> kvd.v1.Header
-	8,   // 94: kvd.v1.LeaseRevokeRequest.attempt:type_name -> kvd.v1.Attempt
-	6,   // 95: kvd.v1.LeaseRevokeResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 96: kvd.v1.LeaseGetRequest.header:type_name -> kvd.v1.Header
-	6,   // 97: kvd.v1.LeaseGetResponse.header:type_name -> kvd.v1.ResponseHeader
-	73,  // 98: kvd.v1.LeaseGetResponse.lease:type_name -> kvd.v1.LeaseInfo
-	5,   // 99: kvd.v1.LeaseKeysRequest.header:type_name -> kvd.v1.Header
-	6,   // 100: kvd.v1.LeaseKeysResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 101: kvd.v1.LeaseListRequest.header:type_name -> kvd.v1.Header
-	6,   // 102: kvd.v1.LeaseListResponse.header:type_name -> kvd.v1.ResponseHeader
-	73,  // 103: kvd.v1.LeaseListResponse.leases:type_name -> kvd.v1.LeaseInfo
-	5,   // 104: kvd.v1.LockRequest.header:type_name -> kvd.v1.Header
-	8,   // 105: kvd.v1.LockRequest.attempt:type_name -> kvd.v1.Attempt
-	19,  // 106: kvd.v1.LockRequest.op:type_name -> kvd.v1.LockOp
-	6,   // 107: kvd.v1.LockResponse.header:type_name -> kvd.v1.ResponseHeader
-	23,  // 108: kvd.v1.LockResponse.result:type_name -> kvd.v1.LockResult
-	5,   // 109: kvd.v1.LockAwaitRequest.header:type_name -> kvd.v1.Header
-	6,   // 110: kvd.v1.LockAwaitResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 111: kvd.v1.LockObserveRequest.header:type_name -> kvd.v1.Header
-	5,   // 112: kvd.v1.LockGetRequest.header:type_name -> kvd.v1.Header
-	6,   // 113: kvd.v1.LockState.header:type_name -> kvd.v1.ResponseHeader
-	85,  // 114: kvd.v1.LockState.tickets:type_name -> kvd.v1.LockTicket
-	5,   // 115: kvd.v1.LockListRequest.header:type_name -> kvd.v1.Header
-	6,   // 116: kvd.v1.LockListResponse.header:type_name -> kvd.v1.ResponseHeader
-	84,  // 117: kvd.v1.LockListResponse.locks:type_name -> kvd.v1.LockState
-	1,   // 118: kvd.v1.Error.reason:type_name -> kvd.v1.Reason
-	2,   // 119: kvd.v1.Error.course:type_name -> kvd.v1.Course
-	90,  // 120: kvd.v1.ClusterMap.nodes:type_name -> kvd.v1.Node
-	91,  // 121: kvd.v1.ClusterMap.shards:type_name -> kvd.v1.Shard
-	97,  // 122: kvd.v1.ClusterMap.overrides:type_name -> kvd.v1.SlotOverride
-	95,  // 123: kvd.v1.ClusterMap.moves:type_name -> kvd.v1.Move
-	92,  // 124: kvd.v1.ClusterMap.meta_members:type_name -> kvd.v1.Member
-	94,  // 125: kvd.v1.ClusterMap.policy:type_name -> kvd.v1.Policy
-	93,  // 126: kvd.v1.ClusterMap.wishes:type_name -> kvd.v1.Wish
-	96,  // 127: kvd.v1.ClusterMap.spaces:type_name -> kvd.v1.Space
-	92,  // 128: kvd.v1.Shard.members:type_name -> kvd.v1.Member
-	4,   // 129: kvd.v1.Wish.state:type_name -> kvd.v1.Wish.State
-	5,   // 130: kvd.v1.GetMapRequest.header:type_name -> kvd.v1.Header
-	6,   // 131: kvd.v1.GetMapResponse.header:type_name -> kvd.v1.ResponseHeader
-	89,  // 132: kvd.v1.GetMapResponse.map:type_name -> kvd.v1.ClusterMap
-	100, // 133: kvd.v1.GetMapResponse.leaders:type_name -> kvd.v1.ShardLeader
-	5,   // 134: kvd.v1.NodeStatusRequest.header:type_name -> kvd.v1.Header
-	6,   // 135: kvd.v1.NodeStatusResponse.header:type_name -> kvd.v1.ResponseHeader
-	103, // 136: kvd.v1.NodeStatusResponse.replicas:type_name -> kvd.v1.ReplicaStatus
-	5,   // 137: kvd.v1.GetTopRequest.header:type_name -> kvd.v1.Header
-	6,   // 138: kvd.v1.GetTopResponse.header:type_name -> kvd.v1.ResponseHeader
-	107, // 139: kvd.v1.GetTopResponse.samples:type_name -> kvd.v1.CallSample
-	108, // 140: kvd.v1.GetTopResponse.under_way:type_name -> kvd.v1.CallUnderWay
-	106, // 141: kvd.v1.GetTopResponse.all_shards:type_name -> kvd.v1.AllShardLoad
-	5,   // 142: kvd.v1.GetSamplesRequest.header:type_name -> kvd.v1.Header
-	6,   // 143: kvd.v1.GetSamplesResponse.header:type_name -> kvd.v1.ResponseHeader
-	111, // 144: kvd.v1.GetSamplesResponse.samples:type_name -> kvd.v1.Samples
-	112, // 145: kvd.v1.GetSamplesResponse.silences:type_name -> kvd.v1.Silence
-	5,   // 146: kvd.v1.CheckDiskRequest.header:type_name -> kvd.v1.Header
-	5,   // 147: kvd.v1.ShardRevisionRequest.header:type_name -> kvd.v1.Header
-	6,   // 148: kvd.v1.ShardRevisionResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 149: kvd.v1.DigestRequest.header:type_name -> kvd.v1.Header
-	6,   // 150: kvd.v1.DigestResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 151: kvd.v1.GetStateRequest.header:type_name -> kvd.v1.Header
-	6,   // 152: kvd.v1.GetStateResponse.header:type_name -> kvd.v1.ResponseHeader
-	121, // 153: kvd.v1.GetStateResponse.state:type_name -> kvd.v1.ClusterState
-	122, // 154: kvd.v1.ClusterState.nodes:type_name -> kvd.v1.NodeState
-	123, // 155: kvd.v1.ClusterState.open:type_name -> kvd.v1.OpenWork
-	94,  // 156: kvd.v1.ClusterState.policy:type_name -> kvd.v1.Policy
-	5,   // 157: kvd.v1.SetWishRequest.header:type_name -> kvd.v1.Header
-	4,   // 158: kvd.v1.SetWishRequest.state:type_name -> kvd.v1.Wish.State
-	6,   // 159: kvd.v1.SetWishResponse.header:type_name -> kvd.v1.ResponseHeader
-	123, // 160: kvd.v1.SetWishResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 161: kvd.v1.SetPolicyRequest.header:type_name -> kvd.v1.Header
-	127, // 162: kvd.v1.SetPolicyRequest.change:type_name -> kvd.v1.PolicyChange
-	6,   // 163: kvd.v1.SetPolicyResponse.header:type_name -> kvd.v1.ResponseHeader
-	94,  // 164: kvd.v1.SetPolicyResponse.policy:type_name -> kvd.v1.Policy
-	123, // 165: kvd.v1.SetPolicyResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 166: kvd.v1.SetShardsRequest.header:type_name -> kvd.v1.Header
-	6,   // 167: kvd.v1.SetShardsResponse.header:type_name -> kvd.v1.ResponseHeader
-	123, // 168: kvd.v1.SetShardsResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 169: kvd.v1.CreateSpaceRequest.header:type_name -> kvd.v1.Header
-	6,   // 170: kvd.v1.CreateSpaceResponse.header:type_name -> kvd.v1.ResponseHeader
-	96,  // 171: kvd.v1.CreateSpaceResponse.space:type_name -> kvd.v1.Space
-	5,   // 172: kvd.v1.FinishUpgradeRequest.header:type_name -> kvd.v1.Header
-	6,   // 173: kvd.v1.FinishUpgradeResponse.header:type_name -> kvd.v1.ResponseHeader
-	16,  // 174: kvd.v1.KV.Batch:input_type -> kvd.v1.BatchRequest
-	24,  // 175: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	26,  // 176: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	28,  // 177: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	30,  // 178: kvd.v1.KV.DeleteRange:input_type -> kvd.v1.DeleteRangeRequest
-	32,  // 179: kvd.v1.KV.Txn:input_type -> kvd.v1.TxnRequest
-	47,  // 180: kvd.v1.KV.Range:input_type -> kvd.v1.RangeRequest
-	49,  // 181: kvd.v1.KV.History:input_type -> kvd.v1.HistoryRequest
-	52,  // 182: kvd.v1.KV.Hold:input_type -> kvd.v1.HoldRequest
-	55,  // 183: kvd.v1.KV.Confirm:input_type -> kvd.v1.ConfirmRequest
-	57,  // 184: kvd.v1.KV.Watch:input_type -> kvd.v1.WatchRequest
-	63,  // 185: kvd.v1.KV.Compact:input_type -> kvd.v1.CompactRequest
-	40,  // 186: kvd.v1.KV.ListTxns:input_type -> kvd.v1.ListTxnsRequest
-	43,  // 187: kvd.v1.KV.ResolveTxns:input_type -> kvd.v1.ResolveTxnsRequest
-	65,  // 188: kvd.v1.KV.Settle:input_type -> kvd.v1.SettleRequest
-	98,  // 189: kvd.v1.Cluster.GetMap:input_type -> kvd.v1.GetMapRequest
-	101, // 190: kvd.v1.Cluster.NodeStatus:input_type -> kvd.v1.NodeStatusRequest
-	109, // 191: kvd.v1.Cluster.GetSamples:input_type -> kvd.v1.GetSamplesRequest
-	104, // 192: kvd.v1.Cluster.GetTop:input_type -> kvd.v1.GetTopRequest
-	113, // 193: kvd.v1.Cluster.CheckDisk:input_type -> kvd.v1.CheckDiskRequest
-	115, // 194: kvd.v1.Cluster.ShardRevision:input_type -> kvd.v1.ShardRevisionRequest
-	117, // 195: kvd.v1.Cluster.Digest:input_type -> kvd.v1.DigestRequest
-	119, // 196: kvd.v1.Cluster.GetState:input_type -> kvd.v1.GetStateRequest
-	124, // 197: kvd.v1.Cluster.SetWish:input_type -> kvd.v1.SetWishRequest
-	126, // 198: kvd.v1.Cluster.SetPolicy:input_type -> kvd.v1.SetPolicyRequest
-	133, // 199: kvd.v1.Cluster.FinishUpgrade:input_type -> kvd.v1.FinishUpgradeRequest
-	129, // 200: kvd.v1.Cluster.SetShards:input_type -> kvd.v1.SetShardsRequest
-	131, // 201: kvd.v1.Cluster.CreateSpace:input_type -> kvd.v1.CreateSpaceRequest
-	67,  // 202: kvd.v1.Lease.Grant:input_type -> kvd.v1.LeaseGrantRequest
-	69,  // 203: kvd.v1.Lease.Revoke:input_type -> kvd.v1.LeaseRevokeRequest
-	71,  // 204: kvd.v1.Lease.Get:input_type -> kvd.v1.LeaseGetRequest
-	74,  // 205: kvd.v1.Lease.Keys:input_type -> kvd.v1.LeaseKeysRequest
-	76,  // 206: kvd.v1.Lease.List:input_type -> kvd.v1.LeaseListRequest
-	78,  // 207: kvd.v1.Lock.Write:input_type -> kvd.v1.LockRequest
-	80,  // 208: kvd.v1.Lock.Await:input_type -> kvd.v1.LockAwaitRequest
-	82,  // 209: kvd.v1.Lock.Observe:input_type -> kvd.v1.LockObserveRequest
-	83,  // 210: kvd.v1.Lock.Get:input_type -> kvd.v1.LockGetRequest
-	86,  // 211: kvd.v1.Lock.List:input_type -> kvd.v1.LockListRequest
-	17,  // 212: kvd.v1.KV.Batch:output_type -> kvd.v1.BatchResponse
-	25,  // 213: kvd.v1.KV.Put:output_type -> kvd.v1.PutResponse
-	27,  // 214: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	29,  // 215: kvd.v1.KV.Delete:output_type -> kvd.v1.DeleteResponse
-	31,  // 216: kvd.v1.KV.DeleteRange:output_type -> kvd.v1.DeleteRangeResponse
-	39,  // 217: kvd.v1.KV.Txn:output_type -> kvd.v1.TxnResponse
-	48,  // 218: kvd.v1.KV.Range:output_type -> kvd.v1.RangeResponse
-	50,  // 219: kvd.v1.KV.History:output_type -> kvd.v1.HistoryResponse
-	54,  // 220: kvd.v1.KV.Hold:output_type -> kvd.v1.HoldResponse
-	56,  // 221: kvd.v1.KV.Confirm:output_type -> kvd.v1.ConfirmResponse
-	61,  // 222: kvd.v1.KV.Watch:output_type -> kvd.v1.WatchResponse
-	64,  // 223: kvd.v1.KV.Compact:output_type -> kvd.v1.CompactResponse
-	41,  // 224: kvd.v1.KV.ListTxns:output_type -> kvd.v1.ListTxnsResponse
-	44,  // 225: kvd.v1.KV.ResolveTxns:output_type -> kvd.v1.ResolveTxnsResponse
-	66,  // 226: kvd.v1.KV.Settle:output_type -> kvd.v1.SettleResponse
-	99,  // 227: kvd.v1.Cluster.GetMap:output_type -> kvd.v1.GetMapResponse
-	102, // 228: kvd.v1.Cluster.NodeStatus:output_type -> kvd.v1.NodeStatusResponse
-	110, // 229: kvd.v1.Cluster.GetSamples:output_type -> kvd.v1.GetSamplesResponse
-	105, // 230: kvd.v1.Cluster.GetTop:output_type -> kvd.v1.GetTopResponse
-	114, // 231: kvd.v1.Cluster.CheckDisk:output_type -> kvd.v1.CheckDiskResponse
-	116, // 232: kvd.v1.Cluster.ShardRevision:output_type -> kvd.v1.ShardRevisionResponse
-	118, // 233: kvd.v1.Cluster.Digest:output_type -> kvd.v1.DigestResponse
-	120, // 234: kvd.v1.Cluster.GetState:output_type -> kvd.v1.GetStateResponse
-	125, // 235: kvd.v1.Cluster.SetWish:output_type -> kvd.v1.SetWishResponse
-	128, // 236: kvd.v1.Cluster.SetPolicy:output_type -> kvd.v1.SetPolicyResponse
-	134, // 237: kvd.v1.Cluster.FinishUpgrade:output_type -> kvd.v1.FinishUpgradeResponse
-	130, // 238: kvd.v1.Cluster.SetShards:output_type -> kvd.v1.SetShardsResponse
-	132, // 239: kvd.v1.Cluster.CreateSpace:output_type -> kvd.v1.CreateSpaceResponse
-	68,  // 240: kvd.v1.Lease.Grant:output_type -> kvd.v1.LeaseGrantResponse
-	70,  // 241: kvd.v1.Lease.Revoke:output_type -> kvd.v1.LeaseRevokeResponse
-	72,  // 242: kvd.v1.Lease.Get:output_type -> kvd.v1.LeaseGetResponse
-	75,  // 243: kvd.v1.Lease.Keys:output_type -> kvd.v1.LeaseKeysResponse
-	77,  // 244: kvd.v1.Lease.List:output_type -> kvd.v1.LeaseListResponse
-	79,  // 245: kvd.v1.Lock.Write:output_type -> kvd.v1.LockResponse
-	81,  // 246: kvd.v1.Lock.Await:output_type -> kvd.v1.LockAwaitResponse
-	84,  // 247: kvd.v1.Lock.Observe:output_type -> kvd.v1.LockState
-	84,  // 248: kvd.v1.Lock.Get:output_type -> kvd.v1.LockState
-	87,  // 249: kvd.v1.Lock.List:output_type -> kvd.v1.LockListResponse
-	212, // [212:250] is the sub-list for method output_type
-	174, // [174:212] is the sub-list for method input_type
-	174, // [174:174] is the sub-list for extension type_name
-	174, // [174:174] is the sub-list for extension extendee
-	0,   // [0:174] is the sub-list for field type_name
+	90,  // 9: kvd.v1.GetResult.error:type_name -> kvd.v1.Error
+	5,   // 10: kvd.v1.ShardRead.header:type_name -> kvd.v1.Header
+	90,  // 11: kvd.v1.ShardReadResult.error:type_name -> kvd.v1.Error
+	9,   // 12: kvd.v1.ShardReadResult.kvs:type_name -> kvd.v1.KeyValue
+	5,   // 13: kvd.v1.BatchRequest.header:type_name -> kvd.v1.Header
+	13,  // 14: kvd.v1.BatchRequest.writes:type_name -> kvd.v1.WriteOp
+	12,  // 15: kvd.v1.BatchRequest.gets:type_name -> kvd.v1.GetOp
+	16,  // 16: kvd.v1.BatchRequest.reads:type_name -> kvd.v1.ShardRead
+	6,   // 17: kvd.v1.BatchResponse.header:type_name -> kvd.v1.ResponseHeader
+	90,  // 18: kvd.v1.BatchResponse.error:type_name -> kvd.v1.Error
+	14,  // 19: kvd.v1.BatchResponse.writes:type_name -> kvd.v1.WriteResult
+	15,  // 20: kvd.v1.BatchResponse.gets:type_name -> kvd.v1.GetResult
+	20,  // 21: kvd.v1.BatchResponse.kept:type_name -> kvd.v1.KeepAliveResult
+	17,  // 22: kvd.v1.BatchResponse.reads:type_name -> kvd.v1.ShardReadResult
+	90,  // 23: kvd.v1.KeepAliveResult.error:type_name -> kvd.v1.Error
+	22,  // 24: kvd.v1.LockOp.acquire:type_name -> kvd.v1.LockAcquire
+	23,  // 25: kvd.v1.LockOp.release:type_name -> kvd.v1.LockRelease
+	24,  // 26: kvd.v1.LockOp.update:type_name -> kvd.v1.LockUpdate
+	5,   // 27: kvd.v1.PutRequest.header:type_name -> kvd.v1.Header
+	8,   // 28: kvd.v1.PutRequest.attempt:type_name -> kvd.v1.Attempt
+	10,  // 29: kvd.v1.PutRequest.op:type_name -> kvd.v1.PutOp
+	6,   // 30: kvd.v1.PutResponse.header:type_name -> kvd.v1.ResponseHeader
+	9,   // 31: kvd.v1.PutResponse.prev:type_name -> kvd.v1.KeyValue
+	5,   // 32: kvd.v1.GetRequest.header:type_name -> kvd.v1.Header
+	12,  // 33: kvd.v1.GetRequest.op:type_name -> kvd.v1.GetOp
+	6,   // 34: kvd.v1.GetResponse.header:type_name -> kvd.v1.ResponseHeader
+	9,   // 35: kvd.v1.GetResponse.kv:type_name -> kvd.v1.KeyValue
+	5,   // 36: kvd.v1.DeleteRequest.header:type_name -> kvd.v1.Header
+	8,   // 37: kvd.v1.DeleteRequest.attempt:type_name -> kvd.v1.Attempt
+	11,  // 38: kvd.v1.DeleteRequest.op:type_name -> kvd.v1.DeleteOp
+	6,   // 39: kvd.v1.DeleteResponse.header:type_name -> kvd.v1.ResponseHeader
+	9,   // 40: kvd.v1.DeleteResponse.prev:type_name -> kvd.v1.KeyValue
+	5,   // 41: kvd.v1.DeleteRangeRequest.header:type_name -> kvd.v1.Header
+	8,   // 42: kvd.v1.DeleteRangeRequest.attempt:type_name -> kvd.v1.Attempt
+	6,   // 43: kvd.v1.DeleteRangeResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 44: kvd.v1.TxnRequest.header:type_name -> kvd.v1.Header
+	8,   // 45: kvd.v1.TxnRequest.attempt:type_name -> kvd.v1.Attempt
+	36,  // 46: kvd.v1.TxnRequest.compares:type_name -> kvd.v1.Compare
+	38,  // 47: kvd.v1.TxnRequest.then:type_name -> kvd.v1.TxnOp
+	38,  // 48: kvd.v1.TxnRequest.otherwise:type_name -> kvd.v1.TxnOp
+	35,  // 49: kvd.v1.TxnRequest.fences:type_name -> kvd.v1.Fence
+	0,   // 50: kvd.v1.Compare.relation:type_name -> kvd.v1.Relation
+	37,  // 51: kvd.v1.Compare.unchanged:type_name -> kvd.v1.Unchanged
+	10,  // 52: kvd.v1.TxnOp.put:type_name -> kvd.v1.PutOp
+	12,  // 53: kvd.v1.TxnOp.get:type_name -> kvd.v1.GetOp
+	11,  // 54: kvd.v1.TxnOp.delete:type_name -> kvd.v1.DeleteOp
+	39,  // 55: kvd.v1.TxnOp.delete_range:type_name -> kvd.v1.DeleteRangeOp
+	40,  // 56: kvd.v1.TxnOp.range:type_name -> kvd.v1.RangeOp
+	6,   // 57: kvd.v1.TxnResponse.header:type_name -> kvd.v1.ResponseHeader
+	48,  // 58: kvd.v1.TxnResponse.results:type_name -> kvd.v1.TxnResult
+	5,   // 59: kvd.v1.ListTxnsRequest.header:type_name -> kvd.v1.Header
+	6,   // 60: kvd.v1.ListTxnsResponse.header:type_name -> kvd.v1.ResponseHeader
+	44,  // 61: kvd.v1.ListTxnsResponse.txns:type_name -> kvd.v1.TxnInfo
+	3,   // 62: kvd.v1.TxnInfo.state:type_name -> kvd.v1.TxnInfo.State
+	5,   // 63: kvd.v1.ResolveTxnsRequest.header:type_name -> kvd.v1.Header
+	6,   // 64: kvd.v1.ResolveTxnsResponse.header:type_name -> kvd.v1.ResponseHeader
+	47,  // 65: kvd.v1.ResolveTxnsResponse.txns:type_name -> kvd.v1.ResolvedTxn
+	9,   // 66: kvd.v1.TxnResult.kv:type_name -> kvd.v1.KeyValue
+	9,   // 67: kvd.v1.TxnResult.kvs:type_name -> kvd.v1.KeyValue
+	90,  // 68: kvd.v1.TxnResult.error:type_name -> kvd.v1.Error
+	5,   // 69: kvd.v1.RangeRequest.header:type_name -> kvd.v1.Header
+	6,   // 70: kvd.v1.RangeResponse.header:type_name -> kvd.v1.ResponseHeader
+	9,   // 71: kvd.v1.RangeResponse.kvs:type_name -> kvd.v1.KeyValue
+	5,   // 72: kvd.v1.HistoryRequest.header:type_name -> kvd.v1.Header
+	6,   // 73: kvd.v1.HistoryResponse.header:type_name -> kvd.v1.ResponseHeader
+	53,  // 74: kvd.v1.HistoryResponse.versions:type_name -> kvd.v1.KeyVersion
+	9,   // 75: kvd.v1.KeyVersion.kv:type_name -> kvd.v1.KeyValue
+	5,   // 76: kvd.v1.HoldRequest.header:type_name -> kvd.v1.Header
+	55,  // 77: kvd.v1.HoldRequest.ranges:type_name -> kvd.v1.KeyRange
+	6,   // 78: kvd.v1.HoldResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 79: kvd.v1.ConfirmRequest.header:type_name -> kvd.v1.Header
+	6,   // 80: kvd.v1.ConfirmResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 81: kvd.v1.WatchRequest.header:type_name -> kvd.v1.Header
+	60,  // 82: kvd.v1.WatchRequest.create:type_name -> kvd.v1.WatchCreate
+	61,  // 83: kvd.v1.WatchRequest.cancel:type_name -> kvd.v1.WatchCancel
+	62,  // 84: kvd.v1.WatchRequest.advance:type_name -> kvd.v1.WatchAdvance
+	6,   // 85: kvd.v1.WatchResponse.header:type_name -> kvd.v1.ResponseHeader
+	64,  // 86: kvd.v1.WatchResponse.events:type_name -> kvd.v1.WatchEvent
+	90,  // 87: kvd.v1.WatchResponse.error:type_name -> kvd.v1.Error
+	9,   // 88: kvd.v1.WatchEvent.kv:type_name -> kvd.v1.KeyValue
+	9,   // 89: kvd.v1.WatchEvent.prev:type_name -> kvd.v1.KeyValue
+	5,   // 90: kvd.v1.CompactRequest.header:type_name -> kvd.v1.Header
+	6,   // 91: kvd.v1.CompactResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 92: kvd.v1.SettleRequest.header:type_name -> kvd.v1.Header
+	6,   // 93: kvd.v1.SettleResponse.header:type_name -> kvd.v1.ResponseHeader
+	14,  // 94: kvd.v1.SettleResponse.result:type_name -> kvd.v1.WriteResult
+	5,   // 95: kvd.v1.LeaseGrantRequest.header:type_name -> kvd.v1.Header
+	8,   // 96: kvd.v1.LeaseGrantRequest.attempt:type_name -> kvd.v1.Attempt
+	6,   // 97: kvd.v1.LeaseGrantResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 98: kvd.v1.LeaseRevokeRequest.header:type_name -> kvd.v1.Header
+	8,   // 99: kvd.v1.LeaseRevokeRequest.attempt:type_name -> kvd.v1.Attempt
+	6,   // 100: kvd.v1.LeaseRevokeResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 101: kvd.v1.LeaseGetRequest.header:type_name -> kvd.v1.Header
+	6,   // 102: kvd.v1.LeaseGetResponse.header:type_name -> kvd.v1.ResponseHeader
+	75,  // 103: kvd.v1.LeaseGetResponse.lease:type_name -> kvd.v1.LeaseInfo
+	5,   // 104: kvd.v1.LeaseKeysRequest.header:type_name -> kvd.v1.Header
+	6,   // 105: kvd.v1.LeaseKeysResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 106: kvd.v1.LeaseListRequest.header:type_name -> kvd.v1.Header
+	6,   // 107: kvd.v1.LeaseListResponse.header:type_name -> kvd.v1.ResponseHeader
+	75,  // 108: kvd.v1.LeaseListResponse.leases:type_name -> kvd.v1.LeaseInfo
+	5,   // 109: kvd.v1.LockRequest.header:type_name -> kvd.v1.Header
+	8,   // 110: kvd.v1.LockRequest.attempt:type_name -> kvd.v1.Attempt
+	21,  // 111: kvd.v1.LockRequest.op:type_name -> kvd.v1.LockOp
+	6,   // 112: kvd.v1.LockResponse.header:type_name -> kvd.v1.ResponseHeader
+	25,  // 113: kvd.v1.LockResponse.result:type_name -> kvd.v1.LockResult
+	5,   // 114: kvd.v1.LockAwaitRequest.header:type_name -> kvd.v1.Header
+	6,   // 115: kvd.v1.LockAwaitResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 116: kvd.v1.LockObserveRequest.header:type_name -> kvd.v1.Header
+	5,   // 117: kvd.v1.LockGetRequest.header:type_name -> kvd.v1.Header
+	6,   // 118: kvd.v1.LockState.header:type_name -> kvd.v1.ResponseHeader
+	87,  // 119: kvd.v1.LockState.tickets:type_name -> kvd.v1.LockTicket
+	5,   // 120: kvd.v1.LockListRequest.header:type_name -> kvd.v1.Header
+	6,   // 121: kvd.v1.LockListResponse.header:type_name -> kvd.v1.ResponseHeader
+	86,  // 122: kvd.v1.LockListResponse.locks:type_name -> kvd.v1.LockState
+	1,   // 123: kvd.v1.Error.reason:type_name -> kvd.v1.Reason
+	2,   // 124: kvd.v1.Error.course:type_name -> kvd.v1.Course
+	92,  // 125: kvd.v1.ClusterMap.nodes:type_name -> kvd.v1.Node
+	93,  // 126: kvd.v1.ClusterMap.shards:type_name -> kvd.v1.Shard
+	99,  // 127: kvd.v1.ClusterMap.overrides:type_name -> kvd.v1.SlotOverride
+	97,  // 128: kvd.v1.ClusterMap.moves:type_name -> kvd.v1.Move
+	94,  // 129: kvd.v1.ClusterMap.meta_members:type_name -> kvd.v1.Member
+	96,  // 130: kvd.v1.ClusterMap.policy:type_name -> kvd.v1.Policy
+	95,  // 131: kvd.v1.ClusterMap.wishes:type_name -> kvd.v1.Wish
+	98,  // 132: kvd.v1.ClusterMap.spaces:type_name -> kvd.v1.Space
+	94,  // 133: kvd.v1.Shard.members:type_name -> kvd.v1.Member
+	4,   // 134: kvd.v1.Wish.state:type_name -> kvd.v1.Wish.State
+	5,   // 135: kvd.v1.GetMapRequest.header:type_name -> kvd.v1.Header
+	6,   // 136: kvd.v1.GetMapResponse.header:type_name -> kvd.v1.ResponseHeader
+	91,  // 137: kvd.v1.GetMapResponse.map:type_name -> kvd.v1.ClusterMap
+	102, // 138: kvd.v1.GetMapResponse.leaders:type_name -> kvd.v1.ShardLeader
+	5,   // 139: kvd.v1.NodeStatusRequest.header:type_name -> kvd.v1.Header
+	6,   // 140: kvd.v1.NodeStatusResponse.header:type_name -> kvd.v1.ResponseHeader
+	105, // 141: kvd.v1.NodeStatusResponse.replicas:type_name -> kvd.v1.ReplicaStatus
+	5,   // 142: kvd.v1.GetTopRequest.header:type_name -> kvd.v1.Header
+	6,   // 143: kvd.v1.GetTopResponse.header:type_name -> kvd.v1.ResponseHeader
+	109, // 144: kvd.v1.GetTopResponse.samples:type_name -> kvd.v1.CallSample
+	110, // 145: kvd.v1.GetTopResponse.under_way:type_name -> kvd.v1.CallUnderWay
+	108, // 146: kvd.v1.GetTopResponse.all_shards:type_name -> kvd.v1.AllShardLoad
+	5,   // 147: kvd.v1.GetSamplesRequest.header:type_name -> kvd.v1.Header
+	6,   // 148: kvd.v1.GetSamplesResponse.header:type_name -> kvd.v1.ResponseHeader
+	113, // 149: kvd.v1.GetSamplesResponse.samples:type_name -> kvd.v1.Samples
+	114, // 150: kvd.v1.GetSamplesResponse.silences:type_name -> kvd.v1.Silence
+	5,   // 151: kvd.v1.CheckDiskRequest.header:type_name -> kvd.v1.Header
+	5,   // 152: kvd.v1.ShardRevisionRequest.header:type_name -> kvd.v1.Header
+	6,   // 153: kvd.v1.ShardRevisionResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 154: kvd.v1.DigestRequest.header:type_name -> kvd.v1.Header
+	6,   // 155: kvd.v1.DigestResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 156: kvd.v1.GetStateRequest.header:type_name -> kvd.v1.Header
+	6,   // 157: kvd.v1.GetStateResponse.header:type_name -> kvd.v1.ResponseHeader
+	123, // 158: kvd.v1.GetStateResponse.state:type_name -> kvd.v1.ClusterState
+	124, // 159: kvd.v1.ClusterState.nodes:type_name -> kvd.v1.NodeState
+	125, // 160: kvd.v1.ClusterState.open:type_name -> kvd.v1.OpenWork
+	96,  // 161: kvd.v1.ClusterState.policy:type_name -> kvd.v1.Policy
+	5,   // 162: kvd.v1.SetWishRequest.header:type_name -> kvd.v1.Header
+	4,   // 163: kvd.v1.SetWishRequest.state:type_name -> kvd.v1.Wish.State
+	6,   // 164: kvd.v1.SetWishResponse.header:type_name -> kvd.v1.ResponseHeader
+	125, // 165: kvd.v1.SetWishResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 166: kvd.v1.SetPolicyRequest.header:type_name -> kvd.v1.Header
+	129, // 167: kvd.v1.SetPolicyRequest.change:type_name -> kvd.v1.PolicyChange
+	6,   // 168: kvd.v1.SetPolicyResponse.header:type_name -> kvd.v1.ResponseHeader
+	96,  // 169: kvd.v1.SetPolicyResponse.policy:type_name -> kvd.v1.Policy
+	125, // 170: kvd.v1.SetPolicyResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 171: kvd.v1.SetShardsRequest.header:type_name -> kvd.v1.Header
+	6,   // 172: kvd.v1.SetShardsResponse.header:type_name -> kvd.v1.ResponseHeader
+	125, // 173: kvd.v1.SetShardsResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 174: kvd.v1.CreateSpaceRequest.header:type_name -> kvd.v1.Header
+	6,   // 175: kvd.v1.CreateSpaceResponse.header:type_name -> kvd.v1.ResponseHeader
+	98,  // 176: kvd.v1.CreateSpaceResponse.space:type_name -> kvd.v1.Space
+	5,   // 177: kvd.v1.FinishUpgradeRequest.header:type_name -> kvd.v1.Header
+	6,   // 178: kvd.v1.FinishUpgradeResponse.header:type_name -> kvd.v1.ResponseHeader
+	18,  // 179: kvd.v1.KV.Batch:input_type -> kvd.v1.BatchRequest
+	26,  // 180: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	28,  // 181: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	30,  // 182: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	32,  // 183: kvd.v1.KV.DeleteRange:input_type -> kvd.v1.DeleteRangeRequest
+	34,  // 184: kvd.v1.KV.Txn:input_type -> kvd.v1.TxnRequest
+	49,  // 185: kvd.v1.KV.Range:input_type -> kvd.v1.RangeRequest
+	51,  // 186: kvd.v1.KV.History:input_type -> kvd.v1.HistoryRequest
+	54,  // 187: kvd.v1.KV.Hold:input_type -> kvd.v1.HoldRequest
+	57,  // 188: kvd.v1.KV.Confirm:input_type -> kvd.v1.ConfirmRequest
+	59,  // 189: kvd.v1.KV.Watch:input_type -> kvd.v1.WatchRequest
+	65,  // 190: kvd.v1.KV.Compact:input_type -> kvd.v1.CompactRequest
+	42,  // 191: kvd.v1.KV.ListTxns:input_type -> kvd.v1.ListTxnsRequest
+	45,  // 192: kvd.v1.KV.ResolveTxns:input_type -> kvd.v1.ResolveTxnsRequest
+	67,  // 193: kvd.v1.KV.Settle:input_type -> kvd.v1.SettleRequest
+	100, // 194: kvd.v1.Cluster.GetMap:input_type -> kvd.v1.GetMapRequest
+	103, // 195: kvd.v1.Cluster.NodeStatus:input_type -> kvd.v1.NodeStatusRequest
+	111, // 196: kvd.v1.Cluster.GetSamples:input_type -> kvd.v1.GetSamplesRequest
+	106, // 197: kvd.v1.Cluster.GetTop:input_type -> kvd.v1.GetTopRequest
+	115, // 198: kvd.v1.Cluster.CheckDisk:input_type -> kvd.v1.CheckDiskRequest
+	117, // 199: kvd.v1.Cluster.ShardRevision:input_type -> kvd.v1.ShardRevisionRequest
+	119, // 200: kvd.v1.Cluster.Digest:input_type -> kvd.v1.DigestRequest
+	121, // 201: kvd.v1.Cluster.GetState:input_type -> kvd.v1.GetStateRequest
+	126, // 202: kvd.v1.Cluster.SetWish:input_type -> kvd.v1.SetWishRequest
+	128, // 203: kvd.v1.Cluster.SetPolicy:input_type -> kvd.v1.SetPolicyRequest
+	135, // 204: kvd.v1.Cluster.FinishUpgrade:input_type -> kvd.v1.FinishUpgradeRequest
+	131, // 205: kvd.v1.Cluster.SetShards:input_type -> kvd.v1.SetShardsRequest
+	133, // 206: kvd.v1.Cluster.CreateSpace:input_type -> kvd.v1.CreateSpaceRequest
+	69,  // 207: kvd.v1.Lease.Grant:input_type -> kvd.v1.LeaseGrantRequest
+	71,  // 208: kvd.v1.Lease.Revoke:input_type -> kvd.v1.LeaseRevokeRequest
+	73,  // 209: kvd.v1.Lease.Get:input_type -> kvd.v1.LeaseGetRequest
+	76,  // 210: kvd.v1.Lease.Keys:input_type -> kvd.v1.LeaseKeysRequest
+	78,  // 211: kvd.v1.Lease.List:input_type -> kvd.v1.LeaseListRequest
+	80,  // 212: kvd.v1.Lock.Write:input_type -> kvd.v1.LockRequest
+	82,  // 213: kvd.v1.Lock.Await:input_type -> kvd.v1.LockAwaitRequest
+	84,  // 214: kvd.v1.Lock.Observe:input_type -> kvd.v1.LockObserveRequest
+	85,  // 215: kvd.v1.Lock.Get:input_type -> kvd.v1.LockGetRequest
+	88,  // 216: kvd.v1.Lock.List:input_type -> kvd.v1.LockListRequest
+	19,  // 217: kvd.v1.KV.Batch:output_type -> kvd.v1.BatchResponse
+	27,  // 218: kvd.v1.KV.Put:output_type -> kvd.v1.PutResponse
+	29,  // 219: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	31,  // 220: kvd.v1.KV.Delete:output_type -> kvd.v1.DeleteResponse
+	33,  // 221: kvd.v1.KV.DeleteRange:output_type -> kvd.v1.DeleteRangeResponse
+	41,  // 222: kvd.v1.KV.Txn:output_type -> kvd.v1.TxnResponse
+	50,  // 223: kvd.v1.KV.Range:output_type -> kvd.v1.RangeResponse
+	52,  // 224: kvd.v1.KV.History:output_type -> kvd.v1.HistoryResponse
+	56,  // 225: kvd.v1.KV.Hold:output_type -> kvd.v1.HoldResponse
+	58,  // 226: kvd.v1.KV.Confirm:output_type -> kvd.v1.ConfirmResponse
+	63,  // 227: kvd.v1.KV.Watch:output_type -> kvd.v1.WatchResponse
+	66,  // 228: kvd.v1.KV.Compact:output_type -> kvd.v1.CompactResponse
+	43,  // 229: kvd.v1.KV.ListTxns:output_type -> kvd.v1.ListTxnsResponse
+	46,  // 230: kvd.v1.KV.ResolveTxns:output_type -> kvd.v1.ResolveTxnsResponse
+	68,  // 231: kvd.v1.KV.Settle:output_type -> kvd.v1.SettleResponse
+	101, // 232: kvd.v1.Cluster.GetMap:output_type -> kvd.v1.GetMapResponse
+	104, // 233: kvd.v1.Cluster.NodeStatus:output_type -> kvd.v1.NodeStatusResponse
+	112, // 234: kvd.v1.Cluster.GetSamples:output_type -> kvd.v1.GetSamplesResponse
+	107, // 235: kvd.v1.Cluster.GetTop:output_type -> kvd.v1.GetTopResponse
+	116, // 236: kvd.v1.Cluster.CheckDisk:output_type -> kvd.v1.CheckDiskResponse
+	118, // 237: kvd.v1.Cluster.ShardRevision:output_type -> kvd.v1.ShardRevisionResponse
+	120, // 238: kvd.v1.Cluster.Digest:output_type -> kvd.v1.DigestResponse
+	122, // 239: kvd.v1.Cluster.GetState:output_type -> kvd.v1.GetStateResponse
+	127, // 240: kvd.v1.Cluster.SetWish:output_type -> kvd.v1.SetWishResponse
+	130, // 241: kvd.v1.Cluster.SetPolicy:output_type -> kvd.v1.SetPolicyResponse
+	136, // 242: kvd.v1.Cluster.FinishUpgrade:output_type -> kvd.v1.FinishUpgradeResponse
+	132, // 243: kvd.v1.Cluster.SetShards:output_type -> kvd.v1.SetShardsResponse
+	134, // 244: kvd.v1.Cluster.CreateSpace:output_type -> kvd.v1.CreateSpaceResponse
+	70,  // 245: kvd.v1.Lease.Grant:output_type -> kvd.v1.LeaseGrantResponse
+	72,  // 246: kvd.v1.Lease.Revoke:output_type -> kvd.v1.LeaseRevokeResponse
+	74,  // 247: kvd.v1.Lease.Get:output_type -> kvd.v1.LeaseGetResponse
+	77,  // 248: kvd.v1.Lease.Keys:output_type -> kvd.v1.LeaseKeysResponse
+	79,  // 249: kvd.v1.Lease.List:output_type -> kvd.v1.LeaseListResponse
+	81,  // 250: kvd.v1.Lock.Write:output_type -> kvd.v1.LockResponse
+	83,  // 251: kvd.v1.Lock.Await:output_type -> kvd.v1.LockAwaitResponse
+	86,  // 252: kvd.v1.Lock.Observe:output_type -> kvd.v1.LockState
+	86,  // 253: kvd.v1.Lock.Get:output_type -> kvd.v1.LockState
+	89,  // 254: kvd.v1.Lock.List:output_type -> kvd.v1.LockListResponse
+	217, // [217:255] is the sub-list for method output_type
+	179, // [179:217] is the sub-list for method input_type
+	179, // [179:179] is the sub-list for extension type_name
+	179, // [179:179] is the sub-list for extension extendee
+	0,   // [0:179] is the sub-list for field type_name
 }
 
 func init() { file_kvdpb_kvd_proto_init() }
@@ -11792,12 +12108,13 @@ func file_kvdpb_kvd_proto_init() {
 		(*WriteOp_Txn)(nil),
 		(*WriteOp_Lock)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[14].OneofWrappers = []any{
+	file_kvdpb_kvd_proto_msgTypes[11].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[16].OneofWrappers = []any{
 		(*LockOp_Acquire)(nil),
 		(*LockOp_Release)(nil),
 		(*LockOp_Update)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[29].OneofWrappers = []any{
+	file_kvdpb_kvd_proto_msgTypes[31].OneofWrappers = []any{
 		(*Compare_Value)(nil),
 		(*Compare_Version)(nil),
 		(*Compare_CreateRevision)(nil),
@@ -11805,31 +12122,31 @@ func file_kvdpb_kvd_proto_init() {
 		(*Compare_Lease)(nil),
 		(*Compare_Unchanged)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[30].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[31].OneofWrappers = []any{
+	file_kvdpb_kvd_proto_msgTypes[32].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[33].OneofWrappers = []any{
 		(*TxnOp_Put)(nil),
 		(*TxnOp_Get)(nil),
 		(*TxnOp_Delete)(nil),
 		(*TxnOp_DeleteRange)(nil),
 		(*TxnOp_Range)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[52].OneofWrappers = []any{
+	file_kvdpb_kvd_proto_msgTypes[54].OneofWrappers = []any{
 		(*WatchRequest_Create)(nil),
 		(*WatchRequest_Cancel)(nil),
 		(*WatchRequest_Advance)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[87].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[98].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[109].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[117].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[122].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[89].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[100].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[111].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[119].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[124].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvdpb_kvd_proto_rawDesc), len(file_kvdpb_kvd_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   130,
+			NumMessages:   132,
 			NumExtensions: 0,
 			NumServices:   4,
 		},

@@ -107,6 +107,8 @@ const (
 	PerBranchPrepare = 5
 	// CloseAttachments makes a slot handover close the attachments of ended leases.
 	CloseAttachments = 5
+	// ShardReads in a Batch message read and validate several shards. Earlier releases would reject the message as empty.
+	ShardReads = 5
 	// KeyTTL lets a put grant the lease of its key.
 	KeyTTL = 5
 	// Increment lets a put add to the number in its key.

@@ -35,7 +35,8 @@ var levelFeatures = []string{
 	3: "the ZooKeeper API",
 	4: "long TTLs that keep counting down across leader changes and restarts; immediate restart of canceled slot moves;\n" +
 		"automatic shard creation as nodes join; faster cross-shard transactions",
-	5: "faster increments; key TTLs in transactions and without leftover leases;\n" +
+	5: "faster ranges and cross-shard reads;\n" +
+		"faster increments; key TTLs in transactions and without leftover leases;\n" +
 		"the remaining transaction fixes of 1.1.0 (see docs/operations/upgrades.md)",
 }
 
