@@ -38,5 +38,5 @@ var clientBugs = []bug{
 	{"idle-check-ends-streams", "A client closes a connection as idle although a watch uses it.",
 		testRun{pkg: "client/internal/cluster", pattern: "^TestOpenStreamKeepsConnection$", wantMessage: "the stream ended"}, []edit{{"client/internal/cluster", `
 			- busy := n.activeRPCs.Load() > 0
-			+ if (n.activeRPCs.Load() > 0 && !BUG) || len(n.inFlight) > 0 {`}}},
+			+ busy := n.activeRPCs.Load() > 0 && !BUG`}}},
 }
