@@ -67,6 +67,7 @@ type Identity struct {
 	Node       string // the node that responded
 	TLS        bool   // whether the connection uses TLS
 	ReadOnly   bool   // only administrators may write
+	Demoted    bool   // ReadOnly applies to administrators too, except for mirrors
 }
 
 // AccessMode specifies whether nodes enforce permissions.
@@ -156,7 +157,7 @@ func (a *Admin) WhoAmI(ctx context.Context) (Identity, error) {
 	}
 	return Identity{
 		User: resp.User, Credential: resp.Credential, Roles: resp.Roles, Rights: rightsOf(resp.Grants),
-		Mode: modeOf(resp.Rights), Node: resp.Node, TLS: resp.Tls, ReadOnly: resp.ReadOnly,
+		Mode: modeOf(resp.Rights), Node: resp.Node, TLS: resp.Tls, ReadOnly: resp.ReadOnly, Demoted: resp.Demoted,
 	}, nil
 }
 

@@ -23,7 +23,10 @@ const (
 // GrantOption is an option for Grant.
 type GrantOption interface{ applyGrant(*grantOptions) }
 
-type grantOptions struct{ slot *uint16 }
+type grantOptions struct {
+	slot    *uint16
+	copyFor *string
+}
 
 type forLockOption string
 
@@ -50,7 +53,7 @@ func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOpti
 	}
 	err = c.executeLeaseWrite(ctx, at, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
 		resp, err := kvdpb.NewLeaseClient(t.Conn).Grant(ctx, &kvdpb.LeaseGrantRequest{
-			Header: t.Header, Attempt: a, Slot: uint32(at), TtlMs: uint64(ttl / time.Millisecond),
+			Header: t.Header, Attempt: a, Slot: uint32(at), TtlMs: uint64(ttl / time.Millisecond), CopyFor: o.copyFor,
 		})
 		lease = resp.GetLease()
 		return resp.GetHeader(), err
@@ -102,6 +105,8 @@ type LeaseInfo struct {
 	Revision uint64        // at which it was granted
 	Ending   bool          // the lease has expired or was revoked, and its keys are being deleted
 	ForKey   bool          // the cluster granted the lease for the TTL of one key
+	Owner    string        // user who owns the lease, if any
+	Copy     bool          // a mirror or a restore has granted it in place of another cluster's lease
 	Keys     []string      // attached keys, in order
 	Locks    []string      // locks that the lease holds or waits for
 }
@@ -109,7 +114,7 @@ type LeaseInfo struct {
 func newLeaseInfo(pb *kvdpb.LeaseInfo) LeaseInfo {
 	info := LeaseInfo{
 		ID: pb.Lease, TTL: time.Duration(pb.TtlMs) * time.Millisecond, Left: time.Duration(pb.LeftMs) * time.Millisecond,
-		Revision: pb.Revision, Ending: pb.Ending, ForKey: pb.ForKey,
+		Revision: pb.Revision, Ending: pb.Ending, Owner: pb.Owner, Copy: pb.Copy, ForKey: pb.ForKey,
 	}
 	for _, name := range pb.Locks {
 		info.Locks = append(info.Locks, string(name))
@@ -120,16 +125,7 @@ func newLeaseInfo(pb *kvdpb.LeaseInfo) LeaseInfo {
 // LeaseState returns the remaining TTL of a lease and what is attached to it, up to 10,000 keys per shard. Errors:
 // ErrLeaseNotFound if the lease no longer exists, ErrUnavailable, ErrClusterReplaced and ErrClosed.
 func (c *Client) LeaseState(ctx context.Context, lease uint64) (LeaseInfo, error) {
-	var pb *kvdpb.LeaseInfo
-	err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.OfLease(lease), nil,
-		func(ctx context.Context, t cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-			resp, err := kvdpb.NewLeaseClient(t.Conn).Get(ctx, &kvdpb.LeaseGetRequest{Header: t.Header, Lease: lease})
-			pb = resp.GetLease()
-			return resp.GetHeader(), err
-		})
-	if err == nil && pb == nil {
-		err = &explainedError{Kind: ErrInternal, Message: "the response contains no lease"}
-	}
+	pb, err := c.getLease(ctx, lease)
 	var info LeaseInfo
 	if err == nil {
 		info = newLeaseInfo(pb)
@@ -142,6 +138,20 @@ func (c *Client) LeaseState(ctx context.Context, lease uint64) (LeaseInfo, error
 		return LeaseInfo{}, &Error{Op: "get lease", Err: err}
 	}
 	return info, nil
+}
+
+func (c *Client) getLease(ctx context.Context, lease uint64) (*kvdpb.LeaseInfo, error) {
+	var pb *kvdpb.LeaseInfo
+	err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.OfLease(lease), nil,
+		func(ctx context.Context, t cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+			resp, err := kvdpb.NewLeaseClient(t.Conn).Get(ctx, &kvdpb.LeaseGetRequest{Header: t.Header, Lease: lease})
+			pb = resp.GetLease()
+			return resp.GetHeader(), err
+		})
+	if err == nil && pb == nil {
+		err = &explainedError{Kind: ErrInternal, Message: "the response contains no lease"}
+	}
+	return pb, err
 }
 
 // Lease returns the state of a lease.

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -29,11 +31,21 @@ type RecoveryPlan struct {
 	Torn []TornTxn `json:"torn_transactions"`
 	// MoreTorn is how many more of them the nodes have found.
 	MoreTorn uint64 `json:"more_torn_transactions,omitzero"`
+	// Copies lists the standbys and backups known to the surviving nodes. They may have writes that the recovery loses.
+	Copies []DataCopy `json:"copies,omitzero"`
 
 	// Generation changes with each recovery. The cluster continues at Revision and Epoch.
 	Generation uint64 `json:"generation"`
 	Revision   uint64 `json:"revision"`
 	Epoch      uint64 `json:"epoch"`
+}
+
+// DataCopy is a standby or a backup of the cluster.
+type DataCopy struct {
+	Kind string `json:"kind"` // "standby" or "backup"
+	Name string `json:"name"`
+	// Reported is the last progress that reached a surviving node. The copy may be more recent.
+	Reported time.Time `json:"reported,omitzero"`
 }
 
 // LostNode is a node that the recovery removes.
@@ -72,6 +84,7 @@ type TornTxn struct {
 // if no plan is possible. See ClusterMap for other errors.
 func (a *Admin) PlanRecovery(ctx context.Context) (*RecoveryPlan, error) {
 	plan := new(kvdpb.RecoveryPlan)
+	var copies []DataCopy
 	for range 2 { // with the first plan, the nodes find the transactions that it leaves partially committed
 		survivors, err := a.inspectNodes(ctx, plan)
 		var resp *kvdpb.PlanResponse
@@ -85,11 +98,38 @@ func (a *Admin) PlanRecovery(ctx context.Context) (*RecoveryPlan, error) {
 			return nil, &Error{Op: "plan a recovery", Err: err}
 		}
 		plan = resp.Plan
+		copies = knownCopies(survivors)
 		if len(plan.GetShards()) == 0 {
 			break
 		}
 	}
-	return newRecoveryPlan(plan), nil
+
+	result := newRecoveryPlan(plan)
+	result.Copies = copies
+	return result, nil
+}
+
+// knownCopies returns the standbys and backups that any survivor knows.
+func knownCopies(survivors []survivor) (copies []DataCopy) {
+	revisions := make(map[string]uint64)
+	for _, s := range survivors {
+		for _, note := range s.inspection.Archives {
+			revisions[note.Archive] = max(revisions[note.Archive], note.Revision)
+		}
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(revisions)) {
+		var reported time.Time
+		if revisions[name] > 0 {
+			reported = TimeOf(revisions[name]).UTC()
+		}
+		if standby, ok := strings.CutPrefix(name, kvdpb.MirrorNotePrefix); ok {
+			copies = append(copies, DataCopy{Kind: "standby", Name: standby, Reported: reported})
+		} else if kvdpb.IsBackupNote(name) {
+			copies = append(copies, DataCopy{Kind: "backup", Name: name, Reported: reported})
+		}
+	}
+	return copies
 }
 
 // recoveryRetryPause is the pause between two attempts at a recovery.

@@ -79,6 +79,7 @@ const (
 	entryDedupeFloorTag = 6<<3 | byte(protowire.VarintType)
 	entryKeepSinceTag   = 7<<3 | byte(protowire.VarintType)
 	entryGroupsTag      = 9<<3 | byte(protowire.BytesType)
+	entryLeaseIDsTag    = 11<<3 | byte(protowire.VarintType)
 
 	groupClientTag   = 1<<3 | byte(protowire.Fixed64Type)
 	groupAckedTag    = 2<<3 | byte(protowire.VarintType)
@@ -105,6 +106,8 @@ func (d *decoder) readEntry(body []byte) bool {
 			e.DedupeFloor = r.varint()
 		case entryKeepSinceTag:
 			e.KeepSince = r.varint()
+		case entryLeaseIDsTag:
+			e.LeaseIdsFromRevisions = r.varint() != 0
 		case entryGroupsTag:
 			g := d.groups.allocate()
 			if !d.readGroup(g, r.bytes()) || len(d.groupList) == maxDecoderCommands {

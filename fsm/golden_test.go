@@ -77,6 +77,13 @@ func goldenEntries() map[string]*logpb.Entry {
 	)}}
 	closing := &logpb.Prepare{Id: id, Age: &logpb.Age{Revision: 8}, Txn: &logpb.Txn{}, CloseAttachments: true}
 	entries["close-attachments"] = &logpb.Entry{Groups: []*logpb.Group{group(0, &logpb.Command{Op: &logpb.Command_Prepare{Prepare: closing}})}}
+	copied := put("key", "value")
+	copied.GetPut().Version = 7
+	grantCopy := &logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{TtlMs: 1000, Copy: true}}}
+	entries["succession"] = &logpb.Entry{
+		LeaseIdsFromRevisions: true,
+		Groups:                []*logpb.Group{group(0, copied, &logpb.Command{Op: &logpb.Command_Lease{Lease: grantCopy}})},
+	}
 	entries["txn-decide"] = &logpb.Entry{Groups: []*logpb.Group{group(42, &logpb.Command{Seq: 2, Op: &logpb.Command_Txn{Txn: decide}})}}
 	entries["txn-parts"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{

@@ -126,7 +126,7 @@ func (r *applier) grantLease(op *logpb.LeaseGrant, o *Outcome) {
 		o.Code = Invalid
 		return
 	}
-	id, ok := r.fsm.leases.Grant(uint16(op.Slot), &logpb.Lease{TtlMs: op.TtlMs, Revision: r.rev, Owner: op.Owner}, r.term)
+	id, ok := r.fsm.leases.Grant(uint16(op.Slot), &logpb.Lease{TtlMs: op.TtlMs, Revision: r.rev, Owner: op.Owner, Copy: op.Copy}, r.term)
 	if !ok {
 		o.Code = LimitReached
 		return

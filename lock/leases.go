@@ -17,6 +17,9 @@ import (
 const (
 	// MaxLeases bounds the leases of a shard.
 	MaxLeases = 1 << 20
+	// revisionShift fits a revision (53 bits) into the number of a lease (50 bits).
+	revisionShift = 3
+	// Below level.Succession, numbers only count up.
 	// A recovery from a lost quorum continues Raft terms at the next multiple of 2^termEraBits, and may lose
 	// the last leases. So the numbers of leases then continue at the next multiple of 2^numberEraBits.
 	// Otherwise a client could take a new lease for its lost one.
@@ -49,6 +52,7 @@ type LeaseInfo struct {
 	Slots         []uint32 // slots that may have attachments; must not be modified
 	Owner         uint64   // id of the user who owns the lease; 0: nobody
 	ElapsedMs     uint64   // of the TTL, according to the lease's checkpoint; 0: there is none
+	Copy          bool     // it replaces a lease of another cluster
 	Aging         bool     // ElapsedMs rises with the lease clock
 }
 
@@ -57,6 +61,8 @@ type Leases struct {
 	records     Records
 	wakes       pendingWakes
 	attachments attachments
+
+	idsFromRevisions bool // of the entry that is being applied
 
 	mu          sync.RWMutex // guards the fields below and the leases
 	lastNumber  uint64       // in the id of the last granted lease
@@ -151,14 +157,30 @@ func (l *Leases) CountOwnedBy(user uint64) int {
 // Publish wakes the goroutines that wait for the changes since the last call. Call it once these can be read.
 func (l *Leases) Publish() { l.wakes.wakeAll() }
 
+// SetIDsFromRevisions sets how Grant numbers the leases of the next log entry.
+func (l *Leases) SetIDsFromRevisions(enabled bool) { l.idsFromRevisions = enabled }
+
 // Grant creates a lease. term is the Raft term of the log entry. It returns false if there are MaxLeases already.
+//
+// A restore, a promotion and a recovery all continue at least a second above the revisions of the predecessor. Numbers that
+// follow revisions are therefore never reused, unless a shard sustains 256,000 grants per second. Copies are granted while
+// the predecessor still runs, so they get the odd numbers and all other leases the even ones.
 func (l *Leases) Grant(ownerSlot uint16, pb *logpb.Lease, term uint64) (id uint64, ok bool) {
 	if l.leasesByID.Len() >= MaxLeases {
 		return 0, false
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.setNumber(max(l.lastNumber, term>>termEraBits<<numberEraBits) + 1)
+
+	number := max(l.lastNumber, term>>termEraBits<<numberEraBits) + 1
+	if l.idsFromRevisions {
+		number = max(number, pb.Revision>>revisionShift)
+		if isOdd := number%2 == 1; isOdd != pb.Copy {
+			number++
+		}
+	}
+	l.setNumber(number)
+
 	id = uint64(ownerSlot)<<slot.LeaseSlotShift | l.lastNumber
 	granted := &lease{pb: pb}
 	l.insert(id, granted)
@@ -344,7 +366,7 @@ func (l *Leases) get(id uint64) (LeaseInfo, bool) {
 func (l *lease) info(id, clockMs uint64) LeaseInfo {
 	return LeaseInfo{
 		ID: id, TTLMs: l.pb.TtlMs, GrantRevision: l.pb.Revision, Ending: l.pb.Ending, Slots: l.pb.Slots, Owner: l.pb.Owner,
-		ElapsedMs: l.elapsedMs(clockMs), Aging: l.pb.ClockMs != 0,
+		ElapsedMs: l.elapsedMs(clockMs), Aging: l.pb.ClockMs != 0, Copy: l.pb.Copy,
 	}
 }
 

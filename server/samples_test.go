@@ -202,6 +202,9 @@ var requestSamples = map[string][]sample{
 	kvdpb.Backup_CloseShard_FullMethodName: {newShardSample(needAdmin, "", func(h *kvdpb.Header) proto.Message {
 		return &kvdpb.CloseShardRequest{Header: h}
 	}).failsWith(kvdpb.Reason_REASON_REFUSED)},
+	kvdpb.Backup_AdvanceRevision_FullMethodName: {newShardSample(needAdmin, "", func(h *kvdpb.Header) proto.Message {
+		return &kvdpb.AdvanceRevisionRequest{Header: h}
+	})},
 	kvdpb.Backup_Import_FullMethodName: {newShardSample(needAdmin, "", func(h *kvdpb.Header) proto.Message {
 		return &kvdpb.ImportRequest{Header: h}
 	}).failsWith(kvdpb.Reason_REASON_REFUSED)},

@@ -198,6 +198,7 @@ type AccessState struct {
 	Recent        []uint64               `protobuf:"fixed64,5,rep,packed,name=recent,proto3" json:"recent,omitempty"`             // The IDs of recent changes, oldest first.
 	ReadOnly      bool                   `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"` // Only administrators can write or acquire locks. Requires feature level 2.
 	Quotas        []*Quota               `protobuf:"bytes,7,rep,name=quotas,proto3" json:"quotas,omitempty"`                      // Sorted by prefix. Requires feature level 2.
+	Demoted       bool                   `protobuf:"varint,8,opt,name=demoted,proto3" json:"demoted,omitempty"`                   // Extends read_only to administrators, except for mirrors. Requires feature level 5.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -279,6 +280,13 @@ func (x *AccessState) GetQuotas() []*Quota {
 		return x.Quotas
 	}
 	return nil
+}
+
+func (x *AccessState) GetDemoted() bool {
+	if x != nil {
+		return x.Demoted
+	}
+	return false
 }
 
 // Quota limits the keys under a prefix. Puts are rejected once the limit is reached.
@@ -730,6 +738,8 @@ type AccessChange struct {
 	//	*AccessChange_Restore
 	//	*AccessChange_ReadOnly
 	//	*AccessChange_Quota
+	//	*AccessChange_Demote
+	//	*AccessChange_Replace
 	What isAccessChange_What `protobuf_oneof:"what"`
 	// A random ID, assigned by the receiving node, that deduplicates retries between nodes. If 0, the change is not
 	// deduplicated.
@@ -874,6 +884,24 @@ func (x *AccessChange) GetQuota() *QuotaChange {
 	return nil
 }
 
+func (x *AccessChange) GetDemote() bool {
+	if x != nil {
+		if x, ok := x.What.(*AccessChange_Demote); ok {
+			return x.Demote
+		}
+	}
+	return false
+}
+
+func (x *AccessChange) GetReplace() *AccessRecords {
+	if x != nil {
+		if x, ok := x.What.(*AccessChange_Replace); ok {
+			return x.Replace
+		}
+	}
+	return nil
+}
+
 func (x *AccessChange) GetId() uint64 {
 	if x != nil {
 		return x.Id
@@ -929,6 +957,16 @@ type AccessChange_Quota struct {
 	Quota *QuotaChange `protobuf:"bytes,12,opt,name=quota,proto3,oneof"` // Requires the operate permission if authentication is enabled.
 }
 
+type AccessChange_Demote struct {
+	Demote bool `protobuf:"varint,13,opt,name=demote,proto3,oneof"` // Sets AccessState.read_only and demoted. Setting read_only to false clears both.
+}
+
+type AccessChange_Replace struct {
+	// Replaces all users, roles and tokens. state.changes must equal the cluster's current count, and the caller must
+	// remain an administrator. Requires feature level 5.
+	Replace *AccessRecords `protobuf:"bytes,14,opt,name=replace,proto3,oneof"`
+}
+
 func (*AccessChange_Role) isAccessChange_What() {}
 
 func (*AccessChange_DeleteRole) isAccessChange_What() {}
@@ -950,6 +988,10 @@ func (*AccessChange_Restore) isAccessChange_What() {}
 func (*AccessChange_ReadOnly) isAccessChange_What() {}
 
 func (*AccessChange_Quota) isAccessChange_What() {}
+
+func (*AccessChange_Demote) isAccessChange_What() {}
+
+func (*AccessChange_Replace) isAccessChange_What() {}
 
 // AccessRecords contains all access control records.
 type AccessRecords struct {
@@ -1373,6 +1415,7 @@ type WhoAmIResponse struct {
 	Node          string                 `protobuf:"bytes,7,opt,name=node,proto3" json:"node,omitempty"`
 	Tls           bool                   `protobuf:"varint,8,opt,name=tls,proto3" json:"tls,omitempty"`                           // Whether this connection uses TLS.
 	ReadOnly      bool                   `protobuf:"varint,9,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"` // Only administrators can write.
+	Demoted       bool                   `protobuf:"varint,10,opt,name=demoted,proto3" json:"demoted,omitempty"`                  // Only mirrors can write.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1466,6 +1509,13 @@ func (x *WhoAmIResponse) GetTls() bool {
 func (x *WhoAmIResponse) GetReadOnly() bool {
 	if x != nil {
 		return x.ReadOnly
+	}
+	return false
+}
+
+func (x *WhoAmIResponse) GetDemoted() bool {
+	if x != nil {
+		return x.Demoted
 	}
 	return false
 }
@@ -2092,7 +2142,7 @@ var File_kvdpb_access_proto protoreflect.FileDescriptor
 
 const file_kvdpb_access_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\xe3\x02\n" +
+	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\xfd\x02\n" +
 	"\vAccessState\x122\n" +
 	"\x06rights\x18\x01 \x01(\x0e2\x1a.kvd.v1.AccessState.RightsR\x06rights\x12)\n" +
 	"\x03tls\x18\x02 \x01(\x0e2\x17.kvd.v1.AccessState.TLSR\x03tls\x12\x1b\n" +
@@ -2100,7 +2150,8 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\achanges\x18\x04 \x01(\x04R\achanges\x12\x16\n" +
 	"\x06recent\x18\x05 \x03(\x06R\x06recent\x12\x1b\n" +
 	"\tread_only\x18\x06 \x01(\bR\breadOnly\x12%\n" +
-	"\x06quotas\x18\a \x03(\v2\r.kvd.v1.QuotaR\x06quotas\";\n" +
+	"\x06quotas\x18\a \x03(\v2\r.kvd.v1.QuotaR\x06quotas\x12\x18\n" +
+	"\ademoted\x18\b \x01(\bR\ademoted\";\n" +
 	"\x06Rights\x12\x0e\n" +
 	"\n" +
 	"RIGHTS_OFF\x10\x00\x12\x12\n" +
@@ -2155,7 +2206,7 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\aends_ms\x18\x05 \x01(\x04R\x06endsMs\x12\x12\n" +
 	"\x04note\x18\x06 \x01(\tR\x04note\x12\x1d\n" +
 	"\n" +
-	"created_ms\x18\a \x01(\x04R\tcreatedMs\"\xf5\x03\n" +
+	"created_ms\x18\a \x01(\x04R\tcreatedMs\"\xc2\x04\n" +
 	"\fAccessChange\x12(\n" +
 	"\x04role\x18\x01 \x01(\v2\x12.kvd.v1.RoleChangeH\x00R\x04role\x12!\n" +
 	"\vdelete_role\x18\x02 \x01(\tH\x00R\n" +
@@ -2170,7 +2221,9 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\arestore\x18\n" +
 	" \x01(\v2\x15.kvd.v1.AccessRecordsH\x00R\arestore\x12\x1d\n" +
 	"\tread_only\x18\v \x01(\bH\x00R\breadOnly\x12+\n" +
-	"\x05quota\x18\f \x01(\v2\x13.kvd.v1.QuotaChangeH\x00R\x05quota\x12\x0e\n" +
+	"\x05quota\x18\f \x01(\v2\x13.kvd.v1.QuotaChangeH\x00R\x05quota\x12\x18\n" +
+	"\x06demote\x18\r \x01(\bH\x00R\x06demote\x121\n" +
+	"\areplace\x18\x0e \x01(\v2\x15.kvd.v1.AccessRecordsH\x00R\areplace\x12\x0e\n" +
 	"\x02id\x18\t \x01(\x06R\x02idB\x06\n" +
 	"\x04what\"\xf8\x01\n" +
 	"\rAccessRecords\x12)\n" +
@@ -2207,7 +2260,7 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\x05token\x18\t \x01(\v2\r.kvd.v1.TokenR\x05tokenB\v\n" +
 	"\t_disabled\"7\n" +
 	"\rWhoAmIRequest\x12&\n" +
-	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"\xa8\x02\n" +
+	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"\xc2\x02\n" +
 	"\x0eWhoAmIResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1e\n" +
@@ -2219,7 +2272,9 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\x06rights\x18\x06 \x01(\x0e2\x1a.kvd.v1.AccessState.RightsR\x06rights\x12\x12\n" +
 	"\x04node\x18\a \x01(\tR\x04node\x12\x10\n" +
 	"\x03tls\x18\b \x01(\bR\x03tls\x12\x1b\n" +
-	"\tread_only\x18\t \x01(\bR\breadOnly\":\n" +
+	"\tread_only\x18\t \x01(\bR\breadOnly\x12\x18\n" +
+	"\ademoted\x18\n" +
+	" \x01(\bR\ademoted\":\n" +
 	"\x10GetAccessRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"\xdd\x01\n" +
 	"\x11GetAccessResponse\x12.\n" +
@@ -2333,53 +2388,54 @@ var file_kvdpb_access_proto_depIdxs = []int32{
 	1,  // 10: kvd.v1.AccessChange.tls:type_name -> kvd.v1.AccessState.TLS
 	11, // 11: kvd.v1.AccessChange.restore:type_name -> kvd.v1.AccessRecords
 	14, // 12: kvd.v1.AccessChange.quota:type_name -> kvd.v1.QuotaChange
-	3,  // 13: kvd.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
-	6,  // 14: kvd.v1.AccessRecords.roles:type_name -> kvd.v1.Role
-	8,  // 15: kvd.v1.AccessRecords.users:type_name -> kvd.v1.User
-	9,  // 16: kvd.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	28, // 17: kvd.v1.AccessRecords.policy:type_name -> kvd.v1.Policy
-	29, // 18: kvd.v1.AccessRecords.spaces:type_name -> kvd.v1.Space
-	30, // 19: kvd.v1.GetAccessRecordsRequest.header:type_name -> kvd.v1.Header
-	7,  // 20: kvd.v1.RoleChange.grant:type_name -> kvd.v1.Grant
-	7,  // 21: kvd.v1.RoleChange.revoke:type_name -> kvd.v1.Grant
-	9,  // 22: kvd.v1.UserChange.token:type_name -> kvd.v1.Token
-	30, // 23: kvd.v1.WhoAmIRequest.header:type_name -> kvd.v1.Header
-	31, // 24: kvd.v1.WhoAmIResponse.header:type_name -> kvd.v1.ResponseHeader
-	7,  // 25: kvd.v1.WhoAmIResponse.grants:type_name -> kvd.v1.Grant
-	0,  // 26: kvd.v1.WhoAmIResponse.rights:type_name -> kvd.v1.AccessState.Rights
-	30, // 27: kvd.v1.GetAccessRequest.header:type_name -> kvd.v1.Header
-	31, // 28: kvd.v1.GetAccessResponse.header:type_name -> kvd.v1.ResponseHeader
-	3,  // 29: kvd.v1.GetAccessResponse.state:type_name -> kvd.v1.AccessState
-	6,  // 30: kvd.v1.GetAccessResponse.roles:type_name -> kvd.v1.Role
-	8,  // 31: kvd.v1.GetAccessResponse.users:type_name -> kvd.v1.User
-	9,  // 32: kvd.v1.GetAccessResponse.tokens:type_name -> kvd.v1.Token
-	30, // 33: kvd.v1.ChangeAccessRequest.header:type_name -> kvd.v1.Header
-	10, // 34: kvd.v1.ChangeAccessRequest.change:type_name -> kvd.v1.AccessChange
-	31, // 35: kvd.v1.ChangeAccessResponse.header:type_name -> kvd.v1.ResponseHeader
-	22, // 36: kvd.v1.ChangeAccessResponse.late:type_name -> kvd.v1.LateNode
-	30, // 37: kvd.v1.GetCallersRequest.header:type_name -> kvd.v1.Header
-	31, // 38: kvd.v1.GetCallersResponse.header:type_name -> kvd.v1.ResponseHeader
-	25, // 39: kvd.v1.GetCallersResponse.callers:type_name -> kvd.v1.Caller
-	30, // 40: kvd.v1.GetQuotasRequest.header:type_name -> kvd.v1.Header
-	31, // 41: kvd.v1.GetQuotasResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,  // 42: kvd.v1.GetQuotasResponse.quotas:type_name -> kvd.v1.QuotaUse
-	16, // 43: kvd.v1.Access.WhoAmI:input_type -> kvd.v1.WhoAmIRequest
-	18, // 44: kvd.v1.Access.GetAccess:input_type -> kvd.v1.GetAccessRequest
-	20, // 45: kvd.v1.Access.ChangeAccess:input_type -> kvd.v1.ChangeAccessRequest
-	12, // 46: kvd.v1.Access.GetAccessRecords:input_type -> kvd.v1.GetAccessRecordsRequest
-	23, // 47: kvd.v1.Access.GetCallers:input_type -> kvd.v1.GetCallersRequest
-	26, // 48: kvd.v1.Access.GetQuotas:input_type -> kvd.v1.GetQuotasRequest
-	17, // 49: kvd.v1.Access.WhoAmI:output_type -> kvd.v1.WhoAmIResponse
-	19, // 50: kvd.v1.Access.GetAccess:output_type -> kvd.v1.GetAccessResponse
-	21, // 51: kvd.v1.Access.ChangeAccess:output_type -> kvd.v1.ChangeAccessResponse
-	11, // 52: kvd.v1.Access.GetAccessRecords:output_type -> kvd.v1.AccessRecords
-	24, // 53: kvd.v1.Access.GetCallers:output_type -> kvd.v1.GetCallersResponse
-	27, // 54: kvd.v1.Access.GetQuotas:output_type -> kvd.v1.GetQuotasResponse
-	49, // [49:55] is the sub-list for method output_type
-	43, // [43:49] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	11, // 13: kvd.v1.AccessChange.replace:type_name -> kvd.v1.AccessRecords
+	3,  // 14: kvd.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
+	6,  // 15: kvd.v1.AccessRecords.roles:type_name -> kvd.v1.Role
+	8,  // 16: kvd.v1.AccessRecords.users:type_name -> kvd.v1.User
+	9,  // 17: kvd.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
+	28, // 18: kvd.v1.AccessRecords.policy:type_name -> kvd.v1.Policy
+	29, // 19: kvd.v1.AccessRecords.spaces:type_name -> kvd.v1.Space
+	30, // 20: kvd.v1.GetAccessRecordsRequest.header:type_name -> kvd.v1.Header
+	7,  // 21: kvd.v1.RoleChange.grant:type_name -> kvd.v1.Grant
+	7,  // 22: kvd.v1.RoleChange.revoke:type_name -> kvd.v1.Grant
+	9,  // 23: kvd.v1.UserChange.token:type_name -> kvd.v1.Token
+	30, // 24: kvd.v1.WhoAmIRequest.header:type_name -> kvd.v1.Header
+	31, // 25: kvd.v1.WhoAmIResponse.header:type_name -> kvd.v1.ResponseHeader
+	7,  // 26: kvd.v1.WhoAmIResponse.grants:type_name -> kvd.v1.Grant
+	0,  // 27: kvd.v1.WhoAmIResponse.rights:type_name -> kvd.v1.AccessState.Rights
+	30, // 28: kvd.v1.GetAccessRequest.header:type_name -> kvd.v1.Header
+	31, // 29: kvd.v1.GetAccessResponse.header:type_name -> kvd.v1.ResponseHeader
+	3,  // 30: kvd.v1.GetAccessResponse.state:type_name -> kvd.v1.AccessState
+	6,  // 31: kvd.v1.GetAccessResponse.roles:type_name -> kvd.v1.Role
+	8,  // 32: kvd.v1.GetAccessResponse.users:type_name -> kvd.v1.User
+	9,  // 33: kvd.v1.GetAccessResponse.tokens:type_name -> kvd.v1.Token
+	30, // 34: kvd.v1.ChangeAccessRequest.header:type_name -> kvd.v1.Header
+	10, // 35: kvd.v1.ChangeAccessRequest.change:type_name -> kvd.v1.AccessChange
+	31, // 36: kvd.v1.ChangeAccessResponse.header:type_name -> kvd.v1.ResponseHeader
+	22, // 37: kvd.v1.ChangeAccessResponse.late:type_name -> kvd.v1.LateNode
+	30, // 38: kvd.v1.GetCallersRequest.header:type_name -> kvd.v1.Header
+	31, // 39: kvd.v1.GetCallersResponse.header:type_name -> kvd.v1.ResponseHeader
+	25, // 40: kvd.v1.GetCallersResponse.callers:type_name -> kvd.v1.Caller
+	30, // 41: kvd.v1.GetQuotasRequest.header:type_name -> kvd.v1.Header
+	31, // 42: kvd.v1.GetQuotasResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,  // 43: kvd.v1.GetQuotasResponse.quotas:type_name -> kvd.v1.QuotaUse
+	16, // 44: kvd.v1.Access.WhoAmI:input_type -> kvd.v1.WhoAmIRequest
+	18, // 45: kvd.v1.Access.GetAccess:input_type -> kvd.v1.GetAccessRequest
+	20, // 46: kvd.v1.Access.ChangeAccess:input_type -> kvd.v1.ChangeAccessRequest
+	12, // 47: kvd.v1.Access.GetAccessRecords:input_type -> kvd.v1.GetAccessRecordsRequest
+	23, // 48: kvd.v1.Access.GetCallers:input_type -> kvd.v1.GetCallersRequest
+	26, // 49: kvd.v1.Access.GetQuotas:input_type -> kvd.v1.GetQuotasRequest
+	17, // 50: kvd.v1.Access.WhoAmI:output_type -> kvd.v1.WhoAmIResponse
+	19, // 51: kvd.v1.Access.GetAccess:output_type -> kvd.v1.GetAccessResponse
+	21, // 52: kvd.v1.Access.ChangeAccess:output_type -> kvd.v1.ChangeAccessResponse
+	11, // 53: kvd.v1.Access.GetAccessRecords:output_type -> kvd.v1.AccessRecords
+	24, // 54: kvd.v1.Access.GetCallers:output_type -> kvd.v1.GetCallersResponse
+	27, // 55: kvd.v1.Access.GetQuotas:output_type -> kvd.v1.GetQuotasResponse
+	50, // [50:56] is the sub-list for method output_type
+	44, // [44:50] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_kvdpb_access_proto_init() }
@@ -2400,6 +2456,8 @@ func file_kvdpb_access_proto_init() {
 		(*AccessChange_Restore)(nil),
 		(*AccessChange_ReadOnly)(nil),
 		(*AccessChange_Quota)(nil),
+		(*AccessChange_Demote)(nil),
+		(*AccessChange_Replace)(nil),
 	}
 	file_kvdpb_access_proto_msgTypes[11].OneofWrappers = []any{}
 	file_kvdpb_access_proto_msgTypes[12].OneofWrappers = []any{}

@@ -1,6 +1,9 @@
 package kvdpb
 
-import "strings"
+import (
+	"bytes"
+	"strings"
+)
 
 // Some archive notes are not about archives of backups. Their names begin with one of these prefixes.
 const (
@@ -13,9 +16,22 @@ const (
 	// follows the other one.
 	MirrorCursorKey     = "amirror"
 	MirrorPromotedState = "promoted"
+	// MainMirrorCursorKey is the same record for all other keys.
+	MainMirrorCursorKey = "kvd/mirror"
 )
 
 // IsBackupNote reports whether the name of a note is that of an archive.
 func IsBackupNote(note string) bool {
 	return !strings.HasPrefix(note, RestoreNotePrefix) && !strings.HasPrefix(note, MirrorNotePrefix)
+}
+
+// MovesMirrorCursor reports whether a transaction has the form of a mirror's, which is the same in all releases: it compares
+// a cursor and ends by writing it.
+func (x *TxnRequest) MovesMirrorCursor() bool {
+	if len(x.Compares) != 1 || len(x.Then) == 0 {
+		return false
+	}
+	key := x.Then[len(x.Then)-1].GetPut().GetKey()
+	isCursor := string(key) == MainMirrorCursorKey || bytes.HasSuffix(key, []byte("}"+MirrorCursorKey))
+	return isCursor && bytes.Equal(key, x.Compares[0].GetKey())
 }

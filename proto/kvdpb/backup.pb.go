@@ -432,6 +432,102 @@ func (x *OpenShardResponse) GetHeader() *ResponseHeader {
 	return nil
 }
 
+type AdvanceRevisionRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *Header                `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"` // The shard is required.
+	Above         uint64                 `protobuf:"varint,2,opt,name=above,proto3" json:"above,omitempty"`  // At most 24 hours in the future.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AdvanceRevisionRequest) Reset() {
+	*x = AdvanceRevisionRequest{}
+	mi := &file_kvdpb_backup_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AdvanceRevisionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AdvanceRevisionRequest) ProtoMessage() {}
+
+func (x *AdvanceRevisionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_backup_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AdvanceRevisionRequest.ProtoReflect.Descriptor instead.
+func (*AdvanceRevisionRequest) Descriptor() ([]byte, []int) {
+	return file_kvdpb_backup_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *AdvanceRevisionRequest) GetHeader() *Header {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *AdvanceRevisionRequest) GetAbove() uint64 {
+	if x != nil {
+		return x.Above
+	}
+	return 0
+}
+
+type AdvanceRevisionResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AdvanceRevisionResponse) Reset() {
+	*x = AdvanceRevisionResponse{}
+	mi := &file_kvdpb_backup_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AdvanceRevisionResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AdvanceRevisionResponse) ProtoMessage() {}
+
+func (x *AdvanceRevisionResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_backup_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AdvanceRevisionResponse.ProtoReflect.Descriptor instead.
+func (*AdvanceRevisionResponse) Descriptor() ([]byte, []int) {
+	return file_kvdpb_backup_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *AdvanceRevisionResponse) GetHeader() *ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
 // ArchiveNote is stored in the meta shard as "backup/ARCHIVE".
 type ArchiveNote struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -447,7 +543,7 @@ type ArchiveNote struct {
 
 func (x *ArchiveNote) Reset() {
 	*x = ArchiveNote{}
-	mi := &file_kvdpb_backup_proto_msgTypes[8]
+	mi := &file_kvdpb_backup_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -459,7 +555,7 @@ func (x *ArchiveNote) String() string {
 func (*ArchiveNote) ProtoMessage() {}
 
 func (x *ArchiveNote) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_backup_proto_msgTypes[8]
+	mi := &file_kvdpb_backup_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -472,7 +568,7 @@ func (x *ArchiveNote) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArchiveNote.ProtoReflect.Descriptor instead.
 func (*ArchiveNote) Descriptor() ([]byte, []int) {
-	return file_kvdpb_backup_proto_rawDescGZIP(), []int{8}
+	return file_kvdpb_backup_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ArchiveNote) GetArchive() string {
@@ -522,7 +618,7 @@ type NoteArchiveRequest struct {
 
 func (x *NoteArchiveRequest) Reset() {
 	*x = NoteArchiveRequest{}
-	mi := &file_kvdpb_backup_proto_msgTypes[9]
+	mi := &file_kvdpb_backup_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -534,7 +630,7 @@ func (x *NoteArchiveRequest) String() string {
 func (*NoteArchiveRequest) ProtoMessage() {}
 
 func (x *NoteArchiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_backup_proto_msgTypes[9]
+	mi := &file_kvdpb_backup_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -547,7 +643,7 @@ func (x *NoteArchiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NoteArchiveRequest.ProtoReflect.Descriptor instead.
 func (*NoteArchiveRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_backup_proto_rawDescGZIP(), []int{9}
+	return file_kvdpb_backup_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *NoteArchiveRequest) GetHeader() *Header {
@@ -580,7 +676,7 @@ type NoteArchiveResponse struct {
 
 func (x *NoteArchiveResponse) Reset() {
 	*x = NoteArchiveResponse{}
-	mi := &file_kvdpb_backup_proto_msgTypes[10]
+	mi := &file_kvdpb_backup_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -592,7 +688,7 @@ func (x *NoteArchiveResponse) String() string {
 func (*NoteArchiveResponse) ProtoMessage() {}
 
 func (x *NoteArchiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_backup_proto_msgTypes[10]
+	mi := &file_kvdpb_backup_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -605,7 +701,7 @@ func (x *NoteArchiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NoteArchiveResponse.ProtoReflect.Descriptor instead.
 func (*NoteArchiveResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_backup_proto_rawDescGZIP(), []int{10}
+	return file_kvdpb_backup_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NoteArchiveResponse) GetHeader() *ResponseHeader {
@@ -624,7 +720,7 @@ type ListArchivesRequest struct {
 
 func (x *ListArchivesRequest) Reset() {
 	*x = ListArchivesRequest{}
-	mi := &file_kvdpb_backup_proto_msgTypes[11]
+	mi := &file_kvdpb_backup_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -636,7 +732,7 @@ func (x *ListArchivesRequest) String() string {
 func (*ListArchivesRequest) ProtoMessage() {}
 
 func (x *ListArchivesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_backup_proto_msgTypes[11]
+	mi := &file_kvdpb_backup_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -649,7 +745,7 @@ func (x *ListArchivesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListArchivesRequest.ProtoReflect.Descriptor instead.
 func (*ListArchivesRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_backup_proto_rawDescGZIP(), []int{11}
+	return file_kvdpb_backup_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListArchivesRequest) GetHeader() *Header {
@@ -669,7 +765,7 @@ type ListArchivesResponse struct {
 
 func (x *ListArchivesResponse) Reset() {
 	*x = ListArchivesResponse{}
-	mi := &file_kvdpb_backup_proto_msgTypes[12]
+	mi := &file_kvdpb_backup_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -681,7 +777,7 @@ func (x *ListArchivesResponse) String() string {
 func (*ListArchivesResponse) ProtoMessage() {}
 
 func (x *ListArchivesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_backup_proto_msgTypes[12]
+	mi := &file_kvdpb_backup_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -694,7 +790,7 @@ func (x *ListArchivesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListArchivesResponse.ProtoReflect.Descriptor instead.
 func (*ListArchivesResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_backup_proto_rawDescGZIP(), []int{12}
+	return file_kvdpb_backup_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListArchivesResponse) GetHeader() *ResponseHeader {
@@ -738,6 +834,11 @@ const file_kvdpb_backup_proto_rawDesc = "" +
 	"\x10OpenShardRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"C\n" +
 	"\x11OpenShardResponse\x12.\n" +
+	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\"V\n" +
+	"\x16AdvanceRevisionRequest\x12&\n" +
+	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x14\n" +
+	"\x05above\x18\x02 \x01(\x04R\x05above\"I\n" +
+	"\x17AdvanceRevisionResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\"\x96\x01\n" +
 	"\vArchiveNote\x12\x18\n" +
 	"\aarchive\x18\x01 \x01(\tR\aarchive\x12\x1a\n" +
@@ -756,13 +857,14 @@ const file_kvdpb_backup_proto_rawDesc = "" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"w\n" +
 	"\x14ListArchivesResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12/\n" +
-	"\barchives\x18\x02 \x03(\v2\x13.kvd.v1.ArchiveNoteR\barchives2\xa3\x03\n" +
+	"\barchives\x18\x02 \x03(\v2\x13.kvd.v1.ArchiveNoteR\barchives2\xf7\x03\n" +
 	"\x06Backup\x12F\n" +
 	"\vHoldHistory\x12\x1a.kvd.v1.HoldHistoryRequest\x1a\x1b.kvd.v1.HoldHistoryResponse\x12C\n" +
 	"\n" +
 	"CloseShard\x12\x19.kvd.v1.CloseShardRequest\x1a\x1a.kvd.v1.CloseShardResponse\x127\n" +
 	"\x06Import\x12\x15.kvd.v1.ImportRequest\x1a\x16.kvd.v1.ImportResponse\x12@\n" +
-	"\tOpenShard\x12\x18.kvd.v1.OpenShardRequest\x1a\x19.kvd.v1.OpenShardResponse\x12F\n" +
+	"\tOpenShard\x12\x18.kvd.v1.OpenShardRequest\x1a\x19.kvd.v1.OpenShardResponse\x12R\n" +
+	"\x0fAdvanceRevision\x12\x1e.kvd.v1.AdvanceRevisionRequest\x1a\x1f.kvd.v1.AdvanceRevisionResponse\x12F\n" +
 	"\vNoteArchive\x12\x1a.kvd.v1.NoteArchiveRequest\x1a\x1b.kvd.v1.NoteArchiveResponse\x12I\n" +
 	"\fListArchives\x12\x1b.kvd.v1.ListArchivesRequest\x1a\x1c.kvd.v1.ListArchivesResponseB#Z!github.com/kvd-io/kvd/proto/kvdpbb\x06proto3"
 
@@ -778,58 +880,64 @@ func file_kvdpb_backup_proto_rawDescGZIP() []byte {
 	return file_kvdpb_backup_proto_rawDescData
 }
 
-var file_kvdpb_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_kvdpb_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_kvdpb_backup_proto_goTypes = []any{
-	(*HoldHistoryRequest)(nil),   // 0: kvd.v1.HoldHistoryRequest
-	(*HoldHistoryResponse)(nil),  // 1: kvd.v1.HoldHistoryResponse
-	(*CloseShardRequest)(nil),    // 2: kvd.v1.CloseShardRequest
-	(*CloseShardResponse)(nil),   // 3: kvd.v1.CloseShardResponse
-	(*ImportRequest)(nil),        // 4: kvd.v1.ImportRequest
-	(*ImportResponse)(nil),       // 5: kvd.v1.ImportResponse
-	(*OpenShardRequest)(nil),     // 6: kvd.v1.OpenShardRequest
-	(*OpenShardResponse)(nil),    // 7: kvd.v1.OpenShardResponse
-	(*ArchiveNote)(nil),          // 8: kvd.v1.ArchiveNote
-	(*NoteArchiveRequest)(nil),   // 9: kvd.v1.NoteArchiveRequest
-	(*NoteArchiveResponse)(nil),  // 10: kvd.v1.NoteArchiveResponse
-	(*ListArchivesRequest)(nil),  // 11: kvd.v1.ListArchivesRequest
-	(*ListArchivesResponse)(nil), // 12: kvd.v1.ListArchivesResponse
-	(*Header)(nil),               // 13: kvd.v1.Header
-	(*ResponseHeader)(nil),       // 14: kvd.v1.ResponseHeader
-	(*KeyValue)(nil),             // 15: kvd.v1.KeyValue
+	(*HoldHistoryRequest)(nil),      // 0: kvd.v1.HoldHistoryRequest
+	(*HoldHistoryResponse)(nil),     // 1: kvd.v1.HoldHistoryResponse
+	(*CloseShardRequest)(nil),       // 2: kvd.v1.CloseShardRequest
+	(*CloseShardResponse)(nil),      // 3: kvd.v1.CloseShardResponse
+	(*ImportRequest)(nil),           // 4: kvd.v1.ImportRequest
+	(*ImportResponse)(nil),          // 5: kvd.v1.ImportResponse
+	(*OpenShardRequest)(nil),        // 6: kvd.v1.OpenShardRequest
+	(*OpenShardResponse)(nil),       // 7: kvd.v1.OpenShardResponse
+	(*AdvanceRevisionRequest)(nil),  // 8: kvd.v1.AdvanceRevisionRequest
+	(*AdvanceRevisionResponse)(nil), // 9: kvd.v1.AdvanceRevisionResponse
+	(*ArchiveNote)(nil),             // 10: kvd.v1.ArchiveNote
+	(*NoteArchiveRequest)(nil),      // 11: kvd.v1.NoteArchiveRequest
+	(*NoteArchiveResponse)(nil),     // 12: kvd.v1.NoteArchiveResponse
+	(*ListArchivesRequest)(nil),     // 13: kvd.v1.ListArchivesRequest
+	(*ListArchivesResponse)(nil),    // 14: kvd.v1.ListArchivesResponse
+	(*Header)(nil),                  // 15: kvd.v1.Header
+	(*ResponseHeader)(nil),          // 16: kvd.v1.ResponseHeader
+	(*KeyValue)(nil),                // 17: kvd.v1.KeyValue
 }
 var file_kvdpb_backup_proto_depIdxs = []int32{
-	13, // 0: kvd.v1.HoldHistoryRequest.header:type_name -> kvd.v1.Header
-	14, // 1: kvd.v1.HoldHistoryResponse.header:type_name -> kvd.v1.ResponseHeader
-	13, // 2: kvd.v1.CloseShardRequest.header:type_name -> kvd.v1.Header
-	14, // 3: kvd.v1.CloseShardResponse.header:type_name -> kvd.v1.ResponseHeader
-	13, // 4: kvd.v1.ImportRequest.header:type_name -> kvd.v1.Header
-	15, // 5: kvd.v1.ImportRequest.versions:type_name -> kvd.v1.KeyValue
-	14, // 6: kvd.v1.ImportResponse.header:type_name -> kvd.v1.ResponseHeader
-	13, // 7: kvd.v1.OpenShardRequest.header:type_name -> kvd.v1.Header
-	14, // 8: kvd.v1.OpenShardResponse.header:type_name -> kvd.v1.ResponseHeader
-	13, // 9: kvd.v1.NoteArchiveRequest.header:type_name -> kvd.v1.Header
-	8,  // 10: kvd.v1.NoteArchiveRequest.note:type_name -> kvd.v1.ArchiveNote
-	14, // 11: kvd.v1.NoteArchiveResponse.header:type_name -> kvd.v1.ResponseHeader
-	13, // 12: kvd.v1.ListArchivesRequest.header:type_name -> kvd.v1.Header
-	14, // 13: kvd.v1.ListArchivesResponse.header:type_name -> kvd.v1.ResponseHeader
-	8,  // 14: kvd.v1.ListArchivesResponse.archives:type_name -> kvd.v1.ArchiveNote
-	0,  // 15: kvd.v1.Backup.HoldHistory:input_type -> kvd.v1.HoldHistoryRequest
-	2,  // 16: kvd.v1.Backup.CloseShard:input_type -> kvd.v1.CloseShardRequest
-	4,  // 17: kvd.v1.Backup.Import:input_type -> kvd.v1.ImportRequest
-	6,  // 18: kvd.v1.Backup.OpenShard:input_type -> kvd.v1.OpenShardRequest
-	9,  // 19: kvd.v1.Backup.NoteArchive:input_type -> kvd.v1.NoteArchiveRequest
-	11, // 20: kvd.v1.Backup.ListArchives:input_type -> kvd.v1.ListArchivesRequest
-	1,  // 21: kvd.v1.Backup.HoldHistory:output_type -> kvd.v1.HoldHistoryResponse
-	3,  // 22: kvd.v1.Backup.CloseShard:output_type -> kvd.v1.CloseShardResponse
-	5,  // 23: kvd.v1.Backup.Import:output_type -> kvd.v1.ImportResponse
-	7,  // 24: kvd.v1.Backup.OpenShard:output_type -> kvd.v1.OpenShardResponse
-	10, // 25: kvd.v1.Backup.NoteArchive:output_type -> kvd.v1.NoteArchiveResponse
-	12, // 26: kvd.v1.Backup.ListArchives:output_type -> kvd.v1.ListArchivesResponse
-	21, // [21:27] is the sub-list for method output_type
-	15, // [15:21] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	15, // 0: kvd.v1.HoldHistoryRequest.header:type_name -> kvd.v1.Header
+	16, // 1: kvd.v1.HoldHistoryResponse.header:type_name -> kvd.v1.ResponseHeader
+	15, // 2: kvd.v1.CloseShardRequest.header:type_name -> kvd.v1.Header
+	16, // 3: kvd.v1.CloseShardResponse.header:type_name -> kvd.v1.ResponseHeader
+	15, // 4: kvd.v1.ImportRequest.header:type_name -> kvd.v1.Header
+	17, // 5: kvd.v1.ImportRequest.versions:type_name -> kvd.v1.KeyValue
+	16, // 6: kvd.v1.ImportResponse.header:type_name -> kvd.v1.ResponseHeader
+	15, // 7: kvd.v1.OpenShardRequest.header:type_name -> kvd.v1.Header
+	16, // 8: kvd.v1.OpenShardResponse.header:type_name -> kvd.v1.ResponseHeader
+	15, // 9: kvd.v1.AdvanceRevisionRequest.header:type_name -> kvd.v1.Header
+	16, // 10: kvd.v1.AdvanceRevisionResponse.header:type_name -> kvd.v1.ResponseHeader
+	15, // 11: kvd.v1.NoteArchiveRequest.header:type_name -> kvd.v1.Header
+	10, // 12: kvd.v1.NoteArchiveRequest.note:type_name -> kvd.v1.ArchiveNote
+	16, // 13: kvd.v1.NoteArchiveResponse.header:type_name -> kvd.v1.ResponseHeader
+	15, // 14: kvd.v1.ListArchivesRequest.header:type_name -> kvd.v1.Header
+	16, // 15: kvd.v1.ListArchivesResponse.header:type_name -> kvd.v1.ResponseHeader
+	10, // 16: kvd.v1.ListArchivesResponse.archives:type_name -> kvd.v1.ArchiveNote
+	0,  // 17: kvd.v1.Backup.HoldHistory:input_type -> kvd.v1.HoldHistoryRequest
+	2,  // 18: kvd.v1.Backup.CloseShard:input_type -> kvd.v1.CloseShardRequest
+	4,  // 19: kvd.v1.Backup.Import:input_type -> kvd.v1.ImportRequest
+	6,  // 20: kvd.v1.Backup.OpenShard:input_type -> kvd.v1.OpenShardRequest
+	8,  // 21: kvd.v1.Backup.AdvanceRevision:input_type -> kvd.v1.AdvanceRevisionRequest
+	11, // 22: kvd.v1.Backup.NoteArchive:input_type -> kvd.v1.NoteArchiveRequest
+	13, // 23: kvd.v1.Backup.ListArchives:input_type -> kvd.v1.ListArchivesRequest
+	1,  // 24: kvd.v1.Backup.HoldHistory:output_type -> kvd.v1.HoldHistoryResponse
+	3,  // 25: kvd.v1.Backup.CloseShard:output_type -> kvd.v1.CloseShardResponse
+	5,  // 26: kvd.v1.Backup.Import:output_type -> kvd.v1.ImportResponse
+	7,  // 27: kvd.v1.Backup.OpenShard:output_type -> kvd.v1.OpenShardResponse
+	9,  // 28: kvd.v1.Backup.AdvanceRevision:output_type -> kvd.v1.AdvanceRevisionResponse
+	12, // 29: kvd.v1.Backup.NoteArchive:output_type -> kvd.v1.NoteArchiveResponse
+	14, // 30: kvd.v1.Backup.ListArchives:output_type -> kvd.v1.ListArchivesResponse
+	24, // [24:31] is the sub-list for method output_type
+	17, // [17:24] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_kvdpb_backup_proto_init() }
@@ -844,7 +952,7 @@ func file_kvdpb_backup_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvdpb_backup_proto_rawDesc), len(file_kvdpb_backup_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

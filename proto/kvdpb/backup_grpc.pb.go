@@ -21,12 +21,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Backup_HoldHistory_FullMethodName  = "/kvd.v1.Backup/HoldHistory"
-	Backup_CloseShard_FullMethodName   = "/kvd.v1.Backup/CloseShard"
-	Backup_Import_FullMethodName       = "/kvd.v1.Backup/Import"
-	Backup_OpenShard_FullMethodName    = "/kvd.v1.Backup/OpenShard"
-	Backup_NoteArchive_FullMethodName  = "/kvd.v1.Backup/NoteArchive"
-	Backup_ListArchives_FullMethodName = "/kvd.v1.Backup/ListArchives"
+	Backup_HoldHistory_FullMethodName     = "/kvd.v1.Backup/HoldHistory"
+	Backup_CloseShard_FullMethodName      = "/kvd.v1.Backup/CloseShard"
+	Backup_Import_FullMethodName          = "/kvd.v1.Backup/Import"
+	Backup_OpenShard_FullMethodName       = "/kvd.v1.Backup/OpenShard"
+	Backup_AdvanceRevision_FullMethodName = "/kvd.v1.Backup/AdvanceRevision"
+	Backup_NoteArchive_FullMethodName     = "/kvd.v1.Backup/NoteArchive"
+	Backup_ListArchives_FullMethodName    = "/kvd.v1.Backup/ListArchives"
 )
 
 // BackupClient is the client API for Backup service.
@@ -47,6 +48,9 @@ type BackupClient interface {
 	// OpenShard returns the slots to a closed shard. Afterward, earlier revisions cannot be read, and retries of
 	// earlier requests are rejected.
 	OpenShard(ctx context.Context, in *OpenShardRequest, opts ...grpc.CallOption) (*OpenShardResponse, error)
+	// AdvanceRevision makes a shard assign only revisions above the given one. Fencing tokens and lease IDs derive from
+	// revisions, so a promoted standby does not reuse those of its source.
+	AdvanceRevision(ctx context.Context, in *AdvanceRevisionRequest, opts ...grpc.CallOption) (*AdvanceRevisionResponse, error)
 	// NoteArchive records an archive's latest complete revision or last test restore. Nodes use this to report the
 	// archive's age, even if backups stop.
 	NoteArchive(ctx context.Context, in *NoteArchiveRequest, opts ...grpc.CallOption) (*NoteArchiveResponse, error)
@@ -102,6 +106,16 @@ func (c *backupClient) OpenShard(ctx context.Context, in *OpenShardRequest, opts
 	return out, nil
 }
 
+func (c *backupClient) AdvanceRevision(ctx context.Context, in *AdvanceRevisionRequest, opts ...grpc.CallOption) (*AdvanceRevisionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AdvanceRevisionResponse)
+	err := c.cc.Invoke(ctx, Backup_AdvanceRevision_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *backupClient) NoteArchive(ctx context.Context, in *NoteArchiveRequest, opts ...grpc.CallOption) (*NoteArchiveResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(NoteArchiveResponse)
@@ -140,6 +154,9 @@ type BackupServer interface {
 	// OpenShard returns the slots to a closed shard. Afterward, earlier revisions cannot be read, and retries of
 	// earlier requests are rejected.
 	OpenShard(context.Context, *OpenShardRequest) (*OpenShardResponse, error)
+	// AdvanceRevision makes a shard assign only revisions above the given one. Fencing tokens and lease IDs derive from
+	// revisions, so a promoted standby does not reuse those of its source.
+	AdvanceRevision(context.Context, *AdvanceRevisionRequest) (*AdvanceRevisionResponse, error)
 	// NoteArchive records an archive's latest complete revision or last test restore. Nodes use this to report the
 	// archive's age, even if backups stop.
 	NoteArchive(context.Context, *NoteArchiveRequest) (*NoteArchiveResponse, error)
@@ -166,6 +183,9 @@ func (UnimplementedBackupServer) Import(context.Context, *ImportRequest) (*Impor
 }
 func (UnimplementedBackupServer) OpenShard(context.Context, *OpenShardRequest) (*OpenShardResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method OpenShard not implemented")
+}
+func (UnimplementedBackupServer) AdvanceRevision(context.Context, *AdvanceRevisionRequest) (*AdvanceRevisionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AdvanceRevision not implemented")
 }
 func (UnimplementedBackupServer) NoteArchive(context.Context, *NoteArchiveRequest) (*NoteArchiveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method NoteArchive not implemented")
@@ -266,6 +286,24 @@ func _Backup_OpenShard_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Backup_AdvanceRevision_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AdvanceRevisionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(BackupServer).AdvanceRevision(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Backup_AdvanceRevision_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(BackupServer).AdvanceRevision(ctx, req.(*AdvanceRevisionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Backup_NoteArchive_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(NoteArchiveRequest)
 	if err := dec(in); err != nil {
@@ -324,6 +362,10 @@ var Backup_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "OpenShard",
 			Handler:    _Backup_OpenShard_Handler,
+		},
+		{
+			MethodName: "AdvanceRevision",
+			Handler:    _Backup_AdvanceRevision_Handler,
 		},
 		{
 			MethodName: "NoteArchive",

@@ -3313,7 +3313,10 @@ type TxnOp struct {
 	//	*TxnOp_Delete
 	//	*TxnOp_DeleteRange
 	//	*TxnOp_Range
-	Op            isTxnOp_Op `protobuf_oneof:"op"`
+	Op isTxnOp_Op `protobuf_oneof:"op"`
+	// If nonzero, a put sets the key's version instead of incrementing it. Intended for mirrors and restores. Requires
+	// the admin permission and feature level 5.
+	Version       uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3398,6 +3401,13 @@ func (x *TxnOp) GetRange() *RangeOp {
 		}
 	}
 	return nil
+}
+
+func (x *TxnOp) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
 }
 
 type isTxnOp_Op interface {
@@ -5682,7 +5692,10 @@ type LeaseGrantRequest struct {
 	// The slot that will own the lease. A lease used for a lock must be in the lock's slot.
 	Slot uint32 `protobuf:"varint,3,opt,name=slot,proto3" json:"slot,omitempty"`
 	// Must be between 1 second and 10 years.
-	TtlMs         uint64 `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	TtlMs uint64 `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// If set, the lease replaces one that this user (or no user, if empty) owned in another cluster. Requires the admin
+	// permission and feature level 5.
+	CopyFor       *string `protobuf:"bytes,5,opt,name=copy_for,json=copyFor,proto3,oneof" json:"copy_for,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5743,6 +5756,13 @@ func (x *LeaseGrantRequest) GetTtlMs() uint64 {
 		return x.TtlMs
 	}
 	return 0
+}
+
+func (x *LeaseGrantRequest) GetCopyFor() string {
+	if x != nil && x.CopyFor != nil {
+		return *x.CopyFor
+	}
+	return ""
 }
 
 type LeaseGrantResponse struct {
@@ -6018,7 +6038,9 @@ type LeaseInfo struct {
 	Slots []uint32 `protobuf:"varint,6,rep,packed,name=slots,proto3" json:"slots,omitempty"`
 	Locks [][]byte `protobuf:"bytes,7,rep,name=locks,proto3" json:"locks,omitempty"` // Locks held or awaited with this lease.
 	// The lease was granted for PutOp.ttl_ms, and is removed when its key is overwritten or deleted.
-	ForKey        bool `protobuf:"varint,8,opt,name=for_key,json=forKey,proto3" json:"for_key,omitempty"`
+	ForKey        bool   `protobuf:"varint,8,opt,name=for_key,json=forKey,proto3" json:"for_key,omitempty"`
+	Owner         string `protobuf:"bytes,9,opt,name=owner,proto3" json:"owner,omitempty"` // The user who owns the lease, if any.
+	Copy          bool   `protobuf:"varint,10,opt,name=copy,proto3" json:"copy,omitempty"` // The lease was granted with copy_for.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6105,6 +6127,20 @@ func (x *LeaseInfo) GetLocks() [][]byte {
 func (x *LeaseInfo) GetForKey() bool {
 	if x != nil {
 		return x.ForKey
+	}
+	return false
+}
+
+func (x *LeaseInfo) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
+}
+
+func (x *LeaseInfo) GetCopy() bool {
+	if x != nil {
+		return x.Copy
 	}
 	return false
 }
@@ -10981,13 +11017,14 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x03end\x18\x01 \x01(\fR\x03end\x12\x14\n" +
 	"\x05since\x18\x02 \x01(\x04R\x05since\x12\x19\n" +
 	"\x05count\x18\x03 \x01(\x04H\x00R\x05count\x88\x01\x01B\b\n" +
-	"\x06_count\"\xe4\x01\n" +
+	"\x06_count\"\xfe\x01\n" +
 	"\x05TxnOp\x12!\n" +
 	"\x03put\x18\x01 \x01(\v2\r.kvd.v1.PutOpH\x00R\x03put\x12!\n" +
 	"\x03get\x18\x02 \x01(\v2\r.kvd.v1.GetOpH\x00R\x03get\x12*\n" +
 	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x12:\n" +
 	"\fdelete_range\x18\x04 \x01(\v2\x15.kvd.v1.DeleteRangeOpH\x00R\vdeleteRange\x12'\n" +
-	"\x05range\x18\x05 \x01(\v2\x0f.kvd.v1.RangeOpH\x00R\x05rangeB\x04\n" +
+	"\x05range\x18\x05 \x01(\v2\x0f.kvd.v1.RangeOpH\x00R\x05range\x12\x18\n" +
+	"\aversion\x18\x06 \x01(\x04R\aversionB\x04\n" +
 	"\x02op\"7\n" +
 	"\rDeleteRangeOp\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
@@ -11164,12 +11201,14 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x04void\x18\x02 \x01(\bR\x04void\x12+\n" +
 	"\x06result\x18\x03 \x01(\v2\x13.kvd.v1.WriteResultR\x06result\x12\x1c\n" +
 	"\totherwise\x18\x04 \x01(\bR\totherwise\x12\x14\n" +
-	"\x05token\x18\x05 \x01(\x04R\x05token\"\x91\x01\n" +
+	"\x05token\x18\x05 \x01(\x04R\x05token\"\xbe\x01\n" +
 	"\x11LeaseGrantRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12)\n" +
 	"\aattempt\x18\x02 \x01(\v2\x0f.kvd.v1.AttemptR\aattempt\x12\x12\n" +
 	"\x04slot\x18\x03 \x01(\rR\x04slot\x12\x15\n" +
-	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\"Z\n" +
+	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\x12\x1e\n" +
+	"\bcopy_for\x18\x05 \x01(\tH\x00R\acopyFor\x88\x01\x01B\v\n" +
+	"\t_copy_for\"Z\n" +
 	"\x12LeaseGrantResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x14\n" +
 	"\x05lease\x18\x02 \x01(\x04R\x05lease\"}\n" +
@@ -11184,7 +11223,7 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x05lease\x18\x02 \x01(\x04R\x05lease\"k\n" +
 	"\x10LeaseGetResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12'\n" +
-	"\x05lease\x18\x02 \x01(\v2\x11.kvd.v1.LeaseInfoR\x05lease\"\xca\x01\n" +
+	"\x05lease\x18\x02 \x01(\v2\x11.kvd.v1.LeaseInfoR\x05lease\"\xf4\x01\n" +
 	"\tLeaseInfo\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\x17\n" +
@@ -11193,7 +11232,10 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x06ending\x18\x05 \x01(\bR\x06ending\x12\x14\n" +
 	"\x05slots\x18\x06 \x03(\rR\x05slots\x12\x14\n" +
 	"\x05locks\x18\a \x03(\fR\x05locks\x12\x17\n" +
-	"\afor_key\x18\b \x01(\bR\x06forKey\"P\n" +
+	"\afor_key\x18\b \x01(\bR\x06forKey\x12\x14\n" +
+	"\x05owner\x18\t \x01(\tR\x05owner\x12\x12\n" +
+	"\x04copy\x18\n" +
+	" \x01(\bR\x04copy\"P\n" +
 	"\x10LeaseKeysRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x14\n" +
 	"\x05lease\x18\x02 \x01(\x04R\x05lease\"k\n" +
@@ -12135,6 +12177,7 @@ func file_kvdpb_kvd_proto_init() {
 		(*WatchRequest_Cancel)(nil),
 		(*WatchRequest_Advance)(nil),
 	}
+	file_kvdpb_kvd_proto_msgTypes[64].OneofWrappers = []any{}
 	file_kvdpb_kvd_proto_msgTypes[89].OneofWrappers = []any{}
 	file_kvdpb_kvd_proto_msgTypes[100].OneofWrappers = []any{}
 	file_kvdpb_kvd_proto_msgTypes[111].OneofWrappers = []any{}

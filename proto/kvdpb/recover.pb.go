@@ -84,11 +84,12 @@ type Inspection struct {
 	Node        string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
 	Incarnation uint64                 `protobuf:"fixed64,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// The node's latest map. Unset if it has not joined a cluster.
-	Map           *ClusterMap `protobuf:"bytes,4,opt,name=map,proto3" json:"map,omitempty"`
-	FeatureLevel  uint32      `protobuf:"varint,5,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"` // The highest level that the node's binary supports.
-	Revision      uint64      `protobuf:"varint,6,opt,name=revision,proto3" json:"revision,omitempty"`                             // The highest revision that the node has seen.
-	Hears         []string    `protobuf:"bytes,7,rep,name=hears,proto3" json:"hears,omitempty"`                                    // Peers that the node has recently heard from.
-	Replicas      []*Remains  `protobuf:"bytes,8,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	Map           *ClusterMap    `protobuf:"bytes,4,opt,name=map,proto3" json:"map,omitempty"`
+	FeatureLevel  uint32         `protobuf:"varint,5,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"` // The highest level that the node's binary supports.
+	Revision      uint64         `protobuf:"varint,6,opt,name=revision,proto3" json:"revision,omitempty"`                             // The highest revision that the node has seen.
+	Hears         []string       `protobuf:"bytes,7,rep,name=hears,proto3" json:"hears,omitempty"`                                    // Peers that the node has recently heard from.
+	Replicas      []*Remains     `protobuf:"bytes,8,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	Archives      []*ArchiveNote `protobuf:"bytes,9,rep,name=archives,proto3" json:"archives,omitempty"` // The backups and mirrors known to the node's replica of the meta shard.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -175,6 +176,13 @@ func (x *Inspection) GetHears() []string {
 func (x *Inspection) GetReplicas() []*Remains {
 	if x != nil {
 		return x.Replicas
+	}
+	return nil
+}
+
+func (x *Inspection) GetArchives() []*ArchiveNote {
+	if x != nil {
+		return x.Archives
 	}
 	return nil
 }
@@ -909,10 +917,10 @@ var File_kvdpb_recover_proto protoreflect.FileDescriptor
 
 const file_kvdpb_recover_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvdpb/recover.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"b\n" +
+	"\x13kvdpb/recover.proto\x12\x06kvd.v1\x1a\x12kvdpb/backup.proto\x1a\x0fkvdpb/kvd.proto\"b\n" +
 	"\x0eInspectRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12(\n" +
-	"\x04plan\x18\x02 \x01(\v2\x14.kvd.v1.RecoveryPlanR\x04plan\"\x9c\x02\n" +
+	"\x04plan\x18\x02 \x01(\v2\x14.kvd.v1.RecoveryPlanR\x04plan\"\xcd\x02\n" +
 	"\n" +
 	"Inspection\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x12\n" +
@@ -922,7 +930,8 @@ const file_kvdpb_recover_proto_rawDesc = "" +
 	"\rfeature_level\x18\x05 \x01(\rR\ffeatureLevel\x12\x1a\n" +
 	"\brevision\x18\x06 \x01(\x04R\brevision\x12\x14\n" +
 	"\x05hears\x18\a \x03(\tR\x05hears\x12+\n" +
-	"\breplicas\x18\b \x03(\v2\x0f.kvd.v1.RemainsR\breplicas\"\xf4\x02\n" +
+	"\breplicas\x18\b \x03(\v2\x0f.kvd.v1.RemainsR\breplicas\x12/\n" +
+	"\barchives\x18\t \x03(\v2\x13.kvd.v1.ArchiveNoteR\barchives\"\xf4\x02\n" +
 	"\aRemains\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x14\n" +
@@ -1024,7 +1033,8 @@ var file_kvdpb_recover_proto_goTypes = []any{
 	(*Header)(nil),          // 11: kvd.v1.Header
 	(*ResponseHeader)(nil),  // 12: kvd.v1.ResponseHeader
 	(*ClusterMap)(nil),      // 13: kvd.v1.ClusterMap
-	(*Member)(nil),          // 14: kvd.v1.Member
+	(*ArchiveNote)(nil),     // 14: kvd.v1.ArchiveNote
+	(*Member)(nil),          // 15: kvd.v1.Member
 }
 var file_kvdpb_recover_proto_depIdxs = []int32{
 	11, // 0: kvd.v1.InspectRequest.header:type_name -> kvd.v1.Header
@@ -1032,32 +1042,33 @@ var file_kvdpb_recover_proto_depIdxs = []int32{
 	12, // 2: kvd.v1.Inspection.header:type_name -> kvd.v1.ResponseHeader
 	13, // 3: kvd.v1.Inspection.map:type_name -> kvd.v1.ClusterMap
 	2,  // 4: kvd.v1.Inspection.replicas:type_name -> kvd.v1.Remains
-	14, // 5: kvd.v1.Remains.voters:type_name -> kvd.v1.Member
-	3,  // 6: kvd.v1.Remains.txns:type_name -> kvd.v1.OpenTxn
-	3,  // 7: kvd.v1.Remains.torn:type_name -> kvd.v1.OpenTxn
-	11, // 8: kvd.v1.PlanRequest.header:type_name -> kvd.v1.Header
-	1,  // 9: kvd.v1.PlanRequest.nodes:type_name -> kvd.v1.Inspection
-	12, // 10: kvd.v1.PlanResponse.header:type_name -> kvd.v1.ResponseHeader
-	8,  // 11: kvd.v1.PlanResponse.plan:type_name -> kvd.v1.RecoveryPlan
-	11, // 12: kvd.v1.RecoverRequest.header:type_name -> kvd.v1.Header
-	8,  // 13: kvd.v1.RecoverRequest.plan:type_name -> kvd.v1.RecoveryPlan
-	1,  // 14: kvd.v1.RecoverRequest.nodes:type_name -> kvd.v1.Inspection
-	12, // 15: kvd.v1.RecoverResponse.header:type_name -> kvd.v1.ResponseHeader
-	9,  // 16: kvd.v1.RecoveryPlan.lost:type_name -> kvd.v1.LostNode
-	10, // 17: kvd.v1.RecoveryPlan.shards:type_name -> kvd.v1.LostShard
-	3,  // 18: kvd.v1.RecoveryPlan.torn:type_name -> kvd.v1.OpenTxn
-	3,  // 19: kvd.v1.LostShard.prepared:type_name -> kvd.v1.OpenTxn
-	0,  // 20: kvd.v1.Recovery.Inspect:input_type -> kvd.v1.InspectRequest
-	4,  // 21: kvd.v1.Recovery.Plan:input_type -> kvd.v1.PlanRequest
-	6,  // 22: kvd.v1.Recovery.Recover:input_type -> kvd.v1.RecoverRequest
-	1,  // 23: kvd.v1.Recovery.Inspect:output_type -> kvd.v1.Inspection
-	5,  // 24: kvd.v1.Recovery.Plan:output_type -> kvd.v1.PlanResponse
-	7,  // 25: kvd.v1.Recovery.Recover:output_type -> kvd.v1.RecoverResponse
-	23, // [23:26] is the sub-list for method output_type
-	20, // [20:23] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	14, // 5: kvd.v1.Inspection.archives:type_name -> kvd.v1.ArchiveNote
+	15, // 6: kvd.v1.Remains.voters:type_name -> kvd.v1.Member
+	3,  // 7: kvd.v1.Remains.txns:type_name -> kvd.v1.OpenTxn
+	3,  // 8: kvd.v1.Remains.torn:type_name -> kvd.v1.OpenTxn
+	11, // 9: kvd.v1.PlanRequest.header:type_name -> kvd.v1.Header
+	1,  // 10: kvd.v1.PlanRequest.nodes:type_name -> kvd.v1.Inspection
+	12, // 11: kvd.v1.PlanResponse.header:type_name -> kvd.v1.ResponseHeader
+	8,  // 12: kvd.v1.PlanResponse.plan:type_name -> kvd.v1.RecoveryPlan
+	11, // 13: kvd.v1.RecoverRequest.header:type_name -> kvd.v1.Header
+	8,  // 14: kvd.v1.RecoverRequest.plan:type_name -> kvd.v1.RecoveryPlan
+	1,  // 15: kvd.v1.RecoverRequest.nodes:type_name -> kvd.v1.Inspection
+	12, // 16: kvd.v1.RecoverResponse.header:type_name -> kvd.v1.ResponseHeader
+	9,  // 17: kvd.v1.RecoveryPlan.lost:type_name -> kvd.v1.LostNode
+	10, // 18: kvd.v1.RecoveryPlan.shards:type_name -> kvd.v1.LostShard
+	3,  // 19: kvd.v1.RecoveryPlan.torn:type_name -> kvd.v1.OpenTxn
+	3,  // 20: kvd.v1.LostShard.prepared:type_name -> kvd.v1.OpenTxn
+	0,  // 21: kvd.v1.Recovery.Inspect:input_type -> kvd.v1.InspectRequest
+	4,  // 22: kvd.v1.Recovery.Plan:input_type -> kvd.v1.PlanRequest
+	6,  // 23: kvd.v1.Recovery.Recover:input_type -> kvd.v1.RecoverRequest
+	1,  // 24: kvd.v1.Recovery.Inspect:output_type -> kvd.v1.Inspection
+	5,  // 25: kvd.v1.Recovery.Plan:output_type -> kvd.v1.PlanResponse
+	7,  // 26: kvd.v1.Recovery.Recover:output_type -> kvd.v1.RecoverResponse
+	24, // [24:27] is the sub-list for method output_type
+	21, // [21:24] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_kvdpb_recover_proto_init() }
@@ -1065,6 +1076,7 @@ func file_kvdpb_recover_proto_init() {
 	if File_kvdpb_recover_proto != nil {
 		return
 	}
+	file_kvdpb_backup_proto_init()
 	file_kvdpb_kvd_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -45,6 +45,8 @@
 //
 // Nodes never receive logpb.Prepare.per_branch, logpb.Prepare.close_attachments or logpb.BranchRejections.
 // Nor do they receive logpb.Put.ttl, logpb.Put.add or logpb.Lease.for_key.
+// The same holds for logpb.Put.version, logpb.LeaseGrant.copy, logpb.Entry.lease_ids_from_revisions and the access changes
+// demote and replace.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package level
@@ -113,6 +115,9 @@ const (
 	KeyTTL = 5
 	// Increment lets a put add to the number in its key.
 	Increment = 5
+	// Succession lets a cluster take over from another one: it accepts that cluster's key versions, leases and users, derives
+	// lease IDs from revisions, and can be demoted.
+	Succession = 5
 
 	// Newest is the highest level that this program knows. Levels 1 to 4 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 5.

@@ -216,9 +216,11 @@ type Entry struct {
 	KeepSince uint64   `protobuf:"varint,7,opt,name=keep_since,json=keepSince,proto3" json:"keep_since,omitempty"`
 	Groups    []*Group `protobuf:"bytes,9,rep,name=groups,proto3" json:"groups,omitempty"`
 	// Replaces the ages in the state. Written from feature level 4 on.
-	RevisionAges  *RevisionAges `protobuf:"bytes,10,opt,name=revision_ages,json=revisionAges,proto3" json:"revision_ages,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RevisionAges *RevisionAges `protobuf:"bytes,10,opt,name=revision_ages,json=revisionAges,proto3" json:"revision_ages,omitempty"`
+	// From feature level 5 on: the IDs of new leases are derived from their revisions (see lock.Leases.Grant).
+	LeaseIdsFromRevisions bool `protobuf:"varint,11,opt,name=lease_ids_from_revisions,json=leaseIdsFromRevisions,proto3" json:"lease_ids_from_revisions,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *Entry) Reset() {
@@ -298,6 +300,13 @@ func (x *Entry) GetRevisionAges() *RevisionAges {
 		return x.RevisionAges
 	}
 	return nil
+}
+
+func (x *Entry) GetLeaseIdsFromRevisions() bool {
+	if x != nil {
+		return x.LeaseIdsFromRevisions
+	}
+	return false
 }
 
 // RevisionAges has the samples by which a leader decides when history and dedupe records are old enough to be dropped.
@@ -779,7 +788,9 @@ type Put struct {
 	Ttl *KeyTTL `protobuf:"bytes,5,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// Instead of `value` and `lease`: add this to the key's decimal integer, and keep its lease. In a Txn, only the first
 	// write of `then` may have it. That write belongs to the anchor, so it is never prepared.
-	Add           *int64 `protobuf:"zigzag64,6,opt,name=add,proto3,oneof" json:"add,omitempty"`
+	Add *int64 `protobuf:"zigzag64,6,opt,name=add,proto3,oneof" json:"add,omitempty"`
+	// From feature level 5 on: the version that the key has in another cluster; 0: the next version.
+	Version       uint64 `protobuf:"varint,7,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -852,6 +863,13 @@ func (x *Put) GetTtl() *KeyTTL {
 func (x *Put) GetAdd() int64 {
 	if x != nil && x.Add != nil {
 		return *x.Add
+	}
+	return 0
+}
+
+func (x *Put) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
 	}
 	return 0
 }
@@ -3395,6 +3413,7 @@ type LeaseGrant struct {
 	Slot          uint32                 `protobuf:"varint,1,opt,name=slot,proto3" json:"slot,omitempty"`
 	TtlMs         uint64                 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	Owner         uint64                 `protobuf:"varint,3,opt,name=owner,proto3" json:"owner,omitempty"` // the id of the user; 0: nobody. Others are written from feature level 1 on
+	Copy          bool                   `protobuf:"varint,4,opt,name=copy,proto3" json:"copy,omitempty"`   // from feature level 5 on: it replaces a lease of another cluster
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3448,6 +3467,13 @@ func (x *LeaseGrant) GetOwner() uint64 {
 		return x.Owner
 	}
 	return 0
+}
+
+func (x *LeaseGrant) GetCopy() bool {
+	if x != nil {
+		return x.Copy
+	}
+	return false
 }
 
 // LeaseEnd ends leases. They lose their locks, and wait for none. No key can be attached to them
@@ -3980,6 +4006,7 @@ type Lease struct {
 	ElapsedMs     uint64 `protobuf:"varint,6,opt,name=elapsed_ms,json=elapsedMs,proto3" json:"elapsed_ms,omitempty"`
 	ClockMs       uint64 `protobuf:"varint,7,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	ForKey        bool   `protobuf:"varint,8,opt,name=for_key,json=forKey,proto3" json:"for_key,omitempty"` // see KeyTTL
+	Copy          bool   `protobuf:"varint,9,opt,name=copy,proto3" json:"copy,omitempty"`                   // as in LeaseGrant
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4066,6 +4093,13 @@ func (x *Lease) GetClockMs() uint64 {
 func (x *Lease) GetForKey() bool {
 	if x != nil {
 		return x.ForKey
+	}
+	return false
+}
+
+func (x *Lease) GetCopy() bool {
+	if x != nil {
+		return x.Copy
 	}
 	return false
 }
@@ -4532,7 +4566,7 @@ var File_logpb_log_proto protoreflect.FileDescriptor
 const file_logpb_log_proto_rawDesc = "" +
 	"\n" +
 	"\x0flogpb/log.proto\x12\n" +
-	"kvd.log.v1\"\x83\x02\n" +
+	"kvd.log.v1\"\xbc\x02\n" +
 	"\x05Entry\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x12\n" +
 	"\x04base\x18\x02 \x01(\x04R\x04base\x12\x14\n" +
@@ -4542,7 +4576,8 @@ const file_logpb_log_proto_rawDesc = "" +
 	"keep_since\x18\a \x01(\x04R\tkeepSince\x12)\n" +
 	"\x06groups\x18\t \x03(\v2\x11.kvd.log.v1.GroupR\x06groups\x12=\n" +
 	"\rrevision_ages\x18\n" +
-	" \x01(\v2\x18.kvd.log.v1.RevisionAgesR\frevisionAgesJ\x04\b\x03\x10\x04J\x04\b\x05\x10\x06J\x04\b\b\x10\t\"A\n" +
+	" \x01(\v2\x18.kvd.log.v1.RevisionAgesR\frevisionAges\x127\n" +
+	"\x18lease_ids_from_revisions\x18\v \x01(\bR\x15leaseIdsFromRevisionsJ\x04\b\x03\x10\x04J\x04\b\x05\x10\x06J\x04\b\b\x10\t\"A\n" +
 	"\fRevisionAges\x121\n" +
 	"\asamples\x18\x01 \x03(\v2\x17.kvd.log.v1.RevisionAgeR\asamples\"@\n" +
 	"\vRevisionAge\x12\x1a\n" +
@@ -4573,7 +4608,7 @@ const file_logpb_log_proto_rawDesc = "" +
 	"copy_slots\x18\x0f \x01(\v2\x15.kvd.log.v1.CopySlotsH\x00R\tcopySlots\x129\n" +
 	"\vpurge_slots\x18\x10 \x01(\v2\x16.kvd.log.v1.PurgeSlotsH\x00R\n" +
 	"purgeSlotsB\x04\n" +
-	"\x02opJ\x04\b\x11\x10\x15\"\xbe\x01\n" +
+	"\x02opJ\x04\b\x11\x10\x15\"\xd8\x01\n" +
 	"\x03Put\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x14\n" +
@@ -4581,7 +4616,8 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\vif_revision\x18\x04 \x01(\x04H\x00R\n" +
 	"ifRevision\x88\x01\x01\x12$\n" +
 	"\x03ttl\x18\x05 \x01(\v2\x12.kvd.log.v1.KeyTTLR\x03ttl\x12\x15\n" +
-	"\x03add\x18\x06 \x01(\x12H\x01R\x03add\x88\x01\x01B\x0e\n" +
+	"\x03add\x18\x06 \x01(\x12H\x01R\x03add\x88\x01\x01\x12\x18\n" +
+	"\aversion\x18\a \x01(\x04R\aversionB\x0e\n" +
 	"\f_if_revisionB\x06\n" +
 	"\x04_add\"k\n" +
 	"\x06KeyTTL\x12\x15\n" +
@@ -4798,12 +4834,13 @@ const file_logpb_log_proto_rawDesc = "" +
 	"checkpoint\x18\a \x01(\v2\x1b.kvd.log.v1.LeaseCheckpointH\x00R\n" +
 	"checkpoint\x12V\n" +
 	"\x13discard_checkpoints\x18\b \x01(\v2#.kvd.log.v1.LeaseDiscardCheckpointsH\x00R\x12discardCheckpointsB\x04\n" +
-	"\x02op\"M\n" +
+	"\x02op\"a\n" +
 	"\n" +
 	"LeaseGrant\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\x14\n" +
-	"\x05owner\x18\x03 \x01(\x04R\x05owner\"N\n" +
+	"\x05owner\x18\x03 \x01(\x04R\x05owner\x12\x12\n" +
+	"\x04copy\x18\x04 \x01(\bR\x04copy\"N\n" +
 	"\bLeaseEnd\x12\x16\n" +
 	"\x06leases\x18\x01 \x03(\x06R\x06leases\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
@@ -4835,7 +4872,7 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x05lease\x18\x01 \x01(\x06R\x05lease\x12\x1d\n" +
 	"\n" +
 	"elapsed_ms\x18\x02 \x01(\x04R\telapsedMs\"\x19\n" +
-	"\x17LeaseDiscardCheckpoints\"\xd1\x01\n" +
+	"\x17LeaseDiscardCheckpoints\"\xe5\x01\n" +
 	"\x05Lease\x12\x15\n" +
 	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMs\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
@@ -4845,7 +4882,8 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\n" +
 	"elapsed_ms\x18\x06 \x01(\x04R\telapsedMs\x12\x19\n" +
 	"\bclock_ms\x18\a \x01(\x04R\aclockMs\x12\x17\n" +
-	"\afor_key\x18\b \x01(\bR\x06forKey\"\xea\x01\n" +
+	"\afor_key\x18\b \x01(\bR\x06forKey\x12\x12\n" +
+	"\x04copy\x18\t \x01(\bR\x04copy\"\xea\x01\n" +
 	"\x06LockOp\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\fR\x04name\x123\n" +
 	"\aacquire\x18\x02 \x01(\v2\x17.kvd.log.v1.LockAcquireH\x00R\aacquire\x123\n" +

@@ -49,6 +49,16 @@ func (m *Entry) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.LeaseIdsFromRevisions {
+		i--
+		if m.LeaseIdsFromRevisions {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x58
+	}
 	if m.RevisionAges != nil {
 		size, err := m.RevisionAges.MarshalToSizedBufferVT(dAtA[:i])
 		if err != nil {
@@ -673,6 +683,11 @@ func (m *Put) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.Version != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Version))
+		i--
+		dAtA[i] = 0x38
 	}
 	if m.Add != nil {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64((uint64(*m.Add)<<1)^uint64((*m.Add>>63))))
@@ -3086,6 +3101,16 @@ func (m *LeaseGrant) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Copy {
+		i--
+		if m.Copy {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x20
+	}
 	if m.Owner != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Owner))
 		i--
@@ -3570,6 +3595,16 @@ func (m *Lease) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.Copy {
+		i--
+		if m.Copy {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x48
 	}
 	if m.ForKey {
 		i--
@@ -4103,6 +4138,9 @@ func (m *Entry) SizeVT() (n int) {
 		l = m.RevisionAges.SizeVT()
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
+	if m.LeaseIdsFromRevisions {
+		n += 2
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -4416,6 +4454,9 @@ func (m *Put) SizeVT() (n int) {
 	}
 	if m.Add != nil {
 		n += 1 + protohelpers.SizeOfZigzag(uint64(*m.Add))
+	}
+	if m.Version != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.Version))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -5428,6 +5469,9 @@ func (m *LeaseGrant) SizeVT() (n int) {
 	if m.Owner != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Owner))
 	}
+	if m.Copy {
+		n += 2
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -5626,6 +5670,9 @@ func (m *Lease) SizeVT() (n int) {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.ClockMs))
 	}
 	if m.ForKey {
+		n += 2
+	}
+	if m.Copy {
 		n += 2
 	}
 	n += len(m.unknownFields)
@@ -6007,6 +6054,26 @@ func (m *Entry) UnmarshalVTUnsafe(dAtA []byte) error {
 				return err
 			}
 			iNdEx = postIndex
+		case 11:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field LeaseIdsFromRevisions", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.LeaseIdsFromRevisions = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -7209,6 +7276,25 @@ func (m *Put) UnmarshalVTUnsafe(dAtA []byte) error {
 			v = (v >> 1) ^ uint64((int64(v&1)<<63)>>63)
 			v2 := int64(v)
 			m.Add = &v2
+		case 7:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Version", wireType)
+			}
+			m.Version = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Version |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -12748,6 +12834,26 @@ func (m *LeaseGrant) UnmarshalVTUnsafe(dAtA []byte) error {
 					break
 				}
 			}
+		case 4:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Copy", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.Copy = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -13980,6 +14086,26 @@ func (m *Lease) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 			}
 			m.ForKey = bool(v != 0)
+		case 9:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Copy", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.Copy = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -105,11 +105,12 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 		d.updated.State.Tls = change.Tls
 		return nil
 	case *kvdpb.AccessChange_ReadOnly:
-		if change.ReadOnly && d.updated.State.Rights != kvdpb.AccessState_RIGHTS_ON {
-			return errors.New("read-only mode requires authentication to be enabled: see `kvctl auth`")
-		}
-		d.updated.State.ReadOnly = change.ReadOnly
-		return nil
+		return d.setReadOnly(change.ReadOnly)
+	case *kvdpb.AccessChange_Demote:
+		d.updated.State.Demoted = change.Demote
+		return d.setReadOnly(change.Demote)
+	case *kvdpb.AccessChange_Replace:
+		return d.replace(change.Replace)
 	case *kvdpb.AccessChange_Restore:
 		return d.restore(change.Restore)
 	case *kvdpb.AccessChange_Quota:
@@ -117,6 +118,16 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 	default:
 		return errors.New("the change is empty, or requires a newer release than this node runs")
 	}
+}
+
+func (d *draft) setReadOnly(readOnly bool) error {
+	state := d.updated.State
+	if readOnly && state.Rights != kvdpb.AccessState_RIGHTS_ON {
+		return errors.New("read-only mode requires authentication to be enabled: see `kvctl auth`")
+	}
+	state.ReadOnly = readOnly
+	state.Demoted = state.Demoted && readOnly
+	return nil
 }
 
 // check refuses a change that exceeds a limit, or that leaves nobody who could change rights while they are on.

@@ -22,6 +22,7 @@ type Rules struct {
 	records           Records
 	users             map[string]*User
 	byCertificateName map[string]*User // for certificates of other CAs, which name no kvd user
+	namesByID         map[uint64]string
 	anonymous         *User
 	builtIn           map[string]*User // kvdpb.ConsulNodesUser and kvdpb.ZooKeeperNodesUser, which have no records
 }
@@ -29,6 +30,7 @@ type Rules struct {
 // NewRules returns the rules that the records define.
 func NewRules(r Records) *Rules {
 	rules := &Rules{records: r, users: make(map[string]*User, len(r.Users)), byCertificateName: make(map[string]*User)}
+	rules.namesByID = make(map[uint64]string, len(r.Users))
 	compiled := make(map[string]*permissions) // by sorted roles: users with the same roles share their permissions
 	for _, record := range r.Users {
 		u := &User{Name: record.Name, ID: record.Id, record: record}
@@ -36,9 +38,14 @@ func NewRules(r Records) *Rules {
 		u.permissions = compiled[roles]
 		if u.permissions == nil {
 			u.permissions = compilePermissions(r.grantsOf(record.Roles), r.State.GetReadOnly())
+			if r.State.GetDemoted() {
+				u.permissions.keysByKind[kvdpb.Grant_KIND_WRITE] = nil
+				u.permissions.keysByKind[kvdpb.Grant_KIND_LOCK] = nil
+			}
 			compiled[roles] = u.permissions
 		}
 		rules.users[u.Name] = u
+		rules.namesByID[u.ID] = u.Name
 		for _, name := range record.Certificates {
 			rules.byCertificateName[name] = u
 		}
@@ -88,6 +95,12 @@ func (r *Rules) RightsMode() kvdpb.AccessState_Rights { return r.records.State.G
 
 // ReadOnly reports whether only administrators may write and lock.
 func (r *Rules) ReadOnly() bool { return r.records.State.GetReadOnly() }
+
+// Demoted reports whether read-only mode applies to administrators, too.
+func (r *Rules) Demoted() bool { return r.records.State.GetDemoted() }
+
+// UserName returns the name of the user with an ID, or "" if there is none.
+func (r *Rules) UserName(id uint64) string { return r.namesByID[id] }
 
 // TLS returns whether nodes still accept plaintext connections.
 func (r *Rules) TLS() kvdpb.AccessState_TLS { return r.records.State.GetTls() }

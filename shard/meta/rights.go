@@ -144,6 +144,10 @@ func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 		if to.Restore.GetState().GetRights() != kvdpb.AccessState_RIGHTS_OFF {
 			feature = "permissions"
 		}
+	case *kvdpb.AccessChange_Demote, *kvdpb.AccessChange_Replace:
+		if m.FeatureLevel < level.Succession {
+			return Refuse("some nodes may not support demotion or mirrored users: run `kvctl upgrade finish`")
+		}
 	case *kvdpb.AccessChange_Tls:
 		if to.Tls == kvdpb.AccessState_TLS_REQUIRE {
 			feature = "TLS"

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/shard/access"
 )
 
 // WhoAmI describes the caller of a request, even while authentication is disabled. The permission is for information about
@@ -25,6 +26,7 @@ func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Perm
 	}
 
 	resp := &kvdpb.WhoAmIResponse{User: c.Name(), Credential: credential, Rights: rules.RightsMode(), Tls: l.overTLS, ReadOnly: rules.ReadOnly()}
+	resp.Demoted = rules.Demoted()
 	if c.user != nil {
 		resp.Roles, resp.Grants = c.user.Roles(), c.user.Grants()
 	} else { // the admin socket
@@ -83,6 +85,13 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 			"disabled: authenticate as an administrator, or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", c.user.Name)
 	}
 
+	if next := change.GetReplace(); next != nil {
+		records := access.Records{State: next.State, Roles: next.Roles, Users: next.Users, Tokens: next.Tokens}
+		if !l.identify(access.NewRules(records)).HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
+			return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+				"the new users would lock out %s: use credentials that belong to an administrator in both clusters", c.Name())
+		}
+	}
 	if change.GetRights() == kvdpb.AccessState_RIGHTS_ON && c.Credential() == "" {
 		return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 			"to prevent a lockout, only an administrator can enable authentication: use an administrator's token or certificate")

@@ -126,10 +126,16 @@ func (c *Caller) writeDenial(key []byte, prev bool) *apierr.Error {
 	return c.keyDenial(ReadGrant, key)
 }
 
+// IsMirror reports whether a transaction comes from a mirror, which may write to a demoted cluster and exceed quotas. The
+// caller could lift both restrictions anyway.
+func (c *Caller) IsMirror(req *kvdpb.TxnRequest) bool {
+	return req.MovesMirrorCursor() && (c.onlyCountsDenials || c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN))
+}
+
 // AuthorizeTxn returns an error if the caller may not execute a transaction. It checks both branches, because the compares
 // reveal something about keys whichever branch is executed.
 func (c *Caller) AuthorizeTxn(req *kvdpb.TxnRequest) error {
-	if c.unrestricted {
+	if c.unrestricted || (!c.onlyCountsDenials && c.IsMirror(req)) {
 		return nil
 	}
 	for _, cmp := range req.Compares {
@@ -143,7 +149,7 @@ func (c *Caller) AuthorizeTxn(req *kvdpb.TxnRequest) error {
 		}
 	}
 	for _, op := range req.Then {
-		if c.mayOnlyCreate(op.GetPut()) {
+		if c.mayOnlyCreate(op.GetPut()) && op.Version == 0 {
 			continue // ComparesForCreateOnlyPuts adds the condition that the key is new
 		}
 		if err := c.enforce(c.opDenial(op)); err != nil {
@@ -179,6 +185,9 @@ func (c *Caller) compareDenial(cmp *kvdpb.Compare) *apierr.Error {
 }
 
 func (c *Caller) opDenial(op *kvdpb.TxnOp) *apierr.Error {
+	if op.Version != 0 && !c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
+		return c.newClusterDenial(kvdpb.Grant_KIND_ADMIN)
+	}
 	switch o := op.Op.(type) {
 	case *kvdpb.TxnOp_Put:
 		return c.writeDenial(o.Put.GetKey(), o.Put.GetPrev())

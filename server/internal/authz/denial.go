@@ -41,6 +41,9 @@ func (c *Caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, what, grant
 	if c.user == c.rules.Anonymous() {
 		return c.newLoginRequiredError(what + ": ")
 	}
+	if c.rules.Demoted() && kind != kvdpb.Grant_KIND_READ {
+		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only because its standby was promoted: write to that cluster", what)
+	}
 	if c.rules.ReadOnly() && kind != kvdpb.Grant_KIND_READ {
 		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only except for administrators", what)
 	}

@@ -45,7 +45,12 @@ func (c *Caller) CheckLeaseLimit(r *shard.Replica) error {
 // LeaseRule reports whether a caller may do something with a lease of an owner.
 type LeaseRule func(c *Caller, owner uint64) bool
 
-// EndLeaseRule is the rule for those who revoke a lease or read its details.
+// ReadLeaseRule is the rule for those who read the details of a lease. Backups and mirrors need the remaining TTLs.
+func ReadLeaseRule(c *Caller, owner uint64) bool {
+	return c.MayEndLease(owner) || c.HasClusterGrant(kvdpb.Grant_KIND_BACKUP)
+}
+
+// EndLeaseRule is the rule for those who revoke a lease.
 func EndLeaseRule(c *Caller, owner uint64) bool { return c.MayEndLease(owner) }
 
 // KeepLeaseRule is the rule for those who renew a lease or attach something to it. Everybody may do that with a lease

@@ -224,6 +224,10 @@ func describeAccessChange(c *kvdpb.AccessChange) string {
 		return "rights " + strings.ToLower(strings.TrimPrefix(w.Rights.String(), "RIGHTS_"))
 	case *kvdpb.AccessChange_Restore:
 		return fmt.Sprintf("restore %d users and %d roles of a backup", len(w.Restore.GetUsers()), len(w.Restore.GetRoles()))
+	case *kvdpb.AccessChange_Replace:
+		return fmt.Sprintf("mirror %d users and %d roles", len(w.Replace.GetUsers()), len(w.Replace.GetRoles()))
+	case *kvdpb.AccessChange_Demote:
+		return "demote"
 	case *kvdpb.AccessChange_ReadOnly:
 		return fmt.Sprintf("read-only %t", w.ReadOnly)
 	case *kvdpb.AccessChange_Tls:

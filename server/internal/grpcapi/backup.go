@@ -92,8 +92,8 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 	case err != nil:
 	case (r.Store().Stats().Keys > 0 || r.Leases().Len() > 0) && r.Store().State().Slots.Len() > 0: // a closed shard owns no slots
 		err = apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.ShardNotEmpty})
-	case req.Above > s.shardNode.Clock().Now()+revision.FromDuration(maxRestoreAhead):
-		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "revision %d is more than %v in the future: check the clocks", req.Above, maxRestoreAhead)
+	default:
+		err = s.checkAdvance(req.Above)
 	}
 	if err != nil {
 		return nil, s.statusError(err, r)
@@ -105,6 +105,33 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 		return nil, err
 	}
 	return &kvdpb.CloseShardResponse{Header: s.responseHeader(r.ID())}, nil
+}
+
+// checkAdvance returns an error if the cluster must not advance to a revision, which cannot be undone.
+func (s *backupService) checkAdvance(above uint64) error {
+	if above > s.shardNode.Clock().Now()+revision.FromDuration(maxRestoreAhead) {
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "revision %d is more than %v in the future: check the clocks", above, maxRestoreAhead)
+	}
+	return nil
+}
+
+// AdvanceRevision implements kvdpb.BackupServer.
+func (s *backupService) AdvanceRevision(ctx context.Context, req *kvdpb.AdvanceRevisionRequest) (*kvdpb.AdvanceRevisionResponse, error) {
+	r, err := s.routeRequest(s.caller(ctx).RequireAdmin(), req.Header)
+	if err == nil {
+		err = s.checkAdvance(req.Above)
+	}
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	s.shardNode.Clock().ObserveIssued(req.Above)
+	if err := r.AdvanceRevision(ctx); err != nil {
+		return nil, s.statusError(err, r)
+	}
+	return &kvdpb.AdvanceRevisionResponse{Header: s.responseHeader(r.ID())}, nil
 }
 
 // Import implements kvdpb.BackupServer.

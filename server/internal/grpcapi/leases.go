@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/apierr"
@@ -73,15 +74,31 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 	}
 	c := s.caller(ctx)
 	r, err := s.routeSlot(c.RequireLeases(), req.Header, req.Slot)
-	if err == nil {
+	if err != nil {
+		return r, nil, err
+	}
+
+	grant := &logpb.LeaseGrant{Slot: req.Slot, TtlMs: req.TtlMs, Copy: req.CopyFor != nil}
+	switch {
+	case !grant.Copy:
+		grant.Owner = s.ownerOfNewLease(ctx)
 		err = c.CheckLeaseLimit(r)
+	case s.featureLevel() < level.Succession:
+		err = errUpgradeUnfinished
+	default:
+		// If the user is unknown here, the lease goes to the caller: without an owner, any user could renew it.
+		if user, unknown := s.shardNode.KnownAccess().UserByName(*req.CopyFor); unknown == nil {
+			grant.Owner = user.ID
+		} else if *req.CopyFor != "" {
+			grant.Owner = s.ownerOfNewLease(ctx)
+		}
+		err = c.RequireAdmin().Err()
 	}
 	if err != nil {
 		return r, nil, err
 	}
-	out, err := s.proposeLease(ctx, r, req.Attempt, &logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{
-		Grant: &logpb.LeaseGrant{Slot: req.Slot, TtlMs: req.TtlMs, Owner: s.ownerOfNewLease(ctx)},
-	}})
+
+	out, err := s.proposeLease(ctx, r, req.Attempt, &logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: grant}})
 	return r, out, err
 }
 
@@ -149,14 +166,14 @@ func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kv
 		return nil, s.statusError(err, r)
 	}
 	layout := r.Store().LayoutRevision()
-	info, ok := r.Leases().Get(c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.EndLeaseRule))
+	info, ok := r.Leases().Get(c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.ReadLeaseRule))
 	if err := s.checkSlotOwner(r, slot.OfLease(req.Lease), layout); err != nil {
 		return nil, s.statusError(err, r)
 	}
 	if !ok {
 		return nil, s.statusError(authz.ErrLeaseNotFound, r)
 	}
-	pb := leaseInfo(r, info)
+	pb := s.leaseInfo(r, info)
 	pb.Slots = slices.Clone(info.Slots)
 	for _, name := range r.Locks().NamesOfLease(req.Lease) {
 		pb.Locks = append(pb.Locks, []byte(name))
@@ -172,10 +189,12 @@ func (s *service) linearize(ctx context.Context, r *shard.Replica) error {
 	return r.Linearize(ctx)
 }
 
-func leaseInfo(r *shard.Replica, info lock.LeaseInfo) *kvdpb.LeaseInfo {
+func (s *leaseService) leaseInfo(r *shard.Replica, info lock.LeaseInfo) *kvdpb.LeaseInfo {
 	return &kvdpb.LeaseInfo{
 		Lease: info.ID, TtlMs: info.TTLMs, LeftMs: uint64(r.Lessor().TimeLeft(info.ID) / time.Millisecond),
 		Revision: info.GrantRevision, Ending: info.Ending,
+		Owner: s.shardNode.KnownAccess().UserName(info.Owner),
+		Copy:  info.Copy,
 	}
 }
 
@@ -189,7 +208,7 @@ func (s *leaseService) Keys(ctx context.Context, req *kvdpb.LeaseKeysRequest) (*
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	keys, more := r.Leases().Keys(c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.EndLeaseRule), maxLeaseKeys)
+	keys, more := r.Leases().Keys(c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.ReadLeaseRule), maxLeaseKeys)
 	if err := s.checkLayout(r, req.Header, nil, nil); err != nil {
 		return nil, s.statusError(err, r)
 	}
@@ -220,7 +239,7 @@ func (s *leaseService) List(ctx context.Context, req *kvdpb.LeaseListRequest) (*
 		return nil, s.statusError(err, r)
 	}
 	infos, more, err := listVisible(ctx, r.Leases().List, req.After, pageSize(req.Limit), func(info lock.LeaseInfo) (id uint64, mine bool) {
-		return info.ID, c.OnlyCountsDenials() || c.MayEndLease(info.Owner)
+		return info.ID, c.OnlyCountsDenials() || authz.ReadLeaseRule(c, info.Owner)
 	})
 	if err == nil {
 		err = s.checkLayout(r, req.Header, nil, nil)
@@ -230,7 +249,7 @@ func (s *leaseService) List(ctx context.Context, req *kvdpb.LeaseListRequest) (*
 	}
 	resp := &kvdpb.LeaseListResponse{Header: s.responseHeader(r.ID()), More: more}
 	for _, info := range infos {
-		resp.Leases = append(resp.Leases, leaseInfo(r, info))
+		resp.Leases = append(resp.Leases, s.leaseInfo(r, info))
 	}
 	return resp, nil
 }

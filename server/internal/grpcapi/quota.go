@@ -20,6 +20,10 @@ import (
 
 // checkQuota returns an error if a put or a transaction would add to a full quota. Either put or t is nil.
 func (s *service) checkQuota(ctx context.Context, r *shard.Replica, put *kvdpb.PutOp, t *txn) error {
+	if t != nil && t.fromMirror {
+		return nil // the source has enforced its quotas
+	}
+
 	var failed error
 	full := s.shardNode.FullQuota(func(use *kvdpb.QuotaUse) bool {
 		var branches [][]*logpb.Write

@@ -7,6 +7,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/meta"
 )
 
 // recoveryService implements the gRPC service Recovery.
@@ -29,6 +30,10 @@ func (s *recoveryService) Inspect(ctx context.Context, req *kvdpb.InspectRequest
 		return nil, s.statusError(err, nil)
 	}
 	in := s.shardNode.Inspect(req.Plan)
+	if r, ok := s.shardNode.Replica(shard.MetaShard); ok {
+		// The notes are only advice, so a replica that cannot read them must not prevent the recovery.
+		in.Archives, _ = meta.Archives(ctx, r.Store())
+	}
 	in.Header = s.responseHeader(0)
 	return in, nil
 }

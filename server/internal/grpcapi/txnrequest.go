@@ -1,10 +1,12 @@
 package grpcapi
 
 import (
+	"math"
 	"slices"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/apierr"
@@ -23,6 +25,7 @@ type txn struct {
 	hasMultiSlotRange bool                  // a range spans several slots
 	attachesLeases    bool                  // a put attaches its key to a lease
 	singleShardOnly   bool                  // it writes keys that only transactions of a single shard may write
+	fromMirror        bool                  // see authz.Caller.IsMirror
 	featureLevel      uint32                // of the cluster
 	partByShard       map[uint32]*logpb.Txn // by shard, set by split
 	roundParticipant  uint32                // see twophase.Txns.RoundParticipant; set by split
@@ -37,7 +40,7 @@ func newTxn(c *authz.Caller, req *kvdpb.TxnRequest, featureLevel uint32) (*txn, 
 		e.Proto.Limit = MaxTxnOps
 		return nil, e
 	}
-	t := &txn{req: req, command: &logpb.Txn{}, featureLevel: featureLevel}
+	t := &txn{req: req, command: &logpb.Txn{}, featureLevel: featureLevel, fromMirror: c.IsMirror(req)}
 	var err error
 	t.command.Compares, err = t.convertCompares(req.Compares)
 	if err != nil {
@@ -204,6 +207,9 @@ func (t *txn) executedBranch(succeeded bool) []*kvdpb.TxnOp {
 func (t *txn) convertBranch(name string, ops []*kvdpb.TxnOp) (writes []*logpb.Write, err error) {
 	for i, op := range ops {
 		w, err := t.convertOp(op)
+		if err == nil && op.Version != 0 {
+			err = t.setVersion(w.GetPut(), op.Version)
+		}
 		if err != nil {
 			return nil, apierr.AddContext(err, "operation %d of %s", i+1, name)
 		}
@@ -216,6 +222,18 @@ func (t *txn) convertBranch(name string, ops []*kvdpb.TxnOp) (writes []*logpb.Wr
 			name)
 	}
 	return writes, nil
+}
+
+// setVersion makes a put set the version of its key. put is nil for other operations.
+func (t *txn) setVersion(put *logpb.Put, version uint64) error {
+	switch {
+	case put == nil || version > math.MaxInt64:
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a version requires a put, and must be below 2^63")
+	case t.featureLevel < level.Succession:
+		return errUpgradeUnfinished
+	}
+	put.Version = version
+	return nil
 }
 
 // convertOp checks an operation, and converts it if it writes. Otherwise it returns nil.

@@ -183,6 +183,10 @@ func explainRecovery(a *cli.App, p *client.RecoveryPlan, file string) error {
 			fmt.Fprintf(a.Stdout, "  and up to %d more\n", p.MoreTorn)
 		}
 	}
+	fmt.Fprintln(a.Stdout, "\nA standby or backup may have the lost writes. To refill from it, see \"Loss of quorum\" in docs/operations/troubleshooting.md.")
+	for _, c := range p.Copies {
+		fmt.Fprintf(a.Stdout, "  %s %s: complete through %s or later\n", c.Kind, cli.FormatCell(c.Name), clockText(c.Reported))
+	}
 	fmt.Fprintf(a.Stdout,
 		"\nThis plan abandons these nodes: %s. If you can repair them or their disks, do that instead to avoid data loss.\n"+
 			"Otherwise, never restart them with their old data. The cluster would reject a single stale node, but several\n"+

@@ -37,6 +37,7 @@ var levelFeatures = []string{
 		"automatic shard creation as nodes join; faster cross-shard transactions",
 	5: "faster ranges and cross-shard reads;\n" +
 		"faster increments; key TTLs in transactions and without leftover leases;\n" +
+		"mirroring of users and key versions; lease IDs that stay unique after a restore or failover;\n" +
 		"the remaining transaction fixes of 1.1.0 (see docs/operations/upgrades.md)",
 }
 

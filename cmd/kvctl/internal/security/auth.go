@@ -37,7 +37,8 @@ func newAuth(a *cli.App) *cobra.Command {
 }
 
 func newAuthReadOnly(a *cli.App) *cobra.Command {
-	return &cobra.Command{
+	var demote bool
+	cmd := &cobra.Command{
 		Use:   "read-only on|off",
 		Short: "Make the cluster read-only for non-administrators",
 		Long: "Turn read-only mode on or off, for example during maintenance. In read-only mode, only administrators can write or\n" +
@@ -49,14 +50,24 @@ func newAuthReadOnly(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			on := args[0] == "on"
 			done := "read-only mode is disabled"
-			if on {
+			switch {
+			case demote && !on:
+				return cli.Usagef("--demote requires 'on': 'off' alone makes a demoted cluster writable")
+			case demote:
+				done = "only a mirror can write"
+			case on:
 				done = "only administrators can write"
 			}
 			return a.ChangeAccess(cmd, cli.AccessChange{ReadOnly: &on}, done, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
+				if demote {
+					return c.Admin().Demote(ctx)
+				}
 				return c.Admin().SetReadOnly(ctx, on)
 			})
 		},
 	}
+	cmd.Flags().BoolVar(&demote, "demote", false, "deny writes by administrators too, except for a mirror; use this on a former source after a failover")
+	return cmd
 }
 
 func newAuthStatus(a *cli.App) *cobra.Command {
@@ -106,7 +117,9 @@ func printAuth(a *cli.App, me client.Identity, callers client.Callers) error {
 		fmt.Fprintln(a.Stdout, "authentication is in observe mode: all clients have full access, and nodes count the requests that would be denied")
 	default:
 		fmt.Fprintln(a.Stdout, "authentication is enabled")
-		if me.ReadOnly {
+		if me.Demoted {
+			fmt.Fprintln(a.Stdout, "the cluster is read-only: only a mirror can write")
+		} else if me.ReadOnly {
 			fmt.Fprintln(a.Stdout, "the cluster is read-only: only administrators can write")
 		}
 	}

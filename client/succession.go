@@ -1,0 +1,75 @@
+package client
+
+import (
+	"context"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+)
+
+// This file has the requests by which a cluster takes over from another one. Those that write require the admin permission and
+// feature level 5.
+
+// OpCopy puts a key with the value, lease and version in kv. If the version is 0, it is an ordinary put.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func OpCopy(kv KeyValue) Op {
+	op := OpPut(kv.Key, kv.Value)
+	op.pb.GetPut().Lease = kv.Lease
+	op.pb.Version = kv.Version
+	return op
+}
+
+type copyForOption string
+
+func (owner copyForOption) applyGrant(o *grantOptions) { o.copyFor = (*string)(&owner) }
+
+// CopyFor makes Grant replace a lease that a user owned in another cluster.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func CopyFor(owner string) GrantOption { return copyForOption(owner) }
+
+// LeaseTTL is Client.LeaseState without the additional requests for the attached keys.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func (a *Admin) LeaseTTL(ctx context.Context, lease uint64) (LeaseInfo, error) {
+	pb, err := a.client.getLease(ctx, lease)
+	if err != nil {
+		return LeaseInfo{}, &Error{Op: "get lease", Err: err}
+	}
+	return newLeaseInfo(pb), nil
+}
+
+// AdvanceRevision makes all shards continue above a revision, along with their fencing tokens and lease IDs.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func (a *Admin) AdvanceRevision(ctx context.Context, above uint64) error {
+	err := a.client.callBackupOnAllShards(ctx, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+		resp, err := b.AdvanceRevision(ctx, &kvdpb.AdvanceRevisionRequest{Header: h, Above: above})
+		return resp.GetHeader(), err
+	})
+	if err != nil {
+		return &Error{Op: "advance the revision", Err: err}
+	}
+	return nil
+}
+
+// Demote is like SetReadOnly, but also denies the writes of administrators other than mirrors. SetReadOnly(false) undoes it.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func (a *Admin) Demote(ctx context.Context) (AccessChanged, error) {
+	return a.changeAccess(ctx, "demote the cluster", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Demote{Demote: true}})
+}
+
+// ReplaceUsers replaces all users, roles and tokens by those in a result of BackupAccess. It fails with ErrRefused if the caller
+// would no longer be an administrator, or if the backup's change count is not the current one of this cluster.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func (a *Admin) ReplaceUsers(ctx context.Context, backup []byte) (AccessChanged, error) {
+	records := new(kvdpb.AccessRecords)
+	if err := protojson.Unmarshal(backup, records); err != nil {
+		return AccessChanged{}, &Error{Op: "replace users", Err: &explainedError{Kind: ErrInvalid, Message: err.Error()}}
+	}
+	return a.changeAccess(ctx, "replace users", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Replace{Replace: records}})
+}
