@@ -2,10 +2,13 @@ package server
 
 import (
 	"cmp"
+	"context"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/proto/secure/grpctls"
+	"github.com/kvd-io/kvd/server/internal/grpcapi"
 )
 
 // Memory returns the node's memory budget for clients, which its gateways share. The type is not a stable API.
@@ -15,6 +18,12 @@ func (n *Node) Memory() *memory.Budget { return n.budget }
 // node does not configure the garbage collector. An application that embeds it adds its own needs to this size, and passes
 // the sum to debug.SetMemoryLimit.
 func (n *Node) HeapLimit() int64 { return n.cfg.memoryPlan().Heap }
+
+// Authenticate checks the credentials of a gateway's client before a large request is read, and audits a rejection under the
+// name of the API. It returns a gRPC status. It is intended for the gateways only.
+func (n *Node) Authenticate(ctx context.Context, api, token, addr string, certificate grpctls.Info) error {
+	return grpcapi.Authenticate(ctx, n.auth.GatewayLogin(token, addr, certificate), n.auditor.Load(), api+"/Authenticate")
+}
 
 // withMemoryDefaults sets the defaults that depend on the available memory.
 func (c Config) withMemoryDefaults() Config {

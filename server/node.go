@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/memory/httpmem"
 	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
@@ -232,7 +233,7 @@ func (n *Node) serve(s *grpc.Server, l net.Listener, what string) {
 }
 
 func (n *Node) serveHTTP() {
-	if err := n.httpServer.Serve(n.newHTTPListener()); !errors.Is(err, http.ErrServerClosed) {
+	if err := httpmem.Serve(n.httpServer, n.newHTTPListener(), n.budget); !errors.Is(err, http.ErrServerClosed) {
 		n.log.Error("HTTP port failed", "error", err)
 	}
 }

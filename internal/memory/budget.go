@@ -31,6 +31,8 @@ const (
 	FreeBytes = 4 << 10
 	// SmallBytes is the size up to which a message is charged to the reserve of its class, which larger ones cannot use.
 	SmallBytes = 64 << 10
+	// MaxDecodedBytes limits the structs and slices of a decoded request, which can be a hundred times larger than its encoding.
+	MaxDecodedBytes = 32 << 20
 	// The reserve is 1/reserveDivisor of a class.
 	reserveDivisor = 5
 	// Each consumer of State can always use 1/guaranteeDivisor of the budget, so a full cache locks no client out.

@@ -109,6 +109,32 @@ func (r *Reservation) Resize(ctx context.Context, n int) error {
 	return r.wait(ctx, n)
 }
 
+// Grow is like Resize for a caller that keeps its data while it waits. The data counts as State meanwhile, so that growing
+// reservations cannot deadlock. n is capped at Consumer.Max, at which a reservation has its pool almost to itself.
+func (r *Reservation) Grow(ctx context.Context, n int) error {
+	n = min(n, r.consumer.Max())
+	if r.TryResize(n) {
+		return nil
+	}
+
+	kept := r.consumer.budget.waiting.For(r.user)
+	if !kept.TryResize(r.bytes) {
+		r.Release()
+		return ErrOverloaded
+	}
+	defer kept.Release()
+	return r.Resize(ctx, n)
+}
+
+// WithDecoded returns the charge for a request, given its encoded size and the size of its decoded structs. Those of an
+// ordinary request are not charged, so that it waits for memory only once, and a small one stays in the reserve.
+func WithDecoded(encoded, decoded int) int {
+	if decoded <= max(encoded, SmallBytes) {
+		return encoded
+	}
+	return encoded + decoded
+}
+
 // wait queues an empty reservation until it is granted n bytes.
 func (r *Reservation) wait(ctx context.Context, n int) error {
 	c, b, p := r.consumer, r.consumer.budget, r.consumer.poolFor(n)

@@ -53,11 +53,12 @@ func (p Port) accept(ctx context.Context, conn net.Conn) (net.Conn, error) {
 	case err != nil:
 		return nil, err
 	case first[0] == recordHandshake && p.TLS != nil:
-		raw := &RawConn{Conn: whole}
+		raw := &RawConn{Conn: whole, accepting: true}
 		secured := tls.Server(raw, p.TLS)
 		if err := raw.handshake(ctx, secured, p.TLS); err != nil {
 			return nil, explainRefusal(err)
 		}
+		raw.accepting = false
 		return secured, nil
 	case p.AllowsPlaintext != nil && p.AllowsPlaintext():
 		if p.DetectHTTP1 {

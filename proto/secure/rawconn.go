@@ -9,6 +9,11 @@ import (
 	"sync/atomic"
 )
 
+// maxHandshakeBytes bounds what a client can make a node buffer before it is authenticated. crypto/tls allows ten times as much.
+const maxHandshakeBytes = 32 << 10
+
+var errHandshakeTooLarge = errors.New("the TLS handshake exceeds 32 KiB: shorten the client's certificate chain")
+
 // RawConn is the connection below TLS. It can read without blocking, and combine writes.
 //
 // Connections may be open for months. If the CA of the peer's certificate is no longer trusted, the next read or write
@@ -17,6 +22,9 @@ type RawConn struct {
 	net.Conn
 	peerTrust
 	nonblocking bool // accessed only by the reader
+	// While a client's handshake is being accepted, handshakeBytes counts what it has sent.
+	accepting      bool
+	handshakeBytes int
 
 	mu         sync.Mutex // guards heldWrites and the order of writes
 	heldWrites *[]byte    // buffer of BatchWrites; nil: writes are not buffered
@@ -40,7 +48,13 @@ func (g *RawConn) Read(b []byte) (int, error) {
 	if g.nonblocking {
 		return 0, wouldBlockError{}
 	}
+	if g.accepting && g.handshakeBytes >= maxHandshakeBytes {
+		return 0, errHandshakeTooLarge
+	}
 	n, err := g.Conn.Read(b)
+	if g.accepting {
+		g.handshakeBytes += n
+	}
 	if ended := g.check(); ended != nil {
 		return 0, ended // the data may come from somebody with a stolen certificate
 	}

@@ -23,6 +23,7 @@ func (n *Node) OpenWeb(via gateway.Node) (*web.Server, error) {
 		Client:               n.clientConfig(),
 		Node:                 via,
 		Budget:               n.Memory(),
+		Metrics:              n.metrics,
 		ServeUnprotectedKeys: n.ServesKeys(),
 	})
 }
@@ -47,6 +48,7 @@ func (n *Node) startEtcd() error {
 			Keyspace:  port.Space,
 			Node:      n.Node,
 			Budget:    n.Memory(),
+			Metrics:   n.metrics,
 			Endpoints: n.ClientAddrs(),
 			History:   n.cfg.Retention.History,
 			Logger:    n.cfg.Logger,
@@ -71,6 +73,7 @@ func (n *Node) OpenConsul(via consul.Node) (*consul.Server, error) {
 		Client:     n.clientConfig(),
 		Node:       via,
 		Budget:     n.Memory(),
+		Metrics:    n.metrics,
 		Datacenter: n.datacenter,
 		Site:       n.Site(),
 		Checks:     checks,
@@ -115,6 +118,7 @@ func (n *Node) startZooKeeper() error {
 		Client:            n.clientConfig(),
 		Node:              n.Node,
 		Budget:            n.Memory(),
+		Metrics:           n.metrics,
 		HeapLimit:         n.HeapLimit(),
 		Tree:              tree,
 		Memory:            n.cfg.ZooKeeperMemory,

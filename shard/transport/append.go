@@ -148,6 +148,9 @@ func appendRecord(b []byte, l *raft.Log) []byte {
 	return b
 }
 
+// maxAppendRecords bounds the memory of a decoded append. hashicorp/raft sends at most 1,024 entries at a time.
+const maxAppendRecords = 1 << 16
+
 // decodeAppend reads a peerpb.AppendRequest. The entries share memory with body.
 func decodeAppend(body []byte, req *raft.AppendEntriesRequest) (head appendHead, err error) {
 	records := 0
@@ -178,6 +181,9 @@ func decodeAppend(body []byte, req *raft.AppendEntriesRequest) (head appendHead,
 	})
 	if err != nil || records == 0 {
 		return head, err
+	}
+	if records > maxAppendRecords {
+		return head, fmt.Errorf("%w: %d entries, and the limit is %d", ErrFrameTooLarge, records, maxAppendRecords)
 	}
 	logs := make([]raft.Log, records)
 	req.Entries = make([]*raft.Log, 0, records)

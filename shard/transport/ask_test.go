@@ -38,6 +38,9 @@ func TestStrangerMayOnlyAsk(t *testing.T) {
 		if err != nil || string(answer) != "new asks in?" || from.ClusterID != "ours" || from.Incarnation != 7 {
 			t.Errorf("answer %q of %+v, %v", answer, from, err)
 		}
+		if _, _, err := stranger.Ask(t.Context(), "member", make([]byte, 1<<20)); err == nil {
+			t.Error("a stranger's request of 1 MiB was read")
+		}
 		var refused *RefusedError
 		if err := callOnce(t, stranger, "member"); !errors.As(err, &refused) || refused.Reason != peerpb.Refusal_REFUSAL_UNKNOWN {
 			t.Errorf("a call of a stranger: %v", err)

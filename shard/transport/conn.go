@@ -18,12 +18,13 @@ import (
 // conn is one established connection. Only the side that has dialed sends requests, and both send answers and pings. One
 // goroutine writes and one reads; run owns both.
 type conn struct {
-	transport *Transport
-	netConn   net.Conn
-	raw       *secure.RawConn // beneath TLS; nil: it has none
-	peer      *peer           // the node at the other end
-	peerInfo  Peer            // what it reported in the handshake
-	class     connClass
+	transport    *Transport
+	netConn      net.Conn
+	raw          *secure.RawConn // beneath TLS; nil: it has none
+	peer         *peer           // the node at the other end
+	fromStranger bool            // accepted with classJoin, so the other end need not be a member
+	peerInfo     Peer            // what it reported in the handshake
+	class        connClass
 	// handle is called with each frame that is not an answer, by the goroutine that reads. It must not block. It may keep
 	// the bodies of appends, chunks and calls; see readLoop.
 	handle  func(c *conn, h header, body []byte)
@@ -335,6 +336,9 @@ func (c *conn) readLoop(r *bufio.Reader) error {
 		h, err := readHeader(r, head, MaxFrameBytes)
 		if err != nil {
 			return fmt.Errorf("read: %w", err)
+		}
+		if limit := maxBodyBytes(c.fromStranger, h.kind); h.bodySize > limit {
+			return fmt.Errorf("read: %w: %d bytes of kind %d, and the limit is %d", ErrFrameTooLarge, h.bodySize, h.kind, limit)
 		}
 		var body []byte
 		if h.kind == kindAppend || h.kind == kindChunk || h.kind == kindCall {

@@ -135,6 +135,19 @@ func readHeader(r io.Reader, scratch []byte, limit int) (header, error) {
 	return h, nil
 }
 
+// maxBodyBytes returns the limit for a received frame. It is low if the sender need not be a member, or if the decoded
+// message is much larger than the frame.
+func maxBodyBytes(fromStranger bool, k kind) int {
+	const maxAskBytes, maxHeartbeatBytes = 64 << 10, 256
+	switch {
+	case fromStranger:
+		return maxAskBytes
+	case k == kindHeartbeats:
+		return maxHeartbeats * maxHeartbeatBytes
+	}
+	return MaxFrameBytes
+}
+
 // readBody fills body, which has h.bodySize bytes, and checks the frame's checksum. It calls renewDeadline between pieces of
 // pieceBytes.
 func (h *header) readBody(r io.Reader, body []byte, renewDeadline func() error) error {

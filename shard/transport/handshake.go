@@ -325,6 +325,7 @@ func (t *Transport) serveInbound(accepted net.Conn) {
 	}
 	c := newConn(t, nc, p, l, handle)
 	c.peerInfo = from
+	c.fromStranger = l == classJoin
 	closing := context.AfterFunc(t.ctx, func() { c.fail(ErrClosed) })
 	defer closing()
 	err = c.run(r)

@@ -2,9 +2,11 @@ package grpcmem
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"time"
 
+	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
@@ -21,6 +23,8 @@ const (
 	delayExpiry = time.Second
 	// headBytes is how much of a waiting request is read to find its ID and timeout.
 	headBytes = 256
+	// A message of up to maxUnscannedBytes cannot decode to more than memory.SmallBytes.
+	maxUnscannedBytes = 2 * memory.SmallBytes / MessageBytes
 	// clientQueueBytes is how much a grpc-go client queues on a stream beyond the window.
 	clientQueueBytes = 64 << 10
 )
@@ -39,16 +43,40 @@ type delay struct {
 	endOffset int64
 }
 
-// reserve waits for the memory of the message m. It returns the bytes that it has read of the message, if any.
-func (r *receiver) reserve(m any, size int) (head []byte, err error) {
-	r.reservation = r.port.Requests.For(r.port.User(r.ctx))
+// reserveDecoded waits for the memory to decode data into m.
+func (r *receiver) reserveDecoded(m any, data mem.BufferSlice) error {
+	decoded, err := r.port.DecodedBytes(data, m.(proto.Message))
+	if errors.Is(err, memory.ErrTooComplex) {
+		return r.port.Status(err)
+	}
+	size := memory.WithDecoded(data.Len(), decoded)
+	if err != nil || size == data.Len() {
+		return err
+	}
+
+	if r.reservation.Bytes() == 0 {
+		r.reservation = r.port.Requests.For(r.port.User(r.ctx))
+	}
+	_, err = r.reserve(m, size, data)
+	return err
+}
+
+// reserve waits for the memory of the message m. received is nil unless the whole message has arrived. It returns the bytes
+// that it has read of the message, if any.
+func (r *receiver) reserve(m any, size int, received mem.BufferSlice) (head []byte, err error) {
+	defer func() { r.shedding = errors.Is(err, ErrShed) }()
+	if size > memory.SmallBytes {
+		if err := r.port.Authenticate(r.ctx, r.streaming); err != nil {
+			return nil, err
+		}
+	}
 	if r.reservation.TryResize(size) {
 		return nil, nil
 	}
 	req, canShed := m.(sheddable)
 	ctx := r.ctx
 	if canShed {
-		head, err = r.readHead(req)
+		head, err = r.readHead(req, received)
 		if err != nil {
 			return nil, err
 		}
@@ -83,17 +111,21 @@ func (r *receiver) wait(ctx context.Context, size int) error {
 		return memory.ErrOverloaded
 	}
 	defer buffered.Release()
-	return r.reservation.Resize(ctx, size)
+	return r.reservation.Grow(ctx, size)
 }
 
 // readHead reads the start of a message, and decodes the fields that are complete.
-func (r *receiver) readHead(m proto.Message) ([]byte, error) {
-	data, err := r.read(headBytes)
-	if err != nil {
-		return nil, err
+func (r *receiver) readHead(m proto.Message, received mem.BufferSlice) (head []byte, err error) {
+	if received == nil {
+		received, err = r.read(headBytes)
+		if err != nil {
+			return nil, err
+		}
+		defer received.Free()
 	}
-	defer data.Free()
-	head := data.Materialize()
+
+	head = make([]byte, headBytes)
+	received.CopyTo(head)
 	for end := 0; ; {
 		_, _, n := protowire.ConsumeField(head[end:])
 		if n < 0 {

@@ -9,14 +9,20 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/memory/httpmem"
 )
 
 const (
 	// streamBytes is the cost of an idle stream: its goroutines and queues.
 	streamBytes = 32 << 10
+	// maxHeaderBytes limits the metadata of an RPC, as in gRPC's C library. grpc-go accepts 16 MiB by default.
+	maxHeaderBytes = 16 << 10
 	// A client can send one window on each stream without a reservation, so the window is 1/windowDivisor of the budget.
 	// It is static, because estimating it costs a ping for each burst of data.
 	windowDivisor   = 2048
@@ -31,7 +37,7 @@ const (
 	guaranteedUnary = 4
 )
 
-// Port configures the accounting for one gRPC server. All exported fields are required.
+// Port configures the accounting for one gRPC server. Exported fields are required unless noted.
 //
 // Sending waits only for the client. A handler that builds a large response waits for a reservation of Responses first, and
 // releases it when it returns or has sent the response.
@@ -46,6 +52,11 @@ type Port struct {
 
 	Codec           encoding.CodecV2
 	MaxRequestBytes int
+	// Embedded has the types of bytes fields that handlers decode as messages. It is optional.
+	Embedded map[protoreflect.FullName]proto.Message
+	// Authenticate returns a gRPC status for a client without valid credentials. It is called before a message gets more than
+	// memory.SmallBytes. streaming is true for a client stream.
+	Authenticate func(ctx context.Context, streaming bool) error
 	// User returns who is charged for a request.
 	User func(context.Context) string
 	// Status converts an error of package memory to a gRPC status.
@@ -53,6 +64,7 @@ type Port struct {
 	// Logger receives one warning if requests cannot be charged.
 	Logger *slog.Logger
 
+	schemas          sync.Map // *schema by protoreflect.MessageDescriptor
 	runningUnary     atomic.Int64
 	unchargedWarning sync.Once
 }
@@ -62,6 +74,7 @@ func (p *Port) ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(codec{p.Codec}),
 		grpc.MaxRecvMsgSize(p.MaxRequestBytes),
+		grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.StaticStreamWindowSize(int32(p.windowBytes())),
 		grpc.StaticConnWindowSize(connWindowBytes),
 		grpc.ChainStreamInterceptor(p.interceptStream),
@@ -126,9 +139,10 @@ func (p *Port) requestState(ctx context.Context) memory.Reservation {
 // chargeUnary charges a unary RPC. It cannot wait for memory, because waiting costs as much as running.
 func (p *Port) chargeUnary(ctx context.Context) (release func(), ok bool) {
 	conn, reservation := ConnOf(ctx), p.requestState(ctx)
+	size := unaryBytes + metadataBytes(ctx)
 	if conn.AddRequests(1) <= guaranteedUnary {
-		reservation.ForceResize(unaryBytes)
-	} else if !reservation.TryResize(unaryBytes) {
+		reservation.ForceResize(size)
+	} else if !reservation.TryResize(size) {
 		conn.AddRequests(-1)
 		return nil, false
 	}
@@ -140,12 +154,18 @@ func (p *Port) chargeUnary(ctx context.Context) (release func(), ok bool) {
 
 func (p *Port) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	open := p.Streams.For(p.User(ss.Context()))
-	if !open.TryResize(streamBytes) {
+	if !open.TryResize(streamBytes + metadataBytes(ss.Context())) {
 		return p.Status(memory.ErrOverloaded)
 	}
 	defer open.Release()
 	// The receiver is not freed, because a goroutine of the handler may still be in RecvMsg when the handler returns.
 	return handler(srv, &stream{ServerStream: ss, port: p, receiver: p.newReceiver(ss.Context(), info.IsClientStream)})
+}
+
+// metadataBytes returns the memory of an RPC's metadata, beyond what streamBytes and unaryBytes include.
+func metadataBytes(ctx context.Context) int {
+	md, _ := metadata.FromIncomingContext(ctx)
+	return max(httpmem.HeaderBytes(md)-memory.FreeBytes, 0)
 }
 
 // ConnOf returns the connection of a request, or nil.

@@ -61,8 +61,9 @@ func startEcho(t *testing.T) *echoServer {
 	s := &echoServer{Listener: bufconn.Listen(mib), Port: &Port{
 		Requests: b.Consumer("requests", memory.Requests), Responses: b.Consumer("responses", memory.Responses),
 		Streams: b.Consumer("streams", memory.State), Codec: encoding.GetCodecV2("proto"), MaxRequestBytes: 2 * mib,
-		User:   func(context.Context) string { return "user" },
-		Status: func(err error) error { return status.Error(codes.ResourceExhausted, err.Error()) },
+		Authenticate: func(context.Context, bool) error { return nil },
+		User:         func(context.Context) string { return "user" },
+		Status:       func(err error) error { return status.Error(codes.ResourceExhausted, err.Error()) },
 	}}
 	server := grpc.NewServer(s.ServerOptions()...)
 	s.Registrar(server).RegisterService(&grpc.ServiceDesc{ServiceName: "test.Echo", Methods: []grpc.MethodDesc{{

@@ -105,14 +105,15 @@ func (r *receiver) readMessage(m any) error {
 	r.unread = size
 	var head []byte
 	if size > memory.FreeBytes {
-		head, err = r.reserve(m, size)
-		r.shedding = errors.Is(err, ErrShed)
+		r.reservation = r.port.Requests.For(r.port.User(r.ctx))
+		head, err = r.reserve(m, size, nil)
 		if err != nil {
 			return err
 		}
-		defer ConnOf(r.ctx).BeginReceive(&r.reservation).End()
 	}
+	transfer := r.beginReceive()
 	data, err := r.read(r.unread)
+	transfer.End()
 	if err != nil {
 		return err
 	}
@@ -120,13 +121,28 @@ func (r *receiver) readMessage(m any) error {
 		data = append(mem.BufferSlice{mem.SliceBuffer(head)}, data...)
 	}
 	defer data.Free()
+
+	if size > maxUnscannedBytes {
+		if err := r.reserveDecoded(m, data); err != nil {
+			return err
+		}
+	}
 	if err := r.port.Codec.Unmarshal(data, m); err != nil {
 		return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
 	}
 	if r.streaming {
 		return nil
 	}
+	defer r.beginReceive().End()
 	return r.readEnd()
+}
+
+// beginReceive records that the message's memory, if it is charged, waits for the client.
+func (r *receiver) beginReceive() *memory.Transfer {
+	if r.reservation.Bytes() == 0 {
+		return nil
+	}
+	return ConnOf(r.ctx).BeginReceive(&r.reservation)
 }
 
 // read returns the next n bytes of the current message.

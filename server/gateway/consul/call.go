@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -42,6 +43,7 @@ type call struct {
 	recheckLogin   func() error   // fails once the caller's certificate is no longer valid
 	pathSuffix     string         // the end of the path: see route
 	params         url.Values
+	filterMemory   memory.Reservation // of the parsed ?filter=, which a blocking query keeps
 
 	waitIndex        uint64        // ?index=, for a blocking query; 0: the call returns at once
 	maxIndexRounding uint64        // largest difference between index and the one that the caller has received: see parseIndex
@@ -52,7 +54,9 @@ type call struct {
 }
 
 func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
+	began := time.Now()
 	err := s.execute(w, r)
+	s.metrics.Record(outcomeOf(r.Context(), err), began, isTimed(r.URL))
 	if errors.Is(err, errTruncated) {
 		// Close the connection, so that the client does not take the response for complete.
 		panic(http.ErrAbortHandler)
@@ -60,6 +64,11 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		writeError(w, err)
 	}
+}
+
+// isTimed reports whether a request counts toward the latency metric: it neither scans nor waits, also not for other nodes.
+func isTimed(u *url.URL) bool {
+	return !slices.ContainsFunc([]string{"index", "hash", "recurse", "keys"}, u.Query().Has) && u.Path != "/v1/agent/members"
 }
 
 // checkReady returns an error if this node has not joined a cluster, or if the cluster's feature level is too low for
@@ -92,6 +101,8 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 	}
 	c := &call{Server: s, responseWriter: s.memory.NewExchange(w, r, s.workerSlots), request: r, pathSuffix: name}
 	defer c.responseWriter.Release()
+	c.filterMemory = s.memory.Watches.For(c.responseWriter.Host)
+	defer c.filterMemory.Release()
 	if err := c.parseParams(); err != nil {
 		return err
 	}
@@ -261,6 +272,13 @@ func (c *call) decodeBodyWith(decode func(data []byte, out any) error, out any) 
 	if err != nil {
 		return err
 	}
+	if _, err := c.responseWriter.ReserveJSON(c.ctx, data); err != nil {
+		return err
+	}
+	if err := c.responseWriter.AcquireSlot(c.ctx); err != nil {
+		return err
+	}
+
 	if err := decode(data, out); err != nil {
 		return badRequest("Request decode failed: %v", textfile.ExplainJSONType(err))
 	}
@@ -269,6 +287,12 @@ func (c *call) decodeBodyWith(decode func(data []byte, out any) error, out any) 
 
 // readBody returns the body, which has to arrive within callTimeout and must not be longer than limit.
 func (c *call) readBody(limit int) ([]byte, error) {
+	if c.responseWriter.MayHaveLargeBody() {
+		if err := gateway.Authenticate(c.ctx, c.node, "consul", c.credentials()); err != nil {
+			return nil, err
+		}
+	}
+
 	data, err := c.responseWriter.ReadBody(c.ctx, limit, callTimeout)
 	if errors.Is(err, memory.ErrOverloaded) {
 		return nil, err

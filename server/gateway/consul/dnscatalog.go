@@ -30,6 +30,7 @@ func (s *Server) ServeDNS(addr string) error {
 		return errors.Join(err, tcp.Close())
 	}
 	d := dns.New(s.datacenter, publicCatalog{s})
+	d.Metrics = s.dnsMetrics
 	d.Serve(udp.(*net.UDPConn), tcp)
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -1,6 +1,7 @@
 package consul
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net/http"
@@ -62,6 +63,7 @@ var errorResponses = []struct {
 	{client.ErrValueTooLarge, http.StatusRequestEntityTooLarge, ""},
 	{client.ErrMessageTooLarge, http.StatusRequestEntityTooLarge, ""},
 	{client.ErrTooManyKeys, http.StatusRequestEntityTooLarge, ""},
+	{memory.ErrTooComplex, http.StatusRequestEntityTooLarge, ""},
 	{memory.ErrTooLarge, http.StatusRequestEntityTooLarge, "Response is too large, request fewer keys or services"},
 	{memory.ErrOverloaded, http.StatusInternalServerError, "Node is overloaded"},
 	{gateway.ErrTooManyRequests, http.StatusInternalServerError, "Node is overloaded"},
@@ -85,6 +87,17 @@ func toHTTPError(err error) *httpError {
 		return &httpError{r.status, r.text + ": " + err.Error()}
 	}
 	return &httpError{http.StatusInternalServerError, err.Error()}
+}
+
+// outcomeOf returns the outcome of a request for the metrics. The status alone would not do: see serverError.
+func outcomeOf(ctx context.Context, err error) gateway.Outcome {
+	switch {
+	case err == nil:
+		return gateway.OK
+	case errors.As(err, new(*httpError)) && !errors.Is(err, errNoCluster):
+		return gateway.Rejected
+	}
+	return gateway.OutcomeOfStatus(ctx, toHTTPError(err).status)
 }
 
 func writeError(w http.ResponseWriter, err error) {

@@ -5,6 +5,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/server/gateway/consul/filter"
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
@@ -148,6 +149,9 @@ func parseFilter[T any](c *call) (func(*T) bool, error) {
 	f, err := filter.Parse[T](text)
 	if err != nil {
 		return nil, badRequest("Failed to create boolean expression evaluator: %v", err)
+	}
+	if !c.filterMemory.TryResize(max(f.Bytes()-memory.FreeBytes, 0)) {
+		return nil, memory.ErrOverloaded
 	}
 	return f.Match, nil
 }

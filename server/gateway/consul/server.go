@@ -24,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/drain"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/memory/httpmem"
 	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
@@ -66,6 +67,8 @@ type Config struct {
 	NoChecks bool
 	// Budget is the node's memory budget; nil: the server has one of its own.
 	Budget *memory.Budget
+	// Metrics is optional.
+	Metrics gateway.Metrics
 	// Site has the host names under which browsers may use the port. It is optional.
 	Site secure.Site
 }
@@ -73,6 +76,7 @@ type Config struct {
 // Node is the node beside which a Server runs.
 type Node interface {
 	gateway.Node
+	gateway.Authenticator
 	// Name returns the node's ID.
 	Name() string
 	// Map returns the cluster map that clients get; nil: the node has not joined a cluster yet.
@@ -104,6 +108,8 @@ type Server struct {
 	workerSlots   *share.Pool // limits calls that are executed
 	memory        *gateway.Memory
 	catalogMemory *memory.Consumer
+	metrics       gateway.Recorder
+	dnsMetrics    gateway.Recorder
 
 	stopCtx context.Context //nolint:containedctx // ends when blocking queries have to return
 	stop    context.CancelFunc
@@ -122,6 +128,8 @@ func Open(cfg Config) (*Server, error) {
 	s := &Server{
 		datacenter: name, keyLayout: layoutOf(name), node: cfg.Node, site: cfg.Site, log: cfg.Client.Logger, clients: gateway.NewClientPool(cfg.Node, cfg.Client),
 		workerSlots: share.NewPool(maxCalls), memory: gateway.NewMemory(cfg.Budget, "consul"),
+		metrics:    cfg.Metrics.For("consul"),
+		dnsMetrics: cfg.Metrics.For("dns"),
 	}
 	s.catalogMemory = s.memory.Budget.Consumer("consul_catalog", memory.State)
 	if s.log == nil {
@@ -158,7 +166,7 @@ func (s *Server) Serve(l net.Listener) error {
 	if closed {
 		return errors.Join(http.ErrServerClosed, l.Close())
 	}
-	return port.Serve(l)
+	return httpmem.Serve(port, l, s.memory.Budget)
 }
 
 // Close ends blocking queries as if their time were over, so that their callers go on at another node. Then it waits

@@ -52,6 +52,7 @@ var errorTable = []struct{ is, answer error }{
 	{client.ErrTooManyKeys, errTooLarge},
 	{client.ErrOverloaded, errTooManyRequests},
 	{memory.ErrOverloaded, errTooManyRequests},
+	{memory.ErrTooComplex, errTooLarge},
 	{memory.ErrTooLarge, errResponseTooLarge},
 	{client.ErrQuota, errNoSpace},
 	{client.ErrDenied, errDenied},

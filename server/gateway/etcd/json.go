@@ -93,17 +93,32 @@ func (s *Server) executeJSON(w *gateway.Exchange, r *http.Request, m method) err
 		return err
 	}
 	defer cancel()
-	body, err := readBody(ctx, w)
-	if err != nil {
-		return err
+
+	// A client that is logging in has no credentials yet, and may send a chunked body.
+	limit := maxBodyBytes
+	if strings.HasSuffix(r.URL.Path, "/auth/authenticate") {
+		limit = memory.SmallBytes
+	} else if w.MayHaveLargeBody() {
+		if err := s.authenticate(ctx); err != nil {
+			return err
+		}
 	}
+	body, err := readBody(ctx, w, limit)
+	if err != nil {
+		return s.rejectUnread(err)
+	}
+	bodyBytes, err := w.ReserveJSON(ctx, body)
+	if err != nil {
+		return s.rejectUnread(err)
+	}
+
 	in := jsonMessageDecoder{json.NewDecoder(bytes.NewReader(body))}
 	if m.streamDesc != nil {
 		// A stream keeps its body for too long to count as a request.
 		w.Release()
 		state := s.streamMemory.For(w.Host)
-		if !state.TryResize(jsonStreamBytes + 2*len(body)) {
-			return errTooManyRequests
+		if !state.TryResize(jsonStreamBytes + bodyBytes) {
+			return s.rejectUnread(errTooManyRequests)
 		}
 		defer state.Release()
 		s.streamJSON(ctx, w, m, in)
@@ -162,8 +177,8 @@ func metadataOf(h http.Header) metadata.MD {
 }
 
 // readBody returns the body of a request.
-func readBody(ctx context.Context, w *gateway.Exchange) ([]byte, error) {
-	body, err := w.ReadBody(ctx, maxBodyBytes, bodyTimeout)
+func readBody(ctx context.Context, w *gateway.Exchange, limit int) ([]byte, error) {
+	body, err := w.ReadBody(ctx, limit, bodyTimeout)
 	if errors.Is(err, memory.ErrOverloaded) {
 		return nil, errTooManyRequests
 	}

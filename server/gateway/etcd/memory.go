@@ -2,6 +2,7 @@ package etcd
 
 import (
 	"context"
+	"errors"
 	"net/http"
 
 	"github.com/kvd-io/kvd/client"
@@ -29,6 +30,27 @@ func (s *Server) newCallState(ctx context.Context) *callState {
 		v.response.copies = jsonCopies
 	}
 	return v
+}
+
+// authenticate checks a client's credentials before its large request is read.
+func (s *Server) authenticate(ctx context.Context) error {
+	if s.node == nil {
+		return nil
+	}
+
+	creds := credentialsOf(ctx, tokenOf(ctx))
+	err := gateway.Authenticate(ctx, s.node, "etcd", creds)
+	if err == nil {
+		return nil
+	}
+	// Only a client that has a token should try to renew it.
+	if errors.Is(err, client.ErrUnauthenticated) && creds.Token == "" {
+		err = errUserEmpty
+		if !creds.Certificate.NotBefore().IsZero() {
+			err = gateway.ErrUnknownCertificate
+		}
+	}
+	return s.rejectUnread(err)
 }
 
 func stateOf(ctx context.Context) *callState { return ctx.Value(callStateKey{}).(*callState) }

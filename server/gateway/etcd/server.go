@@ -30,9 +30,11 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/memory/grpcmem"
+	"github.com/kvd-io/kvd/internal/memory/httpmem"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/wire"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -74,6 +76,8 @@ type Config struct {
 	History time.Duration
 	// Budget is the node's memory budget; nil: the server has one of its own.
 	Budget *memory.Budget
+	// Metrics is optional.
+	Metrics gateway.Metrics
 	// Logger is optional.
 	Logger *slog.Logger
 }
@@ -81,6 +85,7 @@ type Config struct {
 // Node is the node beside which a Server runs.
 type Node interface {
 	gateway.Node
+	gateway.Authenticator
 	// Name returns the node's ID.
 	Name() string
 	// Ready returns nil if the node serves all its shards, or the reason why it does not.
@@ -111,6 +116,7 @@ type Server struct {
 	activeCalls     notify.ActiveCount // in progress, except those that may block
 	httpRequests    notify.ActiveCount // in progress
 	memory          *gateway.Memory
+	metrics         gateway.Recorder
 	historyDuration time.Duration
 	watchCount      atomic.Int64 // see maxPortWatches
 	streamMemory    *memory.Consumer
@@ -140,6 +146,7 @@ func Open(cfg Config) (*Server, error) {
 		keyspace: Keyspace{Name: cfg.Keyspace}, node: cfg.Node, log: cfg.Logger, health: health.NewServer(), closing: make(chan struct{}),
 		config: client.Config{Endpoints: cfg.Endpoints, Logger: cfg.Logger}, historyDuration: cmp.Or(cfg.History, defaultHistory),
 		methods: make(map[string]method), memory: gateway.NewMemory(cfg.Budget, "etcd"),
+		metrics: cfg.Metrics.For("etcd"),
 	}
 	if err := s.config.Validate(); err != nil {
 		return nil, fmt.Errorf("etcd: %w", err)
@@ -149,8 +156,9 @@ func Open(cfg Config) (*Server, error) {
 	s.streamMemory = s.memory.Budget.Consumer("etcd_streams", memory.State)
 	port := &grpcmem.Port{
 		Requests: s.memory.Requests, Responses: s.memory.Responses, Streams: s.streamMemory,
-		Codec: codec{}, MaxRequestBytes: MaxRequestBytes + errorMarginBytes, User: hostOf, Status: toEtcdError,
-		Logger: s.log,
+		Codec: wire.Codec{}, MaxRequestBytes: MaxRequestBytes + errorMarginBytes, User: hostOf, Status: s.rejectUnread,
+		Logger:       s.log,
+		Authenticate: func(ctx context.Context, _ bool) error { return s.authenticate(ctx) },
 	}
 	s.grpc = grpc.NewServer(slices.Concat(port.ServerOptions(), []grpc.ServerOption{
 		grpc.WaitForHandlers(true),
@@ -183,7 +191,7 @@ func Open(cfg Config) (*Server, error) {
 	s.background.Go(s.healthLoop)
 	forHTTP := &httpListener{Listener: cfg.Listener, conns: make(chan net.Conn), closed: make(chan struct{})}
 	s.http = s.newHTTP()
-	s.background.Go(func() { _ = s.http.Serve(forHTTP) }) // it returns after Shutdown or Close
+	s.background.Go(func() { _ = httpmem.Serve(s.http, forHTTP, s.memory.Budget) }) // it returns after Shutdown or Close
 	s.background.Go(func() {
 		if err := s.grpc.Serve(splitListener{cfg.Listener, forHTTP}); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
 			s.log.Error("etcd port failed", "error", err)
@@ -201,6 +209,7 @@ func (s *Server) interceptUnary(ctx context.Context, req any, info *grpc.UnarySe
 	if strings.HasPrefix(info.FullMethod, healthMethods) {
 		return handler(ctx, req)
 	}
+	defer s.recordRequest(ctx, req, time.Now(), &err)
 	if mayBlock(info.FullMethod) {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithCancel(ctx)
@@ -233,6 +242,7 @@ func (s *Server) interceptStream(srv any, ss grpc.ServerStream, info *grpc.Strea
 	if strings.HasPrefix(info.FullMethod, healthMethods) {
 		return handler(srv, ss)
 	}
+	defer s.recordRequest(ss.Context(), nil, time.Now(), &err)
 	v := s.newCallState(ss.Context())
 	defer v.release()
 	ctx, cancel := context.WithCancel(context.WithValue(ss.Context(), callStateKey{}, v))

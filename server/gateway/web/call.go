@@ -177,6 +177,11 @@ type route struct {
 
 func (r *route) String() string { return r.method + " /v1/" + r.path }
 
+// isTimed reports whether the route counts toward the latency metric: it neither scans nor waits.
+func (r *route) isTimed() bool {
+	return (r.hasName || r.method == http.MethodPost) && !slices.Contains(r.params, "wait")
+}
+
 // findRoute returns the route for a path below /v1/, and the decoded name at its end. If hasKey is set, the name is in
 // ?key= instead.
 func findRoute(method, path string, hasKey bool) (*route, string, error) {

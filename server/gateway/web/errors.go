@@ -50,6 +50,7 @@ var gatewayErrors = map[error]apiError{
 	gateway.ErrTooManyClients:     {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
 	gateway.ErrTooManyRequests:    {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
 	memory.ErrOverloaded:          {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
+	memory.ErrTooComplex:          {HTTPStatus: http.StatusBadRequest, Reason: "invalid"},
 	memory.ErrTooLarge:            {HTTPStatus: http.StatusBadRequest, Reason: "invalid"},
 	gateway.ErrRightsUnavailable:  {HTTPStatus: http.StatusServiceUnavailable, Reason: "unavailable"},
 	gateway.ErrInvalidToken:       {HTTPStatus: http.StatusUnauthorized, Reason: "unauthenticated"},

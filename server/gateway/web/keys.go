@@ -357,6 +357,13 @@ func executeTxn(ctx context.Context, c *call) error {
 	if text := bytes.TrimSpace(c.body); len(text) > 0 && text[0] != '{' { // ParseTxn also accepts YAML, which needs a hundred times its length in memory
 		return badRequest("the transaction is not a JSON object: see /v1/openapi.yaml")
 	}
+	if _, err := c.ReserveJSON(ctx, c.body); err != nil {
+		return err
+	}
+	if err := c.AcquireSlot(ctx); err != nil {
+		return err
+	}
+
 	from, err := view.ParseTxn(c.body)
 	if err != nil {
 		return badRequest("%v", err)

@@ -30,11 +30,9 @@ const (
 	// defaultTimeout is for calls without ?timeout=, and maxTimeout bounds all others.
 	defaultTimeout = 10 * time.Second
 	maxTimeout     = 5 * time.Minute
-	// A body longer than maxUnverifiedBody is read only after a node has checked the caller's login.
-	maxUnverifiedBody = 64 << 10
 	// maxIgnoredBody is for calls that wait, but need no body. One that was sent all the same has to be read, because the
 	// HTTP server notices only then that the caller disconnects.
-	maxIgnoredBody = maxUnverifiedBody
+	maxIgnoredBody = memory.SmallBytes
 )
 
 // Config configures a Server.
@@ -45,6 +43,8 @@ type Config struct {
 	Node gateway.Node
 	// Budget is the node's memory budget; nil: the server has one of its own.
 	Budget *memory.Budget
+	// Metrics is optional.
+	Metrics gateway.Metrics
 	// Secret is the token that callers have to send, instead of one of the cluster; empty: none.
 	Secret string
 	// ServeUnprotectedKeys serves keys, locks and queues even while rights are off, so that nothing protects them.
@@ -58,6 +58,7 @@ type Server struct {
 	clients    *gateway.ClientPool
 	callSlots  *share.Pool
 	memory     *gateway.Memory
+	metrics    gateway.Recorder
 	inProgress notify.ActiveCount // calls, without watches
 
 	stopCtx context.Context //nolint:containedctx // ends when watches and blocking calls have to end
@@ -72,6 +73,7 @@ func Open(cfg Config) (*Server, error) {
 	s := &Server{
 		cfg: cfg, pages: dashboardHandler(), clients: gateway.NewClientPool(cfg.Node, cfg.Client),
 		callSlots: share.NewPool(maxCalls), memory: gateway.NewMemory(cfg.Budget, "http"),
+		metrics: cfg.Metrics.For("http"),
 	}
 	s.stopCtx, s.stop = context.WithCancel(context.Background())
 	return s, nil
@@ -105,13 +107,15 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Security-Policy", "sandbox; default-src 'none'") // keep browsers from running scripts in a value
 	w.Header().Set("Cache-Control", "no-store")
 	route, name, err := findRoute(r.Method, rest, r.URL.Query().Has("key"))
+	began, outcome := time.Now(), gateway.OK
+	if err == nil {
+		err = s.serve(w, r, route, name)
+	}
 	if err != nil {
-		writeError(w, r, err)
-		return
-	}
-	if err := s.serve(w, r, route, name); err != nil {
+		outcome = gateway.OutcomeOfStatus(r.Context(), toAPIError(err).HTTPStatus)
 		writeError(w, r, err)
 	}
+	s.metrics.Record(outcome, began, route != nil && route.isTimed())
 }
 
 // serve executes a call.
@@ -192,8 +196,7 @@ func (s *Server) execute(ctx context.Context, c *call, route *route, login gatew
 // verifyLogin checks the login of a caller that sends a long body, because callers without a login must not fill the
 // memory. For shorter bodies, the nodes check the login when they execute the call.
 func (s *Server) verifyLogin(ctx context.Context, c *call, login gateway.Login) error {
-	long := c.request.ContentLength < 0 || c.request.ContentLength > maxUnverifiedBody // negative: unknown
-	if !long || s.cfg.Node == nil || s.cfg.Node.Rights() != kvdpb.AccessState_RIGHTS_ON {
+	if !c.MayHaveLargeBody() || s.cfg.Node == nil || s.cfg.Node.Rights() != kvdpb.AccessState_RIGHTS_ON {
 		return nil
 	}
 	if login.Token == "" && login.User == "" {

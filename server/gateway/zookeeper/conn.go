@@ -173,6 +173,11 @@ func (c *conn) serve() {
 		c.closeWithReason("malformed connect request")
 		return
 	}
+
+	// During an outage, connect requests are the only ones that clients send.
+	began, outcome := time.Now(), gateway.Failed
+	recordConnect := sync.OnceFunc(func() { c.server.metrics.Record(outcome, began, true) })
+	defer recordConnect()
 	if err := c.server.checkReady(); err != nil {
 		c.closeWithReason("the node is not ready", "error", err)
 		return
@@ -190,6 +195,9 @@ func (c *conn) serve() {
 	// In this order: a rejected client must not keep its session alive, and the session of any other client must not expire
 	// while the tree is loading or catching up.
 	if err := c.loginByCertificate(ctx); err != nil {
+		if errors.Is(err, gateway.ErrUnknownCertificate) {
+			outcome = gateway.Rejected
+		}
 		c.closeWithReason("authentication failed", "error", err)
 		return
 	}
@@ -212,6 +220,9 @@ func (c *conn) serve() {
 		}
 		return
 	}
+	outcome = gateway.OK
+	recordConnect()
+
 	var sending sync.WaitGroup
 	sending.Go(c.sendOutput)
 	if c.sessionID != 0 {
@@ -313,12 +324,16 @@ func (c *conn) awaitClientClose() {
 
 // call is a request of a client.
 type call struct {
-	xid, op      int32
-	arrived      time.Time
-	body         decoder
-	memory       memory.Reservation // of a large request
-	backlogBytes int                // see growBacklog
-	write        *writeRequest      // nil unless the request is in the write queue
+	xid, op         int32
+	arrived         time.Time
+	body            decoder
+	memory          memory.Reservation // of a large request
+	backlogBytes    int                // see growBacklog
+	write           *writeRequest      // nil unless the request is in the write queue
+	unauthenticated bool               // the body was discarded: see readRequest
+	failed          bool               // the cluster could not execute the request
+	replied         bool               // guarded by conn.mu, like code
+	code            int32
 }
 
 // blocksWrites reports whether later writes have to wait until the request is finished.
@@ -337,6 +352,9 @@ func (c *conn) readCalls() {
 			c.answerCall(k)
 			c.flushAudit()
 			c.traffic.countAnswered(time.Since(k.arrived))
+			if k.op != opPing {
+				c.server.metrics.Record(c.outcomeOf(k), k.arrived, true)
+			}
 			if k.blocksWrites() {
 				c.pendingReads.Done()
 			}
@@ -358,13 +376,7 @@ func (c *conn) readCalls() {
 			renewed = k.arrived
 			c.background.Go(c.renewLease)
 		}
-		if !c.admit(k, int(n)+callOverheadBytes) {
-			return
-		}
-		transfer := c.socket.BeginReceive(&k.memory)
-		frame, err := c.readBody(n)
-		transfer.End()
-		if err != nil || !c.enqueue(k, frame) {
+		if !c.readRequest(k, int(n)) {
 			c.releaseCall(k)
 			return
 		}
@@ -396,7 +408,10 @@ func (c *conn) enqueue(k *call, frame []byte) bool {
 	if k.write.isRead() {
 		return !c.authFailed.Load() && c.submit(k.write)
 	}
-	k.memory.ForceResize(k.memory.Bytes() + len(k.write.parts)*callOverheadBytes) // if that exceeds the budget, later requests wait
+	if k.op == opMulti && k.backlogBytes == 0 {
+		// Return what the parts do not need. The request is not in the backlog, so it has to stay charged.
+		k.memory.ForceResize(max(len(frame)+(1+len(k.write.parts))*callOverheadBytes, memory.FreeBytes+1))
+	}
 	c.pendingReads.Wait()
 	if c.authFailed.Load() || c.ctx.Err() != nil {
 		return false

@@ -2,9 +2,13 @@ package zookeeper
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // This file charges requests, replies and the tree to the node's memory budget. The protocol has no error for overload that all
@@ -17,6 +21,11 @@ const (
 	stepBytes = 8 << 10
 	// replyOverheadBytes covers the header and the Stat of a reply.
 	replyOverheadBytes = 100
+	// A request starts with its xid and operation. A part of a multi takes at least minPartBytes.
+	requestHeaderBytes = 8
+	minPartBytes       = 17
+	// maxUnauthenticatedBytes exceeds the 128 KiB at which clients split setWatches, which may precede their credentials.
+	maxUnauthenticatedBytes = 192 << 10
 )
 
 func inSteps(bytes int) int { return bytes / stepBytes * stepBytes }
@@ -79,6 +88,51 @@ func (c *conn) reserve(r *memory.Reservation, bytes int) bool {
 		c.closeWithReason("not enough memory for a request: send fewer or smaller requests, or raise --max-memory", "error", err)
 	}
 	return err == nil
+}
+
+// readRequest reads and enqueues a request, once there is memory to decode it. It returns false if the connection has to end.
+func (c *conn) readRequest(k *call, size int) bool {
+	header, err := c.reader.Peek(min(size, requestHeaderBytes))
+	if err != nil {
+		return false
+	}
+	d := decoder{unread: header}
+	k.xid, k.op = d.int32(), d.int32()
+
+	if size > maxUnauthenticatedBytes && c.server.cfg.Node.Rights() == kvdpb.AccessState_RIGHTS_ON {
+		// An earlier request may carry the credentials.
+		c.pendingReads.Wait()
+		ctx, cancel := context.WithTimeout(c.ctx, callTimeout)
+		defer cancel()
+		if err := gateway.Authenticate(ctx, c.server.cfg.Node, "zookeeper", c.credentials); err != nil {
+			return errors.Is(err, client.ErrUnauthenticated) && c.discardUnauthenticated(k, size)
+		}
+	}
+
+	charge := size + callOverheadBytes
+	if k.op == opMulti {
+		charge += min(size/minPartBytes, maxMultiParts+1) * callOverheadBytes
+	}
+	if !c.admit(k, charge) {
+		c.server.metrics.Record(gateway.Failed, k.arrived, true)
+		return false
+	}
+	transfer := c.socket.BeginReceive(&k.memory)
+	frame, err := c.readBody(uint32(size))
+	transfer.End()
+	return err == nil && c.enqueue(k, frame)
+}
+
+// discardUnauthenticated skips a request, which is then denied in its turn. It returns false if the connection has to end.
+func (c *conn) discardUnauthenticated(k *call, size int) bool {
+	if _, err := c.reader.Discard(size); err != nil {
+		return false
+	}
+	k.unauthenticated = true
+	if k.blocksWrites() {
+		c.pendingReads.Add(1)
+	}
+	return true
 }
 
 // admit waits for the memory of a request. The budget does not charge small messages, but a connection can pipeline many. So they

@@ -40,6 +40,7 @@ func (c *conn) appendFrame(to *encoder, encode func(e *encoder)) {
 
 // appendReply is appendFrame for a reply, whose memory was reserved before its request was executed. mu is held.
 func (c *conn) appendReply(to *encoder, k *call, zxid int64, code int32, body encoder) {
+	k.replied, k.code = true, code
 	c.appendFrame(to, func(e *encoder) {
 		e.int32(k.xid)
 		e.int64(zxid)

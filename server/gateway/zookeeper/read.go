@@ -14,6 +14,7 @@ func (c *conn) answerCall(k *call) {
 	if k.write != nil { // also if the client has gone, because the write takes memory until it is executed
 		select {
 		case <-k.write.done:
+			k.failed = k.write.connectionLoss
 		case <-c.tree.ctx.Done(): // nobody executes the write any more
 			c.close()
 		}
@@ -25,13 +26,23 @@ func (c *conn) answerCall(k *call) {
 		c.answerWrite(k)
 		return
 	}
+	if k.unauthenticated {
+		c.tree.mu.RLock()
+		defer c.tree.mu.RUnlock()
+		c.sendReply(k, codeNoAuth, nil)
+		return
+	}
 	size := c.expectedReplyBytes(k, 0)
 	if size > memory.SmallBytes { // a client that does not read must not get a second large reply
 		c.awaitOutput(0)
 	}
 	reply := c.server.memory.responses.For(c.host)
 	defer reply.Release()
-	if c.ctx.Err() != nil || !c.reserve(&reply, size) {
+	if c.ctx.Err() != nil {
+		return
+	}
+	if !c.reserve(&reply, size) {
+		k.failed = true
 		return
 	}
 	d := &k.body
@@ -44,6 +55,7 @@ func (c *conn) answerCall(k *call) {
 		err := c.tree.sync(ctx)
 		c.server.pendingSyncs.Add(-1)
 		if err != nil {
+			k.failed = true
 			c.close()
 			return
 		}

@@ -85,6 +85,11 @@ func TestRights(t *testing.T) {
 	if got := earlier.get("/earlier"); got != noAuth {
 		t.Errorf("without a login: %q", got)
 	}
+	// A large request is denied without being decoded, so it does not matter that it is malformed.
+	large := strings.Repeat("x", 2*maxUnauthenticatedBytes)
+	if code, _ := earlier.call(opMulti, func(e *encoder) { e.multiHeader(opMulti, false, 0); e.string(large) }); code != codeNoAuth {
+		t.Errorf("a large request without credentials: got code %d, want %d", code, codeNoAuth)
+	}
 	earlier = g.dial(1, earlier)
 	if code, _ := earlier.execute(newSetWrite("/earlier", "")); earlier.timeout == 0 || code != codeNoAuth {
 		t.Errorf("a session from before rights were on: timeout %d, code %d", earlier.timeout, code)
@@ -96,6 +101,7 @@ func TestRights(t *testing.T) {
 	if code := root.login("root", rootToken); code != 0 {
 		t.Fatalf("login: %d", code)
 	}
+	root.mustExecute(newSetWrite("/earlier", large))
 	root.mustExecute(newCreateWrite("/app", "", 0))
 	root.mustExecute(newCreateWrite("/private", "", 0))
 

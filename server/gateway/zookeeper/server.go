@@ -74,6 +74,8 @@ type Config struct {
 	Memory int64
 	// Budget is the node's memory budget.
 	Budget *memory.Budget
+	// Metrics is optional.
+	Metrics gateway.Metrics
 	// HeapLimit is the node's whole heap in bytes; 0: unlimited. If the tree does not fit, the server closes its port.
 	HeapLimit int64
 	// MinSessionTimeout and MaxSessionTimeout bound the timeout of new sessions. The defaults are DefaultMinSessionTimeout
@@ -84,6 +86,7 @@ type Config struct {
 // Node is the node beside which a Server runs.
 type Node interface {
 	gateway.Node
+	gateway.Authenticator
 	// Map returns the cluster map that clients get; nil: the node has not joined a cluster yet.
 	Map() *kvdpb.ClusterMap
 	// ReadOnly reports whether only administrators may write.
@@ -116,6 +119,7 @@ type Server struct {
 	log       *slog.Logger
 	clients   *gateway.ClientPool
 
+	metrics                    gateway.Recorder
 	memory                     consumers
 	maxTreeBytes, maxLoadBytes int64 // see treeLimits
 
@@ -159,7 +163,8 @@ func Open(cfg Config) (*Server, error) {
 	s := &Server{
 		cfg: cfg, prefix: kvdpb.ZooKeeperKeyPrefix + cfg.Tree + "}", log: cfg.Client.Logger,
 		clients: gateway.NewClientPool(cfg.Node, cfg.Client), conns: make(map[*conn]struct{}), heldSessions: make(map[int64]time.Time), started: time.Now(),
-		memory: newConsumers(cfg.Budget),
+		memory:  newConsumers(cfg.Budget),
+		metrics: cfg.Metrics.For("zookeeper"),
 	}
 	s.maxTreeBytes, s.maxLoadBytes = treeLimits(cfg)
 	if s.log == nil {

@@ -3,6 +3,8 @@ package zookeeper
 import (
 	"sync"
 	"time"
+
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // traffic counts the requests of a connection. It is safe for concurrent use.
@@ -40,6 +42,21 @@ func (t *traffic) countSent()     { t.add(trafficCounts{sent: 1}) }
 
 func (t *traffic) countAnswered(latency time.Duration) {
 	t.add(trafficCounts{answered: 1, minLatency: latency, maxLatency: latency, totalLatency: latency})
+}
+
+// outcomeOf returns the outcome of a finished request. The protocol reports a failure by closing the connection.
+func (c *conn) outcomeOf(k *call) gateway.Outcome {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch {
+	case k.failed, !k.replied && c.tree.ctx.Err() != nil:
+		return gateway.Failed
+	case !k.replied:
+		return gateway.Canceled
+	case k.code != 0:
+		return gateway.Rejected
+	}
+	return gateway.OK
 }
 
 // totalTraffic sums the traffic of all connections on demand, so that their requests share no lock.

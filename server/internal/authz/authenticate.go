@@ -93,6 +93,19 @@ func (a *Authenticator) authenticate(ctx context.Context, method string) (contex
 	return context.WithValue(ctx, loginKey{}, c.login), c, nil
 }
 
+// Verify returns a gRPC status if authentication is enabled and the credentials are missing or invalid. It waits for newer
+// rules only before a rejection, so the request must still be authorized. The returned context carries the login.
+func (l *Login) Verify(ctx context.Context) (context.Context, error) {
+	ctx = context.WithValue(ctx, loginKey{}, l)
+	if c := l.auth.LocalCaller(ctx); c.HasLogin() || c.onlyCountsDenials {
+		return ctx, nil
+	}
+	if err := l.auth.Caller(ctx).RequireLoginUnlessObserving().Err(); err != nil {
+		return ctx, apierr.StatusOf(apierr.Find(err).Proto)
+	}
+	return ctx, nil
+}
+
 // NewCallContext returns the context for a call or a message.
 //
 // A write carries the revision that the rules had before its caller was authorized. If there are newer rules when the

@@ -2,10 +2,13 @@ package grpcapi
 
 import (
 	"context"
-	"log/slog"
+	"errors"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/memory/grpcmem"
@@ -18,19 +21,47 @@ import (
 )
 
 // newPortMemory returns the accounting for the client port.
-func newPortMemory(b *memory.Budget, auth *authz.Authenticator, log *slog.Logger) *grpcmem.Port {
+func newPortMemory(cfg Config) *grpcmem.Port {
+	b, auth := cfg.Budget, cfg.Auth
 	return &grpcmem.Port{
 		Requests:        b.Consumer("client_requests", memory.Requests),
 		Responses:       b.Consumer("client_responses", memory.Responses),
 		Streams:         b.Consumer("client_streams", memory.State),
 		Codec:           wire.Codec{},
 		MaxRequestBytes: MaxMessageBytes,
-		Logger:          log,
+		Logger:          cfg.Logger,
+		Embedded:        map[protoreflect.FullName]proto.Message{"kvd.v1.WriteOp.txn": new(kvdpb.TxnRequest)},
+		Authenticate: func(ctx context.Context, streaming bool) error {
+			// A client stream was authenticated when it opened, and ends by itself when its credentials are revoked.
+			if streaming {
+				return nil
+			}
+			method, _ := grpc.Method(ctx)
+			return Authenticate(ctx, auth.Login(ctx), cfg.Auditor, method)
+		},
 		User: func(ctx context.Context) string {
 			return withoutPort(auth.Login(ctx).FairShareKey())
 		},
-		Status: func(err error) error { return apierr.StatusOf(apierr.Convert(err)) },
+		Status: func(err error) error {
+			if errors.Is(err, memory.ErrTooComplex) {
+				return apierr.StatusOf(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "%v", err).Proto)
+			}
+			return apierr.StatusOf(apierr.Convert(err))
+		},
 	}
+}
+
+// Authenticate checks the credentials of a request that has not been read yet, and returns a gRPC status. A rejected request
+// reaches no interceptor, so it is audited here. auditor may be nil.
+func Authenticate(ctx context.Context, login *authz.Login, auditor *Auditor, method string) error {
+	began := time.Now()
+	ctx, err := login.Verify(ctx)
+	if err != nil && auditor != nil {
+		if entry := auditor.entryForCall(ctx, method, nil, err, began); entry != nil {
+			auditor.log.Add(entry)
+		}
+	}
+	return err
 }
 
 // memoryUser returns who is charged for a request that has passed the authenticator.

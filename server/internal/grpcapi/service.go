@@ -56,7 +56,7 @@ func newService(cfg Config) *service {
 		auditor:          cfg.Auditor,
 		slowCalls:        &slowCalls{threshold: cfg.SlowCall, log: cfg.Logger},
 		longReads:        newLongReads(),
-		memory:           newPortMemory(cfg.Budget, cfg.Auth, cfg.Logger),
+		memory:           newPortMemory(cfg),
 		rangeSemaphore:   share.NewPool(maxConcurrentRanges),
 		watchMemory:      cfg.Budget.Consumer("client_watches", memory.State),
 		watchDispatchers: watch.NewDispatchers(m.watches),

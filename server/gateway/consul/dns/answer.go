@@ -2,10 +2,14 @@ package dns
 
 import (
 	"context"
+	"errors"
 	"math/rand/v2"
 	"sort"
+	"time"
 
 	"golang.org/x/net/dns/dnsmessage"
+
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // Sizes of messages by UDP.
@@ -29,12 +33,15 @@ func (s *Server) answer(ctx context.Context, message []byte, size int) []byte {
 		return nil
 	}
 	r := &reply{header: dnsmessage.Header{ID: asked.ID, Response: true, OpCode: asked.OpCode, RecursionDesired: asked.RecursionDesired}}
-	questions, err := p.AllQuestions()
-	if err != nil || len(questions) != 1 {
+	defer func(began time.Time) { s.Metrics.Record(outcomeOf(r.header.RCode), began, true) }(time.Now())
+
+	// Further questions are not decoded, because each takes 50 times its size.
+	first, err := p.Question()
+	if err != nil || !errors.Is(p.SkipQuestion(), dnsmessage.ErrSectionDone) {
 		r.header.RCode = dnsmessage.RCodeFormatError
 		return r.pack(0, 0)
 	}
-	r.questions = questions
+	r.questions = []dnsmessage.Question{first}
 	if asked.OpCode != 0 {
 		r.header.RCode = dnsmessage.RCodeNotImplemented
 		return r.pack(0, 0)
@@ -46,6 +53,17 @@ func (s *Server) answer(ctx context.Context, message []byte, size int) []byte {
 	}
 	s.resolve(ctx, r)
 	return r.packWithin(size)
+}
+
+func outcomeOf(code dnsmessage.RCode) gateway.Outcome {
+	switch code {
+	case dnsmessage.RCodeSuccess:
+		return gateway.OK
+	case dnsmessage.RCodeServerFailure:
+		return gateway.Failed
+	default:
+		return gateway.Rejected
+	}
 }
 
 // announcedSize returns the size of UDP responses that a client accepts, and whether it supports EDNS at all.

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 const (
@@ -25,8 +26,9 @@ const (
 	idleTimeout    = 10 * time.Second
 	// answerTimeout bounds the work for a response. Clients repeat a query after some seconds.
 	answerTimeout = 2 * time.Second
-	// maxMessageBytes is the largest message by TCP.
-	maxMessageBytes = 65535
+	// maxMessageBytes is the largest response by TCP, and maxTCPQueryBytes the largest query.
+	maxMessageBytes  = 65535
+	maxTCPQueryBytes = 4 << 10
 )
 
 // Instance is an instance of a service.
@@ -54,6 +56,9 @@ var ErrRefused = errors.New("refused")
 
 // Server answers DNS queries by UDP and TCP.
 type Server struct {
+	// Metrics is optional, and must be set before Serve.
+	Metrics gateway.Recorder
+
 	datacenter string
 	catalog    Catalog
 	querySlots chan struct{} // has an element for each query that is being answered
@@ -100,6 +105,7 @@ func (s *Server) servePackets(conn *net.UDPConn) {
 		select {
 		case s.querySlots <- struct{}{}:
 		default:
+			s.Metrics.Record(gateway.Failed, time.Now(), false)
 			continue
 		}
 		s.goroutines.Go(func() {
@@ -160,7 +166,11 @@ func (s *Server) serveConnection(conn net.Conn) {
 		if _, err := io.ReadFull(conn, size[:]); err != nil {
 			return
 		}
-		message := make([]byte, binary.BigEndian.Uint16(size[:]))
+		length := binary.BigEndian.Uint16(size[:])
+		if length > maxTCPQueryBytes {
+			return
+		}
+		message := make([]byte, length)
 		if _, err := io.ReadFull(conn, message); err != nil {
 			return
 		}

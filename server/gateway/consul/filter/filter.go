@@ -20,7 +20,10 @@ import (
 const maxDepth = 100
 
 // Filter selects entries of type T, which is a struct. It is safe for concurrent use.
-type Filter[T any] struct{ root node }
+type Filter[T any] struct {
+	root  node
+	bytes int
+}
 
 // Parse returns the filter of an expression. Its selectors are the names of fields in T.
 func Parse[T any](text string) (*Filter[T], error) {
@@ -36,8 +39,11 @@ func Parse[T any](text string) (*Filter[T], error) {
 	if w := p.next(); w.kind != endOfText {
 		return nil, fmt.Errorf("unexpected %s: 'and' or 'or' joins conditions", w)
 	}
-	return &Filter[T]{root}, nil
+	return &Filter[T]{root, p.bytes}, nil
 }
+
+// Bytes returns an estimate of the filter's memory.
+func (f *Filter[T]) Bytes() int { return f.bytes }
 
 // Match reports whether the expression holds for an entry.
 func (f *Filter[T]) Match(entry *T) bool { return f.root.holds(reflect.ValueOf(entry).Elem()) }

@@ -10,6 +10,7 @@ import (
 type parser struct {
 	words []word
 	entry reflect.Type
+	bytes int // memory of the conditions so far
 }
 
 // peek returns the i-th word from the current position.
@@ -113,6 +114,9 @@ func (p *parser) parseCondition() (node, error) {
 		}
 		if o.valueFirst {
 			selector, value = value, left
+		}
+		if err := p.addCondition(o.operator == opMatches, value.text); err != nil {
+			return nil, err
 		}
 		return &c, c.resolveSelector(p.entry, selector, value.text)
 	}
