@@ -16,7 +16,8 @@
 //
 //   - one key: [Client.Put], [Client.Delete]
 //   - compare-and-swap: [IfRevision], [CreateOnly]
-//   - atomic counters: [Client.Increment]
+//   - atomic counters: [Client.Increment], [Client.IncrementWith]
+//   - keys that expire: [WithTTL]
 //   - delete many keys: [Client.DeletePrefix], [Client.DeleteKeys], [Client.DeleteRange], [Client.DeleteAll]
 //   - resolve an unknown outcome: [OutcomeUnknownError.Settle]
 //

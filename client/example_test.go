@@ -55,6 +55,27 @@ func ExampleClient_Increment() {
 	// Output: visits: 1
 }
 
+// Store a key that expires, and count a user's requests per minute.
+func ExampleWithTTL() {
+	c, err := client.New(client.Config{Endpoints: endpoints()})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+	ctx := context.Background()
+
+	_, err = c.Put(ctx, "session/17", []byte("alice"), client.WithTTL(30*time.Second))
+	if err != nil {
+		log.Fatal(err)
+	}
+	requests, err := c.IncrementWith(ctx, "rate/alice", 1, client.WithTTL(time.Minute))
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println("allowed:", requests <= 100)
+	// Output: allowed: true
+}
+
 // Change a value, unless others have changed it meanwhile. For numbers there is Increment.
 func ExampleClient_Put_compareAndSet() {
 	c, err := client.New(client.Config{Endpoints: endpoints()})

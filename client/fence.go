@@ -88,7 +88,7 @@ func (w *fencedWrite) readReplaced(ctx context.Context, key string, s *Settled) 
 type opOptions struct{ writeOptions *writeOptions }
 
 func (r opOptions) applyPut(o *writeOptions) {
-	o.ReturnPrev, o.Lease = r.writeOptions.ReturnPrev, r.writeOptions.Lease
+	o.ReturnPrev, o.Lease, o.TTL = r.writeOptions.ReturnPrev, r.writeOptions.Lease, r.writeOptions.TTL
 }
 func (r opOptions) applyDelete(o *writeOptions) { o.ReturnPrev = r.writeOptions.ReturnPrev }
 

@@ -5,6 +5,7 @@ import (
 	"context"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -22,11 +23,26 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...PutO
 	for _, opt := range opts {
 		opt.applyPut(&o)
 	}
-	if err := checkKeyValue(key, value); err != nil {
+	if err := o.checkPut(key, value); err != nil {
 		return PutResult{}, &Error{Op: "put", Key: key, Err: err}
 	}
+
+	if o.hasTTL {
+		supported, err := c.cluster.HasLevel(ctx, level.KeyTTL)
+		if err != nil {
+			return PutResult{}, &Error{Op: "put", Key: key, Err: err}
+		}
+		if !supported {
+			return c.putWithSeparateLease(ctx, key, value, &o)
+		}
+	}
+	return c.put(ctx, key, value, &o)
+}
+
+// put is Put without checks.
+func (c *Client) put(ctx context.Context, key string, value []byte, o *writeOptions) (PutResult, error) {
 	if len(o.fences) > 0 {
-		res, err := c.executeFenced(ctx, "put", key, &o, OpPut(key, value, opOptions{&o}))
+		res, err := c.executeFenced(ctx, "put", key, o, OpPut(key, value, opOptions{o}))
 		return PutResult{Revision: res.Revision, Prev: res.prev}, err
 	}
 	res, err := c.cluster.Put(ctx, key, value, &o.WriteOptions)

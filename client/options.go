@@ -34,6 +34,7 @@ type ReadOption interface {
 type writeOptions struct {
 	cluster.WriteOptions
 	fences []Fence
+	hasTTL bool
 }
 
 type getOptions struct {

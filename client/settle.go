@@ -15,7 +15,8 @@ type OutcomeUnknownError struct {
 
 	unsettled         *cluster.UnsettledWrite
 	errIfComparesFail error        // error of the write if the compares of its transaction do not hold; nil if that is no error
-	incrementSum      int64        // for Increment
+	incrementSum      int64        // for an increment that the client has computed
+	sumIsRecorded     bool         // for an increment that the shard computes
 	fenced            *fencedWrite // nil for other writes
 }
 
@@ -44,7 +45,7 @@ type Settled struct {
 	Sum int64
 	// Token of a lock that was acquired, or of a request that waits for it.
 	Token uint64
-	// Err is the reason why the cluster rejected the write: ErrConditionFailed, ErrAnswerLost, or ErrConflict if a
+	// Err is the reason why the cluster rejected the write: ErrConditionFailed, ErrNotNumber, ErrAnswerLost, or ErrConflict if a
 	// Transact conflicted with concurrent writes. Nothing was written, except after ErrAnswerLost.
 	Err error
 }
@@ -75,6 +76,9 @@ func (e *OutcomeUnknownError) Settle(ctx context.Context) (Settled, error) {
 		Succeeded: !resp.Otherwise,
 		Sum:       e.incrementSum,
 		Token:     resp.Token,
+	}
+	if e.sumIsRecorded && r.GetError() == nil { // the record has one number, which the response also returns as the token
+		s.Sum, s.Token = r.GetSum(), 0
 	}
 	if e.unsettled.LockHasOwnLease { // the token of a new lock request is its revision, and resp.Token has the lease
 		s.Token = s.Revision

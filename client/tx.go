@@ -167,7 +167,7 @@ func (tx *Tx) checkReadError(err error) error {
 	return err
 }
 
-// Put puts a key when the transaction is committed. Of the options, only WithLease and WithFence apply. WithFence fences
+// Put puts a key when the transaction is committed. Of the options, only WithTTL, WithLease and WithFence apply. WithFence fences
 // the whole transaction, like Fence. Errors: ErrInvalid.
 func (tx *Tx) Put(key string, value []byte, opts ...PutOption) error {
 	var others []PutOption

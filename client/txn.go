@@ -155,6 +155,7 @@ type Op struct {
 	span    span
 	isWrite bool
 	noCopy  bool
+	sum     *int64 // receives the result of an increment
 	bytes   int
 	err     error
 }
@@ -168,7 +169,7 @@ func (o *Op) isSingleKey() bool {
 	return true
 }
 
-// OpPut puts a key. Of the options, only WithPrev and WithLease apply. Use Txn.If for conditions, and Txn.Fences for
+// OpPut puts a key. Of the options, only WithPrev, WithTTL and WithLease apply. Use Txn.If for conditions, and Txn.Fences for
 // fences.
 func OpPut(key string, value []byte, opts ...PutOption) Op {
 	var o writeOptions
@@ -177,8 +178,8 @@ func OpPut(key string, value []byte, opts ...PutOption) Op {
 	}
 	k := []byte(key)
 	return Op{
-		pb:   &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: k, Value: value, Lease: o.Lease, Prev: o.ReturnPrev}}},
-		span: keySpan(k), isWrite: true, bytes: len(value), err: o.checkUnconditional(checkKeyValue(key, value)),
+		pb:   &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: k, Value: value, Lease: o.Lease, TtlMs: uint64(o.TTL.Milliseconds()), Prev: o.ReturnPrev}}},
+		span: keySpan(k), isWrite: true, bytes: len(value), err: o.checkUnconditional(o.checkPut(key, value)),
 	}
 }
 
@@ -447,6 +448,10 @@ func (t *Txn) newResult(resp *kvdpb.TxnResponse) TxnResult {
 	if resp.Succeeded {
 		ops = t.Then
 	}
+	if len(ops) > 0 && ops[0].sum != nil {
+		*ops[0].sum = resp.Sum
+	}
+
 	res := TxnResult{Succeeded: resp.Succeeded, Revision: resp.Revision, Results: make([]OpResult, len(resp.Results))}
 	for i, r := range resp.Results {
 		out := &res.Results[i]

@@ -110,7 +110,7 @@ func checkCommand(c *logpb.Command) error {
 	switch {
 	case op == nil:
 		return fmt.Errorf("%w: unknown operation or field in %T", ErrNewerVersion, c.Op)
-	case hasUnknownFields(op):
+	case hasUnknownFields(op) || hasUnknownTTL(c.GetPut()):
 		return fmt.Errorf("%w: unknown field in %T", ErrNewerVersion, op)
 	}
 	return nil
@@ -222,6 +222,9 @@ func checkTxnIDs(ids ...*logpb.TxnID) error {
 }
 
 func checkTxn(txn *logpb.Txn) error {
+	if hasIncrement(txn.Otherwise) || (len(txn.Then) > 0 && hasIncrement(txn.Then[1:])) {
+		return fmt.Errorf("%w: increment that is not the first write", ErrMalformed)
+	}
 	if d := txn.Decide; d != nil {
 		if hasUnknownFields(d) || (d.Rejections != nil && hasUnknownFields(d.Rejections)) {
 			return fmt.Errorf("%w: unknown field in decide", ErrNewerVersion)
@@ -273,7 +276,7 @@ func checkTxn(txn *logpb.Txn) error {
 			case *logpb.Write_DeleteRange:
 				op = o.DeleteRange
 			}
-			if hasUnknownFields(w) || (op != nil && hasUnknownFields(op)) {
+			if hasUnknownFields(w) || hasUnknownTTL(w.GetPut()) || (op != nil && hasUnknownFields(op)) {
 				return fmt.Errorf("%w: unknown operation or field in write", ErrNewerVersion)
 			}
 			if op == nil {
@@ -283,6 +286,8 @@ func checkTxn(txn *logpb.Txn) error {
 	}
 	return nil
 }
+
+func hasUnknownTTL(op *logpb.Put) bool { return op.GetTtl() != nil && hasUnknownFields(op.Ttl) }
 
 // hasUnknownFields reports whether the message has fields of a newer version. If a replica ignored them, its state would
 // differ from that of newer replicas.

@@ -108,6 +108,9 @@ func goldenEntries() map[string]*logpb.Entry {
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Update{Update: &logpb.LockUpdate{Token: 1 << 39, Value: []byte("other")}}}),
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Open{Open: &logpb.LockOpen{Since: 1 << 38}}}),
 	)}}
+	counter := increment("key", -5)
+	counter.GetPut().Ttl = &logpb.KeyTTL{TtlMs: 5000, Owner: 3, OwnerLimit: new(uint32(9))}
+	entries["increment-ttl"] = &logpb.Entry{Groups: []*logpb.Group{group(42, counter)}}
 	entries["lease-owners"] = &logpb.Entry{Groups: []*logpb.Group{group(42,
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{Slot: 9, TtlMs: 5000, Owner: 3}}}),
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Stub{Stub: &logpb.LeaseStub{Lease: 9<<50 | 1, Slot: 70, Term: 7, Owner: 3}}}),

@@ -240,6 +240,8 @@ func (r *applier) checkLeases(writes []*logpb.Write, o *Outcome) bool {
 // checkLease is checkLeases for one put.
 func (r *applier) checkLease(op *logpb.Put, o *Outcome) bool {
 	switch {
+	case op.Ttl != nil && !isIncrement(op) && !r.mayGrantKeyLease(op.Ttl):
+		o.Code = LimitReached
 	case op.Lease == 0:
 		return true
 	case !r.fsm.leases.PrepareAttach(op.Lease, slot.Of(op.Key), r.ownsSlot(slot.OfLease(op.Lease))):

@@ -87,6 +87,10 @@ const (
 	ShardNotEmpty Code = 16
 	// HistoryGone: the history that a backup wants to hold was already dropped.
 	HistoryGone Code = 17
+	// NotInteger: an increment has found a value that is not a 64-bit integer.
+	NotInteger Code = 18
+	// Overflow: the sum of an increment does not fit into 64 bits.
+	Overflow Code = 19
 )
 
 // String returns the name of the code.
@@ -96,7 +100,7 @@ func (c Code) String() string {
 		ElseExecuted: "ElseExecuted", TooManyKeys: "TooManyKeys",
 		Blocked: "Blocked", AttemptEnded: "Finished", LimitReached: "Busy", TicketWaiting: "Waiting",
 		LeaseNotFound: "LeaseNotFound", LockNotHeld: "NotHeld", Fenced: "Fenced",
-		ShardNotEmpty: "NotEmpty", HistoryGone: "HistoryGone"}
+		ShardNotEmpty: "NotEmpty", HistoryGone: "HistoryGone", NotInteger: "NotInteger", Overflow: "Overflow"}
 	if int(c) < len(names) && names[c] != "" {
 		return names[c]
 	}
@@ -115,6 +119,8 @@ type Outcome struct {
 	Lease uint64
 	// Token is the token of a lock that was acquired, or for which the ticket waits.
 	Token uint64
+	// Sum is the number that an increment has written. An increment does not set PrevRevision unless its condition fails.
+	Sum int64
 	// NextKey is the key at which a DeleteRange with More continues. It is nil in a repeated outcome: the client then starts
 	// again, and finds the same remaining keys.
 	NextKey []byte
@@ -151,14 +157,14 @@ const moreFlag = 0x80
 // toRecord returns the dedupe record of the outcome. It has no NextKey: if a DeleteRange is repeated from its start, it
 // finds the same remaining keys.
 //
-// A record has only one number, PrevLeaseOrToken, for the fields PrevRevision, Lease and Token of an outcome. That is
+// A record has only one number, PrevLeaseOrToken, for the fields PrevRevision, Lease, Token and Sum of an outcome. That is
 // enough: only acquiring a lock with its own lease sets two of them, and then the token is equal to the revision.
 func (o *Outcome) toRecord(seq, firstRev uint64, slot uint16) dedupe.Record {
 	r := dedupe.Record{
 		Seq:              seq,
 		FirstRev:         firstRev,
 		Revision:         o.Revision,
-		PrevLeaseOrToken: cmp.Or(o.PrevRevision, o.Lease, o.Token),
+		PrevLeaseOrToken: cmp.Or(o.PrevRevision, o.Lease, o.Token, uint64(o.Sum)),
 		Count:            o.DeletedCount,
 		Slot:             slot,
 		Code:             uint8(o.Code),
@@ -173,14 +179,14 @@ func (o *Outcome) toRecord(seq, firstRev uint64, slot uint16) dedupe.Record {
 // same outcome or a better one.
 func (o *Outcome) mustRecord() bool {
 	switch o.Code {
-	case OK, ElseExecuted, ConditionFailed, AttemptVoid, TicketWaiting:
+	case OK, ElseExecuted, ConditionFailed, AttemptVoid, TicketWaiting, NotInteger, Overflow:
 		return true
 	}
 	return false
 }
 
 // outcomeOf returns the outcome in a dedupe record. The command c determines the meaning of the record's
-// PrevLeaseOrToken. If c is nil, it is copied to PrevRevision, Lease and Token, and the caller must use the one that
+// PrevLeaseOrToken. If c is nil, it is copied to PrevRevision, Lease, Token and Sum, and the caller must use the one that
 // fits.
 func outcomeOf(r dedupe.Record, c *logpb.Command) Outcome {
 	o := Outcome{
@@ -193,6 +199,9 @@ func outcomeOf(r dedupe.Record, c *logpb.Command) Outcome {
 	switch op := c.GetOp().(type) {
 	case nil:
 		o.PrevRevision, o.Lease, o.Token = r.PrevLeaseOrToken, r.PrevLeaseOrToken, r.PrevLeaseOrToken
+		o.Sum = int64(r.PrevLeaseOrToken)
+	case *logpb.Command_Txn:
+		o.Sum = int64(r.PrevLeaseOrToken)
 	case *logpb.Command_Lease:
 		o.Lease = r.PrevLeaseOrToken
 	case *logpb.Command_Lock:
@@ -204,7 +213,11 @@ func outcomeOf(r dedupe.Record, c *logpb.Command) Outcome {
 			o.Token = r.PrevLeaseOrToken
 		}
 	default:
-		o.PrevRevision = r.PrevLeaseOrToken
+		if o.Code == OK && isIncrement(c.GetPut()) {
+			o.Sum = int64(r.PrevLeaseOrToken)
+		} else {
+			o.PrevRevision = r.PrevLeaseOrToken
+		}
 	}
 	return o
 }

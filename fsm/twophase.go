@@ -30,6 +30,9 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 	case !r.ownsAll(op.Txn) || r.layoutChanged(op.Txn.Layout):
 		o.Code = WrongShard
 		return nil
+	case hasIncrement(op.Txn.Then): // the key's slot has just left the anchor, so the client must send the transaction here
+		o.Code = WrongShard
+		return nil
 	case x.blocks(op.Txn):
 		// An earlier attempt of the same transaction may be the one that conflicts, and may still be executed. So check
 		// this before anything that refuses the transaction for good.

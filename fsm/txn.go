@@ -236,6 +236,11 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 		}
 	}
 
+	writes, ok, err := r.evaluateBranch(writes, o)
+	if !ok {
+		return err
+	}
+
 	done, err := r.applyWrites(writes, r.rev, &left)
 	if err != nil {
 		return err

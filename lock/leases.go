@@ -48,6 +48,7 @@ type LeaseInfo struct {
 	ID            uint64
 	TTLMs         uint64   // in milliseconds
 	GrantRevision uint64   // at which the lease was granted
+	ForKey        bool     // see logpb.KeyTTL
 	Ending        bool     // the lease has ended, but may still have attached keys
 	Slots         []uint32 // slots that may have attachments; must not be modified
 	Owner         uint64   // id of the user who owns the lease; 0: nobody
@@ -166,7 +167,7 @@ func (l *Leases) SetIDsFromRevisions(enabled bool) { l.idsFromRevisions = enable
 // follow revisions are therefore never reused, unless a shard sustains 256,000 grants per second. Copies are granted while
 // the predecessor still runs, so they get the odd numbers and all other leases the even ones.
 func (l *Leases) Grant(ownerSlot uint16, pb *logpb.Lease, term uint64) (id uint64, ok bool) {
-	if l.leasesByID.Len() >= MaxLeases {
+	if l.leasesByID.Len() >= MaxLeases && !pb.ForKey { // for a key lease, fsm checks the limit before the commit
 		return 0, false
 	}
 	l.mu.Lock()
@@ -248,6 +249,15 @@ func (l *Leases) remove(id uint64, lease *lease) {
 	l.uncount(lease)
 	l.ending.Delete(id)
 	l.records.Delete(leaseRecordKey(id))
+}
+
+// Remove removes a lease that has no attachments and no locks.
+func (l *Leases) Remove(id uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if lease, ok := l.leasesByID.Get(id); ok {
+		l.remove(id, lease)
+	}
 }
 
 // RemoveEnded removes an ended lease. All its attachments must have been dropped.
@@ -365,7 +375,8 @@ func (l *Leases) get(id uint64) (LeaseInfo, bool) {
 
 func (l *lease) info(id, clockMs uint64) LeaseInfo {
 	return LeaseInfo{
-		ID: id, TTLMs: l.pb.TtlMs, GrantRevision: l.pb.Revision, Ending: l.pb.Ending, Slots: l.pb.Slots, Owner: l.pb.Owner,
+		ForKey: l.pb.ForKey,
+		ID:     id, TTLMs: l.pb.TtlMs, GrantRevision: l.pb.Revision, Ending: l.pb.Ending, Slots: l.pb.Slots, Owner: l.pb.Owner,
 		ElapsedMs: l.elapsedMs(clockMs), Aging: l.pb.ClockMs != 0, Copy: l.pb.Copy,
 	}
 }

@@ -285,3 +285,19 @@ func TestAuditedPrefix(t *testing.T) {
 		t.Errorf("the audit log has %v", calls)
 	}
 }
+
+// TestAuditedIncrement: the audit log distinguishes an increment from other puts.
+func TestAuditedIncrement(t *testing.T) {
+	c, _, stop := startAuditedNode(t, "write", io.Discard)
+	if _, err := c.kvClient("n1").Put(testContext(t), &kvdpb.PutRequest{Op: &kvdpb.PutOp{Key: []byte("hits"), Add: new(int64(1))}}); err != nil {
+		t.Fatal(err)
+	}
+
+	lines := stop()
+	if len(lines) != 1 {
+		t.Fatalf("got %+v, want one line", lines)
+	}
+	if got := fmt.Sprint(lines[0].Op, lines[0].Keys); got != "increment[hits]" {
+		t.Errorf("got %s, want an increment of hits", got)
+	}
+}

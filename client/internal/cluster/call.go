@@ -98,6 +98,7 @@ type answer struct {
 // Result is the result of a call.
 type Result struct {
 	KV            *kvdpb.KeyValue // the key that a get found, or that a write replaced; nil: none
+	Sum           int64           // of an increment
 	Txn           *kvdpb.TxnResponse
 	Lock          *kvdpb.LockResult
 	TTL           time.Duration // remaining time of a renewed lease
@@ -113,6 +114,9 @@ type WriteOptions struct {
 	IfRevision  uint64 // 0: the key must not exist
 	ReturnPrev  bool   // return the version that the write replaces
 	Lease       uint64 // lease to attach the key to; 0: none
+
+	TTL time.Duration // after which the key expires; 0: none
+	Add *int64        // makes a put an increment; must not change afterwards
 }
 
 // ReadOptions are the options of a get.
@@ -159,6 +163,7 @@ func (cl *call) setKey(key string, value []byte) (k, v []byte) {
 func (cl *call) setPut(key string, value []byte, o *WriteOptions) {
 	k, v := cl.setKey(key, value)
 	cl.put.Key, cl.put.Value, cl.put.Lease, cl.put.Prev = k, v, o.Lease, o.ReturnPrev
+	cl.put.TtlMs, cl.put.Add = uint64(o.TTL.Milliseconds()), o.Add
 	cl.put.IfRevision = cl.requiredRevision(o)
 	cl.mayTakeLong = o.Lease != 0 && slot.OfLease(o.Lease) != slot.Of(k) // the shard with the lease may have to be asked
 	cl.putOp.Put = &cl.put

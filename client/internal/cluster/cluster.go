@@ -298,6 +298,15 @@ func storeMax(v *atomic.Uint64, to uint64) {
 	}
 }
 
+// HasLevel reports whether the cluster has reached a feature level. It waits for the first cluster map.
+func (c *Cluster) HasLevel(ctx context.Context, featureLevel uint32) (bool, error) {
+	t, err := c.WaitForTable(ctx, time.Until(c.Deadline(ctx)))
+	if err != nil {
+		return false, err
+	}
+	return t.clusterMap.FeatureLevel >= featureLevel, nil
+}
+
 // WaitForTable returns the routing table. If there is none yet, it waits for the first map until ctx ends or the given
 // time has passed.
 func (c *Cluster) WaitForTable(ctx context.Context, within time.Duration) (*RoutingTable, error) {

@@ -355,6 +355,7 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 			a.nodeErr = resp.Error
 		case m.seqSpace != nil:
 			r := resp.Writes[i]
+			a.Sum = r.Sum
 			a.nodeErr, a.KV, a.Revision, a.Deleted, a.Txn, a.Lock = r.Error, r.Prev, r.Revision, r.Deleted, r.Txn, r.Lock
 		case len(m.keepAlives) > 0:
 			r := resp.Kept[i]

@@ -29,7 +29,7 @@ func (cl *call) sendUnary(ctx context.Context, t ShardConn, attempt *kvdpb.Attem
 		var resp *kvdpb.PutResponse
 		resp, err = t.KV.Put(ctx, &kvdpb.PutRequest{Header: t.Header, Attempt: attempt, Op: &cl.put})
 		if err == nil {
-			header, a.Revision, a.KV = resp.Header, resp.Revision, resp.Prev
+			header, a.Revision, a.KV, a.Sum = resp.Header, resp.Revision, resp.Prev, resp.Sum
 		}
 	case opDelete:
 		var resp *kvdpb.DeleteResponse

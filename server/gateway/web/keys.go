@@ -213,12 +213,8 @@ func putKey(ctx context.Context, c *call) error {
 	case ttl > 0 && lease != 0:
 		return badRequest("ttl and lease are mutually exclusive: a lease already has a TTL")
 	case ttl > 0:
-		lease, err = c.client.Grant(ctx, ttl, client.ForLock(c.resourceName))
-		if err != nil {
-			return err
-		}
-	}
-	if lease != 0 {
+		opts = append(opts, client.WithTTL(ttl))
+	case lease != 0:
 		opts = append(opts, client.WithLease(lease))
 	}
 	var res client.PutResult
@@ -237,10 +233,6 @@ func putKey(ctx context.Context, c *call) error {
 		res = client.PutResult{Revision: made.Revision, Prev: made.Prev}
 	}
 	if err != nil {
-		mayBeExecuted := errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrAnswerLost) || errors.Is(err, client.ErrRequestExpired)
-		if ttl > 0 && !mayBeExecuted {
-			_ = c.client.Revoke(ctx, lease) // if this fails, the lease expires
-		}
 		return err
 	}
 	c.Header().Set("ETag", formatETag(res.Revision))
@@ -311,7 +303,24 @@ func addToKey(ctx context.Context, c *call) error {
 	if err != nil {
 		return badRequest("add is %q: must be a 64-bit integer", c.textParam("add"))
 	}
-	sum, err := c.client.Increment(ctx, c.resourceName, by)
+	fences, err := c.fenceParams()
+	if err != nil {
+		return err
+	}
+	ttl, err := c.ttlParam()
+	if err != nil {
+		return err
+	}
+
+	var opts []client.PutOption
+	for _, f := range fences {
+		opts = append(opts, client.WithFence(f.Lock, f.Token))
+	}
+	if ttl > 0 {
+		opts = append(opts, client.WithTTL(ttl))
+	}
+
+	sum, err := c.client.IncrementWith(ctx, c.resourceName, by, opts...)
 	if err != nil {
 		made, err := c.resolveOutcome(err)
 		if err != nil {

@@ -52,7 +52,10 @@ paths:
     post:
       operationId: addToKey
       summary: Atomically increment a counter
-      parameters: [{name: add, in: query, required: true, schema: {type: integer, format: int64}, description: The amount to add, example: 5}]
+      parameters:
+        - {name: add, in: query, required: true, schema: {type: integer, format: int64}, description: The amount to add, example: 5}
+        - {name: ttl, in: query, schema: {type: string}, description: Deletes the key after this duration if this request creates it, example: 60s}
+        - {$ref: "#/components/parameters/fence"}
       responses:
         "200": {description: The new value, content: {application/json: {schema: {$ref: "#/components/schemas/Number"}}}}
         default: {$ref: "#/components/responses/error"}

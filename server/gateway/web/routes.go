@@ -22,7 +22,7 @@ var routes = []route{
 		serve:        putKey,
 	},
 	{method: http.MethodDelete, path: "keys", hasName: true, accessesData: true, params: []string{"key", "fence", "prev"}, serve: deleteKey},
-	{method: http.MethodPost, path: "keys", hasName: true, accessesData: true, params: []string{"key", "add"}, serve: addToKey},
+	{method: http.MethodPost, path: "keys", hasName: true, accessesData: true, params: []string{"key", "add", "ttl", "fence"}, serve: addToKey},
 	{method: http.MethodGet, path: "usage", accessesData: true, params: []string{"prefix", "limit", "token"}, serve: showUsage},
 	{method: http.MethodGet, path: "history", hasName: true, accessesData: true, params: []string{"key", "limit"}, serve: showHistory},
 	{method: http.MethodGet, path: "watch", accessesData: true, isLongLived: true, params: watchParams, serve: streamChanges},

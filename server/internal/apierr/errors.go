@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/counter"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -200,6 +201,10 @@ func OutcomeErrorWithoutShard(out *fsm.Outcome) *Error {
 	case fsm.LockNotHeld:
 		return Errorf(kvdpb.Reason_REASON_NOT_HELD,
 			"the lock is not held with that token: the client is still waiting for it, has released it, or has lost its lease")
+	case fsm.NotInteger:
+		return Errorf(kvdpb.Reason_REASON_NOT_NUMBER, "%v", counter.ErrNotInteger)
+	case fsm.Overflow:
+		return Errorf(kvdpb.Reason_REASON_NOT_NUMBER, "%v", counter.ErrOverflow)
 	case fsm.Fenced:
 		return Errorf(kvdpb.Reason_REASON_FENCED, "a lock is not held with the given fencing token: nothing was written")
 	case fsm.LimitReached:

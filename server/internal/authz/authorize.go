@@ -43,7 +43,7 @@ func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
 			}
 			return nil
 		}
-		return c.enforce(c.writeDenial(w.Put.Key, w.Put.Prev))
+		return c.enforce(c.writeDenial(w.Put.Key, revealsValue(w.Put)))
 	case *kvdpb.WriteOp_Delete:
 		return c.enforce(c.writeDenial(w.Delete.Key, w.Delete.Prev))
 	case *kvdpb.WriteOp_Lock:
@@ -52,6 +52,9 @@ func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
 		return errUnauthorized
 	}
 }
+
+// revealsValue reports whether the result of a put reveals the key's previous value. put may be nil.
+func revealsValue(put *kvdpb.PutOp) bool { return put != nil && (put.Prev || put.Add != nil) }
 
 // mayOnlyCreate reports whether the caller may execute a put only if the key does not exist. If so, that condition is
 // added to the put, even if the client has not asked for it. put may be nil.
@@ -190,7 +193,7 @@ func (c *Caller) opDenial(op *kvdpb.TxnOp) *apierr.Error {
 	}
 	switch o := op.Op.(type) {
 	case *kvdpb.TxnOp_Put:
-		return c.writeDenial(o.Put.GetKey(), o.Put.GetPrev())
+		return c.writeDenial(o.Put.GetKey(), revealsValue(o.Put))
 	case *kvdpb.TxnOp_Delete:
 		return c.writeDenial(o.Delete.GetKey(), o.Delete.GetPrev())
 	case *kvdpb.TxnOp_DeleteRange:

@@ -33,6 +33,14 @@ func (c *Caller) RequireLeases() Permission {
 	return c.permissionUnless(apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not use leases: this requires permission to write keys or use locks", c.Name()))
 }
 
+// LeaseLimit returns how many leases the caller may have in a shard, or nil if there is no limit.
+func (c *Caller) LeaseLimit() *uint32 {
+	if c.unrestricted || c.onlyCountsDenials {
+		return nil
+	}
+	return new(uint32(maxUserLeases))
+}
+
 // CheckLeaseLimit returns an error if the caller has maxUserLeases in a shard.
 func (c *Caller) CheckLeaseLimit(r *shard.Replica) error {
 	if c.unrestricted || c.onlyCountsDenials || r.Leases().CountOwnedBy(c.user.ID) < maxUserLeases {

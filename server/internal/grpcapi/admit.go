@@ -36,6 +36,9 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 	if err != nil {
 		return nil, 0, err
 	}
+	if err := m.checkPutLevel(m.header, op.GetPut()); err != nil {
+		return nil, 0, err
+	}
 	if err := m.caller.AuthorizeWrite(op, m.replica); err != nil {
 		return nil, 0, err
 	}
@@ -60,6 +63,9 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 // admitTxn does steps 3 to 5 of admitWrite for a transaction that newTxn has checked and authorized. It also divides
 // the transaction among its shards.
 func (s *service) admitTxn(ctx context.Context, r *shard.Replica, t *txn, deadline *slotHandOverDeadline) error {
+	if err := s.admitTxnPuts(ctx, t); err != nil {
+		return err
+	}
 	if err := s.splitTxn(ctx, r, t, deadline); err != nil || !t.mayPut() {
 		return err
 	}

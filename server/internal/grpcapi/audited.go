@@ -24,6 +24,9 @@ func (t *callTarget) addRange(start, end []byte) { t.ranges = append(t.ranges, [
 func targetOfRequest(req any) (t callTarget) {
 	switch r := req.(type) {
 	case *kvdpb.PutRequest:
+		if isIncrement(r.Op) {
+			t.op = "increment"
+		}
 		t.addKeys(r.Op.GetKey())
 	case *kvdpb.DeleteRequest:
 		t.addKeys(r.Op.GetKey())
@@ -170,6 +173,9 @@ func targetOfWrite(w *kvdpb.WriteOp) (t callTarget) {
 	switch o := w.Op.(type) {
 	case *kvdpb.WriteOp_Put:
 		t.op = "put"
+		if isIncrement(o.Put) {
+			t.op = "increment"
+		}
 		t.addKeys(o.Put.GetKey())
 	case *kvdpb.WriteOp_Delete:
 		t.op = "delete"

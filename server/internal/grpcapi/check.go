@@ -42,6 +42,9 @@ func checkPut(op *kvdpb.PutOp, featureLevel uint32) error {
 	if err := checkKey(op.GetKey()); err != nil {
 		return err
 	}
+	if err := checkPutOptions(op); err != nil {
+		return err
+	}
 	return checkValue(op.Key, op.Value, featureLevel)
 }
 

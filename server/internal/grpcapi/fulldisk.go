@@ -52,8 +52,7 @@ func (s *service) checkSpaceForPut(ctx context.Context, r *shard.Replica, put *k
 	if s.shardNode.CheckSpace(r.ID()) == nil { // saves the allocations below
 		return nil
 	}
-	write := &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: put.Key, Value: put.Value, Lease: put.Lease}}}
-	t := &logpb.Txn{Then: []*logpb.Write{write}}
+	t := &logpb.Txn{Then: []*logpb.Write{newPutWrite(put)}}
 	if put.IfRevision != nil {
 		target := &logpb.Compare_ModRevision{ModRevision: *put.IfRevision}
 		t.Compares = []*logpb.Compare{{Key: put.Key, Relation: logpb.Relation_RELATION_EQUAL, Target: target}}
@@ -153,7 +152,7 @@ func newBranchEffect(branch []*logpb.Write, existing []*kvdpb.TxnResult) branchE
 		if put == nil {
 			continue
 		}
-		size := len(put.Key) + len(put.Value)
+		size := sizeAfterPut(put, existing[i].Kv)
 		e.putBytes += size
 		e.growth += size
 		e.hasLargeValue = e.hasLargeValue || len(put.Value) > maxSmallValueBytes

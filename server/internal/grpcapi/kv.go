@@ -30,7 +30,7 @@ func (s *kvService) Put(ctx context.Context, req *kvdpb.PutRequest) (*kvdpb.PutR
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	return &kvdpb.PutResponse{Header: s.responseHeader(r.ID()), Revision: res.Revision, Prev: res.Prev}, nil
+	return &kvdpb.PutResponse{Header: s.responseHeader(r.ID()), Revision: res.Revision, Prev: res.Prev, Sum: res.Sum}, nil
 }
 
 // Delete implements kvdpb.KVServer.

@@ -105,6 +105,7 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		}
 		g := &groups[len(groups)-1]
 		cmd := slab.add(op)
+		m.setKeyLeaseOwner(m.ctx, cmd.GetPut().GetTtl())
 		if op.GetLock().GetAcquire().GetTtlMs() != 0 {
 			cmd.GetLock().GetAcquire().LeaseOwner = m.ownerOfNewLease(m.ctx)
 		}
@@ -204,7 +205,7 @@ func (m *message) fillResult(op *kvdpb.WriteOp, out *fsm.Outcome, res *kvdpb.Wri
 		res.Error = m.outcomeError(m.replica, m.caller.HideRevision(out, keyOfWrite(op)))
 		return
 	}
-	res.Revision, res.Deleted = out.Revision, uint64(out.DeletedCount)
+	res.Revision, res.Deleted, res.Sum = out.Revision, uint64(out.DeletedCount), out.Sum
 	var key []byte
 	switch w := op.Op.(type) {
 	case *kvdpb.WriteOp_Put:

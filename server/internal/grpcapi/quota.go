@@ -30,7 +30,7 @@ func (s *service) checkQuota(ctx context.Context, r *shard.Replica, put *kvdpb.P
 		if t != nil {
 			branches = [][]*logpb.Write{t.command.Then, t.command.Otherwise}
 		} else if bytes.HasPrefix(put.Key, use.Quota.Prefix) {
-			branches = [][]*logpb.Write{{{Op: &logpb.Write_Put{Put: &logpb.Put{Key: put.Key, Value: put.Value, Lease: put.Lease}}}}}
+			branches = [][]*logpb.Write{{newPutWrite(put)}}
 		}
 		return slices.ContainsFunc(branches, func(branch []*logpb.Write) bool {
 			adds, err := s.addsToQuota(ctx, r, branch, use)

@@ -77,7 +77,7 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 			continue
 		}
 		keys++
-		if newSize := len(put.Key) + len(put.Value); old.Kv == nil || newSize < oldSize || !updatesState(put, old.Kv) {
+		if newSize := sizeAfterPut(put, old.Kv); old.Kv == nil || newSize < oldSize || !updatesState(put, old.Kv) {
 			size += newSize
 		} else {
 			size += oldSize
@@ -150,5 +150,6 @@ func updatesState(put *logpb.Put, old *kvdpb.KeyValue) bool {
 	if tag, name, _ := strings.Cut(string(put.Key), "}"); strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix) && strings.HasPrefix(name, kvdpb.ConsulCatalogPrefix) {
 		return len(put.Value) <= maxCatalogValueBytes
 	}
-	return old.Lease != 0 && put.Lease != 0 && len(put.Value) <= maxLeasedValueBytes
+	staysLeased := put.Lease != 0 || put.Ttl != nil || put.Add != nil
+	return old.Lease != 0 && staysLeased && len(put.Value) <= maxLeasedValueBytes
 }

@@ -26,7 +26,7 @@ func (s *kvService) Settle(ctx context.Context, req *kvdpb.SettleRequest) (*kvdp
 		resp.Void = true
 		return resp, nil
 	}
-	resp.Result = &kvdpb.WriteResult{Revision: out.Revision, Deleted: uint64(out.DeletedCount)}
+	resp.Result = &kvdpb.WriteResult{Revision: out.Revision, Deleted: uint64(out.DeletedCount), Sum: out.Sum}
 	resp.Otherwise, resp.Token = out.Code == fsm.ElseExecuted, out.Token
 	if out.Code != fsm.OK && out.Code != fsm.ElseExecuted && out.Code != fsm.TicketWaiting {
 		resp.Result.Error = s.outcomeError(r, c.HideRevision(out, s.keyIfWritten(ctx, r, req.Key, out.PrevRevision)))
@@ -80,7 +80,7 @@ func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvd
 		return r, nil, err
 	}
 	switch out.Code {
-	case fsm.OK, fsm.ElseExecuted, fsm.TicketWaiting, fsm.ConditionFailed, fsm.AttemptVoid:
+	case fsm.OK, fsm.ElseExecuted, fsm.TicketWaiting, fsm.ConditionFailed, fsm.AttemptVoid, fsm.NotInteger, fsm.Overflow:
 		return r, out, nil // all possible results of the attempt
 	default:
 		return r, nil, &apierr.Error{Proto: s.outcomeError(r, out)}

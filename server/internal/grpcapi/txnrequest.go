@@ -227,8 +227,8 @@ func (t *txn) convertBranch(name string, ops []*kvdpb.TxnOp) (writes []*logpb.Wr
 // setVersion makes a put set the version of its key. put is nil for other operations.
 func (t *txn) setVersion(put *logpb.Put, version uint64) error {
 	switch {
-	case put == nil || version > math.MaxInt64:
-		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a version requires a put, and must be below 2^63")
+	case put == nil || put.Add != nil || version > math.MaxInt64:
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a version requires a put of a value, and must be below 2^63")
 	case t.featureLevel < level.Succession:
 		return errUpgradeUnfinished
 	}
@@ -247,7 +247,7 @@ func (t *txn) convertOp(op *kvdpb.TxnOp) (*logpb.Write, error) {
 		t.addKey(put.GetKey(), len(put.GetValue()))
 		t.attachesLeases = t.attachesLeases || put.GetLease() != 0
 		t.singleShardOnly = t.singleShardOnly || slot.RequiresOneShard(put.GetKey(), t.featureLevel)
-		return &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: put.GetKey(), Value: put.GetValue(), Lease: put.GetLease()}}}, checkPut(put, t.featureLevel)
+		return newPutWrite(put), checkPut(put, t.featureLevel)
 	case *kvdpb.TxnOp_Delete:
 		del := o.Delete
 		if del != nil && del.IfRevision != nil {

@@ -19,7 +19,7 @@ import (
 // readTxnResponse returns the answer to an executed transaction. It reads the history just before and just after the
 // transaction's revision, so that a retry gets the same answer.
 func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, limit *responseLimit) (*kvdpb.TxnResponse, error) {
-	resp := &kvdpb.TxnResponse{Succeeded: out.Code == fsm.OK, Revision: out.Revision}
+	resp := &kvdpb.TxnResponse{Succeeded: out.Code == fsm.OK, Revision: out.Revision, Sum: out.Sum}
 	ops := t.executedBranch(resp.Succeeded)
 	switch {
 	case t.req.Brief:
@@ -36,7 +36,7 @@ func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn,
 	}
 	full, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
 		results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
-		return &kvdpb.TxnResponse{Succeeded: resp.Succeeded, Revision: resp.Revision, Results: results}, err
+		return &kvdpb.TxnResponse{Succeeded: resp.Succeeded, Revision: resp.Revision, Sum: resp.Sum, Results: results}, err
 	})
 	if errors.Is(err, memory.ErrOverloaded) {
 		// "Overloaded" would claim that the transaction was not executed.

@@ -44,7 +44,8 @@ func (c *commandSlab) add(op *kvdpb.WriteOp) *logpb.Command {
 	case *kvdpb.WriteOp_Put:
 		c.puts = c.puts[:len(c.puts)+1]
 		put := &c.puts[len(c.puts)-1]
-		put.Key, put.Value, put.Lease, put.IfRevision = w.Put.Key, w.Put.Value, w.Put.Lease, w.Put.IfRevision
+		convertPut(put, w.Put)
+		put.IfRevision = w.Put.IfRevision
 		c.putOps = append(c.putOps, logpb.Command_Put{Put: put})
 		cmd.Op = &c.putOps[len(c.putOps)-1]
 	case *kvdpb.WriteOp_Delete:

@@ -44,6 +44,9 @@ type proxies struct {
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 
+	// featureLevel replaces the level in cluster maps. It must be set before clients connect.
+	featureLevel *uint32
+
 	mu          sync.Mutex // guards the fields below
 	rng         *rand.Rand
 	perThousand faultCounts
@@ -77,6 +80,7 @@ func startProxies(t *testing.T, c *sim.Cluster, seed uint64) *proxies {
 		f := &forwarder{proxies: p, node: node}
 		kvdpb.RegisterKVServer(s, f)
 		kvdpb.RegisterClusterServer(s, forwardCluster{forwarder: f})
+		kvdpb.RegisterLeaseServer(s, forwardLease{node: kvdpb.NewLeaseClient(conn)})
 		healthpb.RegisterHealthServer(s, forwardHealth{forwarder: f})
 		p.servers = append(p.servers, s)
 		p.running.Go(func() { _ = s.Serve(l) })
@@ -366,7 +370,11 @@ type forwardCluster struct {
 }
 
 func (s forwardCluster) GetMap(ctx context.Context, req *kvdpb.GetMapRequest) (*kvdpb.GetMapResponse, error) {
-	return kvdpb.NewClusterClient(s.forwarder.proxies.nodes[s.forwarder.node]).GetMap(ctx, req)
+	resp, err := kvdpb.NewClusterClient(s.forwarder.proxies.nodes[s.forwarder.node]).GetMap(ctx, req)
+	if level := s.forwarder.proxies.featureLevel; level != nil && resp.GetMap() != nil {
+		resp.Map.FeatureLevel = *level
+	}
+	return resp, err
 }
 
 func (s forwardCluster) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRequest) (*kvdpb.NodeStatusResponse, error) {
@@ -380,4 +388,18 @@ type forwardHealth struct {
 
 func (s forwardHealth) Check(ctx context.Context, req *healthpb.HealthCheckRequest) (*healthpb.HealthCheckResponse, error) {
 	return healthpb.NewHealthClient(s.forwarder.proxies.nodes[s.forwarder.node]).Check(ctx, req)
+}
+
+// forwardLease forwards grants and revocations without faults.
+type forwardLease struct {
+	kvdpb.UnimplementedLeaseServer
+	node kvdpb.LeaseClient
+}
+
+func (f forwardLease) Grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) (*kvdpb.LeaseGrantResponse, error) {
+	return f.node.Grant(ctx, req)
+}
+
+func (f forwardLease) Revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest) (*kvdpb.LeaseRevokeResponse, error) {
+	return f.node.Revoke(ctx, req)
 }

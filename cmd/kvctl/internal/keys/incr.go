@@ -17,13 +17,15 @@ const incr = "incr"
 
 func newIncr(a *cli.App) *cobra.Command {
 	by := int64(1)
+	var f putFlags
 	cmd := &cobra.Command{
 		Use:   incr + " KEY [DELTA]",
 		Short: "Atomically increment a counter",
 		Long: "Add DELTA (default 1) to the integer stored at KEY and print the result. A missing key is treated as 0, and DELTA can be\n" +
 			"negative. Increments are atomic, so multiple clients can safely share a counter.\n\n" +
+			"With --ttl, a key that this command creates expires after the given duration. An existing key keeps its expiration.\n\n" +
 			"If the value is not an integer or the result overflows 64 bits, the command writes nothing and exits with status 3.",
-		Example:           "  kvctl incr hits\n  kvctl incr stock/17 -5",
+		Example:           "  kvctl incr hits\n  kvctl incr stock/17 -5\n  kvctl incr rate/alice --ttl 60s",
 		Args:              cli.UsageArgs(cobra.RangeArgs(1, 2)),
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -37,8 +39,14 @@ func newIncr(a *cli.App) *cobra.Command {
 					return cli.Usagef("%q is not a 64-bit integer", args[1])
 				}
 			}
+			if cmd.Flags().Changed("ttl") {
+				if err := cli.CheckTTL(f.ttl); err != nil {
+					return err
+				}
+			}
+
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				sum, err := c.Increment(ctx, args[0], by)
+				sum, err := c.IncrementWith(ctx, args[0], by, f.options(cmd)...)
 				err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error { sum = s.Sum; return nil })
 				if err != nil {
 					return err
@@ -49,6 +57,8 @@ func newIncr(a *cli.App) *cobra.Command {
 	}
 	cmd.Flags().Int64Var(&by, "by", 1, "see rewriteNegativeBy")
 	_ = cmd.Flags().MarkHidden("by")
+	cli.DurationVar(cmd.Flags(), &f.ttl, "ttl", 0, "if the key is created, expire it after this duration, such as 60s")
+	f.fences.addFlags(cmd)
 	a.AddTraceFlag(cmd)
 	return cmd
 }
@@ -59,7 +69,7 @@ var negativeNumberRE = regexp.MustCompile(`^-[0-9]+$`)
 // -5 for a flag.
 func rewriteNegativeBy(root *cobra.Command, args []string) []string {
 	at := slices.IndexFunc(args, negativeNumberRE.MatchString)
-	if cmd, _, _ := root.Find(args); cmd.Name() != incr || at < 0 || slices.Contains(args[:at], "--") {
+	if cmd, _, _ := root.Find(args); cmd.Name() != incr || at < 0 || slices.Contains(args[:at], "--") || (at > 0 && args[at-1] == "--ttl") {
 		return args
 	}
 	args = slices.Clone(args)

@@ -84,6 +84,9 @@ func (f *putFlags) options(cmd *cobra.Command) (opts []client.PutOption) {
 	if f.lease != 0 {
 		opts = append(opts, client.WithLease(uint64(f.lease)))
 	}
+	if f.ttl > 0 {
+		opts = append(opts, client.WithTTL(f.ttl))
+	}
 	for _, fence := range f.fences {
 		opts = append(opts, client.WithFence(fence.Lock, fence.Token))
 	}
@@ -93,23 +96,11 @@ func (f *putFlags) options(cmd *cobra.Command) (opts []client.PutOption) {
 func put(a *cli.App, cmd *cobra.Command, key string, value []byte, f putFlags) error {
 	onlyCreate := f.createOnly || (cmd.Flags().Changed("if-revision") && f.ifRevision == 0)
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-		if f.ttl > 0 {
-			lease, err := c.Grant(ctx, f.ttl, client.ForLock(key)) // on the shard of the key, so that only one shard is involved
-			if err != nil {
-				return err
-			}
-			f.lease = leaseFlag(lease)
-		}
 		res, err := c.Put(ctx, key, value, f.options(cmd)...)
 		err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error {
 			res = client.PutResult{Revision: s.Revision, Prev: s.Prev}
 			return nil
 		})
-		// The key may be attached to the lease, and in a replaced cluster the ID may belong to another client.
-		keepLease := cli.IsAnyError(err, client.ErrOutcomeUnknown, client.ErrRequestExpired, client.ErrAnswerLost, client.ErrClusterReplaced)
-		if f.ttl > 0 && err != nil && !keepLease {
-			_ = c.Revoke(ctx, uint64(f.lease)) // if this fails, the lease expires
-		}
 		if onlyCreate && errors.Is(err, client.ErrConditionFailed) {
 			return &existsError{err}
 		}

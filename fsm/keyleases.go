@@ -1,0 +1,61 @@
+package fsm
+
+import (
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/lock"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
+)
+
+// A key lease implements the TTL of one key. It lives in the key's slot, so the two move together, and the command that
+// writes the key can grant and remove it. It expires like any other lease.
+
+// mayGrantKeyLease reports whether the shard and the owner are below their limits.
+func (r *applier) mayGrantKeyLease(ttl *logpb.KeyTTL) bool {
+	leases := r.fsm.leases
+	if ttl.OwnerLimit != nil && leases.CountOwnedBy(ttl.Owner) >= int(*ttl.OwnerLimit) {
+		return false
+	}
+	return leases.Len() < lock.MaxLeases && !leases.AttachmentsFull()
+}
+
+// grantKeyLease grants a lease to which the key can be attached. It applies no limit, because a committed transaction must
+// not fail.
+func (r *applier) grantKeyLease(rev uint64, key []byte, ttl *logpb.KeyTTL) uint64 {
+	keySlot := slot.Of(key)
+	lease := &logpb.Lease{
+		TtlMs:    ttl.TtlMs,
+		Revision: rev,
+		Owner:    ttl.Owner,
+		Slots:    []uint32{uint32(keySlot)},
+		ForKey:   true,
+	}
+
+	id, _ := r.fsm.leases.Grant(keySlot, lease, r.term)
+	r.fsm.leases.AddAttachment(id, keySlot, ttl.Owner)
+	r.fsm.cfg.OnLeaseGranted(id, ttl.TtlMs)
+	return id
+}
+
+// removeUnusedKeyLeases removes the key leases whose keys the command has detached. It runs after the whole command,
+// because a transaction may hand a lease from one key to another. A lease that clients also use for other keys or for locks
+// is left to expire.
+func (r *applier) removeUnusedKeyLeases() {
+	leases := r.fsm.leases
+	for _, id := range r.detachedLeases {
+		lease, _ := leases.Get(id)
+		if !lease.ForKey || lease.Ending || len(lease.Slots) > 1 {
+			continue
+		}
+
+		_, hasKeys := leases.KeysInSlot(id, slot.OfLease(id), 0)
+		if hasKeys || len(r.fsm.locks.NamesOfLease(id)) > 0 || r.fsm.intents.conflicts(conflict.Lease(id, true)) {
+			continue
+		}
+
+		leases.DropAttachment(id, slot.OfLease(id))
+		leases.Remove(id)
+		r.fsm.cfg.OnLeaseEnd(id, false)
+	}
+	r.detachedLeases = r.detachedLeases[:0]
+}

@@ -1,0 +1,9 @@
+package counter
+
+import "errors"
+
+// Errors of Add.
+var (
+	ErrNotInteger = errors.New("the value is not a 64-bit integer")
+	ErrOverflow   = errors.New("the sum overflows 64 bits")
+)

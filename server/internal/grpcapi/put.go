@@ -1,0 +1,108 @@
+package grpcapi
+
+import (
+	"context"
+
+	"github.com/kvd-io/kvd/internal/counter"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+)
+
+// checkPutOptions rejects an invalid TTL, and options that exclude each other.
+func checkPutOptions(op *kvdpb.PutOp) error {
+	switch {
+	case op.Add != nil && (len(op.Value) > 0 || op.Lease != 0 || op.Prev):
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "add cannot be combined with value, lease or prev")
+	case op.TtlMs == 0:
+		return nil
+	case op.Lease != 0:
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "ttl_ms and lease are mutually exclusive: a lease has its own TTL")
+	}
+	return checkTTL(op.TtlMs)
+}
+
+// checkPutLevel rejects a put that some replicas may not understand. op may be nil.
+func (s *service) checkPutLevel(h *kvdpb.Header, op *kvdpb.PutOp) error {
+	if op.GetTtlMs() == 0 && !isIncrement(op) {
+		return nil
+	}
+
+	m := s.shardNode.Map()
+	switch {
+	case m.FeatureLevel >= max(level.KeyTTL, level.Increment):
+		return nil
+	case h.GetEpoch() > m.Epoch:
+		return apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "this node has not received the latest feature level yet: retry the request")
+	}
+	return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+		"the cluster's feature level does not support a TTL or an increment in this request: run `kvctl upgrade finish` first")
+}
+
+// admitTxnPuts checks the TTLs and increments of a transaction, and sets the owner of its key leases.
+func (s *service) admitTxnPuts(ctx context.Context, t *txn) error {
+	for branch, ops := range [][]*kvdpb.TxnOp{t.req.Then, t.req.Otherwise} {
+		for i, op := range ops {
+			if isIncrement(op.GetPut()) && (branch > 0 || i > 0) {
+				return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "an increment must be the first operation of the transaction's then branch")
+			}
+			if err := s.checkPutLevel(t.req.Header, op.GetPut()); err != nil {
+				return err
+			}
+		}
+	}
+
+	for _, writes := range [][]*logpb.Write{t.command.Then, t.command.Otherwise} {
+		for _, w := range writes {
+			s.setKeyLeaseOwner(ctx, w.GetPut().GetTtl())
+		}
+	}
+	return nil
+}
+
+// setKeyLeaseOwner makes the caller the owner of a key lease. ttl may be nil. The state machine enforces the caller's
+// limit, because the key may be on another shard, and an increment may need no lease.
+func (s *service) setKeyLeaseOwner(ctx context.Context, ttl *logpb.KeyTTL) {
+	if ttl != nil {
+		ttl.Owner = s.ownerOfNewLease(ctx)
+		ttl.OwnerLimit = s.caller(ctx).LeaseLimit()
+	}
+}
+
+func isIncrement(op *kvdpb.PutOp) bool { return op != nil && op.Add != nil }
+
+// convertPut fills in a put for the log, except for its condition and the owner of its key lease. op may be nil.
+func convertPut(put *logpb.Put, op *kvdpb.PutOp) {
+	if op == nil {
+		return
+	}
+
+	put.Key, put.Value, put.Lease, put.Add = op.Key, op.Value, op.Lease, op.Add
+	if op.TtlMs != 0 {
+		put.Ttl = &logpb.KeyTTL{TtlMs: op.TtlMs}
+	}
+}
+
+// newPutWrite is convertPut for a write of a transaction.
+func newPutWrite(op *kvdpb.PutOp) *logpb.Write {
+	put := new(logpb.Put)
+	convertPut(put, op)
+	return &logpb.Write{Op: &logpb.Write_Put{Put: put}}
+}
+
+// sizeAfterPut returns the size of the key and its value after a put. old is nil if the key does not exist.
+func sizeAfterPut(put *logpb.Put, old *kvdpb.KeyValue) int {
+	switch {
+	case put.Add == nil:
+		return len(put.Key) + len(put.Value)
+	case old == nil:
+		return len(put.Key) + len(counter.Format(*put.Add))
+	}
+
+	sum, err := counter.Add(old.Value, *put.Add)
+	if err != nil { // the state machine will reject it
+		return len(put.Key) + len(old.Value)
+	}
+	return len(put.Key) + len(counter.Format(sum))
+}
