@@ -49,6 +49,11 @@ func TestStaleMapRegainsNothing(t *testing.T) {
 // TestPurgedSlotsReturn: a shard has handed a slot to a shard that the surviving map lacks, and has purged its keys. It owns
 // the slot again after the recovery, although it never lost its quorum.
 func TestPurgedSlotsReturn(t *testing.T) {
+	t.Run("one slot", func(t *testing.T) { testPurgedSlotsReturn(t, false) })
+	t.Run("all slots", func(t *testing.T) { testPurgedSlotsReturn(t, true) })
+}
+
+func testPurgedSlotsReturn(t *testing.T, allSlots bool) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		inner := c.configure
 		c.configure = func(cfg *Config) {
@@ -60,6 +65,10 @@ func TestPurgedSlotsReturn(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		source, key := c.leader(2), c.keyInShard(2, 0)
 		handover := &logpb.Prepare{Txn: new(logpb.Txn), Slots: slot.SetOf(slot.Of(key))[:]}
+		if allSlots {
+			handover.Slots = slices.Clone(source.Store().State().Slots[:])
+		}
+		c.put(2, key, []byte("purged"))
 		resolve := &logpb.Resolve{Committed: true, Revision: c.prepareForShard3(2, 1, handover) + 1}
 		resolve.Id = handover.Id
 		time.Sleep(10 * time.Millisecond)
@@ -83,5 +92,34 @@ func TestPurgedSlotsReturn(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		c.recoverWith(survivor)
 		c.waitUntil(time.Minute, func() error { return c.checkOwnersMatchMap(survivor) })
+	})
+}
+
+// TestRecoveryKeepsRestoreClosed: a recovery opens no shard of a partially restored cluster, not even one without keys.
+func TestRecoveryKeepsRestoreClosed(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+		c.start()
+		c.awaitReady()
+		shards := c.nodes["n1"].Map().Shards
+		version := &logpb.Version{Key: c.keyInShard(1, 0), CreateRevision: 1, ModRevision: 1, Version: 1}
+		for _, s := range shards {
+			if _, err := c.leader(s.Id).CloseForRestore(t.Context(), 0); err != nil {
+				t.Fatal(err)
+			}
+		}
+		c.mustExecute(1, &logpb.Command{Op: &logpb.Command_Import{Import: &logpb.Import{Versions: []*logpb.Version{version}}}})
+		time.Sleep(time.Second)
+
+		for _, node := range c.otherNodes("n1") {
+			c.crash(node)
+		}
+		time.Sleep(10 * time.Second)
+		c.recoverWith("n1")
+		time.Sleep(20 * time.Second)
+		for _, s := range shards {
+			if got := c.leader(s.Id).Store().State().Slots.Len(); got != 0 {
+				t.Errorf("shard %d owns %d slots, want none", s.Id, got)
+			}
+		}
 	})
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -46,6 +47,7 @@ type slotHolding struct {
 	generation     uint64 // of its cluster map
 	mayRegain      bool   // it may still get back slots that it has given up
 	recovering     bool   // it has lost its quorum, and does not serve clients yet
+	importing      bool   // it is closed for a restore, and has imported keys
 	departedSlots  []departedSlots
 }
 
@@ -68,10 +70,18 @@ func (r *Replica) ServeSlots(ctx context.Context) (*peerpb.SlotsReply, error) {
 	reply := &peerpb.SlotsReply{
 		Slots: held.Slots[:], Layout: held.LayoutRevision, Unsettled: held.UnresolvedMove, Recovering: recovering, Generation: m.Generation,
 	}
+	reply.Importing = r.isVacant() && r.store.Stats().Keys > 0
 	for _, f := range held.FormerSlots {
 		reply.Left = append(reply.Left, &peerpb.LeftSlots{Slots: f.Slots, UpTo: f.UpTo})
 	}
 	return reply, nil
+}
+
+// isVacant reports whether the shard has neither slots nor remains of former ones. Either a restore has closed it, or it
+// has given away and purged all its slots.
+func (r *Replica) isVacant() bool {
+	held := r.fsm.HeldSlots()
+	return held.Slots.Len() == 0 && len(r.fsm.UnownedSlots()) == 0
 }
 
 // consistentHoldings returns the slots of all shards as of one moment. It asks twice, and each shard must give the same
@@ -127,6 +137,7 @@ func (r *Replica) askHolding(ctx context.Context, shard uint32) (h slotHolding, 
 		return h, fmt.Errorf("slots of shard %d: %w", shard, err)
 	}
 	h = slotHolding{shard: shard, slots: *slots, layoutRevision: has.Layout, generation: has.Generation, mayRegain: has.Unsettled, recovering: has.Recovering}
+	h.importing = has.Importing
 	for _, l := range has.Left {
 		slots, err := slot.ParseSet(l.Slots)
 		if err != nil {
@@ -156,10 +167,9 @@ func (r *Replica) checkNoNewShards(ctx context.Context, m *meta.Map) error {
 }
 
 // assignSlots returns the owner of each slot after a recovery; 0: none. If no shard has data of a slot, it goes to its
-// owner in the cluster map, but only if that has lost its quorum or owns other slots: otherwise it may be closed for a
-// restore.
+// owner in the cluster map, unless that would open a shard of a partially restored cluster.
 func assignSlots(all []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uint32 {
-	owners := new([slot.Count]uint32)
+	owners, restoring := new([slot.Count]uint32), isRestoring(all)
 	for s := range uint16(slot.Count) {
 		var owner *slotHolding
 		newest := uint64(0)
@@ -169,7 +179,7 @@ func assignSlots(all []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uin
 			if h.slots.Has(s) && (owner == nil || outranksOwner) {
 				owner = h
 			}
-			if h.shard == mapped[s] && newest == 0 && (h.recovering || h.slots.Len() > 0) {
+			if h.shard == mapped[s] && newest == 0 && (h.recovering || h.slots.Len() > 0 || !restoring) {
 				owners[s] = h.shard
 			}
 			for _, l := range h.departedSlots {
@@ -185,15 +195,21 @@ func assignSlots(all []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uin
 	return owners
 }
 
+// isRestoring reports whether a restore has imported keys that clients must not see yet. Before its first import, the
+// cluster is as empty as it was before the restore, and a recovery may reopen it.
+func isRestoring(holdings []slotHolding) bool {
+	return slices.ContainsFunc(holdings, func(h slotHolding) bool { return h.importing })
+}
+
 // adoptSlots takes the slots that belong to this shard after a recovery. A layout is the revision at which a shard's
 // slots last changed. If the cluster map has a later layout than the shard, the shard has lost that one, and gets a new
 // one: no request may use a lost layout.
 func (r *Replica) adoptSlots(ctx context.Context) error {
 	m, _ := r.cfg.ClusterMap.Get()
-	// Slots may have moved even if the map has no owners, because the meta shard may have lost more than this one.
-	slots := r.store.State().Slots
-	if slots == nil || (len(m.ClusterMap.Owners) == 0 && slots.Len() == 0 && len(r.fsm.UnownedSlots()) == 0) {
-		return nil // the shard is closed for a restore
+	state := r.store.State()
+	vacant := r.isVacant()
+	if state.Slots == nil || (vacant && r.Recovered() && state.LayoutRevision > m.Generation) {
+		return nil // the shard gave up its slots after the recovery, for a move or a restore
 	}
 	all, err := r.consistentHoldings(ctx)
 	if err != nil {
@@ -201,6 +217,10 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 	}
 	if err := r.checkNoNewShards(ctx, m); err != nil {
 		return err
+	}
+
+	if vacant && isRestoring(all) {
+		return nil
 	}
 
 	var ownHolding slotHolding
@@ -211,6 +231,9 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 		if h.mayRegain {
 			return fmt.Errorf("shard %d may get slots back", h.shard)
 		}
+	}
+	if ownHolding.slots.Len() == 0 && ownHolding.layoutRevision != state.LayoutRevision {
+		return errSlotsMoved // a restore may just have closed the shard
 	}
 	own, layout := new(slot.Set), max(ownHolding.layoutRevision, m.LayoutRevision(r.id))
 	for s, owner := range assignSlots(all, m.Owners) {

@@ -28,7 +28,8 @@ func TestAssignSlots(t *testing.T) {
 		all  []slotHolding
 		want uint32
 	}{
-		"all shards are closed for a restore":      {[]slotHolding{{shard: 1}, {shard: 9}}, 0},
+		"all shards are closed for a restore":      {[]slotHolding{{shard: 1, importing: true}, {shard: 9}}, 0},
+		"the old owner has purged all its slots":   {[]slotHolding{{shard: 1}, {shard: 9}}, 9},
 		"all data is lost":                         {[]slotHolding{{shard: 1}, {shard: 9, recovering: true}}, 9},
 		"the old owner has all data":               {[]slotHolding{left(1, 5), {shard: 2}}, 1},
 		"two have data":                            {[]slotHolding{left(1, 5), left(2, 7), left(3, 6)}, 2},
