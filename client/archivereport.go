@@ -22,6 +22,9 @@ type ArchiveReport struct {
 	Follows bool
 	// Drilled is the time of the last restore drill, or zero if there has been none.
 	Drilled time.Time
+	// Warning is a problem with the certificate of the client that reported Revision, such as its imminent expiry.
+	// ReportArchive fills it in.
+	Warning string
 }
 
 // RestoreNote is the name prefix of notes that track a running restore rather than an archive.
@@ -42,6 +45,9 @@ func (n *ArchiveReport) Age() time.Duration { return max(time.Since(TimeOf(n.Rev
 // decreases. It requires the backup permission. See Members for other errors.
 func (a *Admin) ReportArchive(ctx context.Context, n ArchiveReport) error {
 	note := &kvdpb.ArchiveNote{Archive: n.Archive, Revision: n.Revision, Follows: n.Follows}
+	if err := a.client.cluster.CertificateWarning(); err != nil {
+		note.Warning = strings.ToValidUTF8(err.Error(), "?")
+	}
 	if !n.Drilled.IsZero() {
 		note.DrilledMs = uint64(n.Drilled.UnixMilli())
 	}
@@ -61,7 +67,7 @@ func (a *Admin) Archives(ctx context.Context) ([]ArchiveReport, error) {
 		resp, err := b.ListArchives(ctx, &kvdpb.ListArchivesRequest{Header: h})
 		all = make([]ArchiveReport, len(resp.GetArchives()))
 		for i, a := range resp.GetArchives() {
-			all[i] = ArchiveReport{Archive: a.Archive, Revision: a.Revision, Follows: a.Follows}
+			all[i] = ArchiveReport{Archive: a.Archive, Revision: a.Revision, Follows: a.Follows, Warning: a.Warning}
 			if a.DrilledMs > 0 {
 				all[i].Drilled = time.UnixMilli(int64(a.DrilledMs))
 			}

@@ -10,6 +10,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 )
 
@@ -72,6 +73,7 @@ type credentials struct {
 	pool           *x509.CertPool
 	ownCertificate *tls.Certificate    // nil: a client without a certificate
 	chain          []*x509.Certificate // certificates in ownCertificate
+	trustPath      []*x509.Certificate // from ownCertificate to a CA, see longestLived
 	owner          Identity            // owner of the first certificate
 }
 
@@ -108,10 +110,12 @@ func parseFiles(f Files, now time.Time) (*credentials, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", CertificateFile, err)
 	}
-	if _, err := s.verifyChain(s.chain, beforeExpiry(s.chain[0], now)); err != nil {
+	paths, err := s.verifyChain(s.chain, beforeExpiry(s.chain[0], now))
+	if err != nil {
 		return nil, fmt.Errorf("%s cannot verify %s: %w", CAFile, CertificateFile, err)
 	}
 	s.ownCertificate = &pair
+	s.trustPath = longestLived(paths)
 	return s, nil
 }
 
@@ -138,12 +142,44 @@ func beforeExpiry(cert *x509.Certificate, now time.Time) time.Time {
 	return now
 }
 
-// checkExpiry returns an error if this end's certificate has expired.
+// longestLived returns the chain that stays valid longest, sorted by expiry. There are several if a CA was renewed or
+// cross-signed.
+func longestLived(chains [][]*x509.Certificate) []*x509.Certificate {
+	byExpiry := func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
+	for _, chain := range chains {
+		slices.SortStableFunc(chain, byExpiry)
+	}
+	return slices.MaxFunc(chains, func(a, b []*x509.Certificate) int { return slices.CompareFunc(a, b, byExpiry) })
+}
+
+// pathAt returns the certificates on which this end depends, the first to expire first. It must have a certificate.
+func (s *credentials) pathAt(now time.Time) []*x509.Certificate {
+	if now.After(s.trustPath[0].NotAfter) { // the files may have a successor of the CA that was not valid yet
+		if paths, err := s.verifyChain(s.chain, now); err == nil {
+			return longestLived(paths)
+		}
+	}
+	return s.trustPath
+}
+
+// describe names a certificate of pathAt, and says how to renew it.
+func (s *credentials) describe(cert *x509.Certificate) (what, hint string) {
+	what = "the certificate in " + s.files.Location
+	if cert.Equal(s.chain[0]) {
+		return what, renewHint
+	}
+	return fmt.Sprintf("the CA %q of %s", caName(cert.Subject.CommonName, cert.Subject.String()), what),
+		"install certificates from a renewed CA; no restart is needed"
+}
+
+// checkExpiry returns an error if this end's certificate or one of its CAs has expired.
 func (s *credentials) checkExpiry(now time.Time) error {
 	if s.ownCertificate == nil {
 		return nil
 	}
-	return checkNotExpired(s.ownCertificate.Leaf, "the certificate in "+s.files.Location, now)
+	first := s.pathAt(now)[0]
+	what, hint := s.describe(first)
+	return checkNotExpired(first, what, hint, now)
 }
 
 // Check returns an error if the files cannot be used now. Clients do not need a certificate of their own.

@@ -27,6 +27,9 @@ const (
 	reminderInterval = 24 * time.Hour
 )
 
+// WarningMessage is the log message for the result of Source.Warning, which is its only attribute.
+const WarningMessage = "certificates need attention"
+
 // Config describes the certificates of a Source.
 type Config struct {
 	// Read returns the certificates: see Dir and ca.ClusterKeyIssuer.
@@ -183,9 +186,11 @@ func (s *Source) warning() error {
 	if err := current.checkExpiry(now); err != nil || current.ownCertificate == nil {
 		return err
 	}
-	cert := current.ownCertificate.Leaf
-	if left := cert.NotAfter.Sub(now); left < min(expiryWarning, cert.NotAfter.Sub(cert.NotBefore)/3) {
-		return fmt.Errorf("the certificate in %s expires on %s: %s", current.files.Location, clockText(cert.NotAfter), renewHint)
+	for _, cert := range current.pathAt(now) {
+		if left := cert.NotAfter.Sub(now); left < min(expiryWarning, cert.NotAfter.Sub(cert.NotBefore)/3) {
+			what, hint := current.describe(cert)
+			return fmt.Errorf("%s expires on %s: %s", what, clockText(cert.NotAfter), hint)
+		}
 	}
 	return nil
 }
@@ -203,17 +208,17 @@ func (s *Source) logWarning() {
 		s.reminders.Reset()
 	}
 	if _, ok := s.reminders.Allow(now, reminderInterval); ok {
-		s.cfg.Logger.Warn("certificates need attention", "error", err)
+		s.cfg.Logger.Warn(WarningMessage, "error", err)
 	}
 }
 
 // Certificate returns this end's certificate, or nil if there is none. The pointer changes when the files have changed.
 func (s *Source) Certificate() *tls.Certificate { return s.current.Load().ownCertificate }
 
-// Expires returns the end of this certificate's validity, or the zero time if there is none.
+// Expires returns the earliest expiry in the chain of this end's certificate, or the zero time if there is none.
 func (s *Source) Expires() time.Time {
-	if own := s.current.Load().ownCertificate; own != nil {
-		return own.Leaf.NotAfter
+	if current := s.current.Load(); current.ownCertificate != nil {
+		return current.pathAt(s.cfg.WallClock())[0].NotAfter
 	}
 	return time.Time{}
 }

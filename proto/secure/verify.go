@@ -58,7 +58,7 @@ func (s *credentials) verifyChain(chain []*x509.Certificate, now time.Time) ([][
 	case issuedByClusterKey(good[0]):
 		return good, nil
 	}
-	if err := checkNotExpired(cert, "the certificate of "+name, now); err != nil {
+	if err := checkNotExpired(cert, "the certificate of "+name, renewHint, now); err != nil {
 		return nil, err
 	}
 	return nil, &causeError{ErrExpired, fmt.Sprintf("the CA that signed the certificate of %s is not valid at %s: %v",
@@ -97,12 +97,12 @@ func issuedByClusterKey(chain []*x509.Certificate) bool {
 const renewHint = "renew it with 'kvctl cert renew DIR' on the host that has ca.key, and copy DIR back; no restart is needed"
 
 // checkNotExpired returns an error if a certificate has expired. what describes the certificate.
-func checkNotExpired(cert *x509.Certificate, what string, now time.Time) error {
+func checkNotExpired(cert *x509.Certificate, what, hint string, now time.Time) error {
 	if !now.After(cert.NotAfter) {
 		return nil
 	}
 	return &causeError{ErrExpired, fmt.Sprintf("%s expired on %s, and the local time is %s: fix the clock, or %s",
-		what, clockText(cert.NotAfter), clockText(now), renewHint)}
+		what, clockText(cert.NotAfter), clockText(now), hint)}
 }
 
 // ownerText describes the owner of a certificate that was not verified yet.

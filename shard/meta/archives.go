@@ -24,6 +24,8 @@ const (
 	maxArchives = 64
 	// maxArchiveName limits the location of an archive, in bytes.
 	maxArchiveName = 512
+	// maxArchiveWarning is the length in characters at which a warning is truncated.
+	maxArchiveWarning = 512
 )
 
 // noteArchive changes or deletes the note on a backup archive. It implements Node.NoteArchive of package shard.
@@ -86,6 +88,10 @@ func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*acc
 	next := &kvdpb.ArchiveNote{
 		Archive: name, Revision: max(all[i].Revision, req.Note.Revision), Follows: all[i].Follows || req.Note.Follows,
 		DrilledMs: max(all[i].DrilledMs, req.Note.DrilledMs),
+		Warning:   all[i].Warning,
+	}
+	if req.Note.Revision > 0 {
+		next.Warning = fmt.Sprintf("%.*s", maxArchiveWarning, req.Note.Warning)
 	}
 	if proto.Equal(next, all[i]) && known {
 		return nil, all, nil

@@ -91,3 +91,11 @@ func adminSocketPath(endpoint string) string {
 	}
 	return strings.TrimPrefix(path, "//") // the form unix:///PATH
 }
+
+// CertificateWarning returns a problem with the client's certificates that an operator should fix, or nil.
+func (c *Cluster) CertificateWarning() error {
+	if c.certs == nil {
+		return nil
+	}
+	return c.certs.Warning()
+}

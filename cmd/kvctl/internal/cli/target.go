@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"log/slog"
 	"os"
 	"slices"
 	"strings"
@@ -213,12 +214,13 @@ type TargetError struct{ Err error }
 func (e *TargetError) Error() string { return e.Err.Error() }
 func (e *TargetError) Unwrap() error { return e.Err }
 
-// Configure copies the target to a client's configuration, and warns about exposed files.
+// Configure copies the target to a client's configuration, and warns about exposed files and expiring certificates.
 func (f *targetFlags) Configure(cfg *client.Config) error {
 	for _, name := range f.exposedFiles {
 		fmt.Fprintf(f.warnings, "kvctl: %s is readable by other users: %s\n", name, shell.Command("chmod 600", name))
 	}
 	f.exposedFiles = nil
+	cfg.Logger = slog.New(certificateWarnings{f.warnings})
 	cfg.Endpoints = f.Endpoints
 	cfg.TLSDir = f.TLSDir + f.CA // one of them is empty
 	cfg.Token, cfg.TokenFile, cfg.TokenFileOptional = f.token, f.TokenFile, f.tokenFileOptional

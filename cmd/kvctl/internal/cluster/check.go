@@ -116,7 +116,7 @@ func checkHealth(ctx context.Context, a *cli.App, c *client.Client, maxAge, wait
 	if err != nil {
 		return err
 	}
-	if err := printHealth(a, h); err != nil {
+	if err := printHealth(a, h, serviceWarnings(ctx, c, h)); err != nil {
 		return err
 	}
 	if !h.Healthy {
@@ -151,8 +151,27 @@ func getHealth(ctx context.Context, c *client.Client, maxAge time.Duration) (cli
 	return h, nil
 }
 
-func printHealth(a *cli.App, h client.Health) error {
-	warnings := warningsOf(h.Status)
+// maxWarningAge is how long the warning of a one-off backup is shown. It covers weekly jobs.
+const maxWarningAge = 8 * 24 * time.Hour
+
+// serviceWarnings returns what backups and mirrors have reported about their certificates.
+func serviceWarnings(ctx context.Context, c *client.Client, h client.Health) (warnings []string) {
+	if !h.Serving {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, backupAgeTimeout)
+	defer cancel()
+	reports, _ := c.Admin().Archives(ctx) // h already shows an unavailable meta shard
+	for _, report := range reports {
+		if report.Warning != "" && (report.Follows || report.Age() < maxWarningAge) {
+			warnings = append(warnings, cli.OneLine("warning: "+report.Archive+": "+report.Warning))
+		}
+	}
+	return warnings
+}
+
+func printHealth(a *cli.App, h client.Health, serviceWarnings []string) error {
+	warnings := append(warningsOf(h.Status), serviceWarnings...)
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(HealthJSON{Healthy: h.Healthy, Serving: h.Serving, Problems: append([]string{}, h.Problems...), Warnings: append([]string{}, warnings...)})
 	}
