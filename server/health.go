@@ -9,6 +9,8 @@ import (
 
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/kvd-io/kvd/shard/planner"
 )
 
 // There are two health checks:
@@ -40,7 +42,7 @@ func (n *Node) readyWarning() error {
 // answer of /readyz with "ok".
 func (n *Node) warnings() []string {
 	var all []string
-	for _, err := range []error{n.otherClusterWarning(), n.certificateWarning(), n.openAccessWarning(), n.auditWarning()} {
+	for _, err := range []error{n.otherClusterWarning(), n.certificateWarning(), n.openAccessWarning(), n.auditWarning(), n.zoneWarning()} {
 		if err != nil {
 			all = append(all, err.Error())
 		}
@@ -50,6 +52,16 @@ func (n *Node) warnings() []string {
 		all = append(all, problem)
 	}
 	return all
+}
+
+// zoneWarning returns a warning if the loss of this node's zone would stop a shard.
+func (n *Node) zoneWarning() error {
+	ids := planner.ShardsDependingOn(n.shardNode.Map().ClusterMap, n.cfg.Zone)
+	if len(ids) == 0 {
+		return nil
+	}
+	return fmt.Errorf("losing zone %s would stop shards %v (0 is the meta shard): use three or five replicas and three zones with "+
+		"enough nodes and space, and see 'kvctl plan'", n.cfg.Zone, ids)
 }
 
 // otherClusterWarning returns a warning if --initial-cluster names other nodes, and none of them is in the cluster of this
@@ -70,6 +82,9 @@ func (n *Node) otherClusterWarning() error {
 		return nil
 	}
 	slices.Sort(others)
+	if !slices.ContainsFunc(others, func(name string) bool { return !slices.Contains(m.RemovedIds, name) }) {
+		return fmt.Errorf("--initial-cluster lists only removed nodes (%s): list current ones, or this node cannot be rebuilt", strings.Join(others, " "))
+	}
 	advice := "fix the flag to list nodes of this node's cluster"
 	if len(m.Nodes) == 1 { // if there are others, this node may have one of the last copies of their data
 		advice = "to join their cluster, start this node with an empty data directory; otherwise fix the flag"

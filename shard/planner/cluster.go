@@ -59,6 +59,9 @@ type node struct {
 	dataLeads    int          // shards of which the node is the preferred leader, without the meta shard
 	diskFull     bool         // the disk accepts no new data
 	zone         string
+
+	freeBytes     uint64 // Node.FreeBytes
+	reservedBytes uint64 // part of freeBytes that data on its way here will use
 }
 
 type shard struct {
@@ -70,6 +73,7 @@ type shard struct {
 	leaving        bool     // the shard is being removed: its slots go to other shards first
 	membersChanged bool     // members or replicas differ from the map
 	layoutChanged  bool     // layout or leaving differ from the map
+	diskBytes      uint64   // size of the largest replica
 	size           float64  // cost of a replica for its node, see estimateCosts
 	load           float64  // cost of the leadership for its node
 }
@@ -102,7 +106,8 @@ func newCluster(f Facts) *cluster {
 		report, reported := f.Nodes[n.Id]
 		c.byName[n.Id] = &node{
 			name: n.Id, index: len(c.nodes), hasReported: reported, seenByPeers: report.SeenByPeers, diskFull: report.DiskFull != "", zone: n.Zone,
-			offline: reported && report.SilentFor >= min(offlineAfter, replaceAfter(f.Map)),
+			freeBytes: report.FreeBytes,
+			offline:   reported && report.SilentFor >= min(offlineAfter, replaceAfter(f.Map)),
 		}
 		c.nodes = append(c.nodes, c.byName[n.Id])
 	}
@@ -129,6 +134,7 @@ func newCluster(f Facts) *cluster {
 		}
 	}
 	c.computeTotals()
+	c.reserveSpace()
 	c.findDead()
 	return c
 }

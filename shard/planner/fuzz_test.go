@@ -34,7 +34,13 @@ func FuzzPlan(f *testing.F) {
 			facts.Groups[id] = o.group(id)
 		}
 		for range o.intBelow(8) {
-			facts.Nodes[o.node()] = Node{SilentFor: o.silence(), SeenByPeers: o.intBelow(4) == 1}
+			facts.Nodes[o.node()] = Node{
+				SilentFor:   o.silence(),
+				SeenByPeers: o.intBelow(4) == 1,
+				DiskFull:    []string{"", "", "full"}[o.intBelow(3)],
+				FreeBytes:   uint64(o.intBelow(8)),
+				Replicas:    map[uint32]uint64{uint32(o.intBelow(5)): uint64(o.intBelow(8))},
+			}
 		}
 		for range DescribeNodes(facts, AllOpenWork(facts)) {
 		}

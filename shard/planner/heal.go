@@ -34,13 +34,25 @@ func replaceAfter(m *kvdpb.ClusterMap) time.Duration {
 // hears from their node either. The second condition protects nodes from a leader that is cut off itself, be it the
 // leader of the shard or of the meta shard.
 func (c *cluster) findDead() {
-	running := 0
-	for _, n := range c.nodes {
-		if n.hasMap {
-			running++
+	newestReplica := uint64(0)
+	for _, s := range c.shards[1:] {
+		for _, r := range s.members {
+			newestReplica = max(newestReplica, r.Number)
 		}
 	}
-	c.outage = 2*running <= len(c.nodes)
+
+	running, missing := 0, 0
+	for _, n := range c.nodes {
+		// A replaced node is no sign of a network failure. It is empty, and its successors are newer than the node.
+		replaced := n.offline && n.replicaCount == 0 && newestReplica > n.firstReplica
+		switch {
+		case n.hasMap:
+			running++
+		case !replaced:
+			missing++
+		}
+	}
+	c.outage = running <= missing
 	after := replaceAfter(c.facts.Map)
 	for _, s := range c.shards {
 		for i := range s.members {

@@ -183,6 +183,11 @@ func TestNodeNotes(t *testing.T) {
 	expect("n1", "replaced: start it, or run `kvctl node remove n1`")
 	s.downFor["n2"] = 0
 	s.run(time.Minute)
+	expect("n2", "not replaced: n1 is unreachable. Start it, or add a node")
+	s = newSimulation(t, 4, 1, 3)
+	s.mayLoseMajority = true
+	s.downFor["n2"], s.downFor["n4"] = 0, 0
+	s.run(time.Minute)
 	expect("n2", "not replaced: "+outageReason)
 	s = newSimulation(t, 3, 2, 3)
 	s.downFor["n2"] = 0

@@ -41,10 +41,10 @@ type SlotLoad struct {
 func (c *cluster) estimateCosts() {
 	load, known, sizes := 0.0, 0, 0.0
 	for _, s := range c.shards {
-		s.size = baseBytes
 		for _, r := range s.members { // the largest, because new replicas lack some data
-			s.size = max(s.size, baseBytes+float64(c.facts.Nodes[r.Node].Replicas[s.id]))
+			s.diskBytes = max(s.diskBytes, c.facts.Nodes[r.Node].Replicas[s.id])
 		}
+		s.size = baseBytes + float64(s.diskBytes)
 		sizes += s.size
 		if s.group != nil && s.group.Load > 0 {
 			load, known = load+float64(s.group.Load), known+1

@@ -449,6 +449,7 @@ func TestMovesShareRoom(t *testing.T) {
 		s := newSimulation(t, 3, 4, 3)
 		newSlotMover(s, seeded.Rand(t)).stuck = true
 		s.freeBytes = map[string]uint64{"n2": room}
+		s.sizes = map[uint32]uint64{5: 1, 6: 1} // the new shards are empty
 		next, _, err := SetShards(s.facts(), ShardChange{Add: 2})
 		if err != nil {
 			t.Fatal(err)

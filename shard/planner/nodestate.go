@@ -119,7 +119,7 @@ func (c *cluster) checkRemovable(n *node) error {
 			return fmt.Errorf("no node could take its replica of shard %d: %s", s.id, unable.whyNoReplicas())
 		}
 	}
-	return nil
+	return c.checkSpaceWithout(n)
 }
 
 // checkDrainable returns an error if the node has a shard that no other node could lead.

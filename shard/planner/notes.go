@@ -77,6 +77,7 @@ func (c *cluster) describeSilentNode(n *node) string {
 			}
 		} else if to := c.bestNode(s, &s.members[i]); to != nil {
 			to.countReplica(s)
+			to.reservedBytes += s.diskBytes
 			c.sortTargets()
 			targets = append(targets, to.name)
 		} else {

@@ -165,8 +165,12 @@ func (c *cluster) whyNoNewReplica(s *shard) string {
 // whyNoNode returns the reason why no node can take a replica of a shard.
 func (c *cluster) whyNoNode(s *shard) string {
 	for _, n := range c.nodes {
-		if why := n.whyNoReplicas(); why != "" && s.memberOn(n.name) == nil && !c.isLeaving(n.name) {
+		switch why := n.whyNoReplicas(); {
+		case s.memberOn(n.name) != nil || c.isLeaving(n.name):
+		case why != "":
 			return why
+		case !n.hasSpaceFor(s.diskBytes):
+			return noSpaceReason(n, s)
 		}
 	}
 	return "no spare node is available. Add a node to the cluster"

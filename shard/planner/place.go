@@ -51,12 +51,16 @@ func (s *shard) rateNode(n *node, moves *replica) (f nodeRating) {
 }
 
 // bestNode returns the best node for a replica of a shard, or nil if there is none. moves is as in rateNode. A node
-// that has yet to remove an earlier replica of the shard is not eligible.
-func (c *cluster) bestNode(s *shard, moves *replica) (best *node) {
+// that has yet to remove an earlier replica of the shard is not eligible, nor is one without enough space.
+func (c *cluster) bestNode(s *shard, moves *replica) *node {
+	return c.bestNodeWhere(s, moves, func(n *node) bool { return n.hasSpaceFor(s.diskBytes) })
+}
+
+func (c *cluster) bestNodeWhere(s *shard, moves *replica, fits func(*node) bool) (best *node) {
 	var least nodeRating
 	for _, nodes := range c.targetZones {
 		i := slices.IndexFunc(nodes, func(n *node) bool {
-			return !slices.ContainsFunc(s.members, func(r replica) bool { return r.Node == n.name && !r.lost })
+			return fits(n) && !slices.ContainsFunc(s.members, func(r replica) bool { return r.Node == n.name && !r.lost })
 		})
 		if i < 0 {
 			continue
@@ -141,7 +145,7 @@ func (c *cluster) replaceReplica() bool {
 }
 
 // removeSurplusReplicas removes the surplus replicas of a shard: those on nodes that are being removed first, then
-// unhealthy ones, then those on the nodes with the most data.
+// unreachable ones, those that share their zone, lagging ones, and those on the nodes with the most data.
 func (c *cluster) removeSurplusReplicas() bool {
 	if !c.policyAllows(c.unfinishedReplicas) {
 		return false
@@ -151,14 +155,16 @@ func (c *cluster) removeSurplusReplicas() bool {
 		if s.group == nil || !s.settled() || len(all) <= c.wantedReplicas {
 			continue
 		}
-		slices.SortStableFunc(all, func(a, b *replica) int {
-			return cmp.Or(
-				compareBool(c.isLeaving(b.Node), c.isLeaving(a.Node)),
-				compareBool(a.healthy(), b.healthy()),
-				cmp.Compare(c.byName[b.Node].replicaBytes, c.byName[a.Node].replicaBytes))
-		})
-		for _, r := range all[:len(all)-c.wantedReplicas] {
-			r.leaving = true
+		for ; len(all) > c.wantedReplicas; all = s.stayingMembers() {
+			surplus := slices.MinFunc(all, func(a, b *replica) int {
+				return cmp.Or(
+					compareBool(c.isLeaving(b.Node), c.isLeaving(a.Node)),
+					compareBool(a.reported.SilentFor < silentReplicaAfter, b.reported.SilentFor < silentReplicaAfter),
+					cmp.Compare(countInZone(all, b.zone), countInZone(all, a.zone)),
+					compareBool(a.healthy(), b.healthy()),
+					cmp.Compare(c.byName[b.Node].replicaBytes, c.byName[a.Node].replicaBytes))
+			})
+			surplus.leaving = true
 		}
 		s.membersChanged = true
 		return true

@@ -31,7 +31,7 @@ func Plan(f Facts) (next *kvdpb.ClusterMap, open []*kvdpb.OpenWork) {
 			return c.toMap(), open
 		}
 	}
-	if c.addMissingReplica() || c.replaceReplica() || c.removeSurplusReplicas() || c.balanceReplicas() ||
+	if c.addMissingReplica() || c.replaceReplica() || c.removeSurplusReplicas() || c.relieveFullNode() || c.balanceReplicas() ||
 		c.startMove() || c.relieveHotShard() || c.balanceLeaders() {
 		return c.toMap(), open
 	}
@@ -74,8 +74,8 @@ func (c *cluster) syncMembers(s *shard) bool {
 	return s.membersChanged
 }
 
-// abandonReplica removes a new replica whose node is offline or being removed before it had a vote. If only the node is
-// offline, there must be another node for the replica.
+// abandonReplica removes a new replica whose node is offline, full or being removed before it had a vote. Unless the
+// node is being removed, there must be another node for the replica.
 func (c *cluster) abandonReplica(s *shard) bool {
 	if s.group == nil || s.id == metaShard {
 		return false
@@ -86,7 +86,7 @@ func (c *cluster) abandonReplica(s *shard) bool {
 		}
 		switch {
 		case c.isLeaving(r.Node):
-		case !c.byName[r.Node].offline:
+		case !c.byName[r.Node].offline && !c.byName[r.Node].diskFull:
 			continue
 		case c.reusableReplica(s) == nil && c.availableNode(s, r) == nil:
 			continue
@@ -101,7 +101,7 @@ func (c *cluster) abandonReplica(s *shard) bool {
 // placed no better. This happens when an operator cancels a removal, or when a dead node comes back.
 func (c *cluster) undoReplacement(s *shard) bool {
 	old := c.reusableReplica(s)
-	if old == nil {
+	if old == nil || c.byName[old.Node].diskFull || !c.byName[old.Node].hasSpaceFor(0) {
 		return false
 	}
 	for _, r := range s.stayingMembers() {
@@ -126,7 +126,7 @@ func (c *cluster) reusableReplica(s *shard) *replica {
 // addReplica adds a replica with a new number to a shard.
 func (c *cluster) addReplica(s *shard, to *node) {
 	c.lastReplica++
-	s.members = append(s.members, replica{ID: member.ID{Node: to.name, Number: c.lastReplica}})
+	s.members = append(s.members, replica{ID: member.ID{Node: to.name, Number: c.lastReplica}, zone: to.zone})
 	s.membersChanged = true
 }
 

@@ -30,6 +30,7 @@ type simulation struct {
 	downFor         map[string]time.Duration // nodes that are down, and for how long
 	diskFull        map[string]string        // Node.DiskFull
 	freeBytes       map[string]uint64        // Node.FreeBytes
+	capacity        map[string]uint64        // space for data; if set, it determines the two fields above
 	firstReplica    map[string]uint64        // number of the first replica on the present disk of nodes that have joined
 	now             time.Time
 	sizes           map[uint32]uint64 // sizes of shards, if not shardSize
@@ -156,6 +157,9 @@ func (s *simulation) facts() Facts {
 	for _, n := range s.clusterMap.Nodes {
 		silent, down := s.downFor[n.Id]
 		f.Nodes[n.Id] = Node{SilentFor: silent, SeenByPeers: !down, Replicas: sizes, DiskFull: s.diskFull[n.Id], FreeBytes: s.freeBytes[n.Id]}
+		if s.capacity != nil {
+			f.Nodes[n.Id] = s.withDiskUsage(n.Id, f.Nodes[n.Id])
+		}
 	}
 	return f
 }

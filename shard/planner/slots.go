@@ -376,20 +376,8 @@ func (c *cluster) whyBlocked(t transfer) string {
 // space even on a node that has them already, because the old owner keeps its copy for a while. Space that other moves
 // will need is reserved for them.
 func (c *cluster) whyNoSpace(t transfer) string {
-	reserved := make(map[string]uint64)
-	for _, m := range c.slots.moves {
-		left := c.estimateBytes(m.GetFrom(), slotsOfMove(m).Len())
-		if r := c.progressOf(m); r != nil {
-			left = cmp.Or(r.TotalBytes, left)
-			left -= min(r.CopiedBytes, left)
-		}
-		for _, name := range c.nodesOf(m.GetTo()) {
-			reserved[name] += left
-		}
-	}
 	for _, name := range c.nodesOf(t.to.id) {
-		free := c.facts.Nodes[name].FreeBytes
-		if free > 0 && reserved[name]+max(c.estimateBytes(t.from.id, t.slots.Len()), NoFreeBytes) >= free {
+		if n := c.byName[name]; n != nil && !n.hasSpaceFor(c.estimateBytes(t.from.id, t.slots.Len())) {
 			return fmt.Sprintf("the disk on %s has no space for the slots: add space, or add a node", name)
 		}
 	}

@@ -85,6 +85,9 @@ func (c *cluster) assignVotes(s *shard) (changed bool) {
 	spreadVoters(all, n, func(r *replica) bool {
 		return !s.isUnreadyMetaReplica(r) && !c.isGivenUp(r) && (r.isVoter() || !c.isUnfitLeader(r.Node))
 	})
+	if s.id == metaShard { // the policy determines the voters of other shards
+		n = c.limitVotersByZone(s, all, n)
+	}
 	for i, r := range all {
 		if learner := i >= n; r.learner != learner {
 			r.learner, changed = learner, true

@@ -72,7 +72,10 @@ func newNodeRemove(a *cli.App) *cobra.Command {
 		change: client.NodeDecommissioned, runningState: "leaving",
 		isDone:      func(client.Member) bool { return false }, // done when the node has disappeared from the list
 		runningText: "moving replicas to other nodes",
-		statusHint:  "'kvctl plan'", finishedText: "removed from the cluster. Stop the process and delete its data directory",
+		statusHint:  "'kvctl plan'",
+		finishedText: "removed from the cluster. Stop the process and delete its data directory.\n" +
+			"Replace its addresses in --initial-cluster, clients, load balancers, backups and mirrors. If there are now far more\n" +
+			"shards than nodes, see 'kvctl shard remove'",
 	}, &cobra.Command{
 		Use:     "remove ID...",
 		Aliases: []string{"rm", "decommission"},
