@@ -224,3 +224,20 @@ func FuzzParse(f *testing.F) {
 		}
 	})
 }
+
+// TestPastedFile: errors name what copying from a web page has left in the file.
+func TestPastedFile(t *testing.T) {
+	for text, want := range map[string]string{
+		"```yaml\ncurrent: a\n```\n":                    "line 1 is a Markdown code fence",
+		"contexts:\n\u00a0\u00a0a:\n    endpoints: h\n": "line 2 contains a no-break space",
+		"contexts:\n  a:\n    endpoints:\u00a0h\n":      "line 3 contains a no-break space",
+	} {
+		path := filepath.Join(t.TempDir(), "contexts.yaml")
+		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := Load(path, func(string) string { return "" }); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%q: got %v, want %q", text, err, want)
+		}
+	}
+}

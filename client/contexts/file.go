@@ -51,7 +51,11 @@ func Load(path string, getenv func(string) string) (*File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return parse(path, homeDirectory(getenv), data)
+	f, err := parse(path, homeDirectory(getenv), data)
+	if cause := textfile.PasteError(data); err != nil && cause != nil {
+		return nil, fmt.Errorf("%s: %w", path, cause)
+	}
+	return f, err
 }
 
 func parse(path, home string, data []byte) (*File, error) {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"regexp"
 	"unicode/utf8"
 
 	"golang.org/x/text/encoding/unicode"
@@ -63,3 +64,19 @@ func ReadBytes(name string, most int64) ([]byte, error) {
 	}
 	return data, err
 }
+
+// PasteError explains why a text could not be parsed if copying it from a web page has left a Markdown fence or a
+// no-break space at the start of a line or after a key. Otherwise it returns nil.
+func PasteError(text []byte) error {
+	match := pastedRE.FindSubmatchIndex(text)
+	if match == nil {
+		return nil
+	}
+	line := 1 + bytes.Count(text[:match[0]], []byte("\n"))
+	if isFence := match[2] >= 0; isFence {
+		return fmt.Errorf("line %d is a Markdown code fence: remove the ``` lines", line)
+	}
+	return fmt.Errorf("line %d contains a no-break space (U+00A0): replace it with a regular space", line)
+}
+
+var pastedRE = regexp.MustCompile("(?m)^ *(?:(```)|(?:-|[\\w.-]+:)? *\u00a0)")

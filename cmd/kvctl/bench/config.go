@@ -163,6 +163,10 @@ func (c Config) Validate() error {
 		}
 		return nil
 	}
+	maxTxnKeys := int64(MaxTxnKeys)
+	if c.Operation == Txn || c.Operation == PutAll {
+		maxTxnKeys = min(maxTxnKeys, int64(c.Keys))
+	}
 	for _, err := range []error{
 		oneOf("operation", c.Operation, Put, Get, Mixed, Txn, PutAll, Lock, LockHandOver, KeepAlive, Queue),
 		oneOf("distribution", c.Distribution, Uniform, Zipf, EachKeyOnce),
@@ -171,7 +175,7 @@ func (c Config) Validate() error {
 		between("key size", int64(c.KeySize), int64(len(c.Prefix)+digits(c.Keys)), min(MaxKeySize, MaxKeyBytes/int64(c.Keys))),
 		between("value size", int64(c.ValueSize), 0, MaxValueSize),
 		between("reads", int64(c.ReadPercent), 0, 100),
-		between("keys per transaction", int64(c.TxnKeys), 1, min(MaxTxnKeys, int64(c.Keys))),
+		between("keys per transaction", int64(c.TxnKeys), 1, maxTxnKeys),
 		between("writes per transaction", int64(c.TxnWrites), 1, int64(c.TxnKeys)),
 		between("shards per transaction", int64(c.TxnShards), 0, int64(c.TxnKeys)),
 	} {

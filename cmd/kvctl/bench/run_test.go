@@ -331,3 +331,14 @@ func TestTxnKeys(t *testing.T) {
 		t.Error("keys of more shards than there are")
 	}
 }
+
+// TestSingleKey: only transactions need more than one key.
+func TestSingleKey(t *testing.T) {
+	for _, cfg := range []Config{{Operation: Get}, {Operation: Put}, {Operation: Lock}, {Operation: Txn}, {Operation: PutAll}} {
+		cfg.Keys = 1
+		wantErr := cfg.Operation == Txn || cfg.Operation == PutAll
+		if err := cfg.Validate(); (err != nil) != wantErr {
+			t.Errorf("%s: got %v, want an error: %t", cfg.Operation, err, wantErr)
+		}
+	}
+}

@@ -320,3 +320,17 @@ func FuzzEntries(f *testing.F) {
 		}
 	})
 }
+
+// TestMarkdownFence: the error for JSON that was copied with its code fence names the fence.
+func TestMarkdownFence(t *testing.T) {
+	f, err := keyfile.Open("-", strings.NewReader("\n```json\n{\"key\":\"a\",\"text\":\"1\"}\n```\n"), keyfile.Options{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, failure := range f.Entries() {
+		err = failure
+	}
+	if want := "line 2 is a Markdown code fence"; err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got %v, want %q", err, want)
+	}
+}
