@@ -33,6 +33,18 @@ func GlobalName(location string) string {
 	return host + ":" + filepath.ToSlash(location)
 }
 
+// Forget makes a cluster stop monitoring an archive and retaining history for it. name is its GlobalName.
+func Forget(ctx context.Context, c *client.Client, name string) error {
+	hold, err := c.Admin().HoldHistory(ctx, client.HoldAs(name)) // takes over the hold of Follow
+	if err != nil {
+		return err
+	}
+	if err := hold.Close(ctx); err != nil {
+		return err
+	}
+	return c.Admin().UnregisterArchive(ctx, name)
+}
+
 type ageReports struct {
 	lastReport       time.Time
 	lastReportFailed bool

@@ -178,7 +178,18 @@ func (a *Archive) baseBackupsForWrite(ctx context.Context, cluster string) ([]*M
 	if err != nil && (len(all) == 0 || errors.Is(err, errEncrypted) || !errors.As(err, new(*DamagedError))) {
 		return nil, err
 	}
-	return all, nil
+	if len(all) > 0 {
+		return all, nil
+	}
+
+	// A restored or recovered cluster has a new ID, and continues in the archive of its predecessor.
+	others, err := a.Clusters(ctx)
+	for _, other := range others {
+		if _, err := a.BaseBackups(ctx, other); errors.Is(err, errEncrypted) || errors.Is(err, ErrStoreUnavailable) {
+			return nil, err
+		}
+	}
+	return nil, err
 }
 
 // baseRevisions returns the revisions of all bases in ascending order, including incomplete ones.

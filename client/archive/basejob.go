@@ -29,10 +29,10 @@ func (f *archiveSink) updateBase(ctx context.Context) {
 		}
 		f.baseErr = job.err
 		if job.base != nil {
-			f.baseTime = job.base.Time
+			f.base = job.base
 		}
 	}
-	if !f.baseIsDue() {
+	if !f.baseIsDue() || f.flushUpTo > 0 {
 		return
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -41,6 +41,7 @@ func (f *archiveSink) updateBase(ctx context.Context) {
 	cluster, gapStart := f.clusterID, f.gapStart
 	go func() {
 		defer close(job.done)
+		f.freeSpace(ctx, cluster)
 		job.base, job.err = f.createBase(ctx, gapStart)
 		if job.err == nil && f.opts.Retention > 0 {
 			job.err = f.archive.Prune(ctx, cluster, f.opts.Retention)
@@ -48,10 +49,18 @@ func (f *archiveSink) updateBase(ctx context.Context) {
 	}()
 }
 
+// freeSpace prunes before a write, which may not fit otherwise. A failure must not stop the backup, and is reported when
+// pruning after the next base fails, too.
+func (f *archiveSink) freeSpace(ctx context.Context, cluster string) {
+	if f.opts.Retention > 0 {
+		_ = f.archive.Prune(ctx, cluster, f.opts.Retention)
+	}
+}
+
 // baseIsDue reports whether the newest base is older than BaseEvery, by the cluster's time: the clock of this machine
 // may be wrong.
 func (f *archiveSink) baseIsDue() bool {
-	return revision.Time(f.storedUpTo).Sub(f.baseTime) >= f.opts.BaseEvery
+	return revision.Time(f.storedUpTo).Sub(f.base.Time) >= f.opts.BaseEvery
 }
 
 // stopBaseJob stops the base job, if there is one. The next job resumes the unfinished base.

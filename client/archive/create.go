@@ -178,10 +178,9 @@ func (a *Archive) writeBase(ctx context.Context, s Source, cluster string, owner
 	if err := a.store.Put(ctx, basePath(cluster, at, accessObject), access); err != nil {
 		return nil, err
 	}
-	if len(m.Files) > 0 { // another process may have worked on this base, and deleted it: see Create
-		if _, err := a.getExisting(ctx, basePath(cluster, at, m.Files[0].Name)); err != nil {
-			return nil, err
-		}
+	// Another process may have worked on this base, and deleted it: see Create.
+	if err := a.checkFiles(ctx, m, accessObject); err != nil {
+		return nil, err
 	}
 	data, err := json.Marshal(m)
 	if err == nil {

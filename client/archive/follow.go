@@ -16,13 +16,15 @@ const (
 	DefaultStoreEvery = 10 * time.Second
 	// idleStoreInterval is how often Follow stores a segment while there are no changes. It shows that there were none.
 	idleStoreInterval = time.Minute
+	// flushProgressInterval is how soon a stopping Follow learns that there are no more changes.
+	flushProgressInterval = 100 * time.Millisecond
 	// DefaultBaseEvery is the default of FollowOptions.BaseEvery.
 	DefaultBaseEvery = 24 * time.Hour
 	// DefaultHistoryHold is the default of FollowOptions.HistoryHold.
 	DefaultHistoryHold = time.Hour
 )
 
-// FollowOptions configure Follow. Zero durations mean the defaults, except for Retention.
+// FollowOptions configure Follow. Zero durations mean the defaults, except for Retention and FlushTimeout.
 type FollowOptions struct {
 	// Program is the name and version of the calling program, for the manifests.
 	Program string
@@ -37,6 +39,9 @@ type FollowOptions struct {
 	HistoryHold time.Duration
 	// Retention is how far back each moment must stay restorable. Older bases and segments are deleted. 0 keeps all.
 	Retention time.Duration
+	// FlushTimeout is how long Follow may continue after its context is done, to store all changes up to then. If it
+	// fails to, its error is not that of the context. 0 stops immediately.
+	FlushTimeout time.Duration
 	// Stored is called after each stored segment. The archive then has all changes up to a revision.
 	Stored func(upTo uint64)
 	// Report passes a message to the operator, for example about a gap. Calls do not overlap.
@@ -81,7 +86,38 @@ func (a *Archive) Follow(ctx context.Context, c *client.Client, o FollowOptions)
 	if o.Location != "" {
 		opts.Owner = GlobalName(o.Location)
 	}
-	return follow.Run(ctx, c, f, opts)
+	err := follow.Run(ctx, c, f, opts)
+	if ctx.Err() == nil || o.FlushTimeout == 0 {
+		return err
+	}
+	if flushErr := f.flush(ctx, opts); flushErr != nil {
+		return fmt.Errorf("stopped before the latest changes were backed up: %s", flushErr.Error())
+	}
+	return err
+}
+
+// errFlushed ends the last follow.Run.
+var errFlushed = errors.New("all changes are stored")
+
+// flush follows the cluster once more after ctx is done, up to its current revision.
+func (f *archiveSink) flush(ctx context.Context, opts follow.Options) (err error) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), f.opts.FlushTimeout)
+	defer cancel()
+	f.stopBaseJob()
+	source := NewClusterSource(f.client)
+	f.flushUpTo, err = source.Begin(ctx)
+	_ = source.Close() // if this fails, the hold expires
+	if err != nil {
+		return err
+	}
+
+	f.opts.Retention = 0 // there is no time to prune
+	opts.ProgressInterval = flushProgressInterval
+	opts.IsFatal = func(err error) bool { return errors.Is(err, errFlushed) }
+	if err := follow.Run(ctx, f.client, f, opts); !errors.Is(err, errFlushed) {
+		return err
+	}
+	return f.storeUsersAndRoles(ctx)
 }
 
 // archiveSink is the follow.Sink of one call of Follow.
@@ -94,14 +130,17 @@ type archiveSink struct {
 	storedUpTo uint64 // all changes up to this revision are stored
 	idleSince  uint64 // there were no changes from this revision to storedUpTo
 	gapStart   uint64 // the changes after this revision are lost, see HistoryLost; 0: none are
+	flushUpTo  uint64 // stop once this revision is stored; 0: not stopping
 
 	nextSegment *objectWriter // changes since storedUpTo, for the next segment
 	hasChanges  bool          // nextSegment is not empty
 	storedAt    time.Time     // when the last segment was stored, or following began
 
-	baseTime time.Time // of the newest base
-	baseJob  *baseJob  // nil: no base is being created
-	baseErr  error     // of the last base job
+	chainCheckedAt time.Time // see checkChain
+
+	base    *Manifest // the newest base
+	baseJob *baseJob  // nil: no base is being created
+	baseErr error     // of the last base job
 
 	usersAndRoles usersAndRolesState
 	ageReports    ageReports
@@ -128,6 +167,8 @@ func (f *archiveSink) findEnd(ctx context.Context, by *follow.Follower) (last fo
 	if err != nil {
 		return nil, err
 	}
+	f.usersAndRoles.stored = nil // the archive may have lost them
+	f.freeSpace(ctx, f.clusterID)
 	bases, err := f.archive.baseBackupsForWrite(ctx, f.clusterID)
 	if err != nil {
 		return nil, err
@@ -138,9 +179,16 @@ func (f *archiveSink) findEnd(ctx context.Context, by *follow.Follower) (last fo
 	}
 	f.storedUpTo = resumeRevision(bases, segments, f.gapStart)
 	if f.storedUpTo > 0 {
-		f.idleSince, f.baseTime = f.storedUpTo, bases[len(bases)-1].Time
-		return f.archive.lastChanges(ctx, f.clusterID, bases, segments, f.storedUpTo)
+		f.idleSince, f.base = f.storedUpTo, bases[len(bases)-1]
+		switch err := f.archive.checkFiles(ctx, f.base, accessObject); {
+		case err == nil:
+			return f.archive.lastChanges(ctx, f.clusterID, bases, segments, f.storedUpTo)
+		case !errors.As(err, new(*DamagedError)):
+			return nil, err
+		}
 	}
+
+	f.stopBaseJob()
 	// Hold the history first: creating a base may take longer than the cluster keeps its history by default.
 	if err := by.HoldHistory(ctx); err != nil {
 		return nil, err
@@ -153,7 +201,7 @@ func (f *archiveSink) findEnd(ctx context.Context, by *follow.Follower) (last fo
 		return nil, fmt.Errorf("create a new base backup: %w", err)
 	}
 	f.clusterID = m.Cluster // the cluster may have been recovered meanwhile, which changes its id
-	f.storedUpTo, f.idleSince, f.baseTime = m.Revision, m.Revision, m.Time
+	f.storedUpTo, f.idleSince, f.base = m.Revision, m.Revision, m
 	return m.lastChange(), nil
 }
 
@@ -182,10 +230,7 @@ func resumeRevision(bases []*Manifest, all []Segment, gapStart uint64) (revision
 // checkClock fails while the cluster's revisions are behind those in the archive. That happens after a rollback, if the
 // clocks of the machines were set back, too. A base created then would have a lower revision than older segments.
 func (f *archiveSink) checkClock(ctx context.Context, segments []Segment) error {
-	last := uint64(0)
-	for _, s := range segments {
-		last = max(last, s.To)
-	}
+	last := lastRevision(nil, segments)
 	now, err := follow.CurrentRevision(ctx, f.client)
 	if err == nil && now <= last {
 		err = fmt.Errorf("the cluster's clocks are at %s, but the backup already has changes up to %s", formatTime(now), formatTime(last))
@@ -201,7 +246,8 @@ func (f *archiveSink) Write(ctx context.Context, by *follow.Follower, u client.U
 	by.RecordReceived(u.Events)
 	f.hasChanges = f.hasChanges || len(u.Events) > 0
 	age := time.Since(f.storedAt)
-	due := f.nextSegment.full()
+	isLast := f.flushUpTo > 0 && u.Revision >= f.flushUpTo
+	due := f.nextSegment.full() || isLast
 	if !due && age >= f.opts.StoreEvery {
 		due = f.hasChanges || age >= idleStoreInterval || by.Failing()
 	}
@@ -212,12 +258,19 @@ func (f *archiveSink) Write(ctx context.Context, by *follow.Follower, u client.U
 		f.storedAt, f.hasChanges = time.Now(), false
 		f.updateBase(ctx)
 	}
+	if isLast {
+		return errFlushed
+	}
 	f.updateUsersAndRoles(ctx)
 	return nil
 }
 
 // storeSegment stores the changes up to a revision, and lets the cluster drop the history before it.
 func (f *archiveSink) storeSegment(ctx context.Context, by *follow.Follower, to uint64) error {
+	if err := f.checkChain(ctx); err != nil {
+		return err
+	}
+
 	from := f.storedUpTo
 	if !f.hasChanges {
 		// Cover the whole idle time, so that a restore reads one segment for it, and not one for each minute.

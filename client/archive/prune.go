@@ -1,8 +1,12 @@
 package archive
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"math"
 	"path"
+	"slices"
 	"strings"
 	"time"
 
@@ -17,42 +21,89 @@ import (
 //
 // The newest readable base and all later segments always stay. If no readable base is old enough to restore the oldest
 // moment that is kept, Prune deletes nothing but temporary files, because an older base may be unreadable only for now.
+//
+// The histories from before the cluster's recoveries age with it. They are deleted once a later one covers all of keep.
 func (a *Archive) Prune(ctx context.Context, cluster string, keep time.Duration) error {
-	bases, err := a.baseBackupsForWrite(ctx, cluster)
+	earlier, err := a.predecessors(ctx, cluster)
 	if err != nil {
 		return err
 	}
-	if err := a.pruneTempFiles(ctx, cluster); err != nil {
-		return err
-	}
-	segments, err := a.Segments(ctx, cluster)
-	if err != nil {
-		return err
-	}
-	end := uint64(0)
-	for _, s := range segments {
-		end = max(end, s.To)
-	}
-	for _, m := range bases {
-		end = max(end, m.Revision)
-	}
-	end = min(end, revision.FromTime(time.Now()))
-	start := end - min(end, revision.FromDuration(keep))
-	var oldest *Manifest // the base that restores start
-	for _, m := range bases {
-		if m.Revision <= start {
-			oldest = m
+	var start uint64 // the oldest revision to keep
+	covered := false // a later history restores start
+	for _, id := range append([]string{cluster}, earlier...) {
+		bases, err := a.baseBackupsForWrite(ctx, id)
+		if id != cluster && errors.As(err, new(*DamagedError)) {
+			continue // it may have another key
+		}
+		if err != nil {
+			return err
+		}
+		if err := a.pruneTempFiles(ctx, id); err != nil {
+			return err
+		}
+		segments, err := a.Segments(ctx, id)
+		if err != nil {
+			return err
+		}
+
+		end := lastRevision(bases, segments)
+		if start == 0 {
+			start = min(end, revision.FromTime(time.Now()))
+			start -= min(start, revision.FromDuration(keep))
+		}
+		before := a.baseRestoring(ctx, bases, start)
+		if covered && end <= start {
+			before = math.MaxUint64
+		}
+		covered = covered || before > 0
+		if err := a.deleteBefore(ctx, id, segments, before); err != nil {
+			return err
 		}
 	}
-	if oldest == nil {
-		return nil
+	return nil
+}
+
+// predecessors returns the history IDs that a cluster had before its recoveries, newest first.
+func (a *Archive) predecessors(ctx context.Context, cluster string) ([]string, error) {
+	clusterID, _, recovered := strings.Cut(cluster, "-")
+	if !recovered {
+		return nil, nil
 	}
+	newestFirst := func(a, b string) int { return cmp.Or(cmp.Compare(len(b), len(a)), cmp.Compare(b, a)) } // generations are decimal
+	ids, err := a.Clusters(ctx)
+	ids = slices.DeleteFunc(ids, func(id string) bool { return !strings.HasPrefix(id, clusterID) || newestFirst(id, cluster) <= 0 })
+	slices.SortFunc(ids, newestFirst)
+	return ids, err
+}
+
+func lastRevision(bases []*Manifest, segments []Segment) (last uint64) {
+	for _, s := range segments {
+		last = max(last, s.To)
+	}
+	for _, m := range bases {
+		last = max(last, m.Revision)
+	}
+	return last
+}
+
+// baseRestoring returns the revision of the newest base up to start that has all its keys, or 0 if there is none.
+func (a *Archive) baseRestoring(ctx context.Context, bases []*Manifest, start uint64) uint64 {
+	for _, m := range slices.Backward(bases) {
+		if m.Revision <= start && a.checkFiles(ctx, m) == nil {
+			return m.Revision
+		}
+	}
+	return 0
+}
+
+// deleteBefore deletes everything that precedes the base at a revision.
+func (a *Archive) deleteBefore(ctx context.Context, cluster string, segments []Segment, base uint64) error {
 	revisions, err := a.baseRevisions(ctx, cluster)
 	if err != nil {
 		return err
 	}
 	for _, at := range revisions {
-		if at >= oldest.Revision {
+		if at >= base {
 			break
 		}
 		if err := a.deleteBase(ctx, cluster, at); err != nil {
@@ -60,15 +111,15 @@ func (a *Archive) Prune(ctx context.Context, cluster string, keep time.Duration)
 		}
 	}
 	for _, s := range segments {
-		if s.To > oldest.Revision {
+		if s.To > base {
 			continue
 		}
 		if err := a.store.Delete(ctx, path.Join(cluster, segmentFolder, s.Name)); err != nil {
 			return err
 		}
 	}
-	for _, folder := range []string{gapFolder, accessFolder} { // oldest has users and roles of its own
-		if err := a.pruneRecords(ctx, path.Join(cluster, folder), oldest.Revision); err != nil {
+	for _, folder := range []string{gapFolder, accessFolder} { // the base has users and roles of its own
+		if err := a.pruneRecords(ctx, path.Join(cluster, folder), base); err != nil {
 			return err
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
@@ -128,6 +129,9 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 		if err != nil {
 			return err
 		}
+		if internalkeys.IsMirrorCursor(l.Key) {
+			continue
+		}
 		if l.Lease != 0 && !o.WithLeased {
 			result.SkippedLeased++
 			continue
@@ -167,6 +171,9 @@ func (a *Archive) isRestored(ctx context.Context, c *client.Client, m *Manifest,
 	for l, err := range a.KeysAt(ctx, m, o.Segments, max(o.Revision, m.Revision)) {
 		if err != nil {
 			return false
+		}
+		if internalkeys.IsMirrorCursor(l.Key) {
+			continue
 		}
 		if l.Lease != 0 && !o.WithLeased {
 			result.SkippedLeased++

@@ -329,11 +329,11 @@ func TestMachineClockYearsAhead(t *testing.T) {
 	if left, err := a.baseRevisions(t.Context(), "c1"); err != nil || !slices.Equal(left, at[2:]) {
 		t.Errorf("left are %v of %v, %v", left, at, err)
 	}
-	follow := &archiveSink{storedUpTo: at[4], baseTime: revision.Time(at[3]), opts: FollowOptions{BaseEvery: 36 * time.Hour}}
+	follow := &archiveSink{storedUpTo: at[4], base: &Manifest{Time: revision.Time(at[3])}, opts: FollowOptions{BaseEvery: 36 * time.Hour}}
 	if follow.baseIsDue() {
 		t.Error("a new base is due after one day")
 	}
-	follow.baseTime = revision.Time(at[2])
+	follow.base.Time = revision.Time(at[2])
 	if !follow.baseIsDue() {
 		t.Error("no new base is due after two days")
 	}

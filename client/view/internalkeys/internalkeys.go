@@ -9,8 +9,10 @@ import (
 	"context"
 	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
 var pattern = regexp.MustCompile(`^(?:(?:queue|once|barrier)/[^{]*\{|kvd/mirror$|\{(?:consul|etcd|zookeeper)/)`)
@@ -20,6 +22,13 @@ var Directories = []string{"queue/", "once/", "barrier/", "kvd/", "{consul/", "{
 
 // Match reports whether a key is internal.
 func Match(key string) bool { return pattern.MatchString(key) }
+
+// IsMirrorCursor reports whether a key holds the position of a mirror. It describes the cluster rather than its data, so
+// restoring it would make another cluster behave like a standby.
+func IsMirrorCursor(key string) bool {
+	_, name, _ := strings.Cut(key, "}")
+	return key == "kvd/mirror" || (name == kvdpb.MirrorCursorKey && key[0] == '{' && Match(key))
+}
 
 // MatchEntry reports whether an entry is an internal key, or a directory with only internal keys. It checks only the
 // first and last key of a directory: internal keys contain a '{', which sorts after most other characters, so user keys

@@ -19,11 +19,13 @@ import (
 
 // archiveFollower runs Archive.Follow, and records its reports and its progress.
 type archiveFollower struct {
-	t         *testing.T
-	cl        *client.Client
-	store     *archive.Archive
-	baseEvery time.Duration // time between two bases (copies of all keys); 0: the default
-	stop      func()
+	t            *testing.T
+	cl           *client.Client
+	store        *archive.Archive
+	baseEvery    time.Duration // time between two bases (copies of all keys); 0: the default
+	retention    time.Duration
+	flushTimeout time.Duration
+	stop         func()
 
 	mu         sync.Mutex // guards the following
 	storedUpTo uint64     // the archive has all changes up to this revision
@@ -42,6 +44,7 @@ func (f *archiveFollower) start() {
 	work.Go(func() {
 		_ = f.store.Follow(ctx, f.cl, archive.FollowOptions{ // its error is always that of ctx
 			Location: "/archive", StoreEvery: 2 * time.Second, BaseEvery: f.baseEvery, Stored: f.onStored, Report: f.onReport,
+			Retention: f.retention, FlushTimeout: f.flushTimeout,
 		})
 	})
 	f.stop = func() { cancel(); work.Wait() }

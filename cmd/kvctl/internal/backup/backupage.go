@@ -47,16 +47,17 @@ func newBackupForget(a *cli.App) *cobra.Command {
 		Use:   "forget DIR",
 		Short: "Stop monitoring the age of a backup",
 		Long: "Stop monitoring a backup that is no longer updated. Nodes stop exporting its age, so it no longer triggers alerts.\n" +
-			"The backup files are left untouched. For a directory on another host, use HOST:/DIR as shown in the metric.",
+			"The history retained for it is released, and the backup files are left untouched. For a directory on another host,\n" +
+			"use HOST:/DIR as shown in the metric.",
 		Example: "  kvctl backup forget /backups/old\n  kvctl backup forget web1:/backups/kvd",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 				name, err := findMonitored(ctx, c, backupName, args[0], archive.GlobalName(args[0]))
-				if err == nil {
-					err = c.Admin().UnregisterArchive(ctx, name)
-				}
 				if err != nil {
+					return err
+				}
+				if err := archive.Forget(ctx, c, name); err != nil {
 					return err
 				}
 				return printForgotten(a, name)

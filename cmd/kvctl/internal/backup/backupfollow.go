@@ -16,14 +16,18 @@ import (
 // maxHistoryHold is the longest time for which a cluster keeps history for an absent follower.
 const maxHistoryHold = 24 * time.Hour
 
+// flushTimeout is below the 30 seconds after which Kubernetes kills a stopping container.
+const flushTimeout = 20 * time.Second
+
 func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
-	var o archive.FollowOptions
+	o := archive.FollowOptions{FlushTimeout: flushTimeout}
 	cmd := &cobra.Command{
 		Use:     "follow DIR",
 		Aliases: []string{"continuous"},
 		Short:   "Back up continuously for point-in-time recovery",
 		Long: "Back up continuously for point-in-time recovery. Changes are saved within about 15 seconds, and a new base\n" +
-			"backup is taken once a day. The command runs until stopped and is meant to be run as a service.\n\n" +
+			"backup is taken once a day. The command runs until stopped and is meant to be run as a service. When stopped,\n" +
+			"it saves all changes up to that point, and fails if that takes more than 20 seconds.\n\n" +
 			"If the process stops, the cluster retains the history it needs for up to --hold. After a longer outage, it\n" +
 			"reports the period that cannot be restored and starts over from a new base backup.",
 		Example: "  kvctl backup follow /backups/kvd --keep 7d",
@@ -65,7 +69,7 @@ func newBackupPrune(a *cli.App, f *backupFlags) *cobra.Command {
 		Use:   "prune DIR",
 		Short: "Delete old backups",
 		Long: "Delete backups and incremental changes that are not needed for the recovery window set by --keep. The latest backup\n" +
-			"is never deleted.",
+			"is never deleted. Backups from before a 'kvctl recover' share the window of the recovered cluster.",
 		Example: "  kvctl backup prune /backups/kvd --keep 7d",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {

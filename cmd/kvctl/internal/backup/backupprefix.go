@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/server/gateway/zookeeper"
 )
 
 // prefixFlags select the keys to restore in a running cluster, and what to do with the keys that exist.
@@ -61,20 +62,27 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 	// create-only, in case somebody else creates a key meanwhile
 	l := &loader{app: a, client: c, flags: &importFlags{createOnly: f.onlyMissing}, result: new(importResult)}
 	plan := restorePlan{App: a}
+	gateways := gatewayState{prefix: f.into}
 	for p, err := range mirror.PairKeys(f.withNewPrefix(old), c.Range(ctx, client.Prefix(f.into))) {
 		err = cmp.Or(err, ctx.Err())
 		if err != nil {
 			return err
 		}
+		if p.Want != nil {
+			gateways.noteRestored(p.Key)
+		}
 		change := "add"
 		switch {
+		case gateways.mustKeep(p.Key, p.Want, p.Have):
+			continue
 		case p.Want == nil && !f.withDeletes:
 			done.Newer++
 			continue
 		case p.Want == nil:
 			done.Deleted++
 			change = "delete"
-		case p.Want.Lease != 0 && !f.withLeased:
+			gateways.lastDeleted = p.Key
+		case (p.Want.Lease != 0 || zookeeper.IsEphemeral(*p.Want)) && !f.withLeased:
 			done.SkippedLeased++
 			continue
 		case p.Have == nil:
@@ -82,7 +90,7 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 		case bytes.Equal(p.Want.Value, p.Have.Value) && (p.Have.Lease == 0 || p.Want.Lease != 0): // otherwise the key would end with its lease
 			done.Same++
 			continue
-		case f.onlyMissing:
+		case f.onlyMissing && !zookeeper.IsCounter(p.Key):
 			done.Kept++
 			continue
 		default:
@@ -111,7 +119,12 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 	if err := l.flush(ctx); err != nil {
 		return err
 	}
-	done.Added, done.Kept = done.Added-l.result.Existing, done.Kept+l.result.Existing
+	if counter := gateways.parentCounter; counter.Key != "" && !f.dryRun {
+		if _, err := zookeeper.RaiseCounter(ctx, c, counter.Key, counter.Value); err != nil {
+			return err
+		}
+	}
+	done.Added, done.Kept = done.Added-min(done.Added, l.result.Existing), done.Kept+l.result.Existing
 	bar.Clear()
 	return printPrefix(a, &done, f, again, &plan)
 }

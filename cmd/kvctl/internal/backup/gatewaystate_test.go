@@ -1,0 +1,80 @@
+package backup
+
+import (
+	"bufio"
+	"errors"
+	"io"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/archive/line"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/gateway/zookeeper"
+	"github.com/kvd-io/kvd/test/integration/sim"
+)
+
+// TestPrefixKeepsGatewayState: restoring a prefix never rewinds a sequence counter, takes a lock from a live session, or
+// turns the cluster into a standby.
+func TestPrefixKeepsGatewayState(t *testing.T) {
+	const queue, lock = "{zookeeper/default}n/queue", "{consul/dc1}klock"
+	counter := func(next byte) string { return string([]byte{3: next, 11: 1}) }
+	ephemeral := func(session byte) string { return string([]byte{47: session, 52: 0}) }
+	if !zookeeper.IsEphemeral(client.KeyValue{Key: queue, Value: []byte(ephemeral(1))}) {
+		t.Fatal("the test's znode is not ephemeral")
+	}
+	required, _ := zookeeper.ParentCounter(queue + "/item-0000000007")
+	if got := zookeeper.Counter(required.Value); got != 8 {
+		t.Fatalf("got counter %d after item 7, want 8", got)
+	}
+	tests := []struct {
+		name              string
+		flags             prefixFlags
+		oldKey, oldValue  string // in the backup
+		key, before, want string // in the cluster; an empty value is a missing key
+	}{
+		{"lower counter", prefixFlags{prefix: queue}, queue + "\x00c", counter(1), queue + "\x00c", counter(2), counter(2)},
+		{"higher counter", prefixFlags{prefix: queue, onlyMissing: true}, queue + "\x00c", counter(3), queue + "\x00c", counter(2), counter(3)},
+		{"newer counter", prefixFlags{prefix: queue, withDeletes: true}, queue, "v", queue + "\x00c", counter(2), counter(2)},
+		{"deleted parent", prefixFlags{prefix: queue, withDeletes: true}, queue + "2", "v", queue + "\x00c", counter(2), ""},
+		{"only children", prefixFlags{prefix: queue + "/"}, queue + "/item-0000000007", "v", queue + "\x00c", counter(2), string(required.Value)},
+		{"ephemeral", prefixFlags{prefix: queue}, queue, ephemeral(1), queue, ephemeral(2), ephemeral(2)},
+		{"lock holder", prefixFlags{prefix: lock, withDeletes: true}, lock, "v", lock + "\x00h", "session", "session"},
+		{"cursor", prefixFlags{prefix: "{consul/"}, "{consul/dc1}amirror", "v", "{consul/dc1}amirror", "", ""},
+		{"compaction", prefixFlags{prefix: "{etcd/"}, "{etcd/a}" + kvdpb.SpaceCompactedKey, "1", "{etcd/a}" + kvdpb.SpaceCompactedKey, "2", "2"},
+	}
+	synctest.Test(t, func(t *testing.T) {
+		cluster := sim.Start(t, sim.Config{Nodes: 1, Shards: 1})
+		defer cluster.Close()
+		cluster.WaitReady(time.Minute, cluster.Names()...)
+		c, ctx := cluster.Connect("app", client.Config{}), t.Context()
+		lease, err := c.Grant(ctx, time.Hour)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, test := range tests {
+			if test.before != "" {
+				if _, err := c.Put(ctx, test.key, []byte(test.before), client.WithLease(lease)); err != nil {
+					t.Fatal(err)
+				}
+			}
+			backup := func(yield func(*line.KeyVersion, error) bool) {
+				yield(&line.KeyVersion{Key: test.oldKey, Value: []byte(test.oldValue)}, nil)
+			}
+			app := new(cli.App)
+			app.Stdout, app.Stderr = bufio.NewWriter(io.Discard), io.Discard
+			if err := restorePrefix(ctx, app, c, &test.flags, 1, "", backup); err != nil {
+				t.Fatalf("%s: %v", test.name, err)
+			}
+			got, err := c.Get(ctx, test.key)
+			if err != nil && !errors.Is(err, client.ErrNotFound) {
+				t.Fatal(err)
+			}
+			if string(got.Value) != test.want {
+				t.Errorf("%s: got %q, want %q", test.name, got.Value, test.want)
+			}
+		}
+	})
+}
