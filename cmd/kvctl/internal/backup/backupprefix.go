@@ -11,9 +11,9 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive/line"
 	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
-	"github.com/kvd-io/kvd/server/gateway/zookeeper"
 )
 
 // prefixFlags select the keys to restore in a running cluster, and what to do with the keys that exist.
@@ -82,7 +82,7 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 			done.Deleted++
 			change = "delete"
 			gateways.lastDeleted = p.Key
-		case (p.Want.Lease != 0 || zookeeper.IsEphemeral(*p.Want)) && !f.withLeased:
+		case (p.Want.Lease != 0 || internalkeys.IsEphemeral(*p.Want)) && !f.withLeased:
 			done.SkippedLeased++
 			continue
 		case p.Have == nil:
@@ -90,7 +90,7 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 		case bytes.Equal(p.Want.Value, p.Have.Value) && (p.Have.Lease == 0 || p.Want.Lease != 0): // otherwise the key would end with its lease
 			done.Same++
 			continue
-		case f.onlyMissing && !zookeeper.IsCounter(p.Key):
+		case f.onlyMissing && !internalkeys.IsCounter(p.Key):
 			done.Kept++
 			continue
 		default:
@@ -120,7 +120,7 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 		return err
 	}
 	if counter := gateways.parentCounter; counter.Key != "" && !f.dryRun {
-		if _, err := zookeeper.RaiseCounter(ctx, c, counter.Key, counter.Value); err != nil {
+		if _, err := internalkeys.RaiseCounter(ctx, c, counter.Key, counter.Value); err != nil {
 			return err
 		}
 	}

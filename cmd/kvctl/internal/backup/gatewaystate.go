@@ -6,7 +6,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/server/gateway/zookeeper"
 )
 
 // gatewayState protects the gateways' own records while a prefix is restored in key order.
@@ -27,16 +26,16 @@ func (g *gatewayState) mustKeep(key string, want, have *client.KeyValue) bool {
 		return true
 	case have == nil, owner == deletedOwner && want == nil:
 		return false
-	case zookeeper.IsCounter(key):
-		return want == nil || zookeeper.Counter(want.Value) <= zookeeper.Counter(have.Value)
+	case internalkeys.IsCounter(key):
+		return want == nil || internalkeys.Counter(want.Value) <= internalkeys.Counter(have.Value)
 	}
 	return have.Lease != 0 && strings.HasPrefix(key, kvdpb.ConsulKeyPrefix) // sessions, lock holders and heartbeats
 }
 
 // noteRestored updates parentCounter for a key of the backup.
 func (g *gatewayState) noteRestored(key string) {
-	counter, ok := zookeeper.ParentCounter(key)
-	if ok && !strings.HasPrefix(counter.Key, g.prefix) && zookeeper.Counter(counter.Value) > zookeeper.Counter(g.parentCounter.Value) {
+	counter, ok := internalkeys.ParentCounter(key)
+	if ok && !strings.HasPrefix(counter.Key, g.prefix) && internalkeys.Counter(counter.Value) > internalkeys.Counter(g.parentCounter.Value) {
 		g.parentCounter = counter
 	}
 }

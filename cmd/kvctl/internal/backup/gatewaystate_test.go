@@ -10,9 +10,9 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive/line"
+	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/server/gateway/zookeeper"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -22,11 +22,11 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 	const queue, lock = "{zookeeper/default}n/queue", "{consul/dc1}klock"
 	counter := func(next byte) string { return string([]byte{3: next, 11: 1}) }
 	ephemeral := func(session byte) string { return string([]byte{47: session, 52: 0}) }
-	if !zookeeper.IsEphemeral(client.KeyValue{Key: queue, Value: []byte(ephemeral(1))}) {
+	if !internalkeys.IsEphemeral(client.KeyValue{Key: queue, Value: []byte(ephemeral(1))}) {
 		t.Fatal("the test's znode is not ephemeral")
 	}
-	required, _ := zookeeper.ParentCounter(queue + "/item-0000000007")
-	if got := zookeeper.Counter(required.Value); got != 8 {
+	required, _ := internalkeys.ParentCounter(queue + "/item-0000000007")
+	if got := internalkeys.Counter(required.Value); got != 8 {
 		t.Fatalf("got counter %d after item 7, want 8", got)
 	}
 	tests := []struct {

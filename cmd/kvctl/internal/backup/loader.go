@@ -12,11 +12,11 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/gateway/consul"
-	"github.com/kvd-io/kvd/server/gateway/zookeeper"
 )
 
 const (
@@ -145,8 +145,8 @@ func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error 
 // put writes a key. Only keys of the Consul gateway can have flags.
 func (l *loader) put(ctx context.Context, e keyfile.Entry) error {
 	switch flagged := e.HasFlags && consul.HasFlags(e.Key); {
-	case zookeeper.IsCounter(e.Key):
-		raised, err := zookeeper.RaiseCounter(ctx, l.client, e.Key, e.Value)
+	case internalkeys.IsCounter(e.Key):
+		raised, err := internalkeys.RaiseCounter(ctx, l.client, e.Key, e.Value)
 		if err == nil && !raised && l.flags.createOnly {
 			err = client.ErrConditionFailed
 		}

@@ -1,7 +1,8 @@
-package zookeeper
+package internalkeys
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"regexp"
 	"strconv"
@@ -11,7 +12,13 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// This file is for tools that write old records into a live tree.
+// The parts of the ZooKeeper gateway's permanent record format that a restore into a live tree has to know.
+const (
+	nodeKind       = "n"
+	childrenSuffix = "\x00c"
+	ownerOffset    = 40 // of the session ID in a znode's record
+	ownZxid        = 1  // stands for the zxid of the write that stores it
+)
 
 // splitNodeKey splits the key of a znode, or of its children record, after nodeKind. path is empty for all other keys.
 func splitNodeKey(key string) (prefix, path string) {
@@ -31,13 +38,15 @@ func IsCounter(key string) bool {
 // IsEphemeral reports whether a key is a znode that belongs to a session.
 func IsEphemeral(kv client.KeyValue) bool {
 	_, path := splitNodeKey(kv.Key)
-	return isValidPath(path) && decodeNode(kv).owner > 0
+	return path != "" && !IsCounter(kv.Key) && len(kv.Value) > ownerOffset+8 && int64(binary.BigEndian.Uint64(kv.Value[ownerOffset:])) > 0
 }
 
 // Counter returns the next sequence number in the value of a counter key.
 func Counter(value []byte) uint32 {
-	d := decoder{unread: value}
-	return uint32(d.int32())
+	if len(value) < 4 {
+		return 0
+	}
+	return binary.BigEndian.Uint32(value)
 }
 
 // sequenceRE matches a sequence number. The leading zero tells it from a Unix time.
@@ -50,8 +59,9 @@ func ParentCounter(key string) (counter client.KeyValue, ok bool) {
 	if err != nil {
 		return counter, false
 	}
-	parent := &znode{childrenCreated: int32(number) + 1, pzxid: maxZxidBatchIndex}
-	return client.KeyValue{Key: prefix + parentOf(path) + childrenSuffix, Value: encodeChildren(parent)}, true
+	parent := path[:max(1, strings.LastIndexByte(path, '/'))]
+	value := binary.BigEndian.AppendUint32(nil, uint32(number)+1)
+	return client.KeyValue{Key: prefix + parent + childrenSuffix, Value: binary.BigEndian.AppendUint64(value, ownZxid)}, true
 }
 
 // RaiseCounter writes a counter key only if that raises it, and reports whether it did. A lower counter would repeat
