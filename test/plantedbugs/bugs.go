@@ -1,6 +1,9 @@
 package main
 
-import "slices"
+import (
+	"slices"
+	"time"
+)
 
 // bug is a bug that the tests must find.
 type bug struct {
@@ -16,6 +19,8 @@ type testRun struct {
 	// wantMessage is a regular expression for the error that one of them must report, because another failure may have
 	// another cause. It is empty for tests that check only one thing.
 	wantMessage string
+	searchTime  time.Duration // default: maxSearchTime
+	env         []string
 }
 
 // Tests that must find several bugs.
@@ -28,7 +33,12 @@ var (
 
 	// Random faults do not always find a bug within a minute if it needs a rare coincidence, or stops the whole
 	// cluster. Such bugs have tests of their own.
-	randomFaultsTest = testRun{pkg: "test/integration/sim", pattern: "^TestFaults$", wantMessage: "not linearizable|increments were executed"}
+	randomFaultsTest = testRun{
+		pkg:         "test/integration/sim",
+		pattern:     "^TestFaults$",
+		wantMessage: "not linearizable|increments were executed",
+		env:         []string{"FEATURES=registers,counters,lists,bank,rooms,etcd,network-faults,process-faults,clock-faults,disk-faults"},
+	}
 )
 
 // withMessage returns the tests with another expected message.

@@ -1,10 +1,11 @@
 // Plantedbugs checks that the tests find bugs. It builds kvd with each of the bugs in *bugs.go and runs the tests that
 // should find it. At the end, it prints "N of N caught", and fails if a bug was not caught. Arguments are names of
-// bugs, and limit the run to these.
+// bugs, and limit the run to these. With -swarm, the swarm test must find them instead of their own tests.
 package main
 
 import (
 	"cmp"
+	"flag"
 	"fmt"
 	"os"
 	"slices"
@@ -12,17 +13,28 @@ import (
 )
 
 func main() {
-	if err := run(os.Args[1:]); err != nil {
+	swarm := flag.Bool("swarm", false, "search with the swarm test; the default bugs are those in swarmbugs.go")
+	flag.Parse()
+	if err := run(flag.Args(), *swarm); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
 }
 
-func run(names []string) error {
+func run(names []string, swarm bool) error {
+	if swarm && len(names) == 0 {
+		names = swarmBugs
+	}
 	chosen, err := selectBugs(names)
 	if err != nil {
 		return err
 	}
+	if swarm {
+		for i := range chosen {
+			chosen[i].foundBy = swarmTest
+		}
+	}
+
 	dir, err := os.MkdirTemp("", "planted-bugs-")
 	if err != nil {
 		return err

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -76,7 +77,7 @@ func (h *runner) runUntilFailure(t testRun, bug string) (v result, err error) {
 			return v, err
 		}
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), maxSearchTime)
+	ctx, cancel := context.WithTimeout(context.Background(), cmp.Or(t.searchTime, maxSearchTime))
 	defer cancel()
 	for !v.caught && ctx.Err() == nil && err == nil {
 		v, err = t.runOnce(ctx, binary, bug)
@@ -94,6 +95,7 @@ func (t testRun) runOnce(ctx context.Context, binary, bug string) (result, error
 	cmd := exec.CommandContext(ctx, binary, "-test.short", "-test.run", t.pattern, "-test.v", "-test.count=1")
 	cmd.Dir = t.pkg
 	cmd.Env = append(os.Environ(), "KVD_PLANTED_BUG="+bug, "DURATION="+(maxSearchTime*3/4).String(), "LIFE=3m", "SEED=", "KEEP_FAILURES=off")
+	cmd.Env = append(cmd.Env, t.env...)
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		return result{}, err

@@ -106,6 +106,9 @@ func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
 	}
 	switch {
 	case err == nil, !matchesAny(err, faultErrors) && matchesAny(err, answeredErrors):
+		if r.OnServed != nil {
+			r.OnServed(work)
+		}
 		c.served[call]++
 		c.lastServed[who][call] = now
 	default:

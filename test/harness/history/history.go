@@ -114,6 +114,9 @@ func FormatLines[T fmt.Stringer](all []T) string {
 // Recorder collects the operations and transactions of one run. Its methods, except for Start, are safe for
 // concurrent use.
 type Recorder struct {
+	// OnServed, if not nil, is called with the workload of each request that was served.
+	OnServed func(work string)
+
 	start time.Time // set by Start, before anything is recorded
 
 	mu    sync.Mutex // guards what follows

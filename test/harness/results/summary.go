@@ -85,15 +85,25 @@ func (s *Summary) String() string {
 		s.totalTime.Round(time.Second), s.timeKind, s.runCount, s.runsLabel, ops, strings.Join(outcomes, ", "), strings.Join(faults, ", "), s.failedRuns)
 }
 
-// Report logs the summary. If the environment variable SUMMARY names a file, it appends the summary there, too. It
-// fails the test if all calls of some kind have failed.
+// Runs returns the number of runs.
+func (s *Summary) Runs() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.runCount
+}
+
+// Report calls CheckServed and Log.
 func (s *Summary) Report(t testing.TB) {
 	t.Helper()
+	s.CheckServed(t)
+	s.Log(t)
+}
+
+// CheckServed fails the test if all requests of some kind have failed.
+func (s *Summary) CheckServed(t testing.TB) {
+	t.Helper()
 	s.mu.Lock()
-	calls := []string{}
-	for _, call := range slices.Sorted(maps.Keys(s.unansweredCalls)) {
-		calls = append(calls, fmt.Sprintf("%s %d of %d", call, s.unansweredCalls[call], s.unansweredCalls[call]+s.answeredCalls[call]))
-	}
+	defer s.mu.Unlock()
 	for _, call := range []history.Call{
 		history.CallGet, history.CallStaleGet, history.CallRange, history.CallPut, history.CallConditionalPut,
 		history.CallDelete, history.CallGetMany, history.CallAppend, history.CallIncrement,
@@ -101,6 +111,16 @@ func (s *Summary) Report(t testing.TB) {
 		if s.answeredCalls[call] == 0 {
 			t.Errorf("no %s was served", call)
 		}
+	}
+}
+
+// Log logs the summary. If the environment variable SUMMARY names a file, it appends the summary there, too.
+func (s *Summary) Log(t testing.TB) {
+	t.Helper()
+	s.mu.Lock()
+	calls := []string{}
+	for _, call := range slices.Sorted(maps.Keys(s.unansweredCalls)) {
+		calls = append(calls, fmt.Sprintf("%s %d of %d", call, s.unansweredCalls[call], s.unansweredCalls[call]+s.answeredCalls[call]))
 	}
 	s.mu.Unlock()
 	t.Logf("calls that were not served: %s", strings.Join(calls, ", "))

@@ -35,7 +35,7 @@ type Keyspace struct {
 }
 
 const (
-	keyspaceWorkName = "a keyspace of etcd"
+	keyspaceWorkName = "etcd"
 	// keyspaceKeys is the number of keys.
 	keyspaceKeys = 4
 	// The keys are between keyspacePrefix and keyspaceEnd.

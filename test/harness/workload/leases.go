@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -202,6 +203,7 @@ func waitForNoLeases(ctx context.Context, cl *client.Client, ttl time.Duration) 
 	pause := ttl / 10
 	for paused := time.Duration(0); ; paused += pause {
 		all, err := cl.Leases(ctx)
+		all = slices.DeleteFunc(all, func(l client.LeaseInfo) bool { return l.TTL > ttl }) // of other workloads
 		if err == nil && len(all) == 0 {
 			return nil
 		}

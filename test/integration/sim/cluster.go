@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -23,6 +24,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
@@ -76,6 +78,11 @@ type Config struct {
 	DiskSizes map[string]int64
 	PrintLogs bool          // print the nodes' logs, instead of writing them to Dir
 	Latency   time.Duration // of all links
+	// SyncDelay is how long each sync of a node's log takes. It has no effect on raftlog.Bolt.
+	SyncDelay time.Duration
+	// OnStart is called after a node has started, and OnStop before it stops or crashes. Both may be nil.
+	OnStart func(*server.Node)
+	OnStop  func(name string)
 	// Timing of the shards; default: shard.DefaultTiming.
 	Timing shard.Timing
 	// Retention of the shards; default: that of package server.
@@ -104,6 +111,9 @@ type Config struct {
 // Cluster is a group of nodes in one bubble. KV, Put and Get may be called from any goroutine, and the other methods
 // only from the goroutine of the test.
 type Cluster struct {
+	// Token is used by the clients of Connect that have none of their own, and by those of ConnectEtcd.
+	Token string
+
 	t            testing.TB
 	cfg          Config
 	Net          *memnet.Network
@@ -121,11 +131,11 @@ type Cluster struct {
 	operator *operator.Operator // nil: not needed yet
 
 	clients     map[string]*client.Client // by host
-	clientHosts []string                  // hosts of all clients, including those of etcd's API
 	brokenDisks []string                  // nodes whose disks do not work now
 	logs        map[string]*os.File
 
-	mu           sync.Mutex // guards conns
+	mu           sync.Mutex // guards conns and clientHosts
+	clientHosts  []string
 	conns        map[string]*grpc.ClientConn
 	clockOffsets map[string]*atomic.Int64 // how far each node's wall clock is ahead of the bubble's clock
 }
@@ -193,6 +203,7 @@ func (c *Cluster) StartNode(name string) {
 		initial = others
 	}
 	c.disks[name], c.registries[name] = faultfs.New(), prometheus.NewRegistry()
+	c.disks[name].SetSyncDelay(c.cfg.SyncDelay)
 	if bytes := c.cfg.DiskSizes[name]; bytes > 0 {
 		c.disks[name].SetDiskSize(c.dataDir(name), bytes)
 		c.disks[name].OccupyBytes(c.occupiedBytes[name])
@@ -232,6 +243,9 @@ func (c *Cluster) StartNode(name string) {
 	}
 	c.nodes[name] = n.Server()
 	c.embedded[name] = n
+	if c.cfg.OnStart != nil {
+		c.cfg.OnStart(n.Server())
+	}
 }
 
 func (c *Cluster) openLog(name string) {
@@ -246,36 +260,78 @@ func (c *Cluster) openLog(name string) {
 // TLS in cfg.
 func (c *Cluster) Connect(host string, cfg client.Config) *client.Client {
 	c.t.Helper()
-	cfg.Dial = c.Net.Host(host).Dial
-	for _, name := range c.Names() {
-		cfg.Endpoints = append(cfg.Endpoints, net.JoinHostPort(name, ClientPort))
-	}
-	if c.cfg.ClusterKeyFile != "" && cfg.TLSDir == "" {
-		authority, err := ca.LoadClusterKey(c.cfg.ClusterKeyFile)
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		cfg.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
-		cfg.TLS.RootCAs.AddCert(authority.SigningCertificate())
-	}
-	cl, err := client.New(cfg)
+	cl, err := client.New(c.clientConfig(host, cfg))
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	c.clients[host] = cl
-	c.clientHosts = append(c.clientHosts, host)
 	return cl
+}
+
+func (c *Cluster) clientConfig(host string, cfg client.Config) client.Config {
+	cfg.Dial = c.ClientHost(host).Dial
+	for _, name := range c.Names() {
+		cfg.Endpoints = append(cfg.Endpoints, net.JoinHostPort(name, ClientPort))
+	}
+	if c.cfg.ClusterKeyFile != "" && cfg.TLSDir == "" {
+		cfg.TLS = c.ClientTLS()
+	}
+	cfg.Token = cmp.Or(cfg.Token, c.Token)
+	return cfg
+}
+
+// ClientTLS returns the TLS settings for clients, or nil if the nodes have no certificates.
+func (c *Cluster) ClientTLS() *tls.Config {
+	if c.cfg.ClusterKeyFile == "" {
+		return nil
+	}
+	authority, err := ca.LoadClusterKey(c.cfg.ClusterKeyFile)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+
+	roots := x509.NewCertPool()
+	roots.AddCert(authority.SigningCertificate())
+	return &tls.Config{RootCAs: roots}
+}
+
+// ClientHost returns a host for a client, and includes it in network faults.
+func (c *Cluster) ClientHost(name string) *memnet.Host {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.clientHosts = append(c.clientHosts, name)
+	return c.Net.Host(name)
+}
+
+// ClientHosts returns the hosts of all clients.
+func (c *Cluster) ClientHosts() []string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Clone(c.clientHosts)
+}
+
+// etcdToken sends a token as etcd clients do.
+type etcdToken string
+
+func (etcdToken) RequireTransportSecurity() bool { return true }
+
+func (t etcdToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{"token": string(t)}, nil
 }
 
 // ConnectEtcd returns a connection to each node's port for etcd's clients. They come from a host of their own, and
 // are closed with the cluster.
 func (c *Cluster) ConnectEtcd(host string) (nodes []*etcdclient.Conn) {
 	c.t.Helper()
-	c.clientHosts = append(c.clientHosts, host)
+	options := append(etcdclient.ReconnectOptions(), grpc.WithContextDialer(c.ClientHost(host).Dial))
+	if c.Token != "" {
+		options = append(options, grpc.WithTransportCredentials(credentials.NewTLS(c.ClientTLS())), grpc.WithPerRPCCredentials(etcdToken(c.Token)))
+	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, name := range c.Names() {
-		conn, err := etcdclient.New(net.JoinHostPort(name, EtcdPort), append(etcdclient.ReconnectOptions(), grpc.WithContextDialer(c.Net.Host(host).Dial))...)
+		conn, err := etcdclient.New(net.JoinHostPort(name, EtcdPort), options...)
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -321,6 +377,9 @@ func (c *Cluster) Disk(name string) *faultfs.FS { return c.disks[name] }
 // StopNode stops a node in good order.
 func (c *Cluster) StopNode(name string) {
 	c.t.Helper()
+	if c.cfg.OnStop != nil {
+		c.cfg.OnStop(name)
+	}
 	defer disk.PauseForks()()
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
@@ -336,6 +395,9 @@ var errCrash = errors.New("crashed")
 
 // Crash stops a node like kill -9 does. Its files stay as they are, and its connections are reset.
 func (c *Cluster) Crash(name string) {
+	if c.cfg.OnStop != nil {
+		c.cfg.OnStop(name)
+	}
 	defer disk.PauseForks()()
 	c.disks[name].Break(errCrash)
 	c.Net.Crash(name)
@@ -468,10 +530,19 @@ func (c *Cluster) Get(ctx context.Context, names []string, key string) (string, 
 // metrics that have it as the value of a label.
 func (c *Cluster) Metric(node, name, label string) float64 {
 	c.t.Helper()
+	return sumMetric(c.gather(node), name, label)
+}
+
+func (c *Cluster) gather(node string) []*dto.MetricFamily {
+	c.t.Helper()
 	families, err := c.registries[node].Gather()
 	if err != nil {
 		c.t.Fatal(err)
 	}
+	return families
+}
+
+func sumMetric(families []*dto.MetricFamily, name, label string) float64 {
 	sum := 0.0
 	for _, family := range families {
 		if family.GetName() != name {
@@ -490,6 +561,12 @@ func (c *Cluster) Metric(node, name, label string) float64 {
 // client of the administrator, on the host "admin".
 func (c *Cluster) EnableAccessControl(ctx context.Context) *client.Client {
 	c.t.Helper()
+	c.enableAuthentication(ctx)
+	return c.clients["admin"]
+}
+
+func (c *Cluster) enableAuthentication(ctx context.Context) (adminToken string) {
+	c.t.Helper()
 	socket := kvdpb.NewAccessClient(c.connToAddr(net.JoinHostPort(c.Names()[0], AdminPort)))
 	made, err := socket.ChangeAccess(ctx, &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{
 		Name: "root", Create: true, AddRoles: []string{"admin"}, Token: new(kvdpb.Token),
@@ -501,5 +578,5 @@ func (c *Cluster) EnableAccessControl(ctx context.Context) *client.Client {
 	if _, err := admin.Admin().SetAccessMode(ctx, client.AccessOn); err != nil {
 		c.t.Fatal(err)
 	}
-	return admin
+	return made.Token
 }

@@ -103,7 +103,7 @@ func (c *Cluster) slowDownCPU(name string, d time.Duration) (end func() error) {
 	c.Net.SetPaused(name, true)
 	return func() error {
 		c.Net.SetPaused(name, false)
-		slow.SetSyncDelay(0)
+		slow.SetSyncDelay(c.cfg.SyncDelay)
 		return nil
 	}
 }
@@ -114,7 +114,7 @@ func (c *Cluster) slowDisk(name string, by time.Duration, n int) (end func() err
 	before := slow.DelayedSyncs()
 	slow.SetSyncDelays(by, n)
 	return func() error {
-		slow.SetSyncDelay(0)
+		slow.SetSyncDelay(c.cfg.SyncDelay)
 		if slow.DelayedSyncs() == before {
 			return schedule.ErrNoEffect
 		}
@@ -225,7 +225,7 @@ func (c *Cluster) disturbNode(victim string, e schedule.Event) {
 		}
 	}
 	if e.CutsOffClients || e.Fault == schedule.ResetConns || e.Fault == schedule.SlowNetwork || e.Fault == schedule.LossyNetwork {
-		for _, host := range c.clientHosts {
+		for _, host := range c.ClientHosts() {
 			c.disturbLink(victim, host, e, e.Fault == schedule.OneWayPartition && e.Inward[len(nodes)])
 		}
 	}

@@ -1,0 +1,114 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/workload"
+)
+
+const (
+	pathRevokedToken = "revoked token rejected"
+	pathDenied       = "write without permission denied"
+)
+
+var _ = registerFeatures(
+	feature{
+		name:      "auth",
+		percent:   30,
+		constant:  true,
+		paths:     []string{pathRevokedToken, pathDenied},
+		configure: useClusterKey,
+		start:     startTokenRotation,
+	},
+	feature{name: "quotas", percent: 25, needs: []string{"owners"}, start: func(s *swarm) { s.disturb("accountant", s.changeQuotas) }},
+)
+
+func useClusterKey(s *swarm) {
+	s.config.ClusterKeyFile = filepath.Join(s.config.Dir, "cluster.key")
+	s.report(os.WriteFile(s.config.ClusterKeyFile, []byte(strings.Repeat("7", 64)), 0o600))
+}
+
+// tokenForPrefix creates a user who may use only a prefix. It returns no token if authentication is disabled.
+func (s *swarm) tokenForPrefix(user, prefix string) string {
+	if !s.has("auth") {
+		return ""
+	}
+
+	ctx := s.deadline(recoverTimeout)
+	role := client.RoleChange{Name: user}
+	for _, kind := range []string{"read", "write", "lock"} {
+		role.Grant = append(role.Grant, client.Permission{Kind: kind, Prefix: prefix})
+	}
+	_, err := s.admin.Admin().UpdateRole(ctx, role)
+	s.report(err)
+
+	created, err := s.admin.Admin().UpdateUser(ctx, client.UserChange{Name: user, Create: true, AddRoles: []string{user}, Token: new(client.NewToken)})
+	s.report(err)
+	return created.Token
+}
+
+// startTokenRotation creates, uses and revokes tokens. A token works only within its permissions, and only until it is revoked.
+func startTokenRotation(s *swarm) {
+	s.tokenForPrefix("visitor", "visitor/")
+	cfg := s.cluster.clientConfig("visitor", s.clientConfig("visitor"))
+	cfg.Timeout = s.callTimeout()
+	s.disturb("issuer", func(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
+		for sleepFor(ctx, durationBelow(rng, 10*time.Second)) {
+			s.report(s.rotateToken(ctx, admin, cfg))
+		}
+	})
+
+	s.atEnd(readPhase, func(ctx context.Context, cl *client.Client) error {
+		found, err := cl.GetMany(ctx, []string{"forbidden", "visitor/revoked"})
+		if len(found.KVs) > 0 {
+			return fmt.Errorf("unauthorized writes were executed: %v", found.KVs)
+		}
+		return err
+	})
+}
+
+func (s *swarm) rotateToken(ctx context.Context, admin *client.Admin, cfg client.Config) error {
+	created, createErr := admin.CreateToken(ctx, "visitor", client.NewToken{})
+	if known := createErr == nil && len(created.Late) == 0; !known {
+		return nil
+	}
+	s.identities.Add("token", created.TokenID)
+	cfg.Token = created.Token
+	visitor, err := client.New(cfg)
+	if err != nil {
+		return err
+	}
+	defer visitor.Close()
+
+	if _, err := visitor.Put(ctx, "visitor/valid", nil); errors.Is(err, client.ErrUnauthenticated) || errors.Is(err, client.ErrDenied) {
+		return fmt.Errorf("a valid token was rejected at %v: %w", s.recorder.Elapsed(), err)
+	}
+	if _, err := visitor.Put(ctx, "forbidden", nil); errors.Is(err, client.ErrDenied) {
+		s.reached(pathDenied)
+	}
+
+	if revoked, err := admin.RevokeToken(ctx, created.TokenID); err == nil && len(revoked.Late) == 0 {
+		if _, err := visitor.Put(ctx, "visitor/revoked", nil); errors.Is(err, client.ErrUnauthenticated) {
+			s.reached(pathRevokedToken)
+		}
+	}
+	return nil
+}
+
+// changeQuotas gives the owners quotas that are often full. Their oracle checks that a rejected write has no effect.
+func (s *swarm) changeQuotas(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
+	for sleepFor(ctx, durationBelow(rng, 10*time.Second)) {
+		change := client.QuotaChange{Prefix: workload.OwnerPrefix(rng.IntN(ownerClients)), Keys: new(1 + rng.Uint64N(10))}
+		if _, err := admin.SetQuota(context.WithoutCancel(ctx), change); err == nil {
+			s.active("quotas")
+		}
+	}
+}

@@ -1,0 +1,198 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/test/harness/disk"
+	"github.com/kvd-io/kvd/test/harness/schedule"
+	"github.com/kvd-io/kvd/test/harness/workload"
+)
+
+const (
+	noFaults  = "no-faults"
+	diskBytes = 128 << 20
+	// maxDrillRecovery allows for one failed election.
+	maxDrillRecovery = 5 * time.Second
+	maxStepDelay     = 600 * time.Millisecond
+)
+
+// faultGroups has the faults of each feature. A seed draws a subset of them.
+var faultGroups = map[string][]schedule.Fault{
+	"network-faults": {
+		schedule.Partition, schedule.OneWayPartition, schedule.FlappingPartition, schedule.SlowNetwork, schedule.LossyNetwork, schedule.ResetConns,
+	},
+	"process-faults": {
+		schedule.Crash, schedule.LongCrash, schedule.Restart, schedule.HandOver, schedule.BadDisk, schedule.SlowCPU,
+		schedule.CrashAll, schedule.RestartAll,
+	},
+	"clock-faults": {schedule.ClockJump, schedule.ClockStrobe},
+	"slow-disks":   SlowDiskFaults,
+	"disk-faults":  DiskFaults,
+	"membership":   MemberFaults,
+}
+
+var _ = registerFeatures(
+	feature{name: noFaults, percent: 15, constant: true},
+	withFaults(feature{name: "network-faults", percent: 75}),
+	withFaults(feature{name: "process-faults", percent: 75}),
+	withFaults(feature{name: "clock-faults", percent: 50}),
+	withFaults(feature{name: "slow-disks", percent: 50, excludes: []string{"bolt-log"}}),
+	withFaults(feature{name: "disk-faults", percent: 25}),
+	withFaults(feature{
+		name:    "membership",
+		percent: 35,
+		needs:   []string{"five-nodes"},
+		start:   func(s *swarm) { s.report(s.cluster.ensureOperator().SetHealAfter(s.deadline(recoverTimeout))) },
+	}),
+	feature{name: "step-delays", percent: 50, configure: delaySteps},
+	feature{
+		name:     "client-partitions",
+		percent:  35,
+		excludes: []string{noFaults},
+		start:    func(s *swarm) { s.duringFaults(s.partitionClients) },
+	},
+)
+
+// withFaults completes the feature of a group of faults.
+func withFaults(f feature) feature {
+	group := faultGroups[f.name]
+	f.excludes = append(f.excludes, noFaults)
+	for _, fault := range group {
+		f.paths = append(f.paths, "fault "+string(fault))
+	}
+	f.configure = func(s *swarm) {
+		rng := s.random(f.name)
+		for _, i := range rng.Perm(len(group))[rng.IntN(len(group)):] {
+			s.faults = append(s.faults, group[i])
+		}
+	}
+	return f
+}
+
+// drawSchedule prepares the faults that the features have chosen.
+func (s *swarm) drawSchedule() {
+	if s.has("membership") {
+		s.config.Joiners = 2
+	}
+	if s.has("disk-faults") && !s.makeDisks() {
+		s.faults = slices.DeleteFunc(s.faults, func(f schedule.Fault) bool { return slices.Contains(DiskFaults, f) })
+	}
+
+	rng := s.random("schedule")
+	config := schedule.Config{Nodes: s.config.Nodes, Joiners: s.config.Joiners, Duration: s.faultTime, Faults: s.faults}
+	// The drill measures the effect of one slow disk, so nothing else may delay its writes.
+	undisturbed := !slices.ContainsFunc([]string{"slow-network", "slow-syncs", "step-delays", "slot-moves", "client-partitions", "memory-pressure"}, s.has)
+	if rest, ok := config.AfterDrill(); ok && s.has("slow-disks") && undisturbed {
+		config = rest
+		s.drill = new(schedule.RandomDrill(rng))
+	}
+	s.schedule = schedule.Random(rng, config)
+}
+
+// makeDisks gives each node a disk that can lose power. It returns false if this host cannot do that.
+func (s *swarm) makeDisks() bool {
+	t := s.t
+	disks := make(map[string]*disk.Disk)
+	for i := range s.config.Nodes {
+		name := fmt.Sprintf("n%d", i+1)
+		d, err := disk.New(t.TempDir(), name, diskBytes)
+		if errors.Is(err, disk.ErrUnsupported) {
+			t.Logf("LEFT OUT: %v: %v", DiskFaults, err)
+			return false
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		t.Cleanup(func() {
+			if err := d.Close(); err != nil {
+				t.Error(err)
+			}
+		})
+		disks[name] = d
+	}
+	s.config.Disks = disks
+	return true
+}
+
+// playDrill checks that writes resume without waiting for a slow disk.
+func (s *swarm) playDrill(target schedule.Target) {
+	write, err := workload.AllShardsWriter(s.deadline(recoverTimeout), s.admin)
+	if err != nil {
+		s.report(err)
+		return
+	}
+
+	recovery, err := s.drill.Run(s.t.Context(), target, write)
+	s.report(err)
+	if recovery > maxDrillRecovery {
+		s.report(fmt.Errorf("%v: writes resumed after %v, want at most %v", s.drill, recovery, maxDrillRecovery))
+	}
+}
+
+// faultTarget applies faults to the cluster, and records those that had an effect.
+type faultTarget struct{ *swarm }
+
+func (s faultTarget) Begin(e schedule.Event) (func() error, error) {
+	began := time.Now()
+	end, err := s.cluster.Begin(e)
+	if err != nil {
+		return end, err
+	}
+
+	return func() error {
+		if end != nil {
+			if err := end(); err != nil {
+				return err
+			}
+		}
+		s.reached("fault " + string(e.Fault))
+		for name, group := range faultGroups {
+			if slices.Contains(group, e.Fault) {
+				s.activeSince(name, began)
+			}
+		}
+		return nil
+	}, nil
+}
+
+// delaySteps pauses transactions, slot moves and membership changes between their steps. Each step has its own odds.
+func delaySteps(s *swarm) {
+	s.config.OnTxnStep = func(_ string, step shard.TxnStep) {
+		oneIn := oneOf(s.random("step", step), 3, 10, 100)
+		if rand.IntN(oneIn) == 0 && sleepFor(s.disturbers.ctx, rand.N(maxStepDelay)) {
+			s.active("step-delays")
+		}
+	}
+}
+
+// partitionClients keeps some clients from some nodes for a while, which also leaves them with stale maps.
+func (s *swarm) partitionClients(ctx context.Context) {
+	rng := s.random("client-partitions")
+	for sleepFor(ctx, durationBelow(rng, 10*time.Second)) {
+		began := time.Now()
+		var links [][2]string
+		for _, host := range s.cluster.ClientHosts() {
+			for node := range s.config.Nodes {
+				if rng.IntN(3) == 0 {
+					links = append(links, [2]string{fmt.Sprintf("n%d", node+1), host})
+				}
+			}
+		}
+
+		for _, link := range links {
+			s.cluster.Net.Block(link[0], link[1])
+		}
+		sleepFor(ctx, durationBelow(rng, 10*time.Second))
+		for _, link := range links {
+			s.cluster.Net.Unblock(link[0], link[1])
+		}
+		s.activeSince("client-partitions", began)
+	}
+}

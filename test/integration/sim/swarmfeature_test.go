@@ -1,0 +1,152 @@
+package sim
+
+import (
+	"fmt"
+	"hash/fnv"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// feature is a workload, a setting or a kind of fault that a seed of TestFaults may draw.
+type feature struct {
+	name     string
+	percent  int      // of the seeds that draw it
+	needs    []string // features that it turns on too
+	excludes []string // features that cannot be in the same run
+	// constant is set if the feature is in effect for the whole run. Other features are active when a request is
+	// recorded under their name, or when they call swarm.active.
+	constant bool
+	// paths lists the rare paths that the feature reports with swarm.reached. A long run must reach all of them.
+	paths []string
+
+	configure func(s *swarm) // changes s.config or s.faults before the cluster starts
+	start     func(s *swarm) // starts clients, once the cluster is ready
+}
+
+var features = map[string]feature{}
+
+// registerFeatures adds features to the swarm. Each file calls it in a package-level declaration.
+func registerFeatures(added ...feature) bool {
+	for _, f := range added {
+		if _, exists := features[f.name]; exists {
+			panic("duplicate feature " + f.name)
+		}
+		features[f.name] = f
+	}
+	return true
+}
+
+func featureNames() []string { return slices.Sorted(maps.Keys(features)) }
+
+// withNeeds returns a feature and those that it needs.
+func withNeeds(name string) []string {
+	names := []string{name}
+	for _, needed := range features[name].needs {
+		names = append(names, withNeeds(needed)...)
+	}
+	return names
+}
+
+// compatible reports whether features can be in one run.
+func compatible(names []string) bool {
+	for _, name := range names {
+		if slices.ContainsFunc(features[name].excludes, func(excluded string) bool { return slices.Contains(names, excluded) }) {
+			return false
+		}
+	}
+	return true
+}
+
+// randomStream returns a generator for one purpose, so that removing a feature does not change what the others draw.
+func randomStream(seed uint64, purpose ...any) *rand.Rand {
+	hash := fnv.New64a()
+	fmt.Fprintln(hash, purpose...)
+	return rand.New(rand.NewPCG(seed, hash.Sum64()))
+}
+
+func oneOf[T any](rng *rand.Rand, choices ...T) T { return choices[rng.IntN(len(choices))] }
+
+// featureFilter narrows what seeds draw.
+type featureFilter struct{ exactly, with, without []string }
+
+func filterFromEnv(t *testing.T) featureFilter {
+	parse := func(variable string) []string {
+		names := strings.FieldsFunc(os.Getenv(variable), func(r rune) bool { return r == ',' || r == ' ' })
+		for _, name := range names {
+			if _, ok := features[name]; !ok {
+				t.Fatalf("%s: unknown feature %q; choose from %s", variable, name, strings.Join(featureNames(), ", "))
+			}
+		}
+		return names
+	}
+	return featureFilter{exactly: parse("FEATURES"), with: parse("WITH"), without: parse("WITHOUT")}
+}
+
+func (f featureFilter) narrows() bool { return len(f.exactly)+len(f.with)+len(f.without) > 0 }
+
+// draw returns the sorted features of a seed. It includes the preferred ones as far as the filter allows.
+func (f featureFilter) draw(seed uint64, preferred []string) (drawn []string) {
+	candidates := slices.Concat(f.with, f.exactly)
+	if len(f.exactly) == 0 {
+		random := slices.DeleteFunc(featureNames(), func(name string) bool {
+			return randomStream(seed, "draw", name).IntN(100) >= features[name].percent
+		})
+		randomStream(seed, "order").Shuffle(len(random), func(i, j int) { random[i], random[j] = random[j], random[i] })
+		// A seed without faults would rarely win against every kind of fault.
+		if i := slices.Index(random, noFaults); i > 0 {
+			random[0], random[i] = random[i], random[0]
+		}
+		candidates = slices.Concat(candidates, preferred, random)
+	}
+
+	for _, name := range candidates {
+		extended := slices.Concat(drawn, withNeeds(name))
+		if compatible(extended) && !slices.ContainsFunc(extended, func(name string) bool { return slices.Contains(f.without, name) }) {
+			drawn = extended
+		}
+	}
+	slices.Sort(drawn)
+	return slices.Compact(drawn)
+}
+
+// dealFeatures spreads all features over some runs, so that even a short test uses each of them.
+func dealFeatures(runs int) [][]string {
+	hands := make([][]string, runs)
+	hands[runs-1] = []string{noFaults}
+	for i, name := range featureNames() {
+		for offset := 0; offset < runs && name != noFaults; offset++ {
+			hand := &hands[(i+offset)%runs]
+			if extended := slices.Concat(*hand, withNeeds(name)); compatible(extended) {
+				*hand = extended
+				break
+			}
+		}
+	}
+	return hands
+}
+
+// TestDrawFeatures checks that the default runs use every feature, and that a printed configuration can be repeated and narrowed.
+func TestDrawFeatures(t *testing.T) {
+	dealt := slices.Concat(dealFeatures(defaultRuns)...)
+	for name, f := range features {
+		for _, mentioned := range slices.Concat([]string{name}, f.needs, f.excludes) {
+			if _, known := features[mentioned]; !known || !slices.Contains(dealt, mentioned) {
+				t.Errorf("feature %q is unknown, or in none of the default runs", mentioned)
+			}
+		}
+	}
+
+	for seed := range uint64(100) {
+		drawn := featureFilter{}.draw(seed, nil)
+		if got := (featureFilter{exactly: drawn}).draw(seed, nil); !slices.Equal(got, drawn) {
+			t.Errorf("seed %d repeats as %v, want %v", seed, got, drawn)
+		}
+		if got := (featureFilter{exactly: drawn, without: drawn[:1]}).draw(seed, nil); slices.Contains(got, drawn[0]) {
+			t.Errorf("seed %d narrows to %v, want no %s", seed, got, drawn[0])
+		}
+	}
+}

@@ -1,0 +1,179 @@
+package sim
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/shard"
+)
+
+// overlapWindow is the unit of virtual time in which two features must be active to count as overlapping.
+const overlapWindow = 2 * time.Second
+
+// rareMessages are log messages that prove that a rare path ran.
+var rareMessages = []string{
+	"installed a snapshot",
+	"log is behind the installed snapshot",
+	"deleted a replica that is no longer assigned",
+	"took ownership of slots",
+	"a log write is stalled",
+	"the disk is slow",
+	"wall clock is too far out of sync",
+	"released a history hold because it was not renewed",
+}
+
+// rareMetrics has, by path, the metric and label value that prove that it ran.
+var rareMetrics = map[string][2]string{
+	"intent committed after an inquiry":   {"kvd_txn_settled_total", "executed"},
+	"intent aborted after an inquiry":     {"kvd_txn_settled_total", "aborted"},
+	"transaction deduplicated":            {"kvd_txn_attempts_total", "repeated"},
+	"transaction yielded to an older one": {"kvd_txn_attempts_total", "died"},
+	"prepares in a shared round":          {"kvd_txn_prepares_total", "shared_round"},
+	"void log entry":                      {"kvd_fsm_void_entries_total", ""},
+	"log read from disk":                  {"kvd_log_reads_total", "disk"},
+	"rejection for lack of memory":        {"kvd_memory_rejected_total", ""},
+}
+
+// Rare states of replicas.
+const (
+	pathLeftovers       = "copy over leftovers"
+	pathLeaseCheckpoint = "lease checkpoint"
+)
+
+func (s *swarm) noteRareStates(leader *shard.Replica) {
+	for _, foreign := range leader.FSM().UnownedSlots() {
+		if foreign.Move != 0 {
+			s.active("slot-moves")
+		}
+		if foreign.Leftovers {
+			s.reached(pathLeftovers)
+		}
+	}
+	if leader.Leases().Clock() > 0 {
+		s.reached(pathLeaseCheckpoint)
+	}
+}
+
+func (s *swarm) noteRareMetrics(node string) {
+	families := s.cluster.gather(node)
+	for path, metric := range rareMetrics {
+		if sumMetric(families, metric[0], metric[1]) > 0 {
+			s.reached(path)
+		}
+	}
+}
+
+func (s *swarm) noteRareMessages() {
+	for i := range s.config.Nodes {
+		log, err := os.ReadFile(filepath.Join(s.config.Dir, fmt.Sprintf("n%d.log", i+1)))
+		s.report(err)
+		for _, message := range rareMessages {
+			if bytes.Contains(log, []byte(message)) {
+				s.reached(message)
+			}
+		}
+	}
+}
+
+// activity records what happened in one run. It is safe for concurrent use.
+type activity struct {
+	mu      sync.Mutex
+	windows map[int64]map[string]bool // active features
+	paths   map[string]bool
+}
+
+func newActivity() *activity {
+	return &activity{windows: make(map[int64]map[string]bool), paths: make(map[string]bool)}
+}
+
+// active notes that a feature is doing something now.
+func (a *activity) active(name string) { a.activeSince(name, time.Now()) }
+
+func (a *activity) activeSince(name string, since time.Time) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for window := since.UnixNano() / int64(overlapWindow); window <= time.Now().UnixNano()/int64(overlapWindow); window++ {
+		if a.windows[window] == nil {
+			a.windows[window] = make(map[string]bool)
+		}
+		a.windows[window][name] = true
+	}
+}
+
+// reached notes that a rare path ran.
+func (a *activity) reached(path string) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.paths[path] = true
+}
+
+// reach counts the runs in which each pair of features overlapped, and in which each rare path ran.
+type reach struct {
+	mu           sync.Mutex
+	pairs, paths map[string]int
+}
+
+func newReach() *reach {
+	r := &reach{pairs: make(map[string]int), paths: make(map[string]int)}
+	paths := slices.Concat(rareMessages, slices.Collect(maps.Keys(rareMetrics)), []string{pathLeftovers, pathLeaseCheckpoint})
+	for a, f := range features {
+		paths = append(paths, f.paths...)
+		for b := range features {
+			if a < b && compatible(slices.Concat(withNeeds(a), withNeeds(b))) {
+				r.pairs[a+"+"+b] = 0
+			}
+		}
+	}
+	for _, path := range paths {
+		r.paths[path] = 0
+	}
+	return r
+}
+
+func (r *reach) add(drawn []string, run *activity) {
+	overlapped := make(map[string]bool)
+	for _, window := range run.windows {
+		active := slices.DeleteFunc(slices.Clone(drawn), func(name string) bool { return !window[name] && !features[name].constant })
+		for i, b := range active {
+			for _, a := range active[:i] {
+				overlapped[a+"+"+b] = true
+			}
+		}
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for pair := range overlapped {
+		r.pairs[pair]++
+	}
+	for path := range run.paths {
+		r.paths[path]++
+	}
+}
+
+// report logs the reach. If complete is set, the test fails for each pair or path that no run reached.
+func (r *reach) report(t *testing.T, complete bool) {
+	for kind, counts := range map[string]map[string]int{"feature pairs": r.pairs, "rare paths": r.paths} {
+		var reached, missed []string
+		for _, name := range slices.Sorted(maps.Keys(counts)) {
+			if counts[name] == 0 {
+				missed = append(missed, name)
+			} else {
+				reached = append(reached, fmt.Sprintf("%s (%d)", name, counts[name]))
+			}
+		}
+
+		t.Logf("reached %d of %d %s: %s", len(reached), len(counts), kind, strings.Join(reached, ", "))
+		if complete && len(missed) > 0 {
+			t.Errorf("no run reached these %s: %s", kind, strings.Join(missed, ", "))
+		}
+	}
+}

@@ -1,0 +1,22 @@
+package main
+
+import "time"
+
+// swarmTest searches fresh seeds without knowing what the bug is.
+var swarmTest = testRun{
+	pkg:         "test/integration/sim",
+	pattern:     "^TestFaults$",
+	wantMessage: "violation: ",
+	searchTime:  10 * time.Minute,
+	env:         []string{"SEEDS=", "LIFE="},
+}
+
+// swarmBugs names the released bugs that the swarm must find, in addition to their regression tests.
+var swarmBugs = []string{
+	"floor-update-aborts",
+	"one-shard-not-validated",
+	"read-below-commit",
+	"range-slot-not-checked",
+	"rejected-branch-commits",
+	"expired-record-rejects",
+}
