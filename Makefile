@@ -72,8 +72,8 @@ test-all: ## run both "make test" and "make test-heavy"
 cover: ## print the statement coverage of "make test" and "make test-all" by package
 	@scripts/cover.sh
 
-# Each part is a target that ends within an hour.
-PARTS ?= test-all race soak-virtual soak etcd-suite etcd-common etcd-robustness consul-suite zookeeper-suite kubernetes-suite kubernetes \
+# Each part is a target that takes up to about an hour.
+PARTS ?= test-all race swarm soak etcd-suite etcd-common etcd-robustness consul-suite zookeeper-suite kubernetes-suite kubernetes \
 	test-chart zookeeper-apps slow-nodes test-memory s3-suite test-patroni test-browser test-deploy planted-bugs
 
 .PHONY: long
@@ -120,9 +120,16 @@ soak = sum=$$(mktemp); trap 'rm -f "$$sum"' EXIT; status=0; \
 soak: ## run the fault injection tests for DURATION=2m, then again with each earlier release
 	@$(call soak,./test/e2e/faults)
 
-.PHONY: soak-virtual
-soak-virtual: ## run the fault injection tests in virtual time
+.PHONY: swarm soak-virtual
+swarm: DURATION = $(if $(SHORT),2m,60m)
+swarm: ## run the swarm test on fresh seeds for DURATION=2m; SHORT= runs it for an hour
 	@$(call soak,./test/integration/sim)
+
+soak-virtual: swarm
+
+.PHONY: swarm-bugs
+swarm-bugs: ## check that the swarm finds released bugs from fresh seeds; BUGS="NAME ..." selects a subset
+	@go run ./test/plantedbugs -swarm $(BUGS)
 
 .PHONY: test-memory
 test-memory: ## check that careless clients cannot drive a node out of memory; SHORT= runs all cases (Linux)

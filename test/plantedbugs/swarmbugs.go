@@ -19,4 +19,11 @@ var swarmBugs = []string{
 	"range-slot-not-checked",
 	"rejected-branch-commits",
 	"expired-record-rejects",
+	"moved-keys-twice",
+	"stale-pages-lose-keys",
+	"pages-mix-snapshots",
+	"stale-range-torn",
+	"watch-skips-deletion",
+	"range-sees-loop-writes",
+	"gone-lease-returns",
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -317,6 +318,7 @@ func (w *Locks) Check(ctx context.Context, cl *client.Client) error {
 		return errors.Join(wrong, err)
 	}
 	held, err := cl.Locks(ctx)
+	held = slices.DeleteFunc(held, func(l client.LockState) bool { return !strings.HasPrefix(l.Name, "lock/") }) // of other workloads
 	if err == nil && len(held) > 0 {
 		err = fmt.Errorf("locks are held without leases: %+v", held)
 	}

@@ -89,7 +89,7 @@ func (w *ownerWriter) deletePrefix() ownedWrite {
 	}
 }
 
-// transact writes some keys, and then reads others, which must include its own writes.
+// transact writes some keys, and then reads others, which must include its own writes from before the loop.
 func (w *ownerWriter) transact() ownedWrite {
 	written := w.someKeys(w.rng, 2+w.rng.IntN(3))
 	deleted := written[:w.rng.IntN(2)]
@@ -105,15 +105,20 @@ func (w *ownerWriter) transact() ownedWrite {
 		for _, key := range deleted {
 			err = errors.Join(err, tx.Delete(key))
 		}
-		for _, key := range written {
-			err = errors.Join(err, tx.Put(key, w.value))
+		putAll := func(value []byte) {
+			for _, key := range written {
+				err = errors.Join(err, tx.Put(key, value))
+			}
 		}
+		putAll(nil)
 
 		seen = nil
 		for kv, rangeErr := range tx.Range(client.Prefix(prefix)) {
 			err = errors.Join(err, rangeErr)
 			seen = append(seen, describeKVs(client.KeyValue{Key: kv.Key, Value: kv.Value}))
+			putAll(w.value)
 		}
+		putAll(w.value)
 		return err
 	}
 
@@ -131,6 +136,9 @@ func (w *ownerWriter) transact() ownedWrite {
 				keys.put(key, w.value, revision)
 			}
 			for _, kv := range keys.pick(w.keysIn(prefix)) {
+				if slices.Contains(written, kv.Key) {
+					kv.Value = nil
+				}
 				results = append(results, describeKVs(client.KeyValue{Key: kv.Key, Value: kv.Value}))
 			}
 			return results

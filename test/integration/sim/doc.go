@@ -13,7 +13,8 @@
 //		...
 //	})
 //
-// TestFaults is the largest test here. Clients make calls while random faults occur, and checkers then decide whether
-// all results were allowed. In virtual time, a process cannot be suspended and a disk cannot hang, because time would
-// stop in the whole bubble. Package faults tests that with real processes.
+// TestFaults is the swarm test: each seed draws its own workloads, settings and faults, and checkers decide whether all
+// results were allowed. To add a feature to it, call registerFeatures in a new swarm*_test.go file. In virtual time, a
+// process cannot be suspended and a disk cannot hang, because time would stop in the whole bubble. Package faults tests
+// that with real processes.
 package sim

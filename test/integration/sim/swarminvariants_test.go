@@ -127,7 +127,11 @@ func (s *swarm) checkNoLeases() {
 		if len(leases) > 0 {
 			return fmt.Errorf("leases are left behind: %+v", leases)
 		}
-		return err
+		locks, locksErr := s.admin.Locks(s.deadline(recoverTimeout))
+		if len(locks) > 0 {
+			return fmt.Errorf("locks are left behind: %+v", locks)
+		}
+		return errors.Join(err, locksErr)
 	}))
 }
 

@@ -1,0 +1,38 @@
+package main
+
+// readBugs return wrong results where reads meet slot moves, snapshots or transactions.
+var readBugs = []bug{
+	{"moved-keys-twice", "A range at a revision does not list its slots, so a lagging follower returns moved keys too.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestPastRangeOnLaggingFollower$"}, []edit{{"client", `
+			- slotsHaveMoved := req.Header.Layouts != 0
+			+ slotsHaveMoved := req.Header.Layouts != 0 && (!BUG || req.Stale || f.preferReplica)`}}},
+	{"stale-pages-lose-keys", "Later pages of a stale range read moved slots at the revision of their destination.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStalePagesKeepMovedKeys$"}, []edit{{"client", `
+			+ if rev := s.revisions[g.shard.ID]; BUG && rev != 0 { return rev }
+			  wholeShard := g.table != nil && g.slots == nil`}}},
+	{"pages-mix-snapshots", "AtRevision overrides a page token on shards that the token does not name.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestPageTokenOverridesAtRevision$"}, []edit{{"client", `
+			  revisions = tok.revisions
+			- o.AtRevision = 0
+			+ if !BUG { o.AtRevision = 0 }`}}},
+	{"stale-range-torn", "A stale range reads at a revision below which a prepared transaction may still commit.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStalePagesShowWholeTransactions$"}, []edit{{"server/internal/grpcapi", `
+			+ if BUG { return rev }
+			  if prepared := r.FSM().Intents().Conflicting(keys, rev); len(prepared) > 0 {`}}},
+	{"watch-skips-deletion", "After a move, a watch from the compacted revision misses the deletions at that revision.",
+		testRun{pkg: "store", pattern: "^TestModel$"}, []edit{{"store", `
+			+ if BUG { return s.CompactedRevision }
+			  return s.CompactedRevision + 1`}}},
+	{"false-freshness", "Heartbeats omit the commands in a snapshot, so a lagging follower reports old data as fresh.",
+		testRun{pkg: "shard/consensus", pattern: "^TestHeartbeatsCoverTheSnapshot$"}, []edit{{"shard/consensus", `
+			+ if BUG { return index, time.Since(proved) }
+			  return max(index, h.group.cfg.Store.AppliedIndex()), time.Since(proved)`}}},
+	{"range-sees-loop-writes", "Tx.Range shows some of the writes that are made in its loop.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTxRangeIgnoresWritesInLoop$"}, []edit{{"client", `
+			  m.ownWrites[key] = tx.writes[key]
+			+ if BUG { m.ownWrites = tx.writes }`}}},
+	{"gone-lease-returns", "A lease is reported gone before its expiry commits.",
+		testRun{pkg: "shard/leases", pattern: "^TestRenewalBeforeExpiryCommits$"}, []edit{{"shard/leases", `
+			  if l := t.leases[id]; l != nil && l.expiring {
+			+ if BUG { all[i] = 0; continue }`}}},
+}
