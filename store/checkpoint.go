@@ -141,7 +141,7 @@ func (s *Store) backgroundLoop() {
 	defer idle.Stop()
 	rested := time.NewTimer(0)
 	defer rested.Stop()
-	seen := s.AppliedIndex()
+	seen, lastCheckpoint := s.AppliedIndex(), startStopwatch()
 	for {
 		quiet, dropping := false, false
 		select {
@@ -160,7 +160,7 @@ func (s *Store) backgroundLoop() {
 			}
 			dropping = true
 		case <-idle.C:
-			quiet = s.AppliedIndex() == seen
+			quiet = s.AppliedIndex() == seen && !s.defersIdleCheckpoint(lastCheckpoint)
 			if s.rewrite.waitsForSpace {
 				s.considerRewrite()
 			}
@@ -181,6 +181,7 @@ func (s *Store) backgroundLoop() {
 				idle.Reset(spaceCheckInterval)
 				continue
 			}
+			lastCheckpoint = startStopwatch()
 			rested.Reset(pauseFactor * worked)
 			s.considerRewrite()
 		}
@@ -197,8 +198,11 @@ func (s *Store) backgroundLoop() {
 // needsCheckpoint reports whether some entries are only in the log and in memory, the data file was removed,
 // or it has an older format than requested.
 func (s *Store) needsCheckpoint() bool {
-	return s.AppliedIndex() != s.durableMeta.Load().Index || s.pathState.lost.Load() ||
-		s.view.Load().file.format.Load() < s.wantedFormat.Load()
+	return s.AppliedIndex() != s.durableMeta.Load().Index || s.fileIsOutdated()
+}
+
+func (s *Store) fileIsOutdated() bool {
+	return s.pathState.lost.Load() || s.view.Load().file.format.Load() < s.wantedFormat.Load()
 }
 
 // stillNeedsCheckpoint is like needsCheckpoint. If it returns false, the background goroutine may stop its timer,

@@ -34,6 +34,18 @@ func (s *Store) checkpointDue(v *view) bool {
 	return max(size, s.budgetUsage.logBytes.Load()) >= limit
 }
 
+// defersIdleCheckpoint reports whether the store is only being followed. A backup or a watch closes a revision every few
+// seconds. Such an entry takes a few bytes in the log, whereas a checkpoint for it would sync several pages.
+func (s *Store) defersIdleCheckpoint(lastCheckpoint stopwatch) bool {
+	if lastCheckpoint.elapsed() >= maxAmortizeTime || s.fileIsOutdated() || s.config.Budget.lowSpace.Load() {
+		return false
+	}
+
+	active, state := s.view.Load().active, s.publishedState.Load()
+	changesData := active.versionCount.Load() > 0 || state.CompactedRevision > s.compactedByCheckpoint.Load()
+	return state.MaxClosedRevision > active.base.closed && !changesData
+}
+
 // historyDroppable reports whether at least half of the history in the file can be dropped. Only a checkpoint drops
 // history, and a store with few writes might not write one for a long time.
 func (s *Store) historyDroppable() bool {

@@ -63,6 +63,7 @@ func (e *keyEntry) visibleVersion(at, index uint64) *version {
 type memtableBase struct {
 	index    uint64 // applied index
 	revision uint64 // last applied revision
+	closed   uint64 // State.MaxClosedRevision
 }
 
 // memtable holds what was applied since the last checkpoint. It has a hash index for single keys, and a tree for ranges.
@@ -103,7 +104,7 @@ type memtable struct {
 func newMemtable(seed maphash.Seed, on State) *memtable {
 	return &memtable{
 		seed:   seed,
-		base:   memtableBase{index: on.AppliedIndex, revision: on.Revision},
+		base:   memtableBase{index: on.AppliedIndex, revision: on.Revision, closed: on.MaxClosedRevision},
 		age:    startStopwatch(),
 		byHash: make(map[uint64]*keyEntry),
 	}
