@@ -30,7 +30,7 @@ type collector struct {
 	hasLeader                                   *prometheus.Desc
 	prepared, decided, latches, waiting         *prometheus.Desc
 	inDoubt                                     *prometheus.Desc
-	leases, locks                               *prometheus.Desc
+	leases, expired, locks                      *prometheus.Desc
 	spareVoters, bytesBehind, load              *prometheus.Desc
 	planOpen, planOldest, nodes, fullQuotas     *prometheus.Desc
 	archiveAge, drillAge, mirrorBehind, history *prometheus.Desc
@@ -65,6 +65,7 @@ func newCollector(n *Node) *collector {
 		latches:     desc("kvd_txn_latches", "Latches held or awaited on the shard's leader."),
 		waiting:     desc("kvd_txn_waiting", "Latches awaited on the shard's leader."),
 		leases:      desc("kvd_leases", "Leases whose owner slot belongs to the shard."),
+		expired:     desc("kvd_leases_expired_total", "Leases and sessions, of any API, that this node expired as the shard's leader."),
 		locks:       desc("kvd_lock_tickets", "Holders and waiters of the shard's locks."),
 		epoch:       labelled("kvd_map_epoch", "Epoch of the cluster map."),
 		shards:      labelled("kvd_map_shards", "Shards in the cluster map, including the meta shard. Each has one leader."),
@@ -95,7 +96,7 @@ func (c *collector) Describe(to chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		c.leader, c.hasLeader, c.term, c.applied, c.committed, c.revision, c.queueGroups, c.queueBytes, c.staleness,
 		c.epoch, c.shards, c.mapNodes,
-		c.prepared, c.inDoubt, c.decided, c.latches, c.waiting, c.leases, c.locks,
+		c.prepared, c.inDoubt, c.decided, c.latches, c.waiting, c.leases, c.expired, c.locks,
 		c.spareVoters, c.bytesBehind, c.load, c.planOpen, c.planOldest, c.nodes, c.fullQuotas,
 		c.archiveAge, c.drillAge, c.mirrorBehind, c.history,
 	} {
@@ -114,6 +115,7 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 	gauge(c.mapNodes, float64(len(m.Nodes)))
 	for _, r := range c.replicas.all() {
 		c.collectReplica(r, gauge)
+		to <- prometheus.MustNewConstMetric(c.expired, prometheus.CounterValue, float64(r.Lessor().Expired()), strconv.FormatUint(uint64(r.ID()), 10))
 		if r.ID() == MetaShard {
 			c.collectArchives(r, gauge)
 		}

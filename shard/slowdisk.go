@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/loglimit"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/shard/latency"
@@ -34,6 +35,10 @@ const (
 	// slowTransferTimeout is long because Raft first has to finish its current write to the slow disk. The shard accepts
 	// writes until the transfer begins.
 	slowTransferTimeout = 10 * time.Second
+	// maxTransferBackoff is the longest time between two offers of a leadership that no node has accepted.
+	maxTransferBackoff = 8 * time.Second
+	// transferLogInterval is how often such failures are logged, for all shards together.
+	transferLogInterval = time.Minute
 )
 
 // slowDisk moves leaderships to other nodes while the disk of this node is much slower than theirs. As a follower the
@@ -58,6 +63,8 @@ type slowDisk struct {
 
 	transferring sync.Map // shards for which transfer runs; it may wait for the disk
 	electing     sync.Map // shards for which electSuccessor runs
+	backoffs     sync.Map // time.Duration by shard: the backoff after its last failed transfer
+	transferLog  loglimit.Limiter
 }
 
 func newSlowDisk(n *Node) *slowDisk {
@@ -73,6 +80,10 @@ func newSlowDisk(n *Node) *slowDisk {
 		}
 		return 1
 	}))
+	n.cfg.Registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
+		Name: "kvd_cpu_wait_seconds_total",
+		Help: "Lower bound of the time that the node was ready to run but waited for a CPU, measured by how late its timers are.",
+	}, func() float64 { return s.writeLatency.CPUWait.Total().Seconds() }))
 	return s
 }
 
@@ -88,7 +99,8 @@ func (s *slowDisk) run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-stallTick.C:
+		case due := <-stallTick.C:
+			s.writeLatency.CPUWait.Observe(due)
 			for _, r := range s.replicas.all() {
 				if !r.Group().Leading() || !r.Group().MustStepDown() {
 					continue
@@ -110,11 +122,13 @@ func (s *slowDisk) run(ctx context.Context) {
 
 // chooseTransfers updates the state, and returns the leaderships that should move, with the nodes that should get them.
 func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
-	var running time.Duration
+	var running, onDisk time.Duration
 	for _, r := range s.replicas.all() {
 		running = max(running, r.Log().WriteElapsed())
+		onDisk = max(onDisk, r.Log().DiskElapsed())
 	}
-	own := s.writeLatency.Summary(running)
+	own := s.writeLatency.Summary(onDisk)
+	own.Longest = max(own.Longest, running)
 	peers := map[string]latency.Summary{s.node: own}
 	longestWrite := func(node string) time.Duration { return peers[node].Longest }
 	faster, leads := make(map[*Replica][]string), false
@@ -145,6 +159,7 @@ func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
 			describeWrites(own)))
 		return nil
 	case s.probation == 0:
+		s.backoffs.Clear()
 		s.probation = probationMin
 		if !s.probationEnd.IsZero() && now.Sub(s.probationEnd) < probationMax {
 			s.probation = backoff.Policy{Min: probationMin, Max: probationMax}.Next(s.previousProbation)
@@ -211,23 +226,30 @@ func (s *slowDisk) electSuccessor(ctx context.Context, r *Replica) {
 	_ = notify.Pause(ctx, electionRequestInterval) // nobody may be elected: ask again, but not at once
 }
 
-// transfer hands a shard to the first of some nodes that takes it.
+// transfer hands a shard to the first of some nodes that takes it. If none does, it backs off before it returns.
 func (s *slowDisk) transfer(ctx context.Context, r *Replica, to []string) {
 	defer s.transferring.Delete(r.ID())
-	ctx, cancel := context.WithTimeout(ctx, slowTransferTimeout)
+	attempt, cancel := context.WithTimeout(ctx, slowTransferTimeout)
 	defer cancel()
 	var errs error
 	for _, node := range to {
-		_, _, err := s.askLogEnd(ctx, node, r.ID()) // fails if that node declines leadership
+		_, _, err := s.askLogEnd(attempt, node, r.ID()) // fails if that node declines leadership
 		if err == nil {
-			err = r.Group().TransferToNode(ctx, node)
+			err = r.Group().TransferToNode(attempt, node)
 		}
 		if err == nil || !r.Group().Leading() {
 			return
 		}
 		errs = errors.Join(errs, err)
 	}
-	s.logger.Info("could not move leadership off the slow disk yet", "shard", r.ID(), "to", to, "error", errs)
+
+	if suppressed, ok := s.transferLog.Allow(time.Now(), transferLogInterval); ok {
+		s.logger.Info("could not move leadership off the slow disk yet", "shard", r.ID(), "to", to, "attempts", suppressed+1, "error", errs)
+	}
+	previous, _ := s.backoffs.LoadOrStore(r.ID(), time.Duration(0))
+	pause := backoff.Policy{Min: slowDiskInterval / 2, Max: maxTransferBackoff}.Next(previous.(time.Duration))
+	s.backoffs.Store(r.ID(), pause)
+	_ = notify.Pause(ctx, pause)
 }
 
 func (s *slowDisk) setProblem(problem string) {

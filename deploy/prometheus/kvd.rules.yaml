@@ -40,18 +40,22 @@ groups:
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdallnodesdown
 
       # Batch carries most requests from kvd clients. Range scans are excluded because they can legitimately be slow. Per-shard
-      # proposal latency reveals slow writes even if the workload is mostly reads or most shards are fast.
+      # proposal latency reveals slow writes even if the workload is mostly reads or most shards are fast. Unavailable is no
+      # failure for kvd clients, which follow redirects. Gateways count final outcomes, by API so that a busy one hides no other.
       - alert: KvdCallsFail
         expr: |
           sum by (cluster) (rate(kvd_request_duration_seconds_count{method=~"Batch|Get|Put|Delete|Txn|etcd.+", code=~"DeadlineExceeded|Unknown|Internal|DataLoss"}[2m]))
             / sum by (cluster) (rate(kvd_request_duration_seconds_count{method=~"Batch|Get|Put|Delete|Txn|etcd.+"}[2m])) > 0.05
           or histogram_quantile(0.95, sum by (cluster, le) (rate(kvd_request_duration_seconds_bucket{method=~"Batch|Get|Put|Delete|Txn"}[2m]))) > 1
           or max by (cluster) (histogram_quantile(0.5, sum by (cluster, shard, le) (rate(kvd_shard_proposal_seconds_bucket[2m])))) > 1
+          or sum by (cluster, api) (rate(kvd_gateway_requests_total{outcome="failed"}[2m]))
+            / sum by (cluster, api) (rate(kvd_gateway_requests_total[2m])) > 0.05
+          or histogram_quantile(0.95, sum by (cluster, api, le) (rate(kvd_gateway_request_duration_seconds_bucket[2m]))) > 1
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: High request error rate or latency
-          description: "More than 5% of requests are failing or taking over 1s, or a shard's median write latency is above 1s. Run `kvctl top` to see where requests are waiting."
+          description: "More than 5% of {{ with $labels.api }}{{ . }} {{ end }}requests are failing or taking over 1s, or a shard's median write latency is above 1s. Run `kvctl top` to see where requests are waiting."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdcallsfail
 
       - alert: KvdDiskNearlyFull
@@ -146,11 +150,12 @@ groups:
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdreplicastale
 
       # kvd_disk_slow is 1 while a node avoids leadership because its disk is slow, or has no faster peer to transfer it to.
-      # Older releases do not export it, so the rule also checks the mean write latency. A percentile would hide a few slow
-      # writes among the many fast ones that preceded them.
+      # Older releases do not export it, so the rule also checks the mean write latency, unless CPU starvation inflates it.
+      # A percentile would hide a few slow writes among the many fast ones that preceded them.
       - alert: KvdDiskSlow
         expr: |
           sum by (cluster, instance) (rate(kvd_log_append_seconds_sum[2m])) / sum by (cluster, instance) (rate(kvd_log_append_seconds_count[2m])) > 0.1
+            unless on (cluster, instance) rate(kvd_cpu_wait_seconds_total[2m]) > 0.25
             or max by (cluster, instance) (kvd_disk_slow) == 1
         for: 5m
         labels: {severity: warning}
@@ -158,6 +163,15 @@ groups:
           summary: High disk write latency
           description: "Raft log writes on {{ $labels.instance }} are slow. Run `kvctl check disk` to measure the disk, and `kvctl status` to see the current leaders."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvddiskslow
+
+      - alert: KvdCPUStarved
+        expr: rate(kvd_cpu_wait_seconds_total[2m]) > 0.25
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node is starved of CPU
+          description: "{{ $labels.instance }} waits for a CPU {{ $value | humanizePercentage }} of the time. Raise its CPU limit or reduce the load on its host."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdcpustarved
 
       # A shard rejects writes when its queue reaches 16 MiB.
       - alert: KvdWritesQueue

@@ -63,6 +63,7 @@ var recordedMetrics = []recordedMetric{
 	{name: "kvd_txn_wait_seconds", kind: kindBuckets, upperBounds: []float64{0.8192}},
 	{name: "kvd_move_wait_seconds", kind: kindBuckets, upperBounds: []float64{0.8192}},
 	{name: "process_cpu_seconds_total", kind: kindIncrease},
+	{name: "kvd_cpu_wait_seconds_total", kind: kindIncrease},
 	{name: "process_resident_memory_bytes", kind: kindSum},
 	{name: "kvd_memory_budget_bytes", kind: kindSum},
 	{name: "kvd_memory_used_bytes", kind: kindSum},

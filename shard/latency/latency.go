@@ -26,6 +26,9 @@ const (
 
 // Window has the writes of the last ten seconds. It is safe for concurrent use, and its zero value is ready.
 type Window struct {
+	// CPUWait is measured only for the node's own writes.
+	CPUWait CPUWait
+
 	mu       sync.Mutex            // guards the fields below
 	started  time.Time             // at the first write
 	buckets  [windowSeconds]bucket // by second since started, modulo windowSeconds
@@ -41,7 +44,12 @@ type bucket struct {
 }
 
 // Record adds a write that has just ended.
-func (w *Window) Record(took time.Duration) {
+func (w *Window) Record(took time.Duration) { w.RecordWithCPUWait(took, 0) }
+
+// RecordWithCPUWait is like Record for a write during which the process waited for the CPU. That time does not make the disk
+// slow. It still counts toward Summary.Longest, from which timeouts are derived.
+func (w *Window) RecordWithCPUWait(elapsed, cpuWait time.Duration) {
+	took := max(elapsed-cpuWait, 0)
 	now := time.Now()
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -56,7 +64,7 @@ func (w *Window) Record(took time.Duration) {
 	w.last = took
 	b.Writes++
 	b.total += took
-	b.Longest = max(b.Longest, took)
+	b.Longest = max(b.Longest, elapsed)
 	if took < timing.SlowWrite {
 		return
 	}

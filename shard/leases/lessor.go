@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
@@ -77,6 +78,7 @@ type Lessor struct {
 	timers  *timers
 	cleaner *cleaner
 	pending pendingAttachments
+	expired atomic.Uint64
 
 	checkpointRequests chan chan error // from Checkpoint to writeCheckpoints
 }
@@ -123,6 +125,9 @@ func (l *Lessor) OnSlotsMoved() {
 	l.timers.onSlotsMoved()
 	notify.Wake(l.cleaner.wake) // leases that have arrived may have ended, with keys left to delete
 }
+
+// Expired returns how many leases this replica has expired as the leader.
+func (l *Lessor) Expired() uint64 { return l.expired.Load() }
 
 // TimeLeft returns the time until a lease expires, or 0 if it has ended. Only the result of a leader is current.
 func (l *Lessor) TimeLeft(lease uint64) time.Duration { return l.timers.timeLeft(lease) }
@@ -208,7 +213,10 @@ func (l *Lessor) endLeases(ctx context.Context, term uint64) {
 		if err != nil {
 			l.logger.Debug("failed to revoke expired leases; will retry", "leases", len(ids), "error", err)
 		}
-		l.timers.retryExpired(ids)
+		// Count the leases that are gone, because some may be blocked, and are proposed again.
+		if remaining := l.timers.retryExpired(ids); err == nil {
+			l.expired.Add(uint64(len(ids) - remaining))
+		}
 		if !all {
 			return // try again with the next tick
 		}

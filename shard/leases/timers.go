@@ -375,7 +375,7 @@ func (t *timers) takeExpired() (ids []uint64, layout uint64) {
 
 // retryExpired is called after the end of leases was proposed. If some have not ended, takeExpired will return them
 // once more.
-func (t *timers) retryExpired(ids []uint64) {
+func (t *timers) retryExpired(ids []uint64) (remaining int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, id := range ids {
@@ -385,8 +385,10 @@ func (t *timers) retryExpired(ids []uint64) {
 			l.checkAt = t.now()
 			heap.Push(&t.due, l)
 			t.restartClock()
+			remaining++
 		}
 	}
+	return remaining
 }
 
 // elapsedDelays returns the delays that are over, sorted by the names of their locks.

@@ -10,18 +10,30 @@ import (
 
 // writeWatch detects whether a write is overdue, and records whether one has failed.
 type writeWatch struct {
-	createdAt  time.Time
-	stallAfter time.Duration
-	latency    *latency.Window
-	writeBegan atomic.Int64 // when the running append or vote began, in ns after createdAt, plus 1; 0: none runs
-	failure    atomic.Pointer[error]
+	createdAt     time.Time
+	stallAfter    time.Duration
+	latency       *latency.Window
+	writeBegan    atomic.Int64 // when the running append or vote began, in ns after createdAt, plus 1; 0: none runs
+	cpuWaitBefore atomic.Int64 // latency.CPUWait.Total when it began
+	failure       atomic.Pointer[error]
 }
 
-func (w *writeWatch) begin() { w.writeBegan.Store(int64(time.Since(w.createdAt)) + 1) }
+func (w *writeWatch) begin() {
+	w.latency.CPUWait.BeginWrite()
+	w.cpuWaitBefore.Store(int64(w.latency.CPUWait.Total()))
+	w.writeBegan.Store(int64(time.Since(w.createdAt)) + 1)
+}
 
 func (w *writeWatch) end() {
-	w.latency.Record(w.elapsed())
+	w.latency.RecordWithCPUWait(w.elapsed(), w.cpuWait())
 	w.writeBegan.Store(0)
+	w.latency.CPUWait.EndWrite()
+}
+
+// cpuWait returns how long the process has waited for the CPU since the last write began.
+func (w *writeWatch) cpuWait() time.Duration {
+	before := time.Duration(w.cpuWaitBefore.Load())
+	return w.latency.CPUWait.Total() - before
 }
 
 // elapsed returns the duration of the running write so far; 0: none runs.
@@ -48,6 +60,11 @@ func (l *Log) Stalled() bool {
 
 // WriteElapsed returns for how long the running write has taken so far; 0: none runs.
 func (l *Log) WriteElapsed() time.Duration { return l.writeWatch.elapsed() }
+
+// DiskElapsed is WriteElapsed without the time that the process has waited for the CPU.
+func (l *Log) DiskElapsed() time.Duration {
+	return max(l.writeWatch.elapsed()-l.writeWatch.cpuWait(), 0)
+}
 
 // LongestWrite returns how long the longest recent write to the logs of this node took, or has taken so far.
 func (l *Log) LongestWrite() time.Duration {

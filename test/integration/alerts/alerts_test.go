@@ -135,6 +135,17 @@ var thresholds = []struct {
 		`kvd_request_duration_seconds_bucket{method="Batch",le="+Inf"}`:   "0+100x",
 	}},
 	{"KvdCallsFail", map[string]string{"kvd_shard_proposal_seconds_bucket": "0+1x"}},
+	{"KvdCallsFail", map[string]string{
+		`kvd_gateway_requests_total{api="etcd",outcome="ok"}`:       "0+9000x",
+		`kvd_gateway_requests_total{api="consul",outcome="ok"}`:     "0+90x",
+		`kvd_gateway_requests_total{api="consul",outcome="failed"}`: "0+10x",
+	}},
+	{"KvdCallsFail", map[string]string{"kvd_gateway_request_duration_seconds_bucket": "0+1x"}},
+	{"KvdCPUStarved", map[string]string{
+		"kvd_cpu_wait_seconds_total":   "0+20x",
+		"kvd_log_append_seconds_sum":   "0+10x",
+		"kvd_log_append_seconds_count": "0+50x",
+	}},
 	{"KvdWritesQueue", map[string]string{"kvd_shard_queue_bytes": "15e6+0x"}},
 	{"KvdCheckpointsSlow", map[string]string{"kvd_store_memtable_share": "1+0x"}},
 	{"KvdLogGrows", map[string]string{"kvd_nodelog_segments": "9+0x", "kvd_nodelog_bytes": "1e9+0x"}},

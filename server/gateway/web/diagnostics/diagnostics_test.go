@@ -79,6 +79,7 @@ func TestFindings(t *testing.T) {
 		"KvdLeadersChange":   {withFigure("kvd_shard_leaderships_total", 1), "180 leader changes"},
 		"KvdReplicaStale":    {withFigure("kvd_shard_staleness_seconds", 200), "n2: 3 minutes behind"},
 		"KvdDiskSlow":        {func(c *Cluster) { c.Health.Status.Nodes[1].Slow = "the disk is slow" }, "n2: the disk is slow"},
+		"KvdCPUStarved":      {withFigure("kvd_cpu_wait_seconds_total", 5), "n2: waits for a CPU 50%"},
 		"KvdWritesQueue":     {withFigure("kvd_shard_queue_bytes", 13<<20), "n2: 13 MiB"},
 		"KvdCheckpointsSlow": {withFigure("kvd_store_memtable_share", 0.81), "n2: memtables are 81% full"},
 		"KvdLogGrows": {withSamples(constantSamples("n2", map[string]float32{"kvd_nodelog_segments": 9, "kvd_nodelog_bytes": 4, "kvd_nodelog_live_bytes": 1})),

@@ -113,6 +113,11 @@ var alertRules = map[string]func(c *Cluster) []string{
 		}
 		return found
 	},
+	"KvdCPUStarved": forEachNode(func(n *nodeSamples) string {
+		const period = 2 * time.Minute
+		share := n.sumOfIncreases("kvd_cpu_wait_seconds_total", period) / period.Seconds()
+		return n.findingIf(share > 0.25, "waits for a CPU %.0f%% of the time", 100*share)
+	}),
 	"KvdWritesQueue": forEachNode(func(n *nodeSamples) string {
 		return n.findingIf(n.holdsThroughout("kvd_shard_queue_bytes", 30*time.Second, magnitudeAbove(12<<20)), "%.0f MiB queued",
 			n.lastValue("kvd_shard_queue_bytes")/mib)
