@@ -113,6 +113,13 @@ func TestLimits(t *testing.T) {
 		}
 	}
 
+	for size, want := range map[int]string{100 << 10: "400", 4 << 20: "413"} {
+		got, _ := sendHTTP(t, n.HTTPAddr(), "POST /v1/txn", token, `{"`+strings.Repeat("x", size)+`": 1}`)
+		if !strings.HasPrefix(got, want) || len(got) > 10<<10 {
+			t.Errorf("a field name of %d bytes: got %.100q (%d bytes), want a short %s", size, got, len(got), want)
+		}
+	}
+
 	kv, etcd := kvdpb.NewKVClient(dial(t, n.ClientAddr())), dial(t, n.EtcdAddrs()[0])
 	for sent, want := range map[string]codes.Code{"invalid": codes.Unauthenticated, token: codes.InvalidArgument} {
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "authorization", sent)

@@ -18,6 +18,12 @@ const (
 	jsonMemberBytes  = 64
 )
 
+// maxJSONStringBytes fits the largest value in base64. A decoder copies a string several times, and more often to quote it in an error.
+const maxJSONStringBytes = 3 << 20
+
+// TruncateError shortens an error message, which may quote a large request. Error responses are not charged to the budget.
+func TruncateError(message string) string { return fmt.Sprintf("%.8192s", message) }
+
 // Authenticator is a node that checks credentials without a request to the cluster.
 type Authenticator interface {
 	// Authenticate returns a gRPC status if authentication is enabled and the credentials are missing or invalid.
@@ -43,9 +49,12 @@ func (x *Exchange) MayHaveLargeBody() bool {
 }
 
 // ReserveJSON waits for the memory to decode the result of ReadBody, and returns the whole charge for the body. The caller
-// acquires a slot afterwards. Errors: memory.ErrTooComplex and memory.ErrOverloaded.
+// acquires a slot afterwards. Errors: client.ErrValueTooLarge, memory.ErrTooComplex and memory.ErrOverloaded.
 func (x *Exchange) ReserveJSON(ctx context.Context, body []byte) (int, error) {
-	decoded := decodedJSONBytes(body)
+	decoded, longestString := decodedJSONBytes(body)
+	if longestString > maxJSONStringBytes {
+		return 0, fmt.Errorf("%w: a JSON string exceeds %d MiB", client.ErrValueTooLarge, maxJSONStringBytes>>20)
+	}
 	if decoded > memory.MaxDecodedBytes {
 		return 0, memory.ErrTooComplex
 	}
@@ -60,17 +69,15 @@ func (x *Exchange) ReserveJSON(ctx context.Context, body []byte) (int, error) {
 
 // decodedJSONBytes estimates the structs, slices and maps that decoding data would allocate. It stops counting beyond
 // memory.MaxDecodedBytes, and leaves syntax errors to the decoder.
-func decodedJSONBytes(data []byte) (size int) {
+func decodedJSONBytes(data []byte) (size, longestString int) {
 	// The cost of an item in each open array and object.
 	open := make([]uint16, 0, 16)
-	inString := false
 	for i := 0; i < len(data) && size <= memory.MaxDecodedBytes; i++ {
 		switch c := data[i]; {
 		case c == '"':
-			inString = !inString
-		case inString && c == '\\':
-			i++
-		case inString:
+			end, length := scanJSONString(data[i:])
+			i += end
+			longestString = max(longestString, length)
 		case c == '[':
 			open = append(open, jsonElementBytes)
 			size += jsonElementBytes
@@ -84,5 +91,21 @@ func decodedJSONBytes(data []byte) (size int) {
 			open = open[:len(open)-1]
 		}
 	}
-	return size
+	return size, longestString
+}
+
+// scanJSONString returns the index of the closing quote of the string that data starts with, and the string's length, in which
+// an escape sequence counts as one byte.
+func scanJSONString(data []byte) (end, length int) {
+	for end = 1; end < len(data) && data[end] != '"'; length++ {
+		switch {
+		case data[end] != '\\':
+			end++
+		case end+1 < len(data) && data[end+1] == 'u':
+			end += len(`\u0000`)
+		default:
+			end += len(`\n`)
+		}
+	}
+	return end, length
 }

@@ -12,17 +12,18 @@ func FuzzDecodedJSONBytes(f *testing.F) {
 	for range 100 {
 		text := make([]byte, random.IntN(12))
 		for i := range text {
-			text[i] = `"\,[]{}a`[random.IntN(8)]
+			text[i] = `"\,[]{}<`[random.IntN(8)]
 		}
 		f.Add(string(text))
 	}
 
 	f.Fuzz(func(t *testing.T, text string) {
-		if got := decodedJSONBytes([]byte(text)); got > len(text)*jsonElementBytes {
+		if got, _ := decodedJSONBytes([]byte(text)); got > len(text)*jsonElementBytes {
 			t.Errorf("got %d bytes for %q", got, text)
 		}
 		data, _ := json.Marshal([]any{text, map[string]any{text: []any{nil, 0}, text + "a": text}, text})
-		if got, want := decodedJSONBytes(data), 5*jsonElementBytes+2*jsonMemberBytes; got != want {
+		got, _ := decodedJSONBytes(data)
+		if want := 5*jsonElementBytes+2*jsonMemberBytes; got != want {
 			t.Errorf("%s: got %d bytes, want %d", data, got, want)
 		}
 	})

@@ -205,7 +205,7 @@ func (in jsonMessageDecoder) decodeNext(v any) error {
 		undoStartRounding(watch, raw)
 	}
 	if err != nil && !errors.Is(err, io.EOF) {
-		err = status.Error(codes.InvalidArgument, err.Error())
+		err = status.Error(codes.InvalidArgument, gateway.TruncateError(err.Error()))
 	}
 	return err
 }

@@ -26,7 +26,7 @@ type methodError struct {
 func (e *methodError) Unwrap() error { return &e.apiError }
 
 func badRequest(format string, args ...any) error {
-	return &apiError{http.StatusBadRequest, "invalid", fmt.Sprintf(format, args...), 0}
+	return &apiError{http.StatusBadRequest, "invalid", gateway.TruncateError(fmt.Sprintf(format, args...)), 0}
 }
 
 var (

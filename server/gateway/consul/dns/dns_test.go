@@ -9,8 +9,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"golang.org/x/net/dns/dnsmessage"
+
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // catalog is a Catalog for tests.
@@ -349,5 +353,32 @@ func TestQueriesByUDPAndTCP(t *testing.T) {
 		if names, err := r.LookupAddr(t.Context(), "10.0.0.7"); err != nil || !slices.Equal(names, []string{"n1.node.dc1.consul."}) {
 			t.Errorf("%s: 10.0.0.7 is %v, %v", network, names, err)
 		}
+	}
+}
+
+// TestOversizedQuery: a connection that announces an oversized query is closed immediately.
+func TestOversizedQuery(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client, server := net.Pipe()
+		go New("dc1", exampleCatalog).serveConnection(server)
+		client.Write([]byte{0xff, 0xff})
+		if n, _ := client.Write(make([]byte, maxMessageBytes)); n > 0 {
+			t.Errorf("the server read %d bytes, want 0", n)
+		}
+	})
+}
+
+// TestOutcomes: each query is counted by its response code.
+func TestOutcomes(t *testing.T) {
+	var got []gateway.Outcome
+	s := New("dc1", exampleCatalog)
+	s.Metrics = func(outcome gateway.Outcome, _ time.Time, _ bool) { got = append(got, outcome) }
+	question := dnsmessage.Question{Name: dnsmessage.MustNewName("shop.service.consul."), Type: dnsmessage.TypeA, Class: dnsmessage.ClassINET}
+	for _, questions := range [][]dnsmessage.Question{{question}, {question, question}} {
+		query, _ := (&dnsmessage.Message{Questions: questions}).Pack()
+		s.answer(t.Context(), query, 0)
+	}
+	if want := []gateway.Outcome{gateway.OK, gateway.Rejected}; !slices.Equal(got, want) {
+		t.Errorf("got the outcomes %v, want %v", got, want)
 	}
 }
