@@ -4,6 +4,7 @@
 # Approximate run times are in minutes, without and with --quick.
 #   compare     throughput and latency compared with etcd (the default; 25, 5); --quick skips
 #               the rows with more shards or a million keys, unless --only names them
+#   fleet       separate clients, YCSB A to F and fixed rates, compared with etcd (45, 10)
 #   etcd-api    etcd's tools/benchmark against both systems (20, 3)
 #   load        load rate, memory, disk usage and write amplification for 5 million keys
 #   restart     restart time with 0.1, 1 and 5 million keys
@@ -73,7 +74,7 @@ done
 
 build . kvd ./cmd/kvd
 case "${1:-compare}" in
--* | compare | etcd-api | txn | scale-out | grow) ;;
+-* | compare | fleet | etcd-api | txn | scale-out | grow) ;;
 *) build . kvd-faults -tags faults ./cmd/kvd ;;
 esac
 build test/bench/etcdserver etcd go.etcd.io/etcd/server/v3

@@ -25,6 +25,9 @@ type contender struct {
 	started time.Time
 	loaded  map[string]bool // see preload
 	unlock  func()          // releases the data files from the page cache
+
+	workload    fleetWorkload // of the current row
+	checkpoints float64       // at the last call of newCheckpoints
 }
 
 func (o options) contenderNames() []string {
@@ -87,9 +90,12 @@ func (c *contender) close(o options) error {
 
 // prepare loads the keys of a row, and leaves the cluster idle.
 func (c *contender) prepare(ctx context.Context, o options, r row) (err error) {
-	if r.tool != nil {
+	switch {
+	case r.tool != nil:
 		err = r.tool.preload(ctx, c.sys)
-	} else {
+	case r.fleet != nil:
+		c.workload, err = r.fleet.preload(ctx, c.sys)
+	default:
 		err = preload(ctx, o, c.sys, r.preload, c.loaded)
 	}
 	if err != nil {
@@ -104,10 +110,17 @@ func (c *contender) prepare(ctx context.Context, o options, r row) (err error) {
 
 // measure runs one round of a row, and leaves the cluster idle. standby has the nodes of the other clusters.
 func (c *contender) measure(ctx context.Context, o options, r row, standby nodes) (s sample, err error) {
+	if _, err := c.newCheckpoints(ctx); err != nil {
+		return s, err
+	}
+
 	others, err := standby.observeCPU(func() (err error) {
-		if r.tool != nil {
+		switch {
+		case r.tool != nil:
 			s, err = r.tool.measure(ctx, o, c.sys)
-		} else {
+		case r.fleet != nil:
+			s, err = r.fleet.measure(ctx, o, c.sys, c.workload)
+		default:
 			s, err = measureRow(ctx, o.interleavedPlan(), c.sys, r)
 		}
 		return err
@@ -116,15 +129,44 @@ func (c *contender) measure(ctx context.Context, o options, r row, standby nodes
 		return s, err
 	}
 	s.StandbyCores = others.cores()
+	s.Checkpoints, err = c.newCheckpoints(ctx)
+	if err != nil {
+		return s, err
+	}
+
 	ended := time.Now()
 	deferred, err := waitQuiet(ctx, c.sys, quietWindow)
 	if err != nil {
 		return s, err
 	}
 	s.DeferredCPU = float64(deferred.Microseconds()) / float64(max(1, s.warmUpOps+s.Ops))
+	s.DeferredCheckpoints, err = c.newCheckpoints(ctx)
+	if err != nil {
+		return s, err
+	}
+
 	o.printProgress("  %-9s %7.0f/s  p50 %6.0f µs  p99 %7.0f µs  CPU µs/op: %6.1f, deferred %5.1f in %.1f s, client %5.1f  standby %.2f cores  errors %d\n",
 		c.name, s.OpsPerSecond, s.Latency.P50, s.Latency.P99, s.ServerCPU, s.DeferredCPU, time.Since(ended).Seconds(), s.ClientCPU, s.StandbyCores, s.Errors)
 	return s, nil
+}
+
+// newCheckpoints returns how many checkpoints kvd has finished since the last call.
+func (c *contender) newCheckpoints(ctx context.Context) (float64, error) {
+	k, ok := c.sys.(*kvd)
+	if !ok {
+		return 0, nil
+	}
+
+	previous := c.checkpoints
+	c.checkpoints = 0
+	for _, addr := range k.httpAddrs {
+		count, err := scrapeSum(ctx, addr, "kvd_store_checkpoint_seconds_count")
+		if err != nil {
+			return 0, err
+		}
+		c.checkpoints += count
+	}
+	return c.checkpoints - previous, nil
 }
 
 // lineup has the clusters of a comparison.

@@ -9,6 +9,8 @@
 // goroutines share one client of the system's own Go library, which spreads its calls over the three servers. --etcd-clients
 // uses more etcd clients, in case that is faster. The systems take turns, and the results are medians over the rounds.
 //
+// In the fleet command, each goroutine has its own client and connections instead, so no client can batch requests.
+//
 // slow-nodes simulates CPU starvation by pausing the leader for 95 ms out of every 100, and packet loss by delaying the
 // lost messages by 200 ms. Reports include major page faults per operation: 0 means a warm page cache, and the worst
 // case is about 3 per put, one on each replica.

@@ -54,6 +54,7 @@ type options struct {
 	clients   int
 	nodeArgs  []string
 	faultTime time.Duration
+	duration  time.Duration
 	parallel  int
 	scaling   scalingOptions
 	manyKeys  manyKeysOptions
@@ -71,6 +72,7 @@ type command struct {
 
 var commands = []command{
 	{"compare", "the table of ratios, kvd over etcd (the default)", runCompare},
+	{"fleet", "separate clients, YCSB A to F and fixed rates: server CPU time per operation and latency, compared with etcd", runFleet},
 	{"etcd-api", "the same comparison with etcd's own benchmark tool; kvd serves it with --listen-etcd", runEtcdAPI},
 	{"load", "load many keys: rate over time, memory, disk, write amplification", runLoad},
 	{"restart", "time to serve again after a stop and after kill -9, by number of keys", runRestart},
@@ -148,8 +150,8 @@ func parseFlags(args []string) (options, error) {
 	flags.BoolVar(&o.json, "json", false, "print JSON, a line per row")
 	flags.BoolVar(&o.quick, "quick", false, "shorter measurements")
 	flags.BoolVar(&o.checkAims, "check", false, "exit with status 3 if an aim is missed")
-	flags.StringVar(&only, "only", "", "compare, etcd-api, failover, locks, scale-out, space (GiB): only these `rows`, separated by commas")
-	flags.IntVar(&o.rounds, "rounds", 0, "rounds (compare, etcd-api, txn: default 3; watch, scale-out: 3, quick 1; failover: 5 of each fault, quick 2)")
+	flags.StringVar(&only, "only", "", "compare, fleet, etcd-api, failover, locks, scale-out, space (GiB): only these `rows`, separated by commas")
+	flags.IntVar(&o.rounds, "rounds", 0, "rounds (compare, fleet, etcd-api, txn: default 3; watch, scale-out: 3, quick 1; failover: 5 of each fault, quick 2)")
 	flags.StringVar(&systems, "systems", "etcd,kvd", "`systems` to measure (load, restart and shards: default kvd)")
 	flags.IntVar(&o.shards, "shards", 4, "shards of kvd")
 	flags.IntVar(&o.etcdClients, "etcd-clients", 1, "etcd clients that share the load")
@@ -157,13 +159,14 @@ func parseFlags(args []string) (options, error) {
 	flags.BoolVar(&o.keep, "keep", false, "keep data and logs")
 	flags.StringVar(&o.kvdBinary, "kvd", "bin/kvd", "kvd `binary`")
 	flags.StringVar(&o.baselineBinary, "baseline", "",
-		"compare, etcd-api, txn: also measure this kvd `binary`; scripts/bench-etcd.sh accepts a git revision, too")
+		"compare, fleet, etcd-api, txn: also measure this kvd `binary`; scripts/bench-etcd.sh accepts a git revision, too")
 	flags.StringVar(&o.kvdFaultsBinary, "kvd-faults", "bin/kvd-faults", "kvd `binary` built with the tag faults (failover, delay)")
 	flags.StringVar(&o.etcdBinary, "etcd", "bin/etcd", "etcd `binary`")
 	flags.StringVar(&o.etcdBenchmark, "etcd-benchmark", "bin/etcd-benchmark", "`binary` of etcd's tools/benchmark (etcd-api)")
 	flags.StringVar(&nodeArgs, "kvd-args", "", "more `flags` for the kvd nodes, separated by spaces")
 	flags.Int64Var(&o.keys, "keys", 5_000_000, "load, restart, many-keys: keys to load")
 	flags.IntVar(&o.clients, "clients", loadClients, "load, restart: clients that load")
+	flags.DurationVar(&o.duration, "duration", 0, "fleet: length of each measurement (default 20s, quick 3s)")
 	flags.DurationVar(&o.faultTime, "fault-time", 25*time.Second, "slow-nodes: how long the nodes are slow")
 	flags.IntVar(&o.parallel, "parallel", 1, "slow-nodes: clusters to measure at the same time")
 	flags.IntVar(&o.ports.next, "first-port", 0, "give the nodes consecutive ports from this `port` on (default: the kernel chooses)")
@@ -186,7 +189,7 @@ func parseFlags(args []string) (options, error) {
 			return o, fmt.Errorf("unknown system %q: %s or %s", s, etcdName, kvdName)
 		}
 	}
-	if o.etcdClients < 1 || o.shards < 1 || o.keys < 1 || o.clients < 1 || o.rounds < 0 || o.parallel < 1 || o.faultTime <= 0 {
+	if o.etcdClients < 1 || o.shards < 1 || o.keys < 1 || o.clients < 1 || o.rounds < 0 || o.parallel < 1 || o.faultTime <= 0 || o.duration < 0 {
 		return o, errors.New("numbers must be positive")
 	}
 	if o.ports.next < 0 || o.ports.next > math.MaxUint16 {

@@ -69,6 +69,8 @@ type sample struct {
 	ServerCPU, ClientCPU float64
 	// DeferredCPU is the CPU time per operation, in microseconds, that the servers used after the load had ended.
 	DeferredCPU float64
+	// The number of checkpoints that kvd's replicas finished during the load, including its warm-up, and after it.
+	Checkpoints, DeferredCheckpoints float64
 	// StandbyCores is the CPU usage, in cores, of the other clusters during the measurement.
 	StandbyCores float64
 	// Faults is the number of major page faults of the servers per operation. 0 means that all reads were served from

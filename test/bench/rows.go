@@ -37,6 +37,8 @@ type row struct {
 	shards int
 	// tool is set if etcd's benchmark tool generates the load.
 	tool *toolLoad
+	// fleet is set if separate clients generate the load.
+	fleet *fleetLoad
 }
 
 // selectRows returns the rows that --only names, or all if it names none.

@@ -1,0 +1,132 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/cmd/kvctl/bench"
+)
+
+// Sizes of the fleet rows.
+const (
+	fleetKeys          = 5000
+	fleetContendedKeys = 8
+	fleetDirectories   = 100
+	keysPerDirectory   = 10
+)
+
+var fleetValue = make([]byte, valueSize)
+
+type prepareFunc = func(context.Context, fleetClient) (fleetWorkload, error)
+
+// fleetRows returns the rows with separate clients. Their wantedRatio is the minimum of etcd's server CPU time per operation
+// divided by kvd's.
+func fleetRows() []row {
+	newRow := func(name, label string, aim float64, load fleetLoad) row {
+		return row{name: name, label: label, wantedRatio: aim, fleet: &load}
+	}
+	closed := func(clients int, prepare prepareFunc) fleetLoad { return fleetLoad{clients: clients, prepare: prepare} }
+	paced := func(rate float64, prepare prepareFunc) fleetLoad {
+		return fleetLoad{clients: 64, rate: rate, prepare: prepare}
+	}
+
+	get := withKeys(fleetKeys, fleetKey, func(ctx context.Context, c fleetClient) error { return c.get(ctx, randomFleetKey()) })
+	put := withKeys(fleetKeys, fleetKey, func(ctx context.Context, c fleetClient) error { return c.put(ctx, randomFleetKey(), fleetValue) })
+	getMany := withKeys(fleetKeys, fleetKey, func(ctx context.Context, c fleetClient) error {
+		return c.getMany(ctx, []string{randomFleetKey(), randomFleetKey(), randomFleetKey(), randomFleetKey(), randomFleetKey()})
+	})
+	increment := withKeys(0, nil, func(ctx context.Context, c fleetClient) error { return c.increment(ctx, "counter") })
+	hotPuts := withKeys(0, nil, func(ctx context.Context, c fleetClient) error {
+		first, second := contendedPair()
+		return c.putBoth(ctx, first, second, []byte("0"))
+	})
+	transfer := withKeys(0, nil, func(ctx context.Context, c fleetClient) error {
+		from, to := contendedPair()
+		return c.transfer(ctx, from, to)
+	})
+
+	const singleKeyAim = 1.9
+	return []row{
+		newRow("get", "get", singleKeyAim, closed(256, get)),
+		newRow("put", "put", singleKeyAim, closed(256, put)),
+		newRow("ycsb-a", "YCSB A (50% updates)", singleKeyAim, closed(64, prepareYCSB("a"))),
+		newRow("ycsb-b", "YCSB B (5% updates)", singleKeyAim, closed(64, prepareYCSB("b"))),
+		newRow("ycsb-c", "YCSB C (reads)", singleKeyAim, closed(64, prepareYCSB("c"))),
+		newRow("ycsb-d", "YCSB D (latest records)", singleKeyAim, closed(64, prepareYCSB("d"))),
+		newRow("ycsb-e", "YCSB E (scans)", 1.3, closed(64, prepareYCSB("e"))),
+		newRow("ycsb-f", "YCSB F (read-modify-write)", singleKeyAim, closed(64, prepareYCSB("f"))),
+		newRow("get-many", "`GetMany` of 5 keys", 1.2, closed(64, getMany)),
+		newRow("list", "list 10 keys, no tag", 0.8, closed(64, prepareList("svc%d/"))),
+		newRow("list-tag", "list 10 keys, tag", 0, closed(64, prepareList("{svc%d}/"))),
+		newRow("watch", "watch event, no tag, 20 puts/s", 0.8, fleetLoad{clients: 128, rate: 20, watchPrefix: "config/"}),
+		newRow("increment", "increment one key", 40, closed(32, increment)),
+		newRow("txn", "2-shard txn", 0, closed(64, prepareCrossShardPuts)),
+		newRow("txn-hot", "put 2 of 8 hot keys", 0, closed(32, hotPuts)),
+		newRow("transfer", "transfer between 2 of 8 hot keys", 0, closed(32, transfer)),
+		newRow("get-rate", "1,000 gets/s", 0, paced(1000, get)),
+		newRow("put-rate", "1,000 puts/s", 0, paced(1000, put)),
+		newRow("txn-rate", "60 2-shard txns/s", 0, paced(60, prepareCrossShardPuts)),
+	}
+}
+
+func fleetKey(i int) string  { return fmt.Sprintf("k/%08d", i) }
+func randomFleetKey() string { return fleetKey(rand.N(fleetKeys)) }
+
+func contendedPair() (first, second string) {
+	order := rand.Perm(fleetContendedKeys)
+	return fmt.Sprint("hot/", order[0]), fmt.Sprint("hot/", order[1])
+}
+
+// withKeys returns a workload that repeats one operation, after count keys were loaded.
+func withKeys(count int, key func(int) string, operation func(context.Context, fleetClient) error) prepareFunc {
+	workload := func(ctx context.Context, c fleetClient) func() error {
+		return func() error { return operation(ctx, c) }
+	}
+
+	return func(ctx context.Context, c fleetClient) (fleetWorkload, error) {
+		var loading errgroup.Group
+		loading.SetLimit(fleetLoaders)
+		for i := range count {
+			loading.Go(func() error { return c.put(ctx, key(i), fleetValue) })
+		}
+		return workload, loading.Wait()
+	}
+}
+
+func prepareList(directoryFormat string) prepareFunc {
+	key := func(i int) string { return fmt.Sprintf(directoryFormat+"%d", i/keysPerDirectory, i%keysPerDirectory) }
+
+	return withKeys(fleetDirectories*keysPerDirectory, key, func(ctx context.Context, c fleetClient) error {
+		directory := fmt.Sprintf(directoryFormat, rand.N(fleetDirectories))
+		count, err := c.scan(ctx, directory, directory, 0)
+		if err == nil && count != keysPerDirectory {
+			return fmt.Errorf("list %s: got %d keys, want %d", directory, count, keysPerDirectory)
+		}
+		return err
+	})
+}
+
+// prepareCrossShardPuts returns transactions that put two keys, which in kvd are on different shards.
+func prepareCrossShardPuts(ctx context.Context, c fleetClient) (fleetWorkload, error) {
+	apart := func(first, second string) bool { return first != second }
+	if k, ok := c.(kvdFleetClient); ok {
+		shardOf, err := kvdTarget{bench.Client{KV: k.Client}}.shardOf(ctx)
+		if err != nil {
+			return nil, err
+		}
+		apart = func(first, second string) bool { return shardOf(first) != shardOf(second) }
+	}
+
+	return withKeys(fleetKeys, fleetKey, func(ctx context.Context, c fleetClient) error {
+		for range 100 {
+			if first, second := randomFleetKey(), randomFleetKey(); apart(first, second) {
+				return c.putBoth(ctx, first, second, fleetValue)
+			}
+		}
+		return errors.New("found no keys on different shards: use --shards 2 or more")
+	})(ctx, c)
+}
