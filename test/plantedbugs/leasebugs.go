@@ -6,6 +6,10 @@ var leaseBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestAttachDuringRevoke$"}, []edit{{"shard/leases", `
 			+ if BUG { break }
 			  if err := l.pending.cancel(ctx, attemptKey{term, attachment{s.Lease, s.Slot}}); err != nil {`}}},
+	{"key-lease-leaked", "Overwriting a key with a TTL leaves its lease behind.",
+		testRun{pkg: "fsm", pattern: "^TestKeyLeaseRemoval$", wantMessage: "lease kept"}, []edit{{"fsm", `
+			- if !lease.ForKey || lease.Ending || len(lease.Slots) > 1 {
+			+ if !lease.ForKey || lease.Ending || len(lease.Slots) > 1 || BUG {`}}},
 	{"expiring-kept-alive", "KeepAlive succeeds for a lease that is already ending.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestKeepAliveAtExpiry$"}, []edit{{"shard/leases", `
 			- if l := t.leases[id]; l != nil && l.expiring {
