@@ -1,17 +1,16 @@
 package latch
 
 import (
-	"runtime"
 	"testing"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 )
 
-// TestCommitCostIsLinear: taking the place of a client latch costs a constant amount per waiter. The test measures the
-// memory of the walk, which unlike its time does not depend on the host's load.
+// TestCommitCostIsLinear: a commit that takes the place of its client latch does not follow the links between the waiters,
+// whose number is quadratic.
 func TestCommitCostIsLinear(t *testing.T) {
-	const waiters, maxBytesPerWaiter = 1024, 1000
+	const waiters = 16
 	table, hot := New(nil), []conflict.Access{conflict.Key([]byte("hot"), true)}
 	add := func(q Request) {
 		if _, err := table.addOrShare(q); err != nil {
@@ -22,12 +21,12 @@ func TestCommitCostIsLinear(t *testing.T) {
 		add(Request{ID: ID{ClientLatch: i + 1}, Accesses: hot, AlwaysWaits: true})
 	}
 
-	var before, after runtime.MemStats
-	runtime.ReadMemStats(&before)
-	add(Request{ID: ID{Txn: fsm.TxnID{Term: 1}}, Accesses: hot, OwnClientLatch: 1})
-	runtime.ReadMemStats(&after)
+	// Following this link panics.
+	table.latches[ID{ClientLatch: waiters}].waiters = []*latch{nil}
 
-	if got := (after.TotalAlloc - before.TotalAlloc) / waiters; got > maxBytesPerWaiter {
-		t.Errorf("got %d bytes per waiter, want at most %d", got, maxBytesPerWaiter)
+	commit := ID{Txn: fsm.TxnID{Term: 1}}
+	add(Request{ID: commit, Accesses: hot, OwnClientLatch: 1})
+	if got := len(table.latches[commit].waiters); got != waiters-1 {
+		t.Errorf("got %d latches behind the commit, want %d", got, waiters-1)
 	}
 }
