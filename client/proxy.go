@@ -7,7 +7,9 @@ import (
 )
 
 // Proxy creates clients that share one routing table and one connection to each node. It is intended for the gateways inside a
-// node, and is not a stable API; other proxies use [NewFor]. It is safe for concurrent use.
+// node; other proxies use [NewFor]. It is safe for concurrent use.
+//
+// Experimental: it may change in any release.
 type Proxy struct {
 	cfg     Config
 	cluster *cluster.Cluster
@@ -15,6 +17,8 @@ type Proxy struct {
 }
 
 // NewProxy returns a proxy that runs in a node. It ignores the token in cfg.
+//
+// Experimental: see [Proxy].
 func NewProxy(node cluster.ProxyNode, cfg Config) (*Proxy, error) {
 	cfg.Token, cfg.TokenFile = "", ""
 	if err := cfg.Validate(); err != nil {

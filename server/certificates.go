@@ -206,10 +206,13 @@ func (n *Node) openAccessWarning() error {
 	if n.certificates == nil {
 		return errNoCertificates
 	}
+	if !n.IsMember() {
+		return nil // the cluster's settings are unknown
+	}
 	if n.acceptsPlaintext() {
 		return errPlaintextAccepted
 	}
-	if n.dataOpen.Load() && n.shardNode.KnownAccess().RightsMode() != kvdpb.AccessState_RIGHTS_ON {
+	if n.shardNode.KnownAccess().RightsMode() != kvdpb.AccessState_RIGHTS_ON {
 		return errNoLogin
 	}
 	return nil

@@ -2,12 +2,10 @@ package server
 
 import (
 	"context"
-	"errors"
-	"net"
 	"slices"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/shard"
@@ -50,27 +48,24 @@ func (n *Node) UserOf(ctx context.Context, certificate grpctls.Info) (string, er
 // certificate.
 func (n *Node) Vouches() bool { return n.certificates != nil }
 
-// DialClient connects to the client port of a node with TLS, if this node has certificates. It presents the node's
-// certificate if asNode is set, and none otherwise.
-func (n *Node) DialClient(ctx context.Context, addr string, asNode bool) (net.Conn, error) {
-	conn, err := n.cfg.Dial(ctx, addr)
-	if err != nil || n.certificates == nil {
-		return conn, err
+// IsMember reports whether the node belongs to a cluster, and has its map and permissions. Gateways serve clients only then.
+func (n *Node) IsMember() bool { return n.readyAPI.Load() != nil && n.shardNode.IsMember() }
+
+// InternalUser returns the user for the gateways' own requests, or "" if they need no credentials. ok is false if peers would
+// accept neither. It is intended for the gateways only.
+func (n *Node) InternalUser() (user string, ok bool) {
+	switch {
+	case n.Rights() == kvdpb.AccessState_RIGHTS_OFF:
+		return "", true
+	case n.Vouches() && n.shardNode.Map().FeatureLevel >= level.Consul:
+		// Of the built-in users, the most releases know this one.
+		return kvdpb.ConsulNodesUser, true
 	}
-	host, _, err := net.SplitHostPort(addr)
-	if err != nil {
-		host = addr
-	}
-	cfg := n.certificates.ConfigToServer(host)
-	if !asNode {
-		cfg.GetClientCertificate = nil
-	}
-	tlsConn, err := secure.HandshakeAsClient(ctx, conn, cfg)
-	if errors.Is(err, secure.ErrPlaintext) && n.acceptsPlaintext() { // the other node has no certificates yet
-		return n.cfg.Dial(ctx, addr)
-	}
-	return tlsConn, err
+	return "", false
 }
+
+// LocalMap returns the node's complete cluster map, and the leaders that it knows. It is intended for the gateways only.
+func (n *Node) LocalMap() *kvdpb.GetMapResponse { return n.readyAPI.Load().LocalMap() }
 
 // Replica returns the state of the local replica of the key's shard, or nil if there is none.
 func (n *Node) Replica(key string) *kvdpb.ReplicaStatus {

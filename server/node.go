@@ -136,15 +136,27 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 		return nil, err
 	}
 	n.openGRPC(socket)
-	n.goroutines.Go(n.monitor)
-	n.log.Info("node is ready", "node", cfg.Name, "version", cfg.Version, "data_dir", cfg.DataDir,
+	n.log.Info("node is listening", "node", cfg.Name, "version", cfg.Version, "data_dir", cfg.DataDir,
 		"client", n.ClientAddr(), "peer", n.PeerAddr(), "http", n.HTTPAddr())
-	for _, err := range []error{n.openAccessWarning(), n.clusterKeyWarning(), etcdWarning} {
+	for _, err := range []error{n.clusterKeyWarning(), etcdWarning} {
 		if err != nil {
 			n.log.Warn(err.Error())
 		}
 	}
+	accessChecked := n.warnIfOpenAccess()
+	n.goroutines.Go(func() { n.monitor(accessChecked) })
 	return n, nil
+}
+
+// warnIfOpenAccess logs openAccessWarning. It returns false if that depends on settings of a cluster that the node has yet to join.
+func (n *Node) warnIfOpenAccess() (checked bool) {
+	if n.certificates != nil && !n.IsMember() {
+		return false
+	}
+	if err := n.openAccessWarning(); err != nil {
+		n.log.Warn(err.Error())
+	}
+	return true
 }
 
 // openShards opens the data and the peer port.
@@ -210,6 +222,7 @@ func (n *Node) openGRPC(socket net.Listener) {
 		Logger:               n.log,
 	})
 	n.readyAPI.Store(n.api)
+	n.shardNode.ServeClientPort(n.dialOwnClientPort)
 	n.setHealth()
 
 	n.goroutines.Go(func() { recorder.Run(n.quit) })
@@ -240,7 +253,7 @@ func (n *Node) serveHTTP() {
 
 // monitor keeps the health status current, and ends streams whose token has expired. When the node's disk fails, it stops
 // serving, because answers could be wrong from then on.
-func (n *Node) monitor() {
+func (n *Node) monitor(accessChecked bool) {
 	tick := time.NewTicker(healthInterval)
 	defer tick.Stop()
 	for {
@@ -248,6 +261,9 @@ func (n *Node) monitor() {
 		case <-tick.C:
 			n.setHealth()
 			n.auth.EndExpiredRequests()
+			if !accessChecked {
+				accessChecked = n.warnIfOpenAccess()
+			}
 		case <-n.shardNode.Failed():
 			n.stopAfterFailure(n.shardNode.Err())
 			return
@@ -435,8 +451,17 @@ type nodeRules Node
 
 // CurrentRules implements authz.RuleSource.
 func (n *nodeRules) CurrentRules(ctx context.Context) (*access.Rules, error) {
+	if n.shardNode.IsRemoved() && n.CachedRules().RightsMode() == kvdpb.AccessState_RIGHTS_ON {
+		return nil, fmt.Errorf("node %s was removed from the cluster: %w", n.cfg.Name, shard.ErrOldAccess)
+	}
 	return n.shardNode.Access(ctx)
 }
 
 // CachedRules implements authz.RuleSource.
 func (n *nodeRules) CachedRules() *access.Rules { return n.shardNode.KnownAccess() }
+
+// MayForward implements authz.RuleSource. An external proxy has a node certificate without ever being a member. Gateways of earlier
+// releases do not identify themselves.
+func (n *nodeRules) MayForward(node string, gateway bool) bool {
+	return n.shardNode.Map().NodeByID(node) != nil || (!gateway && !n.shardNode.WasMember(node))
+}

@@ -2,11 +2,14 @@ package server
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"io"
 	"net"
 	"net/http"
 	"strings"
+
+	"github.com/kvd-io/kvd/internal/timing"
 )
 
 // The paths of the HTTP API and of the dashboard, which Config.Web serves.
@@ -26,6 +29,7 @@ func (n *Node) addWeb(pages http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch {
 		case strings.HasPrefix(r.URL.Path, apiPath):
+			n.awaitBootstrap(r.Context())
 			api.ServeHTTP(w, r)
 		case r.URL.Path == "/" || r.URL.Path == strings.TrimSuffix(dashboardPath, "/"):
 			http.Redirect(w, r, dashboardPath, http.StatusFound)
@@ -88,3 +92,13 @@ func (n *Node) isLocal(r *http.Request) bool {
 // this host, or the operator has opted in. Earlier releases served only metrics on this port, so operators may have
 // exposed it to monitoring systems.
 func (n *Node) ServesKeys() bool { return isLoopback(n.ports.http.Addr()) || n.cfg.HTTPKeys }
+
+// awaitBootstrap delays a request to a cluster that was just created, because no other node could serve it sooner.
+func (n *Node) awaitBootstrap(ctx context.Context) {
+	if !n.dataOpen.Load() || n.IsMember() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, timing.ClientRequest)
+	defer cancel()
+	n.shardNode.AwaitBootstrap(ctx)
+}

@@ -33,6 +33,13 @@ func (b *addressBook) update(m *kvdpb.ClusterMap) {
 	}
 }
 
+func (b *addressBook) wasInMap(node string) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	_, ok := b.mapAddrs[node]
+	return ok
+}
+
 // recordPeer records the address that a node of the cluster sent when it connected.
 func (b *addressBook) recordPeer(p transport.Peer) {
 	if p.Address == "" {

@@ -58,6 +58,8 @@ type bootstrapSearch struct {
 	// nameTakenReason is set once another process had this node's name, and is the reason to wait. The node does not ask
 	// again, or it would take over the name as soon as the other process restarts.
 	nameTakenReason string
+	// removedBy is the member that reported in the last round that this node was removed, or nil.
+	removedBy *nodeAnswer
 }
 
 // decideAfterRound decides by the answers of a round. A node founds a cluster only if two consecutive rounds have found

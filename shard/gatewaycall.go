@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 
 	"github.com/kvd-io/kvd/shard/transport"
 )
@@ -38,4 +39,12 @@ func (n *Node) CallZooKeeper(ctx context.Context, node string, req []byte) ([]by
 		return nil, context.Cause(ctx)
 	}
 	return resp, err
+}
+
+// ServeClientPort lets peers reach this node's client port, to which dial connects, through the peer port.
+func (n *Node) ServeClientPort(dial transport.DialFunc) { n.transport.HandleTunnels(dial) }
+
+// DialClientPort connects to the client port of a peer through its peer port; see Transport.DialTunnel.
+func (n *Node) DialClientPort(ctx context.Context, node string) (net.Conn, error) {
+	return n.transport.DialTunnel(ctx, node)
 }

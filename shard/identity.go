@@ -294,6 +294,8 @@ func (d *directory) recordRightsRevision(revision uint64) error {
 	return d.changeIdentity(func(id *identity) { id.RightsRevision = max(id.RightsRevision, revision) })
 }
 
+func (id *identity) isRemoved() bool { return id.OutsideCluster && id.ClusterID != "" }
+
 // needsMap reports whether the node needs the cluster map to determine its replicas. Otherwise its plan is enough.
 func (id *identity) needsMap() bool { return id.FirstReplica > 0 || (id.Late && id.ClusterID != "") }
 

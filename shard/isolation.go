@@ -20,6 +20,7 @@ const (
 type isolationMonitor struct {
 	node               string
 	inCluster          func() bool // reports whether the node is in a cluster
+	knowsMetaLeader    func() bool
 	clusterMap         *mapView
 	addressBook        *addressBook
 	alive              func(node string) bool
@@ -40,7 +41,8 @@ func (im *isolationMonitor) watch(ctx context.Context) {
 		case <-check.C:
 		}
 		silent, all := im.unreachable()
-		if 2*len(silent) < all || !im.inCluster() {
+		// Nodes without a common shard exchange no messages, so a new node may hear only from the meta shard's leader.
+		if 2*len(silent) < all || !im.inCluster() || im.knowsMetaLeader() {
 			together = time.Now()
 			im.problem.Store(nil)
 			continue

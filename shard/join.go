@@ -17,7 +17,7 @@ import (
 )
 
 // joinCluster asks the nodes of a cluster, one after another, to let this one in. It returns the reason if they refuse.
-func (j *joiner) joinCluster(ctx context.Context, cluster string, nodes []nodeAnswer) (reason string, err error) {
+func (j *joiner) joinCluster(ctx context.Context, search *bootstrapSearch, cluster string, nodes []nodeAnswer) (reason string, err error) {
 	reason = "none of the reachable nodes belongs to a cluster"
 	for _, a := range nodes {
 		if a.clusterID != cluster || a.outsideCluster {
@@ -38,6 +38,7 @@ func (j *joiner) joinCluster(ctx context.Context, cluster string, nodes []nodeAn
 		case from.Generation < j.dir.identity.Load().Generation:
 			reason = fmt.Sprintf("node %s uses a cluster map from before the last recovery", a.Node)
 		case reply.Removed:
+			search.removedBy = &a
 			return j.rejoinAdvice(from.Generation, meta.NodeByID(reply.Map, j.self.Id) != nil), nil
 		case reply.Map != nil:
 			if reply.Plaintext {

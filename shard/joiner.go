@@ -27,6 +27,8 @@ const (
 	askLogAfter = 3 * time.Second
 	// mapCheckInterval is how often a node asks the others for a newer map while it knows no leader of the meta shard.
 	mapCheckInterval = 2 * time.Second
+	// readmissionInterval is how often a removed node asks whether an operator has readmitted it.
+	readmissionInterval = 3 * time.Second
 )
 
 // askBackoff is the delay between two rounds of the search.
@@ -95,10 +97,8 @@ func (j *joiner) run(ctx context.Context) {
 			return
 		case <-j.recheckMap:
 		case <-ticker.C:
-			if meta, ok := j.peerClient.replicas.get(MetaShard); ok {
-				if leader, _ := meta.Leader(); leader != "" {
-					continue
-				}
+			if j.knowsMetaLeader() {
+				continue
 			}
 		case <-ctx.Done():
 			return
@@ -108,6 +108,15 @@ func (j *joiner) run(ctx context.Context) {
 			return
 		}
 	}
+}
+
+func (j *joiner) knowsMetaLeader() bool {
+	r, ok := j.peerClient.replicas.get(MetaShard)
+	if !ok {
+		return false
+	}
+	leader, _ := r.Leader()
+	return leader != ""
 }
 
 // refreshMap takes over the newest cluster map that another node has. With an outdated one, this node might refuse
@@ -149,6 +158,9 @@ func (j *joiner) findCluster(ctx context.Context) {
 			j.logger.Warn("the node has not joined a cluster: " + reason)
 			logged = reason
 		}
+		if search.removedBy != nil {
+			pause = readmissionInterval
+		}
 		select {
 		case <-j.peerStarted:
 			pause = askBackoff.Min
@@ -165,11 +177,16 @@ func (j *joiner) runSearchRound(ctx context.Context, search *bootstrapSearch) (r
 	if search.nameTakenReason != "" {
 		return search.nameTakenReason, nil
 	}
+	if member := search.removedBy; member != nil {
+		search.removedBy = nil // unless it confirms the removal, the next round asks all nodes
+		return j.joinCluster(ctx, search, member.clusterID, []nodeAnswer{*member})
+	}
+
 	answers := j.askAll(ctx)
 	next := search.decideAfterRound(j.ownAnswer(), answers)
 	switch next.action {
 	case actionJoinCluster:
-		return j.joinCluster(ctx, next.clusterID, answers)
+		return j.joinCluster(ctx, search, next.clusterID, answers)
 	case actionFoundCluster:
 		return "", j.foundCluster(next.founders, next.plan)
 	}

@@ -276,6 +276,35 @@ func (n *Node) Map() *Map {
 	return m
 }
 
+// IsMember reports whether the node belongs to a cluster, and has its map and the permissions as of its admission.
+func (n *Node) IsMember() bool {
+	// In this order: a joining node records the revision of the permissions before it publishes the map.
+	hasMap := n.Map().Epoch > 0
+	id := n.dir.identity.Load()
+	return hasMap && !id.OutsideCluster && n.rights.Revision() >= id.RightsRevision
+}
+
+// AwaitBootstrap waits until ctx is done or the cluster that this node is bootstrapping has its first map. It does not wait for
+// a node that is searching for a cluster.
+func (n *Node) AwaitBootstrap(ctx context.Context) {
+	for ctx.Err() == nil {
+		m, changed := n.clusterMap.Get()
+		if m.Epoch > 0 || n.joiner.needsCluster() {
+			return
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+		}
+	}
+}
+
+// IsRemoved reports whether the node has learned that it was removed from its cluster.
+func (n *Node) IsRemoved() bool { return n.dir.identity.Load().isRemoved() }
+
+// WasMember reports whether any cluster map since this node's start has listed a node.
+func (n *Node) WasMember(node string) bool { return n.addressBook.wasInMap(node) }
+
 // Clock returns the node's clock.
 func (n *Node) Clock() *hlc.Clock { return n.clock }
 

@@ -143,7 +143,7 @@ func (s *starter) runBackgroundWork(context.Context) error {
 	n.transport.Handle(methodRegister, register.serveRegister)
 	n.isolation = &isolationMonitor{
 		node: n.cfg.Node, inCluster: func() bool { return !n.joiner.needsCluster() }, clusterMap: n.clusterMap, addressBook: n.addressBook, alive: n.alive,
-		certificateProblem: n.transport.CertificateProblem, logger: n.logger,
+		certificateProblem: n.transport.CertificateProblem, knowsMetaLeader: n.joiner.knowsMetaLeader, logger: n.logger,
 	}
 	running, cancel := context.WithCancel(context.Background())
 	n.stop = cancel
@@ -173,7 +173,7 @@ func (s *starter) openTransport() (err error) {
 		Listener:        n.cfg.Listener,
 		Dial:            n.cfg.Dial,
 		Resolve:         n.addressBook.nextAddress,
-		IsMember:        func(node string) bool { return n.Map().NodeByID(node) != nil },
+		IsMember:        func(node string) bool { return !n.IsRemoved() && n.Map().NodeByID(node) != nil },
 		Certificates:    n.cfg.Certificates,
 		AllowsPlaintext: n.AllowsPlaintext,
 		Verify:          n.verifyPeer,

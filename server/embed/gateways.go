@@ -18,8 +18,11 @@ import (
 )
 
 // OpenWeb returns an additional handler for the HTTP API and the dashboard; see [Node.OpenConsul].
-func (n *Node) OpenWeb(via gateway.Node) (*web.Server, error) {
+func (n *Node) OpenWeb(via gateway.Node) (*web.Server, error) { return n.openWeb(via, nil) }
+
+func (n *Node) openWeb(via gateway.Node, clients *gateway.ClientPool) (*web.Server, error) {
 	return web.Open(web.Config{
+		Clients:              clients,
 		Client:               n.clientConfig(),
 		Node:                 via,
 		Budget:               n.Memory(),
@@ -30,8 +33,8 @@ func (n *Node) OpenWeb(via gateway.Node) (*web.Server, error) {
 
 // startWeb implements Config.Web, which server.Open calls before it returns the node.
 func (n *Node) startWeb(node *server.Node) http.Handler {
-	n.Node = node
-	s, err := n.OpenWeb(node)
+	n.attach(node)
+	s, err := n.openWeb(node, n.clients)
 	if err != nil {
 		n.cfg.Logger.Error("failed to start the HTTP API and dashboard", "error", err)
 		return http.NotFoundHandler()
@@ -43,6 +46,7 @@ func (n *Node) startWeb(node *server.Node) http.Handler {
 func (n *Node) startEtcd() error {
 	for _, port := range n.EtcdPorts() {
 		s, err := etcd.Open(etcd.Config{
+			Clients:   n.clients,
 			Listener:  port,
 			Options:   port.Options,
 			Keyspace:  port.Space,
@@ -64,12 +68,15 @@ func (n *Node) startEtcd() error {
 
 // OpenConsul returns an additional Consul gateway with the node's settings and memory budget, but without a port. It
 // reaches the node through via, which is n or a wrapper that injects faults. The caller must close it before the node.
-func (n *Node) OpenConsul(via consul.Node) (*consul.Server, error) {
+func (n *Node) OpenConsul(via consul.Node) (*consul.Server, error) { return n.openConsul(via, nil) }
+
+func (n *Node) openConsul(via consul.Node, clients *gateway.ClientPool) (*consul.Server, error) {
 	checks, noChecks, err := consul.ParseCheckNetworks(n.cfg.ConsulChecks)
 	if err != nil {
 		return nil, err
 	}
 	return consul.Open(consul.Config{
+		Clients:    clients,
 		Client:     n.clientConfig(),
 		Node:       via,
 		Budget:     n.Memory(),
@@ -88,7 +95,7 @@ func (n *Node) startConsul() error {
 	}
 	n.datacenter = datacenter
 
-	s, err := n.OpenConsul(n.Node)
+	s, err := n.openConsul(n.Node, n.clients)
 	if err != nil {
 		return err
 	}
@@ -115,6 +122,7 @@ func (n *Node) startZooKeeper() error {
 	}
 
 	s, err := zookeeper.Open(zookeeper.Config{
+		Clients:           n.clients,
 		Client:            n.clientConfig(),
 		Node:              n.Node,
 		Budget:            n.Memory(),
@@ -138,8 +146,16 @@ func (n *Node) startZooKeeper() error {
 	return nil
 }
 
+// attach sets the node, and opens the client pool of its gateways, unless that has happened already.
+func (n *Node) attach(node *server.Node) {
+	if n.Node == nil {
+		n.Node = node
+		n.clients = gateway.NewClientPool(node, n.clientConfig(), node.Memory())
+	}
+}
+
 func (n *Node) clientConfig() client.Config {
-	return client.Config{Endpoints: n.ClientAddrs(), Logger: n.cfg.Logger}
+	return client.Config{Endpoints: n.ClientAddrs(), Logger: n.cfg.Logger.With("gateway", n.Name())}
 }
 
 func (n *Node) serve(api string, serve func(net.Listener) error, port net.Listener, errClosed error) {

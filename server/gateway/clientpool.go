@@ -1,154 +1,260 @@
 package gateway
 
 import (
+	"container/list"
 	"context"
 	"net"
 	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
 )
 
 const (
-	// maxClients bounds the pool.
-	maxClients = 1024
-	// maxSeparateHosts is the pool size up to which callers with the same login get a client for each host. In a larger pool
-	// they share one, and the audit log shows this node's address instead of theirs.
-	maxSeparateHosts = 32
-	// A client without calls is closed after idleTimeout. The pool looks for such clients every idleCheckInterval.
-	idleTimeout       = 5 * time.Minute
-	idleCheckInterval = time.Minute
+	// maxClients bounds the pool. Each client keeps up to two of the 16,384 streams of a connection open.
+	maxClients = 4096
+	// maxIdleClients bounds the clients without requests, whose streams still use memory on the nodes.
+	maxIdleClients = 128
+	// maxSeparateHosts is the pool size up to which callers with the same credentials get a client for each host. In a larger
+	// pool further hosts share one, and the audit log shows "localhost" instead of their address.
+	maxSeparateHosts = 128
+	// clientBytes is the cost of a client. The nodes charge its streams.
+	clientBytes = 8 << 10
+	// maxTokenBytes keeps a caller from exceeding the header limit of a connection that others share.
+	maxTokenBytes = 4 << 10
+	// A client without calls is closed after idleTimeout.
+	idleTimeout = 5 * time.Minute
+	// checkInterval is how often the pool looks for such clients, and checks the node's membership.
+	checkInterval = time.Second
 )
 
-// ClientPool has a client of the cluster for each login in use. It is safe for concurrent use.
+// ClientPool has a client of the cluster for each login in use. They share one routing table and one connection to each
+// node. It is safe for concurrent use.
 type ClientPool struct {
-	newClient  func(Login) (*client.Client, error)
+	node       Node // nil: all callers use the credentials in cfg
+	cfg        client.Config
+	memory     *memory.Consumer
+	private    bool          // see OrNew
 	closing    chan struct{} // closed by Close
 	background sync.WaitGroup
-	closeOnce  sync.Once
 
-	mu      sync.Mutex              // guards clients and their fields
-	clients map[Login]*pooledClient // nil after Close
+	mu         sync.Mutex // guards the fields below, and those of the clients
+	closed     bool
+	proxy      *client.Proxy // nil while there are no clients
+	clients    map[Login]*pooledClient
+	hostCounts map[Login]int // number of clients, by login without its host
+	idle       list.List     // of *pooledClient, least recently used first
 }
 
 type pooledClient struct {
 	client      *client.Client
-	activeCalls int       // in progress
-	idleSince   time.Time // end of the last call
+	login       Login
+	reservation memory.Reservation
+	activeCalls int           // in progress
+	idleSince   time.Time     // end of the last call
+	idleElement *list.Element // nil while there are calls
 }
 
-// NewClientPool returns a pool whose clients connect with cfg, and through node unless that is nil.
-func NewClientPool(node Node, cfg client.Config) *ClientPool {
-	p := newClientPool(func(l Login) (*client.Client, error) {
-		clientCfg := cfg
-		if l.Token != "" {
-			clientCfg.Token, clientCfg.TokenFile = l.Token, ""
-		}
-		if node != nil {
-			clientCfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
-				return node.DialClient(ctx, addr, l.User != "" || l.Host != "")
-			}
-		}
-		return client.NewFor(l.User, l.Host, clientCfg)
-	})
-	p.background.Go(p.closeIdleLoop)
+// NewClientPool returns a pool whose clients connect with cfg, and through node unless that is nil. budget may be nil.
+func NewClientPool(node Node, cfg client.Config, budget *memory.Budget) *ClientPool {
+	if node != nil {
+		cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) { return node.DialClient(ctx, addr, true) }
+	}
+	if budget == nil {
+		budget = memory.NewBudget(defaultBudgetBytes)
+	}
+
+	p := &ClientPool{
+		node:       node,
+		cfg:        cfg,
+		memory:     budget.Consumer("gateway_logins", memory.State),
+		closing:    make(chan struct{}),
+		clients:    make(map[Login]*pooledClient),
+		hostCounts: make(map[Login]int),
+	}
+	p.background.Go(p.checkLoop)
 	return p
 }
 
-func newClientPool(open func(Login) (*client.Client, error)) *ClientPool {
-	return &ClientPool{newClient: open, closing: make(chan struct{}), clients: make(map[Login]*pooledClient)}
+// OrNew returns p, or if that is nil, a pool for a single gateway. The gateway calls Detach when it closes.
+func (p *ClientPool) OrNew(node Node, cfg client.Config, budget *memory.Budget) *ClientPool {
+	if p != nil {
+		return p
+	}
+	own := NewClientPool(node, cfg, budget)
+	own.private = true
+	return own
+}
+
+// Detach closes the pool if OrNew has created it.
+func (p *ClientPool) Detach() {
+	if p.private {
+		p.Close()
+	}
 }
 
 // Acquire returns the client for a login. The caller passes to release whether the cluster refused the login; the
-// client of a refused login is closed at once. Errors: ErrStopping, ErrTooManyClients, ErrInvalidToken.
+// client of a refused login is closed at once. Errors: ErrStopping, ErrNotMember, ErrTooManyClients, ErrInvalidToken.
 func (p *ClientPool) Acquire(l Login) (c *client.Client, release func(refused bool), err error) {
+	if err := CheckMember(p.node); err != nil {
+		return nil, nil, err
+	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.clients[l] == nil && len(p.clients) >= maxSeparateHosts {
-		l.Host = ""
-	}
-	m := p.clients[l]
-	switch {
-	case p.clients == nil:
+	if p.closed {
 		return nil, nil, ErrStopping
-	case m == nil && len(p.clients) >= maxClients && !p.closeOldest():
-		return nil, nil, ErrTooManyClients
-	case m == nil:
-		c, err = p.newClient(l)
+	}
+
+	host := l.Host
+	pooled := p.clients[l]
+	if pooled == nil && len(p.clients) >= maxSeparateHosts && p.hostCounts[l.withoutHost()] > 0 {
+		l = l.withoutHost()
+		pooled = p.clients[l]
+	}
+	if pooled == nil {
+		pooled, err = p.add(l, host)
 		if err != nil {
-			return nil, nil, ErrInvalidToken
-		}
-		m = &pooledClient{client: c}
-		p.clients[l] = m
-	}
-	m.activeCalls++
-	return m.client, func(refused bool) {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		m.activeCalls--
-		m.idleSince = time.Now()
-		if refused && m.activeCalls == 0 && p.clients[l] == m {
-			p.closeClient(l)
-		}
-	}, nil
-}
-
-// closeOldest closes the client that has been idle for longest. It returns false if all are in use. mu is held.
-func (p *ClientPool) closeOldest() bool {
-	var oldest *Login
-	for l, m := range p.clients {
-		if m.activeCalls == 0 && (oldest == nil || m.idleSince.Before(p.clients[*oldest].idleSince)) {
-			oldest = &l
+			return nil, nil, err
 		}
 	}
-	if oldest == nil {
-		return false
+
+	p.unmarkIdle(pooled)
+	pooled.activeCalls++
+	return pooled.client, func(refused bool) { p.release(pooled, refused) }, nil
+}
+
+// add opens a client, and charges it to a host. It evicts idle clients if necessary. mu is held.
+func (p *ClientPool) add(l Login, host string) (*pooledClient, error) {
+	if len(l.Token) > maxTokenBytes {
+		return nil, ErrInvalidToken
 	}
-	p.closeClient(*oldest)
-	return true
+	pooled := &pooledClient{login: l, reservation: p.memory.For(host)}
+	for len(p.clients) >= maxClients || !pooled.reservation.TryResize(clientBytes) {
+		if p.idle.Len() == 0 {
+			return nil, ErrTooManyClients
+		}
+		p.remove(p.oldestIdle())
+	}
+
+	var err error
+	pooled.client, err = p.newClient(l)
+	if err != nil {
+		pooled.reservation.Release()
+		p.closeUnusedProxy()
+		return nil, ErrInvalidToken
+	}
+	p.clients[l] = pooled
+	p.hostCounts[l.withoutHost()]++
+	return pooled, nil
 }
 
-// closeClient closes a client that has no calls. mu is held.
-func (p *ClientPool) closeClient(l Login) {
-	_ = p.clients[l].client.Close() // its error is always nil
-	delete(p.clients, l)
+// newClient returns a client for a login. mu is held.
+func (p *ClientPool) newClient(l Login) (_ *client.Client, err error) {
+	if p.node == nil {
+		return client.New(p.cfg)
+	}
+	if p.proxy == nil {
+		p.proxy, err = client.NewProxy(p.node, p.cfg)
+		if err != nil {
+			return nil, err
+		}
+	}
+	return p.proxy.Client(l.User, l.Host, l.Token)
 }
 
-// closeIdle closes the clients that have been idle for idleTimeout.
-func (p *ClientPool) closeIdle(now time.Time) {
+func (p *ClientPool) release(pooled *pooledClient, refused bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for l, m := range p.clients {
-		if m.activeCalls == 0 && now.Sub(m.idleSince) >= idleTimeout {
-			p.closeClient(l)
-		}
+	pooled.activeCalls--
+	if pooled.activeCalls > 0 || p.clients[pooled.login] != pooled {
+		return
+	}
+	if refused {
+		p.remove(pooled)
+		return
+	}
+
+	pooled.idleSince = time.Now()
+	pooled.idleElement = p.idle.PushBack(pooled)
+	if p.idle.Len() > maxIdleClients {
+		p.remove(p.oldestIdle())
 	}
 }
 
-// closeIdleLoop runs closeIdle regularly until Close.
-func (p *ClientPool) closeIdleLoop() {
-	tick := time.NewTicker(idleCheckInterval)
+// oldestIdle returns the least recently used client. There is an idle one, and mu is held.
+func (p *ClientPool) oldestIdle() *pooledClient { return p.idle.Front().Value.(*pooledClient) }
+
+// unmarkIdle takes a client off the idle list, if it is there. mu is held.
+func (p *ClientPool) unmarkIdle(pooled *pooledClient) {
+	if pooled.idleElement != nil {
+		p.idle.Remove(pooled.idleElement)
+		pooled.idleElement = nil
+	}
+}
+
+// remove closes a client in the background, because that waits for its operations. mu is held.
+func (p *ClientPool) remove(pooled *pooledClient) {
+	p.unmarkIdle(pooled)
+	delete(p.clients, pooled.login)
+	credentials := pooled.login.withoutHost()
+	p.hostCounts[credentials]--
+	if p.hostCounts[credentials] == 0 {
+		delete(p.hostCounts, credentials)
+	}
+
+	pooled.reservation.Release()
+	p.background.Go(func() { _ = pooled.client.Close() }) // its error is always nil
+	p.closeUnusedProxy()
+}
+
+// closeUnusedProxy closes the connections if no client is left. mu is held.
+func (p *ClientPool) closeUnusedProxy() {
+	if p.proxy != nil && len(p.clients) == 0 {
+		p.background.Go(p.proxy.Close)
+		p.proxy = nil
+	}
+}
+
+// removeAll closes all clients, which ends their watches. mu is held.
+func (p *ClientPool) removeAll() {
+	for _, pooled := range p.clients {
+		p.remove(pooled)
+	}
+}
+
+// checkLoop closes idle clients until Close. After the node has left its cluster, requests in progress get one more
+// checkInterval to start their operations, and then all clients are closed.
+func (p *ClientPool) checkLoop() {
+	tick := time.NewTicker(checkInterval)
 	defer tick.Stop()
-	for {
+	for draining := false; ; {
 		select {
-		case now := <-tick.C:
-			p.closeIdle(now)
+		case <-tick.C:
 		case <-p.closing:
 			return
 		}
+
+		p.mu.Lock()
+		if draining {
+			p.removeAll()
+		}
+		for p.idle.Len() > 0 && time.Since(p.oldestIdle().idleSince) >= idleTimeout {
+			p.remove(p.oldestIdle())
+		}
+		draining = len(p.clients) > 0 && CheckMember(p.node) != nil
+		p.mu.Unlock()
 	}
 }
 
 // Close closes all clients. Calls in progress fail.
 func (p *ClientPool) Close() {
-	p.closeOnce.Do(func() { close(p.closing) })
-	p.background.Wait()
 	p.mu.Lock()
-	defer p.mu.Unlock()
-	var closing sync.WaitGroup
-	for _, m := range p.clients {
-		closing.Go(func() { _ = m.client.Close() })
+	if !p.closed {
+		p.closed = true
+		close(p.closing)
+		p.removeAll()
 	}
-	closing.Wait()
-	p.clients = nil
+	p.mu.Unlock()
+	p.background.Wait()
 }

@@ -5,84 +5,127 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/memory"
 )
+
+// offlineNode is a member whose connections never open.
+type offlineNode struct{ nodeWithoutRights }
+
+func (offlineNode) DialClient(ctx context.Context, _ string, _ bool) (net.Conn, error) {
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+func newOfflinePool(t *testing.T, budget *memory.Budget) *ClientPool {
+	p := NewClientPool(offlineNode{}, client.Config{Endpoints: []string{"127.0.0.1:1"}}, budget)
+	t.Cleanup(p.Close)
+	return p
+}
+
+func acquire(t *testing.T, p *ClientPool, l Login) (*client.Client, func(bool)) {
+	t.Helper()
+	c, release, err := p.Acquire(l)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return c, release
+}
+
+func wantClients(t *testing.T, p *ClientPool, stage string, want int) {
+	t.Helper()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.clients) != want {
+		t.Errorf("%s: got %d clients, want %d", stage, len(p.clients), want)
+	}
+	if got := p.memory.Used(); got != want*clientBytes {
+		t.Errorf("%s: got %d bytes charged, want %d", stage, got, want*clientBytes)
+	}
+}
 
 // TestClientsAreBounded: calls with the same login share a client. Clients are closed when they are idle, refused, or
 // too many.
 func TestClientsAreBounded(t *testing.T) {
-	opened := 0
-	cs := newClientPool(func(Login) (*client.Client, error) {
-		opened++
-		return client.New(client.Config{Endpoints: []string{"127.0.0.1:1"}, Dial: noNetwork})
+	synctest.Test(t, func(t *testing.T) {
+		p := newOfflinePool(t, nil)
+		first, releaseFirst := acquire(t, p, Login{Token: "a"})
+		second, releaseSecond := acquire(t, p, Login{Token: "a"})
+		if first != second {
+			t.Error("two calls of one login have different clients")
+		}
+		releaseFirst(true)
+		wantClients(t, p, "refused while in use", 1)
+		releaseSecond(false)
+		time.Sleep(idleTimeout / 2)
+		wantClients(t, p, "briefly idle", 1)
+		time.Sleep(idleTimeout)
+		wantClients(t, p, "idle", 0)
+		_, release := acquire(t, p, Login{Token: "b"})
+		release(true)
+		wantClients(t, p, "refused", 0)
+
+		for i := range maxIdleClients + 2 {
+			if _, release := acquire(t, p, Login{Token: fmt.Sprint(i)}); i > 0 {
+				release(false)
+			}
+		}
+		wantClients(t, p, "many idle", maxIdleClients+1)
+		if p.clients[Login{Token: "1"}] != nil {
+			t.Error("the client that has been idle for longest was kept")
+		}
+
+		for i := 1; i < maxClients; i++ {
+			acquire(t, p, Login{Token: fmt.Sprint("busy", i)})
+		}
+		if _, _, err := p.Acquire(Login{Token: "extra"}); !errors.Is(err, ErrTooManyClients) {
+			t.Errorf("beyond the bound: got %v, want ErrTooManyClients", err)
+		}
 	})
-	defer cs.Close()
-	use := func(name string) (*client.Client, func(bool)) {
-		t.Helper()
-		c, done, err := cs.Acquire(Login{Token: name})
-		if err != nil {
-			t.Fatal(err)
-		}
-		return c, done
-	}
-	a, first := use("a")
-	again, second := use("a")
-	if a != again || opened != 1 {
-		t.Errorf("two calls of one login have %d clients", opened)
-	}
-	first(true)
-	if len(cs.clients) != 1 {
-		t.Error("a client was closed while a call uses it")
-	}
-	second(false)
-	cs.closeIdle(time.Now())
-	if len(cs.clients) != 1 {
-		t.Error("a client was closed as soon as it was idle")
-	}
-	cs.closeIdle(time.Now().Add(idleTimeout + time.Second))
-	if len(cs.clients) != 0 {
-		t.Error("an idle client was not closed")
-	}
-	_, done := use("b")
-	done(true)
-	if len(cs.clients) != 0 {
-		t.Error("the client of a refused login was kept")
-	}
-	for i := range maxClients {
-		_, done := use(fmt.Sprint(i))
-		if i > 0 {
-			done(false)
-		}
-	}
-	use("one more")
-	if len(cs.clients) != maxClients || cs.clients[Login{Token: "0"}] == nil || cs.clients[Login{Token: "1"}] != nil {
-		t.Errorf("%d clients are open, want %d, without the one that has been idle for longest", len(cs.clients), maxClients)
-	}
-	for i := 2; i < maxClients; i++ {
-		use(fmt.Sprint(i))
-	}
-	if _, _, err := cs.Acquire(Login{Token: "too many"}); !errors.Is(err, ErrTooManyClients) {
-		t.Errorf("beyond the bound: %v", err)
-	}
 }
 
-func noNetwork(context.Context, string) (net.Conn, error) { return nil, errors.New("no network") }
+// TestLoginsAreCharged: a host with many tokens gets only its share of the memory budget.
+func TestLoginsAreCharged(t *testing.T) {
+	const budgetClients = 100
+	p := newOfflinePool(t, memory.NewBudget(budgetClients*clientBytes))
+	var err error
+	for i := range budgetClients {
+		_, _, err = p.Acquire(Login{Token: fmt.Sprint(i), Host: "greedy"})
+	}
+	if !errors.Is(err, ErrTooManyClients) {
+		t.Errorf("got %v, want ErrTooManyClients", err)
+	}
+	acquire(t, p, Login{Token: "a", Host: "modest"})
+}
 
-// TestManyAddresses: callers from very many addresses share clients instead of being refused.
-func TestManyAddresses(t *testing.T) {
-	cs := newClientPool(func(Login) (*client.Client, error) {
-		return client.New(client.Config{Endpoints: []string{"127.0.0.1:1"}, Dial: noNetwork})
-	})
-	defer cs.Close()
-	for i := range 2 * maxClients {
-		if _, _, err := cs.Acquire(Login{Token: "a", Host: fmt.Sprint(i)}); err != nil {
-			t.Fatal(err)
+// TestMalformedTokens: a token that could break the shared connections is not sent.
+func TestMalformedTokens(t *testing.T) {
+	p := newOfflinePool(t, nil)
+	for _, token := range []string{"a\nb", strings.Repeat("a", maxTokenBytes+1)} {
+		if _, _, err := p.Acquire(Login{Token: token}); !errors.Is(err, ErrInvalidToken) {
+			t.Errorf("%.10q: got %v, want ErrInvalidToken", token, err)
 		}
 	}
-	if len(cs.clients) != maxSeparateHosts+1 {
-		t.Errorf("%d clients are open, want %d", len(cs.clients), maxSeparateHosts+1)
+	wantClients(t, p, "malformed", 0)
+}
+
+// TestManyAddresses: callers from very many addresses share clients instead of being refused. One with its own token keeps
+// its address.
+func TestManyAddresses(t *testing.T) {
+	p := newOfflinePool(t, nil)
+	for i := range 2 * maxClients {
+		acquire(t, p, Login{Token: "a", Host: fmt.Sprint(i)})
+	}
+	wantClients(t, p, "one token", maxSeparateHosts+1)
+
+	own := Login{Token: "b", Host: "last"}
+	acquire(t, p, own)
+	if p.clients[own] == nil {
+		t.Error("the only host with a token has lost its address")
 	}
 }

@@ -7,15 +7,24 @@ package gateway
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math"
 	"net"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
 )
 
 // Node is the node beside which a gateway runs.
 type Node interface {
+	// IsMember reports whether the node belongs to a cluster, and has its map and permissions.
+	IsMember() bool
+	// InternalUser returns the user for the node's own requests, or "" if they need no credentials. ok is false if the
+	// other nodes would accept neither.
+	InternalUser() (user string, ok bool)
+	// LocalMap returns the node's complete cluster map, and the leaders that it knows.
+	LocalMap() *kvdpb.GetMapResponse
 	// Rights returns whether the cluster enforces users' rights.
 	Rights() kvdpb.AccessState_Rights
 	// UserOf returns the user to whom a certificate belongs, by the newest rights; empty: no user.
@@ -32,6 +41,8 @@ type Node interface {
 var (
 	// ErrStopping shows that the node stops. Clients should use another one.
 	ErrStopping = errors.New("the node is stopping")
+	// ErrNotMember shows that the node is joining its cluster, or was removed from it. Clients should use another one.
+	ErrNotMember = fmt.Errorf("%w: the node has not joined a cluster yet, or was removed from it: use another node", client.ErrUnavailable)
 	// ErrTooManyClients shows that all clients in the pool are in use.
 	ErrTooManyClients = errors.New("too many distinct users and hosts have requests in progress on this node")
 	// ErrTooManyRequests shows that a request got no slot of the concurrency limit before its deadline.
@@ -43,6 +54,14 @@ var (
 	// ErrRightsUnavailable shows that this node cannot read the current users and rights.
 	ErrRightsUnavailable = errors.New("the node cannot read the current users and permissions")
 )
+
+// CheckMember returns ErrNotMember if a node, which may be nil, must not serve clients.
+func CheckMember(node Node) error {
+	if node != nil && !node.IsMember() {
+		return ErrNotMember
+	}
+	return nil
+}
 
 // luaDigits is the precision with which Lua prints numbers. Revisions have 15 or 16 digits, so Lua rounds them.
 const luaDigits = 14

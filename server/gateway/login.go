@@ -24,14 +24,20 @@ type Login struct {
 	Host string
 }
 
+func (l Login) withoutHost() Login { return Login{Token: l.Token, User: l.User} }
+
 // ResolveLogin returns the login for a caller's credentials: its token, or else the user of its certificate. The nodes
 // check tokens, not this function.
 //
-// While rights are off, credentials do not matter and callers differ by host alone. Each host has a client of its own
-// then, because nodes share their capacity between connections. Errors: ErrUnknownCertificate, ErrRightsUnavailable.
+// While rights are off, credentials do not matter and callers differ by host alone.
+// Errors: ErrNotMember, ErrUnknownCertificate, ErrRightsUnavailable.
 func ResolveLogin(ctx context.Context, node Node, creds Credentials) (Login, error) {
 	if node == nil {
 		return Login{}, nil
+	}
+	// In this order: a node without the permissions reports that authentication is disabled.
+	if err := CheckMember(node); err != nil {
+		return Login{}, err
 	}
 	if node.Rights() == kvdpb.AccessState_RIGHTS_OFF {
 		return Login{Host: share.HostOf(creds.Addr)}, nil

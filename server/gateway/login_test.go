@@ -9,6 +9,7 @@ import (
 // nodeWithoutRights is a node of a cluster whose rights are off.
 type nodeWithoutRights struct{ Node }
 
+func (nodeWithoutRights) IsMember() bool                   { return true }
 func (nodeWithoutRights) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OFF }
 
 // TestHostsWithoutLogins: while rights are off, each host has a client of its own, which the callers on that host

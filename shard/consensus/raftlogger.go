@@ -31,7 +31,7 @@ func newRaftLogger(out *slog.Logger, limiter *LogLimiter) hclog.Logger {
 }
 
 func (l raftLogger) Log(level hclog.Level, msg string, args ...any) {
-	if level < hclog.Warn {
+	if level < hclog.Warn || isRoutine(msg, args) {
 		return
 	}
 	args = slogArgs(args)
@@ -40,6 +40,20 @@ func (l raftLogger) Log(level hclog.Level, msg string, args ...any) {
 		return
 	}
 	l.out.Log(context.Background(), slog.LevelWarn, msg, args...)
+}
+
+// isRoutine reports whether a warning is part of every replica move: the leader searches for the end of the new replica's log,
+// and the old replica stops receiving heartbeats.
+func isRoutine(msg string, args []any) bool {
+	switch msg {
+	case "appendEntries rejected, sending older logs",
+		"not part of stable configuration, aborting election",
+		"heartbeat timeout reached, not part of a stable configuration or a non-voter, not triggering a leader election":
+		return true
+	case "failed to get previous log":
+		return slices.Contains(args, any(raft.ErrLogNotFound))
+	}
+	return false
 }
 
 // renamedKeys maps Raft's log keys to kvd's. Raft's "time" is a duration, and would shadow the record's timestamp.

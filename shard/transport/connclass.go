@@ -13,6 +13,8 @@ const (
 	classSnapshot connClass = 2
 	// classJoin is for one request of a node that may not be in the cluster map; see Ask.
 	classJoin connClass = 3
+	// classTunnel carries raw bytes instead of frames; see DialTunnel.
+	classTunnel connClass = 4
 	// classAppend and the following are for appends. A shard always uses the same one.
 	classAppend connClass = 16
 )
@@ -24,7 +26,7 @@ const maxAppendClasses = 16
 func appendClass(shard uint32) connClass { return classAppend + connClass(shard%appendConns) }
 
 func (l connClass) valid() bool {
-	return l == classFast || l == classSnapshot || l == classJoin || (l >= classAppend && l < classAppend+maxAppendClasses)
+	return l == classFast || l == classSnapshot || l == classJoin || l == classTunnel || (l >= classAppend && l < classAppend+maxAppendClasses)
 }
 
 // String returns the name of the class in metrics and logs.
@@ -36,6 +38,8 @@ func (l connClass) String() string {
 		return "snapshot"
 	case classJoin:
 		return "join"
+	case classTunnel:
+		return "tunnel"
 	default:
 		return "append" + strconv.Itoa(int(l-classAppend))
 	}

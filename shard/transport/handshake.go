@@ -317,6 +317,10 @@ func (t *Transport) serveInbound(accepted net.Conn) {
 		}
 		return
 	}
+	if l == classTunnel {
+		t.serveTunnel(tunnelConn{nc, r})
+		return
+	}
 	p, handle := newPeer(t, from.Node), t.handleAsked
 	if l != classJoin {
 		p, handle = t.peer(from.Node), t.handleRequest

@@ -37,7 +37,8 @@ type Transport struct {
 	closed bool
 	wg     sync.WaitGroup // every goroutine of the transport
 
-	plainAddrs plainAddrs
+	plainAddrs       plainAddrs
+	dialTunnelTarget atomic.Pointer[DialFunc] // see HandleTunnels
 
 	handshakes chan struct{} // semaphore: connections that have not finished the handshake
 }

@@ -57,7 +57,7 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 	if path := l.node.adminSocket; path != "" {
 		conn, err = new(net.Dialer).DialContext(ctx, "unix", path)
 	} else {
-		conn, err = l.node.cluster.cfg.Dial(ctx, l.node.dialAddr())
+		conn, err = l.node.cluster.cfg.Dial(socket.WithTarget(ctx, l.node.id), l.node.dialAddr())
 	}
 	l.setConnectErr(err)
 	if err != nil {

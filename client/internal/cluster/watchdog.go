@@ -8,6 +8,8 @@ import (
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/internal/notify"
 )
 
 // Watchdog ends an attempt at a node that has stopped responding, but not one that only takes long. If there is no
@@ -104,10 +106,14 @@ func (c *Cluster) probe(ctx context.Context, n *Node) bool {
 		n.runningProbe = p
 		c.running.Go(func() {
 			p.alive = c.checkAlive(n)
+			close(p.done)
+			if p.alive && c.proxyNode != nil {
+				// Each user's idle watch stream has a watchdog, so keep the result for a tick.
+				_ = notify.Pause(c.ctx, c.cfg.AttemptTimeout/ticksPerAttempt)
+			}
 			n.mu.Lock()
 			n.runningProbe = nil
 			n.mu.Unlock()
-			close(p.done)
 		})
 	}
 	n.mu.Unlock()

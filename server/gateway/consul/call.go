@@ -71,11 +71,11 @@ func isTimed(u *url.URL) bool {
 	return !slices.ContainsFunc([]string{"index", "hash", "recurse", "keys"}, u.Query().Has) && u.Path != "/v1/agent/members"
 }
 
-// checkReady returns an error if this node has not joined a cluster, or if the cluster's feature level is too low for
+// checkReady returns an error if this node is not a member of a cluster, or if the cluster's feature level is too low for
 // Consul's API.
 func (s *Server) checkReady() error {
 	switch m := s.node.Map(); {
-	case m == nil:
+	case m == nil || !s.node.IsMember():
 		return errNoCluster
 	case m.FeatureLevel < level.Consul:
 		return errUpgradeUnfinished
@@ -89,6 +89,8 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	if err := s.checkReady(); err != nil {
+		// A load balancer may choose another node for the next connection.
+		w.Header().Set("Connection", "close")
 		return err
 	}
 	route, allowed := routeForMethod(found, r.Method)

@@ -39,6 +39,7 @@ func (c *simCheck) setState(status probe.Status, lease uint64) {
 
 type nodeWithoutRights struct{ Node }
 
+func (nodeWithoutRights) IsMember() bool                   { return true }
 func (nodeWithoutRights) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OFF }
 
 func newCheckSim(ctx context.Context) *checkSim {

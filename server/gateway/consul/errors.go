@@ -36,8 +36,8 @@ func notFound(format string, args ...any) error {
 // errTokenWithoutTLS refuses tokens that others on the network could read.
 var errTokenWithoutTLS = &httpError{http.StatusForbidden, "Permission denied: tokens are only accepted over TLS"}
 
-// errNoCluster shows that this node still bootstraps or joins its cluster.
-var errNoCluster = &httpError{http.StatusInternalServerError, "No cluster leader: the node has not joined a cluster yet"}
+// errNoCluster shows that this node still bootstraps or joins its cluster, or has left it.
+var errNoCluster = &httpError{http.StatusInternalServerError, "No cluster leader: the node has not joined a cluster yet, or was removed from it"}
 
 // errUpgradeUnfinished is returned during an upgrade, while nodes of an earlier release may still run.
 var errUpgradeUnfinished = &httpError{

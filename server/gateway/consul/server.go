@@ -65,6 +65,8 @@ type Config struct {
 	// NoChecks, nodes make no checks that call anything. See ParseCheckNetworks.
 	Checks   []netip.Prefix
 	NoChecks bool
+	// Clients is the pool that the gateways of the node share; nil: the server has one of its own.
+	Clients *gateway.ClientPool
 	// Budget is the node's memory budget; nil: the server has one of its own.
 	Budget *memory.Budget
 	// Metrics is optional.
@@ -126,7 +128,8 @@ func Open(cfg Config) (*Server, error) {
 	}
 	name := cmp.Or(cfg.Datacenter, DefaultDatacenter)
 	s := &Server{
-		datacenter: name, keyLayout: layoutOf(name), node: cfg.Node, site: cfg.Site, log: cfg.Client.Logger, clients: gateway.NewClientPool(cfg.Node, cfg.Client),
+		datacenter: name, keyLayout: layoutOf(name), node: cfg.Node, site: cfg.Site, log: cfg.Client.Logger,
+		clients:     cfg.Clients.OrNew(cfg.Node, cfg.Client, cfg.Budget),
 		workerSlots: share.NewPool(maxCalls), memory: gateway.NewMemory(cfg.Budget, "consul"),
 		metrics:    cfg.Metrics.For("consul"),
 		dnsMetrics: cfg.Metrics.For("dns"),
@@ -193,5 +196,5 @@ func (s *Server) Close() {
 	s.watcherGroups.close()
 	s.background.Wait()
 	s.directories.goroutines.Wait()
-	s.clients.Close()
+	s.clients.Detach()
 }

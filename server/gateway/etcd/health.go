@@ -6,13 +6,14 @@ import (
 
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // healthInterval is how often clients that watch the health are informed of changes.
 const healthInterval = 250 * time.Millisecond
 
-// healthMethods is the prefix of gRPC's health service, which needs no login and works before the node has joined a
-// cluster.
+// healthMethods is the prefix of gRPC's health service, which needs no login.
 const healthMethods = "/grpc.health."
 
 // refreshingHealthServer is gRPC's health service. Check updates the health before it answers.
@@ -36,7 +37,7 @@ func (s *Server) setHealth() {
 	s.health.SetServingStatus("", status)
 }
 
-// healthLoop updates the health until the server stops.
+// healthLoop updates the health until the server stops, and drains the gRPC clients when the node has left its cluster.
 func (s *Server) healthLoop() {
 	tick := time.NewTicker(healthInterval)
 	defer tick.Stop()
@@ -44,6 +45,9 @@ func (s *Server) healthLoop() {
 		select {
 		case <-tick.C:
 			s.setHealth()
+			if gateway.CheckMember(s.node) != nil {
+				s.drainGRPC()
+			}
 		case <-s.closing:
 			return
 		}

@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -23,51 +22,6 @@ const (
 	httpHeaderTimeout = 10 * time.Second
 	httpIdleTimeout   = 2 * time.Minute
 )
-
-// splitListener is the listener of the gRPC server. It passes connections with HTTP/1.1 on to an httpListener.
-type splitListener struct {
-	net.Listener
-	http *httpListener
-}
-
-// Accept implements net.Listener.
-func (l splitListener) Accept() (net.Conn, error) {
-	for {
-		conn, err := l.Listener.Accept()
-		if err != nil || !secure.SpeaksHTTP1(conn) {
-			return conn, err
-		}
-		select {
-		case l.http.conns <- conn:
-		case <-l.http.closed:
-			_ = conn.Close()
-		}
-	}
-}
-
-// httpListener is the listener of the HTTP/1.1 server. A splitListener accepts its connections.
-type httpListener struct {
-	net.Listener
-	conns  chan net.Conn
-	closed chan struct{}
-	close  sync.Once
-}
-
-// Accept implements net.Listener.
-func (l *httpListener) Accept() (net.Conn, error) {
-	select {
-	case conn := <-l.conns:
-		return conn, nil
-	case <-l.closed:
-		return nil, net.ErrClosed
-	}
-}
-
-// Close does not close the underlying listener.
-func (l *httpListener) Close() error {
-	l.close.Do(func() { close(l.closed) })
-	return nil
-}
 
 // newHTTP returns the HTTP/1.1 server.
 func (s *Server) newHTTP() *http.Server {

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/shell"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 const (
@@ -42,6 +43,9 @@ func (i *identity) memberID(node string) uint64 { return numericID(i.clusterID, 
 // loadIdentity finds out the cluster and the tag of the keyspace, when the first call arrives. It fails if the keyspace
 // does not exist.
 func (s *Server) loadIdentity(ctx context.Context) error {
+	if gateway.CheckMember(s.node) != nil {
+		return errNotMember
+	}
 	if s.identity.Load() != nil {
 		return s.checkKeyspaceTag()
 	}
@@ -102,7 +106,7 @@ func (s *Server) lookUpKeyspace(ctx context.Context) (cluster, tag string, err e
 			return m.ClusterId, tag, nil
 		}
 	}
-	// The node is still joining a cluster, or the server runs without a node. Then a client waits for the cluster map.
+	// The server runs without a node. Then a client waits for the cluster map.
 	c, err := s.clientOf(ctx)
 	if err != nil {
 		return "", "", err

@@ -36,7 +36,7 @@ func TestConcurrentRenewals(t *testing.T) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	s.clients = gateway.NewClientPool(nil, client.Config{Endpoints: []string{"127.0.0.1:1"}, Dial: silent})
+	s.clients = gateway.NewClientPool(nil, client.Config{Endpoints: []string{"127.0.0.1:1"}, Dial: silent}, nil)
 	defer s.clients.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()

@@ -38,6 +38,9 @@ func (s *Server) authenticate(ctx context.Context) error {
 		return nil
 	}
 
+	if !s.node.IsMember() {
+		return errNotMember
+	}
 	creds := credentialsOf(ctx, tokenOf(ctx))
 	err := gateway.Authenticate(ctx, s.node, "etcd", creds)
 	if err == nil {

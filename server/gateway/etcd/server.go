@@ -74,6 +74,8 @@ type Config struct {
 	// History is how long the cluster keeps old versions. The default is 10 minutes. Idle watches report their progress
 	// more often than that, so that clients can resume them after a failure.
 	History time.Duration
+	// Clients is the pool that the gateways of the node share; nil: the server has one of its own.
+	Clients *gateway.ClientPool
 	// Budget is the node's memory budget; nil: the server has one of its own.
 	Budget *memory.Budget
 	// Metrics is optional.
@@ -109,7 +111,8 @@ type Server struct {
 	node            Node          // nil: there is none
 	config          client.Config // for the clients in the pool
 	clients         *gateway.ClientPool
-	grpc            *grpc.Server
+	listener        net.Listener
+	grpc            grpcPort
 	http            *http.Server
 	methods         map[string]method // by path in the JSON API
 	health          *health.Server
@@ -152,7 +155,7 @@ func Open(cfg Config) (*Server, error) {
 		return nil, fmt.Errorf("etcd: %w", err)
 	}
 	s.streamsCtx, s.endStreams = context.WithCancel(context.Background())
-	s.clients = gateway.NewClientPool(s.node, s.config)
+	s.clients = cfg.Clients.OrNew(s.node, s.config, cfg.Budget)
 	s.streamMemory = s.memory.Budget.Consumer("etcd_streams", memory.State)
 	port := &grpcmem.Port{
 		Requests: s.memory.Requests, Responses: s.memory.Responses, Streams: s.streamMemory,
@@ -160,7 +163,7 @@ func Open(cfg Config) (*Server, error) {
 		Logger:       s.log,
 		Authenticate: func(ctx context.Context, _ bool) error { return s.authenticate(ctx) },
 	}
-	s.grpc = grpc.NewServer(slices.Concat(port.ServerOptions(), []grpc.ServerOption{
+	options := slices.Concat(port.ServerOptions(), []grpc.ServerOption{
 		grpc.WaitForHandlers(true),
 		grpc.MaxConcurrentStreams(maxStreams), grpc.NumStreamWorkers(uint32(workersPerProc * runtime.GOMAXPROCS(0))),
 		grpc.ReadBufferSize(bufferBytes), grpc.WriteBufferSize(bufferBytes),
@@ -168,8 +171,8 @@ func Open(cfg Config) (*Server, error) {
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: minClientPingInterval, PermitWithoutStream: true}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: serverPingInterval, Timeout: serverPingTimeout}),
 		grpc.ChainUnaryInterceptor(s.interceptUnary), grpc.ChainStreamInterceptor(s.interceptStream),
-	}, cfg.Options)...)
-	for _, service := range []struct {
+	}, cfg.Options)
+	services := []struct {
 		desc grpc.ServiceDesc
 		impl any
 	}{
@@ -181,22 +184,27 @@ func Open(cfg Config) (*Server, error) {
 		{etcdpb.Auth_ServiceDesc, &authServer{Server: s}},
 		{etcdpb.Lock_ServiceDesc, &lockServer{Server: s}},
 		{etcdpb.Election_ServiceDesc, &electionServer{Server: s}},
-	} {
-		s.addMethods(service.desc, service.impl)
-		service.desc.ServiceName = etcdpb.WireName(service.desc)
-		port.Registrar(s.grpc).RegisterService(&service.desc, service.impl)
 	}
-	grpc_health_v1.RegisterHealthServer(port.Registrar(s.grpc), refreshingHealthServer{s.health, s.setHealth})
+	for _, service := range services {
+		s.addMethods(service.desc, service.impl)
+	}
+	s.grpc.newServer = func() *grpc.Server {
+		server := grpc.NewServer(options...)
+		for _, service := range services {
+			service.desc.ServiceName = etcdpb.WireName(service.desc)
+			port.Registrar(server).RegisterService(&service.desc, service.impl)
+		}
+		grpc_health_v1.RegisterHealthServer(port.Registrar(server), refreshingHealthServer{s.health, s.setHealth})
+		return server
+	}
+
 	s.setHealth()
 	s.background.Go(s.healthLoop)
-	forHTTP := &httpListener{Listener: cfg.Listener, conns: make(chan net.Conn), closed: make(chan struct{})}
+	s.listener = cfg.Listener
+	forHTTP := newConnQueue(cfg.Listener)
 	s.http = s.newHTTP()
 	s.background.Go(func() { _ = httpmem.Serve(s.http, forHTTP, s.memory.Budget) }) // it returns after Shutdown or Close
-	s.background.Go(func() {
-		if err := s.grpc.Serve(splitListener{cfg.Listener, forHTTP}); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
-			s.log.Error("etcd port failed", "error", err)
-		}
-	})
+	s.background.Go(func() { s.acceptLoop(forHTTP) })
 	return s, nil
 }
 

@@ -26,22 +26,40 @@ func mayBlock(method string) bool {
 // and other streams end with an error after which clients reopen them at another node.
 func (s *Server) Close() error {
 	s.health.Shutdown()
-	var stopping sync.WaitGroup
-	stopping.Go(s.grpc.GracefulStop)
-	stopping.Go(func() { _ = s.http.Shutdown(context.Background()) }) // the Close below ends it, if necessary
+	s.grpc.close()
+	s.listener.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), drainTimeout)
 	defer cancel()
+
+	var stopping sync.WaitGroup
+	stopping.Go(s.drainGRPC)
+	stopping.Go(func() { _ = s.http.Shutdown(context.Background()) }) // the Close below ends it, if necessary
 	s.activeCalls.Wait(ctx)
 	s.endStreams()
-	late := time.AfterFunc(finalResponsesTimeout, func() {
-		s.grpc.Stop()
-		_ = s.http.Close() // nothing to do about an error here
-	})
-	stopping.Wait() // still serves calls that were already on their way
+	late := time.AfterFunc(finalResponsesTimeout, func() { _ = s.http.Close() }) // nothing to do about an error here
+	stopping.Wait()
 	late.Stop()
+
 	s.httpRequests.Wait(ctx)
-	s.clients.Close()
+	s.clients.Detach()
 	s.closeOnce.Do(func() { close(s.closing) })
 	s.background.Wait()
 	return nil
+}
+
+// drainGRPC tells the gRPC clients to use other nodes, waits for the calls in progress, and then closes the connections.
+func (s *Server) drainGRPC() {
+	server := s.grpc.takeServer()
+	if server == nil {
+		return
+	}
+	var stopping sync.WaitGroup
+	stopping.Go(server.GracefulStop)
+
+	ctx, cancel := context.WithTimeout(context.Background(), drainTimeout)
+	defer cancel()
+	s.activeCalls.Wait(ctx)
+	late := time.AfterFunc(finalResponsesTimeout, server.Stop)
+	stopping.Wait() // still serves calls that were already on their way
+	late.Stop()
 }

@@ -19,7 +19,7 @@ import (
 type watchServer struct {
 	etcdpb.UnimplementedWatchServer
 	*Server
-	leaders leaderProbes
+	leaders leaderProbe
 }
 
 // noWatchID is the watch ID in responses that are not about a single watch.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 const (
@@ -29,79 +30,82 @@ func requiresLeader(ctx context.Context) bool {
 	return len(values) > 0 && values[0] == "true"
 }
 
-// leaderProbes ends the streams of clients that require a leader when there is none. Streams with the same login share
-// a probe.
-type leaderProbes struct {
-	mu     sync.Mutex // guards probes and their streams
-	probes map[*client.Client]*leaderProbe
-}
-
-// leaderProbe regularly reads the present revision, which requires a leader.
+// leaderProbe ends the streams of clients that require a leader when there is none. It regularly reads the keyspace's revision,
+// once for all of them.
 type leaderProbe struct {
-	streams map[*watchStream]struct{}
-	cancel  context.CancelFunc
+	mu      sync.Mutex                // guards streams
+	streams map[*watchStream]struct{} // nil unless run is running
 }
 
 // addStream adds a stream, which ends when there is no leader. The caller calls leave when it is done.
-func (x *leaderProbes) addStream(s *watchStream) (leave func()) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	p := x.probes[s.client]
-	if p == nil {
-		var ctx context.Context
-		p = &leaderProbe{streams: make(map[*watchStream]struct{})}
-		ctx, p.cancel = context.WithCancel(context.Background())
-		if x.probes == nil {
-			x.probes = make(map[*client.Client]*leaderProbe)
-		}
-		x.probes[s.client] = p
-		s.background.Go(func() { x.run(ctx, p, s.Server, s.client) })
+func (p *leaderProbe) addStream(s *watchStream) (leave func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.streams == nil {
+		p.streams = make(map[*watchStream]struct{})
+		server := s.Server
+		s.background.Go(func() { p.run(server) })
 	}
 	p.streams[s] = struct{}{}
 	return func() {
-		x.mu.Lock()
-		defer x.mu.Unlock()
+		p.mu.Lock()
+		defer p.mu.Unlock()
 		delete(p.streams, s)
-		if len(p.streams) == 0 {
-			x.end(p, s.client)
-		}
 	}
 }
 
-// end ends a probe. mu is held.
-func (x *leaderProbes) end(p *leaderProbe, c *client.Client) {
-	p.cancel()
-	if x.probes[c] == p {
-		delete(x.probes, c)
-	}
-}
-
-// run checks for a leader until there is none, or until ctx ends.
-func (x *leaderProbes) run(ctx context.Context, p *leaderProbe, s *Server, c *client.Client) {
-	for ctx.Err() == nil {
-		if err := s.checkLeader(ctx, c); err != nil && ctx.Err() == nil {
-			x.mu.Lock()
-			for w := range p.streams {
-				w.cancel(err)
-			}
-			x.end(p, c)
-			x.mu.Unlock()
+// run checks for a leader until no stream is left, or the server stops.
+func (p *leaderProbe) run(s *Server) {
+	for c := p.anyClient(); c != nil; c = p.anyClient() {
+		if s.lacksLeader(c) {
+			p.cancelStreams()
+		} else if notify.Pause(s.streamsCtx, leaderCheckInterval) != nil {
 			return
 		}
-		_ = notify.Pause(ctx, leaderCheckInterval)
 	}
 }
 
-// checkLeader returns errNoLeader if the keyspace has no leader that responds.
-func (s *Server) checkLeader(ctx context.Context, c *client.Client) error {
-	err := callLeader(ctx, func(ctx context.Context) error {
+// anyClient returns the client of an arbitrary stream. If there is none, it returns nil, and run must return.
+func (p *leaderProbe) anyClient() *client.Client {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for stream := range p.streams {
+		return stream.client
+	}
+	p.streams = nil
+	return nil
+}
+
+func (p *leaderProbe) cancelStreams() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for stream := range p.streams {
+		stream.cancel(errNoLeader)
+	}
+	clear(p.streams)
+}
+
+// lacksLeader reports whether the keyspace has no leader that responds. It uses c only if the node has no identity of its own,
+// because one user's backlog should not end the streams of others.
+func (s *Server) lacksLeader(c *client.Client) bool {
+	if s.node != nil {
+		if user, ok := s.node.InternalUser(); ok {
+			own, release, err := s.clients.Acquire(gateway.Login{User: user})
+			if err == nil {
+				defer release(false)
+				c = own
+			}
+		}
+	}
+
+	err := callLeader(s.streamsCtx, func(ctx context.Context) error {
 		_, err := s.currentRevision(ctx, c)
+		if errors.Is(err, errStopped) {
+			return nil // c was closed
+		}
 		return err
 	})
-	if errors.Is(err, errNoLeader) {
-		return err
-	}
-	return nil
+	return errors.Is(err, errNoLeader) && s.streamsCtx.Err() == nil
 }
 
 // callLeader makes a call that requires a leader. It returns errNoLeader if none responds.

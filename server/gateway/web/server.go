@@ -41,6 +41,8 @@ type Config struct {
 	Client client.Config
 	// Node is the node beside which the server runs; nil: there is none, and all callers use the login of Client.
 	Node gateway.Node
+	// Clients is the pool that the gateways of the node share; nil: the server has one of its own.
+	Clients *gateway.ClientPool
 	// Budget is the node's memory budget; nil: the server has one of its own.
 	Budget *memory.Budget
 	// Metrics is optional.
@@ -71,7 +73,8 @@ func Open(cfg Config) (*Server, error) {
 		return nil, fmt.Errorf("web: %w", err)
 	}
 	s := &Server{
-		cfg: cfg, pages: dashboardHandler(), clients: gateway.NewClientPool(cfg.Node, cfg.Client),
+		cfg: cfg, pages: dashboardHandler(),
+		clients:   cfg.Clients.OrNew(cfg.Node, cfg.Client, cfg.Budget),
 		callSlots: share.NewPool(maxCalls), memory: gateway.NewMemory(cfg.Budget, "http"),
 		metrics: cfg.Metrics.For("http"),
 	}
@@ -89,7 +92,7 @@ func (s *Server) Close() {
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
 	s.inProgress.Wait(ctx)
-	s.clients.Close()
+	s.clients.Detach()
 }
 
 // ServeHTTP implements http.Handler. It looks at the path as it was sent, because a key may have "//" or ".." in it.
@@ -127,6 +130,11 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	c := &call{Exchange: s.memory.NewExchange(w, r, slots), memory: s.memory, request: r, resourceName: name}
 	defer c.Release()
 	if err := c.parseParams(route); err != nil {
+		return err
+	}
+	if err := gateway.CheckMember(s.cfg.Node); err != nil {
+		// A load balancer may choose another node for the next connection.
+		w.Header().Set("Connection", "close")
 		return err
 	}
 	c.hidesKeys = !s.cfg.ServeUnprotectedKeys && s.cfg.Node != nil && s.cfg.Node.Rights() != kvdpb.AccessState_RIGHTS_ON

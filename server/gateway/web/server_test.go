@@ -20,6 +20,7 @@ type unreachableNode struct {
 	dials atomic.Int64 // in progress
 }
 
+func (*unreachableNode) IsMember() bool                   { return true }
 func (*unreachableNode) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_ON }
 func (*unreachableNode) Vouches() bool                    { return true }
 

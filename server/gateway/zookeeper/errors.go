@@ -10,7 +10,7 @@ var ErrTreeLoading = errors.New("the ZooKeeper tree is still loading")
 
 // Reasons to close connections, for the log.
 var (
-	errNoCluster         = errors.New("the node has not joined a cluster yet")
+	errNoCluster         = errors.New("the node has not joined a cluster yet, or was removed from it")
 	errUpgradeUnfinished = errors.New("the cluster upgrade is not finished: run 'kvctl upgrade finish'")
 	errNoCertificate     = errors.New("authentication is enabled, so the node needs a certificate to serve ZooKeeper clients")
 	errTreeTooLarge      = errors.New("the tree does not fit into the node's memory")

@@ -80,7 +80,8 @@ func (s *Server) runTree() error {
 	if err != nil {
 		return err
 	}
-	defer release(false)
+	// The port may close for good, so the pool need not keep the client.
+	defer release(true)
 	t := newTree(s)
 	t.client = by
 	t.ctx, t.fail = context.WithCancelCause(s.ctx)

@@ -72,6 +72,8 @@ type Config struct {
 	Tree string
 	// Memory bounds the size of the tree. Beyond it, writes that add data are rejected. The default is half of Budget.
 	Memory int64
+	// Clients is the pool that the gateways of the node share; nil: the server has one of its own.
+	Clients *gateway.ClientPool
 	// Budget is the node's memory budget.
 	Budget *memory.Budget
 	// Metrics is optional.
@@ -162,7 +164,8 @@ func Open(cfg Config) (*Server, error) {
 	}
 	s := &Server{
 		cfg: cfg, prefix: kvdpb.ZooKeeperKeyPrefix + cfg.Tree + "}", log: cfg.Client.Logger,
-		clients: gateway.NewClientPool(cfg.Node, cfg.Client), conns: make(map[*conn]struct{}), heldSessions: make(map[int64]time.Time), started: time.Now(),
+		clients: cfg.Clients.OrNew(cfg.Node, cfg.Client, cfg.Budget),
+		conns:   make(map[*conn]struct{}), heldSessions: make(map[int64]time.Time), started: time.Now(),
 		memory:  newConsumers(cfg.Budget),
 		metrics: cfg.Metrics.For("zookeeper"),
 	}
@@ -224,7 +227,7 @@ func (s *Server) Close() {
 	late.Stop()
 	s.cancel()
 	s.background.Wait()
-	s.clients.Close()
+	s.clients.Detach()
 }
 
 // closePort stops accepting connections and reading requests.
@@ -260,11 +263,11 @@ func (s *Server) warn(message string, args ...any) {
 	}
 }
 
-// checkReady returns an error if this node cannot serve ZooKeeper's clients: it has not joined a cluster, the feature
+// checkReady returns an error if this node cannot serve ZooKeeper's clients: it is in no cluster, the feature
 // level of the cluster is too low, or nodeLogin would not be accepted.
 func (s *Server) checkReady() error {
 	switch m := s.cfg.Node.Map(); {
-	case m == nil:
+	case m == nil || !s.cfg.Node.IsMember():
 		return errNoCluster
 	case m.FeatureLevel < level.ZooKeeper:
 		return errUpgradeUnfinished

@@ -128,6 +128,7 @@ type fakeNode struct{ Node }
 
 func (fakeNode) HandleZooKeeper(func(context.Context, []byte) ([]byte, error)) {}
 
+func (fakeNode) IsMember() bool                   { return true }
 func (fakeNode) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OFF }
 func (fakeNode) Vouches() bool                    { return false }
 func (fakeNode) Map() *kvdpb.ClusterMap           { return nil }

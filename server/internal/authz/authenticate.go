@@ -28,6 +28,9 @@ type RuleSource interface {
 	CurrentRules(ctx context.Context) (*access.Rules, error)
 	// CachedRules returns the newest rules that the node has.
 	CachedRules() *access.Rules
+	// MayForward reports whether the holder of a node certificate may act on behalf of users. gateway is set if it has
+	// identified itself as a gateway of that node.
+	MayForward(node string, gateway bool) bool
 }
 
 // New returns a node's authenticator. now is the wall clock by which tokens expire.
@@ -48,7 +51,7 @@ func (a *Authenticator) Caller(ctx context.Context) *Caller {
 	case rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF:
 		return unrestrictedCaller
 	default:
-		return a.Login(ctx).callerByRules(rules)
+		return a.Login(ctx).enforcedCaller(rules)
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
+	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
@@ -201,5 +202,25 @@ func TestAuthorizationAllocatesNothing(t *testing.T) {
 		if n != 0 || refused != 0 {
 			t.Errorf("%v: a message of 1,000 puts has %v allocations, and %d refusals", rights, n, refused)
 		}
+	}
+}
+
+func (*testRules) MayForward(string, bool) bool { return true }
+
+// TestGatewayHostsHaveOwnShares: the unauthenticated hosts behind a gateway get separate fair shares, although they use one
+// connection. Their unverified addresses do not change which host is charged for memory.
+func TestGatewayHostsHaveOwnShares(t *testing.T) {
+	auth := New(&testRules{rules: access.NewRules(access.Records{})}, time.Now)
+	shareOf := func(host string) string {
+		ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 1}})
+		return auth.Login(metadata.NewIncomingContext(ctx, metadata.Pairs(gatewayKey, "true", onBehalfOfAddrKey, host))).FairShareKey()
+	}
+
+	first, second := shareOf("2001:db8::1"), shareOf("2001:db8::2")
+	if first == second {
+		t.Errorf("both hosts have the share %q", first)
+	}
+	if got := share.HostOf(first); got != "192.0.2.1" {
+		t.Errorf("got host %q, want that of the connection", got)
 	}
 }

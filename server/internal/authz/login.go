@@ -1,8 +1,10 @@
 package authz
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"hash/crc32"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -23,6 +25,7 @@ const (
 	authorizationKey  = "authorization" // "Bearer TOKEN"
 	onBehalfOfUserKey = "kvd-for"       // the user for whom a node calls; only valid with a node's certificate
 	onBehalfOfAddrKey = "kvd-from"      // the address of that user; only valid with a node's certificate
+	gatewayKey        = "kvd-gateway"   // set by the gateways of a node, as opposed to other proxies
 	userAgentKey      = "user-agent"
 
 	// ClientVersionKey has the version of a Go client.
@@ -42,6 +45,8 @@ type Login struct {
 
 	addr          string // address of the connection, or value of onBehalfOfAddrKey
 	forwarded     bool   // by a node, on behalf of a client
+	fromGateway   bool   // the request has gatewayKey
+	shareKey      string // replaces addr in FairShareKey; optional
 	overTLS       bool   // the connection has TLS
 	clientVersion string // as the client reports it
 	userAgent     string // program name of clients that report no version
@@ -72,7 +77,23 @@ func (a *Authenticator) Login(ctx context.Context) *Login {
 			}
 		}
 	}
+
+	l.fromGateway = MetadataValue(ctx, gatewayKey) != ""
+	if l.fromGateway && !l.forwarded {
+		// Without a node certificate the address is unverified. It gets what another connection from this host would.
+		l.shareKey = fmt.Sprintf("%s/%x", l.addr, crc32.ChecksumIEEE([]byte(MetadataValue(ctx, onBehalfOfAddrKey))))
+	}
 	return l
+}
+
+// enforcedCaller is callerByRules, but rejects a user who is named by a removed node. That node no longer learns of revoked
+// certificates. The error is temporary, because this node may not have heard of a new member yet.
+func (l *Login) enforcedCaller(rules *access.Rules) *Caller {
+	node := l.certificateIdentity.Node
+	if l.onBehalfOfUser == "" || node == "" || l.auth.rules.MayForward(node, l.fromGateway) {
+		return l.callerByRules(rules)
+	}
+	return &Caller{login: l, loginErr: apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "node %s is not a member of the cluster: use another node", node)}
 }
 
 // WithLogin returns a context that caches the request's credentials, so that they are parsed and verified only once.
@@ -165,12 +186,12 @@ func (l *Login) FairShareKey() string { return l.fairShareKey(l.auth.rules.Cache
 
 func (l *Login) fairShareKey(rules *access.Rules) string {
 	if rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF {
-		return l.addr
+		return cmp.Or(l.shareKey, l.addr)
 	}
 	if c := l.callerByRules(rules); c.user != nil && c.user != rules.Anonymous() {
 		return c.user.Name
 	}
-	return l.addr
+	return cmp.Or(l.shareKey, l.addr)
 }
 
 // HTTPCaller returns who requests a page, by the rules that this node has. It returns nil while the node has none, because

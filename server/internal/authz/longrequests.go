@@ -56,7 +56,7 @@ func (a *Authenticator) Reauthorize(_ context.Context, rules *access.Rules) {
 	for _, r := range a.listLongRequests() {
 		c := unrestrictedCaller
 		if rules.RightsMode() != kvdpb.AccessState_RIGHTS_OFF {
-			c = r.login.callerByRules(rules)
+			c = r.login.enforcedCaller(rules)
 		}
 		if err := r.authorize(c); err != nil {
 			r.cancel(err)

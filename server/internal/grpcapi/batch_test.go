@@ -112,3 +112,5 @@ func TestUnauthenticatedStreamExecutesNothing(t *testing.T) {
 		put("after", false)
 	})
 }
+
+func (fixedRules) MayForward(string, bool) bool { return true }

@@ -49,6 +49,15 @@ func (s *clusterService) GetMap(ctx context.Context, req *kvdpb.GetMapRequest) (
 		}
 		return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "node %s has no cluster map yet: %s", s.cfg.Name, why), nil)
 	}
+	return s.mapResponse(m, req), nil
+}
+
+// LocalMap returns what GetMap would to a new client.
+func (s *Server) LocalMap() *kvdpb.GetMapResponse {
+	return s.cluster.mapResponse(s.svc.shardNode.Map(), new(kvdpb.GetMapRequest))
+}
+
+func (s *clusterService) mapResponse(m *shard.Map, req *kvdpb.GetMapRequest) *kvdpb.GetMapResponse {
 	resp := &kvdpb.GetMapResponse{Header: s.responseHeader(0), Map: m.ForClients(), Node: s.cfg.Name, Layouts: m.LayoutRevisionSum}
 	hasMap := req.Header.GetEpoch() == m.Epoch
 	switch {
@@ -66,7 +75,7 @@ func (s *clusterService) GetMap(ctx context.Context, req *kvdpb.GetMapRequest) (
 	for _, l := range s.shardNode.Leaders() {
 		resp.Leaders = append(resp.Leaders, &kvdpb.ShardLeader{Shard: l.Shard, Node: l.Node, Term: l.Term})
 	}
-	return resp, nil
+	return resp
 }
 
 // NodeStatus implements kvdpb.ClusterServer.

@@ -50,6 +50,7 @@ type Server struct {
 	Admin  *grpc.Server
 
 	svc           *service
+	cluster       *clusterService
 	inFlightCalls *inFlightCalls
 }
 
@@ -58,7 +59,7 @@ func New(cfg Config) *Server {
 	svc := newService(cfg)
 	access := &accessService{service: svc, nodeName: cfg.Name}
 
-	s := &Server{svc: svc, inFlightCalls: newInFlightCalls()}
+	s := &Server{svc: svc, cluster: &clusterService{service: svc, cfg: cfg}, inFlightCalls: newInFlightCalls()}
 	s.Client = newGRPCServer(svc, s.inFlightCalls, cfg.Credentials)
 	s.Admin = newAdminGRPCServer(access, s.inFlightCalls)
 
@@ -66,7 +67,7 @@ func New(cfg Config) *Server {
 	kvdpb.RegisterKVServer(registrar, &kvService{service: svc})
 	kvdpb.RegisterLeaseServer(registrar, &leaseService{service: svc})
 	kvdpb.RegisterLockServer(registrar, &lockService{service: svc})
-	kvdpb.RegisterClusterServer(registrar, &clusterService{service: svc, cfg: cfg})
+	kvdpb.RegisterClusterServer(registrar, s.cluster)
 	kvdpb.RegisterBackupServer(registrar, &backupService{service: svc})
 	kvdpb.RegisterRecoveryServer(registrar, &recoveryService{service: svc})
 	kvdpb.RegisterAccessServer(registrar, access)

@@ -50,7 +50,7 @@ func TestDebugZip(t *testing.T) {
 		"cluster/status.json":     `"shards":[`,
 		"cluster/plan.json":       "{",
 		"nodes/n1/settings.json":  `"initial-cluster":"`,
-		"nodes/n1/log.txt":        "node is ready",
+		"nodes/n1/log.txt":        "node is listening",
 		"nodes/n2/metrics.txt":    "kvd_lock_tickets{",
 		"nodes/n2/goroutines.txt": "goroutine ",
 		"nodes/n2/heap.pprof":     "inuse_space",

@@ -146,7 +146,10 @@ func connectWithoutLeader(t *testing.T) *Conn {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = unserved.Close() })
-	return Start(t, Options{ChangeNode: func(cfg *server.Config) { cfg.AdvertiseClient = unserved.Addr().String() }}).Conn
+	dial := func(ctx context.Context, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "tcp", unserved.Addr().String())
+	}
+	return Start(t, Options{ChangeNode: func(cfg *server.Config) { cfg.Dial = dial }}).Conn
 }
 
 // TestWatchWithoutLeader: if a client requires a leader, its stream ends when there is none, so that the client tries

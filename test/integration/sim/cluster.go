@@ -16,6 +16,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -102,6 +103,10 @@ type Config struct {
 	LogStore raftlog.Kind
 	// Etcd, Consul and ZooKeeper start that gateway on each node. The HTTP API is always served.
 	Etcd, Consul, ZooKeeper bool
+	// AdvertiseClient has the advertised client addresses that differ from the real ones, by node.
+	AdvertiseClient map[string]string
+	// ExternalClientPorts keeps nodes from connecting to each other's client ports.
+	ExternalClientPorts bool
 	// ClusterKeyFile makes the nodes use TLS, and so do the clients of Connect.
 	ClusterKeyFile string
 	// ClockAhead is how far a node's wall clock is ahead, by name.
@@ -208,6 +213,12 @@ func (c *Cluster) StartNode(name string) {
 		c.disks[name].SetDiskSize(c.dataDir(name), bytes)
 		c.disks[name].OccupyBytes(c.occupiedBytes[name])
 	}
+	dial := func(ctx context.Context, addr string) (net.Conn, error) {
+		if target, ok := strings.CutSuffix(addr, ":"+ClientPort); ok && target != name && c.cfg.ExternalClientPorts {
+			return nil, errors.New("no route to the client port")
+		}
+		return host.Dial(ctx, addr)
+	}
 	gatewayAddr := func(enabled bool, port string) string {
 		if !enabled {
 			return ""
@@ -219,6 +230,7 @@ func (c *Cluster) StartNode(name string) {
 	n, err := openNode(c.t.Context(), server.Config{
 		Name: name, DataDir: c.dataDir(name), Zone: c.cfg.Zones[name],
 		ListenClient:    net.JoinHostPort(name, ClientPort),
+		AdvertiseClient: c.cfg.AdvertiseClient[name],
 		ListenPeer:      c.peers[name],
 		ListenHTTP:      net.JoinHostPort(name, HTTPPort),
 		AdminSocket:     net.JoinHostPort(name, AdminPort),
@@ -229,7 +241,7 @@ func (c *Cluster) StartNode(name string) {
 		HTTPKeys:        true,
 		InitialCluster:  initial, Shards: c.cfg.Shards, Timing: c.cfg.Timing,
 		Retention: c.cfg.Retention, MemtableBytes: c.cfg.MemtableBytes, SlowCall: c.cfg.SlowCall, LogStore: c.cfg.LogStore,
-		Listen: host.Listen, Dial: host.Dial, FS: c.disks[name], MaxMemory: c.cfg.MaxMemory,
+		Listen: host.Listen, Dial: dial, FS: c.disks[name], MaxMemory: c.cfg.MaxMemory,
 		WallClock: func() time.Time { return time.Now().Add(time.Duration(wall.Load())) },
 		Logger:    log, Registry: c.registries[name],
 		OnTxnStep: func(step shard.TxnStep) {

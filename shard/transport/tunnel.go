@@ -1,0 +1,70 @@
+package transport
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"io"
+	"net"
+	"sync"
+
+	"github.com/kvd-io/kvd/proto/peerpb"
+)
+
+// DialFunc opens a connection.
+type DialFunc func(context.Context) (net.Conn, error)
+
+// HandleTunnels connects the tunnels of other members to whatever dial opens. Until then, they are closed immediately.
+func (t *Transport) HandleTunnels(dial DialFunc) { t.dialTunnelTarget.Store(&dial) }
+
+// DialTunnel returns a connection through a member's peer port; see HandleTunnels. It returns errors.ErrUnsupported
+// if the member runs an earlier release.
+func (t *Transport) DialTunnel(ctx context.Context, node string) (net.Conn, error) {
+	nc, r, _, err := t.connect(ctx, node, classTunnel)
+	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Reason == peerpb.Refusal_REFUSAL_LANE {
+		return nil, errors.ErrUnsupported
+	}
+	if err != nil {
+		return nil, err
+	}
+	return tunnelConn{nc, r}, nil
+}
+
+// tunnelConn reads through the buffer of the handshake, which may hold the first bytes of the target.
+type tunnelConn struct {
+	net.Conn
+	reader *bufio.Reader
+}
+
+// Read implements net.Conn.
+func (c tunnelConn) Read(b []byte) (int, error) { return c.reader.Read(b) }
+
+// Close implements net.Conn. It does not wait for a dead peer.
+func (c tunnelConn) Close() error {
+	hangUp(c.Conn)
+	return nil
+}
+
+// serveTunnel copies bytes in both directions, until either side closes its connection or the transport is closed.
+func (t *Transport) serveTunnel(tunnel net.Conn) {
+	defer tunnel.Close()
+	dial := t.dialTunnelTarget.Load()
+	if dial == nil {
+		return
+	}
+	target, err := (*dial)(t.ctx)
+	if err != nil {
+		return
+	}
+	defer context.AfterFunc(t.ctx, func() { target.Close() })()
+
+	var copying sync.WaitGroup
+	for _, direction := range []struct{ to, from net.Conn }{{target, tunnel}, {tunnel, target}} {
+		copying.Go(func() {
+			// The endpoints learn of an error when their connections close.
+			_, _ = io.Copy(direction.to, direction.from)
+			direction.to.Close()
+		})
+	}
+	copying.Wait()
+}
