@@ -1,0 +1,204 @@
+// Package apis has workloads for the HTTP, etcd, Consul and ZooKeeper APIs, for client/concurrency and for client.Cache.
+//
+// A workload runs in rounds. Each round uses fresh names, is their only writer, checks every response as it arrives, and
+// deletes what it created. The APIs share two models, one of keys (keys.go) and one of sessions and locks (sessions.go).
+//
+// This package is not a stable API; see docs/internals/formats.md.
+package apis
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/etcdclient"
+)
+
+// API is a protocol that nodes serve.
+type API string
+
+// The APIs.
+const (
+	Native    API = "native"
+	HTTP      API = "http"
+	Etcd      API = "etcd"
+	Consul    API = "consul"
+	ZooKeeper API = "zookeeper"
+)
+
+// Kind is a kind of workload.
+type Kind struct {
+	Name string
+	API  API
+	// FailsOnReleases is set if the workload finds bugs of the releases up to 1.0.0, even with Config.Released.
+	FailsOnReleases bool
+
+	play func(context.Context, *round) error
+}
+
+// Kinds has all workloads.
+var Kinds = []Kind{
+	{"http-keys", HTTP, false, playHTTPKeys},
+	{"http-locks", HTTP, true, playHTTPLocks},
+	{"etcd-keys", Etcd, false, playEtcdKeys},
+	{"etcd-locks", Etcd, true, playEtcdLocks},
+	{"consul-keys", Consul, false, playConsulKeys},
+	{"consul-locks", Consul, true, playConsulLocks},
+	{"consul-catalog", Consul, true, playConsulCatalog},
+	{"consul-health", Consul, true, playConsulHealth},
+	{"zookeeper-keys", ZooKeeper, false, playZooKeeperKeys},
+	{"zookeeper-locks", ZooKeeper, true, playZooKeeperLocks},
+	{"zookeeper-modes", ZooKeeper, true, playZooKeeperModes},
+	{"cache", Native, false, playCache},
+	{"shared-locks", Native, false, playSharedLocks},
+	{"once", Native, false, playOnce},
+	{"election", Native, false, playElection},
+	{"barrier", Native, false, playBarrier},
+	{"double-barrier", Native, false, playDoubleBarrier},
+	{"priority-queue", Native, false, playPriorityQueue},
+}
+
+// Config describes how a workload reaches its cluster.
+type Config struct {
+	Seed  uint64
+	Pause time.Duration // maximum pause between two steps
+
+	// Clients are used by native workloads.
+	Clients [2]*client.Client
+	// LargeMessages lets one round fill a queue with more than fits into a response.
+	LargeMessages bool
+
+	// Addrs has each node's address for the API. Dial must connect from an IP address, by which Consul identifies the host.
+	Addrs       []string
+	Dial        func(ctx context.Context, addr string) (net.Conn, error)
+	TLS         *tls.Config // nil: plaintext
+	User, Token string      // empty: unauthenticated
+
+	// Released avoids the bugs of the releases up to 1.0.0 (docs/operations/upgrades.md): all keys of a round share a tag,
+	// a rejected write may have been executed, and the Created header of an etcd watch is not checked.
+	Released bool
+}
+
+const (
+	dialTimeout = 2 * time.Second
+	// recoverySteps is the length of the round that Finish plays.
+	recoverySteps = 3
+)
+
+// Workload is a running workload.
+type Workload struct {
+	Config
+	kind Kind
+	rng  *rand.Rand // safe for concurrent use
+	http *http.Client
+	etcd []*etcdclient.Conn
+
+	stopping atomic.Bool
+	cancel   context.CancelFunc
+	done     chan struct{}
+	err      error // set before done is closed
+
+	sessionIDs                        map[string]bool // all that were ever issued
+	lastSequential                    string          // path of the last sequential znode
+	rounds, served, rejected, unknown atomic.Int64
+}
+
+// Start starts a workload, which runs until Finish, a violation or the end of ctx.
+func Start(ctx context.Context, kind Kind, cfg Config) *Workload {
+	w := &Workload{
+		Config:     cfg,
+		kind:       kind,
+		rng:        rand.New(&lockedSource{source: rand.NewPCG(cfg.Seed, 0)}),
+		done:       make(chan struct{}),
+		sessionIDs: make(map[string]bool),
+	}
+	w.http = &http.Client{Transport: &http.Transport{
+		DialContext:     func(ctx context.Context, _, addr string) (net.Conn, error) { return w.dial(ctx, addr) },
+		TLSClientConfig: cfg.TLS,
+		// The transport detaches a handshake from its request.
+		TLSHandshakeTimeout: requestTimeout,
+	}}
+
+	ctx, w.cancel = context.WithCancel(ctx)
+	go func() {
+		defer close(w.done)
+		defer w.http.CloseIdleConnections()
+		defer w.closeEtcd()
+		w.err = w.run(ctx)
+	}()
+	return w
+}
+
+func (w *Workload) run(ctx context.Context) error {
+	if err := w.connectEtcd(); err != nil {
+		return err
+	}
+
+	for {
+		r := &round{
+			Workload: w,
+			name:     fmt.Sprintf("%s-%x-%d", w.kind.Name, uint32(w.Seed), w.rounds.Add(1)),
+			isLast:   w.stopping.Load(),
+		}
+		err := w.kind.play(ctx, r)
+		switch {
+		case ctx.Err() != nil:
+			return fmt.Errorf("%s did not recover: %w\n%s", r.name, errors.Join(ctx.Err(), err), strings.Join(r.trace, "\n"))
+		case err != nil && !isFault(err):
+			return fmt.Errorf("API violation in %s: %w\n%s", r.name, err, strings.Join(r.trace, "\n"))
+		case err == nil && r.isLast && r.wrote.Load():
+			return nil
+		}
+		r.pause(ctx, w.Pause)
+	}
+}
+
+// Stop tells the workload that the faults have ended. It completes its round, and then a short one with a successful write.
+func (w *Workload) Stop() { w.stopping.Store(true) }
+
+// Finish calls Stop and waits for the workload. It returns the violation, or an error if ctx is done first.
+func (w *Workload) Finish(ctx context.Context) error {
+	w.Stop()
+	defer w.cancel()
+	defer context.AfterFunc(ctx, w.cancel)()
+	<-w.done
+	return w.err
+}
+
+// Served returns the number of successful requests so far.
+func (w *Workload) Served() int64 { return w.served.Load() }
+
+func (w *Workload) String() string {
+	return fmt.Sprintf("%s: %d rounds; %d requests served, %d rejected, %d unknown",
+		w.kind.Name, w.rounds.Load(), w.served.Load(), w.rejected.Load(), w.unknown.Load())
+}
+
+func (w *Workload) dial(ctx context.Context, addr string) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	defer cancel()
+	conn, err := w.Dial(ctx, addr)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", errRejected, err)
+	}
+	return conn, nil
+}
+
+type lockedSource struct {
+	mu     sync.Mutex
+	source rand.Source
+}
+
+func (s *lockedSource) Uint64() uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.source.Uint64()
+}
