@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -114,5 +115,26 @@ func TestLockDelayAfterLeaderCrash(t *testing.T) {
 
 		c.Crash(c.leader.Name())
 		c.follower.wantLockDelays(holders, defaultLockDelay+(2*ttl+defaultLockDelay)/2+5*time.Second)
+	})
+}
+
+// TestExecutedDestroyIsNotRejected: "No cluster leader" means that a session was not destroyed, at whichever step the node is
+// partitioned.
+func TestExecutedDestroyIsNotRejected(t *testing.T) {
+	withSimCluster(t, sim.Config{}, func(t *testing.T, c *simCluster) {
+		var requests sync.WaitGroup
+		for _, id := range c.follower.createHolders(80, "{}") {
+			requests.Go(func() {
+				w := c.follower.request(t.Context(), http.MethodPut, "session/destroy/"+id, "")
+				if strings.HasPrefix(w.Body.String(), "No cluster leader") && !c.leader.shows("session/info/"+id, id) {
+					t.Errorf("got %q for a destroyed session, want an unknown outcome", w.Body)
+				}
+			})
+			time.Sleep(time.Millisecond)
+		}
+
+		c.Net.Partition([]string{c.follower.Name()}, c.NamesExcept(c.follower.Name()))
+		requests.Wait()
+		c.Net.Heal()
 	})
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -210,10 +211,18 @@ func (c *call) destroySession() (any, error) {
 			continue
 		}
 		// The second round finds the locks that were acquired during the first, or were too many for it.
-		if err := c.startLockDelays(ctx, s); err != nil {
-			return nil, err
+		err := c.startLockDelays(ctx, s)
+		if err == nil {
+			err = c.client.Revoke(ctx, lease)
+			if errors.Is(err, client.ErrLeaseNotFound) {
+				continue
+			}
 		}
-		if err := c.client.Revoke(ctx, lease); err != nil && !errors.Is(err, client.ErrLeaseNotFound) {
+		if errors.Is(err, client.ErrUnavailable) {
+			// "No cluster leader" would mean that nothing has changed, but an earlier step may have ended the session.
+			return nil, fmt.Errorf("destroy session: %w: %w", client.ErrOutcomeUnknown, err)
+		}
+		if err != nil {
 			return nil, err
 		}
 	}
