@@ -57,7 +57,7 @@ func TestFaults(t *testing.T) {
 }
 
 // TestReleases is like TestFaults, but each start of a node chooses between a released version and today's. The cluster
-// starts with the released version.
+// starts with the released version and its gateways. Each round ends with faultTarget.upgrade.
 func TestReleases(t *testing.T) {
 	parallelIfShort(t)
 	for _, commit := range cluster.Releases {
@@ -113,7 +113,7 @@ type round struct {
 	schedule    schedule.Schedule
 	recorder    history.Recorder
 	watches     workload.Watches
-	keyspace    workload.Keyspace // of etcd's clients; not used with released versions, which have no port for them
+	keyspace    workload.Keyspace // of etcd's clients; not used with released versions, which run startAPIs instead
 	faultCounts map[schedule.Fault]int
 }
 
@@ -122,7 +122,7 @@ func (r *round) run(t *testing.T) {
 	defer time.AfterFunc(r.duration+maxRoundDelay, func() { panic("the round takes too long: " + r.repeatCommand()) }).Stop()
 	s := targetOptions{nodes: 4, joiners: 1}
 	if r.release != "" {
-		s = targetOptions{nodes: 3, releasedProgram: cluster.BuildRelease(t, r.release)}
+		s = targetOptions{nodes: 3, releasedProgram: cluster.BuildRelease(t, r.release), releasedLevel: levelOf(r.release)}
 	}
 	config := schedule.Config{Nodes: s.nodes, Joiners: s.joiners, Duration: r.duration}
 	if r.release != "" {
@@ -152,6 +152,10 @@ func (r *round) run(t *testing.T) {
 		t.Error(err)
 	} else {
 		x.checkData(t)
+		if r.release != "" {
+			x.upgrade(t)
+			x.checkData(t)
+		}
 		for _, i := range x.joinedNodes() {
 			x.cluster.Stop(i)
 		}
@@ -220,6 +224,10 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 			}
 		})
 	}
+	finishAPIs := func() error { return nil }
+	if r.release != "" {
+		finishAPIs = x.startAPIs(x.releasedLevel)
+	}
 	if r.drill != nil {
 		err := x.checkRecovery(t, work.BurstOnFaults(x), func() schedule.Drill { return *r.drill })
 		if err != nil && !errors.Is(err, schedule.ErrNoEffect) {
@@ -240,6 +248,10 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	}
 	quietSince := r.recorder.Elapsed()
 	if err := recipes.notifyFaultsEnded(); err != nil {
+		return err
+	}
+	// The sessions of these workloads expire during the bursts, before the recipes check that no lease is left.
+	if err := finishAPIs(); err != nil {
 		return err
 	}
 	work.RunBursts(burstTime)

@@ -93,8 +93,8 @@ type releasedClients struct {
 func startReleasedClients(x *faultTarget) (*releasedClients, error) {
 	g := &releasedClients{x: x}
 	g.cmd = exec.CommandContext(x.t.Context(), filepath.Join(filepath.Dir(x.releasedProgram), "recipeclient"))
-	for addr, proxy := range x.proxies {
-		g.cmd.Args = append(g.cmd.Args, addr+"="+proxy)
+	for _, addr := range x.cluster.Endpoints() {
+		g.cmd.Args = append(g.cmd.Args, addr+"="+x.proxies[addr])
 	}
 	g.cmd.Stdout, g.cmd.Stderr = &g.output, &g.output
 	var err error

@@ -21,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/operator"
 	"github.com/kvd-io/kvd/test/harness/proxy"
 	"github.com/kvd-io/kvd/test/harness/schedule"
+	"github.com/kvd-io/kvd/test/harness/workload/apis"
 )
 
 const (
@@ -70,6 +71,7 @@ type targetOptions struct {
 	nodes           int
 	joiners         int    // the last nodes, which join later
 	releasedProgram string // path of a released kvd for the first start, and for some of the later ones; empty: always today's kvd
+	releasedLevel   int    // its feature level
 }
 
 // nodeState is the state of a node after the faults so far.
@@ -81,6 +83,8 @@ type nodeState struct {
 	diskFrozen bool // the disk does not answer
 	noPower    bool // the disk has no power
 	clockSkew  time.Duration
+	// gatewayAddrs includes the ports that the node does not open yet.
+	gatewayAddrs map[apis.API]string
 }
 
 // newTarget starts a cluster. If the test fails, keep is called at the end, while the files still exist.
@@ -101,9 +105,11 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 	})
 	x.cluster = cluster.New(t, cluster.Options{
 		Nodes: s.nodes, Joiners: s.joiners, Shards: shardCount, Dir: logs,
-		Args:   []string{"--memtable-bytes", memtableBytes, "--log-store", string(raftlog.Kinds[rng.IntN(len(raftlog.Kinds))])},
-		Faults: &cluster.Faults{LogEntries: logEntries},
-		Etcd:   s.releasedProgram == "", // released nodes do not have this port
+		Args:      []string{"--memtable-bytes", memtableBytes, "--log-store", string(raftlog.Kinds[rng.IntN(len(raftlog.Kinds))])},
+		Faults:    &cluster.Faults{LogEntries: logEntries},
+		Etcd:      true,
+		Consul:    s.releasedProgram != "",
+		ZooKeeper: s.releasedProgram != "",
 	})
 	t.Cleanup(x.repairDisks)
 	for i := range x.nodeStates {
@@ -111,6 +117,10 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 			x.cluster.Node(i).DataDir = filepath.Join(x.disks[i].Dir(), "data")
 		}
 		x.openProxies(i)
+		x.nodeStates[i].gatewayAddrs = gatewayAddrs(x.cluster.Node(i))
+		if s.releasedProgram != "" {
+			x.enableGateways(i, s.releasedLevel)
+		}
 		x.cluster.Node(i).Program = s.releasedProgram
 		x.nodeStates[i].absent = i >= s.nodes-s.joiners
 	}
@@ -178,8 +188,10 @@ func (x *faultTarget) openProxies(i int) {
 		}
 	}
 	x.proxies[n.ClientAddr] = open(clientHost, n.ClientAddr)
-	if n.EtcdAddr != "" {
-		x.proxies[n.EtcdAddr] = open(clientHost, n.EtcdAddr)
+	for _, addr := range gatewayAddrs(n) {
+		if addr != "" {
+			x.proxies[addr] = open(clientHost, addr)
+		}
 	}
 }
 

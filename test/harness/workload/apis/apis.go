@@ -39,8 +39,9 @@ const (
 type Kind struct {
 	Name string
 	API  API
-	// FailsOnReleases is set if the workload finds bugs of the releases up to 1.0.0, even with Config.Released.
-	FailsOnReleases bool
+	// NeedsFixes is set if the releases up to 1.0.0 can fail the workload, even with Config.Released: their leases can
+	// return after a failover, and they delete live znodes and services.
+	NeedsFixes bool
 
 	play func(context.Context, *round) error
 }
@@ -59,12 +60,12 @@ var Kinds = []Kind{
 	{"zookeeper-locks", ZooKeeper, true, playZooKeeperLocks},
 	{"zookeeper-modes", ZooKeeper, true, playZooKeeperModes},
 	{"cache", Native, false, playCache},
-	{"shared-locks", Native, false, playSharedLocks},
-	{"once", Native, false, playOnce},
-	{"election", Native, false, playElection},
-	{"barrier", Native, false, playBarrier},
-	{"double-barrier", Native, false, playDoubleBarrier},
-	{"priority-queue", Native, false, playPriorityQueue},
+	{"shared-locks", Native, true, playSharedLocks},
+	{"once", Native, true, playOnce},
+	{"election", Native, true, playElection},
+	{"barrier", Native, true, playBarrier},
+	{"double-barrier", Native, true, playDoubleBarrier},
+	{"priority-queue", Native, true, playPriorityQueue},
 }
 
 // Config describes how a workload reaches its cluster.

@@ -1,0 +1,207 @@
+package faults
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"regexp"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/test/harness/check"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
+	"github.com/kvd-io/kvd/test/harness/workload/apis"
+)
+
+// apiLevels has the feature level of the first release that serves each API.
+var apiLevels = map[apis.API]int{
+	apis.Native:    0,
+	apis.Etcd:      level.Spaces,
+	apis.HTTP:      level.Consul, // both arrived in one release
+	apis.Consul:    level.Consul,
+	apis.ZooKeeper: level.ZooKeeper,
+}
+
+// levelOf returns the feature level of a release. Each release so far has added one, which upgrade verifies.
+func levelOf(release string) int { return slices.Index(cluster.Releases, release) }
+
+func gatewayAddrs(n *cluster.Node) map[apis.API]string {
+	return map[apis.API]string{apis.HTTP: n.HTTPAddr, apis.Etcd: n.EtcdAddr, apis.Consul: n.ConsulAddr, apis.ZooKeeper: n.ZooKeeperAddr}
+}
+
+// enableGateways sets the ports that a node opens from its next start on to those of a feature level.
+func (x *faultTarget) enableGateways(node, featureLevel int) {
+	n := x.cluster.Node(node)
+	for api, addr := range map[apis.API]*string{apis.Etcd: &n.EtcdAddr, apis.Consul: &n.ConsulAddr, apis.ZooKeeper: &n.ZooKeeperAddr} {
+		*addr = ""
+		if apiLevels[api] <= featureLevel {
+			*addr = x.nodeStates[node].gatewayAddrs[api]
+		}
+	}
+}
+
+// startAPIs starts the API workloads of a feature level. Below the newest level, released nodes may run, so it avoids
+// their known bugs instead of tolerating violations.
+func (x *faultTarget) startAPIs(featureLevel int) (finish func() error) {
+	cfg := apis.Config{
+		Pause:    time.Second,
+		Clients:  [2]*client.Client{x.connect(client.Config{}), x.connect(client.Config{})},
+		Released: featureLevel < level.Newest,
+		Dial: func(ctx context.Context, addr string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "tcp", addr)
+		},
+	}
+	var running []*apis.Workload
+	for _, kind := range apis.Kinds {
+		// Over loopback, each node takes a Consul agent's client for one on its own host.
+		if apiLevels[kind.API] > featureLevel || (cfg.Released && kind.NeedsFixes) || kind.Name == "consul-health" {
+			continue
+		}
+		cfg.Seed = x.rng.Uint64()
+		cfg.Addrs = nil
+		for _, state := range x.nodeStates {
+			cfg.Addrs = append(cfg.Addrs, x.proxies[state.gatewayAddrs[kind.API]])
+		}
+		running = append(running, apis.Start(x.t.Context(), kind, cfg))
+	}
+
+	return func() (err error) {
+		ctx, cancel := context.WithTimeout(x.t.Context(), maxRecoveryTime)
+		defer cancel()
+		for _, w := range running {
+			w.Stop()
+		}
+		for _, w := range running {
+			err = errors.Join(err, w.Finish(ctx))
+			x.t.Log(w)
+		}
+		return err
+	}
+}
+
+// upgrade moves slots in a mixed cluster, upgrades the remaining nodes, finalizes the upgrade and moves slots again, all
+// under load. The round's earlier workloads have stopped, because released nodes and clients get their ranges wrong while
+// slots move (docs/operations/upgrades.md). Their keys must survive unchanged.
+func (x *faultTarget) upgrade(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), 3*maxRecoveryTime)
+	defer cancel()
+	cl := x.connect(client.Config{})
+	if got := readMap(ctx, t, cl).FeatureLevel; got != x.releasedLevel {
+		t.Fatalf("got feature level %d before the upgrade, want %d", got, x.releasedLevel)
+	}
+	before := readKeys(ctx, t, cl)
+
+	finish := x.startAPIs(x.releasedLevel)
+	if x.releasedLevel >= level.Layout {
+		x.switchProgram(t, 0, x.releasedProgram)
+		x.switchProgram(t, 1, "")
+		if reshard(ctx, t, cl, client.ShardChange{Add: 1}) {
+			t.Fatal("slot 0 has moved, which released nodes can get wrong: choose another shardCount")
+		}
+	}
+	for i := range x.nodeStates {
+		x.switchProgram(t, i, "")
+	}
+	poll.Eventually(t, maxRecoveryTime, time.Second, func() error {
+		got, err := cl.Admin().FinishUpgrade(ctx)
+		if err == nil && got != level.Newest {
+			return fmt.Errorf("got feature level %d after the upgrade, want %d", got, level.Newest)
+		}
+		return err
+	})
+	if err := finish(); err != nil {
+		t.Fatal(err)
+	}
+
+	if x.releasedLevel < level.ZooKeeper {
+		for i := range x.nodeStates {
+			x.enableGateways(i, level.Newest)
+			x.restart(t, i)
+		}
+	}
+	finish = x.startAPIs(level.Newest)
+	reshard(ctx, t, cl, client.ShardChange{Remove: []uint32{readMap(ctx, t, cl).Owners[0]}})
+	if err := finish(); err != nil {
+		t.Fatal(err)
+	}
+
+	after := readKeys(ctx, t, cl)
+	for key, want := range before {
+		if got := after[key]; got != want {
+			t.Errorf("key %q: got %.80s after the upgrade, want %.80s", key, got, want)
+		}
+	}
+	t.Logf("compared %d keys after the upgrade from level %d", len(before), x.releasedLevel)
+}
+
+// switchProgram restarts a node unless it runs this binary already; empty: today's.
+func (x *faultTarget) switchProgram(t *testing.T, node int, program string) {
+	t.Helper()
+	if n := x.cluster.Node(node); n.Program != program {
+		n.Program = program
+		x.restart(t, node)
+	}
+}
+
+func (x *faultTarget) restart(t *testing.T, node int) {
+	t.Helper()
+	x.cluster.Stop(node)
+	x.cluster.StartNode(node)
+	if err := x.awaitAllReady(maxRecoveryTime); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// reshard returns once the slots have moved, and reports whether slot 0 was among them.
+func reshard(ctx context.Context, t *testing.T, cl *client.Client, change client.ShardChange) (movedSlotZero bool) {
+	t.Helper()
+	began, before := time.Now(), readMap(ctx, t, cl)
+	if _, _, err := cl.Admin().Reshard(ctx, change, false); err != nil {
+		t.Fatal(err)
+	}
+	if err := check.AwaitNoMoves(ctx, cl); err != nil {
+		t.Fatal(err)
+	}
+
+	var after *client.Map
+	poll.Eventually(t, maxRecoveryTime, time.Second, func() error {
+		after = readMap(ctx, t, cl)
+		if after.Owners == before.Owners {
+			return fmt.Errorf("%+v moved no slot", change)
+		}
+		return nil
+	})
+	t.Logf("%+v took %v at level %d", change, time.Since(began).Round(time.Millisecond), after.FeatureLevel)
+	return after.Owners[0] != before.Owners[0]
+}
+
+func readMap(ctx context.Context, t *testing.T, cl *client.Client) *client.Map {
+	t.Helper()
+	m, err := cl.Admin().ClusterMap(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return m
+}
+
+// readKeys returns the revision and value of each key, except for the gateways' keys, some of which they rewrite.
+func readKeys(ctx context.Context, t *testing.T, cl *client.Client) map[string]string {
+	t.Helper()
+	keys := make(map[string]string)
+	for kv, err := range cl.Range(ctx) {
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !gatewayKey.MatchString(kv.Key) {
+			keys[kv.Key] = fmt.Sprintf("%d %q", kv.ModRevision, kv.Value)
+		}
+	}
+	return keys
+}
+
+var gatewayKey = regexp.MustCompile(`^\{(etcd|consul|zookeeper)/`)
