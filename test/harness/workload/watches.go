@@ -228,9 +228,10 @@ func (s *watchedSpan) positions() check.Position {
 	}
 }
 
-// isRegister reports whether a key belongs to Registers. Keys of etcd's keyspaces begin with a brace, too.
+// isRegister reports whether a key belongs to Registers. Keys of the gateways begin with a brace, too.
 func isRegister(key string) bool {
-	return strings.HasPrefix(key, "{") && !strings.HasPrefix(key, "{etcd/")
+	owner, _, _ := strings.Cut(key, "/")
+	return strings.HasPrefix(key, "{") && !slices.Contains([]string{"{etcd", "{consul", "{zookeeper"}, owner)
 }
 
 // checkRegisters compares the events of registers with the writes to them.
