@@ -1,7 +1,7 @@
 package main
 
 // gatewayBugs are bugs in the APIs of other systems.
-var gatewayBugs = []bug{
+var gatewayBugs = append([]bug{
 	{"etcd-watch-resumed-late", "A watch of etcd's API that starts at a revision skips up to a second.",
 		testRun{pkg: "test/integration/etcdapi", pattern: "^TestWatch$", wantMessage: "no message"}, []edit{{"server/gateway/etcd", `
 			- w.completeUpTo = start - 1
@@ -112,4 +112,4 @@ var gatewayBugs = []bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestHTTPLockAfterLostAnswer$", wantMessage: "the second call gets 409"}, []edit{{"server/gateway/web", `
 			+ if BUG { return err }
 			  return c.withdrawUnknown(err)`}}},
-}
+}, apiBugs...)

@@ -101,7 +101,7 @@ func (r *round) request(ctx context.Context, what string, send func(context.Cont
 func (r *round) write(ctx context.Context, what string, send func(context.Context) error) error {
 	if latency := time.Duration(r.latency.Load()); latency > 0 && !r.isLast && r.oneIn(6) {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, r.randomDuration(2*latency))
+		ctx, cancel = context.WithTimeout(ctx, r.randomDuration(latency<<r.rng.IntN(4))) // some writes take many round trips
 		defer cancel()
 	}
 
