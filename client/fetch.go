@@ -83,6 +83,9 @@ type fetchedPage struct {
 func (f *fetch) run(ctx context.Context) {
 	defer close(f.pages)
 	f.err = f.client.awaitGroup(ctx, f.group)
+	if f.err == nil && f.truncated { // a batched read has delivered the first page
+		f.err = f.waitForDemand(ctx)
+	}
 	if f.err != nil {
 		return
 	}
@@ -219,19 +222,24 @@ func (f *fetch) request() (req *kvdpb.RangeRequest, probing bool) {
 		KeysOnly:  f.opts.keysOnly,
 		CountOnly: f.opts.countOnly,
 		Stale:     f.allowsStale(),
-		Slots:     f.group.encodedSlots(),
 	}
-	// The map can list the new owner of slots before it has the old owner's new layout. A lagging follower of the old owner
-	// would accept that layout, and return the same keys as the new owner. Any follower serves a revision that it has applied.
-	slotsHaveMoved := req.Header.Layouts != 0
-	if slotsHaveMoved && f.group.table != nil && (req.Stale || req.Revision != 0) {
-		req.Slots = f.group.allSlots()[:]
-	}
+	req.Slots = f.slotsToList(req.Header)
 	if f.opts.limit > 0 && f.remaining == 0 {
 		req.Limit, req.KeysOnly = 1, true
 		return req, true
 	}
 	return req, false
+}
+
+// slotsToList returns the field `slots` of the next request.
+func (f *fetch) slotsToList(h *kvdpb.Header) []byte {
+	// The map can list the new owner of slots before it has the old owner's new layout. A lagging follower of the old owner
+	// would accept that layout, and return the same keys as the new owner. Any follower serves a revision that it has applied.
+	slotsHaveMoved := h.Layouts != 0
+	if slotsHaveMoved && f.group.table != nil && (f.allowsStale() || f.revision != 0) {
+		return f.group.allSlots()[:]
+	}
+	return f.group.encodedSlots()
 }
 
 // allowsStale reports whether any replica may answer. Once the revision of the fetch is known, only the leader is sure to

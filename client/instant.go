@@ -27,12 +27,14 @@ const firstDelayLimit = timing.FirstReadLatch
 
 // multiShardRead is a read of several shards that has to show one instant.
 type multiShardRead struct {
-	// readAt starts to read groups at a revision. It returns when all shards have answered, so that none of them writes at or
-	// below that revision any more. The result has the groups as they are by then. endRead ends the read.
-	readAt      func(at uint64, groups []slotGroup) ([]slotGroup, error)
+	// readAt starts to read the set at a revision. It returns when all shards have answered, so that none of them writes at or
+	// below that revision any more. It updates the set to what has to be confirmed. endRead ends the read.
+	readAt      func(at uint64, set *readSet) error
 	endRead     func()
 	readSet     readSet
+	wholeSpan   span // of which readSet may have only the part that is returned
 	skipConfirm bool
+	contended   bool // batched reads have used up the attempts without latches
 }
 
 // readSet is what a read of several shards covers: a span, or else keys.
@@ -113,8 +115,15 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 	delayLimit := firstDelayLimit
 	var latch keyLatch
 	defer func() { latch.release(ctx) }()
-	for attempt := 1; ; attempt++ {
+	attempt := 1
+	if rd.contended {
+		attempt += attemptsBeforeDelay
+	}
+	for ; ; attempt++ {
 		began := time.Now()
+		if attempt > 2*attemptsBeforeDelay { // the returned part may move on before each latch, like the head of a queue
+			rd.readSet.span = rd.wholeSpan
+		}
 		if attempt > attemptsBeforeDelay {
 			rd.readSet.regroupKeys(c.cluster.RoutingTable())
 			var err error
@@ -124,9 +133,8 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 			}
 			at = max(at, latch.latestRevision)
 		}
-		groups, err := rd.readAt(at, rd.readSet.groups)
+		err := rd.readAt(at, &rd.readSet)
 		if err == nil {
-			rd.readSet.groups = groups
 			rd.readSet.regroupKeys(c.cluster.RoutingTable())
 		}
 		switch {
@@ -144,7 +152,7 @@ func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error 
 		case err != nil && !errors.Is(err, ErrCompacted): // after a long pause, all revisions that the client has seen may be compacted
 			return err
 		}
-		groups = rd.readSet.groups
+		groups := rd.readSet.groups
 		changed, present, confirmErr := c.askIfChanged(ctx, &rd.readSet, at, latch.id)
 		if confirmErr == nil {
 			latch.releaseUnconfirmed(ctx, groups)

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"bytes"
 	"context"
 	"maps"
 	"math/rand/v2"
@@ -184,7 +183,7 @@ func latchRequests(t *cluster.RoutingTable, keys []span) map[*cluster.Shard]*kvd
 				req = &kvdpb.HoldRequest{}
 				reqs[sh] = req
 			}
-			if bytes.Equal(sp.end, keyAfter(sp.start)) {
+			if sp.isKey() {
 				req.Keys = append(req.Keys, sp.start)
 			} else {
 				req.Ranges = append(req.Ranges, &kvdpb.KeyRange{Start: sp.start, End: sp.end})

@@ -3,6 +3,7 @@ package client
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -88,16 +89,56 @@ func (c *Client) getAtOneInstant(ctx context.Context, keys []string, o getOption
 	if err != nil {
 		return res, err
 	}
+
+	contended := false
+	if !o.snapshot && c.cluster.BatchesReads() {
+		res, err = c.getBatched(ctx, &set)
+		contended = errors.Is(err, errContended)
+		if !contended && !cluster.IsErrSlotsMoved(err) && !errors.Is(err, ErrCompacted) {
+			return res, err
+		}
+	}
+
 	err = c.readAtOneInstant(ctx, multiShardRead{
-		readAt: func(at uint64, groups []slotGroup) (_ []slotGroup, err error) {
+		readAt: func(at uint64, _ *readSet) (err error) {
 			o.AtRevision = at
 			res, err = c.getParallel(ctx, keys, o)
-			return groups, err
+			return err
 		},
 		endRead:     func() {},
 		readSet:     set,
 		skipConfirm: o.snapshot,
+		contended:   contended,
 	})
+	return res, err
+}
+
+// getBatched is getAtOneInstant with batched reads. The keys of each shard must be sorted.
+func (c *Client) getBatched(ctx context.Context, set *readSet) (GetManyResult, error) {
+	reads := set.shardReads()
+	rev, err := c.readValidated(ctx, reads, noneChanged)
+	if err != nil {
+		return GetManyResult{}, err
+	}
+
+	// Large values can truncate a result.
+	var unread []string
+	for _, read := range reads {
+		kvs := read.Result.Kvs
+		for _, key := range read.Request.Keys {
+			if read.Result.More && (len(kvs) == 0 || string(key) > string(kvs[len(kvs)-1].Key)) {
+				unread = append(unread, string(key))
+			}
+		}
+	}
+	res, err := c.getParallel(ctx, unread, getOptions{ReadOptions: cluster.ReadOptions{AtRevision: rev}})
+
+	for _, read := range reads {
+		for _, encoded := range read.Result.Kvs {
+			kv := newKeyValue(encoded, "")
+			res.KVs[kv.Key] = kv
+		}
+	}
 	return res, err
 }
 

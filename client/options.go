@@ -51,19 +51,20 @@ func (o *getOptions) check() error {
 
 type rangeOptions struct {
 	getOptions
-	prefix         string
-	from, to       string
-	limit          int
-	reverse        bool
-	keysOnly       bool
-	noCopy         bool
-	countOnly      bool
-	info           *RangeInfo
-	pageToken      string
-	pageQuota      func(shards, bytes int) error
-	preferReplica  bool // the caller has chosen the revision, by itself or with a page token
-	recentRevision bool // read even a single shard at the latest revision that the client knows, and confirm the read
-	skipPreferred  bool // see cluster.Retry
+	prefix           string
+	from, to         string
+	limit            int
+	reverse          bool
+	keysOnly         bool
+	noCopy           bool
+	countOnly        bool
+	info             *RangeInfo
+	pageToken        string
+	pageQuota        func(shards, bytes int) error
+	preferReplica    bool // the caller has chosen the revision, by itself or with a page token
+	recentRevision   bool // read even a single shard at the latest revision that the client knows, and confirm the read
+	onlyReturnedKeys bool // there is a limit, and nothing that the caller learns depends on the keys beyond it
+	skipPreferred    bool // see cluster.Retry
 }
 
 type ifRevisionOption uint64
@@ -123,7 +124,7 @@ type snapshotOption struct{}
 func (snapshotOption) applyGet(o *getOptions)     { o.snapshot = true }
 func (snapshotOption) applyRange(o *rangeOptions) { o.snapshot = true }
 
-// Snapshot saves a round trip in cross-shard reads by reading at the highest revision that this client has seen. The
+// Snapshot saves the validation and retries of cross-shard reads by reading at the highest revision that this client has seen. The
 // result reflects everything that this client has written or read, but may miss recent writes by other clients.
 func Snapshot() ReadOption { return snapshotOption{} }
 
@@ -166,6 +167,9 @@ func From(key string) SelectOption { return selectOption(func(o *rangeOptions) {
 func To(key string) SelectOption { return selectOption(func(o *rangeOptions) { o.to = key }) }
 
 // Limit returns at most n keys. 0 means all keys, and with RangePage DefaultPageSize.
+//
+// Writes beyond the returned keys do not make a cross-shard Range retry. With Info or RangePage they do, because the revision
+// then holds for the whole range, so that the caller can continue at it.
 func Limit(n int) RangeOption { return rangeOption(func(o *rangeOptions) { o.limit = n }) }
 
 // Reverse returns the keys in descending order.

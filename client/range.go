@@ -1,10 +1,10 @@
 package client
 
 import (
-	"bytes"
 	"cmp"
 	"container/heap"
 	"context"
+	"errors"
 	"iter"
 	"sync"
 	"time"
@@ -24,6 +24,7 @@ import (
 // error ends the iteration. It returns the same errors as Get, except ErrNotFound.
 func (c *Client) Range(ctx context.Context, opts ...RangeOption) iter.Seq2[KeyValue, error] {
 	o := applyRangeOptions(opts)
+	o.onlyReturnedKeys = o.limit > 0 && o.info == nil
 	return func(yield func(KeyValue, error) bool) {
 		err := c.forEachKey(ctx, &o, func(kv KeyValue) bool { return yield(kv, nil) })
 		if err != nil {
@@ -114,15 +115,17 @@ func (o *rangeOptions) errorKey() string {
 // follows them at the same revision: see slotGroup. Where that is not possible, it restarts all shards with a newer map, after
 // the last key that it has returned.
 type scan struct {
-	client    *Client
-	ctx       context.Context //nolint:containedctx // of the caller
-	opts      rangeOptions    // options for the rest of the range
-	span      span            // the rest of the range
-	revisions map[uint32]uint64
-	limit     int            // for the whole range
-	retry     *cluster.Retry // for restarts after slots have moved
-	began     time.Time
-	restarted bool
+	client     *Client
+	ctx        context.Context //nolint:containedctx // of the caller
+	opts       rangeOptions    // options for the rest of the range
+	span       span            // the rest of the range
+	revisions  map[uint32]uint64
+	limit      int            // for the whole range
+	retry      *cluster.Retry // for restarts after slots have moved
+	began      time.Time
+	restarted  bool
+	contended  bool // batched reads have failed with errContended
+	neededSpan span // the part of span that the last batched round had to validate
 
 	fetchCtx         context.Context    //nolint:containedctx // of the running fetches
 	cancel           context.CancelFunc // cancels fetches; nil if none are running
@@ -201,23 +204,53 @@ func (s *scan) begin() error {
 	o := &s.opts
 	// After a restart, the slots of a map's only shard may be on several.
 	oneShard := len(groups) == 1 && (s.span.oneSlot || !s.restarted) && !o.recentRevision
-	if s.lastKey != nil || o.Stale || o.AtRevision != 0 || len(s.revisions) > 0 || oneShard {
-		return s.startFetches(groups, s.readRevision)
+	if s.lastKey == nil && !o.Stale && o.AtRevision == 0 && len(s.revisions) == 0 && !oneShard {
+		return s.beginAtOneInstant(groups)
 	}
-	return s.client.readAtOneInstant(s.ctx, multiShardRead{
-		readAt: func(at uint64, groups []slotGroup) ([]slotGroup, error) {
-			err := s.startFetches(groups, func(slotGroup) uint64 { return at })
-			if err == nil {
-				groups, err = s.awaitAnswers()
+
+	anyReplica := o.Stale || (o.preferReplica && s.client.cluster.PrefersReplica())
+	if !anyReplica && !o.countOnly && !s.restarted && s.client.cluster.BatchesReads() {
+		if err := s.beginBatched(groups, s.readRevision); !cluster.IsErrSlotsMoved(err) {
+			return err
+		}
+	}
+	return s.startFetches(groups, s.readRevision)
+}
+
+// beginAtOneInstant starts to read all groups at one recent revision. Batched reads neither follow slots nor latch.
+func (s *scan) beginAtOneInstant(groups []slotGroup) error {
+	c := s.client
+	s.neededSpan = s.span
+	if !s.restarted && c.cluster.BatchesReads() {
+		var revisionOf func(slotGroup) uint64
+		if seen := c.cluster.Revision(); s.opts.snapshot && seen > 1 {
+			revisionOf = func(slotGroup) uint64 { return seen }
+		}
+		err := s.beginBatched(groups, revisionOf)
+		s.contended = errors.Is(err, errContended)
+		if !s.contended && !cluster.IsErrSlotsMoved(err) && !errors.Is(err, ErrCompacted) {
+			return err
+		}
+	}
+
+	return c.readAtOneInstant(s.ctx, multiShardRead{
+		readAt: func(at uint64, set *readSet) error {
+			if err := s.startFetches(set.groups, func(slotGroup) uint64 { return at }); err != nil {
+				return err
 			}
+			groups, kvs, err := s.awaitAnswers()
 			if err != nil {
 				s.close()
+				return err
 			}
-			return groups, err
+			set.groups, set.span = groups, s.spanOfLimit(kvs)
+			return nil
 		},
 		endRead:     s.close,
-		readSet:     readSet{groups: groups, span: s.span},
-		skipConfirm: o.snapshot,
+		readSet:     readSet{groups: groups, span: s.neededSpan},
+		wholeSpan:   s.span,
+		skipConfirm: s.opts.snapshot,
+		contended:   s.contended,
 	})
 }
 
@@ -251,8 +284,12 @@ func (s *scan) startFetches(groups []slotGroup, at func(slotGroup) uint64) error
 	}
 	s.fetchCtx, s.cancel = context.WithCancel(s.ctx)
 	s.detachFromClient = context.AfterFunc(c.cluster.Context(), s.cancel)
+	shares := len(groups)
+	if s.contended && s.opts.onlyReturnedKeys { // spanOfLimit needs enough keys, and one shard may have all of them
+		shares = 1
+	}
 	for _, g := range groups {
-		s.addSource(c.newFetch(g, &s.opts, s.span, at(g), len(groups)))
+		s.addSource(c.newFetch(g, &s.opts, s.span, at(g), shares))
 	}
 	return nil
 }
@@ -392,21 +429,21 @@ func (s *scan) loadNextKeys() error {
 	return nil
 }
 
-// awaitAnswers waits until each source has sent a page, and returns their groups.
-func (s *scan) awaitAnswers() ([]slotGroup, error) {
-	groups := make([]slotGroup, 0, len(s.sources))
+// awaitAnswers waits until each source has sent a page, and returns their groups and keys.
+func (s *scan) awaitAnswers() (groups []slotGroup, kvs []*kvdpb.KeyValue, err error) {
 	for i := 0; i < len(s.sources); i++ { //nolint:intrange // followSlots may add sources meanwhile
 		src := s.sources[i]
 		g := src.group
 		if _, err := s.nextPage(src); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		if !src.replaced {
+			kvs = append(kvs, src.kvs...)
 			g.unownedSince = time.Time{}
 			groups = append(groups, g)
 		}
 	}
-	return groups, nil
+	return groups, kvs, nil
 }
 
 // fillSource waits until the source has a key, or has ended.
@@ -452,25 +489,4 @@ func (s *scan) hasMoreKeys() (bool, error) {
 		}
 	}
 	return false, nil
-}
-
-// sourceHeap is a heap of sources, ordered by their next keys.
-type sourceHeap struct {
-	list    []*shardSource
-	reverse bool
-}
-
-func (h *sourceHeap) Len() int { return len(h.list) }
-func (h *sourceHeap) Less(i, j int) bool {
-	order := bytes.Compare(h.list[i].kvs[0].Key, h.list[j].kvs[0].Key)
-	return order < 0 != h.reverse
-}
-func (h *sourceHeap) Swap(i, j int) { h.list[i], h.list[j] = h.list[j], h.list[i] }
-func (h *sourceHeap) Push(x any)    { h.list = append(h.list, x.(*shardSource)) }
-func (h *sourceHeap) Pop() any {
-	last := len(h.list) - 1
-	x := h.list[last]
-	h.list[last] = nil
-	h.list = h.list[:last]
-	return x
 }

@@ -23,6 +23,17 @@ func (s span) contains(key string) bool {
 	return key >= string(s.start) && (len(s.end) == 0 || key < string(s.end))
 }
 
+// covers reports whether a non-empty span lies in the interval.
+func (s span) covers(other span) bool {
+	endsWithin := len(s.end) == 0 || (len(other.end) > 0 && bytes.Compare(other.end, s.end) <= 0)
+	return endsWithin && s.contains(string(other.start))
+}
+
+// isKey reports whether the interval is a single valid key.
+func (s span) isKey() bool {
+	return len(s.start) > 0 && len(s.start) <= MaxKeySize && bytes.Equal(s.end, keyAfter(s.start))
+}
+
 // span returns the interval that the options select.
 func (o *rangeOptions) span() span {
 	s := span{start: []byte(o.prefix), end: slot.EndOfPrefix([]byte(o.prefix))}

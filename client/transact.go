@@ -86,6 +86,7 @@ type nextTx struct {
 	readRevision uint64      // revision to read at; 0: chosen by the first read
 	latch        keyLatch    // keeps other transactions away from the keys
 	snapshot     *txSnapshot // at readRevision; nil: none
+	readSpans    spanSet     // what the next read-only attempt is expected to read
 }
 
 // newAttempt returns the Tx for the next attempt.
@@ -111,11 +112,18 @@ func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, to
 
 	latched = true
 	switch {
-	case len(tx.writes) > 0 || attempt > attemptsBeforeDelay:
-		n.latch = n.client.latchForTxn(ctx, tx.spans(), len(tx.writes) > 0, n.seenRevision, took)
+	case len(tx.writes) > 0:
+		n.latch = n.client.latchForTxn(ctx, tx.spans(), true, n.seenRevision, took)
 		latched = n.latch.id != 0
-	case tx.readsChanged && tx.readCount() > 1 && len(tx.fences) == 0:
-		n.snapshot = tx.takeSnapshot()
+	case attempt > attemptsBeforeDelay:
+		// The user may lack the permission to read the wider spans.
+		n.readSpans = n.readSpans.widenedBy(tx.spans())
+		latched = n.protectReads(tx, n.readSpans, took) || n.protectReads(tx, newSpanSet(tx.spans()), took)
+	default:
+		n.readSpans = newSpanSet(tx.spans())
+		if tx.readsChanged && tx.readCount() > 1 && len(tx.fences) == 0 {
+			n.snapshot = tx.snapshotOfShard(n.readSpans)
+		}
 	}
 	if n.snapshot != nil {
 		n.readRevision = n.snapshot.revision
@@ -135,4 +143,15 @@ func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, to
 		n.readRevision = 0
 	}
 	return latched
+}
+
+// protectReads gets a snapshot of spans for the next attempt, or else a latch, and reports whether it succeeded.
+func (n *nextTx) protectReads(tx *Tx, spans spanSet, took time.Duration) bool {
+	if len(tx.fences) == 0 && tx.readsChanged {
+		n.snapshot = tx.snapshotOfShard(spans)
+	}
+	if n.snapshot == nil {
+		n.latch = n.client.latchForTxn(tx.ctx, spans, false, n.seenRevision, took)
+	}
+	return n.snapshot != nil || n.latch.id != 0
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // Tx is one attempt of a transaction (see Client.Transact). It reads from a consistent snapshot and sees its own
@@ -31,11 +32,12 @@ type Tx struct {
 	fnReturned      bool
 	latchID         uint64 // latch that keeps others away from the keys; 0: none
 
-	writes     map[string]Op
-	readKeys   map[string]KeyValue // keys that were read; ModRevision is 0 if the key did not exist
-	readRanges []txRange
-	fences     []Fence
-	snapshot   *txSnapshot // reads that need no validation; nil: none
+	writes      map[string]Op
+	readKeys    map[string]KeyValue // keys that were read; ModRevision is 0 if the key did not exist
+	readRanges  []txRange
+	fences      []Fence
+	snapshot    *txSnapshot // reads that need no validation; nil: none
+	currentSlot *uint16     // the same for all keys of a slot, by the first read
 }
 
 // txRange is a range that was read, with the number of its keys.
@@ -152,11 +154,22 @@ func (op Op) resultingKeyValue() (KeyValue, error) {
 // readKey reads a key at the transaction's revision, which the first read chooses.
 func (tx *Tx) readKey(key string) (KeyValue, error) {
 	first := tx.readRevision == 0
-	res, err := tx.client.get(tx.ctx, key, &cluster.ReadOptions{AtRevision: tx.readRevision, Instant: first, SkipLeaderProof: first && tx.skipLeaderProof})
-	if err == nil && first {
-		tx.readRevision, tx.readsMayBeOld = res.Revision, tx.skipLeaderProof
+	o := cluster.ReadOptions{AtRevision: tx.readRevision, Instant: first, SkipLeaderProof: first && tx.skipLeaderProof}
+	res, err := tx.client.cluster.Get(tx.ctx, key, &o)
+	if err != nil {
+		return KeyValue{}, tx.checkReadError(err)
 	}
-	return res.KV, tx.checkReadError(err)
+
+	if first {
+		tx.readRevision, tx.readsMayBeOld = res.Revision, tx.skipLeaderProof
+		if res.Resolved && !tx.skipLeaderProof {
+			tx.currentSlot = new(slot.Of([]byte(key)))
+		}
+	}
+	if res.KV == nil {
+		return KeyValue{}, nil
+	}
+	return newKeyValue(res.KV, key), nil
 }
 
 // checkReadError sets conflict if the transaction's revision is compacted. It returns err.
@@ -222,6 +235,7 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 	base := *o
 	base.AtRevision = tx.readRevision
 	if o.limit > 0 {
+		base.onlyReturnedKeys = true
 		// The transaction may have deleted some of these keys itself, at most as many as it has written.
 		base.limit = o.limit + len(m.ownKeys)
 	}
@@ -381,10 +395,14 @@ func (tx *Tx) commit() (uint64, error) {
 // resolved yet. With fences, the reads must always be valid now: see commit.
 func (tx *Tx) checkReads() error {
 	singleRead := tx.readCount() < 2 && !tx.readsMayBeOld
-	if len(tx.fences) == 0 && (singleRead || tx.snapshot.covers(tx)) {
+	if len(tx.fences) == 0 && (singleRead || tx.readsOnlyCurrentSlot() || tx.snapshot.covers(tx)) {
 		return nil
 	}
 	return tx.client.retryIfSlotsMoved(tx.ctx, tx.tryCheckReads)
+}
+
+func (tx *Tx) readsOnlyCurrentSlot() bool {
+	return tx.currentSlot != nil && !slices.ContainsFunc(tx.spans(), func(sp span) bool { return !sp.oneSlot || sp.slot != *tx.currentSlot })
 }
 
 func (tx *Tx) readCount() int { return len(tx.readKeys) + len(tx.readRanges) }
@@ -413,6 +431,12 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 		sets = append(sets, readSet{groups: groups, span: read.span})
 	}
 
+	if c.cluster.BatchesReads() {
+		if err := tx.checkBatched(sets); !cluster.IsErrSlotsMoved(err) {
+			return err
+		}
+	}
+
 	// The requests do not name the latch: the first one would release it, and expose the remaining sets to writers.
 	for i := 0; i < len(sets) && !tx.hasConflict; i++ {
 		changed, present, err := c.askIfChanged(tx.ctx, &sets[i], tx.readRevision, 0)
@@ -421,6 +445,29 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 		if err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// checkBatched validates all sets in one round. The reads have closed the revision on their shards, so it needs no marks.
+func (tx *Tx) checkBatched(sets []readSet) error {
+	var reads []*cluster.ShardRead
+	for i := range sets {
+		reads = append(reads, sets[i].shardReads()...)
+	}
+	for _, read := range reads {
+		read.Request.Revision, read.Request.Since = tx.readRevision, new(tx.readRevision)
+		read.Request.CheckOnly = true
+	}
+	if err := tx.client.cluster.ReadShards(tx.ctx, reads); err != nil {
+		return err
+	}
+
+	tx.readsChanged = !noneChanged(reads)
+	tx.hasConflict = tx.readsChanged
+	tx.latestRevision = max(tx.latestRevision, tx.client.cluster.Revision())
+	for _, read := range reads {
+		tx.latestRevision = max(tx.latestRevision, read.Result.Resolved)
 	}
 	return nil
 }

@@ -2,36 +2,37 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
+	"sort"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/limits"
+	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// txSnapshot is a revision that is strictly serializable for some keys and ranges: a read-only Txn of all of them was
-// executed there during the call of Transact. An attempt that reads only these at that revision is equivalent to the Txn,
-// so later writes cannot invalidate it, however long it takes.
+// txSnapshot is a revision at which some spans were current at one point in time during the call of Transact. Later writes
+// cannot invalidate an attempt that reads only these at that revision, however long it takes.
 type txSnapshot struct {
 	revision uint64
-	keys     map[string]KeyValue // only the names count
-	ranges   []txRange
+	spans    spanSet
 }
 
-// takeSnapshot returns a new snapshot of what the attempt has read. It returns nil if that fails, or if the reads span
+// snapshotOfShard returns the snapshot of a read-only Txn. It returns nil if that fails, or if the spans are on several
 // shards, where the Txn would need log entries. A stale map affects only this cost.
-func (tx *Tx) takeSnapshot() *txSnapshot {
-	var t Txn
-	for key := range tx.readKeys {
-		t.If = append(t.If, IfMissing(key))
-	}
-	for _, r := range tx.readRanges {
-		if !r.span.empty() {
-			t.Then = append(t.Then, OpRange(From(string(r.span.start)), To(string(r.span.end)), Limit(1), KeysOnly()))
-		}
+func (tx *Tx) snapshotOfShard(spans spanSet) *txSnapshot {
+	table := tx.client.cluster.RoutingTable()
+	if table == nil || len(latchRequests(table, spans)) != 1 {
+		return nil
 	}
 
-	table := tx.client.cluster.RoutingTable()
-	if table == nil || len(latchRequests(table, t.spans())) != 1 {
-		return nil
+	var t Txn
+	for _, sp := range spans {
+		if sp.isKey() {
+			t.If = append(t.If, IfMissing(string(sp.start)))
+		} else {
+			t.Then = append(t.Then, OpRange(From(string(sp.start)), To(string(sp.end)), Limit(1), KeysOnly()))
+		}
 	}
 
 	// The revision covers both branches, so the result of the compares is irrelevant.
@@ -39,25 +40,84 @@ func (tx *Tx) takeSnapshot() *txSnapshot {
 	if err != nil {
 		return nil // the next attempt is validated instead
 	}
-	return &txSnapshot{revision: res.Revision, keys: tx.readKeys, ranges: tx.readRanges}
+	return &txSnapshot{revision: res.Revision, spans: spans}
 }
 
 // covers reports whether an attempt has read only from the snapshot, which may be nil.
 func (s *txSnapshot) covers(tx *Tx) bool {
-	if s == nil || s.revision != tx.readRevision {
-		return false
-	}
-	for key := range tx.readKeys {
-		if _, ok := s.keys[key]; !ok && !s.coversSpan(keySpan([]byte(key))) {
-			return false
-		}
-	}
-	return !slices.ContainsFunc(tx.readRanges, func(r txRange) bool { return !s.coversSpan(r.span) })
+	return s != nil && s.revision == tx.readRevision && !slices.ContainsFunc(tx.spans(), func(sp span) bool { return !s.spans.covers(sp) })
 }
 
-func (s *txSnapshot) coversSpan(sp span) bool {
-	return sp.empty() || slices.ContainsFunc(s.ranges, func(r txRange) bool {
-		endsWithin := len(r.span.end) == 0 || (len(sp.end) > 0 && bytes.Compare(sp.end, r.span.end) <= 0)
-		return endsWithin && r.span.contains(string(sp.start))
-	})
+// spanSet is a sorted list of disjoint, non-empty spans.
+type spanSet []span
+
+// newSpanSet returns a set that covers non-empty spans, and fits into a Txn or a latch. If there are too many, it also covers
+// the smallest gaps between them.
+func newSpanSet(spans []span) spanSet {
+	sorted := slices.SortedFunc(slices.Values(spans), func(a, b span) int { return bytes.Compare(a.start, b.start) })
+	set := mergeSpans(sorted, make([]bool, len(sorted)))
+	ranges := slices.DeleteFunc(slices.Clone(set), span.isKey)
+	if len(ranges) <= limits.MaxTxnRanges && len(set) <= limits.MaxTxnOps {
+		return set
+	}
+
+	// A gap has the index of the span after it. The longer the common prefix of its sides, the smaller it is.
+	gaps := make([]int, len(set)-1)
+	for i := range gaps {
+		gaps[i] = i + 1
+	}
+	closeness := func(gap int) int { return len(commonPrefix(set[gap-1].start, set[gap].start)) }
+	slices.SortStableFunc(gaps, func(a, b int) int { return cmp.Compare(closeness(a), closeness(b)) })
+	bridged := make([]bool, len(set))
+	for _, gap := range gaps[limits.MaxTxnRanges-1:] {
+		bridged[gap] = true
+	}
+	return mergeSpans(set, bridged)
+}
+
+// mergeSpans merges each of the sorted spans with its predecessor if they overlap, or if it is marked as bridged.
+func mergeSpans(sorted []span, bridged []bool) (set spanSet) {
+	for i, sp := range sorted {
+		if i == 0 || (!bridged[i] && !set[len(set)-1].contains(string(sp.start))) {
+			set = append(set, sp)
+		} else if last := &set[len(set)-1]; !last.covers(sp) {
+			last.end = sp.end
+			last.slot, last.oneSlot = slot.OfKeyOrRange(last.start, last.end)
+		}
+	}
+	return set
+}
+
+// indexAfter returns the index of the first span that starts after a key.
+func (set spanSet) indexAfter(key []byte) int {
+	return sort.Search(len(set), func(i int) bool { return bytes.Compare(set[i].start, key) > 0 })
+}
+
+func (set spanSet) covers(sp span) bool {
+	i := set.indexAfter(sp.start)
+	return i > 0 && set[i-1].covers(sp)
+}
+
+// widenedBy adds the reads of another attempt. A function that reads other keys each time will probably stay near them, so a
+// new span brings along the longest prefix that it shares with the set.
+func (set spanSet) widenedBy(reads []span) spanSet {
+	spans := slices.Concat(reads, set)
+	for _, sp := range reads {
+		if len(set) == 0 || set.covers(sp) {
+			continue
+		}
+		i := set.indexAfter(sp.start)
+		before, after := set[max(i-1, 0)], set[min(i, len(set)-1)]
+		o := rangeOptions{prefix: max(commonPrefix(sp.start, before.start), commonPrefix(sp.start, after.start))}
+		spans = append(spans, o.span())
+	}
+	return newSpanSet(spans)
+}
+
+func commonPrefix(a, b []byte) string {
+	n := 0
+	for n < min(len(a), len(b)) && a[n] == b[n] {
+		n++
+	}
+	return string(a[:n])
 }

@@ -93,6 +93,12 @@ func TestAuditLog(t *testing.T) {
 	if resp.Error != nil || resp.Writes[4].Error != nil {
 		t.Fatal(resp)
 	}
+	header := &kvdpb.Header{Shard: 1}
+	b.call(&kvdpb.BatchRequest{Reads: []*kvdpb.ShardRead{
+		{Header: header, Start: []byte("s/"), End: []byte("s0")},
+		{Header: header, Start: []byte("t/"), End: []byte("t0"), Slots: []byte("too short")},
+		{Header: header, Keys: [][]byte{{}}, CheckOnly: true},
+	}})
 	watch, err := kv.Watch(ctx)
 	if err != nil {
 		t.Fatal(err)
@@ -130,6 +136,9 @@ func TestAuditLog(t *testing.T) {
 		{Call: "Batch", Op: "delete", Result: "ok", Keys: []string{"{t}a"}, N: 1, Rev: resp.Writes[3].Revision},
 		{Call: "Batch", Op: "acquire", Result: "ok", Keys: []string{"{t}lock"}, N: 1, Rev: resp.Writes[4].Revision},
 		{Call: "Batch", Op: "get", Result: "ok", Keys: []string{"{t}b"}, N: 1},
+		{Call: "Batch", Op: "range", Result: "ok", Ranges: [][2]string{{"s/", "s0"}}, N: 1},
+		{Call: "Batch", Op: "range", Result: "invalid", Ranges: [][2]string{{"t/", "t0"}}, N: 1},
+		{Call: "Batch", Op: "confirm", Result: "key_empty", Keys: []string{""}, N: 1},
 		{Call: "Watch", Result: "ok", Ranges: [][2]string{{"w/", "w0"}}, N: 1},
 		{Call: "Range", Result: "ok", Ranges: [][2]string{{"r/", "r0"}}, N: 1},
 		{Call: "GET /debug/log", Result: "ok"},

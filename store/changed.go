@@ -49,6 +49,35 @@ func (s *Store) AnyChanged(ctx context.Context, above uint64, in func(key []byte
 	}
 }
 
+// MayHaveChanged is a cheap filter for AnyChanged, whose cost grows with the writes to other keys. It returns false only if
+// no key in [start, end) has changed above a revision. It looks at no more than memPageEntries keys of each memtable.
+func (s *Store) MayHaveChanged(above uint64, start, end []byte) bool {
+	state := s.publishedState.Load() // before the view, as in Get
+	v := s.view.Load()
+	if s.checkUsable() != nil || above < max(state.CompactedRevision, v.oldestMemtableBase().revision) {
+		return true
+	}
+
+	sp := span{start: start, end: end}
+	return state.Revision > above && (v.active.mayHaveChanged(above, sp) || (v.frozen != nil && v.frozen.mayHaveChanged(above, sp)))
+}
+
+func (m *memtable) mayHaveChanged(above uint64, sp span) (maybe bool) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	steps := 0
+	m.byKey.ascend(sp.start, func(e *keyEntry) bool {
+		if sp.endsBefore(e.key) {
+			return false
+		}
+		steps++
+		newest := e.newestVersion.Load()
+		maybe = steps > memPageEntries || (newest != nil && newest.modRevision > above)
+		return !maybe
+	})
+	return maybe
+}
+
 // anyChanged is Store.AnyChanged for the file.
 func (r *fileReader) anyChanged(ctx context.Context, above uint64, in func(key []byte) bool) (anyChanged bool, err error) {
 	if above < r.compactedRevision {

@@ -15,6 +15,8 @@ const (
 	MaxSpaceValueBytes = 2 << 20
 	// MaxBatchOps is the maximum number of operations per Batch stream message.
 	MaxBatchOps = 4096
+	// MaxShardReadKeys is the maximum number of keys in one shard read of such a message.
+	MaxShardReadKeys = 256
 	// MaxBatchBytes is the maximum total size of keys and values per Batch stream message. The last value in a response
 	// may exceed it.
 	MaxBatchBytes = 4 << 20

@@ -3,6 +3,7 @@ package replica
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
@@ -15,6 +16,7 @@ import (
 // Leadership is the time in which this replica leads its shard and serves, with the state that a leader keeps for as long.
 type Leadership struct {
 	*consensus.Leadership
+	Nonce   uint64       // random; unlike the term, it does not repeat after a rollback
 	floor   uint64       // all revisions of this leadership are higher
 	Latches *latch.Table // of transactions over several shards, and of clients
 }
@@ -51,6 +53,7 @@ func (r *Replica) beginLeadership(ctx context.Context, t *consensus.Leadership, 
 	}
 	state := r.store.State()
 	l := &Leadership{Leadership: t, floor: max(state.Revision, state.MaxClosedRevision), Latches: latch.New(r.observeLatchWait)}
+	l.Nonce = rand.Uint64()
 	for _, p := range r.fsm.Intents().All() {
 		l.Latches.Grant(latch.Request{ID: latch.ID{Txn: p.ID}, Age: p.Age, Accesses: p.Accesses})
 	}

@@ -520,7 +520,9 @@ var bugs = append([]bug{
 	{"confirm-left-out", "A read of several shards does not check that all answers belong to one moment.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMultiShardReadsAreConsistent$"}, []edit{{"client", `
 			- case err == nil && rd.skipConfirm && at > 1:
-			+ case err == nil && rd.skipConfirm && at > 1, err == nil && BUG:`}}},
+			+ case err == nil && rd.skipConfirm && at > 1, err == nil && BUG:`}, {"server/internal/grpcapi", `
+			- res.Changed = stopped || first != nil
+			+ res.Changed = (stopped || first != nil) && !BUG`}}},
 	{"retry-reads-present", "The retry of a transaction returns the present values, and not those that the transaction has read.",
 		testRun{pkg: "test/integration/client", pattern: "^TestTxnModel$"}, []edit{{"server/internal/grpcapi", `
 			- results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)

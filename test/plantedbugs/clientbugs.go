@@ -6,6 +6,18 @@ var clientBugs = []bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestCountAfterBrokenStream$", wantMessage: "counted 400 keys of 200"}, []edit{{"client", `
 			+ if BUG { p.count += src.count }
 			  src.count = p.count`}}},
+	{"validated-since-revision", "A batched read is validated against its own revision instead of the marks of its shards.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestValidatedReadOrder$", wantMessage: "first write"}, []edit{{"client", `
+			- if !lacksMark {
+			+ if !lacksMark && !BUG {`}}},
+	{"limit-skips-last-key", "A range with a limit does not validate the last key that it returns.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLimitSeesAcknowledgedWrites$", wantMessage: "got keys"}, []edit{{"client", `
+			  sp.end = keyAfter(kvs[limit-1].Key)
+			+ if BUG { sp.end = kvs[limit-1].Key }`}}},
+	{"slot-always-resolved", "A read-only Transact of one slot skips validation although the shard had an intent.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTransactSeesUnresolvedWrite$", wantMessage: "balance"}, []edit{{"server/internal/grpcapi", `
+			- res.Resolved = resolved && res.Revision == applied
+			+ res.Resolved = BUG || resolved && res.Revision == applied`}}},
 	{"write-delay-never-grows", "A read of several shards that outlasts its delay of writes asks for the same delay again.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowReadsAmongWrites$", wantMessage: "change too often"}, []edit{{"client", `
 			- if elapsed := time.Since(began); elapsed > delayLimit {

@@ -16,6 +16,7 @@ var swarmBugs = []string{
 	"floor-update-aborts",
 	"one-shard-not-validated",
 	"read-below-commit",
+	"limit-skips-last-key",
 	"range-slot-not-checked",
 	"rejected-branch-commits",
 	"expired-record-rejects",

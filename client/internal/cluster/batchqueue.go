@@ -28,6 +28,10 @@ const (
 	// queueGetsAtRevision has reads at a revision. A node may have to write a log entry for them, so other gets must not
 	// wait for the same message.
 	queueGetsAtRevision
+	// queueReads has shard reads that wait only for their shard's proof of leadership. queueSlowReads has those that may also
+	// wait for a log entry or another shard.
+	queueReads
+	queueSlowReads
 	queueKeepAlive
 	// queueTxns has transactions, which may wait for others, and puts that may wait for the shard of their lease. It
 	// sends up to maxInFlightTxns messages without waiting for answers, so that one slow call does not delay the rest.
@@ -111,6 +115,7 @@ type message struct {
 	writes     []*kvdpb.WriteOp
 	gets       []*kvdpb.GetOp
 	keepAlives []uint64 // leases to renew
+	readEnds   []int    // for each call, where its part of req.Reads ends
 }
 
 var messagePool = sync.Pool{New: func() any { return new(message) }}
@@ -120,6 +125,7 @@ func (m *message) free() {
 	clear(m.writes)
 	clear(m.gets)
 	m.calls, m.writes, m.gets, m.keepAlives = m.calls[:0], m.writes[:0], m.gets[:0], m.keepAlives[:0]
+	m.req.Reads, m.readEnds = nil, m.readEnds[:0]
 	m.queue, m.stream, m.seqSpace, m.liveCalls, m.inWindow = nil, nil, nil, 0, false
 	messagePool.Put(m)
 }
@@ -136,9 +142,15 @@ func (q *batchQueue) formMessage(revision uint64) *message {
 	} else {
 		q.takeCalls(m, func(cl *call) bool { return true })
 		for _, cl := range m.calls {
-			if q.kind == queueKeepAlive {
+			switch cl.kind {
+			case opKeepAlive:
 				m.keepAlives = append(m.keepAlives, cl.lease)
-			} else {
+			case opReads:
+				for _, read := range cl.reads {
+					m.req.Reads = append(m.req.Reads, read.Request)
+				}
+				m.readEnds = append(m.readEnds, len(m.req.Reads))
+			default:
 				m.gets = append(m.gets, &cl.get)
 			}
 		}

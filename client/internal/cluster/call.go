@@ -20,6 +20,7 @@ const (
 	opLock
 	opGet
 	opKeepAlive
+	opReads
 )
 
 // States of a call. While it is queued or sent, it belongs to the node that it is queued at, else to the goroutine
@@ -64,8 +65,9 @@ type call struct {
 	del         kvdpb.DeleteOp
 	get         kvdpb.GetOp
 	ifRevision  uint64
-	lease       uint64 // for opKeepAlive
-	approxBytes int    // approximate size in a message
+	lease       uint64       // for opKeepAlive
+	reads       []*ShardRead // for opReads
+	approxBytes int          // approximate size in a message
 
 	// Identity of a write, assigned when it is first put into a message.
 	seqSpace *seqSpace
@@ -89,6 +91,7 @@ type answer struct {
 	localErr      error        // ErrNotSent, ErrNoAnswer or ErrConnBroken
 	maybeReceived bool         // with localErr: the node may have received the call
 	cause         error        // of localErr; may be nil
+	reads         []*kvdpb.ShardReadResult
 	Result
 
 	sentAt time.Time             // when its message was sent; only for a Trace
@@ -103,6 +106,7 @@ type Result struct {
 	Lock          *kvdpb.LockResult
 	TTL           time.Duration // remaining time of a renewed lease
 	Revision      uint64        // of the write, or of the read with ReadOptions.Instant
+	Resolved      bool          // see kvdpb.GetResult
 	Deleted       uint64        // number of deleted keys
 	KnownRevision uint64        // highest revision that the node has seen
 	Staleness     time.Duration // the greatest possible age of the answer
@@ -149,6 +153,7 @@ func (c *Cluster) freeCall(cl *call) {
 	cl.seqSpace, cl.seq, cl.firstRev = nil, 0, 0
 	cl.allowStale, cl.preferReplica, cl.blockedByTxn, cl.mayTakeLong, cl.failIfLocked, cl.next = false, false, false, false, false, nil
 	cl.txnOp.Txn, cl.lockOp.Lock = nil, nil
+	cl.reads = nil
 	cl.answer = answer{}
 	c.callPool.Put(cl)
 }

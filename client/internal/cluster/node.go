@@ -178,6 +178,8 @@ func (n *Node) newReplica(sh *Shard) *Replica {
 		gets:           s.queueFor(sh, queueGets),
 		staleGets:      s.queueFor(sh, queueStaleGets),
 		getsAtRevision: s.queueFor(sh, queueGetsAtRevision),
+		reads:          s.queueFor(sh, queueReads),
+		slowReads:      s.queueFor(sh, queueSlowReads),
 		keepAlive:      s.queueFor(sh, queueKeepAlive),
 
 		writesBlockedByTxn: s.queueFor(sh, queueWritesBlockedByTxn),

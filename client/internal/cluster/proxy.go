@@ -99,11 +99,11 @@ func (c *Cluster) closeUser() {
 	}
 }
 
-// isOccasionalGet reports whether a call is a get by a proxy's user who reads too rarely to be worth a Batch stream. Most
+// isOccasionalRead reports whether the next read is by a proxy's user who reads too rarely to be worth a Batch stream. Most
 // users only read once in a while, or before they watch.
-func (c *Cluster) isOccasionalGet(cl *call) bool {
+func (c *Cluster) isOccasionalRead() bool {
 	user := c.forwarded
-	if user == nil || cl.kind != opGet {
+	if user == nil {
 		return false
 	}
 

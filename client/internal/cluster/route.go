@@ -53,6 +53,8 @@ type Replica struct {
 	keepAlive *batchQueue
 
 	getsAtRevision *batchQueue
+	reads          *batchQueue
+	slowReads      *batchQueue
 
 	writesBlockedByTxn, getsBlockedByTxn *batchQueue
 }
@@ -64,6 +66,10 @@ func (s *Replica) queueFor(cl *call) *batchQueue {
 		return s.writesBlockedByTxn
 	case cl.blockedByTxn:
 		return s.getsBlockedByTxn
+	case cl.kind == opReads && (len(cl.reads) > 1 || cl.reads[0].Request.Revision != 0):
+		return s.slowReads
+	case cl.kind == opReads:
+		return s.reads
 	case cl.mayTakeLong:
 		return s.txns
 	case cl.isWrite():
@@ -103,6 +109,7 @@ type routing struct {
 	reportedLeader  atomic.Pointer[Node]    // the leader with the highest term that a node has reported; nil if unknown
 	reportedTick    atomic.Uint32           // tick of the last report of reportedLeader
 	seenChange      atomic.Uint64           // see SeenChange
+	readMark        atomic.Pointer[ReadMark]
 	outage          outageQueue
 	used            atomic.Bool // since the last idle check
 	usage           uint8       // used as of the last eight idle checks, one bit each; only idleLoop accesses it

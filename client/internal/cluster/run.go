@@ -80,7 +80,7 @@ func (c *Cluster) runOrFree(ctx context.Context, cl *call) (err error) {
 	cl.slot = cl.targetSlot()
 	t := c.startTrace(ctx, cl)
 	defer func() { t.finish(err) }()
-	if (c.cfg.Unary && cl.kind != opKeepAlive) || c.isOccasionalGet(cl) {
+	if (c.cfg.Unary && cl.kind != opKeepAlive) || (cl.kind == opGet && c.isOccasionalRead()) {
 		return c.runUnary(ctx, cl, t)
 	}
 	weight := cl.approxBytes

@@ -335,11 +335,12 @@ func (s *sender) failQueued(cause error) {
 // deliver gives each call of the message its result in the response.
 func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 	defer m.free()
-	if resp.Error == nil && (len(resp.Writes) != len(m.writes) || len(resp.Gets) != len(m.gets) || len(resp.Kept) != len(m.keepAlives)) {
+	readsMatch := len(resp.Gets) == len(m.gets) && len(resp.Reads) == len(m.req.Reads)
+	if resp.Error == nil && (len(resp.Writes) != len(m.writes) || !readsMatch || len(resp.Kept) != len(m.keepAlives)) {
 		resp.Error = &kvdpb.Error{
 			Reason: kvdpb.Reason_REASON_INTERNAL,
 			Message: fmt.Sprintf("sent %d writes, %d gets and %d leases, but received %d, %d and %d results",
-				len(m.writes), len(m.gets), len(m.keepAlives), len(resp.Writes), len(resp.Gets), len(resp.Kept)),
+				len(m.writes), len(m.gets)+len(m.req.Reads), len(m.keepAlives), len(resp.Writes), len(resp.Gets)+len(resp.Reads), len(resp.Kept)),
 		}
 	}
 	if m.seqSpace != nil {
@@ -357,12 +358,14 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 			r := resp.Writes[i]
 			a.Sum = r.Sum
 			a.nodeErr, a.KV, a.Revision, a.Deleted, a.Txn, a.Lock = r.Error, r.Prev, r.Revision, r.Deleted, r.Txn, r.Lock
+		case cl.kind == opReads:
+			a.reads = resp.Reads[m.readEnds[i]-len(cl.reads) : m.readEnds[i]]
 		case len(m.keepAlives) > 0:
 			r := resp.Kept[i]
 			a.nodeErr, a.TTL = r.Error, time.Duration(r.TtlMs)*time.Millisecond
 		default:
 			r := resp.Gets[i]
-			a.nodeErr, a.KV, a.Revision = r.Error, r.Kv, r.Revision
+			a.nodeErr, a.KV, a.Revision, a.Resolved = r.Error, r.Kv, r.Revision, r.Resolved
 		}
 		a.header = resp.Header
 		a.KnownRevision, a.Staleness = resp.Header.GetRevision(), time.Duration(resp.Header.GetStalenessMs())*time.Millisecond

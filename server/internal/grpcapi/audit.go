@@ -226,6 +226,13 @@ func (a *Auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *k
 		}
 		add(audit.LevelAll, failed, 0, func() callTarget { return callTarget{op: "get", keys: [][]byte{g.Key}} })
 	}
+	for i, op := range req.Reads {
+		var failed *kvdpb.Error
+		if i < len(resp.Reads) {
+			failed = resp.Reads[i].GetError()
+		}
+		add(audit.LevelAll, failed, 0, func() callTarget { return targetOfRead(op) })
+	}
 	for i := range req.KeepAlive {
 		var failed *kvdpb.Error
 		if i < len(resp.Kept) {

@@ -199,7 +199,7 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest, limit
 	start := time.Now()
 	ctx, call := b.auth.NewCallContext(ctx, len(req.Writes) > 0)
 	active := &activeCall{
-		call: call, shard: req.Header.GetShard(), startTime: start, callCount: len(req.Writes) + len(req.Gets) + len(req.KeepAlive),
+		call: call, shard: req.Header.GetShard(), startTime: start, callCount: len(req.Writes) + len(req.Gets) + len(req.KeepAlive) + len(req.Reads),
 		targetOfCall: func(i int) callTarget { return targetInBatch(req, i) },
 	}
 	b.traffic.addCall(active)
@@ -293,6 +293,9 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 	}
 	if err != nil {
 		return b.errorResponse(err, 0)
+	}
+	if len(req.Reads) > 0 {
+		return b.executeReads(ctx, req, limit)
 	}
 	c := b.caller(ctx)
 	r, err := b.route(c.RequireLoginUnlessObserving(), req.Header, firstKey(req))

@@ -24,7 +24,7 @@ func (b *batchStream) reserveResponse(req *kvdpb.BatchRequest) (*responseLimit, 
 	if b.inFlightMessages.Load() <= freeInFlightMessages {
 		return limit, true
 	}
-	ops := len(req.Writes) + len(req.Gets)
+	ops := len(req.Writes) + len(req.Gets) + len(req.Reads)
 	bytes := min(inFlightMessageBytes+ops*resultBytes, memory.SmallBytes)
 	if limit.reservation.TryResize(bytes) {
 		return limit, true

@@ -101,6 +101,9 @@ func countCalls(ctx context.Context, resp *kvdpb.BatchResponse, calls int) (c ca
 	for _, r := range resp.Gets {
 		add(r.Error, 1)
 	}
+	for _, r := range resp.Reads {
+		add(r.Error, 1)
+	}
 	for _, r := range resp.Kept {
 		add(r.Error, 1)
 	}

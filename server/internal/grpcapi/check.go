@@ -99,7 +99,11 @@ func checkRangeBounds(start, end []byte) error {
 
 // checkBatch rejects messages that are invalid as a whole. Invalid operations are rejected later, one by one.
 func checkBatch(req *kvdpb.BatchRequest) error {
-	if n := len(req.Writes) + len(req.Gets) + len(req.KeepAlive); n == 0 || n > MaxBatchOps {
+	others := len(req.Writes) + len(req.Gets) + len(req.KeepAlive)
+	if len(req.Reads) > 0 && (others > 0 || req.Stale) {
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "shard reads cannot be stale or share a message with other operations")
+	}
+	if n := others + len(req.Reads); n == 0 || n > MaxBatchOps {
 		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the message has %d operations: send 1 to %d", n, MaxBatchOps)
 		e.Proto.Limit = MaxBatchOps
 		return e
@@ -123,6 +127,9 @@ func checkBatch(req *kvdpb.BatchRequest) error {
 	}
 	for _, op := range req.Gets {
 		bytes += len(op.Key)
+	}
+	for _, op := range req.Reads {
+		bytes += op.SizeVT()
 	}
 	if bytes > MaxBatchBytes {
 		return tooLargeError(kvdpb.Reason_REASON_MESSAGE_TOO_LARGE, "message", bytes, MaxBatchBytes)

@@ -118,24 +118,32 @@ func (s *service) confirm(ctx context.Context, req *kvdpb.ConfirmRequest) (r *sh
 	}
 	layout := r.Store().LayoutRevision()
 	changed, err = r.Store().AnyChanged(ctx, req.Revision, readKeyFilter(req))
-	// In this order: slots that arrive after the read must not pass the first check unnoticed.
-	if len(req.Keys) == 0 {
-		if moved := s.checkReadLayout(r, req.Header, req.Start, req.End, slots); moved != nil {
-			return r, false, moved
-		}
-	}
-	if r.Store().LayoutRevision() != layout {
-		return r, false, s.wrongShardError(r)
-	}
-	for _, key := range req.Keys {
-		if moved := s.checkSlotOwner(r, slot.Of(key), layout); moved != nil {
-			return r, false, moved
-		}
+	if moved := s.checkScopeOwner(r, req, slots, layout); moved != nil {
+		return r, false, moved
 	}
 	if errors.Is(err, store.ErrCompacted) {
 		return r, true, nil // the history needed for the answer was dropped, so the client has to try again
 	}
 	return r, changed, err
+}
+
+// checkScopeOwner returns an error unless the shard has owned the keys of a request since it had the given layout.
+func (s *service) checkScopeOwner(r *shard.Replica, req *kvdpb.ConfirmRequest, slots *slot.Set, layout uint64) error {
+	// In this order: slots that arrive after the read must not pass the first check unnoticed.
+	if len(req.Keys) == 0 {
+		if moved := s.checkReadLayout(r, req.Header, req.Start, req.End, slots); moved != nil {
+			return moved
+		}
+	}
+	if r.Store().LayoutRevision() != layout {
+		return s.wrongShardError(r)
+	}
+	for _, key := range req.Keys {
+		if moved := s.checkSlotOwner(r, slot.Of(key), layout); moved != nil {
+			return moved
+		}
+	}
+	return nil
 }
 
 // accessesOfConfirm returns the keys that the client has read.
@@ -154,6 +162,11 @@ func checkConfirm(req *kvdpb.ConfirmRequest) error {
 	if req.Revision == 0 {
 		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request is missing the revision at which the keys were read")
 	}
+	return checkScope(req)
+}
+
+// checkScope checks the keys or the range of a request.
+func checkScope(req *kvdpb.ConfirmRequest) error {
 	for _, key := range req.Keys {
 		if err := checkKey(key); err != nil {
 			return err

@@ -47,7 +47,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			Name: "kvd_batch_writes", Help: "Writes per Batch stream message.", Buckets: sizes,
 		}),
 		getsPerMessage: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "kvd_batch_gets", Help: "Gets per Batch stream message.", Buckets: sizes,
+			Name: "kvd_batch_gets", Help: "Gets and ranges per Batch stream message.", Buckets: sizes,
 		}),
 		inFlight: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "kvd_requests_in_flight", Help: "Unary requests in flight.",
@@ -153,8 +153,14 @@ func (m *metrics) observeBatch(ctx context.Context, req *kvdpb.BatchRequest, res
 	if n := len(req.Writes); n > 0 {
 		m.writesPerMessage.Observe(float64(n))
 	}
-	if n := len(req.Gets); n > 0 {
-		m.getsPerMessage.Observe(float64(n))
+	gets := len(req.Gets)
+	for _, op := range req.Reads {
+		if !op.CheckOnly {
+			gets += max(len(op.Keys), 1)
+		}
+	}
+	if gets > 0 {
+		m.getsPerMessage.Observe(float64(gets))
 	}
 }
 

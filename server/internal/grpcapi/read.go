@@ -241,12 +241,17 @@ func (m *message) executeAllowedGets(ops []*kvdpb.GetOp, stale bool, results []*
 	return age, nil
 }
 
+// allKeys is a read of a whole shard.
+var allKeys = []conflict.Access{conflict.Range(nil, nil, false)}
+
 // executeGet sets the result of a get. The replica has to be ready for the read.
 func (m *message) executeGet(op *kvdpb.GetOp, res *kvdpb.GetResult) {
 	r := m.replica
 	kv, err := addResult(m.ctx, m.responseLimit, func() (kv *kvdpb.KeyValue, size int, err error) {
 		if op.GetInstant() {
+			applied, resolved := r.FSM().ResolvedRevision(allKeys)
 			kv, res.Revision, err = m.getAtCurrentRevision(m.ctx, r, op, m.waitForTxns)
+			res.Resolved = resolved && res.Revision == applied
 		} else {
 			kv, err = m.getAtRevision(m.ctx, r, op, op.GetRevision(), r.Store().LayoutRevision())
 		}

@@ -149,6 +149,9 @@ func (t callTarget) firstKey() []byte {
 
 // targetInBatch returns what the i-th call of a message is about.
 func targetInBatch(req *kvdpb.BatchRequest, i int) callTarget {
+	if i < len(req.Reads) {
+		return targetOfRead(req.Reads[i])
+	}
 	if i < len(req.Writes) {
 		t := targetOfWrite(req.Writes[i])
 		t.op = cmp.Or(t.op, "write") // it is malformed
@@ -163,6 +166,9 @@ func targetInBatch(req *kvdpb.BatchRequest, i int) callTarget {
 
 // sizeInBatch returns the size of the i-th call of a message and of its result.
 func sizeInBatch(req *kvdpb.BatchRequest, resp *kvdpb.BatchResponse, i int) (size int) {
+	if i < len(resp.Reads) {
+		return req.Reads[i].SizeVT() + resp.Reads[i].SizeVT()
+	}
 	if i < len(req.Writes) {
 		size = req.Writes[i].SizeVT()
 		if i < len(resp.Writes) {

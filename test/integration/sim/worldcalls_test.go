@@ -38,7 +38,7 @@ func (w *world) randomCall(r *rand.Rand) string {
 	kinds := randomElement(r, []string{"app/"}, []string{"app/", "app/", "drop/", "secret/"})
 	d := callGenerator{r, w, w.contextWithToken(w.userToken), tag, kinds, &kvdpb.Header{Shard: w.shardOfTag[tag]}}
 	return randomElement(r, callGenerator.callBatch, callGenerator.callBatch, callGenerator.callTxn, callGenerator.callTxn,
-		callGenerator.callRange, callGenerator.callHistory, callGenerator.callConfirm, callGenerator.callHold,
+		callGenerator.callRange, callGenerator.callHistory, callGenerator.callConfirm, callGenerator.callHold, callGenerator.callShardRead,
 		callGenerator.callDeleteRange, callGenerator.callSettle, callGenerator.callLease,
 		callGenerator.callLease, callGenerator.callLock, callGenerator.callLock, callGenerator.operatorLists)(d)
 }
@@ -113,6 +113,22 @@ func (d callGenerator) callBatch() string {
 	if d.IntN(3) == 0 || len(req.Writes)+len(req.Gets) == 0 {
 		req.KeepAlive = []uint64{d.randomLeaseID(), d.randomLeaseID()}
 	}
+	return d.sendBatch(req)
+}
+
+func (d callGenerator) callShardRead() string {
+	op := &kvdpb.ShardRead{Header: d.header, CheckOnly: d.IntN(3) == 0, LocateChange: d.IntN(2) == 0}
+	op.Start, op.End = d.randomRange()
+	if d.IntN(2) == 0 {
+		op.Keys = [][]byte{d.randomKey()}
+	}
+	if d.IntN(2) == 0 {
+		op.Since = new(randomElement(d.Rand, d.world.oldestRevision, d.world.newestRevision))
+	}
+	return d.sendBatch(&kvdpb.BatchRequest{Id: 1, Wait: true, Reads: []*kvdpb.ShardRead{op}})
+}
+
+func (d callGenerator) sendBatch(req *kvdpb.BatchRequest) string {
 	return callAndDescribe(d, func(ctx context.Context, req *kvdpb.BatchRequest, _ ...grpc.CallOption) (*kvdpb.BatchResponse, error) {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()

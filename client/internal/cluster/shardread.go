@@ -1,0 +1,168 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
+)
+
+// These weights are added to the size of a ShardRead, to bound the work and the response of a message: it has at most 1,024
+// reads, or 64 pages of ranges.
+const (
+	readWeightBytes = maxMessageBytes / maxMessageOps
+	pageWeightBytes = maxMessageBytes / 64
+)
+
+// ShardRead is one shard's part of a batched read.
+type ShardRead struct {
+	Shard   *Shard
+	Request *kvdpb.ShardRead
+	Result  *kvdpb.ShardReadResult
+
+	replica      *Replica // of the latest attempt
+	blockedByTxn bool     // the next attempt waits at the node
+}
+
+// ReadMark is a revision up to which a shard has reported all writes as applied. It holds only within its tenure, because
+// arriving slots, a recovery or a rollback can add writes below it.
+type ReadMark struct{ Revision, Tenure uint64 }
+
+// ReadMark returns the mark from the latest validated read of the shard, or nil if there was none.
+func (s *routing) ReadMark() *ReadMark { return s.readMark.Load() }
+
+// BatchesReads reports whether ReadShards should be used for the next read.
+func (c *Cluster) BatchesReads() bool {
+	t := c.table.Load()
+	return t != nil && t.clusterMap.FeatureLevel >= level.ShardReads && !c.cfg.Unary && !c.isOccasionalRead()
+}
+
+// ReadShards executes reads on the leaders of their shards, in one message per node if they fit. It retries those that fail,
+// but does not follow slots: see ErrSlotsMoved. After any other error, the requests may still be queued, and must not be modified.
+func (c *Cluster) ReadShards(ctx context.Context, reads []*ShardRead) (err error) {
+	if err := ctx.Err(); err != nil {
+		return &DeadlineError{CtxErr: err}
+	}
+	if err := c.BeginOperation(ctx); err != nil {
+		return err
+	}
+	defer c.EndOperation()
+
+	var trace *traceRecorder
+	if c.cfg.Trace != nil && len(reads) > 0 && len(reads[0].Request.Keys) > 0 && !reads[0].Request.CheckOnly {
+		trace = c.startTrace(ctx, &call{kind: opGet})
+		defer func() { trace.finish(err) }()
+	}
+
+	for r := c.NewRetry(ctx); len(reads) > 0; {
+		calls, err := r.sendReads(reads)
+		if err != nil {
+			return err
+		}
+		reads, err = r.awaitReads(calls, trace)
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// sendReads queues a call for each node, in a queue of the call's first shard.
+func (r *Retry) sendReads(reads []*ShardRead) (calls []*call, err error) {
+	callByNode := make(map[*Node]*call)
+	for _, read := range reads {
+		_, read.replica, err = r.Route(0, read.Shard)
+		if err != nil {
+			return nil, err
+		}
+		read.Request.Header = r.cluster.HeaderFor(read.Shard)
+		size := read.Request.SizeVT() + readWeightBytes
+		if len(read.Request.Keys) == 0 && !read.Request.CheckOnly {
+			size += pageWeightBytes
+		}
+
+		cl := callByNode[read.replica.Node]
+		if cl == nil || cl.approxBytes+size > maxMessageBytes {
+			cl = r.cluster.newCall(opReads)
+			cl.approxBytes = 0
+			callByNode[read.replica.Node] = cl
+			calls = append(calls, cl)
+		}
+		cl.reads = append(cl.reads, read)
+		cl.approxBytes += size
+		cl.blockedByTxn = cl.blockedByTxn || read.blockedByTxn
+	}
+
+	for _, cl := range calls {
+		rep := cl.reads[0].replica
+		cl.startAttempt(r.newAttemptTiming())
+		rep.Node.enqueue(r.cluster, rep.queueFor(cl), cl)
+	}
+	return calls, nil
+}
+
+// awaitReads waits for the calls of an attempt. It returns the reads to retry, after the backoff for the first one.
+func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*ShardRead, err error) {
+	var (
+		failed   []*ShardRead // one for each shard
+		outcomes []Outcome
+	)
+	for n, cl := range calls {
+		if abandoned, _ := cl.wait(r.Ctx); abandoned {
+			err = cmp.Or(err, r.TimeoutErrorAt(cl.reads[0].Shard, cl.reads[0].replica))
+			continue
+		}
+		a := &cl.answer
+		if n == len(calls)-1 {
+			trace.addAttempt(a.sentAt, a.header)
+		}
+
+		for i, read := range cl.reads {
+			read.Result = nil
+			if a.reads != nil {
+				read.Result = a.reads[i]
+			}
+			nodeErr := cmp.Or(a.nodeErr, read.Result.GetError())
+			switch {
+			case nodeErr == nil && a.localErr == nil:
+				if read.Request.Since != nil {
+					read.Shard.readMark.Store(&ReadMark{Revision: read.Result.Complete, Tenure: read.Result.Tenure})
+				}
+				continue
+			case nodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED && !read.blockedByTxn:
+				read.blockedByTxn = true
+			case !slices.ContainsFunc(failed, func(other *ShardRead) bool { return other.Shard.ID == read.Shard.ID }):
+				failed = append(failed, read)
+				outcomes = append(outcomes, r.cluster.readOutcome(read.Request, nodeErr, a))
+			}
+			retries = append(retries, read)
+		}
+		r.cluster.freeCall(cl)
+	}
+	if err != nil || len(failed) == 0 {
+		return retries, err
+	}
+
+	// The other shards are rerouted on a copy, so that the backoff grows once per attempt.
+	for i := 1; i < len(failed); i++ {
+		scratch := *r
+		if _, err := scratch.PlanRetry(failed[i].Shard, failed[i].replica, outcomes[i]); err != nil {
+			return nil, err
+		}
+	}
+	return retries, r.BackOff(failed[0].Shard, failed[0].replica, outcomes[0])
+}
+
+// readOutcome returns the outcome of a failed read.
+func (c *Cluster) readOutcome(req *kvdpb.ShardRead, nodeErr *kvdpb.Error, a *answer) Outcome {
+	if nodeErr == nil {
+		return LocalOutcome(a.localErr, a.cause, a.maybeReceived)
+	}
+	o := c.NodeOutcome(nodeErr)
+	if req.Since == nil && c.IsUnseenRevision(req.Revision) {
+		o.FailIfRevisionAhead()
+	}
+	return o
+}

@@ -1,0 +1,295 @@
+package grpcapi
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/limits"
+	"github.com/kvd-io/kvd/proto/revision"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/store"
+)
+
+// A read that is validated against a revision older than recentChangesAge searches at most maxSearchedChanges. Beyond that,
+// another round is cheaper.
+const (
+	recentChangesAge   = time.Second
+	maxSearchedChanges = 1024
+)
+
+// executeReads executes the shard reads of a message. Shards run concurrently, so that their waits for a quorum overlap.
+func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) *kvdpb.BatchResponse {
+	c := b.caller(ctx)
+	if err := c.RequireLoginUnlessObserving().Err(); err != nil {
+		return b.errorResponse(err, 0)
+	}
+
+	results := make([]*kvdpb.ShardReadResult, len(req.Reads))
+	readsByReplica := make(map[*shard.Replica][]int)
+	for i, op := range req.Reads {
+		results[i] = new(kvdpb.ShardReadResult)
+		r, err := b.route(c.AuthorizeConfirm(scopeOfRead(op)), op.Header, nil)
+		if err != nil {
+			results[i].Error = b.apiErrorOf(err, op.Header.GetShard())
+			continue
+		}
+		readsByReplica[r] = append(readsByReplica[r], i)
+	}
+
+	var running sync.WaitGroup
+	remaining := len(readsByReplica)
+	running.Add(remaining)
+	for r, indexes := range readsByReplica {
+		run := func() {
+			defer running.Done()
+			reader := shardReader{service: b.service, replica: r, waitForTxns: req.Wait, responseLimit: limit}
+			for _, i := range indexes {
+				if err := reader.execute(ctx, req.Reads[i], results[i]); err != nil {
+					results[i] = &kvdpb.ShardReadResult{Error: b.apiErrorOf(err, r.ID())}
+				}
+			}
+		}
+		remaining--
+		if remaining > 0 {
+			b.workers.start(run)
+		} else {
+			run()
+		}
+	}
+	running.Wait()
+
+	// A proof of leadership can bring newer permissions.
+	if now := b.caller(ctx); now != c {
+		for i, op := range req.Reads {
+			if err := now.AuthorizeConfirm(scopeOfRead(op)).Err(); err != nil {
+				results[i] = &kvdpb.ShardReadResult{Error: b.apiErrorOf(err, 0)}
+			}
+		}
+	}
+	return &kvdpb.BatchResponse{Header: b.responseHeader(req.Header.GetShard()), Reads: results}
+}
+
+// scopeOfRead returns the keys or the range of a read, for the checks that it shares with Confirm.
+func scopeOfRead(op *kvdpb.ShardRead) *kvdpb.ConfirmRequest {
+	return &kvdpb.ConfirmRequest{Header: op.Header, Keys: op.Keys, Start: op.Start, End: op.End}
+}
+
+// targetOfRead returns what a shard read is about.
+func targetOfRead(op *kvdpb.ShardRead) callTarget {
+	t := targetOfRequest(scopeOfRead(op))
+	switch {
+	case op.CheckOnly:
+		t.op = "confirm"
+	case len(op.Keys) > 0:
+		t.op = "get"
+	default:
+		t.op = "range"
+	}
+	return t
+}
+
+// shardReader executes the reads of one message on one shard. They share a proof of leadership.
+type shardReader struct {
+	*service
+	replica       *shard.Replica
+	waitForTxns   bool
+	responseLimit *responseLimit
+	triedProof    bool
+	proofErr      error
+}
+
+// execute fills the result of a read. test/model/reads.pml models its steps.
+func (s *shardReader) execute(ctx context.Context, op *kvdpb.ShardRead, res *kvdpb.ShardReadResult) error {
+	r, scope := s.replica, scopeOfRead(op)
+	if len(op.Keys) > limits.MaxShardReadKeys {
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the read has %d keys: the limit is %d", len(op.Keys), limits.MaxShardReadKeys)
+	}
+	if err := checkScope(scope); err != nil {
+		return err
+	}
+	slots, err := parseSlots(op.Slots)
+	if err != nil {
+		return err
+	}
+
+	if op.Revision == 0 || op.Since != nil {
+		if !s.triedProof {
+			s.triedProof = true
+			s.proofErr = r.Linearize(ctx)
+		}
+		if s.proofErr != nil {
+			return s.proofErr
+		}
+	}
+
+	layout := r.Store().LayoutRevision() // before the revision is chosen: see pager
+	if err := s.chooseRevisions(ctx, op, res); err != nil {
+		return err
+	}
+	if op.Since != nil {
+		err = s.validate(ctx, op, res)
+	}
+	if err == nil && !op.CheckOnly && (!res.Changed || len(res.FirstChange) > 0) {
+		err = s.read(ctx, op, slots, res)
+	}
+	if moved := s.checkScopeOwner(r, scope, slots, layout); moved != nil {
+		return moved
+	}
+
+	switch {
+	case errors.Is(err, errResponseFull):
+		return errGetDoesNotFit
+	case errors.Is(err, store.ErrCompacted) && op.Since != nil:
+		res.Changed, res.FirstChange = true, nil
+		return nil
+	case errors.Is(err, store.ErrCompacted) && op.Revision == 0:
+		return errCompactedAtStart
+	}
+	return err
+}
+
+// chooseRevisions sets the revision of a read, and the one up to which its keys are resolved. Both are repeatable afterwards.
+func (s *shardReader) chooseRevisions(ctx context.Context, op *kvdpb.ShardRead, res *kvdpb.ShardReadResult) (err error) {
+	r, keys := s.replica, accessesOfConfirm(scopeOfRead(op))
+	if op.Revision == 0 {
+		var resolved bool
+		res.Revision, resolved = r.FSM().ResolvedRevision(keys)
+		if !resolved && !s.waitForTxns {
+			return apierr.ErrLocked()
+		}
+		if !resolved {
+			res.Revision, err = currentRevision(ctx, r, keys)
+		}
+		res.Resolved = res.Revision
+		return err
+	}
+
+	res.Revision = op.Revision
+	if err := s.closeRevisionsUpTo(ctx, r, op.Revision, keys); err != nil {
+		return err
+	}
+	if op.Since == nil {
+		return s.awaitIntents(ctx, keys, op.Revision)
+	}
+
+	// Any prepared transaction may be acknowledged already. Waiting twice makes Resolved include their writes, which saves a round.
+	if err := s.awaitIntents(ctx, keys, 0); err != nil {
+		return err
+	}
+	res.Resolved = r.Store().Revision()
+	return s.awaitIntents(ctx, keys, res.Resolved)
+}
+
+// awaitIntents is Replica.AwaitIntents, but fails instead of delaying the other reads of the message.
+func (s *shardReader) awaitIntents(ctx context.Context, keys []conflict.Access, upTo uint64) error {
+	switch {
+	case s.waitForTxns:
+		return s.replica.AwaitIntents(ctx, keys, upTo)
+	case s.replica.HasConflict(upTo, keys...):
+		return apierr.ErrLocked()
+	}
+	return nil
+}
+
+// validate reports in res whether the keys have changed above op.Since.
+func (s *shardReader) validate(ctx context.Context, op *kvdpb.ShardRead, res *kvdpb.ShardReadResult) error {
+	r, data, since := s.replica, s.replica.Store(), op.GetSince()
+	leadership := r.Leadership()
+	if leadership == nil {
+		return r.NotLeader()
+	}
+	res.Tenure = leadership.Nonce + data.LayoutRevision()
+	res.Complete, _ = r.CompleteRevision(res.Resolved)
+
+	keyMayHaveChanged := func(key []byte) bool { return data.MayHaveChanged(since, key, append(slices.Clip(key), 0)) }
+	if !slices.ContainsFunc(op.Keys, keyMayHaveChanged) && (len(op.Keys) > 0 || !data.MayHaveChanged(since, op.Start, op.End)) {
+		return nil
+	}
+
+	var first []byte
+	wasRead, searched := readKeyFilter(scopeOfRead(op)), 0
+	mayGiveUp := !op.CheckOnly && since+revision.FromDuration(recentChangesAge) < res.Resolved
+	stopped, err := data.AnyChanged(ctx, since, func(key []byte) (stop bool) {
+		searched++
+		switch {
+		case mayGiveUp && searched > maxSearchedChanges:
+			return true
+		case !op.LocateChange:
+			return wasRead(key)
+		case wasRead(key) && (first == nil || (bytes.Compare(key, first) < 0) != op.Reverse) && data.OwnsSlot(slot.Of(key)):
+			first = append(first[:0], key...)
+		}
+		return false
+	})
+	res.Changed = stopped || first != nil
+	if !stopped {
+		res.FirstChange = first
+	}
+	return err
+}
+
+// read adds the keys to the result, and charges them to the response.
+func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot.Set, res *kvdpb.ShardReadResult) error {
+	if s.responseLimit.reached() {
+		return errResponseFull
+	}
+	o := store.RangeOptions{
+		Start:    op.Start,
+		End:      op.End,
+		Revision: res.Revision,
+		Limit:    maxFirstPageKeys,
+		MaxBytes: maxFirstPageBytes,
+		Reverse:  op.Reverse,
+		KeysOnly: op.KeysOnly,
+		Slots:    slots,
+	}
+	if op.Limit > 0 {
+		o.Limit = int(min(op.Limit, maxFirstPageKeys))
+	}
+
+	page, err := addResult(ctx, s.responseLimit, func() (page store.RangePage, size int, err error) {
+		if len(op.Keys) > 0 {
+			page, err = s.getKeys(ctx, op.Keys, res.Revision)
+		} else {
+			page, err = firstPageReader{s.service, s.replica.Store()}.Range(ctx, o)
+		}
+		return page, pageBytes(page) + len(res.FirstChange), err
+	})
+	res.Kvs, res.More = keyValues(page.Versions), page.More
+
+	// A longer range is counted when its stream begins.
+	if err == nil && len(op.Keys) == 0 && (!page.More || uint64(page.Count) == op.Limit) {
+		s.allShards.count(s.replica, "range", op.Start, op.End)
+	}
+	return err
+}
+
+// getKeys reads keys until they fill a first page.
+func (s *shardReader) getKeys(ctx context.Context, keys [][]byte, rev uint64) (page store.RangePage, err error) {
+	s.longReads.countSmallOps(len(keys))
+	size := 0
+	for _, key := range keys {
+		if size >= maxFirstPageBytes {
+			page.More = true
+			break
+		}
+		s.replica.CountGets([]*kvdpb.GetOp{{Key: key}})
+		v, found, err := s.replica.Store().Get(ctx, key, rev)
+		if err != nil {
+			return page, err
+		}
+		if found {
+			page.Versions = append(page.Versions, v)
+			size += len(key) + len(v.Value)
+		}
+	}
+	return page, nil
+}

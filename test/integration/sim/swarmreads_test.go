@@ -1,0 +1,143 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/test/harness/history"
+)
+
+var _ = registerFeatures(feature{name: "chain", percent: 30, paths: []string{chainOverlap}, start: startChain})
+
+const (
+	chainPrefix  = "chain/"
+	chainOverlap = "a read overlaps two writes of a chain"
+)
+
+// chain checks that short reads are linearizable. Step n writes key n modulo the number of keys, after step n-1 was
+// acknowledged to another client. So the versions in a read must match one number of completed steps.
+type chain struct {
+	swarm        *swarm
+	keys         []string
+	acknowledged atomic.Int64 // number of steps
+	burst        notify.Signal
+}
+
+func startChain(s *swarm) {
+	c := &chain{swarm: s}
+	for _, i := range s.random("chain keys").Perm(8) {
+		c.keys = append(c.keys, fmt.Sprintf("%s{%d}%d", chainPrefix, i/2, i))
+	}
+	writers := []*client.Client{s.connect("chainwriter0"), s.connect("chainwriter1")}
+	s.clients.run(func(ctx context.Context) { c.write(ctx, writers, s.random("chain writer")) })
+	s.runClients("chain", 3, c.keepReading)
+}
+
+func (c *chain) write(ctx context.Context, writers []*client.Client, rng *rand.Rand) {
+	for ctx.Err() == nil {
+		// The compare makes a step idempotent. Another key in front often makes it a cross-shard transaction.
+		step := int(c.acknowledged.Load())
+		key := c.keys[step%len(c.keys)]
+		txn := client.Txn{
+			If:   []client.Compare{client.IfVersion(key, client.Equal, uint64(step/len(c.keys)))},
+			Then: []client.Op{client.OpPut("chain-anchor", nil), client.OpPut(key, nil)}[rng.IntN(2):],
+		}
+		callCtx, cancel := context.WithTimeout(ctx, c.swarm.callTimeout())
+		_, err := writers[step%len(writers)].Txn(callCtx, txn)
+		cancel()
+
+		if err == nil {
+			c.acknowledged.Add(1)
+		}
+		if err != nil || rng.IntN(3) == 0 {
+			_ = notify.Pause(ctx, 2*time.Second)
+			c.burst.Notify()
+		}
+	}
+}
+
+func (c *chain) keepReading(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
+	for {
+		select {
+		case <-c.burst.Wait():
+		case <-time.After(3 * time.Second):
+		case <-ctx.Done():
+			return
+		}
+
+		for range 3 {
+			before := int(c.acknowledged.Load())
+			versions, err := c.read(ctx, cl, rng)
+			after := int(c.acknowledged.Load())
+			c.swarm.recorder.RecordCall("chain", number, history.CallRange, err)
+			if err != nil {
+				break
+			}
+			if after > before+1 {
+				c.swarm.reached(chainOverlap)
+			}
+
+			fewest, most := before, after+1
+			for key, version := range versions {
+				nextWrite := int(version)*len(c.keys) + slices.Index(c.keys, key)
+				fewest, most = max(fewest, nextWrite-len(c.keys)+1), min(most, nextWrite)
+			}
+			if fewest > most {
+				c.swarm.report(fmt.Errorf("chain %q never had the versions %v between steps %d and %d", c.keys, versions, before, after+1))
+			}
+		}
+	}
+}
+
+// read returns the versions of some keys, with 0 for those that it shows to be missing.
+func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (map[string]uint64, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.swarm.callTimeout())
+	defer cancel()
+	keys, versions := slices.Sorted(slices.Values(c.keys)), make(map[string]uint64)
+	limit := 1 + rng.IntN(len(keys))
+	opts := []client.RangeOption{client.Prefix(chainPrefix), client.Limit(limit)}
+	if rng.IntN(2) == 0 {
+		slices.Reverse(keys)
+		opts = append(opts, client.Reverse())
+	}
+	for _, key := range keys[:limit] {
+		versions[key] = 0
+	}
+
+	switch rng.IntN(4) {
+	case 0:
+		res, err := cl.GetMany(ctx, keys[:limit])
+		for key, kv := range res.KVs {
+			versions[key] = kv.Version
+		}
+		return versions, err
+	case 1:
+		_, err := cl.Transact(ctx, func(tx *client.Tx) error {
+			clear(versions)
+			for _, key := range keys[:2+limit%2] {
+				kv, err := tx.Get(key)
+				if err != nil && !errors.Is(err, client.ErrNotFound) {
+					return err
+				}
+				versions[key] = kv.Version
+			}
+			return nil
+		})
+		return versions, err
+	}
+
+	for kv, err := range cl.Range(ctx, opts...) {
+		if err != nil {
+			return nil, err
+		}
+		versions[kv.Key] = kv.Version
+	}
+	return versions, nil
+}
