@@ -4,6 +4,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
@@ -69,6 +70,25 @@ func (w *watcher) catchUp() {
 	}
 	if w.completeRevision() >= w.awaitedRevision() { // perhaps only since the shards were asked
 		w.wakeConsumer()
+	}
+}
+
+// skipQuietShards advances the other parts of a watch over revisions in which their shards have no changes for it.
+func (sub *subscription) skipQuietShards(q *kvdpb.QuietRange) {
+	w, probed := sub.part.watcher, span{start: q.Start, end: q.End}
+	w.mu.Lock()
+	defer w.unlockAndWake()
+	if sub.part.sub != sub || !probed.covers(w.opts.span()) {
+		return
+	}
+
+	for _, quiet := range q.Shards {
+		for _, p := range w.parts {
+			sameSlots := p.shard.ID == quiet.Shard && p.shard.LayoutRevision == quiet.Layout
+			if sameSlots && p.state == partJoined && p.completeUpTo() >= quiet.Since {
+				p.receivedUpTo = max(p.receivedUpTo, q.Revision)
+			}
+		}
 	}
 }
 

@@ -213,6 +213,9 @@ func (s *watchStream) receive(
 func (s *watchStream) handleResponse(resp *kvdpb.WatchResponse) {
 	others := s.updateOtherShards(resp)
 	for _, d := range s.splitEvents(resp) {
+		if resp.Quiet != nil {
+			d.sub.skipQuietShards(resp.Quiet)
+		}
 		d.sub.push(d.events, resp.Complete)
 	}
 	s.mu.Lock()

@@ -20,6 +20,23 @@ func (n *Node) HandleZooKeeper(handle func(ctx context.Context, req []byte) ([]b
 // CallZooKeeper sends a request to the ZooKeeper gateway of a peer, without retries. It returns no response and no error if
 // node is not a reachable peer or has no such gateway. After an error, the request may or may not be handled.
 func (n *Node) CallZooKeeper(ctx context.Context, node string, req []byte) ([]byte, error) {
+	return n.callIfReachable(ctx, node, methodZooKeeper, req)
+}
+
+// methodQuietRange carries a kvdpb.QuietRange in both directions.
+const methodQuietRange uint8 = 14
+
+// HandleQuietRange sets the handler for CallQuietRange.
+func (n *Node) HandleQuietRange(handle func(ctx context.Context, req []byte) ([]byte, error)) {
+	n.transport.Handle(methodQuietRange, func(ctx context.Context, _ string, req []byte) ([]byte, error) { return handle(ctx, req) })
+}
+
+// CallQuietRange is like CallZooKeeper, for the watches of a peer. Earlier releases return no response.
+func (n *Node) CallQuietRange(ctx context.Context, node string, req []byte) ([]byte, error) {
+	return n.callIfReachable(ctx, node, methodQuietRange, req)
+}
+
+func (n *Node) callIfReachable(ctx context.Context, node string, method uint8, req []byte) ([]byte, error) {
 	checkPeer := func() error {
 		if n.sinceHeard(node) > peerSilenceTimeout {
 			return fmt.Errorf("node %s is not responding", node)
@@ -31,7 +48,7 @@ func (n *Node) CallZooKeeper(ctx context.Context, node string, req []byte) ([]by
 	}
 	ctx, stop := cancelWhen(ctx, shardCallTimeout, checkPeer)
 	defer stop()
-	resp, err := n.transport.Call(ctx, node, methodZooKeeper, req)
+	resp, err := n.transport.Call(ctx, node, method, req)
 	switch {
 	case errors.Is(err, transport.ErrUnknownMethod):
 		return nil, nil

@@ -50,32 +50,40 @@ func (s *Store) AnyChanged(ctx context.Context, above uint64, in func(key []byte
 }
 
 // MayHaveChanged is a cheap filter for AnyChanged, whose cost grows with the writes to other keys. It returns false only if
-// no key in [start, end) has changed above a revision. It looks at no more than memPageEntries keys of each memtable.
+// no key in [start, end) has changed above a revision.
 func (s *Store) MayHaveChanged(above uint64, start, end []byte) bool {
-	state := s.publishedState.Load() // before the view, as in Get
-	v := s.view.Load()
-	if s.checkUsable() != nil || above < max(state.CompactedRevision, v.oldestMemtableBase().revision) {
-		return true
-	}
-
-	sp := span{start: start, end: end}
-	return state.Revision > above && (v.active.mayHaveChanged(above, sp) || (v.frozen != nil && v.frozen.mayHaveChanged(above, sp)))
+	return s.checkUsable() != nil || s.UnchangedAbove(start, end, memPageEntries) > above
 }
 
-func (m *memtable) mayHaveChanged(above uint64, sp span) (maybe bool) {
+// UnchangedAbove returns an upper bound on the revision of the last change in [start, end) before the call. It looks only at
+// the memtables, and at no more than maxKeys keys of each.
+func (s *Store) UnchangedAbove(start, end []byte, maxKeys int) uint64 {
+	state := s.publishedState.Load() // before the view, as in Get
+	v, sp := s.view.Load(), span{start: start, end: end}
+	bound := max(v.oldestMemtableBase().revision, v.active.newestRevisionIn(sp, maxKeys))
+	if v.frozen != nil {
+		bound = max(bound, v.frozen.newestRevisionIn(sp, maxKeys))
+	}
+	return max(min(bound, state.Revision), state.CompactedRevision)
+}
+
+// newestRevisionIn returns the revision of the newest version in a span, or latestRevision if it has more than maxKeys keys.
+func (m *memtable) newestRevisionIn(sp span, maxKeys int) (rev uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	steps := 0
 	m.byKey.ascend(sp.start, func(e *keyEntry) bool {
 		if sp.endsBefore(e.key) {
 			return false
 		}
-		steps++
-		newest := e.newestVersion.Load()
-		maybe = steps > memPageEntries || (newest != nil && newest.modRevision > above)
-		return !maybe
+		maxKeys--
+		if maxKeys < 0 {
+			rev = latestRevision
+		} else if newest := e.newestVersion.Load(); newest != nil {
+			rev = max(rev, newest.modRevision)
+		}
+		return maxKeys >= 0
 	})
-	return maybe
+	return rev
 }
 
 // anyChanged is Store.AnyChanged for the file.

@@ -406,7 +406,7 @@ func (x Wish_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Wish_State.Descriptor instead.
 func (Wish_State) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{90, 0}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{92, 0}
 }
 
 // Header is included in every request.
@@ -5230,7 +5230,9 @@ type WatchResponse struct {
 	Also         []uint32 `protobuf:"varint,9,rep,packed,name=also,proto3" json:"also,omitempty"`
 	AlsoComplete uint64   `protobuf:"varint,10,opt,name=also_complete,json=alsoComplete,proto3" json:"also_complete,omitempty"`
 	// Sent with `joined`. The revision of the shard's latest change, or its compacted revision if that is higher.
-	NewestChange  uint64 `protobuf:"varint,11,opt,name=newest_change,json=newestChange,proto3" json:"newest_change,omitempty"`
+	NewestChange uint64 `protobuf:"varint,11,opt,name=newest_change,json=newestChange,proto3" json:"newest_change,omitempty"`
+	// May accompany events, and saves progress requests to other nodes.
+	Quiet         *QuietRange `protobuf:"bytes,12,opt,name=quiet,proto3" json:"quiet,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5342,6 +5344,142 @@ func (x *WatchResponse) GetNewestChange() uint64 {
 	return 0
 }
 
+func (x *WatchResponse) GetQuiet() *QuietRange {
+	if x != nil {
+		return x.Quiet
+	}
+	return nil
+}
+
+// QuietRange lists shards that have no change in a range above their `since` and up to `revision`, and never will.
+type QuietRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	Revision      uint64                 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
+	Shards        []*QuietShard          `protobuf:"bytes,4,rep,name=shards,proto3" json:"shards,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QuietRange) Reset() {
+	*x = QuietRange{}
+	mi := &file_kvdpb_kvd_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QuietRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QuietRange) ProtoMessage() {}
+
+func (x *QuietRange) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_kvd_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QuietRange.ProtoReflect.Descriptor instead.
+func (*QuietRange) Descriptor() ([]byte, []int) {
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *QuietRange) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *QuietRange) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *QuietRange) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *QuietRange) GetShards() []*QuietShard {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+type QuietShard struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Layout        uint64                 `protobuf:"varint,2,opt,name=layout,proto3" json:"layout,omitempty"`
+	Since         uint64                 `protobuf:"varint,3,opt,name=since,proto3" json:"since,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QuietShard) Reset() {
+	*x = QuietShard{}
+	mi := &file_kvdpb_kvd_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QuietShard) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QuietShard) ProtoMessage() {}
+
+func (x *QuietShard) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_kvd_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QuietShard.ProtoReflect.Descriptor instead.
+func (*QuietShard) Descriptor() ([]byte, []int) {
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *QuietShard) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *QuietShard) GetLayout() uint64 {
+	if x != nil {
+		return x.Layout
+	}
+	return 0
+}
+
+func (x *QuietShard) GetSince() uint64 {
+	if x != nil {
+		return x.Since
+	}
+	return 0
+}
+
 type WatchEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The watches that match the event. If empty, the same as for the previous event.
@@ -5357,7 +5495,7 @@ type WatchEvent struct {
 
 func (x *WatchEvent) Reset() {
 	*x = WatchEvent{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[59]
+	mi := &file_kvdpb_kvd_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5369,7 +5507,7 @@ func (x *WatchEvent) String() string {
 func (*WatchEvent) ProtoMessage() {}
 
 func (x *WatchEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[59]
+	mi := &file_kvdpb_kvd_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5382,7 +5520,7 @@ func (x *WatchEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
 func (*WatchEvent) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{59}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *WatchEvent) GetWatches() []uint64 {
@@ -5426,7 +5564,7 @@ type CompactRequest struct {
 
 func (x *CompactRequest) Reset() {
 	*x = CompactRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[60]
+	mi := &file_kvdpb_kvd_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5438,7 +5576,7 @@ func (x *CompactRequest) String() string {
 func (*CompactRequest) ProtoMessage() {}
 
 func (x *CompactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[60]
+	mi := &file_kvdpb_kvd_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5451,7 +5589,7 @@ func (x *CompactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactRequest.ProtoReflect.Descriptor instead.
 func (*CompactRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{60}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *CompactRequest) GetHeader() *Header {
@@ -5486,7 +5624,7 @@ type CompactResponse struct {
 
 func (x *CompactResponse) Reset() {
 	*x = CompactResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[61]
+	mi := &file_kvdpb_kvd_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5498,7 +5636,7 @@ func (x *CompactResponse) String() string {
 func (*CompactResponse) ProtoMessage() {}
 
 func (x *CompactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[61]
+	mi := &file_kvdpb_kvd_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5511,7 +5649,7 @@ func (x *CompactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactResponse.ProtoReflect.Descriptor instead.
 func (*CompactResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{61}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *CompactResponse) GetHeader() *ResponseHeader {
@@ -5542,7 +5680,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[62]
+	mi := &file_kvdpb_kvd_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5554,7 +5692,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[62]
+	mi := &file_kvdpb_kvd_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5567,7 +5705,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{62}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *SettleRequest) GetHeader() *Header {
@@ -5622,7 +5760,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[63]
+	mi := &file_kvdpb_kvd_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5634,7 +5772,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[63]
+	mi := &file_kvdpb_kvd_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5647,7 +5785,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{63}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *SettleResponse) GetHeader() *ResponseHeader {
@@ -5702,7 +5840,7 @@ type LeaseGrantRequest struct {
 
 func (x *LeaseGrantRequest) Reset() {
 	*x = LeaseGrantRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[64]
+	mi := &file_kvdpb_kvd_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5714,7 +5852,7 @@ func (x *LeaseGrantRequest) String() string {
 func (*LeaseGrantRequest) ProtoMessage() {}
 
 func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[64]
+	mi := &file_kvdpb_kvd_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5727,7 +5865,7 @@ func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGrantRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{64}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *LeaseGrantRequest) GetHeader() *Header {
@@ -5776,7 +5914,7 @@ type LeaseGrantResponse struct {
 
 func (x *LeaseGrantResponse) Reset() {
 	*x = LeaseGrantResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[65]
+	mi := &file_kvdpb_kvd_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5788,7 +5926,7 @@ func (x *LeaseGrantResponse) String() string {
 func (*LeaseGrantResponse) ProtoMessage() {}
 
 func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[65]
+	mi := &file_kvdpb_kvd_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5801,7 +5939,7 @@ func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGrantResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{65}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *LeaseGrantResponse) GetHeader() *ResponseHeader {
@@ -5829,7 +5967,7 @@ type LeaseRevokeRequest struct {
 
 func (x *LeaseRevokeRequest) Reset() {
 	*x = LeaseRevokeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[66]
+	mi := &file_kvdpb_kvd_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5841,7 +5979,7 @@ func (x *LeaseRevokeRequest) String() string {
 func (*LeaseRevokeRequest) ProtoMessage() {}
 
 func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[66]
+	mi := &file_kvdpb_kvd_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5854,7 +5992,7 @@ func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{66}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *LeaseRevokeRequest) GetHeader() *Header {
@@ -5887,7 +6025,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[67]
+	mi := &file_kvdpb_kvd_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5899,7 +6037,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[67]
+	mi := &file_kvdpb_kvd_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5912,7 +6050,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{67}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *LeaseRevokeResponse) GetHeader() *ResponseHeader {
@@ -5932,7 +6070,7 @@ type LeaseGetRequest struct {
 
 func (x *LeaseGetRequest) Reset() {
 	*x = LeaseGetRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[68]
+	mi := &file_kvdpb_kvd_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5944,7 +6082,7 @@ func (x *LeaseGetRequest) String() string {
 func (*LeaseGetRequest) ProtoMessage() {}
 
 func (x *LeaseGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[68]
+	mi := &file_kvdpb_kvd_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5957,7 +6095,7 @@ func (x *LeaseGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGetRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGetRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{68}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *LeaseGetRequest) GetHeader() *Header {
@@ -5984,7 +6122,7 @@ type LeaseGetResponse struct {
 
 func (x *LeaseGetResponse) Reset() {
 	*x = LeaseGetResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[69]
+	mi := &file_kvdpb_kvd_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5996,7 +6134,7 @@ func (x *LeaseGetResponse) String() string {
 func (*LeaseGetResponse) ProtoMessage() {}
 
 func (x *LeaseGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[69]
+	mi := &file_kvdpb_kvd_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6009,7 +6147,7 @@ func (x *LeaseGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGetResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGetResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{69}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *LeaseGetResponse) GetHeader() *ResponseHeader {
@@ -6047,7 +6185,7 @@ type LeaseInfo struct {
 
 func (x *LeaseInfo) Reset() {
 	*x = LeaseInfo{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[70]
+	mi := &file_kvdpb_kvd_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6059,7 +6197,7 @@ func (x *LeaseInfo) String() string {
 func (*LeaseInfo) ProtoMessage() {}
 
 func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[70]
+	mi := &file_kvdpb_kvd_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6072,7 +6210,7 @@ func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseInfo.ProtoReflect.Descriptor instead.
 func (*LeaseInfo) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{70}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *LeaseInfo) GetLease() uint64 {
@@ -6155,7 +6293,7 @@ type LeaseKeysRequest struct {
 
 func (x *LeaseKeysRequest) Reset() {
 	*x = LeaseKeysRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[71]
+	mi := &file_kvdpb_kvd_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6167,7 +6305,7 @@ func (x *LeaseKeysRequest) String() string {
 func (*LeaseKeysRequest) ProtoMessage() {}
 
 func (x *LeaseKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[71]
+	mi := &file_kvdpb_kvd_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6180,7 +6318,7 @@ func (x *LeaseKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeysRequest.ProtoReflect.Descriptor instead.
 func (*LeaseKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{71}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *LeaseKeysRequest) GetHeader() *Header {
@@ -6209,7 +6347,7 @@ type LeaseKeysResponse struct {
 
 func (x *LeaseKeysResponse) Reset() {
 	*x = LeaseKeysResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[72]
+	mi := &file_kvdpb_kvd_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6221,7 +6359,7 @@ func (x *LeaseKeysResponse) String() string {
 func (*LeaseKeysResponse) ProtoMessage() {}
 
 func (x *LeaseKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[72]
+	mi := &file_kvdpb_kvd_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6234,7 +6372,7 @@ func (x *LeaseKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeysResponse.ProtoReflect.Descriptor instead.
 func (*LeaseKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{72}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *LeaseKeysResponse) GetHeader() *ResponseHeader {
@@ -6269,7 +6407,7 @@ type LeaseListRequest struct {
 
 func (x *LeaseListRequest) Reset() {
 	*x = LeaseListRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[73]
+	mi := &file_kvdpb_kvd_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6281,7 +6419,7 @@ func (x *LeaseListRequest) String() string {
 func (*LeaseListRequest) ProtoMessage() {}
 
 func (x *LeaseListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[73]
+	mi := &file_kvdpb_kvd_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6294,7 +6432,7 @@ func (x *LeaseListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseListRequest.ProtoReflect.Descriptor instead.
 func (*LeaseListRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{73}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *LeaseListRequest) GetHeader() *Header {
@@ -6329,7 +6467,7 @@ type LeaseListResponse struct {
 
 func (x *LeaseListResponse) Reset() {
 	*x = LeaseListResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[74]
+	mi := &file_kvdpb_kvd_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6341,7 +6479,7 @@ func (x *LeaseListResponse) String() string {
 func (*LeaseListResponse) ProtoMessage() {}
 
 func (x *LeaseListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[74]
+	mi := &file_kvdpb_kvd_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6354,7 +6492,7 @@ func (x *LeaseListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseListResponse.ProtoReflect.Descriptor instead.
 func (*LeaseListResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{74}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *LeaseListResponse) GetHeader() *ResponseHeader {
@@ -6389,7 +6527,7 @@ type LockRequest struct {
 
 func (x *LockRequest) Reset() {
 	*x = LockRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[75]
+	mi := &file_kvdpb_kvd_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6401,7 +6539,7 @@ func (x *LockRequest) String() string {
 func (*LockRequest) ProtoMessage() {}
 
 func (x *LockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[75]
+	mi := &file_kvdpb_kvd_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6414,7 +6552,7 @@ func (x *LockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockRequest.ProtoReflect.Descriptor instead.
 func (*LockRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{75}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *LockRequest) GetHeader() *Header {
@@ -6448,7 +6586,7 @@ type LockResponse struct {
 
 func (x *LockResponse) Reset() {
 	*x = LockResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[76]
+	mi := &file_kvdpb_kvd_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6460,7 +6598,7 @@ func (x *LockResponse) String() string {
 func (*LockResponse) ProtoMessage() {}
 
 func (x *LockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[76]
+	mi := &file_kvdpb_kvd_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6473,7 +6611,7 @@ func (x *LockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockResponse.ProtoReflect.Descriptor instead.
 func (*LockResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{76}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *LockResponse) GetHeader() *ResponseHeader {
@@ -6503,7 +6641,7 @@ type LockAwaitRequest struct {
 
 func (x *LockAwaitRequest) Reset() {
 	*x = LockAwaitRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[77]
+	mi := &file_kvdpb_kvd_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6515,7 +6653,7 @@ func (x *LockAwaitRequest) String() string {
 func (*LockAwaitRequest) ProtoMessage() {}
 
 func (x *LockAwaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[77]
+	mi := &file_kvdpb_kvd_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6528,7 +6666,7 @@ func (x *LockAwaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAwaitRequest.ProtoReflect.Descriptor instead.
 func (*LockAwaitRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{77}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *LockAwaitRequest) GetHeader() *Header {
@@ -6570,7 +6708,7 @@ type LockAwaitResponse struct {
 
 func (x *LockAwaitResponse) Reset() {
 	*x = LockAwaitResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[78]
+	mi := &file_kvdpb_kvd_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6582,7 +6720,7 @@ func (x *LockAwaitResponse) String() string {
 func (*LockAwaitResponse) ProtoMessage() {}
 
 func (x *LockAwaitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[78]
+	mi := &file_kvdpb_kvd_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6595,7 +6733,7 @@ func (x *LockAwaitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAwaitResponse.ProtoReflect.Descriptor instead.
 func (*LockAwaitResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{78}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *LockAwaitResponse) GetHeader() *ResponseHeader {
@@ -6622,7 +6760,7 @@ type LockObserveRequest struct {
 
 func (x *LockObserveRequest) Reset() {
 	*x = LockObserveRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[79]
+	mi := &file_kvdpb_kvd_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6634,7 +6772,7 @@ func (x *LockObserveRequest) String() string {
 func (*LockObserveRequest) ProtoMessage() {}
 
 func (x *LockObserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[79]
+	mi := &file_kvdpb_kvd_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6647,7 +6785,7 @@ func (x *LockObserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockObserveRequest.ProtoReflect.Descriptor instead.
 func (*LockObserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{79}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *LockObserveRequest) GetHeader() *Header {
@@ -6674,7 +6812,7 @@ type LockGetRequest struct {
 
 func (x *LockGetRequest) Reset() {
 	*x = LockGetRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[80]
+	mi := &file_kvdpb_kvd_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6686,7 +6824,7 @@ func (x *LockGetRequest) String() string {
 func (*LockGetRequest) ProtoMessage() {}
 
 func (x *LockGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[80]
+	mi := &file_kvdpb_kvd_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6699,7 +6837,7 @@ func (x *LockGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockGetRequest.ProtoReflect.Descriptor instead.
 func (*LockGetRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{80}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *LockGetRequest) GetHeader() *Header {
@@ -6732,7 +6870,7 @@ type LockState struct {
 
 func (x *LockState) Reset() {
 	*x = LockState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[81]
+	mi := &file_kvdpb_kvd_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6744,7 +6882,7 @@ func (x *LockState) String() string {
 func (*LockState) ProtoMessage() {}
 
 func (x *LockState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[81]
+	mi := &file_kvdpb_kvd_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6757,7 +6895,7 @@ func (x *LockState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockState.ProtoReflect.Descriptor instead.
 func (*LockState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{81}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *LockState) GetHeader() *ResponseHeader {
@@ -6810,7 +6948,7 @@ type LockTicket struct {
 
 func (x *LockTicket) Reset() {
 	*x = LockTicket{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[82]
+	mi := &file_kvdpb_kvd_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6822,7 +6960,7 @@ func (x *LockTicket) String() string {
 func (*LockTicket) ProtoMessage() {}
 
 func (x *LockTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[82]
+	mi := &file_kvdpb_kvd_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6835,7 +6973,7 @@ func (x *LockTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockTicket.ProtoReflect.Descriptor instead.
 func (*LockTicket) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{82}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *LockTicket) GetToken() uint64 {
@@ -6898,7 +7036,7 @@ type LockListRequest struct {
 
 func (x *LockListRequest) Reset() {
 	*x = LockListRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[83]
+	mi := &file_kvdpb_kvd_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6910,7 +7048,7 @@ func (x *LockListRequest) String() string {
 func (*LockListRequest) ProtoMessage() {}
 
 func (x *LockListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[83]
+	mi := &file_kvdpb_kvd_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6923,7 +7061,7 @@ func (x *LockListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockListRequest.ProtoReflect.Descriptor instead.
 func (*LockListRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{83}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *LockListRequest) GetHeader() *Header {
@@ -6958,7 +7096,7 @@ type LockListResponse struct {
 
 func (x *LockListResponse) Reset() {
 	*x = LockListResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[84]
+	mi := &file_kvdpb_kvd_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6970,7 +7108,7 @@ func (x *LockListResponse) String() string {
 func (*LockListResponse) ProtoMessage() {}
 
 func (x *LockListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[84]
+	mi := &file_kvdpb_kvd_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6983,7 +7121,7 @@ func (x *LockListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockListResponse.ProtoReflect.Descriptor instead.
 func (*LockListResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{84}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *LockListResponse) GetHeader() *ResponseHeader {
@@ -7033,7 +7171,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[85]
+	mi := &file_kvdpb_kvd_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7045,7 +7183,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[85]
+	mi := &file_kvdpb_kvd_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7058,7 +7196,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{85}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *Error) GetReason() Reason {
@@ -7180,7 +7318,7 @@ type ClusterMap struct {
 
 func (x *ClusterMap) Reset() {
 	*x = ClusterMap{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[86]
+	mi := &file_kvdpb_kvd_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7192,7 +7330,7 @@ func (x *ClusterMap) String() string {
 func (*ClusterMap) ProtoMessage() {}
 
 func (x *ClusterMap) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[86]
+	mi := &file_kvdpb_kvd_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7205,7 +7343,7 @@ func (x *ClusterMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap.ProtoReflect.Descriptor instead.
 func (*ClusterMap) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{86}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ClusterMap) GetEpoch() uint64 {
@@ -7371,7 +7509,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[87]
+	mi := &file_kvdpb_kvd_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7383,7 +7521,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[87]
+	mi := &file_kvdpb_kvd_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7396,7 +7534,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{87}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *Node) GetId() string {
@@ -7488,7 +7626,7 @@ type Shard struct {
 
 func (x *Shard) Reset() {
 	*x = Shard{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[88]
+	mi := &file_kvdpb_kvd_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7500,7 +7638,7 @@ func (x *Shard) String() string {
 func (*Shard) ProtoMessage() {}
 
 func (x *Shard) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[88]
+	mi := &file_kvdpb_kvd_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7513,7 +7651,7 @@ func (x *Shard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shard.ProtoReflect.Descriptor instead.
 func (*Shard) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{88}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *Shard) GetId() uint32 {
@@ -7580,7 +7718,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[89]
+	mi := &file_kvdpb_kvd_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7592,7 +7730,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[89]
+	mi := &file_kvdpb_kvd_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7605,7 +7743,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{89}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *Member) GetNode() string {
@@ -7662,7 +7800,7 @@ type Wish struct {
 
 func (x *Wish) Reset() {
 	*x = Wish{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[90]
+	mi := &file_kvdpb_kvd_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7674,7 +7812,7 @@ func (x *Wish) String() string {
 func (*Wish) ProtoMessage() {}
 
 func (x *Wish) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[90]
+	mi := &file_kvdpb_kvd_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7687,7 +7825,7 @@ func (x *Wish) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wish.ProtoReflect.Descriptor instead.
 func (*Wish) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{90}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *Wish) GetNode() string {
@@ -7733,7 +7871,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[91]
+	mi := &file_kvdpb_kvd_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7745,7 +7883,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[91]
+	mi := &file_kvdpb_kvd_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7758,7 +7896,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{91}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *Policy) GetReplicas() uint32 {
@@ -7823,7 +7961,7 @@ type Move struct {
 
 func (x *Move) Reset() {
 	*x = Move{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[92]
+	mi := &file_kvdpb_kvd_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7835,7 +7973,7 @@ func (x *Move) String() string {
 func (*Move) ProtoMessage() {}
 
 func (x *Move) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[92]
+	mi := &file_kvdpb_kvd_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7848,7 +7986,7 @@ func (x *Move) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Move.ProtoReflect.Descriptor instead.
 func (*Move) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{92}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *Move) GetId() uint64 {
@@ -7890,7 +8028,7 @@ type Space struct {
 
 func (x *Space) Reset() {
 	*x = Space{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[93]
+	mi := &file_kvdpb_kvd_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7902,7 +8040,7 @@ func (x *Space) String() string {
 func (*Space) ProtoMessage() {}
 
 func (x *Space) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[93]
+	mi := &file_kvdpb_kvd_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7915,7 +8053,7 @@ func (x *Space) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Space.ProtoReflect.Descriptor instead.
 func (*Space) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{93}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *Space) GetName() string {
@@ -7942,7 +8080,7 @@ type SlotOverride struct {
 
 func (x *SlotOverride) Reset() {
 	*x = SlotOverride{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[94]
+	mi := &file_kvdpb_kvd_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7954,7 +8092,7 @@ func (x *SlotOverride) String() string {
 func (*SlotOverride) ProtoMessage() {}
 
 func (x *SlotOverride) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[94]
+	mi := &file_kvdpb_kvd_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7967,7 +8105,7 @@ func (x *SlotOverride) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotOverride.ProtoReflect.Descriptor instead.
 func (*SlotOverride) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{94}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *SlotOverride) GetSlot() uint32 {
@@ -8002,7 +8140,7 @@ type GetMapRequest struct {
 
 func (x *GetMapRequest) Reset() {
 	*x = GetMapRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[95]
+	mi := &file_kvdpb_kvd_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8014,7 +8152,7 @@ func (x *GetMapRequest) String() string {
 func (*GetMapRequest) ProtoMessage() {}
 
 func (x *GetMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[95]
+	mi := &file_kvdpb_kvd_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8027,7 +8165,7 @@ func (x *GetMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMapRequest.ProtoReflect.Descriptor instead.
 func (*GetMapRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{95}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *GetMapRequest) GetHeader() *Header {
@@ -8086,7 +8224,7 @@ type GetMapResponse struct {
 
 func (x *GetMapResponse) Reset() {
 	*x = GetMapResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[96]
+	mi := &file_kvdpb_kvd_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8098,7 +8236,7 @@ func (x *GetMapResponse) String() string {
 func (*GetMapResponse) ProtoMessage() {}
 
 func (x *GetMapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[96]
+	mi := &file_kvdpb_kvd_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8111,7 +8249,7 @@ func (x *GetMapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMapResponse.ProtoReflect.Descriptor instead.
 func (*GetMapResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{96}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *GetMapResponse) GetHeader() *ResponseHeader {
@@ -8174,7 +8312,7 @@ type ShardLeader struct {
 
 func (x *ShardLeader) Reset() {
 	*x = ShardLeader{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[97]
+	mi := &file_kvdpb_kvd_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8186,7 +8324,7 @@ func (x *ShardLeader) String() string {
 func (*ShardLeader) ProtoMessage() {}
 
 func (x *ShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[97]
+	mi := &file_kvdpb_kvd_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8199,7 +8337,7 @@ func (x *ShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeader.ProtoReflect.Descriptor instead.
 func (*ShardLeader) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{97}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *ShardLeader) GetShard() uint32 {
@@ -8232,7 +8370,7 @@ type NodeStatusRequest struct {
 
 func (x *NodeStatusRequest) Reset() {
 	*x = NodeStatusRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[98]
+	mi := &file_kvdpb_kvd_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8244,7 +8382,7 @@ func (x *NodeStatusRequest) String() string {
 func (*NodeStatusRequest) ProtoMessage() {}
 
 func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[98]
+	mi := &file_kvdpb_kvd_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8257,7 +8395,7 @@ func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusRequest.ProtoReflect.Descriptor instead.
 func (*NodeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{98}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *NodeStatusRequest) GetHeader() *Header {
@@ -8293,7 +8431,7 @@ type NodeStatusResponse struct {
 
 func (x *NodeStatusResponse) Reset() {
 	*x = NodeStatusResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[99]
+	mi := &file_kvdpb_kvd_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8305,7 +8443,7 @@ func (x *NodeStatusResponse) String() string {
 func (*NodeStatusResponse) ProtoMessage() {}
 
 func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[99]
+	mi := &file_kvdpb_kvd_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8318,7 +8456,7 @@ func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusResponse.ProtoReflect.Descriptor instead.
 func (*NodeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{99}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *NodeStatusResponse) GetHeader() *ResponseHeader {
@@ -8427,7 +8565,7 @@ type ReplicaStatus struct {
 
 func (x *ReplicaStatus) Reset() {
 	*x = ReplicaStatus{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[100]
+	mi := &file_kvdpb_kvd_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8439,7 +8577,7 @@ func (x *ReplicaStatus) String() string {
 func (*ReplicaStatus) ProtoMessage() {}
 
 func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[100]
+	mi := &file_kvdpb_kvd_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8452,7 +8590,7 @@ func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStatus.ProtoReflect.Descriptor instead.
 func (*ReplicaStatus) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{100}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *ReplicaStatus) GetShard() uint32 {
@@ -8569,7 +8707,7 @@ type GetTopRequest struct {
 
 func (x *GetTopRequest) Reset() {
 	*x = GetTopRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[101]
+	mi := &file_kvdpb_kvd_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8581,7 +8719,7 @@ func (x *GetTopRequest) String() string {
 func (*GetTopRequest) ProtoMessage() {}
 
 func (x *GetTopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[101]
+	mi := &file_kvdpb_kvd_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8594,7 +8732,7 @@ func (x *GetTopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopRequest.ProtoReflect.Descriptor instead.
 func (*GetTopRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{101}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *GetTopRequest) GetHeader() *Header {
@@ -8620,7 +8758,7 @@ type GetTopResponse struct {
 
 func (x *GetTopResponse) Reset() {
 	*x = GetTopResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[102]
+	mi := &file_kvdpb_kvd_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8632,7 +8770,7 @@ func (x *GetTopResponse) String() string {
 func (*GetTopResponse) ProtoMessage() {}
 
 func (x *GetTopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[102]
+	mi := &file_kvdpb_kvd_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8645,7 +8783,7 @@ func (x *GetTopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopResponse.ProtoReflect.Descriptor instead.
 func (*GetTopResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{102}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *GetTopResponse) GetHeader() *ResponseHeader {
@@ -8704,7 +8842,7 @@ type AllShardLoad struct {
 
 func (x *AllShardLoad) Reset() {
 	*x = AllShardLoad{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[103]
+	mi := &file_kvdpb_kvd_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8716,7 +8854,7 @@ func (x *AllShardLoad) String() string {
 func (*AllShardLoad) ProtoMessage() {}
 
 func (x *AllShardLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[103]
+	mi := &file_kvdpb_kvd_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8729,7 +8867,7 @@ func (x *AllShardLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllShardLoad.ProtoReflect.Descriptor instead.
 func (*AllShardLoad) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{103}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *AllShardLoad) GetPrefix() string {
@@ -8777,7 +8915,7 @@ type CallSample struct {
 
 func (x *CallSample) Reset() {
 	*x = CallSample{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[104]
+	mi := &file_kvdpb_kvd_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8789,7 +8927,7 @@ func (x *CallSample) String() string {
 func (*CallSample) ProtoMessage() {}
 
 func (x *CallSample) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[104]
+	mi := &file_kvdpb_kvd_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8802,7 +8940,7 @@ func (x *CallSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallSample.ProtoReflect.Descriptor instead.
 func (*CallSample) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{104}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *CallSample) GetOp() string {
@@ -8860,7 +8998,7 @@ type CallUnderWay struct {
 
 func (x *CallUnderWay) Reset() {
 	*x = CallUnderWay{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[105]
+	mi := &file_kvdpb_kvd_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8872,7 +9010,7 @@ func (x *CallUnderWay) String() string {
 func (*CallUnderWay) ProtoMessage() {}
 
 func (x *CallUnderWay) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[105]
+	mi := &file_kvdpb_kvd_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8885,7 +9023,7 @@ func (x *CallUnderWay) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallUnderWay.ProtoReflect.Descriptor instead.
 func (*CallUnderWay) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{105}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *CallUnderWay) GetOp() string {
@@ -8962,7 +9100,7 @@ type GetSamplesRequest struct {
 
 func (x *GetSamplesRequest) Reset() {
 	*x = GetSamplesRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[106]
+	mi := &file_kvdpb_kvd_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8974,7 +9112,7 @@ func (x *GetSamplesRequest) String() string {
 func (*GetSamplesRequest) ProtoMessage() {}
 
 func (x *GetSamplesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[106]
+	mi := &file_kvdpb_kvd_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8987,7 +9125,7 @@ func (x *GetSamplesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSamplesRequest.ProtoReflect.Descriptor instead.
 func (*GetSamplesRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{106}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *GetSamplesRequest) GetHeader() *Header {
@@ -9020,7 +9158,7 @@ type GetSamplesResponse struct {
 
 func (x *GetSamplesResponse) Reset() {
 	*x = GetSamplesResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[107]
+	mi := &file_kvdpb_kvd_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9032,7 +9170,7 @@ func (x *GetSamplesResponse) String() string {
 func (*GetSamplesResponse) ProtoMessage() {}
 
 func (x *GetSamplesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[107]
+	mi := &file_kvdpb_kvd_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9045,7 +9183,7 @@ func (x *GetSamplesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSamplesResponse.ProtoReflect.Descriptor instead.
 func (*GetSamplesResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{107}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *GetSamplesResponse) GetHeader() *ResponseHeader {
@@ -9106,7 +9244,7 @@ type Samples struct {
 
 func (x *Samples) Reset() {
 	*x = Samples{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[108]
+	mi := &file_kvdpb_kvd_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9118,7 +9256,7 @@ func (x *Samples) String() string {
 func (*Samples) ProtoMessage() {}
 
 func (x *Samples) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[108]
+	mi := &file_kvdpb_kvd_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9131,7 +9269,7 @@ func (x *Samples) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Samples.ProtoReflect.Descriptor instead.
 func (*Samples) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{108}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *Samples) GetFigure() string {
@@ -9169,7 +9307,7 @@ type Silence struct {
 
 func (x *Silence) Reset() {
 	*x = Silence{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[109]
+	mi := &file_kvdpb_kvd_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9181,7 +9319,7 @@ func (x *Silence) String() string {
 func (*Silence) ProtoMessage() {}
 
 func (x *Silence) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[109]
+	mi := &file_kvdpb_kvd_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9194,7 +9332,7 @@ func (x *Silence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Silence.ProtoReflect.Descriptor instead.
 func (*Silence) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{109}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *Silence) GetNode() string {
@@ -9227,7 +9365,7 @@ type CheckDiskRequest struct {
 
 func (x *CheckDiskRequest) Reset() {
 	*x = CheckDiskRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[110]
+	mi := &file_kvdpb_kvd_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9239,7 +9377,7 @@ func (x *CheckDiskRequest) String() string {
 func (*CheckDiskRequest) ProtoMessage() {}
 
 func (x *CheckDiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[110]
+	mi := &file_kvdpb_kvd_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9252,7 +9390,7 @@ func (x *CheckDiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckDiskRequest.ProtoReflect.Descriptor instead.
 func (*CheckDiskRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{110}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *CheckDiskRequest) GetHeader() *Header {
@@ -9279,7 +9417,7 @@ type CheckDiskResponse struct {
 
 func (x *CheckDiskResponse) Reset() {
 	*x = CheckDiskResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[111]
+	mi := &file_kvdpb_kvd_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9291,7 +9429,7 @@ func (x *CheckDiskResponse) String() string {
 func (*CheckDiskResponse) ProtoMessage() {}
 
 func (x *CheckDiskResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[111]
+	mi := &file_kvdpb_kvd_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9304,7 +9442,7 @@ func (x *CheckDiskResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckDiskResponse.ProtoReflect.Descriptor instead.
 func (*CheckDiskResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{111}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *CheckDiskResponse) GetShard() uint32 {
@@ -9360,7 +9498,7 @@ type ShardRevisionRequest struct {
 
 func (x *ShardRevisionRequest) Reset() {
 	*x = ShardRevisionRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[112]
+	mi := &file_kvdpb_kvd_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9372,7 +9510,7 @@ func (x *ShardRevisionRequest) String() string {
 func (*ShardRevisionRequest) ProtoMessage() {}
 
 func (x *ShardRevisionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[112]
+	mi := &file_kvdpb_kvd_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9385,7 +9523,7 @@ func (x *ShardRevisionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRevisionRequest.ProtoReflect.Descriptor instead.
 func (*ShardRevisionRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{112}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *ShardRevisionRequest) GetHeader() *Header {
@@ -9412,7 +9550,7 @@ type ShardRevisionResponse struct {
 
 func (x *ShardRevisionResponse) Reset() {
 	*x = ShardRevisionResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[113]
+	mi := &file_kvdpb_kvd_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9424,7 +9562,7 @@ func (x *ShardRevisionResponse) String() string {
 func (*ShardRevisionResponse) ProtoMessage() {}
 
 func (x *ShardRevisionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[113]
+	mi := &file_kvdpb_kvd_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9437,7 +9575,7 @@ func (x *ShardRevisionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRevisionResponse.ProtoReflect.Descriptor instead.
 func (*ShardRevisionResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{113}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *ShardRevisionResponse) GetHeader() *ResponseHeader {
@@ -9472,7 +9610,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[114]
+	mi := &file_kvdpb_kvd_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9484,7 +9622,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[114]
+	mi := &file_kvdpb_kvd_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9497,7 +9635,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{114}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *DigestRequest) GetHeader() *Header {
@@ -9555,7 +9693,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[115]
+	mi := &file_kvdpb_kvd_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9567,7 +9705,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[115]
+	mi := &file_kvdpb_kvd_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9580,7 +9718,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{115}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *DigestResponse) GetHeader() *ResponseHeader {
@@ -9641,7 +9779,7 @@ type GetStateRequest struct {
 
 func (x *GetStateRequest) Reset() {
 	*x = GetStateRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[116]
+	mi := &file_kvdpb_kvd_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9653,7 +9791,7 @@ func (x *GetStateRequest) String() string {
 func (*GetStateRequest) ProtoMessage() {}
 
 func (x *GetStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[116]
+	mi := &file_kvdpb_kvd_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9666,7 +9804,7 @@ func (x *GetStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStateRequest.ProtoReflect.Descriptor instead.
 func (*GetStateRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{116}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *GetStateRequest) GetHeader() *Header {
@@ -9686,7 +9824,7 @@ type GetStateResponse struct {
 
 func (x *GetStateResponse) Reset() {
 	*x = GetStateResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[117]
+	mi := &file_kvdpb_kvd_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9698,7 +9836,7 @@ func (x *GetStateResponse) String() string {
 func (*GetStateResponse) ProtoMessage() {}
 
 func (x *GetStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[117]
+	mi := &file_kvdpb_kvd_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9711,7 +9849,7 @@ func (x *GetStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStateResponse.ProtoReflect.Descriptor instead.
 func (*GetStateResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{117}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *GetStateResponse) GetHeader() *ResponseHeader {
@@ -9743,7 +9881,7 @@ type ClusterState struct {
 
 func (x *ClusterState) Reset() {
 	*x = ClusterState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[118]
+	mi := &file_kvdpb_kvd_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9755,7 +9893,7 @@ func (x *ClusterState) String() string {
 func (*ClusterState) ProtoMessage() {}
 
 func (x *ClusterState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[118]
+	mi := &file_kvdpb_kvd_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9768,7 +9906,7 @@ func (x *ClusterState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterState.ProtoReflect.Descriptor instead.
 func (*ClusterState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{118}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *ClusterState) GetNodes() []*NodeState {
@@ -9829,7 +9967,7 @@ type NodeState struct {
 
 func (x *NodeState) Reset() {
 	*x = NodeState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[119]
+	mi := &file_kvdpb_kvd_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9841,7 +9979,7 @@ func (x *NodeState) String() string {
 func (*NodeState) ProtoMessage() {}
 
 func (x *NodeState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[119]
+	mi := &file_kvdpb_kvd_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9854,7 +9992,7 @@ func (x *NodeState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeState.ProtoReflect.Descriptor instead.
 func (*NodeState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{119}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *NodeState) GetNode() string {
@@ -9973,7 +10111,7 @@ type OpenWork struct {
 
 func (x *OpenWork) Reset() {
 	*x = OpenWork{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[120]
+	mi := &file_kvdpb_kvd_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9985,7 +10123,7 @@ func (x *OpenWork) String() string {
 func (*OpenWork) ProtoMessage() {}
 
 func (x *OpenWork) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[120]
+	mi := &file_kvdpb_kvd_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9998,7 +10136,7 @@ func (x *OpenWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWork.ProtoReflect.Descriptor instead.
 func (*OpenWork) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{120}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *OpenWork) GetShard() uint32 {
@@ -10085,7 +10223,7 @@ type SetWishRequest struct {
 
 func (x *SetWishRequest) Reset() {
 	*x = SetWishRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[121]
+	mi := &file_kvdpb_kvd_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10097,7 +10235,7 @@ func (x *SetWishRequest) String() string {
 func (*SetWishRequest) ProtoMessage() {}
 
 func (x *SetWishRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[121]
+	mi := &file_kvdpb_kvd_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10110,7 +10248,7 @@ func (x *SetWishRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetWishRequest.ProtoReflect.Descriptor instead.
 func (*SetWishRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{121}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *SetWishRequest) GetHeader() *Header {
@@ -10152,7 +10290,7 @@ type SetWishResponse struct {
 
 func (x *SetWishResponse) Reset() {
 	*x = SetWishResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[122]
+	mi := &file_kvdpb_kvd_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10164,7 +10302,7 @@ func (x *SetWishResponse) String() string {
 func (*SetWishResponse) ProtoMessage() {}
 
 func (x *SetWishResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[122]
+	mi := &file_kvdpb_kvd_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10177,7 +10315,7 @@ func (x *SetWishResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetWishResponse.ProtoReflect.Descriptor instead.
 func (*SetWishResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{122}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *SetWishResponse) GetHeader() *ResponseHeader {
@@ -10206,7 +10344,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[123]
+	mi := &file_kvdpb_kvd_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10218,7 +10356,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[123]
+	mi := &file_kvdpb_kvd_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10231,7 +10369,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{123}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *SetPolicyRequest) GetHeader() *Header {
@@ -10270,7 +10408,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[124]
+	mi := &file_kvdpb_kvd_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10282,7 +10420,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[124]
+	mi := &file_kvdpb_kvd_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10295,7 +10433,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{124}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *PolicyChange) GetReplicas() uint32 {
@@ -10352,7 +10490,7 @@ type SetPolicyResponse struct {
 
 func (x *SetPolicyResponse) Reset() {
 	*x = SetPolicyResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[125]
+	mi := &file_kvdpb_kvd_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10364,7 +10502,7 @@ func (x *SetPolicyResponse) String() string {
 func (*SetPolicyResponse) ProtoMessage() {}
 
 func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[125]
+	mi := &file_kvdpb_kvd_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10377,7 +10515,7 @@ func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*SetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{125}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *SetPolicyResponse) GetHeader() *ResponseHeader {
@@ -10419,7 +10557,7 @@ type SetShardsRequest struct {
 
 func (x *SetShardsRequest) Reset() {
 	*x = SetShardsRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[126]
+	mi := &file_kvdpb_kvd_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10431,7 +10569,7 @@ func (x *SetShardsRequest) String() string {
 func (*SetShardsRequest) ProtoMessage() {}
 
 func (x *SetShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[126]
+	mi := &file_kvdpb_kvd_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10444,7 +10582,7 @@ func (x *SetShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardsRequest.ProtoReflect.Descriptor instead.
 func (*SetShardsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{126}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *SetShardsRequest) GetHeader() *Header {
@@ -10501,7 +10639,7 @@ type SetShardsResponse struct {
 
 func (x *SetShardsResponse) Reset() {
 	*x = SetShardsResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[127]
+	mi := &file_kvdpb_kvd_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10513,7 +10651,7 @@ func (x *SetShardsResponse) String() string {
 func (*SetShardsResponse) ProtoMessage() {}
 
 func (x *SetShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[127]
+	mi := &file_kvdpb_kvd_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10526,7 +10664,7 @@ func (x *SetShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardsResponse.ProtoReflect.Descriptor instead.
 func (*SetShardsResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{127}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *SetShardsResponse) GetHeader() *ResponseHeader {
@@ -10561,7 +10699,7 @@ type CreateSpaceRequest struct {
 
 func (x *CreateSpaceRequest) Reset() {
 	*x = CreateSpaceRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[128]
+	mi := &file_kvdpb_kvd_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10573,7 +10711,7 @@ func (x *CreateSpaceRequest) String() string {
 func (*CreateSpaceRequest) ProtoMessage() {}
 
 func (x *CreateSpaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[128]
+	mi := &file_kvdpb_kvd_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10586,7 +10724,7 @@ func (x *CreateSpaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSpaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateSpaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{128}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *CreateSpaceRequest) GetHeader() *Header {
@@ -10621,7 +10759,7 @@ type CreateSpaceResponse struct {
 
 func (x *CreateSpaceResponse) Reset() {
 	*x = CreateSpaceResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[129]
+	mi := &file_kvdpb_kvd_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10633,7 +10771,7 @@ func (x *CreateSpaceResponse) String() string {
 func (*CreateSpaceResponse) ProtoMessage() {}
 
 func (x *CreateSpaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[129]
+	mi := &file_kvdpb_kvd_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10646,7 +10784,7 @@ func (x *CreateSpaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSpaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateSpaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{129}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *CreateSpaceResponse) GetHeader() *ResponseHeader {
@@ -10681,7 +10819,7 @@ type FinishUpgradeRequest struct {
 
 func (x *FinishUpgradeRequest) Reset() {
 	*x = FinishUpgradeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[130]
+	mi := &file_kvdpb_kvd_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10693,7 +10831,7 @@ func (x *FinishUpgradeRequest) String() string {
 func (*FinishUpgradeRequest) ProtoMessage() {}
 
 func (x *FinishUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[130]
+	mi := &file_kvdpb_kvd_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10706,7 +10844,7 @@ func (x *FinishUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinishUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{130}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *FinishUpgradeRequest) GetHeader() *Header {
@@ -10734,7 +10872,7 @@ type FinishUpgradeResponse struct {
 
 func (x *FinishUpgradeResponse) Reset() {
 	*x = FinishUpgradeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[131]
+	mi := &file_kvdpb_kvd_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10746,7 +10884,7 @@ func (x *FinishUpgradeResponse) String() string {
 func (*FinishUpgradeResponse) ProtoMessage() {}
 
 func (x *FinishUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[131]
+	mi := &file_kvdpb_kvd_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10759,7 +10897,7 @@ func (x *FinishUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinishUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{131}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *FinishUpgradeResponse) GetHeader() *ResponseHeader {
@@ -11162,7 +11300,7 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\fWatchAdvance\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x10\n" +
-	"\x03all\x18\x03 \x01(\bR\x03all\"\xf5\x02\n" +
+	"\x03all\x18\x03 \x01(\bR\x03all\"\x9f\x03\n" +
 	"\rWatchResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12*\n" +
 	"\x06events\x18\x02 \x03(\v2\x12.kvd.v1.WatchEventR\x06events\x12\x1a\n" +
@@ -11176,7 +11314,19 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x04also\x18\t \x03(\rR\x04also\x12#\n" +
 	"\ralso_complete\x18\n" +
 	" \x01(\x04R\falsoComplete\x12#\n" +
-	"\rnewest_change\x18\v \x01(\x04R\fnewestChange\"\x88\x01\n" +
+	"\rnewest_change\x18\v \x01(\x04R\fnewestChange\x12(\n" +
+	"\x05quiet\x18\f \x01(\v2\x12.kvd.v1.QuietRangeR\x05quiet\"|\n" +
+	"\n" +
+	"QuietRange\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1a\n" +
+	"\brevision\x18\x03 \x01(\x04R\brevision\x12*\n" +
+	"\x06shards\x18\x04 \x03(\v2\x12.kvd.v1.QuietShardR\x06shards\"P\n" +
+	"\n" +
+	"QuietShard\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
+	"\x06layout\x18\x02 \x01(\x04R\x06layout\x12\x14\n" +
+	"\x05since\x18\x03 \x01(\x04R\x05since\"\x88\x01\n" +
 	"\n" +
 	"WatchEvent\x12\x18\n" +
 	"\awatches\x18\x01 \x03(\x04R\awatches\x12 \n" +
@@ -11734,7 +11884,7 @@ func file_kvdpb_kvd_proto_rawDescGZIP() []byte {
 }
 
 var file_kvdpb_kvd_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_kvdpb_kvd_proto_msgTypes = make([]protoimpl.MessageInfo, 132)
+var file_kvdpb_kvd_proto_msgTypes = make([]protoimpl.MessageInfo, 134)
 var file_kvdpb_kvd_proto_goTypes = []any{
 	(Relation)(0),                 // 0: kvd.v1.Relation
 	(Reason)(0),                   // 1: kvd.v1.Reason
@@ -11800,79 +11950,81 @@ var file_kvdpb_kvd_proto_goTypes = []any{
 	(*WatchCancel)(nil),           // 61: kvd.v1.WatchCancel
 	(*WatchAdvance)(nil),          // 62: kvd.v1.WatchAdvance
 	(*WatchResponse)(nil),         // 63: kvd.v1.WatchResponse
-	(*WatchEvent)(nil),            // 64: kvd.v1.WatchEvent
-	(*CompactRequest)(nil),        // 65: kvd.v1.CompactRequest
-	(*CompactResponse)(nil),       // 66: kvd.v1.CompactResponse
-	(*SettleRequest)(nil),         // 67: kvd.v1.SettleRequest
-	(*SettleResponse)(nil),        // 68: kvd.v1.SettleResponse
-	(*LeaseGrantRequest)(nil),     // 69: kvd.v1.LeaseGrantRequest
-	(*LeaseGrantResponse)(nil),    // 70: kvd.v1.LeaseGrantResponse
-	(*LeaseRevokeRequest)(nil),    // 71: kvd.v1.LeaseRevokeRequest
-	(*LeaseRevokeResponse)(nil),   // 72: kvd.v1.LeaseRevokeResponse
-	(*LeaseGetRequest)(nil),       // 73: kvd.v1.LeaseGetRequest
-	(*LeaseGetResponse)(nil),      // 74: kvd.v1.LeaseGetResponse
-	(*LeaseInfo)(nil),             // 75: kvd.v1.LeaseInfo
-	(*LeaseKeysRequest)(nil),      // 76: kvd.v1.LeaseKeysRequest
-	(*LeaseKeysResponse)(nil),     // 77: kvd.v1.LeaseKeysResponse
-	(*LeaseListRequest)(nil),      // 78: kvd.v1.LeaseListRequest
-	(*LeaseListResponse)(nil),     // 79: kvd.v1.LeaseListResponse
-	(*LockRequest)(nil),           // 80: kvd.v1.LockRequest
-	(*LockResponse)(nil),          // 81: kvd.v1.LockResponse
-	(*LockAwaitRequest)(nil),      // 82: kvd.v1.LockAwaitRequest
-	(*LockAwaitResponse)(nil),     // 83: kvd.v1.LockAwaitResponse
-	(*LockObserveRequest)(nil),    // 84: kvd.v1.LockObserveRequest
-	(*LockGetRequest)(nil),        // 85: kvd.v1.LockGetRequest
-	(*LockState)(nil),             // 86: kvd.v1.LockState
-	(*LockTicket)(nil),            // 87: kvd.v1.LockTicket
-	(*LockListRequest)(nil),       // 88: kvd.v1.LockListRequest
-	(*LockListResponse)(nil),      // 89: kvd.v1.LockListResponse
-	(*Error)(nil),                 // 90: kvd.v1.Error
-	(*ClusterMap)(nil),            // 91: kvd.v1.ClusterMap
-	(*Node)(nil),                  // 92: kvd.v1.Node
-	(*Shard)(nil),                 // 93: kvd.v1.Shard
-	(*Member)(nil),                // 94: kvd.v1.Member
-	(*Wish)(nil),                  // 95: kvd.v1.Wish
-	(*Policy)(nil),                // 96: kvd.v1.Policy
-	(*Move)(nil),                  // 97: kvd.v1.Move
-	(*Space)(nil),                 // 98: kvd.v1.Space
-	(*SlotOverride)(nil),          // 99: kvd.v1.SlotOverride
-	(*GetMapRequest)(nil),         // 100: kvd.v1.GetMapRequest
-	(*GetMapResponse)(nil),        // 101: kvd.v1.GetMapResponse
-	(*ShardLeader)(nil),           // 102: kvd.v1.ShardLeader
-	(*NodeStatusRequest)(nil),     // 103: kvd.v1.NodeStatusRequest
-	(*NodeStatusResponse)(nil),    // 104: kvd.v1.NodeStatusResponse
-	(*ReplicaStatus)(nil),         // 105: kvd.v1.ReplicaStatus
-	(*GetTopRequest)(nil),         // 106: kvd.v1.GetTopRequest
-	(*GetTopResponse)(nil),        // 107: kvd.v1.GetTopResponse
-	(*AllShardLoad)(nil),          // 108: kvd.v1.AllShardLoad
-	(*CallSample)(nil),            // 109: kvd.v1.CallSample
-	(*CallUnderWay)(nil),          // 110: kvd.v1.CallUnderWay
-	(*GetSamplesRequest)(nil),     // 111: kvd.v1.GetSamplesRequest
-	(*GetSamplesResponse)(nil),    // 112: kvd.v1.GetSamplesResponse
-	(*Samples)(nil),               // 113: kvd.v1.Samples
-	(*Silence)(nil),               // 114: kvd.v1.Silence
-	(*CheckDiskRequest)(nil),      // 115: kvd.v1.CheckDiskRequest
-	(*CheckDiskResponse)(nil),     // 116: kvd.v1.CheckDiskResponse
-	(*ShardRevisionRequest)(nil),  // 117: kvd.v1.ShardRevisionRequest
-	(*ShardRevisionResponse)(nil), // 118: kvd.v1.ShardRevisionResponse
-	(*DigestRequest)(nil),         // 119: kvd.v1.DigestRequest
-	(*DigestResponse)(nil),        // 120: kvd.v1.DigestResponse
-	(*GetStateRequest)(nil),       // 121: kvd.v1.GetStateRequest
-	(*GetStateResponse)(nil),      // 122: kvd.v1.GetStateResponse
-	(*ClusterState)(nil),          // 123: kvd.v1.ClusterState
-	(*NodeState)(nil),             // 124: kvd.v1.NodeState
-	(*OpenWork)(nil),              // 125: kvd.v1.OpenWork
-	(*SetWishRequest)(nil),        // 126: kvd.v1.SetWishRequest
-	(*SetWishResponse)(nil),       // 127: kvd.v1.SetWishResponse
-	(*SetPolicyRequest)(nil),      // 128: kvd.v1.SetPolicyRequest
-	(*PolicyChange)(nil),          // 129: kvd.v1.PolicyChange
-	(*SetPolicyResponse)(nil),     // 130: kvd.v1.SetPolicyResponse
-	(*SetShardsRequest)(nil),      // 131: kvd.v1.SetShardsRequest
-	(*SetShardsResponse)(nil),     // 132: kvd.v1.SetShardsResponse
-	(*CreateSpaceRequest)(nil),    // 133: kvd.v1.CreateSpaceRequest
-	(*CreateSpaceResponse)(nil),   // 134: kvd.v1.CreateSpaceResponse
-	(*FinishUpgradeRequest)(nil),  // 135: kvd.v1.FinishUpgradeRequest
-	(*FinishUpgradeResponse)(nil), // 136: kvd.v1.FinishUpgradeResponse
+	(*QuietRange)(nil),            // 64: kvd.v1.QuietRange
+	(*QuietShard)(nil),            // 65: kvd.v1.QuietShard
+	(*WatchEvent)(nil),            // 66: kvd.v1.WatchEvent
+	(*CompactRequest)(nil),        // 67: kvd.v1.CompactRequest
+	(*CompactResponse)(nil),       // 68: kvd.v1.CompactResponse
+	(*SettleRequest)(nil),         // 69: kvd.v1.SettleRequest
+	(*SettleResponse)(nil),        // 70: kvd.v1.SettleResponse
+	(*LeaseGrantRequest)(nil),     // 71: kvd.v1.LeaseGrantRequest
+	(*LeaseGrantResponse)(nil),    // 72: kvd.v1.LeaseGrantResponse
+	(*LeaseRevokeRequest)(nil),    // 73: kvd.v1.LeaseRevokeRequest
+	(*LeaseRevokeResponse)(nil),   // 74: kvd.v1.LeaseRevokeResponse
+	(*LeaseGetRequest)(nil),       // 75: kvd.v1.LeaseGetRequest
+	(*LeaseGetResponse)(nil),      // 76: kvd.v1.LeaseGetResponse
+	(*LeaseInfo)(nil),             // 77: kvd.v1.LeaseInfo
+	(*LeaseKeysRequest)(nil),      // 78: kvd.v1.LeaseKeysRequest
+	(*LeaseKeysResponse)(nil),     // 79: kvd.v1.LeaseKeysResponse
+	(*LeaseListRequest)(nil),      // 80: kvd.v1.LeaseListRequest
+	(*LeaseListResponse)(nil),     // 81: kvd.v1.LeaseListResponse
+	(*LockRequest)(nil),           // 82: kvd.v1.LockRequest
+	(*LockResponse)(nil),          // 83: kvd.v1.LockResponse
+	(*LockAwaitRequest)(nil),      // 84: kvd.v1.LockAwaitRequest
+	(*LockAwaitResponse)(nil),     // 85: kvd.v1.LockAwaitResponse
+	(*LockObserveRequest)(nil),    // 86: kvd.v1.LockObserveRequest
+	(*LockGetRequest)(nil),        // 87: kvd.v1.LockGetRequest
+	(*LockState)(nil),             // 88: kvd.v1.LockState
+	(*LockTicket)(nil),            // 89: kvd.v1.LockTicket
+	(*LockListRequest)(nil),       // 90: kvd.v1.LockListRequest
+	(*LockListResponse)(nil),      // 91: kvd.v1.LockListResponse
+	(*Error)(nil),                 // 92: kvd.v1.Error
+	(*ClusterMap)(nil),            // 93: kvd.v1.ClusterMap
+	(*Node)(nil),                  // 94: kvd.v1.Node
+	(*Shard)(nil),                 // 95: kvd.v1.Shard
+	(*Member)(nil),                // 96: kvd.v1.Member
+	(*Wish)(nil),                  // 97: kvd.v1.Wish
+	(*Policy)(nil),                // 98: kvd.v1.Policy
+	(*Move)(nil),                  // 99: kvd.v1.Move
+	(*Space)(nil),                 // 100: kvd.v1.Space
+	(*SlotOverride)(nil),          // 101: kvd.v1.SlotOverride
+	(*GetMapRequest)(nil),         // 102: kvd.v1.GetMapRequest
+	(*GetMapResponse)(nil),        // 103: kvd.v1.GetMapResponse
+	(*ShardLeader)(nil),           // 104: kvd.v1.ShardLeader
+	(*NodeStatusRequest)(nil),     // 105: kvd.v1.NodeStatusRequest
+	(*NodeStatusResponse)(nil),    // 106: kvd.v1.NodeStatusResponse
+	(*ReplicaStatus)(nil),         // 107: kvd.v1.ReplicaStatus
+	(*GetTopRequest)(nil),         // 108: kvd.v1.GetTopRequest
+	(*GetTopResponse)(nil),        // 109: kvd.v1.GetTopResponse
+	(*AllShardLoad)(nil),          // 110: kvd.v1.AllShardLoad
+	(*CallSample)(nil),            // 111: kvd.v1.CallSample
+	(*CallUnderWay)(nil),          // 112: kvd.v1.CallUnderWay
+	(*GetSamplesRequest)(nil),     // 113: kvd.v1.GetSamplesRequest
+	(*GetSamplesResponse)(nil),    // 114: kvd.v1.GetSamplesResponse
+	(*Samples)(nil),               // 115: kvd.v1.Samples
+	(*Silence)(nil),               // 116: kvd.v1.Silence
+	(*CheckDiskRequest)(nil),      // 117: kvd.v1.CheckDiskRequest
+	(*CheckDiskResponse)(nil),     // 118: kvd.v1.CheckDiskResponse
+	(*ShardRevisionRequest)(nil),  // 119: kvd.v1.ShardRevisionRequest
+	(*ShardRevisionResponse)(nil), // 120: kvd.v1.ShardRevisionResponse
+	(*DigestRequest)(nil),         // 121: kvd.v1.DigestRequest
+	(*DigestResponse)(nil),        // 122: kvd.v1.DigestResponse
+	(*GetStateRequest)(nil),       // 123: kvd.v1.GetStateRequest
+	(*GetStateResponse)(nil),      // 124: kvd.v1.GetStateResponse
+	(*ClusterState)(nil),          // 125: kvd.v1.ClusterState
+	(*NodeState)(nil),             // 126: kvd.v1.NodeState
+	(*OpenWork)(nil),              // 127: kvd.v1.OpenWork
+	(*SetWishRequest)(nil),        // 128: kvd.v1.SetWishRequest
+	(*SetWishResponse)(nil),       // 129: kvd.v1.SetWishResponse
+	(*SetPolicyRequest)(nil),      // 130: kvd.v1.SetPolicyRequest
+	(*PolicyChange)(nil),          // 131: kvd.v1.PolicyChange
+	(*SetPolicyResponse)(nil),     // 132: kvd.v1.SetPolicyResponse
+	(*SetShardsRequest)(nil),      // 133: kvd.v1.SetShardsRequest
+	(*SetShardsResponse)(nil),     // 134: kvd.v1.SetShardsResponse
+	(*CreateSpaceRequest)(nil),    // 135: kvd.v1.CreateSpaceRequest
+	(*CreateSpaceResponse)(nil),   // 136: kvd.v1.CreateSpaceResponse
+	(*FinishUpgradeRequest)(nil),  // 137: kvd.v1.FinishUpgradeRequest
+	(*FinishUpgradeResponse)(nil), // 138: kvd.v1.FinishUpgradeResponse
 }
 var file_kvdpb_kvd_proto_depIdxs = []int32{
 	7,   // 0: kvd.v1.ResponseHeader.took:type_name -> kvd.v1.Took
@@ -11880,25 +12032,25 @@ var file_kvdpb_kvd_proto_depIdxs = []int32{
 	11,  // 2: kvd.v1.WriteOp.delete:type_name -> kvd.v1.DeleteOp
 	21,  // 3: kvd.v1.WriteOp.lock:type_name -> kvd.v1.LockOp
 	9,   // 4: kvd.v1.WriteResult.prev:type_name -> kvd.v1.KeyValue
-	90,  // 5: kvd.v1.WriteResult.error:type_name -> kvd.v1.Error
+	92,  // 5: kvd.v1.WriteResult.error:type_name -> kvd.v1.Error
 	41,  // 6: kvd.v1.WriteResult.txn:type_name -> kvd.v1.TxnResponse
 	25,  // 7: kvd.v1.WriteResult.lock:type_name -> kvd.v1.LockResult
 	9,   // 8: kvd.v1.GetResult.kv:type_name -> kvd.v1.KeyValue
-	90,  // 9: kvd.v1.GetResult.error:type_name -> kvd.v1.Error
+	92,  // 9: kvd.v1.GetResult.error:type_name -> kvd.v1.Error
 	5,   // 10: kvd.v1.ShardRead.header:type_name -> kvd.v1.Header
-	90,  // 11: kvd.v1.ShardReadResult.error:type_name -> kvd.v1.Error
+	92,  // 11: kvd.v1.ShardReadResult.error:type_name -> kvd.v1.Error
 	9,   // 12: kvd.v1.ShardReadResult.kvs:type_name -> kvd.v1.KeyValue
 	5,   // 13: kvd.v1.BatchRequest.header:type_name -> kvd.v1.Header
 	13,  // 14: kvd.v1.BatchRequest.writes:type_name -> kvd.v1.WriteOp
 	12,  // 15: kvd.v1.BatchRequest.gets:type_name -> kvd.v1.GetOp
 	16,  // 16: kvd.v1.BatchRequest.reads:type_name -> kvd.v1.ShardRead
 	6,   // 17: kvd.v1.BatchResponse.header:type_name -> kvd.v1.ResponseHeader
-	90,  // 18: kvd.v1.BatchResponse.error:type_name -> kvd.v1.Error
+	92,  // 18: kvd.v1.BatchResponse.error:type_name -> kvd.v1.Error
 	14,  // 19: kvd.v1.BatchResponse.writes:type_name -> kvd.v1.WriteResult
 	15,  // 20: kvd.v1.BatchResponse.gets:type_name -> kvd.v1.GetResult
 	20,  // 21: kvd.v1.BatchResponse.kept:type_name -> kvd.v1.KeepAliveResult
 	17,  // 22: kvd.v1.BatchResponse.reads:type_name -> kvd.v1.ShardReadResult
-	90,  // 23: kvd.v1.KeepAliveResult.error:type_name -> kvd.v1.Error
+	92,  // 23: kvd.v1.KeepAliveResult.error:type_name -> kvd.v1.Error
 	22,  // 24: kvd.v1.LockOp.acquire:type_name -> kvd.v1.LockAcquire
 	23,  // 25: kvd.v1.LockOp.release:type_name -> kvd.v1.LockRelease
 	24,  // 26: kvd.v1.LockOp.update:type_name -> kvd.v1.LockUpdate
@@ -11943,7 +12095,7 @@ var file_kvdpb_kvd_proto_depIdxs = []int32{
 	47,  // 65: kvd.v1.ResolveTxnsResponse.txns:type_name -> kvd.v1.ResolvedTxn
 	9,   // 66: kvd.v1.TxnResult.kv:type_name -> kvd.v1.KeyValue
 	9,   // 67: kvd.v1.TxnResult.kvs:type_name -> kvd.v1.KeyValue
-	90,  // 68: kvd.v1.TxnResult.error:type_name -> kvd.v1.Error
+	92,  // 68: kvd.v1.TxnResult.error:type_name -> kvd.v1.Error
 	5,   // 69: kvd.v1.RangeRequest.header:type_name -> kvd.v1.Header
 	6,   // 70: kvd.v1.RangeResponse.header:type_name -> kvd.v1.ResponseHeader
 	9,   // 71: kvd.v1.RangeResponse.kvs:type_name -> kvd.v1.KeyValue
@@ -11961,180 +12113,182 @@ var file_kvdpb_kvd_proto_depIdxs = []int32{
 	61,  // 83: kvd.v1.WatchRequest.cancel:type_name -> kvd.v1.WatchCancel
 	62,  // 84: kvd.v1.WatchRequest.advance:type_name -> kvd.v1.WatchAdvance
 	6,   // 85: kvd.v1.WatchResponse.header:type_name -> kvd.v1.ResponseHeader
-	64,  // 86: kvd.v1.WatchResponse.events:type_name -> kvd.v1.WatchEvent
-	90,  // 87: kvd.v1.WatchResponse.error:type_name -> kvd.v1.Error
-	9,   // 88: kvd.v1.WatchEvent.kv:type_name -> kvd.v1.KeyValue
-	9,   // 89: kvd.v1.WatchEvent.prev:type_name -> kvd.v1.KeyValue
-	5,   // 90: kvd.v1.CompactRequest.header:type_name -> kvd.v1.Header
-	6,   // 91: kvd.v1.CompactResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 92: kvd.v1.SettleRequest.header:type_name -> kvd.v1.Header
-	6,   // 93: kvd.v1.SettleResponse.header:type_name -> kvd.v1.ResponseHeader
-	14,  // 94: kvd.v1.SettleResponse.result:type_name -> kvd.v1.WriteResult
-	5,   // 95: kvd.v1.LeaseGrantRequest.header:type_name -> kvd.v1.Header
-	8,   // 96: kvd.v1.LeaseGrantRequest.attempt:type_name -> kvd.v1.Attempt
-	6,   // 97: kvd.v1.LeaseGrantResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 98: kvd.v1.LeaseRevokeRequest.header:type_name -> kvd.v1.Header
-	8,   // 99: kvd.v1.LeaseRevokeRequest.attempt:type_name -> kvd.v1.Attempt
-	6,   // 100: kvd.v1.LeaseRevokeResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 101: kvd.v1.LeaseGetRequest.header:type_name -> kvd.v1.Header
-	6,   // 102: kvd.v1.LeaseGetResponse.header:type_name -> kvd.v1.ResponseHeader
-	75,  // 103: kvd.v1.LeaseGetResponse.lease:type_name -> kvd.v1.LeaseInfo
-	5,   // 104: kvd.v1.LeaseKeysRequest.header:type_name -> kvd.v1.Header
-	6,   // 105: kvd.v1.LeaseKeysResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 106: kvd.v1.LeaseListRequest.header:type_name -> kvd.v1.Header
-	6,   // 107: kvd.v1.LeaseListResponse.header:type_name -> kvd.v1.ResponseHeader
-	75,  // 108: kvd.v1.LeaseListResponse.leases:type_name -> kvd.v1.LeaseInfo
-	5,   // 109: kvd.v1.LockRequest.header:type_name -> kvd.v1.Header
-	8,   // 110: kvd.v1.LockRequest.attempt:type_name -> kvd.v1.Attempt
-	21,  // 111: kvd.v1.LockRequest.op:type_name -> kvd.v1.LockOp
-	6,   // 112: kvd.v1.LockResponse.header:type_name -> kvd.v1.ResponseHeader
-	25,  // 113: kvd.v1.LockResponse.result:type_name -> kvd.v1.LockResult
-	5,   // 114: kvd.v1.LockAwaitRequest.header:type_name -> kvd.v1.Header
-	6,   // 115: kvd.v1.LockAwaitResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 116: kvd.v1.LockObserveRequest.header:type_name -> kvd.v1.Header
-	5,   // 117: kvd.v1.LockGetRequest.header:type_name -> kvd.v1.Header
-	6,   // 118: kvd.v1.LockState.header:type_name -> kvd.v1.ResponseHeader
-	87,  // 119: kvd.v1.LockState.tickets:type_name -> kvd.v1.LockTicket
-	5,   // 120: kvd.v1.LockListRequest.header:type_name -> kvd.v1.Header
-	6,   // 121: kvd.v1.LockListResponse.header:type_name -> kvd.v1.ResponseHeader
-	86,  // 122: kvd.v1.LockListResponse.locks:type_name -> kvd.v1.LockState
-	1,   // 123: kvd.v1.Error.reason:type_name -> kvd.v1.Reason
-	2,   // 124: kvd.v1.Error.course:type_name -> kvd.v1.Course
-	92,  // 125: kvd.v1.ClusterMap.nodes:type_name -> kvd.v1.Node
-	93,  // 126: kvd.v1.ClusterMap.shards:type_name -> kvd.v1.Shard
-	99,  // 127: kvd.v1.ClusterMap.overrides:type_name -> kvd.v1.SlotOverride
-	97,  // 128: kvd.v1.ClusterMap.moves:type_name -> kvd.v1.Move
-	94,  // 129: kvd.v1.ClusterMap.meta_members:type_name -> kvd.v1.Member
-	96,  // 130: kvd.v1.ClusterMap.policy:type_name -> kvd.v1.Policy
-	95,  // 131: kvd.v1.ClusterMap.wishes:type_name -> kvd.v1.Wish
-	98,  // 132: kvd.v1.ClusterMap.spaces:type_name -> kvd.v1.Space
-	94,  // 133: kvd.v1.Shard.members:type_name -> kvd.v1.Member
-	4,   // 134: kvd.v1.Wish.state:type_name -> kvd.v1.Wish.State
-	5,   // 135: kvd.v1.GetMapRequest.header:type_name -> kvd.v1.Header
-	6,   // 136: kvd.v1.GetMapResponse.header:type_name -> kvd.v1.ResponseHeader
-	91,  // 137: kvd.v1.GetMapResponse.map:type_name -> kvd.v1.ClusterMap
-	102, // 138: kvd.v1.GetMapResponse.leaders:type_name -> kvd.v1.ShardLeader
-	5,   // 139: kvd.v1.NodeStatusRequest.header:type_name -> kvd.v1.Header
-	6,   // 140: kvd.v1.NodeStatusResponse.header:type_name -> kvd.v1.ResponseHeader
-	105, // 141: kvd.v1.NodeStatusResponse.replicas:type_name -> kvd.v1.ReplicaStatus
-	5,   // 142: kvd.v1.GetTopRequest.header:type_name -> kvd.v1.Header
-	6,   // 143: kvd.v1.GetTopResponse.header:type_name -> kvd.v1.ResponseHeader
-	109, // 144: kvd.v1.GetTopResponse.samples:type_name -> kvd.v1.CallSample
-	110, // 145: kvd.v1.GetTopResponse.under_way:type_name -> kvd.v1.CallUnderWay
-	108, // 146: kvd.v1.GetTopResponse.all_shards:type_name -> kvd.v1.AllShardLoad
-	5,   // 147: kvd.v1.GetSamplesRequest.header:type_name -> kvd.v1.Header
-	6,   // 148: kvd.v1.GetSamplesResponse.header:type_name -> kvd.v1.ResponseHeader
-	113, // 149: kvd.v1.GetSamplesResponse.samples:type_name -> kvd.v1.Samples
-	114, // 150: kvd.v1.GetSamplesResponse.silences:type_name -> kvd.v1.Silence
-	5,   // 151: kvd.v1.CheckDiskRequest.header:type_name -> kvd.v1.Header
-	5,   // 152: kvd.v1.ShardRevisionRequest.header:type_name -> kvd.v1.Header
-	6,   // 153: kvd.v1.ShardRevisionResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 154: kvd.v1.DigestRequest.header:type_name -> kvd.v1.Header
-	6,   // 155: kvd.v1.DigestResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 156: kvd.v1.GetStateRequest.header:type_name -> kvd.v1.Header
-	6,   // 157: kvd.v1.GetStateResponse.header:type_name -> kvd.v1.ResponseHeader
-	123, // 158: kvd.v1.GetStateResponse.state:type_name -> kvd.v1.ClusterState
-	124, // 159: kvd.v1.ClusterState.nodes:type_name -> kvd.v1.NodeState
-	125, // 160: kvd.v1.ClusterState.open:type_name -> kvd.v1.OpenWork
-	96,  // 161: kvd.v1.ClusterState.policy:type_name -> kvd.v1.Policy
-	5,   // 162: kvd.v1.SetWishRequest.header:type_name -> kvd.v1.Header
-	4,   // 163: kvd.v1.SetWishRequest.state:type_name -> kvd.v1.Wish.State
-	6,   // 164: kvd.v1.SetWishResponse.header:type_name -> kvd.v1.ResponseHeader
-	125, // 165: kvd.v1.SetWishResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 166: kvd.v1.SetPolicyRequest.header:type_name -> kvd.v1.Header
-	129, // 167: kvd.v1.SetPolicyRequest.change:type_name -> kvd.v1.PolicyChange
-	6,   // 168: kvd.v1.SetPolicyResponse.header:type_name -> kvd.v1.ResponseHeader
-	96,  // 169: kvd.v1.SetPolicyResponse.policy:type_name -> kvd.v1.Policy
-	125, // 170: kvd.v1.SetPolicyResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 171: kvd.v1.SetShardsRequest.header:type_name -> kvd.v1.Header
-	6,   // 172: kvd.v1.SetShardsResponse.header:type_name -> kvd.v1.ResponseHeader
-	125, // 173: kvd.v1.SetShardsResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 174: kvd.v1.CreateSpaceRequest.header:type_name -> kvd.v1.Header
-	6,   // 175: kvd.v1.CreateSpaceResponse.header:type_name -> kvd.v1.ResponseHeader
-	98,  // 176: kvd.v1.CreateSpaceResponse.space:type_name -> kvd.v1.Space
-	5,   // 177: kvd.v1.FinishUpgradeRequest.header:type_name -> kvd.v1.Header
-	6,   // 178: kvd.v1.FinishUpgradeResponse.header:type_name -> kvd.v1.ResponseHeader
-	18,  // 179: kvd.v1.KV.Batch:input_type -> kvd.v1.BatchRequest
-	26,  // 180: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	28,  // 181: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	30,  // 182: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	32,  // 183: kvd.v1.KV.DeleteRange:input_type -> kvd.v1.DeleteRangeRequest
-	34,  // 184: kvd.v1.KV.Txn:input_type -> kvd.v1.TxnRequest
-	49,  // 185: kvd.v1.KV.Range:input_type -> kvd.v1.RangeRequest
-	51,  // 186: kvd.v1.KV.History:input_type -> kvd.v1.HistoryRequest
-	54,  // 187: kvd.v1.KV.Hold:input_type -> kvd.v1.HoldRequest
-	57,  // 188: kvd.v1.KV.Confirm:input_type -> kvd.v1.ConfirmRequest
-	59,  // 189: kvd.v1.KV.Watch:input_type -> kvd.v1.WatchRequest
-	65,  // 190: kvd.v1.KV.Compact:input_type -> kvd.v1.CompactRequest
-	42,  // 191: kvd.v1.KV.ListTxns:input_type -> kvd.v1.ListTxnsRequest
-	45,  // 192: kvd.v1.KV.ResolveTxns:input_type -> kvd.v1.ResolveTxnsRequest
-	67,  // 193: kvd.v1.KV.Settle:input_type -> kvd.v1.SettleRequest
-	100, // 194: kvd.v1.Cluster.GetMap:input_type -> kvd.v1.GetMapRequest
-	103, // 195: kvd.v1.Cluster.NodeStatus:input_type -> kvd.v1.NodeStatusRequest
-	111, // 196: kvd.v1.Cluster.GetSamples:input_type -> kvd.v1.GetSamplesRequest
-	106, // 197: kvd.v1.Cluster.GetTop:input_type -> kvd.v1.GetTopRequest
-	115, // 198: kvd.v1.Cluster.CheckDisk:input_type -> kvd.v1.CheckDiskRequest
-	117, // 199: kvd.v1.Cluster.ShardRevision:input_type -> kvd.v1.ShardRevisionRequest
-	119, // 200: kvd.v1.Cluster.Digest:input_type -> kvd.v1.DigestRequest
-	121, // 201: kvd.v1.Cluster.GetState:input_type -> kvd.v1.GetStateRequest
-	126, // 202: kvd.v1.Cluster.SetWish:input_type -> kvd.v1.SetWishRequest
-	128, // 203: kvd.v1.Cluster.SetPolicy:input_type -> kvd.v1.SetPolicyRequest
-	135, // 204: kvd.v1.Cluster.FinishUpgrade:input_type -> kvd.v1.FinishUpgradeRequest
-	131, // 205: kvd.v1.Cluster.SetShards:input_type -> kvd.v1.SetShardsRequest
-	133, // 206: kvd.v1.Cluster.CreateSpace:input_type -> kvd.v1.CreateSpaceRequest
-	69,  // 207: kvd.v1.Lease.Grant:input_type -> kvd.v1.LeaseGrantRequest
-	71,  // 208: kvd.v1.Lease.Revoke:input_type -> kvd.v1.LeaseRevokeRequest
-	73,  // 209: kvd.v1.Lease.Get:input_type -> kvd.v1.LeaseGetRequest
-	76,  // 210: kvd.v1.Lease.Keys:input_type -> kvd.v1.LeaseKeysRequest
-	78,  // 211: kvd.v1.Lease.List:input_type -> kvd.v1.LeaseListRequest
-	80,  // 212: kvd.v1.Lock.Write:input_type -> kvd.v1.LockRequest
-	82,  // 213: kvd.v1.Lock.Await:input_type -> kvd.v1.LockAwaitRequest
-	84,  // 214: kvd.v1.Lock.Observe:input_type -> kvd.v1.LockObserveRequest
-	85,  // 215: kvd.v1.Lock.Get:input_type -> kvd.v1.LockGetRequest
-	88,  // 216: kvd.v1.Lock.List:input_type -> kvd.v1.LockListRequest
-	19,  // 217: kvd.v1.KV.Batch:output_type -> kvd.v1.BatchResponse
-	27,  // 218: kvd.v1.KV.Put:output_type -> kvd.v1.PutResponse
-	29,  // 219: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	31,  // 220: kvd.v1.KV.Delete:output_type -> kvd.v1.DeleteResponse
-	33,  // 221: kvd.v1.KV.DeleteRange:output_type -> kvd.v1.DeleteRangeResponse
-	41,  // 222: kvd.v1.KV.Txn:output_type -> kvd.v1.TxnResponse
-	50,  // 223: kvd.v1.KV.Range:output_type -> kvd.v1.RangeResponse
-	52,  // 224: kvd.v1.KV.History:output_type -> kvd.v1.HistoryResponse
-	56,  // 225: kvd.v1.KV.Hold:output_type -> kvd.v1.HoldResponse
-	58,  // 226: kvd.v1.KV.Confirm:output_type -> kvd.v1.ConfirmResponse
-	63,  // 227: kvd.v1.KV.Watch:output_type -> kvd.v1.WatchResponse
-	66,  // 228: kvd.v1.KV.Compact:output_type -> kvd.v1.CompactResponse
-	43,  // 229: kvd.v1.KV.ListTxns:output_type -> kvd.v1.ListTxnsResponse
-	46,  // 230: kvd.v1.KV.ResolveTxns:output_type -> kvd.v1.ResolveTxnsResponse
-	68,  // 231: kvd.v1.KV.Settle:output_type -> kvd.v1.SettleResponse
-	101, // 232: kvd.v1.Cluster.GetMap:output_type -> kvd.v1.GetMapResponse
-	104, // 233: kvd.v1.Cluster.NodeStatus:output_type -> kvd.v1.NodeStatusResponse
-	112, // 234: kvd.v1.Cluster.GetSamples:output_type -> kvd.v1.GetSamplesResponse
-	107, // 235: kvd.v1.Cluster.GetTop:output_type -> kvd.v1.GetTopResponse
-	116, // 236: kvd.v1.Cluster.CheckDisk:output_type -> kvd.v1.CheckDiskResponse
-	118, // 237: kvd.v1.Cluster.ShardRevision:output_type -> kvd.v1.ShardRevisionResponse
-	120, // 238: kvd.v1.Cluster.Digest:output_type -> kvd.v1.DigestResponse
-	122, // 239: kvd.v1.Cluster.GetState:output_type -> kvd.v1.GetStateResponse
-	127, // 240: kvd.v1.Cluster.SetWish:output_type -> kvd.v1.SetWishResponse
-	130, // 241: kvd.v1.Cluster.SetPolicy:output_type -> kvd.v1.SetPolicyResponse
-	136, // 242: kvd.v1.Cluster.FinishUpgrade:output_type -> kvd.v1.FinishUpgradeResponse
-	132, // 243: kvd.v1.Cluster.SetShards:output_type -> kvd.v1.SetShardsResponse
-	134, // 244: kvd.v1.Cluster.CreateSpace:output_type -> kvd.v1.CreateSpaceResponse
-	70,  // 245: kvd.v1.Lease.Grant:output_type -> kvd.v1.LeaseGrantResponse
-	72,  // 246: kvd.v1.Lease.Revoke:output_type -> kvd.v1.LeaseRevokeResponse
-	74,  // 247: kvd.v1.Lease.Get:output_type -> kvd.v1.LeaseGetResponse
-	77,  // 248: kvd.v1.Lease.Keys:output_type -> kvd.v1.LeaseKeysResponse
-	79,  // 249: kvd.v1.Lease.List:output_type -> kvd.v1.LeaseListResponse
-	81,  // 250: kvd.v1.Lock.Write:output_type -> kvd.v1.LockResponse
-	83,  // 251: kvd.v1.Lock.Await:output_type -> kvd.v1.LockAwaitResponse
-	86,  // 252: kvd.v1.Lock.Observe:output_type -> kvd.v1.LockState
-	86,  // 253: kvd.v1.Lock.Get:output_type -> kvd.v1.LockState
-	89,  // 254: kvd.v1.Lock.List:output_type -> kvd.v1.LockListResponse
-	217, // [217:255] is the sub-list for method output_type
-	179, // [179:217] is the sub-list for method input_type
-	179, // [179:179] is the sub-list for extension type_name
-	179, // [179:179] is the sub-list for extension extendee
-	0,   // [0:179] is the sub-list for field type_name
+	66,  // 86: kvd.v1.WatchResponse.events:type_name -> kvd.v1.WatchEvent
+	92,  // 87: kvd.v1.WatchResponse.error:type_name -> kvd.v1.Error
+	64,  // 88: kvd.v1.WatchResponse.quiet:type_name -> kvd.v1.QuietRange
+	65,  // 89: kvd.v1.QuietRange.shards:type_name -> kvd.v1.QuietShard
+	9,   // 90: kvd.v1.WatchEvent.kv:type_name -> kvd.v1.KeyValue
+	9,   // 91: kvd.v1.WatchEvent.prev:type_name -> kvd.v1.KeyValue
+	5,   // 92: kvd.v1.CompactRequest.header:type_name -> kvd.v1.Header
+	6,   // 93: kvd.v1.CompactResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 94: kvd.v1.SettleRequest.header:type_name -> kvd.v1.Header
+	6,   // 95: kvd.v1.SettleResponse.header:type_name -> kvd.v1.ResponseHeader
+	14,  // 96: kvd.v1.SettleResponse.result:type_name -> kvd.v1.WriteResult
+	5,   // 97: kvd.v1.LeaseGrantRequest.header:type_name -> kvd.v1.Header
+	8,   // 98: kvd.v1.LeaseGrantRequest.attempt:type_name -> kvd.v1.Attempt
+	6,   // 99: kvd.v1.LeaseGrantResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 100: kvd.v1.LeaseRevokeRequest.header:type_name -> kvd.v1.Header
+	8,   // 101: kvd.v1.LeaseRevokeRequest.attempt:type_name -> kvd.v1.Attempt
+	6,   // 102: kvd.v1.LeaseRevokeResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 103: kvd.v1.LeaseGetRequest.header:type_name -> kvd.v1.Header
+	6,   // 104: kvd.v1.LeaseGetResponse.header:type_name -> kvd.v1.ResponseHeader
+	77,  // 105: kvd.v1.LeaseGetResponse.lease:type_name -> kvd.v1.LeaseInfo
+	5,   // 106: kvd.v1.LeaseKeysRequest.header:type_name -> kvd.v1.Header
+	6,   // 107: kvd.v1.LeaseKeysResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 108: kvd.v1.LeaseListRequest.header:type_name -> kvd.v1.Header
+	6,   // 109: kvd.v1.LeaseListResponse.header:type_name -> kvd.v1.ResponseHeader
+	77,  // 110: kvd.v1.LeaseListResponse.leases:type_name -> kvd.v1.LeaseInfo
+	5,   // 111: kvd.v1.LockRequest.header:type_name -> kvd.v1.Header
+	8,   // 112: kvd.v1.LockRequest.attempt:type_name -> kvd.v1.Attempt
+	21,  // 113: kvd.v1.LockRequest.op:type_name -> kvd.v1.LockOp
+	6,   // 114: kvd.v1.LockResponse.header:type_name -> kvd.v1.ResponseHeader
+	25,  // 115: kvd.v1.LockResponse.result:type_name -> kvd.v1.LockResult
+	5,   // 116: kvd.v1.LockAwaitRequest.header:type_name -> kvd.v1.Header
+	6,   // 117: kvd.v1.LockAwaitResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 118: kvd.v1.LockObserveRequest.header:type_name -> kvd.v1.Header
+	5,   // 119: kvd.v1.LockGetRequest.header:type_name -> kvd.v1.Header
+	6,   // 120: kvd.v1.LockState.header:type_name -> kvd.v1.ResponseHeader
+	89,  // 121: kvd.v1.LockState.tickets:type_name -> kvd.v1.LockTicket
+	5,   // 122: kvd.v1.LockListRequest.header:type_name -> kvd.v1.Header
+	6,   // 123: kvd.v1.LockListResponse.header:type_name -> kvd.v1.ResponseHeader
+	88,  // 124: kvd.v1.LockListResponse.locks:type_name -> kvd.v1.LockState
+	1,   // 125: kvd.v1.Error.reason:type_name -> kvd.v1.Reason
+	2,   // 126: kvd.v1.Error.course:type_name -> kvd.v1.Course
+	94,  // 127: kvd.v1.ClusterMap.nodes:type_name -> kvd.v1.Node
+	95,  // 128: kvd.v1.ClusterMap.shards:type_name -> kvd.v1.Shard
+	101, // 129: kvd.v1.ClusterMap.overrides:type_name -> kvd.v1.SlotOverride
+	99,  // 130: kvd.v1.ClusterMap.moves:type_name -> kvd.v1.Move
+	96,  // 131: kvd.v1.ClusterMap.meta_members:type_name -> kvd.v1.Member
+	98,  // 132: kvd.v1.ClusterMap.policy:type_name -> kvd.v1.Policy
+	97,  // 133: kvd.v1.ClusterMap.wishes:type_name -> kvd.v1.Wish
+	100, // 134: kvd.v1.ClusterMap.spaces:type_name -> kvd.v1.Space
+	96,  // 135: kvd.v1.Shard.members:type_name -> kvd.v1.Member
+	4,   // 136: kvd.v1.Wish.state:type_name -> kvd.v1.Wish.State
+	5,   // 137: kvd.v1.GetMapRequest.header:type_name -> kvd.v1.Header
+	6,   // 138: kvd.v1.GetMapResponse.header:type_name -> kvd.v1.ResponseHeader
+	93,  // 139: kvd.v1.GetMapResponse.map:type_name -> kvd.v1.ClusterMap
+	104, // 140: kvd.v1.GetMapResponse.leaders:type_name -> kvd.v1.ShardLeader
+	5,   // 141: kvd.v1.NodeStatusRequest.header:type_name -> kvd.v1.Header
+	6,   // 142: kvd.v1.NodeStatusResponse.header:type_name -> kvd.v1.ResponseHeader
+	107, // 143: kvd.v1.NodeStatusResponse.replicas:type_name -> kvd.v1.ReplicaStatus
+	5,   // 144: kvd.v1.GetTopRequest.header:type_name -> kvd.v1.Header
+	6,   // 145: kvd.v1.GetTopResponse.header:type_name -> kvd.v1.ResponseHeader
+	111, // 146: kvd.v1.GetTopResponse.samples:type_name -> kvd.v1.CallSample
+	112, // 147: kvd.v1.GetTopResponse.under_way:type_name -> kvd.v1.CallUnderWay
+	110, // 148: kvd.v1.GetTopResponse.all_shards:type_name -> kvd.v1.AllShardLoad
+	5,   // 149: kvd.v1.GetSamplesRequest.header:type_name -> kvd.v1.Header
+	6,   // 150: kvd.v1.GetSamplesResponse.header:type_name -> kvd.v1.ResponseHeader
+	115, // 151: kvd.v1.GetSamplesResponse.samples:type_name -> kvd.v1.Samples
+	116, // 152: kvd.v1.GetSamplesResponse.silences:type_name -> kvd.v1.Silence
+	5,   // 153: kvd.v1.CheckDiskRequest.header:type_name -> kvd.v1.Header
+	5,   // 154: kvd.v1.ShardRevisionRequest.header:type_name -> kvd.v1.Header
+	6,   // 155: kvd.v1.ShardRevisionResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 156: kvd.v1.DigestRequest.header:type_name -> kvd.v1.Header
+	6,   // 157: kvd.v1.DigestResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 158: kvd.v1.GetStateRequest.header:type_name -> kvd.v1.Header
+	6,   // 159: kvd.v1.GetStateResponse.header:type_name -> kvd.v1.ResponseHeader
+	125, // 160: kvd.v1.GetStateResponse.state:type_name -> kvd.v1.ClusterState
+	126, // 161: kvd.v1.ClusterState.nodes:type_name -> kvd.v1.NodeState
+	127, // 162: kvd.v1.ClusterState.open:type_name -> kvd.v1.OpenWork
+	98,  // 163: kvd.v1.ClusterState.policy:type_name -> kvd.v1.Policy
+	5,   // 164: kvd.v1.SetWishRequest.header:type_name -> kvd.v1.Header
+	4,   // 165: kvd.v1.SetWishRequest.state:type_name -> kvd.v1.Wish.State
+	6,   // 166: kvd.v1.SetWishResponse.header:type_name -> kvd.v1.ResponseHeader
+	127, // 167: kvd.v1.SetWishResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 168: kvd.v1.SetPolicyRequest.header:type_name -> kvd.v1.Header
+	131, // 169: kvd.v1.SetPolicyRequest.change:type_name -> kvd.v1.PolicyChange
+	6,   // 170: kvd.v1.SetPolicyResponse.header:type_name -> kvd.v1.ResponseHeader
+	98,  // 171: kvd.v1.SetPolicyResponse.policy:type_name -> kvd.v1.Policy
+	127, // 172: kvd.v1.SetPolicyResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 173: kvd.v1.SetShardsRequest.header:type_name -> kvd.v1.Header
+	6,   // 174: kvd.v1.SetShardsResponse.header:type_name -> kvd.v1.ResponseHeader
+	127, // 175: kvd.v1.SetShardsResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 176: kvd.v1.CreateSpaceRequest.header:type_name -> kvd.v1.Header
+	6,   // 177: kvd.v1.CreateSpaceResponse.header:type_name -> kvd.v1.ResponseHeader
+	100, // 178: kvd.v1.CreateSpaceResponse.space:type_name -> kvd.v1.Space
+	5,   // 179: kvd.v1.FinishUpgradeRequest.header:type_name -> kvd.v1.Header
+	6,   // 180: kvd.v1.FinishUpgradeResponse.header:type_name -> kvd.v1.ResponseHeader
+	18,  // 181: kvd.v1.KV.Batch:input_type -> kvd.v1.BatchRequest
+	26,  // 182: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	28,  // 183: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	30,  // 184: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	32,  // 185: kvd.v1.KV.DeleteRange:input_type -> kvd.v1.DeleteRangeRequest
+	34,  // 186: kvd.v1.KV.Txn:input_type -> kvd.v1.TxnRequest
+	49,  // 187: kvd.v1.KV.Range:input_type -> kvd.v1.RangeRequest
+	51,  // 188: kvd.v1.KV.History:input_type -> kvd.v1.HistoryRequest
+	54,  // 189: kvd.v1.KV.Hold:input_type -> kvd.v1.HoldRequest
+	57,  // 190: kvd.v1.KV.Confirm:input_type -> kvd.v1.ConfirmRequest
+	59,  // 191: kvd.v1.KV.Watch:input_type -> kvd.v1.WatchRequest
+	67,  // 192: kvd.v1.KV.Compact:input_type -> kvd.v1.CompactRequest
+	42,  // 193: kvd.v1.KV.ListTxns:input_type -> kvd.v1.ListTxnsRequest
+	45,  // 194: kvd.v1.KV.ResolveTxns:input_type -> kvd.v1.ResolveTxnsRequest
+	69,  // 195: kvd.v1.KV.Settle:input_type -> kvd.v1.SettleRequest
+	102, // 196: kvd.v1.Cluster.GetMap:input_type -> kvd.v1.GetMapRequest
+	105, // 197: kvd.v1.Cluster.NodeStatus:input_type -> kvd.v1.NodeStatusRequest
+	113, // 198: kvd.v1.Cluster.GetSamples:input_type -> kvd.v1.GetSamplesRequest
+	108, // 199: kvd.v1.Cluster.GetTop:input_type -> kvd.v1.GetTopRequest
+	117, // 200: kvd.v1.Cluster.CheckDisk:input_type -> kvd.v1.CheckDiskRequest
+	119, // 201: kvd.v1.Cluster.ShardRevision:input_type -> kvd.v1.ShardRevisionRequest
+	121, // 202: kvd.v1.Cluster.Digest:input_type -> kvd.v1.DigestRequest
+	123, // 203: kvd.v1.Cluster.GetState:input_type -> kvd.v1.GetStateRequest
+	128, // 204: kvd.v1.Cluster.SetWish:input_type -> kvd.v1.SetWishRequest
+	130, // 205: kvd.v1.Cluster.SetPolicy:input_type -> kvd.v1.SetPolicyRequest
+	137, // 206: kvd.v1.Cluster.FinishUpgrade:input_type -> kvd.v1.FinishUpgradeRequest
+	133, // 207: kvd.v1.Cluster.SetShards:input_type -> kvd.v1.SetShardsRequest
+	135, // 208: kvd.v1.Cluster.CreateSpace:input_type -> kvd.v1.CreateSpaceRequest
+	71,  // 209: kvd.v1.Lease.Grant:input_type -> kvd.v1.LeaseGrantRequest
+	73,  // 210: kvd.v1.Lease.Revoke:input_type -> kvd.v1.LeaseRevokeRequest
+	75,  // 211: kvd.v1.Lease.Get:input_type -> kvd.v1.LeaseGetRequest
+	78,  // 212: kvd.v1.Lease.Keys:input_type -> kvd.v1.LeaseKeysRequest
+	80,  // 213: kvd.v1.Lease.List:input_type -> kvd.v1.LeaseListRequest
+	82,  // 214: kvd.v1.Lock.Write:input_type -> kvd.v1.LockRequest
+	84,  // 215: kvd.v1.Lock.Await:input_type -> kvd.v1.LockAwaitRequest
+	86,  // 216: kvd.v1.Lock.Observe:input_type -> kvd.v1.LockObserveRequest
+	87,  // 217: kvd.v1.Lock.Get:input_type -> kvd.v1.LockGetRequest
+	90,  // 218: kvd.v1.Lock.List:input_type -> kvd.v1.LockListRequest
+	19,  // 219: kvd.v1.KV.Batch:output_type -> kvd.v1.BatchResponse
+	27,  // 220: kvd.v1.KV.Put:output_type -> kvd.v1.PutResponse
+	29,  // 221: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	31,  // 222: kvd.v1.KV.Delete:output_type -> kvd.v1.DeleteResponse
+	33,  // 223: kvd.v1.KV.DeleteRange:output_type -> kvd.v1.DeleteRangeResponse
+	41,  // 224: kvd.v1.KV.Txn:output_type -> kvd.v1.TxnResponse
+	50,  // 225: kvd.v1.KV.Range:output_type -> kvd.v1.RangeResponse
+	52,  // 226: kvd.v1.KV.History:output_type -> kvd.v1.HistoryResponse
+	56,  // 227: kvd.v1.KV.Hold:output_type -> kvd.v1.HoldResponse
+	58,  // 228: kvd.v1.KV.Confirm:output_type -> kvd.v1.ConfirmResponse
+	63,  // 229: kvd.v1.KV.Watch:output_type -> kvd.v1.WatchResponse
+	68,  // 230: kvd.v1.KV.Compact:output_type -> kvd.v1.CompactResponse
+	43,  // 231: kvd.v1.KV.ListTxns:output_type -> kvd.v1.ListTxnsResponse
+	46,  // 232: kvd.v1.KV.ResolveTxns:output_type -> kvd.v1.ResolveTxnsResponse
+	70,  // 233: kvd.v1.KV.Settle:output_type -> kvd.v1.SettleResponse
+	103, // 234: kvd.v1.Cluster.GetMap:output_type -> kvd.v1.GetMapResponse
+	106, // 235: kvd.v1.Cluster.NodeStatus:output_type -> kvd.v1.NodeStatusResponse
+	114, // 236: kvd.v1.Cluster.GetSamples:output_type -> kvd.v1.GetSamplesResponse
+	109, // 237: kvd.v1.Cluster.GetTop:output_type -> kvd.v1.GetTopResponse
+	118, // 238: kvd.v1.Cluster.CheckDisk:output_type -> kvd.v1.CheckDiskResponse
+	120, // 239: kvd.v1.Cluster.ShardRevision:output_type -> kvd.v1.ShardRevisionResponse
+	122, // 240: kvd.v1.Cluster.Digest:output_type -> kvd.v1.DigestResponse
+	124, // 241: kvd.v1.Cluster.GetState:output_type -> kvd.v1.GetStateResponse
+	129, // 242: kvd.v1.Cluster.SetWish:output_type -> kvd.v1.SetWishResponse
+	132, // 243: kvd.v1.Cluster.SetPolicy:output_type -> kvd.v1.SetPolicyResponse
+	138, // 244: kvd.v1.Cluster.FinishUpgrade:output_type -> kvd.v1.FinishUpgradeResponse
+	134, // 245: kvd.v1.Cluster.SetShards:output_type -> kvd.v1.SetShardsResponse
+	136, // 246: kvd.v1.Cluster.CreateSpace:output_type -> kvd.v1.CreateSpaceResponse
+	72,  // 247: kvd.v1.Lease.Grant:output_type -> kvd.v1.LeaseGrantResponse
+	74,  // 248: kvd.v1.Lease.Revoke:output_type -> kvd.v1.LeaseRevokeResponse
+	76,  // 249: kvd.v1.Lease.Get:output_type -> kvd.v1.LeaseGetResponse
+	79,  // 250: kvd.v1.Lease.Keys:output_type -> kvd.v1.LeaseKeysResponse
+	81,  // 251: kvd.v1.Lease.List:output_type -> kvd.v1.LeaseListResponse
+	83,  // 252: kvd.v1.Lock.Write:output_type -> kvd.v1.LockResponse
+	85,  // 253: kvd.v1.Lock.Await:output_type -> kvd.v1.LockAwaitResponse
+	88,  // 254: kvd.v1.Lock.Observe:output_type -> kvd.v1.LockState
+	88,  // 255: kvd.v1.Lock.Get:output_type -> kvd.v1.LockState
+	91,  // 256: kvd.v1.Lock.List:output_type -> kvd.v1.LockListResponse
+	219, // [219:257] is the sub-list for method output_type
+	181, // [181:219] is the sub-list for method input_type
+	181, // [181:181] is the sub-list for extension type_name
+	181, // [181:181] is the sub-list for extension extendee
+	0,   // [0:181] is the sub-list for field type_name
 }
 
 func init() { file_kvdpb_kvd_proto_init() }
@@ -12177,19 +12331,19 @@ func file_kvdpb_kvd_proto_init() {
 		(*WatchRequest_Cancel)(nil),
 		(*WatchRequest_Advance)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[64].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[89].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[100].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[111].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[119].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[124].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[66].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[91].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[102].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[113].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[121].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[126].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvdpb_kvd_proto_rawDesc), len(file_kvdpb_kvd_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   132,
+			NumMessages:   134,
 			NumExtensions: 0,
 			NumServices:   4,
 		},

@@ -19,6 +19,7 @@ type closedRevisionTracker struct {
 	requestedRevision uint64        // highest revision that was requested
 	closedRevision    uint64        // all shards are closed up to here, except for those that took too long
 	running           bool          // run is running
+	stopped           bool          // peers may still send probes, which must start no goroutine
 	advanced          notify.Signal // closedRevision has risen
 }
 
@@ -30,6 +31,9 @@ const closeTimeout = 200 * time.Millisecond
 func (t *closedRevisionTracker) requestClose(to uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if t.stopped {
+		return
+	}
 	t.requestedRevision = max(t.requestedRevision, to)
 	if !t.running && t.requestedRevision > t.closedRevision {
 		t.running = true

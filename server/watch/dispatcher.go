@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -23,6 +25,8 @@ type dispatcher struct {
 	closeSemaphore chan struct{} // capacity 1, full while a goroutine closes a revision
 	newestChange   newestChange
 
+	firstProbedRevision atomic.Uint64 // see QuietShards
+
 	mu                   sync.Mutex // guards the fields below, and the progress of the feeds
 	feeds                map[*feed]struct{}
 	syncedWatches        *watchIndex       // of all feeds
@@ -31,6 +35,8 @@ type dispatcher struct {
 	readUpTo             uint64            // changes up to this revision have been read, or are being read
 	cursor               uint64            // the feeds that want changes up to this revision have been woken
 	closedRevision       uint64            // no later write gets this revision or a lower one
+	lastMultiShardEvent  time.Time
+	noProbeUntil         time.Time
 	reportsRequestedUpTo uint64
 	pendingReports       int           // feeds that have not reported up to reportsRequestedUpTo yet
 	stateChanged         notify.Signal // any of these fields has changed
@@ -248,6 +254,7 @@ func (d *dispatcher) wakeFeeds(page store.Changes) {
 		lists, before [][]*watch
 		woken         []*feed
 		multiShard    uint64 // latest change that a watch with keys on several shards wants
+		wantedBy      *watch // one such watch
 	)
 	for i := range page.Changes {
 		c := &page.Changes[i]
@@ -264,7 +271,7 @@ func (d *dispatcher) wakeFeeds(page store.Changes) {
 					continue
 				}
 				if w.spansShards {
-					multiShard = c.ModRevision
+					multiShard, wantedBy = c.ModRevision, w
 				}
 				if w.feed.progress.firstUnreadRevision == 0 {
 					w.feed.progress.firstUnreadRevision = c.ModRevision
@@ -276,6 +283,7 @@ func (d *dispatcher) wakeFeeds(page store.Changes) {
 	d.cursor = page.UpToRevision
 	if multiShard > 0 {
 		d.dispatchers.closedRevisions.requestClose(multiShard)
+		d.probeIfUseful(wantedBy, multiShard, woken)
 	}
 	d.reportIfOld()
 	d.stateChanged.Notify()

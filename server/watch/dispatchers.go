@@ -49,6 +49,9 @@ type Shard interface {
 
 // Dispatchers has the dispatchers of a node, one for each shard that is watched.
 type Dispatchers struct {
+	// ProbePeers calls QuietShards on the other nodes. It is optional, and must be set before the first stream.
+	ProbePeers func(context.Context, *kvdpb.QuietRange) []*kvdpb.QuietShard
+
 	metrics         *Metrics
 	closedRevisions closedRevisionTracker
 	goroutines      sync.WaitGroup // goroutines of dispatchers, feeds and the tracker
@@ -86,7 +89,12 @@ func NewDispatchers(m *Metrics) *Dispatchers {
 }
 
 // Wait waits until all watches have ended, which they do with their streams.
-func (all *Dispatchers) Wait() { all.goroutines.Wait() }
+func (all *Dispatchers) Wait() {
+	all.closedRevisions.mu.Lock()
+	all.closedRevisions.stopped = true
+	all.closedRevisions.mu.Unlock()
+	all.goroutines.Wait()
+}
 
 // subscribe adds a feed to the dispatcher of its shard, which it starts if there is none. The feed calls removeFeed at its
 // end.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm/conflict"
@@ -26,6 +27,7 @@ type feed struct {
 	layoutRevision uint64 // the shard's layout when the feed began; the feed ends when it changes
 	dispatcher     *dispatcher
 	inbox          inbox
+	pendingProbe   atomic.Pointer[probe]
 	progress       feedProgress  // guarded by the dispatcher's mu
 	checkedChange  uint64        // the latest revision that checkSeenChanges has found; used only by prepare
 	endSent        chan struct{} // closed once the end of the feed was sent to the client

@@ -28,6 +28,7 @@ const (
 // sendChanges sends a page of changes to the synced watches, and one to the unsynced ones. busy reports whether there are
 // more changes.
 func (s *sender) sendChanges(ctx context.Context) (busy bool, err error) {
+	quiet := s.awaitProbe()
 	reportDue, err := s.findChanges()
 	if err != nil {
 		return false, err
@@ -37,7 +38,7 @@ func (s *sender) sendChanges(ctx context.Context) (busy bool, err error) {
 	if err := s.endDenied(ctx); err != nil {
 		return false, err
 	}
-	if err := s.sendToSynced(ctx, reportDue); err != nil {
+	if err := s.sendToSynced(ctx, reportDue, quiet); err != nil {
 		return false, err
 	}
 	more, err := s.sendToUnsynced(ctx)
@@ -75,7 +76,7 @@ func (s *sender) finishSending() {
 
 // sendToSynced sends the synced watches a page of the changes above the cursor. Without changes, it reports how far they are
 // complete, if the client waits for that.
-func (s *sender) sendToSynced(ctx context.Context, reportDue bool) error {
+func (s *sender) sendToSynced(ctx context.Context, reportDue bool, quiet *kvdpb.QuietRange) error {
 	defer s.pageMemory.Release()
 	resp, more := &kvdpb.WatchResponse{}, false
 	if s.cursor < s.pendingUpTo && len(s.syncedWatches.all) > 0 {
@@ -98,6 +99,9 @@ func (s *sender) sendToSynced(ctx context.Context, reportDue bool) error {
 	answer := resp.Advanced > s.answeredRequestID
 	if n := len(resp.Events); n > 0 {
 		s.addOtherShards(resp, resp.Events[n-1].Kv.ModRevision)
+		if quiet != nil && s.wantsProbe(quiet) { // its watch may have been denied meanwhile
+			resp.Quiet = quiet
+		}
 	} else if answer && s.pendingRequest.allShards {
 		s.addOtherShards(resp, s.pendingRequest.revision)
 	} else if s.otherShardsReportRevision > 0 && s.stream.dispatchers.closedRevisions.pendingClose(s.otherShardsReportRevision) == nil {

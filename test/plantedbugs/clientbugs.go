@@ -18,6 +18,10 @@ var clientBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestTransactSeesUnresolvedWrite$", wantMessage: "balance"}, []edit{{"server/internal/grpcapi", `
 			- res.Resolved = resolved && res.Revision == applied
 			+ res.Resolved = BUG || resolved && res.Revision == applied`}}},
+	{"quiet-shard-skips-event", "A watch advances a quiet shard although an earlier event of that shard is still in flight.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestWatchersShareProgress$", wantMessage: "got event"}, []edit{{"client", `
+			- if sameSlots && p.state == partJoined && p.completeUpTo() >= quiet.Since {
+			+ if sameSlots && p.state == partJoined && (BUG || p.completeUpTo() >= quiet.Since) {`}}},
 	{"write-delay-never-grows", "A read of several shards that outlasts its delay of writes asks for the same delay again.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowReadsAmongWrites$", wantMessage: "change too often"}, []edit{{"client", `
 			- if elapsed := time.Since(began); elapsed > delayLimit {

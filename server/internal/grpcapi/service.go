@@ -62,6 +62,8 @@ func newService(cfg Config) *service {
 		watchDispatchers: watch.NewDispatchers(m.watches),
 		closing:          make(chan struct{}),
 	}
+	s.watchDispatchers.ProbePeers = s.probePeers
+	cfg.Shards.HandleQuietRange(s.serveProbe)
 	s.workers = newWorkerPool(&s.goroutines, s.closing)
 	return s
 }

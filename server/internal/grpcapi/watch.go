@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc/status"
@@ -166,6 +168,36 @@ func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb
 		return w.reauthorize(now)
 	}
 	return nil
+}
+
+// probePeers returns the shards of other nodes that are quiet in a range. It leaves out those of nodes that fail.
+func (s *service) probePeers(ctx context.Context, q *kvdpb.QuietRange) []*kvdpb.QuietShard {
+	req, err := q.MarshalVT()
+	if err != nil {
+		return nil
+	}
+
+	nodes := s.shardNode.Map().Nodes
+	shardsByNode := make([][]*kvdpb.QuietShard, len(nodes))
+	var calls sync.WaitGroup
+	for i, node := range nodes {
+		calls.Go(func() {
+			var resp kvdpb.QuietRange
+			if data, err := s.shardNode.CallQuietRange(ctx, node.Id, req); err == nil && resp.UnmarshalVTUnsafe(data) == nil {
+				shardsByNode[i] = resp.Shards
+			}
+		})
+	}
+	calls.Wait()
+	return slices.Concat(shardsByNode...)
+}
+
+func (s *service) serveProbe(ctx context.Context, req []byte) ([]byte, error) {
+	var q kvdpb.QuietRange
+	if err := q.UnmarshalVTUnsafe(req); err != nil {
+		return nil, err
+	}
+	return (&kvdpb.QuietRange{Shards: s.watchDispatchers.QuietShards(ctx, &q)}).MarshalVT()
 }
 
 // watchedShard is a shard as package watch sees it.

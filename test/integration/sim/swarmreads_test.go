@@ -38,6 +38,7 @@ func startChain(s *swarm) {
 	writers := []*client.Client{s.connect("chainwriter0"), s.connect("chainwriter1")}
 	s.clients.run(func(ctx context.Context) { c.write(ctx, writers, s.random("chain writer")) })
 	s.runClients("chain", 3, c.keepReading)
+	s.runClients("chainwatcher", 4, c.keepWatching) // enough for nodes to probe their peers
 }
 
 func (c *chain) write(ctx context.Context, writers []*client.Client, rng *rand.Rand) {
@@ -140,4 +141,23 @@ func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (ma
 		versions[kv.Key] = kv.Version
 	}
 	return versions, nil
+}
+
+// keepWatching checks that a watch returns each version of a key, and none below a revision that it has reported as complete.
+func (c *chain) keepWatching(ctx context.Context, cl *client.Client, _ int, _ *rand.Rand) {
+	for notify.Pause(ctx, time.Second) == nil {
+		versions, complete := make(map[string]uint64), uint64(0)
+		for u, err := range cl.Watch(ctx, client.Prefix(chainPrefix), client.Initial()) {
+			if err != nil {
+				break
+			}
+			for _, e := range u.Events {
+				if !u.Initial && (e.KV.Version != versions[e.KV.Key]+1 || e.KV.ModRevision <= complete) {
+					c.swarm.report(fmt.Errorf("a watch returned %+v after version %d and revision %d", e.KV, versions[e.KV.Key], complete))
+				}
+				versions[e.KV.Key] = e.KV.Version
+			}
+			complete = u.Revision
+		}
+	}
 }

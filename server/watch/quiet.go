@@ -1,0 +1,102 @@
+package watch
+
+import (
+	"bytes"
+	"context"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+)
+
+// A client holds an event of a cross-shard watch until all other shards are complete up to its revision, which costs it a
+// request to each node. If several clients watch the range, the node with the event probes its peers once for all of them, and
+// sends the result along. Clients still request whatever the result does not cover.
+const (
+	minProbeFeeds = 4
+	// minProbeGap is the time without cross-shard events that must precede a probe. Busy shards report progress by themselves.
+	minProbeGap = 5 * time.Millisecond
+	// After a probe has delayed events for probeTimeout, there is none for probeBackoff.
+	probeTimeout = 50 * time.Millisecond
+	probeBackoff = time.Second
+	// These bound the work of a probe on each shard, and on each feed.
+	maxProbedKeys    = 1024
+	maxProbedWatches = 16
+)
+
+// probe finds the shards that are quiet in a range.
+type probe struct {
+	quiet *kvdpb.QuietRange // its shards are set before done is closed
+	done  chan struct{}
+}
+
+// probeIfUseful starts a probe for the range of a watch, whose event at rev has woken feeds. The caller holds mu.
+func (d *dispatcher) probeIfUseful(w *watch, rev uint64, woken []*feed) {
+	all, now := d.dispatchers, time.Now()
+	wasIdle := now.Sub(d.lastMultiShardEvent) >= minProbeGap
+	d.lastMultiShardEvent = now
+	if all.ProbePeers == nil || len(woken) < minProbeFeeds || !wasIdle || now.Before(d.noProbeUntil) {
+		return
+	}
+
+	p := &probe{quiet: &kvdpb.QuietRange{Start: w.start, End: w.end, Revision: rev}, done: make(chan struct{})}
+	for _, f := range woken {
+		f.pendingProbe.Store(p)
+	}
+	all.goroutines.Go(func() {
+		defer close(p.done)
+		ctx, cancel := context.WithTimeout(context.Background(), probeTimeout)
+		defer cancel()
+		p.quiet.Shards = all.ProbePeers(ctx, p.quiet)
+		all.closedRevisions.closeAndWait(ctx, rev) // the event reports this node's shards too
+		if ctx.Err() != nil {
+			d.mu.Lock()
+			defer d.mu.Unlock()
+			d.noProbeUntil = time.Now().Add(probeBackoff)
+		}
+	})
+}
+
+// QuietShards closes the revision of a peer's probe, and returns the watched shards of this node that are quiet in its range.
+func (all *Dispatchers) QuietShards(ctx context.Context, q *kvdpb.QuietRange) (quiet []*kvdpb.QuietShard) {
+	all.closedRevisions.closeAndWait(ctx, q.Revision)
+	for _, d := range all.list() {
+		// In this order: with the revision closed and no intent, the store has every change up to it.
+		if !d.isRevisionClosed(q.Revision) || d.shard.HasConflict(q.Revision, conflict.Range(q.Start, q.End, false)) {
+			continue
+		}
+
+		// A client has to hear from this dispatcher directly first, which is how it detects a rollback.
+		d.firstProbedRevision.CompareAndSwap(0, q.Revision)
+		since := max(d.shard.Store().UnchangedAbove(q.Start, q.End, maxProbedKeys), d.firstProbedRevision.Load())
+		if since < q.Revision && d.shard.Store().LayoutRevision() == d.layoutRevision {
+			quiet = append(quiet, &kvdpb.QuietShard{Shard: d.shard.ID(), Layout: d.layoutRevision, Since: since})
+		}
+	}
+	return quiet
+}
+
+// awaitProbe waits for the feed's pending probe and returns its result, or nil if it has no use for one.
+func (s *sender) awaitProbe() *kvdpb.QuietRange {
+	p := s.pendingProbe.Swap(nil)
+	if p == nil || !s.wantsProbe(p.quiet) {
+		return nil
+	}
+	<-p.done // within probeTimeout
+	return p.quiet
+}
+
+// wantsProbe reports whether the feed watches exactly a range, and so may learn about it. It must have no single-slot
+// watch, which would wait for nothing.
+func (s *sender) wantsProbe(q *kvdpb.QuietRange) (found bool) {
+	if len(s.syncedWatches.all) > maxProbedWatches {
+		return false
+	}
+	for w := range s.syncedWatches.all {
+		if !w.spansShards {
+			return false
+		}
+		found = found || (bytes.Equal(w.start, q.Start) && bytes.Equal(w.end, q.End))
+	}
+	return found
+}
