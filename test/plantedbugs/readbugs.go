@@ -4,8 +4,8 @@ package main
 var readBugs = []bug{
 	{"moved-keys-twice", "A range at a revision does not list its slots, so a lagging follower returns moved keys too.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPastRangeOnLaggingFollower$"}, []edit{{"client", `
-			- slotsHaveMoved := req.Header.Layouts != 0
-			+ slotsHaveMoved := req.Header.Layouts != 0 && (!BUG || req.Stale || f.preferReplica)`}}},
+			- slotsHaveMoved := h.Layouts != 0
+			+ slotsHaveMoved := h.Layouts != 0 && (!BUG || f.allowsStale() || f.preferReplica)`}}},
 	{"stale-pages-lose-keys", "Later pages of a stale range read moved slots at the revision of their destination.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStalePagesKeepMovedKeys$"}, []edit{{"client", `
 			+ if rev := s.revisions[g.shard.ID]; BUG && rev != 0 { return rev }

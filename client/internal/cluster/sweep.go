@@ -117,13 +117,12 @@ func (s *nodeSweep) hasFailed(t *attemptTiming, dead bool, otherLeader uint32) b
 
 // callHasFailed is hasFailed for a call. A read that any replica can answer does not wait for a slow node.
 func (s *nodeSweep) callHasFailed(cl *call, dead bool, otherLeader uint32) bool {
+	anyReplica := cl.allowStale || cl.preferReplica
 	if s.tick-cl.beganTick >= slowTicks {
 		for _, read := range cl.reads { // they may be for other shards than the queue's
-			read.Shard.askReplicasFirst()
 			otherLeader = max(otherLeader, read.Shard.otherLeaderTick(s.node))
 		}
 	}
-	anyReplica := cl.allowStale || cl.preferReplica
 	if anyReplica {
 		otherLeader = 0
 	}
