@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
@@ -21,6 +22,10 @@ var _ kvdpb.AccessServer = (*accessService)(nil)
 // the cluster, and does not advance the node's clock.
 func (s *accessService) WhoAmI(ctx context.Context, req *kvdpb.WhoAmIRequest) (*kvdpb.WhoAmIResponse, error) {
 	resp, nodeInfo, err := s.auth.WhoAmI(ctx)
+	if err != nil && !s.shardNode.IsMember() {
+		// A node that is still joining knows no users, so the client has to try another one.
+		err = shard.ErrOldAccess
+	}
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
