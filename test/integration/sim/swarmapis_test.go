@@ -1,0 +1,87 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/workload/apis"
+)
+
+var _ = registerFeatures(
+	apiFeature("http", "http-keys", "http-locks"),
+	apiFeature("etcd-leases", "etcd-keys", "etcd-locks"),
+	apiFeature("consul", "consul-keys", "consul-locks"),
+	apiFeature("consul-catalog", "consul-catalog", "consul-health"),
+	apiFeature("zookeeper", "zookeeper-keys", "zookeeper-locks", "zookeeper-modes"),
+	apiFeature("cache", "cache"),
+	apiFeature("recipes", "shared-locks", "once", "election"),
+	apiFeature("barriers", "barrier", "double-barrier"),
+	apiFeature("priority-queues", "priority-queue"),
+)
+
+var apiPorts = map[apis.API]string{apis.HTTP: HTTPPort, apis.Etcd: EtcdPort, apis.Consul: ConsulPort, apis.ZooKeeper: ZooKeeperPort}
+
+// apiFeature returns a feature that runs workloads of one API.
+func apiFeature(name string, kindNames ...string) feature {
+	indexOf := func(kindName string) int {
+		return slices.IndexFunc(apis.Kinds, func(kind apis.Kind) bool { return kind.Name == kindName })
+	}
+	first := indexOf(kindNames[0])
+	api := apis.Kinds[first].API
+
+	return feature{
+		name:    name,
+		percent: 20,
+		configure: func(s *swarm) {
+			s.config.Etcd = s.config.Etcd || api == apis.Etcd
+			s.config.Consul = s.config.Consul || api == apis.Consul
+			s.config.ZooKeeper = s.config.ZooKeeper || api == apis.ZooKeeper
+		},
+		start: func(s *swarm) {
+			// This address exists only in the simulated network.
+			cfg := s.apiConfig(name, api, fmt.Sprint("192.0.2.", first+1))
+			for _, kindName := range kindNames {
+				for i := range clientsPerWorkload {
+					cfg.Seed = s.random(kindName, i).Uint64()
+					s.runAPI(name, apis.Start(s.t.Context(), apis.Kinds[indexOf(kindName)], cfg))
+					cfg.LargeMessages = false
+				}
+			}
+		},
+	}
+}
+
+func (s *swarm) apiConfig(name string, api apis.API, host string) apis.Config {
+	rng := s.random(name)
+	cfg := apis.Config{Pause: oneOf(rng, time.Second, 2*time.Second)}
+	if api == apis.Native {
+		cfg.Clients = [2]*client.Client{s.connect(name + "0"), s.connect(name + "1")}
+		cfg.LargeMessages = rng.IntN(3) == 0 && !s.has("memory-pressure") && !s.has("disk-faults")
+		return cfg
+	}
+
+	for _, node := range s.cluster.Names() {
+		cfg.Addrs = append(cfg.Addrs, net.JoinHostPort(node, apiPorts[api]))
+	}
+	cfg.Dial = s.cluster.ClientHost(host).Dial
+	cfg.TLS = s.cluster.ClientTLS()
+	cfg.User = "root"
+	cfg.Token = s.cluster.Token
+	return cfg
+}
+
+// runAPI reports the activity of a workload. After the faults, it must complete its round and another within moveTimeout.
+func (s *swarm) runAPI(name string, w *apis.Workload) {
+	s.clients.run(func(ctx context.Context) {
+		for served := int64(0); sleepFor(ctx, time.Second); served = w.Served() {
+			if w.Served() > served {
+				s.active(name)
+			}
+		}
+		s.report(w.Finish(s.deadline(moveTimeout)))
+	})
+}
