@@ -27,4 +27,8 @@ var swarmBugs = []string{
 	"watch-skips-deletion",
 	"range-sees-loop-writes",
 	"gone-lease-returns",
+	"zookeeper-successor-expires",
+	"consul-created-twice",
+	"queue-backlog-fails",
+	"barrier-opens-for-one",
 }
