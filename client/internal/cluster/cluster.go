@@ -66,6 +66,8 @@ type sharedState struct {
 	unreachableSince atomic.Int64          // when all nodes became unreachable, in nanoseconds since started; 0: reachable
 	permanentErr     atomic.Pointer[error] // why the endpoints fail in a way that a retry does not fix (see isPermanent); nil if they do not
 
+	gotMap           atomic.Bool          // a node of the client's cluster has returned its map, even if too late for its refresh
+	gotNews          atomic.Bool          // a response had a new epoch or term since the last refresh
 	refreshRequested chan struct{}        // capacity 1: asks refreshLoop for a refresh
 	announcedEpoch   atomic.Uint64        // highest epoch that a node has reported since the last download ended
 	downloadBegan    atomic.Int64         // of the latest download, in nanoseconds since started; 0: it has ended

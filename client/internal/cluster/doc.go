@@ -42,7 +42,9 @@
 // or a returning node cuts it short. While a shard is unavailable, only one of the client's watches and lock waits
 // retries at a time, and the rest follow when it succeeds.
 //
-// The client waits for a slow node until the caller's deadline, without holding up other requests. After 500 ms without
-// a response it looks up the current leader, and abandons the attempt only if leadership has moved or the node sends
-// nothing at all. Stale reads move to another replica after a second.
+// The client waits for a slow node until the caller's deadline, without holding up other requests. A response is overdue
+// after 500 ms, or three times the node's recent latency. Then the client asks the shard's replicas for the current leader, and
+// abandons the attempt only if leadership has moved or the node sends nothing at all. Stale reads move to another replica
+// after a second. Probes, retries and refreshes become rarer the longer a wait lasts, so that waiting clients do not turn a
+// stall into an overload.
 package cluster

@@ -27,6 +27,8 @@ const (
 	// pollInterval is the longest time between two polls. Without them, all nodes that an idle client knows could be
 	// replaced one after another, and it would not find the new ones.
 	pollInterval = 15 * time.Second
+	// A slow node gets only one in slowNodePollRatio polls of an active client. Its responses announce new maps anyway.
+	slowNodePollRatio = 4
 	// homeNodeLifetime is the longest time for which a client keeps its home node. So idle clients spread to new and
 	// restarted nodes.
 	homeNodeLifetime = 5 * time.Minute
@@ -56,10 +58,10 @@ func (c *Cluster) idleLoop() {
 			}
 		case <-poll:
 			poll = time.After(backoff.Jitter(pollInterval))
-			if len(inUse) > 0 {
-				inUse[rand.IntN(len(inUse))].poll()
-			} else {
+			if len(inUse) == 0 {
 				home = c.pollHome(home)
+			} else if n := inUse[rand.IntN(len(inUse))]; n.recentLatency() == 0 || rand.IntN(slowNodePollRatio) == 0 {
+				n.poll()
 			}
 		case <-moveHome:
 			moveHome = time.After(backoff.Jitter(homeNodeLifetime))

@@ -184,6 +184,9 @@ func (r *Retry) attemptAt(rep *Replica, sh *Shard, rpc leaderCall) (header *kvdp
 	a := &rpcAttempt{shard: sh, link: l, attemptTiming: r.newAttemptTiming(), cancel: cancel}
 	defer rep.Node.trackRPC(a)()
 	header, err = rpc(ctx, to)
+	if err == nil {
+		rep.Node.observeResponse(a.beganTick)
+	}
 	if detail, _ := NodeErrorFromStatus(err); err != nil && detail == nil && a.failed.Load() {
 		err = status.Error(codes.DeadlineExceeded, ErrNoAnswer.Error())
 	}

@@ -22,21 +22,23 @@ import (
 // the process that has the address by now may belong to another cluster. So once the process of a link is known to
 // belong to the client's cluster, the link does not reconnect. The node opens a new link instead.
 type link struct {
-	node            *Node
-	conn            *grpc.ClientConn
-	verifySemaphore chan struct{} // semaphore for verify
+	node *Node
+	conn *grpc.ClientConn
 
 	private          atomic.Bool   // tokens may be sent; see isPrivate
 	lastReceivedTick atomic.Uint32 // tick at which bytes last arrived; 0: none have
 	readCount        atomic.Uint64 // number of reads that returned bytes; unlike ticks, it also rises while no operation runs
 	deadAfterTicks   atomic.Uint32 // number of ticks without any bytes after which the connection counts as dead
 
-	mu         sync.Mutex // guards the fields below
-	netConn    net.Conn   // the latest that was dialed; nil: none
-	dialCount  int        // number of dials
-	lastDial   time.Time  // when the latest dial began
-	verified   bool       // the process belongs to the client's cluster
-	connectErr error      // why the latest dial failed, or why the server is not a kvd node
+	probedTick uint32 // of the first probe after lastReceivedTick, or else of an earlier one; only sweepLoop accesses it
+
+	mu         sync.Mutex    // guards the fields below
+	netConn    net.Conn      // the latest that was dialed; nil: none
+	dialCount  int           // number of dials
+	lastDial   time.Time     // when the latest dial began
+	verified   bool          // the process belongs to the client's cluster
+	verifying  *verification // nil: none is in progress
+	connectErr error         // why the latest dial failed, or why the server is not a kvd node
 }
 
 // errLinkEnded is what gRPC gets when it tries to reconnect.
@@ -149,6 +151,23 @@ func (l *link) isVerified() bool {
 	return l.verified
 }
 
+// isOpening reports whether the link still has time for its first response. Nothing is known about the node's latency until then,
+// and a new connection would only queue up behind this one.
+func (l *link) isOpening() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.lastReceivedTick.Load() == 0 || (!l.verified && time.Since(l.lastDial) < l.node.firstResponseTimeout())
+}
+
+func (n *Node) firstResponseTimeout() time.Duration {
+	return maxLatencyAttempts*n.cluster.cfg.AttemptTimeout + 2*n.recentLatency()
+}
+
+// awaitsProbe reports whether nothing has arrived since the last probe.
+func (l *link) awaitsProbe() bool {
+	return l.probedTick != 0 && int32(l.probedTick-l.lastReceivedTick.Load()) > 0
+}
+
 // hasEnded reports whether the link is closed for good.
 func (l *link) hasEnded() bool { return l.isVerified() && l.conn.GetState() != connectivity.Ready }
 
@@ -174,7 +193,11 @@ func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRes
 			req.Header.Epoch = t.clusterMap.Epoch
 		}
 	}
+	began := time.Now()
 	resp, err := l.sendGetMap(ctx, req, query)
+	if err == nil && query != newestMap {
+		l.node.observeMapLatency(time.Since(began))
+	}
 	switch {
 	case status.Code(err) == codes.Unimplemented: // another gRPC service, such as the etcd port: all releases have GetMap
 		l.setConnectErr(errNotClientPort)
@@ -216,24 +239,61 @@ func (l *link) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRespons
 	return resp, nil
 }
 
+// verification is the first request on a link. All callers share it, and it outlasts their attempts.
+type verification struct {
+	done chan struct{}
+	err  error // set before done is closed
+}
+
 // verify returns once the process is known to belong to the client's cluster. It asks for the cluster map, unless
 // that has happened before.
 func (l *link) verify(ctx context.Context) error {
-	if l.isVerified() {
-		return nil
-	}
-	select {
-	case l.verifySemaphore <- struct{}{}:
-		defer func() { <-l.verifySemaphore }()
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 	for !l.isVerified() {
-		if _, err := l.getMap(ctx, onlyLeaders); err != nil {
-			return err
+		l.mu.Lock()
+		first := l.verifying == nil
+		if first {
+			l.verifying = &verification{done: make(chan struct{})}
+		}
+		v := l.verifying
+		l.mu.Unlock()
+
+		if first && !l.node.Go(func() { l.runVerification(v) }) {
+			v.err = errLinkEnded
+			close(v.done)
+		}
+		select {
+		case <-v.done:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		if v.err != nil {
+			return v.err
 		}
 	}
 	return nil
+}
+
+func (l *link) runVerification(v *verification) {
+	v.err = l.probeMap(onlyLeaders, l.node.firstResponseTimeout())
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.verifying = nil
+	close(v.done)
+}
+
+// probeMap is getMap in the background. If the node sends nothing at all, it closes the link, and the next one gets more time.
+func (l *link) probeMap(query mapQuery, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(l.node.cluster.ctx, timeout)
+	defer cancel()
+	reads := l.readCount.Load()
+	_, err := l.getMap(ctx, query)
+	if status.Code(err) == codes.DeadlineExceeded {
+		if l.readCount.Load() == reads {
+			l.node.closeDeadLink(l)
+		}
+		l.node.observeLatency(timeout)
+	}
+	return err
 }
 
 // currentOrNewLink returns the node's link, which may still be connecting.

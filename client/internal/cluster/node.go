@@ -39,10 +39,13 @@ type Node struct {
 
 	avoidUntil  atomic.Int64 // other nodes are used until then, in nanoseconds since Cluster.started; 0: not avoided
 	fetchingMap atomic.Bool  // a GetMap is in progress
-	askFirst    atomic.Bool  // the next refresh asks this node before others (see askReplicasFirst)
 	polledAt    atomic.Int64 // when the last poll began, in nanoseconds since Cluster.started
 	downloading atomic.Bool  // the map is being downloaded from this node
 	activeRPCs  atomic.Int32 // on all links, except Batch streams
+
+	latencyEstimate atomic.Int64 // see recentLatency
+	latencyAt       atomic.Int64 // when it was updated, in nanoseconds since Cluster.started
+	busyUntil       atomic.Int64 // see isBusy; in nanoseconds since Cluster.started
 
 	clusterID        atomic.Pointer[string] // of an endpoint: the cluster that it reported during discovery; nil if unknown
 	endpointRequests atomic.Int32           // number of askEndpoint calls in progress
@@ -60,7 +63,7 @@ type Node struct {
 	formerLink        *link // the one before currentLink, whose streams may still be ending
 	rpcs              map[*rpcAttempt]struct{}
 	runningProbe      *nodeProbe           // nil if there is none
-	leaderCheckedTick uint32               // tick of the last checkLeader
+	leaderCheckedTick uint32               // tick of the last probe
 	idleFor           time.Duration        // since the last use; it advances with each idle check
 	senders           map[*Cluster]*sender // by owner; the root always has one
 }
@@ -93,7 +96,7 @@ func (n *Node) dialAddr() string { return cmp.Or(n.resolvedAddr, n.addr) }
 
 // newLink returns a link that connects when it is first used. The caller holds mu.
 func (n *Node) newLink() (*link, error) {
-	l := &link{node: n, verifySemaphore: make(chan struct{}, 1)}
+	l := &link{node: n}
 	var err error
 	l.conn, err = grpc.NewClient("passthrough:///"+url.PathEscape(n.addr), // escape the % of an IPv6 zone
 		grpc.WithTransportCredentials(l.credentials()),

@@ -65,12 +65,30 @@ func (s *routing) pollReplicas(interval time.Duration) {
 	}
 }
 
-// refreshLoop refreshes the leaders and the map on request, until the client is closed.
+// pollOtherReplica asks one replica other than the suspect for the shard's leader. The replicas take turns.
+func (s *routing) pollOtherReplica(suspect *Node) {
+	var next *Node
+	replicas := *s.replicas.Load()
+	for _, i := range rand.Perm(len(replicas)) {
+		n := replicas[i].Node
+		if n != suspect && !n.fetchingMap.Load() && !n.isBusy() && (next == nil || n.polledAt.Load() < next.polledAt.Load()) {
+			next = n
+		}
+	}
+	if next != nil {
+		next.poll()
+	}
+}
+
+// refreshLoop refreshes the leaders and the map on request, until the client is closed. It backs off while refreshes fail
+// or bring no news.
 func (c *Cluster) refreshLoop() {
+	unchanged := backoff.Policy{Min: minRefreshInterval, Max: max(3*c.cfg.AttemptTimeout, minRefreshInterval)}
 	retry := backoff.Policy{Min: minRefreshInterval, Max: c.cfg.AttemptTimeout}
 	var wait, noAnswerSince time.Duration
 	failures := 0 // number of failed refreshes in a row
 	for {
+		idleSince := time.Now()
 		select {
 		case <-c.refreshRequested:
 		case <-c.ctx.Done():
@@ -79,15 +97,23 @@ func (c *Cluster) refreshLoop() {
 		began := time.Since(c.started)
 		if failures == 0 {
 			noAnswerSince = began
+			c.gotMap.Store(false)
 		}
+		if time.Since(idleSince) > unchanged.Max {
+			wait = 0
+		}
+
 		// A busy cluster may need longer to answer, for example when all its clients start at once.
 		timeout := c.cfg.AttemptTimeout << min(failures, maxTimeoutDoublings)
 		c.gotReply.Store(false)
-		if c.refreshOnce(timeout) || c.checkReplaced(noAnswerSince) {
+		if (failures > 0 && c.gotMap.Load()) || c.refreshOnce(timeout) || c.checkReplaced(noAnswerSince) {
+			if c.gotNews.Swap(false) {
+				wait = 0
+			}
 			failures = 0
 			c.mapNodesDown.Store(false)
 			c.unreachableSince.Store(0)
-			wait = minRefreshInterval
+			wait = unchanged.Next(wait)
 		} else {
 			failures++
 			c.mapNodesDown.Store(true)
@@ -110,18 +136,15 @@ func (c *Cluster) refreshOnce(within time.Duration) bool {
 	}
 	nodes := c.nodesToAsk()
 	rand.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
-	first := 0
-	for i, n := range nodes {
-		if n.askFirst.Swap(false) {
-			nodes[first], nodes[i] = n, nodes[first]
-			first++
-		}
-	}
 	answers := make(chan bool, refreshFanout)
-	asked := 0
+	asked, refreshed := 0, false
 	for _, n := range nodes {
 		if asked == refreshFanout {
 			break
+		}
+		if n.isBusy() {
+			refreshed = true
+			continue
 		}
 		if !n.fetchingMap.CompareAndSwap(false, true) {
 			continue // it has not answered an earlier refresh yet
@@ -132,7 +155,6 @@ func (c *Cluster) refreshOnce(within time.Duration) bool {
 			answers <- c.fetchMap(n, onlyLeaders, within)
 		})
 	}
-	refreshed := false
 	timeout := time.NewTimer(within)
 	defer timeout.Stop()
 	for range asked {
@@ -151,26 +173,35 @@ func (c *Cluster) refreshOnce(within time.Duration) bool {
 	return refreshed
 }
 
-// nodesToAsk returns the nodes of the map. If none of them answered the last refresh, it adds the configured endpoints.
+// nodesToAsk returns the nodes of the map. If none of them answered the last refresh, it adds the endpoints at other addresses.
 func (c *Cluster) nodesToAsk() []*Node {
-	if c.mapNodesDown.Load() {
-		return c.AllNodes()
-	}
 	t := c.table.Load()
 	out := make([]*Node, 0, len(t.Nodes))
 	for _, n := range t.Nodes {
 		out = append(out, n)
 	}
+	if !c.mapNodesDown.Load() {
+		return out
+	}
+
+	for _, endpoint := range c.endpointNodes() {
+		if !slices.ContainsFunc(out, func(n *Node) bool { return n.dialAddr() == endpoint.dialAddr() }) {
+			out = append(out, endpoint)
+		}
+	}
 	return out
 }
 
-// fetchMap asks one node for the map, and reports whether it returned one of the client's cluster.
+// fetchMap asks one node for the map, and reports whether it returned one of the client's cluster. The timeout is
+// for connecting. The request gets longer, because on a busy node the next one would only queue up behind it.
 func (c *Cluster) fetchMap(n *Node, query mapQuery, within time.Duration) bool {
 	ctx, cancel := context.WithTimeout(c.ctx, within)
 	defer cancel()
 	return c.attemptGetMap(ctx, n, func(l *link) error {
-		_, err := l.getMap(ctx, query)
-		return err
+		if query == onlyLeaders && !l.isVerified() {
+			return l.verify(c.ctx)
+		}
+		return l.probeMap(query, c.MaxAttemptTimeout()+3*n.recentLatency())
 	})
 }
 
@@ -221,6 +252,7 @@ func (c *Cluster) applyMap(addr string, resp *kvdpb.GetMapResponse) error {
 		return fmt.Errorf("%w: node %s belongs to cluster %s, not %s", ErrOtherCluster, resp.Node, m.ClusterId, t.clusterMap.ClusterId)
 	}
 	clear(c.foreignMaps)
+	c.gotMap.Store(t != nil)
 	c.observeMapAge(t, resp)
 	return c.updateTable(t, addr, resp)
 }
@@ -248,13 +280,14 @@ func (c *Cluster) updateTable(t *RoutingTable, addr string, resp *kvdpb.GetMapRe
 		if first {
 			close(c.firstMapReceived)
 		}
+		c.gotNews.Store(true)
 		c.mapChanged.Notify()
 	}
 	tick := c.tick.Load()
 	for _, l := range resp.Leaders {
 		sh, n := t.shards[l.Shard], t.Nodes[l.Node]
-		if sh != nil && n != nil {
-			sh.recordLeader(n, l.Term, tick)
+		if sh != nil && n != nil && sh.recordLeader(n, l.Term, tick) {
+			c.gotNews.Store(true)
 		}
 	}
 	return nil

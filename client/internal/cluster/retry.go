@@ -43,6 +43,9 @@ type Retry struct {
 	attempts           int
 	unansweredAttempts int // number of attempts without an answer
 	redirectsInRow     int
+	redirectedTo       *Node         // by the latest redirect
+	justPaused         bool          // before the latest attempt
+	outageTime         time.Duration // total time for which the shard has been unavailable
 	backoff            time.Duration
 	slot               uint16 // only with forSlotOwner
 	forSlotOwner       bool
@@ -156,6 +159,9 @@ func (r *Retry) BackOff(sh *Shard, rep *Replica, o Outcome) error {
 	if r.isLastAttempt(o, took) {
 		return r.TimeoutError()
 	}
+	if o.isOutage() && !r.NoConnectTimeout {
+		wait = r.outagePause(o, took, wait)
+	}
 	if wait > 0 && r.NoConnectTimeout && r.awaitTurn(sh, o) {
 		wait = 0
 	}
@@ -176,6 +182,19 @@ func (r *Retry) BackOff(sh *Shard, rep *Replica, o Outcome) error {
 		return nil
 	}
 	return r.cluster.failFast(r.began)
+}
+
+// outagePause returns the pause after an attempt that found the shard unavailable. It extends the planned one in a long outage.
+func (r *Retry) outagePause(o Outcome, took, planned time.Duration) (pause time.Duration) {
+	// An attempt that reached no node has caused no load, so the last pause also counts for the next replica.
+	costless := r.justPaused && errors.Is(o.Err, ErrNotSent)
+	if planned > 0 && !costless {
+		pause = max(planned, backoff.Jitter(min(r.outageTime/waitDivisor, r.cluster.cfg.AttemptTimeout)))
+	}
+
+	r.outageTime += took + pause
+	r.justPaused = pause > 0
+	return pause
 }
 
 // isLastAttempt reports whether there is too little time left for another attempt, after one with outcome o took so long.
@@ -212,7 +231,9 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 		r.redirectsInRow++
 		if n := c.LeaderFromError(o.NodeErr); n != nil && n != rep.Node {
 			sh.setLeader(n)
-			if r.redirectsInRow == 1 {
+			leaderChanged := r.justPaused && n != r.redirectedTo
+			r.redirectedTo = n
+			if r.redirectsInRow == 1 || leaderChanged {
 				return 0
 			}
 		} else {

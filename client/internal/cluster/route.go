@@ -166,19 +166,21 @@ func (s *routing) pickInTurn(turn uint32) *Replica {
 // forgetLeader records that rep has not answered as the leader.
 func (s *routing) forgetLeader(rep *Replica) {
 	if l := s.leader.Load(); l == nil || l.Node == rep.Node {
-		s.nextLeaderIndex.Add(1)
+		if next := s.pickInTurn(s.nextLeaderIndex.Add(1)); next != nil && next.Node == rep.Node {
+			s.nextLeaderIndex.Add(1)
+		}
 		if l != nil {
 			s.leader.CompareAndSwap(l, nil)
 		}
 	}
 }
 
-// recordLeader records the leader and its term that a node has reported at the given tick.
-func (s *Shard) recordLeader(n *Node, term uint64, tick uint32) {
+// recordLeader records the leader and its term that a node has reported at the given tick, and reports whether the term is new.
+func (s *Shard) recordLeader(n *Node, term uint64, tick uint32) bool {
 	s.mu.Lock()
 	if term < s.term {
 		s.mu.Unlock()
-		return
+		return false
 	}
 	newer := term > s.term
 	s.term = term
@@ -188,6 +190,7 @@ func (s *Shard) recordLeader(n *Node, term uint64, tick uint32) {
 	if newer || s.leader.Load() == nil {
 		s.setLeader(n) // not under mu: setLeader may lock a node's mutex, which is locked before mu elsewhere
 	}
+	return newer
 }
 
 // otherLeaderTick returns the last tick at which a node has reported that another node than n leads the shard, or 0 if
@@ -198,14 +201,6 @@ func (s *routing) otherLeaderTick(n *Node) uint32 {
 		return 0
 	}
 	return tick
-}
-
-// askReplicasFirst makes the next refresh begin with the nodes that have a replica of the shard, because the others cannot
-// report its leader.
-func (s *routing) askReplicasFirst() {
-	for _, r := range *s.replicas.Load() {
-		r.Node.askFirst.Store(true)
-	}
 }
 
 // setLeader makes n the leader for the next calls, because another node has reported it.

@@ -259,6 +259,9 @@ func (s *sender) receiveLoop(st *stream) {
 			}
 		}
 		if m := s.removeInFlight(resp.Id); m != nil {
+			if !m.req.Wait {
+				s.observeResponse(m.sentTick)
+			}
 			s.cluster.deliver(m, &resp)
 		}
 	}

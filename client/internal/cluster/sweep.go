@@ -1,13 +1,18 @@
 package cluster
 
-import "time"
+import (
+	"slices"
+	"time"
+)
 
 const (
 	// ticksPerAttempt is the number of ticks in Config.AttemptTimeout.
 	ticksPerAttempt = 10
-	// slowTicks is the age at which an unanswered attempt counts as slow. Then the client checks that the node is
-	// alive and still leads, and sends further messages without waiting for this one.
+	// slowTicks is the age at which an unanswered attempt counts as slow. Then the client sends further messages
+	// without waiting for this one. Unless the node is known to be slow, it also probes whether it is alive and still leads.
 	slowTicks = ticksPerAttempt / 2
+	// A lease renewal with less time than urgentRenewalTimeout looks for a new leader without backoff, or the lease could expire.
+	urgentRenewalTimeout = 5 * time.Second
 	// maxInFlightPerNode: if a node has this many unanswered messages, slow ones delay others again. A node processes more
 	// than that at a time from one stream. If it reached its own limit, it would stop reading, and miss the checks of
 	// the client.
@@ -63,16 +68,16 @@ func (c *Cluster) sweepLoop() {
 // sweep ends the attempts at this node that have failed. An attempt that only takes long has not failed: another one
 // would take as long, and would put a write into the log twice.
 func (n *Node) sweep(tick uint32) {
-	s := nodeSweep{node: n, tick: tick, now: time.Now()}
+	s := nodeSweep{node: n, tick: tick, now: time.Now(), overdueTicks: n.overdueTicks()}
 	n.mu.Lock()
 	s.checkRPCs()
 	for _, sender := range n.senders {
 		s.checkMessages(sender)
 		s.checkQueues(sender)
 	}
-	check := s.hasSlowAttempt && tick-n.leaderCheckedTick >= slowTicks
-	if check {
-		n.leaderCheckedTick = tick
+	check := s.probeDue && s.wasOvertaken
+	if s.probeDue {
+		s.beginProbe()
 	}
 	for _, sender := range n.senders {
 		sender.needsReconcile = sender.needsReconcile || (check && len(sender.inFlight) > 0)
@@ -81,8 +86,14 @@ func (n *Node) sweep(tick uint32) {
 		}
 	}
 	n.mu.Unlock()
-	if check {
-		n.checkLeader()
+	if s.probeDue {
+		n.poll()
+		for _, attempt := range s.overdue {
+			attempt.shard.pollOtherReplica(n)
+		}
+	}
+	for _, sh := range s.urgent {
+		sh.pollReplicas(n.cluster.notableLatency())
 	}
 	if s.unresponsive {
 		n.markUnresponsive()
@@ -97,11 +108,51 @@ type nodeSweep struct {
 	tick uint32
 	now  time.Time
 
-	hasSlowAttempt bool // there is an attempt older than slowTicks
-	hasDeadConn    bool // nothing has arrived on the connection of a slow attempt for too long
-	unresponsive   bool // an attempt has failed because its connection is dead
+	overdueTicks uint32
+	overdue      []overdueAttempt // without duplicates
+	urgent       []*Shard         // with a slow lease renewal that has little time
+
+	wasOvertaken bool // the node has responded to a probe, so an overdue request may be lost rather than queued
+	probeDue     bool
+	hasDeadConn  bool // nothing has arrived on the connection of a slow attempt for too long
+	unresponsive bool // an attempt has failed because its connection is dead
 
 	failedUnsent, failedSent *call // linked lists of calls whose attempts have failed
+}
+
+type overdueAttempt struct {
+	shard *Shard
+	link  *link
+}
+
+// checkSlowAttempt schedules probes for an attempt that is overdue, and reports whether its connection is dead. Probes back off,
+// so silence counts only after one.
+func (s *nodeSweep) checkSlowAttempt(sh *Shard, l *link, sentTick uint32) (dead bool) {
+	age := s.tick - sentTick
+	if age < s.overdueTicks {
+		return false
+	}
+
+	if attempt := (overdueAttempt{sh, l}); !slices.Contains(s.overdue, attempt) {
+		s.overdue = append(s.overdue, attempt)
+	}
+	interval := max(s.overdueTicks, min(age/waitDivisor, ticksPerAttempt<<maxTimeoutDoublings))
+	s.probeDue = s.probeDue || s.tick-s.node.leaderCheckedTick >= interval
+	s.wasOvertaken = s.wasOvertaken || (!l.awaitsProbe() && int32(l.probedTick-sentTick) > 0)
+
+	dead = l.awaitsProbe() && s.tick-l.probedTick > s.overdueTicks && l.isDead(s.tick, sentTick)
+	s.hasDeadConn = s.hasDeadConn || dead
+	return dead
+}
+
+// beginProbe records a probe of the links with overdue attempts.
+func (s *nodeSweep) beginProbe() {
+	s.node.leaderCheckedTick = s.tick
+	for _, attempt := range s.overdue {
+		if !attempt.link.awaitsProbe() {
+			attempt.link.probedTick = s.tick
+		}
+	}
 }
 
 // hasFailed reports whether an attempt has failed: its connection is dead, another node became the leader after it
@@ -115,8 +166,8 @@ func (s *nodeSweep) hasFailed(t *attemptTiming, dead bool, otherLeader uint32) b
 	return (otherLeader != 0 && int32(otherLeader-t.beganTick) > 0) || !s.now.Before(t.deadline)
 }
 
-// callHasFailed is hasFailed for a call. A read that any replica can answer does not wait for a slow node.
-func (s *nodeSweep) callHasFailed(cl *call, dead bool, otherLeader uint32) bool {
+// callHasFailed is hasFailed for a call. A read that any replica can answer does not wait for a slow node, unless all are slow.
+func (s *nodeSweep) callHasFailed(cl *call, sh *Shard, dead bool, otherLeader uint32) bool {
 	anyReplica := cl.allowStale || cl.preferReplica
 	if s.tick-cl.beganTick >= slowTicks {
 		for _, read := range cl.reads { // they may be for other shards than the queue's
@@ -126,7 +177,8 @@ func (s *nodeSweep) callHasFailed(cl *call, dead bool, otherLeader uint32) bool 
 	if anyReplica {
 		otherLeader = 0
 	}
-	return s.hasFailed(&cl.attemptTiming, dead, otherLeader) || (anyReplica && int32(s.tick-cl.expireTick) >= 0) || cl.state.Load() == callAbandoned
+	tryOther := anyReplica && int32(s.tick-cl.expireTick) >= 0 && sh.hasReplicaFasterThan(s.tick-cl.beganTick)
+	return s.hasFailed(&cl.attemptTiming, dead, otherLeader) || tryOther || cl.state.Load() == callAbandoned
 }
 
 // checkMessages ends the failed attempts in the messages in flight.
@@ -135,13 +187,14 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 	for id, m := range sender.inFlight {
 		slow, dead, otherLeader := s.tick-m.sentTick >= slowTicks, false, uint32(0)
 		if slow {
-			dead = m.stream.link.isDead(s.tick, m.sentTick)
+			dead = s.checkSlowAttempt(m.queue.shard, m.stream.link, m.sentTick)
 			otherLeader = m.queue.shard.otherLeaderTick(s.node)
-			m.queue.shard.askReplicasFirst()
-			s.hasSlowAttempt, s.hasDeadConn = true, s.hasDeadConn || dead
+			if len(m.keepAlives) > 0 && time.Duration(m.req.TimeoutMs)*time.Millisecond < urgentRenewalTimeout {
+				s.urgent = append(s.urgent, m.queue.shard)
+			}
 		}
 		for i, cl := range m.calls {
-			if cl != nil && s.callHasFailed(cl, dead, otherLeader) {
+			if cl != nil && s.callHasFailed(cl, m.queue.shard, dead, otherLeader) {
 				m.calls[i] = nil
 				m.liveCalls--
 				cl.next, s.failedSent = s.failedSent, cl
@@ -154,8 +207,9 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 			if dead {
 				m.stream.cancel() // markUnresponsive closes only the current link, and this may be the former one
 			}
+			queued := slow && int32(m.stream.link.lastReceivedTick.Load()-m.sentTick) <= 0 // a cancellation would arrive too late
+			sender.needsReconcile = sender.needsReconcile || !queued
 			m.free()
-			sender.needsReconcile = true
 		case slow && m.inWindow && room > 0:
 			room--
 			sender.leaveWindow(m)
@@ -169,9 +223,7 @@ func (s *nodeSweep) checkRPCs() {
 		if s.tick-a.beganTick < slowTicks {
 			continue
 		}
-		dead := a.link.isDead(s.tick, a.beganTick)
-		a.shard.askReplicasFirst()
-		s.hasSlowAttempt, s.hasDeadConn = true, s.hasDeadConn || dead
+		dead := s.checkSlowAttempt(a.shard, a.link, a.beganTick)
 		if s.hasFailed(&a.attemptTiming, dead, a.shard.otherLeaderTick(s.node)) {
 			a.failed.Store(true)
 			a.cancel()
@@ -188,20 +240,12 @@ func (s *nodeSweep) checkQueues(sender *sender) {
 			continue
 		}
 		otherLeader := q.shard.otherLeaderTick(s.node)
-		s.failedUnsent = q.removeFailed(s.failedUnsent, func(cl *call) bool { return s.callHasFailed(cl, dead, otherLeader) })
+		s.failedUnsent = q.removeFailed(s.failedUnsent, func(cl *call) bool { return s.callHasFailed(cl, q.shard, dead, otherLeader) })
 	}
 }
 
-// checkLeader requests a refresh, in which nodes report who leads, and also asks this node for the map, to see that
-// it is alive. It does not wait for answers.
-func (n *Node) checkLeader() {
-	n.cluster.requestRefresh()
-	n.poll()
-}
-
 // markUnresponsive makes the next attempts use other nodes. It also closes the node's connection if that is dead,
-// because the node may be alive. A connection that has not received anything is still opening, and may take longer
-// than an attempt.
+// because the node may be alive.
 func (n *Node) markUnresponsive() {
 	n.avoid()
 	n.mu.Lock()
@@ -217,7 +261,7 @@ func (n *Node) closeDeadLink(l *link) {
 	n.mu.Lock()
 	current := n.currentLink == l
 	n.mu.Unlock()
-	if current && l.lastReceivedTick.Load() != 0 {
+	if current && !l.isOpening() {
 		n.cluster.cfg.Logger.Warn("node is not responding; closing its connection", "node", n.id, "addr", n.addr)
 		n.resetConnection()
 	}

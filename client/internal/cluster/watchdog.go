@@ -32,7 +32,7 @@ func (c *Cluster) WatchNode(ctx context.Context, n *Node, cancel context.CancelC
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.armed = true
-	w.timer = time.AfterFunc(c.cfg.AttemptTimeout, w.onTimeout)
+	w.timer = time.AfterFunc(n.probeTimeout(), w.onTimeout)
 	return w
 }
 
@@ -41,7 +41,7 @@ func (w *Watchdog) Arm() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.armed = true
-	w.timer.Reset(w.cluster.cfg.AttemptTimeout)
+	w.timer.Reset(w.node.probeTimeout())
 }
 
 // Disarm stops waiting, because the answer has arrived.
@@ -59,7 +59,7 @@ func (w *Watchdog) Stop() {
 	w.probes.Wait()
 }
 
-// onTimeout probes the node when there was no answer for Config.AttemptTimeout.
+// onTimeout probes the node when there was no answer in time.
 func (w *Watchdog) onTimeout() {
 	w.mu.Lock()
 	armed := w.armed && w.ctx.Err() == nil
@@ -77,7 +77,7 @@ func (w *Watchdog) onTimeout() {
 	switch {
 	case !w.armed: // the answer has arrived during the probe
 	case answers:
-		w.timer.Reset(w.cluster.cfg.AttemptTimeout)
+		w.timer.Reset(w.node.probeTimeout())
 	default:
 		if w.ctx.Err() == nil {
 			w.node.avoid()
@@ -128,13 +128,14 @@ func (c *Cluster) probe(ctx context.Context, n *Node) bool {
 // checkAlive reports whether the node answers a health check, or sends anything else meanwhile: on a busy connection,
 // the answer waits behind those of all other streams.
 func (c *Cluster) checkAlive(n *Node) bool {
-	ctx, cancel := context.WithTimeout(c.ctx, c.cfg.AttemptTimeout)
+	ctx, cancel := context.WithTimeout(c.ctx, n.probeTimeout())
 	defer cancel()
 	l, err := n.verifiedLink(ctx)
 	if err != nil {
 		return false
 	}
 	reads := l.readCount.Load()
+	began := time.Now()
 	_, err = healthpb.NewHealthClient(l.conn).Check(ctx, &healthpb.HealthCheckRequest{})
 	switch status.Code(err) {
 	case codes.DeadlineExceeded:
@@ -142,5 +143,6 @@ func (c *Cluster) checkAlive(n *Node) bool {
 	case codes.Unavailable, codes.Canceled:
 		return false
 	}
+	n.observeLatency(time.Since(began))
 	return true // any answer shows that the node is alive
 }
