@@ -44,7 +44,8 @@ const minAttemptTimeout = 10 * time.Millisecond
 // Config configures a Client. Only Endpoints is required.
 type Config struct {
 	// Endpoints lists the client addresses (HOST:PORT) of one or more nodes of the same cluster (see ErrMixedClusters).
-	// One reachable node is enough to discover the others. Each address of a DNS name counts as an endpoint, and the
+	// One reachable node is enough to discover the others, and relays connections to those that the client cannot reach.
+	// Each address of a DNS name counts as an endpoint, and the
 	// name is resolved again while no node responds. An admin socket (unix:PATH) serves only operations on users, roles
 	// and tokens.
 	Endpoints []string
@@ -83,7 +84,8 @@ type Config struct {
 	Timeout time.Duration
 
 	// AttemptTimeout is how long a node may be unresponsive before the operation is retried on another node. It grows
-	// up to fourfold while attempts time out. If a node is alive but slow, the operation waits until its deadline. The
+	// up to fourfold while attempts time out, and with the latency of an overloaded node.
+	// If a node is alive but slow, the operation waits until its deadline. The
 	// default is DefaultAttemptTimeout.
 	AttemptTimeout time.Duration
 

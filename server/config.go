@@ -111,6 +111,8 @@ type Config struct {
 	ReadinessCheck func() error
 	// HTTPKeys allows remote hosts to access keys at /v1/ even while authentication is disabled.
 	HTTPKeys bool
+	// NoRelay stops the node from relaying client connections to other nodes, and from accepting relayed ones.
+	NoRelay bool
 
 	// LogStore selects the Raft log store: "node" for one log shared by all shards, or "boltdb" for one file per shard. It
 	// defaults to the store found in the data directory, or to "node" for a new directory.

@@ -65,7 +65,7 @@ func (n *Node) dialClientPort(ctx context.Context, addr string) (net.Conn, error
 		directErr = err
 	}
 
-	conn, err := n.shardNode.DialClientPort(ctx, target.Id)
+	conn, err := n.shardNode.DialClientPort(ctx, target.Id, "")
 	switch {
 	case errors.Is(err, errors.ErrUnsupported):
 		return n.cfg.Dial(ctx, addr)

@@ -66,6 +66,9 @@ type Node struct {
 	certificates   *secure.Source                  // nil: the ports have no TLS
 	plaintextConns plaintextListener               // of the client port, if there are certificates
 
+	relays                *relayListener
+	plaintextRelayedConns plaintextListener
+
 	readyAPI atomic.Pointer[grpcapi.Server] // api, once it can answer other nodes
 
 	healthServer *health.Server
@@ -201,6 +204,7 @@ func (n *Node) answerTxnPart(ctx context.Context, r *shard.Replica, req *peerpb.
 // openGRPC registers all services, and serves the client port and the administrator's socket. socket may be nil.
 func (n *Node) openGRPC(socket net.Listener) {
 	listener, credentials := n.newClientListener()
+	relayed := n.openRelayListener()
 	recorder := samples.New(n.cfg.Registry, n.shardNode.SilentPeers)
 	n.api = grpcapi.New(grpcapi.Config{
 		Name:                 n.cfg.Name,
@@ -208,6 +212,8 @@ func (n *Node) openGRPC(socket net.Listener) {
 		DataDir:              n.cfg.DataDir,
 		FS:                   n.cfg.FS,
 		SlowCall:             n.cfg.SlowCall,
+		NoRelay:              n.cfg.NoRelay,
+		DialRelayed:          n.dialRelayed,
 		Shards:               n.shardNode,
 		Budget:               n.budget,
 		Auth:                 n.auth,
@@ -222,7 +228,7 @@ func (n *Node) openGRPC(socket net.Listener) {
 		Logger:               n.log,
 	})
 	n.readyAPI.Store(n.api)
-	n.shardNode.ServeClientPort(n.dialOwnClientPort)
+	n.shardNode.ServeClientPort(n.acceptTunnel)
 	n.setHealth()
 
 	n.goroutines.Go(func() { recorder.Run(n.quit) })
@@ -230,6 +236,7 @@ func (n *Node) openGRPC(socket net.Listener) {
 		n.goroutines.Go(func() { n.serve(n.api.Admin, socket, "admin socket") })
 	}
 	n.goroutines.Go(func() { n.serve(n.api.Client, listener, "client port") })
+	n.goroutines.Go(func() { n.serve(n.api.Client, relayed, "relay listener") })
 }
 
 func (n *Node) zooKeeperConnections() (count uint32) {

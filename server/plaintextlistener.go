@@ -67,6 +67,7 @@ func (l *plaintextListener) closeAll() {
 func (n *Node) endUnauthorized(ctx context.Context, rules *access.Rules) {
 	if n.certificates != nil && !n.acceptsPlaintext() {
 		n.plaintextConns.closeAll()
+		n.plaintextRelayedConns.closeAll()
 		for _, p := range n.ports.gatewayListeners {
 			p.plaintextConns.closeAll()
 		}

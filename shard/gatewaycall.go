@@ -62,6 +62,6 @@ func (n *Node) callIfReachable(ctx context.Context, node string, method uint8, r
 func (n *Node) ServeClientPort(dial transport.DialFunc) { n.transport.HandleTunnels(dial) }
 
 // DialClientPort connects to the client port of a peer through its peer port; see Transport.DialTunnel.
-func (n *Node) DialClientPort(ctx context.Context, node string) (net.Conn, error) {
-	return n.transport.DialTunnel(ctx, node)
+func (n *Node) DialClientPort(ctx context.Context, node, from string) (net.Conn, error) {
+	return n.transport.DialTunnel(ctx, node, from)
 }

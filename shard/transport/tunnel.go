@@ -7,24 +7,31 @@ import (
 	"io"
 	"net"
 	"sync"
+	"time"
 
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
-// DialFunc opens a connection.
-type DialFunc func(context.Context) (net.Conn, error)
+const tunnelHeaderTimeout = 10 * time.Second
+
+// DialFunc opens a connection for the client at the address from, or for a member itself if that is empty.
+type DialFunc func(ctx context.Context, from string) (net.Conn, error)
 
 // HandleTunnels connects the tunnels of other members to whatever dial opens. Until then, they are closed immediately.
 func (t *Transport) HandleTunnels(dial DialFunc) { t.dialTunnelTarget.Store(&dial) }
 
 // DialTunnel returns a connection through a member's peer port; see HandleTunnels. It returns errors.ErrUnsupported
-// if the member runs an earlier release.
-func (t *Transport) DialTunnel(ctx context.Context, node string) (net.Conn, error) {
+// if the member runs an earlier release. The tunnel begins with from and a newline.
+func (t *Transport) DialTunnel(ctx context.Context, node, from string) (net.Conn, error) {
 	nc, r, _, err := t.connect(ctx, node, classTunnel)
 	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Reason == peerpb.Refusal_REFUSAL_LANE {
 		return nil, errors.ErrUnsupported
 	}
 	if err != nil {
+		return nil, err
+	}
+	if _, err := io.WriteString(nc, from+"\n"); err != nil {
+		hangUp(nc)
 		return nil, err
 	}
 	return tunnelConn{nc, r}, nil
@@ -46,13 +53,20 @@ func (c tunnelConn) Close() error {
 }
 
 // serveTunnel copies bytes in both directions, until either side closes its connection or the transport is closed.
-func (t *Transport) serveTunnel(tunnel net.Conn) {
-	defer tunnel.Close()
+func (t *Transport) serveTunnel(tunnel tunnelConn) {
+	defer hangUp(tunnel.Conn)
 	dial := t.dialTunnelTarget.Load()
 	if dial == nil {
 		return
 	}
-	target, err := (*dial)(t.ctx)
+	defer context.AfterFunc(t.ctx, func() { hangUp(tunnel.Conn) })()
+	late := time.AfterFunc(tunnelHeaderTimeout, func() { hangUp(tunnel.Conn) })
+	from, err := tunnel.reader.ReadSlice('\n')
+	if !late.Stop() || err != nil {
+		return
+	}
+
+	target, err := (*dial)(t.ctx, string(from[:len(from)-1]))
 	if err != nil {
 		return
 	}

@@ -71,6 +71,7 @@ type sharedState struct {
 	refreshRequested chan struct{}        // capacity 1: asks refreshLoop for a refresh
 	announcedEpoch   atomic.Uint64        // highest epoch that a node has reported since the last download ended
 	downloadBegan    atomic.Int64         // of the latest download, in nanoseconds since started; 0: it has ended
+	usedRelay        atomic.Bool          // some node was reached through a relay
 	homeNode         atomic.Pointer[Node] // the node that the client polls while it is idle; nil: choose one
 
 	formerRevision   atomic.Uint64 // highest known revision of the clusters that this one replaced; 0 if there were none

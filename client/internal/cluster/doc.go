@@ -33,6 +33,9 @@
 // node, regardless of its endpoints. It polls that node at least every 15 s, and picks another within 5 minutes, or as
 // soon as the node is unreachable or not ready.
 //
+// If a node's advertised address is unreachable or leads to another process, an endpoint or another node relays the
+// connection (Node.connect). The client tries the direct path again with each poll.
+//
 // To find a leader, the client queries up to five nodes. A map download omits the slot owners (16 KB) if they are
 // unchanged.
 //

@@ -58,6 +58,9 @@ func (c *Cluster) idleLoop() {
 			}
 		case <-poll:
 			poll = time.After(backoff.Jitter(pollInterval))
+			for _, n := range c.table.Load().Nodes {
+				n.Go(n.retryDirect)
+			}
 			if len(inUse) == 0 {
 				home = c.pollHome(home)
 			} else if n := inUse[rand.IntN(len(inUse))]; n.recentLatency() == 0 || rand.IntN(slowNodePollRatio) == 0 {

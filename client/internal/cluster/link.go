@@ -22,8 +22,9 @@ import (
 // the process that has the address by now may belong to another cluster. So once the process of a link is known to
 // belong to the client's cluster, the link does not reconnect. The node opens a new link instead.
 type link struct {
-	node *Node
-	conn *grpc.ClientConn
+	node       *Node
+	conn       *grpc.ClientConn
+	directOnly bool // never use a relay
 
 	private          atomic.Bool   // tokens may be sent; see isPrivate
 	lastReceivedTick atomic.Uint32 // tick at which bytes last arrived; 0: none have
@@ -37,6 +38,8 @@ type link struct {
 	dialCount  int           // number of dials
 	lastDial   time.Time     // when the latest dial began
 	verified   bool          // the process belongs to the client's cluster
+	relayed    bool          // netConn goes through another node
+	wrongNode  bool          // the process is another node of the cluster
 	verifying  *verification // nil: none is in progress
 	connectErr error         // why the latest dial failed, or why the server is not a kvd node
 }
@@ -49,6 +52,9 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 	l.mu.Lock()
 	verified := l.verified
 	l.dialCount++
+	if !verified {
+		l.netConn = nil
+	}
 	l.lastDial = time.Now()
 	l.mu.Unlock()
 	if verified {
@@ -56,10 +62,13 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 	}
 	var conn net.Conn
 	var err error
-	if path := l.node.adminSocket; path != "" {
-		conn, err = new(net.Dialer).DialContext(ctx, "unix", path)
-	} else {
-		conn, err = l.node.cluster.cfg.Dial(socket.WithTarget(ctx, l.node.id), l.node.dialAddr())
+	switch n := l.node; {
+	case n.adminSocket != "":
+		conn, err = new(net.Dialer).DialContext(ctx, "unix", n.adminSocket)
+	case l.directOnly:
+		conn, err = n.dialDirect(ctx)
+	default:
+		conn, err = n.connect(ctx)
 	}
 	l.setConnectErr(err)
 	if err != nil {
@@ -71,6 +80,7 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.netConn = conn
+	_, l.relayed = conn.(relayedConn)
 	return conn, nil
 }
 
@@ -235,7 +245,10 @@ func (l *link) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRespons
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	// If the link was dialed again meanwhile, the process that has answered may not be the one that is connected now.
-	l.verified = l.verified || l.dialCount == dials
+	if !l.verified && l.dialCount == dials {
+		l.verified = true
+		l.recordResponder(resp.Node)
+	}
 	return resp, nil
 }
 
@@ -383,6 +396,28 @@ func (n *Node) Conn(ctx context.Context) (*grpc.ClientConn, error) {
 
 // verifiedLink is Conn for callers that need the link.
 func (n *Node) verifiedLink(ctx context.Context) (*link, error) {
+	first, err := n.currentOrNewLink()
+	if err != nil {
+		return nil, err
+	}
+	if first.leadsToNode() {
+		return first, nil
+	}
+
+	l, err := n.openAndVerify(ctx)
+	if ctx.Err() == nil && status.Code(err) != codes.DeadlineExceeded && first.abandonIfMisdirected(err != nil) {
+		return n.openAndVerify(ctx)
+	}
+	return l, err
+}
+
+func (l *link) leadsToNode() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.verified && !l.wrongNode
+}
+
+func (n *Node) openAndVerify(ctx context.Context) (*link, error) {
 	l, err := n.openLink(ctx)
 	if err != nil {
 		return nil, err

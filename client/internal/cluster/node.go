@@ -48,7 +48,10 @@ type Node struct {
 	busyUntil       atomic.Int64 // see isBusy; in nanoseconds since Cluster.started
 
 	clusterID        atomic.Pointer[string] // of an endpoint: the cluster that it reported during discovery; nil if unknown
-	endpointRequests atomic.Int32           // number of askEndpoint calls in progress
+	endpointRequests atomic.Int32           // number of askEndpoint calls and relays in progress
+
+	path          nodePath
+	relayFailures atomic.Int32 // requests to relay in a row to which the node has not responded
 
 	zone       atomic.Pointer[string] // from the cluster map; nil if unknown
 	staleReads atomic.Int64           // number in progress
@@ -94,7 +97,7 @@ func (n *Node) String() string {
 // dialAddr returns the address to connect to.
 func (n *Node) dialAddr() string { return cmp.Or(n.resolvedAddr, n.addr) }
 
-// newLink returns a link that connects when it is first used. The caller holds mu.
+// newLink returns a link that connects when it is first used.
 func (n *Node) newLink() (*link, error) {
 	l := &link{node: n}
 	var err error

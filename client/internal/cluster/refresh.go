@@ -222,7 +222,9 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 	if detail != nil {
 		if o := c.NodeOutcome(detail); o.Decision == Final {
 			err = &refusedError{o.Err}
-			l.setConnectErr(err)
+			if l != nil { // nil if a relay has rejected the client
+				l.setConnectErr(err)
+			}
 		}
 	}
 	if err != nil && c.ctx.Err() == nil {

@@ -124,13 +124,16 @@ func (c *Cluster) findReplacementMap(byEndpoints bool) (addr string, resp *kvdpb
 	}
 	var nodeAddrs []string
 	for _, n := range t.Nodes {
-		nodeAddrs = append(nodeAddrs, n.addr)
+		if n.hasTrustedAddr() {
+			nodeAddrs = append(nodeAddrs, n.addr)
+		}
 	}
-	lists := [][]string{nodeAddrs}
+	lists, totals := [][]string{nodeAddrs}, []int{len(t.Nodes)}
 	if byEndpoints {
 		lists = append(lists, c.endpointAddrs())
+		totals = append(totals, len(lists[1]))
 	}
-	for _, addrs := range lists {
+	for i, addrs := range lists {
 		count, newest := make(map[string]int), make(map[string]string)
 		for _, addr := range addrs {
 			resp := c.foreignMaps[addr]
@@ -142,7 +145,7 @@ func (c *Cluster) findReplacementMap(byEndpoints bool) (addr string, resp *kvdpb
 			if count[id] == 1 || c.foreignMaps[newest[id]].Map.Epoch < resp.Map.Epoch {
 				newest[id] = addr
 			}
-			if 2*count[id] > len(addrs) {
+			if 2*count[id] > totals[i] {
 				return newest[id], c.foreignMaps[newest[id]]
 			}
 		}

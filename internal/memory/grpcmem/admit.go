@@ -102,7 +102,7 @@ func (r *receiver) reserve(m any, size int, received mem.BufferSlice) (head []by
 
 // wait reserves size bytes. Meanwhile it charges the stream's window, which the client fills.
 func (r *receiver) wait(ctx context.Context, size int) error {
-	window := r.port.windowBytes()
+	window := r.port.WindowBytes()
 	if !r.streaming {
 		window = min(window, size)
 	}
@@ -161,7 +161,7 @@ func (r *receiver) maxWait(req sheddable) (limit time.Duration, ok bool) {
 
 func (r *receiver) recordDelay(began time.Time) {
 	r.lastWaitEnd = time.Now()
-	r.delays = append(r.delays, delay{time.Since(began), r.offset + int64(r.unread+r.port.windowBytes()+clientQueueBytes)})
+	r.delays = append(r.delays, delay{time.Since(began), r.offset + int64(r.unread+r.port.WindowBytes()+clientQueueBytes)})
 }
 
 // discardShed skips the rest of a message that was shed. In small steps that needs no memory, but a round trip for each window.

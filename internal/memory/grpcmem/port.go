@@ -75,13 +75,14 @@ func (p *Port) ServerOptions() []grpc.ServerOption {
 		grpc.ForceServerCodecV2(codec{p.Codec}),
 		grpc.MaxRecvMsgSize(p.MaxRequestBytes),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
-		grpc.StaticStreamWindowSize(int32(p.windowBytes())),
+		grpc.StaticStreamWindowSize(int32(p.WindowBytes())),
 		grpc.StaticConnWindowSize(connWindowBytes),
 		grpc.ChainStreamInterceptor(p.interceptStream),
 	}
 }
 
-func (p *Port) windowBytes() int {
+// WindowBytes returns how much a client can send on a stream that the server does not read.
+func (p *Port) WindowBytes() int {
 	return min(max(p.Requests.Budget().Limit()/windowDivisor, minWindowBytes), maxWindowBytes)
 }
 

@@ -54,7 +54,7 @@ func (s *stream) endGroup(last any, size int) *response {
 	if !group.TryResize(s.unchargedBytes) && s.groupWritten != nil {
 		// The handler stops receiving, so the client may fill the stream's window.
 		window := s.port.Streams.For(user)
-		window.ForceResize(s.port.windowBytes())
+		window.ForceResize(s.port.WindowBytes())
 		select {
 		case <-s.groupWritten:
 		case <-ctx.Done():

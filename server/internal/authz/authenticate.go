@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/relaypb"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/replica"
@@ -123,10 +124,10 @@ func (a *Authenticator) NewCallContext(ctx context.Context, writes bool) (contex
 	return replica.WithCall(ctx, c), c
 }
 
-// worksWithoutMajority reports whether a method has to work in a cluster without a majority. GetMap does, because clients
-// need the map to call any other method.
+// worksWithoutMajority reports whether a method has to work in a cluster without a majority. GetMap and relays do, because
+// clients need them to call any other method.
 func worksWithoutMajority(method string) bool {
-	return strings.HasPrefix(method, recoveryServicePrefix) ||
+	return strings.HasPrefix(method, recoveryServicePrefix) || method == relaypb.Relay_Connect_FullMethodName ||
 		method == kvdpb.Cluster_NodeStatus_FullMethodName || method == kvdpb.Cluster_GetMap_FullMethodName ||
 		method == kvdpb.Cluster_GetSamples_FullMethodName || method == kvdpb.Cluster_GetTop_FullMethodName
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"hash/crc32"
+	"net"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -115,6 +116,17 @@ func (a *Authenticator) GatewayLogin(token, addr string, certificate grpctls.Inf
 
 // Caller identifies the client by the rules that this node has, even while authentication is disabled.
 func (l *Login) Caller() *Caller { return l.callerByRules(l.auth.rules.CachedRules()) }
+
+// OverTLS reports whether the client's connection has TLS.
+func (l *Login) OverTLS() bool { return l.overTLS }
+
+// CheckPlaintextHop returns an error if relaying the client's traffic to an address without TLS would expose its token.
+func (l *Login) CheckPlaintextHop(to net.Addr) error {
+	if l.token != "" && to.Network() == "tcp" && !secure.IsLoopback(to.String()) {
+		return secure.ErrTokenInClear
+	}
+	return nil
+}
 
 // AuditedCaller is like Caller, but still identifies a client whose credentials became invalid during its request. It is for
 // attribution only, so the result has no permissions in that case.

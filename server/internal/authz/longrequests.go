@@ -29,6 +29,17 @@ type longRequests struct {
 // AuthorizeWhileOpen authorizes a long request now, and again after each change of the rules until done is called. cancel is
 // called with the error once the caller may no longer have it.
 func (a *Authenticator) AuthorizeWhileOpen(ctx context.Context, authorize func(*Caller) error, cancel func(error)) (done func(), err error) {
+	return a.authorizeWhileOpen(ctx, a.Caller, authorize, cancel)
+}
+
+// RequireLocalLoginWhileOpen is AuthorizeWhileOpen for a request that needs only valid credentials, and no majority.
+func (a *Authenticator) RequireLocalLoginWhileOpen(ctx context.Context, cancel func(error)) (done func(), err error) {
+	return a.authorizeWhileOpen(ctx, a.LocalCaller, func(c *Caller) error { return c.RequireLoginUnlessObserving().Err() }, cancel)
+}
+
+func (a *Authenticator) authorizeWhileOpen(
+	ctx context.Context, identify func(context.Context) *Caller, authorize func(*Caller) error, cancel func(error),
+) (done func(), err error) {
 	r := &longRequest{login: a.Login(ctx), authorize: authorize, cancel: cancel}
 	a.authorizedRequests.mu.Lock()
 	if a.authorizedRequests.openRequests == nil {
@@ -42,7 +53,7 @@ func (a *Authenticator) AuthorizeWhileOpen(ctx context.Context, authorize func(*
 		a.authorizedRequests.mu.Unlock()
 	}
 	// Authorize the request after it was added: Reauthorize may have run for newer rules just before.
-	if err := authorize(a.Caller(context.WithValue(ctx, loginKey{}, r.login))); err != nil {
+	if err := authorize(identify(context.WithValue(ctx, loginKey{}, r.login))); err != nil {
 		done()
 		return nil, err
 	}

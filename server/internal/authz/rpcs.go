@@ -114,7 +114,7 @@ func stopsOnNewRights(method string) bool {
 
 // CallName returns the short name of a method, such as Put or Lease.Grant.
 func CallName(fullMethod string) string {
-	service, method, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/kvd.v1."), "/")
+	service, method, _ := strings.Cut(strings.TrimPrefix(strings.TrimPrefix(fullMethod, "/kvd.v1."), "/kvd.relay.v1."), "/")
 	switch service {
 	case "KV", "Cluster", "Access":
 		return method

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/proto/relaypb"
 	"github.com/kvd-io/kvd/server/internal/authz"
 )
 
@@ -40,6 +41,9 @@ func (c *inFlightCalls) interceptUnary(ctx context.Context, req any, _ *grpc.Una
 // InterceptStream also ends the streams of other services when the node stops, such as those that watch the node's
 // health. Nothing else would end them.
 func (c *inFlightCalls) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	if info.FullMethod == relaypb.Relay_Connect_FullMethodName { // a connection rather than a call
+		return handler(srv, ss)
+	}
 	if strings.HasPrefix(info.FullMethod, ownServicePrefix) {
 		defer c.Begin()()
 		return handler(srv, ss)

@@ -3,6 +3,7 @@ package grpcapi
 import (
 	"context"
 	"log/slog"
+	"net"
 	"sync"
 	"time"
 
@@ -14,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/proto/relaypb"
 	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/server/samples"
 	"github.com/kvd-io/kvd/server/watch"
@@ -28,6 +30,7 @@ type Config struct {
 	DataDir  string
 	FS       vfs.FS
 	SlowCall time.Duration
+	NoRelay  bool
 
 	Shards      *shard.Node
 	Budget      *memory.Budget
@@ -42,6 +45,7 @@ type Config struct {
 	Ready                func() error
 	Warnings             func() []string
 	ZooKeeperConnections func() uint32
+	DialRelayed          func(ctx context.Context, node, from string) (net.Conn, error)
 }
 
 // Server holds the gRPC servers of the client port and the admin socket.
@@ -71,6 +75,7 @@ func New(cfg Config) *Server {
 	kvdpb.RegisterBackupServer(registrar, &backupService{service: svc})
 	kvdpb.RegisterRecoveryServer(registrar, &recoveryService{service: svc})
 	kvdpb.RegisterAccessServer(registrar, access)
+	relaypb.RegisterRelayServer(registrar, &relayService{service: svc, cfg: cfg, buffers: cfg.Budget.Consumer("client_relays", memory.State)})
 	grpc_health_v1.RegisterHealthServer(registrar, cfg.Health)
 	registerReflection(s.Client)
 	return s

@@ -81,6 +81,9 @@ type Config struct {
 	Latency   time.Duration // of all links
 	// SyncDelay is how long each sync of a node's log takes. It has no effect on raftlog.Bolt.
 	SyncDelay time.Duration
+	// ConfigureNode and ConfigureClient change the final settings. Both may be nil.
+	ConfigureNode   func(*server.Config)
+	ConfigureClient func(host string, cfg *client.Config)
 	// OnStart is called after a node has started, and OnStop before it stops or crashes. Both may be nil.
 	OnStart func(*server.Node)
 	OnStop  func(name string)
@@ -227,7 +230,7 @@ func (c *Cluster) StartNode(name string) {
 	}
 
 	defer disk.PauseForks()() // the node opens files that were just closed, and locks them
-	n, err := openNode(c.t.Context(), server.Config{
+	cfg := server.Config{
 		Name: name, DataDir: c.dataDir(name), Zone: c.cfg.Zones[name],
 		ListenClient:    net.JoinHostPort(name, ClientPort),
 		AdvertiseClient: c.cfg.AdvertiseClient[name],
@@ -249,7 +252,11 @@ func (c *Cluster) StartNode(name string) {
 				c.cfg.OnTxnStep(name, step)
 			}
 		},
-	})
+	}
+	if c.cfg.ConfigureNode != nil {
+		c.cfg.ConfigureNode(&cfg)
+	}
+	n, err := openNode(c.t.Context(), cfg)
 	if err != nil {
 		c.t.Fatalf("open %s: %v", name, err)
 	}
@@ -289,6 +296,9 @@ func (c *Cluster) clientConfig(host string, cfg client.Config) client.Config {
 		cfg.TLS = c.ClientTLS()
 	}
 	cfg.Token = cmp.Or(cfg.Token, c.Token)
+	if c.cfg.ConfigureClient != nil {
+		c.cfg.ConfigureClient(host, &cfg)
+	}
 	return cfg
 }
 
@@ -538,13 +548,6 @@ func (c *Cluster) Get(ctx context.Context, names []string, key string) (string, 
 	return value, err
 }
 
-// Metric returns the sum of a node's counters and gauges with this name. If label is not empty, it includes only
-// metrics that have it as the value of a label.
-func (c *Cluster) Metric(node, name, label string) float64 {
-	c.t.Helper()
-	return sumMetric(c.gather(node), name, label)
-}
-
 func (c *Cluster) gather(node string) []*dto.MetricFamily {
 	c.t.Helper()
 	families, err := c.registries[node].Gather()
@@ -552,21 +555,6 @@ func (c *Cluster) gather(node string) []*dto.MetricFamily {
 		c.t.Fatal(err)
 	}
 	return families
-}
-
-func sumMetric(families []*dto.MetricFamily, name, label string) float64 {
-	sum := 0.0
-	for _, family := range families {
-		if family.GetName() != name {
-			continue
-		}
-		for _, m := range family.GetMetric() {
-			if label == "" || slices.ContainsFunc(m.GetLabel(), func(l *dto.LabelPair) bool { return l.GetValue() == label }) {
-				sum += m.GetCounter().GetValue() + m.GetGauge().GetValue()
-			}
-		}
-	}
-	return sum
 }
 
 // EnableAccessControl creates the first administrator over the node's admin port, and turns access control on. It returns a

@@ -1,0 +1,176 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/proto/relaypb"
+)
+
+// maxRelayCandidates is how many nodes are asked to relay one connection.
+const maxRelayCandidates = 3
+
+// relayBackoff spaces out the searches for a relay, because the target may simply be down.
+var relayBackoff = backoff.Policy{Min: minReconnectDelay, Max: 8 * time.Second}
+
+var errNoRelay = errors.New("no node can relay the connection")
+
+// relayedConn is a connection through another node.
+type relayedConn struct {
+	net.Conn
+	endStream context.CancelFunc
+}
+
+// Close implements net.Conn.
+func (c relayedConn) Close() error {
+	c.endStream()
+	return c.Conn.Close()
+}
+
+// isRelayDue reports whether to look for a relay to the node. Calls may be waiting for a leader, so its backoff is shorter.
+func (n *Node) isRelayDue() bool {
+	limit := relayBackoff.Max
+	for _, sh := range n.cluster.table.Load().shards {
+		if leader := sh.leader.Load(); sh.reportedLeader.Load() == n || (leader != nil && leader.Node == n) {
+			limit = maxReconnectDelay / 2
+		}
+	}
+	if n.cluster.mapNodesDown.Load() {
+		limit = maxReconnectDelay / 2
+	}
+
+	n.path.mu.Lock()
+	defer n.path.mu.Unlock()
+	return time.Since(n.path.relayTriedAt) >= min(n.path.relayBackoff, limit)
+}
+
+// dialRelayed connects to the node through another one, or through an endpoint that leads to the node itself.
+func (n *Node) dialRelayed(ctx context.Context) (conn net.Conn, err error) {
+	p := &n.path
+	if !n.isRelayDue() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		return nil, cmp.Or(p.relayErr, errNoRelay)
+	}
+
+	err = errNoRelay
+	for _, via := range n.relayCandidates() {
+		conn, err = via.relayTo(ctx, n)
+		if err == nil || ctx.Err() != nil || accessError(err) != nil {
+			break
+		}
+	}
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.relayErr = err
+	p.relayTriedAt = time.Now()
+	if err != nil {
+		p.relayBackoff = relayBackoff.Next(p.relayBackoff)
+		return nil, err
+	}
+	p.relayBackoff = 0
+	p.preferRelay = true
+	n.cluster.usedRelay.Store(true)
+	return conn, nil
+}
+
+// relayCandidates returns a random choice of the directly reachable nodes and the endpoints, the most promising first.
+func (n *Node) relayCandidates() []*Node {
+	var candidates []*Node
+	failures := make(map[*Node]int32)
+	for _, via := range n.cluster.AllNodes() {
+		duplicate := slices.ContainsFunc(candidates, func(other *Node) bool { return other.dialAddr() == via.dialAddr() })
+		if duplicate || (via.id != "" && !via.isDirect()) {
+			continue
+		}
+		neverResponded := via.id == "" && via.clusterID.Load() == nil
+		if neverResponded && via.dialAddr() == n.dialAddr() {
+			continue
+		}
+
+		candidates = append(candidates, via)
+		failures[via] = via.relayFailures.Load()
+		if neverResponded {
+			failures[via]++
+		}
+	}
+
+	rand.Shuffle(len(candidates), func(i, j int) { candidates[i], candidates[j] = candidates[j], candidates[i] })
+	slices.SortStableFunc(candidates, func(a, b *Node) int { return cmp.Compare(failures[a], failures[b]) })
+	return candidates[:min(len(candidates), maxRelayCandidates)]
+}
+
+// relayTo asks this node for a connection to the target.
+func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
+	c := n.cluster
+	l, err := n.currentOrNewLink()
+	if err != nil {
+		return nil, err
+	}
+	n.endpointRequests.Add(1)
+	lifetime, cancel := context.WithCancel(c.ctx)
+	endStream := sync.OnceFunc(func() {
+		cancel()
+		n.endpointRequests.Add(-1)
+	})
+
+	failures, reads := n.relayFailures.Load(), l.readCount.Load()
+	opening, opened := context.WithTimeout(ctx, n.probeTimeout()<<min(failures, maxTimeoutDoublings))
+	defer opened()
+	stop := context.AfterFunc(opening, cancel)
+	stream, err := l.openRelay(lifetime, target)
+	if !stop() {
+		err = opening.Err()
+	}
+
+	switch {
+	case l.readCount.Load() > reads:
+		n.relayFailures.Store(0)
+	case ctx.Err() == nil:
+		n.relayFailures.Store(failures + 1)
+		if n.id == "" {
+			n.dropLink(l) // a load balancer may pick another node next time
+		}
+	}
+	if err != nil {
+		endStream()
+		return nil, err
+	}
+
+	near, far := net.Pipe()
+	started := target.Go(func() {
+		defer endStream()
+		c.running.Go(func() { relaypb.CopyToStream(stream, far) })
+		relaypb.CopyToConn(far, stream)
+	})
+	if !started {
+		endStream()
+		return nil, ErrNotSent
+	}
+	c.cfg.Logger.Debug("connecting through a relay", "node", target.id, "addr", target.addr, "relay", n.String())
+	return relayedConn{near, endStream}, nil
+}
+
+// openRelay returns a stream to the target, once the relay has connected to it.
+func (l *link) openRelay(ctx context.Context, target *Node) (relaypb.Stream, error) {
+	c := target.cluster
+	stream, err := relaypb.NewRelayClient(l.conn).Connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	err = stream.Send(&relaypb.Chunk{Node: target.id, Cluster: c.table.Load().clusterHash, Tls: c.tlsConfig() != nil})
+	if err != nil && !errors.Is(err, io.EOF) { // Recv returns the reason for io.EOF
+		return nil, err
+	}
+	_, err = stream.Recv()
+	return stream, err
+}
