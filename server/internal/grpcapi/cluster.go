@@ -22,7 +22,8 @@ import (
 type clusterService struct {
 	kvdpb.UnimplementedClusterServer
 	*service
-	cfg Config
+	cfg      Config
+	mapPacer mapPacer
 }
 
 var _ kvdpb.ClusterServer = (*clusterService)(nil)
@@ -31,6 +32,11 @@ var _ kvdpb.ClusterServer = (*clusterService)(nil)
 func (s *clusterService) GetMap(ctx context.Context, req *kvdpb.GetMapRequest) (*kvdpb.GetMapResponse, error) {
 	if err := s.admitRequest(s.auth.LocalCaller(ctx).RequireLogin(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
+	}
+	if !req.Newest && req.Header.GetEpoch() == s.epoch() {
+		if err := s.mapPacer.wait(ctx); err != nil {
+			return nil, s.statusError(err, nil)
+		}
 	}
 	m := s.shardNode.Map()
 	if req.Newest {
