@@ -12,6 +12,11 @@ import (
 // errRolledBack means that the cluster lacks changes that it had before.
 var errRolledBack = errors.New("the cluster was rolled back to an earlier state, for example by restoring VM or disk snapshots")
 
+// IsRollback reports whether an error means that the cluster has lost changes, and not just their history.
+func IsRollback(err error) bool {
+	return errors.Is(err, errRolledBack) || errors.Is(err, client.ErrClusterReplaced)
+}
+
 const maxLastChanges = 16
 
 // LastChanges are the last changes of a cluster, the newest at the end, with one change for each key. If the cluster no

@@ -17,10 +17,13 @@ import (
 // Differences counts the keys that a copy changes in the target, and those that are the same already.
 type Differences struct {
 	Added, Changed, Deleted, Same uint64
+
+	overwritten uint64 // changed keys whose value differs
+	reverted    uint64 // overwritten keys that the source has not written since the cursor's revision
+	unmirrored  uint64 // overwritten or deleted keys that the target wrote after the source had stopped following it
 }
 
-// ErrWouldReplace means that a copy would delete most keys of the target, or would change them in a cluster that has
-// never been a copy of the source.
+// ErrWouldReplace means that a copy might destroy data that only the target has.
 var ErrWouldReplace = errors.New("refusing to continue: the target may be the wrong cluster, or the source may have lost its keys")
 
 const (
@@ -46,12 +49,16 @@ func Compare(ctx context.Context, source, target *client.Client) (Differences, e
 	if err := m.readClusters(ctx, at, false); err != nil {
 		return Differences{}, err
 	}
+	m.lease.Store(m.partitions[0].cursor.leaseID())
+	if err := m.loadLeases(ctx, at); err != nil {
+		return Differences{}, err
+	}
 	d, _, err := m.compareKeys(ctx, at, nil)
 	return d, err
 }
 
 // copyKeys copies all present keys of the source to the target, deletes the others there, and returns the source's revision.
-// With checkLoss, it fails with ErrWouldReplace if that would delete or change most keys of the target.
+// With checkLoss, it fails with ErrWouldReplace instead of destroying what may be the last copy of data.
 func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss bool) (at uint64, last follow.LastChanges, err error) {
 	if err := f.HoldHistory(ctx); err != nil {
 		return 0, nil, fmt.Errorf("hold history on the source: %w", err)
@@ -73,6 +80,9 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 	if err := m.readClusters(ctx, at, true); err != nil {
 		return 0, nil, err
 	}
+	if err := m.loadLeases(ctx, at); err != nil {
+		return 0, nil, err
+	}
 	if checkLoss {
 		if err := m.checkLoss(ctx, at); err != nil {
 			return 0, nil, err
@@ -82,6 +92,9 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 		return 0, nil, err
 	}
 	copying := Cursor{SourceID: m.sourceID, SourceName: m.opts.SourceName, TargetName: m.opts.TargetName, State: StateCopying, Lease: formatLease(m.lease.Load())}
+	copying.Access = m.mirrorsAccess()
+	copying.Versions = m.copiesVersions()
+	copying.RenewalsUpTo = at
 	// Readers ask the first partition's cursor whether the whole target is consistent. So change this cursor first when the
 	// copy begins, and last when it ends.
 	for _, p := range m.partitions {
@@ -90,51 +103,39 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 		}
 		m.started = true
 	}
+	m.rolledBack = false
+
+	// Users come first, because leases have owners.
+	m.accessPolledAt = time.Time{}
+	if err := m.pollAccess(ctx); err != nil {
+		return 0, nil, err
+	}
 	d, last, err := m.compareKeys(ctx, at, m.copyChange)
+	if err == nil {
+		err = m.grantLeases(ctx)
+	}
 	if err != nil {
 		return 0, nil, err
 	}
 	for _, p := range slices.Backward(m.partitions) {
 		next := p.cursor
 		next.State = StateFollowing
-		if err := p.flush(ctx, m.target, m.lease.Load(), next.movedTo(at, last)); err != nil {
+		if err := m.flushPartition(ctx, p, next.movedTo(at, last)); err != nil {
 			return 0, nil, err
 		}
 	}
+	m.ttls.complete = true
 	m.opts.reportf("copied %d keys and deleted %d; %d were unchanged", d.Added+d.Changed, d.Deleted, d.Same)
 	return at, last, nil
 }
 
-// checkLoss returns ErrWouldReplace if a copy would make the target lose most of its keys. Changed keys count as lost
-// if the clusters have never been copies of each other, because they may have nothing in common but the names of keys.
-func (m *mirror) checkLoss(ctx context.Context, at uint64) error {
-	page, err := m.target.RangePage(ctx, client.KeysOnly(), client.Limit(1))
-	if err != nil || len(page.KVs) == 0 {
-		return err
-	}
-	d, _, err := m.compareKeys(ctx, at, nil)
-	if err != nil {
-		return err
-	}
-	lost, how := d.Deleted, "delete"
-	if m.partitions[0].cursor.State == "" && !m.failback {
-		lost, how = d.Deleted+d.Changed, "delete or change"
-	}
-	if keys := d.Deleted + d.Changed + d.Same; lost > keys-lost {
-		return fmt.Errorf("%w: a copy would %s %d of its %d keys; pass --replace to proceed", ErrWouldReplace, how, lost, keys)
-	}
-	return nil
-}
-
 // copyChange adds a difference to the pending changes, and writes these once they are a batch.
 func (m *mirror) copyChange(ctx context.Context, p *partition, e *client.Event) error {
-	if err := m.addPending(ctx, p, e); err != nil {
-		return err
-	}
+	p.setPending(e)
 	if len(p.pending) < flushAtOps && p.pendingBytes < flushAtBytes {
 		return nil
 	}
-	return p.flush(ctx, m.target, m.lease.Load(), p.cursor)
+	return m.writePending(ctx, p)
 }
 
 // compareKeys compares the target's keys with those that the source had at a revision. For each difference, it calls
@@ -146,9 +147,8 @@ func (m *mirror) compareKeys(
 	for _, p := range m.partitions {
 		for pair, err := range PairKeys(m.readPartitionKeys(ctx, m.source, p, p.sourceTag, client.AtRevision(at)),
 			m.readPartitionKeys(ctx, m.target, p, p.targetTag)) {
-			if err == nil && onDifference != nil && time.Since(m.lastWrite) > cursorKeepAliveInterval {
-				err = m.partitions[0].writeWithCursor(ctx, m.target, nil, m.partitions[0].cursor)
-				m.lastWrite = time.Now()
+			if err == nil && onDifference != nil {
+				err = m.keepCursorAlive(ctx)
 			}
 			if err != nil {
 				return d, nil, err
@@ -157,6 +157,11 @@ func (m *mirror) compareKeys(
 			if pair.Want != nil && pair.Want.ModRevision > newest.ModRevision {
 				newest = client.KeyValue{Key: key, ModRevision: pair.Want.ModRevision}
 			}
+			if pair.Want != nil {
+				pair.Want.Key = key
+			}
+			m.countLoss(&d, p, pair)
+
 			e := &client.Event{}
 			switch {
 			case pair.Want == nil:
@@ -165,7 +170,7 @@ func (m *mirror) compareKeys(
 			case pair.Have == nil:
 				d.Added++
 				e.KV = *pair.Want
-			case m.isCopied(pair):
+			case m.hasMetadata(pair.Want, pair.Have) && bytes.Equal(pair.Want.Value, pair.Have.Value):
 				d.Same++
 				continue
 			default:
@@ -187,14 +192,13 @@ func (m *mirror) compareKeys(
 	return d, last, nil
 }
 
-// isCopied reports whether a key has the same value in both clusters, and is attached to the mirror's lease if it has a
-// lease in the source.
-func (m *mirror) isCopied(p Pair) bool {
-	lease := uint64(0)
-	if p.Want.Lease != 0 {
-		lease = m.lease.Load()
+// keepCursorAlive writes the unchanged cursor once per cursorKeepAliveInterval.
+func (m *mirror) keepCursorAlive(ctx context.Context) error {
+	if time.Since(m.lastWrite) <= cursorKeepAliveInterval {
+		return nil
 	}
-	return bytes.Equal(p.Want.Value, p.Have.Value) && p.Have.Lease == lease && (lease != 0) == (p.Want.Lease != 0)
+	m.lastWrite = time.Now()
+	return m.partitions[0].writeWithCursor(ctx, m.target, nil, m.partitions[0].cursor)
 }
 
 // readPartitionKeys returns the keys of a partition in a cluster, without the tag that the partition has there.

@@ -17,7 +17,7 @@ import (
 )
 
 // CursorKey is the key of the target that has the Cursor. Such a key of the source is not copied.
-const CursorKey = "kvd/mirror"
+const CursorKey = kvdpb.MainMirrorCursorKey
 
 // cursorSuffix follows the tag in the names of the cursors of other partitions. Clients of etcd's and Consul's APIs do
 // not see these keys.
@@ -50,10 +50,25 @@ type Cursor struct {
 	// PartialTo is set while the target has only some of the changes after Revision. It has all of them again once
 	// Revision reaches PartialTo.
 	PartialTo uint64 `json:"torn_to,omitempty"`
-	// Lease is the target's lease for all keys that have a lease in the source.
+	// Lease is the target's lease for the keys of the source's sessions.
 	Lease string `json:"lease,omitempty"`
 	// LastRevisions has some of the last changes up to Revision, for follow.LastChanges.
 	LastRevisions map[string]uint64 `json:"last,omitempty"`
+
+	// The remaining fields are valid only under CursorKey. A mirror of an earlier release clears them.
+
+	// RolledBack is set once the source has lost changes that the target has. The evidence does not survive a compaction.
+	RolledBack bool `json:"rolled_back,omitempty"`
+	// Versions is true if the keys have the same versions as in the source.
+	Versions bool `json:"versions,omitempty"`
+	// RenewalsUpTo is the source's revision up to which TTLs include all renewals. If it is 0, TTLs are not mirrored.
+	RenewalsUpTo uint64 `json:"renewals,omitempty"`
+	// Access is true if users, roles, tokens and quotas are mirrored.
+	Access bool `json:"access,omitempty"`
+	// AccessChanges is the source's count of access changes, so that a lagging node cannot bring back a revoked token.
+	AccessChanges uint64 `json:"access_changes,omitempty"`
+	// AccessDiffers names the access records that differed at the last comparison.
+	AccessDiffers []string `json:"access_differs,omitempty"`
 }
 
 const (
@@ -126,15 +141,17 @@ func ReadStatus(ctx context.Context, target *client.Client) (Status, error) {
 		return Status{}, err
 	}
 	st := Status{Cursor: c, Behind: max(client.TimeOf(now).Sub(client.TimeOf(c.Revision)), time.Since(client.TimeOf(c.Revision)), 0)}
-	if c.Consistent && c.Lease != "" {
-		// If the lease has expired while the mirror was down, its keys are gone, and the cursor does not say so yet.
-		_, err := target.LeaseState(ctx, c.leaseID())
-		st.Consistent = !errors.Is(err, client.ErrLeaseNotFound)
-		if st.Consistent && err != nil {
-			return Status{}, err
-		}
+	st.Consistent, err = c.isConsistent(ctx, target)
+	return st, err
+}
+
+// isConsistent is c.Consistent, unless the keys of sessions have expired while the mirror was down.
+func (c Cursor) isConsistent(ctx context.Context, target *client.Client) (bool, error) {
+	if !c.Consistent || c.Lease == "" {
+		return c.Consistent, nil
 	}
-	return st, nil
+	info, err := target.Admin().LeaseTTL(ctx, c.leaseID())
+	return err == nil && !info.Ending, ignoreEnded(err)
 }
 
 // readCursor returns a cursor, and the ModRevision of its key. Both are zero if there is none.

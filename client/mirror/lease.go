@@ -9,20 +9,18 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// The target does not know the leases of the source. Keys that have a lease in the source all share one lease in the
-// target, which the mirror renews. When a lease expires in the source, its keys are deleted there, and the mirror
-// copies these deletions.
+// The keys of the source's sessions all share one lease in the target, which the mirror renews until a promotion. When a
+// session expires in the source, its keys are deleted there, and the mirror copies these deletions. For other leases, see ttl.go.
 
-// errLeaseExpired makes Follow compare all keys again, because those with leases are gone in the target.
+// errLeaseExpired makes Follow copy the keys of sessions again.
 var errLeaseExpired = errors.New("the mirror's lease in the target has expired, for example after a long pause of this process")
 
 // renewalsPerTTL is how often the lease is renewed within its TTL.
 const renewalsPerTTL = 6
 
-// addPending adds a change to a partition's pending ones. The first key with a lease makes it grant the lease in the target.
-func (m *mirror) addPending(ctx context.Context, p *partition, e *client.Event) error {
-	p.setPending(e)
-	if e.KV.Lease == 0 || p.skipLeased || m.lease.Load() != 0 {
+// ensureSessionLease grants the lease in the target, unless it exists.
+func (m *mirror) ensureSessionLease(ctx context.Context) error {
+	if m.lease.Load() != 0 {
 		return nil
 	}
 	id, err := m.target.Grant(ctx, leaseTTL)

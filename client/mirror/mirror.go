@@ -32,7 +32,7 @@ const (
 	cursorInterval = time.Second
 	// writeTimeout bounds the time to write the pending changes to the target.
 	writeTimeout = time.Minute
-	// leaseTTL is how long keys with leases stay in the target once nothing renews the mirror's lease.
+	// leaseTTL is how long the keys of sessions stay in the target once nothing renews the mirror's lease.
 	leaseTTL = time.Minute
 	// takeoverDelay is how long the cursor must stand still until another process takes over.
 	takeoverDelay = 15 * time.Second
@@ -44,8 +44,11 @@ type Options struct {
 	SourceName, TargetName string
 	// HistoryHold is how long the source keeps its history for a mirror that is down. 0 means DefaultHistoryHold.
 	HistoryHold time.Duration
-	// AllowReplace allows Follow to delete or change most keys of the target, and to follow again after a promotion.
+	// AllowReplace allows Follow to proceed despite ErrWouldReplace, and to follow again after a promotion.
 	AllowReplace bool
+	// Access sets whether users, roles, tokens and quotas are mirrored. If it is nil, a new mirror does so, and an existing or
+	// reversed one keeps its setting.
+	Access *bool
 	// OnStored is called with each new cursor.
 	OnStored func(Cursor)
 	// Report passes a message to the operator.
@@ -72,20 +75,29 @@ type mirror struct {
 	source, target *client.Client
 	opts           Options
 	sourceID       string       // follow.HistoryID of the source
+	targetLevel    int          // feature level of the target
 	partitions     []*partition // the first one has the ordinary keys
 
-	receivedUpTo uint64    // all changes of the source up to this revision are written or pending
-	lastWrite    time.Time // of a cursor
+	receivedUpTo      uint64    // all changes of the source up to this revision are written or pending
+	lastWrite         time.Time // of a cursor
+	ownCursorRevision uint64    // ModRevision of CursorKey before the last failure
 
 	// started is set once this process has resumed a cursor or begun a copy. Options.AllowReplace does not apply after
 	// that, so that it cannot undo a later promotion.
 	started     bool
 	historyLost bool // the source no longer has the changes that the target needs next
 	standby     bool // another process moves the cursor
-	failback    bool // the source itself followed the target before
+	rolledBack  bool // see Cursor.RolledBack
 
-	lease        atomic.Uint64 // the target's lease for all keys that have a lease in the source; 0: none was needed yet
+	// reversed is the source's own cursor, if it followed the target before.
+	reversed *Cursor
+
+	lease        atomic.Uint64 // the target's lease for the keys of sessions; 0: none was needed yet
 	expiredLease atomic.Uint64 // the last value of lease that has expired
+	ttls         ttlCopies
+
+	accessPolledAt time.Time
+	accessFailure  error // of the last poll
 
 	progress progressReports
 }
@@ -114,6 +126,7 @@ func Follow(ctx context.Context, source, target *client.Client, o Options) error
 		Owner: "mirror " + targetMap.ClusterID, HistoryHold: o.HistoryHold,
 		ProgressInterval: cursorInterval, Reportf: o.reportf, OutageErrors: []error{client.ErrUnavailable},
 		IsFatal: func(err error) bool {
+			m.noteFailure(err)
 			for _, fatal := range []error{ErrPromoted, ErrSameCluster, ErrCycle, ErrWouldReplace, client.ErrDenied, client.ErrUnauthenticated} {
 				if errors.Is(err, fatal) {
 					return true
@@ -122,6 +135,15 @@ func Follow(ctx context.Context, source, target *client.Client, o Options) error
 			return false
 		},
 	})
+}
+
+// noteFailure records what an error means for the next call of Resume.
+func (m *mirror) noteFailure(err error) {
+	m.rolledBack = m.rolledBack || follow.IsRollback(err)
+	m.standby = m.standby || errors.Is(err, errOtherMirror)
+	if m.standby || errors.Is(err, client.ErrLeaseNotFound) {
+		m.ttls.complete = false
+	}
 }
 
 // readClusters reads the maps of both clusters, and adds missing partitions to m.partitions. Then every key that the source
@@ -147,13 +169,18 @@ func (m *mirror) readClusters(ctx context.Context, at uint64, createSpaces bool)
 	if source.ClusterID == target.ClusterID {
 		return ErrSameCluster
 	}
-	if c, _, err := readCursor(ctx, m.source, CursorKey); err == nil && c.SourceID == follow.HistoryID(target) {
+	c, _, err := readCursor(ctx, m.source, CursorKey)
+	if errors.Is(err, client.ErrUnavailable) {
+		return fmt.Errorf("query the source: %w", err)
+	}
+	if c.SourceID == follow.HistoryID(target) {
 		if c.State != StatePromoted {
 			return ErrCycle
 		}
-		m.failback = true
+		m.reversed = &c
 	}
 	m.sourceID = follow.HistoryID(source)
+	m.targetLevel = target.FeatureLevel
 	m.progress.sourceFeatureLevel = source.FeatureLevel
 	return m.findPartitions(ctx, append(sourceTags, targetTags...), source, target, createSpaces)
 }
@@ -166,8 +193,15 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 			return 0, nil, err
 		}
 	}
+	if len(m.partitions) > 0 {
+		m.ownCursorRevision = m.partitions[0].cursorRevision
+	}
 	m.partitions = nil // read all cursors again
-	if err := m.readClusters(ctx, 0, true); err != nil {
+	err := m.readClusters(ctx, 0, true)
+	if len(m.partitions) > 0 && m.partitions[0].cursorRevision != m.ownCursorRevision {
+		m.ttls.complete = false // another process may have granted copies
+	}
+	if err != nil {
 		return 0, nil, err
 	}
 	c := m.partitions[0].cursor
@@ -179,23 +213,42 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 	if err != nil {
 		return 0, nil, err
 	}
-	sameSource := c.SourceID == m.sourceID
-	if sameSource && c.State == StateFollowing && !expired && !m.historyLost {
+
+	if c.SourceID == m.sourceID && c.State == StateFollowing && !c.RolledBack && !m.historyLost {
 		if err := m.protectTarget(ctx); err != nil {
 			return 0, nil, err
 		}
 		m.receivedUpTo, m.started = c.Revision, true
-		return c.Revision, c.lastChanges(), nil
+		m.partitions[0].cursor.Access = m.mirrorsAccess()
+
+		err := m.repairOnResume(ctx, expired)
+		if err == nil {
+			return c.Revision, c.lastChanges(), nil
+		}
+		if errors.Is(err, client.ErrCompacted) {
+			m.HistoryLost(ctx, err.Error())
+		}
+		return 0, nil, err
 	}
-	// A copy that was interrupted has passed this check when it was begun.
-	checkLoss := !replace && (!sameSource || (c.State == StateFollowing && m.historyLost))
-	at, last, err := m.copyKeys(ctx, f, checkLoss)
+
+	at, last, err := m.copyKeys(ctx, f, !replace)
 	if err != nil {
-		m.standby = errors.Is(err, errOtherMirror)
 		return 0, nil, err
 	}
 	m.receivedUpTo, m.historyLost, m.started = at, false, true
 	return at, last, nil
+}
+
+// mirrorsAccess resolves Options.Access.
+func (m *mirror) mirrorsAccess() bool {
+	switch c := m.partitions[0].cursor; {
+	case m.opts.Access != nil:
+		return *m.opts.Access
+	case m.reversed != nil && (c.State == "" || c.State == StatePromoted):
+		return m.reversed.Access
+	default:
+		return c.Access || c.State == ""
+	}
 }
 
 // awaitTakeover waits until the cursor stands still for takeoverDelay, because the other process has died or stopped.
@@ -263,9 +316,7 @@ func (m *mirror) Write(ctx context.Context, f *follow.Follower, u client.Update,
 			}
 		}
 		for _, e := range events[:n] {
-			if err := m.addChange(ctx, e); err != nil {
-				return err
-			}
+			m.addChange(e)
 		}
 		f.RecordReceived(events[:n])
 		m.receivedUpTo = events[0].KV.ModRevision
@@ -305,12 +356,12 @@ func (m *mirror) fitsInTxn(events []*client.Event) bool {
 
 // addChange adds a change to the pending ones, unless its partition has it already. That happens after an interrupted
 // flush, in which some partitions were written and others not.
-func (m *mirror) addChange(ctx context.Context, e *client.Event) error {
+func (m *mirror) addChange(e *client.Event) {
 	p := m.partitionOf(e.KV.Key)
 	if p == nil || !p.copiesKey(e.KV.Key, p.sourceTag) || e.KV.ModRevision <= p.cursor.Revision {
-		return nil
+		return
 	}
-	return m.addPending(ctx, p, e)
+	p.setPending(e)
 }
 
 // flush writes the pending changes and the cursors.
@@ -318,9 +369,18 @@ func (m *mirror) flush(ctx context.Context, f *follow.Follower) error {
 	if id := m.lease.Load(); id != 0 && id == m.expiredLease.Load() {
 		return errLeaseExpired
 	}
+	if m.sourceID != m.partitions[0].cursor.SourceID {
+		return errHistoryChanged
+	}
+
 	err := f.Store(ctx, m.receivedUpTo, func() error {
 		ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 		defer cancel()
+
+		if err := m.grantLeases(ctx); err != nil {
+			return err
+		}
+		m.partitions[0].cursor.RenewalsUpTo = m.ttls.polledAt
 
 		// Readers and Promote rely on the first partition's cursor for the consistency of all partitions.
 		if slices.ContainsFunc(m.partitions[1:], (*partition).needsSeveralTxns) {
@@ -336,19 +396,25 @@ func (m *mirror) flush(ctx context.Context, f *follow.Follower) error {
 			}
 			next := p.cursor
 			next.SourceID, next.SourceName, next.TargetName, next.State = m.sourceID, m.opts.SourceName, m.opts.TargetName, StateFollowing
-			if err := p.flush(ctx, m.target, m.lease.Load(), next.movedTo(m.receivedUpTo, f.LastReceived())); err != nil {
+			if err := m.flushPartition(ctx, p, next.movedTo(m.receivedUpTo, f.LastReceived())); err != nil {
 				return err
 			}
 		}
 		return nil
 	})
 	if err != nil {
-		m.standby = errors.Is(err, errOtherMirror)
 		return err
 	}
 	m.lastWrite = time.Now()
 	if m.opts.OnStored != nil {
 		m.opts.OnStored(m.partitions[0].cursor)
+	}
+
+	if err := m.pollAccess(ctx); err != nil {
+		return err
+	}
+	if err := m.pollLeases(ctx); err != nil {
+		return err
 	}
 	return m.reportProgress(ctx, f)
 }

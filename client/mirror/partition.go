@@ -190,23 +190,31 @@ const (
 // changeSize returns how much of maxTxnBytes a change needs.
 func changeSize(e *client.Event) int { return len(e.KV.Key) + len(e.KV.Value) + 64 }
 
-// flush writes the pending changes, and next as the cursor. If the changes do not fit into one transaction, it needs
-// several. Between these, the cursor says that the target has only some of the changes.
-func (p *partition) flush(ctx context.Context, target *client.Client, lease uint64, next Cursor) error {
+// flushPartition writes the pending changes, and next as the cursor. If the changes do not fit into one transaction, it needs
+// several. Between these, the cursor says that the target has only some of the changes. Call grantLeases first.
+func (m *mirror) flushPartition(ctx context.Context, p *partition, next Cursor) error {
 	var ops []client.Op
 	bytes := 0
 	for key, e := range p.pending {
 		if len(ops) == maxTxnOps || bytes+changeSize(e) > maxTxnBytes {
-			if err := p.writePartial(ctx, target, ops, next); err != nil {
+			if err := p.writePartial(ctx, m.target, ops, next); err != nil {
 				return err
 			}
 			ops, bytes = nil, 0
 		}
-		ops, bytes = append(ops, p.opForEvent(e, lease)), bytes+changeSize(e)
+		ops, bytes = append(ops, m.opForEvent(p, e)), bytes+changeSize(e)
 		delete(p.pending, key)
 	}
 	p.pendingBytes = 0
-	return p.writeWithCursor(ctx, target, ops, next)
+	return p.writeWithCursor(ctx, m.target, ops, next)
+}
+
+// writePending writes a partition's pending changes without moving its cursor.
+func (m *mirror) writePending(ctx context.Context, p *partition) error {
+	if err := m.grantLeases(ctx); err != nil {
+		return err
+	}
+	return m.flushPartition(ctx, p, p.cursor)
 }
 
 // writePartial executes operations, and records that the target is inconsistent until the cursor has reached next.
@@ -217,19 +225,24 @@ func (p *partition) writePartial(ctx context.Context, target *client.Client, ops
 	return p.writeWithCursor(ctx, target, ops, partial)
 }
 
-// needsSeveralTxns reports whether flush has to split the pending changes.
+// needsSeveralTxns reports whether flushPartition has to split the pending changes.
 func (p *partition) needsSeveralTxns() bool {
 	return len(p.pending) > maxTxnOps || p.pendingBytes > maxTxnBytes
 }
 
-// opForEvent returns the operation that makes a change in the target. Keys with leases are attached to lease.
-func (p *partition) opForEvent(e *client.Event, lease uint64) client.Op {
-	key := p.targetTag + e.KV.Key[len(p.sourceTag):]
-	switch {
-	case e.Deleted || (p.skipLeased && e.KV.Lease != 0):
-		return client.OpDelete(key)
-	case e.KV.Lease != 0:
-		return client.OpPut(key, e.KV.Value, client.WithLease(lease))
+// targetKey returns the name that a key of the source has in the target.
+func (p *partition) targetKey(key string) string { return p.targetTag + key[len(p.sourceTag):] }
+
+// opForEvent returns the operation that makes a change in the target.
+func (m *mirror) opForEvent(p *partition, e *client.Event) client.Op {
+	kv := client.KeyValue{Key: p.targetKey(e.KV.Key), Value: e.KV.Value, Lease: m.targetLease(&e.KV)}
+	if e.Deleted || (p.skipLeased && e.KV.Lease != 0) {
+		return client.OpDelete(kv.Key)
 	}
-	return client.OpPut(key, e.KV.Value)
+	if m.copiesVersions() {
+		kv.Version = e.KV.Version
+	}
+	return client.OpCopy(kv)
 }
+
+func (m *mirror) copiesVersions() bool { return m.targetLevel >= level.Succession }

@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 var (
@@ -55,8 +56,18 @@ type PromoteOptions struct {
 //   - ErrPromoted: the target was promoted before, but somebody has allowed writes to the source since
 //   - ErrRefused: Source is not the cluster that the target follows, or cannot be made read-only
 //   - all errors of Put
-func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Cursor, error) {
+func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Promotion, error) {
+	h := &handover{target: target, source: o.Source}
+	c, err := h.promote(ctx, o)
+	return Promotion{Cursor: c, NotCarried: h.notCarried}, err
+}
+
+func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error) {
+	target := h.target
 	c, _, err := readCursor(ctx, target, CursorKey)
+	if err == nil {
+		c.Consistent, err = c.isConsistent(ctx, target)
+	}
 	switch {
 	case err != nil:
 		return Cursor{}, err
@@ -65,6 +76,9 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Curs
 	case c.State != StatePromoted && !c.Consistent && !o.AllowInconsistent:
 		return c, ErrInconsistent
 	case o.Source == nil:
+		if err := h.prepare(ctx); err != nil {
+			return c, err
+		}
 		return promoteTarget(ctx, target, o.AllowInconsistent)
 	}
 	source, err := o.Source.Admin().ClusterMap(ctx)
@@ -84,10 +98,13 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Curs
 		return promoteTarget(ctx, target, o.AllowInconsistent)
 	}
 	if !o.WritersStopped {
-		err = makeReadOnly(ctx, o.Source)
+		err = h.demoteSource(ctx, source.FeatureLevel)
 	}
 	if err == nil {
 		err = awaitLastChange(ctx, o.Source, target)
+	}
+	if err == nil {
+		err = h.prepare(ctx)
 	}
 	if err == nil {
 		// Another call may have given up meanwhile, and allowed writes to the source again.
@@ -126,9 +143,15 @@ func checkReadOnly(ctx context.Context, o PromoteOptions) error {
 	return nil
 }
 
-// makeReadOnly makes the source read-only, and fails if one of its nodes may still take writes.
-func makeReadOnly(ctx context.Context, source *client.Client) error {
-	changed, err := source.Admin().SetReadOnly(ctx, true)
+// demoteSource makes the source read-only, and fails if one of its nodes may still take writes.
+func (h *handover) demoteSource(ctx context.Context, featureLevel int) (err error) {
+	var changed client.AccessChanged
+	if featureLevel >= level.Succession {
+		changed, err = h.source.Admin().Demote(ctx)
+	} else {
+		h.missf("later writes by administrators, which the source accepts below feature level %d", level.Succession)
+		changed, err = h.source.Admin().SetReadOnly(ctx, true)
+	}
 	switch {
 	case errors.Is(err, client.ErrDenied):
 		return fmt.Errorf("%w: %w; if authentication is disabled on it, stop all writers and pass --writers-stopped", errNoUndo, err)
@@ -145,12 +168,17 @@ func makeReadOnly(ctx context.Context, source *client.Client) error {
 	return nil
 }
 
-// awaitLastChange waits until the target has all changes that the source has now.
+// awaitLastChange waits until the target has all changes and renewals that the source has now.
 func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 	at, err := follow.CurrentRevision(ctx, source)
 	if err != nil {
 		return fmt.Errorf("query the source: %w", err)
 	}
+	leases, err := source.Leases(ctx)
+	if err != nil {
+		return fmt.Errorf("query the source: %w", err)
+	}
+
 	for last, progressAt := uint64(0), time.Now(); ; {
 		c, _, err := readCursor(ctx, target, CursorKey)
 		switch {
@@ -160,9 +188,9 @@ func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 			return err
 		case c.State == StatePromoted:
 			return fmt.Errorf("%w: a concurrent request has already promoted the cluster", errNoUndo)
-		case c.Consistent && c.Revision >= at:
+		case c.Consistent && c.Revision >= at && (len(leases) == 0 || c.RenewalsUpTo == 0 || c.RenewalsUpTo >= at):
 			return nil
-		case c.Revision > last:
+		case min(c.Revision, max(at, c.PartialTo)) > last:
 			last, progressAt = c.Revision, time.Now()
 		case time.Since(progressAt) > stallTimeout:
 			return ErrStalled

@@ -127,7 +127,12 @@ func TestMirror(t *testing.T) {
 	waitForWrites := m.startWrites(t, "east", nil)
 	time.Sleep(500 * time.Millisecond)
 	m.runOK(t, "context", "add", "night", "--endpoints", strings.Join(m.clusters["west"].Endpoints(), ","), "--token-file", filepath.Join(m.dir, "west"))
-	wantEqual(t, "promote", m.runOK(t, "--context", "night", "mirror", "promote"), "night now accepts writes; no data was lost\n")
+	// Each cluster has tokens of its own, so the mirror has left those of west alone.
+	promoted := m.run(t, "--context", "night", "mirror", "promote")
+	wantEqual(t, "promote", promoted.stdout, "night now accepts writes; it has caught up with the source\n")
+	if promoted.status != statusOK || !strings.Contains(promoted.stderr, "not carried over: users, roles or tokens") {
+		t.Errorf("promote exited with status %d and printed %q, want a notice about the tokens", promoted.status, promoted.stderr)
+	}
 	// East monitors the mirror by the name that the service has for it.
 	m.run(t, "--context", "east", "mirror", "forget", "west").wantStatus(t, statusNotFound, "currently monitored: none")
 	acknowledged, copied := waitForWrites(), m.shopKeys(t, "west")

@@ -60,6 +60,20 @@ func TestMirrorCopiesAgain(t *testing.T) {
 						return os.CopyFS(east.dataDir(name), os.DirFS(filepath.Join(snapshots, name)))
 					})
 					want = "rolled back"
+
+					// Only the target has the lost writes. The mirror must remember that once the source has compacted the evidence.
+					m.awaitRefusal()
+					time.Sleep(time.Minute)
+					put(t, from, "a", "3")
+					_, err := from.Admin().Compact(timeoutContext(t, recoverTimeout), client.Compaction{})
+					noError(t, err)
+					m.start()
+					m.awaitRefusal()
+					if keys := allKeys(t, to); keys["a"] != "2" || keys["lost"] != "1" {
+						t.Errorf("the target has %v, want the writes that the source has lost", keys)
+					}
+					m.options.AllowReplace = true
+					m.start()
 				default:
 					lease, err := from.Grant(timeoutContext(t, recoverTimeout), time.Hour)
 					if err != nil {
@@ -90,7 +104,14 @@ func TestMirrorCopiesAgain(t *testing.T) {
 					if st, err := mirror.ReadStatus(timeoutContext(t, recoverTimeout), to); err != nil || st.Consistent {
 						t.Errorf("without the mirror, the status of the target is %+v, %v", st, err)
 					}
+					if _, err := mirror.Promote(t.Context(), to, mirror.PromoteOptions{}); !errors.Is(err, mirror.ErrInconsistent) {
+						t.Errorf("promoting the target returned %v, want ErrInconsistent", err)
+					}
 					m.start()
+					m.awaitCopied(0)
+					if reports, _ := m.reportsAndError(); strings.Count(reports, "copied") != 1 {
+						t.Errorf("the mirror reported %q, want no second full sync", reports)
+					}
 				}
 				m.awaitCopied(put(t, from, "now", "1"))
 				compareKeys(t, from, to)

@@ -57,7 +57,7 @@ func withSource(a *cli.App, cmd *cobra.Command, name string, do func(ctx context
 
 func newMirrorFollow(a *cli.App) *cobra.Command {
 	var o mirror.Options
-	var dryRun bool
+	var dryRun, access bool
 	cmd := &cobra.Command{
 		Use:     "follow CONTEXT",
 		Aliases: []string{"replicate"},
@@ -68,13 +68,16 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 			"After an interruption, replication resumes where it left off. If the source has already compacted that history, all\n" +
 			"keys are compared again.\n\n" +
 			"Requires the backup role on the source and the admin role on the standby. If authentication is enabled, the standby\n" +
-			"becomes read-only for other users. Users and roles are not replicated; copy them with 'kvctl backup restore\n" +
-			"--access'.",
+			"becomes read-only for other users. To replicate users, the standby's credentials must also be those of an administrator\n" +
+			"on the source; seed the standby with 'kvctl backup restore --access'.",
 		Example: "  kvctl --context west mirror follow east --dry-run\n  kvctl --context west mirror follow east",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.HistoryHold > maxHistoryHold {
 				return cli.Usagef("--hold must not exceed %v", maxHistoryHold)
+			}
+			if cmd.Flags().Changed("access") {
+				o.Access = &access
 			}
 			return withSource(a, cmd, args[0], func(ctx context.Context, source, target *client.Client) error {
 				if dryRun {
@@ -93,8 +96,10 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 		},
 	}
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "count the changes without applying them")
+	cmd.Flags().BoolVar(&access, "access", false,
+		"replace this cluster's users, roles, tokens and quotas with the source's; remembered, and on for a new mirror unless --access=false")
 	cmd.Flags().BoolVar(&o.AllowReplace, "replace", false,
-		"allow deleting most of this cluster's keys or overwriting a promoted cluster (do not use in a service)")
+		"allow discarding data that only this cluster may have, such as after its promotion or a recovery of the source (do not use in a service)")
 	cli.DurationVar(cmd.Flags(), &o.HistoryHold, "hold", mirror.DefaultHistoryHold,
 		"maximum `duration` to retain history on the source while the mirror is not running")
 	return cmd
@@ -158,9 +163,10 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 		Use:   "promote",
 		Short: "Stop replicating and make the standby writable",
 		Long: "Fail over to this cluster without losing data: make the source read-only, wait for replication to catch up, and\n" +
-			"enable writes on the standby. If replication does not catch up, nothing is changed.\n\n" +
+			"enable writes on the standby. If replication does not catch up, nothing is changed. The output lists any state\n" +
+			"that could not be carried over.\n\n" +
 			"With --source-lost, the source is not contacted, and the output shows the last replicated point in time. If the source comes\n" +
-			"back, it must not accept writes: run 'kvctl auth read-only on' against it before clients can reconnect.",
+			"back, it must not accept writes: run 'kvctl auth read-only on --demote' against it before clients can reconnect.",
 		Example: "  kvctl --context west mirror promote\n  kvctl --context west mirror promote --source-lost",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -223,12 +229,18 @@ func promote(ctx context.Context, a *cli.App, target *client.Client, o mirror.Pr
 		return err
 	}
 	text := fmt.Sprintf("%s now accepts writes; no data was lost", a.TargetName())
+	if len(c.NotCarried) > 0 {
+		text = a.TargetName() + " now accepts writes; it has caught up with the source"
+	}
 	if !complete {
 		text = fmt.Sprintf("%s now accepts writes; it is current as of %s, and any later writes to %s are missing",
 			a.TargetName(), cmp.Or(c.RevisionTime, "an unknown time"), cmp.Or(c.SourceName, c.SourceID))
 	}
+	for _, state := range c.NotCarried {
+		a.PrintNotice("not carried over: " + state)
+	}
 	return a.PrintRow(struct {
-		mirror.Cursor
+		mirror.Promotion
 		Missing bool `json:"missing"` // changes of the other cluster after UpTo may be missing
 	}{c, !complete}, []string{"STATE", "REPLICATED TO"}, []any{c.State, cli.OrDash(c.RevisionTime)}, text)
 }

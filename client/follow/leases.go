@@ -1,0 +1,143 @@
+package follow
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/slot"
+)
+
+const (
+	// Leases with a TTL up to maxSessionTTL count as sessions. In the slot of their key, the limit is maxLocalSessionTTL,
+	// because that is where etcd clients and 'kvctl put --ttl' below level.KeyTTL keep the TTLs of keys.
+	maxSessionTTL      = time.Hour
+	maxLocalSessionTTL = time.Minute
+	// maxConcurrentRequests bounds the requests of ForEach.
+	maxConcurrentRequests = 128
+	// maxLeaseLookups bounds how often Resolve follows a key to its next lease.
+	maxLeaseLookups = 8
+)
+
+// Lease says when a lease expires, which the changes of keys do not show. Archives store it as JSON.
+type Lease struct {
+	ID      uint64        `json:"id,string"`
+	TTL     time.Duration `json:"ttl_ns"`
+	Expires time.Time     `json:"expires"` // unless it is renewed; by the clock of this host
+	Owner   string        `json:"owner,omitempty"`
+	KeyTTL  bool          `json:"key_ttl,omitempty"` // it is known not to be a session
+}
+
+func newLease(info client.LeaseInfo) Lease {
+	return Lease{
+		ID:      info.ID,
+		TTL:     info.TTL,
+		Expires: time.Now().Add(info.Left).UTC(),
+		Owner:   info.Owner,
+		KeyTTL:  info.ForKey || info.Copy,
+	}
+}
+
+// IsSession reports whether IsTTLOf is false for all keys. That includes the zero Lease.
+func (l Lease) IsSession() bool { return !l.KeyTTL && l.TTL <= maxLocalSessionTTL }
+
+// IsTTLOf reports whether an attached key should keep its remaining TTL in another cluster. Otherwise the key shows that a
+// client is alive, and ends with the client's session.
+func (l Lease) IsTTLOf(key string) bool {
+	switch {
+	case l.IsSession(), kvdpb.IsKeyspaceRecord([]byte(key)):
+		return false
+	case strings.HasPrefix(key, kvdpb.ConsulKeyPrefix), strings.HasPrefix(key, kvdpb.ZooKeeperKeyPrefix):
+		return false
+	case strings.HasSuffix(key, "/"+strconv.FormatUint(l.ID, 16)): // etcd locks and elections, and queue consumers
+		return false
+	}
+	return l.KeyTTL || l.TTL > maxSessionTTL || slot.OfLease(l.ID) == slot.Of([]byte(key))
+}
+
+// GrantCopy grants a lease that expires grace after l, in another cluster with the given feature level. The copy is in the
+// slot of key, as the etcd API requires.
+func (l Lease) GrantCopy(ctx context.Context, c *client.Client, featureLevel int, key string, grace time.Duration) (_ Lease, err error) {
+	opts := []client.GrantOption{client.ForLock(key)}
+	if featureLevel >= level.Succession {
+		opts = append(opts, client.CopyFor(l.Owner))
+	}
+
+	l.TTL = min(max(time.Until(l.Expires)+grace, grace, client.MinLeaseTTL), client.MaxLeaseTTL)
+	l.Expires = time.Now().Add(l.TTL)
+	l.ID, err = c.Grant(ctx, l.TTL, opts...)
+	return l, err
+}
+
+// Leases are leases by ID.
+type Leases map[uint64]Lease
+
+// ListLeases returns the leases of a cluster, including those whose keys are being deleted. Nodes before 1.1.0 show other
+// users' leases only to operators.
+func ListLeases(ctx context.Context, c *client.Client) (Leases, error) {
+	infos, err := c.Leases(ctx)
+	leases := make(Leases, len(infos))
+	for _, info := range infos {
+		leases[info.ID] = newLease(info)
+	}
+	return leases, err
+}
+
+// Resolve adds the missing leases among keyByLease, which has one attached key for each.
+func (ls Leases) Resolve(ctx context.Context, c *client.Client, keyByLease map[uint64]string) error {
+	missing := slices.DeleteFunc(slices.Collect(maps.Keys(keyByLease)), func(id uint64) bool { return ls[id].ID != 0 })
+	found := make([]Lease, len(missing))
+	err := ForEach(missing, func(i int, id uint64) (err error) {
+		found[i], err = lookUpLease(ctx, c, id, keyByLease[id])
+		found[i].ID = id
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	for _, lease := range found {
+		ls[lease.ID] = lease
+	}
+	return nil
+}
+
+// lookUpLease returns a key's lease, or the zero Lease if it has ended. Rewriting a key with a TTL ends its lease, so the key's
+// next lease then stands in.
+func lookUpLease(ctx context.Context, c *client.Client, id uint64, key string) (Lease, error) {
+	for range maxLeaseLookups {
+		info, err := c.Admin().LeaseTTL(ctx, id)
+		if !errors.Is(err, client.ErrLeaseNotFound) {
+			return newLease(info), err
+		}
+
+		current, err := c.GetWithInfo(ctx, key)
+		if err != nil || current.KV.Lease == 0 || current.KV.Lease == id {
+			return Lease{}, err
+		}
+		id = current.KV.Lease
+	}
+	return Lease{}, nil
+}
+
+// ForEach calls request concurrently for all items. After an error it starts no more calls, but lets the others finish.
+func ForEach[T any](items []T, request func(index int, item T) error) error {
+	requests, failed := errgroup.WithContext(context.Background())
+	requests.SetLimit(maxConcurrentRequests)
+	for i, item := range items {
+		if failed.Err() != nil {
+			break
+		}
+		requests.Go(func() error { return request(i, item) })
+	}
+	return requests.Wait()
+}

@@ -1,0 +1,123 @@
+package mirror
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/follow"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/revision"
+)
+
+// The target continues this far above the source's revision. That of a lost source is only an estimate, as in a restore.
+const (
+	switchoverMargin = time.Second
+	failoverMargin   = time.Minute
+)
+
+// Promotion is the result of Promote.
+type Promotion struct {
+	Cursor
+	// NotCarried describes the state of the source that the target lacks, apart from changes after Cursor.Revision.
+	NotCarried []string `json:"not_carried,omitempty"`
+}
+
+// handover is the state of one call of Promote.
+type handover struct {
+	source, target *client.Client // source is nil if it is lost
+	notCarried     []string
+}
+
+func (h *handover) missf(format string, args ...any) {
+	h.notCarried = append(h.notCarried, fmt.Sprintf(format, args...))
+}
+
+// prepare hands over the state around the keys, and lists what it cannot. The target remains a valid standby.
+func (h *handover) prepare(ctx context.Context) error {
+	c, writtenAt, err := readCursor(ctx, h.target, CursorKey)
+	if err != nil || c.State == StatePromoted {
+		return err
+	}
+
+	if h.source != nil {
+		// The differences are listed whatever the target's reason for them.
+		if _, err := syncAccess(ctx, h.source, h.target, &c); err != nil {
+			return fmt.Errorf("copy users and quotas: %w", err)
+		}
+	} else if c.RenewalsUpTo == 0 {
+		h.missf("changes to users, roles, tokens and quotas: the mirror ran an earlier release")
+	}
+	for _, name := range c.AccessDiffers {
+		h.missf("%s: the clusters differ", name)
+	}
+	if !c.Versions {
+		h.missf("key versions: they require a mirror of 1.1.0 or later, and a standby at feature level %d", level.Succession)
+	}
+
+	if err := h.listSessions(ctx, c); err != nil {
+		return fmt.Errorf("list sessions: %w", err)
+	}
+	return h.advanceRevision(ctx, c, writtenAt)
+}
+
+// listSessions lists the sessions that end with the promotion.
+func (h *handover) listSessions(ctx context.Context, c Cursor) error {
+	if c.Lease != "" {
+		shared, err := h.target.LeaseState(ctx, c.leaseID())
+		switch {
+		case ignoreEnded(err) != nil:
+			return err
+		case err != nil:
+			h.missf("keys of sessions, which expired while the mirror was down")
+		case len(shared.Keys) > 0:
+			h.missf("keys of sessions or with an unknown TTL, which expire within a minute: at least %d, such as %q", len(shared.Keys), shared.Keys[0])
+		}
+	}
+	if h.source == nil {
+		h.missf("any sessions and locks")
+		return nil
+	}
+
+	leases, err := follow.ListLeases(ctx, h.source)
+	renewable := 0
+	for _, lease := range leases {
+		if !lease.KeyTTL && lease.Expires.After(time.Now()) {
+			renewable++
+		}
+	}
+	if renewable > 0 {
+		h.missf("sessions and leases, which their holders cannot renew, with their locks and ephemeral znodes: %d", renewable)
+	}
+	return err
+}
+
+// advanceRevision moves the target past the source's revisions, and thereby its fencing tokens and lease IDs. writtenAt is the
+// target's revision of the cursor.
+func (h *handover) advanceRevision(ctx context.Context, c Cursor, writtenAt uint64) error {
+	targetMap, err := h.target.Admin().LatestClusterMap(ctx)
+	if err != nil {
+		return err
+	}
+	if targetMap.FeatureLevel < level.Succession {
+		h.missf("the order of fencing tokens under clock skew, and unique lease IDs: the standby is below feature level %d", level.Succession)
+		return nil
+	}
+
+	if h.source != nil {
+		last, err := follow.CurrentRevision(ctx, h.source)
+		if err != nil {
+			return fmt.Errorf("query the source: %w", err)
+		}
+		return h.target.Admin().AdvanceRevision(ctx, last+revision.FromDuration(switchoverMargin))
+	}
+
+	// The source may have run until now, with its clock as far ahead as when the cursor was written.
+	now, err := follow.CurrentRevision(ctx, h.target)
+	if err != nil {
+		return err
+	}
+	ahead := max(c.Revision, writtenAt) - writtenAt
+	return h.target.Admin().AdvanceRevision(ctx, max(now+ahead, revision.FromTime(time.Now()))+revision.FromDuration(failoverMargin))
+}

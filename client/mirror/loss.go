@@ -1,0 +1,88 @@
+package mirror
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+const refillAdvice = "save what you need (see \"Loss of quorum\" in docs/operations/troubleshooting.md), then pass --replace to proceed"
+
+// checkLoss returns ErrWouldReplace if a copy of the source at a revision might destroy data that only the target has:
+//
+//   - anything, if the source's history has changed through a recovery, a restore or a rollback
+//   - writes that a former source accepted but never mirrored
+//   - most keys. Changed keys count only if the clusters have never been copies of each other.
+func (m *mirror) checkLoss(ctx context.Context, at uint64) error {
+	first := m.partitions[0]
+	c := first.cursor
+	if m.rolledBack && !c.RolledBack && c.State != "" {
+		c.RolledBack = true
+		if err := first.writeWithCursor(ctx, m.target, nil, c); err != nil {
+			return err
+		}
+	}
+	historyChanged := c.State != "" && (c.SourceID != m.sourceID || c.RolledBack)
+	if c.State == StateCopying && !historyChanged {
+		return nil // the interrupted copy has passed this check
+	}
+
+	page, err := m.target.RangePage(ctx, client.KeysOnly(), client.Limit(1))
+	if err != nil || len(page.KVs) == 0 {
+		return err
+	}
+	d, _, err := m.compareKeys(ctx, at, nil)
+	if err != nil {
+		return err
+	}
+
+	lost, how := d.Deleted, "delete"
+	if c.State == "" && m.reversed == nil {
+		lost, how = d.Deleted+d.overwritten, "delete or change"
+	}
+	switch keys := d.Deleted + d.Changed + d.Same; {
+	case d.reverted > 0, historyChanged && d.Deleted+d.overwritten > 0:
+		return fmt.Errorf("%w: the source's history has changed, and a copy would delete %d keys and overwrite %d; %s",
+			ErrWouldReplace, d.Deleted, d.overwritten, refillAdvice)
+	case d.unmirrored > 0:
+		return fmt.Errorf("%w: a copy would discard %d keys written after the last change that was mirrored; %s", ErrWouldReplace, d.unmirrored, refillAdvice)
+	case lost > keys-lost:
+		return fmt.Errorf("%w: a copy would %s %d of its %d keys; pass --replace to proceed", ErrWouldReplace, how, lost, keys)
+	case !historyChanged || !m.mirrorsAccess():
+		return nil
+	}
+
+	pair, err := readAccess(ctx, m.source, m.target)
+	if err != nil {
+		return err
+	}
+	for _, name := range pair.differences() {
+		if !slices.Contains(c.AccessDiffers, name) {
+			return fmt.Errorf("%w: the source's history has changed, and a copy would overwrite %s; %s", ErrWouldReplace, name, refillAdvice)
+		}
+	}
+	return nil
+}
+
+// countLoss counts a key whose value a copy would destroy.
+func (m *mirror) countLoss(d *Differences, p *partition, pair Pair) {
+	if pair.Have == nil || (p.skipLeased && pair.Have.Lease != 0) || (pair.Want != nil && bytes.Equal(pair.Want.Value, pair.Have.Value)) {
+		return
+	}
+
+	c := m.partitions[0].cursor
+	if pair.Want != nil {
+		d.overwritten++
+		if pair.Want.ModRevision <= c.Revision {
+			d.reverted++
+		}
+	}
+
+	// A cursor has no revision if it was promoted during a copy.
+	if c.State == "" && m.reversed != nil && m.reversed.Revision > 0 && pair.Have.ModRevision > m.reversed.Revision {
+		d.unmirrored++
+	}
+}

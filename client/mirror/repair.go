@@ -1,0 +1,134 @@
+package mirror
+
+import (
+	"bytes"
+	"context"
+	"slices"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// A repair corrects the leases and versions of keys, and brings back keys that have expired only in the target. It reads the
+// source at the cursor's revision, so the target stays consistent. It never changes a value or deletes a key.
+
+const (
+	// repairBatchKeys is how many keys a repair reads from both clusters at a time.
+	repairBatchKeys = 256
+	// maxListedKeys is the length from which LeaseState may have truncated its keys, if they have the maximum size.
+	maxListedKeys = 1000
+)
+
+// repairOnResume repairs the target unless this process knows it to be right. sessionsExpired is from adoptLease.
+func (m *mirror) repairOnResume(ctx context.Context, sessionsExpired bool) error {
+	first := m.partitions[0]
+	if sessionsExpired {
+		m.ttls.complete = false
+		next := first.cursor
+		next.Lease, next.Consistent = "", false
+		if err := first.writeWithCursor(ctx, m.target, nil, next); err != nil {
+			return err
+		}
+	}
+	if m.ttls.complete && !m.lacksVersions() {
+		return nil
+	}
+
+	if err := m.loadLeases(ctx, first.cursor.Revision); err != nil {
+		return err
+	}
+	if len(m.ttls.source)+len(m.ttls.unclaimed) > 0 || !first.cursor.Consistent || m.lacksVersions() {
+		if err := m.repairAll(ctx); err != nil {
+			return err
+		}
+	}
+	m.ttls.complete = true
+	first.cursor.Versions = m.copiesVersions()
+	return nil
+}
+
+// lacksVersions reports whether the target's keys were written without their versions, which it now supports.
+func (m *mirror) lacksVersions() bool { return m.copiesVersions() && !m.partitions[0].cursor.Versions }
+
+// repairAll scans the names of the source's keys, and repairs those with leases, or all if the target lacks versions.
+func (m *mirror) repairAll(ctx context.Context) error {
+	for _, p := range m.partitions {
+		var keys []string
+		for kv, err := range m.readPartitionKeys(ctx, m.source, p, p.sourceTag, client.KeysOnly(), client.AtRevision(m.revisionOf(p))) {
+			if err == nil {
+				err = m.keepCursorAlive(ctx)
+			}
+			if err == nil && len(keys) == repairBatchKeys {
+				err = m.repairBatch(ctx, p, keys)
+				keys = nil
+			}
+			if err != nil {
+				return err
+			}
+			if kv.Lease != 0 || m.lacksVersions() {
+				keys = append(keys, p.sourceTag+kv.Key)
+			}
+		}
+		if err := m.repairBatch(ctx, p, keys); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// revisionOf returns the source's revision that a partition reflects. Its own cursor moves only with changes.
+func (m *mirror) revisionOf(p *partition) uint64 {
+	return max(p.cursor.Revision, m.partitions[0].cursor.Revision)
+}
+
+// repairKeys repairs the given leased keys of the source.
+func (m *mirror) repairKeys(ctx context.Context, keys []string) error {
+	keysByPartition := make(map[*partition][]string)
+	for _, key := range keys {
+		if p := m.partitionOf(key); p != nil && !p.skipLeased && p.copiesKey(key, p.sourceTag) {
+			keysByPartition[p] = append(keysByPartition[p], key)
+		}
+	}
+
+	for p, keys := range keysByPartition {
+		for batch := range slices.Chunk(keys, repairBatchKeys) {
+			if err := m.repairBatch(ctx, p, batch); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (m *mirror) repairBatch(ctx context.Context, p *partition, keys []string) error {
+	if len(keys) == 0 || p.cursor.State == "" {
+		return nil
+	}
+
+	targetKeys := make([]string, len(keys))
+	for i, key := range keys {
+		targetKeys[i] = p.targetKey(key)
+	}
+	source, err := m.source.GetMany(ctx, keys, client.AtRevision(m.revisionOf(p)))
+	if err != nil {
+		return err
+	}
+	target, err := m.target.GetMany(ctx, targetKeys)
+	if err != nil {
+		return err
+	}
+
+	for key, want := range source.KVs {
+		have, exists := target.KVs[p.targetKey(key)]
+		if exists && m.ttls.source[want.Lease].ID == 0 && m.ttls.unclaimed[have.Lease].ID != 0 && want.Lease != 0 {
+			// The lease has ended after the cursor's revision. Keep its copy until the mirror gets there.
+			m.ttls.adoptEnded(want.Lease, have.Lease)
+		}
+		if !exists || (!m.hasMetadata(&want, &have) && bytes.Equal(want.Value, have.Value)) {
+			p.setPending(&client.Event{KV: want})
+		}
+	}
+	if len(p.pending) == 0 {
+		return nil
+	}
+	return m.writePending(ctx, p)
+}
