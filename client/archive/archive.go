@@ -9,6 +9,7 @@
 //	CLUSTER/base/REVISION/manifest.json    written last: a base without it is incomplete
 //	CLUSTER/changes/FROM-TO-SUM.zst        a segment: all changes after FROM, up to and including TO
 //	CLUSTER/access/REVISION-SUM.json       users and roles that changed between two bases
+//	CLUSTER/leases/REVISION-SUM.json       when the leases of a base or a segment expire
 //	CLUSTER/gaps/REVISION-SUM.json         why the changes after REVISION are missing
 //
 // CLUSTER is the cluster's follow.HistoryID. A restored cluster has another id, so its history does not mix with the

@@ -136,6 +136,8 @@ type baseWriter struct {
 	object   *objectWriter
 	file     File // describes the keys in object
 	progress func(keys uint64, stored int64)
+
+	keyByLease map[uint64]string // one key of each lease
 }
 
 // writeBase writes a base at a revision. Objects that an earlier call has written already are kept.
@@ -148,7 +150,7 @@ func (a *Archive) writeBase(ctx context.Context, s Source, cluster string, owner
 		Format: manifestFormat, Cluster: cluster, Revision: at, Time: revision.Time(at).UTC(), Program: o.Program, Owners: owners,
 		ClusterClockAhead: max(time.Until(revision.Time(at)), 0),
 	}
-	w := &baseWriter{archive: a, manifest: m, hasher: newShardHasher(owners), object: object, progress: o.Progress}
+	w := &baseWriter{archive: a, manifest: m, hasher: newShardHasher(owners), object: object, progress: o.Progress, keyByLease: make(map[uint64]string)}
 	start, err := w.resume(ctx)
 	if err != nil {
 		return nil, err
@@ -162,6 +164,9 @@ func (a *Archive) writeBase(ctx context.Context, s Source, cluster string, owner
 		}
 	}
 	if err := w.putObject(ctx); err != nil {
+		return nil, err
+	}
+	if err := w.storeLeases(ctx, s); err != nil {
 		return nil, err
 	}
 	m.Shards = w.hasher.shardHashes()
@@ -246,6 +251,7 @@ func (w *baseWriter) addToTotals(l *line.KeyVersion) {
 	m.Bytes += uint64(len(l.Key) + len(l.Value))
 	if l.Lease != 0 {
 		m.LeasedKeys++
+		w.keyByLease[l.Lease] = l.Key
 	}
 	if l.ModRevision > m.NewestRevision {
 		m.NewestKey, m.NewestRevision = append(m.NewestKey[:0], l.Key...), l.ModRevision

@@ -142,6 +142,9 @@ type archiveSink struct {
 	baseJob *baseJob  // nil: no base is being created
 	baseErr error     // of the last base job
 
+	storedLeases follow.Leases // as of the last segment
+	newLeases    follow.Leases // for the next segment
+
 	usersAndRoles usersAndRolesState
 	ageReports    ageReports
 }
@@ -152,6 +155,7 @@ func (f *archiveSink) Resume(ctx context.Context, by *follow.Follower) (end uint
 	if err != nil {
 		return 0, nil, err
 	}
+	f.storedLeases, f.newLeases = nil, make(follow.Leases)
 	f.nextSegment, err = newObjectWriter(f.archive.maxTextBytes)
 	if err != nil {
 		return 0, nil, err
@@ -243,6 +247,9 @@ func (f *archiveSink) Write(ctx context.Context, by *follow.Follower, u client.U
 	if err := f.nextSegment.addEvents(u.Events); err != nil {
 		return err
 	}
+	if err := f.lookUpLeases(ctx, u.Events); err != nil {
+		return err
+	}
 	by.RecordReceived(u.Events)
 	f.hasChanges = f.hasChanges || len(u.Events) > 0
 	age := time.Since(f.storedAt)
@@ -268,6 +275,9 @@ func (f *archiveSink) Write(ctx context.Context, by *follow.Follower, u client.U
 // storeSegment stores the changes up to a revision, and lets the cluster drop the history before it.
 func (f *archiveSink) storeSegment(ctx context.Context, by *follow.Follower, to uint64) error {
 	if err := f.checkChain(ctx); err != nil {
+		return err
+	}
+	if err := f.storeLeases(ctx, to); err != nil {
 		return err
 	}
 

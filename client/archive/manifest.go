@@ -33,6 +33,8 @@ type Manifest struct {
 	// NewestKey is the key that was written last, at NewestRevision. Manifests of earlier releases do not have them.
 	NewestKey      []byte `json:"newest_key,omitempty"`
 	NewestRevision uint64 `json:"newest_revision,omitempty"`
+	// LeaseRecords names the records with the TTLs of the keys.
+	LeaseRecords []string `json:"leases,omitempty"`
 }
 
 // File is an object with some of the keys of a base.

@@ -118,7 +118,7 @@ func (a *Archive) deleteBefore(ctx context.Context, cluster string, segments []S
 			return err
 		}
 	}
-	for _, folder := range []string{gapFolder, accessFolder} { // the base has users and roles of its own
+	for _, folder := range []string{gapFolder, accessFolder, leaseFolder} { // the base has users and roles of its own
 		if err := a.pruneRecords(ctx, path.Join(cluster, folder), base); err != nil {
 			return err
 		}
@@ -132,7 +132,7 @@ func (a *Archive) pruneTempFiles(ctx context.Context, cluster string) error {
 	if err != nil {
 		return err
 	}
-	folders := []string{path.Join(cluster, segmentFolder), path.Join(cluster, gapFolder), path.Join(cluster, accessFolder)}
+	folders := []string{path.Join(cluster, segmentFolder), path.Join(cluster, gapFolder), path.Join(cluster, accessFolder), path.Join(cluster, leaseFolder)}
 	for _, at := range revisions {
 		folders = append(folders, basePath(cluster, at, ""))
 	}

@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// Records are small JSON objects about one revision: the cause of a gap, or the users and roles from then on. Their
+// Records are small JSON objects about one revision: the cause of a gap, TTLs, or the users and roles from then on. Their
 // names have the revision, and a checksum of the content.
 
 func recordName(at uint64, data []byte) string {
@@ -37,10 +37,10 @@ func (a *Archive) readRecord(ctx context.Context, cluster, folder, object string
 	return data, err
 }
 
-// VerifyRecords reads the causes of gaps, and the users and roles that changed between two bases. The error names each
+// VerifyRecords reads the causes of gaps, the TTLs, and the users and roles that changed between two bases. The error names each
 // damaged object.
 func (a *Archive) VerifyRecords(ctx context.Context, cluster string) (damaged error) {
-	for _, folder := range []string{accessFolder, gapFolder} {
+	for _, folder := range []string{accessFolder, gapFolder, leaseFolder} {
 		objects, err := a.store.List(ctx, path.Join(cluster, folder))
 		if err != nil {
 			return fmt.Errorf("list %s: %w", folder, err)

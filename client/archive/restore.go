@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/proto/revision"
 )
@@ -32,17 +33,19 @@ type RestoreOptions struct {
 	// RevisionIsDefault means that the user has not chosen Revision. Restore may then finish an interrupted restore of an
 	// earlier default instead, because the default changes while the archive grows.
 	RevisionIsDefault bool
-	// WithLeased also restores keys that were attached to leases. They become ordinary keys, and do not expire, because
-	// leases are not restored.
+	// WithLeased restores all leased keys as permanent keys. Otherwise keys keep their remaining TTLs, and those of sessions
+	// are skipped.
 	WithLeased bool
 	// Progress is called after each key with the number of keys restored so far.
 	Progress func(keys uint64)
+
+	leases follow.Leases // empty with WithLeased
 }
 
 // RestoreResult is the result of Restore.
 type RestoreResult struct {
 	KeyCount      uint64
-	SkippedLeased uint64 // keys left out because they were attached to leases
+	SkippedLeased uint64 // keys left out because they have expired or belong to sessions
 	Revision      uint64 // the revision that was restored
 	Unchanged     bool   // the cluster already had exactly these keys
 }
@@ -50,7 +53,7 @@ type RestoreResult struct {
 // Restore fills an empty cluster with the keys of a base, or of a later revision. Until it has
 // finished, reads and writes of other clients wait. If it was interrupted, call it again: it continues where it stopped.
 //
-// Keys keep their revisions. Later revisions and fencing tokens are above all that the old cluster has issued. Leases,
+// Keys without a TTL keep their revisions. Later revisions, fencing tokens and lease IDs are above the old cluster's. Sessions,
 // locks and the records that make retried writes execute once are not restored.
 func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions) (RestoreResult, error) {
 	var result RestoreResult
@@ -71,15 +74,21 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 	case refused == nil:
 		storeRestoreNote(ctx, c, m, o)
 	}
+	if err == nil && !o.WithLeased {
+		o.leases, err = a.Leases(ctx, m, o.Segments)
+	}
 	if err != nil {
 		return result, cmp.Or(refused, err)
 	}
 	result.Revision = max(o.Revision, m.Revision)
 	if refused != nil {
 		// The cluster is in use. An earlier call may have been interrupted just after it had opened the cluster.
-		if a.isRestored(ctx, c, m, o, &result) {
-			deleteRestoreNote(ctx, c, m)
-			result.Unchanged, refused = true, nil
+		// Its keys must get their TTLs even if clients have written since.
+		result.Unchanged = a.isRestored(ctx, c, m, o, &result)
+		if result.Unchanged {
+			refused = a.finish(ctx, c, m, o, &result)
+		} else if note, err := findRestoreNote(ctx, c, m); err == nil && note != nil {
+			refused = cmp.Or(a.finish(ctx, c, m, o, new(result)), refused)
 		}
 		return result, refused
 	}
@@ -89,8 +98,17 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 	if err := c.Admin().FinishRestore(ctx); err != nil {
 		return result, err
 	}
+	err = a.finish(ctx, c, m, o, &result)
+	return result, err
+}
+
+// finish completes a restore once the cluster is open.
+func (a *Archive) finish(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) error {
+	if err := a.restoreTTLs(ctx, c, m, o, result); err != nil {
+		return err
+	}
 	deleteRestoreNote(ctx, c, m)
-	return result, nil
+	return nil
 }
 
 // lastSegmentEnd returns the highest revision in the segments of m's cluster, also after the revision that is restored.
@@ -132,7 +150,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 		if internalkeys.IsMirrorCursor(l.Key) {
 			continue
 		}
-		if l.Lease != 0 && !o.WithLeased {
+		if l.Lease != 0 && !o.WithLeased && !o.hasTTL(l) {
 			result.SkippedLeased++
 			continue
 		}
@@ -168,6 +186,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 func (a *Archive) isRestored(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) bool {
 	next, stop := iter.Pull2(c.Range(ctx))
 	defer stop()
+	kv, readErr, more := next()
 	for l, err := range a.KeysAt(ctx, m, o.Segments, max(o.Revision, m.Revision)) {
 		if err != nil {
 			return false
@@ -175,17 +194,21 @@ func (a *Archive) isRestored(ctx context.Context, c *client.Client, m *Manifest,
 		if internalkeys.IsMirrorCursor(l.Key) {
 			continue
 		}
-		if l.Lease != 0 && !o.WithLeased {
+		if l.Lease != 0 && !o.WithLeased && !o.hasTTL(l) {
 			result.SkippedLeased++
 			continue
 		}
-		kv, err, ok := next()
-		if !ok || err != nil || kv.Key != l.Key || kv.ModRevision != l.ModRevision || !bytes.Equal(kv.Value, l.Value) {
+		result.KeyCount++
+		found := more && kv.Key == l.Key && bytes.Equal(kv.Value, l.Value)
+		switch {
+		case readErr != nil:
+			return false
+		case found && (kv.ModRevision == l.ModRevision || o.hasTTL(l)):
+			kv, readErr, more = next()
+		case !o.hasTTL(l) || time.Now().Before(o.leases[l.Lease].Expires):
 			return false
 		}
-		result.KeyCount++
 	}
-	_, _, more := next()
 	return !more
 }
 
@@ -216,20 +239,29 @@ func deleteRestoreNote(ctx context.Context, c *client.Client, m *Manifest) {
 // restore was for another revision, and a user has chosen one of the two revisions. Without a note it returns m and o
 // unchanged.
 func (a *Archive) resumeRestore(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions) (*Manifest, RestoreOptions, error) {
-	notes, err := c.Admin().Archives(ctx)
-	i := slices.IndexFunc(notes, func(n client.ArchiveReport) bool {
-		return n.Archive == restoreNoteName(m, true) || n.Archive == restoreNoteName(m, false)
-	})
+	note, err := findRestoreNote(ctx, c, m)
 	wanted := max(o.Revision, m.Revision)
-	if err != nil || i < 0 || notes[i].Revision == wanted {
+	if err != nil || note == nil || note.Revision == wanted {
 		return m, o, err
 	}
-	o.Revision = notes[i].Revision
-	bothDefault := o.RevisionIsDefault && notes[i].Archive == restoreNoteName(m, true)
+	o.Revision = note.Revision
+	bothDefault := o.RevisionIsDefault && note.Archive == restoreNoteName(m, true)
 	if !bothDefault && !inSameMillisecond(o.Revision, wanted) { // users give times in milliseconds
 		return m, o, fmt.Errorf("%w: an earlier attempt started restoring to %s: specify that restore point to resume, or start over with a new cluster",
 			client.ErrRefused, formatMillis(o.Revision))
 	}
 	m, o.Segments, err = a.PlanRestore(ctx, m.Cluster, o.Revision)
 	return m, o, err
+}
+
+// findRestoreNote returns the note of an unfinished restore, or nil.
+func findRestoreNote(ctx context.Context, c *client.Client, m *Manifest) (*client.ArchiveReport, error) {
+	notes, err := c.Admin().Archives(ctx)
+	i := slices.IndexFunc(notes, func(n client.ArchiveReport) bool {
+		return n.Archive == restoreNoteName(m, true) || n.Archive == restoreNoteName(m, false)
+	})
+	if i < 0 {
+		return nil, err
+	}
+	return &notes[i], err
 }

@@ -43,6 +43,7 @@ func NewClusterSource(c *client.Client) Source { return &clusterSource{client: c
 type clusterSource struct {
 	client *client.Client
 	hold   *client.HistoryHold // nil before Begin
+	leases follow.Leases
 }
 
 // closeTimeout bounds the request that ends a hold. If that fails, the hold expires by itself.
@@ -51,6 +52,11 @@ const closeTimeout = 5 * time.Second
 // Begin implements Source. It holds the history before it reads the revision, which could be compacted at once otherwise.
 func (s *clusterSource) Begin(ctx context.Context) (at uint64, err error) {
 	s.hold, err = s.client.Admin().HoldHistory(ctx)
+	if err != nil {
+		return 0, err
+	}
+	// Leases have no history, so list them now: they may end while the keys are read.
+	s.leases, err = follow.ListLeases(ctx, s.client)
 	if err != nil {
 		return 0, err
 	}

@@ -55,6 +55,9 @@ func (a *Archive) readKeysObject(ctx context.Context, m *Manifest, f File) ([]by
 // hashes that the cluster's replicas had. progress may be nil.
 func (a *Archive) VerifyBase(ctx context.Context, m *Manifest, progress func(keys uint64)) error {
 	name := basePath(m.Cluster, m.Revision, manifestObject)
+	if _, err := a.Leases(ctx, m, nil); err != nil {
+		return err
+	}
 	if _, err := a.UsersAndRoles(ctx, m); err != nil {
 		return err
 	}

@@ -49,6 +49,8 @@ type PromoteOptions struct {
 // changes, and the source stays read-only. Without it, the changes after Cursor.Revision are lost. It needs an
 // administrator in both clusters.
 //
+// The result lists what could not be carried over.
+//
 // After an error the source takes writes again, unless another call has promoted the target meanwhile.
 //
 // Errors:

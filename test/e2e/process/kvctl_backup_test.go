@@ -57,8 +57,12 @@ func TestBackupAndRestore(t *testing.T) {
 	fresh := cluster.Start(t, cluster.Options{Nodes: 3, Shards: 2})
 	restored := newKvctl(t, fresh.Endpoints()...)
 	report := restored.runJSON(t, "backup", "restore", dir)
-	wantEqual(t, "restored keys", report["keys"], "26")
-	wantEqual(t, "keys on leases", report["left_out"], "1")
+	wantEqual(t, "restored keys", report["keys"], "27")
+	wantEqual(t, "keys on leases", report["left_out"], "0")
+	if lease := restored.runJSON(t, "get", "service")["lease"]; lease == "" {
+		t.Error("the restored key has no lease, want its TTL")
+	}
+	restored.runOK(t, "del", "service")
 	k.runOK(t, "del", "later")
 	k.runOK(t, "del", "service")
 	if before, after := k.runOK(t, "range", "-o", "table"), restored.runOK(t, "range", "-o", "table"); before != after {

@@ -7,9 +7,11 @@ import (
 	"fmt"
 	"iter"
 	"strings"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive/line"
+	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
@@ -24,6 +26,8 @@ type prefixFlags struct {
 	dryRun      bool
 	withDeletes bool
 	withLeased  bool
+
+	leases follow.Leases // of the keys to restore
 }
 
 // prefixResult counts what the restore of a prefix has done, or with --dry-run would do.
@@ -71,6 +75,7 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 		if p.Want != nil {
 			gateways.noteRestored(p.Key)
 		}
+		ttl := f.remainingTTL(p.Want)
 		change := "add"
 		switch {
 		case gateways.mustKeep(p.Key, p.Want, p.Have):
@@ -82,7 +87,7 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 			done.Deleted++
 			change = "delete"
 			gateways.lastDeleted = p.Key
-		case (p.Want.Lease != 0 || internalkeys.IsEphemeral(*p.Want)) && !f.withLeased:
+		case (p.Want.Lease != 0 || internalkeys.IsEphemeral(*p.Want)) && !f.withLeased && ttl == 0:
 			done.SkippedLeased++
 			continue
 		case p.Have == nil:
@@ -110,7 +115,7 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 		case p.Want == nil:
 			_, err = c.Delete(ctx, p.Key)
 		default:
-			err = l.add(ctx, keyfile.Entry{Key: p.Key, Value: p.Want.Value})
+			err = l.add(ctx, keyfile.Entry{Key: p.Key, Value: p.Want.Value, TTL: ttl})
 		}
 		if err != nil {
 			return err
@@ -127,6 +132,14 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 	done.Added, done.Kept = done.Added-min(done.Added, l.result.Existing), done.Kept+l.result.Existing
 	bar.Clear()
 	return printPrefix(a, &done, f, again, &plan)
+}
+
+// remainingTTL returns the TTL with which a key is restored, or 0 if it has none, has expired or belongs to a session.
+func (f *prefixFlags) remainingTTL(kv *client.KeyValue) time.Duration {
+	if kv == nil || f.withLeased || !f.leases[kv.Lease].IsTTLOf(f.prefix+strings.TrimPrefix(kv.Key, f.into)) {
+		return 0
+	}
+	return max(time.Until(f.leases[kv.Lease].Expires), 0)
 }
 
 // withNewPrefix yields the keys of a backup with f.into in place of f.prefix.
@@ -151,7 +164,7 @@ func printPrefix(a *cli.App, done *prefixResult, f *prefixFlags, again string, p
 	}
 	text := fmt.Sprintf("%sadded %s, changed %d and deleted %d; %d unchanged",
 		would, cli.CountText(done.Added, "key"), done.Changed, done.Deleted, done.Same)
-	if done.Newer > 0 {
+	if done.Newer > 0 && f.prefix != "" {
 		text += fmt.Sprintf("; kept %d newer keys (use --delete to remove them)", done.Newer)
 	}
 	if done.Kept > 0 {

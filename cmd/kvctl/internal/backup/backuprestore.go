@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
@@ -33,8 +34,8 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			"clients cannot read or write until the restore completes. To resume an interrupted restore, rerun the command. A\n" +
 			"relative --as-of such as 5m resolves to a different time on the rerun and is rejected; the error shows the time to\n" +
 			"use.\n\n" +
-			"Keys keep their revisions. New revisions and fencing tokens are higher than any issued by the source cluster.\n" +
-			"Leases, locks and leased keys are not restored, so their owners must recreate them. A new cluster allows\n" +
+			"Keys keep their versions and TTLs. New revisions and fencing tokens are higher than any issued by the source cluster.\n" +
+			"Sessions, their keys and locks are not restored, so their owners must recreate them. A new cluster allows\n" +
 			"unauthenticated access; to protect the data, restore users and roles first with --access.\n\n" +
 			"With --prefix, keys in a live cluster are rolled back using regular writes. Keys modified since the backup are\n" +
 			"overwritten unless you pass --missing, which restores only deleted keys. Use --dry-run to preview the effect on each\n" +
@@ -59,6 +60,10 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
 				at := client.RevisionAt(at)
 				defer holdHistory(ctx, c, at)()
+				f.leases, err = follow.ListLeases(ctx, c)
+				if err != nil {
+					return err
+				}
 				return restorePrefix(ctx, a, c, &f.prefixFlags, at, "--from-history "+client.TimeOf(at).UTC().Format(cli.TimeFormat), historicKeys(ctx, c, f.prefix, at))
 			})
 		},
@@ -69,23 +74,27 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	flags.StringVar(&f.asOf, "as-of", "",
 		"restore to this point in `time`, such as \"2026-12-20 14:03\" (local time) or 5m (five minutes ago); requires changes "+
 			"saved by 'kvctl backup follow' (default: the latest restorable time, or the latest backup with --prefix)")
-	flags.StringVar(&f.fromHistory, "from-history", "", "with --prefix, restore from the cluster's MVCC history at this `time` (same formats as --as-of)")
+	flags.StringVar(&f.fromHistory, "from-history", "", "with --prefix or --missing, restore from the cluster's MVCC history at this `time` (same formats as --as-of)")
 	flags.StringVar(&f.prefix, "prefix", "", "restore only keys with prefix `P` into a live cluster")
 	flags.StringVar(&f.into, "into", "", "with --prefix, restore under prefix `Q` instead; for example, --into r/ restores item/2 as r/2")
-	flags.BoolVar(&f.dryRun, "dry-run", false, "with --prefix, list the changes without applying them")
-	flags.BoolVar(&f.onlyMissing, "missing", false, "with --prefix, restore only keys that no longer exist")
+	flags.BoolVar(&f.dryRun, "dry-run", false, "with --prefix or --missing, list the changes without applying them")
+	flags.BoolVar(&f.onlyMissing, "missing", false, "restore only keys that no longer exist, into a live cluster")
 	flags.BoolVar(&f.withDeletes, "delete", false, "with --prefix, delete keys created after the restore point")
 	flags.BoolVar(&f.withAccess, "access", false,
 		"restore users, roles, tokens and the replication policy instead of keys; the cluster must have no users, and "+
 			"--endpoints unix:DATA_DIR/admin.sock is recommended")
-	flags.BoolVar(&f.withLeased, "with-leased", false, "also restore leased keys, without their leases")
+	flags.BoolVar(&f.withLeased, "with-leased", false, "restore all leased keys as permanent keys, including expired ones and those of sessions")
 	return cmd
 }
 
 func (f *restoreFlags) check(args []string) error {
 	switch {
-	case f.prefix == "" && (f.fromHistory != "" || f.into != "" || f.dryRun || f.withDeletes || f.onlyMissing):
-		return cli.Usagef("--from-history, --into, --missing, --dry-run and --delete require --prefix")
+	case f.withAccess && (f.onlyMissing || f.dryRun):
+		return cli.Usagef("--access does not support --missing or --dry-run")
+	case f.prefix == "" && (f.into != "" || f.withDeletes):
+		return cli.Usagef("--into and --delete require --prefix")
+	case f.prefix == "" && !f.onlyMissing && (f.fromHistory != "" || f.dryRun):
+		return cli.Usagef("--from-history and --dry-run require --prefix or --missing")
 	case f.onlyMissing && f.withDeletes:
 		return cli.Usagef("--missing and --delete are mutually exclusive: --missing never modifies existing keys")
 	case f.fromHistory != "" && (len(args) > 0 || f.revision != 0 || f.asOf != ""):
@@ -130,10 +139,14 @@ func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, place s
 		}
 	}
 	return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
-		if f.prefix != "" {
+		if f.prefix != "" || f.onlyMissing {
+			f.leases, err = stored.Leases(ctx, m, o.Segments)
+			if err != nil {
+				return err
+			}
 			defer holdHistory(ctx, c, 0)() // the cluster's keys are read at one revision while the backup is read
 			at, again := max(o.Revision, m.Revision), fmt.Sprintf("--revision %d", m.Revision)
-			if f.asOf != "" {
+			if f.asOf != "" || at > m.Revision {
 				again = "--as-of " + client.TimeOf(at).UTC().Format(cli.TimeFormat)
 			}
 			return restorePrefix(ctx, a, c, &f.prefixFlags, at, again, stored.KeysWithPrefixAt(ctx, m, o.Segments, at, f.prefix))

@@ -161,6 +161,9 @@ func (l *loader) put(ctx context.Context, e keyfile.Entry) error {
 		return err
 	}
 	var opts []client.PutOption
+	if e.TTL > 0 {
+		opts = append(opts, client.WithTTL(min(max(e.TTL, client.MinLeaseTTL), client.MaxLeaseTTL)))
+	}
 	if l.flags.createOnly {
 		opts = append(opts, client.CreateOnly())
 	}

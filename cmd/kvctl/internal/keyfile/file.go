@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/kvd-io/kvd/internal/textfile"
 )
@@ -30,10 +31,11 @@ var Formats = []string{JSONLines, CSV, Consul, Etcd}
 type Entry struct {
 	Key      string
 	Value    []byte
-	Flags    uint64 // flags of a Consul key
-	HasFlags bool   // the file has flags for the key, which may be 0
-	Leased   bool   // the key was attached to a lease, which is not in the file
-	Line     int    // line number; 0: not a text file
+	Flags    uint64        // flags of a Consul key
+	HasFlags bool          // the file has flags for the key, which may be 0
+	Leased   bool          // the key was attached to a lease, which is not in the file
+	TTL      time.Duration // remaining, in a backup; 0: none
+	Line     int           // line number; 0: not a text file
 }
 
 // Options describe a file whose content is ambiguous.

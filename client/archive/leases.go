@@ -1,0 +1,124 @@
+package archive
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"path"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/follow"
+)
+
+const (
+	// leaseFolder has records with the expiry of leases: of all for each base, and of new or renewed ones for each segment.
+	leaseFolder = "leases"
+	// maxRecordLeases keeps a record below MaxObjectBytes.
+	maxRecordLeases = 50_000
+	// minRenewal is how far an expiry must move to count as a renewal, and not as the latency of a request.
+	minRenewal = 2 * time.Second
+)
+
+// putLeases stores the leases that may be TTLs of keys, and returns the names of the records.
+func (a *Archive) putLeases(ctx context.Context, cluster string, revision uint64, leases follow.Leases) (names []string, err error) {
+	for chunk := range slices.Chunk(slices.DeleteFunc(slices.Collect(maps.Values(leases)), follow.Lease.IsSession), maxRecordLeases) {
+		data, err := json.Marshal(chunk)
+		if err == nil {
+			err = a.putRecord(ctx, cluster, leaseFolder, revision, data)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("store TTLs: %w", err)
+		}
+		names = append(names, recordName(revision, data))
+	}
+	return names, nil
+}
+
+// Leases returns the last known expiry of the leases in a base and its segments. Backups before 1.1.0 have none.
+func (a *Archive) Leases(ctx context.Context, m *Manifest, segments []Segment) (follow.Leases, error) {
+	objects, err := a.store.List(ctx, path.Join(m.Cluster, leaseFolder))
+	if err != nil {
+		return nil, fmt.Errorf("list TTLs: %w", err)
+	}
+	names, end := slices.Clone(m.LeaseRecords), lastRevision(nil, segments)
+	for _, o := range objects {
+		if revision, ok := recordRevision(o.Name); ok && revision > m.Revision && revision <= end {
+			names = append(names, o.Name)
+		}
+	}
+
+	leases := make(follow.Leases)
+	for _, name := range names {
+		data, err := a.readRecord(ctx, m.Cluster, leaseFolder, name)
+		if err != nil {
+			return nil, err
+		}
+		var record []follow.Lease
+		if err := json.Unmarshal(data, &record); err != nil {
+			return nil, &DamagedError{path.Join(m.Cluster, leaseFolder, name), err}
+		}
+		for _, lease := range record {
+			if lease.Expires.After(leases[lease.ID].Expires) {
+				leases[lease.ID] = lease
+			}
+		}
+	}
+	return leases, nil
+}
+
+// storeLeases stores the leases of a base, if its source is a cluster.
+func (w *baseWriter) storeLeases(ctx context.Context, s Source) (err error) {
+	cluster, ok := s.(interface {
+		Leases(context.Context, map[uint64]string) (follow.Leases, error)
+	})
+	if !ok {
+		return nil
+	}
+	leases, err := cluster.Leases(ctx, w.keyByLease)
+	if err != nil {
+		return fmt.Errorf("back up TTLs: %w", err)
+	}
+	w.manifest.LeaseRecords, err = w.archive.putLeases(ctx, w.manifest.Cluster, w.manifest.Revision, leases)
+	return err
+}
+
+// Leases returns the leases that existed during Begin, and those in keyByLease.
+func (s *clusterSource) Leases(ctx context.Context, keyByLease map[uint64]string) (follow.Leases, error) {
+	return s.leases, s.leases.Resolve(ctx, s.client, keyByLease)
+}
+
+// lookUpLeases reads the leases of changes immediately, because they may end before the segment is stored.
+func (f *archiveSink) lookUpLeases(ctx context.Context, events []*client.Event) error {
+	keyByLease := make(map[uint64]string)
+	for _, e := range events {
+		if !e.Deleted && e.KV.Lease != 0 && f.storedLeases[e.KV.Lease].ID == 0 {
+			keyByLease[e.KV.Lease] = e.KV.Key
+		}
+	}
+	return f.newLeases.Resolve(ctx, f.client, keyByLease)
+}
+
+// storeLeases stores the leases that are new or renewed, before the segment that ends at a revision.
+func (f *archiveSink) storeLeases(ctx context.Context, revision uint64) error {
+	current, err := follow.ListLeases(ctx, f.client)
+	if err != nil {
+		return err
+	}
+	for id, lease := range current {
+		if stored := f.storedLeases[id]; lease.Expires.Sub(stored.Expires) < minRenewal {
+			current[id] = stored
+		} else if lease.Expires.After(f.newLeases[id].Expires) {
+			f.newLeases[id] = lease
+		}
+	}
+
+	if _, err := f.archive.putLeases(ctx, f.clusterID, revision, f.newLeases); err != nil {
+		return err
+	}
+	f.storedLeases = current
+	clear(f.newLeases)
+	return nil
+}

@@ -1,0 +1,99 @@
+package archive
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/archive/line"
+	"github.com/kvd-io/kvd/client/follow"
+	"github.com/kvd-io/kvd/proto/level"
+)
+
+// hasTTL reports whether a key is restored with its remaining TTL.
+func (o *RestoreOptions) hasTTL(l *line.KeyVersion) bool {
+	return l.Lease != 0 && o.leases[l.Lease].IsTTLOf(l.Key)
+}
+
+// restoreTTLs attaches the imported keys with TTLs to new leases, which a closed cluster cannot grant, or deletes them if they
+// have expired. It leaves keys alone that were written since the import, so it is safe to repeat.
+func (a *Archive) restoreTTLs(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) error {
+	if len(o.leases) == 0 {
+		return nil
+	}
+	clusterMap, err := c.Admin().ClusterMap(ctx)
+	if err != nil {
+		return err
+	}
+
+	grants := make(map[uint64]func() (follow.Lease, error)) // by the ID in the backup
+	var batch []*line.KeyVersion
+	size := 0
+	flush := func() error {
+		err := follow.ForEach(batch, func(_ int, l *line.KeyVersion) error {
+			return restoreTTL(ctx, c, clusterMap.FeatureLevel, l, grants[l.Lease])
+		})
+		batch, size = batch[:0], 0
+		if err != nil {
+			return fmt.Errorf("some restored keys have no TTL yet: rerun the restore: %w", err)
+		}
+		return nil
+	}
+
+	for l, err := range a.KeysAt(ctx, m, o.Segments, result.Revision) {
+		if err != nil {
+			return err
+		}
+		if !o.hasTTL(l) {
+			continue
+		}
+
+		switch lease, key := o.leases[l.Lease], l.Key; {
+		case grants[l.Lease] != nil:
+		case time.Now().After(lease.Expires):
+			result.KeyCount--
+			result.SkippedLeased++
+		default:
+			grants[l.Lease] = sync.OnceValues(func() (follow.Lease, error) { return lease.GrantCopy(ctx, c, clusterMap.FeatureLevel, key, 0) })
+		}
+
+		batch = append(batch, l)
+		size += len(l.Key) + len(l.Value)
+		if len(batch) == maxImportKeys || size >= maxImportBytes {
+			if err := flush(); err != nil {
+				return err
+			}
+		}
+	}
+	return flush()
+}
+
+// restoreTTL is restoreTTLs for one key. grant is nil if the key has expired.
+func restoreTTL(ctx context.Context, c *client.Client, featureLevel int, l *line.KeyVersion, grant func() (follow.Lease, error)) error {
+	current, err := c.GetWithInfo(ctx, l.Key)
+	if err != nil || current.KV.ModRevision != l.ModRevision {
+		return err
+	}
+	write := func(op client.Op) error {
+		_, err := c.Txn(ctx, client.Txn{If: []client.Compare{client.IfModRevision(l.Key, client.Equal, l.ModRevision)}, Then: []client.Op{op}})
+		return err
+	}
+
+	if grant != nil {
+		lease, err := grant()
+		if err != nil {
+			return err
+		}
+		kv := client.KeyValue{Key: l.Key, Value: l.Value, Lease: lease.ID}
+		if featureLevel >= level.Succession {
+			kv.Version = l.Version
+		}
+		if err := write(client.OpCopy(kv)); !errors.Is(err, client.ErrLeaseNotFound) {
+			return err
+		}
+	}
+	return write(client.OpDelete(l.Key))
+}
