@@ -39,14 +39,16 @@ func (a *Archive) putLeases(ctx context.Context, cluster string, revision uint64
 
 // Leases returns the last known expiry of the leases in a base and its segments. Backups before 1.1.0 have none.
 func (a *Archive) Leases(ctx context.Context, m *Manifest, segments []Segment) (follow.Leases, error) {
-	objects, err := a.store.List(ctx, path.Join(m.Cluster, leaseFolder))
-	if err != nil {
-		return nil, fmt.Errorf("list TTLs: %w", err)
-	}
-	names, end := slices.Clone(m.LeaseRecords), lastRevision(nil, segments)
-	for _, o := range objects {
-		if revision, ok := recordRevision(o.Name); ok && revision > m.Revision && revision <= end {
-			names = append(names, o.Name)
+	names := slices.Clone(m.LeaseRecords)
+	if end := lastRevision(nil, segments); end > m.Revision {
+		objects, err := a.store.List(ctx, path.Join(m.Cluster, leaseFolder))
+		if err != nil {
+			return nil, fmt.Errorf("list TTLs: %w", err)
+		}
+		for _, o := range objects {
+			if revision, ok := recordRevision(o.Name); ok && revision > m.Revision && revision <= end {
+				names = append(names, o.Name)
+			}
 		}
 	}
 

@@ -130,7 +130,8 @@ func syncAccess(ctx context.Context, source, target *client.Client, c *Cursor) (
 	}
 
 	rejection = pair.copyTo(ctx, target.Admin())
-	if rejection != nil && !errors.Is(rejection, client.ErrRefused) && !errors.Is(rejection, client.ErrDenied) && !errors.Is(rejection, client.ErrUnauthenticated) {
+	isFinal := errors.Is(rejection, client.ErrRefused) || errors.Is(rejection, client.ErrDenied) || errors.Is(rejection, client.ErrUnauthenticated)
+	if rejection != nil && !isFinal {
 		return nil, rejection
 	}
 	pair, err = readAccess(ctx, source, target)

@@ -74,7 +74,8 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	flags.StringVar(&f.asOf, "as-of", "",
 		"restore to this point in `time`, such as \"2026-12-20 14:03\" (local time) or 5m (five minutes ago); requires changes "+
 			"saved by 'kvctl backup follow' (default: the latest restorable time, or the latest backup with --prefix)")
-	flags.StringVar(&f.fromHistory, "from-history", "", "with --prefix or --missing, restore from the cluster's MVCC history at this `time` (same formats as --as-of)")
+	flags.StringVar(&f.fromHistory, "from-history", "",
+		"with --prefix or --missing, restore from the cluster's MVCC history at this `time` (same formats as --as-of)")
 	flags.StringVar(&f.prefix, "prefix", "", "restore only keys with prefix `P` into a live cluster")
 	flags.StringVar(&f.into, "into", "", "with --prefix, restore under prefix `Q` instead; for example, --into r/ restores item/2 as r/2")
 	flags.BoolVar(&f.dryRun, "dry-run", false, "with --prefix or --missing, list the changes without applying them")
