@@ -29,6 +29,7 @@ var swarmBugs = []string{
 	"gone-lease-returns",
 	"zookeeper-successor-expires",
 	"consul-created-twice",
+	"consul-old-critical-timer",
 	"queue-backlog-fails",
 	"barrier-opens-for-one",
 }
