@@ -27,7 +27,7 @@ type prefixFlags struct {
 	withDeletes bool
 	withLeased  bool
 
-	leases follow.Leases // of the keys to restore
+	leases follow.Leases // of the backup; nil: the cluster's own, which are listed on demand
 }
 
 // prefixResult counts what the restore of a prefix has done, or with --dry-run would do.
@@ -69,6 +69,9 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 	gateways := gatewayState{prefix: f.into}
 	for p, err := range mirror.PairKeys(f.withNewPrefix(old), c.Range(ctx, client.Prefix(f.into))) {
 		err = cmp.Or(err, ctx.Err())
+		if err == nil && f.leases == nil && p.Want != nil && p.Want.Lease != 0 {
+			f.leases, err = follow.ListLeases(ctx, c)
+		}
 		if err != nil {
 			return err
 		}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
@@ -60,10 +59,6 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
 				at := client.RevisionAt(at)
 				defer holdHistory(ctx, c, at)()
-				f.leases, err = follow.ListLeases(ctx, c)
-				if err != nil {
-					return err
-				}
 				return restorePrefix(ctx, a, c, &f.prefixFlags, at, "--from-history "+client.TimeOf(at).UTC().Format(cli.TimeFormat), historicKeys(ctx, c, f.prefix, at))
 			})
 		},
