@@ -23,7 +23,7 @@ func FuzzDecodedJSONBytes(f *testing.F) {
 		}
 		data, _ := json.Marshal([]any{text, map[string]any{text: []any{nil, 0}, text + "a": text}, text})
 		got, _ := decodedJSONBytes(data)
-		if want := 5*jsonElementBytes+2*jsonMemberBytes; got != want {
+		if want := 5*jsonElementBytes + 2*jsonMemberBytes; got != want {
 			t.Errorf("%s: got %d bytes, want %d", data, got, want)
 		}
 	})

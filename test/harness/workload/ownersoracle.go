@@ -238,7 +238,7 @@ func (t *timeline) checkEvents(events []*client.Event, after, upTo uint64, selec
 			}
 
 			event := events[found]
-			if event.Deleted == exists || exists && describeKVs(event.KV) != describeKVs(want) {
+			if event.Deleted == exists || (exists && describeKVs(event.KV) != describeKVs(want)) {
 				return fmt.Errorf("the event of write %d is %s, want %s", i, describeKVs(event.KV), describeKVs(want))
 			}
 			if prev := describeKVs(t.states[i-1].keys[key]); event.Prev != nil && describeOptional(event.Prev) != prev {

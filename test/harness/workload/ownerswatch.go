@@ -54,7 +54,7 @@ func (o *owner) someWatch(rng *rand.Rand, mayFilter bool) ownedWatch {
 
 	w.description = fmt.Sprintf("Watch of %d keys from %q at %s", len(w.keys), w.keys[0], clockText(time.Now()))
 	w.selected = func(key string, deleted bool) bool {
-		return slices.Contains(w.keys, key) && (deleted && deletes || !deleted && puts)
+		return slices.Contains(w.keys, key) && ((deleted && deletes) || (!deleted && puts))
 	}
 	return w
 }
