@@ -78,7 +78,7 @@ func (e *OutcomeUnknownError) Settle(ctx context.Context) (Settled, error) {
 		Token:     resp.Token,
 	}
 	if e.sumIsRecorded && r.GetError() == nil { // the record has one number, which the response also returns as the token
-		s.Sum, s.Token = r.GetSum(), 0
+		s.Sum, s.Token = int64(s.Token), 0
 	}
 	if e.unsettled.LockHasOwnLease { // the token of a new lock request is its revision, and resp.Token has the lease
 		s.Token = s.Revision

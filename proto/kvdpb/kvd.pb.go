@@ -5752,7 +5752,7 @@ type SettleResponse struct {
 	Result *WriteResult `protobuf:"bytes,3,opt,name=result,proto3" json:"result,omitempty"`
 	// The write was a transaction whose comparisons failed.
 	Otherwise bool `protobuf:"varint,4,opt,name=otherwise,proto3" json:"otherwise,omitempty"`
-	// The fencing token, if the write acquired or queued for a lock.
+	// The fencing token, if the write acquired or queued for a lock. For an increment, the sum in two's complement.
 	Token         uint64 `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

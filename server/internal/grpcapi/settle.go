@@ -26,7 +26,7 @@ func (s *kvService) Settle(ctx context.Context, req *kvdpb.SettleRequest) (*kvdp
 		resp.Void = true
 		return resp, nil
 	}
-	resp.Result = &kvdpb.WriteResult{Revision: out.Revision, Deleted: uint64(out.DeletedCount), Sum: out.Sum}
+	resp.Result = &kvdpb.WriteResult{Revision: out.Revision, Deleted: uint64(out.DeletedCount)}
 	resp.Otherwise, resp.Token = out.Code == fsm.ElseExecuted, out.Token
 	if out.Code != fsm.OK && out.Code != fsm.ElseExecuted && out.Code != fsm.TicketWaiting {
 		resp.Result.Error = s.outcomeError(r, c.HideRevision(out, s.keyIfWritten(ctx, r, req.Key, out.PrevRevision)))
