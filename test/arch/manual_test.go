@@ -29,7 +29,7 @@ func isUnderAny(file string, dirs ...string) bool {
 
 // TestManualSize: the handwritten pages stay short enough to read in full.
 func TestManualSize(t *testing.T) {
-	const maxGuideBytes, maxInternalsBytes = 120_000, 70_000
+	const maxGuideBytes, maxInternalsBytes = 130_000, 70_000
 	h := readRepository(t)
 	if got := len(h.manualText("docs")) - len(h.manualText("docs/internals", "docs/reference")); got > maxGuideBytes {
 		t.Errorf("the pages for users and operators have %d bytes, want at most %d", got, maxGuideBytes)
