@@ -64,7 +64,7 @@ func ExampleWithTTL() {
 	defer c.Close()
 	ctx := context.Background()
 
-	_, err = c.Put(ctx, "session/17", []byte("alice"), client.WithTTL(30*time.Second))
+	_, err = c.Put(ctx, "login/17", []byte("alice"), client.WithTTL(30*time.Second))
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -37,6 +37,7 @@ const (
 	needFencedWrite         // write the keys while holding a lock
 	needAnyWriteOrLock      // write any key or use any lock
 	needOwnLease            // own the lease of the sample; for others the lease does not exist
+	needReadLease           // the same, or back up the cluster, which copies remaining TTLs
 	needView                // view the cluster
 	needOperate             // operate the cluster
 	needCompareData         // compare all data, as operators and backups do
@@ -78,14 +79,14 @@ var testCallers = []testCaller{
 	{
 		name:      "cart",
 		grants:    shopGrants(readGrant, writeGrant, lockGrant),
-		permitted: []need{needNothing, needLogin, needRead, needWrite, needReadWrite, needLock, needFencedWrite, needAnyWriteOrLock, needOwnLease},
+		permitted: []need{needNothing, needLogin, needRead, needWrite, needReadWrite, needLock, needFencedWrite, needAnyWriteOrLock, needOwnLease, needReadLease},
 	},
 	{name: "viewer", grants: grantsOn("", viewGrant), permitted: []need{needNothing, needLogin, needView}},
-	{name: "operator", grants: grantsOn("", operateGrant), permitted: []need{needNothing, needLogin, needView, needOperate, needCompareData, needOwnLease}},
-	{name: "archivist", grants: grantsOn("", backupGrant), permitted: []need{needNothing, needLogin, needRead, needCompareData, needBackup}},
+	{name: "operator", grants: grantsOn("", operateGrant), permitted: []need{needNothing, needLogin, needView, needOperate, needCompareData, needOwnLease, needReadLease}},
+	{name: "archivist", grants: grantsOn("", backupGrant), permitted: []need{needNothing, needLogin, needRead, needCompareData, needBackup, needReadLease}},
 	{name: "root", permitted: []need{
 		needNothing, needLogin, needRead, needWrite, needReadWrite, needLock, needFencedWrite, needAnyWriteOrLock,
-		needOwnLease, needView, needOperate, needCompareData, needBackup, needAdmin,
+		needOwnLease, needReadLease, needView, needOperate, needCompareData, needBackup, needAdmin,
 	}},
 	{name: "impostor", metadata: func(w *testNode) []string { return append(w.loginMetadata("cart"), "kvd-for", "root") }},
 	{name: "thief", metadata: func(w *testNode) []string { return []string{"kvd-for", "root"} }},
@@ -278,7 +279,7 @@ func (w *testNode) checkPermission(method protoreflect.MethodDescriptor, name st
 	switch {
 	case g.metadata != nil:
 		want = kvdpb.Reason_REASON_UNAUTHENTICATED
-	case s.needs == needOwnLease:
+	case s.needs == needOwnLease, s.needs == needReadLease:
 		want = kvdpb.Reason_REASON_LEASE_NOT_FOUND
 	}
 	if e.GetReason() != want {

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/relaypb"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -83,6 +84,12 @@ var requestSamples = map[string][]sample{
 		newSample(needReadWrite, "delete prev", batchOfWrite(&kvdpb.WriteOp{Op: &kvdpb.WriteOp_Delete{Delete: &kvdpb.DeleteOp{Key: sampleKey, Prev: true}}})),
 		newSample(needLock, "acquire", batchOfWrite(&kvdpb.WriteOp{Op: &kvdpb.WriteOp_Lock{Lock: acquireOp}})),
 		newSample(needRead, "get", &kvdpb.BatchRequest{Id: 1, Gets: []*kvdpb.GetOp{sampleGet}}),
+		newShardSample(needRead, "read keys", func(h *kvdpb.Header) proto.Message {
+			return &kvdpb.BatchRequest{Id: 1, Reads: []*kvdpb.ShardRead{{Header: h, Keys: [][]byte{sampleKey}}}}
+		}),
+		newShardSample(needRead, "read range", func(h *kvdpb.Header) proto.Message {
+			return &kvdpb.BatchRequest{Id: 1, Reads: []*kvdpb.ShardRead{{Header: h, Start: sampleKey, End: sampleKeysEnd, Limit: 1}}}
+		}),
 		newShardSample(needReadWrite, "txn", func(h *kvdpb.Header) proto.Message {
 			req := batchOfTxn(&kvdpb.TxnRequest{Compares: []*kvdpb.Compare{falseCompare}, Then: []*kvdpb.TxnOp{opPut}})
 			req.Header = h
@@ -174,11 +181,13 @@ var requestSamples = map[string][]sample{
 	kvdpb.Cluster_CreateSpace_FullMethodName:   {newSample(needOperate, "", &kvdpb.CreateSpaceRequest{Name: kvdpb.DefaultSpace})},
 	kvdpb.Cluster_SetShards_FullMethodName:     {newSample(needOperate, "", &kvdpb.SetShardsRequest{Add: 1, DryRun: true})},
 
+	relaypb.Relay_Connect_FullMethodName: {newSample(needLogin, "", &relaypb.Chunk{Node: "n1"})},
+
 	kvdpb.Lease_Grant_FullMethodName: {newSample(needAnyWriteOrLock, "", &kvdpb.LeaseGrantRequest{Slot: uint32(slot.Of(sampleKey)), TtlMs: 60_000})},
 	kvdpb.Lease_Revoke_FullMethodName: {{needs: needOwnLease, request: func(w *testNode) proto.Message {
 		return &kvdpb.LeaseRevokeRequest{Lease: w.grantLease()}
 	}}},
-	kvdpb.Lease_Get_FullMethodName:  {{needs: needOwnLease, request: func(w *testNode) proto.Message { return &kvdpb.LeaseGetRequest{Lease: w.lease} }}},
+	kvdpb.Lease_Get_FullMethodName:  {{needs: needReadLease, request: func(w *testNode) proto.Message { return &kvdpb.LeaseGetRequest{Lease: w.lease} }}},
 	kvdpb.Lease_Keys_FullMethodName: {newShardSample(needLogin, "", func(h *kvdpb.Header) proto.Message { return &kvdpb.LeaseKeysRequest{Header: h, Lease: 1} })},
 	kvdpb.Lease_List_FullMethodName: {newShardSample(needLogin, "", func(h *kvdpb.Header) proto.Message { return &kvdpb.LeaseListRequest{Header: h} })},
 

@@ -47,7 +47,7 @@ type message interface {
 
 // checkedSeparately are the parts that HasUnknown leaves out.
 var checkedSeparately = map[protoreflect.FullName]bool{
-	"kvd.v1.BatchRequest.writes": true, "kvd.v1.BatchRequest.gets": true,
+	"kvd.v1.BatchRequest.writes": true, "kvd.v1.BatchRequest.gets": true, "kvd.v1.BatchRequest.reads": true,
 }
 
 // forEachMessage calls f for a message, and for each message that it can contain, which is set during the call.

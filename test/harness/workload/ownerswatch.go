@@ -61,7 +61,7 @@ func (o *owner) someWatch(rng *rand.Rand, mayFilter bool) ownedWatch {
 
 // watchOnce watches for a while, from the past, from the present or with the initial keys.
 func (o *owner) watchOnce(ctx context.Context, cl *client.Client, rng *rand.Rand) {
-	ctx, cancel := context.WithTimeout(ctx, drawFrom[time.Duration](rng, 1, 1, 5)*o.CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, drawFrom(rng, o.CallTimeout, o.CallTimeout, 5*o.CallTimeout))
 	defer cancel()
 	from := drawFrom(rng, 0, o.recentRevision(rng), o.recentRevision(rng))
 	initial := from == 0 && rng.IntN(2) == 0

@@ -8,26 +8,45 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
+// duringGrant grants a lease, and calls use with its ID while the grant is in the log, but not yet applied. Syncs must
+// take longer than 20 ms.
+func duringGrant(t *testing.T, owner *client.Client, lock string, use func(lease uint64) error) (lease uint64, useErr error) {
+	t.Helper()
+
+	// Lease IDs come from the clock, so two earlier ones predict the third.
+	ticker := time.NewTicker(time.Second)
+	defer ticker.Stop()
+	grant := func() uint64 {
+		lease, err := owner.Grant(t.Context(), time.Minute, client.ForLock(lock))
+		noError(t, err)
+		<-ticker.C
+		return lease
+	}
+	<-ticker.C
+	first := grant()
+	next := 2*grant() - first
+
+	used := make(chan error, 1)
+	time.AfterFunc(20*time.Millisecond, func() { used <- use(next) })
+	if lease := grant(); lease != next {
+		t.Fatalf("got lease %x, want %x", lease, next)
+	}
+	return next, <-used
+}
+
 // TestRevokeDuringGrant: a user cannot revoke another user's lease whose grant is in the log, but not yet applied.
 func TestRevokeDuringGrant(t *testing.T) {
 	withSettledCluster(t, Config{Shards: 1}, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
 		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
 		other := newUser(t, c, admin, "other", client.Permission{Kind: "write"})
-		previous, err := other.Grant(t.Context(), time.Minute, client.ForLock("lock"))
+		_, err := other.Grant(t.Context(), time.Minute, client.ForLock("lock"))
 		noError(t, err)
 		put(t, admin, "connected", "x")
 
 		c.setSyncDelays(100 * time.Millisecond)
 		defer c.setSyncDelays(0)
-		revoked := make(chan error, 1)
-		time.AfterFunc(20*time.Millisecond, func() { revoked <- other.Revoke(t.Context(), previous+1) })
-		lease, err := admin.Grant(t.Context(), time.Minute, client.ForLock("lock"))
-		noError(t, err)
-		if lease != previous+1 {
-			t.Fatalf("got lease %x, want %x", lease, previous+1)
-		}
-
-		if err := <-revoked; !errors.Is(err, client.ErrLeaseNotFound) {
+		lease, err := duringGrant(t, admin, "lock", func(lease uint64) error { return other.Revoke(t.Context(), lease) })
+		if !errors.Is(err, client.ErrLeaseNotFound) {
 			t.Errorf("got %v, want ErrLeaseNotFound", err)
 		}
 		_, err = admin.KeepAlive(t.Context(), lease)
@@ -63,17 +82,11 @@ func TestUseLeaseDuringGrant(t *testing.T) {
 			_, err = use(own)
 			noError(t, err)
 
-			used := make(chan error, 1)
-			time.AfterFunc(20*time.Millisecond, func() {
-				_, err := use(own + 1)
-				used <- err
+			_, err = duringGrant(t, admin, local, func(lease uint64) error {
+				_, err := use(lease)
+				return err
 			})
-			lease, err := admin.Grant(ctx, time.Minute, client.ForLock(local))
-			noError(t, err)
-			if lease != own+1 {
-				t.Fatalf("got lease %x, want %x", lease, own+1)
-			}
-			if err := <-used; !errors.Is(err, client.ErrLeaseNotFound) {
+			if !errors.Is(err, client.ErrLeaseNotFound) {
 				t.Errorf("%s: got %v, want ErrLeaseNotFound", name, err)
 			}
 		}

@@ -87,11 +87,14 @@ func TestShardsComeAndGo(t *testing.T) {
 func watchCounts(t *testing.T, cl *client.Client) func(counts ...[40]int) {
 	t.Helper()
 	ctx, stop := context.WithCancel(t.Context())
+	start, err := cl.Count(ctx, client.Prefix("count/"))
+	noError(t, err)
+
 	var mu sync.Mutex
 	seen := map[string]int{}
 	var all sync.WaitGroup
 	all.Go(func() {
-		for update, err := range cl.Watch(ctx, client.Prefix("count/")) {
+		for update, err := range cl.Watch(ctx, client.Prefix("count/"), client.FromRevision(start.Revision+1)) {
 			if err != nil {
 				if ctx.Err() == nil {
 					t.Errorf("watch: %v", err)
