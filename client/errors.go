@@ -237,3 +237,8 @@ func (c *Client) withOldestRevision(err error) error {
 	}
 	return err
 }
+
+// ErrIdempotencyKeyReused means that an idempotency key belongs to a different request.
+//
+// Experimental: see [IdempotentRequest].
+var ErrIdempotencyKeyReused = errors.New("the idempotency key was used for a different request: use a new key for each request")

@@ -48,6 +48,9 @@ func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOpti
 	}
 	// The lower half of the slots is for leases of etcd's API, which has to list them.
 	at := uint16(slot.Count/2 + rand.IntN(slot.Count/2))
+	if shared := cluster.SharedSequenceOf(ctx); shared != nil { // a retry must reach the slot that has the record
+		at = uint16(slot.Count/2 + shared.ClientID()%(slot.Count/2))
+	}
 	if o.slot != nil {
 		at = *o.slot
 	}

@@ -308,7 +308,7 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 	}
 	w.ClusterEra, w.FailIfLocked = era, req.Impatient
 	var resp *kvdpb.TxnResponse
-	if c.canBatch(&w) {
+	if c.canBatch(&w) && !IsIdempotent(ctx) {
 		// A transaction on a single shard shares messages with puts. Like them, it is sent again if another
 		// transaction holds its keys.
 		mayWait := req.Hold != 0 || !c.onOneShard(&t, w.Slot)

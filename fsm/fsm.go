@@ -16,7 +16,8 @@ import (
 	"github.com/kvd-io/kvd/store/dedupe"
 )
 
-// DefaultDedupeRecords is the default of Config.DedupeRecords. So many records use about 15 MiB.
+// DefaultDedupeRecords is the default of Config.DedupeRecords. So many records use about 15 MiB, or 45 MiB if each
+// has its own client ID, as with idempotency keys.
 const DefaultDedupeRecords = 256 << 10
 
 // Config configures a state machine.

@@ -80,6 +80,10 @@ func goldenEntries() map[string]*logpb.Entry {
 	copied := put("key", "value")
 	copied.GetPut().Version = 7
 	grantCopy := &logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{TtlMs: 1000, Copy: true}}}
+	entries["memo"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
+		&logpb.Command{Op: &logpb.Command_Settle{Settle: &logpb.Settle{ClientId: 42, Seq: 1<<64 - 1, FirstRev: 9, Memo: []uint64{7, 8}}}},
+		&logpb.Command{Op: &logpb.Command_Settle{Settle: &logpb.Settle{ClientId: 42, Seq: 1, FirstRev: 9, Peek: true}}},
+	)}}
 	entries["succession"] = &logpb.Entry{
 		LeaseIdsFromRevisions: true,
 		Groups:                []*logpb.Group{group(0, copied, &logpb.Command{Op: &logpb.Command_Lease{Lease: grantCopy}})},

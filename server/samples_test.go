@@ -164,6 +164,7 @@ var requestSamples = map[string][]sample{
 	})},
 	kvdpb.KV_ListTxns_FullMethodName:    {newShardSample(needLogin, "", func(h *kvdpb.Header) proto.Message { return &kvdpb.ListTxnsRequest{Header: h} })},
 	kvdpb.KV_ResolveTxns_FullMethodName: {newShardSample(needOperate, "", func(h *kvdpb.Header) proto.Message { return &kvdpb.ResolveTxnsRequest{Header: h} })},
+	kvdpb.KV_Memo_FullMethodName:        {newSample(needLogin, "", &kvdpb.MemoRequest{Name: sampleKey})},
 	kvdpb.KV_Settle_FullMethodName: {newSample(needLogin, "", &kvdpb.SettleRequest{ClientId: 7, Seq: 1, FirstRev: 1, Key: sampleKey}).
 		failsWith(kvdpb.Reason_REASON_REQUEST_EXPIRED)},
 

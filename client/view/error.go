@@ -28,6 +28,7 @@ var reasonsByError = []struct {
 	{client.ErrOutcomeUnknown, http.StatusGatewayTimeout, "outcome_unknown"},
 	{client.ErrAnswerLost, http.StatusGatewayTimeout, "answer_lost"},
 	{client.ErrRequestExpired, http.StatusConflict, "request_expired"},
+	{client.ErrIdempotencyKeyReused, http.StatusUnprocessableEntity, "idempotency_key_reused"},
 	{client.ErrVoid, http.StatusConflict, "attempt_void"},
 	{client.ErrNotFound, http.StatusNotFound, "not_found"},
 	{client.ErrLeaseNotFound, http.StatusNotFound, "lease_not_found"},

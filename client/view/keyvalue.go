@@ -20,6 +20,8 @@ type KeyValue struct {
 	KeyBase64 string  `json:"key_base64,omitempty"` // the key if it is not UTF-8
 	// Value is in base64. It is absent if the command returns no values.
 	Value *string `json:"value,omitempty"`
+	// ValueBase64 is Value under the name that transactions use, in which "value" is plain text.
+	ValueBase64 *string `json:"value_base64,omitempty"`
 	// Text is the value as text, if it is UTF-8.
 	Text           *string `json:"text,omitempty"`
 	CreateRevision uint64  `json:"create_revision"`
@@ -46,7 +48,7 @@ func NewKeyValue(kv client.KeyValue, withValue bool) KeyValue {
 		return out
 	}
 	value := base64.StdEncoding.EncodeToString(kv.Value)
-	out.Value, out.Text = &value, TextOrNil(kv.Value)
+	out.Value, out.ValueBase64, out.Text = &value, &value, TextOrNil(kv.Value)
 	return out
 }
 

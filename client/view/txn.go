@@ -38,6 +38,7 @@ type Compare struct {
 	KeyBase64      *string `json:"key_base64"      yaml:"key_base64"`
 	Op             string  `json:"op"              yaml:"op"`
 	Value          *string `json:"value"           yaml:"value"`
+	Text           *string `json:"text"            yaml:"text"`
 	ValueBase64    *string `json:"value_base64"    yaml:"value_base64"`
 	Version        *uint64 `json:"version"         yaml:"version"`
 	CreateRevision *uint64 `json:"create_revision" yaml:"create_revision"`
@@ -61,6 +62,7 @@ type Put struct {
 	Key         *string `json:"key"          yaml:"key"`
 	KeyBase64   *string `json:"key_base64"   yaml:"key_base64"`
 	Value       *string `json:"value"        yaml:"value"`
+	Text        *string `json:"text"         yaml:"text"`
 	ValueBase64 *string `json:"value_base64" yaml:"value_base64"`
 	Lease       *string `json:"lease"        yaml:"lease"`
 	Prev        bool    `json:"prev"         yaml:"prev"`
@@ -167,6 +169,17 @@ func decodeTextOrBase64(name string, text, encoded *string) (data []byte, ok boo
 	return nil, false, nil
 }
 
+// decodeValue is decodeTextOrBase64 for a value, whose plain text has two names.
+func decodeValue(text, value, encoded *string) (data []byte, ok bool, err error) {
+	switch {
+	case text == nil:
+		return decodeTextOrBase64("value", value, encoded)
+	case value != nil || encoded != nil:
+		return nil, false, errors.New("text, value and value_base64 are mutually exclusive")
+	}
+	return []byte(*text), true, nil
+}
+
 func decodeKey(text, encoded *string) (string, error) {
 	key, ok, err := decodeTextOrBase64("key", text, encoded)
 	if err == nil && !ok {
@@ -212,7 +225,7 @@ func (c *Compare) toClient() (out client.Compare, err error) {
 	if err != nil {
 		return out, err
 	}
-	value, hasValue, err := decodeTextOrBase64("value", c.Value, c.ValueBase64)
+	value, hasValue, err := decodeValue(c.Text, c.Value, c.ValueBase64)
 	if err != nil {
 		return out, err
 	}
@@ -240,7 +253,7 @@ func (c *Compare) compareRange() (out client.Compare, err error) {
 	switch {
 	case len(keys) == 0:
 		return out, errNoKeys
-	case c.Op != "" || c.Key != nil || c.KeyBase64 != nil || c.Value != nil || c.ValueBase64 != nil ||
+	case c.Op != "" || c.Key != nil || c.KeyBase64 != nil || c.Text != nil || c.Value != nil || c.ValueBase64 != nil ||
 		c.Version != nil || c.CreateRevision != nil || c.ModRevision != nil || c.Lease != nil:
 		return out, errors.New("none_newer can only be combined with prefix, start, end and count")
 	}
@@ -277,7 +290,7 @@ func (p *Put) toClient() (toClient client.Op, err error) {
 	if err != nil {
 		return toClient, err
 	}
-	value, ok, err := decodeTextOrBase64("value", p.Value, p.ValueBase64)
+	value, ok, err := decodeValue(p.Text, p.Value, p.ValueBase64)
 	if err == nil && !ok {
 		err = errors.New("the value is missing")
 	}

@@ -406,7 +406,7 @@ func (x Wish_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Wish_State.Descriptor instead.
 func (Wish_State) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{92, 0}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{94, 0}
 }
 
 // Header is included in every request.
@@ -5673,7 +5673,9 @@ type SettleRequest struct {
 	Seq      uint64                 `protobuf:"varint,3,opt,name=seq,proto3" json:"seq,omitempty"`
 	FirstRev uint64                 `protobuf:"varint,4,opt,name=first_rev,json=firstRev,proto3" json:"first_rev,omitempty"`
 	// One of the write's keys, used to find its slot.
-	Key           []byte `protobuf:"bytes,5,opt,name=key,proto3" json:"key,omitempty"`
+	Key []byte `protobuf:"bytes,5,opt,name=key,proto3" json:"key,omitempty"`
+	// Only reports the outcome so far: a write that is reported as void may still execute. Requires feature level 5.
+	Peek          bool `protobuf:"varint,6,opt,name=peek,proto3" json:"peek,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5743,6 +5745,13 @@ func (x *SettleRequest) GetKey() []byte {
 	return nil
 }
 
+func (x *SettleRequest) GetPeek() bool {
+	if x != nil {
+		return x.Peek
+	}
+	return false
+}
+
 type SettleResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -5753,7 +5762,9 @@ type SettleResponse struct {
 	// The write was a transaction whose comparisons failed.
 	Otherwise bool `protobuf:"varint,4,opt,name=otherwise,proto3" json:"otherwise,omitempty"`
 	// The fencing token, if the write acquired or queued for a lock. For an increment, the sum in two's complement.
-	Token         uint64 `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"`
+	Token uint64 `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"`
+	// The outcome was recorded before this request.
+	Repeated      bool `protobuf:"varint,6,opt,name=repeated,proto3" json:"repeated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5823,6 +5834,137 @@ func (x *SettleResponse) GetToken() uint64 {
 	return 0
 }
 
+func (x *SettleResponse) GetRepeated() bool {
+	if x != nil {
+		return x.Repeated
+	}
+	return false
+}
+
+type MemoRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Header *Header                `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	// Determines the slot, like a key.
+	Name []byte `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Two numbers to store unless the memo exists. If empty, the memo is only read.
+	Value         []uint64 `protobuf:"fixed64,3,rep,packed,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MemoRequest) Reset() {
+	*x = MemoRequest{}
+	mi := &file_kvdpb_kvd_proto_msgTypes[66]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MemoRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MemoRequest) ProtoMessage() {}
+
+func (x *MemoRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_kvd_proto_msgTypes[66]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MemoRequest.ProtoReflect.Descriptor instead.
+func (*MemoRequest) Descriptor() ([]byte, []int) {
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{66}
+}
+
+func (x *MemoRequest) GetHeader() *Header {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *MemoRequest) GetName() []byte {
+	if x != nil {
+		return x.Name
+	}
+	return nil
+}
+
+func (x *MemoRequest) GetValue() []uint64 {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+type MemoResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	// The first value that was stored, or empty.
+	Value []uint64 `protobuf:"fixed64,2,rep,packed,name=value,proto3" json:"value,omitempty"`
+	// The revision at which it was stored.
+	Revision      uint64 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MemoResponse) Reset() {
+	*x = MemoResponse{}
+	mi := &file_kvdpb_kvd_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MemoResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MemoResponse) ProtoMessage() {}
+
+func (x *MemoResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_kvd_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MemoResponse.ProtoReflect.Descriptor instead.
+func (*MemoResponse) Descriptor() ([]byte, []int) {
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{67}
+}
+
+func (x *MemoResponse) GetHeader() *ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *MemoResponse) GetValue() []uint64 {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *MemoResponse) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
 type LeaseGrantRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Header  *Header                `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -5840,7 +5982,7 @@ type LeaseGrantRequest struct {
 
 func (x *LeaseGrantRequest) Reset() {
 	*x = LeaseGrantRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[66]
+	mi := &file_kvdpb_kvd_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5852,7 +5994,7 @@ func (x *LeaseGrantRequest) String() string {
 func (*LeaseGrantRequest) ProtoMessage() {}
 
 func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[66]
+	mi := &file_kvdpb_kvd_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5865,7 +6007,7 @@ func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGrantRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{66}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *LeaseGrantRequest) GetHeader() *Header {
@@ -5914,7 +6056,7 @@ type LeaseGrantResponse struct {
 
 func (x *LeaseGrantResponse) Reset() {
 	*x = LeaseGrantResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[67]
+	mi := &file_kvdpb_kvd_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5926,7 +6068,7 @@ func (x *LeaseGrantResponse) String() string {
 func (*LeaseGrantResponse) ProtoMessage() {}
 
 func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[67]
+	mi := &file_kvdpb_kvd_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5939,7 +6081,7 @@ func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGrantResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{67}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *LeaseGrantResponse) GetHeader() *ResponseHeader {
@@ -5967,7 +6109,7 @@ type LeaseRevokeRequest struct {
 
 func (x *LeaseRevokeRequest) Reset() {
 	*x = LeaseRevokeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[68]
+	mi := &file_kvdpb_kvd_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5979,7 +6121,7 @@ func (x *LeaseRevokeRequest) String() string {
 func (*LeaseRevokeRequest) ProtoMessage() {}
 
 func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[68]
+	mi := &file_kvdpb_kvd_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5992,7 +6134,7 @@ func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{68}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *LeaseRevokeRequest) GetHeader() *Header {
@@ -6025,7 +6167,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[69]
+	mi := &file_kvdpb_kvd_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6037,7 +6179,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[69]
+	mi := &file_kvdpb_kvd_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6050,7 +6192,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{69}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *LeaseRevokeResponse) GetHeader() *ResponseHeader {
@@ -6070,7 +6212,7 @@ type LeaseGetRequest struct {
 
 func (x *LeaseGetRequest) Reset() {
 	*x = LeaseGetRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[70]
+	mi := &file_kvdpb_kvd_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6082,7 +6224,7 @@ func (x *LeaseGetRequest) String() string {
 func (*LeaseGetRequest) ProtoMessage() {}
 
 func (x *LeaseGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[70]
+	mi := &file_kvdpb_kvd_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6095,7 +6237,7 @@ func (x *LeaseGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGetRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGetRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{70}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *LeaseGetRequest) GetHeader() *Header {
@@ -6122,7 +6264,7 @@ type LeaseGetResponse struct {
 
 func (x *LeaseGetResponse) Reset() {
 	*x = LeaseGetResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[71]
+	mi := &file_kvdpb_kvd_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6134,7 +6276,7 @@ func (x *LeaseGetResponse) String() string {
 func (*LeaseGetResponse) ProtoMessage() {}
 
 func (x *LeaseGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[71]
+	mi := &file_kvdpb_kvd_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6147,7 +6289,7 @@ func (x *LeaseGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGetResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGetResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{71}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *LeaseGetResponse) GetHeader() *ResponseHeader {
@@ -6185,7 +6327,7 @@ type LeaseInfo struct {
 
 func (x *LeaseInfo) Reset() {
 	*x = LeaseInfo{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[72]
+	mi := &file_kvdpb_kvd_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6197,7 +6339,7 @@ func (x *LeaseInfo) String() string {
 func (*LeaseInfo) ProtoMessage() {}
 
 func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[72]
+	mi := &file_kvdpb_kvd_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6210,7 +6352,7 @@ func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseInfo.ProtoReflect.Descriptor instead.
 func (*LeaseInfo) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{72}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *LeaseInfo) GetLease() uint64 {
@@ -6293,7 +6435,7 @@ type LeaseKeysRequest struct {
 
 func (x *LeaseKeysRequest) Reset() {
 	*x = LeaseKeysRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[73]
+	mi := &file_kvdpb_kvd_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6305,7 +6447,7 @@ func (x *LeaseKeysRequest) String() string {
 func (*LeaseKeysRequest) ProtoMessage() {}
 
 func (x *LeaseKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[73]
+	mi := &file_kvdpb_kvd_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6318,7 +6460,7 @@ func (x *LeaseKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeysRequest.ProtoReflect.Descriptor instead.
 func (*LeaseKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{73}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *LeaseKeysRequest) GetHeader() *Header {
@@ -6347,7 +6489,7 @@ type LeaseKeysResponse struct {
 
 func (x *LeaseKeysResponse) Reset() {
 	*x = LeaseKeysResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[74]
+	mi := &file_kvdpb_kvd_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6359,7 +6501,7 @@ func (x *LeaseKeysResponse) String() string {
 func (*LeaseKeysResponse) ProtoMessage() {}
 
 func (x *LeaseKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[74]
+	mi := &file_kvdpb_kvd_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6372,7 +6514,7 @@ func (x *LeaseKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeysResponse.ProtoReflect.Descriptor instead.
 func (*LeaseKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{74}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *LeaseKeysResponse) GetHeader() *ResponseHeader {
@@ -6407,7 +6549,7 @@ type LeaseListRequest struct {
 
 func (x *LeaseListRequest) Reset() {
 	*x = LeaseListRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[75]
+	mi := &file_kvdpb_kvd_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6419,7 +6561,7 @@ func (x *LeaseListRequest) String() string {
 func (*LeaseListRequest) ProtoMessage() {}
 
 func (x *LeaseListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[75]
+	mi := &file_kvdpb_kvd_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6432,7 +6574,7 @@ func (x *LeaseListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseListRequest.ProtoReflect.Descriptor instead.
 func (*LeaseListRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{75}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *LeaseListRequest) GetHeader() *Header {
@@ -6467,7 +6609,7 @@ type LeaseListResponse struct {
 
 func (x *LeaseListResponse) Reset() {
 	*x = LeaseListResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[76]
+	mi := &file_kvdpb_kvd_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6479,7 +6621,7 @@ func (x *LeaseListResponse) String() string {
 func (*LeaseListResponse) ProtoMessage() {}
 
 func (x *LeaseListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[76]
+	mi := &file_kvdpb_kvd_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6492,7 +6634,7 @@ func (x *LeaseListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseListResponse.ProtoReflect.Descriptor instead.
 func (*LeaseListResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{76}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *LeaseListResponse) GetHeader() *ResponseHeader {
@@ -6527,7 +6669,7 @@ type LockRequest struct {
 
 func (x *LockRequest) Reset() {
 	*x = LockRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[77]
+	mi := &file_kvdpb_kvd_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6539,7 +6681,7 @@ func (x *LockRequest) String() string {
 func (*LockRequest) ProtoMessage() {}
 
 func (x *LockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[77]
+	mi := &file_kvdpb_kvd_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6552,7 +6694,7 @@ func (x *LockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockRequest.ProtoReflect.Descriptor instead.
 func (*LockRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{77}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *LockRequest) GetHeader() *Header {
@@ -6586,7 +6728,7 @@ type LockResponse struct {
 
 func (x *LockResponse) Reset() {
 	*x = LockResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[78]
+	mi := &file_kvdpb_kvd_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6598,7 +6740,7 @@ func (x *LockResponse) String() string {
 func (*LockResponse) ProtoMessage() {}
 
 func (x *LockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[78]
+	mi := &file_kvdpb_kvd_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6611,7 +6753,7 @@ func (x *LockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockResponse.ProtoReflect.Descriptor instead.
 func (*LockResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{78}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *LockResponse) GetHeader() *ResponseHeader {
@@ -6641,7 +6783,7 @@ type LockAwaitRequest struct {
 
 func (x *LockAwaitRequest) Reset() {
 	*x = LockAwaitRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[79]
+	mi := &file_kvdpb_kvd_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6653,7 +6795,7 @@ func (x *LockAwaitRequest) String() string {
 func (*LockAwaitRequest) ProtoMessage() {}
 
 func (x *LockAwaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[79]
+	mi := &file_kvdpb_kvd_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6666,7 +6808,7 @@ func (x *LockAwaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAwaitRequest.ProtoReflect.Descriptor instead.
 func (*LockAwaitRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{79}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *LockAwaitRequest) GetHeader() *Header {
@@ -6708,7 +6850,7 @@ type LockAwaitResponse struct {
 
 func (x *LockAwaitResponse) Reset() {
 	*x = LockAwaitResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[80]
+	mi := &file_kvdpb_kvd_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6720,7 +6862,7 @@ func (x *LockAwaitResponse) String() string {
 func (*LockAwaitResponse) ProtoMessage() {}
 
 func (x *LockAwaitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[80]
+	mi := &file_kvdpb_kvd_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6733,7 +6875,7 @@ func (x *LockAwaitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAwaitResponse.ProtoReflect.Descriptor instead.
 func (*LockAwaitResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{80}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *LockAwaitResponse) GetHeader() *ResponseHeader {
@@ -6760,7 +6902,7 @@ type LockObserveRequest struct {
 
 func (x *LockObserveRequest) Reset() {
 	*x = LockObserveRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[81]
+	mi := &file_kvdpb_kvd_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6772,7 +6914,7 @@ func (x *LockObserveRequest) String() string {
 func (*LockObserveRequest) ProtoMessage() {}
 
 func (x *LockObserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[81]
+	mi := &file_kvdpb_kvd_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6785,7 +6927,7 @@ func (x *LockObserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockObserveRequest.ProtoReflect.Descriptor instead.
 func (*LockObserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{81}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *LockObserveRequest) GetHeader() *Header {
@@ -6812,7 +6954,7 @@ type LockGetRequest struct {
 
 func (x *LockGetRequest) Reset() {
 	*x = LockGetRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[82]
+	mi := &file_kvdpb_kvd_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6824,7 +6966,7 @@ func (x *LockGetRequest) String() string {
 func (*LockGetRequest) ProtoMessage() {}
 
 func (x *LockGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[82]
+	mi := &file_kvdpb_kvd_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6837,7 +6979,7 @@ func (x *LockGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockGetRequest.ProtoReflect.Descriptor instead.
 func (*LockGetRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{82}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *LockGetRequest) GetHeader() *Header {
@@ -6870,7 +7012,7 @@ type LockState struct {
 
 func (x *LockState) Reset() {
 	*x = LockState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[83]
+	mi := &file_kvdpb_kvd_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6882,7 +7024,7 @@ func (x *LockState) String() string {
 func (*LockState) ProtoMessage() {}
 
 func (x *LockState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[83]
+	mi := &file_kvdpb_kvd_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6895,7 +7037,7 @@ func (x *LockState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockState.ProtoReflect.Descriptor instead.
 func (*LockState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{83}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *LockState) GetHeader() *ResponseHeader {
@@ -6948,7 +7090,7 @@ type LockTicket struct {
 
 func (x *LockTicket) Reset() {
 	*x = LockTicket{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[84]
+	mi := &file_kvdpb_kvd_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6960,7 +7102,7 @@ func (x *LockTicket) String() string {
 func (*LockTicket) ProtoMessage() {}
 
 func (x *LockTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[84]
+	mi := &file_kvdpb_kvd_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6973,7 +7115,7 @@ func (x *LockTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockTicket.ProtoReflect.Descriptor instead.
 func (*LockTicket) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{84}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *LockTicket) GetToken() uint64 {
@@ -7036,7 +7178,7 @@ type LockListRequest struct {
 
 func (x *LockListRequest) Reset() {
 	*x = LockListRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[85]
+	mi := &file_kvdpb_kvd_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7048,7 +7190,7 @@ func (x *LockListRequest) String() string {
 func (*LockListRequest) ProtoMessage() {}
 
 func (x *LockListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[85]
+	mi := &file_kvdpb_kvd_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7061,7 +7203,7 @@ func (x *LockListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockListRequest.ProtoReflect.Descriptor instead.
 func (*LockListRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{85}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *LockListRequest) GetHeader() *Header {
@@ -7096,7 +7238,7 @@ type LockListResponse struct {
 
 func (x *LockListResponse) Reset() {
 	*x = LockListResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[86]
+	mi := &file_kvdpb_kvd_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7108,7 +7250,7 @@ func (x *LockListResponse) String() string {
 func (*LockListResponse) ProtoMessage() {}
 
 func (x *LockListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[86]
+	mi := &file_kvdpb_kvd_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7121,7 +7263,7 @@ func (x *LockListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockListResponse.ProtoReflect.Descriptor instead.
 func (*LockListResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{86}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *LockListResponse) GetHeader() *ResponseHeader {
@@ -7171,7 +7313,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[87]
+	mi := &file_kvdpb_kvd_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7183,7 +7325,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[87]
+	mi := &file_kvdpb_kvd_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7196,7 +7338,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{87}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *Error) GetReason() Reason {
@@ -7318,7 +7460,7 @@ type ClusterMap struct {
 
 func (x *ClusterMap) Reset() {
 	*x = ClusterMap{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[88]
+	mi := &file_kvdpb_kvd_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7330,7 +7472,7 @@ func (x *ClusterMap) String() string {
 func (*ClusterMap) ProtoMessage() {}
 
 func (x *ClusterMap) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[88]
+	mi := &file_kvdpb_kvd_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7343,7 +7485,7 @@ func (x *ClusterMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap.ProtoReflect.Descriptor instead.
 func (*ClusterMap) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{88}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *ClusterMap) GetEpoch() uint64 {
@@ -7509,7 +7651,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[89]
+	mi := &file_kvdpb_kvd_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7521,7 +7663,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[89]
+	mi := &file_kvdpb_kvd_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7534,7 +7676,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{89}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *Node) GetId() string {
@@ -7626,7 +7768,7 @@ type Shard struct {
 
 func (x *Shard) Reset() {
 	*x = Shard{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[90]
+	mi := &file_kvdpb_kvd_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7638,7 +7780,7 @@ func (x *Shard) String() string {
 func (*Shard) ProtoMessage() {}
 
 func (x *Shard) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[90]
+	mi := &file_kvdpb_kvd_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7651,7 +7793,7 @@ func (x *Shard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shard.ProtoReflect.Descriptor instead.
 func (*Shard) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{90}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *Shard) GetId() uint32 {
@@ -7718,7 +7860,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[91]
+	mi := &file_kvdpb_kvd_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7730,7 +7872,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[91]
+	mi := &file_kvdpb_kvd_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7743,7 +7885,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{91}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *Member) GetNode() string {
@@ -7800,7 +7942,7 @@ type Wish struct {
 
 func (x *Wish) Reset() {
 	*x = Wish{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[92]
+	mi := &file_kvdpb_kvd_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7812,7 +7954,7 @@ func (x *Wish) String() string {
 func (*Wish) ProtoMessage() {}
 
 func (x *Wish) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[92]
+	mi := &file_kvdpb_kvd_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7825,7 +7967,7 @@ func (x *Wish) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wish.ProtoReflect.Descriptor instead.
 func (*Wish) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{92}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *Wish) GetNode() string {
@@ -7871,7 +8013,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[93]
+	mi := &file_kvdpb_kvd_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7883,7 +8025,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[93]
+	mi := &file_kvdpb_kvd_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7896,7 +8038,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{93}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *Policy) GetReplicas() uint32 {
@@ -7961,7 +8103,7 @@ type Move struct {
 
 func (x *Move) Reset() {
 	*x = Move{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[94]
+	mi := &file_kvdpb_kvd_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7973,7 +8115,7 @@ func (x *Move) String() string {
 func (*Move) ProtoMessage() {}
 
 func (x *Move) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[94]
+	mi := &file_kvdpb_kvd_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7986,7 +8128,7 @@ func (x *Move) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Move.ProtoReflect.Descriptor instead.
 func (*Move) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{94}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *Move) GetId() uint64 {
@@ -8028,7 +8170,7 @@ type Space struct {
 
 func (x *Space) Reset() {
 	*x = Space{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[95]
+	mi := &file_kvdpb_kvd_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8040,7 +8182,7 @@ func (x *Space) String() string {
 func (*Space) ProtoMessage() {}
 
 func (x *Space) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[95]
+	mi := &file_kvdpb_kvd_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8053,7 +8195,7 @@ func (x *Space) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Space.ProtoReflect.Descriptor instead.
 func (*Space) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{95}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *Space) GetName() string {
@@ -8080,7 +8222,7 @@ type SlotOverride struct {
 
 func (x *SlotOverride) Reset() {
 	*x = SlotOverride{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[96]
+	mi := &file_kvdpb_kvd_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8092,7 +8234,7 @@ func (x *SlotOverride) String() string {
 func (*SlotOverride) ProtoMessage() {}
 
 func (x *SlotOverride) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[96]
+	mi := &file_kvdpb_kvd_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8105,7 +8247,7 @@ func (x *SlotOverride) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotOverride.ProtoReflect.Descriptor instead.
 func (*SlotOverride) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{96}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *SlotOverride) GetSlot() uint32 {
@@ -8140,7 +8282,7 @@ type GetMapRequest struct {
 
 func (x *GetMapRequest) Reset() {
 	*x = GetMapRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[97]
+	mi := &file_kvdpb_kvd_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8152,7 +8294,7 @@ func (x *GetMapRequest) String() string {
 func (*GetMapRequest) ProtoMessage() {}
 
 func (x *GetMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[97]
+	mi := &file_kvdpb_kvd_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8165,7 +8307,7 @@ func (x *GetMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMapRequest.ProtoReflect.Descriptor instead.
 func (*GetMapRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{97}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *GetMapRequest) GetHeader() *Header {
@@ -8224,7 +8366,7 @@ type GetMapResponse struct {
 
 func (x *GetMapResponse) Reset() {
 	*x = GetMapResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[98]
+	mi := &file_kvdpb_kvd_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8236,7 +8378,7 @@ func (x *GetMapResponse) String() string {
 func (*GetMapResponse) ProtoMessage() {}
 
 func (x *GetMapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[98]
+	mi := &file_kvdpb_kvd_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8249,7 +8391,7 @@ func (x *GetMapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMapResponse.ProtoReflect.Descriptor instead.
 func (*GetMapResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{98}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *GetMapResponse) GetHeader() *ResponseHeader {
@@ -8312,7 +8454,7 @@ type ShardLeader struct {
 
 func (x *ShardLeader) Reset() {
 	*x = ShardLeader{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[99]
+	mi := &file_kvdpb_kvd_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8324,7 +8466,7 @@ func (x *ShardLeader) String() string {
 func (*ShardLeader) ProtoMessage() {}
 
 func (x *ShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[99]
+	mi := &file_kvdpb_kvd_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8337,7 +8479,7 @@ func (x *ShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeader.ProtoReflect.Descriptor instead.
 func (*ShardLeader) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{99}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *ShardLeader) GetShard() uint32 {
@@ -8370,7 +8512,7 @@ type NodeStatusRequest struct {
 
 func (x *NodeStatusRequest) Reset() {
 	*x = NodeStatusRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[100]
+	mi := &file_kvdpb_kvd_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8382,7 +8524,7 @@ func (x *NodeStatusRequest) String() string {
 func (*NodeStatusRequest) ProtoMessage() {}
 
 func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[100]
+	mi := &file_kvdpb_kvd_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8395,7 +8537,7 @@ func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusRequest.ProtoReflect.Descriptor instead.
 func (*NodeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{100}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *NodeStatusRequest) GetHeader() *Header {
@@ -8431,7 +8573,7 @@ type NodeStatusResponse struct {
 
 func (x *NodeStatusResponse) Reset() {
 	*x = NodeStatusResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[101]
+	mi := &file_kvdpb_kvd_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8443,7 +8585,7 @@ func (x *NodeStatusResponse) String() string {
 func (*NodeStatusResponse) ProtoMessage() {}
 
 func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[101]
+	mi := &file_kvdpb_kvd_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8456,7 +8598,7 @@ func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusResponse.ProtoReflect.Descriptor instead.
 func (*NodeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{101}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *NodeStatusResponse) GetHeader() *ResponseHeader {
@@ -8565,7 +8707,7 @@ type ReplicaStatus struct {
 
 func (x *ReplicaStatus) Reset() {
 	*x = ReplicaStatus{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[102]
+	mi := &file_kvdpb_kvd_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8577,7 +8719,7 @@ func (x *ReplicaStatus) String() string {
 func (*ReplicaStatus) ProtoMessage() {}
 
 func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[102]
+	mi := &file_kvdpb_kvd_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8590,7 +8732,7 @@ func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStatus.ProtoReflect.Descriptor instead.
 func (*ReplicaStatus) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{102}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *ReplicaStatus) GetShard() uint32 {
@@ -8707,7 +8849,7 @@ type GetTopRequest struct {
 
 func (x *GetTopRequest) Reset() {
 	*x = GetTopRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[103]
+	mi := &file_kvdpb_kvd_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8719,7 +8861,7 @@ func (x *GetTopRequest) String() string {
 func (*GetTopRequest) ProtoMessage() {}
 
 func (x *GetTopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[103]
+	mi := &file_kvdpb_kvd_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8732,7 +8874,7 @@ func (x *GetTopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopRequest.ProtoReflect.Descriptor instead.
 func (*GetTopRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{103}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *GetTopRequest) GetHeader() *Header {
@@ -8758,7 +8900,7 @@ type GetTopResponse struct {
 
 func (x *GetTopResponse) Reset() {
 	*x = GetTopResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[104]
+	mi := &file_kvdpb_kvd_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8770,7 +8912,7 @@ func (x *GetTopResponse) String() string {
 func (*GetTopResponse) ProtoMessage() {}
 
 func (x *GetTopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[104]
+	mi := &file_kvdpb_kvd_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8783,7 +8925,7 @@ func (x *GetTopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopResponse.ProtoReflect.Descriptor instead.
 func (*GetTopResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{104}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *GetTopResponse) GetHeader() *ResponseHeader {
@@ -8842,7 +8984,7 @@ type AllShardLoad struct {
 
 func (x *AllShardLoad) Reset() {
 	*x = AllShardLoad{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[105]
+	mi := &file_kvdpb_kvd_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8854,7 +8996,7 @@ func (x *AllShardLoad) String() string {
 func (*AllShardLoad) ProtoMessage() {}
 
 func (x *AllShardLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[105]
+	mi := &file_kvdpb_kvd_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8867,7 +9009,7 @@ func (x *AllShardLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllShardLoad.ProtoReflect.Descriptor instead.
 func (*AllShardLoad) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{105}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *AllShardLoad) GetPrefix() string {
@@ -8915,7 +9057,7 @@ type CallSample struct {
 
 func (x *CallSample) Reset() {
 	*x = CallSample{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[106]
+	mi := &file_kvdpb_kvd_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8927,7 +9069,7 @@ func (x *CallSample) String() string {
 func (*CallSample) ProtoMessage() {}
 
 func (x *CallSample) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[106]
+	mi := &file_kvdpb_kvd_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8940,7 +9082,7 @@ func (x *CallSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallSample.ProtoReflect.Descriptor instead.
 func (*CallSample) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{106}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *CallSample) GetOp() string {
@@ -8998,7 +9140,7 @@ type CallUnderWay struct {
 
 func (x *CallUnderWay) Reset() {
 	*x = CallUnderWay{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[107]
+	mi := &file_kvdpb_kvd_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9010,7 +9152,7 @@ func (x *CallUnderWay) String() string {
 func (*CallUnderWay) ProtoMessage() {}
 
 func (x *CallUnderWay) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[107]
+	mi := &file_kvdpb_kvd_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9023,7 +9165,7 @@ func (x *CallUnderWay) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallUnderWay.ProtoReflect.Descriptor instead.
 func (*CallUnderWay) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{107}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *CallUnderWay) GetOp() string {
@@ -9100,7 +9242,7 @@ type GetSamplesRequest struct {
 
 func (x *GetSamplesRequest) Reset() {
 	*x = GetSamplesRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[108]
+	mi := &file_kvdpb_kvd_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9112,7 +9254,7 @@ func (x *GetSamplesRequest) String() string {
 func (*GetSamplesRequest) ProtoMessage() {}
 
 func (x *GetSamplesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[108]
+	mi := &file_kvdpb_kvd_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9125,7 +9267,7 @@ func (x *GetSamplesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSamplesRequest.ProtoReflect.Descriptor instead.
 func (*GetSamplesRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{108}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *GetSamplesRequest) GetHeader() *Header {
@@ -9158,7 +9300,7 @@ type GetSamplesResponse struct {
 
 func (x *GetSamplesResponse) Reset() {
 	*x = GetSamplesResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[109]
+	mi := &file_kvdpb_kvd_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9170,7 +9312,7 @@ func (x *GetSamplesResponse) String() string {
 func (*GetSamplesResponse) ProtoMessage() {}
 
 func (x *GetSamplesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[109]
+	mi := &file_kvdpb_kvd_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9183,7 +9325,7 @@ func (x *GetSamplesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSamplesResponse.ProtoReflect.Descriptor instead.
 func (*GetSamplesResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{109}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *GetSamplesResponse) GetHeader() *ResponseHeader {
@@ -9244,7 +9386,7 @@ type Samples struct {
 
 func (x *Samples) Reset() {
 	*x = Samples{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[110]
+	mi := &file_kvdpb_kvd_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9256,7 +9398,7 @@ func (x *Samples) String() string {
 func (*Samples) ProtoMessage() {}
 
 func (x *Samples) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[110]
+	mi := &file_kvdpb_kvd_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9269,7 +9411,7 @@ func (x *Samples) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Samples.ProtoReflect.Descriptor instead.
 func (*Samples) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{110}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *Samples) GetFigure() string {
@@ -9307,7 +9449,7 @@ type Silence struct {
 
 func (x *Silence) Reset() {
 	*x = Silence{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[111]
+	mi := &file_kvdpb_kvd_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9319,7 +9461,7 @@ func (x *Silence) String() string {
 func (*Silence) ProtoMessage() {}
 
 func (x *Silence) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[111]
+	mi := &file_kvdpb_kvd_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9332,7 +9474,7 @@ func (x *Silence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Silence.ProtoReflect.Descriptor instead.
 func (*Silence) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{111}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *Silence) GetNode() string {
@@ -9365,7 +9507,7 @@ type CheckDiskRequest struct {
 
 func (x *CheckDiskRequest) Reset() {
 	*x = CheckDiskRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[112]
+	mi := &file_kvdpb_kvd_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9377,7 +9519,7 @@ func (x *CheckDiskRequest) String() string {
 func (*CheckDiskRequest) ProtoMessage() {}
 
 func (x *CheckDiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[112]
+	mi := &file_kvdpb_kvd_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9390,7 +9532,7 @@ func (x *CheckDiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckDiskRequest.ProtoReflect.Descriptor instead.
 func (*CheckDiskRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{112}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *CheckDiskRequest) GetHeader() *Header {
@@ -9417,7 +9559,7 @@ type CheckDiskResponse struct {
 
 func (x *CheckDiskResponse) Reset() {
 	*x = CheckDiskResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[113]
+	mi := &file_kvdpb_kvd_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9429,7 +9571,7 @@ func (x *CheckDiskResponse) String() string {
 func (*CheckDiskResponse) ProtoMessage() {}
 
 func (x *CheckDiskResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[113]
+	mi := &file_kvdpb_kvd_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9442,7 +9584,7 @@ func (x *CheckDiskResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckDiskResponse.ProtoReflect.Descriptor instead.
 func (*CheckDiskResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{113}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *CheckDiskResponse) GetShard() uint32 {
@@ -9498,7 +9640,7 @@ type ShardRevisionRequest struct {
 
 func (x *ShardRevisionRequest) Reset() {
 	*x = ShardRevisionRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[114]
+	mi := &file_kvdpb_kvd_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9510,7 +9652,7 @@ func (x *ShardRevisionRequest) String() string {
 func (*ShardRevisionRequest) ProtoMessage() {}
 
 func (x *ShardRevisionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[114]
+	mi := &file_kvdpb_kvd_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9523,7 +9665,7 @@ func (x *ShardRevisionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRevisionRequest.ProtoReflect.Descriptor instead.
 func (*ShardRevisionRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{114}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *ShardRevisionRequest) GetHeader() *Header {
@@ -9550,7 +9692,7 @@ type ShardRevisionResponse struct {
 
 func (x *ShardRevisionResponse) Reset() {
 	*x = ShardRevisionResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[115]
+	mi := &file_kvdpb_kvd_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9562,7 +9704,7 @@ func (x *ShardRevisionResponse) String() string {
 func (*ShardRevisionResponse) ProtoMessage() {}
 
 func (x *ShardRevisionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[115]
+	mi := &file_kvdpb_kvd_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9575,7 +9717,7 @@ func (x *ShardRevisionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRevisionResponse.ProtoReflect.Descriptor instead.
 func (*ShardRevisionResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{115}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *ShardRevisionResponse) GetHeader() *ResponseHeader {
@@ -9610,7 +9752,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[116]
+	mi := &file_kvdpb_kvd_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9622,7 +9764,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[116]
+	mi := &file_kvdpb_kvd_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9635,7 +9777,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{116}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *DigestRequest) GetHeader() *Header {
@@ -9693,7 +9835,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[117]
+	mi := &file_kvdpb_kvd_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9705,7 +9847,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[117]
+	mi := &file_kvdpb_kvd_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9718,7 +9860,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{117}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *DigestResponse) GetHeader() *ResponseHeader {
@@ -9779,7 +9921,7 @@ type GetStateRequest struct {
 
 func (x *GetStateRequest) Reset() {
 	*x = GetStateRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[118]
+	mi := &file_kvdpb_kvd_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9791,7 +9933,7 @@ func (x *GetStateRequest) String() string {
 func (*GetStateRequest) ProtoMessage() {}
 
 func (x *GetStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[118]
+	mi := &file_kvdpb_kvd_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9804,7 +9946,7 @@ func (x *GetStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStateRequest.ProtoReflect.Descriptor instead.
 func (*GetStateRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{118}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *GetStateRequest) GetHeader() *Header {
@@ -9824,7 +9966,7 @@ type GetStateResponse struct {
 
 func (x *GetStateResponse) Reset() {
 	*x = GetStateResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[119]
+	mi := &file_kvdpb_kvd_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9836,7 +9978,7 @@ func (x *GetStateResponse) String() string {
 func (*GetStateResponse) ProtoMessage() {}
 
 func (x *GetStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[119]
+	mi := &file_kvdpb_kvd_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9849,7 +9991,7 @@ func (x *GetStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStateResponse.ProtoReflect.Descriptor instead.
 func (*GetStateResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{119}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *GetStateResponse) GetHeader() *ResponseHeader {
@@ -9881,7 +10023,7 @@ type ClusterState struct {
 
 func (x *ClusterState) Reset() {
 	*x = ClusterState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[120]
+	mi := &file_kvdpb_kvd_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9893,7 +10035,7 @@ func (x *ClusterState) String() string {
 func (*ClusterState) ProtoMessage() {}
 
 func (x *ClusterState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[120]
+	mi := &file_kvdpb_kvd_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9906,7 +10048,7 @@ func (x *ClusterState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterState.ProtoReflect.Descriptor instead.
 func (*ClusterState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{120}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *ClusterState) GetNodes() []*NodeState {
@@ -9967,7 +10109,7 @@ type NodeState struct {
 
 func (x *NodeState) Reset() {
 	*x = NodeState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[121]
+	mi := &file_kvdpb_kvd_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9979,7 +10121,7 @@ func (x *NodeState) String() string {
 func (*NodeState) ProtoMessage() {}
 
 func (x *NodeState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[121]
+	mi := &file_kvdpb_kvd_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9992,7 +10134,7 @@ func (x *NodeState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeState.ProtoReflect.Descriptor instead.
 func (*NodeState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{121}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *NodeState) GetNode() string {
@@ -10111,7 +10253,7 @@ type OpenWork struct {
 
 func (x *OpenWork) Reset() {
 	*x = OpenWork{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[122]
+	mi := &file_kvdpb_kvd_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10123,7 +10265,7 @@ func (x *OpenWork) String() string {
 func (*OpenWork) ProtoMessage() {}
 
 func (x *OpenWork) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[122]
+	mi := &file_kvdpb_kvd_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10136,7 +10278,7 @@ func (x *OpenWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWork.ProtoReflect.Descriptor instead.
 func (*OpenWork) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{122}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *OpenWork) GetShard() uint32 {
@@ -10223,7 +10365,7 @@ type SetWishRequest struct {
 
 func (x *SetWishRequest) Reset() {
 	*x = SetWishRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[123]
+	mi := &file_kvdpb_kvd_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10235,7 +10377,7 @@ func (x *SetWishRequest) String() string {
 func (*SetWishRequest) ProtoMessage() {}
 
 func (x *SetWishRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[123]
+	mi := &file_kvdpb_kvd_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10248,7 +10390,7 @@ func (x *SetWishRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetWishRequest.ProtoReflect.Descriptor instead.
 func (*SetWishRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{123}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *SetWishRequest) GetHeader() *Header {
@@ -10290,7 +10432,7 @@ type SetWishResponse struct {
 
 func (x *SetWishResponse) Reset() {
 	*x = SetWishResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[124]
+	mi := &file_kvdpb_kvd_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10302,7 +10444,7 @@ func (x *SetWishResponse) String() string {
 func (*SetWishResponse) ProtoMessage() {}
 
 func (x *SetWishResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[124]
+	mi := &file_kvdpb_kvd_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10315,7 +10457,7 @@ func (x *SetWishResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetWishResponse.ProtoReflect.Descriptor instead.
 func (*SetWishResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{124}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *SetWishResponse) GetHeader() *ResponseHeader {
@@ -10344,7 +10486,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[125]
+	mi := &file_kvdpb_kvd_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10356,7 +10498,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[125]
+	mi := &file_kvdpb_kvd_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10369,7 +10511,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{125}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *SetPolicyRequest) GetHeader() *Header {
@@ -10408,7 +10550,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[126]
+	mi := &file_kvdpb_kvd_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10420,7 +10562,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[126]
+	mi := &file_kvdpb_kvd_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10433,7 +10575,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{126}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *PolicyChange) GetReplicas() uint32 {
@@ -10490,7 +10632,7 @@ type SetPolicyResponse struct {
 
 func (x *SetPolicyResponse) Reset() {
 	*x = SetPolicyResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[127]
+	mi := &file_kvdpb_kvd_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10502,7 +10644,7 @@ func (x *SetPolicyResponse) String() string {
 func (*SetPolicyResponse) ProtoMessage() {}
 
 func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[127]
+	mi := &file_kvdpb_kvd_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10515,7 +10657,7 @@ func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*SetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{127}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *SetPolicyResponse) GetHeader() *ResponseHeader {
@@ -10557,7 +10699,7 @@ type SetShardsRequest struct {
 
 func (x *SetShardsRequest) Reset() {
 	*x = SetShardsRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[128]
+	mi := &file_kvdpb_kvd_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10569,7 +10711,7 @@ func (x *SetShardsRequest) String() string {
 func (*SetShardsRequest) ProtoMessage() {}
 
 func (x *SetShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[128]
+	mi := &file_kvdpb_kvd_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10582,7 +10724,7 @@ func (x *SetShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardsRequest.ProtoReflect.Descriptor instead.
 func (*SetShardsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{128}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *SetShardsRequest) GetHeader() *Header {
@@ -10639,7 +10781,7 @@ type SetShardsResponse struct {
 
 func (x *SetShardsResponse) Reset() {
 	*x = SetShardsResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[129]
+	mi := &file_kvdpb_kvd_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10651,7 +10793,7 @@ func (x *SetShardsResponse) String() string {
 func (*SetShardsResponse) ProtoMessage() {}
 
 func (x *SetShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[129]
+	mi := &file_kvdpb_kvd_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10664,7 +10806,7 @@ func (x *SetShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardsResponse.ProtoReflect.Descriptor instead.
 func (*SetShardsResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{129}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *SetShardsResponse) GetHeader() *ResponseHeader {
@@ -10699,7 +10841,7 @@ type CreateSpaceRequest struct {
 
 func (x *CreateSpaceRequest) Reset() {
 	*x = CreateSpaceRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[130]
+	mi := &file_kvdpb_kvd_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10711,7 +10853,7 @@ func (x *CreateSpaceRequest) String() string {
 func (*CreateSpaceRequest) ProtoMessage() {}
 
 func (x *CreateSpaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[130]
+	mi := &file_kvdpb_kvd_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10724,7 +10866,7 @@ func (x *CreateSpaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSpaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateSpaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{130}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *CreateSpaceRequest) GetHeader() *Header {
@@ -10759,7 +10901,7 @@ type CreateSpaceResponse struct {
 
 func (x *CreateSpaceResponse) Reset() {
 	*x = CreateSpaceResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[131]
+	mi := &file_kvdpb_kvd_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10771,7 +10913,7 @@ func (x *CreateSpaceResponse) String() string {
 func (*CreateSpaceResponse) ProtoMessage() {}
 
 func (x *CreateSpaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[131]
+	mi := &file_kvdpb_kvd_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10784,7 +10926,7 @@ func (x *CreateSpaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSpaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateSpaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{131}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *CreateSpaceResponse) GetHeader() *ResponseHeader {
@@ -10819,7 +10961,7 @@ type FinishUpgradeRequest struct {
 
 func (x *FinishUpgradeRequest) Reset() {
 	*x = FinishUpgradeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[132]
+	mi := &file_kvdpb_kvd_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10831,7 +10973,7 @@ func (x *FinishUpgradeRequest) String() string {
 func (*FinishUpgradeRequest) ProtoMessage() {}
 
 func (x *FinishUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[132]
+	mi := &file_kvdpb_kvd_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10844,7 +10986,7 @@ func (x *FinishUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinishUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{132}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *FinishUpgradeRequest) GetHeader() *Header {
@@ -10872,7 +11014,7 @@ type FinishUpgradeResponse struct {
 
 func (x *FinishUpgradeResponse) Reset() {
 	*x = FinishUpgradeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[133]
+	mi := &file_kvdpb_kvd_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10884,7 +11026,7 @@ func (x *FinishUpgradeResponse) String() string {
 func (*FinishUpgradeResponse) ProtoMessage() {}
 
 func (x *FinishUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[133]
+	mi := &file_kvdpb_kvd_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10897,7 +11039,7 @@ func (x *FinishUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinishUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{133}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *FinishUpgradeResponse) GetHeader() *ResponseHeader {
@@ -11339,19 +11481,29 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\akeep_ms\x18\x03 \x01(\x04R\x06keepMs\"Y\n" +
 	"\x0fCompactResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x16\n" +
-	"\x06oldest\x18\x02 \x01(\x04R\x06oldest\"\x95\x01\n" +
+	"\x06oldest\x18\x02 \x01(\x04R\x06oldest\"\xa9\x01\n" +
 	"\rSettleRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\x06R\bclientId\x12\x10\n" +
 	"\x03seq\x18\x03 \x01(\x04R\x03seq\x12\x1b\n" +
 	"\tfirst_rev\x18\x04 \x01(\x04R\bfirstRev\x12\x10\n" +
-	"\x03key\x18\x05 \x01(\fR\x03key\"\xb5\x01\n" +
+	"\x03key\x18\x05 \x01(\fR\x03key\x12\x12\n" +
+	"\x04peek\x18\x06 \x01(\bR\x04peek\"\xd1\x01\n" +
 	"\x0eSettleResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x12\n" +
 	"\x04void\x18\x02 \x01(\bR\x04void\x12+\n" +
 	"\x06result\x18\x03 \x01(\v2\x13.kvd.v1.WriteResultR\x06result\x12\x1c\n" +
 	"\totherwise\x18\x04 \x01(\bR\totherwise\x12\x14\n" +
-	"\x05token\x18\x05 \x01(\x04R\x05token\"\xbe\x01\n" +
+	"\x05token\x18\x05 \x01(\x04R\x05token\x12\x1a\n" +
+	"\brepeated\x18\x06 \x01(\bR\brepeated\"_\n" +
+	"\vMemoRequest\x12&\n" +
+	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\fR\x04name\x12\x14\n" +
+	"\x05value\x18\x03 \x03(\x06R\x05value\"p\n" +
+	"\fMemoResponse\x12.\n" +
+	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x14\n" +
+	"\x05value\x18\x02 \x03(\x06R\x05value\x12\x1a\n" +
+	"\brevision\x18\x03 \x01(\x04R\brevision\"\xbe\x01\n" +
 	"\x11LeaseGrantRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12)\n" +
 	"\aattempt\x18\x02 \x01(\v2\x0f.kvd.v1.AttemptR\aattempt\x12\x12\n" +
@@ -11825,7 +11977,7 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x12COURSE_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fCOURSE_RETRY\x10\x01\x12\x10\n" +
 	"\fCOURSE_FINAL\x10\x02\x12\x12\n" +
-	"\x0eCOURSE_UNKNOWN\x10\x032\xe8\x06\n" +
+	"\x0eCOURSE_UNKNOWN\x10\x032\x9b\a\n" +
 	"\x02KV\x128\n" +
 	"\x05Batch\x12\x14.kvd.v1.BatchRequest\x1a\x15.kvd.v1.BatchResponse(\x010\x01\x12.\n" +
 	"\x03Put\x12\x12.kvd.v1.PutRequest\x1a\x13.kvd.v1.PutResponse\x12.\n" +
@@ -11841,7 +11993,8 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\aCompact\x12\x16.kvd.v1.CompactRequest\x1a\x17.kvd.v1.CompactResponse\x12=\n" +
 	"\bListTxns\x12\x17.kvd.v1.ListTxnsRequest\x1a\x18.kvd.v1.ListTxnsResponse\x12F\n" +
 	"\vResolveTxns\x12\x1a.kvd.v1.ResolveTxnsRequest\x1a\x1b.kvd.v1.ResolveTxnsResponse\x127\n" +
-	"\x06Settle\x12\x15.kvd.v1.SettleRequest\x1a\x16.kvd.v1.SettleResponse2\xe5\x06\n" +
+	"\x06Settle\x12\x15.kvd.v1.SettleRequest\x1a\x16.kvd.v1.SettleResponse\x121\n" +
+	"\x04Memo\x12\x13.kvd.v1.MemoRequest\x1a\x14.kvd.v1.MemoResponse2\xe5\x06\n" +
 	"\aCluster\x127\n" +
 	"\x06GetMap\x12\x15.kvd.v1.GetMapRequest\x1a\x16.kvd.v1.GetMapResponse\x12C\n" +
 	"\n" +
@@ -11884,7 +12037,7 @@ func file_kvdpb_kvd_proto_rawDescGZIP() []byte {
 }
 
 var file_kvdpb_kvd_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_kvdpb_kvd_proto_msgTypes = make([]protoimpl.MessageInfo, 134)
+var file_kvdpb_kvd_proto_msgTypes = make([]protoimpl.MessageInfo, 136)
 var file_kvdpb_kvd_proto_goTypes = []any{
 	(Relation)(0),                 // 0: kvd.v1.Relation
 	(Reason)(0),                   // 1: kvd.v1.Reason
@@ -11957,74 +12110,76 @@ var file_kvdpb_kvd_proto_goTypes = []any{
 	(*CompactResponse)(nil),       // 68: kvd.v1.CompactResponse
 	(*SettleRequest)(nil),         // 69: kvd.v1.SettleRequest
 	(*SettleResponse)(nil),        // 70: kvd.v1.SettleResponse
-	(*LeaseGrantRequest)(nil),     // 71: kvd.v1.LeaseGrantRequest
-	(*LeaseGrantResponse)(nil),    // 72: kvd.v1.LeaseGrantResponse
-	(*LeaseRevokeRequest)(nil),    // 73: kvd.v1.LeaseRevokeRequest
-	(*LeaseRevokeResponse)(nil),   // 74: kvd.v1.LeaseRevokeResponse
-	(*LeaseGetRequest)(nil),       // 75: kvd.v1.LeaseGetRequest
-	(*LeaseGetResponse)(nil),      // 76: kvd.v1.LeaseGetResponse
-	(*LeaseInfo)(nil),             // 77: kvd.v1.LeaseInfo
-	(*LeaseKeysRequest)(nil),      // 78: kvd.v1.LeaseKeysRequest
-	(*LeaseKeysResponse)(nil),     // 79: kvd.v1.LeaseKeysResponse
-	(*LeaseListRequest)(nil),      // 80: kvd.v1.LeaseListRequest
-	(*LeaseListResponse)(nil),     // 81: kvd.v1.LeaseListResponse
-	(*LockRequest)(nil),           // 82: kvd.v1.LockRequest
-	(*LockResponse)(nil),          // 83: kvd.v1.LockResponse
-	(*LockAwaitRequest)(nil),      // 84: kvd.v1.LockAwaitRequest
-	(*LockAwaitResponse)(nil),     // 85: kvd.v1.LockAwaitResponse
-	(*LockObserveRequest)(nil),    // 86: kvd.v1.LockObserveRequest
-	(*LockGetRequest)(nil),        // 87: kvd.v1.LockGetRequest
-	(*LockState)(nil),             // 88: kvd.v1.LockState
-	(*LockTicket)(nil),            // 89: kvd.v1.LockTicket
-	(*LockListRequest)(nil),       // 90: kvd.v1.LockListRequest
-	(*LockListResponse)(nil),      // 91: kvd.v1.LockListResponse
-	(*Error)(nil),                 // 92: kvd.v1.Error
-	(*ClusterMap)(nil),            // 93: kvd.v1.ClusterMap
-	(*Node)(nil),                  // 94: kvd.v1.Node
-	(*Shard)(nil),                 // 95: kvd.v1.Shard
-	(*Member)(nil),                // 96: kvd.v1.Member
-	(*Wish)(nil),                  // 97: kvd.v1.Wish
-	(*Policy)(nil),                // 98: kvd.v1.Policy
-	(*Move)(nil),                  // 99: kvd.v1.Move
-	(*Space)(nil),                 // 100: kvd.v1.Space
-	(*SlotOverride)(nil),          // 101: kvd.v1.SlotOverride
-	(*GetMapRequest)(nil),         // 102: kvd.v1.GetMapRequest
-	(*GetMapResponse)(nil),        // 103: kvd.v1.GetMapResponse
-	(*ShardLeader)(nil),           // 104: kvd.v1.ShardLeader
-	(*NodeStatusRequest)(nil),     // 105: kvd.v1.NodeStatusRequest
-	(*NodeStatusResponse)(nil),    // 106: kvd.v1.NodeStatusResponse
-	(*ReplicaStatus)(nil),         // 107: kvd.v1.ReplicaStatus
-	(*GetTopRequest)(nil),         // 108: kvd.v1.GetTopRequest
-	(*GetTopResponse)(nil),        // 109: kvd.v1.GetTopResponse
-	(*AllShardLoad)(nil),          // 110: kvd.v1.AllShardLoad
-	(*CallSample)(nil),            // 111: kvd.v1.CallSample
-	(*CallUnderWay)(nil),          // 112: kvd.v1.CallUnderWay
-	(*GetSamplesRequest)(nil),     // 113: kvd.v1.GetSamplesRequest
-	(*GetSamplesResponse)(nil),    // 114: kvd.v1.GetSamplesResponse
-	(*Samples)(nil),               // 115: kvd.v1.Samples
-	(*Silence)(nil),               // 116: kvd.v1.Silence
-	(*CheckDiskRequest)(nil),      // 117: kvd.v1.CheckDiskRequest
-	(*CheckDiskResponse)(nil),     // 118: kvd.v1.CheckDiskResponse
-	(*ShardRevisionRequest)(nil),  // 119: kvd.v1.ShardRevisionRequest
-	(*ShardRevisionResponse)(nil), // 120: kvd.v1.ShardRevisionResponse
-	(*DigestRequest)(nil),         // 121: kvd.v1.DigestRequest
-	(*DigestResponse)(nil),        // 122: kvd.v1.DigestResponse
-	(*GetStateRequest)(nil),       // 123: kvd.v1.GetStateRequest
-	(*GetStateResponse)(nil),      // 124: kvd.v1.GetStateResponse
-	(*ClusterState)(nil),          // 125: kvd.v1.ClusterState
-	(*NodeState)(nil),             // 126: kvd.v1.NodeState
-	(*OpenWork)(nil),              // 127: kvd.v1.OpenWork
-	(*SetWishRequest)(nil),        // 128: kvd.v1.SetWishRequest
-	(*SetWishResponse)(nil),       // 129: kvd.v1.SetWishResponse
-	(*SetPolicyRequest)(nil),      // 130: kvd.v1.SetPolicyRequest
-	(*PolicyChange)(nil),          // 131: kvd.v1.PolicyChange
-	(*SetPolicyResponse)(nil),     // 132: kvd.v1.SetPolicyResponse
-	(*SetShardsRequest)(nil),      // 133: kvd.v1.SetShardsRequest
-	(*SetShardsResponse)(nil),     // 134: kvd.v1.SetShardsResponse
-	(*CreateSpaceRequest)(nil),    // 135: kvd.v1.CreateSpaceRequest
-	(*CreateSpaceResponse)(nil),   // 136: kvd.v1.CreateSpaceResponse
-	(*FinishUpgradeRequest)(nil),  // 137: kvd.v1.FinishUpgradeRequest
-	(*FinishUpgradeResponse)(nil), // 138: kvd.v1.FinishUpgradeResponse
+	(*MemoRequest)(nil),           // 71: kvd.v1.MemoRequest
+	(*MemoResponse)(nil),          // 72: kvd.v1.MemoResponse
+	(*LeaseGrantRequest)(nil),     // 73: kvd.v1.LeaseGrantRequest
+	(*LeaseGrantResponse)(nil),    // 74: kvd.v1.LeaseGrantResponse
+	(*LeaseRevokeRequest)(nil),    // 75: kvd.v1.LeaseRevokeRequest
+	(*LeaseRevokeResponse)(nil),   // 76: kvd.v1.LeaseRevokeResponse
+	(*LeaseGetRequest)(nil),       // 77: kvd.v1.LeaseGetRequest
+	(*LeaseGetResponse)(nil),      // 78: kvd.v1.LeaseGetResponse
+	(*LeaseInfo)(nil),             // 79: kvd.v1.LeaseInfo
+	(*LeaseKeysRequest)(nil),      // 80: kvd.v1.LeaseKeysRequest
+	(*LeaseKeysResponse)(nil),     // 81: kvd.v1.LeaseKeysResponse
+	(*LeaseListRequest)(nil),      // 82: kvd.v1.LeaseListRequest
+	(*LeaseListResponse)(nil),     // 83: kvd.v1.LeaseListResponse
+	(*LockRequest)(nil),           // 84: kvd.v1.LockRequest
+	(*LockResponse)(nil),          // 85: kvd.v1.LockResponse
+	(*LockAwaitRequest)(nil),      // 86: kvd.v1.LockAwaitRequest
+	(*LockAwaitResponse)(nil),     // 87: kvd.v1.LockAwaitResponse
+	(*LockObserveRequest)(nil),    // 88: kvd.v1.LockObserveRequest
+	(*LockGetRequest)(nil),        // 89: kvd.v1.LockGetRequest
+	(*LockState)(nil),             // 90: kvd.v1.LockState
+	(*LockTicket)(nil),            // 91: kvd.v1.LockTicket
+	(*LockListRequest)(nil),       // 92: kvd.v1.LockListRequest
+	(*LockListResponse)(nil),      // 93: kvd.v1.LockListResponse
+	(*Error)(nil),                 // 94: kvd.v1.Error
+	(*ClusterMap)(nil),            // 95: kvd.v1.ClusterMap
+	(*Node)(nil),                  // 96: kvd.v1.Node
+	(*Shard)(nil),                 // 97: kvd.v1.Shard
+	(*Member)(nil),                // 98: kvd.v1.Member
+	(*Wish)(nil),                  // 99: kvd.v1.Wish
+	(*Policy)(nil),                // 100: kvd.v1.Policy
+	(*Move)(nil),                  // 101: kvd.v1.Move
+	(*Space)(nil),                 // 102: kvd.v1.Space
+	(*SlotOverride)(nil),          // 103: kvd.v1.SlotOverride
+	(*GetMapRequest)(nil),         // 104: kvd.v1.GetMapRequest
+	(*GetMapResponse)(nil),        // 105: kvd.v1.GetMapResponse
+	(*ShardLeader)(nil),           // 106: kvd.v1.ShardLeader
+	(*NodeStatusRequest)(nil),     // 107: kvd.v1.NodeStatusRequest
+	(*NodeStatusResponse)(nil),    // 108: kvd.v1.NodeStatusResponse
+	(*ReplicaStatus)(nil),         // 109: kvd.v1.ReplicaStatus
+	(*GetTopRequest)(nil),         // 110: kvd.v1.GetTopRequest
+	(*GetTopResponse)(nil),        // 111: kvd.v1.GetTopResponse
+	(*AllShardLoad)(nil),          // 112: kvd.v1.AllShardLoad
+	(*CallSample)(nil),            // 113: kvd.v1.CallSample
+	(*CallUnderWay)(nil),          // 114: kvd.v1.CallUnderWay
+	(*GetSamplesRequest)(nil),     // 115: kvd.v1.GetSamplesRequest
+	(*GetSamplesResponse)(nil),    // 116: kvd.v1.GetSamplesResponse
+	(*Samples)(nil),               // 117: kvd.v1.Samples
+	(*Silence)(nil),               // 118: kvd.v1.Silence
+	(*CheckDiskRequest)(nil),      // 119: kvd.v1.CheckDiskRequest
+	(*CheckDiskResponse)(nil),     // 120: kvd.v1.CheckDiskResponse
+	(*ShardRevisionRequest)(nil),  // 121: kvd.v1.ShardRevisionRequest
+	(*ShardRevisionResponse)(nil), // 122: kvd.v1.ShardRevisionResponse
+	(*DigestRequest)(nil),         // 123: kvd.v1.DigestRequest
+	(*DigestResponse)(nil),        // 124: kvd.v1.DigestResponse
+	(*GetStateRequest)(nil),       // 125: kvd.v1.GetStateRequest
+	(*GetStateResponse)(nil),      // 126: kvd.v1.GetStateResponse
+	(*ClusterState)(nil),          // 127: kvd.v1.ClusterState
+	(*NodeState)(nil),             // 128: kvd.v1.NodeState
+	(*OpenWork)(nil),              // 129: kvd.v1.OpenWork
+	(*SetWishRequest)(nil),        // 130: kvd.v1.SetWishRequest
+	(*SetWishResponse)(nil),       // 131: kvd.v1.SetWishResponse
+	(*SetPolicyRequest)(nil),      // 132: kvd.v1.SetPolicyRequest
+	(*PolicyChange)(nil),          // 133: kvd.v1.PolicyChange
+	(*SetPolicyResponse)(nil),     // 134: kvd.v1.SetPolicyResponse
+	(*SetShardsRequest)(nil),      // 135: kvd.v1.SetShardsRequest
+	(*SetShardsResponse)(nil),     // 136: kvd.v1.SetShardsResponse
+	(*CreateSpaceRequest)(nil),    // 137: kvd.v1.CreateSpaceRequest
+	(*CreateSpaceResponse)(nil),   // 138: kvd.v1.CreateSpaceResponse
+	(*FinishUpgradeRequest)(nil),  // 139: kvd.v1.FinishUpgradeRequest
+	(*FinishUpgradeResponse)(nil), // 140: kvd.v1.FinishUpgradeResponse
 }
 var file_kvdpb_kvd_proto_depIdxs = []int32{
 	7,   // 0: kvd.v1.ResponseHeader.took:type_name -> kvd.v1.Took
@@ -12032,25 +12187,25 @@ var file_kvdpb_kvd_proto_depIdxs = []int32{
 	11,  // 2: kvd.v1.WriteOp.delete:type_name -> kvd.v1.DeleteOp
 	21,  // 3: kvd.v1.WriteOp.lock:type_name -> kvd.v1.LockOp
 	9,   // 4: kvd.v1.WriteResult.prev:type_name -> kvd.v1.KeyValue
-	92,  // 5: kvd.v1.WriteResult.error:type_name -> kvd.v1.Error
+	94,  // 5: kvd.v1.WriteResult.error:type_name -> kvd.v1.Error
 	41,  // 6: kvd.v1.WriteResult.txn:type_name -> kvd.v1.TxnResponse
 	25,  // 7: kvd.v1.WriteResult.lock:type_name -> kvd.v1.LockResult
 	9,   // 8: kvd.v1.GetResult.kv:type_name -> kvd.v1.KeyValue
-	92,  // 9: kvd.v1.GetResult.error:type_name -> kvd.v1.Error
+	94,  // 9: kvd.v1.GetResult.error:type_name -> kvd.v1.Error
 	5,   // 10: kvd.v1.ShardRead.header:type_name -> kvd.v1.Header
-	92,  // 11: kvd.v1.ShardReadResult.error:type_name -> kvd.v1.Error
+	94,  // 11: kvd.v1.ShardReadResult.error:type_name -> kvd.v1.Error
 	9,   // 12: kvd.v1.ShardReadResult.kvs:type_name -> kvd.v1.KeyValue
 	5,   // 13: kvd.v1.BatchRequest.header:type_name -> kvd.v1.Header
 	13,  // 14: kvd.v1.BatchRequest.writes:type_name -> kvd.v1.WriteOp
 	12,  // 15: kvd.v1.BatchRequest.gets:type_name -> kvd.v1.GetOp
 	16,  // 16: kvd.v1.BatchRequest.reads:type_name -> kvd.v1.ShardRead
 	6,   // 17: kvd.v1.BatchResponse.header:type_name -> kvd.v1.ResponseHeader
-	92,  // 18: kvd.v1.BatchResponse.error:type_name -> kvd.v1.Error
+	94,  // 18: kvd.v1.BatchResponse.error:type_name -> kvd.v1.Error
 	14,  // 19: kvd.v1.BatchResponse.writes:type_name -> kvd.v1.WriteResult
 	15,  // 20: kvd.v1.BatchResponse.gets:type_name -> kvd.v1.GetResult
 	20,  // 21: kvd.v1.BatchResponse.kept:type_name -> kvd.v1.KeepAliveResult
 	17,  // 22: kvd.v1.BatchResponse.reads:type_name -> kvd.v1.ShardReadResult
-	92,  // 23: kvd.v1.KeepAliveResult.error:type_name -> kvd.v1.Error
+	94,  // 23: kvd.v1.KeepAliveResult.error:type_name -> kvd.v1.Error
 	22,  // 24: kvd.v1.LockOp.acquire:type_name -> kvd.v1.LockAcquire
 	23,  // 25: kvd.v1.LockOp.release:type_name -> kvd.v1.LockRelease
 	24,  // 26: kvd.v1.LockOp.update:type_name -> kvd.v1.LockUpdate
@@ -12095,7 +12250,7 @@ var file_kvdpb_kvd_proto_depIdxs = []int32{
 	47,  // 65: kvd.v1.ResolveTxnsResponse.txns:type_name -> kvd.v1.ResolvedTxn
 	9,   // 66: kvd.v1.TxnResult.kv:type_name -> kvd.v1.KeyValue
 	9,   // 67: kvd.v1.TxnResult.kvs:type_name -> kvd.v1.KeyValue
-	92,  // 68: kvd.v1.TxnResult.error:type_name -> kvd.v1.Error
+	94,  // 68: kvd.v1.TxnResult.error:type_name -> kvd.v1.Error
 	5,   // 69: kvd.v1.RangeRequest.header:type_name -> kvd.v1.Header
 	6,   // 70: kvd.v1.RangeResponse.header:type_name -> kvd.v1.ResponseHeader
 	9,   // 71: kvd.v1.RangeResponse.kvs:type_name -> kvd.v1.KeyValue
@@ -12114,7 +12269,7 @@ var file_kvdpb_kvd_proto_depIdxs = []int32{
 	62,  // 84: kvd.v1.WatchRequest.advance:type_name -> kvd.v1.WatchAdvance
 	6,   // 85: kvd.v1.WatchResponse.header:type_name -> kvd.v1.ResponseHeader
 	66,  // 86: kvd.v1.WatchResponse.events:type_name -> kvd.v1.WatchEvent
-	92,  // 87: kvd.v1.WatchResponse.error:type_name -> kvd.v1.Error
+	94,  // 87: kvd.v1.WatchResponse.error:type_name -> kvd.v1.Error
 	64,  // 88: kvd.v1.WatchResponse.quiet:type_name -> kvd.v1.QuietRange
 	65,  // 89: kvd.v1.QuietRange.shards:type_name -> kvd.v1.QuietShard
 	9,   // 90: kvd.v1.WatchEvent.kv:type_name -> kvd.v1.KeyValue
@@ -12124,171 +12279,175 @@ var file_kvdpb_kvd_proto_depIdxs = []int32{
 	5,   // 94: kvd.v1.SettleRequest.header:type_name -> kvd.v1.Header
 	6,   // 95: kvd.v1.SettleResponse.header:type_name -> kvd.v1.ResponseHeader
 	14,  // 96: kvd.v1.SettleResponse.result:type_name -> kvd.v1.WriteResult
-	5,   // 97: kvd.v1.LeaseGrantRequest.header:type_name -> kvd.v1.Header
-	8,   // 98: kvd.v1.LeaseGrantRequest.attempt:type_name -> kvd.v1.Attempt
-	6,   // 99: kvd.v1.LeaseGrantResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 100: kvd.v1.LeaseRevokeRequest.header:type_name -> kvd.v1.Header
-	8,   // 101: kvd.v1.LeaseRevokeRequest.attempt:type_name -> kvd.v1.Attempt
-	6,   // 102: kvd.v1.LeaseRevokeResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 103: kvd.v1.LeaseGetRequest.header:type_name -> kvd.v1.Header
-	6,   // 104: kvd.v1.LeaseGetResponse.header:type_name -> kvd.v1.ResponseHeader
-	77,  // 105: kvd.v1.LeaseGetResponse.lease:type_name -> kvd.v1.LeaseInfo
-	5,   // 106: kvd.v1.LeaseKeysRequest.header:type_name -> kvd.v1.Header
-	6,   // 107: kvd.v1.LeaseKeysResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 108: kvd.v1.LeaseListRequest.header:type_name -> kvd.v1.Header
-	6,   // 109: kvd.v1.LeaseListResponse.header:type_name -> kvd.v1.ResponseHeader
-	77,  // 110: kvd.v1.LeaseListResponse.leases:type_name -> kvd.v1.LeaseInfo
-	5,   // 111: kvd.v1.LockRequest.header:type_name -> kvd.v1.Header
-	8,   // 112: kvd.v1.LockRequest.attempt:type_name -> kvd.v1.Attempt
-	21,  // 113: kvd.v1.LockRequest.op:type_name -> kvd.v1.LockOp
-	6,   // 114: kvd.v1.LockResponse.header:type_name -> kvd.v1.ResponseHeader
-	25,  // 115: kvd.v1.LockResponse.result:type_name -> kvd.v1.LockResult
-	5,   // 116: kvd.v1.LockAwaitRequest.header:type_name -> kvd.v1.Header
-	6,   // 117: kvd.v1.LockAwaitResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 118: kvd.v1.LockObserveRequest.header:type_name -> kvd.v1.Header
-	5,   // 119: kvd.v1.LockGetRequest.header:type_name -> kvd.v1.Header
-	6,   // 120: kvd.v1.LockState.header:type_name -> kvd.v1.ResponseHeader
-	89,  // 121: kvd.v1.LockState.tickets:type_name -> kvd.v1.LockTicket
-	5,   // 122: kvd.v1.LockListRequest.header:type_name -> kvd.v1.Header
-	6,   // 123: kvd.v1.LockListResponse.header:type_name -> kvd.v1.ResponseHeader
-	88,  // 124: kvd.v1.LockListResponse.locks:type_name -> kvd.v1.LockState
-	1,   // 125: kvd.v1.Error.reason:type_name -> kvd.v1.Reason
-	2,   // 126: kvd.v1.Error.course:type_name -> kvd.v1.Course
-	94,  // 127: kvd.v1.ClusterMap.nodes:type_name -> kvd.v1.Node
-	95,  // 128: kvd.v1.ClusterMap.shards:type_name -> kvd.v1.Shard
-	101, // 129: kvd.v1.ClusterMap.overrides:type_name -> kvd.v1.SlotOverride
-	99,  // 130: kvd.v1.ClusterMap.moves:type_name -> kvd.v1.Move
-	96,  // 131: kvd.v1.ClusterMap.meta_members:type_name -> kvd.v1.Member
-	98,  // 132: kvd.v1.ClusterMap.policy:type_name -> kvd.v1.Policy
-	97,  // 133: kvd.v1.ClusterMap.wishes:type_name -> kvd.v1.Wish
-	100, // 134: kvd.v1.ClusterMap.spaces:type_name -> kvd.v1.Space
-	96,  // 135: kvd.v1.Shard.members:type_name -> kvd.v1.Member
-	4,   // 136: kvd.v1.Wish.state:type_name -> kvd.v1.Wish.State
-	5,   // 137: kvd.v1.GetMapRequest.header:type_name -> kvd.v1.Header
-	6,   // 138: kvd.v1.GetMapResponse.header:type_name -> kvd.v1.ResponseHeader
-	93,  // 139: kvd.v1.GetMapResponse.map:type_name -> kvd.v1.ClusterMap
-	104, // 140: kvd.v1.GetMapResponse.leaders:type_name -> kvd.v1.ShardLeader
-	5,   // 141: kvd.v1.NodeStatusRequest.header:type_name -> kvd.v1.Header
-	6,   // 142: kvd.v1.NodeStatusResponse.header:type_name -> kvd.v1.ResponseHeader
-	107, // 143: kvd.v1.NodeStatusResponse.replicas:type_name -> kvd.v1.ReplicaStatus
-	5,   // 144: kvd.v1.GetTopRequest.header:type_name -> kvd.v1.Header
-	6,   // 145: kvd.v1.GetTopResponse.header:type_name -> kvd.v1.ResponseHeader
-	111, // 146: kvd.v1.GetTopResponse.samples:type_name -> kvd.v1.CallSample
-	112, // 147: kvd.v1.GetTopResponse.under_way:type_name -> kvd.v1.CallUnderWay
-	110, // 148: kvd.v1.GetTopResponse.all_shards:type_name -> kvd.v1.AllShardLoad
-	5,   // 149: kvd.v1.GetSamplesRequest.header:type_name -> kvd.v1.Header
-	6,   // 150: kvd.v1.GetSamplesResponse.header:type_name -> kvd.v1.ResponseHeader
-	115, // 151: kvd.v1.GetSamplesResponse.samples:type_name -> kvd.v1.Samples
-	116, // 152: kvd.v1.GetSamplesResponse.silences:type_name -> kvd.v1.Silence
-	5,   // 153: kvd.v1.CheckDiskRequest.header:type_name -> kvd.v1.Header
-	5,   // 154: kvd.v1.ShardRevisionRequest.header:type_name -> kvd.v1.Header
-	6,   // 155: kvd.v1.ShardRevisionResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 156: kvd.v1.DigestRequest.header:type_name -> kvd.v1.Header
-	6,   // 157: kvd.v1.DigestResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 158: kvd.v1.GetStateRequest.header:type_name -> kvd.v1.Header
-	6,   // 159: kvd.v1.GetStateResponse.header:type_name -> kvd.v1.ResponseHeader
-	125, // 160: kvd.v1.GetStateResponse.state:type_name -> kvd.v1.ClusterState
-	126, // 161: kvd.v1.ClusterState.nodes:type_name -> kvd.v1.NodeState
-	127, // 162: kvd.v1.ClusterState.open:type_name -> kvd.v1.OpenWork
-	98,  // 163: kvd.v1.ClusterState.policy:type_name -> kvd.v1.Policy
-	5,   // 164: kvd.v1.SetWishRequest.header:type_name -> kvd.v1.Header
-	4,   // 165: kvd.v1.SetWishRequest.state:type_name -> kvd.v1.Wish.State
-	6,   // 166: kvd.v1.SetWishResponse.header:type_name -> kvd.v1.ResponseHeader
-	127, // 167: kvd.v1.SetWishResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 168: kvd.v1.SetPolicyRequest.header:type_name -> kvd.v1.Header
-	131, // 169: kvd.v1.SetPolicyRequest.change:type_name -> kvd.v1.PolicyChange
-	6,   // 170: kvd.v1.SetPolicyResponse.header:type_name -> kvd.v1.ResponseHeader
-	98,  // 171: kvd.v1.SetPolicyResponse.policy:type_name -> kvd.v1.Policy
-	127, // 172: kvd.v1.SetPolicyResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 173: kvd.v1.SetShardsRequest.header:type_name -> kvd.v1.Header
-	6,   // 174: kvd.v1.SetShardsResponse.header:type_name -> kvd.v1.ResponseHeader
-	127, // 175: kvd.v1.SetShardsResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 176: kvd.v1.CreateSpaceRequest.header:type_name -> kvd.v1.Header
-	6,   // 177: kvd.v1.CreateSpaceResponse.header:type_name -> kvd.v1.ResponseHeader
-	100, // 178: kvd.v1.CreateSpaceResponse.space:type_name -> kvd.v1.Space
-	5,   // 179: kvd.v1.FinishUpgradeRequest.header:type_name -> kvd.v1.Header
-	6,   // 180: kvd.v1.FinishUpgradeResponse.header:type_name -> kvd.v1.ResponseHeader
-	18,  // 181: kvd.v1.KV.Batch:input_type -> kvd.v1.BatchRequest
-	26,  // 182: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	28,  // 183: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	30,  // 184: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	32,  // 185: kvd.v1.KV.DeleteRange:input_type -> kvd.v1.DeleteRangeRequest
-	34,  // 186: kvd.v1.KV.Txn:input_type -> kvd.v1.TxnRequest
-	49,  // 187: kvd.v1.KV.Range:input_type -> kvd.v1.RangeRequest
-	51,  // 188: kvd.v1.KV.History:input_type -> kvd.v1.HistoryRequest
-	54,  // 189: kvd.v1.KV.Hold:input_type -> kvd.v1.HoldRequest
-	57,  // 190: kvd.v1.KV.Confirm:input_type -> kvd.v1.ConfirmRequest
-	59,  // 191: kvd.v1.KV.Watch:input_type -> kvd.v1.WatchRequest
-	67,  // 192: kvd.v1.KV.Compact:input_type -> kvd.v1.CompactRequest
-	42,  // 193: kvd.v1.KV.ListTxns:input_type -> kvd.v1.ListTxnsRequest
-	45,  // 194: kvd.v1.KV.ResolveTxns:input_type -> kvd.v1.ResolveTxnsRequest
-	69,  // 195: kvd.v1.KV.Settle:input_type -> kvd.v1.SettleRequest
-	102, // 196: kvd.v1.Cluster.GetMap:input_type -> kvd.v1.GetMapRequest
-	105, // 197: kvd.v1.Cluster.NodeStatus:input_type -> kvd.v1.NodeStatusRequest
-	113, // 198: kvd.v1.Cluster.GetSamples:input_type -> kvd.v1.GetSamplesRequest
-	108, // 199: kvd.v1.Cluster.GetTop:input_type -> kvd.v1.GetTopRequest
-	117, // 200: kvd.v1.Cluster.CheckDisk:input_type -> kvd.v1.CheckDiskRequest
-	119, // 201: kvd.v1.Cluster.ShardRevision:input_type -> kvd.v1.ShardRevisionRequest
-	121, // 202: kvd.v1.Cluster.Digest:input_type -> kvd.v1.DigestRequest
-	123, // 203: kvd.v1.Cluster.GetState:input_type -> kvd.v1.GetStateRequest
-	128, // 204: kvd.v1.Cluster.SetWish:input_type -> kvd.v1.SetWishRequest
-	130, // 205: kvd.v1.Cluster.SetPolicy:input_type -> kvd.v1.SetPolicyRequest
-	137, // 206: kvd.v1.Cluster.FinishUpgrade:input_type -> kvd.v1.FinishUpgradeRequest
-	133, // 207: kvd.v1.Cluster.SetShards:input_type -> kvd.v1.SetShardsRequest
-	135, // 208: kvd.v1.Cluster.CreateSpace:input_type -> kvd.v1.CreateSpaceRequest
-	71,  // 209: kvd.v1.Lease.Grant:input_type -> kvd.v1.LeaseGrantRequest
-	73,  // 210: kvd.v1.Lease.Revoke:input_type -> kvd.v1.LeaseRevokeRequest
-	75,  // 211: kvd.v1.Lease.Get:input_type -> kvd.v1.LeaseGetRequest
-	78,  // 212: kvd.v1.Lease.Keys:input_type -> kvd.v1.LeaseKeysRequest
-	80,  // 213: kvd.v1.Lease.List:input_type -> kvd.v1.LeaseListRequest
-	82,  // 214: kvd.v1.Lock.Write:input_type -> kvd.v1.LockRequest
-	84,  // 215: kvd.v1.Lock.Await:input_type -> kvd.v1.LockAwaitRequest
-	86,  // 216: kvd.v1.Lock.Observe:input_type -> kvd.v1.LockObserveRequest
-	87,  // 217: kvd.v1.Lock.Get:input_type -> kvd.v1.LockGetRequest
-	90,  // 218: kvd.v1.Lock.List:input_type -> kvd.v1.LockListRequest
-	19,  // 219: kvd.v1.KV.Batch:output_type -> kvd.v1.BatchResponse
-	27,  // 220: kvd.v1.KV.Put:output_type -> kvd.v1.PutResponse
-	29,  // 221: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	31,  // 222: kvd.v1.KV.Delete:output_type -> kvd.v1.DeleteResponse
-	33,  // 223: kvd.v1.KV.DeleteRange:output_type -> kvd.v1.DeleteRangeResponse
-	41,  // 224: kvd.v1.KV.Txn:output_type -> kvd.v1.TxnResponse
-	50,  // 225: kvd.v1.KV.Range:output_type -> kvd.v1.RangeResponse
-	52,  // 226: kvd.v1.KV.History:output_type -> kvd.v1.HistoryResponse
-	56,  // 227: kvd.v1.KV.Hold:output_type -> kvd.v1.HoldResponse
-	58,  // 228: kvd.v1.KV.Confirm:output_type -> kvd.v1.ConfirmResponse
-	63,  // 229: kvd.v1.KV.Watch:output_type -> kvd.v1.WatchResponse
-	68,  // 230: kvd.v1.KV.Compact:output_type -> kvd.v1.CompactResponse
-	43,  // 231: kvd.v1.KV.ListTxns:output_type -> kvd.v1.ListTxnsResponse
-	46,  // 232: kvd.v1.KV.ResolveTxns:output_type -> kvd.v1.ResolveTxnsResponse
-	70,  // 233: kvd.v1.KV.Settle:output_type -> kvd.v1.SettleResponse
-	103, // 234: kvd.v1.Cluster.GetMap:output_type -> kvd.v1.GetMapResponse
-	106, // 235: kvd.v1.Cluster.NodeStatus:output_type -> kvd.v1.NodeStatusResponse
-	114, // 236: kvd.v1.Cluster.GetSamples:output_type -> kvd.v1.GetSamplesResponse
-	109, // 237: kvd.v1.Cluster.GetTop:output_type -> kvd.v1.GetTopResponse
-	118, // 238: kvd.v1.Cluster.CheckDisk:output_type -> kvd.v1.CheckDiskResponse
-	120, // 239: kvd.v1.Cluster.ShardRevision:output_type -> kvd.v1.ShardRevisionResponse
-	122, // 240: kvd.v1.Cluster.Digest:output_type -> kvd.v1.DigestResponse
-	124, // 241: kvd.v1.Cluster.GetState:output_type -> kvd.v1.GetStateResponse
-	129, // 242: kvd.v1.Cluster.SetWish:output_type -> kvd.v1.SetWishResponse
-	132, // 243: kvd.v1.Cluster.SetPolicy:output_type -> kvd.v1.SetPolicyResponse
-	138, // 244: kvd.v1.Cluster.FinishUpgrade:output_type -> kvd.v1.FinishUpgradeResponse
-	134, // 245: kvd.v1.Cluster.SetShards:output_type -> kvd.v1.SetShardsResponse
-	136, // 246: kvd.v1.Cluster.CreateSpace:output_type -> kvd.v1.CreateSpaceResponse
-	72,  // 247: kvd.v1.Lease.Grant:output_type -> kvd.v1.LeaseGrantResponse
-	74,  // 248: kvd.v1.Lease.Revoke:output_type -> kvd.v1.LeaseRevokeResponse
-	76,  // 249: kvd.v1.Lease.Get:output_type -> kvd.v1.LeaseGetResponse
-	79,  // 250: kvd.v1.Lease.Keys:output_type -> kvd.v1.LeaseKeysResponse
-	81,  // 251: kvd.v1.Lease.List:output_type -> kvd.v1.LeaseListResponse
-	83,  // 252: kvd.v1.Lock.Write:output_type -> kvd.v1.LockResponse
-	85,  // 253: kvd.v1.Lock.Await:output_type -> kvd.v1.LockAwaitResponse
-	88,  // 254: kvd.v1.Lock.Observe:output_type -> kvd.v1.LockState
-	88,  // 255: kvd.v1.Lock.Get:output_type -> kvd.v1.LockState
-	91,  // 256: kvd.v1.Lock.List:output_type -> kvd.v1.LockListResponse
-	219, // [219:257] is the sub-list for method output_type
-	181, // [181:219] is the sub-list for method input_type
-	181, // [181:181] is the sub-list for extension type_name
-	181, // [181:181] is the sub-list for extension extendee
-	0,   // [0:181] is the sub-list for field type_name
+	5,   // 97: kvd.v1.MemoRequest.header:type_name -> kvd.v1.Header
+	6,   // 98: kvd.v1.MemoResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 99: kvd.v1.LeaseGrantRequest.header:type_name -> kvd.v1.Header
+	8,   // 100: kvd.v1.LeaseGrantRequest.attempt:type_name -> kvd.v1.Attempt
+	6,   // 101: kvd.v1.LeaseGrantResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 102: kvd.v1.LeaseRevokeRequest.header:type_name -> kvd.v1.Header
+	8,   // 103: kvd.v1.LeaseRevokeRequest.attempt:type_name -> kvd.v1.Attempt
+	6,   // 104: kvd.v1.LeaseRevokeResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 105: kvd.v1.LeaseGetRequest.header:type_name -> kvd.v1.Header
+	6,   // 106: kvd.v1.LeaseGetResponse.header:type_name -> kvd.v1.ResponseHeader
+	79,  // 107: kvd.v1.LeaseGetResponse.lease:type_name -> kvd.v1.LeaseInfo
+	5,   // 108: kvd.v1.LeaseKeysRequest.header:type_name -> kvd.v1.Header
+	6,   // 109: kvd.v1.LeaseKeysResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 110: kvd.v1.LeaseListRequest.header:type_name -> kvd.v1.Header
+	6,   // 111: kvd.v1.LeaseListResponse.header:type_name -> kvd.v1.ResponseHeader
+	79,  // 112: kvd.v1.LeaseListResponse.leases:type_name -> kvd.v1.LeaseInfo
+	5,   // 113: kvd.v1.LockRequest.header:type_name -> kvd.v1.Header
+	8,   // 114: kvd.v1.LockRequest.attempt:type_name -> kvd.v1.Attempt
+	21,  // 115: kvd.v1.LockRequest.op:type_name -> kvd.v1.LockOp
+	6,   // 116: kvd.v1.LockResponse.header:type_name -> kvd.v1.ResponseHeader
+	25,  // 117: kvd.v1.LockResponse.result:type_name -> kvd.v1.LockResult
+	5,   // 118: kvd.v1.LockAwaitRequest.header:type_name -> kvd.v1.Header
+	6,   // 119: kvd.v1.LockAwaitResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 120: kvd.v1.LockObserveRequest.header:type_name -> kvd.v1.Header
+	5,   // 121: kvd.v1.LockGetRequest.header:type_name -> kvd.v1.Header
+	6,   // 122: kvd.v1.LockState.header:type_name -> kvd.v1.ResponseHeader
+	91,  // 123: kvd.v1.LockState.tickets:type_name -> kvd.v1.LockTicket
+	5,   // 124: kvd.v1.LockListRequest.header:type_name -> kvd.v1.Header
+	6,   // 125: kvd.v1.LockListResponse.header:type_name -> kvd.v1.ResponseHeader
+	90,  // 126: kvd.v1.LockListResponse.locks:type_name -> kvd.v1.LockState
+	1,   // 127: kvd.v1.Error.reason:type_name -> kvd.v1.Reason
+	2,   // 128: kvd.v1.Error.course:type_name -> kvd.v1.Course
+	96,  // 129: kvd.v1.ClusterMap.nodes:type_name -> kvd.v1.Node
+	97,  // 130: kvd.v1.ClusterMap.shards:type_name -> kvd.v1.Shard
+	103, // 131: kvd.v1.ClusterMap.overrides:type_name -> kvd.v1.SlotOverride
+	101, // 132: kvd.v1.ClusterMap.moves:type_name -> kvd.v1.Move
+	98,  // 133: kvd.v1.ClusterMap.meta_members:type_name -> kvd.v1.Member
+	100, // 134: kvd.v1.ClusterMap.policy:type_name -> kvd.v1.Policy
+	99,  // 135: kvd.v1.ClusterMap.wishes:type_name -> kvd.v1.Wish
+	102, // 136: kvd.v1.ClusterMap.spaces:type_name -> kvd.v1.Space
+	98,  // 137: kvd.v1.Shard.members:type_name -> kvd.v1.Member
+	4,   // 138: kvd.v1.Wish.state:type_name -> kvd.v1.Wish.State
+	5,   // 139: kvd.v1.GetMapRequest.header:type_name -> kvd.v1.Header
+	6,   // 140: kvd.v1.GetMapResponse.header:type_name -> kvd.v1.ResponseHeader
+	95,  // 141: kvd.v1.GetMapResponse.map:type_name -> kvd.v1.ClusterMap
+	106, // 142: kvd.v1.GetMapResponse.leaders:type_name -> kvd.v1.ShardLeader
+	5,   // 143: kvd.v1.NodeStatusRequest.header:type_name -> kvd.v1.Header
+	6,   // 144: kvd.v1.NodeStatusResponse.header:type_name -> kvd.v1.ResponseHeader
+	109, // 145: kvd.v1.NodeStatusResponse.replicas:type_name -> kvd.v1.ReplicaStatus
+	5,   // 146: kvd.v1.GetTopRequest.header:type_name -> kvd.v1.Header
+	6,   // 147: kvd.v1.GetTopResponse.header:type_name -> kvd.v1.ResponseHeader
+	113, // 148: kvd.v1.GetTopResponse.samples:type_name -> kvd.v1.CallSample
+	114, // 149: kvd.v1.GetTopResponse.under_way:type_name -> kvd.v1.CallUnderWay
+	112, // 150: kvd.v1.GetTopResponse.all_shards:type_name -> kvd.v1.AllShardLoad
+	5,   // 151: kvd.v1.GetSamplesRequest.header:type_name -> kvd.v1.Header
+	6,   // 152: kvd.v1.GetSamplesResponse.header:type_name -> kvd.v1.ResponseHeader
+	117, // 153: kvd.v1.GetSamplesResponse.samples:type_name -> kvd.v1.Samples
+	118, // 154: kvd.v1.GetSamplesResponse.silences:type_name -> kvd.v1.Silence
+	5,   // 155: kvd.v1.CheckDiskRequest.header:type_name -> kvd.v1.Header
+	5,   // 156: kvd.v1.ShardRevisionRequest.header:type_name -> kvd.v1.Header
+	6,   // 157: kvd.v1.ShardRevisionResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 158: kvd.v1.DigestRequest.header:type_name -> kvd.v1.Header
+	6,   // 159: kvd.v1.DigestResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 160: kvd.v1.GetStateRequest.header:type_name -> kvd.v1.Header
+	6,   // 161: kvd.v1.GetStateResponse.header:type_name -> kvd.v1.ResponseHeader
+	127, // 162: kvd.v1.GetStateResponse.state:type_name -> kvd.v1.ClusterState
+	128, // 163: kvd.v1.ClusterState.nodes:type_name -> kvd.v1.NodeState
+	129, // 164: kvd.v1.ClusterState.open:type_name -> kvd.v1.OpenWork
+	100, // 165: kvd.v1.ClusterState.policy:type_name -> kvd.v1.Policy
+	5,   // 166: kvd.v1.SetWishRequest.header:type_name -> kvd.v1.Header
+	4,   // 167: kvd.v1.SetWishRequest.state:type_name -> kvd.v1.Wish.State
+	6,   // 168: kvd.v1.SetWishResponse.header:type_name -> kvd.v1.ResponseHeader
+	129, // 169: kvd.v1.SetWishResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 170: kvd.v1.SetPolicyRequest.header:type_name -> kvd.v1.Header
+	133, // 171: kvd.v1.SetPolicyRequest.change:type_name -> kvd.v1.PolicyChange
+	6,   // 172: kvd.v1.SetPolicyResponse.header:type_name -> kvd.v1.ResponseHeader
+	100, // 173: kvd.v1.SetPolicyResponse.policy:type_name -> kvd.v1.Policy
+	129, // 174: kvd.v1.SetPolicyResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 175: kvd.v1.SetShardsRequest.header:type_name -> kvd.v1.Header
+	6,   // 176: kvd.v1.SetShardsResponse.header:type_name -> kvd.v1.ResponseHeader
+	129, // 177: kvd.v1.SetShardsResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 178: kvd.v1.CreateSpaceRequest.header:type_name -> kvd.v1.Header
+	6,   // 179: kvd.v1.CreateSpaceResponse.header:type_name -> kvd.v1.ResponseHeader
+	102, // 180: kvd.v1.CreateSpaceResponse.space:type_name -> kvd.v1.Space
+	5,   // 181: kvd.v1.FinishUpgradeRequest.header:type_name -> kvd.v1.Header
+	6,   // 182: kvd.v1.FinishUpgradeResponse.header:type_name -> kvd.v1.ResponseHeader
+	18,  // 183: kvd.v1.KV.Batch:input_type -> kvd.v1.BatchRequest
+	26,  // 184: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	28,  // 185: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	30,  // 186: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	32,  // 187: kvd.v1.KV.DeleteRange:input_type -> kvd.v1.DeleteRangeRequest
+	34,  // 188: kvd.v1.KV.Txn:input_type -> kvd.v1.TxnRequest
+	49,  // 189: kvd.v1.KV.Range:input_type -> kvd.v1.RangeRequest
+	51,  // 190: kvd.v1.KV.History:input_type -> kvd.v1.HistoryRequest
+	54,  // 191: kvd.v1.KV.Hold:input_type -> kvd.v1.HoldRequest
+	57,  // 192: kvd.v1.KV.Confirm:input_type -> kvd.v1.ConfirmRequest
+	59,  // 193: kvd.v1.KV.Watch:input_type -> kvd.v1.WatchRequest
+	67,  // 194: kvd.v1.KV.Compact:input_type -> kvd.v1.CompactRequest
+	42,  // 195: kvd.v1.KV.ListTxns:input_type -> kvd.v1.ListTxnsRequest
+	45,  // 196: kvd.v1.KV.ResolveTxns:input_type -> kvd.v1.ResolveTxnsRequest
+	69,  // 197: kvd.v1.KV.Settle:input_type -> kvd.v1.SettleRequest
+	71,  // 198: kvd.v1.KV.Memo:input_type -> kvd.v1.MemoRequest
+	104, // 199: kvd.v1.Cluster.GetMap:input_type -> kvd.v1.GetMapRequest
+	107, // 200: kvd.v1.Cluster.NodeStatus:input_type -> kvd.v1.NodeStatusRequest
+	115, // 201: kvd.v1.Cluster.GetSamples:input_type -> kvd.v1.GetSamplesRequest
+	110, // 202: kvd.v1.Cluster.GetTop:input_type -> kvd.v1.GetTopRequest
+	119, // 203: kvd.v1.Cluster.CheckDisk:input_type -> kvd.v1.CheckDiskRequest
+	121, // 204: kvd.v1.Cluster.ShardRevision:input_type -> kvd.v1.ShardRevisionRequest
+	123, // 205: kvd.v1.Cluster.Digest:input_type -> kvd.v1.DigestRequest
+	125, // 206: kvd.v1.Cluster.GetState:input_type -> kvd.v1.GetStateRequest
+	130, // 207: kvd.v1.Cluster.SetWish:input_type -> kvd.v1.SetWishRequest
+	132, // 208: kvd.v1.Cluster.SetPolicy:input_type -> kvd.v1.SetPolicyRequest
+	139, // 209: kvd.v1.Cluster.FinishUpgrade:input_type -> kvd.v1.FinishUpgradeRequest
+	135, // 210: kvd.v1.Cluster.SetShards:input_type -> kvd.v1.SetShardsRequest
+	137, // 211: kvd.v1.Cluster.CreateSpace:input_type -> kvd.v1.CreateSpaceRequest
+	73,  // 212: kvd.v1.Lease.Grant:input_type -> kvd.v1.LeaseGrantRequest
+	75,  // 213: kvd.v1.Lease.Revoke:input_type -> kvd.v1.LeaseRevokeRequest
+	77,  // 214: kvd.v1.Lease.Get:input_type -> kvd.v1.LeaseGetRequest
+	80,  // 215: kvd.v1.Lease.Keys:input_type -> kvd.v1.LeaseKeysRequest
+	82,  // 216: kvd.v1.Lease.List:input_type -> kvd.v1.LeaseListRequest
+	84,  // 217: kvd.v1.Lock.Write:input_type -> kvd.v1.LockRequest
+	86,  // 218: kvd.v1.Lock.Await:input_type -> kvd.v1.LockAwaitRequest
+	88,  // 219: kvd.v1.Lock.Observe:input_type -> kvd.v1.LockObserveRequest
+	89,  // 220: kvd.v1.Lock.Get:input_type -> kvd.v1.LockGetRequest
+	92,  // 221: kvd.v1.Lock.List:input_type -> kvd.v1.LockListRequest
+	19,  // 222: kvd.v1.KV.Batch:output_type -> kvd.v1.BatchResponse
+	27,  // 223: kvd.v1.KV.Put:output_type -> kvd.v1.PutResponse
+	29,  // 224: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	31,  // 225: kvd.v1.KV.Delete:output_type -> kvd.v1.DeleteResponse
+	33,  // 226: kvd.v1.KV.DeleteRange:output_type -> kvd.v1.DeleteRangeResponse
+	41,  // 227: kvd.v1.KV.Txn:output_type -> kvd.v1.TxnResponse
+	50,  // 228: kvd.v1.KV.Range:output_type -> kvd.v1.RangeResponse
+	52,  // 229: kvd.v1.KV.History:output_type -> kvd.v1.HistoryResponse
+	56,  // 230: kvd.v1.KV.Hold:output_type -> kvd.v1.HoldResponse
+	58,  // 231: kvd.v1.KV.Confirm:output_type -> kvd.v1.ConfirmResponse
+	63,  // 232: kvd.v1.KV.Watch:output_type -> kvd.v1.WatchResponse
+	68,  // 233: kvd.v1.KV.Compact:output_type -> kvd.v1.CompactResponse
+	43,  // 234: kvd.v1.KV.ListTxns:output_type -> kvd.v1.ListTxnsResponse
+	46,  // 235: kvd.v1.KV.ResolveTxns:output_type -> kvd.v1.ResolveTxnsResponse
+	70,  // 236: kvd.v1.KV.Settle:output_type -> kvd.v1.SettleResponse
+	72,  // 237: kvd.v1.KV.Memo:output_type -> kvd.v1.MemoResponse
+	105, // 238: kvd.v1.Cluster.GetMap:output_type -> kvd.v1.GetMapResponse
+	108, // 239: kvd.v1.Cluster.NodeStatus:output_type -> kvd.v1.NodeStatusResponse
+	116, // 240: kvd.v1.Cluster.GetSamples:output_type -> kvd.v1.GetSamplesResponse
+	111, // 241: kvd.v1.Cluster.GetTop:output_type -> kvd.v1.GetTopResponse
+	120, // 242: kvd.v1.Cluster.CheckDisk:output_type -> kvd.v1.CheckDiskResponse
+	122, // 243: kvd.v1.Cluster.ShardRevision:output_type -> kvd.v1.ShardRevisionResponse
+	124, // 244: kvd.v1.Cluster.Digest:output_type -> kvd.v1.DigestResponse
+	126, // 245: kvd.v1.Cluster.GetState:output_type -> kvd.v1.GetStateResponse
+	131, // 246: kvd.v1.Cluster.SetWish:output_type -> kvd.v1.SetWishResponse
+	134, // 247: kvd.v1.Cluster.SetPolicy:output_type -> kvd.v1.SetPolicyResponse
+	140, // 248: kvd.v1.Cluster.FinishUpgrade:output_type -> kvd.v1.FinishUpgradeResponse
+	136, // 249: kvd.v1.Cluster.SetShards:output_type -> kvd.v1.SetShardsResponse
+	138, // 250: kvd.v1.Cluster.CreateSpace:output_type -> kvd.v1.CreateSpaceResponse
+	74,  // 251: kvd.v1.Lease.Grant:output_type -> kvd.v1.LeaseGrantResponse
+	76,  // 252: kvd.v1.Lease.Revoke:output_type -> kvd.v1.LeaseRevokeResponse
+	78,  // 253: kvd.v1.Lease.Get:output_type -> kvd.v1.LeaseGetResponse
+	81,  // 254: kvd.v1.Lease.Keys:output_type -> kvd.v1.LeaseKeysResponse
+	83,  // 255: kvd.v1.Lease.List:output_type -> kvd.v1.LeaseListResponse
+	85,  // 256: kvd.v1.Lock.Write:output_type -> kvd.v1.LockResponse
+	87,  // 257: kvd.v1.Lock.Await:output_type -> kvd.v1.LockAwaitResponse
+	90,  // 258: kvd.v1.Lock.Observe:output_type -> kvd.v1.LockState
+	90,  // 259: kvd.v1.Lock.Get:output_type -> kvd.v1.LockState
+	93,  // 260: kvd.v1.Lock.List:output_type -> kvd.v1.LockListResponse
+	222, // [222:261] is the sub-list for method output_type
+	183, // [183:222] is the sub-list for method input_type
+	183, // [183:183] is the sub-list for extension type_name
+	183, // [183:183] is the sub-list for extension extendee
+	0,   // [0:183] is the sub-list for field type_name
 }
 
 func init() { file_kvdpb_kvd_proto_init() }
@@ -12331,19 +12490,19 @@ func file_kvdpb_kvd_proto_init() {
 		(*WatchRequest_Cancel)(nil),
 		(*WatchRequest_Advance)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[66].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[91].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[102].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[113].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[121].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[126].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[68].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[93].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[104].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[115].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[123].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[128].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvdpb_kvd_proto_rawDesc), len(file_kvdpb_kvd_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   134,
+			NumMessages:   136,
 			NumExtensions: 0,
 			NumServices:   4,
 		},

@@ -39,6 +39,7 @@ const (
 	KV_ListTxns_FullMethodName    = "/kvd.v1.KV/ListTxns"
 	KV_ResolveTxns_FullMethodName = "/kvd.v1.KV/ResolveTxns"
 	KV_Settle_FullMethodName      = "/kvd.v1.KV/Settle"
+	KV_Memo_FullMethodName        = "/kvd.v1.KV/Memo"
 )
 
 // KVClient is the client API for KV service.
@@ -84,6 +85,9 @@ type KVClient interface {
 	// Settle returns the outcome of a write whose response was lost. If the write has not been executed, Settle
 	// guarantees that it never will be.
 	Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error)
+	// Memo reads or sets a write-once value that belongs to the caller and expires with the deduplication records. The
+	// HTTP API uses it for idempotency keys. It requires feature level 5.
+	Memo(ctx context.Context, in *MemoRequest, opts ...grpc.CallOption) (*MemoResponse, error)
 }
 
 type kVClient struct {
@@ -259,6 +263,16 @@ func (c *kVClient) Settle(ctx context.Context, in *SettleRequest, opts ...grpc.C
 	return out, nil
 }
 
+func (c *kVClient) Memo(ctx context.Context, in *MemoRequest, opts ...grpc.CallOption) (*MemoResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MemoResponse)
+	err := c.cc.Invoke(ctx, KV_Memo_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // KVServer is the server API for KV service.
 // All implementations must embed UnimplementedKVServer
 // for forward compatibility.
@@ -302,6 +316,9 @@ type KVServer interface {
 	// Settle returns the outcome of a write whose response was lost. If the write has not been executed, Settle
 	// guarantees that it never will be.
 	Settle(context.Context, *SettleRequest) (*SettleResponse, error)
+	// Memo reads or sets a write-once value that belongs to the caller and expires with the deduplication records. The
+	// HTTP API uses it for idempotency keys. It requires feature level 5.
+	Memo(context.Context, *MemoRequest) (*MemoResponse, error)
 	mustEmbedUnimplementedKVServer()
 }
 
@@ -356,6 +373,9 @@ func (UnimplementedKVServer) ResolveTxns(context.Context, *ResolveTxnsRequest) (
 }
 func (UnimplementedKVServer) Settle(context.Context, *SettleRequest) (*SettleResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Settle not implemented")
+}
+func (UnimplementedKVServer) Memo(context.Context, *MemoRequest) (*MemoResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Memo not implemented")
 }
 func (UnimplementedKVServer) mustEmbedUnimplementedKVServer() {}
 func (UnimplementedKVServer) testEmbeddedByValue()            {}
@@ -619,6 +639,24 @@ func _KV_Settle_Handler(srv interface{}, ctx context.Context, dec func(interface
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KV_Memo_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MemoRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KVServer).Memo(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KV_Memo_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KVServer).Memo(ctx, req.(*MemoRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // KV_ServiceDesc is the grpc.ServiceDesc for KV service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -673,6 +711,10 @@ var KV_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Settle",
 			Handler:    _KV_Settle_Handler,
+		},
+		{
+			MethodName: "Memo",
+			Handler:    _KV_Memo_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

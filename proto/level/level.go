@@ -44,7 +44,7 @@
 // # Level 4
 //
 // Nodes never receive logpb.Prepare.per_branch, logpb.Prepare.close_attachments or logpb.BranchRejections.
-// Nor do they receive logpb.Put.ttl, logpb.Put.add or logpb.Lease.for_key.
+// Nor do they receive logpb.Put.ttl, logpb.Put.add, logpb.Settle.peek, logpb.Settle.memo or logpb.Lease.for_key.
 // The same holds for logpb.Put.version, logpb.LeaseGrant.copy, logpb.Entry.lease_ids_from_revisions and the access changes
 // demote and replace.
 //
@@ -113,6 +113,8 @@ const (
 	ShardReads = 5
 	// KeyTTL lets a put grant the lease of its key.
 	KeyTTL = 5
+	// IdempotencyKeys need memos, and logpb.Settle.peek.
+	IdempotencyKeys = 5
 	// Increment lets a put add to the number in its key.
 	Increment = 5
 	// Succession lets a cluster take over from another one: it accepts that cluster's key versions, leases and users, derives

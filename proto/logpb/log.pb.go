@@ -2389,11 +2389,15 @@ func (x *Unchanged) GetElsewhere() uint64 {
 
 // Settle returns the outcome of an attempt, or makes it void.
 type Settle struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClientId      uint64                 `protobuf:"fixed64,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
-	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
-	FirstRev      uint64                 `protobuf:"varint,3,opt,name=first_rev,json=firstRev,proto3" json:"first_rev,omitempty"`
-	Slot          uint32                 `protobuf:"varint,4,opt,name=slot,proto3" json:"slot,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	ClientId uint64                 `protobuf:"fixed64,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
+	Seq      uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
+	FirstRev uint64                 `protobuf:"varint,3,opt,name=first_rev,json=firstRev,proto3" json:"first_rev,omitempty"`
+	Slot     uint32                 `protobuf:"varint,4,opt,name=slot,proto3" json:"slot,omitempty"`
+	// From feature level 5 on: record nothing.
+	Peek bool `protobuf:"varint,5,opt,name=peek,proto3" json:"peek,omitempty"`
+	// From feature level 5 on: the two numbers of a memo, to record instead of a void outcome.
+	Memo          []uint64 `protobuf:"fixed64,6,rep,packed,name=memo,proto3" json:"memo,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2454,6 +2458,20 @@ func (x *Settle) GetSlot() uint32 {
 		return x.Slot
 	}
 	return 0
+}
+
+func (x *Settle) GetPeek() bool {
+	if x != nil {
+		return x.Peek
+	}
+	return false
+}
+
+func (x *Settle) GetMemo() []uint64 {
+	if x != nil {
+		return x.Memo
+	}
+	return nil
 }
 
 // SlotStep changes which slots the shard owns.
@@ -4739,12 +4757,14 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x05count\x18\x03 \x01(\x04H\x00R\x05count\x88\x01\x01\x12\x18\n" +
 	"\apartial\x18\x04 \x01(\bR\apartial\x12\x1c\n" +
 	"\telsewhere\x18\x05 \x01(\x04R\telsewhereB\b\n" +
-	"\x06_count\"h\n" +
+	"\x06_count\"\x90\x01\n" +
 	"\x06Settle\x12\x1b\n" +
 	"\tclient_id\x18\x01 \x01(\x06R\bclientId\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x1b\n" +
 	"\tfirst_rev\x18\x03 \x01(\x04R\bfirstRev\x12\x12\n" +
-	"\x04slot\x18\x04 \x01(\rR\x04slot\"\xd9\x01\n" +
+	"\x04slot\x18\x04 \x01(\rR\x04slot\x12\x12\n" +
+	"\x04peek\x18\x05 \x01(\bR\x04peek\x12\x12\n" +
+	"\x04memo\x18\x06 \x03(\x06R\x04memo\"\xd9\x01\n" +
 	"\bSlotStep\x12-\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x19.kvd.log.v1.SlotStep.KindR\x04kind\x12\x14\n" +
 	"\x05slots\x18\x02 \x01(\fR\x05slots\x12\x16\n" +

@@ -3,11 +3,14 @@ package replica
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/shard/consensus"
 )
 
@@ -68,4 +71,23 @@ func (p *proposer) lastAttempt(g *logpb.Group) uint64 {
 		}
 	}
 	return 0
+}
+
+// HasOutcome reports whether this replica has recorded the outcome of a write.
+func (r *Replica) HasOutcome(clientID, seq uint64) bool {
+	_, ok := r.fsm.RecordedOutcome(clientID, seq)
+	return ok
+}
+
+// minMemoRetention is how long memos are retained under any load: a shard that has had to drop a younger one accepts no new
+// memos, because it cannot tell them from retries.
+const minMemoRetention = time.Minute
+
+// MaxFloorForMemos returns the highest dedupe floor at which a missing memo counts as new.
+func (r *Replica) MaxFloorForMemos() uint64 {
+	if !r.fsm.DedupeIsCrowded() {
+		return math.MaxUint64
+	}
+	now := r.cfg.Clock.Now()
+	return now - min(now, revision.FromDuration(min(minMemoRetention, r.cfg.Retention.Dedupe/2)))
 }

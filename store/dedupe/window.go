@@ -2,7 +2,7 @@ package dedupe
 
 import "sort"
 
-// minWindowRecords is the least capacity of a window, in records.
+// minWindowRecords is the least capacity of a window that has outgrown its first record.
 const minWindowRecords = 8
 
 // window holds the records of one client in the order of seq. Clients number their
@@ -56,7 +56,8 @@ func (w *window) put(r Record) bool {
 // makeRoom makes space for one more record. It moves the live records to the front only
 // when at least half of the buffer is free, so that put stays cheap.
 func (w *window) makeRoom() {
-	if len(w.buf) < cap(w.buf) {
+	// Most idempotent requests have a single record, for which append allocates just enough.
+	if len(w.buf) < cap(w.buf) || w.buf == nil {
 		return
 	}
 	live := w.liveRecords()

@@ -35,12 +35,13 @@ type KeyVersion struct {
 	Deleted        bool // the key was deleted at ModRevision, and has no value
 }
 
-// jsonFields is the JSON object of a line. Decode accepts both text and value, because kvctl -o json writes both.
+// jsonFields is the JSON object of a line. Decode accepts text, value and value_base64 together, as kvctl -o json writes them.
 type jsonFields struct {
 	Key            *string `json:"key,omitempty"`
 	KeyBase64      *[]byte `json:"key_base64,omitempty"`
 	Text           *string `json:"text,omitempty"`
 	Value          *[]byte `json:"value,omitempty"`
+	ValueBase64    *[]byte `json:"value_base64,omitempty"`
 	Deleted        bool    `json:"deleted,omitempty"`
 	CreateRevision uint64  `json:"create_revision,omitempty"`
 	ModRevision    uint64  `json:"mod_revision,omitempty"`
@@ -113,6 +114,12 @@ func Decode(data []byte) (*KeyVersion, error) {
 	}
 	if l.Key == "" {
 		return nil, errors.New(`missing key: set "key" to a string`)
+	}
+	if f.ValueBase64 != nil {
+		if f.Value != nil && !bytes.Equal(*f.Value, *f.ValueBase64) {
+			return nil, fmt.Errorf(`"value" and "value_base64" of %.40q differ: omit one`, l.Key)
+		}
+		f.Value = f.ValueBase64
 	}
 	switch {
 	case f.Value != nil:

@@ -53,6 +53,7 @@ func TestDecode(t *testing.T) {
 		`{"key":"a","text":"1"}`:                           "a=1",
 		`{"key":"a","value":"MQ=="}`:                       "a=1",
 		`{"key":"a","text":"1","value":"MQ==","lease":""}`: "a=1",
+		`{"key":"a","value":"MQ==","value_base64":"MQ=="}`: "a=1",
 		`{"key_base64":"/w==","text":""}`:                  "\xff=",
 		`{"key":"a","text":1}`:                             `"text" is a number: expected a string`,
 		`{"key":"a","value":"%"}`:                          "invalid base64",

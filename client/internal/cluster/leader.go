@@ -69,13 +69,25 @@ func (c *Cluster) Execute(ctx context.Context, w Operation, rpc func(context.Con
 	return c.executeCall(ctx, cl, rpc)
 }
 
+// attemptFunc sends one attempt of an operation with its identity, which is nil for a read.
+type attemptFunc = func(context.Context, ShardConn, *kvdpb.Attempt) (*kvdpb.ResponseHeader, error)
+
 // executeCall is Execute for a call.
-func (c *Cluster) executeCall(ctx context.Context, cl *call, rpc func(context.Context, ShardConn, *kvdpb.Attempt) (*kvdpb.ResponseHeader, error)) error {
+func (c *Cluster) executeCall(ctx context.Context, cl *call, rpc attemptFunc) error {
 	if c.closing.Load() {
 		return ErrClosed
 	}
 	r := c.NewRetry(ctx)
 	r.setCall(cl)
+	if shared := SharedSequenceOf(ctx); shared != nil && cl.isWrite() {
+		return shared.execute(r, rpc)
+	}
+	return r.execute(rpc)
+}
+
+// execute sends the call of r in RPCs of its own.
+func (r *Retry) execute(rpc attemptFunc) error {
+	c, ctx, cl := r.cluster, r.Ctx, r.call
 	if err := c.admission.enter(ctx, cl.approxBytes, r.Deadline); err != nil {
 		return err
 	}

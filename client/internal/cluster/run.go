@@ -80,7 +80,7 @@ func (c *Cluster) runOrFree(ctx context.Context, cl *call) (err error) {
 	cl.slot = cl.targetSlot()
 	t := c.startTrace(ctx, cl)
 	defer func() { t.finish(err) }()
-	if (c.cfg.Unary && cl.kind != opKeepAlive) || (cl.kind == opGet && c.isOccasionalRead()) {
+	if (c.cfg.Unary && cl.kind != opKeepAlive) || (cl.kind == opGet && c.isOccasionalRead()) || (cl.isWrite() && SharedSequenceOf(ctx) != nil) {
 		return c.runUnary(ctx, cl, t)
 	}
 	weight := cl.approxBytes
@@ -172,7 +172,7 @@ func (r *Retry) adjustOutcome(o Outcome) Outcome {
 	case cl != nil && cl.failIfLocked && !r.maybeExecuted && o.NodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED:
 		o.Decision = Final // no attempt has done anything
 	case o.Decision != Expired:
-	case r.maybeExecuted || cl == nil || cl.seqSpace == nil:
+	case r.maybeExecuted || cl == nil || cl.seqSpace == nil || cl.seqSpace.isShared:
 		o.Decision = Final // an earlier attempt may have been executed, and the cluster no longer knows
 	default: // no attempt was executed, so the write can have a new identity
 		cl.seqSpace.lockAndFinish(cl.seq)

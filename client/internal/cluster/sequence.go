@@ -15,6 +15,7 @@ const seqWindow = 8192
 // has one for writes that are sent for the first time.
 type seqSpace struct {
 	clientID uint64
+	isShared bool // other processes use the same numbers, so none is issued or acknowledged; see SharedSequence
 
 	mu               sync.Mutex // guards the fields below
 	next             uint64     // the next number; the first is 1

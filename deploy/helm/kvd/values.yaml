@@ -48,6 +48,9 @@ gateways:
   consul: {enabled: false, port: 8500}
   zookeeper: {enabled: false, port: 2181}
 
+# Serve keys over the HTTP API and in the dashboard even while authentication is disabled.
+httpKeys: false
+
 # Additional flags for "kvd start", such as --log-format=json.
 extraArgs: []
 

@@ -29,7 +29,8 @@ type call struct {
 	params       url.Values
 	timeout      time.Duration
 	body         []byte
-	statusSent   bool // so an error can no longer change it
+	idempotent   *client.IdempotentRequest // nil without an Idempotency-Key
+	statusSent   bool                      // so an error can no longer change it
 
 	waitCtx   context.Context //nolint:containedctx // ends when the caller has gone, or the server stops
 	hidesKeys bool            // see Config.ServeUnprotectedKeys

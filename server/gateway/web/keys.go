@@ -219,7 +219,7 @@ func putKey(ctx context.Context, c *call) error {
 	}
 	var res client.PutResult
 	put := func(more ...client.PutOption) (err error) {
-		res, err = c.client.Put(ctx, c.resourceName, c.body, append(opts, more...)...)
+		res, err = c.client.Put(c.once(ctx), c.resourceName, c.body, append(opts, more...)...)
 		return err
 	}
 	if c.request.Header.Get("If-Match") == anyETag {
@@ -244,10 +244,10 @@ func putKey(ctx context.Context, c *call) error {
 const resolveOutcomeTimeout = 2 * time.Second
 
 // resolveOutcome handles the error of a write. If its outcome is unknown, it asks the cluster, because the caller has
-// no means to do so. It returns no error if the write was executed.
+// no means to do so without an idempotency key. It returns no error if the write was executed.
 func (c *call) resolveOutcome(err error) (client.Settled, error) {
 	unknown := new(client.OutcomeUnknownError)
-	if !errors.As(err, &unknown) {
+	if !errors.As(err, &unknown) || c.idempotent != nil {
 		return client.Settled{}, err
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.request.Context()), resolveOutcomeTimeout)
@@ -279,7 +279,7 @@ func deleteKey(ctx context.Context, c *call) error {
 	}
 	var res client.DeleteResult
 	del := func(more ...client.DeleteOption) (err error) {
-		res, err = c.client.Delete(ctx, c.resourceName, append(opts, more...)...)
+		res, err = c.client.Delete(c.once(ctx), c.resourceName, append(opts, more...)...)
 		return err
 	}
 	if c.request.Header.Get("If-Match") == anyETag {
@@ -320,7 +320,7 @@ func addToKey(ctx context.Context, c *call) error {
 		opts = append(opts, client.WithTTL(ttl))
 	}
 
-	sum, err := c.client.IncrementWith(ctx, c.resourceName, by, opts...)
+	sum, err := c.client.IncrementWith(c.once(ctx), c.resourceName, by, opts...)
 	if err != nil {
 		made, err := c.resolveOutcome(err)
 		if err != nil {
@@ -381,7 +381,7 @@ func executeTxn(ctx context.Context, c *call) error {
 	if err != nil {
 		return badRequest("%v", err)
 	}
-	res, err := c.client.Txn(ctx, t)
+	res, err := c.client.Txn(c.once(ctx), t)
 	if err != nil {
 		return err
 	}

@@ -27,7 +27,7 @@ func grantLease(ctx context.Context, c *call) error {
 	if lock := c.textParam("lock"); lock != "" {
 		opts = append(opts, client.ForLock(lock))
 	}
-	id, err := c.client.Grant(ctx, ttl, opts...)
+	id, err := c.client.Grant(c.once(ctx), ttl, opts...)
 	if err != nil {
 		return err
 	}
@@ -62,7 +62,7 @@ func renewLease(ctx context.Context, c *call, id uint64) error {
 }
 
 func revokeLease(ctx context.Context, c *call, id uint64) error {
-	if err := c.client.Revoke(ctx, id); err != nil {
+	if err := c.client.Revoke(c.once(ctx), id); err != nil {
 		return err
 	}
 	return c.answer(view.RevokeAnswer{Lease: view.LeaseID(id)})

@@ -346,7 +346,8 @@ components:
       properties:
         key: {type: string, description: Absent if the key is not UTF-8}
         key_base64: {type: string}
-        value: {type: string, description: Base64-encoded}
+        value: {type: string, description: "Base64-encoded, unlike in a transaction. Prefer text or value_base64"}
+        value_base64: {type: string}
         text: {type: string, description: "The value, if it is UTF-8"}
         create_revision: {type: integer, format: int64}
         mod_revision: {type: integer, format: int64}

@@ -21,8 +21,8 @@ const (
 	scanBytes = 2 * maxPageBytes
 	// shardScanBytes for each shard is reserved instead, until the page exceeds half of one such share.
 	shardScanBytes = 1 << 20
-	// viewCopies is the memory for a value that is converted to JSON, as a multiple of its size: it appears in base64 and as text.
-	viewCopies = 3
+	// viewCopies is the memory for a value that is converted to JSON, as a multiple of its size: it appears twice in base64, and as text.
+	viewCopies = 4
 )
 
 // selectParams select a range of keys.
@@ -174,18 +174,31 @@ func deleteKeys(ctx context.Context, c *call) error {
 	case all == (len(span) > 0):
 		return badRequest("select the keys by prefix, or by start and end; all=true deletes all keys")
 	}
+
+	deleteInBatches := func() (res client.DeleteResult, err error) {
+		switch {
+		case all:
+			res, err = c.client.DeleteAll(ctx)
+		case c.hasParam("prefix"):
+			res, err = c.client.DeletePrefix(ctx, c.textParam("prefix"))
+		default:
+			res, err = c.client.DeleteRange(ctx, c.textParam("start"), c.textParam("end"))
+		}
+		if err != nil {
+			f := toAPIError(err)
+			err = &apiError{f.HTTPStatus, f.Reason, f.Message + deletedKeysNote(res.Deleted), f.Revision}
+		}
+		return res, err
+	}
+
 	var res client.DeleteResult
-	switch {
-	case all:
-		res, err = c.client.DeleteAll(ctx)
-	case c.hasParam("prefix"):
-		res, err = c.client.DeletePrefix(ctx, c.textParam("prefix"))
-	default:
-		res, err = c.client.DeleteRange(ctx, c.textParam("start"), c.textParam("end"))
+	if c.idempotent != nil {
+		res, err = c.deleteRangeOnce(ctx, span, deleteInBatches)
+	} else {
+		res, err = deleteInBatches()
 	}
 	if err != nil {
-		f := toAPIError(err)
-		return &apiError{f.HTTPStatus, f.Reason, f.Message + deletedKeysNote(res.Deleted), f.Revision}
+		return err
 	}
 	return c.answer(view.DeleteAnswer{Deleted: res.Deleted, Revision: res.Revision})
 }

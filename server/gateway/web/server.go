@@ -198,6 +198,9 @@ func (s *Server) execute(ctx context.Context, c *call, route *route, login gatew
 	if err := c.AcquireSlot(ctx); err != nil {
 		return err
 	}
+	if err := c.claimIdempotencyKey(ctx, route); err != nil {
+		return err
+	}
 	return route.serve(ctx, c)
 }
 

@@ -34,6 +34,7 @@ var rpcs = map[string]rpc{
 	kvdpb.KV_DeleteRange_FullMethodName: {audit.LevelWrite, mayChange},
 	kvdpb.KV_Txn_FullMethodName:         {audit.LevelWrite, mayChange},
 	kvdpb.KV_Settle_FullMethodName:      {audit.LevelWrite, mayChange},
+	kvdpb.KV_Memo_FullMethodName:        {audit.LevelAll, mayChange},
 	kvdpb.KV_Get_FullMethodName:         {audit.LevelAll, onlyReads},
 	kvdpb.KV_Range_FullMethodName:       {audit.LevelAll, onlyReads},
 	kvdpb.KV_History_FullMethodName:     {audit.LevelAll, onlyReads},

@@ -17,6 +17,7 @@ import (
 //  3. The slot, because only its owner has the present values, with which the quota compares the new ones, and knows
 //     which user holds a lock.
 //  4. The quota, before the space: a full quota is final, but clients repeat a write that finds no space.
+//     The retry of an executed write is exempt, because that write may have filled the quota.
 //  5. The space on the disks of the shards that would get new data.
 func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) (t *txn, size int, err error) {
 	if op.HasUnknown() {
@@ -30,7 +31,7 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 		if err != nil { // checks the form and the rights
 			return nil, 0, err
 		}
-		return t, t.sizeBytes, m.admitTxn(m.ctx, m.replica, t, deadline)
+		return t, t.sizeBytes, m.admitTxn(m.ctx, m.replica, t, m.attempt.clientID, op.Seq, deadline)
 	}
 	size, err = checkWrite(op, m.featureLevel())
 	if err != nil {
@@ -46,7 +47,7 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 		return nil, 0, err
 	}
 	if put := op.GetPut(); put != nil {
-		if err := m.checkQuota(m.ctx, m.replica, put, nil); err != nil {
+		if err := m.checkQuota(m.ctx, m.replica, put, nil); err != nil && !m.replica.HasOutcome(m.attempt.clientID, op.Seq) {
 			return nil, 0, err
 		}
 		return nil, size, m.checkSpaceForPut(m.ctx, m.replica, put)
@@ -62,14 +63,14 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 
 // admitTxn does steps 3 to 5 of admitWrite for a transaction that newTxn has checked and authorized. It also divides
 // the transaction among its shards.
-func (s *service) admitTxn(ctx context.Context, r *shard.Replica, t *txn, deadline *slotHandOverDeadline) error {
+func (s *service) admitTxn(ctx context.Context, r *shard.Replica, t *txn, clientID, seq uint64, deadline *slotHandOverDeadline) error {
 	if err := s.admitTxnPuts(ctx, t); err != nil {
 		return err
 	}
 	if err := s.splitTxn(ctx, r, t, deadline); err != nil || !t.mayPut() {
 		return err
 	}
-	if err := s.checkQuota(ctx, r, nil, t); err != nil {
+	if err := s.checkQuota(ctx, r, nil, t); err != nil && !r.HasOutcome(clientID, seq) {
 		return err
 	}
 	if len(t.partByShard) == 1 {

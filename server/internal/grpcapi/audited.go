@@ -36,6 +36,8 @@ func targetOfRequest(req any) (t callTarget) {
 		t.addKeys(r.Key)
 	case *kvdpb.SettleRequest:
 		t.addKeys(r.Key)
+	case *kvdpb.MemoRequest:
+		t.description = "idempotency key"
 	case *kvdpb.DeleteRangeRequest:
 		t.addRange(r.Start, r.End)
 	case *kvdpb.RangeRequest:

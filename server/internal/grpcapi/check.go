@@ -1,6 +1,7 @@
 package grpcapi
 
 import (
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -73,6 +74,9 @@ func checkWrite(op *kvdpb.WriteOp, featureLevel uint32) (int, error) {
 func checkAttempt(clientID, seq, firstRev uint64) error {
 	if clientID == 0 {
 		return nil
+	}
+	if seq == fsm.MemoSeq {
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "sequence number %d is reserved", seq)
 	}
 	if seq == 0 || firstRev == 0 {
 		return apierr.Errorf(kvdpb.Reason_REASON_INVALID,

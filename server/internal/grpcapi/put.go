@@ -28,16 +28,20 @@ func (s *service) checkPutLevel(h *kvdpb.Header, op *kvdpb.PutOp) error {
 	if op.GetTtlMs() == 0 && !isIncrement(op) {
 		return nil
 	}
+	return s.requireLevel(h, max(level.KeyTTL, level.Increment), "a TTL or an increment in this request")
+}
 
+// requireLevel returns an error if the cluster is below the level of a feature.
+func (s *service) requireLevel(h *kvdpb.Header, featureLevel uint32, feature string) error {
 	m := s.shardNode.Map()
 	switch {
-	case m.FeatureLevel >= max(level.KeyTTL, level.Increment):
+	case m.FeatureLevel >= featureLevel:
 		return nil
 	case h.GetEpoch() > m.Epoch:
 		return apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "this node has not received the latest feature level yet: retry the request")
 	}
 	return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
-		"the cluster's feature level does not support a TTL or an increment in this request: run `kvctl upgrade finish` first")
+		"the cluster's feature level does not support %s: run `kvctl upgrade finish` first", feature)
 }
 
 // admitTxnPuts checks the TTLs and increments of a transaction, and sets the owner of its key leases.

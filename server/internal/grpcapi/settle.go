@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/apierr"
@@ -21,7 +22,7 @@ func (s *kvService) Settle(ctx context.Context, req *kvdpb.SettleRequest) (*kvdp
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	resp := &kvdpb.SettleResponse{Header: s.responseHeader(r.ID())}
+	resp := &kvdpb.SettleResponse{Header: s.responseHeader(r.ID()), Repeated: out.Repeated}
 	if out.Code == fsm.AttemptVoid {
 		resp.Void = true
 		return resp, nil
@@ -59,6 +60,11 @@ func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvd
 	if err := checkAttempt(req.ClientId, req.Seq, req.FirstRev); err != nil {
 		return nil, nil, err
 	}
+	if req.Peek {
+		if err := s.requireLevel(req.Header, level.IdempotencyKeys, "idempotency keys"); err != nil {
+			return nil, nil, err
+		}
+	}
 	// A login is enough, because only the client that made the attempt knows its id. The key only identifies the slot, so
 	// the client needs no right to it.
 	r, err := s.route(c.RequireLogin(), req.Header, req.Key)
@@ -73,7 +79,7 @@ func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvd
 	// The command needs no attempt of its own, because settling twice gives the same answer.
 	out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{
 		Op: &logpb.Command_Settle{Settle: &logpb.Settle{
-			ClientId: req.ClientId, Seq: req.Seq, FirstRev: req.FirstRev, Slot: uint32(slot.Of(req.Key)),
+			ClientId: req.ClientId, Seq: req.Seq, FirstRev: req.FirstRev, Slot: uint32(slot.Of(req.Key)), Peek: req.Peek,
 		}},
 	})
 	if err != nil {

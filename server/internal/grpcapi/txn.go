@@ -46,7 +46,7 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 	defer limit.release()
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	if err := s.admitTxn(ctx, r, t, new(slotHandOverDeadline)); err != nil {
+	if err := s.admitTxn(ctx, r, t, a.clientID, req.Attempt.GetSeq(), new(slotHandOverDeadline)); err != nil {
 		return r, nil, err
 	}
 	if len(t.partByShard) == 1 && !t.mayWrite() {

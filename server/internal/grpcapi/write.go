@@ -21,7 +21,7 @@ type attempt struct{ clientID, ackedSeq, revisionAtFirstTry uint64 }
 
 // newGroup returns a log group for the attempt, without commands.
 func (a attempt) newGroup() *logpb.Group {
-	return &logpb.Group{ClientId: a.clientID, Acked: a.ackedSeq, FirstRev: a.revisionAtFirstTry}
+	return &logpb.Group{ClientId: a.clientID, Acked: min(a.ackedSeq, fsm.MemoSeq-1), FirstRev: a.revisionAtFirstTry}
 }
 
 // commandSlab allocates the log commands of one message together.

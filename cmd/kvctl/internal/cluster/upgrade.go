@@ -35,7 +35,7 @@ var levelFeatures = []string{
 	3: "the ZooKeeper API",
 	4: "long TTLs that keep counting down across leader changes and restarts; immediate restart of canceled slot moves;\n" +
 		"automatic shard creation as nodes join; faster cross-shard transactions",
-	5: "faster ranges and cross-shard reads;\n" +
+	5: "faster ranges and cross-shard reads; idempotency keys in the HTTP API;\n" +
 		"faster increments; key TTLs in transactions and without leftover leases;\n" +
 		"mirroring of users and key versions; lease IDs that stay unique after a restore or failover;\n" +
 		"the remaining transaction fixes of 1.1.0 (see docs/operations/upgrades.md)",

@@ -248,7 +248,10 @@ func (w *rangeWriter) addJSON(kv client.KeyValue) error {
 	if _, err := w.Stdout.WriteString(before); err != nil {
 		return err
 	}
-	line, err := cli.MarshalJSON(view.NewKeyValue(kv, !w.flags.keysOnly))
+	// Scripts edit this output and pass it to 'kvctl import', whose earlier releases reject unknown fields.
+	object := view.NewKeyValue(kv, !w.flags.keysOnly)
+	object.ValueBase64 = nil
+	line, err := cli.MarshalJSON(object)
 	if err != nil {
 		return err
 	}

@@ -29,7 +29,7 @@ func newTxn(a *cli.App) *cobra.Command {
 			"              range (prefix or start, end; limit, reverse, keys_only, count_only).\n" +
 			"  fences      Pairs of lock and token. If any of these locks is not held, neither branch runs and the command exits\n" +
 			"              with status 3.\n\n" +
-			"For binary keys and values, use key_base64 and value_base64.\n\n" +
+			"For binary keys and values, use key_base64 and value_base64. The field text is an alias for value.\n\n" +
 			"Without -f, three sections are read from stdin, each terminated by a blank line: comparisons, success operations and\n" +
 			"failure operations. A comparison has the form value(\"K\") = \"V\", or compares version, create, mod or lease to a\n" +
 			"number. The operations are put K V, get K and del K; get and del also accept --prefix P. Quote arguments that\n" +

@@ -70,6 +70,9 @@ spec:
             {{- end }}
             {{- end }}
             - --initial-cluster={{ include "kvd.initialCluster" . }}
+            {{- if .Values.httpKeys }}
+            - --http-keys
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}

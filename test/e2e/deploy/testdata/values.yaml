@@ -11,6 +11,7 @@ gateways:
   etcd: {port: 12379}
   consul: {enabled: true, port: 18500}
   zookeeper: {enabled: true, port: 12181}
+httpKeys: true
 extraArgs: [--log-format=json]
 networkPolicy: {allowedNamespaces: [monitoring]}
 backup: {enabled: true, secretName: my-bucket, check: {schedule: "@daily"}}

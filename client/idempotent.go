@@ -1,0 +1,107 @@
+package client
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+
+	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/slot"
+)
+
+// IdempotentRequest extends the deduplication of writes to retries that reach another process. It is intended for the HTTP
+// gateway, and is not safe for concurrent use.
+//
+// Experimental: it may change in any release.
+type IdempotentRequest struct {
+	client   *Client
+	sequence *cluster.SharedSequence
+	isRetry  bool
+}
+
+// ClaimIdempotencyKey starts or resumes the request with this key. The user's first claim stores the fingerprint of the
+// request and a random client ID, under which the shards record the outcomes of its writes. Errors: ErrIdempotencyKeyReused,
+// ErrRefused below feature level 5, and any error from Get.
+//
+// Experimental: see [IdempotentRequest].
+func (c *Client) ClaimIdempotencyKey(ctx context.Context, key string, fingerprint uint64) (*IdempotentRequest, error) {
+	supported, err := c.cluster.HasLevel(ctx, level.IdempotencyKeys)
+	if err != nil {
+		return nil, err
+	}
+	if !supported {
+		return nil, &explainedError{Kind: ErrRefused, Message: "idempotency keys require feature level 5: run `kvctl upgrade finish`, or omit the key"}
+	}
+
+	var random [8]byte
+	_, _ = rand.Read(random[:]) // it never fails
+	clientID := max(binary.BigEndian.Uint64(random[:]), 1)
+
+	claim, err := c.memo(ctx, fmt.Sprintf("key/%x", sha256.Sum256([]byte(key))), fingerprint, clientID)
+	if err != nil {
+		return nil, err
+	}
+	if claim.Value[0] != fingerprint {
+		return nil, ErrIdempotencyKeyReused
+	}
+
+	isRetry := claim.Value[1] != clientID
+	return &IdempotentRequest{client: c, sequence: cluster.NewSharedSequence(claim.Value[1], claim.Revision, isRetry), isRetry: isRetry}, nil
+}
+
+// Bind returns a context in which the n-th write returns the outcome of an earlier run's n-th write, if there is one. The
+// writes must be sequential, go to one slot, and depend only on the request and on each other's outcomes. Do not settle them.
+func (r *IdempotentRequest) Bind(ctx context.Context) context.Context { return r.sequence.Bind(ctx) }
+
+// IsIdempotent reports whether ctx comes from IdempotentRequest.Bind.
+//
+// Experimental: see [IdempotentRequest].
+func IsIdempotent(ctx context.Context) bool { return cluster.SharedSequenceOf(ctx) != nil }
+
+// TakeOver is for writes that depend on reads, and so differ between runs. It stops all earlier runs, and returns the
+// revision of their last successful write, or 0. Bound writes are new afterwards. They must go to the slot of key.
+func (r *IdempotentRequest) TakeOver(ctx context.Context, key string) (revision uint64, err error) {
+	return r.sequence.TakeOver(ctx, r.client.cluster, []byte(key))
+}
+
+// Decide stores a result that no single write records, unless another run has stored one. It returns the first result.
+func (r *IdempotentRequest) Decide(ctx context.Context, result [2]uint64) ([2]uint64, error) {
+	resp, err := r.client.memo(ctx, r.resultName(), result[:]...)
+	if err != nil {
+		return result, err
+	}
+	return [2]uint64(resp.Value), nil
+}
+
+// Decided returns the result that an earlier run has passed to Decide.
+func (r *IdempotentRequest) Decided(ctx context.Context) (result [2]uint64, found bool, err error) {
+	if !r.isRetry {
+		return result, false, nil
+	}
+	resp, err := r.client.memo(ctx, r.resultName())
+	found = copy(result[:], resp.GetValue()) > 0
+	return result, found, err
+}
+
+func (r *IdempotentRequest) resultName() string {
+	return fmt.Sprintf("result/%x", r.sequence.ClientID())
+}
+
+// memo returns a memo, after storing value in it if it is new.
+func (c *Client) memo(ctx context.Context, name string, value ...uint64) (resp *kvdpb.MemoResponse, err error) {
+	send := func(ctx context.Context, t cluster.ShardConn) (_ *kvdpb.ResponseHeader, err error) {
+		resp, err = t.KV.Memo(ctx, &kvdpb.MemoRequest{Header: t.Header, Name: []byte(name), Value: value})
+		return resp.GetHeader(), err
+	}
+	if err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.Of([]byte(name)), nil, send); err != nil {
+		return nil, &Error{Op: "record idempotency key", Err: err}
+	}
+	if len(resp.Value) < len(value) {
+		return nil, &explainedError{Kind: ErrInternal, Message: "the response contains no result"}
+	}
+	return resp, nil
+}

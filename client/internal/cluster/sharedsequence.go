@@ -1,0 +1,123 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/slot"
+)
+
+// SharedSequence numbers the writes of a request that several processes may run, even concurrently. Every run uses the same
+// client ID and starts at 1, so the cluster deduplicates the writes like retries.
+//
+// A run advances to the next number only if the outcome of its write is recorded, so all runs see the same outcomes in the
+// same order. The writes must go to one slot, one at a time.
+type SharedSequence struct {
+	space    seqSpace
+	firstRev uint64
+	next     uint64
+	isRetry  bool  // an earlier run may have used the next number
+	isOwner  bool  // see TakeOver
+	failure  error // of a write that may still execute, so that its number cannot be reused
+}
+
+// NewSharedSequence returns the sequence for one run of a request.
+func NewSharedSequence(clientID, firstRev uint64, isRetry bool) *SharedSequence {
+	return &SharedSequence{
+		space:    seqSpace{clientID: clientID, isShared: true, next: 1, lowestUnfinished: 1},
+		firstRev: firstRev,
+		next:     1,
+		isRetry:  isRetry,
+	}
+}
+
+type sharedSequenceKey struct{}
+
+// Bind returns a context whose writes belong to the sequence.
+func (s *SharedSequence) Bind(ctx context.Context) context.Context {
+	return context.WithValue(ctx, sharedSequenceKey{}, s)
+}
+
+// SharedSequenceOf returns the sequence to which ctx is bound, or nil.
+func SharedSequenceOf(ctx context.Context) *SharedSequence {
+	s, _ := ctx.Value(sharedSequenceKey{}).(*SharedSequence)
+	return s
+}
+
+// ClientID returns the random ID that all runs share.
+func (s *SharedSequence) ClientID() uint64 { return s.space.clientID }
+
+// execute sends the call of r as the next write.
+func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
+	if s.failure != nil {
+		return s.failure
+	}
+	cl := r.call
+	cl.seqSpace, cl.seq, cl.firstRev = &s.space, s.next, s.firstRev
+
+	err := r.execute(rpc)
+	switch reason := r.lastReason; {
+	case err == nil, reason == kvdpb.Reason_REASON_CONDITION_FAILED, reason == kvdpb.Reason_REASON_NOT_NUMBER, reason == kvdpb.Reason_REASON_ANSWER_LOST:
+		s.next++
+	case reason == kvdpb.Reason_REASON_ATTEMPT_VOID && s.isOwner:
+		return r.cluster.errorFor(kvdpb.Reason_REASON_UNAVAILABLE, "a retry with the same idempotency key has superseded this request")
+	case reason == kvdpb.Reason_REASON_ATTEMPT_VOID: // a node voids a transaction when it rejects a branch for this reason
+		return r.cluster.errorFor(kvdpb.Reason_REASON_LEASE_NOT_FOUND, "")
+	case decidesOutcome(reason):
+	case r.maybeExecuted:
+		s.failure = err
+	case s.isRetry && reason != kvdpb.Reason_REASON_LOCKED:
+		return s.confirmRejection(r, err)
+	}
+	return err
+}
+
+// confirmRejection returns the error of a write unless an earlier run has executed it. Nodes check permissions and limits
+// before they look for a recorded outcome.
+func (s *SharedSequence) confirmRejection(r *Retry, rejection error) error {
+	write := r.call.unsettled(r.cluster)
+	resp, err := s.settle(r.Ctx, r.cluster, write.Key, true)
+	switch {
+	case err != nil:
+		return r.cluster.errs.NewOutcomeUnknownError(write, rejection)
+	case resp.Void:
+		return rejection
+	}
+	return r.cluster.errorFor(kvdpb.Reason_REASON_ANSWER_LOST, fmt.Sprintf("the request was executed, but cannot be replayed: %v", rejection))
+}
+
+// TakeOver stops the earlier runs, and returns the revision of their last successful write in the key's slot, or 0. This run
+// continues after their writes instead of repeating them.
+//
+// Each number then has one owner: the run that has used or voided the number before it.
+func (s *SharedSequence) TakeOver(ctx context.Context, c *Cluster, key []byte) (revision uint64, err error) {
+	s.isOwner = true
+	for s.isRetry {
+		resp, err := s.settle(ctx, c, key, false)
+		if err != nil {
+			return 0, err
+		}
+		if !resp.Void && !resp.Otherwise && resp.Result.GetError() == nil {
+			revision = resp.Result.GetRevision()
+		}
+		s.next++
+		s.isRetry = resp.Repeated
+	}
+	return revision, nil
+}
+
+// settle returns the outcome of the next write.
+func (s *SharedSequence) settle(ctx context.Context, c *Cluster, key []byte, peek bool) (resp *kvdpb.SettleResponse, err error) {
+	err = c.RunOnLeader(ctx, c.ReplacementCount(), slot.Of(key), nil, func(ctx context.Context, t ShardConn) (_ *kvdpb.ResponseHeader, err error) {
+		resp, err = t.KV.Settle(ctx, &kvdpb.SettleRequest{Header: t.Header, ClientId: s.ClientID(), Seq: s.next, FirstRev: s.firstRev, Key: key, Peek: peek})
+		return resp.GetHeader(), err
+	})
+	return resp, err
+}
+
+// errorFor returns the error that a node would report with this reason.
+func (c *Cluster) errorFor(reason kvdpb.Reason, message string) error {
+	_, err := c.errs.ClassifyNodeError(&kvdpb.Error{Reason: reason, Message: message})
+	return err
+}

@@ -1,0 +1,93 @@
+package web
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// Responses are not stored. A retry runs its handler again, and the shards return the recorded outcomes of its writes.
+
+const (
+	idempotencyHeader      = "Idempotency-Key"
+	maxIdempotencyKeyBytes = 255
+)
+
+// claimIdempotencyKey sets c.idempotent if the request is a write with a key.
+func (c *call) claimIdempotencyKey(ctx context.Context, route *route) (err error) {
+	keys := c.request.Header.Values(idempotencyHeader)
+	if len(keys) == 0 || c.IsRead() {
+		return nil
+	}
+	if len(keys) > 1 || keys[0] == "" || len(keys[0]) > maxIdempotencyKeyBytes {
+		return badRequest("%s must be a single value of 1 to %d bytes, such as a UUID", idempotencyHeader, maxIdempotencyKeyBytes)
+	}
+
+	c.idempotent, err = c.client.ClaimIdempotencyKey(ctx, keys[0], c.fingerprint(route))
+	if err != nil {
+		return err
+	}
+	// Nodes of earlier releases ignore the header. The echo lets clients tell.
+	c.Header().Set(idempotencyHeader, keys[0])
+	return nil
+}
+
+// fingerprint hashes everything that determines the effect of the request. All releases must compute the same value.
+func (c *call) fingerprint(route *route) uint64 {
+	params := maps.Clone(c.params)
+	for _, name := range []string{"key", "timeout", "wait"} { // a retry may have less time left
+		params.Del(name)
+	}
+
+	// Only the escaped path distinguishes a pop from a push to the queue "NAME/pop".
+	name := c.resourceName
+	if route.path == "queues" {
+		name = c.request.URL.EscapedPath()
+	}
+
+	header, hash := c.request.Header, sha256.New()
+	fmt.Fprintf(hash, "%x\n", []string{route.String(), name, params.Encode(), header.Get("If-Match"), header.Get("If-None-Match")})
+	hash.Write(c.body)
+	return binary.BigEndian.Uint64(hash.Sum(nil))
+}
+
+// once returns the context for the writes that a retry must not repeat. See client.IdempotentRequest.Bind for the rules.
+func (c *call) once(ctx context.Context) context.Context {
+	if c.idempotent == nil {
+		return ctx
+	}
+	return c.idempotent.Bind(ctx)
+}
+
+// deleteRangeOnce deletes a range in one transaction. If the range does not fit into one, it is deleted in batches, and
+// retries continue until one of them has finished.
+func (c *call) deleteRangeOnce(ctx context.Context, span []client.SelectOption, inBatches func() (client.DeleteResult, error)) (client.DeleteResult, error) {
+	first, found, err := c.idempotent.Decided(ctx)
+	if found || err != nil {
+		return client.DeleteResult{Deleted: first[0], Revision: first[1]}, err
+	}
+
+	var res client.DeleteResult
+	txn, err := c.client.Txn(c.once(ctx), client.Txn{Then: []client.Op{client.OpDeleteRange(span...)}})
+	switch {
+	case err == nil:
+		res, err = client.DeleteResult{Deleted: txn.Results[0].Count, Revision: txn.Revision}, txn.Results[0].Err
+	case errors.Is(err, client.ErrOutcomeUnknown):
+	case errors.Is(err, client.ErrTooManyKeys), errors.Is(err, client.ErrInvalid): // the latter for the keys of other APIs
+		res, err = inBatches()
+	}
+	if err != nil {
+		return res, err
+	}
+
+	first, err = c.idempotent.Decide(ctx, [2]uint64{res.Deleted, res.Revision})
+	if err != nil {
+		return res, fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, err)
+	}
+	return client.DeleteResult{Deleted: first[0], Revision: first[1]}, nil
+}

@@ -1,0 +1,223 @@
+package sim
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/test/harness/check"
+)
+
+// keyedHost sends the requests. The address exists only in the simulated network.
+const keyedHost = "192.0.2.200"
+
+// keyedRequest is an HTTP request with an idempotency key.
+type keyedRequest struct {
+	key, token, ifMatch string
+	line                string // METHOD PATH [BODY]
+}
+
+type keyedResponse struct {
+	status     int
+	etag, body string
+}
+
+func (r keyedRequest) send(ctx context.Context, c *Cluster, node string) (keyedResponse, error) {
+	method, rest, _ := strings.Cut(r.line, " ")
+	path, body, _ := strings.Cut(rest, " ")
+	host := c.Net.Host(keyedHost)
+	transport := &http.Transport{
+		DialContext:       func(_ context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) },
+		TLSClientConfig:   c.ClientTLS(),
+		DisableKeepAlives: true,
+	}
+	defer transport.CloseIdleConnections()
+	scheme := "http://"
+	if transport.TLSClientConfig != nil {
+		scheme = "https://"
+	}
+
+	req, err := http.NewRequestWithContext(ctx, method, scheme+net.JoinHostPort(node, HTTPPort)+"/v1/"+path, strings.NewReader(body))
+	if err != nil {
+		return keyedResponse{}, err
+	}
+	for name, value := range map[string]string{"Idempotency-Key": r.key, "Authorization": r.token, "If-Match": r.ifMatch} {
+		if value != "" {
+			req.Header.Set(name, value)
+		}
+	}
+
+	resp, err := transport.RoundTrip(req)
+	if err != nil {
+		return keyedResponse{}, err
+	}
+	defer resp.Body.Close()
+	data, err := io.ReadAll(resp.Body)
+	return keyedResponse{resp.StatusCode, resp.Header.Get("ETag"), string(data)}, err
+}
+
+func (r keyedRequest) want(t *testing.T, c *Cluster, node string, status int) keyedResponse {
+	t.Helper()
+	resp, err := r.send(timeoutContext(t, time.Minute), c, node)
+	noError(t, err)
+	if resp.status != status {
+		t.Fatalf("%s on %s: got %v, want status %d", r.line, node, resp, status)
+	}
+	return resp
+}
+
+func (r keyedRequest) wantNumber(t *testing.T, c *Cluster, number string) {
+	t.Helper()
+	if got := r.want(t, c, "n1", http.StatusOK).field("number"); got != number {
+		t.Errorf("%s with key %s: got %s, want %s", r.line, r.key, got, number)
+	}
+}
+
+// field returns a top-level field of the body, or "".
+func (r keyedResponse) field(name string) string {
+	var fields map[string]json.RawMessage
+	_ = json.Unmarshal([]byte(r.body), &fields)
+	return strings.Trim(string(fields[name]), `"`)
+}
+
+// TestIdempotentWrites: a retry of any write returns the first response and changes nothing, on any node, even after later
+// writes, a crash, and a move of all slots.
+func TestIdempotentWrites(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 3, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		first := map[keyedRequest]keyedResponse{}
+		retry := func(req keyedRequest, node string) {
+			t.Helper()
+			if got := req.want(t, c, node, first[req].status); got != first[req] {
+				t.Errorf("%s on %s: got %v, want %v", req.line, node, got, first[req])
+			}
+		}
+		write := func(status int, line string, ifMatch ...string) keyedResponse {
+			t.Helper()
+			req := keyedRequest{key: fmt.Sprint(len(first)), line: line, ifMatch: strings.Join(ifMatch, "")}
+			first[req] = req.want(t, c, "n1", status)
+			retry(req, "n2")
+			return first[req]
+		}
+
+		write(412, "PUT keys/alice 0", "*")
+		write(200, "PUT keys/alice?prev 2", write(200, "PUT keys/alice?ttl=1h 1").etag)
+		write(200, "PUT keys/alice three", "*")
+		write(409, "POST keys/alice?add=1")
+		write(200, "DELETE keys/alice?prev")
+		write(200, "POST keys/alice?add=5")
+		write(200, `POST txn {"if":[{"key":"bob","text":"1"}],"then":[{"delete":{"key":"alice"}}]}`)
+		write(200, `POST txn {"if":[{"key":"bob","version":0}],"then":[{"put":{"key":"bob","text":"1"}},{"get":{"key":"alice"}}]}`)
+		write(200, "DELETE keys?prefix=a")
+		write(200, "DELETE keys?prefix={etcd/")
+		write(200, "PUT keys/alice 7")
+
+		lease := write(200, "POST leases?ttl=1h").field("lease")
+		write(200, "PUT keys/leased?lease="+lease)
+		write(200, "DELETE leases/"+lease)
+		write(200, "POST leases/"+write(200, "POST leases?ttl=1h").field("lease"))
+
+		state := func() string {
+			page, err := cl.RangePage(t.Context())
+			noError(t, err)
+			leases, err := cl.Leases(t.Context())
+			noError(t, err)
+			return fmt.Sprint(page.KVs, len(leases))
+		}
+		before := state()
+
+		c.Crash("n1")
+		for req := range first {
+			retry(req, "n3")
+		}
+		c.StartNode("n1")
+		c.WaitReady(time.Minute, "n1")
+		for _, change := range []client.ShardChange{{Add: 1}, {Remove: []uint32{1, 2}}} {
+			_, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), change, false)
+			noError(t, err)
+		}
+		noError(t, check.AwaitShards(timeoutContext(t, moveTimeout), cl, 3))
+		for req := range first {
+			retry(req, "n1")
+		}
+
+		if after := state(); after != before {
+			t.Errorf("after the retries: got %s, want %s", after, before)
+		}
+		noError(t, check.Replicas(timeoutContext(t, recoverTimeout), cl))
+	})
+}
+
+// TestIdempotencyKeyScope: a key belongs to one user and one request, and needs no permission of its own.
+func TestIdempotencyKeyScope(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 2, ClusterKeyFile: gatewayClusterKey(t)}, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		admin := c.EnableAccessControl(t.Context())
+		for _, user := range []string{"ann", "ben"} {
+			newUser(t, c, admin, user, client.Permission{Kind: "write", Prefix: "n"}, client.Permission{Kind: "read", Prefix: "n"})
+		}
+		withNewToken := func(user, line string) keyedRequest {
+			created, err := admin.Admin().CreateToken(t.Context(), user, client.NewToken{})
+			noError(t, err)
+			return keyedRequest{key: "k", token: created.Token, line: line}
+		}
+
+		withNewToken("ann", "POST keys/n?add=1").wantNumber(t, c, "1")
+		withNewToken("ben", "POST keys/n?add=1").wantNumber(t, c, "2")
+		withNewToken("ann", "POST keys/n?timeout=3s&add=1").wantNumber(t, c, "1")
+		for _, other := range []string{"POST keys/n?add=2", "POST keys/n2?add=1", "DELETE keys/n", "POST leases?ttl=1m"} {
+			withNewToken("ann", other).want(t, c, "n1", http.StatusUnprocessableEntity)
+		}
+		withNewToken("root", "PUT keys/a 1").want(t, c, "n1", http.StatusOK)
+		withNewToken("root", "PUT keys/a 2").want(t, c, "n1", http.StatusUnprocessableEntity)
+		keyedRequest{key: "k", line: "POST keys/n?add=1"}.want(t, c, "n1", http.StatusUnauthorized)
+		keyedRequest{key: strings.Repeat("k", 256), line: "POST keys/n?add=1"}.want(t, c, "n1", http.StatusBadRequest)
+
+		// A denial would tell the client that its write was not executed.
+		_, err := admin.Admin().SetReadOnly(t.Context(), true)
+		noError(t, err)
+		req := withNewToken("ann", "POST keys/n?add=1")
+		req.want(t, c, "n1", http.StatusGatewayTimeout)
+		req.key = "new"
+		for range 2 {
+			req.want(t, c, "n1", http.StatusForbidden)
+		}
+	})
+}
+
+// TestIdempotencyKeyRetention: a key is honored for ten minutes. A shard that has to drop keys early rejects requests rather
+// than repeat one from the last minute.
+func TestIdempotencyKeyRetention(t *testing.T) {
+	const records = 32
+	cfg := Config{Nodes: 1, Shards: 1, Retention: shard.DefaultRetention}
+	cfg.Retention.DedupeRecords = records
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		pass := func(minutes int) {
+			for range minutes {
+				time.Sleep(time.Minute)
+				put(t, cl, "tick", "")
+			}
+		}
+		req := keyedRequest{key: "k", line: "POST keys/n?add=1&timeout=1s"}
+		req.wantNumber(t, c, "1")
+		pass(9)
+		req.wantNumber(t, c, "1")
+		pass(4)
+		req.wantNumber(t, c, "2")
+
+		for i := range records {
+			_, err := keyedRequest{key: fmt.Sprint(i), line: "PUT keys/a?timeout=100ms"}.send(t.Context(), c, "n1")
+			noError(t, err)
+		}
+		req.want(t, c, "n1", http.StatusServiceUnavailable)
+		pass(1)
+		req.key = "new"
+		req.wantNumber(t, c, "3")
+	})
+}

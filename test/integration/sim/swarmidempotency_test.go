@@ -1,0 +1,105 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
+)
+
+const (
+	idempotencyKeys  = "idempotency-keys"
+	pathReplayedHTTP = "replayed HTTP response"
+)
+
+var _ = registerFeatures(feature{name: idempotencyKeys, percent: 25, paths: []string{pathReplayedHTTP}, start: startIdempotencyKeys})
+
+// retryingClient is the only writer of its keys, so it knows the response that exactly one execution must give.
+type retryingClient struct {
+	swarm            *swarm
+	rng              *rand.Rand
+	number, requests int
+}
+
+func startIdempotencyKeys(s *swarm) {
+	s.cluster.ClientHost(keyedHost)
+	for number := range clientsPerWorkload {
+		c := &retryingClient{swarm: s, rng: s.random(idempotencyKeys, number), number: number}
+		s.clients.run(func(ctx context.Context) {
+			// A request that outlives its key has an unknown effect, so the client starts over with other names.
+			for generation := 0; ctx.Err() == nil; generation++ {
+				name := fmt.Sprintf("idempotent-%d-%d", number, generation)
+				for round := 1; c.runRound(ctx, name, round); {
+					round++
+				}
+			}
+		})
+	}
+}
+
+func (c *retryingClient) runRound(ctx context.Context, name string, round int) bool {
+	var resp keyedResponse
+	expect := func(line, field string, want any) (ok bool) {
+		resp, ok = c.write(ctx, line)
+		if ok && resp.field(field) != fmt.Sprint(want) {
+			c.swarm.report(fmt.Errorf("%s: got %v, want %s %v", line, resp, field, want))
+			return false
+		}
+		return ok
+	}
+
+	const swap = `POST txn {"if":[{"key":"%[1]s/a","version":%[2]d}],"then":[{"put":{"key":"%[1]s/a","text":""}},{"put":{"key":"%[1]s/b","text":""}}]}`
+	return expect("POST keys/"+name+"?add=1", "number", round) &&
+		expect(fmt.Sprintf(swap, name, round-1), "succeeded", true) &&
+		expect("DELETE keys/"+name+"/b", "deleted", 1)
+}
+
+// write sends overlapping duplicates of a request to random nodes until one gets a definite response.
+func (c *retryingClient) write(ctx context.Context, line string) (first keyedResponse, ok bool) {
+	s := c.swarm
+	c.requests++
+	req := keyedRequest{key: fmt.Sprint(c.number, "/", c.requests), token: s.cluster.Token, line: line}
+	sleepFor(ctx, durationBelow(c.rng, time.Second))
+	expiry := time.Now().Add(min(s.config.Retention.Dedupe/2, time.Minute))
+
+	for !ok && sleepFor(ctx, 100*time.Millisecond) && time.Now().Before(expiry) {
+		var responses [2]keyedResponse
+		var sending sync.WaitGroup
+		for i := range responses {
+			node, delay := oneOf(c.rng, s.cluster.Names()...), durationBelow(c.rng, s.scaled(20*time.Millisecond))
+			timeout := oneOf(c.rng, durationBelow(c.rng, 20*time.Millisecond), 3*time.Second, 3*time.Second)
+			sending.Go(func() {
+				time.Sleep(delay)
+				if resp, err := req.send(s.deadline(timeout), s.cluster, node); err == nil {
+					responses[i] = resp
+				}
+			})
+		}
+		sending.Wait()
+
+		err := client.ErrUnavailable
+		for _, resp := range responses {
+			if resp.status == 0 || resp.status == http.StatusServiceUnavailable || resp.status == http.StatusGatewayTimeout {
+				continue
+			}
+			err = nil
+			switch {
+			case time.Now().After(expiry), strings.Contains(resp.body, "request_expired"):
+			case !ok:
+				first, ok = resp, true
+			case resp != first:
+				s.report(fmt.Errorf("%s: got both %v and %v, want equal responses", line, first, resp))
+			default:
+				s.reached(pathReplayedHTTP)
+			}
+		}
+		s.recorder.RecordCall(idempotencyKeys, c.number, history.CallPut, err)
+	}
+	return first, ok
+}
