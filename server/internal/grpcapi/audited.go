@@ -37,7 +37,7 @@ func targetOfRequest(req any) (t callTarget) {
 	case *kvdpb.SettleRequest:
 		t.addKeys(r.Key)
 	case *kvdpb.MemoRequest:
-		t.description = "idempotency key"
+		t.addKeys(r.Name)
 	case *kvdpb.DeleteRangeRequest:
 		t.addRange(r.Start, r.End)
 	case *kvdpb.RangeRequest:
