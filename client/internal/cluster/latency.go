@@ -38,6 +38,9 @@ func (n *Node) observeLatency(latency time.Duration) {
 func (n *Node) observeResponse(sentTick uint32) {
 	c := n.cluster
 	n.observeLatency(time.Duration(c.tick.Load()-sentTick) * c.cfg.AttemptTimeout / ticksPerAttempt)
+	if slow := n.latencyEstimate.Load() != 0; n.slowRequests.Load() != slow {
+		n.slowRequests.Store(slow)
+	}
 }
 
 // recentLatency returns the latency estimate, or 0 if the node is fast enough for the configured timeouts.
@@ -60,7 +63,10 @@ func (n *Node) probeTimeout() time.Duration {
 // observeMapLatency is observeLatency for a map request. That needs no disk or quorum, so a slow one indicates a busy CPU.
 func (n *Node) observeMapLatency(latency time.Duration) {
 	c := n.cluster
-	n.observeLatency(latency)
+	// A fast one does not show that requests which need the disk have recovered.
+	if !n.slowRequests.Load() || latency > n.recentLatency() {
+		n.observeLatency(latency)
+	}
 	if latency >= c.notableLatency() {
 		n.busyUntil.Store(int64(time.Since(c.started) + min(3*latency, c.MaxAttemptTimeout())))
 	}

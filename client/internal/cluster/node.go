@@ -45,6 +45,7 @@ type Node struct {
 
 	latencyEstimate atomic.Int64 // see recentLatency
 	latencyAt       atomic.Int64 // when it was updated, in nanoseconds since Cluster.started
+	slowRequests    atomic.Bool  // the estimate was notable after the last response to an operation
 	busyUntil       atomic.Int64 // see isBusy; in nanoseconds since Cluster.started
 
 	clusterID        atomic.Pointer[string] // of an endpoint: the cluster that it reported during discovery; nil if unknown
