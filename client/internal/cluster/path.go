@@ -7,6 +7,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -24,6 +25,8 @@ const (
 
 // nodePath is what the client has learned about the way to a node.
 type nodePath struct {
+	namedLeader atomic.Bool // by a response since the last search for a relay; older reports outlive a failed node
+
 	mu           sync.Mutex // guards the fields below
 	wasReached   bool       // the client's cluster has responded at the advertised address
 	directWorks  bool       // so a failed dial indicates a failed node, and asking for a relay would only add load

@@ -38,12 +38,7 @@ func (c relayedConn) Close() error {
 // isRelayDue reports whether to look for a relay to the node. Calls may be waiting for a leader, so its backoff is shorter.
 func (n *Node) isRelayDue() bool {
 	limit := relayBackoff.Max
-	for _, sh := range n.cluster.table.Load().shards {
-		if leader := sh.leader.Load(); sh.reportedLeader.Load() == n || (leader != nil && leader.Node == n) {
-			limit = maxReconnectDelay / 2
-		}
-	}
-	if n.cluster.mapNodesDown.Load() {
+	if n.path.namedLeader.Load() || n.cluster.mapNodesDown.Load() {
 		limit = maxReconnectDelay / 2
 	}
 
@@ -61,6 +56,7 @@ func (n *Node) dialRelayed(ctx context.Context) (conn net.Conn, err error) {
 		return nil, cmp.Or(p.relayErr, errNoRelay)
 	}
 
+	p.namedLeader.Store(false)
 	err = errNoRelay
 	for _, via := range n.relayCandidates() {
 		conn, err = via.relayTo(ctx, n)

@@ -184,6 +184,7 @@ func (s *Shard) recordLeader(n *Node, term uint64, tick uint32) bool {
 	}
 	newer := term > s.term
 	s.term = term
+	n.path.namedLeader.Store(true)
 	s.reportedLeader.Store(n)
 	s.reportedTick.Store(tick)
 	s.mu.Unlock()
@@ -205,6 +206,7 @@ func (s *routing) otherLeaderTick(n *Node) uint32 {
 
 // setLeader makes n the leader for the next calls, because another node has reported it.
 func (s *Shard) setLeader(n *Node) {
+	n.path.namedLeader.Store(true)
 	if l := s.leader.Load(); l == nil || l.Node != n {
 		s.leader.Store(s.replicaOn(n))
 	}
