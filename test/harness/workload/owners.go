@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -76,9 +77,12 @@ func forkRand(rng *rand.Rand) *rand.Rand { return rand.New(rand.NewPCG(rng.Uint6
 // boundaryName fills a number into format. Half of the results are in the first or last slot.
 func boundaryName(rng *rand.Rand, format string) string {
 	want := drawFrom(rng, 0, slot.Count-1, rng.IntN(slot.Count), rng.IntN(slot.Count))
-	for i := 0; ; i++ {
-		if name := fmt.Sprintf(format, i); int(slot.Of([]byte(name))) == want {
-			return name
+	before, after, _ := strings.Cut(format, "%d")
+	name := []byte(before)
+	for i := int64(0); ; i++ {
+		name = append(strconv.AppendInt(name[:len(before)], i, 10), after...)
+		if int(slot.Of(name)) == want {
+			return string(name)
 		}
 	}
 }

@@ -36,7 +36,7 @@ var shortRetention = shard.Retention{
 const (
 	defaultRuns    = 6
 	defaultRunTime = 3 * time.Minute
-	shortRunTime   = 45 * time.Second // with -short
+	shortRunTime   = 30 * time.Second // with -short
 	recoverTimeout = time.Minute      // until all nodes are ready after the faults
 	moveTimeout    = 2 * time.Minute  // until all replicas are where they should be
 	quietTime      = 10 * time.Second // from then until every client is served
@@ -54,8 +54,9 @@ const (
 //
 // By default, a few runs use each feature at least once. The environment changes that:
 //
-//   - DURATION is the real time of all runs, and ends the test at the first failure. VIRTUAL is their virtual time.
-//   - LIFE is the virtual time of each run.
+//   - DURATION is the real time of all runs, and ends the test at the first failure. After a quarter of it, most runs
+//     aim at the feature pairs and rare paths that are still missing.
+//   - VIRTUAL is the virtual time of all runs, and LIFE that of each.
 //   - SEED selects a single run.
 //   - FEATURES lists the exact features of each run. WITH adds some, and WITHOUT removes some.
 func TestFaults(t *testing.T) {
@@ -75,8 +76,8 @@ func TestFaults(t *testing.T) {
 	runSeed := func(t *testing.T, preferred []string) {
 		s := &swarm{t: t, seed: seeded.Seed(t), activity: newActivity(), files: make(map[string]fmt.Stringer)}
 		s.features = filter.draw(s.seed, preferred)
-		s.faultTime = cmp.Or(life, oneOf(s.random("life"), shortRunTime, shortRunTime, 2*shortRunTime, defaultRunTime))
-		s.awaitsHolds = !testing.Short() && s.random("holds").IntN(50) == 0
+		s.faultTime = cmp.Or(life, s.drawLife())
+		s.awaitsHolds = !testing.Short() && s.random("holds").IntN(100) == 0
 		s.runAndCheck(summary)
 		reach.add(s.features, s.activity)
 	}
@@ -99,8 +100,11 @@ func TestFaults(t *testing.T) {
 		workers.Go(func() {
 			for run := started.Add(1); more(run); run = started.Add(1) {
 				var preferred []string
-				if run <= defaultRuns {
+				switch {
+				case duration == 0 && run <= defaultRuns && !filter.narrows():
 					preferred = dealt[run-1]
+				case duration > 0 && time.Since(began) > duration/4 && run%3 != 0:
+					preferred = reach.suggest(randomStream(seeded.NewSeed(t), run))
 				}
 				t.Run(fmt.Sprintf("run %d", run), func(t *testing.T) { runSeed(t, preferred) })
 			}
@@ -108,9 +112,18 @@ func TestFaults(t *testing.T) {
 	}
 	workers.Wait()
 
-	if summary.Runs() >= defaultRuns && !filter.narrows() {
+	if duration == 0 && summary.Runs() >= defaultRuns && !filter.narrows() {
 		summary.CheckServed(t)
 	}
+}
+
+// drawLife returns for how long faults occur.
+func (s *swarm) drawLife() time.Duration {
+	life := shortRunTime * oneOf[time.Duration](s.random("life"), 1, 1, 1, 1, 1, 1, 2, 3)
+	for _, name := range s.features {
+		life = max(life, features[name].minLife)
+	}
+	return life
 }
 
 // durationFromEnv returns a duration from the environment, or 0 if the variable is not set.

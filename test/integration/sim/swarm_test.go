@@ -110,6 +110,12 @@ func (s *swarm) scaled(d time.Duration) time.Duration {
 	return max(d, time.Duration(float64(d)*float64(commit)/float64(2*maxLatency)))
 }
 
+// paced shortens a workload's pause between requests if the run has few workloads.
+func (s *swarm) paced(pause time.Duration) time.Duration {
+	const crowded = 4
+	return pause * time.Duration(min(max(countWorkloads(s.features), 1), crowded)) / crowded
+}
+
 func (s *swarm) callTimeout() time.Duration { return s.scaled(3 * time.Second) }
 
 // clientConfig draws the settings of a client.

@@ -21,14 +21,21 @@ const (
 
 var _ = registerFeatures(
 	feature{
-		name:      "auth",
-		percent:   30,
-		constant:  true,
-		paths:     []string{pathRevokedToken, pathDenied},
-		configure: useClusterKey,
-		start:     startTokenRotation,
+		name:       "auth",
+		percent:    15,
+		background: true,
+		constant:   true,
+		paths:      []string{pathRevokedToken, pathDenied},
+		configure:  useClusterKey,
+		start:      startTokenRotation,
 	},
-	feature{name: "quotas", percent: 25, needs: []string{"owners"}, start: func(s *swarm) { s.disturb("accountant", s.changeQuotas) }},
+	feature{
+		name:       "quotas",
+		percent:    15,
+		background: true,
+		needs:      []string{"owners"},
+		start:      func(s *swarm) { s.disturb("accountant", s.changeQuotas) },
+	},
 )
 
 func useClusterKey(s *swarm) {

@@ -39,29 +39,31 @@ var faultGroups = map[string][]schedule.Fault{
 
 var _ = registerFeatures(
 	feature{name: noFaults, percent: 15, constant: true},
-	withFaults(feature{name: "network-faults", percent: 75}),
-	withFaults(feature{name: "process-faults", percent: 75}),
+	withFaults(feature{name: "network-faults", percent: 55}),
+	withFaults(feature{name: "process-faults", percent: 55}),
 	withFaults(feature{name: "clock-faults", percent: 50}),
-	withFaults(feature{name: "slow-disks", percent: 50, excludes: []string{"bolt-log"}}),
-	withFaults(feature{name: "disk-faults", percent: 25}),
+	withFaults(feature{name: "slow-disks", percent: 30, excludes: []string{"bolt-log"}}),
+	withFaults(feature{name: "disk-faults", percent: 15}),
 	withFaults(feature{
 		name:    "membership",
-		percent: 35,
+		percent: 15,
 		needs:   []string{"five-nodes"},
 		start:   func(s *swarm) { s.report(s.cluster.ensureOperator().SetHealAfter(s.deadline(recoverTimeout))) },
 	}),
 	feature{name: "step-delays", percent: 50, configure: delaySteps},
 	feature{
-		name:     "client-partitions",
-		percent:  35,
-		excludes: []string{noFaults},
-		start:    func(s *swarm) { s.duringFaults(s.partitionClients) },
+		name:       "client-partitions",
+		percent:    25,
+		background: true,
+		excludes:   []string{noFaults},
+		start:      func(s *swarm) { s.duringFaults(s.partitionClients) },
 	},
 )
 
 // withFaults completes the feature of a group of faults.
 func withFaults(f feature) feature {
 	group := faultGroups[f.name]
+	f.background = true
 	f.excludes = append(f.excludes, noFaults)
 	for _, fault := range group {
 		f.paths = append(f.paths, "fault "+string(fault))

@@ -9,22 +9,38 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 )
 
 // feature is a workload, a setting or a kind of fault that a seed of TestFaults may draw.
 type feature struct {
 	name     string
-	percent  int      // of the seeds that draw it
+	percent  int      // of the densest seeds that draw it; for a workload, its weight among the workloads
 	needs    []string // features that it turns on too
 	excludes []string // features that cannot be in the same run
 	// constant is set if the feature is in effect for the whole run. Other features are active when a request is
 	// recorded under their name, or when they call swarm.active.
 	constant bool
+	// background is set if start only disturbs the cluster. Other features with a start function are workloads.
+	background bool
 	// paths lists the rare paths that the feature reports with swarm.reached. A long run must reach all of them.
 	paths []string
+	// minLife is how long a run must last for the timers of the feature to fire.
+	minLife time.Duration
 
 	configure func(s *swarm) // changes s.config or s.faults before the cluster starts
 	start     func(s *swarm) // starts clients, once the cluster is ready
+}
+
+func (f feature) isWorkload() bool { return f.start != nil && !f.background }
+
+func countWorkloads(names []string) (count int) {
+	for name, f := range features {
+		if f.isWorkload() && slices.Contains(names, name) {
+			count++
+		}
+	}
+	return count
 }
 
 var features = map[string]feature{}
@@ -92,15 +108,16 @@ func (f featureFilter) narrows() bool { return len(f.exactly)+len(f.with)+len(f.
 func (f featureFilter) draw(seed uint64, preferred []string) (drawn []string) {
 	candidates := slices.Concat(f.with, f.exactly)
 	if len(f.exactly) == 0 {
-		random := slices.DeleteFunc(featureNames(), func(name string) bool {
-			return randomStream(seed, "draw", name).IntN(100) >= features[name].percent
-		})
-		randomStream(seed, "order").Shuffle(len(random), func(i, j int) { random[i], random[j] = random[j], random[i] })
-		// A seed without faults would rarely win against every kind of fault.
-		if i := slices.Index(random, noFaults); i > 0 {
-			random[0], random[i] = random[i], random[0]
+		candidates = append(candidates, preferred...)
+		if countWorkloads(preferred) == 0 {
+			candidates = append(candidates, drawWorkloads(seed)...)
 		}
-		candidates = slices.Concat(candidates, preferred, random)
+		// A setting must not bring its workload into every seed.
+		for _, name := range drawBackground(seed) {
+			if countWorkloads(slices.Concat(candidates, withNeeds(name))) == countWorkloads(candidates) {
+				candidates = append(candidates, name)
+			}
+		}
 	}
 
 	for _, name := range candidates {
@@ -111,6 +128,38 @@ func (f featureFilter) draw(seed uint64, preferred []string) (drawn []string) {
 	}
 	slices.Sort(drawn)
 	return slices.Compact(drawn)
+}
+
+// drawBackground returns the settings and faults of a seed, in order of precedence.
+func drawBackground(seed uint64) []string {
+	rng := randomStream(seed, "background")
+	density := oneOf(rng, 0.5, 1, 1)
+	drawn := slices.DeleteFunc(featureNames(), func(name string) bool {
+		return features[name].isWorkload() || 100*randomStream(seed, "draw", name).Float64() >= density*float64(features[name].percent)
+	})
+	rng.Shuffle(len(drawn), func(i, j int) { drawn[i], drawn[j] = drawn[j], drawn[i] })
+
+	// A seed without faults would rarely win against every kind of fault.
+	if i := slices.Index(drawn, noFaults); i > 0 {
+		drawn[0], drawn[i] = drawn[i], drawn[0]
+	}
+	return drawn
+}
+
+// drawWorkloads returns the workloads of a seed. Most seeds have few, because CPU time grows with the number of clients.
+func drawWorkloads(seed uint64) (drawn []string) {
+	var weighted []string
+	for _, name := range featureNames() {
+		if features[name].isWorkload() {
+			weighted = append(weighted, slices.Repeat([]string{name}, features[name].percent)...)
+		}
+	}
+
+	rng := randomStream(seed, "workloads")
+	for range oneOf(rng, 1, 1, 2, 2, 2, 3, 3, 6) {
+		drawn = append(drawn, oneOf(rng, weighted...))
+	}
+	return drawn
 }
 
 // dealFeatures spreads all features over some runs, so that even a short test uses each of them.

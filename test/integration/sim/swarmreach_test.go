@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"maps"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -47,6 +48,24 @@ const (
 	pathLeftovers       = "copy over leftovers"
 	pathLeaseCheckpoint = "lease checkpoint"
 )
+
+// maxSuggestedWorkloads bounds the CPU time of a run that aims at missing pairs.
+const maxSuggestedWorkloads = 12
+
+// pathConditions has the features that make a rare path likely, apart from the one that reports it.
+var pathConditions = map[string][]string{
+	"log is behind the installed snapshot":               {"owners", "process-faults"},
+	"a log write is stalled":                             {"owners", "slow-disks"},
+	"the disk is slow":                                   {"owners", "slow-disks"},
+	"released a history hold because it was not renewed": {"mirror", "process-faults"},
+	"rejection for lack of memory":                       {"dense-requests"},
+	"prepares in a shared round":                         {"pairs"},
+	"dedupe record expired":                              {"short-dedupe", "client-partitions"},
+	"write over quota":                                   {"quotas"},
+	"watch overflowed its buffer":                        {"small-pages"},
+	pathLeftovers:                                        {"owners", "slot-moves", "process-faults"},
+	pathLeaseCheckpoint:                                  {"long-leases"},
+}
 
 func (s *swarm) noteRareStates(leader *shard.Replica) {
 	for _, foreign := range leader.FSM().UnownedSlots() {
@@ -159,6 +178,65 @@ func (r *reach) add(drawn []string, run *activity) {
 	}
 }
 
+// suggest returns features for a run that may reach a missing path and many missing pairs, or nil if none is missing.
+func (r *reach) suggest(rng *rand.Rand) (chosen []string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	add := func(names ...string) {
+		extended := slices.Clone(chosen)
+		for _, name := range names {
+			extended = append(extended, withNeeds(name)...)
+		}
+		if compatible(extended) && countWorkloads(extended) <= maxSuggestedWorkloads {
+			chosen = slices.Compact(slices.Sorted(slices.Values(extended)))
+		}
+	}
+
+	paths, pairs := unreached(r.paths), unreached(r.pairs)
+	if len(paths) > 0 && (len(pairs) == 0 || rng.IntN(2) == 0) {
+		path := oneOf(rng, paths...)
+		for name, f := range features {
+			if slices.Contains(f.paths, path) {
+				add(name)
+			}
+		}
+		add(pathConditions[path]...)
+		return chosen
+	}
+
+	rng.Shuffle(len(pairs), func(i, j int) { pairs[i], pairs[j] = pairs[j], pairs[i] })
+	for _, pair := range pairs {
+		if len(chosen) < 2*maxSuggestedWorkloads {
+			add(strings.Split(pair, "+")...)
+		}
+	}
+	return chosen
+}
+
+func unreached(counts map[string]int) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(counts)), func(name string) bool { return counts[name] > 0 })
+}
+
+// TestSuggestionsReachAllPairs checks that a fraction of an hour's runs can bring all features together.
+func TestSuggestionsReachAllPairs(t *testing.T) {
+	r := newReach()
+	clear(r.paths)
+	for seed := range uint64(100) {
+		run := newActivity()
+		drawn := featureFilter{}.draw(seed, r.suggest(randomStream(seed)))
+		run.windows[0] = make(map[string]bool)
+		for _, name := range drawn {
+			run.windows[0][name] = true
+		}
+		r.add(drawn, run)
+		if len(unreached(r.pairs)) == 0 {
+			t.Logf("%d runs reach all pairs", seed+1)
+			return
+		}
+	}
+	t.Errorf("got no run with %v, want all pairs", unreached(r.pairs))
+}
+
 // report logs the reach. If complete is set, the test fails for each pair or path that no run reached.
 func (r *reach) report(t *testing.T, complete bool) {
 	for kind, counts := range map[string]map[string]int{"feature pairs": r.pairs, "rare paths": r.paths} {
@@ -172,8 +250,12 @@ func (r *reach) report(t *testing.T, complete bool) {
 		}
 
 		t.Logf("reached %d of %d %s: %s", len(reached), len(counts), kind, strings.Join(reached, ", "))
-		if complete && len(missed) > 0 {
+		switch {
+		case len(missed) == 0:
+		case complete:
 			t.Errorf("no run reached these %s: %s", kind, strings.Join(missed, ", "))
+		case len(missed) < len(reached):
+			t.Logf("missing %s: %s", kind, strings.Join(missed, ", "))
 		}
 	}
 }

@@ -50,7 +50,7 @@ func setting(name string, percent int, configure func(s *swarm, rng *rand.Rand),
 }
 
 var _ = registerFeatures(
-	setting("five-nodes", 15, func(s *swarm, _ *rand.Rand) {
+	setting("five-nodes", 5, func(s *swarm, _ *rand.Rand) {
 		s.config.Nodes = 5
 	}),
 	setting("zones", 30, func(s *swarm, rng *rand.Rand) {
@@ -81,13 +81,14 @@ var _ = registerFeatures(
 			cfg.ReadFrom = oneOf(rng, client.AnyReplica, client.NearestReplica, client.ReplicasInTurn, client.RandomReplica)
 		})
 	}),
-	feature{name: "slot-moves", percent: 60, start: func(s *swarm) { s.disturb("resharder", s.moveSlots) }},
-	feature{name: "compaction", percent: 40, start: func(s *swarm) { s.disturb("compactor", s.compact) }},
+	feature{name: "slot-moves", percent: 60, background: true, start: func(s *swarm) { s.disturb("resharder", s.moveSlots) }},
+	feature{name: "compaction", percent: 40, background: true, start: func(s *swarm) { s.disturb("compactor", s.compact) }},
 	feature{
-		name:      "memory-pressure",
-		percent:   25,
-		configure: func(s *swarm) { s.config.MaxMemory = memory.MinTotal },
-		start:     func(s *swarm) { s.duringFaults(s.occupyMemory) },
+		name:       "memory-pressure",
+		percent:    15,
+		background: true,
+		configure:  func(s *swarm) { s.config.MaxMemory = memory.MinTotal },
+		start:      func(s *swarm) { s.duringFaults(s.occupyMemory) },
 	},
 )
 

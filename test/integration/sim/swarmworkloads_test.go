@@ -35,6 +35,7 @@ type sharedWorkloads struct {
 }
 
 func (w *sharedWorkloads) init(s *swarm) {
+	pause := s.paced(2 * time.Second)
 	w.registers = &workload.Registers{
 		Recorder:      &s.recorder,
 		TagsPerEpoch:  3,
@@ -43,14 +44,14 @@ func (w *sharedWorkloads) init(s *swarm) {
 		BurstInterval: 3 * time.Second,
 		CallTimeout:   s.callTimeout(),
 	}
-	w.lists = &workload.Lists{Recorder: &s.recorder, ListsPerEpoch: 4, EpochLength: time.Minute, Pause: 2 * time.Second, CallTimeout: s.callTimeout()}
-	w.bank = &workload.Bank{Recorder: &s.recorder, Accounts: 6, Pause: 2 * time.Second, CallTimeout: s.callTimeout()}
-	w.rooms = &workload.Rooms{Recorder: &s.recorder, Rooms: 3, Pause: 2 * time.Second, CallTimeout: s.callTimeout()}
+	w.lists = &workload.Lists{Recorder: &s.recorder, ListsPerEpoch: 4, EpochLength: time.Minute, Pause: pause, CallTimeout: s.callTimeout()}
+	w.bank = &workload.Bank{Recorder: &s.recorder, Accounts: 6, Pause: pause, CallTimeout: s.callTimeout()}
+	w.rooms = &workload.Rooms{Recorder: &s.recorder, Rooms: 3, Pause: pause, CallTimeout: s.callTimeout()}
 	w.owners = &workload.Owners{
 		Recorder:    &s.recorder,
 		Identities:  &s.identities,
 		Reached:     s.reached,
-		Pause:       oneOf(s.random("owners"), 200*time.Millisecond, 600*time.Millisecond, 2*time.Second),
+		Pause:       oneOf(s.random("owners"), pause/2, pause, 2*time.Second),
 		CallTimeout: s.callTimeout(),
 		SlotsMove:   s.has("slot-moves"),
 		Quotas:      s.has("quotas"),
@@ -59,7 +60,7 @@ func (w *sharedWorkloads) init(s *swarm) {
 }
 
 var _ = registerFeatures(
-	feature{name: "owners", percent: 75, paths: workload.OwnersPaths, start: startOwners},
+	feature{name: "owners", percent: 250, paths: workload.OwnersPaths, start: startOwners},
 	// The values of the owners are so large that two fill the first page of a range.
 	feature{name: "small-pages", percent: 20, constant: true, needs: []string{"owners"}},
 	feature{name: "registers", percent: 35, start: startRegisters},
@@ -70,9 +71,9 @@ var _ = registerFeatures(
 	feature{name: "pairs", percent: 30, start: startPairs},
 	feature{name: "locks", percent: 25, start: startLocks},
 	feature{name: "leases", percent: 25, start: startLeases},
-	feature{name: "long-leases", percent: 25, paths: workload.LongLeasesPaths, start: startLongLeases},
+	feature{name: "long-leases", percent: 25, paths: workload.LongLeasesPaths, minLife: 75 * time.Second, start: startLongLeases},
 	feature{name: "queues", percent: 25, start: startQueues},
-	feature{name: "watches", percent: 35, constant: true, start: startWatches},
+	feature{name: "watches", percent: 20, constant: true, background: true, start: startWatches},
 	feature{name: "backups", percent: 25, start: startBackups},
 	feature{name: "etcd", percent: 30, configure: func(s *swarm) { s.config.Etcd = true }, start: startEtcd},
 )
@@ -113,7 +114,7 @@ func startLists(s *swarm) {
 }
 
 func startCounters(s *swarm) {
-	counters := &workload.Counters{Recorder: &s.recorder, Counters: 3, Pause: 2 * time.Second, CallTimeout: s.callTimeout()}
+	counters := &workload.Counters{Recorder: &s.recorder, Counters: 3, Pause: s.paced(2 * time.Second), CallTimeout: s.callTimeout()}
 	s.runClients("counters", clientsPerWorkload, counters.Run)
 	s.atEnd(readPhase, counters.Check)
 }
@@ -166,7 +167,7 @@ func startLongLeases(s *swarm) {
 }
 
 func startQueues(s *swarm) {
-	s.runContended("queues", &workload.Queues{Recorder: &s.recorder, Pause: 2 * time.Second, Visibility: s.shortTTL(), CallTimeout: s.callTimeout()})
+	s.runContended("queues", &workload.Queues{Recorder: &s.recorder, Pause: s.paced(2 * time.Second), Visibility: s.shortTTL(), CallTimeout: s.callTimeout()})
 }
 
 func startBackups(s *swarm) {
