@@ -68,6 +68,8 @@ type Identity struct {
 	TLS        bool   // whether the connection uses TLS
 	ReadOnly   bool   // only administrators may write
 	Demoted    bool   // ReadOnly applies to administrators too, except for mirrors
+
+	AwaitingRestore bool // the cluster is closed to clients until it has been restored
 }
 
 // AccessMode specifies whether nodes enforce permissions.
@@ -158,6 +160,7 @@ func (a *Admin) WhoAmI(ctx context.Context) (Identity, error) {
 	return Identity{
 		User: resp.User, Credential: resp.Credential, Roles: resp.Roles, Rights: rightsOf(resp.Grants),
 		Mode: modeOf(resp.Rights), Node: resp.Node, TLS: resp.Tls, ReadOnly: resp.ReadOnly, Demoted: resp.Demoted,
+		AwaitingRestore: resp.AwaitingRestore,
 	}, nil
 }
 

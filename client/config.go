@@ -70,6 +70,11 @@ type Config struct {
 	// TokenFileOptional lets the client start before TokenFile exists. Until then it has no token.
 	TokenFileOptional bool
 
+	// Restorer lets an administrator access a cluster that was started with --await-restore.
+	//
+	// Experimental: intended for restores. It may change or be removed in any release.
+	Restorer bool
+
 	// Unary disables batching and sends each operation as a separate RPC, which is slower. Writes are still executed at
 	// most once.
 	Unary bool
@@ -203,6 +208,7 @@ func (c Config) clusterConfig() cluster.Config {
 		Token:              c.Token,
 		TokenFile:          c.TokenFile,
 		TokenFileOptional:  c.TokenFileOptional,
+		Restorer:           c.Restorer,
 		Unary:              c.Unary,
 		DisableRawSyscalls: c.DisableRawSyscalls,
 		Timeout:            c.Timeout,

@@ -73,3 +73,10 @@ func (a *Admin) ReplaceUsers(ctx context.Context, backup []byte) (AccessChanged,
 	}
 	return a.changeAccess(ctx, "replace users", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Replace{Replace: records}})
 }
+
+// CompleteRestore opens a cluster that was started with --await-restore to its clients.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func (a *Admin) CompleteRestore(ctx context.Context) (AccessChanged, error) {
+	return a.changeAccess(ctx, "complete the restore", &kvdpb.AccessChange{What: &kvdpb.AccessChange_CompleteRestore{CompleteRestore: true}})
+}

@@ -18,7 +18,9 @@ import (
 
 	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/server/audit"
+	"github.com/kvd-io/kvd/server/internal/usersfile"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/store"
 	"github.com/kvd-io/kvd/store/vfs"
@@ -96,6 +98,11 @@ type Config struct {
 	// AllowedHosts lists additional host names that proxies and applications may use for the HTTP, etcd and Consul ports.
 	// On loopback, these ports otherwise accept only the names of the node and its host. Cross-origin writes are rejected.
 	AllowedHosts []string
+	// InitialUsers is the path of an optional YAML file with users and roles. A cluster that is bootstrapped with it requires
+	// authentication from the start. AwaitRestore also keeps it closed until 'kvctl backup restore --initial' has completed.
+	// Neither changes an existing cluster.
+	InitialUsers string
+	AwaitRestore bool
 	// AdminSocket is the path of an optional Unix socket. Anyone who can open it can change users and permissions.
 	AdminSocket string
 	// AuditLog is the path of the optional audit log. AuditLevel selects which requests are logged.
@@ -223,6 +230,22 @@ func (c Config) Validate() error {
 	c = c.withDefaults()
 	return errors.Join(peerPort, c.validateNode(), c.validateAddresses(), c.validateEtcd(), c.validateConsul(),
 		c.validateZooKeeper(), c.validateCluster(), c.validateAdminSocket(), c.validateAllowedHosts())
+}
+
+// readInitialUsers returns the users of a new cluster. The error is a *ConfigError.
+func (c Config) readInitialUsers() (access.Initial, error) {
+	switch {
+	case c.InitialUsers == "" && c.AwaitRestore:
+		return access.Initial{}, configErrorf("await-restore", "requires --initial-users, with the administrator who runs the restore")
+	case c.InitialUsers == "":
+		return access.Initial{}, nil
+	}
+
+	users, err := usersfile.Read(c.InitialUsers, c.AwaitRestore, c.WallClock())
+	if err != nil {
+		return access.Initial{}, configErrorf("initial-users", "%v", err)
+	}
+	return users, nil
 }
 
 func (c Config) validateNode() error {

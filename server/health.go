@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard/planner"
 )
 
@@ -46,6 +47,9 @@ func (n *Node) warnings() []string {
 		if err != nil {
 			all = append(all, err.Error())
 		}
+	}
+	if n.shardNode.KnownAccess().AwaitingRestore() {
+		all = append(all, authz.ErrAwaitingRestore.Error())
 	}
 	// If the node is not ready, the reason already names the slow disk.
 	if problem := n.shardNode.SlowDiskProblem(); problem != "" && n.Ready() == nil {

@@ -165,7 +165,13 @@ func (n *Node) warnIfOpenAccess() (checked bool) {
 // openShards opens the data and the peer port.
 func (n *Node) openShards(ctx context.Context) error {
 	cfg := n.cfg
+	users, err := cfg.readInitialUsers()
+	if err != nil {
+		return err
+	}
+
 	inner := cfg.shardConfig()
+	inner.InitialUsers = users
 	inner.AutoShards = cfg.Shards == 0
 	inner.Listener, inner.HandleAskLeader, inner.EndUnauthorized, inner.Certificates = n.ports.peer, n.answerTxnPart, n.endUnauthorized, n.certificates
 	shards, err := shard.Open(ctx, inner)

@@ -134,6 +134,9 @@ func decideBootstrap(self nodeAnswer, others []nodeAnswer) bootstrapDecision {
 			return bootstrapDecision{reason: fmt.Sprintf("node %s is configured for a cluster of %s, but this node for %s: start all nodes with the same flags",
 				a.Node, a.plan, self.plan)}
 		}
+		if self.plan.Access != "" && a.FeatureLevel < level.InitialAccess {
+			return bootstrapDecision{reason: fmt.Sprintf("node %s does not support --initial-users: upgrade it", a.Node)}
+		}
 		founders = append(founders, a.Founder)
 	}
 	if first := all[slices.IndexFunc(all, func(a nodeAnswer) bool { return a.outsideCluster })]; first.Node != self.Node {

@@ -67,6 +67,8 @@ type Config struct {
 	Shards, Replicas int
 	// AutoShards turns on the policy of that name in a new cluster.
 	AutoShards bool
+	// InitialUsers are the users of a new cluster.
+	InitialUsers access.Initial
 
 	// LogStore is the kind of the Raft logs. Default: the kind that Dir has already, or raftlog.Node.
 	LogStore raftlog.Kind

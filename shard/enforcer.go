@@ -47,7 +47,7 @@ type enforcer struct {
 // endUnauthorized ends all connections and streams that the node's newest permissions do not allow.
 func (e *enforcer) endUnauthorized(ctx context.Context) {
 	rules := e.node.rights.current()
-	if e.hasEnforced(rules.Revision()) {
+	if rules == e.enforcedRules { // only this function writes the field
 		return
 	}
 	e.node.cfg.EndUnauthorized(ctx, rules)

@@ -261,7 +261,7 @@ func otherClusterError(path, why string) error {
 // planOf returns the layout of a new cluster.
 func planOf(cfg Config) meta.BootstrapPlan {
 	members := slices.Sorted(maps.Keys(cfg.InitialCluster))
-	return meta.BootstrapPlan{Members: members, Shards: cfg.Shards, Replicas: min(cfg.Replicas, len(members))}
+	return meta.BootstrapPlan{Members: members, Shards: cfg.Shards, Replicas: min(cfg.Replicas, len(members)), Access: cfg.InitialUsers.ID}
 }
 
 // clusterID returns the id of the cluster that the directory belongs to; empty: unknown.

@@ -130,7 +130,13 @@ func (j *joiner) serveJoin(ctx context.Context, from string, body []byte) ([]byt
 	id := j.dir.identity.Load()
 	reply := &peerpb.JoinReply{
 		FeatureLevel: j.featureLevel, Outside: id.OutsideCluster, Plaintext: j.allowsPlaintext(), Zone: j.self.Zone,
-		Layout: &peerpb.Layout{Nodes: id.Plan.Members, Shards: uint32(id.Plan.Shards), Replicas: uint32(id.Plan.Replicas), Zones: id.Plan.Zones},
+		Layout: &peerpb.Layout{
+			Nodes:    id.Plan.Members,
+			Shards:   uint32(id.Plan.Shards),
+			Replicas: uint32(id.Plan.Replicas),
+			Zones:    id.Plan.Zones,
+			Access:   id.Plan.Access,
+		},
 	}
 	for _, f := range id.Founders {
 		reply.Founders = append(reply.Founders, &peerpb.Founder{Node: f.Node, Incarnation: f.Incarnation, FeatureLevel: f.FeatureLevel})

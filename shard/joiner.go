@@ -247,6 +247,7 @@ func (j *joiner) askOne(ctx context.Context, node string) nodeAnswer {
 		a.FeatureLevel, a.outsideCluster, a.zone = reply.FeatureLevel, reply.Outside, reply.Zone
 		a.plan = meta.BootstrapPlan{
 			Members: reply.Layout.GetNodes(), Shards: int(reply.Layout.GetShards()), Replicas: int(reply.Layout.GetReplicas()), Zones: reply.Layout.GetZones(),
+			Access: reply.Layout.GetAccess(),
 		}
 		for _, f := range reply.Founders {
 			a.founders = append(a.founders, meta.Founder{Node: f.Node, Incarnation: f.Incarnation, FeatureLevel: f.FeatureLevel})

@@ -121,5 +121,8 @@ func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 func (f *metaFollower) markClusterRights(m *kvdpb.ClusterMap) {
 	if m.LastReplica >= f.clusterMap.dir.identity.Load().FirstReplica {
 		f.rights.hasClusterRights.Store(true)
+		if f.rights.rules.CompareAndSwap(access.Pending, noRules) { // the cluster was bootstrapped without users
+			f.rights.changed.Notify()
+		}
 	}
 }

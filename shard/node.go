@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/hlc"
 	"github.com/kvd-io/kvd/shard/latency"
@@ -281,7 +282,7 @@ func (n *Node) IsMember() bool {
 	// In this order: a joining node records the revision of the permissions before it publishes the map.
 	hasMap := n.Map().Epoch > 0
 	id := n.dir.identity.Load()
-	return hasMap && !id.OutsideCluster && n.rights.Revision() >= id.RightsRevision
+	return hasMap && !id.OutsideCluster && n.rights.Revision() >= id.RightsRevision && n.rights.current() != access.Pending
 }
 
 // AwaitBootstrap waits until ctx is done or the cluster that this node is bootstrapping has its first map. It does not wait for

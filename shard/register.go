@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/meta"
 	"github.com/kvd-io/kvd/shard/transport"
 )
@@ -41,6 +42,7 @@ type registrar struct {
 	transport      *transport.Transport
 	peerAddrs      map[string]string // for the first map
 	autoShards     bool              // for the first map
+	initialUsers   access.Initial
 	logger         *slog.Logger
 }
 
@@ -69,7 +71,11 @@ func (g *registrar) registerOnce(ctx context.Context, first bool) error {
 	switch {
 	case first && leads:
 		id := g.dir.identity.Load()
-		return g.clusterRecords.CreateMap(ctx, id.Plan, id.Founders, g.peerAddrs, g.self.Tls, g.autoShards)
+		if id.Plan.Access != g.initialUsers.ID {
+			g.logger.Error("--initial-users or --await-restore changed during the bootstrap: revert the change, or start over with empty data directories")
+			return errUnregistered
+		}
+		return g.clusterRecords.CreateMap(ctx, id.Plan, id.Founders, g.peerAddrs, g.self.Tls, g.autoShards, g.initialUsers)
 	case leads:
 		return g.clusterRecords.UpdateNode(ctx, g.self)
 	}

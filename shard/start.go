@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/hlc"
 	"github.com/kvd-io/kvd/shard/latency"
@@ -56,6 +57,9 @@ func (s *starter) start(ctx context.Context) error {
 // loadStored opens the logs, and loads the cluster map and the permissions that the node had last, so that they apply
 // to the first connections already.
 func (s *starter) loadStored(ctx context.Context) (err error) {
+	if s.cfg.InitialUsers.ID != "" {
+		s.rights.rules.Store(access.Pending)
+	}
 	s.writeLatency = new(latency.Window)
 	s.logs, err = raftlog.OpenFactory(raftlog.Config{
 		Dir: s.cfg.Dir, Kind: s.cfg.LogStore, FS: s.cfg.FS, SegmentBytes: s.diskLimits.retention.LogBytes / segmentsPerLog,
@@ -138,7 +142,7 @@ func (s *starter) runBackgroundWork(context.Context) error {
 	n.transport.Handle(methodLogEnd, s.balance.serveLogEnd)
 	register := &registrar{
 		self: n.ownMapEntry(), replicas: &n.replicas, clusterRecords: n.clusterRecords, dir: n.dir, clusterMap: n.clusterMap, transport: n.transport,
-		peerAddrs: n.cfg.InitialCluster, autoShards: n.cfg.AutoShards, logger: n.logger,
+		peerAddrs: n.cfg.InitialCluster, autoShards: n.cfg.AutoShards, initialUsers: n.cfg.InitialUsers, logger: n.logger,
 	}
 	n.transport.Handle(methodRegister, register.serveRegister)
 	n.isolation = &isolationMonitor{

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"iter"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -36,6 +37,9 @@ type RestoreOptions struct {
 	// WithLeased restores all leased keys as permanent keys. Otherwise keys keep their remaining TTLs, and those of sessions
 	// are skipped.
 	WithLeased bool
+	// Initial is for a cluster that awaits a restore, and requires client.Config.Restorer. Restore then adds the backup's users
+	// to the initial ones, and finally opens the cluster.
+	Initial bool
 	// Progress is called after each key with the number of keys restored so far.
 	Progress func(keys uint64)
 
@@ -48,6 +52,7 @@ type RestoreResult struct {
 	SkippedLeased uint64 // keys left out because they have expired or belong to sessions
 	Revision      uint64 // the revision that was restored
 	Unchanged     bool   // the cluster already had exactly these keys
+	Notice        string // for the operator, about the restored users and policy
 }
 
 // Restore fills an empty cluster with the keys of a base, or of a later revision. Until it has
@@ -87,7 +92,7 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 		result.Unchanged = a.isRestored(ctx, c, m, o, &result)
 		if result.Unchanged {
 			refused = a.finish(ctx, c, m, o, &result)
-		} else if note, err := findRestoreNote(ctx, c, m); err == nil && note != nil {
+		} else if note, err := findRestoreNote(ctx, c, m); err == nil && note != nil && !o.Initial {
 			refused = cmp.Or(a.finish(ctx, c, m, o, new(result)), refused)
 		}
 		return result, refused
@@ -102,13 +107,39 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 	return result, err
 }
 
-// finish completes a restore once the cluster is open.
+// finish completes a restore once the shards are open. In this order: leases need their owners, and a rerun needs the note.
 func (a *Archive) finish(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) error {
+	if o.Initial {
+		if err := a.restoreUsers(ctx, c, m, o, result); err != nil {
+			return err
+		}
+	}
 	if err := a.restoreTTLs(ctx, c, m, o, result); err != nil {
 		return err
 	}
+	if o.Initial {
+		if _, err := c.Admin().CompleteRestore(ctx); err != nil {
+			return err
+		}
+	}
 	deleteRestoreNote(ctx, c, m)
 	return nil
+}
+
+// restoreUsers restores the users and roles as of the restore point, or by default the newest ones.
+func (a *Archive) restoreUsers(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) error {
+	asOf := result.Revision
+	if o.RevisionIsDefault {
+		asOf = 0
+	}
+	users, _, err := a.UsersAndRolesAt(ctx, m.Cluster, asOf)
+	if err != nil {
+		return err
+	}
+
+	changed, err := c.Admin().RestoreAccess(ctx, users)
+	result.Notice = strings.Join(changed.Notes, "; ")
+	return err
 }
 
 // lastSegmentEnd returns the highest revision in the segments of m's cluster, also after the revision that is restored.

@@ -59,6 +59,8 @@ var settingSamples = map[string]struct {
 	"certificate-hosts":    {"db1", "db1, 10.0.0.1", func(o options) any { return len(o.CertificateHosts) }, [2]any{1, 2}},
 	"allowed-hosts":        {"db1", "db1, kvd.example.com", func(o options) any { return len(o.AllowedHosts) }, [2]any{1, 2}},
 	"insecure":             {"true", "false", func(o options) any { return o.Insecure }, [2]any{true, false}},
+	"initial-users":        {"a", "b", func(o options) any { return o.InitialUsers }, [2]any{"a", "b"}},
+	"await-restore":        {"true", "false", func(o options) any { return o.AwaitRestore }, [2]any{true, false}},
 	"no-relay":             {"true", "false", func(o options) any { return o.NoRelay }, [2]any{true, false}},
 	"http-keys":            {"true", "false", func(o options) any { return o.HTTPKeys }, [2]any{true, false}},
 	"admin-socket":         {"/a", "/b", func(o options) any { return o.AdminSocket }, [2]any{"/a", "/b"}},

@@ -190,17 +190,19 @@ func (Grant_Kind) EnumDescriptor() ([]byte, []int) {
 
 // AccessState is stored in the meta shard as "sec/state".
 type AccessState struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Rights        AccessState_Rights     `protobuf:"varint,1,opt,name=rights,proto3,enum=kvd.v1.AccessState_Rights" json:"rights,omitempty"`
-	Tls           AccessState_TLS        `protobuf:"varint,2,opt,name=tls,proto3,enum=kvd.v1.AccessState_TLS" json:"tls,omitempty"`
-	LastUser      uint64                 `protobuf:"varint,3,opt,name=last_user,json=lastUser,proto3" json:"last_user,omitempty"` // The highest user ID assigned so far.
-	Changes       uint64                 `protobuf:"varint,4,opt,name=changes,proto3" json:"changes,omitempty"`                   // Incremented on every permission change.
-	Recent        []uint64               `protobuf:"fixed64,5,rep,packed,name=recent,proto3" json:"recent,omitempty"`             // The IDs of recent changes, oldest first.
-	ReadOnly      bool                   `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"` // Only administrators can write or acquire locks. Requires feature level 2.
-	Quotas        []*Quota               `protobuf:"bytes,7,rep,name=quotas,proto3" json:"quotas,omitempty"`                      // Sorted by prefix. Requires feature level 2.
-	Demoted       bool                   `protobuf:"varint,8,opt,name=demoted,proto3" json:"demoted,omitempty"`                   // Extends read_only to administrators, except for mirrors. Requires feature level 5.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Rights          AccessState_Rights     `protobuf:"varint,1,opt,name=rights,proto3,enum=kvd.v1.AccessState_Rights" json:"rights,omitempty"`
+	Tls             AccessState_TLS        `protobuf:"varint,2,opt,name=tls,proto3,enum=kvd.v1.AccessState_TLS" json:"tls,omitempty"`
+	LastUser        uint64                 `protobuf:"varint,3,opt,name=last_user,json=lastUser,proto3" json:"last_user,omitempty"`                      // The highest user ID assigned so far.
+	Changes         uint64                 `protobuf:"varint,4,opt,name=changes,proto3" json:"changes,omitempty"`                                        // Incremented on every permission change.
+	Recent          []uint64               `protobuf:"fixed64,5,rep,packed,name=recent,proto3" json:"recent,omitempty"`                                  // The IDs of recent changes, oldest first.
+	ReadOnly        bool                   `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`                      // Only administrators can write or acquire locks. Requires feature level 2.
+	Quotas          []*Quota               `protobuf:"bytes,7,rep,name=quotas,proto3" json:"quotas,omitempty"`                                           // Sorted by prefix. Requires feature level 2.
+	Demoted         bool                   `protobuf:"varint,8,opt,name=demoted,proto3" json:"demoted,omitempty"`                                        // Extends read_only to administrators, except for mirrors. Requires feature level 5.
+	AwaitingRestore bool                   `protobuf:"varint,9,opt,name=awaiting_restore,json=awaitingRestore,proto3" json:"awaiting_restore,omitempty"` // Only a restore can access data. Set at bootstrap. Requires feature level 5.
+	UsersRestored   bool                   `protobuf:"varint,10,opt,name=users_restored,json=usersRestored,proto3" json:"users_restored,omitempty"`      // While awaiting_restore is set, whether the users of the backup have been added.
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AccessState) Reset() {
@@ -285,6 +287,20 @@ func (x *AccessState) GetQuotas() []*Quota {
 func (x *AccessState) GetDemoted() bool {
 	if x != nil {
 		return x.Demoted
+	}
+	return false
+}
+
+func (x *AccessState) GetAwaitingRestore() bool {
+	if x != nil {
+		return x.AwaitingRestore
+	}
+	return false
+}
+
+func (x *AccessState) GetUsersRestored() bool {
+	if x != nil {
+		return x.UsersRestored
 	}
 	return false
 }
@@ -740,6 +756,7 @@ type AccessChange struct {
 	//	*AccessChange_Quota
 	//	*AccessChange_Demote
 	//	*AccessChange_Replace
+	//	*AccessChange_CompleteRestore
 	What isAccessChange_What `protobuf_oneof:"what"`
 	// A random ID, assigned by the receiving node, that deduplicates retries between nodes. If 0, the change is not
 	// deduplicated.
@@ -902,6 +919,15 @@ func (x *AccessChange) GetReplace() *AccessRecords {
 	return nil
 }
 
+func (x *AccessChange) GetCompleteRestore() bool {
+	if x != nil {
+		if x, ok := x.What.(*AccessChange_CompleteRestore); ok {
+			return x.CompleteRestore
+		}
+	}
+	return false
+}
+
 func (x *AccessChange) GetId() uint64 {
 	if x != nil {
 		return x.Id
@@ -967,6 +993,10 @@ type AccessChange_Replace struct {
 	Replace *AccessRecords `protobuf:"bytes,14,opt,name=replace,proto3,oneof"`
 }
 
+type AccessChange_CompleteRestore struct {
+	CompleteRestore bool `protobuf:"varint,15,opt,name=complete_restore,json=completeRestore,proto3,oneof"` // Clears AccessState.awaiting_restore. Until then, restore adds to the existing users.
+}
+
 func (*AccessChange_Role) isAccessChange_What() {}
 
 func (*AccessChange_DeleteRole) isAccessChange_What() {}
@@ -992,6 +1022,8 @@ func (*AccessChange_Quota) isAccessChange_What() {}
 func (*AccessChange_Demote) isAccessChange_What() {}
 
 func (*AccessChange_Replace) isAccessChange_What() {}
+
+func (*AccessChange_CompleteRestore) isAccessChange_What() {}
 
 // AccessRecords contains all access control records.
 type AccessRecords struct {
@@ -1405,19 +1437,20 @@ func (x *WhoAmIRequest) GetHeader() *Header {
 }
 
 type WhoAmIResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	User          string                 `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`             // "anonymous" if unauthenticated.
-	Credential    string                 `protobuf:"bytes,3,opt,name=credential,proto3" json:"credential,omitempty"` // "token ID", "certificate", "socket" or empty
-	Roles         []string               `protobuf:"bytes,4,rep,name=roles,proto3" json:"roles,omitempty"`
-	Grants        []*Grant               `protobuf:"bytes,5,rep,name=grants,proto3" json:"grants,omitempty"` // The union of the grants of all roles.
-	Rights        AccessState_Rights     `protobuf:"varint,6,opt,name=rights,proto3,enum=kvd.v1.AccessState_Rights" json:"rights,omitempty"`
-	Node          string                 `protobuf:"bytes,7,opt,name=node,proto3" json:"node,omitempty"`
-	Tls           bool                   `protobuf:"varint,8,opt,name=tls,proto3" json:"tls,omitempty"`                           // Whether this connection uses TLS.
-	ReadOnly      bool                   `protobuf:"varint,9,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"` // Only administrators can write.
-	Demoted       bool                   `protobuf:"varint,10,opt,name=demoted,proto3" json:"demoted,omitempty"`                  // Only mirrors can write.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Header          *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	User            string                 `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`             // "anonymous" if unauthenticated.
+	Credential      string                 `protobuf:"bytes,3,opt,name=credential,proto3" json:"credential,omitempty"` // "token ID", "certificate", "socket" or empty
+	Roles           []string               `protobuf:"bytes,4,rep,name=roles,proto3" json:"roles,omitempty"`
+	Grants          []*Grant               `protobuf:"bytes,5,rep,name=grants,proto3" json:"grants,omitempty"` // The union of the grants of all roles.
+	Rights          AccessState_Rights     `protobuf:"varint,6,opt,name=rights,proto3,enum=kvd.v1.AccessState_Rights" json:"rights,omitempty"`
+	Node            string                 `protobuf:"bytes,7,opt,name=node,proto3" json:"node,omitempty"`
+	Tls             bool                   `protobuf:"varint,8,opt,name=tls,proto3" json:"tls,omitempty"`                                                 // Whether this connection uses TLS.
+	ReadOnly        bool                   `protobuf:"varint,9,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`                       // Only administrators can write.
+	Demoted         bool                   `protobuf:"varint,10,opt,name=demoted,proto3" json:"demoted,omitempty"`                                        // Only mirrors can write.
+	AwaitingRestore bool                   `protobuf:"varint,11,opt,name=awaiting_restore,json=awaitingRestore,proto3" json:"awaiting_restore,omitempty"` // Only a restore can access data.
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *WhoAmIResponse) Reset() {
@@ -1516,6 +1549,13 @@ func (x *WhoAmIResponse) GetReadOnly() bool {
 func (x *WhoAmIResponse) GetDemoted() bool {
 	if x != nil {
 		return x.Demoted
+	}
+	return false
+}
+
+func (x *WhoAmIResponse) GetAwaitingRestore() bool {
+	if x != nil {
+		return x.AwaitingRestore
 	}
 	return false
 }
@@ -2142,7 +2182,7 @@ var File_kvdpb_access_proto protoreflect.FileDescriptor
 
 const file_kvdpb_access_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\xfd\x02\n" +
+	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\xcf\x03\n" +
 	"\vAccessState\x122\n" +
 	"\x06rights\x18\x01 \x01(\x0e2\x1a.kvd.v1.AccessState.RightsR\x06rights\x12)\n" +
 	"\x03tls\x18\x02 \x01(\x0e2\x17.kvd.v1.AccessState.TLSR\x03tls\x12\x1b\n" +
@@ -2151,7 +2191,10 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\x06recent\x18\x05 \x03(\x06R\x06recent\x12\x1b\n" +
 	"\tread_only\x18\x06 \x01(\bR\breadOnly\x12%\n" +
 	"\x06quotas\x18\a \x03(\v2\r.kvd.v1.QuotaR\x06quotas\x12\x18\n" +
-	"\ademoted\x18\b \x01(\bR\ademoted\";\n" +
+	"\ademoted\x18\b \x01(\bR\ademoted\x12)\n" +
+	"\x10awaiting_restore\x18\t \x01(\bR\x0fawaitingRestore\x12%\n" +
+	"\x0eusers_restored\x18\n" +
+	" \x01(\bR\rusersRestored\";\n" +
 	"\x06Rights\x12\x0e\n" +
 	"\n" +
 	"RIGHTS_OFF\x10\x00\x12\x12\n" +
@@ -2206,7 +2249,7 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\aends_ms\x18\x05 \x01(\x04R\x06endsMs\x12\x12\n" +
 	"\x04note\x18\x06 \x01(\tR\x04note\x12\x1d\n" +
 	"\n" +
-	"created_ms\x18\a \x01(\x04R\tcreatedMs\"\xc2\x04\n" +
+	"created_ms\x18\a \x01(\x04R\tcreatedMs\"\xef\x04\n" +
 	"\fAccessChange\x12(\n" +
 	"\x04role\x18\x01 \x01(\v2\x12.kvd.v1.RoleChangeH\x00R\x04role\x12!\n" +
 	"\vdelete_role\x18\x02 \x01(\tH\x00R\n" +
@@ -2223,7 +2266,8 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\tread_only\x18\v \x01(\bH\x00R\breadOnly\x12+\n" +
 	"\x05quota\x18\f \x01(\v2\x13.kvd.v1.QuotaChangeH\x00R\x05quota\x12\x18\n" +
 	"\x06demote\x18\r \x01(\bH\x00R\x06demote\x121\n" +
-	"\areplace\x18\x0e \x01(\v2\x15.kvd.v1.AccessRecordsH\x00R\areplace\x12\x0e\n" +
+	"\areplace\x18\x0e \x01(\v2\x15.kvd.v1.AccessRecordsH\x00R\areplace\x12+\n" +
+	"\x10complete_restore\x18\x0f \x01(\bH\x00R\x0fcompleteRestore\x12\x0e\n" +
 	"\x02id\x18\t \x01(\x06R\x02idB\x06\n" +
 	"\x04what\"\xf8\x01\n" +
 	"\rAccessRecords\x12)\n" +
@@ -2260,7 +2304,7 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\x05token\x18\t \x01(\v2\r.kvd.v1.TokenR\x05tokenB\v\n" +
 	"\t_disabled\"7\n" +
 	"\rWhoAmIRequest\x12&\n" +
-	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"\xc2\x02\n" +
+	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"\xed\x02\n" +
 	"\x0eWhoAmIResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1e\n" +
@@ -2274,7 +2318,8 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\x03tls\x18\b \x01(\bR\x03tls\x12\x1b\n" +
 	"\tread_only\x18\t \x01(\bR\breadOnly\x12\x18\n" +
 	"\ademoted\x18\n" +
-	" \x01(\bR\ademoted\":\n" +
+	" \x01(\bR\ademoted\x12)\n" +
+	"\x10awaiting_restore\x18\v \x01(\bR\x0fawaitingRestore\":\n" +
 	"\x10GetAccessRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"\xdd\x01\n" +
 	"\x11GetAccessResponse\x12.\n" +
@@ -2458,6 +2503,7 @@ func file_kvdpb_access_proto_init() {
 		(*AccessChange_Quota)(nil),
 		(*AccessChange_Demote)(nil),
 		(*AccessChange_Replace)(nil),
+		(*AccessChange_CompleteRestore)(nil),
 	}
 	file_kvdpb_access_proto_msgTypes[11].OneofWrappers = []any{}
 	file_kvdpb_access_proto_msgTypes[12].OneofWrappers = []any{}

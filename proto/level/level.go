@@ -46,7 +46,7 @@
 // Nodes never receive logpb.Prepare.per_branch, logpb.Prepare.close_attachments or logpb.BranchRejections.
 // Nor do they receive logpb.Put.ttl, logpb.Put.add, logpb.Settle.peek, logpb.Settle.memo or logpb.Lease.for_key.
 // The same holds for logpb.Put.version, logpb.LeaseGrant.copy, logpb.Entry.lease_ids_from_revisions and the access changes
-// demote and replace.
+// demote and replace, and for kvdpb.AccessState.awaiting_restore.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package level
@@ -120,6 +120,8 @@ const (
 	// Succession lets a cluster take over from another one: it accepts that cluster's key versions, leases and users, derives
 	// lease IDs from revisions, and can be demoted.
 	Succession = 5
+	// InitialAccess lets a new cluster start with users, and closed until a restore. Earlier releases would serve its clients.
+	InitialAccess = 5
 
 	// Newest is the highest level that this program knows. Levels 1 to 4 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 5.

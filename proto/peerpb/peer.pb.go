@@ -1631,7 +1631,9 @@ type Layout struct {
 	Shards   uint32                 `protobuf:"varint,2,opt,name=shards,proto3" json:"shards,omitempty"`
 	Replicas uint32                 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// The zone of each node, as the first founder has collected them. Empty: replicas are placed without regard to zones.
-	Zones         []string `protobuf:"bytes,4,rep,name=zones,proto3" json:"zones,omitempty"`
+	Zones []string `protobuf:"bytes,4,rep,name=zones,proto3" json:"zones,omitempty"`
+	// Identifies the initial users. Empty: there are none.
+	Access        string `protobuf:"bytes,5,opt,name=access,proto3" json:"access,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1692,6 +1694,13 @@ func (x *Layout) GetZones() []string {
 		return x.Zones
 	}
 	return nil
+}
+
+func (x *Layout) GetAccess() string {
+	if x != nil {
+		return x.Access
+	}
+	return ""
 }
 
 // NodeReport goes from each node to the leader of the meta shard, which uses it for planning. It has only what has
@@ -5025,12 +5034,13 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\aFounder\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x06R\vincarnation\x12#\n" +
-	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel\"h\n" +
+	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel\"\x80\x01\n" +
 	"\x06Layout\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x12\x16\n" +
 	"\x06shards\x18\x02 \x01(\rR\x06shards\x12\x1a\n" +
 	"\breplicas\x18\x03 \x01(\rR\breplicas\x12\x14\n" +
-	"\x05zones\x18\x04 \x03(\tR\x05zones\"\xae\x01\n" +
+	"\x05zones\x18\x04 \x03(\tR\x05zones\x12\x16\n" +
+	"\x06access\x18\x05 \x01(\tR\x06access\"\xae\x01\n" +
 	"\n" +
 	"NodeReport\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x06R\x05after\x126\n" +

@@ -2,7 +2,9 @@ package secure
 
 import (
 	"bytes"
+	"crypto/rand"
 	"fmt"
+	"hash/crc32"
 	"net"
 	"strings"
 
@@ -12,9 +14,38 @@ import (
 const (
 	// tokenPrefix is the prefix of all tokens.
 	tokenPrefix = "kvd_"
+	// TokenRandomLength is the number of random digits after the prefix: the public ID, and then the secret.
+	TokenRandomLength = 42
+	// TokenChecksumLength is the number of digits that end a token.
+	TokenChecksumLength = 4
+	// TokenDigits is the alphabet of tokens.
+	TokenDigits = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 	// maxTokenFileBytes bounds the size of a token file.
 	maxTokenFileBytes = 64 << 10
 )
+
+// NewToken returns a random token.
+func NewToken() string {
+	body := make([]byte, 0, TokenRandomLength)
+	for b := make([]byte, 1); len(body) < TokenRandomLength; {
+		// Skip bytes beyond the last multiple of len(TokenDigits), so that all digits are equally likely.
+		rand.Read(b)
+		if int(b[0]) < 256/len(TokenDigits)*len(TokenDigits) {
+			body = append(body, TokenDigits[int(b[0])%len(TokenDigits)])
+		}
+	}
+	return tokenPrefix + string(body) + TokenChecksum(string(body))
+}
+
+// TokenChecksum returns the checksum of a token's random digits.
+func TokenChecksum(body string) string {
+	sum, text := crc32.ChecksumIEEE([]byte(body)), make([]byte, TokenChecksumLength)
+	for i := range text {
+		text[i] = TokenDigits[sum%uint32(len(TokenDigits))]
+		sum /= uint32(len(TokenDigits))
+	}
+	return string(text)
+}
 
 // IsLoopback reports whether an address (HOST:PORT) is a loopback IP address, to which a token may be sent without TLS. Names
 // do not count, because they may resolve to another machine.
@@ -44,7 +75,7 @@ func ReadToken(file string) (string, error) {
 		}
 	}
 	if token == "" {
-		return "", fmt.Errorf("token file %s contains no token (%s...): it must hold the output of 'kvctl user add NAME --token'",
+		return "", fmt.Errorf("token file %s contains no token (%s...): it must hold the output of 'kvctl user add NAME --token' or 'kvctl token generate'",
 			file, tokenPrefix)
 	}
 	return token, nil

@@ -113,6 +113,11 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 		return d.replace(change.Replace)
 	case *kvdpb.AccessChange_Restore:
 		return d.restore(change.Restore)
+	case *kvdpb.AccessChange_CompleteRestore:
+		if change.CompleteRestore {
+			d.updated.State.AwaitingRestore, d.updated.State.UsersRestored = false, false
+		}
+		return nil
 	case *kvdpb.AccessChange_Quota:
 		return d.changeQuota(change.Quota)
 	default:

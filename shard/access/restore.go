@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -21,13 +22,72 @@ func (r Records) Backup() *kvdpb.AccessRecords {
 	return &kvdpb.AccessRecords{State: state, Roles: r.Roles, Users: r.Users, Tokens: r.Tokens}
 }
 
-// restore adopts the records of a backup. It refuses if the cluster has users or roles already.
+// restore adopts the records of a backup. It refuses if the cluster has users or roles already, unless it awaits a restore.
 func (d *draft) restore(from *kvdpb.AccessRecords) error {
+	if d.updated.State.AwaitingRestore {
+		if d.updated.State.UsersRestored { // by an interrupted attempt
+			return nil
+		}
+		d.updated.State.UsersRestored = true
+		d.updated.State.Quotas = from.GetState().GetQuotas()
+		return d.adoptUsers(withInitialUsers(from, d.updated, d.now))
+	}
 	if len(d.updated.Users)+len(d.updated.Roles) > 0 {
 		return errors.New("the cluster already has users or roles, and a restore does not replace them")
 	}
 	d.updated.State.Rights, d.updated.State.Quotas = from.GetState().GetRights(), from.GetState().GetQuotas()
 	return d.adoptUsers(from)
+}
+
+// withInitialUsers adds the records of a new cluster to those of a backup. A user in both gets the roles and credentials of
+// both, unless the backup has disabled it. A role in both is the backup's.
+func withInitialUsers(backup *kvdpb.AccessRecords, initial Records, now time.Time) *kvdpb.AccessRecords {
+	merged := &kvdpb.AccessRecords{State: new(kvdpb.AccessState)}
+	proto.Merge(merged, backup)
+	for _, role := range initial.Roles {
+		if !slices.ContainsFunc(merged.Roles, func(r *kvdpb.Role) bool { return r.Name == role.Name }) {
+			merged.Roles = append(merged.Roles, role)
+		}
+	}
+
+	userIDs := make(map[string]uint64)
+	for _, user := range initial.Users {
+		i := slices.IndexFunc(merged.Users, func(u *kvdpb.User) bool { return u.Name == user.Name })
+		if i < 0 {
+			i = len(merged.Users)
+			merged.State.LastUser++
+			merged.Users = append(merged.Users, &kvdpb.User{Name: user.Name, Id: merged.State.LastUser, Disabled: user.Disabled})
+		}
+		restored := merged.Users[i]
+		if restored.Disabled && !user.Disabled {
+			// Enabling the user must not revive its old credentials.
+			restored.Disabled, restored.Roles, restored.Certificates = false, nil, nil
+			restored.CertificatesSinceMs = uint64(now.UnixMilli())
+			merged.Tokens = slices.DeleteFunc(merged.Tokens, func(t *kvdpb.Token) bool { return t.User == user.Name })
+		}
+		restored.Roles = union(restored.Roles, user.Roles)
+		restored.Certificates = union(restored.Certificates, user.Certificates)
+		userIDs[user.Name] = restored.Id
+	}
+
+	merged.Tokens = slices.DeleteFunc(merged.Tokens, func(t *kvdpb.Token) bool {
+		return findByName(initial.Tokens, (*kvdpb.Token).GetId, t.Id) != nil
+	})
+	for _, token := range initial.Tokens {
+		token = proto.CloneOf(token)
+		token.UserId = userIDs[token.User]
+		merged.Tokens = append(merged.Tokens, token)
+	}
+	return merged
+}
+
+func union(names, more []string) []string {
+	for _, name := range more {
+		if !slices.Contains(names, name) {
+			names = append(names, name)
+		}
+	}
+	return names
 }
 
 // replace adopts the users, roles and tokens of a mirror's source. It never weakens the authentication mode, on which the

@@ -99,6 +99,9 @@ func (r *Rules) ReadOnly() bool { return r.records.State.GetReadOnly() }
 // Demoted reports whether read-only mode applies to administrators, too.
 func (r *Rules) Demoted() bool { return r.records.State.GetDemoted() }
 
+// AwaitingRestore reports whether only a restore may access data.
+func (r *Rules) AwaitingRestore() bool { return r.records.State.GetAwaitingRestore() }
+
 // UserName returns the name of the user with an ID, or "" if there is none.
 func (r *Rules) UserName(id uint64) string { return r.namesByID[id] }
 

@@ -1,11 +1,9 @@
 package access
 
 import (
-	"crypto/rand"
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"slices"
 	"strings"
 	"time"
@@ -13,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // ErrLogin says that a token or certificate is invalid, expired or revoked, or that its user is disabled or deleted.
@@ -24,9 +23,9 @@ var ErrLogin = errors.New("authentication failed")
 const (
 	tokenPrefix = "kvd_"
 	idLength    = 10
-	secretEnd   = idLength + 32 // offsets count from the end of the prefix
-	tokenLength = secretEnd + 4
-	digits      = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
+	secretEnd   = secure.TokenRandomLength // offsets count from the end of the prefix
+	tokenLength = secretEnd + secure.TokenChecksumLength
+	digits      = secure.TokenDigits
 )
 
 const (
@@ -39,23 +38,25 @@ const (
 
 // NewToken returns a random token, its public id, and the hash that the cluster stores instead of the token.
 func NewToken() (text, id string, hash []byte) {
-	body := make([]byte, 0, tokenLength)
-	for b := make([]byte, 1); len(body) < secretEnd; {
-		// Skip bytes beyond the last multiple of len(digits), so that all digits are equally likely.
-		rand.Read(b)
-		if int(b[0]) < 256/len(digits)*len(digits) {
-			body = append(body, digits[int(b[0])%len(digits)])
-		}
-	}
-	text = tokenPrefix + string(body) + checksum(string(body))
+	text = secure.NewToken()
 	sum := sha256.Sum256([]byte(text))
-	return text, string(body[:idLength]), sum[:]
+	return text, text[len(tokenPrefix):][:idLength], sum[:]
+}
+
+// TokenRecord returns what the cluster stores of a token that was generated elsewhere.
+func TokenRecord(text string) (*kvdpb.Token, error) {
+	id, err := parseToken(text)
+	if err != nil {
+		return nil, errors.New("malformed token: create one with 'kvctl token generate'")
+	}
+	sum := sha256.Sum256([]byte(text))
+	return &kvdpb.Token{Id: id, Hash: sum[:]}, nil
 }
 
 // parseToken checks the form of a token, and returns its public id.
 func parseToken(text string) (string, error) {
 	body, ok := strings.CutPrefix(text, tokenPrefix)
-	if !ok || len(body) != tokenLength || checksum(body[:secretEnd]) != body[secretEnd:] {
+	if !ok || len(body) != tokenLength || secure.TokenChecksum(body[:secretEnd]) != body[secretEnd:] {
 		return "", fmt.Errorf("%w: malformed token: a token begins with %s and has %d characters", ErrLogin, tokenPrefix, len(tokenPrefix)+tokenLength)
 	}
 	return body[:idLength], nil
@@ -90,15 +91,6 @@ func findToken(text string) (i int, id string) {
 		}
 	}
 	return 0, ""
-}
-
-func checksum(body string) string {
-	sum, text := crc32.ChecksumIEEE([]byte(body)), make([]byte, tokenLength-secretEnd)
-	for i := range text {
-		text[i] = digits[sum%uint32(len(digits))]
-		sum /= uint32(len(digits))
-	}
-	return string(text)
 }
 
 // expired reports whether a token is past its end.

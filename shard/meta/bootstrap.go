@@ -17,6 +17,8 @@ type BootstrapPlan struct {
 	Replicas int      `json:"replicas"`
 	// Zones has the zone of each member. It is empty unless all members have one, and support level.BootstrapZones.
 	Zones []string `json:"zones,omitempty"`
+	// Access is the ID of the initial users, if there are any. Any founder may get to create them, so all must agree.
+	Access string `json:"access,omitempty"`
 }
 
 // Valid reports whether a cluster can start with the plan.
@@ -77,11 +79,15 @@ func (p BootstrapPlan) Founders(shard uint32) []string {
 
 // Equal reports whether two nodes were started for the same cluster. It ignores Zones: each node knows only its own.
 func (p BootstrapPlan) Equal(q BootstrapPlan) bool {
-	return slices.Equal(p.Members, q.Members) && p.Shards == q.Shards && p.Replicas == q.Replicas
+	return slices.Equal(p.Members, q.Members) && p.Shards == q.Shards && p.Replicas == q.Replicas && p.Access == q.Access
 }
 
 func (p BootstrapPlan) String() string {
-	return fmt.Sprintf("%s with %d shards and %d replicas", strings.Join(p.Members, ", "), p.Shards, p.Replicas)
+	text := fmt.Sprintf("%s with %d shards and %d replicas", strings.Join(p.Members, ", "), p.Shards, p.Replicas)
+	if p.Access != "" {
+		text += " (" + p.Access + ")"
+	}
+	return text
 }
 
 // ClusterMap returns the first map, still with epoch 0 and without a cluster id.

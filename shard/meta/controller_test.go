@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/member"
 	"github.com/kvd-io/kvd/shard/planner"
 	"github.com/kvd-io/kvd/test/harness/noraft"
@@ -130,7 +131,7 @@ func withFakeCluster(t *testing.T, nodes int, test func(t *testing.T, c *fakeClu
 			by.Members = append(by.Members, fmt.Sprint("n", i+1))
 			founders = append(founders, Founder{Node: by.Members[i], Incarnation: uint64(i + 1), FeatureLevel: level.Newest})
 		}
-		if err := c.records.CreateMap(t.Context(), by, founders, nil, false, false); err != nil {
+		if err := c.records.CreateMap(t.Context(), by, founders, nil, false, false, access.Initial{}); err != nil {
 			t.Fatal(err)
 		}
 		c.applyMap()

@@ -42,8 +42,10 @@ func NewRecords(replica func() (Replica, error)) *Records { return &Records{repl
 // CreateMap writes the first map, unless there is one already. The map has the highest feature level that all founders
 // support, and a random cluster id, by which nodes recognize peers of other clusters. tls says that the founders have
 // certificates; the cluster then refuses plaintext from the start. autoShards turns on that policy, if all founders
-// support it.
-func (s *Records) CreateMap(ctx context.Context, by BootstrapPlan, founders []Founder, peerAddrs map[string]string, tls, autoShards bool) error {
+// support it. The initial users are committed atomically with the map.
+func (s *Records) CreateMap(
+	ctx context.Context, by BootstrapPlan, founders []Founder, peerAddrs map[string]string, tls, autoShards bool, users access.Initial,
+) error {
 	r, err := s.replica()
 	if err != nil {
 		return err
@@ -65,16 +67,20 @@ func (s *Records) CreateMap(ctx context.Context, by BootstrapPlan, founders []Fo
 		m.FeatureLevel = common
 		initReplicationPolicy(m)
 		m = planner.FillEmptyShards(m)
-		if tls {
-			if err := requireTLS(ctx, r); err != nil {
-				return err
-			}
-		}
 	}
 	if autoShards && m.FeatureLevel >= level.AutoShards {
 		m.Policy = &kvdpb.Policy{Replicas: m.Policy.GetReplicas(), AutoShards: true}
 	}
-	return s.writeMap(ctx, r, m, 0, new(logpb.Txn))
+
+	writes, err := users.Writes(tls && m.FeatureLevel >= level.Rights)
+	if err != nil {
+		return err
+	}
+	txn := new(logpb.Txn)
+	for _, w := range writes {
+		txn.Then = append(txn.Then, toLogWrite(w))
+	}
+	return s.writeMap(ctx, r, m, 0, txn)
 }
 
 // newestMap returns the newest map. This node must lead the meta shard.

@@ -198,18 +198,3 @@ func rewriteRights(ctx context.Context, st *store.Store) (*logpb.Txn, error) {
 		Then:     []*logpb.Write{toLogWrite(access.RecordWrite{Key: access.StateKey, Value: append([]byte{}, state.Value...)})},
 	}, nil
 }
-
-// requireTLS makes a new cluster refuse plaintext. It changes nothing if there is an AccessState already.
-func requireTLS(ctx context.Context, meta Replica) error {
-	value, err := proto.Marshal(&kvdpb.AccessState{Tls: kvdpb.AccessState_TLS_REQUIRE})
-	if err != nil {
-		return fmt.Errorf("encode the authentication state: %w", err)
-	}
-	_, err = meta.Propose(ctx, &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Put{
-		Put: &logpb.Put{Key: []byte(access.StateKey), Value: value, IfRevision: new(uint64)},
-	}}}})
-	if err != nil {
-		return fmt.Errorf("require TLS: %w", err)
-	}
-	return nil
-}

@@ -17,6 +17,7 @@ type Config struct {
 	Token              string
 	TokenFile          string
 	TokenFileOptional  bool
+	Restorer           bool
 	Unary              bool
 	DisableRawSyscalls bool
 	Timeout            time.Duration

@@ -27,6 +27,8 @@ const (
 	callerAddrKey = "kvd-from"
 	// gatewayKey marks the requests of a node's gateways, which may name a user only while the node is a member.
 	gatewayKey = "kvd-gateway"
+	// restorerKey marks the requests of a client with Config.Restorer.
+	restorerKey = "kvd-restorer"
 	// tokenFileInterval is how often Config.TokenFile is read.
 	tokenFileInterval = 10 * time.Second
 )
@@ -184,6 +186,9 @@ func (l *link) addLogin(ctx context.Context) (context.Context, error) {
 			return nil, tokenInClearError()
 		}
 		current = user
+	}
+	if l.node.cluster.cfg.Restorer {
+		ctx = metadata.AppendToOutgoingContext(ctx, restorerKey, "true")
 	}
 	return metadata.AppendToOutgoingContext(ctx, current.metadata...), nil
 }

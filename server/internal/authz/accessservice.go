@@ -27,6 +27,7 @@ func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Perm
 
 	resp := &kvdpb.WhoAmIResponse{User: c.Name(), Credential: credential, Rights: rules.RightsMode(), Tls: l.overTLS, ReadOnly: rules.ReadOnly()}
 	resp.Demoted = rules.Demoted()
+	resp.AwaitingRestore = rules.AwaitingRestore()
 	if c.user != nil {
 		resp.Roles, resp.Grants = c.user.Roles(), c.user.Grants()
 	} else { // the admin socket

@@ -84,6 +84,9 @@ func (a *Authenticator) authenticate(ctx context.Context, method string) (contex
 		identify = a.LocalCaller
 	}
 	c := identify(ctx)
+	if a.mustAwaitRestore(ctx, c, method) {
+		return ctx, c, apierr.StatusOf(ErrAwaitingRestore.Proto)
+	}
 	if c == unrestrictedCaller {
 		return ctx, c, nil
 	}

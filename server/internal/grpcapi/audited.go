@@ -234,6 +234,8 @@ func describeAccessChange(c *kvdpb.AccessChange) string {
 		return fmt.Sprintf("restore %d users and %d roles of a backup", len(w.Restore.GetUsers()), len(w.Restore.GetRoles()))
 	case *kvdpb.AccessChange_Replace:
 		return fmt.Sprintf("mirror %d users and %d roles", len(w.Replace.GetUsers()), len(w.Replace.GetRoles()))
+	case *kvdpb.AccessChange_CompleteRestore:
+		return "complete restore"
 	case *kvdpb.AccessChange_Demote:
 		return "demote"
 	case *kvdpb.AccessChange_ReadOnly:

@@ -112,6 +112,9 @@ type Config struct {
 	ExternalClientPorts bool
 	// ClusterKeyFile makes the nodes use TLS, and so do the clients of Connect.
 	ClusterKeyFile string
+	// InitialUsers and AwaitRestore are those of server.Config.
+	InitialUsers string
+	AwaitRestore bool
 	// ClockAhead is how far a node's wall clock is ahead, by name.
 	ClockAhead map[string]time.Duration
 }
@@ -238,6 +241,8 @@ func (c *Cluster) StartNode(name string) {
 		ListenHTTP:      net.JoinHostPort(name, HTTPPort),
 		AdminSocket:     net.JoinHostPort(name, AdminPort),
 		ClusterKeyFile:  c.cfg.ClusterKeyFile,
+		InitialUsers:    c.cfg.InitialUsers,
+		AwaitRestore:    c.cfg.AwaitRestore,
 		ListenEtcd:      gatewayAddr(c.cfg.Etcd, EtcdPort),
 		ListenConsul:    gatewayAddr(c.cfg.Consul, ConsulPort),
 		ListenZooKeeper: gatewayAddr(c.cfg.ZooKeeper, ZooKeeperPort),

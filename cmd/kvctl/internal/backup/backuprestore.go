@@ -3,7 +3,9 @@ package backup
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -11,6 +13,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // restoreFlags are the flags of 'kvctl backup restore'.
@@ -22,6 +26,7 @@ type restoreFlags struct {
 	asOfRevision uint64 // the revision of AsOf
 	fromHistory  string
 	withAccess   bool
+	initial      bool
 }
 
 func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
@@ -36,6 +41,8 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			"Keys keep their versions and TTLs. New revisions and fencing tokens are higher than any issued by the source cluster.\n" +
 			"Sessions, their keys and locks are not restored, so their owners must recreate them. A new cluster allows\n" +
 			"unauthenticated access; to protect the data, restore users and roles first with --access.\n\n" +
+			"With --initial, kvctl waits for a cluster started with 'kvd start --await-restore', restores keys and users, and then\n" +
+			"opens it to clients. If the cluster is already open, the command does nothing and succeeds.\n\n" +
 			"With --prefix, keys in a live cluster are rolled back using regular writes. Keys modified since the backup are\n" +
 			"overwritten unless you pass --missing, which restores only deleted keys. Use --dry-run to preview the effect on each\n" +
 			"key.\n\n" +
@@ -48,6 +55,9 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := cmp.Or(cli.RejectEmptyPrefix(cmd), f.check(args)); err != nil {
 				return err
+			}
+			if f.initial {
+				return restoreInitial(a, cmd, f, args[0])
 			}
 			if f.fromHistory == "" {
 				return restoreFromArchive(a, cmd, f, args[0])
@@ -79,12 +89,15 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	flags.BoolVar(&f.withAccess, "access", false,
 		"restore users, roles, tokens and the replication policy instead of keys; the cluster must have no users, and "+
 			"--endpoints unix:DATA_DIR/admin.sock is recommended")
+	flags.BoolVar(&f.initial, "initial", false, "restore keys and users into a cluster started with --await-restore, and open it")
 	flags.BoolVar(&f.withLeased, "with-leased", false, "restore all leased keys as permanent keys, including expired ones and those of sessions")
 	return cmd
 }
 
 func (f *restoreFlags) check(args []string) error {
 	switch {
+	case f.initial && (f.withAccess || f.onlyMissing || f.prefix != ""):
+		return cli.Usagef("--initial restores everything: omit --access, --missing and --prefix")
 	case f.withAccess && (f.onlyMissing || f.dryRun):
 		return cli.Usagef("--access does not support --missing or --dry-run")
 	case f.prefix == "" && (f.into != "" || f.withDeletes):
@@ -99,6 +112,33 @@ func (f *restoreFlags) check(args []string) error {
 		return cli.Usagef("a backup directory is required")
 	}
 	return nil
+}
+
+// restoreInitial waits for a cluster, and restores it if it awaits that. Otherwise it does not read the archive, which may
+// have been deleted since, or contain the new cluster's backups too.
+func restoreInitial(a *cli.App, cmd *cobra.Command, f *restoreFlags, place string) error {
+	var identity client.Identity
+	err := a.WithClient(cmd, 0, func(ctx context.Context, c *client.Client) (err error) {
+		for {
+			identity, err = c.Admin().WhoAmI(ctx)
+			if !errors.Is(err, client.ErrUnavailable) || secure.IsPermanent(err) {
+				return err
+			}
+			a.PrintNotice(fmt.Sprintf("waiting for the cluster: %v", err))
+			if notify.Pause(ctx, time.Second) != nil {
+				return err
+			}
+		}
+	})
+	switch {
+	case err != nil:
+		return err
+	case !identity.AwaitingRestore:
+		return a.PrintRow(map[string]int{"keys": 0}, []string{"KEYS"}, []any{0}, "nothing to do: the cluster is not awaiting a restore")
+	case !slices.ContainsFunc(identity.Rights, func(p client.Permission) bool { return p.Kind == "admin" }):
+		return fmt.Errorf("%w: %s may not restore the cluster: use an administrator from --initial-users", client.ErrDenied, identity.User)
+	}
+	return restoreFromArchive(a, cmd, f, place)
 }
 
 // restoreFromArchive restores keys, or users and roles, from an archive.
@@ -117,7 +157,7 @@ func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, place s
 	if f.withAccess {
 		return restoreAccess(a, cmd, stored, m.Cluster, cmp.Or(f.asOfRevision, f.revision))
 	}
-	o := archive.RestoreOptions{WithLeased: f.withLeased}
+	o := archive.RestoreOptions{WithLeased: f.withLeased, Initial: f.initial}
 	switch {
 	case f.asOf != "":
 		m, err = f.planAsOf(cmd.Context(), stored, m, &o)
@@ -133,6 +173,10 @@ func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, place s
 		if err := warnOfMissingChanges(cmd.Context(), a, stored, m, o.Revision); err != nil {
 			return err
 		}
+	}
+	if f.initial {
+		cfg := client.Config{Timeout: cmp.Or(a.Timeout, cli.LongTimeout), Restorer: true}
+		return a.Connect(cmd.Context(), cmd, cfg, func(ctx context.Context, c *client.Client) error { return restoreCluster(ctx, a, c, stored, m, o) })
 	}
 	return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 		if f.prefix != "" || f.onlyMissing {
@@ -230,7 +274,12 @@ func restoreCluster(ctx context.Context, a *cli.App, c *client.Client, stored *a
 	at := done.Revision
 	moment := client.TimeOf(at).UTC().Format(cli.TimeFormat)
 	text := fmt.Sprintf("restored %s as of %s, in %s", cli.CountText(done.KeyCount, "key"), moment, time.Since(began).Round(100*time.Millisecond))
-	if done.Unchanged {
+	if done.Notice != "" {
+		a.PrintNotice(done.Notice)
+	}
+	if o.Initial {
+		text += "; restored users and roles, and opened the cluster"
+	} else if done.Unchanged {
 		text = fmt.Sprintf("nothing to do: the cluster already has the %s as of %s", cli.CountText(done.KeyCount, "key"), moment)
 	}
 	if done.SkippedLeased > 0 {

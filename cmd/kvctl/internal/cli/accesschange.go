@@ -55,8 +55,8 @@ func (a *App) ChangeAccess(
 
 // printChanged prints the result of a change.
 func (a *App) printChanged(what AccessChange, done string, made client.AccessChanged) error {
-	if made.Token != "" && isReadableByOthers(a.RawStdout) {
-		fmt.Fprintln(a.Stderr, "kvctl: the token file is readable by other users: restrict it with chmod 600, or set umask 077 before creating it")
+	if made.Token != "" {
+		a.WarnIfTokenExposed()
 	}
 	what.Token, what.Notes = made.Token, made.Notes
 	for _, l := range made.Late {
@@ -85,6 +85,13 @@ func (a *App) printChanged(what AccessChange, done string, made client.AccessCha
 	}
 	_, err := fmt.Fprintln(a.Stdout, made.Token) // nothing else on stdout, so that scripts can read the token
 	return err
+}
+
+// WarnIfTokenExposed warns if a token is about to be printed to a file that other users can read.
+func (a *App) WarnIfTokenExposed() {
+	if isReadableByOthers(a.RawStdout) {
+		fmt.Fprintln(a.Stderr, "kvctl: the token file is readable by other users: restrict it with chmod 600, or set umask 077 before creating it")
+	}
 }
 
 // isReadableByOthers reports whether out is a file that other users of the machine can read.

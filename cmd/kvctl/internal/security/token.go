@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/proto/secure"
 )
 
 func tokenText(t client.UserToken) string {
@@ -31,7 +32,7 @@ func newToken(a *cli.App) *cobra.Command {
 			"and shown only once, because the cluster stores only their hashes. To rotate a token, add a new one, switch clients\n" +
 			"over to it, and revoke the old one.",
 	}
-	cli.AddCommands(cmd, newTokenAdd(a), newTokenList(a), newTokenRevoke(a))
+	cli.AddCommands(cmd, newTokenAdd(a), newTokenGenerate(a), newTokenList(a), newTokenRevoke(a))
 	return cmd
 }
 
@@ -52,6 +53,20 @@ func newTokenAdd(a *cli.App) *cobra.Command {
 	}
 	token.addFlags(cmd.Flags())
 	return cmd
+}
+
+func newTokenGenerate(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use:     "generate",
+		Short:   "Generate a token offline, for 'kvd start --initial-users'",
+		Example: "  kvctl token generate > admin.token",
+		Args:    cli.UsageArgs(cobra.NoArgs),
+		RunE: func(*cobra.Command, []string) error {
+			token := secure.NewToken()
+			a.WarnIfTokenExposed()
+			return a.PrintRow(cli.AccessChange{Token: token}, []string{"TOKEN"}, []any{token}, token)
+		},
+	}
 }
 
 func newTokenList(a *cli.App) *cobra.Command {

@@ -1,0 +1,129 @@
+// Package usersfile reads the file of 'kvd start --initial-users'.
+package usersfile
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/kvd-io/kvd/internal/textfile"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/shard/access"
+)
+
+// maxFileBytes keeps the records small enough for one log entry.
+const maxFileBytes = 256 << 10
+
+type document struct {
+	Users map[string]user `yaml:"users"`
+	// Roles has the prefixes of each role, by permission.
+	Roles map[string]map[string][]string `yaml:"roles"`
+}
+
+type user struct {
+	Roles        []string `yaml:"roles"`
+	TokenFile    string   `yaml:"token-file"`
+	Certificates []string `yaml:"certificates"`
+}
+
+// Read returns the users and roles in a file. Token files are relative to its directory.
+func Read(path string, awaitRestore bool, now time.Time) (access.Initial, error) {
+	text, err := textfile.ReadText(path, maxFileBytes)
+	if err != nil {
+		return access.Initial{}, err
+	}
+	changes, err := parse(text, func(name string) (string, error) {
+		if !filepath.IsAbs(name) {
+			name = filepath.Join(filepath.Dir(path), name)
+		}
+		return secure.ReadToken(name)
+	})
+	if err != nil {
+		return access.Initial{}, fmt.Errorf("%s: %w", path, err)
+	}
+	return access.NewInitial(changes, awaitRestore, now)
+}
+
+// parse returns the changes that create the roles and users, sorted so that all nodes get the same list.
+func parse(text []byte, readToken func(file string) (string, error)) (changes []*kvdpb.AccessChange, _ error) {
+	doc, err := decode(text)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(doc.Roles)) {
+		grants, err := parseGrants(doc.Roles[name])
+		if err != nil {
+			return nil, fmt.Errorf("role %q: %w", name, err)
+		}
+		changes = append(changes, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{Name: name, Grant: grants}}})
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(doc.Users)) {
+		u := doc.Users[name]
+		change := &kvdpb.UserChange{Name: name, Create: true, AddRoles: u.Roles, AddCertificates: u.Certificates}
+		if u.TokenFile != "" {
+			token, err := readToken(u.TokenFile)
+			if err != nil {
+				return nil, fmt.Errorf("user %q: %w", name, err)
+			}
+			change.Token, err = access.TokenRecord(token)
+			if err != nil {
+				return nil, fmt.Errorf("user %q: %s: %w", name, u.TokenFile, err)
+			}
+			if slices.ContainsFunc(changes, func(c *kvdpb.AccessChange) bool { return c.GetUser().GetToken().GetId() == change.Token.Id }) {
+				return nil, fmt.Errorf("user %q has the token of another user: generate one for each", name)
+			}
+		}
+		changes = append(changes, &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: change}})
+	}
+	return changes, nil
+}
+
+// decode returns the only YAML document that is not empty.
+func decode(text []byte) (doc document, _ error) {
+	// Check this first, because other errors quote the file.
+	if id, found := access.FindTokenID(text); found {
+		return doc, fmt.Errorf("found token %s: put it in a file of its own, and set token-file to that path", id)
+	}
+
+	decoder := yaml.NewDecoder(bytes.NewReader(text))
+	decoder.KnownFields(true)
+	for {
+		var next *document
+		switch err := decoder.Decode(&next); {
+		case errors.Is(err, io.EOF):
+			return doc, nil
+		case err != nil:
+			return doc, fmt.Errorf("%w: see docs/operations/security.md#initial-users", err)
+		case next == nil:
+		case len(doc.Users)+len(doc.Roles) > 0:
+			return doc, errors.New("unexpected second document: put all users and roles in one YAML document")
+		default:
+			doc = *next
+		}
+	}
+}
+
+func parseGrants(prefixes map[string][]string) (grants []*kvdpb.Grant, _ error) {
+	for _, permission := range slices.Sorted(maps.Keys(prefixes)) {
+		kind := kvdpb.Grant_Kind(kvdpb.Grant_Kind_value["KIND_"+strings.ToUpper(permission)])
+		if !kind.AppliesToKeys() {
+			return nil, fmt.Errorf("unknown permission %q: use read, write, create, lock or audit", permission)
+		}
+		for _, prefix := range prefixes[permission] {
+			key, exact := strings.CutPrefix(prefix, "=")
+			grants = append(grants, &kvdpb.Grant{Kind: kind, Prefix: []byte(key), Exact: exact})
+		}
+	}
+	return grants, nil
+}
