@@ -6,13 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-	"math/rand/v2"
 	"strconv"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -32,6 +32,8 @@ const (
 	// rescanInterval is how often a queue is searched from its beginning. Other searches start after the last message
 	// that was taken, and miss those before it: messages that were given back, or whose push took long.
 	rescanInterval = time.Second
+	// idleRescanInterval replaces it while a watch covers all changes since the last scan, except restored taken messages.
+	idleRescanInterval = 30 * time.Second
 	// popWaitAfterCancel is how long Pop waits after the end of its context for a message that it may already have taken.
 	// Otherwise the message would be hidden until its visibility timeout.
 	popWaitAfterCancel = time.Second
@@ -59,7 +61,7 @@ func Visibility(d time.Duration) QueueOption { return func(q *Queue) { q.visibil
 // there is no limit.
 func MaxAttempts(n int) QueueOption { return func(q *Queue) { q.maxAttempts = n } }
 
-// Queue delivers messages at least once, in the order in which they were pushed. If one Push begins after another has
+// Queue delivers messages at least once, by priority and then in push order. If one Push begins after another has
 // returned, its message comes later. But for a second after a message was pushed or requeued, later ones may overtake
 // it.
 //
@@ -72,7 +74,7 @@ func MaxAttempts(n int) QueueOption { return func(q *Queue) { q.maxAttempts = n 
 //	queue/{NAME}/r/P...  waiting messages, by priority and order
 //	queue/{NAME}/t/L     exists while the lease L does
 //	queue/{NAME}/p/L/P.. messages that were taken with lease L, with the attempt; for a renewed
-//	                     message, L is a hash of its id instead
+//	                     message, L is a hash of its id instead, and for a delayed one, ff... and the due time
 //	queue/{NAME}/d/P...  dead letters
 //
 // So the messages below p/L are free again when t/L is gone. The queue skips keys of any other form. They can belong to
@@ -86,16 +88,17 @@ type Queue struct {
 	prefix      string
 	visibility  time.Duration
 	maxAttempts int
-	priorities  []byte // priorities in use, the highest first
+	backoff     backoff.Policy
 
 	pushBatcher      batcher[*pushRequest]
 	popBatcher       batcher[*popRequest]
 	ackOrNackBatcher batcher[*ackOrNackRequest]
 
-	mu       sync.Mutex      // guards the fields below
-	bucket   bucket          // for messages that are taken now
-	cursors  map[byte]string // by priority: where to search next; only messages that came back may be before that
-	lastScan time.Time       // when the whole queue was last searched
+	mu        sync.Mutex      // guards the fields below
+	bucket    bucket          // for messages that are taken now
+	cursors   map[byte]string // by priority: where to search next; only messages that came back may be before that
+	lastScan  time.Time       // when the whole queue was last searched
+	lastEmpty emptySearch
 }
 
 // bucket is a group of taken messages that share a lease, and so their visibility timeout.
@@ -105,25 +108,19 @@ type bucket struct {
 	usableUntil time.Time // a message that is taken before this time (of Session.now) gets its whole visibility timeout
 }
 
-// PriorityQueue is a Queue that delivers messages with higher priorities first.
+// PriorityQueue is a Queue whose Push takes a priority. Both types receive messages of all priorities.
 type PriorityQueue struct{ *Queue }
 
 // Queue returns the queue with the given name.
 func (s *Session) Queue(name string, opts ...QueueOption) *Queue {
-	return s.newQueue(name, []byte{0}, opts)
-}
-
-// PriorityQueue returns the queue with the given name, whose messages have priorities from 0 to MaxPriority.
-func (s *Session) PriorityQueue(name string, opts ...QueueOption) PriorityQueue {
-	var levels []byte
-	for p := MaxPriority; p >= 0; p-- {
-		levels = append(levels, byte(p))
+	q := &Queue{
+		session:    s,
+		name:       name,
+		prefix:     QueuePrefix(name),
+		visibility: DefaultVisibility,
+		backoff:    backoff.Policy{Min: DefaultBackoff, Max: DefaultMaxBackoff},
+		cursors:    make(map[byte]string),
 	}
-	return PriorityQueue{s.newQueue(name, levels, opts)}
-}
-
-func (s *Session) newQueue(name string, levels []byte, opts []QueueOption) *Queue {
-	q := &Queue{session: s, name: name, prefix: QueuePrefix(name), visibility: DefaultVisibility, priorities: levels, cursors: make(map[byte]string)}
 	for _, opt := range opts {
 		opt(q)
 	}
@@ -132,6 +129,14 @@ func (s *Session) newQueue(name string, levels []byte, opts []QueueOption) *Queu
 	q.ackOrNackBatcher = batcher[*ackOrNackRequest]{session: s, lifetime: s.background, maxBatch: maxBatchMessages, execute: q.ackOrNackBatch}
 	return q
 }
+
+// PriorityQueue returns the queue with the given name, whose messages have priorities from 0 to MaxPriority.
+func (s *Session) PriorityQueue(name string, opts ...QueueOption) PriorityQueue {
+	return PriorityQueue{s.Queue(name, opts...)}
+}
+
+// Name returns the name of the queue.
+func (q *Queue) Name() string { return q.name }
 
 // QueuePrefix returns the prefix of a queue's keys, for roles that may use it.
 func QueuePrefix(name string) string {
@@ -153,6 +158,9 @@ func (q *Queue) check() error {
 		return fmt.Errorf("queue: %w: the name is empty", client.ErrInvalid)
 	case q.visibility < MinVisibility:
 		return fmt.Errorf("queue %q: %w: visibility timeout %v is below the minimum of %v", q.name, client.ErrInvalid, q.visibility, MinVisibility)
+	case q.backoff.Min < 0 || q.backoff.Min > q.backoff.Max || q.backoff.Max > client.MaxLeaseTTL:
+		return fmt.Errorf("queue %q: %w: backoff from %v to %v, must be a range within 0 to %v",
+			q.name, client.ErrInvalid, q.backoff.Min, q.backoff.Max, client.MaxLeaseTTL)
 	}
 	return nil
 }
@@ -203,68 +211,6 @@ func decodeMessage(data []byte) (attempts int, value []byte, err error) {
 	return int(n), data[1+size:], nil
 }
 
-// pushRequest is a message to push.
-type pushRequest struct {
-	priority byte
-	value    []byte
-	key      string
-}
-
-// Push adds a message at the end of the queue. Errors: client.ErrValueTooLarge, ErrSessionLost, ErrSessionClosed, and
-// any error from client.Txn.
-func (q *Queue) Push(ctx context.Context, value []byte) error { return q.push(ctx, value, 0) }
-
-// Push adds a message behind all waiting messages of the same priority. Errors: client.ErrInvalid for an invalid
-// priority, and any error from Queue.Push.
-func (q PriorityQueue) Push(ctx context.Context, value []byte, priority int) error {
-	if priority < 0 || priority > MaxPriority {
-		return fmt.Errorf("queue %q: %w: priority %d, must be 0 to %d", q.name, client.ErrInvalid, priority, MaxPriority)
-	}
-	return q.push(ctx, value, byte(priority))
-}
-
-func (q *Queue) push(ctx context.Context, value []byte, priority byte) error {
-	if err := q.check(); err != nil {
-		return err
-	}
-	if len(value) > MaxMessageSize {
-		return fmt.Errorf("queue %q: %w: the message is %d bytes, the limit is %d", q.name, client.ErrValueTooLarge, len(value), MaxMessageSize)
-	}
-	return q.pushBatcher.submit(ctx, &pushRequest{priority: priority, value: value})
-}
-
-// pushAll adds the messages of a batch.
-func (q *Queue) pushAll(ctx context.Context, batch []*batchedRequest[*pushRequest]) {
-	// Messages are taken in the order of their keys. The current revision in the key puts new messages behind all
-	// earlier ones.
-	res, err := q.session.client.Txn(ctx, client.Txn{Then: []client.Op{client.OpGet(q.prefix + leasePart)}})
-	if err != nil {
-		finishAll(batch, fmt.Errorf("push to queue %q: %w", q.name, err))
-		return
-	}
-	at := fmt.Sprintf("%014x%08x", res.Revision, rand.Uint32())
-	for len(batch) > 0 {
-		some, size := batch, 0
-		var ops []client.Op
-		for i, r := range batch {
-			size += len(r.op.value)
-			if i > 0 && size > maxBatchBytes {
-				some = batch[:i]
-				break
-			}
-			r.op.key = fmt.Sprintf("%s%s%s%04x", q.prefix+waitingPart, priorityDigit(r.op.priority), at, i)
-			ops = append(ops, client.OpPut(r.op.key, encodeMessage(0, r.op.value)))
-		}
-		batch = batch[len(some):]
-		at = fmt.Sprintf("%s%08x", at[:14], rand.Uint32())
-		_, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
-		if err != nil {
-			err = fmt.Errorf("push to queue %q: %w", q.name, err)
-		}
-		finishAll(some, err)
-	}
-}
-
 // finishAll ends all requests of a batch with err.
 func finishAll[T any](batch []*batchedRequest[T], err error) {
 	for _, r := range batch {
@@ -277,6 +223,7 @@ type Depth struct {
 	Waiting uint64
 	Taken   uint64 // taken and not acknowledged; some of them may be free again
 	Dead    uint64
+	Delayed uint64 // pushed or requeued with a delay; some of them may be due
 }
 
 // maxKeysCountedLocally is how many messages of each part Depth finds by reading keys. It has the cluster count the
@@ -290,10 +237,15 @@ func (q *Queue) Depth(ctx context.Context) (d Depth, err error) {
 	}
 	at := uint64(0)
 	for _, part := range []struct {
-		name string
-		n    *uint64
-	}{{waitingPart, &d.Waiting}, {takenPart, &d.Taken}, {deadPart, &d.Dead}} {
-		*part.n, at, err = q.count(ctx, part.name, at)
+		name, end string
+		n         *uint64
+	}{
+		{waitingPart, "", &d.Waiting},
+		{takenPart, q.prefix + takenPart + delayedBuckets, &d.Taken},
+		{takenPart + delayedBuckets, "", &d.Delayed},
+		{deadPart, "", &d.Dead},
+	} {
+		*part.n, at, err = q.count(ctx, part.name, part.end, at)
 		if err != nil {
 			return Depth{}, fmt.Errorf("depth of queue %q: %w", q.name, err)
 		}
@@ -301,11 +253,11 @@ func (q *Queue) Depth(ctx context.Context) (d Depth, err error) {
 	return d, nil
 }
 
-// count counts the messages of a part at a revision, or with 0 now. It returns the revision.
-func (q *Queue) count(ctx context.Context, part string, at uint64) (n, revision uint64, err error) {
+// count counts the messages of a part, up to the key end if set, at a revision, or with 0 now. It returns the revision.
+func (q *Queue) count(ctx context.Context, part, end string, at uint64) (n, revision uint64, err error) {
 	prefix, from := client.Prefix(q.prefix+part), q.prefix+part
 	for n < maxKeysCountedLocally {
-		opts := []client.RangeOption{prefix, client.From(from), client.Limit(maxKeysCountedLocally), client.KeysOnly()}
+		opts := []client.RangeOption{prefix, client.From(from), client.To(end), client.Limit(maxKeysCountedLocally), client.KeysOnly()}
 		if at != 0 {
 			opts = append(opts, client.AtRevision(at))
 		}
@@ -324,7 +276,7 @@ func (q *Queue) count(ctx context.Context, part string, at uint64) (n, revision 
 			return n, at, nil
 		}
 	}
-	rest, err := q.session.client.Count(ctx, prefix, client.From(from), client.AtRevision(at))
+	rest, err := q.session.client.Count(ctx, prefix, client.From(from), client.To(end), client.AtRevision(at))
 	return n + rest.Count, at, err
 }
 
@@ -368,9 +320,9 @@ func (q *Queue) keyAfter(key string) string {
 	return key + "\x00"
 }
 
-// placeLength is the length of a message's place in the queue: its priority, a revision, a random number of the push,
-// and the number of the message in the push.
-const placeLength = 1 + 14 + 8 + 4
+// placeLength is the length of a message's place in the queue: its priority, a revision, and a sequence number
+// that each session starts at random.
+const placeLength = 1 + 14 + 12
 
 // isQueuePlace reports whether s has the form of a place. The ids of dead letters are their places.
 func isQueuePlace(s string) bool { return len(s) == placeLength && isHex(s) && s[0] <= '9' }

@@ -2,6 +2,7 @@ package concurrency
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"time"
 
@@ -16,11 +17,18 @@ type candidate struct {
 	followsOtherKey bool   // there is an unrelated key before this one
 }
 
+// emptySearch is a search that found no message.
+type emptySearch struct {
+	revision uint64 // of its first read
+	scanned  bool   // it also looked for ended buckets
+}
+
 // findMessages returns messages that can be taken, at most the given number: first those whose visibility timeout has
 // passed, then waiting ones, as of a revision.
 func (q *Queue) findMessages(ctx context.Context, most int) (found []candidate, at uint64, err error) {
-	if q.beginScanIfDue() {
-		found, err = q.findExpired(ctx, most)
+	search := emptySearch{scanned: q.beginScanIfDue()}
+	if search.scanned {
+		found, search.revision, err = q.findExpired(ctx, most)
 		if err != nil || len(found) == most {
 			q.forceScan() // there may be more expired messages
 			return found, 0, err
@@ -30,14 +38,24 @@ func (q *Queue) findMessages(ctx context.Context, most int) (found []candidate, 
 	if err == nil && len(found)+len(waits) == 0 && q.resetCursors() {
 		waits, at, err = q.findWaiting(ctx, most) // messages may have been given back, or their push took long
 	}
+
+	if err == nil && len(found)+len(waits) == 0 {
+		if !search.scanned {
+			search.revision = at
+		}
+		q.mu.Lock()
+		q.lastEmpty = search
+		q.mu.Unlock()
+	}
 	return append(found, waits...), at, err
 }
 
 // findWaiting returns the first waiting messages after those that were taken before, as of a revision.
 func (q *Queue) findWaiting(ctx context.Context, most int) (found []candidate, at uint64, err error) {
 	for again := true; again && len(found) == 0; {
-		ops := make([]client.Op, len(q.priorities))
-		for i, p := range q.priorities {
+		ops := make([]client.Op, MaxPriority+1)
+		for i := range ops {
+			p := byte(MaxPriority - i)
 			from, to := priorityRange(p)
 			from = q.prefix + waitingPart + from
 			q.mu.Lock()
@@ -57,7 +75,7 @@ func (q *Queue) findWaiting(ctx context.Context, most int) (found []candidate, a
 			if len(messages) == 0 && len(r.KVs) > 0 && r.More { // none of the keys is a message
 				again = true
 				q.mu.Lock()
-				q.cursors[q.priorities[i]] = q.keyAfter(r.KVs[len(r.KVs)-1].Key)
+				q.cursors[byte(MaxPriority-i)] = q.keyAfter(r.KVs[len(r.KVs)-1].Key)
 				q.mu.Unlock()
 			}
 			found = append(found, messages[:min(len(messages), most-len(found))]...)
@@ -140,41 +158,60 @@ func (q *Queue) advanceCursors(all []candidate) {
 	}
 }
 
-// findExpired returns messages that were taken in buckets whose lease has ended, at most the given number.
-func (q *Queue) findExpired(ctx context.Context, most int) (found []candidate, err error) {
+// findExpired returns messages that were taken in buckets whose lease has ended, at most the given number, and the
+// revision of its first read. It also enqueues the first delayed messages that are due.
+func (q *Queue) findExpired(ctx context.Context, most int) (found []candidate, revision uint64, err error) {
 	for from, more := "", true; more; {
-		var ended []string
-		ended, from, more, err = q.endedBuckets(ctx, from)
+		page, err := q.endedBuckets(ctx, from)
 		if err != nil {
-			return nil, err
+			return nil, 0, err
 		}
-		for _, lease := range ended {
-			all, err := q.readMessages(ctx, q.prefix+takenPart+lease+"/", most-len(found))
+		if from == "" {
+			revision = page.revision
+		}
+
+		firstDelayed, _ := slices.BinarySearch(page.ended, delayedBuckets)
+		if err := q.enqueueDue(ctx, page.ended[firstDelayed:], page.revision); err != nil {
+			return nil, 0, err
+		}
+		for _, lease := range page.ended[:firstDelayed] {
+			expired, err := q.readMessages(ctx, q.prefix+takenPart+lease+"/", most-len(found))
 			if err != nil {
-				return nil, err
+				return nil, 0, err
 			}
-			for _, c := range all {
+			for _, c := range expired {
 				c.expiredBucket = lease
 				found = append(found, c)
 			}
 			if len(found) == most {
-				return found, nil
+				return found, revision, nil
 			}
 		}
+
+		// Delayed buckets are sorted by due time, so one full page of them is enough.
+		more = page.more && from < delayedBuckets
+		from = page.next
 	}
-	return found, nil
+	return found, revision, nil
+}
+
+// bucketPage is a part of a scan for ended buckets.
+type bucketPage struct {
+	ended    []string
+	revision uint64
+	more     bool
+	next     string // where the next page starts
 }
 
 // endedBuckets returns buckets that have messages, but whose lease has ended, in order, starting at the bucket from.
-// Each call reads only some keys. If more is true, the next call should start at next.
-func (q *Queue) endedBuckets(ctx context.Context, from string) (ended []string, next string, more bool, err error) {
+func (q *Queue) endedBuckets(ctx context.Context, from string) (bucketPage, error) {
 	scan := func(part string) client.Op {
 		first := q.prefix + part
 		return client.OpRange(client.Prefix(first), client.From(first+from), client.Limit(expiredScanSize), client.KeysOnly())
 	}
 	res, err := q.session.client.Txn(ctx, client.Txn{Then: []client.Op{scan(takenPart), scan(leasePart)}})
 	if err != nil {
-		return nil, "", false, err
+		return bucketPage{}, err
 	}
 	messages, alive := res.Results[0], res.Results[1]
 	lives, last := make(map[string]bool), ""
@@ -182,21 +219,24 @@ func (q *Queue) endedBuckets(ctx context.Context, from string) (ended []string, 
 		last = strings.TrimPrefix(kv.Key, q.prefix+leasePart)
 		lives[last] = kv.Lease != 0 // a restore may bring keys back without their leases
 	}
+
+	page := bucketPage{revision: res.Revision, more: messages.More}
 	before := ""
 	for _, kv := range messages.KVs {
 		if _, _, ok := q.parseKey(kv.Key); !ok {
-			next = strings.TrimPrefix(q.keyAfter(kv.Key), q.prefix+takenPart)
+			page.next = strings.TrimPrefix(q.keyAfter(kv.Key), q.prefix+takenPart)
 			continue
 		}
 		lease, _, _ := strings.Cut(strings.TrimPrefix(kv.Key, q.prefix+takenPart), "/")
-		next = lease + "0" // "0" follows "/", so this skips the rest of the bucket
+		page.next = lease + "0" // "0" follows "/", so this skips the rest of the bucket
 		switch {
 		case alive.More && lease > last: // the next call finds out whether its lease still exists
-			return ended, lease, true, nil
+			page.next, page.more = lease, true
+			return page, nil
 		case lease != before && !lives[lease]:
-			ended = append(ended, lease)
+			page.ended = append(page.ended, lease)
 		}
 		before = lease
 	}
-	return ended, next, messages.More, nil
+	return page, nil
 }

@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -85,7 +86,7 @@ func (q *Queue) Renew(ctx context.Context, id string) error {
 }
 
 // Do runs fn to process a message that was just delivered, and keeps the message hidden for as long as fn runs. It
-// calls Ack if fn succeeds, and Nack otherwise.
+// calls Ack if fn succeeds, and otherwise requeues the message with a delay (see Backoff). fn may use AckTx.
 //
 // The context of fn is canceled if the message cannot be renewed, or the session is lost or closed. Session.Close waits
 // for fn and for the acknowledgment. If the session has already ended, fn does not run, and the message is redelivered
@@ -98,18 +99,36 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 		return fmt.Errorf("queue %q: %w", q.name, err)
 	}
 	defer endFunction()
-	working, lose := context.WithCancelCause(working)
+
+	// Once fn has acknowledged the message in a transaction, its absence is expected.
+	var ackedInTx atomic.Bool
+	isFailure := func(err error) bool { return !ackedInTx.Load() || !errors.Is(err, ErrNotTaken) }
+	working, lose := context.WithCancelCause(context.WithValue(working, txAckKey{m.ID}, &ackedInTx))
+	defer lose(nil)
+
 	// The message has to stay hidden until fn returns, which may be long after its context has ended.
 	hiding, stopHiding := context.WithCancel(context.WithoutCancel(ctx))
 	var renewing sync.WaitGroup
-	renewing.Go(func() { lose(q.keepHidden(hiding, m.ID)) })
-	end := q.Nack // also when fn panics
+	renewing.Go(func() {
+		if err := q.keepHidden(hiding, m.ID); isFailure(err) {
+			lose(err)
+		}
+	})
+
+	end := func(ctx context.Context, id string) error { // also when fn panics
+		if q.session.Err() != nil {
+			return q.Nack(ctx, id) // a shutdown is not the message's fault
+		}
+		return q.NackAfter(ctx, id, q.backoffAfter(m.Attempts))
+	}
 	defer func() {
 		stopHiding()
 		renewing.Wait()
 		ending, done := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 		defer done()
-		err = errors.Join(err, end(ending, m.ID))
+		if endErr := end(ending, m.ID); isFailure(endErr) {
+			err = errors.Join(err, endErr)
+		}
 	}()
 	err = fn(working)
 	if err == nil {

@@ -8,8 +8,10 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/notify"
 )
 
 // popRequest is the request of a caller for a message.
@@ -41,7 +43,7 @@ func (q *Queue) Pop(ctx context.Context) (Message, error) {
 		default:
 			return m, err
 		}
-		waited := q.waitForMessage(ctx)
+		waited := q.Wait(ctx)
 		switch {
 		case waited == nil:
 		case q.session.Err() != nil:
@@ -52,22 +54,38 @@ func (q *Queue) Pop(ctx context.Context) (Message, error) {
 	}
 }
 
-// waitForMessage waits until there may be a message to take.
-func (q *Queue) waitForMessage(ctx context.Context) error {
+// Wait blocks, after TryPop has returned ErrQueueEmpty, until another attempt may succeed. It is for consumers that need to
+// acquire a resource before each attempt; others use Pop. Errors: ErrSessionLost, ErrSessionClosed and ctx.Err().
+func (q *Queue) Wait(ctx context.Context) error {
 	ctx, stop := q.session.withSession(ctx)
 	defer stop()
-	watching, cancel := context.WithTimeout(ctx, rescanInterval) // then the queue is searched for messages that were given back
-	defer cancel()
-	ours := q.prefix + waitingPart
-	if len(q.priorities) == 1 {
-		ours += priorityDigit(q.priorities[0])
+
+	q.mu.Lock()
+	search := q.lastEmpty
+	q.mu.Unlock()
+	timeout := rescanInterval
+	if search.scanned {
+		timeout = idleRescanInterval
 	}
-	for up, err := range q.session.client.Watch(watching, client.Prefix(ours), client.PutsOnly(), client.Initial()) {
-		if err == nil && slices.ContainsFunc(up.Events, func(ev *client.Event) bool { _, ok := q.parseMessage(ev.KV); return ok }) {
-			return nil
+	watching, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
+	// The range has the waiting messages and the timers of the buckets.
+	for update, err := range q.session.client.Watch(watching, client.Prefix(q.prefix), client.From(q.prefix+waitingPart), client.FromRevision(search.revision+1)) {
+		if err != nil {
+			break
+		}
+		for _, event := range update.Events {
+			if strings.HasPrefix(event.KV.Key, q.prefix+leasePart) && (event.Deleted || event.KV.Lease == 0) {
+				q.forceScan()
+				return nil
+			}
+			if strings.HasPrefix(event.KV.Key, q.prefix+waitingPart) && !event.Deleted {
+				return nil
+			}
 		}
 	}
-	<-watching.Done() // if the watch has failed, delay the next attempt
+	_ = notify.Pause(watching, rescanInterval) // if the watch has failed, delay the next attempt
 	return context.Cause(ctx)
 }
 
@@ -257,6 +275,7 @@ func (q *Queue) searchAgain(b bucket, lives bool) {
 type ackOrNackRequest struct {
 	id       string
 	giveBack bool
+	delay    time.Duration
 	// lostResult is the error of a delete that was executed, and may have found the message.
 	lostResult error
 }
@@ -270,7 +289,15 @@ func (q *Queue) Ack(ctx context.Context, id string) error {
 
 // Nack returns a message to its original position in the queue for redelivery. It returns the same errors as Ack.
 func (q *Queue) Nack(ctx context.Context, id string) error {
-	return q.endDelivery(ctx, &ackOrNackRequest{id: id, giveBack: true})
+	return q.NackAfter(ctx, id, 0)
+}
+
+// NackAfter is like Nack, but a positive delay hides the message as PushDelay does, so that others are delivered first.
+func (q *Queue) NackAfter(ctx context.Context, id string, delay time.Duration) error {
+	if err := q.checkDelay(delay); err != nil {
+		return err
+	}
+	return q.endDelivery(ctx, &ackOrNackRequest{id: id, giveBack: true, delay: delay})
 }
 
 func (q *Queue) endDelivery(ctx context.Context, e *ackOrNackRequest) error {
@@ -312,7 +339,7 @@ func (q *Queue) ackOrNackBatch(ctx context.Context, batch []*batchedRequest[*ack
 		q.ackAll(ctx, acks)
 	}
 	for _, r := range nacks {
-		r.done <- q.nack(ctx, r.op.id)
+		r.done <- q.withTimer(ctx, r.op.delay, func(timer client.PutOption) error { return q.nack(ctx, r.op.id, r.op.delay, timer) })
 	}
 }
 
@@ -348,7 +375,7 @@ func (q *Queue) ackAll(ctx context.Context, batch []*batchedRequest[*ackOrNackRe
 }
 
 // nack gives a message back.
-func (q *Queue) nack(ctx context.Context, id string) error {
+func (q *Queue) nack(ctx context.Context, id string, delay time.Duration, timer client.PutOption) error {
 	own := placeFromID(id)
 	_, err := q.session.client.Transact(ctx, func(tx *client.Tx) error {
 		kv, err := q.getTaken(tx, id)
@@ -359,14 +386,17 @@ func (q *Queue) nack(ctx context.Context, id string) error {
 		if err != nil {
 			return err
 		}
-		to := q.prefix + waitingPart + own
-		if q.maxAttempts > 0 && attempts >= q.maxAttempts {
-			to = q.prefix + deadPart + own
-		}
+
 		if err := tx.Delete(kv.Key); err != nil {
 			return err
 		}
-		return tx.Put(to, kv.Value)
+		switch {
+		case q.maxAttempts > 0 && attempts >= q.maxAttempts:
+			return tx.Put(q.prefix+deadPart+own, kv.Value)
+		case delay > 0:
+			return q.delayedPuts(own, kv.Value, delay, timer).addTo(tx)
+		}
+		return tx.Put(q.prefix+waitingPart+own, kv.Value)
 	})
 	q.mu.Lock()
 	clear(q.cursors)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -63,6 +64,7 @@ type Session struct {
 	ctx    context.Context //nolint:containedctx // see above
 	cancel context.CancelCauseFunc
 
+	placeSequence  atomic.Uint64 // see Queue.newPlace
 	suspendedTime  atomic.Int64  // see now
 	wake           chan struct{} // capacity 1: there is a lease to renew again
 	stopOnReplaced func()        // unregisters the callback for replaced clusters
@@ -123,6 +125,7 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 	}
 	s.background, s.stopBackground = context.WithCancelCause(context.Background())
 	s.ctx, s.cancel = context.WithCancelCause(s.background)
+	s.placeSequence.Store(rand.Uint64N(1 << 47)) // half the range of its 12 hex digits
 	s.suspendedTime.Store(int64(suspended()))
 	// In the new cluster, the same ids may be leases of others, so they must not be renewed.
 	s.stopOnReplaced = c.OnReplaced(func() { s.endAsLost(client.ErrClusterReplaced) })

@@ -51,6 +51,7 @@ type Depth struct {
 	Waiting uint64 `json:"waiting"`
 	Taken   uint64 `json:"taken"`
 	Dead    uint64 `json:"dead"`
+	Delayed uint64 `json:"delayed,omitempty"`
 }
 
 // Queue is a queue in a list.

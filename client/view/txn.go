@@ -55,6 +55,8 @@ type Op struct {
 	Get    *Get    `json:"get"    yaml:"get"`
 	Delete *Delete `json:"delete" yaml:"delete"`
 	Range  *Range  `json:"range"  yaml:"range"`
+	Push   *Push   `json:"push"   yaml:"push"`
+	Ack    *Ack    `json:"ack"    yaml:"ack"`
 }
 
 // Put writes a key.
@@ -112,7 +114,7 @@ func ParseTxn(data []byte) (*Txn, error) {
 	return t, nil
 }
 
-// ToClient returns the transaction in the types of package client.
+// ToClient returns the transaction in the types of package client. The caller must complete it with ResolveQueueOps.
 func (t *Txn) ToClient() (client.Txn, error) {
 	var txn client.Txn
 	for i, f := range t.Fences {
@@ -135,6 +137,9 @@ func (t *Txn) ToClient() (client.Txn, error) {
 	}{{"then", t.Then, &txn.Then}, {"else", t.Else, &txn.Else}} {
 		for i := range branch.from {
 			op, err := branch.from[i].toClient()
+			if branch.from[i].Ack != nil && branch.to == &txn.Else {
+				err = errors.New("ack is only supported in then, because it implies a compare")
+			}
 			if err != nil {
 				return txn, fmt.Errorf("operation %d of %s: %w", i+1, branch.name, err)
 			}
@@ -266,14 +271,19 @@ func (c *Compare) compareRange() (out client.Compare, err error) {
 
 func (o *Op) toClient() (client.Op, error) {
 	kinds := 0
-	for _, given := range []bool{o.Put != nil, o.Get != nil, o.Delete != nil, o.Range != nil} {
+	for _, given := range []bool{o.Put != nil, o.Get != nil, o.Delete != nil, o.Range != nil, o.Push != nil, o.Ack != nil} {
 		if given {
 			kinds++
 		}
 	}
 	switch {
 	case kinds != 1:
-		return client.Op{}, errors.New("an operation must be exactly one of put, get, delete or range")
+		return client.Op{}, errors.New("an operation must be exactly one of put, get, delete, range, push or ack")
+	case o.Push != nil:
+		_, _, err := o.Push.decode()
+		return client.Op{}, err
+	case o.Ack != nil:
+		return client.Op{}, nil
 	case o.Put != nil:
 		return o.Put.toClient()
 	case o.Get != nil:

@@ -17,6 +17,8 @@ type OpResult struct {
 	Get    *GetResult    `json:"get,omitempty"`
 	Delete *DeleteResult `json:"delete,omitempty"`
 	Range  *RangeResult  `json:"range,omitempty"`
+	Push   *PushAnswer   `json:"push,omitempty"`
+	Ack    *MessageID    `json:"ack,omitempty"`
 	// Error says why the result is missing, although the operation was executed.
 	Error string `json:"error,omitempty"`
 }
@@ -46,10 +48,15 @@ type RangeResult struct {
 
 // NewTxnResult converts the answer to a transaction. ops are the operations of the executed branch.
 func NewTxnResult(res client.TxnResult, ops []Op) TxnResult {
+	res.Results = res.Results[:min(len(res.Results), len(ops))] // see ResolveQueueOps
 	out := TxnResult{Succeeded: res.Succeeded, Revision: res.Revision, Results: make([]OpResult, len(res.Results))}
 	for i, r := range res.Results {
 		o := &out.Results[i]
 		switch op := ops[i]; {
+		case op.Push != nil:
+			o.Push = &PushAnswer{Pushed: 1}
+		case op.Ack != nil:
+			o.Ack = &MessageID{ID: op.Ack.ID}
 		case r.Err != nil:
 			o.Error = r.Err.Error()
 		case op.Put != nil:

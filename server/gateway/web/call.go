@@ -22,6 +22,7 @@ import (
 type call struct {
 	*gateway.Exchange
 	memory       *gateway.Memory
+	consumers    *consumerLines
 	request      *http.Request
 	client       *client.Client // has the caller's login
 	recheckLogin func() error   // fails once the caller's certificate is no longer valid
@@ -136,6 +137,26 @@ func (c *call) fenceParams() (all []client.Fence, err error) {
 		all = append(all, client.Fence{Lock: text[:at], Token: token})
 	}
 	return all, nil
+}
+
+// waitBytes is the memory of a request that waits for a lock or a message, without its connection. Most of it is stacks.
+const waitBytes = 40 << 10
+
+// beginWait exchanges the request's concurrency slot for a share of the memory budget, so that it blocks no other request.
+// The context ends with the wait.
+func (c *call) beginWait(wait time.Duration) (ctx context.Context, end func(), err error) {
+	c.body = nil
+	c.Release()
+
+	state := c.memory.Watches.For(c.Host)
+	if err := state.Resize(c.waitCtx, waitBytes); err != nil {
+		return nil, nil, err
+	}
+	ctx, cancel := context.WithTimeout(c.waitCtx, wait)
+	return ctx, func() {
+		cancel()
+		state.Release()
+	}, nil
 }
 
 // answer sends a value as JSON.

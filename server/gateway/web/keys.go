@@ -381,6 +381,9 @@ func executeTxn(ctx context.Context, c *call) error {
 	if err != nil {
 		return badRequest("%v", err)
 	}
+	if err := from.ResolveQueueOps(ctx, c.client, &t); err != nil {
+		return err
+	}
 	res, err := c.client.Txn(c.once(ctx), t)
 	if err != nil {
 		return err

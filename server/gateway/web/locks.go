@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/notify"
 )
 
 func listLocks(ctx context.Context, c *call) error {
@@ -57,7 +59,11 @@ func takeLock(ctx context.Context, c *call) error {
 	if wait >= maxTimeout {
 		return badRequest("wait is %v: must be less than %v", wait, maxTimeout)
 	}
+
 	req.Try = wait == 0
+	// A retry reenters the ticket of its earlier attempt. The ticket counts both, so the earlier one cannot withdraw it.
+	// Without an owner, requests that share a lease may come from different threads, and must exclude each other.
+	req.Reentrant = wait > 0 && req.Lease != 0 && req.Owner != ""
 	got, err := c.client.AcquireLock(ctx, c.resourceName, req)
 	if errors.Is(err, client.ErrLeaseNotFound) {
 		return fmt.Errorf("%w; a lease can only hold the locks that it was granted for: POST /v1/leases?ttl=30s&lock=NAME", err)
@@ -65,9 +71,11 @@ func takeLock(ctx context.Context, c *call) error {
 	if err != nil {
 		return c.withdrawUnknown(err)
 	}
-	if !got.Granted {
-		if err := c.awaitLock(got.Token, wait); err != nil {
-			return err
+
+	// Only a lease that was granted together with the lock is known to have its full TTL.
+	if !got.Granted || req.Lease != 0 {
+		if err := c.completeGrant(got, max(got.Lease, req.Lease), wait); err != nil {
+			return c.withdraw(got, req.Reentrant, err)
 		}
 	}
 	return c.answer(view.LockAnswer{Lock: view.PrintableName(c.resourceName), Token: got.Token, Lease: view.LeaseID(max(got.Lease, req.Lease))})
@@ -91,24 +99,73 @@ func (c *call) withdrawUnknown(err error) error {
 	return fmt.Errorf("lock %q: %w, and the request was withdrawn", c.resourceName, client.ErrUnavailable)
 }
 
-// awaitLock waits until a request for a lock is granted. If the caller disconnects or the time is over, it withdraws
-// the request.
-func (c *call) awaitLock(token uint64, wait time.Duration) error {
-	ctx, cancel := context.WithTimeout(c.waitCtx, wait)
-	defer cancel()
-	err := c.client.AwaitLock(ctx, c.resourceName, token)
-	if err == nil && c.request.Context().Err() == nil {
-		return nil
+// completeGrant waits until a request holds its lock, and then renews the lease, so that the caller gets a full TTL.
+func (c *call) completeGrant(grant client.LockGrant, lease uint64, wait time.Duration) error {
+	if !grant.Granted {
+		if err := c.awaitLock(grant.Token, lease, wait); err != nil {
+			return err
+		}
 	}
-	leaving, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
+
+	ctx, cancel := context.WithTimeout(c.request.Context(), c.timeout)
 	defer cancel()
-	if err := c.client.ReleaseLock(leaving, c.resourceName, token); err != nil && !errors.Is(err, client.ErrNotHeld) {
-		return fmt.Errorf("%w; the request remains queued until its lease expires: %w", client.ErrOutcomeUnknown, err)
+	if _, err := c.client.KeepAlive(ctx, lease); err != nil {
+		return err
 	}
+	return c.request.Context().Err()
+}
+
+// awaitLock waits until a ticket is granted, and keeps its lease alive meanwhile. It returns ErrLockHeld after wait.
+func (c *call) awaitLock(token, lease uint64, wait time.Duration) error {
+	ctx, endWait, err := c.beginWait(wait)
+	if err != nil {
+		return err
+	}
+	var renewing sync.WaitGroup
+	defer renewing.Wait()
+	defer endWait()
+	renewing.Go(func() { c.keepAlive(ctx, lease) })
+
+	err = c.client.AwaitLock(ctx, c.resourceName, token)
 	if errors.Is(err, context.DeadlineExceeded) {
 		return fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld)
 	}
 	return err
+}
+
+const renewalsPerTTL = 3
+
+// keepAlive renews a lease until ctx is done. If the lease expires nevertheless, AwaitLock reports it.
+func (c *call) keepAlive(ctx context.Context, lease uint64) {
+	for {
+		ttl, err := c.client.KeepAlive(ctx, lease)
+		if err != nil {
+			ttl = client.MinLeaseTTL
+		}
+		if notify.Pause(ctx, ttl/renewalsPerTTL) != nil {
+			return
+		}
+	}
+}
+
+// withdraw releases the ticket of a request that has failed with cause, and returns the error for the caller.
+func (c *call) withdraw(grant client.LockGrant, resumable bool, cause error) error {
+	stopping := c.waitCtx.Err() != nil && c.request.Context().Err() == nil
+	if stopping && resumable {
+		return fmt.Errorf("%w: the node is stopping; the request remains queued, so retry it on another node", client.ErrOutcomeUnknown)
+	}
+
+	// A retry whose wait is over also withdraws its earlier attempts, whose nodes may have failed.
+	release := c.client.ReleaseLock
+	if grant.Reentered && errors.Is(cause, client.ErrLockHeld) {
+		release = c.client.ReleaseLockAll
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.waitCtx), cleanupTimeout)
+	defer cancel()
+	if err := release(ctx, c.resourceName, grant.Token); err != nil && !errors.Is(err, client.ErrNotHeld) {
+		return fmt.Errorf("%w; the request remains queued until its lease expires: %w", client.ErrOutcomeUnknown, err)
+	}
+	return cause
 }
 
 func releaseLock(ctx context.Context, c *call) error {
@@ -119,7 +176,7 @@ func releaseLock(ctx context.Context, c *call) error {
 	if token == 0 {
 		return badRequest("missing parameter token: pass the fencing token that was returned when the lock was acquired")
 	}
-	if err := c.client.ReleaseLock(ctx, c.resourceName, token); err != nil {
+	if err := c.client.ReleaseLockAll(ctx, c.resourceName, token); err != nil {
 		return err
 	}
 	return c.answer(view.ReleaseAnswer{Released: 1})

@@ -192,7 +192,7 @@ paths:
         - {name: lease, in: query, schema: {type: string}, description: "The lease that holds the lock. It must have been granted with lock=NAME"}
         - {name: ttl, in: query, schema: {type: string}, description: "Grants a new lease for this lock, instead of using an existing one", example: 30s}
         - {name: wait, in: query, schema: {type: string}, description: "How long to wait for the lock. By default, the request fails immediately if the lock is held"}
-        - {name: owner, in: query, schema: {type: string}, description: The holder name shown to other clients}
+        - {name: owner, in: query, schema: {type: string}, description: The holder name shown to other clients. A wait with the same lease and owner resumes the earlier request}
         - {name: shared, in: query, schema: {type: boolean}, description: Acquires the lock in shared mode}
       responses: {"200": {description: The fencing token and the lease ID, content: {application/json: {schema: {$ref: "#/components/schemas/Granted"}}}}, default: {$ref: "#/components/responses/error"}}
     delete:
@@ -217,7 +217,7 @@ paths:
       summary: Enqueue a message
       description: The body is the message.
       requestBody: {content: {"*/*": {example: resize 7.png}}}
-      parameters: [{name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}}]
+      parameters: [{name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}}, {$ref: "#/components/parameters/delay"}]
       responses: {"200": {description: The message was enqueued, content: {application/json: {schema: {$ref: "#/components/schemas/Pushed"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/waiting:
     parameters: [{$ref: "#/components/parameters/queue"}]
@@ -233,6 +233,18 @@ paths:
       summary: List dead-lettered messages
       parameters: [{$ref: "#/components/parameters/limit"}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/dead/{id}:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
+    delete:
+      operationId: dropDeadLetter
+      summary: Delete a dead letter
+      responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/dead/{id}/retry:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
+    post:
+      operationId: retryDeadLetter
+      summary: Requeue a dead letter and reset its attempt count
+      responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/pop:
     parameters: [{$ref: "#/components/parameters/queue"}]
     post:
@@ -240,6 +252,7 @@ paths:
       summary: Receive the next message
       parameters:
         - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
+        - {$ref: "#/components/parameters/maxAttempts"}
         - {$ref: "#/components/parameters/visibility"}
       responses:
         "200": {description: The message and the ID used to acknowledge it, content: {application/json: {schema: {$ref: "#/components/schemas/Message"}}}}
@@ -256,6 +269,7 @@ paths:
     post:
       operationId: nackMessage
       summary: Return a message to the queue
+      parameters: [{$ref: "#/components/parameters/delay"}, {$ref: "#/components/parameters/maxAttempts"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/{id}/renew:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
@@ -311,6 +325,8 @@ components:
     key: {name: key, in: path, required: true, schema: {type: string}, example: visits}
     queue: {name: name, in: path, required: true, schema: {type: string}, description: "The queue name, with slashes encoded as %2F", example: jobs%2Fresize}
     id: {name: id, in: path, required: true, schema: {type: string}, description: The ID from an earlier response}
+    delay: {name: delay, in: query, schema: {type: string}, description: How long to hide the message before it joins the end of the queue}
+    maxAttempts: {name: max_attempts, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Dead-letters a message that has already been delivered this many times}
     visibility: {name: visibility, in: query, schema: {type: string}, description: How long the message stays hidden from other consumers, example: 30s}
     prefix: {name: prefix, in: query, schema: {type: string}, description: Selects the keys with this prefix, example: vis}
     start: {name: start, in: query, schema: {type: string}, description: The start of the range (inclusive)}
@@ -429,6 +445,8 @@ components:
           items:
             type: object
             properties:
+              push: {$ref: "#/components/schemas/Pushed"}
+              ack: {$ref: "#/components/schemas/MessageID"}
               put: {type: object, properties: {prev: {$ref: "#/components/schemas/KeyValue"}}}
               get: {type: object, required: [kv], properties: {kv: {anyOf: [{$ref: "#/components/schemas/KeyValue"}, {type: "null"}]}}}
               delete: {type: object, properties: {deleted: {type: integer, format: int64}, prev: {$ref: "#/components/schemas/KeyValue"}}}
@@ -471,7 +489,7 @@ components:
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
     Granted: {type: object, required: [lock, token, lease], properties: {lock: {type: string}, token: {type: integer, format: int64}, lease: {type: string}}}
     Released: {type: object, required: [released], properties: {released: {type: integer, format: int64}}}
-    Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}}}
+    Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}}}
     Queues:
       type: object
       required: [queues, more]
@@ -479,7 +497,7 @@ components:
         more: {type: boolean}
         queues:
           type: array
-          items: {type: object, required: [queue], properties: {queue: {type: string}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}}}
+          items: {type: object, required: [queue], properties: {queue: {type: string}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}}}
     Message:
       type: object
       required: [id, value, attempts]

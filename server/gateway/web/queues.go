@@ -3,10 +3,10 @@ package web
 import (
 	"context"
 	"errors"
+	"math"
 	"net/http"
 	"net/url"
 	"strings"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -36,6 +36,11 @@ func withQueue(do func(ctx context.Context, c *call, q concurrency.PriorityQueue
 		if visibility < concurrency.MinVisibility {
 			return badRequest("visibility is %v: must be at least %v", visibility, concurrency.MinVisibility)
 		}
+		maxAttempts, err := c.uintParam("max_attempts", math.MaxInt32)
+		if err != nil {
+			return err
+		}
+
 		s, err := concurrency.NewSession(c.client)
 		if err != nil {
 			return err
@@ -45,7 +50,7 @@ func withQueue(do func(ctx context.Context, c *call, q concurrency.PriorityQueue
 			defer cancel()
 			_ = s.Close(closing) // after an error, the session ends with its lease
 		}()
-		return do(ctx, c, s.PriorityQueue(name, concurrency.Visibility(visibility)), rest)
+		return do(ctx, c, s.PriorityQueue(name, concurrency.Visibility(visibility), concurrency.MaxAttempts(int(maxAttempts))), rest)
 	}
 }
 
@@ -134,34 +139,61 @@ func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 
 var errUnknownQueuePath = &apiError{
 	http.StatusNotFound, "not_found",
-	"unknown queue endpoint: use NAME, NAME/waiting, NAME/dead, NAME/pop or NAME/ID (see /v1/openapi.yaml)", 0,
+	"unknown queue endpoint: use NAME, NAME/waiting, NAME/dead, NAME/dead/ID, NAME/pop or NAME/ID (see /v1/openapi.yaml)", 0,
 }
 
-// postQueue adds the body to a queue, or takes, returns or renews a message.
+// postQueue adds the body to a queue, takes, returns or renews a message, or retries a dead letter.
 func postQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error {
-	switch rest {
-	case "":
-		return pushMessage(ctx, c, q)
-	case "pop":
-		return popMessage(ctx, c, q)
+	id, action, _ := strings.Cut(rest, "/")
+	if c.hasParam("delay") && rest != "" && action != "nack" {
+		return badRequest("delay applies only to push and nack")
 	}
-	id, what, _ := strings.Cut(rest, "/")
-	use := map[string]func(context.Context, string) error{"nack": q.Nack, "renew": q.Renew}[what]
-	if use == nil {
+	if c.hasParam("max_attempts") && rest != "pop" && action != "nack" {
+		return badRequest("max_attempts applies only to pop and nack")
+	}
+	delay, err := c.durationParam("delay")
+	if err != nil {
+		return err
+	}
+
+	switch {
+	case rest == "":
+		return pushMessage(ctx, c, q, concurrency.PushDelay(delay))
+	case rest == "pop":
+		return popMessage(ctx, c, q)
+	case id == "dead" && strings.HasSuffix(action, "/retry"):
+		return endDeadLetter(ctx, c, strings.TrimSuffix(action, "/retry"), q.RetryDead)
+	case action == "nack":
+		err = q.NackAfter(ctx, id, delay)
+	case action == "renew":
+		err = q.Renew(ctx, id)
+	default:
 		return errUnknownQueuePath
 	}
-	if err := use(ctx, id); err != nil {
+	if err != nil {
 		return err
 	}
 	return c.answer(view.MessageID{ID: id})
 }
 
-func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error {
+// endDeadLetter retries or drops a dead letter.
+func endDeadLetter(ctx context.Context, c *call, id string, end func(context.Context, ...string) (int, error)) error {
+	count, err := end(ctx, id)
+	if err != nil {
+		return err
+	}
+	if count == 0 {
+		return &apiError{http.StatusNotFound, "not_found", "no dead letter " + id + ": list them with GET /v1/queues/NAME/dead", 0}
+	}
+	return c.answer(view.MessageID{ID: id})
+}
+
+func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, delay concurrency.PushOption) error {
 	priority, err := c.uintParam("priority", concurrency.MaxPriority)
 	if err != nil {
 		return err
 	}
-	if err := q.Push(ctx, c.body, int(priority)); err != nil {
+	if err := q.PushWith(ctx, c.body, concurrency.Priority(int(priority)), delay); err != nil {
 		return err
 	}
 	return c.answer(view.PushAnswer{Pushed: 1})
@@ -178,10 +210,7 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 	}
 	m, err := q.TryPop(ctx)
 	if wait > 0 && errors.Is(err, concurrency.ErrQueueEmpty) {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(c.waitCtx, wait+time.Millisecond)
-		defer cancel()
-		m, err = q.Pop(ctx)
+		m, err = c.awaitMessage(q, wait)
 	}
 	if errors.Is(err, concurrency.ErrQueueEmpty) {
 		c.statusSent = true
@@ -197,7 +226,11 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 	return c.answer(view.NewMessage(&m))
 }
 
-func ackMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+// deleteMessage acknowledges a message, or drops a dead letter.
+func deleteMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+	if deadID, ok := strings.CutPrefix(id, "dead/"); ok {
+		return endDeadLetter(ctx, c, deadID, q.DropDead)
+	}
 	if id == "" {
 		return badRequest("missing message ID: use DELETE /v1/queues/NAME/ID")
 	}

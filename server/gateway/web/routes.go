@@ -54,11 +54,11 @@ var routes = []route{
 		path:         "queues",
 		hasName:      true,
 		accessesData: true,
-		params:       []string{"priority", "visibility", "wait"},
+		params:       []string{"priority", "visibility", "wait", "delay", "max_attempts"},
 		maxBody:      client.MaxValueSize,
 		serve:        withQueue(postQueue),
 	},
-	{method: http.MethodDelete, path: "queues", hasName: true, accessesData: true, serve: withQueue(ackMessage)},
+	{method: http.MethodDelete, path: "queues", hasName: true, accessesData: true, serve: withQueue(deleteMessage)},
 
 	{method: http.MethodGet, path: "cluster", serve: showCluster},
 	{method: http.MethodGet, path: "plan", serve: showPlan},

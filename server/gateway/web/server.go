@@ -61,6 +61,7 @@ type Server struct {
 	callSlots  *share.Pool
 	memory     *gateway.Memory
 	metrics    gateway.Recorder
+	consumers  consumerLines
 	inProgress notify.ActiveCount // calls, without watches
 
 	stopCtx context.Context //nolint:containedctx // ends when watches and blocking calls have to end
@@ -127,7 +128,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	if route.isLongLived {
 		slots = nil
 	}
-	c := &call{Exchange: s.memory.NewExchange(w, r, slots), memory: s.memory, request: r, resourceName: name}
+	c := &call{Exchange: s.memory.NewExchange(w, r, slots), memory: s.memory, consumers: &s.consumers, request: r, resourceName: name}
 	defer c.Release()
 	if err := c.parseParams(route); err != nil {
 		return err

@@ -62,6 +62,9 @@ func (c *Caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, what, grant
 		if kind == ReadGrant && strings.HasSuffix(grant, "}/t/") && grant != name { // the grant that concurrency.PushKeys needs
 			right[0] = "queue-push"
 		}
+		if kind != ReadGrant && strings.Contains(name, "/p/ffffffffffffffff") { // see concurrency.DelayKeys
+			right[0] = "queue-delay"
+		}
 	}
 	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", what, adminAdvice, c.grantCommand(right...))
 }

@@ -131,7 +131,7 @@ func TestQueueDo(t *testing.T) {
 		}
 		failed := errors.New("failed")
 		for attempt, want := range []error{failed, nil} {
-			m, err := q.TryPop(ctx)
+			m, err := q.Pop(ctx)
 			if err != nil || m.Attempts != attempt+1 {
 				t.Fatalf("popped %+v at attempt %d, %v", m, attempt+1, err)
 			}

@@ -195,6 +195,9 @@ func (c *caller) checkAnswer(method, path string, operation map[string]any, got 
 	for _, wrong := range c.checkValue(c.resolve(media[kind])["schema"], v, "the answer") {
 		c.t.Errorf("%s %s: %s", method, path, wrong)
 	}
+	if messages, _ := v["messages"].([]any); len(messages) > 0 {
+		v = c.resolve(messages[0])
+	}
 	for name, as := range map[string][]string{"lease": {"lease", "id"}, "token": {"token"}, "id": {"id"}} {
 		if value := v[name]; value != nil && value != "" {
 			for _, param := range as {
@@ -251,6 +254,17 @@ POST /queues/{name}/{id}/nack
 POST /queues/{name}/pop
 DELETE /queues/{name}/{id}
 POST /queues/{name}/pop
+POST /queues/{name} delay=1h
+POST /queues/{name}
+POST /queues/{name}/pop
+POST /queues/{name}/{id}/nack max_attempts=1
+GET /queues/{name}/dead
+POST /queues/{name}/dead/{id}/retry
+POST /queues/{name}/pop
+POST /queues/{name}/{id}/nack max_attempts=1
+GET /queues/{name}/dead
+DELETE /queues/{name}/dead/{id}
+GET /queues/{name}
 DELETE /keys/{key} prev
 DELETE /keys prefix
 GET /cluster

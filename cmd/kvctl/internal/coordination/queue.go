@@ -42,6 +42,7 @@ func withQueue(a *cli.App, cmd *cobra.Command, name string, opts []concurrency.Q
 
 func newQueuePush(a *cli.App) *cobra.Command {
 	fromFile, priority := "", 0
+	var delay time.Duration
 	cmd := &cobra.Command{
 		Use:   "push NAME [VALUE]",
 		Short: "Add a message to a queue",
@@ -57,7 +58,7 @@ func newQueuePush(a *cli.App) *cobra.Command {
 				return err
 			}
 			return withQueue(a, cmd, args[0], nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
-				err := q.Push(ctx, value, priority)
+				err := q.PushWith(ctx, value, concurrency.Priority(priority), concurrency.PushDelay(delay))
 				err = cli.SettleOutcome(ctx, err, func(client.Settled) error { return nil })
 				if err != nil {
 					return err
@@ -67,15 +68,17 @@ func newQueuePush(a *cli.App) *cobra.Command {
 		},
 	}
 	cmd.Flags().StringVar(&fromFile, "from-file", "", "read the message from this `file` (- for stdin)")
-	cmd.Flags().IntVar(&priority, "priority", 0, "message priority from 0 to 9; higher values are delivered first (Go consumers must use a PriorityQueue)")
+	cmd.Flags().IntVar(&priority, "priority", 0, "message priority from 0 to 9; higher values are delivered first")
+	addDelayFlag(cmd, &delay)
 	return cmd
 }
 
 type popFlags struct {
-	name             string
-	visibility, wait time.Duration
-	maxAttempts      int
-	command          []string
+	name                string
+	visibility, wait    time.Duration
+	backoff, maxBackoff time.Duration
+	maxAttempts         int
+	command             []string
 }
 
 func newQueuePop(a *cli.App) *cobra.Command {
@@ -88,7 +91,7 @@ func newQueuePop(a *cli.App) *cobra.Command {
 			"to acknowledge the message ('kvctl queue ack'), requeue it ('nack'), or extend the timeout ('renew'). Exits with\n" +
 			"status 4 if the queue is empty.\n\n" +
 			"If COMMAND is given, kvctl runs it to process the message and exits with its exit status. The message stays hidden\n" +
-			"while COMMAND runs, and is acknowledged on success or requeued on failure. COMMAND receives the message on stdin,\n" +
+			"while COMMAND runs, and is acknowledged on success or requeued after --backoff on failure. COMMAND receives the message on stdin,\n" +
 			"with KVD_QUEUE_ID, KVD_QUEUE_ATTEMPTS and KVD_QUEUE_VALUE set in its environment. KVD_QUEUE_VALUE is omitted if the\n" +
 			"message is too large or contains NUL bytes.",
 		Example: "  kvctl queue pop jobs --visibility 5m\n  kvctl queue pop jobs --wait 1h --max-attempts 5 -- ./resize.sh",
@@ -96,7 +99,11 @@ func newQueuePop(a *cli.App) *cobra.Command {
 			if err := f.check(cmd, args); err != nil {
 				return err
 			}
-			opts := []concurrency.QueueOption{concurrency.Visibility(f.visibility), concurrency.MaxAttempts(f.maxAttempts)}
+			opts := []concurrency.QueueOption{
+				concurrency.Visibility(f.visibility),
+				concurrency.MaxAttempts(f.maxAttempts),
+				concurrency.Backoff(f.backoff, f.maxBackoff),
+			}
 			return withQueue(a, cmd, f.name, opts, func(ctx context.Context, q concurrency.PriorityQueue) error {
 				m, err := popMessage(ctx, q, f.wait)
 				switch {
@@ -112,7 +119,14 @@ func newQueuePop(a *cli.App) *cobra.Command {
 	addVisibilityFlag(cmd, &f.visibility)
 	cli.DurationVar(cmd.Flags(), &f.wait, "wait", 0, "how long to wait for a message if the queue is empty")
 	cmd.Flags().IntVar(&f.maxAttempts, "max-attempts", 0, "dead-letter the message after `N` unacknowledged deliveries (0 for no limit)")
+	cli.DurationVar(cmd.Flags(), &f.backoff, "backoff", concurrency.DefaultBackoff,
+		"how long to delay the message if COMMAND fails; doubles with each attempt (0 requeues it immediately)")
+	cli.DurationVar(cmd.Flags(), &f.maxBackoff, "max-backoff", concurrency.DefaultMaxBackoff, "upper limit for the backoff")
 	return cmd
+}
+
+func addDelayFlag(cmd *cobra.Command, d *time.Duration) {
+	cli.DurationVar(cmd.Flags(), d, "delay", 0, "how long to hide the message before it joins the end of the queue")
 }
 
 func addVisibilityFlag(cmd *cobra.Command, d *time.Duration) {
@@ -138,6 +152,8 @@ func (f *popFlags) check(cmd *cobra.Command, args []string) error {
 		return cli.Usagef("accepts one name, received %d: use -- before the command", len(args))
 	case f.maxAttempts < 0:
 		return cli.Usagef("invalid --max-attempts %d: must not be negative", f.maxAttempts)
+	case f.backoff > f.maxBackoff:
+		return cli.Usagef("invalid --backoff %v: must not exceed --max-backoff (%v)", f.backoff, f.maxBackoff)
 	}
 	f.name = args[0]
 	return checkVisibility(f.visibility)
@@ -195,7 +211,13 @@ func newQueueAck(a *cli.App) *cobra.Command {
 }
 
 func newQueueNack(a *cli.App) *cobra.Command {
-	return newMessageEndCommand(a, "nack NAME ID", "Requeue a message for immediate redelivery", "given back", concurrency.PriorityQueue.Nack)
+	var delay time.Duration
+	cmd := newMessageEndCommand(a, "nack NAME ID", "Requeue a message for redelivery", "given back",
+		func(q concurrency.PriorityQueue, ctx context.Context, id string) error {
+			return q.NackAfter(ctx, id, delay)
+		})
+	addDelayFlag(cmd, &delay)
+	return cmd
 }
 
 // messageAction is a method of a queue for a message that was taken.
@@ -250,6 +272,7 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 		Long: "Count the messages in a queue by state:\n\n" +
 			"  waiting  ready for delivery\n" +
 			"  taken    delivered but not acknowledged; the visibility timeout may already have expired\n" +
+			"  delayed  hidden by --delay or --backoff, or due but not yet seen by a consumer (omitted if 0)\n" +
 			"  dead     dead-lettered after --max-attempts deliveries",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -258,8 +281,14 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(view.Depth(d), []string{"WAITING", "TAKEN", "DEAD"}, []any{d.Waiting, d.Taken, d.Dead},
-					fmt.Sprintf("%d waiting, %d taken, %d dead", d.Waiting, d.Taken, d.Dead))
+
+				headers, cells := []string{"WAITING", "TAKEN", "DEAD"}, []any{d.Waiting, d.Taken, d.Dead}
+				text := fmt.Sprintf("%d waiting, %d taken, %d dead", cells...)
+				if d.Delayed > 0 {
+					headers, cells = append(headers, "DELAYED"), append(cells, d.Delayed)
+					text += fmt.Sprintf(", %d delayed", d.Delayed)
+				}
+				return a.PrintRow(view.Depth(d), headers, cells, text)
 			})
 		},
 	}

@@ -29,6 +29,8 @@ func newTxn(a *cli.App) *cobra.Command {
 			"              range (prefix or start, end; limit, reverse, keys_only, count_only).\n" +
 			"  fences      Pairs of lock and token. If any of these locks is not held, neither branch runs and the command exits\n" +
 			"              with status 3.\n\n" +
+			"The operations push (queue, value, priority, delay) and ack (queue, id) act on queues. An ack is only valid in \"then\",\n" +
+			"and adds the comparison that its message is in flight. Do not renew the message concurrently.\n\n" +
 			"For binary keys and values, use key_base64 and value_base64. The field text is an alias for value.\n\n" +
 			"Without -f, three sections are read from stdin, each terminated by a blank line: comparisons, success operations and\n" +
 			"failure operations. A comparison has the form value(\"K\") = \"V\", or compares version, create, mod or lease to a\n" +
@@ -78,11 +80,14 @@ func runTxn(a *cli.App, cmd *cobra.Command, file *view.Txn, fences fenceFlags) e
 	}
 	txn.Fences = append(txn.Fences, fences...)
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
+		if err := file.ResolveQueueOps(ctx, c, &txn); err != nil {
+			return err
+		}
 		res, err := c.Txn(ctx, txn)
 		err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error {
 			res = client.TxnResult{Succeeded: s.Succeeded, Revision: s.Revision}
 			for _, op := range file.ExecutedOps(s.Succeeded) {
-				if op.Put == nil || op.Put.Prev {
+				if op.Push == nil && op.Ack == nil && (op.Put == nil || op.Put.Prev) {
 					return client.ErrAnswerLost
 				}
 				res.Results = append(res.Results, client.OpResult{})
@@ -112,7 +117,7 @@ func printTxn(a *cli.App, res client.TxnResult, ops []view.Op) {
 		verdict = "a compare did not hold"
 	}
 	fmt.Fprintf(a.Stdout, "%s, revision %d\n", verdict, res.Revision)
-	for i, r := range res.Results {
+	for i, r := range res.Results[:min(len(res.Results), len(ops))] {
 		printResult(a, &r, ops[i])
 	}
 }
@@ -124,6 +129,10 @@ func printResult(a *cli.App, r *client.OpResult, op view.Op) {
 		}
 	}
 	switch {
+	case op.Push != nil:
+		fmt.Fprintln(a.Stdout, "pushed 1")
+	case op.Ack != nil:
+		fmt.Fprintln(a.Stdout, "acknowledged", op.Ack.ID)
 	case r.Err != nil:
 		fmt.Fprintf(a.Stdout, "%v\n", r.Err)
 	case op.Put != nil:

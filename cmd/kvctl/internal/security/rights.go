@@ -19,7 +19,7 @@ const rightsHelp = "Key permissions apply to a prefix P. Use =KEY for a single k
 	"  create P    create new keys, but not modify existing ones\n" +
 	"  lock P      acquire and list locks\n" +
 	"  audit P     record all requests for these keys in the audit log\n" +
-	"  queue NAME  push to and pop from a queue; use queue-push NAME for push-only access\n\n" +
+	"  queue NAME  push to and pop from a queue; use queue-push NAME for push-only access, plus queue-delay NAME for delays\n\n" +
 	"Cluster-wide permissions do not take a prefix:\n\n" +
 	"  view        view status and metrics\n" +
 	"  operate     everything in view, plus manage nodes, shards, policy, quotas, compaction, checks, and other users'\n" +
@@ -32,6 +32,10 @@ var queueRights = map[string]func(name string) []client.Permission{
 	"queue": func(name string) []client.Permission {
 		keys := concurrency.QueuePrefix(name)
 		return []client.Permission{{Kind: "read", Prefix: keys}, {Kind: "write", Prefix: keys}}
+	},
+	"queue-delay": func(name string) []client.Permission {
+		messages, timers := concurrency.DelayKeys(name)
+		return []client.Permission{{Kind: "create", Prefix: messages}, {Kind: "create", Prefix: timers}}
 	},
 	"queue-push": func(name string) []client.Permission {
 		writes, reads := concurrency.PushKeys(name)
@@ -99,7 +103,7 @@ func expandSubtrees(rights []client.Permission) ([]client.Permission, error) {
 }
 
 func unknownRight(kind string) error {
-	names := []string{"read", "write", "create", "lock", "audit", "queue", "queue-push", "view", "operate", "admin", "backup"}
+	names := []string{"read", "write", "create", "lock", "audit", "queue", "queue-push", "queue-delay", "view", "operate", "admin", "backup"}
 	if slices.Contains([]string{"readwrite", "rw"}, kind) { // as in etcdctl
 		return cli.Usagef("unknown permission %q: use read,write", kind)
 	}

@@ -1,0 +1,128 @@
+package concurrency
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// pushRequest is a message to push.
+type pushRequest struct {
+	value    []byte
+	priority int
+	delay    time.Duration
+}
+
+// PushOption is an option for one message.
+type PushOption func(*pushRequest)
+
+// Priority sets the priority of a message, from 0 (the default) to MaxPriority. Higher priorities are delivered first.
+func Priority(priority int) PushOption { return func(r *pushRequest) { r.priority = priority } }
+
+// PushDelay hides a message for at least d, after which it joins the end of the queue. The cluster measures the delay with
+// a lease, so a positive delay lasts at least a second. Within a transaction, it requires feature level 5.
+func PushDelay(d time.Duration) PushOption { return func(r *pushRequest) { r.delay = d } }
+
+// Push adds a message at the end of the queue. Errors: client.ErrValueTooLarge, ErrSessionLost, ErrSessionClosed, and
+// any error from client.Txn.
+func (q *Queue) Push(ctx context.Context, value []byte) error { return q.PushWith(ctx, value) }
+
+// Push adds a message behind all waiting messages of the same priority. It returns the same errors as PushWith.
+func (q PriorityQueue) Push(ctx context.Context, value []byte, priority int) error {
+	return q.PushWith(ctx, value, Priority(priority))
+}
+
+// PushWith is Push with options. Errors: client.ErrInvalid for an invalid option, and any error from Push.
+func (q *Queue) PushWith(ctx context.Context, value []byte, opts ...PushOption) error {
+	req, err := q.newPushRequest(value, opts)
+	if err != nil {
+		return err
+	}
+	if req.delay == 0 {
+		return q.pushBatcher.submit(ctx, req)
+	}
+
+	// A delayed push needs other permissions and a lease, so it could fail a whole batch.
+	if err := q.session.Err(); err != nil {
+		return err
+	}
+	revision, err := q.currentRevision(ctx)
+	if err != nil {
+		return err
+	}
+	return q.withTimer(ctx, req.delay, func(timer client.PutOption) error {
+		_, err := q.session.client.Txn(ctx, client.Txn{Then: q.pushPuts(req, revision, timer).ops()})
+		return err
+	})
+}
+
+func (q *Queue) newPushRequest(value []byte, opts []PushOption) (*pushRequest, error) {
+	req := &pushRequest{value: value}
+	for _, opt := range opts {
+		opt(req)
+	}
+
+	if err := q.check(); err != nil {
+		return nil, err
+	}
+	if req.priority < 0 || req.priority > MaxPriority {
+		return nil, fmt.Errorf("queue %q: %w: priority %d, must be 0 to %d", q.name, client.ErrInvalid, req.priority, MaxPriority)
+	}
+	if len(value) > MaxMessageSize {
+		return nil, fmt.Errorf("queue %q: %w: the message is %d bytes, the limit is %d", q.name, client.ErrValueTooLarge, len(value), MaxMessageSize)
+	}
+	return req, q.checkDelay(req.delay)
+}
+
+// pushAll adds the messages of a batch, which have no delay.
+func (q *Queue) pushAll(ctx context.Context, batch []*batchedRequest[*pushRequest]) {
+	revision, err := q.currentRevision(ctx)
+	if err != nil {
+		finishAll(batch, err)
+		return
+	}
+
+	for len(batch) > 0 {
+		var ops []client.Op
+		size := 0
+		for i, r := range batch {
+			size += len(r.op.value)
+			if i > 0 && size > maxBatchBytes {
+				break
+			}
+			ops = append(ops, client.OpPut(q.prefix+waitingPart+q.newPlace(r.op.priority, revision), encodeMessage(0, r.op.value)))
+		}
+
+		_, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
+		if err != nil {
+			err = fmt.Errorf("push to queue %q: %w", q.name, err)
+		}
+		finishAll(batch[:len(ops)], err)
+		batch = batch[len(ops):]
+	}
+}
+
+// currentRevision returns the revision of the queue's shard, with a read that push-only roles may make.
+func (q *Queue) currentRevision(ctx context.Context) (uint64, error) {
+	res, err := q.session.client.Txn(ctx, client.Txn{Then: []client.Op{client.OpGet(q.prefix + leasePart)}})
+	if err != nil {
+		return 0, fmt.Errorf("push to queue %q: %w", q.name, err)
+	}
+	return res.Revision, nil
+}
+
+// newPlace returns a place behind all messages that were pushed up to a revision, and behind the session's earlier places.
+func (q *Queue) newPlace(priority int, revision uint64) string {
+	return fmt.Sprintf("%s%014x%012x", priorityDigit(byte(priority)), revision, q.session.placeSequence.Add(1))
+}
+
+// pushPuts returns the writes of a push. timer applies only to a delayed one.
+func (q *Queue) pushPuts(req *pushRequest, revision uint64, timer client.PutOption) puts {
+	place, encoded := q.newPlace(req.priority, revision), encodeMessage(0, req.value)
+	if req.delay > 0 {
+		return q.delayedPuts(place, encoded, req.delay, timer)
+	}
+	return puts{{key: q.prefix + waitingPart + place, value: encoded}}
+}

@@ -1,0 +1,100 @@
+package concurrency
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// PushTx pushes a message if and only if the transaction commits. It adds no reads to the transaction, so producers do not
+// conflict with each other. It returns the same errors as PushWith.
+func (q *Queue) PushTx(tx *client.Tx, value []byte, opts ...PushOption) error {
+	writes, err := q.preparePush(tx.Context(), value, opts)
+	if err != nil {
+		return err
+	}
+	return writes.addTo(tx)
+}
+
+// PushOps is PushTx for a branch of a client.Txn. The operations must not be committed more than once.
+func (q *Queue) PushOps(ctx context.Context, value []byte, opts ...PushOption) ([]client.Op, error) {
+	writes, err := q.preparePush(ctx, value, opts)
+	return writes.ops(), err
+}
+
+func (q *Queue) preparePush(ctx context.Context, value []byte, opts []PushOption) (puts, error) {
+	req, err := q.newPushRequest(value, opts)
+	if err != nil {
+		return nil, err
+	}
+	revision, err := q.currentRevision(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return q.pushPuts(req, revision, client.WithTTL(timerTTL(req.delay))), nil
+}
+
+// txAckKey is the context key of an *atomic.Bool that tells Do that a transaction acknowledges the message.
+type txAckKey struct{ id string }
+
+// AckTx acknowledges a message if and only if the transaction commits. Only one delivery of a message can be acknowledged,
+// so the transaction's writes take effect exactly once. Within Do, start the transaction with the context that Do provides.
+// Errors: ErrNotTaken, client.ErrInvalid, and any error from Tx.Get.
+func (q *Queue) AckTx(tx *client.Tx, id string) error {
+	if err := q.checkID(id); err != nil {
+		return err
+	}
+
+	kv, err := q.getTaken(tx, id)
+	if ackedInTx, ok := tx.Context().Value(txAckKey{id}).(*atomic.Bool); ok {
+		ackedInTx.Store(err == nil)
+	}
+	if err != nil {
+		return err
+	}
+	return tx.Delete(kv.Key)
+}
+
+// AckOp is AckTx for a client.Txn: add the compare to If, and the operation to Then. The compare fails if the message is
+// not in flight, and may fail if it is renewed concurrently. Do renews messages, so use AckTx there.
+func (q *Queue) AckOp(ctx context.Context, id string) (client.Compare, client.Op, error) {
+	if err := q.checkID(id); err != nil {
+		return client.Compare{}, client.Op{}, err
+	}
+
+	keys := q.takenKeys(id)
+	res, err := q.session.client.Txn(ctx, client.Txn{If: []client.Compare{client.IfExists(keys[0])}})
+	if err != nil {
+		return client.Compare{}, client.Op{}, fmt.Errorf("acknowledge message in queue %q: %w", q.name, err)
+	}
+	key := keys[1]
+	if res.Succeeded {
+		key = keys[0]
+	}
+	return client.IfExists(key), client.OpDelete(key), nil
+}
+
+// puts are writes for either kind of transaction.
+type puts []struct {
+	key   string
+	value []byte
+	opts  []client.PutOption
+}
+
+func (p puts) ops() (ops []client.Op) {
+	for _, put := range p {
+		ops = append(ops, client.OpPut(put.key, put.value, put.opts...))
+	}
+	return ops
+}
+
+func (p puts) addTo(tx *client.Tx) error {
+	for _, put := range p {
+		if err := tx.Put(put.key, put.value, put.opts...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
