@@ -78,6 +78,9 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 		if p.Want != nil {
 			gateways.noteRestored(p.Key)
 		}
+		if p.Want != nil || f.withDeletes {
+			p.Want = gateways.keepLockIndex(p.Want, p.Have)
+		}
 		ttl := f.remainingTTL(p.Want)
 		change := "add"
 		switch {

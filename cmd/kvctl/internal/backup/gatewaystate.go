@@ -6,6 +6,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/gateway/consul"
 )
 
 // gatewayState protects the gateways' own records while a prefix is restored in key order.
@@ -18,18 +19,39 @@ type gatewayState struct {
 
 // mustKeep reports whether a key describes the live cluster, and must not go back in time. want or have may be nil.
 func (g *gatewayState) mustKeep(key string, want, have *client.KeyValue) bool {
-	// The records of a znode or Consul key directly follow it, after a zero byte.
-	owner, _, _ := strings.Cut(key, "\x00")
-	deletedOwner, _, _ := strings.Cut(g.lastDeleted, "\x00")
 	switch {
 	case internalkeys.IsMirrorCursor(key), kvdpb.IsKeyspaceRecord([]byte(key)):
 		return true
-	case have == nil, owner == deletedOwner && want == nil:
+	case have == nil, g.ownerWasDeleted(key) && want == nil:
 		return false
 	case internalkeys.IsCounter(key):
 		return want == nil || internalkeys.Counter(want.Value) <= internalkeys.Counter(have.Value)
 	}
 	return have.Lease != 0 && strings.HasPrefix(key, kvdpb.ConsulKeyPrefix) // sessions, lock holders and heartbeats
+}
+
+// ownerWasDeleted reports whether a record belongs to a deleted znode or Consul key, which it follows after a zero byte.
+func (g *gatewayState) ownerWasDeleted(key string) bool {
+	owner, _, _ := strings.Cut(key, "\x00")
+	deletedOwner, _, _ := strings.Cut(g.lastDeleted, "\x00")
+	return owner == deletedOwner
+}
+
+// keepLockIndex returns what to restore instead of want, so that the lock index of a Consul key does not decrease.
+func (g *gatewayState) keepLockIndex(want, have *client.KeyValue) *client.KeyValue {
+	if have == nil || !consul.IsMetadata(have.Key) || (want == nil && g.ownerWasDeleted(have.Key)) {
+		return want
+	}
+
+	merged := client.KeyValue{Key: have.Key}
+	if want != nil {
+		merged = *want
+	}
+	merged.Value = consul.MergeMetadata(merged.Value, have.Value)
+	if merged.Value == nil {
+		return want
+	}
+	return &merged
 }
 
 // noteRestored updates parentCounter for a key of the backup.

@@ -16,10 +16,11 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestPrefixKeepsGatewayState: restoring a prefix never rewinds a sequence counter, takes a lock from a live session, or
-// turns the cluster into a standby.
+// TestPrefixKeepsGatewayState: restoring a prefix never rewinds a sequence counter or lock index, takes a lock from a live
+// session, or turns the cluster into a standby.
 func TestPrefixKeepsGatewayState(t *testing.T) {
 	const queue, lock = "{zookeeper/default}n/queue", "{consul/dc1}klock"
+	const meta = lock + "\x00m"
 	counter := func(next byte) string { return string([]byte{3: next, 11: 1}) }
 	ephemeral := func(session byte) string { return string([]byte{47: session, 52: 0}) }
 	if !internalkeys.IsEphemeral(client.KeyValue{Key: queue, Value: []byte(ephemeral(1))}) {
@@ -42,6 +43,11 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 		{"only children", prefixFlags{prefix: queue + "/"}, queue + "/item-0000000007", "v", queue + "\x00c", counter(2), string(required.Value)},
 		{"ephemeral", prefixFlags{prefix: queue}, queue, ephemeral(1), queue, ephemeral(2), ephemeral(2)},
 		{"lock holder", prefixFlags{prefix: lock, withDeletes: true}, lock, "v", lock + "\x00h", "session", "session"},
+		{"lower lock index", prefixFlags{prefix: lock}, meta, `{"f":7,"l":1,"s":"a"}`, meta, `{"l":3,"s":"b"}`, `{"f":7,"l":3,"s":"b"}`},
+		{"higher lock index", prefixFlags{prefix: lock}, meta, `{"l":4}`, meta, `{"l":3}`, `{"l":4}`},
+		{"newer lock index", prefixFlags{prefix: lock, withDeletes: true}, lock, "v", meta, `{"f":7,"l":3}`, `{"l":3}`},
+		{"newer flags", prefixFlags{prefix: lock, withDeletes: true}, lock, "v", meta, `{"f":7}`, ""},
+		{"deleted lock", prefixFlags{prefix: lock, withDeletes: true}, lock + "2", "v", meta, `{"l":3}`, ""},
 		{"cursor", prefixFlags{prefix: "{consul/"}, "{consul/dc1}amirror", "v", "{consul/dc1}amirror", "", ""},
 		{"compaction", prefixFlags{prefix: "{etcd/"}, "{etcd/a}" + kvdpb.SpaceCompactedKey, "1", "{etcd/a}" + kvdpb.SpaceCompactedKey, "2", "2"},
 	}
@@ -55,8 +61,12 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, test := range tests {
+			opts := []client.PutOption{client.WithLease(lease)}
+			if test.key == meta {
+				opts = nil
+			}
 			if test.before != "" {
-				if _, err := c.Put(ctx, test.key, []byte(test.before), client.WithLease(lease)); err != nil {
+				if _, err := c.Put(ctx, test.key, []byte(test.before), opts...); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -151,6 +151,8 @@ func (l *loader) put(ctx context.Context, e keyfile.Entry) error {
 			err = client.ErrConditionFailed
 		}
 		return err
+	case consul.IsMetadata(e.Key) && !l.flags.createOnly:
+		return consul.RestoreMetadata(ctx, l.client, e.Key, e.Value)
 	case flagged && !l.flags.createOnly:
 		return consul.SetWithFlags(ctx, l.client, e.Key, e.Value, e.Flags)
 	case flagged:

@@ -1,0 +1,42 @@
+package consul
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"strings"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// IsMetadata reports whether a key stores the flags and the lock index of a Consul key.
+func IsMetadata(key string) bool {
+	owner, ok := strings.CutSuffix(key, metadataSuffix)
+	return ok && HasFlags(owner)
+}
+
+// MergeMetadata returns restored metadata with the current lock state, if that is at least as recent. Clients use the lock
+// index as a fencing token, so it must not decrease. nil stands for missing metadata.
+func MergeMetadata(restored, current []byte) []byte {
+	var old, merged keyMeta
+	_ = json.Unmarshal(restored, &old) // invalid metadata counts as empty, as in decodeEntries
+	_ = json.Unmarshal(current, &merged)
+	if merged.LockIndex == 0 || merged.LockIndex < old.LockIndex {
+		return restored
+	}
+
+	merged.Flags = old.Flags
+	return encodeJSON(merged)
+}
+
+// RestoreMetadata atomically applies MergeMetadata to a key, unless it is to be deleted with a live session.
+func RestoreMetadata(ctx context.Context, c *client.Client, key string, restored []byte) error {
+	_, err := c.Transact(ctx, func(tx *client.Tx) error {
+		current, err := tx.Get(key)
+		if current.Lease != 0 || (err != nil && !errors.Is(err, client.ErrNotFound)) {
+			return err
+		}
+		return tx.Put(key, MergeMetadata(restored, current.Value))
+	})
+	return err
+}
