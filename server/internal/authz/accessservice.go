@@ -58,7 +58,7 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 	}
 	if change.GetQuota() != nil { // a quota gives nobody access
 		c := a.Caller(ctx)
-		return c.Name(), c.RequireOperate().Err()
+		return c.Name(), cmp.Or(c.RequireOperate().Err(), c.CheckNotDemoted())
 	}
 
 	rules, err := a.rules.CurrentRules(ctx)
@@ -86,6 +86,10 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 			"disabled: authenticate as an administrator, or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", c.user.Name)
 	}
 
+	if rules.Demoted() && changesUsers(change) {
+		return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+			"%s, or change this one alone through a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", demotedReason)
+	}
 	if next := change.GetReplace(); next != nil {
 		records := access.Records{State: next.State, Roles: next.Roles, Users: next.Users, Tokens: next.Tokens}
 		if !l.identify(access.NewRules(records)).HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
@@ -101,4 +105,14 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 		return c.Name(), nil
 	}
 	return c.Name() + " by " + c.Credential(), nil
+}
+
+// changesUsers reports whether a change edits a single user, role or token. A mirror replaces them all instead.
+func changesUsers(change *kvdpb.AccessChange) bool {
+	switch change.What.(type) {
+	case *kvdpb.AccessChange_Role, *kvdpb.AccessChange_DeleteRole, *kvdpb.AccessChange_User, *kvdpb.AccessChange_DeleteUser,
+		*kvdpb.AccessChange_AddToken, *kvdpb.AccessChange_RevokeToken:
+		return true
+	}
+	return false
 }

@@ -27,10 +27,24 @@ const maxUserLeases = lock.MaxLeases / 4
 
 // RequireLeases is for those who may write or lock something. Nobody else has a use for leases.
 func (c *Caller) RequireLeases() Permission {
+	if err := c.CheckNotDemoted(); err != nil {
+		return Permission{denial: err}
+	}
 	if !c.HasLogin() || c.unrestricted || c.user.MayUseLeases() {
 		return c.RequireLogin()
 	}
 	return c.permissionUnless(apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not use leases: this requires permission to write keys or use locks", c.Name()))
+}
+
+const demotedReason = "the cluster is demoted because its standby was promoted: make the change in that cluster"
+
+// CheckNotDemoted denies changes to leases and quotas in a demoted cluster, whose successor would never see them.
+// Administrators are exempt because a mirror is one, and so are ZooKeeper sessions, without which clients could not read.
+func (c *Caller) CheckNotDemoted() error {
+	if c.unrestricted || !c.HasLogin() || !c.rules.Demoted() || c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN) || c.user.Name == kvdpb.ZooKeeperNodesUser {
+		return nil
+	}
+	return c.enforce(apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not change leases or quotas: %s", c.Name(), demotedReason))
 }
 
 // LeaseLimit returns how many leases the caller may have in a shard, or nil if there is no limit.

@@ -134,6 +134,9 @@ func (s *leaseService) revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest
 		return nil, err
 	}
 	c := s.caller(ctx)
+	if err := c.CheckNotDemoted(); err != nil {
+		return nil, err
+	}
 	r, err := s.routeLease(c, req.Header, req.Lease)
 	if err != nil {
 		return nil, err
@@ -294,6 +297,10 @@ func pageSize(limit uint32) int {
 // keepAlive renews leases, and returns a result for each.
 func (m *message) keepAlive(ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
 	r := m.replica
+	if err := m.caller.CheckNotDemoted(); err != nil {
+		return failedKeepAlives(ids, m.apiErrorOf(err, r.ID())), nil
+	}
+
 	layout := r.Store().LayoutRevision()
 	if err := m.linearizeIfUnknown(ids...); err != nil {
 		return nil, err
