@@ -25,6 +25,8 @@ type ArchiveReport struct {
 	// Warning is a problem with the certificate of the client that reported Revision, such as its imminent expiry.
 	// ReportArchive fills it in.
 	Warning string
+	// StandbyID is the cluster ID of the standby, if the report is from a mirror.
+	StandbyID string
 }
 
 // RestoreNote is the name prefix of notes that track a running restore rather than an archive.
@@ -44,14 +46,22 @@ func (n *ArchiveReport) Age() time.Duration { return max(time.Since(TimeOf(n.Rev
 // ReportArchive reports the state of an archive to the cluster. Zero fields keep their current values, and no value ever
 // decreases. It requires the backup permission. See Members for other errors.
 func (a *Admin) ReportArchive(ctx context.Context, n ArchiveReport) error {
-	note := &kvdpb.ArchiveNote{Archive: n.Archive, Revision: n.Revision, Follows: n.Follows}
+	note := &kvdpb.ArchiveNote{Archive: n.Archive, Revision: n.Revision, Follows: n.Follows, StandbyId: n.StandbyID}
 	if err := a.client.cluster.CertificateWarning(); err != nil {
 		note.Warning = strings.ToValidUTF8(err.Error(), "?")
 	}
 	if !n.Drilled.IsZero() {
 		note.DrilledMs = uint64(n.Drilled.UnixMilli())
 	}
-	return a.sendArchiveReport(ctx, "record archive", &kvdpb.NoteArchiveRequest{Note: note})
+
+	req := &kvdpb.NoteArchiveRequest{Note: note}
+	err := a.sendArchiveReport(ctx, "record archive", req)
+	if errors.Is(err, ErrRefused) && (note.Warning != "" || note.StandbyId != "") {
+		// Nodes before 1.1.0 reject these fields, but still need the progress for their alerts.
+		note.Warning, note.StandbyId = "", ""
+		return a.sendArchiveReport(ctx, "record archive", req)
+	}
+	return err
 }
 
 // UnregisterArchive removes an archive from the metrics of the cluster. The archive itself is not changed. It returns the
@@ -67,7 +77,7 @@ func (a *Admin) Archives(ctx context.Context) ([]ArchiveReport, error) {
 		resp, err := b.ListArchives(ctx, &kvdpb.ListArchivesRequest{Header: h})
 		all = make([]ArchiveReport, len(resp.GetArchives()))
 		for i, a := range resp.GetArchives() {
-			all[i] = ArchiveReport{Archive: a.Archive, Revision: a.Revision, Follows: a.Follows, Warning: a.Warning}
+			all[i] = ArchiveReport{Archive: a.Archive, Revision: a.Revision, Follows: a.Follows, Warning: a.Warning, StandbyID: a.StandbyId}
 			if a.DrilledMs > 0 {
 				all[i].Drilled = time.UnixMilli(int64(a.DrilledMs))
 			}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/follow"
 )
 
 const (
@@ -35,11 +36,7 @@ func GlobalName(location string) string {
 
 // Forget makes a cluster stop monitoring an archive and retaining history for it. name is its GlobalName.
 func Forget(ctx context.Context, c *client.Client, name string) error {
-	hold, err := c.Admin().HoldHistory(ctx, client.HoldAs(name)) // takes over the hold of Follow
-	if err != nil {
-		return err
-	}
-	if err := hold.Close(ctx); err != nil {
+	if err := follow.ReleaseHold(ctx, c, name); err != nil {
 		return err
 	}
 	return c.Admin().UnregisterArchive(ctx, name)

@@ -255,6 +255,15 @@ func (f *Follower) Store(ctx context.Context, to uint64, store func() error) err
 // ReleaseHistory lets the cluster drop the history of all stored changes.
 func (f *Follower) ReleaseHistory(ctx context.Context) error { return f.hold.Move(ctx, f.storedUpTo) }
 
+// ReleaseHold releases the history that a cluster retains for an Options.Owner.
+func ReleaseHold(ctx context.Context, c *client.Client, owner string) error {
+	hold, err := c.Admin().HoldHistory(ctx, client.HoldAs(owner)) // takes over the hold of Run
+	if err != nil {
+		return err
+	}
+	return hold.Close(ctx)
+}
+
 // HistoryID identifies the history of a cluster. It is the cluster's id, and changes with each recovery from a lost quorum,
 // because some of the last changes may be lost then.
 func HistoryID(m *client.Map) string {

@@ -75,6 +75,7 @@ type mirror struct {
 	source, target *client.Client
 	opts           Options
 	sourceID       string       // follow.HistoryID of the source
+	targetID       string       // cluster ID of the target
 	targetLevel    int          // feature level of the target
 	partitions     []*partition // the first one has the ordinary keys
 
@@ -116,14 +117,14 @@ func Follow(ctx context.Context, source, target *client.Client, o Options) error
 	if err != nil {
 		return err
 	}
-	m := &mirror{source: source, target: target, opts: o}
+	m := &mirror{source: source, target: target, opts: o, targetID: targetMap.ClusterID}
 	ctx, cancel := context.WithCancel(ctx)
 	var background sync.WaitGroup
 	defer background.Wait()
 	defer cancel()
 	background.Go(func() { m.renewLease(ctx) })
 	return follow.Run(ctx, source, m, follow.Options{
-		Owner: "mirror " + targetMap.ClusterID, HistoryHold: o.HistoryHold,
+		Owner: holdOwner(m.targetID), HistoryHold: o.HistoryHold,
 		ProgressInterval: cursorInterval, Reportf: o.reportf, OutageErrors: []error{client.ErrUnavailable},
 		IsFatal: func(err error) bool {
 			m.noteFailure(err)

@@ -2,6 +2,7 @@ package mirror
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -34,7 +35,12 @@ func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 	if m.progress.sourceFeatureLevel >= level.Mirrors { // earlier releases would show the mirror as a backup
 		ctx, cancel := context.WithTimeout(ctx, progressTimeout)
 		defer cancel()
-		err := m.source.Admin().ReportArchive(ctx, client.ArchiveReport{Archive: kvdpb.MirrorNotePrefix + m.opts.TargetName, Revision: m.receivedUpTo, Follows: true})
+		err := m.source.Admin().ReportArchive(ctx, client.ArchiveReport{
+			Archive:   kvdpb.MirrorNotePrefix + m.opts.TargetName,
+			Revision:  m.receivedUpTo,
+			Follows:   true,
+			StandbyID: m.targetID,
+		})
 		if err != nil && !m.progress.lastReportFailed && ctx.Err() == nil {
 			m.opts.reportf("report mirror progress to the source: %v", err)
 		}
@@ -43,7 +49,23 @@ func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 	return f.ReleaseHistory(ctx)
 }
 
-// ForgetTarget makes a source stop exporting the delay of a target that no longer follows it.
+func holdOwner(targetID string) string { return "mirror " + targetID }
+
+// ForgetTarget makes a source stop monitoring a former target and retaining history for it. Finding the hold requires the view
+// permission, and nodes and a mirror of 1.1.0 or later; otherwise it is left to expire.
 func ForgetTarget(ctx context.Context, source *client.Client, targetName string) error {
+	reports, err := source.Admin().Archives(ctx)
+	if err != nil && !errors.Is(err, client.ErrDenied) {
+		return err
+	}
+
+	for _, report := range reports {
+		if name, _ := report.Mirror(); name != targetName || report.StandbyID == "" {
+			continue
+		}
+		if err := follow.ReleaseHold(ctx, source, holdOwner(report.StandbyID)); err != nil {
+			return err
+		}
+	}
 	return source.Admin().UnregisterArchive(ctx, kvdpb.MirrorNotePrefix+targetName)
 }

@@ -2,6 +2,7 @@ package meta
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -69,6 +70,10 @@ func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*acc
 	if name == "" || len(name) > maxArchiveName || !utf8.ValidString(name) {
 		return nil, nil, Refuse(fmt.Sprintf("an archive location must be 1 to %d bytes of UTF-8", maxArchiveName))
 	}
+	if len(req.Note.StandbyId) > maxArchiveName {
+		return nil, nil, Refuse(fmt.Sprintf("the ID of a standby must not exceed %d bytes", maxArchiveName))
+	}
+
 	i := 0
 	for i < len(all) && all[i].Archive < name {
 		i++
@@ -89,6 +94,7 @@ func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*acc
 		Archive: name, Revision: max(all[i].Revision, req.Note.Revision), Follows: all[i].Follows || req.Note.Follows,
 		DrilledMs: max(all[i].DrilledMs, req.Note.DrilledMs),
 		Warning:   all[i].Warning,
+		StandbyId: cmp.Or(req.Note.StandbyId, all[i].StandbyId),
 	}
 	if req.Note.Revision > 0 {
 		next.Warning = fmt.Sprintf("%.*s", maxArchiveWarning, req.Note.Warning)

@@ -250,8 +250,8 @@ func newMirrorForget(a *cli.App) *cobra.Command {
 		Use:   "forget NAME",
 		Short: "Stop monitoring a former standby cluster",
 		Long: "Stop monitoring a standby that has been removed. Run this against the source cluster. Its nodes stop exporting the\n" +
-			"standby's replication lag, so it no longer triggers alerts. NAME is the value of the mirror label on\n" +
-			"kvd_mirror_behind_seconds.",
+			"standby's replication lag, so it no longer triggers alerts, and release the history retained for it. NAME is the\n" +
+			"value of the mirror label on kvd_mirror_behind_seconds.",
 		Example: "  kvctl --context east mirror forget west",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
