@@ -18,9 +18,6 @@ import (
 )
 
 const (
-	// revisionMargin is added to the last known revision of the old cluster. Clients may have read later ones, which never
-	// reached the archive.
-	revisionMargin = time.Minute
 	// maxImportKeys and maxImportBytes limit the keys that one call imports.
 	maxImportKeys  = 10_000
 	maxImportBytes = 4 << 20
@@ -66,7 +63,7 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 	if err != nil {
 		return result, err
 	}
-	above := max(o.Revision, m.Revision, last, revision.FromTime(time.Now().Add(m.ClusterClockAhead))) + revision.FromDuration(revisionMargin)
+	above := max(o.Revision, m.Revision, last, revision.FromTime(time.Now().Add(m.ClusterClockAhead))) + revision.FromDuration(revision.SuccessorMargin)
 	refused := c.Admin().BeginRestore(ctx, above)
 	if refused != nil && !errors.Is(refused, client.ErrRefused) {
 		return result, refused
@@ -174,12 +171,9 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 		batch, size = batch[:0], 0
 		return err
 	}
-	for l, err := range a.KeysAt(ctx, m, o.Segments, result.Revision) {
+	for l, err := range replaceCursors(a.KeysAt(ctx, m, o.Segments, result.Revision), result.Revision) {
 		if err != nil {
 			return err
-		}
-		if internalkeys.IsMirrorCursor(l.Key) {
-			continue
 		}
 		if l.Lease != 0 && !o.WithLeased && !o.hasTTL(l) {
 			result.SkippedLeased++
@@ -193,6 +187,9 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 			if err := flush(); err != nil {
 				return err
 			}
+		}
+		if internalkeys.IsMirrorCursor(l.Key) {
+			continue
 		}
 		result.KeyCount++
 		if o.Progress != nil {
@@ -215,7 +212,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 
 // isRestored reports whether a cluster has exactly the keys that a restore would import, and counts them in result.
 func (a *Archive) isRestored(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) bool {
-	next, stop := iter.Pull2(c.Range(ctx))
+	next, stop := iter.Pull2(withoutCursors(c.Range(ctx)))
 	defer stop()
 	kv, readErr, more := next()
 	for l, err := range a.KeysAt(ctx, m, o.Segments, max(o.Revision, m.Revision)) {

@@ -54,6 +54,8 @@ type Cursor struct {
 	Lease string `json:"lease,omitempty"`
 	// LastRevisions has some of the last changes up to Revision, for follow.LastChanges.
 	LastRevisions map[string]uint64 `json:"last,omitempty"`
+	// LostWrites is set by a promotion without the source. ZooKeeper trees then skip sequence numbers.
+	LostWrites bool `json:"lost_writes,omitempty"`
 
 	// The remaining fields are valid only under CursorKey. A mirror of an earlier release clears them.
 

@@ -11,11 +11,8 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// The target continues this far above the source's revision. That of a lost source is only an estimate, as in a restore.
-const (
-	switchoverMargin = time.Second
-	failoverMargin   = time.Minute
-)
+// switchoverMargin is how far the target continues above the revision of a source that it can query.
+const switchoverMargin = time.Second
 
 // Promotion is the result of Promote.
 type Promotion struct {
@@ -119,5 +116,5 @@ func (h *handover) advanceRevision(ctx context.Context, c Cursor, writtenAt uint
 		return err
 	}
 	ahead := max(c.Revision, writtenAt) - writtenAt
-	return h.target.Admin().AdvanceRevision(ctx, max(now+ahead, revision.FromTime(time.Now()))+revision.FromDuration(failoverMargin))
+	return h.target.Admin().AdvanceRevision(ctx, max(now+ahead, revision.FromTime(time.Now()))+revision.FromDuration(revision.SuccessorMargin))
 }

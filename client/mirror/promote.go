@@ -81,7 +81,7 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 		if err := h.prepare(ctx); err != nil {
 			return c, err
 		}
-		return promoteTarget(ctx, target, o.AllowInconsistent)
+		return promoteTarget(ctx, target, o)
 	}
 	source, err := o.Source.Admin().ClusterMap(ctx)
 	switch {
@@ -91,13 +91,14 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 		return c, fmt.Errorf("query the source: %w", err)
 	}
 	if id := follow.HistoryID(source); id != c.SourceID {
-		return c, fmt.Errorf("%w: the source is cluster %s, but the target mirrors %s", client.ErrRefused, id, c.SourceID)
+		return c, fmt.Errorf("%w: the source is cluster %s, but the target mirrors %s; after a recovery, let the mirror catch up first",
+			client.ErrRefused, id, c.SourceID)
 	}
 	if c.State == StatePromoted { // finish an earlier call, which may have been interrupted
 		if err := checkReadOnly(ctx, o); err != nil {
 			return c, err
 		}
-		return promoteTarget(ctx, target, o.AllowInconsistent)
+		return promoteTarget(ctx, target, o)
 	}
 	if !o.WritersStopped {
 		err = h.demoteSource(ctx, source.FeatureLevel)
@@ -117,7 +118,7 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 	}
 	if err == nil {
 		// Even if this fails, the target may be promoted already. So the source must not take writes again.
-		return promoteTarget(ctx, target, o.AllowInconsistent)
+		return promoteTarget(ctx, target, o)
 	}
 	if !o.WritersStopped && !errors.Is(err, errNoUndo) {
 		undoCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
@@ -203,7 +204,7 @@ func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 
 // promoteTarget sets all cursors of the target to StatePromoted, and lets it take writes. From then on a mirror that
 // still runs cannot write, because its transactions check the cursor. It is safe to repeat.
-func promoteTarget(ctx context.Context, target *client.Client, allowInconsistent bool) (Cursor, error) {
+func promoteTarget(ctx context.Context, target *client.Client, o PromoteOptions) (Cursor, error) {
 	m := &mirror{source: target, target: target} // only the partitions of the target matter here
 	tags, err := m.listTags(ctx, target, 0)
 	if err != nil {
@@ -218,7 +219,8 @@ func promoteTarget(ctx context.Context, target *client.Client, allowInconsistent
 	}
 	for i, p := range m.partitions {
 		// The first cursor covers the whole target, and its promotion is the commit point.
-		if err := p.promote(ctx, target, allowInconsistent || i > 0); err != nil {
+		o.AllowInconsistent = o.AllowInconsistent || i > 0
+		if err := p.promote(ctx, target, o); err != nil {
 			return m.partitions[0].cursor, fmt.Errorf("%w: neither cluster accepts writes until the promotion is retried", err)
 		}
 	}
@@ -226,14 +228,15 @@ func promoteTarget(ctx context.Context, target *client.Client, allowInconsistent
 }
 
 // promote sets the partition's cursor to StatePromoted, if it has one. It retries if a mirror has moved the cursor meanwhile.
-func (p *partition) promote(ctx context.Context, target *client.Client, allowInconsistent bool) error {
+func (p *partition) promote(ctx context.Context, target *client.Client, o PromoteOptions) error {
 	for p.cursor.State != StatePromoted && p.cursor.State != "" {
-		if !p.cursor.Consistent && !allowInconsistent {
+		if !p.cursor.Consistent && !o.AllowInconsistent {
 			return ErrInconsistent
 		}
 
 		next := p.cursor
 		next.State, next.Consistent = StatePromoted, false
+		next.LostWrites = o.Source == nil
 		err := p.writeWithCursor(ctx, target, nil, next)
 		if errors.Is(err, errOtherMirror) || errors.Is(err, ErrPromoted) || errors.Is(err, client.ErrOutcomeUnknown) {
 			p.cursor, p.cursorRevision, err = readCursor(ctx, target, p.cursorKey)

@@ -16,6 +16,8 @@ const (
 	// follows the other one.
 	MirrorCursorKey     = "amirror"
 	MirrorPromotedState = "promoted"
+	// LostWritesField appears in that record if the cluster took over from another one without its last writes.
+	LostWritesField = `"lost_writes":true`
 	// MainMirrorCursorKey is the same record for all other keys.
 	MainMirrorCursorKey = "kvd/mirror"
 )

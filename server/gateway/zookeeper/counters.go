@@ -1,6 +1,7 @@
 package zookeeper
 
 import (
+	"math"
 	"strconv"
 	"strings"
 
@@ -51,4 +52,27 @@ func (w *writeRequest) executeSetACL(o *overlay) int32 {
 		n.childrenCreated, n.childrenChanged = int32(sequence), true
 	}
 	return 0
+}
+
+// sequenceGap is how many children a znode may have gained in lost writes without a sequence number being reused. Unlike
+// other IDs, these numbers cannot follow revisions, because they have only 31 bits.
+const sequenceGap = 1_000_000
+
+// nextSequence returns the sequence number for the next child of a znode. The first change to its children after a loss of
+// writes skips sequenceGap numbers, unless that would overflow. mu is held.
+func (t *tree) nextSequence(parent *znode) int32 {
+	mayLackWrites := t.lostWritesAt != 0 && !isPlace(parent.pzxid) && parent.pzxid <= lastZxidOf(t.lostWritesAt)
+	if mayLackWrites && parent.childrenCreated < math.MaxInt32-2*sequenceGap {
+		return parent.childrenCreated + sequenceGap
+	}
+	return parent.childrenCreated
+}
+
+// noteRecovery records the cluster's last recovery in a tree that was just loaded. A recovery of its shard forces a reload.
+func (t *tree) noteRecovery() {
+	recoveredAt := t.server.cfg.Node.Map().GetGeneration()
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.lostWritesAt = max(t.lostWritesAt, min(recoveredAt, t.revision)) // later writes must not skip again
 }

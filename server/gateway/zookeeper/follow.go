@@ -103,6 +103,7 @@ func (s *Server) runTree() error {
 		}
 		if !complete && u.Revision != 0 {
 			complete = true
+			t.noteRecovery()
 			running.Go(t.runWrites)
 			running.Go(t.deleteExpiredLoop)
 			s.setTree(t)

@@ -115,6 +115,7 @@ func (o *overlay) deleteNode(path string) {
 	parent := parentOf(path)
 	if p := o.readWithChildren(parent); p != nil { // somebody may have deleted its key without ZooKeeper's protocol
 		p = o.copyForWrite(parent, p)
+		p.childrenCreated = o.tree.nextSequence(p)
 		p.childCount--
 		p.pzxid, p.childrenChanged = o.pendingZxid, true
 	}

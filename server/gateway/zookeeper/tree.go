@@ -57,6 +57,8 @@ type tree struct {
 	dataBytes      int64               // of all paths and data
 	ephemeralCount int
 	isMirror       bool // the tree is a copy of that of another cluster, whose nodes delete what has expired
+	// lostWritesAt is the revision of the last restore, failover or recovery: see nextSequence. 0: there was none.
+	lostWritesAt uint64
 	// missingParents has the children, and the record about them, of paths that have no znode. An import may write keys in
 	// any order, and the tree has to become the same as if it were loaded afterwards.
 	missingParents map[string]*znode
@@ -238,6 +240,9 @@ func (t *tree) applyRevision(events []*client.Event) {
 			t.putSession(key, e)
 		case key == kvdpb.MirrorCursorKey:
 			t.isMirror = !e.Deleted && !bytes.Contains(e.KV.Value, []byte(`"`+kvdpb.MirrorPromotedState+`"`))
+			if bytes.Contains(e.KV.Value, []byte(kvdpb.LostWritesField)) {
+				t.lostWritesAt = max(t.lostWritesAt, e.KV.ModRevision)
+			}
 		}
 	}
 	t.sendEvents(changes, order)

@@ -193,7 +193,7 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 		return codeNoAuth
 	}
 	if sequential {
-		path = sequentialPath(w.path, parent.childrenCreated)
+		path = sequentialPath(w.path, o.tree.nextSequence(parent))
 	}
 	switch {
 	case o.read(path) != nil:
@@ -204,7 +204,7 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 		return codeQuotaExceeded
 	}
 	parent = o.copyForWrite(parentPath, parent)
-	parent.childrenCreated++
+	parent.childrenCreated = o.tree.nextSequence(parent) + 1
 	parent.childCount++
 	parent.pzxid, parent.childrenChanged = o.pendingZxid, true
 	n := &znode{
