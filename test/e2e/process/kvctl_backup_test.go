@@ -59,7 +59,7 @@ func TestBackupAndRestore(t *testing.T) {
 	report := restored.runJSON(t, "backup", "restore", dir)
 	wantEqual(t, "restored keys", report["keys"], "27")
 	wantEqual(t, "keys on leases", report["left_out"], "0")
-	if lease := restored.runJSON(t, "get", "service")["lease"]; lease == "" {
+	if jsonString(t, restored.runJSON(t, "get", "service")["lease"]) == "" {
 		t.Error("the restored key has no lease, want its TTL")
 	}
 	restored.runOK(t, "del", "service")

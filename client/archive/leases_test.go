@@ -1,0 +1,48 @@
+package archive
+
+import (
+	"errors"
+	"testing"
+)
+
+// FuzzLeaseRecord: a record of TTLs is either reported as corrupt, or its TTLs survive being stored and read again.
+func FuzzLeaseRecord(f *testing.F) {
+	const lease = `{"id":"18446744073709551615","ttl_ns":7200000000000,"expires":"2030-01-02T03:04:05.6Z","owner":"app"}`
+	for _, seed := range []string{
+		"", "null", "[null]", "[" + lease, "[" + lease + "]", "[" + lease + "," + lease + "]", `[{"id":7}]`,
+		`[{"id":"1","ttl_ns":-1,"expires":"9999-12-31T23:59:59Z","key_ttl":true}]`,
+	} {
+		f.Add([]byte(seed))
+	}
+
+	f.Fuzz(func(t *testing.T, data []byte) {
+		ctx, a := t.Context(), New(FolderStore(t.TempDir()))
+		base := &Manifest{Cluster: "c", LeaseRecords: []string{recordName(1, data)}}
+		if err := a.putRecord(ctx, base.Cluster, leaseFolder, 1, data); err != nil {
+			t.Fatal(err)
+		}
+		leases, err := a.Leases(ctx, base, nil)
+		if errors.As(err, new(*DamagedError)) {
+			return
+		}
+		if err != nil {
+			t.Fatalf("got %v, want a DamagedError", err)
+		}
+
+		base.LeaseRecords, err = a.putLeases(ctx, base.Cluster, 2, leases)
+		if err != nil {
+			t.Fatal(err)
+		}
+		reread, err := a.Leases(ctx, base, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for id, want := range leases {
+			got := reread[id]
+			got.Expires, want.Expires = got.Expires.UTC(), want.Expires.UTC()
+			if got != want && !want.IsSession() {
+				t.Errorf("got %+v, want %+v", got, want)
+			}
+		}
+	})
+}
