@@ -61,8 +61,6 @@ type LockGrant struct {
 	Granted bool
 	// Lease is the lock's own lease, with LockRequest.TTL. It must be renewed (see KeepAlive).
 	Lease uint64
-	// Reentered is true if a Reentrant request got the token of an earlier one.
-	Reentered bool
 }
 
 // AcquireLock requests a lock. The request is granted immediately or queued behind earlier ones. To stop waiting,
@@ -81,12 +79,7 @@ func (c *Client) AcquireLock(ctx context.Context, name string, req LockRequest) 
 	if err != nil {
 		return LockGrant{}, &Error{Op: "acquire lock", Key: name, Err: err}
 	}
-	return LockGrant{
-		Token:     res.Token,
-		Granted:   res.Granted,
-		Lease:     res.Lease,
-		Reentered: req.Reentrant && res.Token != res.revision, // a new token is the revision of its request
-	}, nil
+	return LockGrant{Token: res.GetToken(), Granted: res.GetGranted(), Lease: res.GetLease()}, nil
 }
 
 // ReleaseLock releases a lock, or removes its request from the queue. Errors: ErrNotHeld if there is no such token, and
@@ -122,22 +115,17 @@ func (c *Client) UpdateLock(ctx context.Context, name string, token uint64, valu
 	return nil
 }
 
-type lockResult struct {
-	*kvdpb.LockResult
-	revision uint64
-}
-
 // executeLockOp executes an operation on a lock. It adds the name to op.
-func (c *Client) executeLockOp(ctx context.Context, name string, op *kvdpb.LockOp) (lockResult, error) {
+func (c *Client) executeLockOp(ctx context.Context, name string, op *kvdpb.LockOp) (*kvdpb.LockResult, error) {
 	if err := checkKeyValue(name, nil); err != nil {
-		return lockResult{}, err
+		return nil, err
 	}
 	op.Name = []byte(name)
 	res, err := c.cluster.Lock(ctx, op)
 	if err == nil && res.Lock == nil {
 		err = &explainedError{Kind: ErrInternal, Message: "the response contains no result"}
 	}
-	return lockResult{res.Lock, res.Revision}, err
+	return res.Lock, err
 }
 
 // ForceReleaseLock forcibly releases the lock from the holder with the given token, or from all holders if the token is

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -64,6 +65,7 @@ func takeLock(ctx context.Context, c *call) error {
 	// A retry reenters the ticket of its earlier attempt. The ticket counts both, so the earlier one cannot withdraw it.
 	// Without an owner, requests that share a lease may come from different threads, and must exclude each other.
 	req.Reentrant = wait > 0 && req.Lease != 0 && req.Owner != ""
+	isRetry := req.Reentrant && c.hasTicket(ctx, req.Lease)
 	got, err := c.client.AcquireLock(ctx, c.resourceName, req)
 	if errors.Is(err, client.ErrLeaseNotFound) {
 		return fmt.Errorf("%w; a lease can only hold the locks that it was granted for: POST /v1/leases?ttl=30s&lock=NAME", err)
@@ -75,10 +77,16 @@ func takeLock(ctx context.Context, c *call) error {
 	// Only a lease that was granted together with the lock is known to have its full TTL.
 	if !got.Granted || req.Lease != 0 {
 		if err := c.completeGrant(got, max(got.Lease, req.Lease), wait); err != nil {
-			return c.withdraw(got, req.Reentrant, err)
+			return c.withdraw(got, req.Reentrant, isRetry, err)
 		}
 	}
 	return c.answer(view.LockAnswer{Lock: view.PrintableName(c.resourceName), Token: got.Token, Lease: view.LeaseID(max(got.Lease, req.Lease))})
+}
+
+// hasTicket reports whether a lease is known to hold or await the lock. AcquireLock reports an unusable lease.
+func (c *call) hasTicket(ctx context.Context, lease uint64) bool {
+	info, err := c.client.LeaseState(ctx, lease)
+	return err == nil && slices.Contains(info.Locks, c.resourceName)
 }
 
 // withdrawUnknown handles the error of a request for a lock. If the response to the request was lost, the lock may be
@@ -149,7 +157,7 @@ func (c *call) keepAlive(ctx context.Context, lease uint64) {
 }
 
 // withdraw releases the ticket of a request that has failed with cause, and returns the error for the caller.
-func (c *call) withdraw(grant client.LockGrant, resumable bool, cause error) error {
+func (c *call) withdraw(grant client.LockGrant, resumable, isRetry bool, cause error) error {
 	stopping := c.waitCtx.Err() != nil && c.request.Context().Err() == nil
 	if stopping && resumable {
 		return fmt.Errorf("%w: the node is stopping; the request remains queued, so retry it on another node", client.ErrOutcomeUnknown)
@@ -157,7 +165,7 @@ func (c *call) withdraw(grant client.LockGrant, resumable bool, cause error) err
 
 	// A retry whose wait is over also withdraws its earlier attempts, whose nodes may have failed.
 	release := c.client.ReleaseLock
-	if grant.Reentered && errors.Is(cause, client.ErrLockHeld) {
+	if isRetry && errors.Is(cause, client.ErrLockHeld) {
 		release = c.client.ReleaseLockAll
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.waitCtx), cleanupTimeout)
