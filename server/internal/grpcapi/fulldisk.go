@@ -176,6 +176,13 @@ func growthAllowedByDeleting(key string) int {
 	return 0
 }
 
+// isDelayTimer reports whether a put starts the delay of a queue message, which consumers need to back off from a failing one.
+// See concurrency.DelayKeys.
+func isDelayTimer(put *logpb.Put) bool {
+	key := string(put.Key)
+	return (put.Lease != 0 || put.Ttl != nil) && len(put.Value) == 0 && authz.QueueName(key) != "" && strings.Contains(key, "/t/ffffffffffffffff")
+}
+
 // isCleanupRecord reports whether a put writes a small record without which clients cannot free space or end ownership:
 //
 //	{zookeeper/...}s...   a session, or the exclusive right of a node to write the tree
@@ -191,6 +198,8 @@ func isCleanupRecord(put *logpb.Put) bool {
 	switch {
 	case kvdpb.IsKeyspaceRecord(put.Key):
 		return name == kvdpb.SpaceCompactedKey
+	case isDelayTimer(put):
+		return true
 	case put.Lease == 0:
 		return false
 	case strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix):

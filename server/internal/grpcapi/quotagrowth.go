@@ -37,7 +37,7 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 	for _, w := range branch {
 		switch op := w.Op.(type) {
 		case *logpb.Write_Put:
-			if covered.contains(op.Put.Key) && !onlyShowsLiveness(op.Put) {
+			if covered.contains(op.Put.Key) && !onlyShowsLiveness(op.Put) && !isDelayTimer(op.Put) {
 				ops, puts, anyPut = append(ops, newGetOp(op.Put.Key)), append(puts, op.Put), true
 			}
 		case *logpb.Write_Delete:

@@ -141,6 +141,8 @@ func testQueueAndLockRights(t *testing.T, root, anonymous, cart *kvctl) {
 	if out := worker.runOK(t, "queue", "pop", "orders"); !strings.HasSuffix(out, "\tone\n") {
 		t.Errorf("the worker received %q", out)
 	}
+	producer.run(t, "queue", "push", "orders", "later", "--delay", "1h").wantDenied(t, "queue-delay orders")
+	addUser("scheduler", "queue-push,queue-delay", "orders").runOK(t, "queue", "push", "orders", "later", "--delay", "1h")
 	worker.run(t, "queue", "push", "others", "two").wantDenied(t, "queue/{others}/")
 	cart.runOK(t, "lock", "shop/door", "--", "true")
 	cart.run(t, "lock", "stock/door", "--", "true").wantDenied(t, `"stock/door"`)

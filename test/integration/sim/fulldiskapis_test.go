@@ -165,6 +165,12 @@ func TestFullDisksQueue(t *testing.T) {
 		}
 		_, err = q.DropDead(ctx, dead[0].ID)
 		check("drop a dead letter", err)
+
+		m, err = q.TryPop(ctx)
+		check("pop", err)
+		check("nack with a delay", q.NackAfter(ctx, m.ID, time.Second))
+		time.Sleep(2 * time.Second)
+
 		var consumers sync.WaitGroup
 		for _, q := range queues {
 			consumers.Go(func() {

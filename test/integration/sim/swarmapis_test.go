@@ -21,6 +21,8 @@ var _ = registerFeatures(
 	apiFeature("recipes", "shared-locks", "once", "election"),
 	apiFeature("barriers", "barrier", "double-barrier"),
 	apiFeature("priority-queues", "priority-queue"),
+	apiFeature("jobs", "jobs"),
+	apiFeature("http-jobs", "http-jobs"),
 )
 
 var apiPorts = map[apis.API]string{apis.HTTP: HTTPPort, apis.Etcd: EtcdPort, apis.Consul: ConsulPort, apis.ZooKeeper: ZooKeeperPort}

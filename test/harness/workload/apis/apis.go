@@ -66,6 +66,8 @@ var Kinds = []Kind{
 	{"barrier", Native, true, playBarrier},
 	{"double-barrier", Native, true, playDoubleBarrier},
 	{"priority-queue", Native, true, playPriorityQueue},
+	{"jobs", Native, true, playNativeJobs},
+	{"http-jobs", HTTP, true, playHTTPJobs},
 }
 
 // Config describes how a workload reaches its cluster.
