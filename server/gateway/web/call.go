@@ -34,6 +34,7 @@ type call struct {
 	statusSent   bool                      // so an error can no longer change it
 
 	waitCtx   context.Context //nolint:containedctx // ends when the caller has gone, or the server stops
+	stopCtx   context.Context //nolint:containedctx // ends when the server stops
 	hidesKeys bool            // see Config.ServeUnprotectedKeys
 }
 
@@ -139,17 +140,20 @@ func (c *call) fenceParams() (all []client.Fence, err error) {
 	return all, nil
 }
 
-// waitBytes is the memory of a request that waits for a lock or a message, without its connection. Most of it is stacks.
-const waitBytes = 40 << 10
+// The memory of a waiting request, without its connection. Most of it is stacks.
+const (
+	queueWaitBytes = 32 << 10
+	lockWaitBytes  = 56 << 10 // includes both ends of its RPC
+)
 
 // beginWait exchanges the request's concurrency slot for a share of the memory budget, so that it blocks no other request.
 // The context ends with the wait.
-func (c *call) beginWait(wait time.Duration) (ctx context.Context, end func(), err error) {
+func (c *call) beginWait(wait time.Duration, size int) (ctx context.Context, end func(), err error) {
 	c.body = nil
 	c.Release()
 
 	state := c.memory.Watches.For(c.Host)
-	if err := state.Resize(c.waitCtx, waitBytes); err != nil {
+	if err := state.Resize(c.waitCtx, size); err != nil {
 		return nil, nil, err
 	}
 	ctx, cancel := context.WithTimeout(c.waitCtx, wait)

@@ -125,7 +125,7 @@ func (c *call) completeGrant(grant client.LockGrant, lease uint64, wait time.Dur
 
 // awaitLock waits until a ticket is granted, and keeps its lease alive meanwhile. It returns ErrLockHeld after wait.
 func (c *call) awaitLock(token, lease uint64, wait time.Duration) error {
-	ctx, endWait, err := c.beginWait(wait)
+	ctx, endWait, err := c.beginWait(wait, lockWaitBytes)
 	if err != nil {
 		return err
 	}
@@ -156,10 +156,15 @@ func (c *call) keepAlive(ctx context.Context, lease uint64) {
 	}
 }
 
+// reconnectGrace is how long a resumable request keeps its place after its connection is lost.
+const reconnectGrace = 2 * time.Second
+
 // withdraw releases the ticket of a request that has failed with cause, and returns the error for the caller.
 func (c *call) withdraw(grant client.LockGrant, resumable, isRetry bool, cause error) error {
-	stopping := c.waitCtx.Err() != nil && c.request.Context().Err() == nil
-	if stopping && resumable {
+	if resumable && c.request.Context().Err() != nil {
+		_ = notify.Pause(c.stopCtx, reconnectGrace) // checked below
+	}
+	if resumable && c.stopCtx.Err() != nil && !errors.Is(cause, client.ErrLockHeld) {
 		return fmt.Errorf("%w: the node is stopping; the request remains queued, so retry it on another node", client.ErrOutcomeUnknown)
 	}
 

@@ -160,7 +160,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
 	defer context.AfterFunc(s.stopCtx, cancel)()
-	c.waitCtx = ctx
+	c.waitCtx, c.stopCtx = ctx, s.stopCtx
 	if !route.isLongLived {
 		ctx, cancel = context.WithTimeout(r.Context(), c.timeout)
 		defer cancel()
