@@ -32,6 +32,10 @@ x-settings: &settings
   KVD_LISTEN_HTTP: ":7402"
   KVD_LISTEN_ETCD: ":2379" # for etcd clients: docs/compatibility/etcd.md
   KVD_CLUSTER_KEY_FILE: /etc/kvd/cluster.key
+  KVD_MAX_MEMORY: ${KVD_MAX_MEMORY:-1GiB} # per node; otherwise each would plan for all of the host's memory
+  # To require authentication from the first start, add "./users:/etc/kvd-users:ro" to each node's volumes, readable by
+  # UID 65532, and uncomment this line. See docs/operations/security.md#initial-users.
+  #KVD_INITIAL_USERS: /etc/kvd-users/users.yaml
   KVCTL_CA: /etc/kvd/cluster.crt
 
 services:

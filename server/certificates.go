@@ -84,9 +84,7 @@ const maxInterfaces = 32
 func (c Config) certificateHosts() []string {
 	hosts := append(c.hosts(), c.CertificateHosts...)
 	for _, host := range c.hosts() {
-		if strings.HasSuffix(host, ".svc") { // a service has two names in Kubernetes
-			hosts = append(hosts, host+".cluster.local")
-		}
+		hosts = append(hosts, kubernetesAliases(host)...)
 	}
 	listens := []string{c.ListenClient, c.ListenHTTP}
 	for _, l := range c.gatewayAddrs() {
@@ -98,7 +96,10 @@ func (c Config) certificateHosts() []string {
 			hosts = append(hosts, strings.Split(host, "%")[0])
 			continue
 		}
-		own, _ := net.InterfaceAddrs() // if that fails, the certificate still has the advertised addresses
+		own, err := net.InterfaceAddrs()
+		if err != nil {
+			c.Logger.Warn("the certificate lacks this host's IP addresses: allow AF_NETLINK sockets, or set --certificate-hosts", "error", err)
+		}
 		for _, a := range own[:min(len(own), maxInterfaces)] {
 			if ip, ok := a.(*net.IPNet); ok {
 				hosts = append(hosts, ip.IP.String())
@@ -108,6 +109,18 @@ func (c Config) certificateHosts() []string {
 	hosts = append(hosts, "localhost", "127.0.0.1", "::1")
 	slices.Sort(hosts)
 	return slices.Compact(hosts)
+}
+
+// kubernetesAliases returns the names under which a pod's DNS search list resolves NAME.NAMESPACE.svc[.DOMAIN].
+func kubernetesAliases(host string) []string {
+	labels := strings.Split(host, ".")
+	for i := min(3, len(labels)-1); i >= 2; i-- { // NAME is POD.SERVICE or SERVICE
+		if labels[i] == "svc" {
+			qualified := strings.Join(labels[:i], ".")
+			return []string{strings.Join(labels[:i-1], "."), qualified, qualified + ".svc", qualified + ".svc.cluster.local"}
+		}
+	}
+	return nil
 }
 
 // kubernetesServiceName returns the name of the service that all nodes share, if host is the name of a pod:

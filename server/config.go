@@ -150,7 +150,7 @@ type Config struct {
 
 	// Listen opens listeners, with the network "unix" for AdminSocket; default: like net.Listen.
 	Listen func(network, addr string) (net.Listener, error)
-	// Dial connects to peers over TCP; default: net.Dialer.
+	// Dial connects to peers over TCP; default: net.Dialer, with the last known addresses if DNS is slow or fails.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// WallClock returns the wall-clock time, which need not be accurate; default: time.Now.
 	WallClock func() time.Time

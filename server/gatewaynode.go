@@ -7,6 +7,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
+	"github.com/kvd-io/kvd/server/audit"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/replica"
@@ -151,6 +152,9 @@ func (n *Node) KeyReader(token, addr string, certificate grpctls.Info) (mayRead 
 		return n.Rights() == kvdpb.AccessState_RIGHTS_OFF || l.Caller().RequireRead([]byte(key)).Err() == nil
 	}
 }
+
+// AuditsWrites reports whether the audit log records all writes. It is intended for the gateways only.
+func (n *Node) AuditsWrites() bool { return n.auditLog.Load().Enabled(audit.LevelWrite) }
 
 // ReadAuditor returns a function that records a client's read in the audit log, for gateways that serve reads from
 // their own memory. It logs the same reads as the client port: denied reads, reads covered by the user's audit

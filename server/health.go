@@ -51,6 +51,9 @@ func (n *Node) warnings() []string {
 	if n.shardNode.KnownAccess().AwaitingRestore() {
 		all = append(all, authz.ErrAwaitingRestore.Error())
 	}
+	if n.shardNode.Map().UpgradeUnfinalized() {
+		all = append(all, "the upgrade is not finalized: run 'kvctl upgrade finish' once you no longer need to roll back")
+	}
 	// If the node is not ready, the reason already names the slow disk.
 	if problem := n.shardNode.SlowDiskProblem(); problem != "" && n.Ready() == nil {
 		all = append(all, problem)

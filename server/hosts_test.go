@@ -37,7 +37,10 @@ func TestCertificateHosts(t *testing.T) {
 		t.Errorf("%q, want %q", got, want)
 	}
 	c.AdvertisePeer = "n1.kvd.default.svc:7401"
-	for _, host := range []string{"n1.kvd.default.svc", "n1.kvd.default.svc.cluster.local", "kvd.default.svc", "kvd.default.svc.cluster.local"} {
+	for _, host := range []string{
+		"n1.kvd", "n1.kvd.default", "n1.kvd.default.svc", "n1.kvd.default.svc.cluster.local",
+		"kvd", "kvd.default", "kvd.default.svc", "kvd.default.svc.cluster.local",
+	} {
 		if !slices.Contains(c.certificateHosts(), host) {
 			t.Errorf("%q lacks %s", c.certificateHosts(), host)
 		}

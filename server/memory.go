@@ -17,7 +17,22 @@ func (n *Node) Memory() *memory.Budget { return n.budget }
 // HeapLimit returns the size in bytes that the node's heap is planned to stay below: three quarters of Config.MaxMemory. The
 // node does not configure the garbage collector. An application that embeds it adds its own needs to this size, and passes
 // the sum to debug.SetMemoryLimit.
-func (n *Node) HeapLimit() int64 { return n.cfg.memoryPlan().Heap }
+func (n *Node) HeapLimit() int64 { return cmp.Or(n.loweredHeap.Load(), n.cfg.memoryPlan().Heap) }
+
+// LimitMemory adapts HeapLimit and the budget for clients to a resized container, up to Config.MaxMemory. Write buffers and
+// caches keep their sizes until the node is restarted.
+func (n *Node) LimitMemory(bytes int64) {
+	cfg := n.cfg
+	cfg.MaxMemory = min(cfg.MaxMemory, bytes)
+	plan := cfg.memoryPlan()
+	if plan.Heap == n.HeapLimit() {
+		return
+	}
+
+	n.loweredHeap.Store(plan.Heap)
+	n.budget.SetLimit(int(plan.Clients))
+	n.log.Warn("the memory limit has changed: restart the node to resize its write buffers and caches too", "memory", bytes, "heap", plan.Heap)
+}
 
 // Authenticate checks the credentials of a gateway's client before a large request is read, and audits a rejection under the
 // name of the API. It returns a gRPC status. It is intended for the gateways only.

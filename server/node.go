@@ -71,6 +71,8 @@ type Node struct {
 
 	readyAPI atomic.Pointer[grpcapi.Server] // api, once it can answer other nodes
 
+	loweredHeap atomic.Int64 // set by LimitMemory; 0: as configured
+
 	healthServer *health.Server
 	httpServer   *http.Server
 

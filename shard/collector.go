@@ -26,7 +26,7 @@ type collector struct {
 
 	leader, term, applied, committed, revision  *prometheus.Desc
 	queueGroups, queueBytes, staleness          *prometheus.Desc
-	epoch, shards, mapNodes                     *prometheus.Desc
+	epoch, shards, mapNodes, unfinalized        *prometheus.Desc
 	hasLeader                                   *prometheus.Desc
 	prepared, decided, latches, waiting         *prometheus.Desc
 	inDoubt                                     *prometheus.Desc
@@ -70,6 +70,7 @@ func newCollector(n *Node) *collector {
 		epoch:       labelled("kvd_map_epoch", "Epoch of the cluster map."),
 		shards:      labelled("kvd_map_shards", "Shards in the cluster map, including the meta shard. Each has one leader."),
 		mapNodes:    labelled("kvd_map_nodes", "Nodes in the cluster map."),
+		unfinalized: labelled("kvd_upgrade_unfinalized", "1 if all nodes run a new release, but the upgrade has not been finalized."),
 		spareVoters: desc("kvd_shard_spare",
 			"Additional voter failures that the shard can tolerate. Reported by its leader, except for shards configured with one or two voters."),
 		load: desc("kvd_shard_load",
@@ -95,7 +96,7 @@ func newCollector(n *Node) *collector {
 func (c *collector) Describe(to chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		c.leader, c.hasLeader, c.term, c.applied, c.committed, c.revision, c.queueGroups, c.queueBytes, c.staleness,
-		c.epoch, c.shards, c.mapNodes,
+		c.epoch, c.shards, c.mapNodes, c.unfinalized,
 		c.prepared, c.inDoubt, c.decided, c.latches, c.waiting, c.leases, c.expired, c.locks,
 		c.spareVoters, c.bytesBehind, c.load, c.planOpen, c.planOldest, c.nodes, c.fullQuotas,
 		c.archiveAge, c.drillAge, c.mirrorBehind, c.history,
@@ -113,6 +114,12 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 	gauge(c.epoch, float64(m.Epoch))
 	gauge(c.shards, float64(len(m.Shards)+1))
 	gauge(c.mapNodes, float64(len(m.Nodes)))
+	unfinalized := 0.0
+	if m.UpgradeUnfinalized() {
+		unfinalized = 1
+	}
+	gauge(c.unfinalized, unfinalized)
+
 	for _, r := range c.replicas.all() {
 		c.collectReplica(r, gauge)
 		to <- prometheus.MustNewConstMetric(c.expired, prometheus.CounterValue, float64(r.Lessor().Expired()), strconv.FormatUint(uint64(r.ID()), 10))

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/dnscache"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/shard/access"
@@ -133,10 +134,10 @@ func (c Config) WithDefaults() Config {
 		c.FS = vfs.OS
 	}
 	if c.Dial == nil {
-		c.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+		c.Dial = dnscache.New(net.DefaultResolver.LookupHost, func(ctx context.Context, addr string) (net.Conn, error) {
 			var d net.Dialer
 			return d.DialContext(ctx, "tcp", addr)
-		}
+		}).Dial
 	}
 	if c.WallClock == nil {
 		c.WallClock = time.Now

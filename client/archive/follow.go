@@ -58,7 +58,7 @@ func (o *FollowOptions) reportf(format string, args ...any) {
 // and then a new one every FollowOptions.BaseEvery.
 //
 // If the cluster no longer has the changes that the archive needs next, or was rolled back to an earlier state, Follow
-// records a gap, and continues with a new base.
+// records a gap, and continues with a new base. It fails if the cluster or the store rejects its credentials for a minute.
 func (a *Archive) Follow(ctx context.Context, c *client.Client, o FollowOptions) error {
 	if o.StoreEvery == 0 {
 		o.StoreEvery = DefaultStoreEvery
@@ -81,7 +81,7 @@ func (a *Archive) Follow(ctx context.Context, c *client.Client, o FollowOptions)
 	defer f.stopBaseJob()
 	opts := follow.Options{
 		HistoryHold: o.HistoryHold, ProgressInterval: o.StoreEvery / 2, Reportf: o.reportf, OutageErrors: []error{ErrStoreUnavailable},
-		IsFatal: func(err error) bool { return errors.As(err, new(KeyError)) },
+		IsFatal: func(err error) bool { return errors.As(err, new(KeyError)) || f.isLockedOut(err) },
 	}
 	if o.Location != "" {
 		opts.Owner = GlobalName(o.Location)
@@ -94,6 +94,21 @@ func (a *Archive) Follow(ctx context.Context, c *client.Client, o FollowOptions)
 		return fmt.Errorf("stopped before the latest changes were backed up: %s", flushErr.Error())
 	}
 	return err
+}
+
+// maxRejection is how long Follow waits for rotated credentials. Then it fails, so that its supervisor reports the problem, and
+// restarts it with a new environment.
+const maxRejection = time.Minute
+
+// isLockedOut records a failure, and reports whether the credentials have been rejected for maxRejection without any progress.
+func (f *archiveSink) isLockedOut(err error) bool {
+	if !errors.Is(err, client.ErrUnauthenticated) && !errors.Is(err, client.ErrDenied) && !errors.Is(err, ErrStoreDenied) {
+		return false
+	}
+	if f.rejectedSince.IsZero() || f.storedUpTo > f.rejectedAt {
+		f.rejectedSince, f.rejectedAt = time.Now(), f.storedUpTo
+	}
+	return time.Since(f.rejectedSince) >= maxRejection
 }
 
 // errFlushed ends the last follow.Run.
@@ -135,6 +150,9 @@ type archiveSink struct {
 	nextSegment *objectWriter // changes since storedUpTo, for the next segment
 	hasChanges  bool          // nextSegment is not empty
 	storedAt    time.Time     // when the last segment was stored, or following began
+
+	rejectedSince time.Time // of the first rejection since storedUpTo reached rejectedAt
+	rejectedAt    uint64
 
 	chainCheckedAt time.Time // see checkChain
 

@@ -34,6 +34,9 @@ const MaxObjectBytes = 64 << 20
 // ErrStoreUnavailable is the error of a Store for failures that may pass by themselves.
 var ErrStoreUnavailable = errors.New("the store is temporarily unavailable")
 
+// ErrStoreDenied is the error of a Store that does not accept the credentials.
+var ErrStoreDenied = errors.New("rejected the credentials")
+
 // retryingStore repeats requests for as long as the store is unavailable.
 type retryingStore struct {
 	Store

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/cgroup"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/server"
@@ -26,6 +27,8 @@ const (
 	// data, and one for garbage.
 	softLimitInterval = time.Second
 	heapPerClientByte = 2
+	// containerLimitInterval is how often the container's memory limit is read, because it can be resized in place.
+	containerLimitInterval = 5 * time.Second
 )
 
 // setMaxMemory parses --max-memory.
@@ -72,6 +75,7 @@ func tuneCollector(heap int64, percent int) {
 func adjustCollector(nodes []*server.Node, normalHeap int64) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
+	running.Go(func() { followContainerLimit(ctx, nodes) })
 	running.Go(func() {
 		limit, percent := normalHeap, gcPercent
 		for notify.Pause(ctx, softLimitInterval) == nil {
@@ -91,6 +95,20 @@ func adjustCollector(nodes []*server.Node, normalHeap int64) (stop func()) {
 	return func() {
 		cancel()
 		running.Wait()
+	}
+}
+
+// followContainerLimit divides each new memory limit among the nodes, until ctx is done.
+func followContainerLimit(ctx context.Context, nodes []*server.Node) {
+	for last := cgroup.MemoryLimit(); notify.Pause(ctx, containerLimitInterval) == nil; {
+		limit := cgroup.MemoryLimit()
+		if limit == last {
+			continue
+		}
+		last = limit
+		for _, n := range nodes {
+			n.LimitMemory(limit / int64(len(nodes)))
+		}
 	}
 }
 

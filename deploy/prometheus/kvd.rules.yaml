@@ -30,8 +30,11 @@ groups:
           description: "{{ $value }} shards have no leader. Run `kvctl status -o table` to list them and their replicas."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdnoleader
 
+      # With service discovery, a pod without a host is not a target, so "up" vanishes instead of becoming 0.
       - alert: KvdAllNodesDown
-        expr: sum by (cluster) (up{job="kvd"}) == 0
+        expr: |
+          sum by (cluster) (up{job="kvd"}) == 0
+          or (group by (cluster) (max_over_time(up{job="kvd"}[1d])) unless on (cluster) up{job="kvd"})
         for: 1m
         labels: {severity: critical}
         annotations:

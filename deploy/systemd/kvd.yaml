@@ -7,6 +7,8 @@ data-dir: /var/lib/kvd
 # The cluster key enables TLS. Generate it once, and copy cluster.key and cluster.crt to every host:
 #   kvctl cert create-key /etc/kvd/cluster.key && chown kvd /etc/kvd/cluster.key
 #cluster-key-file: /etc/kvd/cluster.key
+# Enables authentication from the first start: see docs/operations/security.md#initial-users.
+#initial-users: /etc/kvd/users.yaml
 #name: n1
 #listen-client: 10.0.0.1:7400
 #listen-peer: 10.0.0.1:7401

@@ -1,6 +1,7 @@
 package cgroup
 
 import (
+	"bytes"
 	"io/fs"
 	"math"
 	"os"
@@ -44,6 +45,9 @@ func (s hostFS) cgroupLimits(controller string, names ...string) []string {
 		for dir := path.Clean("/" + line[2]); ; dir = path.Dir(dir) {
 			for _, name := range names {
 				text, err := fs.ReadFile(s.root, path.Join(mount, dir, name))
+				if name == "memory.stat" { // in version 1, it includes the limits of groups that the container cannot see
+					_, text, _ = bytes.Cut(text, []byte("hierarchical_memory_limit "))
+				}
 				if words := strings.Fields(string(text)); err == nil && len(words) > 0 {
 					found = append(found, words[0])
 				}
@@ -60,7 +64,7 @@ func (s hostFS) cgroupLimits(controller string, names ...string) []string {
 // machine.
 func (s hostFS) memoryLimit() int64 {
 	most := int64(math.MaxInt64)
-	for _, text := range s.cgroupLimits("memory", "memory.max", "memory.high", "memory.limit_in_bytes") {
+	for _, text := range s.cgroupLimits("memory", "memory.max", "memory.high", "memory.limit_in_bytes", "memory.stat") {
 		if n, err := strconv.ParseInt(text, 10, 64); err == nil && n > 0 {
 			most = min(most, n)
 		}

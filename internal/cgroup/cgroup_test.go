@@ -34,6 +34,10 @@ func TestContainerLimits(t *testing.T) {
 			"proc/self/cgroup":                           "5:cpu:/docker/1f\n4:memory:/docker/1f\n",
 			"sys/fs/cgroup/memory/memory.limit_in_bytes": "2000\n", "sys/fs/cgroup/cpu/cpu.cfs_quota_us": "50000\n",
 		}, 2000, true},
+		{"version 1, with a hidden parent", map[string]string{
+			"proc/self/cgroup":                 "4:memory:/tasks/a/b\n",
+			"sys/fs/cgroup/memory/memory.stat": "cache 7\nhierarchical_memory_limit 1000\nhierarchical_memsw_limit 9\n",
+		}, 1000, false},
 	} {
 		files := fstest.MapFS{}
 		for name, text := range c.files {

@@ -3,6 +3,7 @@ package memory
 import (
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -43,7 +44,7 @@ const (
 
 // Budget is the memory that a node may use for its clients. It is safe for concurrent use.
 type Budget struct {
-	limit   int
+	limit   atomic.Int64
 	created time.Time
 	waiting *Consumer // is charged for the requests that wait
 
@@ -55,7 +56,8 @@ type Budget struct {
 
 // NewBudget returns a budget of limit bytes.
 func NewBudget(limit int) *Budget {
-	b := &Budget{limit: limit, created: time.Now()}
+	b := &Budget{created: time.Now()}
+	b.SetLimit(limit)
 	for class := range classCount {
 		b.large[class] = newPool(b, class, reserveDivisor-1)
 		b.small[class] = newPool(b, class, 1)
@@ -65,7 +67,10 @@ func NewBudget(limit int) *Budget {
 }
 
 // Limit returns the size of the budget in bytes.
-func (b *Budget) Limit() int { return b.limit }
+func (b *Budget) Limit() int { return int(b.limit.Load()) }
+
+// SetLimit changes the size of the budget. Existing reservations remain valid.
+func (b *Budget) SetLimit(limit int) { b.limit.Store(int64(limit)) }
 
 // Used returns the bytes that are charged to all consumers.
 func (b *Budget) Used() int {

@@ -49,11 +49,11 @@ func (p *pool) capacity() int { return p.capacityBeside(p.budget.large[State].us
 
 // capacityBeside returns the pool's capacity while stateBytes are charged to the class State.
 func (p *pool) capacityBeside(stateBytes int) int {
-	maxState := p.budget.limit / 8 * classEighths[State]
+	maxState := p.budget.Limit() / 8 * classEighths[State]
 	if p.class == State {
 		return maxState
 	}
-	left := p.budget.limit - min(stateBytes, maxState)
+	left := p.budget.Limit() - min(stateBytes, maxState)
 	return left / 8 * classEighths[p.class] / reserveDivisor * p.parts
 }
 
@@ -79,7 +79,7 @@ func (p *pool) fits(a account, n int) bool {
 	case share.WithinFairShare(p.byAccount[a]+n, free):
 		return true
 	case p.class == State:
-		return a.consumer.usage.Bytes+n <= p.budget.limit/guaranteeDivisor
+		return a.consumer.usage.Bytes+n <= p.budget.Limit()/guaranteeDivisor
 	default:
 		// A message that is larger than a fair share gets the pool almost to itself.
 		return p.used <= capacity/negligibleDivisor && n <= a.consumer.Max()

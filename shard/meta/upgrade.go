@@ -68,6 +68,11 @@ func CheckUpgrade(m *kvdpb.ClusterMap, level uint32, without []string, alive fun
 	return Refuse(why)
 }
 
+// UpgradeUnfinalized reports whether all nodes support a higher feature level than the cluster uses.
+func (m *Map) UpgradeUnfinalized() bool {
+	return m.Epoch > 0 && !slices.ContainsFunc(m.Nodes, func(n *kvdpb.Node) bool { return n.FeatureLevel <= m.FeatureLevel })
+}
+
 // CheckLevel returns ErrTooOld if the cluster uses a feature level that this program does not support.
 func CheckLevel(m *kvdpb.ClusterMap) error {
 	if m.FeatureLevel <= level.Newest {

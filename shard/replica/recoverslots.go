@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -13,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
@@ -195,10 +197,43 @@ func assignSlots(all []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uin
 	return owners
 }
 
-// isRestoring reports whether a restore has imported keys that clients must not see yet. Before its first import, the
-// cluster is as empty as it was before the restore, and a recovery may reopen it.
+// isRestoring reports whether a restore has imported keys that clients must not see yet.
 func isRestoring(holdings []slotHolding) bool {
 	return slices.ContainsFunc(holdings, func(h slotHolding) bool { return h.importing })
+}
+
+// hasUnfinishedRestore is like isRestoring, but also detects a restore whose keys were all lost, by its note in the meta
+// shard. A note can outlive its restore, so it counts only while no shard serves any slot.
+func (r *Replica) hasUnfinishedRestore(ctx context.Context, holdings []slotHolding) (bool, error) {
+	if isRestoring(holdings) {
+		return true, nil
+	}
+	if slices.ContainsFunc(holdings, func(h slotHolding) bool { return h.slots.Len() > 0 || len(h.departedSlots) > 0 }) {
+		return false, nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
+	defer cancel()
+	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Archive{Archive: new(kvdpb.NoteArchiveRequest)}})
+	if err != nil {
+		return false, fmt.Errorf("check for an unfinished restore: %w", err)
+	}
+	return slices.ContainsFunc(reply.Archives, func(note *kvdpb.ArchiveNote) bool { return strings.HasPrefix(note.Archive, kvdpb.RestoreNotePrefix) }), nil
+}
+
+// stayClosedForRestore reports whether the shard must remain without slots until a restore is resumed. It closes a shard
+// that the recovery has recreated empty.
+func (r *Replica) stayClosedForRestore(ctx context.Context, m *meta.Map, holdings []slotHolding, vacant bool) (bool, error) {
+	restoring, err := r.hasUnfinishedRestore(ctx, holdings)
+	if err != nil || !restoring || vacant {
+		return restoring, err
+	}
+	if r.Recovered() || r.cfg.Recovery.KeepsData {
+		return false, nil
+	}
+
+	out, err := r.CloseForRestore(ctx, max(m.LayoutRevision(r.id), m.Generation))
+	return err == nil && out.Code == fsm.OK, err
 }
 
 // adoptSlots takes the slots that belong to this shard after a recovery. A layout is the revision at which a shard's
@@ -219,8 +254,8 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 		return err
 	}
 
-	if vacant && isRestoring(all) {
-		return nil
+	if closed, err := r.stayClosedForRestore(ctx, m, all, vacant); closed || err != nil {
+		return err
 	}
 
 	var ownHolding slotHolding

@@ -28,8 +28,8 @@ func (b *bucket) wrapError(err error) error {
 		return fmt.Errorf("%w in bucket %s", fs.ErrNotExist, b.name)
 	case "NoSuchBucket":
 		return fmt.Errorf("bucket %s does not exist: create it first", b.name)
-	case "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch":
-		return fmt.Errorf("bucket %s rejected the credentials (%s): check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_PROFILE", b.name, code)
+	case "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken", "TokenRefreshRequired", "Unauthorized":
+		return fmt.Errorf("bucket %s %w (%s): check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_PROFILE", b.name, archive.ErrStoreDenied, code)
 	}
 	switch {
 	case errors.As(err, new(x509.UnknownAuthorityError)):

@@ -237,9 +237,9 @@ func refusalCode(err error) int32 {
 }
 
 // loginOf returns the login with which a write is executed. While rights are off, all connections share that of the
-// gateway, and so their batches.
+// gateway, and so their batches, unless the audit log needs their addresses.
 func (t *tree) loginOf(w *writeRequest) gateway.Login {
-	if w.conn == nil || w.op == opCloseSession || !t.server.authenticates() {
+	if w.conn == nil || w.op == opCloseSession || !t.server.identifiesWriters() {
 		return t.server.nodeLogin()
 	}
 	return w.login

@@ -34,7 +34,7 @@ const (
 // forward has the leader's gateway execute the first writes of a queue, and returns how many are finished. If it returns 0,
 // none will be executed there.
 func (t *tree) forward(queue []*writeRequest) int {
-	if !time.Now().Before(t.forwardUntil) || !t.hasFeature(level.ZooKeeperForwarding) || t.server.authenticates() {
+	if !time.Now().Before(t.forwardUntil) || !t.hasFeature(level.ZooKeeperForwarding) || t.server.identifiesWriters() {
 		return 0
 	}
 	req, batch := t.prepareForward(queue)
@@ -100,7 +100,7 @@ func (t *tree) callLeader(req []byte) ([]byte, error) {
 func (s *Server) serveForwarded(ctx context.Context, message []byte) ([]byte, error) {
 	t := s.loadedTree()
 	// During a leader change, two nodes may forward to each other. If both accepted, they would deadlock.
-	if t == nil || t.isForwarding.Load() || s.authenticates() || !s.beginForwarded() {
+	if t == nil || t.isForwarding.Load() || s.identifiesWriters() || !s.beginForwarded() {
 		return nil, nil
 	}
 	defer s.connections.Done()
@@ -130,6 +130,11 @@ func (s *Server) serveForwarded(ctx context.Context, message []byte) ([]byte, er
 }
 
 func (s *Server) authenticates() bool { return s.cfg.Node.Rights() != kvdpb.AccessState_RIGHTS_OFF }
+
+// identifiesWriters reports whether each write must reach the node with its client's identity or address.
+func (s *Server) identifiesWriters() bool {
+	return s.authenticates() || (s.cfg.Node.AuditsWrites() && s.cfg.Node.Vouches())
+}
 
 // beginForwarded makes Close wait for a forwarded request. It returns false if the server is already closing.
 func (s *Server) beginForwarded() bool {

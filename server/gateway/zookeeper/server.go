@@ -98,6 +98,8 @@ type Node interface {
 	// KeyReader returns a function that reports whether a caller may read a key, by the node's current copy of the
 	// rights. The caller has a token, a certificate or neither.
 	KeyReader(token, addr string, certificate grpctls.Info) (mayRead func(key string) bool)
+	// AuditsWrites reports whether the node's audit log records all writes.
+	AuditsWrites() bool
 	// ReadAuditor returns a function that records a caller's reads in the node's audit log, or nil if there is no log.
 	ReadAuditor(token, addr string, certificate grpctls.Info) (record func(call, op string, denied bool, keys ...string))
 	// Leader returns the node that leads the shard of a key, or "" if this node knows none.

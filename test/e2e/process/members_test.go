@@ -229,7 +229,9 @@ func TestUpgradeFinish(t *testing.T) {
 	if out := k.runOK(t, "upgrade", "status"); !strings.Contains(out, "downgrading is no longer possible") {
 		t.Errorf("upgrade status does not warn that downgrading is no longer possible:\n%s", out)
 	}
+	awaitUnfinalized(t, c, k, true)
 	k.runOK(t, "upgrade", "finish")
+	awaitUnfinalized(t, c, k, false)
 	for deadline := time.Now().Add(startTimeout); fmt.Sprint(k.runJSON(t, "upgrade", "status")["level"]) != newest; time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) { // any node may answer, also one that receives the new map a moment later
 			t.Fatal("the cluster still uses level 0 after the upgrade was finished")

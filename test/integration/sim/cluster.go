@@ -31,6 +31,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/proto/wire"
 	"github.com/kvd-io/kvd/server"
@@ -572,6 +573,14 @@ func (c *Cluster) EnableAccessControl(ctx context.Context) *client.Client {
 
 func (c *Cluster) enableAuthentication(ctx context.Context) (adminToken string) {
 	c.t.Helper()
+	if c.cfg.InitialUsers != "" {
+		token, err := secure.ReadToken(filepath.Join(filepath.Dir(c.cfg.InitialUsers), "root.token"))
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		return token
+	}
+
 	socket := kvdpb.NewAccessClient(c.connToAddr(net.JoinHostPort(c.Names()[0], AdminPort)))
 	made, err := socket.ChangeAccess(ctx, &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{
 		Name: "root", Create: true, AddRoles: []string{"admin"}, Token: new(kvdpb.Token),
