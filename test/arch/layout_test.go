@@ -14,7 +14,7 @@ var layout = map[string][]string{
 	"cmd":             {"kvctl", "kvd"},
 	"proto":           {"etcdpb", "kvdpb", "level", "limits", "logpb", "peerpb", "relaypb", "revision", "secure", "slot", "wire"},
 	"server":          {"audit", "embed", "gateway", "internal", "keys", "kvdtest", "samples", "watch"},
-	"server/internal": {"apierr", "authz", "connlimit", "grpcapi"},
+	"server/internal": {"apierr", "authz", "connlimit", "grpcapi", "usersfile"},
 	"test":            {"arch", "bench", "compat", "e2e", "harness", "integration", "plantedbugs"},
 }
 
