@@ -57,8 +57,8 @@ func (r *applier) checkBranches(op *logpb.Txn, keysLeft int) (*logpb.BranchRejec
 
 func (r *applier) checkBranch(writes []*logpb.Write, keysLeft int) (Code, error) {
 	var rejected Outcome
-	if !r.checkLeases(writes, &rejected) {
-		return rejected.Code, nil
+	if ok, err := r.checkLeases(writes, &rejected); !ok {
+		return rejected.Code, err
 	}
 
 	_, err := r.findRangeDeletes(writes, &keysLeft)

@@ -39,13 +39,16 @@ func (r *applier) evaluateIncrement(op *logpb.Put, o *Outcome) (*logpb.Put, erro
 	put := &logpb.Put{Key: op.Key, Value: counter.Format(sum), Lease: old.Lease}
 	if !exists {
 		put.Ttl = op.Ttl
+		if ok, err := r.checkLease(put, o); !ok {
+			return nil, err
+		}
 	}
 	switch {
 	case errors.Is(rejection, counter.ErrNotInteger):
 		o.Code = NotInteger
 	case errors.Is(rejection, counter.ErrOverflow):
 		o.Code = Overflow
-	case exists || r.checkLease(put, o):
+	default:
 		o.Sum = sum
 		return put, nil
 	}

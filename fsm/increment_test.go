@@ -132,3 +132,19 @@ func TestKeyLeaseLimit(t *testing.T) {
 	m.wantValue("prepared", "1")
 	m.wantLeaseCount(3)
 }
+
+// TestKeyLeaseRewriteAtLimit: an owner at its limit can still refresh its keys, but gains no lease by doing so.
+func TestKeyLeaseRewriteAtLimit(t *testing.T) {
+	m := newMachine(t)
+	foreign := withTTL(put("foreign", "1"))
+	foreign.GetPut().Ttl.Owner++
+	for _, c := range []*logpb.Command{foreign, put("plain", "1"), withTTL(put("a", "1")), withTTL(put("b", "1"))} {
+		m.wantOutcome(c, OK)
+	}
+
+	m.wantOutcome(withTTL(put("a", "2")), OK)
+	m.wantOutcome(withTTL(put("plain", "2")), LimitReached)
+	m.wantOutcome(withTTL(put("foreign", "2")), LimitReached)
+	m.wantOutcome(prepareCommand(newTxnID(1, 1), 1, txn(nil, writesOf(withTTL(put("b", "2"))), nil)), OK)
+	m.wantLeaseCount(3)
+}

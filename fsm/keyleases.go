@@ -10,13 +10,25 @@ import (
 // A key lease implements the TTL of one key. It lives in the key's slot, so the two move together, and the command that
 // writes the key can grant and remove it. It expires like any other lease.
 
-// mayGrantKeyLease reports whether the shard and the owner are below their limits.
-func (r *applier) mayGrantKeyLease(ttl *logpb.KeyTTL) bool {
+// mayGrantKeyLease reports whether the shard and the owner stay within their limits. The key's current key lease does not
+// count, or a key could not be refreshed at the limit and would expire.
+func (r *applier) mayGrantKeyLease(key []byte, ttl *logpb.KeyTTL) (bool, error) {
 	leases := r.fsm.leases
-	if ttl.OwnerLimit != nil && leases.CountOwnedBy(ttl.Owner) >= int(*ttl.OwnerLimit) {
-		return false
+	free := lock.MaxLeases - leases.Len()
+	if ttl.OwnerLimit != nil {
+		free = min(free, int(*ttl.OwnerLimit)-leases.CountOwnedBy(ttl.Owner))
 	}
-	return leases.Len() < lock.MaxLeases && !leases.AttachmentsFull()
+	switch {
+	case free < 0 || leases.AttachmentsFull():
+		return false, nil
+	case free > 0:
+		return true, nil
+	}
+
+	current, _, err := r.batch.GetMeta(key)
+	lease, _ := leases.Get(current.Lease)
+	owner, _ := leases.Owner(current.Lease)
+	return err == nil && lease.ForKey && owner == ttl.Owner && slot.OfLease(current.Lease) == slot.Of(key), err
 }
 
 // grantKeyLease grants a lease to which the key can be attached. It applies no limit, because a committed transaction must

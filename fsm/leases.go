@@ -228,30 +228,37 @@ func (r *applier) dropLeases(op *logpb.LeaseDrop, o *Outcome) error {
 }
 
 // checkLeases reports whether the leases of all puts exist and can take more keys. If not, it sets the outcome.
-func (r *applier) checkLeases(writes []*logpb.Write, o *Outcome) bool {
+func (r *applier) checkLeases(writes []*logpb.Write, o *Outcome) (bool, error) {
 	for _, w := range writes {
-		if put := w.GetPut(); put != nil && !r.checkLease(put, o) {
-			return false
+		if put := w.GetPut(); put != nil {
+			if ok, err := r.checkLease(put, o); !ok {
+				return false, err
+			}
 		}
 	}
-	return true
+	return true, nil
 }
 
 // checkLease is checkLeases for one put.
-func (r *applier) checkLease(op *logpb.Put, o *Outcome) bool {
+func (r *applier) checkLease(op *logpb.Put, o *Outcome) (bool, error) {
+	if op.Ttl != nil && !isIncrement(op) {
+		if ok, err := r.mayGrantKeyLease(op.Key, op.Ttl); !ok {
+			o.Code = LimitReached
+			return false, err
+		}
+	}
+
 	switch {
-	case op.Ttl != nil && !isIncrement(op) && !r.mayGrantKeyLease(op.Ttl):
-		o.Code = LimitReached
 	case op.Lease == 0:
-		return true
+		return true, nil
 	case !r.fsm.leases.PrepareAttach(op.Lease, slot.Of(op.Key), r.ownsSlot(slot.OfLease(op.Lease))):
 		o.Code = LeaseNotFound
 	case r.fsm.leases.AttachmentsFull() && !r.fsm.leases.HasKey(op.Lease, slot.Of(op.Key), op.Key):
 		o.Code = LimitReached
 	default:
-		return true
+		return true, nil
 	}
-	return false
+	return false, nil
 }
 
 // checkFences reports whether the locks that a transaction requires are held. If not, it sets the outcome.

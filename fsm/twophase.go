@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -42,8 +43,10 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 	if !r.checkFences(op.Txn.Fences, o) {
 		return nil
 	}
-	if !op.PerBranch && (!r.checkLeases(op.Txn.Then, o) || !r.checkLeases(op.Txn.Otherwise, o)) {
-		return nil
+	if !op.PerBranch {
+		if ok, err := r.checkLeases(slices.Concat(op.Txn.Then, op.Txn.Otherwise), o); !ok {
+			return err
+		}
 	}
 
 	pb := &logpb.Intent{Prepare: op, Revision: r.rev}

@@ -222,8 +222,8 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 		o.Code = rejection
 		return nil
 	}
-	if !r.checkLeases(writes, o) {
-		return nil
+	if ok, err := r.checkLeases(writes, o); !ok {
+		return err
 	}
 	if op.Take != nil {
 		may := r.checkTakeSlots(op.Take)
