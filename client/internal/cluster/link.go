@@ -74,6 +74,10 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+	if _, relayed := conn.(relayedConn); !relayed && !l.directOnly && l.node.canBeRelayed() && !l.node.cluster.trustsAnyAddr() {
+		l.node.Go(func() { l.abandonIfSilent(ctx) })
+	}
+
 	if !l.node.cluster.cfg.DisableRawSyscalls {
 		conn = socket.Optimize(conn)
 	}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/socket"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -100,10 +101,7 @@ func (n *Node) raceDials(ctx context.Context) (net.Conn, error) {
 		}
 	}()
 
-	delay := directHeadStart
-	if n.cluster.usedRelay.Load() {
-		delay = shortDirectHeadStart
-	}
+	delay := n.cluster.headStart()
 	var relayed net.Conn
 	var relayErr error
 	for dialing := true; dialing && relayed == nil; delay = directHeadStart {
@@ -127,6 +125,41 @@ func (n *Node) raceDials(ctx context.Context) (net.Conn, error) {
 		return direct, nil
 	}
 	return relayed, nil
+}
+
+func (c *Cluster) headStart() time.Duration {
+	if c.usedRelay.Load() {
+		return shortDirectHeadStart
+	}
+	return directHeadStart
+}
+
+// abandonIfSilent gives up a direct link if a relay opens before its handshake ends. VPNs and transparent proxies accept
+// connections to any address, even if they cannot forward them. gRPC cancels connecting after the handshake.
+func (l *link) abandonIfSilent(connecting context.Context) {
+	n := l.node
+	var latency time.Duration
+	for _, endpoint := range n.cluster.endpointNodes() {
+		latency = max(latency, endpoint.recentLatency())
+	}
+
+	for delay := n.cluster.headStart() + 2*latency; notify.Pause(connecting, delay) == nil && !n.cluster.trustsAnyAddr(); delay *= 2 {
+		relayed, err := n.dialRelayed(connecting)
+		if err != nil {
+			continue
+		}
+		relayed.Close()
+		if l.readCount.Load() == 0 {
+			n.dropLink(l)
+		}
+		return
+	}
+}
+
+// trustsAnyAddr reports whether some advertised address is known to lead to the cluster. A silent node is then most likely
+// overloaded, and a relay would add to its load.
+func (c *Cluster) trustsAnyAddr() bool {
+	return slices.ContainsFunc(c.AllNodes(), func(n *Node) bool { return n.id != "" && n.hasTrustedAddr() })
 }
 
 // withRelayError adds to the error of a direct dial, which may be nil, why a node has declined to relay.

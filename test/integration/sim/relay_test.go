@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -119,8 +120,13 @@ func TestRelayThroughOneAddress(t *testing.T) {
 			return restrictedPath{elsewhere: func(ctx context.Context, _ string) (net.Conn, error) { return c.Net.Host("outside").Dial(ctx, addr) }}
 		}
 		for name, path := range map[string]restrictedPath{
-			"refused":         {},
-			"black hole":      {blackHole: true},
+			"refused":    {},
+			"black hole": {blackHole: true},
+			"silent proxy": {elsewhere: func(context.Context, string) (net.Conn, error) {
+				near, far := net.Pipe()
+				go io.Copy(io.Discard, far)
+				return near, nil
+			}},
 			"another node":    always("n2:7400"),
 			"another service": always("n2:7402"),
 		} {
