@@ -120,6 +120,13 @@ func TestLimits(t *testing.T) {
 		}
 	}
 
+	for request, body := range map[string]string{"PUT /v1/txn": `[{"KV": {"Key": "k", "Verb": %q}}]`, "PUT /v1/session/create": `{"Behavior": %q}`} {
+		got, _ := sendHTTP(t, n.ConsulAddr(), request, token, fmt.Sprintf(body, strings.Repeat("x", 50<<10)))
+		if !strings.Contains(got, "xxx") || len(got) > 10<<10 {
+			t.Errorf("%s: got %.100q (%d bytes), want a short error that quotes the field", request, got, len(got))
+		}
+	}
+
 	kv, etcd := kvdpb.NewKVClient(dial(t, n.ClientAddr())), dial(t, n.EtcdAddrs()[0])
 	for sent, want := range map[string]codes.Code{"invalid": codes.Unauthenticated, token: codes.InvalidArgument} {
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "authorization", sent)

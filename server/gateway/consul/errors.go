@@ -104,5 +104,5 @@ func writeError(w http.ResponseWriter, err error) {
 	e := toHTTPError(err)
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	w.WriteHeader(e.status)
-	_, _ = w.Write([]byte(e.text)) // the caller may have gone
+	_, _ = w.Write([]byte(gateway.TruncateError(e.text))) // the caller may have gone
 }

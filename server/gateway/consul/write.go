@@ -327,7 +327,7 @@ func (k *txnKey) executeReadOnly(o *kvOperation, old entry) (shown *entry, refus
 			refused = fmt.Sprintf("failed session check for key %q, current session %q != %q", o.Key, old.Session, o.Session)
 		}
 	default:
-		refused = fmt.Sprintf("unknown KV verb %q", o.Verb)
+		refused = fmt.Sprintf("unknown KV verb %.100q", o.Verb)
 	}
 	return &old, refused, nil
 }
