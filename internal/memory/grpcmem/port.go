@@ -160,7 +160,9 @@ func (p *Port) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamS
 	}
 	defer open.Release()
 	// The receiver is not freed, because a goroutine of the handler may still be in RecvMsg when the handler returns.
-	return handler(srv, &stream{ServerStream: ss, port: p, receiver: p.newReceiver(ss.Context(), info.IsClientStream)})
+	charged := &stream{ServerStream: ss, port: p, receiver: p.newReceiver(ss.Context(), info.IsClientStream)}
+	charged.ctx = context.WithValue(ss.Context(), streamKey{}, charged)
+	return handler(srv, charged)
 }
 
 // metadataBytes returns the memory of an RPC's metadata, beyond what streamBytes and unaryBytes include.

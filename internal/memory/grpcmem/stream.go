@@ -1,6 +1,8 @@
 package grpcmem
 
 import (
+	"context"
+
 	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/internal/memory"
@@ -16,11 +18,27 @@ const (
 // stream is a stream whose messages are charged.
 type stream struct {
 	grpc.ServerStream
+	ctx      context.Context //nolint:containedctx // a grpc.ServerStream has one, too
 	port     *Port
 	receiver *receiver // nil: gRPC receives the messages
 
+	receivedBytes  int           // the charge for the latest request
 	unchargedBytes int           // of the free messages since the last group
 	groupWritten   chan struct{} // closed once gRPC has written the last group; nil before the first one
+}
+
+type streamKey struct{}
+
+// Context implements grpc.ServerStream.
+func (s *stream) Context() context.Context { return s.ctx }
+
+// ReceivedBytes returns what was charged for the latest request of the context's stream, including its decoded size. A handler
+// that keeps the request charges it again. Only the receiving goroutine may call it.
+func ReceivedBytes(ctx context.Context) int {
+	if s, ok := ctx.Value(streamKey{}).(*stream); ok {
+		return s.receivedBytes
+	}
+	return 0
 }
 
 // RecvMsg implements grpc.ServerStream.
@@ -29,7 +47,9 @@ func (s *stream) RecvMsg(m any) error {
 		return s.ServerStream.RecvMsg(m)
 	}
 	defer s.receiver.reservation.Release()
-	return s.receiver.receive(m)
+	err := s.receiver.receive(m)
+	s.receivedBytes = s.receiver.reservation.Bytes()
+	return err
 }
 
 // SendMsg implements grpc.ServerStream.

@@ -150,7 +150,7 @@ func (b *batchStream) read() {
 		b.mu.Unlock()
 		// Recv has waited for this memory. Charge it again before the next message is received.
 		request := b.memory.Requests.For(b.user)
-		request.ForceResize(req.SizeVT())
+		request.ForceResize(max(req.SizeVT(), grpcmem.ReceivedBytes(ctx)))
 		b.startWorker(working, cancel, req, request, limit)
 	}
 }
