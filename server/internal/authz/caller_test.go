@@ -224,3 +224,14 @@ func TestGatewayHostsHaveOwnShares(t *testing.T) {
 		t.Errorf("got host %q, want that of the connection", got)
 	}
 }
+
+// TestClaimedGatewayGetsOneShare: with authentication enabled, a client gains no shares by posing as a gateway.
+func TestClaimedGatewayGetsOneShare(t *testing.T) {
+	rules := access.NewRules(access.Records{State: &kvdpb.AccessState{Rights: kvdpb.AccessState_RIGHTS_ON}})
+	ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 1}})
+	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(gatewayKey, "true", onBehalfOfAddrKey, "192.0.2.2"))
+
+	if got := New(&testRules{rules: rules}, time.Now).Login(ctx).FairShareKey(); got != "192.0.2.1:1" {
+		t.Errorf("got the share %q, want that of the connection", got)
+	}
+}

@@ -47,7 +47,7 @@ type Login struct {
 	addr          string // address of the connection, or value of onBehalfOfAddrKey
 	forwarded     bool   // by a node, on behalf of a client
 	fromGateway   bool   // the request has gatewayKey
-	shareKey      string // replaces addr in FairShareKey; optional
+	shareKey      string // replaces addr in FairShareKey while authentication is disabled; optional
 	overTLS       bool   // the connection has TLS
 	clientVersion string // as the client reports it
 	userAgent     string // program name of clients that report no version
@@ -80,8 +80,8 @@ func (a *Authenticator) Login(ctx context.Context) *Login {
 	}
 
 	l.fromGateway = MetadataValue(ctx, gatewayKey) != ""
-	if l.fromGateway && !l.forwarded {
-		// Without a node certificate the address is unverified. It gets what another connection from this host would.
+	if l.fromGateway && !l.forwarded && !l.overTLS {
+		// Only a gateway without TLS cannot prove that it is one. The address gets what another connection from this host would.
 		l.shareKey = fmt.Sprintf("%s/%x", l.addr, crc32.ChecksumIEEE([]byte(MetadataValue(ctx, onBehalfOfAddrKey))))
 	}
 	return l
@@ -206,7 +206,7 @@ func (l *Login) fairShareKey(rules *access.Rules) string {
 	if c := l.callerByRules(rules); c.user != nil && c.user != rules.Anonymous() {
 		return c.user.Name
 	}
-	return cmp.Or(l.shareKey, l.addr)
+	return l.addr
 }
 
 // HTTPCaller returns who requests a page, by the rules that this node has. It returns nil while the node has none, because
