@@ -88,7 +88,7 @@ var alertRules = map[string]func(c *Cluster) []string{
 		if changes <= 7*shards {
 			return nil
 		}
-		return []string{fmt.Sprintf("%.0f leader changes across %.0f shards in 30 minutes", changes, shards)}
+		return []string{fmt.Sprintf("%.0f leader changes in 30 minutes", changes)}
 	},
 
 	"KvdDiskNearlyFull": forEachNode(func(n *nodeSamples) string {

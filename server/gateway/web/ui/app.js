@@ -5,14 +5,17 @@ import { clock, sentence } from "./units.js"
 import * as access from "./access.js"
 import * as backups from "./backups.js"
 import * as keys from "./keys.js"
+import * as lease from "./lease.js"
 import * as nodes from "./nodes.js"
 import * as overview from "./overview.js"
+import * as queue from "./queue.js"
 import * as shards from "./shards.js"
 import * as waits from "./waits.js"
 
 // Each page is a module. Its draw(rest, signal) returns the page's elements; rest is the part of the address after the
-// page's name. A page that exports refreshes is drawn again every two seconds while its tab is visible.
-const pages = { overview, nodes, shards, keys, waits, backups, access }
+// page's name. A page that exports refreshes is drawn again every two seconds while its tab is visible. One that is not
+// in the navigation bar exports the section that it belongs to.
+const pages = { overview, nodes, shards, keys, waits, backups, access, queue, lease }
 const titles = { overview: "Overview", nodes: "Nodes", shards: "Shards", keys: "Keys", waits: "Locks and queues", backups: "Backups", access: "Access" }
 const refreshEvery = 2000
 
@@ -82,7 +85,7 @@ async function show(refresh) {
   const page = pages[name] ?? overview, rest = decode(encoded)
   currentPage = page
   for (const a of nav.children) {
-    if (a.dataset.page !== name) a.removeAttribute("aria-current")
+    if (a.dataset.page !== (page.section ?? name)) a.removeAttribute("aria-current")
     else if (!a.hasAttribute("aria-current")) {
       a.setAttribute("aria-current", "page")
       a.scrollIntoView({ block: "nearest", inline: "center" })

@@ -2,6 +2,7 @@
 
 import { get } from "./api.js"
 import { button, card, h, hint, link, loading, patch } from "./dom.js"
+import { isMetadata, keyspaceOf, plainName } from "./keyspaces.js"
 import { number, table, text } from "./table.js"
 import { bytes, count, whole } from "./units.js"
 
@@ -16,8 +17,10 @@ const sizeSigns = { exact: "", estimated: "≈ ", lower_bound: "≥ " }
 
 /** @type {(prefix: string, entry: Entry) => HTMLElement} */
 function entryName(prefix, e) {
-  if (e.key == null) return h("span", { class: "name" }, h("code", {}, atob(e.key_base64)), h("span", { class: "soft" }, " (binary key; use kvctl)"))
-  return h(e.folder ? "b" : "span", { class: "name", title: e.key }, link("keys", e.key, e.key.slice(prefix.length) || e.key))
+  if (e.key == null) return h("span", { class: "name" }, h("code", {}, plainName(atob(e.key_base64))), h("span", { class: "soft" }, " (binary key; use kvctl)"))
+  const otherSpace = !keyspaceOf(prefix) && keyspaceOf(e.key)
+  const label = otherSpace ? `${plainName(e.key)} (${otherSpace.title})` : e.key.slice(prefix.length) || plainName(e.key)
+  return h(e.folder ? "b" : "span", { class: "name", title: e.key }, link("keys", e.key, label))
 }
 
 /** @type {(format: (usage: Usage) => string) => (entry: Entry) => string | undefined} */
@@ -38,6 +41,8 @@ const columns = prefix => [
 export async function directory(prefix, pageSignal, note) {
   /** @type {Entry[]} */
   let entries = []
+  const space = keyspaceOf(prefix)
+  const classify = e => space ? { ...e, internal: isMetadata(e.key ?? "") } : e
   let showInternal = false
   let listing = new AbortController()
   const rows = h("div", {}), status = h("div", { class: "pager" })
@@ -68,7 +73,7 @@ export async function directory(prefix, pageSignal, note) {
     const params = { prefix, limit: pageSize, token }
     status.replaceChildren(loading())
     const page = await get("keys", { ...params, folders: true }, signal).finally(() => signal.aborted || status.replaceChildren())
-    const added = page.entries.map(e => ({ ...e, measuring: true }))
+    const added = page.entries.map(e => ({ ...classify(e), measuring: true }))
     entries.push(...added)
     render()
     if (entries.length === 0) return status.append(hint("No keys found."))
@@ -80,7 +85,7 @@ export async function directory(prefix, pageSignal, note) {
   async function findNames(signal) {
     for (let scanned = 0, token = ""; ;) {
       const page = await get("keys", { contains: search.value, prefix, limit: pageSize - entries.length, token }, signal)
-      entries.push(...page.entries)
+      entries.push(...page.entries.map(classify))
       render()
       scanned += page.looked
       token = page.next_token
@@ -105,7 +110,7 @@ export async function directory(prefix, pageSignal, note) {
   }
 
   await loadPage("", AbortSignal.any([pageSignal, listing.signal]))
-  const box = card("major", prefix || "All keys", note, rows, status)
+  const box = card("major", prefix === space?.root ? space.title : plainName(prefix) || "All keys", note, rows, status)
   box.querySelector("header").append(search)
   return box
 }

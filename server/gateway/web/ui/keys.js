@@ -2,23 +2,22 @@ import { call, Failure, get } from "./api.js"
 import { dataTotals } from "./cluster.js"
 import { directory } from "./directory.js"
 import { addressOf, button, card, fact, h, hint, link, patch, totals } from "./dom.js"
+import { isMetadata, isZnode, keyspaceOf, keyspacesCard, namesakesCard, plainName, znodeData } from "./keyspaces.js"
 import { ago, count, dateTime, timeOf, whole } from "./units.js"
+import { difference, formatted, maxShown } from "./values.js"
 
-// maxShown limits how much of a value is displayed. A download contains all of it.
-const maxShown = 64 << 10
-
-export const titleOf = name => name.slice(-60) || "Keys"
+export const titleOf = name => plainName(name).slice(-60) || "Keys"
 
 export async function draw(name, signal) {
-  if (name === "") return [keyspaceTotals(), await directory(name, signal), newKey(name)]
+  if (name === "") return Promise.all([keyspaceTotals(), keyspacesCard(signal), directory(name, signal), newKey(name)])
   const cards = await key(name, signal).catch(err => {
     if (err.reason !== "not_found") throw err
     return []
   })
   // A directory name can also be a key: some applications write "a/" as a marker.
-  if (name.endsWith("/")) return [path(name), ...cards, await directory(name, signal), newKey(name)]
+  if (name.endsWith("/") || plainName(name) === "") return [path(name), ...cards, await directory(name, signal), newKey(name)]
   if (cards.length > 0) return [path(name), ...cards]
-  return [path(name), await directory(name, signal, "Key not found. Showing keys with this prefix."), newKey(name)]
+  return Promise.all([path(name), !keyspaceOf(name) && namesakesCard(name, signal), directory(name, signal, "Key not found. Showing keys with this prefix."), newKey(name)])
 }
 
 // keyspaceTotals loads in the background, because an unreachable node delays the cluster status. The totals stay unknown
@@ -33,18 +32,20 @@ function keyspaceTotals() {
 
 // path links to the parent directories of a key.
 function path(name) {
-  const parts = name.split(/(?<=\/)/).filter(Boolean)
+  const { root = "", title } = keyspaceOf(name) ?? {}
+  const parts = [root, ...name.slice(root.length).split(/(?<=\/)/)].filter(Boolean)
+  const labels = root ? parts.with(0, title) : parts
   return h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("keys", "", "All keys"),
-    parts.map((part, i) => [" › ", i + 1 < parts.length ? link("keys", parts.slice(0, i + 1).join(""), part) : h("b", {}, part)]))
+    labels.map((part, i) => [" › ", i + 1 < parts.length ? link("keys", parts.slice(0, i + 1).join(""), part) : h("b", {}, part)]))
 }
 
 async function key(name, signal) {
-  const kv = await get("keys", { key: name }, signal)
+  const kv = decoded(name, await get("keys", { key: name }, signal))
   const { versions } = await get("history", { key: name, limit: 50 }, signal)
   return [
     card("major", "Value", `modified ${ago(kv.mod_revision)}, version ${whole(kv.version)}, revision ${kv.mod_revision}`,
-      kv.lease && h("p", { class: "soft" }, "Attached to lease ", h("code", {}, kv.lease), ". The key is deleted when the lease expires or is revoked."), value(kv), editor(name, kv)),
-    card("minor", "History", "newest first", h("ol", { class: "versions" }, versions.map((v, i) => version(v, kv, i === 0)))),
+      kv.lease && h("p", { class: "soft" }, "Attached to lease ", h("code", {}, link("lease", kv.lease)), ". The key is deleted when the lease expires or is revoked."), value(kv), editor(name, kv)),
+    card("minor", "History", "newest first", h("ol", { class: "versions" }, versions.map((v, i) => version(decoded(name, v), kv, i === 0)))),
   ]
 }
 
@@ -56,30 +57,30 @@ function version(v, now, newest) {
   if (v.text == null) return h("li", {}, h("i", {}, "binary value"), " ", when)
   const begin = v.text.slice(0, 200).replace(/\s+/g, " ")
   const body = h("pre", {})
-  return h("li", {}, h("details", { ontoggle: () => body.replaceChildren(...newest || now.text == null ? [v.text.slice(0, maxShown)] : difference(v.text, now.text)) },
+  return h("li", {}, h("details", { ontoggle: () => body.replaceChildren(...newest || now.text == null ? [formatted(v.text)] : difference(v.text, now.text)) },
     h("summary", {}, h("code", {}, begin.length > 80 ? begin.slice(0, 80) + "…" : begin || "(empty)"), " ", when), body))
 }
 
-// difference marks the lines between the common beginning and the common end of two texts.
-function difference(was, is) {
-  const a = was.slice(0, maxShown).split("\n"), b = is.slice(0, maxShown).split("\n")
-  let from = 0, end = 0
-  while (from < a.length && from < b.length && a[from] === b[from]) from++
-  while (end < a.length - from && end < b.length - from && a.at(-1 - end) === b.at(-1 - end)) end++
-  const lines = (tag, list, sign) => list.map(line => h(tag, {}, sign + line + "\n"))
-  return [...lines("span", a.slice(0, from), "  "), ...lines("del", a.slice(from, a.length - end), "− "), ...lines("ins", b.slice(from, b.length - end), "+ "), ...lines("span", a.slice(a.length - end), "  ")]
+// decoded adds the bytes of its value to a version of a key. For a znode, they and the text are those of its data.
+function decoded(name, kv) {
+  const stored = Uint8Array.from(atob(kv.value ?? ""), c => c.charCodeAt(0))
+  if (!isZnode(name) || isMetadata(name)) return { ...kv, data: stored }
+  const data = znodeData(stored)
+  try {
+    return { ...kv, data, text: new TextDecoder("utf-8", { fatal: true }).decode(data) }
+  } catch {
+    return { ...kv, data, text: null }
+  }
 }
 
-const bytesOf = kv => Uint8Array.from(atob(kv.value), c => c.charCodeAt(0))
-
 function value(kv) {
-  const data = bytesOf(kv)
+  const { data } = kv
   const save = button("Download", () => {
-    const anchor = h("a", { href: URL.createObjectURL(new Blob([data])), download: kv.key?.split("/").pop() || "value" })
+    const anchor = h("a", { href: URL.createObjectURL(new Blob([data])), download: plainName(kv.key ?? "").split("/").pop() || "value" })
     anchor.click()
     setTimeout(() => URL.revokeObjectURL(anchor.href), 1000)
   }, "quiet")
-  const text = kv.text == null ? [...data.slice(0, 256)].map(b => b.toString(16).padStart(2, "0")).join(" ") : kv.text.slice(0, maxShown)
+  const text = kv.text == null ? [...data.slice(0, 256)].map(b => b.toString(16).padStart(2, "0")).join(" ") : formatted(kv.text)
   const cut = kv.text == null ? data.length > 256 : kv.text.length > maxShown
   return [text ? h("pre", { tabindex: 0 }, text) : hint("The value is empty."), h("p", { class: "soft" }, `${count(data.length, "byte")}${kv.text == null ? ", binary" : ""}${cut ? ", preview truncated" : ""} `, save)]
 }
@@ -103,6 +104,7 @@ function lineEnding(text) {
 
 // editor changes or deletes a key, unless it was written after the page was loaded.
 function editor(name, kv) {
+  if (isZnode(name)) return hint("Use a ZooKeeper client to change this znode, so that its versions and ACL stay intact.")
   // Browsers turn each line ending in a text area into LF, so the editor restores that of the value.
   const ending = kv.text != null && lineEnding(kv.text)
   const editable = ending && kv.text.length <= maxShown
@@ -116,18 +118,20 @@ function editor(name, kv) {
     h("details", {}, h("summary", {}, editable ? "Edit or delete" : "Delete"),
       h("form", { onsubmit: act(() => call("PUT", "keys", { params: { key: name, lease: kv.lease }, headers, body: text.value.replaceAll("\n", ending) })) }, text,
         h("p", {}, editable && h("button", { class: "main" }, "Save"), " ",
-          button("Delete", act(async () => confirm(`Delete ${name}?`) && call("DELETE", "keys", { params: { key: name }, headers })), "danger")), message)),
+          button("Delete", act(async () => confirm(`Delete ${plainName(name)}?`) && call("DELETE", "keys", { params: { key: name }, headers })), "danger")), message)),
   ]
 }
 
 function newKey(prefix) {
-  const name = h("input", { "aria-label": "Key", placeholder: "Key", value: prefix, required: true, spellcheck: "false", autocapitalize: "off" })
+  if (isZnode(prefix)) return null
+  const name = h("input", { "aria-label": "Key", placeholder: "Key", value: plainName(prefix), required: true, spellcheck: "false", autocapitalize: "off" })
   const text = h("textarea", { "aria-label": "Value", placeholder: "Value", rows: 3, spellcheck: "false" })
   const message = h("p", { role: "alert" })
   return card("minor new-key", "New key", null, h("form", {
     onsubmit: submitting(message, "This key already exists.", async () => {
-      await call("PUT", "keys", { params: { key: name.value }, headers: { "If-None-Match": "*" }, body: text.value })
-      location.hash = addressOf("keys", name.value)
+      const key = (keyspaceOf(prefix)?.prefix ?? "") + name.value
+      await call("PUT", "keys", { params: { key }, headers: { "If-None-Match": "*" }, body: text.value })
+      location.hash = addressOf("keys", key)
       return false // the new address shows the key
     }),
   }, name, text, h("p", {}, h("button", { class: "main" }, "Create")), message))

@@ -1,5 +1,6 @@
 import { cachedGet, get } from "./api.js"
-import { card, commandCard, fact, h, hint, name, pending, state, totals } from "./dom.js"
+import { card, commandCard, fact, h, hint, link, name, pending, state, totals } from "./dom.js"
+import { plainName } from "./keyspaces.js"
 import { number, table, tableCard, text } from "./table.js"
 import { span, sum, whole } from "./units.js"
 
@@ -9,30 +10,52 @@ const ofHolders = field => lock => lock.queue.filter(t => t.held).map(t => t[fie
 const code = value => h("code", { class: "wrap" }, value)
 const seconds = n => span(1000 * n)
 
+const leaseLink = id => code(link("lease", id))
+
+// usesByLease has the first lock or key of each lease that has been displayed. Each costs a request, so it is kept for a
+// while, and appears with the next refresh.
+const usesByLease = new Map()
+const maxUsesAge = 30_000
+
+function describeLease(id) {
+  const uses = usesByLease.get(id) ?? { loadedAt: 0 }
+  usesByLease.set(id, uses)
+  if (Date.now() - uses.loadedAt > maxUsesAge) {
+    uses.loadedAt = Date.now()
+    get("leases/" + id).then(({ locks, keys }) => {
+      const [first = "unused", ...others] = [...locks.map(lock => "lock " + lock), ...keys.map(key => "key " + plainName(key))]
+      uses.text = others.length > 0 ? `${first} and ${whole(others.length)} more` : first
+    }).catch(() => { uses.text = null })
+  }
+  return h("div", {}, leaseLink(id), h("div", { class: "soft name" }, uses.text?.slice(0, 100)))
+}
+
 const lockTable = tableCard({ kind: "all", title: "Locks", empty: "No locks are held.", columns: [
   text("Lock", l => l.lock, name),
   text("Holder", ofHolders("owner"), owners => h("span", { class: "name", title: owners }, owners)),
   text("Fencing token", ofHolders("token"), code),
-  text("Lease", ofHolders("lease"), code),
+  text("Lease", ofHolders("lease"), ids => h("span", {}, ids.split(", ").map(id => [leaseLink(id), " "]))),
   number("Waiters", l => l.waiting),
 ] })
 
 const leaseTable = tableCard({ kind: "half", title: "Leases", empty: "No active leases.", columns: [
-  text("Lease", l => l.lease, code),
+  text("Lease", l => l.lease, describeLease),
   number("Expires in", l => l.left_s, seconds),
   number("TTL", l => l.ttl_s, seconds),
 ] })
 
 const queueTable = queues => queues.length === 0 ? hint("No queued messages.") : table([
-  text("Queue", q => q.queue, name),
+  text("Queue", q => q.queue, queue => h("b", { class: "name", title: queue }, link("queue", queue))),
   number("Waiting", q => q.waiting),
+  number("Delayed", q => q.delayed),
   number("Taken", q => q.taken),
-  number("Dead letters", q => q.dead, n => n > 0 ? state("warn", whole(n)) : "0"),
+  number("Dead letters", q => q.dead, (n, q) => n > 0 ? link("queue", q.queue, state("warn", whole(n))) : "0"),
 ], queues)
 
 export async function draw(query, signal) {
   const [{ locks }, { leases }, request] = await Promise.all([get("locks", {}, signal), get("leases", {}, signal), cachedGet("queues", 5000)])
   const { queues, more } = request.data ?? {}
+  for (const [id, uses] of usesByLease) if (Date.now() - uses.loadedAt > 2 * maxUsesAge) usesByLease.delete(id)
   return [
     totals(fact("Locks", whole(locks.length)), fact("Waiters", whole(sum(locks.map(l => l.waiting)))),
       fact("Waiting messages", queues && (more ? "≥ " : "") + whole(sum(queues.map(q => q.waiting)))), fact("Leases", whole(leases.length))),

@@ -1,0 +1,67 @@
+// Formats and compares values.
+
+import { h } from "./dom.js"
+
+// maxShown limits how much of a value is displayed. A download contains all of it.
+export const maxShown = 64 << 10
+const maxIndent = 20
+// Beyond maxDiffCells pairs of lines, everything between the first and the last change counts as changed.
+const maxDiffCells = 1 << 22
+
+// formatted indents JSON and truncates long text. It changes only whitespace, because parsing would round 64-bit numbers.
+export function formatted(text) {
+  if (text.length > maxShown || !/^\s*[[{]/.test(text)) return text.slice(0, maxShown)
+  try {
+    JSON.parse(text)
+  } catch {
+    return text
+  }
+
+  let depth = 0
+  const newline = () => "\n" + "  ".repeat(Math.min(depth, maxIndent))
+  return text.replace(/"(?:[^"\\]|\\.)*"|\{\}|\[\]|[{}[\],:]|\s+/g, token => {
+    switch (token) {
+      case "{": case "[": depth++; return token + newline()
+      case "}": case "]": depth--; return newline() + token
+      case ",": return token + newline()
+      case ":": return ": "
+      default: return token.trim()
+    }
+  })
+}
+
+// commonLengths returns, for each i and j, the length of the longest common subsequence of a[i:] and b[j:].
+function commonLengths(a, b) {
+  const lengths = Array.from({ length: a.length + 1 }, () => new Uint16Array(b.length + 1))
+  for (let i = a.length - 1; i >= 0; i--) {
+    for (let j = b.length - 1; j >= 0; j--) lengths[i][j] = a[i] === b[j] ? lengths[i + 1][j + 1] + 1 : Math.max(lengths[i + 1][j], lengths[i][j + 1])
+  }
+  return lengths
+}
+
+const marked = (tag, sign) => line => h(tag, {}, sign + line + "\n")
+const kept = marked("span", "  "), removed = marked("del", "− "), added = marked("ins", "+ ")
+
+function changedLines(a, b) {
+  const lines = []
+  let i = 0, j = 0
+  const lengths = a.length * b.length <= maxDiffCells && commonLengths(a, b)
+  while (lengths && i < a.length && j < b.length) {
+    if (a[i] === b[j]) {
+      lines.push(kept(a[i++]))
+      j++
+    } else {
+      lines.push(lengths[i + 1][j] >= lengths[i][j + 1] ? removed(a[i++]) : added(b[j++]))
+    }
+  }
+  return [...lines, ...a.slice(i).map(removed), ...b.slice(j).map(added)]
+}
+
+// difference returns a line diff of two values.
+export function difference(before, after) {
+  const a = formatted(before).split("\n"), b = formatted(after).split("\n")
+  let from = 0, end = 0
+  while (from < a.length && from < b.length && a[from] === b[from]) from++
+  while (end < a.length - from && end < b.length - from && a.at(-1 - end) === b.at(-1 - end)) end++
+  return [...a.slice(0, from).map(kept), ...changedLines(a.slice(from, a.length - end), b.slice(from, b.length - end)), ...a.slice(a.length - end).map(kept)]
+}

@@ -1,0 +1,91 @@
+//go:build browser
+
+package browser
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/inmemory"
+)
+
+func noError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestKeyspaces: the keys of other APIs appear under their plain names, and JSON is formatted and diffed without rounding.
+func TestKeyspaces(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	for _, kv := range [][2]string{
+		{"{etcd/default/1}kgreeting", `{"a":1,"id":9007199254740993,"z":"x, y"}`},
+		{"{etcd/default/1}kgreeting", `{"a":2,"id":9007199254740993,"z":[]}`},
+		{"{consul/dc1}kflag", "on"},
+		{"{consul/dc1}kflag\x00m", "{}"},
+		{"{zookeeper/default}n/app", strings.Repeat("\x00", 51) + "\x01\x00\x00\x00\x1f\x00\x00\x00\x05world\x00\x00\x00\x06anyone\x01hello"},
+	} {
+		_, err := c.Client().Put(t.Context(), kv[0], []byte(kv[1]))
+		noError(t, err)
+	}
+
+	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/keys/greeting")
+	page.click("etcd/default")
+	page.awaitText("\n  \"id\": 9007199254740993,\n")
+	page.eval(`document.querySelectorAll(".versions details")[1].open = true`)
+	page.awaitTrue(`[...document.querySelectorAll("del")].map(e => e.textContent).join("") === '−   "a": 1,\n−   "z": "x, y"\n'`)
+
+	page.click("All keys")
+	page.awaitText("Keyspaces")
+	page.checkFit("keyspaces")
+	page.click("consul/dc1")
+	page.awaitTrue(`[...document.querySelectorAll("[data-head=Name]")].map(e => e.innerText).join() === "flag"`)
+	page.eval(`document.querySelector(".new-key input").value = "created"`)
+	page.click("Create")
+	page.awaitText("consul/dc1 › created")
+
+	page.click("All keys")
+	page.click("zookeeper/default")
+	page.click("app")
+	page.awaitTrue(`document.querySelector("pre")?.innerText === "hello" && !document.querySelector("textarea")`)
+}
+
+// TestQueueAndLeasePages: queues link to their messages and dead letters, and leases to what they hold.
+func TestQueueAndLeasePages(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	session, err := concurrency.NewSession(c.Client())
+	noError(t, err)
+	queue := session.Queue("mail/out", concurrency.MaxAttempts(1))
+	noError(t, queue.Push(ctx, []byte("poison")))
+	message, err := queue.Pop(ctx)
+	noError(t, err)
+	noError(t, queue.Nack(ctx, message.ID))
+	noError(t, queue.Push(ctx, []byte("welcome")))
+	noError(t, session.Close(ctx))
+	_, err = c.Client().Put(ctx, "login", nil, client.WithTTL(time.Hour))
+	noError(t, err)
+
+	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/waits")
+	page.click("mail/out")
+	page.awaitText("welcome")
+	page.awaitTrue(`document.querySelector("[data-key='allDead letters']").innerText.includes("poison")`)
+	page.checkFit("queue")
+
+	page.click("Queues")
+	page.awaitText("key login")
+	page.checkFit("leases")
+	page.eval(`[...document.querySelectorAll("[data-head=Lease]")].at(-1).querySelector("a").click()`)
+	page.awaitText("No locks are held or awaited")
+	page.checkFit("lease")
+	_, err = c.Client().Delete(ctx, "login")
+	noError(t, err)
+	page.awaitText("Lease not found")
+}
