@@ -43,6 +43,7 @@ var jsonAnswers = []struct {
 		{"lock list", "locks", view.Lock{}},
 		{"queue push", "", view.PushAnswer{}},
 		{"queue pop", "", view.Message{}},
+		{"queue list", "", view.Queues{}},
 		{"queue depth", "", view.Depth{}},
 		{"queue dead list", "", view.Messages{}},
 	}},

@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	// defaultWidth applies when the output is not a terminal.
-	defaultWidth = 100
+	// defaultWidth applies when the output is not a terminal, but may end up in one through a pager or kubectl exec.
+	defaultWidth = 80
 	// Help is hard to read outside these bounds, whatever the size of the terminal.
 	minWidth = 40
 	maxWidth = 120

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// The parts of the ZooKeeper gateway's permanent record format that a restore into a live tree has to know.
+// The parts of the ZooKeeper gateway's permanent record format that kvctl needs to show and restore znodes.
 const (
 	nodeKind       = "n"
 	childrenSuffix = "\x00c"
@@ -39,6 +39,35 @@ func IsCounter(key string) bool {
 func IsEphemeral(kv client.KeyValue) bool {
 	_, path := splitNodeKey(kv.Key)
 	return path != "" && !IsCounter(kv.Key) && len(kv.Value) > ownerOffset+8 && int64(binary.BigEndian.Uint64(kv.Value[ownerOffset:])) > 0
+}
+
+// ZnodeData returns the data in a znode's record. Like the gateway, it treats a value that is no record as data.
+func ZnodeData(record []byte) []byte {
+	rest := record
+	skip := func(n int) { rest = rest[min(max(n, 0), len(rest)):] }
+	readInt := func() (n int) {
+		if len(rest) >= 4 {
+			n = int(int32(binary.BigEndian.Uint32(rest)))
+		}
+		skip(4)
+		return n
+	}
+
+	// Each ACL entry has permissions, a scheme and an ID.
+	skip(ownerOffset + 8)
+	for entries := readInt(); entries > 0 && len(rest) > 0; entries-- {
+		skip(4)
+		skip(readInt())
+		skip(readInt())
+	}
+
+	switch {
+	case len(rest) == 0:
+		return record
+	case rest[0] == 0:
+		return nil
+	}
+	return rest[1:]
 }
 
 // Counter returns the next sequence number in the value of a counter key.

@@ -56,7 +56,8 @@ var errorOutcomes = []Outcome{
 	{Matches: MatchesAny(client.ErrQuota), Status: ExitConditionFailed, Advice: "nothing was written"},
 
 	// A key is missing, or a disk is full.
-	{Matches: MatchesAny(client.ErrNotFound), Status: ExitNotFound, Advice: "list keys with 'kvctl range --keys-only --prefix P'"},
+	{Matches: MatchesAny(client.ErrNotFound), Status: ExitNotFound,
+		Advice: "list keys with 'kvctl range --keys-only --prefix P'; etcd, Consul and ZooKeeper keys need --keyspace"},
 	{Matches: MatchesAny(syscall.ENOSPC), Command: "kvctl backup",
 		Advice: "free up disk space and rerun the command; a backup resumes where it left off"},
 	{Matches: MatchesAny(syscall.ENOSPC), Advice: "free up disk space and rerun the command"},

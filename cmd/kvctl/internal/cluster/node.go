@@ -37,7 +37,8 @@ func newNodeList(a *cli.App) *cobra.Command {
 			"For an unreachable node, the output also shows when and where its replicas will be replaced (see 'kvctl policy set\n" +
 			"--heal-after').\n\n" +
 			"REPLICAS and LEADERS count only the data shards shown by 'kvctl status', and correspond to the JSON fields\n" +
-			"data_replicas and data_leads. The replicas and leads fields also count the meta shard, which stores the cluster map.",
+			"data_replicas and data_leads. The replicas and leads fields also count the meta shard, which stores the cluster map.\n\n" +
+			"DISK is the size of the node's data files. Unlike DATA in 'kvctl shard list', it includes their unused space.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
@@ -61,7 +62,7 @@ func printMembers(a *cli.App, nodes []client.Member) error {
 			Nodes []view.Member `json:"nodes"`
 		}{out})
 	}
-	t := a.NewTable("NODE", "STATE", "ZONE", "REPLICAS", "LEADERS", "DATA", "LAST SEEN")
+	t := a.NewTable("NODE", "STATE", "ZONE", "REPLICAS", "LEADERS", "DISK", "LAST SEEN")
 	for _, member := range nodes {
 		n := view.NewMember(member)
 		replicas := fmt.Sprint(n.DataReplicas)

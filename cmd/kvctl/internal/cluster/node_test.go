@@ -181,7 +181,7 @@ func clusterRemovingNode() *kvdpb.ClusterState {
 
 func TestNodeList(t *testing.T) {
 	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
-	const table = `NODE  STATE        ZONE  REPLICAS  LEADERS  DATA     LAST SEEN
+	const table = `NODE  STATE        ZONE  REPLICAS  LEADERS  DISK     LAST SEEN
 n1    active       a     4         1        1.1 GiB  now
 n2    leaving      -     2         0        2.0 KiB  now
 n3    unreachable  -     4         0        0 B      4m ago     replaced in 6m, on n4

@@ -300,18 +300,25 @@ const defaultMessages = 100
 func newQueueList(a *cli.App) *cobra.Command {
 	dead, limit := false, 0
 	cmd := &cobra.Command{
-		Use:   "list NAME",
-		Short: "List waiting messages without consuming them",
-		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
+		Use:   "list [NAME]",
+		Short: "List queues, or a queue's waiting messages without consuming them",
+		Args:  cli.UsageArgs(cobra.MaximumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if dead {
+			switch {
+			case limit < 1:
+				return cli.Usagef("invalid --limit %d: must be positive", limit)
+			case len(args) == 0 && dead:
+				return cli.Usagef("--dead requires a queue name")
+			case len(args) == 0:
+				return listQueueNames(a, cmd, limit)
+			case dead:
 				return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Dead, limit, false)
 			}
 			return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Waiting, limit, false)
 		},
 	}
 	cmd.Flags().BoolVar(&dead, "dead", false, "list dead letters instead (same as 'kvctl queue dead list')")
-	cmd.Flags().IntVar(&limit, "limit", defaultMessages, "list at most `N` messages")
+	cmd.Flags().IntVar(&limit, "limit", defaultMessages, "list at most `N` queues or messages")
 	return cmd
 }
 

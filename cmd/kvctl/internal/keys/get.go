@@ -13,40 +13,43 @@ import (
 
 func newGet(a *cli.App) *cobra.Command {
 	var f cli.ReadFlags
+	var space keyspace
 	cmd := &cobra.Command{
 		Use:   "get KEY",
 		Short: "Get the value of a key",
 		Long: "Print the value of a key exactly as stored. A trailing newline is added only if stdout is a terminal. Exits with\n" +
 			"status 4 if the key does not exist.",
-		Example:           "  kvctl get greeting\n  kvctl get greeting -o json",
+		Example:           "  kvctl get greeting\n  kvctl get greeting -o json\n  kvctl get greeting --keyspace etcd",
 		Args:              cli.UsageArgs(cobra.ExactArgs(1)),
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := f.Check(cmd); err != nil {
 				return err
 			}
-			return get(a, cmd, args[0], f)
+			return get(a, cmd, &space, args[0], f)
 		},
 	}
 	f.AddFlags(cmd)
+	space.addFlag(cmd)
 	a.AddTraceFlag(cmd)
 	return cmd
 }
 
-func get(a *cli.App, cmd *cobra.Command, key string, f cli.ReadFlags) error {
+func get(a *cli.App, cmd *cobra.Command, space *keyspace, key string, f cli.ReadFlags) error {
 	reads := f.Options()
 	opts := make([]client.GetOption, len(reads))
 	for i, o := range reads {
 		opts[i] = o
 	}
-	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-		res, err := c.GetWithInfo(ctx, key, opts...)
+	return space.withClient(a, cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
+		res, err := c.GetWithInfo(ctx, space.storedKey(key), opts...)
 		if err != nil {
 			return err
 		}
 		if !res.Found {
 			return f.WithStaleness(fmt.Errorf("get %q: %w", key, client.ErrNotFound), res.Staleness)
 		}
+		res.KV = space.plain(res.KV)
 		printGetStaleness(a, res, f.Stale)
 		return printGet(a, res, f.Stale)
 	})

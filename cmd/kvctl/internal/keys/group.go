@@ -31,6 +31,7 @@ var outcomes = []cli.Outcome{
 	{Matches: cli.IsErrorType[*internalKeysError], Status: cli.ExitConditionFailed,
 		Advice: "nothing was deleted: pass --internal to include them, or narrow the range"},
 	{Matches: cli.MatchesAny(errNoTxn), Status: cli.ExitNotFound, Advice: "list in-flight transactions with 'kvctl txn list'"},
+	{Matches: cli.MatchesAny(errNoKeyspace), Status: cli.ExitNotFound, Advice: "list keyspaces with 'kvctl etcd list'"},
 	{Matches: cli.MatchesAny(errNoKeys), Status: cli.ExitNotFound, Advice: "list keys with 'kvctl range --keys-only --limit 10'"},
 	{Matches: cli.MatchesAny(errEmptyFolder), Status: cli.ExitNotFound,
 		Advice: "list directories with 'kvctl ls', or create a key with 'kvctl put'"},

@@ -12,6 +12,7 @@ import (
 )
 
 func newHistory(a *cli.App) *cobra.Command {
+	var space keyspace
 	limit := 0
 	cmd := &cobra.Command{
 		Use:   "history KEY",
@@ -25,18 +26,19 @@ func newHistory(a *cli.App) *cobra.Command {
 			if limit < 0 {
 				return cli.Usagef("invalid --limit %d: must not be negative", limit)
 			}
-			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-				return history(ctx, a, c, args[0], limit)
+			return space.withClient(a, cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
+				return history(ctx, a, c, &space, args[0], limit)
 			})
 		},
 	}
 	cmd.Flags().IntVar(&limit, "limit", 0, "show at most `N` versions (0 for no limit)")
+	space.addFlag(cmd)
 	return cmd
 }
 
-func history(ctx context.Context, a *cli.App, c *client.Client, key string, limit int) error {
+func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, key string, limit int) error {
 	versions, more := []view.Version{}, false
-	for v, err := range c.History(ctx, key) {
+	for v, err := range c.History(ctx, space.storedKey(key)) {
 		if err != nil {
 			return err
 		}
@@ -44,6 +46,7 @@ func history(ctx context.Context, a *cli.App, c *client.Client, key string, limi
 		if more {
 			break
 		}
+		v.KeyValue = space.plain(v.KeyValue)
 		versions = append(versions, view.NewVersion(v))
 		if a.Output == cli.OutputText {
 			if err := printVersion(a, v, versions[len(versions)-1].Type); err != nil {

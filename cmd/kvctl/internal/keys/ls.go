@@ -19,6 +19,7 @@ import (
 var errEmptyFolder = errors.New("no keys found")
 
 func newLs(a *cli.App) *cobra.Command {
+	var space keyspace
 	limit, internal := 0, false
 	cmd := &cobra.Command{
 		Use:   "ls [DIR]",
@@ -27,30 +28,33 @@ func newLs(a *cli.App) *cobra.Command {
 			"ls' prints a and users/, and 'kvctl ls users/' prints users/1 and users/2. Keys are printed in full, so you can pass\n" +
 			"them to other commands.\n\n" +
 			"The listing comes from a consistent snapshot, and is fast even if subdirectories contain many keys. Internal keys,\n" +
-			"such as queue data, are hidden unless DIR is an internal directory.\n\n" +
+			"such as queue data, are hidden unless DIR is an internal directory. Data written through the etcd, Consul or\n" +
+			"ZooKeeper API is in separate keyspaces, which are named on stderr.\n\n" +
 			"Exits with status 4 if no keys are found.",
-		Example:           "  kvctl ls\n  kvctl ls users/ --limit 20",
+		Example:           "  kvctl ls\n  kvctl ls users/ --limit 20\n  kvctl ls --keyspace consul/dc1",
 		Args:              cli.UsageArgs(cobra.MaximumNArgs(1)),
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if limit < 0 {
 				return cli.Usagef("invalid --limit %d: must not be negative", limit)
 			}
-			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-				return ls(ctx, a, c, strings.Join(args, ""), limit, internal)
+			return space.withClient(a, cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
+				return ls(ctx, a, c, &space, strings.Join(args, ""), limit, internal)
 			})
 		},
 	}
 	cmd.Flags().IntVar(&limit, "limit", 1000, "list at most `N` entries (0 for no limit)")
 	cmd.Flags().BoolVar(&internal, internalFlag, false, "include kvd's internal keys")
+	space.addFlag(cmd)
 	return cmd
 }
 
-func ls(ctx context.Context, a *cli.App, c *client.Client, name string, limit int, internal bool) error {
+func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name string, limit int, internal bool) error {
 	var found []client.Entry // nil for text, which is printed immediately
-	count, hidden, more := 0, 0, false
-	internal = internal || internalkeys.Match(name)
-	for e, err := range listFolder(ctx, c, name) {
+	var hidden []string
+	count, more := 0, false
+	internal = internal || internalkeys.Match(space.storedKey(name))
+	for e, err := range listFolder(ctx, c, space, name) {
 		if err != nil {
 			return err
 		}
@@ -60,7 +64,9 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, name string, limit in
 				return err
 			}
 			if own {
-				hidden++
+				if len(hidden) < len(internalkeys.Directories) {
+					hidden = append(hidden, e.Name)
+				}
 				continue
 			}
 		}
@@ -82,7 +88,12 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, name string, limit in
 	if more && a.Output != cli.OutputJSON {
 		fmt.Fprintf(a.Stderr, "kvctl: output truncated to %d entries: increase --limit to see more\n", limit)
 	}
-	if hidden > 0 {
+	for _, directory := range hidden {
+		if err := printKeyspaces(ctx, a, c, directory); err != nil {
+			return err
+		}
+	}
+	if len(hidden) > 0 {
 		a.PrintHint("internal keys are hidden: use --%s to show them", internalFlag)
 	}
 	if count == 0 {
@@ -119,16 +130,22 @@ func folderOf(name string) string {
 
 // listFolder yields the entries of a folder in order. If name does not end with a separator, the key of this name comes
 // first.
-func listFolder(ctx context.Context, c *client.Client, name string) iter.Seq2[client.Entry, error] {
+func listFolder(ctx context.Context, c *client.Client, space *keyspace, name string) iter.Seq2[client.Entry, error] {
 	return func(yield func(client.Entry, error) bool) {
 		folder := folderOf(name)
 		if folder != name {
-			for kv, err := range c.Range(ctx, client.From(name), client.To(name+"\x00"), client.KeysOnly()) {
-				if !yield(client.Entry{Name: kv.Key}, err) || err != nil {
+			key := space.storedKey(name)
+			for kv, err := range c.Range(ctx, client.From(key), client.To(key+"\x00"), client.KeysOnly()) {
+				if !yield(client.Entry{Name: space.plain(kv).Key}, err) || err != nil {
 					return
 				}
 			}
 		}
-		c.List(ctx, folder, "")(yield)
+		for e, err := range c.List(ctx, space.storedKey(folder), "") {
+			e.Name = strings.TrimPrefix(e.Name, space.prefix)
+			if !space.isMetadata(e.Name) && !yield(e, err) {
+				return
+			}
+		}
 	}
 }

@@ -16,6 +16,7 @@ import (
 
 type rangeFlags struct {
 	cli.ReadFlags
+	space      keyspace
 	prefix     string
 	start, end string
 	limit      int
@@ -43,7 +44,7 @@ func newRange(a *cli.App) *cobra.Command {
 			if err := f.check(cmd, args); err != nil {
 				return err
 			}
-			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
+			return f.space.withClient(a, cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
 				if f.countOnly {
 					return count(ctx, a, c, f)
 				}
@@ -52,6 +53,7 @@ func newRange(a *cli.App) *cobra.Command {
 		},
 	}
 	f.AddFlags(cmd)
+	f.space.addFlag(cmd)
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "return keys with prefix `P`")
 	cmd.Flags().StringVar(&f.start, "start", "", "return keys starting at `S` (inclusive)")
 	cmd.Flags().StringVar(&f.end, "end", "", "return keys up to `E` (exclusive)")
@@ -97,14 +99,14 @@ func (f *rangeFlags) options() []client.RangeOption {
 	if f.snapshot {
 		opts = append(opts, client.Snapshot())
 	}
-	if f.prefix != "" {
-		opts = append(opts, client.Prefix(f.prefix))
+	if prefix := f.space.storedKey(f.prefix); prefix != "" {
+		opts = append(opts, client.Prefix(prefix))
 	}
 	if f.start != "" {
-		opts = append(opts, client.From(f.start))
+		opts = append(opts, client.From(f.space.storedKey(f.start)))
 	}
 	if f.end != "" {
-		opts = append(opts, client.To(f.end))
+		opts = append(opts, client.To(f.space.storedKey(f.end)))
 	}
 	if f.reverse {
 		opts = append(opts, client.Reverse())
@@ -115,8 +117,27 @@ func (f *rangeFlags) options() []client.RangeOption {
 	return opts
 }
 
+// countKeys is Client.Count without the metadata in a keyspace.
+func countKeys(ctx context.Context, c *client.Client, f rangeFlags) (res client.CountResult, _ error) {
+	if !f.space.hasMetadata() {
+		return c.Count(ctx, f.options()...)
+	}
+
+	var info client.RangeInfo
+	for kv, err := range c.Range(ctx, append(f.options(), client.KeysOnly(), client.Info(&info))...) {
+		if err != nil {
+			return res, err
+		}
+		if !f.space.isMetadata(kv.Key) {
+			res.Count++
+		}
+	}
+	res.Revision, res.Staleness = info.Revision, info.Staleness
+	return res, nil
+}
+
 func count(ctx context.Context, a *cli.App, c *client.Client, f rangeFlags) error {
-	res, err := c.Count(ctx, f.options()...)
+	res, err := countKeys(ctx, c, f)
 	if err != nil {
 		return err
 	}
@@ -196,7 +217,7 @@ func readKeys(ctx context.Context, c *client.Client, f rangeFlags, out *rangeWri
 		}
 		info.Revision = max(info.Revision, page.Revision)
 		info.Staleness = max(info.Staleness, page.Staleness)
-		left -= len(page.KVs)
+		left = f.limit - int(out.count)
 		token = page.NextToken
 		if token == "" || (f.limit > 0 && left <= 0) {
 			return info, token, nil
@@ -221,6 +242,11 @@ func newRangeWriter(a *cli.App, f rangeFlags) *rangeWriter {
 }
 
 func (w *rangeWriter) add(kv client.KeyValue) error {
+	if w.flags.space.isMetadata(kv.Key) {
+		return nil
+	}
+	kv = w.flags.space.plain(kv)
+
 	w.count++
 	switch w.Output {
 	case cli.OutputJSON:

@@ -66,7 +66,7 @@ func TestSettleAfterTimeout(t *testing.T) {
 		{"put k v --create-only", "", exists, cli.ExitConditionFailed, "", "the key already exists"},
 		{"put k v --create-only", "", nil, cli.ExitOutcomeUnknown, "", "outcome unknown"},
 		{"del k", "", done, cli.ExitOK, "deleted 1\n", ""},
-		{"txn", "\nput k v\n", done, cli.ExitOK, "succeeded, revision 7\nput\n", ""},
+		{"txn", "\nput k v\n", done, cli.ExitOK, "succeeded, revision 7\nput k\n", ""},
 		{"txn", "\nput k v\n", otherwise, cli.ExitConditionFailed, "a compare did not hold, revision 7\n", "else branch"},
 		{"txn", "\ndel k\n", done, cli.ExitOutcomeUnknown, "", "do not retry it"},
 		{"txn", "\ndel k\n", void, cli.ExitFailed, "", "nothing was written"},

@@ -2,6 +2,7 @@ package keys
 
 import (
 	"context"
+	"encoding/base64"
 	"errors"
 	"fmt"
 
@@ -136,7 +137,7 @@ func printResult(a *cli.App, r *client.OpResult, op view.Op) {
 	case r.Err != nil:
 		fmt.Fprintf(a.Stdout, "%v\n", r.Err)
 	case op.Put != nil:
-		fmt.Fprintln(a.Stdout, "put")
+		fmt.Fprintln(a.Stdout, "put", cli.KeyField(keyOfPut(op.Put)))
 		show(r.KV)
 	case op.Delete != nil:
 		fmt.Fprintf(a.Stdout, "deleted %d\n", r.Count)
@@ -159,4 +160,13 @@ func printResult(a *cli.App, r *client.OpResult, op view.Op) {
 			fmt.Fprintln(a.Stdout, "there are more keys")
 		}
 	}
+}
+
+// keyOfPut returns the key of a put that Txn.ToClient has validated.
+func keyOfPut(put *view.Put) string {
+	if put.Key != nil {
+		return *put.Key
+	}
+	key, _ := base64.StdEncoding.DecodeString(*put.KeyBase64)
+	return string(key)
 }

@@ -18,6 +18,7 @@ import (
 )
 
 type watchFlags struct {
+	space            keyspace
 	key              string
 	oneKey           bool
 	prefix           string
@@ -51,7 +52,7 @@ func newWatch(a *cli.App) *cobra.Command {
 			if err := f.check(cmd, args, a.Output); err != nil {
 				return err
 			}
-			return a.WithClient(cmd, 0, func(ctx context.Context, c *client.Client) error { return watch(ctx, a, c, &f) })
+			return f.space.withClient(a, cmd, 0, func(ctx context.Context, c *client.Client) error { return watch(ctx, a, c, &f) })
 		},
 	}
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "watch keys with prefix `P`")
@@ -65,6 +66,7 @@ func newWatch(a *cli.App) *cobra.Command {
 	cmd.Flags().BoolVar(&f.deletesOnly, "deletes-only", false, "print only delete events")
 	cli.DurationVar(cmd.Flags(), &f.progressInterval, "progress", 0, "with -o json, emit a progress notification at this interval")
 	cmd.Flags().IntVar(&f.limit, "limit", 0, "exit after `N` events (0 for no limit)")
+	f.space.addFlag(cmd)
 	return cmd
 }
 
@@ -107,10 +109,11 @@ func (f *watchFlags) options() []client.WatchOption {
 			opts = append(opts, opt)
 		}
 	}
-	add(f.oneKey, client.Key(f.key))
-	add(f.prefix != "", client.Prefix(f.prefix))
-	add(f.start != "", client.From(f.start))
-	add(f.end != "", client.To(f.end))
+	add(f.oneKey, client.Key(f.space.storedKey(f.key)))
+	prefix := f.space.storedKey(f.prefix)
+	add(!f.oneKey && prefix != "", client.Prefix(prefix))
+	add(f.start != "", client.From(f.space.storedKey(f.start)))
+	add(f.end != "", client.To(f.space.storedKey(f.end)))
 	add(f.fromRevision != 0, client.FromRevision(f.fromRevision))
 	add(f.initial, client.Initial())
 	add(f.prev, client.WithPrev())
@@ -174,6 +177,7 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client) error {
 			return err
 		}
 		w.started = u.Revision != 0
+		u.Events = w.flags.space.plainEvents(u.Events)
 		for i, e := range u.Events {
 			if err := w.handle(ctx, e, u.Initial); err != nil {
 				return err

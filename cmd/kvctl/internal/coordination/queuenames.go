@@ -1,0 +1,55 @@
+package coordination
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+)
+
+// listQueueNames prints the queues that have messages, with their depths.
+func listQueueNames(a *cli.App, cmd *cobra.Command, limit int) error {
+	return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
+		names, more, err := concurrency.Queues(ctx, c, limit)
+		if err != nil {
+			return err
+		}
+		session, err := concurrency.NewSession(c)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = session.Close(ctx) }() // it has no lease
+
+		list := view.Queues{Queues: make([]view.Queue, len(names)), More: more}
+		for i, name := range names {
+			depth, err := session.Queue(name).Depth(ctx)
+			if err != nil {
+				return err
+			}
+			list.Queues[i] = view.Queue{Queue: view.PrintableName(name), Depth: view.Depth(depth)}
+		}
+		return printQueues(a, list)
+	})
+}
+
+func printQueues(a *cli.App, list view.Queues) error {
+	if a.Output == cli.OutputJSON {
+		return a.PrintJSON(list)
+	}
+
+	t := a.NewTable("QUEUE", "WAITING", "DELAYED", "TAKEN", "DEAD")
+	for _, q := range list.Queues {
+		t.AddRow(cli.KeyField(q.Queue), q.Waiting, q.Delayed, q.Taken, q.Dead)
+	}
+	err := errors.Join(t.Flush(), a.Stdout.Flush())
+	if list.More {
+		fmt.Fprintf(a.Stderr, "kvctl: output truncated to %d queues: increase --limit to see more\n", len(list.Queues))
+	}
+	return err
+}
