@@ -31,6 +31,6 @@ func FromDuration(d time.Duration) uint64 {
 	return uint64(d.Milliseconds()) << CounterBits
 }
 
-// SuccessorMargin is how far a cluster continues ahead of the clock after a restore, failover or recovery. Clients may have seen
+// SuccessorMargin is how far a cluster continues ahead of the clock after a restore or failover. Clients may have seen
 // revisions that the cluster knows nothing about.
 const SuccessorMargin = time.Minute

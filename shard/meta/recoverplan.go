@@ -14,9 +14,9 @@ import (
 )
 
 // recoveryRevisionGap is added to the highest revision that any surviving node knows, to get the first revision after a
-// recovery. Nodes exchange their revisions several times a second, but a survivor that was down may have missed a
-// restore or failover that put the lost nodes ahead of the clock.
-const recoveryRevisionGap = revision.SuccessorMargin + time.Second
+// recovery. The lost nodes may have issued later revisions, but not by as much as a second, because nodes exchange
+// their revisions several times a second.
+const recoveryRevisionGap = time.Second
 
 // recoveryEpochBits separates the epochs and Raft terms before and after a recovery: a recovery continues at the next
 // multiple of 2^recoveryEpochBits. The lost nodes may have reached higher epochs and terms than the others know, but

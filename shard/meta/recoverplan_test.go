@@ -112,7 +112,7 @@ func TestRecoveryPlanTakesTheNewestLog(t *testing.T) {
 // TestRecoveryPlanGoesOnAboveAll: the plan skips all revisions, epochs and terms that the lost nodes may have used.
 func TestRecoveryPlanGoesOnAboveAll(t *testing.T) {
 	p := mustPlanRecovery(t, inspectionsOf("n1", "n2"))
-	if p.Revision != 101+61_000<<12 || p.Epoch != 1<<32 || p.MadeMs != 1000 {
+	if p.Revision != 101+1000<<12 || p.Epoch != 1<<32 || p.MadeMs != 1000 {
 		t.Errorf("the plan goes on at revision %d, epoch %d", p.Revision, p.Epoch)
 	}
 	if lost := p.Lost; len(lost) != 3 || lost[0].Node != "n3" {

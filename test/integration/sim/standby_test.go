@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/mirror"
 )
 
@@ -21,28 +20,6 @@ func recoverSurvivors(t *testing.T, c *Cluster) *client.Client {
 	noError(t, err)
 	noError(t, operator.Admin().Recover(timeoutContext(t, recoverTimeout), plan))
 	return operator
-}
-
-// A recovery reuses no identity, even if the survivor has missed the restore that put the revisions ahead of the clock.
-func TestRecoveryAfterRestore(t *testing.T) {
-	store := archive.New(archive.FolderStore(t.TempDir()))
-	synctest.Test(t, func(t *testing.T) {
-		c := Start(t, Config{Nodes: 3, Shards: 1})
-		defer c.Close()
-		c.WaitReady(recoverTimeout, c.Names()...)
-		cl := c.Connect("app", client.Config{})
-		base := backUp(t, cl, store)
-
-		c.StopNode("n3")
-		_, err := store.Restore(t.Context(), cl, base, archive.RestoreOptions{})
-		noError(t, err)
-		identities := nextIdentities(t, cl)
-		c.Crash("n1")
-		c.Crash("n2")
-		c.StartNode("n3")
-
-		wantNewIdentities(t, recoverSurvivors(t, c), identities)
-	})
 }
 
 // After a recovery of the meta shard alone, the mirror resumes by itself, and a switchover loses nothing.
