@@ -65,19 +65,26 @@ func (s *routing) pollReplicas(interval time.Duration) {
 	}
 }
 
-// pollOtherReplica asks one replica other than the suspect for the shard's leader. The replicas take turns.
-func (s *routing) pollOtherReplica(suspect *Node) {
+// pollOtherReplica asks one replica other than the suspect for the shard's leader. The replicas take turns. It adds the
+// node to polled, unless that has a replica already: one response covers all shards of a node.
+func (s *routing) pollOtherReplica(suspect *Node, polled []*Node) []*Node {
 	var next *Node
 	replicas := *s.replicas.Load()
 	for _, i := range rand.Perm(len(replicas)) {
 		n := replicas[i].Node
+		if slices.Contains(polled, n) {
+			return polled
+		}
 		if n != suspect && !n.fetchingMap.Load() && !n.isBusy() && (next == nil || n.polledAt.Load() < next.polledAt.Load()) {
 			next = n
 		}
 	}
-	if next != nil {
-		next.poll()
+	if next == nil {
+		return polled
 	}
+
+	next.poll()
+	return append(polled, next)
 }
 
 // refreshLoop refreshes the leaders and the map on request, until the client is closed. It backs off while refreshes fail

@@ -88,8 +88,9 @@ func (n *Node) sweep(tick uint32) {
 	n.mu.Unlock()
 	if s.probeDue {
 		n.poll()
+		var polled []*Node
 		for _, attempt := range s.overdue {
-			attempt.shard.pollOtherReplica(n)
+			polled = attempt.shard.pollOtherReplica(n, polled)
 		}
 	}
 	for _, sh := range s.urgent {
@@ -194,6 +195,11 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 			}
 		}
 		for i, cl := range m.calls {
+			if cl != nil && slow {
+				for _, read := range cl.reads { // their shards may have replicas on other nodes than the queue's
+					s.checkSlowAttempt(read.Shard, m.stream.link, m.sentTick)
+				}
+			}
 			if cl != nil && s.callHasFailed(cl, m.queue.shard, dead, otherLeader) {
 				m.calls[i] = nil
 				m.liveCalls--
