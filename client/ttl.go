@@ -4,7 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 type ttlOption time.Duration
@@ -30,6 +34,21 @@ func (o *writeOptions) checkPut(key string, value []byte) error {
 		return &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("invalid TTL %v: must be between %v and %v", o.TTL, MinLeaseTTL, MaxLeaseTTL)}
 	}
 	return checkKeyValue(key, value)
+}
+
+// checkTTLSupport rejects a transaction with a TTL while nodes of the first release may run, which would ignore the TTL. Later
+// nodes reject it themselves.
+func (c *Client) checkTTLSupport(ctx context.Context, req *kvdpb.TxnRequest) error {
+	hasTTL := func(op *kvdpb.TxnOp) bool { return op.GetPut().GetTtlMs() != 0 }
+	if !slices.ContainsFunc(req.Then, hasTTL) && !slices.ContainsFunc(req.Otherwise, hasTTL) {
+		return nil
+	}
+
+	nodesCheck, err := c.cluster.HasLevel(ctx, level.Replicas)
+	if err != nil || nodesCheck {
+		return err
+	}
+	return &explainedError{Kind: ErrRefused, Message: "the cluster's feature level does not support a TTL in a transaction: run `kvctl upgrade finish` first"}
 }
 
 // putWithSeparateLease executes a put with a TTL below level.KeyTTL.

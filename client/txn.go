@@ -306,6 +306,9 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 	if err != nil {
 		return res, err
 	}
+	if err := c.checkTTLSupport(ctx, req); err != nil {
+		return res, err
+	}
 	w.ClusterEra, w.FailIfLocked = era, req.Impatient
 	var resp *kvdpb.TxnResponse
 	if c.canBatch(&w) && !IsIdempotent(ctx) {

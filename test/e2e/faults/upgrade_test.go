@@ -97,9 +97,10 @@ func (x *faultTarget) upgrade(t *testing.T) {
 	before := readKeys(ctx, t, cl)
 
 	finish := x.startAPIs(x.releasedLevel)
+	x.switchProgram(t, 0, x.releasedProgram)
+	x.switchProgram(t, 1, "")
+	checkCountersAndTTLs(ctx, t, cl, 1)
 	if x.releasedLevel >= level.Layout {
-		x.switchProgram(t, 0, x.releasedProgram)
-		x.switchProgram(t, 1, "")
 		if reshard(ctx, t, cl, client.ShardChange{Add: 1}) {
 			t.Fatal("slot 0 has moved, which released nodes can get wrong: choose another shardCount")
 		}
@@ -130,6 +131,8 @@ func (x *faultTarget) upgrade(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	checkCountersAndTTLs(ctx, t, cl, 2)
+
 	after := readKeys(ctx, t, cl)
 	for key, want := range before {
 		if got := after[key]; got != want {
@@ -137,6 +140,53 @@ func (x *faultTarget) upgrade(t *testing.T) {
 		}
 	}
 	t.Logf("compared %d keys after the upgrade from level %d", len(before), x.releasedLevel)
+}
+
+// checkCountersAndTTLs increments a counter and writes keys with a TTL on each shard. Released replicas stop at an entry that
+// they do not know, so neither may use the commands of level.KeyTTL before the upgrade is finalized.
+func checkCountersAndTTLs(ctx context.Context, t *testing.T, cl *client.Client, wantSum int64) {
+	t.Helper()
+	m := readMap(ctx, t, cl)
+	finalized := m.FeatureLevel >= level.KeyTTL
+	ttl := client.WithTTL(time.Hour)
+
+	for i := range 16 {
+		counter := fmt.Sprint("upgrade/counter", i)
+		sum, err := cl.IncrementWith(ctx, counter, 1, ttl)
+		if err != nil || sum != wantSum {
+			t.Fatalf("%s: got %d and error %v, want %d", counter, sum, err, wantSum)
+		}
+		checkTTL(ctx, t, cl, counter, false) // it keeps the lease from before the upgrade
+	}
+
+	for _, key := range check.KeyPerShard(m, "upgrade/ttl") {
+		if _, err := cl.Put(ctx, key, nil, ttl); err != nil {
+			t.Fatal(err)
+		}
+		_, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpPut(key, nil, ttl)}})
+		if finalized && err != nil {
+			t.Error(err)
+		}
+		if !finalized && !errors.Is(err, client.ErrRefused) {
+			t.Errorf("transaction with a TTL at level %d: got %v, want ErrRefused", m.FeatureLevel, err)
+		}
+		checkTTL(ctx, t, cl, key, finalized)
+	}
+}
+
+func checkTTL(ctx context.Context, t *testing.T, cl *client.Client, key string, wantKeyLease bool) {
+	t.Helper()
+	kv, err := cl.Get(ctx, key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	lease, err := cl.LeaseState(ctx, kv.Lease)
+	if err != nil {
+		t.Fatalf("lease of %s: %v", key, err)
+	}
+	if lease.ForKey != wantKeyLease {
+		t.Errorf("%s: got lease %+v, want ForKey %t", key, lease, wantKeyLease)
+	}
 }
 
 // switchProgram restarts a node unless it runs this binary already; empty: today's.
