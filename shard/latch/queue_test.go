@@ -24,8 +24,12 @@ func TestCommitCostIsLinear(t *testing.T) {
 	// Following this link panics.
 	table.latches[ID{ClientLatch: waiters}].waiters = []*latch{nil}
 
+	// The commit also writes a key that it has not latched, and that another client holds.
+	other := conflict.Key([]byte("other"), true)
+	add(Request{ID: ID{ClientLatch: waiters + 1}, Accesses: []conflict.Access{other}})
+
 	commit := ID{Txn: fsm.TxnID{Term: 1}}
-	add(Request{ID: commit, Accesses: hot, OwnClientLatch: 1})
+	add(Request{ID: commit, Accesses: append(hot, other), OwnClientLatch: 1, WaitsForClients: true})
 	if got := len(table.latches[commit].waiters); got != waiters-1 {
 		t.Errorf("got %d latches behind the commit, want %d", got, waiters-1)
 	}
