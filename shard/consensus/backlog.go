@@ -160,6 +160,6 @@ type groupLog struct {
 // StoreLogs implements raft.LogStore.
 func (l groupLog) StoreLogs(entries []*raft.Log) error {
 	err := l.Log.StoreLogs(entries)
-	l.group.traces.recordStored(entries)
+	l.group.traces.recordStored(entries, l.LastCPUWait())
 	return err
 }

@@ -18,8 +18,9 @@ const tracedEntries = 64
 // EntryTrace records when a log entry reached each stage on its leader. A zero time is unknown.
 type EntryTrace struct {
 	Index     uint64
-	Stored    time.Time // on the leader's disk
-	Committed time.Time // known to be committed, just before it was applied
+	Stored    time.Time     // on the leader's disk
+	CPUWait   time.Duration // during that write
+	Committed time.Time     // known to be committed, just before it was applied
 	Applied   time.Time
 	Follower  Follower // whose acknowledgement completed the quorum
 	acks      int      // number of voting followers that have the entry
@@ -36,12 +37,12 @@ type entryTraces struct {
 }
 
 // recordStored records that entries are now on the leader's disk.
-func (m *entryTraces) recordStored(entries []*raft.Log) {
+func (m *entryTraces) recordStored(entries []*raft.Log, cpuWait time.Duration) {
 	now := time.Now()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, e := range entries {
-		m.latest[e.Index%tracedEntries] = EntryTrace{Index: e.Index, Stored: now}
+		m.latest[e.Index%tracedEntries] = EntryTrace{Index: e.Index, Stored: now, CPUWait: cpuWait}
 	}
 }
 

@@ -10,12 +10,14 @@ import (
 
 // writeWatch detects whether a write is overdue, and records whether one has failed.
 type writeWatch struct {
-	createdAt     time.Time
-	stallAfter    time.Duration
-	latency       *latency.Window
-	writeBegan    atomic.Int64 // when the running append or vote began, in ns after createdAt, plus 1; 0: none runs
-	cpuWaitBefore atomic.Int64 // latency.CPUWait.Total when it began
-	failure       atomic.Pointer[error]
+	createdAt      time.Time
+	stallAfter     time.Duration
+	latency        *latency.Window
+	writeBegan     atomic.Int64 // when the running append or vote began, in ns after createdAt, plus 1; 0: none runs
+	cpuWaitBefore  atomic.Int64 // latency.CPUWait.Total when it began
+	lastCPUWait    atomic.Int64 // during the last completed write
+	lastWasStarved atomic.Bool  // that was most of its time
+	failure        atomic.Pointer[error]
 }
 
 func (w *writeWatch) begin() {
@@ -25,7 +27,10 @@ func (w *writeWatch) begin() {
 }
 
 func (w *writeWatch) end() {
-	w.latency.RecordWithCPUWait(w.elapsed(), w.cpuWait())
+	cpuWait, elapsed := w.cpuWait(), w.elapsed()
+	w.latency.RecordWithCPUWait(elapsed, cpuWait)
+	w.lastCPUWait.Store(int64(cpuWait))
+	w.lastWasStarved.Store(cpuWait > elapsed/2)
 	w.writeBegan.Store(0)
 	w.latency.CPUWait.EndWrite()
 }
@@ -65,6 +70,17 @@ func (l *Log) WriteElapsed() time.Duration { return l.writeWatch.elapsed() }
 func (l *Log) DiskElapsed() time.Duration {
 	return max(l.writeWatch.elapsed()-l.writeWatch.cpuWait(), 0)
 }
+
+// WaitsForCPU reports whether the running write, or else the last one, has spent most of its time waiting for the CPU.
+func (l *Log) WaitsForCPU() bool {
+	if elapsed := l.writeWatch.elapsed(); elapsed > 0 {
+		return l.writeWatch.cpuWait() > elapsed/2
+	}
+	return l.writeWatch.lastWasStarved.Load()
+}
+
+// LastCPUWait returns how long the last completed write has waited for the CPU.
+func (l *Log) LastCPUWait() time.Duration { return time.Duration(l.writeWatch.lastCPUWait.Load()) }
 
 // LongestWrite returns how long the longest recent write to the logs of this node took, or has taken so far.
 func (l *Log) LongestWrite() time.Duration {

@@ -33,3 +33,30 @@ func TestCPUWaitIsNotDiskTime(t *testing.T) {
 		})
 	}
 }
+
+// A write waits for the CPU rather than for the disk if that takes most of its time, and stays so classified until the next one.
+func TestWaitsForCPU(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var l Log
+		w := &l.writeWatch
+		w.createdAt = time.Now()
+		w.latency = new(latency.Window)
+		for _, pause := range []time.Duration{800 * time.Millisecond, 200 * time.Millisecond} {
+			want := pause > time.Second/2
+			w.begin()
+			time.Sleep(time.Second)
+			w.latency.CPUWait.Observe(time.Now().Add(-pause))
+			if got := l.WaitsForCPU(); got != want {
+				t.Errorf("during a write with a pause of %v: got %t, want %t", pause, got, want)
+			}
+
+			w.end()
+			if got := l.WaitsForCPU(); got != want {
+				t.Errorf("after a write with a pause of %v: got %t, want %t", pause, got, want)
+			}
+			if got := l.LastCPUWait(); got != pause {
+				t.Errorf("got a CPU wait of %v, want %v", got, pause)
+			}
+		}
+	})
+}

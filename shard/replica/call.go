@@ -102,7 +102,7 @@ func (c *Call) addStepTime(s Step, from, to time.Time) {
 // addEntry adds the times of a group from its arrival in the queue to its outcome.
 func (c *Call) addEntry(queued time.Time, e *batchTrace) {
 	c.addStepTime(StepQueue, queued, e.proposed)
-	c.addStepTime(StepLog, e.proposed, e.trace.Stored)
+	c.addStepTime(StepLog, e.proposed.Add(e.trace.CPUWait), e.trace.Stored)
 	c.addStepTime(StepFollowers, e.trace.Stored, e.trace.Committed)
 	c.addStepTime(StepApply, e.trace.Committed, e.trace.Applied)
 	c.entryIndex.Store(e.trace.Index)

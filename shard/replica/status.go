@@ -47,7 +47,7 @@ func (r *Replica) Status() Status {
 // CheckReady returns why the replica cannot serve, or nil if it can.
 func (r *Replica) CheckReady() error {
 	if r.log.Stalled() {
-		if r.log.DiskElapsed() < r.log.WriteElapsed()/2 {
+		if r.log.WaitsForCPU() {
 			return fmt.Errorf("shard %d: this node is starved of CPU", r.id)
 		}
 		return fmt.Errorf("shard %d: this node's disk is stalled", r.id)
