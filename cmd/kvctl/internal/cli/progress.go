@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"slices"
 	"time"
 )
 
@@ -25,12 +26,15 @@ type ProgressLine struct {
 	State    string // if this changes, the line is printed immediately
 	Amount   string // if this changes, the line is printed again after ReprintInterval
 	DoneText string // printed when the operation is no longer listed; empty: nothing is printed
+
+	Subject string
+	Unknown bool // the operations on Subject cannot be listed now, so none of them counts as done
 }
 
 // printedLine is the state of a ProgressLine when it was last printed.
 type printedLine struct {
-	state, amount, doneText string
-	printedAt               time.Time
+	state, amount, doneText, subject string
+	printedAt                        time.Time
 }
 
 // NewProgress returns a progress display that prints to w.
@@ -63,12 +67,17 @@ func (p *Progress) Show(lines []ProgressLine) {
 		}
 		if !ok || last.state != l.State || (last.amount != l.Amount && time.Since(last.printedAt) >= ReprintInterval) {
 			fmt.Fprintln(p.w, l.Text)
-			last = printedLine{l.State, l.Amount, l.DoneText, time.Now()}
+			last = printedLine{l.State, l.Amount, l.DoneText, l.Subject, time.Now()}
 		}
 		now[key] = last
 	}
 	for key, last := range p.printed {
-		if _, ok := now[key]; !ok && last.doneText != "" {
+		_, listed := now[key]
+		switch {
+		case listed || last.doneText == "":
+		case slices.ContainsFunc(lines, func(l ProgressLine) bool { return l.Unknown && l.Subject == last.subject }):
+			now[key] = last
+		default:
 			fmt.Fprintln(p.w, last.doneText)
 		}
 	}

@@ -18,7 +18,10 @@ func moveLines(open []client.Move) []cli.ProgressLine {
 	var lines []cli.ProgressLine
 	for _, m := range mergeWaitingMoves(open) {
 		l := cli.ProgressLine{Text: moveText(m), State: moveRoute(m) + m.Doing + m.Why, DoneText: moveDoneText(m)}
-		if m.ToShard == severalShards {
+		l.Subject = shardText(m.Shard)
+		// During an election, the plan has only a placeholder for the shard.
+		l.Unknown = m.From == "" && m.To == "" && m.ToShard == 0 && m.Slots == 0 && m.Of == 0
+		if m.ToShard == severalShards || l.Unknown {
 			l.DoneText = ""
 		}
 		if m.Copied < m.Of && m.Why == "" {
