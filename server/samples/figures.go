@@ -31,6 +31,7 @@ type recordedMetric struct {
 	name        string
 	kind        metricKind
 	series      []series  // nil: the metric with the figure's name
+	api         string    // if set, only series with this api label count
 	upperBounds []float64 // of buckets, except for the last one, which has none
 }
 
@@ -57,6 +58,12 @@ var recordedMetrics = []recordedMetric{
 	// clients repeat these
 	{name: "refused", kind: kindIncrease, series: []series{{requestMetric + "_count", "code", []string{"Unavailable", "ResourceExhausted", "Aborted"}}}},
 	{name: "failed", kind: kindIncrease, series: []series{{requestMetric + "_count", "code", []string{"DeadlineExceeded", "Unknown", "Internal", "DataLoss"}}}},
+	gatewayFailures("http"),
+	gatewayFailures("etcd"),
+	gatewayFailures("consul"),
+	gatewayFailures("dns"),
+	gatewayFailures("zookeeper"),
+	{name: "kvd_gateway_request_duration_seconds", kind: kindBuckets, upperBounds: []float64{1}},
 
 	{name: "kvd_log_append_seconds_sum", kind: kindIncrease},
 	{name: "kvd_log_append_seconds_count", kind: kindIncrease},
@@ -91,6 +98,16 @@ var recordedMetrics = []recordedMetric{
 	{name: "kvd_stderr_dropped_lines_total", kind: kindIncrease},
 	{name: "kvd_audit_failing", kind: kindMaxMagnitude},
 	{name: "kvd_audit_dropped_total", kind: kindIncrease},
+}
+
+// gatewayFailures records the failed requests of an API.
+func gatewayFailures(api string) recordedMetric {
+	return recordedMetric{
+		name:   "gateway_failed_" + api,
+		kind:   kindIncrease,
+		series: []series{{"kvd_gateway_requests_total", "outcome", []string{"failed"}}},
+		api:    api,
+	}
 }
 
 // memoryUsedFor selects the consumers of the memory budget that have one of the given purposes, on any port.
@@ -134,9 +151,7 @@ func (f *recordedMetric) addValues(all map[string]*dto.MetricFamily, out []float
 	for _, s := range of {
 		name := strings.TrimSuffix(strings.TrimSuffix(s.metric, "_sum"), "_count")
 		for _, m := range all[name].GetMetric() {
-			if s.labelName != "" && !slices.ContainsFunc(m.Label, func(l *dto.LabelPair) bool {
-				return l.GetName() == s.labelName && slices.Contains(s.labelValues, l.GetValue())
-			}) {
+			if (s.labelName != "" && !hasLabel(m, s.labelName, s.labelValues...)) || (f.api != "" && !hasLabel(m, "api", f.api)) {
 				continue
 			}
 			switch h := m.Histogram; {
@@ -156,6 +171,10 @@ func (f *recordedMetric) addValues(all map[string]*dto.MetricFamily, out []float
 			}
 		}
 	}
+}
+
+func hasLabel(m *dto.Metric, name string, values ...string) bool {
+	return slices.ContainsFunc(m.Label, func(l *dto.LabelPair) bool { return l.GetName() == name && slices.Contains(values, l.GetValue()) })
 }
 
 // addHistogram adds the observations in each bucket of a histogram. Those of Prometheus also count all observations in lower

@@ -118,6 +118,22 @@ func TestFindings(t *testing.T) {
 	}
 }
 
+// TestGatewayFindings: KvdCallsFail covers the gateways, even if no shard sees a failure.
+func TestGatewayFindings(t *testing.T) {
+	const latency = "kvd_gateway_request_duration_seconds"
+	for want, samples := range map[string]client.NodeMetrics{
+		"n2: 3 consul requests failed in 10 seconds":     constantSamples("n2", map[string]float32{"gateway_failed_consul": 3, "gateway_failed_etcd": 0}),
+		"n2: 10% of gateway requests take over 1 second": histogramSamples("n2", latency, 90, 10),
+		"": histogramSamples("n2", latency, 99, 1),
+	} {
+		c := healthyCluster()
+		c.Nodes[1] = samples
+		if got := strings.Join(alertRules["KvdCallsFail"](c), "; "); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
 // TestMemoryRejections: below the usage threshold, only rejections raise KvdMemoryPressure.
 func TestMemoryRejections(t *testing.T) {
 	for rejected, want := range map[float32]string{0: "", 2: "n2: 69% of the budget used, 12 rejections in the last minute"} {

@@ -60,7 +60,7 @@ var alertRules = map[string]func(c *Cluster) []string{
 				found = append(found, fmt.Sprintf("shard %d: %d failed in the last 10 seconds", s.ID, s.FailedCalls))
 			}
 		}
-		return found
+		return append(found, forEachNode((*nodeSamples).gatewayProblems)(c)...)
 	},
 	"KvdNodeDown": downNodes,
 	"KvdPlanWaits": func(c *Cluster) (found []string) {
@@ -182,6 +182,22 @@ func (n *nodeSamples) findingIf(is bool, format string, args ...any) string {
 		return ""
 	}
 	return n.Node + ": " + fmt.Sprintf(format, args...)
+}
+
+// gatewayProblems describes the failed and the slow requests at a node's gateways. Shards do not see those that never reach them.
+func (n *nodeSamples) gatewayProblems() string {
+	var problems []string
+	for _, f := range n.Figures {
+		api, isGateway := strings.CutPrefix(f.Name, "gateway_failed_")
+		if failed := sumValues(n.lastValues(n.Every, f.Values)); isGateway && failed > 0 {
+			problems = append(problems, fmt.Sprintf("%.0f %s requests failed in %s", failed, api, formatDuration(n.Every)))
+		}
+	}
+
+	if slow := n.overflowShare("kvd_gateway_request_duration_seconds", 2*time.Minute); slow > 0.05 {
+		problems = append(problems, fmt.Sprintf("%.0f%% of gateway requests take over 1 second", 100*slow))
+	}
+	return n.findingIf(len(problems) > 0, "%s", strings.Join(problems, ", "))
 }
 
 // lossRule returns a rule for a counter of lost things.
