@@ -211,6 +211,26 @@ func TestLimitSeesAcknowledgedWrites(t *testing.T) {
 	})
 }
 
+// TestLimitedRevisionCoversRange: a caller that continues at the revision of a range with a limit sees all writes that were
+// acknowledged before it. That is why such a range validates more than the keys that it returns.
+func TestLimitedRevisionCoversRange(t *testing.T) {
+	withSettledCluster(t, Config{}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		reader := c.Connect("reader", client.Config{})
+		keys := putNumbered(t, cl, "k/", 40, "")
+		wantKeys(t, reader, keys, "k/")
+
+		put(t, cl, "k/y", "")
+		var info client.RangeInfo
+		wantKeys(t, reader, keys[:3], "k/", client.Limit(3), client.Info(&info))
+		wantKeys(t, reader, []string{"k/y"}, "k/y", client.AtRevision(info.Revision))
+
+		put(t, cl, "k/z", "")
+		page, err := reader.RangePage(t.Context(), client.Prefix("k/"), client.Limit(3))
+		noError(t, err)
+		wantKeys(t, reader, []string{"k/z"}, "k/z", client.AtRevision(page.Revision))
+	})
+}
+
 // TestValidatedReadOrder: a read that returns a write also returns an earlier one on another shard, even if both happen
 // during its round, and only the later one is below its revision.
 func TestValidatedReadOrder(t *testing.T) {
