@@ -28,6 +28,8 @@ type Map struct {
 	Spaces []Keyspace
 	// Generation changes with each recovery from quorum loss. It is 0 if there has been none.
 	Generation uint64
+	// MetaReplicas lists the nodes with voting replicas of the meta shard, which stores the map.
+	MetaReplicas []string
 }
 
 // MapNode is a node of the map.
@@ -102,6 +104,7 @@ func (a *Admin) newMap(resp *kvdpb.GetMapResponse, err error) (*Map, error) {
 		Revision:     a.client.cluster.Revision(),
 		FeatureLevel: int(pb.FeatureLevel),
 		Generation:   pb.Generation,
+		MetaReplicas: pb.MetaReplicas,
 	}
 	for _, n := range pb.Nodes {
 		m.Nodes = append(m.Nodes, MapNode{

@@ -17,7 +17,7 @@ var Group = cli.Group{
 		return []*cobra.Command{
 			newStatus(a), newTop(a), newRing(a), newCheck(a), newNode(a), newShard(a), newRebalance(a),
 			newPlan(a), newPolicy(a), newQuota(a), newUpgrade(a), newRecover(a),
-			newEtcd(a), newZooKeeper(a), newUI(a), newDebug(a),
+			newEtcd(a), newZooKeeper(a), newKubernetes(a), newUI(a), newDebug(a),
 		}
 	},
 	Outcomes: outcomes,

@@ -1,0 +1,152 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/clitest"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+)
+
+// fakeRollout has one letter for each pod: r if it is ready, u if it runs but is not ready, and p if it is pending.
+func fakeRollout(pods string, replicas int) *rollout {
+	r := &rollout{app: &cli.App{Stderr: io.Discard}, replicas: replicas, requireReady: true}
+	r.service = "kvd.test.svc"
+	r.lookup = func(_ context.Context, host string) (addrs []string, _ error) {
+		for i, state := range pods {
+			if state != 'p' && (host == r.service || host == r.pod(i)+"."+r.service) {
+				addrs = append(addrs, r.pod(i))
+			}
+		}
+		return addrs, nil
+	}
+	r.probe = func(_ context.Context, host string) error {
+		if i, _ := r.ordinal(strings.TrimSuffix(host, "."+r.service)); pods[i] != 'r' {
+			return errors.New("down")
+		}
+		return nil
+	}
+	return r
+}
+
+// TestPrepareChangesMembers: the hook removes and readmits only pods of its StatefulSet, and leaves the policy as it was.
+func TestPrepareChangesMembers(t *testing.T) {
+	for _, c := range []struct {
+		members      string
+		replicas     int
+		wantRequests string
+		wantFactors  []uint32
+	}{
+		{"kvd-0 kvd-1=drained kvd-2", 3, "[]", nil},
+		{"kvd-0 kvd-1 kvd-2 kvd-10 kvd-3=silent kvd-east-7 kvd-04", 3, "[STATE_LEAVING [kvd-10 kvd-3] false]", nil},
+		{"kvd-0 kvd-1 kvd-2=leaving", 4, "[STATE_UNSPECIFIED [kvd-2] false STATE_UNSPECIFIED [kvd-3] false]", nil},
+		{"kvd-0 kvd-1 kvd-2", 1, "[STATE_LEAVING [kvd-1 kvd-2] false]", []uint32{1, 0}},
+	} {
+		f := &fakeCluster{state: &kvdpb.ClusterState{}}
+		for member := range strings.FieldsSeq(c.members) {
+			name, state, _ := strings.Cut(member, "=")
+			f.state.Nodes = append(f.state.Nodes, &kvdpb.NodeState{Node: name, State: state})
+		}
+		f.onPollFunc = func(int) {
+			f.state.Nodes = slices.DeleteFunc(f.state.Nodes, func(n *kvdpb.NodeState) bool {
+				return len(f.requestedStates) > 0 && slices.Contains(strings.FieldsFunc(f.requestedStates[0], isListSeparator), n.Node)
+			})
+		}
+		conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+
+		r := fakeRollout("rrr", c.replicas)
+		r.client = conn
+		if err := r.prepare(t.Context()); err != nil {
+			t.Fatalf("%s: %v", c.members, err)
+		}
+
+		f.withLock(func() {
+			if got := fmt.Sprint(f.requestedStates); got != c.wantRequests {
+				t.Errorf("%s: requests = %s, want %s", c.members, got, c.wantRequests)
+			}
+			var factors []uint32
+			for _, req := range f.policies {
+				factors = append(factors, req.Change.GetReplicas())
+			}
+			if !slices.Equal(factors, c.wantFactors) {
+				t.Errorf("%s: replication factors = %v, want %v", c.members, factors, c.wantFactors)
+			}
+		})
+	}
+}
+
+func isListSeparator(r rune) bool { return strings.ContainsRune("[ ]", r) }
+
+// TestPrepareWithoutCluster: a hook without credentials allows safe changes only.
+func TestPrepareWithoutCluster(t *testing.T) {
+	for _, c := range []struct {
+		pods     string
+		replicas int
+		want     string
+	}{
+		{"rrr", 3, "<nil>"},
+		{"rrr", 6, "<nil>"},
+		{"rru", 3, "<nil>"},
+		{"rur", 3, "kvd-1 is not ready"},
+		{"prr", 3, "kvd-0 is not ready"},
+		{"rrrpr", 3, "cannot decommission"},
+		{"prrr", 3, "cannot decommission"},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			err := fakeRollout(c.pods, c.replicas).prepareWithoutCluster(t.Context(), client.ErrUnauthenticated)
+			if !strings.Contains(fmt.Sprint(err), c.want) {
+				t.Errorf("pods %s to %d replicas: got %v, want %s", c.pods, c.replicas, err, c.want)
+			}
+		})
+	}
+}
+
+// TestQuorumsWithoutNode: node a may stop only if each of its shards keeps a majority. Node d is down, and u is not ready.
+func TestQuorumsWithoutNode(t *testing.T) {
+	nodes := []client.NodeStatus{{ID: "d"}, {ID: "u", Alive: true, NotReady: "catching up"}}
+	for _, id := range []string{"a", "b", "c", "e"} {
+		nodes = append(nodes, client.NodeStatus{ID: id, Alive: true})
+	}
+
+	for _, c := range []struct {
+		meta, data string
+		wantSafe   bool
+	}{
+		{"abc", "abc", true},
+		{"abc", "abd", false},
+		{"abc", "abu", false},
+		{"abd", "abc", false},
+		{"abc", "abcd", false},
+		{"abcde", "bcd", true},
+		{"a", "ab", true},
+	} {
+		clusterMap := &client.Map{
+			MetaReplicas: strings.Split(c.meta, ""),
+			Shards:       []client.MapShard{{ID: 1, Replicas: strings.Split(c.data, "")}},
+		}
+		if err := checkQuorumsWithout("a", clusterMap, nodes); (err == nil) != c.wantSafe {
+			t.Errorf("meta shard on %s, data on %s: got %v, want safe = %t", c.meta, c.data, err, c.wantSafe)
+		}
+	}
+}
+
+// TestKubernetesUsage: bad arguments are rejected before any lookup.
+func TestKubernetesUsage(t *testing.T) {
+	for _, args := range []string{"prepare kvd 3", "prepare kvd.test.svc 0", "prepare kvd.test.svc many", "await-stop"} {
+		if status, _, stderr := clitest.Run(t, program, strings.Fields("kubernetes "+args)...); status != cli.ExitUsage {
+			t.Errorf("%s: status %d with %q, want a usage error", args, status, stderr)
+		}
+	}
+}

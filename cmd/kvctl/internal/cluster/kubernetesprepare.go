@@ -1,0 +1,196 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+)
+
+const (
+	// podReadyWait lets a restarting pod become ready, and is well below Helm's default timeout of five minutes.
+	podReadyWait = time.Minute
+	// maxPods bounds the requests that a mistyped number causes.
+	maxPods = 1000
+	// defaultReplicationFactor applies if the policy sets none.
+	defaultReplicationFactor = 3
+)
+
+// rollout is a change to a StatefulSet that is about to be applied.
+type rollout struct {
+	statefulSet
+	app          *cli.App
+	client       *client.Client
+	replicas     int // pods after the change
+	requireReady bool
+}
+
+func newKubernetesPrepare(a *cli.App) *cobra.Command {
+	r := rollout{app: a}
+	cmd := &cobra.Command{
+		Use:   "prepare SERVICE REPLICAS",
+		Short: "Prepare the cluster for a change to its StatefulSet",
+		Long: "Decommission the pods numbered REPLICAS and above, wait until they have left, and readmit lower-numbered pods that\n" +
+			"were removed. If the Service has no pods, do nothing. Without access to the cluster, fail if a pod would be removed.",
+		Args: cli.UsageArgs(cobra.ExactArgs(2)),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			r.statefulSet, err = newStatefulSet(args[0])
+			if err != nil {
+				return err
+			}
+			r.replicas, err = strconv.Atoi(args[1])
+			if err != nil || r.replicas < 1 || r.replicas > maxPods {
+				return cli.Usagef("REPLICAS must be a number from 1 to %d, not %q", maxPods, args[1])
+			}
+
+			// Argo CD also runs upgrade hooks before the first installation.
+			addrs, err := r.lookup(cmd.Context(), r.service)
+			if err != nil || len(addrs) == 0 {
+				return err
+			}
+			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
+				r.client = c
+				return r.prepare(ctx)
+			})
+		},
+	}
+	cmd.Flags().BoolVar(&r.requireReady, "require-ready", false, "fail if a rolling update would stop a pod while another is not ready")
+	return cmd
+}
+
+func (r *rollout) prepare(ctx context.Context) error {
+	// Check again after each decommission, which takes long enough for a pod to fail or another to join.
+	for {
+		members, err := r.client.Admin().Members(ctx)
+		if err != nil {
+			return r.prepareWithoutCluster(ctx, err)
+		}
+
+		var staying []int
+		var surplus []string
+		for _, member := range members.Nodes {
+			switch ordinal, ok := r.ordinal(member.ID); {
+			case ok && ordinal >= r.replicas:
+				surplus = append(surplus, member.ID)
+			case ok && member.State != "leaving":
+				staying = append(staying, ordinal)
+			}
+		}
+
+		if err := r.awaitReady(ctx, staying); err != nil {
+			return err
+		}
+		if err := r.readmitAllExcept(ctx, staying); err != nil || len(surplus) == 0 {
+			return err
+		}
+		if err := r.startDecommission(ctx, members, surplus); err != nil {
+			return err
+		}
+
+		removal := nodeChange{
+			change:       client.NodeDecommissioned,
+			nodes:        surplus,
+			runningState: "leaving",
+			isDone:       func(client.Member) bool { return false },
+			statusHint:   "'kvctl plan'",
+		}
+		if err := awaitTask(ctx, r.app, newNodeTask(r.app, r.client, removal)); err != nil {
+			return err
+		}
+	}
+}
+
+// prepareWithoutCluster allows a change that removes no running pod. The change may repair the cluster, or the release
+// may have no token for its hooks.
+func (r *rollout) prepareWithoutCluster(ctx context.Context, cause error) error {
+	surplus, err := r.lookup(ctx, r.service)
+	if err != nil {
+		return err
+	}
+
+	var staying []int
+	for ordinal := range r.replicas {
+		addrs, err := r.lookup(ctx, r.pod(ordinal)+"."+r.service)
+		if err != nil {
+			return err
+		}
+		surplus = slices.DeleteFunc(surplus, func(addr string) bool { return slices.Contains(addrs, addr) })
+		// Pods above the highest running one may not exist yet.
+		for len(addrs) > 0 && len(staying) <= ordinal {
+			staying = append(staying, len(staying))
+		}
+	}
+	if len(surplus) > 0 {
+		return fmt.Errorf("cannot decommission the pods from %s up: %w", r.pod(r.replicas), cause)
+	}
+
+	fmt.Fprintf(r.app.Stderr, "kvctl: no running pod is removed, so continuing without the member list: %v\n", cause)
+	return r.awaitReady(ctx, staying)
+}
+
+// awaitReady waits for all pods but the highest-numbered one. Kubernetes replaces that one first and waits for it, so an
+// update can safely repair it, such as by reverting a bad image.
+func (r *rollout) awaitReady(ctx context.Context, ordinals []int) error {
+	if !r.requireReady || len(ordinals) == 0 {
+		return nil
+	}
+	slices.Sort(ordinals)
+
+	ctx, cancel := context.WithTimeout(ctx, podReadyWait)
+	defer cancel()
+	err := awaitCondition(ctx, r.app, func(ctx context.Context) error {
+		for _, ordinal := range ordinals[:len(ordinals)-1] {
+			if err := r.probe(ctx, r.pod(ordinal)+"."+r.service); err != nil {
+				return fmt.Errorf("pod %s is not ready (%s)", r.pod(ordinal), cli.LastCause(err.Error()))
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return fmt.Errorf("%w, and an update would stop another: if this update repairs it, set updates.allowUnready=true", err)
+	}
+	return nil
+}
+
+// readmitAllExcept cancels the removal of the other wanted pods, so that they can rejoin with their retained volumes.
+func (r *rollout) readmitAllExcept(ctx context.Context, staying []int) error {
+	for ordinal := range r.replicas {
+		if slices.Contains(staying, ordinal) {
+			continue
+		}
+		// The cluster rejects a name that it has never seen. Such a pod joins by itself.
+		_, err := r.client.Admin().SetNodeState(ctx, client.NodeActive, false, r.pod(ordinal))
+		if err != nil && !errors.Is(err, client.ErrRefused) {
+			return err
+		}
+	}
+	return nil
+}
+
+// startDecommission marks nodes as leaving. The cluster rejects that if fewer nodes than replicas remain, so the default
+// replication factor is lowered for this one request; afterward it follows the number of nodes. An explicit one is kept.
+func (r *rollout) startDecommission(ctx context.Context, members client.Members, nodes []string) (err error) {
+	admin := r.client.Admin()
+	remaining := len(members.Nodes) - len(nodes)
+	if members.Policy.Replicas == 0 && remaining < defaultReplicationFactor && remaining >= r.replicas {
+		defer func() {
+			_, _, resetErr := admin.SetPolicy(context.WithoutCancel(ctx), client.PolicyChange{Replicas: new(0)}, false)
+			if resetErr != nil {
+				err = errors.Join(err, fmt.Errorf("restore the replication factor with `kvctl policy set --replicas 0`: %w", resetErr))
+			}
+		}()
+		if _, _, err := admin.SetPolicy(ctx, client.PolicyChange{Replicas: &remaining}, false); err != nil {
+			return err
+		}
+	}
+
+	_, err = admin.SetNodeState(ctx, client.NodeDecommissioned, false, nodes...)
+	return err
+}
