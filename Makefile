@@ -230,10 +230,11 @@ kubernetes: ## run Kubernetes API servers for DURATION=40m while killing leaders
 	cd test/compat/kubernetes && go run . -for $(DURATION)
 
 .PHONY: test-chart
-test-chart: ## apply the Helm chart over each release's manifests on a real API server (builds it, unless KUBE_APISERVER=PATH)
+test-chart: ## run the Helm chart's life cycle against a real control plane; RUN=scale selects a phase (requires root on Linux)
 	@scripts/tools.sh helm
 	@scripts/tools.sh kubectl
-	cd test/compat/kubernetes && go test -count=1 -timeout 60m -run TestChart -v .
+	@scripts/tools.sh kubernetes
+	go test -count=1 -timeout 60m -tags deploy -run 'TestChart/$(RUN)' -v ./test/e2e/chart $(TEST_ARGS)
 
 .PHONY: kubernetes-suite
 kubernetes-suite: ## run the Kubernetes storage tests against kvd and list the skipped ones

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that a check needs: into .tools, or, for a C compiler, a container
 # engine, a browser, Patroni and ZooKeeper, from the system's packages.
-# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|actionlint|cc|spin|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps
+# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -74,6 +74,9 @@ kubectl)
 	install_conda kubectl-env kubernetes-client=1.34.3
 	ln -sf kubectl-env/bin/kubectl .tools/kubectl
 	;;
+kubernetes)
+	install_conda kubernetes kubernetes-server=1.34.3
+	;;
 actionlint)
 	install_conda_or_go actionlint 1.7.12 actionlint github.com/rhysd/actionlint/cmd/actionlint
 	;;
@@ -106,7 +109,7 @@ engine)
 		install_packages "podman, podman-compose and debootstrap" podman podman-compose runc netavark aardvark-dns iptables debootstrap
 	;;
 *)
-	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|actionlint|cc|spin|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps" >&2
+	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps" >&2
 	exit 2
 	;;
 esac

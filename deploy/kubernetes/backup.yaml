@@ -16,48 +16,71 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: kvd-backup
-  labels: {app: kvd-backup}
+  labels:
+    app: kvd-backup
 spec:
   replicas: 1
   selector: {matchLabels: {app: kvd-backup}}
   template:
     metadata:
-      labels: {app: kvd-backup}
+      labels:
+        app: kvd-backup
     spec:
       automountServiceAccountToken: false
-      securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: follow
+          args: [backup, follow, $(BACKUP), --keep=$(KEEP)]
           image: "registry.example.com/kvd:1.1.0"
           command: [kvctl]
-          args: [backup, follow, $(BACKUP), --keep=$(KEEP)]
-          envFrom: [{secretRef: {name: "kvd-backup"}}]
+          envFrom:
+            - secretRef: {name: "kvd-backup"}
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - {name: KVCTL_ENDPOINTS, value: "kvd.$(NAMESPACE).svc:7400"}
             - {name: KVCTL_CA, value: /etc/kvd/ca.crt}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          volumeMounts:
+            - {name: files, mountPath: /etc/kvd, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
           resources:
             requests:
               cpu: 100m
               memory: 256Mi
-          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-          volumeMounts:
-            - {name: files, mountPath: /etc/kvd, readOnly: true}
-            - {name: tmp, mountPath: /tmp}
       volumes:
         - name: files
           projected:
             sources:
-              - configMap: {name: "kvd-ca"}
+              - secret:
+                  name: "kvd"
+                  optional: true
+                  items:
+                    - {key: cluster.crt, path: ca.crt}
+                    - {key: aws-credentials, path: aws-credentials}
+                    - {key: backup.key, path: backup.key}
+              - configMap: {name: "kvd-ca", optional: true} # overrides ca.crt
               - secret: {name: "kvd-backup-key", optional: true}
-        - {name: tmp, emptyDir: {}}
+        - {name: tmp, emptyDir: {}} # the root is read-only
 ---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: kvd-backup-check
-  labels: {app: kvd-backup}
+  labels:
+    app: kvd-backup
 spec:
   schedule: "20 3 * * 0"
   concurrencyPolicy: Forbid
@@ -66,42 +89,80 @@ spec:
       backoffLimit: 1
       template:
         metadata:
-          labels: {app: kvd-backup}
+          labels:
+            app: kvd-backup
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
-          securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+          securityContext:
+            fsGroup: 65532
+            fsGroupChangePolicy: OnRootMismatch
+            runAsGroup: 65532
+            runAsNonRoot: true
+            runAsUser: 65532
+            seccompProfile:
+              type: RuntimeDefault
           initContainers:
             - name: verify
-              image: &image "registry.example.com/kvd:1.1.0"
-              command: [kvctl]
               args: [backup, verify, $(BACKUP)]
-              envFrom: &settings [{secretRef: {name: "kvd-backup"}}]
-              securityContext: &confined {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-              volumeMounts: &mounts
-                - {name: files, mountPath: /etc/kvd, readOnly: true}
-                - {name: tmp, mountPath: /tmp}
-          containers:
-            - name: drill
-              image: *image
+              image: "registry.example.com/kvd:1.1.0"
               command: [kvctl]
-              args: [backup, drill, $(BACKUP)]
-              envFrom: *settings
-              env: # the cluster that records the time of the last drill
+              envFrom:
+                - secretRef: {name: "kvd-backup"}
+              env:
                 - name: NAMESPACE
                   valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
                 - {name: KVCTL_ENDPOINTS, value: "kvd.$(NAMESPACE).svc:7400"}
                 - {name: KVCTL_CA, value: /etc/kvd/ca.crt}
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+                readOnlyRootFilesystem: true
+              volumeMounts:
+                - {name: files, mountPath: /etc/kvd, readOnly: true}
+                - {name: tmp, mountPath: /tmp}
               resources:
                 requests:
                   cpu: 500m
                   memory: 1Gi
-              securityContext: *confined
-              volumeMounts: *mounts
+          containers:
+            - name: drill
+              args: [backup, drill, $(BACKUP)]
+              image: "registry.example.com/kvd:1.1.0"
+              command: [kvctl]
+              envFrom:
+                - secretRef: {name: "kvd-backup"}
+              env:
+                - name: NAMESPACE
+                  valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+                - {name: KVCTL_ENDPOINTS, value: "kvd.$(NAMESPACE).svc:7400"}
+                - {name: KVCTL_CA, value: /etc/kvd/ca.crt}
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+                readOnlyRootFilesystem: true
+              volumeMounts:
+                - {name: files, mountPath: /etc/kvd, readOnly: true}
+                - {name: tmp, mountPath: /tmp}
+              resources:
+                requests:
+                  cpu: 500m
+                  memory: 1Gi
           volumes:
             - name: files
               projected:
                 sources:
-                  - configMap: {name: "kvd-ca"}
+                  - secret:
+                      name: "kvd"
+                      optional: true
+                      items:
+                        - {key: cluster.crt, path: ca.crt}
+                        - {key: aws-credentials, path: aws-credentials}
+                        - {key: backup.key, path: backup.key}
+                  - configMap: {name: "kvd-ca", optional: true} # overrides ca.crt
                   - secret: {name: "kvd-backup-key", optional: true}
-            - {name: tmp, emptyDir: {}} # data directory of the temporary node; the root is read-only
+            - {name: tmp, emptyDir: {}} # the root is read-only

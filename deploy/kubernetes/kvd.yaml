@@ -4,7 +4,7 @@
 #   kubectl create secret generic kvd --from-file=cluster.key --from-file=cluster.crt
 #   kubectl apply -f deploy/kubernetes/kvd.yaml
 #
-# See docs/operations/deployment.md for how to connect and scale. After new pods have joined, add them to
+# See docs/operations/kubernetes.md for how to connect and scale. After new pods have joined, add them to
 # --initial-cluster. Run "kvctl node remove" before you scale down. If your network plugin enforces
 # NetworkPolicy, the ports are reachable only from this namespace.
 #
@@ -13,7 +13,8 @@ apiVersion: v1
 kind: Service
 metadata:
   name: kvd
-  labels: {app: kvd}
+  labels:
+    app: kvd
 spec:
   # Publish DNS records before the pods are ready, because nodes must reach each other to become ready.
   clusterIP: None
@@ -29,7 +30,8 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: kvd
-  labels: {app: kvd}
+  labels:
+    app: kvd
 spec:
   podSelector: {matchLabels: {app: kvd}}
   policyTypes: [Ingress]
@@ -47,7 +49,8 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: kvd
-  labels: {app: kvd}
+  labels:
+    app: kvd
 spec:
   maxUnavailable: 1
   selector: {matchLabels: {app: kvd}}
@@ -56,7 +59,8 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: kvd
-  labels: {app: kvd}
+  labels:
+    app: kvd
 spec:
   replicas: 3
   serviceName: kvd
@@ -68,19 +72,21 @@ spec:
   selector: {matchLabels: {app: kvd}}
   template:
     metadata:
-      labels: {app: kvd}
+      labels:
+        app: kvd
     spec:
-      # Leaves time to transfer leadership and write checkpoints.
-      terminationGracePeriodSeconds: 40
+      # Bounds the preStop hook. Transferring leadership and writing checkpoints takes up to 40 seconds after that.
+      terminationGracePeriodSeconds: 3600
       automountServiceAccountToken: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      # Nodes on the same host would fail together. If you have fewer hosts than pods, see docs/operations/deployment.md.
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      # Nodes on the same host would fail together. If you have fewer hosts than pods, see docs/operations/kubernetes.md.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -113,7 +119,7 @@ spec:
             - --initial-cluster=kvd-0=kvd-0.kvd.$(NAMESPACE).svc:7401,kvd-1=kvd-1.kvd.$(NAMESPACE).svc:7401,kvd-2=kvd-2.kvd.$(NAMESPACE).svc:7401
           env:
             - {name: KVCTL_CA, value: /etc/kvd/cluster.crt}
-            - {name: KVCTL_TOKEN_FILE, value: /etc/kvd/token} # for "kubectl exec" when authentication is enabled
+            - {name: KVCTL_TOKEN_FILE, value: /etc/kvd/token} # for preStop and "kubectl exec"
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
@@ -127,10 +133,13 @@ spec:
             - {name: peer, containerPort: 7401}
             - {name: http, containerPort: 7402}
             - {name: etcd, containerPort: 2379}
+          # Keeps the node running while a quorum depends on it.
+          lifecycle: {preStop: {exec: {command: [kvctl, kubernetes, await-stop]}}}
           livenessProbe:
             httpGet: {path: /livez, port: http}
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 40
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
@@ -141,10 +150,14 @@ spec:
             requests:
               cpu: 500m
               memory: 2Gi
+          # The memory budgets are set at startup.
+          resizePolicy: [{resourceName: memory, restartPolicy: RestartContainer}]
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvd}
             - {name: key, mountPath: /etc/kvd, readOnly: true}
@@ -154,7 +167,7 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: "kvd"}
-              - secret: {name: kvd-operator, optional: true} # see docs/operations/deployment.md
+              - secret: {name: kvd-operator, optional: true} # see docs/operations/kubernetes.md
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -15,16 +15,25 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: kvd-mirror
-  labels: {app: kvd-mirror}
+  labels:
+    app: kvd-mirror
 spec:
   replicas: 2 # one active, one passive
   selector: {matchLabels: {app: kvd-mirror}}
   template:
     metadata:
-      labels: {app: kvd-mirror}
+      labels:
+        app: kvd-mirror
     spec:
       automountServiceAccountToken: false
-      securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: follow
           image: "registry.example.com/kvd:1.1.0"
@@ -36,7 +45,12 @@ spec:
             requests:
               cpu: 100m
               memory: 256Mi
-          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           volumeMounts:
             - {name: contexts, mountPath: /etc/kvd, readOnly: true}
       volumes:

@@ -20,6 +20,7 @@ func TestVersionsAgree(t *testing.T) {
 		"deploy/kubernetes/mirror.yaml": image,
 		"deploy/Containerfile":          `ARG VERSION=(.*)`,
 		"docs/operations/deployment.md": `kvd[_:](\d[\d.]+)`,
+		"docs/operations/kubernetes.md": `kvd:(\d[\d.]+)`,
 		"docs/internals/formats.md":     `\| current \| (\S+) \|`,
 	} {
 		text, err := os.ReadFile("../../" + file)

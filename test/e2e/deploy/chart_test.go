@@ -24,6 +24,7 @@ const (
 	helm      = ".tools/helm"
 	chart     = "deploy/helm/kvd"
 	allValues = "--values=test/e2e/deploy/testdata/values.yaml"
+	platform  = "--values=test/e2e/deploy/testdata/platform.yaml"
 	podSpec   = "StatefulSet/db.spec.template.spec."
 )
 
@@ -40,13 +41,15 @@ func render(t *testing.T, flags ...string) string {
 
 // testChartValues: values end up in the right fields.
 func testChartValues(t *testing.T) {
-	objects := parseObjects(t, render(t, allValues))
+	const storePod = "StatefulSet/store.spec.template."
+	objects := parseObjects(t, render(t, allValues)+"\n"+render(t, platform))
 	for _, c := range []struct{ path, want string }{
 		{"StatefulSet/db.spec.replicas", "5"},
 		{"StatefulSet/db.spec.volumeClaimTemplates.spec.resources.requests.storage", "100Gi"},
 		{"StatefulSet/db.spec.volumeClaimTemplates.spec.storageClassName", "fast"},
 		{podSpec + "containers.image", "kvd:custom"},
-		{podSpec + "containers.args", "db-4=db-4.db.$(NAMESPACE).svc:7401 --log-format=json"},
+		{podSpec + "containers.args", "--log-format=json"},
+		{"ConfigMap/db-peers.data.KVD_INITIAL_CLUSTER", "db-4=db-4.db.prod.svc:7401"},
 		{podSpec + "containers.resources.limits.memory", "8Gi"},
 		{podSpec + "containers.env", "spec.nodeName"},
 		{podSpec + "affinity", "<nil>"},
@@ -62,10 +65,60 @@ func testChartValues(t *testing.T) {
 		{"ServiceMonitor/db.spec.endpoints.tlsConfig.serverName", "db.prod.svc"},
 		{"ServiceMonitor/db.spec.endpoints.tlsConfig.ca.configMap.name", "my-ca"},
 		{"ServiceMonitor/db.spec.endpoints.authorization.credentials.name", "my-token"},
+		{"Job/db-pre-rollback.spec.template.spec.containers.args", "[prepare db.prod.svc 5]"},
+		{"Job/store-pre-upgrade.spec.template.spec.serviceAccountName", "<nil>"},
+		{"Job/store-post-upgrade.spec.template.spec.containers.args", "finalize"},
+		{storePod + "spec.terminationGracePeriodSeconds", "2592000"},
+		{storePod + "spec.containers.args", "--tls-dir=/etc/kvd-tls --initial-users=/etc/kvd/users.yaml --await-restore"},
+		{storePod + "spec.containers.env", "KVD_AUDIT_LOG"},
+		{storePod + "spec.containers.volumeMounts", "/audit"},
+		{storePod + "spec.volumes", "kvd.example.com,store-client,store-client.prod,"},
+		{storePod + "spec.volumes", "ip-sans:192.0.2.1"},
+		{"ConfigMap/store-users.data", "token-file: cart.token"},
+		{"Deployment/store-backup.spec.template.spec.serviceAccountName", "store"},
+		{"ServiceAccount/store.metadata.annotations.role", "backups"},
+		{"Service/store-client.spec.type", "LoadBalancer"},
+		{"NetworkPolicy/store.spec.ingress", "cidr:192.0.2.0/24"},
+		{"ServiceMonitor/store.spec.endpoints.authorization.credentials.key", "metrics.token"},
+		{"PrometheusRule/store.spec.groups.rules", "KvdAllNodesDown"},
 	} {
 		if got := fmt.Sprint(field(objects, c.path)); !strings.Contains(got, c.want) {
 			t.Errorf("%s = %s, want it to contain %q", c.path, got, c.want)
 		}
+	}
+}
+
+// testChartCommonValues: the values for all objects and pods reach each of them.
+func testChartCommonValues(t *testing.T) {
+	for id, object := range parseObjects(t, render(t, platform)) {
+		wanted := map[string]any{"metadata.labels.team": "data", "metadata.annotations.owner": "data"}
+		for _, pod := range []string{"spec.template", "spec.jobTemplate.spec.template"} {
+			if field(object, pod) == nil {
+				continue
+			}
+			wanted[pod+".metadata.labels.tier"] = "storage"
+			wanted[pod+".metadata.annotations.mesh"] = "off"
+			wanted[pod+".spec.priorityClassName"] = "high"
+			wanted[pod+".spec.securityContext.runAsUser"] = nil
+			wanted[pod+".spec.securityContext.fsGroup"] = nil
+			wanted[pod+".spec.containers.securityContext.readOnlyRootFilesystem"] = false
+		}
+
+		for path, want := range wanted {
+			if got := field(object, path); got != want {
+				t.Errorf("%s: %s = %v, want %v", id, path, got, want)
+			}
+		}
+	}
+}
+
+// testChartScalingKeepsPods: the pod template does not depend on replicas.
+func testChartScalingKeepsPods(t *testing.T) {
+	template := func(replicas string) string {
+		return fmt.Sprint(field(parseObjects(t, render(t, platform, "--set=replicas="+replicas)), "StatefulSet/store.spec.template"))
+	}
+	if got, want := template("6"), template("3"); got != want {
+		t.Errorf("template for 6 replicas = %s, want %s", got, want)
 	}
 }
 
@@ -78,6 +131,12 @@ func testChartRejectsBadValues(t *testing.T) {
 		"zones.failureDomain=rack": "/zones/failureDomain",
 		"image.repository=":        "set image.repository",
 		"gateways.etcd.port=7401":  "7401 is already the peer port",
+		"restore.from=s3://bucket": "require auth.enabled",
+		"backup.url=/tmp":          "/backup/url",
+		"podLabels.app=shop":       "cannot set app",
+
+		"auth.enabled=true,tls.enabled=false":   "require tls.enabled",
+		"updates.finalize=true,image.tag=1.0.0": "1.1.0 or later",
 	} {
 		out, err := environment{}.tryRun(t, helm, helmArgs("template", "db", chart, "--set="+value)...)
 		if err == nil || !strings.Contains(out, want) {
@@ -125,6 +184,7 @@ func startRenderedNodes(t *testing.T, manifest, secretDir string) (hosts []strin
 		names = append(names, fmt.Sprintf("db-%d.db.prod.svc", i), hosts[i])
 	}
 	dns := strings.NewReplacer(names...)
+	peers := dns.Replace(field(objects, "ConfigMap/db-peers.data.KVD_INITIAL_CLUSTER").(string))
 	for i, host := range hosts {
 		pod := strings.NewReplacer("$(POD)", fmt.Sprintf("db-%d", i), "$(NAMESPACE)", "prod", "=:", "="+host+":", "/etc/kvd", secretDir)
 		cmd := exec.CommandContext(t.Context(), cluster.Build(t))
@@ -132,7 +192,8 @@ func startRenderedNodes(t *testing.T, manifest, secretDir string) (hosts []strin
 			cmd.Args = append(cmd.Args, dns.Replace(pod.Replace(arg.(string))))
 		}
 		var log strings.Builder
-		cmd.Env, cmd.Stderr = []string{"KVD_DATA_DIR=" + t.TempDir()}, &log
+		cmd.Env = []string{"KVD_DATA_DIR=" + t.TempDir(), "KVD_INITIAL_CLUSTER=" + peers}
+		cmd.Stderr = &log
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}

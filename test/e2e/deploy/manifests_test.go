@@ -23,6 +23,8 @@ func TestManifests(t *testing.T) {
 	t.Run("Valid", testManifestsAreValid)
 	t.Run("Upgrade", testManifestsMatchReleases)
 	t.Run("Values", testChartValues)
+	t.Run("CommonValues", testChartCommonValues)
+	t.Run("Scaling", testChartScalingKeepsPods)
 	t.Run("BadValues", testChartRejectsBadValues)
 	t.Run("Cluster", testChartCluster)
 }
@@ -30,7 +32,7 @@ func TestManifests(t *testing.T) {
 // testManifestsAreValid: the manifests have only fields that Kubernetes supports, and their pods satisfy its strictest
 // security standard.
 func testManifestsAreValid(t *testing.T) {
-	const allKinds = "NetworkPolicy PodDisruptionBudget Service Deployment Deployment StatefulSet CronJob"
+	const allKinds = "NetworkPolicy PodDisruptionBudget ConfigMap Service Deployment Deployment StatefulSet CronJob Job Job"
 	validator := filepath.Join(t.TempDir(), "manifests")
 	environment{}.run(t, "go", "build", "-C", "test/e2e/deploy/testdata/manifests", "-ldflags=-s -w", "-o", validator)
 	for _, c := range []struct{ name, text, want string }{
@@ -40,6 +42,8 @@ func testManifestsAreValid(t *testing.T) {
 		// The validator knows only built-in kinds.
 		{"all values", render(t, allValues, "--set=serviceMonitor.enabled=false"), allKinds},
 		{"no TLS", render(t, "--set=tls.enabled=false,backup.enabled=true,mirror.enabled=true"), allKinds},
+		{"platform", render(t, platform, "--set=serviceMonitor.enabled=false,prometheusRule.enabled=false"),
+			"NetworkPolicy PodDisruptionBudget ServiceAccount ConfigMap ConfigMap Service Service Deployment Deployment StatefulSet Job CronJob Job Job Job"},
 	} {
 		out := environment{}.run(t, "sh", "-c", `printf %s "$1" | "$0"`, validator, c.text)
 		if got := strings.ReplaceAll(out, "\n", " "); got != c.want {

@@ -141,7 +141,7 @@ func (p *pods) awaitNodes(t *testing.T, want int) {
 }
 
 // TestScalePods: the first pod waits until the others have names in DNS. Then the cluster grows to five pods and
-// shrinks to three again, with the steps in docs/operations/deployment.md, and keeps its data.
+// shrinks to three again, with the steps in docs/operations/kubernetes.md, and keeps its data.
 func TestScalePods(t *testing.T) {
 	buildImage(t)
 	p := newPods(t)

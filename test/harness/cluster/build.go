@@ -172,6 +172,13 @@ func BuildRelease(t testing.TB, commit string) string {
 // BuildFirstRelease returns the path of the kvd of the first release. Its kvctl is in the same directory.
 func BuildFirstRelease(t testing.TB) string { t.Helper(); return firstReleaseBuild.kvdPath(t) }
 
+// BuildAsReleased returns the path of the unmodified kvd of one of Releases. Its kvctl is in the same directory. Each
+// call builds them again.
+func BuildAsReleased(t testing.TB, commit string) string {
+	t.Helper()
+	return (&build{programs: shippedBuild.programs, commit: commit}).kvdPath(t)
+}
+
 func (b *build) kvdPath(t testing.TB) string {
 	t.Helper()
 	dir, err := b.ensureBuilt()

@@ -1,12 +1,18 @@
+{{/*
+Values that are newer than chart 1.0.0 are missing after "helm upgrade --reuse-values", so templates write
+(.Values.auth).enabled, which tolerates that.
+*/}}
+
 {{/* Longer names overflow the 52 characters that Kubernetes allows for the CronJob RELEASE-backup-check. */}}
 {{- define "kvd.name" -}}
-{{- if not (regexMatch "^[a-z][a-z0-9-]{0,38}$" .Release.Name) -}}
-{{- fail "the release name must start with a letter and have at most 39 lowercase letters, digits and hyphens" -}}
+{{- $name := .Values.fullnameOverride | default .Release.Name -}}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,38}$" $name) -}}
+{{- fail "the release name or fullnameOverride must start with a letter and have at most 39 lowercase letters, digits and hyphens" -}}
 {{- end -}}
-{{- if regexMatch "^(y|n|yes|no|on|off|true|false|null)$" .Release.Name -}}
-{{- fail (printf "choose another release name: %s is a YAML keyword" .Release.Name) -}}
+{{- if regexMatch "^(y|n|yes|no|on|off|true|false|null)$" $name -}}
+{{- fail (printf "choose another release name: %s is a YAML keyword" $name) -}}
 {{- end -}}
-{{- .Release.Name -}}
+{{- $name -}}
 {{- end -}}
 
 {{- define "kvd.image" -}}
@@ -15,7 +21,41 @@
 {{- end -}}
 
 {{- define "kvd.caConfigMap" -}}
-{{- .Values.tls.caConfigMap | default (printf "%s-ca" .Release.Name) | quote -}}
+{{- .Values.tls.caConfigMap | default (print (include "kvd.name" .) "-ca") | quote -}}
+{{- end -}}
+
+{{- define "kvd.secret" -}}
+{{- .Values.tls.secretName | default (include "kvd.name" .) | quote -}}
+{{- end -}}
+
+{{/* The nodes' current container, as JSON. It is empty before installation, and under tools that only render the chart. */}}
+{{- define "kvd.runningContainer" -}}
+{{- lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kvd.name" .) | dig "spec" "template" "spec" "containers" (list dict) | first | toJson -}}
+{{- end -}}
+
+{{/* Not empty if the values pin an image that lacks "kvctl kubernetes". Such pods have no lifecycle field. */}}
+{{- define "kvd.hasOldImage" -}}
+{{- $running := include "kvd.runningContainer" . | fromJson -}}
+{{- $unchanged := and .Values.image.tag (eq (quote $running.image) (include "kvd.image" .)) (not $running.lifecycle) -}}
+{{- $old := or $unchanged (regexMatch `^v?(0\.[1-4]|1\.0)\.0\b` .Values.image.tag) -}}
+{{- if and $old (ne (toString (.Values.hooks).enabled) "true") }}true{{ end -}}
+{{- end -}}
+
+{{- define "kvd.hasHooks" -}}
+{{- if not (or (eq (toString (.Values.hooks).enabled) "false") (include "kvd.hasOldImage" .)) }}true{{ end -}}
+{{- end -}}
+
+{{/* Certificate names beyond those of the pod and the headless Service. */}}
+{{- define "kvd.extraHosts" -}}
+{{- $hosts := .Values.tls.extraHosts -}}
+{{- if (.Values.service).enabled -}}
+  {{- $host := print (include "kvd.name" .) "-client" -}}
+  {{- range list "" (print "." .Release.Namespace) ".svc" ".cluster.local" -}}
+    {{- $host = print $host . -}}
+    {{- $hosts = append $hosts $host -}}
+  {{- end -}}
+{{- end -}}
+{{- join "," $hosts -}}
 {{- end -}}
 
 {{/* The ports that a node listens on, as a JSON array. Each name is also the suffix of a --listen flag. */}}
@@ -37,43 +77,17 @@
 {{- define "kvd.initialCluster" -}}
 {{- $peers := list -}}
 {{- range until (int .Values.replicas) -}}
-  {{- $peers = append $peers (printf "%[1]s-%[2]d=%[1]s-%[2]d.%[1]s.$(NAMESPACE).svc:7401" $.Release.Name .) -}}
+  {{- $peers = append $peers (printf "%[1]s-%[2]d=%[1]s-%[2]d.%[1]s.$(NAMESPACE).svc:7401" (include "kvd.name" $) .) -}}
 {{- end -}}
 {{- join "," $peers -}}
 {{- end -}}
 
-{{/* Fields shared by all pod specs. */}}
-{{- define "kvd.podDefaults" -}}
-automountServiceAccountToken: false
-{{- with .Values.image.pullSecrets }}
-imagePullSecrets:
-  {{- range . }}
-  - name: {{ quote . }}
-  {{- end }}
+{{/* An object's labels and annotations. Takes root and app, and optionally labels and annotations. */}}
+{{- define "kvd.metadata" -}}
+labels:
+  {{- merge (dict "app" .app) (.labels | default dict) (.root.Values.commonLabels | default dict) | toYaml | nindent 2 }}
+{{- with merge (dict) (.annotations | default dict) (.root.Values.commonAnnotations | default dict) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with .Values.nodeSelector }}
-nodeSelector: {{ toJson . }}
-{{- end }}
-{{- with .Values.tolerations }}
-tolerations: {{ toJson . }}
-{{- end }}
-{{- end -}}
-
-{{- define "kvd.backupEnv" -}}
-- name: NAMESPACE
-  valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-- {name: KVCTL_ENDPOINTS, value: "{{ .Release.Name }}.$(NAMESPACE).svc:7400"}
-{{- if .Values.tls.enabled }}
-- {name: KVCTL_CA, value: /etc/kvd/ca.crt}
-{{- end }}
-{{- end -}}
-
-{{- define "kvd.backupFiles" -}}
-- name: files
-  projected:
-    sources:
-      {{- if .Values.tls.enabled }}
-      - configMap: {name: {{ include "kvd.caConfigMap" . }}}
-      {{- end }}
-      - secret: {name: {{ .Values.backup.keySecretName | default (printf "%s-backup-key" .Release.Name) | quote }}, optional: true}
 {{- end -}}

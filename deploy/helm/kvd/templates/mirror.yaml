@@ -4,16 +4,15 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}-mirror
-  labels: {app: {{ $name }}-mirror}
+  {{- include "kvd.metadata" (dict "root" . "app" (print $name "-mirror")) | nindent 2 }}
 spec:
   replicas: 2 # one active, one passive
   selector: {matchLabels: {app: {{ $name }}-mirror}}
   template:
     metadata:
-      labels: {app: {{ $name }}-mirror}
+      {{- include "kvd.podMetadata" (dict "root" . "app" (print $name "-mirror")) | nindent 6 }}
     spec:
       {{- include "kvd.podDefaults" . | nindent 6 }}
-      securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: follow
           image: {{ include "kvd.image" . }}
@@ -23,7 +22,7 @@ spec:
             - {name: KVCTL_CONFIG, value: /etc/kvd/contexts.yaml}
           resources:
             {{- toYaml .Values.mirror.resources | nindent 12 }}
-          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          {{- include "kvd.securityContext" . | nindent 10 }}
           volumeMounts:
             - {name: contexts, mountPath: /etc/kvd, readOnly: true}
       volumes:

@@ -5,7 +5,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ $name }}
-  labels: {app: {{ $name }}}
+  {{- include "kvd.metadata" (dict "root" . "app" $name) | nindent 2 }}
 spec:
   podSelector: {matchLabels: {app: {{ $name }}}}
   policyTypes: [Ingress]
@@ -16,6 +16,9 @@ spec:
         - podSelector: {}
         {{- range .Values.networkPolicy.allowedNamespaces }}
         - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ quote . }}}}
+        {{- end }}
+        {{- range .Values.networkPolicy.allowedCIDRs }}
+        - ipBlock: {cidr: {{ quote . }}}
         {{- end }}
       ports:
         {{- range $ports }}

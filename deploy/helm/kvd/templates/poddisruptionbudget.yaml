@@ -3,7 +3,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
-  labels: {app: {{ $name }}}
+  {{- include "kvd.metadata" (dict "root" . "app" $name) | nindent 2 }}
 spec:
   maxUnavailable: 1
   selector: {matchLabels: {app: {{ $name }}}}

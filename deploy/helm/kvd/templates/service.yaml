@@ -4,7 +4,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels: {app: {{ $name }}}
+  {{- include "kvd.metadata" (dict "root" . "app" $name) | nindent 2 }}
 spec:
   # Publish DNS records before the pods are ready, because nodes must reach each other to become ready.
   clusterIP: None

@@ -4,7 +4,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
-  labels: {{ merge (dict) .Values.serviceMonitor.labels (dict "app" $name) | toJson }}
+  {{- include "kvd.metadata" (dict "root" . "app" (.Values.serviceMonitor.labels.app | default $name) "labels" .Values.serviceMonitor.labels) | nindent 2 }}
 spec:
   selector: {matchLabels: {app: {{ $name }}}}
   endpoints:
@@ -15,11 +15,19 @@ spec:
       tlsConfig:
         # Prometheus connects by pod IP, so it needs a name that every node's certificate has.
         serverName: {{ $name }}.{{ .Release.Namespace }}.svc
+        {{- if and (.Values.auth).enabled (not .Values.tls.caConfigMap) (not .Values.tls.issuerRef) }}
+        ca: {secret: {name: {{ include "kvd.secret" . }}, key: cluster.crt}}
+        {{- else }}
         ca: {configMap: {name: {{ include "kvd.caConfigMap" . }}, key: ca.crt}}
+        {{- end }}
       {{- end }}
       {{- with .Values.serviceMonitor.tokenSecretName }}
       {{- if not $.Values.tls.enabled }}{{ fail "serviceMonitor.tokenSecretName requires tls.enabled" }}{{ end }}
       authorization: {credentials: {name: {{ quote . }}, key: token}}
+      {{- else }}
+      {{- if (.Values.auth).enabled }}
+      authorization: {credentials: {name: {{ include "kvd.secret" . }}, key: metrics.token}}
+      {{- end }}
       {{- end }}
       # The alerting rules expect these labels.
       relabelings:

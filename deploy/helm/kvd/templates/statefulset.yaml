@@ -1,16 +1,14 @@
 {{- $name := include "kvd.name" . -}}
 {{- $ports := include "kvd.ports" . | fromJsonArray -}}
 {{- $service := printf "%s.$(NAMESPACE).svc" $name -}}
-{{- /* Stopping pods that still hold replicas can lose quorum, and "helm upgrade --set" silently resets the other values. */ -}}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int -}}
-{{- if gt $running (int .Values.replicas) -}}
-{{- fail (printf "replicas is %v, but the StatefulSet has %d: set replicas=%d, or decommission nodes and run kubectl scale first" .Values.replicas $running $running) -}}
-{{- end -}}
+{{- $auth := (.Values.auth).enabled -}}
+{{- $issuer := .Values.tls.issuerRef -}}
+{{- $hasHooks := include "kvd.hasHooks" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: {app: {{ $name }}}
+  {{- include "kvd.metadata" (dict "root" . "app" $name) | nindent 2 }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}
@@ -22,20 +20,13 @@ spec:
   selector: {matchLabels: {app: {{ $name }}}}
   template:
     metadata:
-      labels: {app: {{ $name }}}
+      {{- include "kvd.podMetadata" (dict "root" . "app" $name) | nindent 6 }}
     spec:
-      # Leaves time to transfer leadership and write checkpoints.
-      terminationGracePeriodSeconds: 40
+      # Bounds the preStop hook. Transferring leadership and writing checkpoints takes up to 40 seconds after that.
+      terminationGracePeriodSeconds: {{ (.Values.updates).gracePeriodSeconds | default 3600 | int }}
       {{- include "kvd.podDefaults" . | nindent 6 }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
       {{- if eq .Values.zones.failureDomain "zone" }}
-      # Nodes on the same host would fail together. If you have fewer hosts than pods, see docs/operations/deployment.md.
+      # Nodes on the same host would fail together. If you have fewer hosts than pods, see docs/operations/kubernetes.md.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -63,24 +54,37 @@ spec:
             - --advertise-{{ .name }}=$(POD).{{ $service }}:{{ .port }}
             {{- end }}
             {{- end }}
-            {{- if .Values.tls.enabled }}
+            {{- if $issuer }}
+            - --tls-dir=/etc/kvd-tls
+            {{- else if .Values.tls.enabled }}
             - --cluster-key-file=/etc/kvd/cluster.key # each pod derives its certificate from this key
-            {{- with .Values.tls.extraHosts }}
-            - {{ join "," . | printf "--certificate-hosts=%s" | quote }}
+            {{- with include "kvd.extraHosts" . }}
+            - {{ printf "--certificate-hosts=%s" . | quote }}
             {{- end }}
             {{- end }}
+            {{- if $auth }}
+            - --initial-users=/etc/kvd/users.yaml
+            {{- end }}
+            {{- if (.Values.restore).from }}
+            - --await-restore
+            {{- end }}
+            {{- if not $hasHooks }}
             - --initial-cluster={{ include "kvd.initialCluster" . }}
+            {{- end }}
             {{- if .Values.httpKeys }}
             - --http-keys
             {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
+          {{- if $hasHooks }}
+          envFrom: [{configMapRef: {name: {{ $name }}-peers}}]
+          {{- end }}
           env:
             {{- if .Values.tls.enabled }}
-            - {name: KVCTL_CA, value: /etc/kvd/cluster.crt}
+            - {name: KVCTL_CA, value: {{ if $issuer }}/etc/kvd-tls/ca.crt{{ else }}/etc/kvd/cluster.crt{{ end }}}
             {{- end }}
-            - {name: KVCTL_TOKEN_FILE, value: /etc/kvd/token} # for "kubectl exec" when authentication is enabled
+            - {name: KVCTL_TOKEN_FILE, value: /etc/kvd/{{ if $auth }}operator.{{ end }}token} # for preStop and "kubectl exec"
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
@@ -94,36 +98,87 @@ spec:
             - name: KVD_ZONE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- end }}
+            {{- if $issuer }}
+            - {name: KVCTL_ENDPOINTS, value: "$(POD).{{ $service }}:7400"}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           ports:
             {{- range $ports }}
             - {name: {{ .name }}, containerPort: {{ .port }}}
             {{- end }}
+          {{- if not (include "kvd.hasOldImage" .) }}
+          # Keeps the node running while a quorum depends on it.
+          lifecycle: {preStop: {exec: {command: [kvctl, kubernetes, await-stop]}}}
+          {{- end }}
           livenessProbe:
             httpGet: {path: /livez, port: http}
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 40
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          # The memory budgets are set at startup.
+          resizePolicy: [{resourceName: memory, restartPolicy: RestartContainer}]
+          {{- include "kvd.securityContext" . | nindent 10 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvd}
             - {name: key, mountPath: /etc/kvd, readOnly: true}
+            {{- if $issuer }}
+            - {name: certificates, mountPath: /etc/kvd-tls, readOnly: true}
+            {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - name: key
           projected:
             defaultMode: 0440
             sources:
-              {{- if .Values.tls.enabled }}
-              - secret: {name: {{ .Values.tls.secretName | default $name | quote }}}
+              {{- if or $auth (and .Values.tls.enabled (not $issuer)) }}
+              - secret: {name: {{ include "kvd.secret" . }}}
               {{- end }}
-              - secret: {name: {{ $name }}-operator, optional: true} # see docs/operations/deployment.md
+              {{- if $auth }}
+              - configMap: {name: {{ $name }}-users}
+              {{- end }}
+              - secret: {name: {{ $name }}-operator, optional: true} # see docs/operations/kubernetes.md
+        {{- if $issuer }}
+        {{- $hosts := list }}
+        {{- $host := $name }}
+        {{- range list "" ".${POD_NAMESPACE}" ".svc" ".cluster.local" }}
+          {{- $host = print $host . }}
+          {{- $hosts = concat $hosts (list $host (print "${POD_NAME}." $host)) }}
+        {{- end }}
+        {{- $ips := list }}
+        {{- range include "kvd.extraHosts" . | splitList "," | compact }}
+          {{- if regexMatch "^[0-9.]+$|:" . }}{{ $ips = append $ips . }}{{ else }}{{ $hosts = append $hosts . }}{{ end }}
+        {{- end }}
+        - name: certificates
+          csi:
+            driver: csi.cert-manager.io
+            readOnly: true
+            volumeAttributes:
+              {{- range $field, $value := $issuer }}
+              csi.cert-manager.io/issuer-{{ $field }}: {{ quote $value }}
+              {{- end }}
+              csi.cert-manager.io/uri-sans: kvd:node/${POD_NAME}
+              csi.cert-manager.io/dns-names: {{ join "," $hosts | quote }}
+              {{- with $ips }}
+              csi.cert-manager.io/ip-sans: {{ join "," . | quote }}
+              {{- end }}
+              csi.cert-manager.io/key-usages: digital signature,key encipherment,server auth,client auth
+              {{- with (include "kvd.podSecurityContext" . | fromYaml).fsGroup }}
+              csi.cert-manager.io/fs-group: {{ int . | quote }}
+              {{- end }}
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -1,4 +1,4 @@
-# Chart values that enable every optional feature.
+# Chart values that enable optional features. Those of chart 1.0.0 must keep working unchanged.
 image: {tag: custom, pullSecrets: [registry]}
 replicas: 5
 storage: {size: 100Gi, className: fast}

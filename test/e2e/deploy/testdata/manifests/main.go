@@ -59,6 +59,8 @@ func check(manifests io.ReadCloser) error {
 			pod = &o.Spec.Template
 		case *appsv1.Deployment:
 			pod = &o.Spec.Template
+		case *batchv1.Job:
+			pod = &o.Spec.Template
 		case *batchv1.CronJob:
 			pod = &o.Spec.JobTemplate.Spec.Template
 		}

@@ -1,0 +1,87 @@
+//go:build deploy
+
+package chart
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/kvd-io/kvd/test/harness/cluster"
+)
+
+const allWorkloads = "--set=backup.enabled=true,mirror.enabled=true"
+
+// testObjects: the API server accepts the chart, and both the chart and the plain manifests update the objects of each
+// release in place. No nodes run, because there is no Secret.
+func testObjects(parent *namespace) {
+	run := func(name string, test func(*namespace)) {
+		parent.t.Run(name, func(t *testing.T) { test(parent.plane.newNamespace(t)) })
+	}
+
+	run("install", func(n *namespace) {
+		// The Prometheus Operator's kinds are not built in.
+		n.deploy("--values=test/e2e/deploy/testdata/values.yaml", "--set=serviceMonitor.enabled=false")
+		n.checkObject("statefulset/kvd", "--listen-zookeeper")
+		n.checkRejected("--set=auth.enabled=true", "only to a new cluster")
+		n.checkRejected("--set=replicas=1", "decommission")
+		n.run("kubectl", "scale", "statefulset/kvd", "--replicas=1")
+		n.deploy("--set=replicas=1")
+		n.checkObject("statefulset/kvd", "--listen-zookeeper")
+	})
+	run("platform", func(n *namespace) {
+		// The backup and restore pods stay pending, because the ConfigMap s3-ca is missing.
+		n.deploy("--values=test/e2e/deploy/testdata/platform.yaml", "--set=serviceMonitor.enabled=false,prometheusRule.enabled=false")
+		n.checkObject("statefulset/store", "csi.cert-manager.io")
+	})
+	run("pinned", func(n *namespace) {
+		// An image that the old chart installed cannot run the hooks, whatever its tag.
+		n.run("helm", "install", "kvd", n.extract(oldCommit, chartDir), "--set=image.repository=kvd,image.tag=custom", allWorkloads)
+		for range 2 {
+			n.run("helm", "upgrade", "kvd", chartDir, "--reuse-values")
+			if hooks := n.run("helm", "get", "hooks", "kvd"); hooks != "" {
+				n.t.Errorf("hooks = %s, want none", hooks)
+			}
+		}
+		n.run("helm", "upgrade", "kvd", chartDir, "--reuse-values", "--set=image.tag=next")
+		n.checkObject("statefulset/kvd", "await-stop")
+	})
+
+	for _, commit := range cluster.Releases[1:] { // the first release has no manifests
+		run(commit+"/manifests", func(n *namespace) {
+			n.upgradeFrom(commit, func() { n.run("kubectl", "apply", "--warnings-as-errors", "--filename=deploy/kubernetes") })
+		})
+		run(commit+"/chart", func(n *namespace) {
+			n.upgradeFrom(commit, func() { n.deploy(allWorkloads, "--take-ownership", "--server-side=false") })
+			n.deploy("--set=replicas=5")
+			n.checkObject("configmap/kvd-peers", "kvd-4=")
+		})
+	}
+}
+
+func (n *namespace) checkObject(name, want string) {
+	n.t.Helper()
+	if got := n.run("kubectl", "get", name, "--output=jsonpath={.spec}{.data}"); !strings.Contains(got, want) {
+		n.t.Errorf("%s = %s, want it to contain %s", name, got, want)
+	}
+}
+
+func (n *namespace) checkRejected(flag, want string) {
+	n.t.Helper()
+	if _, err := n.try("helm", deployArgs(flag)...); err == nil || !strings.Contains(err.Error(), want) {
+		n.t.Errorf("%s: got %v, want an error containing %q", flag, err, want)
+	}
+}
+
+// upgradeFrom applies the manifests of a commit, calls upgrade, and checks that it did not replace any object.
+func (n *namespace) upgradeFrom(commit string, upgrade func()) {
+	n.t.Helper()
+	const uids = "--output=jsonpath={.items[*].metadata.uid}"
+	dir := n.extract(commit, "deploy/kubernetes")
+	before := n.run("kubectl", "apply", "--filename="+dir, uids)
+
+	upgrade()
+	if after := n.run("kubectl", "get", "--filename="+dir, uids); after == "" || after != before {
+		n.t.Errorf("UIDs after the upgrade = %q, want %q", after, before)
+	}
+	n.checkObject("statefulset/kvd", "--listen-etcd")
+}
