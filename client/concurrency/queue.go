@@ -235,7 +235,14 @@ func (q *Queue) Depth(ctx context.Context) (d Depth, err error) {
 	if err := q.check(); err != nil {
 		return d, err
 	}
-	at := uint64(0)
+
+	// The revision must hold for the whole queue: a read of one part does not wait for a cross-shard commit to another.
+	page, err := q.session.client.RangePage(ctx, client.Prefix(q.prefix), client.Limit(1), client.KeysOnly())
+	if err != nil {
+		return d, fmt.Errorf("depth of queue %q: %w", q.name, err)
+	}
+
+	at := page.Revision
 	for _, part := range []struct {
 		name, end string
 		n         *uint64
