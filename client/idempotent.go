@@ -64,6 +64,7 @@ func IsIdempotent(ctx context.Context) bool { return cluster.SharedSequenceOf(ct
 
 // TakeOver is for writes that depend on reads, and so differ between runs. It stops all earlier runs, and returns the
 // revision of their last successful write, or 0. Bound writes are new afterwards. They must go to the slot of key.
+// A second call covers the runs that have started since the first.
 func (r *IdempotentRequest) TakeOver(ctx context.Context, key string) (revision uint64, err error) {
 	return r.sequence.TakeOver(ctx, r.client.cluster, []byte(key))
 }

@@ -119,6 +119,9 @@ func (api *openAPI) addOperation(page *refpage.Page, op operation) {
 		if p.Ref != "" {
 			p = api.Components.Parameters[path.Base(p.Ref)]
 		}
+		if p.Name == "timeout" || p.Name == "Idempotency-Key" { // the overview covers them
+			continue
+		}
 		details := p.In + ", " + p.Schema.typeName()
 		if p.Required {
 			details += ", required"
@@ -154,7 +157,7 @@ func (p payload) types() string {
 	var types []string
 	for _, media := range p.Content {
 		switch {
-		case media.key == "*/*":
+		case media.key == "application/octet-stream":
 			types = append(types, "raw bytes")
 		case media.value.Schema == nil:
 			types = append(types, media.key)

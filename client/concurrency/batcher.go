@@ -37,6 +37,11 @@ type batchedRequest[T any] struct {
 // client.ErrOutcomeUnknown.
 func (c *batcher[T]) submit(ctx context.Context, op T) error {
 	r := &batchedRequest[T]{ctx: ctx, op: op, done: make(chan error, 1)}
+	if client.IsIdempotent(ctx) { // its writes have their own identity, so they cannot be shared
+		c.execute(ctx, []*batchedRequest[T]{r})
+		return <-r.done
+	}
+
 	c.mu.Lock()
 	if c.lifetime.Err() != nil || (!c.running && !c.session.releases.spawn(c.run)) {
 		c.mu.Unlock()

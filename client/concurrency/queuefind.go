@@ -240,3 +240,28 @@ func (q *Queue) endedBuckets(ctx context.Context, from string) (bucketPage, erro
 	}
 	return page, nil
 }
+
+// TakenAt returns the message that a pop delivered at a revision. Errors: ErrQueueEmpty if there is none, and any error from
+// client.Range.
+//
+// Experimental: see [client.IdempotentRequest].
+func (q *Queue) TakenAt(ctx context.Context, revision uint64) (Message, error) {
+	cl, taken := q.session.client, q.prefix+takenPart
+	for kv, err := range cl.Range(ctx, client.Prefix(taken), client.To(taken+delayedBuckets), client.AtRevision(revision), client.KeysOnly()) {
+		if err != nil {
+			return Message{}, err
+		}
+		if kv.ModRevision != revision {
+			continue
+		}
+
+		kv, err = cl.Get(ctx, kv.Key, client.AtRevision(revision))
+		if err != nil {
+			return Message{}, err
+		}
+		if m, ok := q.parseMessage(kv); ok {
+			return m, nil
+		}
+	}
+	return Message{}, ErrQueueEmpty
+}

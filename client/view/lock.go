@@ -16,13 +16,14 @@ type Lock struct {
 
 // Ticket is a place in the queue of a lock.
 type Ticket struct {
-	Token  uint64  `json:"token"`
-	Held   bool    `json:"held"` // false: the ticket waits
-	Shared bool    `json:"shared"`
-	Owner  string  `json:"owner"`
-	Lease  string  `json:"lease"`
-	Value  string  `json:"value"` // in base64
-	Text   *string `json:"text,omitempty"`
+	Token       uint64  `json:"token"`
+	Held        bool    `json:"held"` // false: the ticket waits
+	Shared      bool    `json:"shared"`
+	Owner       string  `json:"owner"`
+	Lease       string  `json:"lease"`
+	Value       string  `json:"value"` // in base64
+	ValueBase64 string  `json:"value_base64"`
+	Text        *string `json:"text,omitempty"`
 }
 
 // NewLock converts the state of a lock.
@@ -33,6 +34,7 @@ func NewLock(l *client.LockState) Lock {
 			Token: h.Token, Held: h.Granted, Shared: h.Shared, Owner: PrintableName(h.Owner), Lease: LeaseID(h.Lease),
 			Value: base64.StdEncoding.EncodeToString(h.Value), Text: TextOrNil(h.Value),
 		}
+		out.Queue[i].ValueBase64 = out.Queue[i].Value
 	}
 	return out
 }

@@ -8,15 +8,17 @@ import (
 
 // Message is a message that was taken.
 type Message struct {
-	ID       string  `json:"id"`
-	Value    string  `json:"value"`          // in base64
-	Text     *string `json:"text,omitempty"` // the value if it is UTF-8
-	Attempts int     `json:"attempts"`       // how often the message was taken, including this time
+	ID          string  `json:"id"`
+	Value       string  `json:"value"` // in base64
+	ValueBase64 string  `json:"value_base64"`
+	Text        *string `json:"text,omitempty"` // the value if it is UTF-8
+	Attempts    int     `json:"attempts"`       // how often the message was taken, including this time
 }
 
 // NewMessage converts a message that was taken.
 func NewMessage(m *concurrency.Message) Message {
-	return Message{m.ID, base64.StdEncoding.EncodeToString(m.Value), TextOrNil(m.Value), m.Attempts}
+	value := base64.StdEncoding.EncodeToString(m.Value)
+	return Message{m.ID, value, value, TextOrNil(m.Value), m.Attempts}
 }
 
 // ListedMessage is a message in a list.

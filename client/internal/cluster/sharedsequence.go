@@ -92,6 +92,7 @@ func (s *SharedSequence) confirmRejection(r *Retry, rejection error) error {
 //
 // Each number then has one owner: the run that has used or voided the number before it.
 func (s *SharedSequence) TakeOver(ctx context.Context, c *Cluster, key []byte) (revision uint64, err error) {
+	s.isRetry = s.isRetry || s.isOwner // another run may have started since the last call
 	s.isOwner = true
 	for s.isRetry {
 		resp, err := s.settle(ctx, c, key, false)

@@ -1,14 +1,17 @@
 package web
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"maps"
+	"net/http"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 )
 
 // Responses are not stored. A retry runs its handler again, and the shards return the recorded outcomes of its writes.
@@ -90,4 +93,104 @@ func (c *call) deleteRangeOnce(ctx context.Context, span []client.SelectOption, 
 		return res, fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, err)
 	}
 	return client.DeleteResult{Deleted: first[0], Revision: first[1]}, nil
+}
+
+// moveMessageOnce calls move, which reads a message and then commits one transaction, unless another run has committed.
+func (c *call) moveMessageOnce(ctx context.Context, q concurrency.PriorityQueue, move func(context.Context) error) error {
+	if c.idempotent == nil {
+		return move(ctx)
+	}
+	prefix := concurrency.QueuePrefix(q.Name())
+	if revision, err := c.idempotent.TakeOver(ctx, prefix); revision != 0 || err != nil {
+		return err
+	}
+
+	moveErr := move(c.once(ctx))
+	if moveErr == nil || toAPIError(moveErr).HTTPStatus >= http.StatusInternalServerError {
+		return moveErr
+	}
+
+	// The message may be missing because a concurrent run has moved it.
+	if revision, err := c.idempotent.TakeOver(ctx, prefix); revision != 0 || err != nil {
+		return err
+	}
+	return moveErr
+}
+
+// popOnce calls pop, unless another run has taken a message or has found none.
+func (c *call) popOnce(ctx context.Context, q concurrency.PriorityQueue, pop func() (concurrency.Message, error)) (concurrency.Message, error) {
+	if c.idempotent == nil {
+		return pop()
+	}
+	m, err := c.takeOverPop(ctx, q)
+	if !errors.Is(err, concurrency.ErrQueueEmpty) {
+		return m, err
+	}
+	if _, wasEmpty, err := c.idempotent.Decided(ctx); wasEmpty || err != nil {
+		return m, cmp.Or(err, concurrency.ErrQueueEmpty)
+	}
+
+	m, err = pop()
+	if !errors.Is(err, concurrency.ErrQueueEmpty) {
+		return m, err
+	}
+	if err := c.waitCtx.Err(); err != nil { // a retry continues the wait
+		return m, err
+	}
+
+	// In this order: a concurrent run either sees the decision or is stopped.
+	ctx, cancel := context.WithTimeout(c.request.Context(), c.timeout)
+	defer cancel()
+	if _, err := c.idempotent.Decide(ctx, [2]uint64{}); err != nil {
+		return m, err
+	}
+	return c.takeOverPop(ctx, q)
+}
+
+// takeOverPop stops the other runs of a pop, and returns their message or ErrQueueEmpty.
+func (c *call) takeOverPop(ctx context.Context, q concurrency.PriorityQueue) (concurrency.Message, error) {
+	revision, err := c.idempotent.TakeOver(ctx, concurrency.QueuePrefix(q.Name()))
+	if revision == 0 {
+		return concurrency.Message{}, cmp.Or(err, concurrency.ErrQueueEmpty)
+	}
+	m, err := q.TakenAt(ctx, revision)
+	if errors.Is(err, client.ErrCompacted) {
+		err = fmt.Errorf("%w: %w", client.ErrAnswerLost, err)
+	}
+	return m, err
+}
+
+// The results of a wait for a lock.
+var (
+	lockGranted   = [2]uint64{1}
+	lockWithdrawn = [2]uint64{2}
+)
+
+// decideGrant takes the result of completeGrant, and returns the result on which all runs agree. They share one ticket, so
+// none may withdraw it after another has reported the grant. ErrLockHeld means that the ticket must be withdrawn.
+func (c *call) decideGrant(grant client.LockGrant, result error) error {
+	isLost := errors.Is(result, client.ErrNotHeld) || errors.Is(result, client.ErrLeaseNotFound)
+	proposal := lockWithdrawn
+	switch {
+	case result == nil:
+		proposal = lockGranted
+	case !isLost && !errors.Is(result, client.ErrLockHeld):
+		return fmt.Errorf("%w; the request keeps its place, so retry it: %w", client.ErrOutcomeUnknown, result)
+	}
+	if grant.Granted {
+		return result
+	}
+
+	ctx, cancel := context.WithTimeout(c.request.Context(), c.timeout)
+	defer cancel()
+	decision, err := c.idempotent.Decide(ctx, proposal)
+	switch {
+	case err != nil:
+		return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, err)
+	case decision == lockWithdrawn:
+		return fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld)
+	case isLost:
+		return result
+	}
+	return nil
 }

@@ -65,8 +65,9 @@ func takeLock(ctx context.Context, c *call) error {
 	// A retry reenters the ticket of its earlier attempt. The ticket counts both, so the earlier one cannot withdraw it.
 	// Without an owner, requests that share a lease may come from different threads, and must exclude each other.
 	req.Reentrant = wait > 0 && req.Lease != 0 && req.Owner != ""
-	isRetry := req.Reentrant && c.hasTicket(ctx, req.Lease)
-	got, err := c.client.AcquireLock(ctx, c.resourceName, req)
+	// With an idempotency key, the ticket counts all attempts as one.
+	isRetry := req.Reentrant && c.idempotent == nil && c.hasTicket(ctx, req.Lease)
+	got, err := c.client.AcquireLock(c.once(ctx), c.resourceName, req)
 	if errors.Is(err, client.ErrLeaseNotFound) {
 		return fmt.Errorf("%w; a lease can only hold the locks that it was granted for: POST /v1/leases?ttl=30s&lock=NAME", err)
 	}
@@ -74,11 +75,18 @@ func takeLock(ctx context.Context, c *call) error {
 		return c.withdrawUnknown(err)
 	}
 
-	// Only a lease that was granted together with the lock is known to have its full TTL.
-	if !got.Granted || req.Lease != 0 {
-		if err := c.completeGrant(got, max(got.Lease, req.Lease), wait); err != nil {
-			return c.withdraw(got, req.Reentrant, isRetry, err)
+	// Only a lease that was just granted together with the lock is known to have its full TTL.
+	if !got.Granted || req.Lease != 0 || c.idempotent != nil {
+		err = c.completeGrant(got, max(got.Lease, req.Lease), wait)
+	}
+	if c.idempotent != nil {
+		err = c.decideGrant(got, err)
+		if err != nil && !errors.Is(err, client.ErrLockHeld) {
+			return err
 		}
+	}
+	if err != nil {
+		return c.withdraw(got, req.Reentrant, isRetry, err)
 	}
 	return c.answer(view.LockAnswer{Lock: view.PrintableName(c.resourceName), Token: got.Token, Lease: view.LeaseID(max(got.Lease, req.Lease))})
 }
@@ -175,7 +183,7 @@ func (c *call) withdraw(grant client.LockGrant, resumable, isRetry bool, cause e
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.waitCtx), cleanupTimeout)
 	defer cancel()
-	if err := release(ctx, c.resourceName, grant.Token); err != nil && !errors.Is(err, client.ErrNotHeld) {
+	if err := release(c.once(ctx), c.resourceName, grant.Token); err != nil && !errors.Is(err, client.ErrNotHeld) {
 		return fmt.Errorf("%w; the request remains queued until its lease expires: %w", client.ErrOutcomeUnknown, err)
 	}
 	return cause
@@ -189,7 +197,7 @@ func releaseLock(ctx context.Context, c *call) error {
 	if token == 0 {
 		return badRequest("missing parameter token: pass the fencing token that was returned when the lock was acquired")
 	}
-	if err := c.client.ReleaseLockAll(ctx, c.resourceName, token); err != nil {
+	if err := c.client.ReleaseLockAll(c.once(ctx), c.resourceName, token); err != nil {
 		return err
 	}
 	return c.answer(view.ReleaseAnswer{Released: 1})

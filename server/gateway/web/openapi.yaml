@@ -8,11 +8,13 @@ info:
     Authenticate with a client certificate, a bearer token ("Authorization: Bearer TOKEN"), or a token as the basic auth
     password ("curl -u :TOKEN"). Responses are JSON, except for raw values. Percent-encode keys once, and pass keys that
     cannot appear in a path as ?key=. Every request accepts ?timeout= (default 10 seconds, maximum 5 minutes).
+
+    Every write accepts an Idempotency-Key header, which makes it safe to retry on any node for up to 10 minutes.
 servers: [{url: /v1}]
 security: [{token: []}, {}]
 paths:
   /keys/{key}:
-    parameters: [{$ref: "#/components/parameters/key"}]
+    parameters: [{$ref: "#/components/parameters/key"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getKey
       summary: Get a key
@@ -22,8 +24,15 @@ paths:
         - {$ref: "#/components/parameters/revision"}
         - {$ref: "#/components/parameters/as-of"}
         - {$ref: "#/components/parameters/stale"}
+        - {$ref: "#/components/parameters/if-none-match"}
       responses:
-        "200": {description: The value, content: {"*/*": {}, application/json: {schema: {$ref: "#/components/schemas/KeyValue"}}}}
+        "200":
+          description: The value
+          headers: {ETag: {schema: {type: string}, description: The key's revision in quotes}}
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/KeyValue"}}
+            text/plain: {schema: {type: string}}
+            application/octet-stream: {schema: {type: string, format: binary}}
         "304": {description: The key's revision matches If-None-Match}
         default: {$ref: "#/components/responses/error"}
     put:
@@ -37,15 +46,25 @@ paths:
         - {name: lease, in: query, schema: {type: string}, description: Attaches the key to this lease}
         - {$ref: "#/components/parameters/fence"}
         - {$ref: "#/components/parameters/prev"}
-      requestBody: {content: {"*/*": {example: "42"}}}
+        - {$ref: "#/components/parameters/if-match"}
+        - {$ref: "#/components/parameters/if-none-match"}
+        - {$ref: "#/components/parameters/idempotency-key"}
+      requestBody: {content: {application/octet-stream: {schema: {type: string, format: binary}, example: "42"}}}
       responses:
-        "200": {description: The revision of the write, content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}}
+        "200":
+          description: The revision of the write
+          headers: {ETag: {schema: {type: string}, description: The revision in quotes}}
+          content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}
         default: {$ref: "#/components/responses/error"}
     delete:
       operationId: deleteKey
       summary: Delete a key
       description: 'Deleting a missing key succeeds unless "If-Match: *" is set. "If-Match: REVISION" deletes the key only if its revision matches.'
-      parameters: [{$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/prev"}]
+      parameters:
+        - {$ref: "#/components/parameters/fence"}
+        - {$ref: "#/components/parameters/prev"}
+        - {$ref: "#/components/parameters/if-match"}
+        - {$ref: "#/components/parameters/idempotency-key"}
       responses:
         "200": {description: The number of deleted keys, content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}}
         default: {$ref: "#/components/responses/error"}
@@ -56,10 +75,12 @@ paths:
         - {name: add, in: query, required: true, schema: {type: integer, format: int64}, description: The amount to add, example: 5}
         - {name: ttl, in: query, schema: {type: string}, description: Deletes the key after this duration if this request creates it, example: 60s}
         - {$ref: "#/components/parameters/fence"}
+        - {$ref: "#/components/parameters/idempotency-key"}
       responses:
         "200": {description: The new value, content: {application/json: {schema: {$ref: "#/components/schemas/Number"}}}}
         default: {$ref: "#/components/responses/error"}
   /keys:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listKeys
       summary: List keys in order
@@ -91,10 +112,12 @@ paths:
         - {$ref: "#/components/parameters/start"}
         - {$ref: "#/components/parameters/end"}
         - {name: all, in: query, schema: {type: boolean}, description: Deletes all keys}
+        - {$ref: "#/components/parameters/idempotency-key"}
       responses:
         "200": {description: The number of deleted keys, content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}}
         default: {$ref: "#/components/responses/error"}
   /usage:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getUsage
       summary: List a directory with key counts and sizes
@@ -109,7 +132,7 @@ paths:
         "200": {description: A page of keys and directories, content: {application/json: {schema: {$ref: "#/components/schemas/Folder"}}}}
         default: {$ref: "#/components/responses/error"}
   /history/{key}:
-    parameters: [{$ref: "#/components/parameters/key"}]
+    parameters: [{$ref: "#/components/parameters/key"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getHistory
       summary: List the versions of a key, newest first
@@ -118,6 +141,7 @@ paths:
         "200": {description: The versions that have not been compacted, content: {application/json: {schema: {$ref: "#/components/schemas/History"}}}}
         default: {$ref: "#/components/responses/error"}
   /watch:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: watch
       summary: Watch keys for changes
@@ -132,22 +156,28 @@ paths:
         - {name: revision, in: query, schema: {type: integer, format: int64}, description: The revision to start from (inclusive)}
         - {name: initial, in: query, schema: {type: boolean}, description: Sends the existing keys first}
         - {$ref: "#/components/parameters/prev"}
+        - {$ref: "#/components/parameters/last-event-id"}
       responses:
         "200": {description: A stream of events, content: {text/event-stream: {schema: {$ref: "#/components/schemas/Event"}}}}
         default: {$ref: "#/components/responses/error"}
   /txn:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     post:
       operationId: executeTxn
       summary: Execute a transaction
-      description: The keys can be on any shards. See 'kvctl txn --help' for the format of the request body.
+      description: The keys can be on any shards.
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       requestBody:
+        required: true
         content:
           application/json:
+            schema: {$ref: "#/components/schemas/Txn"}
             example: {if: [{key: "{a}x", version: 0}], then: [{put: {key: "{a}x", value: "1"}}], else: [{get: {key: "{a}x"}}]}
       responses:
         "200": {description: "Which branch was executed, and the result of each operation", content: {application/json: {schema: {$ref: "#/components/schemas/TxnResult"}}}}
         default: {$ref: "#/components/responses/error"}
   /leases:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listLeases
       summary: List leases
@@ -158,9 +188,10 @@ paths:
       parameters:
         - {name: ttl, in: query, required: true, schema: {type: string}, description: The time to live, example: 30s}
         - {name: lock, in: query, schema: {type: string}, description: "Allows the lease to hold the lock with this name, and locks with the same {tag}"}
+        - {$ref: "#/components/parameters/idempotency-key"}
       responses: {"200": {description: The lease ID and TTL, content: {application/json: {schema: {$ref: "#/components/schemas/Lease"}}}}, default: {$ref: "#/components/responses/error"}}
   /leases/{id}:
-    parameters: [{$ref: "#/components/parameters/id"}]
+    parameters: [{$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getLease
       summary: Get a lease with its keys and locks
@@ -168,18 +199,21 @@ paths:
     post:
       operationId: renewLease
       summary: Renew a lease
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The lease ID and TTL, content: {application/json: {schema: {$ref: "#/components/schemas/Lease"}}}}, default: {$ref: "#/components/responses/error"}}
     delete:
       operationId: revokeLease
       summary: Revoke a lease and delete its keys
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The ID of the revoked lease, content: {application/json: {schema: {$ref: "#/components/schemas/Revoked"}}}}, default: {$ref: "#/components/responses/error"}}
   /locks:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listLocks
       summary: List held locks
       responses: {"200": {description: Locks with their holders, content: {application/json: {schema: {$ref: "#/components/schemas/Locks"}}}}, default: {$ref: "#/components/responses/error"}}
   /locks/{name}:
-    parameters: [{name: name, in: path, required: true, schema: {type: string}, example: nightly-report}]
+    parameters: [{name: name, in: path, required: true, schema: {type: string}, example: nightly-report}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getLock
       summary: Get the holders and waiters of a lock
@@ -194,20 +228,24 @@ paths:
         - {name: wait, in: query, schema: {type: string}, description: "How long to wait for the lock. By default, the request fails immediately if the lock is held"}
         - {name: owner, in: query, schema: {type: string}, description: The holder name shown to other clients. A wait with the same lease and owner resumes the earlier request}
         - {name: shared, in: query, schema: {type: boolean}, description: Acquires the lock in shared mode}
+        - {$ref: "#/components/parameters/idempotency-key"}
       responses: {"200": {description: The fencing token and the lease ID, content: {application/json: {schema: {$ref: "#/components/schemas/Granted"}}}}, default: {$ref: "#/components/responses/error"}}
     delete:
       operationId: releaseLock
       summary: Release a lock
-      parameters: [{name: token, in: query, required: true, schema: {type: integer, format: int64}, description: The fencing token}]
+      parameters:
+        - {name: token, in: query, required: true, schema: {type: integer, format: int64}, description: The fencing token}
+        - {$ref: "#/components/parameters/idempotency-key"}
       responses: {"200": {description: The lock was released, content: {application/json: {schema: {$ref: "#/components/schemas/Released"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listQueues
       summary: List non-empty queues
       parameters: [{name: limit, in: query, schema: {type: integer, format: int64, default: 50, maximum: 1000}, description: The maximum number of queues}]
       responses: {"200": {description: Queues and their message counts, content: {application/json: {schema: {$ref: "#/components/schemas/Queues"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}:
-    parameters: [{$ref: "#/components/parameters/queue"}]
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getQueue
       summary: Get the depth of a queue
@@ -216,37 +254,42 @@ paths:
       operationId: pushMessage
       summary: Enqueue a message
       description: The body is the message.
-      requestBody: {content: {"*/*": {example: resize 7.png}}}
-      parameters: [{name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}}, {$ref: "#/components/parameters/delay"}]
+      requestBody: {content: {application/octet-stream: {schema: {type: string, format: binary}, example: resize 7.png}}}
+      parameters:
+        - {name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}}
+        - {$ref: "#/components/parameters/delay"}
+        - {$ref: "#/components/parameters/idempotency-key"}
       responses: {"200": {description: The message was enqueued, content: {application/json: {schema: {$ref: "#/components/schemas/Pushed"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/waiting:
-    parameters: [{$ref: "#/components/parameters/queue"}]
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listWaitingMessages
       summary: List pending messages in delivery order
       parameters: [{$ref: "#/components/parameters/limit"}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead:
-    parameters: [{$ref: "#/components/parameters/queue"}]
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listDeadLetters
       summary: List dead-lettered messages
       parameters: [{$ref: "#/components/parameters/limit"}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead/{id}:
-    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
     delete:
       operationId: dropDeadLetter
       summary: Delete a dead letter
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead/{id}/retry:
-    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
     post:
       operationId: retryDeadLetter
       summary: Requeue a dead letter and reset its attempt count
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/pop:
-    parameters: [{$ref: "#/components/parameters/queue"}]
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     post:
       operationId: popMessage
       summary: Receive the next message
@@ -254,66 +297,76 @@ paths:
         - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
         - {$ref: "#/components/parameters/maxAttempts"}
         - {$ref: "#/components/parameters/visibility"}
+        - {$ref: "#/components/parameters/idempotency-key"}
       responses:
         "200": {description: The message and the ID used to acknowledge it, content: {application/json: {schema: {$ref: "#/components/schemas/Message"}}}}
         "204": {description: No message is available}
         default: {$ref: "#/components/responses/error"}
   /queues/{name}/{id}:
-    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
     delete:
       operationId: ackMessage
       summary: Acknowledge a message
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/{id}/nack:
-    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
     post:
       operationId: nackMessage
       summary: Return a message to the queue
-      parameters: [{$ref: "#/components/parameters/delay"}, {$ref: "#/components/parameters/maxAttempts"}]
+      parameters: [{$ref: "#/components/parameters/delay"}, {$ref: "#/components/parameters/maxAttempts"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/{id}/renew:
-    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}]
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
     post:
       operationId: renewMessage
       summary: Extend the visibility timeout of a message
-      parameters: [{$ref: "#/components/parameters/visibility"}]
+      parameters: [{$ref: "#/components/parameters/visibility"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /cluster:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getCluster
       summary: Get the health of all nodes and shards
       responses: {"200": {description: The cluster status, content: {application/json: {schema: {$ref: "#/components/schemas/Cluster"}}}}, default: {$ref: "#/components/responses/error"}}
   /plan:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getPlan
       summary: Get replica placement and the moves in progress
       responses: {"200": {description: The plan, content: {application/json: {schema: {$ref: "#/components/schemas/Plan"}}}}, default: {$ref: "#/components/responses/error"}}
   /samples:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getSamples
       summary: Get request metrics for the last hour and resource usage per node
       responses: {"200": {description: Time series and per-node metrics, content: {application/json: {schema: {$ref: "#/components/schemas/Hour"}}}}, default: {$ref: "#/components/responses/error"}}
   /findings:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getFindings
       summary: List active alerts
       responses: {"200": {description: The cluster status and the active alerts with their runbook entries, content: {application/json: {schema: {$ref: "#/components/schemas/Findings"}}}}, default: {$ref: "#/components/responses/error"}}
   /top:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getTop
       summary: List hot prefixes, top users and in-flight requests
       responses: {"200": {description: "Load by prefix and user, and the in-flight requests", content: {application/json: {schema: {$ref: "#/components/schemas/Top"}}}}, default: {$ref: "#/components/responses/error"}}
   /archives:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listArchives
       summary: List backups and their age
       responses: {"200": {description: The backup archives registered with the cluster, content: {application/json: {schema: {$ref: "#/components/schemas/Archives"}}}}, default: {$ref: "#/components/responses/error"}}
   /access:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getAccess
       summary: List users and roles
       responses: {"200": {description: "Users, roles and permissions", content: {application/json: {schema: {$ref: "#/components/schemas/Access"}}}}, default: {$ref: "#/components/responses/error"}}
   /whoami:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: whoAmI
       summary: Get the caller's identity and permissions
@@ -335,14 +388,24 @@ components:
     revision: {name: revision, in: query, schema: {type: integer, format: int64}, description: Reads the data as of this revision}
     as-of: {name: as-of, in: query, schema: {type: string}, description: "Reads the data at a point in time, given as a timestamp or a duration before now", example: 5m}
     stale: {name: stale, in: query, schema: {type: boolean}, description: Allows a stale read from any replica}
-    fence: {name: fence, in: query, schema: {type: string}, description: LOCK=TOKEN. Rejects the write unless the lock is held with this fencing token}
+    fence: {name: fence, in: query, schema: {type: array, items: {type: string}}, description: LOCK=TOKEN. Rejects the write unless the lock is held with this fencing token}
     prev: {name: prev, in: query, schema: {type: boolean}, description: Returns the previous value as well}
+    timeout: {name: timeout, in: query, schema: {type: string}, description: "The deadline, excluding waits and watches. The default is 10s and the maximum 5m"}
+    idempotency-key:
+      name: Idempotency-Key
+      in: header
+      schema: {type: string, minLength: 1, maxLength: 255}
+      description: A unique ID for the request. A retry by the same user returns the first response, and the response echoes the header
+    if-match: {name: If-Match, in: header, schema: {type: string}, description: "The revision that the key must have, or * if it only has to exist"}
+    if-none-match: {name: If-None-Match, in: header, schema: {type: string}, description: "For a get, a cached revision. For a put, * if the key must not exist"}
+    last-event-id: {name: Last-Event-ID, in: header, schema: {type: string}, description: Resumes after the event with this ID}
   responses:
     error:
       description: |
         400 invalid request, 401 unauthenticated, 403 permission denied, 404 not found, 409 rejected or locked, 410 revision
-        compacted, 412 condition or fence failed, 413 too large, 503 unavailable (safe to retry), 504 outcome unknown (the write
-        may have been applied), 507 quota exceeded
+        compacted, 412 condition or fence failed, 413 too large, 422 idempotency key reused, 503 unavailable (safe to retry),
+        504 outcome unknown (the write may have been applied; retry with the same Idempotency-Key), 507 quota exceeded
+      headers: {Retry-After: {schema: {type: integer, format: int64}, description: The seconds to wait after a 503}}
       content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
   schemas:
     Error:
@@ -434,6 +497,106 @@ components:
         entries: {type: array, items: {$ref: "#/components/schemas/Entry"}}
         looked: {type: integer, format: int64, description: The number of keys scanned}
         next_token: {type: string, description: Set if there are more keys to search}
+    Txn:
+      type: object
+      description: Runs "then" if all comparisons hold, and otherwise "else"
+      properties:
+        fences: {type: array, items: {$ref: "#/components/schemas/Fence"}}
+        if: {type: array, items: {$ref: "#/components/schemas/Compare"}}
+        then: {type: array, items: {$ref: "#/components/schemas/Op"}}
+        else: {type: array, items: {$ref: "#/components/schemas/Op"}}
+    Fence:
+      type: object
+      description: Rejects the transaction with 412 unless the lock is held with this fencing token
+      required: [lock, token]
+      properties:
+        lock: {type: string}
+        token: {type: integer, format: int64}
+    Compare:
+      type: object
+      description: Compares one property of a key, or checks a range with none_newer
+      properties:
+        key: {type: string}
+        key_base64: {type: string}
+        op: {type: string, enum: ["=", "!=", "<", ">"], description: Defaults to equality}
+        text: {type: string, description: The value as plain text}
+        value_base64: {type: string}
+        value: {type: string, description: An alias for text}
+        version: {type: integer, format: int64, description: 0 if the key does not exist}
+        create_revision: {type: integer, format: int64}
+        mod_revision: {type: integer, format: int64}
+        lease: {type: string}
+        prefix: {type: string}
+        start: {type: string}
+        end: {type: string, description: Exclusive}
+        none_newer: {type: integer, format: int64, description: No key in the range was written after this revision}
+        count: {type: integer, format: int64, description: The number of keys in the range}
+    Op:
+      type: object
+      description: Has exactly one field
+      properties:
+        put: {$ref: "#/components/schemas/PutOp"}
+        get: {$ref: "#/components/schemas/GetOp"}
+        delete: {$ref: "#/components/schemas/DeleteOp"}
+        range: {$ref: "#/components/schemas/RangeOp"}
+        push: {$ref: "#/components/schemas/PushOp"}
+        ack: {$ref: "#/components/schemas/AckOp"}
+    PutOp:
+      type: object
+      description: Writes a key
+      properties:
+        key: {type: string}
+        key_base64: {type: string}
+        text: {type: string, description: The value as plain text}
+        value_base64: {type: string}
+        value: {type: string, description: An alias for text}
+        lease: {type: string}
+        prev: {type: boolean, description: Returns the previous value}
+    GetOp:
+      type: object
+      description: Reads a key
+      properties:
+        key: {type: string}
+        key_base64: {type: string}
+    DeleteOp:
+      type: object
+      description: Deletes a key or a range
+      properties:
+        key: {type: string}
+        key_base64: {type: string}
+        prefix: {type: string}
+        start: {type: string}
+        end: {type: string, description: Exclusive}
+        prev: {type: boolean, description: Returns the previous value}
+    RangeOp:
+      type: object
+      description: Reads or counts a range
+      properties:
+        prefix: {type: string}
+        start: {type: string}
+        end: {type: string, description: Exclusive}
+        limit: {type: integer, format: int64}
+        reverse: {type: boolean}
+        keys_only: {type: boolean}
+        count_only: {type: boolean}
+    PushOp:
+      type: object
+      description: Enqueues a message
+      required: [queue]
+      properties:
+        queue: {type: string}
+        text: {type: string, description: The value as plain text}
+        value_base64: {type: string}
+        value: {type: string, description: An alias for text}
+        priority: {type: integer, format: int64}
+        delay: {type: string, description: How long the message stays hidden}
+    AckOp:
+      type: object
+      description: Acknowledges a message. Valid only in "then", and adds a comparison that the message is in flight
+      required: [queue, id]
+      properties:
+        queue: {type: string}
+        id: {type: string}
     TxnResult:
       type: object
       required: [succeeded, revision, results]
@@ -485,6 +648,7 @@ components:
               owner: {type: string}
               lease: {type: string}
               value: {type: string, description: Base64-encoded}
+              value_base64: {type: string}
               text: {type: string}
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
     Granted: {type: object, required: [lock, token, lease], properties: {lock: {type: string}, token: {type: integer, format: int64}, lease: {type: string}}}
@@ -504,6 +668,7 @@ components:
       properties:
         id: {type: string}
         value: {type: string, description: Base64-encoded}
+        value_base64: {type: string}
         text: {type: string}
         attempts: {type: integer, format: int64}
     Messages:

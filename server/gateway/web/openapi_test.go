@@ -4,11 +4,14 @@ import (
 	"bytes"
 	"maps"
 	"net/http"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/kvd-io/kvd/client/view"
 )
 
 // These types have the fields of OpenAPI 3.1 that openapi.yaml uses, and the test refuses all others. A description
@@ -34,8 +37,12 @@ type (
 		ID                   string `yaml:"operationId"`
 		Summary, Description string
 		Parameters           []parameter
-		RequestBody          *struct{ Content map[string]media } `yaml:"requestBody"`
+		RequestBody          *requestBody `yaml:"requestBody"`
 		Responses            map[string]response
+	}
+	requestBody struct {
+		Required bool
+		Content  map[string]media
 	}
 	parameter struct {
 		Ref                   string `yaml:"$ref"`
@@ -47,6 +54,7 @@ type (
 	response struct {
 		Ref         string `yaml:"$ref"`
 		Description string
+		Headers     map[string]parameter
 		Content     map[string]media
 	}
 	media struct {
@@ -59,6 +67,8 @@ type (
 		Format, Description string
 		Enum, Required      []string
 		Minimum, Maximum    *int
+		MinLength           int `yaml:"minLength"`
+		MaxLength           int `yaml:"maxLength"`
 		Default             any
 		Properties          map[string]schema
 		Items               *schema
@@ -106,7 +116,7 @@ func TestOpenAPIIsValid(t *testing.T) {
 			ids[o.ID] = at
 			for _, p := range slices.Concat(d.Paths[path].Parameters, o.Parameters) {
 				p = d.resolve(p)
-				if p.Name == "" || (p.In != "query" && p.In != "path") || (p.In == "path" && !p.Required) || p.Schema == nil {
+				if p.Name == "" || (p.In != "query" && p.In != "path" && p.In != "header") || (p.In == "path" && !p.Required) || p.Schema == nil {
 					t.Errorf("%s has an incomplete parameter: %+v", at, p)
 					continue
 				}
@@ -122,16 +132,27 @@ func TestOpenAPIIsValid(t *testing.T) {
 				if r.Description == "" {
 					t.Errorf("%s: the response %s has no description", at, status)
 				}
-				for _, m := range r.Content {
-					if m.Schema != nil {
-						d.checkSchema(t, at, *m.Schema)
-					}
-				}
+				d.checkContent(t, at, r.Content)
+			}
+			if o.RequestBody != nil {
+				d.checkContent(t, at, o.RequestBody.Content)
 			}
 		}
 	}
 	for name, s := range d.Components.Schemas {
 		d.checkSchema(t, name, s)
+	}
+}
+
+// checkContent checks that generators can derive a type for a body.
+func (d *document) checkContent(t *testing.T, at string, content map[string]media) {
+	t.Helper()
+	for mediaType, m := range content {
+		if m.Schema == nil || strings.Contains(mediaType, "*") {
+			t.Errorf("%s: got %s with schema %v, want a specific type and a schema", at, mediaType, m.Schema)
+			continue
+		}
+		d.checkSchema(t, at, *m.Schema)
 	}
 }
 
@@ -183,8 +204,16 @@ func TestOpenAPIDescribesAllRoutes(t *testing.T) {
 			}
 			name := describeRoute(r)
 			has[name] = append(has[name], "")
-			for _, p := range o.Parameters {
-				has[name] = append(has[name], d.resolve(p).Name)
+			declared := map[string]bool{}
+			for _, p := range slices.Concat(d.Paths[path].Parameters, o.Parameters) {
+				p = d.resolve(p)
+				declared[p.Name] = true
+				if p.In == "query" && p.Name != "timeout" {
+					has[name] = append(has[name], p.Name)
+				}
+			}
+			if !declared["timeout"] || declared[idempotencyHeader] == (method == http.MethodGet) {
+				t.Errorf("%s %s declares %v, want timeout, and %s if it is a write", method, path, declared, idempotencyHeader)
 			}
 		}
 	}
@@ -205,5 +234,39 @@ func TestOpenAPIDescribesAllRoutes(t *testing.T) {
 	}
 	if r, _, err := findRoute(http.MethodGet, "nothing", false); err == nil {
 		t.Errorf("%v answers for a path that there is not", r)
+	}
+}
+
+// TestOpenAPIDescribesTransactions: the schema has exactly the fields that the parser accepts.
+func TestOpenAPIDescribesTransactions(t *testing.T) {
+	d := describedAPI(t)
+	d.checkFields(t, d.Components.Schemas["Txn"], reflect.TypeFor[view.Txn]())
+}
+
+func (d *document) checkFields(t *testing.T, s schema, goType reflect.Type) {
+	t.Helper()
+	for goType.Kind() == reflect.Pointer || goType.Kind() == reflect.Slice {
+		goType = goType.Elem()
+	}
+	if goType.Kind() != reflect.Struct {
+		return
+	}
+	if s.Items != nil {
+		s = *s.Items
+	}
+	if name, ok := strings.CutPrefix(s.Ref, "#/components/schemas/"); ok {
+		s = d.Components.Schemas[name]
+	}
+
+	var want []string
+	for _, field := range reflect.VisibleFields(goType) {
+		if name, _, _ := strings.Cut(field.Tag.Get("json"), ","); name != "" {
+			want = append(want, name)
+			d.checkFields(t, s.Properties[name], field.Type)
+		}
+	}
+	slices.Sort(want)
+	if got := slices.Sorted(maps.Keys(s.Properties)); !slices.Equal(got, want) {
+		t.Errorf("%v: got the fields %v, want %v", goType, got, want)
 	}
 }

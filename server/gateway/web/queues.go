@@ -162,9 +162,10 @@ func postQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 	case rest == "pop":
 		return popMessage(ctx, c, q)
 	case id == "dead" && strings.HasSuffix(action, "/retry"):
-		return endDeadLetter(ctx, c, strings.TrimSuffix(action, "/retry"), q.RetryDead)
+		id = strings.TrimSuffix(action, "/retry")
+		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return endDeadLetter(ctx, id, q.RetryDead) })
 	case action == "nack":
-		err = q.NackAfter(ctx, id, delay)
+		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.NackAfter(ctx, id, delay) })
 	case action == "renew":
 		err = q.Renew(ctx, id)
 	default:
@@ -177,7 +178,7 @@ func postQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 }
 
 // endDeadLetter retries or drops a dead letter.
-func endDeadLetter(ctx context.Context, c *call, id string, end func(context.Context, ...string) (int, error)) error {
+func endDeadLetter(ctx context.Context, id string, end func(context.Context, ...string) (int, error)) error {
 	count, err := end(ctx, id)
 	if err != nil {
 		return err
@@ -185,7 +186,7 @@ func endDeadLetter(ctx context.Context, c *call, id string, end func(context.Con
 	if count == 0 {
 		return &apiError{http.StatusNotFound, "not_found", "no dead letter " + id + ": list them with GET /v1/queues/NAME/dead", 0}
 	}
-	return c.answer(view.MessageID{ID: id})
+	return nil
 }
 
 func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, delay concurrency.PushOption) error {
@@ -193,7 +194,7 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, dela
 	if err != nil {
 		return err
 	}
-	if err := q.PushWith(ctx, c.body, concurrency.Priority(int(priority)), delay); err != nil {
+	if err := q.PushWith(c.once(ctx), c.body, concurrency.Priority(int(priority)), delay); err != nil {
 		return err
 	}
 	return c.answer(view.PushAnswer{Pushed: 1})
@@ -208,10 +209,14 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 	if wait >= maxTimeout {
 		return badRequest("wait is %v: must be less than %v", wait, maxTimeout)
 	}
-	m, err := q.TryPop(ctx)
-	if wait > 0 && errors.Is(err, concurrency.ErrQueueEmpty) {
-		m, err = c.awaitMessage(q, wait)
-	}
+
+	m, err := c.popOnce(ctx, q, func() (concurrency.Message, error) {
+		m, err := q.TryPop(c.once(ctx))
+		if wait > 0 && errors.Is(err, concurrency.ErrQueueEmpty) {
+			return c.awaitMessage(q, wait)
+		}
+		return m, err
+	})
 	if errors.Is(err, concurrency.ErrQueueEmpty) {
 		c.statusSent = true
 		c.WriteHeader(http.StatusNoContent)
@@ -220,7 +225,7 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 	if err != nil {
 		return err
 	}
-	if c.request.Context().Err() != nil { // the caller has disconnected: return the message
+	if c.request.Context().Err() != nil && c.idempotent == nil { // the caller has disconnected, and no retry can get the message
 		_ = q.Nack(context.WithoutCancel(ctx), m.ID)
 	}
 	return c.answer(view.NewMessage(&m))
@@ -229,12 +234,15 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 // deleteMessage acknowledges a message, or drops a dead letter.
 func deleteMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
 	if deadID, ok := strings.CutPrefix(id, "dead/"); ok {
-		return endDeadLetter(ctx, c, deadID, q.DropDead)
+		if err := endDeadLetter(c.once(ctx), deadID, q.DropDead); err != nil {
+			return err
+		}
+		return c.answer(view.MessageID{ID: deadID})
 	}
 	if id == "" {
 		return badRequest("missing message ID: use DELETE /v1/queues/NAME/ID")
 	}
-	if err := q.Ack(ctx, id); err != nil {
+	if err := q.Ack(c.once(ctx), id); err != nil {
 		return err
 	}
 	return c.answer(view.MessageID{ID: id})

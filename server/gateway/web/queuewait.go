@@ -91,5 +91,5 @@ func (c *call) tryPop(q concurrency.PriorityQueue) (concurrency.Message, error) 
 		return concurrency.Message{}, err
 	}
 	defer c.Release()
-	return q.TryPop(ctx)
+	return q.TryPop(c.once(ctx))
 }

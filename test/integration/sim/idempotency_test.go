@@ -124,6 +124,33 @@ func TestIdempotentWrites(t *testing.T) {
 		write(200, "DELETE leases/"+lease)
 		write(200, "POST leases/"+write(200, "POST leases?ttl=1h").field("lease"))
 
+		lease = write(200, "POST leases?ttl=1h&lock=l").field("lease")
+		token := write(200, "POST locks/l?lease="+lease).field("token")
+		write(409, "POST locks/l?ttl=1h")
+		write(409, "POST locks/l?ttl=1h&wait=1s")
+		write(200, "POST keys/alice?add=1&fence=l="+token)
+		write(200, "PUT keys/bob?fence=l="+token, "*")
+		write(200, "DELETE locks/l?token="+token)
+		write(200, "POST locks/l?ttl=1h")
+
+		pop := func() string { return write(200, "POST queues/q/pop?visibility=1h").field("id") }
+		kill := func() string {
+			id := write(200, "POST queues/q/"+pop()+"/nack?max_attempts=1").field("id")
+			return id[strings.Index(id, "-")+1 : strings.Index(id, ".")]
+		}
+		write(204, "POST queues/q/pop")
+		write(200, "POST queues/q?delay=1h late")
+		for i := range 6 {
+			write(200, fmt.Sprint("POST queues/q ", i))
+		}
+		write(200, "POST queues/q/"+pop()+"/nack")
+		write(200, "POST queues/q/"+pop()+"/nack?delay=1h")
+		write(200, "POST queues/q/"+pop()+"/renew?visibility=1h")
+		write(200, "DELETE queues/q/"+pop())
+		write(200, "POST queues/q/dead/"+kill()+"/retry")
+		write(200, "DELETE queues/q/dead/"+kill())
+		write(200, `POST txn {"then":[{"ack":{"queue":"q","id":"`+pop()+`"}},{"push":{"queue":"other","text":"next"}}]}`)
+
 		state := func() string {
 			page, err := cl.RangePage(t.Context())
 			noError(t, err)
@@ -219,5 +246,50 @@ func TestIdempotencyKeyRetention(t *testing.T) {
 		pass(1)
 		req.key = "new"
 		req.wantNumber(t, c, "3")
+	})
+}
+
+// TestIdempotentRetryOverQuota: a full quota does not reject the retry of a write that was executed.
+func TestIdempotentRetryOverQuota(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		requests := []keyedRequest{{key: "put", line: "PUT keys/queue/a"}, {key: "push", line: "POST queues/jobs job"}}
+		for _, req := range requests {
+			req.want(t, c, "n1", http.StatusOK)
+		}
+		keyedRequest{line: "DELETE keys/queue/a"}.want(t, c, "n1", http.StatusOK)
+		put(t, cl, "queue/b", "")
+		_, err := cl.Admin().SetQuota(t.Context(), client.QuotaChange{Prefix: "queue/", Keys: new(uint64(1))})
+		noError(t, err)
+		time.Sleep(30 * time.Second) // until the keys are counted
+
+		for _, req := range requests {
+			req.want(t, c, "n1", http.StatusOK)
+			req.key += "-new"
+			req.want(t, c, "n1", http.StatusInsufficientStorage)
+		}
+	})
+}
+
+// TestIdempotentLockWait: a retry resumes the place of a wait that a disconnect has interrupted, ahead of later waiters.
+func TestIdempotentLockWait(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 3, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		holder, err := cl.AcquireLock(t.Context(), "l", client.LockRequest{TTL: time.Hour})
+		noError(t, err)
+		req := keyedRequest{key: "k", line: "POST locks/l?ttl=30s&wait=20s"}
+		if resp, err := req.send(timeoutContext(t, time.Second), c, "n1"); err == nil {
+			t.Fatalf("got %v, want to wait", resp)
+		}
+
+		time.Sleep(time.Second)
+		_, err = cl.AcquireLock(t.Context(), "l", client.LockRequest{TTL: time.Hour})
+		noError(t, err)
+		noError(t, cl.ReleaseLock(t.Context(), "l", holder.Token))
+
+		first := req.want(t, c, "n2", http.StatusOK)
+		req.line = "POST locks/l?ttl=30s" // a run whose wait is over must not withdraw the grant
+		if again := req.want(t, c, "n3", http.StatusOK); again != first {
+			t.Errorf("got %v, want %v", again, first)
+		}
+		keyedRequest{line: "PUT keys/a?fence=l=" + first.field("token")}.want(t, c, "n1", http.StatusOK)
 	})
 }

@@ -16,6 +16,7 @@ import (
 const (
 	idempotencyKeys  = "idempotency-keys"
 	pathReplayedHTTP = "replayed HTTP response"
+	keyedTTL         = 30 * time.Second
 )
 
 var _ = registerFeatures(feature{name: idempotencyKeys, percent: 25, paths: []string{pathReplayedHTTP}, start: startIdempotencyKeys})
@@ -44,9 +45,13 @@ func startIdempotencyKeys(s *swarm) {
 }
 
 func (c *retryingClient) runRound(ctx context.Context, name string, round int) bool {
+	began := time.Now()
 	var resp keyedResponse
 	expect := func(line, field string, want any) (ok bool) {
 		resp, ok = c.write(ctx, line)
+		if resp.status == http.StatusNotFound && time.Since(began) > keyedTTL { // the lease has expired
+			return false
+		}
 		if ok && resp.field(field) != fmt.Sprint(want) {
 			c.swarm.report(fmt.Errorf("%s: got %v, want %s %v", line, resp, field, want))
 			return false
@@ -57,7 +62,15 @@ func (c *retryingClient) runRound(ctx context.Context, name string, round int) b
 	const swap = `POST txn {"if":[{"key":"%[1]s/a","version":%[2]d}],"then":[{"put":{"key":"%[1]s/a","text":""}},{"put":{"key":"%[1]s/b","text":""}}]}`
 	return expect("POST keys/"+name+"?add=1", "number", round) &&
 		expect(fmt.Sprintf(swap, name, round-1), "succeeded", true) &&
-		expect("DELETE keys/"+name+"/b", "deleted", 1)
+		expect("DELETE keys/"+name+"/b", "deleted", 1) &&
+		expect(fmt.Sprint("POST queues/", name, " ", round), "pushed", 1) &&
+		expect("POST queues/"+name+"/pop", "text", round) &&
+		expect("POST queues/"+name+"/"+resp.field("id")+"/nack", "error", "") &&
+		expect("POST queues/"+name+"/pop", "text", round) &&
+		expect("DELETE queues/"+name+"/"+resp.field("id"), "error", "") &&
+		expect("POST leases?ttl="+keyedTTL.String()+"&lock="+name, "error", "") &&
+		expect("POST locks/"+name+"?lease="+resp.field("lease"), "lock", name) &&
+		expect("DELETE leases/"+resp.field("lease"), "error", "")
 }
 
 // write sends overlapping duplicates of a request to random nodes until one gets a definite response.
@@ -85,6 +98,9 @@ func (c *retryingClient) write(ctx context.Context, line string) (first keyedRes
 
 		err := client.ErrUnavailable
 		for _, resp := range responses {
+			if strings.Contains(resp.body, "answer_lost") && s.has("short-history") {
+				return resp, false
+			}
 			if resp.status == 0 || resp.status == http.StatusServiceUnavailable || resp.status == http.StatusGatewayTimeout {
 				continue
 			}
@@ -93,7 +109,7 @@ func (c *retryingClient) write(ctx context.Context, line string) (first keyedRes
 			case time.Now().After(expiry), strings.Contains(resp.body, "request_expired"):
 			case !ok:
 				first, ok = resp, true
-			case resp != first:
+			case resp != first && resp.status != http.StatusNotFound && first.status != http.StatusNotFound: // a lease may expire in between
 				s.report(fmt.Errorf("%s: got both %v and %v, want equal responses", line, first, resp))
 			default:
 				s.reached(pathReplayedHTTP)
