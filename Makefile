@@ -74,7 +74,7 @@ cover: ## print the statement coverage of "make test" and "make test-all" by pac
 
 # Each part is a target that takes up to about an hour.
 PARTS ?= test-all race swarm soak etcd-suite etcd-common etcd-robustness consul-suite zookeeper-suite kubernetes-suite kubernetes \
-	test-chart zookeeper-apps slow-nodes test-memory s3-suite test-patroni test-browser test-deploy planted-bugs
+	test-chart zookeeper-apps slow-nodes test-memory s3-suite test-patroni test-browser test-languages test-deploy planted-bugs
 
 .PHONY: long
 long: ## run all tests at full length (takes hours); PARTS="race kubernetes" selects a subset
@@ -146,6 +146,14 @@ test-deploy: ## test the packages and configurations in deploy/ (requires root o
 test-browser: ## test the dashboard in Chromium (requires root on Debian; installs Chromium)
 	@scripts/tools.sh browser
 	go test -count=1 -timeout $(TEST_TIMEOUT) -tags browser -v ./test/e2e/browser
+
+.PHONY: test-languages
+test-languages: ## check the Python and TypeScript examples and a generated client (requires root on Debian; installs linters and Node.js)
+	@scripts/tools.sh languages
+	flake8 --max-line-length 120 examples/python
+	mypy --strict --cache-dir /dev/null examples/python
+	cd examples/typescript && npm run --silent lint && npm run --silent build
+	go test -count=1 -timeout $(TEST_TIMEOUT) -tags languages -v ./test/e2e/languages
 
 .PHONY: pictures
 pictures: ## retake the README screenshot (requires root on Debian; installs Chromium)
@@ -284,7 +292,7 @@ lint: ## run gofmt, go vet and golangci-lint
 	@files=$$(git ls-files '*.go'); unformatted=$$(gofmt -l $$files); \
 	if [ -n "$$unformatted" ]; then echo "not formatted (run 'make fmt'):" >&2; echo "$$unformatted" >&2; exit 1; fi
 	@scripts/tools.sh lint
-	$(TOOLS)/golangci-lint run --allow-parallel-runners --build-tags faults,deploy,browser,patroni,memory ./...
+	$(TOOLS)/golangci-lint run --allow-parallel-runners --build-tags faults,deploy,browser,patroni,memory,languages ./...
 
 .PHONY: lint-workflows
 lint-workflows: ## check the GitHub workflows (installs actionlint)
@@ -293,4 +301,4 @@ lint-workflows: ## check the GitHub workflows (installs actionlint)
 
 .PHONY: clean
 clean: ## remove build output and tools, but keep data
-	rm -rf bin dist .tools
+	rm -rf bin dist .tools examples/typescript/dist examples/typescript/node_modules

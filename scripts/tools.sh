@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that a check needs: into .tools, or, for a C compiler, a container
-# engine, a browser, Patroni and ZooKeeper, from the system's packages.
-# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps
+# engine, a browser, Node.js, Python linters, Patroni and ZooKeeper, from the system's packages.
+# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|browser|languages|patroni|zookeeper|zookeeper-apps
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -89,6 +89,12 @@ spin)
 browser)
 	command -v chromium >/dev/null || install_packages "Chromium, for the dashboard" chromium
 	;;
+languages)
+	{ command -v mypy && command -v flake8; } >/dev/null || install_packages "mypy and flake8" mypy flake8
+	command -v npm >/dev/null || install_packages "Node.js and npm" nodejs npm
+	cd examples/typescript
+	[ node_modules/.package-lock.json -nt package-lock.json ] || npm ci
+	;;
 patroni)
 	{ command -v patroni && command -v etcd && command -v etcdctl && ls /usr/lib/postgresql/*/bin/postgres && python3 -c "import consul"; } >/dev/null 2>&1 ||
 		install_packages "PostgreSQL, Patroni and etcd" postgresql patroni python3-etcd python3-consul etcd-server etcd-client
@@ -109,7 +115,7 @@ engine)
 		install_packages "podman, podman-compose and debootstrap" podman podman-compose runc netavark aardvark-dns iptables debootstrap
 	;;
 *)
-	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|browser|patroni|zookeeper|zookeeper-apps" >&2
+	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|browser|languages|patroni|zookeeper|zookeeper-apps" >&2
 	exit 2
 	;;
 esac

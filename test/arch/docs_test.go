@@ -385,7 +385,7 @@ func tableCells(line string) []string {
 }
 
 // buildDirs has the directories that builds and runs create. Their files may disappear at any time.
-var buildDirs = []string{"bin", "failures", "kvd-data"}
+var buildDirs = []string{"bin", "failures", "kvd-data", "examples/typescript/node_modules"}
 
 // readRepository returns the repository. The tests share it, and must not change it.
 func readRepository(t *testing.T) *repository {

@@ -1,0 +1,138 @@
+//go:build languages
+
+// Package languages runs the Python and TypeScript examples against real nodes. Use "make test-languages", which builds them.
+package languages
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"os/exec"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+)
+
+func TestMain(m *testing.M) { os.Exit(cluster.Run(m)) }
+
+func run(t *testing.T, command ...string) string {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+
+	cmd := exec.CommandContext(ctx, command[0], command[1:]...)
+	cmd.Dir = "../../../examples"
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%v: %v\n%s", command, err, out)
+	}
+	return string(out)
+}
+
+// lossyProxies drop the first successful response to every write. Halfway through the transactions, they kill the node that
+// serves the watch.
+type lossyProxies struct {
+	cluster *cluster.Cluster
+
+	mu                       sync.Mutex // guards the fields below
+	dropped                  map[string]bool
+	txns, watches, watchNode int
+}
+
+const orders = 10
+
+func (p *lossyProxies) start(t *testing.T, node int) string {
+	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: p.cluster.Node(node).HTTPAddr})
+	proxy.ModifyResponse = func(resp *http.Response) error { return p.intercept(node, resp) }
+	proxy.ErrorHandler = func(http.ResponseWriter, *http.Request, error) { panic(http.ErrAbortHandler) }
+	proxy.ErrorLog = log.New(io.Discard, "", 0)
+
+	server := httptest.NewServer(proxy)
+	t.Cleanup(server.Close)
+	return server.URL
+}
+
+func (p *lossyProxies) intercept(node int, resp *http.Response) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	key := resp.Header.Get("Idempotency-Key")
+	if resp.Request.URL.Path == "/v1/watch" {
+		p.watches++
+		p.watchNode = node
+	}
+	if resp.Request.Method == http.MethodGet || resp.StatusCode != http.StatusOK || p.dropped[key] {
+		return nil
+	}
+
+	p.dropped[key] = true
+	if resp.Request.URL.Path == "/v1/txn" {
+		p.txns++
+		if p.txns == orders/2 {
+			p.cluster.Kill(p.watchNode)
+		}
+	}
+	return errors.New("response dropped")
+}
+
+// TestOrders: each example bills and prints every order exactly once, despite lost responses and a node failure.
+func TestOrders(t *testing.T) {
+	for _, command := range [][]string{{"python3", "-B", "python/orders.py"}, {"node", "typescript/dist/orders.js"}} {
+		t.Run(command[0], func(t *testing.T) {
+			c := cluster.Start(t, cluster.Options{Nodes: 3, Shards: 3})
+			proxies := &lossyProxies{cluster: c, dropped: map[string]bool{}}
+			for node := range 3 {
+				command = append(command, proxies.start(t, node))
+			}
+
+			var want strings.Builder
+			for order := range orders {
+				fmt.Fprintf(&want, "invoices/%d billed\n", order+1)
+			}
+			if got := run(t, command...); got != want.String() {
+				t.Errorf("got:\n%swant:\n%s", got, &want)
+			}
+
+			proxies.mu.Lock()
+			defer proxies.mu.Unlock()
+			if proxies.watches < 2 {
+				t.Errorf("got %d watch connections, want another after the kill", proxies.watches)
+			}
+			checkNothingLeft(t, c.Client())
+		})
+	}
+}
+
+func checkNothingLeft(t *testing.T, cl *client.Client) {
+	t.Helper()
+	session, err := concurrency.NewSession(cl)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer session.Close(t.Context())
+
+	if depth, err := session.Queue("orders").Depth(t.Context()); err != nil || depth != (concurrency.Depth{}) {
+		t.Errorf("got messages %+v (%v), want none", depth, err)
+	}
+	if locks, err := cl.Locks(t.Context()); err != nil || len(locks) > 0 {
+		t.Errorf("got locks %v (%v), want none", locks, err)
+	}
+}
+
+// TestGeneratedClient: a client that is generated from the OpenAPI document works.
+func TestGeneratedClient(t *testing.T) {
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 2})
+	t.Log(run(t, "node", "typescript/dist/generated.test.js", "http://"+c.Node(0).HTTPAddr))
+}
