@@ -106,7 +106,7 @@ var gatewayBugs = append([]bug{
 			+ return 0, !BUG, nil`}}},
 	{"http-increment-not-settled", "The HTTP API does not find out whether an increment was executed after its answer was lost.",
 		testRun{pkg: "test/integration/client", pattern: "^TestHTTPIncrementSettled$", wantMessage: "outcome_unknown"}, []edit{{"server/gateway/web", `
-			  sum, err := c.client.IncrementWith(ctx, c.resourceName, by, opts...)
+			  sum, err := c.client.IncrementWith(c.once(ctx), c.resourceName, by, opts...)
 			+ if BUG && err != nil { return err }`}}},
 	{"http-lock-without-holder", "The HTTP API leaves a lock granted although its token has not reached the caller.",
 		testRun{pkg: "test/integration/client", pattern: "^TestHTTPLockAfterLostAnswer$", wantMessage: "the second call gets 409"}, []edit{{"server/gateway/web", `

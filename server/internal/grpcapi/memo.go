@@ -54,7 +54,7 @@ func (s *kvService) proposeMemo(ctx context.Context, req *kvdpb.MemoRequest) (*s
 	if user := c.User(); user != nil {
 		userID = user.ID
 	}
-	settle := &logpb.Settle{
+	memo := &logpb.Settle{
 		ClientId: memoID(userID, req.Name),
 		Seq:      fsm.MemoSeq,
 		FirstRev: r.MaxFloorForMemos(),
@@ -65,7 +65,7 @@ func (s *kvService) proposeMemo(ctx context.Context, req *kvdpb.MemoRequest) (*s
 
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{Op: &logpb.Command_Settle{Settle: settle}})
+	out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{Op: &logpb.Command_Settle{Settle: memo}})
 	return r, out, err
 }
 
