@@ -20,6 +20,10 @@ import (
 // early. It comes from the client's clock, and determines only the order.
 const delayedBuckets = "ffffffffffffffff"
 
+func delayedBucketPrefix(due time.Time) string {
+	return fmt.Sprintf("%s%016x", delayedBuckets, due.UnixNano())
+}
+
 // Defaults of Backoff.
 const (
 	DefaultBackoff    = time.Second
@@ -80,7 +84,7 @@ func (q *Queue) withTimer(ctx context.Context, delay time.Duration, commit func(
 
 // delayedPuts returns the writes that store an encoded message until its timer expires.
 func (q *Queue) delayedPuts(place string, encoded []byte, delay time.Duration, timer client.PutOption) puts {
-	name := fmt.Sprintf("%s%016x%08x", delayedBuckets, time.Now().Add(delay).UnixNano(), rand.Uint32())
+	name := fmt.Sprintf("%s%08x", delayedBucketPrefix(time.Now().Add(delay)), rand.Uint32())
 	return puts{
 		{key: q.prefix + takenPart + name + "/" + place + ".0", value: encoded},
 		{key: q.prefix + leasePart + name, opts: []client.PutOption{timer}},

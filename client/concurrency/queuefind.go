@@ -188,8 +188,10 @@ func (q *Queue) findExpired(ctx context.Context, most int) (found []candidate, r
 			}
 		}
 
-		// Delayed buckets are sorted by due time, so one full page of them is enough.
-		more = page.more && from < delayedBuckets
+		// Delayed buckets are sorted by due time, so one full page of them is enough, unless its timers are all overdue:
+		// their producer's clock is behind, or they have restarted.
+		isOverdue := len(page.ended) == 0 && page.next < delayedBucketPrefix(time.Now())
+		more = page.more && (from < delayedBuckets || isOverdue)
 		from = page.next
 	}
 	return found, revision, nil

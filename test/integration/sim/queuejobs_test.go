@@ -143,3 +143,22 @@ func TestJobBackoffWithFullQuota(t *testing.T) {
 		popJob(t, q, "job")
 	})
 }
+
+// TestJobDelaysWithSlowClock: the delayed messages of a producer whose clock is behind do not hide a message that is due.
+func TestJobDelaysWithSlowClock(t *testing.T) {
+	withJobQueue(t, func(t *testing.T, cl *client.Client, q *concurrency.Queue) {
+		messages, timers := concurrency.DelayKeys("jobs")
+		var pushes []client.Op
+		for i := range 600 {
+			bucket := fmt.Sprintf("%016x%08x", time.Now().Add(-time.Minute).UnixNano(), i)
+			pushes = append(pushes,
+				client.OpPut(fmt.Sprintf("%s%s/9%026x.0", messages, bucket, i), []byte("\x01\x00later")),
+				client.OpPut(timers+bucket, nil, client.WithTTL(time.Hour)))
+		}
+		_, err := cl.Txn(t.Context(), client.Txn{Then: pushes})
+		noError(t, err)
+
+		noError(t, q.PushWith(t.Context(), []byte("due"), concurrency.PushDelay(time.Second)))
+		popJob(t, q, "due")
+	})
+}
