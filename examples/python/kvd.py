@@ -14,7 +14,7 @@ from typing import Any, Literal, TypedDict, cast
 from urllib.parse import quote, urlencode, urlsplit
 
 REQUEST_TIMEOUT = 5  # seconds per attempt, in addition to any wait
-RETRY_TIMEOUT = 45  # seconds; kvd honors an idempotency key for at least a minute
+RETRY_TIMEOUT = 45  # seconds, in addition to any wait; kvd honors an idempotency key for at least a minute
 
 Json = Mapping[str, Any]
 
@@ -25,7 +25,7 @@ class Error(Exception):
     def __init__(self, reason: str, message: str, retryable: bool = False) -> None:
         super().__init__(f"{reason}: {message}")
         self.reason = reason
-        self.retryable = retryable
+        self.retryable = retryable and reason != "answer_lost"  # the write was applied
 
 
 @dataclass(frozen=True)
@@ -128,7 +128,7 @@ class Client:
 
     def request(self, method: str, path: str, body: bytes | None = None, **params: Any) -> Json:
         """Retries on other nodes. All attempts share an idempotency key, so a write is applied at most once."""
-        key, deadline, attempt = str(uuid.uuid4()), time.monotonic() + RETRY_TIMEOUT, 0
+        key, deadline, attempt = str(uuid.uuid4()), time.monotonic() + RETRY_TIMEOUT + params.get("wait", 0), 0
         while True:
             try:
                 with self._open(method, path, params, body, key) as response:

@@ -3,7 +3,7 @@
 import { randomUUID } from "node:crypto";
 
 const REQUEST_TIMEOUT_MS = 5_000; // per attempt, in addition to any wait
-const RETRY_TIMEOUT_MS = 45_000; // kvd honors an idempotency key for at least a minute
+const RETRY_TIMEOUT_MS = 45_000; // in addition to any wait; kvd honors an idempotency key for at least a minute
 
 /** `text` is absent if the value is not UTF-8. */
 export type KeyValue = { key: string; text?: string; value_base64?: string; mod_revision: number; version: number };
@@ -28,7 +28,7 @@ export class KvdError extends Error {
   constructor(reason: string, message: string, retryable = false) {
     super(`${reason}: ${message}`);
     this.reason = reason;
-    this.retryable = retryable;
+    this.retryable = retryable && reason !== "answer_lost"; // the write was applied
   }
 }
 
@@ -130,9 +130,10 @@ export class Client {
   /** Retries on other nodes. All attempts share an idempotency key, so a write is applied at most once. */
   async request<T>(method: string, route: string, params: Params = {}, body?: string): Promise<T> {
     const headers = { ...this.#headers, "Idempotency-Key": randomUUID() };
-    const deadline = performance.now() + RETRY_TIMEOUT_MS;
+    const waitMs = Math.ceil(1000 * Number(params.wait ?? 0));
+    const deadline = performance.now() + RETRY_TIMEOUT_MS + waitMs;
     for (let attempt = 0; ; attempt++) {
-      const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS + Math.ceil(1000 * Number(params.wait ?? 0)));
+      const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS + waitMs);
       try {
         const response = await this.#open(route, params, { method, headers, body, signal });
         return (response.status === 204 ? undefined : await response.json()) as T;

@@ -17,6 +17,7 @@ import (
 	"os/exec"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -135,4 +136,40 @@ func checkNothingLeft(t *testing.T, cl *client.Client) {
 func TestGeneratedClient(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 2})
 	t.Log(run(t, "node", "typescript/dist/generated.test.js", "http://"+c.Node(0).HTTPAddr))
+}
+
+// TestRetryRules: the clients retry a wait that fails after 50 s, and report an applied write whose response is lost.
+func TestRetryRules(t *testing.T) {
+	const python = `
+import itertools, sys, time
+from python import kvd
+time.monotonic = itertools.count(0, 50).__next__
+try:
+    kvd.Client(sys.argv[1:]).pop("jobs", wait=60)
+except kvd.Error as error:
+    print(error.reason)`
+	const javascript = `
+import { Client } from "./typescript/dist/kvd.js";
+let now = 0, send = fetch;
+performance.now = () => now;
+globalThis.fetch = (...args) => { now += 50_000; return send(...args); };
+await new Client(process.argv.slice(1)).pop("jobs", 60).catch((error) => console.log(error.reason));`
+
+	for _, command := range [][]string{{"python3", "-B", "-c", python}, {"node", "--input-type=module", "-e", javascript}} {
+		t.Run(command[0], func(t *testing.T) {
+			var isRetry atomic.Bool
+			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+				if isRetry.Swap(true) {
+					http.Error(w, `{"error":{"reason":"answer_lost"}}`, http.StatusGatewayTimeout)
+					return
+				}
+				w.WriteHeader(http.StatusServiceUnavailable)
+			}))
+			defer server.Close()
+
+			if got := run(t, append(command, server.URL)...); got != "answer_lost\n" {
+				t.Errorf("got %q, want answer_lost", got)
+			}
+		})
+	}
 }
