@@ -132,7 +132,7 @@ func (c *call) popOnce(ctx context.Context, q concurrency.PriorityQueue, pop fun
 
 	m, err = pop()
 	if !errors.Is(err, concurrency.ErrQueueEmpty) {
-		return m, err
+		return m, emptyIfExpired(err)
 	}
 	if err := c.waitCtx.Err(); err != nil { // a retry continues the wait
 		return m, err
@@ -144,7 +144,16 @@ func (c *call) popOnce(ctx context.Context, q concurrency.PriorityQueue, pop fun
 	if _, err := c.idempotent.Decide(ctx, [2]uint64{}); err != nil {
 		return m, err
 	}
-	return c.takeOverPop(ctx, q)
+	m, err = c.takeOverPop(ctx, q)
+	return m, emptyIfExpired(err)
+}
+
+// emptyIfExpired ends a pop whose wait has outlasted its key without a message, so that the consumer continues with a new key.
+func emptyIfExpired(err error) error {
+	if errors.Is(err, client.ErrRequestExpired) && !errors.Is(err, client.ErrOutcomeUnknown) {
+		return concurrency.ErrQueueEmpty
+	}
+	return err
 }
 
 // takeOverPop stops the other runs of a pop, and returns their message or ErrQueueEmpty.

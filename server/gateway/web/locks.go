@@ -77,7 +77,7 @@ func takeLock(ctx context.Context, c *call) error {
 
 	// Only a lease that was just granted together with the lock is known to have its full TTL.
 	if !got.Granted || req.Lease != 0 || c.idempotent != nil {
-		err = c.completeGrant(got, max(got.Lease, req.Lease), wait)
+		err = c.completeGrant(got, max(got.Lease, req.Lease), wait, isRetry)
 	}
 	if c.idempotent != nil {
 		err = c.decideGrant(got, err)
@@ -116,9 +116,13 @@ func (c *call) withdrawUnknown(err error) error {
 }
 
 // completeGrant waits until a request holds its lock, and then renews the lease, so that the caller gets a full TTL.
-func (c *call) completeGrant(grant client.LockGrant, lease uint64, wait time.Duration) error {
+func (c *call) completeGrant(grant client.LockGrant, lease uint64, wait time.Duration, isRetry bool) error {
 	if !grant.Granted {
-		if err := c.awaitLock(grant.Token, lease, wait); err != nil {
+		err := c.awaitLock(grant.Token, lease, wait)
+		if isRetry && errors.Is(err, client.ErrLockHeld) {
+			err = c.confirmTimeout(grant.Token, err)
+		}
+		if err != nil {
 			return err
 		}
 	}
@@ -147,6 +151,22 @@ func (c *call) awaitLock(token, lease uint64, wait time.Duration) error {
 		return fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld)
 	}
 	return err
+}
+
+// confirmTimeout returns timeoutErr unless the ticket holds the lock. A partitioned node misses the grant, which another
+// attempt may have reported, so it must not withdraw all attempts unchecked.
+func (c *call) confirmTimeout(token uint64, timeoutErr error) error {
+	ctx, cancel := context.WithTimeout(c.request.Context(), c.timeout)
+	defer cancel()
+	state, err := c.client.LockState(ctx, c.resourceName)
+	if err != nil {
+		return fmt.Errorf("%w; earlier attempts remain queued, so retry the request: %w", client.ErrOutcomeUnknown, err)
+	}
+
+	if slices.ContainsFunc(state.Holders(), func(holder client.LockHolder) bool { return holder.Token == token }) {
+		return nil
+	}
+	return timeoutErr
 }
 
 const renewalsPerTTL = 3
@@ -183,7 +203,11 @@ func (c *call) withdraw(grant client.LockGrant, resumable, isRetry bool, cause e
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.waitCtx), cleanupTimeout)
 	defer cancel()
-	if err := release(c.once(ctx), c.resourceName, grant.Token); err != nil && !errors.Is(err, client.ErrNotHeld) {
+	err := release(c.once(ctx), c.resourceName, grant.Token)
+	if c.idempotent != nil && errors.Is(err, client.ErrRequestExpired) { // the wait has outlasted its key
+		err = release(ctx, c.resourceName, grant.Token)
+	}
+	if err != nil && !errors.Is(err, client.ErrNotHeld) {
 		return fmt.Errorf("%w; the request remains queued until its lease expires: %w", client.ErrOutcomeUnknown, err)
 	}
 	return cause

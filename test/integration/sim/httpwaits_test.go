@@ -84,3 +84,25 @@ func TestHTTPWaitResumes(t *testing.T) {
 		})
 	}
 }
+
+// TestHTTPWaitStaleRetry: an attempt that times out on a partitioned node does not release the lock that a later one holds.
+func TestHTTPWaitStaleRetry(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 3, Shards: 1}, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		send := func(line string) keyedResponse { return keyedRequest{line: line}.want(t, c, "n2", http.StatusOK) }
+		holder := send("POST locks/job?ttl=5m")
+		acquire := "POST locks/job?owner=me&wait=20s&lease=" + send("POST leases?ttl=5m&lock=job").field("lease")
+		startHTTPWait(t, c, "n1", acquire)
+		time.Sleep(time.Second)
+		stale := startHTTPWait(t, c, "n1", acquire)
+		timedOut := time.After(20 * time.Second)
+		time.Sleep(time.Second)
+
+		c.Net.Partition([]string{"n1"}, c.NamesExcept("n1"))
+		send("DELETE locks/job?token=" + holder.field("token"))
+		token := send(acquire).field("token")
+		<-timedOut
+		c.Net.Heal()
+		<-stale
+		send("PUT keys/report?fence=job=" + token)
+	})
+}
