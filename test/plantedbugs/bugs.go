@@ -21,6 +21,7 @@ type testRun struct {
 	wantMessage string
 	searchTime  time.Duration // default: maxSearchTime
 	env         []string
+	searchEnv   []string // only while a bug is switched on
 }
 
 // Tests that must find several bugs.
@@ -30,15 +31,6 @@ var (
 	exactlyOnceTest   = testRun{pkg: "test/integration/client", pattern: "^TestExactlyOnce$"}
 	determinismTest   = testRun{pkg: "fsm", pattern: "^TestDeterminism$"}
 	randomMovesTest   = testRun{pkg: "fsm", pattern: "^TestRandomMoves$"}
-
-	// Random faults do not always find a bug within a minute if it needs a rare coincidence, or stops the whole
-	// cluster. Such bugs have tests of their own.
-	randomFaultsTest = testRun{
-		pkg:         "test/integration/sim",
-		pattern:     "^TestFaults$",
-		wantMessage: "not linearizable|increments were executed",
-		env:         []string{"FEATURES=registers,counters,lists,bank,rooms,etcd,network-faults,process-faults,clock-faults,disk-faults"},
-	}
 )
 
 // withMessage returns the tests with another expected message.
@@ -127,7 +119,7 @@ var bugs = append([]bug{
 			+ } else if err := e.await(ctx, e.raft.Barrier(g.cfg.Timing.Election)); err != nil {
 			  return fmt.Errorf("apply a barrier: %w", err)`}}},
 	{"staleness-zero", "A stale read always reports a staleness of 0.",
-		randomFaultsTest, []edit{{"shard/replica", `
+		staleReadsSwarm, []edit{{"shard/replica", `
 			+ if BUG { return 0, true }
 			  age, ok = r.age()`}}},
 	{"staleness-since-message", "A follower counts its staleness from the last message, and not from when the leader last confirmed its leadership.",
@@ -145,7 +137,7 @@ var bugs = append([]bug{
 			  progress, inFlight := p.entryProgress(last)
 			+ inFlight = inFlight && !BUG`}}},
 	{"caught-up-too-early", "A follower believes that it has caught up before it has applied what the leader had committed.",
-		randomFaultsTest, []edit{{"shard/replica", `
+		staleReadsSwarm, []edit{{"shard/replica", `
 			- if s.store.AppliedIndex() >= commit {
 			+ if s.store.AppliedIndex() >= commit || BUG {`}}},
 
@@ -186,18 +178,18 @@ var bugs = append([]bug{
 			+ if BUG { return }
 			  r.fsm.store.Dedupe().Put(op.ClientId, o.toRecord(op.Seq, op.FirstRev, uint16(op.Slot)))`}}},
 	{"executed-settled-as-void", "An attempt that was executed is settled as void.",
-		randomFaultsTest, []edit{{"fsm", `
+		retriesSwarm, []edit{{"fsm", `
 			+ case verdict == dedupe.Found && BUG:
 			+ o.Code = AttemptVoid
 			  case verdict == dedupe.Found:
 			  *o = outcomeOf(record, nil)
 			  case verdict == dedupe.Acked:`}}},
 	{"retry-with-new-number", "The client retries a write with a new number.",
-		randomFaultsTest, []edit{{"client/internal/cluster", `
+		retriesSwarm, []edit{{"client/internal/cluster", `
 			+ if BUG { cl.seqSpace, cl.seq, cl.firstRev = nil, 0, 0 }
 			  hadIdentity := cl.seqSpace != nil`}}},
 	{"unknown-as-failed", "The client returns an ordinary error for a write that may have been executed.",
-		randomFaultsTest, []edit{{"client/internal/cluster", `
+		retriesSwarm, []edit{{"client/internal/cluster", `
 			- case r.maybeExecuted && !decidesOutcome(r.lastReason):
 			+ case r.maybeExecuted && !decidesOutcome(r.lastReason) && !BUG:`}, {"client/internal/cluster", `
 			- if sent || (r.maybeExecuted && hadIdentity) {
@@ -231,13 +223,13 @@ var bugs = append([]bug{
 			+ if BUG { return }
 			  t.mu.RUnlock()`}}},
 	{"revision-goes-back", "A leader gives lower revisions than before, and the state machine accepts them.",
-		randomFaultsTest.withMessage("not ready within"), []edit{{"fsm", `
+		narrowSwarm("counters,process-faults", "not ready within"), []edit{{"fsm", `
 			- case e.Base <= f.store.Revision():
 			+ case e.Base <= f.store.Revision() && !BUG:`}, {"shard/replica", `
 			+ if BUG && l.Term()%2 == 0 { entry.Base = 1 << 20 }
 			  entry.Bound = p.closedRevisionToWrite()`}}},
 	{"condition-ignored", "A write that should replace one version of a key replaces any version.",
-		randomFaultsTest, []edit{{"fsm", `
+		narrowSwarm("registers,counters", "not linearizable|increments were executed"), []edit{{"fsm", `
 			- if have == want {
 			+ if have == want || want != 0 && BUG {`}}},
 	{"create-overwrites", "A write that should only create a key replaces the key if it exists.",
@@ -246,18 +238,18 @@ var bugs = append([]bug{
 			+ if BUG && want == 0 { return true, nil }
 			  if found {`}}},
 	{"compare-ignored", "A transaction is executed although its compares do not hold.",
-		randomFaultsTest.withMessage(anomalies), []edit{{"fsm", `
+		txnsSwarm, []edit{{"fsm", `
 			- held = held && !op.Decide.GetFailed()
 			+ held = held && !op.Decide.GetFailed() || BUG`}}},
 	{"last-write-dropped", "The last of several writes in a transaction is not executed.",
-		randomFaultsTest.withMessage(anomalies), []edit{{"fsm", `
+		txnsSwarm, []edit{{"fsm", `
 			+ if BUG && len(writes) > 1 { writes = writes[:len(writes)-1] }
 			  for _, w := range writes {
 			  switch op := w.Op.(type) {
 			  case *logpb.Write_Put:
 			  _, _, err = r.putKey(rev, op.Put)`}}},
 	{"snapshot-loses-memtable", "A snapshot claims to include entries that are only in memory.",
-		randomFaultsTest.withMessage("not linearizable|different: |log has lost data"), []edit{{"fsm", `
+		narrowSwarm("counters,sudden-faults,process-faults", "increments were executed|different: |log has lost data"), []edit{{"fsm", `
 			+ if BUG {
 			+ state := s.store.State()
 			+ held.Index, held.Term = state.AppliedIndex, state.AppliedTerm
@@ -288,7 +280,7 @@ var bugs = append([]bug{
 			- live := id.Term == term && t.attempts.isLive(id)
 			+ live := id.Term == term && t.attempts.isLive(id) && !BUG`}}},
 	{"phantoms-ignored", "A transaction does not notice new keys in a range that it has read.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestRooms$"}, []edit{{"fsm", `
+		narrowSwarm("rooms,slow-network", "guests in one room"), []edit{{"fsm", `
 			- in.Failed = in.Failed || all[i].ModRevision > u.Since
 			+ in.Failed = in.Failed || all[i].ModRevision > u.Since && !BUG`}, {"fsm", `
 			- if all[i].ModRevision > u.Since {
@@ -518,7 +510,7 @@ var bugs = append([]bug{
 			+ if BUG { return c.Now() }
 			  return max(c.highestKnown.Load()+1, c.Now())`}}},
 	{"confirm-left-out", "A read of several shards does not check that all answers belong to one moment.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestMultiShardReadsAreConsistent$"}, []edit{{"client", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestValidatedReadOrder$"}, []edit{{"client", `
 			- case err == nil && rd.skipConfirm && at > 1:
 			+ case err == nil && rd.skipConfirm && at > 1, err == nil && BUG:`}, {"server/internal/grpcapi", `
 			- res.Changed = stopped || first != nil

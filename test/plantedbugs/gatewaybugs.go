@@ -7,7 +7,7 @@ var gatewayBugs = append([]bug{
 			- w.completeUpTo = start - 1
 			+ if w.completeUpTo = start - 1; BUG { w.completeUpTo = min(start+1000<<12, present) }`}}},
 	{"etcd-compare-ignored", "A nested transaction of etcd's API is executed although its compares no longer hold.",
-		randomFaultsTest.withMessage("the key had revision"), []edit{{"server/gateway/etcd", `
+		narrowSwarm("etcd", "the key had revision"), []edit{{"server/gateway/etcd", `
 			  var err error
 			+ if BUG { t.snapshotReader = gateway.NewSnapshot(tx.Context(), c, at.revision) }
 			  resp, err = t.evaluateTxn(req)`}}},

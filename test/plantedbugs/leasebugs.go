@@ -19,7 +19,7 @@ var leaseBugs = []bug{
 			+ if BUG { return t.clock + time.Since(t.lastTick) }
 			  return t.clock + min(time.Since(t.lastTick), tickInterval+maxTickDelay)`}}},
 	{"attached-keys-left", "Keys are not deleted when their lease ends.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestLeases$"}, []edit{{"shard/leases", `
+		narrowSwarm("leases", "violation: "), []edit{{"shard/leases", `
 			+ if BUG { return nil, nil }
 			  reply, err := c.replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseDrop{`}}},
 	{"cleanup-pause-unlimited", "After an outage of a shard, its keys outlive their leases for as long again.",
@@ -92,12 +92,12 @@ var leaseBugs = []bug{
 			+ if BUG { return sent.Add(4 * s.ttl) }
 			  return sent.Add(s.ttl - s.ttl/marginFraction)`}}},
 	{"message-not-renewed", "A consumer believes that it has renewed its message, but has not.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestQueues$"}, []edit{{"client/concurrency", `
+		narrowSwarm("queues", "violation: .*message"), []edit{{"client/concurrency", `
 			- ttl, err := cl.KeepAlive(ctx, res.Results[0].KV.Lease)
 			+ ttl, err := q.visibility, error(nil)
 			+ if !BUG { ttl, err = cl.KeepAlive(ctx, res.Results[0].KV.Lease) }`}}},
 	{"message-taken-twice", "Another consumer gets a message at once, although it was already taken.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestQueues$"}, []edit{{"client/concurrency", `
+		narrowSwarm("queues", "violation: .*message"), []edit{{"client/concurrency", `
 			- case lease != before && !lives[lease]:
 			+ case lease != before && (!lives[lease] || BUG):`}, {"client/concurrency", `
 			- if !ended[c.expiredBucket] {

@@ -46,10 +46,11 @@ func (h *runner) checkWithoutBugs(chosen []bug) error {
 	var done []string
 	for _, b := range chosen {
 		t := b.foundBy
-		if slices.Contains(done, t.pkg+t.pattern) {
+		key := fmt.Sprint(t.pkg, t.pattern, t.env)
+		if slices.Contains(done, key) {
 			continue
 		}
-		done = append(done, t.pkg+t.pattern)
+		done = append(done, key)
 		v, err := h.runUntilFailure(t, "")
 		if err == nil && v.firstFailure != "" {
 			err = fmt.Errorf("without a bug: %s", v.firstFailure)
@@ -96,6 +97,9 @@ func (t testRun) runOnce(ctx context.Context, binary, bug string) (result, error
 	cmd.Dir = t.pkg
 	cmd.Env = append(os.Environ(), "KVD_PLANTED_BUG="+bug, "DURATION="+(maxSearchTime*3/4).String(), "LIFE=3m", "SEED=", "KEEP_FAILURES=off")
 	cmd.Env = append(cmd.Env, t.env...)
+	if bug != "" {
+		cmd.Env = append(cmd.Env, t.searchEnv...)
+	}
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		return result{}, err

@@ -8,8 +8,25 @@ var swarmTest = testRun{
 	pattern:     "^TestFaults$",
 	wantMessage: "violation: ",
 	searchTime:  10 * time.Minute,
-	env:         []string{"SEEDS=", "LIFE="},
+	env:         []string{"SEEDS=", "LIFE=", "DURATION="},
+	searchEnv:   []string{"DURATION=1h"},
 }
+
+// narrowSwarm runs the swarm with fixed features, one fresh seed at a time.
+func narrowSwarm(features, wantMessage string) testRun {
+	return testRun{
+		pkg:         swarmTest.pkg,
+		pattern:     swarmTest.pattern,
+		wantMessage: wantMessage,
+		env:         []string{"SEEDS=", "DURATION=", "LIFE=30s", "VIRTUAL=30s", "FEATURES=" + features},
+	}
+}
+
+var (
+	staleReadsSwarm = narrowSwarm("owners,follower-reads,uneven-links,sudden-faults", "violation: owner .: stale")
+	retriesSwarm    = narrowSwarm("owners,lost-responses", "violation: owner")
+	txnsSwarm       = narrowSwarm("lists,bank,rooms,step-delays", anomalies)
+)
 
 // swarmBugs names the released bugs that the swarm must find, in addition to their regression tests.
 var swarmBugs = []string{

@@ -33,5 +33,6 @@ var txnBugs = []bug{
 	{"rejected-txn-executes", "A duplicate of a transaction that was rejected for its lease executes the other branch.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRejectedTxnStaysRejected$", wantMessage: "duplicate"}, []edit{{"server/internal/grpcapi", `
 			+ if BUG { return rejection, nil }
-			  out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{Op: &logpb.Command_Settle{Settle: settle}})`}}},
+			  out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{Op: &logpb.Command_Settle{Settle: settle}})
+			  if err == nil && out.Code == fsm.AttemptVoid {`}}},
 }

@@ -140,6 +140,8 @@ type Config struct {
 	LongCrashDuration time.Duration
 	// MeanNodeGap is the average time between two faults of a node's process or disk; default 20 s.
 	MeanNodeGap time.Duration
+	// MeanClusterGap is the average time between two faults of all nodes; default 2 min.
+	MeanClusterGap time.Duration
 }
 
 // Ranges of the random values.
@@ -193,7 +195,7 @@ const (
 func Random(rng *rand.Rand, c Config) Schedule {
 	d := generator{rng: rng, Config: c}
 	d.LongCrashDuration, d.MeanNodeGap = cmp.Or(d.LongCrashDuration, defaultLongCrash), cmp.Or(d.MeanNodeGap, defaultMeanNodeGap)
-	all := d.randomSequence(AllNodes, 0, meanClusterGap, nil, CrashAll, PowerCutAll, RestartAll)
+	all := d.randomSequence(AllNodes, 0, cmp.Or(c.MeanClusterGap, meanClusterGap), nil, CrashAll, PowerCutAll, RestartAll)
 	s := slices.Clone(all)
 	dies := -1
 	if slices.Contains(c.Faults, Die) {

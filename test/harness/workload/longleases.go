@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
-// LongLeases renews leases at any time, often around their expiry. Half of them are long enough for checkpoints. A lease
+// LongLeases renews leases at any time, often around their expiry. Some of them are long enough for checkpoints. A lease
 // must last for its TTL after each renewal, and one that was reported gone must stay gone.
 type LongLeases struct {
 	Recorder    *history.Recorder
@@ -38,7 +38,7 @@ var LongLeasesPaths = []string{pathLateRenewal, pathLongExpiry}
 func (w *LongLeases) Run(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
 	var holders sync.WaitGroup
 	for range leasesPerTTL {
-		for _, ttl := range []time.Duration{2 * time.Second, time.Minute} {
+		for _, ttl := range []time.Duration{2 * time.Second, 2 * time.Second, 2 * time.Second, time.Minute} {
 			rng := forkRand(rng)
 			holders.Go(func() {
 				for pauseRandomly(ctx, rng, time.Second) {
@@ -67,7 +67,7 @@ func (w *LongLeases) hold(ctx context.Context, cl *client.Client, number int, tt
 		return err
 	}
 	for !errors.Is(err, client.ErrLeaseNotFound) {
-		next := renewedAt.Add(drawFrom(rng, ttl/5, ttl/2, ttl-time.Second, ttl, ttl))
+		next := renewedAt.Add(drawFrom(rng, ttl/5, ttl/2, ttl-time.Second, ttl, ttl, ttl+ttl/10))
 		select {
 		case <-time.After(time.Until(next)):
 		case <-ctx.Done():

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/test/harness/history"
 )
@@ -24,13 +25,15 @@ type Owners struct {
 	Recorder    *history.Recorder
 	Identities  *Identities
 	Reached     func(path string)
-	Pause       time.Duration // at most, between two requests
+	Wake        *notify.Signal // ends the pauses of the writers
+	Pause       time.Duration  // at most, between two requests
 	CallTimeout time.Duration
 	SlotsMove   bool // a stale range may then continue at a later snapshot
 	Quotas      bool // writes may exceed a quota
 	LargeValues bool // ranges need several pages
 
-	lastRevision atomic.Uint64
+	lastRevision, lastDeletion atomic.Uint64
+	lastWriter                 atomic.Pointer[owner]
 
 	mu     sync.Mutex // guards owners
 	owners []*owner
@@ -108,7 +111,7 @@ func (w *Owners) Run(ctx context.Context, writer, reader *client.Client, number 
 	o := w.newOwner(number, rng)
 	var background sync.WaitGroup
 	defer background.Wait()
-	for _, work := range []func(context.Context, *client.Client, *rand.Rand){o.readOnce, o.readPages, o.watchOnce} {
+	for _, work := range []func(context.Context, *client.Client, *rand.Rand){o.readOnce, o.watchOnce} {
 		rng := forkRand(rng)
 		background.Go(func() {
 			for pauseRandomly(ctx, rng, 2*w.Pause) {
@@ -117,11 +120,51 @@ func (w *Owners) Run(ctx context.Context, writer, reader *client.Client, number 
 		})
 	}
 
+	lullRand := forkRand(rng)
+	background.Go(func() { o.readInLulls(ctx, reader, lullRand) })
+
 	writes := ownerWriter{owner: o, client: writer, rng: rng}
-	for pauseRandomly(ctx, rng, w.Pause) && o.firstErr.get() == nil {
+	for ctx.Err() == nil && o.firstErr.get() == nil {
 		writes.writeOnce(context.WithoutCancel(ctx))
-		if rng.IntN(2) == 0 {
-			o.readOnce(ctx, drawFrom(rng, writer, reader), rng)
+
+		// This read races with the end of the write's protocol, and with the next writes.
+		read, cl, readRand := drawFrom(rng, o.readOnce, o.readOnce, o.readPages), drawFrom(rng, writer, reader), forkRand(rng)
+		background.Go(func() { read(ctx, cl, readRand) })
+
+		select {
+		case <-time.After(extendOverLull(time.Duration(rng.Int64N(int64(w.Pause))))):
+		case <-w.Wake.Wait():
+		case <-ctx.Done():
+		}
+	}
+}
+
+// All writers pause at the end of each period, so that shards fall idle at different revisions, and stale reads are exact.
+const (
+	lullPeriod   = 4 * time.Second
+	lullLength   = time.Second
+	readsPerLull = 8
+)
+
+func untilLullEnds(from time.Time) time.Duration {
+	return from.Truncate(lullPeriod).Add(lullPeriod).Sub(from)
+}
+
+func extendOverLull(pause time.Duration) time.Duration {
+	if left := untilLullEnds(time.Now().Add(pause)); left < lullLength {
+		return pause + left
+	}
+	return pause
+}
+
+// readInLulls starts paged reads late in each lull, if the owner has the newest keys.
+func (o *owner) readInLulls(ctx context.Context, cl *client.Client, rng *rand.Rand) {
+	var readers sync.WaitGroup
+	defer readers.Wait()
+	for notify.Pause(ctx, untilLullEnds(time.Now().Add(lullLength/3))) == nil {
+		for i := 0; i < readsPerLull && o.lastWriter.Load() == o; i++ {
+			rng := forkRand(rng)
+			readers.Go(func() { o.readPages(ctx, cl, rng) })
 		}
 	}
 }
@@ -133,8 +176,16 @@ func (o *owner) someKeys(rng *rand.Rand, n int) []string {
 	return keys[:min(n, len(keys))]
 }
 
+// somePrefix favors the tags of the last write.
 func (o *owner) somePrefix(rng *rand.Rand) string {
-	return drawFrom(rng, o.prefix, drawFrom(rng, o.tags...))
+	tag := drawFrom(rng, o.tags...)
+	recent := tag
+	for _, key := range o.lastChangedKeys() {
+		if written := strings.TrimSuffix(key, "\xff"); slices.Contains(o.tags, written) {
+			recent = written
+		}
+	}
+	return drawFrom(rng, o.prefix, o.prefix, tag, recent, recent)
 }
 
 func (o *owner) keysIn(prefix string) []string {
@@ -158,6 +209,9 @@ func (o *owner) record(call history.Call, err error) {
 
 // LastRevision returns the revision of a recent write, or 0 before the first one.
 func (w *Owners) LastRevision() uint64 { return w.lastRevision.Load() }
+
+// LastDeletion is like LastRevision, for writes that deleted keys.
+func (w *Owners) LastDeletion() uint64 { return w.lastDeletion.Load() }
 
 // Check reads all keys once more, and compares every read and event of the run with the oracle.
 func (w *Owners) Check(ctx context.Context, cl *client.Client) (err error) {

@@ -114,6 +114,15 @@ func (t *timeline) recentRevision(rng *rand.Rand) uint64 {
 	return revision - min(revision, rng.Uint64N(2))
 }
 
+func (t *timeline) lastChangedKeys() []string {
+	t.timelineMu.Lock()
+	defer t.timelineMu.Unlock()
+	if len(t.states) == 1 {
+		return nil
+	}
+	return t.changedKeys(len(t.states) - 1)
+}
+
 func (t *timeline) beginRead() *ownedRead {
 	t.timelineMu.Lock()
 	defer t.timelineMu.Unlock()

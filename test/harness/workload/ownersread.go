@@ -29,7 +29,8 @@ func collectAll[T any](results iter.Seq2[T, error]) (items []T, err error) {
 func (o *owner) readOnce(ctx context.Context, cl *client.Client, rng *rand.Rand) {
 	ctx, cancel := context.WithTimeout(ctx, o.CallTimeout)
 	defer cancel()
-	form := drawFrom(rng, o.readKey, o.readKeys, o.readRange, o.readRange, o.readCount, o.readList, o.readHistory, o.readTxn, o.readTransact, o.readTransact)
+	form := drawFrom(rng, o.readKey, o.readKeys, o.readCount, o.readList, o.readHistory, o.readTxn)
+	form = drawFrom(rng, form, o.readRange, o.readTransact)
 
 	read := o.beginRead()
 	err := form(ctx, cl, read, rng)
@@ -41,17 +42,17 @@ func (o *owner) readOnce(ctx context.Context, cl *client.Client, rng *rand.Rand)
 
 // someConsistency draws whether a read is linearizable, stale, or of the past.
 func (o *owner) someConsistency(read *ownedRead, rng *rand.Rand, mayBeStale bool) client.ReadOption {
-	switch revision, kind := o.recentRevision(rng), rng.IntN(8); {
+	switch revision, kind := o.recentRevision(rng), rng.IntN(9); {
 	case kind < 2 && revision > 0:
 		read.description = "past "
 		read.first = 0
 		read.revision = revision
 		return client.AtRevision(revision)
-	case kind < 4 && mayBeStale:
+	case kind < 5 && mayBeStale:
 		read.description = "stale "
 		read.staleness = new(time.Duration)
 		return client.Stale()
-	case kind == 4:
+	case kind == 5:
 		read.description = "snapshot "
 		read.first = 0
 		return client.Snapshot()
@@ -120,12 +121,13 @@ func (o *owner) readRange(ctx context.Context, cl *client.Client, read *ownedRea
 
 // readPages reads a range in small pages, with time for writes and slot moves between them.
 func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand) {
+	pauseRandomly(ctx, rng, 300*time.Millisecond)
 	read := o.beginRead()
 	selected := o.someRange(rng, false)
 	options := slices.Concat(selected.options, []client.RangeOption{o.someConsistency(read, rng, true), client.Limit(drawFrom(rng, 1, 1, 3))})
 	read.description += "RangePage " + selected.description
 	past := read.revision != 0
-	maxPause := drawFrom(rng, 100*time.Millisecond, 2*time.Second)
+	maxPause := drawFrom(rng, time.Second, 10*time.Second, 10*time.Second)
 
 	var kvs []client.KeyValue
 	for token := ""; token == "" || pauseRandomly(ctx, rng, maxPause); {
@@ -136,6 +138,8 @@ func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand
 		}
 		if token == "" {
 			read.setInfo(page.Revision, page.Staleness)
+		} else {
+			maxPause = 100 * time.Millisecond
 		}
 
 		kvs = append(kvs, page.KVs...)
@@ -144,7 +148,7 @@ func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand
 			o.endRange(*read, selected, kvs)
 			return
 		}
-		options = append(options, client.PageToken(token))
+		options = append(options, client.PageToken(token), client.Limit(1+rng.IntN(len(o.keys))))
 		if past {
 			options = append(options, client.AtRevision(o.LastRevision())) // has no effect with a token
 		}
@@ -251,7 +255,7 @@ var errDeclined = errors.New("the function declines to commit")
 
 // readTransact reads in a Transact that writes nothing. Its reads must be valid even if the function fails.
 func (o *owner) readTransact(ctx context.Context, cl *client.Client, read *ownedRead, rng *rand.Rand) error {
-	wanted := o.someKeys(rng, 1+rng.IntN(3))
+	wanted := o.someKeys(rng, drawFrom(rng, 1, 2, 2, 2, 3))
 	var ranges []ownedRange
 	if rng.IntN(3) == 0 {
 		ranges = append(ranges, o.someRange(rng, true))

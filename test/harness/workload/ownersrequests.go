@@ -147,15 +147,27 @@ func (w *ownerWriter) transact() ownedWrite {
 }
 
 func (w *ownerWriter) txn() ownedWrite {
-	txn := client.Txn{Fences: w.someFences()}
+	return w.txnOf(w.someFences(), w.rng.IntN(3), w.someBranch())
+}
+
+// smallTxn has two parts. In a larger transaction, the check of one part often hides a missing check of another.
+func (w *ownerWriter) smallTxn() ownedWrite {
+	key := drawFrom(w.rng, w.keys...)
+	if deletion := w.deleteRangeOp(w.anyPrefix()); !slices.Contains(deletion.writes, key) {
+		return w.txnOf(nil, 0, []ownedOp{w.putOp(key), deletion})
+	}
+	return w.txnOf(nil, 1, []ownedOp{w.putOp(key)})
+}
+
+func (w *ownerWriter) txnOf(fences []client.Fence, compares int, chosen []ownedOp) ownedWrite {
+	txn := client.Txn{Fences: fences}
 	holds := true
-	for range w.rng.IntN(3) {
+	for range compares {
 		compare, result := w.someCompare()
 		txn.If = append(txn.If, compare)
 		holds = holds && result
 	}
 
-	chosen := w.someBranch()
 	var other []ownedOp
 	if len(txn.If) > 0 && w.rng.IntN(2) == 0 {
 		other = w.someBranch()
@@ -189,12 +201,17 @@ func (w *ownerWriter) txn() ownedWrite {
 	return write
 }
 
+// anyPrefix is often the only part of a transaction on its shard.
+func (w *ownerWriter) anyPrefix() string {
+	return drawFrom(w.rng, append([]string{w.prefix}, w.tags...)...)
+}
+
 // someCompare returns a compare, and whether it holds.
 func (w *ownerWriter) someCompare() (client.Compare, bool) {
 	key := drawFrom(w.rng, w.keys...)
 	kv, exists := w.before.keys[key]
 	offset := drawFrom[uint64](w.rng, 0, 0, 1)
-	switch w.rng.IntN(8) {
+	switch w.rng.IntN(12) {
 	case 0:
 		return client.IfExists(key), exists
 	case 1:
@@ -208,7 +225,7 @@ func (w *ownerWriter) someCompare() (client.Compare, bool) {
 	case 5:
 		return client.IfCreateRevision(key, client.Equal, kv.CreateRevision+offset), offset == 0
 	default:
-		prefix := w.somePrefix(w.rng)
+		prefix := w.anyPrefix()
 		count := uint64(len(w.before.keys.pick(w.keysIn(prefix))))
 		return client.IfNoneNewer(w.before.revision, client.Prefix(prefix)).Exactly(count + offset), offset == 0
 	}
@@ -217,9 +234,8 @@ func (w *ownerWriter) someCompare() (client.Compare, bool) {
 // someBranch returns operations that write each key at most once.
 func (w *ownerWriter) someBranch() (ops []ownedOp) {
 	var written []string
-	for range 1 + w.rng.IntN(5) {
-		key := drawFrom(w.rng, w.keys...)
-		op := drawFrom(w.rng, w.putOp(key), w.putOp(key), w.putOp(key), w.putOp(key), deleteOp(key), w.deleteRangeOp(w.somePrefix(w.rng)), w.readOp(w.rng))
+	for _, key := range slices.Concat(w.someKeys(w.rng, 1), w.someKeys(w.rng, w.rng.IntN(3)), w.someKeys(w.rng, w.rng.IntN(3))) {
+		op := drawFrom(w.rng, w.putOp(key), w.putOp(key), w.putOp(key), w.putOp(key), deleteOp(key), w.deleteRangeOp(w.anyPrefix()), w.readOp(w.rng))
 		if w.deadLease != 0 && w.rng.IntN(40) == 0 {
 			op = w.putOp(key)
 			op.op = client.OpPut(key, nil, client.WithLease(w.deadLease))

@@ -61,9 +61,9 @@ func (o *owner) someWatch(rng *rand.Rand, mayFilter bool) ownedWatch {
 
 // watchOnce watches for a while, from the past, from the present or with the initial keys.
 func (o *owner) watchOnce(ctx context.Context, cl *client.Client, rng *rand.Rand) {
-	ctx, cancel := context.WithTimeout(ctx, drawFrom(rng, o.CallTimeout, o.CallTimeout, 5*o.CallTimeout))
+	ctx, cancel := context.WithTimeout(ctx, drawFrom(rng, o.CallTimeout/3, o.CallTimeout/3, o.CallTimeout/2, 3*o.CallTimeout))
 	defer cancel()
-	from := drawFrom(rng, 0, o.recentRevision(rng), o.recentRevision(rng))
+	from := drawFrom(rng, 0, 2, o.recentRevision(rng)) // 2 is before all writes
 	initial := from == 0 && rng.IntN(2) == 0
 	w := o.someWatch(rng, !initial)
 	if initial {
@@ -116,8 +116,8 @@ func (o *owner) follow(ctx context.Context, cl *client.Client, w ownedWatch, fro
 		}
 
 		o.firstErr.set(w.add(update))
-		if rng.IntN(20) == 0 {
-			pauseRandomly(ctx, rng, 3*time.Second)
+		if rng.IntN(8) == 0 {
+			pauseRandomly(ctx, rng, 5*time.Second)
 		}
 	}
 	return nil

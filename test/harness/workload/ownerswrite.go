@@ -51,7 +51,7 @@ type ownedWrite struct {
 const lostResult = "lost"
 
 func (w *ownerWriter) writeOnce(ctx context.Context) {
-	if w.lock.Token == 0 && w.rng.IntN(4) == 0 {
+	if w.lock.Token == 0 && w.rng.IntN(2) == 0 {
 		w.acquireLock(ctx)
 	}
 
@@ -61,7 +61,7 @@ func (w *ownerWriter) writeOnce(ctx context.Context) {
 	if w.LargeValues && w.rng.IntN(2) == 0 {
 		w.value = append(w.value, bytes.Repeat([]byte("."), largeValueBytes)...)
 	}
-	write := drawFrom(w.rng, w.put, w.put, w.delete, w.transact, w.transact, w.txn, w.txn, w.txn, w.txn, w.txn, w.txn)()
+	write := drawFrom(w.rng, w.put, w.put, w.delete, w.transact, w.transact, w.txn, w.txn, w.txn, w.txn, w.smallTxn, w.smallTxn, w.smallTxn)()
 
 	after, err := w.execute(ctx, &write)
 	if after == nil || describeKVs(after.keys.pick(w.keys)...) == describeKVs(w.before.keys.pick(w.keys)...) {
@@ -75,12 +75,18 @@ func (w *ownerWriter) writeOnce(ctx context.Context) {
 
 	after.description = write.description
 	w.endWrite(after)
-	w.lastRevision.Store(after.revision)
+	if after.revision > w.before.revision {
+		w.lastRevision.Store(after.revision)
+		w.lastWriter.Store(w.owner)
+	}
+	if len(after.keys) < len(w.before.keys) {
+		w.lastDeletion.Store(after.revision)
+	}
 }
 
 // execute returns the state after a write, or nil if it was not executed. An error is a violation.
 func (w *ownerWriter) execute(ctx context.Context, write *ownedWrite) (*ownedState, error) {
-	timeout := drawFrom(w.rng, w.CallTimeout, w.CallTimeout, 20*w.CallTimeout, time.Duration(w.rng.Int64N(int64(w.CallTimeout/10))))
+	timeout := drawFrom(w.rng, w.CallTimeout, 20*w.CallTimeout, 20*w.CallTimeout, time.Duration(w.rng.Int64N(int64(w.CallTimeout/10))))
 	sendCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	revision, got, err := write.send(sendCtx)

@@ -24,13 +24,6 @@ func TestBank(t *testing.T) {
 	})
 }
 
-// TestRooms checks that a client which finds a room empty and enters it is alone there.
-func TestRooms(t *testing.T) {
-	runWithClockJumps(t, func(r *history.Recorder) contendedWork {
-		return &workload.Rooms{Recorder: r, Rooms: 3, Pause: 5 * time.Millisecond, CallTimeout: 10 * time.Second}
-	})
-}
-
 // TestLocks makes clients compete for few locks. The holder of a lock increments a number, and some holders stop without
 // releasing their lock. No number may be written twice.
 func TestLocks(t *testing.T) {
@@ -43,20 +36,6 @@ func TestLocks(t *testing.T) {
 			Patience:           20 * time.Second,
 			ExclusiveAfterLoss: 50 * time.Millisecond,
 		}
-	})
-}
-
-// TestLeases checks that keys live as long as their leases, and no longer.
-func TestLeases(t *testing.T) {
-	runWithClockJumps(t, func(r *history.Recorder) contendedWork {
-		return &workload.Leases{Recorder: r, TTL: time.Second, Pause: 5 * time.Millisecond, CallTimeout: 10 * time.Second}
-	})
-}
-
-// TestQueues checks that messages are delivered in order, and again only if their consumer did not finish in time.
-func TestQueues(t *testing.T) {
-	runWithClockJumps(t, func(r *history.Recorder) contendedWork {
-		return &workload.Queues{Recorder: r, Visibility: time.Second, Pause: 5 * time.Millisecond, CallTimeout: 10 * time.Second}
 	})
 }
 

@@ -120,7 +120,7 @@ type Config struct {
 	ClockAhead map[string]time.Duration
 }
 
-// Cluster is a group of nodes in one bubble. KV, Put and Get may be called from any goroutine, and the other methods
+// Cluster is a group of nodes in one bubble. KV, Put, Get and Disk may be called from any goroutine, and the other methods
 // only from the goroutine of the test.
 type Cluster struct {
 	// Token is used by the clients of Connect that have none of their own, and by those of ConnectEtcd.
@@ -146,7 +146,7 @@ type Cluster struct {
 	brokenDisks []string                  // nodes whose disks do not work now
 	logs        map[string]*os.File
 
-	mu           sync.Mutex // guards conns and clientHosts
+	mu           sync.Mutex // guards conns, clientHosts and writes to disks
 	clientHosts  []string
 	conns        map[string]*grpc.ClientConn
 	clockOffsets map[string]*atomic.Int64 // how far each node's wall clock is ahead of the bubble's clock
@@ -214,7 +214,10 @@ func (c *Cluster) StartNode(name string) {
 	if others := c.peersAfterWipe[name]; others != nil {
 		initial = others
 	}
-	c.disks[name], c.registries[name] = faultfs.New(), prometheus.NewRegistry()
+	c.mu.Lock()
+	c.disks[name] = faultfs.New()
+	c.mu.Unlock()
+	c.registries[name] = prometheus.NewRegistry()
 	c.disks[name].SetSyncDelay(c.cfg.SyncDelay)
 	if bytes := c.cfg.DiskSizes[name]; bytes > 0 {
 		c.disks[name].SetDiskSize(c.dataDir(name), bytes)
@@ -400,7 +403,11 @@ func (c *Cluster) Occupy(name string, bytes int64) {
 }
 
 // Disk returns the file layer of a running node.
-func (c *Cluster) Disk(name string) *faultfs.FS { return c.disks[name] }
+func (c *Cluster) Disk(name string) *faultfs.FS {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.disks[name]
+}
 
 // StopNode stops a node in good order.
 func (c *Cluster) StopNode(name string) {

@@ -119,7 +119,7 @@ func TestFaults(t *testing.T) {
 
 // drawLife returns for how long faults occur.
 func (s *swarm) drawLife() time.Duration {
-	life := shortRunTime * oneOf[time.Duration](s.random("life"), 1, 1, 1, 1, 1, 1, 2, 3)
+	life := shortRunTime * time.Duration(oneOf(s.random("life"), 1, 1, 1, 1, 1, 1, 1, 3))
 	for _, name := range s.features {
 		life = max(life, features[name].minLife)
 	}

@@ -181,12 +181,19 @@ func TestPastRangeOnLaggingFollower(t *testing.T) {
 		var readers sync.WaitGroup
 		for i := range 4 {
 			host := fmt.Sprint("reader", i)
-			c.Net.Partition([]string{host}, []string{source})
+			c.Net.Partition([]string{host}, c.NamesExcept(meta)) // the third node would relay to the source
 			reader := c.Connect(host, client.Config{})
 			readers.Go(func() {
 				got, err := listKeys(timeoutContext(t, time.Minute), reader, "static/", client.AtRevision(at))
 				if len(got) != keys {
 					t.Errorf("got %d keys and error %v, want %d keys", len(got), err, keys)
+				}
+			})
+			// A count is not batched, so it can fall back to a follower.
+			readers.Go(func() {
+				got, err := reader.Count(timeoutContext(t, time.Minute), client.Prefix("static/"), client.AtRevision(at))
+				if got.Count != keys {
+					t.Errorf("got the count %d and error %v, want %d", got.Count, err, keys)
 				}
 			})
 		}

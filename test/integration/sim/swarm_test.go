@@ -13,11 +13,14 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/test/harness/check"
 	"github.com/kvd-io/kvd/test/harness/history"
 	"github.com/kvd-io/kvd/test/harness/schedule"
 	"github.com/kvd-io/kvd/test/harness/workload"
 )
+
+const adminHost = "checker"
 
 // swarm is one run of TestFaults: a cluster with the features of a seed.
 type swarm struct {
@@ -38,6 +41,10 @@ type swarm struct {
 	shared     sharedWorkloads
 	nodes      runningNodes
 	*activity
+
+	wake    notify.Signal // ends the pauses of workloads
+	copying chan string   // offers the name of a node while it copies slots
+	copied  sync.Map      // names of the nodes that have copied slots since their last decision
 
 	// slowWork names the workloads whose requests may be more than quietTime apart.
 	slowWork []string
@@ -174,6 +181,7 @@ func (s *swarm) String() string {
 func (s *swarm) run(t *testing.T) {
 	defer s.clock.countSeconds()()
 	s.t = t
+	s.copying = make(chan string)
 	s.recorder.Start()
 	s.clients.begin(t.Context())
 	s.disturbers.begin(t.Context())
@@ -204,7 +212,7 @@ func (s *swarm) startFeatures() {
 	if s.has("auth") {
 		c.Token = c.enableAuthentication(s.deadline(recoverTimeout))
 	}
-	s.admin = c.Connect("checker", client.Config{})
+	s.admin = c.Connect(adminHost, client.Config{})
 
 	s.shared.init(s)
 	s.clients.run(s.monitorReplicas)

@@ -113,7 +113,7 @@ func (s *swarm) rotateToken(ctx context.Context, admin *client.Admin, cfg client
 // changeQuotas gives the owners quotas that are often full. Their oracle checks that a rejected write has no effect.
 func (s *swarm) changeQuotas(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
 	for sleepFor(ctx, durationBelow(rng, 10*time.Second)) {
-		change := client.QuotaChange{Prefix: workload.OwnerPrefix(rng.IntN(ownerClients)), Keys: new(1 + rng.Uint64N(10))}
+		change := client.QuotaChange{Prefix: workload.OwnerPrefix(rng.IntN(s.ownerCount())), Keys: new(1 + rng.Uint64N(10))}
 		if _, err := admin.SetQuota(context.WithoutCancel(ctx), change); err == nil {
 			s.active("quotas")
 		}

@@ -25,6 +25,9 @@ var _ = registerFeatures(
 	apiFeature("http-jobs", "http-jobs"),
 )
 
+// maxAPIClients is the number of clients of each kind in a run without other workloads.
+const maxAPIClients = 8
+
 var apiPorts = map[apis.API]string{apis.HTTP: HTTPPort, apis.Etcd: EtcdPort, apis.Consul: ConsulPort, apis.ZooKeeper: ZooKeeperPort}
 
 // apiFeature returns a feature that runs workloads of one API.
@@ -35,9 +38,15 @@ func apiFeature(name string, kindNames ...string) feature {
 	first := indexOf(kindNames[0])
 	api := apis.Kinds[first].API
 
+	var minLife time.Duration
+	if slices.Contains(kindNames, "consul-health") {
+		minLife = 75 * time.Second // a critical service stays for a minute
+	}
+
 	return feature{
 		name:    name,
-		percent: 20,
+		percent: 40,
+		minLife: minLife,
 		configure: func(s *swarm) {
 			s.config.Etcd = s.config.Etcd || api == apis.Etcd
 			s.config.Consul = s.config.Consul || api == apis.Consul
@@ -47,7 +56,7 @@ func apiFeature(name string, kindNames ...string) feature {
 			// This address exists only in the simulated network.
 			cfg := s.apiConfig(name, api, fmt.Sprint("192.0.2.", first+1))
 			for _, kindName := range kindNames {
-				for i := range clientsPerWorkload {
+				for i := range max(clientsPerWorkload, maxAPIClients/countWorkloads(s.features)) {
 					cfg.Seed = s.random(kindName, i).Uint64()
 					s.runAPI(name, apis.Start(s.t.Context(), apis.Kinds[indexOf(kindName)], cfg))
 					cfg.LargeMessages = false
@@ -59,7 +68,7 @@ func apiFeature(name string, kindNames ...string) feature {
 
 func (s *swarm) apiConfig(name string, api apis.API, host string) apis.Config {
 	rng := s.random(name)
-	cfg := apis.Config{Pause: s.paced(oneOf(rng, time.Second, 2*time.Second))}
+	cfg := apis.Config{Pause: oneOf(rng, time.Second, 2*time.Second), Wake: &s.wake}
 	if api == apis.Native {
 		cfg.Clients = [2]*client.Client{s.connect(name + "0"), s.connect(name + "1")}
 		cfg.LargeMessages = rng.IntN(3) == 0 && !s.has("memory-pressure") && !s.has("disk-faults")

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/replica"
+	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/test/harness/disk"
 	"github.com/kvd-io/kvd/test/harness/schedule"
 	"github.com/kvd-io/kvd/test/harness/workload"
@@ -38,9 +40,9 @@ var faultGroups = map[string][]schedule.Fault{
 }
 
 var _ = registerFeatures(
-	feature{name: noFaults, percent: 15, constant: true},
-	withFaults(feature{name: "network-faults", percent: 55}),
-	withFaults(feature{name: "process-faults", percent: 55}),
+	feature{name: noFaults, percent: 10, constant: true},
+	withFaults(feature{name: "network-faults", percent: 45}),
+	withFaults(feature{name: "process-faults", percent: 45}),
 	withFaults(feature{name: "clock-faults", percent: 50}),
 	withFaults(feature{name: "slow-disks", percent: 30, excludes: []string{"bolt-log"}}),
 	withFaults(feature{name: "disk-faults", percent: 15}),
@@ -50,7 +52,7 @@ var _ = registerFeatures(
 		needs:   []string{"five-nodes"},
 		start:   func(s *swarm) { s.report(s.cluster.ensureOperator().SetHealAfter(s.deadline(recoverTimeout))) },
 	}),
-	feature{name: "step-delays", percent: 50, configure: delaySteps},
+	feature{name: "step-delays", percent: 70},
 	feature{
 		name:       "client-partitions",
 		percent:    25,
@@ -88,8 +90,11 @@ func (s *swarm) drawSchedule() {
 
 	rng := s.random("schedule")
 	config := schedule.Config{Nodes: s.config.Nodes, Joiners: s.config.Joiners, Duration: s.faultTime, Faults: s.faults}
+	config.MeanClusterGap = s.faultTime
 	// The drill measures the effect of one slow disk, so nothing else may delay its writes.
-	undisturbed := !slices.ContainsFunc([]string{"slow-network", "slow-syncs", "step-delays", "slot-moves", "client-partitions", "memory-pressure"}, s.has)
+	undisturbed := !slices.ContainsFunc([]string{
+		"slow-network", "slow-syncs", "step-delays", "slot-moves", "client-partitions", "memory-pressure", "sudden-faults", "lost-responses", "uneven-links",
+	}, s.has)
 	if rest, ok := config.AfterDrill(); ok && s.has("slow-disks") && undisturbed {
 		config = rest
 		s.drill = new(schedule.RandomDrill(rng))
@@ -100,10 +105,15 @@ func (s *swarm) drawSchedule() {
 // makeDisks gives each node a disk that can lose power. It returns false if this host cannot do that.
 func (s *swarm) makeDisks() bool {
 	t := s.t
+	size := int64(diskBytes)
+	if s.has("small-pages") {
+		size *= 4 // or slot moves would wait for space
+	}
+
 	disks := make(map[string]*disk.Disk)
 	for i := range s.config.Nodes {
 		name := fmt.Sprintf("n%d", i+1)
-		d, err := disk.New(t.TempDir(), name, diskBytes)
+		d, err := disk.New(t.TempDir(), name, size)
 		if errors.Is(err, disk.ErrUnsupported) {
 			t.Logf("LEFT OUT: %v: %v", DiskFaults, err)
 			return false
@@ -164,13 +174,31 @@ func (s faultTarget) Begin(e schedule.Event) (func() error, error) {
 	}, nil
 }
 
-// delaySteps pauses transactions, slot moves and membership changes between their steps. Each step has its own odds.
-func delaySteps(s *swarm) {
-	s.config.OnTxnStep = func(_ string, step shard.TxnStep) {
-		oneIn := oneOf(s.random("step", step), 3, 10, 100)
-		if rand.IntN(oneIn) == 0 && sleepFor(s.disturbers.ctx, rand.N(maxStepDelay)) {
-			s.active("step-delays")
+// onStep runs between the steps of transactions, slot moves and membership changes. Each step has its own odds of a delay.
+func (s *swarm) onStep(node string, step shard.TxnStep) {
+	if step == replica.StepCopied {
+		s.copied.Store(node, true)
+		select {
+		case s.copying <- node:
+		default:
 		}
+	}
+	// The next decision after a copy is probably its handover.
+	if step == twophase.StepDecide && s.copied.CompareAndDelete(node, true) && s.has("failed-handovers") {
+		s.disturbHandover(node)
+	}
+	if !s.has("step-delays") {
+		return
+	}
+
+	odds := []int{3, 10, 100, 100}
+	if step == twophase.StepSendDecision || step == twophase.StepResolve {
+		// These follow the acknowledgement, so clients race with them.
+		odds = []int{1, 2, 2, 10}
+	}
+	rng := s.random("step", step)
+	if rand.IntN(oneOf(rng, odds...)) == 0 && sleepFor(s.disturbers.ctx, rand.N(oneOf(rng, maxStepDelay/4, maxStepDelay))) {
+		s.active("step-delays")
 	}
 }
 

@@ -50,7 +50,7 @@ const (
 )
 
 // maxSuggestedWorkloads bounds the CPU time of a run that aims at missing pairs.
-const maxSuggestedWorkloads = 12
+const maxSuggestedWorkloads = 10
 
 // pathConditions has the features that make a rare path likely, apart from the one that reports it.
 var pathConditions = map[string][]string{
@@ -60,10 +60,13 @@ var pathConditions = map[string][]string{
 	"released a history hold because it was not renewed": {"mirror", "process-faults"},
 	"rejection for lack of memory":                       {"dense-requests"},
 	"prepares in a shared round":                         {"pairs"},
-	"dedupe record expired":                              {"short-dedupe", "client-partitions"},
+	"dedupe record expired":                              {"short-dedupe", "lost-responses"},
 	"write over quota":                                   {"quotas"},
 	"watch overflowed its buffer":                        {"small-pages"},
-	pathLeftovers:                                        {"owners", "slot-moves", "process-faults"},
+	"long lease expired":                                 {noFaults},
+	"transaction deduplicated":                           {"owners", "lost-responses", "step-delays", "slow-syncs"},
+	pathSettledIncrement:                                 {"client-partitions"},
+	pathLeftovers:                                        {"owners", "slot-moves", "short-history", "step-delays"},
 	pathLeaseCheckpoint:                                  {"long-leases"},
 }
 

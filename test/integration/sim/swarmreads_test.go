@@ -14,31 +14,33 @@ import (
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
-var _ = registerFeatures(feature{name: "chain", percent: 30, paths: []string{chainOverlap}, start: startChain})
+var _ = registerFeatures(feature{name: "chain", percent: 40, paths: []string{chainOverlap}, start: startChain})
 
-const (
-	chainPrefix  = "chain/"
-	chainOverlap = "a read overlaps two writes of a chain"
-)
+const chainOverlap = "a read overlaps two writes of a chain"
 
 // chain checks that short reads are linearizable. Step n writes key n modulo the number of keys, after step n-1 was
 // acknowledged to another client. So the versions in a read must match one number of completed steps.
 type chain struct {
 	swarm        *swarm
+	prefix       string
 	keys         []string
 	acknowledged atomic.Int64 // number of steps
 	burst        notify.Signal
 }
 
+// startChain starts one chain across shards, and one within a slot.
 func startChain(s *swarm) {
-	c := &chain{swarm: s}
-	for _, i := range s.random("chain keys").Perm(8) {
-		c.keys = append(c.keys, fmt.Sprintf("%s{%d}%d", chainPrefix, i/2, i))
-	}
+	spread, tagged := &chain{swarm: s, prefix: "chain/"}, &chain{swarm: s, prefix: "tagged{chain}/"}
 	writers := []*client.Client{s.connect("chainwriter0"), s.connect("chainwriter1")}
-	s.clients.run(func(ctx context.Context) { c.write(ctx, writers, s.random("chain writer")) })
-	s.runClients("chain", 3, c.keepReading)
-	s.runClients("chainwatcher", 4, c.keepWatching) // enough for nodes to probe their peers
+	for _, c := range []*chain{spread, tagged} {
+		for _, i := range s.random("chain keys").Perm(8) {
+			c.keys = append(c.keys, fmt.Sprintf("%s{%d}%d", c.prefix, i/2, i))
+		}
+		s.clients.run(func(ctx context.Context) { c.write(ctx, writers, s.random("chain writer", c.prefix)) })
+	}
+	s.runClients("chain", 2, spread.keepReading)
+	s.runClients("taggedchain", 3, tagged.keepReading)
+	s.runClients("chainwatcher", 4, spread.keepWatching) // enough for nodes to probe their peers
 }
 
 func (c *chain) write(ctx context.Context, writers []*client.Client, rng *rand.Rand) {
@@ -48,7 +50,7 @@ func (c *chain) write(ctx context.Context, writers []*client.Client, rng *rand.R
 		key := c.keys[step%len(c.keys)]
 		txn := client.Txn{
 			If:   []client.Compare{client.IfVersion(key, client.Equal, uint64(step/len(c.keys)))},
-			Then: []client.Op{client.OpPut("chain-anchor", nil), client.OpPut(key, nil)}[rng.IntN(2):],
+			Then: []client.Op{client.OpPut(fmt.Sprint("chain-anchor", len(c.prefix), step%16), nil), client.OpPut(key, nil)}[rng.IntN(2):],
 		}
 		callCtx, cancel := context.WithTimeout(ctx, c.swarm.callTimeout())
 		_, err := writers[step%len(writers)].Txn(callCtx, txn)
@@ -57,10 +59,10 @@ func (c *chain) write(ctx context.Context, writers []*client.Client, rng *rand.R
 		if err == nil {
 			c.acknowledged.Add(1)
 		}
-		if err != nil || rng.IntN(3) == 0 {
-			_ = notify.Pause(ctx, 2*time.Second)
-			c.burst.Notify()
+		if err != nil || rng.IntN(8) == 0 {
+			_ = notify.Pause(ctx, c.swarm.paced(3*time.Second))
 		}
+		c.burst.Notify()
 	}
 }
 
@@ -73,7 +75,7 @@ func (c *chain) keepReading(ctx context.Context, cl *client.Client, number int, 
 			return
 		}
 
-		for range 3 {
+		for range 1 + rng.IntN(2) {
 			before := int(c.acknowledged.Load())
 			versions, err := c.read(ctx, cl, rng)
 			after := int(c.acknowledged.Load())
@@ -102,8 +104,8 @@ func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (ma
 	ctx, cancel := context.WithTimeout(ctx, c.swarm.callTimeout())
 	defer cancel()
 	keys, versions := slices.Sorted(slices.Values(c.keys)), make(map[string]uint64)
-	limit := 1 + rng.IntN(len(keys))
-	opts := []client.RangeOption{client.Prefix(chainPrefix), client.Limit(limit)}
+	limit := oneOf(rng, 1+rng.IntN(len(keys)), len(keys))
+	opts := []client.RangeOption{client.Prefix(c.prefix), client.Limit(limit)}
 	if rng.IntN(2) == 0 {
 		slices.Reverse(keys)
 		opts = append(opts, client.Reverse())
@@ -147,7 +149,7 @@ func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (ma
 func (c *chain) keepWatching(ctx context.Context, cl *client.Client, _ int, _ *rand.Rand) {
 	for notify.Pause(ctx, time.Second) == nil {
 		versions, complete := make(map[string]uint64), uint64(0)
-		for u, err := range cl.Watch(ctx, client.Prefix(chainPrefix), client.Initial()) {
+		for u, err := range cl.Watch(ctx, client.Prefix(c.prefix), client.Initial()) {
 			if err != nil {
 				break
 			}

@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/shard/raftlog"
+	"github.com/kvd-io/kvd/test/harness/check"
 )
 
 const (
@@ -27,13 +28,14 @@ func (s *swarm) baseConfig(dir string) Config {
 	rng := s.random("base")
 	return Config{
 		Nodes:         3,
-		Shards:        2 + rng.IntN(3),
+		Shards:        oneOf(rng, 2, 2, 2, 3, 4),
 		Retention:     shortRetention,
 		MemtableBytes: oneOf[int64](rng, memtableBytes, memtableBytes, 1<<20),
 		Latency:       minLatency + durationBelow(rng, oneOf(rng, time.Millisecond, maxLatency-minLatency)),
 		LogStore:      raftlog.Node,
 		Dir:           dir,
 		Rand:          rng,
+		OnTxnStep:     s.onStep,
 		OnStart:       s.nodes.add,
 		OnStop:        s.inspectStoppingNode,
 	}
@@ -60,8 +62,14 @@ var _ = registerFeatures(
 			s.config.Zones[fmt.Sprint("n", i+1)] = fmt.Sprint("zone", i%zones)
 		}
 	}),
-	setting("bolt-log", 35, func(s *swarm, _ *rand.Rand) { s.config.LogStore = raftlog.Bolt }),
-	setting("slow-network", 25, func(s *swarm, rng *rand.Rand) {
+	setting("clock-skew", 70, func(s *swarm, rng *rand.Rand) {
+		s.config.ClockAhead = make(map[string]time.Duration)
+		for i := range 5 {
+			s.config.ClockAhead[fmt.Sprint("n", i+1)] = durationBelow(rng, time.Second)
+		}
+	}),
+	setting("bolt-log", 20, func(s *swarm, _ *rand.Rand) { s.config.LogStore = raftlog.Bolt }),
+	setting("slow-network", 15, func(s *swarm, rng *rand.Rand) {
 		s.config.Latency = maxLatency + durationBelow(rng, maxSlowTime/2-maxLatency)
 	}),
 	setting("slow-syncs", 35, func(s *swarm, rng *rand.Rand) {
@@ -70,18 +78,18 @@ var _ = registerFeatures(
 	setting("short-history", 30, func(s *swarm, rng *rand.Rand) {
 		s.config.Retention.History = 3*time.Second + durationBelow(rng, 15*time.Second)
 	}),
-	setting("short-dedupe", 30, func(s *swarm, rng *rand.Rand) {
-		s.config.Retention.Dedupe = 3*time.Second + durationBelow(rng, 15*time.Second)
+	setting("short-dedupe", 50, func(s *swarm, rng *rand.Rand) {
+		s.config.Retention.Dedupe = 3*time.Second + durationBelow(rng, oneOf(rng, time.Second, time.Second, 15*time.Second))
 	}),
 	setting("small-batches", 25, func(s *swarm, _ *rand.Rand) {
 		s.clientOptions = append(s.clientOptions, func(cfg *client.Config, rng *rand.Rand) { cfg.MaxPending = 2 + rng.IntN(8) })
 	}),
-	setting("follower-reads", 50, func(s *swarm, _ *rand.Rand) {
+	setting("follower-reads", 35, func(s *swarm, _ *rand.Rand) {
 		s.clientOptions = append(s.clientOptions, func(cfg *client.Config, rng *rand.Rand) {
 			cfg.ReadFrom = oneOf(rng, client.AnyReplica, client.NearestReplica, client.ReplicasInTurn, client.RandomReplica)
 		})
 	}),
-	feature{name: "slot-moves", percent: 60, background: true, start: func(s *swarm) { s.disturb("resharder", s.moveSlots) }},
+	feature{name: "slot-moves", percent: 45, background: true, start: func(s *swarm) { s.disturb("resharder", s.moveSlots) }},
 	feature{name: "compaction", percent: 40, background: true, start: func(s *swarm) { s.disturb("compactor", s.compact) }},
 	feature{
 		name:       "memory-pressure",
@@ -98,10 +106,16 @@ func (s *swarm) disturb(host string, work func(context.Context, *client.Admin, *
 	s.duringFaults(func(ctx context.Context) { work(ctx, admin, s.random(host)) })
 }
 
-// moveSlots adds and removes shards without waiting for earlier moves.
+// moveSlots adds and removes shards. Most seeds keep few shards, so that each move takes many of the keys. The others do not
+// wait for earlier moves.
 func (s *swarm) moveSlots(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
-	maxPause := oneOf(rng, 4*time.Second, 10*time.Second, 30*time.Second)
+	maxPause := oneOf(rng, 3*time.Second, 6*time.Second, 12*time.Second)
+	fewShards := rng.IntN(4) > 0
+	sleepFor(ctx, 3*time.Second) // for some history, and its compaction, which moves then hold back
 	for sleepFor(ctx, durationBelow(rng, maxPause)) {
+		if fewShards && check.AwaitNoMoves(ctx, s.admin) != nil {
+			continue
+		}
 		m, err := admin.ClusterMap(ctx)
 		if err != nil {
 			continue
@@ -109,8 +123,11 @@ func (s *swarm) moveSlots(ctx context.Context, admin *client.Admin, rng *rand.Ra
 
 		staying := slices.DeleteFunc(slices.Clone(m.Shards), func(s client.MapShard) bool { return s.Leaving })
 		change := client.ShardChange{Add: 1 + rng.IntN(2)}
+		if fewShards {
+			change.Add = 1
+		}
 		switch {
-		case len(staying) > 1+rng.IntN(4):
+		case len(staying) > 1+rng.IntN(4), fewShards && len(staying) > 1:
 			change = client.ShardChange{Remove: []uint32{oneOf(rng, staying...).ID}}
 		case len(m.Shards) >= s.config.Shards+maxShardsAdded:
 			change = client.ShardChange{Rebalance: true}
@@ -122,8 +139,10 @@ func (s *swarm) moveSlots(ctx context.Context, admin *client.Admin, rng *rand.Ra
 
 // compact drops the history up to a recent write, or up to the present.
 func (s *swarm) compact(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
-	for sleepFor(ctx, durationBelow(rng, 15*time.Second)) {
-		before := oneOf(rng, 0, s.shared.owners.LastRevision(), s.shared.owners.LastRevision())
+	maxPause := oneOf(rng, 2*time.Second, 2*time.Second, 15*time.Second)
+	for sleepFor(ctx, durationBelow(rng, maxPause)) {
+		deletion := s.shared.owners.LastDeletion()
+		before := oneOf(rng, 0, s.shared.owners.LastRevision(), deletion, deletion, deletion, deletion)
 		if _, err := admin.Compact(context.WithoutCancel(ctx), client.Compaction{Before: before}); err == nil {
 			s.active("compaction")
 		}

@@ -18,7 +18,6 @@ import (
 
 const (
 	registerClients = 6
-	ownerClients    = 3
 	// clientsPerWorkload is the number of clients of every other workload.
 	clientsPerWorkload = 2
 	// maxBackups is about how many backups a run takes. Each is compared with all earlier ones.
@@ -51,7 +50,8 @@ func (w *sharedWorkloads) init(s *swarm) {
 		Recorder:    &s.recorder,
 		Identities:  &s.identities,
 		Reached:     s.reached,
-		Pause:       oneOf(s.random("owners"), pause/2, pause, 2*time.Second),
+		Wake:        &s.wake,
+		Pause:       oneOf(s.random("owners"), 500*time.Millisecond, time.Second, 2*time.Second),
 		CallTimeout: s.callTimeout(),
 		SlotsMove:   s.has("slot-moves"),
 		Quotas:      s.has("quotas"),
@@ -60,7 +60,7 @@ func (w *sharedWorkloads) init(s *swarm) {
 }
 
 var _ = registerFeatures(
-	feature{name: "owners", percent: 250, paths: workload.OwnersPaths, start: startOwners},
+	feature{name: "owners", percent: 330, paths: workload.OwnersPaths, start: startOwners},
 	// The values of the owners are so large that two fill the first page of a range.
 	feature{name: "small-pages", percent: 20, constant: true, needs: []string{"owners"}},
 	feature{name: "registers", percent: 35, start: startRegisters},
@@ -71,7 +71,7 @@ var _ = registerFeatures(
 	feature{name: "pairs", percent: 30, start: startPairs},
 	feature{name: "locks", percent: 25, start: startLocks},
 	feature{name: "leases", percent: 25, start: startLeases},
-	feature{name: "long-leases", percent: 25, paths: workload.LongLeasesPaths, minLife: 75 * time.Second, start: startLongLeases},
+	feature{name: "long-leases", percent: 40, paths: workload.LongLeasesPaths, minLife: 75 * time.Second, start: startLongLeases},
 	feature{name: "queues", percent: 25, start: startQueues},
 	feature{name: "watches", percent: 20, constant: true, background: true, start: startWatches},
 	feature{name: "backups", percent: 25, start: startBackups},
@@ -83,9 +83,17 @@ func (s *swarm) runContended(name string, work contendedWork) {
 	s.atEnd(cleanupPhase, work.Check)
 }
 
+// ownerCount is high enough for each fault to hit some request, or so low that shards are often idle.
+func (s *swarm) ownerCount() int {
+	if s.has("small-pages") {
+		return 2 // their values are large
+	}
+	return oneOf(s.random("owner count"), 2, 8, max(3, 10/countWorkloads(s.features)))
+}
+
 func startOwners(s *swarm) {
 	owners := s.shared.owners
-	for i := range ownerClients {
+	for i := range s.ownerCount() {
 		token := s.tokenForPrefix(fmt.Sprint("owner", i), workload.OwnerPrefix(i))
 		connect := func(host string) *client.Client {
 			cfg := s.clientConfig(host)

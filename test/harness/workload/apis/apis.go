@@ -20,6 +20,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
 )
 
@@ -73,7 +74,8 @@ var Kinds = []Kind{
 // Config describes how a workload reaches its cluster.
 type Config struct {
 	Seed  uint64
-	Pause time.Duration // maximum pause between two steps
+	Pause time.Duration  // maximum pause between two steps
+	Wake  *notify.Signal // ends pauses early; may be nil
 
 	// Clients are used by native workloads.
 	Clients [2]*client.Client
@@ -148,9 +150,10 @@ func (w *Workload) run(ctx context.Context) error {
 
 	for {
 		r := &round{
-			Workload: w,
-			name:     fmt.Sprintf("%s-%x-%d", w.kind.Name, uint32(w.Seed), w.rounds.Add(1)),
-			isLast:   w.stopping.Load(),
+			Workload:        w,
+			name:            fmt.Sprintf("%s-%x-%d", w.kind.Name, uint32(w.Seed), w.rounds.Add(1)),
+			isLast:          w.stopping.Load(),
+			disconnectOneIn: 2 + 4*w.rng.IntN(3),
 		}
 		err := w.kind.play(ctx, r)
 		switch {

@@ -74,11 +74,36 @@ func classifyEtcd(err error) error {
 type etcdKeys struct {
 	*round
 	prefix, end []byte
+	lease       int64 // 0: none
 	lastRead    snapshot
 }
 
 func playEtcdKeys(ctx context.Context, r *round) error {
-	return playKeys(r.withEtcdToken(ctx), r, &etcdKeys{round: r, prefix: []byte(r.name + "/"), end: []byte(r.name + "0")})
+	ctx = r.withEtcdToken(ctx)
+	keys := &etcdKeys{round: r, prefix: []byte(r.name + "/"), end: []byte(r.name + "0")}
+	if r.Released || r.isLast || r.oneIn(4) {
+		return playKeys(ctx, r, keys)
+	}
+
+	// The gateway translates a chosen lease ID before and after each write.
+	const ttl = time.Minute
+	expiry := time.Now().Add(ttl)
+	keys.lease = 1 + r.rng.Int64N(1<<40)
+	err := r.request(ctx, "grant", func(ctx context.Context) error {
+		_, err := etcdLock{round: r}.grant(ctx, keys.lease, ttl)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	err = playKeys(ctx, r, keys)
+	if err != nil && !time.Now().Before(expiry) {
+		err = fmt.Errorf("%w: the keys may have expired: %w", errUnknown, err)
+	}
+	return worstError(err, r.retry(ctx, "revoke", func(ctx context.Context) error {
+		return ignore(etcdLock{round: r}.destroy(ctx, strconv.FormatInt(keys.lease, 16)), errNotFound)
+	}))
 }
 
 func (e *etcdKeys) readAt(ctx context.Context, revision uint64) (snapshot, error) {
@@ -132,9 +157,10 @@ func (e *etcdKeys) apply(ctx context.Context, w keyWrite) error {
 	txn := new(etcdpb.TxnRequest)
 	for _, i := range w.keys {
 		key := fmt.Appendf(nil, "%s%d", e.prefix, i)
-		op := &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestPut{RequestPut: &etcdpb.PutRequest{Key: key, Value: []byte(w.value), PrevKv: e.oneIn(2)}}}
+		put := &etcdpb.PutRequest{Key: key, Value: []byte(w.value), Lease: e.lease, PrevKv: !e.oneIn(4)}
+		op := &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestPut{RequestPut: put}}
 		if w.value == "" {
-			op.Request = &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: &etcdpb.DeleteRangeRequest{Key: key}}
+			op.Request = &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: &etcdpb.DeleteRangeRequest{Key: key, PrevKv: put.PrevKv}}
 		}
 		txn.Success = append(txn.Success, op)
 	}
@@ -214,10 +240,14 @@ func etcdLeaseID(id string) int64 {
 }
 
 func (e etcdLock) open(ctx context.Context) (string, error) {
-	req := &etcdpb.LeaseGrantRequest{TTL: int64(sessionTTL / time.Second)}
 	if e.oneIn(2) {
-		req.ID = e.rng.Int64()
+		return e.grant(ctx, e.rng.Int64(), sessionTTL)
 	}
+	return e.grant(ctx, 0, sessionTTL)
+}
+
+func (e etcdLock) grant(ctx context.Context, chosenID int64, ttl time.Duration) (string, error) {
+	req := &etcdpb.LeaseGrantRequest{ID: chosenID, TTL: int64(ttl / time.Second)}
 	resp, err := e.etcdNode().Lease.LeaseGrant(ctx, req)
 	if req.ID != 0 && status.Code(err) == codes.FailedPrecondition {
 		return "", fmt.Errorf("%w: the ID is reserved", errRejected)

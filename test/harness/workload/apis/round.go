@@ -25,6 +25,8 @@ type round struct {
 	isLast bool // the round began after Stop
 	steps  int
 
+	disconnectOneIn int // see write
+
 	wrote   atomic.Bool
 	values  atomic.Int64
 	latency atomic.Int64 // of the last successful write
@@ -51,7 +53,15 @@ func (r *round) randomDuration(limit time.Duration) time.Duration {
 
 // pause sleeps for a random time up to limit.
 func (r *round) pause(ctx context.Context, limit time.Duration) {
-	_ = notify.Pause(ctx, r.randomDuration(limit)) // the next request fails if ctx is done
+	var woken <-chan struct{}
+	if r.Wake != nil {
+		woken = r.Wake.Wait()
+	}
+	select {
+	case <-time.After(r.randomDuration(limit)):
+	case <-woken:
+	case <-ctx.Done(): // the next request fails
+	}
 }
 
 // newValue returns a value that the round has not used yet.
@@ -99,7 +109,7 @@ func (r *round) request(ctx context.Context, what string, send func(context.Cont
 
 // write is like request, but sometimes disconnects while the request is in flight.
 func (r *round) write(ctx context.Context, what string, send func(context.Context) error) error {
-	if latency := time.Duration(r.latency.Load()); latency > 0 && !r.isLast && r.oneIn(6) {
+	if latency := time.Duration(r.latency.Load()); latency > 0 && !r.isLast && r.oneIn(r.disconnectOneIn) {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, r.randomDuration(latency<<r.rng.IntN(4))) // some writes take many round trips
 		defer cancel()

@@ -37,13 +37,14 @@ const (
 
 // session is what the responses prove about a session.
 type session struct {
-	id         string
-	aliveUntil time.Time
-	destroying bool // a request to destroy it may execute at any time
-	reported   bool // a response has said that it does not exist; its lock may last a little longer
-	destroyed  bool
-	claim      claim
-	token      uint64
+	id           string
+	aliveUntil   time.Time
+	renewedUntil time.Time // aliveUntil, had it not been for destroying
+	destroying   bool      // a request to destroy it may execute at any time
+	reported     bool      // a response has said that it does not exist; its lock may last a little longer
+	destroyed    bool
+	claim        claim
+	token        uint64
 }
 
 // sessionRound checks that sessions last as long as promised and never return, that a lock has one holder and respects its
@@ -65,11 +66,11 @@ func playSessions(ctx context.Context, r *round, service lockService, lockDelay 
 		switch s := contenders[i]; {
 		case s == nil, s.reported && !r.oneIn(4):
 			contenders[i], err = k.open(ctx)
-		case s.claim == claimNone && !r.oneIn(4):
+		case s.claim == claimNone && !r.oneIn(8):
 			err = k.acquire(ctx, s)
 		case s.claim == claimGranted && r.oneIn(4):
 			err = k.release(ctx, s)
-		case r.oneIn(2):
+		case s.claim != claimUncertain && r.oneIn(2):
 			err = k.renew(ctx, s)
 		default:
 			err = k.destroy(ctx, s)
@@ -144,6 +145,9 @@ func (k *sessionRound) destroy(ctx context.Context, s *session) error {
 		return k.checkExistence(s, err)
 	}
 
+	if !s.destroying {
+		s.renewedUntil = s.aliveUntil
+	}
 	s.destroying = true
 	if sent.Before(s.aliveUntil) {
 		s.aliveUntil = sent
@@ -200,6 +204,7 @@ func (k *sessionRound) release(ctx context.Context, s *session) error {
 }
 
 func (k *sessionRound) checkHolder(ctx context.Context) (held bool, err error) {
+	sent := time.Now()
 	id, err := fetch(ctx, k.round, "read the holder", k.service.holder)
 	if err != nil {
 		return false, err
@@ -209,6 +214,9 @@ func (k *sessionRound) checkHolder(ctx context.Context) (held bool, err error) {
 	for _, s := range k.sessions {
 		if s.id == id {
 			isPossible = s.claim != claimNone && !s.destroyed
+			if sent.Before(s.renewedUntil) {
+				s.aliveUntil = sent // so its lock delay has not begun
+			}
 		} else if s.claim == claimGranted && time.Now().Before(s.aliveUntil) {
 			return false, fmt.Errorf("the holder is %q, want %s", id, s.id)
 		}
