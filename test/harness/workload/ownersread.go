@@ -49,9 +49,7 @@ func (o *owner) someConsistency(read *ownedRead, rng *rand.Rand, mayBeStale bool
 		read.revision = revision
 		return client.AtRevision(revision)
 	case kind < 5 && mayBeStale:
-		read.description = "stale "
-		read.staleness = new(time.Duration)
-		return client.Stale()
+		return read.allowStale()
 	case kind == 5:
 		read.description = "snapshot "
 		read.first = 0
@@ -59,6 +57,12 @@ func (o *owner) someConsistency(read *ownedRead, rng *rand.Rand, mayBeStale bool
 	default:
 		return client.AtRevision(0)
 	}
+}
+
+func (r *ownedRead) allowStale() client.ReadOption {
+	r.description = "stale "
+	r.staleness = new(time.Duration)
+	return client.Stale()
 }
 
 // setInfo records what a response says about its snapshot.
@@ -124,7 +128,12 @@ func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand
 	pauseRandomly(ctx, rng, 300*time.Millisecond)
 	read := o.beginRead()
 	selected := o.someRange(rng, false)
-	options := slices.Concat(selected.options, []client.RangeOption{o.someConsistency(read, rng, true), client.Limit(drawFrom(rng, 1, 1, 3))})
+	options := slices.Concat(selected.options, []client.RangeOption{client.Limit(drawFrom(rng, 1, 1, 1, 1, 3))})
+	if rng.IntN(4) == 0 {
+		options = append(options, o.someConsistency(read, rng, false))
+	} else {
+		options = append(options, read.allowStale()) // with a revision for each shard
+	}
 	read.description += "RangePage " + selected.description
 	past := read.revision != 0
 	maxPause := drawFrom(rng, time.Second, 10*time.Second, 10*time.Second)

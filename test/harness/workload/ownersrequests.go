@@ -10,7 +10,7 @@ import (
 )
 
 func (w *ownerWriter) someFences() []client.Fence {
-	if w.lock.Token == 0 || w.rng.IntN(2) == 0 {
+	if w.lock.Token == 0 || w.rng.IntN(4) == 0 {
 		return nil
 	}
 	return []client.Fence{{Lock: w.lockName(), Token: w.lock.Token}}

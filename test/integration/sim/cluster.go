@@ -23,7 +23,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	dto "github.com/prometheus/client_model/go"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
@@ -559,15 +558,6 @@ func (c *Cluster) Get(ctx context.Context, names []string, key string) (string, 
 		return err
 	})
 	return value, err
-}
-
-func (c *Cluster) gather(node string) []*dto.MetricFamily {
-	c.t.Helper()
-	families, err := c.registries[node].Gather()
-	if err != nil {
-		c.t.Fatal(err)
-	}
-	return families
 }
 
 // EnableAccessControl creates the first administrator over the node's admin port, and turns access control on. It returns a

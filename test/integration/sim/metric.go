@@ -27,3 +27,12 @@ func sumMetric(families []*dto.MetricFamily, name, label string) float64 {
 	}
 	return sum
 }
+
+func (c *Cluster) gather(node string) []*dto.MetricFamily {
+	c.t.Helper()
+	families, err := c.registries[node].Gather()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	return families
+}

@@ -45,7 +45,7 @@ func apiFeature(name string, kindNames ...string) feature {
 
 	return feature{
 		name:    name,
-		percent: 40,
+		percent: 30,
 		minLife: minLife,
 		configure: func(s *swarm) {
 			s.config.Etcd = s.config.Etcd || api == apis.Etcd

@@ -78,7 +78,7 @@ var _ = registerFeatures(
 	setting("short-history", 30, func(s *swarm, rng *rand.Rand) {
 		s.config.Retention.History = 3*time.Second + durationBelow(rng, 15*time.Second)
 	}),
-	setting("short-dedupe", 50, func(s *swarm, rng *rand.Rand) {
+	setting("short-dedupe", 15, func(s *swarm, rng *rand.Rand) {
 		s.config.Retention.Dedupe = 3*time.Second + durationBelow(rng, oneOf(rng, time.Second, time.Second, 15*time.Second))
 	}),
 	setting("small-batches", 25, func(s *swarm, _ *rand.Rand) {

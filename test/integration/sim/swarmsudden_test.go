@@ -14,7 +14,7 @@ import (
 // first, or widen those windows.
 var _ = registerFeatures(
 	disturbance(feature{name: "sudden-faults", percent: 55}, (*swarm).strikeNodes),
-	disturbance(feature{name: "lost-responses", percent: 40}, (*swarm).loseResponses),
+	disturbance(feature{name: "lost-responses", percent: 45, needs: []string{"short-dedupe"}}, (*swarm).loseResponses),
 	disturbance(feature{name: "uneven-links", percent: 50}, (*swarm).varyLatencies),
 	feature{name: "failed-handovers", percent: 35, needs: []string{"slot-moves"}, excludes: []string{noFaults}},
 )
@@ -67,7 +67,7 @@ func (s *swarm) wakeClients(ctx context.Context, rng *rand.Rand) {
 // at which slots are being copied, and then spares the node that copies them.
 func (s *swarm) strikeNodes(ctx context.Context, rng *rand.Rand) {
 	const stall, isolate, cutLink = 0, 1, 2
-	nodes, kind := s.shuffledNodes(rng), oneOf(rng, stall, stall, isolate, isolate, cutLink)
+	nodes, kind := s.shuffledNodes(rng), oneOf(rng, stall, stall, stall, stall, isolate, cutLink)
 	select {
 	case <-time.After(time.Second + durationBelow(rng, 4*time.Second)):
 	case destination := <-s.copying:
@@ -131,9 +131,9 @@ func (s *swarm) loseResponses(ctx context.Context, rng *rand.Rand) {
 
 	sleepFor(ctx, s.scaled(100*time.Millisecond))
 	switch {
-	case s.has("short-dedupe") && rng.IntN(2) == 0:
-		sleepFor(ctx, s.config.Retention.Dedupe+3*time.Second)
 	case rng.IntN(2) == 0:
+		sleepFor(ctx, s.config.Retention.Dedupe+3*time.Second)
+	case rng.IntN(3) > 0:
 		_, _ = s.admin.Admin().Compact(s.deadline(time.Second), client.Compaction{}) // other faults may prevent it
 	}
 	forEachLink(nodes, hosts, s.cluster.Net.ResetConns)

@@ -60,7 +60,7 @@ func (w *sharedWorkloads) init(s *swarm) {
 }
 
 var _ = registerFeatures(
-	feature{name: "owners", percent: 330, paths: workload.OwnersPaths, start: startOwners},
+	feature{name: "owners", percent: 450, paths: workload.OwnersPaths, start: startOwners},
 	// The values of the owners are so large that two fill the first page of a range.
 	feature{name: "small-pages", percent: 20, constant: true, needs: []string{"owners"}},
 	feature{name: "registers", percent: 35, start: startRegisters},
@@ -71,7 +71,7 @@ var _ = registerFeatures(
 	feature{name: "pairs", percent: 30, start: startPairs},
 	feature{name: "locks", percent: 25, start: startLocks},
 	feature{name: "leases", percent: 25, start: startLeases},
-	feature{name: "long-leases", percent: 40, paths: workload.LongLeasesPaths, minLife: 75 * time.Second, start: startLongLeases},
+	feature{name: "long-leases", percent: 70, paths: workload.LongLeasesPaths, minLife: 75 * time.Second, start: startLongLeases},
 	feature{name: "queues", percent: 25, start: startQueues},
 	feature{name: "watches", percent: 20, constant: true, background: true, start: startWatches},
 	feature{name: "backups", percent: 25, start: startBackups},
@@ -169,7 +169,7 @@ func startLeases(s *swarm) {
 
 func startLongLeases(s *swarm) {
 	leases := &workload.LongLeases{Recorder: &s.recorder, Identities: &s.identities, Reached: s.reached, CallTimeout: s.callTimeout()}
-	s.runClients("long-leases", 1, leases.Run)
+	s.runClients("long-leases", clientsPerWorkload, leases.Run)
 	s.atEnd(cleanupPhase, leases.Check)
 	s.slowWork = append(s.slowWork, "long-leases")
 }
