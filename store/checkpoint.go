@@ -342,6 +342,10 @@ func (s *Store) freezeBetweenBatches(space int64) (f *frozenState) {
 // freezeIfFits freezes the state, or returns nil if the checkpoint needs more than the given disk space. A single batch can
 // make a checkpoint much larger: if it deletes all keys, the checkpoint copies all of them to `hist`.
 func (s *Store) freezeIfFits(space int64) *frozenState {
+	// After a failure, the memtable may have writes of a batch that was not committed.
+	if s.Err() != nil {
+		return nil
+	}
 	if most, _ := s.EstimateGrowth(); most > max(space, 0) {
 		return nil
 	}

@@ -265,3 +265,38 @@ func TestDeletionsOnFullDisk(t *testing.T) {
 		}
 	})
 }
+
+// TestFailureDuringSpaceCheck: if the store fails as a checkpoint begins, the writes of the entry that was not committed
+// stay out of the data file. Otherwise the entry could not be replayed.
+func TestFailureDuringSpaceCheck(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		resume := make(chan struct{})
+		cfg := testConfig(t.TempDir())
+		cfg.FreeSpace = func() (int64, bool) {
+			<-resume
+			return 0, false
+		}
+		s := mustOpen(t, cfg)
+		s.Begin(1, 1).Commit(1)
+		s.CheckpointSoon()
+		synctest.Wait()
+
+		b := s.Begin(2, 1)
+		if _, _, err := b.Put(2, []byte("key"), nil, 0); err != nil {
+			t.Fatal(err)
+		}
+		_ = s.fail(errors.New("a concurrent read failed"))
+		b.Commit(2)
+		close(resume)
+		synctest.Wait()
+		s.Close()
+
+		s = mustOpen(t, cfg)
+		defer s.Close()
+		b = s.Begin(2, 1)
+		defer b.Commit(2)
+		if _, _, err := b.Put(2, []byte("key"), nil, 0); err != nil {
+			t.Errorf("replay of the entry: %v", err)
+		}
+	})
+}
