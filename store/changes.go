@@ -362,7 +362,7 @@ func (r *fileReader) forEachChange(ctx context.Context, above uint64, yield func
 		return nil
 	}
 	chg := r.tx.Bucket(chgBucket)
-	names := bucketIterator{cursor: chg.Cursor(), span: span{start: segmentName(segmentOf(above + 1))}}
+	names := bucketIterator{cursor: chg.Cursor(), verify: verifySegmentName, span: span{start: segmentName(segmentOf(above + 1))}}
 	for steps := 0; ; {
 		if err := names.next(); err != nil {
 			return fmt.Errorf("chg: %w", err)

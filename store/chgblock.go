@@ -160,6 +160,10 @@ func newChangeCursor(segment *bbolt.Bucket) *changeCursor {
 func (c *changeCursor) seek(rev uint64, key []byte) (change, bool, error) {
 	from := change{rev: rev, key: key}
 	k, v := seekChangeBlock(c.cursor, from)
+	if target := from.appendBlockKey(nil); bytes.Compare(k, target) > 0 {
+		// A corrupt branch page has led the search past some changes.
+		return change{}, false, keyOrderError(k, target)
+	}
 	if k == nil {
 		k, v = c.cursor.First()
 	}

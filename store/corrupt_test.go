@@ -128,7 +128,7 @@ func reportsDamage(t *testing.T, cfg Config, w *randomWriter, at int) bool {
 			return true
 		}
 		if ok != exists || (ok && !sameVersion(got, want)) {
-			// If the damage has changed the key, Get cannot find the record. Only Check, which reads everything,
+			// If the damage has removed the key from its page, Get cannot find the record. Only Check, which reads everything,
 			// reports this.
 			if !told {
 				t.Errorf("damage at %d: Get(%x) = %+v, %v, and Check finds nothing", at, key, got, ok)

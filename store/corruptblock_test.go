@@ -80,9 +80,6 @@ func checkFlippedBlock(t *testing.T, cfg Config, where string, bit int, inKey bo
 	}
 	for _, at := range []uint64{1, 2, 3} {
 		_, ok, err := s.Get(t.Context(), []byte("name"), at)
-		if inKey && err == nil && !ok {
-			continue // the block belongs to another key now
-		}
 		if !errors.Is(err, ErrFailed) || !errors.Is(err, ErrCorrupt) {
 			t.Errorf("bit %d of the block of %s: Get at %d: %v, %v", bit, where, at, ok, err)
 		}

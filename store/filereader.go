@@ -67,9 +67,9 @@ func (r *fileReader) close() {
 
 // findLive returns the record of key in `cur`.
 func (r *fileReader) findLive(key []byte) (record, bool, error) {
-	k, v := r.curCursor.Seek(key)
+	k, v, err := seekVerified(r.curCursor, key, verifyRecord)
 	if k == nil || !bytes.Equal(k, key) {
-		return record{}, false, nil
+		return record{}, false, err
 	}
 	rec, err := decodeRecord(key, v)
 	return rec, err == nil, err
@@ -150,7 +150,10 @@ func (r *fileReader) findVersion(key []byte, rev, first uint64) (record, error) 
 // find returns the newest version at or below rev in the segment, or an empty record. histKey is the result of
 // appendHistKey for the key and rev.
 func (s *histSegment) find(histKey []byte, rev uint64) (record, error) {
-	k, v := s.cursor.Seek(histKey)
+	k, v, err := seekVerified(s.cursor, histKey, verifyHistBlock)
+	if err != nil {
+		return record{}, err
+	}
 	if len(k) != len(histKey) || !bytes.HasPrefix(k, histKey[:len(histKey)-8]) {
 		return record{}, nil
 	}

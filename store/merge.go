@@ -68,7 +68,7 @@ func newMergeIterator(v *view, r *fileReader, sp span, at, index uint64) *mergeI
 	if v.frozen != nil {
 		m.add(newMemLayer(v.frozen, sp, at, index))
 	}
-	m.add(&curLayer{bucketIterator: bucketIterator{cursor: r.curCursor, span: sp}, atRevision: at})
+	m.add(&curLayer{bucketIterator: bucketIterator{cursor: r.curCursor, span: sp, verify: verifyRecord}, atRevision: at})
 	if at < r.revision {
 		segments, err := r.segmentsFrom(segmentOf(at))
 		m.err = err
@@ -205,23 +205,29 @@ func (l *memLayer) find() (layerResult, error) {
 type curLayer struct {
 	bucketIterator
 	atRevision uint64
+	current    record
 }
 
-func (l *curLayer) next() (bool, error) {
+func (l *curLayer) next() (ok bool, err error) {
 	if err := l.bucketIterator.next(); err != nil {
 		return false, fmt.Errorf("cur: %w", err)
 	}
-	return l.currentKey != nil, nil
+	if l.currentKey == nil {
+		return false, nil
+	}
+
+	// Verify the key before the merge compares it: a corrupt one could end the scan early.
+	l.current, err = decodeRecord(l.currentKey, l.currentValue)
+	return err == nil, err
 }
 
 func (l *curLayer) key() []byte { return l.currentKey }
 
 func (l *curLayer) find() (layerResult, error) {
-	rec, err := decodeRecord(l.currentKey, l.currentValue)
-	if err != nil || rec.modRevision > l.atRevision {
-		return layerResult{}, err
+	if l.current.modRevision > l.atRevision {
+		return layerResult{}, nil
 	}
-	return layerResult{found: true, live: true, record: rec}, nil
+	return layerResult{found: true, live: true, record: l.current}, nil
 }
 
 // histLayer iterates over a segment of `hist`. Its cursor is already at the first block after those of the current key.
@@ -242,7 +248,7 @@ func newHistLayer(s histSegment, sp span, at uint64) *histLayer {
 	if len(sp.end) > 0 {
 		sp.end = appendEscaped(nil, sp.end)
 	}
-	return &histLayer{bucketIterator: bucketIterator{cursor: s.bucket.Cursor(), span: sp}, segment: s.id, atRevision: at}
+	return &histLayer{bucketIterator: bucketIterator{cursor: s.bucket.Cursor(), span: sp, verify: verifyHistBlock}, segment: s.id, atRevision: at}
 }
 
 func (l *histLayer) next() (bool, error) {
@@ -285,9 +291,13 @@ func (l *histLayer) next() (bool, error) {
 	}
 }
 
-// nextBlock moves the cursor to the next block.
+// nextBlock moves the cursor to the next block and verifies it, because its key decides whether it is skipped.
 func (l *histLayer) nextBlock() error {
-	if err := l.bucketIterator.next(); err != nil {
+	err := l.bucketIterator.next()
+	if err == nil && l.currentKey != nil {
+		err = verifyHistBlock(l.currentKey, l.currentValue)
+	}
+	if err != nil {
 		return fmt.Errorf("hist/%d: %w", l.segment, err)
 	}
 	return nil

@@ -12,7 +12,8 @@ import (
 // round for ever.
 type bucketIterator struct {
 	cursor                   *bbolt.Cursor
-	span                     span // of the keys as they stand in the file
+	span                     span       // of the keys as they stand in the file
+	verify                   verifyFunc // for the keys on both sides of the beginning of the span
 	begun                    bool
 	currentKey, currentValue []byte // current key and value; nil: at the end
 }
@@ -38,31 +39,82 @@ func (s *bucketIterator) next() error {
 }
 
 // first moves to the beginning of the span.
-func (s *bucketIterator) first() error {
+func (s *bucketIterator) first() (err error) {
 	s.begun = true
 	start, end := s.span.start, s.span.end
 	switch {
 	case !s.span.reverse && len(start) == 0:
 		s.currentKey, s.currentValue = s.cursor.First()
 	case !s.span.reverse:
-		s.currentKey, s.currentValue = s.cursor.Seek(start)
-		if s.currentKey != nil && bytes.Compare(s.currentKey, start) < 0 {
-			return keyOrderError(s.currentKey, start)
-		}
+		s.currentKey, s.currentValue, err = seekVerified(s.cursor, start, s.verify)
 	case len(end) == 0:
 		s.currentKey, s.currentValue = s.cursor.Last()
 	default:
-		s.currentKey, _ = s.cursor.Seek(end)
-		if s.currentKey == nil {
-			s.currentKey, s.currentValue = s.cursor.Last()
-		} else {
-			s.currentKey, s.currentValue = s.cursor.Prev()
-		}
-		if s.currentKey != nil && bytes.Compare(s.currentKey, end) >= 0 {
-			return keyOrderError(s.currentKey, end)
-		}
+		k, v := s.cursor.Seek(end)
+		s.currentKey, s.currentValue, err = stepBackVerified(s.cursor, end, k, v, s.verify)
 	}
-	return nil
+	return err
+}
+
+// verifyFunc checks a key of a bucket and its value for corruption.
+type verifyFunc func(k, v []byte) error
+
+func verifyRecord(k, v []byte) error {
+	_, err := decodeRecord(k, v)
+	return err
+}
+
+func verifyHistBlock(k, v []byte) error {
+	_, err := openHistBlock(0, k, v)
+	return err
+}
+
+func verifySegmentName(name, _ []byte) error {
+	_, err := segmentID(name)
+	return err
+}
+
+// seekVerified is Cursor.Seek, but fails if a corrupt key has misled the search. The caller verifies an exact match.
+func seekVerified(c *bbolt.Cursor, target []byte, verify verifyFunc) (k, v []byte, err error) {
+	k, v = c.Seek(target)
+	if bytes.Equal(k, target) {
+		return k, v, nil
+	}
+
+	prevKey, _, err := stepBackVerified(c, target, k, v, verify)
+	switch {
+	case err != nil || k == nil:
+		return nil, nil, err
+	case prevKey == nil:
+		k, v = c.First()
+	default:
+		k, v = c.Next()
+	}
+	return k, v, nil
+}
+
+// stepBackVerified moves to the last key below target, after Seek(target) has returned k and v. bbolt searches without
+// checksums, so only two intact neighbors that enclose the target prove that the search has missed nothing.
+func stepBackVerified(c *bbolt.Cursor, target, k, v []byte, verify verifyFunc) (prevKey, prevValue []byte, err error) {
+	switch {
+	case k == nil:
+		prevKey, prevValue = c.Last()
+	case bytes.Compare(k, target) < 0:
+		return nil, nil, keyOrderError(k, target)
+	default:
+		if err := verify(k, v); err != nil {
+			return nil, nil, err
+		}
+		prevKey, prevValue = c.Prev()
+	}
+
+	switch {
+	case prevKey == nil:
+		return nil, nil, nil
+	case bytes.Compare(prevKey, target) >= 0:
+		return nil, nil, keyOrderError(prevKey, target)
+	}
+	return prevKey, prevValue, verify(prevKey, prevValue)
 }
 
 // keyOrderError returns the error for a key that must not follow last.
