@@ -260,10 +260,19 @@ func opRange(o rangeOptions, count bool) Op {
 // transaction was executed completely or not at all.
 func (c *Client) Txn(ctx context.Context, t Txn) (TxnResult, error) {
 	res, err := c.runTxn(ctx, t)
+	// A node voids such a transaction when it rejects a lease. If that response is lost, the retry finds only the void record.
+	if errors.Is(err, ErrVoid) && t.hasTwoBranchesAndLease() {
+		err = ErrLeaseNotFound
+	}
 	if err != nil {
 		return TxnResult{}, &Error{Op: "txn", Err: err}
 	}
 	return res, nil
+}
+
+func (t *Txn) hasTwoBranchesAndLease() bool {
+	hasLease := func(op Op) bool { return op.pb.GetPut().GetLease() != 0 }
+	return len(t.Then) > 0 && len(t.Else) > 0 && slices.ContainsFunc(slices.Concat(t.Then, t.Else), hasLease)
 }
 
 // runTxn executes a transaction. If other transactions hold its keys, it latches the keys on all shards, and tries

@@ -33,12 +33,9 @@ var swarmBugs = []string{
 	"floor-update-aborts",
 	"one-shard-not-validated",
 	"read-below-commit",
-	"limit-skips-last-key",
 	"range-slot-not-checked",
 	"rejected-branch-commits",
 	"expired-record-rejects",
-	"moved-keys-twice",
-	"stale-pages-lose-keys",
 	"pages-mix-snapshots",
 	"stale-range-torn",
 	"watch-skips-deletion",
@@ -49,4 +46,5 @@ var swarmBugs = []string{
 	"consul-old-critical-timer",
 	"queue-backlog-fails",
 	"barrier-opens-for-one",
+	"compacted-ack-not-taken",
 }

@@ -30,6 +30,10 @@ var txnBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestFencedRetryAfterRecordExpired$"}, []edit{{"shard/twophase", `
 			  if out, ok := t.cfg.Replica.MayHaveExecuted(attempt); ok && attempt.ClientId != 0 {
 			+ if BUG && !out.Repeated { out.Code = why }`}}},
+	{"lost-rejection-is-void", "The retry of a transaction that was rejected for its lease returns ErrVoid.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLostRejectionKeepsItsReason$"}, []edit{{"client", `
+			- if errors.Is(err, ErrVoid) && t.hasTwoBranchesAndLease() {
+			+ if errors.Is(err, ErrVoid) && t.hasTwoBranchesAndLease() && !BUG {`}}},
 	{"rejected-txn-executes", "A duplicate of a transaction that was rejected for its lease executes the other branch.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRejectedTxnStaysRejected$", wantMessage: "duplicate"}, []edit{{"server/internal/grpcapi", `
 			+ if BUG { return rejection, nil }

@@ -134,3 +134,23 @@ func TestRejectedTxnStaysRejected(t *testing.T) {
 		}
 	})
 }
+
+// TestLostRejectionKeepsItsReason: a transaction with a revoked lease fails with ErrLeaseNotFound, even if the client has to
+// retry it.
+func TestLostRejectionKeepsItsReason(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		worker := c.Connect("worker", client.Config{})
+		put(t, worker, "key", "")
+		lease := grantLease(t, worker, time.Minute)
+		noError(t, worker.Revoke(t.Context(), lease))
+
+		branch := []client.Op{client.OpPut("key", nil, client.WithLease(lease))}
+		err := withCompactedResult(t, c, cl, func() error {
+			_, err := worker.Txn(t.Context(), client.Txn{If: []client.Compare{client.IfExists("key")}, Then: branch, Else: branch})
+			return err
+		})
+		if !errors.Is(err, client.ErrLeaseNotFound) {
+			t.Errorf("got %v, want ErrLeaseNotFound", err)
+		}
+	})
+}
