@@ -36,6 +36,7 @@ var swarmBugs = []string{
 	"range-slot-not-checked",
 	"rejected-branch-commits",
 	"expired-record-rejects",
+	"stale-pages-lose-keys",
 	"pages-mix-snapshots",
 	"stale-range-torn",
 	"watch-skips-deletion",
