@@ -54,7 +54,7 @@ install_conda_or_go() { # NAME VERSION PACKAGE MODULE: prefers conda-forge, beca
 case "${1:-}" in
 proto)
 	# The plugins have the versions of the run-time libraries in go.mod.
-	install_go buf github.com/bufbuild/buf/cmd/buf@v1.75.0
+	install_conda_or_go buf 1.66.0 buf github.com/bufbuild/buf/cmd/buf
 	install_go protoc-gen-go google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
 	install_go protoc-gen-go-grpc google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 	install_go protoc-gen-go-vtproto github.com/planetscale/vtprotobuf/cmd/protoc-gen-go-vtproto@v0.6.1-0.20240319094008-0393e58bdf10
