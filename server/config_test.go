@@ -16,6 +16,7 @@ func TestShardConfig(t *testing.T) {
 		"EndUnauthorized":     "ends the streams of the server",
 		"AutoShards":          "on if Shards is zero",
 		"Certificates":        "opened by the server",
+		"InitialUsers":        "read from a file by the server",
 		"foundAsFirstRelease": "for tests",
 	}
 	cfg := Config{FS: vfs.OS}

@@ -130,6 +130,7 @@ func (fakeNode) HandleZooKeeper(func(context.Context, []byte) ([]byte, error)) {
 
 func (fakeNode) IsMember() bool                   { return true }
 func (fakeNode) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OFF }
+func (fakeNode) AuditsWrites() bool               { return false }
 func (fakeNode) Vouches() bool                    { return false }
 func (fakeNode) Map() *kvdpb.ClusterMap           { return nil }
 func (fakeNode) ReadOnly() bool                   { return false }

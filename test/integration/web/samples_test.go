@@ -39,6 +39,11 @@ func TestSamples(t *testing.T) {
 			if series := `kvd_memory_used_bytes{consumer="client_` + purpose + `"}`; !strings.Contains(metrics, series) {
 				t.Errorf("the node has no series %s", series)
 			}
+		case "gateway_failed_http", "gateway_failed_etcd", "gateway_failed_consul", "gateway_failed_dns", "gateway_failed_zookeeper":
+			// They share a metric, and this node serves only HTTP.
+			if series := `kvd_gateway_requests_total{api="http",outcome="failed"}`; !strings.Contains(metrics, series) {
+				t.Errorf("the node has no series %s", series)
+			}
 		default:
 			if !strings.Contains(metrics, "\n"+f.Name) {
 				t.Errorf("the node has no metric %s", f.Name)
