@@ -236,11 +236,11 @@ func TestDeliveryIDs(t *testing.T) {
 		if err := q.Ack(t.Context(), second.ID); err != nil {
 			t.Error(err)
 		}
-		// A queue without priorities shares its name with a priority queue, but takes only its own messages.
+		// A queue without priorities shares its name with a priority queue, and receives its messages too.
 		if err := s.PriorityQueue("q").Push(t.Context(), []byte("urgent"), 5); err != nil {
 			t.Fatal(err)
 		}
-		if m, err := q.Pop(timeoutContext(t, 3*time.Second)); !errors.Is(err, concurrency.ErrQueueEmpty) {
+		if m, err := q.Pop(timeoutContext(t, 3*time.Second)); err != nil || string(m.Value) != "urgent" || m.Priority != 5 {
 			t.Errorf("popped %+v, %v", m, err)
 		}
 	})
