@@ -61,6 +61,7 @@ test: ## run the unit, component and smoke tests
 	$(GO_TEST) -run '$(SMOKE_TESTS)' $(SMOKE_PACKAGES) $(TEST_ARGS)
 
 .PHONY: test-heavy
+test-heavy: TEST_TIMEOUT = $(if $(SHORT),30m,60m)
 test-heavy: ## run the cluster tests that "make test" skips
 	$(GO_TEST) -skip '$(SMOKE_TESTS)' $(HEAVY_PACKAGES) $(TEST_ARGS)
 
