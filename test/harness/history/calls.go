@@ -76,7 +76,8 @@ func matchesAny(err error, all []error) bool {
 type calls struct {
 	served, failed map[Call]int
 	lastServed     map[worker]map[Call]time.Duration // when each kind of call last succeeded; negative: never
-	unexplainedErr error                             // first error that faults do not explain
+	lastErr        map[worker]error
+	unexplainedErr error // first error that faults do not explain
 }
 
 // worker is a client that does one kind of work.
@@ -95,7 +96,10 @@ func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
 	defer r.mu.Unlock()
 	c := &r.calls
 	if c.lastServed == nil {
-		c.served, c.failed, c.lastServed = map[Call]int{}, map[Call]int{}, map[worker]map[Call]time.Duration{}
+		c.served = map[Call]int{}
+		c.failed = map[Call]int{}
+		c.lastServed = map[worker]map[Call]time.Duration{}
+		c.lastErr = map[worker]error{}
 	}
 	who := worker{work, number}
 	if c.lastServed[who] == nil {
@@ -113,6 +117,7 @@ func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
 		c.lastServed[who][call] = now
 	default:
 		c.failed[call]++
+		c.lastErr[who] = err
 		if c.unexplainedErr == nil && (!matchesAny(err, faultErrors) || errors.Is(err, client.ErrInternal)) {
 			c.unexplainedErr = fmt.Errorf("%s of %v at %v: %w", call, who, now, err)
 		}
@@ -146,7 +151,7 @@ func (r *Recorder) CheckCalls(since time.Duration, except ...string) error {
 		for writes, at := range latest {
 			if at < since {
 				what := map[bool]string{false: "read", true: "write"}[writes]
-				err = errors.Join(err, fmt.Errorf("%v was served no %s since %v, the last one at %v", who, what, since, at))
+				err = errors.Join(err, fmt.Errorf("%v was served no %s since %v, the last one at %v", who, what, since, at), r.calls.lastErr[who])
 			}
 		}
 	}

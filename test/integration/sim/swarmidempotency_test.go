@@ -96,9 +96,10 @@ func (c *retryingClient) write(ctx context.Context, line string) (first keyedRes
 		}
 		sending.Wait()
 
-		err := client.ErrUnavailable
+		err := fmt.Errorf("%w: %s: %v", client.ErrUnavailable, line, responses)
 		for _, resp := range responses {
-			if strings.Contains(resp.body, "answer_lost") && s.has("short-history") {
+			// Replayed values come from the history.
+			if strings.Contains(resp.body, "answer_lost") && (s.has("short-history") || s.has("compaction")) {
 				return resp, false
 			}
 			if resp.status == 0 || resp.status == http.StatusServiceUnavailable || resp.status == http.StatusGatewayTimeout {
