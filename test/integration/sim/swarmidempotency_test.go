@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -20,6 +21,8 @@ const (
 )
 
 var _ = registerFeatures(feature{name: idempotencyKeys, percent: 25, paths: []string{pathReplayedHTTP}, start: startIdempotencyKeys})
+
+var compactingFeatures = []string{"short-history", "compaction", "lost-responses"}
 
 // retryingClient is the only writer of its keys, so it knows the response that exactly one execution must give.
 type retryingClient struct {
@@ -99,7 +102,7 @@ func (c *retryingClient) write(ctx context.Context, line string) (first keyedRes
 		err := fmt.Errorf("%w: %s: %v", client.ErrUnavailable, line, responses)
 		for _, resp := range responses {
 			// Replayed values come from the history.
-			if strings.Contains(resp.body, "answer_lost") && (s.has("short-history") || s.has("compaction")) {
+			if strings.Contains(resp.body, "answer_lost") && slices.ContainsFunc(compactingFeatures, s.has) {
 				return resp, false
 			}
 			if resp.status == 0 || resp.status == http.StatusServiceUnavailable || resp.status == http.StatusGatewayTimeout {
