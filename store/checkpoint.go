@@ -386,7 +386,7 @@ func (s *Store) writeCheckpoint(f *frozenState, pacer *pacer) (meta SnapshotMeta
 	defer s.writeProgress.end()
 	err = f.file.catchWriteFaults(func() error {
 		f.file.db.NoFreelistSync = s.skipFreelist()
-		tx, err := f.file.db.Begin(true)
+		tx, err := f.file.beginTx(true)
 		if err != nil {
 			return err
 		}

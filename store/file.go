@@ -121,6 +121,7 @@ func openFile(path string, o fileOptions, create bool) (_ *file, err error) {
 	return f, catchFaults(func() error {
 		return f.db.View(func(tx *bbolt.Tx) error {
 			f.writer.fileSize = tx.Size()
+			f.writer.lastTxID.Store(int64(tx.ID()))
 			number, err := checkFormat(tx)
 			f.format.Store(number)
 			return err
@@ -163,16 +164,36 @@ func openError(err error) error {
 
 // beginReadTx begins a read transaction. Call it within catchFaults, and end the transaction even after a panic,
 // because the file cannot be closed before.
-func (f *file) beginReadTx() (*bbolt.Tx, error) {
+func (f *file) beginReadTx() (*bbolt.Tx, error) { return f.beginTx(false) }
+
+// beginTx begins a transaction that sees the last commit. If the newest meta page becomes corrupt, bbolt silently returns
+// to the commit before, which lacks writes that are no longer in memory.
+func (f *file) beginTx(writable bool) (*bbolt.Tx, error) {
+	if f.isBroken() { // Begin would block forever
+		return nil, fmt.Errorf("%w: an earlier transaction could not read the data file", ErrCorrupt)
+	}
+	minID := f.writer.lastTxID.Load() // before Begin, because a commit may follow it
+	if writable {
+		minID++
+	}
+
 	panicked := true
 	defer func() {
 		if panicked {
 			f.markBroken()
 		}
 	}()
-	tx, err := f.db.Begin(false)
+	tx, err := f.db.Begin(writable)
 	panicked = false
-	return tx, err
+	if err != nil {
+		return nil, err
+	}
+
+	if int64(tx.ID()) < minID {
+		_ = tx.Rollback()
+		return nil, fmt.Errorf("%w: the meta page of the last checkpoint is no longer valid", ErrCorrupt)
+	}
+	return tx, nil
 }
 
 // abandon closes the file when bbolt cannot. It leaves the memory map in place, because after a panic in bbolt there may

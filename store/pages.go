@@ -58,10 +58,14 @@ func parseMeta(page []byte) (m boltMeta, ok bool) {
 	return m, m.pageSize >= boltMinPageSize && m.pageSize <= boltMaxPageSize
 }
 
-// readMeta returns the newest valid meta page of a file.
+// readMeta returns the newest valid meta page of a file. The offset of the second one is the page size of the host that
+// created the file. If the first one does not provide that size, readMeta tries all sizes, as bbolt does.
 func readMeta(h io.ReaderAt) (newest boltMeta, err error) {
 	found, foreign := false, true
-	for _, at := range []int64{0, int64(os.Getpagesize())} {
+	for at := int64(0); at <= boltMaxPageSize; at = max(2*at, boltMinPageSize) {
+		if found && at != newest.pageSize {
+			continue
+		}
 		page := make([]byte, boltMetaSize)
 		if _, err := h.ReadAt(page, at); err != nil && !errors.Is(err, io.EOF) {
 			return newest, fmt.Errorf("read data file: %w", err)

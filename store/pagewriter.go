@@ -3,6 +3,7 @@ package store
 import (
 	"os"
 	"sync"
+	"sync/atomic"
 
 	"go.etcd.io/bbolt"
 )
@@ -31,6 +32,8 @@ type pageWriter struct {
 	pacer        *pacer   // for the transaction that is being committed; nil: no pauses
 	maps         *fileMap // the memory maps, which must cover all pages before readers see them
 	fileSize     int64    // size of the file as of the last commit
+
+	lastTxID atomic.Int64 // of the last commit; the only field that readers may use
 
 	buffers *sync.Pool // bbolt's own pool; nil: this version of bbolt has none
 }
@@ -86,8 +89,11 @@ func (w *pageWriter) setPacer(p *pacer) { w.pacer, w.diskWaiter.pendingBytes = p
 
 // commit commits a transaction, and releases its buffers for other files.
 func (w *pageWriter) commit(tx *bbolt.Tx) error {
-	db := tx.DB()
+	db, id := tx.DB(), tx.ID()
 	err := tx.Commit()
+	if err == nil {
+		w.lastTxID.Store(int64(id))
+	}
 	if err == nil && w.bboltWriteAt == nil { // not attached, so writeAt has not seen the new size
 		err = w.readFileSize(db)
 	}

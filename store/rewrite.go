@@ -252,7 +252,7 @@ func (c *bucketCopier) beginTx() (err error) {
 	c.txBytes = 0
 	c.store.writeProgress.begin()
 	c.file.writer.setPacer(c.pacer)
-	c.tx, err = c.file.db.Begin(true)
+	c.tx, err = c.file.beginTx(true)
 	return err
 }
 

@@ -105,7 +105,7 @@ func (s *Store) reclaimPages() error {
 	err := f.catchWriteFaults(func() error {
 		stats := f.db.Stats()
 		f.db.NoFreelistSync = s.skipFreelist() || !s.HasSpace(int64(stats.FreelistInuse)+f.pageSize)
-		tx, err := f.db.Begin(true)
+		tx, err := f.beginTx(true)
 		if err != nil {
 			return err
 		}
@@ -123,7 +123,7 @@ func (s *Store) reclaimPages() error {
 		}
 		s.mu.Unlock()
 		err = f.catchWriteFaults(func() error { // beginning a transaction frees the pages; nothing is written
-			tx, err := f.db.Begin(true)
+			tx, err := f.beginTx(true)
 			if err != nil {
 				return err
 			}
