@@ -84,6 +84,7 @@ type replica struct {
 	awaitMemory        atomic.Pointer[func(ctx context.Context) error]
 	checkEntrySpace    atomic.Pointer[func(a *raft.AppendEntriesRequest) (int, error)]
 	checkSnapshotSpace atomic.Pointer[func(bytes int64) error]
+	beforeRead         atomic.Pointer[func(index uint64)]
 	appendNs           atomic.Int64 // how long an append to the log takes, in ns
 	firstEntryReads    atomic.Int64 // reads of entry 1
 	removedFollower    atomic.Value // the id of a follower that has left the group
@@ -103,6 +104,9 @@ func (s slowStore) StoreLogs(entries []*raft.Log) error {
 func (s slowStore) GetLog(index uint64, out *raft.Log) error {
 	if index == 1 {
 		s.r.firstEntryReads.Add(1)
+	}
+	if f := s.r.beforeRead.Load(); f != nil {
+		(*f)(index)
 	}
 	return s.LogStore.GetLog(index, out)
 }

@@ -22,9 +22,8 @@ var (
 	// ErrUnhealthy means that the replica's own disk stalls, so that it must not
 	// look like a working leader.
 	ErrUnhealthy = errors.New("group's log is stalled")
-	// ErrDeposed means that a leader's append has entries of a newer term than its own;
-	// see hasNewerTerm.
-	ErrDeposed = errors.New("leader has been deposed: its log has records of a newer term")
+	// ErrDeposed means that a leader's append may have entries from the log of a later leader.
+	ErrDeposed = errors.New("leader has been deposed: a later leader may have changed its log")
 	// ErrFrameTooLarge means that a message exceeds MaxFrameBytes.
 	ErrFrameTooLarge = errors.New("message exceeds the frame limit")
 	// ErrCorruptFrame means that the bytes on a connection are not a valid frame.

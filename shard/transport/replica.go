@@ -199,7 +199,9 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 	if isHeartbeat(args) {
 		return fast, r.sendHeartbeat(to, args, resp)
 	}
-	if hasNewerTerm(args) {
+	// Raft reads a batch entry by entry. If the term has ended since, the next leader may have replaced the log in between,
+	// even with entries of older terms. A follower that stored such a mix would never notice the conflict.
+	if term, _ := r.cfg.TermAndRole(); term > args.Term || hasNewerTerm(args) {
 		return bulk, ErrDeposed
 	}
 	c, _ := bulk.currentConn() // nil: there is none yet
