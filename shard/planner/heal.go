@@ -84,3 +84,29 @@ func (c *cluster) replaceDeadFirst(s *shard) bool {
 	}
 	return false
 }
+
+// unblockPromotion handles a voter that dies while its shard gains replicas. If the group is too weak to promote them, it
+// never settles, which replaceReplica waits for. So one of them replaces the dead voter.
+func (c *cluster) unblockPromotion(s *shard) bool {
+	voters, hasSuccessor := 0, false
+	var dead *replica
+	for i := range s.members {
+		switch r := &s.members[i]; {
+		case !r.isVoter():
+			hasSuccessor = hasSuccessor || (s.isJoining(r) && r.healthy())
+		case r.leaving:
+			return false // the new replica replaces this one
+		default:
+			voters++
+			if c.isGivenUp(r) {
+				dead = r
+			}
+		}
+	}
+	if s.id == metaShard || dead == nil || !hasSuccessor || s.healthyVoters() >= majority(voters+1) {
+		return false
+	}
+
+	dead.leaving, s.membersChanged = true, true
+	return true
+}

@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -210,5 +211,55 @@ func TestHalfSilent(t *testing.T) {
 	s.run(time.Hour)
 	if s.replicasOn("n1") > 0 || s.newReplicas != 1 {
 		t.Errorf("%d replicas were given, n1 has %d", s.newReplicas, s.replicasOn("n1"))
+	}
+}
+
+// TestVoterDiesWhileGrowing: a dead voter is replaced even if the replication factor has just been raised, so that the new
+// replicas cannot be promoted until it is gone.
+func TestVoterDiesWhileGrowing(t *testing.T) {
+	s := newSimulation(t, 7, 4, 3)
+	s.run(time.Hour)
+	s.clusterMap.Policy = &kvdpb.Policy{Replicas: 5}
+	s.run(tick)
+	s.downFor["n3"] = 0
+	s.run(6 * time.Hour)
+	if n := s.replicasOn("n3"); n > 0 {
+		t.Errorf("n3 still has %d replicas, want 0", n)
+	}
+	s.expectSettled()
+}
+
+// TestCancelWithOldReport: a move is canceled after it has completed, while the last report is from before it began. The new
+// replica, which is the only voter by now, stays in the map. Otherwise its node would delete it.
+func TestCancelWithOldReport(t *testing.T) {
+	for _, cause := range []string{"source is kept", "target is removed"} {
+		t.Run(cause, func(t *testing.T) {
+			s := newSimulation(t, 3, 1, 1)
+			if err := s.setNodeState("n1", kvdpb.Wish_STATE_LEAVING); err != nil {
+				t.Fatal(err)
+			}
+			s.plan()
+			successor := idOf(s.members(1)[1])
+			name, state := "n1", kvdpb.Wish_STATE_UNSPECIFIED
+			if cause == "target is removed" {
+				name, state = successor.Node, kvdpb.Wish_STATE_LEAVING
+			}
+			if err := s.setNodeState(name, state); err != nil {
+				t.Fatal(err)
+			}
+
+			old := s.facts()
+			s.groups[1].Leader = successor
+			s.groups[1].Members = []Member{{ID: successor, Votes: true}}
+			for next := old.Map; next != nil; next, _ = Plan(old) {
+				old.Map = next
+			}
+			s.clusterMap = old.Map
+			if !slices.ContainsFunc(s.members(1), func(m *kvdpb.Member) bool { return idOf(m) == successor }) {
+				t.Fatalf("the map has the members %v, want %s among them", s.members(1), successor)
+			}
+			s.run(time.Hour)
+			s.expectSettled()
+		})
 	}
 }

@@ -26,7 +26,7 @@ func Plan(f Facts) (next *kvdpb.ClusterMap, open []*kvdpb.OpenWork) {
 	if c.syncSlots() {
 		return c.toMap(), open
 	}
-	for _, change := range []func(*shard) bool{c.syncMembers, c.abandonReplica, c.replaceDeadFirst, c.undoReplacement, c.updateVoters} {
+	for _, change := range []func(*shard) bool{c.syncMembers, c.abandonReplica, c.replaceDeadFirst, c.unblockPromotion, c.undoReplacement, c.updateVoters} {
 		if slices.ContainsFunc(c.shards, change) {
 			return c.toMap(), open
 		}
@@ -74,6 +74,11 @@ func (c *cluster) syncMembers(s *shard) bool {
 	return s.membersChanged
 }
 
+// isCancelable reports whether a new replica may be withdrawn. Its leader must have reported it first. Otherwise
+// syncMembers would take a report from before it joined as proof that it has left, and its node would delete what may be
+// the only voter by now.
+func (s *shard) isCancelable(r *replica) bool { return r.inGroup && !r.isVoter() && s.isJoining(r) }
+
 // abandonReplica removes a new replica whose node is offline, full or being removed before it had a vote. Unless the
 // node is being removed, there must be another node for the replica.
 func (c *cluster) abandonReplica(s *shard) bool {
@@ -81,7 +86,7 @@ func (c *cluster) abandonReplica(s *shard) bool {
 		return false
 	}
 	for _, r := range s.stayingMembers() {
-		if r.isVoter() || !s.isJoining(r) {
+		if !s.isCancelable(r) {
 			continue
 		}
 		switch {
@@ -105,7 +110,7 @@ func (c *cluster) undoReplacement(s *shard) bool {
 		return false
 	}
 	for _, r := range s.stayingMembers() {
-		if n := c.byName[r.Node]; s.isJoining(r) && !r.isVoter() && n != nil && s.rateNode(c.byName[old.Node], r).compare(s.rateNode(n, r)) <= 0 {
+		if n := c.byName[r.Node]; s.isCancelable(r) && n != nil && s.rateNode(c.byName[old.Node], r).compare(s.rateNode(n, r)) <= 0 {
 			old.leaving, r.leaving, s.membersChanged = false, true, true
 			return true
 		}
