@@ -74,7 +74,7 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	if _, relayed := conn.(relayedConn); !relayed && !l.directOnly && l.node.canBeRelayed() && !l.node.cluster.trustsAnyAddr() {
+	if _, relayed := conn.(relayedConn); !relayed && !l.directOnly && l.node.canBeRelayed() && !l.node.addrHasResponded() {
 		l.node.Go(func() { l.abandonIfSilent(ctx) })
 	}
 

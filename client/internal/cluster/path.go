@@ -143,7 +143,12 @@ func (l *link) abandonIfSilent(connecting context.Context) {
 		latency = max(latency, endpoint.recentLatency())
 	}
 
-	for delay := n.cluster.headStart() + 2*latency; notify.Pause(connecting, delay) == nil && !n.cluster.trustsAnyAddr(); delay *= 2 {
+	delay := n.cluster.headStart() + 2*latency
+	if !n.cluster.usedRelay.Load() && slices.ContainsFunc(n.cluster.AllNodes(), func(other *Node) bool { return other.id != "" && other.hasTrustedAddr() }) {
+		delay *= 2 // other advertised addresses work, so the node is more likely to be slow
+	}
+
+	for ; notify.Pause(connecting, delay) == nil && !n.addrHasResponded(); delay *= 2 {
 		relayed, err := n.dialRelayed(connecting)
 		if err != nil {
 			continue
@@ -156,10 +161,18 @@ func (l *link) abandonIfSilent(connecting context.Context) {
 	}
 }
 
-// trustsAnyAddr reports whether some advertised address is known to lead to the cluster. A silent node is then most likely
+// addrHasResponded reports whether the node's address is known to be reachable. A silent node is then most likely
 // overloaded, and a relay would add to its load.
-func (c *Cluster) trustsAnyAddr() bool {
-	return slices.ContainsFunc(c.AllNodes(), func(n *Node) bool { return n.id != "" && n.hasTrustedAddr() })
+func (n *Node) addrHasResponded() bool {
+	for _, endpoint := range n.cluster.endpointNodes() {
+		if endpoint.dialAddr() == n.dialAddr() && endpoint.clusterID.Load() != nil {
+			return true
+		}
+	}
+
+	n.path.mu.Lock()
+	defer n.path.mu.Unlock()
+	return n.path.wasReached
 }
 
 // withRelayError adds to the error of a direct dial, which may be nil, why a node has declined to relay.

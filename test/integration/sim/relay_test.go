@@ -113,6 +113,34 @@ func requestRelay(t *testing.T, conn *grpc.ClientConn, target *relaypb.Chunk) er
 	return err
 }
 
+func dialSilentProxy(context.Context, string) (net.Conn, error) {
+	near, far := net.Pipe()
+	go io.Copy(io.Discard, far)
+	return near, nil
+}
+
+// Unreachable addresses also cost less than a second if the others work, and if they are among the endpoints.
+func TestRelayPastSomeAddresses(t *testing.T) {
+	withRelayCluster(t, Config{}, func(t *testing.T, c *Cluster) {
+		addrs := []string{"n1:7400", "n2:7400", "n3:7400"}
+		for _, path := range []restrictedPath{{blackHole: true}, {elsewhere: dialSilentProxy}} {
+			for _, direct := range [][]string{addrs[:1], addrs[1:2], addrs[2:], addrs[:2], addrs[1:]} {
+				for _, endpoints := range [][]string{direct[:1], addrs} {
+					t.Logf("black hole %v, reachable %v, endpoints %v", path.blackHole, direct, endpoints)
+					path.direct = direct
+					c.cfg.ConfigureClient = func(_ string, cfg *client.Config) {
+						path.apply(cfg)
+						cfg.Endpoints = endpoints
+					}
+					cl := c.Connect("outside", client.Config{})
+					putEverywhere(t, cl, time.Second)
+					cl.Close()
+				}
+			}
+		}
+	})
+}
+
 // One address is enough, whatever the advertised ones lead to, and costs less than a second.
 func TestRelayThroughOneAddress(t *testing.T) {
 	withRelayCluster(t, Config{}, func(t *testing.T, c *Cluster) {
@@ -120,13 +148,9 @@ func TestRelayThroughOneAddress(t *testing.T) {
 			return restrictedPath{elsewhere: func(ctx context.Context, _ string) (net.Conn, error) { return c.Net.Host("outside").Dial(ctx, addr) }}
 		}
 		for name, path := range map[string]restrictedPath{
-			"refused":    {},
-			"black hole": {blackHole: true},
-			"silent proxy": {elsewhere: func(context.Context, string) (net.Conn, error) {
-				near, far := net.Pipe()
-				go io.Copy(io.Discard, far)
-				return near, nil
-			}},
+			"refused":         {},
+			"black hole":      {blackHole: true},
+			"silent proxy":    {elsewhere: dialSilentProxy},
 			"another node":    always("n2:7400"),
 			"another service": always("n2:7402"),
 		} {
