@@ -23,7 +23,7 @@ type ArchiveReport struct {
 	// Drilled is the time of the last restore drill, or zero if there has been none.
 	Drilled time.Time
 	// Warning is a problem with the certificate of the client that reported Revision, such as its imminent expiry.
-	// ReportArchive fills it in.
+	// ReportArchive adds the result of CertificateWarning.
 	Warning string
 	// StandbyID is the cluster ID of the standby, if the report is from a mirror.
 	StandbyID string
@@ -43,13 +43,21 @@ func (n *ArchiveReport) Mirror() (name string, ok bool) {
 // Age returns the age of the latest restorable revision according to the local clock.
 func (n *ArchiveReport) Age() time.Duration { return max(time.Since(TimeOf(n.Revision)), 0) }
 
+// CertificateWarning describes a problem with the files in Config.TLSDir, such as their imminent expiry, or returns "".
+//
+// Experimental: it may change in any release.
+func (a *Admin) CertificateWarning() string {
+	if err := a.client.cluster.CertificateWarning(); err != nil {
+		return err.Error()
+	}
+	return ""
+}
+
 // ReportArchive reports the state of an archive to the cluster. Zero fields keep their current values, and no value ever
 // decreases. It requires the backup permission. See Members for other errors.
 func (a *Admin) ReportArchive(ctx context.Context, n ArchiveReport) error {
 	note := &kvdpb.ArchiveNote{Archive: n.Archive, Revision: n.Revision, Follows: n.Follows, StandbyId: n.StandbyID}
-	if err := a.client.cluster.CertificateWarning(); err != nil {
-		note.Warning = strings.ToValidUTF8(err.Error(), "?")
-	}
+	note.Warning = strings.ToValidUTF8(strings.Trim(a.CertificateWarning()+"; "+n.Warning, "; "), "?")
 	if !n.Drilled.IsZero() {
 		note.DrilledMs = uint64(n.Drilled.UnixMilli())
 	}

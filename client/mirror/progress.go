@@ -39,6 +39,7 @@ func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 			Archive:   kvdpb.MirrorNotePrefix + m.opts.TargetName,
 			Revision:  m.receivedUpTo,
 			Follows:   true,
+			Warning:   m.target.Admin().CertificateWarning(),
 			StandbyID: m.targetID,
 		})
 		if err != nil && !m.progress.lastReportFailed && ctx.Err() == nil {

@@ -82,3 +82,24 @@ func TestChainExpiry(t *testing.T) {
 		}
 	}
 }
+
+// TestCAExpiryWithoutCertificate: a client with a token is warned about its copy of the CA, which nodes cannot see.
+func TestCAExpiryWithoutCertificate(t *testing.T) {
+	soon, late := caStart.AddDate(1, 0, 0), caStart.AddDate(5, 0, 0)
+	files, clock := secure.Files{CA: issueChain(t, [3]time.Time{soon, late, late}).CA}, newClock(caStart)
+	source := openSource(t, secure.Config{WallClock: clock.now, Read: func() (secure.Files, error) { return files, nil }})
+	for want, offset := range map[string]time.Duration{"expires on": -time.Hour, "expired on": time.Hour} {
+		clock.set(soon.Add(offset))
+		if err := source.Warning(); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got warning %v, want %q", err, want)
+		}
+	}
+
+	files.CA = append(files.CA, issueChain(t, [3]time.Time{late, late, late}).CA...)
+	if err := source.Reload(); err != nil {
+		t.Fatal(err)
+	}
+	if err := source.Warning(); err != nil {
+		t.Errorf("got warning %v after the renewal, want none", err)
+	}
+}

@@ -73,7 +73,7 @@ type credentials struct {
 	pool           *x509.CertPool
 	ownCertificate *tls.Certificate    // nil: a client without a certificate
 	chain          []*x509.Certificate // certificates in ownCertificate
-	trustPath      []*x509.Certificate // from ownCertificate to a CA, see longestLived
+	trustPath      []*x509.Certificate // from ownCertificate to a CA, see longestLived; without one, the last CA to expire
 	owner          Identity            // owner of the first certificate
 }
 
@@ -92,6 +92,7 @@ func parseFiles(f Files, now time.Time) (*credentials, error) {
 	}
 	switch {
 	case len(f.Certificate) == 0 && len(f.Key) == 0:
+		s.trustPath = []*x509.Certificate{slices.MaxFunc(roots, byExpiry)}
 		return s, nil
 	case len(f.Certificate) == 0:
 		return nil, errors.New(CertificateFile + " is missing or empty" + oneDirHint)
@@ -142,19 +143,20 @@ func beforeExpiry(cert *x509.Certificate, now time.Time) time.Time {
 	return now
 }
 
+func byExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
+
 // longestLived returns the chain that stays valid longest, sorted by expiry. There are several if a CA was renewed or
 // cross-signed.
 func longestLived(chains [][]*x509.Certificate) []*x509.Certificate {
-	byExpiry := func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
 	for _, chain := range chains {
 		slices.SortStableFunc(chain, byExpiry)
 	}
 	return slices.MaxFunc(chains, func(a, b []*x509.Certificate) int { return slices.CompareFunc(a, b, byExpiry) })
 }
 
-// pathAt returns the certificates on which this end depends, the first to expire first. It must have a certificate.
+// pathAt returns the certificates on which this end depends, the first to expire first.
 func (s *credentials) pathAt(now time.Time) []*x509.Certificate {
-	if now.After(s.trustPath[0].NotAfter) { // the files may have a successor of the CA that was not valid yet
+	if s.ownCertificate != nil && now.After(s.trustPath[0].NotAfter) { // the files may have a successor of the CA that was not valid yet
 		if paths, err := s.verifyChain(s.chain, now); err == nil {
 			return longestLived(paths)
 		}
@@ -164,6 +166,10 @@ func (s *credentials) pathAt(now time.Time) []*x509.Certificate {
 
 // describe names a certificate of pathAt, and says how to renew it.
 func (s *credentials) describe(cert *x509.Certificate) (what, hint string) {
+	if s.ownCertificate == nil {
+		return "the CA in " + s.files.Location, "install the cluster's renewed " + CAFile + "; no restart is needed"
+	}
+
 	what = "the certificate in " + s.files.Location
 	if cert.Equal(s.chain[0]) {
 		return what, renewHint

@@ -183,12 +183,12 @@ func (s *Source) warning() error {
 	if s.rejectedErr != nil {
 		return fmt.Errorf("rejected the new certificates and kept the old ones: %w", s.rejectedErr)
 	}
-	if err := current.checkExpiry(now); err != nil || current.ownCertificate == nil {
-		return err
-	}
 	for _, cert := range current.pathAt(now) {
 		if left := cert.NotAfter.Sub(now); left < min(expiryWarning, cert.NotAfter.Sub(cert.NotBefore)/3) {
 			what, hint := current.describe(cert)
+			if err := checkNotExpired(cert, what, hint, now); err != nil {
+				return err
+			}
 			return fmt.Errorf("%s expires on %s: %s", what, clockText(cert.NotAfter), hint)
 		}
 	}
