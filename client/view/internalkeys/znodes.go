@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -16,8 +17,7 @@ import (
 const (
 	nodeKind       = "n"
 	childrenSuffix = "\x00c"
-	ownerOffset    = 40 // of the session ID in a znode's record
-	ownZxid        = 1  // stands for the zxid of the write that stores it
+	ownZxid        = 1 // stands for the zxid of the write that stores it
 )
 
 // splitNodeKey splits the key of a znode, or of its children record, after nodeKind. path is empty for all other keys.
@@ -38,36 +38,68 @@ func IsCounter(key string) bool {
 // IsEphemeral reports whether a key is a znode that belongs to a session.
 func IsEphemeral(kv client.KeyValue) bool {
 	_, path := splitNodeKey(kv.Key)
-	return path != "" && !IsCounter(kv.Key) && len(kv.Value) > ownerOffset+8 && int64(binary.BigEndian.Uint64(kv.Value[ownerOffset:])) > 0
+	if path == "" || IsCounter(kv.Key) {
+		return false
+	}
+	n, _ := DecodeZnode(kv.Value, nil)
+	return n.Owner > 0
 }
 
-// ZnodeData returns the data in a znode's record. Like the gateway, it treats a value that is no record as data.
-func ZnodeData(record []byte) []byte {
-	rest := record
-	skip := func(n int) { rest = rest[min(max(n, 0), len(rest)):] }
-	readInt := func() (n int) {
-		if len(rest) >= 4 {
-			n = int(int32(binary.BigEndian.Uint32(rest)))
+// Znode is the record of a znode, as the ZooKeeper gateway stores it.
+type Znode struct {
+	Czxid, Mzxid, Ctime, Mtime int64
+	Version, ACLVersion        int32
+	Owner                      int64
+	Data                       []byte // refers to the record
+}
+
+// DecodeZnode decodes a record, and passes its ACL entries to addACL unless that is nil. If the value is no record, ok is
+// false, and all of it counts as data.
+func DecodeZnode(record []byte, addACL func(permissions int32, scheme, id string)) (n Znode, ok bool) {
+	rest, ok := record, true
+	take := func(size int) []byte {
+		ok = ok && size <= len(rest)
+		if !ok {
+			return make([]byte, 8) // enough for any number
 		}
-		skip(4)
-		return n
+		field := rest[:size]
+		rest = rest[size:]
+		return field
+	}
+	readInt32 := func() int32 { return int32(binary.BigEndian.Uint32(take(4))) }
+	readInt64 := func() int64 { return int64(binary.BigEndian.Uint64(take(8))) }
+	readString := func() string { return string(take(int(max(readInt32(), 0)))) }
+
+	n = Znode{
+		Czxid:      readInt64(),
+		Mzxid:      readInt64(),
+		Ctime:      readInt64(),
+		Mtime:      readInt64(),
+		Version:    readInt32(),
+		ACLVersion: readInt32(),
+		Owner:      readInt64(),
+	}
+	for entries := readInt32(); entries > 0 && ok; entries-- {
+		permissions, scheme, id := readInt32(), readString(), readString()
+		ok = ok && utf8.ValidString(scheme) && utf8.ValidString(id)
+		if addACL != nil {
+			addACL(permissions, scheme, id)
+		}
+	}
+	if hasData := take(1)[0] != 0; hasData {
+		n.Data = rest
 	}
 
-	// Each ACL entry has permissions, a scheme and an ID.
-	skip(ownerOffset + 8)
-	for entries := readInt(); entries > 0 && len(rest) > 0; entries-- {
-		skip(4)
-		skip(readInt())
-		skip(readInt())
+	if !ok {
+		return Znode{Data: record}, false
 	}
+	return n, true
+}
 
-	switch {
-	case len(rest) == 0:
-		return record
-	case rest[0] == 0:
-		return nil
-	}
-	return rest[1:]
+// ZnodeData returns the data in a znode's record.
+func ZnodeData(record []byte) []byte {
+	n, _ := DecodeZnode(record, nil)
+	return n.Data
 }
 
 // Counter returns the next sequence number in the value of a counter key.

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -112,20 +113,23 @@ func encodeNode(n *znode) []byte {
 // decodeNode returns the znode in a record. A value that is no record, because somebody has written the key without
 // ZooKeeper's protocol, becomes the data of a znode that everybody may use.
 func decodeNode(kv client.KeyValue) *znode {
-	d := decoder{unread: kv.Value}
-	n := &znode{revision: kv.ModRevision}
-	n.czxid = resolveZxid(d.int64(), kv.ModRevision)
-	n.mzxid = resolveZxid(d.int64(), kv.ModRevision)
-	n.ctime = d.int64()
-	n.mtime = d.int64()
-	n.version = d.int32()
-	n.aclVersion = d.int32()
-	n.owner = d.int64()
-	n.acl = d.acl()
-	if hasData := d.bool(); hasData {
-		n.data = d.unread
+	var acl []aclEntry
+	record, ok := internalkeys.DecodeZnode(kv.Value, func(permissions int32, scheme, id string) {
+		acl = append(acl, aclEntry{permissions, scheme, id})
+	})
+	n := &znode{
+		data:       record.Data,
+		acl:        acl,
+		czxid:      resolveZxid(record.Czxid, kv.ModRevision),
+		mzxid:      resolveZxid(record.Mzxid, kv.ModRevision),
+		ctime:      record.Ctime,
+		mtime:      record.Mtime,
+		version:    record.Version,
+		aclVersion: record.ACLVersion,
+		owner:      record.Owner,
+		revision:   kv.ModRevision,
 	}
-	if d.failed {
+	if !ok {
 		z := lastZxidOf(kv.ModRevision)
 		n = &znode{revision: kv.ModRevision, czxid: z, mzxid: z, acl: openACL, data: kv.Value}
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 )
 
-// FuzzZnodeData: kvctl shows the same data as the gateway for each record, even a truncated one.
+// FuzzZnodeData: a record yields its data, and one that is truncated before its data counts as data itself.
 func FuzzZnodeData(f *testing.F) {
 	f.Add([]byte("hello"), uint8(1))
 	f.Add([]byte(nil), uint8(0))
@@ -21,10 +21,21 @@ func FuzzZnodeData(f *testing.F) {
 
 		record := encodeNode(&znode{data: data, acl: slices.Repeat(openACL, int(aclEntries))})
 		for size := range len(record) + 1 {
-			got, want := internalkeys.ZnodeData(record[:size]), decodeNode(client.KeyValue{Value: record[:size]}).data
+			got, want := internalkeys.ZnodeData(record[:size]), record[:size]
+			if header := len(record) - len(data); size >= header {
+				want = want[header:]
+			}
 			if !bytes.Equal(got, want) {
 				t.Fatalf("record %q: got %q, want %q", record[:size], got, want)
 			}
 		}
 	})
+}
+
+// TestPlainValueIsNotEphemeral: restores keep a znode that was written with the native API, which has no owner.
+func TestPlainValueIsNotEphemeral(t *testing.T) {
+	kv := client.KeyValue{Key: "{zookeeper/default}n/app", Value: bytes.Repeat([]byte("text"), 20)}
+	if internalkeys.IsEphemeral(kv) {
+		t.Error("got an ephemeral znode, want a persistent one")
+	}
 }
