@@ -228,6 +228,7 @@ func FuzzParse(f *testing.F) {
 // TestPastedFile: errors name what copying from a web page has left in the file.
 func TestPastedFile(t *testing.T) {
 	for text, want := range map[string]string{
+		"contexts:\n\ta:\n":                             "spaces instead of tabs",
 		"```yaml\ncurrent: a\n```\n":                    "line 1 is a Markdown code fence",
 		"contexts:\n\u00a0\u00a0a:\n    endpoints: h\n": "line 2 contains a no-break space",
 		"contexts:\n  a:\n    endpoints:\u00a0h\n":      "line 3 contains a no-break space",

@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"unicode"
@@ -58,6 +59,8 @@ func Load(path string, getenv func(string) string) (*File, error) {
 	return f, err
 }
 
+var tabIndentRE = regexp.MustCompile(`(?m)^ *\t`)
+
 func parse(path, home string, data []byte) (*File, error) {
 	root := &yaml.Node{Kind: yaml.MappingNode}
 	f := &File{Path: path, home: home, doc: &yaml.Node{Kind: yaml.DocumentNode, Content: []*yaml.Node{root}}, root: root, contexts: map[string]Context{}}
@@ -67,6 +70,9 @@ func parse(path, home string, data []byte) (*File, error) {
 		f.doc.HeadComment = string(bytes.TrimSpace(data)) // the file has only comments
 		return f, nil
 	} else if err != nil {
+		if tabIndentRE.Match(data) {
+			return nil, fmt.Errorf("%s: %w: indent with spaces instead of tabs", path, err)
+		}
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	if !errors.Is(dec.Decode(new(yaml.Node)), io.EOF) {

@@ -49,15 +49,26 @@ func (a *App) newCompletion() *cobra.Command {
 
 // CompleteKeys completes the first argument, a key, folder by folder.
 func (a *App) CompleteKeys(cmd *cobra.Command, args []string, start string) ([]cobra.Completion, cobra.ShellCompDirective) {
+	return a.CompleteKeysBelow(cmd, args, start, func(context.Context, *client.Client) (string, error) { return "", nil })
+}
+
+// CompleteKeysBelow is CompleteKeys for keys that are stored under a prefix, which the user does not type.
+func (a *App) CompleteKeysBelow(
+	cmd *cobra.Command, args []string, start string, findPrefix func(context.Context, *client.Client) (string, error),
+) ([]cobra.Completion, cobra.ShellCompDirective) {
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveDefault
 	}
 	return a.CompleteNames(cmd, start, func(ctx context.Context, c *client.Client) (names []string, err error) {
-		for e, err := range c.List(ctx, start, "") {
+		prefix, err := findPrefix(ctx, c)
+		if err != nil {
+			return nil, err
+		}
+		for e, err := range c.List(ctx, prefix+start, "") {
 			if err != nil || len(names) > maxCompletions {
 				return names, err
 			}
-			names = append(names, e.Name)
+			names = append(names, strings.TrimPrefix(e.Name, prefix))
 		}
 		return names, nil
 	})

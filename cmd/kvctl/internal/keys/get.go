@@ -21,7 +21,7 @@ func newGet(a *cli.App) *cobra.Command {
 			"status 4 if the key does not exist.",
 		Example:           "  kvctl get greeting\n  kvctl get greeting -o json\n  kvctl get greeting --keyspace etcd",
 		Args:              cli.UsageArgs(cobra.ExactArgs(1)),
-		ValidArgsFunction: a.CompleteKeys,
+		ValidArgsFunction: space.completeKeys(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := f.Check(cmd); err != nil {
 				return err

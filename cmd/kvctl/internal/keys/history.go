@@ -21,7 +21,7 @@ func newHistory(a *cli.App) *cobra.Command {
 			"and value, separated by tabs. Exits with status 4 if the key has no history.",
 		Example:           "  kvctl history greeting\n  kvctl history greeting --limit 10 -o json",
 		Args:              cli.UsageArgs(cobra.ExactArgs(1)),
-		ValidArgsFunction: a.CompleteKeys,
+		ValidArgsFunction: space.completeKeys(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if limit < 0 {
 				return cli.Usagef("invalid --limit %d: must not be negative", limit)

@@ -89,6 +89,13 @@ func (k *keyspace) findPrefix(ctx context.Context, c *client.Client) (string, er
 	return "", fmt.Errorf("%w: %s", errNoKeyspace, k)
 }
 
+// completeKeys is App.CompleteKeys within the keyspace.
+func (k *keyspace) completeKeys(a *cli.App) cobra.CompletionFunc {
+	return func(cmd *cobra.Command, args []string, start string) ([]cobra.Completion, cobra.ShellCompDirective) {
+		return a.CompleteKeysBelow(cmd, args, start, k.findPrefix)
+	}
+}
+
 // storedKey returns the key under which a name is stored. The leading slash of a znode is optional.
 func (k *keyspace) storedKey(name string) string {
 	if k.api == zooKeeperAPI && !strings.HasPrefix(name, "/") {

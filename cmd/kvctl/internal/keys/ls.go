@@ -33,7 +33,7 @@ func newLs(a *cli.App) *cobra.Command {
 			"Exits with status 4 if no keys are found.",
 		Example:           "  kvctl ls\n  kvctl ls users/ --limit 20\n  kvctl ls --keyspace consul/dc1",
 		Args:              cli.UsageArgs(cobra.MaximumNArgs(1)),
-		ValidArgsFunction: a.CompleteKeys,
+		ValidArgsFunction: space.completeKeys(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if limit < 0 {
 				return cli.Usagef("invalid --limit %d: must not be negative", limit)

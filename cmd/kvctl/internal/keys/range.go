@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -220,9 +221,29 @@ func readKeys(ctx context.Context, c *client.Client, f rangeFlags, out *rangeWri
 		left = f.limit - int(out.count)
 		token = page.NextToken
 		if token == "" || (f.limit > 0 && left <= 0) {
-			return info, token, nil
+			token, err = f.tokenIfKeysFollow(ctx, c, token)
+			return info, token, err
 		}
 	}
+}
+
+// metadataPageSize covers the metadata of a few keys.
+const metadataPageSize = 16
+
+// tokenIfKeysFollow returns the token, or "" if the rest of the range is only metadata.
+func (f *rangeFlags) tokenIfKeysFollow(ctx context.Context, c *client.Client, token string) (string, error) {
+	if !f.space.hasMetadata() {
+		return token, nil
+	}
+
+	for next := token; next != ""; {
+		page, err := c.RangePage(ctx, append(f.options(), client.Limit(metadataPageSize), client.PageToken(next))...)
+		if err != nil || slices.ContainsFunc(page.KVs, func(kv client.KeyValue) bool { return !f.space.isMetadata(kv.Key) }) {
+			return token, err
+		}
+		next = page.NextToken
+	}
+	return "", nil
 }
 
 // rangeWriter prints keys in the format of --output.

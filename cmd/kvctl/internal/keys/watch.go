@@ -47,7 +47,7 @@ func newWatch(a *cli.App) *cobra.Command {
 			"variables are omitted if they are too long or contain NUL bytes. The watch stops if COMMAND fails.",
 		Example: "  kvctl watch --prefix 'services/{web}/' --initial\n  kvctl watch config --from-revision 773259273240576 -o json\n" +
 			"  kvctl watch config -- systemctl reload app",
-		ValidArgsFunction: a.CompleteKeys,
+		ValidArgsFunction: f.space.completeKeys(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := f.check(cmd, args, a.Output); err != nil {
 				return err
