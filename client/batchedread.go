@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -29,7 +30,7 @@ var errContended = errors.New("the keys keep changing")
 // it during the round, after another one has acknowledged a write above it. See test/model/reads.pml.
 //
 // isValid decides from the results whether a round has succeeded.
-func (c *Client) readValidated(ctx context.Context, reads []*cluster.ShardRead, isValid func([]*cluster.ShardRead) bool) (uint64, error) {
+func (c *Client) readValidated(ctx context.Context, deadline time.Time, reads []*cluster.ShardRead, isValid func([]*cluster.ShardRead) bool) (uint64, error) {
 	marks := make([]*cluster.ReadMark, len(reads))
 	for i, read := range reads {
 		marks[i] = read.Shard.ReadMark()
@@ -50,7 +51,7 @@ func (c *Client) readValidated(ctx context.Context, reads []*cluster.ShardRead, 
 				read.Request.Since = &marks[i].Revision
 			}
 		}
-		if err := c.cluster.ReadShards(ctx, reads); err != nil {
+		if err := c.cluster.ReadShards(ctx, deadline, reads); err != nil {
 			return 0, err
 		}
 
@@ -101,9 +102,9 @@ func (s *scan) beginBatched(groups []slotGroup, revisionOf func(slotGroup) uint6
 	}
 
 	if revisionOf == nil {
-		_, err = c.readValidated(s.ctx, reads, s.checkFirstPages)
+		_, err = c.readValidated(s.ctx, s.retry.Deadline, reads, s.checkFirstPages)
 	} else {
-		err = c.cluster.ReadShards(s.ctx, reads)
+		err = c.cluster.ReadShards(s.ctx, s.retry.Deadline, reads)
 	}
 	if err != nil {
 		return err

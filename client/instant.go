@@ -108,8 +108,8 @@ func (set *readSet) confirmRequest(g slotGroup) *kvdpb.ConfirmRequest {
 // attemptsBeforeDelay attempts the shards first delay writes until the read has ended. The delay has a limit, which grows
 // if an attempt takes longer, as over a slow network. Otherwise such a read would never end. The shards pause
 // between such delays, so that writers get half of the time.
-func (c *Client) readAtOneInstant(ctx context.Context, rd multiShardRead) error {
-	r := c.cluster.NewRetry(ctx)
+func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd multiShardRead) error {
+	r := c.cluster.NewRetryUntil(ctx, deadline)
 	at := max(c.cluster.Revision(), 1)
 	since := at
 	delayLimit := firstDelayLimit

@@ -92,14 +92,14 @@ func (c *Client) getAtOneInstant(ctx context.Context, keys []string, o getOption
 
 	contended := false
 	if !o.snapshot && c.cluster.BatchesReads() {
-		res, err = c.getBatched(ctx, &set)
+		res, err = c.getBatched(ctx, r.Deadline, &set)
 		contended = errors.Is(err, errContended)
 		if !contended && !cluster.IsErrSlotsMoved(err) && !errors.Is(err, ErrCompacted) {
 			return res, err
 		}
 	}
 
-	err = c.readAtOneInstant(ctx, multiShardRead{
+	err = c.readAtOneInstant(ctx, r.Deadline, multiShardRead{
 		readAt: func(at uint64, _ *readSet) (err error) {
 			o.AtRevision = at
 			res, err = c.getParallel(ctx, keys, o)
@@ -114,9 +114,9 @@ func (c *Client) getAtOneInstant(ctx context.Context, keys []string, o getOption
 }
 
 // getBatched is getAtOneInstant with batched reads. The keys of each shard must be sorted.
-func (c *Client) getBatched(ctx context.Context, set *readSet) (GetManyResult, error) {
+func (c *Client) getBatched(ctx context.Context, deadline time.Time, set *readSet) (GetManyResult, error) {
 	reads := set.shardReads()
-	rev, err := c.readValidated(ctx, reads, noneChanged)
+	rev, err := c.readValidated(ctx, deadline, reads, noneChanged)
 	if err != nil {
 		return GetManyResult{}, err
 	}

@@ -233,7 +233,7 @@ func (s *scan) beginAtOneInstant(groups []slotGroup) error {
 		}
 	}
 
-	return c.readAtOneInstant(s.ctx, multiShardRead{
+	return c.readAtOneInstant(s.ctx, s.retry.Deadline, multiShardRead{
 		readAt: func(at uint64, set *readSet) error {
 			if err := s.startFetches(set.groups, func(slotGroup) uint64 { return at }); err != nil {
 				return err

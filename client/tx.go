@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"iter"
 	"maps"
+	"math"
 	"slices"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
@@ -237,7 +238,7 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 	if o.limit > 0 {
 		base.onlyReturnedKeys = true
 		// The transaction may have deleted some of these keys itself, at most as many as it has written.
-		base.limit = o.limit + len(m.ownKeys)
+		base.limit = o.limit + min(len(m.ownKeys), math.MaxInt-o.limit)
 	}
 	s, err := tx.client.scan(tx.ctx, &base, nil)
 	if err != nil {
@@ -459,7 +460,7 @@ func (tx *Tx) checkBatched(sets []readSet) error {
 		read.Request.Revision, read.Request.Since = tx.readRevision, new(tx.readRevision)
 		read.Request.CheckOnly = true
 	}
-	if err := tx.client.cluster.ReadShards(tx.ctx, reads); err != nil {
+	if err := tx.client.cluster.ReadShards(tx.ctx, tx.client.cluster.Deadline(tx.ctx), reads); err != nil {
 		return err
 	}
 

@@ -17,7 +17,7 @@ const maxUnrelated = 100
 // more. Its cost does not depend on the number of messages. It returns the same errors as client.Range.
 func Queues(ctx context.Context, c *client.Client, most int) (names []string, more bool, err error) {
 	from := queuesPrefix
-	for range most + maxUnrelated {
+	for reads := 0; reads-maxUnrelated < most; reads++ {
 		page, err := c.RangePage(ctx, client.Prefix(queuesPrefix), client.From(from), client.Limit(1), client.KeysOnly())
 		if err != nil || len(page.KVs) == 0 {
 			return names, false, err

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
@@ -41,7 +42,7 @@ func (c *Cluster) BatchesReads() bool {
 
 // ReadShards executes reads on the leaders of their shards, in one message per node if they fit. It retries those that fail,
 // but does not follow slots: see ErrSlotsMoved. After any other error, the requests may still be queued, and must not be modified.
-func (c *Cluster) ReadShards(ctx context.Context, reads []*ShardRead) (err error) {
+func (c *Cluster) ReadShards(ctx context.Context, deadline time.Time, reads []*ShardRead) (err error) {
 	if err := ctx.Err(); err != nil {
 		return &DeadlineError{CtxErr: err}
 	}
@@ -56,7 +57,7 @@ func (c *Cluster) ReadShards(ctx context.Context, reads []*ShardRead) (err error
 		defer func() { trace.finish(err) }()
 	}
 
-	for r := c.NewRetry(ctx); len(reads) > 0; {
+	for r := c.NewRetryUntil(ctx, deadline); len(reads) > 0; {
 		calls, err := r.sendReads(reads)
 		if err != nil {
 			return err

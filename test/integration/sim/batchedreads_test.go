@@ -2,7 +2,9 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -10,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/test/harness/check"
@@ -302,4 +305,62 @@ func TestReadOnlyTransactProgress(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestLargestLimit: a limit of math.MaxInt returns everything.
+func TestLargestLimit(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		for _, prefix := range []string{"k/", "{t}"} {
+			keys := putNumbered(t, cl, prefix, 5, "")
+			wantKeys(t, cl, keys, prefix, client.Limit(math.MaxInt))
+
+			var got []string
+			_, err := cl.Transact(t.Context(), func(tx *client.Tx) error {
+				got = nil
+				noError(t, tx.Delete(keys[0]))
+				for kv, err := range tx.Range(client.Prefix(prefix), client.Limit(math.MaxInt)) {
+					if err != nil {
+						return err
+					}
+					got = append(got, kv.Key)
+				}
+				return nil
+			})
+			if !slices.Equal(got, keys[1:]) {
+				t.Errorf("got keys %q (%v), want %q", got, err, keys[1:])
+			}
+		}
+
+		put(t, cl, concurrency.QueuePrefix("jobs")+"t/1", "")
+		if names, _, err := concurrency.Queues(t.Context(), cl, math.MaxInt); len(names) != 1 {
+			t.Errorf("got queues %q (%v), want jobs", names, err)
+		}
+	})
+}
+
+// TestValidatedReadTimeout: all rounds of a read share Config.Timeout.
+func TestValidatedReadTimeout(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		const timeout = 500 * time.Millisecond
+		keys := putNumbered(t, cl, "k/", 8, "")
+		reader := c.Connect("reader", client.Config{Timeout: timeout})
+		wantKeys(t, reader, keys, "k/")
+		c.Net.SetLatency("reader", "n1", 200*time.Millisecond)
+		c.Net.SetLatency("n1", "reader", 200*time.Millisecond)
+		defer hammer(t, c, keys[0])()
+
+		for name, read := range map[string]func() error{
+			"get many": func() error { _, err := reader.GetMany(t.Context(), keys); return err },
+			"count":    func() error { _, err := reader.Count(t.Context()); return err },
+		} {
+			began := time.Now()
+			if err := read(); !errors.Is(err, context.DeadlineExceeded) {
+				t.Errorf("%s: got %v, want a timeout", name, err)
+			}
+			// The client checks deadlines ten times per attempt.
+			if took := time.Since(began); took > timeout+2*client.DefaultAttemptTimeout/10 {
+				t.Errorf("%s took %v, want %v", name, took, timeout)
+			}
+		}
+	})
 }
