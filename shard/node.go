@@ -303,8 +303,10 @@ func (n *Node) AwaitBootstrap(ctx context.Context) {
 // IsRemoved reports whether the node has learned that it was removed from its cluster.
 func (n *Node) IsRemoved() bool { return n.dir.identity.Load().isRemoved() }
 
-// WasMember reports whether any cluster map since this node's start has listed a node.
-func (n *Node) WasMember(node string) bool { return n.addressBook.wasInMap(node) }
+// WasMember reports whether the cluster map records a node's removal, or any map since this node's start has listed the node.
+func (n *Node) WasMember(node string) bool {
+	return slices.Contains(n.Map().RemovedIds, node) || n.addressBook.wasInMap(node)
+}
 
 // Clock returns the node's clock.
 func (n *Node) Clock() *hlc.Clock { return n.clock }

@@ -350,6 +350,15 @@ func TestRemovedNodeCannotForward(t *testing.T) {
 		if _, err := forwarder.Put(t.Context(), "after", nil); !strings.Contains(fmt.Sprint(err), "n4 is not a member") {
 			t.Errorf("got %v, want a rejection of the node", err)
 		}
+
+		for _, name := range []string{"n1", "n2", "n3"} {
+			c.StopNode(name)
+			c.StartNode(name)
+			c.WaitReady(time.Minute, name)
+		}
+		if _, err := forwarder.Put(t.Context(), "after", nil); !strings.Contains(fmt.Sprint(err), "n4 is not a member") {
+			t.Errorf("got %v after the members restarted, want a rejection of the node", err)
+		}
 		if res, err := admin.GetWithInfo(t.Context(), "after"); err != nil || res.Found {
 			t.Errorf("got %+v, %v, want no key", res, err)
 		}
