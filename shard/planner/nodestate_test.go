@@ -131,3 +131,20 @@ func TestRemovedNamesAreForgotten(t *testing.T) {
 		t.Errorf("the map remembers %v", m.RemovedIds)
 	}
 }
+
+// TestLoweredFactorWhilePaused: a lower replication factor costs no replica and no vote while placement is paused, so the
+// Helm hook can be killed before it has marked the surplus nodes.
+func TestLoweredFactorWhilePaused(t *testing.T) {
+	s := newSimulation(t, 3, 4, 3)
+	s.clusterMap.Policy = &kvdpb.Policy{Replicas: 1, Paused: true}
+	s.run(time.Minute)
+
+	if voters := s.clusterMap.MetaReplicas; len(voters) != 3 {
+		t.Errorf("the meta shard has the voters %v, want 3", voters)
+	}
+	for _, shard := range s.clusterMap.Shards {
+		if len(shard.Replicas) != 3 {
+			t.Errorf("shard %d has the voters %v, want 3", shard.Id, shard.Replicas)
+		}
+	}
+}

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -84,6 +85,50 @@ func TestPrepareChangesMembers(t *testing.T) {
 				t.Errorf("%s: replication factors = %v, want %v", c.members, factors, c.wantFactors)
 			}
 		})
+	}
+}
+
+// TestPrepareAfterKill: if the hook is killed while the replication factor is lowered, no later one succeeds until the policy
+// has been reset.
+func TestPrepareAfterKill(t *testing.T) {
+	nodes := []*kvdpb.NodeState{{Node: "kvd-0"}, {Node: "kvd-1"}, {Node: "kvd-2"}}
+	f := &fakeCluster{state: &kvdpb.ClusterState{Nodes: nodes}, refusalReason: "the disk is full"}
+	conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+
+	prepare := func(replicas int) error {
+		r := fakeRollout("rrr", replicas)
+		r.client = conn
+		return r.prepare(t.Context())
+	}
+	applyPolicyRequest := func(i int) {
+		f.withLock(func() {
+			change := f.policies[i].Change
+			paused := cmp.Or(change.Paused, new(f.state.Policy.GetPaused()))
+			f.state.Policy = &kvdpb.Policy{Replicas: change.GetReplicas(), Paused: *paused}
+		})
+	}
+	if err := prepare(1); !errors.Is(err, client.ErrRefused) {
+		t.Fatalf("scale-down: got %v, want the cluster's rejection", err)
+	}
+
+	// A killed hook has sent only the first of its two requests.
+	applyPolicyRequest(0)
+	for _, replicas := range []int{1, 3, 6} {
+		if err := prepare(replicas); !strings.Contains(fmt.Sprint(err), "kvctl policy set --replicas 0") {
+			t.Errorf("%d replicas after a kill: got %v, want advice to reset the policy", replicas, err)
+		}
+	}
+
+	applyPolicyRequest(1)
+	if err := prepare(3); err != nil {
+		t.Errorf("after the reset: %v", err)
+	}
+	if f.state.Policy.Paused {
+		t.Error("placement is still paused after the reset")
 	}
 }
 

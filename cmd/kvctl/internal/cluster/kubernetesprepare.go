@@ -21,6 +21,8 @@ const (
 	maxPods = 1000
 	// defaultReplicationFactor applies if the policy sets none.
 	defaultReplicationFactor = 3
+	// resetPolicyHint undoes the temporary policy of startDecommission.
+	resetPolicyHint = "run `kvctl policy set --replicas 0`, then `kvctl plan resume`"
 )
 
 // rollout is a change to a StatefulSet that is about to be applied.
@@ -71,6 +73,11 @@ func (r *rollout) prepare(ctx context.Context) error {
 		members, err := r.client.Admin().Members(ctx)
 		if err != nil {
 			return r.prepareWithoutCluster(ctx, err)
+		}
+		// An operator can set the same policy as startDecommission, so it cannot be reset automatically.
+		if policy := members.Policy; policy.Paused && policy.Replicas > 0 && policy.Replicas < defaultReplicationFactor {
+			return fmt.Errorf("replica placement is paused with a replication factor of %d, as after an interrupted scale-down: %s "+
+				"(only the latter to keep that factor)", policy.Replicas, resetPolicyHint)
 		}
 
 		var staying []int
@@ -176,17 +183,20 @@ func (r *rollout) readmitAllExcept(ctx context.Context, staying []int) error {
 
 // startDecommission marks nodes as leaving. The cluster rejects that if fewer nodes than replicas remain, so the default
 // replication factor is lowered for this one request; afterward it follows the number of nodes. An explicit one is kept.
+//
+// Placement is paused in the same request. Otherwise the cluster could drop the replicas of the nodes that stay, and if this
+// process were killed, the next run would mistake the lowered factor for an explicit one.
 func (r *rollout) startDecommission(ctx context.Context, members client.Members, nodes []string) (err error) {
 	admin := r.client.Admin()
 	remaining := len(members.Nodes) - len(nodes)
 	if members.Policy.Replicas == 0 && remaining < defaultReplicationFactor && remaining >= r.replicas {
 		defer func() {
-			_, _, resetErr := admin.SetPolicy(context.WithoutCancel(ctx), client.PolicyChange{Replicas: new(0)}, false)
-			if resetErr != nil {
-				err = errors.Join(err, fmt.Errorf("restore the replication factor with `kvctl policy set --replicas 0`: %w", resetErr))
+			reset := client.PolicyChange{Replicas: new(0), Paused: &members.Policy.Paused}
+			if _, _, resetErr := admin.SetPolicy(context.WithoutCancel(ctx), reset, false); resetErr != nil {
+				err = errors.Join(err, fmt.Errorf("restore the replication factor (%s): %w", resetPolicyHint, resetErr))
 			}
 		}()
-		if _, _, err := admin.SetPolicy(ctx, client.PolicyChange{Replicas: &remaining}, false); err != nil {
+		if _, _, err := admin.SetPolicy(ctx, client.PolicyChange{Replicas: &remaining, Paused: new(true)}, false); err != nil {
 			return err
 		}
 	}
