@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/kvd-io/kvd/internal/drain"
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/server/internal/apierr"
@@ -99,11 +100,28 @@ func (n *Node) newHTTPServer() *http.Server {
 		handler = n.Site().RequireLocalHost(handler, n.ports.http.Addr())
 	}
 	return &http.Server{
-		Handler:           drain.Handler(handler),
+		Handler:           reserveForProbes(n.ports.http.Memory, drain.Handler(handler)),
 		ReadHeaderTimeout: httpHeaderTimeout,
 		IdleTimeout:       httpIdleTimeout,
 		ErrorLog:          slog.NewLogLogger(n.recentLog, slog.LevelWarn),
 	}
+}
+
+// reserveForProbes keeps the health checks reachable while clients exhaust the memory budget, because Kubernetes would
+// otherwise kill the node. A connection beyond the budget may send one probe, and is closed on any other request.
+func reserveForProbes(connections *memory.Consumer, next http.Handler) http.Handler {
+	connections.SetOverflow("probe_connections")
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		local, _ := r.Context().Value(http.LocalAddrContextKey).(net.Addr)
+		if memory.ConnOf(local).IsOverflow() {
+			isProbe := r.URL.Path == "/livez" || r.URL.Path == "/readyz"
+			if !isProbe || r.ContentLength != 0 {
+				panic(http.ErrAbortHandler)
+			}
+			w.Header().Set("Connection", "close")
+		}
+		next.ServeHTTP(w, r)
+	})
 }
 
 // Site returns the host names that the node's HTTP ports accept.

@@ -107,6 +107,8 @@ type Consumer struct {
 	budget *Budget
 	class  Class
 	usage  Usage
+
+	overflow atomic.Pointer[Consumer] // see SetOverflow
 }
 
 // Consumer returns the consumer with a name, and creates it if necessary. The name is a metric label.

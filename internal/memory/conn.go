@@ -17,6 +17,7 @@ const connBytes = 24 << 10
 type Conn struct {
 	net.Conn
 	budget       *Budget
+	isOverflow   bool
 	lastProgress atomic.Int64 // see Budget.now
 	urgent       atomic.Bool
 	requests     atomic.Int32
@@ -41,15 +42,28 @@ type tcpConn struct {
 // If the connection does not fit, Admit returns false, and the caller closes it.
 func (c *Consumer) Admit(conn net.Conn) (net.Conn, bool) {
 	r := c.For(share.HostOf(conn.RemoteAddr().String()))
-	if !r.TryResize(connBytes) {
+	fits := r.TryResize(connBytes)
+	if overflow := c.overflow.Load(); !fits && overflow != nil {
+		r = overflow.For(r.user)
+		fits = r.TryResize(connBytes)
+	}
+	if !fits {
 		return nil, false
 	}
-	charged := &Conn{Conn: conn, budget: c.budget, reservation: r, transfers: make(map[*Transfer]struct{})}
+
+	charged := &Conn{Conn: conn, budget: c.budget, isOverflow: r.consumer != c, reservation: r, transfers: make(map[*Transfer]struct{})}
 	if socket, ok := conn.(tcpSocket); ok {
 		return tcpConn{charged, socket}, true
 	}
 	return charged, true
 }
+
+// SetOverflow makes Admit charge connections that do not fit to the named consumer, which has its own guaranteed share. The
+// server must close them promptly, so that this share stays available.
+func (c *Consumer) SetOverflow(name string) { c.overflow.Store(c.budget.Consumer(name, State)) }
+
+// IsOverflow reports whether the connection was admitted only because of SetOverflow.
+func (c *Conn) IsOverflow() bool { return c != nil && c.isOverflow }
 
 // connAddr is a local address that identifies its connection. Addresses are all that TLS, gRPC and net/http pass from a
 // connection to its handlers.

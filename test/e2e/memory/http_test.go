@@ -157,7 +157,8 @@ func httpWatchersUnread(ctx context.Context, n *node) error {
 	return writeEvents(ctx, func() error { return put(ctx, c, "hot", largeValue) })
 }
 
+// openHTTP avoids the health checks, which succeed even if the node does not keep the connection.
 func openHTTP(ctx context.Context, n *node) error {
-	_, err := n.dialHTTP(n.HTTPAddr, loadHost).get(ctx, "/livez")
+	_, err := n.dialHTTP(n.HTTPAddr, loadHost).get(ctx, "/version")
 	return err
 }
