@@ -162,14 +162,9 @@ type backupCall func(context.Context, kvdpb.BackupClient, *kvdpb.Header) (*kvdpb
 
 // callBackupOnAllShards makes an RPC to the leaders of all shards. The RPC must be safe to repeat.
 func (c *Client) callBackupOnAllShards(ctx context.Context, rpc backupCall) error {
-	if c.cluster.Closing() {
-		return ErrClosed
-	}
-	t, err := c.cluster.WaitForTable(ctx, time.Until(c.cluster.Deadline(ctx)))
-	if err != nil {
-		return err
-	}
-	return forEachShard(t.ShardsWithSlots, func(sh *cluster.Shard, _ func() bool) error { return c.callBackupOnShard(ctx, sh, rpc) })
+	return c.withAllShards(ctx, func(shards []*cluster.Shard) error {
+		return forEachShard(shards, func(sh *cluster.Shard, _ func() bool) error { return c.callBackupOnShard(ctx, sh, rpc) })
+	})
 }
 
 func (c *Client) callBackupOnShard(ctx context.Context, sh *cluster.Shard, rpc backupCall) error {

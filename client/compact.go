@@ -36,14 +36,12 @@ func (a *Admin) compact(ctx context.Context, what Compaction) (oldest uint64, er
 	if what.Keep < 0 || (what.Before != 0 && what.Keep != 0) {
 		return 0, &explainedError{Kind: ErrInvalid, Message: "specify a revision or a non-negative retention period"}
 	}
-	if a.client.cluster.Closing() {
-		return 0, ErrClosed
-	}
-	t, err := a.client.cluster.WaitForTable(ctx, time.Until(a.client.cluster.Deadline(ctx)))
-	if err != nil {
-		return 0, err
-	}
-	return a.compactShards(ctx, t.ShardsWithSlots, what)
+
+	err = a.client.withAllShards(ctx, func(shards []*cluster.Shard) (err error) {
+		oldest, err = a.compactShards(ctx, shards, what)
+		return err
+	})
+	return oldest, err
 }
 
 func (a *Admin) compactShards(ctx context.Context, shards []*cluster.Shard, what Compaction) (oldest uint64, err error) {

@@ -88,10 +88,20 @@ func (a *Admin) CheckConsistency(ctx context.Context) ([]ShardConsistency, error
 	}
 	for _, s := range resp.Map.Shards {
 		one := a.checkShard(ctx, s.Id, s.Replicas, silent)
+		if one.Verdict == VerdictUnreachable && one.wasRemoved() {
+			continue
+		}
 		one.Copies = nonVotingNodes(s)
 		found = append(found, one)
 	}
 	return found, nil
+}
+
+// wasRemoved reports whether the shard was removed during the check. Requests that name no slot get errWrongShard for no
+// other reason.
+func (s *ShardConsistency) wasRemoved() bool {
+	return errors.Is(s.Err, errWrongShard) ||
+		slices.ContainsFunc(s.Replicas, func(r ReplicaConsistency) bool { return errors.Is(r.Err, errWrongShard) })
 }
 
 // checkShard compares the replicas of a shard, and tries again if history was compacted or replicas have moved
@@ -182,7 +192,7 @@ func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []st
 				return revision, nil
 			}
 		}
-		if o.Decision == cluster.Final || o.Decision == cluster.MaybeExecutedFinal {
+		if o.Decision == cluster.Final || o.Decision == cluster.MaybeExecutedFinal || errors.Is(o.Err, errWrongShard) {
 			return 0, o.Err
 		}
 		r.LastErr, next = o.Err, a.client.cluster.LeaderFromError(o.NodeErr)

@@ -34,6 +34,21 @@ func (c *Client) retryIfSlotsMoved(ctx context.Context, work func(r *cluster.Ret
 	}
 }
 
+// withAllShards calls work with the shards that own slots, and calls it again if one of them is removed meanwhile.
+func (c *Client) withAllShards(ctx context.Context, work func([]*cluster.Shard) error) error {
+	if c.cluster.Closing() {
+		return ErrClosed
+	}
+
+	return c.retryIfSlotsMoved(ctx, func(*cluster.Retry) error {
+		t, err := c.cluster.WaitForTable(ctx, time.Until(c.cluster.Deadline(ctx)))
+		if err != nil {
+			return err
+		}
+		return work(t.ShardsWithSlots)
+	})
+}
+
 // forEachShard calls work for all shards, several at a time. Once work has failed for one shard, stopped returns
 // true, and the others should start nothing new. They finish what they have started, because a write that is
 // cancelled has an unknown outcome. The error joins all unknown outcomes, or if there are none, it is the first
@@ -93,29 +108,31 @@ func (e shardErrors) Error() string {
 func (e shardErrors) Unwrap() []error { return e }
 
 // askAllLeaders asks the leaders of all shards at the same time, so that none waits for one that does not answer. The
-// error joins all failures.
-func (c *Client) askAllLeaders(ctx context.Context, ask func(context.Context, *cluster.Shard, cluster.ShardConn) (*kvdpb.ResponseHeader, error)) error {
-	if c.cluster.Closing() {
-		return ErrClosed
-	}
-	t, err := c.cluster.WaitForTable(ctx, time.Until(c.cluster.Deadline(ctx)))
-	if err != nil {
-		return err
-	}
-	var asking sync.WaitGroup
-	failures := make([]error, len(t.ShardsWithSlots))
-	for i, sh := range t.ShardsWithSlots {
-		asking.Go(func() {
-			err := c.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-				return ask(ctx, sh, at)
+// error joins all failures. Each shard responds once, even if another one is removed meanwhile.
+func (c *Client) askAllLeaders(ctx context.Context, query func(context.Context, *cluster.Shard, cluster.ShardConn) (*kvdpb.ResponseHeader, error)) error {
+	responded := make(map[uint32]bool)
+	return c.withAllShards(ctx, func(shards []*cluster.Shard) error {
+		shards = slices.DeleteFunc(slices.Clone(shards), func(sh *cluster.Shard) bool { return responded[sh.ID] })
+
+		var wg sync.WaitGroup
+		failures := make([]error, len(shards))
+		for i, sh := range shards {
+			wg.Go(func() {
+				err := c.cluster.AskLeader(ctx, sh, func(ctx context.Context, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+					return query(ctx, sh, conn)
+				})
+				if err != nil {
+					failures[i] = fmt.Errorf("shard %d: %w", sh.ID, err)
+				}
 			})
-			if err != nil {
-				failures[i] = fmt.Errorf("shard %d: %w", sh.ID, err)
-			}
-		})
-	}
-	asking.Wait()
-	return errors.Join(failures...)
+		}
+		wg.Wait()
+
+		for i, sh := range shards {
+			responded[sh.ID] = failures[i] == nil
+		}
+		return errors.Join(failures...)
+	})
 }
 
 // pageFunc asks a shard's leader for the next page of a list.
