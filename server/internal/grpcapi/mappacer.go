@@ -20,7 +20,7 @@ const (
 	pollDelayDivisor = 5
 )
 
-// mapPacer slows down clients that poll for leaders without backoff, as those up to 1.1.0 do about 25 times a second while a shard
+// mapPacer slows down clients that poll for leaders without backoff, as those up to 1.0.0 do about 25 times a second while a shard
 // is unavailable. They keep one request per node outstanding, so a delay lowers their rate, whereas an error would not.
 type mapPacer struct {
 	mu          sync.Mutex // guards the fields below

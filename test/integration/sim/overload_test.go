@@ -195,7 +195,7 @@ func TestBackoffWithoutQuorum(t *testing.T) {
 	})
 }
 
-// A node slows down a client that polls for leaders without backoff, as releases up to 1.1.0 do, but not during a short failover.
+// A node slows down a client that polls for leaders without backoff, as releases up to 1.0.0 do, but not during a short failover.
 func TestMapPollsArePaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 1})
