@@ -128,12 +128,29 @@ func (s *sender) endWatches(ctx context.Context, x *watchIndex, match func(*watc
 // reportEnd reports to the client that all its watches of the shard have ended. The shard gets another feed only after that,
 // because the client applies the field "complete" of a message to all its watches of the shard.
 func (s *sender) reportEnd(ctx context.Context, why error) {
+	if s.checkLayout() != nil {
+		s.reportFinalProgress(ctx)
+	}
 	s.dispatcher.removeFeed(s)
 	ids := s.inbox.endAllWatches()
 	s.stream.countEnded(len(ids))
 	_ = s.send(ctx, &kvdpb.WatchResponse{Ended: ids, Error: s.shard.APIError(why)})
 	s.stream.removeFeed(s.shard.ID())
 	close(s.endSent)
+}
+
+// reportFinalProgress reports how far the watches were complete before the shard's slots changed. They resume there, because
+// the history of the slots' owner may not reach back to the previous report.
+func (s *sender) reportFinalProgress(ctx context.Context) {
+	d := s.dispatcher
+	d.mu.Lock()
+	complete := s.progress.maxCompleteRevision(d.cursor)
+	caughtUp := !s.progress.hasUnsentChanges && s.progress.firstUnreadRevision == 0
+	d.mu.Unlock()
+
+	if caughtUp {
+		_ = s.stream.send(ctx, &kvdpb.WatchResponse{Header: s.shard.Header(), Complete: complete}) // fails only if the stream has ended
+	}
 }
 
 // send sends a message, and records up to which revision it reports the watches as complete.

@@ -121,3 +121,38 @@ func TestQuietWatchOutlivesMove(t *testing.T) {
 		write("after")
 	})
 }
+
+// TestIdleWatchMovesToCompactedShard: a watch follows its key from an idle shard to one whose history begins after the idle
+// shard's last write. The watch has missed nothing, so it must continue.
+func TestIdleWatchMovesToCompactedShard(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		// A new shard holds its history, so the compaction affects only shard 1.
+		_, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false)
+		noError(t, err)
+		noError(t, check.AwaitShards(timeoutContext(t, moveTimeout), cl, 1, 2))
+		time.Sleep(11 * time.Minute) // until the source's hold has expired
+		m, err := cl.Admin().ClusterMap(t.Context())
+		noError(t, err)
+
+		keys, received := check.KeyPerShard(m, "k/"), make(chan error, 1)
+		watcher, ctx := c.Connect("watcher", client.Config{}), timeoutContext(t, moveTimeout)
+		go func() {
+			for _, err := range watcher.Watch(ctx, client.Key(keys[2])) {
+				received <- err
+				return
+			}
+		}()
+
+		time.Sleep(time.Second)
+		put(t, cl, check.KeyPerShard(m, "other/")[2], "")
+		put(t, cl, keys[1], "")
+		_, err = cl.Admin().Compact(t.Context(), client.Compaction{})
+		noError(t, err)
+		removeShardAndWait(t, cl, 2, 1)
+
+		put(t, cl, keys[2], "")
+		if err := <-received; err != nil {
+			t.Errorf("got %v, want the event", err)
+		}
+	})
+}
