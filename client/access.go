@@ -41,7 +41,7 @@ func (r Permission) OnKeys() bool { return grantKindOf(r.Kind).AppliesToKeys() }
 // Known reports whether Kind is valid.
 func (r Permission) Known() bool { return grantKindOf(r.Kind) != kvdpb.Grant_KIND_UNSPECIFIED }
 
-func rightsOf(grants []*kvdpb.Grant) []Permission {
+func permissionsOf(grants []*kvdpb.Grant) []Permission {
 	rights := make([]Permission, len(grants))
 	for i, g := range grants {
 		rights[i] = Permission{Kind: g.Kind.DisplayName(), Prefix: string(g.Prefix), Exact: g.Exact}
@@ -82,10 +82,10 @@ const (
 	AccessOn      AccessMode = "on"
 )
 
-const rightsPrefix = "RIGHTS_"
+const permissionsPrefix = "RIGHTS_"
 
 func modeOf(r kvdpb.AccessState_Rights) AccessMode {
-	return AccessMode(strings.ToLower(strings.TrimPrefix(r.String(), rightsPrefix)))
+	return AccessMode(strings.ToLower(strings.TrimPrefix(r.String(), permissionsPrefix)))
 }
 
 // Access contains the users, roles and authentication settings of a cluster.
@@ -158,7 +158,7 @@ func (a *Admin) WhoAmI(ctx context.Context) (Identity, error) {
 		return Identity{}, err
 	}
 	return Identity{
-		User: resp.User, Credential: resp.Credential, Roles: resp.Roles, Rights: rightsOf(resp.Grants),
+		User: resp.User, Credential: resp.Credential, Roles: resp.Roles, Rights: permissionsOf(resp.Grants),
 		Mode: modeOf(resp.Rights), Node: resp.Node, TLS: resp.Tls, ReadOnly: resp.ReadOnly, Demoted: resp.Demoted,
 		AwaitingRestore: resp.AwaitingRestore,
 	}, nil
@@ -177,7 +177,7 @@ func (a *Admin) AccessControl(ctx context.Context) (Access, error) {
 	}
 	access := Access{Mode: modeOf(resp.State.GetRights()), RequireTLS: resp.State.GetTls() == kvdpb.AccessState_TLS_REQUIRE, ReadOnly: resp.State.GetReadOnly()}
 	for _, r := range resp.Roles {
-		access.Roles = append(access.Roles, Role{Name: r.Name, Rights: rightsOf(r.Grants)})
+		access.Roles = append(access.Roles, Role{Name: r.Name, Rights: permissionsOf(r.Grants)})
 	}
 	for _, u := range resp.Users {
 		access.Users = append(access.Users, User{
@@ -195,7 +195,7 @@ func (a *Admin) AccessControl(ctx context.Context) (Access, error) {
 func (a *Admin) NoncompliantClients(ctx context.Context) (Callers, error) {
 	var mu sync.Mutex // guards found
 	var found Callers
-	unreachable, err := a.client.cluster.AskAllAccess(ctx, func(ctx context.Context, cl kvdpb.AccessClient) error {
+	unreachable, err := a.client.cluster.QueryAllAccess(ctx, func(ctx context.Context, cl kvdpb.AccessClient) error {
 		resp, err := cl.GetCallers(ctx, &kvdpb.GetCallersRequest{Header: a.client.cluster.Header(0)})
 		mu.Lock()
 		defer mu.Unlock()
@@ -222,7 +222,7 @@ func (a *Admin) NoncompliantClients(ctx context.Context) (Callers, error) {
 func (a *Admin) callAccess(
 	ctx context.Context, op string, kind cluster.ChangeKind, rpc func(context.Context, kvdpb.AccessClient, *kvdpb.Header) (*kvdpb.ResponseHeader, error),
 ) error {
-	err := a.client.cluster.AskAccess(ctx, kind, func(ctx context.Context, cl kvdpb.AccessClient) error {
+	err := a.client.cluster.QueryAccess(ctx, kind, func(ctx context.Context, cl kvdpb.AccessClient) error {
 		header, err := rpc(ctx, cl, a.client.cluster.Header(0))
 		a.client.cluster.ObserveHeader(header)
 		return err

@@ -104,7 +104,7 @@ func (a *Admin) RevokeToken(ctx context.Context, id string) (AccessChanged, erro
 // SetAccessMode enables or disables authentication. To prevent a lockout, only an administrator who is authenticated by
 // token or certificate can enable it.
 func (a *Admin) SetAccessMode(ctx context.Context, mode AccessMode) (AccessChanged, error) {
-	rights, ok := kvdpb.AccessState_Rights_value[rightsPrefix+strings.ToUpper(string(mode))]
+	rights, ok := kvdpb.AccessState_Rights_value[permissionsPrefix+strings.ToUpper(string(mode))]
 	if !ok {
 		return AccessChanged{}, &Error{Op: "set authentication mode",
 			Err: &explainedError{Kind: ErrInvalid, Message: "the mode must be AccessOff, AccessObserve or AccessOn"}}

@@ -81,7 +81,7 @@ func (a *Admin) UnregisterArchive(ctx context.Context, archive string) error {
 // Archives returns the reported state of all archives, sorted by name. It returns the same errors as Members.
 func (a *Admin) Archives(ctx context.Context) ([]ArchiveReport, error) {
 	var all []ArchiveReport
-	err := a.askBackup(ctx, "list archives", func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err := a.queryBackup(ctx, "list archives", func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		resp, err := b.ListArchives(ctx, &kvdpb.ListArchivesRequest{Header: h})
 		all = make([]ArchiveReport, len(resp.GetArchives()))
 		for i, a := range resp.GetArchives() {
@@ -96,16 +96,16 @@ func (a *Admin) Archives(ctx context.Context) ([]ArchiveReport, error) {
 }
 
 func (a *Admin) sendArchiveReport(ctx context.Context, op string, req *kvdpb.NoteArchiveRequest) error {
-	return a.askBackup(ctx, op, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	return a.queryBackup(ctx, op, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		req.Header = h
 		resp, err := b.NoteArchive(ctx, req)
 		return resp.GetHeader(), err
 	})
 }
 
-// askBackup makes an RPC of the Backup service that any node can answer.
-func (a *Admin) askBackup(ctx context.Context, op string, rpc backupCall) error {
-	err := a.client.cluster.AskAny(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
+// queryBackup makes an RPC of the Backup service that any node can answer.
+func (a *Admin) queryBackup(ctx context.Context, op string, rpc backupCall) error {
+	err := a.client.cluster.QueryAny(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
 		header, err := rpc(ctx, kvdpb.NewBackupClient(conn), a.client.cluster.Header(0))
 		a.client.cluster.ObserveHeader(header)
 		return err

@@ -168,7 +168,7 @@ func (c *Client) callBackupOnAllShards(ctx context.Context, rpc backupCall) erro
 }
 
 func (c *Client) callBackupOnShard(ctx context.Context, sh *cluster.Shard, rpc backupCall) error {
-	return c.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+	return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 		return rpc(ctx, kvdpb.NewBackupClient(at.Conn), at.Header)
 	})
 }
@@ -242,7 +242,7 @@ func (a *Admin) shardsWithData(ctx context.Context) (all []*cluster.Shard, err e
 		err := a.client.callBackupOnShard(ctx, sh, closeShard(math.MaxUint64))
 		hasData := errors.Is(err, ErrRefused)
 		if errors.Is(err, ErrInvalid) { // earlier releases check the revision before the leases
-			err = a.client.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+			err = a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 				resp, err := kvdpb.NewLeaseClient(at.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: at.Header, Limit: 1})
 				hasData = len(resp.GetLeases()) > 0
 				return resp.GetHeader(), err

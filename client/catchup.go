@@ -65,7 +65,7 @@ func (w *watcher) catchUp() {
 			at = max(at, w.wantedRevision)
 		}
 		if at != 0 {
-			w.askShardsBehind(at)
+			w.queryShardsBehind(at)
 		}
 	}
 	if w.completeRevision() >= w.awaitedRevision() { // perhaps only since the shards were asked
@@ -98,7 +98,7 @@ func (w *watcher) requestProgress(at uint64) {
 	defer w.unlockAndWake()
 	w.wantedRevision = max(w.wantedRevision, at)
 	if !w.wantsFutureRevision() {
-		w.askShardsBehind(at)
+		w.queryShardsBehind(at)
 	}
 }
 

@@ -53,7 +53,7 @@ func (a *Admin) CheckDisk(ctx context.Context) ([]DiskCheck, error) {
 		return nil, &Error{Op: "check disk", Err: errors.Unwrap(err)}
 	}
 	checks := make([]DiskCheck, len(m.Nodes))
-	errs := a.askByName(m.nodeNames(), func(i int, n *cluster.Node) error { return a.checkDisk(ctx, n, &checks[i]) })
+	errs := a.queryByName(m.nodeNames(), func(i int, n *cluster.Node) error { return a.checkDisk(ctx, n, &checks[i]) })
 	for i, err := range errs {
 		if isAccessError(err) {
 			return nil, &Error{Op: "check disk", Err: err}
@@ -64,7 +64,7 @@ func (a *Admin) CheckDisk(ctx context.Context) ([]DiskCheck, error) {
 }
 
 func (a *Admin) checkDisk(ctx context.Context, n *cluster.Node, d *DiskCheck) error {
-	err := a.client.cluster.AskWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) error {
+	err := a.client.cluster.QueryWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) error {
 		stream, err := kvdpb.NewClusterClient(conn).CheckDisk(ctx, &kvdpb.CheckDiskRequest{Header: a.client.cluster.Header(0)})
 		for err == nil {
 			var resp *kvdpb.CheckDiskResponse

@@ -47,7 +47,7 @@ func (a *Admin) compact(ctx context.Context, what Compaction) (oldest uint64, er
 func (a *Admin) compactShards(ctx context.Context, shards []*cluster.Shard, what Compaction) (oldest uint64, err error) {
 	var mu sync.Mutex // guards oldest
 	err = forEachShard(shards, func(sh *cluster.Shard, _ func() bool) error {
-		return a.client.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+		return a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 			resp, err := at.KV.Compact(ctx, &kvdpb.CompactRequest{
 				Header: at.Header, Revision: what.Before, KeepMs: uint64(what.Keep.Milliseconds()),
 			})

@@ -154,7 +154,7 @@ func (a *Admin) compareShard(ctx context.Context, id uint32, replicas []string, 
 		}
 		return s
 	}
-	errs := a.askByName(replicas, func(i int, n *cluster.Node) error {
+	errs := a.queryByName(replicas, func(i int, n *cluster.Node) error {
 		r := &s.Replicas[i]
 		if err := silent[r.Node]; err != nil {
 			return err
@@ -164,7 +164,7 @@ func (a *Admin) compareShard(ctx context.Context, id uint32, replicas []string, 
 	})
 	for i, err := range errs {
 		s.Replicas[i].Err = err
-		if errors.Is(err, cluster.ErrNotSent) || errors.Is(err, cluster.ErrNoAnswer) {
+		if errors.Is(err, cluster.ErrNotSent) || errors.Is(err, cluster.ErrNoResponse) {
 			silent[replicas[i]] = err
 		}
 	}
@@ -187,7 +187,7 @@ func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []st
 		o := cluster.Outcome{Decision: cluster.RetryLater, Err: errNoAddress}
 		if n != nil {
 			var revision uint64
-			revision, o = a.askShardRevision(r, n, id)
+			revision, o = a.queryShardRevision(r, n, id)
 			if o.Err == nil {
 				return revision, nil
 			}
@@ -202,8 +202,8 @@ func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []st
 	}
 }
 
-// askShardRevision makes one attempt to get the revision from a node.
-func (a *Admin) askShardRevision(r *cluster.Retry, n *cluster.Node, id uint32) (uint64, cluster.Outcome) {
+// queryShardRevision makes one attempt to get the revision from a node.
+func (a *Admin) queryShardRevision(r *cluster.Retry, n *cluster.Node, id uint32) (uint64, cluster.Outcome) {
 	ctx, cancel := r.AttemptContext()
 	defer cancel()
 	conn, err := n.Conn(ctx)
@@ -226,7 +226,7 @@ func (r *ReplicaConsistency) fetchDigest(ctx context.Context, c *Client, n *clus
 		wait = min(wait, time.Until(deadline)/2)
 	}
 	var resp *kvdpb.DigestResponse
-	err := c.cluster.AskWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
+	err := c.cluster.QueryWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
 		resp, err = kvdpb.NewClusterClient(conn).Digest(ctx, &kvdpb.DigestRequest{
 			Header: c.cluster.Header(0), Shard: shard, Revision: revision, WaitMs: uint32(max(wait, 0).Milliseconds()), Slots: slots,
 		})

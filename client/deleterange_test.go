@@ -17,7 +17,7 @@ import (
 // and no unknown outcome is lost.
 func TestForEachShardFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		shards := make([]*cluster.Shard, maxShardsAtOnce+3)
+		shards := make([]*cluster.Shard, maxConcurrentShards+3)
 		for i := range shards {
 			shards[i] = &cluster.Shard{ID: uint32(i)}
 		}
@@ -47,7 +47,7 @@ func TestForEachShardFailure(t *testing.T) {
 			}
 		}
 		for i, n := range pieces {
-			if want := i < maxShardsAtOnce; n != 0 != want || n > 1 {
+			if want := i < maxConcurrentShards; n != 0 != want || n > 1 {
 				t.Errorf("shard %d: %d pieces", i, n)
 			}
 		}

@@ -203,8 +203,8 @@ func (f *fetch) attempt(ctx context.Context, r *cluster.Retry) (progress bool, e
 	if errors.Is(err, io.EOF) {
 		return progress, nil
 	}
-	if errors.Is(context.Cause(ctx), cluster.ErrNoAnswer) {
-		err = status.Error(codes.DeadlineExceeded, cluster.ErrNoAnswer.Error())
+	if errors.Is(context.Cause(ctx), cluster.ErrNoResponse) {
+		err = status.Error(codes.DeadlineExceeded, cluster.ErrNoResponse.Error())
 	}
 	return progress, &attemptError{rep, err}
 }

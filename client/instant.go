@@ -153,7 +153,7 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 			return err
 		}
 		groups := rd.readSet.groups
-		changed, present, confirmErr := c.askIfChanged(ctx, &rd.readSet, at, latch.id)
+		changed, present, confirmErr := c.queryIfChanged(ctx, &rd.readSet, at, latch.id)
 		if confirmErr == nil {
 			latch.releaseUnconfirmed(ctx, groups)
 			latch = keyLatch{}
@@ -208,9 +208,9 @@ func (set *readSet) latchRequests() map[*cluster.Shard]*kvdpb.HoldRequest {
 	return reqs
 }
 
-// askIfChanged asks all shards concurrently whether any of the read keys has changed since revision at. present is at least
+// queryIfChanged asks all shards concurrently whether any of the read keys has changed since revision at. present is at least
 // the revision of every write so far. If slots have moved, it follows them, and updates the groups of the set.
-func (c *Client) askIfChanged(ctx context.Context, set *readSet, at, latchID uint64) (changed bool, present uint64, err error) {
+func (c *Client) queryIfChanged(ctx context.Context, set *readSet, at, latchID uint64) (changed bool, present uint64, err error) {
 	var (
 		confirms  errgroup.Group
 		confirm   func(slotGroup) error
@@ -251,7 +251,7 @@ func (c *Client) confirmGroup(ctx context.Context, g slotGroup, req *kvdpb.Confi
 	if err := c.awaitGroup(ctx, g); err != nil {
 		return nil, nil, err
 	}
-	err = c.cluster.AskLeader(ctx, g.shard, func(ctx context.Context, t cluster.ShardConn) (_ *kvdpb.ResponseHeader, err error) {
+	err = c.cluster.QueryLeader(ctx, g.shard, func(ctx context.Context, t cluster.ShardConn) (_ *kvdpb.ResponseHeader, err error) {
 		req.Header = t.Header
 		resp, err = t.KV.Confirm(ctx, req)
 		if err != nil {

@@ -19,7 +19,7 @@ type Keyspace struct {
 // ErrDenied without the operate permission, ErrUnavailable and ErrClosed.
 func (a *Admin) CreateKeyspace(ctx context.Context, name string, shard uint32) (Keyspace, error) {
 	var resp *kvdpb.CreateSpaceResponse
-	err := a.askCluster(ctx, "create keyspace "+name, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err := a.queryCluster(ctx, "create keyspace "+name, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		var err error
 		resp, err = cl.CreateSpace(ctx, &kvdpb.CreateSpaceRequest{Header: h, Name: name, Shard: shard})
 		return resp.GetHeader(), err

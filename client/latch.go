@@ -94,7 +94,7 @@ func (h *keyLatch) request(ctx context.Context, c *Client, shards []*cluster.Sha
 		req := reqs[sh]
 		req.Patient = len(shards) == 1
 		requests.Go(func() error {
-			return c.cluster.AskLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+			return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 				req.Header = leader.Header
 				resp, err := leader.KV.Hold(ctx, req)
 				mu.Lock()

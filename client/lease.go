@@ -178,7 +178,7 @@ func (c *Client) listLeaseKeys(ctx context.Context, lease uint64, slots []uint32
 	}
 	var mu sync.Mutex // guards keys
 	err = forEachShard(shards, func(sh *cluster.Shard, _ func() bool) error {
-		return c.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+		return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 			resp, err := kvdpb.NewLeaseClient(at.Conn).Keys(ctx, &kvdpb.LeaseKeysRequest{Header: at.Header, Lease: lease})
 			mu.Lock()
 			defer mu.Unlock()

@@ -64,7 +64,7 @@ type Move struct {
 // ErrRefused if all nodes run the first release.
 func (a *Admin) Members(ctx context.Context) (Members, error) {
 	var state *kvdpb.ClusterState
-	err := a.askCluster(ctx, "list nodes", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err := a.queryCluster(ctx, "list nodes", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		resp, err := cl.GetState(ctx, &kvdpb.GetStateRequest{Header: h})
 		state = resp.GetState()
 		return resp.GetHeader(), err
@@ -122,7 +122,7 @@ func (a *Admin) SetNodeState(ctx context.Context, state NodeState, dryRun bool, 
 		return nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "specify a valid Wish and at least one node"}}
 	}
 	var work []Move
-	err := a.askCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err := a.queryCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		resp, err := cl.SetWish(ctx, &kvdpb.SetWishRequest{Header: h, Nodes: nodes, State: wireNodeStates[state], DryRun: dryRun})
 		work = newMoves(resp.GetWork())
 		return resp.GetHeader(), err
@@ -134,14 +134,14 @@ func (a *Admin) SetNodeState(ctx context.Context, state NodeState, dryRun bool, 
 // feature level. The cluster cannot be downgraded afterwards. To ignore permanently lost nodes, list them in without.
 // It returns ErrRefused if any other node runs an earlier release than the rest. See SetNodeState for other errors.
 func (a *Admin) FinishUpgrade(ctx context.Context, without ...string) (level int, err error) {
-	err = a.askCluster(ctx, "finish upgrade", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err = a.queryCluster(ctx, "finish upgrade", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		// A node raises the level to that of its own release, so an outdated node would report success.
 		known, err := cl.GetMap(ctx, &kvdpb.GetMapRequest{Header: h})
 		if err != nil {
 			return nil, err
 		}
 		if isOutdated(known.GetMap(), known.GetNode(), without) {
-			return nil, status.Error(codes.Unimplemented, "the node runs an earlier release") // makes askCluster try the next node
+			return nil, status.Error(codes.Unimplemented, "the node runs an earlier release") // makes queryCluster try the next node
 		}
 		resp, err := cl.FinishUpgrade(ctx, &kvdpb.FinishUpgradeRequest{Header: h, Without: without})
 		level = int(resp.GetFeatureLevel())
@@ -165,11 +165,11 @@ func isOutdated(m *kvdpb.ClusterMap, node string, lost []string) bool {
 	return own < newest
 }
 
-// askCluster makes an RPC of the Cluster service, which any node can answer.
-func (a *Admin) askCluster(
+// queryCluster makes an RPC of the Cluster service, which any node can answer.
+func (a *Admin) queryCluster(
 	ctx context.Context, op string, rpc func(context.Context, kvdpb.ClusterClient, *kvdpb.Header) (*kvdpb.ResponseHeader, error),
 ) error {
-	err := a.client.cluster.AskAny(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
+	err := a.client.cluster.QueryAny(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
 		header, err := rpc(ctx, kvdpb.NewClusterClient(conn), a.client.cluster.Header(0))
 		a.client.cluster.ObserveHeader(header)
 		return err

@@ -48,7 +48,7 @@ func (a *Admin) Metrics(ctx context.Context, figures ...string) ([]NodeMetrics, 
 		return nil, &Error{Op: op, Err: errors.Unwrap(err)}
 	}
 	all := make([]NodeMetrics, len(m.Nodes))
-	failed := a.askNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
+	failed := a.queryNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
 		resp, err := cl.GetSamples(ctx, &kvdpb.GetSamplesRequest{Header: a.client.cluster.Header(0), Figures: figures})
 		all[i] = newNodeMetrics(resp)
 		return resp.GetHeader(), err

@@ -173,17 +173,17 @@ func (t pageToken) encode(sum uint32) string {
 	return base64.RawURLEncoding.EncodeToString(b)
 }
 
-var errDamagedToken = &explainedError{Kind: ErrInvalid, Message: "invalid page token: pass the one returned by RangePage, unchanged"}
+var errCorruptToken = &explainedError{Kind: ErrInvalid, Message: "invalid page token: pass the one returned by RangePage, unchanged"}
 
 // parsePageToken reads a token and checks that it belongs to the options.
 func parsePageToken(text string, sum uint32) (pageToken, error) {
 	b, err := base64.RawURLEncoding.DecodeString(text)
 	if err != nil || len(b) < 1+4+4 {
-		return pageToken{}, errDamagedToken
+		return pageToken{}, errCorruptToken
 	}
 	b, check := b[:len(b)-4], binary.BigEndian.Uint32(b[len(b)-4:])
 	if crc32.Checksum(b, castagnoli) != check || b[0] != pageTokenVersion {
-		return pageToken{}, errDamagedToken
+		return pageToken{}, errCorruptToken
 	}
 	if binary.BigEndian.Uint32(b[1:]) != sum {
 		return pageToken{}, &explainedError{Kind: ErrInvalid, Message: "the page token is for a different range: use the same options " +
@@ -192,18 +192,18 @@ func parsePageToken(text string, sum uint32) (pageToken, error) {
 	b = b[5:]
 	size, n := binary.Uvarint(b)
 	if n <= 0 || size > uint64(len(b)-n) {
-		return pageToken{}, errDamagedToken
+		return pageToken{}, errCorruptToken
 	}
 	b = b[n:]
 	t := pageToken{lastKey: string(b[:size]), revisions: make(map[uint32]uint64)}
 	for b = b[size:]; len(b) > 0; {
 		id, n := binary.Uvarint(b)
 		if n <= 0 || id > 1<<32-1 {
-			return pageToken{}, errDamagedToken
+			return pageToken{}, errCorruptToken
 		}
 		rev, m := binary.Uvarint(b[n:])
 		if m <= 0 {
-			return pageToken{}, errDamagedToken
+			return pageToken{}, errCorruptToken
 		}
 		t.revisions[uint32(id)] = rev
 		b = b[n+m:]

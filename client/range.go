@@ -144,14 +144,14 @@ type scan struct {
 
 // shardSource has the keys of one slot group for a scan.
 type shardSource struct {
-	group    slotGroup
-	fetch    *fetch
-	kvs      []*kvdpb.KeyValue // the rest of the current page; the first one is the next key
-	revision uint64
-	answered bool
-	more     bool
-	replaced bool   // by sources for the parts of its group
-	count    uint64 // with countOnly: how many keys the shard has counted
+	group     slotGroup
+	fetch     *fetch
+	kvs       []*kvdpb.KeyValue // the rest of the current page; the first one is the next key
+	revision  uint64
+	responded bool
+	more      bool
+	replaced  bool   // by sources for the parts of its group
+	count     uint64 // with countOnly: how many keys the shard has counted
 }
 
 // scan starts to read a range. revisions has the revision at which to read each shard. If it is empty, all shards are
@@ -238,7 +238,7 @@ func (s *scan) beginAtOneInstant(groups []slotGroup) error {
 			if err := s.startFetches(set.groups, func(slotGroup) uint64 { return at }); err != nil {
 				return err
 			}
-			groups, kvs, err := s.awaitAnswers()
+			groups, kvs, err := s.awaitResponses()
 			if err != nil {
 				s.close()
 				return err
@@ -310,10 +310,10 @@ func (s *scan) followSlots(src *shardSource) error {
 		return f.err
 	case f.revision == 0 && !s.opts.Stale: // each of the new sources would choose its own revision
 		return f.err
-	case s.opts.countOnly && src.answered && time.Since(s.began) > maxServerCountTime:
+	case s.opts.countOnly && src.responded && time.Since(s.began) > maxServerCountTime:
 		return f.err
 	}
-	if src.answered {
+	if src.responded {
 		src.group.unownedSince = time.Time{}
 	}
 	groups := s.client.splitGroup(src.group, f.rejection)
@@ -429,8 +429,8 @@ func (s *scan) loadNextKeys() error {
 	return nil
 }
 
-// awaitAnswers waits until each source has sent a page, and returns their groups and keys.
-func (s *scan) awaitAnswers() (groups []slotGroup, kvs []*kvdpb.KeyValue, err error) {
+// awaitResponses waits until each source has sent a page, and returns their groups and keys.
+func (s *scan) awaitResponses() (groups []slotGroup, kvs []*kvdpb.KeyValue, err error) {
 	for i := 0; i < len(s.sources); i++ { //nolint:intrange // followSlots may add sources meanwhile
 		src := s.sources[i]
 		g := src.group
@@ -463,7 +463,7 @@ func (s *scan) nextPage(src *shardSource) (bool, error) {
 	if !ok {
 		return false, s.followSlots(src)
 	}
-	src.answered = true
+	src.responded = true
 	src.kvs, src.revision = p.kvs, p.revision
 	src.more = src.more || p.more
 	src.count = p.count // a repeated request counts all keys again, so do not add

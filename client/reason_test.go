@@ -113,8 +113,8 @@ func TestErrorsHaveRevisions(t *testing.T) {
 			t.Errorf("%v is not %v", special, ErrInvalid)
 		}
 	}
-	outer := &Error{Op: "put", Key: "k", Err: &OutcomeUnknownError{Cause: cluster.ErrNoAnswer}}
-	if !errors.Is(outer, ErrOutcomeUnknown) || !errors.Is(outer, cluster.ErrNoAnswer) {
+	outer := &Error{Op: "put", Key: "k", Err: &OutcomeUnknownError{Cause: cluster.ErrNoResponse}}
+	if !errors.Is(outer, ErrOutcomeUnknown) || !errors.Is(outer, cluster.ErrNoResponse) {
 		t.Errorf("unknown: %v", outer)
 	}
 }

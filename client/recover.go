@@ -89,7 +89,7 @@ func (a *Admin) PlanRecovery(ctx context.Context) (*RecoveryPlan, error) {
 		survivors, err := a.inspectNodes(ctx, plan)
 		var resp *kvdpb.PlanResponse
 		if err == nil {
-			err = a.askRecovery(ctx, survivors[0].node, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
+			err = a.queryRecovery(ctx, survivors[0].node, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
 				resp, err = cl.Plan(ctx, &kvdpb.PlanRequest{Header: a.client.cluster.Header(0), Nodes: inspections(survivors)})
 				return err
 			})
@@ -178,7 +178,7 @@ func (a *Admin) tryRecovery(ctx context.Context, plan *kvdpb.RecoveryPlan) (mayH
 		}
 		to = survivors[i].node
 	}
-	err = a.client.cluster.AskWithoutTimeout(ctx, to, func(ctx context.Context, conn *grpc.ClientConn) error {
+	err = a.client.cluster.QueryWithoutTimeout(ctx, to, func(ctx context.Context, conn *grpc.ClientConn) error {
 		mayHaveBegun = true
 		_, err := kvdpb.NewRecoveryClient(conn).Recover(ctx, &kvdpb.RecoverRequest{Header: a.client.cluster.Header(0), Plan: plan, Nodes: inspections(survivors)})
 		return err
@@ -222,8 +222,8 @@ func (a *Admin) inspectNodes(ctx context.Context, plan *kvdpb.RecoveryPlan) ([]s
 	}
 	all := a.client.cluster.AllNodes()
 	answers := make([]*kvdpb.Inspection, len(all))
-	errs := cluster.AskAll(all, func(i int, n *cluster.Node) error {
-		return a.askRecovery(ctx, n, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
+	errs := cluster.QueryAll(all, func(i int, n *cluster.Node) error {
+		return a.queryRecovery(ctx, n, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
 			answers[i], err = cl.Inspect(ctx, &kvdpb.InspectRequest{Header: a.client.cluster.Header(0), Plan: plan})
 			return err
 		})
@@ -243,10 +243,10 @@ func (a *Admin) inspectNodes(ctx context.Context, plan *kvdpb.RecoveryPlan) ([]s
 	return survivors, nil
 }
 
-// askRecovery makes one attempt at an RPC of the Recovery service.
-func (a *Admin) askRecovery(ctx context.Context, n *cluster.Node, rpc func(context.Context, kvdpb.RecoveryClient) error) error {
+// queryRecovery makes one attempt at an RPC of the Recovery service.
+func (a *Admin) queryRecovery(ctx context.Context, n *cluster.Node, rpc func(context.Context, kvdpb.RecoveryClient) error) error {
 	earlier := false
-	err := a.client.cluster.NewRetry(ctx).Ask(n, func(ctx context.Context, conn *grpc.ClientConn) error {
+	err := a.client.cluster.NewRetry(ctx).Query(n, func(ctx context.Context, conn *grpc.ClientConn) error {
 		err := rpc(ctx, kvdpb.NewRecoveryClient(conn))
 		earlier = status.Code(err) == codes.Unimplemented
 		return err

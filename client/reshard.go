@@ -33,7 +33,7 @@ func (a *Admin) Reshard(ctx context.Context, change ShardChange, dryRun bool) (a
 	}
 	var resp *kvdpb.SetShardsResponse
 	sent := false // a node may have got the request
-	err = a.askCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err = a.queryCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		var err error
 		req.Header, sent = h, true
 		resp, err = cl.SetShards(ctx, req)

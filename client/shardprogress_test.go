@@ -35,8 +35,8 @@ func (s *watchStream) endWatch(p *watchPart) {
 	s.handleResponse(&kvdpb.WatchResponse{Header: &kvdpb.ResponseHeader{}, Ended: []uint64{p.sub.id}, Error: &kvdpb.Error{Reason: kvdpb.Reason_REASON_NOT_LEADER}})
 }
 
-// answerProgress answers the open request of the shard. The watch must then return an update with that progress.
-func (s *watchStream) answerProgress(t *testing.T, w *watcher, asked time.Time) {
+// respondWithProgress answers the open request of the shard. The watch must then return an update with that progress.
+func (s *watchStream) respondWithProgress(t *testing.T, w *watcher, asked time.Time) {
 	t.Helper()
 	s.handleResponse(&kvdpb.WatchResponse{Header: &kvdpb.ResponseHeader{}, Complete: 600, Advanced: s.progressByShard[0].openRequest.GetId()})
 	if u, send, err := w.nextUpdate(); !send || err != nil || u.Revision != 600 || u.AsOf.Before(asked) {
@@ -44,14 +44,14 @@ func (s *watchStream) answerProgress(t *testing.T, w *watcher, asked time.Time) 
 	}
 }
 
-// TestAnswerAfterNewWatch: a watch gets the answer to its progress request even if another watch of the shard starts
+// TestResponseAfterNewWatch: a watch gets the answer to its progress request even if another watch of the shard starts
 // before it.
-func TestAnswerAfterNewWatch(t *testing.T) {
+func TestResponseAfterNewWatch(t *testing.T) {
 	s, w := newTestStream(t)
 	asked := time.Now()
-	w.askProgress(asked)
+	w.queryProgress(asked)
 	s.newWatch(t, 500)
-	s.answerProgress(t, w, asked)
+	s.respondWithProgress(t, w, asked)
 }
 
 // TestRequestAfterFailover: if the watch at the node ends before a progress request is answered, the next one repeats
@@ -59,10 +59,10 @@ func TestAnswerAfterNewWatch(t *testing.T) {
 func TestRequestAfterFailover(t *testing.T) {
 	s, w := newTestStream(t)
 	asked := time.Now()
-	w.askProgress(asked)
+	w.queryProgress(asked)
 	s.endWatch(w.parts[0])
 	s.subscribe(w.parts[0], 500)
-	s.answerProgress(t, w, asked)
+	s.respondWithProgress(t, w, asked)
 }
 
 // TestProgressStartsAnew: after the node has ended all watches of a shard, its progress does not apply to the next

@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// maxShardsAtOnce is how many shards an operation uses at a time.
-const maxShardsAtOnce = 8
+// maxConcurrentShards is how many shards an operation uses at a time.
+const maxConcurrentShards = 8
 
 var errNoOwner = &explainedError{Kind: ErrUnavailable, Message: "no shard owns the key: try again"}
 
@@ -63,7 +63,7 @@ func forEachShard(shards []*cluster.Shard, work func(sh *cluster.Shard, stopped 
 		return failure != nil
 	}
 	var wg sync.WaitGroup
-	slots := make(chan struct{}, maxShardsAtOnce)
+	slots := make(chan struct{}, maxConcurrentShards)
 	for _, sh := range shards {
 		slots <- struct{}{}
 		if stopped() {
@@ -107,9 +107,9 @@ func (e shardErrors) Error() string {
 
 func (e shardErrors) Unwrap() []error { return e }
 
-// askAllLeaders asks the leaders of all shards at the same time, so that none waits for one that does not answer. The
+// queryAllLeaders asks the leaders of all shards at the same time, so that none waits for one that does not answer. The
 // error joins all failures. Each shard responds once, even if another one is removed meanwhile.
-func (c *Client) askAllLeaders(ctx context.Context, query func(context.Context, *cluster.Shard, cluster.ShardConn) (*kvdpb.ResponseHeader, error)) error {
+func (c *Client) queryAllLeaders(ctx context.Context, query func(context.Context, *cluster.Shard, cluster.ShardConn) (*kvdpb.ResponseHeader, error)) error {
 	responded := make(map[uint32]bool)
 	return c.withAllShards(ctx, func(shards []*cluster.Shard) error {
 		shards = slices.DeleteFunc(slices.Clone(shards), func(sh *cluster.Shard) bool { return responded[sh.ID] })
@@ -118,7 +118,7 @@ func (c *Client) askAllLeaders(ctx context.Context, query func(context.Context, 
 		failures := make([]error, len(shards))
 		for i, sh := range shards {
 			wg.Go(func() {
-				err := c.cluster.AskLeader(ctx, sh, func(ctx context.Context, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+				err := c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 					return query(ctx, sh, conn)
 				})
 				if err != nil {
@@ -165,7 +165,7 @@ func (c *Client) listPages(ctx context.Context, at *uint16, newAsker func() page
 	return forEachShard(shards, func(sh *cluster.Shard, stopped func() bool) error {
 		ask := newAsker()
 		for more := true; more && !stopped(); {
-			err := c.cluster.AskLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (h *kvdpb.ResponseHeader, err error) {
+			err := c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (h *kvdpb.ResponseHeader, err error) {
 				h, more, err = ask(ctx, at)
 				return h, err
 			})

@@ -107,7 +107,7 @@ func (a *Admin) Status(ctx context.Context) (Status, error) {
 	go func() { mixed <- a.client.cluster.CheckEndpoints(ctx, own) }()
 	answers := make([]*kvdpb.NodeStatusResponse, len(m.Nodes))
 	st := Status{Epoch: m.Epoch, ClusterID: m.ClusterID, Nodes: make([]NodeStatus, len(m.Nodes)), FeatureLevel: m.FeatureLevel}
-	failed := a.askNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
+	failed := a.queryNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
 		resp, err := cl.NodeStatus(ctx, &kvdpb.NodeStatusRequest{Header: a.client.cluster.Header(0)})
 		if err == nil {
 			answers[i] = resp
@@ -139,10 +139,10 @@ func (a *Admin) Status(ctx context.Context) (Status, error) {
 	return st, nil
 }
 
-// askNodes makes one attempt at an RPC to each node of a map, all at once. It returns the error of each.
-func (a *Admin) askNodes(ctx context.Context, m *Map, rpc func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error)) []error {
-	return a.askByName(m.nodeNames(), func(i int, n *cluster.Node) error {
-		return a.client.cluster.NewRetry(ctx).Ask(n, func(ctx context.Context, conn *grpc.ClientConn) error {
+// queryNodes makes one attempt at an RPC to each node of a map, all at once. It returns the error of each.
+func (a *Admin) queryNodes(ctx context.Context, m *Map, rpc func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error)) []error {
+	return a.queryByName(m.nodeNames(), func(i int, n *cluster.Node) error {
+		return a.client.cluster.NewRetry(ctx).Query(n, func(ctx context.Context, conn *grpc.ClientConn) error {
 			header, err := rpc(ctx, i, kvdpb.NewClusterClient(conn))
 			if err == nil {
 				a.client.cluster.ObserveHeader(header)
@@ -152,14 +152,14 @@ func (a *Admin) askNodes(ctx context.Context, m *Map, rpc func(ctx context.Conte
 	})
 }
 
-// askByName is cluster.AskAll for the nodes with these names. Nodes without a known address get errNoAddress.
-func (a *Admin) askByName(names []string, ask func(i int, n *cluster.Node) error) []error {
+// queryByName is cluster.QueryAll for the nodes with these names. Nodes without a known address get errNoAddress.
+func (a *Admin) queryByName(names []string, ask func(i int, n *cluster.Node) error) []error {
 	t := a.client.cluster.RoutingTable()
 	nodes := make([]*cluster.Node, len(names))
 	for i, name := range names {
 		nodes[i] = t.Nodes[name]
 	}
-	return cluster.AskAll(nodes, func(i int, n *cluster.Node) error {
+	return cluster.QueryAll(nodes, func(i int, n *cluster.Node) error {
 		if n == nil {
 			return errNoAddress
 		}

@@ -59,7 +59,7 @@ func (a *Admin) Top(ctx context.Context) ([]NodeTop, error) {
 		return nil, &Error{Op: op, Err: errors.Unwrap(err)}
 	}
 	all := make([]NodeTop, len(m.Nodes))
-	failed := a.askNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
+	failed := a.queryNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
 		resp, err := cl.GetTop(ctx, &kvdpb.GetTopRequest{Header: a.client.cluster.Header(0)})
 		all[i] = newNodeTop(resp)
 		return resp.GetHeader(), err

@@ -72,7 +72,7 @@ func mayHaveExecuted(err error) bool {
 // were in the way.
 func lacksNode(err error) bool {
 	var late *cluster.DeadlineError
-	if errors.As(err, &late) && late.Slowest == "" && errors.Is(late.LastErr, cluster.ErrNoAnswer) {
+	if errors.As(err, &late) && late.Slowest == "" && errors.Is(late.LastErr, cluster.ErrNoResponse) {
 		return false // the deadline passed soon after the request, so the node may well be available
 	}
 	return (errors.Is(err, ErrUnavailable) || errors.Is(err, ErrOverloaded)) && !errors.Is(err, errKeysLocked)

@@ -440,7 +440,7 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 
 	// The requests do not name the latch: the first one would release it, and expose the remaining sets to writers.
 	for i := 0; i < len(sets) && !tx.hasConflict; i++ {
-		changed, present, err := c.askIfChanged(tx.ctx, &sets[i], tx.readRevision, 0)
+		changed, present, err := c.queryIfChanged(tx.ctx, &sets[i], tx.readRevision, 0)
 		tx.hasConflict, tx.readsChanged = changed, changed
 		tx.latestRevision = max(tx.latestRevision, present)
 		if err != nil {

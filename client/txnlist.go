@@ -54,7 +54,7 @@ func (a *Admin) PendingTxns(ctx context.Context) ([]TxnInfo, error) {
 		mu  sync.Mutex // guards all
 		all []TxnInfo
 	)
-	err := a.client.askAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+	err := a.client.queryAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 		resp, err := at.KV.ListTxns(ctx, &kvdpb.ListTxnsRequest{Header: at.Header})
 		mu.Lock()
 		defer mu.Unlock()
@@ -98,7 +98,7 @@ func (a *Admin) ResolveTxns(ctx context.Context, ids ...string) ([]ResolvedTxn, 
 		mu  sync.Mutex // guards all
 		all []ResolvedTxn
 	)
-	err := a.client.askAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+	err := a.client.queryAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 		resp, err := at.KV.ResolveTxns(ctx, &kvdpb.ResolveTxnsRequest{Header: at.Header, Ids: ids})
 		mu.Lock()
 		defer mu.Unlock()

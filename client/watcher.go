@@ -26,7 +26,7 @@ type watcher struct {
 	maxPendingBytes  int
 	wake             chan struct{}  // capacity 1: there may be something to do; nil for a PolledWatch
 	progressTimer    *time.Timer    // makes progressDue true
-	progressDue      atomic.Bool    // progressTimer has fired, so the consumer has to call askProgress
+	progressDue      atomic.Bool    // progressTimer has fired, so the consumer has to call queryProgress
 	retryTimer       *time.Timer    // fires when the next attempt at a part is due; nil until one has to wait
 	retry            *cluster.Retry // for restarts of all parts after slots have moved
 	needsSubscribe   atomic.Bool    // a part may have no watch at a node
@@ -47,10 +47,10 @@ type watcher struct {
 	usesQuota        bool   // the last size that was reported to the BufferQuota is not 0
 	inCatchUps       bool   // the watcher is in Client.catchUps
 
-	asOfTime        time.Time // all writes that were acknowledged before this time are at or below returnedUpTo
-	progressAskedAt time.Time // when the shards were last asked: the next asOfTime; zero: not since asOfTime
-	presentRevision uint64    // highest of the present revisions that the shards have reported since progressAskedAt
-	progressOverdue bool      // asOfTime had not reached progressAskedAt when the next request was due
+	asOfTime            time.Time // all writes that were acknowledged before this time are at or below returnedUpTo
+	progressRequestedAt time.Time // when the shards were last asked: the next asOfTime; zero: not since asOfTime
+	presentRevision     uint64    // highest of the present revisions that the shards have reported since progressRequestedAt
+	progressOverdue     bool      // asOfTime had not reached progressRequestedAt when the next request was due
 }
 
 func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) (*watcher, error) {
@@ -156,7 +156,7 @@ func (w *watcher) poll() (u Update, send bool, err error) {
 		if err := w.regroup(); err != nil {
 			return Update{}, false, err
 		}
-		w.askProgress(time.Now())
+		w.queryProgress(time.Now())
 	}
 	return w.nextUpdate()
 }
@@ -167,26 +167,26 @@ func (w *watcher) resubscribe() {
 	w.wakeConsumer()
 }
 
-// askProgress asks the shards for their present revisions. All writes that were acknowledged before are at or below the
+// queryProgress asks the shards for their present revisions. All writes that were acknowledged before are at or below the
 // highest of them.
-func (w *watcher) askProgress(now time.Time) {
+func (w *watcher) queryProgress(now time.Time) {
 	w.progressTimer.Reset(cmp.Or(w.opts.progressInterval, defaultProgressInterval))
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.progressOverdue = !w.progressAskedAt.IsZero()
+	w.progressOverdue = !w.progressRequestedAt.IsZero()
 	if !w.progressOverdue {
-		w.progressAskedAt, w.presentRevision = now, 0
+		w.progressRequestedAt, w.presentRevision = now, 0
 		for _, p := range w.parts {
 			p.reportedPresent = false
 		}
 	}
-	w.askShardsBehind(0)
+	w.queryShardsBehind(0)
 }
 
-// presentRevisionKnown reports whether all shards have reported their present revisions since progressAskedAt. The
+// presentRevisionKnown reports whether all shards have reported their present revisions since progressRequestedAt. The
 // caller holds mu.
 func (w *watcher) presentRevisionKnown() bool {
-	return !w.progressAskedAt.IsZero() && !slices.ContainsFunc(w.parts, func(p *watchPart) bool { return !p.reportedPresent })
+	return !w.progressRequestedAt.IsZero() && !slices.ContainsFunc(w.parts, func(p *watchPart) bool { return !p.reportedPresent })
 }
 
 // maxUpdateEvents is the size at which an update is cut. It may be larger, because the events of one revision stay
@@ -227,7 +227,7 @@ func (w *watcher) takeUpdate(complete uint64) (u Update, send bool) {
 	progressDue := w.progressOverdue
 	w.progressOverdue = false
 	if w.presentRevisionKnown() && w.returnedUpTo >= w.presentRevision {
-		w.asOfTime, w.progressAskedAt, progressDue = w.progressAskedAt, time.Time{}, true
+		w.asOfTime, w.progressRequestedAt, progressDue = w.progressRequestedAt, time.Time{}, true
 	}
 	u = Update{Events: mergeSegments(taken), Revision: w.returnedUpTo, AsOf: w.asOfTime}
 	send = len(u.Events) > 0 ||
@@ -318,9 +318,9 @@ func (w *watcher) resumeParts() {
 	}
 }
 
-// askShardsBehind asks the shards that are not complete up to a revision to report when they are, or with 0, all shards
+// queryShardsBehind asks the shards that are not complete up to a revision to report when they are, or with 0, all shards
 // for their present revisions. The caller holds mu.
-func (w *watcher) askShardsBehind(at uint64) {
+func (w *watcher) queryShardsBehind(at uint64) {
 	for _, p := range w.parts {
 		if p.state == partJoined && (at == 0 || p.completeUpTo() < at) {
 			p.sub.stream.awaitProgress(p.sub, at)
@@ -413,8 +413,8 @@ func (w *watcher) resetParts() error {
 	if unreported { // nothing was returned yet, so the watch can start now
 		w.startRevision, w.returnedUpTo = 0, 0
 	}
-	if !w.progressAskedAt.IsZero() {
-		w.progressAskedAt = time.Now() // earlier reports may lack writes to slots that have moved since
+	if !w.progressRequestedAt.IsZero() {
+		w.progressRequestedAt = time.Now() // earlier reports may lack writes to slots that have moved since
 	}
 	begun := !unreported && slices.ContainsFunc(w.parts, func(p *watchPart) bool { return p.begun })
 	w.parts, w.pendingBytes = nil, 0
@@ -467,7 +467,7 @@ func (w *watcher) awaitedRevision() uint64 {
 	if w.presentRevisionKnown() {
 		rev = min(rev, w.presentRevision)
 	}
-	if rev == noRevision && !w.progressAskedAt.IsZero() && w.completeRevision() < w.startRevision {
+	if rev == noRevision && !w.progressRequestedAt.IsZero() && w.completeRevision() < w.startRevision {
 		return w.startRevision
 	}
 	return max(rev, w.startRevision)

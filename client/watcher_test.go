@@ -113,7 +113,7 @@ func TestProgressWakes(t *testing.T) {
 	if _, send, err := w.nextUpdate(); send || err != nil {
 		t.Fatal(send, err)
 	}
-	w.progressAskedAt = time.Now()
+	w.progressRequestedAt = time.Now()
 	time.Sleep(time.Millisecond)
 	w.setCompleteRevision(600)
 	select {
@@ -126,8 +126,8 @@ func TestProgressWakes(t *testing.T) {
 	}
 }
 
-// TestAnswerAfterEvents: the consumer gets the answer to a progress request even if events arrive before it.
-func TestAnswerAfterEvents(t *testing.T) {
+// TestResponseAfterEvents: the consumer gets the answer to a progress request even if events arrive before it.
+func TestResponseAfterEvents(t *testing.T) {
 	w := newTestWatcher(t, 1, 1000, 500)
 	sub := w.parts[0].sub
 	s := sub.stream
@@ -150,7 +150,7 @@ func TestAnswerAfterEvents(t *testing.T) {
 	}
 	w.startTimers()
 	asked := time.Now()
-	w.askProgress(asked)
+	w.queryProgress(asked)
 	s.handleResponse(&kvdpb.WatchResponse{
 		Header: &kvdpb.ResponseHeader{}, Complete: 600,
 		Events: []*kvdpb.WatchEvent{{Watches: []uint64{0}, Kv: &kvdpb.KeyValue{Key: []byte("k"), ModRevision: 600}}},

@@ -18,7 +18,7 @@ type watchPart struct {
 	pendingStorage  [1]eventSegment // storage for pending while it has a single segment, to save an allocation
 	receivedUpTo    uint64          // all events up to this revision have arrived; see also completeUpTo
 	begun           bool            // the node has ever sent events, or state was joined
-	reportedPresent bool            // the shard has reported its present revision since the watcher's progressAskedAt
+	reportedPresent bool            // the shard has reported its present revision since the watcher's progressRequestedAt
 
 	awaitsTurn  bool             // the part waits in the queue for its unavailable shard
 	lastFailure *cluster.Outcome // why the last sub ended; nil once the consumer has handled it
@@ -290,7 +290,7 @@ func (sub *subscription) markJoined() {
 	if p.sub == sub {
 		p.state, p.retry, p.unownedSince = partJoined, nil, time.Time{}
 		p.markBegun()
-		if !w.progressAskedAt.IsZero() && !p.reportedPresent { // the part has missed the request
+		if !w.progressRequestedAt.IsZero() && !p.reportedPresent { // the part has missed the request
 			sub.stream.awaitProgress(sub, 0)
 		}
 	}
@@ -312,7 +312,7 @@ func (sub *subscription) markProgress(present uint64, askedAt time.Time) {
 	p, w := sub.part, sub.part.watcher
 	w.mu.Lock()
 	defer w.unlockAndWake()
-	if p.sub == sub && !p.reportedPresent && !w.progressAskedAt.IsZero() && !askedAt.Before(w.progressAskedAt) {
+	if p.sub == sub && !p.reportedPresent && !w.progressRequestedAt.IsZero() && !askedAt.Before(w.progressRequestedAt) {
 		p.reportedPresent = true
 		w.presentRevision = max(w.presentRevision, present)
 	}

@@ -109,8 +109,8 @@ func (s *watchStream) run() {
 	ctx, cancel := context.WithCancelCause(c.cluster.Context())
 	err := s.sendAndReceive(ctx, cancel)
 	cancel(nil)
-	if errors.Is(context.Cause(ctx), cluster.ErrNoAnswer) {
-		err = status.Error(codes.DeadlineExceeded, cluster.ErrNoAnswer.Error())
+	if errors.Is(context.Cause(ctx), cluster.ErrNoResponse) {
+		err = status.Error(codes.DeadlineExceeded, cluster.ErrNoResponse.Error())
 	}
 	c.streams.mu.Lock()
 	if c.streams.byNode[s.node] == s { // an unused stream may have a successor already

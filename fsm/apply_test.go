@@ -184,7 +184,7 @@ func TestEntryOfAnotherTermIsVoid(t *testing.T) {
 	m.applyGroup(group(0, put("a", "1")))
 	before := m.digest()
 	e := m.entry(attemptGroup(7, 1, 1000, put("a", "2")), group(0, put("b", "1")))
-	e.Bound, e.DedupeFloor, e.KeepSince = 1<<50, 1<<50, 1<<50
+	e.MaxClosedRevision, e.DedupeFloor, e.CompactedRevision = 1<<50, 1<<50, 1<<50
 	for _, term := range []uint64{m.term - 1, m.term + 1} {
 		e.Term = term
 		result := m.apply(e)
@@ -199,7 +199,7 @@ func TestEntryOfAnotherTermIsVoid(t *testing.T) {
 		t.Error("a void entry has changed the state")
 	}
 	// If the entry is proposed again, it is executed, because void attempts leave no records.
-	e.Term, e.DedupeFloor, e.Base = m.term, 0, m.nextRevision
+	e.Term, e.DedupeFloor, e.BaseRevision = m.term, 0, m.nextRevision
 	if o := m.apply(e).GroupOutcomes[0][0]; o.Code != OK || o.Repeated {
 		t.Errorf("proposed again: %+v", o)
 	}
@@ -213,18 +213,18 @@ func TestEntryAtOrBelowTheLastRevisionIsVoid(t *testing.T) {
 	last := m.store.Revision()
 	for _, base := range []uint64{0, 1, last - 1, last} {
 		e := m.entry(group(0, put("a", "x")))
-		e.Base = base
+		e.BaseRevision = base
 		if result := m.apply(e); result.Void != VoidOldBase {
 			t.Errorf("base %d after %d: %+v", base, last, result)
 		}
 	}
 	// The base of an entry without commands must be above the last revision, too, but the entry uses no revision.
 	e := m.entry()
-	e.Base, e.Bound = last, last+5
+	e.BaseRevision, e.MaxClosedRevision = last, last+5
 	if result := m.apply(e); result.Void != VoidOldBase {
 		t.Errorf("empty entry at the last revision: %+v", result)
 	}
-	e.Base = last + 1
+	e.BaseRevision = last + 1
 	if result := m.apply(e); result.Void != NotVoid || m.store.Revision() != last || m.store.State().MaxClosedRevision != last+5 {
 		t.Errorf("empty entry: %+v, state %+v", result, m.store.State())
 	}
@@ -234,10 +234,10 @@ func TestEntryAtOrBelowTheLastRevisionIsVoid(t *testing.T) {
 func TestWatermarksOnlyRise(t *testing.T) {
 	m := newMachine(t)
 	e := m.entry()
-	e.Bound, e.DedupeFloor, e.KeepSince = 30, 20, 10
+	e.MaxClosedRevision, e.DedupeFloor, e.CompactedRevision = 30, 20, 10
 	m.apply(e)
 	e = m.entry()
-	e.Bound, e.DedupeFloor, e.KeepSince = 29, 19, 9
+	e.MaxClosedRevision, e.DedupeFloor, e.CompactedRevision = 29, 19, 9
 	m.apply(e)
 	if s := m.store.State(); s.MaxClosedRevision != 30 || s.DedupeFloor != 20 || s.CompactedRevision != 10 {
 		t.Errorf("state is %+v", s)
@@ -278,7 +278,7 @@ func TestWhatIsNotUnderstoodStopsTheReplica(t *testing.T) {
 		return addEntryHeader(append(head, body...))
 	}
 	inCommand := func(body []byte) []byte { return inEntry(message(9, message(4, body))) }
-	good := encode(t, &logpb.Entry{Term: 1, Base: 1 << 30, Groups: []*logpb.Group{group(0, put("a", "1"))}})
+	good := encode(t, &logpb.Entry{Term: 1, BaseRevision: 1 << 30, Groups: []*logpb.Group{group(0, put("a", "1"))}})
 	damaged := append([]byte{}, good...)
 	damaged[len(damaged)-1] ^= 1
 	for name, c := range map[string]struct {
@@ -303,7 +303,7 @@ func TestWhatIsNotUnderstoodStopsTheReplica(t *testing.T) {
 		"cut slot step":            {inCommand(message(6, unknownField(1)[:1:1])), ErrFormat},
 		"slot step without slots":  {inCommand(message(6, unknownField(1))), ErrMalformed},
 		"unknown kind of slots":    {inCommand(message(6, append(unknownField(1)[:1:1], 99))), ErrNewerVersion},
-		"base that would overflow": {encode(t, &logpb.Entry{Term: 1, Base: 1 << 63}), ErrMalformed},
+		"base that would overflow": {encode(t, &logpb.Entry{Term: 1, BaseRevision: 1 << 63}), ErrMalformed},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newMachine(t)

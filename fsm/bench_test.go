@@ -17,7 +17,7 @@ const benchEntryPuts = 100
 
 // benchEntry returns an entry with one put from each client.
 func benchEntry(rng *rand.Rand, n uint64) *logpb.Entry {
-	e := &logpb.Entry{Term: 1, Base: 1<<40 + n*benchEntryPuts, Bound: 1<<41 + n}
+	e := &logpb.Entry{Term: 1, BaseRevision: 1<<40 + n*benchEntryPuts, MaxClosedRevision: 1<<41 + n}
 	for client := range uint64(benchEntryPuts) {
 		put := put(fmt.Sprintf("key/%08d", rng.IntN(100_000)), string(make([]byte, 128)))
 		e.Groups = append(e.Groups, &logpb.Group{

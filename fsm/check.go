@@ -17,8 +17,8 @@ const maxBaseRevision = 1 << 62
 // checkEntry returns the number of commands in the entry, or an error if this version does not understand every part of it.
 // It runs before anything is applied, because an entry must be applied as a whole or not at all.
 func checkEntry(e *logpb.Entry) (commands int, err error) {
-	if e.Base > maxBaseRevision {
-		return 0, fmt.Errorf("%w: base revision %d", ErrMalformed, e.Base)
+	if e.BaseRevision > maxBaseRevision {
+		return 0, fmt.Errorf("%w: base revision %d", ErrMalformed, e.BaseRevision)
 	}
 	if hasUnknownFields(e) {
 		return 0, fmt.Errorf("%w: unknown field in entry", ErrNewerVersion)
@@ -126,10 +126,10 @@ func leaseOpMessage(op *logpb.LeaseOp) protoreflect.ProtoMessage {
 		return o.Grant
 	case *logpb.LeaseOp_End:
 		return o.End
-	case *logpb.LeaseOp_Note:
-		return o.Note
-	case *logpb.LeaseOp_Stub:
-		return o.Stub
+	case *logpb.LeaseOp_RegisterSlot:
+		return o.RegisterSlot
+	case *logpb.LeaseOp_Attach:
+		return o.Attach
 	case *logpb.LeaseOp_Drop:
 		for _, s := range o.Drop.Slots {
 			if hasUnknownFields(s) {
@@ -164,8 +164,8 @@ func lockOpMessage(op *logpb.LockOp) protoreflect.ProtoMessage {
 		return o.Release
 	case *logpb.LockOp_Update:
 		return o.Update
-	case *logpb.LockOp_Open:
-		return o.Open
+	case *logpb.LockOp_EndDelay:
+		return o.EndDelay
 	}
 	return nil
 }

@@ -54,7 +54,7 @@ func TestAdoptedSlotsLoseCheckpoints(t *testing.T) {
 	// Purge the slot, so that it can be copied here.
 	m.nextRevision += 1 << 30
 	e := m.entry(group(0, &logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{}}}))
-	e.KeepSince = e.Base
+	e.CompactedRevision = e.BaseRevision
 	m.apply(e)
 	copySlot := &logpb.CopySlots{Move: 1, Piece: 1, Slots: moving[:], Records: records}
 	wantCode(t, m.applyCommand(&logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: copySlot}}), OK)

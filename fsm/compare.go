@@ -79,7 +79,7 @@ func (f *FSM) hasSlotDataAt(slots *slot.Set, rev uint64) bool {
 	rest := *slots
 	rest.Subtract(own)
 	for _, x := range foreign {
-		if x.Move == 0 && x.Purged == nil && x.UpTo >= rev {
+		if x.Move == 0 && x.PurgedBelow == nil && x.UpTo >= rev {
 			rest.Subtract((*slot.Set)(x.Slots))
 		}
 	}

@@ -75,9 +75,9 @@ func TestReplicaDigestCoversState(t *testing.T) {
 	rev := plain.store.Revision()
 	want := plain.replicaDigest(rev)
 	for name, change := range map[string]func(m *machine, e *logpb.Entry){
-		"bound":        func(m *machine, e *logpb.Entry) { e.Bound = m.nextRevision + 1 },
+		"bound":        func(m *machine, e *logpb.Entry) { e.MaxClosedRevision = m.nextRevision + 1 },
 		"dedupe floor": func(_ *machine, e *logpb.Entry) { e.DedupeFloor = 7 },
-		"keep since":   func(_ *machine, e *logpb.Entry) { e.KeepSince = 7 },
+		"keep since":   func(_ *machine, e *logpb.Entry) { e.CompactedRevision = 7 },
 		"acked":        func(_ *machine, e *logpb.Entry) { e.Groups = []*logpb.Group{{ClientId: 3, Acked: 5, FirstRev: 900}} },
 	} {
 		changed, other := base(), base()
@@ -109,7 +109,7 @@ func TestReplicaDigestAtUnavailableRevision(t *testing.T) {
 		}
 	}
 	e := m.entry(group(0, put("a", "2")))
-	e.KeepSince = rev + 1
+	e.CompactedRevision = rev + 1
 	m.apply(e)
 	var compacted *store.CompactedError
 	if _, err := m.fsm.ReplicaDigest(ctx, rev, m.store); !errors.As(err, &compacted) || compacted.OldestRevision != rev+1 {

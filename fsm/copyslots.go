@@ -55,7 +55,7 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 		if v.ModRevision <= f.pb.UpTo {
 			continue
 		}
-		pb.Newest = max(pb.Newest, v.ModRevision)
+		pb.NewestRevision = max(pb.NewestRevision, v.ModRevision)
 		err := r.batch.CopyVersion(store.Version{
 			Key: v.Key, Value: v.Value, CreateRevision: v.CreateRevision, ModRevision: v.ModRevision, Version: v.Version, Lease: v.Lease,
 		}, v.Deleted)
@@ -64,9 +64,9 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 		}
 	}
 	pb.Pieces, pb.Cursor, pb.UpTo = op.Piece, bytes.Clone(op.Cursor), max(pb.UpTo, op.UpTo)
-	pb.DedupeFloor, pb.KeepSince = max(pb.DedupeFloor, op.DedupeFloor), max(pb.KeepSince, op.KeepSince)
+	pb.DedupeFloor, pb.CompactedRevision = max(pb.DedupeFloor, op.DedupeFloor), max(pb.CompactedRevision, op.CompactedRevision)
 	x.updateRecord(f, pb)
-	if op.Anew {
+	if op.ReplaceRecords {
 		x.takeStagedPieces(op.Move)
 	}
 	o.Revision = r.rev
@@ -85,10 +85,10 @@ func (r *applier) checkNewMove(op *logpb.CopySlots) (*slot.Set, Code) {
 		return nil, Blocked // the shard may get them back
 	}
 	for _, f := range r.fsm.unowned.unownedRecords {
-		whole := f.pb.Move == 0 && f.pb.UpTo != 0 && len(f.pb.Purged) == 0
+		whole := f.pb.Move == 0 && f.pb.UpTo != 0 && len(f.pb.PurgedBelow) == 0
 		usable := whole && containsAll(f.slots(), slots)
 		if op.Overwrite {
-			usable = CanOverwrite(f.pb, op.KeepSince)
+			usable = CanOverwrite(f.pb, op.CompactedRevision)
 		}
 		if f.slots().Intersects(slots) && !usable {
 			return nil, Blocked
@@ -141,7 +141,7 @@ func (r *applier) checkTakeSlots(op *logpb.TakeSlots) Code {
 	switch {
 	case f == nil || f.pb.Pieces != op.Pieces || f.pb.UpTo == 0 || !containsAll(f.slots(), f.slotsToTake(op)):
 		return AttemptEnded
-	case x.hasRangeAccess() || x.lowestRevision(f.pb.KeepSince) < f.pb.KeepSince:
+	case x.hasRangeAccess() || x.lowestRevision(f.pb.CompactedRevision) < f.pb.CompactedRevision:
 		return Blocked
 	}
 	return OK
@@ -164,7 +164,7 @@ func (r *applier) takeSlots(op *logpb.TakeSlots) error {
 	slots.Union(taken)
 	r.setSlots(slots, r.rev)
 	r.raiseDedupeFloor(f.pb.DedupeFloor)
-	r.raiseCompactedRevision(f.pb.KeepSince)
+	r.raiseCompactedRevision(f.pb.CompactedRevision)
 	x.removeSlots(f, taken)
 	for _, s := range x.takeStagedPieces(op.Move) {
 		var piece logpb.CopySlots
@@ -271,7 +271,7 @@ func (r *applier) purgeSlots(op *logpb.PurgeSlots, o *Outcome) error {
 	for _, f := range due {
 		slots.Union(f.slots())
 	}
-	all, more, err := r.batch.Versions(due[0].pb.Purged, nil, limit)
+	all, more, err := r.batch.Versions(due[0].pb.PurgedBelow, nil, limit)
 	if err != nil {
 		return err
 	}
@@ -290,7 +290,7 @@ func (r *applier) purgeSlots(op *logpb.PurgeSlots, o *Outcome) error {
 			continue
 		}
 		pb := proto.CloneOf(f.pb)
-		pb.Purged = append(all[len(all)-1].Key, 0)
+		pb.PurgedBelow = append(all[len(all)-1].Key, 0)
 		x.updateRecord(f, pb)
 	}
 	o.More = len(r.purgeableRecords()) > 0
@@ -301,10 +301,10 @@ func (r *applier) purgeSlots(op *logpb.PurgeSlots, o *Outcome) error {
 // one pass over all keys of the shard, so the result only has records that are at the same position in that pass.
 func (r *applier) purgeableRecords() (due []*unownedRecord) {
 	for _, f := range r.fsm.unowned.unownedRecords {
-		if f.pb.Move != 0 || (f.pb.Newest > 0 && !store.HistoryDropped(f.pb.Newest, r.fsm.compactedRevision)) {
+		if f.pb.Move != 0 || (f.pb.NewestRevision > 0 && !store.HistoryDropped(f.pb.NewestRevision, r.fsm.compactedRevision)) {
 			continue
 		}
-		if len(due) == 0 || bytes.Equal(due[0].pb.Purged, f.pb.Purged) {
+		if len(due) == 0 || bytes.Equal(due[0].pb.PurgedBelow, f.pb.PurgedBelow) {
 			due = append(due, f)
 		}
 	}

@@ -99,13 +99,13 @@ func (d *decoder) readEntry(body []byte) bool {
 		case entryTermTag:
 			e.Term = r.varint()
 		case entryBaseTag:
-			e.Base = r.varint()
+			e.BaseRevision = r.varint()
 		case entryBoundTag:
-			e.Bound = r.varint()
+			e.MaxClosedRevision = r.varint()
 		case entryDedupeFloorTag:
 			e.DedupeFloor = r.varint()
 		case entryKeepSinceTag:
-			e.KeepSince = r.varint()
+			e.CompactedRevision = r.varint()
 		case entryLeaseIDsTag:
 			e.LeaseIdsFromRevisions = r.varint() != 0
 		case entryGroupsTag:

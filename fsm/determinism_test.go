@@ -285,7 +285,7 @@ func (g *generator) logs(n int) []*raft.Log {
 		log := &raft.Log{Index: g.index, Term: g.term, Type: raft.LogCommand}
 		switch {
 		case i == 2:
-			data, _ := Encode(&logpb.Entry{Term: g.term, Base: g.entryRevision, Groups: []*logpb.Group{group(0, initSlotsCommand(g.randomSlots()))}})
+			data, _ := Encode(&logpb.Entry{Term: g.term, BaseRevision: g.entryRevision, Groups: []*logpb.Group{group(0, initSlotsCommand(g.randomSlots()))}})
 			log.Data = data
 		case i == 0 || g.rng.IntN(50) == 0:
 			log.Type = raft.LogConfiguration
@@ -314,12 +314,12 @@ func (g *generator) randomSlots() *slot.Set {
 
 func (g *generator) entry() *logpb.Entry {
 	g.entryRevision += 1 + g.rng.Uint64N(revisionsPerSecond)
-	e := &logpb.Entry{Term: g.term, Base: g.entryRevision}
+	e := &logpb.Entry{Term: g.term, BaseRevision: g.entryRevision}
 	if g.rng.IntN(20) == 0 {
 		e.Term--
 	}
 	if g.rng.IntN(20) == 0 {
-		e.Base -= g.rng.Uint64N(3 * revisionsPerSecond)
+		e.BaseRevision -= g.rng.Uint64N(3 * revisionsPerSecond)
 	}
 	for range g.rng.IntN(6) {
 		group := g.group()
@@ -327,13 +327,13 @@ func (g *generator) entry() *logpb.Entry {
 		g.entryRevision += uint64(len(group.Commands))
 	}
 	if g.rng.IntN(5) == 0 {
-		e.Bound = g.entryRevision + revisionsPerSecond
+		e.MaxClosedRevision = g.entryRevision + revisionsPerSecond
 	}
 	if g.rng.IntN(10) == 0 {
 		e.DedupeFloor = g.entryRevision - 20*revisionsPerSecond - g.rng.Uint64N(60*revisionsPerSecond)
 	}
 	if g.rng.IntN(20) == 0 {
-		e.KeepSince = g.entryRevision - 200*revisionsPerSecond
+		e.CompactedRevision = g.entryRevision - 200*revisionsPerSecond
 	}
 	return e
 }
@@ -449,7 +449,7 @@ func (g *generator) decide() *logpb.Command {
 	c := g.txn()
 	c.GetTxn().Decide = &logpb.Decide{
 		Id:           &logpb.TxnID{Slot: id.Slot, Shard: 1, Term: g.term, Seq: id.Seq},
-		Participants: []uint32{2, 3}, Failed: g.rng.IntN(4) == 0,
+		Participants: []uint32{2, 3}, CompareFailed: g.rng.IntN(4) == 0,
 	}
 	return c
 }

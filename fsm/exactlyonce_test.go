@@ -25,7 +25,7 @@ func withAck(acked uint64, g *logpb.Group) *logpb.Group {
 	return g
 }
 
-func TestRetryGetsTheFirstAnswer(t *testing.T) {
+func TestRetryGetsTheFirstResponse(t *testing.T) {
 	m := newMachine(t)
 	m.applyGroup(group(0, put("k", "old"), put("x", "1"), put("x2", "2"), put("x3", "3")))
 	exists := m.nextRevision - 4
@@ -59,7 +59,7 @@ func TestRetryGetsTheFirstAnswer(t *testing.T) {
 	m.wantValue("x3", "")
 }
 
-func TestRetryAfterRestartGetsTheFirstAnswer(t *testing.T) {
+func TestRetryAfterRestartGetsTheFirstResponse(t *testing.T) {
 	m := newMachine(t)
 	first := m.applyGroup(attemptGroup(7, 1, 1000, put("k", "v")))[0]
 	m.checkpoint()

@@ -256,7 +256,7 @@ func (f *FSM) applyCommand(log *raft.Log, result *Result, t *batchStats) error {
 	switch {
 	case e.Term != log.Term:
 		result.Void = VoidOtherTerm
-	case e.Base <= f.store.Revision():
+	case e.BaseRevision <= f.store.Revision():
 		result.Void = VoidOldBase
 	default:
 		t.commands += commands

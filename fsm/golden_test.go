@@ -25,7 +25,7 @@ import (
 func goldenEntries() map[string]*logpb.Entry {
 	entries := map[string]*logpb.Entry{
 		"empty": {},
-		"marks": {Bound: 1<<40 + 9, DedupeFloor: 5, KeepSince: 4},
+		"marks": {MaxClosedRevision: 1<<40 + 9, DedupeFloor: 5, CompactedRevision: 4},
 	}
 	for name, command := range map[string]*logpb.Command{
 		"put": put("key", "value"), "put-if": putIf("key", "value", 17), "put-if-absent": putIf("key", "", 0),
@@ -57,12 +57,12 @@ func goldenEntries() map[string]*logpb.Entry {
 	id := &logpb.TxnID{Slot: 9, Shard: 3, Term: 7, Seq: 42}
 	part := &logpb.Txn{
 		Compares: []*logpb.Compare{{Key: []byte("f"), Target: &logpb.Compare_Unchanged{Unchanged: &logpb.Unchanged{
-			End: []byte("g"), Since: 6, Count: &number, Partial: true, Elsewhere: 2,
+			End: []byte("g"), Since: 6, Count: &number, Partial: true, RemoteCount: 2,
 		}}}},
 		Then:  []*logpb.Write{{Op: &logpb.Write_Put{Put: put("key", "value").GetPut()}}},
 		Reads: []*logpb.Read{{Key: []byte("r")}, {Range: &logpb.Range{Start: []byte("s"), End: []byte("t")}}},
 	}
-	decide := &logpb.Txn{Then: part.Then, Slot: &home, Decide: &logpb.Decide{Id: id, Participants: []uint32{1, 4}, Failed: true}}
+	decide := &logpb.Txn{Then: part.Then, Slot: &home, Decide: &logpb.Decide{Id: id, Participants: []uint32{1, 4}, CompareFailed: true}}
 	entries["restore"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		slotStepCommand(logpb.SlotStep_KIND_CLOSE, new(slot.Set)), slotStepCommand(logpb.SlotStep_KIND_OPEN, slot.SetOf(1, 2, 3)),
 		importCommand(store.Version{Key: []byte("key"), Value: []byte("value"), CreateRevision: 7, ModRevision: 8, Version: 9}),
@@ -99,25 +99,25 @@ func goldenEntries() map[string]*logpb.Entry {
 	entries["leases"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{Slot: 9, TtlMs: 5000}}}),
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_End{End: &logpb.LeaseEnd{Leases: []uint64{9<<50 | 1, 9<<50 | 2}, Term: 7}}}),
-		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Note{Note: &logpb.LeaseNote{Lease: 9<<50 | 1, Slot: 70}}}),
-		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Stub{Stub: &logpb.LeaseStub{Lease: 9<<50 | 1, Slot: 70, Term: 7}}}),
+		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_RegisterSlot{RegisterSlot: &logpb.LeaseRegisterSlot{Lease: 9<<50 | 1, Slot: 70}}}),
+		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{Attach: &logpb.LeaseAttach{Lease: 9<<50 | 1, Slot: 70, Term: 7}}}),
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Drop{Drop: &logpb.LeaseDrop{Slots: []*logpb.LeaseSlot{{Lease: 9<<50 | 1, Slot: 70}}, Limit: 100}}}),
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Forget{Forget: &logpb.LeaseForget{Leases: []uint64{9<<50 | 1}}}}),
 	)}}
 	entries["locks"] = &logpb.Entry{Groups: []*logpb.Group{group(42,
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{
-			Lease: 9<<50 | 1, Owner: []byte("owner"), Shared: true, Limit: 3, Try: true, Reentrant: true, Value: []byte("value"), DelayMs: 8,
+			Lease: 9<<50 | 1, Owner: []byte("owner"), Shared: true, Limit: 3, NoWait: true, Reentrant: true, Value: []byte("value"), DelayMs: 8,
 		}}}),
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Release{Release: &logpb.LockRelease{Token: 1 << 39, Force: true}}}),
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Update{Update: &logpb.LockUpdate{Token: 1 << 39, Value: []byte("other")}}}),
-		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Open{Open: &logpb.LockOpen{Since: 1 << 38}}}),
+		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_EndDelay{EndDelay: &logpb.LockEndDelay{Since: 1 << 38}}}),
 	)}}
 	counter := increment("key", -5)
 	counter.GetPut().Ttl = &logpb.KeyTTL{TtlMs: 5000, Owner: 3, OwnerLimit: new(uint32(9))}
 	entries["increment-ttl"] = &logpb.Entry{Groups: []*logpb.Group{group(42, counter)}}
 	entries["lease-owners"] = &logpb.Entry{Groups: []*logpb.Group{group(42,
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{Slot: 9, TtlMs: 5000, Owner: 3}}}),
-		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Stub{Stub: &logpb.LeaseStub{Lease: 9<<50 | 1, Slot: 70, Term: 7, Owner: 3}}}),
+		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{Attach: &logpb.LeaseAttach{Lease: 9<<50 | 1, Slot: 70, Term: 7, Owner: 3}}}),
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{TtlMs: 5000, LeaseOwner: 3}}}),
 	)}}
 	fenced := &logpb.Txn{Fences: []*logpb.Fence{{Name: []byte("name"), Token: 1 << 39}}, Then: part.Then, Slot: &home}
@@ -126,10 +126,10 @@ func goldenEntries() map[string]*logpb.Entry {
 	ranged := delRange("a", "b", 9)
 	ranged.GetDeleteRange().Layout = &layout
 	late := addAttachmentCommand(9<<50|1, "key", 7)
-	late.GetLease().GetStub().Layout = layout
+	late.GetLease().GetAttach().Layout = layout
 	entries["slots"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		&logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: &logpb.CopySlots{
-			Move: 4, Piece: 1, Slots: slot.SetOf(1, 2, 3)[:], UpTo: 1 << 37, Cursor: []byte("next"), Anew: true, DedupeFloor: 1 << 36, KeepSince: 1 << 35,
+			Move: 4, Piece: 1, Slots: slot.SetOf(1, 2, 3)[:], UpTo: 1 << 37, Cursor: []byte("next"), ReplaceRecords: true, DedupeFloor: 1 << 36, CompactedRevision: 1 << 35,
 			Versions: []*logpb.Version{
 				{Key: []byte("key"), Value: []byte("value"), CreateRevision: 7, ModRevision: 8, Version: 2, Lease: 9<<50 | 1},
 				{Key: []byte("old"), ModRevision: 9, Deleted: true},
@@ -148,7 +148,7 @@ func goldenEntries() map[string]*logpb.Entry {
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_DiscardCheckpoints{DiscardCheckpoints: &logpb.LeaseDiscardCheckpoints{}}}),
 	)}}
 	entries["slots-overwrite"] = &logpb.Entry{Groups: []*logpb.Group{group(0, &logpb.Command{Op: &logpb.Command_CopySlots{
-		CopySlots: &logpb.CopySlots{Move: 4, Piece: 1, Slots: slot.SetOf(1, 2, 3)[:], KeepSince: 1 << 35, Overwrite: true},
+		CopySlots: &logpb.CopySlots{Move: 4, Piece: 1, Slots: slot.SetOf(1, 2, 3)[:], CompactedRevision: 1 << 35, Overwrite: true},
 	}})}}
 	entries["resolve-after-recovery"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		&logpb.Command{Op: &logpb.Command_Resolve{Resolve: &logpb.Resolve{Id: id, Generation: 1 << 39}}},
@@ -158,7 +158,7 @@ func goldenEntries() map[string]*logpb.Entry {
 	}}}
 	entries["put-leased"] = &logpb.Entry{Groups: []*logpb.Group{group(0, leased, del("x")), group(1)}}
 	for _, e := range entries {
-		e.Term, e.Base = 7, 1<<40
+		e.Term, e.BaseRevision = 7, 1<<40
 	}
 	return entries
 }

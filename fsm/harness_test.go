@@ -104,7 +104,7 @@ func (m *machine) crash() {
 
 // entry returns an entry of the current term with the next base.
 func (m *machine) entry(groups ...*logpb.Group) *logpb.Entry {
-	e := &logpb.Entry{Term: m.term, Base: m.nextRevision, Groups: groups}
+	e := &logpb.Entry{Term: m.term, BaseRevision: m.nextRevision, Groups: groups}
 	for _, g := range groups {
 		m.nextRevision += uint64(len(g.Commands))
 	}

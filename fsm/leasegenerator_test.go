@@ -35,9 +35,9 @@ func (g *generator) lease() *logpb.Command {
 		}
 		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_End{End: end}})
 	case 1:
-		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Note{Note: &logpb.LeaseNote{Lease: id, Slot: at}}})
+		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_RegisterSlot{RegisterSlot: &logpb.LeaseRegisterSlot{Lease: id, Slot: at}}})
 	case 2:
-		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Stub{Stub: &logpb.LeaseStub{Lease: id, Slot: at, Term: g.term, Owner: id % 3}}})
+		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{Attach: &logpb.LeaseAttach{Lease: id, Slot: at, Term: g.term, Owner: id % 3}}})
 	case 3, 4:
 		drop := &logpb.LeaseDrop{Limit: uint32(g.rng.IntN(3))}
 		for range 1 + g.rng.IntN(100) {
@@ -71,11 +71,11 @@ func (g *generator) lock() *logpb.Command {
 	case 2:
 		op.Op = &logpb.LockOp_Update{Update: &logpb.LockUpdate{Token: g.recentToken(), Value: []byte("new")}}
 	case 3:
-		op.Op = &logpb.LockOp_Open{Open: &logpb.LockOpen{Since: g.recentToken()}}
+		op.Op = &logpb.LockOp_EndDelay{EndDelay: &logpb.LockEndDelay{Since: g.recentToken()}}
 	default:
 		g.tokens = append(g.tokens, g.commandRevision)
 		acquire := &logpb.LockAcquire{
-			Lease: g.leaseID(), Owner: []byte("owner"), Shared: g.rng.IntN(2) == 0, Limit: uint32(g.rng.IntN(3)), Try: g.rng.IntN(8) == 0,
+			Lease: g.leaseID(), Owner: []byte("owner"), Shared: g.rng.IntN(2) == 0, Limit: uint32(g.rng.IntN(3)), NoWait: g.rng.IntN(8) == 0,
 			Reentrant: g.rng.IntN(4) == 0, Value: []byte("old"), DelayMs: uint64(g.rng.IntN(2)),
 		}
 		if g.rng.IntN(4) == 0 { // with a lease of its own

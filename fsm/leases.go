@@ -69,21 +69,21 @@ func (r *applier) applyLeaseOp(op *logpb.LeaseOp, o *Outcome) error {
 			return nil
 		}
 		r.endLeases(op.End.Leases, expired, o)
-	case *logpb.LeaseOp_Note:
+	case *logpb.LeaseOp_RegisterSlot:
 		switch {
-		case !r.ownsSlot(slot.OfLease(op.Note.Lease)):
+		case !r.ownsSlot(slot.OfLease(op.RegisterSlot.Lease)):
 			o.Code = WrongShard
-		case op.Note.Slot >= slot.Count || !leases.RecordSlot(op.Note.Lease, uint16(op.Note.Slot)):
+		case op.RegisterSlot.Slot >= slot.Count || !leases.RecordSlot(op.RegisterSlot.Lease, uint16(op.RegisterSlot.Slot)):
 			o.Code = LeaseNotFound
 		}
-	case *logpb.LeaseOp_Stub:
-		switch s := op.Stub.Slot; {
-		case op.Stub.Term != r.term || s >= slot.Count:
+	case *logpb.LeaseOp_Attach:
+		switch s := op.Attach.Slot; {
+		case op.Attach.Term != r.term || s >= slot.Count:
 			o.Code = LeaseNotFound
-		case !r.ownsSlot(uint16(s)) || op.Stub.Layout != r.fsm.layoutRevision:
+		case !r.ownsSlot(uint16(s)) || op.Attach.Layout != r.fsm.layoutRevision:
 			o.Code = WrongShard
 		default:
-			leases.AddAttachment(op.Stub.Lease, uint16(s), op.Stub.Owner)
+			leases.AddAttachment(op.Attach.Lease, uint16(s), op.Attach.Owner)
 		}
 	case *logpb.LeaseOp_Drop:
 		return r.dropLeases(op.Drop, o)
@@ -305,8 +305,8 @@ func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) {
 		found = r.releaseLock(name, op.Release, o)
 	case *logpb.LockOp_Update:
 		found = all.Update(name, op.Update)
-	case *logpb.LockOp_Open:
-		found = all.EndDelay(name, op.Open)
+	case *logpb.LockOp_EndDelay:
+		found = all.EndDelay(name, op.EndDelay)
 	}
 	if !found {
 		o.Code = LockNotHeld
@@ -354,7 +354,7 @@ func (r *applier) acquireLock(name string, op *logpb.LockAcquire, o *Outcome) {
 	switch verdict {
 	case lock.Waiting:
 		o.Code = TicketWaiting
-	case lock.Refused:
+	case lock.Rejected:
 		o.Code = ConditionFailed
 	case lock.TooManyTickets:
 		o.Code = LimitReached

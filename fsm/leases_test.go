@@ -21,11 +21,11 @@ func endLeasesCommand(term uint64, leases ...uint64) *logpb.Command {
 }
 
 func recordSlotCommand(lease uint64, key string) *logpb.Command {
-	return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Note{Note: &logpb.LeaseNote{Lease: lease, Slot: slotOf(key)}}})
+	return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_RegisterSlot{RegisterSlot: &logpb.LeaseRegisterSlot{Lease: lease, Slot: slotOf(key)}}})
 }
 
 func addAttachmentCommand(lease uint64, key string, term uint64) *logpb.Command {
-	return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Stub{Stub: &logpb.LeaseStub{Lease: lease, Slot: slotOf(key), Term: term}}})
+	return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{Attach: &logpb.LeaseAttach{Lease: lease, Slot: slotOf(key), Term: term}}})
 }
 
 func dropLeaseCommand(limit uint32, lease uint64, keys ...string) *logpb.Command {

@@ -21,7 +21,7 @@ import (
 
 // CanOverwrite reports whether a copy of all keys as of revision since may overwrite the leftovers of a record.
 func CanOverwrite(f *logpb.ForeignSlots, since uint64) bool {
-	return f.Move == 0 && f.Newest <= since
+	return f.Move == 0 && f.NewestRevision <= since
 }
 
 // beginOverwrite creates the record of a move that copies all keys, and takes its slots from the records of leftovers.
@@ -29,11 +29,11 @@ func (x *unownedSlots) beginOverwrite(move uint64, slots *slot.Set) *unownedReco
 	pb := &logpb.ForeignSlots{Move: move}
 	for _, f := range slices.Clone(x.unownedRecords) {
 		if f.slots().Intersects(slots) {
-			pb.Newest = max(pb.Newest, f.pb.Newest)
+			pb.NewestRevision = max(pb.NewestRevision, f.pb.NewestRevision)
 			x.removeSlots(f, slots)
 		}
 	}
-	pb.Leftovers = pb.Newest > 0
+	pb.Leftovers = pb.NewestRevision > 0
 	return x.addRecord(slots, pb)
 }
 

@@ -188,8 +188,8 @@ func TestOverwriteRejected(t *testing.T) {
 	newest := from.applyCommand(put(keysInSlots(v.slots, 1)[0], "1")).Revision
 	v.copyPieces()
 	next := &mover{from: from, to: to, moveID: 8, slots: v.slots}
-	wantCode(t, next.sendPiece(&logpb.CopySlots{Overwrite: true, KeepSince: newest}), Blocked)
+	wantCode(t, next.sendPiece(&logpb.CopySlots{Overwrite: true, CompactedRevision: newest}), Blocked)
 	v.cancel()
-	wantCode(t, next.sendPiece(&logpb.CopySlots{Overwrite: true, KeepSince: newest - 1}), Blocked)
-	wantCode(t, next.sendPiece(&logpb.CopySlots{Overwrite: true, KeepSince: newest}), OK)
+	wantCode(t, next.sendPiece(&logpb.CopySlots{Overwrite: true, CompactedRevision: newest - 1}), Blocked)
+	wantCode(t, next.sendPiece(&logpb.CopySlots{Overwrite: true, CompactedRevision: newest}), OK)
 }

@@ -60,13 +60,13 @@ func (g *generator) move() *logpb.Command {
 	}
 	g.lastPiece++
 	op := &logpb.CopySlots{
-		Move: g.moveID, Piece: g.lastPiece, Slots: g.movedSlots[:], Cursor: []byte("next"), Anew: g.rng.IntN(2) == 0,
+		Move: g.moveID, Piece: g.lastPiece, Slots: g.movedSlots[:], Cursor: []byte("next"), ReplaceRecords: g.rng.IntN(2) == 0,
 		UpTo:        g.commandRevision - g.rng.Uint64N(revisionsPerSecond),
-		DedupeFloor: g.commandRevision - 50*revisionsPerSecond, KeepSince: g.commandRevision - 200*revisionsPerSecond,
+		DedupeFloor: g.commandRevision - 50*revisionsPerSecond, CompactedRevision: g.commandRevision - 200*revisionsPerSecond,
 	}
-	op.Overwrite = op.Piece == 1 && op.Anew
+	op.Overwrite = op.Piece == 1 && op.ReplaceRecords
 	if op.Overwrite {
-		op.KeepSince = op.UpTo - 300 // below the versions of this piece
+		op.CompactedRevision = op.UpTo - 300 // below the versions of this piece
 	}
 	table := dedupe.New()
 	table.Put(g.rng.Uint64N(8), dedupe.Record{Seq: g.rng.Uint64N(100), FirstRev: g.commandRevision - g.rng.Uint64N(60*revisionsPerSecond), Code: uint8(OK)})

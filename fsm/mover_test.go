@@ -56,14 +56,14 @@ func (v *mover) copyPiece() bool {
 	keep := max(v.from.store.State().CompactedRevision, 1)
 	parts, whole, upTo := v.moveRecords(), true, uint64(1<<63)
 	if len(parts) == 0 {
-		wantCode(v.to.t, v.sendPiece(&logpb.CopySlots{KeepSince: keep, Overwrite: v.overwrite}), OK)
+		wantCode(v.to.t, v.sendPiece(&logpb.CopySlots{CompactedRevision: keep, Overwrite: v.overwrite}), OK)
 		return true
 	}
 	for _, f := range parts {
 		whole, upTo = whole && f.UpTo != 0, min(upTo, f.UpTo)
 	}
 	if !whole {
-		op, at, start := &logpb.CopySlots{KeepSince: keep}, keep, []byte(nil)
+		op, at, start := &logpb.CopySlots{CompactedRevision: keep}, keep, []byte(nil)
 		if c := parts[0].Cursor; len(c) > 0 {
 			at, start = binary.BigEndian.Uint64(c), c[8:]
 		}
@@ -98,7 +98,7 @@ func (v *mover) copyPiece() bool {
 	if len(page.Changes) == 0 && page.UpToRevision <= upTo {
 		return false
 	}
-	op := &logpb.CopySlots{UpTo: page.UpToRevision, KeepSince: keep}
+	op := &logpb.CopySlots{UpTo: page.UpToRevision, CompactedRevision: keep}
 	for i := range page.Changes {
 		op.Versions = append(op.Versions, toProtoVersion(&page.Changes[i].Version, page.Changes[i].Deleted))
 	}
@@ -141,7 +141,7 @@ func (v *mover) copyRest() {
 	if err != nil {
 		v.to.t.Fatal(err)
 	}
-	wantCode(v.to.t, v.sendPiece(&logpb.CopySlots{Records: records, Anew: true, DedupeFloor: floor, KeepSince: keep}), OK)
+	wantCode(v.to.t, v.sendPiece(&logpb.CopySlots{Records: records, ReplaceRecords: true, DedupeFloor: floor, CompactedRevision: keep}), OK)
 }
 
 // takeSlots decides the attempt: from then on, the new owner has the slots.

@@ -184,7 +184,7 @@ func TestMoveAborted(t *testing.T) {
 }
 
 // A shard gives up slots only if it owns all of them and no transaction is prepared.
-func TestGiveUpSlotsRefused(t *testing.T) {
+func TestGiveUpSlotsRejected(t *testing.T) {
 	from, _, v := newMove(t)
 	wantCode(t, from.applyCommand(prepareCommand(newTxnID(1, 1), 0, txn(nil, writesOf(put("a", "1")), nil))), OK)
 	wantCode(t, v.giveUpSlots(newTxnID(1, 2)), Blocked)
@@ -206,7 +206,7 @@ func TestGiveUpSlotsRefused(t *testing.T) {
 }
 
 // A shard becomes the owner of slots only if it has all their data and no range is prepared.
-func TestTakeSlotsRefused(t *testing.T) {
+func TestTakeSlotsRejected(t *testing.T) {
 	from, to, v := newMove(t)
 	from.applyCommand(put(keysInSlots(v.slots, 1)[0], "1"))
 	id := newTxnID(1, 1)
@@ -221,7 +221,7 @@ func TestTakeSlotsRefused(t *testing.T) {
 	wantCode(t, to.applyCommand(abortCommand(newTxnID(1, 2), 0)), OK)
 	stale := &logpb.Txn{Decide: &logpb.Decide{Id: id}, Take: &logpb.TakeSlots{Move: v.moveID, Pieces: 1}}
 	wantCode(t, to.applyCommand(&logpb.Command{Op: &logpb.Command_Txn{Txn: stale}}), AttemptEnded)
-	stale.Take.Pieces, stale.Decide.Failed = v.moveRecords()[0].Pieces, true
+	stale.Take.Pieces, stale.Decide.CompareFailed = v.moveRecords()[0].Pieces, true
 	wantCode(t, to.applyCommand(&logpb.Command{Op: &logpb.Command_Txn{Txn: stale}}), AttemptEnded)
 	if to.store.State().Slots.Len() != 0 {
 		t.Error("slots were taken")
@@ -231,7 +231,7 @@ func TestTakeSlotsRefused(t *testing.T) {
 }
 
 // Commands whose ranges were divided according to another layout have no effect.
-func TestCommandsForOtherLayoutRefused(t *testing.T) {
+func TestCommandsForOtherLayoutRejected(t *testing.T) {
 	from, _, v := newMove(t)
 	from.applyCommand(put("a", "1"))
 	old := from.store.LayoutRevision()
@@ -355,7 +355,7 @@ func TestCopySlotsAfterAbort(t *testing.T) {
 }
 
 // An invalid piece, or one that is not the next, has no effect.
-func TestCopyRefused(t *testing.T) {
+func TestCopyRejected(t *testing.T) {
 	from, to, v := newMove(t)
 	in, out := keysInSlots(v.slots, 1)[0], keysInSlots(otherSlots(v.slots), 1)[0]
 	one := func(key string, mod uint64) []*logpb.Version {
@@ -405,7 +405,7 @@ func TestLateAttachment(t *testing.T) {
 	wantCode(t, from.applyCommand(forgetLeaseCommand(lease)), OK)
 	(&mover{from: from, to: to, moveID: 9, slots: v.slots}).moveSlots(3)
 	late := addAttachmentCommand(lease, key, to.term)
-	late.GetLease().GetStub().Layout = asked
+	late.GetLease().GetAttach().Layout = asked
 	wantCode(t, to.applyCommand(late), WrongShard)
 	wantCode(t, to.applyCommand(leasedPut(key, lease)), LeaseNotFound)
 }
@@ -451,7 +451,7 @@ func compactAll(m *machine) {
 	m.t.Helper()
 	m.nextRevision += 100 * revisionsPerSecond
 	e := m.entry(group(0, put("now", "")))
-	e.KeepSince = e.Base
+	e.CompactedRevision = e.BaseRevision
 	m.apply(e)
 }
 

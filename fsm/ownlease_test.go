@@ -15,7 +15,7 @@ func TestLockWithOwnLease(t *testing.T) {
 		return m.applyGroup(group(0, &logpb.Command{Op: &logpb.Command_Lock{Lock: op}}))[0]
 	}
 	acquire := func(try bool) Outcome {
-		return do(&logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{TtlMs: 1000, Try: try}}})
+		return do(&logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{TtlMs: 1000, NoWait: try}}})
 	}
 	release := func(token uint64, force bool) Outcome {
 		return do(&logpb.LockOp{Op: &logpb.LockOp_Release{Release: &logpb.LockRelease{Token: token, Force: force}}})

@@ -82,7 +82,7 @@ func (l *leases) stepPut(w *world, a *pendingPut) (over bool) {
 		}
 	case 1:
 		c := addAttachmentCommand(a.lease.id, a.key, m.term)
-		c.GetLease().GetStub().Layout = a.layout
+		c.GetLease().GetAttach().Layout = a.layout
 		a.stage = 2
 		return m.applyCommand(c).Code != OK
 	default:

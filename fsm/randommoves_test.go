@@ -103,7 +103,7 @@ func (w *world) step() {
 	case n < 97: // the leader drops old records and history
 		m := w.advanceShard(w.randomShard())
 		e := m.entry(group(0, del("nothing")))
-		e.DedupeFloor, e.KeepSince = w.currentRevision-w.rng.Uint64N(40*revisionsPerSecond), w.currentRevision-w.rng.Uint64N(100*revisionsPerSecond)
+		e.DedupeFloor, e.CompactedRevision = w.currentRevision-w.rng.Uint64N(40*revisionsPerSecond), w.currentRevision-w.rng.Uint64N(100*revisionsPerSecond)
 		m.apply(e)
 	case n < 98:
 		w.shards[w.randomShard()].checkpoint()
@@ -316,7 +316,7 @@ func (w *world) beginMove() {
 		case !left.Intersects(slots), overwrite && CanOverwrite(f, since):
 		case overwrite:
 			slots.Subtract(left)
-		case f.UpTo >= since && len(f.Purged) == 0:
+		case f.UpTo >= since && len(f.PurgedBelow) == 0:
 			slots.Intersect(left)
 			since = f.UpTo
 		default:
@@ -343,7 +343,7 @@ type deleteAllTxn struct {
 	layout           [2]uint64
 	preparedRevision uint64
 	decidedRevision  uint64
-	refused          bool
+	rejected         bool
 }
 
 func (w *world) keyRange() (start, end string) {
@@ -370,15 +370,15 @@ func (w *world) stepDeleteAllTxn() {
 		m.nextRevision = max(m.nextRevision, x.decidedRevision+1)
 		wantCode(w.t, m.applyCommand(commitCommand(x.id, x.decidedRevision)), OK)
 		w.deleteAllTxn = nil
-	case x.refused:
+	case x.rejected:
 		wantCode(w.t, w.advanceShard(x.participant).applyCommand(abortCommand(x.id, 0)), OK)
 		w.deleteAllTxn = nil
 	default:
 		m := w.advanceShard(1 - x.participant)
 		m.nextRevision = max(m.nextRevision, x.preparedRevision+1)
 		o := m.applyCommand(decideCommand(x.id, part(1-x.participant)))
-		x.refused = o.Code != OK
-		if x.refused {
+		x.rejected = o.Code != OK
+		if x.rejected {
 			return
 		}
 		x.decidedRevision = o.Revision

@@ -125,10 +125,10 @@ func TestHistoryIsHeld(t *testing.T) {
 	drop := func(want uint64) {
 		t.Helper()
 		e := m.entry(group(0, put("a", "x")))
-		e.KeepSince = e.Base
+		e.CompactedRevision = e.BaseRevision
 		m.apply(e)
-		if keep := m.store.State().CompactedRevision; keep != min(want, e.Base) {
-			t.Errorf("history is kept from %d on, want %d", keep, min(want, e.Base))
+		if keep := m.store.State().CompactedRevision; keep != min(want, e.BaseRevision) {
+			t.Errorf("history is kept from %d on, want %d", keep, min(want, e.BaseRevision))
 		}
 	}
 	held := m.applyGroup(group(0, holdHistoryCommand(7, 0, 1000)))[0]

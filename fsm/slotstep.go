@@ -80,7 +80,7 @@ func (r *applier) adoptSlots(slots *slot.Set) error {
 		}
 	}
 	if left.Len() > 0 { // the data of these slots is outdated, and must be purged before they can come back
-		x.addRecord(&left, &logpb.ForeignSlots{Newest: r.rev})
+		x.addRecord(&left, &logpb.ForeignSlots{NewestRevision: r.rev})
 		r.fsm.leases.DropSlots(&left)
 		r.fsm.locks.DropSlots(&left)
 	}

@@ -89,7 +89,7 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 			if err != nil || left < 0 {
 				return false, err
 			}
-			in.Failed = in.Failed || !held
+			in.CompareFailed = in.CompareFailed || !held
 			continue
 		}
 		all, _, err := ownedVersions(r.batch, r.fsm.slots.Has, c.Key, u.End, &left)
@@ -97,9 +97,9 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 			return false, err
 		}
 		for i := range all {
-			in.Failed = in.Failed || all[i].ModRevision > u.Since
+			in.CompareFailed = in.CompareFailed || all[i].ModRevision > u.Since
 		}
-		in.Counts = append(in.Counts, uint64(len(all)))
+		in.RangeCounts = append(in.RangeCounts, uint64(len(all)))
 	}
 
 	if in.Prepare.PerBranch {
@@ -116,8 +116,8 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 
 // outcome returns the outcome of the prepare.
 func (in *intent) outcome() Outcome {
-	o := Outcome{Code: OK, Revision: in.pb.Revision, RangeCounts: in.pb.Counts, Rejections: RejectionsOf(in.pb.Rejections)}
-	if in.pb.Failed {
+	o := Outcome{Code: OK, Revision: in.pb.Revision, RangeCounts: in.pb.RangeCounts, Rejections: RejectionsOf(in.pb.Rejections)}
+	if in.pb.CompareFailed {
 		o.Code = ElseExecuted
 	}
 	return o
@@ -183,7 +183,7 @@ func (r *applier) resolveSlots(in *intent, op *logpb.Resolve) {
 		return
 	}
 	// Up to the revision of the transaction, the other shard has changed nothing in these slots.
-	r.fsm.unowned.addRecord(in.slots, &logpb.ForeignSlots{UpTo: op.Revision, Newest: in.pb.Revision})
+	r.fsm.unowned.addRecord(in.slots, &logpb.ForeignSlots{UpTo: op.Revision, NewestRevision: in.pb.Revision})
 	r.fsm.leases.DropSlots(in.slots)
 	r.fsm.locks.DropSlots(in.slots)
 }

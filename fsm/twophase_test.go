@@ -218,7 +218,7 @@ func TestDecideTxn(t *testing.T) {
 	}
 	// A compare in another shard is false.
 	failed := decideCommand(id(4), txn(nil, writesOf(put("a", "no")), writesOf(put("b", "otherwise"))), 2)
-	failed.GetTxn().Decide.Failed = true
+	failed.GetTxn().Decide.CompareFailed = true
 	wantCode(t, m.applyCommand(failed), ElseExecuted)
 	if d, _ := m.fsm.Intents().Decision(TxnIDOf(id(4))); !d.GetOtherwise() {
 		t.Errorf("decided %v", d)
@@ -227,7 +227,7 @@ func TestDecideTxn(t *testing.T) {
 	for elsewhere, code := range map[uint64]Code{1: OK, 2: ElseExecuted} {
 		two := uint64(2)
 		c := ifUnchanged("a", "b", 1<<50, two)
-		c.GetUnchanged().Partial, c.GetUnchanged().Elsewhere = true, elsewhere
+		c.GetUnchanged().Partial, c.GetUnchanged().RemoteCount = true, elsewhere
 		wantCode(t, m.applyCommand(decideCommand(id(5+elsewhere), txn(compareList(c), nil, nil), 2)), code)
 	}
 	m.wantValue("a", "1")
@@ -263,7 +263,7 @@ func TestPreparedTxnKeepsHistory(t *testing.T) {
 	prepared := m.applyCommand(prepareCommand(newTxnID(1, 1), 0, txn(nil, writesOf(put("a", "2")), nil)))
 	m.nextRevision = 1000 * revisionsPerSecond
 	e := m.entry(group(0, put("b", "1")))
-	e.KeepSince = 900 * revisionsPerSecond
+	e.CompactedRevision = 900 * revisionsPerSecond
 	m.apply(e)
 	if keep := m.store.State().CompactedRevision; keep > prepared.Revision {
 		t.Fatalf("history is kept since %d, prepared at %d", keep, prepared.Revision)
@@ -273,7 +273,7 @@ func TestPreparedTxnKeepsHistory(t *testing.T) {
 		t.Errorf("before: %q, %v, %v", v.Value, ok, err)
 	}
 	e = m.entry(group(0, put("b", "2")))
-	e.KeepSince = 900 * revisionsPerSecond
+	e.CompactedRevision = 900 * revisionsPerSecond
 	m.apply(e)
 	if keep := m.store.State().CompactedRevision; keep != 900*revisionsPerSecond {
 		t.Errorf("history is kept since %d", keep)

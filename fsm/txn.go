@@ -96,7 +96,7 @@ func rangeCompareHolds(v View, owns func(uint16) bool, start []byte, u *logpb.Un
 			return false, nil
 		}
 	}
-	return u.Count == nil || uint64(len(all))+u.Elsewhere == *u.Count, nil
+	return u.Count == nil || uint64(len(all))+u.RemoteCount == *u.Count, nil
 }
 
 // ownedVersions returns the live versions in a range that are in owned slots, and the number of other keys in the range.
@@ -212,7 +212,7 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 	if err != nil {
 		return err
 	}
-	held = held && !op.Decide.GetFailed()
+	held = held && !op.Decide.GetCompareFailed()
 	code, writes := OK, op.Then
 	if !held {
 		code, writes = ElseExecuted, op.Otherwise

@@ -194,8 +194,8 @@ func TestTxnWritesAtOneRevision(t *testing.T) {
 	}
 }
 
-// TestInvalidTxnRefused: an invalid combination of writes has no effect at all.
-func TestInvalidTxnRefused(t *testing.T) {
+// TestInvalidTxnRejected: an invalid combination of writes has no effect at all.
+func TestInvalidTxnRejected(t *testing.T) {
 	m := newMachine(t)
 	m.applyGroup(group(0, put("a", "1"), put("b", "1")))
 	for what, branch := range map[string][]*logpb.Write{

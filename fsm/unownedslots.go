@@ -183,7 +183,7 @@ func (f *FSM) HeldSlots() (h HeldSlots) {
 		h.Slots.Union(f.slots)
 	}
 	for _, left := range f.unowned.unownedRecords {
-		if left.pb.UpTo != 0 && len(left.pb.Purged) == 0 {
+		if left.pb.UpTo != 0 && len(left.pb.PurgedBelow) == 0 {
 			h.FormerSlots = append(h.FormerSlots, left.pb)
 		}
 	}

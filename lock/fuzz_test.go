@@ -29,7 +29,7 @@ func FuzzLockRecord(f *testing.F) {
 			return
 		}
 		for _, d := range l.Delays() {
-			l.EndDelay(d.Name, &logpb.LockOpen{Since: d.SinceRevision})
+			l.EndDelay(d.Name, &logpb.LockEndDelay{Since: d.SinceRevision})
 		}
 		for lease := range l.ticketsByLease {
 			l.EndLease(lease, false, 1)

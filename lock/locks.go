@@ -287,7 +287,7 @@ type AcquireResult uint8
 const (
 	Granted AcquireResult = iota
 	Waiting
-	Refused        // the request does not want to wait
+	Rejected       // the request does not want to wait
 	TooManyTickets // the shard has too many tickets
 )
 
@@ -306,8 +306,8 @@ func (l *Locks) Acquire(name string, op *logpb.LockAcquire, revision uint64) (to
 		l.wakeObservers(name)
 		return t.token, acquireResultOf(t)
 	}
-	if op.Try && (q.holderCount < len(q.tickets) || !q.canGrant(op)) {
-		return 0, Refused
+	if op.NoWait && (q.holderCount < len(q.tickets) || !q.canGrant(op)) {
+		return 0, Rejected
 	}
 	t := &ticket{token: revision, pb: &logpb.Ticket{Acquire: cloneAcquire(op)}}
 	if l.ticketCount >= MaxTickets || l.ticketBytes+t.bytes(name) > MaxTicketBytes {
@@ -327,7 +327,7 @@ func (l *Locks) Acquire(name string, op *logpb.LockAcquire, revision uint64) (to
 // cloneAcquire returns a deep copy, which does not refer to the log entry.
 func cloneAcquire(op *logpb.LockAcquire) *logpb.LockAcquire {
 	return &logpb.LockAcquire{
-		Lease: op.Lease, Owner: bytes.Clone(op.Owner), Shared: op.Shared, Limit: op.Limit, Try: op.Try,
+		Lease: op.Lease, Owner: bytes.Clone(op.Owner), Shared: op.Shared, Limit: op.Limit, NoWait: op.NoWait,
 		Reentrant: op.Reentrant, Value: bytes.Clone(op.Value), DelayMs: op.DelayMs, TtlMs: op.TtlMs,
 	}
 }
@@ -347,7 +347,7 @@ func (q *lockQueue) findReentrant(op *logpb.LockAcquire) *ticket {
 	}
 	for _, t := range q.tickets {
 		a := t.pb.Acquire
-		if a.Lease == op.Lease && string(a.Owner) == string(op.Owner) && (!a.Shared || op.Shared) && (t.pb.Granted || !op.Try) {
+		if a.Lease == op.Lease && string(a.Owner) == string(op.Owner) && (!a.Shared || op.Shared) && (t.pb.Granted || !op.NoWait) {
 			return t
 		}
 	}
@@ -446,7 +446,7 @@ func (l *Locks) EndLease(lease uint64, expired bool, revision uint64) (delays []
 }
 
 // EndDelay ends the delay that began at op.Since. It returns false if there is none.
-func (l *Locks) EndDelay(name string, op *logpb.LockOpen) bool {
+func (l *Locks) EndDelay(name string, op *logpb.LockEndDelay) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	q, ok := l.queuesByName.Get(name)

@@ -87,7 +87,7 @@ func (s *queueScript) runLine(line string) string {
 	case rest == "expires", rest == "is revoked":
 		s.locks.EndLease(leaseOf(who), rest == "expires", s.revision)
 	case rest == "opens":
-		if !s.locks.EndDelay(who, &logpb.LockOpen{Since: s.locks.Delays()[0].SinceRevision}) {
+		if !s.locks.EndDelay(who, &logpb.LockEndDelay{Since: s.locks.Delays()[0].SinceRevision}) {
 			return "not delayed"
 		}
 	case rest == "is delayed":
@@ -115,7 +115,7 @@ func (s *queueScript) acquire(who string, words []string, name string) string {
 		case "again":
 			op.Reentrant = true
 		case "tries":
-			op.Try = true
+			op.NoWait = true
 		case "limit", "delay":
 			n, err := strconv.Atoi(words[i+1])
 			if err != nil {
@@ -130,7 +130,7 @@ func (s *queueScript) acquire(who string, words []string, name string) string {
 	}
 	token, verdict := s.locks.Acquire(name, op, s.revision)
 	switch verdict {
-	case Refused:
+	case Rejected:
 		return "refused"
 	case Waiting:
 		s.tokens[who+name] = token

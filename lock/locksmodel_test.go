@@ -146,7 +146,7 @@ func (m *locksModel) applyRandomChange(t *testing.T, rng *rand.Rand, l *Locks, n
 				since = d.SinceRevision
 			}
 		}
-		if l.EndDelay(name, &logpb.LockOpen{Since: since}) != (since > 1) {
+		if l.EndDelay(name, &logpb.LockEndDelay{Since: since}) != (since > 1) {
 			t.Fatalf("a delay that began at %d was ended, or not", since)
 		}
 		m.delayed[name] = m.delayed[name] && since == 1
@@ -171,7 +171,7 @@ func (m *locksModel) applyRandomChange(t *testing.T, rng *rand.Rand, l *Locks, n
 func (m *locksModel) acquire(t *testing.T, rng *rand.Rand, l *Locks, name string, revision uint64) {
 	t.Helper()
 	op := &logpb.LockAcquire{
-		Lease: uint64(rng.IntN(4)), Owner: []byte{'x'}, Shared: rng.IntN(2) == 0, Try: rng.IntN(4) == 0,
+		Lease: uint64(rng.IntN(4)), Owner: []byte{'x'}, Shared: rng.IntN(2) == 0, NoWait: rng.IntN(4) == 0,
 		Reentrant: rng.IntN(4) == 0, DelayMs: uint64(rng.IntN(3)),
 	}
 	if op.Shared {
@@ -179,7 +179,7 @@ func (m *locksModel) acquire(t *testing.T, rng *rand.Rand, l *Locks, name string
 	}
 	token, verdict := l.Acquire(name, op, revision)
 	for _, x := range m.ticketsOf(name) {
-		if op.Reentrant && x.op.Lease == op.Lease && (op.Shared || !x.op.Shared) && (x.held || !op.Try) {
+		if op.Reentrant && x.op.Lease == op.Lease && (op.Shared || !x.op.Shared) && (x.held || !op.NoWait) {
 			x.count++
 			if token != x.token {
 				t.Fatalf("who has token %d got %d", x.token, token)
@@ -193,11 +193,11 @@ func (m *locksModel) acquire(t *testing.T, rng *rand.Rand, l *Locks, name string
 	want := Waiting
 	if x.held {
 		want = Granted
-	} else if op.Try {
-		want = Refused
+	} else if op.NoWait {
+		want = Rejected
 		m.removeTickets(func(o *modelTicket) bool { return o == x })
 	}
-	if verdict != want || (verdict != Refused && token != revision) {
+	if verdict != want || (verdict != Rejected && token != revision) {
 		t.Fatalf("got token %d and %d, want %d and %d", token, verdict, revision, want)
 	}
 }

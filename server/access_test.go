@@ -47,7 +47,7 @@ func addUserRequest(c *kvdpb.UserChange) *kvdpb.ChangeAccessRequest {
 	return &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: c}}}
 }
 
-func setRightsRequest(to kvdpb.AccessState_Rights) *kvdpb.ChangeAccessRequest {
+func setAuthModeRequest(to kvdpb.AccessState_Rights) *kvdpb.ChangeAccessRequest {
 	return &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{Rights: to}}}
 }
 
@@ -100,7 +100,7 @@ func TestFirstAndLastAdministrator(t *testing.T) {
 		t.Fatalf("%v, error %v", made, err)
 	}
 
-	on := setRightsRequest(kvdpb.AccessState_RIGHTS_ON)
+	on := setAuthModeRequest(kvdpb.AccessState_RIGHTS_ON)
 	_, err = socket.ChangeAccess(testContext(t), on)
 	if e := wantReason(t, err, kvdpb.Reason_REASON_REFUSED); !strings.Contains(e.GetMessage(), "to prevent a lockout") {
 		t.Errorf("error %v", err)

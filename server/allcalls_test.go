@@ -153,7 +153,7 @@ func startTestNodeAt(t *testing.T, clock func() time.Time) *testNode {
 		}
 		w.tokens[g.name] = change(addUserRequest(user)).Token
 	}
-	if _, err := kvdpb.NewAccessClient(w.conn).ChangeAccess(w.loginContext("root"), setRightsRequest(kvdpb.AccessState_RIGHTS_ON)); err != nil {
+	if _, err := kvdpb.NewAccessClient(w.conn).ChangeAccess(w.loginContext("root"), setAuthModeRequest(kvdpb.AccessState_RIGHTS_ON)); err != nil {
 		t.Fatal(err)
 	}
 	put, err := kvdpb.NewKVClient(w.conn).Put(w.loginContext("cart"), putReq("shop/a", "1"))

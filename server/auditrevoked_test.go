@@ -21,7 +21,7 @@ func TestAuditNamesRevokedCaller(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, req := range []*kvdpb.ChangeAccessRequest{setRightsRequest(kvdpb.AccessState_RIGHTS_ON), revokeTokenRequest(root.TokenId)} {
+	for _, req := range []*kvdpb.ChangeAccessRequest{setAuthModeRequest(kvdpb.AccessState_RIGHTS_ON), revokeTokenRequest(root.TokenId)} {
 		if _, err := accessClient(t, n.ClientAddr()).ChangeAccess(contextWithToken(t, root.Token), req); err != nil {
 			t.Fatal(err)
 		}

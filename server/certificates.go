@@ -225,7 +225,7 @@ func (n *Node) openAccessWarning() error {
 	if n.acceptsPlaintext() {
 		return errPlaintextAccepted
 	}
-	if n.shardNode.KnownAccess().RightsMode() != kvdpb.AccessState_RIGHTS_ON {
+	if n.shardNode.KnownAccess().AuthMode() != kvdpb.AccessState_RIGHTS_ON {
 		return errNoLogin
 	}
 	return nil

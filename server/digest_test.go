@@ -73,7 +73,7 @@ func (c *cluster) digest(name string, shard uint32, rev uint64) *kvdpb.DigestRes
 	return resp
 }
 
-func TestDigestRefusals(t *testing.T) {
+func TestDigestRejections(t *testing.T) {
 	c := startCluster(t, 1)
 	c.putAnywhere("k", "v")
 	rev := c.shardRevision(1)

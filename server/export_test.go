@@ -25,7 +25,7 @@ func Pages() (patterns []string) {
 // AskByOldLayout asks the leader of a shard for the result of a transaction, by a layout that the shard does not have.
 func AskByOldLayout(ctx context.Context, n *Node, id uint32) error {
 	count := &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{CountOnly: true}}}
-	_, err := n.shardNode.AskLeader(ctx, id, &peerpb.AnswerRequest{
+	_, err := n.shardNode.QueryLeader(ctx, id, &peerpb.TxnResultsRequest{
 		Revision: n.shardNode.Clock().Now(), Ops: []*kvdpb.TxnOp{count}, Layout: new(uint64(1)),
 	})
 	return err

@@ -30,7 +30,7 @@ func (n *Node) DisksFull(key string) bool {
 }
 
 // Rights returns the cluster's authentication mode.
-func (n *Node) Rights() kvdpb.AccessState_Rights { return n.shardNode.KnownAccess().RightsMode() }
+func (n *Node) Rights() kvdpb.AccessState_Rights { return n.shardNode.KnownAccess().AuthMode() }
 
 // UserOf returns the user that a certificate currently maps to, or "" if it maps to no user or is rejected.
 func (n *Node) UserOf(ctx context.Context, certificate grpctls.Info) (string, error) {
@@ -111,7 +111,7 @@ func (n *Node) Followers(key string) (reachable, replicas, synced int, leads boo
 			continue
 		}
 		replicas++
-		if m.CaughtUp && m.SilentFor < replica.AliveWithin {
+		if m.CaughtUp && m.UnreachableFor < replica.AliveWithin {
 			synced++
 		}
 	}

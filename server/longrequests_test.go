@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// changeRights makes a change of rights as root. It returns once the node applies it.
-func (w *testNode) changeRights(changeRights *kvdpb.AccessChange) *kvdpb.ChangeAccessResponse {
+// changePermissions makes a change of rights as root. It returns once the node applies it.
+func (w *testNode) changePermissions(changeRights *kvdpb.AccessChange) *kvdpb.ChangeAccessResponse {
 	w.t.Helper()
 	resp, err := kvdpb.NewAccessClient(w.conn).ChangeAccess(w.loginContext("root"), &kvdpb.ChangeAccessRequest{Change: changeRights})
 	if err != nil {
@@ -25,7 +25,7 @@ func (w *testNode) changeRights(changeRights *kvdpb.AccessChange) *kvdpb.ChangeA
 // revokeFromCart takes a grant on shop/ from cart.
 func (w *testNode) revokeFromCart(kind kvdpb.Grant_Kind) {
 	w.t.Helper()
-	w.changeRights(&kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{Name: "cart", Revoke: shopGrants(kind)}}})
+	w.changePermissions(&kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{Name: "cart", Revoke: shopGrants(kind)}}})
 }
 
 // openWatches returns a stream with a watch for each range. Their ids begin with 1.
@@ -53,7 +53,7 @@ func (w *testNode) openWatches(ctx context.Context, ranges ...[2]string) kvdpb.K
 // the stream continue.
 func TestRevokedWatch(t *testing.T) {
 	w := startTestNode(t)
-	w.changeRights(&kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{Name: "cart", Grant: grantsOn("bar/", readGrant)}}})
+	w.changePermissions(&kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{Name: "cart", Grant: grantsOn("bar/", readGrant)}}})
 	s := w.openWatches(w.loginContext("cart"), [2]string{"shop/", "shop0"}, [2]string{"bar/", "bar0"})
 	w.revokeFromCart(readGrant)
 	root := kvdpb.NewKVClient(w.conn)
@@ -117,14 +117,14 @@ func TestRevokedLock(t *testing.T) {
 func TestStreamsEndWithToken(t *testing.T) {
 	var ahead atomic.Int64
 	w := startTestNodeAt(t, func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) })
-	added := w.changeRights(&kvdpb.AccessChange{What: &kvdpb.AccessChange_AddToken{AddToken: &kvdpb.Token{
+	added := w.changePermissions(&kvdpb.AccessChange{What: &kvdpb.AccessChange_AddToken{AddToken: &kvdpb.Token{
 		User: "cart", EndsMs: uint64(time.Now().Add(time.Hour).UnixMilli()),
 	}}})
 	first := w.tokens["cart"]
 	for what, end := range map[string]func(){
 		"its end": func() { ahead.Store(int64(time.Hour)) },
 		"revocation": func() {
-			w.changeRights(&kvdpb.AccessChange{What: &kvdpb.AccessChange_RevokeToken{RevokeToken: first[4:14]}})
+			w.changePermissions(&kvdpb.AccessChange{What: &kvdpb.AccessChange_RevokeToken{RevokeToken: first[4:14]}})
 		},
 	} {
 		w.tokens["cart"] = first

@@ -175,7 +175,7 @@ func (n *Node) openShards(ctx context.Context) error {
 	inner := cfg.shardConfig()
 	inner.InitialUsers = users
 	inner.AutoShards = cfg.Shards == 0
-	inner.Listener, inner.HandleAskLeader, inner.EndUnauthorized, inner.Certificates = n.ports.peer, n.answerTxnPart, n.endUnauthorized, n.certificates
+	inner.Listener, inner.HandleQueryLeader, inner.EndUnauthorized, inner.Certificates = n.ports.peer, n.readTxnPartResults, n.endUnauthorized, n.certificates
 	shards, err := shard.Open(ctx, inner)
 	if kind := new(raftlog.KindError); errors.As(err, &kind) {
 		return configErrorf("log-store", "%v", kind)
@@ -200,20 +200,20 @@ func (n *Node) openShards(ctx context.Context) error {
 	return nil
 }
 
-// answerTxnPart answers another node that executes a transaction with a part here.
-func (n *Node) answerTxnPart(ctx context.Context, r *shard.Replica, req *peerpb.AnswerRequest) (*peerpb.AnswerReply, error) {
+// readTxnPartResults answers another node that executes a transaction with a part here.
+func (n *Node) readTxnPartResults(ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
 	api := n.readyAPI.Load()
 	if api == nil {
 		return nil, &shard.NotLeaderError{Shard: r.ID()} // the client port is not open yet
 	}
-	return api.AnswerTxnPart(ctx, r, req)
+	return api.ReadTxnResults(ctx, r, req)
 }
 
 // openGRPC registers all services, and serves the client port and the administrator's socket. socket may be nil.
 func (n *Node) openGRPC(socket net.Listener) {
 	listener, credentials := n.newClientListener()
 	relayed := n.openRelayListener()
-	recorder := samples.New(n.cfg.Registry, n.shardNode.SilentPeers)
+	recorder := samples.New(n.cfg.Registry, n.shardNode.UnreachablePeers)
 	n.api = grpcapi.New(grpcapi.Config{
 		Name:                 n.cfg.Name,
 		Version:              n.cfg.Version,
@@ -466,7 +466,7 @@ type nodeRules Node
 
 // CurrentRules implements authz.RuleSource.
 func (n *nodeRules) CurrentRules(ctx context.Context) (*access.Rules, error) {
-	if n.shardNode.IsRemoved() && n.CachedRules().RightsMode() == kvdpb.AccessState_RIGHTS_ON {
+	if n.shardNode.IsRemoved() && n.CachedRules().AuthMode() == kvdpb.AccessState_RIGHTS_ON {
 		return nil, fmt.Errorf("node %s was removed from the cluster: %w", n.cfg.Name, shard.ErrOldAccess)
 	}
 	return n.shardNode.Access(ctx)

@@ -357,9 +357,9 @@ func singleNodeConfig(dir string) server.Config {
 	}
 }
 
-// TestRefusedStarts tries to start nodes with errors in the config, or with a port or directory in use. After each, a
+// TestRejectedStarts tries to start nodes with errors in the config, or with a port or directory in use. After each, a
 // correct start succeeds.
-func TestRefusedStarts(t *testing.T) {
+func TestRejectedStarts(t *testing.T) {
 	busy, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -393,7 +393,7 @@ func TestRefusedStarts(t *testing.T) {
 		{"HTTP port in use", func(c *server.Config) { c.ListenHTTP = busy.Addr().String() }, nil, []string{"in use", "--listen-http"}},
 		{"directory in use", func(c *server.Config) { c.DataDir = filepath.Join(dir, "running") }, shard.ErrDirInUse, nil},
 		{"foreign directory", func(c *server.Config) { c.DataDir = foreign }, shard.ErrForeignDir, []string{"thesis.txt"}},
-		{"damaged directory", func(c *server.Config) { c.DataDir = damaged }, shard.ErrDamagedDir, []string{"node.json"}},
+		{"damaged directory", func(c *server.Config) { c.DataDir = damaged }, shard.ErrCorruptDir, []string{"node.json"}},
 		{"directory of another node", func(c *server.Config) { c.DataDir, c.Name = made, "n9" }, shard.ErrForeignDir, []string{"n9"}},
 		{"other shards", func(c *server.Config) { c.DataDir, c.Shards = made, 5 }, nil, []string{"--shards", "4"}},
 		{"directory is a file", func(c *server.Config) { c.DataDir = filepath.Join(foreign, "thesis.txt") }, nil, []string{"thesis.txt"}},

@@ -6,9 +6,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestRequestsForOtherClusterAreRefused: a node refuses requests for another cluster, and does not advance its clock to
+// TestRequestsForOtherClusterAreRejected: a node refuses requests for another cluster, and does not advance its clock to
 // their revisions.
-func TestRequestsForOtherClusterAreRefused(t *testing.T) {
+func TestRequestsForOtherClusterAreRejected(t *testing.T) {
 	c := startCluster(t, 1)
 	kv, ctx := c.kvClient("n1"), testContext(t)
 	m, err := c.clusterClient("n1").GetMap(ctx, &kvdpb.GetMapRequest{})

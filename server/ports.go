@@ -126,7 +126,7 @@ func (n *Node) newGRPCListener(l *connlimit.Listener, plain *plaintextListener, 
 func registerProcessMetrics(reg prometheus.Registerer, p *ports) error {
 	all := []prometheus.Collector{collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})}
 	for _, l := range p.all() {
-		all = append(all, l.RefusedCounter)
+		all = append(all, l.RejectedCounter)
 	}
 	for _, c := range all {
 		if err := reg.Register(c); err != nil {

@@ -240,6 +240,6 @@ var requestSamples = map[string][]sample{
 	kvdpb.Access_GetCallers_FullMethodName:       {newSample(needView, "", &kvdpb.GetCallersRequest{})},
 	kvdpb.Access_GetQuotas_FullMethodName:        {newSample(needView, "", &kvdpb.GetQuotasRequest{})},
 	kvdpb.Access_ChangeAccess_FullMethodName: {
-		newSample(needAdmin, "rights", setRightsRequest(kvdpb.AccessState_RIGHTS_ON)), newSample(needOperate, "quota", setQuotaRequest("far/", 1)),
+		newSample(needAdmin, "rights", setAuthModeRequest(kvdpb.AccessState_RIGHTS_ON)), newSample(needOperate, "quota", setQuotaRequest("far/", 1)),
 	},
 }

@@ -17,9 +17,9 @@ func withUnknownField[M proto.Message](m M) M {
 	return m
 }
 
-// TestFieldsOfLaterReleaseAreRefused: a node refuses a write with a field that it does not know, and names the release
+// TestFieldsOfLaterReleaseAreRejected: a node refuses a write with a field that it does not know, and names the release
 // to install. It executes the other writes of the message, and answers reads.
-func TestFieldsOfLaterReleaseAreRefused(t *testing.T) {
+func TestFieldsOfLaterReleaseAreRejected(t *testing.T) {
 	c := startCluster(t, 1)
 	kv := c.kvClient("n1")
 	ctx := metadata.AppendToOutgoingContext(testContext(t), "kvd-client", "v9.8.7")

@@ -33,7 +33,7 @@ func (d *disk) CountWrite(bytes, before int) {
 	}
 }
 
-// AdmitEntry returns nil if the disk has space for an entry from the leader of a shard, and ErrNoRoom otherwise. before
+// AdmitEntry returns nil if the disk has space for an entry from the leader of a shard, and ErrNoSpace otherwise. before
 // is the size of the entries before it in the same request, and pending is the entry's index, or 0 if a majority has it
 // already.
 //
@@ -65,14 +65,14 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 	case !slices.ContainsFunc(e.Groups, replica.AddsData):
 	case pending > 0 && limits.newDataErrs[shard] != nil && len(entry) <= maxCleanupEntryBytes:
 		minFree *= 2
-	case pending > 0 && ((stalled && (shard == MetaShard || limits.newDataErrs[shard] != nil)) || d.stalledByRefusal(shard, pending)):
+	case pending > 0 && ((stalled && (shard == MetaShard || limits.newDataErrs[shard] != nil)) || d.stalledByRejection(shard, pending)):
 		minFree *= 2 // the shard waits for this entry, and perhaps for deletes behind it
 	default:
 		minFree = blockedThresholdWorst.bytes(reserve)
 		if shard != MetaShard && limits.newDataErrs[shard] == nil {
 			if here && !stalled {
-				d.recordRefusal(shard, pending)
-				return fmt.Errorf("%w: %s; shard %d continues without its replica on that node", ErrNoRoom, reason, shard)
+				d.recordRejection(shard, pending)
+				return fmt.Errorf("%w: %s; shard %d continues without its replica on that node", ErrNoSpace, reason, shard)
 			}
 			minFree = stalledThresholdWorst.bytes(reserve)
 		}
@@ -85,31 +85,31 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 		}
 	}
 	if free-int64(before+len(entry)) < minFree {
-		d.recordRefusal(shard, pending)
-		return fmt.Errorf("%w: %s, which is reserved for checkpoints", ErrNoRoom, reason)
+		d.recordRejection(shard, pending)
+		return fmt.Errorf("%w: %s, which is reserved for checkpoints", ErrNoSpace, reason)
 	}
 	return nil
 }
 
-// refusedEntry is an entry without a majority that this node has refused.
-type refusedEntry struct {
+// rejectedEntry is an entry without a majority that this node has refused.
+type rejectedEntry struct {
 	index uint64
 	since time.Time
 }
 
-// recordRefusal records that this node has refused an entry of a shard. index is 0 if a majority has the entry.
-func (d *disk) recordRefusal(shard uint32, index uint64) {
+// recordRejection records that this node has refused an entry of a shard. index is 0 if a majority has the entry.
+func (d *disk) recordRejection(shard uint32, index uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.refused[shard].index != index {
-		d.refused[shard] = refusedEntry{index, time.Now()}
+	if d.rejected[shard].index != index {
+		d.rejected[shard] = rejectedEntry{index, time.Now()}
 	}
 }
 
-// stalledByRefusal reports whether the shard is stalled because this node refuses the entry.
-func (d *disk) stalledByRefusal(shard uint32, index uint64) bool {
+// stalledByRejection reports whether the shard is stalled because this node refuses the entry.
+func (d *disk) stalledByRejection(shard uint32, index uint64) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	h := d.refused[shard]
+	h := d.rejected[shard]
 	return h.index == index && time.Since(h.since) >= stallTimeout
 }

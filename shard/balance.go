@@ -45,7 +45,7 @@ type balancer struct {
 	node        string
 	replicas    *replicas
 	clusterMap  *mapView
-	askLogEnd   func(ctx context.Context, node string, shard uint32) (term, last uint64, err error)
+	queryLogEnd func(ctx context.Context, node string, shard uint32) (term, last uint64, err error)
 	alive       func(node string) bool
 	logger      *slog.Logger
 
@@ -66,7 +66,7 @@ type leadershipLoss struct {
 func newBalancer(n *Node) *balancer {
 	return &balancer{
 		declineLead: &n.declineLead, node: n.cfg.Node, replicas: &n.replicas, clusterMap: n.clusterMap,
-		askLogEnd: n.askLogEnd, alive: n.alive, logger: n.logger,
+		queryLogEnd: n.queryLogEnd, alive: n.alive, logger: n.logger,
 		nextAttemptAt: make(map[uint32]time.Time), backoff: make(map[uint32]time.Duration), losses: make(map[uint32]leadershipLoss),
 	}
 }
@@ -184,7 +184,7 @@ func (b *balancer) tryTransfer(ctx context.Context, r *Replica, to []string) {
 
 // transferTo hands a shard to its preferred leader, or returns why that cannot lead yet.
 func (b *balancer) transferTo(ctx context.Context, r *Replica, preferred string) error {
-	term, last, err := b.askLogEnd(ctx, preferred, r.ID()) // fails if that node declines leadership
+	term, last, err := b.queryLogEnd(ctx, preferred, r.ID()) // fails if that node declines leadership
 	if err != nil {
 		return err
 	}
@@ -195,8 +195,8 @@ func (b *balancer) transferTo(ctx context.Context, r *Replica, preferred string)
 	return r.Group().TransferToNode(ctx, preferred)
 }
 
-// askLogEnd returns the end of a replica's log on another node.
-func (n *Node) askLogEnd(ctx context.Context, node string, shard uint32) (term, last uint64, err error) {
+// queryLogEnd returns the end of a replica's log on another node.
+func (n *Node) queryLogEnd(ctx context.Context, node string, shard uint32) (term, last uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, logEndTimeout)
 	defer cancel()
 	answer, err := n.transport.Call(ctx, node, methodLogEnd, binary.BigEndian.AppendUint32(nil, shard))

@@ -19,8 +19,8 @@ import (
 //   - The others adopt these founders, but only if their own incarnation is among them. A node that has lost its disk
 //     in the meantime has another incarnation, and joins later.
 
-// nodeAnswer is the state of a node as it answers the nodes that search for a cluster.
-type nodeAnswer struct {
+// nodeResponse is the state of a node as it answers the nodes that search for a cluster.
+type nodeResponse struct {
 	meta.Founder
 	unreachableReason string // why it did not answer; empty: it did
 	clusterID         string // the cluster that it belongs to; empty: none
@@ -59,12 +59,12 @@ type bootstrapSearch struct {
 	// again, or it would take over the name as soon as the other process restarts.
 	nameTakenReason string
 	// removedBy is the member that reported in the last round that this node was removed, or nil.
-	removedBy *nodeAnswer
+	removedBy *nodeResponse
 }
 
 // decideAfterRound decides by the answers of a round. A node founds a cluster only if two consecutive rounds have found
 // all nodes new. Then all were new at the moment between the rounds, so no node has older data.
-func (s *bootstrapSearch) decideAfterRound(self nodeAnswer, others []nodeAnswer) bootstrapDecision {
+func (s *bootstrapSearch) decideAfterRound(self nodeResponse, others []nodeResponse) bootstrapDecision {
 	d := decideBootstrap(self, others)
 	if d.action == actionProposeFounding && slices.Equal(d.founders, s.newNodes) {
 		d.action = actionFoundCluster
@@ -81,7 +81,7 @@ func (s *bootstrapSearch) decideAfterRound(self nodeAnswer, others []nodeAnswer)
 
 // decideBootstrap returns what to do after one round. self is the node's own answer, and others has the answers of all other
 // nodes in --initial-cluster.
-func decideBootstrap(self nodeAnswer, others []nodeAnswer) bootstrapDecision {
+func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision {
 	var unreachable, clusters []string
 	for _, a := range others {
 		if a.nameTakenReason != "" {
@@ -126,8 +126,8 @@ func decideBootstrap(self nodeAnswer, others []nodeAnswer) bootstrapDecision {
 	case len(unreachable) > 0:
 		return bootstrapDecision{reason: "bootstrapping a cluster requires all of its nodes" + describeUnreachable(unreachable)}
 	}
-	all := append([]nodeAnswer{self}, others...)
-	slices.SortFunc(all, func(a, b nodeAnswer) int { return strings.Compare(a.Node, b.Node) })
+	all := append([]nodeResponse{self}, others...)
+	slices.SortFunc(all, func(a, b nodeResponse) int { return strings.Compare(a.Node, b.Node) })
 	founders := make([]meta.Founder, 0, len(all))
 	for _, a := range all {
 		if a.outsideCluster && !a.plan.Equal(self.plan) {
@@ -139,17 +139,17 @@ func decideBootstrap(self nodeAnswer, others []nodeAnswer) bootstrapDecision {
 		}
 		founders = append(founders, a.Founder)
 	}
-	if first := all[slices.IndexFunc(all, func(a nodeAnswer) bool { return a.outsideCluster })]; first.Node != self.Node {
+	if first := all[slices.IndexFunc(all, func(a nodeResponse) bool { return a.outsideCluster })]; first.Node != self.Node {
 		return bootstrapDecision{reason: fmt.Sprintf("node %s is about to bootstrap the cluster", first.Node)}
 	}
 	return bootstrapDecision{action: actionProposeFounding, founders: founders, plan: planWithZones(self.plan, all)}
 }
 
 // planWithZones adds the zones of the members to a plan, if each has one and can bootstrap by such a plan.
-func planWithZones(plan meta.BootstrapPlan, answers []nodeAnswer) meta.BootstrapPlan {
+func planWithZones(plan meta.BootstrapPlan, answers []nodeResponse) meta.BootstrapPlan {
 	var zones []string
 	for _, node := range plan.Members {
-		i := slices.IndexFunc(answers, func(a nodeAnswer) bool { return a.Node == node })
+		i := slices.IndexFunc(answers, func(a nodeResponse) bool { return a.Node == node })
 		if i < 0 || answers[i].zone == "" || answers[i].FeatureLevel < level.BootstrapZones {
 			return plan
 		}

@@ -19,20 +19,20 @@ func founder(node string, incarnation uint64) meta.Founder {
 // TestDecideBootstrap checks what a new node does for each kind of answer.
 func TestDecideBootstrap(t *testing.T) {
 	layout := meta.BootstrapPlan{Members: []string{"n1", "n2", "n3"}, Shards: 4, Replicas: 3}
-	fresh := func(node string, incarnation uint64) nodeAnswer {
-		return nodeAnswer{Founder: founder(node, incarnation), outsideCluster: true, plan: layout}
+	fresh := func(node string, incarnation uint64) nodeResponse {
+		return nodeResponse{Founder: founder(node, incarnation), outsideCluster: true, plan: layout}
 	}
-	silent := func(node string) nodeAnswer {
-		return nodeAnswer{Founder: meta.Founder{Node: node}, unreachableReason: node + " (refused)"}
+	silent := func(node string) nodeResponse {
+		return nodeResponse{Founder: meta.Founder{Node: node}, unreachableReason: node + " (refused)"}
 	}
-	member := func(node, cluster string) nodeAnswer {
-		return nodeAnswer{Founder: founder(node, 9), clusterID: cluster}
+	member := func(node, cluster string) nodeResponse {
+		return nodeResponse{Founder: founder(node, 9), clusterID: cluster}
 	}
-	founding := func(node string, with ...meta.Founder) nodeAnswer {
-		return nodeAnswer{Founder: founder(node, 9), founders: with, plan: layout}
+	founding := func(node string, with ...meta.Founder) nodeResponse {
+		return nodeResponse{Founder: founder(node, 9), founders: with, plan: layout}
 	}
-	released := func(node string) nodeAnswer {
-		return nodeAnswer{Founder: meta.Founder{Node: node, Incarnation: 9}, isFirstRelease: true}
+	released := func(node string) nodeResponse {
+		return nodeResponse{Founder: meta.Founder{Node: node, Incarnation: 9}, isFirstRelease: true}
 	}
 	other := fresh("n3", 3)
 	other.plan.Shards = 8
@@ -44,27 +44,27 @@ func TestDecideBootstrap(t *testing.T) {
 	note := []meta.Founder{founder("n1", 1), founder("n2", 2), founder("n3", 3)}
 	for _, tc := range []struct {
 		name    string
-		self    nodeAnswer
-		others  []nodeAnswer
+		self    nodeResponse
+		others  []nodeResponse
 		do      bootstrapAction
 		cluster string // cluster to join
 		why     string // why it waits
 	}{
-		{"all are new", fresh("n1", 1), []nodeAnswer{fresh("n2", 2), fresh("n3", 3)}, actionProposeFounding, "", ""},
-		{"another begins", fresh("n2", 2), []nodeAnswer{fresh("n1", 1), fresh("n3", 3)}, actionWait, "", "n1 is about to"},
-		{"one is silent", fresh("n1", 1), []nodeAnswer{fresh("n2", 2), silent("n3")}, actionWait, "", "n3 (refused)"},
+		{"all are new", fresh("n1", 1), []nodeResponse{fresh("n2", 2), fresh("n3", 3)}, actionProposeFounding, "", ""},
+		{"another begins", fresh("n2", 2), []nodeResponse{fresh("n1", 1), fresh("n3", 3)}, actionWait, "", "n1 is about to"},
+		{"one is silent", fresh("n1", 1), []nodeResponse{fresh("n2", 2), silent("n3")}, actionWait, "", "n3 (refused)"},
 		{"another process has the name", fresh("n1", 1),
-			[]nodeAnswer{silent("n2"), {nameTakenReason: "node n1 is already running at a:1"}}, actionWait, "", "a different --name"},
-		{"a cluster exists", fresh("n1", 1), []nodeAnswer{silent("n2"), member("n3", "ours")}, actionJoinCluster, "ours", ""},
-		{"two clusters exist", fresh("n1", 1), []nodeAnswer{member("n2", "a"), member("n3", "b")}, actionWait, "", "different clusters"},
-		{"one has begun", fresh("n1", 1), []nodeAnswer{silent("n2"), founding("n3", note...)}, actionFoundCluster, "", ""},
-		{"one has begun, and the flags have changed", changed, []nodeAnswer{silent("n2"), founding("n3", note...)}, actionFoundCluster, "", ""},
-		{"one has begun without this disk", fresh("n1", 7), []nodeAnswer{fresh("n2", 2), founding("n3", note...)}, actionWait, "", "different data directory"},
-		{"one was started for another layout", fresh("n1", 1), []nodeAnswer{fresh("n2", 2), other}, actionWait, "", "8 shards"},
-		{"the first is of the first release", fresh("n2", 2), []nodeAnswer{released("n1"), fresh("n3", 3)}, actionProposeFounding, "", ""},
-		{"only the others may found", joiner, []nodeAnswer{fresh("n1", 1), fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "could join"},
-		{"removed, and nobody answers", removed, []nodeAnswer{silent("n2"), silent("n3")}, actionWait, "", "n2 (refused)"},
-		{"removed, and the others are new", removed, []nodeAnswer{fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "its cluster"},
+			[]nodeResponse{silent("n2"), {nameTakenReason: "node n1 is already running at a:1"}}, actionWait, "", "a different --name"},
+		{"a cluster exists", fresh("n1", 1), []nodeResponse{silent("n2"), member("n3", "ours")}, actionJoinCluster, "ours", ""},
+		{"two clusters exist", fresh("n1", 1), []nodeResponse{member("n2", "a"), member("n3", "b")}, actionWait, "", "different clusters"},
+		{"one has begun", fresh("n1", 1), []nodeResponse{silent("n2"), founding("n3", note...)}, actionFoundCluster, "", ""},
+		{"one has begun, and the flags have changed", changed, []nodeResponse{silent("n2"), founding("n3", note...)}, actionFoundCluster, "", ""},
+		{"one has begun without this disk", fresh("n1", 7), []nodeResponse{fresh("n2", 2), founding("n3", note...)}, actionWait, "", "different data directory"},
+		{"one was started for another layout", fresh("n1", 1), []nodeResponse{fresh("n2", 2), other}, actionWait, "", "8 shards"},
+		{"the first is of the first release", fresh("n2", 2), []nodeResponse{released("n1"), fresh("n3", 3)}, actionProposeFounding, "", ""},
+		{"only the others may found", joiner, []nodeResponse{fresh("n1", 1), fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "could join"},
+		{"removed, and nobody answers", removed, []nodeResponse{silent("n2"), silent("n3")}, actionWait, "", "n2 (refused)"},
+		{"removed, and the others are new", removed, []nodeResponse{fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "its cluster"},
 	} {
 		got := decideBootstrap(tc.self, tc.others)
 		if got.action == actionFoundCluster && !got.plan.Equal(layout) {
@@ -80,15 +80,15 @@ func TestDecideBootstrap(t *testing.T) {
 // have founded a cluster, and another may have lost its disk.
 func TestFoundingTakesTwoRounds(t *testing.T) {
 	layout := meta.BootstrapPlan{Members: []string{"n1", "n2"}, Shards: 4, Replicas: 2}
-	n1 := nodeAnswer{Founder: founder("n1", 1), outsideCluster: true, plan: layout}
+	n1 := nodeResponse{Founder: founder("n1", 1), outsideCluster: true, plan: layout}
 	n2, emptied := n1, n1
 	n2.Founder, emptied.Founder = founder("n2", 2), founder("n2", 3)
 	var s bootstrapSearch
 	for i, round := range []struct {
-		answer nodeAnswer
-		founds bool
-	}{{n2, false}, {emptied, false}, {nodeAnswer{unreachableReason: "n2"}, false}, {emptied, false}, {emptied, true}} {
-		if c := s.decideAfterRound(n1, []nodeAnswer{round.answer}); (c.action == actionFoundCluster) != round.founds {
+		response nodeResponse
+		founds   bool
+	}{{n2, false}, {emptied, false}, {nodeResponse{unreachableReason: "n2"}, false}, {emptied, false}, {emptied, true}} {
+		if c := s.decideAfterRound(n1, []nodeResponse{round.response}); (c.action == actionFoundCluster) != round.founds {
 			t.Errorf("round %d: %+v", i, c)
 		}
 	}
@@ -113,8 +113,8 @@ type modelNode struct {
 	outside        bool
 	askProbability float64 // how often it asks
 
-	search  bootstrapSearch
-	answers []nodeAnswer // answers of the current round
+	search    bootstrapSearch
+	responses []nodeResponse // answers of the current round
 }
 
 func newFirstStart(random *rand.Rand, nodes int) *firstStart {
@@ -135,12 +135,12 @@ func (m *firstStart) wipe(n *modelNode) {
 	*n = modelNode{name: n.name, incarnation: m.lastIncarnation, outside: true, askProbability: []float64{.03, 1, 1}[m.random.IntN(3)]}
 }
 
-func (m *firstStart) answerOf(n *modelNode) nodeAnswer {
+func (m *firstStart) responseOf(n *modelNode) nodeResponse {
 	var layout meta.BootstrapPlan
 	for _, one := range m.nodes {
 		layout.Members = append(layout.Members, one.name)
 	}
-	a := nodeAnswer{Founder: founder(n.name, n.incarnation), founders: n.storedFounders, outsideCluster: n.outside, plan: layout}
+	a := nodeResponse{Founder: founder(n.name, n.incarnation), founders: n.storedFounders, outsideCluster: n.outside, plan: layout}
 	if n.cluster > 0 {
 		a.clusterID = fmt.Sprint(n.cluster)
 	}
@@ -150,17 +150,17 @@ func (m *firstStart) answerOf(n *modelNode) nodeAnswer {
 // askNextNode makes a node without a cluster ask the next node. After the last one, it acts on the answers of the round.
 func (m *firstStart) askNextNode(n *modelNode) {
 	others := slices.DeleteFunc(slices.Clone(m.nodes), func(o *modelNode) bool { return o == n })
-	o := others[len(n.answers)]
-	a := nodeAnswer{Founder: meta.Founder{Node: o.name}, unreachableReason: o.name}
+	o := others[len(n.responses)]
+	a := nodeResponse{Founder: meta.Founder{Node: o.name}, unreachableReason: o.name}
 	if o.up {
-		a = m.answerOf(o)
+		a = m.responseOf(o)
 	}
-	n.answers = append(n.answers, a)
-	if len(n.answers) < len(others) {
+	n.responses = append(n.responses, a)
+	if len(n.responses) < len(others) {
 		return
 	}
-	next := n.search.decideAfterRound(m.answerOf(n), n.answers)
-	n.answers = nil
+	next := n.search.decideAfterRound(m.responseOf(n), n.responses)
+	n.responses = nil
 	switch next.action {
 	case actionFoundCluster:
 		n.outside, n.storedFounders = false, next.founders
@@ -230,7 +230,7 @@ func (m *firstStart) changeRandomNode(faults bool) error {
 	case faults && c < .15:
 		n.up = !n.up
 		if n.up {
-			n.search, n.answers = bootstrapSearch{}, nil
+			n.search, n.responses = bootstrapSearch{}, nil
 		}
 		m.logEvent("%s up: %t", n.name, n.up)
 	case faults && c < .18:

@@ -19,7 +19,7 @@ func TestZonesNeedAllFounders(t *testing.T) {
 		{"b", level.BootstrapZones - 1, nil},
 		{"", level.BootstrapZones, nil},
 	} {
-		plan := planWithZones(meta.BootstrapPlan{Members: []string{"n1", "n2"}}, []nodeAnswer{
+		plan := planWithZones(meta.BootstrapPlan{Members: []string{"n1", "n2"}}, []nodeResponse{
 			{Founder: founder("n1", 1), zone: "a"}, {Founder: meta.Founder{Node: "n2", FeatureLevel: tc.level}, zone: tc.zone},
 		})
 		if !slices.Equal(plan.Zones, tc.want) {

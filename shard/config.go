@@ -85,8 +85,8 @@ type Config struct {
 	// OnTxnStep is a test hook. It is called at each step that this node takes in a transaction over several shards
 	// (twophase.Steps) and in a change of replicas (MemberStep), and may block. Default: none.
 	OnTxnStep func(step TxnStep)
-	// HandleAskLeader serves the requests that other nodes send by Node.AskLeader. Default: they fail.
-	HandleAskLeader AskLeaderHandler
+	// HandleQueryLeader serves the requests that other nodes send by Node.QueryLeader. Default: they fail.
+	HandleQueryLeader QueryLeaderHandler
 
 	// MemtableBytes and UncheckpointedBytes limit memory, per node; defaults as in package store.
 	MemtableBytes, UncheckpointedBytes int64

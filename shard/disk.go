@@ -69,11 +69,11 @@ type disk struct {
 	freeGauge      prometheus.Gauge
 	fullGauge      prometheus.Gauge
 
-	mu            sync.Mutex              // guards what follows
-	ownNotice     diskNotice              // state of this node's disk
-	freeDataBytes uint64                  // free for slots and replicas that move here; see planner.Node
-	notices       map[string]diskNotice   // last notice of each other node
-	refused       map[uint32]refusedEntry // last refused entry of each shard
+	mu            sync.Mutex               // guards what follows
+	ownNotice     diskNotice               // state of this node's disk
+	freeDataBytes uint64                   // free for slots and replicas that move here; see planner.Node
+	notices       map[string]diskNotice    // last notice of each other node
+	rejected      map[uint32]rejectedEntry // last refused entry of each shard
 	lagging       map[laggingReplica]lagProgress
 
 	checkMu    sync.Mutex // held by checkFreeSpace; guards the following fields
@@ -106,7 +106,7 @@ func newDisk(n *Node, budget *store.MemoryBudget) *disk {
 		replicas: &n.replicas, clusterMap: n.clusterMap, budget: budget,
 		clock: n.clock, transport: n.transport, alive: n.alive, handOver: n.handOver, logger: n.logger,
 		catchUpBytes: n.diskLimits.retention.CatchUpBytes, farBehindBytes: uint64(n.diskLimits.retention.LogBytes / 2),
-		notices: make(map[string]diskNotice), refused: make(map[uint32]refusedEntry),
+		notices: make(map[string]diskNotice), rejected: make(map[uint32]rejectedEntry),
 		lagging: make(map[laggingReplica]lagProgress), reclaimSoon: make(chan struct{}, 1), notifySoon: make(chan struct{}, 1),
 		freeGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_free_bytes", Help: "Free bytes on the data directory's disk."}),
 		fullGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_nearly_full", Help: "1 while the data directory's disk is " +
@@ -148,7 +148,7 @@ func (d *disk) hasLessThan(threshold reserveMultiple) bool {
 // spaceProblem returns why this node accepts no new data or no snapshot, or "".
 func (d *disk) spaceProblem() string {
 	for _, r := range d.replicas.all() {
-		if why := r.RefusedSnapshot(); why != "" {
+		if why := r.RejectedSnapshot(); why != "" {
 			return why
 		}
 	}

@@ -91,7 +91,7 @@ func TestCloseBesideSlowDisk(t *testing.T) {
 			}
 			return nil
 		})
-		if _, _, err := c.nodes[leader].askLogEnd(t.Context(), slow, 1); err == nil || !strings.Contains(err.Error(), "the disk is slow") {
+		if _, _, err := c.nodes[leader].queryLogEnd(t.Context(), slow, 1); err == nil || !strings.Contains(err.Error(), "the disk is slow") {
 			t.Errorf("%s declines leadership with %v", slow, err)
 		}
 		time.Sleep(15 * time.Second) // all logs are equally long then, and the leader has heard from n5 last

@@ -24,10 +24,10 @@ const (
 	methodAccessAwait uint8 = 9
 	methodAccess      uint8 = 10
 
-	// rightsFetchDelay is how long a node waits for newer permissions from its own replica of the meta shard before it
+	// permissionsFetchDelay is how long a node waits for newer permissions from its own replica of the meta shard before it
 	// asks another node for them.
-	rightsFetchDelay   = 200 * time.Millisecond
-	rightsFetchTimeout = time.Second
+	permissionsFetchDelay   = 200 * time.Millisecond
+	permissionsFetchTimeout = time.Second
 	// maxAwaitAccess limits how long AwaitAccess waits for a node that is alive.
 	maxAwaitAccess = 10 * time.Second
 	// awaitAccessTimeout limits one request, and awaitAccessPause is the pause before the next.
@@ -46,7 +46,7 @@ type enforcer struct {
 
 // endUnauthorized ends all connections and streams that the node's newest permissions do not allow.
 func (e *enforcer) endUnauthorized(ctx context.Context) {
-	rules := e.node.rights.current()
+	rules := e.node.permissions.current()
 	if rules == e.enforcedRules { // only this function writes the field
 		return
 	}
@@ -70,16 +70,16 @@ func (e *enforcer) hasEnforced(revision uint64) bool {
 // run enforces each change, and fetches permissions that only other nodes have, until ctx ends.
 func (e *enforcer) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		changed := e.node.rights.changed.Wait()
+		changed := e.node.permissions.changed.Wait()
 		e.endUnauthorized(ctx)
 		var ask <-chan time.Time
-		if revision, _ := e.node.rights.missingRevision(); revision > 0 {
-			ask = time.After(rightsFetchDelay)
+		if revision, _ := e.node.permissions.missingRevision(); revision > 0 {
+			ask = time.After(permissionsFetchDelay)
 		}
 		select {
 		case <-changed:
 		case <-ask:
-			if err := e.fetchRights(ctx); err != nil && ctx.Err() == nil {
+			if err := e.fetchPermissions(ctx); err != nil && ctx.Err() == nil {
 				e.node.logger.Debug("updated permissions have not arrived yet", "error", err)
 			}
 		case <-ctx.Done():
@@ -87,13 +87,13 @@ func (e *enforcer) run(ctx context.Context) {
 	}
 }
 
-// fetchRights gets the newest permissions from a node that has them.
-func (e *enforcer) fetchRights(ctx context.Context) error {
-	revision, source := e.node.rights.missingRevision()
+// fetchPermissions gets the newest permissions from a node that has them.
+func (e *enforcer) fetchPermissions(ctx context.Context) error {
+	revision, source := e.node.permissions.missingRevision()
 	if source == "" || source == e.node.cfg.Node {
 		return nil // the permissions have arrived, or only this node's own identity has their revision
 	}
-	ctx, cancel := context.WithTimeout(ctx, rightsFetchTimeout)
+	ctx, cancel := context.WithTimeout(ctx, permissionsFetchTimeout)
 	defer cancel()
 	body, err := e.node.transport.Call(ctx, source, methodAccess, nil)
 	if err != nil {
@@ -108,10 +108,10 @@ func (e *enforcer) fetchRights(ctx context.Context) error {
 	}
 	// In this order: the permissions are not in a checkpoint here, so the revision must be durable before they are
 	// used. Otherwise a restart would bring older ones back.
-	if err := e.node.dir.recordRightsRevision(records.Revision); err != nil {
+	if err := e.node.dir.recordPermissionsRevision(records.Revision); err != nil {
 		return err
 	}
-	e.node.rights.update(access.Records{
+	e.node.permissions.update(access.Records{
 		Revision: records.Revision, State: records.State, Roles: records.Roles, Users: records.Users, Tokens: records.Tokens,
 	})
 	return nil
@@ -119,7 +119,7 @@ func (e *enforcer) fetchRights(ctx context.Context) error {
 
 // serveAccess handles methodAccess.
 func (e *enforcer) serveAccess(context.Context, string, []byte) ([]byte, error) {
-	r := e.node.rights.current().Records()
+	r := e.node.permissions.current().Records()
 	return proto.Marshal(&peerpb.AccessRecords{Revision: r.Revision, State: r.State, Roles: r.Roles, Users: r.Users, Tokens: r.Tokens})
 }
 
@@ -129,7 +129,7 @@ func (e *enforcer) serveAccessAwait(ctx context.Context, from string, body []byt
 	if err := proto.Unmarshal(body, req); err != nil {
 		return nil, fmt.Errorf("decode request: %w", err)
 	}
-	e.node.rights.ObserveRevision(from, req.Revision)
+	e.node.permissions.ObserveRevision(from, req.Revision)
 	for {
 		swept := e.enforcedChanged.Wait()
 		if e.hasEnforced(req.Revision) {
@@ -138,7 +138,7 @@ func (e *enforcer) serveAccessAwait(ctx context.Context, from string, body []byt
 		select {
 		case <-swept:
 		case <-ctx.Done():
-			if e.node.rights.Revision() < req.Revision {
+			if e.node.permissions.Revision() < req.Revision {
 				return nil, errors.New("it has not received the change")
 			}
 			return nil, errors.New("streams authorized under the old permissions are still open")
@@ -159,7 +159,7 @@ func (n *Node) AwaitAccess(ctx context.Context, revision uint64) (nodes []string
 	if err != nil {
 		return nil, nil, fmt.Errorf("encode request: %w", err)
 	}
-	errs, old := make([]error, len(m.Nodes)), meta.NodesIgnoringRights(m.ClusterMap)
+	errs, old := make([]error, len(m.Nodes)), meta.NodesIgnoringPermissions(m.ClusterMap)
 	var all sync.WaitGroup
 	for i, node := range m.Nodes {
 		if slices.Contains(old, node.Id) {
@@ -230,7 +230,7 @@ func servableShards(m *Map, node string, others []string) (shards []uint32) {
 
 // awaitWritesInFlight waits until all entries in flight are applied. From then on, no write takes effect that was
 // authorized by older permissions than the newest that this node knows of. A write that is still queued fails with
-// ErrRightsChanged, and is authorized again when its caller repeats it.
+// ErrPermissionsChanged, and is authorized again when its caller repeats it.
 //
 // The entries of a deposed leader are not waited for. The next leader may still commit them, but only before it serves.
 // So no later call can read the state before such a write.

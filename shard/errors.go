@@ -14,8 +14,8 @@ import (
 var (
 	// ErrOverloaded means that the shard's queue is full. Nothing was done.
 	ErrOverloaded = replica.ErrOverloaded
-	// ErrNoRoom means that the disks have no space for new data. Nothing was done.
-	ErrNoRoom = replica.ErrNoRoom
+	// ErrNoSpace means that the disks have no space for new data. Nothing was done.
+	ErrNoSpace = replica.ErrNoSpace
 	// ErrStopping means that the node is closing. Nothing was done.
 	ErrStopping = replica.ErrStopping
 	// ErrFailed means that the node's disk can no longer be trusted.
@@ -31,9 +31,9 @@ var (
 	ErrNoQuorum = consensus.ErrNoQuorum
 	// ErrOldAccess means that newer permissions exist, but the node cannot get them. Nothing was done.
 	ErrOldAccess = errors.New("this node has not received the latest permission change: retry on another node")
-	// ErrRightsChanged means that permissions changed while a write was queued, and it has to be authorized again.
+	// ErrPermissionsChanged means that permissions changed while a write was queued, and it has to be authorized again.
 	// Nothing was done.
-	ErrRightsChanged = replica.ErrRightsChanged
+	ErrPermissionsChanged = replica.ErrPermissionsChanged
 	// ErrUnknownShard means that the cluster has no such shard.
 	ErrUnknownShard = errors.New("unknown shard")
 	// ErrEmptyGroup means that a proposal has no commands.
@@ -42,12 +42,12 @@ var (
 	ErrDirInUse = errors.New("data directory is in use")
 	// ErrForeignDir means that the data directory belongs to another node, cluster or program.
 	ErrForeignDir = meta.ErrForeignDir
-	// ErrDamagedDir means that the identity in the data directory cannot be read, or that files are missing.
-	ErrDamagedDir = errors.New("data directory is corrupt")
+	// ErrCorruptDir means that the identity in the data directory cannot be read, or that files are missing.
+	ErrCorruptDir = errors.New("data directory is corrupt")
 	// ErrTwin means that another process runs as this node, on a copy of its data directory.
 	ErrTwin = errors.New("node is already running elsewhere")
-	// ErrRefused means that the cluster cannot do now what an operator has asked for. Nothing was started.
-	ErrRefused = meta.ErrRefused
+	// ErrRejected means that the cluster cannot do now what an operator has asked for. Nothing was started.
+	ErrRejected = meta.ErrRejected
 	// ErrTooOld means that the cluster uses features that this program does not support.
 	ErrTooOld = meta.ErrTooOld
 )

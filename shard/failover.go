@@ -111,13 +111,13 @@ func (f *failover) replaceLostLeaders(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, f.endorseTimeout)
 	defer cancel()
-	type answer struct {
+	type response struct {
 		pending []*pendingCandidacy
 		agreed  []byte
 	}
-	answers := make(chan answer, len(requests))
+	answers := make(chan response, len(requests))
 	for node, pending := range requests {
-		go func() { answers <- answer{pending, f.requestEndorsements(ctx, node, pending)} }() // ends with ctx
+		go func() { answers <- response{pending, f.requestEndorsements(ctx, node, pending)} }() // ends with ctx
 	}
 	undecided := len(pending)
 	count := func(p *pendingCandidacy, agreed int) {

@@ -17,7 +17,7 @@ func TestSmallBesideLarge(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		r := c.leader(1)
-		large := replica.WithCall(t.Context(), &replica.Call{RightsRevision: replica.InternalRightsRevision, User: "large"})
+		large := replica.WithCall(t.Context(), &replica.Call{PermissionsRevision: replica.InternalPermissionsRevision, User: "large"})
 		const groups = 40
 		revisions := make(chan uint64, groups)
 		for i := range groups {
@@ -34,7 +34,7 @@ func TestSmallBesideLarge(t *testing.T) {
 		if n, _ := r.QueueDepth(); n < groups/2 {
 			t.Fatalf("%d groups wait, which is no test", n)
 		}
-		outcomes, err := r.Propose(replica.WithCall(t.Context(), &replica.Call{RightsRevision: replica.InternalRightsRevision, User: "small"}),
+		outcomes, err := r.Propose(replica.WithCall(t.Context(), &replica.Call{PermissionsRevision: replica.InternalPermissionsRevision, User: "small"}),
 			newPutGroup(c.keyInShard(1, groups), []byte("v")))
 		if err != nil {
 			t.Fatal(err)

@@ -106,7 +106,7 @@ func TestTwoRecoveries(t *testing.T) {
 			t.Errorf("n5 goes back to generation %d: %v", n5.Map().Generation, err)
 		}
 		waits, err := n5.joiner.joinCluster(t.Context(), new(bootstrapSearch), earlier.ClusterId,
-			[]nodeAnswer{{Founder: meta.Founder{Node: "n4"}, clusterID: earlier.ClusterId}})
+			[]nodeResponse{{Founder: meta.Founder{Node: "n4"}, clusterID: earlier.ClusterId}})
 		if err != nil || !strings.Contains(waits, "before the last recovery") {
 			t.Errorf("n4 lets n5 into the cluster of the earlier recovery: %s, %v", waits, err)
 		}

@@ -34,7 +34,7 @@ func TestHandOverInParts(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
-		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardWish{Add: 1}); err != nil {
+		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
 		told := false
@@ -73,7 +73,7 @@ func TestHandOverGrowsAgain(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
-		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardWish{Add: 1}); err != nil {
+		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Minute)
@@ -206,7 +206,7 @@ func (c *cluster) makeFirstSlotSlow() (slow, tries *atomic.Int64) {
 // addShard adds a shard, which gets slots from all others.
 func (c *cluster) addShard() {
 	c.t.Helper()
-	if _, _, err := c.nodes["n1"].SetShards(c.t.Context(), &peerpb.ShardWish{Add: 1}); err != nil {
+	if _, _, err := c.nodes["n1"].SetShards(c.t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 		c.t.Fatal(err)
 	}
 }

@@ -65,9 +65,9 @@ type identity struct {
 	DeletedUpTo map[uint32]uint64 `json:"deleted,omitempty"`
 	// Generation is that of the last cluster map that had this node. The node ignores maps of earlier generations.
 	Generation uint64 `json:"generation,omitempty"`
-	// RightsRevision is the revision of permissions that the node has used, in case its replica of the meta shard does
+	// PermissionsRevision is the revision of permissions that the node has used, in case its replica of the meta shard does
 	// not have them. The node authorizes no request before it has them again.
-	RightsRevision uint64 `json:"rights,omitempty"`
+	PermissionsRevision uint64 `json:"rights,omitempty"`
 	// Recovery is set while the meta shard goes on with the replica here alone, until the cluster map has the recovery.
 	Recovery *recovery `json:"recovery,omitempty"`
 	// If the node founded a cluster alone although it belongs to another one, WrongClusterReason has the explanation for
@@ -190,7 +190,7 @@ func (d *directory) loadIdentity(cfg Config) error {
 	}
 	if err := json.Unmarshal(data, &d.identityAtStart); err != nil {
 		return fmt.Errorf("%w: %s is not readable (%w); restore it, or start with an empty directory under a new name",
-			ErrDamagedDir, filepath.Join(d.path, identityFile), err)
+			ErrCorruptDir, filepath.Join(d.path, identityFile), err)
 	}
 	switch {
 	case d.identityAtStart.Format < 1 || d.identityAtStart.Format > identityFormat:
@@ -199,7 +199,7 @@ func (d *directory) loadIdentity(cfg Config) error {
 	case d.identityAtStart.Node != cfg.Node:
 		return fmt.Errorf("%w: %s belongs to node %q, not %q", ErrForeignDir, d.path, d.identityAtStart.Node, cfg.Node)
 	case d.identityAtStart.Incarnation == 0 || !d.identityAtStart.Plan.Valid():
-		return fmt.Errorf("%w: %s is incomplete", ErrDamagedDir, filepath.Join(d.path, identityFile))
+		return fmt.Errorf("%w: %s is incomplete", ErrCorruptDir, filepath.Join(d.path, identityFile))
 	case d.identityAtStart.WrongClusterReason != "":
 		return otherClusterError(d.path, d.identityAtStart.WrongClusterReason)
 	}
@@ -286,12 +286,12 @@ func (d *directory) changeIdentity(edit func(*identity)) error {
 	return nil
 }
 
-// recordRightsRevision stores that the node uses the permissions of a revision.
-func (d *directory) recordRightsRevision(revision uint64) error {
-	if revision <= d.identity.Load().RightsRevision {
+// recordPermissionsRevision stores that the node uses the permissions of a revision.
+func (d *directory) recordPermissionsRevision(revision uint64) error {
+	if revision <= d.identity.Load().PermissionsRevision {
 		return nil
 	}
-	return d.changeIdentity(func(id *identity) { id.RightsRevision = max(id.RightsRevision, revision) })
+	return d.changeIdentity(func(id *identity) { id.PermissionsRevision = max(id.PermissionsRevision, revision) })
 }
 
 func (id *identity) isRemoved() bool { return id.OutsideCluster && id.ClusterID != "" }

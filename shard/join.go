@@ -17,7 +17,7 @@ import (
 )
 
 // joinCluster asks the nodes of a cluster, one after another, to let this one in. It returns the reason if they refuse.
-func (j *joiner) joinCluster(ctx context.Context, search *bootstrapSearch, cluster string, nodes []nodeAnswer) (reason string, err error) {
+func (j *joiner) joinCluster(ctx context.Context, search *bootstrapSearch, cluster string, nodes []nodeResponse) (reason string, err error) {
 	reason = "none of the reachable nodes belongs to a cluster"
 	for _, a := range nodes {
 		if a.clusterID != cluster || a.outsideCluster {
@@ -42,11 +42,11 @@ func (j *joiner) joinCluster(ctx context.Context, search *bootstrapSearch, clust
 			return j.rejoinAdvice(from.Generation, meta.NodeByID(reply.Map, j.self.Id) != nil), nil
 		case reply.Map != nil:
 			if reply.Plaintext {
-				j.rights.hasClusterRights.Store(true) // allows plaintext, over which the permissions may have to arrive
+				j.permissions.hasClusterPermissions.Store(true) // allows plaintext, over which the permissions may have to arrive
 			}
-			return "", j.enterCluster(reply.Map, reply.Rights)
+			return "", j.enterCluster(reply.Map, reply.PermissionsRevision)
 		default:
-			return reply.Refused, nil
+			return reply.Rejection, nil
 		}
 	}
 	return reason, nil
@@ -69,15 +69,15 @@ func (j *joiner) rejoinAdvice(generation uint64, replaced bool) string {
 // checkKnownTo asks a node of the first release whether this node is one of its cluster's founders. Only founders can
 // open this kind of connection. It returns the reason if the answer is no.
 func (j *joiner) checkKnownTo(ctx context.Context, node string) string {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	_, err := j.transport.Call(ctx, node, methodLogEnd, nil)
-	return refusalReason(node, err)
+	return rejectionReason(node, err)
 }
 
-// refusalReason returns why a node has refused a call, or "" if the call has reached its handler. A node accepts calls
+// rejectionReason returns why a node has refused a call, or "" if the call has reached its handler. A node accepts calls
 // only from nodes that it knows.
-func refusalReason(node string, err error) string {
+func rejectionReason(node string, err error) string {
 	if remote := new(transport.RemoteError); err == nil || errors.As(err, &remote) {
 		return ""
 	}
@@ -90,10 +90,10 @@ func refusalReason(node string, err error) string {
 // enterCluster makes this node a member of the cluster that has let it in. From now on it authorizes no request before it has
 // the permissions of revision rights.
 func (j *joiner) enterCluster(m *kvdpb.ClusterMap, rights uint64) error {
-	if err := j.dir.recordRightsRevision(rights); err != nil {
+	if err := j.dir.recordPermissionsRevision(rights); err != nil {
 		return fmt.Errorf("join the cluster: %w", err)
 	}
-	j.rights.ObserveRevision(j.self.Id, rights)
+	j.permissions.ObserveRevision(j.self.Id, rights)
 	first := meta.FirstReplicaNumber(m, j.self.Id)
 	id := j.dir.identity.Load()
 	switch {
@@ -129,8 +129,8 @@ func (j *joiner) serveJoin(ctx context.Context, from string, body []byte) ([]byt
 	}
 	id := j.dir.identity.Load()
 	reply := &peerpb.JoinReply{
-		FeatureLevel: j.featureLevel, Outside: id.OutsideCluster, Plaintext: j.allowsPlaintext(), Zone: j.self.Zone,
-		Layout: &peerpb.Layout{
+		FeatureLevel: j.featureLevel, OutsideCluster: id.OutsideCluster, Plaintext: j.allowsPlaintext(), Zone: j.self.Zone,
+		BootstrapPlan: &peerpb.BootstrapPlan{
 			Nodes:    id.Plan.Members,
 			Shards:   uint32(id.Plan.Shards),
 			Replicas: uint32(id.Plan.Replicas),
@@ -156,24 +156,24 @@ func (j *joiner) serveJoin(ctx context.Context, from string, body []byte) ([]byt
 // forwardToMetaLeader sends the request of a node that wants to join to the leader of the meta shard, which decides.
 func (j *joiner) forwardToMetaLeader(ctx context.Context, node *kvdpb.Node, reply *peerpb.JoinReply) {
 	m, _ := j.clusterMap.Get()
-	if m.Epoch == 0 || reply.Outside {
-		reply.Refused = "node " + j.self.Id + " does not have the cluster map"
+	if m.Epoch == 0 || reply.OutsideCluster {
+		reply.Rejection = "node " + j.self.Id + " does not have the cluster map"
 		return
 	}
 	if m.FeatureLevel == 0 { // the leader may be of the first release, and this node's map is enough to decide
 		if err := meta.AddNode(proto.CloneOf(m.ClusterMap), node, nil); err != nil {
-			reply.Refused = err.Error()
+			reply.Rejection = err.Error()
 			return
 		}
 		reply.Map = m.ClusterMap
 		return
 	}
-	answer, err := j.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Join{Join: node}})
+	answer, err := j.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Join{Join: node}})
 	if err != nil {
-		reply.Refused = err.Error()
+		reply.Rejection = err.Error()
 		return
 	}
-	reply.Map, reply.Removed, reply.Rights = answer.Map, answer.Removed, answer.Access.GetRevision()
+	reply.Map, reply.Removed, reply.PermissionsRevision = answer.Map, answer.Removed, answer.Access.GetRevision()
 }
 
 // wakeForNewPeer ends the pause before the next round if node has just started.

@@ -215,9 +215,9 @@ func TestForeignDirectory(t *testing.T) {
 	})
 }
 
-// TestRefusalReason: if a node of the first release does not answer, this does not mean that it has accepted the
+// TestRejectionReason: if a node of the first release does not answer, this does not mean that it has accepted the
 // caller.
-func TestRefusalReason(t *testing.T) {
+func TestRejectionReason(t *testing.T) {
 	for _, tc := range []struct {
 		err error
 		in  bool
@@ -227,7 +227,7 @@ func TestRefusalReason(t *testing.T) {
 		{&transport.PeerDownError{Node: "n2", Err: errors.New("refused")}, false},
 		{context.DeadlineExceeded, false},
 	} {
-		if why := refusalReason("n2", tc.err); (why == "") != tc.in {
+		if why := rejectionReason("n2", tc.err); (why == "") != tc.in {
 			t.Errorf("after %v: %q", tc.err, why)
 		}
 	}

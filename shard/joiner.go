@@ -21,18 +21,18 @@ import (
 )
 
 const (
-	// askTimeout limits a request to a node, which may have to find the leader of the meta shard first.
-	askTimeout = 3 * time.Second
-	// askLogAfter is how long the node searches before it logs why. Other nodes may start a little later.
-	askLogAfter = 3 * time.Second
+	// queryTimeout limits a request to a node, which may have to find the leader of the meta shard first.
+	queryTimeout = 3 * time.Second
+	// queryLogAfter is how long the node searches before it logs why. Other nodes may start a little later.
+	queryLogAfter = 3 * time.Second
 	// mapCheckInterval is how often a node asks the others for a newer map while it knows no leader of the meta shard.
 	mapCheckInterval = 2 * time.Second
 	// readmissionInterval is how often a removed node asks whether an operator has readmitted it.
 	readmissionInterval = 3 * time.Second
 )
 
-// askBackoff is the delay between two rounds of the search.
-var askBackoff = backoff.Policy{Min: 50 * time.Millisecond, Max: time.Second}
+// queryBackoff is the delay between two rounds of the search.
+var queryBackoff = backoff.Policy{Min: 50 * time.Millisecond, Max: time.Second}
 
 // joiner finds a cluster for this node while it is in none; see decideBootstrap.
 type joiner struct {
@@ -43,7 +43,7 @@ type joiner struct {
 	clusterMap      *mapView
 	peerClient      *peerClient
 	transport       *transport.Transport
-	rights          *rights
+	permissions     *permissions
 	allowsPlaintext func() bool // see Node.AllowsPlaintext
 	fail            func(error)
 	logger          *slog.Logger
@@ -61,7 +61,7 @@ func newJoiner(n *Node) *joiner {
 	return &joiner{
 		self: n.ownMapEntry(), featureLevel: n.cfg.featureLevel(), dir: n.dir, addressBook: n.addressBook,
 		clusterMap: n.clusterMap, peerClient: n.peerClient, transport: n.transport,
-		rights: &n.rights, allowsPlaintext: n.AllowsPlaintext, fail: n.fail,
+		permissions: &n.permissions, allowsPlaintext: n.AllowsPlaintext, fail: n.fail,
 		logger: n.logger, peerStarted: make(chan struct{}, 1), recheckMap: make(chan struct{}, 1), otherClusterReason: make(chan string, 1),
 	}
 }
@@ -140,7 +140,7 @@ func (j *joiner) refreshMap(ctx context.Context) error {
 
 // findCluster repeats runSearchRound until the node is in a cluster or ctx ends.
 func (j *joiner) findCluster(ctx context.Context) {
-	began, logged, pause := time.Now(), "", askBackoff.Min
+	began, logged, pause := time.Now(), "", queryBackoff.Min
 	var search bootstrapSearch
 	for j.needsCluster() {
 		reason, err := j.runSearchRound(ctx, &search)
@@ -154,7 +154,7 @@ func (j *joiner) findCluster(ctx context.Context) {
 			continue
 		}
 		j.waitReason.Store(&reason)
-		if reason != logged && time.Since(began) >= askLogAfter {
+		if reason != logged && time.Since(began) >= queryLogAfter {
 			j.logger.Warn("the node has not joined a cluster: " + reason)
 			logged = reason
 		}
@@ -163,9 +163,9 @@ func (j *joiner) findCluster(ctx context.Context) {
 		}
 		select {
 		case <-j.peerStarted:
-			pause = askBackoff.Min
+			pause = queryBackoff.Min
 		case <-time.After(pause):
-			pause = askBackoff.Next(pause)
+			pause = queryBackoff.Next(pause)
 		case <-ctx.Done():
 		}
 	}
@@ -179,11 +179,11 @@ func (j *joiner) runSearchRound(ctx context.Context, search *bootstrapSearch) (r
 	}
 	if member := search.removedBy; member != nil {
 		search.removedBy = nil // unless it confirms the removal, the next round asks all nodes
-		return j.joinCluster(ctx, search, member.clusterID, []nodeAnswer{*member})
+		return j.joinCluster(ctx, search, member.clusterID, []nodeResponse{*member})
 	}
 
-	answers := j.askAll(ctx)
-	next := search.decideAfterRound(j.ownAnswer(), answers)
+	answers := j.queryAll(ctx)
+	next := search.decideAfterRound(j.ownResponse(), answers)
 	switch next.action {
 	case actionJoinCluster:
 		return j.joinCluster(ctx, search, next.clusterID, answers)
@@ -214,22 +214,22 @@ func (j *joiner) enterAsLateFounder(cluster string) error {
 	return nil
 }
 
-// ownAnswer returns this node's own answer.
-func (j *joiner) ownAnswer() nodeAnswer {
+// ownResponse returns this node's own answer.
+func (j *joiner) ownResponse() nodeResponse {
 	id := j.dir.identity.Load()
-	return nodeAnswer{
+	return nodeResponse{
 		Founder:   meta.Founder{Node: id.Node, Incarnation: id.Incarnation, FeatureLevel: j.featureLevel},
 		clusterID: id.ClusterID, founders: id.Founders, outsideCluster: id.OutsideCluster, plan: id.Plan, zone: j.self.Zone,
 	}
 }
 
-// askAll asks all other nodes concurrently.
-func (j *joiner) askAll(ctx context.Context) []nodeAnswer {
+// queryAll asks all other nodes concurrently.
+func (j *joiner) queryAll(ctx context.Context) []nodeResponse {
 	nodes := j.otherNodes()
-	answers := make([]nodeAnswer, len(nodes))
+	answers := make([]nodeResponse, len(nodes))
 	var all sync.WaitGroup
 	for i, node := range nodes {
-		all.Go(func() { answers[i] = j.askOne(ctx, node) })
+		all.Go(func() { answers[i] = j.queryOne(ctx, node) })
 	}
 	all.Wait()
 	return answers
@@ -240,21 +240,21 @@ func (j *joiner) otherNodes() []string {
 	return slices.DeleteFunc(j.addressBook.nodes(), func(node string) bool { return node == j.self.Id })
 }
 
-func (j *joiner) askOne(ctx context.Context, node string) nodeAnswer {
+func (j *joiner) queryOne(ctx context.Context, node string) nodeResponse {
 	reply, from, err := j.sendJoinRequest(ctx, node, &peerpb.JoinRequest{Node: j.self})
-	a := nodeAnswer{Founder: meta.Founder{Node: node, Incarnation: from.Incarnation}, clusterID: from.ClusterID}
+	a := nodeResponse{Founder: meta.Founder{Node: node, Incarnation: from.Incarnation}, clusterID: from.ClusterID}
 	if err == nil {
-		a.FeatureLevel, a.outsideCluster, a.zone = reply.FeatureLevel, reply.Outside, reply.Zone
+		a.FeatureLevel, a.outsideCluster, a.zone = reply.FeatureLevel, reply.OutsideCluster, reply.Zone
 		a.plan = meta.BootstrapPlan{
-			Members: reply.Layout.GetNodes(), Shards: int(reply.Layout.GetShards()), Replicas: int(reply.Layout.GetReplicas()), Zones: reply.Layout.GetZones(),
-			Access: reply.Layout.GetAccess(),
+			Members: reply.BootstrapPlan.GetNodes(), Shards: int(reply.BootstrapPlan.GetShards()), Replicas: int(reply.BootstrapPlan.GetReplicas()), Zones: reply.BootstrapPlan.GetZones(),
+			Access: reply.BootstrapPlan.GetAccess(),
 		}
 		for _, f := range reply.Founders {
 			a.founders = append(a.founders, meta.Founder{Node: f.Node, Incarnation: f.Incarnation, FeatureLevel: f.FeatureLevel})
 		}
 		return a
 	}
-	if refused := new(transport.RefusedError); errors.As(err, &refused) {
+	if refused := new(transport.RejectedError); errors.As(err, &refused) {
 		switch refused.Reason {
 		case peerpb.Refusal_REFUSAL_LANE:
 			a.isFirstRelease = true // it does not know this request
@@ -268,18 +268,18 @@ func (j *joiner) askOne(ctx context.Context, node string) nodeAnswer {
 	if errors.As(err, &dial) && dial.Op == "dial" && dial.Addr != nil { // nil: the host name did not resolve
 		err = fmt.Errorf("%v: %w", dial.Addr, dial.Err) // without the address and operation, which err would repeat
 	}
-	return nodeAnswer{Founder: meta.Founder{Node: node}, unreachableReason: fmt.Sprintf("%s (%v)", node, err)}
+	return nodeResponse{Founder: meta.Founder{Node: node}, unreachableReason: fmt.Sprintf("%s (%v)", node, err)}
 }
 
 // sendJoinRequest sends a JoinRequest to one node.
 func (j *joiner) sendJoinRequest(ctx context.Context, node string, req *peerpb.JoinRequest) (*peerpb.JoinReply, transport.Peer, error) {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	body, err := proto.Marshal(req)
 	if err != nil {
 		return nil, transport.Peer{}, fmt.Errorf("encode request: %w", err)
 	}
-	data, from, err := j.transport.Ask(ctx, node, body)
+	data, from, err := j.transport.Query(ctx, node, body)
 	if err != nil {
 		return nil, from, err
 	}

@@ -83,10 +83,10 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 	})
 }
 
-// TestRefusedJustAfterJoining: a node that has lost its disk has joined again, and has no map yet. It survives the refusals
+// TestRejectedJustAfterJoining: a node that has lost its disk has joined again, and has no map yet. It survives the refusals
 // of peers that have not received the new map. In a cluster of the first release, which it cannot join, the refusals
 // make the node fail.
-func TestRefusedJustAfterJoining(t *testing.T) {
+func TestRejectedJustAfterJoining(t *testing.T) {
 	for joined, fails := range map[uint64]bool{0: true, 5: false} {
 		n := &Node{
 			cfg: Config{Node: "n3", InitialCluster: map[string]string{"n1": "n1:1", "n2": "n2:1", "n3": "n3:1"}},
@@ -95,9 +95,9 @@ func TestRefusedJustAfterJoining(t *testing.T) {
 		}
 		n.dir.identity.Store(&identity{FirstReplica: joined})
 		n.clusterMap = newMapView(n.dir, nil, meta.NewMap(new(kvdpb.ClusterMap)), n.logger)
-		refused := n.refusalHandler()
+		refused := n.rejectionHandler()
 		for _, peer := range []string{"n1", "n2"} {
-			refused(transport.Peer{Node: peer}, &transport.RefusedError{By: peer, Reason: peerpb.Refusal_REFUSAL_REPLACED})
+			refused(transport.Peer{Node: peer}, &transport.RejectedError{By: peer, Reason: peerpb.Refusal_REFUSAL_REPLACED})
 		}
 		if err := n.Err(); (err != nil) != fails {
 			t.Errorf("with its first replica %d, the node ends with %v", joined, err)
@@ -170,7 +170,7 @@ func TestUpgradedNodeIsNotMadeAnew(t *testing.T) {
 		c.close("n2")
 		c.emptyDataDir("n2", identityFile)
 		c.listeners["n2"] = c.net.listen("n2")
-		if _, err := Open(t.Context(), c.config("n2")); !errors.Is(err, ErrDamagedDir) {
+		if _, err := Open(t.Context(), c.config("n2")); !errors.Is(err, ErrCorruptDir) {
 			t.Errorf("it starts: %v", err)
 		}
 		delete(c.listeners, "n2")

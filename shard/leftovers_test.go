@@ -41,11 +41,11 @@ func TestLeftoversOfAbandonedMove(t *testing.T) {
 		for i := range 10 {
 			c.put(2, c.keyInShard(2, i), make([]byte, 100<<10))
 		}
-		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardWish{Remove: []uint32{2}}); err != nil {
+		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Remove: []uint32{2}}); err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(2*time.Minute, func() error {
-			if !slices.ContainsFunc(c.leader(1).FSM().UnownedSlots(), func(f *logpb.ForeignSlots) bool { return f.Move == 0 && f.Newest > 0 }) {
+			if !slices.ContainsFunc(c.leader(1).FSM().UnownedSlots(), func(f *logpb.ForeignSlots) bool { return f.Move == 0 && f.NewestRevision > 0 }) {
 				return errors.New("no copy was canceled")
 			}
 			return nil
@@ -90,7 +90,7 @@ func TestLeaseCheckpointAfterLostMove(t *testing.T) {
 			leases = append(leases, c.grantLease(old, s, ttl))
 		}
 		time.Sleep(ttl * 3 / 4)
-		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardWish{Add: 1}); err != nil {
+		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(10*time.Second, func() error {

@@ -121,7 +121,7 @@ func TestTwoAdministrators(t *testing.T) {
 			}()
 		}
 		one, other := <-errs, <-errs
-		if (one == nil) == (other == nil) || !errors.Is(errors.Join(one, other), ErrRefused) {
+		if (one == nil) == (other == nil) || !errors.Is(errors.Join(one, other), ErrRejected) {
 			t.Errorf("both nodes of four with three copies: %v, %v", one, other)
 		}
 		for _, edit := range []func(p *kvdpb.Policy){func(p *kvdpb.Policy) { p.Steps = 7 }, func(p *kvdpb.Policy) { p.Replicas = 3 }} {
@@ -299,7 +299,7 @@ func TestVoterWithHangingDisk(t *testing.T) {
 			r := c.leader(1)
 			group, _ := r.Configuration(r.Leadership().Leadership)
 			for _, m := range group.Members {
-				if m.ID.Node == "n3" && (m.CaughtUp != want || m.SilentFor > replica.AliveWithin) {
+				if m.ID.Node == "n3" && (m.CaughtUp != want || m.UnreachableFor > replica.AliveWithin) {
 					return fmt.Errorf("the leader takes n3 for %+v", m)
 				}
 			}

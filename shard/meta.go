@@ -15,10 +15,10 @@ import (
 
 // metaFollower updates this node's cluster map and permissions from its replica of the meta shard.
 type metaFollower struct {
-	replicas   *replicas
-	clusterMap *mapView
-	rights     *rights
-	fail       func(error)
+	replicas    *replicas
+	clusterMap  *mapView
+	permissions *permissions
+	fail        func(error)
 }
 
 // loadStored publishes the map and the permissions in the meta shard's store, if there is one. It is called before the
@@ -40,12 +40,12 @@ func (f *metaFollower) loadStored(ctx context.Context, cfg store.Config) (err er
 	if err != nil {
 		return err
 	}
-	f.rights.update(records)
+	f.permissions.update(records)
 	m, _, err := meta.ReadMap(ctx, st)
 	if err != nil || m == nil {
 		return err
 	}
-	f.markClusterRights(m)
+	f.markClusterPermissions(m)
 	return f.clusterMap.update(m) // even one of an earlier generation, because it has the addresses of the others
 }
 
@@ -101,11 +101,11 @@ func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 		}
 		if records.Revision > 0 {
 			accessRevision = records.Revision
-			f.rights.update(records)
+			f.permissions.update(records)
 		}
 		if m != nil && revision != mapRevision {
 			mapRevision = revision
-			f.markClusterRights(m)
+			f.markClusterPermissions(m)
 			if err := f.clusterMap.publish(m); err != nil {
 				return err
 			}
@@ -116,13 +116,13 @@ func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 	}
 }
 
-// markClusterRights records that the node has the cluster's permissions, unless the map that came with them is from before
+// markClusterPermissions records that the node has the cluster's permissions, unless the map that came with them is from before
 // the node joined.
-func (f *metaFollower) markClusterRights(m *kvdpb.ClusterMap) {
+func (f *metaFollower) markClusterPermissions(m *kvdpb.ClusterMap) {
 	if m.LastReplica >= f.clusterMap.dir.identity.Load().FirstReplica {
-		f.rights.hasClusterRights.Store(true)
-		if f.rights.rules.CompareAndSwap(access.Pending, noRules) { // the cluster was bootstrapped without users
-			f.rights.changed.Notify()
+		f.permissions.hasClusterPermissions.Store(true)
+		if f.permissions.rules.CompareAndSwap(access.Pending, noRules) { // the cluster was bootstrapped without users
+			f.permissions.changed.Notify()
 		}
 	}
 }

@@ -17,7 +17,7 @@ import (
 // moveAllSlotsToShard1 removes shard 2 of two, and waits until shard 1 owns its slots.
 func (c *cluster) moveAllSlotsToShard1() {
 	c.t.Helper()
-	if _, _, err := c.nodes["n1"].SetShards(c.t.Context(), &peerpb.ShardWish{Remove: []uint32{2}}); err != nil {
+	if _, _, err := c.nodes["n1"].SetShards(c.t.Context(), &peerpb.ShardChange{Remove: []uint32{2}}); err != nil {
 		c.t.Fatal(err)
 	}
 	c.waitUntil(time.Minute, func() error {

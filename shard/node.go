@@ -36,7 +36,7 @@ type Node struct {
 	dir            *directory
 	addressBook    *addressBook
 	clusterMap     *mapView
-	rights         rights
+	permissions    permissions
 	clock          *hlc.Clock
 	logs           *raftlog.Factory
 	writeLatency   *latency.Window // latency of the writes to all logs
@@ -204,7 +204,7 @@ func (n *Node) HandOverLeadership(ctx context.Context) error {
 func (n *Node) handOver(ctx context.Context, r *Replica) error {
 	r.CheckpointTimers(ctx) // also on a sole replica, which continues from the checkpoint after its restart
 	return r.Group().TransferToSuccessor(ctx, func(node string) bool {
-		_, last, err := n.askLogEnd(ctx, node, r.ID()) // fails if that node declines leadership
+		_, last, err := n.queryLogEnd(ctx, node, r.ID()) // fails if that node declines leadership
 		return err == nil && r.IsCaughtUp(last)
 	})
 }
@@ -282,7 +282,7 @@ func (n *Node) IsMember() bool {
 	// In this order: a joining node records the revision of the permissions before it publishes the map.
 	hasMap := n.Map().Epoch > 0
 	id := n.dir.identity.Load()
-	return hasMap && !id.OutsideCluster && n.rights.Revision() >= id.RightsRevision && n.rights.current() != access.Pending
+	return hasMap && !id.OutsideCluster && n.permissions.Revision() >= id.PermissionsRevision && n.permissions.current() != access.Pending
 }
 
 // AwaitBootstrap waits until ctx is done or the cluster that this node is bootstrapping has its first map. It does not wait for

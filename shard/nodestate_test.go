@@ -61,7 +61,7 @@ func TestFullDisk(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		r, _ := c.nodes["n2"].Replica(1)
-		if err := r.CheckSnapshotSpace(1 << 60); !errors.Is(err, ErrNoRoom) {
+		if err := r.CheckSnapshotSpace(1 << 60); !errors.Is(err, ErrNoSpace) {
 			t.Fatalf("room for an exbibyte: %v", err)
 		}
 		note := func() (note string) {
@@ -87,9 +87,9 @@ func TestFullDisk(t *testing.T) {
 	})
 }
 
-// TestQueuedPutsAreRefused: puts that are queued when the disks become nearly full are refused. Otherwise commands that
+// TestQueuedPutsAreRejected: puts that are queued when the disks become nearly full are refused. Otherwise commands that
 // delete keys would wait behind them.
-func TestQueuedPutsAreRefused(t *testing.T) {
+func TestQueuedPutsAreRejected(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
 		c.awaitReady()
@@ -104,8 +104,8 @@ func TestQueuedPutsAreRefused(t *testing.T) {
 		if err := propose(put); err != nil {
 			t.Fatal(err)
 		}
-		c.nodes[n].disk.limits.Store(&spaceLimits{newDataErrs: map[uint32]error{1: ErrNoRoom}})
-		if err := propose(put); !errors.Is(err, ErrNoRoom) {
+		c.nodes[n].disk.limits.Store(&spaceLimits{newDataErrs: map[uint32]error{1: ErrNoSpace}})
+		if err := propose(put); !errors.Is(err, ErrNoSpace) {
 			t.Errorf("put: %v", err)
 		}
 		if err := propose(erase); err != nil {

@@ -16,14 +16,14 @@ import (
 
 // ClusterState returns the state of all nodes, and the work in progress.
 func (n *Node) ClusterState(ctx context.Context) (*kvdpb.ClusterState, error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_State{State: true}})
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_State{State: true}})
 	return reply.GetState(), err
 }
 
 // NewestMap returns a cluster map that includes all changes from before the call. Map may lack the last ones. So may
 // this one while a node of an earlier release leads the meta shard, because its reply has no epoch.
 func (n *Node) NewestMap(ctx context.Context) (*Map, error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Members{Members: MetaShard}})
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Members{Members: MetaShard}})
 	if err != nil {
 		return nil, err
 	}
@@ -34,8 +34,8 @@ func (n *Node) NewestMap(ctx context.Context) (*Map, error) {
 // returns the work that the cluster will do. It fails with ErrRefused if the cluster could not do it; then nothing is
 // started. A dry run changes nothing.
 func (n *Node) SetDesiredState(ctx context.Context, nodes []string, state kvdpb.Wish_State, dryRun bool) ([]*kvdpb.OpenWork, error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Wish{
-		Wish: &peerpb.NodeWish{Nodes: nodes, State: state, DryRun: dryRun},
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_NodeChange{
+		NodeChange: &peerpb.NodeChange{Nodes: nodes, State: state, DryRun: dryRun},
 	}})
 	return reply.GetState().GetOpen(), err
 }
@@ -62,13 +62,13 @@ func (n *Node) SetPolicy(ctx context.Context, edit func(p *kvdpb.Policy), dryRun
 				return nil, err
 			}
 			if m.FeatureLevel < level.AutoShards {
-				return nil, meta.Refuse("some nodes may not support adding shards automatically: run `kvctl upgrade finish`")
+				return nil, meta.Reject("some nodes may not support adding shards automatically: run `kvctl upgrade finish`")
 			}
 		}
-		reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Policy{
+		reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Policy{
 			Policy: &peerpb.PolicyChange{From: from, To: to, DryRun: dryRun},
 		}})
-		if err != nil || !reply.Moved {
+		if err != nil || !reply.PolicyConflict {
 			return reply.GetState(), err
 		}
 	}
@@ -76,15 +76,15 @@ func (n *Node) SetPolicy(ctx context.Context, edit func(p *kvdpb.Policy), dryRun
 
 // SetShards adds and removes shards, or spreads slots again. It returns the new shards and the work that the cluster
 // will do. It fails with ErrRefused if the cluster could not do it; then nothing is started. A dry run changes nothing.
-func (n *Node) SetShards(ctx context.Context, wish *peerpb.ShardWish) (added []uint32, work []*kvdpb.OpenWork, err error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Shards{Shards: wish}})
+func (n *Node) SetShards(ctx context.Context, wish *peerpb.ShardChange) (added []uint32, work []*kvdpb.OpenWork, err error) {
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Shards{Shards: wish}})
 	return reply.GetShards(), reply.GetState().GetOpen(), err
 }
 
 // CreateKeyspace creates a keyspace of the etcd API on a shard; 0: on any. If the keyspace exists on that shard already,
 // it is returned. It fails with ErrRefused if it exists on another shard, or cannot be created.
 func (n *Node) CreateKeyspace(ctx context.Context, name string, shard uint32) (*kvdpb.Space, error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Space{Space: &peerpb.NewSpace{Name: name, Shard: shard}}})
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Space{Space: &peerpb.CreateKeyspace{Name: name, Shard: shard}}})
 	if err != nil {
 		return nil, err
 	}
@@ -109,7 +109,7 @@ func (n *Node) isKeyspaceEmpty(ctx context.Context, tag string) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, shardCallTimeout)
 	defer cancel()
 	keys := &kvdpb.RangeOp{Start: []byte(tag + kvdpb.SpaceKeyPrefix), End: []byte(tag + kvdpb.SpaceKeyEnd), Limit: 1, KeysOnly: true}
-	reply, err := n.AskLeader(ctx, n.Map().ShardOfKey([]byte(tag)), &peerpb.AnswerRequest{
+	reply, err := n.QueryLeader(ctx, n.Map().ShardOfKey([]byte(tag)), &peerpb.TxnResultsRequest{
 		Ops: []*kvdpb.TxnOp{{Op: &kvdpb.TxnOp_Range{Range: keys}}},
 	})
 	if err != nil {
@@ -121,7 +121,7 @@ func (n *Node) isKeyspaceEmpty(ctx context.Context, tag string) (bool, error) {
 // NoteArchive updates or removes the cluster's note about an archive, and returns all notes. Without a note it changes
 // nothing. It fails with ErrRefused if the note is not acceptable.
 func (n *Node) NoteArchive(ctx context.Context, note *kvdpb.ArchiveNote, forget bool) ([]*kvdpb.ArchiveNote, error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Archive{
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Archive{
 		Archive: &kvdpb.NoteArchiveRequest{Note: note, Forget: forget},
 	}})
 	return reply.GetArchives(), err
@@ -132,11 +132,11 @@ func (n *Node) NoteArchive(ctx context.Context, note *kvdpb.ArchiveNote, forget 
 // nodes use the new permissions.
 func (n *Node) ChangeAccess(ctx context.Context, by string, c *kvdpb.AccessChange) (*peerpb.AccessReply, error) {
 	// This node's map is enough to refuse. A leader of the first release could not answer.
-	if old := meta.NodesIgnoringRights(n.Map().ClusterMap); len(old) > 0 {
-		return nil, meta.Refuse("permissions require a newer release: upgrade " + strings.Join(old, ", ") + ", then run `kvctl upgrade finish`")
+	if old := meta.NodesIgnoringPermissions(n.Map().ClusterMap); len(old) > 0 {
+		return nil, meta.Reject("permissions require a newer release: upgrade " + strings.Join(old, ", ") + ", then run `kvctl upgrade finish`")
 	}
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Access{
-		Access: &peerpb.AccessRequest{Change: c, By: by},
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{
+		Access: &peerpb.AccessRequest{Change: c, User: by},
 	}})
 	return reply.GetAccess(), err
 }
@@ -144,13 +144,13 @@ func (n *Node) ChangeAccess(ctx context.Context, by string, c *kvdpb.AccessChang
 // callMeta sends a request to the leader of the meta shard, on whichever node that is. It fails with ErrRefused if the
 // leader refuses.
 func (c *peerClient) callMeta(ctx context.Context, req *peerpb.MetaRequest) (*peerpb.MetaReply, error) {
-	reply, err := c.callLeader(ctx, MetaShard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Meta{Meta: req}})
+	reply, err := c.callLeader(ctx, MetaShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Meta{Meta: req}})
 	if err != nil {
 		return nil, err
 	}
 	answer := reply.GetMeta()
-	if why := answer.GetRefused(); why != "" {
-		return nil, meta.Refuse(why)
+	if why := answer.GetRejection(); why != "" {
+		return nil, meta.Reject(why)
 	}
 	return answer, nil
 }

@@ -41,8 +41,8 @@ func TestPausedPlan(t *testing.T) {
 	})
 }
 
-// TestSilentNode: operators see what the cluster will do about a dead node, and what it has done.
-func TestSilentNode(t *testing.T) {
+// TestUnreachableNode: operators see what the cluster will do about a dead node, and what it has done.
+func TestUnreachableNode(t *testing.T) {
 	withFourNodesDuringWrites(t, func(*Config) {}, func(t *testing.T, c *cluster) {
 		if _, err := c.nodes["n3"].SetPolicy(t.Context(), func(p *kvdpb.Policy) { p.HealAfterMs = 40_000 }, false); err != nil {
 			t.Fatal(err)

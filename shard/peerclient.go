@@ -30,11 +30,11 @@ const (
 	// concurrent calls of each method. Prepare requests may wait for transactions to end, so the requests that end
 	// transactions have a method of their own, and cannot queue behind them. Answer requests have one, too, for the same
 	// reason.
-	methodShard       uint8 = 4
-	methodShardEnd    uint8 = 5
-	methodShardAnswer uint8 = 6
-	methodShardMeta   uint8 = 8 // to the meta shard
-	methodShardCopy   uint8 = 12
+	methodShard        uint8 = 4
+	methodShardEnd     uint8 = 5
+	methodShardResults uint8 = 6
+	methodShardMeta    uint8 = 8 // to the meta shard
+	methodShardCopy    uint8 = 12
 
 	// shardCallTimeout is how long a node may take to answer before the client checks whether it is alive and still
 	// leads. If so, the client keeps waiting: a repeated request would take as long, and a Prepare would lose its place
@@ -49,21 +49,21 @@ const (
 // shardCallBackoff is the delay between two requests to the leader of a shard.
 var shardCallBackoff = backoff.Policy{Min: 2 * time.Millisecond, Max: 100 * time.Millisecond}
 
-// AskLeaderHandler handles Node.AskLeader on the node that leads the shard.
-type AskLeaderHandler func(ctx context.Context, r *Replica, req *peerpb.AnswerRequest) (*peerpb.AnswerReply, error)
+// QueryLeaderHandler handles Node.QueryLeader on the node that leads the shard.
+type QueryLeaderHandler func(ctx context.Context, r *Replica, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error)
 
 // peerClient sends requests to the leaders of shards, on whichever nodes they are. It also serves such requests for the
 // shards that this node leads.
 type peerClient struct {
-	node            string
-	replicas        *replicas
-	clusterMap      *mapView
-	clock           *hlc.Clock
-	transport       *transport.Transport
-	handleAskLeader AskLeaderHandler
-	controller      *meta.Controller
-	logger          *slog.Logger
-	localCalls      sync.WaitGroup // calls to this node that have not returned
+	node              string
+	replicas          *replicas
+	clusterMap        *mapView
+	clock             *hlc.Clock
+	transport         *transport.Transport
+	handleQueryLeader QueryLeaderHandler
+	controller        *meta.Controller
+	logger            *slog.Logger
+	localCalls        sync.WaitGroup // calls to this node that have not returned
 
 	mu      sync.Mutex // guards leaders
 	leaders map[uint32]string
@@ -72,7 +72,7 @@ type peerClient struct {
 func newPeerClient(n *Node) *peerClient {
 	return &peerClient{
 		node: n.cfg.Node, replicas: &n.replicas, clusterMap: n.clusterMap, clock: n.clock, transport: n.transport,
-		handleAskLeader: n.cfg.HandleAskLeader, controller: n.controller, logger: n.logger, leaders: make(map[uint32]string),
+		handleQueryLeader: n.cfg.HandleQueryLeader, controller: n.controller, logger: n.logger, leaders: make(map[uint32]string),
 	}
 }
 
@@ -86,15 +86,15 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 		return nil, fmt.Errorf("encode request: %w", err)
 	}
 	method, timeout := methodShard, shardCallTimeout
-	switch req.What.(type) {
-	case *peerpb.ShardRequest_Answer:
-		method = methodShardAnswer
+	switch req.Op.(type) {
+	case *peerpb.ShardRequest_TxnResults:
+		method = methodShardResults
 	case *peerpb.ShardRequest_Round:
 		if req.GetRound().Resolve != nil {
 			method = methodShardEnd
 		}
 	case *peerpb.ShardRequest_Resolve, *peerpb.ShardRequest_Inquire,
-		*peerpb.ShardRequest_LeaseNote, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_Slots:
+		*peerpb.ShardRequest_LeaseRegisterSlot, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_Slots:
 		method = methodShardEnd
 	case *peerpb.ShardRequest_Meta:
 		method = methodShardMeta
@@ -104,7 +104,7 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 	pause := shardCallBackoff.Min
 	for tries := 0; ; tries++ {
 		if m, _ := c.clusterMap.Get(); m.IsRemoved(shard) {
-			return answerForRemoved(shard, req)
+			return responseOfRemovedShard(shard, req)
 		}
 		node := c.likelyLeader(shard, tries)
 		reply, err := c.callNode(ctx, shard, node, method, timeout, body)
@@ -191,15 +191,15 @@ func (c *peerClient) sendToNode(ctx context.Context, node string, method uint8, 
 	if node != c.node {
 		return c.transport.Call(ctx, node, method, body)
 	}
-	type answer struct {
+	type response struct {
 		data []byte
 		err  error
 	}
-	answered := make(chan answer, 1)
+	answered := make(chan response, 1)
 	c.localCalls.Go(func() {
 		stack.Grow()
 		data, err := c.serve(ctx, node, body)
-		answered <- answer{data, err}
+		answered <- response{data, err}
 	})
 	select {
 	case a := <-answered:
@@ -255,7 +255,7 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 	}
 	// The request is the cluster's own, even if it comes from this node. With the permissions of the original caller, it would be
 	// rejected at each attempt once they have changed. They are checked with the entry that executes the caller's write.
-	ctx = replica.WithCall(ctx, &replica.Call{User: string(req.User), RightsRevision: replica.InternalRightsRevision})
+	ctx = replica.WithCall(ctx, &replica.Call{User: string(req.User), PermissionsRevision: replica.InternalPermissionsRevision})
 	// The client waits as long as this node is alive, so tell it when another node may lead.
 	ctx, stop := cancelWhen(ctx, shardCallTimeout, func() error {
 		if r.Group().MayBeDeposed() {
@@ -281,64 +281,64 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 
 func (c *peerClient) serveShard(ctx context.Context, from string, r *Replica, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	if !r.Recovered() { // some of its slots may belong to another shard
-		switch what := req.What.(type) {
+		switch what := req.Op.(type) {
 		case *peerpb.ShardRequest_Round:
 			// Decline only the prepares, because the recovery may be waiting for the resolves.
 			what.Round = &peerpb.RoundRequest{Resolve: what.Round.GetResolve()}
-		case *peerpb.ShardRequest_Prepare, *peerpb.ShardRequest_Answer,
-			*peerpb.ShardRequest_LeaseNote, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_LeaseDrop:
+		case *peerpb.ShardRequest_Prepare, *peerpb.ShardRequest_TxnResults,
+			*peerpb.ShardRequest_LeaseRegisterSlot, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_LeaseDrop:
 			return nil, r.NotLeader()
 		}
 	}
-	switch what := req.What.(type) {
-	case *peerpb.ShardRequest_LeaseNote, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_LeaseDrop:
+	switch what := req.Op.(type) {
+	case *peerpb.ShardRequest_LeaseRegisterSlot, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_LeaseDrop:
 		return r.Lessor().Serve(ctx, req)
 	case *peerpb.ShardRequest_Copy:
 		reply, err := r.ServeCopy(ctx, what.Copy)
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Copy{Copy: reply}}, err
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Copy{Copy: reply}}, err
 	case *peerpb.ShardRequest_Slots:
 		reply, err := r.ServeSlots(ctx)
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Slots{Slots: reply}}, err
-	case *peerpb.ShardRequest_Answer:
-		if c.handleAskLeader == nil {
-			return nil, fmt.Errorf("node %s: %w", c.node, twophase.ErrWrongAnswer)
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Slots{Slots: reply}}, err
+	case *peerpb.ShardRequest_TxnResults:
+		if c.handleQueryLeader == nil {
+			return nil, fmt.Errorf("node %s: %w", c.node, twophase.ErrUnexpectedResponse)
 		}
-		answer, err := c.handleAskLeader(ctx, r, what.Answer)
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Answer{Answer: answer}}, err
+		answer, err := c.handleQueryLeader(ctx, r, what.TxnResults)
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_TxnResults{TxnResults: answer}}, err
 	case *peerpb.ShardRequest_Meta:
 		if r.ID() != MetaShard {
 			return nil, fmt.Errorf("shard %d has no cluster map", r.ID())
 		}
 		reply, err := c.controller.Serve(ctx, from, what.Meta)
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Meta{Meta: reply}}, err
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Meta{Meta: reply}}, err
 	}
 	return r.Txns().Serve(ctx, req)
 }
 
-// AskLeader sends a request to the leader of a shard, on whichever node that is, and returns the answer of
-// Config.HandleAskLeader there.
-func (n *Node) AskLeader(ctx context.Context, shard uint32, req *peerpb.AnswerRequest) (*peerpb.AnswerReply, error) {
-	reply, err := n.peerClient.callLeader(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Answer{Answer: req}})
+// QueryLeader sends a request to the leader of a shard, on whichever node that is, and returns the answer of
+// Config.HandleQueryLeader there.
+func (n *Node) QueryLeader(ctx context.Context, shard uint32, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
+	reply, err := n.peerClient.callLeader(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_TxnResults{TxnResults: req}})
 	if err != nil {
 		return nil, err
 	}
-	if reply.GetAnswer() == nil {
-		return nil, fmt.Errorf("shard %d: %w", shard, twophase.ErrWrongAnswer)
+	if reply.GetTxnResults() == nil {
+		return nil, fmt.Errorf("shard %d: %w", shard, twophase.ErrUnexpectedResponse)
 	}
-	return reply.GetAnswer(), nil
+	return reply.GetTxnResults(), nil
 }
 
-// answerForRemoved answers a request to a shard that was removed. Its undecided transactions were aborted, and it will
+// responseOfRemovedShard answers a request to a shard that was removed. Its undecided transactions were aborted, and it will
 // decide no others.
-func answerForRemoved(shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-	switch what := req.What.(type) {
+func responseOfRemovedShard(shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
+	switch what := req.Op.(type) {
 	case *peerpb.ShardRequest_Inquire:
 		verdicts := slices.Repeat([]*peerpb.Verdict{{}}, len(what.Inquire.Ids))
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Inquire{Inquire: &peerpb.InquireReply{Verdicts: verdicts, Term: math.MaxUint64, Floor: 1}}}, nil
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Inquire{Inquire: &peerpb.InquireReply{Verdicts: verdicts, Term: math.MaxUint64, Floor: 1}}}, nil
 	case *peerpb.ShardRequest_Resolve:
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, nil
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, nil
 	case *peerpb.ShardRequest_Round:
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Round{Round: &peerpb.RoundReply{}}}, nil
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Round{Round: &peerpb.RoundReply{}}}, nil
 	}
 	return nil, fmt.Errorf("shard %d was removed: %w", shard, slot.ErrWrongShard)
 }

@@ -404,14 +404,14 @@ func TestSwitchToTLS(t *testing.T) {
 		for _, node := range c.names {
 			roll(node, false)
 		}
-		c.putRights(&kvdpb.AccessState{Tls: kvdpb.AccessState_TLS_REQUIRE})
+		c.putPermissions(&kvdpb.AccessState{Tls: kvdpb.AccessState_TLS_REQUIRE})
 		time.Sleep(time.Second)
 		for name, n := range c.nodes {
 			if n.AllowsPlaintext() {
 				t.Errorf("%s takes plaintext", name)
 			}
 		}
-		c.putRights(&kvdpb.AccessState{Tls: kvdpb.AccessState_TLS_ALLOW})
+		c.putPermissions(&kvdpb.AccessState{Tls: kvdpb.AccessState_TLS_ALLOW})
 		time.Sleep(time.Second)
 		for _, node := range c.names {
 			roll(node, true)

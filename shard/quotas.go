@@ -17,9 +17,9 @@ import (
 // quotas counts how much of each quota this node's replicas use. The reporter sends the counts to the leader of the
 // meta shard, which returns the sums over all shards.
 type quotas struct {
-	replicas *replicas
-	rights   *rights
-	sums     atomic.Pointer[quotaSums]
+	replicas    *replicas
+	permissions *permissions
+	sums        atomic.Pointer[quotaSums]
 }
 
 // quotaSums are the last sums that this node has received.
@@ -28,7 +28,7 @@ type quotaSums struct {
 }
 
 func newQuotas(n *Node) *quotas {
-	q := &quotas{replicas: &n.replicas, rights: &n.rights}
+	q := &quotas{replicas: &n.replicas, permissions: &n.permissions}
 	q.update(nil)
 	return q
 }
@@ -50,7 +50,7 @@ func (q *quotas) run(ctx context.Context) {
 			return
 		}
 		var prefixes store.Prefixes
-		for _, quota := range q.rights.current().Quotas() {
+		for _, quota := range q.permissions.current().Quotas() {
 			prefixes = append(prefixes, quota.Prefix)
 		}
 		began, counting := time.Now(), false
@@ -69,7 +69,7 @@ func (q *quotas) run(ctx context.Context) {
 
 // Quotas returns all quotas, sorted by prefix, with their use of some seconds ago.
 func (n *Node) Quotas() []*kvdpb.QuotaUse {
-	all := n.rights.current().Quotas()
+	all := n.permissions.current().Quotas()
 	uses := make([]*kvdpb.QuotaUse, len(all))
 	for i, quota := range all {
 		uses[i] = &kvdpb.QuotaUse{Quota: quota, Counting: true}
@@ -89,7 +89,7 @@ func (n *Node) FullQuota(counts func(*kvdpb.QuotaUse) bool) *kvdpb.QuotaUse {
 		if !counts(use) {
 			continue
 		}
-		all := n.rights.current().Quotas()
+		all := n.permissions.current().Quotas()
 		if i, ok := access.FindQuota(all, use.Quota.Prefix); ok && proto.Equal(all[i], use.Quota) {
 			return use
 		}

@@ -17,7 +17,7 @@ func TestQuotas(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
 		c.awaitReady()
-		c.putRights(&kvdpb.AccessState{Quotas: []*kvdpb.Quota{{Prefix: []byte("a/"), Keys: 20}}})
+		c.putPermissions(&kvdpb.AccessState{Quotas: []*kvdpb.Quota{{Prefix: []byte("a/"), Keys: 20}}})
 		m := c.nodes["n1"].Map()
 		write := func(from, to int, cmd func(key []byte) *logpb.Command) {
 			t.Helper()

@@ -59,11 +59,11 @@ func (n *Node) Recover(ctx context.Context, plan *kvdpb.RecoveryPlan, answers []
 	}
 	lost := plan.Shards[0]
 	if lost.Shard != MetaShard {
-		_, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Recover{Recover: plan}})
+		_, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Recover{Recover: plan}})
 		return err
 	}
 	if lost.Node != n.cfg.Node {
-		return meta.Refuse("the recovery must start on node " + lost.Node)
+		return meta.Reject("the recovery must start on node " + lost.Node)
 	}
 	if err := n.beginRecovery(plan); err != nil {
 		return err
@@ -90,7 +90,7 @@ func (n *Node) beginRecovery(plan *kvdpb.RecoveryPlan) error {
 			return
 		}
 		if begun != nil || m.Generation != plan.Generation {
-			refused = meta.Refuse("the cluster is already recovering with a different plan: create a new plan if one is still needed")
+			refused = meta.Reject("the cluster is already recovering with a different plan: create a new plan if one is still needed")
 			return
 		}
 		refused = meta.CheckStillLost(plan, n.alive)

@@ -30,7 +30,7 @@ func TestInspectSurvivor(t *testing.T) {
 		c.put(1, c.keyInShard(1, 0), []byte("kept"))
 		time.Sleep(time.Second)
 		inspect := func() []*kvdpb.Inspection { return []*kvdpb.Inspection{c.nodes["n1"].Inspect(nil)} }
-		if p, err := PlanRecovery(inspect(), time.Now()); !errors.Is(err, ErrRefused) {
+		if p, err := PlanRecovery(inspect(), time.Now()); !errors.Is(err, ErrRejected) {
 			t.Errorf("only one node of a cluster in good health is asked, and the plan is %v: %v", p, err)
 		}
 		lost := time.Now()

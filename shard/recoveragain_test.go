@@ -68,7 +68,7 @@ func TestRecoveryByTwoPlans(t *testing.T) {
 		if err := c.nodes["n1"].Recover(ctx, one, before); err != nil {
 			t.Fatal(err)
 		}
-		if err := c.nodes["n1"].Recover(ctx, two, before); !errors.Is(err, ErrRefused) {
+		if err := c.nodes["n1"].Recover(ctx, two, before); !errors.Is(err, ErrRejected) {
 			t.Errorf("a second plan: %v", err)
 		}
 		time.Sleep(10 * time.Second)
@@ -106,7 +106,7 @@ func TestRecoveryLosesItsNode(t *testing.T) {
 				t.Errorf("%s has given up its data of shard %d", other, shard)
 			}
 		}
-		if plan, err := PlanRecovery(c.inspect(other), time.Now()); !errors.Is(err, ErrRefused) {
+		if plan, err := PlanRecovery(c.inspect(other), time.Now()); !errors.Is(err, ErrRejected) {
 			t.Errorf("without the cluster map, the plan is %v, %v", plan, err)
 		}
 		c.start(first)

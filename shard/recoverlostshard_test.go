@@ -61,7 +61,7 @@ func TestRecoveryWithoutNewShard(t *testing.T) {
 			t.Error("got an expired lease, want its full TTL: the lost shard may have renewed it")
 		}
 
-		added, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardWish{Add: 1})
+		added, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1})
 		if err != nil || added[0] == 3 {
 			t.Fatalf("got new shards %v, %v, want an unused ID", added, err)
 		}

@@ -36,7 +36,7 @@ func TestRecoveryKeepsSlotsThatCame(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
-		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardWish{Add: 1}); err != nil {
+		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(time.Minute, func() error {
@@ -100,7 +100,7 @@ func (c *cluster) startWithNewShard() {
 	}
 	c.start()
 	c.awaitReady()
-	if _, _, err := c.nodes["n1"].SetShards(c.t.Context(), &peerpb.ShardWish{Add: 1}); err != nil {
+	if _, _, err := c.nodes["n1"].SetShards(c.t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 		c.t.Fatal(err)
 	}
 	c.waitUntil(time.Minute, c.checkSettled)
@@ -167,7 +167,7 @@ func TestLeaseDuringRecovery(t *testing.T) {
 		left := c.loseNewShard()
 		answered := make(chan error, 1)
 		go func() {
-			_, err := c.nodes[left[0]].peerClient.callLeader(t.Context(), 3, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease}})
+			_, err := c.nodes[left[0]].peerClient.callLeader(t.Context(), 3, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease}})
 			answered <- err
 		}()
 		net.SetDefaultLatency(100 * time.Millisecond) // the shards need some time to find out who owns the slots

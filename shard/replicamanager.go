@@ -232,14 +232,14 @@ func (rm *replicaManager) prepareDir(w replica.Assignment) error {
 	switch stored, ok := d.identity.Load().ReplicaNumbers[w.Shard]; {
 	case ok && stored == w.Number && !exists:
 		return fmt.Errorf("%w: %s is missing, along with votes and writes that this node acknowledged: restore it, or delete all of %s "+
-			"to rebuild the node from its peers", ErrDamagedDir, replica.Dir(d.path, w.Shard), d.path)
+			"to rebuild the node from its peers", ErrCorruptDir, replica.Dir(d.path, w.Shard), d.path)
 	case ok && stored == w.Number:
 		return nil
 	}
 	keepsData := w.Recovery.Term > 0 && w.Recovery.KeepsData
 	if keepsData && !exists {
 		return fmt.Errorf("%w: %s is missing, but shard %d must be recovered from it: restore it, or see `kvctl recover`",
-			ErrDamagedDir, replica.Dir(d.path, w.Shard), w.Shard)
+			ErrCorruptDir, replica.Dir(d.path, w.Shard), w.Shard)
 	}
 	if w.Number > 0 && exists && !keepsData { // data of an earlier replica, or of one that was never opened
 		if err := rm.deleteReplica(w.Shard, w.Number-1); err != nil {
@@ -258,7 +258,7 @@ func (rm *replicaManager) deleteReplica(shard uint32, number uint64) error {
 	d := rm.node.dir
 	err := d.changeIdentity(func(id *identity) {
 		if shard == MetaShard { // the next replica starts without permissions
-			id.RightsRevision = max(id.RightsRevision, rm.node.rights.Revision())
+			id.PermissionsRevision = max(id.PermissionsRevision, rm.node.permissions.Revision())
 		}
 		deleted := map[uint32]uint64{shard: number}
 		for other, last := range id.DeletedUpTo {

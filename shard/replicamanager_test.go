@@ -46,9 +46,9 @@ func TestHalfDeletedReplica(t *testing.T) {
 	})
 }
 
-// TestOneReplicaDamaged: after a restart, one replica of a node has lost its directory or its data. The others open,
+// TestOneReplicaCorrupt: after a restart, one replica of a node has lost its directory or its data. The others open,
 // and this one follows once an operator has restored it.
-func TestOneReplicaDamaged(t *testing.T) {
+func TestOneReplicaCorrupt(t *testing.T) {
 	for lost, says := range map[string]string{"": "shard-1 is missing", "data.db": "open store of shard 1"} {
 		inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 			c.start()

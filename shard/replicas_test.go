@@ -71,7 +71,7 @@ func TestReplicasComeAndGo(t *testing.T) {
 				})
 			}
 			again(func() {
-				req := &peerpb.ShardRequest{What: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{}}}
+				req := &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{}}}
 				if _, err := n.peerClient.callLeader(ctx, shard, req); err != nil && ctx.Err() == nil {
 					t.Errorf("call the leader from %s: %v", name, err)
 				}

@@ -21,15 +21,15 @@ const (
 // reporter sends the state of this node's replicas to the leader of the meta shard. After the first report it only
 // sends changes, so thousands of idle shards cost next to nothing.
 type reporter struct {
-	replicas    *replicas
-	clusterMap  *mapView
-	silentPeers func() []string // nodes that this one does not hear from
-	diskProblem func() string   // why the disk accepts no new data
-	freeForData func() uint64   // bytes that the disk has for new data; 0: unknown
-	quotas      *quotas
-	callMeta    func(context.Context, *peerpb.MetaRequest) (*peerpb.MetaReply, error)
-	logger      *slog.Logger
-	wake        chan struct{} // signalled after changes that others wait for
+	replicas         *replicas
+	clusterMap       *mapView
+	unreachablePeers func() []string // nodes that this one does not hear from
+	diskProblem      func() string   // why the disk accepts no new data
+	freeForData      func() uint64   // bytes that the disk has for new data; 0: unknown
+	quotas           *quotas
+	callMeta         func(context.Context, *peerpb.MetaRequest) (*peerpb.MetaReply, error)
+	logger           *slog.Logger
+	wake             chan struct{} // signalled after changes that others wait for
 
 	// Used by run only:
 	stamp       uint64                         // stamp of the last report; 0: the leader needs a complete one
@@ -39,7 +39,7 @@ type reporter struct {
 func newReporter(n *Node) *reporter {
 	return &reporter{
 		replicas: &n.replicas, clusterMap: n.clusterMap, callMeta: n.peerClient.callMeta, logger: n.logger, wake: make(chan struct{}, 1),
-		diskProblem: n.disk.spaceProblem, freeForData: n.disk.freeForData, silentPeers: n.SilentPeers, quotas: n.quotas,
+		diskProblem: n.disk.spaceProblem, freeForData: n.disk.freeForData, unreachablePeers: n.UnreachablePeers, quotas: n.quotas,
 	}
 }
 
@@ -76,11 +76,11 @@ func (r *reporter) run(ctx context.Context) {
 func (r *reporter) report(ctx context.Context) (known bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
-	req := &peerpb.NodeReport{After: r.stamp, Full: r.diskProblem(), Room: r.freeForData(), Silent: r.silentPeers()}
+	req := &peerpb.NodeReport{BaseStamp: r.stamp, DiskFullReason: r.diskProblem(), FreeBytes: r.freeForData(), UnreachablePeers: r.unreachablePeers()}
 	now := make(map[uint32]*replica.LastReport)
 	m, _ := r.clusterMap.Get()
 	for _, one := range r.replicas.all() {
-		reported, news, err := one.Report(r.lastReports[one.ID()], m, len(req.Silent) > 0)
+		reported, news, err := one.Report(r.lastReports[one.ID()], m, len(req.UnreachablePeers) > 0)
 		if err != nil {
 			return false, err
 		}
@@ -91,15 +91,15 @@ func (r *reporter) report(ctx context.Context) (known bool, err error) {
 	}
 	for shard := range r.lastReports {
 		if _, ok := now[shard]; !ok {
-			req.Gone = append(req.Gone, shard)
+			req.RemovedShards = append(req.RemovedShards, shard)
 		}
 	}
-	reply, err := r.callMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Report{Report: req}})
+	reply, err := r.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Report{Report: req}})
 	if err != nil {
 		return false, err
 	}
 	if reply.Quotas != nil {
-		r.quotas.update(reply.Quotas.All)
+		r.quotas.update(reply.Quotas.Quotas)
 	}
 	r.stamp, r.lastReports = reply.Stamp, now
 	if r.stamp == 0 {

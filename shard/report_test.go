@@ -53,7 +53,7 @@ func TestReportsAreSmall(t *testing.T) {
 		all := r.replicas.all()
 		leads := func(r *Replica) bool { return r.ID() != MetaShard && r.IsLeader() }
 		unexportedField[atomic.Pointer[peerpb.MoveReport]](all[slices.IndexFunc(all, leads)], "moving").
-			Store(&peerpb.MoveReport{Move: 1, Doing: "waits", Why: "changes are paused"})
+			Store(&peerpb.MoveReport{Move: 1, Phase: "waits", Reason: "changes are paused"})
 		report(1) // though the shard has no new entry
 		report(0)
 		replica, _ := c.nodes["n1"].Replica(1)
@@ -61,8 +61,8 @@ func TestReportsAreSmall(t *testing.T) {
 			t.Fatal(err)
 		}
 		report(0)
-		if len(last.Gone) != 1 || last.Gone[0] != 1 {
-			t.Errorf("shards %v are gone, want 1", last.Gone)
+		if len(last.RemovedShards) != 1 || last.RemovedShards[0] != 1 {
+			t.Errorf("shards %v are gone, want 1", last.RemovedShards)
 		}
 		stamp = 0 // another leader
 		report(0)

@@ -64,7 +64,7 @@ type shardGrowth struct {
 	admittedBytes int64 // of all cleanup writes
 }
 
-// AdmitCleanup returns nil if a cleanup write may use the reserve, and ErrNoRoom otherwise. It is for shards that this node
+// AdmitCleanup returns nil if a cleanup write may use the reserve, and ErrNoSpace otherwise. It is for shards that this node
 // leads, and for which CheckSpace fails.
 func (n *Node) AdmitCleanup(r *Replica, c Cleanup) error {
 	d := n.disk
@@ -102,7 +102,7 @@ func (u *reserveUse) take(shard uint32, c Cleanup, left int64, liveBytes map[uin
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if bytes*entryCopies > left || u.growth(shard, liveBytes) > maxGrowth {
-		return fmt.Errorf("%w: only deletes may use what is left of the reserve: delete keys, or add disk space", ErrNoRoom)
+		return fmt.Errorf("%w: only deletes may use what is left of the reserve: delete keys, or add disk space", ErrNoSpace)
 	}
 	if c.Kind != CleanupShrink {
 		now, paidAt := time.Now(), u.paidAt[c.Kind]
@@ -110,7 +110,7 @@ func (u *reserveUse) take(shard uint32, c Cleanup, left int64, liveBytes map[uin
 			paidAt = now
 		}
 		if paidAt.Sub(now) > cleanupWindow {
-			return fmt.Errorf("%w: writes that use the reserve are rate limited: try again", ErrNoRoom)
+			return fmt.Errorf("%w: writes that use the reserve are rate limited: try again", ErrNoSpace)
 		}
 		windows := float64(bytes*cleanupRateDivisor) / float64(left)
 		u.paidAt[c.Kind] = paidAt.Add(time.Duration(windows * float64(cleanupWindow)))

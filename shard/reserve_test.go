@@ -46,12 +46,12 @@ func TestCleanupGrowthIsBounded(t *testing.T) {
 	check("a write that races may turn into growth", 1, Cleanup{Kind: CleanupShrink, Bytes: 2 * allowed}, 0, 0, nil)
 	check("the first record", 1, record, 0, 0, nil)
 	check("a record at the limit", 2, record, allowed, 0, nil)
-	check("a record beyond the limit", 2, record, allowed, 1, ErrNoRoom)
+	check("a record beyond the limit", 2, record, allowed, 1, ErrNoSpace)
 	check("a write that shrinks", 2, shrink, allowed, 1, nil)
-	check("a write that shrinks, after races have doubled the growth", 2, shrink, 2*allowed, 1, ErrNoRoom)
+	check("a write that shrinks, after races have doubled the growth", 2, shrink, 2*allowed, 1, ErrNoSpace)
 	check("a record after others have expired", 2, record, 0, 1, nil)
-	use.forgetUnblocked(&spaceLimits{newDataErrs: map[uint32]error{1: ErrNoRoom}})
-	check("a record while the grown shard is still full", 2, record, allowed+1, 0, ErrNoRoom)
+	use.forgetUnblocked(&spaceLimits{newDataErrs: map[uint32]error{1: ErrNoSpace}})
+	check("a record while the grown shard is still full", 2, record, allowed+1, 0, ErrNoSpace)
 	use.forgetUnblocked(nil)
 	check("a record when the disk is full again", 1, record, allowed+1, 0, nil)
 }
@@ -73,8 +73,8 @@ func TestCleanupAfterEntriesInFlight(t *testing.T) {
 func TestCleanupLeavesLastSpace(t *testing.T) {
 	var use reserveUse
 	for _, left := range []int64{-1 << 20, 0, 1 << 20} {
-		if err := use.take(1, Cleanup{Kind: CleanupRewrite, Bytes: 1 << 20}, left, nil); !errors.Is(err, ErrNoRoom) {
-			t.Errorf("1 MiB with %d bytes left: got %v, want %v", left, err, ErrNoRoom)
+		if err := use.take(1, Cleanup{Kind: CleanupRewrite, Bytes: 1 << 20}, left, nil); !errors.Is(err, ErrNoSpace) {
+			t.Errorf("1 MiB with %d bytes left: got %v, want %v", left, err, ErrNoSpace)
 		}
 	}
 }

@@ -47,20 +47,20 @@ func TestRepeatedWrites(t *testing.T) {
 				disk.SetSyncDelay(time.Second)
 				defer disk.SetSyncDelay(0)
 				entries := r.Group().Status().LastIndex
-				type answer struct {
+				type response struct {
 					fsm.Outcome
 					err error
 				}
-				answers := make(chan answer, 3)
+				answers := make(chan response, 3)
 				attempt := func() {
 					outcomes, err := r.Propose(context.Background(), group())
-					answers <- answer{append(outcomes, fsm.Outcome{})[0], err}
+					answers <- response{append(outcomes, fsm.Outcome{})[0], err}
 				}
 				before = fsm.Outcome{Revision: c.nodes["n1"].Clock().Now()}
 				go attempt()
 				time.Sleep(700 * time.Millisecond)
 				go attempt()
-				all := []answer{<-answers, <-answers}
+				all := []response{<-answers, <-answers}
 				attempt()
 				all = append(all, <-answers)
 				executed := 0

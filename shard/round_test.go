@@ -41,7 +41,7 @@ func TestRoundDuringRecovery(t *testing.T) {
 
 // A round to a removed shard confirms its resolves and declines its prepares.
 func TestRoundToRemovedShard(t *testing.T) {
-	reply, err := answerForRemoved(3, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Round{Round: &peerpb.RoundRequest{PrepareHolds: []uint64{0}}}})
+	reply, err := responseOfRemovedShard(3, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Round{Round: &peerpb.RoundRequest{PrepareLatches: []uint64{0}}}})
 	if err != nil || reply.GetRound() == nil || len(reply.GetRound().Prepares) != 0 {
 		t.Errorf("got %v and error %v, want a reply without prepares", reply, err)
 	}
@@ -53,17 +53,17 @@ func TestShardRequestKeepsUser(t *testing.T) {
 		inner := c.configure
 		c.configure = func(cfg *Config) {
 			inner(cfg)
-			cfg.HandleAskLeader = func(ctx context.Context, _ *Replica, _ *peerpb.AnswerRequest) (*peerpb.AnswerReply, error) {
+			cfg.HandleQueryLeader = func(ctx context.Context, _ *Replica, _ *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
 				if got := replica.CallOf(ctx).User; got != "alice" {
 					t.Errorf("got user %q, want alice", got)
 				}
-				return &peerpb.AnswerReply{}, nil
+				return &peerpb.TxnResultsReply{}, nil
 			}
 		}
 		c.start()
 		c.awaitReady()
 		for _, n := range c.nodes {
-			if _, err := n.AskLeader(replica.WithCall(t.Context(), &replica.Call{User: "alice"}), 1, &peerpb.AnswerRequest{}); err != nil {
+			if _, err := n.QueryLeader(replica.WithCall(t.Context(), &replica.Call{User: "alice"}), 1, &peerpb.TxnResultsRequest{}); err != nil {
 				t.Error(err)
 			}
 		}

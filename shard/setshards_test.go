@@ -27,7 +27,7 @@ func TestAddShards(t *testing.T) {
 		c.awaitReady()
 		key := c.keyInShard(1, 0)
 		c.put(1, key, []byte("v"))
-		added, work, err := c.nodes["n2"].SetShards(t.Context(), &peerpb.ShardWish{Add: 2})
+		added, work, err := c.nodes["n2"].SetShards(t.Context(), &peerpb.ShardChange{Add: 2})
 		if err != nil || !slices.Equal(added, []uint32{3, 4}) || len(work) == 0 {
 			t.Fatalf("added %v, open %v, %v", added, work, err)
 		}
@@ -69,14 +69,14 @@ func TestRemoveShard(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		n := c.nodes["n2"]
-		set := func(w *peerpb.ShardWish) {
+		set := func(w *peerpb.ShardChange) {
 			t.Helper()
 			if _, _, err := n.SetShards(t.Context(), w); err != nil {
 				t.Fatal(err)
 			}
 		}
-		set(&peerpb.ShardWish{Add: 1})
-		set(&peerpb.ShardWish{Remove: []uint32{3}}) // before slots can move
+		set(&peerpb.ShardChange{Add: 1})
+		set(&peerpb.ShardChange{Remove: []uint32{3}}) // before slots can move
 		c.waitUntil(time.Minute, func() error {
 			for _, n := range c.runningNodes() {
 				_, err := os.Stat(replica.Dir(n.cfg.Dir, 3))
@@ -88,12 +88,12 @@ func TestRemoveShard(t *testing.T) {
 		})
 		id := &logpb.TxnID{Shard: 3, Term: 2, Seq: 1}
 		reply, err := n.peerClient.callLeader(t.Context(), 3,
-			&peerpb.ShardRequest{What: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: []*logpb.TxnID{id}}}})
+			&peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: []*logpb.TxnID{id}}}})
 		if all := reply.GetInquire().GetVerdicts(); err != nil || len(all) != 1 || all[0].Running || all[0].Committed {
 			t.Errorf("a transaction that shard 3 has not decided: %v, %v", reply, err)
 		}
 		if _, err := n.peerClient.callLeader(t.Context(), 3,
-			&peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: 1}}); !errors.Is(err, slot.ErrWrongShard) {
+			&peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: 1}}); !errors.Is(err, slot.ErrWrongShard) {
 			t.Errorf("a lease on shard 3: %v", err)
 		}
 		c.put(1, c.keyInShard(1, 0), []byte("v"))
@@ -120,7 +120,7 @@ func TestFounderDies(t *testing.T) {
 			t.Fatalf("%s founds the shard, and leads the meta shard", founder)
 		}
 		net.Partition([]string{founder}, c.otherNodes(founder))
-		added, _, err := c.nodes[meta.Member().Node].SetShards(t.Context(), &peerpb.ShardWish{Add: 1})
+		added, _, err := c.nodes[meta.Member().Node].SetShards(t.Context(), &peerpb.ShardChange{Add: 1})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -155,17 +155,17 @@ func TestRemovedShardStays(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		n := c.nodes["n1"]
-		set := func(w *peerpb.ShardWish) {
+		set := func(w *peerpb.ShardChange) {
 			t.Helper()
 			if _, _, err := n.SetShards(t.Context(), w); err != nil {
 				t.Fatal(err)
 			}
 		}
-		set(&peerpb.ShardWish{Add: 1})
+		set(&peerpb.ShardChange{Add: 1})
 		c.waitUntil(2*time.Minute, c.checkSettled)
 		key := c.keyInShard(3, 0)
 		c.put(3, key, []byte("v"))
-		set(&peerpb.ShardWish{Remove: []uint32{3}})
+		set(&peerpb.ShardChange{Remove: []uint32{3}})
 		c.waitUntil(2*time.Minute, func() error {
 			if m := n.Map(); slices.Contains(m.ShardsOfRange(nil, nil), 3) {
 				return errors.New("shard 3 still has slots")
@@ -212,7 +212,7 @@ func TestRemoveWhileCopying(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		n := c.nodes["n1"]
-		if _, _, err := n.SetShards(t.Context(), &peerpb.ShardWish{Add: 1}); err != nil {
+		if _, _, err := n.SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(time.Minute, func() error {
@@ -224,7 +224,7 @@ func TestRemoveWhileCopying(t *testing.T) {
 		if c.leader(3).Removable() {
 			t.Error("shard 3 could go while slots come")
 		}
-		if _, _, err := n.SetShards(t.Context(), &peerpb.ShardWish{Remove: []uint32{3}}); err != nil {
+		if _, _, err := n.SetShards(t.Context(), &peerpb.ShardChange{Remove: []uint32{3}}); err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(time.Minute, func() error {

@@ -279,7 +279,7 @@ func TestEntriesGather(t *testing.T) {
 	})
 }
 
-func TestDepartedLeaderAnswersItsCallers(t *testing.T) {
+func TestDepartedLeaderResponds(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
 		c.awaitReady()

@@ -50,7 +50,7 @@ type slowDisk struct {
 	replicas     *replicas
 	writeLatency *latency.Window // latency of this node's log writes
 	transport    *transport.Transport
-	askLogEnd    func(ctx context.Context, node string, shard uint32) (term, last uint64, err error)
+	queryLogEnd  func(ctx context.Context, node string, shard uint32) (term, last uint64, err error)
 	logger       *slog.Logger
 
 	problem atomic.Pointer[string] // nil: none
@@ -70,7 +70,7 @@ type slowDisk struct {
 func newSlowDisk(n *Node) *slowDisk {
 	s := &slowDisk{
 		node: n.cfg.Node, declineLead: &n.declineLead, replicas: &n.replicas,
-		writeLatency: n.writeLatency, transport: n.transport, askLogEnd: n.askLogEnd, logger: n.logger,
+		writeLatency: n.writeLatency, transport: n.transport, queryLogEnd: n.queryLogEnd, logger: n.logger,
 	}
 	n.cfg.Registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "kvd_disk_slow", Help: "1 while the node's log writes are slow, and until the disk has been fast again for long enough to lead.",
@@ -208,7 +208,7 @@ func (s *slowDisk) electSuccessor(ctx context.Context, r *Replica) {
 	successor, longest := "", uint64(0)
 	followers, _ := r.Group().FastFollowers()
 	for _, node := range followers {
-		if _, last, err := s.askLogEnd(ctx, node, r.ID()); err == nil && last > longest { // fails if that node declines leadership
+		if _, last, err := s.queryLogEnd(ctx, node, r.ID()); err == nil && last > longest { // fails if that node declines leadership
 			successor, longest = node, last
 		}
 	}
@@ -217,7 +217,7 @@ func (s *slowDisk) electSuccessor(ctx context.Context, r *Replica) {
 	}
 	// The answers may have taken long. If the write has ended, the leader can stay. If the follower has a higher term, there
 	// is an election already, and a new leader would step down.
-	term, _, err := s.askLogEnd(ctx, successor, r.ID())
+	term, _, err := s.queryLogEnd(ctx, successor, r.ID())
 	if _, own := r.Leader(); err != nil || term > own || !r.Group().MustStepDown() {
 		return
 	}
@@ -233,7 +233,7 @@ func (s *slowDisk) transfer(ctx context.Context, r *Replica, to []string) {
 	defer cancel()
 	var errs error
 	for _, node := range to {
-		_, _, err := s.askLogEnd(attempt, node, r.ID()) // fails if that node declines leadership
+		_, _, err := s.queryLogEnd(attempt, node, r.ID()) // fails if that node declines leadership
 		if err == nil {
 			err = r.Group().TransferToNode(attempt, node)
 		}

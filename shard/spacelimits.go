@@ -74,7 +74,7 @@ func (d *disk) updateLimits() {
 			newDataErrs: make(map[uint32]error), full: make(map[uint32]bool), newSlotsErrs: make(map[uint32]error), shortHistory: make(map[uint32]bool),
 		}
 		if d.ownNotice.level == reserveExhausted {
-			limits.newDataErrAsLeader = fmt.Errorf("%w: %s", ErrNoRoom, d.ownNotice.reason)
+			limits.newDataErrAsLeader = fmt.Errorf("%w: %s", ErrNoSpace, d.ownNotice.reason)
 		}
 		m, _ := d.clusterMap.Get()
 		for _, s := range m.Shards {
@@ -119,9 +119,9 @@ func (d *disk) limitShard(s *kvdpb.Shard, low map[string]diskNotice, limits *spa
 	case withSpace > len(s.Replicas)/2:
 	case fullReason != "":
 		limits.full[s.Id] = true
-		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s: delete keys (deletes are always accepted), or add disk space", ErrNoRoom, fullReason)
+		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s: delete keys (deletes are always accepted), or add disk space", ErrNoSpace, fullReason)
 	case lowReason != "" && awaited != "":
-		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s; new data is blocked until node %s has caught up", ErrNoRoom, lowReason, awaited)
+		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s; new data is blocked until node %s has caught up", ErrNoSpace, lowReason, awaited)
 	}
 }
 
@@ -153,14 +153,14 @@ func (d *disk) laggingNodes(shard uint32) (nodes map[string]bool, awaited string
 			was = lagProgress{m.BehindBytes, time.Now()}
 			d.lagging[key] = was
 		}
-		if m.SilentFor < replica.AliveWithin && m.BehindBytes <= maxAwaitedLag && time.Since(was.since) < maxLagWait {
+		if m.UnreachableFor < replica.AliveWithin && m.BehindBytes <= maxAwaitedLag && time.Since(was.since) < maxLagWait {
 			awaited = m.ID.Node
 		}
 	}
 	return nodes, awaited
 }
 
-// CheckSpace returns nil if a shard accepts new data, or ErrNoRoom with the reason. Deletes are always accepted.
+// CheckSpace returns nil if a shard accepts new data, or ErrNoSpace with the reason. Deletes are always accepted.
 func (n *Node) CheckSpace(shard uint32) error { return n.disk.CheckSpace(shard) }
 
 // CheckSpace implements Node.CheckSpace and replica.DiskSpace.
@@ -203,7 +203,7 @@ func (n *Node) DiskWarning() error {
 		}
 	}
 	if why := n.disk.fullReason(); why != "" {
-		return fmt.Errorf("%w: %s: other nodes continue to serve", ErrNoRoom, why)
+		return fmt.Errorf("%w: %s: other nodes continue to serve", ErrNoSpace, why)
 	}
 	return nil
 }

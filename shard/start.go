@@ -58,7 +58,7 @@ func (s *starter) start(ctx context.Context) error {
 // to the first connections already.
 func (s *starter) loadStored(ctx context.Context) (err error) {
 	if s.cfg.InitialUsers.ID != "" {
-		s.rights.rules.Store(access.Pending)
+		s.permissions.rules.Store(access.Pending)
 	}
 	s.writeLatency = new(latency.Window)
 	s.logs, err = raftlog.OpenFactory(raftlog.Config{
@@ -69,12 +69,12 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 		return fmt.Errorf("open logs: %w", err)
 	}
 	s.clusterRecords = meta.NewRecords(s.metaReplica)
-	s.metaFollower = &metaFollower{replicas: &s.replicas, clusterMap: s.clusterMap, rights: &s.rights, fail: s.fail}
+	s.metaFollower = &metaFollower{replicas: &s.replicas, clusterMap: s.clusterMap, permissions: &s.permissions, fail: s.fail}
 	err = s.metaFollower.loadStored(ctx, store.Config{Path: replica.StorePath(s.cfg.Dir, MetaShard), FS: s.cfg.FS, Logger: s.logger, Shard: MetaShard})
 	if err != nil {
 		return fmt.Errorf("load the cluster map: %w", err)
 	}
-	s.rights.ObserveRevision(s.cfg.Node, s.dir.identityAtStart.RightsRevision)
+	s.permissions.ObserveRevision(s.cfg.Node, s.dir.identityAtStart.PermissionsRevision)
 	s.enforcer = &enforcer{node: s.Node}
 	s.enforcer.endUnauthorized(ctx)
 	return nil
@@ -91,24 +91,24 @@ func (s *starter) listen(context.Context) error {
 	n.disk = newDisk(n, s.budget)
 	n.controller = meta.New(n.clusterRecords, meta.Config{
 		Node: n.cfg.Node, CurrentMap: n.clusterMap.Get, ResumeRecovery: n.resumeRecovery,
-		SinceHeard: n.sinceHeard, SilentSinceStart: n.silentSinceStart, Alive: n.alive,
-		IsKeyspaceEmpty: n.isKeyspaceEmpty, Quotas: func() []*kvdpb.Quota { return n.rights.current().Quotas() }, WallClock: n.cfg.WallClock, Logger: n.logger,
+		SinceHeard: n.sinceHeard, UnreachableSinceStart: n.unreachableSinceStart, Alive: n.alive,
+		IsKeyspaceEmpty: n.isKeyspaceEmpty, Quotas: func() []*kvdpb.Quota { return n.permissions.current().Quotas() }, WallClock: n.cfg.WallClock, Logger: n.logger,
 	})
 	n.quotas = newQuotas(n)
 	n.peerClient = newPeerClient(n)
 	s.reporter, s.balance, s.failover, n.joiner = newReporter(n), newBalancer(n), newFailover(n), newJoiner(n)
 	n.slowDisk = newSlowDisk(n)
 	for method, serve := range map[uint8]transport.Handler{
-		methodEndorse:     s.failover.serveEndorse,
-		methodShard:       n.peerClient.serve,
-		methodShardEnd:    n.peerClient.serve,
-		methodShardAnswer: n.peerClient.serve,
-		methodShardMeta:   n.peerClient.serve,
-		methodShardCopy:   n.peerClient.serve,
-		methodDiskFull:    n.disk.noticeHandler(diskFull),
-		methodDiskLow:     n.disk.noticeHandler(spaceLow),
-		methodAccess:      s.enforcer.serveAccess,
-		methodAccessAwait: s.enforcer.serveAccessAwait,
+		methodEndorse:      s.failover.serveEndorse,
+		methodShard:        n.peerClient.serve,
+		methodShardEnd:     n.peerClient.serve,
+		methodShardResults: n.peerClient.serve,
+		methodShardMeta:    n.peerClient.serve,
+		methodShardCopy:    n.peerClient.serve,
+		methodDiskFull:     n.disk.noticeHandler(diskFull),
+		methodDiskLow:      n.disk.noticeHandler(spaceLow),
+		methodAccess:       s.enforcer.serveAccess,
+		methodAccessAwait:  s.enforcer.serveAccessAwait,
 	} {
 		n.transport.Handle(method, serve)
 	}
@@ -182,10 +182,10 @@ func (s *starter) openTransport() (err error) {
 		AllowsPlaintext: n.AllowsPlaintext,
 		Verify:          n.verifyPeer,
 		OnConnected:     n.addressBook.recordPeer,
-		OnRefused:       n.refusalHandler(),
+		OnRejected:      n.rejectionHandler(),
 		Timing:          timing.Raft(n.cfg.Timing),
 		Clock:           n.clock,
-		Rights:          &n.rights,
+		Permissions:     &n.permissions,
 		Logger:          n.logger,
 		WarnRarely:      s.logLimiter.Warn,
 		Metrics:         transport.NewMetrics(s.cfg.Registry),
@@ -196,11 +196,11 @@ func (s *starter) openTransport() (err error) {
 	return nil
 }
 
-// refusalHandler returns the function that handles refused connections: those where a peer refuses this node, and those
+// rejectionHandler returns the function that handles refused connections: those where a peer refuses this node, and those
 // where this node refuses a peer.
-func (n *Node) refusalHandler() func(transport.Peer, *transport.RefusedError) {
-	refused := newRefusalMonitor(n)
-	return func(peer transport.Peer, err *transport.RefusedError) {
+func (n *Node) rejectionHandler() func(transport.Peer, *transport.RejectedError) {
+	refused := newRejectionMonitor(n)
+	return func(peer transport.Peer, err *transport.RejectedError) {
 		id := n.dir.identity.Load()
 		switch {
 		case err.Reason == peerpb.Refusal_REFUSAL_TWIN:
@@ -246,8 +246,10 @@ func (h host) CallMeta(ctx context.Context, req *peerpb.MetaRequest) (*peerpb.Me
 	return h.node.peerClient.callMeta(ctx, req)
 }
 
-func (h host) ReportSoon()                                { h.reporter.reportSoon() }
-func (h host) NewestRights() uint64                       { return h.node.rights.newestRevision() }
-func (h host) SilentSinceStart(node string) time.Duration { return h.node.silentSinceStart(node) }
-func (h host) Fail(err error)                             { h.node.fail(err) }
-func (h host) OnStep(step TxnStep)                        { h.node.cfg.OnTxnStep(step) }
+func (h host) ReportSoon()               { h.reporter.reportSoon() }
+func (h host) NewestPermissions() uint64 { return h.node.permissions.newestRevision() }
+func (h host) UnreachableSinceStart(node string) time.Duration {
+	return h.node.unreachableSinceStart(node)
+}
+func (h host) Fail(err error)      { h.node.fail(err) }
+func (h host) OnStep(step TxnStep) { h.node.cfg.OnTxnStep(step) }

@@ -34,7 +34,7 @@ func (n *Node) Ready() error {
 		return nil
 	}
 	if why := n.disk.spaceProblem(); why != "" { // first, because it may be why replicas here lag behind
-		err = fmt.Errorf("%w: %s; %w", ErrNoRoom, why, err)
+		err = fmt.Errorf("%w: %s; %w", ErrNoSpace, why, err)
 	}
 	if problem := n.SlowDiskProblem(); problem != "" { // first, because Raft waits for the disk, which causes the rest
 		return fmt.Errorf("%s; %w", problem, err)
@@ -187,8 +187,8 @@ func (n *Node) AlivePeers() []string {
 	return alive
 }
 
-// SilentPeers returns the nodes of the cluster that this one has not heard from within the last two seconds.
-func (n *Node) SilentPeers() (silent []string) {
+// UnreachablePeers returns the nodes of the cluster that this one has not heard from within the last two seconds.
+func (n *Node) UnreachablePeers() (silent []string) {
 	for _, node := range n.Map().Nodes {
 		if !n.alive(node.Id) {
 			silent = append(silent, node.Id)
@@ -207,8 +207,8 @@ func (n *Node) sinceHeard(node string) time.Duration {
 	return time.Since(n.transport.LastHeard(node))
 }
 
-// silentSinceStart is sinceHeard, but not more than the time since this node was started. New leaders use it, because
+// unreachableSinceStart is sinceHeard, but not more than the time since this node was started. New leaders use it, because
 // before that nobody listened.
-func (n *Node) silentSinceStart(node string) time.Duration {
+func (n *Node) unreachableSinceStart(node string) time.Duration {
 	return min(n.sinceHeard(node), time.Since(n.openedAt))
 }

@@ -32,7 +32,7 @@ func (c *cluster) newTwoShardTxn() *twophase.Txn {
 func (c *cluster) prepareOnShard1(anchor uint32, term uint64) *Replica {
 	c.t.Helper()
 	r := c.leader(1)
-	reply, err := r.Txns().Serve(c.t.Context(), &peerpb.ShardRequest{What: &peerpb.ShardRequest_Prepare{Prepare: &logpb.Prepare{
+	reply, err := r.Txns().Serve(c.t.Context(), &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Prepare{Prepare: &logpb.Prepare{
 		Id: &logpb.TxnID{Slot: 1, Shard: anchor, Term: term, Seq: 1 << 40}, Floor: 1, Age: &logpb.Age{Revision: 1},
 		Txn: &logpb.Txn{Then: newPutWrites(c.keyInShard(1, 0))},
 	}}})
@@ -90,7 +90,7 @@ func TestUnknownIsNotAborted(t *testing.T) {
 		if _, err := r.Txns().Execute(t.Context(), c.newTwoShardTxn()); !errors.Is(err, ErrOutcomeUnknown) {
 			t.Fatal(err)
 		}
-		inquire := &peerpb.ShardRequest{What: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: []*logpb.TxnID{id.PB()}}}}
+		inquire := &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: []*logpb.TxnID{id.PB()}}}}
 		if reply, err := r.Txns().Serve(t.Context(), inquire); err == nil && !reply.GetInquire().Verdicts[0].Running {
 			t.Errorf("it is told to be %v", reply.GetInquire().Verdicts[0])
 		}
@@ -124,7 +124,7 @@ func TestLateResolve(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		resolve := &peerpb.ResolveRequest{Resolves: []*logpb.Resolve{{Id: r.FSM().Intents().All()[0].ID.PB()}}}
-		if _, err := r.Txns().Serve(ctx, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Resolve{Resolve: resolve}}); err == nil {
+		if _, err := r.Txns().Serve(ctx, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Resolve{Resolve: resolve}}); err == nil {
 			t.Error("the request was in time: the test shows nothing")
 		}
 		time.Sleep(10 * time.Second)
@@ -156,7 +156,7 @@ func TestVerdictOnSlowDisks(t *testing.T) {
 			disk.SetSyncDelay(3 * time.Second)
 		}
 		verdicts, err := r.Txns().ResolveNow(t.Context(), nil)
-		if err != nil || len(verdicts) != 1 || verdicts[0].Running || verdicts[0].Committed || verdicts[0].Silent {
+		if err != nil || len(verdicts) != 1 || verdicts[0].Running || verdicts[0].Committed || verdicts[0].Unreachable {
 			t.Errorf("ResolveNow returns %+v, %v", verdicts, err)
 		}
 		time.Sleep(10 * time.Second)

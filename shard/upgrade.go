@@ -33,9 +33,9 @@ func (n *Node) FinishUpgrade(ctx context.Context, without ...string) error {
 		defer cancel()
 	}
 	_, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{
-		What: &peerpb.MetaRequest_FinishUpgrade{FinishUpgrade: FeatureLevel}, Without: without,
+		Op: &peerpb.MetaRequest_FinishUpgrade{FinishUpgrade: FeatureLevel}, LostNodes: without,
 	})
-	if refused != nil && err != nil && !errors.Is(err, ErrRefused) {
+	if refused != nil && err != nil && !errors.Is(err, ErrRejected) {
 		return refused
 	}
 	return err

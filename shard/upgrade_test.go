@@ -46,7 +46,7 @@ func TestFinishUpgrade(t *testing.T) {
 			n.FeatureLevel, n.Version = 0, "v0.1"
 		})
 		err := c.nodes["n1"].FinishUpgrade(t.Context())
-		if !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "node n3 v0.1") || strings.Contains(err.Error(), "n2") {
+		if !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n3 v0.1") || strings.Contains(err.Error(), "n2") {
 			t.Errorf("finished while n3 has the old release: %v", err)
 		}
 		c.start("n3")
@@ -88,7 +88,7 @@ func TestFinishWithoutLostNode(t *testing.T) {
 		c.editMap(func(m *kvdpb.ClusterMap) { meta.NodeByID(m, "n3").FeatureLevel = 0 })
 		time.Sleep(replica.AliveWithin)
 		n1 := c.nodes["n1"]
-		if err := n1.FinishUpgrade(t.Context()); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "--without n3`") {
+		if err := n1.FinishUpgrade(t.Context()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "--without n3`") {
 			t.Errorf("finish does not say what to do about a lost node: %v", err)
 		}
 		if err := n1.FinishUpgrade(t.Context(), "n3"); err != nil {

@@ -46,7 +46,7 @@ type Changes struct {
 // a compaction, it returns a *CompactedError; see oldestChange.
 func (s *Store) Changes(ctx context.Context, o ChangesOptions) (Changes, error) {
 	p := changePager{options: o, page: Changes{Changes: o.Buffer}}
-	if err := s.gatherChanges(ctx, &p); err != nil {
+	if err := s.collectChanges(ctx, &p); err != nil {
 		return Changes{}, err
 	}
 	if err := s.addPrevs(ctx, &p); err != nil {
@@ -111,8 +111,8 @@ func (s *Store) replacedVersion(ctx context.Context, c *Change) (Version, error)
 	return rec.version(c.Key), nil
 }
 
-// gatherChanges fills the page: first from the file, if memory does not reach back to AfterRevision, and then from memory.
-func (s *Store) gatherChanges(ctx context.Context, p *changePager) error {
+// collectChanges fills the page: first from the file, if memory does not reach back to AfterRevision, and then from memory.
+func (s *Store) collectChanges(ctx context.Context, p *changePager) error {
 	for {
 		if err := s.checkUsable(); err != nil {
 			return err

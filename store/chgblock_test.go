@@ -230,7 +230,7 @@ func (f changeFile) checkBlockSizes(t *testing.T, all []change) {
 }
 
 // Writing a change that already exists is an error, because no valid store can get into that state.
-func TestDuplicateChangeIsRefused(t *testing.T) {
+func TestDuplicateChangeIsRejected(t *testing.T) {
 	f := newChangeFile(t)
 	c := change{rev: 7, key: []byte("a")}
 	f.write(t, []change{c})

@@ -82,7 +82,7 @@ func testFlippedBytes(t *testing.T, listless bool) {
 		if err := os.WriteFile(cfg.Path, bad, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if reportsDamage(t, cfg, w, at) {
+		if reportsCorruption(t, cfg, w, at) {
 			told++
 		}
 	}
@@ -104,9 +104,9 @@ func dropFreelist(t *testing.T, path string) {
 	}
 }
 
-// reportsDamage reads everything in a damaged store, and returns whether the store reported the damage. If a meta page is
+// reportsCorruption reads everything in a damaged store, and returns whether the store reported the damage. If a meta page is
 // damaged, the store returns to the checkpoint before. Then there is nothing to compare with.
-func reportsDamage(t *testing.T, cfg Config, w *randomWriter, at int) bool {
+func reportsCorruption(t *testing.T, cfg Config, w *randomWriter, at int) bool {
 	t.Helper()
 	s, err := Open(cfg)
 	if err != nil {
@@ -176,24 +176,24 @@ func TestFlippedRecord(t *testing.T) {
 	}
 }
 
-// TestDamagedStateKeys damages the keys of the records that are read when a store opens. A record that cannot be found must
+// TestCorruptStateKeys damages the keys of the records that are read when a store opens. A record that cannot be found must
 // not count as one that was never written.
-func TestDamagedStateKeys(t *testing.T) {
+func TestCorruptStateKeys(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	s := mustOpen(t, cfg)
 	b := s.Begin(1, 1)
 	b.SetSlots(slot.Set{}, 0)
 	b.Commit(1)
 	s.SetConfiguration(2, 1, []byte("configuration"))
-	testDamagedKeys(t, cfg, checkpointedFile(t, s), formatKey, stateKey, slotsKey, configurationKey)
+	testCorruptKeys(t, cfg, checkpointedFile(t, s), formatKey, stateKey, slotsKey, configurationKey)
 	s = mustOpen(t, cfg)
 	if err := s.UpgradeFormat(context.Background(), NewestFormat); err != nil {
 		t.Fatal(err)
 	}
-	testDamagedKeys(t, cfg, checkpointedFile(t, s), formatKey, stateKey)
+	testCorruptKeys(t, cfg, checkpointedFile(t, s), formatKey, stateKey)
 }
 
-func testDamagedKeys(t *testing.T, cfg Config, good []byte, names ...[]byte) {
+func testCorruptKeys(t *testing.T, cfg Config, good []byte, names ...[]byte) {
 	t.Helper()
 	for _, name := range names {
 		for _, renamed := range []bool{false, true} {
@@ -334,7 +334,7 @@ func TestTruncatedWhileOpen(t *testing.T) {
 	}
 }
 
-func TestOpenRefusesInvalidFiles(t *testing.T) {
+func TestOpenRejectsInvalidFiles(t *testing.T) {
 	bolt := func(fill func(tx *bbolt.Tx) error) func(path string) error {
 		return func(path string) error {
 			db, err := bbolt.Open(path, 0o600, nil)

@@ -146,8 +146,8 @@ func checkState(t *testing.T, meta *bbolt.Bucket) {
 	}
 }
 
-// openDamaged opens a data file that may be damaged. That must end with an error or a store.
-func openDamaged(t *testing.T, data []byte) {
+// openCorrupt opens a data file that may be damaged. That must end with an error or a store.
+func openCorrupt(t *testing.T, data []byte) {
 	t.Helper()
 	cfg := Config{Path: filepath.Join(t.TempDir(), "damaged.db"), Logger: slog.New(slog.DiscardHandler)}
 	if err := os.WriteFile(cfg.Path, data, 0o600); err != nil {
@@ -194,7 +194,7 @@ func FuzzInstall(f *testing.F) {
 			bad[int(binary.BigEndian.Uint32(changes))%len(bad)] = changes[4]
 		}
 		bad = bad[:len(bad)-int(cut)%len(bad)]
-		openDamaged(t, bad)
+		openCorrupt(t, bad)
 		s := mustOpen(t, Config{Path: filepath.Join(t.TempDir(), "data.db"), Logger: quiet})
 		defer s.Close()
 		i, err := s.NewInstall()

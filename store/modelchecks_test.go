@@ -38,7 +38,7 @@ func (w *randomWriter) checkReads(t testing.TB, s *Store, rng *rand.Rand, n int)
 	w.checkUsage(t, s, rng)
 	if m.compactedRevision > 1 {
 		if _, _, err := s.Get(t.Context(), []byte("a"), m.compactedRevision-1); !isCompacted(err, m.compactedRevision) {
-			t.Fatalf("Get below KeepSince: %v", err)
+			t.Fatalf("Get below CompactedRevision: %v", err)
 		}
 		none := func([]byte, bool) (bool, bool) { return false, false }
 		oldest := m.compactedRevision
@@ -46,7 +46,7 @@ func (w *randomWriter) checkReads(t testing.TB, s *Store, rng *rand.Rand, n int)
 			oldest++
 		}
 		if _, err := s.Changes(context.Background(), ChangesOptions{AfterRevision: oldest - 2, Select: none}); !isCompacted(err, oldest) {
-			t.Fatalf("Changes from below KeepSince: %v", err)
+			t.Fatalf("Changes from below CompactedRevision: %v", err)
 		}
 	}
 }

@@ -15,15 +15,15 @@ import (
 	"github.com/kvd-io/kvd/client/follow"
 )
 
-// accessFolder has a record of the users and roles for each time that they changed between two bases.
-const accessFolder = "access"
+// accessDir has a record of the users and roles for each time that they changed between two bases.
+const accessDir = "access"
 
 // UsersAndRoles returns the users and roles of a base, for client.RestoreAccess.
 func (a *Archive) UsersAndRoles(ctx context.Context, m *Manifest) ([]byte, error) {
 	name := basePath(m.Cluster, m.Revision, accessObject)
 	data, err := a.getExisting(ctx, name)
 	if err == nil && sha256Hex(data) != m.AccessSHA256 {
-		err = &DamagedError{name, errChecksum}
+		err = &CorruptError{name, errChecksum}
 	}
 	return data, err
 }
@@ -35,7 +35,7 @@ func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, at uint64
 	if err != nil {
 		return nil, 0, err
 	}
-	records, err := a.store.List(ctx, path.Join(cluster, accessFolder))
+	records, err := a.store.List(ctx, path.Join(cluster, accessDir))
 	if err != nil {
 		return nil, 0, fmt.Errorf("list users and roles: %w", err)
 	}
@@ -60,7 +60,7 @@ func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, at uint64
 			continue
 		}
 		if v.record != "" {
-			data, err := a.readRecord(ctx, cluster, accessFolder, v.record)
+			data, err := a.readRecord(ctx, cluster, accessDir, v.record)
 			return data, v.since, err
 		}
 		m, err := a.readManifest(ctx, cluster, v.since)
@@ -109,7 +109,7 @@ func (f *archiveSink) updateUsersAndRoles(ctx context.Context) {
 func (f *archiveSink) storeUsersAndRoles(ctx context.Context) error {
 	if f.usersAndRoles.stored == nil {
 		newest, _, err := f.archive.UsersAndRolesAt(ctx, f.clusterID, 0)
-		if err != nil && !errors.Is(err, ErrGap) && !errors.As(err, new(*DamagedError)) {
+		if err != nil && !errors.Is(err, ErrGap) && !errors.As(err, new(*CorruptError)) {
 			return err
 		}
 		f.usersAndRoles.stored = newest
@@ -124,7 +124,7 @@ func (f *archiveSink) storeUsersAndRoles(ctx context.Context) error {
 	if err != nil || bytes.Equal(current, f.usersAndRoles.stored) {
 		return err
 	}
-	if err := f.archive.putRecord(ctx, f.clusterID, accessFolder, at, current); err != nil {
+	if err := f.archive.putRecord(ctx, f.clusterID, accessDir, at, current); err != nil {
 		return err
 	}
 	f.usersAndRoles.stored = current

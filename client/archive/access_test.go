@@ -27,7 +27,7 @@ func TestUsersAndRolesAt(t *testing.T) {
 	if _, err := a.Create(t.Context(), f, CreateOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	if err := a.putRecord(t.Context(), "c1", accessFolder, first+2*minute, []byte("changed")); err != nil {
+	if err := a.putRecord(t.Context(), "c1", accessDir, first+2*minute, []byte("changed")); err != nil {
 		t.Fatal(err)
 	}
 	want(first, "{}", first)
@@ -45,17 +45,17 @@ func TestUsersAndRolesAt(t *testing.T) {
 	want(first+3*minute, "changed", first+2*minute)
 	want(0, "{}", f.currentRevision)
 
-	files, err := filepath.Glob(filepath.Join(dir, "c1", accessFolder, "*"))
+	files, err := filepath.Glob(filepath.Join(dir, "c1", accessDir, "*"))
 	if err != nil || len(files) != 1 || os.WriteFile(files[0], []byte("damaged"), 0o600) != nil {
 		t.Fatal(files, err)
 	}
-	if _, _, err := a.UsersAndRolesAt(t.Context(), "c1", first+3*minute); !errors.As(err, new(*DamagedError)) {
+	if _, _, err := a.UsersAndRolesAt(t.Context(), "c1", first+3*minute); !errors.As(err, new(*CorruptError)) {
 		t.Errorf("a damaged object: %v", err)
 	}
 	if err := a.Prune(t.Context(), "c1", 0); err != nil {
 		t.Fatal(err)
 	}
-	if left, err := a.store.List(t.Context(), "c1/"+accessFolder); err != nil || len(left) != 0 {
+	if left, err := a.store.List(t.Context(), "c1/"+accessDir); err != nil || len(left) != 0 {
 		t.Errorf("after pruning: %v, %v", left, err)
 	}
 }

@@ -47,8 +47,8 @@ type Archive struct {
 func New(s Store) *Archive { return &Archive{s, defaultMaxTextBytes} }
 
 const (
-	baseFolder     = "base"
-	segmentFolder  = "changes"
+	baseDir        = "base"
+	segmentDir     = "changes"
 	manifestObject = "manifest.json"
 	accessObject   = "access.json"
 	objectSuffix   = ".zst"
@@ -59,7 +59,7 @@ func formatRevision(revision uint64) string { return fmt.Sprintf("%016d", revisi
 
 // basePath returns the name of an object of a base, or with "" that of its folder.
 func basePath(cluster string, revision uint64, object string) string {
-	return path.Join(cluster, baseFolder, formatRevision(revision), object)
+	return path.Join(cluster, baseDir, formatRevision(revision), object)
 }
 
 // keysObject returns the name of the nth object with keys in a base.
@@ -70,14 +70,14 @@ func sha256Hex(data []byte) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// DamagedError is the error for an object that is damaged or missing.
-type DamagedError struct {
+// CorruptError is the error for an object that is damaged or missing.
+type CorruptError struct {
 	Name string
 	Err  error
 }
 
-func (e *DamagedError) Error() string { return e.Name + ": " + e.Err.Error() }
-func (e *DamagedError) Unwrap() error { return e.Err }
+func (e *CorruptError) Error() string { return e.Name + ": " + e.Err.Error() }
+func (e *CorruptError) Unwrap() error { return e.Err }
 
 var errChecksum = errors.New("corrupt: checksum mismatch")
 
@@ -97,14 +97,14 @@ func (a *Archive) get(ctx context.Context, name string) ([]byte, error) {
 	return data, err
 }
 
-// getExisting returns an object that should exist. A missing one is a DamagedError.
+// getExisting returns an object that should exist. A missing one is a CorruptError.
 func (a *Archive) getExisting(ctx context.Context, name string) ([]byte, error) {
 	data, err := a.get(ctx, name)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, &DamagedError{name, errors.New("missing")}
+		return nil, &CorruptError{name, errors.New("missing")}
 	}
 	if errors.As(err, new(KeyError)) {
-		return nil, &DamagedError{name, err}
+		return nil, &CorruptError{name, err}
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)
@@ -166,7 +166,7 @@ func (a *Archive) readManifest(ctx context.Context, cluster string, revision uin
 		m, err = parseManifest(data)
 	}
 	if err != nil {
-		return nil, &DamagedError{name, err}
+		return nil, &CorruptError{name, err}
 	}
 	return m, nil
 }
@@ -176,7 +176,7 @@ func (a *Archive) readManifest(ctx context.Context, cluster string, revision uin
 // is no key and some manifests are encrypted, because the caller would write plain text beside them.
 func (a *Archive) baseBackupsForWrite(ctx context.Context, cluster string) ([]*Manifest, error) {
 	all, err := a.BaseBackups(ctx, cluster)
-	if err != nil && (len(all) == 0 || errors.Is(err, errEncrypted) || !errors.As(err, new(*DamagedError))) {
+	if err != nil && (len(all) == 0 || errors.Is(err, errEncrypted) || !errors.As(err, new(*CorruptError))) {
 		return nil, err
 	}
 	if len(all) > 0 {
@@ -195,7 +195,7 @@ func (a *Archive) baseBackupsForWrite(ctx context.Context, cluster string) ([]*M
 
 // baseRevisions returns the revisions of all bases in ascending order, including incomplete ones.
 func (a *Archive) baseRevisions(ctx context.Context, cluster string) ([]uint64, error) {
-	folders, err := a.store.List(ctx, path.Join(cluster, baseFolder))
+	folders, err := a.store.List(ctx, path.Join(cluster, baseDir))
 	if err != nil {
 		return nil, fmt.Errorf("list base backups: %w", err)
 	}

@@ -189,7 +189,7 @@ func TestHistoryLostDuringCreate(t *testing.T) {
 
 	// Another process works on the same base, and deletes it while this one compares it with the replicas.
 	f.failAfter = 0
-	if m, err := a.Create(t.Context(), &deletedBaseSource{f, a}, CreateOptions{}); !errors.As(err, new(*DamagedError)) {
+	if m, err := a.Create(t.Context(), &deletedBaseSource{f, a}, CreateOptions{}); !errors.As(err, new(*CorruptError)) {
 		t.Errorf("a deleted base is complete: %+v, %v", m, err)
 	}
 }

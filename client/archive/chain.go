@@ -10,7 +10,7 @@ import (
 // chainCheckInterval is how often Follow lists all segments, of which there are thousands per day.
 const chainCheckInterval = 5 * time.Minute
 
-// checkFiles returns a DamagedError if a base lacks any of its objects with keys, or of the named ones.
+// checkFiles returns a CorruptError if a base lacks any of its objects with keys, or of the named ones.
 func (a *Archive) checkFiles(ctx context.Context, m *Manifest, names ...string) error {
 	objects, err := a.store.List(ctx, basePath(m.Cluster, m.Revision, ""))
 	if err != nil {
@@ -26,7 +26,7 @@ func (a *Archive) checkFiles(ctx context.Context, m *Manifest, names ...string) 
 	}
 	for _, name := range names {
 		if !exists[name] {
-			return &DamagedError{basePath(m.Cluster, m.Revision, name), errors.New("missing")}
+			return &CorruptError{basePath(m.Cluster, m.Revision, name), errors.New("missing")}
 		}
 	}
 	return nil

@@ -86,7 +86,7 @@ func (a *Archive) Create(ctx context.Context, s Source, o CreateOptions) (_ *Man
 		if errors.Is(err, client.ErrCompacted) {
 			break // the cluster does not have the history for older bases either
 		}
-		if !errors.As(err, new(*DamagedError)) {
+		if !errors.As(err, new(*CorruptError)) {
 			return m, err
 		}
 	}
@@ -205,7 +205,7 @@ func (w *baseWriter) resume(ctx context.Context) (start string, err error) {
 		case errors.Is(err, fs.ErrNotExist):
 			return start, nil
 		case errors.As(err, new(KeyError)):
-			return "", &DamagedError{path, err}
+			return "", &CorruptError{path, err}
 		case err != nil:
 			return "", err
 		case bytes.HasPrefix(data, encryptedHeader):

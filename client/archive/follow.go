@@ -205,7 +205,7 @@ func (f *archiveSink) findEnd(ctx context.Context, by *follow.Follower) (last fo
 		switch err := f.archive.checkFiles(ctx, f.base, accessObject); {
 		case err == nil:
 			return f.archive.lastChanges(ctx, f.clusterID, bases, segments, f.storedUpTo)
-		case !errors.As(err, new(*DamagedError)):
+		case !errors.As(err, new(*CorruptError)):
 			return nil, err
 		}
 	}

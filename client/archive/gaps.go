@@ -80,8 +80,8 @@ const (
 	causeUnreadable = "cause unreadable"
 )
 
-// gapFolder has a record with the cause of each gap that Follow has noticed.
-const gapFolder = "gaps"
+// gapDir has a record with the cause of each gap that Follow has noticed.
+const gapDir = "gaps"
 
 type gapRecord struct {
 	Cause string `json:"cause"`
@@ -93,7 +93,7 @@ func (a *Archive) Gaps(ctx context.Context, cluster string, bases []*Manifest, a
 	if len(spans) < 2 {
 		return nil, nil
 	}
-	objects, err := a.store.List(ctx, path.Join(cluster, gapFolder))
+	objects, err := a.store.List(ctx, path.Join(cluster, gapDir))
 	if err != nil {
 		return nil, fmt.Errorf("list the causes of gaps: %w", err)
 	}
@@ -113,7 +113,7 @@ func (a *Archive) Gaps(ctx context.Context, cluster string, bases []*Manifest, a
 
 func (a *Archive) gapCause(ctx context.Context, cluster, object string) string {
 	var record gapRecord
-	data, err := a.readRecord(ctx, cluster, gapFolder, object)
+	data, err := a.readRecord(ctx, cluster, gapDir, object)
 	if err != nil || json.Unmarshal(data, &record) != nil {
 		return causeUnreadable
 	}
@@ -126,5 +126,5 @@ func (a *Archive) recordGap(ctx context.Context, cluster string, after uint64, c
 	if err != nil {
 		return err
 	}
-	return a.putRecord(ctx, cluster, gapFolder, after, data)
+	return a.putRecord(ctx, cluster, gapDir, after, data)
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// TestDamagedRecords: VerifyRecords names each damaged record, and Gaps still returns a gap whose record is damaged.
-func TestDamagedRecords(t *testing.T) {
+// TestCorruptRecords: VerifyRecords names each damaged record, and Gaps still returns a gap whose record is damaged.
+func TestCorruptRecords(t *testing.T) {
 	a, dir := newTestArchive(t)
 	f := newFakeCluster(10)
 	second := revision.FromDuration(time.Second)
@@ -26,7 +26,7 @@ func TestDamagedRecords(t *testing.T) {
 		f.currentRevision += 5 * second
 	}
 	at := bases[0].Revision + second
-	if err := errors.Join(a.putRecord(t.Context(), "c1", accessFolder, at, []byte("{}")), a.recordGap(t.Context(), "c1", at, "the bucket was away")); err != nil {
+	if err := errors.Join(a.putRecord(t.Context(), "c1", accessDir, at, []byte("{}")), a.recordGap(t.Context(), "c1", at, "the bucket was away")); err != nil {
 		t.Fatal(err)
 	}
 	cause := func() string {
@@ -40,7 +40,7 @@ func TestDamagedRecords(t *testing.T) {
 	if err := a.VerifyRecords(t.Context(), "c1"); err != nil || cause() != "the bucket was away" {
 		t.Fatalf("%v; the cause is %q", err, cause())
 	}
-	for _, folder := range []string{accessFolder, gapFolder} {
+	for _, folder := range []string{accessDir, gapDir} {
 		files, err := filepath.Glob(filepath.Join(dir, "c1", folder, "*"))
 		if err != nil || len(files) != 1 || os.WriteFile(files[0], []byte("{"), 0o600) != nil {
 			t.Fatalf("%q, %v", files, err)
@@ -100,7 +100,7 @@ func TestGaps(t *testing.T) {
 	if err := a.Prune(t.Context(), "c1", 5*time.Minute); err != nil {
 		t.Fatal(err)
 	}
-	if left, err := a.store.List(t.Context(), "c1/"+gapFolder); err != nil || len(left) != 0 {
+	if left, err := a.store.List(t.Context(), "c1/"+gapDir); err != nil || len(left) != 0 {
 		t.Errorf("after pruning: %v, %v", left, err)
 	}
 }

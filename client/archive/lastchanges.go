@@ -38,7 +38,7 @@ func (a *Archive) lastChanges(ctx context.Context, cluster string, bases []*Mani
 			return found, nil
 		}
 		data, err := a.readSegment(ctx, cluster, s)
-		if errors.As(err, new(*DamagedError)) {
+		if errors.As(err, new(*CorruptError)) {
 			return found, nil
 		}
 		if err != nil {

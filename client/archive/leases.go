@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// leaseFolder has records with the expiry of leases: of all for each base, and of new or renewed ones for each segment.
-	leaseFolder = "leases"
+	// leaseDir has records with the expiry of leases: of all for each base, and of new or renewed ones for each segment.
+	leaseDir = "leases"
 	// maxRecordLeases keeps a record below MaxObjectBytes.
 	maxRecordLeases = 50_000
 	// minRenewal is how far an expiry must move to count as a renewal, and not as the latency of a request.
@@ -27,7 +27,7 @@ func (a *Archive) putLeases(ctx context.Context, cluster string, revision uint64
 	for chunk := range slices.Chunk(slices.DeleteFunc(slices.Collect(maps.Values(leases)), follow.Lease.IsSession), maxRecordLeases) {
 		data, err := json.Marshal(chunk)
 		if err == nil {
-			err = a.putRecord(ctx, cluster, leaseFolder, revision, data)
+			err = a.putRecord(ctx, cluster, leaseDir, revision, data)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("store TTLs: %w", err)
@@ -41,7 +41,7 @@ func (a *Archive) putLeases(ctx context.Context, cluster string, revision uint64
 func (a *Archive) Leases(ctx context.Context, m *Manifest, segments []Segment) (follow.Leases, error) {
 	names := slices.Clone(m.LeaseRecords)
 	if end := lastRevision(nil, segments); end > m.Revision {
-		objects, err := a.store.List(ctx, path.Join(m.Cluster, leaseFolder))
+		objects, err := a.store.List(ctx, path.Join(m.Cluster, leaseDir))
 		if err != nil {
 			return nil, fmt.Errorf("list TTLs: %w", err)
 		}
@@ -54,13 +54,13 @@ func (a *Archive) Leases(ctx context.Context, m *Manifest, segments []Segment) (
 
 	leases := make(follow.Leases)
 	for _, name := range names {
-		data, err := a.readRecord(ctx, m.Cluster, leaseFolder, name)
+		data, err := a.readRecord(ctx, m.Cluster, leaseDir, name)
 		if err != nil {
 			return nil, err
 		}
 		var record []follow.Lease
 		if err := json.Unmarshal(data, &record); err != nil {
-			return nil, &DamagedError{path.Join(m.Cluster, leaseFolder, name), err}
+			return nil, &CorruptError{path.Join(m.Cluster, leaseDir, name), err}
 		}
 		for _, lease := range record {
 			if lease.Expires.After(leases[lease.ID].Expires) {

@@ -18,15 +18,15 @@ func FuzzLeaseRecord(f *testing.F) {
 	f.Fuzz(func(t *testing.T, data []byte) {
 		ctx, a := t.Context(), New(FolderStore(t.TempDir()))
 		base := &Manifest{Cluster: "c", LeaseRecords: []string{recordName(1, data)}}
-		if err := a.putRecord(ctx, base.Cluster, leaseFolder, 1, data); err != nil {
+		if err := a.putRecord(ctx, base.Cluster, leaseDir, 1, data); err != nil {
 			t.Fatal(err)
 		}
 		leases, err := a.Leases(ctx, base, nil)
-		if errors.As(err, new(*DamagedError)) {
+		if errors.As(err, new(*CorruptError)) {
 			return
 		}
 		if err != nil {
-			t.Fatalf("got %v, want a DamagedError", err)
+			t.Fatalf("got %v, want a CorruptError", err)
 		}
 
 		base.LeaseRecords, err = a.putLeases(ctx, base.Cluster, 2, leases)

@@ -94,7 +94,7 @@ func (a *Archive) readChanged(ctx context.Context, m *Manifest, segments []Segme
 		}
 		for l, err := range readLines(data) {
 			if err != nil {
-				return nil, &DamagedError{path.Join(m.Cluster, segmentFolder, s.Name), err}
+				return nil, &CorruptError{path.Join(m.Cluster, segmentDir, s.Name), err}
 			}
 			if l.ModRevision <= m.Revision || l.ModRevision > at || !strings.HasPrefix(l.Key, prefix) {
 				continue

@@ -32,7 +32,7 @@ func (a *Archive) Prune(ctx context.Context, cluster string, keep time.Duration)
 	covered := false // a later history restores start
 	for _, id := range append([]string{cluster}, earlier...) {
 		bases, err := a.baseBackupsForWrite(ctx, id)
-		if id != cluster && errors.As(err, new(*DamagedError)) {
+		if id != cluster && errors.As(err, new(*CorruptError)) {
 			continue // it may have another key
 		}
 		if err != nil {
@@ -114,11 +114,11 @@ func (a *Archive) deleteBefore(ctx context.Context, cluster string, segments []S
 		if s.To > base {
 			continue
 		}
-		if err := a.store.Delete(ctx, path.Join(cluster, segmentFolder, s.Name)); err != nil {
+		if err := a.store.Delete(ctx, path.Join(cluster, segmentDir, s.Name)); err != nil {
 			return err
 		}
 	}
-	for _, folder := range []string{gapFolder, accessFolder, leaseFolder} { // the base has users and roles of its own
+	for _, folder := range []string{gapDir, accessDir, leaseDir} { // the base has users and roles of its own
 		if err := a.pruneRecords(ctx, path.Join(cluster, folder), base); err != nil {
 			return err
 		}
@@ -132,7 +132,7 @@ func (a *Archive) pruneTempFiles(ctx context.Context, cluster string) error {
 	if err != nil {
 		return err
 	}
-	folders := []string{path.Join(cluster, segmentFolder), path.Join(cluster, gapFolder), path.Join(cluster, accessFolder), path.Join(cluster, leaseFolder)}
+	folders := []string{path.Join(cluster, segmentDir), path.Join(cluster, gapDir), path.Join(cluster, accessDir), path.Join(cluster, leaseDir)}
 	for _, at := range revisions {
 		folders = append(folders, basePath(cluster, at, ""))
 	}

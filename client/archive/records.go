@@ -32,7 +32,7 @@ func (a *Archive) readRecord(ctx context.Context, cluster, folder, object string
 	name := path.Join(cluster, folder, object)
 	data, err := a.getExisting(ctx, name)
 	if at, _ := recordRevision(object); err == nil && recordName(at, data) != object {
-		err = &DamagedError{name, errChecksum}
+		err = &CorruptError{name, errChecksum}
 	}
 	return data, err
 }
@@ -40,7 +40,7 @@ func (a *Archive) readRecord(ctx context.Context, cluster, folder, object string
 // VerifyRecords reads the causes of gaps, the TTLs, and the users and roles that changed between two bases. The error names each
 // damaged object.
 func (a *Archive) VerifyRecords(ctx context.Context, cluster string) (damaged error) {
-	for _, folder := range []string{accessFolder, gapFolder, leaseFolder} {
+	for _, folder := range []string{accessDir, gapDir, leaseDir} {
 		objects, err := a.store.List(ctx, path.Join(cluster, folder))
 		if err != nil {
 			return fmt.Errorf("list %s: %w", folder, err)
@@ -50,7 +50,7 @@ func (a *Archive) VerifyRecords(ctx context.Context, cluster string) (damaged er
 				continue
 			}
 			_, err := a.readRecord(ctx, cluster, folder, o.Name)
-			if err != nil && !errors.As(err, new(*DamagedError)) {
+			if err != nil && !errors.As(err, new(*CorruptError)) {
 				return err
 			}
 			damaged = errors.Join(damaged, err)

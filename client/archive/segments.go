@@ -31,7 +31,7 @@ func segmentName(from, to uint64, data []byte) string {
 func (a *Archive) putSegment(ctx context.Context, cluster string, from, to uint64, w *objectWriter) error {
 	data, err := w.finish()
 	if err == nil {
-		err = a.store.Put(ctx, path.Join(cluster, segmentFolder, segmentName(from, to, data)), data)
+		err = a.store.Put(ctx, path.Join(cluster, segmentDir, segmentName(from, to, data)), data)
 	}
 	if err != nil {
 		return fmt.Errorf("store changes: %w", err)
@@ -41,7 +41,7 @@ func (a *Archive) putSegment(ctx context.Context, cluster string, from, to uint6
 
 // Segments returns the segments of a cluster, sorted by From. Of several with the same From, the longest comes first.
 func (a *Archive) Segments(ctx context.Context, cluster string) ([]Segment, error) {
-	objects, err := a.store.List(ctx, path.Join(cluster, segmentFolder))
+	objects, err := a.store.List(ctx, path.Join(cluster, segmentDir))
 	if err != nil {
 		return nil, fmt.Errorf("list the changes: %w", err)
 	}
@@ -63,10 +63,10 @@ func (a *Archive) Segments(ctx context.Context, cluster string) ([]Segment, erro
 
 // readSegment returns the content of a segment, and checks it against the checksum in the name.
 func (a *Archive) readSegment(ctx context.Context, cluster string, s Segment) ([]byte, error) {
-	name := path.Join(cluster, segmentFolder, s.Name)
+	name := path.Join(cluster, segmentDir, s.Name)
 	data, err := a.getExisting(ctx, name)
 	if err == nil && segmentName(s.From, s.To, data) != s.Name {
-		err = &DamagedError{name, errChecksum}
+		err = &CorruptError{name, errChecksum}
 	}
 	return data, err
 }

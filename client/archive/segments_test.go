@@ -31,7 +31,7 @@ func (a *Archive) storeSegment(t *testing.T, from, to uint64, lines []*line.KeyV
 		}
 	}
 	data, err := p.finish()
-	if err != nil || a.store.Put(t.Context(), path.Join("c1", segmentFolder, segmentName(from, to, data)), data) != nil {
+	if err != nil || a.store.Put(t.Context(), path.Join("c1", segmentDir, segmentName(from, to, data)), data) != nil {
 		t.Fatal(err)
 	}
 }
@@ -107,7 +107,7 @@ func TestAnyMoment(t *testing.T) {
 	hole := all[1000].ModRevision
 	for _, c := range changes {
 		if c.From < hole && hole <= c.To {
-			if err := a.store.Delete(t.Context(), path.Join("c1", segmentFolder, c.Name)); err != nil {
+			if err := a.store.Delete(t.Context(), path.Join("c1", segmentDir, c.Name)); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -212,7 +212,7 @@ func TestPruneTempFiles(t *testing.T) {
 		t.Fatal(err)
 	}
 	killed := basePath("c1", m.Revision-1, "")
-	for _, folder := range []string{killed, basePath("c1", m.Revision, ""), "c1/" + segmentFolder, "c1/" + accessFolder} {
+	for _, folder := range []string{killed, basePath("c1", m.Revision, ""), "c1/" + segmentDir, "c1/" + accessDir} {
 		folder = filepath.Join(dir, folder)
 		if err := os.MkdirAll(folder, 0o700); err != nil {
 			t.Fatal(err)

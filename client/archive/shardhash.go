@@ -59,12 +59,12 @@ func (h *shardHasher) shardHashes() []Shard {
 	return all
 }
 
-// compareShards returns a DamagedError for name if a shard differs. A shard may be missing on one side if it has no keys.
+// compareShards returns a CorruptError for name if a shard differs. A shard may be missing on one side if it has no keys.
 func compareShards(name string, got, want []Shard) error {
 	for _, s := range slices.Concat(got, want) {
 		g, w := findShard(got, s.ID), findShard(want, s.ID)
 		if g != w {
-			return &DamagedError{name, fmt.Errorf("shard %d has %d keys with hash %s, expected %d with hash %s",
+			return &CorruptError{name, fmt.Errorf("shard %d has %d keys with hash %s, expected %d with hash %s",
 				s.ID, g.KeyCount, g.Hash, w.KeyCount, w.Hash)}
 		}
 	}

@@ -87,7 +87,7 @@ func TestStoreUnavailable(t *testing.T) {
 		}
 		for failures, want := range map[int]error{3: nil, 1 << 30: ErrStoreUnavailable} {
 			a := New(&flakyStore{Store: FolderStore(dir), failure: unavailable, failuresPerRequest: failures})
-			if _, err := a.readManifest(t.Context(), "c1", m.Revision); !errors.Is(err, want) || errors.As(err, new(*DamagedError)) {
+			if _, err := a.readManifest(t.Context(), "c1", m.Revision); !errors.Is(err, want) || errors.As(err, new(*CorruptError)) {
 				t.Errorf("a manifest after %d failures: %v", failures, err)
 			}
 		}

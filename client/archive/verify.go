@@ -13,7 +13,7 @@ import (
 )
 
 // Keys returns the keys of a base from start up to, but not including, end, in byte order. With "" as end it returns
-// all from start on. It checks the checksum of each object. If an object is damaged, the last pair has a *DamagedError
+// all from start on. It checks the checksum of each object. If an object is damaged, the last pair has a *CorruptError
 // instead of a line.
 func (a *Archive) Keys(ctx context.Context, m *Manifest, start, end string) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
@@ -28,7 +28,7 @@ func (a *Archive) Keys(ctx context.Context, m *Manifest, start, end string) iter
 			}
 			for l, err := range readLines(data) {
 				if err != nil {
-					yield(nil, &DamagedError{basePath(m.Cluster, m.Revision, f.Name), err})
+					yield(nil, &CorruptError{basePath(m.Cluster, m.Revision, f.Name), err})
 					return
 				}
 				if l.Key < start || (end != "" && l.Key >= end) {
@@ -46,7 +46,7 @@ func (a *Archive) readKeysObject(ctx context.Context, m *Manifest, f File) ([]by
 	name := basePath(m.Cluster, m.Revision, f.Name)
 	data, err := a.getExisting(ctx, name)
 	if err == nil && sha256Hex(data) != f.SHA256 {
-		err = &DamagedError{name, errChecksum}
+		err = &CorruptError{name, errChecksum}
 	}
 	return data, err
 }
@@ -71,7 +71,7 @@ func (a *Archive) VerifyBase(ctx context.Context, m *Manifest, progress func(key
 			return err
 		}
 		if keys > 0 && bytes.Compare([]byte(l.Key), last) <= 0 {
-			return &DamagedError{name, fmt.Errorf("keys are not in order: %.60q comes after %.60q", l.Key, last)}
+			return &CorruptError{name, fmt.Errorf("keys are not in order: %.60q comes after %.60q", l.Key, last)}
 		}
 		last = append(last[:0], l.Key...)
 		hasher.add(l)
@@ -81,7 +81,7 @@ func (a *Archive) VerifyBase(ctx context.Context, m *Manifest, progress func(key
 		}
 	}
 	if keys != m.KeyCount {
-		return &DamagedError{name, fmt.Errorf("the base backup has %d keys, expected %d", keys, m.KeyCount)}
+		return &CorruptError{name, fmt.Errorf("the base backup has %d keys, expected %d", keys, m.KeyCount)}
 	}
 	return compareShards(name, hasher.shardHashes(), m.Shards)
 }
@@ -100,18 +100,18 @@ func (a *Archive) VerifySegments(ctx context.Context, cluster string) error {
 	}
 	var damaged error
 	for _, s := range OrphanedSegments(bases, all) {
-		damaged = errors.Join(damaged, &DamagedError{path.Join(cluster, segmentFolder, s.Name), errors.New("the changes before it are missing")})
+		damaged = errors.Join(damaged, &CorruptError{path.Join(cluster, segmentDir, s.Name), errors.New("the changes before it are missing")})
 	}
 	for _, s := range all {
 		data, err := a.readSegment(ctx, cluster, s)
 		if err == nil {
 			for _, lineErr := range readLines(data) {
 				if lineErr != nil {
-					err = &DamagedError{path.Join(cluster, segmentFolder, s.Name), lineErr}
+					err = &CorruptError{path.Join(cluster, segmentDir, s.Name), lineErr}
 				}
 			}
 		}
-		if err != nil && !errors.As(err, new(*DamagedError)) {
+		if err != nil && !errors.As(err, new(*CorruptError)) {
 			return err
 		}
 		damaged = errors.Join(damaged, err)

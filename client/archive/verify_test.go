@@ -45,9 +45,9 @@ func TestVerifySegments(t *testing.T) {
 	}
 }
 
-// TestBaseBeforeDamagedOne: if the newest base is damaged, the one before it and the segments since restore the same
+// TestBaseBeforeCorruptOne: if the newest base is damaged, the one before it and the segments since restore the same
 // keys, up to the last change.
-func TestBaseBeforeDamagedOne(t *testing.T) {
+func TestBaseBeforeCorruptOne(t *testing.T) {
 	a, dir := newTestArchive(t)
 	f := newFakeCluster(10)
 	f.currentRevision = f.currentRevision>>12<<12 + 10
@@ -121,7 +121,7 @@ func TestRestoreNamesTheFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	parts, err := filepath.Glob(filepath.Join(dir, "c1", "base", "*", "*"+objectSuffix))
-	changes, err2 := filepath.Glob(filepath.Join(dir, "c1", segmentFolder, "*"))
+	changes, err2 := filepath.Glob(filepath.Join(dir, "c1", segmentDir, "*"))
 	if err := errors.Join(err, err2); err != nil || len(parts) < 2 || len(changes) != 3 {
 		t.Fatalf("%q, %q, %v", parts, changes, err)
 	}

@@ -62,7 +62,7 @@ type Role struct {
 
 // NewRole returns a role with the users that have it.
 func NewRole(r client.Role, users []client.User) Role {
-	out := Role{r.Name, FormatRights(r.Rights), []string{}}
+	out := Role{r.Name, FormatPermissions(r.Rights), []string{}}
 	for _, u := range users {
 		if slices.Contains(u.Roles, r.Name) {
 			out.Users = append(out.Users, u.Name)
@@ -82,14 +82,14 @@ func AllRoles(all client.Access) []client.Role {
 
 // Caller is a client that has called a node.
 type Caller struct {
-	Node         string  `json:"node"`
-	User         string  `json:"user"`
-	Addr         string  `json:"address"`
-	Version      string  `json:"version"`
-	TLS          bool    `json:"tls"`
-	RefusedCalls uint64  `json:"refused"`
-	Example      string  `json:"example"`
-	LastCall     *string `json:"last"`
+	Node          string  `json:"node"`
+	User          string  `json:"user"`
+	Addr          string  `json:"address"`
+	Version       string  `json:"version"`
+	TLS           bool    `json:"tls"`
+	RejectedCalls uint64  `json:"refused"`
+	Example       string  `json:"example"`
+	LastCall      *string `json:"last"`
 }
 
 // NewCallers converts callers.
@@ -109,8 +109,8 @@ func TimeOrNil(t time.Time) *string {
 	return new(t.UTC().Format(time.RFC3339))
 }
 
-// FormatRights returns rights as texts such as "read shop/".
-func FormatRights(rights []client.Permission) []string {
+// FormatPermissions returns rights as texts such as "read shop/".
+func FormatPermissions(rights []client.Permission) []string {
 	texts := make([]string, len(rights))
 	for i, r := range rights {
 		texts[i] = r.String()
@@ -131,7 +131,7 @@ type Login struct {
 
 // NewLogin returns a login.
 func NewLogin(me client.Identity) Login {
-	return Login{me.User, me.Credential, append([]string{}, me.Roles...), FormatRights(me.Rights), string(me.Mode), me.Node, me.TLS}
+	return Login{me.User, me.Credential, append([]string{}, me.Roles...), FormatPermissions(me.Rights), string(me.Mode), me.Node, me.TLS}
 }
 
 // Access has the users and roles of a cluster.

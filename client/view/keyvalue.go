@@ -112,20 +112,20 @@ func MillisecondsPtr(d time.Duration) *int64 {
 	return &ms
 }
 
-// PutAnswer is the answer to a put.
-type PutAnswer struct {
+// PutResponse is the answer to a put.
+type PutResponse struct {
 	Revision uint64    `json:"revision"`
 	Prev     *KeyValue `json:"prev,omitempty"`
 }
 
-// DeleteAnswer is the answer to a delete.
-type DeleteAnswer struct {
+// DeleteResponse is the answer to a delete.
+type DeleteResponse struct {
 	Deleted  uint64    `json:"deleted"`
 	Revision uint64    `json:"revision"`
 	Prev     *KeyValue `json:"prev,omitempty"`
 }
 
-// IncrementAnswer is the new value of a key after an increment.
-type IncrementAnswer struct {
+// IncrementResponse is the new value of a key after an increment.
+type IncrementResponse struct {
 	Number int64 `json:"number"`
 }

@@ -49,7 +49,7 @@ type LeaseDetails struct {
 	Locks []string `json:"locks"` // locks that the lease holds or waits for
 }
 
-// RevokeAnswer has the lease that was revoked.
-type RevokeAnswer struct {
+// RevokeResponse has the lease that was revoked.
+type RevokeResponse struct {
 	Lease string `json:"revoked"`
 }

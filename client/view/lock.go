@@ -53,13 +53,13 @@ func NewLocks(all []client.LockState) Locks {
 	return out
 }
 
-// ReleaseAnswer has the number of holders that have lost a lock.
-type ReleaseAnswer struct {
+// ReleaseResponse has the number of holders that have lost a lock.
+type ReleaseResponse struct {
 	Released int `json:"released"`
 }
 
-// LockAnswer is a lock that was acquired.
-type LockAnswer struct {
+// LockResponse is a lock that was acquired.
+type LockResponse struct {
 	Lock  string `json:"lock"`
 	Token uint64 `json:"token"`
 	Lease string `json:"lease"` // the lease that holds the lock, which has to be renewed

@@ -33,8 +33,8 @@ func NewMember(n client.Member) Member {
 	}
 }
 
-// StateSilent is the state of a node that is unreachable for the others. Text output says "unreachable".
-const StateSilent = "silent"
+// StateUnreachable is the state of a node that is unreachable for the others. Text output says "unreachable".
+const StateUnreachable = "silent"
 
 // Move is a change in progress: a replica moves to another node, or slots move to another shard.
 type Move struct {
@@ -76,15 +76,15 @@ type Silent struct {
 // NewPlan returns the open moves, and the unreachable nodes.
 func NewPlan(m client.Members) Plan {
 	out := Plan{Open: NewMoves(m.Open), Silent: []Silent{}, ShardAdvice: m.ShardAdvice}
-	for _, n := range SilentNodes(m) {
+	for _, n := range UnreachableNodes(m) {
 		out.Silent = append(out.Silent, Silent{n.ID, n.Note})
 	}
 	return out
 }
 
-// SilentNodes returns the nodes that are unreachable for the others.
-func SilentNodes(m client.Members) []client.Member {
-	return slices.DeleteFunc(slices.Clone(m.Nodes), func(n client.Member) bool { return n.State != StateSilent })
+// UnreachableNodes returns the nodes that are unreachable for the others.
+func UnreachableNodes(m client.Members) []client.Member {
+	return slices.DeleteFunc(slices.Clone(m.Nodes), func(n client.Member) bool { return n.State != StateUnreachable })
 }
 
 // Policy is the answer of kvctl policy. 0 stands for the default.
@@ -100,7 +100,7 @@ type Policy struct {
 
 // NewPolicy converts a policy.
 func NewPolicy(p client.Policy) Policy {
-	out := Policy{Replicas: p.Replicas, Steps: p.Steps, Paused: p.Paused, PausedMS: PausedFor(p).Milliseconds(), Join: FormatJoinPolicy(p.AskToJoin)}
+	out := Policy{Replicas: p.Replicas, Steps: p.Steps, Paused: p.Paused, PausedMS: PausedFor(p).Milliseconds(), Join: FormatJoinPolicy(p.RequestJoin)}
 	out.AutoShards = p.AutoShards
 	if p.HealAfter != client.Never {
 		out.HealAfterMS = MillisecondsPtr(p.HealAfter)

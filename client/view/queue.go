@@ -38,8 +38,8 @@ type Messages struct {
 	More     bool            `json:"more"`
 }
 
-// PushAnswer has the number of pushed messages.
-type PushAnswer struct {
+// PushResponse has the number of pushed messages.
+type PushResponse struct {
 	Pushed int `json:"pushed"`
 }
 

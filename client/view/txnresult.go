@@ -17,7 +17,7 @@ type OpResult struct {
 	Get    *GetResult    `json:"get,omitempty"`
 	Delete *DeleteResult `json:"delete,omitempty"`
 	Range  *RangeResult  `json:"range,omitempty"`
-	Push   *PushAnswer   `json:"push,omitempty"`
+	Push   *PushResponse `json:"push,omitempty"`
 	Ack    *MessageID    `json:"ack,omitempty"`
 	// Error says why the result is missing, although the operation was executed.
 	Error string `json:"error,omitempty"`
@@ -54,7 +54,7 @@ func NewTxnResult(res client.TxnResult, ops []Op) TxnResult {
 		o := &out.Results[i]
 		switch op := ops[i]; {
 		case op.Push != nil:
-			o.Push = &PushAnswer{Pushed: 1}
+			o.Push = &PushResponse{Pushed: 1}
 		case op.Ack != nil:
 			o.Ack = &MessageID{ID: op.Ack.ID}
 		case r.Err != nil:

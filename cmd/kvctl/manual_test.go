@@ -12,23 +12,23 @@ import (
 	"github.com/kvd-io/kvd/test/harness/refpage"
 )
 
-// jsonAnswer is the JSON output of a command.
-type jsonAnswer struct {
-	command string
-	list    string // name of the field that has a list of answer; empty: the command prints one answer
-	answer  any
+// jsonResponse is the JSON output of a command.
+type jsonResponse struct {
+	command  string
+	list     string // name of the field that has a list of answer; empty: the command prints one answer
+	response any
 }
 
-// jsonAnswers are the commands on the page, by heading.
-var jsonAnswers = []struct {
+// jsonResponses are the commands on the page, by heading.
+var jsonResponses = []struct {
 	heading string
-	all     []jsonAnswer
+	all     []jsonResponse
 }{
-	{"Keys", []jsonAnswer{
+	{"Keys", []jsonResponse{
 		{"get", "", view.KeyValue{}},
-		{"put", "", view.PutAnswer{}},
-		{"del", "", view.DeleteAnswer{}},
-		{"incr", "", view.IncrementAnswer{}},
+		{"put", "", view.PutResponse{}},
+		{"del", "", view.DeleteResponse{}},
+		{"incr", "", view.IncrementResponse{}},
 		{"range", "", view.Page{}},
 		{"ls", "", view.Folder{}},
 		{"history", "", view.History{}},
@@ -36,18 +36,18 @@ var jsonAnswers = []struct {
 		{"txn", "", view.TxnResult{}},
 		{"txn list", "txns", view.TxnInfo{}},
 	}},
-	{"Leases, locks and queues", []jsonAnswer{
+	{"Leases, locks and queues", []jsonResponse{
 		{"lease grant", "", view.Lease{}},
 		{"lease ttl", "", view.LeaseDetails{}},
 		{"lock show", "", view.Lock{}},
 		{"lock list", "locks", view.Lock{}},
-		{"queue push", "", view.PushAnswer{}},
+		{"queue push", "", view.PushResponse{}},
 		{"queue pop", "", view.Message{}},
 		{"queue list", "", view.Queues{}},
 		{"queue depth", "", view.Depth{}},
 		{"queue dead list", "", view.Messages{}},
 	}},
-	{"Cluster", []jsonAnswer{
+	{"Cluster", []jsonResponse{
 		{"check health", "", cluster.HealthJSON{}},
 		{"check ready", "", cluster.ReadyJSON{}},
 		{"check disk", "", cluster.DiskJSON{}},
@@ -61,7 +61,7 @@ var jsonAnswers = []struct {
 		{"quota list", "quotas", view.Quota{}},
 		{"upgrade status", "", cluster.UpgradeJSON{}},
 	}},
-	{"Users and backups", []jsonAnswer{
+	{"Users and backups", []jsonResponse{
 		{"whoami", "", view.Login{}},
 		{"user list", "users", view.User{}},
 		{"role list", "roles", view.Role{}},
@@ -71,12 +71,12 @@ var jsonAnswers = []struct {
 }
 
 // fields returns the command, followed by the fields of its output.
-func (a jsonAnswer) fields() string {
+func (a jsonResponse) fields() string {
 	path := ""
 	if a.list != "" {
 		path = a.list + "[]"
 	}
-	return "kvctl " + a.command + "\n  " + strings.Join(fieldLines(reflect.TypeOf(a.answer), path), "\n  ")
+	return "kvctl " + a.command + "\n  " + strings.Join(fieldLines(reflect.TypeOf(a.response), path), "\n  ")
 }
 
 // fieldLines returns the line for an object, followed by those for the objects in it. path leads to the object.
@@ -138,7 +138,7 @@ func fieldNames(object reflect.Type, path string) (names, inner []string) {
 func TestReferenceJSON(t *testing.T) {
 	root := program.Root()
 	var page refpage.Page
-	for _, section := range jsonAnswers {
+	for _, section := range jsonResponses {
 		var outputs []string
 		for _, a := range section.all {
 			cmd, rest, err := root.Find(strings.Fields(a.command))

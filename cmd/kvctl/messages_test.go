@@ -40,8 +40,8 @@ func TestMessagesForMistakes(t *testing.T) {
 	}
 }
 
-// TestNoNodeAnswers: if no node answers, kvctl says so within seconds, even if the command may take minutes.
-func TestNoNodeAnswers(t *testing.T) {
+// TestNoNodeResponds: if no node answers, kvctl says so within seconds, even if the command may take minutes.
+func TestNoNodeResponds(t *testing.T) {
 	t.Parallel()
 	const limit = 15 * time.Second
 	nobody := loopback.Free(t, 1)[0]

@@ -14,7 +14,7 @@ func TestDial(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		type phase struct {
 			name      string
-			answer    []string
+			response  []string
 			delay     time.Duration
 			listening string
 			maxFailed int
@@ -27,7 +27,7 @@ func TestDial(t *testing.T) {
 			if ctx.Err() != nil {
 				return nil, ctx.Err()
 			}
-			return current.Load().answer, nil
+			return current.Load().response, nil
 		}, func(ctx context.Context, addr string) (net.Conn, error) {
 			if addr == current.Load().listening {
 				return new(net.TCPConn), nil
@@ -58,7 +58,7 @@ func TestDial(t *testing.T) {
 			if failed > p.maxFailed {
 				t.Errorf("%s: %d dials failed, want at most %d", p.name, failed, p.maxFailed)
 			}
-			if p.answer == nil && lookups.Load() > 20 {
+			if p.response == nil && lookups.Load() > 20 {
 				t.Errorf("%s: got %d lookups in a minute, want at most 20", p.name, lookups.Load())
 			}
 			time.Sleep(time.Minute)

@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/internal/drain"
 )
 
-// TestEarlyAnswerReachesClient: a client that sends the whole request before it reads gets the answer to it.
-func TestEarlyAnswerReachesClient(t *testing.T) {
+// TestEarlyResponseReachesClient: a client that sends the whole request before it reads gets the answer to it.
+func TestEarlyResponseReachesClient(t *testing.T) {
 	const most = 1 << 20
 	s := httptest.NewServer(drain.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/early" {

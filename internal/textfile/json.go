@@ -13,7 +13,7 @@ import (
 // DecodeJSON decodes a UTF-8 text with one JSON object. Names that the target `into` does not have,
 // and names that occur twice, are errors.
 func DecodeJSON(data []byte, into any) error {
-	if err := refuseDuplicateNames(data); err != nil {
+	if err := rejectDuplicateNames(data); err != nil {
 		return err
 	}
 	dec := json.NewDecoder(bytes.NewReader(data))
@@ -47,10 +47,10 @@ func lineAt(data []byte, offset int64) int {
 	return 1 + bytes.Count(data[:min(offset, int64(len(data)))], []byte("\n"))
 }
 
-// refuseDuplicateNames refuses an object with the same name twice. encoding/json would use the last one and
+// rejectDuplicateNames refuses an object with the same name twice. encoding/json would use the last one and
 // drop the others. Names that differ only in the case of letters count as the same, as in
 // encoding/json.
-func refuseDuplicateNames(data []byte) error {
+func rejectDuplicateNames(data []byte) error {
 	dec := json.NewDecoder(bytes.NewReader(data))
 	dec.UseNumber()
 	type level struct {

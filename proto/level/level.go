@@ -54,8 +54,8 @@ package level
 const (
 	// Replicas have numbers, so the cluster can move them, and add and remove shards.
 	Replicas = 1
-	// Rights can be changed, and TLS can be required.
-	Rights = 1
+	// Permissions can be changed, and TLS can be required.
+	Permissions = 1
 	// LeaseOwners are in log entries.
 	LeaseOwners = 1
 	// Layout is in log entries, so that slots may move.

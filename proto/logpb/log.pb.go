@@ -206,15 +206,15 @@ type Entry struct {
 	Term uint64 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`
 	// Command i of the entry, counted over all groups, has revision base + i.
 	// An entry whose base is not above the last applied revision is void.
-	Base uint64 `protobuf:"varint,2,opt,name=base,proto3" json:"base,omitempty"`
+	BaseRevision uint64 `protobuf:"varint,2,opt,name=base_revision,json=baseRevision,proto3" json:"base_revision,omitempty"`
 	// The highest revision that the proposer may close. Closing a revision promises readers that nothing at or below it
 	// will be written any more.
-	Bound uint64 `protobuf:"varint,4,opt,name=bound,proto3" json:"bound,omitempty"`
+	MaxClosedRevision uint64 `protobuf:"varint,4,opt,name=max_closed_revision,json=maxClosedRevision,proto3" json:"max_closed_revision,omitempty"`
 	// Attempts first made below this revision are refused as expired.
 	DedupeFloor uint64 `protobuf:"varint,6,opt,name=dedupe_floor,json=dedupeFloor,proto3" json:"dedupe_floor,omitempty"`
 	// History below this revision may be compacted.
-	KeepSince uint64   `protobuf:"varint,7,opt,name=keep_since,json=keepSince,proto3" json:"keep_since,omitempty"`
-	Groups    []*Group `protobuf:"bytes,9,rep,name=groups,proto3" json:"groups,omitempty"`
+	CompactedRevision uint64   `protobuf:"varint,7,opt,name=compacted_revision,json=compactedRevision,proto3" json:"compacted_revision,omitempty"`
+	Groups            []*Group `protobuf:"bytes,9,rep,name=groups,proto3" json:"groups,omitempty"`
 	// Replaces the ages in the state. Written from feature level 4 on.
 	RevisionAges *RevisionAges `protobuf:"bytes,10,opt,name=revision_ages,json=revisionAges,proto3" json:"revision_ages,omitempty"`
 	// From feature level 5 on: the IDs of new leases are derived from their revisions (see lock.Leases.Grant).
@@ -260,16 +260,16 @@ func (x *Entry) GetTerm() uint64 {
 	return 0
 }
 
-func (x *Entry) GetBase() uint64 {
+func (x *Entry) GetBaseRevision() uint64 {
 	if x != nil {
-		return x.Base
+		return x.BaseRevision
 	}
 	return 0
 }
 
-func (x *Entry) GetBound() uint64 {
+func (x *Entry) GetMaxClosedRevision() uint64 {
 	if x != nil {
-		return x.Bound
+		return x.MaxClosedRevision
 	}
 	return 0
 }
@@ -281,9 +281,9 @@ func (x *Entry) GetDedupeFloor() uint64 {
 	return 0
 }
 
-func (x *Entry) GetKeepSince() uint64 {
+func (x *Entry) GetCompactedRevision() uint64 {
 	if x != nil {
-		return x.KeepSince
+		return x.CompactedRevision
 	}
 	return 0
 }
@@ -1631,9 +1631,9 @@ func (x *BranchRejections) GetOtherwise() uint32 {
 type Decide struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            *TxnID                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Participants  []uint32               `protobuf:"varint,2,rep,packed,name=participants,proto3" json:"participants,omitempty"` // shards that have prepared the other parts
-	Failed        bool                   `protobuf:"varint,3,opt,name=failed,proto3" json:"failed,omitempty"`                    // a compare on one of them does not hold
-	Rejections    *BranchRejections      `protobuf:"bytes,4,opt,name=rejections,proto3" json:"rejections,omitempty"`             // see Prepare.per_branch
+	Participants  []uint32               `protobuf:"varint,2,rep,packed,name=participants,proto3" json:"participants,omitempty"`                 // shards that have prepared the other parts
+	CompareFailed bool                   `protobuf:"varint,3,opt,name=compare_failed,json=compareFailed,proto3" json:"compare_failed,omitempty"` // a compare on one of them does not hold
+	Rejections    *BranchRejections      `protobuf:"bytes,4,opt,name=rejections,proto3" json:"rejections,omitempty"`                             // see Prepare.per_branch
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1682,9 +1682,9 @@ func (x *Decide) GetParticipants() []uint32 {
 	return nil
 }
 
-func (x *Decide) GetFailed() bool {
+func (x *Decide) GetCompareFailed() bool {
 	if x != nil {
-		return x.Failed
+		return x.CompareFailed
 	}
 	return false
 }
@@ -1833,9 +1833,9 @@ func (x *Forget) GetIds() []*TxnID {
 type Intent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Prepare       *Prepare               `protobuf:"bytes,1,opt,name=prepare,proto3" json:"prepare,omitempty"`
-	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"` // of the Prepare: the transaction's is above it
-	Failed        bool                   `protobuf:"varint,3,opt,name=failed,proto3" json:"failed,omitempty"`     // a compare does not hold
-	Counts        []uint64               `protobuf:"varint,4,rep,packed,name=counts,proto3" json:"counts,omitempty"`
+	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`                                // of the Prepare: the transaction's is above it
+	CompareFailed bool                   `protobuf:"varint,3,opt,name=compare_failed,json=compareFailed,proto3" json:"compare_failed,omitempty"` // a compare does not hold
+	RangeCounts   []uint64               `protobuf:"varint,4,rep,packed,name=range_counts,json=rangeCounts,proto3" json:"range_counts,omitempty"`
 	Rejections    *BranchRejections      `protobuf:"bytes,5,opt,name=rejections,proto3" json:"rejections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1885,16 +1885,16 @@ func (x *Intent) GetRevision() uint64 {
 	return 0
 }
 
-func (x *Intent) GetFailed() bool {
+func (x *Intent) GetCompareFailed() bool {
 	if x != nil {
-		return x.Failed
+		return x.CompareFailed
 	}
 	return false
 }
 
-func (x *Intent) GetCounts() []uint64 {
+func (x *Intent) GetRangeCounts() []uint64 {
 	if x != nil {
-		return x.Counts
+		return x.RangeCounts
 	}
 	return nil
 }
@@ -2315,9 +2315,9 @@ type Unchanged struct {
 	Since uint64                 `protobuf:"varint,2,opt,name=since,proto3" json:"since,omitempty"`
 	Count *uint64                `protobuf:"varint,3,opt,name=count,proto3,oneof" json:"count,omitempty"`
 	// The keys of the range are on several shards. A participant only reports how many it has.
-	// The anchor adds `elsewhere`, their sum, to its own number.
+	// The anchor adds `remote_count`, their sum, to its own number.
 	Partial       bool   `protobuf:"varint,4,opt,name=partial,proto3" json:"partial,omitempty"`
-	Elsewhere     uint64 `protobuf:"varint,5,opt,name=elsewhere,proto3" json:"elsewhere,omitempty"`
+	RemoteCount   uint64 `protobuf:"varint,5,opt,name=remote_count,json=remoteCount,proto3" json:"remote_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2380,9 +2380,9 @@ func (x *Unchanged) GetPartial() bool {
 	return false
 }
 
-func (x *Unchanged) GetElsewhere() uint64 {
+func (x *Unchanged) GetRemoteCount() uint64 {
 	if x != nil {
-		return x.Elsewhere
+		return x.RemoteCount
 	}
 	return 0
 }
@@ -2701,13 +2701,13 @@ type CopySlots struct {
 	// What the shard has of the slots now is complete up to this revision; 0: a part of it is missing.
 	UpTo   uint64 `protobuf:"varint,5,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
 	Cursor []byte `protobuf:"bytes,6,opt,name=cursor,proto3" json:"cursor,omitempty"` // where the copy goes on; the state machine only keeps it
-	// Leases, locks and dedupe records in the slots. They replace those of earlier pieces if `anew` is set.
-	Records []*SlotRecord `protobuf:"bytes,7,rep,name=records,proto3" json:"records,omitempty"`
-	Anew    bool          `protobuf:"varint,8,opt,name=anew,proto3" json:"anew,omitempty"`
+	// Leases, locks and dedupe records in the slots. They replace those of earlier pieces if `replace_records` is set.
+	Records        []*SlotRecord `protobuf:"bytes,7,rep,name=records,proto3" json:"records,omitempty"`
+	ReplaceRecords bool          `protobuf:"varint,8,opt,name=replace_records,json=replaceRecords,proto3" json:"replace_records,omitempty"`
 	// Watermarks of the other shard. With Txn.take, they replace those of this shard if they are higher.
-	DedupeFloor uint64 `protobuf:"varint,9,opt,name=dedupe_floor,json=dedupeFloor,proto3" json:"dedupe_floor,omitempty"`
-	KeepSince   uint64 `protobuf:"varint,10,opt,name=keep_since,json=keepSince,proto3" json:"keep_since,omitempty"`
-	// With piece 1, from feature level 4 on: the move copies all keys as of `keep_since`, over the leftovers that the shard
+	DedupeFloor       uint64 `protobuf:"varint,9,opt,name=dedupe_floor,json=dedupeFloor,proto3" json:"dedupe_floor,omitempty"`
+	CompactedRevision uint64 `protobuf:"varint,10,opt,name=compacted_revision,json=compactedRevision,proto3" json:"compacted_revision,omitempty"`
+	// With piece 1, from feature level 4 on: the move copies all keys as of `compacted_revision`, over the leftovers that the shard
 	// has in these slots. No leftover may be newer than that revision.
 	Overwrite     bool `protobuf:"varint,11,opt,name=overwrite,proto3" json:"overwrite,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2793,9 +2793,9 @@ func (x *CopySlots) GetRecords() []*SlotRecord {
 	return nil
 }
 
-func (x *CopySlots) GetAnew() bool {
+func (x *CopySlots) GetReplaceRecords() bool {
 	if x != nil {
-		return x.Anew
+		return x.ReplaceRecords
 	}
 	return false
 }
@@ -2807,9 +2807,9 @@ func (x *CopySlots) GetDedupeFloor() uint64 {
 	return 0
 }
 
-func (x *CopySlots) GetKeepSince() uint64 {
+func (x *CopySlots) GetCompactedRevision() uint64 {
 	if x != nil {
-		return x.KeepSince
+		return x.CompactedRevision
 	}
 	return 0
 }
@@ -2947,16 +2947,16 @@ func (x *TakeSlots) GetSlots() []byte {
 // ForeignSlots is the record of slots that the shard does not own, but for which it has data: they have left, or are
 // about to arrive.
 type ForeignSlots struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	Slots       []byte                 `protobuf:"bytes,1,opt,name=slots,proto3" json:"slots,omitempty"`
-	UpTo        uint64                 `protobuf:"varint,2,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"` // as in CopySlots
-	Newest      uint64                 `protobuf:"varint,3,opt,name=newest,proto3" json:"newest,omitempty"`         // the newest version of a key in the slots is not above this revision
-	Move        uint64                 `protobuf:"varint,4,opt,name=move,proto3" json:"move,omitempty"`             // the move that brings the slots; 0: they have left
-	Pieces      uint64                 `protobuf:"varint,5,opt,name=pieces,proto3" json:"pieces,omitempty"`         // number of pieces that the move has brought
-	Cursor      []byte                 `protobuf:"bytes,6,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	DedupeFloor uint64                 `protobuf:"varint,7,opt,name=dedupe_floor,json=dedupeFloor,proto3" json:"dedupe_floor,omitempty"`
-	KeepSince   uint64                 `protobuf:"varint,8,opt,name=keep_since,json=keepSince,proto3" json:"keep_since,omitempty"`
-	Purged      []byte                 `protobuf:"bytes,9,opt,name=purged,proto3" json:"purged,omitempty"` // PurgeSlots has deleted all keys below this one
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Slots             []byte                 `protobuf:"bytes,1,opt,name=slots,proto3" json:"slots,omitempty"`
+	UpTo              uint64                 `protobuf:"varint,2,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`                               // as in CopySlots
+	NewestRevision    uint64                 `protobuf:"varint,3,opt,name=newest_revision,json=newestRevision,proto3" json:"newest_revision,omitempty"` // the newest version of a key in the slots is not above this revision
+	Move              uint64                 `protobuf:"varint,4,opt,name=move,proto3" json:"move,omitempty"`                                           // the move that brings the slots; 0: they have left
+	Pieces            uint64                 `protobuf:"varint,5,opt,name=pieces,proto3" json:"pieces,omitempty"`                                       // number of pieces that the move has brought
+	Cursor            []byte                 `protobuf:"bytes,6,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	DedupeFloor       uint64                 `protobuf:"varint,7,opt,name=dedupe_floor,json=dedupeFloor,proto3" json:"dedupe_floor,omitempty"`
+	CompactedRevision uint64                 `protobuf:"varint,8,opt,name=compacted_revision,json=compactedRevision,proto3" json:"compacted_revision,omitempty"`
+	PurgedBelow       []byte                 `protobuf:"bytes,9,opt,name=purged_below,json=purgedBelow,proto3" json:"purged_below,omitempty"` // PurgeSlots has deleted all keys below this one
 	// From feature level 4 on: the copy began over leftovers, so it has to delete those that the old owner no longer has.
 	Leftovers     bool `protobuf:"varint,10,opt,name=leftovers,proto3" json:"leftovers,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3007,9 +3007,9 @@ func (x *ForeignSlots) GetUpTo() uint64 {
 	return 0
 }
 
-func (x *ForeignSlots) GetNewest() uint64 {
+func (x *ForeignSlots) GetNewestRevision() uint64 {
 	if x != nil {
-		return x.Newest
+		return x.NewestRevision
 	}
 	return 0
 }
@@ -3042,16 +3042,16 @@ func (x *ForeignSlots) GetDedupeFloor() uint64 {
 	return 0
 }
 
-func (x *ForeignSlots) GetKeepSince() uint64 {
+func (x *ForeignSlots) GetCompactedRevision() uint64 {
 	if x != nil {
-		return x.KeepSince
+		return x.CompactedRevision
 	}
 	return 0
 }
 
-func (x *ForeignSlots) GetPurged() []byte {
+func (x *ForeignSlots) GetPurgedBelow() []byte {
 	if x != nil {
-		return x.Purged
+		return x.PurgedBelow
 	}
 	return nil
 }
@@ -3252,8 +3252,8 @@ type LeaseOp struct {
 	//
 	//	*LeaseOp_Grant
 	//	*LeaseOp_End
-	//	*LeaseOp_Note
-	//	*LeaseOp_Stub
+	//	*LeaseOp_RegisterSlot
+	//	*LeaseOp_Attach
 	//	*LeaseOp_Drop
 	//	*LeaseOp_Forget
 	//	*LeaseOp_Checkpoint
@@ -3318,19 +3318,19 @@ func (x *LeaseOp) GetEnd() *LeaseEnd {
 	return nil
 }
 
-func (x *LeaseOp) GetNote() *LeaseNote {
+func (x *LeaseOp) GetRegisterSlot() *LeaseRegisterSlot {
 	if x != nil {
-		if x, ok := x.Op.(*LeaseOp_Note); ok {
-			return x.Note
+		if x, ok := x.Op.(*LeaseOp_RegisterSlot); ok {
+			return x.RegisterSlot
 		}
 	}
 	return nil
 }
 
-func (x *LeaseOp) GetStub() *LeaseStub {
+func (x *LeaseOp) GetAttach() *LeaseAttach {
 	if x != nil {
-		if x, ok := x.Op.(*LeaseOp_Stub); ok {
-			return x.Stub
+		if x, ok := x.Op.(*LeaseOp_Attach); ok {
+			return x.Attach
 		}
 	}
 	return nil
@@ -3384,12 +3384,12 @@ type LeaseOp_End struct {
 	End *LeaseEnd `protobuf:"bytes,2,opt,name=end,proto3,oneof"`
 }
 
-type LeaseOp_Note struct {
-	Note *LeaseNote `protobuf:"bytes,3,opt,name=note,proto3,oneof"`
+type LeaseOp_RegisterSlot struct {
+	RegisterSlot *LeaseRegisterSlot `protobuf:"bytes,3,opt,name=register_slot,json=registerSlot,proto3,oneof"`
 }
 
-type LeaseOp_Stub struct {
-	Stub *LeaseStub `protobuf:"bytes,4,opt,name=stub,proto3,oneof"`
+type LeaseOp_Attach struct {
+	Attach *LeaseAttach `protobuf:"bytes,4,opt,name=attach,proto3,oneof"`
 }
 
 type LeaseOp_Drop struct {
@@ -3413,9 +3413,9 @@ func (*LeaseOp_Grant) isLeaseOp_Op() {}
 
 func (*LeaseOp_End) isLeaseOp_Op() {}
 
-func (*LeaseOp_Note) isLeaseOp_Op() {}
+func (*LeaseOp_RegisterSlot) isLeaseOp_Op() {}
 
-func (*LeaseOp_Stub) isLeaseOp_Op() {}
+func (*LeaseOp_Attach) isLeaseOp_Op() {}
 
 func (*LeaseOp_Drop) isLeaseOp_Op() {}
 
@@ -3560,8 +3560,8 @@ func (x *LeaseEnd) GetLayout() uint64 {
 	return 0
 }
 
-// LeaseNote records at a lease's home that a slot is about to get a stub.
-type LeaseNote struct {
+// LeaseRegisterSlot records at a lease's home that a slot is about to get a stub.
+type LeaseRegisterSlot struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lease         uint64                 `protobuf:"fixed64,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	Slot          uint32                 `protobuf:"varint,2,opt,name=slot,proto3" json:"slot,omitempty"`
@@ -3569,20 +3569,20 @@ type LeaseNote struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *LeaseNote) Reset() {
-	*x = LeaseNote{}
+func (x *LeaseRegisterSlot) Reset() {
+	*x = LeaseRegisterSlot{}
 	mi := &file_logpb_log_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LeaseNote) String() string {
+func (x *LeaseRegisterSlot) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LeaseNote) ProtoMessage() {}
+func (*LeaseRegisterSlot) ProtoMessage() {}
 
-func (x *LeaseNote) ProtoReflect() protoreflect.Message {
+func (x *LeaseRegisterSlot) ProtoReflect() protoreflect.Message {
 	mi := &file_logpb_log_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3594,28 +3594,28 @@ func (x *LeaseNote) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LeaseNote.ProtoReflect.Descriptor instead.
-func (*LeaseNote) Descriptor() ([]byte, []int) {
+// Deprecated: Use LeaseRegisterSlot.ProtoReflect.Descriptor instead.
+func (*LeaseRegisterSlot) Descriptor() ([]byte, []int) {
 	return file_logpb_log_proto_rawDescGZIP(), []int{40}
 }
 
-func (x *LeaseNote) GetLease() uint64 {
+func (x *LeaseRegisterSlot) GetLease() uint64 {
 	if x != nil {
 		return x.Lease
 	}
 	return 0
 }
 
-func (x *LeaseNote) GetSlot() uint32 {
+func (x *LeaseRegisterSlot) GetSlot() uint32 {
 	if x != nil {
 		return x.Slot
 	}
 	return 0
 }
 
-// LeaseStub creates a stub in a slot that was recorded at the lease's home. In another term than the given one it has
+// LeaseAttach creates a stub in a slot that was recorded at the lease's home. In another term than the given one it has
 // no effect, because the lease may have ended meanwhile.
-type LeaseStub struct {
+type LeaseAttach struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Lease uint64                 `protobuf:"fixed64,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	Slot  uint32                 `protobuf:"varint,2,opt,name=slot,proto3" json:"slot,omitempty"`
@@ -3628,20 +3628,20 @@ type LeaseStub struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *LeaseStub) Reset() {
-	*x = LeaseStub{}
+func (x *LeaseAttach) Reset() {
+	*x = LeaseAttach{}
 	mi := &file_logpb_log_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LeaseStub) String() string {
+func (x *LeaseAttach) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LeaseStub) ProtoMessage() {}
+func (*LeaseAttach) ProtoMessage() {}
 
-func (x *LeaseStub) ProtoReflect() protoreflect.Message {
+func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
 	mi := &file_logpb_log_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3653,40 +3653,40 @@ func (x *LeaseStub) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LeaseStub.ProtoReflect.Descriptor instead.
-func (*LeaseStub) Descriptor() ([]byte, []int) {
+// Deprecated: Use LeaseAttach.ProtoReflect.Descriptor instead.
+func (*LeaseAttach) Descriptor() ([]byte, []int) {
 	return file_logpb_log_proto_rawDescGZIP(), []int{41}
 }
 
-func (x *LeaseStub) GetLease() uint64 {
+func (x *LeaseAttach) GetLease() uint64 {
 	if x != nil {
 		return x.Lease
 	}
 	return 0
 }
 
-func (x *LeaseStub) GetSlot() uint32 {
+func (x *LeaseAttach) GetSlot() uint32 {
 	if x != nil {
 		return x.Slot
 	}
 	return 0
 }
 
-func (x *LeaseStub) GetTerm() uint64 {
+func (x *LeaseAttach) GetTerm() uint64 {
 	if x != nil {
 		return x.Term
 	}
 	return 0
 }
 
-func (x *LeaseStub) GetOwner() uint64 {
+func (x *LeaseAttach) GetOwner() uint64 {
 	if x != nil {
 		return x.Owner
 	}
 	return 0
 }
 
-func (x *LeaseStub) GetLayout() uint64 {
+func (x *LeaseAttach) GetLayout() uint64 {
 	if x != nil {
 		return x.Layout
 	}
@@ -4131,7 +4131,7 @@ type LockOp struct {
 	//	*LockOp_Acquire
 	//	*LockOp_Release
 	//	*LockOp_Update
-	//	*LockOp_Open
+	//	*LockOp_EndDelay
 	Op            isLockOp_Op `protobuf_oneof:"op"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4208,10 +4208,10 @@ func (x *LockOp) GetUpdate() *LockUpdate {
 	return nil
 }
 
-func (x *LockOp) GetOpen() *LockOpen {
+func (x *LockOp) GetEndDelay() *LockEndDelay {
 	if x != nil {
-		if x, ok := x.Op.(*LockOp_Open); ok {
-			return x.Open
+		if x, ok := x.Op.(*LockOp_EndDelay); ok {
+			return x.EndDelay
 		}
 	}
 	return nil
@@ -4233,8 +4233,8 @@ type LockOp_Update struct {
 	Update *LockUpdate `protobuf:"bytes,4,opt,name=update,proto3,oneof"`
 }
 
-type LockOp_Open struct {
-	Open *LockOpen `protobuf:"bytes,5,opt,name=open,proto3,oneof"`
+type LockOp_EndDelay struct {
+	EndDelay *LockEndDelay `protobuf:"bytes,5,opt,name=end_delay,json=endDelay,proto3,oneof"`
 }
 
 func (*LockOp_Acquire) isLockOp_Op() {}
@@ -4243,7 +4243,7 @@ func (*LockOp_Release) isLockOp_Op() {}
 
 func (*LockOp_Update) isLockOp_Op() {}
 
-func (*LockOp_Open) isLockOp_Op() {}
+func (*LockOp_EndDelay) isLockOp_Op() {}
 
 // LockAcquire grants a lock to a lease, or makes the lease wait for it in the order of arrival.
 // The command's revision is the token.
@@ -4255,9 +4255,9 @@ type LockAcquire struct {
 	// time, and all of them have to give the same limit.
 	Shared    bool   `protobuf:"varint,3,opt,name=shared,proto3" json:"shared,omitempty"`
 	Limit     uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
-	Try       bool   `protobuf:"varint,5,opt,name=try,proto3" json:"try,omitempty"`             // do not wait
-	Reentrant bool   `protobuf:"varint,6,opt,name=reentrant,proto3" json:"reentrant,omitempty"` // an owner that has the lock already acquires it once more
-	Value     []byte `protobuf:"bytes,7,opt,name=value,proto3" json:"value,omitempty"`          // others can read it
+	NoWait    bool   `protobuf:"varint,5,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"` // do not wait
+	Reentrant bool   `protobuf:"varint,6,opt,name=reentrant,proto3" json:"reentrant,omitempty"`         // an owner that has the lock already acquires it once more
+	Value     []byte `protobuf:"bytes,7,opt,name=value,proto3" json:"value,omitempty"`                  // others can read it
 	// If the lease expires while it holds the lock, nobody gets the lock for this long.
 	DelayMs uint64 `protobuf:"varint,8,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	// Instead of a lease: grant the ticket a lease with this TTL, which ends with the release.
@@ -4325,9 +4325,9 @@ func (x *LockAcquire) GetLimit() uint32 {
 	return 0
 }
 
-func (x *LockAcquire) GetTry() bool {
+func (x *LockAcquire) GetNoWait() bool {
 	if x != nil {
-		return x.Try
+		return x.NoWait
 	}
 	return false
 }
@@ -4473,28 +4473,28 @@ func (x *LockUpdate) GetValue() []byte {
 	return nil
 }
 
-// LockOpen ends the delay that began at a revision (see delay_ms).
-type LockOpen struct {
+// LockEndDelay ends the delay that began at a revision (see delay_ms).
+type LockEndDelay struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Since         uint64                 `protobuf:"varint,1,opt,name=since,proto3" json:"since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *LockOpen) Reset() {
-	*x = LockOpen{}
+func (x *LockEndDelay) Reset() {
+	*x = LockEndDelay{}
 	mi := &file_logpb_log_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LockOpen) String() string {
+func (x *LockEndDelay) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LockOpen) ProtoMessage() {}
+func (*LockEndDelay) ProtoMessage() {}
 
-func (x *LockOpen) ProtoReflect() protoreflect.Message {
+func (x *LockEndDelay) ProtoReflect() protoreflect.Message {
 	mi := &file_logpb_log_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4506,12 +4506,12 @@ func (x *LockOpen) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LockOpen.ProtoReflect.Descriptor instead.
-func (*LockOpen) Descriptor() ([]byte, []int) {
+// Deprecated: Use LockEndDelay.ProtoReflect.Descriptor instead.
+func (*LockEndDelay) Descriptor() ([]byte, []int) {
 	return file_logpb_log_proto_rawDescGZIP(), []int{53}
 }
 
-func (x *LockOpen) GetSince() uint64 {
+func (x *LockEndDelay) GetSince() uint64 {
 	if x != nil {
 		return x.Since
 	}
@@ -4584,14 +4584,13 @@ var File_logpb_log_proto protoreflect.FileDescriptor
 const file_logpb_log_proto_rawDesc = "" +
 	"\n" +
 	"\x0flogpb/log.proto\x12\n" +
-	"kvd.log.v1\"\xbc\x02\n" +
+	"kvd.log.v1\"\xf7\x02\n" +
 	"\x05Entry\x12\x12\n" +
-	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x12\n" +
-	"\x04base\x18\x02 \x01(\x04R\x04base\x12\x14\n" +
-	"\x05bound\x18\x04 \x01(\x04R\x05bound\x12!\n" +
-	"\fdedupe_floor\x18\x06 \x01(\x04R\vdedupeFloor\x12\x1d\n" +
-	"\n" +
-	"keep_since\x18\a \x01(\x04R\tkeepSince\x12)\n" +
+	"\x04term\x18\x01 \x01(\x04R\x04term\x12#\n" +
+	"\rbase_revision\x18\x02 \x01(\x04R\fbaseRevision\x12.\n" +
+	"\x13max_closed_revision\x18\x04 \x01(\x04R\x11maxClosedRevision\x12!\n" +
+	"\fdedupe_floor\x18\x06 \x01(\x04R\vdedupeFloor\x12-\n" +
+	"\x12compacted_revision\x18\a \x01(\x04R\x11compactedRevision\x12)\n" +
 	"\x06groups\x18\t \x03(\v2\x11.kvd.log.v1.GroupR\x06groups\x12=\n" +
 	"\rrevision_ages\x18\n" +
 	" \x01(\v2\x18.kvd.log.v1.RevisionAgesR\frevisionAges\x127\n" +
@@ -4699,11 +4698,11 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x11close_attachments\x18\a \x01(\bR\x10closeAttachments\"D\n" +
 	"\x10BranchRejections\x12\x12\n" +
 	"\x04then\x18\x01 \x01(\rR\x04then\x12\x1c\n" +
-	"\totherwise\x18\x02 \x01(\rR\totherwise\"\xa5\x01\n" +
+	"\totherwise\x18\x02 \x01(\rR\totherwise\"\xb4\x01\n" +
 	"\x06Decide\x12!\n" +
 	"\x02id\x18\x01 \x01(\v2\x11.kvd.log.v1.TxnIDR\x02id\x12\"\n" +
-	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x12\x16\n" +
-	"\x06failed\x18\x03 \x01(\bR\x06failed\x12<\n" +
+	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x12%\n" +
+	"\x0ecompare_failed\x18\x03 \x01(\bR\rcompareFailed\x12<\n" +
 	"\n" +
 	"rejections\x18\x04 \x01(\v2\x1c.kvd.log.v1.BranchRejectionsR\n" +
 	"rejections\"\xba\x01\n" +
@@ -4717,12 +4716,12 @@ const file_logpb_log_proto_rawDesc = "" +
 	"generation\x18\x06 \x01(\x04R\n" +
 	"generation\"-\n" +
 	"\x06Forget\x12#\n" +
-	"\x03ids\x18\x01 \x03(\v2\x11.kvd.log.v1.TxnIDR\x03ids\"\xc1\x01\n" +
+	"\x03ids\x18\x01 \x03(\v2\x11.kvd.log.v1.TxnIDR\x03ids\"\xdb\x01\n" +
 	"\x06Intent\x12-\n" +
 	"\aprepare\x18\x01 \x01(\v2\x13.kvd.log.v1.PrepareR\aprepare\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
-	"\x06failed\x18\x03 \x01(\bR\x06failed\x12\x16\n" +
-	"\x06counts\x18\x04 \x03(\x04R\x06counts\x12<\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\x12%\n" +
+	"\x0ecompare_failed\x18\x03 \x01(\bR\rcompareFailed\x12!\n" +
+	"\frange_counts\x18\x04 \x03(\x04R\vrangeCounts\x12<\n" +
 	"\n" +
 	"rejections\x18\x05 \x01(\v2\x1c.kvd.log.v1.BranchRejectionsR\n" +
 	"rejections\"\x8b\x01\n" +
@@ -4750,13 +4749,13 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\fmod_revision\x18\x06 \x01(\x04H\x00R\vmodRevision\x12\x16\n" +
 	"\x05lease\x18\a \x01(\x04H\x00R\x05lease\x125\n" +
 	"\tunchanged\x18\b \x01(\v2\x15.kvd.log.v1.UnchangedH\x00R\tunchangedB\b\n" +
-	"\x06target\"\x90\x01\n" +
+	"\x06target\"\x95\x01\n" +
 	"\tUnchanged\x12\x10\n" +
 	"\x03end\x18\x01 \x01(\fR\x03end\x12\x14\n" +
 	"\x05since\x18\x02 \x01(\x04R\x05since\x12\x19\n" +
 	"\x05count\x18\x03 \x01(\x04H\x00R\x05count\x88\x01\x01\x12\x18\n" +
-	"\apartial\x18\x04 \x01(\bR\apartial\x12\x1c\n" +
-	"\telsewhere\x18\x05 \x01(\x04R\telsewhereB\b\n" +
+	"\apartial\x18\x04 \x01(\bR\apartial\x12!\n" +
+	"\fremote_count\x18\x05 \x01(\x04R\vremoteCountB\b\n" +
 	"\x06_count\"\x90\x01\n" +
 	"\x06Settle\x12\x1b\n" +
 	"\tclient_id\x18\x01 \x01(\x06R\bclientId\x12\x10\n" +
@@ -4787,7 +4786,7 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\fmod_revision\x18\x04 \x01(\x04R\vmodRevision\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x14\n" +
 	"\x05lease\x18\x06 \x01(\x06R\x05lease\x12\x18\n" +
-	"\adeleted\x18\a \x01(\bR\adeleted\"\xcf\x02\n" +
+	"\adeleted\x18\a \x01(\bR\adeleted\"\xf4\x02\n" +
 	"\tCopySlots\x12\x12\n" +
 	"\x04move\x18\x01 \x01(\x04R\x04move\x12\x14\n" +
 	"\x05piece\x18\x02 \x01(\x04R\x05piece\x12\x14\n" +
@@ -4795,12 +4794,11 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\bversions\x18\x04 \x03(\v2\x13.kvd.log.v1.VersionR\bversions\x12\x13\n" +
 	"\x05up_to\x18\x05 \x01(\x04R\x04upTo\x12\x16\n" +
 	"\x06cursor\x18\x06 \x01(\fR\x06cursor\x120\n" +
-	"\arecords\x18\a \x03(\v2\x16.kvd.log.v1.SlotRecordR\arecords\x12\x12\n" +
-	"\x04anew\x18\b \x01(\bR\x04anew\x12!\n" +
-	"\fdedupe_floor\x18\t \x01(\x04R\vdedupeFloor\x12\x1d\n" +
-	"\n" +
-	"keep_since\x18\n" +
-	" \x01(\x04R\tkeepSince\x12\x1c\n" +
+	"\arecords\x18\a \x03(\v2\x16.kvd.log.v1.SlotRecordR\arecords\x12'\n" +
+	"\x0freplace_records\x18\b \x01(\bR\x0ereplaceRecords\x12!\n" +
+	"\fdedupe_floor\x18\t \x01(\x04R\vdedupeFloor\x12-\n" +
+	"\x12compacted_revision\x18\n" +
+	" \x01(\x04R\x11compactedRevision\x12\x1c\n" +
 	"\toverwrite\x18\v \x01(\bR\toverwrite\"\xc6\x01\n" +
 	"\n" +
 	"SlotRecord\x12/\n" +
@@ -4817,18 +4815,17 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\tTakeSlots\x12\x12\n" +
 	"\x04move\x18\x01 \x01(\x04R\x04move\x12\x16\n" +
 	"\x06pieces\x18\x02 \x01(\x04R\x06pieces\x12\x14\n" +
-	"\x05slots\x18\x03 \x01(\fR\x05slots\"\x8d\x02\n" +
+	"\x05slots\x18\x03 \x01(\fR\x05slots\"\xb9\x02\n" +
 	"\fForeignSlots\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\fR\x05slots\x12\x13\n" +
-	"\x05up_to\x18\x02 \x01(\x04R\x04upTo\x12\x16\n" +
-	"\x06newest\x18\x03 \x01(\x04R\x06newest\x12\x12\n" +
+	"\x05up_to\x18\x02 \x01(\x04R\x04upTo\x12'\n" +
+	"\x0fnewest_revision\x18\x03 \x01(\x04R\x0enewestRevision\x12\x12\n" +
 	"\x04move\x18\x04 \x01(\x04R\x04move\x12\x16\n" +
 	"\x06pieces\x18\x05 \x01(\x04R\x06pieces\x12\x16\n" +
 	"\x06cursor\x18\x06 \x01(\fR\x06cursor\x12!\n" +
-	"\fdedupe_floor\x18\a \x01(\x04R\vdedupeFloor\x12\x1d\n" +
-	"\n" +
-	"keep_since\x18\b \x01(\x04R\tkeepSince\x12\x16\n" +
-	"\x06purged\x18\t \x01(\fR\x06purged\x12\x1c\n" +
+	"\fdedupe_floor\x18\a \x01(\x04R\vdedupeFloor\x12-\n" +
+	"\x12compacted_revision\x18\b \x01(\x04R\x11compactedRevision\x12!\n" +
+	"\fpurged_below\x18\t \x01(\fR\vpurgedBelow\x12\x1c\n" +
 	"\tleftovers\x18\n" +
 	" \x01(\bR\tleftovers\"6\n" +
 	"\n" +
@@ -4842,12 +4839,12 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x04term\x18\x04 \x01(\x04R\x04term\":\n" +
 	"\vHistoryHold\x12\x14\n" +
 	"\x05since\x18\x01 \x01(\x04R\x05since\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xba\x03\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xd9\x03\n" +
 	"\aLeaseOp\x12.\n" +
 	"\x05grant\x18\x01 \x01(\v2\x16.kvd.log.v1.LeaseGrantH\x00R\x05grant\x12(\n" +
-	"\x03end\x18\x02 \x01(\v2\x14.kvd.log.v1.LeaseEndH\x00R\x03end\x12+\n" +
-	"\x04note\x18\x03 \x01(\v2\x15.kvd.log.v1.LeaseNoteH\x00R\x04note\x12+\n" +
-	"\x04stub\x18\x04 \x01(\v2\x15.kvd.log.v1.LeaseStubH\x00R\x04stub\x12+\n" +
+	"\x03end\x18\x02 \x01(\v2\x14.kvd.log.v1.LeaseEndH\x00R\x03end\x12D\n" +
+	"\rregister_slot\x18\x03 \x01(\v2\x1d.kvd.log.v1.LeaseRegisterSlotH\x00R\fregisterSlot\x121\n" +
+	"\x06attach\x18\x04 \x01(\v2\x17.kvd.log.v1.LeaseAttachH\x00R\x06attach\x12+\n" +
 	"\x04drop\x18\x05 \x01(\v2\x15.kvd.log.v1.LeaseDropH\x00R\x04drop\x121\n" +
 	"\x06forget\x18\x06 \x01(\v2\x17.kvd.log.v1.LeaseForgetH\x00R\x06forget\x12=\n" +
 	"\n" +
@@ -4864,11 +4861,11 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\bLeaseEnd\x12\x16\n" +
 	"\x06leases\x18\x01 \x03(\x06R\x06leases\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06layout\x18\x03 \x01(\x04R\x06layout\"5\n" +
-	"\tLeaseNote\x12\x14\n" +
+	"\x06layout\x18\x03 \x01(\x04R\x06layout\"=\n" +
+	"\x11LeaseRegisterSlot\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x06R\x05lease\x12\x12\n" +
-	"\x04slot\x18\x02 \x01(\rR\x04slot\"w\n" +
-	"\tLeaseStub\x12\x14\n" +
+	"\x04slot\x18\x02 \x01(\rR\x04slot\"y\n" +
+	"\vLeaseAttach\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x06R\x05lease\x12\x12\n" +
 	"\x04slot\x18\x02 \x01(\rR\x04slot\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x14\n" +
@@ -4903,20 +4900,20 @@ const file_logpb_log_proto_rawDesc = "" +
 	"elapsed_ms\x18\x06 \x01(\x04R\telapsedMs\x12\x19\n" +
 	"\bclock_ms\x18\a \x01(\x04R\aclockMs\x12\x17\n" +
 	"\afor_key\x18\b \x01(\bR\x06forKey\x12\x12\n" +
-	"\x04copy\x18\t \x01(\bR\x04copy\"\xea\x01\n" +
+	"\x04copy\x18\t \x01(\bR\x04copy\"\xf7\x01\n" +
 	"\x06LockOp\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\fR\x04name\x123\n" +
 	"\aacquire\x18\x02 \x01(\v2\x17.kvd.log.v1.LockAcquireH\x00R\aacquire\x123\n" +
 	"\arelease\x18\x03 \x01(\v2\x17.kvd.log.v1.LockReleaseH\x00R\arelease\x120\n" +
-	"\x06update\x18\x04 \x01(\v2\x16.kvd.log.v1.LockUpdateH\x00R\x06update\x12*\n" +
-	"\x04open\x18\x05 \x01(\v2\x14.kvd.log.v1.LockOpenH\x00R\x04openB\x04\n" +
-	"\x02op\"\x80\x02\n" +
+	"\x06update\x18\x04 \x01(\v2\x16.kvd.log.v1.LockUpdateH\x00R\x06update\x127\n" +
+	"\tend_delay\x18\x05 \x01(\v2\x18.kvd.log.v1.LockEndDelayH\x00R\bendDelayB\x04\n" +
+	"\x02op\"\x87\x02\n" +
 	"\vLockAcquire\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x06R\x05lease\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x16\n" +
 	"\x06shared\x18\x03 \x01(\bR\x06shared\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x10\n" +
-	"\x03try\x18\x05 \x01(\bR\x03try\x12\x1c\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x17\n" +
+	"\ano_wait\x18\x05 \x01(\bR\x06noWait\x12\x1c\n" +
 	"\treentrant\x18\x06 \x01(\bR\treentrant\x12\x14\n" +
 	"\x05value\x18\a \x01(\fR\x05value\x12\x19\n" +
 	"\bdelay_ms\x18\b \x01(\x04R\adelayMs\x12\x15\n" +
@@ -4930,8 +4927,8 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\n" +
 	"LockUpdate\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\x04R\x05token\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\" \n" +
-	"\bLockOpen\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\"$\n" +
+	"\fLockEndDelay\x12\x14\n" +
 	"\x05since\x18\x01 \x01(\x04R\x05since\"k\n" +
 	"\x06Ticket\x121\n" +
 	"\aacquire\x18\x01 \x01(\v2\x17.kvd.log.v1.LockAcquireR\aacquire\x12\x18\n" +
@@ -5002,8 +4999,8 @@ var file_logpb_log_proto_goTypes = []any{
 	(*LeaseOp)(nil),                 // 40: kvd.log.v1.LeaseOp
 	(*LeaseGrant)(nil),              // 41: kvd.log.v1.LeaseGrant
 	(*LeaseEnd)(nil),                // 42: kvd.log.v1.LeaseEnd
-	(*LeaseNote)(nil),               // 43: kvd.log.v1.LeaseNote
-	(*LeaseStub)(nil),               // 44: kvd.log.v1.LeaseStub
+	(*LeaseRegisterSlot)(nil),       // 43: kvd.log.v1.LeaseRegisterSlot
+	(*LeaseAttach)(nil),             // 44: kvd.log.v1.LeaseAttach
 	(*LeaseDrop)(nil),               // 45: kvd.log.v1.LeaseDrop
 	(*LeaseSlot)(nil),               // 46: kvd.log.v1.LeaseSlot
 	(*LeaseForget)(nil),             // 47: kvd.log.v1.LeaseForget
@@ -5015,7 +5012,7 @@ var file_logpb_log_proto_goTypes = []any{
 	(*LockAcquire)(nil),             // 53: kvd.log.v1.LockAcquire
 	(*LockRelease)(nil),             // 54: kvd.log.v1.LockRelease
 	(*LockUpdate)(nil),              // 55: kvd.log.v1.LockUpdate
-	(*LockOpen)(nil),                // 56: kvd.log.v1.LockOpen
+	(*LockEndDelay)(nil),            // 56: kvd.log.v1.LockEndDelay
 	(*Ticket)(nil),                  // 57: kvd.log.v1.Ticket
 }
 var file_logpb_log_proto_depIdxs = []int32{
@@ -5069,8 +5066,8 @@ var file_logpb_log_proto_depIdxs = []int32{
 	2,  // 47: kvd.log.v1.SlotRecord.kind:type_name -> kvd.log.v1.SlotRecord.Kind
 	41, // 48: kvd.log.v1.LeaseOp.grant:type_name -> kvd.log.v1.LeaseGrant
 	42, // 49: kvd.log.v1.LeaseOp.end:type_name -> kvd.log.v1.LeaseEnd
-	43, // 50: kvd.log.v1.LeaseOp.note:type_name -> kvd.log.v1.LeaseNote
-	44, // 51: kvd.log.v1.LeaseOp.stub:type_name -> kvd.log.v1.LeaseStub
+	43, // 50: kvd.log.v1.LeaseOp.register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
+	44, // 51: kvd.log.v1.LeaseOp.attach:type_name -> kvd.log.v1.LeaseAttach
 	45, // 52: kvd.log.v1.LeaseOp.drop:type_name -> kvd.log.v1.LeaseDrop
 	47, // 53: kvd.log.v1.LeaseOp.forget:type_name -> kvd.log.v1.LeaseForget
 	48, // 54: kvd.log.v1.LeaseOp.checkpoint:type_name -> kvd.log.v1.LeaseCheckpoint
@@ -5080,7 +5077,7 @@ var file_logpb_log_proto_depIdxs = []int32{
 	53, // 58: kvd.log.v1.LockOp.acquire:type_name -> kvd.log.v1.LockAcquire
 	54, // 59: kvd.log.v1.LockOp.release:type_name -> kvd.log.v1.LockRelease
 	55, // 60: kvd.log.v1.LockOp.update:type_name -> kvd.log.v1.LockUpdate
-	56, // 61: kvd.log.v1.LockOp.open:type_name -> kvd.log.v1.LockOpen
+	56, // 61: kvd.log.v1.LockOp.end_delay:type_name -> kvd.log.v1.LockEndDelay
 	53, // 62: kvd.log.v1.Ticket.acquire:type_name -> kvd.log.v1.LockAcquire
 	63, // [63:63] is the sub-list for method output_type
 	63, // [63:63] is the sub-list for method input_type
@@ -5133,8 +5130,8 @@ func file_logpb_log_proto_init() {
 	file_logpb_log_proto_msgTypes[37].OneofWrappers = []any{
 		(*LeaseOp_Grant)(nil),
 		(*LeaseOp_End)(nil),
-		(*LeaseOp_Note)(nil),
-		(*LeaseOp_Stub)(nil),
+		(*LeaseOp_RegisterSlot)(nil),
+		(*LeaseOp_Attach)(nil),
 		(*LeaseOp_Drop)(nil),
 		(*LeaseOp_Forget)(nil),
 		(*LeaseOp_Checkpoint)(nil),
@@ -5144,7 +5141,7 @@ func file_logpb_log_proto_init() {
 		(*LockOp_Acquire)(nil),
 		(*LockOp_Release)(nil),
 		(*LockOp_Update)(nil),
-		(*LockOp_Open)(nil),
+		(*LockOp_EndDelay)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -81,8 +81,8 @@ func (m *Entry) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 			dAtA[i] = 0x4a
 		}
 	}
-	if m.KeepSince != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.KeepSince))
+	if m.CompactedRevision != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.CompactedRevision))
 		i--
 		dAtA[i] = 0x38
 	}
@@ -91,13 +91,13 @@ func (m *Entry) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x30
 	}
-	if m.Bound != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Bound))
+	if m.MaxClosedRevision != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.MaxClosedRevision))
 		i--
 		dAtA[i] = 0x20
 	}
-	if m.Base != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Base))
+	if m.BaseRevision != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.BaseRevision))
 		i--
 		dAtA[i] = 0x10
 	}
@@ -1446,9 +1446,9 @@ func (m *Decide) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x22
 	}
-	if m.Failed {
+	if m.CompareFailed {
 		i--
-		if m.Failed {
+		if m.CompareFailed {
 			dAtA[i] = 1
 		} else {
 			dAtA[i] = 0
@@ -1652,14 +1652,14 @@ func (m *Intent) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x2a
 	}
-	if len(m.Counts) > 0 {
+	if len(m.RangeCounts) > 0 {
 		var pksize2 int
-		for _, num := range m.Counts {
+		for _, num := range m.RangeCounts {
 			pksize2 += protohelpers.SizeOfVarint(uint64(num))
 		}
 		i -= pksize2
 		j1 := i
-		for _, num := range m.Counts {
+		for _, num := range m.RangeCounts {
 			for num >= 1<<7 {
 				dAtA[j1] = uint8(uint64(num)&0x7f | 0x80)
 				num >>= 7
@@ -1672,9 +1672,9 @@ func (m *Intent) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x22
 	}
-	if m.Failed {
+	if m.CompareFailed {
 		i--
-		if m.Failed {
+		if m.CompareFailed {
 			dAtA[i] = 1
 		} else {
 			dAtA[i] = 0
@@ -2126,8 +2126,8 @@ func (m *Unchanged) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
-	if m.Elsewhere != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Elsewhere))
+	if m.RemoteCount != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.RemoteCount))
 		i--
 		dAtA[i] = 0x28
 	}
@@ -2452,8 +2452,8 @@ func (m *CopySlots) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x58
 	}
-	if m.KeepSince != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.KeepSince))
+	if m.CompactedRevision != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.CompactedRevision))
 		i--
 		dAtA[i] = 0x50
 	}
@@ -2462,9 +2462,9 @@ func (m *CopySlots) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x48
 	}
-	if m.Anew {
+	if m.ReplaceRecords {
 		i--
-		if m.Anew {
+		if m.ReplaceRecords {
 			dAtA[i] = 1
 		} else {
 			dAtA[i] = 0
@@ -2670,15 +2670,15 @@ func (m *ForeignSlots) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x50
 	}
-	if len(m.Purged) > 0 {
-		i -= len(m.Purged)
-		copy(dAtA[i:], m.Purged)
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.Purged)))
+	if len(m.PurgedBelow) > 0 {
+		i -= len(m.PurgedBelow)
+		copy(dAtA[i:], m.PurgedBelow)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.PurgedBelow)))
 		i--
 		dAtA[i] = 0x4a
 	}
-	if m.KeepSince != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.KeepSince))
+	if m.CompactedRevision != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.CompactedRevision))
 		i--
 		dAtA[i] = 0x40
 	}
@@ -2704,8 +2704,8 @@ func (m *ForeignSlots) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x20
 	}
-	if m.Newest != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Newest))
+	if m.NewestRevision != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.NewestRevision))
 		i--
 		dAtA[i] = 0x18
 	}
@@ -2952,15 +2952,15 @@ func (m *LeaseOp_End) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	}
 	return len(dAtA) - i, nil
 }
-func (m *LeaseOp_Note) MarshalToVT(dAtA []byte) (int, error) {
+func (m *LeaseOp_RegisterSlot) MarshalToVT(dAtA []byte) (int, error) {
 	size := m.SizeVT()
 	return m.MarshalToSizedBufferVT(dAtA[:size])
 }
 
-func (m *LeaseOp_Note) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
+func (m *LeaseOp_RegisterSlot) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	i := len(dAtA)
-	if m.Note != nil {
-		size, err := m.Note.MarshalToSizedBufferVT(dAtA[:i])
+	if m.RegisterSlot != nil {
+		size, err := m.RegisterSlot.MarshalToSizedBufferVT(dAtA[:i])
 		if err != nil {
 			return 0, err
 		}
@@ -2975,15 +2975,15 @@ func (m *LeaseOp_Note) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	}
 	return len(dAtA) - i, nil
 }
-func (m *LeaseOp_Stub) MarshalToVT(dAtA []byte) (int, error) {
+func (m *LeaseOp_Attach) MarshalToVT(dAtA []byte) (int, error) {
 	size := m.SizeVT()
 	return m.MarshalToSizedBufferVT(dAtA[:size])
 }
 
-func (m *LeaseOp_Stub) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
+func (m *LeaseOp_Attach) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	i := len(dAtA)
-	if m.Stub != nil {
-		size, err := m.Stub.MarshalToSizedBufferVT(dAtA[:i])
+	if m.Attach != nil {
+		size, err := m.Attach.MarshalToSizedBufferVT(dAtA[:i])
 		if err != nil {
 			return 0, err
 		}
@@ -3200,7 +3200,7 @@ func (m *LeaseEnd) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	return len(dAtA) - i, nil
 }
 
-func (m *LeaseNote) MarshalVT() (dAtA []byte, err error) {
+func (m *LeaseRegisterSlot) MarshalVT() (dAtA []byte, err error) {
 	if m == nil {
 		return nil, nil
 	}
@@ -3213,12 +3213,12 @@ func (m *LeaseNote) MarshalVT() (dAtA []byte, err error) {
 	return dAtA[:n], nil
 }
 
-func (m *LeaseNote) MarshalToVT(dAtA []byte) (int, error) {
+func (m *LeaseRegisterSlot) MarshalToVT(dAtA []byte) (int, error) {
 	size := m.SizeVT()
 	return m.MarshalToSizedBufferVT(dAtA[:size])
 }
 
-func (m *LeaseNote) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
+func (m *LeaseRegisterSlot) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m == nil {
 		return 0, nil
 	}
@@ -3244,7 +3244,7 @@ func (m *LeaseNote) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	return len(dAtA) - i, nil
 }
 
-func (m *LeaseStub) MarshalVT() (dAtA []byte, err error) {
+func (m *LeaseAttach) MarshalVT() (dAtA []byte, err error) {
 	if m == nil {
 		return nil, nil
 	}
@@ -3257,12 +3257,12 @@ func (m *LeaseStub) MarshalVT() (dAtA []byte, err error) {
 	return dAtA[:n], nil
 }
 
-func (m *LeaseStub) MarshalToVT(dAtA []byte) (int, error) {
+func (m *LeaseAttach) MarshalToVT(dAtA []byte) (int, error) {
 	size := m.SizeVT()
 	return m.MarshalToSizedBufferVT(dAtA[:size])
 }
 
-func (m *LeaseStub) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
+func (m *LeaseAttach) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m == nil {
 		return 0, nil
 	}
@@ -3811,15 +3811,15 @@ func (m *LockOp_Update) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	}
 	return len(dAtA) - i, nil
 }
-func (m *LockOp_Open) MarshalToVT(dAtA []byte) (int, error) {
+func (m *LockOp_EndDelay) MarshalToVT(dAtA []byte) (int, error) {
 	size := m.SizeVT()
 	return m.MarshalToSizedBufferVT(dAtA[:size])
 }
 
-func (m *LockOp_Open) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
+func (m *LockOp_EndDelay) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	i := len(dAtA)
-	if m.Open != nil {
-		size, err := m.Open.MarshalToSizedBufferVT(dAtA[:i])
+	if m.EndDelay != nil {
+		size, err := m.EndDelay.MarshalToSizedBufferVT(dAtA[:i])
 		if err != nil {
 			return 0, err
 		}
@@ -3896,9 +3896,9 @@ func (m *LockAcquire) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x30
 	}
-	if m.Try {
+	if m.NoWait {
 		i--
-		if m.Try {
+		if m.NoWait {
 			dAtA[i] = 1
 		} else {
 			dAtA[i] = 0
@@ -4030,7 +4030,7 @@ func (m *LockUpdate) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	return len(dAtA) - i, nil
 }
 
-func (m *LockOpen) MarshalVT() (dAtA []byte, err error) {
+func (m *LockEndDelay) MarshalVT() (dAtA []byte, err error) {
 	if m == nil {
 		return nil, nil
 	}
@@ -4043,12 +4043,12 @@ func (m *LockOpen) MarshalVT() (dAtA []byte, err error) {
 	return dAtA[:n], nil
 }
 
-func (m *LockOpen) MarshalToVT(dAtA []byte) (int, error) {
+func (m *LockEndDelay) MarshalToVT(dAtA []byte) (int, error) {
 	size := m.SizeVT()
 	return m.MarshalToSizedBufferVT(dAtA[:size])
 }
 
-func (m *LockOpen) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
+func (m *LockEndDelay) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m == nil {
 		return 0, nil
 	}
@@ -4135,17 +4135,17 @@ func (m *Entry) SizeVT() (n int) {
 	if m.Term != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Term))
 	}
-	if m.Base != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Base))
+	if m.BaseRevision != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.BaseRevision))
 	}
-	if m.Bound != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Bound))
+	if m.MaxClosedRevision != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.MaxClosedRevision))
 	}
 	if m.DedupeFloor != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.DedupeFloor))
 	}
-	if m.KeepSince != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.KeepSince))
+	if m.CompactedRevision != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.CompactedRevision))
 	}
 	if len(m.Groups) > 0 {
 		for _, e := range m.Groups {
@@ -4764,7 +4764,7 @@ func (m *Decide) SizeVT() (n int) {
 		}
 		n += 1 + protohelpers.SizeOfVarint(uint64(l)) + l
 	}
-	if m.Failed {
+	if m.CompareFailed {
 		n += 2
 	}
 	if m.Rejections != nil {
@@ -4833,12 +4833,12 @@ func (m *Intent) SizeVT() (n int) {
 	if m.Revision != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Revision))
 	}
-	if m.Failed {
+	if m.CompareFailed {
 		n += 2
 	}
-	if len(m.Counts) > 0 {
+	if len(m.RangeCounts) > 0 {
 		l = 0
-		for _, e := range m.Counts {
+		for _, e := range m.RangeCounts {
 			l += protohelpers.SizeOfVarint(uint64(e))
 		}
 		n += 1 + protohelpers.SizeOfVarint(uint64(l)) + l
@@ -5058,8 +5058,8 @@ func (m *Unchanged) SizeVT() (n int) {
 	if m.Partial {
 		n += 2
 	}
-	if m.Elsewhere != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Elsewhere))
+	if m.RemoteCount != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.RemoteCount))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -5200,14 +5200,14 @@ func (m *CopySlots) SizeVT() (n int) {
 			n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 		}
 	}
-	if m.Anew {
+	if m.ReplaceRecords {
 		n += 2
 	}
 	if m.DedupeFloor != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.DedupeFloor))
 	}
-	if m.KeepSince != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.KeepSince))
+	if m.CompactedRevision != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.CompactedRevision))
 	}
 	if m.Overwrite {
 		n += 2
@@ -5270,8 +5270,8 @@ func (m *ForeignSlots) SizeVT() (n int) {
 	if m.UpTo != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.UpTo))
 	}
-	if m.Newest != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Newest))
+	if m.NewestRevision != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.NewestRevision))
 	}
 	if m.Move != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Move))
@@ -5286,10 +5286,10 @@ func (m *ForeignSlots) SizeVT() (n int) {
 	if m.DedupeFloor != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.DedupeFloor))
 	}
-	if m.KeepSince != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.KeepSince))
+	if m.CompactedRevision != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.CompactedRevision))
 	}
-	l = len(m.Purged)
+	l = len(m.PurgedBelow)
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
@@ -5395,28 +5395,28 @@ func (m *LeaseOp_End) SizeVT() (n int) {
 	}
 	return n
 }
-func (m *LeaseOp_Note) SizeVT() (n int) {
+func (m *LeaseOp_RegisterSlot) SizeVT() (n int) {
 	if m == nil {
 		return 0
 	}
 	var l int
 	_ = l
-	if m.Note != nil {
-		l = m.Note.SizeVT()
+	if m.RegisterSlot != nil {
+		l = m.RegisterSlot.SizeVT()
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	} else {
 		n += 3
 	}
 	return n
 }
-func (m *LeaseOp_Stub) SizeVT() (n int) {
+func (m *LeaseOp_Attach) SizeVT() (n int) {
 	if m == nil {
 		return 0
 	}
 	var l int
 	_ = l
-	if m.Stub != nil {
-		l = m.Stub.SizeVT()
+	if m.Attach != nil {
+		l = m.Attach.SizeVT()
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	} else {
 		n += 3
@@ -5520,7 +5520,7 @@ func (m *LeaseEnd) SizeVT() (n int) {
 	return n
 }
 
-func (m *LeaseNote) SizeVT() (n int) {
+func (m *LeaseRegisterSlot) SizeVT() (n int) {
 	if m == nil {
 		return 0
 	}
@@ -5536,7 +5536,7 @@ func (m *LeaseNote) SizeVT() (n int) {
 	return n
 }
 
-func (m *LeaseStub) SizeVT() (n int) {
+func (m *LeaseAttach) SizeVT() (n int) {
 	if m == nil {
 		return 0
 	}
@@ -5763,14 +5763,14 @@ func (m *LockOp_Update) SizeVT() (n int) {
 	}
 	return n
 }
-func (m *LockOp_Open) SizeVT() (n int) {
+func (m *LockOp_EndDelay) SizeVT() (n int) {
 	if m == nil {
 		return 0
 	}
 	var l int
 	_ = l
-	if m.Open != nil {
-		l = m.Open.SizeVT()
+	if m.EndDelay != nil {
+		l = m.EndDelay.SizeVT()
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	} else {
 		n += 3
@@ -5796,7 +5796,7 @@ func (m *LockAcquire) SizeVT() (n int) {
 	if m.Limit != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Limit))
 	}
-	if m.Try {
+	if m.NoWait {
 		n += 2
 	}
 	if m.Reentrant {
@@ -5852,7 +5852,7 @@ func (m *LockUpdate) SizeVT() (n int) {
 	return n
 }
 
-func (m *LockOpen) SizeVT() (n int) {
+func (m *LockEndDelay) SizeVT() (n int) {
 	if m == nil {
 		return 0
 	}
@@ -5935,9 +5935,9 @@ func (m *Entry) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 2:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Base", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field BaseRevision", wireType)
 			}
-			m.Base = 0
+			m.BaseRevision = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -5947,16 +5947,16 @@ func (m *Entry) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Base |= uint64(b&0x7F) << shift
+				m.BaseRevision |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
 			}
 		case 4:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Bound", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field MaxClosedRevision", wireType)
 			}
-			m.Bound = 0
+			m.MaxClosedRevision = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -5966,7 +5966,7 @@ func (m *Entry) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Bound |= uint64(b&0x7F) << shift
+				m.MaxClosedRevision |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -5992,9 +5992,9 @@ func (m *Entry) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 7:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field KeepSince", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field CompactedRevision", wireType)
 			}
-			m.KeepSince = 0
+			m.CompactedRevision = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -6004,7 +6004,7 @@ func (m *Entry) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.KeepSince |= uint64(b&0x7F) << shift
+				m.CompactedRevision |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -9153,7 +9153,7 @@ func (m *Decide) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 3:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Failed", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field CompareFailed", wireType)
 			}
 			var v int
 			for shift := uint(0); ; shift += 7 {
@@ -9170,7 +9170,7 @@ func (m *Decide) UnmarshalVTUnsafe(dAtA []byte) error {
 					break
 				}
 			}
-			m.Failed = bool(v != 0)
+			m.CompareFailed = bool(v != 0)
 		case 4:
 			if wireType != 2 {
 				return fmt.Errorf("proto: wrong wireType = %d for field Rejections", wireType)
@@ -9584,7 +9584,7 @@ func (m *Intent) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 3:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Failed", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field CompareFailed", wireType)
 			}
 			var v int
 			for shift := uint(0); ; shift += 7 {
@@ -9601,7 +9601,7 @@ func (m *Intent) UnmarshalVTUnsafe(dAtA []byte) error {
 					break
 				}
 			}
-			m.Failed = bool(v != 0)
+			m.CompareFailed = bool(v != 0)
 		case 4:
 			if wireType == 0 {
 				var v uint64
@@ -9619,7 +9619,7 @@ func (m *Intent) UnmarshalVTUnsafe(dAtA []byte) error {
 						break
 					}
 				}
-				m.Counts = append(m.Counts, v)
+				m.RangeCounts = append(m.RangeCounts, v)
 			} else if wireType == 2 {
 				var packedLen int
 				for shift := uint(0); ; shift += 7 {
@@ -9654,8 +9654,8 @@ func (m *Intent) UnmarshalVTUnsafe(dAtA []byte) error {
 					}
 				}
 				elementCount = count
-				if elementCount != 0 && len(m.Counts) == 0 {
-					m.Counts = make([]uint64, 0, elementCount)
+				if elementCount != 0 && len(m.RangeCounts) == 0 {
+					m.RangeCounts = make([]uint64, 0, elementCount)
 				}
 				for iNdEx < postIndex {
 					var v uint64
@@ -9673,10 +9673,10 @@ func (m *Intent) UnmarshalVTUnsafe(dAtA []byte) error {
 							break
 						}
 					}
-					m.Counts = append(m.Counts, v)
+					m.RangeCounts = append(m.RangeCounts, v)
 				}
 			} else {
-				return fmt.Errorf("proto: wrong wireType = %d for field Counts", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field RangeCounts", wireType)
 			}
 		case 5:
 			if wireType != 2 {
@@ -10671,9 +10671,9 @@ func (m *Unchanged) UnmarshalVTUnsafe(dAtA []byte) error {
 			m.Partial = bool(v != 0)
 		case 5:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Elsewhere", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field RemoteCount", wireType)
 			}
-			m.Elsewhere = 0
+			m.RemoteCount = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -10683,7 +10683,7 @@ func (m *Unchanged) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Elsewhere |= uint64(b&0x7F) << shift
+				m.RemoteCount |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -11542,7 +11542,7 @@ func (m *CopySlots) UnmarshalVTUnsafe(dAtA []byte) error {
 			iNdEx = postIndex
 		case 8:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Anew", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field ReplaceRecords", wireType)
 			}
 			var v int
 			for shift := uint(0); ; shift += 7 {
@@ -11559,7 +11559,7 @@ func (m *CopySlots) UnmarshalVTUnsafe(dAtA []byte) error {
 					break
 				}
 			}
-			m.Anew = bool(v != 0)
+			m.ReplaceRecords = bool(v != 0)
 		case 9:
 			if wireType != 0 {
 				return fmt.Errorf("proto: wrong wireType = %d for field DedupeFloor", wireType)
@@ -11581,9 +11581,9 @@ func (m *CopySlots) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 10:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field KeepSince", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field CompactedRevision", wireType)
 			}
-			m.KeepSince = 0
+			m.CompactedRevision = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -11593,7 +11593,7 @@ func (m *CopySlots) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.KeepSince |= uint64(b&0x7F) << shift
+				m.CompactedRevision |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -11973,9 +11973,9 @@ func (m *ForeignSlots) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 3:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Newest", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field NewestRevision", wireType)
 			}
-			m.Newest = 0
+			m.NewestRevision = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -11985,7 +11985,7 @@ func (m *ForeignSlots) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Newest |= uint64(b&0x7F) << shift
+				m.NewestRevision |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -12080,9 +12080,9 @@ func (m *ForeignSlots) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 8:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field KeepSince", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field CompactedRevision", wireType)
 			}
-			m.KeepSince = 0
+			m.CompactedRevision = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -12092,14 +12092,14 @@ func (m *ForeignSlots) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.KeepSince |= uint64(b&0x7F) << shift
+				m.CompactedRevision |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
 			}
 		case 9:
 			if wireType != 2 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Purged", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field PurgedBelow", wireType)
 			}
 			var byteLen int
 			for shift := uint(0); ; shift += 7 {
@@ -12126,7 +12126,7 @@ func (m *ForeignSlots) UnmarshalVTUnsafe(dAtA []byte) error {
 			if postIndex > l {
 				return io.ErrUnexpectedEOF
 			}
-			m.Purged = dAtA[iNdEx:postIndex]
+			m.PurgedBelow = dAtA[iNdEx:postIndex]
 			iNdEx = postIndex
 		case 10:
 			if wireType != 0 {
@@ -12579,7 +12579,7 @@ func (m *LeaseOp) UnmarshalVTUnsafe(dAtA []byte) error {
 			iNdEx = postIndex
 		case 3:
 			if wireType != 2 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Note", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field RegisterSlot", wireType)
 			}
 			var msglen int
 			for shift := uint(0); ; shift += 7 {
@@ -12606,21 +12606,21 @@ func (m *LeaseOp) UnmarshalVTUnsafe(dAtA []byte) error {
 			if postIndex > l {
 				return io.ErrUnexpectedEOF
 			}
-			if oneof, ok := m.Op.(*LeaseOp_Note); ok {
-				if err := oneof.Note.UnmarshalVTUnsafe(dAtA[iNdEx:postIndex]); err != nil {
+			if oneof, ok := m.Op.(*LeaseOp_RegisterSlot); ok {
+				if err := oneof.RegisterSlot.UnmarshalVTUnsafe(dAtA[iNdEx:postIndex]); err != nil {
 					return err
 				}
 			} else {
-				v := &LeaseNote{}
+				v := &LeaseRegisterSlot{}
 				if err := v.UnmarshalVTUnsafe(dAtA[iNdEx:postIndex]); err != nil {
 					return err
 				}
-				m.Op = &LeaseOp_Note{Note: v}
+				m.Op = &LeaseOp_RegisterSlot{RegisterSlot: v}
 			}
 			iNdEx = postIndex
 		case 4:
 			if wireType != 2 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Stub", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field Attach", wireType)
 			}
 			var msglen int
 			for shift := uint(0); ; shift += 7 {
@@ -12647,16 +12647,16 @@ func (m *LeaseOp) UnmarshalVTUnsafe(dAtA []byte) error {
 			if postIndex > l {
 				return io.ErrUnexpectedEOF
 			}
-			if oneof, ok := m.Op.(*LeaseOp_Stub); ok {
-				if err := oneof.Stub.UnmarshalVTUnsafe(dAtA[iNdEx:postIndex]); err != nil {
+			if oneof, ok := m.Op.(*LeaseOp_Attach); ok {
+				if err := oneof.Attach.UnmarshalVTUnsafe(dAtA[iNdEx:postIndex]); err != nil {
 					return err
 				}
 			} else {
-				v := &LeaseStub{}
+				v := &LeaseAttach{}
 				if err := v.UnmarshalVTUnsafe(dAtA[iNdEx:postIndex]); err != nil {
 					return err
 				}
-				m.Op = &LeaseOp_Stub{Stub: v}
+				m.Op = &LeaseOp_Attach{Attach: v}
 			}
 			iNdEx = postIndex
 		case 5:
@@ -13114,7 +13114,7 @@ func (m *LeaseEnd) UnmarshalVTUnsafe(dAtA []byte) error {
 	}
 	return nil
 }
-func (m *LeaseNote) UnmarshalVTUnsafe(dAtA []byte) error {
+func (m *LeaseRegisterSlot) UnmarshalVTUnsafe(dAtA []byte) error {
 	l := len(dAtA)
 	iNdEx := 0
 	for iNdEx < l {
@@ -13137,10 +13137,10 @@ func (m *LeaseNote) UnmarshalVTUnsafe(dAtA []byte) error {
 		fieldNum := int32(wire >> 3)
 		wireType := int(wire & 0x7)
 		if wireType == 4 {
-			return fmt.Errorf("proto: LeaseNote: wiretype end group for non-group")
+			return fmt.Errorf("proto: LeaseRegisterSlot: wiretype end group for non-group")
 		}
 		if fieldNum <= 0 {
-			return fmt.Errorf("proto: LeaseNote: illegal tag %d (wire type %d)", fieldNum, wire)
+			return fmt.Errorf("proto: LeaseRegisterSlot: illegal tag %d (wire type %d)", fieldNum, wire)
 		}
 		switch fieldNum {
 		case 1:
@@ -13194,7 +13194,7 @@ func (m *LeaseNote) UnmarshalVTUnsafe(dAtA []byte) error {
 	}
 	return nil
 }
-func (m *LeaseStub) UnmarshalVTUnsafe(dAtA []byte) error {
+func (m *LeaseAttach) UnmarshalVTUnsafe(dAtA []byte) error {
 	l := len(dAtA)
 	iNdEx := 0
 	for iNdEx < l {
@@ -13217,10 +13217,10 @@ func (m *LeaseStub) UnmarshalVTUnsafe(dAtA []byte) error {
 		fieldNum := int32(wire >> 3)
 		wireType := int(wire & 0x7)
 		if wireType == 4 {
-			return fmt.Errorf("proto: LeaseStub: wiretype end group for non-group")
+			return fmt.Errorf("proto: LeaseAttach: wiretype end group for non-group")
 		}
 		if fieldNum <= 0 {
-			return fmt.Errorf("proto: LeaseStub: illegal tag %d (wire type %d)", fieldNum, wire)
+			return fmt.Errorf("proto: LeaseAttach: illegal tag %d (wire type %d)", fieldNum, wire)
 		}
 		switch fieldNum {
 		case 1:
@@ -14410,7 +14410,7 @@ func (m *LockOp) UnmarshalVTUnsafe(dAtA []byte) error {
 			iNdEx = postIndex
 		case 5:
 			if wireType != 2 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Open", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field EndDelay", wireType)
 			}
 			var msglen int
 			for shift := uint(0); ; shift += 7 {
@@ -14437,16 +14437,16 @@ func (m *LockOp) UnmarshalVTUnsafe(dAtA []byte) error {
 			if postIndex > l {
 				return io.ErrUnexpectedEOF
 			}
-			if oneof, ok := m.Op.(*LockOp_Open); ok {
-				if err := oneof.Open.UnmarshalVTUnsafe(dAtA[iNdEx:postIndex]); err != nil {
+			if oneof, ok := m.Op.(*LockOp_EndDelay); ok {
+				if err := oneof.EndDelay.UnmarshalVTUnsafe(dAtA[iNdEx:postIndex]); err != nil {
 					return err
 				}
 			} else {
-				v := &LockOpen{}
+				v := &LockEndDelay{}
 				if err := v.UnmarshalVTUnsafe(dAtA[iNdEx:postIndex]); err != nil {
 					return err
 				}
-				m.Op = &LockOp_Open{Open: v}
+				m.Op = &LockOp_EndDelay{EndDelay: v}
 			}
 			iNdEx = postIndex
 		default:
@@ -14582,7 +14582,7 @@ func (m *LockAcquire) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 5:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Try", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field NoWait", wireType)
 			}
 			var v int
 			for shift := uint(0); ; shift += 7 {
@@ -14599,7 +14599,7 @@ func (m *LockAcquire) UnmarshalVTUnsafe(dAtA []byte) error {
 					break
 				}
 			}
-			m.Try = bool(v != 0)
+			m.NoWait = bool(v != 0)
 		case 6:
 			if wireType != 0 {
 				return fmt.Errorf("proto: wrong wireType = %d for field Reentrant", wireType)
@@ -14921,7 +14921,7 @@ func (m *LockUpdate) UnmarshalVTUnsafe(dAtA []byte) error {
 	}
 	return nil
 }
-func (m *LockOpen) UnmarshalVTUnsafe(dAtA []byte) error {
+func (m *LockEndDelay) UnmarshalVTUnsafe(dAtA []byte) error {
 	l := len(dAtA)
 	iNdEx := 0
 	for iNdEx < l {
@@ -14944,10 +14944,10 @@ func (m *LockOpen) UnmarshalVTUnsafe(dAtA []byte) error {
 		fieldNum := int32(wire >> 3)
 		wireType := int(wire & 0x7)
 		if wireType == 4 {
-			return fmt.Errorf("proto: LockOpen: wiretype end group for non-group")
+			return fmt.Errorf("proto: LockEndDelay: wiretype end group for non-group")
 		}
 		if fieldNum <= 0 {
-			return fmt.Errorf("proto: LockOpen: illegal tag %d (wire type %d)", fieldNum, wire)
+			return fmt.Errorf("proto: LockEndDelay: illegal tag %d (wire type %d)", fieldNum, wire)
 		}
 		switch fieldNum {
 		case 1:

@@ -105,17 +105,17 @@ func (Refusal) EnumDescriptor() ([]byte, []int) {
 // Hello is the first message on a connection, from the node that dialed.
 type Hello struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Version       uint32                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`                     // of the framing and of the meaning of these messages
-	ClusterId     string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // empty while the node does not know it
-	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`                            // the dialing node
-	To            string                 `protobuf:"bytes,4,opt,name=to,proto3" json:"to,omitempty"`                                // the node that it wants to reach, since an address may have moved
-	Incarnation   uint64                 `protobuf:"fixed64,5,opt,name=incarnation,proto3" json:"incarnation,omitempty"`            // of the dialing node's data directory
-	Lane          uint32                 `protobuf:"varint,6,opt,name=lane,proto3" json:"lane,omitempty"`                           // what the connection is for
-	Newest        uint32                 `protobuf:"varint,7,opt,name=newest,proto3" json:"newest,omitempty"`                       // the highest version that the node knows; 0: only version
-	Generation    uint64                 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`               // of the newest cluster map that the node has used
-	Process       uint64                 `protobuf:"fixed64,9,opt,name=process,proto3" json:"process,omitempty"`                    // a random number from the program's start; 0: an earlier release, which has none
-	UptimeMs      uint64                 `protobuf:"varint,10,opt,name=uptime_ms,json=uptimeMs,proto3" json:"uptime_ms,omitempty"`  // time since the program started
-	Address       string                 `protobuf:"bytes,11,opt,name=address,proto3" json:"address,omitempty"`                     // where the dialing node listens, since an address may have moved
+	Version       uint32                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`                         // of the framing and of the meaning of these messages
+	ClusterId     string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`     // empty while the node does not know it
+	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`                                // the dialing node
+	To            string                 `protobuf:"bytes,4,opt,name=to,proto3" json:"to,omitempty"`                                    // the node that it wants to reach, since an address may have moved
+	Incarnation   uint64                 `protobuf:"fixed64,5,opt,name=incarnation,proto3" json:"incarnation,omitempty"`                // of the dialing node's data directory
+	ConnClass     uint32                 `protobuf:"varint,6,opt,name=conn_class,json=connClass,proto3" json:"conn_class,omitempty"`    // what the connection is for
+	MaxVersion    uint32                 `protobuf:"varint,7,opt,name=max_version,json=maxVersion,proto3" json:"max_version,omitempty"` // the highest version that the node knows; 0: only version
+	Generation    uint64                 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`                   // of the newest cluster map that the node has used
+	Process       uint64                 `protobuf:"fixed64,9,opt,name=process,proto3" json:"process,omitempty"`                        // a random number from the program's start; 0: an earlier release, which has none
+	UptimeMs      uint64                 `protobuf:"varint,10,opt,name=uptime_ms,json=uptimeMs,proto3" json:"uptime_ms,omitempty"`      // time since the program started
+	Address       string                 `protobuf:"bytes,11,opt,name=address,proto3" json:"address,omitempty"`                         // where the dialing node listens, since an address may have moved
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -185,16 +185,16 @@ func (x *Hello) GetIncarnation() uint64 {
 	return 0
 }
 
-func (x *Hello) GetLane() uint32 {
+func (x *Hello) GetConnClass() uint32 {
 	if x != nil {
-		return x.Lane
+		return x.ConnClass
 	}
 	return 0
 }
 
-func (x *Hello) GetNewest() uint32 {
+func (x *Hello) GetMaxVersion() uint32 {
 	if x != nil {
-		return x.Newest
+		return x.MaxVersion
 	}
 	return 0
 }
@@ -234,9 +234,9 @@ type HelloReply struct {
 	ClusterId     string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
 	Incarnation   uint64                 `protobuf:"fixed64,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	Refusal       Refusal                `protobuf:"varint,5,opt,name=refusal,proto3,enum=kvd.peer.v1.Refusal" json:"refusal,omitempty"`
-	Message       string                 `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"` // for people, when refused
-	Newest        uint32                 `protobuf:"varint,7,opt,name=newest,proto3" json:"newest,omitempty"`  // as in Hello
+	Rejection     Refusal                `protobuf:"varint,5,opt,name=rejection,proto3,enum=kvd.peer.v1.Refusal" json:"rejection,omitempty"`
+	Message       string                 `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`                          // for people, when refused
+	MaxVersion    uint32                 `protobuf:"varint,7,opt,name=max_version,json=maxVersion,proto3" json:"max_version,omitempty"` // as in Hello
 	Generation    uint64                 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
 	Process       uint64                 `protobuf:"fixed64,9,opt,name=process,proto3" json:"process,omitempty"` // as in Hello
 	UptimeMs      uint64                 `protobuf:"varint,10,opt,name=uptime_ms,json=uptimeMs,proto3" json:"uptime_ms,omitempty"`
@@ -303,9 +303,9 @@ func (x *HelloReply) GetIncarnation() uint64 {
 	return 0
 }
 
-func (x *HelloReply) GetRefusal() Refusal {
+func (x *HelloReply) GetRejection() Refusal {
 	if x != nil {
-		return x.Refusal
+		return x.Rejection
 	}
 	return Refusal_REFUSAL_NONE
 }
@@ -317,9 +317,9 @@ func (x *HelloReply) GetMessage() string {
 	return ""
 }
 
-func (x *HelloReply) GetNewest() uint32 {
+func (x *HelloReply) GetMaxVersion() uint32 {
 	if x != nil {
-		return x.Newest
+		return x.MaxVersion
 	}
 	return 0
 }
@@ -411,15 +411,15 @@ func (x *Failure) GetMessage() string {
 type AppendRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The shard, with the number of the receiver's replica above it (shift 32).
-	Group     uint64       `protobuf:"varint,1,opt,name=group,proto3" json:"group,omitempty"`
-	Protocol  uint32       `protobuf:"varint,2,opt,name=protocol,proto3" json:"protocol,omitempty"` // Raft's protocol version
-	Term      uint64       `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
-	PrevIndex uint64       `protobuf:"varint,4,opt,name=prev_index,json=prevIndex,proto3" json:"prev_index,omitempty"`
-	PrevTerm  uint64       `protobuf:"varint,5,opt,name=prev_term,json=prevTerm,proto3" json:"prev_term,omitempty"`
-	Commit    uint64       `protobuf:"varint,6,opt,name=commit,proto3" json:"commit,omitempty"`
-	Records   []*LogRecord `protobuf:"bytes,7,rep,name=records,proto3" json:"records,omitempty"`
-	From      uint64       `protobuf:"varint,8,opt,name=from,proto3" json:"from,omitempty"` // the number of the sender's replica
-	Meta      uint64       `protobuf:"varint,9,opt,name=meta,proto3" json:"meta,omitempty"` // as in Heartbeats
+	Group               uint64       `protobuf:"varint,1,opt,name=group,proto3" json:"group,omitempty"`
+	Protocol            uint32       `protobuf:"varint,2,opt,name=protocol,proto3" json:"protocol,omitempty"` // Raft's protocol version
+	Term                uint64       `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
+	PrevIndex           uint64       `protobuf:"varint,4,opt,name=prev_index,json=prevIndex,proto3" json:"prev_index,omitempty"`
+	PrevTerm            uint64       `protobuf:"varint,5,opt,name=prev_term,json=prevTerm,proto3" json:"prev_term,omitempty"`
+	Commit              uint64       `protobuf:"varint,6,opt,name=commit,proto3" json:"commit,omitempty"`
+	Records             []*LogRecord `protobuf:"bytes,7,rep,name=records,proto3" json:"records,omitempty"`
+	From                uint64       `protobuf:"varint,8,opt,name=from,proto3" json:"from,omitempty"`                                                          // the number of the sender's replica
+	PermissionsRevision uint64       `protobuf:"varint,9,opt,name=permissions_revision,json=permissionsRevision,proto3" json:"permissions_revision,omitempty"` // as in Heartbeats
 	// When the leader of its term appended the record at prev_index; 0: unknown. A node that has
 	// lost its vote can make two leaders in one term. Their records have the same index and
 	// term, and differ in this time.
@@ -514,9 +514,9 @@ func (x *AppendRequest) GetFrom() uint64 {
 	return 0
 }
 
-func (x *AppendRequest) GetMeta() uint64 {
+func (x *AppendRequest) GetPermissionsRevision() uint64 {
 	if x != nil {
-		return x.Meta
+		return x.PermissionsRevision
 	}
 	return 0
 }
@@ -943,9 +943,9 @@ type Heartbeats struct {
 	Echo uint64 `protobuf:"varint,4,opt,name=echo,proto3" json:"echo,omitempty"`
 	// The revision of the access rights that the sender uses; 0: they were never changed. The receiver authorizes no
 	// calls until it has these rights, too.
-	Meta          uint64 `protobuf:"varint,5,opt,name=meta,proto3" json:"meta,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	PermissionsRevision uint64 `protobuf:"varint,5,opt,name=permissions_revision,json=permissionsRevision,proto3" json:"permissions_revision,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *Heartbeats) Reset() {
@@ -1006,9 +1006,9 @@ func (x *Heartbeats) GetEcho() uint64 {
 	return 0
 }
 
-func (x *Heartbeats) GetMeta() uint64 {
+func (x *Heartbeats) GetPermissionsRevision() uint64 {
 	if x != nil {
-		return x.Meta
+		return x.PermissionsRevision
 	}
 	return 0
 }
@@ -1109,14 +1109,14 @@ func (x *Heartbeat) GetFrom() uint64 {
 // HeartbeatsReply answers some or all heartbeats of one message. Heartbeats that must wait for Raft's main loop are
 // answered in a later reply.
 type HeartbeatsReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	WallNs        int64                  `protobuf:"fixed64,1,opt,name=wall_ns,json=wallNs,proto3" json:"wall_ns,omitempty"`
-	Issued        uint64                 `protobuf:"varint,2,opt,name=issued,proto3" json:"issued,omitempty"`
-	Results       []*HeartbeatResult     `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty"`
-	Stamp         uint64                 `protobuf:"varint,4,opt,name=stamp,proto3" json:"stamp,omitempty"` // time of the reply, by a clock of its sender; above 0. It comes back as Heartbeats.echo
-	Meta          uint64                 `protobuf:"varint,5,opt,name=meta,proto3" json:"meta,omitempty"`   // as in Heartbeats
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state               protoimpl.MessageState `protogen:"open.v1"`
+	WallNs              int64                  `protobuf:"fixed64,1,opt,name=wall_ns,json=wallNs,proto3" json:"wall_ns,omitempty"`
+	Issued              uint64                 `protobuf:"varint,2,opt,name=issued,proto3" json:"issued,omitempty"`
+	Results             []*HeartbeatResult     `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty"`
+	Stamp               uint64                 `protobuf:"varint,4,opt,name=stamp,proto3" json:"stamp,omitempty"`                                                        // time of the reply, by a clock of its sender; above 0. It comes back as Heartbeats.echo
+	PermissionsRevision uint64                 `protobuf:"varint,5,opt,name=permissions_revision,json=permissionsRevision,proto3" json:"permissions_revision,omitempty"` // as in Heartbeats
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *HeartbeatsReply) Reset() {
@@ -1177,9 +1177,9 @@ func (x *HeartbeatsReply) GetStamp() uint64 {
 	return 0
 }
 
-func (x *HeartbeatsReply) GetMeta() uint64 {
+func (x *HeartbeatsReply) GetPermissionsRevision() uint64 {
 	if x != nil {
-		return x.Meta
+		return x.PermissionsRevision
 	}
 	return 0
 }
@@ -1445,22 +1445,22 @@ func (x *JoinRequest) GetGeneration() uint64 {
 }
 
 type JoinReply struct {
-	state        protoimpl.MessageState `protogen:"open.v1"`
-	FeatureLevel uint32                 `protobuf:"varint,1,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"` // the highest that the receiver supports
-	Outside      bool                   `protobuf:"varint,2,opt,name=outside,proto3" json:"outside,omitempty"`                               // the receiver is in no cluster either
-	Layout       *Layout                `protobuf:"bytes,3,opt,name=layout,proto3" json:"layout,omitempty"`                                  // that the receiver was started with
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	FeatureLevel   uint32                 `protobuf:"varint,1,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`       // the highest that the receiver supports
+	OutsideCluster bool                   `protobuf:"varint,2,opt,name=outside_cluster,json=outsideCluster,proto3" json:"outside_cluster,omitempty"` // the receiver is in no cluster either
+	BootstrapPlan  *BootstrapPlan         `protobuf:"bytes,3,opt,name=bootstrap_plan,json=bootstrapPlan,proto3" json:"bootstrap_plan,omitempty"`     // that the receiver was started with
 	// The nodes with which the receiver creates or has created its cluster. Empty: it has joined a cluster, or has none.
 	Founders []*Founder `protobuf:"bytes,4,rep,name=founders,proto3" json:"founders,omitempty"`
 	// The map that the caller has asked for. After `join`, it includes the caller, with the number of the caller's
 	// replica of the meta shard.
-	Map           *kvdpb.ClusterMap `protobuf:"bytes,5,opt,name=map,proto3" json:"map,omitempty"`
-	Refused       string            `protobuf:"bytes,6,opt,name=refused,proto3" json:"refused,omitempty"`      // why the caller is not let in, for people
-	Removed       bool              `protobuf:"varint,7,opt,name=removed,proto3" json:"removed,omitempty"`     // the caller wants to join, and was removed from the cluster
-	Rights        uint64            `protobuf:"varint,8,opt,name=rights,proto3" json:"rights,omitempty"`       // with the map after join: the revision that the caller's rights must have
-	Plaintext     bool              `protobuf:"varint,9,opt,name=plaintext,proto3" json:"plaintext,omitempty"` // the receiver's cluster allows nodes and clients without TLS
-	Zone          string            `protobuf:"bytes,10,opt,name=zone,proto3" json:"zone,omitempty"`           // of the receiver
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Map                 *kvdpb.ClusterMap `protobuf:"bytes,5,opt,name=map,proto3" json:"map,omitempty"`
+	Rejection           string            `protobuf:"bytes,6,opt,name=rejection,proto3" json:"rejection,omitempty"`                                                 // why the caller is not let in, for people
+	Removed             bool              `protobuf:"varint,7,opt,name=removed,proto3" json:"removed,omitempty"`                                                    // the caller wants to join, and was removed from the cluster
+	PermissionsRevision uint64            `protobuf:"varint,8,opt,name=permissions_revision,json=permissionsRevision,proto3" json:"permissions_revision,omitempty"` // with the map after join: the revision that the caller's rights must have
+	Plaintext           bool              `protobuf:"varint,9,opt,name=plaintext,proto3" json:"plaintext,omitempty"`                                                // the receiver's cluster allows nodes and clients without TLS
+	Zone                string            `protobuf:"bytes,10,opt,name=zone,proto3" json:"zone,omitempty"`                                                          // of the receiver
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *JoinReply) Reset() {
@@ -1500,16 +1500,16 @@ func (x *JoinReply) GetFeatureLevel() uint32 {
 	return 0
 }
 
-func (x *JoinReply) GetOutside() bool {
+func (x *JoinReply) GetOutsideCluster() bool {
 	if x != nil {
-		return x.Outside
+		return x.OutsideCluster
 	}
 	return false
 }
 
-func (x *JoinReply) GetLayout() *Layout {
+func (x *JoinReply) GetBootstrapPlan() *BootstrapPlan {
 	if x != nil {
-		return x.Layout
+		return x.BootstrapPlan
 	}
 	return nil
 }
@@ -1528,9 +1528,9 @@ func (x *JoinReply) GetMap() *kvdpb.ClusterMap {
 	return nil
 }
 
-func (x *JoinReply) GetRefused() string {
+func (x *JoinReply) GetRejection() string {
 	if x != nil {
-		return x.Refused
+		return x.Rejection
 	}
 	return ""
 }
@@ -1542,9 +1542,9 @@ func (x *JoinReply) GetRemoved() bool {
 	return false
 }
 
-func (x *JoinReply) GetRights() uint64 {
+func (x *JoinReply) GetPermissionsRevision() uint64 {
 	if x != nil {
-		return x.Rights
+		return x.PermissionsRevision
 	}
 	return 0
 }
@@ -1624,8 +1624,8 @@ func (x *Founder) GetFeatureLevel() uint32 {
 	return 0
 }
 
-// Layout is how a new cluster begins. All its founders have to be started with the same one.
-type Layout struct {
+// BootstrapPlan is how a new cluster begins. All its founders have to be started with the same one.
+type BootstrapPlan struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Nodes    []string               `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	Shards   uint32                 `protobuf:"varint,2,opt,name=shards,proto3" json:"shards,omitempty"`
@@ -1638,20 +1638,20 @@ type Layout struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Layout) Reset() {
-	*x = Layout{}
+func (x *BootstrapPlan) Reset() {
+	*x = BootstrapPlan{}
 	mi := &file_peerpb_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Layout) String() string {
+func (x *BootstrapPlan) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Layout) ProtoMessage() {}
+func (*BootstrapPlan) ProtoMessage() {}
 
-func (x *Layout) ProtoReflect() protoreflect.Message {
+func (x *BootstrapPlan) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1663,40 +1663,40 @@ func (x *Layout) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Layout.ProtoReflect.Descriptor instead.
-func (*Layout) Descriptor() ([]byte, []int) {
+// Deprecated: Use BootstrapPlan.ProtoReflect.Descriptor instead.
+func (*BootstrapPlan) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{19}
 }
 
-func (x *Layout) GetNodes() []string {
+func (x *BootstrapPlan) GetNodes() []string {
 	if x != nil {
 		return x.Nodes
 	}
 	return nil
 }
 
-func (x *Layout) GetShards() uint32 {
+func (x *BootstrapPlan) GetShards() uint32 {
 	if x != nil {
 		return x.Shards
 	}
 	return 0
 }
 
-func (x *Layout) GetReplicas() uint32 {
+func (x *BootstrapPlan) GetReplicas() uint32 {
 	if x != nil {
 		return x.Replicas
 	}
 	return 0
 }
 
-func (x *Layout) GetZones() []string {
+func (x *BootstrapPlan) GetZones() []string {
 	if x != nil {
 		return x.Zones
 	}
 	return nil
 }
 
-func (x *Layout) GetAccess() string {
+func (x *BootstrapPlan) GetAccess() string {
 	if x != nil {
 		return x.Access
 	}
@@ -1706,15 +1706,15 @@ func (x *Layout) GetAccess() string {
 // NodeReport goes from each node to the leader of the meta shard, which uses it for planning. It has only what has
 // changed since an earlier report.
 type NodeReport struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	After         uint64                 `protobuf:"fixed64,1,opt,name=after,proto3" json:"after,omitempty"` // the stamp of that earlier report; 0: this one has everything
-	Replicas      []*ReplicaReport       `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"`
-	Gone          []uint32               `protobuf:"varint,3,rep,packed,name=gone,proto3" json:"gone,omitempty"` // shards of which the node has no replica any more
-	Full          string                 `protobuf:"bytes,4,opt,name=full,proto3" json:"full,omitempty"`         // why the node's disk takes no new data; empty: it does
-	Silent        []string               `protobuf:"bytes,5,rep,name=silent,proto3" json:"silent,omitempty"`     // the nodes from which this one receives nothing
-	Room          uint64                 `protobuf:"varint,6,opt,name=room,proto3" json:"room,omitempty"`        // roughly how many more bytes fit on the node's disk; 0: not known
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	BaseStamp        uint64                 `protobuf:"fixed64,1,opt,name=base_stamp,json=baseStamp,proto3" json:"base_stamp,omitempty"` // the stamp of that earlier report; 0: this one has everything
+	Replicas         []*ReplicaReport       `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	RemovedShards    []uint32               `protobuf:"varint,3,rep,packed,name=removed_shards,json=removedShards,proto3" json:"removed_shards,omitempty"`  // shards of which the node has no replica any more
+	DiskFullReason   string                 `protobuf:"bytes,4,opt,name=disk_full_reason,json=diskFullReason,proto3" json:"disk_full_reason,omitempty"`     // why the node's disk takes no new data; empty: it does
+	UnreachablePeers []string               `protobuf:"bytes,5,rep,name=unreachable_peers,json=unreachablePeers,proto3" json:"unreachable_peers,omitempty"` // the nodes from which this one receives nothing
+	FreeBytes        uint64                 `protobuf:"varint,6,opt,name=free_bytes,json=freeBytes,proto3" json:"free_bytes,omitempty"`                     // roughly how many more bytes fit on the node's disk; 0: not known
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *NodeReport) Reset() {
@@ -1747,9 +1747,9 @@ func (*NodeReport) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *NodeReport) GetAfter() uint64 {
+func (x *NodeReport) GetBaseStamp() uint64 {
 	if x != nil {
-		return x.After
+		return x.BaseStamp
 	}
 	return 0
 }
@@ -1761,30 +1761,30 @@ func (x *NodeReport) GetReplicas() []*ReplicaReport {
 	return nil
 }
 
-func (x *NodeReport) GetGone() []uint32 {
+func (x *NodeReport) GetRemovedShards() []uint32 {
 	if x != nil {
-		return x.Gone
+		return x.RemovedShards
 	}
 	return nil
 }
 
-func (x *NodeReport) GetFull() string {
+func (x *NodeReport) GetDiskFullReason() string {
 	if x != nil {
-		return x.Full
+		return x.DiskFullReason
 	}
 	return ""
 }
 
-func (x *NodeReport) GetSilent() []string {
+func (x *NodeReport) GetUnreachablePeers() []string {
 	if x != nil {
-		return x.Silent
+		return x.UnreachablePeers
 	}
 	return nil
 }
 
-func (x *NodeReport) GetRoom() uint64 {
+func (x *NodeReport) GetFreeBytes() uint64 {
 	if x != nil {
-		return x.Room
+		return x.FreeBytes
 	}
 	return 0
 }
@@ -1797,13 +1797,13 @@ type ReplicaReport struct {
 	Term    uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`      // in which the replica leads; 0: it does not
 	Members []*MemberReport        `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"` // of the Raft configuration, from the leader
 	// The rest comes from the leader, too.
-	Layout        uint64        `protobuf:"varint,6,opt,name=layout,proto3" json:"layout,omitempty"` // the revision at which the shard's slots last changed
-	Slots         []byte        `protobuf:"bytes,7,opt,name=slots,proto3" json:"slots,omitempty"`    // slots that the shard owns, if the cluster map has another layout; a set, as in the log
-	Moves         []*MoveReport `protobuf:"bytes,8,rep,name=moves,proto3" json:"moves,omitempty"`    // moves that bring slots to the shard
-	Load          uint64        `protobuf:"varint,9,opt,name=load,proto3" json:"load,omitempty"`     // rough number of commands and reads per second
-	Busy          []*SlotLoad   `protobuf:"bytes,10,rep,name=busy,proto3" json:"busy,omitempty"`     // slots with much of the load, the busiest first
-	Over          bool          `protobuf:"varint,11,opt,name=over,proto3" json:"over,omitempty"`    // the shard is being removed, and no request can need it any more
-	Uses          []*PrefixUse  `protobuf:"bytes,12,rep,name=uses,proto3" json:"uses,omitempty"`     // of the quotas whose keys are counted
+	Layout        uint64         `protobuf:"varint,6,opt,name=layout,proto3" json:"layout,omitempty"`                           // the revision at which the shard's slots last changed
+	Slots         []byte         `protobuf:"bytes,7,opt,name=slots,proto3" json:"slots,omitempty"`                              // slots that the shard owns, if the cluster map has another layout; a set, as in the log
+	Moves         []*MoveReport  `protobuf:"bytes,8,rep,name=moves,proto3" json:"moves,omitempty"`                              // moves that bring slots to the shard
+	Load          uint64         `protobuf:"varint,9,opt,name=load,proto3" json:"load,omitempty"`                               // rough number of commands and reads per second
+	HotSlots      []*SlotLoad    `protobuf:"bytes,10,rep,name=hot_slots,json=hotSlots,proto3" json:"hot_slots,omitempty"`       // slots with much of the load, the busiest first
+	Removable     bool           `protobuf:"varint,11,opt,name=removable,proto3" json:"removable,omitempty"`                    // the shard is being removed, and no request can need it any more
+	QuotaUsage    []*PrefixUsage `protobuf:"bytes,12,rep,name=quota_usage,json=quotaUsage,proto3" json:"quota_usage,omitempty"` // of the quotas whose keys are counted
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1901,29 +1901,29 @@ func (x *ReplicaReport) GetLoad() uint64 {
 	return 0
 }
 
-func (x *ReplicaReport) GetBusy() []*SlotLoad {
+func (x *ReplicaReport) GetHotSlots() []*SlotLoad {
 	if x != nil {
-		return x.Busy
+		return x.HotSlots
 	}
 	return nil
 }
 
-func (x *ReplicaReport) GetOver() bool {
+func (x *ReplicaReport) GetRemovable() bool {
 	if x != nil {
-		return x.Over
+		return x.Removable
 	}
 	return false
 }
 
-func (x *ReplicaReport) GetUses() []*PrefixUse {
+func (x *ReplicaReport) GetQuotaUsage() []*PrefixUsage {
 	if x != nil {
-		return x.Uses
+		return x.QuotaUsage
 	}
 	return nil
 }
 
-// PrefixUse is what the keys with a prefix take in a shard.
-type PrefixUse struct {
+// PrefixUsage is what the keys with a prefix take in a shard.
+type PrefixUsage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	Keys          uint64                 `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`
@@ -1932,20 +1932,20 @@ type PrefixUse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PrefixUse) Reset() {
-	*x = PrefixUse{}
+func (x *PrefixUsage) Reset() {
+	*x = PrefixUsage{}
 	mi := &file_peerpb_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PrefixUse) String() string {
+func (x *PrefixUsage) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PrefixUse) ProtoMessage() {}
+func (*PrefixUsage) ProtoMessage() {}
 
-func (x *PrefixUse) ProtoReflect() protoreflect.Message {
+func (x *PrefixUsage) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1957,26 +1957,26 @@ func (x *PrefixUse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PrefixUse.ProtoReflect.Descriptor instead.
-func (*PrefixUse) Descriptor() ([]byte, []int) {
+// Deprecated: Use PrefixUsage.ProtoReflect.Descriptor instead.
+func (*PrefixUsage) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *PrefixUse) GetPrefix() []byte {
+func (x *PrefixUsage) GetPrefix() []byte {
 	if x != nil {
 		return x.Prefix
 	}
 	return nil
 }
 
-func (x *PrefixUse) GetKeys() uint64 {
+func (x *PrefixUsage) GetKeys() uint64 {
 	if x != nil {
 		return x.Keys
 	}
 	return 0
 }
 
-func (x *PrefixUse) GetBytes() uint64 {
+func (x *PrefixUsage) GetBytes() uint64 {
 	if x != nil {
 		return x.Bytes
 	}
@@ -1987,10 +1987,10 @@ func (x *PrefixUse) GetBytes() uint64 {
 type MoveReport struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Move          uint64                 `protobuf:"varint,1,opt,name=move,proto3" json:"move,omitempty"`
-	Doing         string                 `protobuf:"bytes,2,opt,name=doing,proto3" json:"doing,omitempty"` // as in kvd.v1.OpenWork
-	Why           string                 `protobuf:"bytes,3,opt,name=why,proto3" json:"why,omitempty"`
-	Copied        uint64                 `protobuf:"varint,4,opt,name=copied,proto3" json:"copied,omitempty"`
-	Of            uint64                 `protobuf:"varint,5,opt,name=of,proto3" json:"of,omitempty"`
+	Phase         string                 `protobuf:"bytes,2,opt,name=phase,proto3" json:"phase,omitempty"` // as in kvd.v1.OpenWork
+	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	CopiedBytes   uint64                 `protobuf:"varint,4,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
+	TotalBytes    uint64                 `protobuf:"varint,5,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2032,30 +2032,30 @@ func (x *MoveReport) GetMove() uint64 {
 	return 0
 }
 
-func (x *MoveReport) GetDoing() string {
+func (x *MoveReport) GetPhase() string {
 	if x != nil {
-		return x.Doing
+		return x.Phase
 	}
 	return ""
 }
 
-func (x *MoveReport) GetWhy() string {
+func (x *MoveReport) GetReason() string {
 	if x != nil {
-		return x.Why
+		return x.Reason
 	}
 	return ""
 }
 
-func (x *MoveReport) GetCopied() uint64 {
+func (x *MoveReport) GetCopiedBytes() uint64 {
 	if x != nil {
-		return x.Copied
+		return x.CopiedBytes
 	}
 	return 0
 }
 
-func (x *MoveReport) GetOf() uint64 {
+func (x *MoveReport) GetTotalBytes() uint64 {
 	if x != nil {
-		return x.Of
+		return x.TotalBytes
 	}
 	return 0
 }
@@ -2125,10 +2125,10 @@ type MemberReport struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Number        uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
-	Votes         bool                   `protobuf:"varint,3,opt,name=votes,proto3" json:"votes,omitempty"`
-	Level         bool                   `protobuf:"varint,4,opt,name=level,proto3" json:"level,omitempty"`                                // it has all but the last entries
-	SilentMs      uint64                 `protobuf:"varint,5,opt,name=silent_ms,json=silentMs,proto3" json:"silent_ms,omitempty"`          // since the leader last heard from it; 0: just now
-	BehindBytes   uint64                 `protobuf:"varint,6,opt,name=behind_bytes,json=behindBytes,proto3" json:"behind_bytes,omitempty"` // rough size of the entries that it still has to get
+	Voter         bool                   `protobuf:"varint,3,opt,name=voter,proto3" json:"voter,omitempty"`
+	CaughtUp      bool                   `protobuf:"varint,4,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`                // it has all but the last entries
+	UnreachableMs uint64                 `protobuf:"varint,5,opt,name=unreachable_ms,json=unreachableMs,proto3" json:"unreachable_ms,omitempty"` // since the leader last heard from it; 0: just now
+	BehindBytes   uint64                 `protobuf:"varint,6,opt,name=behind_bytes,json=behindBytes,proto3" json:"behind_bytes,omitempty"`       // rough size of the entries that it still has to get
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2177,23 +2177,23 @@ func (x *MemberReport) GetNumber() uint64 {
 	return 0
 }
 
-func (x *MemberReport) GetVotes() bool {
+func (x *MemberReport) GetVoter() bool {
 	if x != nil {
-		return x.Votes
+		return x.Voter
 	}
 	return false
 }
 
-func (x *MemberReport) GetLevel() bool {
+func (x *MemberReport) GetCaughtUp() bool {
 	if x != nil {
-		return x.Level
+		return x.CaughtUp
 	}
 	return false
 }
 
-func (x *MemberReport) GetSilentMs() uint64 {
+func (x *MemberReport) GetUnreachableMs() uint64 {
 	if x != nil {
-		return x.SilentMs
+		return x.UnreachableMs
 	}
 	return 0
 }
@@ -2208,20 +2208,20 @@ func (x *MemberReport) GetBehindBytes() uint64 {
 // SnapshotBegin opens a transfer; chunks of raw bytes follow under the same
 // request id, as far as the window that SnapshotProgress opens allows.
 type SnapshotBegin struct {
-	state              protoimpl.MessageState `protogen:"open.v1"`
-	Group              uint64                 `protobuf:"varint,1,opt,name=group,proto3" json:"group,omitempty"` // as in AppendRequest
-	Protocol           uint32                 `protobuf:"varint,2,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	Version            uint32                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"` // Raft's snapshot version
-	Term               uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
-	LastLogIndex       uint64                 `protobuf:"varint,5,opt,name=last_log_index,json=lastLogIndex,proto3" json:"last_log_index,omitempty"`
-	LastLogTerm        uint64                 `protobuf:"varint,6,opt,name=last_log_term,json=lastLogTerm,proto3" json:"last_log_term,omitempty"`
-	Configuration      []byte                 `protobuf:"bytes,7,opt,name=configuration,proto3" json:"configuration,omitempty"`
-	ConfigurationIndex uint64                 `protobuf:"varint,8,opt,name=configuration_index,json=configurationIndex,proto3" json:"configuration_index,omitempty"`
-	Size               int64                  `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`
-	From               uint64                 `protobuf:"varint,10,opt,name=from,proto3" json:"from,omitempty"` // as in AppendRequest
-	Meta               uint64                 `protobuf:"varint,11,opt,name=meta,proto3" json:"meta,omitempty"` // as in Heartbeats
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	state               protoimpl.MessageState `protogen:"open.v1"`
+	Group               uint64                 `protobuf:"varint,1,opt,name=group,proto3" json:"group,omitempty"` // as in AppendRequest
+	Protocol            uint32                 `protobuf:"varint,2,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	Version             uint32                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"` // Raft's snapshot version
+	Term                uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
+	LastLogIndex        uint64                 `protobuf:"varint,5,opt,name=last_log_index,json=lastLogIndex,proto3" json:"last_log_index,omitempty"`
+	LastLogTerm         uint64                 `protobuf:"varint,6,opt,name=last_log_term,json=lastLogTerm,proto3" json:"last_log_term,omitempty"`
+	Configuration       []byte                 `protobuf:"bytes,7,opt,name=configuration,proto3" json:"configuration,omitempty"`
+	ConfigurationIndex  uint64                 `protobuf:"varint,8,opt,name=configuration_index,json=configurationIndex,proto3" json:"configuration_index,omitempty"`
+	Size                int64                  `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`
+	From                uint64                 `protobuf:"varint,10,opt,name=from,proto3" json:"from,omitempty"`                                                          // as in AppendRequest
+	PermissionsRevision uint64                 `protobuf:"varint,11,opt,name=permissions_revision,json=permissionsRevision,proto3" json:"permissions_revision,omitempty"` // as in Heartbeats
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *SnapshotBegin) Reset() {
@@ -2324,9 +2324,9 @@ func (x *SnapshotBegin) GetFrom() uint64 {
 	return 0
 }
 
-func (x *SnapshotBegin) GetMeta() uint64 {
+func (x *SnapshotBegin) GetPermissionsRevision() uint64 {
 	if x != nil {
-		return x.Meta
+		return x.PermissionsRevision
 	}
 	return 0
 }
@@ -2433,22 +2433,22 @@ type ShardRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Shard    uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	Revision uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"` // the highest that the sender knows
-	// Types that are valid to be assigned to What:
+	// Types that are valid to be assigned to Op:
 	//
 	//	*ShardRequest_Prepare
 	//	*ShardRequest_Resolve
 	//	*ShardRequest_Inquire
-	//	*ShardRequest_Answer
-	//	*ShardRequest_LeaseNote
+	//	*ShardRequest_TxnResults
+	//	*ShardRequest_LeaseRegisterSlot
 	//	*ShardRequest_LeaseDrop
 	//	*ShardRequest_Meta
 	//	*ShardRequest_LeaseOwner
 	//	*ShardRequest_Copy
 	//	*ShardRequest_Slots
 	//	*ShardRequest_Round
-	What          isShardRequest_What `protobuf_oneof:"what"`
-	Hold          uint64              `protobuf:"fixed64,7,opt,name=hold,proto3" json:"hold,omitempty"` // with prepare: the transaction's own hold
-	User          []byte              `protobuf:"bytes,15,opt,name=user,proto3" json:"user,omitempty"`  // whose share of the proposer's queue the request uses; empty: the cluster's
+	Op            isShardRequest_Op `protobuf_oneof:"op"`
+	ClientLatch   uint64            `protobuf:"fixed64,7,opt,name=client_latch,json=clientLatch,proto3" json:"client_latch,omitempty"` // with prepare: the transaction's own hold
+	User          []byte            `protobuf:"bytes,15,opt,name=user,proto3" json:"user,omitempty"`                                   // whose share of the proposer's queue the request uses; empty: the cluster's
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2497,16 +2497,16 @@ func (x *ShardRequest) GetRevision() uint64 {
 	return 0
 }
 
-func (x *ShardRequest) GetWhat() isShardRequest_What {
+func (x *ShardRequest) GetOp() isShardRequest_Op {
 	if x != nil {
-		return x.What
+		return x.Op
 	}
 	return nil
 }
 
 func (x *ShardRequest) GetPrepare() *logpb.Prepare {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_Prepare); ok {
+		if x, ok := x.Op.(*ShardRequest_Prepare); ok {
 			return x.Prepare
 		}
 	}
@@ -2515,7 +2515,7 @@ func (x *ShardRequest) GetPrepare() *logpb.Prepare {
 
 func (x *ShardRequest) GetResolve() *ResolveRequest {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_Resolve); ok {
+		if x, ok := x.Op.(*ShardRequest_Resolve); ok {
 			return x.Resolve
 		}
 	}
@@ -2524,26 +2524,26 @@ func (x *ShardRequest) GetResolve() *ResolveRequest {
 
 func (x *ShardRequest) GetInquire() *InquireRequest {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_Inquire); ok {
+		if x, ok := x.Op.(*ShardRequest_Inquire); ok {
 			return x.Inquire
 		}
 	}
 	return nil
 }
 
-func (x *ShardRequest) GetAnswer() *AnswerRequest {
+func (x *ShardRequest) GetTxnResults() *TxnResultsRequest {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_Answer); ok {
-			return x.Answer
+		if x, ok := x.Op.(*ShardRequest_TxnResults); ok {
+			return x.TxnResults
 		}
 	}
 	return nil
 }
 
-func (x *ShardRequest) GetLeaseNote() *logpb.LeaseNote {
+func (x *ShardRequest) GetLeaseRegisterSlot() *logpb.LeaseRegisterSlot {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_LeaseNote); ok {
-			return x.LeaseNote
+		if x, ok := x.Op.(*ShardRequest_LeaseRegisterSlot); ok {
+			return x.LeaseRegisterSlot
 		}
 	}
 	return nil
@@ -2551,7 +2551,7 @@ func (x *ShardRequest) GetLeaseNote() *logpb.LeaseNote {
 
 func (x *ShardRequest) GetLeaseDrop() *logpb.LeaseDrop {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_LeaseDrop); ok {
+		if x, ok := x.Op.(*ShardRequest_LeaseDrop); ok {
 			return x.LeaseDrop
 		}
 	}
@@ -2560,7 +2560,7 @@ func (x *ShardRequest) GetLeaseDrop() *logpb.LeaseDrop {
 
 func (x *ShardRequest) GetMeta() *MetaRequest {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_Meta); ok {
+		if x, ok := x.Op.(*ShardRequest_Meta); ok {
 			return x.Meta
 		}
 	}
@@ -2569,7 +2569,7 @@ func (x *ShardRequest) GetMeta() *MetaRequest {
 
 func (x *ShardRequest) GetLeaseOwner() uint64 {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_LeaseOwner); ok {
+		if x, ok := x.Op.(*ShardRequest_LeaseOwner); ok {
 			return x.LeaseOwner
 		}
 	}
@@ -2578,7 +2578,7 @@ func (x *ShardRequest) GetLeaseOwner() uint64 {
 
 func (x *ShardRequest) GetCopy() *CopyRequest {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_Copy); ok {
+		if x, ok := x.Op.(*ShardRequest_Copy); ok {
 			return x.Copy
 		}
 	}
@@ -2587,7 +2587,7 @@ func (x *ShardRequest) GetCopy() *CopyRequest {
 
 func (x *ShardRequest) GetSlots() bool {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_Slots); ok {
+		if x, ok := x.Op.(*ShardRequest_Slots); ok {
 			return x.Slots
 		}
 	}
@@ -2596,16 +2596,16 @@ func (x *ShardRequest) GetSlots() bool {
 
 func (x *ShardRequest) GetRound() *RoundRequest {
 	if x != nil {
-		if x, ok := x.What.(*ShardRequest_Round); ok {
+		if x, ok := x.Op.(*ShardRequest_Round); ok {
 			return x.Round
 		}
 	}
 	return nil
 }
 
-func (x *ShardRequest) GetHold() uint64 {
+func (x *ShardRequest) GetClientLatch() uint64 {
 	if x != nil {
-		return x.Hold
+		return x.ClientLatch
 	}
 	return 0
 }
@@ -2617,8 +2617,8 @@ func (x *ShardRequest) GetUser() []byte {
 	return nil
 }
 
-type isShardRequest_What interface {
-	isShardRequest_What()
+type isShardRequest_Op interface {
+	isShardRequest_Op()
 }
 
 type ShardRequest_Prepare struct {
@@ -2633,12 +2633,12 @@ type ShardRequest_Inquire struct {
 	Inquire *InquireRequest `protobuf:"bytes,5,opt,name=inquire,proto3,oneof"`
 }
 
-type ShardRequest_Answer struct {
-	Answer *AnswerRequest `protobuf:"bytes,6,opt,name=answer,proto3,oneof"`
+type ShardRequest_TxnResults struct {
+	TxnResults *TxnResultsRequest `protobuf:"bytes,6,opt,name=txn_results,json=txnResults,proto3,oneof"`
 }
 
-type ShardRequest_LeaseNote struct {
-	LeaseNote *logpb.LeaseNote `protobuf:"bytes,8,opt,name=lease_note,json=leaseNote,proto3,oneof"`
+type ShardRequest_LeaseRegisterSlot struct {
+	LeaseRegisterSlot *logpb.LeaseRegisterSlot `protobuf:"bytes,8,opt,name=lease_register_slot,json=leaseRegisterSlot,proto3,oneof"`
 }
 
 type ShardRequest_LeaseDrop struct {
@@ -2665,27 +2665,27 @@ type ShardRequest_Round struct {
 	Round *RoundRequest `protobuf:"bytes,14,opt,name=round,proto3,oneof"` // requires feature level 4
 }
 
-func (*ShardRequest_Prepare) isShardRequest_What() {}
+func (*ShardRequest_Prepare) isShardRequest_Op() {}
 
-func (*ShardRequest_Resolve) isShardRequest_What() {}
+func (*ShardRequest_Resolve) isShardRequest_Op() {}
 
-func (*ShardRequest_Inquire) isShardRequest_What() {}
+func (*ShardRequest_Inquire) isShardRequest_Op() {}
 
-func (*ShardRequest_Answer) isShardRequest_What() {}
+func (*ShardRequest_TxnResults) isShardRequest_Op() {}
 
-func (*ShardRequest_LeaseNote) isShardRequest_What() {}
+func (*ShardRequest_LeaseRegisterSlot) isShardRequest_Op() {}
 
-func (*ShardRequest_LeaseDrop) isShardRequest_What() {}
+func (*ShardRequest_LeaseDrop) isShardRequest_Op() {}
 
-func (*ShardRequest_Meta) isShardRequest_What() {}
+func (*ShardRequest_Meta) isShardRequest_Op() {}
 
-func (*ShardRequest_LeaseOwner) isShardRequest_What() {}
+func (*ShardRequest_LeaseOwner) isShardRequest_Op() {}
 
-func (*ShardRequest_Copy) isShardRequest_What() {}
+func (*ShardRequest_Copy) isShardRequest_Op() {}
 
-func (*ShardRequest_Slots) isShardRequest_What() {}
+func (*ShardRequest_Slots) isShardRequest_Op() {}
 
-func (*ShardRequest_Round) isShardRequest_What() {}
+func (*ShardRequest_Round) isShardRequest_Op() {}
 
 type ShardReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2697,19 +2697,19 @@ type ShardReply struct {
 	// The shard does not own the slots that the request is about, and did nothing. The sender asks
 	// their owner, by a newer cluster map.
 	WrongShard bool `protobuf:"varint,12,opt,name=wrong_shard,json=wrongShard,proto3" json:"wrong_shard,omitempty"`
-	// Types that are valid to be assigned to What:
+	// Types that are valid to be assigned to Result:
 	//
 	//	*ShardReply_Prepare
 	//	*ShardReply_Resolve
 	//	*ShardReply_Inquire
-	//	*ShardReply_Answer
-	//	*ShardReply_LeaseNote
+	//	*ShardReply_TxnResults
+	//	*ShardReply_LeaseRegisterSlot
 	//	*ShardReply_LeaseDrop
 	//	*ShardReply_Meta
 	//	*ShardReply_Copy
 	//	*ShardReply_Slots
 	//	*ShardReply_Round
-	What          isShardReply_What `protobuf_oneof:"what"`
+	Result        isShardReply_Result `protobuf_oneof:"result"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2772,16 +2772,16 @@ func (x *ShardReply) GetWrongShard() bool {
 	return false
 }
 
-func (x *ShardReply) GetWhat() isShardReply_What {
+func (x *ShardReply) GetResult() isShardReply_Result {
 	if x != nil {
-		return x.What
+		return x.Result
 	}
 	return nil
 }
 
 func (x *ShardReply) GetPrepare() *PrepareReply {
 	if x != nil {
-		if x, ok := x.What.(*ShardReply_Prepare); ok {
+		if x, ok := x.Result.(*ShardReply_Prepare); ok {
 			return x.Prepare
 		}
 	}
@@ -2790,7 +2790,7 @@ func (x *ShardReply) GetPrepare() *PrepareReply {
 
 func (x *ShardReply) GetResolve() *ResolveReply {
 	if x != nil {
-		if x, ok := x.What.(*ShardReply_Resolve); ok {
+		if x, ok := x.Result.(*ShardReply_Resolve); ok {
 			return x.Resolve
 		}
 	}
@@ -2799,26 +2799,26 @@ func (x *ShardReply) GetResolve() *ResolveReply {
 
 func (x *ShardReply) GetInquire() *InquireReply {
 	if x != nil {
-		if x, ok := x.What.(*ShardReply_Inquire); ok {
+		if x, ok := x.Result.(*ShardReply_Inquire); ok {
 			return x.Inquire
 		}
 	}
 	return nil
 }
 
-func (x *ShardReply) GetAnswer() *AnswerReply {
+func (x *ShardReply) GetTxnResults() *TxnResultsReply {
 	if x != nil {
-		if x, ok := x.What.(*ShardReply_Answer); ok {
-			return x.Answer
+		if x, ok := x.Result.(*ShardReply_TxnResults); ok {
+			return x.TxnResults
 		}
 	}
 	return nil
 }
 
-func (x *ShardReply) GetLeaseNote() *LeaseNoteReply {
+func (x *ShardReply) GetLeaseRegisterSlot() *LeaseRegisterSlotReply {
 	if x != nil {
-		if x, ok := x.What.(*ShardReply_LeaseNote); ok {
-			return x.LeaseNote
+		if x, ok := x.Result.(*ShardReply_LeaseRegisterSlot); ok {
+			return x.LeaseRegisterSlot
 		}
 	}
 	return nil
@@ -2826,7 +2826,7 @@ func (x *ShardReply) GetLeaseNote() *LeaseNoteReply {
 
 func (x *ShardReply) GetLeaseDrop() *LeaseDropReply {
 	if x != nil {
-		if x, ok := x.What.(*ShardReply_LeaseDrop); ok {
+		if x, ok := x.Result.(*ShardReply_LeaseDrop); ok {
 			return x.LeaseDrop
 		}
 	}
@@ -2835,7 +2835,7 @@ func (x *ShardReply) GetLeaseDrop() *LeaseDropReply {
 
 func (x *ShardReply) GetMeta() *MetaReply {
 	if x != nil {
-		if x, ok := x.What.(*ShardReply_Meta); ok {
+		if x, ok := x.Result.(*ShardReply_Meta); ok {
 			return x.Meta
 		}
 	}
@@ -2844,7 +2844,7 @@ func (x *ShardReply) GetMeta() *MetaReply {
 
 func (x *ShardReply) GetCopy() *CopyReply {
 	if x != nil {
-		if x, ok := x.What.(*ShardReply_Copy); ok {
+		if x, ok := x.Result.(*ShardReply_Copy); ok {
 			return x.Copy
 		}
 	}
@@ -2853,7 +2853,7 @@ func (x *ShardReply) GetCopy() *CopyReply {
 
 func (x *ShardReply) GetSlots() *SlotsReply {
 	if x != nil {
-		if x, ok := x.What.(*ShardReply_Slots); ok {
+		if x, ok := x.Result.(*ShardReply_Slots); ok {
 			return x.Slots
 		}
 	}
@@ -2862,15 +2862,15 @@ func (x *ShardReply) GetSlots() *SlotsReply {
 
 func (x *ShardReply) GetRound() *RoundReply {
 	if x != nil {
-		if x, ok := x.What.(*ShardReply_Round); ok {
+		if x, ok := x.Result.(*ShardReply_Round); ok {
 			return x.Round
 		}
 	}
 	return nil
 }
 
-type isShardReply_What interface {
-	isShardReply_What()
+type isShardReply_Result interface {
+	isShardReply_Result()
 }
 
 type ShardReply_Prepare struct {
@@ -2885,12 +2885,12 @@ type ShardReply_Inquire struct {
 	Inquire *InquireReply `protobuf:"bytes,6,opt,name=inquire,proto3,oneof"`
 }
 
-type ShardReply_Answer struct {
-	Answer *AnswerReply `protobuf:"bytes,7,opt,name=answer,proto3,oneof"`
+type ShardReply_TxnResults struct {
+	TxnResults *TxnResultsReply `protobuf:"bytes,7,opt,name=txn_results,json=txnResults,proto3,oneof"`
 }
 
-type ShardReply_LeaseNote struct {
-	LeaseNote *LeaseNoteReply `protobuf:"bytes,8,opt,name=lease_note,json=leaseNote,proto3,oneof"`
+type ShardReply_LeaseRegisterSlot struct {
+	LeaseRegisterSlot *LeaseRegisterSlotReply `protobuf:"bytes,8,opt,name=lease_register_slot,json=leaseRegisterSlot,proto3,oneof"`
 }
 
 type ShardReply_LeaseDrop struct {
@@ -2913,37 +2913,37 @@ type ShardReply_Round struct {
 	Round *RoundReply `protobuf:"bytes,15,opt,name=round,proto3,oneof"`
 }
 
-func (*ShardReply_Prepare) isShardReply_What() {}
+func (*ShardReply_Prepare) isShardReply_Result() {}
 
-func (*ShardReply_Resolve) isShardReply_What() {}
+func (*ShardReply_Resolve) isShardReply_Result() {}
 
-func (*ShardReply_Inquire) isShardReply_What() {}
+func (*ShardReply_Inquire) isShardReply_Result() {}
 
-func (*ShardReply_Answer) isShardReply_What() {}
+func (*ShardReply_TxnResults) isShardReply_Result() {}
 
-func (*ShardReply_LeaseNote) isShardReply_What() {}
+func (*ShardReply_LeaseRegisterSlot) isShardReply_Result() {}
 
-func (*ShardReply_LeaseDrop) isShardReply_What() {}
+func (*ShardReply_LeaseDrop) isShardReply_Result() {}
 
-func (*ShardReply_Meta) isShardReply_What() {}
+func (*ShardReply_Meta) isShardReply_Result() {}
 
-func (*ShardReply_Copy) isShardReply_What() {}
+func (*ShardReply_Copy) isShardReply_Result() {}
 
-func (*ShardReply_Slots) isShardReply_What() {}
+func (*ShardReply_Slots) isShardReply_Result() {}
 
-func (*ShardReply_Round) isShardReply_What() {}
+func (*ShardReply_Round) isShardReply_Result() {}
 
 // SlotsReply says which slots a shard has.
 type SlotsReply struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	Slots      []byte                 `protobuf:"bytes,1,opt,name=slots,proto3" json:"slots,omitempty"` // a set, as in the log: its own, and those that it has given up in a move that is not resolved
-	Layout     uint64                 `protobuf:"varint,2,opt,name=layout,proto3" json:"layout,omitempty"`
-	Unsettled  bool                   `protobuf:"varint,3,opt,name=unsettled,proto3" json:"unsettled,omitempty"`   // there is such a move
-	Recovering bool                   `protobuf:"varint,4,opt,name=recovering,proto3" json:"recovering,omitempty"` // the shard has lost its majority, and does not serve clients yet
-	Generation uint64                 `protobuf:"varint,5,opt,name=generation,proto3" json:"generation,omitempty"` // of the cluster map by which the answer was given
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Slots          []byte                 `protobuf:"bytes,1,opt,name=slots,proto3" json:"slots,omitempty"` // a set, as in the log: its own, and those that it has given up in a move that is not resolved
+	Layout         uint64                 `protobuf:"varint,2,opt,name=layout,proto3" json:"layout,omitempty"`
+	UnresolvedMove bool                   `protobuf:"varint,3,opt,name=unresolved_move,json=unresolvedMove,proto3" json:"unresolved_move,omitempty"` // there is such a move
+	Recovering     bool                   `protobuf:"varint,4,opt,name=recovering,proto3" json:"recovering,omitempty"`                               // the shard has lost its majority, and does not serve clients yet
+	Generation     uint64                 `protobuf:"varint,5,opt,name=generation,proto3" json:"generation,omitempty"`                               // of the cluster map by which the answer was given
 	// Slots that the shard no longer owns, but for which it has all data up to a revision.
-	Left          []*LeftSlots `protobuf:"bytes,6,rep,name=left,proto3" json:"left,omitempty"`
-	Importing     bool         `protobuf:"varint,7,opt,name=importing,proto3" json:"importing,omitempty"` // the shard is closed for a restore, and has imported keys
+	FormerSlots   []*FormerSlots `protobuf:"bytes,6,rep,name=former_slots,json=formerSlots,proto3" json:"former_slots,omitempty"`
+	Importing     bool           `protobuf:"varint,7,opt,name=importing,proto3" json:"importing,omitempty"` // the shard is closed for a restore, and has imported keys
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2992,9 +2992,9 @@ func (x *SlotsReply) GetLayout() uint64 {
 	return 0
 }
 
-func (x *SlotsReply) GetUnsettled() bool {
+func (x *SlotsReply) GetUnresolvedMove() bool {
 	if x != nil {
-		return x.Unsettled
+		return x.UnresolvedMove
 	}
 	return false
 }
@@ -3013,9 +3013,9 @@ func (x *SlotsReply) GetGeneration() uint64 {
 	return 0
 }
 
-func (x *SlotsReply) GetLeft() []*LeftSlots {
+func (x *SlotsReply) GetFormerSlots() []*FormerSlots {
 	if x != nil {
-		return x.Left
+		return x.FormerSlots
 	}
 	return nil
 }
@@ -3027,7 +3027,7 @@ func (x *SlotsReply) GetImporting() bool {
 	return false
 }
 
-type LeftSlots struct {
+type FormerSlots struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Slots         []byte                 `protobuf:"bytes,1,opt,name=slots,proto3" json:"slots,omitempty"`
 	UpTo          uint64                 `protobuf:"varint,2,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
@@ -3035,20 +3035,20 @@ type LeftSlots struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *LeftSlots) Reset() {
-	*x = LeftSlots{}
+func (x *FormerSlots) Reset() {
+	*x = FormerSlots{}
 	mi := &file_peerpb_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LeftSlots) String() string {
+func (x *FormerSlots) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LeftSlots) ProtoMessage() {}
+func (*FormerSlots) ProtoMessage() {}
 
-func (x *LeftSlots) ProtoReflect() protoreflect.Message {
+func (x *FormerSlots) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3060,19 +3060,19 @@ func (x *LeftSlots) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LeftSlots.ProtoReflect.Descriptor instead.
-func (*LeftSlots) Descriptor() ([]byte, []int) {
+// Deprecated: Use FormerSlots.ProtoReflect.Descriptor instead.
+func (*FormerSlots) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{32}
 }
 
-func (x *LeftSlots) GetSlots() []byte {
+func (x *FormerSlots) GetSlots() []byte {
 	if x != nil {
 		return x.Slots
 	}
 	return nil
 }
 
-func (x *LeftSlots) GetUpTo() uint64 {
+func (x *FormerSlots) GetUpTo() uint64 {
 	if x != nil {
 		return x.UpTo
 	}
@@ -3178,19 +3178,19 @@ func (x *CopyRequest) GetRecords() []byte {
 }
 
 type CopyReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Versions      []*logpb.Version       `protobuf:"bytes,1,rep,name=versions,proto3" json:"versions,omitempty"`
-	Since         uint64                 `protobuf:"varint,2,opt,name=since,proto3" json:"since,omitempty"`           // as in the request; the keys are those at this revision
-	Next          []byte                 `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`              // of the next page of keys; empty: that was the last one
-	UpTo          uint64                 `protobuf:"varint,4,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"` // of changes: they are complete up to there
-	More          bool                   `protobuf:"varint,5,opt,name=more,proto3" json:"more,omitempty"`             // there are more changes or records already
-	Records       []*logpb.SlotRecord    `protobuf:"bytes,6,rep,name=records,proto3" json:"records,omitempty"`
-	DedupeFloor   uint64                 `protobuf:"varint,7,opt,name=dedupe_floor,json=dedupeFloor,proto3" json:"dedupe_floor,omitempty"`
-	KeepSince     uint64                 `protobuf:"varint,8,opt,name=keep_since,json=keepSince,proto3" json:"keep_since,omitempty"`
-	Bytes         uint64                 `protobuf:"varint,9,opt,name=bytes,proto3" json:"bytes,omitempty"` // rough size of the shard's live keys, to show the progress
-	Gone          bool                   `protobuf:"varint,10,opt,name=gone,proto3" json:"gone,omitempty"`  // the history is not kept any more: the copy has to begin anew
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Versions          []*logpb.Version       `protobuf:"bytes,1,rep,name=versions,proto3" json:"versions,omitempty"`
+	Since             uint64                 `protobuf:"varint,2,opt,name=since,proto3" json:"since,omitempty"`           // as in the request; the keys are those at this revision
+	Next              []byte                 `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`              // of the next page of keys; empty: that was the last one
+	UpTo              uint64                 `protobuf:"varint,4,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"` // of changes: they are complete up to there
+	More              bool                   `protobuf:"varint,5,opt,name=more,proto3" json:"more,omitempty"`             // there are more changes or records already
+	Records           []*logpb.SlotRecord    `protobuf:"bytes,6,rep,name=records,proto3" json:"records,omitempty"`
+	DedupeFloor       uint64                 `protobuf:"varint,7,opt,name=dedupe_floor,json=dedupeFloor,proto3" json:"dedupe_floor,omitempty"`
+	CompactedRevision uint64                 `protobuf:"varint,8,opt,name=compacted_revision,json=compactedRevision,proto3" json:"compacted_revision,omitempty"`
+	Bytes             uint64                 `protobuf:"varint,9,opt,name=bytes,proto3" json:"bytes,omitempty"`                                                // rough size of the shard's live keys, to show the progress
+	HistoryCompacted  bool                   `protobuf:"varint,10,opt,name=history_compacted,json=historyCompacted,proto3" json:"history_compacted,omitempty"` // the history is not kept any more: the copy has to begin anew
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *CopyReply) Reset() {
@@ -3272,9 +3272,9 @@ func (x *CopyReply) GetDedupeFloor() uint64 {
 	return 0
 }
 
-func (x *CopyReply) GetKeepSince() uint64 {
+func (x *CopyReply) GetCompactedRevision() uint64 {
 	if x != nil {
-		return x.KeepSince
+		return x.CompactedRevision
 	}
 	return 0
 }
@@ -3286,9 +3286,9 @@ func (x *CopyReply) GetBytes() uint64 {
 	return 0
 }
 
-func (x *CopyReply) GetGone() bool {
+func (x *CopyReply) GetHistoryCompacted() bool {
 	if x != nil {
-		return x.Gone
+		return x.HistoryCompacted
 	}
 	return false
 }
@@ -3296,12 +3296,12 @@ func (x *CopyReply) GetGone() bool {
 // MetaRequest is for the leader of the meta shard, because only this node can change the cluster map.
 type MetaRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Types that are valid to be assigned to What:
+	// Types that are valid to be assigned to Op:
 	//
 	//	*MetaRequest_Members
 	//	*MetaRequest_Report
 	//	*MetaRequest_FinishUpgrade
-	//	*MetaRequest_Wish
+	//	*MetaRequest_NodeChange
 	//	*MetaRequest_Policy
 	//	*MetaRequest_State
 	//	*MetaRequest_Join
@@ -3310,8 +3310,8 @@ type MetaRequest struct {
 	//	*MetaRequest_Space
 	//	*MetaRequest_Archive
 	//	*MetaRequest_Shards
-	What          isMetaRequest_What `protobuf_oneof:"what"`
-	Without       []string           `protobuf:"bytes,9,rep,name=without,proto3" json:"without,omitempty"` // with finish_upgrade: nodes that are lost, and need not know the level
+	Op            isMetaRequest_Op `protobuf_oneof:"op"`
+	LostNodes     []string         `protobuf:"bytes,9,rep,name=lost_nodes,json=lostNodes,proto3" json:"lost_nodes,omitempty"` // with finish_upgrade: nodes that are lost, and need not know the level
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3346,16 +3346,16 @@ func (*MetaRequest) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{35}
 }
 
-func (x *MetaRequest) GetWhat() isMetaRequest_What {
+func (x *MetaRequest) GetOp() isMetaRequest_Op {
 	if x != nil {
-		return x.What
+		return x.Op
 	}
 	return nil
 }
 
 func (x *MetaRequest) GetMembers() uint32 {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_Members); ok {
+		if x, ok := x.Op.(*MetaRequest_Members); ok {
 			return x.Members
 		}
 	}
@@ -3364,7 +3364,7 @@ func (x *MetaRequest) GetMembers() uint32 {
 
 func (x *MetaRequest) GetReport() *NodeReport {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_Report); ok {
+		if x, ok := x.Op.(*MetaRequest_Report); ok {
 			return x.Report
 		}
 	}
@@ -3373,17 +3373,17 @@ func (x *MetaRequest) GetReport() *NodeReport {
 
 func (x *MetaRequest) GetFinishUpgrade() uint32 {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_FinishUpgrade); ok {
+		if x, ok := x.Op.(*MetaRequest_FinishUpgrade); ok {
 			return x.FinishUpgrade
 		}
 	}
 	return 0
 }
 
-func (x *MetaRequest) GetWish() *NodeWish {
+func (x *MetaRequest) GetNodeChange() *NodeChange {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_Wish); ok {
-			return x.Wish
+		if x, ok := x.Op.(*MetaRequest_NodeChange); ok {
+			return x.NodeChange
 		}
 	}
 	return nil
@@ -3391,7 +3391,7 @@ func (x *MetaRequest) GetWish() *NodeWish {
 
 func (x *MetaRequest) GetPolicy() *PolicyChange {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_Policy); ok {
+		if x, ok := x.Op.(*MetaRequest_Policy); ok {
 			return x.Policy
 		}
 	}
@@ -3400,7 +3400,7 @@ func (x *MetaRequest) GetPolicy() *PolicyChange {
 
 func (x *MetaRequest) GetState() bool {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_State); ok {
+		if x, ok := x.Op.(*MetaRequest_State); ok {
 			return x.State
 		}
 	}
@@ -3409,7 +3409,7 @@ func (x *MetaRequest) GetState() bool {
 
 func (x *MetaRequest) GetJoin() *kvdpb.Node {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_Join); ok {
+		if x, ok := x.Op.(*MetaRequest_Join); ok {
 			return x.Join
 		}
 	}
@@ -3418,7 +3418,7 @@ func (x *MetaRequest) GetJoin() *kvdpb.Node {
 
 func (x *MetaRequest) GetRecover() *kvdpb.RecoveryPlan {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_Recover); ok {
+		if x, ok := x.Op.(*MetaRequest_Recover); ok {
 			return x.Recover
 		}
 	}
@@ -3427,16 +3427,16 @@ func (x *MetaRequest) GetRecover() *kvdpb.RecoveryPlan {
 
 func (x *MetaRequest) GetAccess() *AccessRequest {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_Access); ok {
+		if x, ok := x.Op.(*MetaRequest_Access); ok {
 			return x.Access
 		}
 	}
 	return nil
 }
 
-func (x *MetaRequest) GetSpace() *NewSpace {
+func (x *MetaRequest) GetSpace() *CreateKeyspace {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_Space); ok {
+		if x, ok := x.Op.(*MetaRequest_Space); ok {
 			return x.Space
 		}
 	}
@@ -3445,31 +3445,31 @@ func (x *MetaRequest) GetSpace() *NewSpace {
 
 func (x *MetaRequest) GetArchive() *kvdpb.NoteArchiveRequest {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_Archive); ok {
+		if x, ok := x.Op.(*MetaRequest_Archive); ok {
 			return x.Archive
 		}
 	}
 	return nil
 }
 
-func (x *MetaRequest) GetShards() *ShardWish {
+func (x *MetaRequest) GetShards() *ShardChange {
 	if x != nil {
-		if x, ok := x.What.(*MetaRequest_Shards); ok {
+		if x, ok := x.Op.(*MetaRequest_Shards); ok {
 			return x.Shards
 		}
 	}
 	return nil
 }
 
-func (x *MetaRequest) GetWithout() []string {
+func (x *MetaRequest) GetLostNodes() []string {
 	if x != nil {
-		return x.Without
+		return x.LostNodes
 	}
 	return nil
 }
 
-type isMetaRequest_What interface {
-	isMetaRequest_What()
+type isMetaRequest_Op interface {
+	isMetaRequest_Op()
 }
 
 type MetaRequest_Members struct {
@@ -3484,8 +3484,8 @@ type MetaRequest_FinishUpgrade struct {
 	FinishUpgrade uint32 `protobuf:"varint,3,opt,name=finish_upgrade,json=finishUpgrade,proto3,oneof"` // the feature level that may be used from now on
 }
 
-type MetaRequest_Wish struct {
-	Wish *NodeWish `protobuf:"bytes,4,opt,name=wish,proto3,oneof"`
+type MetaRequest_NodeChange struct {
+	NodeChange *NodeChange `protobuf:"bytes,4,opt,name=node_change,json=nodeChange,proto3,oneof"`
 }
 
 type MetaRequest_Policy struct {
@@ -3509,7 +3509,7 @@ type MetaRequest_Access struct {
 }
 
 type MetaRequest_Space struct {
-	Space *NewSpace `protobuf:"bytes,12,opt,name=space,proto3,oneof"`
+	Space *CreateKeyspace `protobuf:"bytes,12,opt,name=space,proto3,oneof"`
 }
 
 type MetaRequest_Archive struct {
@@ -3517,35 +3517,35 @@ type MetaRequest_Archive struct {
 }
 
 type MetaRequest_Shards struct {
-	Shards *ShardWish `protobuf:"bytes,14,opt,name=shards,proto3,oneof"`
+	Shards *ShardChange `protobuf:"bytes,14,opt,name=shards,proto3,oneof"`
 }
 
-func (*MetaRequest_Members) isMetaRequest_What() {}
+func (*MetaRequest_Members) isMetaRequest_Op() {}
 
-func (*MetaRequest_Report) isMetaRequest_What() {}
+func (*MetaRequest_Report) isMetaRequest_Op() {}
 
-func (*MetaRequest_FinishUpgrade) isMetaRequest_What() {}
+func (*MetaRequest_FinishUpgrade) isMetaRequest_Op() {}
 
-func (*MetaRequest_Wish) isMetaRequest_What() {}
+func (*MetaRequest_NodeChange) isMetaRequest_Op() {}
 
-func (*MetaRequest_Policy) isMetaRequest_What() {}
+func (*MetaRequest_Policy) isMetaRequest_Op() {}
 
-func (*MetaRequest_State) isMetaRequest_What() {}
+func (*MetaRequest_State) isMetaRequest_Op() {}
 
-func (*MetaRequest_Join) isMetaRequest_What() {}
+func (*MetaRequest_Join) isMetaRequest_Op() {}
 
-func (*MetaRequest_Recover) isMetaRequest_What() {}
+func (*MetaRequest_Recover) isMetaRequest_Op() {}
 
-func (*MetaRequest_Access) isMetaRequest_What() {}
+func (*MetaRequest_Access) isMetaRequest_Op() {}
 
-func (*MetaRequest_Space) isMetaRequest_What() {}
+func (*MetaRequest_Space) isMetaRequest_Op() {}
 
-func (*MetaRequest_Archive) isMetaRequest_What() {}
+func (*MetaRequest_Archive) isMetaRequest_Op() {}
 
-func (*MetaRequest_Shards) isMetaRequest_What() {}
+func (*MetaRequest_Shards) isMetaRequest_Op() {}
 
-// NodeWish is what an operator wants of some nodes. If one of them cannot do it, none is asked to.
-type NodeWish struct {
+// NodeChange is what an operator wants of some nodes. If one of them cannot do it, none is asked to.
+type NodeChange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Nodes         []string               `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	State         kvdpb.Wish_State       `protobuf:"varint,2,opt,name=state,proto3,enum=kvd.v1.Wish_State" json:"state,omitempty"` // unspecified: they stay, whatever was wished before
@@ -3554,20 +3554,20 @@ type NodeWish struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *NodeWish) Reset() {
-	*x = NodeWish{}
+func (x *NodeChange) Reset() {
+	*x = NodeChange{}
 	mi := &file_peerpb_peer_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *NodeWish) String() string {
+func (x *NodeChange) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*NodeWish) ProtoMessage() {}
+func (*NodeChange) ProtoMessage() {}
 
-func (x *NodeWish) ProtoReflect() protoreflect.Message {
+func (x *NodeChange) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3579,34 +3579,34 @@ func (x *NodeWish) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use NodeWish.ProtoReflect.Descriptor instead.
-func (*NodeWish) Descriptor() ([]byte, []int) {
+// Deprecated: Use NodeChange.ProtoReflect.Descriptor instead.
+func (*NodeChange) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{36}
 }
 
-func (x *NodeWish) GetNodes() []string {
+func (x *NodeChange) GetNodes() []string {
 	if x != nil {
 		return x.Nodes
 	}
 	return nil
 }
 
-func (x *NodeWish) GetState() kvdpb.Wish_State {
+func (x *NodeChange) GetState() kvdpb.Wish_State {
 	if x != nil {
 		return x.State
 	}
 	return kvdpb.Wish_State(0)
 }
 
-func (x *NodeWish) GetDryRun() bool {
+func (x *NodeChange) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
 	}
 	return false
 }
 
-// ShardWish is what an operator wants of the shards. It is done as a whole or refused.
-type ShardWish struct {
+// ShardChange is what an operator wants of the shards. It is done as a whole or refused.
+type ShardChange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Add           uint32                 `protobuf:"varint,1,opt,name=add,proto3" json:"add,omitempty"`                     // how many new ones
 	Remove        []uint32               `protobuf:"varint,2,rep,packed,name=remove,proto3" json:"remove,omitempty"`        // their slots go to the others first
@@ -3617,20 +3617,20 @@ type ShardWish struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ShardWish) Reset() {
-	*x = ShardWish{}
+func (x *ShardChange) Reset() {
+	*x = ShardChange{}
 	mi := &file_peerpb_peer_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ShardWish) String() string {
+func (x *ShardChange) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ShardWish) ProtoMessage() {}
+func (*ShardChange) ProtoMessage() {}
 
-func (x *ShardWish) ProtoReflect() protoreflect.Message {
+func (x *ShardChange) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3642,48 +3642,48 @@ func (x *ShardWish) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ShardWish.ProtoReflect.Descriptor instead.
-func (*ShardWish) Descriptor() ([]byte, []int) {
+// Deprecated: Use ShardChange.ProtoReflect.Descriptor instead.
+func (*ShardChange) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{37}
 }
 
-func (x *ShardWish) GetAdd() uint32 {
+func (x *ShardChange) GetAdd() uint32 {
 	if x != nil {
 		return x.Add
 	}
 	return 0
 }
 
-func (x *ShardWish) GetRemove() []uint32 {
+func (x *ShardChange) GetRemove() []uint32 {
 	if x != nil {
 		return x.Remove
 	}
 	return nil
 }
 
-func (x *ShardWish) GetRebalance() bool {
+func (x *ShardChange) GetRebalance() bool {
 	if x != nil {
 		return x.Rebalance
 	}
 	return false
 }
 
-func (x *ShardWish) GetDryRun() bool {
+func (x *ShardChange) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
 	}
 	return false
 }
 
-func (x *ShardWish) GetRequest() uint64 {
+func (x *ShardChange) GetRequest() uint64 {
 	if x != nil {
 		return x.Request
 	}
 	return 0
 }
 
-// NewSpace is a keyspace of etcd's API that is to be made.
-type NewSpace struct {
+// CreateKeyspace is a keyspace of etcd's API that is to be made.
+type CreateKeyspace struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"` // 0: any
@@ -3691,20 +3691,20 @@ type NewSpace struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *NewSpace) Reset() {
-	*x = NewSpace{}
+func (x *CreateKeyspace) Reset() {
+	*x = CreateKeyspace{}
 	mi := &file_peerpb_peer_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *NewSpace) String() string {
+func (x *CreateKeyspace) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*NewSpace) ProtoMessage() {}
+func (*CreateKeyspace) ProtoMessage() {}
 
-func (x *NewSpace) ProtoReflect() protoreflect.Message {
+func (x *CreateKeyspace) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3716,19 +3716,19 @@ func (x *NewSpace) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use NewSpace.ProtoReflect.Descriptor instead.
-func (*NewSpace) Descriptor() ([]byte, []int) {
+// Deprecated: Use CreateKeyspace.ProtoReflect.Descriptor instead.
+func (*CreateKeyspace) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{38}
 }
 
-func (x *NewSpace) GetName() string {
+func (x *CreateKeyspace) GetName() string {
 	if x != nil {
 		return x.Name
 	}
 	return ""
 }
 
-func (x *NewSpace) GetShard() uint32 {
+func (x *CreateKeyspace) GetShard() uint32 {
 	if x != nil {
 		return x.Shard
 	}
@@ -3796,23 +3796,23 @@ func (x *PolicyChange) GetDryRun() bool {
 }
 
 type MetaReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Refused       string                 `protobuf:"bytes,1,opt,name=refused,proto3" json:"refused,omitempty"` // why nothing was done, for people
-	Members       []*kvdpb.Member        `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"`
-	Voters        uint32                 `protobuf:"varint,6,opt,name=voters,proto3" json:"voters,omitempty"` // how many of the members should vote when nothing is open
-	State         *kvdpb.ClusterState    `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`    // with a wish: what it makes the cluster do
-	Stamp         uint64                 `protobuf:"fixed64,4,opt,name=stamp,proto3" json:"stamp,omitempty"`  // of a report; 0: the next one has to have everything
-	Moved         bool                   `protobuf:"varint,5,opt,name=moved,proto3" json:"moved,omitempty"`   // nothing was changed, because the policy is no longer PolicyChange.from
-	Map           *kvdpb.ClusterMap      `protobuf:"bytes,8,opt,name=map,proto3" json:"map,omitempty"`        // for a node that joins
-	Access        *AccessReply           `protobuf:"bytes,9,opt,name=access,proto3" json:"access,omitempty"`
-	Space         *kvdpb.Space           `protobuf:"bytes,10,opt,name=space,proto3" json:"space,omitempty"`
-	Removed       bool                   `protobuf:"varint,7,opt,name=removed,proto3" json:"removed,omitempty"`       // the node that wants to join was removed from the cluster
-	Archives      []*kvdpb.ArchiveNote   `protobuf:"bytes,11,rep,name=archives,proto3" json:"archives,omitempty"`     // all, in the order of their names
-	Shards        []uint32               `protobuf:"varint,12,rep,packed,name=shards,proto3" json:"shards,omitempty"` // the new ones
-	Quotas        *QuotaUses             `protobuf:"bytes,13,opt,name=quotas,proto3" json:"quotas,omitempty"`         // with the stamp of a report; not set: the leader does not know yet
-	Epoch         uint64                 `protobuf:"varint,14,opt,name=epoch,proto3" json:"epoch,omitempty"`          // with members: epoch of the cluster map that has these members
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Rejection      string                 `protobuf:"bytes,1,opt,name=rejection,proto3" json:"rejection,omitempty"` // why nothing was done, for people
+	Members        []*kvdpb.Member        `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"`
+	Voters         uint32                 `protobuf:"varint,6,opt,name=voters,proto3" json:"voters,omitempty"`                                       // how many of the members should vote when nothing is open
+	State          *kvdpb.ClusterState    `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`                                          // with a wish: what it makes the cluster do
+	Stamp          uint64                 `protobuf:"fixed64,4,opt,name=stamp,proto3" json:"stamp,omitempty"`                                        // of a report; 0: the next one has to have everything
+	PolicyConflict bool                   `protobuf:"varint,5,opt,name=policy_conflict,json=policyConflict,proto3" json:"policy_conflict,omitempty"` // nothing was changed, because the policy is no longer PolicyChange.from
+	Map            *kvdpb.ClusterMap      `protobuf:"bytes,8,opt,name=map,proto3" json:"map,omitempty"`                                              // for a node that joins
+	Access         *AccessReply           `protobuf:"bytes,9,opt,name=access,proto3" json:"access,omitempty"`
+	Space          *kvdpb.Space           `protobuf:"bytes,10,opt,name=space,proto3" json:"space,omitempty"`
+	Removed        bool                   `protobuf:"varint,7,opt,name=removed,proto3" json:"removed,omitempty"`       // the node that wants to join was removed from the cluster
+	Archives       []*kvdpb.ArchiveNote   `protobuf:"bytes,11,rep,name=archives,proto3" json:"archives,omitempty"`     // all, in the order of their names
+	Shards         []uint32               `protobuf:"varint,12,rep,packed,name=shards,proto3" json:"shards,omitempty"` // the new ones
+	Quotas         *QuotaUsage            `protobuf:"bytes,13,opt,name=quotas,proto3" json:"quotas,omitempty"`         // with the stamp of a report; not set: the leader does not know yet
+	Epoch          uint64                 `protobuf:"varint,14,opt,name=epoch,proto3" json:"epoch,omitempty"`          // with members: epoch of the cluster map that has these members
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *MetaReply) Reset() {
@@ -3845,9 +3845,9 @@ func (*MetaReply) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{40}
 }
 
-func (x *MetaReply) GetRefused() string {
+func (x *MetaReply) GetRejection() string {
 	if x != nil {
-		return x.Refused
+		return x.Rejection
 	}
 	return ""
 }
@@ -3880,9 +3880,9 @@ func (x *MetaReply) GetStamp() uint64 {
 	return 0
 }
 
-func (x *MetaReply) GetMoved() bool {
+func (x *MetaReply) GetPolicyConflict() bool {
 	if x != nil {
-		return x.Moved
+		return x.PolicyConflict
 	}
 	return false
 }
@@ -3929,7 +3929,7 @@ func (x *MetaReply) GetShards() []uint32 {
 	return nil
 }
 
-func (x *MetaReply) GetQuotas() *QuotaUses {
+func (x *MetaReply) GetQuotas() *QuotaUsage {
 	if x != nil {
 		return x.Quotas
 	}
@@ -3943,27 +3943,27 @@ func (x *MetaReply) GetEpoch() uint64 {
 	return 0
 }
 
-type QuotaUses struct {
+type QuotaUsage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	All           []*kvdpb.QuotaUse      `protobuf:"bytes,1,rep,name=all,proto3" json:"all,omitempty"`
+	Quotas        []*kvdpb.QuotaUse      `protobuf:"bytes,1,rep,name=quotas,proto3" json:"quotas,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *QuotaUses) Reset() {
-	*x = QuotaUses{}
+func (x *QuotaUsage) Reset() {
+	*x = QuotaUsage{}
 	mi := &file_peerpb_peer_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *QuotaUses) String() string {
+func (x *QuotaUsage) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*QuotaUses) ProtoMessage() {}
+func (*QuotaUsage) ProtoMessage() {}
 
-func (x *QuotaUses) ProtoReflect() protoreflect.Message {
+func (x *QuotaUsage) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3975,14 +3975,14 @@ func (x *QuotaUses) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use QuotaUses.ProtoReflect.Descriptor instead.
-func (*QuotaUses) Descriptor() ([]byte, []int) {
+// Deprecated: Use QuotaUsage.ProtoReflect.Descriptor instead.
+func (*QuotaUsage) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{41}
 }
 
-func (x *QuotaUses) GetAll() []*kvdpb.QuotaUse {
+func (x *QuotaUsage) GetQuotas() []*kvdpb.QuotaUse {
 	if x != nil {
-		return x.All
+		return x.Quotas
 	}
 	return nil
 }
@@ -3991,7 +3991,7 @@ func (x *QuotaUses) GetAll() []*kvdpb.QuotaUse {
 type AccessRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Change        *kvdpb.AccessChange    `protobuf:"bytes,1,opt,name=change,proto3" json:"change,omitempty"` // with the hash of a new token, never the token
-	By            string                 `protobuf:"bytes,2,opt,name=by,proto3" json:"by,omitempty"`         // who makes it
+	User          string                 `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`     // who makes it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4033,9 +4033,9 @@ func (x *AccessRequest) GetChange() *kvdpb.AccessChange {
 	return nil
 }
 
-func (x *AccessRequest) GetBy() string {
+func (x *AccessRequest) GetUser() string {
 	if x != nil {
-		return x.By
+		return x.User
 	}
 	return ""
 }
@@ -4215,29 +4215,29 @@ func (x *AccessRecords) GetTokens() []*kvdpb.Token {
 	return nil
 }
 
-// LeaseNoteReply is the answer of the lease's home.
-type LeaseNoteReply struct {
+// LeaseRegisterSlotReply is the answer of the lease's home.
+type LeaseRegisterSlotReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Noted         bool                   `protobuf:"varint,1,opt,name=noted,proto3" json:"noted,omitempty"` // if not, the lease has ended, or there never was one
-	Owner         uint64                 `protobuf:"varint,2,opt,name=owner,proto3" json:"owner,omitempty"` // as in kvd.log.v1.LeaseGrant
+	Registered    bool                   `protobuf:"varint,1,opt,name=registered,proto3" json:"registered,omitempty"` // if not, the lease has ended, or there never was one
+	Owner         uint64                 `protobuf:"varint,2,opt,name=owner,proto3" json:"owner,omitempty"`           // as in kvd.log.v1.LeaseGrant
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *LeaseNoteReply) Reset() {
-	*x = LeaseNoteReply{}
+func (x *LeaseRegisterSlotReply) Reset() {
+	*x = LeaseRegisterSlotReply{}
 	mi := &file_peerpb_peer_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LeaseNoteReply) String() string {
+func (x *LeaseRegisterSlotReply) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LeaseNoteReply) ProtoMessage() {}
+func (*LeaseRegisterSlotReply) ProtoMessage() {}
 
-func (x *LeaseNoteReply) ProtoReflect() protoreflect.Message {
+func (x *LeaseRegisterSlotReply) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4249,19 +4249,19 @@ func (x *LeaseNoteReply) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LeaseNoteReply.ProtoReflect.Descriptor instead.
-func (*LeaseNoteReply) Descriptor() ([]byte, []int) {
+// Deprecated: Use LeaseRegisterSlotReply.ProtoReflect.Descriptor instead.
+func (*LeaseRegisterSlotReply) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{46}
 }
 
-func (x *LeaseNoteReply) GetNoted() bool {
+func (x *LeaseRegisterSlotReply) GetRegistered() bool {
 	if x != nil {
-		return x.Noted
+		return x.Registered
 	}
 	return false
 }
 
-func (x *LeaseNoteReply) GetOwner() uint64 {
+func (x *LeaseRegisterSlotReply) GetOwner() uint64 {
 	if x != nil {
 		return x.Owner
 	}
@@ -4270,7 +4270,7 @@ func (x *LeaseNoteReply) GetOwner() uint64 {
 
 type LeaseDropReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Left          []*logpb.LeaseSlot     `protobuf:"bytes,1,rep,name=left,proto3" json:"left,omitempty"` // slots that still have stubs
+	Remaining     []*logpb.LeaseSlot     `protobuf:"bytes,1,rep,name=remaining,proto3" json:"remaining,omitempty"` // slots that still have stubs
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4305,9 +4305,9 @@ func (*LeaseDropReply) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{47}
 }
 
-func (x *LeaseDropReply) GetLeft() []*logpb.LeaseSlot {
+func (x *LeaseDropReply) GetRemaining() []*logpb.LeaseSlot {
 	if x != nil {
-		return x.Left
+		return x.Remaining
 	}
 	return nil
 }
@@ -4317,7 +4317,7 @@ type PrepareReply struct {
 	Code          uint32                  `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`         // fsm.Code
 	Revision      uint64                  `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"` // at which it was prepared
 	Counts        []uint64                `protobuf:"varint,3,rep,packed,name=counts,proto3" json:"counts,omitempty"`
-	Died          bool                    `protobuf:"varint,4,opt,name=died,proto3" json:"died,omitempty"` // an older transaction is in the way: nothing was proposed
+	LostConflict  bool                    `protobuf:"varint,4,opt,name=lost_conflict,json=lostConflict,proto3" json:"lost_conflict,omitempty"` // an older transaction is in the way: nothing was proposed
 	Rejections    *logpb.BranchRejections `protobuf:"bytes,5,opt,name=rejections,proto3" json:"rejections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4374,9 +4374,9 @@ func (x *PrepareReply) GetCounts() []uint64 {
 	return nil
 }
 
-func (x *PrepareReply) GetDied() bool {
+func (x *PrepareReply) GetLostConflict() bool {
 	if x != nil {
-		return x.Died
+		return x.LostConflict
 	}
 	return false
 }
@@ -4391,7 +4391,7 @@ func (x *PrepareReply) GetRejections() *logpb.BranchRejections {
 type ResolveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Resolves      []*logpb.Resolve       `protobuf:"bytes,1,rep,name=resolves,proto3" json:"resolves,omitempty"`
-	Holds         []uint64               `protobuf:"fixed64,2,rep,packed,name=holds,proto3" json:"holds,omitempty"` // holds that end with them
+	ClientLatches []uint64               `protobuf:"fixed64,2,rep,packed,name=client_latches,json=clientLatches,proto3" json:"client_latches,omitempty"` // holds that end with them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4433,9 +4433,9 @@ func (x *ResolveRequest) GetResolves() []*logpb.Resolve {
 	return nil
 }
 
-func (x *ResolveRequest) GetHolds() []uint64 {
+func (x *ResolveRequest) GetClientLatches() []uint64 {
 	if x != nil {
-		return x.Holds
+		return x.ClientLatches
 	}
 	return nil
 }
@@ -4479,12 +4479,12 @@ func (*ResolveReply) Descriptor() ([]byte, []int) {
 
 // RoundRequest carries resolves and prepares from one anchor, which the participant proposes as one group.
 type RoundRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Resolve       *ResolveRequest        `protobuf:"bytes,1,opt,name=resolve,proto3" json:"resolve,omitempty"`
-	Prepares      []byte                 `protobuf:"bytes,2,opt,name=prepares,proto3" json:"prepares,omitempty"`                                      // a kvd.log.v1.Group of Prepare commands
-	PrepareHolds  []uint64               `protobuf:"fixed64,3,rep,packed,name=prepare_holds,json=prepareHolds,proto3" json:"prepare_holds,omitempty"` // for each prepare: the transaction's own hold, or 0
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Resolve        *ResolveRequest        `protobuf:"bytes,1,opt,name=resolve,proto3" json:"resolve,omitempty"`
+	Prepares       []byte                 `protobuf:"bytes,2,opt,name=prepares,proto3" json:"prepares,omitempty"`                                            // a kvd.log.v1.Group of Prepare commands
+	PrepareLatches []uint64               `protobuf:"fixed64,3,rep,packed,name=prepare_latches,json=prepareLatches,proto3" json:"prepare_latches,omitempty"` // for each prepare: the transaction's own hold, or 0
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RoundRequest) Reset() {
@@ -4531,9 +4531,9 @@ func (x *RoundRequest) GetPrepares() []byte {
 	return nil
 }
 
-func (x *RoundRequest) GetPrepareHolds() []uint64 {
+func (x *RoundRequest) GetPrepareLatches() []uint64 {
 	if x != nil {
-		return x.PrepareHolds
+		return x.PrepareLatches
 	}
 	return nil
 }
@@ -4770,8 +4770,8 @@ func (x *Verdict) GetRevision() uint64 {
 	return 0
 }
 
-// AnswerRequest asks a shard for the results of its operations in an executed transaction.
-type AnswerRequest struct {
+// TxnResultsRequest asks a shard for the results of its operations in an executed transaction.
+type TxnResultsRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Revision uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the transaction; 0: read the latest state instead
 	Ops      []*kvdpb.TxnOp         `protobuf:"bytes,2,rep,name=ops,proto3" json:"ops,omitempty"`
@@ -4782,20 +4782,20 @@ type AnswerRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *AnswerRequest) Reset() {
-	*x = AnswerRequest{}
+func (x *TxnResultsRequest) Reset() {
+	*x = TxnResultsRequest{}
 	mi := &file_peerpb_peer_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *AnswerRequest) String() string {
+func (x *TxnResultsRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*AnswerRequest) ProtoMessage() {}
+func (*TxnResultsRequest) ProtoMessage() {}
 
-func (x *AnswerRequest) ProtoReflect() protoreflect.Message {
+func (x *TxnResultsRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4807,40 +4807,40 @@ func (x *AnswerRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use AnswerRequest.ProtoReflect.Descriptor instead.
-func (*AnswerRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use TxnResultsRequest.ProtoReflect.Descriptor instead.
+func (*TxnResultsRequest) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{56}
 }
 
-func (x *AnswerRequest) GetRevision() uint64 {
+func (x *TxnResultsRequest) GetRevision() uint64 {
 	if x != nil {
 		return x.Revision
 	}
 	return 0
 }
 
-func (x *AnswerRequest) GetOps() []*kvdpb.TxnOp {
+func (x *TxnResultsRequest) GetOps() []*kvdpb.TxnOp {
 	if x != nil {
 		return x.Ops
 	}
 	return nil
 }
 
-func (x *AnswerRequest) GetLayout() uint64 {
+func (x *TxnResultsRequest) GetLayout() uint64 {
 	if x != nil && x.Layout != nil {
 		return *x.Layout
 	}
 	return 0
 }
 
-func (x *AnswerRequest) GetMaxBytes() uint32 {
+func (x *TxnResultsRequest) GetMaxBytes() uint32 {
 	if x != nil {
 		return x.MaxBytes
 	}
 	return 0
 }
 
-type AnswerReply struct {
+type TxnResultsReply struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Results         []*kvdpb.TxnResult     `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 	ExceedsMaxBytes bool                   `protobuf:"varint,2,opt,name=exceeds_max_bytes,json=exceedsMaxBytes,proto3" json:"exceeds_max_bytes,omitempty"` // there are no results: repeat the request with a higher max_bytes
@@ -4848,20 +4848,20 @@ type AnswerReply struct {
 	sizeCache       protoimpl.SizeCache
 }
 
-func (x *AnswerReply) Reset() {
-	*x = AnswerReply{}
+func (x *TxnResultsReply) Reset() {
+	*x = TxnResultsReply{}
 	mi := &file_peerpb_peer_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *AnswerReply) String() string {
+func (x *TxnResultsReply) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*AnswerReply) ProtoMessage() {}
+func (*TxnResultsReply) ProtoMessage() {}
 
-func (x *AnswerReply) ProtoReflect() protoreflect.Message {
+func (x *TxnResultsReply) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4873,19 +4873,19 @@ func (x *AnswerReply) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use AnswerReply.ProtoReflect.Descriptor instead.
-func (*AnswerReply) Descriptor() ([]byte, []int) {
+// Deprecated: Use TxnResultsReply.ProtoReflect.Descriptor instead.
+func (*TxnResultsReply) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{57}
 }
 
-func (x *AnswerReply) GetResults() []*kvdpb.TxnResult {
+func (x *TxnResultsReply) GetResults() []*kvdpb.TxnResult {
 	if x != nil {
 		return x.Results
 	}
 	return nil
 }
 
-func (x *AnswerReply) GetExceedsMaxBytes() bool {
+func (x *TxnResultsReply) GetExceedsMaxBytes() bool {
 	if x != nil {
 		return x.ExceedsMaxBytes
 	}
@@ -4896,33 +4896,36 @@ var File_peerpb_peer_proto protoreflect.FileDescriptor
 
 const file_peerpb_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x11peerpb/peer.proto\x12\vkvd.peer.v1\x1a\x12kvdpb/access.proto\x1a\x12kvdpb/backup.proto\x1a\x0fkvdpb/kvd.proto\x1a\x13kvdpb/recover.proto\x1a\x0flogpb/log.proto\"\xa3\x02\n" +
+	"\x11peerpb/peer.proto\x12\vkvd.peer.v1\x1a\x12kvdpb/access.proto\x1a\x12kvdpb/backup.proto\x1a\x0fkvdpb/kvd.proto\x1a\x13kvdpb/recover.proto\x1a\x0flogpb/log.proto\"\xb7\x02\n" +
 	"\x05Hello\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x0e\n" +
 	"\x02to\x18\x04 \x01(\tR\x02to\x12 \n" +
-	"\vincarnation\x18\x05 \x01(\x06R\vincarnation\x12\x12\n" +
-	"\x04lane\x18\x06 \x01(\rR\x04lane\x12\x16\n" +
-	"\x06newest\x18\a \x01(\rR\x06newest\x12\x1e\n" +
+	"\vincarnation\x18\x05 \x01(\x06R\vincarnation\x12\x1d\n" +
+	"\n" +
+	"conn_class\x18\x06 \x01(\rR\tconnClass\x12\x1f\n" +
+	"\vmax_version\x18\a \x01(\rR\n" +
+	"maxVersion\x12\x1e\n" +
 	"\n" +
 	"generation\x18\b \x01(\x04R\n" +
 	"generation\x12\x18\n" +
 	"\aprocess\x18\t \x01(\x06R\aprocess\x12\x1b\n" +
 	"\tuptime_ms\x18\n" +
 	" \x01(\x04R\buptimeMs\x12\x18\n" +
-	"\aaddress\x18\v \x01(\tR\aaddress\"\xc6\x02\n" +
+	"\aaddress\x18\v \x01(\tR\aaddress\"\xd3\x02\n" +
 	"\n" +
 	"HelloReply\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12 \n" +
-	"\vincarnation\x18\x04 \x01(\x06R\vincarnation\x12.\n" +
-	"\arefusal\x18\x05 \x01(\x0e2\x14.kvd.peer.v1.RefusalR\arefusal\x12\x18\n" +
-	"\amessage\x18\x06 \x01(\tR\amessage\x12\x16\n" +
-	"\x06newest\x18\a \x01(\rR\x06newest\x12\x1e\n" +
+	"\vincarnation\x18\x04 \x01(\x06R\vincarnation\x122\n" +
+	"\trejection\x18\x05 \x01(\x0e2\x14.kvd.peer.v1.RefusalR\trejection\x12\x18\n" +
+	"\amessage\x18\x06 \x01(\tR\amessage\x12\x1f\n" +
+	"\vmax_version\x18\a \x01(\rR\n" +
+	"maxVersion\x12\x1e\n" +
 	"\n" +
 	"generation\x18\b \x01(\x04R\n" +
 	"generation\x12\x18\n" +
@@ -4932,7 +4935,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x03tls\x18\v \x01(\bR\x03tls\"7\n" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\tR\amessage\"\xb2\x02\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"\xd1\x02\n" +
 	"\rAppendRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x04R\x05group\x12\x1a\n" +
 	"\bprotocol\x18\x02 \x01(\rR\bprotocol\x12\x12\n" +
@@ -4942,8 +4945,8 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\tprev_term\x18\x05 \x01(\x04R\bprevTerm\x12\x16\n" +
 	"\x06commit\x18\x06 \x01(\x04R\x06commit\x120\n" +
 	"\arecords\x18\a \x03(\v2\x16.kvd.peer.v1.LogRecordR\arecords\x12\x12\n" +
-	"\x04from\x18\b \x01(\x04R\x04from\x12\x12\n" +
-	"\x04meta\x18\t \x01(\x04R\x04meta\x12-\n" +
+	"\x04from\x18\b \x01(\x04R\x04from\x121\n" +
+	"\x14permissions_revision\x18\t \x01(\x04R\x13permissionsRevision\x12-\n" +
 	"\x13prev_appended_at_ns\x18\x0f \x01(\x10R\x10prevAppendedAtNs\"\xa3\x01\n" +
 	"\tLogRecord\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
@@ -4975,14 +4978,14 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x05group\x18\x01 \x01(\x04R\x05group\x12\x1a\n" +
 	"\bprotocol\x18\x02 \x01(\rR\bprotocol\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\x04R\x04from\"\x14\n" +
-	"\x12TimeoutNowResponse\"\x93\x01\n" +
+	"\x12TimeoutNowResponse\"\xb2\x01\n" +
 	"\n" +
 	"Heartbeats\x12\x17\n" +
 	"\awall_ns\x18\x01 \x01(\x10R\x06wallNs\x12\x16\n" +
 	"\x06issued\x18\x02 \x01(\x04R\x06issued\x12,\n" +
 	"\x05beats\x18\x03 \x03(\v2\x16.kvd.peer.v1.HeartbeatR\x05beats\x12\x12\n" +
-	"\x04echo\x18\x04 \x01(\x04R\x04echo\x12\x12\n" +
-	"\x04meta\x18\x05 \x01(\x04R\x04meta\"\xb5\x01\n" +
+	"\x04echo\x18\x04 \x01(\x04R\x04echo\x121\n" +
+	"\x14permissions_revision\x18\x05 \x01(\x04R\x13permissionsRevision\"\xb5\x01\n" +
 	"\tHeartbeat\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x04R\x05group\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
@@ -4990,13 +4993,13 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x04raft\x18\x04 \x01(\bR\x04raft\x12\x1a\n" +
 	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12\"\n" +
 	"\rproved_ago_ns\x18\x06 \x01(\x04R\vprovedAgoNs\x12\x12\n" +
-	"\x04from\x18\a \x01(\x04R\x04from\"\xa4\x01\n" +
+	"\x04from\x18\a \x01(\x04R\x04from\"\xc3\x01\n" +
 	"\x0fHeartbeatsReply\x12\x17\n" +
 	"\awall_ns\x18\x01 \x01(\x10R\x06wallNs\x12\x16\n" +
 	"\x06issued\x18\x02 \x01(\x04R\x06issued\x126\n" +
 	"\aresults\x18\x03 \x03(\v2\x1c.kvd.peer.v1.HeartbeatResultR\aresults\x12\x14\n" +
-	"\x05stamp\x18\x04 \x01(\x04R\x05stamp\x12\x12\n" +
-	"\x04meta\x18\x05 \x01(\x04R\x04meta\"\x90\x01\n" +
+	"\x05stamp\x18\x04 \x01(\x04R\x05stamp\x121\n" +
+	"\x14permissions_revision\x18\x05 \x01(\x04R\x13permissionsRevision\"\x90\x01\n" +
 	"\x0fHeartbeatResult\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x19\n" +
@@ -5018,37 +5021,39 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x05 \x01(\x04R\n" +
-	"generation\"\xcd\x02\n" +
+	"generation\"\x91\x03\n" +
 	"\tJoinReply\x12#\n" +
-	"\rfeature_level\x18\x01 \x01(\rR\ffeatureLevel\x12\x18\n" +
-	"\aoutside\x18\x02 \x01(\bR\aoutside\x12+\n" +
-	"\x06layout\x18\x03 \x01(\v2\x13.kvd.peer.v1.LayoutR\x06layout\x120\n" +
+	"\rfeature_level\x18\x01 \x01(\rR\ffeatureLevel\x12'\n" +
+	"\x0foutside_cluster\x18\x02 \x01(\bR\x0eoutsideCluster\x12A\n" +
+	"\x0ebootstrap_plan\x18\x03 \x01(\v2\x1a.kvd.peer.v1.BootstrapPlanR\rbootstrapPlan\x120\n" +
 	"\bfounders\x18\x04 \x03(\v2\x14.kvd.peer.v1.FounderR\bfounders\x12$\n" +
-	"\x03map\x18\x05 \x01(\v2\x12.kvd.v1.ClusterMapR\x03map\x12\x18\n" +
-	"\arefused\x18\x06 \x01(\tR\arefused\x12\x18\n" +
-	"\aremoved\x18\a \x01(\bR\aremoved\x12\x16\n" +
-	"\x06rights\x18\b \x01(\x04R\x06rights\x12\x1c\n" +
+	"\x03map\x18\x05 \x01(\v2\x12.kvd.v1.ClusterMapR\x03map\x12\x1c\n" +
+	"\trejection\x18\x06 \x01(\tR\trejection\x12\x18\n" +
+	"\aremoved\x18\a \x01(\bR\aremoved\x121\n" +
+	"\x14permissions_revision\x18\b \x01(\x04R\x13permissionsRevision\x12\x1c\n" +
 	"\tplaintext\x18\t \x01(\bR\tplaintext\x12\x12\n" +
 	"\x04zone\x18\n" +
 	" \x01(\tR\x04zone\"d\n" +
 	"\aFounder\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x06R\vincarnation\x12#\n" +
-	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel\"\x80\x01\n" +
-	"\x06Layout\x12\x14\n" +
+	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel\"\x87\x01\n" +
+	"\rBootstrapPlan\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x12\x16\n" +
 	"\x06shards\x18\x02 \x01(\rR\x06shards\x12\x1a\n" +
 	"\breplicas\x18\x03 \x01(\rR\breplicas\x12\x14\n" +
 	"\x05zones\x18\x04 \x03(\tR\x05zones\x12\x16\n" +
-	"\x06access\x18\x05 \x01(\tR\x06access\"\xae\x01\n" +
+	"\x06access\x18\x05 \x01(\tR\x06access\"\x80\x02\n" +
 	"\n" +
-	"NodeReport\x12\x14\n" +
-	"\x05after\x18\x01 \x01(\x06R\x05after\x126\n" +
-	"\breplicas\x18\x02 \x03(\v2\x1a.kvd.peer.v1.ReplicaReportR\breplicas\x12\x12\n" +
-	"\x04gone\x18\x03 \x03(\rR\x04gone\x12\x12\n" +
-	"\x04full\x18\x04 \x01(\tR\x04full\x12\x16\n" +
-	"\x06silent\x18\x05 \x03(\tR\x06silent\x12\x12\n" +
-	"\x04room\x18\x06 \x01(\x04R\x04room\"\xf8\x02\n" +
+	"NodeReport\x12\x1d\n" +
+	"\n" +
+	"base_stamp\x18\x01 \x01(\x06R\tbaseStamp\x126\n" +
+	"\breplicas\x18\x02 \x03(\v2\x1a.kvd.peer.v1.ReplicaReportR\breplicas\x12%\n" +
+	"\x0eremoved_shards\x18\x03 \x03(\rR\rremovedShards\x12(\n" +
+	"\x10disk_full_reason\x18\x04 \x01(\tR\x0ediskFullReason\x12+\n" +
+	"\x11unreachable_peers\x18\x05 \x03(\tR\x10unreachablePeers\x12\x1d\n" +
+	"\n" +
+	"free_bytes\x18\x06 \x01(\x04R\tfreeBytes\"\x9a\x03\n" +
 	"\rReplicaReport\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x14\n" +
@@ -5058,33 +5063,35 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x06layout\x18\x06 \x01(\x04R\x06layout\x12\x14\n" +
 	"\x05slots\x18\a \x01(\fR\x05slots\x12-\n" +
 	"\x05moves\x18\b \x03(\v2\x17.kvd.peer.v1.MoveReportR\x05moves\x12\x12\n" +
-	"\x04load\x18\t \x01(\x04R\x04load\x12)\n" +
-	"\x04busy\x18\n" +
-	" \x03(\v2\x15.kvd.peer.v1.SlotLoadR\x04busy\x12\x12\n" +
-	"\x04over\x18\v \x01(\bR\x04over\x12*\n" +
-	"\x04uses\x18\f \x03(\v2\x16.kvd.peer.v1.PrefixUseR\x04uses\"M\n" +
-	"\tPrefixUse\x12\x16\n" +
+	"\x04load\x18\t \x01(\x04R\x04load\x122\n" +
+	"\thot_slots\x18\n" +
+	" \x03(\v2\x15.kvd.peer.v1.SlotLoadR\bhotSlots\x12\x1c\n" +
+	"\tremovable\x18\v \x01(\bR\tremovable\x129\n" +
+	"\vquota_usage\x18\f \x03(\v2\x18.kvd.peer.v1.PrefixUsageR\n" +
+	"quotaUsage\"O\n" +
+	"\vPrefixUsage\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"p\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\x92\x01\n" +
 	"\n" +
 	"MoveReport\x12\x12\n" +
 	"\x04move\x18\x01 \x01(\x04R\x04move\x12\x14\n" +
-	"\x05doing\x18\x02 \x01(\tR\x05doing\x12\x10\n" +
-	"\x03why\x18\x03 \x01(\tR\x03why\x12\x16\n" +
-	"\x06copied\x18\x04 \x01(\x04R\x06copied\x12\x0e\n" +
-	"\x02of\x18\x05 \x01(\x04R\x02of\"D\n" +
+	"\x05phase\x18\x02 \x01(\tR\x05phase\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12!\n" +
+	"\fcopied_bytes\x18\x04 \x01(\x04R\vcopiedBytes\x12\x1f\n" +
+	"\vtotal_bytes\x18\x05 \x01(\x04R\n" +
+	"totalBytes\"D\n" +
 	"\bSlotLoad\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x12\n" +
 	"\x04load\x18\x02 \x01(\x04R\x04load\x12\x10\n" +
-	"\x03tag\x18\x03 \x01(\fR\x03tag\"\xa6\x01\n" +
+	"\x03tag\x18\x03 \x01(\fR\x03tag\"\xb7\x01\n" +
 	"\fMemberReport\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05votes\x18\x03 \x01(\bR\x05votes\x12\x14\n" +
-	"\x05level\x18\x04 \x01(\bR\x05level\x12\x1b\n" +
-	"\tsilent_ms\x18\x05 \x01(\x04R\bsilentMs\x12!\n" +
-	"\fbehind_bytes\x18\x06 \x01(\x04R\vbehindBytes\"\xcc\x02\n" +
+	"\x05voter\x18\x03 \x01(\bR\x05voter\x12\x1b\n" +
+	"\tcaught_up\x18\x04 \x01(\bR\bcaughtUp\x12%\n" +
+	"\x0eunreachable_ms\x18\x05 \x01(\x04R\runreachableMs\x12!\n" +
+	"\fbehind_bytes\x18\x06 \x01(\x04R\vbehindBytes\"\xeb\x02\n" +
 	"\rSnapshotBegin\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x04R\x05group\x12\x1a\n" +
 	"\bprotocol\x18\x02 \x01(\rR\bprotocol\x12\x18\n" +
@@ -5096,22 +5103,22 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x13configuration_index\x18\b \x01(\x04R\x12configurationIndex\x12\x12\n" +
 	"\x04size\x18\t \x01(\x03R\x04size\x12\x12\n" +
 	"\x04from\x18\n" +
-	" \x01(\x04R\x04from\x12\x12\n" +
-	"\x04meta\x18\v \x01(\x04R\x04meta\".\n" +
+	" \x01(\x04R\x04from\x121\n" +
+	"\x14permissions_revision\x18\v \x01(\x04R\x13permissionsRevision\".\n" +
 	"\x10SnapshotProgress\x12\x1a\n" +
 	"\bconsumed\x18\x01 \x01(\x03R\bconsumed\"@\n" +
 	"\x10SnapshotResponse\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x18\n" +
-	"\asuccess\x18\x02 \x01(\bR\asuccess\"\x87\x05\n" +
+	"\asuccess\x18\x02 \x01(\bR\asuccess\"\xba\x05\n" +
 	"\fShardRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12/\n" +
 	"\aprepare\x18\x03 \x01(\v2\x13.kvd.log.v1.PrepareH\x00R\aprepare\x127\n" +
 	"\aresolve\x18\x04 \x01(\v2\x1b.kvd.peer.v1.ResolveRequestH\x00R\aresolve\x127\n" +
-	"\ainquire\x18\x05 \x01(\v2\x1b.kvd.peer.v1.InquireRequestH\x00R\ainquire\x124\n" +
-	"\x06answer\x18\x06 \x01(\v2\x1a.kvd.peer.v1.AnswerRequestH\x00R\x06answer\x126\n" +
-	"\n" +
-	"lease_note\x18\b \x01(\v2\x15.kvd.log.v1.LeaseNoteH\x00R\tleaseNote\x126\n" +
+	"\ainquire\x18\x05 \x01(\v2\x1b.kvd.peer.v1.InquireRequestH\x00R\ainquire\x12A\n" +
+	"\vtxn_results\x18\x06 \x01(\v2\x1e.kvd.peer.v1.TxnResultsRequestH\x00R\n" +
+	"txnResults\x12O\n" +
+	"\x13lease_register_slot\x18\b \x01(\v2\x1d.kvd.log.v1.LeaseRegisterSlotH\x00R\x11leaseRegisterSlot\x126\n" +
 	"\n" +
 	"lease_drop\x18\t \x01(\v2\x15.kvd.log.v1.LeaseDropH\x00R\tleaseDrop\x12.\n" +
 	"\x04meta\x18\n" +
@@ -5120,10 +5127,10 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"leaseOwner\x12.\n" +
 	"\x04copy\x18\f \x01(\v2\x18.kvd.peer.v1.CopyRequestH\x00R\x04copy\x12\x16\n" +
 	"\x05slots\x18\r \x01(\bH\x00R\x05slots\x121\n" +
-	"\x05round\x18\x0e \x01(\v2\x19.kvd.peer.v1.RoundRequestH\x00R\x05round\x12\x12\n" +
-	"\x04hold\x18\a \x01(\x06R\x04hold\x12\x12\n" +
-	"\x04user\x18\x0f \x01(\fR\x04userB\x06\n" +
-	"\x04what\"\x9b\x05\n" +
+	"\x05round\x18\x0e \x01(\v2\x19.kvd.peer.v1.RoundRequestH\x00R\x05round\x12!\n" +
+	"\fclient_latch\x18\a \x01(\x06R\vclientLatch\x12\x12\n" +
+	"\x04user\x18\x0f \x01(\fR\x04userB\x04\n" +
+	"\x02op\"\xc3\x05\n" +
 	"\n" +
 	"ShardReply\x12\x1d\n" +
 	"\n" +
@@ -5134,32 +5141,32 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"wrongShard\x125\n" +
 	"\aprepare\x18\x04 \x01(\v2\x19.kvd.peer.v1.PrepareReplyH\x00R\aprepare\x125\n" +
 	"\aresolve\x18\x05 \x01(\v2\x19.kvd.peer.v1.ResolveReplyH\x00R\aresolve\x125\n" +
-	"\ainquire\x18\x06 \x01(\v2\x19.kvd.peer.v1.InquireReplyH\x00R\ainquire\x122\n" +
-	"\x06answer\x18\a \x01(\v2\x18.kvd.peer.v1.AnswerReplyH\x00R\x06answer\x12<\n" +
-	"\n" +
-	"lease_note\x18\b \x01(\v2\x1b.kvd.peer.v1.LeaseNoteReplyH\x00R\tleaseNote\x12<\n" +
+	"\ainquire\x18\x06 \x01(\v2\x19.kvd.peer.v1.InquireReplyH\x00R\ainquire\x12?\n" +
+	"\vtxn_results\x18\a \x01(\v2\x1c.kvd.peer.v1.TxnResultsReplyH\x00R\n" +
+	"txnResults\x12U\n" +
+	"\x13lease_register_slot\x18\b \x01(\v2#.kvd.peer.v1.LeaseRegisterSlotReplyH\x00R\x11leaseRegisterSlot\x12<\n" +
 	"\n" +
 	"lease_drop\x18\t \x01(\v2\x1b.kvd.peer.v1.LeaseDropReplyH\x00R\tleaseDrop\x12,\n" +
 	"\x04meta\x18\n" +
 	" \x01(\v2\x16.kvd.peer.v1.MetaReplyH\x00R\x04meta\x12,\n" +
 	"\x04copy\x18\r \x01(\v2\x16.kvd.peer.v1.CopyReplyH\x00R\x04copy\x12/\n" +
 	"\x05slots\x18\x0e \x01(\v2\x17.kvd.peer.v1.SlotsReplyH\x00R\x05slots\x12/\n" +
-	"\x05round\x18\x0f \x01(\v2\x17.kvd.peer.v1.RoundReplyH\x00R\x05roundB\x06\n" +
-	"\x04what\"\xe2\x01\n" +
+	"\x05round\x18\x0f \x01(\v2\x17.kvd.peer.v1.RoundReplyH\x00R\x05roundB\b\n" +
+	"\x06result\"\xfe\x01\n" +
 	"\n" +
 	"SlotsReply\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\fR\x05slots\x12\x16\n" +
-	"\x06layout\x18\x02 \x01(\x04R\x06layout\x12\x1c\n" +
-	"\tunsettled\x18\x03 \x01(\bR\tunsettled\x12\x1e\n" +
+	"\x06layout\x18\x02 \x01(\x04R\x06layout\x12'\n" +
+	"\x0funresolved_move\x18\x03 \x01(\bR\x0eunresolvedMove\x12\x1e\n" +
 	"\n" +
 	"recovering\x18\x04 \x01(\bR\n" +
 	"recovering\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x05 \x01(\x04R\n" +
-	"generation\x12*\n" +
-	"\x04left\x18\x06 \x03(\v2\x16.kvd.peer.v1.LeftSlotsR\x04left\x12\x1c\n" +
-	"\timporting\x18\a \x01(\bR\timporting\"6\n" +
-	"\tLeftSlots\x12\x14\n" +
+	"generation\x12;\n" +
+	"\fformer_slots\x18\x06 \x03(\v2\x18.kvd.peer.v1.FormerSlotsR\vformerSlots\x12\x1c\n" +
+	"\timporting\x18\a \x01(\bR\timporting\"8\n" +
+	"\vFormerSlots\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\fR\x05slots\x12\x13\n" +
 	"\x05up_to\x18\x02 \x01(\x04R\x04upTo\"\xab\x01\n" +
 	"\vCopyRequest\x12\x12\n" +
@@ -5169,7 +5176,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x04next\x18\x04 \x01(\fR\x04next\x12\x18\n" +
 	"\achanges\x18\x05 \x01(\bR\achanges\x12\x14\n" +
 	"\x05after\x18\x06 \x01(\x04R\x05after\x12\x18\n" +
-	"\arecords\x18\a \x01(\fR\arecords\"\xad\x02\n" +
+	"\arecords\x18\a \x01(\fR\arecords\"\xd6\x02\n" +
 	"\tCopyReply\x12/\n" +
 	"\bversions\x18\x01 \x03(\v2\x13.kvd.log.v1.VersionR\bversions\x12\x14\n" +
 	"\x05since\x18\x02 \x01(\x04R\x05since\x12\x12\n" +
@@ -5177,66 +5184,69 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x05up_to\x18\x04 \x01(\x04R\x04upTo\x12\x12\n" +
 	"\x04more\x18\x05 \x01(\bR\x04more\x120\n" +
 	"\arecords\x18\x06 \x03(\v2\x16.kvd.log.v1.SlotRecordR\arecords\x12!\n" +
-	"\fdedupe_floor\x18\a \x01(\x04R\vdedupeFloor\x12\x1d\n" +
-	"\n" +
-	"keep_since\x18\b \x01(\x04R\tkeepSince\x12\x14\n" +
-	"\x05bytes\x18\t \x01(\x04R\x05bytes\x12\x12\n" +
-	"\x04gone\x18\n" +
-	" \x01(\bR\x04gone\"\xc6\x04\n" +
+	"\fdedupe_floor\x18\a \x01(\x04R\vdedupeFloor\x12-\n" +
+	"\x12compacted_revision\x18\b \x01(\x04R\x11compactedRevision\x12\x14\n" +
+	"\x05bytes\x18\t \x01(\x04R\x05bytes\x12+\n" +
+	"\x11history_compacted\x18\n" +
+	" \x01(\bR\x10historyCompacted\"\xe0\x04\n" +
 	"\vMetaRequest\x12\x1a\n" +
 	"\amembers\x18\x01 \x01(\rH\x00R\amembers\x121\n" +
 	"\x06report\x18\x02 \x01(\v2\x17.kvd.peer.v1.NodeReportH\x00R\x06report\x12'\n" +
-	"\x0efinish_upgrade\x18\x03 \x01(\rH\x00R\rfinishUpgrade\x12+\n" +
-	"\x04wish\x18\x04 \x01(\v2\x15.kvd.peer.v1.NodeWishH\x00R\x04wish\x123\n" +
+	"\x0efinish_upgrade\x18\x03 \x01(\rH\x00R\rfinishUpgrade\x12:\n" +
+	"\vnode_change\x18\x04 \x01(\v2\x17.kvd.peer.v1.NodeChangeH\x00R\n" +
+	"nodeChange\x123\n" +
 	"\x06policy\x18\x05 \x01(\v2\x19.kvd.peer.v1.PolicyChangeH\x00R\x06policy\x12\x16\n" +
 	"\x05state\x18\x06 \x01(\bH\x00R\x05state\x12\"\n" +
 	"\x04join\x18\b \x01(\v2\f.kvd.v1.NodeH\x00R\x04join\x120\n" +
 	"\arecover\x18\n" +
 	" \x01(\v2\x14.kvd.v1.RecoveryPlanH\x00R\arecover\x124\n" +
-	"\x06access\x18\v \x01(\v2\x1a.kvd.peer.v1.AccessRequestH\x00R\x06access\x12-\n" +
-	"\x05space\x18\f \x01(\v2\x15.kvd.peer.v1.NewSpaceH\x00R\x05space\x126\n" +
-	"\aarchive\x18\r \x01(\v2\x1a.kvd.v1.NoteArchiveRequestH\x00R\aarchive\x120\n" +
-	"\x06shards\x18\x0e \x01(\v2\x16.kvd.peer.v1.ShardWishH\x00R\x06shards\x12\x18\n" +
-	"\awithout\x18\t \x03(\tR\awithoutB\x06\n" +
-	"\x04what\"c\n" +
-	"\bNodeWish\x12\x14\n" +
+	"\x06access\x18\v \x01(\v2\x1a.kvd.peer.v1.AccessRequestH\x00R\x06access\x123\n" +
+	"\x05space\x18\f \x01(\v2\x1b.kvd.peer.v1.CreateKeyspaceH\x00R\x05space\x126\n" +
+	"\aarchive\x18\r \x01(\v2\x1a.kvd.v1.NoteArchiveRequestH\x00R\aarchive\x122\n" +
+	"\x06shards\x18\x0e \x01(\v2\x18.kvd.peer.v1.ShardChangeH\x00R\x06shards\x12\x1d\n" +
+	"\n" +
+	"lost_nodes\x18\t \x03(\tR\tlostNodesB\x04\n" +
+	"\x02op\"e\n" +
+	"\n" +
+	"NodeChange\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x12(\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x12.kvd.v1.Wish.StateR\x05state\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\x86\x01\n" +
-	"\tShardWish\x12\x10\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\x88\x01\n" +
+	"\vShardChange\x12\x10\n" +
 	"\x03add\x18\x01 \x01(\rR\x03add\x12\x16\n" +
 	"\x06remove\x18\x02 \x03(\rR\x06remove\x12\x1c\n" +
 	"\trebalance\x18\x03 \x01(\bR\trebalance\x12\x17\n" +
 	"\adry_run\x18\x04 \x01(\bR\x06dryRun\x12\x18\n" +
-	"\arequest\x18\x05 \x01(\x06R\arequest\"4\n" +
-	"\bNewSpace\x12\x12\n" +
+	"\arequest\x18\x05 \x01(\x06R\arequest\":\n" +
+	"\x0eCreateKeyspace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\"k\n" +
 	"\fPolicyChange\x12\"\n" +
 	"\x04from\x18\x01 \x01(\v2\x0e.kvd.v1.PolicyR\x04from\x12\x1e\n" +
 	"\x02to\x18\x02 \x01(\v2\x0e.kvd.v1.PolicyR\x02to\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\xe5\x03\n" +
-	"\tMetaReply\x12\x18\n" +
-	"\arefused\x18\x01 \x01(\tR\arefused\x12(\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\xfd\x03\n" +
+	"\tMetaReply\x12\x1c\n" +
+	"\trejection\x18\x01 \x01(\tR\trejection\x12(\n" +
 	"\amembers\x18\x02 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12\x16\n" +
 	"\x06voters\x18\x06 \x01(\rR\x06voters\x12*\n" +
 	"\x05state\x18\x03 \x01(\v2\x14.kvd.v1.ClusterStateR\x05state\x12\x14\n" +
-	"\x05stamp\x18\x04 \x01(\x06R\x05stamp\x12\x14\n" +
-	"\x05moved\x18\x05 \x01(\bR\x05moved\x12$\n" +
+	"\x05stamp\x18\x04 \x01(\x06R\x05stamp\x12'\n" +
+	"\x0fpolicy_conflict\x18\x05 \x01(\bR\x0epolicyConflict\x12$\n" +
 	"\x03map\x18\b \x01(\v2\x12.kvd.v1.ClusterMapR\x03map\x120\n" +
 	"\x06access\x18\t \x01(\v2\x18.kvd.peer.v1.AccessReplyR\x06access\x12#\n" +
 	"\x05space\x18\n" +
 	" \x01(\v2\r.kvd.v1.SpaceR\x05space\x12\x18\n" +
 	"\aremoved\x18\a \x01(\bR\aremoved\x12/\n" +
 	"\barchives\x18\v \x03(\v2\x13.kvd.v1.ArchiveNoteR\barchives\x12\x16\n" +
-	"\x06shards\x18\f \x03(\rR\x06shards\x12.\n" +
-	"\x06quotas\x18\r \x01(\v2\x16.kvd.peer.v1.QuotaUsesR\x06quotas\x12\x14\n" +
-	"\x05epoch\x18\x0e \x01(\x04R\x05epoch\"/\n" +
-	"\tQuotaUses\x12\"\n" +
-	"\x03all\x18\x01 \x03(\v2\x10.kvd.v1.QuotaUseR\x03all\"M\n" +
+	"\x06shards\x18\f \x03(\rR\x06shards\x12/\n" +
+	"\x06quotas\x18\r \x01(\v2\x17.kvd.peer.v1.QuotaUsageR\x06quotas\x12\x14\n" +
+	"\x05epoch\x18\x0e \x01(\x04R\x05epoch\"6\n" +
+	"\n" +
+	"QuotaUsage\x12(\n" +
+	"\x06quotas\x18\x01 \x03(\v2\x10.kvd.v1.QuotaUseR\x06quotas\"Q\n" +
 	"\rAccessRequest\x12,\n" +
-	"\x06change\x18\x01 \x01(\v2\x14.kvd.v1.AccessChangeR\x06change\x12\x0e\n" +
-	"\x02by\x18\x02 \x01(\tR\x02by\"?\n" +
+	"\x06change\x18\x01 \x01(\v2\x14.kvd.v1.AccessChangeR\x06change\x12\x12\n" +
+	"\x04user\x18\x02 \x01(\tR\x04user\"?\n" +
 	"\vAccessReply\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x14\n" +
 	"\x05notes\x18\x02 \x03(\tR\x05notes\")\n" +
@@ -5247,28 +5257,30 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x05state\x18\x02 \x01(\v2\x13.kvd.v1.AccessStateR\x05state\x12\"\n" +
 	"\x05roles\x18\x03 \x03(\v2\f.kvd.v1.RoleR\x05roles\x12\"\n" +
 	"\x05users\x18\x04 \x03(\v2\f.kvd.v1.UserR\x05users\x12%\n" +
-	"\x06tokens\x18\x05 \x03(\v2\r.kvd.v1.TokenR\x06tokens\"<\n" +
-	"\x0eLeaseNoteReply\x12\x14\n" +
-	"\x05noted\x18\x01 \x01(\bR\x05noted\x12\x14\n" +
-	"\x05owner\x18\x02 \x01(\x04R\x05owner\";\n" +
-	"\x0eLeaseDropReply\x12)\n" +
-	"\x04left\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\x04left\"\xa8\x01\n" +
+	"\x06tokens\x18\x05 \x03(\v2\r.kvd.v1.TokenR\x06tokens\"N\n" +
+	"\x16LeaseRegisterSlotReply\x12\x1e\n" +
+	"\n" +
+	"registered\x18\x01 \x01(\bR\n" +
+	"registered\x12\x14\n" +
+	"\x05owner\x18\x02 \x01(\x04R\x05owner\"E\n" +
+	"\x0eLeaseDropReply\x123\n" +
+	"\tremaining\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\tremaining\"\xb9\x01\n" +
 	"\fPrepareReply\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
-	"\x06counts\x18\x03 \x03(\x04R\x06counts\x12\x12\n" +
-	"\x04died\x18\x04 \x01(\bR\x04died\x12<\n" +
+	"\x06counts\x18\x03 \x03(\x04R\x06counts\x12#\n" +
+	"\rlost_conflict\x18\x04 \x01(\bR\flostConflict\x12<\n" +
 	"\n" +
 	"rejections\x18\x05 \x01(\v2\x1c.kvd.log.v1.BranchRejectionsR\n" +
-	"rejections\"W\n" +
+	"rejections\"h\n" +
 	"\x0eResolveRequest\x12/\n" +
-	"\bresolves\x18\x01 \x03(\v2\x13.kvd.log.v1.ResolveR\bresolves\x12\x14\n" +
-	"\x05holds\x18\x02 \x03(\x06R\x05holds\"\x0e\n" +
-	"\fResolveReply\"\x86\x01\n" +
+	"\bresolves\x18\x01 \x03(\v2\x13.kvd.log.v1.ResolveR\bresolves\x12%\n" +
+	"\x0eclient_latches\x18\x02 \x03(\x06R\rclientLatches\"\x0e\n" +
+	"\fResolveReply\"\x8a\x01\n" +
 	"\fRoundRequest\x125\n" +
 	"\aresolve\x18\x01 \x01(\v2\x1b.kvd.peer.v1.ResolveRequestR\aresolve\x12\x1a\n" +
-	"\bprepares\x18\x02 \x01(\fR\bprepares\x12#\n" +
-	"\rprepare_holds\x18\x03 \x03(\x06R\fprepareHolds\"C\n" +
+	"\bprepares\x18\x02 \x01(\fR\bprepares\x12'\n" +
+	"\x0fprepare_latches\x18\x03 \x03(\x06R\x0eprepareLatches\"C\n" +
 	"\n" +
 	"RoundReply\x125\n" +
 	"\bprepares\x18\x01 \x03(\v2\x19.kvd.peer.v1.PrepareReplyR\bprepares\"5\n" +
@@ -5285,14 +5297,14 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\arunning\x18\x01 \x01(\bR\arunning\x12\x1c\n" +
 	"\tcommitted\x18\x02 \x01(\bR\tcommitted\x12\x1c\n" +
 	"\totherwise\x18\x03 \x01(\bR\totherwise\x12\x1a\n" +
-	"\brevision\x18\x04 \x01(\x04R\brevision\"\x91\x01\n" +
-	"\rAnswerRequest\x12\x1a\n" +
+	"\brevision\x18\x04 \x01(\x04R\brevision\"\x95\x01\n" +
+	"\x11TxnResultsRequest\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x1f\n" +
 	"\x03ops\x18\x02 \x03(\v2\r.kvd.v1.TxnOpR\x03ops\x12\x1b\n" +
 	"\x06layout\x18\x03 \x01(\x04H\x00R\x06layout\x88\x01\x01\x12\x1b\n" +
 	"\tmax_bytes\x18\x04 \x01(\rR\bmaxBytesB\t\n" +
-	"\a_layout\"f\n" +
-	"\vAnswerReply\x12+\n" +
+	"\a_layout\"j\n" +
+	"\x0fTxnResultsReply\x12+\n" +
 	"\aresults\x18\x01 \x03(\v2\x11.kvd.v1.TxnResultR\aresults\x12*\n" +
 	"\x11exceeds_max_bytes\x18\x02 \x01(\bR\x0fexceedsMaxBytes*\x8c\x02\n" +
 	"\aRefusal\x12\x10\n" +
@@ -5345,10 +5357,10 @@ var file_peerpb_peer_proto_goTypes = []any{
 	(*JoinRequest)(nil),              // 17: kvd.peer.v1.JoinRequest
 	(*JoinReply)(nil),                // 18: kvd.peer.v1.JoinReply
 	(*Founder)(nil),                  // 19: kvd.peer.v1.Founder
-	(*Layout)(nil),                   // 20: kvd.peer.v1.Layout
+	(*BootstrapPlan)(nil),            // 20: kvd.peer.v1.BootstrapPlan
 	(*NodeReport)(nil),               // 21: kvd.peer.v1.NodeReport
 	(*ReplicaReport)(nil),            // 22: kvd.peer.v1.ReplicaReport
-	(*PrefixUse)(nil),                // 23: kvd.peer.v1.PrefixUse
+	(*PrefixUsage)(nil),              // 23: kvd.peer.v1.PrefixUsage
 	(*MoveReport)(nil),               // 24: kvd.peer.v1.MoveReport
 	(*SlotLoad)(nil),                 // 25: kvd.peer.v1.SlotLoad
 	(*MemberReport)(nil),             // 26: kvd.peer.v1.MemberReport
@@ -5358,21 +5370,21 @@ var file_peerpb_peer_proto_goTypes = []any{
 	(*ShardRequest)(nil),             // 30: kvd.peer.v1.ShardRequest
 	(*ShardReply)(nil),               // 31: kvd.peer.v1.ShardReply
 	(*SlotsReply)(nil),               // 32: kvd.peer.v1.SlotsReply
-	(*LeftSlots)(nil),                // 33: kvd.peer.v1.LeftSlots
+	(*FormerSlots)(nil),              // 33: kvd.peer.v1.FormerSlots
 	(*CopyRequest)(nil),              // 34: kvd.peer.v1.CopyRequest
 	(*CopyReply)(nil),                // 35: kvd.peer.v1.CopyReply
 	(*MetaRequest)(nil),              // 36: kvd.peer.v1.MetaRequest
-	(*NodeWish)(nil),                 // 37: kvd.peer.v1.NodeWish
-	(*ShardWish)(nil),                // 38: kvd.peer.v1.ShardWish
-	(*NewSpace)(nil),                 // 39: kvd.peer.v1.NewSpace
+	(*NodeChange)(nil),               // 37: kvd.peer.v1.NodeChange
+	(*ShardChange)(nil),              // 38: kvd.peer.v1.ShardChange
+	(*CreateKeyspace)(nil),           // 39: kvd.peer.v1.CreateKeyspace
 	(*PolicyChange)(nil),             // 40: kvd.peer.v1.PolicyChange
 	(*MetaReply)(nil),                // 41: kvd.peer.v1.MetaReply
-	(*QuotaUses)(nil),                // 42: kvd.peer.v1.QuotaUses
+	(*QuotaUsage)(nil),               // 42: kvd.peer.v1.QuotaUsage
 	(*AccessRequest)(nil),            // 43: kvd.peer.v1.AccessRequest
 	(*AccessReply)(nil),              // 44: kvd.peer.v1.AccessReply
 	(*AccessAwait)(nil),              // 45: kvd.peer.v1.AccessAwait
 	(*AccessRecords)(nil),            // 46: kvd.peer.v1.AccessRecords
-	(*LeaseNoteReply)(nil),           // 47: kvd.peer.v1.LeaseNoteReply
+	(*LeaseRegisterSlotReply)(nil),   // 47: kvd.peer.v1.LeaseRegisterSlotReply
 	(*LeaseDropReply)(nil),           // 48: kvd.peer.v1.LeaseDropReply
 	(*PrepareReply)(nil),             // 49: kvd.peer.v1.PrepareReply
 	(*ResolveRequest)(nil),           // 50: kvd.peer.v1.ResolveRequest
@@ -5382,12 +5394,12 @@ var file_peerpb_peer_proto_goTypes = []any{
 	(*InquireRequest)(nil),           // 54: kvd.peer.v1.InquireRequest
 	(*InquireReply)(nil),             // 55: kvd.peer.v1.InquireReply
 	(*Verdict)(nil),                  // 56: kvd.peer.v1.Verdict
-	(*AnswerRequest)(nil),            // 57: kvd.peer.v1.AnswerRequest
-	(*AnswerReply)(nil),              // 58: kvd.peer.v1.AnswerReply
+	(*TxnResultsRequest)(nil),        // 57: kvd.peer.v1.TxnResultsRequest
+	(*TxnResultsReply)(nil),          // 58: kvd.peer.v1.TxnResultsReply
 	(*kvdpb.Node)(nil),               // 59: kvd.v1.Node
 	(*kvdpb.ClusterMap)(nil),         // 60: kvd.v1.ClusterMap
 	(*logpb.Prepare)(nil),            // 61: kvd.log.v1.Prepare
-	(*logpb.LeaseNote)(nil),          // 62: kvd.log.v1.LeaseNote
+	(*logpb.LeaseRegisterSlot)(nil),  // 62: kvd.log.v1.LeaseRegisterSlot
 	(*logpb.LeaseDrop)(nil),          // 63: kvd.log.v1.LeaseDrop
 	(*logpb.Version)(nil),            // 64: kvd.log.v1.Version
 	(*logpb.SlotRecord)(nil),         // 65: kvd.log.v1.SlotRecord
@@ -5413,24 +5425,24 @@ var file_peerpb_peer_proto_goTypes = []any{
 	(*kvdpb.TxnResult)(nil),          // 85: kvd.v1.TxnResult
 }
 var file_peerpb_peer_proto_depIdxs = []int32{
-	0,  // 0: kvd.peer.v1.HelloReply.refusal:type_name -> kvd.peer.v1.Refusal
+	0,  // 0: kvd.peer.v1.HelloReply.rejection:type_name -> kvd.peer.v1.Refusal
 	5,  // 1: kvd.peer.v1.AppendRequest.records:type_name -> kvd.peer.v1.LogRecord
 	12, // 2: kvd.peer.v1.Heartbeats.beats:type_name -> kvd.peer.v1.Heartbeat
 	14, // 3: kvd.peer.v1.HeartbeatsReply.results:type_name -> kvd.peer.v1.HeartbeatResult
 	59, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
-	20, // 5: kvd.peer.v1.JoinReply.layout:type_name -> kvd.peer.v1.Layout
+	20, // 5: kvd.peer.v1.JoinReply.bootstrap_plan:type_name -> kvd.peer.v1.BootstrapPlan
 	19, // 6: kvd.peer.v1.JoinReply.founders:type_name -> kvd.peer.v1.Founder
 	60, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
 	22, // 8: kvd.peer.v1.NodeReport.replicas:type_name -> kvd.peer.v1.ReplicaReport
 	26, // 9: kvd.peer.v1.ReplicaReport.members:type_name -> kvd.peer.v1.MemberReport
 	24, // 10: kvd.peer.v1.ReplicaReport.moves:type_name -> kvd.peer.v1.MoveReport
-	25, // 11: kvd.peer.v1.ReplicaReport.busy:type_name -> kvd.peer.v1.SlotLoad
-	23, // 12: kvd.peer.v1.ReplicaReport.uses:type_name -> kvd.peer.v1.PrefixUse
+	25, // 11: kvd.peer.v1.ReplicaReport.hot_slots:type_name -> kvd.peer.v1.SlotLoad
+	23, // 12: kvd.peer.v1.ReplicaReport.quota_usage:type_name -> kvd.peer.v1.PrefixUsage
 	61, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
 	50, // 14: kvd.peer.v1.ShardRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
 	54, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
-	57, // 16: kvd.peer.v1.ShardRequest.answer:type_name -> kvd.peer.v1.AnswerRequest
-	62, // 17: kvd.peer.v1.ShardRequest.lease_note:type_name -> kvd.log.v1.LeaseNote
+	57, // 16: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
+	62, // 17: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
 	63, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
 	36, // 19: kvd.peer.v1.ShardRequest.meta:type_name -> kvd.peer.v1.MetaRequest
 	34, // 20: kvd.peer.v1.ShardRequest.copy:type_name -> kvd.peer.v1.CopyRequest
@@ -5438,26 +5450,26 @@ var file_peerpb_peer_proto_depIdxs = []int32{
 	49, // 22: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
 	51, // 23: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
 	55, // 24: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
-	58, // 25: kvd.peer.v1.ShardReply.answer:type_name -> kvd.peer.v1.AnswerReply
-	47, // 26: kvd.peer.v1.ShardReply.lease_note:type_name -> kvd.peer.v1.LeaseNoteReply
+	58, // 25: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
+	47, // 26: kvd.peer.v1.ShardReply.lease_register_slot:type_name -> kvd.peer.v1.LeaseRegisterSlotReply
 	48, // 27: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
 	41, // 28: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
 	35, // 29: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
 	32, // 30: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
 	53, // 31: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
-	33, // 32: kvd.peer.v1.SlotsReply.left:type_name -> kvd.peer.v1.LeftSlots
+	33, // 32: kvd.peer.v1.SlotsReply.former_slots:type_name -> kvd.peer.v1.FormerSlots
 	64, // 33: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
 	65, // 34: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
 	21, // 35: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
-	37, // 36: kvd.peer.v1.MetaRequest.wish:type_name -> kvd.peer.v1.NodeWish
+	37, // 36: kvd.peer.v1.MetaRequest.node_change:type_name -> kvd.peer.v1.NodeChange
 	40, // 37: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
 	59, // 38: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
 	66, // 39: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
 	43, // 40: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
-	39, // 41: kvd.peer.v1.MetaRequest.space:type_name -> kvd.peer.v1.NewSpace
+	39, // 41: kvd.peer.v1.MetaRequest.space:type_name -> kvd.peer.v1.CreateKeyspace
 	67, // 42: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
-	38, // 43: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardWish
-	68, // 44: kvd.peer.v1.NodeWish.state:type_name -> kvd.v1.Wish.State
+	38, // 43: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardChange
+	68, // 44: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
 	69, // 45: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
 	69, // 46: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
 	70, // 47: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
@@ -5466,22 +5478,22 @@ var file_peerpb_peer_proto_depIdxs = []int32{
 	44, // 50: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
 	72, // 51: kvd.peer.v1.MetaReply.space:type_name -> kvd.v1.Space
 	73, // 52: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
-	42, // 53: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUses
-	74, // 54: kvd.peer.v1.QuotaUses.all:type_name -> kvd.v1.QuotaUse
+	42, // 53: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUsage
+	74, // 54: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
 	75, // 55: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
 	76, // 56: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
 	77, // 57: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
 	78, // 58: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
 	79, // 59: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	80, // 60: kvd.peer.v1.LeaseDropReply.left:type_name -> kvd.log.v1.LeaseSlot
+	80, // 60: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
 	81, // 61: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
 	82, // 62: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
 	50, // 63: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
 	49, // 64: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
 	83, // 65: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
 	56, // 66: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
-	84, // 67: kvd.peer.v1.AnswerRequest.ops:type_name -> kvd.v1.TxnOp
-	85, // 68: kvd.peer.v1.AnswerReply.results:type_name -> kvd.v1.TxnResult
+	84, // 67: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
+	85, // 68: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
 	69, // [69:69] is the sub-list for method output_type
 	69, // [69:69] is the sub-list for method input_type
 	69, // [69:69] is the sub-list for extension type_name
@@ -5498,8 +5510,8 @@ func file_peerpb_peer_proto_init() {
 		(*ShardRequest_Prepare)(nil),
 		(*ShardRequest_Resolve)(nil),
 		(*ShardRequest_Inquire)(nil),
-		(*ShardRequest_Answer)(nil),
-		(*ShardRequest_LeaseNote)(nil),
+		(*ShardRequest_TxnResults)(nil),
+		(*ShardRequest_LeaseRegisterSlot)(nil),
 		(*ShardRequest_LeaseDrop)(nil),
 		(*ShardRequest_Meta)(nil),
 		(*ShardRequest_LeaseOwner)(nil),
@@ -5511,8 +5523,8 @@ func file_peerpb_peer_proto_init() {
 		(*ShardReply_Prepare)(nil),
 		(*ShardReply_Resolve)(nil),
 		(*ShardReply_Inquire)(nil),
-		(*ShardReply_Answer)(nil),
-		(*ShardReply_LeaseNote)(nil),
+		(*ShardReply_TxnResults)(nil),
+		(*ShardReply_LeaseRegisterSlot)(nil),
 		(*ShardReply_LeaseDrop)(nil),
 		(*ShardReply_Meta)(nil),
 		(*ShardReply_Copy)(nil),
@@ -5523,7 +5535,7 @@ func file_peerpb_peer_proto_init() {
 		(*MetaRequest_Members)(nil),
 		(*MetaRequest_Report)(nil),
 		(*MetaRequest_FinishUpgrade)(nil),
-		(*MetaRequest_Wish)(nil),
+		(*MetaRequest_NodeChange)(nil),
 		(*MetaRequest_Policy)(nil),
 		(*MetaRequest_State)(nil),
 		(*MetaRequest_Join)(nil),

@@ -73,13 +73,13 @@ func (m *Hello) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x40
 	}
-	if m.Newest != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Newest))
+	if m.MaxVersion != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.MaxVersion))
 		i--
 		dAtA[i] = 0x38
 	}
-	if m.Lane != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Lane))
+	if m.ConnClass != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.ConnClass))
 		i--
 		dAtA[i] = 0x30
 	}
@@ -174,8 +174,8 @@ func (m *HelloReply) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x40
 	}
-	if m.Newest != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Newest))
+	if m.MaxVersion != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.MaxVersion))
 		i--
 		dAtA[i] = 0x38
 	}
@@ -186,8 +186,8 @@ func (m *HelloReply) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x32
 	}
-	if m.Refusal != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Refusal))
+	if m.Rejection != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Rejection))
 		i--
 		dAtA[i] = 0x28
 	}
@@ -496,8 +496,8 @@ func (m *Heartbeats) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
-	if m.Meta != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Meta))
+	if m.PermissionsRevision != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.PermissionsRevision))
 		i--
 		dAtA[i] = 0x28
 	}
@@ -635,8 +635,8 @@ func (m *HeartbeatsReply) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
-	if m.Meta != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Meta))
+	if m.PermissionsRevision != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.PermissionsRevision))
 		i--
 		dAtA[i] = 0x28
 	}
@@ -854,8 +854,8 @@ func (m *SnapshotBegin) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
-	if m.Meta != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Meta))
+	if m.PermissionsRevision != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.PermissionsRevision))
 		i--
 		dAtA[i] = 0x58
 	}
@@ -1024,11 +1024,11 @@ func (m *Hello) SizeVT() (n int) {
 	if m.Incarnation != 0 {
 		n += 9
 	}
-	if m.Lane != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Lane))
+	if m.ConnClass != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.ConnClass))
 	}
-	if m.Newest != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Newest))
+	if m.MaxVersion != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.MaxVersion))
 	}
 	if m.Generation != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Generation))
@@ -1067,15 +1067,15 @@ func (m *HelloReply) SizeVT() (n int) {
 	if m.Incarnation != 0 {
 		n += 9
 	}
-	if m.Refusal != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Refusal))
+	if m.Rejection != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.Rejection))
 	}
 	l = len(m.Message)
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
-	if m.Newest != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Newest))
+	if m.MaxVersion != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.MaxVersion))
 	}
 	if m.Generation != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Generation))
@@ -1207,8 +1207,8 @@ func (m *Heartbeats) SizeVT() (n int) {
 	if m.Echo != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Echo))
 	}
-	if m.Meta != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Meta))
+	if m.PermissionsRevision != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.PermissionsRevision))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -1266,8 +1266,8 @@ func (m *HeartbeatsReply) SizeVT() (n int) {
 	if m.Stamp != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Stamp))
 	}
-	if m.Meta != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Meta))
+	if m.PermissionsRevision != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.PermissionsRevision))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -1369,8 +1369,8 @@ func (m *SnapshotBegin) SizeVT() (n int) {
 	if m.From != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.From))
 	}
-	if m.Meta != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Meta))
+	if m.PermissionsRevision != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.PermissionsRevision))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -1573,9 +1573,9 @@ func (m *Hello) UnmarshalVTUnsafe(dAtA []byte) error {
 			iNdEx += 8
 		case 6:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Lane", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field ConnClass", wireType)
 			}
-			m.Lane = 0
+			m.ConnClass = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -1585,16 +1585,16 @@ func (m *Hello) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Lane |= uint32(b&0x7F) << shift
+				m.ConnClass |= uint32(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
 			}
 		case 7:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Newest", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field MaxVersion", wireType)
 			}
-			m.Newest = 0
+			m.MaxVersion = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -1604,7 +1604,7 @@ func (m *Hello) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Newest |= uint32(b&0x7F) << shift
+				m.MaxVersion |= uint32(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -1847,9 +1847,9 @@ func (m *HelloReply) UnmarshalVTUnsafe(dAtA []byte) error {
 			iNdEx += 8
 		case 5:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Refusal", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field Rejection", wireType)
 			}
-			m.Refusal = 0
+			m.Rejection = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -1859,7 +1859,7 @@ func (m *HelloReply) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Refusal |= Refusal(b&0x7F) << shift
+				m.Rejection |= Refusal(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -1902,9 +1902,9 @@ func (m *HelloReply) UnmarshalVTUnsafe(dAtA []byte) error {
 			iNdEx = postIndex
 		case 7:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Newest", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field MaxVersion", wireType)
 			}
-			m.Newest = 0
+			m.MaxVersion = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -1914,7 +1914,7 @@ func (m *HelloReply) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Newest |= uint32(b&0x7F) << shift
+				m.MaxVersion |= uint32(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -2662,9 +2662,9 @@ func (m *Heartbeats) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 5:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Meta", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field PermissionsRevision", wireType)
 			}
-			m.Meta = 0
+			m.PermissionsRevision = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -2674,7 +2674,7 @@ func (m *Heartbeats) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Meta |= uint64(b&0x7F) << shift
+				m.PermissionsRevision |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -2999,9 +2999,9 @@ func (m *HeartbeatsReply) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 5:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Meta", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field PermissionsRevision", wireType)
 			}
-			m.Meta = 0
+			m.PermissionsRevision = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -3011,7 +3011,7 @@ func (m *HeartbeatsReply) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Meta |= uint64(b&0x7F) << shift
+				m.PermissionsRevision |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -3620,9 +3620,9 @@ func (m *SnapshotBegin) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 		case 11:
 			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field Meta", wireType)
+				return fmt.Errorf("proto: wrong wireType = %d for field PermissionsRevision", wireType)
 			}
-			m.Meta = 0
+			m.PermissionsRevision = 0
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -3632,7 +3632,7 @@ func (m *SnapshotBegin) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Meta |= uint64(b&0x7F) << shift
+				m.PermissionsRevision |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}

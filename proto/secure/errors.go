@@ -13,8 +13,8 @@ var (
 	ErrWrongName     = errors.New("certificate name mismatch")
 	ErrNoCertificate = errors.New("no certificate")
 	ErrInvalid       = errors.New("invalid certificate")
-	// ErrRefused means that the peer has refused this end.
-	ErrRefused = errors.New("rejected by the remote end")
+	// ErrRejected means that the peer has refused this end.
+	ErrRejected = errors.New("rejected by the remote end")
 	// ErrPlaintext means that one end uses plaintext, and the other one TLS.
 	ErrPlaintext = errors.New("plaintext")
 	// ErrTLSRequired is the ErrPlaintext of a client without TLS whose server requires it.
@@ -25,7 +25,7 @@ var (
 
 // IsPermanent reports whether a connection will fail again with err until somebody changes the configuration of one end.
 func IsPermanent(err error) bool {
-	return slices.ContainsFunc([]error{ErrUnknownCA, ErrExpired, ErrWrongName, ErrNoCertificate, ErrInvalid, ErrRefused, ErrPlaintext, ErrTokenInClear},
+	return slices.ContainsFunc([]error{ErrUnknownCA, ErrExpired, ErrWrongName, ErrNoCertificate, ErrInvalid, ErrRejected, ErrPlaintext, ErrTokenInClear},
 		func(cause error) bool { return errors.Is(err, cause) })
 }
 

@@ -38,7 +38,7 @@ type listener struct {
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 
-	refusalLog loglimit.Keyed // by client and reason
+	rejectionLog loglimit.Keyed // by client and reason
 }
 
 type acceptResult struct {
@@ -135,16 +135,16 @@ func (l *listener) handshake(conn net.Conn) {
 	case errors.Is(err, io.EOF): // a health check that only connects
 		l.log.Debug("rejected connection", "error", err)
 	default:
-		l.logRefusal(conn, err)
+		l.logRejection(conn, err)
 	}
 }
 
-// logRefusal logs why a connection was refused, but at most once per logInterval for the same client and reason.
-func (l *listener) logRefusal(conn net.Conn, err error) {
+// logRejection logs why a connection was refused, but at most once per logInterval for the same client and reason.
+func (l *listener) logRejection(conn net.Conn, err error) {
 	from := conn.RemoteAddr().String()
 	host, _, _ := net.SplitHostPort(from)
 	why := host + strings.ReplaceAll(err.Error(), from, "")
-	if _, ok := l.refusalLog.Allow(why, time.Now(), logInterval); ok {
+	if _, ok := l.rejectionLog.Allow(why, time.Now(), logInterval); ok {
 		l.log.Warn("rejected connection", "error", err)
 	}
 }

@@ -56,7 +56,7 @@ func (p Port) accept(ctx context.Context, conn net.Conn) (net.Conn, error) {
 		raw := &RawConn{Conn: whole, accepting: true}
 		secured := tls.Server(raw, p.TLS)
 		if err := raw.handshake(ctx, secured, p.TLS); err != nil {
-			return nil, explainRefusal(err)
+			return nil, explainRejection(err)
 		}
 		raw.accepting = false
 		return secured, nil
@@ -66,12 +66,12 @@ func (p Port) accept(ctx context.Context, conn net.Conn) (net.Conn, error) {
 		}
 		return whole, nil
 	}
-	refuse(ctx, whole, plaintextResponse)
+	reject(ctx, whole, plaintextResponse)
 	return nil, &causeError{ErrPlaintext, "received plaintext, but this port requires TLS"}
 }
 
-// refuse sends a response to a connection that is not accepted.
-func refuse(ctx context.Context, conn net.Conn, answer string) {
+// reject sends a response to a connection that is not accepted.
+func reject(ctx context.Context, conn net.Conn, answer string) {
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	// Read the request first. Closing a connection with unread data resets it, and the client might lose the response.
 	if _, err := conn.Read(make([]byte, 4<<10)); err == nil {
@@ -142,7 +142,7 @@ func HandshakeAsClient(ctx context.Context, conn net.Conn, cfg *tls.Config) (net
 	} else if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) {
 		err = fmt.Errorf("the node closed the connection during the handshake (%w): check that it has TLS certificates", err)
 	}
-	return nil, fmt.Errorf("%s: %w", conn.RemoteAddr(), explainRefusal(err))
+	return nil, fmt.Errorf("%s: %w", conn.RemoteAddr(), explainRejection(err))
 }
 
 // dialedConn explains why the server refuses this client. In TLS 1.3, the client learns this only after the handshake,
@@ -152,18 +152,18 @@ type dialedConn struct{ *tls.Conn }
 func (c *dialedConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	if err != nil && !errors.Is(err, io.EOF) {
-		err = explainRefusal(err)
+		err = explainRejection(err)
 	}
 	return n, err
 }
 
-// explainRefusal adds the next step to the error of an end that was refused by its peer.
-func explainRefusal(err error) error {
+// explainRejection adds the next step to the error of an end that was refused by its peer.
+func explainRejection(err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "remote error" {
 		if strings.Contains(op.Err.Error(), "no application protocol") {
-			return &causeError{ErrRefused, "wrong port: nodes use separate ports for clients and peers"}
+			return &causeError{ErrRejected, "wrong port: nodes use separate ports for clients and peers"}
 		}
-		return &causeError{ErrRefused, fmt.Sprintf("the remote end rejected the handshake (%v): check its log, and compare the CAs on "+
+		return &causeError{ErrRejected, fmt.Sprintf("the remote end rejected the handshake (%v): check its log, and compare the CAs on "+
 			"both sides with 'kvctl cert show'", op.Err)}
 	}
 	return err

@@ -201,9 +201,9 @@ func TestManyClientsAtOnce(t *testing.T) {
 	})
 }
 
-// TestSilentConnections: connections without data are closed after a while. While there are too many of them, further ones
+// TestIdleConnections: connections without data are closed after a while. While there are too many of them, further ones
 // are refused within a second.
-func TestSilentConnections(t *testing.T) {
+func TestIdleConnections(t *testing.T) {
 	a, now := newAuthority(t, caStart), newClock(caStart)
 	f := requireFiles(t)(a.IssueNode("n1", nil, caStart))
 	synctest.Test(t, func(t *testing.T) {
@@ -248,9 +248,9 @@ func TestSilentConnections(t *testing.T) {
 	})
 }
 
-// TestRefusalsAreLoggedOnce: a client that keeps connecting without TLS is logged every 10 seconds, and another client
+// TestRejectionsAreLoggedOnce: a client that keeps connecting without TLS is logged every 10 seconds, and another client
 // separately.
-func TestRefusalsAreLoggedOnce(t *testing.T) {
+func TestRejectionsAreLoggedOnce(t *testing.T) {
 	a, now := newAuthority(t, caStart), newClock(caStart)
 	f := requireFiles(t)(a.IssueNode("n1", nil, caStart))
 	synctest.Test(t, func(t *testing.T) {

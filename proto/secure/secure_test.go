@@ -161,8 +161,8 @@ func TestPeersOfEachRole(t *testing.T) {
 	connectOnce(t, alice.ConfigToServer("db1.example.com"), host.ConfigFromClients("h2")).requireSuccess(t)
 }
 
-// TestRefusals: each wrong combination of certificates is refused, with an error that names the cause and the next step.
-func TestRefusals(t *testing.T) {
+// TestRejections: each wrong combination of certificates is refused, with an error that names the cause and the next step.
+func TestRejections(t *testing.T) {
 	a, other, now := newAuthority(t, caStart), newAuthority(t, caStart), newClock(caStart)
 	n1 := sourceOpener(t, "n1", now)(a.IssueNode("n1", nil, caStart))
 	n2 := sourceOpener(t, "n2", now)(a.IssueNode("n2", nil, caStart))
@@ -198,11 +198,11 @@ func TestRefusals(t *testing.T) {
 			m := connectOnce(t, c.from, c.to)
 			if c.dialer != nil {
 				requireError(t, m.dialerErr, c.dialer, c.texts...)
-				requireError(t, m.acceptorErr, secure.ErrRefused, "kvctl cert show")
+				requireError(t, m.acceptorErr, secure.ErrRejected, "kvctl cert show")
 				return
 			}
 			requireError(t, m.acceptorErr, c.acceptor, c.texts...)
-			requireError(t, m.dialerErr, secure.ErrRefused, "check its log", "kvctl cert show")
+			requireError(t, m.dialerErr, secure.ErrRejected, "check its log", "kvctl cert show")
 		})
 	}
 	if m := connectOnce(t, configPosingAsNode(nobody), n1.ConfigFromNodes()); m.acceptorErr == nil || m.dialerErr == nil {
@@ -212,7 +212,7 @@ func TestRefusals(t *testing.T) {
 	if m.acceptorErr == nil {
 		t.Error("a client speaks with the peer port")
 	}
-	requireError(t, m.dialerErr, secure.ErrRefused, "separate ports for clients and peers")
+	requireError(t, m.dialerErr, secure.ErrRejected, "separate ports for clients and peers")
 }
 
 // configPosingAsNode returns the configuration of a client that dials a peer port as if it were a node.

@@ -13,8 +13,8 @@ const (
 	maxFileBytes = 100 << 20
 	// maxFiles is how many older files are kept, from FILE.1, the newest, to FILE.10.
 	maxFiles = 10
-	// rightsChangesSuffix is the suffix of the file that only has changes of rights.
-	rightsChangesSuffix = ".changes"
+	// permissionChangesSuffix is the suffix of the file that only has changes of rights.
+	permissionChangesSuffix = ".changes"
 )
 
 // diskFile has the methods of *os.File that rotatingFile needs.

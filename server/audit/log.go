@@ -41,13 +41,13 @@ type Config struct {
 // Log is the audit log of a node. Its methods are safe for concurrent use, and do nothing on a nil Log.
 type Log struct {
 	Config
-	droppedCounter    prometheus.Counter
-	file              *rotatingFile // only run uses file and rightsChangesFile
-	rightsChangesFile *rotatingFile // a second copy of the changes of rights, which other lines cannot push out
+	droppedCounter        prometheus.Counter
+	file                  *rotatingFile // only run uses file and permissionChangesFile
+	permissionChangesFile *rotatingFile // a second copy of the changes of rights, which other lines cannot push out
 
 	mu              sync.Mutex // guards the fields up to failure
 	buffer          []byte     // lines that run has not taken yet
-	bufferedChanges []byte     // the lines in buffer that rightsChangesFile gets, too
+	bufferedChanges []byte     // the lines in buffer that permissionChangesFile gets, too
 	writingBytes    int        // bytes that run has taken, but not written yet
 	missingLines    int        // lines dropped after those in buffer
 	syncNextWrite   bool       // somebody waits until the lines in buffer are on the disk
@@ -98,7 +98,7 @@ func openWithFile(c Config, f *rotatingFile) (*Log, error) {
 		c.Logger.Warn("failed to rotate the audit log; the current file keeps growing", "file", c.Path, "error", err)
 	}
 	l := &Log{
-		Config: c, file: f, rightsChangesFile: &rotatingFile{path: f.path + rightsChangesSuffix, open: f.open, maxBytes: f.maxBytes, warn: f.warn},
+		Config: c, file: f, permissionChangesFile: &rotatingFile{path: f.path + permissionChangesSuffix, open: f.open, maxBytes: f.maxBytes, warn: f.warn},
 		droppedCounter: newDroppedCounter(),
 		wake:           make(chan struct{}, 1), reopenRequests: make(chan chan error), quit: make(chan struct{}), done: make(chan struct{}),
 	}
@@ -224,7 +224,7 @@ func (l *Log) run() {
 			}
 		case <-retry.C:
 		case reply := <-l.reopenRequests:
-			l.rightsChangesFile.close()
+			l.permissionChangesFile.close()
 			reply <- l.file.reopen()
 		case <-l.quit:
 			w.writeRemainingLines()

@@ -50,7 +50,7 @@ func (d *fullDisk) Close() error { return nil }
 
 func (d *fullDisk) logFile() *rotatingFile {
 	return &rotatingFile{open: func(path string) (diskFile, int64, error) {
-		if path == rightsChangesSuffix {
+		if path == permissionChangesSuffix {
 			return &fullDisk{room: maxFileBytes}, 0, nil
 		}
 		return d, 0, nil
@@ -255,8 +255,8 @@ func TestRotation(t *testing.T) {
 	l.Close()
 }
 
-// TestRightsChangesFile: changes of rights are also in a file of their own, which other lines cannot fill.
-func TestRightsChangesFile(t *testing.T) {
+// TestPermissionChangesFile: changes of rights are also in a file of their own, which other lines cannot fill.
+func TestPermissionChangesFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "audit.log")
 	l, err := openWithFile(Config{Path: path, Now: time.Now, Logger: slog.New(slog.DiscardHandler), Metrics: prometheus.NewRegistry()},
 		&rotatingFile{path: path, open: openFile, maxBytes: 2000})
@@ -285,9 +285,9 @@ func TestRightsChangesFile(t *testing.T) {
 	}
 }
 
-// TestRightsChangesFileFails: the log continues if the file of changes cannot be created. That file gets the changes
+// TestPermissionChangesFileFails: the log continues if the file of changes cannot be created. That file gets the changes
 // once it can.
-func TestRightsChangesFileFails(t *testing.T) {
+func TestPermissionChangesFileFails(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "audit.log")
 	if err := os.Mkdir(path+".changes", 0o700); err != nil {
 		t.Fatal(err)

@@ -10,11 +10,11 @@ import (
 // writer is the state of the goroutine that writes a Log.
 type writer struct {
 	*Log
-	unwrittenLines       []byte // lines that are not written yet
-	spare                []byte // memory for the next buffer
-	syncAfterWrite       bool   // sync the file after writing lines
-	unwrittenChanges     []byte // lines that are not in rightsChangesFile yet
-	rightsChangesFailing bool   // rightsChangesFile cannot be written
+	unwrittenLines           []byte // lines that are not written yet
+	spare                    []byte // memory for the next buffer
+	syncAfterWrite           bool   // sync the file after writing lines
+	unwrittenChanges         []byte // lines that are not in permissionChangesFile yet
+	permissionChangesFailing bool   // permissionChangesFile cannot be written
 
 	openFailing     bool // file cannot be opened
 	failing         bool
@@ -31,9 +31,9 @@ func (w *writer) flush() {
 			return
 		}
 	}
-	w.writeRightsChanges() // changes that could not be written the last time
+	w.writePermissionChanges() // changes that could not be written the last time
 	for w.takeBuffer() {
-		w.writeRightsChanges()
+		w.writePermissionChanges()
 		n, err := w.file.write(w.unwrittenLines, w.syncAfterWrite)
 		w.unwrittenLines = w.unwrittenLines[n:]
 		w.setResult(n, err)
@@ -43,24 +43,24 @@ func (w *writer) flush() {
 	}
 }
 
-// writeRightsChanges copies changes of rights to their own file. If the log is a pipe, there is no such file. While the file
+// writePermissionChanges copies changes of rights to their own file. If the log is a pipe, there is no such file. While the file
 // cannot be written, the log continues without it, and the changes wait.
-func (w *writer) writeRightsChanges() {
+func (w *writer) writePermissionChanges() {
 	if len(w.unwrittenChanges) == 0 || w.file.size < 0 {
 		w.unwrittenChanges = nil
 		return
 	}
-	err := w.rightsChangesFile.ensureOpen()
+	err := w.permissionChangesFile.ensureOpen()
 	if err == nil {
 		var n int
-		n, err = w.rightsChangesFile.write(w.unwrittenChanges, true)
+		n, err = w.permissionChangesFile.write(w.unwrittenChanges, true)
 		w.unwrittenChanges = w.unwrittenChanges[n:]
 	}
-	if err != nil && !w.rightsChangesFailing {
+	if err != nil && !w.permissionChangesFailing {
 		w.Logger.Warn("failed to write the permission change log; changes are recorded only in the main audit log",
-			"file", w.rightsChangesFile.path, "error", err)
+			"file", w.permissionChangesFile.path, "error", err)
 	}
-	w.rightsChangesFailing = err != nil
+	w.permissionChangesFailing = err != nil
 }
 
 // setResult records the result of a write, for those who wait for it and for the node's log.
@@ -121,5 +121,5 @@ func (w *writer) writeRemainingLines() {
 	w.dropReports.Reset()
 	w.reportDropped()
 	w.file.close()
-	w.rightsChangesFile.close()
+	w.permissionChangesFile.close()
 }

@@ -31,7 +31,7 @@ type Authenticator interface {
 }
 
 // Authenticate checks a client's credentials before its large request is read. Errors: client.ErrUnauthenticated and
-// ErrRightsUnavailable.
+// ErrPermissionsUnavailable.
 func Authenticate(ctx context.Context, node Authenticator, api string, creds Credentials) error {
 	switch result := status.Convert(node.Authenticate(ctx, api, creds.Token, creds.Addr, creds.Certificate)); result.Code() {
 	case codes.OK:
@@ -39,7 +39,7 @@ func Authenticate(ctx context.Context, node Authenticator, api string, creds Cre
 	case codes.Unauthenticated:
 		return fmt.Errorf("%w: %s", client.ErrUnauthenticated, result.Message())
 	default:
-		return ErrRightsUnavailable
+		return ErrPermissionsUnavailable
 	}
 }
 

@@ -15,7 +15,7 @@ import (
 )
 
 // offlineNode is a member whose connections never open.
-type offlineNode struct{ nodeWithoutRights }
+type offlineNode struct{ nodeWithoutAuth }
 
 func (offlineNode) DialClient(ctx context.Context, _ string, _ bool) (net.Conn, error) {
 	<-ctx.Done()

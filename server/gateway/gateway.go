@@ -51,8 +51,8 @@ var (
 	ErrInvalidToken = errors.New("the token is malformed")
 	// ErrUnknownCertificate shows that a certificate is valid, but belongs to no user.
 	ErrUnknownCertificate = errors.New("the certificate does not belong to any user")
-	// ErrRightsUnavailable shows that this node cannot read the current users and rights.
-	ErrRightsUnavailable = errors.New("the node cannot read the current users and permissions")
+	// ErrPermissionsUnavailable shows that this node cannot read the current users and rights.
+	ErrPermissionsUnavailable = errors.New("the node cannot read the current users and permissions")
 )
 
 // CheckMember returns ErrNotMember if a node, which may be nil, must not serve clients.

@@ -30,7 +30,7 @@ func (l Login) withoutHost() Login { return Login{Token: l.Token, User: l.User} 
 // check tokens, not this function.
 //
 // While rights are off, credentials do not matter and callers differ by host alone.
-// Errors: ErrNotMember, ErrUnknownCertificate, ErrRightsUnavailable.
+// Errors: ErrNotMember, ErrUnknownCertificate, ErrPermissionsUnavailable.
 func ResolveLogin(ctx context.Context, node Node, creds Credentials) (Login, error) {
 	if node == nil {
 		return Login{}, nil
@@ -52,7 +52,7 @@ func ResolveLogin(ctx context.Context, node Node, creds Credentials) (Login, err
 	var err error
 	l.User, err = node.UserOf(ctx, creds.Certificate)
 	if err != nil {
-		return Login{}, ErrRightsUnavailable
+		return Login{}, ErrPermissionsUnavailable
 	}
 	if l.User == "" && node.Rights() == kvdpb.AccessState_RIGHTS_ON {
 		return Login{}, ErrUnknownCertificate

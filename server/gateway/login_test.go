@@ -6,17 +6,17 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// nodeWithoutRights is a node of a cluster whose rights are off.
-type nodeWithoutRights struct{ Node }
+// nodeWithoutAuth is a node of a cluster whose rights are off.
+type nodeWithoutAuth struct{ Node }
 
-func (nodeWithoutRights) IsMember() bool                   { return true }
-func (nodeWithoutRights) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OFF }
+func (nodeWithoutAuth) IsMember() bool                   { return true }
+func (nodeWithoutAuth) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OFF }
 
 // TestHostsWithoutLogins: while rights are off, each host has a client of its own, which the callers on that host
 // share. So no host can use all the capacity of the nodes.
 func TestHostsWithoutLogins(t *testing.T) {
 	of := func(addr string) Login {
-		l, err := ResolveLogin(t.Context(), nodeWithoutRights{}, Credentials{Token: "any", Addr: addr})
+		l, err := ResolveLogin(t.Context(), nodeWithoutAuth{}, Credentials{Token: "any", Addr: addr})
 		if err != nil {
 			t.Fatal(err)
 		}

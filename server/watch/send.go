@@ -96,7 +96,7 @@ func (s *sender) sendToSynced(ctx context.Context, reportDue bool, quiet *kvdpb.
 			resp.Advanced = s.pendingRequest.id
 		}
 	}
-	answer := resp.Advanced > s.answeredRequestID
+	answer := resp.Advanced > s.servedRequestID
 	if n := len(resp.Events); n > 0 {
 		s.addOtherShards(resp, resp.Events[n-1].Kv.ModRevision)
 		if quiet != nil && s.wantsProbe(quiet) { // its watch may have been denied meanwhile
@@ -113,7 +113,7 @@ func (s *sender) sendToSynced(ctx context.Context, reportDue bool, quiet *kvdpb.
 	if answer {
 		s.pendingRequest = progressRequest{id: s.pendingRequest.id}
 	}
-	s.answeredRequestID = max(s.answeredRequestID, resp.Advanced)
+	s.servedRequestID = max(s.servedRequestID, resp.Advanced)
 	resp.Complete = s.cursor
 	return s.send(ctx, resp)
 }

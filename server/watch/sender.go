@@ -15,7 +15,7 @@ type sender struct {
 	syncedWatches             *watchIndex     // watches that were sent all changes up to cursor
 	unsyncedWatches           *watchIndex     // watches that have missed changes
 	pendingRequest            progressRequest // the client waits until this is reached
-	answeredRequestID         uint64          // id of the latest progress request that was answered
+	servedRequestID           uint64          // id of the latest progress request that was answered
 	otherShardsReportRevision uint64          // revision to report for the other shards once it is closed there; 0: none
 	group                     watcherGroup
 	pageMemory                memory.Reservation // for the page of changes that is being sent
@@ -81,7 +81,7 @@ func (s *sender) removeWatches(removed []*watch) {
 // waitForWork waits until there is something to do, or until another node may lead the shard.
 func (s *sender) waitForWork(ctx context.Context, lost <-chan struct{}) {
 	var beyond, othersClosed <-chan struct{} // nil: not waited for
-	if len(s.unsyncedWatches.all) > 0 || s.pendingRequest.id > s.answeredRequestID {
+	if len(s.unsyncedWatches.all) > 0 || s.pendingRequest.id > s.servedRequestID {
 		beyond = s.dispatcher.notifyProgressBeyond(s.feed, s.cursor)
 	}
 	if s.otherShardsReportRevision > 0 {

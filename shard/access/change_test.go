@@ -82,7 +82,7 @@ func (s *recordStore) mustChange(c *kvdpb.AccessChange) string {
 	return notes
 }
 
-func (s *recordStore) expectRefused(c *kvdpb.AccessChange, want string) {
+func (s *recordStore) expectRejected(c *kvdpb.AccessChange, want string) {
 	s.t.Helper()
 	if _, err := s.change(c); err == nil || !strings.Contains(err.Error(), want) {
 		s.t.Fatalf("%v: error %v, want %q", c, err, want)
@@ -125,7 +125,7 @@ func revokeToken(id string) *kvdpb.AccessChange {
 	return &kvdpb.AccessChange{What: &kvdpb.AccessChange_RevokeToken{RevokeToken: id}}
 }
 
-func setRights(to kvdpb.AccessState_Rights) *kvdpb.AccessChange {
+func setAuthMode(to kvdpb.AccessState_Rights) *kvdpb.AccessChange {
 	return &kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{Rights: to}}
 }
 
@@ -153,7 +153,7 @@ func TestRoles(t *testing.T) {
 	if notes := s.mustChange(grantToRole("web", grant(kindRead, "app/*"))); !strings.Contains(notes, "omit the * to include all keys that begin with app/") {
 		t.Errorf("notes %q for a pattern", notes)
 	}
-	s.expectRefused(grantToRole("view,admin", grant(kindRead, "a/")), "contains a comma")
+	s.expectRejected(grantToRole("view,admin", grant(kindRead, "a/")), "contains a comma")
 	s.mustChange(&kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteRole{DeleteRole: "web"}})
 	if notes := s.mustChange(grantToRole("all", grant(kindRead, ""))); !strings.Contains(notes, "applies to all keys") {
 		t.Errorf("notes %q for an empty prefix", notes)
@@ -162,18 +162,18 @@ func TestRoles(t *testing.T) {
 		t.Fatalf("grants %v", got)
 	}
 	s.mustChange(addUser("cart", "app"))
-	s.expectRefused(deleteRole("app"), "revoke it from cart first")
-	s.expectRefused(revoke("app", grant(kindRead, "x")), "has no grant read x: it has read app, write app/, write app-")
-	s.expectRefused(revoke("none", grant(kindRead, "x")), "there is no role")
-	s.expectRefused(grantToRole("admin", grant(kindRead, "x")), "built in")
-	s.expectRefused(grantToRole("a/b"), "must not contain /")
-	s.expectRefused(grantToRole("x", grant(kvdpb.Grant_KIND_VIEW, "x")), "takes no prefix")
-	s.expectRefused(grantToRole("x", grant(0, "x")), "does not support")
-	s.expectRefused(grantToRole("x", &kvdpb.Grant{Kind: kindRead, Exact: true}), "needs the key")
-	s.expectRefused(grantToRole("x", grant(kindRead, strings.Repeat("x", 5000))), "keys are limited to")
+	s.expectRejected(deleteRole("app"), "revoke it from cart first")
+	s.expectRejected(revoke("app", grant(kindRead, "x")), "has no grant read x: it has read app, write app/, write app-")
+	s.expectRejected(revoke("none", grant(kindRead, "x")), "there is no role")
+	s.expectRejected(grantToRole("admin", grant(kindRead, "x")), "built in")
+	s.expectRejected(grantToRole("a/b"), "must not contain /")
+	s.expectRejected(grantToRole("x", grant(kvdpb.Grant_KIND_VIEW, "x")), "takes no prefix")
+	s.expectRejected(grantToRole("x", grant(0, "x")), "does not support")
+	s.expectRejected(grantToRole("x", &kvdpb.Grant{Kind: kindRead, Exact: true}), "needs the key")
+	s.expectRejected(grantToRole("x", grant(kindRead, strings.Repeat("x", 5000))), "keys are limited to")
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "cart", RemoveRoles: []string{"app"}}))
 	s.mustChange(deleteRole("app"))
-	s.expectRefused(deleteRole("app"), "there is no role")
+	s.expectRejected(deleteRole("app"), "there is no role")
 	if len(s.load().Roles) != 1 {
 		t.Fatal("the role is still there")
 	}
@@ -185,30 +185,30 @@ func TestRevokeCreate(t *testing.T) {
 	s := newRecordStore(t)
 	s.mustChange(grantToRole("app", grant(kindWrite, "a/"), grant(kindWrite, "b/")))
 	s.mustChange(revoke("app", grant(kvdpb.Grant_KIND_CREATE, "a/")))
-	s.expectRefused(revoke("app", grant(kvdpb.Grant_KIND_CREATE, "a/")), "it has write b/")
+	s.expectRejected(revoke("app", grant(kvdpb.Grant_KIND_CREATE, "a/")), "it has write b/")
 }
 
 func TestLastAdministrator(t *testing.T) {
 	s := newRecordStore(t)
-	on, off := setRights(kvdpb.AccessState_RIGHTS_ON), setRights(kvdpb.AccessState_RIGHTS_OFF)
-	s.expectRefused(on, "there is no administrator")
-	s.mustChange(setRights(kvdpb.AccessState_RIGHTS_OBSERVE))
+	on, off := setAuthMode(kvdpb.AccessState_RIGHTS_ON), setAuthMode(kvdpb.AccessState_RIGHTS_OFF)
+	s.expectRejected(on, "there is no administrator")
+	s.mustChange(setAuthMode(kvdpb.AccessState_RIGHTS_OBSERVE))
 	s.mustChange(addUser("anonymous", "admin"))
-	s.expectRefused(on, "there is no administrator") // anonymous cannot log in
+	s.expectRejected(on, "there is no administrator") // anonymous cannot log in
 	s.mustChange(addUser("root", "admin"))
 	s.mustChange(on)
 	last := "root is the last administrator"
-	s.expectRefused(disable("root", true), last)
-	s.expectRefused(deleteUser("root"), last)
-	s.expectRefused(userChange(&kvdpb.UserChange{Name: "root", RemoveRoles: []string{"admin"}}), last)
+	s.expectRejected(disable("root", true), last)
+	s.expectRejected(deleteUser("root"), last)
+	s.expectRejected(userChange(&kvdpb.UserChange{Name: "root", RemoveRoles: []string{"admin"}}), last)
 
 	s.mustChange(grantToRole("boss", grant(kvdpb.Grant_KIND_ADMIN, "")))
 	s.mustChange(addUser("eve", "boss"))
 	s.mustChange(disable("root", true))
-	s.expectRefused(revoke("boss", grant(kvdpb.Grant_KIND_ADMIN, "")), "eve is the last")
+	s.expectRejected(revoke("boss", grant(kvdpb.Grant_KIND_ADMIN, "")), "eve is the last")
 	s.mustChange(off)
 	s.mustChange(deleteUser("eve"))
-	s.expectRefused(on, "there is no administrator")
+	s.expectRejected(on, "there is no administrator")
 }
 
 // TestReadOnly: in a read-only cluster, only administrators may write and lock.
@@ -218,11 +218,11 @@ func TestReadOnly(t *testing.T) {
 		return &kvdpb.AccessChange{What: &kvdpb.AccessChange_ReadOnly{ReadOnly: yes}}
 	}
 	create, lock := kvdpb.Grant_KIND_CREATE, kvdpb.Grant_KIND_LOCK
-	s.expectRefused(readOnly(true), "requires authentication")
+	s.expectRejected(readOnly(true), "requires authentication")
 	s.mustChange(grantToRole("shop", grant(kindRead, ""), grant(kindWrite, "shop/"), grant(create, "new/"), grant(lock, "")))
 	s.mustChange(addUser("shop", "shop", "operate"))
 	s.mustChange(addUser("root", "admin"))
-	s.mustChange(setRights(kvdpb.AccessState_RIGHTS_ON))
+	s.mustChange(setAuthMode(kvdpb.AccessState_RIGHTS_ON))
 	for _, yes := range []bool{true, false, true} {
 		s.mustChange(readOnly(yes))
 		for name, change := range map[string]bool{"shop": !yes, "root": true} {
@@ -243,29 +243,29 @@ func TestReadOnly(t *testing.T) {
 			}
 		}
 	}
-	s.expectRefused(setRights(kvdpb.AccessState_RIGHTS_OFF), "read-only")
+	s.expectRejected(setAuthMode(kvdpb.AccessState_RIGHTS_OFF), "read-only")
 }
 
 func TestUsersAndTokens(t *testing.T) {
 	s := newRecordStore(t)
 	s.mustChange(addUser("cart"))
-	s.expectRefused(addUser("cart"), "already")
-	s.expectRefused(addUser("x", "none"), "there is no role")
-	s.expectRefused(disable("none", true), "there is no user")
-	s.expectRefused(addToken("none", "0123456789", make([]byte, 32)), "there is no user")
-	s.expectRefused(addToken("cart", "short", make([]byte, 32)), "no id and hash")
+	s.expectRejected(addUser("cart"), "already")
+	s.expectRejected(addUser("x", "none"), "there is no role")
+	s.expectRejected(disable("none", true), "there is no user")
+	s.expectRejected(addToken("none", "0123456789", make([]byte, 32)), "there is no user")
+	s.expectRejected(addToken("cart", "short", make([]byte, 32)), "no id and hash")
 
 	text, id, hash := access.NewToken()
 	s.mustChange(addToken("cart", id, hash))
 	if u, _, err := s.rules().UserByToken(text, now); err != nil || u.Name != "cart" {
 		t.Fatalf("user %v, error %v", u, err)
 	}
-	s.expectRefused(addToken("cart", id, hash), "already")
-	s.expectRefused(revokeToken(text), "specify its ID")
+	s.expectRejected(addToken("cart", id, hash), "already")
+	s.expectRejected(revokeToken(text), "specify its ID")
 	if notes := s.mustChange(deleteUser("cart")); notes != "tokens revoked for cart: 1" {
 		t.Errorf("notes %q", notes)
 	}
-	s.expectRefused(revokeToken(id), "there is no token")
+	s.expectRejected(revokeToken(id), "there is no token")
 	s.mustChange(addUser("cart"))
 	if u := s.load().Users[0]; u.Id != 2 {
 		t.Errorf("a user of the same name has id %d again", u.Id)
@@ -294,7 +294,7 @@ func TestRepeatedChange(t *testing.T) {
 	}
 }
 
-func TestDamagedRecords(t *testing.T) {
+func TestCorruptRecords(t *testing.T) {
 	s := newRecordStore(t)
 	s.mustChange(addUser("cart", "view"))
 	good := s.records
@@ -322,8 +322,8 @@ func TestCertificates(t *testing.T) {
 	s := newRecordStore(t)
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "cart", Create: true, AddCertificates: []string{"cn:cart", "dns:cart.example.com"}}))
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "eve", Create: true, AddCertificates: []string{"cn:eve"}}))
-	s.expectRefused(userChange(&kvdpb.UserChange{Name: "eve", AddCertificates: []string{"cn:cart"}}), "is assigned to user cart")
-	s.expectRefused(userChange(&kvdpb.UserChange{Name: "eve", AddCertificates: []string{"cart"}}), "expected cn:NAME")
+	s.expectRejected(userChange(&kvdpb.UserChange{Name: "eve", AddCertificates: []string{"cn:cart"}}), "is assigned to user cart")
+	s.expectRejected(userChange(&kvdpb.UserChange{Name: "eve", AddCertificates: []string{"cart"}}), "expected cn:NAME")
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "cart", RefuseOldCertificates: true}))
 	for _, c := range []struct {
 		who    secure.Identity
@@ -369,7 +369,7 @@ func TestLimits(t *testing.T) {
 	for i := range 200 {
 		grants = append(grants, grant(kindRead, fmt.Sprintf("%04d", i)+strings.Repeat("x", 4000)+"/"))
 	}
-	s.expectRefused(grantToRole("long", grants...), "role long would be")
+	s.expectRejected(grantToRole("long", grants...), "role long would be")
 	for i := range 18 {
 		s.mustChange(grantToRole(fmt.Sprint("long", i), grants[:120]...))
 	}
@@ -413,7 +413,7 @@ func TestNoAdministratorToken(t *testing.T) {
 		s.mustChange(addToken(name, id, hash))
 		ids[name] = id
 	}
-	s.mustChange(setRights(kvdpb.AccessState_RIGHTS_ON))
+	s.mustChange(setAuthMode(kvdpb.AccessState_RIGHTS_ON))
 	if notes := s.mustChange(revokeToken(ids["ci"])); notes != "" {
 		t.Errorf("notes %q, and root has a token", notes)
 	}

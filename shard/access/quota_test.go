@@ -39,10 +39,10 @@ func TestQuotas(t *testing.T) {
 			t.Errorf("quotas %q, want %q", got, want)
 		}
 	}
-	s.expectRefused(quota("", 1, 1), "specify a prefix")
-	s.expectRefused(quota("shop/", 0, 0), "specify --keys or --bytes")
-	s.expectRefused(quota(strings.Repeat("x", 5000), 1, 1), "keys are limited to 4096")
-	s.expectRefused(removeQuota("shop/"), "there is no quota for shop/")
+	s.expectRejected(quota("", 1, 1), "specify a prefix")
+	s.expectRejected(quota("shop/", 0, 0), "specify --keys or --bytes")
+	s.expectRejected(quota(strings.Repeat("x", 5000), 1, 1), "keys are limited to 4096")
+	s.expectRejected(removeQuota("shop/"), "there is no quota for shop/")
 	s.mustChange(quota("shop/", 5, -1))
 	if notes := s.mustChange(quota("app", 1, -1)); !strings.Contains(notes, "the quota on app also applies to apps/") {
 		t.Errorf("notes %q", notes)
@@ -51,7 +51,7 @@ func TestQuotas(t *testing.T) {
 	s.mustChange(quota("shop/eu/", 3, 3))
 	want("app 1 0, shop/ 5 7, shop/eu/ 3 3")
 	s.mustChange(quota("shop/", 0, -1))
-	s.expectRefused(quota("shop/", -1, 0), "`kvctl quota remove shop/`")
+	s.expectRejected(quota("shop/", -1, 0), "`kvctl quota remove shop/`")
 	s.mustChange(removeQuota("app"))
 	want("shop/ 0 7, shop/eu/ 3 3")
 	backup := s.load().Backup()
@@ -61,12 +61,12 @@ func TestQuotas(t *testing.T) {
 	for i := len(s.rules().Quotas()); i < access.MaxQuotas; i++ {
 		s.mustChange(quota(fmt.Sprintf("%d/", i), 1, -1))
 	}
-	s.expectRefused(quota("one more/", 1, 1), "quotas has been reached")
+	s.expectRejected(quota("one more/", 1, 1), "quotas has been reached")
 	s.mustChange(quota("shop/", 1, 1))
 }
 
-// TestDamagedQuotas: FindQuota relies on the order of quotas, so records without it are refused.
-func TestDamagedQuotas(t *testing.T) {
+// TestCorruptQuotas: FindQuota relies on the order of quotas, so records without it are refused.
+func TestCorruptQuotas(t *testing.T) {
 	for _, prefixes := range [][]string{{""}, {"b", "a"}, {"a", "a"}} {
 		state := new(kvdpb.AccessState)
 		for _, prefix := range prefixes {

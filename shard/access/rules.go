@@ -90,8 +90,8 @@ func (r *Rules) Records() Records { return r.records }
 // Revision returns the revision of the last change; 0 if nothing has ever been changed.
 func (r *Rules) Revision() uint64 { return r.records.Revision }
 
-// RightsMode returns whether nodes enforce permissions, only count violations, or ignore permissions.
-func (r *Rules) RightsMode() kvdpb.AccessState_Rights { return r.records.State.GetRights() }
+// AuthMode returns whether nodes enforce permissions, only count violations, or ignore permissions.
+func (r *Rules) AuthMode() kvdpb.AccessState_Rights { return r.records.State.GetRights() }
 
 // ReadOnly reports whether only administrators may write and lock.
 func (r *Rules) ReadOnly() bool { return r.records.State.GetReadOnly() }

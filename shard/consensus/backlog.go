@@ -57,8 +57,8 @@ func (b *Backlog) hasReserved(g *Group) bool {
 // broken connection, but a node that is gone for good must not fill the disk.
 const followerTimeout = 10 * time.Second
 
-// silentAfter is how long a node must have been silent to count as away.
-const silentAfter = timing.NodeAlive
+// unreachableAfter is how long a node must have been silent to count as away.
+const unreachableAfter = timing.NodeAlive
 
 // fullDiskFollowerTimeout replaces followerTimeout while the disk is nearly full, for the part of the log that is
 // normally kept for everyone. It is longer because a snapshot may not fit on the disk.
@@ -121,7 +121,7 @@ func (g *Group) expectsFollower() bool {
 			return end == 0 && silent < fullDiskFollowerTimeout
 		}
 		silent := time.Since(g.cfg.Transport.LastHeard(m.ID.Node))
-		return silent > silentAfter && silent < fullDiskFollowerTimeout
+		return silent > unreachableAfter && silent < fullDiskFollowerTimeout
 	})
 }
 

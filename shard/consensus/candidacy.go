@@ -125,7 +125,7 @@ func (g *Group) lostLeaderFor(e *engine) time.Duration {
 		heard = e.started
 	}
 	silence, enough := time.Since(heard), g.cfg.Timing.Silence
-	if _, leader := e.raft.LeaderWithID(); g.cfg.Transport.LastRefused(member.Parse(string(leader)).Node).After(heard) {
+	if _, leader := e.raft.LeaderWithID(); g.cfg.Transport.LastRejected(member.Parse(string(leader)).Node).After(heard) {
 		enough = timing.Raft(g.cfg.Timing).StoppedLeaderSilence()
 	}
 	return silence - enough

@@ -16,7 +16,7 @@ import (
 func TestStuckTransferIsDetected(t *testing.T) {
 	timing := Timing{Election: 800 * time.Millisecond}
 	now := time.Now()
-	var f transferRefusals
+	var f transferRejections
 	for i := range 10 { // now and then: transfers that work
 		if f.add(now.Add(time.Duration(i)*2*timing.Election), timing.Election) {
 			t.Fatal("stuck after refusals far apart")

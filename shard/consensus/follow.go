@@ -36,7 +36,7 @@ func (g *Group) followRaft(ctx context.Context) {
 		}
 		err := g.beginLeadership(ctx, e, term)
 		if errors.Is(err, raft.ErrLeadershipTransferInProgress) {
-			g.onRefusedEntry()
+			g.onRejectedEntry()
 		}
 		if err != nil && ctx.Err() == nil && g.Leading() {
 			g.logger.Warn("leader cannot serve yet", "term", term, "error", err)

@@ -100,7 +100,7 @@ type Group struct {
 	trimLock chan struct{} // capacity 1; held to truncate the log, and while a starting Raft object reads it
 	diskFull atomic.Bool   // the log is cut to 1/fullDiskDivisor, because the disk is nearly full
 
-	refusals       transferRefusals
+	rejections     transferRejections
 	transferFailed atomic.Pointer[time.Time] // time of the last failed transfer
 
 	retireReason atomic.Pointer[error] // reason given to Retire; nil: not retired

@@ -87,7 +87,7 @@ func TestLifeOfAGroup(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	entry := &logpb.Entry{Term: term.Term(), Base: 1, Groups: []*logpb.Group{{Commands: []*logpb.Command{{
+	entry := &logpb.Entry{Term: term.Term(), BaseRevision: 1, Groups: []*logpb.Group{{Commands: []*logpb.Command{{
 		Op: &logpb.Command_SlotStep{SlotStep: &logpb.SlotStep{Kind: logpb.SlotStep_KIND_INIT, Slots: slot.FullSet()[:]}},
 	}}}}}
 	data, err := fsm.Encode(entry)

@@ -107,7 +107,7 @@ func (h hooks) checkEntrySpace(a *raft.AppendEntriesRequest) (entries int, err e
 			pending = 0
 		}
 		if err := h.group.cfg.CheckEntrySpace(e.Data, before, pending); err != nil {
-			return i, wrapNoRoom(err)
+			return i, wrapNoSpace(err)
 		}
 		before += len(e.Data)
 	}
@@ -115,15 +115,15 @@ func (h hooks) checkEntrySpace(a *raft.AppendEntriesRequest) (entries int, err e
 }
 
 func (h hooks) checkSnapshotSpace(bytes int64) error {
-	return wrapNoRoom(h.group.cfg.CheckSnapshotSpace(bytes))
+	return wrapNoSpace(h.group.cfg.CheckSnapshotSpace(bytes))
 }
 
-// wrapNoRoom marks an error as one that the leader should see.
-func wrapNoRoom(err error) error {
+// wrapNoSpace marks an error as one that the leader should see.
+func wrapNoSpace(err error) error {
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("%w: %w", transport.ErrNoRoom, err)
+	return fmt.Errorf("%w: %w", transport.ErrNoSpace, err)
 }
 
 func (h hooks) onConfirmed(id string, entries []*raft.Log, at string) {

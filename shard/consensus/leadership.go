@@ -113,7 +113,7 @@ func (e Entry) Wait(ctx context.Context) (*fsm.Result, error) {
 	case err == nil:
 		return e.future.Response().(*fsm.Result), nil
 	case errors.Is(err, raft.ErrLeadershipTransferInProgress):
-		e.leadership.group.onRefusedEntry()
+		e.leadership.group.onRejectedEntry()
 		return nil, ErrTransferring
 	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrEnqueueTimeout):
 		return nil, fmt.Errorf("%w: %w", ErrNotAppended, err)

@@ -104,22 +104,22 @@ func (g *Group) transferToReplica(ctx context.Context, id string) error {
 	return nil
 }
 
-// transferRefusals detects that Raft is stuck in a leadership transfer. An interrupted transfer can make Raft refuse
+// transferRejections detects that Raft is stuck in a leadership transfer. An interrupted transfer can make Raft refuse
 // entries for ever, even as the leader of later terms.
-type transferRefusals struct {
+type transferRejections struct {
 	mu          sync.Mutex // guards what follows
 	since, last time.Time
 }
 
-// onRefusedEntry records that Raft has refused an entry because of a transfer, and has Raft replaced if it is stuck.
-func (g *Group) onRefusedEntry() {
-	if g.refusals.add(time.Now(), g.cfg.Timing.Election) {
+// onRejectedEntry records that Raft has refused an entry because of a transfer, and has Raft replaced if it is stuck.
+func (g *Group) onRejectedEntry() {
+	if g.rejections.add(time.Now(), g.cfg.Timing.Election) {
 		notify.Wake(g.raftStuck)
 	}
 }
 
 // add records a refusal, and reports whether they have gone on for longer than any transfer takes.
-func (f *transferRefusals) add(now time.Time, election time.Duration) bool {
+func (f *transferRejections) add(now time.Time, election time.Duration) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if now.Sub(f.last) > election {

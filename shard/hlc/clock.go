@@ -141,7 +141,7 @@ func (c *Clock) Observe(rev uint64) error {
 	limit := max(known, revision.FromTime(t.Add(MaxAhead)))
 	if rev > limit && !c.allowAhead(rev) {
 		if m := c.cfg.Metrics; m != nil {
-			m.refused.Inc()
+			m.rejected.Inc()
 		}
 		return &AheadError{Revision: rev, Limit: limit}
 	}

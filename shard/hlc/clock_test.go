@@ -193,9 +193,9 @@ func TestReadingsAgeOut(t *testing.T) {
 	})
 }
 
-// TestBadClockIsNotTrustedWhenPeersFallSilent: a wrong clock is still ignored when its node
+// TestBadClockIsNotTrustedWithoutPeers: a wrong clock is still ignored when its node
 // receives no more readings, until the clock is corrected.
-func TestBadClockIsNotTrustedWhenPeersFallSilent(t *testing.T) {
+func TestBadClockIsNotTrustedWithoutPeers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		start := trueTime()
 		repaired := 5 * PeerReadingTTL

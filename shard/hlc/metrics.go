@@ -4,9 +4,9 @@ import "github.com/prometheus/client_golang/prometheus"
 
 // Metrics are a clock's instruments.
 type Metrics struct {
-	offset  prometheus.Gauge
-	trusted prometheus.Gauge
-	refused prometheus.Counter
+	offset   prometheus.Gauge
+	trusted  prometheus.Gauge
+	rejected prometheus.Counter
 }
 
 // NewMetrics registers the instruments of a node's clock.
@@ -20,12 +20,12 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Name: "kvd_clock_trusted",
 			Help: "1 while revisions follow this node's wall clock; 0 while the clock is ignored because of excessive skew.",
 		}),
-		refused: prometheus.NewCounter(prometheus.CounterOpts{
+		rejected: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "kvd_clock_refused_revisions_total",
 			Help: "Client-supplied revisions rejected for being too far in the future.",
 		}),
 	}
 	m.trusted.Set(1)
-	reg.MustRegister(m.offset, m.trusted, m.refused)
+	reg.MustRegister(m.offset, m.trusted, m.rejected)
 	return m
 }

@@ -139,22 +139,22 @@ func (l *Lessor) EnsureAttachment(ctx context.Context, lease uint64, s uint16) e
 	key := attemptKey{term, attachment{lease, uint32(s)}}
 	at := l.pending.begin(key)
 	defer l.pending.end(key, at)
-	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseNote{
-		LeaseNote: &logpb.LeaseNote{Lease: lease, Slot: key.slot},
+	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseRegisterSlot{
+		LeaseRegisterSlot: &logpb.LeaseRegisterSlot{Lease: lease, Slot: key.slot},
 	}})
 	if err != nil {
 		return fmt.Errorf("attach to lease %d: %w", lease, err)
 	}
 
-	if !reply.GetLeaseNote().GetNoted() {
+	if !reply.GetLeaseRegisterSlot().GetRegistered() {
 		return l.cancelPending(ctx, key.attachment)
 	}
 	if !l.pending.mayPropose(at) {
 		return l.EnsureAttachment(ctx, lease, s) // only the lease's shard can confirm that the lease has ended
 	}
 
-	outcomes, err := l.replica.ProposeToCompletion(ctx, leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Stub{
-		Stub: &logpb.LeaseStub{Lease: lease, Slot: key.slot, Term: term, Owner: reply.GetLeaseNote().Owner, Layout: layout},
+	outcomes, err := l.replica.ProposeToCompletion(ctx, leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{
+		Attach: &logpb.LeaseAttach{Lease: lease, Slot: key.slot, Term: term, Owner: reply.GetLeaseRegisterSlot().Owner, Layout: layout},
 	}}), 0)
 	switch {
 	case err != nil:
@@ -206,25 +206,25 @@ func (l *Lessor) EnsureAttachments(ctx context.Context, t *logpb.Txn) error {
 
 // Serve handles requests of the lessors of other shards.
 func (l *Lessor) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-	switch what := req.What.(type) {
-	case *peerpb.ShardRequest_LeaseNote:
-		return l.recordSlot(ctx, what.LeaseNote)
+	switch what := req.Op.(type) {
+	case *peerpb.ShardRequest_LeaseRegisterSlot:
+		return l.recordSlot(ctx, what.LeaseRegisterSlot)
 	case *peerpb.ShardRequest_LeaseOwner:
 		return l.localOwner(ctx, what.LeaseOwner)
 	case *peerpb.ShardRequest_LeaseDrop:
 		left, err := l.deleteAttached(ctx, what.LeaseDrop)
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_LeaseDrop{LeaseDrop: &peerpb.LeaseDropReply{Left: left}}}, err
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_LeaseDrop{LeaseDrop: &peerpb.LeaseDropReply{Remaining: left}}}, err
 	}
 	return nil, fmt.Errorf("shard %d: unknown kind of request", l.shard)
 }
 
 // recordSlot records, on behalf of Attach, that a slot is about to get an attachment for a lease of this shard. The
 // reply says whether it did: it does not if the lease has ended.
-func (l *Lessor) recordSlot(ctx context.Context, op *logpb.LeaseNote) (*peerpb.ShardReply, error) {
+func (l *Lessor) recordSlot(ctx context.Context, op *logpb.LeaseRegisterSlot) (*peerpb.ShardReply, error) {
 	if _, err := l.replica.AwaitLeadership(ctx); err != nil {
 		return nil, err
 	}
-	outcomes, err := l.replica.Propose(ctx, leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Note{Note: op}}), 0)
+	outcomes, err := l.replica.Propose(ctx, leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_RegisterSlot{RegisterSlot: op}}), 0)
 	if err != nil {
 		return nil, err
 	}

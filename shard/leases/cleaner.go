@@ -106,10 +106,10 @@ func (c *cleaner) cleanShard(ctx context.Context, shard uint32, all []*logpb.Lea
 // requestCleanup sends one request to a shard, and returns the attachments that are not deleted yet. It has no time limit
 // of its own: a shard with slow disks would need as long for the next request, and never be done.
 func (c *cleaner) requestCleanup(ctx context.Context, shard uint32, some []*logpb.LeaseSlot) (left []*logpb.LeaseSlot, err error) {
-	reply, err := c.replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseDrop{
+	reply, err := c.replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseDrop{
 		LeaseDrop: &logpb.LeaseDrop{Slots: some, Limit: maxCleanKeys},
 	}})
-	return reply.GetLeaseDrop().GetLeft(), err
+	return reply.GetLeaseDrop().GetRemaining(), err
 }
 
 // markDeleted marks the attachments of a request as deleted, except for those that are left.

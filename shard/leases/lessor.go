@@ -253,7 +253,7 @@ func (l *Lessor) endDelays(ctx context.Context) {
 		g := new(logpb.Group)
 		for _, d := range some {
 			g.Commands = append(g.Commands, &logpb.Command{Op: &logpb.Command_Lock{Lock: &logpb.LockOp{
-				Name: []byte(d.Name), Op: &logpb.LockOp_Open{Open: &logpb.LockOpen{Since: d.SinceRevision}},
+				Name: []byte(d.Name), Op: &logpb.LockOp_EndDelay{EndDelay: &logpb.LockEndDelay{Since: d.SinceRevision}},
 			}}})
 		}
 		outcomes, err := l.replica.Propose(ctx, g, 0)

@@ -101,7 +101,7 @@ func TestAttachmentAfterTheEnd(t *testing.T) {
 		var ended atomic.Bool
 		s.Shard(1).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 			reply, err := serve(ctx, req)
-			if req.GetLeaseNote() != nil {
+			if req.GetLeaseRegisterSlot() != nil {
 				end := leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op())
 				if _, err := s.lessors[1].Revoke(ctx, end, lease); err != nil {
 					t.Error(err)

@@ -230,7 +230,7 @@ func TestAttachmentOfMovedSlot(t *testing.T) {
 		serve := s.Shard(1).Serve
 		s.Shard(1).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 			reply, err := serve(ctx, req)
-			if req.GetLeaseNote() != nil {
+			if req.GetLeaseRegisterSlot() != nil {
 				s.StartMove(t, 2, 1, at).Finish()
 				if _, err := s.lessors[1].Revoke(t.Context(), leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op()), lease); err != nil {
 					t.Error(err)

@@ -20,19 +20,19 @@ func (l *Lessor) Owner(ctx context.Context, lease uint64) (owner uint64, known b
 	leaseShard := l.replica.ShardOf(uint32(slot.OfLease(lease)))
 	if leaseShard == l.shard {
 		reply, err := l.localOwner(ctx, lease)
-		return reply.GetLeaseNote().GetOwner(), reply.GetLeaseNote().GetNoted(), err
+		return reply.GetLeaseRegisterSlot().GetOwner(), reply.GetLeaseRegisterSlot().GetRegistered(), err
 	}
-	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease}})
-	if err == nil && !reply.GetLeaseNote().GetNoted() {
-		// In earlier releases, a deposed leader may report a lease as missing. All releases respond to a LeaseNote from the
+	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease}})
+	if err == nil && !reply.GetLeaseRegisterSlot().GetRegistered() {
+		// In earlier releases, a deposed leader may report a lease as missing. All releases respond to a LeaseRegisterSlot from the
 		// log, and recording the lease's own slot is harmless.
-		note := &logpb.LeaseNote{Lease: lease, Slot: uint32(slot.OfLease(lease))}
-		reply, err = l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseNote{LeaseNote: note}})
+		note := &logpb.LeaseRegisterSlot{Lease: lease, Slot: uint32(slot.OfLease(lease))}
+		reply, err = l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseRegisterSlot{LeaseRegisterSlot: note}})
 	}
 	if err != nil {
 		return 0, false, fmt.Errorf("look up the owner of lease %d: %w", lease, err)
 	}
-	return reply.GetLeaseNote().GetOwner(), reply.GetLeaseNote().GetNoted(), nil
+	return reply.GetLeaseRegisterSlot().GetOwner(), reply.GetLeaseRegisterSlot().GetRegistered(), nil
 }
 
 // localOwner returns the owner of a lease of this shard, for Owner and recordSlot on this or another node.
@@ -57,5 +57,5 @@ func (l *Lessor) localOwner(ctx context.Context, lease uint64) (*peerpb.ShardRep
 }
 
 func leaseNoteReply(lease lock.LeaseInfo, found bool) *peerpb.ShardReply {
-	return &peerpb.ShardReply{What: &peerpb.ShardReply_LeaseNote{LeaseNote: &peerpb.LeaseNoteReply{Noted: found, Owner: lease.Owner}}}
+	return &peerpb.ShardReply{Result: &peerpb.ShardReply_LeaseRegisterSlot{LeaseRegisterSlot: &peerpb.LeaseRegisterSlotReply{Registered: found, Owner: lease.Owner}}}
 }

@@ -24,7 +24,7 @@ func (r observedReplica) Store() *store.Store {
 func TestConcurrentArchiveNotes(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
 		note := func(n *kvdpb.ArchiveNote) *peerpb.MetaRequest {
-			return &peerpb.MetaRequest{What: &peerpb.MetaRequest_Archive{Archive: &kvdpb.NoteArchiveRequest{Note: n}}}
+			return &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Archive{Archive: &kvdpb.NoteArchiveRequest{Note: n}}}
 		}
 		for at := range 3 {
 			name, reads := fmt.Sprint("archive", at), 0

@@ -68,10 +68,10 @@ func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb
 func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*access.RecordWrite, []*kvdpb.ArchiveNote, error) {
 	name := req.Note.Archive
 	if name == "" || len(name) > maxArchiveName || !utf8.ValidString(name) {
-		return nil, nil, Refuse(fmt.Sprintf("an archive location must be 1 to %d bytes of UTF-8", maxArchiveName))
+		return nil, nil, Reject(fmt.Sprintf("an archive location must be 1 to %d bytes of UTF-8", maxArchiveName))
 	}
 	if len(req.Note.StandbyId) > maxArchiveName {
-		return nil, nil, Refuse(fmt.Sprintf("the ID of a standby must not exceed %d bytes", maxArchiveName))
+		return nil, nil, Reject(fmt.Sprintf("the ID of a standby must not exceed %d bytes", maxArchiveName))
 	}
 
 	i := 0
@@ -86,7 +86,7 @@ func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*acc
 	case req.Forget:
 		return write, append(all[:i:i], all[i+1:]...), nil
 	case !known && len(all) >= maxArchives:
-		return nil, nil, Refuse(fmt.Sprintf("the limit of %d monitored archives has been reached: remove old ones with `kvctl backup forget`", maxArchives))
+		return nil, nil, Reject(fmt.Sprintf("the limit of %d monitored archives has been reached: remove old ones with `kvctl backup forget`", maxArchives))
 	case !known:
 		all = append(all[:i:i], append([]*kvdpb.ArchiveNote{{Archive: name}}, all[i:]...)...)
 	}

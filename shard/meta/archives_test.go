@@ -41,13 +41,13 @@ func TestArchiveNotes(t *testing.T) {
 		t.Errorf("%v", all)
 	}
 	for _, name := range []string{"", "\xff", strings.Repeat("x", maxArchiveName+1)} {
-		if _, err := edit(false, &kvdpb.ArchiveNote{Archive: name}); !errors.Is(err, ErrRefused) {
+		if _, err := edit(false, &kvdpb.ArchiveNote{Archive: name}); !errors.Is(err, ErrRejected) {
 			t.Errorf("the archive %.10q: %v", name, err)
 		}
 	}
 	for i := range maxArchives + 1 {
 		_, err := edit(false, &kvdpb.ArchiveNote{Archive: fmt.Sprintf("/many/%d", i)})
-		if full := i+2 >= maxArchives; full != errors.Is(err, ErrRefused) {
+		if full := i+2 >= maxArchives; full != errors.Is(err, ErrRejected) {
 			t.Fatalf("archive %d: %v", i+2, err)
 		}
 	}

@@ -33,9 +33,9 @@ type Config struct {
 	ResumeRecovery func(ctx context.Context)
 	// SinceHeard returns the time since the last message from another node.
 	SinceHeard func(node string) time.Duration
-	// SilentSinceStart is like SinceHeard, but counts at most from the start of this node. So a node that has just
+	// UnreachableSinceStart is like SinceHeard, but counts at most from the start of this node. So a node that has just
 	// started does not take the others for dead.
-	SilentSinceStart func(node string) time.Duration
+	UnreachableSinceStart func(node string) time.Duration
 	// Alive reports whether this node has recently received messages from another one.
 	Alive func(node string) bool
 	// IsKeyspaceEmpty reports whether a keyspace, given by its tag, has no keys.
@@ -63,7 +63,7 @@ type Controller struct {
 
 // New returns the controller of a node. It has no effect until the node leads the meta shard.
 func New(records *Records, cfg Config) *Controller {
-	return &Controller{cfg: cfg, records: records, reports: reports{silentSinceStart: cfg.SilentSinceStart}}
+	return &Controller{cfg: cfg, records: records, reports: reports{unreachableSinceStart: cfg.UnreachableSinceStart}}
 }
 
 // Facts returns the map together with what its nodes have reported. complete is false for the first seconds of a new

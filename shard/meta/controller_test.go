@@ -66,8 +66,8 @@ func (c *fakeCluster) ask(req *peerpb.MetaRequest) (*peerpb.MetaReply, error) {
 func (c *fakeCluster) mustAsk(req *peerpb.MetaRequest) *peerpb.MetaReply {
 	c.t.Helper()
 	reply, err := c.ask(req)
-	if err != nil || reply.Refused != "" {
-		c.t.Fatal(err, reply.GetRefused())
+	if err != nil || reply.Rejection != "" {
+		c.t.Fatal(err, reply.GetRejection())
 	}
 	return reply
 }
@@ -96,7 +96,7 @@ func (c *fakeCluster) applyMap() {
 			if one.ID == g.Leader {
 				report.Term = 1
 				for _, m := range g.Members {
-					report.Members = append(report.Members, &peerpb.MemberReport{Node: m.ID.Node, Number: m.ID.Number, Votes: m.Votes, Level: true})
+					report.Members = append(report.Members, &peerpb.MemberReport{Node: m.ID.Node, Number: m.ID.Number, Voter: m.Votes, CaughtUp: true})
 				}
 			}
 			if node := reports[one.ID.Node]; node != nil {
@@ -105,7 +105,7 @@ func (c *fakeCluster) applyMap() {
 		}
 	}
 	for node, report := range reports { // any order: reports are independent
-		if _, err := c.Serve(c.t.Context(), node, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Report{Report: report}}); err != nil {
+		if _, err := c.Serve(c.t.Context(), node, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Report{Report: report}}); err != nil {
 			c.t.Fatal(err)
 		}
 	}
@@ -120,7 +120,7 @@ func withFakeCluster(t *testing.T, nodes int, test func(t *testing.T, c *fakeClu
 		}).Shard(1)
 		heard := func(string) time.Duration { return 0 }
 		c.Controller = New(NewRecords(func() (Replica, error) { return c.meta, nil }), Config{
-			Node: "n1", CurrentMap: c.newest, ResumeRecovery: func(context.Context) {}, SinceHeard: heard, SilentSinceStart: heard,
+			Node: "n1", CurrentMap: c.newest, ResumeRecovery: func(context.Context) {}, SinceHeard: heard, UnreachableSinceStart: heard,
 			Alive: func(string) bool { return true }, Quotas: c.quotasNow, WallClock: time.Now, Logger: slog.New(slog.DiscardHandler),
 		})
 		c.meta.Elect()
@@ -162,14 +162,14 @@ func TestRunCluster(t *testing.T) {
 	withFakeCluster(t, 4, func(t *testing.T, c *fakeCluster) {
 		replicas := func(n uint32) *peerpb.MetaRequest {
 			change := &peerpb.PolicyChange{From: new(kvdpb.Policy), To: &kvdpb.Policy{Replicas: n}}
-			return &peerpb.MetaRequest{What: &peerpb.MetaRequest_Policy{Policy: change}}
+			return &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Policy{Policy: change}}
 		}
-		if reply, err := c.ask(replicas(5)); err != nil || !strings.Contains(reply.Refused, "the cluster has 4") {
+		if reply, err := c.ask(replicas(5)); err != nil || !strings.Contains(reply.Rejection, "the cluster has 4") {
 			t.Errorf("five replicas on four nodes: %v, %v", reply, err)
 		}
-		c.mustAsk(&peerpb.MetaRequest{What: &peerpb.MetaRequest_Join{Join: &kvdpb.Node{Id: "n5", PeerAddr: "e:1", Incarnation: 5, FeatureLevel: level.Newest}}})
+		c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Join{Join: &kvdpb.Node{Id: "n5", PeerAddr: "e:1", Incarnation: 5, FeatureLevel: level.Newest}}})
 		c.mustAsk(replicas(4))
-		c.mustAsk(&peerpb.MetaRequest{What: &peerpb.MetaRequest_Wish{Wish: &peerpb.NodeWish{Nodes: []string{"n1"}, State: kvdpb.Wish_STATE_LEAVING}}})
+		c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_NodeChange{NodeChange: &peerpb.NodeChange{Nodes: []string{"n1"}, State: kvdpb.Wish_STATE_LEAVING}}})
 		m, _ := c.newest()
 		for began := time.Now(); m.NodeByID("n1") != nil || len(m.Replicas(1)) != 4; m, _ = c.newest() {
 			if time.Since(began) > time.Hour {
@@ -182,7 +182,7 @@ func TestRunCluster(t *testing.T) {
 			t.Errorf("shard 1 is on %v, and not on the new node", m.Replicas(1))
 		}
 
-		c.mustAsk(&peerpb.MetaRequest{What: &peerpb.MetaRequest_Access{Access: &peerpb.AccessRequest{
+		c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{Access: &peerpb.AccessRequest{
 			Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{Name: "ann", Create: true}}},
 		}}})
 		if rights, err := ReadAccess(t.Context(), c.meta.Store()); err != nil || len(rights.Users) != 1 || rights.Users[0].Name != "ann" {
@@ -195,7 +195,7 @@ func TestRunCluster(t *testing.T) {
 // out, even before any node has reported.
 func TestShardsAddedOnceByNewLeader(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
-		wish := &peerpb.MetaRequest{What: &peerpb.MetaRequest_Shards{Shards: &peerpb.ShardWish{Add: 1, Request: 7}}}
+		wish := &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Shards{Shards: &peerpb.ShardChange{Add: 1, Request: 7}}}
 		first := c.mustAsk(wish)
 		c.meta.Elect()
 		ctx, cancel := context.WithTimeout(t.Context(), maxReportWait/10)
@@ -213,7 +213,7 @@ func TestLateKeys(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
 		for _, late := range []bool{true, false} {
 			name := fmt.Sprintf("late-%t", late)
-			made := c.mustAsk(&peerpb.MetaRequest{What: &peerpb.MetaRequest_Space{Space: &peerpb.NewSpace{Name: name}}}).Space
+			made := c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Space{Space: &peerpb.CreateKeyspace{Name: name}}}).Space
 			looks := 0
 			c.cfg.IsKeyspaceEmpty = func(context.Context, string) (bool, error) {
 				looks++

@@ -3,8 +3,8 @@ package meta
 import "errors"
 
 var (
-	// ErrRefused is returned if the cluster cannot carry out an operator's request now. Nothing was changed.
-	ErrRefused = errors.New("refused")
+	// ErrRejected is returned if the cluster cannot carry out an operator's request now. Nothing was changed.
+	ErrRejected = errors.New("refused")
 	// ErrForeignDir is returned if a data directory belongs to another node or cluster.
 	ErrForeignDir = errors.New("wrong data directory")
 	// ErrForeignPeer is returned if a peer is not the node that it claims to be, or belongs to another cluster.
@@ -15,12 +15,12 @@ var (
 	ErrTooOld = errors.New("binary is too old")
 )
 
-// Refuse returns an error that matches ErrRefused, and whose text is only the reason.
-func Refuse(why string) error { return refusal(why) }
+// Reject returns an error that matches ErrRefused, and whose text is only the reason.
+func Reject(why string) error { return rejection(why) }
 
-type refusal string
+type rejection string
 
-func (r refusal) Error() string { return string(r) }
+func (r rejection) Error() string { return string(r) }
 
 // Is makes a refusal match ErrRefused.
-func (refusal) Is(target error) bool { return target == ErrRefused }
+func (rejection) Is(target error) bool { return target == ErrRejected }

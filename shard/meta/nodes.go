@@ -20,7 +20,7 @@ import (
 var NodeName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$`)
 
 // errRemoved refuses a node that was removed from the cluster, or replaced by another with the same name.
-var errRemoved = Refuse("the node was removed from the cluster")
+var errRemoved = Reject("the node was removed from the cluster")
 
 // joinNode adds a node to the cluster. The reply has the map that the node needs to start, or says that it was removed.
 func (c *Controller) joinNode(ctx context.Context, req request, reply *peerpb.MetaReply) error {
@@ -49,7 +49,7 @@ func (c *Controller) joinNode(ctx context.Context, req request, reply *peerpb.Me
 func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 	known := NodeByID(m, node.Id)
 	if known == nil && !NodeName.MatchString(node.Id) {
-		return Refuse(fmt.Sprintf("invalid node name %.100q", node.Id))
+		return Reject(fmt.Sprintf("invalid node name %.100q", node.Id))
 	}
 	// An operator has run "kvctl node keep" for a node that is not in the map.
 	permission := func(w *kvdpb.Wish) bool { return w.Node == node.Id && w.State == kvdpb.Wish_STATE_UNSPECIFIED }
@@ -58,7 +58,7 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 		case slices.Contains(m.Removed, node.Incarnation):
 			return errRemoved
 		case known == nil && m.Policy.GetAskToJoin():
-			return Refuse("new nodes need operator approval to join this cluster: run `" + shell.Command("kvctl node keep", node.Id) + "`")
+			return Reject("new nodes need operator approval to join this cluster: run `" + shell.Command("kvctl node keep", node.Id) + "`")
 		}
 	} else {
 		m.Removed = slices.DeleteFunc(m.Removed, func(incarnation uint64) bool { return incarnation == node.Incarnation })
@@ -68,17 +68,17 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 	case known != nil && (known.Incarnation == node.Incarnation || known.Incarnation == 0):
 		return nil
 	case m.FeatureLevel == 0 && known != nil:
-		return Refuse(fmt.Sprintf("node %s previously had a different data directory: restore it, or run `kvctl upgrade finish` so "+
+		return Reject(fmt.Sprintf("node %s previously had a different data directory: restore it, or run `kvctl upgrade finish` so "+
 			"that the cluster can rebuild the node", node.Id))
 	case m.FeatureLevel == 0:
-		return Refuse("new nodes can join only after `kvctl upgrade finish`")
+		return Reject("new nodes can join only after `kvctl upgrade finish`")
 	case node.FeatureLevel < m.FeatureLevel:
-		return Refuse(fmt.Sprintf("node %s runs a release that is too old for this cluster: it supports feature level %d, and the cluster uses %d",
+		return Reject(fmt.Sprintf("node %s runs a release that is too old for this cluster: it supports feature level %d, and the cluster uses %d",
 			node.Id, node.FeatureLevel, m.FeatureLevel))
 	}
 	for _, other := range m.Nodes {
 		if other.Id != node.Id && other.PeerAddr == node.PeerAddr {
-			return Refuse(fmt.Sprintf("node %s already has the address %s: start this node as %s to replace it, or use a different address",
+			return Reject(fmt.Sprintf("node %s already has the address %s: start this node as %s to replace it, or use a different address",
 				other.Id, other.PeerAddr, other.Id))
 		}
 	}
@@ -87,7 +87,7 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 		m.Nodes = append(m.Nodes, proto.CloneOf(node))
 	} else {
 		if err := lost(); err != nil {
-			return Refuse(err.Error())
+			return Reject(err.Error())
 		}
 		replaceNode(m, known, node)
 	}
@@ -118,7 +118,7 @@ func replaceNode(m *kvdpb.ClusterMap, known, node *kvdpb.Node) {
 
 // setNodeState drains, removes or keeps nodes. It implements Node.SetDesiredState of package shard.
 func (c *Controller) setNodeState(ctx context.Context, req request, reply *peerpb.MetaReply) error {
-	w := req.GetWish()
+	w := req.GetNodeChange()
 	return c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
 		if err := c.reports.awaitComplete(ctx, m); err != nil {
 			return err
@@ -127,7 +127,7 @@ func (c *Controller) setNodeState(ctx context.Context, req request, reply *peerp
 		for _, node := range w.Nodes {
 			next, err := planner.SetNodeState(facts, node, w.State, w.Nodes...)
 			if err != nil {
-				return Refuse(err.Error())
+				return Reject(err.Error())
 			}
 			if next != nil {
 				facts.Map = next

@@ -12,7 +12,7 @@ import (
 func TestAddNodeAtTakenAddress(t *testing.T) {
 	m := &kvdpb.ClusterMap{FeatureLevel: 1, Nodes: []*kvdpb.Node{{Id: "n3", PeerAddr: "a:1", Incarnation: 3}}}
 	err := AddNode(m, &kvdpb.Node{Id: "n4", PeerAddr: "a:1", Incarnation: 4, FeatureLevel: 1}, nil)
-	if !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "start this node as n3") {
+	if !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "start this node as n3") {
 		t.Error(err)
 	}
 }
@@ -34,7 +34,7 @@ func TestReplacedNodesAreForgotten(t *testing.T) {
 func TestJoinByAnyName(t *testing.T) {
 	for _, name := range []string{"", "$(reboot)", "n4\nn5", "-x", strings.Repeat("n", 64)} {
 		m := &kvdpb.ClusterMap{FeatureLevel: 1}
-		if err := AddNode(m, &kvdpb.Node{Id: name, Incarnation: 4, FeatureLevel: 1}, nil); !errors.Is(err, ErrRefused) || len(m.Nodes) > 0 {
+		if err := AddNode(m, &kvdpb.Node{Id: name, Incarnation: 4, FeatureLevel: 1}, nil); !errors.Is(err, ErrRejected) || len(m.Nodes) > 0 {
 			t.Errorf("%q: %v, and the map has %d nodes", name, err, len(m.Nodes))
 		}
 	}

@@ -46,8 +46,8 @@ func (c *Controller) setPolicy(ctx context.Context, req request, reply *peerpb.M
 		}
 		return nil
 	})
-	reply.Moved = errors.Is(err, errPolicyChanged)
-	if reply.Moved {
+	reply.PolicyConflict = errors.Is(err, errPolicyChanged)
+	if reply.PolicyConflict {
 		return nil
 	}
 	return err
@@ -65,15 +65,15 @@ func changePolicy(m *kvdpb.ClusterMap, change *peerpb.PolicyChange, now time.Tim
 	case proto.Equal(old, to):
 		return nil
 	case m.FeatureLevel < level.Replicas:
-		return Refuse("some nodes may not support this operation: run `kvctl upgrade finish`")
+		return Reject("some nodes may not support this operation: run `kvctl upgrade finish`")
 	case !proto.Equal(old, change.From):
 		return errPolicyChanged
 	case replicas > MaxReplicas:
-		return Refuse(fmt.Sprintf("a shard can have at most %d replicas, not %d", MaxReplicas, replicas))
+		return Reject(fmt.Sprintf("a shard can have at most %d replicas, not %d", MaxReplicas, replicas))
 	case replicas > len(m.Nodes):
-		return Refuse(fmt.Sprintf("%d replicas require as many nodes, but the cluster has %d", replicas, len(m.Nodes)))
+		return Reject(fmt.Sprintf("%d replicas require as many nodes, but the cluster has %d", replicas, len(m.Nodes)))
 	case heal > 0 && heal < uint64(minReplaceAfter.Milliseconds()):
-		return Refuse(fmt.Sprintf("a node that is unreachable for %s may only be slow: set the heal delay to at least %s",
+		return Reject(fmt.Sprintf("a node that is unreachable for %s may only be slow: set the heal delay to at least %s",
 			time.Duration(heal)*time.Millisecond, minReplaceAfter))
 	}
 	m.Policy = proto.CloneOf(to)

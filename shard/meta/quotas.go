@@ -17,13 +17,13 @@ const reopenPercent = 95
 
 // quotaUsage is how much of each quota is used, by the reports of the shards' leaders.
 type quotaUsage struct {
-	byShard  map[uint32][]*peerpb.PrefixUse
-	totals   *peerpb.QuotaUses // over all shards; nil until first computed
-	totalsAt time.Time         // time at which the totals were computed
+	byShard  map[uint32][]*peerpb.PrefixUsage
+	totals   *peerpb.QuotaUsage // over all shards; nil until first computed
+	totalsAt time.Time          // time at which the totals were computed
 }
 
 // quotaTotals returns the usage of each quota over all shards. It returns nil until all nodes have reported.
-func (c *Controller) quotaTotals() *peerpb.QuotaUses {
+func (c *Controller) quotaTotals() *peerpb.QuotaUsage {
 	all := c.cfg.Quotas()
 	m, _ := c.cfg.CurrentMap()
 	if len(all) == 0 || !c.reports.complete(m.ClusterMap) {
@@ -39,13 +39,13 @@ func (c *Controller) quotaTotals() *peerpb.QuotaUses {
 	return s.quotas.totals
 }
 
-func (u *quotaUsage) computeTotals(m *kvdpb.ClusterMap, all []*kvdpb.Quota) *peerpb.QuotaUses {
-	sums := new(peerpb.QuotaUses)
+func (u *quotaUsage) computeTotals(m *kvdpb.ClusterMap, all []*kvdpb.Quota) *peerpb.QuotaUsage {
+	sums := new(peerpb.QuotaUsage)
 	for _, quota := range all {
 		use := &kvdpb.QuotaUse{Quota: quota}
 		for _, shard := range m.Shards {
 			uses := u.byShard[shard.Id]
-			i, counted := slices.BinarySearchFunc(uses, quota.Prefix, func(p *peerpb.PrefixUse, prefix []byte) int { return bytes.Compare(p.Prefix, prefix) })
+			i, counted := slices.BinarySearchFunc(uses, quota.Prefix, func(p *peerpb.PrefixUsage, prefix []byte) int { return bytes.Compare(p.Prefix, prefix) })
 			if !counted {
 				use.Counting = true
 				continue
@@ -54,12 +54,12 @@ func (u *quotaUsage) computeTotals(m *kvdpb.ClusterMap, all []*kvdpb.Quota) *pee
 			use.Bytes += uses[i].Bytes
 		}
 		percent := 100.0
-		if slices.ContainsFunc(u.totals.GetAll(), func(was *kvdpb.QuotaUse) bool { return was.Full && proto.Equal(was.Quota, quota) }) {
+		if slices.ContainsFunc(u.totals.GetQuotas(), func(was *kvdpb.QuotaUse) bool { return was.Full && proto.Equal(was.Quota, quota) }) {
 			percent = reopenPercent
 		}
 		reaches := func(n, limit uint64) bool { return limit > 0 && float64(n)*100 >= float64(limit)*percent }
 		use.Full = reaches(use.Keys, quota.Keys) || reaches(use.Bytes, quota.Bytes)
-		sums.All = append(sums.All, use)
+		sums.Quotas = append(sums.Quotas, use)
 	}
 	return sums
 }

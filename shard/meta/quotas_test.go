@@ -13,24 +13,24 @@ func TestQuotaSums(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
 		set := func(keys uint64) {
 			t.Helper()
-			c.mustAsk(&peerpb.MetaRequest{What: &peerpb.MetaRequest_Access{Access: &peerpb.AccessRequest{
+			c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{Access: &peerpb.AccessRequest{
 				Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_Quota{Quota: &kvdpb.QuotaChange{Prefix: []byte("a/"), Keys: &keys}}},
 			}}})
 		}
 		set(100)
-		report := func(shard uint32, uses ...*peerpb.PrefixUse) *kvdpb.QuotaUse {
+		report := func(shard uint32, uses ...*peerpb.PrefixUsage) *kvdpb.QuotaUse {
 			t.Helper()
 			time.Sleep(ReportInterval)
-			reply := c.mustAsk(&peerpb.MetaRequest{What: &peerpb.MetaRequest_Report{Report: &peerpb.NodeReport{
-				Replicas: []*peerpb.ReplicaReport{{Shard: shard, Term: 1, Uses: uses}},
+			reply := c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Report{Report: &peerpb.NodeReport{
+				Replicas: []*peerpb.ReplicaReport{{Shard: shard, Term: 1, QuotaUsage: uses}},
 			}}})
-			if len(reply.Quotas.GetAll()) != 1 {
+			if len(reply.Quotas.GetQuotas()) != 1 {
 				t.Fatalf("the reply has quotas %v", reply.Quotas)
 			}
-			return reply.Quotas.All[0]
+			return reply.Quotas.Quotas[0]
 		}
-		keys := func(n uint64) *peerpb.PrefixUse {
-			return &peerpb.PrefixUse{Prefix: []byte("a/"), Keys: n, Bytes: 2 * n}
+		keys := func(n uint64) *peerpb.PrefixUsage {
+			return &peerpb.PrefixUsage{Prefix: []byte("a/"), Keys: n, Bytes: 2 * n}
 		}
 		if use := report(1, keys(50)); !use.Counting || use.Full || use.Keys != 50 {
 			t.Errorf("before shard 2 has counted: %v", use)

@@ -72,7 +72,7 @@ func (s *Records) CreateMap(
 		m.Policy = &kvdpb.Policy{Replicas: m.Policy.GetReplicas(), AutoShards: true}
 	}
 
-	writes, err := users.Writes(tls && m.FeatureLevel >= level.Rights)
+	writes, err := users.Writes(tls && m.FeatureLevel >= level.Permissions)
 	if err != nil {
 		return err
 	}
@@ -128,7 +128,7 @@ func (s *Records) changeMapAndRecords(ctx context.Context, edit func(m *kvdpb.Cl
 			return nil
 		}
 		if m.Generation != before.Generation {
-			rights, err := rewriteRights(ctx, r.Store())
+			rights, err := rewritePermissions(ctx, r.Store())
 			if err != nil {
 				return err
 			}

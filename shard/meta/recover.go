@@ -44,7 +44,7 @@ func applyRecoveryPlan(m *kvdpb.ClusterMap, plan *kvdpb.RecoveryPlan, meta uint6
 		return nil
 	case plan.Generation:
 	default:
-		return Refuse("the cluster has since been recovered with a different plan: create a new plan")
+		return Reject("the cluster has since been recovered with a different plan: create a new plan")
 	}
 	lost := namesOf(plan.Lost)
 	if m.FeatureLevel == 0 {
@@ -142,7 +142,7 @@ func FirstReplicaNumber(m *kvdpb.ClusterMap, node string) uint64 {
 func CheckStillLost(plan *kvdpb.RecoveryPlan, alive func(node string) bool) error {
 	for _, l := range plan.Lost {
 		if alive(l.Node) {
-			return Refuse("node " + l.Node + " has come back: create a new plan")
+			return Reject("node " + l.Node + " has come back: create a new plan")
 		}
 	}
 	return nil

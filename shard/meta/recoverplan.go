@@ -73,14 +73,14 @@ func CheckRecoveryPlan(plan *kvdpb.RecoveryPlan, answers []*kvdpb.Inspection) er
 	case err != nil:
 		return err
 	case len(plan.GetShards()) == 0:
-		return Refuse("the plan has no shards: there is nothing to recover")
+		return Reject("the plan has no shards: there is nothing to recover")
 	case plan.ClusterId != r.clusterMap.ClusterId:
-		return Refuse("the plan is for cluster " + plan.ClusterId + ", but the nodes belong to " + r.clusterMap.ClusterId)
+		return Reject("the plan is for cluster " + plan.ClusterId + ", but the nodes belong to " + r.clusterMap.ClusterId)
 	case r.clusterMap.Generation == plan.Revision:
 		return r.checkGivenUp(plan.Lost)
 	}
 	if why := r.whatChanged(plan); why != "" {
-		return Refuse("the plan is no longer valid, because " + why + ": create a new plan")
+		return Reject("the plan is no longer valid, because " + why + ": create a new plan")
 	}
 	return nil
 }
@@ -89,22 +89,22 @@ func CheckRecoveryPlan(plan *kvdpb.RecoveryPlan, answers []*kvdpb.Inspection) er
 func (r *survivors) checkRecoverable(lost []*kvdpb.LostShard) error {
 	for _, n := range r.clusterMap.Nodes {
 		if in := r.nodes[n.Id]; in != nil && in.FeatureLevel < level.Replicas {
-			return Refuse("node " + n.Id + " runs an earlier release: upgrade it first")
+			return Reject("node " + n.Id + " runs an earlier release: upgrade it first")
 		}
 	}
-	if err := r.checkAllAnswered(); err != nil {
+	if err := r.checkAllResponded(); err != nil {
 		return err
 	}
 	for _, s := range lost {
 		if s.Shard == ShardID && s.Empty {
-			return Refuse("no reachable node has the meta shard's data: bring back one of " + strings.Join(s.Lost, ", ") + " with its disk")
+			return Reject("no reachable node has the meta shard's data: bring back one of " + strings.Join(s.Lost, ", ") + " with its disk")
 		}
 		for _, v := range MembersOfShard(r.clusterMap, s.Shard) {
 			if v.Number < FirstReplicaNumber(r.clusterMap, v.Node) {
 				continue // the replica was on an earlier disk of the node
 			}
 			if in := r.nodes[v.Node]; in != nil && !slices.ContainsFunc(in.Replicas, func(one *kvdpb.Remains) bool { return one.Shard == s.Shard }) {
-				return Refuse(
+				return Reject(
 					fmt.Sprintf("node %s has not opened its replica of shard %d, which may hold all of the data: check the node's log, or stop "+
 						"the node to recover without it",
 						v.Node, s.Shard))
@@ -176,7 +176,7 @@ func (r *survivors) isTorn(lost []*kvdpb.LostShard, t *kvdpb.OpenTxn) bool {
 func (r *survivors) checkGivenUp(lost []*kvdpb.LostNode) error {
 	for _, l := range lost {
 		if n := NodeByID(r.clusterMap, l.Node); n != nil && n.Incarnation == l.Incarnation {
-			return Refuse(fmt.Sprintf("the cluster has already recovered, and node %s is still a member: see `%s`",
+			return Reject(fmt.Sprintf("the cluster has already recovered, and node %s is still a member: see `%s`",
 				l.Node, shell.Command("kvctl node remove", l.Node)))
 		}
 	}
@@ -193,7 +193,7 @@ func (r *survivors) whatChanged(plan *kvdpb.RecoveryPlan) string {
 			return "node " + l.Node + " has come back"
 		}
 	}
-	if err := r.checkAllAnswered(); err != nil {
+	if err := r.checkAllResponded(); err != nil {
 		return err.Error()
 	}
 	for _, shard := range r.shards() {

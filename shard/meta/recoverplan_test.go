@@ -165,7 +165,7 @@ func TestNoRecoveryPlan(t *testing.T) {
 	} {
 		all := inspectionsOf("n1", "n2")
 		c.spoil(all)
-		if _, err := PlanRecovery(all, time.Now()); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), c.want) {
+		if _, err := PlanRecovery(all, time.Now()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -196,7 +196,7 @@ func TestRecoveryPlanFits(t *testing.T) {
 	} {
 		plan := mustPlanRecovery(t, inspectionsOf("n1", "n2"))
 		err := CheckRecoveryPlan(plan, c.change(inspectionsOf("n1", "n2")))
-		if (c.want == "" && err != nil) || (c.want != "" && (!errors.Is(err, ErrRefused) || !regexp.MustCompile(c.want).MatchString(err.Error()))) {
+		if (c.want == "" && err != nil) || (c.want != "" && (!errors.Is(err, ErrRejected) || !regexp.MustCompile(c.want).MatchString(err.Error()))) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -212,7 +212,7 @@ func TestRecoveryPlanKnowsNewerReplicas(t *testing.T) {
 		t.Errorf("the plan is %v", s)
 	}
 	all[1].Hears = []string{"n4"}
-	if p, err := PlanRecovery(all, time.Now()); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "node n4 is not lost") {
+	if p, err := PlanRecovery(all, time.Now()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n4 is not lost") {
 		t.Errorf("n4 runs, and the plan is %v, %v", p, err)
 	}
 }
@@ -242,7 +242,7 @@ func TestRecoveryPlanWithoutEarlierReleases(t *testing.T) {
 func TestNoRecoveryPlanBesideClosedReplicas(t *testing.T) {
 	all := inspectionsOf("n1", "n2")
 	all[0].Replicas = slices.DeleteFunc(all[0].Replicas, func(r *kvdpb.Remains) bool { return r.Shard == 5 })
-	if p, err := PlanRecovery(all, time.Now()); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "n1 has not opened its replica of shard 5") {
+	if p, err := PlanRecovery(all, time.Now()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "n1 has not opened its replica of shard 5") {
 		t.Errorf("the plan is %v, %v", p, err)
 	}
 }
@@ -301,13 +301,13 @@ func TestRecoveryPlanNamesAllLostNodes(t *testing.T) {
 	plan := mustPlanRecovery(t, all)
 	n5 := plan.Lost[2]
 	plan.Lost = plan.Lost[:2]
-	if err := CheckRecoveryPlan(plan, all); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "on node n5, which the plan does not list as lost") {
+	if err := CheckRecoveryPlan(plan, all); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "on node n5, which the plan does not list as lost") {
 		t.Errorf("without n5: %v", err)
 	}
 	plan.Lost = append(plan.Lost, n5)
 	all[0].Map.Generation = plan.Revision // the plan without n5 was carried out
 	all[0].Map.Nodes = slices.DeleteFunc(all[0].Map.Nodes, func(n *kvdpb.Node) bool { return n.Id == "n3" || n.Id == "n4" })
-	if err := CheckRecoveryPlan(plan, all); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), "node n5 is still a member") {
+	if err := CheckRecoveryPlan(plan, all); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n5 is still a member") {
 		t.Errorf("carried out without n5: %v", err)
 	}
 }

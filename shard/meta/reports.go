@@ -34,7 +34,7 @@ func (c *Controller) acceptReport(_ context.Context, req request, reply *peerpb.
 
 // reports has the latest report of each node, for the term in which this node leads the meta shard.
 type reports struct {
-	silentSinceStart func(node string) time.Duration // see Config
+	unreachableSinceStart func(node string) time.Duration // see Config
 
 	mu          sync.Mutex // guards all below
 	term        uint64     // Raft term of the meta shard in which this node leads
@@ -70,7 +70,7 @@ func (s *reports) startTerm(term uint64) {
 	if term > s.term {
 		s.term, s.termBegan, s.active = term, time.Now(), nil
 		s.nodes, s.loads = make(map[string]*nodeReport), make(map[uint32]*peerpb.ReplicaReport)
-		s.quotas = quotaUsage{byShard: make(map[uint32][]*peerpb.PrefixUse)}
+		s.quotas = quotaUsage{byShard: make(map[uint32][]*peerpb.PrefixUsage)}
 	}
 }
 
@@ -84,25 +84,25 @@ func (s *reports) accept(from string, r *peerpb.NodeReport) (stamp uint64) {
 	}
 	now := time.Now()
 	n := s.nodes[from]
-	if r.After == 0 {
+	if r.BaseStamp == 0 {
 		n = &nodeReport{replicas: make(map[uint32]replicaReport)}
 		s.nodes[from] = n
 	}
-	if n == nil || n.stamp != r.After {
+	if n == nil || n.stamp != r.BaseStamp {
 		return 0
 	}
-	changed := len(r.Replicas)+len(r.Gone) > 0 || n.diskFull != r.Full
-	n.stamp, n.receivedAt, n.diskFull, n.freeBytes, n.unreachable = rand.Uint64()|1, now, r.Full, r.Room, r.Silent
+	changed := len(r.Replicas)+len(r.RemovedShards) > 0 || n.diskFull != r.DiskFullReason
+	n.stamp, n.receivedAt, n.diskFull, n.freeBytes, n.unreachable = rand.Uint64()|1, now, r.DiskFullReason, r.FreeBytes, r.UnreachablePeers
 	for _, one := range r.Replicas {
 		n.replicas[one.Shard] = replicaReport{one, now}
 		if one.Load > 0 {
 			s.loads[one.Shard] = one
 		}
-		if one.Term > 0 && len(one.Uses) > 0 { // a new leader reports none until it has counted its keys
-			s.quotas.byShard[one.Shard] = one.Uses
+		if one.Term > 0 && len(one.QuotaUsage) > 0 { // a new leader reports none until it has counted its keys
+			s.quotas.byShard[one.Shard] = one.QuotaUsage
 		}
 	}
-	for _, shard := range r.Gone {
+	for _, shard := range r.RemovedShards {
 		delete(n.replicas, shard)
 	}
 	if changed {
@@ -162,7 +162,7 @@ func (s *reports) facts(m *kvdpb.ClusterMap) planner.Facts {
 	for _, node := range m.Nodes {
 		n := s.nodes[node.Id]
 		if n == nil {
-			f.Nodes[node.Id] = planner.Node{SilentFor: max(now.Sub(s.termBegan), s.silentSinceStart(node.Id)), SeenByPeers: seen(node.Id)}
+			f.Nodes[node.Id] = planner.Node{UnreachableFor: max(now.Sub(s.termBegan), s.unreachableSinceStart(node.Id)), SeenByPeers: seen(node.Id)}
 			continue
 		}
 		silent := now.Sub(n.receivedAt)
@@ -176,7 +176,7 @@ func (s *reports) facts(m *kvdpb.ClusterMap) planner.Facts {
 				f.Groups[shard] = group
 			}
 		}
-		f.Nodes[node.Id] = planner.Node{SilentFor: silent, SeenByPeers: seen(node.Id), Replicas: sizes, DiskFull: n.diskFull, FreeBytes: n.freeBytes}
+		f.Nodes[node.Id] = planner.Node{UnreachableFor: silent, SeenByPeers: seen(node.Id), Replicas: sizes, DiskFull: n.diskFull, FreeBytes: n.freeBytes}
 	}
 	return f
 }
@@ -207,17 +207,17 @@ func (s *reports) seenByPeers(now time.Time) func(node string) bool {
 // leader's node. The silence of members is counted up to then, because the leader may have received messages from them
 // since.
 func (r replicaReport) group(node string, heard time.Time) planner.Group {
-	g := planner.Group{Shard: r.Shard, Leader: member.ID{Node: node, Number: r.Number}, LayoutRevision: r.Layout, Removable: r.Over}
+	g := planner.Group{Shard: r.Shard, Leader: member.ID{Node: node, Number: r.Number}, LayoutRevision: r.Layout, Removable: r.Removable}
 	if slots, err := slot.ParseSet(r.Slots); err == nil {
 		g.Slots = slots
 	}
 	for _, m := range r.Moves {
-		g.Moves = append(g.Moves, planner.Move{ID: m.Move, Doing: m.Doing, Why: m.Why, CopiedBytes: m.Copied, TotalBytes: m.Of})
+		g.Moves = append(g.Moves, planner.Move{ID: m.Move, Doing: m.Phase, Why: m.Reason, CopiedBytes: m.CopiedBytes, TotalBytes: m.TotalBytes})
 	}
 	for _, m := range r.Members {
-		one := planner.Member{ID: member.ID{Node: m.Node, Number: m.Number}, Votes: m.Votes, CaughtUp: m.Level, BehindBytes: m.BehindBytes}
-		if m.SilentMs > 0 {
-			one.SilentFor = time.Duration(m.SilentMs)*time.Millisecond + heard.Sub(r.changedAt)
+		one := planner.Member{ID: member.ID{Node: m.Node, Number: m.Number}, Votes: m.Voter, CaughtUp: m.CaughtUp, BehindBytes: m.BehindBytes}
+		if m.UnreachableMs > 0 {
+			one.UnreachableFor = time.Duration(m.UnreachableMs)*time.Millisecond + heard.Sub(r.changedAt)
 		}
 		g.Members = append(g.Members, one)
 	}
@@ -227,7 +227,7 @@ func (r replicaReport) group(node string, heard time.Time) planner.Group {
 // loadOf returns a shard's load and busy slots from the last report that had them. A new leader measures for a while
 // before it reports any.
 func loadOf(r *peerpb.ReplicaReport) (load uint64, busy []planner.SlotLoad) {
-	for _, b := range r.GetBusy() {
+	for _, b := range r.GetHotSlots() {
 		busy = append(busy, planner.SlotLoad{Slot: uint16(b.Slot % slot.Count), Load: b.Load, Tag: b.Tag})
 	}
 	return r.GetLoad(), busy

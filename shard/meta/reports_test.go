@@ -23,10 +23,10 @@ func TestReportStamps(t *testing.T) {
 	if stamp == 0 {
 		t.Fatal("a full report is not taken")
 	}
-	if s.accept("n1", &peerpb.NodeReport{After: stamp + 1, Gone: []uint32{1}}) != 0 || s.accept("n2", &peerpb.NodeReport{After: stamp}) != 0 {
+	if s.accept("n1", &peerpb.NodeReport{BaseStamp: stamp + 1, RemovedShards: []uint32{1}}) != 0 || s.accept("n2", &peerpb.NodeReport{BaseStamp: stamp}) != 0 {
 		t.Error("a report is taken without the one before it")
 	}
-	if s.accept("n1", &peerpb.NodeReport{After: stamp, Gone: []uint32{2}}) == 0 {
+	if s.accept("n1", &peerpb.NodeReport{BaseStamp: stamp, RemovedShards: []uint32{2}}) == 0 {
 		t.Error("a report is not taken after the one before it")
 	}
 	if n := len(s.nodes["n1"].replicas); n != 1 {
@@ -49,16 +49,16 @@ func TestSilenceEndsWithItsReporter(t *testing.T) {
 		var s reports
 		s.startTerm(1)
 		stamp := s.accept("n1", &peerpb.NodeReport{Replicas: []*peerpb.ReplicaReport{
-			{Shard: 1, Term: 5, Members: []*peerpb.MemberReport{{Node: "n2", SilentMs: 4000}}},
+			{Shard: 1, Term: 5, Members: []*peerpb.MemberReport{{Node: "n2", UnreachableMs: 4000}}},
 		}})
 		silent := func(want time.Duration) {
 			t.Helper()
-			if got := s.facts(&kvdpb.ClusterMap{Nodes: []*kvdpb.Node{{Id: "n1"}}}).Groups[1].Members[0].SilentFor; got != want {
+			if got := s.facts(&kvdpb.ClusterMap{Nodes: []*kvdpb.Node{{Id: "n1"}}}).Groups[1].Members[0].UnreachableFor; got != want {
 				t.Errorf("n2 is silent for %s, want %s", got, want)
 			}
 		}
 		time.Sleep(3 * time.Second)
-		s.accept("n1", &peerpb.NodeReport{After: stamp}) // nothing has changed
+		s.accept("n1", &peerpb.NodeReport{BaseStamp: stamp}) // nothing has changed
 		silent(7 * time.Second)
 		time.Sleep(5 * time.Second)
 		silent(7 * time.Second)

@@ -27,7 +27,7 @@ var handlers = map[reflect.Type]func(c *Controller, ctx context.Context, req req
 	reflect.TypeFor[*peerpb.MetaRequest_Shards]():        (*Controller).setShards,
 	reflect.TypeFor[*peerpb.MetaRequest_Space]():         (*Controller).createKeyspace,
 	reflect.TypeFor[*peerpb.MetaRequest_State]():         (*Controller).getState,
-	reflect.TypeFor[*peerpb.MetaRequest_Wish]():          (*Controller).setNodeState,
+	reflect.TypeFor[*peerpb.MetaRequest_NodeChange]():    (*Controller).setNodeState,
 }
 
 // Serve handles a request of a node, possibly this one. It fails if this node does not lead the meta shard.
@@ -41,15 +41,15 @@ func (c *Controller) Serve(ctx context.Context, from string, req *peerpb.MetaReq
 		return nil, err
 	}
 	c.reports.startTerm(term)
-	handle, reply := handlers[reflect.TypeOf(req.What)], new(peerpb.MetaReply)
+	handle, reply := handlers[reflect.TypeOf(req.Op)], new(peerpb.MetaReply)
 	if handle == nil {
-		err = Refuse("node " + from + " sent a request that the release on node " + c.cfg.Node + " does not support")
+		err = Reject("node " + from + " sent a request that the release on node " + c.cfg.Node + " does not support")
 	} else {
 		err = handle(c, ctx, request{req, from}, reply)
 	}
 	switch {
-	case errors.Is(err, ErrRefused):
-		return &peerpb.MetaReply{Refused: err.Error()}, nil
+	case errors.Is(err, ErrRejected):
+		return &peerpb.MetaReply{Rejection: err.Error()}, nil
 	case err != nil:
 		return nil, err
 	}

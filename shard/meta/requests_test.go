@@ -14,7 +14,7 @@ func TestAllRequestsHaveHandlers(t *testing.T) {
 	}
 	withFakeCluster(t, 1, func(t *testing.T, c *fakeCluster) {
 		reply, err := c.ask(new(peerpb.MetaRequest))
-		if err != nil || !strings.Contains(reply.Refused, "node n2 sent a request that the release on node n1 does not support") {
+		if err != nil || !strings.Contains(reply.Rejection, "node n2 sent a request that the release on node n1 does not support") {
 			t.Errorf("a request that is not known: %v, %v", reply, err)
 		}
 	})

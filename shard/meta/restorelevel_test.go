@@ -15,10 +15,10 @@ func TestRestoreChecksLevelFirst(t *testing.T) {
 		"keyspaces":      {Spaces: []*kvdpb.Space{{Name: "default"}}},
 	} {
 		change := &kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: backup}}
-		if err := checkSupported(new(kvdpb.ClusterMap), change); !errors.Is(err, ErrRefused) {
+		if err := checkSupported(new(kvdpb.ClusterMap), change); !errors.Is(err, ErrRejected) {
 			t.Errorf("%s at level 0: got %v, want ErrRefused", name, err)
 		}
-		if err := checkSupported(&kvdpb.ClusterMap{FeatureLevel: level.Rights}, change); err != nil {
+		if err := checkSupported(&kvdpb.ClusterMap{FeatureLevel: level.Permissions}, change); err != nil {
 			t.Errorf("%s at level 1: got %v, want no error", name, err)
 		}
 	}

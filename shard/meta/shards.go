@@ -44,7 +44,7 @@ func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.M
 		facts := c.reports.facts(proto.CloneOf(m))
 		next, added, err := planner.SetShards(facts, planner.ShardChange{Add: int(wish.Add), Remove: wish.Remove, Rebalance: wish.Rebalance})
 		if err != nil {
-			return Refuse(err.Error())
+			return Reject(err.Error())
 		}
 		facts.Map, reply.Shards = next, added
 		if !wish.DryRun {
@@ -61,7 +61,7 @@ func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.M
 }
 
 // addedByRequest returns the shards that a request has added already, if it is a retry after a lost reply.
-func addedByRequest(m *kvdpb.ClusterMap, additions []byte, wish *peerpb.ShardWish) []uint32 {
+func addedByRequest(m *kvdpb.ClusterMap, additions []byte, wish *peerpb.ShardChange) []uint32 {
 	if wish.Request == 0 || wish.Add > planner.MaxShards {
 		return nil
 	}

@@ -12,12 +12,12 @@ import (
 func TestShardsAddedOnce(t *testing.T) {
 	m := &kvdpb.ClusterMap{LastShard: 6, LastRequest: 7}
 	for _, c := range []struct {
-		wish *peerpb.ShardWish
+		wish *peerpb.ShardChange
 		want []uint32
 	}{
-		{&peerpb.ShardWish{Add: 2, Request: 7}, []uint32{5, 6}},
-		{&peerpb.ShardWish{Add: 2, Request: 8}, nil},
-		{&peerpb.ShardWish{Add: 2}, nil},
+		{&peerpb.ShardChange{Add: 2, Request: 7}, []uint32{5, 6}},
+		{&peerpb.ShardChange{Add: 2, Request: 8}, nil},
+		{&peerpb.ShardChange{Add: 2}, nil},
 	} {
 		if got := addedByRequest(m, nil, c.wish); !slices.Equal(got, c.want) {
 			t.Errorf("%v: added before are %v, want %v", c.wish, got, c.want)

@@ -40,23 +40,23 @@ func addKeyspace(m *kvdpb.ClusterMap, name string, shard uint32) (*kvdpb.Space, 
 	}
 	if i := slices.IndexFunc(all, func(s *kvdpb.Space) bool { return s.Name == name }); i >= 0 {
 		if at := owners[slot.Of([]byte(all[i].Tag))]; shard != 0 && at != shard {
-			return nil, Refuse(fmt.Sprintf("keyspace %s already exists on shard %d: choose another name", name, at))
+			return nil, Reject(fmt.Sprintf("keyspace %s already exists on shard %d: choose another name", name, at))
 		}
 		return all[i], nil
 	}
 	switch {
 	case m.FeatureLevel < level.Replicas:
-		return nil, Refuse("some nodes may not support this operation: run `kvctl upgrade finish`")
+		return nil, Reject("some nodes may not support this operation: run `kvctl upgrade finish`")
 	case !validKeyspaceName.MatchString(name):
-		return nil, Refuse(fmt.Sprintf("invalid keyspace name %q: use 1 to 63 letters, digits, '.', '_' or '-'", name))
+		return nil, Reject(fmt.Sprintf("invalid keyspace name %q: use 1 to 63 letters, digits, '.', '_' or '-'", name))
 	case shard != 0 && !slices.ContainsFunc(m.Shards, func(s *kvdpb.Shard) bool { return s.Id == shard }):
-		return nil, Refuse(fmt.Sprintf("there is no shard %d: see `kvctl status`", shard))
+		return nil, Reject(fmt.Sprintf("there is no shard %d: see `kvctl status`", shard))
 	case len(m.Spaces) >= maxKeyspaces:
-		return nil, Refuse(fmt.Sprintf("the limit of %d keyspaces has been reached", len(m.Spaces)))
+		return nil, Reject(fmt.Sprintf("the limit of %d keyspaces has been reached", len(m.Spaces)))
 	}
 	made := kvdpb.NewSpace(name, func(at uint16) bool { return !taken[at] && (shard == 0 || owners[at] == shard) })
 	if made == nil {
-		return nil, Refuse(fmt.Sprintf("shard %d has no slot for a keyspace: choose another shard", shard))
+		return nil, Reject(fmt.Sprintf("shard %d has no slot for a keyspace: choose another shard", shard))
 	}
 	m.Spaces = append(m.Spaces, made)
 	return made, nil
@@ -85,7 +85,7 @@ func (c *Controller) restoreKeyspaces(ctx context.Context, spaces []*kvdpb.Space
 	var notes []string
 	err = c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
 		if m.FeatureLevel < level.Replicas {
-			return Refuse("some nodes may not support keyspaces: run `kvctl upgrade finish`")
+			return Reject("some nodes may not support keyspaces: run `kvctl upgrade finish`")
 		}
 		notes = mergeKeyspaces(m, spaces, empty)
 		return nil

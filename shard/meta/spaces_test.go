@@ -44,7 +44,7 @@ func TestAddSpace(t *testing.T) {
 		name  string
 		shard uint32
 	}{{m, "a", 2}, {m, "f", 4}, {m, "", 0}, {m, "x}y", 0}, {m, "x/y", 0}, {old, "f", 0}} {
-		if made, err := addKeyspace(c.m, c.name, c.shard); !errors.Is(err, ErrRefused) {
+		if made, err := addKeyspace(c.m, c.name, c.shard); !errors.Is(err, ErrRejected) {
 			t.Errorf("%q on shard %d: %v, %v, want a refusal", c.name, c.shard, made, err)
 		}
 	}

@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/shard/planner"
 )
 
-// silentNodeAfter is the time without messages after which the status shows a node as silent.
-const silentNodeAfter = 5 * time.Second
+// unreachableNodeAfter is the time without messages after which the status shows a node as silent.
+const unreachableNodeAfter = 5 * time.Second
 
 // getMembers returns the replicas that a shard should have. The shard's leader asks for them before each change of its
 // group.
@@ -49,7 +49,7 @@ func (c *Controller) getState(ctx context.Context, req request, reply *peerpb.Me
 func nodeStates(f planner.Facts, silent func(node string) time.Duration) []*kvdpb.NodeState {
 	upgraded := f.Map.FeatureLevel >= level.Replicas
 	if upgraded {
-		silent = func(node string) time.Duration { return f.Nodes[node].SilentFor }
+		silent = func(node string) time.Duration { return f.Nodes[node].UnreachableFor }
 	}
 	byName := make(map[string]*kvdpb.NodeState, len(f.Map.Nodes))
 	var all []*kvdpb.NodeState
@@ -97,7 +97,7 @@ func nodeStates(f planner.Facts, silent func(node string) time.Duration) []*kvdp
 		switch {
 		case desired[s.Node] == kvdpb.Wish_STATE_LEAVING:
 			s.State = "leaving"
-		case silent(s.Node) >= silentNodeAfter: // even if it is drained, because its replicas will be replaced
+		case silent(s.Node) >= unreachableNodeAfter: // even if it is drained, because its replicas will be replaced
 			s.State = "silent"
 		case desired[s.Node] == kvdpb.Wish_STATE_DRAINED:
 			s.State = "drained"

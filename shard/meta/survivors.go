@@ -27,14 +27,14 @@ func newSurvivors(answers []*kvdpb.Inspection) (*survivors, error) {
 		switch {
 		case m == nil:
 		case r.clusterMap != nil && r.clusterMap.ClusterId != m.ClusterId:
-			return nil, Refuse(fmt.Sprintf("the reachable nodes belong to different clusters, %s and %s: list nodes from only one",
+			return nil, Reject(fmt.Sprintf("the reachable nodes belong to different clusters, %s and %s: list nodes from only one",
 				r.clusterMap.ClusterId, m.ClusterId))
 		case r.clusterMap == nil || IsNewer(m, r.clusterMap):
 			r.clusterMap = m
 		}
 	}
 	if r.clusterMap == nil {
-		return nil, Refuse("no reachable node has a cluster map")
+		return nil, Reject("no reachable node has a cluster map")
 	}
 	for _, in := range answers {
 		if n := NodeByID(r.clusterMap, in.GetNode()); in.GetMap() != nil && n != nil && (n.Incarnation == 0 || n.Incarnation == in.Incarnation) {
@@ -146,13 +146,13 @@ func (r *survivors) leastLoadedNode() string {
 	return best
 }
 
-// checkAllAnswered returns an error if a node does not answer the operator, but other nodes receive messages from it.
+// checkAllResponded returns an error if a node does not answer the operator, but other nodes receive messages from it.
 // It may have data that the others lack.
-func (r *survivors) checkAllAnswered() error {
+func (r *survivors) checkAllResponded() error {
 	for _, silent := range r.clusterMap.Nodes {
 		for _, n := range r.clusterMap.Nodes {
 			if r.nodes[silent.Id] == nil && slices.Contains(r.nodes[n.Id].GetHears(), silent.Id) {
-				return Refuse(fmt.Sprintf("node %s is not lost: node %s has just received messages from it. Add its client address to the "+
+				return Reject(fmt.Sprintf("node %s is not lost: node %s has just received messages from it. Add its client address to the "+
 					"endpoints, or retry in a few seconds if it has just stopped", silent.Id, n.Id))
 			}
 		}

@@ -15,7 +15,7 @@ import (
 // finishUpgrade raises the feature level that the cluster uses. It implements Node.FinishUpgrade of package shard.
 func (c *Controller) finishUpgrade(ctx context.Context, req request, _ *peerpb.MetaReply) error {
 	return c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
-		return raiseLevel(m, req.GetFinishUpgrade(), req.Without, c.cfg.Alive)
+		return raiseLevel(m, req.GetFinishUpgrade(), req.LostNodes, c.cfg.Alive)
 	})
 }
 
@@ -37,7 +37,7 @@ func raiseLevel(m *kvdpb.ClusterMap, level uint32, without []string, alive func(
 func CheckUpgrade(m *kvdpb.ClusterMap, level uint32, without []string, alive func(node string) bool) error {
 	for _, node := range without {
 		if NodeByID(m, node) == nil {
-			return Refuse("the cluster has no node " + node)
+			return Reject("the cluster has no node " + node)
 		}
 	}
 	if m.FeatureLevel >= level {
@@ -49,7 +49,7 @@ func CheckUpgrade(m *kvdpb.ClusterMap, level uint32, without []string, alive fun
 		switch {
 		case n.FeatureLevel >= level:
 		case lost && alive(n.Id):
-			return Refuse("node " + n.Id + " is still running: upgrade it instead")
+			return Reject("node " + n.Id + " is still running: upgrade it instead")
 		case !lost:
 			old = append(old, strings.TrimSpace("node "+n.Id+" "+n.Version))
 			if !alive(n.Id) {
@@ -65,7 +65,7 @@ func CheckUpgrade(m *kvdpb.ClusterMap, level uint32, without []string, alive fun
 	if len(silent) > 0 {
 		why += ". To skip permanently lost nodes, run `kvctl upgrade finish --without " + shell.Quote(strings.Join(append(silent, without...), ",")) + "`"
 	}
-	return Refuse(why)
+	return Reject(why)
 }
 
 // UpgradeUnfinalized reports whether all nodes support a higher feature level than the cluster uses.

@@ -18,7 +18,7 @@ func TestFinishWithoutNode(t *testing.T) {
 		{"n9", "no node n9"},
 	} {
 		err := raiseLevel(m, 1, strings.Split(tc.without, ","), alive)
-		if !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), tc.want) || m.FeatureLevel != 0 {
+		if !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), tc.want) || m.FeatureLevel != 0 {
 			t.Errorf("without %s: level %d, %v, want %q", tc.without, m.FeatureLevel, err, tc.want)
 		}
 	}
@@ -32,10 +32,10 @@ func TestLevelNotToldYet(t *testing.T) {
 	if err := CheckUpgrade(m, 1, nil, alive); err != nil {
 		t.Errorf("finishing once more is refused: %v", err)
 	}
-	if err := CheckUpgrade(m, 1, []string{"n9"}, alive); !errors.Is(err, ErrRefused) {
+	if err := CheckUpgrade(m, 1, []string{"n9"}, alive); !errors.Is(err, ErrRejected) {
 		t.Errorf("without a node that does not exist: %v", err)
 	}
-	if old := NodesIgnoringRights(m); len(old) > 0 {
+	if old := NodesIgnoringPermissions(m); len(old) > 0 {
 		t.Errorf("%q are said to know no rights", old)
 	}
 }

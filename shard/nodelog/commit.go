@@ -15,9 +15,9 @@ const (
 	// After a commit that took slowCommitTime or longer, the next one waits a little for more requests: the shards that
 	// were just answered write again at once, and would otherwise wait for that commit and for their own.
 	slowCommitTime = 20 * time.Millisecond
-	// That wait is 1/gatherDivisor of the duration of the last commit, but at most maxGatherTime.
-	gatherDivisor = 20
-	maxGatherTime = 20 * time.Millisecond
+	// That wait is 1/batchDelayDivisor of the duration of the last commit, but at most maxBatchDelay.
+	batchDelayDivisor = 20
+	maxBatchDelay     = 20 * time.Millisecond
 )
 
 // errEntriesMoved fails a move whose entries have been dropped or moved meanwhile.
@@ -59,7 +59,7 @@ func (l *Log) submit(r *request) error {
 	began := time.Now()
 	l.commit(batch)
 	if took := time.Since(began); took >= slowCommitTime {
-		l.nextCommitAt = time.Now().Add(min(took/gatherDivisor, maxGatherTime))
+		l.nextCommitAt = time.Now().Add(min(took/batchDelayDivisor, maxBatchDelay))
 	}
 	l.queueMu.Lock()
 	if len(l.queue) > 0 {
@@ -108,13 +108,13 @@ func (l *Log) commit(batch []*request) {
 			r.err = err
 		}
 		if r.closesLog {
-			l.refuseLaterRequests()
+			l.rejectLaterRequests()
 		}
 	}
 }
 
-// refuseLaterRequests makes all later requests fail with ErrClosed.
-func (l *Log) refuseLaterRequests() {
+// rejectLaterRequests makes all later requests fail with ErrClosed.
+func (l *Log) rejectLaterRequests() {
 	l.queueMu.Lock()
 	defer l.queueMu.Unlock()
 	if l.err == nil {

@@ -219,7 +219,7 @@ func (c *crashes) crashAt(crashAt, dir string, safe map[string][]byte) {
 	crash := fmt.Sprintf("crash %d, %s", c.n, crashAt)
 	copied := filepath.Join(c.base, fmt.Sprint("crash", c.n))
 	copyDir(c.t, dir, copied)
-	damageTail(c.t, c.rng, copied, safe)
+	corruptTail(c.t, c.rng, copied, safe)
 	if crashAt == "sync directory" && c.rng.IntN(2) == 0 { // it may not know the name yet
 		files, _ := filepath.Glob(filepath.Join(copied, "*.log"))
 		if err := os.Rename(files[len(files)-1], filepath.Join(copied, draftName)); err != nil {
@@ -351,8 +351,8 @@ func expectSynced(t *testing.T, dir string, on map[string][]byte) {
 	}
 }
 
-// damageTail damages data that was not synced, as a power cut may.
-func damageTail(t *testing.T, rng *rand.Rand, dir string, on map[string][]byte) {
+// corruptTail damages data that was not synced, as a power cut may.
+func corruptTail(t *testing.T, rng *rand.Rand, dir string, on map[string][]byte) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, "*"))
 	if err != nil {

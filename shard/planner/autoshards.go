@@ -21,7 +21,7 @@ func ActiveNodes(f Facts) (names []string) {
 		isRetiring := slices.ContainsFunc(f.Map.Wishes, func(w *kvdpb.Wish) bool {
 			return w.GetNode() == n.GetId() && w.GetState() != kvdpb.Wish_STATE_UNSPECIFIED
 		})
-		if reported && report.SilentFor < offlineAfter && report.DiskFull == "" && !isRetiring {
+		if reported && report.UnreachableFor < offlineAfter && report.DiskFull == "" && !isRetiring {
 			names = append(names, n.GetId())
 		}
 	}

@@ -107,7 +107,7 @@ func newCluster(f Facts) *cluster {
 		c.byName[n.Id] = &node{
 			name: n.Id, index: len(c.nodes), hasReported: reported, seenByPeers: report.SeenByPeers, diskFull: report.DiskFull != "", zone: n.Zone,
 			freeBytes: report.FreeBytes,
-			offline:   reported && report.SilentFor >= min(offlineAfter, replaceAfter(f.Map)),
+			offline:   reported && report.UnreachableFor >= min(offlineAfter, replaceAfter(f.Map)),
 		}
 		c.nodes = append(c.nodes, c.byName[n.Id])
 	}
@@ -187,7 +187,7 @@ func (s *shard) applyReport() {
 				continue
 			}
 			if m.ID == s.group.Leader {
-				m.CaughtUp, m.SilentFor = true, 0
+				m.CaughtUp, m.UnreachableFor = true, 0
 			}
 			r.inGroup, r.reported = true, m
 		}

@@ -52,7 +52,7 @@ func (d *day) replicasPerNode() int {
 // hasDownVoter reports whether a node is down that still has a vote in some shard.
 func (d *day) hasDownVoter() bool {
 	for _, g := range d.groups {
-		if slices.ContainsFunc(g.Members, func(m Member) bool { return m.Votes && g.Shard != metaShard && !d.answers(m.ID) }) {
+		if slices.ContainsFunc(g.Members, func(m Member) bool { return m.Votes && g.Shard != metaShard && !d.responds(m.ID) }) {
 			return true
 		}
 	}

@@ -35,11 +35,11 @@ func FuzzPlan(f *testing.F) {
 		}
 		for range o.intBelow(8) {
 			facts.Nodes[o.node()] = Node{
-				SilentFor:   o.silence(),
-				SeenByPeers: o.intBelow(4) == 1,
-				DiskFull:    []string{"", "", "full"}[o.intBelow(3)],
-				FreeBytes:   uint64(o.intBelow(8)),
-				Replicas:    map[uint32]uint64{uint32(o.intBelow(5)): uint64(o.intBelow(8))},
+				UnreachableFor: o.silence(),
+				SeenByPeers:    o.intBelow(4) == 1,
+				DiskFull:       []string{"", "", "full"}[o.intBelow(3)],
+				FreeBytes:      uint64(o.intBelow(8)),
+				Replicas:       map[uint32]uint64{uint32(o.intBelow(5)): uint64(o.intBelow(8))},
 			}
 		}
 		for range DescribeNodes(facts, AllOpenWork(facts)) {
@@ -228,7 +228,7 @@ func (o *generator) group(id uint32) Group {
 	}
 	for _, m := range o.members() {
 		if !slices.ContainsFunc(g.Members, func(other Member) bool { return other.ID == idOf(m) }) { // Raft has no duplicate members
-			g.Members = append(g.Members, Member{ID: idOf(m), Votes: !m.Learner, CaughtUp: !m.Leaving, SilentFor: o.silence()})
+			g.Members = append(g.Members, Member{ID: idOf(m), Votes: !m.Learner, CaughtUp: !m.Leaving, UnreachableFor: o.silence()})
 		}
 	}
 	return g

@@ -144,7 +144,7 @@ func groupOf(voters, learners, dead replicaSet, leader int) Group {
 	for _, r := range (voters | learners).each() {
 		m := Member{ID: member.ID{Node: letter(r)}, Votes: voters.has(r), CaughtUp: !dead.has(r)}
 		if dead.has(r) {
-			m.SilentFor = time.Minute
+			m.UnreachableFor = time.Minute
 		}
 		g.Members = append(g.Members, m)
 	}

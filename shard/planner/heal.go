@@ -57,7 +57,7 @@ func (c *cluster) findDead() {
 	for _, s := range c.shards {
 		for i := range s.members {
 			r := &s.members[i]
-			r.dead = r.isVoter() && r.reported.SilentFor >= after && r.offline && !c.byName[r.Node].seenByPeers
+			r.dead = r.isVoter() && r.reported.UnreachableFor >= after && r.offline && !c.byName[r.Node].seenByPeers
 		}
 	}
 }

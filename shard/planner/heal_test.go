@@ -69,7 +69,7 @@ func TestNodeReturnsDuringReplacement(t *testing.T) {
 // TestCutOffLeaderReplacesNothing: a node is not replaced if only the leaders of the meta shard and of one other shard
 // cannot reach it. This also holds for a new leader that does not have all reports yet.
 func TestCutOffLeaderReplacesNothing(t *testing.T) {
-	for _, n2 := range []Node{{SilentFor: time.Hour, SeenByPeers: true}, {SilentFor: 5 * time.Second}} {
+	for _, n2 := range []Node{{UnreachableFor: time.Hour, SeenByPeers: true}, {UnreachableFor: 5 * time.Second}} {
 		s := newSimulation(t, 5, 10, 3)
 		s.run(time.Minute)
 		f := s.facts()
@@ -77,7 +77,7 @@ func TestCutOffLeaderReplacesNothing(t *testing.T) {
 		for _, id := range []uint32{metaShard, 1} {
 			for i, m := range f.Groups[id].Members {
 				if m.ID.Node == "n2" {
-					f.Groups[id].Members[i].SilentFor, f.Groups[id].Members[i].CaughtUp = time.Hour, false
+					f.Groups[id].Members[i].UnreachableFor, f.Groups[id].Members[i].CaughtUp = time.Hour, false
 				}
 			}
 		}
@@ -196,8 +196,8 @@ func TestNodeNotes(t *testing.T) {
 	expect("n2", "not replaced: no spare node is available. Add a node to the cluster")
 }
 
-// TestHalfSilent: nothing is replaced while half of the nodes are silent.
-func TestHalfSilent(t *testing.T) {
+// TestHalfUnreachable: nothing is replaced while half of the nodes are silent.
+func TestHalfUnreachable(t *testing.T) {
 	s := newSimulation(t, 7, 1, 3) // its shard is on n1, n2 and n3
 	s.run(time.Minute)
 	for _, node := range []string{"n1", "n5", "n6", "n7"} {

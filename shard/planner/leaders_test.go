@@ -111,7 +111,7 @@ func (w *leaderRace) applyStep(step Step) {
 			w.recordFailure("a replica was removed that the map has always wanted")
 		}
 		g.Members = slices.Delete(g.Members, i, i+1)
-	case step.Action == TransferLeadership && i >= 0 && g.Members[i].Votes && w.answers(step.Member):
+	case step.Action == TransferLeadership && i >= 0 && g.Members[i].Votes && w.responds(step.Member):
 		w.elect(step.Member)
 		return
 	default:
@@ -141,7 +141,7 @@ func (w *leaderRace) voters(g *Group) (able []member.ID, all int) {
 	for _, m := range g.Members {
 		if m.Votes {
 			all++
-			if w.answers(m.ID) {
+			if w.responds(m.ID) {
 				able = append(able, m.ID)
 			}
 		}
@@ -249,7 +249,7 @@ func (w *leaderRace) canLose(g *Group, node string) bool {
 func (w *leaderRace) failedRecently() bool {
 	return slices.ContainsFunc(w.leaders[:], func(l *leaderChange) bool {
 		return l.moment > 0 && (l.failures != w.failures ||
-			slices.ContainsFunc(l.group.Members, func(m Member) bool { return m.Votes && m.SilentFor > 0 }))
+			slices.ContainsFunc(l.group.Members, func(m Member) bool { return m.Votes && m.UnreachableFor > 0 }))
 	})
 }
 
@@ -274,7 +274,7 @@ func (w *leaderRace) wipe(node string) {
 
 func (w *leaderRace) copyToLearners() {
 	for i := range w.group().Members {
-		if m := &w.group().Members[i]; w.answers(m.ID) && !m.Votes && m.BehindBytes > 0 {
+		if m := &w.group().Members[i]; w.responds(m.ID) && !m.Votes && m.BehindBytes > 0 {
 			m.BehindBytes, w.lastWrite[m.ID] = 0, w.writes
 		}
 	}

@@ -288,8 +288,8 @@ func TestAddMovesNoMoreThanItHasTo(t *testing.T) {
 	}
 }
 
-// TestRefusedShardChanges: impossible changes are refused with a reason, and repeated ones are not an error.
-func TestRefusedShardChanges(t *testing.T) {
+// TestRejectedShardChanges: impossible changes are refused with a reason, and repeated ones are not an error.
+func TestRejectedShardChanges(t *testing.T) {
 	s := newSimulation(t, 3, 2, 3)
 	newSlotMover(s, seeded.Rand(t))
 	for want, w := range map[string]ShardChange{

@@ -172,7 +172,7 @@ func CheckReplaceable(f Facts, name string) error {
 			if s.group == nil {
 				return fmt.Errorf("shard %d, which had a replica on %s, has no leader: start the other nodes first", s.id, name)
 			}
-			if r.inGroup && r.reported.SilentFor < silentReplicaAfter {
+			if r.inGroup && r.reported.UnreachableFor < unreachableReplicaAfter {
 				return fmt.Errorf("the replica of shard %d on %s is still responding: stop the process that uses the old data directory", s.id, name)
 			}
 			if r.isVoter() {

@@ -27,8 +27,8 @@ func DescribeNodes(f Facts, open []*kvdpb.OpenWork) map[string]string {
 	}
 	c := newCluster(f)
 	for _, n := range c.nodes {
-		if f.Nodes[n.name].SilentFor >= notReportingAfter && n.desiredState != kvdpb.Wish_STATE_LEAVING {
-			notes[n.name] = c.describeSilentNode(n)
+		if f.Nodes[n.name].UnreachableFor >= notReportingAfter && n.desiredState != kvdpb.Wish_STATE_LEAVING {
+			notes[n.name] = c.describeUnreachableNode(n)
 		}
 	}
 	return notes
@@ -51,9 +51,9 @@ func copyTimeLeft(open []*kvdpb.OpenWork, node string) string {
 	return roundDuration(time.Duration(float64(missing)/float64(copied)*float64(ms))*time.Millisecond) + " left"
 }
 
-// describeSilentNode says whether, when and where the replicas of a silent node are replaced. It counts the replicas
+// describeUnreachableNode says whether, when and where the replicas of a silent node are replaced. It counts the replicas
 // for their new nodes, so that the note on the next silent node takes them into account.
-func (c *cluster) describeSilentNode(n *node) string {
+func (c *cluster) describeUnreachableNode(n *node) string {
 	switch {
 	case n.seenByPeers:
 		return "not replaced: other nodes can still reach it"
@@ -68,7 +68,7 @@ func (c *cluster) describeSilentNode(n *node) string {
 		if i < 0 {
 			continue
 		}
-		silent = max(silent, s.members[i].reported.SilentFor)
+		silent = max(silent, s.members[i].reported.UnreachableFor)
 		if s.members[i].leaving {
 			for _, r := range s.stayingMembers() {
 				if s.isJoining(r) {

@@ -105,7 +105,7 @@ func (c *cluster) openMembers(s *shard) (all []*kvdpb.OpenWork) {
 		case !r.inGroup || r.reported.CaughtUp:
 		case c.byName[r.Node] != nil && c.byName[r.Node].diskFull:
 			w.Doing, w.Why = waiting, diskFullReason(r.Node)
-		case r.reported.SilentFor < silentReplicaAfter:
+		case r.reported.UnreachableFor < unreachableReplicaAfter:
 			w.Doing, w.Why = copying, ""
 		case !r.offline:
 			w.Doing, w.Why = waiting, "the replica is not responding yet"
@@ -124,7 +124,7 @@ func (c *cluster) openMembers(s *shard) (all []*kvdpb.OpenWork) {
 // notReporting returns the given nodes that have not reported for notReportingAfter.
 func (c *cluster) notReporting(names []string) (silent []string) {
 	for _, name := range names {
-		if n, known := c.facts.Nodes[name]; !known || n.SilentFor >= notReportingAfter {
+		if n, known := c.facts.Nodes[name]; !known || n.UnreachableFor >= notReportingAfter {
 			silent = append(silent, name)
 		}
 	}

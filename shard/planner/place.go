@@ -159,7 +159,7 @@ func (c *cluster) removeSurplusReplicas() bool {
 			surplus := slices.MinFunc(all, func(a, b *replica) int {
 				return cmp.Or(
 					compareBool(c.isLeaving(b.Node), c.isLeaving(a.Node)),
-					compareBool(a.reported.SilentFor < silentReplicaAfter, b.reported.SilentFor < silentReplicaAfter),
+					compareBool(a.reported.UnreachableFor < unreachableReplicaAfter, b.reported.UnreachableFor < unreachableReplicaAfter),
 					cmp.Compare(countInZone(all, b.zone), countInZone(all, a.zone)),
 					compareBool(a.healthy(), b.healthy()),
 					cmp.Compare(c.byName[b.Node].replicaBytes, c.byName[a.Node].replicaBytes))

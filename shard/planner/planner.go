@@ -18,11 +18,11 @@ import (
 
 // Member is a replica in a group's Raft configuration, as the group's leader sees it.
 type Member struct {
-	ID          member.ID
-	Votes       bool
-	CaughtUp    bool          // the replica has all but the last few entries
-	SilentFor   time.Duration // time since the leader last received a message from the replica
-	BehindBytes uint64        // estimate of the data that the replica still lacks
+	ID             member.ID
+	Votes          bool
+	CaughtUp       bool          // the replica has all but the last few entries
+	UnreachableFor time.Duration // time since the leader last received a message from the replica
+	BehindBytes    uint64        // estimate of the data that the replica still lacks
 }
 
 // Group is a shard's Raft group, as its leader sees it.
@@ -73,11 +73,11 @@ type Step struct {
 
 // Node is the state of a node, as the leader of the meta shard knows it.
 type Node struct {
-	SilentFor   time.Duration     // time since the node's last report
-	SeenByPeers bool              // another node that reports receives messages from this one
-	Replicas    map[uint32]uint64 // size of the node's replicas in bytes, by shard
-	DiskFull    string            // reason why the disk accepts no new data; empty if it does
-	FreeBytes   uint64            // estimate of the free space for data, at least NoFreeBytes; 0 if unknown
+	UnreachableFor time.Duration     // time since the node's last report
+	SeenByPeers    bool              // another node that reports receives messages from this one
+	Replicas       map[uint32]uint64 // size of the node's replicas in bytes, by shard
+	DiskFull       string            // reason why the disk accepts no new data; empty if it does
+	FreeBytes      uint64            // estimate of the free space for data, at least NoFreeBytes; 0 if unknown
 }
 
 // NoFreeBytes is the value of Node.FreeBytes for a disk that is nearly full, or soon would be. Such a node gets no slots.

@@ -156,7 +156,7 @@ func (s *simulation) facts() Facts {
 	}
 	for _, n := range s.clusterMap.Nodes {
 		silent, down := s.downFor[n.Id]
-		f.Nodes[n.Id] = Node{SilentFor: silent, SeenByPeers: !down, Replicas: sizes, DiskFull: s.diskFull[n.Id], FreeBytes: s.freeBytes[n.Id]}
+		f.Nodes[n.Id] = Node{UnreachableFor: silent, SeenByPeers: !down, Replicas: sizes, DiskFull: s.diskFull[n.Id], FreeBytes: s.freeBytes[n.Id]}
 		if s.capacity != nil {
 			f.Nodes[n.Id] = s.withDiskUsage(n.Id, f.Nodes[n.Id])
 		}
@@ -164,8 +164,8 @@ func (s *simulation) facts() Facts {
 	return f
 }
 
-// answers reports whether a replica answers: its node is up, and has not lost the replica with a disk.
-func (s *simulation) answers(id member.ID) bool {
+// responds reports whether a replica answers: its node is up, and has not lost the replica with a disk.
+func (s *simulation) responds(id member.ID) bool {
 	_, down := s.downFor[id.Node]
 	return !down && id.Number >= s.firstReplica[id.Node]
 }
@@ -178,11 +178,11 @@ func (s *simulation) updateFollowers(g *Group) *Group {
 		m.CaughtUp = m.BehindBytes == 0
 		switch silent, down := s.downFor[m.ID.Node]; {
 		case down:
-			m.SilentFor = max(silent, silentReplicaAfter)
-		case !s.answers(m.ID) || m.BehindBytes == shardSize:
-			m.SilentFor = time.Hour
+			m.UnreachableFor = max(silent, unreachableReplicaAfter)
+		case !s.responds(m.ID) || m.BehindBytes == shardSize:
+			m.UnreachableFor = time.Hour
 		default:
-			m.SilentFor = 0
+			m.UnreachableFor = 0
 		}
 	}
 	return g
@@ -194,7 +194,7 @@ func (s *simulation) ensureLeader(g *Group) bool {
 	for _, m := range g.Members {
 		if m.Votes {
 			voters++
-			if s.answers(m.ID) && m.BehindBytes == 0 {
+			if s.responds(m.ID) && m.BehindBytes == 0 {
 				able = append(able, m.ID)
 			}
 		}
@@ -219,7 +219,7 @@ func (s *simulation) group(id uint32) *Group {
 		return g
 	}
 	one := idOf(s.members(id)[0])
-	if !s.answers(one) {
+	if !s.responds(one) {
 		return nil
 	}
 	s.groups[id] = &Group{Shard: id, Leader: one, Members: []Member{{ID: one, Votes: true, CaughtUp: true}}}
@@ -406,7 +406,7 @@ func (s *simulation) step() bool {
 			continue
 		}
 		for i := range g.Members {
-			if m := &g.Members[i]; m.BehindBytes > 0 && s.answers(m.ID) {
+			if m := &g.Members[i]; m.BehindBytes > 0 && s.responds(m.ID) {
 				m.BehindBytes -= min(m.BehindBytes, copiedATick)
 				busy = true
 			}

@@ -8,12 +8,12 @@ import (
 	"github.com/kvd-io/kvd/shard/member"
 )
 
-// silentReplicaAfter is the time without messages after which a replica no longer counts as healthy. A leader receives
+// unreachableReplicaAfter is the time without messages after which a replica no longer counts as healthy. A leader receives
 // messages from each replica several times a second.
-const silentReplicaAfter = 2 * time.Second
+const unreachableReplicaAfter = 2 * time.Second
 
 // healthy reports whether a replica can acknowledge new entries at once, and so take part in the next majority.
-func (m Member) healthy() bool { return m.CaughtUp && m.SilentFor < silentReplicaAfter }
+func (m Member) healthy() bool { return m.CaughtUp && m.UnreachableFor < unreachableReplicaAfter }
 
 // electorate compares the voters of a group with those that the map wants.
 type electorate struct {
@@ -78,7 +78,7 @@ func newElectorate(g Group, wanted map[member.ID]*kvdpb.Member) electorate {
 	e := electorate{leader: g.Leader}
 	for _, m := range g.Members {
 		if m.ID == g.Leader {
-			m.CaughtUp, m.SilentFor = true, 0
+			m.CaughtUp, m.UnreachableFor = true, 0
 		}
 		w := wanted[m.ID]
 		votes := w != nil && !w.Learner
@@ -197,7 +197,7 @@ func (e electorate) whyWeak() string {
 // whyUnhealthy returns the reason why a replica is not healthy. The text has no changing parts such as a duration, see
 // Plan.
 func (m Member) whyUnhealthy() string {
-	if m.SilentFor >= silentReplicaAfter {
+	if m.UnreachableFor >= unreachableReplicaAfter {
 		return m.ID.Node + " is unreachable"
 	}
 	return m.ID.Node + " is still receiving data"

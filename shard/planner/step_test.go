@@ -148,7 +148,7 @@ func (w *groupTest) next() Step {
 			m.CaughtUp, m.BehindBytes = false, 7<<20
 		}
 		if name == w.dead {
-			m.CaughtUp, m.SilentFor = false, 4*time.Minute
+			m.CaughtUp, m.UnreachableFor = false, 4*time.Minute
 		}
 		g.Members = append(g.Members, m)
 	}

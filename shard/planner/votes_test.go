@@ -84,7 +84,7 @@ func TestSpareVoters(t *testing.T) {
 		for i, kind := range c.members {
 			one := Member{ID: member.ID{Node: string(rune('a' + i))}, Votes: kind != learner, CaughtUp: kind != late}
 			if kind == silent {
-				one.SilentFor = time.Minute
+				one.UnreachableFor = time.Minute
 			}
 			g.Members = append(g.Members, one)
 		}

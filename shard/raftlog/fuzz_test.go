@@ -16,9 +16,9 @@ import (
 	"github.com/kvd-io/kvd/test/harness/bounded"
 )
 
-// damagedLog makes the log file of shard 1 with the given contents, opens it, and
+// corruptLog makes the log file of shard 1 with the given contents, opens it, and
 // closes it at the end of the test.
-func damagedLog(t *testing.T, logs, conf map[string][]byte) (*Log, error) {
+func corruptLog(t *testing.T, logs, conf map[string][]byte) (*Log, error) {
 	t.Helper()
 	dir := t.TempDir()
 	f, err := OpenFactory(Config{Dir: dir, Kind: Bolt})
@@ -66,7 +66,7 @@ func FuzzEntry(f *testing.F) {
 	f.Add([]byte("\x81\xa4Data\xc6\xff\xff\xff\xff"))
 	f.Add([]byte("\xdd\xff\xff\xff\xff"))
 	f.Fuzz(func(t *testing.T, value []byte) {
-		l, err := damagedLog(t, map[string][]byte{"\x00\x00\x00\x00\x00\x00\x00\x01": value}, nil)
+		l, err := corruptLog(t, map[string][]byte{"\x00\x00\x00\x00\x00\x00\x00\x01": value}, nil)
 		if err != nil {
 			if !errors.Is(err, ErrCorrupt) {
 				t.Fatalf("the file is not opened, and not called damaged: %v", err)
@@ -113,7 +113,7 @@ func FuzzStable(f *testing.F) {
 	f.Add([]byte{7}, []byte{})
 	f.Add([]byte{}, []byte{1, 2, 3})
 	f.Fuzz(func(t *testing.T, term, vote []byte) {
-		l, err := damagedLog(t, nil, map[string][]byte{keyCurrentTerm: term, keyVote: vote})
+		l, err := corruptLog(t, nil, map[string][]byte{keyCurrentTerm: term, keyVote: vote})
 		whole := len(term) == 8 && len(vote) >= 8
 		if whole != (err == nil) || (err != nil && !errors.Is(err, ErrCorrupt)) {
 			t.Fatalf("a term of %d and a vote of %d bytes: %v", len(term), len(vote), err)

@@ -11,8 +11,8 @@ import (
 
 // Call has what the replicas need to know about a request, and records where it spends its time.
 type Call struct {
-	User           string // whose share of the queue it uses; see fairQueue
-	RightsRevision uint64 // revision of the permissions that authorized the request, or an older one
+	User                string // whose share of the queue it uses; see fairQueue
+	PermissionsRevision uint64 // revision of the permissions that authorized the request, or an older one
 
 	mayUseReserve atomic.Bool // see AllowReserve
 
@@ -23,9 +23,9 @@ type Call struct {
 	follower   atomic.Pointer[consensus.Follower]
 }
 
-// InternalRightsRevision is the Call.RightsRevision of the cluster's own requests. No permissions are newer, so they
+// InternalPermissionsRevision is the Call.PermissionsRevision of the cluster's own requests. No permissions are newer, so they
 // never need to be authorized again.
-const InternalRightsRevision = math.MaxUint64
+const InternalPermissionsRevision = math.MaxUint64
 
 // Step is a part of the request's processing. kvdpb.Took documents the steps.
 type Step uint32
@@ -58,7 +58,7 @@ func CallOf(ctx context.Context) *Call {
 	if c, ok := ctx.Value(callKey{}).(*Call); ok {
 		return c
 	}
-	return &Call{RightsRevision: InternalRightsRevision}
+	return &Call{PermissionsRevision: InternalPermissionsRevision}
 }
 
 // AllowReserve lets the call's puts into the log even while the shard accepts no new data. The caller has to reject all of them

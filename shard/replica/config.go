@@ -69,11 +69,11 @@ type Host interface {
 	CallMeta(ctx context.Context, req *peerpb.MetaRequest) (*peerpb.MetaReply, error)
 	// ReportSoon makes the node send its next report to the meta shard at once.
 	ReportSoon()
-	// NewestRights returns the newest revision of permissions that any node is known to have.
-	NewestRights() uint64
-	// SilentSinceStart returns how long another node has been silent, but not more than the time since this node was
+	// NewestPermissions returns the newest revision of permissions that any node is known to have.
+	NewestPermissions() uint64
+	// UnreachableSinceStart returns how long another node has been silent, but not more than the time since this node was
 	// started.
-	SilentSinceStart(node string) time.Duration
+	UnreachableSinceStart(node string) time.Duration
 	// Fail makes the node stop serving, because its disk can no longer be trusted. It does not wait.
 	Fail(err error)
 	// OnStep is called at each step of a transaction over several shards, and of a change of replicas. It may block.
@@ -91,10 +91,10 @@ type DiskSpace interface {
 	MustTrimLog(alone bool) bool
 	// CountWrite records that an entry of this size is about to be written, after others that are not written yet.
 	CountWrite(bytes, before int)
-	// AdmitEntry returns ErrNoRoom if the disk has no space for an entry from the leader. before is the size of the entries
+	// AdmitEntry returns ErrNoSpace if the disk has no space for an entry from the leader. before is the size of the entries
 	// before it in the same request, and pending is the entry's index, or 0 if a majority has it already.
 	AdmitEntry(shard uint32, entry []byte, before int, pending uint64) error
-	// CheckSpace returns ErrNoRoom if the shard accepts no new data. Deletes are always accepted.
+	// CheckSpace returns ErrNoSpace if the shard accepts no new data. Deletes are always accepted.
 	CheckSpace(shard uint32) error
 	// CheckSpaceForSlots returns an error if the shard must not take over slots of other shards.
 	CheckSpaceForSlots(shard uint32) error

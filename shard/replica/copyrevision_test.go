@@ -17,7 +17,7 @@ type fixedPageHost struct {
 }
 
 func (h fixedPageHost) CallLeader(context.Context, uint32, *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-	return &peerpb.ShardReply{What: &peerpb.ShardReply_Copy{Copy: h.page}}, nil
+	return &peerpb.ShardReply{Result: &peerpb.ShardReply_Copy{Copy: h.page}}, nil
 }
 
 // TestCopyKeepsItsRevision: a move rejects a page that was read at another revision than its first one.
@@ -30,7 +30,7 @@ func TestCopyKeepsItsRevision(t *testing.T) {
 	}{
 		"first page":       {0, &peerpb.CopyReply{Since: 5}, false},
 		"same revision":    {5, &peerpb.CopyReply{Since: 5}, false},
-		"compacted":        {5, &peerpb.CopyReply{Gone: true}, false},
+		"compacted":        {5, &peerpb.CopyReply{HistoryCompacted: true}, false},
 		"earlier revision": {5, &peerpb.CopyReply{Since: 4}, true},
 		"later revision":   {5, &peerpb.CopyReply{Since: 6}, true},
 	} {

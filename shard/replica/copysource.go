@@ -65,9 +65,9 @@ func (r *Replica) ServeCopy(ctx context.Context, req *peerpb.CopyRequest) (*peer
 	if err != nil {
 		return nil, err
 	}
-	reply := &peerpb.CopyReply{Since: since, Gone: held.Code == fsm.HistoryGone, Bytes: r.store.Stats().Bytes}
+	reply := &peerpb.CopyReply{Since: since, HistoryCompacted: held.Code == fsm.HistoryGone, Bytes: r.store.Stats().Bytes}
 	switch {
-	case reply.Gone:
+	case reply.HistoryCompacted:
 		return reply, nil
 	case held.Code != fsm.OK:
 		return nil, fmt.Errorf("keep history for a move: %s", held.Code)
@@ -80,7 +80,7 @@ func (r *Replica) ServeCopy(ctx context.Context, req *peerpb.CopyRequest) (*peer
 		return nil, fmt.Errorf("copy slots for move %d: %w", req.Move, slot.ErrWrongShard)
 	}
 	if errors.Is(err, store.ErrCompacted) {
-		return &peerpb.CopyReply{Gone: true}, nil
+		return &peerpb.CopyReply{HistoryCompacted: true}, nil
 	}
 	return reply, err
 }
@@ -141,7 +141,7 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 			return err
 		}
 	}
-	reply.DedupeFloor, reply.KeepSince = x.dedupeFloor, x.keepSince
+	reply.DedupeFloor, reply.CompactedRevision = x.dedupeFloor, x.keepSince
 	reply.Records, reply.More = recordPage(recordsAfter(x.records, req.Next))
 	if reply.More {
 		reply.Next = recordName(reply.Records[len(reply.Records)-1])

@@ -7,7 +7,7 @@
 //  2. proposer.proposeEntry makes one log entry of all waiting groups, assigns their revisions, and passes the entry
 //     to Raft.
 //  3. Raft replicates the entry, and fsm.FSM.ApplyBatch executes it on each replica.
-//  4. proposer.answerEntries returns the outcomes to the callers.
+//  4. proposer.respondToEntries returns the outcomes to the callers.
 //
 // # A read
 //

@@ -7,13 +7,13 @@ import (
 var (
 	// ErrOverloaded means that the shard's queue is full. Nothing was done.
 	ErrOverloaded = errors.New("write queue is full")
-	// ErrNoRoom means that the disks have no space for new data. Nothing was done.
-	ErrNoRoom = errors.New("disk is nearly full")
+	// ErrNoSpace means that the disks have no space for new data. Nothing was done.
+	ErrNoSpace = errors.New("disk is nearly full")
 	// ErrStopping means that the node is closing. Nothing was done.
 	ErrStopping = errors.New("node is stopping")
-	// ErrRightsChanged means that permissions changed while a write was queued, and it has to be authorized again.
+	// ErrPermissionsChanged means that permissions changed while a write was queued, and it has to be authorized again.
 	// Nothing was done.
-	ErrRightsChanged = errors.New("permissions changed while the request waited: try again")
+	ErrPermissionsChanged = errors.New("permissions changed while the request waited: try again")
 	// ErrEmptyGroup means that a proposal has no commands.
 	ErrEmptyGroup = errors.New("group without commands")
 )

@@ -71,9 +71,9 @@ func TestFairQueue(t *testing.T) {
 	}
 }
 
-// TestAllUsersAreAnswered: on full disks the puts of all users are refused, and a queue answers all groups when it is
+// TestAllUsersGetResponses: on full disks the puts of all users are refused, and a queue answers all groups when it is
 // closed.
-func TestAllUsersAreAnswered(t *testing.T) {
+func TestAllUsersGetResponses(t *testing.T) {
 	q := newQueue(1000, 16*maxEntryBytes, maxEntryBytes)
 	erase := &logpb.Command{Op: &logpb.Command_Delete{Delete: &logpb.Delete{Key: []byte("k")}}}
 	var puts, erasures []*proposal
@@ -104,12 +104,12 @@ func TestAllUsersAreAnswered(t *testing.T) {
 			}
 		}
 	}
-	q.refuseNewData(ErrNoRoom)
-	answered(puts, ErrNoRoom)
+	q.rejectNewData(ErrNoSpace)
+	answered(puts, ErrNoSpace)
 	if n, _ := q.depth(); n != len(erasures) {
 		t.Errorf("%d groups wait, want %d that delete keys", n, len(erasures))
 	}
-	q.answerAll(ErrStopping)
+	q.respondToAll(ErrStopping)
 	answered(erasures, ErrStopping)
 	if n, size := q.depth(); n != 0 || size != 0 {
 		t.Errorf("%d groups of %d bytes are left", n, size)

@@ -227,12 +227,12 @@ func (v *mover) copyRest(ctx context.Context, above uint64, slots *slot.Set) (*l
 		switch {
 		case err != nil:
 			return nil, err
-		case page.Gone:
+		case page.HistoryCompacted:
 			return nil, errHistoryGone
 		}
 		op := &logpb.CopySlots{
-			Versions: page.Versions, UpTo: page.UpTo, Records: page.Records, Anew: len(next.Next) == 0,
-			DedupeFloor: page.DedupeFloor, KeepSince: page.KeepSince,
+			Versions: page.Versions, UpTo: page.UpTo, Records: page.Records, ReplaceRecords: len(next.Next) == 0,
+			DedupeFloor: page.DedupeFloor, CompactedRevision: page.CompactedRevision,
 		}
 		next.After, next.Next = page.UpTo, page.Next
 		if err := v.proposePiece(ctx, op, &peerpb.CopyRequest{Since: next.Since, Changes: true, After: next.After}); err != nil {

@@ -82,8 +82,8 @@ func (r *Replica) initSlots(ctx context.Context, l *consensus.Leadership) error 
 	base := max(max(state.Revision, state.MaxClosedRevision, m.LayoutRevision(r.id))+1, r.cfg.Clock.Next())
 	slots := m.SlotsOf(r.id)
 	data, err := fsm.Encode(&logpb.Entry{
-		Term: l.Term(),
-		Base: base,
+		Term:         l.Term(),
+		BaseRevision: base,
 		Groups: []*logpb.Group{{Commands: []*logpb.Command{{
 			Op: &logpb.Command_SlotStep{SlotStep: &logpb.SlotStep{Kind: logpb.SlotStep_KIND_INIT, Slots: slots[:], Layout: m.LayoutRevision(r.id)}},
 		}}}},

@@ -23,13 +23,13 @@ func (v *mover) beginFullCopy(ctx context.Context, slots slot.Set, leftovers []*
 	var generation uint64
 	if op.Overwrite {
 		var err error
-		op.KeepSince, generation, err = v.confirmSource(ctx, &slots)
+		op.CompactedRevision, generation, err = v.confirmSource(ctx, &slots)
 		if err != nil {
 			return err
 		}
 	}
 	for _, f := range leftovers {
-		if !op.Overwrite || !fsm.CanOverwrite(f, op.KeepSince) || mayHaveLostWrites(f, generation) {
+		if !op.Overwrite || !fsm.CanOverwrite(f, op.CompactedRevision) || mayHaveLostWrites(f, generation) {
 			slots.Subtract((*slot.Set)(f.Slots))
 		}
 	}
@@ -37,13 +37,13 @@ func (v *mover) beginFullCopy(ctx context.Context, slots slot.Set, leftovers []*
 		return errLeftovers
 	}
 	op.Slots = slots[:]
-	return v.beginCopy(ctx, op, &peerpb.CopyRequest{Since: op.KeepSince})
+	return v.beginCopy(ctx, op, &peerpb.CopyRequest{Since: op.CompactedRevision})
 }
 
 // mayHaveLostWrites reports whether leftovers date from before the recovery at revision generation. They may then be newer
 // than the owner's versions, and the store cannot replace a version with an older one.
 func mayHaveLostWrites(f *logpb.ForeignSlots, generation uint64) bool {
-	return f.Newest > 0 && max(f.UpTo, f.KeepSince) < generation
+	return f.NewestRevision > 0 && max(f.UpTo, f.CompactedRevision) < generation
 }
 
 // confirmSource makes the old owner keep its history. It returns the revision at which that begins, and the revision of the
@@ -55,11 +55,11 @@ func (v *mover) confirmSource(ctx context.Context, slots *slot.Set) (since, gene
 	if err != nil {
 		return 0, 0, err
 	}
-	if reply.Gone {
+	if reply.HistoryCompacted {
 		return 0, 0, errHistoryGone
 	}
 	// In this order: a recovery after this request drops the history at reply.Since, which cancels the copy.
-	source, err := v.replica.askHolding(ctx, v.move.From)
+	source, err := v.replica.queryHolding(ctx, v.move.From)
 	if err != nil {
 		return 0, 0, err
 	}
@@ -78,7 +78,7 @@ func (r *Replica) cancelCopy(ctx context.Context, f *logpb.ForeignSlots) error {
 		state := r.store.State()
 		// The hold also covers slots that have arrived recently, whose history an interrupted backup may need. That backup
 		// holds the history of the copy's source, too, so it needs nothing below the revision of the copy.
-		since, ttl := max(hold.Since, f.KeepSince), moveTargetHoldTTL
+		since, ttl := max(hold.Since, f.CompactedRevision), moveTargetHoldTTL
 		if state.Slots.Len() == 0 || state.LayoutRevision <= hold.Since || r.cfg.Clock.Since(state.LayoutRevision) > moveTargetHoldTTL {
 			since, ttl = 0, 0
 		}

@@ -76,7 +76,7 @@ func (r *Replica) changeMember(ctx context.Context, known *meta.Map) (step plann
 	// In this order: a replica's number is in the map before the replica is in a group. So a member that the newest map
 	// lacks has to be removed, and cannot be too new for the map.
 	_, index := r.Configuration(l.Leadership)
-	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Members{Members: r.id}})
+	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Members{Members: r.id}})
 	if err != nil {
 		return step, fmt.Errorf("read the newest cluster map: %w", err)
 	}
@@ -124,7 +124,7 @@ func MemberStep(shard uint32, when string, do planner.Action) TxnStep {
 // voter, a quorum may need one more of them.
 func allHeardRecently(g planner.Group) bool {
 	return !slices.ContainsFunc(g.Members, func(m planner.Member) bool {
-		return m.ID != g.Leader && m.SilentFor >= recentContact && m.SilentFor < AliveWithin
+		return m.ID != g.Leader && m.UnreachableFor >= recentContact && m.UnreachableFor < AliveWithin
 	})
 }
 
@@ -139,9 +139,9 @@ func (r *Replica) Configuration(l *consensus.Leadership) (g planner.Group, index
 			one.CaughtUp = true
 		} else {
 			var acknowledged uint64
-			acknowledged, one.SilentFor = l.FollowerProgress(m.ID)
-			if missed := r.cfg.Host.SilentSinceStart(m.ID.Node); missed >= AliveWithin {
-				one.SilentFor = max(one.SilentFor, missed)
+			acknowledged, one.UnreachableFor = l.FollowerProgress(m.ID)
+			if missed := r.cfg.Host.UnreachableSinceStart(m.ID.Node); missed >= AliveWithin {
+				one.UnreachableFor = max(one.UnreachableFor, missed)
 			}
 			one.CaughtUp = acknowledged > 0 && r.IsCaughtUp(acknowledged)
 			one.BehindBytes = uint64(l.BytesBehind(m.ID))

@@ -90,12 +90,12 @@ func findMove(m *kvdpb.ClusterMap, shard uint32) *kvdpb.Move {
 
 // mover carries out one move.
 type mover struct {
-	replica     *Replica
-	move        *kvdpb.Move
-	copyState   *logpb.ForeignSlots // record in the state of the slots that are being copied
-	copiedBytes uint64              // bytes, by this leader
-	totalBytes  uint64              // estimate of the total
-	lastAnswer  time.Time           // time of the old owner's last answer
+	replica      *Replica
+	move         *kvdpb.Move
+	copyState    *logpb.ForeignSlots // record in the state of the slots that are being copied
+	copiedBytes  uint64              // bytes, by this leader
+	totalBytes   uint64              // estimate of the total
+	lastResponse time.Time           // time of the old owner's last answer
 
 	batchSize     int                   // slots that are handed over at once; 0: all
 	failedSlots   map[uint16]failedSlot // slots that could not be handed over even alone
@@ -108,7 +108,7 @@ type mover struct {
 
 // report sets the state of the move for the next report to the meta shard.
 func (v *mover) report(doing, why string) {
-	v.replica.moving.Store(&peerpb.MoveReport{Move: v.move.Id, Doing: doing, Why: why, Copied: v.copiedBytes, Of: v.totalBytes})
+	v.replica.moving.Store(&peerpb.MoveReport{Move: v.move.Id, Phase: doing, Reason: why, CopiedBytes: v.copiedBytes, TotalBytes: v.totalBytes})
 }
 
 // run moves all slots. They may move in several parts: if the shard still has old data of some slots, only the changes
@@ -174,7 +174,7 @@ func (v *mover) moveSlots(ctx context.Context, left *slot.Set) error {
 // keepHistory makes the old owner keep its history while the copy has to wait. It returns why, which is the reason that
 // the copy waits.
 func (v *mover) keepHistory(ctx context.Context, why error) error {
-	if time.Since(v.lastAnswer) < moveSourceHoldTTL/4 {
+	if time.Since(v.lastResponse) < moveSourceHoldTTL/4 {
 		return why
 	}
 	req, err := v.nextRequest()
@@ -184,7 +184,7 @@ func (v *mover) keepHistory(ctx context.Context, why error) error {
 	if req.Since > 0 {
 		// No change is above this revision, so the answer is empty. After an error the next round asks again.
 		reply, err := v.requestPage(ctx, (*slot.Set)(v.copyState.Slots), &peerpb.CopyRequest{Since: req.Since, Changes: true, After: math.MaxUint64})
-		if err == nil && reply.Gone {
+		if err == nil && reply.HistoryCompacted {
 			return errors.Join(why, v.restartCopy(ctx))
 		}
 	}
@@ -224,7 +224,7 @@ func (v *mover) openCopy(ctx context.Context, left *slot.Set) error {
 			continue
 		}
 		leftovers = append(leftovers, f)
-		if f.UpTo == 0 || f.Purged != nil {
+		if f.UpTo == 0 || f.PurgedBelow != nil {
 			continue
 		}
 		back := *left
@@ -234,7 +234,7 @@ func (v *mover) openCopy(ctx context.Context, left *slot.Set) error {
 		if err != nil {
 			return err
 		}
-		if !reply.Gone {
+		if !reply.HistoryCompacted {
 			return v.beginCopy(ctx, &logpb.CopySlots{Slots: back[:], UpTo: f.UpTo}, first)
 		}
 	}
@@ -300,18 +300,18 @@ func (v *mover) requestPage(ctx context.Context, slots *slot.Set, req *peerpb.Co
 	req = &peerpb.CopyRequest{
 		Move: v.move.Id, Slots: slots[:], Since: req.Since, Next: req.Next, Changes: req.Changes, After: req.After, Records: req.Records,
 	}
-	reply, err := v.replica.cfg.Host.CallLeader(ctx, v.move.From, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Copy{Copy: req}})
+	reply, err := v.replica.cfg.Host.CallLeader(ctx, v.move.From, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Copy{Copy: req}})
 	if err != nil {
 		return nil, err
 	}
 	page := reply.GetCopy()
 	if page == nil {
-		return nil, twophase.ErrWrongAnswer
+		return nil, twophase.ErrUnexpectedResponse
 	}
-	if !page.Gone && req.Since != 0 && page.Since != req.Since { // possible if the source runs 1.0.0 or earlier
+	if !page.HistoryCompacted && req.Since != 0 && page.Since != req.Since { // possible if the source runs 1.0.0 or earlier
 		return nil, fmt.Errorf("shard %d sent a page as of revision %d instead of %d", v.move.From, page.Since, req.Since)
 	}
-	v.lastAnswer = time.Now()
+	v.lastResponse = time.Now()
 	m, _ := v.replica.cfg.ClusterMap.Get()
 	v.totalBytes = max(v.totalBytes, estimateSlotBytes(m.Owners, v.move.From, slots, page.Bytes))
 	return page, nil
@@ -339,7 +339,7 @@ func (v *mover) copyPage(ctx context.Context) (changes, more bool, err error) {
 	if err != nil {
 		return false, false, err
 	}
-	if page.Gone {
+	if page.HistoryCompacted {
 		return false, false, v.restartCopy(ctx)
 	}
 	// Backups that follow the old owner continue here, so keep the history from the same revision on. If this shard has
@@ -364,7 +364,7 @@ func (v *mover) proposeKeys(ctx context.Context, page fsm.KeyPage) error {
 	if err != nil {
 		return err
 	}
-	op := &logpb.CopySlots{Versions: page.Versions, KeepSince: page.Since}
+	op := &logpb.CopySlots{Versions: page.Versions, CompactedRevision: page.Since}
 	if len(page.Next) > 0 {
 		return v.proposePiece(ctx, op, &peerpb.CopyRequest{Since: page.Since, Next: page.Next})
 	}
@@ -426,7 +426,7 @@ func (r *Replica) purgeSlots(ctx context.Context, _ uint64) {
 // from a revision on.
 func (r *Replica) countPurgeable(keepSince uint64) (n int) {
 	for _, f := range r.fsm.UnownedSlots() {
-		if f.Move == 0 && (f.Newest == 0 || store.HistoryDropped(f.Newest, keepSince)) {
+		if f.Move == 0 && (f.NewestRevision == 0 || store.HistoryDropped(f.NewestRevision, keepSince)) {
 			n++
 		}
 	}

@@ -61,12 +61,12 @@ func TestMayHaveLostWrites(t *testing.T) {
 		generation uint64
 		want       bool
 	}{
-		"no recovery":                {&logpb.ForeignSlots{Newest: 5}, 0, false},
+		"no recovery":                {&logpb.ForeignSlots{NewestRevision: 5}, 0, false},
 		"no keys":                    {&logpb.ForeignSlots{}, 10, false},
-		"copied before":              {&logpb.ForeignSlots{Newest: 5, KeepSince: 6, UpTo: 9}, 10, true},
-		"old keys copied afterwards": {&logpb.ForeignSlots{Newest: 5, KeepSince: 10}, 10, false},
-		"left afterwards":            {&logpb.ForeignSlots{Newest: 11, UpTo: 12}, 10, false},
-		"taken away by the recovery": {&logpb.ForeignSlots{Newest: 11}, 10, true},
+		"copied before":              {&logpb.ForeignSlots{NewestRevision: 5, CompactedRevision: 6, UpTo: 9}, 10, true},
+		"old keys copied afterwards": {&logpb.ForeignSlots{NewestRevision: 5, CompactedRevision: 10}, 10, false},
+		"left afterwards":            {&logpb.ForeignSlots{NewestRevision: 11, UpTo: 12}, 10, false},
+		"taken away by the recovery": {&logpb.ForeignSlots{NewestRevision: 11}, 10, true},
 	} {
 		if got := mayHaveLostWrites(tc.record, tc.generation); got != tc.want {
 			t.Errorf("%s: got %t, want %t", name, got, tc.want)

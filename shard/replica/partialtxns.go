@@ -102,7 +102,7 @@ func (r *Replica) findPartialTxns(plan *kvdpb.RecoveryPlan, applied uint64, out 
 		if fsm.Decode(data, &e) != nil || time.Now().After(deadline) {
 			break
 		}
-		if e.Base <= min(s.appliedRevision, s.executedByAll) && len(s.wanted) == 0 {
+		if e.BaseRevision <= min(s.appliedRevision, s.executedByAll) && len(s.wanted) == 0 {
 			break
 		}
 		s.addEntry(&e)
@@ -121,7 +121,7 @@ func (s *partialTxns) addEntry(e *logpb.Entry) {
 		all = append(all, g.Commands...)
 	}
 	for i, c := range slices.Backward(all) {
-		revision := e.Base + uint64(i)
+		revision := e.BaseRevision + uint64(i)
 		notApplied := revision > s.appliedRevision
 		s.lastRevision = max(s.lastRevision, revision)
 		switch op := c.Op.(type) {

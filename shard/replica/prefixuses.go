@@ -19,15 +19,15 @@ func (r *Replica) CountUses(ctx context.Context, prefixes store.Prefixes) (count
 	if err != nil {
 		return false // the store is closed, or has failed and reports that itself
 	}
-	var uses []*peerpb.PrefixUse
+	var uses []*peerpb.PrefixUsage
 	for i, use := range found {
 		if use.Incomplete {
 			counting = true
 			continue
 		}
-		uses = append(uses, &peerpb.PrefixUse{Prefix: prefixes[i], Keys: use.Keys, Bytes: use.Bytes})
+		uses = append(uses, &peerpb.PrefixUsage{Prefix: prefixes[i], Keys: use.Keys, Bytes: use.Bytes})
 	}
-	same := func(a, b *peerpb.PrefixUse) bool {
+	same := func(a, b *peerpb.PrefixUsage) bool {
 		return a.Keys == b.Keys && a.Bytes == b.Bytes && bytes.Equal(a.Prefix, b.Prefix)
 	}
 	switch last := r.prefixUses.Load(); {

@@ -25,14 +25,14 @@ func TestWatermarksAreSentUntilApplied(t *testing.T) {
 	for range 2 { // the first is lost
 		var e logpb.Entry
 		p.setWatermarks(&e, now.Add(time.Minute), 7, 0)
-		if e.DedupeFloor != 7 || e.KeepSince != 7 {
-			t.Fatalf("entry carries floors %d and %d, want 7", e.DedupeFloor, e.KeepSince)
+		if e.DedupeFloor != 7 || e.CompactedRevision != 7 {
+			t.Fatalf("entry carries floors %d and %d, want 7", e.DedupeFloor, e.CompactedRevision)
 		}
 	}
 	var empty logpb.Entry
 	p.setWatermarks(&empty, now.Add(time.Minute), 5, 0)
-	if empty.KeepSince != 5 {
-		t.Errorf("history is kept since %d in a shard that was written up to 5", empty.KeepSince)
+	if empty.CompactedRevision != 5 {
+		t.Errorf("history is kept since %d in a shard that was written up to 5", empty.CompactedRevision)
 	}
 	b := st.Begin(1, 1)
 	b.SetDedupeFloor(7)
@@ -40,7 +40,7 @@ func TestWatermarksAreSentUntilApplied(t *testing.T) {
 	b.Commit(0)
 	var e logpb.Entry
 	p.setWatermarks(&e, now.Add(time.Minute), 7, 0)
-	if e.DedupeFloor != 0 || e.KeepSince != 0 {
-		t.Fatalf("entry carries floors %d and %d that are applied already", e.DedupeFloor, e.KeepSince)
+	if e.DedupeFloor != 0 || e.CompactedRevision != 0 {
+		t.Fatalf("entry carries floors %d and %d that are applied already", e.DedupeFloor, e.CompactedRevision)
 	}
 }

@@ -18,7 +18,7 @@ import (
 const (
 	stateQueued    uint32 = iota // in the queue; nothing was done
 	stateTaken                   // in a log entry
-	stateAnswered                // outcomes or err are set
+	stateResponded               // outcomes or err are set
 	stateAbandoned               // the caller has stopped waiting
 )
 
@@ -41,12 +41,12 @@ type proposal struct {
 
 // newProposal returns a proposal of g. The caller may set aboveRevision and uncancellable before it is queued.
 func newProposal(g *logpb.Group) *proposal {
-	return &proposal{group: g, size: g.SizeVT(), call: &Call{RightsRevision: InternalRightsRevision}, done: make(chan struct{}, 1)}
+	return &proposal{group: g, size: g.SizeVT(), call: &Call{PermissionsRevision: InternalPermissionsRevision}, done: make(chan struct{}, 1)}
 }
 
-func (p *proposal) answer(outcomes []fsm.Outcome, err error) {
+func (p *proposal) respond(outcomes []fsm.Outcome, err error) {
 	p.outcomes, p.err = outcomes, err
-	p.state.Swap(stateAnswered)
+	p.state.Swap(stateResponded)
 	p.done <- struct{}{}
 }
 
@@ -72,7 +72,7 @@ func (p *proposal) wait(ctx context.Context, dead <-chan struct{}) ([]fsm.Outcom
 		case <-dead:
 		}
 	}
-	if p.state.Swap(stateAbandoned) == stateAnswered {
+	if p.state.Swap(stateAbandoned) == stateResponded {
 		<-p.done
 		return p.outcomes, p.err
 	}
@@ -132,7 +132,7 @@ func (q *queue) accepts(p *proposal) bool {
 func (q *queue) hasFullBatch() bool { return q.groups.bytes >= q.batchBytes }
 
 // takeBatch removes a batch of about batchBytes, or a single larger group. It drops groups whose callers have left, and
-// answers those that were authorized by older permissions with ErrRightsChanged. So the batch may be empty.
+// answers those that were authorized by older permissions with ErrPermissionsChanged. So the batch may be empty.
 func (q *queue) takeBatch(rights uint64) []*proposal {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -141,8 +141,8 @@ func (q *queue) takeBatch(rights uint64) []*proposal {
 	for _, p := range batch {
 		switch {
 		case !p.state.CompareAndSwap(stateQueued, stateTaken):
-		case p.call.RightsRevision < rights:
-			p.answer(nil, ErrRightsChanged)
+		case p.call.PermissionsRevision < rights:
+			p.respond(nil, ErrPermissionsChanged)
 		default:
 			kept = append(kept, p)
 		}
@@ -162,7 +162,7 @@ func (q *queue) putBack(batch []*proposal) {
 	q.mu.Lock()
 	if err := q.err; err != nil {
 		q.mu.Unlock()
-		answerQueued(back, err)
+		respondToQueued(back, err)
 		return
 	}
 	q.groups.putBack(back)
@@ -170,23 +170,23 @@ func (q *queue) putBack(batch []*proposal) {
 	notify.Wake(q.wake)
 }
 
-// refuseNewData answers all waiting groups that may write keys with err, because the disks have no space for them. Otherwise
+// rejectNewData answers all waiting groups that may write keys with err, because the disks have no space for them. Otherwise
 // groups that delete keys would wait behind them. Groups that may use the reserve remain.
-func (q *queue) refuseNewData(err error) {
-	q.answer(func(p *proposal) bool { return !p.call.mayUseReserve.Load() && AddsData(p.group) }, err)
+func (q *queue) rejectNewData(err error) {
+	q.respond(func(p *proposal) bool { return !p.call.mayUseReserve.Load() && AddsData(p.group) }, err)
 }
 
-// answerAll answers all waiting groups with err.
-func (q *queue) answerAll(err error) {
-	q.answer(func(*proposal) bool { return true }, err)
+// respondToAll answers all waiting groups with err.
+func (q *queue) respondToAll(err error) {
+	q.respond(func(*proposal) bool { return true }, err)
 }
 
-// answer returns err to the callers of all waiting groups for which matches returns true.
-func (q *queue) answer(matches func(*proposal) bool, err error) {
+// respond returns err to the callers of all waiting groups for which matches returns true.
+func (q *queue) respond(matches func(*proposal) bool, err error) {
 	q.mu.Lock()
 	items := q.groups.remove(matches)
 	q.mu.Unlock()
-	answerQueued(items, err)
+	respondToQueued(items, err)
 }
 
 // close answers all waiting and all later groups with err.
@@ -196,7 +196,7 @@ func (q *queue) close(err error) {
 		q.err = err
 	}
 	q.mu.Unlock()
-	q.answerAll(err)
+	q.respondToAll(err)
 }
 
 // waiting describes the groups in the queue: some is set if there are any, full if they fill a batch, and shared if they
@@ -223,10 +223,10 @@ func (q *queue) depth() (count, bytes int) {
 	return q.groups.count, q.groups.bytes
 }
 
-func answerQueued(items []*proposal, err error) {
+func respondToQueued(items []*proposal, err error) {
 	for _, p := range items {
 		if p.state.CompareAndSwap(stateQueued, stateTaken) {
-			p.answer(nil, err)
+			p.respond(nil, err)
 		}
 	}
 }

@@ -70,11 +70,11 @@ func (r *Replica) ServeSlots(ctx context.Context) (*peerpb.SlotsReply, error) {
 		held.Slots = slot.Set{} // it lost all its data in this recovery
 	}
 	reply := &peerpb.SlotsReply{
-		Slots: held.Slots[:], Layout: held.LayoutRevision, Unsettled: held.UnresolvedMove, Recovering: recovering, Generation: m.Generation,
+		Slots: held.Slots[:], Layout: held.LayoutRevision, UnresolvedMove: held.UnresolvedMove, Recovering: recovering, Generation: m.Generation,
 	}
 	reply.Importing = r.isVacant() && r.store.Stats().Keys > 0
 	for _, f := range held.FormerSlots {
-		reply.Left = append(reply.Left, &peerpb.LeftSlots{Slots: f.Slots, UpTo: f.UpTo})
+		reply.FormerSlots = append(reply.FormerSlots, &peerpb.FormerSlots{Slots: f.Slots, UpTo: f.UpTo})
 	}
 	return reply, nil
 }
@@ -90,11 +90,11 @@ func (r *Replica) isVacant() bool {
 // answer in both rounds.
 func (r *Replica) consistentHoldings(ctx context.Context) ([]slotHolding, error) {
 	m, _ := r.cfg.ClusterMap.Get()
-	first, err := r.askHoldings(ctx, m)
+	first, err := r.queryHoldings(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-	all, err := r.askHoldings(ctx, m)
+	all, err := r.queryHoldings(ctx, m)
 	if err != nil {
 		return nil, err
 	}
@@ -106,14 +106,14 @@ func (r *Replica) consistentHoldings(ctx context.Context) ([]slotHolding, error)
 	return all, nil
 }
 
-// askHoldings asks all shards concurrently. The error is that of the first shard that does not answer.
-func (r *Replica) askHoldings(ctx context.Context, m *meta.Map) ([]slotHolding, error) {
+// queryHoldings asks all shards concurrently. The error is that of the first shard that does not answer.
+func (r *Replica) queryHoldings(ctx context.Context, m *meta.Map) ([]slotHolding, error) {
 	all, errs := make([]slotHolding, len(m.Shards)), make([]error, len(m.Shards))
 	var requests errgroup.Group
 	requests.SetLimit(maxHoldingRequests)
 	for i, s := range m.Shards {
 		requests.Go(func() error {
-			all[i], errs[i] = r.askHolding(ctx, s.Id)
+			all[i], errs[i] = r.queryHolding(ctx, s.Id)
 			if errs[i] == nil && all[i].generation != m.Generation {
 				errs[i] = fmt.Errorf("shard %d uses a different cluster map", s.Id)
 			}
@@ -126,10 +126,10 @@ func (r *Replica) askHoldings(ctx context.Context, m *meta.Map) ([]slotHolding, 
 	return all, nil
 }
 
-func (r *Replica) askHolding(ctx context.Context, shard uint32) (h slotHolding, err error) {
+func (r *Replica) queryHolding(ctx context.Context, shard uint32) (h slotHolding, err error) {
 	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
 	defer cancel()
-	reply, err := r.cfg.Host.CallLeader(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Slots{Slots: true}})
+	reply, err := r.cfg.Host.CallLeader(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Slots{Slots: true}})
 	if err != nil {
 		return h, err
 	}
@@ -138,9 +138,9 @@ func (r *Replica) askHolding(ctx context.Context, shard uint32) (h slotHolding, 
 	if err != nil {
 		return h, fmt.Errorf("slots of shard %d: %w", shard, err)
 	}
-	h = slotHolding{shard: shard, slots: *slots, layoutRevision: has.Layout, generation: has.Generation, mayRegain: has.Unsettled, recovering: has.Recovering}
+	h = slotHolding{shard: shard, slots: *slots, layoutRevision: has.Layout, generation: has.Generation, mayRegain: has.UnresolvedMove, recovering: has.Recovering}
 	h.importing = has.Importing
-	for _, l := range has.Left {
+	for _, l := range has.FormerSlots {
 		slots, err := slot.ParseSet(l.Slots)
 		if err != nil {
 			return h, fmt.Errorf("slots that have left shard %d: %w", shard, err)
@@ -154,7 +154,7 @@ func (r *Replica) askHolding(ctx context.Context, shard uint32) (h slotHolding, 
 func (r *Replica) checkNoNewShards(ctx context.Context, m *meta.Map) error {
 	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
 	defer cancel()
-	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Members{Members: meta.ShardID}})
+	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Members{Members: meta.ShardID}})
 	if err != nil {
 		return fmt.Errorf("read the newest cluster map: %w", err)
 	}
@@ -214,7 +214,7 @@ func (r *Replica) hasUnfinishedRestore(ctx context.Context, holdings []slotHoldi
 
 	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
 	defer cancel()
-	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Archive{Archive: new(kvdpb.NoteArchiveRequest)}})
+	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Archive{Archive: new(kvdpb.NoteArchiveRequest)}})
 	if err != nil {
 		return false, fmt.Errorf("check for an unfinished restore: %w", err)
 	}
@@ -344,7 +344,7 @@ func (r *Replica) mayPurge(ctx context.Context, confirmed *slot.Set) bool {
 	confirmed.Subtract(r.store.State().Slots) // slots that have come back may leave again, to another shard
 	left := new(slot.Set)
 	for _, f := range r.fsm.UnownedSlots() {
-		if f.Move == 0 && f.Purged == nil {
+		if f.Move == 0 && f.PurgedBelow == nil {
 			left.Union((*slot.Set)(f.Slots))
 		}
 	}

@@ -47,16 +47,16 @@ func TestAssignSlots(t *testing.T) {
 // distantShards answers for all shards after some time, except for one that is silent.
 type distantShards struct {
 	testHost
-	silent uint32
+	unreachable uint32
 }
 
 func (h distantShards) CallLeader(ctx context.Context, shard uint32, _ *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-	if shard == h.silent {
+	if shard == h.unreachable {
 		<-ctx.Done()
 		return nil, fmt.Errorf("ask the leader of shard %d: %w", shard, ctx.Err())
 	}
 	time.Sleep(100 * time.Millisecond)
-	return &peerpb.ShardReply{What: &peerpb.ShardReply_Slots{Slots: &peerpb.SlotsReply{Slots: new(slot.Set)[:]}}}, nil
+	return &peerpb.ShardReply{Result: &peerpb.ShardReply_Slots{Slots: &peerpb.SlotsReply{Slots: new(slot.Set)[:]}}}, nil
 }
 
 // TestAskManyShardsForSlots: distant shards are asked concurrently. The error names one that does not answer.
@@ -71,7 +71,7 @@ func TestAskManyShardsForSlots(t *testing.T) {
 		if elapsed := time.Since(began); elapsed != 200*time.Millisecond {
 			t.Errorf("both rounds took %v", elapsed)
 		}
-		r.cfg.Host = distantShards{silent: 2}
+		r.cfg.Host = distantShards{unreachable: 2}
 		if _, err := r.consistentHoldings(t.Context()); err == nil || !strings.Contains(err.Error(), "shard 2:") {
 			t.Errorf("shard 2 is silent: %v", err)
 		}

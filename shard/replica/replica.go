@@ -54,7 +54,7 @@ type Replica struct {
 	readIndex  *readIndex
 	staleness  *staleness
 	load       slotLoad
-	prefixUses atomic.Pointer[[]*peerpb.PrefixUse] // use of each quota, sorted by prefix; nil: nothing is counted
+	prefixUses atomic.Pointer[[]*peerpb.PrefixUsage] // use of each quota, sorted by prefix; nil: nothing is counted
 
 	txns           *twophase.Txns
 	lessor         *leases.Lessor
@@ -65,8 +65,8 @@ type Replica struct {
 
 	exported atomic.Pointer[exportedSlots] // records that are being sent to the new owner of slots, between two pages
 
-	checkpointed    chan struct{}                   // signalled after each checkpoint
-	refusedSnapshot atomic.Pointer[snapshotRefusal] // last snapshot that did not fit on the disk
+	checkpointed     chan struct{}                     // signalled after each checkpoint
+	rejectedSnapshot atomic.Pointer[snapshotRejection] // last snapshot that did not fit on the disk
 
 	stopWaiting chan struct{} // closed when callers must stop waiting
 	stop        context.CancelFunc
@@ -121,7 +121,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 	for _, lead := range leading {
 		r.background.Go(func() { r.group.WhileLeading(ctx, lead) })
 	}
-	r.background.Go(r.proposer.answerEntries)
+	r.background.Go(r.proposer.respondToEntries)
 	return r, nil
 }
 
@@ -253,29 +253,29 @@ func (r *Replica) SinceCommit() time.Duration { return r.staleness.sinceCommit()
 // FollowerAge returns how old the data of a follower may be; ok is false if this replica has never caught up with a leader.
 func (r *Replica) FollowerAge() (age time.Duration, ok bool) { return r.staleness.age() }
 
-// refusedSnapshotTTL is how long a refused snapshot counts as a problem. The leader offers it again earlier.
-const refusedSnapshotTTL = time.Minute
+// rejectedSnapshotTTL is how long a refused snapshot counts as a problem. The leader offers it again earlier.
+const rejectedSnapshotTTL = time.Minute
 
-// snapshotRefusal is a snapshot that did not fit on the disk.
-type snapshotRefusal struct {
+// snapshotRejection is a snapshot that did not fit on the disk.
+type snapshotRejection struct {
 	reason string
 	at     time.Time
 }
 
-// CheckSnapshotSpace returns ErrNoRoom if the disk cannot hold a snapshot beside the data file that it replaces. Otherwise
+// CheckSnapshotSpace returns ErrNoSpace if the disk cannot hold a snapshot beside the data file that it replaces. Otherwise
 // each attempt would fill the disk with a part of the snapshot.
 func (r *Replica) CheckSnapshotSpace(bytes int64) error {
 	if r.store.HasSpace(bytes) {
 		return nil
 	}
 	reason := fmt.Sprintf("the disk on node %s has no space for %d MiB of shard %d", r.cfg.Node, bytes>>20, r.id)
-	r.refusedSnapshot.Store(&snapshotRefusal{reason, time.Now()})
-	return fmt.Errorf("%w: a %d MiB snapshot does not fit alongside the data file: delete keys, or add disk space", ErrNoRoom, bytes>>20)
+	r.rejectedSnapshot.Store(&snapshotRejection{reason, time.Now()})
+	return fmt.Errorf("%w: a %d MiB snapshot does not fit alongside the data file: delete keys, or add disk space", ErrNoSpace, bytes>>20)
 }
 
-// RefusedSnapshot returns why the disk could not hold a snapshot of the shard a short time ago, or "".
-func (r *Replica) RefusedSnapshot() string {
-	if s := r.refusedSnapshot.Load(); s != nil && time.Since(s.at) < refusedSnapshotTTL {
+// RejectedSnapshot returns why the disk could not hold a snapshot of the shard a short time ago, or "".
+func (r *Replica) RejectedSnapshot() string {
+	if s := r.rejectedSnapshot.Load(); s != nil && time.Since(s.at) < rejectedSnapshotTTL {
 		return s.reason
 	}
 	return ""

@@ -34,8 +34,8 @@ func (testHost) CallMeta(context.Context, *peerpb.MetaRequest) (*peerpb.MetaRepl
 }
 
 func (testHost) ReportSoon()                                  {}
-func (testHost) NewestRights() uint64                         { return 0 }
-func (testHost) SilentSinceStart(string) time.Duration        { return 0 }
+func (testHost) NewestPermissions() uint64                    { return 0 }
+func (testHost) UnreachableSinceStart(string) time.Duration   { return 0 }
 func (h testHost) Fail(err error)                             { h.t.Error(err) }
 func (testHost) OnStep(TxnStep)                               {}
 func (testHost) CheckpointSpace() (bytes int64, known bool)   { return 0, false }
@@ -117,7 +117,7 @@ func TestEntryOfAnEarlierTerm(t *testing.T) {
 	late := newProposal(newPutGroup(key, []byte("late")))
 	late.state.Store(stateTaken)
 	above := first[0].Revision + 1<<20
-	data, err := fsm.Encode(&logpb.Entry{Term: l.Term() - 1, Base: above, Groups: []*logpb.Group{late.group}})
+	data, err := fsm.Encode(&logpb.Entry{Term: l.Term() - 1, BaseRevision: above, Groups: []*logpb.Group{late.group}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -25,10 +25,10 @@ type LastReport struct {
 	leadership     *Leadership
 	moving         *peerpb.MoveReport // compared by pointer
 	load           uint64
-	busy           []*peerpb.SlotLoad   // compared by pointer
-	uses           *[]*peerpb.PrefixUse // compared by pointer
-	layoutRevision uint64               // revision of the last change of the shard's slots in the cluster map
-	reusable       bool                 // all members have caught up
+	busy           []*peerpb.SlotLoad     // compared by pointer
+	uses           *[]*peerpb.PrefixUsage // compared by pointer
+	layoutRevision uint64                 // revision of the last change of the shard's slots in the cluster map
+	reusable       bool                   // all members have caught up
 }
 
 // Report returns the report of this replica to the leader of the meta shard, or nil if it is the same as the last one. last
@@ -45,16 +45,16 @@ func (r *Replica) Report(last *LastReport, m *meta.Map, silent bool) (*LastRepor
 	}
 	report := r.report(next.layoutRevision)
 	if report.Term > 0 {
-		report.Load, report.Busy = next.load, next.busy
+		report.Load, report.HotSlots = next.load, next.busy
 		if next.uses != nil {
-			report.Uses = *next.uses
+			report.QuotaUsage = *next.uses
 		}
 	}
 	if m.IsLeaving(r.id) && report.Term > 0 {
-		report.Over, next.reusable = r.Removable(), false // never settled: this may change with time, without any entry
+		report.Removable, next.reusable = r.Removable(), false // never settled: this may change with time, without any entry
 	}
 	for _, m := range report.Members {
-		next.reusable = next.reusable && m.Level && m.SilentMs == 0
+		next.reusable = next.reusable && m.CaughtUp && m.UnreachableMs == 0
 	}
 	encoded, err := proto.Marshal(report)
 	if err != nil {
@@ -96,16 +96,16 @@ func (r *Replica) report(mapped uint64) *peerpb.ReplicaReport {
 	group, _ := r.Configuration(l.Leadership)
 	for _, m := range group.Members {
 		report.Members = append(report.Members, &peerpb.MemberReport{
-			Node: m.ID.Node, Number: m.ID.Number, Votes: m.Votes, Level: m.CaughtUp,
-			SilentMs: silentMs(m.SilentFor), BehindBytes: m.BehindBytes / reportRounding * reportRounding,
+			Node: m.ID.Node, Number: m.ID.Number, Voter: m.Votes, CaughtUp: m.CaughtUp,
+			UnreachableMs: unreachableMs(m.UnreachableFor), BehindBytes: m.BehindBytes / reportRounding * reportRounding,
 		})
 	}
 	return report
 }
 
-// silentMs rounds a time down to 0, 1, 2, 4, 8... seconds, so that a replica that stays silent is seldom reported. The
+// unreachableMs rounds a time down to 0, 1, 2, 4, 8... seconds, so that a replica that stays silent is seldom reported. The
 // receiver adds the time since the report.
-func silentMs(silent time.Duration) uint64 {
+func unreachableMs(silent time.Duration) uint64 {
 	seconds := uint64(silent / time.Second)
 	if seconds == 0 {
 		return 0
@@ -120,7 +120,7 @@ func silentMs(silent time.Duration) uint64 {
 //     outcome of a range deletion, or of another request without a single key, and only the shard that executed it has
 //     the outcome.
 //
-// Requests that are sent to the shard even later are answered by the sender's own node; see answerForRemoved in
+// Requests that are sent to the shard even later are answered by the sender's own node; see responseOfRemovedShard in
 // package shard.
 
 // Removable reports whether the shard can leave the map. It has to stay while a move brings slots, because they may

@@ -14,10 +14,10 @@ import (
 
 // appendHead has the fields of an append that are not Raft's.
 type appendHead struct {
-	receiver       uint64 // the receiver's address; see member.PackAddress
-	senderNumber   uint64 // the number of the sender's replica
-	rightsRevision uint64 // see Rights.Revision
-	prevAppendedAt int64  // when the entry before the first was appended, in Unix time in ns; 0: not known
+	receiver            uint64 // the receiver's address; see member.PackAddress
+	senderNumber        uint64 // the number of the sender's replica
+	permissionsRevision uint64 // see Rights.Revision
+	prevAppendedAt      int64  // when the entry before the first was appended, in Unix time in ns; 0: not known
 }
 
 // appendEncoder writes an append as a peerpb.AppendRequest.
@@ -58,7 +58,7 @@ func (e *appendEncoder) SizeVT() int {
 		return e.size
 	}
 	n := sizeUint(e.receiver) + sizeUint(uint64(e.args.ProtocolVersion)) + sizeUint(e.args.Term) +
-		sizeUint(e.args.PrevLogEntry) + sizeUint(e.args.PrevLogTerm) + sizeUint(e.commit()) + sizeUint(e.senderNumber) + sizeUint(e.rightsRevision)
+		sizeUint(e.args.PrevLogEntry) + sizeUint(e.args.PrevLogTerm) + sizeUint(e.commit()) + sizeUint(e.senderNumber) + sizeUint(e.permissionsRevision)
 	if e.prevAppendedAt != 0 {
 		n += 1 + 8
 	}
@@ -84,7 +84,7 @@ func (e *appendEncoder) MarshalToSizedBufferVT(dst []byte) (int, error) {
 		b = appendRecord(b, l)
 	}
 	b = appendUint(b, 8, e.senderNumber)
-	b = appendUint(b, 9, e.rightsRevision)
+	b = appendUint(b, 9, e.permissionsRevision)
 	if e.prevAppendedAt != 0 {
 		b = protowire.AppendTag(b, 15, protowire.Fixed64Type)
 		b = protowire.AppendFixed64(b, uint64(e.prevAppendedAt))
@@ -173,7 +173,7 @@ func decodeAppend(body []byte, req *raft.AppendEntriesRequest) (head appendHead,
 		case 8:
 			head.senderNumber = v
 		case 9:
-			head.rightsRevision = v
+			head.permissionsRevision = v
 		case 15:
 			head.prevAppendedAt = int64(v)
 		}

@@ -12,17 +12,17 @@ import (
 // its own, of classJoin, which serves nothing else. It does not make the node a peer.
 
 // HandleAsk registers the handler for requests of Ask. The handler gets the name that the other side claims to have.
-func (t *Transport) HandleAsk(h Handler) { t.askHandler.Store(&h) }
+func (t *Transport) HandleAsk(h Handler) { t.queryHandler.Store(&h) }
 
-// Ask sends a request to a node, even if this node is not in the cluster. from is what the other node reported in the
+// Query sends a request to a node, even if this node is not in the cluster. from is what the other node reported in the
 // handshake, also if it has refused the connection.
-func (t *Transport) Ask(ctx context.Context, node string, req []byte) (answer []byte, from Peer, err error) {
+func (t *Transport) Query(ctx context.Context, node string, req []byte) (answer []byte, from Peer, err error) {
 	nc, r, from, err := t.connect(ctx, node, classJoin)
 	if err != nil {
 		return nil, from, err
 	}
 	k := newLink(newPeer(t, node), classJoin)
-	c := newConn(t, nc, k.peer, classJoin, refuseRequest)
+	c := newConn(t, nc, k.peer, classJoin, rejectRequest)
 	k.conn, k.started = c, true
 	ended := make(chan struct{})
 	if !t.goRun(func() {
@@ -35,16 +35,16 @@ func (t *Transport) Ask(ctx context.Context, node string, req []byte) (answer []
 	stop := context.AfterFunc(t.ctx, func() { c.fail(ErrClosed) })
 	defer stop()
 	answer, err = k.call(ctx, 0, req)
-	c.fail(errAnswered)
+	c.fail(errResponded)
 	<-ended
 	return answer, from, err
 }
 
-// errAnswered closes a connection of Ask.
-var errAnswered = errors.New("the request is complete")
+// errResponded closes a connection of Ask.
+var errResponded = errors.New("the request is complete")
 
-// handleAsked handles a request on a connection of classJoin.
-func (t *Transport) handleAsked(c *conn, h header, body []byte) {
+// handleLeaderQuery handles a request on a connection of classJoin.
+func (t *Transport) handleLeaderQuery(c *conn, h header, body []byte) {
 	if h.kind != kindCall {
 		c.fail(fmt.Errorf("%w: request of kind %d from a node that is not a peer", ErrCorruptFrame, h.kind))
 		return
@@ -54,5 +54,5 @@ func (t *Transport) handleAsked(c *conn, h header, body []byte) {
 		c.fail(fmt.Errorf("request of kind %d: %w", h.kind, err))
 		return
 	}
-	c.serveCall(h.id, &m, t.askHandler.Load())
+	c.serveCall(h.id, &m, t.queryHandler.Load())
 }

@@ -34,14 +34,14 @@ func TestStrangerMayOnlyAsk(t *testing.T) {
 		stranger := c.open("new", nil, func(cfg *Config) { cfg.ClusterID = nil })
 		defer stranger.Close()
 
-		answer, from, err := stranger.Ask(t.Context(), "member", []byte("in?"))
+		answer, from, err := stranger.Query(t.Context(), "member", []byte("in?"))
 		if err != nil || string(answer) != "new asks in?" || from.ClusterID != "ours" || from.Incarnation != 7 {
 			t.Errorf("answer %q of %+v, %v", answer, from, err)
 		}
-		if _, _, err := stranger.Ask(t.Context(), "member", make([]byte, 1<<20)); err == nil {
+		if _, _, err := stranger.Query(t.Context(), "member", make([]byte, 1<<20)); err == nil {
 			t.Error("a stranger's request of 1 MiB was read")
 		}
-		var refused *RefusedError
+		var refused *RejectedError
 		if err := callOnce(t, stranger, "member"); !errors.As(err, &refused) || refused.Reason != peerpb.Refusal_REFUSAL_UNKNOWN {
 			t.Errorf("a call of a stranger: %v", err)
 		}
@@ -51,16 +51,16 @@ func TestStrangerMayOnlyAsk(t *testing.T) {
 	})
 }
 
-// TestAskTellsWhoRefuses: a node that refuses a request of Ask still reports the cluster that it belongs to.
-func TestAskTellsWhoRefuses(t *testing.T) {
+// TestAskTellsWhoRejects: a node that refuses a request of Ask still reports the cluster that it belongs to.
+func TestAskTellsWhoRejects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := stubCluster(t, memoryNetwork{memnet.New()}, "a", "b")
 		b := c.open("b", nil, func(cfg *Config) { cfg.ClusterID = func() string { return "theirs" } })
 		defer b.Close()
 		a := c.open("a", nil, func(cfg *Config) { cfg.ClusterID = func() string { return "ours" } })
 		defer a.Close()
-		_, from, err := a.Ask(t.Context(), "b", nil)
-		var refused *RefusedError
+		_, from, err := a.Query(t.Context(), "b", nil)
+		var refused *RejectedError
 		if !errors.As(err, &refused) || refused.Reason != peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER || from.ClusterID != "theirs" {
 			t.Errorf("%+v, %v", from, err)
 		}
@@ -82,7 +82,7 @@ func TestAskEndsInTime(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		began := time.Now()
-		if _, _, err := a.Ask(ctx, "b", nil); err == nil || time.Since(began) > 2*time.Second {
+		if _, _, err := a.Query(ctx, "b", nil); err == nil || time.Since(began) > 2*time.Second {
 			t.Errorf("%v after %v", err, time.Since(began))
 		}
 	})

@@ -58,8 +58,8 @@ type cluster struct {
 	nodes         map[string]*node
 	configureRaft func(*raft.Config)
 
-	removedNode atomic.Value      // a node that has left the cluster
-	rights      map[string]Rights // of nodes that have any
+	removedNode atomic.Value           // a node that has left the cluster
+	permissions map[string]Permissions // of nodes that have any
 
 	mu    sync.Mutex
 	addrs map[string]string
@@ -246,7 +246,7 @@ func (c *cluster) open(name string, clock Clock, change func(*Config)) *Transpor
 	c.mu.Unlock()
 	cfg := Config{
 		Node: name, Incarnation: 1, ClusterID: func() string { return "test" },
-		IsMember: func(node string) bool { return c.removedNode.Load() != node }, Listener: l, Dial: c.net.Dial(name), Clock: clock, Rights: c.rights[name],
+		IsMember: func(node string) bool { return c.removedNode.Load() != node }, Listener: l, Dial: c.net.Dial(name), Clock: clock, Permissions: c.permissions[name],
 		Resolve: func(node string) (string, bool) {
 			c.mu.Lock()
 			defer c.mu.Unlock()

@@ -107,9 +107,9 @@ type Clock interface {
 	ObserveIssued(rev uint64)
 }
 
-// Rights has the revision of the permissions that a node uses. Each message carries it, so that no node goes on with
+// Permissions has the revision of the permissions that a node uses. Each message carries it, so that no node goes on with
 // revoked permissions.
-type Rights interface {
+type Permissions interface {
 	// Revision returns the revision that this node uses; 0: nobody has changed any permissions.
 	Revision() uint64
 	// ObserveRevision is called with the revision that a peer uses, before the rest of its message has any effect. It must
@@ -117,11 +117,11 @@ type Rights interface {
 	ObserveRevision(node string, revision uint64)
 }
 
-// noRights is the default of Config.Rights.
-type noRights struct{}
+// noPermissions is the default of Config.Rights.
+type noPermissions struct{}
 
-func (noRights) Revision() uint64               { return 0 }
-func (noRights) ObserveRevision(string, uint64) {}
+func (noPermissions) Revision() uint64               { return 0 }
+func (noPermissions) ObserveRevision(string, uint64) {}
 
 // Handler answers a Call. It must return when ctx is done.
 type Handler func(ctx context.Context, from string, req []byte) ([]byte, error)
@@ -155,16 +155,16 @@ type Config struct {
 	Verify func(peer Peer) (peerpb.Refusal, error)
 	// OnConnected is called with the other side of each new connection. It must not block.
 	OnConnected func(peer Peer)
-	// OnRefused is called when a peer refuses this node, or this node refuses a peer,
+	// OnRejected is called when a peer refuses this node, or this node refuses a peer,
 	// whichever side dialed. It must not block.
-	OnRefused func(peer Peer, err *RefusedError)
+	OnRejected func(peer Peer, err *RejectedError)
 
 	// Timing has the timeouts of the node's Raft groups. Default: those of the default election timeout.
 	Timing timing.Raft
 
-	Clock  Clock        // default: none, and heartbeats carry no clock readings
-	Rights Rights       // default: none
-	Logger *slog.Logger // default: discard
+	Clock       Clock        // default: none, and heartbeats carry no clock readings
+	Permissions Permissions  // default: none
+	Logger      *slog.Logger // default: discard
 	// WarnRarely logs a warning that may repeat many times, and drops most repetitions. Default: Logger.Warn.
 	WarnRarely func(msg string, args ...any)
 	Metrics    *Metrics // default: none
@@ -207,14 +207,14 @@ func (c *Config) setDefaults() {
 	if c.OnConnected == nil {
 		c.OnConnected = func(Peer) {}
 	}
-	if c.OnRefused == nil {
-		c.OnRefused = func(Peer, *RefusedError) {}
+	if c.OnRejected == nil {
+		c.OnRejected = func(Peer, *RejectedError) {}
 	}
 	if c.Timing == (timing.Raft{}) {
 		c.Timing = timing.ForElectionTimeout(timing.DefaultElectionTimeout)
 	}
-	if c.Rights == nil {
-		c.Rights = noRights{}
+	if c.Permissions == nil {
+		c.Permissions = noPermissions{}
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)

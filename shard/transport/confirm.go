@@ -14,10 +14,10 @@ import (
 // this saves a fifth of the CPU of a linearizable read, and a quarter of its median latency.
 // With one client there is no difference.
 const (
-	// askAllAfter is how long the round waits before it asks the other voters, too.
-	askAllAfter = 2 * time.Millisecond
-	// askAllEvery is how often a round asks all voters at once, to find the quickest.
-	askAllEvery = time.Second
+	// queryAllAfter is how long the round waits before it asks the other voters, too.
+	queryAllAfter = 2 * time.Millisecond
+	// queryAllInterval is how often a round asks all voters at once, to find the quickest.
+	queryAllInterval = time.Second
 )
 
 // readRound is one read round: it asks a quorum of voters whether this node still leads.
@@ -27,7 +27,7 @@ type readRound struct {
 
 	mu             sync.Mutex // guards the fields below
 	missingAcks    int        // acknowledgements that are still missing
-	unanswered     int        // voters that have not answered
+	outstanding    int        // voters that have not answered
 	failures       []error
 	acknowledgedBy []string // voters
 	finished       bool
@@ -66,10 +66,10 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 	if !r.cfg.Healthy() {
 		return ErrUnhealthy
 	}
-	rd := &readRound{term: term, done: make(chan error, 1), missingAcks: len(voters)/2 + 1, unanswered: len(voters)}
+	rd := &readRound{term: term, done: make(chan error, 1), missingAcks: len(voters)/2 + 1, outstanding: len(voters)}
 	if slices.Contains(voters, r.id) {
 		rd.missingAcks--
-		rd.unanswered--
+		rd.outstanding--
 	}
 	if rd.missingAcks <= 0 {
 		return nil // the only voter
@@ -83,13 +83,13 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 		}
 	}
 	first := min(rd.missingAcks, len(others))
-	if last := r.lastAskedAll.Load(); last == nil || began.Sub(*last) >= askAllEvery {
+	if last := r.lastAskedAll.Load(); last == nil || began.Sub(*last) >= queryAllInterval {
 		now := began
 		r.lastAskedAll.Store(&now)
 		first = len(others)
 	}
 	ask(others[:first])
-	late := time.NewTimer(askAllAfter)
+	late := time.NewTimer(queryAllAfter)
 	defer late.Stop()
 	for {
 		select {
@@ -130,7 +130,7 @@ func (r *readRound) heartbeatDone(id string, b heartbeatResult) {
 	if r.finished {
 		return
 	}
-	r.unanswered--
+	r.outstanding--
 	switch {
 	case b.err != nil:
 		r.failures = append(r.failures, b.err)
@@ -145,7 +145,7 @@ func (r *readRound) heartbeatDone(id string, b heartbeatResult) {
 	}
 	if r.missingAcks == 0 {
 		r.finish(nil)
-	} else if r.missingAcks > r.unanswered {
+	} else if r.missingAcks > r.outstanding {
 		r.finish(fmt.Errorf("%w: %w", ErrNoQuorum, errors.Join(r.failures...)))
 	}
 }

@@ -170,14 +170,14 @@ func TestConfirmByTheQuickest(t *testing.T) {
 	withStubs(t, func(t *testing.T, m memoryNetwork, s map[string]*stub) {
 		for _, quick := range []string{"n2", "n3", "n2"} {
 			for _, n := range []string{"n2", "n3"} {
-				took := askAllAfter / 4
+				took := queryAllAfter / 4
 				if n == quick {
-					took = askAllAfter / 10
+					took = queryAllAfter / 10
 				}
 				m.SetLatency("n1", n, took)
 				m.SetLatency(n, "n1", took)
 			}
-			time.Sleep(askAllEvery)
+			time.Sleep(queryAllInterval)
 			var took time.Duration
 			for range 2 {
 				start := time.Now()
@@ -186,7 +186,7 @@ func TestConfirmByTheQuickest(t *testing.T) {
 				}
 				took = time.Since(start)
 			}
-			if took > askAllAfter/4 {
+			if took > queryAllAfter/4 {
 				t.Errorf("%s would have answered sooner than after %v", quick, took)
 			}
 		}
@@ -203,12 +203,12 @@ func TestConfirmQuorum(t *testing.T) {
 		// A silent voter only delays the round, even if it is asked first.
 		m.Partition([]string{"n1"}, (*ld.quickVoters.Load())[:1])
 		start := time.Now()
-		if err := ld.Confirm(t.Context(), 5, all); err != nil || time.Since(start) <= askAllAfter {
+		if err := ld.Confirm(t.Context(), 5, all); err != nil || time.Since(start) <= queryAllAfter {
 			t.Fatalf("with one of two others: %v after %s", err, time.Since(start))
 		}
 		// The next round first asks the voter that has answered.
 		start = time.Now()
-		if err := ld.Confirm(t.Context(), 5, all); err != nil || time.Since(start) > askAllAfter {
+		if err := ld.Confirm(t.Context(), 5, all); err != nil || time.Since(start) > queryAllAfter {
 			t.Fatalf("again: %v after %s", err, time.Since(start))
 		}
 		m.Heal()

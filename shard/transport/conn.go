@@ -357,15 +357,15 @@ func (c *conn) readLoop(r *bufio.Reader) error {
 		switch h.kind {
 		case kindPing:
 		case kindReply, kindFailure, kindProgress:
-			c.deliverAnswer(h, body)
+			c.deliverResponse(h, body)
 		default:
 			c.handle(c, h, body)
 		}
 	}
 }
 
-// deliverAnswer hands an answer to the call that waits for it, if it still does.
-func (c *conn) deliverAnswer(h header, body []byte) {
+// deliverResponse hands an answer to the call that waits for it, if it still does.
+func (c *conn) deliverResponse(h header, body []byte) {
 	c.mu.Lock()
 	cl, ok := c.pending[h.id]
 	if ok && cl.onReply == nil {

@@ -30,7 +30,7 @@ func TestLogReplacedDuringRead(t *testing.T) {
 		time.Sleep(time.Second)
 
 		// Two successive leaders each store three entries that no other node receives. The second begins with a no-op.
-		reject := func(*raft.AppendEntriesRequest) (int, error) { return 0, ErrNoRoom }
+		reject := func(*raft.AppendEntriesRequest) (int, error) { return 0, ErrNoSpace }
 		for _, nd := range c.nodes {
 			nd.groups[1].checkEntrySpace.Store(&reject)
 		}

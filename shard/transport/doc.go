@@ -11,7 +11,7 @@
 //     conn.sendRequest queues the frame, and conn.writeLoop writes all that is queued.
 //   - On the follower, conn.readLoop reads the frame, Transport.handleRequest decodes it, and
 //     Replica.appendLoop passes it to Raft. The answer returns over the same connection to
-//     conn.deliverAnswer, which wakes the waiting call.
+//     conn.deliverResponse, which wakes the waiting call.
 //
 // A request names the number of the replica that it is for, and not only the shard. If a node has lost its replica and
 // got a new one, the new one must not answer for the old one (remote.go, and package member).

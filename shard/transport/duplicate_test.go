@@ -44,12 +44,12 @@ func startTwins(t *testing.T, between func(m memoryNetwork, first *Transport)) (
 	return first, time.Since(began), err
 }
 
-// TestTwinIsRefused: of two processes of a node, the first one stays and the second one is
+// TestTwinIsRejected: of two processes of a node, the first one stays and the second one is
 // refused.
-func TestTwinIsRefused(t *testing.T) {
+func TestTwinIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		first, _, err := startTwins(t, func(memoryNetwork, *Transport) {})
-		var refused *RefusedError
+		var refused *RejectedError
 		if !errors.As(err, &refused) || refused.Reason != peerpb.Refusal_REFUSAL_TWIN {
 			t.Errorf("the second process is told: %v", err)
 		}
@@ -107,8 +107,8 @@ func TestAskReplacesNoProcess(t *testing.T) {
 		if err := callOnce(t, later, "b"); !errors.Is(err, ErrUnknownMethod) {
 			t.Fatal(err)
 		}
-		_, _, err := earlier.Ask(t.Context(), "b", nil)
-		var refused *RefusedError
+		_, _, err := earlier.Query(t.Context(), "b", nil)
+		var refused *RejectedError
 		if !errors.As(err, &refused) || refused.Reason != peerpb.Refusal_REFUSAL_TWIN {
 			t.Errorf("the earlier process is told: %v", err)
 		}

@@ -36,8 +36,8 @@ var (
 	// ErrNoQuorum means that a read round cannot reach a quorum of voters any
 	// more.
 	ErrNoQuorum = errors.New("no quorum of voters acknowledged the term")
-	// ErrNoRoom means that the disk of a follower has no space for entries or for a snapshot.
-	ErrNoRoom = errors.New("follower has no room")
+	// ErrNoSpace means that the disk of a follower has no space for entries or for a snapshot.
+	ErrNoSpace = errors.New("follower has no room")
 	// ErrUnknownMethod means that the peer has no handler for the call.
 	ErrUnknownMethod = errors.New("no such method on that node")
 )
@@ -66,21 +66,21 @@ func (e *HigherTermError) Error() string {
 	return fmt.Sprintf("replica %s is in the newer term %d", e.ID, e.Term)
 }
 
-// RefusedError means that one node refused another in the handshake. By is the node that
+// RejectedError means that one node refused another in the handshake. By is the node that
 // refused, which may be this one.
-type RefusedError struct {
+type RejectedError struct {
 	By      string
 	Reason  peerpb.Refusal
 	Message string
 }
 
-func (e *RefusedError) Error() string {
+func (e *RejectedError) Error() string {
 	return fmt.Sprintf("connection rejected by node %q: %s", e.By, e.Message)
 }
 
 // isRemovedError reports whether a node refused another that was removed from its cluster.
 func isRemovedError(err error) bool {
-	var refused *RefusedError
+	var refused *RejectedError
 	return errors.As(err, &refused) && refused.Reason == peerpb.Refusal_REFUSAL_REMOVED
 }
 
@@ -108,7 +108,7 @@ const (
 	failureTimeout       failureCode = 5
 	failureClosed        failureCode = 6
 	failureUnknownMethod failureCode = 7
-	failureNoRoom        failureCode = 8
+	failureNoSpace       failureCode = 8
 )
 
 // failureSentinels maps errors to their wire codes, and back.
@@ -122,7 +122,7 @@ var failureSentinels = []struct {
 	{failureTimeout, ErrTimeout},
 	{failureClosed, ErrClosed},
 	{failureUnknownMethod, ErrUnknownMethod},
-	{failureNoRoom, ErrNoRoom},
+	{failureNoSpace, ErrNoSpace},
 }
 
 func failureOf(err error) failureCode {
@@ -136,8 +136,8 @@ func failureOf(err error) failureCode {
 
 // remoteFailure returns the error for a failure that the node reported.
 func remoteFailure(node string, code failureCode, message string) error {
-	if code == failureNoRoom {
-		return fmt.Errorf("node %s: %w: %s", node, ErrNoRoom, strings.TrimPrefix(message, ErrNoRoom.Error()+": "))
+	if code == failureNoSpace {
+		return fmt.Errorf("node %s: %w: %s", node, ErrNoSpace, strings.TrimPrefix(message, ErrNoSpace.Error()+": "))
 	}
 	for _, s := range failureSentinels {
 		if s.code == code {

@@ -80,9 +80,9 @@ func TestIdleGroups(t *testing.T) {
 	})
 }
 
-// TestSilentFollowers: an idle leader whose followers are gone steps down when its lease ends.
+// TestUnreachableFollowers: an idle leader whose followers are gone steps down when its lease ends.
 // Heartbeats in place of appends must not hide that.
-func TestSilentFollowers(t *testing.T) {
+func TestUnreachableFollowers(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, m memoryNetwork, c *cluster) {
 		ld := c.leader(1)
 		if err := c.apply(ld, 1, []byte("x")); err != nil {

@@ -83,7 +83,7 @@ func (r encodedBody) MarshalToSizedBufferVT(dst []byte) (int, error) { return co
 // little memory.
 func FuzzHello(f *testing.F) {
 	var w bytes.Buffer
-	if err := writeHello(&w, &peerpb.Hello{Version: 1, ClusterId: "c", Node: "a", To: "b", Incarnation: 7, Lane: 1}); err != nil {
+	if err := writeHello(&w, &peerpb.Hello{Version: 1, ClusterId: "c", Node: "a", To: "b", Incarnation: 7, ConnClass: 1}); err != nil {
 		f.Fatal(err)
 	}
 	f.Add(w.Bytes())
@@ -117,7 +117,7 @@ func FuzzHello(f *testing.F) {
 func FuzzAppend(f *testing.F) {
 	for _, m := range []*peerpb.AppendRequest{
 		{},
-		{Group: 57<<32 | 1, From: 58, Meta: 1 << 52, Protocol: 3, Term: 5},
+		{Group: 57<<32 | 1, From: 58, PermissionsRevision: 1 << 52, Protocol: 3, Term: 5},
 		{Group: 1, Protocol: 3, Term: 5, PrevIndex: 6, PrevTerm: 4, Commit: 6, PrevAppendedAtNs: 98, Records: []*peerpb.LogRecord{
 			{Index: 7, Term: 5, Type: 1, Data: []byte("data"), Extensions: []byte("more"), AppendedAtNs: 99}, {Index: 8, Term: 5},
 		}},
@@ -158,7 +158,7 @@ func FuzzAppend(f *testing.F) {
 
 func compareAppend(t *testing.T, head appendHead, req *raft.AppendEntriesRequest, m *peerpb.AppendRequest) {
 	t.Helper()
-	if (head != appendHead{m.Group, m.From, m.Meta, m.PrevAppendedAtNs}) ||
+	if (head != appendHead{m.Group, m.From, m.PermissionsRevision, m.PrevAppendedAtNs}) ||
 		uint32(req.ProtocolVersion) != m.Protocol || req.Term != m.Term || req.PrevLogEntry != m.PrevIndex ||
 		req.PrevLogTerm != m.PrevTerm || req.LeaderCommitIndex != m.Commit || len(req.Entries) != len(m.Records) {
 		t.Fatalf("an append is %+v, %+v by hand, and %v", head, req, m)

@@ -35,14 +35,14 @@ func (t *Transport) offerHandshake(nc net.Conn, r *bufio.Reader, to string, l co
 		return peer, err
 	}
 	if refused := t.checkPeer(peer, l); refused != nil {
-		t.reportRefused(peer, l, refused)
+		t.reportRejected(peer, l, refused)
 		return peer, refused
 	}
 	t.reportConnected(peer, l)
 	return peer, nc.SetDeadline(time.Time{})
 }
 
-// reportConnected and reportRefused report the result of a handshake, except on connections of classJoin, where the other
+// reportConnected and reportRejected report the result of a handshake, except on connections of classJoin, where the other
 // side may be anybody.
 func (t *Transport) reportConnected(peer Peer, l connClass) {
 	if l != classJoin {
@@ -50,9 +50,9 @@ func (t *Transport) reportConnected(peer Peer, l connClass) {
 	}
 }
 
-func (t *Transport) reportRefused(peer Peer, l connClass, err *RefusedError) {
+func (t *Transport) reportRejected(peer Peer, l connClass, err *RejectedError) {
 	if l != classJoin {
-		t.cfg.OnRefused(peer, err)
+		t.cfg.OnRejected(peer, err)
 	}
 }
 
@@ -62,8 +62,8 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 		return Peer{}, err
 	}
 	hello := &peerpb.Hello{
-		Version: t.cfg.OldestVersion(), Newest: newestVersion, Generation: t.cfg.Generation(),
-		ClusterId: t.cfg.ClusterID(), Node: t.cfg.Node, To: to, Incarnation: t.cfg.Incarnation, Lane: uint32(l),
+		Version: t.cfg.OldestVersion(), MaxVersion: newestVersion, Generation: t.cfg.Generation(),
+		ClusterId: t.cfg.ClusterID(), Node: t.cfg.Node, To: to, Incarnation: t.cfg.Incarnation, ConnClass: uint32(l),
 		Process: t.processNonce, UptimeMs: t.uptime(), Address: t.cfg.Address,
 	}
 	_ = writeHello(nc, hello) // if it fails, the error of the read is better: the other side may have refused the certificate
@@ -86,18 +86,18 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 	}
 	peer := Peer{
 		Node: reply.Node, ClusterID: reply.ClusterId, Incarnation: reply.Incarnation, Generation: reply.Generation,
-		oldestVersion: reply.Version, newestVersion: max(reply.Newest, reply.Version), processNonce: reply.Process, began: processStart(reply.UptimeMs),
+		oldestVersion: reply.Version, newestVersion: max(reply.MaxVersion, reply.Version), processNonce: reply.Process, began: processStart(reply.UptimeMs),
 	}
-	if reply.Refusal != peerpb.Refusal_REFUSAL_NONE {
-		refused := &RefusedError{By: reply.Node, Reason: reply.Refusal, Message: reply.Message}
+	if reply.Rejection != peerpb.Refusal_REFUSAL_NONE {
+		refused := &RejectedError{By: reply.Node, Reason: reply.Rejection, Message: reply.Message}
 		if old := t.checkVersion(peer); old != nil {
 			refused = old // its message tells the operator what to do
 		}
-		t.reportRefused(peer, l, refused)
+		t.reportRejected(peer, l, refused)
 		return peer, refused
 	}
 	if reply.Node != to {
-		return peer, t.refusal(peerpb.Refusal_REFUSAL_WRONG_NODE, fmt.Sprintf("reached node %q at the address of %q", reply.Node, to))
+		return peer, t.rejection(peerpb.Refusal_REFUSAL_WRONG_NODE, fmt.Sprintf("reached node %q at the address of %q", reply.Node, to))
 	}
 	return peer, nil
 }
@@ -109,9 +109,9 @@ func processStart(uptimeMs uint64) time.Time {
 	return time.Now().Add(-time.Duration(min(uptimeMs, math.MaxInt32*1000)) * time.Millisecond)
 }
 
-// answerHandshake does the handshake on a connection that another node has dialed. If it refuses the peer, it also sends
+// acceptHandshake does the handshake on a connection that another node has dialed. If it refuses the peer, it also sends
 // the reason.
-func (t *Transport) answerHandshake(nc net.Conn, r *bufio.Reader) (Peer, connClass, error) {
+func (t *Transport) acceptHandshake(nc net.Conn, r *bufio.Reader) (Peer, connClass, error) {
 	if err := nc.SetDeadline(time.Now().Add(handshakeTimeout)); err != nil {
 		return Peer{}, 0, err
 	}
@@ -121,16 +121,16 @@ func (t *Transport) answerHandshake(nc net.Conn, r *bufio.Reader) (Peer, connCla
 	}
 	peer := Peer{
 		Node: hello.Node, ClusterID: hello.ClusterId, Incarnation: hello.Incarnation, Generation: hello.Generation,
-		Address: hello.Address, oldestVersion: hello.Version, newestVersion: max(hello.Newest, hello.Version),
+		Address: hello.Address, oldestVersion: hello.Version, newestVersion: max(hello.MaxVersion, hello.Version),
 		processNonce: hello.Process, began: processStart(hello.UptimeMs),
 	}
 	refused := t.checkHello(&hello, peer, secure.PeerOf(nc).Node)
 	reply := &peerpb.HelloReply{
-		Version: max(t.cfg.OldestVersion(), min(peer.oldestVersion, newestVersion)), Newest: newestVersion, Generation: t.cfg.Generation(),
+		Version: max(t.cfg.OldestVersion(), min(peer.oldestVersion, newestVersion)), MaxVersion: newestVersion, Generation: t.cfg.Generation(),
 		ClusterId: t.cfg.ClusterID(), Node: t.cfg.Node, Process: t.processNonce, UptimeMs: t.uptime(), Tls: t.cfg.Certificates != nil,
 	}
 	if refused != nil {
-		reply.Refusal, reply.Message = refused.Reason, refused.Message
+		reply.Rejection, reply.Message = refused.Reason, refused.Message
 	} else {
 		reply.Incarnation = t.cfg.Incarnation // not for refused peers, which could impersonate this node with it
 	}
@@ -138,34 +138,34 @@ func (t *Transport) answerHandshake(nc net.Conn, r *bufio.Reader) (Peer, connCla
 		return peer, 0, err
 	}
 	if refused != nil {
-		t.reportRefused(peer, connClass(hello.Lane), refused)
+		t.reportRejected(peer, connClass(hello.ConnClass), refused)
 		return peer, 0, refused
 	}
-	t.reportConnected(peer, connClass(hello.Lane))
-	return peer, connClass(hello.Lane), nc.SetDeadline(time.Time{})
+	t.reportConnected(peer, connClass(hello.ConnClass))
+	return peer, connClass(hello.ConnClass), nc.SetDeadline(time.Time{})
 }
 
 // checkHello returns why to refuse a node that has connected, or nil. holder is the node in its certificate; empty: the
 // connection is in plaintext.
-func (t *Transport) checkHello(hello *peerpb.Hello, peer Peer, holder string) *RefusedError {
+func (t *Transport) checkHello(hello *peerpb.Hello, peer Peer, holder string) *RejectedError {
 	switch {
 	case holder != "" && holder != hello.Node:
-		return t.refusal(peerpb.Refusal_REFUSAL_REJECTED, fmt.Sprintf("the certificate was issued to node %s, but the handshake is from %q",
+		return t.rejection(peerpb.Refusal_REFUSAL_REJECTED, fmt.Sprintf("the certificate was issued to node %s, but the handshake is from %q",
 			holder, hello.Node))
 	case hello.To != t.cfg.Node:
-		return t.refusal(peerpb.Refusal_REFUSAL_WRONG_NODE, fmt.Sprintf("this is node %q, not %q", t.cfg.Node, hello.To))
+		return t.rejection(peerpb.Refusal_REFUSAL_WRONG_NODE, fmt.Sprintf("this is node %q, not %q", t.cfg.Node, hello.To))
 	case hello.Node == "" || hello.Node == t.cfg.Node:
-		return t.refusal(peerpb.Refusal_REFUSAL_REJECTED, fmt.Sprintf("invalid peer name %q", hello.Node))
-	case !connClass(hello.Lane).valid():
-		return t.refusal(peerpb.Refusal_REFUSAL_LANE, fmt.Sprintf("unknown lane %d", hello.Lane))
+		return t.rejection(peerpb.Refusal_REFUSAL_REJECTED, fmt.Sprintf("invalid peer name %q", hello.Node))
+	case !connClass(hello.ConnClass).valid():
+		return t.rejection(peerpb.Refusal_REFUSAL_LANE, fmt.Sprintf("unknown lane %d", hello.ConnClass))
 	case t.ctx.Err() != nil:
-		return t.refusal(peerpb.Refusal_REFUSAL_CLOSING, "the node is shutting down")
+		return t.rejection(peerpb.Refusal_REFUSAL_CLOSING, "the node is shutting down")
 	}
-	return t.checkPeer(peer, connClass(hello.Lane))
+	return t.checkPeer(peer, connClass(hello.ConnClass))
 }
 
 // checkVersion refuses a peer that has no version of the protocol in common with this node.
-func (t *Transport) checkVersion(peer Peer) *RefusedError {
+func (t *Transport) checkVersion(peer Peer) *RejectedError {
 	old := peer.Node
 	switch {
 	case peer.newestVersion < t.cfg.OldestVersion():
@@ -174,17 +174,17 @@ func (t *Transport) checkVersion(peer Peer) *RefusedError {
 	default:
 		return nil
 	}
-	return t.refusal(peerpb.Refusal_REFUSAL_VERSION,
+	return t.rejection(peerpb.Refusal_REFUSAL_VERSION,
 		fmt.Sprintf("node %s runs a release that is too old for this cluster: upgrade it to match the other nodes", old))
 }
 
 // checkPeer does the checks that both sides do. It returns nil if the peer is accepted.
-func (t *Transport) checkPeer(peer Peer, l connClass) *RefusedError {
+func (t *Transport) checkPeer(peer Peer, l connClass) *RejectedError {
 	if refused := t.checkVersion(peer); refused != nil {
 		return refused
 	}
 	if own := t.cfg.ClusterID(); own != "" && peer.ClusterID != "" && own != peer.ClusterID {
-		return t.refusal(peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER,
+		return t.rejection(peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER,
 			fmt.Sprintf("node %q belongs to cluster %s, but this is cluster %s", peer.Node, peer.ClusterID, own))
 	}
 	if l != classJoin {
@@ -195,18 +195,18 @@ func (t *Transport) checkPeer(peer Peer, l connClass) *RefusedError {
 			if peer.newestVersion == firstVersion {
 				reason = peerpb.Refusal_REFUSAL_REJECTED // the only reason in the first release
 			}
-			return t.refusal(reason, err.Error())
+			return t.rejection(reason, err.Error())
 		}
 	}
 	if twin := t.findDuplicate(peer, l); twin != "" {
-		return t.refusal(peerpb.Refusal_REFUSAL_TWIN, fmt.Sprintf("node %s is already running at %s", peer.Node, twin))
+		return t.rejection(peerpb.Refusal_REFUSAL_TWIN, fmt.Sprintf("node %s is already running at %s", peer.Node, twin))
 	}
 	return nil
 }
 
 // checkGeneration refuses a peer whose cluster map has another generation. A new generation begins when the cluster is
 // recovered after the loss of a majority. Replicas of earlier generations must not take part any more.
-func (t *Transport) checkGeneration(peer Peer) *RefusedError {
+func (t *Transport) checkGeneration(peer Peer) *RejectedError {
 	old, own := peer.Node, t.cfg.Generation()
 	switch {
 	case peer.Generation == own:
@@ -214,13 +214,13 @@ func (t *Transport) checkGeneration(peer Peer) *RefusedError {
 	case peer.Generation > own:
 		old = t.cfg.Node
 	}
-	return t.refusal(peerpb.Refusal_REFUSAL_GENERATION,
+	return t.rejection(peerpb.Refusal_REFUSAL_GENERATION,
 		fmt.Sprintf("the cluster was recovered, and node %s does not have the new cluster map yet", old))
 }
 
-func (t *Transport) refusal(reason peerpb.Refusal, message string) *RefusedError {
-	t.cfg.Metrics.refusals.WithLabelValues(reason.String()).Inc()
-	return &RefusedError{By: t.cfg.Node, Reason: reason, Message: message}
+func (t *Transport) rejection(reason peerpb.Refusal, message string) *RejectedError {
+	t.cfg.Metrics.rejections.WithLabelValues(reason.String()).Inc()
+	return &RejectedError{By: t.cfg.Node, Reason: reason, Message: message}
 }
 
 // writeHello writes the preface and m.
@@ -306,7 +306,7 @@ func (t *Transport) serveInbound(accepted net.Conn) {
 	nc, err := t.acceptTLS(accepted)
 	if err == nil {
 		r = bufio.NewReaderSize(nc, readBufferBytes)
-		from, l, err = t.answerHandshake(nc, r)
+		from, l, err = t.acceptHandshake(nc, r)
 	}
 	<-t.handshakes
 	if err != nil {
@@ -321,7 +321,7 @@ func (t *Transport) serveInbound(accepted net.Conn) {
 		t.serveTunnel(tunnelConn{nc, r})
 		return
 	}
-	p, handle := newPeer(t, from.Node), t.handleAsked
+	p, handle := newPeer(t, from.Node), t.handleLeaderQuery
 	if l != classJoin {
 		p, handle = t.peer(from.Node), t.handleRequest
 		p.recordHeard(time.Now())

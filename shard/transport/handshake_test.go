@@ -26,7 +26,7 @@ func callOnce(t *testing.T, tr *Transport, node string) error {
 	return err
 }
 
-func TestHandshakeRefusals(t *testing.T) {
+func TestHandshakeRejections(t *testing.T) {
 	foreign := func(c *Config) { c.ClusterID = func() string { return "other" } }
 	verify := func(c *Config) {
 		c.Verify = func(p Peer) (peerpb.Refusal, error) {
@@ -67,7 +67,7 @@ func TestHandshakeRefusals(t *testing.T) {
 					}
 					return
 				}
-				var refused *RefusedError
+				var refused *RejectedError
 				if !errors.As(err, &refused) || refused.Reason != tc.want || refused.By != tc.by || !strings.Contains(err.Error(), tc.says) {
 					t.Fatalf("got %v", err)
 				}
@@ -97,14 +97,14 @@ func TestReleasedPeerIsTooOld(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer nc.Close()
-			if err := writeHello(nc, &peerpb.Hello{Version: 1, Node: "old", To: "new", Lane: uint32(classFast)}); err != nil {
+			if err := writeHello(nc, &peerpb.Hello{Version: 1, Node: "old", To: "new", ConnClass: uint32(classFast)}); err != nil {
 				t.Fatal(err)
 			}
 			var reply peerpb.HelloReply
 			if err := readHello(bufio.NewReader(nc), reply.UnmarshalVTUnsafe); err != nil {
 				t.Fatal(err)
 			}
-			if reply.Version != oldest || says == "" != (reply.Refusal == peerpb.Refusal_REFUSAL_NONE) || !strings.Contains(reply.Message, says) {
+			if reply.Version != oldest || says == "" != (reply.Rejection == peerpb.Refusal_REFUSAL_NONE) || !strings.Contains(reply.Message, says) {
 				t.Errorf("to a released node: %v", &reply)
 			}
 			if says == "" != (reply.Incarnation != 0) {
@@ -121,13 +121,13 @@ func TestReleasedPeerIsTooOld(t *testing.T) {
 					_ = readHello(bufio.NewReader(nc), hello.UnmarshalVTUnsafe)
 					reply := &peerpb.HelloReply{Version: 1, Node: "old"}
 					if hello.Version != 1 {
-						reply.Refusal, reply.Message = peerpb.Refusal_REFUSAL_VERSION, "peer protocol 2 is not spoken here, only 1"
+						reply.Rejection, reply.Message = peerpb.Refusal_REFUSAL_VERSION, "peer protocol 2 is not spoken here, only 1"
 					}
 					_ = writeHello(nc, reply)
 					nc.Close()
 				}
 			}()
-			var refused *RefusedError
+			var refused *RejectedError
 			if err := callOnce(t, tr, "old"); errors.As(err, &refused) != (says != "") || !strings.Contains(err.Error(), says) {
 				t.Errorf("from a released node: %v", err)
 			}
@@ -145,7 +145,7 @@ func TestGenerations(t *testing.T) {
 		b := c.open("b", nil, func(cfg *Config) { cfg.Generation = newer.Load })
 		defer b.Close()
 		b.HandleAsk(func(context.Context, string, []byte) ([]byte, error) { return []byte("map"), nil })
-		a := c.open("a", nil, func(cfg *Config) { cfg.OnRefused = func(p Peer, _ *RefusedError) { refused <- p } })
+		a := c.open("a", nil, func(cfg *Config) { cfg.OnRejected = func(p Peer, _ *RejectedError) { refused <- p } })
 		defer a.Close()
 		if err := callOnce(t, a, "b"); !errors.Is(err, ErrUnknownMethod) {
 			t.Fatalf("of one generation: %v", err)
@@ -153,16 +153,16 @@ func TestGenerations(t *testing.T) {
 		newer.Store(5)
 		b.DropUnwantedPeers()
 		time.Sleep(time.Second)
-		if err := callOnce(t, a, "b"); !errors.As(err, new(*RefusedError)) {
+		if err := callOnce(t, a, "b"); !errors.As(err, new(*RejectedError)) {
 			t.Errorf("from an older generation: %v", err)
 		}
 		if p := <-refused; p.Node != "b" || p.Generation != 5 {
 			t.Errorf("refused by %+v", p)
 		}
-		if err := callOnce(t, b, "a"); !errors.As(err, new(*RefusedError)) {
+		if err := callOnce(t, b, "a"); !errors.As(err, new(*RejectedError)) {
 			t.Errorf("from a newer generation: %v", err)
 		}
-		if answer, _, err := a.Ask(t.Context(), "b", nil); string(answer) != "map" {
+		if answer, _, err := a.Query(t.Context(), "b", nil); string(answer) != "map" {
 			t.Errorf("asked for the map: %q, %v", answer, err)
 		}
 	})
@@ -229,7 +229,7 @@ func dialWithHandshake(t *testing.T, m memoryNetwork, addr string) net.Conn {
 	if err != nil {
 		t.Fatal(err)
 	}
-	hello := &peerpb.Hello{Version: firstVersion, Node: "a", To: "b", Lane: uint32(classFast)}
+	hello := &peerpb.Hello{Version: firstVersion, Node: "a", To: "b", ConnClass: uint32(classFast)}
 	if err := writeHello(nc, hello); err != nil {
 		t.Fatal(err)
 	}

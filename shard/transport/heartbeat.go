@@ -46,7 +46,7 @@ func (r *Replica) sendHeartbeat(to remote, args *raft.AppendEntriesRequest, resp
 }
 
 // handleHeartbeats answers a message with heartbeats and read rounds. One answer has the results of all those that need not
-// wait for Raft's main goroutine (answerAtOnce). The others are answered one by one (handleSlowHeartbeat).
+// wait for Raft's main goroutine (respondImmediately). The others are answered one by one (handleSlowHeartbeat).
 func (t *Transport) handleHeartbeats(c *conn, id uint64, body []byte) error {
 	var msg peerpb.Heartbeats
 	if err := msg.UnmarshalVTUnsafe(body); err != nil {
@@ -55,7 +55,7 @@ func (t *Transport) handleHeartbeats(c *conn, id uint64, body []byte) error {
 	if t.cfg.Clock != nil && msg.WallNs != 0 {
 		t.cfg.Clock.ObserveIssued(msg.Issued)
 	}
-	t.cfg.Rights.ObserveRevision(c.peer.node, msg.Meta)
+	t.cfg.Permissions.ObserveRevision(c.peer.node, msg.PermissionsRevision)
 	all := make([]peerpb.HeartbeatResult, len(msg.Beats))
 	results := make([]*peerpb.HeartbeatResult, 0, len(msg.Beats))
 	var slow []*peerpb.HeartbeatResult
@@ -65,7 +65,7 @@ func (t *Transport) handleHeartbeats(c *conn, id uint64, body []byte) error {
 		r := t.replica(b.Group)
 		if r == nil {
 			result.Failure = uint32(failureUnknownGroup)
-		} else if !r.answerAtOnce(c.peer, b, result, t.asOf(&msg, b)) {
+		} else if !r.respondImmediately(c.peer, b, result, t.asOf(&msg, b)) {
 			slow = append(slow, result)
 			continue
 		}
@@ -82,7 +82,7 @@ func (t *Transport) handleHeartbeats(c *conn, id uint64, body []byte) error {
 }
 
 func (t *Transport) heartbeatsReply(results ...*peerpb.HeartbeatResult) *peerpb.HeartbeatsReply {
-	reply := &peerpb.HeartbeatsReply{Results: results, Stamp: t.stamp(), Meta: t.cfg.Rights.Revision()}
+	reply := &peerpb.HeartbeatsReply{Results: results, Stamp: t.stamp(), PermissionsRevision: t.cfg.Permissions.Revision()}
 	if t.cfg.Clock != nil {
 		wall, issued := t.cfg.Clock.Reading()
 		reply.WallNs, reply.Issued = wall.UnixNano(), issued
@@ -107,10 +107,10 @@ func (t *Transport) asOf(msg *peerpb.Heartbeats, b *peerpb.Heartbeat) time.Time 
 	return t.began.Add(time.Duration(msg.Echo - 1)).Add(-time.Duration(b.ProvedAgoNs))
 }
 
-// answerAtOnce answers a heartbeat in the goroutine that reads. It returns false if Raft's main goroutine has to handle the
+// respondImmediately answers a heartbeat in the goroutine that reads. It returns false if Raft's main goroutine has to handle the
 // heartbeat. Raft's own fast path runs concurrently with that goroutine. So it is used only if the heartbeat changes nothing
 // in Raft, and while the term cannot change; see terms.
-func (r *Replica) answerAtOnce(from *peer, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time) bool {
+func (r *Replica) respondImmediately(from *peer, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time) bool {
 	if !r.beginHandler() {
 		result.Failure = uint32(failureGroupClosed)
 		return true

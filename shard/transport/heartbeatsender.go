@@ -37,15 +37,15 @@ type heartbeatSender struct {
 	peer *peer
 	wake chan struct{} // capacity 1: run has to check the state again
 
-	mu                 sync.Mutex // guards the fields below
-	pending            []*heartbeat
-	index              map[heartbeatKey]*heartbeat // of pending
-	oldestPendingAt    time.Time                   // when the oldest of pending was added
-	urgent             bool                        // a read round is pending, or sendSoon was called
-	lastSent           time.Time
-	inFlight           []*heartbeatMessage // oldest first, without those that are answered completely
-	unansweredMessages int                 // number of messages in flight without any answer
-	lastRoundTrip      time.Duration       // from the last answered message to its first answer
+	mu                  sync.Mutex // guards the fields below
+	pending             []*heartbeat
+	index               map[heartbeatKey]*heartbeat // of pending
+	oldestPendingAt     time.Time                   // when the oldest of pending was added
+	urgent              bool                        // a read round is pending, or sendSoon was called
+	lastSent            time.Time
+	inFlight            []*heartbeatMessage // oldest first, without those that are answered completely
+	outstandingMessages int                 // number of messages in flight without any answer
+	lastRoundTrip       time.Duration       // from the last answered message to its first answer
 }
 
 type heartbeatKey struct {
@@ -79,13 +79,13 @@ type heartbeatResult struct {
 
 // heartbeatMessage is a message in flight.
 type heartbeatMessage struct {
-	conn                 *conn
-	id                   uint64
-	sent                 time.Time
-	heartbeats           []*heartbeat // nil: answered
-	unansweredHeartbeats int          // number of heartbeats without an answer
-	answered             bool         // a first answer has come
-	removed              bool         // no longer in inFlight
+	conn                  *conn
+	id                    uint64
+	sent                  time.Time
+	heartbeats            []*heartbeat // nil: answered
+	outstandingHeartbeats int          // number of heartbeats without an answer
+	responded             bool         // a first answer has come
+	removed               bool         // no longer in inFlight
 }
 
 // outcome is a result that has to be passed to the heartbeat's waiters.
@@ -156,7 +156,7 @@ func (p *heartbeatSender) next() time.Time {
 	switch {
 	case len(p.pending) == 0:
 		return p.lastSent.Add(timing.IdleMessage)
-	case p.urgent && p.unansweredMessages == 0:
+	case p.urgent && p.outstandingMessages == 0:
 		return time.Time{}
 	case p.urgent:
 		return p.lastSent.Add(roundDelay)
@@ -245,9 +245,9 @@ func (p *heartbeatSender) takePending() []*heartbeat {
 // flush sends the pending heartbeats in one message. The caller holds mu, which flush unlocks.
 func (p *heartbeatSender) flush(now time.Time) {
 	beats := p.takePending() // a variable, because abandon may clear m.heartbeats at any time
-	m := &heartbeatMessage{sent: now, heartbeats: beats, unansweredHeartbeats: len(beats)}
+	m := &heartbeatMessage{sent: now, heartbeats: beats, outstandingHeartbeats: len(beats)}
 	p.lastSent = now
-	p.unansweredMessages++
+	p.outstandingMessages++
 	p.inFlight = append(p.inFlight, m)
 	p.mu.Unlock()
 
@@ -290,7 +290,7 @@ func (p *heartbeatSender) send(m *heartbeatMessage, beats []*heartbeat) error {
 // commit indexes of the replicas, so that they are not older than the stamp. The caller must not hold mu, because the
 // replicas use locks of their own.
 func (p *heartbeatSender) encode(beats []*heartbeat, echo uint64) *peerpb.Heartbeats {
-	msg := &peerpb.Heartbeats{Echo: echo, Meta: p.peer.transport.cfg.Rights.Revision()}
+	msg := &peerpb.Heartbeats{Echo: echo, PermissionsRevision: p.peer.transport.cfg.Permissions.Revision()}
 	if clock := p.peer.transport.cfg.Clock; clock != nil {
 		wall, issued := clock.Reading()
 		msg.WallNs, msg.Issued = wall.UnixNano(), issued
@@ -322,13 +322,13 @@ func (p *heartbeatSender) onReply(m *heartbeatMessage, k kind, body []byte, err 
 	}
 	// In this order: by the time that this node has proved its leadership, it must know of the permissions that the
 	// others use.
-	p.peer.transport.cfg.Rights.ObserveRevision(p.peer.node, reply.Meta)
+	p.peer.transport.cfg.Permissions.ObserveRevision(p.peer.node, reply.PermissionsRevision)
 	p.mu.Lock()
 	if m.removed {
 		p.mu.Unlock()
 		return true
 	}
-	first := !m.answered
+	first := !m.responded
 	var out []outcome
 	if err != nil {
 		out = p.abandon(m, err)
@@ -363,9 +363,9 @@ func (p *heartbeatSender) passClockOn(reply *peerpb.HeartbeatsReply, first bool,
 
 // recordResults records the results of some heartbeats of m. The caller holds mu.
 func (p *heartbeatSender) recordResults(m *heartbeatMessage, results []*peerpb.HeartbeatResult, now time.Time) []outcome {
-	if !m.answered {
-		m.answered = true
-		p.unansweredMessages--
+	if !m.responded {
+		m.responded = true
+		p.outstandingMessages--
 		p.lastRoundTrip = now.Sub(m.sent)
 	}
 	out := make([]outcome, 0, len(results))
@@ -386,9 +386,9 @@ func (p *heartbeatSender) recordResults(m *heartbeatMessage, results []*peerpb.H
 		}
 		out = append(out, outcome{b, res})
 		m.heartbeats[r.Position] = nil
-		m.unansweredHeartbeats--
+		m.outstandingHeartbeats--
 	}
-	if m.unansweredHeartbeats == 0 {
+	if m.outstandingHeartbeats == 0 {
 		p.remove(m)
 	}
 	return out
@@ -399,9 +399,9 @@ func (p *heartbeatSender) abandon(m *heartbeatMessage, err error) []outcome {
 	if m.removed {
 		return nil
 	}
-	if !m.answered {
-		m.answered = true
-		p.unansweredMessages--
+	if !m.responded {
+		m.responded = true
+		p.outstandingMessages--
 	}
 	p.remove(m)
 	var out []outcome
@@ -419,7 +419,7 @@ func (p *heartbeatSender) roundTripTime(now time.Time) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, m := range p.inFlight {
-		if !m.answered {
+		if !m.responded {
 			return max(p.lastRoundTrip, now.Sub(m.sent))
 		}
 	}

@@ -204,7 +204,7 @@ func (k *link) dial() (*conn, *bufio.Reader, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	c := newConn(k.peer.transport, nc, k.peer, k.class, refuseRequest)
+	c := newConn(k.peer.transport, nc, k.peer, k.class, rejectRequest)
 	c.peerInfo = from
 	return c, r, nil
 }
@@ -243,8 +243,8 @@ func (t *Transport) connectToAddr(ctx context.Context, node, addr string, l conn
 	return made, r, from, nil
 }
 
-// refuseRequest handles requests on a connection that we dialed: there are none.
-func refuseRequest(c *conn, h header, _ []byte) {
+// rejectRequest handles requests on a connection that we dialed: there are none.
+func rejectRequest(c *conn, h header, _ []byte) {
 	c.fail(fmt.Errorf("%w: request of kind %d from the accepting side", ErrCorruptFrame, h.kind))
 }
 

@@ -16,7 +16,7 @@ type Metrics struct {
 	beats          prometheus.Histogram   // heartbeats in one message
 	roundSeconds   prometheus.Histogram   // read rounds that succeeded
 	rounds         *prometheus.CounterVec // by outcome
-	refusals       *prometheus.CounterVec // handshakes refused here, by reason
+	rejections     *prometheus.CounterVec // handshakes refused here, by reason
 }
 
 // NewMetrics makes the metrics and registers them with reg, unless that is nil.
@@ -42,12 +42,12 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Name:    "kvd_peer_read_round_seconds",
 			Help:    "Time to confirm leadership for reads.",
 			Buckets: prometheus.ExponentialBuckets(0.0001, 2, 14)}),
-		rounds:   counter("kvd_peer_read_rounds_total", "Read rounds by outcome.", "outcome"),
-		refusals: counter("kvd_peer_refused_connections_total", "Peer connections rejected during the handshake.", "reason"),
+		rounds:     counter("kvd_peer_read_rounds_total", "Read rounds by outcome.", "outcome"),
+		rejections: counter("kvd_peer_refused_connections_total", "Peer connections rejected during the handshake.", "reason"),
 	}
 	if reg != nil {
 		reg.MustRegister(m.sentFrames, m.sentBytes, m.receivedFrames, m.receivedBytes, m.writes,
-			m.connects, m.connected, m.beats, m.roundSeconds, m.rounds, m.refusals)
+			m.connects, m.connected, m.beats, m.roundSeconds, m.rounds, m.rejections)
 	}
 	return m
 }

@@ -27,7 +27,7 @@ type peer struct {
 	writeLatency latency.Window // time that it needs for appends and votes, without the network
 
 	lastHeard atomic.Int64 // in nanoseconds since transport.began; 0: never
-	refused   atomic.Int64 // when its machine last refused a connection (same unit); 0: not since the last connection
+	rejected  atomic.Int64 // when its machine last refused a connection (same unit); 0: not since the last connection
 }
 
 func newPeer(t *Transport, node string) *peer {
@@ -112,9 +112,9 @@ func (p *peer) recordHeard(now time.Time) {
 func (p *peer) recordDial(err error) {
 	switch {
 	case err == nil:
-		p.refused.Store(0)
+		p.rejected.Store(0)
 	case errors.Is(err, syscall.ECONNREFUSED):
-		p.refused.Store(int64(time.Since(p.transport.began)) + 1)
+		p.rejected.Store(int64(time.Since(p.transport.began)) + 1)
 	}
 }
 

@@ -53,7 +53,7 @@ func (t *Transport) handleAppend(c *conn, id uint64, body []byte) error {
 	if err != nil {
 		return err
 	}
-	t.cfg.Rights.ObserveRevision(c.peer.node, head.rightsRevision) // first: data must not arrive before its permissions
+	t.cfg.Permissions.ObserveRevision(c.peer.node, head.permissionsRevision) // first: data must not arrive before its permissions
 	r := t.replica(head.receiver)
 	switch {
 	case r == nil:
@@ -157,18 +157,18 @@ func (r *Replica) awaitMemory(deadline time.Time) error {
 
 // raftWaiter has a reusable channel and timer for a goroutine that waits for Raft's answers.
 type raftWaiter struct {
-	answer chan raft.RPCResponse // capacity 1, so that Raft never blocks on it
-	timer  *time.Timer
+	response chan raft.RPCResponse // capacity 1, so that Raft never blocks on it
+	timer    *time.Timer
 }
 
 func newRaftWaiter() *raftWaiter {
-	return &raftWaiter{answer: make(chan raft.RPCResponse, 1), timer: time.NewTimer(time.Hour)}
+	return &raftWaiter{response: make(chan raft.RPCResponse, 1), timer: time.NewTimer(time.Hour)}
 }
 
 // deliver passes a request to Raft's main goroutine and waits for the answer. The caller
 // has called beginHandler.
 func (r *Replica) deliver(w *raftWaiter, rpc raft.RPC, timeout time.Duration) (any, error) {
-	rpc.RespChan = w.answer
+	rpc.RespChan = w.response
 	w.timer.Reset(timeout)
 	select {
 	case r.consumer <- rpc:
@@ -178,12 +178,12 @@ func (r *Replica) deliver(w *raftWaiter, rpc raft.RPC, timeout time.Duration) (a
 		return nil, fmt.Errorf("raft is not accepting requests: %w", ErrTimeout)
 	}
 	select {
-	case a := <-w.answer:
+	case a := <-w.response:
 		return a.Response, a.Error
 	case <-r.done:
 	case <-w.timer.C:
 	}
-	w.answer = make(chan raft.RPCResponse, 1) // the old one may still be answered
+	w.response = make(chan raft.RPCResponse, 1) // the old one may still be answered
 	select {
 	case <-r.done:
 		return nil, ErrReplicaClosed

@@ -43,7 +43,7 @@ type Replica struct {
 	transfers      atomic.Int32              // leadership transfers in progress
 	pendingWrites  sync.Map                  // *pendingWrite, by id
 	snapshots      sync.Map                  // the last *snapshotSend to each follower, by id
-	fullDisks      sync.Map                  // when followers refused something with ErrNoRoom, by id
+	fullDisks      sync.Map                  // when followers refused something with ErrNoSpace, by id
 	ballots        ballots                   // its requests for votes
 	terms          terms                     // its term, while a heartbeat is handled
 	sender         atomic.Pointer[sender]    // of the last request
@@ -250,7 +250,7 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 func (r *Replica) sendAppend(to remote, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (at string, err error) {
 	began := time.Now()
 	m := newAppendEncoder(to.address, r.cfg.Number, args)
-	m.rightsRevision, m.prevAppendedAt = r.transport.cfg.Rights.Revision(), r.cfg.AppendedAt(args.PrevLogEntry, args.PrevLogTerm)
+	m.permissionsRevision, m.prevAppendedAt = r.transport.cfg.Permissions.Revision(), r.cfg.AppendedAt(args.PrevLogEntry, args.PrevLogTerm)
 	cl, err := r.roundTrip(to.peer.link(r.appendClass), appendTimeout+transferTime(m.SizeVT()), kindAppend, m)
 	if err != nil {
 		return "", err
@@ -273,7 +273,7 @@ const fullDiskTTL = 30 * time.Second
 
 // recordDiskFull records whether a follower had disk space for entries or a snapshot.
 func (r *Replica) recordDiskFull(id string, err error) {
-	if errors.Is(err, ErrNoRoom) {
+	if errors.Is(err, ErrNoSpace) {
 		r.fullDisks.Store(id, time.Now())
 	} else if err == nil {
 		r.fullDisks.Delete(id)

@@ -89,7 +89,7 @@ func (r *Replica) sendEarlyTo(f follower, entries []*raft.Log, commit uint64) {
 		Term:      f.term, PrevLogEntry: f.last, PrevLogTerm: f.lastTerm, Entries: entries, LeaderCommitIndex: commit,
 	}}
 	m := newAppendEncoder(member.PackAddress(r.cfg.ShardID, member.Parse(f.id).Number), r.cfg.Number, &a.args)
-	m.rightsRevision = r.transport.cfg.Rights.Revision()
+	m.permissionsRevision = r.transport.cfg.Permissions.Revision()
 	size := m.SizeVT() + headerBytes
 	a.size = size
 	if !f.conn.tryReserve(size) {

@@ -69,7 +69,7 @@ func (t *Transport) beginSnapshot(c *conn, id uint64, body []byte) error {
 	if err := m.UnmarshalVTUnsafe(bytes.Clone(body)); err != nil {
 		return err
 	}
-	t.cfg.Rights.ObserveRevision(c.peer.node, m.Meta)
+	t.cfg.Permissions.ObserveRevision(c.peer.node, m.PermissionsRevision)
 	r := t.replica(m.Group)
 	switch {
 	case r == nil:

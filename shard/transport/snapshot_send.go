@@ -39,12 +39,12 @@ type snapshotSend struct {
 	size   int64
 	change chan struct{} // capacity 1: progress, or the end
 
-	mu       sync.Mutex // guards the fields below
-	ended    bool       // sendSnapshot has returned
-	consumed int64
-	answered bool // the final answer has come, or the transfer has failed
-	answer   *peerpb.SnapshotResponse
-	err      error
+	mu        sync.Mutex // guards the fields below
+	ended     bool       // sendSnapshot has returned
+	consumed  int64
+	responded bool // the final answer has come, or the transfer has failed
+	response  *peerpb.SnapshotResponse
+	err       error
 }
 
 // sendSnapshot streams data to the peer and waits until it is installed.
@@ -65,7 +65,7 @@ func (r *Replica) sendSnapshot(to remote, args *raft.InstallSnapshotRequest, dat
 		Group: to.address, From: r.cfg.Number, Protocol: uint32(args.ProtocolVersion), Version: uint32(args.SnapshotVersion),
 		Term: args.Term, LastLogIndex: args.LastLogIndex, LastLogTerm: args.LastLogTerm,
 		Configuration: args.Configuration, ConfigurationIndex: args.ConfigurationIndex, Size: args.Size,
-		Meta: r.transport.cfg.Rights.Revision(), // see Rights
+		PermissionsRevision: r.transport.cfg.Permissions.Revision(), // see Rights
 	})
 	if err != nil {
 		return nil, err
@@ -138,7 +138,7 @@ func (s *snapshotSend) stream(r *Replica, c *conn, id uint64, timer *time.Timer,
 			// against maxQueueBytes.
 			if answered, err := s.awaitConsumed(r, c, timer, sent-snapshotWindow); answered || err != nil {
 				f.free()
-				return s.answer, err
+				return s.response, err
 			}
 			if err := c.sendFrame(id, f); err != nil {
 				return nil, err
@@ -154,7 +154,7 @@ func (s *snapshotSend) stream(r *Replica, c *conn, id uint64, timer *time.Timer,
 		return nil, err
 	}
 	_, err := s.awaitConsumed(r, c, timer, sent+1) // the receiver never consumes so much, so this waits for its answer
-	return s.answer, err
+	return s.response, err
 }
 
 // awaitConsumed waits until the peer has consumed at least so many bytes, or has given its final answer.
@@ -162,7 +162,7 @@ func (s *snapshotSend) stream(r *Replica, c *conn, id uint64, timer *time.Timer,
 func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, consumed int64) (answered bool, err error) {
 	for {
 		s.mu.Lock()
-		have, answered, err := s.consumed, s.answered, s.err
+		have, answered, err := s.consumed, s.responded, s.err
 		s.mu.Unlock()
 		if answered || have >= consumed {
 			return answered, err
@@ -188,24 +188,24 @@ func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, con
 func (s *snapshotSend) onReply(k kind, body []byte, err error) (last bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.answered {
+	if s.responded {
 		return true
 	}
 	switch {
 	case err != nil:
-		s.answered, s.err = true, err
+		s.responded, s.err = true, err
 	case k == kindFailure:
-		s.answered, s.err = true, decodeFailure(s.node, body)
+		s.responded, s.err = true, decodeFailure(s.node, body)
 	case k == kindProgress:
 		var m peerpb.SnapshotProgress
 		if err := m.UnmarshalVTUnsafe(body); err != nil {
-			s.answered, s.err = true, err
+			s.responded, s.err = true, err
 		}
 		s.consumed = max(s.consumed, m.Consumed)
 	default:
-		s.answer = new(peerpb.SnapshotResponse)
-		s.answered, s.err = true, s.answer.UnmarshalVTUnsafe(body)
+		s.response = new(peerpb.SnapshotResponse)
+		s.responded, s.err = true, s.response.UnmarshalVTUnsafe(body)
 	}
 	notify.Wake(s.change)
-	return s.answered
+	return s.responded
 }

@@ -95,7 +95,7 @@ func TestLateHeartbeat(t *testing.T) {
 		deliver(&raft.AppendEntriesRequest{RPCHeader: header("c"), Term: 5})
 		store.term.Store(5)
 		beat := &peerpb.Heartbeat{Group: 1, Term: 5, Raft: true, Protocol: 3}
-		taken = g.answerAtOnce(tr.peer("c"), beat, new(peerpb.HeartbeatResult), time.Time{})
+		taken = g.respondImmediately(tr.peer("c"), beat, new(peerpb.HeartbeatResult), time.Time{})
 	}
 	<-voted
 

@@ -28,9 +28,9 @@ type Transport struct {
 	// without a lock.
 	replicas atomic.Pointer[map[uint32]*Replica]
 	// handlers has the handler of each method; nil: there is none.
-	handlers   [256]atomic.Pointer[Handler]
-	askHandler atomic.Pointer[Handler] // of Ask
-	calls      sync.Pool               // *call; not shared between transports, because calls have timers
+	handlers     [256]atomic.Pointer[Handler]
+	queryHandler atomic.Pointer[Handler] // of Ask
+	calls        sync.Pool               // *call; not shared between transports, because calls have timers
 
 	mu     sync.Mutex // guards peers, closed, changes of replicas, and Add of wg
 	peers  map[string]*peer
@@ -138,11 +138,11 @@ func (t *Transport) LastHeard(node string) time.Time {
 	return t.peerTime(node, func(p *peer) int64 { return p.lastHeard.Load() })
 }
 
-// LastRefused returns when a node's machine last refused a connection because no process listens at the node's address. So a
+// LastRejected returns when a node's machine last refused a connection because no process listens at the node's address. So a
 // dead process is detected at once. A node that has moved to another address looks the same. The time is zero if there was a
 // connection since.
-func (t *Transport) LastRefused(node string) time.Time {
-	return t.peerTime(node, func(p *peer) int64 { return p.refused.Load() })
+func (t *Transport) LastRejected(node string) time.Time {
+	return t.peerTime(node, func(p *peer) int64 { return p.rejected.Load() })
 }
 
 // CertificateProblem returns why this node cannot connect to another one because of their certificates, or nil.

@@ -259,7 +259,7 @@ func TestRoomForSomeEntries(t *testing.T) {
 		to := other.groups[1]
 		full := func(a *raft.AppendEntriesRequest) (int, error) {
 			if i := slices.IndexFunc(a.Entries, func(e *raft.Log) bool { return string(e.Data) == "large" }); i >= 0 {
-				return i, ErrNoRoom
+				return i, ErrNoSpace
 			}
 			return len(a.Entries), nil
 		}
@@ -282,9 +282,9 @@ func TestRoomForSomeEntries(t *testing.T) {
 	})
 }
 
-// TestSilentPeer: when a link loses all data, requests end by their deadlines, and there is a
+// TestUnreachablePeer: when a link loses all data, requests end by their deadlines, and there is a
 // new connection afterwards.
-func TestSilentPeer(t *testing.T) {
+func TestUnreachablePeer(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, m memoryNetwork, c *cluster) {
 		ld := c.leader(1)
 		r := ld.groups[1]

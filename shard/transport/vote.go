@@ -19,9 +19,9 @@ type ballots struct {
 
 // ballot has the requests to one voter. There may be several, because Raft starts the next round without waiting.
 type ballot struct {
-	requests   int
-	latest     *peerpb.VoteRequest
-	unanswered bool // the voter has not responded to the last attempt
+	requests    int
+	latest      *peerpb.VoteRequest
+	outstanding bool // the voter has not responded to the last attempt
 }
 
 // begin records a request, which supersedes earlier ones to the same voter.
@@ -58,15 +58,15 @@ func (s *ballots) get(id string) ballot {
 	return ballot{}
 }
 
-// setUnanswered must be called between begin and its end.
-func (s *ballots) setUnanswered(id string, unanswered bool) {
+// setOutstanding must be called between begin and its end.
+func (s *ballots) setOutstanding(id string, unanswered bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.byVoter[id].unanswered = unanswered
+	s.byVoter[id].outstanding = unanswered
 }
 
 // AwaitsVote reports whether a voter has yet to respond to this replica's request for a vote or a pre-vote.
-func (r *Replica) AwaitsVote(id string) bool { return r.ballots.get(id).unanswered }
+func (r *Replica) AwaitsVote(id string) bool { return r.ballots.get(id).outstanding }
 
 // RequestVote implements raft.Transport.
 func (r *Replica) RequestVote(id raft.ServerID, _ raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
@@ -107,11 +107,11 @@ func (r *Replica) requestVote(to remote, kd kind, m *peerpb.VoteRequest) (*peerp
 	}
 	roundLasts := func() bool { return r.cfg.Campaigns(ownTerm) && r.ballots.get(to.id).latest == m }
 	for pause := retryPause; ; pause = retryBackoff.Next(pause) {
-		r.ballots.setUnanswered(to.id, true)
+		r.ballots.setOutstanding(to.id, true)
 		answer, err := r.tryVote(to.peer, kd, m)
 		retry := isUnavailable(err)
 		if err == nil {
-			r.ballots.setUnanswered(to.id, false)
+			r.ballots.setOutstanding(to.id, false)
 			retry = kd == kindPreVote && !answer.Granted && answer.Term <= m.Term
 			pause = retryPauseMax
 		}

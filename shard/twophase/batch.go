@@ -147,7 +147,7 @@ func (b *batch) prepareAttempts(ctx context.Context, all []*batchedTxn) (prepare
 // roundError returns nil if a round has prepared a part, and otherwise how to retry its transaction.
 func roundError(reply *peerpb.PrepareReply) error {
 	switch {
-	case reply.Died:
+	case reply.LostConflict:
 		return errDied
 	case !tookEffect(fsm.Code(reply.Code)):
 		return errRetryAlone
@@ -162,7 +162,7 @@ func (b *batch) decideAttempts(ctx context.Context, all []*batchedTxn, above uin
 	}
 	commands := make([]*logpb.Command, len(all))
 	for i, x := range all {
-		commands[i] = b.decideCommand(x.Txn, &logpb.Decide{Id: x.prepare.Id, Failed: x.compareFailed, Participants: b.participants})
+		commands[i] = b.decideCommand(x.Txn, &logpb.Decide{Id: x.prepare.Id, CompareFailed: x.compareFailed, Participants: b.participants})
 	}
 	outcomes, proposeErr := b.proposeDecisions(ctx, all[0].Group, commands, above)
 	if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) {

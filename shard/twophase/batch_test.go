@@ -167,7 +167,7 @@ func TestSharedRound(t *testing.T) {
 		s.expectValues(t, "x", "x", "x", "", "", "x")
 		var got [][2]int
 		for _, r := range rounds() {
-			got = append(got, [2]int{len(r.Resolve.GetResolves()), len(r.PrepareHolds)})
+			got = append(got, [2]int{len(r.Resolve.GetResolves()), len(r.PrepareLatches)})
 		}
 		if want := [][2]int{{0, 1}, {0, 1}, {1, 4}}; !slices.Equal(got, want) {
 			t.Errorf("got rounds with %v resolves and prepares, want %v", got, want)
@@ -324,7 +324,7 @@ func TestRoundOnFullDisk(t *testing.T) {
 func TestMalformedRound(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		put, _ := (&logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Put{Put: &logpb.Put{Key: s.KeyOnShard(2, 0)}}}}}).MarshalVT()
-		for _, req := range []*peerpb.RoundRequest{{Prepares: []byte{0xff}}, {PrepareHolds: []uint64{0}}, {Prepares: put, PrepareHolds: []uint64{0}}} {
+		for _, req := range []*peerpb.RoundRequest{{Prepares: []byte{0xff}}, {PrepareLatches: []uint64{0}}, {Prepares: put, PrepareLatches: []uint64{0}}} {
 			if reply, err := s.coordinators[2].serveRound(t.Context(), req); err == nil {
 				t.Errorf("round %v returned %v, want an error", req, reply)
 			}

@@ -236,14 +236,14 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 		}
 		all.Go(func() {
 			prepare := x.prepareFor(p, part, featureLevel)
-			req := &peerpb.ShardRequest{Hold: x.ClientLatch, What: &peerpb.ShardRequest_Prepare{Prepare: prepare}}
+			req := &peerpb.ShardRequest{ClientLatch: x.ClientLatch, Op: &peerpb.ShardRequest_Prepare{Prepare: prepare}}
 			reply, err := t.cfg.Replica.Call(ctx, shard, req)
 			switch r := reply.GetPrepare(); {
 			case err != nil:
 				fail(0, err)
 			case r == nil:
-				fail(0, ErrWrongAnswer)
-			case r.Died:
+				fail(0, ErrUnexpectedResponse)
+			case r.LostConflict:
 				fail(0, errDied)
 			default:
 				switch code := fsm.Code(r.Code); code {
@@ -297,11 +297,11 @@ func (p *prepareResults) add(r *peerpb.PrepareReply) {
 func (t *Txns) decide(ctx context.Context, x *Txn, id fsm.TxnID, p *prepareResults, take *logpb.TakeSlots) (*fsm.Outcome, error) {
 	switch {
 	case p.code != 0:
-		return t.refusedOutcome(ctx, x, p.code)
+		return t.rejectedOutcome(ctx, x, p.code)
 	case p.err != nil:
 		return nil, p.err
 	}
-	command := t.decideCommand(x, &logpb.Decide{Id: id.PB(), Failed: p.compareFailed, Participants: x.others(t.cfg.Shard)})
+	command := t.decideCommand(x, &logpb.Decide{Id: id.PB(), CompareFailed: p.compareFailed, Participants: x.others(t.cfg.Shard)})
 	op := command.GetTxn()
 	op.Take = take
 	op.Decide.Rejections = p.rejections.PB()
@@ -355,10 +355,10 @@ func decisionResult(out *fsm.Outcome) (*fsm.Outcome, error) {
 	return out, nil
 }
 
-// refusedOutcome returns the outcome of an attempt that a participant refuses for good. But an earlier attempt may have
+// rejectedOutcome returns the outcome of an attempt that a participant refuses for good. But an earlier attempt may have
 // been executed in the meantime, and then its outcome counts. The participant may refuse now what was valid then: for
 // example, because a lock is no longer held.
-func (t *Txns) refusedOutcome(ctx context.Context, x *Txn, why fsm.Code) (*fsm.Outcome, error) {
+func (t *Txns) rejectedOutcome(ctx context.Context, x *Txn, why fsm.Code) (*fsm.Outcome, error) {
 	if err := t.cfg.Replica.Linearize(ctx); err != nil {
 		return nil, err
 	}

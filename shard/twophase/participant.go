@@ -13,19 +13,19 @@ import (
 
 // Serve handles requests about transactions of other shards.
 func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-	switch what := req.What.(type) {
+	switch what := req.Op.(type) {
 	case *peerpb.ShardRequest_Prepare:
-		reply, err := t.prepare(ctx, what.Prepare, req.Hold)
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Prepare{Prepare: reply}}, err
+		reply, err := t.prepare(ctx, what.Prepare, req.ClientLatch)
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Prepare{Prepare: reply}}, err
 	case *peerpb.ShardRequest_Resolve:
-		err := t.resolve(ctx, what.Resolve.Resolves, what.Resolve.Holds)
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, err
+		err := t.resolve(ctx, what.Resolve.Resolves, what.Resolve.ClientLatches)
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, err
 	case *peerpb.ShardRequest_Round:
 		reply, err := t.serveRound(ctx, what.Round)
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Round{Round: reply}}, err
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Round{Round: reply}}, err
 	case *peerpb.ShardRequest_Inquire:
 		reply, err := t.inquire(ctx, what.Inquire.Ids)
-		return &peerpb.ShardReply{What: &peerpb.ShardReply_Inquire{Inquire: reply}}, err
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Inquire{Inquire: reply}}, err
 	}
 	return nil, fmt.Errorf("shard %d: unknown kind of request", t.cfg.Shard)
 }
@@ -46,7 +46,7 @@ func (t *Txns) prepare(ctx context.Context, p *logpb.Prepare, clientLatch uint64
 	err = acquireLatch(ctx, latches, latch.Request{ID: id, Age: fsm.AgeOf(p.Age), Accesses: accessesOf(p.Txn, moves), OwnClientLatch: clientLatch}, moves)
 	switch {
 	case errors.Is(err, latch.ErrDied):
-		return &peerpb.PrepareReply{Died: true}, nil
+		return &peerpb.PrepareReply{LostConflict: true}, nil
 	case errors.Is(err, latch.ErrClosed):
 		return nil, t.cfg.Replica.NotLeader()
 	case errors.Is(err, latch.ErrFull):

@@ -166,7 +166,7 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 			Id: pb.Id, Floor: v.floor(pb.Id.Term), Committed: pb.Committed, Otherwise: pb.Otherwise, Revision: pb.Revision,
 		}
 		if res.clientLatch != 0 {
-			req.Holds = append(req.Holds, res.clientLatch)
+			req.ClientLatches = append(req.ClientLatches, res.clientLatch)
 		}
 	}
 	if len(batch) > 0 {
@@ -177,7 +177,7 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 	if len(calls) > 0 {
 		err = v.sendSharedRound(ctx, shard, req, calls)
 	} else {
-		_, err = v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Resolve{Resolve: req}})
+		_, err = v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Resolve{Resolve: req}})
 	}
 	if err != nil {
 		v.cfg.Logger.Debug("transaction participant is unreachable", "participant", shard, "transactions", len(batch), "error", err)

@@ -39,7 +39,7 @@ func (v *resolver) prepare(ctx context.Context, shard uint32, commands []*logpb.
 		replies = v.awaitSharedRound(ctx, call)
 	} else {
 		v.metrics.countPrepares(viaRound, len(commands))
-		replies, err = v.callRound(ctx, shard, &peerpb.RoundRequest{Prepares: group, PrepareHolds: clientLatches})
+		replies, err = v.callRound(ctx, shard, &peerpb.RoundRequest{Prepares: group, PrepareLatches: clientLatches})
 	}
 	if err == nil && len(replies) == 0 {
 		return nil, errRetryAlone
@@ -94,7 +94,7 @@ func (v *resolver) sendSharedRound(ctx context.Context, shard uint32, resolve *p
 	req := &peerpb.RoundRequest{Resolve: resolve}
 	for _, c := range calls {
 		req.Prepares = append(req.Prepares, c.group...)
-		req.PrepareHolds = append(req.PrepareHolds, c.clientLatches...)
+		req.PrepareLatches = append(req.PrepareLatches, c.clientLatches...)
 	}
 	replies, err := v.callRound(ctx, shard, req)
 	if len(replies) == 0 {
@@ -116,13 +116,13 @@ func failCalls(calls []*prepareCall) {
 
 // callRound sends a round. It returns a reply for each prepare, or none if the participant declined them all.
 func (v *resolver) callRound(ctx context.Context, shard uint32, req *peerpb.RoundRequest) ([]*peerpb.PrepareReply, error) {
-	reply, err := v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Round{Round: req}})
+	reply, err := v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Round{Round: req}})
 	if err != nil {
 		return nil, err
 	}
 	round := reply.GetRound()
-	if round == nil || (len(round.Prepares) != 0 && len(round.Prepares) != len(req.PrepareHolds)) {
-		return nil, ErrWrongAnswer
+	if round == nil || (len(round.Prepares) != 0 && len(round.Prepares) != len(req.PrepareLatches)) {
+		return nil, ErrUnexpectedResponse
 	}
 	return round.Prepares, nil
 }

@@ -25,8 +25,8 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 		return nil, err
 	}
 	latches := t.cfg.Replica.Latches(term)
-	resolves, clientLatches := req.Resolve.GetResolves(), req.Resolve.GetHolds()
-	replies, latched := tryLatches(latches, prepares, req.PrepareHolds)
+	resolves, clientLatches := req.Resolve.GetResolves(), req.Resolve.GetClientLatches()
+	replies, latched := tryLatches(latches, prepares, req.PrepareLatches)
 	if len(latched) == 0 {
 		return &peerpb.RoundReply{Prepares: replies}, t.resolve(ctx, resolves, clientLatches)
 	}
@@ -69,8 +69,8 @@ func decodePrepares(req *peerpb.RoundRequest) ([]*logpb.Command, error) {
 	if err := group.UnmarshalVTUnsafe(req.Prepares); err != nil {
 		return nil, fmt.Errorf("decode the prepares of a round: %w", err)
 	}
-	if len(group.Commands) != len(req.PrepareHolds) {
-		return nil, fmt.Errorf("round has %d prepares but %d holds", len(group.Commands), len(req.PrepareHolds))
+	if len(group.Commands) != len(req.PrepareLatches) {
+		return nil, fmt.Errorf("round has %d prepares but %d holds", len(group.Commands), len(req.PrepareLatches))
 	}
 	if slices.ContainsFunc(group.Commands, func(c *logpb.Command) bool { return c.GetPrepare().GetTxn() == nil }) {
 		return nil, errors.New("round has a command that does not prepare a transaction")
@@ -86,7 +86,7 @@ func tryLatches(latches *latch.Table, prepares []*logpb.Command, clientLatches [
 		err := latches.TryAcquire(latch.Request{
 			ID: latch.ID{Txn: fsm.TxnIDOf(p.Id)}, Age: fsm.AgeOf(p.Age), Accesses: fsm.AccessesOf(p.Txn), OwnClientLatch: clientLatches[i],
 		})
-		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked), Died: errors.Is(err, latch.ErrDied)}
+		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked), LostConflict: errors.Is(err, latch.ErrDied)}
 		if err == nil {
 			latched = append(latched, i)
 		}

@@ -83,11 +83,11 @@ func firstKeys(all []conflict.Access) [][]byte {
 // Verdict is the outcome of a transaction. If it is not running, committed or silent, it was not executed and never
 // will be.
 type Verdict struct {
-	ID        fsm.TxnID
-	Running   bool
-	Committed bool   // it was executed
-	Silent    bool   // the deciding shard does not answer
-	Revision  uint64 // revision at which it was executed
+	ID          fsm.TxnID
+	Running     bool
+	Committed   bool   // it was executed
+	Unreachable bool   // the deciding shard does not answer
+	Revision    uint64 // revision at which it was executed
 }
 
 // ResolveNow asks the deciding shards for the outcome of transactions that are prepared here (no ids: all of them), and
@@ -110,7 +110,7 @@ func (t *Txns) ResolveNow(ctx context.Context, ids []fsm.TxnID) ([]Verdict, erro
 	)
 	for anchor, ids := range asked {
 		asking.Go(func() {
-			verdicts, err := t.askAnchor(ctx, anchor, ids, resolveNowTimeout)
+			verdicts, err := t.queryAnchor(ctx, anchor, ids, resolveNowTimeout)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil && verdicts != nil {
@@ -119,7 +119,7 @@ func (t *Txns) ResolveNow(ctx context.Context, ids []fsm.TxnID) ([]Verdict, erro
 			}
 			for i, id := range ids {
 				if err != nil {
-					all = append(all, Verdict{ID: fsm.TxnIDOf(id), Silent: true})
+					all = append(all, Verdict{ID: fsm.TxnIDOf(id), Unreachable: true})
 				} else {
 					all = append(all, verdictOf(id, verdicts[i]))
 				}

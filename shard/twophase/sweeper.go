@@ -19,9 +19,9 @@ const (
 	// the shard that decides the transaction, for the decision.
 	overdueAfter = 200 * time.Millisecond
 	// The floor of an anchor is the lowest id of its attempts that may still be live. Other shards refuse all attempts
-	// below it, and so need not remember which of them have ended. If an anchor sends no new floor for askFloorAfter, it
+	// below it, and so need not remember which of them have ended. If an anchor sends no new floor for queryFloorAfter, it
 	// is asked for one.
-	askFloorAfter = time.Second
+	queryFloorAfter = time.Second
 	// inquireTimeout limits how long an anchor may take to answer.
 	inquireTimeout = time.Second
 )
@@ -63,8 +63,8 @@ func (s *sweepState) overdue(all []fsm.IntentInfo, ended map[uint32]fsm.Finished
 		if since.FinishedAttempts != e {
 			since = finishedSince{e, now}
 		}
-		if now.Sub(since.at) >= askFloorAfter {
-			since.at = now // ask again after askFloorAfter
+		if now.Sub(since.at) >= queryFloorAfter {
+			since.at = now // ask again after queryFloorAfter
 			if _, ok := long[anchor]; !ok {
 				long[anchor] = nil
 			}
@@ -87,7 +87,7 @@ func (t *Txns) sweep(ctx context.Context) {
 		}
 		all, ended := t.cfg.Replica.Intents().All(), t.cfg.Replica.Intents().FinishedByAnchor()
 		if len(all)+len(ended) > 0 {
-			t.askAnchors(ctx, state.overdue(all, ended))
+			t.queryAnchors(ctx, state.overdue(all, ended))
 			continue
 		}
 		select {
@@ -99,12 +99,12 @@ func (t *Txns) sweep(ctx context.Context) {
 	}
 }
 
-// askAnchors asks anchors about attempts that they have started.
-func (t *Txns) askAnchors(ctx context.Context, begun map[uint32][]*logpb.TxnID) {
+// queryAnchors asks anchors about attempts that they have started.
+func (t *Txns) queryAnchors(ctx context.Context, begun map[uint32][]*logpb.TxnID) {
 	var asking sync.WaitGroup
 	for anchor, ids := range begun {
 		asking.Go(func() {
-			if _, err := t.askAnchor(ctx, anchor, ids, inquireTimeout); err != nil {
+			if _, err := t.queryAnchor(ctx, anchor, ids, inquireTimeout); err != nil {
 				t.cfg.Logger.Debug("transaction coordinator is unreachable", "anchor", anchor, "transactions", len(ids), "error", err)
 			}
 		})
@@ -112,20 +112,20 @@ func (t *Txns) askAnchors(ctx context.Context, begun map[uint32][]*logpb.TxnID) 
 	asking.Wait()
 }
 
-// askAnchor asks an anchor, and executes its verdicts. If it returns verdicts and an error, they could not be executed
+// queryAnchor asks an anchor, and executes its verdicts. If it returns verdicts and an error, they could not be executed
 // here. The timeout limits only the request. The verdicts need a log entry, and on slow disks another attempt would
 // only add one more.
-func (t *Txns) askAnchor(ctx context.Context, anchor uint32, ids []*logpb.TxnID, timeout time.Duration) ([]*peerpb.Verdict, error) {
+func (t *Txns) queryAnchor(ctx context.Context, anchor uint32, ids []*logpb.TxnID, timeout time.Duration) ([]*peerpb.Verdict, error) {
 	asking, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	reply, err := t.cfg.Replica.Call(asking, anchor, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})
+	reply, err := t.cfg.Replica.Call(asking, anchor, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})
 	if err != nil {
 		return nil, err
 	}
 	answer := reply.GetInquire()
 	verdicts := answer.GetVerdicts()
 	if len(verdicts) != len(ids) {
-		return nil, ErrWrongAnswer
+		return nil, ErrUnexpectedResponse
 	}
 
 	// An anchor that a recovery has dropped from the map cannot report that recovery.

@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// ErrWrongAnswer means that a leader's answer does not fit the request.
-var ErrWrongAnswer = errors.New("the response does not match the request")
+// ErrUnexpectedResponse means that a leader's answer does not fit the request.
+var ErrUnexpectedResponse = errors.New("the response does not match the request")
 
 // Replica is the shard's replica as this package uses it. Methods with an error return a *consensus.NotLeaderError if
 // the replica does not lead.

@@ -153,7 +153,7 @@ func TestSlowParticipant(t *testing.T) {
 func TestFullParticipant(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		s.Shard(2).Serve = func(context.Context, *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-			return &peerpb.ShardReply{What: &peerpb.ShardReply_Prepare{Prepare: &peerpb.PrepareReply{Code: uint32(fsm.LimitReached)}}}, nil
+			return &peerpb.ShardReply{Result: &peerpb.ShardReply_Prepare{Prepare: &peerpb.PrepareReply{Code: uint32(fsm.LimitReached)}}}, nil
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()

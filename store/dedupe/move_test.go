@@ -20,8 +20,8 @@ func mergeSlots(t *testing.T, to, from *Table, slots *slot.Set) {
 	}
 }
 
-// TestMergeAnswersRetries: records go with their slot, and no others do.
-func TestMergeAnswersRetries(t *testing.T) {
+// TestMergeServesRetries: records go with their slot, and no others do.
+func TestMergeServesRetries(t *testing.T) {
 	from, to := New(), New()
 	from.Put(1, Record{Seq: 5, FirstRev: 100, Revision: 120, Slot: 9, Code: 2})
 	from.Put(1, Record{Seq: 6, FirstRev: 100, Revision: 121, Slot: 8})
@@ -122,7 +122,7 @@ func TestMergeAfterReload(t *testing.T) {
 	}
 }
 
-func TestMergeRefusesDamage(t *testing.T) {
+func TestMergeRejectsCorruption(t *testing.T) {
 	table := New()
 	if err := table.Merge(1, []byte{blobFormat, 200}); err == nil || len(table.clients) != 0 || CheckBlob(nil) == nil {
 		t.Error("damage is merged")

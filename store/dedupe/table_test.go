@@ -35,7 +35,7 @@ func TestLookup(t *testing.T) {
 	wantLookup(t, table, 2, 5, Absent)
 }
 
-func TestAckedIsRefused(t *testing.T) {
+func TestAckedIsRejected(t *testing.T) {
 	table := New()
 	for seq := range uint64(10) {
 		put(table, 1, seq+1, 100)
@@ -150,7 +150,7 @@ func TestSaveAndLoad(t *testing.T) {
 	}
 }
 
-func TestLoadRefusesDamage(t *testing.T) {
+func TestLoadRejectsCorruption(t *testing.T) {
 	table := New()
 	for seq := range uint64(20) {
 		put(table, 1, seq+1, 100+seq)

@@ -45,7 +45,7 @@ func (w *window) put(r Record) bool {
 		w.liveRecords()[at] = r
 		return false
 	}
-	w.makeRoom()
+	w.makeSpace()
 	w.buf = append(w.buf, Record{})
 	live := w.liveRecords()
 	copy(live[at+1:], live[at:])
@@ -53,9 +53,9 @@ func (w *window) put(r Record) bool {
 	return true
 }
 
-// makeRoom makes space for one more record. It moves the live records to the front only
+// makeSpace makes space for one more record. It moves the live records to the front only
 // when at least half of the buffer is free, so that put stays cheap.
-func (w *window) makeRoom() {
+func (w *window) makeSpace() {
 	// Most idempotent requests have a single record, for which append allocates just enough.
 	if len(w.buf) < cap(w.buf) || w.buf == nil {
 		return

@@ -143,7 +143,7 @@ active proctype sweeper() {
 	   :: else -> running = live[seq]; committed = decision[seq]
 	   fi;
 
-	   /* Txns.askAnchor, if the leader still led when it replied */
+	   /* Txns.queryAnchor, if the leader still led when it replied */
 	   if
 	   :: replyTerm == term -> d_step {
 		if

@@ -51,7 +51,7 @@ var bugs = append([]bug{
 			+ if BUG { return nil }
 			  if err := e.peers.Confirm(ctx, l.term, e.voters()); err != nil {`}}},
 	{"rights-after-proof", "A read learns that its node still leads before the node knows that access rights have changed.",
-		testRun{pkg: "shard/transport", pattern: "^TestRightsBeforeProof$", wantMessage: "before its node has heard"}, []edit{{"shard/transport", `
+		testRun{pkg: "shard/transport", pattern: "^TestPermissionsBeforeProof$", wantMessage: "before its node has heard"}, []edit{{"shard/transport", `
 			- p.peer.transport.cfg.Rights.ObserveRevision(p.peer.node, reply.Meta)
 			+ if !BUG { p.peer.transport.cfg.Rights.ObserveRevision(p.peer.node, reply.Meta) }
 			  p.mu.Lock()
@@ -82,7 +82,7 @@ var bugs = append([]bug{
 			+ if BUG { return Permission{granted: true} }
 			  if len(req.Keys) == 0 {`}}},
 	{"old-rights-used", "A node knows that there are newer access rights, but still authorizes calls by its old ones.",
-		testRun{pkg: "shard", pattern: "^TestNewcomerHasRights$", wantMessage: "judges calls by rights"}, []edit{{"shard", `
+		testRun{pkg: "shard", pattern: "^TestNewcomerHasPermissions$", wantMessage: "judges calls by rights"}, []edit{{"shard", `
 			- if rules := r.current(); r.heard.Load() <= rules.Revision() {
 			+ if rules := r.current(); r.heard.Load() <= rules.Revision() || BUG {`}}},
 	{"minority-proof", "A confirmation of leadership needs one voter less than a majority.",
@@ -239,8 +239,8 @@ var bugs = append([]bug{
 			  if found {`}}},
 	{"compare-ignored", "A transaction is executed although its compares do not hold.",
 		txnsSwarm, []edit{{"fsm", `
-			- held = held && !op.Decide.GetFailed()
-			+ held = held && !op.Decide.GetFailed() || BUG`}}},
+			- held = held && !op.Decide.GetCompareFailed()
+			+ held = held && !op.Decide.GetCompareFailed() || BUG`}}},
 	{"last-write-dropped", "The last of several writes in a transaction is not executed.",
 		txnsSwarm, []edit{{"fsm", `
 			+ if BUG && len(writes) > 1 { writes = writes[:len(writes)-1] }
@@ -308,8 +308,8 @@ var bugs = append([]bug{
 			+ if !BUG { r.raiseDedupeFloor(f.pb.DedupeFloor) }`}}},
 	{"moved-without-compacted-revision", "The new owner of a slot answers reads of a history that it does not have.",
 		randomMovesTest.withMessage("lacks version|is told"), []edit{{"fsm", `
-			- r.raiseCompactedRevision(f.pb.KeepSince)
-			+ if !BUG { r.raiseCompactedRevision(f.pb.KeepSince) }`}}},
+			- r.raiseCompactedRevision(f.pb.CompactedRevision)
+			+ if !BUG { r.raiseCompactedRevision(f.pb.CompactedRevision) }`}}},
 	{"settled-while-moving", "A shard settles an attempt as void although it has given up the slot.",
 		randomMovesTest.withMessage("executed"), []edit{{"fsm", `
 			- case !f.slots.Has(uint16(op.Slot)):
@@ -324,14 +324,14 @@ var bugs = append([]bug{
 			+ case r.fsm.intents.hasUnresolved() && !BUG:`}}},
 	{"taken-while-prepared", "A shard takes slots while a transaction has prepared a range without them.",
 		randomMovesTest, []edit{{"fsm", `
-			- case x.hasRangeAccess() || x.lowestRevision(f.pb.KeepSince) < f.pb.KeepSince:
-			+ case (x.hasRangeAccess() || x.lowestRevision(f.pb.KeepSince) < f.pb.KeepSince) && !BUG:`}}},
+			- case x.hasRangeAccess() || x.lowestRevision(f.pb.CompactedRevision) < f.pb.CompactedRevision:
+			+ case (x.hasRangeAccess() || x.lowestRevision(f.pb.CompactedRevision) < f.pb.CompactedRevision) && !BUG:`}}},
 	{"written-while-moving", "A shard still writes to slots that it has given up.",
 		testRun{pkg: "fsm", pattern: "^TestMoveAborted$"}, []edit{{"fsm", `
 			- r.setSlots(left, r.rev)
 			+ if !BUG { r.setSlots(left, r.rev) }`}}},
 	{"copied-above-own-revision", "A shard copies versions that are newer than its own revision.",
-		testRun{pkg: "fsm", pattern: "^TestCopyRefused$"}, []edit{{"fsm", `
+		testRun{pkg: "fsm", pattern: "^TestCopyRejected$"}, []edit{{"fsm", `
 			- if !validKey(v.Key) || !slots.Has(slot.Of(v.Key)) || v.ModRevision == 0 || v.ModRevision >= r.rev || !whole {
 			+ if !validKey(v.Key) || !slots.Has(slot.Of(v.Key)) || v.ModRevision == 0 || v.ModRevision >= r.rev && !BUG || !whole {`}}},
 	{"copied-from-former-owner", "A shard copies slots from a shard that no longer owns them.",
@@ -343,7 +343,7 @@ var bugs = append([]bug{
 			- whole := f.pb.Move == 0 && f.pb.UpTo != 0 && len(f.pb.Purged) == 0
 			+ whole := f.pb.Move == 0 && f.pb.UpTo != 0 && (len(f.pb.Purged) == 0 || BUG)`}}},
 	{"deleted-keys-copied", "A returning slot gets back keys that were deleted before it left.",
-		testRun{pkg: "fsm", pattern: "^TestCopyRefused$"}, []edit{{"fsm", `
+		testRun{pkg: "fsm", pattern: "^TestCopyRejected$"}, []edit{{"fsm", `
 			- if v.ModRevision <= f.pb.UpTo {
 			+ if v.ModRevision <= f.pb.UpTo && !BUG {`}}},
 	{"records-of-earlier-move", "Leases and locks return that ended between two attempts to move their slot.",
@@ -430,9 +430,9 @@ var bugs = append([]bug{
 			+ reply, err := &peerpb.MetaReply{Members: known.Members(r.id), Voters: uint32(planner.MinVoters(known.ClusterMap, r.id))}, error(nil)
 			+ if !BUG { reply, err = r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Members{Members: r.id}}) }`}}},
 	{"healed-by-one-node", "A node is replaced although only the leader of the meta shard cannot reach it.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestCutOffPlanner$", wantMessage: "has a replica replaced"}, []edit{{"shard/planner", `
-			- r.dead = r.isVoter() && r.reported.SilentFor >= after && r.offline && !c.byName[r.Node].seenByPeers
-			+ r.dead = r.isVoter() && r.offline && (BUG || r.reported.SilentFor >= after && !c.byName[r.Node].seenByPeers)`}}},
+		testRun{pkg: "test/integration/sim", pattern: "^TestPartitionedPlanner$", wantMessage: "has a replica replaced"}, []edit{{"shard/planner", `
+			- r.dead = r.isVoter() && r.reported.UnreachableFor >= after && r.offline && !c.byName[r.Node].seenByPeers
+			+ r.dead = r.isVoter() && r.offline && (BUG || r.reported.UnreachableFor >= after && !c.byName[r.Node].seenByPeers)`}}},
 	{"unlimited-repairs", "A node sends any number of replicas at the same time.",
 		testRun{pkg: "shard/planner", pattern: "^TestLeaderSendsFewReplicas$", wantMessage: "n1 sends"}, []edit{{"shard/planner", `
 			- return c.policyAllows(c.unfinishedReplicas) && (sender == nil || sender.sending < maxSendsPerNode)
@@ -443,8 +443,8 @@ var bugs = append([]bug{
 			+ if i < 0 || answers[i].zone == "" || (answers[i].FeatureLevel < level.BootstrapZones && !BUG) {`}}},
 	{"replaced-by-empty-replica", "The replacement of a dead replica gets its vote before it has the data.",
 		testRun{pkg: "shard/planner", pattern: "^TestReplaceDead$"}, []edit{{"shard/planner", `
-			- func (m Member) healthy() bool { return m.CaughtUp && m.SilentFor < silentReplicaAfter }
-			+ func (m Member) healthy() bool { return (m.CaughtUp || BUG) && m.SilentFor < silentReplicaAfter }`}}},
+			- func (m Member) healthy() bool { return m.CaughtUp && m.UnreachableFor < unreachableReplicaAfter }
+			+ func (m Member) healthy() bool { return (m.CaughtUp || BUG) && m.UnreachableFor < unreachableReplicaAfter }`}}},
 
 	// Backups, restores and mirrors
 	{"history-not-kept", "A shard compacts the history that a backup still reads.",

@@ -109,7 +109,7 @@ var gatewayBugs = append([]bug{
 			  sum, err := c.client.IncrementWith(c.once(ctx), c.resourceName, by, opts...)
 			+ if BUG && err != nil { return err }`}}},
 	{"http-lock-without-holder", "The HTTP API leaves a lock granted although its token has not reached the caller.",
-		testRun{pkg: "test/integration/client", pattern: "^TestHTTPLockAfterLostAnswer$", wantMessage: "the second call gets 409"}, []edit{{"server/gateway/web", `
+		testRun{pkg: "test/integration/client", pattern: "^TestHTTPLockAfterLostResponse$", wantMessage: "the second call gets 409"}, []edit{{"server/gateway/web", `
 			+ if BUG { return err }
 			  return c.withdrawUnknown(err)`}}},
 }, apiBugs...)

@@ -20,8 +20,8 @@ var storeBugs = []bug{
 			+ return f.Move == 0 && (f.Newest <= since || BUG)`}}},
 	{"lost-writes-kept", "A copy begins over leftovers that may have writes which a recovery has lost.",
 		testRun{pkg: "shard/replica", pattern: "^TestMayHaveLostWrites$"}, []edit{{"shard/replica", `
-			- return f.Newest > 0 && max(f.UpTo, f.KeepSince) < generation
-			+ return f.Newest > 0 && max(f.UpTo, f.KeepSince) < generation && !BUG`}}},
+			- return f.Newest > 0 && max(f.UpTo, f.CompactedRevision) < generation
+			+ return f.Newest > 0 && max(f.UpTo, f.CompactedRevision) < generation && !BUG`}}},
 	{"index-ahead-of-data", "A checkpoint claims to include one entry more than it does.",
 		determinismTest, []edit{{"store", `
 			+ if BUG {

@@ -19,9 +19,9 @@ var ErrEarlierRelease = errors.New("nodes run an earlier release")
 // nodeCall makes an RPC on a connection to a node.
 type nodeCall = func(context.Context, *grpc.ClientConn) error
 
-// AskAny makes an RPC that any node can answer and that is safe to repeat. It tries one node after another until one
+// QueryAny makes an RPC that any node can answer and that is safe to repeat. It tries one node after another until one
 // answers, or refuses it with a final error.
-func (c *Cluster) AskAny(ctx context.Context, rpc nodeCall) error {
+func (c *Cluster) QueryAny(ctx context.Context, rpc nodeCall) error {
 	if c.closing.Load() {
 		return ErrClosed
 	}
@@ -29,12 +29,12 @@ func (c *Cluster) AskAny(ctx context.Context, rpc nodeCall) error {
 	if _, err := c.WaitForTable(ctx, r.TimeLeft()); err != nil {
 		return err
 	}
-	return r.askInTurn(c.AllNodes, ReadOnly, func(n *Node) error { return r.attemptOn(n, rpc) })
+	return r.queryInTurn(c.AllNodes, ReadOnly, func(n *Node) error { return r.attemptOn(n, rpc) })
 }
 
-// AskAll calls ask for all nodes at once, so that none waits for one that does not answer. It returns the error of each.
+// QueryAll calls ask for all nodes at once, so that none waits for one that does not answer. It returns the error of each.
 // Only ask uses the nodes, so some may be nil.
-func AskAll(nodes []*Node, ask func(i int, n *Node) error) []error {
+func QueryAll(nodes []*Node, ask func(i int, n *Node) error) []error {
 	errs := make([]error, len(nodes))
 	var asking sync.WaitGroup
 	for i, n := range nodes {
@@ -56,9 +56,9 @@ const (
 // ErrMaybeExecuted: a node may have executed an RPC that must not be repeated.
 var ErrMaybeExecuted = errors.New("the request may have been executed")
 
-// askInTurn makes attempts at one node after another until one answers, or refuses the RPC with a final error. If a
+// queryInTurn makes attempts at one node after another until one answers, or refuses the RPC with a final error. If a
 // node may have made a change all the same, the error is also ErrMaybeExecuted. nodes is called before each round.
-func (r *Retry) askInTurn(nodes func() []*Node, kind ChangeKind, attempt func(*Node) error) (err error) {
+func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(*Node) error) (err error) {
 	c, maybeExecuted := r.cluster, false
 	defer func() {
 		if err != nil && maybeExecuted {
@@ -117,8 +117,8 @@ func (r *Retry) awaitNextRound() error {
 	return r.cluster.failFast(r.began)
 }
 
-// Ask makes one attempt at an RPC.
-func (r *Retry) Ask(n *Node, rpc nodeCall) error {
+// Query makes one attempt at an RPC.
+func (r *Retry) Query(n *Node, rpc nodeCall) error {
 	if err := r.attemptOn(n, rpc); err != nil {
 		return r.cluster.RPCOutcome(err).Err
 	}
@@ -130,22 +130,22 @@ func (r *Retry) Ask(n *Node, rpc nodeCall) error {
 // A node that is cut off from the others may never answer. So attempts start short, and each one without an answer
 // doubles the timeout of the next, which is enough for a slow cluster in the end.
 func (r *Retry) attemptOn(n *Node, rpc nodeCall) error {
-	ctx, cancel := context.WithTimeout(r.Ctx, min(r.cluster.cfg.AttemptTimeout<<r.unansweredAttempts, r.TimeLeft()))
+	ctx, cancel := context.WithTimeout(r.Ctx, min(r.cluster.cfg.AttemptTimeout<<r.attemptsWithoutResponse, r.TimeLeft()))
 	defer cancel()
 	conn, err := n.Conn(ctx)
 	if err == nil {
 		err = rpc(ctx, conn)
 	}
 	if err != nil && ctx.Err() != nil && r.Ctx.Err() == nil {
-		r.unansweredAttempts++
+		r.attemptsWithoutResponse++
 		n.avoid()
 	}
 	return err
 }
 
-// AskWithoutTimeout makes one attempt at an RPC that may take until the deadline of ctx. A Watchdog ends it early if
+// QueryWithoutTimeout makes one attempt at an RPC that may take until the deadline of ctx. A Watchdog ends it early if
 // the node stops responding.
-func (c *Cluster) AskWithoutTimeout(ctx context.Context, n *Node, rpc nodeCall) error {
+func (c *Cluster) QueryWithoutTimeout(ctx context.Context, n *Node, rpc nodeCall) error {
 	connecting, stop := context.WithTimeout(ctx, c.MaxAttemptTimeout())
 	defer stop()
 	conn, err := n.connWithoutBackoff(connecting)
@@ -160,8 +160,8 @@ func (c *Cluster) AskWithoutTimeout(ctx context.Context, n *Node, rpc nodeCall) 
 	switch {
 	case err == nil:
 		return nil
-	case errors.Is(context.Cause(ctx), ErrNoAnswer):
-		return ErrNoAnswer
+	case errors.Is(context.Cause(ctx), ErrNoResponse):
+		return ErrNoResponse
 	}
 	return c.RPCOutcome(err).Err
 }

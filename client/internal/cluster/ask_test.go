@@ -22,7 +22,7 @@ func TestChangeAfterInternalError(t *testing.T) {
 
 	nodes := func() []*Node { return []*Node{{cluster: c}} }
 	for kind, want := range map[ChangeKind]bool{ReadOnly: false, RepeatableChange: true, OneTimeChange: true} {
-		err := c.NewRetry(t.Context()).askInTurn(nodes, kind, func(*Node) error { return st.Err() })
+		err := c.NewRetry(t.Context()).queryInTurn(nodes, kind, func(*Node) error { return st.Err() })
 		if got := errors.Is(err, ErrMaybeExecuted); got != want {
 			t.Errorf("kind %d: got ErrMaybeExecuted %t, want %t", kind, got, want)
 		}

@@ -25,9 +25,9 @@ func (c *Cluster) accessNodes() []*Node {
 	return c.endpointNodes()
 }
 
-// AskAccess makes an Access RPC, which any node can answer. It tries one node after another until one answers, or
+// QueryAccess makes an Access RPC, which any node can answer. It tries one node after another until one answers, or
 // refuses it with a final error. If a node may have made the change all the same, the error is also ErrMaybeExecuted.
-func (c *Cluster) AskAccess(ctx context.Context, kind ChangeKind, rpc accessCall) error {
+func (c *Cluster) QueryAccess(ctx context.Context, kind ChangeKind, rpc accessCall) error {
 	if c.closing.Load() {
 		return ErrClosed
 	}
@@ -39,12 +39,12 @@ func (c *Cluster) AskAccess(ctx context.Context, kind ChangeKind, rpc accessCall
 			return err
 		}
 	}
-	return r.askInTurn(c.accessNodes, kind, func(n *Node) error { return r.askAccess(n, kind != ReadOnly, rpc) })
+	return r.queryInTurn(c.accessNodes, kind, func(n *Node) error { return r.queryAccess(n, kind != ReadOnly, rpc) })
 }
 
-// askAccess makes one attempt at one node. A change may take until the operation's deadline, because the node waits
+// queryAccess makes one attempt at one node. A change may take until the operation's deadline, because the node waits
 // for all other nodes to apply it.
-func (r *Retry) askAccess(n *Node, change bool, rpc accessCall) error {
+func (r *Retry) queryAccess(n *Node, change bool, rpc accessCall) error {
 	attempt, cancel := r.AttemptContext()
 	defer cancel()
 	l, err := n.openLink(attempt)
@@ -64,9 +64,9 @@ func (r *Retry) askAccess(n *Node, change bool, rpc accessCall) error {
 	return rpc(ctx, kvdpb.NewAccessClient(l.conn))
 }
 
-// AskAllAccess makes an Access RPC to all nodes, or to all administrator sockets if those are the only endpoints. It
+// QueryAllAccess makes an Access RPC to all nodes, or to all administrator sockets if those are the only endpoints. It
 // returns the nodes that failed, and the error of one that refused the call for good.
-func (c *Cluster) AskAllAccess(ctx context.Context, rpc accessCall) (failed []string, err error) {
+func (c *Cluster) QueryAllAccess(ctx context.Context, rpc accessCall) (failed []string, err error) {
 	if len(c.adminSockets) == 0 {
 		if _, err := c.WaitForTable(ctx, time.Until(c.Deadline(ctx))); err != nil {
 			return nil, err
@@ -74,8 +74,8 @@ func (c *Cluster) AskAllAccess(ctx context.Context, rpc accessCall) (failed []st
 	}
 	nodes := c.accessNodes()
 	outcomes := make([]Outcome, len(nodes))
-	failures := AskAll(nodes, func(i int, n *Node) error {
-		failure := c.NewRetry(ctx).askAccess(n, false, rpc)
+	failures := QueryAll(nodes, func(i int, n *Node) error {
+		failure := c.NewRetry(ctx).queryAccess(n, false, rpc)
 		if failure != nil {
 			outcomes[i] = c.RPCOutcome(failure) // at once, because it depends on how recently the login has changed
 		}

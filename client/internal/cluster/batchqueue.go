@@ -274,12 +274,12 @@ func failCalls(cl *call, err, cause error, sent bool) {
 	}
 }
 
-// refuseCalls ends the attempts of a list of calls with an error that the node returned.
-func refuseCalls(cl *call, e *kvdpb.Error) {
+// rejectCalls ends the attempts of a list of calls with an error that the node returned.
+func rejectCalls(cl *call, e *kvdpb.Error) {
 	for cl != nil {
 		next := cl.next
 		cl.next = nil
-		cl.refuse(e)
+		cl.reject(e)
 		cl = next
 	}
 }

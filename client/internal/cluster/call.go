@@ -82,13 +82,13 @@ type call struct {
 	next *call
 	attemptTiming
 
-	answer answer
+	response response
 }
 
-// answer is the result of an attempt. The attempt succeeded if nodeErr and localErr are nil.
-type answer struct {
+// response is the result of an attempt. The attempt succeeded if nodeErr and localErr are nil.
+type response struct {
 	nodeErr       *kvdpb.Error // the error that the node returned
-	localErr      error        // ErrNotSent, ErrNoAnswer or ErrConnBroken
+	localErr      error        // ErrNotSent, ErrNoResponse or ErrConnBroken
 	maybeReceived bool         // with localErr: the node may have received the call
 	cause         error        // of localErr; may be nil
 	reads         []*kvdpb.ShardReadResult
@@ -154,7 +154,7 @@ func (c *Cluster) freeCall(cl *call) {
 	cl.allowStale, cl.preferReplica, cl.blockedByTxn, cl.mayTakeLong, cl.failIfLocked, cl.next = false, false, false, false, false, nil
 	cl.txnOp.Txn, cl.lockOp.Lock = nil, nil
 	cl.reads = nil
-	cl.answer = answer{}
+	cl.response = response{}
 	c.callPool.Put(cl)
 }
 
@@ -266,7 +266,7 @@ func (cl *call) identity() *kvdpb.Attempt {
 
 // startAttempt resets the call for an attempt.
 func (cl *call) startAttempt(t attemptTiming) {
-	cl.answer = answer{}
+	cl.response = response{}
 	cl.attemptTiming = t
 	cl.next = nil
 	cl.state.Store(callQueued)
@@ -280,15 +280,15 @@ func (cl *call) wakeCaller() { cl.done <- struct{}{} }
 
 // fail ends the attempt with an error of the client or the network. sent: the node may have received the call.
 func (cl *call) fail(err, cause error, sent bool) {
-	cl.answer.localErr, cl.answer.cause, cl.answer.maybeReceived = err, cause, sent
+	cl.response.localErr, cl.response.cause, cl.response.maybeReceived = err, cause, sent
 	if cl.endAttempt() {
 		cl.wakeCaller()
 	}
 }
 
-// refuse ends the attempt with an error that the node returned.
-func (cl *call) refuse(e *kvdpb.Error) {
-	cl.answer.nodeErr = e
+// reject ends the attempt with an error that the node returned.
+func (cl *call) reject(e *kvdpb.Error) {
+	cl.response.nodeErr = e
 	if cl.endAttempt() {
 		cl.wakeCaller()
 	}

@@ -30,7 +30,7 @@ func (c *Cluster) discover(within time.Duration) bool {
 	answers := make(chan nodeMap, len(c.endpoints)*maxAddressesPerName)
 	c.running.Go(func() {
 		defer close(answers)
-		c.askEndpoints(c.ctx, within, func(m nodeMap) {
+		c.queryEndpoints(c.ctx, within, func(m nodeMap) {
 			m.node.clusterID.Store(&m.resp.Map.ClusterId)
 			answers <- m
 		})
@@ -72,16 +72,16 @@ func collectMaps(answers <-chan nodeMap, began time.Time) (maps []nodeMap) {
 	}
 }
 
-// askEndpoints requests the map from all addresses of all endpoints concurrently, and calls found for each map, also
+// queryEndpoints requests the map from all addresses of all endpoints concurrently, and calls found for each map, also
 // concurrently. It returns when all have answered, failed or timed out.
-func (c *Cluster) askEndpoints(ctx context.Context, within time.Duration, found func(nodeMap)) {
+func (c *Cluster) queryEndpoints(ctx context.Context, within time.Duration, found func(nodeMap)) {
 	ctx, cancel := context.WithTimeout(ctx, within)
 	defer cancel()
 	var asking sync.WaitGroup
 	for _, e := range c.endpoints {
 		asking.Go(func() {
-			AskAll(e.resolve(ctx), func(_ int, n *Node) error {
-				if resp := c.askEndpoint(ctx, n); resp != nil {
+			QueryAll(e.resolve(ctx), func(_ int, n *Node) error {
+				if resp := c.queryEndpoint(ctx, n); resp != nil {
 					found(nodeMap{n, resp})
 				}
 				return nil
@@ -91,8 +91,8 @@ func (c *Cluster) askEndpoints(ctx context.Context, within time.Duration, found 
 	asking.Wait()
 }
 
-// askEndpoint returns the map of the node at an endpoint, without applying it, or nil.
-func (c *Cluster) askEndpoint(ctx context.Context, n *Node) (resp *kvdpb.GetMapResponse) {
+// queryEndpoint returns the map of the node at an endpoint, without applying it, or nil.
+func (c *Cluster) queryEndpoint(ctx context.Context, n *Node) (resp *kvdpb.GetMapResponse) {
 	n.endpointRequests.Add(1)
 	defer n.endpointRequests.Add(-1)
 	ok := c.attemptGetMap(ctx, n, func(l *link) (err error) {
@@ -131,7 +131,7 @@ func mixedClustersError(a, clusterOfA, b, clusterOfB string) error {
 // own. It waits for at most Config.AttemptTimeout, and ignores endpoints that do not answer.
 func (c *Cluster) CheckEndpoints(ctx context.Context, own *kvdpb.GetMapResponse) (err error) {
 	var once sync.Once
-	c.askEndpoints(ctx, c.cfg.AttemptTimeout, func(m nodeMap) {
+	c.queryEndpoints(ctx, c.cfg.AttemptTimeout, func(m nodeMap) {
 		if id := m.resp.Map.ClusterId; id != own.Map.ClusterId {
 			once.Do(func() { err = mixedClustersError("node "+own.Node, own.Map.ClusterId, m.node.String(), id) })
 		}

@@ -6,10 +6,10 @@
 //   - Gets and small writes share messages. Follow [Cluster.Put]: runBatched makes the attempts, and each of them queues the
 //     call at the leader's [Node]. There, sendLoop forms messages and sends them, and receiveLoop delivers the answers.
 //   - All other calls are RPCs of their own. [Cluster.Execute] is for writes, [Cluster.RunOnLeader] and
-//     [Cluster.AskLeader] are for calls that may be executed several times. Retry.runOnLeader makes the attempts of all
+//     [Cluster.QueryLeader] are for calls that may be executed several times. Retry.runOnLeader makes the attempts of all
 //     three.
 //
-// Calls that need no leader go to one node after another ([Cluster.AskAny]), or to all at once ([AskAll]).
+// Calls that need no leader go to one node after another ([Cluster.QueryAny]), or to all at once ([QueryAll]).
 // [Cluster.GetMap] and the refresh of the map have loops of their own, because the first answer may have an old map.
 //
 // The first map comes from the configured endpoints (Cluster.discover), where a DNS name stands for all its addresses.

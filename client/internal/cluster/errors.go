@@ -42,16 +42,16 @@ type ErrorConstructors struct {
 // Errors after which an operation is retried. Callers of package client see them only as the last error of an
 // operation that ran out of time.
 var (
-	ErrNoAnswer       = errors.New("the node did not respond in time")
-	ErrNotSent        = errors.New("no connection to the node")
-	errNoMap          = errors.New("no endpoint returned the cluster map")
-	errNodeWithoutMap = fmt.Errorf("%w: the node has no cluster map yet", ErrUnavailable)
-	ErrConnBroken     = errors.New("connection to the node was lost")
-	errMessageLost    = errors.New("the request or its response was lost")
-	ErrOtherCluster   = errors.New("node belongs to another cluster")
-	ErrLoginChanged   = errors.New("the client's token has changed")
-	errClosedAtOnce   = errors.New("the connection was closed immediately: is this a node's client port?")
-	errNotClientPort  = errors.New("the server is not a kvd node, or this is not its client port")
+	ErrNoResponse        = errors.New("the node did not respond in time")
+	ErrNotSent           = errors.New("no connection to the node")
+	errNoMap             = errors.New("no endpoint returned the cluster map")
+	errNodeWithoutMap    = fmt.Errorf("%w: the node has no cluster map yet", ErrUnavailable)
+	ErrConnBroken        = errors.New("connection to the node was lost")
+	errMessageLost       = errors.New("the request or its response was lost")
+	ErrOtherCluster      = errors.New("node belongs to another cluster")
+	ErrLoginChanged      = errors.New("the client's token has changed")
+	errClosedImmediately = errors.New("the connection was closed immediately: is this a node's client port?")
+	errNotClientPort     = errors.New("the server is not a kvd node, or this is not its client port")
 )
 
 // ExplainedError is an error of a kind, such as ErrOverloaded, with an explanation.

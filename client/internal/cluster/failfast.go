@@ -42,13 +42,13 @@ func (c *Cluster) permanentEndpointsErr() (err error) {
 // isPermanent reports whether connecting fails with the same error until somebody changes the client's configuration
 // or the server.
 func isPermanent(err error) bool {
-	return errors.Is(err, errNotClientPort) || errors.Is(err, ErrOnlySocket) || secure.IsPermanent(err) || errors.As(err, new(*refusedError))
+	return errors.Is(err, errNotClientPort) || errors.Is(err, ErrOnlySocket) || secure.IsPermanent(err) || errors.As(err, new(*rejectedError))
 }
 
-// refusedError: a node refused to return the map to this client.
-type refusedError struct{ error }
+// rejectedError: a node refused to return the map to this client.
+type rejectedError struct{ error }
 
-func (e *refusedError) Unwrap() error { return e.error }
+func (e *rejectedError) Unwrap() error { return e.error }
 
 // connectError returns why the node's last connection failed, or nil if it has not.
 func (n *Node) connectError() error {
@@ -85,7 +85,7 @@ func (c *Cluster) failFast(began time.Time) error {
 // permanentError returns the error of an operation that ended because of a permanent error. Its text is that of the
 // cause alone.
 func permanentError(err error) error {
-	var refused *refusedError
+	var refused *rejectedError
 	if errors.As(err, &refused) {
 		return refused.error
 	}

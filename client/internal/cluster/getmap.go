@@ -52,12 +52,12 @@ func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 	defer asking.Wait()
 	ctx, cancel := r.AttemptContext()
 	defer cancel()
-	type answer struct {
+	type response struct {
 		resp *kvdpb.GetMapResponse
 		err  error
 	}
 	nodes := c.AllNodes()
-	answers := make(chan answer, len(nodes))
+	answers := make(chan response, len(nodes))
 	ask := func(n *Node) {
 		l, err := n.openLink(ctx)
 		var resp *kvdpb.GetMapResponse
@@ -67,7 +67,7 @@ func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 		if t := c.table.Load(); err == nil && t != nil && resp.Map.GetClusterId() == t.clusterMap.ClusterId && resp.Map.Epoch < t.clusterMap.Epoch {
 			err = errStaleMap
 		}
-		answers <- answer{resp, err}
+		answers <- response{resp, err}
 	}
 	var refused error
 	timedOut := false // a node has not answered in time
@@ -104,7 +104,7 @@ func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 		}
 	}
 	if timedOut {
-		r.unansweredAttempts++ // doubles the next timeout
+		r.attemptsWithoutResponse++ // doubles the next timeout
 	}
 	return nil, refused
 }

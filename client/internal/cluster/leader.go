@@ -40,8 +40,8 @@ func (c *Cluster) RunOnLeader(ctx context.Context, era uint32, s uint16, pinned 
 	return r.runOnLeader(s, pinned, rpc)
 }
 
-// AskLeader is RunOnLeader for one RPC of an operation that was admitted before.
-func (c *Cluster) AskLeader(ctx context.Context, sh *Shard, rpc leaderCall) error {
+// QueryLeader is RunOnLeader for one RPC of an operation that was admitted before.
+func (c *Cluster) QueryLeader(ctx context.Context, sh *Shard, rpc leaderCall) error {
 	c.admission.addOp() // so that sweepLoop runs, which ends attempts that have failed
 	defer c.admission.leave(0)
 	return c.NewRetry(ctx).runOnLeader(0, sh, rpc)
@@ -200,7 +200,7 @@ func (r *Retry) attemptAt(rep *Replica, sh *Shard, rpc leaderCall) (header *kvdp
 		rep.Node.observeResponse(a.beganTick)
 	}
 	if detail, _ := NodeErrorFromStatus(err); err != nil && detail == nil && a.failed.Load() {
-		err = status.Error(codes.DeadlineExceeded, ErrNoAnswer.Error())
+		err = status.Error(codes.DeadlineExceeded, ErrNoResponse.Error())
 	}
 	return header, err
 }

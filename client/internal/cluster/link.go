@@ -75,7 +75,7 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 		return nil, err
 	}
 	if _, relayed := conn.(relayedConn); !relayed && !l.directOnly && l.node.canBeRelayed() && !l.node.addrHasResponded() {
-		l.node.Go(func() { l.abandonIfSilent(ctx) })
+		l.node.Go(func() { l.abandonIfUnreachable(ctx) })
 	}
 
 	if !l.node.cluster.cfg.DisableRawSyscalls {
@@ -150,7 +150,7 @@ func (l *link) checkGreeting(first []byte, err error) {
 	case isPermanent(err):
 		l.setConnectErr(err)
 	case len(first) == 0:
-		l.setConnectErr(errClosedAtOnce)
+		l.setConnectErr(errClosedImmediately)
 	case len(first) > 3 && first[3] != settingsFrame:
 		l.setConnectErr(errNotClientPort)
 	default:

@@ -49,7 +49,7 @@ type Node struct {
 	busyUntil       atomic.Int64 // see isBusy; in nanoseconds since Cluster.started
 
 	clusterID        atomic.Pointer[string] // of an endpoint: the cluster that it reported during discovery; nil if unknown
-	endpointRequests atomic.Int32           // number of askEndpoint calls and relays in progress
+	endpointRequests atomic.Int32           // number of queryEndpoint calls and relays in progress
 
 	path          nodePath
 	relayFailures atomic.Int32 // requests to relay in a row to which the node has not responded

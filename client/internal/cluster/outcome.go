@@ -84,7 +84,7 @@ func (c *Cluster) RPCOutcome(err error) Outcome {
 		return c.NodeOutcome(detail)
 	}
 	if code := status.Code(cause); code == codes.DeadlineExceeded {
-		return LocalOutcome(ErrNoAnswer, nil, true)
+		return LocalOutcome(ErrNoResponse, nil, true)
 	}
 	return LocalOutcome(ErrConnBroken, cause, true)
 }

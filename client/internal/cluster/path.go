@@ -134,9 +134,9 @@ func (c *Cluster) headStart() time.Duration {
 	return directHeadStart
 }
 
-// abandonIfSilent gives up a direct link if a relay opens before its handshake ends. VPNs and transparent proxies accept
+// abandonIfUnreachable gives up a direct link if a relay opens before its handshake ends. VPNs and transparent proxies accept
 // connections to any address, even if they cannot forward them. gRPC cancels connecting after the handshake.
-func (l *link) abandonIfSilent(connecting context.Context) {
+func (l *link) abandonIfUnreachable(connecting context.Context) {
 	n := l.node
 	var latency time.Duration
 	for _, endpoint := range n.cluster.endpointNodes() {

@@ -23,9 +23,9 @@ const (
 	refreshFanout = 5
 	// minRefreshInterval is the shortest pause between two refreshes.
 	minRefreshInterval = 50 * time.Millisecond
-	// moreAnswersWait is how long a refresh waits for more answers after the first one, which may be the old map of a
+	// moreResponsesWait is how long a refresh waits for more answers after the first one, which may be the old map of a
 	// node that was cut off.
-	moreAnswersWait = 30 * time.Millisecond
+	moreResponsesWait = 30 * time.Millisecond
 	// tickTolerance is how many ticks a timeout may end before as many ticks have passed.
 	tickTolerance = 2
 )
@@ -169,7 +169,7 @@ func (c *Cluster) refreshOnce(within time.Duration) bool {
 		case ok := <-answers:
 			if ok && !refreshed {
 				refreshed = true
-				timeout.Reset(moreAnswersWait)
+				timeout.Reset(moreResponsesWait)
 			}
 		case <-timeout.C:
 			return refreshed
@@ -228,7 +228,7 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 	}
 	if detail != nil {
 		if o := c.NodeOutcome(detail); o.Decision == Final {
-			err = &refusedError{o.Err}
+			err = &rejectedError{o.Err}
 			if l != nil { // nil if a relay has rejected the client
 				l.setConnectErr(err)
 			}

@@ -44,12 +44,12 @@ func (c *Cluster) checkReplaced(noAnswerSince time.Duration) bool {
 	c.mu.Lock()
 	_, resp := c.findReplacementMap(byEndpoints)
 	if resp != nil {
-		clear(c.foreignMaps) // some may be outdated; ownClusterAnswers collects them again
+		clear(c.foreignMaps) // some may be outdated; ownClusterResponds collects them again
 	}
 	c.mu.Unlock()
 	// If the nodes of the client's cluster have moved, another cluster may have their old addresses. Then the
 	// endpoints still lead to the client's own cluster.
-	return resp != nil && (c.ownClusterAnswers() || c.switchCluster(byEndpoints))
+	return resp != nil && (c.ownClusterResponds() || c.switchCluster(byEndpoints))
 }
 
 // switchCluster switches to the cluster that findReplacementMap returns, and reports whether there was one.
@@ -101,11 +101,11 @@ func (c *Cluster) beginEra(addr string, resp *kvdpb.GetMapResponse) {
 	_ = c.updateTable(nil, addr, resp) // it cannot fail for a complete map
 }
 
-// ownClusterAnswers asks all nodes and endpoints for the map, and reports whether one of the client's own cluster
+// ownClusterResponds asks all nodes and endpoints for the map, and reports whether one of the client's own cluster
 // answered.
-func (c *Cluster) ownClusterAnswers() bool {
+func (c *Cluster) ownClusterResponds() bool {
 	var own atomic.Bool
-	AskAll(c.AllNodes(), func(_ int, n *Node) error {
+	QueryAll(c.AllNodes(), func(_ int, n *Node) error {
 		if c.fetchMap(n, onlyLeaders, c.cfg.AttemptTimeout) {
 			own.Store(true)
 		}

@@ -38,23 +38,23 @@ type Retry struct {
 	PreferReplica bool
 	// SkipPreferred: the replica that Config.ReadFrom prefers has refused the operation before, so all replicas get
 	// their turn.
-	SkipPreferred      bool
-	NoConnectTimeout   bool // Config.ConnectTimeout does not apply, as with watches and waits for locks
-	attempts           int
-	unansweredAttempts int // number of attempts without an answer
-	redirectsInRow     int
-	redirectedTo       *Node         // by the latest redirect
-	justPaused         bool          // before the latest attempt
-	outageTime         time.Duration // total time for which the shard has been unavailable
-	backoff            time.Duration
-	slot               uint16 // only with forSlotOwner
-	forSlotOwner       bool
-	misroutedCount     int          // how often a shard refused the operation because of its slots; reset by Restart
-	misroutedSince     time.Time    // when that happened first
-	restartEpoch       uint64       // epoch of the map at the last Restart; 0 after RecordProgress
-	maybeExecuted      bool         // an attempt of a write may have been executed
-	LastErr            error        // error of the latest attempt
-	lastReason         kvdpb.Reason // of LastErr, if a node returned that
+	SkipPreferred           bool
+	NoConnectTimeout        bool // Config.ConnectTimeout does not apply, as with watches and waits for locks
+	attempts                int
+	attemptsWithoutResponse int // number of attempts without an answer
+	redirectsInRow          int
+	redirectedTo            *Node         // by the latest redirect
+	justPaused              bool          // before the latest attempt
+	outageTime              time.Duration // total time for which the shard has been unavailable
+	backoff                 time.Duration
+	slot                    uint16 // only with forSlotOwner
+	forSlotOwner            bool
+	misroutedCount          int          // how often a shard refused the operation because of its slots; reset by Restart
+	misroutedSince          time.Time    // when that happened first
+	restartEpoch            uint64       // epoch of the map at the last Restart; 0 after RecordProgress
+	maybeExecuted           bool         // an attempt of a write may have been executed
+	LastErr                 error        // error of the latest attempt
+	lastReason              kvdpb.Reason // of LastErr, if a node returned that
 }
 
 // Deadline returns the deadline of an operation that begins now: that of ctx, or Config.Timeout from now if ctx has
@@ -84,8 +84,8 @@ func (c *Cluster) NewRetryUntil(ctx context.Context, deadline time.Time) *Retry 
 // attemptTimeout returns the timeout of the next attempt.
 func (r *Retry) attemptTimeout() time.Duration {
 	t := r.cluster.cfg.AttemptTimeout
-	if r.unansweredAttempts < maxTimeoutDoublings {
-		return t << r.unansweredAttempts
+	if r.attemptsWithoutResponse < maxTimeoutDoublings {
+		return t << r.attemptsWithoutResponse
 	}
 	return t << maxTimeoutDoublings
 }
@@ -201,7 +201,7 @@ func (r *Retry) outagePause(o Outcome, took, planned time.Duration) (pause time.
 func (r *Retry) isLastAttempt(o Outcome, took time.Duration) bool {
 	left := r.TimeLeft()
 	switch {
-	case left > answerMargin:
+	case left > responseMargin:
 		return false
 	case o.Decision == MaybeExecuted:
 		return took > 8*left // the node had as much time as possible, and another attempt would need as much again
@@ -255,14 +255,14 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 	}
 	switch {
 	case o.NodeErr == nil: // no answer: refresh the map while other replicas are tried
-		r.unansweredAttempts++
+		r.attemptsWithoutResponse++
 		if r.AllowStale {
 			rep.Node.needsProbe.Store(true)
 		}
 		sh.forgetLeader(rep)
 		sh.nextReadIndex.Add(1)
 		c.requestRefresh()
-		if errors.Is(o.Err, ErrNoAnswer) {
+		if errors.Is(o.Err, ErrNoResponse) {
 			return 0 // the attempt has waited long enough
 		}
 	case o.NodeErr.Reason == kvdpb.Reason_REASON_ROLLED_BACK:

@@ -27,7 +27,7 @@ func TestRetryPausesGrow(t *testing.T) {
 func TestAttemptTimeoutGrows(t *testing.T) {
 	r := &Retry{cluster: unstartedCluster(&sharedState{cfg: Config{AttemptTimeout: time.Second}})}
 	for silent, want := range []time.Duration{time.Second, 2 * time.Second, 4 * time.Second, 4 * time.Second} {
-		r.unansweredAttempts = silent
+		r.attemptsWithoutResponse = silent
 		if got := r.attemptTimeout(); got != want {
 			t.Errorf("after %d silent attempts: %s", silent, got)
 		}
@@ -65,7 +65,7 @@ func TestAskInTurnBesideSocket(t *testing.T) {
 			adminSockets:     []*Node{{adminSocket: "admin.sock"}},
 		})
 		nodes, attempts := []*Node{{cluster: c}}, 0
-		err := c.NewRetry(t.Context()).askInTurn(func() []*Node { return nodes }, ReadOnly, func(*Node) error {
+		err := c.NewRetry(t.Context()).queryInTurn(func() []*Node { return nodes }, ReadOnly, func(*Node) error {
 			attempts++
 			if attempts == 1 {
 				return ErrNotSent
@@ -108,7 +108,7 @@ func TestNodeErrorFromStatus(t *testing.T) {
 	if o := c.RPCOutcome(status.Error(codes.Unavailable, "broken")); o.Decision != MaybeExecuted || !errors.Is(o.Err, ErrConnBroken) {
 		t.Errorf("broken: %+v", o)
 	}
-	if o := c.RPCOutcome(status.Error(codes.DeadlineExceeded, "late")); o.Decision != MaybeExecuted || !errors.Is(o.Err, ErrNoAnswer) {
+	if o := c.RPCOutcome(status.Error(codes.DeadlineExceeded, "late")); o.Decision != MaybeExecuted || !errors.Is(o.Err, ErrNoResponse) {
 		t.Errorf("silent: %+v", o)
 	}
 	if o := c.RPCOutcome(ErrNotSent); o.Decision != RetryLater {

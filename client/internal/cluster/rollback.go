@@ -76,7 +76,7 @@ func (c *Cluster) startRollbackCheck(t *RoutingTable, proof error) {
 // checkRollback asks all nodes for the newest map, and starts a new era with it if the cluster was rolled back to
 // before the table t. proof is the error of a shard that has shown the rollback already, or nil.
 func (c *Cluster) checkRollback(t *RoutingTable, proof error) {
-	newest, allAnswered := c.askForNewestMap(t)
+	newest, allAnswered := c.fetchNewestMap(t)
 	if newest.resp == nil {
 		return
 	}
@@ -95,7 +95,7 @@ func (c *Cluster) checkRollback(t *RoutingTable, proof error) {
 	c.beginEra(newest.node.dialAddr(), newest.resp)
 }
 
-// isRolledBackTo reports whether the results of askForNewestMap prove that the cluster has lost the table's map.
+// isRolledBackTo reports whether the results of fetchNewestMap prove that the cluster has lost the table's map.
 func (t *RoutingTable) isRolledBackTo(m *kvdpb.ClusterMap, allAnswered bool) bool {
 	switch {
 	case t.isSupersededBy(m.Epoch, kvdpb.SumOfLayouts(m)):
@@ -108,14 +108,14 @@ func (t *RoutingTable) isRolledBackTo(m *kvdpb.ClusterMap, allAnswered bool) boo
 	return true
 }
 
-// askForNewestMap returns the newest of the linearizable maps that the nodes of t and the endpoints return, and
+// fetchNewestMap returns the newest of the linearizable maps that the nodes of t and the endpoints return, and
 // whether all nodes of t have returned one.
-func (c *Cluster) askForNewestMap(t *RoutingTable) (newest nodeMap, allAnswered bool) {
+func (c *Cluster) fetchNewestMap(t *RoutingTable) (newest nodeMap, allAnswered bool) {
 	ctx, cancel := context.WithTimeout(c.ctx, c.cfg.AttemptTimeout)
 	defer cancel()
 	nodes := c.AllNodes()
 	answers := make([]*kvdpb.GetMapResponse, len(nodes))
-	AskAll(nodes, func(i int, n *Node) error {
+	QueryAll(nodes, func(i int, n *Node) error {
 		l, err := n.openLink(ctx)
 		if err == nil {
 			answers[i], err = l.requestMap(ctx, newestMap)

@@ -61,7 +61,7 @@ func (c *Cluster) runCall(ctx context.Context, cl *call) (Result, error) {
 	if err := c.runOrFree(ctx, cl); err != nil {
 		return Result{}, err
 	}
-	res := cl.answer.Result
+	res := cl.response.Result
 	c.freeCall(cl)
 	return res, nil
 }
@@ -114,7 +114,7 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			t.addAbandoned(sent)
 			return r.abandonedError(hadIdentity, sent)
 		}
-		a := &cl.answer
+		a := &cl.response
 		t.addAttempt(a.sentAt, a.header)
 		var o Outcome
 		switch {

@@ -115,7 +115,7 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 			err = cmp.Or(err, r.TimeoutErrorAt(cl.reads[0].Shard, cl.reads[0].replica))
 			continue
 		}
-		a := &cl.answer
+		a := &cl.response
 		if n == len(calls)-1 {
 			trace.addAttempt(a.sentAt, a.header)
 		}
@@ -157,7 +157,7 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 }
 
 // readOutcome returns the outcome of a failed read.
-func (c *Cluster) readOutcome(req *kvdpb.ShardRead, nodeErr *kvdpb.Error, a *answer) Outcome {
+func (c *Cluster) readOutcome(req *kvdpb.ShardRead, nodeErr *kvdpb.Error, a *response) Outcome {
 	if nodeErr == nil {
 		return LocalOutcome(a.localErr, a.cause, a.maybeReceived)
 	}

@@ -130,9 +130,9 @@ func (s *sender) formNext() *message {
 }
 
 const (
-	// The node has to answer a message answerMargin before the last deadline of its calls. So the answer, which says
+	// The node has to answer a message responseMargin before the last deadline of its calls. So the answer, which says
 	// what the node waited for, still arrives in time. The margin is at most a tenth of the remaining time.
-	answerMargin = 100 * time.Millisecond
+	responseMargin = 100 * time.Millisecond
 	// lockedTimeout is how long a message may wait at the node for locked keys. Then its call is sent again, which is
 	// safe because the call has done nothing, and other calls that are blocked by transactions get their turn.
 	lockedTimeout = timing.LockedKeyWait
@@ -149,7 +149,7 @@ func (m *message) timeoutMillis() uint32 {
 		}
 	}
 	left := time.Until(last)
-	left -= min(left/10, answerMargin)
+	left -= min(left/10, responseMargin)
 	if m.req.Wait {
 		left = min(left, lockedTimeout)
 	}
@@ -307,7 +307,7 @@ func (m *message) fail(cause error) {
 		switch {
 		case cl == nil:
 		case refused != nil:
-			cl.refuse(refused)
+			cl.reject(refused)
 		default:
 			cl.fail(ErrConnBroken, cause, true)
 		}
@@ -328,7 +328,7 @@ func (s *sender) failQueued(cause error) {
 	refused := accessError(cause)
 	for _, list := range lists {
 		if refused != nil {
-			refuseCalls(list, refused)
+			rejectCalls(list, refused)
 		} else {
 			failCalls(list, ErrNotSent, cause, false)
 		}
@@ -353,7 +353,7 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 		if cl == nil {
 			continue
 		}
-		a := &cl.answer
+		a := &cl.response
 		switch {
 		case resp.Error != nil:
 			a.nodeErr = resp.Error

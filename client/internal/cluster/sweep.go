@@ -99,8 +99,8 @@ func (n *Node) sweep(tick uint32) {
 	if s.unresponsive {
 		n.markUnresponsive()
 	}
-	failCalls(s.failedUnsent, ErrNoAnswer, nil, false)
-	failCalls(s.failedSent, ErrNoAnswer, nil, true)
+	failCalls(s.failedUnsent, ErrNoResponse, nil, false)
+	failCalls(s.failedSent, ErrNoResponse, nil, true)
 }
 
 // nodeSweep is one pass over the attempts at a node. The caller of its methods holds the node's mutex.

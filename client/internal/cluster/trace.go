@@ -56,7 +56,7 @@ func (c *Cluster) markSent(m *message) {
 	}
 	now := time.Now()
 	for _, cl := range m.calls {
-		cl.answer.sentAt = now
+		cl.response.sentAt = now
 	}
 }
 

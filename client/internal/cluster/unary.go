@@ -23,7 +23,7 @@ func (c *Cluster) runUnary(ctx context.Context, cl *call, traced *traceRecorder)
 
 // sendUnary makes an attempt, and stores the result in the call.
 func (cl *call) sendUnary(ctx context.Context, t ShardConn, attempt *kvdpb.Attempt) (header *kvdpb.ResponseHeader, err error) {
-	a := &cl.answer
+	a := &cl.response
 	switch cl.kind {
 	case opPut:
 		var resp *kvdpb.PutResponse

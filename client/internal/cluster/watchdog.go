@@ -26,7 +26,7 @@ type Watchdog struct {
 	armed bool       // the attempt waits for an answer
 }
 
-// WatchNode returns an armed Watchdog. It ends the attempt by calling cancel with ErrNoAnswer.
+// WatchNode returns an armed Watchdog. It ends the attempt by calling cancel with ErrNoResponse.
 func (c *Cluster) WatchNode(ctx context.Context, n *Node, cancel context.CancelCauseFunc) *Watchdog {
 	w := &Watchdog{cluster: c, node: n, ctx: ctx, cancel: cancel}
 	w.mu.Lock()
@@ -82,7 +82,7 @@ func (w *Watchdog) onTimeout() {
 		if w.ctx.Err() == nil {
 			w.node.avoid()
 		}
-		w.cancel(ErrNoAnswer)
+		w.cancel(ErrNoResponse)
 	}
 }
 

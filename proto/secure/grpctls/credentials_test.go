@@ -100,7 +100,7 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 		name      string
 		configure func(string) *tls.Config
 		want      string // identity seen by the port that accepts both
-		refused   string // error of the port that accepts only TLS
+		rejected  string // error of the port that accepts only TLS
 	}{
 		{"plaintext", nil, "insecure an unnamed client", only + ": the node requires TLS"},
 		{"no certificate", nobody.ConfigToServer, "tls an unnamed client", ""},
@@ -118,8 +118,8 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 				}
 			}
 			err := call(only, creds)
-			if (c.refused == "" && err != nil) || (c.refused != "" && (status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), c.refused))) {
-				t.Errorf("the port without plaintext: %v, want %q", err, c.refused)
+			if (c.rejected == "" && err != nil) || (c.rejected != "" && (status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), c.rejected))) {
+				t.Errorf("the port without plaintext: %v, want %q", err, c.rejected)
 			}
 		})
 	}

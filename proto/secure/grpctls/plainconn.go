@@ -9,7 +9,7 @@ import (
 // plainConn is a client connection without TLS. It checks by the first response whether the port requires TLS.
 type plainConn struct {
 	net.Conn
-	answered bool // needs no lock, because gRPC has one reader
+	responded bool // needs no lock, because gRPC has one reader
 }
 
 // Read implements net.Conn.
@@ -22,10 +22,10 @@ func (c *plainConn) Read(b []byte) (int, error) {
 }
 
 func (c *plainConn) checkFirstResponse(answer []byte) error {
-	if c.answered || len(answer) == 0 {
+	if c.responded || len(answer) == 0 {
 		return nil
 	}
-	c.answered = true
+	c.responded = true
 	return checkTLSRequired(c.Conn, answer)
 }
 

@@ -291,10 +291,10 @@ func (c *call) showHealthByID() (any, error) {
 		return nil, err
 	}
 	if s == nil {
-		return c.answerHealth(http.StatusNotFound, fmt.Sprintf("ServiceId %s not found", c.pathSuffix), agentServiceHealth{AggregatedStatus: string(probe.Critical)})
+		return c.respondWithHealth(http.StatusNotFound, fmt.Sprintf("ServiceId %s not found", c.pathSuffix), agentServiceHealth{AggregatedStatus: string(probe.Critical)})
 	}
 	out, status := c.healthAndStatus(cat, s)
-	return c.answerHealth(status, out.AggregatedStatus, out)
+	return c.respondWithHealth(status, out.AggregatedStatus, out)
 }
 
 // showHealthByName answers /v1/agent/health/service/name/NAME. The HTTP status depends on the worst instance on
@@ -318,13 +318,13 @@ func (c *call) showHealthByName() (any, error) {
 			status, text = its, out.AggregatedStatus
 		}
 	}
-	return c.answerHealth(status, text, all)
+	return c.respondWithHealth(status, text, all)
 }
 
-func (c *call) answerHealth(status int, text string, out any) (any, error) {
+func (c *call) respondWithHealth(status int, text string, out any) (any, error) {
 	if c.params.Get("format") == "text" || strings.HasPrefix(c.request.Header.Get("Accept"), "text/plain") {
 		writeError(c.responseWriter, &httpError{status, text})
 		return nil, nil
 	}
-	return nil, c.answer(status, out)
+	return nil, c.respond(status, out)
 }

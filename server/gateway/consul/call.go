@@ -113,7 +113,7 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 		return errTokenWithoutTLS
 	}
 	if publicPaths[route.path] {
-		return c.serveAndAnswer(route)
+		return c.serveAndRespond(route)
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), callTimeout+c.waitTimeout)
 	defer cancel()
@@ -134,10 +134,10 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 	if c.responseWriter.IsRead() {
 		err = c.responseWriter.Collect(ctx, func() error {
 			c.replaysWait = c.lastWait != notWaited
-			return c.serveAndAnswer(route)
+			return c.serveAndRespond(route)
 		})
 	} else {
-		err = c.serveAndAnswer(route)
+		err = c.serveAndRespond(route)
 	}
 	own := new(httpError)
 	// With an httpError, perhaps no node has checked the token yet. So do not keep the client in that case either:
@@ -150,16 +150,16 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 	return err
 }
 
-func (c *call) serveAndAnswer(r *route) error {
+func (c *call) serveAndRespond(r *route) error {
 	out, err := r.serve(c)
 	if err != nil || out == nil {
 		return err
 	}
-	return c.answer(http.StatusOK, out)
+	return c.respond(http.StatusOK, out)
 }
 
-// answer sends a value as JSON. If it returns an error, nothing was sent.
-func (c *call) answer(status int, v any) error {
+// respond sends a value as JSON. If it returns an error, nothing was sent.
+func (c *call) respond(status int, v any) error {
 	body, ok := v.(jsonBody)
 	if !ok {
 		body = c.encode(v)

@@ -168,9 +168,9 @@ func (s *Server) addConsulService(cat *catalog) {
 	}
 }
 
-// answerForService returns the response that show makes from the service in the path and its machines. It is a blocking
+// respondForService returns the response that show makes from the service in the path and its machines. It is a blocking
 // query if the caller wants one.
-func (c *call) answerForService(show func(*catalog) any) (any, error) {
+func (c *call) respondForService(show func(*catalog) any) (any, error) {
 	if c.pathSuffix == "" {
 		return nil, badRequest("Missing service name")
 	}
@@ -187,8 +187,8 @@ func (c *call) answerForService(show func(*catalog) any) (any, error) {
 	}), nil
 }
 
-// answerForCatalog is like answerForService, for the whole catalog.
-func (c *call) answerForCatalog(show func(*catalog) any) (any, error) {
+// respondFromCatalog is like respondForService, for the whole catalog.
+func (c *call) respondFromCatalog(show func(*catalog) any) (any, error) {
 	now, err := c.blockingRead(c.keyLayout.catalogSpan())
 	if err != nil {
 		return nil, err
@@ -279,7 +279,7 @@ func (c *call) listService() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.answerForService(func(cat *catalog) any {
+	return c.respondForService(func(cat *catalog) any {
 		all := []*catalogEntry{}
 		for _, s := range cat.services {
 			a := c.catalogNode(cat, s.path.machine)
@@ -297,7 +297,7 @@ func (c *call) listServices() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.answerForCatalog(func(cat *catalog) any {
+	return c.respondFromCatalog(func(cat *catalog) any {
 		all := map[string][]string{}
 		for _, s := range cat.services {
 			a := c.catalogNode(cat, s.path.machine)
@@ -322,7 +322,7 @@ func (c *call) listNodes() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.answerForCatalog(func(cat *catalog) any {
+	return c.respondFromCatalog(func(cat *catalog) any {
 		names := map[string]bool{}
 		for _, s := range cat.services {
 			names[s.path.machine] = true
@@ -380,7 +380,7 @@ func (c *call) nodeWithServices() (*catalogNode, []*service, error) {
 		return nil, nil, err
 	}
 	if len(cat.services)+len(cat.nodes)+len(cat.checks) == 0 {
-		return nil, nil, c.answer(200, nil)
+		return nil, nil, c.respond(200, nil)
 	}
 	services := []*service{}
 	for _, s := range cat.services {

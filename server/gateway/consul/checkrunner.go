@@ -82,7 +82,7 @@ type checkState struct {
 	started         time.Time  // start of the last job
 	ended           time.Time  // end of the last job
 	lastCallWasSlow bool       // the last call took longer than slowCallTime
-	refusalLogged   bool       // the log has a warning that nobody is authorized to make the check
+	rejectionLogged bool       // the log has a warning that nobody is authorized to make the check
 	successes       int        // successful calls since the last failure
 	failures        int        // failed calls since the last success
 	criticalSince   time.Time  // when this node first saw the check critical; zero: it is not critical
@@ -259,11 +259,11 @@ func (k *checkRunner) authorize(l *directoryCheck, c *checkState) (login gateway
 	login, ok, err := k.loginFor(ctx, l)
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if !ok && !c.refusalLogged && k.ctx.Err() == nil {
+	if !ok && !c.rejectionLogged && k.ctx.Err() == nil {
 		k.log.Warn("skipping a health check whose owner cannot be verified: register it again through a node with a certificate",
 			"service", l.service, "id", l.id, "host", l.machine, "check", l.checkID, "error", err)
 	}
-	c.refusalLogged = !ok
+	c.rejectionLogged = !ok
 	return login, ok
 }
 

@@ -37,14 +37,14 @@ func (c *simCheck) setState(status probe.Status, lease uint64) {
 	c.directoryCheck = &now
 }
 
-type nodeWithoutRights struct{ Node }
+type nodeWithoutAuth struct{ Node }
 
-func (nodeWithoutRights) IsMember() bool                   { return true }
-func (nodeWithoutRights) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OFF }
+func (nodeWithoutAuth) IsMember() bool                   { return true }
+func (nodeWithoutAuth) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OFF }
 
 func newCheckSim(ctx context.Context) *checkSim {
 	w := &checkSim{checks: make(map[string]*simCheck)}
-	w.runner = newCheckRunner(&Server{node: nodeWithoutRights{}, log: slog.New(slog.DiscardHandler), prober: w, stopCtx: ctx})
+	w.runner = newCheckRunner(&Server{node: nodeWithoutAuth{}, log: slog.New(slog.DiscardHandler), prober: w, stopCtx: ctx})
 	w.runner.saveStatus = func(_ gateway.Login, l *directoryCheck, status probe.Status, _ string) {
 		w.mu.Lock()
 		defer w.mu.Unlock()

@@ -7,9 +7,9 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// TestUnknownOutcomeIsNotRefused: if the answer to a write was lost and the next attempt was refused, the write may be
+// TestUnknownOutcomeIsNotRejected: if the answer to a write was lost and the next attempt was refused, the write may be
 // executed, so the caller must not get a refusal.
-func TestUnknownOutcomeIsNotRefused(t *testing.T) {
+func TestUnknownOutcomeIsNotRejected(t *testing.T) {
 	for _, cause := range []error{client.ErrDenied, client.ErrUnauthenticated, client.ErrInvalid, client.ErrQuota} {
 		if e := toHTTPError(&client.OutcomeUnknownError{Cause: cause}); e.status != http.StatusInternalServerError {
 			t.Errorf("after %v the caller gets %d: %s", cause, e.status, e.text)

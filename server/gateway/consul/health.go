@@ -35,7 +35,7 @@ func (c *call) showHealth() (any, error) {
 	if err != nil {
 		return nil, badRequest("Invalid value for ?passing")
 	}
-	return c.answerForService(func(cat *catalog) any {
+	return c.respondForService(func(cat *catalog) any {
 		all := []*healthEntry{}
 		for _, s := range cat.services {
 			e := &healthEntry{Node: c.catalogNode(cat, s.path.machine), Service: &healthService{service: *s.service}, Checks: c.serviceChecks(cat, s)}
@@ -73,7 +73,7 @@ func (c *call) listChecks() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.answerForService(func(cat *catalog) any {
+	return c.respondForService(func(cat *catalog) any {
 		return c.checksIn(cat, func(k *check) bool { return k.ServiceID != "" && wanted(k) })
 	})
 }
@@ -88,7 +88,7 @@ func (c *call) listState() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.answerForCatalog(func(cat *catalog) any {
+	return c.respondFromCatalog(func(cat *catalog) any {
 		return c.checksIn(cat, func(k *check) bool { return (state == "any" || k.Status == state) && wanted(k) })
 	})
 }

@@ -15,8 +15,8 @@ import (
 // maxOperations is Consul's limit for a transaction.
 const maxOperations = 128
 
-// refusedOperation names an operation of a transaction whose condition does not hold, and explains it.
-type refusedOperation struct {
+// rejectedOperation names an operation of a transaction whose condition does not hold, and explains it.
+type rejectedOperation struct {
 	OpIndex int
 	What    string
 }
@@ -72,7 +72,7 @@ type txnResult struct {
 	created, modified *uint64 // point to the indexes in the result; those that are 0 become the revision of this transaction
 }
 
-var errOperationRefused = errors.New("an operation was rejected")
+var errOperationRejected = errors.New("an operation was rejected")
 
 // txn executes PUT /v1/txn.
 func (c *call) txn() (any, error) {
@@ -104,7 +104,7 @@ func (c *call) txn() (any, error) {
 
 // executeTxn executes checked operations. If their results do not fit into memory, it fails before it commits.
 func (c *call) executeTxn(in []txnOperation) (any, error) {
-	var refused []refusedOperation
+	var refused []rejectedOperation
 	results := []*txnResult{}
 	var catalog *catalogTx
 	revision, err := c.transact(in, func(tx rangeTxn) error {
@@ -113,19 +113,19 @@ func (c *call) executeTxn(in []txnOperation) (any, error) {
 		for i := range in {
 			shown, err := c.executeTxnOperation(catalog, &in[i])
 			if own := new(httpError); errors.As(err, &own) {
-				refused = append(refused, refusedOperation{i, own.text})
+				refused = append(refused, rejectedOperation{i, own.text})
 			} else if err != nil {
 				return err
 			}
 			results = append(results, shown...)
 		}
 		if len(refused) > 0 {
-			return errOperationRefused
+			return errOperationRejected
 		}
 		return nil
 	})
-	if errors.Is(err, errOperationRefused) {
-		return c.answerConflict(refused)
+	if errors.Is(err, errOperationRejected) {
+		return c.respondWithConflict(refused)
 	}
 	if err != nil {
 		return nil, err

@@ -408,9 +408,9 @@ func (k *txnKey) deleteWithSuffixes(suffixes ...string) error {
 	return nil
 }
 
-// answerConflict answers a transaction that was not executed, with the operations whose conditions do not hold.
-func (c *call) answerConflict(errs []refusedOperation) (any, error) {
-	return nil, c.answer(http.StatusConflict, map[string]any{"Results": nil, "Errors": errs})
+// respondWithConflict answers a transaction that was not executed, with the operations whose conditions do not hold.
+func (c *call) respondWithConflict(errs []rejectedOperation) (any, error) {
+	return nil, c.respond(http.StatusConflict, map[string]any{"Results": nil, "Errors": errs})
 }
 
 // keyRE matches the keys of Consul's API in the form in which kvd's own clients see them: see layout.

@@ -38,14 +38,14 @@ type authServer struct {
 
 // AuthStatus reports whether the cluster requires logins.
 func (s *authServer) AuthStatus(context.Context, *etcdpb.AuthStatusRequest) (*etcdpb.AuthStatusResponse, error) {
-	return &etcdpb.AuthStatusResponse{Header: s.header(0), Enabled: s.rightsState() == kvdpb.AccessState_RIGHTS_ON}, nil
+	return &etcdpb.AuthStatusResponse{Header: s.header(0), Enabled: s.authMode() == kvdpb.AccessState_RIGHTS_ON}, nil
 }
 
 // Authenticate accepts a user's token as the password, and returns it as etcd's token, which the client sends with each
 // call. If rights are only observed, a wrong password returns errAuthOff, after which clients continue without a login.
 func (s *authServer) Authenticate(ctx context.Context, req *etcdpb.AuthenticateRequest) (*etcdpb.AuthenticateResponse, error) {
 	refused := errAuthFailed
-	switch s.rightsState() {
+	switch s.authMode() {
 	case kvdpb.AccessState_RIGHTS_OFF:
 		return nil, errAuthOff
 	case kvdpb.AccessState_RIGHTS_OBSERVE:

@@ -38,7 +38,7 @@ var errResponseTooLarge = status.Error(codes.InvalidArgument,
 	"kvd: the response exceeds the node's memory budget: read the range in pages (set a limit), or raise --max-memory")
 
 // errorTable maps errors of kvd's client and of package gateway to those of etcd; the first match counts.
-var errorTable = []struct{ is, answer error }{
+var errorTable = []struct{ is, response error }{
 	{client.ErrOutcomeUnknown, errTimeout}, // clients do not retry a write after a timeout
 	{client.ErrAnswerLost, errTimeout},     // the write was executed
 	{client.ErrRequestExpired, errTimeout},
@@ -61,7 +61,7 @@ var errorTable = []struct{ is, answer error }{
 	{client.ErrClusterReplaced, errNoLeader},
 	{client.ErrClosed, errStopped},
 	{gateway.ErrStopping, errNoLeader}, // clients continue at another node
-	{gateway.ErrRightsUnavailable, errNoLeader},
+	{gateway.ErrPermissionsUnavailable, errNoLeader},
 	{gateway.ErrTooManyClients, errTooManyRequests},
 	{gateway.ErrInvalidToken, errInvalidAuthToken},
 	{gateway.ErrUnknownCertificate, errDenied},
@@ -85,7 +85,7 @@ func toEtcdError(err error) error {
 	}
 	for _, e := range errorTable {
 		if errors.Is(err, e.is) {
-			return e.answer
+			return e.response
 		}
 	}
 	if _, ok := status.FromError(err); ok {

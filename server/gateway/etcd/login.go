@@ -26,7 +26,7 @@ type callState struct {
 	login         gateway.Login
 	client        *client.Client // nil until clientOf is called
 	releaseClient func(refused bool)
-	loginRefused  bool // passed to releaseClient
+	loginRejected bool // passed to releaseClient
 }
 
 type callStateKey struct{}
@@ -62,7 +62,7 @@ func (v *callState) recheckLogin(ctx context.Context) error {
 // verifyToken returns an error if a stream has an invalid token. A stream may hold its client for a long time before it
 // sends anything to a node, so streams with invented tokens would fill the pool.
 func (s *Server) verifyToken(ctx context.Context) error {
-	if s.rightsState() != kvdpb.AccessState_RIGHTS_ON || tokenOf(ctx) == "" {
+	if s.authMode() != kvdpb.AccessState_RIGHTS_ON || tokenOf(ctx) == "" {
 		return nil
 	}
 	c, err := s.clientOf(ctx)
@@ -94,7 +94,7 @@ func (v *callState) mapLoginError(err error) error {
 	if v.login.Token == "" && v.login.User == "" {
 		return errUserEmpty
 	}
-	v.loginRefused = true
+	v.loginRejected = true
 	return err
 }
 
@@ -104,12 +104,12 @@ func (v *callState) release() {
 	defer v.mu.Unlock()
 	v.response.Release()
 	if v.releaseClient != nil {
-		v.releaseClient(v.loginRefused)
+		v.releaseClient(v.loginRejected)
 	}
 }
 
-// rightsState returns whether the cluster enforces users' rights.
-func (s *Server) rightsState() kvdpb.AccessState_Rights {
+// authMode returns whether the cluster enforces users' rights.
+func (s *Server) authMode() kvdpb.AccessState_Rights {
 	if s.node == nil {
 		return kvdpb.AccessState_RIGHTS_OFF
 	}

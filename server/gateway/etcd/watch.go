@@ -122,10 +122,10 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 	}
 	open := len(end) == 1 && end[0] == 0
 	if len(end) > 0 && !open && bytes.Compare(key, end) >= 0 {
-		return s.refuseWatch(reasonEmptyRange)
+		return s.rejectWatch(reasonEmptyRange)
 	}
 	if req.GetStartRevision() < 0 {
-		return s.refuseWatch(status.Convert(errCompacted).Message())
+		return s.rejectWatch(status.Convert(errCompacted).Message())
 	}
 	w := &watch{
 		stream: s, id: req.GetWatchId(), filter: filterOf(req.GetFilters()), reservation: s.memory.Watches.For(s.host),
@@ -135,7 +135,7 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 	present, compacted, err := w.checkAccess(ctx, req.GetStartRevision() > 0)
 	if err != nil {
 		if why := toEtcdError(err); ctx.Err() == nil && !errors.Is(why, errStopped) {
-			return s.refuseWatch(why.Error()) // the stream's other watches go on
+			return s.rejectWatch(why.Error()) // the stream's other watches go on
 		}
 		return err
 	}
@@ -151,8 +151,8 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 	return s.startWatch(w, present, compacted)
 }
 
-// refuseWatch informs the client that its watch was not created, and why.
-func (s *watchStream) refuseWatch(reason string) error {
+// rejectWatch informs the client that its watch was not created, and why.
+func (s *watchStream) rejectWatch(reason string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.send(&etcdpb.WatchResponse{

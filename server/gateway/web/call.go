@@ -163,10 +163,10 @@ func (c *call) beginWait(wait time.Duration, size int) (ctx context.Context, end
 	}, nil
 }
 
-// answer sends a value as JSON.
-func (c *call) answer(v any) error { return c.answerWithStatus(http.StatusOK, v) }
+// respond sends a value as JSON.
+func (c *call) respond(v any) error { return c.respondWithStatus(http.StatusOK, v) }
 
-func (c *call) answerWithStatus(status int, v any) error {
+func (c *call) respondWithStatus(status int, v any) error {
 	body := encodeJSON(v)
 	if err := c.ChargeEncoded(body); err != nil {
 		return err

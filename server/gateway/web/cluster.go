@@ -16,7 +16,7 @@ func showCluster(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.NewClusterHealth(h))
+	return c.respond(view.NewClusterHealth(h))
 }
 
 // showSamples answers with the last hour of the cluster.
@@ -25,7 +25,7 @@ func showSamples(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(diagnostics.SummarizeHour(all))
+	return c.respond(diagnostics.SummarizeHour(all))
 }
 
 // majorityTimeout bounds the wait for data that only a majority of the nodes can return.
@@ -51,7 +51,7 @@ func showFindings(ctx context.Context, c *call) error {
 	if failed != nil {
 		return failed
 	}
-	return c.answer(struct {
+	return c.respond(struct {
 		Cluster  view.ClusterHealth    `json:"cluster"`
 		Findings []diagnostics.Finding `json:"findings"`
 	}{view.NewClusterHealth(known.Health), diagnostics.FindProblems(&known)})
@@ -66,7 +66,7 @@ func showPlan(ctx context.Context, c *call) error {
 	if c.hidesKeys {
 		hideBusiestKeys(m.Open)
 	}
-	return c.answer(view.NewMembers(m))
+	return c.respond(view.NewMembers(m))
 }
 
 // hideBusiestKeys removes the names of keys from the advice for overloaded shards. With rights on, the cluster itself
@@ -85,7 +85,7 @@ func showTop(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.NewTop(nodes))
+	return c.respond(view.NewTop(nodes))
 }
 
 func whoAmI(ctx context.Context, c *call) error {
@@ -93,7 +93,7 @@ func whoAmI(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.NewLogin(me))
+	return c.respond(view.NewLogin(me))
 }
 
 // showAccess answers with the users, roles and tokens, without the tokens' secrets.
@@ -102,7 +102,7 @@ func showAccess(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.NewAccess(all))
+	return c.respond(view.NewAccess(all))
 }
 
 // showArchives answers with the backups that are registered in the cluster.
@@ -111,5 +111,5 @@ func showArchives(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.NewArchives(all))
+	return c.respond(view.NewArchives(all))
 }

@@ -46,15 +46,15 @@ var (
 
 // gatewayErrors maps errors of package gateway to responses. Package view maps those of the client.
 var gatewayErrors = map[error]apiError{
-	gateway.ErrStopping:           {HTTPStatus: http.StatusServiceUnavailable, Reason: "stopping"},
-	gateway.ErrTooManyClients:     {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
-	gateway.ErrTooManyRequests:    {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
-	memory.ErrOverloaded:          {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
-	memory.ErrTooComplex:          {HTTPStatus: http.StatusBadRequest, Reason: "invalid"},
-	memory.ErrTooLarge:            {HTTPStatus: http.StatusBadRequest, Reason: "invalid"},
-	gateway.ErrRightsUnavailable:  {HTTPStatus: http.StatusServiceUnavailable, Reason: "unavailable"},
-	gateway.ErrInvalidToken:       {HTTPStatus: http.StatusUnauthorized, Reason: "unauthenticated"},
-	gateway.ErrUnknownCertificate: {HTTPStatus: http.StatusForbidden, Reason: "denied"},
+	gateway.ErrStopping:               {HTTPStatus: http.StatusServiceUnavailable, Reason: "stopping"},
+	gateway.ErrTooManyClients:         {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
+	gateway.ErrTooManyRequests:        {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
+	memory.ErrOverloaded:              {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
+	memory.ErrTooComplex:              {HTTPStatus: http.StatusBadRequest, Reason: "invalid"},
+	memory.ErrTooLarge:                {HTTPStatus: http.StatusBadRequest, Reason: "invalid"},
+	gateway.ErrPermissionsUnavailable: {HTTPStatus: http.StatusServiceUnavailable, Reason: "unavailable"},
+	gateway.ErrInvalidToken:           {HTTPStatus: http.StatusUnauthorized, Reason: "unauthenticated"},
+	gateway.ErrUnknownCertificate:     {HTTPStatus: http.StatusForbidden, Reason: "denied"},
 }
 
 // toAPIError returns the response for an error.

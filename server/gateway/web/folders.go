@@ -52,7 +52,7 @@ func (c *call) listFolder(ctx context.Context, limit int) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(page)
+	return c.respond(page)
 }
 
 // readDirectory returns the page that ?prefix= and ?token= select.
@@ -110,5 +110,5 @@ func (c *call) searchKeys(ctx context.Context, limit int) error {
 		}
 	}
 	out.Entries = view.NewEntries(found)
-	return c.answer(out)
+	return c.respond(out)
 }

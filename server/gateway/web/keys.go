@@ -84,7 +84,7 @@ func getKey(ctx context.Context, c *call) error {
 		if c.hasParam("stale") {
 			out.StalenessMS = view.MillisecondsPtr(res.Staleness)
 		}
-		return c.answer(out)
+		return c.respond(out)
 	}
 	kind := "application/octet-stream"
 	if utf8.Valid(res.KV.Value) {
@@ -236,7 +236,7 @@ func putKey(ctx context.Context, c *call) error {
 		return err
 	}
 	c.Header().Set("ETag", formatETag(res.Revision))
-	return c.answer(view.PutAnswer{Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
+	return c.respond(view.PutResponse{Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
 }
 
 // resolveOutcomeTimeout bounds how long the server tries to find out whether a write was executed, if the response to it was
@@ -294,7 +294,7 @@ func deleteKey(ctx context.Context, c *call) error {
 		}
 		res = client.DeleteResult{Deleted: made.Deleted, Revision: made.Revision, Prev: made.Prev}
 	}
-	return c.answer(view.DeleteAnswer{Deleted: res.Deleted, Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
+	return c.respond(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
 }
 
 // addToKey adds a number to a counter.
@@ -328,7 +328,7 @@ func addToKey(ctx context.Context, c *call) error {
 		}
 		sum = made.Sum
 	}
-	return c.answer(view.IncrementAnswer{Number: sum})
+	return c.respond(view.IncrementResponse{Number: sum})
 }
 
 // showHistory answers with the versions of a key, the newest first.
@@ -355,7 +355,7 @@ func showHistory(ctx context.Context, c *call) error {
 		out.Versions = append(out.Versions, view.NewVersion(v))
 		size += len(v.Value)
 	}
-	return c.answer(out)
+	return c.respond(out)
 }
 
 // maxTxnBody bounds a transaction in JSON: its values are a third longer in base64.
@@ -392,5 +392,5 @@ func executeTxn(ctx context.Context, c *call) error {
 	if !res.Succeeded {
 		ops = from.Else
 	}
-	return c.answer(view.NewTxnResult(res, ops))
+	return c.respond(view.NewTxnResult(res, ops))
 }

@@ -12,7 +12,7 @@ func listLeases(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.NewLeases(all))
+	return c.respond(view.NewLeases(all))
 }
 
 func grantLease(ctx context.Context, c *call) error {
@@ -31,7 +31,7 @@ func grantLease(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.NewLease(id, ttl))
+	return c.respond(view.NewLease(id, ttl))
 }
 
 // withLeaseID returns a route's function for the lease that the path names.
@@ -50,7 +50,7 @@ func showLease(ctx context.Context, c *call, id uint64) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.LeaseDetails{LeaseState: view.NewLeaseState(&l), Keys: view.PrintableNames(l.Keys), Locks: view.PrintableNames(l.Locks)})
+	return c.respond(view.LeaseDetails{LeaseState: view.NewLeaseState(&l), Keys: view.PrintableNames(l.Keys), Locks: view.PrintableNames(l.Locks)})
 }
 
 func renewLease(ctx context.Context, c *call, id uint64) error {
@@ -58,12 +58,12 @@ func renewLease(ctx context.Context, c *call, id uint64) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.NewLease(id, ttl))
+	return c.respond(view.NewLease(id, ttl))
 }
 
 func revokeLease(ctx context.Context, c *call, id uint64) error {
 	if err := c.client.Revoke(c.once(ctx), id); err != nil {
 		return err
 	}
-	return c.answer(view.RevokeAnswer{Lease: view.LeaseID(id)})
+	return c.respond(view.RevokeResponse{Lease: view.LeaseID(id)})
 }

@@ -18,7 +18,7 @@ func listLocks(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.NewLocks(all))
+	return c.respond(view.NewLocks(all))
 }
 
 func showLock(ctx context.Context, c *call) error {
@@ -27,7 +27,7 @@ func showLock(ctx context.Context, c *call) error {
 		return err
 	}
 	l.Name = c.resourceName
-	return c.answer(view.NewLock(&l))
+	return c.respond(view.NewLock(&l))
 }
 
 // cleanupTimeout bounds the work that is left when a call is over, such as leaving the queue of a lock.
@@ -88,7 +88,7 @@ func takeLock(ctx context.Context, c *call) error {
 	if err != nil {
 		return c.withdraw(got, req.Reentrant, isRetry, err)
 	}
-	return c.answer(view.LockAnswer{Lock: view.PrintableName(c.resourceName), Token: got.Token, Lease: view.LeaseID(max(got.Lease, req.Lease))})
+	return c.respond(view.LockResponse{Lock: view.PrintableName(c.resourceName), Token: got.Token, Lease: view.LeaseID(max(got.Lease, req.Lease))})
 }
 
 // hasTicket reports whether a lease is known to hold or await the lock. AcquireLock reports an unusable lease.
@@ -224,5 +224,5 @@ func releaseLock(ctx context.Context, c *call) error {
 	if err := c.client.ReleaseLockAll(c.once(ctx), c.resourceName, token); err != nil {
 		return err
 	}
-	return c.answer(view.ReleaseAnswer{Released: 1})
+	return c.respond(view.ReleaseResponse{Released: 1})
 }

@@ -93,7 +93,7 @@ func listQueues(ctx context.Context, c *call) error {
 	if err := counting.Wait(); err != nil {
 		return err
 	}
-	return c.answer(out)
+	return c.respond(out)
 }
 
 // showQueue answers with the first messages of a queue, or with the number of its messages.
@@ -109,7 +109,7 @@ func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 		if err != nil {
 			return err
 		}
-		return c.answer(view.Depth(d))
+		return c.respond(view.Depth(d))
 	case "waiting":
 	case "dead":
 		list = q.DeadLetters
@@ -134,7 +134,7 @@ func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 		out.Messages = append(out.Messages, view.NewListedMessage(&m))
 		size += len(m.Value)
 	}
-	return c.answer(out)
+	return c.respond(out)
 }
 
 var errUnknownQueuePath = &apiError{
@@ -174,7 +174,7 @@ func postQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 	if err != nil {
 		return err
 	}
-	return c.answer(view.MessageID{ID: id})
+	return c.respond(view.MessageID{ID: id})
 }
 
 // endDeadLetter retries or drops a dead letter.
@@ -197,7 +197,7 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, dela
 	if err := q.PushWith(c.once(ctx), c.body, concurrency.Priority(int(priority)), delay); err != nil {
 		return err
 	}
-	return c.answer(view.PushAnswer{Pushed: 1})
+	return c.respond(view.PushResponse{Pushed: 1})
 }
 
 // popMessage answers with the next message, or with status 204 if none arrives before the wait is over.
@@ -228,7 +228,7 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 	if c.request.Context().Err() != nil && c.idempotent == nil { // the caller has disconnected, and no retry can get the message
 		_ = q.Nack(context.WithoutCancel(ctx), m.ID)
 	}
-	return c.answer(view.NewMessage(&m))
+	return c.respond(view.NewMessage(&m))
 }
 
 // deleteMessage acknowledges a message, or drops a dead letter.
@@ -237,7 +237,7 @@ func deleteMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id
 		if err := endDeadLetter(c.once(ctx), deadID, q.DropDead); err != nil {
 			return err
 		}
-		return c.answer(view.MessageID{ID: deadID})
+		return c.respond(view.MessageID{ID: deadID})
 	}
 	if id == "" {
 		return badRequest("missing message ID: use DELETE /v1/queues/NAME/ID")
@@ -245,5 +245,5 @@ func deleteMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id
 	if err := q.Ack(c.once(ctx), id); err != nil {
 		return err
 	}
-	return c.answer(view.MessageID{ID: id})
+	return c.respond(view.MessageID{ID: id})
 }

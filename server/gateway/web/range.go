@@ -82,7 +82,7 @@ func listKeys(ctx context.Context, c *call) error {
 		if err != nil {
 			return err
 		}
-		return c.answer(view.Page{KVs: []view.KeyValue{}, Count: res.Count, Revision: res.Revision})
+		return c.respond(view.Page{KVs: []view.KeyValue{}, Count: res.Count, Revision: res.Revision})
 	}
 	opts = append(opts, client.Limit(int(limit)), client.PageToken(c.textParam("token")))
 	if reverse {
@@ -200,7 +200,7 @@ func deleteKeys(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.answer(view.DeleteAnswer{Deleted: res.Deleted, Revision: res.Revision})
+	return c.respond(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision})
 }
 
 func deletedKeysNote(n uint64) string { return fmt.Sprintf(" (%d keys were already deleted)", n) }

@@ -53,7 +53,7 @@ func showUsage(ctx context.Context, c *call) error {
 	if err := measure(scanCtx, c.client, c.textParam("prefix"), page.Entries); err != nil && scanCtx.Err() == nil {
 		return err
 	}
-	return c.answer(page)
+	return c.respond(page)
 }
 
 // measure sets the usage of consecutive entries under a prefix. What it has set remains valid after an error. Large

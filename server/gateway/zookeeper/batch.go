@@ -138,7 +138,7 @@ func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, re
 		if t.filledDisks(o, err) {
 			continue
 		}
-		code := refusalCode(err)
+		code := rejectionCode(err)
 		switch {
 		case code != 0 && len(batch) > 1:
 			return 0, len(batch)
@@ -221,8 +221,8 @@ func (t *tree) executeTxn(login gateway.Login, txn client.Txn, turn *client.Latc
 	return res, err
 }
 
-// refusalCode returns the code for a write that the cluster has refused, and will refuse again; 0: it has not.
-func refusalCode(err error) int32 {
+// rejectionCode returns the code for a write that the cluster has refused, and will refuse again; 0: it has not.
+func rejectionCode(err error) int32 {
 	switch {
 	case errors.Is(err, client.ErrOutcomeUnknown): // only the last attempt was refused, and an earlier one may be executed
 		return 0

@@ -31,8 +31,8 @@ const (
 // quorumTimeout is how long a four-letter word waits for the leader of the tree's shard.
 const quorumTimeout = 2 * time.Second
 
-// answerCommand answers the four-letter words that ZooKeeper has for monitoring. Unknown ones get no answer.
-func (c *conn) answerCommand(command string) {
+// respondToCommand answers the four-letter words that ZooKeeper has for monitoring. Unknown ones get no answer.
+func (c *conn) respondToCommand(command string) {
 	response := c.executeCommand(command)
 	_ = c.netConn.SetWriteDeadline(time.Now().Add(callTimeout)) // see stopReading
 	_, _ = io.WriteString(c.netConn, response)                  // the client may have gone

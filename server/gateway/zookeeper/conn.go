@@ -158,7 +158,7 @@ func (c *conn) serve() {
 	}
 	n, err := c.readLength(maxConnectBytes)
 	if errors.Is(err, errFrameTooLong) {
-		c.answerCommand(string(binary.BigEndian.AppendUint32(nil, n)))
+		c.respondToCommand(string(binary.BigEndian.AppendUint32(nil, n)))
 		c.awaitClientClose()
 	}
 	if err != nil {
@@ -349,9 +349,9 @@ func (c *conn) readCalls() {
 	defer close(calls)
 	answering.Go(func() {
 		for k := range calls {
-			c.answerCall(k)
+			c.respondToCall(k)
 			c.flushAudit()
-			c.traffic.countAnswered(time.Since(k.arrived))
+			c.traffic.countResponse(time.Since(k.arrived))
 			if k.op != opPing {
 				c.server.metrics.Record(c.outcomeOf(k), k.arrived, true)
 			}

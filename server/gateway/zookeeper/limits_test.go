@@ -145,7 +145,7 @@ func TestPendingWrites(t *testing.T) {
 		c.close()
 		answered := false
 		go func() {
-			c.answerCall(k)
+			c.respondToCall(k)
 			answered = true
 		}()
 		synctest.Wait()
@@ -171,7 +171,7 @@ func TestUnreadCommand(t *testing.T) {
 		ours, theirs := net.Pipe()
 		defer theirs.Close()
 		began := time.Now()
-		newConn(s, ours).answerCommand("ruok")
+		newConn(s, ours).respondToCommand("ruok")
 		if took := time.Since(began); took != callTimeout {
 			t.Errorf("the gateway has waited for %s", took)
 		}

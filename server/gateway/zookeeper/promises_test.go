@@ -347,8 +347,8 @@ func TestLoadWithoutChanges(t *testing.T) {
 	}
 }
 
-// TestRefusedWriteFailsAlone: writes of other clients succeed although they share a batch with one that kvd refuses.
-func TestRefusedWriteFailsAlone(t *testing.T) {
+// TestRejectedWriteFailsAlone: writes of other clients succeed although they share a batch with one that kvd refuses.
+func TestRejectedWriteFailsAlone(t *testing.T) {
 	g := startGateways(t, "", nil)
 	c, other := g.dial(0, nil), g.dial(0, nil)
 	c.mustExecute(newCreateWrite("/a", "", 0))
@@ -429,8 +429,8 @@ func TestMirroredRecord(t *testing.T) {
 	c.mustExecute(newCreateWrite("/a/second", "", 0))
 }
 
-// TestCloseAnswersCalls: a node that stops answers the calls that it has read. The session continues elsewhere.
-func TestCloseAnswersCalls(t *testing.T) {
+// TestCloseRespondsToCalls: a node that stops answers the calls that it has read. The session continues elsewhere.
+func TestCloseRespondsToCalls(t *testing.T) {
 	g := startGateways(t, "", nil)
 	c := g.dial(0, nil)
 	c.mustExecute(newCreateWrite("/a", "", 0))
@@ -495,14 +495,14 @@ func TestFourLetterCommands(t *testing.T) {
 	}
 }
 
-// TestUnknownOutcomeIsNotRefused: if the answer to a batch was lost and the next attempt was refused, the first attempt may
+// TestUnknownOutcomeIsNotRejected: if the answer to a batch was lost and the next attempt was refused, the first attempt may
 // be executed. So the batch does not count as refused, and is not executed again.
-func TestUnknownOutcomeIsNotRefused(t *testing.T) {
+func TestUnknownOutcomeIsNotRejected(t *testing.T) {
 	for _, cause := range []error{client.ErrDenied, client.ErrUnauthenticated, client.ErrInvalid, client.ErrTooManyKeys, client.ErrQuota} {
-		if refusalCode(cause) == 0 {
+		if rejectionCode(cause) == 0 {
 			t.Errorf("%v is no refusal", cause)
 		}
-		if code := refusalCode(&client.OutcomeUnknownError{Cause: cause}); code != 0 {
+		if code := rejectionCode(&client.OutcomeUnknownError{Cause: cause}); code != 0 {
 			t.Errorf("an unknown outcome after %v is refused with %d", cause, code)
 		}
 	}

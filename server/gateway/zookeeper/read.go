@@ -7,9 +7,9 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
-// answerCall replies to a call. Replies are queued under the tree's lock, so that no event gets between the state that a
+// respondToCall replies to a call. Replies are queued under the tree's lock, so that no event gets between the state that a
 // client reads and the watch that it sets.
-func (c *conn) answerCall(k *call) {
+func (c *conn) respondToCall(k *call) {
 	c.awaitOutput(maxUnreadBytes)
 	if k.write != nil { // also if the client has gone, because the write takes memory until it is executed
 		select {
@@ -23,7 +23,7 @@ func (c *conn) answerCall(k *call) {
 		return
 	}
 	if k.write != nil {
-		c.answerWrite(k)
+		c.respondToWrite(k)
 		return
 	}
 	if k.unauthenticated {
@@ -91,7 +91,7 @@ func (c *conn) answerCall(k *call) {
 	c.sendReply(k, code, body)
 }
 
-func (c *conn) answerWrite(k *call) {
+func (c *conn) respondToWrite(k *call) {
 	t := c.tree
 	if k.write.connectionLoss || k.write.code == codeSessionExpired {
 		c.close()

@@ -6,7 +6,7 @@
 // one watch keeps up to date.
 //
 //   - Reads are answered from the tree, which also sends the events for watches. So no client reads a change before it
-//     has received the event for it: see tree and conn.answerCall.
+//     has received the event for it: see tree and conn.respondToCall.
 //   - Writes of all connections are executed in batches. Each batch is a transaction, which compares all records that
 //     it has read: see overlay and tree.runBatch. Its events keep the order of the writes (order.go), reads between
 //     the writes do not split it (pipeline.go), and nodes whose batches conflict take turns (turns.go) or forward

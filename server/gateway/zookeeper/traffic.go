@@ -15,19 +15,19 @@ type traffic struct {
 
 // trafficCounts are totals since the start.
 type trafficCounts struct {
-	received, answered                   uint64 // requests
+	received, responded                  uint64 // requests
 	sent                                 uint64 // replies and events
 	minLatency, maxLatency, totalLatency time.Duration
 }
 
 func (c *trafficCounts) add(more trafficCounts) {
-	if more.answered > 0 && (c.answered == 0 || more.minLatency < c.minLatency) {
+	if more.responded > 0 && (c.responded == 0 || more.minLatency < c.minLatency) {
 		c.minLatency = more.minLatency
 	}
 	c.maxLatency = max(c.maxLatency, more.maxLatency)
 	c.totalLatency += more.totalLatency
 	c.received += more.received
-	c.answered += more.answered
+	c.responded += more.responded
 	c.sent += more.sent
 }
 
@@ -40,8 +40,8 @@ func (t *traffic) add(more trafficCounts) {
 func (t *traffic) countReceived() { t.add(trafficCounts{received: 1}) }
 func (t *traffic) countSent()     { t.add(trafficCounts{sent: 1}) }
 
-func (t *traffic) countAnswered(latency time.Duration) {
-	t.add(trafficCounts{answered: 1, minLatency: latency, maxLatency: latency, totalLatency: latency})
+func (t *traffic) countResponse(latency time.Duration) {
+	t.add(trafficCounts{responded: 1, minLatency: latency, maxLatency: latency, totalLatency: latency})
 }
 
 // outcomeOf returns the outcome of a finished request. The protocol reports a failure by closing the connection.
@@ -77,9 +77,9 @@ func (t *traffic) totals() trafficCounts {
 }
 
 // outstanding returns the number of requests that are not answered yet.
-func (c trafficCounts) outstanding() uint64 { return c.received - c.answered }
+func (c trafficCounts) outstanding() uint64 { return c.received - c.responded }
 
 // averageMillis returns the mean latency in milliseconds.
 func (c trafficCounts) averageMillis() float64 {
-	return float64(c.totalLatency) / float64(time.Millisecond) / float64(max(c.answered, 1))
+	return float64(c.totalLatency) / float64(time.Millisecond) / float64(max(c.responded, 1))
 }

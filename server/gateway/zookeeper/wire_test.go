@@ -179,7 +179,7 @@ func FuzzCalls(f *testing.F) {
 		k.write = c.decodeWrite(k.op, &k.body)
 		if k.write == nil {
 			if k.op != opSync {
-				c.answerCall(k)
+				c.respondToCall(k)
 			}
 			c.tree.removeWatches(c)
 		} else if !k.body.failed {

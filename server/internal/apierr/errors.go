@@ -41,9 +41,9 @@ var Table = []errorRow{
 	{kvdpb.Reason_REASON_NOT_LEADER, codes.Unavailable, nil},
 	{kvdpb.Reason_REASON_WRONG_SHARD, codes.FailedPrecondition, []error{slot.ErrWrongShard}},
 	{kvdpb.Reason_REASON_UNKNOWN_SHARD, codes.NotFound, []error{shard.ErrUnknownShard}},
-	{kvdpb.Reason_REASON_UNAVAILABLE, codes.Unavailable, []error{shard.ErrNoQuorum, shard.ErrOldAccess, shard.ErrRightsChanged}},
+	{kvdpb.Reason_REASON_UNAVAILABLE, codes.Unavailable, []error{shard.ErrNoQuorum, shard.ErrOldAccess, shard.ErrPermissionsChanged}},
 	{kvdpb.Reason_REASON_OVERLOADED, codes.ResourceExhausted, []error{
-		shard.ErrOverloaded, shard.ErrNoRoom, memory.ErrOverloaded, watch.ErrTooManyWatches, watch.ErrClientNotReading,
+		shard.ErrOverloaded, shard.ErrNoSpace, memory.ErrOverloaded, watch.ErrTooManyWatches, watch.ErrClientNotReading,
 	}},
 	{kvdpb.Reason_REASON_CONDITION_FAILED, codes.FailedPrecondition, nil},
 	{kvdpb.Reason_REASON_REQUEST_EXPIRED, codes.FailedPrecondition, nil},
@@ -67,7 +67,7 @@ var Table = []errorRow{
 	{kvdpb.Reason_REASON_ROLLED_BACK, codes.FailedPrecondition, []error{watch.ErrRolledBack}},
 	{kvdpb.Reason_REASON_UNAUTHENTICATED, codes.Unauthenticated, []error{access.ErrLogin}},
 	{kvdpb.Reason_REASON_DENIED, codes.PermissionDenied, nil},
-	{kvdpb.Reason_REASON_REFUSED, codes.FailedPrecondition, []error{shard.ErrRefused}},
+	{kvdpb.Reason_REASON_REFUSED, codes.FailedPrecondition, []error{shard.ErrRejected}},
 	{kvdpb.Reason_REASON_QUOTA, codes.FailedPrecondition, nil}, // not ResourceExhausted, after which clients try again
 	{kvdpb.Reason_REASON_INTERNAL, codes.Internal, nil},
 }
@@ -163,7 +163,7 @@ func Convert(err error) *kvdpb.Error {
 		for _, target := range row.errors {
 			if errors.Is(err, target) {
 				pb.Reason = row.Reason
-				if errors.Is(err, shard.ErrNoRoom) {
+				if errors.Is(err, shard.ErrNoSpace) {
 					pb.RetryAfterMs = uint32(diskFullRetryDelay / time.Millisecond)
 				} else if row.Reason == kvdpb.Reason_REASON_OVERLOADED {
 					pb.RetryAfterMs = uint32(OverloadRetryDelay / time.Millisecond)

@@ -17,7 +17,7 @@ func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Perm
 	c := l.identify(rules)
 	credential := c.Credential()
 	if c.loginErr != nil {
-		if l.token != "" || l.onBehalfOfUser != "" || rules.RightsMode() != kvdpb.AccessState_RIGHTS_OFF {
+		if l.token != "" || l.onBehalfOfUser != "" || rules.AuthMode() != kvdpb.AccessState_RIGHTS_OFF {
 			return nil, Permission{}, c.loginErr
 		}
 		// While authentication is disabled, a certificate may be for TLS alone.
@@ -25,7 +25,7 @@ func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Perm
 		credential = fmt.Sprintf("the certificate of %v, which does not identify a user", l.certificateIdentity)
 	}
 
-	resp := &kvdpb.WhoAmIResponse{User: c.Name(), Credential: credential, Rights: rules.RightsMode(), Tls: l.overTLS, ReadOnly: rules.ReadOnly()}
+	resp := &kvdpb.WhoAmIResponse{User: c.Name(), Credential: credential, Rights: rules.AuthMode(), Tls: l.overTLS, ReadOnly: rules.ReadOnly()}
 	resp.Demoted = rules.Demoted()
 	resp.AwaitingRestore = rules.AwaitingRestore()
 	if c.user != nil {
@@ -33,7 +33,7 @@ func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Perm
 	} else { // the admin socket
 		resp.Roles, resp.Grants = []string{"admin"}, []*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_ADMIN}}
 	}
-	return resp, Permission{granted: c.HasLogin() || rules.RightsMode() != kvdpb.AccessState_RIGHTS_ON}, nil
+	return resp, Permission{granted: c.HasLogin() || rules.AuthMode() != kvdpb.AccessState_RIGHTS_ON}, nil
 }
 
 // AuthorizeAccessChange returns who makes a change, for the log, and the permission for it.
@@ -68,7 +68,7 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 	c := l.identify(rules)
 	tls, isTLS := change.What.(*kvdpb.AccessChange_Tls)
 	switch {
-	case rules.RightsMode() == kvdpb.AccessState_RIGHTS_ON:
+	case rules.AuthMode() == kvdpb.AccessState_RIGHTS_ON:
 		if err := c.RequireAdmin().Err(); err != nil {
 			return "", err
 		}

@@ -49,7 +49,7 @@ func (a *Authenticator) Caller(ctx context.Context) *Caller {
 		}
 		// the administrator's socket works even without the newest rules, as the last resort
 		return a.Login(ctx).callerByRules(a.rules.CachedRules())
-	case rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF:
+	case rules.AuthMode() == kvdpb.AccessState_RIGHTS_OFF:
 		return unrestrictedCaller
 	default:
 		return a.Login(ctx).enforcedCaller(rules)
@@ -59,7 +59,7 @@ func (a *Authenticator) Caller(ctx context.Context) *Caller {
 // LocalCaller returns who makes a call, by the rules that this node has. It is for operators of a cluster without a
 // majority, which cannot tell whether there are newer ones.
 func (a *Authenticator) LocalCaller(ctx context.Context) *Caller {
-	if rules := a.rules.CachedRules(); rules.RightsMode() != kvdpb.AccessState_RIGHTS_OFF {
+	if rules := a.rules.CachedRules(); rules.AuthMode() != kvdpb.AccessState_RIGHTS_OFF {
 		return a.Login(ctx).callerByRules(rules)
 	}
 	return unrestrictedCaller
@@ -78,7 +78,7 @@ func (a *Authenticator) authenticate(ctx context.Context, method string) (contex
 	if strings.HasPrefix(method, healthServicePrefix) {
 		return ctx, unrestrictedCaller, nil
 	}
-	ctx, _ = a.NewCallContext(ctx, stopsOnNewRights(method))
+	ctx, _ = a.NewCallContext(ctx, stopsOnNewPermissions(method))
 	identify := a.Caller
 	if worksWithoutMajority(method) {
 		identify = a.LocalCaller
@@ -120,9 +120,9 @@ func (l *Login) Verify(ctx context.Context) (context.Context, error) {
 // rights, and works even if the node cannot get the newest ones.
 func (a *Authenticator) NewCallContext(ctx context.Context, writes bool) (context.Context, *replica.Call) {
 	rules, l := a.rules.CachedRules(), a.Login(ctx)
-	c := &replica.Call{User: l.fairShareKey(rules), RightsRevision: replica.InternalRightsRevision}
+	c := &replica.Call{User: l.fairShareKey(rules), PermissionsRevision: replica.InternalPermissionsRevision}
 	if writes && l.socketUser == "" {
-		c.RightsRevision = rules.Revision()
+		c.PermissionsRevision = rules.Revision()
 	}
 	return replica.WithCall(ctx, c), c
 }

@@ -112,8 +112,8 @@ func TestOnlyNodesForwardAddresses(t *testing.T) {
 	}
 }
 
-// TestExpiredTokenLosesRights: once its token has expired or was revoked, the caller of a stream has no rights any more.
-func TestExpiredTokenLosesRights(t *testing.T) {
+// TestExpiredTokenLosesPermissions: once its token has expired or was revoked, the caller of a stream has no rights any more.
+func TestExpiredTokenLosesPermissions(t *testing.T) {
 	g := newTestRules(kvdpb.AccessState_RIGHTS_ON)
 	ctx := callContext(secure.Identity{}, "authorization", "Bearer "+g.token)
 	l := g.auth.Login(ctx)

@@ -168,7 +168,7 @@ func (l *Login) callerByRules(rules *access.Rules) *Caller {
 
 // identify checks the login against the rules, even while authentication is disabled.
 func (l *Login) identify(rules *access.Rules) *Caller {
-	c := &Caller{login: l, rules: rules, onlyCountsDenials: rules.RightsMode() != kvdpb.AccessState_RIGHTS_ON}
+	c := &Caller{login: l, rules: rules, onlyCountsDenials: rules.AuthMode() != kvdpb.AccessState_RIGHTS_ON}
 	var err error
 	switch {
 	case l.socketUser != "":
@@ -200,7 +200,7 @@ func (l *Login) identify(rules *access.Rules) *Caller {
 func (l *Login) FairShareKey() string { return l.fairShareKey(l.auth.rules.CachedRules()) }
 
 func (l *Login) fairShareKey(rules *access.Rules) string {
-	if rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF {
+	if rules.AuthMode() == kvdpb.AccessState_RIGHTS_OFF {
 		return cmp.Or(l.shareKey, l.addr)
 	}
 	if c := l.callerByRules(rules); c.user != nil && c.user != rules.Anonymous() {
@@ -216,7 +216,7 @@ func (a *Authenticator) HTTPCaller(r *http.Request) *Caller {
 	if rules == nil {
 		return nil
 	}
-	if rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF {
+	if rules.AuthMode() == kvdpb.AccessState_RIGHTS_OFF {
 		return unrestrictedCaller
 	}
 	return a.httpLogin(r).callerByRules(rules)

@@ -66,7 +66,7 @@ func (a *Authenticator) Reauthorize(_ context.Context, rules *access.Rules) {
 	a.authorizedRequests.lastRules.Store(rules)
 	for _, r := range a.listLongRequests() {
 		c := unrestrictedCaller
-		if rules.RightsMode() != kvdpb.AccessState_RIGHTS_OFF {
+		if rules.AuthMode() != kvdpb.AccessState_RIGHTS_OFF {
 			c = r.login.enforcedCaller(rules)
 		}
 		if err := r.authorize(c); err != nil {
@@ -79,7 +79,7 @@ func (a *Authenticator) Reauthorize(_ context.Context, rules *access.Rules) {
 // checks little more than the time. It must not be called concurrently.
 func (a *Authenticator) EndExpiredRequests() {
 	rules := a.authorizedRequests.lastRules.Load()
-	if rules == nil || rules.RightsMode() == kvdpb.AccessState_RIGHTS_OFF {
+	if rules == nil || rules.AuthMode() == kvdpb.AccessState_RIGHTS_OFF {
 		return
 	}
 	for _, r := range a.listLongRequests() {

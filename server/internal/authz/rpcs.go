@@ -107,9 +107,9 @@ func IsMutating(method string) bool {
 	return known && !r.readOnly
 }
 
-// stopsOnNewRights reports whether the writes of a call are refused if the rights have changed since it was authorized.
+// stopsOnNewPermissions reports whether the writes of a call are refused if the rights have changed since it was authorized.
 // Without a majority, the node may know that there are newer rights, and never get them.
-func stopsOnNewRights(method string) bool {
+func stopsOnNewPermissions(method string) bool {
 	return IsMutating(method) && !worksWithoutMajority(method)
 }
 

@@ -17,8 +17,8 @@ import (
 	"github.com/kvd-io/kvd/internal/share"
 )
 
-// refusalLogInterval is how often refused connections are logged.
-const refusalLogInterval = time.Minute
+// rejectionLogInterval is how often refused connections are logged.
+const rejectionLogInterval = time.Minute
 
 // Connections may use the open files that the data does not need. Each port accepts connections until its share of
 // these files, in sixteenths, is used. The shares differ, so that clients that open too many connections lock out
@@ -43,8 +43,8 @@ type Listener struct {
 	OpenConns       atomic.Int64
 	Memory          *memory.Consumer // is charged for the connections; nil: they are free
 	log             *slog.Logger
-	RefusedCounter  prometheus.Counter
-	refusalLog      loglimit.Limiter
+	RejectedCounter prometheus.Counter
+	rejectionLog    loglimit.Limiter
 
 	mu          sync.Mutex // guards unusedConns and closed
 	unusedConns []unusedConn
@@ -66,7 +66,7 @@ func New(inner net.Listener, port string, share int64, all *HostConnCounter, log
 		fileSixteenths:  share,
 		hostConnCounter: all,
 		log:             log,
-		RefusedCounter: prometheus.NewCounter(prometheus.CounterOpts{
+		RejectedCounter: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "kvd_connections_refused_total", Help: "Connections rejected because the process or the remote host has too many open, by port.",
 			ConstLabels: prometheus.Labels{"port": port},
 		}),
@@ -116,7 +116,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 		if charged, ok := l.Memory.Admit(conn); ok {
 			return charged, nil
 		}
-		if suppressed, ok := l.refusalLog.Allow(time.Now(), refusalLogInterval); ok {
+		if suppressed, ok := l.rejectionLog.Allow(time.Now(), rejectionLogInterval); ok {
 			l.log.Warn("rejecting connections: the memory budget is exhausted; close idle connections and watches, or raise --max-memory",
 				"port", l.port, "refused", suppressed+1, "host", share.HostOf(conn.RemoteAddr().String()))
 		}
@@ -129,7 +129,7 @@ func (l *Listener) accepts(conn *hostConn) bool {
 	// A new file gets the lowest free descriptor, so that is about the number of open files.
 	open, maxFiles := descriptor(conn.TCPConn), l.maxFiles.Load()
 	if open >= maxFiles || !share.WithinFairShare(conn.hostConnCount, int(maxFiles-open)) {
-		l.recordRefusal(conn, open)
+		l.recordRejection(conn, open)
 		return false
 	}
 	l.mu.Lock()
@@ -145,10 +145,10 @@ func (l *Listener) accepts(conn *hostConn) bool {
 	return true
 }
 
-// recordRefusal counts a refused connection, and logs it every refusalLogInterval.
-func (l *Listener) recordRefusal(conn *hostConn, open int64) {
-	l.RefusedCounter.Inc()
-	suppressed, ok := l.refusalLog.Allow(time.Now(), refusalLogInterval)
+// recordRejection counts a refused connection, and logs it every rejectionLogInterval.
+func (l *Listener) recordRejection(conn *hostConn, open int64) {
+	l.RejectedCounter.Inc()
+	suppressed, ok := l.rejectionLog.Allow(time.Now(), rejectionLogInterval)
 	if !ok {
 		return
 	}

@@ -129,7 +129,7 @@ func (s *accessService) sendChange(ctx context.Context, by string, change *kvdpb
 		unanswered := try.Err() != nil
 		cancel()
 		switch {
-		case err == nil, errors.Is(err, shard.ErrRefused), !unanswered:
+		case err == nil, errors.Is(err, shard.ErrRejected), !unanswered:
 			return reply, err
 		case ctx.Err() != nil:
 			return nil, apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been applied, or may still be applied: %v", err)

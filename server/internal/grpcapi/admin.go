@@ -114,7 +114,7 @@ func (s *clusterService) SetShards(ctx context.Context, req *kvdpb.SetShardsRequ
 	var added []uint32
 	var work []*kvdpb.OpenWork
 	if err == nil {
-		added, work, err = s.shardNode.SetShards(ctx, &peerpb.ShardWish{
+		added, work, err = s.shardNode.SetShards(ctx, &peerpb.ShardChange{
 			Add: req.Add, Remove: req.Remove, Rebalance: req.Rebalance, DryRun: req.DryRun, Request: req.Request,
 		})
 	}

@@ -35,8 +35,8 @@ func NewAuditor(log *audit.Log, auth *authz.Authenticator, now func() time.Time)
 	return &Auditor{log: log, auth: auth, now: now}
 }
 
-// rightsChangeLogTimeout bounds how long a change of rights waits until its line is written.
-const rightsChangeLogTimeout = 5 * time.Second
+// permissionChangeLogTimeout bounds how long a change of rights waits until its line is written.
+const permissionChangeLogTimeout = 5 * time.Second
 
 func (a *Auditor) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	began := time.Now()
@@ -63,7 +63,7 @@ func (a *Auditor) logChange(ctx context.Context, e *audit.Entry, resp *kvdpb.Cha
 	if resp.TokenId != "" {
 		e.Description += " " + resp.TokenId
 	}
-	ctx, cancel := context.WithTimeout(ctx, rightsChangeLogTimeout)
+	ctx, cancel := context.WithTimeout(ctx, permissionChangeLogTimeout)
 	defer cancel()
 	if err := a.log.AddAndWait(ctx, e); err != nil {
 		resp.Notes = append(resp.Notes, fmt.Sprintf("this change may be missing from the node's audit log: %v", err))

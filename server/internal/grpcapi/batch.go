@@ -33,8 +33,8 @@ type batchStream struct {
 	rejections chan struct{}
 	// requestsEnded is closed when the client has sent all its messages, or is gone.
 	requestsEnded chan struct{}
-	// refusalReason receives the reason why the caller may no longer send anything, once.
-	refusalReason chan error
+	// rejectionReason receives the reason why the caller may no longer send anything, once.
+	rejectionReason chan error
 	// inFlightMessages counts messages that were read and not answered yet.
 	inFlightMessages atomic.Int32
 	// finalError is set once the stream is ending. Messages that are read afterwards are rejected with it.
@@ -58,16 +58,16 @@ type queuedResponse struct {
 // Batch implements kvdpb.KVServer.
 func (s *kvService) Batch(stream kvdpb.KV_BatchServer) error {
 	b := &batchStream{
-		service:       s.service,
-		stream:        stream,
-		conn:          grpcmem.ConnOf(stream.Context()),
-		user:          memoryUser(stream.Context()),
-		messageWindow: make(chan struct{}, maxInFlightMessages),
-		responses:     make(chan queuedResponse, maxInFlightMessages),
-		rejections:    make(chan struct{}, maxQueuedRejections),
-		requestsEnded: make(chan struct{}),
-		refusalReason: make(chan error, 1),
-		cancelByID:    make(map[uint64]context.CancelFunc),
+		service:         s.service,
+		stream:          stream,
+		conn:            grpcmem.ConnOf(stream.Context()),
+		user:            memoryUser(stream.Context()),
+		messageWindow:   make(chan struct{}, maxInFlightMessages),
+		responses:       make(chan queuedResponse, maxInFlightMessages),
+		rejections:      make(chan struct{}, maxQueuedRejections),
+		requestsEnded:   make(chan struct{}),
+		rejectionReason: make(chan error, 1),
+		cancelByID:      make(map[uint64]context.CancelFunc),
 	}
 	done, err := s.auth.AuthorizeWhileOpen(stream.Context(), func(c *authz.Caller) error { return c.RequireLoginUnlessObserving().Err() }, b.endStream)
 	if err != nil {
@@ -232,13 +232,13 @@ func (b *batchStream) write() error {
 			if failed == nil {
 				failed = b.stream.Send(resp.message)
 			}
-			b.countAnswer()
+			b.countResponse()
 		case <-ended:
 			ended = nil
 		case <-closing:
-			return b.writeRemainingAnswers(apierr.ErrStreamClosing)
-		case err := <-b.refusalReason:
-			return b.writeRemainingAnswers(err)
+			return b.writeRemainingResponses(apierr.ErrStreamClosing)
+		case err := <-b.rejectionReason:
+			return b.writeRemainingResponses(err)
 		}
 	}
 	// The context has ended if the client is gone, and not if it has only closed its side.
@@ -248,8 +248,8 @@ func (b *batchStream) write() error {
 	return failed
 }
 
-// countAnswer records that an answer was written, so that another message may be read.
-func (b *batchStream) countAnswer() {
+// countResponse records that an answer was written, so that another message may be read.
+func (b *batchStream) countResponse() {
 	b.inFlightMessages.Add(-1)
 	b.messageWindow <- struct{}{}
 }
@@ -257,15 +257,15 @@ func (b *batchStream) countAnswer() {
 // endStream ends the stream, because its caller no longer has a login.
 func (b *batchStream) endStream(why error) {
 	select {
-	case b.refusalReason <- why:
+	case b.rejectionReason <- why:
 	default: // it is ending already
 	}
 }
 
-// writeRemainingAnswers ends the stream of a stopping node, or of a caller without a login. It still writes the answers
+// writeRemainingResponses ends the stream of a stopping node, or of a caller without a login. It still writes the answers
 // to messages that were read, within the time that Close gives. The status tells the client that no other messages were
 // executed.
-func (b *batchStream) writeRemainingAnswers(why error) error {
+func (b *batchStream) writeRemainingResponses(why error) error {
 	ctx := b.stream.Context()
 
 	// In this order: read counts a message before it checks finalError, so each message is either awaited here or rejected.
@@ -277,7 +277,7 @@ func (b *batchStream) writeRemainingAnswers(why error) error {
 			if err := b.stream.Send(resp.message); err != nil {
 				return err
 			}
-			b.countAnswer()
+			b.countResponse()
 		case <-ctx.Done():
 			return status.FromContextError(ctx.Err()).Err()
 		}

@@ -69,7 +69,7 @@ func (b *callProblems) recentProblems(shard uint32, now time.Time) (failed int, 
 }
 
 // callCounts are the numbers of calls that were answered and that failed. Calls that clients repeat are in neither.
-type callCounts struct{ answered, failed int }
+type callCounts struct{ responded, failed int }
 
 // add counts calls by the same codes as the figures "refused" and "failed" of package samples.
 func (c *callCounts) add(code codes.Code, calls int) {
@@ -78,7 +78,7 @@ func (c *callCounts) add(code codes.Code, calls int) {
 		c.failed += calls
 	case codes.Unavailable, codes.ResourceExhausted, codes.Aborted:
 	default:
-		c.answered += calls
+		c.responded += calls
 	}
 }
 
@@ -112,7 +112,7 @@ func countCalls(ctx context.Context, resp *kvdpb.BatchResponse, calls int) (c ca
 
 // endCall records that a call or message has ended, and how. size returns the bytes of the i-th call.
 func (s *service) endCall(active *activeCall, now time.Time, c callCounts, size func(i int) int) {
-	s.traffic.removeCall(active, now, c.answered, size)
+	s.traffic.removeCall(active, now, c.responded, size)
 	if c.failed > 0 || active.isSlow(now) {
 		s.callProblems.addCalls(s.shardOfCall(active), now, c.failed, now.Sub(active.startTime))
 	}

@@ -64,7 +64,7 @@ func TestErrorsHaveReasons(t *testing.T) {
 		{shard.ErrOutcomeUnknown, kvdpb.Reason_REASON_OUTCOME_UNKNOWN},
 		{shard.ErrNoQuorum, kvdpb.Reason_REASON_UNAVAILABLE},
 		{shard.ErrOldAccess, kvdpb.Reason_REASON_UNAVAILABLE},
-		{shard.ErrRightsChanged, kvdpb.Reason_REASON_UNAVAILABLE},
+		{shard.ErrPermissionsChanged, kvdpb.Reason_REASON_UNAVAILABLE},
 		{shard.ErrUnknownShard, kvdpb.Reason_REASON_UNKNOWN_SHARD},
 		{shard.ErrEmptyGroup, kvdpb.Reason_REASON_INVALID},
 		{watch.ErrDuplicateWatchID, kvdpb.Reason_REASON_INVALID},

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// maxVersionsPerAnswer is how many versions of a key one answer has.
-const maxVersionsPerAnswer = 1000
+// maxVersionsPerResponse is how many versions of a key one answer has.
+const maxVersionsPerResponse = 1000
 
 // History implements kvdpb.KVServer.
 func (s *kvService) History(ctx context.Context, req *kvdpb.HistoryRequest) (*kvdpb.HistoryResponse, error) {
@@ -43,7 +43,7 @@ func (s *service) history(ctx context.Context, r *shard.Replica, req *kvdpb.Hist
 	if err != nil {
 		return nil, err
 	}
-	limit := min(cmp.Or(req.Limit, maxVersionsPerAnswer), maxVersionsPerAnswer)
+	limit := min(cmp.Or(req.Limit, maxVersionsPerResponse), maxVersionsPerResponse)
 	layout := r.Store().LayoutRevision()
 	versions, more, err := r.Store().History(ctx, req.Key, req.Revision, int(limit), maxRangePageBytes)
 	if moved := s.checkSlotOwner(r, slot.Of(req.Key), layout); moved != nil {

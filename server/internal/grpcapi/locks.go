@@ -99,7 +99,7 @@ func lockCommand(op *kvdpb.LockOp) *logpb.LockOp {
 	case *kvdpb.LockOp_Acquire:
 		a := o.Acquire
 		out.Op = &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{
-			Lease: a.Lease, Owner: a.Owner, Shared: a.Shared, Limit: a.Limit, Try: a.Try,
+			Lease: a.Lease, Owner: a.Owner, Shared: a.Shared, Limit: a.Limit, NoWait: a.Try,
 			Reentrant: a.Reentrant, Value: a.Value, DelayMs: a.DelayMs, TtlMs: a.TtlMs,
 		}}
 	case *kvdpb.LockOp_Release:

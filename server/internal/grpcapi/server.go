@@ -107,9 +107,9 @@ func (s *Server) Drain(ctx context.Context, closeUnusedConns func()) {
 	s.svc.watchDispatchers.Wait()
 }
 
-// AnswerTxnPart returns this shard's results of a transaction that another node coordinates.
-func (s *Server) AnswerTxnPart(ctx context.Context, r *shard.Replica, req *peerpb.AnswerRequest) (*peerpb.AnswerReply, error) {
-	return s.svc.answerTxnPart(ctx, r, req)
+// ReadTxnResults returns this shard's results of a transaction that another node coordinates.
+func (s *Server) ReadTxnResults(ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
+	return s.svc.readTxnPartResults(ctx, r, req)
 }
 
 // RequestCount returns the number of requests so far.

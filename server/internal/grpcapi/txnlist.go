@@ -64,7 +64,7 @@ func (s *kvService) ResolveTxns(ctx context.Context, req *kvdpb.ResolveTxnsReque
 	}
 	resp := &kvdpb.ResolveTxnsResponse{Header: s.responseHeader(r.ID())}
 	for _, v := range all {
-		resp.Txns = append(resp.Txns, &kvdpb.ResolvedTxn{Id: v.ID.String(), Running: v.Running, Committed: v.Committed, Silent: v.Silent, Revision: v.Revision})
+		resp.Txns = append(resp.Txns, &kvdpb.ResolvedTxn{Id: v.ID.String(), Running: v.Running, Committed: v.Committed, Silent: v.Unreachable, Revision: v.Revision})
 	}
 	return resp, nil
 }

@@ -78,9 +78,9 @@ type partsExceedGrantError struct {
 func (partsExceedGrantError) Error() string { return errExceedsGrant.Error() }
 func (partsExceedGrantError) Unwrap() error { return errExceedsGrant }
 
-// gatherResults gets the results of a transaction at a revision from all shards that have a part of the branch, and merges
+// collectResults gets the results of a transaction at a revision from all shards that have a part of the branch, and merges
 // them. It returns errExceedsGrant if the results of a shard exceed maxBytes.
-func (s *service) gatherResults(
+func (s *service) collectResults(
 	ctx context.Context, m slotOwners, ops []*kvdpb.TxnOp, parts map[uint32]*shardOps, at uint64, maxBytes int,
 ) ([]*kvdpb.TxnResult, error) {
 	requests, ctx := errgroup.WithContext(ctx)
@@ -131,7 +131,7 @@ func (s *service) gatherResults(
 
 // requestResults gets the results of a part from the leader of its shard.
 func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p *shardOps, at uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
-	reply, err := s.shardNode.AskLeader(ctx, id, &peerpb.AnswerRequest{Revision: at, Ops: p.ops, Layout: m.layoutOf(id), MaxBytes: uint32(maxBytes)})
+	reply, err := s.shardNode.QueryLeader(ctx, id, &peerpb.TxnResultsRequest{Revision: at, Ops: p.ops, Layout: m.layoutOf(id), MaxBytes: uint32(maxBytes)})
 	if err != nil {
 		return nil, err
 	}
@@ -144,9 +144,9 @@ func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p
 	return reply.Results, nil
 }
 
-// answerTxnPart returns the results of those operations of an executed transaction that concern this shard. The node that
+// readTxnPartResults returns the results of those operations of an executed transaction that concern this shard. The node that
 // answers the client requests them from the shard's leader. Without a revision, it returns what the operations read now.
-func (s *service) answerTxnPart(ctx context.Context, r *shard.Replica, req *peerpb.AnswerRequest) (*peerpb.AnswerReply, error) {
+func (s *service) readTxnPartResults(ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
 	var before uint64 // the revision just before the transaction
 	var err error
 	if req.Revision == 0 {
@@ -168,12 +168,12 @@ func (s *service) answerTxnPart(ctx context.Context, r *shard.Replica, req *peer
 	layout := r.Store().LayoutRevision()
 	results, err := readResults(ctx, r.Store(), req.Ops, before, req.Revision, int(min(cmp.Or(req.MaxBytes, MaxTxnBytes), MaxTxnBytes)))
 	if errors.Is(err, errExceedsGrant) {
-		return &peerpb.AnswerReply{ExceedsMaxBytes: true}, nil
+		return &peerpb.TxnResultsReply{ExceedsMaxBytes: true}, nil
 	}
 	if err == nil && !ownedAllKeys(r.Store(), layout, req.Ops, req.Layout) {
 		return nil, slot.ErrWrongShard // after an Error, the other node would ask this shard again
 	}
-	return &peerpb.AnswerReply{Results: results}, err
+	return &peerpb.TxnResultsReply{Results: results}, err
 }
 
 // ownedAllKeys reports whether a shard has owned all keys of some operations while their results were read. `before` is

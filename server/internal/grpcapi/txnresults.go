@@ -87,7 +87,7 @@ func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb
 		}
 		return results, err
 	}
-	return s.gatherResults(ctx, m, ops, parts, at, maxBytes)
+	return s.collectResults(ctx, m, ops, parts, at, maxBytes)
 }
 
 // readResults returns what the operations of a branch have changed and read. `before` and `after` are the revisions

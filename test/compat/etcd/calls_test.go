@@ -286,13 +286,13 @@ func (p *randomCaller) makeCall(ctx context.Context) string {
 	var header int64
 	switch {
 	case resp.Get() != nil:
-		answer, header = getAnswer(resp.Get()), resp.Get().Header.Revision
+		answer, header = getResponse(resp.Get()), resp.Get().Header.Revision
 	case resp.Put() != nil:
 		answer, header, wrote = formatVersion(resp.Put().PrevKv), resp.Put().Header.Revision, true
 	case resp.Del() != nil:
-		answer, header, wrote = deleteAnswer(resp.Del()), resp.Del().Header.Revision, resp.Del().Deleted > 0
+		answer, header, wrote = deleteResponse(resp.Del()), resp.Del().Header.Revision, resp.Del().Deleted > 0
 	default:
-		answer, wrote = txnAnswer(resp.Txn())
+		answer, wrote = txnResponse(resp.Txn())
 		header = resp.Txn().Header.Revision
 	}
 	return text + ": " + answer + p.checkRevision(header, wrote)

@@ -92,9 +92,9 @@ var (
 	nodePattern    = regexp.MustCompile(`127\.[\d.]+:\d+|\bn\d\b`)
 )
 
-// jsonAnswers sends the requests to a port, and returns them with their answers, without everything that differs between
+// jsonResponses sends the requests to a port, and returns them with their answers, without everything that differs between
 // clusters.
-func jsonAnswers(t *testing.T, addr string) string {
+func jsonResponses(t *testing.T, addr string) string {
 	t.Helper()
 	if _, err := dial(t, addr).Get(testContext(t), "a"); err != nil { // until the port serves
 		t.Fatal(err)
@@ -168,7 +168,7 @@ func send(t *testing.T, method, url, body string) string {
 
 // TestJSON: kvd answers HTTP requests as etcd did.
 func TestJSON(t *testing.T) {
-	compareRecorded(t, "json.txt", jsonAnswers(t, start(t).EtcdEndpoints()[0]))
+	compareRecorded(t, "json.txt", jsonResponses(t, start(t).EtcdEndpoints()[0]))
 }
 
 // TestJSONNames: all messages have the same fields in the same order as etcd's. gRPC does not need the names, but JSON

@@ -110,7 +110,7 @@ func TestReferenceEtcdctl(t *testing.T) {
 func TestReferenceJSON(t *testing.T) {
 	addr := startEtcd(t)[0]
 	awaitStorageVersion(t, addr)
-	recordOrCompare(t, "json.txt", jsonAnswers(t, addr))
+	recordOrCompare(t, "json.txt", jsonResponses(t, addr))
 }
 
 // awaitStorageVersion waits until a new node of etcd knows the version of its storage. The node serves before that. Its

@@ -65,7 +65,7 @@ func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 		h.Status.Nodes = append(h.Status.Nodes, client.NodeStatus{ID: node(i), Alive: alive, Version: "v2", ClientAddr: node(i) + ".kvd.svc:7400"})
 		m := client.Member{ID: node(i), State: "in", Zone: fmt.Sprint("zone-", i%3), Replicas: 30, Wanted: 30, Leads: 10, Bytes: 1 << 30}
 		if !alive {
-			m.State, m.Heard, m.Note = view.StateSilent, time.Minute, "its replicas will be replaced in 9 minutes"
+			m.State, m.Heard, m.Note = view.StateUnreachable, time.Minute, "its replicas will be replaced in 9 minutes"
 		}
 		members.Nodes = append(members.Nodes, m)
 		samples[i] = busyNodeSamples(node(i))

@@ -116,7 +116,7 @@ func (x *faultTarget) cutLinks(e schedule.Event) (end func() error) {
 	others := x.linkedHosts(e.Node, e.CutsOffClients)
 	if e.Fault == schedule.PartialPartition {
 		others = nil
-		for _, i := range e.CutOffFrom(len(x.nodeStates)) {
+		for _, i := range e.PartitionedFrom(len(x.nodeStates)) {
 			others = append(others, x.cluster.Node(i).Name)
 		}
 	}

@@ -29,9 +29,9 @@ func (a kvctlResult) wantDenied(t *testing.T, texts ...string) {
 	}
 }
 
-// TestEnableRights: an administrator creates the first users of a new cluster through a node's socket, turns rights on, and
+// TestEnableAuth: an administrator creates the first users of a new cluster through a node's socket, turns rights on, and
 // gets access again after the last administrator's token was lost.
-func TestEnableRights(t *testing.T) {
+func TestEnableAuth(t *testing.T) {
 	t.Parallel()
 	auditLog := filepath.Join(t.TempDir(), "audit.log") // all nodes can share it, because each line is one write
 	c := cluster.Start(t, cluster.Options{Args: []string{"--audit-log", auditLog}})
@@ -84,7 +84,7 @@ func TestEnableRights(t *testing.T) {
 	wantEqual(t, "value", pod.runOK(t, "get", "pod/1"), "v")
 	wantEqual(t, "value", root.runOK(t, "get", "stock/7"), "v")
 
-	t.Run("QueuesAndLocks", func(t *testing.T) { testQueueAndLockRights(t, root, anonymous, cart) })
+	t.Run("QueuesAndLocks", func(t *testing.T) { testQueueAndLockPermissions(t, root, anonymous, cart) })
 
 	// Disabling a user takes effect at once, even for running watches.
 	watch := cart.start(t, "watch", "--prefix", "shop/", "--initial")
@@ -127,8 +127,8 @@ func TestEnableRights(t *testing.T) {
 	})
 }
 
-// testQueueAndLockRights: the rights for queues and locks allow exactly the operations that their names say.
-func testQueueAndLockRights(t *testing.T, root, anonymous, cart *kvctl) {
+// testQueueAndLockPermissions: the rights for queues and locks allow exactly the operations that their names say.
+func testQueueAndLockPermissions(t *testing.T, root, anonymous, cart *kvctl) {
 	addUser := func(name string, rights ...string) *kvctl {
 		t.Helper()
 		root.runOK(t, append([]string{"role", "grant", name}, rights...)...)
@@ -148,7 +148,7 @@ func testQueueAndLockRights(t *testing.T, root, anonymous, cart *kvctl) {
 	cart.run(t, "lock", "stock/door", "--", "true").wantDenied(t, `"stock/door"`)
 }
 
-// checkAuditLog checks that the audit log has the important events of TestEnableRights, and no secrets.
+// checkAuditLog checks that the audit log has the important events of TestEnableAuth, and no secrets.
 func checkAuditLog(t *testing.T, file string, secrets ...string) {
 	t.Helper()
 	data, err := os.ReadFile(file)

@@ -266,19 +266,19 @@ func TestChangeAllAddresses(t *testing.T) {
 	}
 }
 
-// damage is a way to damage a file of a stopped node.
-type damage struct {
+// corruption is a way to damage a file of a stopped node.
+type corruption struct {
 	name  string
 	file  string // relative to the data directory
 	apply func(t *testing.T, path string)
 	texts []string // in the error message of the node
 }
 
-// TestDamagedFiles: a node with a damaged file names the file and does not start. If the damage is only visible when the
+// TestCorruptFiles: a node with a damaged file names the file and does not start. If the damage is only visible when the
 // node reads that part of the file, it may start, but never returns damaged data.
-func TestDamagedFiles(t *testing.T) {
+func TestCorruptFiles(t *testing.T) {
 	t.Parallel()
-	data := []damage{
+	data := []corruption{
 		{"HalfData", "shard-1/data.db", truncateTo(1, 50), []string{"shard 1", "data.db"}},
 		{"AlmostNoData", "shard-1/data.db", truncateTo(1, 1000000), []string{"shard 1", "data.db"}},
 		{"EmptyData", "shard-1/data.db", truncateTo(0, 1), nil},
@@ -290,20 +290,20 @@ func TestDamagedFiles(t *testing.T) {
 		}, []string{"node.json"}},
 		{"GarbageData", "shard-1/data.db", replaceWithGarbage, []string{"shard 1", "data.db"}},
 	}
-	t.Run("boltdb", func(t *testing.T) { testDamagedFiles(t, "boltdb", "shard-1/log.db", data) })
-	t.Run("node", func(t *testing.T) { testDamagedFiles(t, "node", "log/0000000000000001.log", nil) })
+	t.Run("boltdb", func(t *testing.T) { testCorruptFiles(t, "boltdb", "shard-1/log.db", data) })
+	t.Run("node", func(t *testing.T) { testCorruptFiles(t, "node", "log/0000000000000001.log", nil) })
 }
 
-func testDamagedFiles(t *testing.T, kind, log string, all []damage) {
+func testCorruptFiles(t *testing.T, kind, log string, all []corruption) {
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1, Args: []string{"--log-store", kind}})
 	values := writeValues(t, c)
 	c.Stop(0)
 	intact := c.Node(0).DataDir + "-intact"
 	copyDir(t, c.Node(0).DataDir, intact)
 	for _, d := range append(all,
-		damage{"HalfLog", log, truncateTo(1, 50), []string{log}},
-		damage{"AlmostNoLog", log, truncateTo(1, 1000000), []string{log}},
-		damage{"GarbageLog", log, replaceWithGarbage, []string{log}},
+		corruption{"HalfLog", log, truncateTo(1, 50), []string{log}},
+		corruption{"AlmostNoLog", log, truncateTo(1, 1000000), []string{log}},
+		corruption{"GarbageLog", log, replaceWithGarbage, []string{log}},
 	) {
 		t.Run(d.name, func(t *testing.T) {
 			copyDir(t, intact, c.Node(0).DataDir)

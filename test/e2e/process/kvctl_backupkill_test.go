@@ -100,8 +100,8 @@ func TestKilledFollow(t *testing.T) {
 	wantEqual(t, "restored keys", restored.runOK(t, "range", "-o", "table"), want)
 }
 
-// TestDamagedBackup: if a file of an archive is damaged, the commands that need it name this file.
-func TestDamagedBackup(t *testing.T) {
+// TestCorruptBackup: if a file of an archive is damaged, the commands that need it name this file.
+func TestCorruptBackup(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "backups")
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 2})

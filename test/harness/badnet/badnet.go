@@ -77,7 +77,7 @@ func GoAwayDialer(method string, opened *atomic.Int64) func(context.Context, str
 				}
 				switch h.PseudoValue("path") {
 				case kvdpb.Cluster_GetMap_FullMethodName:
-					answerGetMap(framer, h.StreamID)
+					respondToGetMap(framer, h.StreamID)
 					continue
 				case method:
 					opened.Add(1)
@@ -91,8 +91,8 @@ func GoAwayDialer(method string, opened *atomic.Int64) func(context.Context, str
 	}
 }
 
-// answerGetMap answers a GetMap call. Errors of writes are ignored, because the next read then fails, too.
-func answerGetMap(framer *http2.Framer, stream uint32) {
+// respondToGetMap answers a GetMap call. Errors of writes are ignored, because the next read then fails, too.
+func respondToGetMap(framer *http2.Framer, stream uint32) {
 	headers := func(end bool, fields ...string) {
 		var block bytes.Buffer
 		enc := hpack.NewEncoder(&block)

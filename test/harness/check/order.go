@@ -52,7 +52,7 @@ func learnedWrites(op history.Op) []history.Pair {
 	switch {
 	case op.Kind == history.Range:
 		return op.Pairs
-	case isKnownWrite(op), op.Kind == history.Get && op.Found, op.Outcome == history.Refused && op.Revision != 0:
+	case isKnownWrite(op), op.Kind == history.Get && op.Found, op.Outcome == history.Rejected && op.Revision != 0:
 		return []history.Pair{{Key: op.Key, Revision: op.Revision}}
 	}
 	return nil

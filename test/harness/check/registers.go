@@ -184,7 +184,7 @@ func (s register) applyOp(op history.Op) (bool, register) {
 			return op.Found == s.found, s
 		}
 		return op.Value == s.value && s.setRevision(op.Revision), s
-	case op.Outcome == history.Refused:
+	case op.Outcome == history.Rejected:
 		if holds || (op.Revision != 0) != s.found {
 			return false, s
 		}

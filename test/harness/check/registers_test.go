@@ -59,9 +59,9 @@ func TestRegisters(t *testing.T) {
 		}},
 		{"one swap of two", false, []history.Op{
 			withTimes(0, 1, put("a", 5)), withTimes(2, 9, conditionalPut(5, "b", 6)),
-			withTimes(2, 9, withOutcome(conditionalPut(5, "c", 6), history.Refused)),
+			withTimes(2, 9, withOutcome(conditionalPut(5, "c", 6), history.Rejected)),
 		}},
-		{"refused though it holds", true, []history.Op{withTimes(0, 1, put("a", 5)), withTimes(2, 3, withOutcome(conditionalPut(5, "b", 5), history.Refused))}},
+		{"refused though it holds", true, []history.Op{withTimes(0, 1, put("a", 5)), withTimes(2, 3, withOutcome(conditionalPut(5, "b", 5), history.Rejected))}},
 		{"created twice", true, []history.Op{withTimes(0, 1, conditionalPut(0, "a", 5)), withTimes(2, 3, conditionalPut(0, "b", 6))}},
 		{"unknown and executed", false, []history.Op{
 			withTimes(0, 1, withOutcome(put("a", 0), history.Unknown)), withTimes(2, 3, missing), withTimes(4, 5, get("a", 5)),

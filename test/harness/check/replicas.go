@@ -13,7 +13,7 @@ import (
 
 var (
 	errReplicasDiffer = errors.New("replicas differ, or could not be compared")
-	errRecordsDamaged = errors.New("records are damaged")
+	errRecordsCorrupt = errors.New("records are damaged")
 )
 
 // applyPause gives the followers time to apply a write.
@@ -93,7 +93,7 @@ func Replicas(ctx context.Context, cl *client.Client) error {
 	}
 	for _, d := range disks {
 		if !d.OK() {
-			errs = append(errs, fmt.Errorf("the disk of %s: %+v: %w", d.Node, d.Replicas, cmp.Or(d.Err, errRecordsDamaged)))
+			errs = append(errs, fmt.Errorf("the disk of %s: %+v: %w", d.Node, d.Replicas, cmp.Or(d.Err, errRecordsCorrupt)))
 		}
 	}
 	return errors.Join(errs...)

@@ -67,7 +67,7 @@ func (c *Cluster) SkewClock(i int, by time.Duration) error {
 // BreakDisk makes every write of node i fail until the node is started again.
 func (c *Cluster) BreakDisk(ctx context.Context, i int) error {
 	err := c.nodes[i].sendCommand(ctx, "break-disk")
-	if errors.Is(err, errNoAnswer) { // the node has already ended because of it
+	if errors.Is(err, errNoResponse) { // the node has already ended because of it
 		return nil
 	}
 	return err
@@ -124,7 +124,7 @@ func (c *Cluster) AwaitCommands(ctx context.Context, i int) error {
 	return nil
 }
 
-var errNoAnswer = errors.New("the connection was closed without an answer")
+var errNoResponse = errors.New("the connection was closed without an answer")
 
 // sendCommand sends a command to a node, and waits until it is executed.
 func (n *Node) sendCommand(ctx context.Context, line string) error {
@@ -146,7 +146,7 @@ func (n *Node) sendCommand(ctx context.Context, line string) error {
 	case err != nil && !errors.Is(err, io.EOF):
 		return fmt.Errorf("%s executes %s: %w", n.Name, line, err)
 	case answer == "":
-		return fmt.Errorf("%s executes %s: %w", n.Name, line, errNoAnswer)
+		return fmt.Errorf("%s executes %s: %w", n.Name, line, errNoResponse)
 	case answer != "ok":
 		return fmt.Errorf("%s executes %s: %q", n.Name, line, answer)
 	}

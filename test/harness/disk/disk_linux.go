@@ -19,10 +19,10 @@ const commandTimeout = 30 * time.Second
 
 // Requests for the ioctl system call, and the flag that makes a shutdown write nothing more, not even the journal.
 const (
-	fiFreeze       = 0xc0045877
-	fiThaw         = 0xc0045878
-	fsIocShutdown  = 0x8004587d
-	shutdownAtOnce = 2
+	fiFreeze            = 0xc0045877
+	fiThaw              = 0xc0045878
+	fsIocShutdown       = 0x8004587d
+	shutdownImmediately = 2
 )
 
 // New creates a file system of the given size in an image file in dir, and mounts it at dir/name. The image needs
@@ -150,7 +150,7 @@ func (d *Disk) Fill() error {
 }
 
 func (d *Disk) shutdown() error {
-	if err := d.ioctl(fsIocShutdown, shutdownAtOnce); err != nil {
+	if err := d.ioctl(fsIocShutdown, shutdownImmediately); err != nil {
 		return fmt.Errorf("cut the power of %s: %w", d.dir, err)
 	}
 	return nil

@@ -58,9 +58,9 @@ func callOf(op Op) Call {
 	}
 }
 
-// answeredErrors are errors of calls that the cluster has answered. faultErrors are errors that faults can cause.
+// definiteErrors are errors of calls that the cluster has answered. faultErrors are errors that faults can cause.
 var (
-	answeredErrors = []error{client.ErrNotFound, client.ErrConditionFailed, client.ErrAnswerLost, client.ErrLeaseNotFound, concurrency.ErrQueueEmpty}
+	definiteErrors = []error{client.ErrNotFound, client.ErrConditionFailed, client.ErrAnswerLost, client.ErrLeaseNotFound, concurrency.ErrQueueEmpty}
 	faultErrors    = []error{
 		client.ErrUnavailable, client.ErrOverloaded, client.ErrOutcomeUnknown, client.ErrRequestExpired, client.ErrVoid,
 		client.ErrClosed, context.Canceled, context.DeadlineExceeded,
@@ -109,7 +109,7 @@ func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
 		c.lastServed[who][call] = -1
 	}
 	switch {
-	case err == nil, !matchesAny(err, faultErrors) && matchesAny(err, answeredErrors):
+	case err == nil, !matchesAny(err, faultErrors) && matchesAny(err, definiteErrors):
 		if r.OnServed != nil {
 			r.OnServed(work)
 		}

@@ -33,10 +33,10 @@ type Outcome uint8
 
 // Outcomes. An operation that was certainly not executed is not recorded at all.
 const (
-	Done    Outcome = iota
-	Refused         // only of operations: the condition was not met
-	Unknown         // it may have been executed, or may still be executed once
-	Failed          // only of transactions: it was not executed, and never will be
+	Done     Outcome = iota
+	Rejected         // only of operations: the condition was not met
+	Unknown          // it may have been executed, or may still be executed once
+	Failed           // only of transactions: it was not executed, and never will be
 )
 
 func (o Outcome) String() string { return [...]string{"done", "refused", "unknown", "failed"}[o] }
@@ -225,7 +225,7 @@ func execute(ctx context.Context, cl *client.Client, op *Op) (executed bool, err
 	case err == nil:
 		op.Outcome = Done
 	case errors.As(err, &refused):
-		op.Outcome, op.Revision = Refused, refused.Revision
+		op.Outcome, op.Revision = Rejected, refused.Revision
 	case errors.Is(err, client.ErrOutcomeUnknown), errors.Is(err, client.ErrRequestExpired),
 		errors.Is(err, client.ErrAnswerLost), errors.Is(err, client.ErrInternal):
 		op.Outcome = Unknown

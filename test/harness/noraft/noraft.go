@@ -178,8 +178,8 @@ func (s *Shard) Get(t testing.TB, key []byte) string {
 
 // apply applies a log entry with one group of commands. The caller holds mu, except in New.
 func (s *Shard) apply(g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
-	entry := &logpb.Entry{Term: s.term, Base: max(s.lastRevision+1, above+1, s.cluster.clock.Next()), Groups: []*logpb.Group{g}}
-	s.lastRevision = entry.Base + uint64(len(g.Commands)) - 1
+	entry := &logpb.Entry{Term: s.term, BaseRevision: max(s.lastRevision+1, above+1, s.cluster.clock.Next()), Groups: []*logpb.Group{g}}
+	s.lastRevision = entry.BaseRevision + uint64(len(g.Commands)) - 1
 	data, err := fsm.Encode(entry)
 	if err != nil {
 		return nil, err

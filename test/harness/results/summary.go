@@ -22,21 +22,21 @@ import (
 type Summary struct {
 	timeKind, runsLabel string // in the text, such as "virtual time" and "runs"
 
-	mu              sync.Mutex    // guards what follows
-	totalTime       time.Duration // total, in virtual or real time
-	runCount        int           // number of runs
-	outcomes        map[history.Outcome]int
-	answeredCalls   map[history.Call]int // calls that were answered
-	unansweredCalls map[history.Call]int // calls that were not
-	faults          map[schedule.Fault]int
-	failedRuns      int
+	mu                   sync.Mutex    // guards what follows
+	totalTime            time.Duration // total, in virtual or real time
+	runCount             int           // number of runs
+	outcomes             map[history.Outcome]int
+	completedCalls       map[history.Call]int // calls that were answered
+	callsWithoutResponse map[history.Call]int // calls that were not
+	faults               map[schedule.Fault]int
+	failedRuns           int
 }
 
 // NewSummary returns an empty summary. Its text will be "TIME of TIMEKIND in N RUNS".
 func NewSummary(timeKind, runs string) *Summary {
 	return &Summary{
 		timeKind: timeKind, runsLabel: runs, outcomes: map[history.Outcome]int{}, faults: map[schedule.Fault]int{},
-		answeredCalls: map[history.Call]int{}, unansweredCalls: map[history.Call]int{},
+		completedCalls: map[history.Call]int{}, callsWithoutResponse: map[history.Call]int{},
 	}
 }
 
@@ -48,8 +48,8 @@ func (s *Summary) Add(elapsed time.Duration, r *history.Recorder, faults map[sch
 	s.totalTime += elapsed
 	s.runCount++
 	addTo(s.outcomes, r.CountOutcomes())
-	addTo(s.answeredCalls, served)
-	addTo(s.unansweredCalls, unserved)
+	addTo(s.completedCalls, served)
+	addTo(s.callsWithoutResponse, unserved)
 	addTo(s.faults, faults)
 	if failed {
 		s.failedRuns++
@@ -108,7 +108,7 @@ func (s *Summary) CheckServed(t testing.TB) {
 		history.CallGet, history.CallStaleGet, history.CallRange, history.CallPut, history.CallConditionalPut,
 		history.CallDelete, history.CallGetMany, history.CallAppend, history.CallIncrement,
 	} {
-		if s.answeredCalls[call] == 0 {
+		if s.completedCalls[call] == 0 {
 			t.Errorf("no %s was served", call)
 		}
 	}
@@ -119,8 +119,8 @@ func (s *Summary) Log(t testing.TB) {
 	t.Helper()
 	s.mu.Lock()
 	calls := []string{}
-	for _, call := range slices.Sorted(maps.Keys(s.unansweredCalls)) {
-		calls = append(calls, fmt.Sprintf("%s %d of %d", call, s.unansweredCalls[call], s.unansweredCalls[call]+s.answeredCalls[call]))
+	for _, call := range slices.Sorted(maps.Keys(s.callsWithoutResponse)) {
+		calls = append(calls, fmt.Sprintf("%s %d of %d", call, s.callsWithoutResponse[call], s.callsWithoutResponse[call]+s.completedCalls[call]))
 	}
 	s.mu.Unlock()
 	t.Logf("calls that were not served: %s", strings.Join(calls, ", "))

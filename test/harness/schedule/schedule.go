@@ -111,9 +111,9 @@ func (e Event) String() string {
 	return text
 }
 
-// CutOffFrom returns the two nodes that PartialPartition separates from the victim, in a cluster with this many
+// PartitionedFrom returns the two nodes that PartialPartition separates from the victim, in a cluster with this many
 // nodes.
-func (e Event) CutOffFrom(nodes int) [2]int {
+func (e Event) PartitionedFrom(nodes int) [2]int {
 	return [2]int{(e.Node + 1) % nodes, (e.Node + 2) % nodes}
 }
 

@@ -91,19 +91,19 @@ func affectedParts(e Event, nodes int) []string {
 type recorder struct {
 	start  time.Time
 	log    []string
-	refuse Fault
+	reject Fault
 }
 
 func (r *recorder) record(what string, e Event) {
 	r.log = append(r.log, what+" "+string(e.Fault)+" "+time.Since(r.start).String())
 }
 
-var errRefused = errors.New("refused")
+var errRejected = errors.New("refused")
 
 func (r *recorder) Begin(e Event) (func() error, error) {
 	r.record("begin", e)
-	if e.Fault == r.refuse {
-		return nil, errRefused
+	if e.Fault == r.reject {
+		return nil, errRejected
 	}
 	return func() error { r.record("end", e); return nil }, nil
 }
@@ -118,12 +118,12 @@ func TestPlaySchedule(t *testing.T) {
 		{Fault: StalledDisk, Start: 5 * time.Second, Duration: time.Second},
 	}
 	synctest.Test(t, func(t *testing.T) {
-		r := &recorder{start: time.Now(), refuse: StalledDisk}
+		r := &recorder{start: time.Now(), reject: StalledDisk}
 		count, err := Play(t.Context(), s, r)
 		want := []string{
 			"begin slow 1s", "begin crash 2s", "begin reset 2s", "end reset 2s", "end crash 3s", "end slow 4s", "begin stalled-disk 5s",
 		}
-		if !slices.Equal(r.log, want) || !errors.Is(err, errRefused) || count[SlowNetwork] != 1 || len(count) != 4 {
+		if !slices.Equal(r.log, want) || !errors.Is(err, errRejected) || count[SlowNetwork] != 1 || len(count) != 4 {
 			t.Errorf("played %q, %v, %v", r.log, count, err)
 		}
 		r = &recorder{start: time.Now()}

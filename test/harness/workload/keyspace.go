@@ -69,7 +69,7 @@ type etcdCall struct {
 	nested            bool // the transaction is inside another one, which the gateway executes in another way
 
 	revision int64         // revision of the answer; 0: no answer
-	refused  bool          // not executed, because the key had another revision
+	rejected bool          // not executed, because the key had another revision
 	deleted  int64         // number of deleted keys
 	versions []etcdVersion // the keys that were read, or that had another revision
 }
@@ -79,7 +79,7 @@ func (c *etcdCall) isWrite() bool { return c.kind == history.Put || c.kind == hi
 
 // executedWrite reports whether the call has certainly changed a key.
 func (c *etcdCall) executedWrite() bool {
-	return c.revision != 0 && !c.refused && (c.kind == history.Put || c.deleted > 0)
+	return c.revision != 0 && !c.rejected && (c.kind == history.Put || c.deleted > 0)
 }
 
 // readKeys returns the keys whose versions are in the answer of a read or of a refused write.
@@ -101,7 +101,7 @@ func (c *etcdCall) String() string {
 	switch {
 	case c.revision == 0:
 		return s + ": unknown"
-	case c.refused:
+	case c.rejected:
 		s += ": refused"
 	}
 	return s + fmt.Sprintf(" at revision %d: %v", c.revision, c.versions)
@@ -154,7 +154,7 @@ func (c *etcdCall) updateSeen(seen map[string]int64) {
 	switch {
 	case c.revision == 0:
 		return
-	case c.isWrite() && !c.refused:
+	case c.isWrite() && !c.rejected:
 		for _, key := range c.keys {
 			seen[key] = c.revision
 			if c.kind == history.Delete {
@@ -238,8 +238,8 @@ func (c *etcdCall) send(ctx context.Context, kv etcdpb.KVClient) error {
 		if err == nil && c.nested {
 			resp = resp.Responses[0].GetResponseTxn()
 		}
-		c.refused = err == nil && !resp.Succeeded
-		if c.refused {
+		c.rejected = err == nil && !resp.Succeeded
+		if c.rejected {
 			c.versions = etcdVersions(resp.Responses[0].GetResponseRange().GetKvs())
 		}
 		for _, r := range resp.GetResponses() {

@@ -109,25 +109,25 @@ func (s *etcdSpan) check(calls []*etcdCall) error {
 		if c.revision <= s.afterRevision || c.revision > s.upToRevision {
 			continue
 		}
-		if err := h.checkAnswer(c); err != nil {
+		if err := h.checkResponse(c); err != nil {
 			return fmt.Errorf("%w: %v", err, c)
 		}
 	}
 	return s.checkWriters(h, calls)
 }
 
-// checkAnswer compares an answer with the versions of its keys.
-func (h etcdHistory) checkAnswer(c *etcdCall) error {
+// checkResponse compares an answer with the versions of its keys.
+func (h etcdHistory) checkResponse(c *etcdCall) error {
 	before := c.revision // the call sees the keys as of this revision
 	if c.executedWrite() {
 		before--
 	}
 	if c.conditional {
-		if was := h.modRevision(c.keys[0], before); c.refused != (was != c.expectedRevision) {
+		if was := h.modRevision(c.keys[0], before); c.rejected != (was != c.expectedRevision) {
 			return fmt.Errorf("the key had revision %d", was)
 		}
 	}
-	if c.isWrite() && !c.refused {
+	if c.isWrite() && !c.rejected {
 		deleted := int64(0)
 		for _, key := range c.keys {
 			old, v := h.versionAt(key, before), h.versionAt(key, c.revision)

@@ -20,7 +20,7 @@ func TestKeyspaceCheck(t *testing.T) {
 			{kind: history.Put, keys: []string{a}, value: "x", revision: 5},
 			{kind: history.Get, keys: []string{a}, revision: 6, versions: []etcdVersion{one}},
 			{kind: history.Put, keys: []string{a, b}, value: "y", conditional: true, expectedRevision: 5, revision: 8},
-			{kind: history.Put, keys: []string{a}, value: "z", conditional: true, expectedRevision: 5, refused: true, revision: 8, versions: []etcdVersion{two}},
+			{kind: history.Put, keys: []string{a}, value: "z", conditional: true, expectedRevision: 5, rejected: true, revision: 8, versions: []etcdVersion{two}},
 			{kind: history.Delete, keys: []string{a}, revision: 9, deleted: 1},
 			{kind: history.Range, revision: 9, versions: []etcdVersion{both}},
 			{kind: history.Put, keys: []string{b}, value: "u"}, // no answer: the write may still be executed

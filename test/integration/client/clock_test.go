@@ -111,9 +111,9 @@ func TestClientRevisionsRise(t *testing.T) {
 	})
 }
 
-// TestRevisionAfterRefusal: a create is refused because another client has written the key. The refused client's next
+// TestRevisionAfterRejection: a create is refused because another client has written the key. The refused client's next
 // write has a higher revision than that key, even on another shard.
-func TestRevisionAfterRefusal(t *testing.T) {
+func TestRevisionAfterRejection(t *testing.T) {
 	for _, unary := range []bool{true, false} {
 		runInCluster(t, sim.Config{Shards: 3}, func(t *testing.T, c *sim.Cluster) {
 			other, otherDone := connect(t, c, client.Config{})

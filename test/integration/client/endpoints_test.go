@@ -10,9 +10,9 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// TestSilentEndpoint: an endpoint that accepts connections and never answers does not delay GetMap, because the client
+// TestUnresponsiveEndpoint: an endpoint that accepts connections and never answers does not delay GetMap, because the client
 // also asks the others.
-func TestSilentEndpoint(t *testing.T) {
+func TestUnresponsiveEndpoint(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		l, err := f.net.Host("silent").Listen("tcp", clientAddr("silent"))
 		if err != nil {

@@ -64,9 +64,9 @@ func TestCallsAfterClose(t *testing.T) {
 	})
 }
 
-// TestSettleRefusedWrite: a write was refused because somebody else had written the key, and the answer was lost.
+// TestSettleRejectedWrite: a write was refused because somebody else had written the key, and the answer was lost.
 // Settle returns the same error as the write would have.
-func TestSettleRefusedWrite(t *testing.T) {
+func TestSettleRejectedWrite(t *testing.T) {
 	for name, c := range map[string]struct {
 		write func(context.Context, *client.Client) error
 		want  error
@@ -124,9 +124,9 @@ func TestTxAfterReturn(t *testing.T) {
 	})
 }
 
-// TestRefusedAfterLostAnswer: the answer to the first attempt at a write is lost, and the second attempt is refused.
+// TestRejectedAfterLostResponse: the answer to the first attempt at a write is lost, and the second attempt is refused.
 // Some refusals also show what became of the first attempt. With all others, the outcome is unknown.
-func TestRefusedAfterLostAnswer(t *testing.T) {
+func TestRejectedAfterLostResponse(t *testing.T) {
 	for reason, c := range map[kvdpb.Reason]struct {
 		want    error
 		unknown bool

@@ -32,7 +32,7 @@ type outcomes struct {
 	verdicts sync.Map                   // outcome as text, by number of the write
 	expired  atomic.Int64               // writes whose outcome the cluster had already deleted
 
-	acked, refused, notExecuted, settled, void atomic.Int64
+	acked, rejected, notExecuted, settled, void atomic.Int64
 }
 
 // TestExactlyOnce: clients increment counters by compare-and-set, and overwrite keys without conditions. Meanwhile
@@ -92,7 +92,7 @@ func testExactlyOnce(t *testing.T, c *sim.Cluster, seed uint64, unary bool) {
 		t.Errorf("%d writes expired within %s", n, faultDuration)
 	}
 	t.Logf("%d acknowledged, %d refused, %d not executed, %d settled, %d of them void; injected faults: %+v",
-		results.acked.Load(), results.refused.Load(), results.notExecuted.Load(), results.settled.Load(), results.void.Load(), p.injectedFaults())
+		results.acked.Load(), results.rejected.Load(), results.notExecuted.Load(), results.settled.Load(), results.void.Load(), p.injectedFaults())
 	if results.acked.Load() < 200 || results.settled.Load() == 0 {
 		t.Error("too few writes for a meaningful result")
 	}
@@ -194,7 +194,7 @@ func (o *outcomes) runWrite(rng *rand.Rand, number int64, write func(context.Con
 	case err == nil:
 		o.acked.Add(1)
 	case errors.Is(err, client.ErrConditionFailed):
-		o.refused.Add(1)
+		o.rejected.Add(1)
 		verdict = err.Error()
 	case errors.As(err, &unknown):
 		verdict = o.settle(unknown)

@@ -90,7 +90,7 @@ func TestHTTPIncrementSettled(t *testing.T) {
 				settled++
 			}
 			sum++
-			var got view.IncrementAnswer
+			var got view.IncrementResponse
 			if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil || got.Number != sum {
 				t.Errorf("increment %d answers %s, %v", sum, w.Body, err)
 			}
@@ -105,9 +105,9 @@ func TestHTTPIncrementSettled(t *testing.T) {
 	})
 }
 
-// TestHTTPLockAfterLostAnswer: a lock whose token did not reach the caller is free again, so that the caller can repeat
+// TestHTTPLockAfterLostResponse: a lock whose token did not reach the caller is free again, so that the caller can repeat
 // the call.
-func TestHTTPLockAfterLostAnswer(t *testing.T) {
+func TestHTTPLockAfterLostResponse(t *testing.T) {
 	runWithHTTPAPI(t, 1, func(t *testing.T, api httpAPI, cl *client.Client) {
 		lease, err := cl.Grant(t.Context(), time.Minute, client.ForLock("door"))
 		if err != nil {
@@ -122,7 +122,7 @@ func TestHTTPLockAfterLostAnswer(t *testing.T) {
 			if w.Code != http.StatusOK {
 				t.Fatalf("%s: the second call gets %d: %s", holder, w.Code, w.Body)
 			}
-			var got view.LockAnswer
+			var got view.LockResponse
 			if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil {
 				t.Fatal(err)
 			}
@@ -136,8 +136,8 @@ func TestHTTPLockAfterLostAnswer(t *testing.T) {
 	})
 }
 
-// TestHTTPWriteIfExistsAfterLostAnswer: If-Match: * fails with 412 only if the key does not exist, even if answers are lost.
-func TestHTTPWriteIfExistsAfterLostAnswer(t *testing.T) {
+// TestHTTPWriteIfExistsAfterLostResponse: If-Match: * fails with 412 only if the key does not exist, even if answers are lost.
+func TestHTTPWriteIfExistsAfterLostResponse(t *testing.T) {
 	runWithHTTPAPI(t, 1, func(t *testing.T, api httpAPI, cl *client.Client) {
 		if _, err := cl.Put(t.Context(), "there", []byte("1")); err != nil {
 			t.Fatal(err)

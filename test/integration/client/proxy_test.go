@@ -211,7 +211,7 @@ func forward[Req, Resp any](
 	case fate.loseReply:
 		return none, loseMessage(ctx, req)
 	}
-	if !isRefused(resp, err) {
+	if !isRejected(resp, err) {
 		duplicate()
 	}
 	return resp, err
@@ -233,9 +233,9 @@ func loseMessage(ctx context.Context, req any) error {
 	}
 }
 
-// isRefused reports whether a node has answered that it did nothing. A refused request has no duplicate: the network
+// isRejected reports whether a node has answered that it did nothing. A refused request has no duplicate: the network
 // copies no messages, so duplicates only come from a client that has got no answer.
-func isRefused(resp any, err error) bool {
+func isRejected(resp any, err error) bool {
 	if len(status.Convert(err).Details()) > 0 {
 		return true
 	}

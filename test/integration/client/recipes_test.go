@@ -41,9 +41,9 @@ func TestDelayAfterLostSession(t *testing.T) {
 	})
 }
 
-// TestReentrantAnswerLost: an owner holds a lock twice, and unlocks it once. The answer is lost, so the client repeats
+// TestReentrantResponseLost: an owner holds a lock twice, and unlocks it once. The answer is lost, so the client repeats
 // the request. The lock must still be held once.
-func TestReentrantAnswerLost(t *testing.T) {
+func TestReentrantResponseLost(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		a, doneA := newSession(t, c, "a", concurrency.TTL(time.Minute))
 		defer doneA()

@@ -44,9 +44,9 @@ func (n *leasedNode) List(_ context.Context, req *kvdpb.LeaseListRequest) (*kvdp
 	return resp, nil
 }
 
-// TestRestoreRefusedByEarlierRelease: if a shard has a lease, a restore closes no other shard, because closing drops its
+// TestRestoreRejectedByEarlierRelease: if a shard has a lease, a restore closes no other shard, because closing drops its
 // history.
-func TestRestoreRefusedByEarlierRelease(t *testing.T) {
+func TestRestoreRejectedByEarlierRelease(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		n := new(leasedNode)
 		defer f.startNode("n1", &fakeNode{clusterMap: newClusterMap("c", 1, 2, "n1"), backup: n, leases: n})()

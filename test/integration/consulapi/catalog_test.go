@@ -12,13 +12,13 @@ import (
 )
 
 // callFrom makes a call that seems to come from another machine.
-func (a *agent) callFrom(t *testing.T, machine, method, path, body string) answer {
+func (a *agent) callFrom(t *testing.T, machine, method, path, body string) response {
 	t.Helper()
 	r := httptest.NewRequestWithContext(t.Context(), method, "/v1"+path, strings.NewReader(body))
 	r.RemoteAddr = machine + ":50000"
 	w := httptest.NewRecorder()
 	a.consul.ServeHTTP(w, r)
-	got := answer{w.Result(), w.Body.String()}
+	got := response{w.Result(), w.Body.String()}
 	got.Request = r
 	return got
 }
@@ -30,7 +30,7 @@ func (a *agent) register(t *testing.T, machine, body string) {
 }
 
 // decode returns the decoded answer.
-func decode[T any](t *testing.T, a answer) (out T) {
+func decode[T any](t *testing.T, a response) (out T) {
 	t.Helper()
 	if err := json.Unmarshal([]byte(a.wantStatus(t, http.StatusOK).body), &out); err != nil {
 		t.Fatalf("%v: %s", err, a.body)
@@ -131,7 +131,7 @@ func TestIndexOfServices(t *testing.T) {
 	} {
 		pending := a.startBlockingRead(t, "/catalog/services", index)
 		change()
-		next := pending.awaitAnswer(t).index(t)
+		next := pending.awaitResponse(t).index(t)
 		if next <= index {
 			t.Errorf("the index went from %d to %d", index, next)
 		}
@@ -139,8 +139,8 @@ func TestIndexOfServices(t *testing.T) {
 	}
 }
 
-// TestAnswersWithoutNull: answers contain no null. Go's client panics if a definition is null, and others expect lists.
-func TestAnswersWithoutNull(t *testing.T) {
+// TestResponsesWithoutNull: answers contain no null. Go's client panics if a definition is null, and others expect lists.
+func TestResponsesWithoutNull(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/agent/service/register", `{"Name":"web","Tags":null,"Meta":null,"Check":{"TTL":"1m"}}`)
@@ -163,7 +163,7 @@ func TestTTLCheck(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/agent/service/register", `{"Name":"web","Check":{"TTL":"1s"}}`)
-	healthy := func(got answer) bool { return got.body != "[]\n" }
+	healthy := func(got response) bool { return got.body != "[]\n" }
 	if healthy(a.get(t, "/health/service/web?passing")) {
 		t.Error("a service is healthy before its first heartbeat")
 	}
@@ -172,7 +172,7 @@ func TestTTLCheck(t *testing.T) {
 	if !healthy(got) || !strings.Contains(got.body, "fine") {
 		t.Errorf("after a heartbeat: %s", got.body)
 	}
-	expired := a.startBlockingRead(t, "/health/service/web", got.index(t)).awaitAnswer(t)
+	expired := a.startBlockingRead(t, "/health/service/web", got.index(t)).awaitResponse(t)
 	if !strings.Contains(expired.body, `"critical"`) || !strings.Contains(expired.body, "TTL expired") {
 		t.Errorf("without heartbeats: %s", expired.body)
 	}
@@ -271,7 +271,7 @@ func TestServiceByHash(t *testing.T) {
 	a := startAgent(t)
 	a.put(t, "/agent/service/register", `{"Name":"web"}`)
 	hash := decode[struct{ ContentHash string }](t, a.get(t, "/agent/service/web")).ContentHash
-	pending := make(chan answer, 1)
+	pending := make(chan response, 1)
 	go func() {
 		got, _ := a.tryCall(t.Context(), http.MethodGet, "/agent/service/web?wait=1m&hash="+hash, "")
 		pending <- got

@@ -18,7 +18,7 @@ func (a *agent) awaitHealth(t *testing.T, service, text string) {
 	t.Helper()
 	got := a.get(t, "/health/service/"+service)
 	for !strings.Contains(got.body, text) {
-		got = a.startBlockingRead(t, "/health/service/"+service, got.index(t)).awaitAnswer(t)
+		got = a.startBlockingRead(t, "/health/service/"+service, got.index(t)).awaitResponse(t)
 	}
 }
 
@@ -133,7 +133,7 @@ func TestDeregisterCritical(t *testing.T) {
 	}
 	got := a.get(t, "/catalog/services")
 	for strings.Contains(got.body, "ill") {
-		got = a.startBlockingRead(t, "/catalog/services", got.index(t)).awaitAnswer(t)
+		got = a.startBlockingRead(t, "/catalog/services", got.index(t)).awaitResponse(t)
 	}
 	if !strings.Contains(got.body, "well") {
 		t.Errorf("the services are %s", got.body)

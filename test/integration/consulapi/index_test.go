@@ -25,7 +25,7 @@ func TestIndexInLua(t *testing.T) {
 		if path[len(path)-1] != '&' {
 			path += "?"
 		}
-		read := func(index uint64, wait string) answer {
+		read := func(index uint64, wait string) response {
 			return a.get(t, path+"wait="+wait+"&index="+url.QueryEscape(fmt.Sprintf("%.14g", float64(index))))
 		}
 		index := a.get(t, path).index(t)
@@ -33,7 +33,7 @@ func TestIndexInLua(t *testing.T) {
 			if got := read(index, "20ms").index(t); got != index {
 				t.Errorf("%s: the index was %d and is %d, although nothing has changed", path, index, got)
 			}
-			pending := make(chan answer, 1)
+			pending := make(chan response, 1)
 			go func() { pending <- read(index, "5m") }()
 			time.Sleep(5 * time.Millisecond) // the change should be in a later millisecond
 			change(i + 1)

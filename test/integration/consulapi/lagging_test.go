@@ -36,13 +36,13 @@ func (a *agent) startLaggingAgent(t *testing.T) *laggingAgent {
 
 // callDuring makes a PUT call from a machine while the copy of the catalog lacks what change does. The copy catches up
 // once the call waits for that. The machine must not have called this agent before.
-func (a *laggingAgent) callDuring(t *testing.T, change func(), machine, path, body string) answer {
+func (a *laggingAgent) callDuring(t *testing.T, change func(), machine, path, body string) response {
 	t.Helper()
 	a.callFrom(t, "10.9.9.9", http.MethodPut, "/agent/service/deregister/none", "").wantStatus(t, http.StatusNotFound) // the copy is complete now
 	resume := a.node.pauseConns()
 	defer resume()
 	change()
-	answered := make(chan answer, 1)
+	answered := make(chan response, 1)
 	go func() { answered <- a.callFrom(t, machine, http.MethodPut, path, body) }()
 	select {
 	case got := <-answered:

@@ -5,9 +5,9 @@ import (
 	"testing"
 )
 
-// TestRefusedSession: a session that cannot be created leaves no lease behind. Without a TTL, the lease would exist for
+// TestRejectedSession: a session that cannot be created leaves no lease behind. Without a TTL, the lease would exist for
 // years.
-func TestRefusedSession(t *testing.T) {
+func TestRejectedSession(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.fillQuota(t)

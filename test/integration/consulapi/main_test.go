@@ -87,14 +87,14 @@ func (a *agent) kvdClient(t *testing.T) *client.Client {
 	return c
 }
 
-// answer is the response to a call, and its body.
-type answer struct {
+// response is the response to a call, and its body.
+type response struct {
 	*http.Response
 	body string
 }
 
 // call makes a call. headers are pairs of a name and a value. The path is not cleaned.
-func (a *agent) call(t testing.TB, method, path, body string, headers ...string) answer {
+func (a *agent) call(t testing.TB, method, path, body string, headers ...string) response {
 	t.Helper()
 	got, err := a.tryCall(t.Context(), method, path, body, headers...)
 	if err != nil {
@@ -104,12 +104,12 @@ func (a *agent) call(t testing.TB, method, path, body string, headers ...string)
 }
 
 // tryCall is like call, for other goroutines than that of the test.
-func (a *agent) tryCall(ctx context.Context, method, path, body string, headers ...string) (answer, error) {
+func (a *agent) tryCall(ctx context.Context, method, path, body string, headers ...string) (response, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, a.url+path, strings.NewReader(body))
 	if err != nil {
-		return answer{}, err
+		return response{}, err
 	}
 	if a.token != "" {
 		req.Header.Set("X-Consul-Token", a.token)
@@ -122,14 +122,14 @@ func (a *agent) tryCall(ctx context.Context, method, path, body string, headers 
 	}
 	resp, err := a.transport.RoundTrip(req) // does not follow redirects
 	if err != nil {
-		return answer{}, err
+		return response{}, err
 	}
 	defer resp.Body.Close()
 	data, err := io.ReadAll(resp.Body)
-	return answer{resp, string(data)}, err
+	return response{resp, string(data)}, err
 }
 
-func (a *agent) get(t testing.TB, path string) answer {
+func (a *agent) get(t testing.TB, path string) response {
 	t.Helper()
 	return a.call(t, http.MethodGet, path, "")
 }
@@ -141,7 +141,7 @@ func (a *agent) put(t *testing.T, path, body string) string {
 }
 
 // wantStatus fails the test unless the answer has the given status and contains the given texts.
-func (a answer) wantStatus(t testing.TB, status int, texts ...string) answer {
+func (a response) wantStatus(t testing.TB, status int, texts ...string) response {
 	t.Helper()
 	for _, text := range texts {
 		if !strings.Contains(a.body, text) {
@@ -155,7 +155,7 @@ func (a answer) wantStatus(t testing.TB, status int, texts ...string) answer {
 }
 
 // index returns the X-Consul-Index of the answer, from which the next blocking read waits.
-func (a answer) index(t testing.TB) uint64 {
+func (a response) index(t testing.TB) uint64 {
 	t.Helper()
 	n, err := strconv.ParseUint(a.Header.Get("X-Consul-Index"), 10, 64)
 	if err != nil || n == 0 {
@@ -165,7 +165,7 @@ func (a answer) index(t testing.TB) uint64 {
 }
 
 // decodeInto decodes the answer, which may have no other fields than v.
-func (a answer) decodeInto(t *testing.T, v any) {
+func (a response) decodeInto(t *testing.T, v any) {
 	t.Helper()
 	dec := json.NewDecoder(bytes.NewReader([]byte(a.body)))
 	dec.DisallowUnknownFields()
@@ -200,7 +200,7 @@ func (a *agent) createSession(t *testing.T, body string) string {
 }
 
 // pendingRead receives the answer to a blocking read.
-type pendingRead chan answer
+type pendingRead chan response
 
 // startBlockingRead starts a blocking read, which returns when something is newer than index.
 func (a *agent) startBlockingRead(t *testing.T, path string, index uint64) pendingRead {
@@ -220,7 +220,7 @@ func (a *agent) startBlockingRead(t *testing.T, path string, index uint64) pendi
 	return pending
 }
 
-func (w pendingRead) awaitAnswer(t *testing.T) answer {
+func (w pendingRead) awaitResponse(t *testing.T) response {
 	t.Helper()
 	got, ok := <-w
 	if !ok {

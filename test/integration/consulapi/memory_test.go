@@ -44,7 +44,7 @@ func TestBlockingQueryWaitsForMemory(t *testing.T) {
 		a.put(t, "/kv/k", strings.Repeat("v", 100_000))
 		pressure.AwaitWaiter(t, a.Memory())
 		release()
-		got := pending.awaitAnswer(t).wantStatus(t, http.StatusOK)
+		got := pending.awaitResponse(t).wantStatus(t, http.StatusOK)
 		if len(got.body) < 100_000 {
 			t.Errorf("%s: got %s, want the new value", path, got.body)
 		}

@@ -52,6 +52,6 @@ func TestRestoreWithLeased(t *testing.T) {
 	a.get(t, "/health/service/web?passing").wantStatus(t, http.StatusOK, `"web"`)
 	got := a.get(t, "/catalog/services")
 	for strings.Contains(got.body, "dead") { // until it has been critical for too long
-		got = a.startBlockingRead(t, "/catalog/services", got.index(t)).awaitAnswer(t)
+		got = a.startBlockingRead(t, "/catalog/services", got.index(t)).awaitResponse(t)
 	}
 }

@@ -91,7 +91,7 @@ func TestLockDelay(t *testing.T) {
 		if e := a.getEntry(t, key); e.Session != "" || string(e.Value) != s || e.ModifyIndex != index {
 			t.Errorf("after the end of its session, the key is %+v", e)
 		}
-		if got := pending.awaitAnswer(t).wantStatus(t, http.StatusOK); got.index(t) <= index {
+		if got := pending.awaitResponse(t).wantStatus(t, http.StatusOK); got.index(t) <= index {
 			t.Errorf("the index was %d, and is %d after the lock has ended", index, got.index(t))
 		}
 		if got := a.tryLock(t, key, next); got != c.want {
@@ -113,7 +113,7 @@ func TestWaitAfterUnlock(t *testing.T) {
 	a.tryLock(t, "a", s)
 	held := a.get(t, "/kv/a").index(t)
 	a.put(t, "/session/destroy/"+s, "")
-	free := a.startBlockingRead(t, "/kv/a", held).awaitAnswer(t).index(t)
+	free := a.startBlockingRead(t, "/kv/a", held).awaitResponse(t).index(t)
 	if again := a.get(t, fmt.Sprintf("/kv/a?wait=20ms&index=%d", free)).index(t); again != free {
 		t.Errorf("the index was %d, and is %d after a wait without a change", free, again)
 	}
@@ -179,7 +179,7 @@ func TestSessionExpires(t *testing.T) {
 	a := startAgent(t)
 	s := a.createSession(t, `{"TTL":"1s","LockDelay":"1ms"}`)
 	a.tryLock(t, "a", s)
-	a.startBlockingRead(t, "/kv/a", a.getEntry(t, "a").ModifyIndex).awaitAnswer(t).wantStatus(t, http.StatusOK)
+	a.startBlockingRead(t, "/kv/a", a.getEntry(t, "a").ModifyIndex).awaitResponse(t).wantStatus(t, http.StatusOK)
 	if got := a.tryLock(t, "a", a.createSession(t, "")); got != "true" {
 		t.Errorf("another session gets %s", got)
 	}

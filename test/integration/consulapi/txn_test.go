@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// txnAnswer is the answer to a transaction.
-type txnAnswer struct {
+// txnResponse is the answer to a transaction.
+type txnResponse struct {
 	Results []struct {
 		KV      entry
 		Node    struct{ Node, Address string }
@@ -30,11 +30,11 @@ type txnAnswer struct {
 	}
 }
 
-func (a *agent) txn(t *testing.T, status int, operations ...string) txnAnswer {
+func (a *agent) txn(t *testing.T, status int, operations ...string) txnResponse {
 	t.Helper()
 	got := a.call(t, http.MethodPut, "/txn", "["+strings.Join(operations, ",")+"]").wantStatus(t, status)
 	got.StatusCode = http.StatusOK
-	return decode[txnAnswer](t, got)
+	return decode[txnResponse](t, got)
 }
 
 // TestTxnCatalog: transactions can register and delete machines, services and checks, as consul-esm and Terraform do.
@@ -103,8 +103,8 @@ func TestTxnFields(t *testing.T) {
 	a.call(t, http.MethodPut, "/txn", `[{"Kv":{"Verb":"get","Key":"a"},"Nod":null}]`).wantStatus(t, http.StatusBadRequest, `unknown field "Nod"`)
 }
 
-// TestTxnCatalogRefused: a refused transaction writes nothing, and returns Consul's error for each refused operation.
-func TestTxnCatalogRefused(t *testing.T) {
+// TestTxnCatalogRejected: a refused transaction writes nothing, and returns Consul's error for each refused operation.
+func TestTxnCatalogRejected(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/catalog/register", `{"Node":"db1","Address":"10.1.1.1","Service":{"Service":"db"},"Check":{"Name":"up"}}`)
@@ -160,8 +160,8 @@ func TestTxnKeepsHeartbeats(t *testing.T) {
 	}
 }
 
-// TestTxnRights: a transaction needs the rights for all of its operations.
-func TestTxnRights(t *testing.T) {
+// TestTxnPermissions: a transaction needs the rights for all of its operations.
+func TestTxnPermissions(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/catalog/register", `{"Node":"db1","Address":"10.1.1.1"}`)

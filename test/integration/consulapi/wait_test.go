@@ -54,13 +54,13 @@ func TestWaitForChange(t *testing.T) {
 	missing := a.get(t, "/kv/a").wantStatus(t, http.StatusNotFound).index(t)
 	created := a.startBlockingRead(t, "/kv/a", missing)
 	a.put(t, "/kv/a", "1")
-	first := created.awaitAnswer(t).wantStatus(t, http.StatusOK, `"Value":"MQ=="`).index(t)
+	first := created.awaitResponse(t).wantStatus(t, http.StatusOK, `"Value":"MQ=="`).index(t)
 
 	tree := a.get(t, "/kv/?recurse").index(t)
 	a.put(t, "/kv/a", "2")
-	a.startBlockingRead(t, "/kv/a", first).awaitAnswer(t).wantStatus(t, http.StatusOK, `"Value":"Mg=="`)
+	a.startBlockingRead(t, "/kv/a", first).awaitResponse(t).wantStatus(t, http.StatusOK, `"Value":"Mg=="`)
 	changed := a.startBlockingRead(t, "/kv/", tree) // without ?recurse, this call is an error
-	changed.awaitAnswer(t).wantStatus(t, http.StatusBadRequest, "Missing key name")
+	changed.awaitResponse(t).wantStatus(t, http.StatusBadRequest, "Missing key name")
 
 	all := a.get(t, fmt.Sprintf("/kv/?recurse&index=%d", tree)).wantStatus(t, http.StatusOK, `"Value":"Mg=="`)
 	if all.index(t) <= tree {
@@ -69,7 +69,7 @@ func TestWaitForChange(t *testing.T) {
 	now := a.getEntry(t, "a").ModifyIndex
 	deleted := a.startBlockingRead(t, "/kv/a", now)
 	a.call(t, http.MethodDelete, "/kv/a", "").wantStatus(t, http.StatusOK)
-	if got := deleted.awaitAnswer(t).wantStatus(t, http.StatusNotFound); got.index(t) <= now {
+	if got := deleted.awaitResponse(t).wantStatus(t, http.StatusNotFound); got.index(t) <= now {
 		t.Errorf("the index was %d, and is %d after the key was deleted", now, got.index(t))
 	}
 }
@@ -101,12 +101,12 @@ func TestManyReaders(t *testing.T) {
 	}
 	a.put(t, "/kv/app/a", "2")
 	for _, w := range all {
-		w.awaitAnswer(t).wantStatus(t, http.StatusOK, `"Value":"Mg=="`)
+		w.awaitResponse(t).wantStatus(t, http.StatusOK, `"Value":"Mg=="`)
 	}
 }
 
-// TestSharedAnswers: blocking reads share an answer only if their requests are the same.
-func TestSharedAnswers(t *testing.T) {
+// TestSharedResponses: blocking reads share an answer only if their requests are the same.
+func TestSharedResponses(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	register := func(port int) {
@@ -129,7 +129,7 @@ func TestSharedAnswers(t *testing.T) {
 	register(2)
 	for i, w := range pending {
 		path := paths[i%len(paths)]
-		if got, want := w.awaitAnswer(t), a.get(t, path); got.body != want.body {
+		if got, want := w.awaitResponse(t), a.get(t, path); got.body != want.body {
 			t.Errorf("%s: a blocking read returned\n%s\nwant\n%s", path, got.body, want.body)
 		}
 	}

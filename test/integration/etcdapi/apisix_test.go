@@ -14,8 +14,8 @@ import (
 // luaNumber formats a number as programs in Lua write it to JSON, with 14 digits.
 func luaNumber(n int64) string { return fmt.Sprintf("%.14g", float64(n)) }
 
-// luaAnswer has the fields of answers that APISIX reads.
-type luaAnswer struct {
+// luaResponse has the fields of answers that APISIX reads.
+type luaResponse struct {
 	Header struct{ Revision string }
 	Kvs    []struct{ Key, Value []byte }
 	Events []struct {
@@ -33,12 +33,12 @@ type jsonWatch struct {
 	lines *bufio.Scanner
 }
 
-func (f jsonWatch) next() luaAnswer {
+func (f jsonWatch) next() luaResponse {
 	f.t.Helper()
 	if !f.lines.Scan() {
 		f.t.Fatalf("the watch ends: %v", f.lines.Err())
 	}
-	var line struct{ Result luaAnswer }
+	var line struct{ Result luaResponse }
 	if err := json.Unmarshal(f.lines.Bytes(), &line); err != nil {
 		f.t.Fatalf("%v: %s", err, f.lines.Text())
 	}
@@ -48,7 +48,7 @@ func (f jsonWatch) next() luaAnswer {
 // TestAPISIX makes the calls of lua-resty-etcd, with which APISIX reads its routes and watches them.
 func TestAPISIX(t *testing.T) {
 	url := "http://" + Start(t, Options{}).EtcdAddr + "/v3"
-	call := func(path, body string) (answer luaAnswer) {
+	call := func(path, body string) (answer luaResponse) {
 		t.Helper()
 		code, text := sendHTTP(t, "POST", url+path, body, "Content-Type", "application/x-www-form-urlencoded")
 		if err := json.Unmarshal([]byte(text), &answer); err != nil || code != http.StatusOK {

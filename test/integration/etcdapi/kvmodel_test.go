@@ -33,7 +33,7 @@ func TestRandomCallsMatchModel(t *testing.T) {
 			var resp *etcdpb.RangeResponse
 			resp, err = n.KV.Range(t.Context(), r)
 			if err == nil {
-				got, want = resp, m.answerRange(m.currentKeys, r, m.checkedRevision(t, resp.Header))
+				got, want = resp, m.expectRange(m.currentKeys, r, m.checkedRevision(t, resp.Header))
 			}
 		case 1:
 			r := m.randomPut(m.randomKey())
@@ -41,7 +41,7 @@ func TestRandomCallsMatchModel(t *testing.T) {
 			var resp *etcdpb.PutResponse
 			resp, err = n.KV.Put(t.Context(), r)
 			if err == nil {
-				got, want = resp, m.answerPut(r, m.checkedRevision(t, resp.Header))
+				got, want = resp, m.expectPut(r, m.checkedRevision(t, resp.Header))
 			}
 		case 2:
 			r := m.randomDelete(nil)
@@ -49,7 +49,7 @@ func TestRandomCallsMatchModel(t *testing.T) {
 			var resp *etcdpb.DeleteRangeResponse
 			resp, err = n.KV.DeleteRange(t.Context(), r)
 			if err == nil {
-				got, want = resp, m.answerDelete(r, m.checkedRevision(t, resp.Header))
+				got, want = resp, m.expectDelete(r, m.checkedRevision(t, resp.Header))
 			}
 		default:
 			puts := m.randomKeys()
@@ -58,7 +58,7 @@ func TestRandomCallsMatchModel(t *testing.T) {
 			var resp *etcdpb.TxnResponse
 			resp, err = n.KV.Txn(t.Context(), r)
 			if err == nil {
-				got, want = resp, m.answerTxn(maps.Clone(m.currentKeys), r, m.checkedRevision(t, resp.Header))
+				got, want = resp, m.expectTxn(maps.Clone(m.currentKeys), r, m.checkedRevision(t, resp.Header))
 			}
 		}
 		if err != nil {
@@ -236,7 +236,7 @@ func (s keyspace) keysInRange(key, end []byte) (kvs []*etcdpb.KeyValue) {
 	return kvs
 }
 
-func (m *model) answerRange(now keyspace, r *etcdpb.RangeRequest, revision int64) *etcdpb.RangeResponse {
+func (m *model) expectRange(now keyspace, r *etcdpb.RangeRequest, revision int64) *etcdpb.RangeResponse {
 	resp := &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: revision}}
 	if r.Revision != 0 {
 		now = m.pastKeys[r.Revision]
@@ -276,7 +276,7 @@ func (m *model) answerRange(now keyspace, r *etcdpb.RangeRequest, revision int64
 	return resp
 }
 
-func (m *model) answerPut(r *etcdpb.PutRequest, revision int64) *etcdpb.PutResponse {
+func (m *model) expectPut(r *etcdpb.PutRequest, revision int64) *etcdpb.PutResponse {
 	resp := &etcdpb.PutResponse{Header: &etcdpb.ResponseHeader{Revision: revision}}
 	kv := &etcdpb.KeyValue{Key: r.Key, Value: r.Value, CreateRevision: revision, ModRevision: revision, Version: 1}
 	if prev := m.currentKeys[string(r.Key)]; prev != nil {
@@ -292,7 +292,7 @@ func (m *model) answerPut(r *etcdpb.PutRequest, revision int64) *etcdpb.PutRespo
 	return resp
 }
 
-func (m *model) answerDelete(r *etcdpb.DeleteRangeRequest, revision int64) *etcdpb.DeleteRangeResponse {
+func (m *model) expectDelete(r *etcdpb.DeleteRangeRequest, revision int64) *etcdpb.DeleteRangeResponse {
 	kvs := m.currentKeys.keysInRange(r.Key, r.RangeEnd)
 	for _, kv := range kvs {
 		delete(m.currentKeys, string(kv.Key))
@@ -304,9 +304,9 @@ func (m *model) answerDelete(r *etcdpb.DeleteRangeRequest, revision int64) *etcd
 	return resp
 }
 
-// answerTxn answers a transaction. Comparisons in nested transactions use the keys as they were before the outermost
+// expectTxn answers a transaction. Comparisons in nested transactions use the keys as they were before the outermost
 // transaction.
-func (m *model) answerTxn(before keyspace, r *etcdpb.TxnRequest, revision int64) *etcdpb.TxnResponse {
+func (m *model) expectTxn(before keyspace, r *etcdpb.TxnRequest, revision int64) *etcdpb.TxnResponse {
 	resp := &etcdpb.TxnResponse{Header: &etcdpb.ResponseHeader{Revision: revision}, Succeeded: true}
 	ops := r.Success
 	for _, c := range r.Compare {
@@ -322,13 +322,13 @@ func (m *model) answerTxn(before keyspace, r *etcdpb.TxnRequest, revision int64)
 		out := new(etcdpb.ResponseOp)
 		switch o := op.Request.(type) {
 		case *etcdpb.RequestOp_RequestRange:
-			out.Response = &etcdpb.ResponseOp_ResponseRange{ResponseRange: m.answerRange(m.currentKeys, o.RequestRange, revision)}
+			out.Response = &etcdpb.ResponseOp_ResponseRange{ResponseRange: m.expectRange(m.currentKeys, o.RequestRange, revision)}
 		case *etcdpb.RequestOp_RequestPut:
-			out.Response = &etcdpb.ResponseOp_ResponsePut{ResponsePut: m.answerPut(o.RequestPut, revision)}
+			out.Response = &etcdpb.ResponseOp_ResponsePut{ResponsePut: m.expectPut(o.RequestPut, revision)}
 		case *etcdpb.RequestOp_RequestDeleteRange:
-			out.Response = &etcdpb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: m.answerDelete(o.RequestDeleteRange, revision)}
+			out.Response = &etcdpb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: m.expectDelete(o.RequestDeleteRange, revision)}
 		case *etcdpb.RequestOp_RequestTxn:
-			out.Response = &etcdpb.ResponseOp_ResponseTxn{ResponseTxn: m.answerTxn(before, o.RequestTxn, revision)}
+			out.Response = &etcdpb.ResponseOp_ResponseTxn{ResponseTxn: m.expectTxn(before, o.RequestTxn, revision)}
 		}
 		resp.Responses = append(resp.Responses, out)
 	}

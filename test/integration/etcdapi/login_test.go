@@ -254,8 +254,8 @@ func TestNewCertificates(t *testing.T) {
 	}
 }
 
-// TestSilentConnection: a connection that sends nothing does not delay the stop of the node.
-func TestSilentConnection(t *testing.T) {
+// TestIdleConnection: a connection that sends nothing does not delay the stop of the node.
+func TestIdleConnection(t *testing.T) {
 	node := startNode(t, Options{})
 	conn, err := net.Dial("tcp", node.EtcdAddrs()[0])
 	if err != nil {

@@ -125,8 +125,8 @@ func TestTxnReadsOneKey(t *testing.T) {
 	}
 }
 
-// TestTxnRefused: invalid transactions are refused with etcd's errors.
-func TestTxnRefused(t *testing.T) {
+// TestTxnRejected: invalid transactions are refused with etcd's errors.
+func TestTxnRejected(t *testing.T) {
 	n := Start(t, Options{})
 	then := func(ops ...*etcdpb.RequestOp) *etcdpb.TxnRequest { return &etcdpb.TxnRequest{Success: ops} }
 	for name, c := range map[string]struct {

@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/etcd"
 )
 
-// TestWatchRefused: invalid watches are refused with etcd's errors, and the stream continues.
-func TestWatchRefused(t *testing.T) {
+// TestWatchRejected: invalid watches are refused with etcd's errors, and the stream continues.
+func TestWatchRejected(t *testing.T) {
 	w := openWatches(t.Context(), t, Start(t, Options{}).Conn)
 	if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("a"), WatchId: 7}); resp.WatchId != 7 || resp.Canceled {
 		t.Fatalf("a watch with the chosen id 7 is answered with %v", resp)

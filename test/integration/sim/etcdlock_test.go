@@ -122,9 +122,9 @@ func TestEtcdLockAtAnotherNode(t *testing.T) {
 	})
 }
 
-// TestEtcdLockAfterLostAnswer: the answer to the write of a candidate is lost, and the caller gives up. No candidate is
+// TestEtcdLockAfterLostResponse: the answer to the write of a candidate is lost, and the caller gives up. No candidate is
 // left that others would wait for.
-func TestEtcdLockAfterLostAnswer(t *testing.T) {
+func TestEtcdLockAfterLostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Etcd: true, Shards: 1})
 		defer c.Close()

@@ -53,15 +53,15 @@ func TestDelayedFirstAttempt(t *testing.T) {
 			Then:    []*kvdpb.TxnOp{{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: []byte(keys[0])}}}},
 		}
 		leader := awaitLeader(t, c, keys[0], c.Names()...)
-		type answer struct {
+		type response struct {
 			*kvdpb.TxnResponse
 			error
 		}
-		late := make(chan answer)
+		late := make(chan response)
 		armed.Store(true)
 		go func() { // the result is received below
 			resp, err := c.KV(leader).Txn(ctx, request)
-			late <- answer{resp, err}
+			late <- response{resp, err}
 		}()
 		<-begun
 		done, err := c.KV(leader).Txn(ctx, request)
@@ -370,9 +370,9 @@ func TestInterruptedRevoke(t *testing.T) {
 	})
 }
 
-// TestLateAcquireAnswer delays the answer to a client that waits for a lock, until the client's lease has ended. The
+// TestLateAcquireResponse delays the answer to a client that waits for a lock, until the client's lease has ended. The
 // token in the answer must then no longer be valid for waiting.
-func TestLateAcquireAnswer(t *testing.T) {
+func TestLateAcquireResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{})
 		defer c.Close()

@@ -145,9 +145,9 @@ func TestDeadNode(t *testing.T) {
 	})
 }
 
-// TestCutOffPlanner cuts the leader of the meta shard, which makes the plans, off from two healthy nodes. The other
+// TestPartitionedPlanner cuts the leader of the meta shard, which makes the plans, off from two healthy nodes. The other
 // nodes can still reach them, so they must keep their replicas, however long that lasts.
-func TestCutOffPlanner(t *testing.T) {
+func TestPartitionedPlanner(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		// A planner that takes a healthy replica for dead begins and undoes its replacement again and again. Without
 		// latency, that takes no virtual time, and the test would never wake up to see it.

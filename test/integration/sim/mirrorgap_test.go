@@ -62,13 +62,13 @@ func TestMirrorCopiesAgain(t *testing.T) {
 					want = "rolled back"
 
 					// Only the target has the lost writes. The mirror must remember that once the source has compacted the evidence.
-					m.awaitRefusal()
+					m.awaitRejection()
 					time.Sleep(time.Minute)
 					put(t, from, "a", "3")
 					_, err := from.Admin().Compact(timeoutContext(t, recoverTimeout), client.Compaction{})
 					noError(t, err)
 					m.start()
-					m.awaitRefusal()
+					m.awaitRejection()
 					if keys := allKeys(t, to); keys["a"] != "2" || keys["lost"] != "1" {
 						t.Errorf("the target has %v, want the writes that the source has lost", keys)
 					}

@@ -48,7 +48,7 @@ func (c *Cluster) Begin(e schedule.Event) (end func() error, err error) {
 		c.disturbNode(victims[0], e)
 		return c.healNetwork, nil
 	case schedule.PartialPartition:
-		for _, other := range e.CutOffFrom(c.cfg.Nodes) {
+		for _, other := range e.PartitionedFrom(c.cfg.Nodes) {
 			c.Net.Partition(victims, []string{fmt.Sprintf("n%d", other+1)})
 		}
 		return c.healNetwork, nil

@@ -113,7 +113,7 @@ func requestRelay(t *testing.T, conn *grpc.ClientConn, target *relaypb.Chunk) er
 	return err
 }
 
-func dialSilentProxy(context.Context, string) (net.Conn, error) {
+func dialUnreachableProxy(context.Context, string) (net.Conn, error) {
 	near, far := net.Pipe()
 	go io.Copy(io.Discard, far)
 	return near, nil
@@ -123,7 +123,7 @@ func dialSilentProxy(context.Context, string) (net.Conn, error) {
 func TestRelayPastSomeAddresses(t *testing.T) {
 	withRelayCluster(t, Config{}, func(t *testing.T, c *Cluster) {
 		addrs := []string{"n1:7400", "n2:7400", "n3:7400"}
-		for _, path := range []restrictedPath{{blackHole: true}, {elsewhere: dialSilentProxy}} {
+		for _, path := range []restrictedPath{{blackHole: true}, {elsewhere: dialUnreachableProxy}} {
 			for _, direct := range [][]string{addrs[:1], addrs[1:2], addrs[2:], addrs[:2], addrs[1:]} {
 				for _, endpoints := range [][]string{direct[:1], addrs} {
 					t.Logf("black hole %v, reachable %v, endpoints %v", path.blackHole, direct, endpoints)
@@ -150,7 +150,7 @@ func TestRelayThroughOneAddress(t *testing.T) {
 		for name, path := range map[string]restrictedPath{
 			"refused":         {},
 			"black hole":      {blackHole: true},
-			"silent proxy":    {elsewhere: dialSilentProxy},
+			"silent proxy":    {elsewhere: dialUnreachableProxy},
 			"another node":    always("n2:7400"),
 			"another service": always("n2:7402"),
 		} {

@@ -141,9 +141,9 @@ func TestRestoreIntoUsedCluster(t *testing.T) {
 	})
 }
 
-// TestRestoreRefusedByLease checks that a restore into a cluster without keys is refused if there is a lease.
+// TestRestoreRejectedByLease checks that a restore into a cluster without keys is refused if there is a lease.
 // Afterwards, all shards must still work and have their history, and the cluster's clock must not have advanced.
-func TestRestoreRefusedByLease(t *testing.T) {
+func TestRestoreRejectedByLease(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 1, Shards: 7})
@@ -175,9 +175,9 @@ func TestRestoreRefusedByLease(t *testing.T) {
 	})
 }
 
-// TestRestoreRefusedDuringMoves checks that a restore into a cluster with a lease is refused while slots move to new
+// TestRestoreRejectedDuringMoves checks that a restore into a cluster with a lease is refused while slots move to new
 // shards. Afterwards, all shards must still have their history.
-func TestRestoreRefusedDuringMoves(t *testing.T) {
+func TestRestoreRejectedDuringMoves(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Shards: 3, Latency: restoreLatency})

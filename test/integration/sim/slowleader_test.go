@@ -194,9 +194,9 @@ func TestMessageCheck(t *testing.T) {
 		began := time.Now()
 		put := &kvdpb.BatchRequest{Id: 1, TimeoutMs: 60_000, Writes: []*kvdpb.WriteOp{{Op: &kvdpb.WriteOp_Put{Put: &kvdpb.PutOp{Key: []byte("k")}}}}}
 		for _, test := range []struct {
-			req    *kvdpb.BatchRequest
-			answer uint64 // id of the answer
-			lost   []uint64
+			req      *kvdpb.BatchRequest
+			response uint64 // id of the answer
+			lost     []uint64
 		}{
 			{&kvdpb.BatchRequest{Id: 2, Check: true, Awaited: []uint64{1, 7}}, 2, []uint64{7}},
 			{&kvdpb.BatchRequest{Id: 3, Check: true}, 3, nil},
@@ -216,7 +216,7 @@ func TestMessageCheck(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if resp.Id != test.answer || !slices.Equal(resp.Lost, test.lost) || (test.answer == 1 && resp.Error.GetReason() != kvdpb.Reason_REASON_OUTCOME_UNKNOWN) {
+			if resp.Id != test.response || !slices.Equal(resp.Lost, test.lost) || (test.response == 1 && resp.Error.GetReason() != kvdpb.Reason_REASON_OUTCOME_UNKNOWN) {
 				t.Errorf("%v was answered with %v", test.req, resp)
 			}
 		}

@@ -24,8 +24,8 @@ import (
 
 const month = 30 * 24 * time.Hour
 
-// awaitRefusal waits until the mirror has exited instead of destroying data.
-func (m *runningMirror) awaitRefusal() {
+// awaitRejection waits until the mirror has exited instead of destroying data.
+func (m *runningMirror) awaitRejection() {
 	m.t.Helper()
 	time.Sleep(time.Minute)
 	m.stop()
@@ -207,7 +207,7 @@ func TestFailoverKeepsTTLs(t *testing.T) {
 		if keys := allKeys(t, to); len(keys) != 2 {
 			t.Errorf("the standby has %v, want coupon and mirrored", keys)
 		}
-		startMirror(t, to, from, mirror.Options{}).awaitRefusal()
+		startMirror(t, to, from, mirror.Options{}).awaitRejection()
 	})
 }
 
@@ -242,7 +242,7 @@ func TestMirrorAfterRecovery(t *testing.T) {
 		noError(t, operator.Admin().Recover(timeoutContext(t, recoverTimeout), plan))
 		wantNewIdentities(t, operator, identities)
 
-		m.awaitRefusal()
+		m.awaitRejection()
 		put(t, operator, "new", allKeys(t, to)["new"])
 		m.start()
 		defer m.stop()
@@ -338,8 +338,8 @@ func TestRestoreResumesTTLs(t *testing.T) {
 		}
 
 		noError(t, os.RemoveAll(filepath.Join(mounted, "leases")))
-		if err := store.VerifyBase(t.Context(), base, nil); !errors.As(err, new(*archive.DamagedError)) {
-			t.Errorf("verifying a base without its TTLs returned %v, want a DamagedError", err)
+		if err := store.VerifyBase(t.Context(), base, nil); !errors.As(err, new(*archive.CorruptError)) {
+			t.Errorf("verifying a base without its TTLs returned %v, want a CorruptError", err)
 		}
 	})
 }

@@ -312,7 +312,7 @@ func (s *swarm) loseQuorum(ctx context.Context, cl *client.Client) error {
 		s.report(before.compareKeys(after, true))
 	}
 	if mirrored.compareKeys(after, false) != nil {
-		m.awaitRefusal()
+		m.awaitRejection()
 	} else {
 		m.awaitCopied(after.revision)
 	}

@@ -28,7 +28,7 @@ func TestKeys(t *testing.T) {
 		if got := call(t, http.MethodGet, addr, "/v1/keys?key="+url.QueryEscape(key), "").wantStatus(t, http.StatusOK); got.body != value {
 			t.Errorf("%q as a parameter has %q, want %q", key, got.body, value)
 		}
-		var deleted view.DeleteAnswer
+		var deleted view.DeleteResponse
 		call(t, http.MethodDelete, addr, path, "").wantStatus(t, http.StatusOK).decodeInto(t, &deleted)
 		if deleted.Deleted != 1 {
 			t.Errorf("%q: deleted %d keys", key, deleted.Deleted)
@@ -141,7 +141,7 @@ func TestWatch(t *testing.T) {
 // TestLocksAndLeases: a lock has one holder, and its token can be the fence of a write.
 func TestLocksAndLeases(t *testing.T) {
 	addr := startNode(t, nil)
-	var held view.LockAnswer
+	var held view.LockResponse
 	call(t, http.MethodPost, addr, "/v1/locks/nightly?ttl=1m&owner=batch", "").wantStatus(t, http.StatusOK).decodeInto(t, &held)
 	call(t, http.MethodPost, addr, "/v1/locks/nightly?ttl=1m", "").wantStatus(t, http.StatusConflict)
 	call(t, http.MethodPost, addr, "/v1/locks/nightly?ttl=1m&wait=20ms", "").wantStatus(t, http.StatusConflict)

@@ -21,13 +21,13 @@ import (
 // secureNode pretends that access control is on, and that all certificates belong to ann until they are refused.
 type secureNode struct {
 	*embed.Node
-	certificatesRefused atomic.Bool
+	certificatesRejected atomic.Bool
 }
 
 func (*secureNode) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_ON }
 
 func (n *secureNode) UserOf(context.Context, grpctls.Info) (string, error) {
-	if n.certificatesRefused.Load() {
+	if n.certificatesRejected.Load() {
 		return "", nil
 	}
 	return "ann", nil
@@ -56,8 +56,8 @@ func startSecureNode(t *testing.T) (*secureNode, string) {
 	return node, node.HTTPAddr()
 }
 
-// TestRefusedCertificate: a watch ends once the certificate of its caller is refused.
-func TestRefusedCertificate(t *testing.T) {
+// TestRejectedCertificate: a watch ends once the certificate of its caller is refused.
+func TestRejectedCertificate(t *testing.T) {
 	node, addr := startSecureNode(t)
 	changes := watch(t, addr, "key=a&initial")
 	call(t, http.MethodPut, addr, "/v1/keys/a", "1").wantStatus(t, http.StatusOK)
@@ -69,7 +69,7 @@ func TestRefusedCertificate(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	node.certificatesRefused.Store(true)
+	node.certificatesRejected.Store(true)
 	call(t, http.MethodGet, addr, "/v1/keys/a", "").wantStatus(t, http.StatusForbidden)
 	if _, err := c.Put(t.Context(), "a", []byte("secret")); err != nil {
 		t.Fatal(err)

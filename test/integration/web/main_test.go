@@ -30,14 +30,14 @@ func startNode(t *testing.T, change func(*server.Config)) string {
 	return testnode.Open(t, cfg).HTTPAddr()
 }
 
-// answer is the response to a call, and its body.
-type answer struct {
+// response is the response to a call, and its body.
+type response struct {
 	*http.Response
 	body string
 }
 
 // call makes a call. headers are pairs of a name and a value. The path is not cleaned.
-func call(t *testing.T, method, addr, path, body string, headers ...string) answer {
+func call(t *testing.T, method, addr, path, body string, headers ...string) response {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -60,11 +60,11 @@ func call(t *testing.T, method, addr, path, body string, headers ...string) answ
 	if err != nil {
 		t.Fatal(err)
 	}
-	return answer{resp, string(data)}
+	return response{resp, string(data)}
 }
 
 // wantStatus fails the test unless the answer has the given status.
-func (a answer) wantStatus(t *testing.T, status int) answer {
+func (a response) wantStatus(t *testing.T, status int) response {
 	t.Helper()
 	if a.StatusCode != status {
 		t.Fatalf("%s %s: %s, want %d\n%s", a.Request.Method, a.Request.URL, a.Status, status, a.body)
@@ -73,7 +73,7 @@ func (a answer) wantStatus(t *testing.T, status int) answer {
 }
 
 // decodeInto decodes the answer.
-func (a answer) decodeInto(t *testing.T, v any) {
+func (a response) decodeInto(t *testing.T, v any) {
 	t.Helper()
 	dec := json.NewDecoder(strings.NewReader(a.body))
 	if err := dec.Decode(v); err != nil {

@@ -161,16 +161,16 @@ func (c *caller) callExample(method, path string, more ...string) {
 	}
 	if path == "/watch" {
 		event := watch(c.t, c.addr, query.Encode()).next(c.t)
-		c.checkAnswer(method, path, operation, answer{
+		c.checkResponse(method, path, operation, response{
 			&http.Response{StatusCode: http.StatusOK, Header: http.Header{"Content-Type": {"text/event-stream"}}}, event["data"],
 		})
 		return
 	}
-	c.checkAnswer(method, path, operation, call(c.t, method, c.addr, "/v1"+path+"?"+query.Encode(), body, "Accept", "application/json"))
+	c.checkResponse(method, path, operation, call(c.t, method, c.addr, "/v1"+path+"?"+query.Encode(), body, "Accept", "application/json"))
 }
 
-// checkAnswer compares an answer with the description.
-func (c *caller) checkAnswer(method, path string, operation map[string]any, got answer) {
+// checkResponse compares an answer with the description.
+func (c *caller) checkResponse(method, path string, operation map[string]any, got response) {
 	c.t.Helper()
 	responses := c.resolve(operation["responses"])
 	response := c.resolve(responses[fmt.Sprint(got.StatusCode)])

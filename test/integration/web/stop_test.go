@@ -32,7 +32,7 @@ func TestStopEndsWaits(t *testing.T) {
 		}
 		return len(l.Queue)
 	}
-	pending := make(chan answer, 1)
+	pending := make(chan response, 1)
 	go func() { pending <- call(t, http.MethodPost, addr, "/v1/locks/nightly?ttl=1m&wait=1m", "") }()
 	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("a second ticket", func() bool { return inQueue() >= 2 }))
 	node.CloseGateways()

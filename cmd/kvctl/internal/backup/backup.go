@@ -71,7 +71,7 @@ func newBackup(a *cli.App) *cobra.Command {
 		"`file` containing the backup encryption key; generate one with 'openssl rand -hex 32' (env "+keyFileEnv+")")
 	cli.AddCommands(cmd, newBackupCreate(a, f), newBackupList(a, f), newBackupVerify(a, f),
 		newBackupRestore(a, f), newBackupFollow(a, f), newBackupPrune(a, f), newBackupDrill(a, f),
-		newBackupForget(a), newDrillFolder(a))
+		newBackupForget(a), newDrillDir(a))
 	return cmd
 }
 
@@ -92,7 +92,7 @@ func (f *backupFlags) openArchive(place string) (*archive.Archive, error) {
 	}
 	keyFile := f.keyFile
 	if file, set := f.env[keyFileEnv]; set && keyFile == "" {
-		if file == "" { // an empty --key-file is an error, too: see refuseEmpty
+		if file == "" { // an empty --key-file is an error, too: see rejectEmpty
 			return nil, cli.Usagef("%s is empty: set a value or unset it", keyFileEnv)
 		}
 		keyFile = file

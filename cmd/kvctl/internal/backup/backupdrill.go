@@ -119,7 +119,7 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Conte
 	if err != nil {
 		return err
 	}
-	dir, socket, remove, err := createDrillFolder(a)
+	dir, socket, remove, err := createDrillDir(a)
 	if err != nil {
 		return err
 	}

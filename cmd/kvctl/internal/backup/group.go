@@ -43,7 +43,7 @@ var outcomes = []cli.Outcome{
 	{Matches: cli.MatchesAny(archive.ErrGap), Status: cli.ExitConditionFailed,
 		Advice: "set --as-of to a restorable time: see 'kvctl backup list'"},
 	{Matches: cli.IsErrorType[archive.KeyError], Advice: "check --key-file; if the key is correct, the file is corrupt: " + useOlderBackup},
-	{Matches: cli.IsErrorType[*archive.DamagedError], Advice: useOlderBackup},
+	{Matches: cli.IsErrorType[*archive.CorruptError], Advice: useOlderBackup},
 	{Matches: cli.MatchesAny(archive.ErrStoreUnavailable),
 		Advice: "rerun the command once the object store is available; it resumes where it left off"},
 }

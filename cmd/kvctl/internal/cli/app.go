@@ -219,7 +219,7 @@ func (a *App) checkFlags(flags *pflag.FlagSet) error {
 	if err := checkOutput(a.Output); err != nil {
 		return err
 	}
-	if err := refuseEmpty(flags); err != nil {
+	if err := rejectEmpty(flags); err != nil {
 		return err
 	}
 	return a.resolve(flags, a.Env)

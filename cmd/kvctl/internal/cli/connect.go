@@ -73,8 +73,8 @@ func (a *App) Connect(ctx context.Context, cmd *cobra.Command, cfg client.Config
 	return err
 }
 
-// answerTimeout bounds the check whether any node answers after a timeout.
-const answerTimeout = time.Second
+// responseTimeout bounds the check whether any node answers after a timeout.
+const responseTimeout = time.Second
 
 // slowError is the error of a call that timed out although nodes answer.
 type slowError struct{ err error }
@@ -100,7 +100,7 @@ func (e *noAnswerError) Unwrap() error { return e.err }
 
 // diagnoseTimeout checks whether any node answers, and wraps the error of a call that timed out accordingly.
 func (a *App) diagnoseTimeout(ctx context.Context, c *client.Client, err error) error {
-	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
+	ctx, cancel := context.WithTimeout(ctx, responseTimeout)
 	defer cancel()
 	if _, mapErr := c.Admin().ClusterMap(ctx); mapErr == nil {
 		return &slowError{err}

@@ -18,9 +18,9 @@ import (
 // release. An empty --context selects no context.
 var mayBeEmpty = []string{"context", "endpoints", "prefix", "start", "end", "token", "from-file", "file", "name"}
 
-// refuseEmpty returns an error if a flag has an empty value, most likely from an unset shell variable. Without this check,
+// rejectEmpty returns an error if a flag has an empty value, most likely from an unset shell variable. Without this check,
 // kvctl could restore to another time than intended, or write an unencrypted backup.
-func refuseEmpty(flags *pflag.FlagSet) (err error) {
+func rejectEmpty(flags *pflag.FlagSet) (err error) {
 	none := map[string]string{"string": "", "stringSlice": "[]"} // by type; other types reject empty values themselves
 	flags.Visit(func(f *pflag.Flag) {
 		if empty, text := none[f.Value.Type()]; text && f.Value.String() == empty && !slices.Contains(mayBeEmpty, f.Name) {

@@ -92,7 +92,7 @@ func TestPrepareChangesMembers(t *testing.T) {
 // has been reset.
 func TestPrepareAfterKill(t *testing.T) {
 	nodes := []*kvdpb.NodeState{{Node: "kvd-0"}, {Node: "kvd-1"}, {Node: "kvd-2"}}
-	f := &fakeCluster{state: &kvdpb.ClusterState{Nodes: nodes}, refusalReason: "the disk is full"}
+	f := &fakeCluster{state: &kvdpb.ClusterState{Nodes: nodes}, rejectionReason: "the disk is full"}
 	conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}})
 	if err != nil {
 		t.Fatal(err)

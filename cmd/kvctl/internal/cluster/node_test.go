@@ -45,8 +45,8 @@ type fakeCluster struct {
 	shards            []*kvdpb.Shard // nil: shard 1 alone
 	owners            []uint32       // shards that have the slots by turns; nil: shard 1
 	setShardsRequests []*kvdpb.SetShardsRequest
-	refusalReason     string          // why wishes are refused; empty: they are not
-	refusesOnce       bool            // it refuses once
+	rejectionReason   string          // why wishes are refused; empty: they are not
+	rejectsOnce       bool            // it refuses once
 	onPollFunc        func(polls int) // called with mu held before each response with the state
 	polls             int             // number of requests for the state
 }
@@ -115,15 +115,15 @@ func (f *fakeCluster) GetState(context.Context, *kvdpb.GetStateRequest) (*kvdpb.
 func (f *fakeCluster) SetWish(_ context.Context, req *kvdpb.SetWishRequest) (*kvdpb.SetWishResponse, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.refusalReason != "" {
-		return nil, refusal(f.refusalReason)
+	if f.rejectionReason != "" {
+		return nil, rejection(f.rejectionReason)
 	}
 	f.requestedStates = append(f.requestedStates, fmt.Sprint(req.State, " ", req.Nodes, " ", req.DryRun))
 	return proto.CloneOf(&kvdpb.SetWishResponse{Work: f.state.Open}), nil
 }
 
-// refusal returns the error with which a node refuses a request.
-func refusal(why string) error {
+// rejection returns the error with which a node refuses a request.
+func rejection(why string) error {
 	e := &kvdpb.Error{Reason: kvdpb.Reason_REASON_REFUSED, Course: kvdpb.Course_COURSE_FINAL, Message: why}
 	st, _ := status.New(codes.FailedPrecondition, why).WithDetails(e)
 	return st.Err()
@@ -219,8 +219,8 @@ shard 5  n2 -> n4  waiting 9m: only n1 and n2 answer of its voters n1 n2 n3; bri
 	}
 }
 
-// TestPlanNamesSilentNodes: plan lists unreachable nodes even if nothing moves yet.
-func TestPlanNamesSilentNodes(t *testing.T) {
+// TestPlanNamesUnreachableNodes: plan lists unreachable nodes even if nothing moves yet.
+func TestPlanNamesUnreachableNodes(t *testing.T) {
 	t.Parallel()
 	f := startFakeCluster(t, &fakeCluster{state: &kvdpb.ClusterState{Nodes: clusterRemovingNode().Nodes}})
 	const line = "n3 is unreachable: replaced in 6m, on n4\n"
@@ -360,9 +360,9 @@ func TestNodeChanges(t *testing.T) {
 	}
 }
 
-// TestRefusedNodeChange: the exit status is 3, and the error suggests a name for a mistyped one.
-func TestRefusedNodeChange(t *testing.T) {
-	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode(), refusalReason: "it cannot go"})
+// TestRejectedNodeChange: the exit status is 3, and the error suggests a name for a mistyped one.
+func TestRejectedNodeChange(t *testing.T) {
+	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode(), rejectionReason: "it cannot go"})
 	for name, says := range map[string]string{"n1": "it cannot go - ", "N2": "did you mean n2?", "n22": "did you mean n2?", "kvd-7": "known nodes: n1 n2 n3 n4"} {
 		if status, _, errs := f.kvctl(t.Context(), "node", "remove", name, "--wait"); status != cli.ExitConditionFailed || !strings.Contains(errs, says) {
 			t.Errorf("%s: status %d, stderr %q, want %q", name, status, errs, says)

@@ -202,7 +202,7 @@ func (w *nodeChange) isPending(nodes []client.Member) (open bool, err error) {
 	for _, n := range nodes {
 		switch {
 		case !slices.Contains(w.nodes, n.ID):
-		case n.State != w.runningState && n.State != view.StateSilent:
+		case n.State != w.runningState && n.State != view.StateUnreachable:
 			return false, &revertedError{fmt.Sprintf("node %s is %s", n.ID, cli.StateOf(n.State)), "kvctl node list"}
 		case !w.isDone(n):
 			open = true

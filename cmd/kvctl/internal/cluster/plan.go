@@ -102,7 +102,7 @@ func printPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 	if a.Output == cli.OutputText && m.Policy.Paused {
 		lines = append(lines, pausedText(m.Policy))
 	}
-	silent := view.SilentNodes(m)
+	silent := view.UnreachableNodes(m)
 	if a.Output == cli.OutputText || len(m.Open) == 0 {
 		for _, n := range silent {
 			lines = append(lines, unreachableText(n))
@@ -179,7 +179,7 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 				}
 			}
 		default:
-			lines := append(unreachableLines(view.SilentNodes(m)), moveLines(m.Open)...)
+			lines := append(unreachableLines(view.UnreachableNodes(m)), moveLines(m.Open)...)
 			p.Show(lines)
 			if len(lines) == 0 {
 				p.ShowMessage(nothingOpen)

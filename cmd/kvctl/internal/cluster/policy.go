@@ -72,7 +72,7 @@ func newPolicySet(a *cli.App) *cobra.Command {
 				"replicas":    func() { change.Replicas = &replicas },
 				"heal-after":  func() { change.HealAfter = (*time.Duration)(&healAfter) },
 				"steps":       func() { change.Steps = &steps },
-				"join":        func() { change.AskToJoin = new(join == view.FormatJoinPolicy(true)) },
+				"join":        func() { change.RequestJoin = new(join == view.FormatJoinPolicy(true)) },
 				"auto-shards": func() { change.AutoShards = new(autoShards == "on") },
 			} {
 				if cmd.Flags().Changed(name) {
@@ -180,7 +180,7 @@ func printPolicy(a *cli.App, p client.Policy, asJSON any) error {
 	if p.Paused {
 		paused = "for " + cli.ShortDurationText(view.PausedFor(p))
 	}
-	healAfter, join, autoShards := healAfterText(p.HealAfter), view.FormatJoinPolicy(p.AskToJoin), "off"
+	healAfter, join, autoShards := healAfterText(p.HealAfter), view.FormatJoinPolicy(p.RequestJoin), "off"
 	if p.AutoShards {
 		autoShards = "on"
 	}

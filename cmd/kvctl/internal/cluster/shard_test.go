@@ -24,11 +24,11 @@ func (f *fakeCluster) SetShards(ctx context.Context, req *kvdpb.SetShardsRequest
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if why := f.refusalReason; why != "" {
-		if f.refusesOnce {
-			f.refusalReason = ""
+	if why := f.rejectionReason; why != "" {
+		if f.rejectsOnce {
+			f.rejectionReason = ""
 		}
-		return nil, refusal(why)
+		return nil, rejection(why)
 	}
 	f.setShardsRequests = append(f.setShardsRequests, req)
 	resp := &kvdpb.SetShardsResponse{Work: f.state.Open}
@@ -83,9 +83,9 @@ func TestShardAdd(t *testing.T) {
 	}
 }
 
-// TestShardAddUnanswered: without a response, the shards may have been added. kvctl warns to check that before repeating the
+// TestShardAddWithoutResponse: without a response, the shards may have been added. kvctl warns to check that before repeating the
 // command.
-func TestShardAddUnanswered(t *testing.T) {
+func TestShardAddWithoutResponse(t *testing.T) {
 	t.Parallel()
 	f := startFakeCluster(t, &fakeCluster{unresponsive: true})
 	for _, c := range []struct {
@@ -215,10 +215,10 @@ func TestWrongShardChange(t *testing.T) {
 	}
 }
 
-// TestRefusedShardChange: the exit status is 3.
-func TestRefusedShardChange(t *testing.T) {
+// TestRejectedShardChange: the exit status is 3.
+func TestRejectedShardChange(t *testing.T) {
 	f := startGrowingCluster(t)
-	f.refusalReason = "shard 1 is the last one"
+	f.rejectionReason = "shard 1 is the last one"
 	for _, args := range []string{"shard remove 1 --wait", "shard add --count 2 --wait", "rebalance"} {
 		status, out, errs := f.kvctl(t.Context(), strings.Fields(args)...)
 		if status != cli.ExitConditionFailed || out != "" || !strings.Contains(errs, "the last one - nothing was changed") {
@@ -232,7 +232,7 @@ func TestRefusedShardChange(t *testing.T) {
 func TestRebalanceWaits(t *testing.T) {
 	t.Parallel()
 	f := startGrowingCluster(t)
-	f.refusalReason, f.refusesOnce = "the load of shard 1 is not known yet", true
+	f.rejectionReason, f.rejectsOnce = "the load of shard 1 is not known yet", true
 	f.onPoll(func(polls int) {
 		if polls == 2 {
 			f.state.Open = nil

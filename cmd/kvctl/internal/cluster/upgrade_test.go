@@ -47,7 +47,7 @@ func (n *mixedNode) FinishUpgrade(_ context.Context, req *kvdpb.FinishUpgradeReq
 	defer n.cluster.mu.Unlock()
 	for _, other := range n.cluster.nodes {
 		if other.FeatureLevel < n.self.FeatureLevel && !slices.Contains(req.Without, other.Id) {
-			return nil, refusal("install the new release on " + other.Id)
+			return nil, rejection("install the new release on " + other.Id)
 		}
 	}
 	n.cluster.level = max(n.cluster.level, n.self.FeatureLevel)

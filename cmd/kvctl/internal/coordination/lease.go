@@ -76,7 +76,7 @@ func newLeaseRevoke(a *cli.App) *cobra.Command {
 			if err := c.Revoke(ctx, id); err != nil {
 				return err
 			}
-			return a.PrintRow(view.RevokeAnswer{Lease: view.LeaseID(id)}, []string{"REVOKED"}, []any{view.LeaseID(id)}, "revoked "+view.LeaseID(id))
+			return a.PrintRow(view.RevokeResponse{Lease: view.LeaseID(id)}, []string{"REVOKED"}, []any{view.LeaseID(id)}, "revoked "+view.LeaseID(id))
 		})
 	})
 }

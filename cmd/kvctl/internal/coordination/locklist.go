@@ -20,7 +20,7 @@ func newLockList(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
 		Short: "List held locks and their holders",
-		Args:  refuseLockArgs,
+		Args:  rejectLockArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
 				all, err := c.Locks(ctx)
@@ -37,8 +37,8 @@ func newLockList(a *cli.App) *cobra.Command {
 	}
 }
 
-// refuseLockArgs rejects arguments, and explains how to acquire a lock that has the name of the subcommand.
-func refuseLockArgs(cmd *cobra.Command, args []string) error {
+// rejectLockArgs rejects arguments, and explains how to acquire a lock that has the name of the subcommand.
+func rejectLockArgs(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 {
 		return cli.Usagef("accepts no arguments (to hold a lock with this name, use %s -- COMMAND)", "kvctl lock --name "+shell.Quote(cmd.Name()))
 	}
@@ -127,7 +127,7 @@ func newLockRelease(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(view.ReleaseAnswer{Released: released}, []string{"RELEASED"}, []any{released}, fmt.Sprintf("released %d", released))
+				return a.PrintRow(view.ReleaseResponse{Released: released}, []string{"RELEASED"}, []any{released}, fmt.Sprintf("released %d", released))
 			})
 		},
 	}

@@ -63,7 +63,7 @@ func newQueuePush(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(view.PushAnswer{Pushed: 1}, []string{"PUSHED"}, []any{1}, "pushed 1")
+				return a.PrintRow(view.PushResponse{Pushed: 1}, []string{"PUSHED"}, []any{1}, "pushed 1")
 			})
 		},
 	}

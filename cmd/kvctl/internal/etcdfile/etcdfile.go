@@ -34,7 +34,7 @@ const (
 
 var (
 	errStopped = errors.New("stopped")
-	errDamaged = errors.New("the snapshot is corrupt or truncated: take a new one with 'etcdctl snapshot save'")
+	errCorrupt = errors.New("the snapshot is corrupt or truncated: take a new one with 'etcdctl snapshot save'")
 )
 
 // IsSnapshot reports whether head may be the beginning of a snapshot.
@@ -95,7 +95,7 @@ func verifyFile(file io.ReaderAt, size, pages int64) error {
 		return err
 	}
 	if !bytes.Equal(sum.Sum(nil), want) {
-		return errDamaged
+		return errCorrupt
 	}
 	return nil
 }
@@ -111,7 +111,7 @@ func parseKeyValue(data []byte) (k Key, err error) {
 	for len(data) > 0 {
 		number, kind, n := protowire.ConsumeTag(data)
 		if n < 0 {
-			return k, errDamaged
+			return k, errCorrupt
 		}
 		data = data[n:]
 		switch {
@@ -129,7 +129,7 @@ func parseKeyValue(data []byte) (k Key, err error) {
 			n = protowire.ConsumeFieldValue(number, kind, data)
 		}
 		if n < 0 {
-			return k, errDamaged
+			return k, errCorrupt
 		}
 		data = data[n:]
 	}

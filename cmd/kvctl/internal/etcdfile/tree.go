@@ -55,7 +55,7 @@ func openTree(file io.ReaderAt) (*tree, error) {
 		}
 	}
 	if newest == nil {
-		return nil, errDamaged
+		return nil, errCorrupt
 	}
 	newest.file = file
 	return newest, nil
@@ -81,7 +81,7 @@ func parseMeta(meta []byte) *tree {
 // page reads a page with its overflow pages.
 func (t *tree) page(number uint64) ([]byte, error) {
 	if number >= uint64(t.pageCount) {
-		return nil, errDamaged
+		return nil, errCorrupt
 	}
 	page := make([]byte, t.pageSize)
 	if _, err := t.file.ReadAt(page, int64(number)*t.pageSize); err != nil {
@@ -90,7 +90,7 @@ func (t *tree) page(number uint64) ([]byte, error) {
 	overflow := int64(binary.LittleEndian.Uint32(page[12:]))
 	t.unreadPages -= 1 + overflow
 	if t.unreadPages < 0 {
-		return nil, errDamaged
+		return nil, errCorrupt
 	}
 	if overflow == 0 {
 		return page, nil
@@ -113,7 +113,7 @@ func (t *tree) eachInBucket(name string, yield func(key, value []byte) error) (f
 		}
 		found = true
 		if len(value) < bucketBytes {
-			return errDamaged
+			return errCorrupt
 		}
 		page := value[bucketBytes:] // small buckets are stored inline
 		if number := binary.LittleEndian.Uint64(value); number != 0 {
@@ -131,11 +131,11 @@ func (t *tree) eachInBucket(name string, yield func(key, value []byte) error) (f
 // walk calls yield for the elements of the leaves below a page, last element first, until it returns an error.
 func (t *tree) walk(page []byte, yield func(flags uint32, key, value []byte) error) error {
 	if len(page) < headerBytes {
-		return errDamaged
+		return errCorrupt
 	}
 	kind, count := binary.LittleEndian.Uint16(page[8:]), int(binary.LittleEndian.Uint16(page[10:]))
 	if (kind != branchPage && kind != leafPage) || len(page) < headerBytes+count*elementBytes {
-		return errDamaged
+		return errCorrupt
 	}
 	for i := count - 1; i >= 0; i-- {
 		element := page[headerBytes+i*elementBytes:]
@@ -153,7 +153,7 @@ func (t *tree) walk(page []byte, yield func(flags uint32, key, value []byte) err
 		value := key + uint64(binary.LittleEndian.Uint32(element[8:]))
 		end := value + uint64(binary.LittleEndian.Uint32(element[12:]))
 		if end > uint64(len(element)) {
-			return errDamaged
+			return errCorrupt
 		}
 		if err := yield(binary.LittleEndian.Uint32(element), element[key:value], element[value:end]); err != nil {
 			return err

@@ -37,7 +37,7 @@ func newDel(a *cli.App) *cobra.Command {
 			"nothing and exits with status 3, unless you pass --internal or the range is entirely within a reserved prefix.\n\n" +
 			"Range deletes are not atomic: keys are deleted in per-shard batches of up to 1,000.",
 		Example:           "  kvctl del greeting\n  kvctl del --prefix users/\n  kvctl rm -r users",
-		Args:              cli.UsageArgs(refuseSecondKey),
+		Args:              cli.UsageArgs(rejectSecondKey),
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := f.check(cmd, args); err != nil {
@@ -62,8 +62,8 @@ func newDel(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// refuseSecondKey rejects a second argument. Other tools take it for another key, or for the end of a range.
-func refuseSecondKey(cmd *cobra.Command, args []string) error {
+// rejectSecondKey rejects a second argument. Other tools take it for another key, or for the end of a range.
+func rejectSecondKey(cmd *cobra.Command, args []string) error {
 	if len(args) > 1 {
 		return fmt.Errorf("%s accepts one key, received %d: delete them individually, atomically with 'kvctl txn', or as a range with --start and --end",
 			cmd.CalledAs(), len(args))
@@ -131,7 +131,7 @@ func delMany(a *cli.App, cmd *cobra.Command, args []string, f delFlags) error {
 			if f.folder || f.prefix != "" {
 				end = string(slot.EndOfPrefix([]byte(start)))
 			}
-			if err := refuseInternalKeys(ctx, c, start, end); err != nil {
+			if err := rejectInternalKeys(ctx, c, start, end); err != nil {
 				return err
 			}
 		}
@@ -169,7 +169,7 @@ func delFolder(ctx context.Context, c *client.Client, name string) (client.Delet
 func printDel(a *cli.App, res client.DeleteResult, withPrev bool) error {
 	switch {
 	case a.Output == cli.OutputJSON:
-		return a.PrintJSON(view.DeleteAnswer{Deleted: res.Deleted, Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
+		return a.PrintJSON(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
 	case a.Output == cli.OutputTable:
 		return printWriteTable(a, []string{"DELETED", "REVISION"}, []any{res.Deleted, res.Revision}, withPrev, res.Prev)
 	case withPrev:

@@ -51,7 +51,7 @@ func newIncr(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(view.IncrementAnswer{Number: sum}, []string{"NUMBER"}, []any{sum}, strconv.FormatInt(sum, 10))
+				return a.PrintRow(view.IncrementResponse{Number: sum}, []string{"NUMBER"}, []any{sum}, strconv.FormatInt(sum, 10))
 			})
 		},
 	}

@@ -19,9 +19,9 @@ func (e *internalKeysError) Error() string {
 	return fmt.Sprintf("the range includes internal kvd keys, such as %q", e.key)
 }
 
-// refuseInternalKeys returns an error if there are internal keys at or after start and before end. If start is itself the
+// rejectInternalKeys returns an error if there are internal keys at or after start and before end. If start is itself the
 // beginning of an internal key, the user means them, and there is no error.
-func refuseInternalKeys(ctx context.Context, c *client.Client, start, end string) error {
+func rejectInternalKeys(ctx context.Context, c *client.Client, start, end string) error {
 	if internalkeys.Match(start) {
 		return nil
 	}

@@ -18,14 +18,14 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// unansweringNode is a node that accepts writes without a response, and later reports their outcome on request.
-type unansweringNode struct {
+// unresponsiveNode is a node that accepts writes without a response, and later reports their outcome on request.
+type unresponsiveNode struct {
 	kvdpb.UnimplementedKVServer
 	settled *kvdpb.SettleResponse // nil: it does not answer that either
 	wrote   atomic.Bool
 }
 
-func (n *unansweringNode) Batch(s grpc.BidiStreamingServer[kvdpb.BatchRequest, kvdpb.BatchResponse]) error {
+func (n *unresponsiveNode) Batch(s grpc.BidiStreamingServer[kvdpb.BatchRequest, kvdpb.BatchResponse]) error {
 	if _, err := s.Recv(); err == nil {
 		n.wrote.Store(true)
 	}
@@ -33,11 +33,11 @@ func (n *unansweringNode) Batch(s grpc.BidiStreamingServer[kvdpb.BatchRequest, k
 	return s.Context().Err()
 }
 
-func (*unansweringNode) Range(_ *kvdpb.RangeRequest, s grpc.ServerStreamingServer[kvdpb.RangeResponse]) error {
+func (*unresponsiveNode) Range(_ *kvdpb.RangeRequest, s grpc.ServerStreamingServer[kvdpb.RangeResponse]) error {
 	return s.Send(&kvdpb.RangeResponse{Header: &kvdpb.ResponseHeader{Revision: 2, Epoch: 1, Shard: 1}})
 }
 
-func (n *unansweringNode) Settle(ctx context.Context, _ *kvdpb.SettleRequest) (*kvdpb.SettleResponse, error) {
+func (n *unresponsiveNode) Settle(ctx context.Context, _ *kvdpb.SettleRequest) (*kvdpb.SettleResponse, error) {
 	if n.settled == nil {
 		<-ctx.Done()
 		return nil, ctx.Err()
@@ -73,7 +73,7 @@ func TestSettleAfterTimeout(t *testing.T) {
 	} {
 		t.Run(c.args, func(t *testing.T) {
 			t.Parallel()
-			node := &unansweringNode{settled: c.settled}
+			node := &unresponsiveNode{settled: c.settled}
 			addr := clitest.StartNode(t, func(s *grpc.Server) { kvdpb.RegisterKVServer(s, node) })
 			for timeout := 200 * time.Millisecond; ; timeout *= 2 {
 				args := append(strings.Fields(c.args), "--timeout", timeout.String(), "--endpoints", addr)

@@ -30,7 +30,7 @@ func TestRejectedRetry(t *testing.T) {
 }
 
 // forgetfulNode fails writes with an unknown outcome, and has no record of them afterwards.
-type forgetfulNode struct{ unansweringNode }
+type forgetfulNode struct{ unresponsiveNode }
 
 func (*forgetfulNode) Batch(s grpc.BidiStreamingServer[kvdpb.BatchRequest, kvdpb.BatchResponse]) error {
 	for {

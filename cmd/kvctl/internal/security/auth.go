@@ -93,7 +93,7 @@ func newAuthStatus(a *cli.App) *cobra.Command {
 
 func printAuth(a *cli.App, me client.Identity, callers client.Callers) error {
 	mode := me.Mode
-	refused := filterCallers(callers.All, isRefused)
+	refused := filterCallers(callers.All, isRejected)
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
 			Mode     string        `json:"mode"`
@@ -105,7 +105,7 @@ func printAuth(a *cli.App, me client.Identity, callers client.Callers) error {
 	}
 	printUnreachable(a, callers.Silent)
 	if a.Output == cli.OutputTable {
-		return printRefused(a, refused)
+		return printRejected(a, refused)
 	}
 	was := "were"
 	switch mode {
@@ -128,7 +128,7 @@ func printAuth(a *cli.App, me client.Identity, callers client.Callers) error {
 		return err
 	}
 	fmt.Fprintf(a.Stdout, "these requests %s denied %s:\n", was, callerPeriod(callers.Since))
-	return printRefused(a, refused)
+	return printRejected(a, refused)
 }
 
 // newAuthMode returns the command that sets a mode. done is its confirmation.
@@ -142,7 +142,7 @@ func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string, a
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{Rights: string(mode)}, done, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 				if mode == client.AccessOn && !a.UsesSocket() { // through the socket, 'auth on' is refused
-					printWouldBeRefused(ctx, a, c)
+					printWouldBeRejected(ctx, a, c)
 				}
 				return c.Admin().SetAccessMode(ctx, mode)
 			})
@@ -150,13 +150,13 @@ func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string, a
 	}
 }
 
-// printWouldBeRefused prints which calls the rights would have refused.
-func printWouldBeRefused(ctx context.Context, a *cli.App, c *client.Client) {
+// printWouldBeRejected prints which calls the rights would have refused.
+func printWouldBeRejected(ctx context.Context, a *cli.App, c *client.Client) {
 	callers, err := c.Admin().NoncompliantClients(ctx)
 	if err != nil {
 		return // SetAccess reports the same error
 	}
-	for _, one := range filterCallers(callers.All, isRefused) {
+	for _, one := range filterCallers(callers.All, isRejected) {
 		fmt.Fprintf(a.Stderr, "kvctl: in the last hour, %d requests by %s from %s would have been denied, such as %s\n",
 			one.Refused, one.User, one.Addr, cli.OneLine(one.Example))
 	}

@@ -30,11 +30,11 @@ func callerPeriod(since time.Time) string {
 	return "in the last hour"
 }
 
-func isRefused(c client.Caller) bool   { return c.Refused > 0 }
+func isRejected(c client.Caller) bool  { return c.Refused > 0 }
 func isPlaintext(c client.Caller) bool { return c.Plaintext }
 
-// printRefused prints a table of callers that the rights have refused, or would refuse.
-func printRefused(a *cli.App, callers []client.Caller) error {
+// printRejected prints a table of callers that the rights have refused, or would refuse.
+func printRejected(a *cli.App, callers []client.Caller) error {
 	t := a.NewTable("USER", "ADDRESS", "NODE", "DENIED", "LAST SEEN", "EXAMPLE")
 	for _, c := range callers {
 		t.AddRow(c.User, c.Addr, c.Node, c.Refused, cli.ShortDurationText(time.Since(c.Last))+" ago", cli.FormatCell(c.Example))

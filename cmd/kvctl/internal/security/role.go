@@ -17,7 +17,7 @@ func newRole(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "role",
 		Short: "Manage roles and permissions",
-		Long:  "A role is a named set of permissions. Users have the combined permissions of all their roles; there are no deny rules.\n\n" + rightsHelp,
+		Long:  "A role is a named set of permissions. Users have the combined permissions of all their roles; there are no deny rules.\n\n" + permissionsHelp,
 	}
 	cli.AddCommands(cmd, newRoleChange(a, "grant", "Grant permissions to a role, creating it if needed"),
 		newRoleChange(a, "revoke", "Revoke permissions from a role"),
@@ -32,12 +32,12 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   verb + " NAME PERMISSIONS...",
 		Short: short,
-		Long:  short + ".\n\n" + rightsHelp,
+		Long:  short + ".\n\n" + permissionsHelp,
 		Example: strings.ReplaceAll("  kvctl role VERB shop read,write shop/ lock shop/\n  kvctl role VERB shop queue orders\n"+
 			"  kvctl role VERB app --subtree read,write '{zookeeper/default}n/app'", "VERB", verb),
 		Args: cli.UsageArgs(cobra.MinimumNArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			rights, err := parseRights(args[1:])
+			rights, err := parsePermissions(args[1:])
 			if err != nil {
 				return err
 			}
@@ -51,7 +51,7 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 			if verb == "revoke" {
 				change, done = client.RoleChange{Name: args[0], Revoke: rights}, " no longer allows "
 			}
-			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, args[0]+done+strings.Join(view.FormatRights(rights), ", "),
+			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, args[0]+done+strings.Join(view.FormatPermissions(rights), ", "),
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 					made, err := c.Admin().UpdateRole(ctx, change)
 					for i := 0; i < len(users) && err == nil; i++ {

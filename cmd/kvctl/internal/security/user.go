@@ -192,7 +192,7 @@ func printUser(a *cli.App, u client.User, all client.Access) error {
 	var rights []string
 	for _, r := range all.Roles {
 		if slices.Contains(u.Roles, r.Name) {
-			rights = append(rights, view.FormatRights(r.Rights)...)
+			rights = append(rights, view.FormatPermissions(r.Rights)...)
 		}
 	}
 	for _, name := range u.Roles {

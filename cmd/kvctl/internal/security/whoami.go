@@ -30,7 +30,7 @@ func newWhoAmI(a *cli.App) *cobra.Command {
 }
 
 func printLogin(a *cli.App, me client.Identity) error {
-	rights := view.FormatRights(me.Rights)
+	rights := view.FormatPermissions(me.Rights)
 	text := me.User
 	if me.Credential != "" {
 		text += " via " + me.Credential

@@ -16,17 +16,17 @@ import (
 const (
 	// maxQueryBytes is the largest query that this server takes.
 	maxQueryBytes = 1232
-	// maxPlainAnswerBytes is the largest answer for clients that do not announce a size by EDNS.
-	maxPlainAnswerBytes = 512
-	// maxAnswerBytes is the largest answer for all others: what IPv4 can carry.
-	maxAnswerBytes = 65507
+	// maxPlainResponseBytes is the largest answer for clients that do not announce a size by EDNS.
+	maxPlainResponseBytes = 512
+	// maxResponseBytes is the largest answer for all others: what IPv4 can carry.
+	maxResponseBytes = 65507
 	// minRecordBytes is the size of the smallest record, which is an IPv4 address.
 	minRecordBytes = 16
 )
 
-// answer returns the response to a message, or nil if the message is not a query. size is the largest response by TCP.
+// respond returns the response to a message, or nil if the message is not a query. size is the largest response by TCP.
 // By UDP it is 0: the client announces how much it accepts.
-func (s *Server) answer(ctx context.Context, message []byte, size int) []byte {
+func (s *Server) respond(ctx context.Context, message []byte, size int) []byte {
 	var p dnsmessage.Parser
 	asked, err := p.Start(message)
 	if err != nil || asked.Response {
@@ -49,7 +49,7 @@ func (s *Server) answer(ctx context.Context, message []byte, size int) []byte {
 	announced, extended := announcedSize(&p)
 	r.supportsEDNS = extended
 	if size == 0 {
-		size = min(max(announced, maxPlainAnswerBytes), maxAnswerBytes)
+		size = min(max(announced, maxPlainResponseBytes), maxResponseBytes)
 	}
 	s.resolve(ctx, r)
 	return r.packWithin(size)

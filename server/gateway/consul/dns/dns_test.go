@@ -117,7 +117,7 @@ func queryServer(t *testing.T, c Catalog, q query) (m dnsmessage.Message, size i
 	if q.tcp {
 		size = maxMessageBytes
 	}
-	out := New("dc1", c).answer(t.Context(), data, size)
+	out := New("dc1", c).respond(t.Context(), data, size)
 	if err := m.Unpack(out); err != nil {
 		t.Fatalf("%+v: %v", q, err)
 	}
@@ -376,7 +376,7 @@ func TestOutcomes(t *testing.T) {
 	question := dnsmessage.Question{Name: dnsmessage.MustNewName("shop.service.consul."), Type: dnsmessage.TypeA, Class: dnsmessage.ClassINET}
 	for _, questions := range [][]dnsmessage.Question{{question}, {question, question}} {
 		query, _ := (&dnsmessage.Message{Questions: questions}).Pack()
-		s.answer(t.Context(), query, 0)
+		s.respond(t.Context(), query, 0)
 	}
 	if want := []gateway.Outcome{gateway.OK, gateway.Rejected}; !slices.Equal(got, want) {
 		t.Errorf("got the outcomes %v, want %v", got, want)

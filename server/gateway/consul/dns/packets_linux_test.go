@@ -35,7 +35,7 @@ func TestReplyAddress(t *testing.T) {
 				t.Fatal(err)
 			}
 			_ = conn.SetReadDeadline(time.Now().Add(10 * time.Second))
-			if n, err := conn.Read(make([]byte, maxPlainAnswerBytes)); err != nil || n == 0 {
+			if n, err := conn.Read(make([]byte, maxPlainResponseBytes)); err != nil || n == 0 {
 				t.Errorf("%s, asked at %s: %v", network, host, err)
 			}
 		}

@@ -90,8 +90,8 @@ func TestRandomCatalogs(t *testing.T) {
 	}
 }
 
-// FuzzAnswer: any input leads to no response, or to one that the client accepts.
-func FuzzAnswer(f *testing.F) {
+// FuzzRespond: any input leads to no response, or to one that the client accepts.
+func FuzzRespond(f *testing.F) {
 	for name, kind := range map[string]dnsmessage.Type{
 		"_web._tcp.consul.": dnsmessage.TypeSRV, "shop.service.dc1.dc.consul.": dnsmessage.TypeA, "n1.node.consul.": dnsmessage.TypeALL,
 		"7.0.0.10.in-addr.arpa.": dnsmessage.TypePTR, "consul.": dnsmessage.TypeNS, "many.service.consul.": dnsmessage.TypeAAAA,
@@ -106,12 +106,12 @@ func FuzzAnswer(f *testing.F) {
 	f.Add([]byte{})
 	s := New("dc1", exampleCatalog)
 	f.Fuzz(func(t *testing.T, message []byte) {
-		out := s.answer(t.Context(), message, 0)
+		out := s.respond(t.Context(), message, 0)
 		if out == nil {
 			return
 		}
 		var m dnsmessage.Message
-		if err := m.Unpack(out); err != nil || len(out) > maxAnswerBytes {
+		if err := m.Unpack(out); err != nil || len(out) > maxResponseBytes {
 			t.Errorf("an answer has %d bytes: %v", len(out), err)
 		}
 	})

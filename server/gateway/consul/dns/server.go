@@ -24,8 +24,8 @@ const (
 	// maxConnections bounds the TCP connections. One without a query for idleTimeout is closed.
 	maxConnections = 256
 	idleTimeout    = 10 * time.Second
-	// answerTimeout bounds the work for a response. Clients repeat a query after some seconds.
-	answerTimeout = 2 * time.Second
+	// responseTimeout bounds the work for a response. Clients repeat a query after some seconds.
+	responseTimeout = 2 * time.Second
 	// maxMessageBytes is the largest response by TCP, and maxTCPQueryBytes the largest query.
 	maxMessageBytes  = 65535
 	maxTCPQueryBytes = 4 << 10
@@ -110,17 +110,17 @@ func (s *Server) servePackets(conn *net.UDPConn) {
 		}
 		s.goroutines.Go(func() {
 			defer func() { <-s.querySlots }()
-			if out := s.answerInTime(message, 0); out != nil {
+			if out := s.respondInTime(message, 0); out != nil {
 				port.reply(out, from)
 			}
 		})
 	}
 }
 
-func (s *Server) answerInTime(message []byte, size int) []byte {
-	ctx, cancel := context.WithTimeout(s.ctx, answerTimeout)
+func (s *Server) respondInTime(message []byte, size int) []byte {
+	ctx, cancel := context.WithTimeout(s.ctx, responseTimeout)
 	defer cancel()
-	return s.answer(ctx, message, size)
+	return s.respond(ctx, message, size)
 }
 
 // pauseAfterError avoids a busy loop while a port returns errors.
@@ -174,7 +174,7 @@ func (s *Server) serveConnection(conn net.Conn) {
 		if _, err := io.ReadFull(conn, message); err != nil {
 			return
 		}
-		out := s.answerInTime(message, maxMessageBytes)
+		out := s.respondInTime(message, maxMessageBytes)
 		if out == nil {
 			return
 		}

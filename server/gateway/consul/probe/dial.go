@@ -33,7 +33,7 @@ func (d *dialer) dial(ctx context.Context, network, addr string) (net.Conn, erro
 	connect := net.Dialer{Resolver: d.Resolver, Control: func(_, addr string, _ syscall.RawConn) error {
 		at, err := netip.ParseAddrPort(addr)
 		if err == nil && !d.allows(at.Addr(), own) {
-			err = fmt.Errorf("%s: %w", at.Addr(), refusalReason(at.Addr()))
+			err = fmt.Errorf("%s: %w", at.Addr(), rejectionReason(at.Addr()))
 		}
 		return err
 	}}

@@ -123,8 +123,8 @@ var (
 	errNeverAllowed = errors.New("health checks must not connect to link-local, multicast or unspecified addresses")
 )
 
-// refusalReason returns the error for an address that allows has refused.
-func refusalReason(at netip.Addr) error {
+// rejectionReason returns the error for an address that allows has refused.
+func rejectionReason(at netip.Addr) error {
 	if isNeverAllowed(at) {
 		return errNeverAllowed
 	}

@@ -172,9 +172,9 @@ func TestOnlyOwnMachine(t *testing.T) {
 	}
 }
 
-// TestCloudCredentialsAreRefused: no check can call the credential service of a cloud, even if the operator allows all
+// TestCloudCredentialsAreRejected: no check can call the credential service of a cloud, even if the operator allows all
 // networks.
-func TestCloudCredentialsAreRefused(t *testing.T) {
+func TestCloudCredentialsAreRejected(t *testing.T) {
 	port, calls := httpService(t, cloudCredentials, respond(200, "secret"))
 	c := &Caller{
 		Networks: []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")},

@@ -91,7 +91,7 @@ func serve(ctx context.Context, node *embed.Node, cfg config) error {
 	}
 
 	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: node.ConsulAddr()})
-	pages := &http.Server{Handler: answerMeshRoots(proxy), ReadHeaderTimeout: time.Minute}
+	pages := &http.Server{Handler: responseMeshRoots(proxy), ReadHeaderTimeout: time.Minute}
 	context.AfterFunc(ctx, func() { _ = pages.Close() })
 	if err := pages.Serve(port); !errors.Is(err, http.ErrServerClosed) {
 		return err
@@ -121,9 +121,9 @@ func registerMachine(ctx context.Context, s http.Handler, cfg config) error {
 	return ctx.Err()
 }
 
-// answerMeshRoots answers the request that each test makes first: for the certificates of the service mesh, which kvd does
+// responseMeshRoots answers the request that each test makes first: for the certificates of the service mesh, which kvd does
 // not have.
-func answerMeshRoots(next http.Handler) http.Handler {
+func responseMeshRoots(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.HasSuffix(r.URL.Path, "/v1/agent/connect/ca/roots") {
 			next.ServeHTTP(w, r)

@@ -252,7 +252,7 @@ func TestInvalidHistory(t *testing.T) {
 	cases := map[string][]history.Txn{
 		"1 is appended to x by T0 and by T1": {doneTxn(0, 1, appendOp("x", 1)), failedTxn(0, 1, appendOp("x", 1))},
 		"T0 returned before its call":        {doneTxn(2, 1, appendOp("x", 1))},
-		"T0 is neither":                      {{Outcome: history.Refused}},
+		"T0 is neither":                      {{Outcome: history.Rejected}},
 	}
 	for want, txns := range cases {
 		err := Check(txns)

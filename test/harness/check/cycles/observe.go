@@ -76,7 +76,7 @@ func observe(txns []history.Txn) (*observations, error) {
 func (o *observations) addAppends(t int) error {
 	x := o.txns[t]
 	switch {
-	case x.Outcome == history.Refused:
+	case x.Outcome == history.Rejected:
 		return fmt.Errorf("transaction T%d is neither done, unknown nor failed: %v", t, x)
 	case x.Outcome == history.Done && x.ReturnedAt < x.CalledAt:
 		return fmt.Errorf("transaction T%d returned before its call: %v", t, x)

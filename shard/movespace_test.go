@@ -46,7 +46,7 @@ func TestMoveStopsBeforePuts(t *testing.T) {
 		for i := range 20 {
 			c.put(1, c.keyInShard(1, i), make([]byte, 1000))
 		}
-		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardWish{Add: 1}); err != nil {
+		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(5*time.Minute, func() error {
@@ -107,7 +107,7 @@ func TestMoveTakenBackKeepsHistory(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
-		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardWish{Add: 1}); err != nil {
+		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(5*time.Minute, func() error {

@@ -62,28 +62,28 @@ func formatVersions(kvs []*mvccpb.KeyValue) string {
 	return "[" + strings.Join(texts, ", ") + "]"
 }
 
-func getAnswer(r *clientv3.GetResponse) string {
+func getResponse(r *clientv3.GetResponse) string {
 	return fmt.Sprintf("%s of %d, more %t", formatVersions(r.Kvs), r.Count, r.More)
 }
 
-func deleteAnswer(r *clientv3.DeleteResponse) string {
+func deleteResponse(r *clientv3.DeleteResponse) string {
 	return fmt.Sprintf("%d deleted %s", r.Deleted, formatVersions(r.PrevKvs))
 }
 
-// txnAnswer formats the answer to a transaction, and reports whether the transaction has changed a key.
-func txnAnswer(r *clientv3.TxnResponse) (text string, wrote bool) {
+// txnResponse formats the answer to a transaction, and reports whether the transaction has changed a key.
+func txnResponse(r *clientv3.TxnResponse) (text string, wrote bool) {
 	var texts []string
 	for _, op := range r.Responses {
 		switch op := op.Response.(type) {
 		case *etcdserverpb.ResponseOp_ResponseRange:
-			texts = append(texts, getAnswer((*clientv3.GetResponse)(op.ResponseRange)))
+			texts = append(texts, getResponse((*clientv3.GetResponse)(op.ResponseRange)))
 		case *etcdserverpb.ResponseOp_ResponsePut:
 			texts, wrote = append(texts, formatVersion(op.ResponsePut.PrevKv)), true
 		case *etcdserverpb.ResponseOp_ResponseDeleteRange:
-			texts = append(texts, deleteAnswer((*clientv3.DeleteResponse)(op.ResponseDeleteRange)))
+			texts = append(texts, deleteResponse((*clientv3.DeleteResponse)(op.ResponseDeleteRange)))
 			wrote = wrote || op.ResponseDeleteRange.Deleted > 0
 		case *etcdserverpb.ResponseOp_ResponseTxn:
-			inner, innerWrote := txnAnswer((*clientv3.TxnResponse)(op.ResponseTxn))
+			inner, innerWrote := txnResponse((*clientv3.TxnResponse)(op.ResponseTxn))
 			texts, wrote = append(texts, inner), wrote || innerWrote
 		}
 	}

@@ -76,7 +76,7 @@ func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerp
 		}
 		writes, notes, err := access.PrepareChange(records, change, c.cfg.WallClock())
 		if err != nil {
-			return Refuse(err.Error())
+			return Reject(err.Error())
 		}
 		reply.Access = &peerpb.AccessReply{Revision: records.Revision, Notes: notes}
 		if len(writes) == 0 { // a retry of a request that was carried out; it may have stopped before restoreMap
@@ -93,7 +93,7 @@ func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerp
 		case err != nil:
 			return err
 		}
-		c.cfg.Logger.Info("permissions changed", "by", req.GetAccess().By, "revision", reply.Access.Revision)
+		c.cfg.Logger.Info("permissions changed", "by", req.GetAccess().User, "revision", reply.Access.Revision)
 		// Followers learn of a commit with the next entry. Send an empty one at once: nodes know that there are newer
 		// rights, and would otherwise delay all calls for Timing.Commit or longer.
 		_, _ = c.records.commit(ctx, r, new(logpb.Txn))
@@ -121,7 +121,7 @@ func (c *Controller) restorePolicy(ctx context.Context, backup *kvdpb.AccessReco
 		to.AutoShards = m.Policy.GetAutoShards() // see PolicyForBackup
 		return changePolicy(m, &peerpb.PolicyChange{From: cmp.Or(m.Policy, new(kvdpb.Policy)), To: to}, c.cfg.WallClock())
 	})
-	if errors.Is(err, ErrRefused) {
+	if errors.Is(err, ErrRejected) {
 		reply.Notes = append(reply.Notes, fmt.Sprintf("the backup's policy was not restored because %v: see `kvctl policy set`", err))
 		return nil
 	}
@@ -139,14 +139,14 @@ func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 	case *kvdpb.AccessChange_Restore:
 		// restoreKeyspaces runs after the users are committed, which is too late to reject the change.
 		if len(to.Restore.GetSpaces()) > 0 && m.FeatureLevel < level.Replicas {
-			return Refuse("some nodes may not support keyspaces: run `kvctl upgrade finish`")
+			return Reject("some nodes may not support keyspaces: run `kvctl upgrade finish`")
 		}
 		if to.Restore.GetState().GetRights() != kvdpb.AccessState_RIGHTS_OFF {
 			feature = "permissions"
 		}
 	case *kvdpb.AccessChange_Demote, *kvdpb.AccessChange_Replace:
 		if m.FeatureLevel < level.Succession {
-			return Refuse("some nodes may not support demotion or mirrored users: run `kvctl upgrade finish`")
+			return Reject("some nodes may not support demotion or mirrored users: run `kvctl upgrade finish`")
 		}
 	case *kvdpb.AccessChange_Tls:
 		if to.Tls == kvdpb.AccessState_TLS_REQUIRE {
@@ -154,41 +154,41 @@ func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 		}
 	}
 	if to, ok := c.What.(*kvdpb.AccessChange_ReadOnly); ok && to.ReadOnly && m.FeatureLevel < level.ReadOnly {
-		return Refuse("a node running an earlier release would not enforce read-only mode: run `kvctl upgrade finish`")
+		return Reject("a node running an earlier release would not enforce read-only mode: run `kvctl upgrade finish`")
 	}
 	if feature == "" {
 		return nil
 	}
-	if m.FeatureLevel < level.Rights {
-		return Refuse("a node running the first release could still join and would not enforce " + feature + ": run `kvctl upgrade finish`")
+	if m.FeatureLevel < level.Permissions {
+		return Reject("a node running the first release could still join and would not enforce " + feature + ": run `kvctl upgrade finish`")
 	}
 	if plain := slices.DeleteFunc(slices.Clone(m.Nodes), func(n *kvdpb.Node) bool { return n.Tls }); feature == "TLS" && len(plain) > 0 {
 		names := make([]string, 0, len(plain))
 		for _, n := range plain {
 			names = append(names, n.Id)
 		}
-		return Refuse("these nodes have no certificates: " + strings.Join(names, ", ") + ". Start them with --tls-dir first")
+		return Reject("these nodes have no certificates: " + strings.Join(names, ", ") + ". Start them with --tls-dir first")
 	}
 	return nil
 }
 
-// NodesIgnoringRights returns the nodes that run the first release, which does not enforce rights.
-func NodesIgnoringRights(m *kvdpb.ClusterMap) (nodes []string) {
-	if m.FeatureLevel >= level.Rights {
+// NodesIgnoringPermissions returns the nodes that run the first release, which does not enforce rights.
+func NodesIgnoringPermissions(m *kvdpb.ClusterMap) (nodes []string) {
+	if m.FeatureLevel >= level.Permissions {
 		return nil // all nodes support the level, even if one has not reported its own yet
 	}
 	for _, n := range m.Nodes {
-		if n.FeatureLevel < level.Rights {
+		if n.FeatureLevel < level.Permissions {
 			nodes = append(nodes, n.Id)
 		}
 	}
 	return nodes
 }
 
-// rewriteRights returns a transaction that writes the AccessState unchanged, to raise its revision after a recovery.
+// rewritePermissions returns a transaction that writes the AccessState unchanged, to raise its revision after a recovery.
 // The lost nodes may have had a later change of rights. Other nodes that know the revision of that change would wait
 // for it forever.
-func rewriteRights(ctx context.Context, st *store.Store) (*logpb.Txn, error) {
+func rewritePermissions(ctx context.Context, st *store.Store) (*logpb.Txn, error) {
 	state, _, err := st.Get(ctx, []byte(access.StateKey), 0)
 	if err != nil {
 		return nil, err

@@ -18,22 +18,22 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// drillFolderCommand is the name of the hidden command that createDrillFolder runs.
-const drillFolderCommand = "drill-folder"
+// drillDirCommand is the name of the hidden command that createDrillDir runs.
+const drillDirCommand = "drill-folder"
 
-// maxSocketFolder is the longest path of a directory for the Unix socket of the drill's node. Systems limit the path of a
+// maxSocketDir is the longest path of a directory for the Unix socket of the drill's node. Systems limit the path of a
 // socket to about 100 bytes.
-const maxSocketFolder = 80
+const maxSocketDir = 80
 
-// createDrillFolder creates a directory for the data of a drill, and returns its path and the path for the Unix socket of the
+// createDrillDir creates a directory for the data of a drill, and returns its path and the path for the Unix socket of the
 // drill's node. The directory may contain keys of an encrypted backup, so it has to be deleted even if this process is
 // killed. Therefore another kvctl process owns it, and deletes it when remove is called or this process ends.
-func createDrillFolder(a *cli.App) (dir, socket string, remove func() error, err error) {
+func createDrillDir(a *cli.App) (dir, socket string, remove func() error, err error) {
 	self, err := os.Executable()
 	if err != nil {
 		return "", "", nil, err
 	}
-	owner := exec.Command(self, "backup", drillFolderCommand) //nolint:gosec,noctx // it ends with its stdin
+	owner := exec.Command(self, "backup", drillDirCommand) //nolint:gosec,noctx // it ends with its stdin
 	owner.Env, owner.Stderr = a.SubprocessEnv("KVD_"), a.RawStderr
 	in, err := owner.StdinPipe()
 	if err != nil {
@@ -58,10 +58,10 @@ func createDrillFolder(a *cli.App) (dir, socket string, remove func() error, err
 	return strings.TrimSuffix(dir, "\n"), strings.TrimSuffix(socket, "\n"), remove, nil
 }
 
-// newDrillFolder returns the hidden command that creates a directory, and deletes it when its stdin is closed.
-func newDrillFolder(a *cli.App) *cobra.Command {
+// newDrillDir returns the hidden command that creates a directory, and deletes it when its stdin is closed.
+func newDrillDir(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use:    drillFolderCommand,
+		Use:    drillDirCommand,
 		Short:  "Create a temporary directory and delete it when stdin closes",
 		Hidden: true,
 		Args:   cli.UsageArgs(cobra.NoArgs),
@@ -72,7 +72,7 @@ func newDrillFolder(a *cli.App) *cobra.Command {
 				return err
 			}
 			short := dir
-			if len(dir) > maxSocketFolder {
+			if len(dir) > maxSocketDir {
 				short, err = os.MkdirTemp("/tmp", "kvd-drill-")
 				if err != nil {
 					return errors.Join(err, os.Remove(dir))

@@ -42,9 +42,9 @@ func (c *testClient) login(user, password string) (code int32) {
 	return code
 }
 
-// TestRights: while rights are on, clients need a login, and nobody reads, writes or receives an event without the right.
+// TestPermissions: while rights are on, clients need a login, and nobody reads, writes or receives an event without the right.
 // Sessions from before continue.
-func TestRights(t *testing.T) {
+func TestPermissions(t *testing.T) {
 	dir := t.TempDir()
 	authority, err := ca.New(time.Now())
 	if err != nil {

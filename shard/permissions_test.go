@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// putRights writes permission records directly, and returns their revision.
-func (c *cluster) putRights(state *kvdpb.AccessState, users ...*kvdpb.User) uint64 {
+// putPermissions writes permission records directly, and returns their revision.
+func (c *cluster) putPermissions(state *kvdpb.AccessState, users ...*kvdpb.User) uint64 {
 	c.t.Helper()
 	write := func(key string, m proto.Message) *logpb.Command {
 		value, err := proto.Marshal(m)
@@ -41,8 +41,8 @@ func (c *cluster) putRights(state *kvdpb.AccessState, users ...*kvdpb.User) uint
 	return outcomes[len(outcomes)-1].Revision
 }
 
-// checkRightsRevision returns an error unless a node authorizes requests by the permissions of a revision.
-func (n *Node) checkRightsRevision(revision uint64) error {
+// checkPermissionsRevision returns an error unless a node authorizes requests by the permissions of a revision.
+func (n *Node) checkPermissionsRevision(revision uint64) error {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	b, err := n.Access(ctx)
@@ -52,23 +52,23 @@ func (n *Node) checkRightsRevision(revision uint64) error {
 	return err
 }
 
-// TestRightsReachAll: a change reaches every node, and none forgets it after a restart, even if it is cut off from all
+// TestPermissionsReachAll: a change reaches every node, and none forgets it after a restart, even if it is cut off from all
 // others.
-func TestRightsReachAll(t *testing.T) {
+func TestPermissionsReachAll(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
 		c.awaitReady()
 		for _, n := range c.nodes {
-			if err := n.checkRightsRevision(0); err != nil {
+			if err := n.checkPermissionsRevision(0); err != nil {
 				t.Error(err)
 			}
 		}
 		changed := c.nodes["n1"].AccessChanged()
-		revision := c.putRights(&kvdpb.AccessState{Rights: kvdpb.AccessState_RIGHTS_ON, LastUser: 1}, &kvdpb.User{Name: "ann", Id: 1})
+		revision := c.putPermissions(&kvdpb.AccessState{Rights: kvdpb.AccessState_RIGHTS_ON, LastUser: 1}, &kvdpb.User{Name: "ann", Id: 1})
 		<-changed
 		c.waitUntil(time.Second, func() error {
 			for _, n := range c.nodes {
-				if err := n.checkRightsRevision(revision); err != nil {
+				if err := n.checkPermissionsRevision(revision); err != nil {
 					return err
 				}
 				// The node may have the permissions from another node only. Without a checkpoint of its own, it would have to wait
@@ -84,7 +84,7 @@ func TestRightsReachAll(t *testing.T) {
 			net.Partition([]string{name}, c.otherNodes(name))
 			c.start(name)
 			n := c.nodes[name]
-			if err := n.checkRightsRevision(revision); err != nil {
+			if err := n.checkPermissionsRevision(revision); err != nil {
 				t.Error(err)
 			}
 			if _, err := n.KnownAccess().UserByName("ann"); err != nil {
@@ -171,7 +171,7 @@ func TestChangeNeedsUpgrade(t *testing.T) {
 		}
 		refused := func(change *kvdpb.AccessChange, why string) {
 			t.Helper()
-			if _, err := n1.ChangeAccess(t.Context(), "a test", change); !errors.Is(err, ErrRefused) || !strings.Contains(err.Error(), why) {
+			if _, err := n1.ChangeAccess(t.Context(), "a test", change); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), why) {
 				t.Errorf("%v is not refused because of %q, but: %v", change, why, err)
 			}
 		}
@@ -221,9 +221,9 @@ func TestLeaderDiesInChange(t *testing.T) {
 	})
 }
 
-// TestNewcomerHasRights: a node that has just joined authorizes no request before it has the permissions of its
+// TestNewcomerHasPermissions: a node that has just joined authorizes no request before it has the permissions of its
 // cluster, even after a restart.
-func TestNewcomerHasRights(t *testing.T) {
+func TestNewcomerHasPermissions(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
 		c.awaitReady()
@@ -246,9 +246,9 @@ func TestNewcomerHasRights(t *testing.T) {
 	})
 }
 
-// TestRecoveryKeepsRights: the meta shard loses its majority, and with it a change of which the remaining node only has
+// TestRecoveryKeepsPermissions: the meta shard loses its majority, and with it a change of which the remaining node only has
 // the revision. The cluster goes on with the earlier permissions.
-func TestRecoveryKeepsRights(t *testing.T) {
+func TestRecoveryKeepsPermissions(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
 		c.awaitReady()
@@ -259,7 +259,7 @@ func TestRecoveryKeepsRights(t *testing.T) {
 			t.Errorf("%v go by a change, and not %v", nodes, late)
 		}
 		n1 := c.nodes["n1"]
-		n1.rights.ObserveRevision("n2", c.nodes["n2"].rights.Revision())
+		n1.permissions.ObserveRevision("n2", c.nodes["n2"].permissions.Revision())
 		c.crash("n2")
 		c.crash("n3")
 		if _, err := n1.Access(t.Context()); !errors.Is(err, ErrOldAccess) {
@@ -359,8 +359,8 @@ func nodesIn(set int) (nodes []string) {
 // TestAccessAllocatesNothing, because Access is called for each message.
 func TestAccessAllocatesNothing(t *testing.T) {
 	n := new(Node)
-	n.rights.update(access.Records{Revision: 7})
-	n.rights.ObserveRevision("n2", 7)
+	n.permissions.update(access.Records{Revision: 7})
+	n.permissions.ObserveRevision("n2", 7)
 	if allocs := testing.AllocsPerRun(100, func() {
 		if b, err := n.Access(t.Context()); err != nil || b.Revision() != 7 {
 			t.Error(b.Revision(), err)
@@ -372,7 +372,7 @@ func TestAccessAllocatesNothing(t *testing.T) {
 
 func BenchmarkAccess(b *testing.B) {
 	n := new(Node)
-	n.rights.update(access.Records{Revision: 7})
+	n.permissions.update(access.Records{Revision: 7})
 	ctx := b.Context()
 	for b.Loop() {
 		if _, err := n.Access(ctx); err != nil {

@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
-// TestWatchRights: a watch ends when its user loses the right to read its keys, and new ones are refused.
-func TestWatchRights(t *testing.T) {
+// TestWatchPermissions: a watch ends when its user loses the right to read its keys, and new ones are refused.
+func TestWatchPermissions(t *testing.T) {
 	const want = "rpc error: code = PermissionDenied desc = etcdserver: permission denied" // as etcd has it
 	g := startSecureNode(t)
 	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
@@ -31,9 +31,9 @@ func TestWatchRights(t *testing.T) {
 	}
 }
 
-// TestRightsOnPrefix: a user with rights on a prefix can read, write, watch and lease these keys. Other keys are
+// TestPermissionsOnPrefix: a user with rights on a prefix can read, write, watch and lease these keys. Other keys are
 // refused.
-func TestRightsOnPrefix(t *testing.T) {
+func TestPermissionsOnPrefix(t *testing.T) {
 	g := startSecureNode(t)
 	_, err := g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{
 		Name:   "app",

@@ -58,9 +58,9 @@ func (a *agent) enableAccess(t *testing.T, users map[string][]client.Permission)
 	return tokens
 }
 
-// TestAdvisedRights: a refusal recommends a command that grants only what the call needs. In particular, it does not
+// TestAdvisedPermissions: a refusal recommends a command that grants only what the call needs. In particular, it does not
 // grant access to the nodes' secret.
-func TestAdvisedRights(t *testing.T) {
+func TestAdvisedPermissions(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	token := a.enableAccess(t, map[string][]client.Permission{"app": {
@@ -81,15 +81,15 @@ func TestAdvisedRights(t *testing.T) {
 	}
 }
 
-// TestServiceRights: a program needs the right to write its own service, and to read all services. It can change no
+// TestServicePermissions: a program needs the right to write its own service, and to read all services. It can change no
 // other service.
-func TestServiceRights(t *testing.T) {
+func TestServicePermissions(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/agent/service/register", `{"Name":"db","Check":{"TTL":"1m"}}`)
 	read, write := client.Permission{Kind: "read", Prefix: "{consul/dc1}s"}, client.Permission{Kind: "write", Prefix: "{consul/dc1}sweb/"}
 	tokens := a.enableAccess(t, map[string][]client.Permission{"writer": {write}, "web": {read, write}, "reader": {read}})
-	as := func(user, method, path, body string) answer {
+	as := func(user, method, path, body string) response {
 		return a.call(t, method, path, body, "X-Consul-Token", tokens[user])
 	}
 	const web = `{"Name":"web","Check":{"TTL":"1m"}}`
@@ -123,8 +123,8 @@ func TestServiceRights(t *testing.T) {
 	a.call(t, http.MethodGet, "/health/service/db", "", "X-Consul-Token", "invented").wantStatus(t, http.StatusForbidden, "ACL not found")
 }
 
-// TestKeyRights: a program with rights on a prefix can use keys, locks and blocking reads there, and nowhere else.
-func TestKeyRights(t *testing.T) {
+// TestKeyPermissions: a program with rights on a prefix can use keys, locks and blocking reads there, and nowhere else.
+func TestKeyPermissions(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/kv/other", "secret")
@@ -133,7 +133,7 @@ func TestKeyRights(t *testing.T) {
 		all = append(all, client.Permission{Kind: "read", Prefix: prefix}, client.Permission{Kind: "write", Prefix: prefix})
 	}
 	tokens := a.enableAccess(t, map[string][]client.Permission{"app": all, "reader": {{Kind: "read", Prefix: "{consul/dc1}kapp/"}}})
-	as := func(user, method, path, body string) answer {
+	as := func(user, method, path, body string) response {
 		return a.call(t, method, path, body, "Authorization", "Bearer "+tokens[user])
 	}
 	as("app", http.MethodPut, "/kv/app/a", "1").wantStatus(t, http.StatusOK, "true")
@@ -185,7 +185,7 @@ func TestRevokedWhileWaiting(t *testing.T) {
 	if _, err := c.Admin().UpdateRole(t.Context(), change); err != nil {
 		t.Fatal(err)
 	}
-	pending.awaitAnswer(t).wantStatus(t, http.StatusForbidden, "Permission denied")
+	pending.awaitResponse(t).wantStatus(t, http.StatusForbidden, "Permission denied")
 }
 
 // TestTokenWithoutTLS: a token that comes from another machine without TLS is refused, because others may have read it.
@@ -223,10 +223,10 @@ func (a *agent) awaitAuditLine(t *testing.T, parts ...string) {
 	}
 }
 
-// TestChecksWithRights: with access control, a node makes only checks that were registered with Consul's API, and with
+// TestChecksWithAuth: with access control, a node makes only checks that were registered with Consul's API, and with
 // the rights of the user who registered them. A check that was written with kvd's own API could name any machine and
 // any user.
-func TestChecksWithRights(t *testing.T) {
+func TestChecksWithAuth(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	authority, err := ca.New(time.Now())

@@ -54,10 +54,10 @@ func mustReadFile(t *testing.T, path string) []byte {
 	return data
 }
 
-// TestDamage: Open reports every byte on disk that was changed or lost, with the file and, if
+// TestCorruption: Open reports every byte on disk that was changed or lost, with the file and, if
 // there is one, the offset. The only exception is the mark at the end of a closed log: if that
 // is damaged, it looks like an interrupted write.
-func TestDamage(t *testing.T) {
+func TestCorruption(t *testing.T) {
 	dir, files := newFilledLog(t)
 	last := files[len(files)-1]
 	damaged := func(path string, data []byte, says string) {

@@ -10,19 +10,19 @@ import (
 	"github.com/kvd-io/kvd/shard/transport"
 )
 
-// refusalWindow is how recent refusals must be to count together. Nodes dial each other several times in it.
-const refusalWindow = 10 * time.Second
+// rejectionWindow is how recent refusals must be to count together. Nodes dial each other several times in it.
+const rejectionWindow = 10 * time.Second
 
 // twinExitTimeout is how long peers may report that this node already runs elsewhere before the node fails. An earlier
 // process may just be ending.
 const twinExitTimeout = 2 * time.Second
 
-// refusalMonitor detects that this node's data directory does not belong to its cluster, because most nodes of the
+// rejectionMonitor detects that this node's data directory does not belong to its cluster, because most nodes of the
 // cluster refuse the connection. The node then fails: it could neither serve nor vote, and would only seem to be alive.
 // Nodes that were removed, or may still be let in, are not affected; see joiner.
 //
 // The refusal of a single node is not enough, because that one may be in the wrong cluster.
-type refusalMonitor struct {
+type rejectionMonitor struct {
 	dir        string
 	node       string
 	initial    map[string]string // the initial cluster
@@ -30,28 +30,28 @@ type refusalMonitor struct {
 	fail       func(error)
 
 	mu              sync.Mutex           // guards what follows
-	refusedAt       map[string]time.Time // when each peer last refused this node
+	rejectedAt      map[string]time.Time // when each peer last refused this node
 	firstTwinReport time.Time            // since when peers report that this node runs elsewhere
 	lastTwinReport  time.Time            // the last such report
 }
 
-func newRefusalMonitor(n *Node) *refusalMonitor {
-	return &refusalMonitor{
+func newRejectionMonitor(n *Node) *rejectionMonitor {
+	return &rejectionMonitor{
 		dir: n.cfg.Dir, node: n.cfg.Node, initial: n.cfg.InitialCluster, clusterMap: n.clusterMap, fail: n.fail,
-		refusedAt: map[string]time.Time{},
+		rejectedAt: map[string]time.Time{},
 	}
 }
 
-// refusalQuorum reports whether the refusal of a peer counts, and how many peers must refuse this node before it fails.
+// rejectionQuorum reports whether the refusal of a peer counts, and how many peers must refuse this node before it fails.
 // --initial-cluster may have only some of the cluster's nodes.
-func (r *refusalMonitor) refusalQuorum(peer string) (counts bool, needed int) {
+func (r *rejectionMonitor) rejectionQuorum(peer string) (counts bool, needed int) {
 	m, _ := r.clusterMap.Get()
 	counts = peer != r.node && (r.initial[peer] != "" || m.NodeByID(peer) != nil)
 	return counts, max(len(r.initial), len(m.Nodes))/2 + 1
 }
 
 // record handles a refused connection: the peer has refused this node, or this node the peer; see err.By.
-func (r *refusalMonitor) record(peer string, err *transport.RefusedError) {
+func (r *rejectionMonitor) record(peer string, err *transport.RejectedError) {
 	if err.Reason == peerpb.Refusal_REFUSAL_TWIN && err.By == peer {
 		if r.awaitsTwinExit() {
 			return
@@ -61,11 +61,11 @@ func (r *refusalMonitor) record(peer string, err *transport.RefusedError) {
 		return
 	}
 	byPeer := err.By == peer && (err.Reason == peerpb.Refusal_REFUSAL_REJECTED || unknownToPeer(err))
-	counts, needed := r.refusalQuorum(peer)
+	counts, needed := r.rejectionQuorum(peer)
 	if !counts || (!byPeer && err.Reason != peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER) {
 		return
 	}
-	if n := r.addRefusingPeer(peer); n >= needed {
+	if n := r.addRejectingPeer(peer); n >= needed {
 		r.fail(fmt.Errorf("%w: using %s, this node was rejected by %d nodes of its cluster (%s reported %q); fix the data directory "+
 			"or --initial-cluster", ErrForeignDir, r.dir, n, peer, err.Message))
 	}
@@ -73,7 +73,7 @@ func (r *refusalMonitor) record(peer string, err *transport.RefusedError) {
 
 // unknownToPeer reports whether a connection was refused because the refusing node has another node, or none, under the
 // refused one's name.
-func unknownToPeer(err *transport.RefusedError) bool {
+func unknownToPeer(err *transport.RejectedError) bool {
 	return slices.Contains([]peerpb.Refusal{
 		peerpb.Refusal_REFUSAL_UNKNOWN, peerpb.Refusal_REFUSAL_REMOVED, peerpb.Refusal_REFUSAL_REPLACED,
 	}, err.Reason)
@@ -81,26 +81,26 @@ func unknownToPeer(err *transport.RefusedError) bool {
 
 // awaitsTwinExit records a report that this node runs elsewhere, and returns whether to wait, because the other process may
 // be ending.
-func (r *refusalMonitor) awaitsTwinExit() bool {
+func (r *rejectionMonitor) awaitsTwinExit() bool {
 	now := time.Now()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if now.Sub(r.lastTwinReport) > refusalWindow {
+	if now.Sub(r.lastTwinReport) > rejectionWindow {
 		r.firstTwinReport = now
 	}
 	r.lastTwinReport = now
 	return now.Sub(r.firstTwinReport) < twinExitTimeout
 }
 
-// addRefusingPeer adds a peer, and returns how many peers have refused this node recently.
-func (r *refusalMonitor) addRefusingPeer(peer string) int {
+// addRejectingPeer adds a peer, and returns how many peers have refused this node recently.
+func (r *rejectionMonitor) addRejectingPeer(peer string) int {
 	now := time.Now()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.refusedAt[peer] = now
+	r.rejectedAt[peer] = now
 	n := 0
-	for _, at := range r.refusedAt {
-		if now.Sub(at) <= refusalWindow {
+	for _, at := range r.rejectedAt {
+		if now.Sub(at) <= rejectionWindow {
 			n++
 		}
 	}

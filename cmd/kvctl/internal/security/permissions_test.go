@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// TestParseRights: rights are parsed as described in the help, and formatted in the same way.
-func TestParseRights(t *testing.T) {
+// TestParsePermissions: rights are parsed as described in the help, and formatted in the same way.
+func TestParsePermissions(t *testing.T) {
 	for words, want := range map[string]string{
 		"read,write shop/ lock shop/": "read shop/, write shop/, lock shop/",
 		"read =shop/open view":        "read =shop/open, view",
@@ -21,12 +21,12 @@ func TestParseRights(t *testing.T) {
 		"queue-push {a}b":             "read queue/{a}b/t/, create queue/{a}b/r/",
 		"read read":                   "read read",
 	} {
-		rights, err := parseRights(strings.Fields(words))
-		if got := strings.Join(view.FormatRights(rights), ", "); got != want || (err != nil) != (want == "") {
+		rights, err := parsePermissions(strings.Fields(words))
+		if got := strings.Join(view.FormatPermissions(rights), ", "); got != want || (err != nil) != (want == "") {
 			t.Errorf("%s: %q, %v, want %q", words, got, err, want)
 		}
 	}
-	if rights, err := parseRights([]string{"write", ""}); err != nil || rights[0].String() != `write ""` {
+	if rights, err := parsePermissions([]string{"write", ""}); err != nil || rights[0].String() != `write ""` {
 		t.Errorf("everything: %v, %v", rights, err)
 	}
 	for words, want := range map[string]string{
@@ -36,7 +36,7 @@ func TestParseRights(t *testing.T) {
 		"read,view shop": "takes a prefix: pass them as separate",
 		"shop/":          "unknown permission",
 	} {
-		if _, err := parseRights(strings.Fields(words)); program.ExitStatus(err) != cli.ExitUsage || !strings.Contains(err.Error(), want) {
+		if _, err := parsePermissions(strings.Fields(words)); program.ExitStatus(err) != cli.ExitUsage || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", words, err, want)
 		}
 	}
@@ -58,7 +58,7 @@ func TestExpandSubtrees(t *testing.T) {
 	for _, words := range []string{
 		"read /app", "read " + tag + "s", "read " + tag + "n", "read " + tag + "n/app/", "read " + tag + "n//app", "read =" + tag + "n/app", "view", "queue a",
 	} {
-		rights, err := parseRights(strings.Fields(words))
+		rights, err := parsePermissions(strings.Fields(words))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -12,44 +12,44 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// testRights has the revision of its node's permissions, and the highest one that another node has sent.
-type testRights struct{ revision, heardRevision atomic.Uint64 }
+// testPermissions has the revision of its node's permissions, and the highest one that another node has sent.
+type testPermissions struct{ revision, heardRevision atomic.Uint64 }
 
-func (r *testRights) Revision() uint64 { return r.revision.Load() }
-func (r *testRights) ObserveRevision(_ string, revision uint64) {
+func (r *testPermissions) Revision() uint64 { return r.revision.Load() }
+func (r *testPermissions) ObserveRevision(_ string, revision uint64) {
 	r.heardRevision.Store(max(r.heardRevision.Load(), revision))
 }
 
-// rightsChecker waits for the result of a heartbeat, like a linearizable read. It then checks that its node has already
+// permissionsChecker waits for the result of a heartbeat, like a linearizable read. It then checks that its node has already
 // received the revision of the other node's permissions.
-type rightsChecker struct {
-	nodeRights *testRights
-	result     chan error
+type permissionsChecker struct {
+	nodePermissions *testPermissions
+	result          chan error
 }
 
-func (s rightsChecker) heartbeatDone(_ string, r heartbeatResult) {
-	if heard := s.nodeRights.heardRevision.Load(); r.err == nil && heard != 7 {
+func (s permissionsChecker) heartbeatDone(_ string, r heartbeatResult) {
+	if heard := s.nodePermissions.heardRevision.Load(); r.err == nil && heard != 7 {
 		r.err = fmt.Errorf("a proof of leadership came before its node has heard of revision 7, but of %d", heard)
 	}
 	s.result <- r.err
 }
 
-// TestRightsBeforeProof: a leader receives the revision of new permissions before any read gets the proof that it
+// TestPermissionsBeforeProof: a leader receives the revision of new permissions before any read gets the proof that it
 // leads. A follower receives it before it accepts entries.
-func TestRightsBeforeProof(t *testing.T) {
+func TestPermissionsBeforeProof(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := memoryNetwork{memnet.New()}
 		m.SetDefaultLatency(time.Millisecond)
-		n1, n2 := new(testRights), new(testRights)
+		n1, n2 := new(testPermissions), new(testPermissions)
 		c := stubCluster(t, m, "n1", "n2")
-		c.rights = map[string]Rights{"n1": n1, "n2": n2}
+		c.permissions = map[string]Permissions{"n1": n1, "n2": n2}
 		s := newStubs(t, c, "n1", "n2")
 		leader := s["n1"].peers
 		eventually(t, "connection", func() bool { return leader.Confirm(t.Context(), 5, []string{"n1", "n2"}) == nil })
 		n2.revision.Store(7)
 		told := make(chan error, 1)
 		to := leader.remote("n2")
-		to.peer.heartbeats.requestHeartbeat(leader, to, 5, false, 0, rightsChecker{n1, told})
+		to.peer.heartbeats.requestHeartbeat(leader, to, 5, false, 0, permissionsChecker{n1, told})
 		if err := <-told; err != nil {
 			t.Error(err)
 		}

@@ -31,9 +31,9 @@ func (c *returnedChanges) list() []returnedChange {
 	return slices.Clip(c.all)
 }
 
-// TestNoRequestByOldRights: permissions change while links fail. A request that begins after a change has returned is
+// TestNoRequestByOldPermissions: permissions change while links fail. A request that begins after a change has returned is
 // authorized by the new permissions, except on the nodes and shards that the change reported as late.
-func TestNoRequestByOldRights(t *testing.T) {
+func TestNoRequestByOldPermissions(t *testing.T) {
 	random := rand.New(rand.NewPCG(seeded.Seed(t), 1))
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4", "n5"}, func(t *testing.T, c *cluster, net *memnet.Network) {
 		inner := c.configure

@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// rightsHelp explains the arguments RIGHTS in the help of the role commands.
-const rightsHelp = "Key permissions apply to a prefix P. Use =KEY for a single key, or \"\" for all keys:\n\n" +
+// permissionsHelp explains the arguments RIGHTS in the help of the role commands.
+const permissionsHelp = "Key permissions apply to a prefix P. Use =KEY for a single key, or \"\" for all keys:\n\n" +
 	"  read P      read and watch keys\n" +
 	"  write P     put and delete keys (also reveals whether a key exists)\n" +
 	"  create P    create new keys, but not modify existing ones\n" +
@@ -27,8 +27,8 @@ const rightsHelp = "Key permissions apply to a prefix P. Use =KEY for a single k
 	"  admin       everything in operate, plus read and write all keys and manage users, roles and TLS\n" +
 	"  backup      read all keys, roles and users"
 
-// queueRights maps the permissions for queues to the rights on their keys.
-var queueRights = map[string]func(name string) []client.Permission{
+// queuePermissions maps the permissions for queues to the rights on their keys.
+var queuePermissions = map[string]func(name string) []client.Permission{
 	"queue": func(name string) []client.Permission {
 		keys := concurrency.QueuePrefix(name)
 		return []client.Permission{{Kind: "read", Prefix: keys}, {Kind: "write", Prefix: keys}}
@@ -43,15 +43,17 @@ var queueRights = map[string]func(name string) []client.Permission{
 	},
 }
 
-// parseRights parses arguments such as "read,write shop/ lock shop/ view".
-func parseRights(words []string) (rights []client.Permission, err error) {
+// parsePermissions parses arguments such as "read,write shop/ lock shop/ view".
+func parsePermissions(words []string) (rights []client.Permission, err error) {
 	for len(words) > 0 {
 		kinds := strings.Split(words[0], ",")
 		words = words[1:]
-		takesName := func(kind string) bool { return queueRights[kind] != nil || (client.Permission{Kind: kind}).OnKeys() }
+		takesName := func(kind string) bool {
+			return queuePermissions[kind] != nil || (client.Permission{Kind: kind}).OnKeys()
+		}
 		for _, kind := range kinds {
 			switch {
-			case queueRights[kind] == nil && !(client.Permission{Kind: kind}).Known():
+			case queuePermissions[kind] == nil && !(client.Permission{Kind: kind}).Known():
 				return nil, unknownRight(kind)
 			case takesName(kind) != takesName(kinds[0]):
 				return nil, cli.Usagef("%s: only one of %s and %s takes a prefix: pass them as separate arguments", strings.Join(kinds, ","), kind, kinds[0])
@@ -65,7 +67,7 @@ func parseRights(words []string) (rights []client.Permission, err error) {
 			name, words = words[0], words[1:]
 		}
 		for _, kind := range kinds {
-			if queue := queueRights[kind]; queue != nil {
+			if queue := queuePermissions[kind]; queue != nil {
 				if name == "" {
 					return nil, cli.Usagef("%s requires a queue name", kind)
 				}

@@ -12,20 +12,20 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
-// rightsTimeout limits how long a request waits for newer permissions that the node does not have yet.
-const rightsTimeout = 2 * time.Second
+// permissionsTimeout limits how long a request waits for newer permissions that the node does not have yet.
+const permissionsTimeout = 2 * time.Second
 
 // noRules are the permissions of a cluster in which nobody has changed any.
 var noRules = access.NewRules(access.Records{})
 
-// rights has the node's permissions, and the newest revision of them that other nodes have. The zero value is ready for
+// permissions has the node's permissions, and the newest revision of them that other nodes have. The zero value is ready for
 // use.
-type rights struct {
+type permissions struct {
 	rules   atomic.Pointer[access.Rules] // the newest that the node has; nil: noRules
 	heard   atomic.Uint64                // newest revision that another node uses
 	changed notify.Signal                // signals a change of rules or heard
-	// hasClusterRights is set once the node has the cluster's permissions. Before that, their absence means nothing.
-	hasClusterRights atomic.Bool
+	// hasClusterPermissions is set once the node has the cluster's permissions. Before that, their absence means nothing.
+	hasClusterPermissions atomic.Bool
 
 	updating sync.Mutex // held by update
 
@@ -34,7 +34,7 @@ type rights struct {
 }
 
 // current returns the newest permissions that the node has.
-func (r *rights) current() *access.Rules {
+func (r *permissions) current() *access.Rules {
 	if rules := r.rules.Load(); rules != nil {
 		return rules
 	}
@@ -42,7 +42,7 @@ func (r *rights) current() *access.Rules {
 }
 
 // currentIfNewest returns the node's permissions, or nil if other nodes have newer ones.
-func (r *rights) currentIfNewest() *access.Rules {
+func (r *permissions) currentIfNewest() *access.Rules {
 	if rules := r.current(); r.heard.Load() <= rules.Revision() {
 		return rules
 	}
@@ -50,11 +50,11 @@ func (r *rights) currentIfNewest() *access.Rules {
 }
 
 // newestRevision returns the newest revision of permissions that any node is known to have.
-func (r *rights) newestRevision() uint64 { return max(r.heard.Load(), r.Revision()) }
+func (r *permissions) newestRevision() uint64 { return max(r.heard.Load(), r.Revision()) }
 
 // update replaces the node's permissions if records are newer. A replica that replays its log from the beginning passes
 // through all older ones.
-func (r *rights) update(records access.Records) {
+func (r *permissions) update(records access.Records) {
 	r.updating.Lock()
 	defer r.updating.Unlock()
 	if records.Revision <= r.Revision() {
@@ -65,10 +65,10 @@ func (r *rights) update(records access.Records) {
 }
 
 // Revision implements transport.Rights.
-func (r *rights) Revision() uint64 { return r.current().Revision() }
+func (r *permissions) Revision() uint64 { return r.current().Revision() }
 
 // ObserveRevision implements transport.Rights. From now on the node authorizes no request by older permissions.
-func (r *rights) ObserveRevision(node string, revision uint64) {
+func (r *permissions) ObserveRevision(node string, revision uint64) {
 	if revision <= r.Revision() {
 		return
 	}
@@ -83,7 +83,7 @@ func (r *rights) ObserveRevision(node string, revision uint64) {
 
 // missingRevision returns the revision of permissions that the node still has to get, and a node that has them; 0: it has the
 // newest.
-func (r *rights) missingRevision() (revision uint64, source string) {
+func (r *permissions) missingRevision() (revision uint64, source string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.currentIfNewest() != nil {
@@ -95,14 +95,14 @@ func (r *rights) missingRevision() (revision uint64, source string) {
 // Access returns the newest permissions that any node is known to have. If this node does not have them yet, it waits,
 // and fails with ErrOldAccess after a while.
 func (n *Node) Access(ctx context.Context) (*access.Rules, error) {
-	if rules := n.rights.currentIfNewest(); rules != nil {
+	if rules := n.permissions.currentIfNewest(); rules != nil {
 		return rules, nil
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, rightsTimeout, ErrOldAccess)
+	ctx, cancel := context.WithTimeoutCause(ctx, permissionsTimeout, ErrOldAccess)
 	defer cancel()
 	for {
-		changed := n.rights.changed.Wait()
-		if rules := n.rights.currentIfNewest(); rules != nil {
+		changed := n.permissions.changed.Wait()
+		if rules := n.permissions.currentIfNewest(); rules != nil {
 			return rules, nil
 		}
 		select {
@@ -115,14 +115,14 @@ func (n *Node) Access(ctx context.Context) (*access.Rules, error) {
 
 // KnownAccess returns the permissions that the node has, even if other nodes have newer ones. It is for operations that
 // have to work while the node cannot get the newer ones, such as a recovery.
-func (n *Node) KnownAccess() *access.Rules { return n.rights.current() }
+func (n *Node) KnownAccess() *access.Rules { return n.permissions.current() }
 
 // AccessChanged returns a channel that is closed when Access may return something else. Call it before Access.
-func (n *Node) AccessChanged() <-chan struct{} { return n.rights.changed.Wait() }
+func (n *Node) AccessChanged() <-chan struct{} { return n.permissions.changed.Wait() }
 
 // AllowsPlaintext reports whether the node accepts and opens connections without TLS. A node without certificates always
 // does. A node with certificates does while the cluster allows it, as recorded in the meta shard or reported by the
 // node that has let this one in.
 func (n *Node) AllowsPlaintext() bool {
-	return n.cfg.Certificates == nil || (n.rights.hasClusterRights.Load() && n.KnownAccess().TLS() == kvdpb.AccessState_TLS_ALLOW)
+	return n.cfg.Certificates == nil || (n.permissions.hasClusterPermissions.Load() && n.KnownAccess().TLS() == kvdpb.AccessState_TLS_ALLOW)
 }
