@@ -158,8 +158,15 @@ func (a *Admin) WhoAmI(ctx context.Context) (Identity, error) {
 		return Identity{}, err
 	}
 	return Identity{
-		User: resp.User, Credential: resp.Credential, Roles: resp.Roles, Rights: permissionsOf(resp.Grants),
-		Mode: modeOf(resp.Rights), Node: resp.Node, TLS: resp.Tls, ReadOnly: resp.ReadOnly, Demoted: resp.Demoted,
+		User:            resp.User,
+		Credential:      resp.Credential,
+		Roles:           resp.Roles,
+		Rights:          permissionsOf(resp.Grants),
+		Mode:            modeOf(resp.Rights),
+		Node:            resp.Node,
+		TLS:             resp.Tls,
+		ReadOnly:        resp.ReadOnly,
+		Demoted:         resp.Demoted,
 		AwaitingRestore: resp.AwaitingRestore,
 	}, nil
 }
@@ -181,7 +188,11 @@ func (a *Admin) AccessControl(ctx context.Context) (Access, error) {
 	}
 	for _, u := range resp.Users {
 		access.Users = append(access.Users, User{
-			Name: u.Name, Roles: u.Roles, Certificates: u.Certificates, CertificatesSince: timeFromMillis(u.CertificatesSinceMs), Disabled: u.Disabled,
+			Name:              u.Name,
+			Roles:             u.Roles,
+			Certificates:      u.Certificates,
+			CertificatesSince: timeFromMillis(u.CertificatesSinceMs),
+			Disabled:          u.Disabled,
 		})
 	}
 	for _, t := range resp.Tokens {
@@ -201,8 +212,14 @@ func (a *Admin) NoncompliantClients(ctx context.Context) (Callers, error) {
 		defer mu.Unlock()
 		for _, one := range resp.GetCallers() {
 			found.All = append(found.All, Caller{
-				Node: resp.Node, User: one.User, Addr: one.Address, Version: one.Version, Plaintext: one.Plaintext,
-				Refused: one.Refused, Example: one.Example, Last: timeFromMillis(one.LastMs),
+				Node:      resp.Node,
+				User:      one.User,
+				Addr:      one.Address,
+				Version:   one.Version,
+				Plaintext: one.Plaintext,
+				Refused:   one.Refused,
+				Example:   one.Example,
+				Last:      timeFromMillis(one.LastMs),
 			})
 		}
 		if since := timeFromMillis(resp.GetSinceMs()); since.After(found.Since) {

@@ -68,7 +68,9 @@ type LaggingNode struct {
 // UpdateRole creates a role or changes its permissions.
 func (a *Admin) UpdateRole(ctx context.Context, change RoleChange) (AccessChanged, error) {
 	return a.changeAccess(ctx, "change role "+change.Name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{
-		Name: change.Name, Grant: grantsOf(change.Grant), Revoke: grantsOf(change.Revoke),
+		Name:   change.Name,
+		Grant:  grantsOf(change.Grant),
+		Revoke: grantsOf(change.Revoke),
 	}}})
 }
 
@@ -80,9 +82,15 @@ func (a *Admin) DeleteRole(ctx context.Context, name string) (AccessChanged, err
 // UpdateUser changes or creates a user.
 func (a *Admin) UpdateUser(ctx context.Context, change UserChange) (AccessChanged, error) {
 	return a.changeAccess(ctx, "change user "+change.Name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{
-		Name: change.Name, Create: change.Create, AddRoles: change.AddRoles, RemoveRoles: change.RemoveRoles,
-		AddCertificates: change.AddCertificates, RemoveCertificates: change.RemoveCertificates,
-		Disabled: change.Disabled, RefuseOldCertificates: change.RefuseOldCertificates, Token: change.Token.toProto(change.Name),
+		Name:                  change.Name,
+		Create:                change.Create,
+		AddRoles:              change.AddRoles,
+		RemoveRoles:           change.RemoveRoles,
+		AddCertificates:       change.AddCertificates,
+		RemoveCertificates:    change.RemoveCertificates,
+		Disabled:              change.Disabled,
+		RefuseOldCertificates: change.RefuseOldCertificates,
+		Token:                 change.Token.toProto(change.Name),
 	}}})
 }
 

@@ -301,7 +301,11 @@ func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
 		kv := &kvs[i]
 		sh := t.ShardBySlot[slot.Of([]byte(kv.Key))]
 		byShard[sh] = append(byShard[sh], &kvdpb.KeyValue{
-			Key: []byte(kv.Key), Value: kv.Value, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version,
+			Key:            []byte(kv.Key),
+			Value:          kv.Value,
+			CreateRevision: kv.CreateRevision,
+			ModRevision:    kv.ModRevision,
+			Version:        kv.Version,
 		})
 	}
 	var imports errgroup.Group

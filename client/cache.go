@@ -176,7 +176,11 @@ func (x *Cache) run(ctx context.Context) {
 func (x *Cache) loadAndFollow(ctx context.Context) error {
 	began, era := time.Now(), x.client.cluster.ReplacementCount()
 	o := watchOptions{
-		rangeOptions: rangeOptions{prefix: x.prefix}, includePuts: true, includeDeletes: true, includeInitial: true, progressInterval: cacheProgressInterval,
+		rangeOptions:     rangeOptions{prefix: x.prefix},
+		includePuts:      true,
+		includeDeletes:   true,
+		includeInitial:   true,
+		progressInterval: cacheProgressInterval,
 		onStart: func(w *watcher) {
 			x.mu.Lock()
 			defer x.mu.Unlock()

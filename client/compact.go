@@ -49,7 +49,9 @@ func (a *Admin) compactShards(ctx context.Context, shards []*cluster.Shard, what
 	err = forEachShard(shards, func(sh *cluster.Shard, _ func() bool) error {
 		return a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 			resp, err := at.KV.Compact(ctx, &kvdpb.CompactRequest{
-				Header: at.Header, Revision: what.Before, KeepMs: uint64(what.Keep.Milliseconds()),
+				Header:   at.Header,
+				Revision: what.Before,
+				KeepMs:   uint64(what.Keep.Milliseconds()),
 			})
 			mu.Lock()
 			defer mu.Unlock()

@@ -228,7 +228,11 @@ func (r *ReplicaConsistency) fetchDigest(ctx context.Context, c *Client, n *clus
 	var resp *kvdpb.DigestResponse
 	err := c.cluster.QueryWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
 		resp, err = kvdpb.NewClusterClient(conn).Digest(ctx, &kvdpb.DigestRequest{
-			Header: c.cluster.Header(0), Shard: shard, Revision: revision, WaitMs: uint32(max(wait, 0).Milliseconds()), Slots: slots,
+			Header:   c.cluster.Header(0),
+			Shard:    shard,
+			Revision: revision,
+			WaitMs:   uint32(max(wait, 0).Milliseconds()),
+			Slots:    slots,
 		})
 		return err
 	})

@@ -107,13 +107,18 @@ func newFakeNodes(t *testing.T, shards int, digests map[string]func(ctx context.
 	t.Cleanup(serving.Wait) // after the servers have stopped
 	revision := uint64(100)
 	for _, n := range m.Nodes {
-		s := &fakeNode{name: n.Id, clusterMap: m, digest: digests[n.Id], revision: func() (uint64, error) {
-			if n.Id != "n2" {
-				return 0, newStatusError(codes.Unavailable, &kvdpb.Error{Reason: kvdpb.Reason_REASON_NOT_LEADER, Leader: "n2", LeaderAddr: "n2:1"})
-			}
-			revision++
-			return revision, nil
-		}}
+		s := &fakeNode{
+			name:       n.Id,
+			clusterMap: m,
+			digest:     digests[n.Id],
+			revision: func() (uint64, error) {
+				if n.Id != "n2" {
+					return 0, newStatusError(codes.Unavailable, &kvdpb.Error{Reason: kvdpb.Reason_REASON_NOT_LEADER, Leader: "n2", LeaderAddr: "n2:1"})
+				}
+				revision++
+				return revision, nil
+			},
+		}
 		l, err := network.Host(n.Id).Listen("tcp", n.ClientAddr)
 		if err != nil {
 			t.Fatal(err)
@@ -178,7 +183,10 @@ func TestCheckConsistency(t *testing.T) {
 			n3: func(ctx context.Context, revision uint64) (*kvdpb.DigestResponse, error) {
 				time.Sleep(10 * time.Minute)
 				return good(ctx, revision)
-			}, want: VerdictSame, revision: 101, took: 10 * time.Minute,
+			},
+			want:     VerdictSame,
+			revision: 101,
+			took:     10 * time.Minute,
 		},
 		"of an older version": {
 			n3: func(context.Context, uint64) (*kvdpb.DigestResponse, error) {

@@ -107,8 +107,10 @@ func TestOperationsAfterClose(t *testing.T) {
 func TestDeadlineInQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, err := New(Config{
-			Endpoints: []string{"n1:1"}, Timeout: time.Second, MaxPending: 1,
-			Dial: func(context.Context, string) (net.Conn, error) { return nil, errors.New("nobody there") },
+			Endpoints:  []string{"n1:1"},
+			Timeout:    time.Second,
+			MaxPending: 1,
+			Dial:       func(context.Context, string) (net.Conn, error) { return nil, errors.New("nobody there") },
 		})
 		if err != nil {
 			t.Fatal(err)

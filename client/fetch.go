@@ -49,10 +49,17 @@ type fetch struct {
 func (c *Client) newFetch(g slotGroup, o *rangeOptions, sp span, at uint64, groups int) *fetch {
 	limit := uint64(o.limit)
 	return &fetch{
-		client: c, group: g, opts: o, start: sp.start, end: sp.end, revision: at,
-		remaining: limit, batchSize: min(max(limit/uint64(groups)+1, minBatchSize), limit),
+		client:        c,
+		group:         g,
+		opts:          o,
+		start:         sp.start,
+		end:           sp.end,
+		revision:      at,
+		remaining:     limit,
+		batchSize:     min(max(limit/uint64(groups)+1, minBatchSize), limit),
 		preferReplica: o.preferReplica && at != 0 && c.cluster.PrefersReplica(),
-		wake:          make(chan struct{}, 1), pages: make(chan fetchedPage, 1),
+		wake:          make(chan struct{}, 1),
+		pages:         make(chan fetchedPage, 1),
 	}
 }
 

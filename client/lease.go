@@ -56,7 +56,11 @@ func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOpti
 	}
 	err = c.executeLeaseWrite(ctx, at, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
 		resp, err := kvdpb.NewLeaseClient(t.Conn).Grant(ctx, &kvdpb.LeaseGrantRequest{
-			Header: t.Header, Attempt: a, Slot: uint32(at), TtlMs: uint64(ttl / time.Millisecond), CopyFor: o.copyFor,
+			Header:  t.Header,
+			Attempt: a,
+			Slot:    uint32(at),
+			TtlMs:   uint64(ttl / time.Millisecond),
+			CopyFor: o.copyFor,
 		})
 		lease = resp.GetLease()
 		return resp.GetHeader(), err
@@ -116,8 +120,14 @@ type LeaseInfo struct {
 
 func newLeaseInfo(pb *kvdpb.LeaseInfo) LeaseInfo {
 	info := LeaseInfo{
-		ID: pb.Lease, TTL: time.Duration(pb.TtlMs) * time.Millisecond, Left: time.Duration(pb.LeftMs) * time.Millisecond,
-		Revision: pb.Revision, Ending: pb.Ending, Owner: pb.Owner, Copy: pb.Copy, ForKey: pb.ForKey,
+		ID:       pb.Lease,
+		TTL:      time.Duration(pb.TtlMs) * time.Millisecond,
+		Left:     time.Duration(pb.LeftMs) * time.Millisecond,
+		Revision: pb.Revision,
+		Ending:   pb.Ending,
+		Owner:    pb.Owner,
+		Copy:     pb.Copy,
+		ForKey:   pb.ForKey,
 	}
 	for _, name := range pb.Locks {
 		info.Locks = append(info.Locks, string(name))

@@ -69,9 +69,15 @@ type LockGrant struct {
 // Errors: ErrLockHeld with Try, ErrLeaseNotFound, and any error from Put.
 func (c *Client) AcquireLock(ctx context.Context, name string, req LockRequest) (LockGrant, error) {
 	res, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Acquire{Acquire: &kvdpb.LockAcquire{
-		Lease: req.Lease, Owner: []byte(req.Owner), Shared: req.Shared, Limit: uint32(max(req.Limit, 0)),
-		Try: req.Try, Reentrant: req.Reentrant, Value: req.Value, DelayMs: uint64(max(req.Delay, 0) / time.Millisecond),
-		TtlMs: uint64(max(req.TTL, 0) / time.Millisecond),
+		Lease:     req.Lease,
+		Owner:     []byte(req.Owner),
+		Shared:    req.Shared,
+		Limit:     uint32(max(req.Limit, 0)),
+		Try:       req.Try,
+		Reentrant: req.Reentrant,
+		Value:     req.Value,
+		DelayMs:   uint64(max(req.Delay, 0) / time.Millisecond),
+		TtlMs:     uint64(max(req.TTL, 0) / time.Millisecond),
 	}}})
 	if errors.Is(err, ErrConditionFailed) {
 		err = ErrLockHeld
@@ -136,9 +142,13 @@ func (c *Client) ForceReleaseLock(ctx context.Context, name string, token uint64
 	if err == nil {
 		w := cluster.Operation{Key: []byte(name), Slot: slot.Of([]byte(name)), DataBytes: len(name), ClusterEra: c.cluster.ReplacementCount()}
 		err = c.cluster.Execute(ctx, w, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
-			resp, err := kvdpb.NewLockClient(t.Conn).Write(ctx, &kvdpb.LockRequest{Header: t.Header, Attempt: a, Op: &kvdpb.LockOp{
-				Name: []byte(name), Op: &kvdpb.LockOp_Release{Release: &kvdpb.LockRelease{Token: token, Force: true}},
-			}})
+			resp, err := kvdpb.NewLockClient(t.Conn).Write(ctx, &kvdpb.LockRequest{
+				Header:  t.Header,
+				Attempt: a,
+				Op: &kvdpb.LockOp{
+					Name: []byte(name), Op: &kvdpb.LockOp_Release{Release: &kvdpb.LockRelease{Token: token, Force: true}},
+				},
+			})
 			released = int(resp.GetResult().GetReleased())
 			return resp.GetHeader(), err
 		})
@@ -217,7 +227,13 @@ func newLockState(pb *kvdpb.LockState) LockState {
 	s := LockState{Name: string(pb.Name), Waiting: int(pb.Waiting), Delayed: pb.Delayed}
 	for _, t := range pb.Tickets {
 		s.Queue = append(s.Queue, LockHolder{
-			Token: t.Token, Granted: t.Granted, Lease: t.Lease, Owner: string(t.Owner), Shared: t.Shared, Value: t.Value, Count: int(t.Count),
+			Token:   t.Token,
+			Granted: t.Granted,
+			Lease:   t.Lease,
+			Owner:   string(t.Owner),
+			Shared:  t.Shared,
+			Value:   t.Value,
+			Count:   int(t.Count),
 		})
 	}
 	return s

@@ -108,8 +108,14 @@ func (a *Admin) newMap(resp *kvdpb.GetMapResponse, err error) (*Map, error) {
 	}
 	for _, n := range pb.Nodes {
 		m.Nodes = append(m.Nodes, MapNode{
-			ID: n.Id, ClientAddr: n.ClientAddr, PeerAddr: n.PeerAddr, HTTPAddr: n.HttpAddr,
-			EtcdAddr: n.EtcdAddr, Version: n.Version, FeatureLevel: int(n.FeatureLevel), TLS: n.Tls,
+			ID:           n.Id,
+			ClientAddr:   n.ClientAddr,
+			PeerAddr:     n.PeerAddr,
+			HTTPAddr:     n.HttpAddr,
+			EtcdAddr:     n.EtcdAddr,
+			Version:      n.Version,
+			FeatureLevel: int(n.FeatureLevel),
+			TLS:          n.Tls,
 		})
 	}
 	copy(m.Owners[:], resp.SlotOwners)

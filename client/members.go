@@ -75,9 +75,18 @@ func (a *Admin) Members(ctx context.Context) (Members, error) {
 	m := Members{Open: newMoves(state.GetOpen()), Policy: newPolicy(state.GetPolicy()), ShardAdvice: state.GetShardAdvice()}
 	for _, n := range state.GetNodes() {
 		m.Nodes = append(m.Nodes, Member{
-			ID: n.Node, State: n.State, Zone: n.Zone, Replicas: int(n.Replicas), Wanted: int(n.Wanted), Leads: int(n.Leads),
-			Bytes: n.Bytes, Heard: time.Duration(n.HeardMs) * time.Millisecond, Note: n.Note,
-			MetaReplicas: int(n.MetaReplicas), MetaWanted: int(n.MetaWanted), MetaLeads: int(n.MetaLeads),
+			ID:           n.Node,
+			State:        n.State,
+			Zone:         n.Zone,
+			Replicas:     int(n.Replicas),
+			Wanted:       int(n.Wanted),
+			Leads:        int(n.Leads),
+			Bytes:        n.Bytes,
+			Heard:        time.Duration(n.HeardMs) * time.Millisecond,
+			Note:         n.Note,
+			MetaReplicas: int(n.MetaReplicas),
+			MetaWanted:   int(n.MetaWanted),
+			MetaLeads:    int(n.MetaLeads),
 		})
 	}
 	return m, nil
@@ -87,8 +96,16 @@ func newMoves(all []*kvdpb.OpenWork) []Move {
 	out := make([]Move, len(all))
 	for i, w := range all {
 		out[i] = Move{
-			Shard: w.Shard, From: w.From, To: w.To, ToShard: w.ToShard, Slots: int(w.Slots), Doing: w.Doing, Since: time.Duration(w.SinceMs) * time.Millisecond,
-			Why: w.Why, Copied: w.Copied, Of: w.Of,
+			Shard:   w.Shard,
+			From:    w.From,
+			To:      w.To,
+			ToShard: w.ToShard,
+			Slots:   int(w.Slots),
+			Doing:   w.Doing,
+			Since:   time.Duration(w.SinceMs) * time.Millisecond,
+			Why:     w.Why,
+			Copied:  w.Copied,
+			Of:      w.Of,
 		}
 	}
 	return out
@@ -108,7 +125,9 @@ const (
 
 // wireNodeStates has the protocol's value for each NodeState.
 var wireNodeStates = [...]kvdpb.Wish_State{
-	NodeActive: kvdpb.Wish_STATE_UNSPECIFIED, NodeDrained: kvdpb.Wish_STATE_DRAINED, NodeDecommissioned: kvdpb.Wish_STATE_LEAVING,
+	NodeActive:         kvdpb.Wish_STATE_UNSPECIFIED,
+	NodeDrained:        kvdpb.Wish_STATE_DRAINED,
+	NodeDecommissioned: kvdpb.Wish_STATE_LEAVING,
 }
 
 // SetNodeState sets the desired state of nodes and returns the required changes. The cluster applies them in the background,

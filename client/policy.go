@@ -53,8 +53,12 @@ func (a *Admin) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool)
 		return Policy{}, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "policy values must not be negative"}}
 	}
 	req := &kvdpb.SetPolicyRequest{DryRun: dryRun, Change: &kvdpb.PolicyChange{
-		Replicas: optionalUint32(change.Replicas), HealAfterMs: healAfterMs(change.HealAfter), Steps: optionalUint32(change.Steps), Paused: change.Paused,
-		AskToJoin: change.RequestJoin, AutoShards: change.AutoShards,
+		Replicas:    optionalUint32(change.Replicas),
+		HealAfterMs: healAfterMs(change.HealAfter),
+		Steps:       optionalUint32(change.Steps),
+		Paused:      change.Paused,
+		AskToJoin:   change.RequestJoin,
+		AutoShards:  change.AutoShards,
 	}}
 	var resp *kvdpb.SetPolicyResponse
 	err := a.queryCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
@@ -97,8 +101,12 @@ func healAfterMs(after *time.Duration) *uint64 {
 
 func newPolicy(p *kvdpb.Policy) Policy {
 	policy := Policy{
-		Replicas: int(p.GetReplicas()), HealAfter: Never, Steps: int(p.GetSteps()), Paused: p.GetPaused(), RequestJoin: p.GetAskToJoin(),
-		AutoShards: p.GetAutoShards(),
+		Replicas:    int(p.GetReplicas()),
+		HealAfter:   Never,
+		Steps:       int(p.GetSteps()),
+		Paused:      p.GetPaused(),
+		RequestJoin: p.GetAskToJoin(),
+		AutoShards:  p.GetAutoShards(),
 	}
 	if ms := p.GetHealAfterMs(); ms < uint64(Never.Milliseconds()) {
 		policy.HealAfter = time.Duration(ms) * time.Millisecond

@@ -56,8 +56,13 @@ func (a *Admin) Quotas(ctx context.Context) ([]Quota, error) {
 	for i, use := range resp.Quotas {
 		q := use.GetQuota()
 		all[i] = Quota{
-			Prefix: string(q.GetPrefix()), Keys: q.GetKeys(), Bytes: q.GetBytes(),
-			UsedKeys: use.Keys, UsedBytes: use.Bytes, Full: use.Full, Counting: use.Counting,
+			Prefix:    string(q.GetPrefix()),
+			Keys:      q.GetKeys(),
+			Bytes:     q.GetBytes(),
+			UsedKeys:  use.Keys,
+			UsedBytes: use.Bytes,
+			Full:      use.Full,
+			Counting:  use.Counting,
 		}
 	}
 	return all, nil

@@ -260,17 +260,31 @@ func (a *Admin) queryRecovery(ctx context.Context, n *cluster.Node, rpc func(con
 // newRecoveryPlan converts a plan from the protocol.
 func newRecoveryPlan(pb *kvdpb.RecoveryPlan) *RecoveryPlan {
 	p := &RecoveryPlan{
-		ClusterID: pb.GetClusterId(), Made: timeFromMillis(pb.GetMadeMs()),
-		LostNodes: make([]LostNode, len(pb.GetLost())), Shards: make([]LostShard, len(pb.GetShards())), Torn: make([]TornTxn, len(pb.GetTorn())),
-		MoreTorn: pb.GetMoreTorn(), Generation: pb.GetGeneration(), Revision: pb.GetRevision(), Epoch: pb.GetEpoch(),
+		ClusterID:  pb.GetClusterId(),
+		Made:       timeFromMillis(pb.GetMadeMs()),
+		LostNodes:  make([]LostNode, len(pb.GetLost())),
+		Shards:     make([]LostShard, len(pb.GetShards())),
+		Torn:       make([]TornTxn, len(pb.GetTorn())),
+		MoreTorn:   pb.GetMoreTorn(),
+		Generation: pb.GetGeneration(),
+		Revision:   pb.GetRevision(),
+		Epoch:      pb.GetEpoch(),
 	}
 	for i, n := range pb.GetLost() {
 		p.LostNodes[i] = LostNode{n.Node, n.Incarnation}
 	}
 	for i, s := range pb.GetShards() {
 		p.Shards[i] = LostShard{
-			ID: s.Shard, Node: s.Node, Empty: s.Empty, Complete: timeFromMillis(s.CompleteMs), Written: timeFromMillis(s.WrittenMs),
-			Lost: s.Lost, Behind: s.Behind, Replica: s.Number, LastTerm: s.LastTerm, LastIndex: s.LastIndex,
+			ID:        s.Shard,
+			Node:      s.Node,
+			Empty:     s.Empty,
+			Complete:  timeFromMillis(s.CompleteMs),
+			Written:   timeFromMillis(s.WrittenMs),
+			Lost:      s.Lost,
+			Behind:    s.Behind,
+			Replica:   s.Number,
+			LastTerm:  s.LastTerm,
+			LastIndex: s.LastIndex,
 		}
 	}
 	for i, t := range pb.GetTorn() {
@@ -290,7 +304,12 @@ func (p *RecoveryPlan) toProto() *kvdpb.RecoveryPlan {
 	}
 	for _, s := range p.Shards {
 		pb.Shards = append(pb.Shards, &kvdpb.LostShard{
-			Shard: s.ID, Node: s.Node, Empty: s.Empty, Number: s.Replica, LastTerm: s.LastTerm, LastIndex: s.LastIndex,
+			Shard:     s.ID,
+			Node:      s.Node,
+			Empty:     s.Empty,
+			Number:    s.Replica,
+			LastTerm:  s.LastTerm,
+			LastIndex: s.LastIndex,
 		})
 	}
 	return pb

@@ -28,8 +28,11 @@ func (a *Admin) Reshard(ctx context.Context, change ShardChange, dryRun bool) (a
 		return nil, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "specify shards to add or remove, or request a rebalance"}}
 	}
 	req := &kvdpb.SetShardsRequest{
-		Add: uint32(min(change.Add, math.MaxInt32)), Remove: change.Remove, Rebalance: change.Rebalance, DryRun: dryRun,
-		Request: rand.Uint64() | 1,
+		Add:       uint32(min(change.Add, math.MaxInt32)),
+		Remove:    change.Remove,
+		Rebalance: change.Rebalance,
+		DryRun:    dryRun,
+		Request:   rand.Uint64() | 1,
 	}
 	var resp *kvdpb.SetShardsResponse
 	sent := false // a node may have got the request

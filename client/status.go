@@ -119,7 +119,13 @@ func (a *Admin) Status(ctx context.Context) (Status, error) {
 	}
 	for i, mn := range m.Nodes {
 		st.Nodes[i] = NodeStatus{
-			ID: mn.ID, ClientAddr: mn.ClientAddr, PeerAddr: mn.PeerAddr, HTTPAddr: mn.HTTPAddr, Version: mn.Version, FeatureLevel: mn.FeatureLevel, Err: failed[i],
+			ID:           mn.ID,
+			ClientAddr:   mn.ClientAddr,
+			PeerAddr:     mn.PeerAddr,
+			HTTPAddr:     mn.HTTPAddr,
+			Version:      mn.Version,
+			FeatureLevel: mn.FeatureLevel,
+			Err:          failed[i],
 		}
 	}
 	for _, n := range st.Nodes {
@@ -255,7 +261,16 @@ func newReplicaStatus(node string, r *kvdpb.ReplicaStatus) ReplicaStatus {
 		return ReplicaStatus{Node: node}
 	}
 	return ReplicaStatus{
-		Node: node, Role: r.Role, Term: r.Term, Applied: r.Applied, Committed: r.Committed, Revision: r.Revision,
-		Keys: r.Keys, Bytes: r.Bytes, BytesInUse: r.BytesInUse, MemtableBytes: r.MemtableBytes, CheckpointRevision: r.CheckpointRevision,
+		Node:               node,
+		Role:               r.Role,
+		Term:               r.Term,
+		Applied:            r.Applied,
+		Committed:          r.Committed,
+		Revision:           r.Revision,
+		Keys:               r.Keys,
+		Bytes:              r.Bytes,
+		BytesInUse:         r.BytesInUse,
+		MemtableBytes:      r.MemtableBytes,
+		CheckpointRevision: r.CheckpointRevision,
 	}
 }

@@ -83,8 +83,15 @@ func newNodeTop(resp *kvdpb.GetTopResponse) NodeTop {
 	}
 	for _, w := range resp.GetUnderWay() {
 		out.UnderWay = append(out.UnderWay, InFlightRequest{
-			Op: w.Op, Key: string(w.Key), User: w.User, Shard: w.Shard, Calls: int(w.Calls), Age: time.Duration(w.AgeUs) * time.Microsecond, At: w.At,
-			Follower: w.Follower, FollowerAt: w.FollowerAt,
+			Op:         w.Op,
+			Key:        string(w.Key),
+			User:       w.User,
+			Shard:      w.Shard,
+			Calls:      int(w.Calls),
+			Age:        time.Duration(w.AgeUs) * time.Microsecond,
+			At:         w.At,
+			Follower:   w.Follower,
+			FollowerAt: w.FollowerAt,
 		})
 	}
 	return out

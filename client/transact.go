@@ -92,10 +92,17 @@ type nextTx struct {
 // newAttempt returns the Tx for the next attempt.
 func (n *nextTx) newAttempt(ctx context.Context, attempt int) *Tx {
 	return &Tx{
-		client: n.client, ctx: ctx, clusterEra: n.clusterEra, readRevision: n.readRevision,
-		readsMayBeOld: n.readRevision != 0, seenRevision: n.seenRevision, latchID: n.latch.id, snapshot: n.snapshot,
+		client:          n.client,
+		ctx:             ctx,
+		clusterEra:      n.clusterEra,
+		readRevision:    n.readRevision,
+		readsMayBeOld:   n.readRevision != 0,
+		seenRevision:    n.seenRevision,
+		latchID:         n.latch.id,
+		snapshot:        n.snapshot,
 		skipLeaderProof: attempt == 1 && n.client.lastTxnWrote.Load(),
-		writes:          make(map[string]Op), readKeys: make(map[string]KeyValue),
+		writes:          make(map[string]Op),
+		readKeys:        make(map[string]KeyValue),
 	}
 }
 

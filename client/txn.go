@@ -127,9 +127,13 @@ func IfNoneNewer(revision uint64, keys ...SelectOption) Compare {
 }
 
 func newUnchangedCompare(revision uint64, sp span, err error) Compare {
-	return Compare{span: sp, err: err, pb: &kvdpb.Compare{
-		Key: sp.start, Target: &kvdpb.Compare_Unchanged{Unchanged: &kvdpb.Unchanged{End: sp.end, Since: revision}},
-	}}
+	return Compare{
+		span: sp,
+		err:  err,
+		pb: &kvdpb.Compare{
+			Key: sp.start, Target: &kvdpb.Compare_Unchanged{Unchanged: &kvdpb.Unchanged{End: sp.end, Since: revision}},
+		},
+	}
 }
 
 // Exactly makes an IfNoneNewer hold only if the selection has exactly n keys. If n is the number of keys at the
@@ -178,8 +182,11 @@ func OpPut(key string, value []byte, opts ...PutOption) Op {
 	}
 	k := []byte(key)
 	return Op{
-		pb:   &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: k, Value: value, Lease: o.Lease, TtlMs: uint64(o.TTL.Milliseconds()), Prev: o.ReturnPrev}}},
-		span: keySpan(k), isWrite: true, bytes: len(value), err: o.checkUnconditional(o.checkPut(key, value)),
+		pb:      &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: k, Value: value, Lease: o.Lease, TtlMs: uint64(o.TTL.Milliseconds()), Prev: o.ReturnPrev}}},
+		span:    keySpan(k),
+		isWrite: true,
+		bytes:   len(value),
+		err:     o.checkUnconditional(o.checkPut(key, value)),
 	}
 }
 
@@ -191,8 +198,10 @@ func OpDelete(key string, opts ...DeleteOption) Op {
 	}
 	k := []byte(key)
 	return Op{
-		pb:   &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Delete{Delete: &kvdpb.DeleteOp{Key: k, Prev: o.ReturnPrev}}},
-		span: keySpan(k), isWrite: true, err: o.checkUnconditional(checkKeyValue(key, nil)),
+		pb:      &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Delete{Delete: &kvdpb.DeleteOp{Key: k, Prev: o.ReturnPrev}}},
+		span:    keySpan(k),
+		isWrite: true,
+		err:     o.checkUnconditional(checkKeyValue(key, nil)),
 	}
 }
 
@@ -212,8 +221,10 @@ func (o *writeOptions) checkUnconditional(err error) error {
 func OpDeleteRange(keys ...SelectOption) Op {
 	sp, err := selectedSpan(keys)
 	return Op{
-		pb:   &kvdpb.TxnOp{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: &kvdpb.DeleteRangeOp{Start: sp.start, End: sp.end}}},
-		span: sp, isWrite: true, err: err,
+		pb:      &kvdpb.TxnOp{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: &kvdpb.DeleteRangeOp{Start: sp.start, End: sp.end}}},
+		span:    sp,
+		isWrite: true,
+		err:     err,
 	}
 }
 
@@ -246,9 +257,19 @@ func opRange(o rangeOptions, count bool) Op {
 	case o.limit < 0:
 		err = &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("limit %d is negative", o.limit)}
 	}
-	return Op{span: sp, noCopy: o.noCopy, err: err, pb: &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{
-		Start: sp.start, End: sp.end, Limit: uint64(max(o.limit, 0)), Reverse: o.reverse, KeysOnly: o.keysOnly, CountOnly: count,
-	}}}}
+	return Op{
+		span:   sp,
+		noCopy: o.noCopy,
+		err:    err,
+		pb: &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{
+			Start:     sp.start,
+			End:       sp.end,
+			Limit:     uint64(max(o.limit, 0)),
+			Reverse:   o.reverse,
+			KeysOnly:  o.keysOnly,
+			CountOnly: count,
+		}}},
+	}
 }
 
 // Txn executes a transaction at most once. A failed compare is not an error: it sets Succeeded to false.

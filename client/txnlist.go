@@ -60,8 +60,13 @@ func (a *Admin) PendingTxns(ctx context.Context) ([]TxnInfo, error) {
 		defer mu.Unlock()
 		for _, t := range resp.GetTxns() {
 			info := TxnInfo{
-				ID: t.Id, Shard: sh.ID, State: TxnState(t.State), Anchor: t.Anchor, Others: t.Others,
-				Revision: t.Revision, Since: time.Duration(t.SinceMs) * time.Millisecond,
+				ID:       t.Id,
+				Shard:    sh.ID,
+				State:    TxnState(t.State),
+				Anchor:   t.Anchor,
+				Others:   t.Others,
+				Revision: t.Revision,
+				Since:    time.Duration(t.SinceMs) * time.Millisecond,
 			}
 			for _, key := range t.Keys {
 				info.Keys = append(info.Keys, string(key))

@@ -60,8 +60,13 @@ func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) 
 		return nil, err
 	}
 	w := &watcher{
-		client: c, opts: o, maxPendingBytes: cmp.Or(o.bufferBytes, DefaultWatchBuffer), returnedUpTo: after, reportedRevision: after,
-		began: time.Now(), retry: retry,
+		client:           c,
+		opts:             o,
+		maxPendingBytes:  cmp.Or(o.bufferBytes, DefaultWatchBuffer),
+		returnedUpTo:     after,
+		reportedRevision: after,
+		began:            time.Now(),
+		retry:            retry,
 	}
 	if o.onReady == nil {
 		w.wake = make(chan struct{}, 1)

@@ -134,8 +134,14 @@ func (p *watchPart) subscribe() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	p.sub = w.client.watchAt(rep.Node, p, &kvdpb.WatchCreate{
-		Start: sp.start, End: sp.end, After: p.receivedUpTo, SeenChange: p.shard.SeenChange(), Slots: p.encodedSlots(),
-		NoPuts: !w.opts.includePuts, NoDeletes: !w.opts.includeDeletes, Prev: w.opts.includePrev,
+		Start:      sp.start,
+		End:        sp.end,
+		After:      p.receivedUpTo,
+		SeenChange: p.shard.SeenChange(),
+		Slots:      p.encodedSlots(),
+		NoPuts:     !w.opts.includePuts,
+		NoDeletes:  !w.opts.includeDeletes,
+		Prev:       w.opts.includePrev,
 	})
 	if p.sub == nil {
 		p.fail(cluster.LocalOutcome(cluster.ErrNotSent, nil, false))

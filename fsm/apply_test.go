@@ -255,7 +255,11 @@ func TestInvalidCommandsAreOutcomes(t *testing.T) {
 		"settle of nobody":     settleCommand(0, 1, 1, "a"),
 		"settle of nothing":    settleCommand(1, 0, 1, "a"),
 		"settle of no slot": {Op: &logpb.Command_Settle{Settle: &logpb.Settle{
-			ClientId: 1, Seq: 1, FirstRev: 1, Slot: slot.Count}}},
+			ClientId: 1,
+			Seq:      1,
+			FirstRev: 1,
+			Slot:     slot.Count,
+		}}},
 	} {
 		if o := m.applyGroup(group(0, c))[0]; o.Code != Invalid {
 			t.Errorf("%s: %+v", name, o)

@@ -21,7 +21,9 @@ func benchEntry(rng *rand.Rand, n uint64) *logpb.Entry {
 	for client := range uint64(benchEntryPuts) {
 		put := put(fmt.Sprintf("key/%08d", rng.IntN(100_000)), string(make([]byte, 128)))
 		e.Groups = append(e.Groups, &logpb.Group{
-			ClientId: 1<<60 + client, Acked: n, FirstRev: 1 << 39,
+			ClientId: 1<<60 + client,
+			Acked:    n,
+			FirstRev: 1 << 39,
 			Commands: []*logpb.Command{{Seq: n + 1, Op: put.Op}},
 		})
 	}

@@ -15,14 +15,26 @@ import (
 )
 
 func sampleEntry() *logpb.Entry {
-	return &logpb.Entry{Term: 7, BaseRevision: 1 << 40, MaxClosedRevision: 1<<40 + 99, DedupeFloor: 5, CompactedRevision: 4, Groups: []*logpb.Group{
-		{ClientId: 42, Acked: 3, FirstRev: 1 << 39, Commands: []*logpb.Command{
-			{Seq: 4, Op: put("a", "1").Op}, {Seq: 5, Op: putIf("b", "", 0).Op},
-			{Seq: 6, Op: del("c").Op}, {Seq: 7, Op: delIf("d", 17).Op},
-			{Seq: 8, Op: delRange("e", "", 10).Op},
-		}},
-		group(0, settleCommand(42, 4, 9, "a"), initSlotsCommand(slot.SetOf(1, 2, 3))),
-	}}
+	return &logpb.Entry{
+		Term:              7,
+		BaseRevision:      1 << 40,
+		MaxClosedRevision: 1<<40 + 99,
+		DedupeFloor:       5,
+		CompactedRevision: 4,
+		Groups: []*logpb.Group{
+			{
+				ClientId: 42,
+				Acked:    3,
+				FirstRev: 1 << 39,
+				Commands: []*logpb.Command{
+					{Seq: 4, Op: put("a", "1").Op}, {Seq: 5, Op: putIf("b", "", 0).Op},
+					{Seq: 6, Op: del("c").Op}, {Seq: 7, Op: delIf("d", 17).Op},
+					{Seq: 8, Op: delRange("e", "", 10).Op},
+				},
+			},
+			group(0, settleCommand(42, 4, 9, "a"), initSlotsCommand(slot.SetOf(1, 2, 3))),
+		},
+	}
 }
 
 func TestEncodeDecode(t *testing.T) {
@@ -43,8 +55,12 @@ func TestEncodeDecode(t *testing.T) {
 // The encoding of an entry is a disk format, so its bytes must never change.
 func TestEncodingNeverChanges(t *testing.T) {
 	const want = "0168a4912408071080024a19092a000000000000001003180a220a080412060a016b120176"
-	e := &logpb.Entry{Term: 7, BaseRevision: 256, Groups: []*logpb.Group{
-		{ClientId: 42, Acked: 3, FirstRev: 10, Commands: []*logpb.Command{{Seq: 4, Op: put("k", "v").Op}}}}}
+	e := &logpb.Entry{
+		Term:         7,
+		BaseRevision: 256,
+		Groups: []*logpb.Group{
+			{ClientId: 42, Acked: 3, FirstRev: 10, Commands: []*logpb.Command{{Seq: 4, Op: put("k", "v").Op}}}},
+	}
 	if got := hex.EncodeToString(encode(t, e)); got != want {
 		t.Errorf("the encoding is\n%s, want\n%s", got, want)
 	}

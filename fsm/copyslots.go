@@ -57,7 +57,12 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 		}
 		pb.NewestRevision = max(pb.NewestRevision, v.ModRevision)
 		err := r.batch.CopyVersion(store.Version{
-			Key: v.Key, Value: v.Value, CreateRevision: v.CreateRevision, ModRevision: v.ModRevision, Version: v.Version, Lease: v.Lease,
+			Key:            v.Key,
+			Value:          v.Value,
+			CreateRevision: v.CreateRevision,
+			ModRevision:    v.ModRevision,
+			Version:        v.Version,
+			Lease:          v.Lease,
 		}, v.Deleted)
 		if err != nil {
 			return err

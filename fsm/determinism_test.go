@@ -402,7 +402,10 @@ func (g *generator) txn() *logpb.Command {
 func (g *generator) txnID() *logpb.TxnID {
 	if len(g.txns) == 0 || g.rng.IntN(2) == 0 {
 		g.txns = append(g.txns, &logpb.TxnID{
-			Slot: uint32(g.rng.IntN(slot.Count)), Shard: uint32(2 + g.rng.IntN(3)), Term: 1 + g.term/8, Seq: uint64(len(g.txns)),
+			Slot:  uint32(g.rng.IntN(slot.Count)),
+			Shard: uint32(2 + g.rng.IntN(3)),
+			Term:  1 + g.term/8,
+			Seq:   uint64(len(g.txns)),
 		})
 	}
 	return g.txns[max(len(g.txns)-1-g.rng.IntN(12), 0)]

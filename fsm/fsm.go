@@ -131,9 +131,11 @@ func New(cfg Config) *FSM {
 		cfg.OnLockDelay = func(lock.Delay) {}
 	}
 	f := &FSM{
-		cfg: cfg, store: cfg.Store, metrics: cfg.Metrics.forShard(cfg.Shard),
-		leases: lock.NewLeases(cfg.Store.Records(store.Leases), cfg.Store.Records(store.AttachedKeys)),
-		locks:  lock.NewLocks(cfg.Store.Records(store.Locks)),
+		cfg:     cfg,
+		store:   cfg.Store,
+		metrics: cfg.Metrics.forShard(cfg.Shard),
+		leases:  lock.NewLeases(cfg.Store.Records(store.Leases), cfg.Store.Records(store.AttachedKeys)),
+		locks:   lock.NewLocks(cfg.Store.Records(store.Locks)),
 	}
 	f.intents.blockReaders()
 	f.load()

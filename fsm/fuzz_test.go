@@ -107,11 +107,19 @@ func FuzzApplyBatch(f *testing.F) {
 		sampleEntry(),
 		{},
 		{Term: 1, BaseRevision: 1 << 62, Groups: []*logpb.Group{group(1, put("a", "b"), del("a"))}},
-		{Term: 1, BaseRevision: 5000, Groups: []*logpb.Group{attemptGroup(9, ^uint64(0), ^uint64(0), put("a", "1")),
-			withAck(^uint64(0), attemptGroup(9, 1, 0, del("a")))}},
+		{
+			Term:         1,
+			BaseRevision: 5000,
+			Groups: []*logpb.Group{attemptGroup(9, ^uint64(0), ^uint64(0), put("a", "1")),
+				withAck(^uint64(0), attemptGroup(9, 1, 0, del("a")))},
+		},
 		{Term: 1, BaseRevision: 5000, DedupeFloor: ^uint64(0), CompactedRevision: ^uint64(0), MaxClosedRevision: ^uint64(0)},
-		{Term: 1, BaseRevision: 5000, Groups: []*logpb.Group{group(0, delRange("b", "a", ^uint32(0)), initSlotsCommand(slot.SetOf(5)),
-			settleCommand(1, 1, ^uint64(0), "k"))}},
+		{
+			Term:         1,
+			BaseRevision: 5000,
+			Groups: []*logpb.Group{group(0, delRange("b", "a", ^uint32(0)), initSlotsCommand(slot.SetOf(5)),
+				settleCommand(1, 1, ^uint64(0), "k"))},
+		},
 	} {
 		f.Add(encode(f, e)[entryHeaderBytes:])
 	}

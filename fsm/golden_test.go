@@ -57,7 +57,11 @@ func goldenEntries() map[string]*logpb.Entry {
 	id := &logpb.TxnID{Slot: 9, Shard: 3, Term: 7, Seq: 42}
 	part := &logpb.Txn{
 		Compares: []*logpb.Compare{{Key: []byte("f"), Target: &logpb.Compare_Unchanged{Unchanged: &logpb.Unchanged{
-			End: []byte("g"), Since: 6, Count: &number, Partial: true, RemoteCount: 2,
+			End:         []byte("g"),
+			Since:       6,
+			Count:       &number,
+			Partial:     true,
+			RemoteCount: 2,
 		}}}},
 		Then:  []*logpb.Write{{Op: &logpb.Write_Put{Put: put("key", "value").GetPut()}}},
 		Reads: []*logpb.Read{{Key: []byte("r")}, {Range: &logpb.Range{Start: []byte("s"), End: []byte("t")}}},
@@ -91,7 +95,10 @@ func goldenEntries() map[string]*logpb.Entry {
 	entries["txn-decide"] = &logpb.Entry{Groups: []*logpb.Group{group(42, &logpb.Command{Seq: 2, Op: &logpb.Command_Txn{Txn: decide}})}}
 	entries["txn-parts"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{
-			Id: id, Floor: 40, Age: &logpb.Age{Revision: 8, ClientId: 42, Seq: 2}, Txn: part,
+			Id:    id,
+			Floor: 40,
+			Age:   &logpb.Age{Revision: 8, ClientId: 42, Seq: 2},
+			Txn:   part,
 		}}},
 		&logpb.Command{Op: &logpb.Command_Resolve{Resolve: &logpb.Resolve{Id: id, Floor: 41, Committed: true, Otherwise: true, Revision: 99}}},
 		&logpb.Command{Op: &logpb.Command_Forget{Forget: &logpb.Forget{Ids: []*logpb.TxnID{id}}}},
@@ -106,7 +113,14 @@ func goldenEntries() map[string]*logpb.Entry {
 	)}}
 	entries["locks"] = &logpb.Entry{Groups: []*logpb.Group{group(42,
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{
-			Lease: 9<<50 | 1, Owner: []byte("owner"), Shared: true, Limit: 3, NoWait: true, Reentrant: true, Value: []byte("value"), DelayMs: 8,
+			Lease:     9<<50 | 1,
+			Owner:     []byte("owner"),
+			Shared:    true,
+			Limit:     3,
+			NoWait:    true,
+			Reentrant: true,
+			Value:     []byte("value"),
+			DelayMs:   8,
 		}}}),
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Release{Release: &logpb.LockRelease{Token: 1 << 39, Force: true}}}),
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Update{Update: &logpb.LockUpdate{Token: 1 << 39, Value: []byte("other")}}}),
@@ -129,7 +143,14 @@ func goldenEntries() map[string]*logpb.Entry {
 	late.GetLease().GetAttach().Layout = layout
 	entries["slots"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		&logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: &logpb.CopySlots{
-			Move: 4, Piece: 1, Slots: slot.SetOf(1, 2, 3)[:], UpTo: 1 << 37, Cursor: []byte("next"), ReplaceRecords: true, DedupeFloor: 1 << 36, CompactedRevision: 1 << 35,
+			Move:              4,
+			Piece:             1,
+			Slots:             slot.SetOf(1, 2, 3)[:],
+			UpTo:              1 << 37,
+			Cursor:            []byte("next"),
+			ReplaceRecords:    true,
+			DedupeFloor:       1 << 36,
+			CompactedRevision: 1 << 35,
 			Versions: []*logpb.Version{
 				{Key: []byte("key"), Value: []byte("value"), CreateRevision: 7, ModRevision: 8, Version: 2, Lease: 9<<50 | 1},
 				{Key: []byte("old"), ModRevision: 9, Deleted: true},
@@ -143,7 +164,11 @@ func goldenEntries() map[string]*logpb.Entry {
 	)}}
 	entries["lease-checkpoints"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Checkpoint{Checkpoint: &logpb.LeaseCheckpoint{
-			Term: 7, Layout: layout, ClockMs: 90_000, Set: []*logpb.LeaseElapsed{{Lease: 9<<50 | 1, ElapsedMs: 30_000}}, Clear: []uint64{9<<50 | 2},
+			Term:    7,
+			Layout:  layout,
+			ClockMs: 90_000,
+			Set:     []*logpb.LeaseElapsed{{Lease: 9<<50 | 1, ElapsedMs: 30_000}},
+			Clear:   []uint64{9<<50 | 2},
 		}}}),
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_DiscardCheckpoints{DiscardCheckpoints: &logpb.LeaseDiscardCheckpoints{}}}),
 	)}}

@@ -209,12 +209,19 @@ func delIf(key string, rev uint64) *logpb.Command {
 
 func delRange(start, end string, limit uint32) *logpb.Command {
 	return &logpb.Command{Op: &logpb.Command_DeleteRange{DeleteRange: &logpb.DeleteRange{
-		Start: []byte(start), End: []byte(end), Limit: limit}}}
+		Start: []byte(start),
+		End:   []byte(end),
+		Limit: limit,
+	}}}
 }
 
 func settleCommand(client, seq, firstRev uint64, key string) *logpb.Command {
 	return &logpb.Command{Op: &logpb.Command_Settle{Settle: &logpb.Settle{
-		ClientId: client, Seq: seq, FirstRev: firstRev, Slot: uint32(slot.Of([]byte(key)))}}}
+		ClientId: client,
+		Seq:      seq,
+		FirstRev: firstRev,
+		Slot:     uint32(slot.Of([]byte(key))),
+	}}}
 }
 
 func initSlotsCommand(set *slot.Set) *logpb.Command {

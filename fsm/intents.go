@@ -138,8 +138,11 @@ func (x *Intents) load(st *store.Store) error {
 // newIntent returns the intent for a record with the given size.
 func newIntent(pb *logpb.Intent, bytes int) *intent {
 	in := &intent{
-		id: TxnIDOf(pb.Prepare.Id), pb: pb, accesses: AccessesOf(pb.Prepare.Txn), bytes: bytes,
-		done: make(chan struct{}),
+		id:       TxnIDOf(pb.Prepare.Id),
+		pb:       pb,
+		accesses: AccessesOf(pb.Prepare.Txn),
+		bytes:    bytes,
+		done:     make(chan struct{}),
 	}
 	if len(pb.Prepare.Slots) > 0 {
 		in.slots = (*slot.Set)(pb.Prepare.Slots)
@@ -400,8 +403,11 @@ type IntentInfo struct {
 
 func (in *intent) info() IntentInfo {
 	return IntentInfo{
-		ID: in.id, Age: AgeOf(in.pb.Prepare.Age), Accesses: in.accesses, Revision: in.pb.Revision,
-		Done: in.done,
+		ID:       in.id,
+		Age:      AgeOf(in.pb.Prepare.Age),
+		Accesses: in.accesses,
+		Revision: in.pb.Revision,
+		Done:     in.done,
 	}
 }
 

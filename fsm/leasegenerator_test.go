@@ -49,7 +49,9 @@ func (g *generator) lease() *logpb.Command {
 	default:
 		g.leaseCount++
 		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{
-			Slot: uint32(slot.Of([]byte(lockNames[0]))), TtlMs: 1000 + g.rng.Uint64N(9), Owner: g.leaseCount % 3,
+			Slot:  uint32(slot.Of([]byte(lockNames[0]))),
+			TtlMs: 1000 + g.rng.Uint64N(9),
+			Owner: g.leaseCount % 3,
 		}}})
 	}
 }
@@ -75,8 +77,14 @@ func (g *generator) lock() *logpb.Command {
 	default:
 		g.tokens = append(g.tokens, g.commandRevision)
 		acquire := &logpb.LockAcquire{
-			Lease: g.leaseID(), Owner: []byte("owner"), Shared: g.rng.IntN(2) == 0, Limit: uint32(g.rng.IntN(3)), NoWait: g.rng.IntN(8) == 0,
-			Reentrant: g.rng.IntN(4) == 0, Value: []byte("old"), DelayMs: uint64(g.rng.IntN(2)),
+			Lease:     g.leaseID(),
+			Owner:     []byte("owner"),
+			Shared:    g.rng.IntN(2) == 0,
+			Limit:     uint32(g.rng.IntN(3)),
+			NoWait:    g.rng.IntN(8) == 0,
+			Reentrant: g.rng.IntN(4) == 0,
+			Value:     []byte("old"),
+			DelayMs:   uint64(g.rng.IntN(2)),
 		}
 		if g.rng.IntN(4) == 0 { // with a lease of its own
 			g.leaseCount++

@@ -53,7 +53,12 @@ func (f *FSM) DeleteLeftovers(ctx context.Context, state *logpb.ForeignSlots, pa
 		return page, nil
 	}
 	own, err := f.store.Range(ctx, store.RangeOptions{
-		Start: page.Start, End: page.Next, Limit: limit, MaxBytes: maxBytes, KeysOnly: true, Slots: (*slot.Set)(state.Slots),
+		Start:    page.Start,
+		End:      page.Next,
+		Limit:    limit,
+		MaxBytes: maxBytes,
+		KeysOnly: true,
+		Slots:    (*slot.Set)(state.Slots),
 	})
 	if err != nil {
 		return KeyPage{}, fmt.Errorf("read the leftovers of an earlier move: %w", err)

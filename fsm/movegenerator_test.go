@@ -33,7 +33,11 @@ func (g *generator) move() *logpb.Command {
 		id := g.txnID()
 		return &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{
 			CloseAttachments: true,
-			Id:               id, Floor: g.raiseFloor(id.Shard), Age: &logpb.Age{Revision: g.entryRevision}, Txn: &logpb.Txn{}, Slots: g.someSlots()[:],
+			Id:               id,
+			Floor:            g.raiseFloor(id.Shard),
+			Age:              &logpb.Age{Revision: g.entryRevision},
+			Txn:              &logpb.Txn{},
+			Slots:            g.someSlots()[:],
 		}}}
 	case 2, 3:
 		take := &logpb.TakeSlots{Move: g.moveID, Pieces: g.lastPiece}
@@ -60,9 +64,14 @@ func (g *generator) move() *logpb.Command {
 	}
 	g.lastPiece++
 	op := &logpb.CopySlots{
-		Move: g.moveID, Piece: g.lastPiece, Slots: g.movedSlots[:], Cursor: []byte("next"), ReplaceRecords: g.rng.IntN(2) == 0,
-		UpTo:        g.commandRevision - g.rng.Uint64N(revisionsPerSecond),
-		DedupeFloor: g.commandRevision - 50*revisionsPerSecond, CompactedRevision: g.commandRevision - 200*revisionsPerSecond,
+		Move:              g.moveID,
+		Piece:             g.lastPiece,
+		Slots:             g.movedSlots[:],
+		Cursor:            []byte("next"),
+		ReplaceRecords:    g.rng.IntN(2) == 0,
+		UpTo:              g.commandRevision - g.rng.Uint64N(revisionsPerSecond),
+		DedupeFloor:       g.commandRevision - 50*revisionsPerSecond,
+		CompactedRevision: g.commandRevision - 200*revisionsPerSecond,
 	}
 	op.Overwrite = op.Piece == 1 && op.ReplaceRecords
 	if op.Overwrite {

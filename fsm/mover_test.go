@@ -90,8 +90,13 @@ func (v *mover) copyPiece() bool {
 		return true
 	}
 	frontier, _ := v.from.fsm.Intents().CompleteRevision(v.from.store.Revision())
-	page, err := v.from.store.Changes(ctx, store.ChangesOptions{AfterRevision: upTo, UpToRevision: frontier, Limit: v.pieceLimit, Slots: v.slots,
-		Select: func([]byte, bool) (bool, bool) { return true, false }})
+	page, err := v.from.store.Changes(ctx, store.ChangesOptions{
+		AfterRevision: upTo,
+		UpToRevision:  frontier,
+		Limit:         v.pieceLimit,
+		Slots:         v.slots,
+		Select:        func([]byte, bool) (bool, bool) { return true, false },
+	})
 	if err != nil {
 		v.to.t.Fatal(err)
 	}
@@ -108,7 +113,13 @@ func (v *mover) copyPiece() bool {
 
 func toProtoVersion(v *store.Version, deleted bool) *logpb.Version {
 	return &logpb.Version{
-		Key: v.Key, Value: v.Value, CreateRevision: v.CreateRevision, ModRevision: v.ModRevision, Version: v.Version, Lease: v.Lease, Deleted: deleted,
+		Key:            v.Key,
+		Value:          v.Value,
+		CreateRevision: v.CreateRevision,
+		ModRevision:    v.ModRevision,
+		Version:        v.Version,
+		Lease:          v.Lease,
+		Deleted:        deleted,
 	}
 }
 
@@ -129,7 +140,10 @@ func (v *mover) cancel() {
 func (v *mover) giveUpSlots(id *logpb.TxnID) Outcome {
 	v.to.t.Helper()
 	return v.from.applyCommand(&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{
-		Id: id, Age: &logpb.Age{Revision: 1}, Txn: &logpb.Txn{}, Slots: v.slots[:],
+		Id:    id,
+		Age:   &logpb.Age{Revision: 1},
+		Txn:   &logpb.Txn{},
+		Slots: v.slots[:],
 	}}})
 }
 

@@ -95,12 +95,27 @@ const (
 
 // String returns the name of the code.
 func (c Code) String() string {
-	names := [...]string{OK: "OK", ConditionFailed: "ConditionFailed", WrongShard: "WrongShard",
-		AttemptExpired: "Expired", AttemptVoid: "AttemptVoid", Invalid: "Invalid",
-		ElseExecuted: "ElseExecuted", TooManyKeys: "TooManyKeys",
-		Blocked: "Blocked", AttemptEnded: "Finished", LimitReached: "Busy", TicketWaiting: "Waiting",
-		LeaseNotFound: "LeaseNotFound", LockNotHeld: "NotHeld", Fenced: "Fenced",
-		ShardNotEmpty: "NotEmpty", HistoryGone: "HistoryGone", NotInteger: "NotInteger", Overflow: "Overflow"}
+	names := [...]string{
+		OK:              "OK",
+		ConditionFailed: "ConditionFailed",
+		WrongShard:      "WrongShard",
+		AttemptExpired:  "Expired",
+		AttemptVoid:     "AttemptVoid",
+		Invalid:         "Invalid",
+		ElseExecuted:    "ElseExecuted",
+		TooManyKeys:     "TooManyKeys",
+		Blocked:         "Blocked",
+		AttemptEnded:    "Finished",
+		LimitReached:    "Busy",
+		TicketWaiting:   "Waiting",
+		LeaseNotFound:   "LeaseNotFound",
+		LockNotHeld:     "NotHeld",
+		Fenced:          "Fenced",
+		ShardNotEmpty:   "NotEmpty",
+		HistoryGone:     "HistoryGone",
+		NotInteger:      "NotInteger",
+		Overflow:        "Overflow",
+	}
 	if int(c) < len(names) && names[c] != "" {
 		return names[c]
 	}

@@ -375,9 +375,16 @@ func (l *Leases) get(id uint64) (LeaseInfo, bool) {
 
 func (l *lease) info(id, clockMs uint64) LeaseInfo {
 	return LeaseInfo{
-		ForKey: l.pb.ForKey,
-		ID:     id, TTLMs: l.pb.TtlMs, GrantRevision: l.pb.Revision, Ending: l.pb.Ending, Slots: l.pb.Slots, Owner: l.pb.Owner,
-		ElapsedMs: l.elapsedMs(clockMs), Aging: l.pb.ClockMs != 0, Copy: l.pb.Copy,
+		ForKey:        l.pb.ForKey,
+		ID:            id,
+		TTLMs:         l.pb.TtlMs,
+		GrantRevision: l.pb.Revision,
+		Ending:        l.pb.Ending,
+		Slots:         l.pb.Slots,
+		Owner:         l.pb.Owner,
+		ElapsedMs:     l.elapsedMs(clockMs),
+		Aging:         l.pb.ClockMs != 0,
+		Copy:          l.pb.Copy,
 	}
 }
 

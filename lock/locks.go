@@ -327,8 +327,15 @@ func (l *Locks) Acquire(name string, op *logpb.LockAcquire, revision uint64) (to
 // cloneAcquire returns a deep copy, which does not refer to the log entry.
 func cloneAcquire(op *logpb.LockAcquire) *logpb.LockAcquire {
 	return &logpb.LockAcquire{
-		Lease: op.Lease, Owner: bytes.Clone(op.Owner), Shared: op.Shared, Limit: op.Limit, NoWait: op.NoWait,
-		Reentrant: op.Reentrant, Value: bytes.Clone(op.Value), DelayMs: op.DelayMs, TtlMs: op.TtlMs,
+		Lease:     op.Lease,
+		Owner:     bytes.Clone(op.Owner),
+		Shared:    op.Shared,
+		Limit:     op.Limit,
+		NoWait:    op.NoWait,
+		Reentrant: op.Reentrant,
+		Value:     bytes.Clone(op.Value),
+		DelayMs:   op.DelayMs,
+		TtlMs:     op.TtlMs,
 	}
 }
 

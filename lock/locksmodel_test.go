@@ -60,7 +60,13 @@ func (m *locksModel) requireEqual(t *testing.T, l *Locks, names []string) {
 		want := State{Name: name, Delayed: m.delayed[name]}
 		for _, x := range m.ticketsOf(name) {
 			want.Tickets = append(want.Tickets, Ticket{
-				Token: x.token, Granted: x.held, Lease: x.op.Lease, Owner: x.op.Owner, Shared: x.op.Shared, Value: x.op.Value, AcquireCount: uint32(x.count),
+				Token:        x.token,
+				Granted:      x.held,
+				Lease:        x.op.Lease,
+				Owner:        x.op.Owner,
+				Shared:       x.op.Shared,
+				Value:        x.op.Value,
+				AcquireCount: uint32(x.count),
 			})
 			if !x.held {
 				want.WaitingCount++
@@ -171,8 +177,12 @@ func (m *locksModel) applyRandomChange(t *testing.T, rng *rand.Rand, l *Locks, n
 func (m *locksModel) acquire(t *testing.T, rng *rand.Rand, l *Locks, name string, revision uint64) {
 	t.Helper()
 	op := &logpb.LockAcquire{
-		Lease: uint64(rng.IntN(4)), Owner: []byte{'x'}, Shared: rng.IntN(2) == 0, NoWait: rng.IntN(4) == 0,
-		Reentrant: rng.IntN(4) == 0, DelayMs: uint64(rng.IntN(3)),
+		Lease:     uint64(rng.IntN(4)),
+		Owner:     []byte{'x'},
+		Shared:    rng.IntN(2) == 0,
+		NoWait:    rng.IntN(4) == 0,
+		Reentrant: rng.IntN(4) == 0,
+		DelayMs:   uint64(rng.IntN(3)),
 	}
 	if op.Shared {
 		op.Limit = uint32(rng.IntN(4))

@@ -124,7 +124,13 @@ func (q *lockQueue) state(most int) State {
 	for _, t := range q.tickets[:min(most, len(q.tickets))] {
 		a := t.pb.Acquire
 		s.Tickets = append(s.Tickets, Ticket{
-			Token: t.token, Granted: t.pb.Granted, Lease: a.Lease, Owner: a.Owner, Shared: a.Shared, Value: a.Value, AcquireCount: t.pb.Count + 1,
+			Token:        t.token,
+			Granted:      t.pb.Granted,
+			Lease:        a.Lease,
+			Owner:        a.Owner,
+			Shared:       a.Shared,
+			Value:        a.Value,
+			AcquireCount: t.pb.Count + 1,
 		})
 	}
 	return s

@@ -82,9 +82,13 @@ var testCallers = []testCaller{
 		permitted: []need{needNothing, needLogin, needRead, needWrite, needReadWrite, needLock, needFencedWrite, needAnyWriteOrLock, needOwnLease, needReadLease},
 	},
 	{name: "viewer", grants: grantsOn("", viewGrant), permitted: []need{needNothing, needLogin, needView}},
-	{name: "operator", grants: grantsOn("", operateGrant), permitted: []need{
-		needNothing, needLogin, needView, needOperate, needCompareData, needOwnLease, needReadLease,
-	}},
+	{
+		name:   "operator",
+		grants: grantsOn("", operateGrant),
+		permitted: []need{
+			needNothing, needLogin, needView, needOperate, needCompareData, needOwnLease, needReadLease,
+		},
+	},
 	{name: "archivist", grants: grantsOn("", backupGrant), permitted: []need{needNothing, needLogin, needRead, needCompareData, needBackup, needReadLease}},
 	{name: "root", permitted: []need{
 		needNothing, needLogin, needRead, needWrite, needReadWrite, needLock, needFencedWrite, needAnyWriteOrLock,

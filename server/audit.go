@@ -11,7 +11,12 @@ import (
 func (n *Node) openAudit() error {
 	level, _ := audit.ParseLevel(n.cfg.AuditLevel) // Validate has checked it
 	log, err := audit.Open(audit.Config{
-		Path: n.cfg.AuditLog, Level: level, Node: n.cfg.Name, Now: n.cfg.WallClock, Logger: n.log, Metrics: n.cfg.Registry,
+		Path:    n.cfg.AuditLog,
+		Level:   level,
+		Node:    n.cfg.Name,
+		Now:     n.cfg.WallClock,
+		Logger:  n.log,
+		Metrics: n.cfg.Registry,
 	})
 	if err != nil {
 		return configErrorf("audit-log", "%v", err)

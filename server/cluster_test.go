@@ -26,8 +26,11 @@ import (
 // testTiming lets a single node elect itself at once. With several nodes, a leader would lose its shard whenever the machine
 // is busy for a moment.
 var testTiming = shard.Timing{
-	Silence: 25 * time.Millisecond, Heartbeat: 300 * time.Millisecond, Election: 300 * time.Millisecond,
-	LeaderLease: 25 * time.Millisecond, Commit: 50 * time.Millisecond,
+	Silence:     25 * time.Millisecond,
+	Heartbeat:   300 * time.Millisecond,
+	Election:    300 * time.Millisecond,
+	LeaderLease: 25 * time.Millisecond,
+	Commit:      50 * time.Millisecond,
 }
 
 // testTimeout bounds every wait in a test.
@@ -59,8 +62,11 @@ func startCluster(t *testing.T, n int) *cluster {
 func newCluster(t *testing.T, n int) *cluster {
 	t.Helper()
 	c := &cluster{
-		t: t, dir: t.TempDir(), peers: map[string]string{},
-		nodes: map[string]*server.Node{}, heldPorts: map[string]net.Listener{},
+		t:         t,
+		dir:       t.TempDir(),
+		peers:     map[string]string{},
+		nodes:     map[string]*server.Node{},
+		heldPorts: map[string]net.Listener{},
 	}
 	host := loopback.Host(t) // nodes that start again listen at their old peer ports
 	for i := range n {
@@ -82,10 +88,16 @@ func (c *cluster) config(name string) server.Config {
 		timing = shard.DefaultTiming
 	}
 	return server.Config{
-		Name: name, DataDir: filepath.Join(c.dir, name),
-		ListenClient: "127.0.0.1:0", ListenHTTP: "127.0.0.1:0", ListenPeer: c.peers[name],
-		InitialCluster: c.peers, Shards: 2, Timing: timing, Version: "test",
-		Listen: c.listenOnHeldPort,
+		Name:           name,
+		DataDir:        filepath.Join(c.dir, name),
+		ListenClient:   "127.0.0.1:0",
+		ListenHTTP:     "127.0.0.1:0",
+		ListenPeer:     c.peers[name],
+		InitialCluster: c.peers,
+		Shards:         2,
+		Timing:         timing,
+		Version:        "test",
+		Listen:         c.listenOnHeldPort,
 	}
 }
 

@@ -210,12 +210,29 @@ func (c Config) withDefaults() Config {
 // sets the defaults of those that are 0.
 func (c Config) shardConfig() shard.Config {
 	out := shard.Config{
-		Node: c.Name, Dir: c.DataDir, FS: c.FS, Dial: c.Dial, WallClock: c.WallClock,
-		AdvertiseClient: c.AdvertiseClient, AdvertisePeer: c.AdvertisePeer, AdvertiseHTTP: c.AdvertiseHTTP, AdvertiseEtcd: c.AdvertiseEtcd,
-		Zone: c.Zone, Version: c.Version, InitialCluster: c.InitialCluster, Shards: c.Shards, Replicas: c.Replicas,
-		LogStore: c.LogStore, Timing: c.Timing, Retention: c.Retention,
-		MemtableBytes: c.MemtableBytes, UncheckpointedBytes: c.UncheckpointedBytes, DefaultUncheckpointedBytes: c.UncheckpointedDefault,
-		LogCacheBytes: c.memoryPlan().LogCache, OnTxnStep: c.OnTxnStep, Logger: c.Logger,
+		Node:                       c.Name,
+		Dir:                        c.DataDir,
+		FS:                         c.FS,
+		Dial:                       c.Dial,
+		WallClock:                  c.WallClock,
+		AdvertiseClient:            c.AdvertiseClient,
+		AdvertisePeer:              c.AdvertisePeer,
+		AdvertiseHTTP:              c.AdvertiseHTTP,
+		AdvertiseEtcd:              c.AdvertiseEtcd,
+		Zone:                       c.Zone,
+		Version:                    c.Version,
+		InitialCluster:             c.InitialCluster,
+		Shards:                     c.Shards,
+		Replicas:                   c.Replicas,
+		LogStore:                   c.LogStore,
+		Timing:                     c.Timing,
+		Retention:                  c.Retention,
+		MemtableBytes:              c.MemtableBytes,
+		UncheckpointedBytes:        c.UncheckpointedBytes,
+		DefaultUncheckpointedBytes: c.UncheckpointedDefault,
+		LogCacheBytes:              c.memoryPlan().LogCache,
+		OnTxnStep:                  c.OnTxnStep,
+		Logger:                     c.Logger,
 	}
 	if c.Registry != nil { // a nil pointer in an interface is not nil, so package shard would not replace it by a default
 		out.Registry = c.Registry

@@ -12,7 +12,7 @@ import (
 func TestShardConfig(t *testing.T) {
 	own := map[string]string{
 		"Listener":            "opened by the server",
-		"HandleQueryLeader":     "a method of the node",
+		"HandleQueryLeader":   "a method of the node",
 		"EndUnauthorized":     "ends the streams of the server",
 		"AutoShards":          "on if Shards is zero",
 		"Certificates":        "opened by the server",

@@ -79,9 +79,13 @@ func (n *Node) EtcdPorts() []EtcdPort {
 	var all []EtcdPort
 	for _, p := range n.ports.gatewayListenersFor(etcdAPI) {
 		listener, credentials := n.newGRPCListener(p.listener, &p.plaintextConns, true)
-		all = append(all, EtcdPort{Listener: listener, Space: p.name, Options: []grpc.ServerOption{
-			grpc.Creds(credentials), grpc.ConnectionTimeout(connlimit.HandshakeTimeout),
-		}})
+		all = append(all, EtcdPort{
+			Listener: listener,
+			Space:    p.name,
+			Options: []grpc.ServerOption{
+				grpc.Creds(credentials), grpc.ConnectionTimeout(connlimit.HandshakeTimeout),
+			},
+		})
 	}
 	return all
 }

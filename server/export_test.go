@@ -26,7 +26,9 @@ func Pages() (patterns []string) {
 func AskByOldLayout(ctx context.Context, n *Node, id uint32) error {
 	count := &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{CountOnly: true}}}
 	_, err := n.shardNode.QueryLeader(ctx, id, &peerpb.TxnResultsRequest{
-		Revision: n.shardNode.Clock().Now(), Ops: []*kvdpb.TxnOp{count}, Layout: new(uint64(1)),
+		Revision: n.shardNode.Clock().Now(),
+		Ops:      []*kvdpb.TxnOp{count},
+		Layout:   new(uint64(1)),
 	})
 	return err
 }
@@ -38,14 +40,20 @@ func PrepareStuck(ctx context.Context, n *Node, id uint32, key string) (resolve 
 	txn := &logpb.TxnID{Slot: 1, Shard: 1 << 20, Term: 1, Seq: 1 << 40}
 	put := &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: []byte(key)}}}
 	outcomes, err := r.Propose(ctx, &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{
-		Id: txn, Floor: 1, Age: &logpb.Age{Revision: 1}, Txn: &logpb.Txn{Then: []*logpb.Write{put}},
+		Id:    txn,
+		Floor: 1,
+		Age:   &logpb.Age{Revision: 1},
+		Txn:   &logpb.Txn{Then: []*logpb.Write{put}},
 	}}}}})
 	if err != nil {
 		return nil, err
 	}
 	return func() error {
 		_, err := r.Propose(ctx, &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Resolve{Resolve: &logpb.Resolve{
-			Id: txn, Floor: 1, Committed: true, Revision: outcomes[0].Revision + 1,
+			Id:        txn,
+			Floor:     1,
+			Committed: true,
+			Revision:  outcomes[0].Revision + 1,
 		}}}}})
 		return err
 	}, nil

@@ -28,8 +28,12 @@ func TestAdvertisedHosts(t *testing.T) {
 // TestCertificateHosts: a certificate that a node makes itself has all names that clients may use, each of them once.
 func TestCertificateHosts(t *testing.T) {
 	c := Config{
-		Name: "n1", AdvertiseClient: "db1:7400", AdvertiseHTTP: "db1:7402",
-		ListenClient: "10.0.0.1:7400", ListenHTTP: "[fe80::1%eth0]:7402", ListenEtcd: "10.0.0.2:2379",
+		Name:             "n1",
+		AdvertiseClient:  "db1:7400",
+		AdvertiseHTTP:    "db1:7402",
+		ListenClient:     "10.0.0.1:7400",
+		ListenHTTP:       "[fe80::1%eth0]:7402",
+		ListenEtcd:       "10.0.0.2:2379",
 		CertificateHosts: []string{"db.example.com", "db1"},
 	}
 	got, want := c.certificateHosts(), []string{"10.0.0.1", "10.0.0.2", "127.0.0.1", "::1", "db.example.com", "db1", "fe80::1", "localhost"}

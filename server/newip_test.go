@@ -27,7 +27,10 @@ func TestOutdatedPeerAddress(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			cfg := Config{
-				Name: "n1", DataDir: t.TempDir(), InitialCluster: map[string]string{"n1": tc.named}, Logger: slog.New(slog.DiscardHandler),
+				Name:           "n1",
+				DataDir:        t.TempDir(),
+				InitialCluster: map[string]string{"n1": tc.named},
+				Logger:         slog.New(slog.DiscardHandler),
 				Dial: func(context.Context, string) (net.Conn, error) {
 					if !tc.leads {
 						return nil, errors.New("nobody is there")

@@ -107,8 +107,14 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 	}
 	cfg = ports.withAdvertisedAddrs(cfg).withNewIP(ctx, ports.peer.Addr())
 	n := &Node{
-		cfg: cfg, log: cfg.Logger, recentLog: recent, ports: ports, budget: budget,
-		healthServer: health.NewServer(), quit: make(chan struct{}), failed: make(chan struct{}),
+		cfg:          cfg,
+		log:          cfg.Logger,
+		recentLog:    recent,
+		ports:        ports,
+		budget:       budget,
+		healthServer: health.NewServer(),
+		quit:         make(chan struct{}),
+		failed:       make(chan struct{}),
 	}
 	n.certificates, err = openCertificates(cfg)
 	if err != nil {

@@ -328,9 +328,13 @@ func TestHTTPPages(t *testing.T) {
 func TestNotReady(t *testing.T) {
 	peers := loopback.Free(t, 3)
 	cfg := server.Config{
-		Name: "n1", DataDir: t.TempDir(), ListenClient: "127.0.0.1:0", ListenHTTP: "127.0.0.1:0",
-		ListenPeer: peers[0], InitialCluster: map[string]string{"n1": peers[0], "n2": peers[1], "n3": peers[2]},
-		Timing: testTiming,
+		Name:           "n1",
+		DataDir:        t.TempDir(),
+		ListenClient:   "127.0.0.1:0",
+		ListenHTTP:     "127.0.0.1:0",
+		ListenPeer:     peers[0],
+		InitialCluster: map[string]string{"n1": peers[0], "n2": peers[1], "n3": peers[2]},
+		Timing:         testTiming,
 	}
 	n := openNode(t, cfg)
 	code, body := fetchPage(t, "http://"+n.HTTPAddr()+"/readyz")
@@ -352,8 +356,11 @@ func openNode(t *testing.T, cfg server.Config) *server.Node {
 // singleNodeConfig returns the config of a single node on free ports.
 func singleNodeConfig(dir string) server.Config {
 	return server.Config{
-		DataDir: dir, ListenClient: "127.0.0.1:0", ListenPeer: "127.0.0.1:0", ListenHTTP: "127.0.0.1:0",
-		Timing: testTiming,
+		DataDir:      dir,
+		ListenClient: "127.0.0.1:0",
+		ListenPeer:   "127.0.0.1:0",
+		ListenHTTP:   "127.0.0.1:0",
+		Timing:       testTiming,
 	}
 }
 

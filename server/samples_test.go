@@ -95,9 +95,13 @@ var requestSamples = map[string][]sample{
 			req.Header = h
 			return req
 		}),
-		{name: "keep alive", needs: needOwnLease, request: func(w *testNode) proto.Message {
-			return &kvdpb.BatchRequest{Id: 1, Header: &kvdpb.Header{Shard: w.shard}, KeepAlive: []uint64{w.lease}}
-		}},
+		{
+			name:  "keep alive",
+			needs: needOwnLease,
+			request: func(w *testNode) proto.Message {
+				return &kvdpb.BatchRequest{Id: 1, Header: &kvdpb.Header{Shard: w.shard}, KeepAlive: []uint64{w.lease}}
+			},
+		},
 	},
 	kvdpb.KV_Put_FullMethodName: {
 		newSample(needWrite, "", &kvdpb.PutRequest{Op: samplePut}), newSample(needReadWrite, "prev", &kvdpb.PutRequest{Op: samplePutPrev}),

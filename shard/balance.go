@@ -65,9 +65,16 @@ type leadershipLoss struct {
 
 func newBalancer(n *Node) *balancer {
 	return &balancer{
-		declineLead: &n.declineLead, node: n.cfg.Node, replicas: &n.replicas, clusterMap: n.clusterMap,
-		queryLogEnd: n.queryLogEnd, alive: n.alive, logger: n.logger,
-		nextAttemptAt: make(map[uint32]time.Time), backoff: make(map[uint32]time.Duration), losses: make(map[uint32]leadershipLoss),
+		declineLead:   &n.declineLead,
+		node:          n.cfg.Node,
+		replicas:      &n.replicas,
+		clusterMap:    n.clusterMap,
+		queryLogEnd:   n.queryLogEnd,
+		alive:         n.alive,
+		logger:        n.logger,
+		nextAttemptAt: make(map[uint32]time.Time),
+		backoff:       make(map[uint32]time.Duration),
+		losses:        make(map[uint32]leadershipLoss),
 	}
 }
 

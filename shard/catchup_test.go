@@ -21,8 +21,13 @@ func duringHeavyWrites(t *testing.T, bound int64, f func(c *cluster, net *memnet
 		c.configure = func(cfg *Config) {
 			cfg.WallClock, cfg.Replicas, cfg.MemtableBytes = virtualWallClock, 3, 256<<10
 			cfg.Retention = Retention{
-				LogBytes: 64 << 10, LogEntries: 64, LogMinEntries: 16, CatchUpBytes: bound,
-				Dedupe: time.Minute, DedupeRecords: 1000, History: time.Second,
+				LogBytes:      64 << 10,
+				LogEntries:    64,
+				LogMinEntries: 16,
+				CatchUpBytes:  bound,
+				Dedupe:        time.Minute,
+				DedupeRecords: 1000,
+				History:       time.Second,
 			}
 			cfg.Logger = countingLogger(cfg.Logger, "installed a snapshot", installed)
 		}

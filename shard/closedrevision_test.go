@@ -222,7 +222,11 @@ func TestWritesWaitForClientLatches(t *testing.T) {
 		latchKey := func(number uint64, patient bool) func() error {
 			return func() error {
 				_, err := r.LatchKeys(t.Context(), replica.ClientLatch{
-					ID: number, Age: fsm.Age{Revision: number}, Accesses: []conflict.Access{conflict.Key(key, false)}, AlwaysWaits: patient, Duration: most,
+					ID:          number,
+					Age:         fsm.Age{Revision: number},
+					Accesses:    []conflict.Access{conflict.Key(key, false)},
+					AlwaysWaits: patient,
+					Duration:    most,
 				})
 				return err
 			}

@@ -62,9 +62,14 @@ type cluster struct {
 
 func newCluster(t testing.TB, network network, names ...string) *cluster {
 	c := &cluster{
-		t: t, net: network, dir: t.TempDir(), names: names,
-		initialCluster: map[string]string{}, listeners: map[string]net.Listener{}, nodes: map[string]*Node{},
-		configure: func(*Config) {},
+		t:              t,
+		net:            network,
+		dir:            t.TempDir(),
+		names:          names,
+		initialCluster: map[string]string{},
+		listeners:      map[string]net.Listener{},
+		nodes:          map[string]*Node{},
+		configure:      func(*Config) {},
 	}
 	for _, name := range names {
 		l := network.listen(name)

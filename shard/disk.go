@@ -102,13 +102,26 @@ type diskNotice struct {
 
 func newDisk(n *Node, budget *store.MemoryBudget) *disk {
 	d := &disk{
-		node: n.cfg.Node, dir: n.cfg.Dir, files: n.cfg.FS, declineLead: &n.declineLead,
-		replicas: &n.replicas, clusterMap: n.clusterMap, budget: budget,
-		clock: n.clock, transport: n.transport, alive: n.alive, handOver: n.handOver, logger: n.logger,
-		catchUpBytes: n.diskLimits.retention.CatchUpBytes, farBehindBytes: uint64(n.diskLimits.retention.LogBytes / 2),
-		notices: make(map[string]diskNotice), rejected: make(map[uint32]rejectedEntry),
-		lagging: make(map[laggingReplica]lagProgress), reclaimSoon: make(chan struct{}, 1), notifySoon: make(chan struct{}, 1),
-		freeGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_free_bytes", Help: "Free bytes on the data directory's disk."}),
+		node:           n.cfg.Node,
+		dir:            n.cfg.Dir,
+		files:          n.cfg.FS,
+		declineLead:    &n.declineLead,
+		replicas:       &n.replicas,
+		clusterMap:     n.clusterMap,
+		budget:         budget,
+		clock:          n.clock,
+		transport:      n.transport,
+		alive:          n.alive,
+		handOver:       n.handOver,
+		logger:         n.logger,
+		catchUpBytes:   n.diskLimits.retention.CatchUpBytes,
+		farBehindBytes: uint64(n.diskLimits.retention.LogBytes / 2),
+		notices:        make(map[string]diskNotice),
+		rejected:       make(map[uint32]rejectedEntry),
+		lagging:        make(map[laggingReplica]lagProgress),
+		reclaimSoon:    make(chan struct{}, 1),
+		notifySoon:     make(chan struct{}, 1),
+		freeGauge:      prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_free_bytes", Help: "Free bytes on the data directory's disk."}),
 		fullGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_nearly_full", Help: "1 while the data directory's disk is " +
 			"too full to accept new data."}),
 	}

@@ -112,7 +112,11 @@ func (e *enforcer) fetchPermissions(ctx context.Context) error {
 		return err
 	}
 	e.node.permissions.update(access.Records{
-		Revision: records.Revision, State: records.State, Roles: records.Roles, Users: records.Users, Tokens: records.Tokens,
+		Revision: records.Revision,
+		State:    records.State,
+		Roles:    records.Roles,
+		Users:    records.Users,
+		Tokens:   records.Tokens,
 	})
 	return nil
 }

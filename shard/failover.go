@@ -48,8 +48,13 @@ type failover struct {
 
 func newFailover(n *Node) *failover {
 	return &failover{
-		node: n.cfg.Node, declineLead: &n.declineLead, replicas: &n.replicas, transport: n.transport, logger: n.logger,
-		endorseTimeout: timing.Raft(n.cfg.Timing).Endorsement(), endorsed: make(map[uint32]endorsement),
+		node:           n.cfg.Node,
+		declineLead:    &n.declineLead,
+		replicas:       &n.replicas,
+		transport:      n.transport,
+		logger:         n.logger,
+		endorseTimeout: timing.Raft(n.cfg.Timing).Endorsement(),
+		endorsed:       make(map[uint32]endorsement),
 	}
 }
 

@@ -129,7 +129,10 @@ func (j *joiner) serveJoin(ctx context.Context, from string, body []byte) ([]byt
 	}
 	id := j.dir.identity.Load()
 	reply := &peerpb.JoinReply{
-		FeatureLevel: j.featureLevel, OutsideCluster: id.OutsideCluster, Plaintext: j.allowsPlaintext(), Zone: j.self.Zone,
+		FeatureLevel:   j.featureLevel,
+		OutsideCluster: id.OutsideCluster,
+		Plaintext:      j.allowsPlaintext(),
+		Zone:           j.self.Zone,
 		BootstrapPlan: &peerpb.BootstrapPlan{
 			Nodes:    id.Plan.Members,
 			Shards:   uint32(id.Plan.Shards),

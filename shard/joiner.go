@@ -59,10 +59,20 @@ type joiner struct {
 
 func newJoiner(n *Node) *joiner {
 	return &joiner{
-		self: n.ownMapEntry(), featureLevel: n.cfg.featureLevel(), dir: n.dir, addressBook: n.addressBook,
-		clusterMap: n.clusterMap, peerClient: n.peerClient, transport: n.transport,
-		permissions: &n.permissions, allowsPlaintext: n.AllowsPlaintext, fail: n.fail,
-		logger: n.logger, peerStarted: make(chan struct{}, 1), recheckMap: make(chan struct{}, 1), otherClusterReason: make(chan string, 1),
+		self:               n.ownMapEntry(),
+		featureLevel:       n.cfg.featureLevel(),
+		dir:                n.dir,
+		addressBook:        n.addressBook,
+		clusterMap:         n.clusterMap,
+		peerClient:         n.peerClient,
+		transport:          n.transport,
+		permissions:        &n.permissions,
+		allowsPlaintext:    n.AllowsPlaintext,
+		fail:               n.fail,
+		logger:             n.logger,
+		peerStarted:        make(chan struct{}, 1),
+		recheckMap:         make(chan struct{}, 1),
+		otherClusterReason: make(chan string, 1),
 	}
 }
 
@@ -218,8 +228,12 @@ func (j *joiner) enterAsLateFounder(cluster string) error {
 func (j *joiner) ownResponse() nodeResponse {
 	id := j.dir.identity.Load()
 	return nodeResponse{
-		Founder:   meta.Founder{Node: id.Node, Incarnation: id.Incarnation, FeatureLevel: j.featureLevel},
-		clusterID: id.ClusterID, founders: id.Founders, outsideCluster: id.OutsideCluster, plan: id.Plan, zone: j.self.Zone,
+		Founder:        meta.Founder{Node: id.Node, Incarnation: id.Incarnation, FeatureLevel: j.featureLevel},
+		clusterID:      id.ClusterID,
+		founders:       id.Founders,
+		outsideCluster: id.OutsideCluster,
+		plan:           id.Plan,
+		zone:           j.self.Zone,
 	}
 }
 
@@ -246,8 +260,11 @@ func (j *joiner) queryOne(ctx context.Context, node string) nodeResponse {
 	if err == nil {
 		a.FeatureLevel, a.outsideCluster, a.zone = reply.FeatureLevel, reply.OutsideCluster, reply.Zone
 		a.plan = meta.BootstrapPlan{
-			Members: reply.BootstrapPlan.GetNodes(), Shards: int(reply.BootstrapPlan.GetShards()), Replicas: int(reply.BootstrapPlan.GetReplicas()), Zones: reply.BootstrapPlan.GetZones(),
-			Access: reply.BootstrapPlan.GetAccess(),
+			Members:  reply.BootstrapPlan.GetNodes(),
+			Shards:   int(reply.BootstrapPlan.GetShards()),
+			Replicas: int(reply.BootstrapPlan.GetReplicas()),
+			Zones:    reply.BootstrapPlan.GetZones(),
+			Access:   reply.BootstrapPlan.GetAccess(),
 		}
 		for _, f := range reply.Founders {
 			a.founders = append(a.founders, meta.Founder{Node: f.Node, Incarnation: f.Incarnation, FeatureLevel: f.FeatureLevel})

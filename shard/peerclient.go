@@ -71,8 +71,15 @@ type peerClient struct {
 
 func newPeerClient(n *Node) *peerClient {
 	return &peerClient{
-		node: n.cfg.Node, replicas: &n.replicas, clusterMap: n.clusterMap, clock: n.clock, transport: n.transport,
-		handleQueryLeader: n.cfg.HandleQueryLeader, controller: n.controller, logger: n.logger, leaders: make(map[uint32]string),
+		node:              n.cfg.Node,
+		replicas:          &n.replicas,
+		clusterMap:        n.clusterMap,
+		clock:             n.clock,
+		transport:         n.transport,
+		handleQueryLeader: n.cfg.HandleQueryLeader,
+		controller:        n.controller,
+		logger:            n.logger,
+		leaders:           make(map[uint32]string),
 	}
 }
 

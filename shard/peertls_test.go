@@ -84,11 +84,16 @@ func (w *nodeCertificates) sign(by *ca.Authority, trusted []byte, nodes ...strin
 // source returns certificates for a node. They name the holder, which may be another node.
 func (w *nodeCertificates) source(node, holder string, log *slog.Logger) *secure.Source {
 	w.cluster.t.Helper()
-	s, err := secure.Open(secure.Config{Node: node, WallClock: w.now, Logger: log, Read: func() (secure.Files, error) {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		return w.files[holder], nil
-	}})
+	s, err := secure.Open(secure.Config{
+		Node:      node,
+		WallClock: w.now,
+		Logger:    log,
+		Read: func() (secure.Files, error) {
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			return w.files[holder], nil
+		},
+	})
 	if err != nil {
 		w.cluster.t.Fatal(err)
 	}

@@ -23,8 +23,11 @@ func PlanRecovery(answers []*kvdpb.Inspection, now time.Time) (*kvdpb.RecoveryPl
 // if one is being made; otherwise nil.
 func (n *Node) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Inspection {
 	in := &kvdpb.Inspection{
-		Node: n.cfg.Node, Incarnation: n.dir.identityAtStart.Incarnation, FeatureLevel: FeatureLevel,
-		Revision: n.clock.UntrustedNow(), Hears: n.AlivePeers(),
+		Node:         n.cfg.Node,
+		Incarnation:  n.dir.identityAtStart.Incarnation,
+		FeatureLevel: FeatureLevel,
+		Revision:     n.clock.UntrustedNow(),
+		Hears:        n.AlivePeers(),
 	}
 	if m := n.Map(); m.Epoch > 0 && !n.dir.identity.Load().OutsideCluster {
 		in.Map = m.ClusterMap
@@ -110,7 +113,11 @@ func (n *Node) beginRecovery(plan *kvdpb.RecoveryPlan) error {
 // planToStore returns a plan without the fields that are only shown to operators.
 func planToStore(plan *kvdpb.RecoveryPlan) *kvdpb.RecoveryPlan {
 	out := &kvdpb.RecoveryPlan{
-		ClusterId: plan.ClusterId, Generation: plan.Generation, Revision: plan.Revision, Epoch: plan.Epoch, Lost: plan.Lost,
+		ClusterId:  plan.ClusterId,
+		Generation: plan.Generation,
+		Revision:   plan.Revision,
+		Epoch:      plan.Epoch,
+		Lost:       plan.Lost,
 	}
 	for _, s := range plan.Shards {
 		out.Shards = append(out.Shards, &kvdpb.LostShard{Shard: s.Shard, Node: s.Node, Empty: s.Empty, Number: s.Number})

@@ -297,9 +297,13 @@ func (c *cluster) putWithPart(r *Replica, i int, other uint32, part *logpb.Txn) 
 	defer cancel()
 	m, _ := c.nodes[r.Member().Node].clusterMap.Get()
 	anchor, at := r.ID(), m.AnySlotOf(r.ID())
-	out, err := r.Txns().Execute(ctx, &twophase.Txn{Group: &logpb.Group{}, Slot: uint16(at), Parts: map[uint32]*logpb.Txn{
-		anchor: {Then: newPutWrites(c.keyInShard(anchor, i)), Slot: &at}, other: part,
-	}})
+	out, err := r.Txns().Execute(ctx, &twophase.Txn{
+		Group: &logpb.Group{},
+		Slot:  uint16(at),
+		Parts: map[uint32]*logpb.Txn{
+			anchor: {Then: newPutWrites(c.keyInShard(anchor, i)), Slot: &at}, other: part,
+		},
+	})
 	if err == nil && out.Code != fsm.OK {
 		err = fmt.Errorf("put both: %s", out.Code)
 	}

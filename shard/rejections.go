@@ -37,7 +37,11 @@ type rejectionMonitor struct {
 
 func newRejectionMonitor(n *Node) *rejectionMonitor {
 	return &rejectionMonitor{
-		dir: n.cfg.Dir, node: n.cfg.Node, initial: n.cfg.InitialCluster, clusterMap: n.clusterMap, fail: n.fail,
+		dir:        n.cfg.Dir,
+		node:       n.cfg.Node,
+		initial:    n.cfg.InitialCluster,
+		clusterMap: n.clusterMap,
+		fail:       n.fail,
 		rejectedAt: map[string]time.Time{},
 	}
 }

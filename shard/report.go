@@ -38,8 +38,15 @@ type reporter struct {
 
 func newReporter(n *Node) *reporter {
 	return &reporter{
-		replicas: &n.replicas, clusterMap: n.clusterMap, callMeta: n.peerClient.callMeta, logger: n.logger, wake: make(chan struct{}, 1),
-		diskProblem: n.disk.spaceProblem, freeForData: n.disk.freeForData, unreachablePeers: n.UnreachablePeers, quotas: n.quotas,
+		replicas:         &n.replicas,
+		clusterMap:       n.clusterMap,
+		callMeta:         n.peerClient.callMeta,
+		logger:           n.logger,
+		wake:             make(chan struct{}, 1),
+		diskProblem:      n.disk.spaceProblem,
+		freeForData:      n.disk.freeForData,
+		unreachablePeers: n.UnreachablePeers,
+		quotas:           n.quotas,
 	}
 }
 

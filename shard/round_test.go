@@ -20,9 +20,13 @@ func TestRoundDuringRecovery(t *testing.T) {
 		left := c.loseNewShard()
 		r, kept, moved := c.leader(2), c.keyInShard(2, 0), c.keyInShard(3, 0)
 		at := c.nodes[left[0]].Map().AnySlotOf(2)
-		txn := &twophase.Txn{Group: &logpb.Group{}, Slot: uint16(at), Parts: map[uint32]*logpb.Txn{
-			2: {Then: newPutWrites(kept), Slot: &at}, 3: {Then: newPutWrites(moved)},
-		}}
+		txn := &twophase.Txn{
+			Group: &logpb.Group{},
+			Slot:  uint16(at),
+			Parts: map[uint32]*logpb.Txn{
+				2: {Then: newPutWrites(kept), Slot: &at}, 3: {Then: newPutWrites(moved)},
+			},
+		}
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		done := make(chan twophase.Result, 1)

@@ -69,8 +69,13 @@ type slowDisk struct {
 
 func newSlowDisk(n *Node) *slowDisk {
 	s := &slowDisk{
-		node: n.cfg.Node, declineLead: &n.declineLead, replicas: &n.replicas,
-		writeLatency: n.writeLatency, transport: n.transport, queryLogEnd: n.queryLogEnd, logger: n.logger,
+		node:         n.cfg.Node,
+		declineLead:  &n.declineLead,
+		replicas:     &n.replicas,
+		writeLatency: n.writeLatency,
+		transport:    n.transport,
+		queryLogEnd:  n.queryLogEnd,
+		logger:       n.logger,
 	}
 	n.cfg.Registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "kvd_disk_slow", Help: "1 while the node's log writes are slow, and until the disk has been fast again for long enough to lead.",

@@ -71,7 +71,10 @@ func (d *disk) updateLimits() {
 	var limits *spaceLimits
 	if len(low) > 0 || slices.ContainsFunc(d.replicas.all(), leadsFullFollowers) {
 		limits = &spaceLimits{
-			newDataErrs: make(map[uint32]error), full: make(map[uint32]bool), newSlotsErrs: make(map[uint32]error), shortHistory: make(map[uint32]bool),
+			newDataErrs:  make(map[uint32]error),
+			full:         make(map[uint32]bool),
+			newSlotsErrs: make(map[uint32]error),
+			shortHistory: make(map[uint32]bool),
 		}
 		if d.ownNotice.level == reserveExhausted {
 			limits.newDataErrAsLeader = fmt.Errorf("%w: %s", ErrNoSpace, d.ownNotice.reason)

@@ -62,8 +62,14 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 	}
 	s.writeLatency = new(latency.Window)
 	s.logs, err = raftlog.OpenFactory(raftlog.Config{
-		Dir: s.cfg.Dir, Kind: s.cfg.LogStore, FS: s.cfg.FS, SegmentBytes: s.diskLimits.retention.LogBytes / segmentsPerLog,
-		Logger: s.logger, Metrics: raftlog.NewMetrics(s.cfg.Registry), Latency: s.writeLatency, TotalCacheBytes: s.cfg.LogCacheBytes,
+		Dir:             s.cfg.Dir,
+		Kind:            s.cfg.LogStore,
+		FS:              s.cfg.FS,
+		SegmentBytes:    s.diskLimits.retention.LogBytes / segmentsPerLog,
+		Logger:          s.logger,
+		Metrics:         raftlog.NewMetrics(s.cfg.Registry),
+		Latency:         s.writeLatency,
+		TotalCacheBytes: s.cfg.LogCacheBytes,
 	})
 	if err != nil {
 		return fmt.Errorf("open logs: %w", err)
@@ -90,9 +96,16 @@ func (s *starter) listen(context.Context) error {
 	s.budget = store.NewMemoryBudget(store.BudgetConfig{MemtableBytes: n.diskLimits.memtableBytes, NodeBytes: n.diskLimits.uncheckpointedBytes})
 	n.disk = newDisk(n, s.budget)
 	n.controller = meta.New(n.clusterRecords, meta.Config{
-		Node: n.cfg.Node, CurrentMap: n.clusterMap.Get, ResumeRecovery: n.resumeRecovery,
-		SinceHeard: n.sinceHeard, UnreachableSinceStart: n.unreachableSinceStart, Alive: n.alive,
-		IsKeyspaceEmpty: n.isKeyspaceEmpty, Quotas: func() []*kvdpb.Quota { return n.permissions.current().Quotas() }, WallClock: n.cfg.WallClock, Logger: n.logger,
+		Node:                  n.cfg.Node,
+		CurrentMap:            n.clusterMap.Get,
+		ResumeRecovery:        n.resumeRecovery,
+		SinceHeard:            n.sinceHeard,
+		UnreachableSinceStart: n.unreachableSinceStart,
+		Alive:                 n.alive,
+		IsKeyspaceEmpty:       n.isKeyspaceEmpty,
+		Quotas:                func() []*kvdpb.Quota { return n.permissions.current().Quotas() },
+		WallClock:             n.cfg.WallClock,
+		Logger:                n.logger,
 	})
 	n.quotas = newQuotas(n)
 	n.peerClient = newPeerClient(n)
@@ -121,11 +134,23 @@ func (s *starter) listen(context.Context) error {
 func (s *starter) openReplicas(ctx context.Context) error {
 	n := s.Node
 	n.replicaConfig = replica.Config{
-		Node: n.cfg.Node, Host: host{n.disk, n, s.reporter},
-		Dir: n.cfg.Dir, FS: n.cfg.FS, Logs: n.logs, Budget: s.budget, Retention: n.diskLimits.retention, MinFileBytesToRewrite: n.diskLimits.minFileBytesToRewrite,
-		Transport: n.transport, Backlog: consensus.NewBacklog(n.disk.catchUpLimit), Timing: n.cfg.Timing, LogLimiter: s.logLimiter,
-		ClusterMap: n.clusterMap.LatestMap, Controller: n.controller,
-		Clock: n.clock, Logger: n.logger, Metrics: s.metrics,
+		Node:                  n.cfg.Node,
+		Host:                  host{n.disk, n, s.reporter},
+		Dir:                   n.cfg.Dir,
+		FS:                    n.cfg.FS,
+		Logs:                  n.logs,
+		Budget:                s.budget,
+		Retention:             n.diskLimits.retention,
+		MinFileBytesToRewrite: n.diskLimits.minFileBytesToRewrite,
+		Transport:             n.transport,
+		Backlog:               consensus.NewBacklog(n.disk.catchUpLimit),
+		Timing:                n.cfg.Timing,
+		LogLimiter:            s.logLimiter,
+		ClusterMap:            n.clusterMap.LatestMap,
+		Controller:            n.controller,
+		Clock:                 n.clock,
+		Logger:                n.logger,
+		Metrics:               s.metrics,
 	}
 	n.manager = &replicaManager{node: n}
 	if err := n.manager.reconcile(ctx); err != nil && !errors.Is(err, errOldMap) {
@@ -141,13 +166,27 @@ func (s *starter) runBackgroundWork(context.Context) error {
 	// reach this one while it opens its replicas.
 	n.transport.Handle(methodLogEnd, s.balance.serveLogEnd)
 	register := &registrar{
-		self: n.ownMapEntry(), replicas: &n.replicas, clusterRecords: n.clusterRecords, dir: n.dir, clusterMap: n.clusterMap, transport: n.transport,
-		peerAddrs: n.cfg.InitialCluster, autoShards: n.cfg.AutoShards, initialUsers: n.cfg.InitialUsers, logger: n.logger,
+		self:           n.ownMapEntry(),
+		replicas:       &n.replicas,
+		clusterRecords: n.clusterRecords,
+		dir:            n.dir,
+		clusterMap:     n.clusterMap,
+		transport:      n.transport,
+		peerAddrs:      n.cfg.InitialCluster,
+		autoShards:     n.cfg.AutoShards,
+		initialUsers:   n.cfg.InitialUsers,
+		logger:         n.logger,
 	}
 	n.transport.Handle(methodRegister, register.serveRegister)
 	n.isolation = &isolationMonitor{
-		node: n.cfg.Node, inCluster: func() bool { return !n.joiner.needsCluster() }, clusterMap: n.clusterMap, addressBook: n.addressBook, alive: n.alive,
-		certificateProblem: n.transport.CertificateProblem, knowsMetaLeader: n.joiner.knowsMetaLeader, logger: n.logger,
+		node:               n.cfg.Node,
+		inCluster:          func() bool { return !n.joiner.needsCluster() },
+		clusterMap:         n.clusterMap,
+		addressBook:        n.addressBook,
+		alive:              n.alive,
+		certificateProblem: n.transport.CertificateProblem,
+		knowsMetaLeader:    n.joiner.knowsMetaLeader,
+		logger:             n.logger,
 	}
 	running, cancel := context.WithCancel(context.Background())
 	n.stop = cancel

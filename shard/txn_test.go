@@ -23,9 +23,13 @@ func newPutWrites(key []byte) []*logpb.Write {
 func (c *cluster) newTwoShardTxn() *twophase.Txn {
 	m, _ := c.nodes[c.leader(1).Member().Node].clusterMap.Get()
 	at := m.AnySlotOf(1)
-	return &twophase.Txn{Group: &logpb.Group{}, Slot: uint16(at), Parts: map[uint32]*logpb.Txn{
-		1: {Then: newPutWrites(c.keyInShard(1, 0)), Slot: &at}, 2: {Then: newPutWrites(c.keyInShard(2, 0))},
-	}}
+	return &twophase.Txn{
+		Group: &logpb.Group{},
+		Slot:  uint16(at),
+		Parts: map[uint32]*logpb.Txn{
+			1: {Then: newPutWrites(c.keyInShard(1, 0)), Slot: &at}, 2: {Then: newPutWrites(c.keyInShard(2, 0))},
+		},
+	}
 }
 
 // prepareOnShard1 prepares a part on shard 1 for an attempt that another shard decides.
@@ -33,8 +37,10 @@ func (c *cluster) prepareOnShard1(anchor uint32, term uint64) *Replica {
 	c.t.Helper()
 	r := c.leader(1)
 	reply, err := r.Txns().Serve(c.t.Context(), &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Prepare{Prepare: &logpb.Prepare{
-		Id: &logpb.TxnID{Slot: 1, Shard: anchor, Term: term, Seq: 1 << 40}, Floor: 1, Age: &logpb.Age{Revision: 1},
-		Txn: &logpb.Txn{Then: newPutWrites(c.keyInShard(1, 0))},
+		Id:    &logpb.TxnID{Slot: 1, Shard: anchor, Term: term, Seq: 1 << 40},
+		Floor: 1,
+		Age:   &logpb.Age{Revision: 1},
+		Txn:   &logpb.Txn{Then: newPutWrites(c.keyInShard(1, 0))},
 	}}})
 	if err != nil || fsm.Code(reply.GetPrepare().Code) != fsm.OK {
 		c.t.Fatalf("prepare: %v, %v", reply, err)

@@ -55,8 +55,10 @@ func newCheckpointWriter(tx *bbolt.Tx, f *frozenState, p *pacer) (*checkpointWri
 	w.curCursor = w.cur.Cursor()
 	w.cur.FillPercent = curFillPercent
 	w.hist = histWriter{
-		segmentWriter: segmentWriter{name: "hist", parent: tx.Bucket(histBucket), fillPercent: histFillPercent},
-		values:        &w.values, compactedRevision: f.state.CompactedRevision, arena: &w.arena,
+		segmentWriter:     segmentWriter{name: "hist", parent: tx.Bucket(histBucket), fillPercent: histFillPercent},
+		values:            &w.values,
+		compactedRevision: f.state.CompactedRevision,
+		arena:             &w.arena,
 	}
 	w.chg = changeWriter{segmentWriter: segmentWriter{name: "chg", parent: tx.Bucket(chgBucket), fillPercent: chgFillPercent}, arena: &w.arena}
 	durable, err := readState(tx.Bucket(metaBucket))

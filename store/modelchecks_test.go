@@ -152,8 +152,12 @@ func (w *randomWriter) checkChanges(t testing.TB, s *Store, rng *rand.Rand, afte
 		return want[i].ModRevision < want[j].ModRevision
 	})
 	o := ChangesOptions{
-		AfterRevision: after, UpToRevision: upTo, Limit: rng.IntN(10), MaxBytes: rng.IntN(100), Slots: slots,
-		Select: func(key []byte, deleted bool) (bool, bool) { return wanted(key, deleted), prev },
+		AfterRevision: after,
+		UpToRevision:  upTo,
+		Limit:         rng.IntN(10),
+		MaxBytes:      rng.IntN(100),
+		Slots:         slots,
+		Select:        func(key []byte, deleted bool) (bool, bool) { return wanted(key, deleted), prev },
 	}
 	for page := (Changes{More: true}); page.More; o.AfterRevision = page.UpToRevision {
 		var err error

@@ -93,7 +93,9 @@ func (b *Batch) Forget(key []byte) error {
 	b.nextState.liveBytes -= uint64(len(key) + old.valueBytes)
 	// A checkpoint writes neither this tombstone nor the versions before it, because their segments are already dropped.
 	b.addToMemtable(e, hash, key, version{
-		record: record{modRevision: old.modRevision}, entryIndex: b.nextState.AppliedIndex, prevBytes: uint32(old.valueBytes),
+		record:     record{modRevision: old.modRevision},
+		entryIndex: b.nextState.AppliedIndex,
+		prevBytes:  uint32(old.valueBytes),
 	})
 	return nil
 }

@@ -68,7 +68,9 @@ func (m *storeDuringMove) wantVisible(slots *slot.Set, wantKeys, wantChanges str
 	page, err := m.Range(m.t.Context(), RangeOptions{Slots: slots})
 	count, countErr := m.Range(m.t.Context(), RangeOptions{Slots: slots, CountOnly: true})
 	changes, changesErr := m.Changes(m.t.Context(), ChangesOptions{
-		AfterRevision: m.State().CompactedRevision, Slots: slots, Select: func([]byte, bool) (bool, bool) { return true, false },
+		AfterRevision: m.State().CompactedRevision,
+		Slots:         slots,
+		Select:        func([]byte, bool) (bool, bool) { return true, false },
 	})
 	if err := errors.Join(err, countErr, changesErr); err != nil {
 		m.t.Fatal(err)

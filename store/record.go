@@ -80,8 +80,12 @@ func (m versionMeta) version(key []byte) Version {
 // version returns the record as a Version of key. It does not copy the value.
 func (r record) version(key []byte) Version {
 	return Version{
-		Key: key, Value: r.value,
-		CreateRevision: r.createRevision, ModRevision: r.modRevision, Version: r.versionNumber, Lease: r.lease,
+		Key:            key,
+		Value:          r.value,
+		CreateRevision: r.createRevision,
+		ModRevision:    r.modRevision,
+		Version:        r.versionNumber,
+		Lease:          r.lease,
 	}
 }
 

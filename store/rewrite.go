@@ -213,9 +213,13 @@ func (s *Store) copyInto(f, old *file) (size int64, err error) {
 			return err
 		}
 		defer src.Rollback() //nolint:errcheck // of a read transaction
-		c := &bucketCopier{store: s, file: f, pacer: s.newPacer(func() bool {
-			return s.checkpoint.requested.Load() || s.urgentCallers.Load() > 0 || s.pathState.lost.Load()
-		})}
+		c := &bucketCopier{
+			store: s,
+			file:  f,
+			pacer: s.newPacer(func() bool {
+				return s.checkpoint.requested.Load() || s.urgentCallers.Load() > 0 || s.pathState.lost.Load()
+			}),
+		}
 		if err := c.beginTx(); err != nil {
 			return err
 		}

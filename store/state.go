@@ -42,8 +42,12 @@ type SnapshotMeta struct {
 
 func (s *appliedState) meta(size int64) SnapshotMeta {
 	return SnapshotMeta{
-		Index: s.AppliedIndex, Term: s.AppliedTerm,
-		Configuration: s.Configuration, ConfigurationIndex: s.ConfigurationIndex,
-		Revision: s.Revision, CompactedRevision: s.CompactedRevision, Size: size,
+		Index:              s.AppliedIndex,
+		Term:               s.AppliedTerm,
+		Configuration:      s.Configuration,
+		ConfigurationIndex: s.ConfigurationIndex,
+		Revision:           s.Revision,
+		CompactedRevision:  s.CompactedRevision,
+		Size:               size,
 	}
 }

@@ -76,7 +76,10 @@ func (f *archiveSink) stopBaseJob() {
 // other methods.
 func (f *archiveSink) createBase(ctx context.Context, resumeAfter uint64) (*Manifest, error) {
 	m, err := f.archive.Create(ctx, NewClusterSource(f.client), CreateOptions{
-		Program: f.opts.Program, Report: f.opts.Report, calledByFollow: true, resumeAfter: resumeAfter,
+		Program:        f.opts.Program,
+		Report:         f.opts.Report,
+		calledByFollow: true,
+		resumeAfter:    resumeAfter,
 	})
 	if err != nil {
 		return nil, err

@@ -147,7 +147,12 @@ func (a *Archive) writeBase(ctx context.Context, s Source, cluster string, owner
 		return nil, err
 	}
 	m := &Manifest{
-		Format: manifestFormat, Cluster: cluster, Revision: at, Time: revision.Time(at).UTC(), Program: o.Program, Owners: owners,
+		Format:            manifestFormat,
+		Cluster:           cluster,
+		Revision:          at,
+		Time:              revision.Time(at).UTC(),
+		Program:           o.Program,
+		Owners:            owners,
 		ClusterClockAhead: max(time.Until(revision.Time(at)), 0),
 	}
 	w := &baseWriter{archive: a, manifest: m, hasher: newShardHasher(owners), object: object, progress: o.Progress, keyByLease: make(map[uint64]string)}

@@ -80,8 +80,11 @@ func (a *Archive) Follow(ctx context.Context, c *client.Client, o FollowOptions)
 	f := &archiveSink{archive: a, client: c, opts: o}
 	defer f.stopBaseJob()
 	opts := follow.Options{
-		HistoryHold: o.HistoryHold, ProgressInterval: o.StoreEvery / 2, Reportf: o.reportf, OutageErrors: []error{ErrStoreUnavailable},
-		IsFatal: func(err error) bool { return errors.As(err, new(KeyError)) || f.isLockedOut(err) },
+		HistoryHold:      o.HistoryHold,
+		ProgressInterval: o.StoreEvery / 2,
+		Reportf:          o.reportf,
+		OutageErrors:     []error{ErrStoreUnavailable},
+		IsFatal:          func(err error) bool { return errors.As(err, new(KeyError)) || f.isLockedOut(err) },
 	}
 	if o.Location != "" {
 		opts.Owner = GlobalName(o.Location)

@@ -86,7 +86,12 @@ func (s *clusterSource) Keys(ctx context.Context, start string, at uint64) iter.
 				return
 			}
 			if !yield(&line.KeyVersion{
-				Key: kv.Key, Value: kv.Value, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version, Lease: kv.Lease,
+				Key:            kv.Key,
+				Value:          kv.Value,
+				CreateRevision: kv.CreateRevision,
+				ModRevision:    kv.ModRevision,
+				Version:        kv.Version,
+				Lease:          kv.Lease,
 			}, nil) {
 				return
 			}

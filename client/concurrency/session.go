@@ -109,9 +109,16 @@ const keyLeaseSlot = slot.Count
 // client.ErrInvalid for an invalid TTL.
 func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 	s := &Session{
-		client: c, ttl: DefaultTTL, wake: make(chan struct{}, 1), calls: newGate(), releases: newGate(), closed: make(chan struct{}),
-		sharedLeases: make(map[uint16]*sharedLease), renewedLeases: make(map[uint64]renewedLease),
-		participants: make(map[string]participant), holds: make(map[lockOwner]*holdCount),
+		client:        c,
+		ttl:           DefaultTTL,
+		wake:          make(chan struct{}, 1),
+		calls:         newGate(),
+		releases:      newGate(),
+		closed:        make(chan struct{}),
+		sharedLeases:  make(map[uint16]*sharedLease),
+		renewedLeases: make(map[uint64]renewedLease),
+		participants:  make(map[string]participant),
+		holds:         make(map[lockOwner]*holdCount),
 	}
 	for _, opt := range opts {
 		opt(s)

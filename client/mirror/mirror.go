@@ -124,8 +124,11 @@ func Follow(ctx context.Context, source, target *client.Client, o Options) error
 	defer cancel()
 	background.Go(func() { m.renewLease(ctx) })
 	return follow.Run(ctx, source, m, follow.Options{
-		Owner: holdOwner(m.targetID), HistoryHold: o.HistoryHold,
-		ProgressInterval: cursorInterval, Reportf: o.reportf, OutageErrors: []error{client.ErrUnavailable},
+		Owner:            holdOwner(m.targetID),
+		HistoryHold:      o.HistoryHold,
+		ProgressInterval: cursorInterval,
+		Reportf:          o.reportf,
+		OutageErrors:     []error{client.ErrUnavailable},
 		IsFatal: func(err error) bool {
 			m.noteFailure(err)
 			for _, fatal := range []error{ErrPromoted, ErrSameCluster, ErrCycle, ErrWouldReplace, client.ErrDenied, client.ErrUnauthenticated} {

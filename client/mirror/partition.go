@@ -61,7 +61,9 @@ func (m *mirror) findPartitions(ctx context.Context, tags []string, source, targ
 			continue
 		}
 		if err := m.addPartition(ctx, &partition{
-			sourceTag: tag, targetTag: tag, cursorKey: tag + cursorSuffix,
+			sourceTag: tag,
+			targetTag: tag,
+			cursorKey: tag + cursorSuffix,
 			// The sessions of Consul's and ZooKeeper's clients end with their cluster.
 			skipLeased: strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix) || strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix),
 		}); err != nil {

@@ -20,8 +20,12 @@ type User struct {
 // NewUser returns a user with its own tokens out of all tokens.
 func NewUser(u client.User, tokens []client.UserToken) User {
 	return User{
-		User: u.Name, Roles: append([]string{}, u.Roles...), Certificates: append([]string{}, u.Certificates...),
-		CertificatesSince: TimeOrNil(u.CertificatesSince), Disabled: u.Disabled, Tokens: NewTokens(TokensOf(tokens, u.Name)),
+		User:              u.Name,
+		Roles:             append([]string{}, u.Roles...),
+		Certificates:      append([]string{}, u.Certificates...),
+		CertificatesSince: TimeOrNil(u.CertificatesSince),
+		Disabled:          u.Disabled,
+		Tokens:            NewTokens(TokensOf(tokens, u.Name)),
 	}
 }
 

@@ -31,8 +31,13 @@ func NewLock(l *client.LockState) Lock {
 	out := Lock{Lock: PrintableName(l.Name), Queue: make([]Ticket, len(l.Queue)), Waiting: l.Waiting, Delayed: l.Delayed}
 	for i, h := range l.Queue {
 		out.Queue[i] = Ticket{
-			Token: h.Token, Held: h.Granted, Shared: h.Shared, Owner: PrintableName(h.Owner), Lease: LeaseID(h.Lease),
-			Value: base64.StdEncoding.EncodeToString(h.Value), Text: TextOrNil(h.Value),
+			Token:  h.Token,
+			Held:   h.Granted,
+			Shared: h.Shared,
+			Owner:  PrintableName(h.Owner),
+			Lease:  LeaseID(h.Lease),
+			Value:  base64.StdEncoding.EncodeToString(h.Value),
+			Text:   TextOrNil(h.Value),
 		}
 		out.Queue[i].ValueBase64 = out.Queue[i].Value
 	}

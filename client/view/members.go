@@ -27,9 +27,18 @@ type Member struct {
 // NewMember converts a node.
 func NewMember(n client.Member) Member {
 	return Member{
-		ID: n.ID, State: n.State, Zone: n.Zone, Bytes: n.Bytes, HeardMS: n.Heard.Milliseconds(), Note: n.Note,
-		Replicas: n.Replicas, WantedReplicas: n.Wanted, LedShards: n.Leads,
-		DataReplicas: n.Replicas - n.MetaReplicas, WantedDataReplicas: n.Wanted - n.MetaWanted, LedDataShards: n.Leads - n.MetaLeads,
+		ID:                 n.ID,
+		State:              n.State,
+		Zone:               n.Zone,
+		Bytes:              n.Bytes,
+		HeardMS:            n.Heard.Milliseconds(),
+		Note:               n.Note,
+		Replicas:           n.Replicas,
+		WantedReplicas:     n.Wanted,
+		LedShards:          n.Leads,
+		DataReplicas:       n.Replicas - n.MetaReplicas,
+		WantedDataReplicas: n.Wanted - n.MetaWanted,
+		LedDataShards:      n.Leads - n.MetaLeads,
 	}
 }
 

@@ -73,8 +73,13 @@ func NewRing(m *client.Map) Ring {
 	out := Ring{Epoch: m.Epoch, Slots: slot.Count, Shards: make([]RingShard, 0, len(m.Shards))}
 	for _, s := range m.Shards {
 		out.Shards = append(out.Shards, RingShard{
-			ID: s.ID, Slots: s.Slots, Share: ShareOfSlots(s.Slots), Weight: s.Weight,
-			Leader: m.Leaders[s.ID], Replicas: s.Replicas, Copies: append([]string{}, s.Copies...),
+			ID:       s.ID,
+			Slots:    s.Slots,
+			Share:    ShareOfSlots(s.Slots),
+			Weight:   s.Weight,
+			Leader:   m.Leaders[s.ID],
+			Replicas: s.Replicas,
+			Copies:   append([]string{}, s.Copies...),
 		})
 	}
 	return out

@@ -66,22 +66,44 @@ type Replica struct {
 // NewStatus converts the state of a cluster.
 func NewStatus(st client.Status) Status {
 	out := Status{
-		Epoch: st.Epoch, ClusterID: st.ClusterID, Revision: st.Revision, FeatureLevel: st.FeatureLevel,
-		Nodes: make([]Node, 0, len(st.Nodes)), Shards: make([]Shard, 0, len(st.Shards)),
+		Epoch:        st.Epoch,
+		ClusterID:    st.ClusterID,
+		Revision:     st.Revision,
+		FeatureLevel: st.FeatureLevel,
+		Nodes:        make([]Node, 0, len(st.Nodes)),
+		Shards:       make([]Shard, 0, len(st.Shards)),
 	}
 	for _, n := range st.Nodes {
 		out.Nodes = append(out.Nodes, Node{
-			ID: n.ID, ClientAddr: n.ClientAddr, PeerAddr: n.PeerAddr, HTTPAddr: n.HTTPAddr,
-			Alive: n.Alive, Version: n.Version, Problem: DescribeProblem(n), Warnings: n.Warnings, SlowReason: n.Slow, ClockOffsetMS: n.ClockOffset.Milliseconds(),
-			FeatureLevel: n.FeatureLevel, ZooKeeperConnections: n.ZooKeeperConnections,
+			ID:                   n.ID,
+			ClientAddr:           n.ClientAddr,
+			PeerAddr:             n.PeerAddr,
+			HTTPAddr:             n.HTTPAddr,
+			Alive:                n.Alive,
+			Version:              n.Version,
+			Problem:              DescribeProblem(n),
+			Warnings:             n.Warnings,
+			SlowReason:           n.Slow,
+			ClockOffsetMS:        n.ClockOffset.Milliseconds(),
+			FeatureLevel:         n.FeatureLevel,
+			ZooKeeperConnections: n.ZooKeeperConnections,
 		})
 	}
 	for _, s := range st.Shards {
 		shard := Shard{
-			ID: s.ID, Leader: s.Leader, Term: s.Term, AppliedIndex: s.Applied, Revision: s.Revision,
-			Keys: s.Keys, Bytes: s.Bytes, BytesInUse: s.BytesInUse, Slots: s.Slots,
-			Replicas: NewReplicas(s.Replicas), Copies: NewReplicas(s.Copies),
-			FailedCalls: s.FailedCalls, SlowestCallMS: s.SlowestCall.Milliseconds(),
+			ID:            s.ID,
+			Leader:        s.Leader,
+			Term:          s.Term,
+			AppliedIndex:  s.Applied,
+			Revision:      s.Revision,
+			Keys:          s.Keys,
+			Bytes:         s.Bytes,
+			BytesInUse:    s.BytesInUse,
+			Slots:         s.Slots,
+			Replicas:      NewReplicas(s.Replicas),
+			Copies:        NewReplicas(s.Copies),
+			FailedCalls:   s.FailedCalls,
+			SlowestCallMS: s.SlowestCall.Milliseconds(),
 		}
 		out.Shards = append(out.Shards, shard)
 	}

@@ -189,7 +189,11 @@ func sortByCalls(loads map[string]*load, all float64) []LoadEntry {
 	for name, l := range loads {
 		user := slices.MaxFunc(slices.Sorted(maps.Keys(l.users)), func(a, b string) int { return cmp.Compare(l.users[a], l.users[b]) })
 		out = append(out, LoadEntry{
-			Prefix: name, User: user, CallsPerSecond: roundTo(l.calls, 10), BytesPerSecond: roundTo(l.bytes, 1), Share: roundTo(l.calls/all, 1000),
+			Prefix:         name,
+			User:           user,
+			CallsPerSecond: roundTo(l.calls, 10),
+			BytesPerSecond: roundTo(l.bytes, 1),
+			Share:          roundTo(l.calls/all, 1000),
 		})
 	}
 	slices.SortFunc(out, func(a, b LoadEntry) int {

@@ -142,11 +142,22 @@ func (d *devFlags) newConfigs(logs *logWriter) ([]server.Config, error) {
 		cluster[name] = loopbackAddr(port + 1)
 		dir := filepath.Join(d.clusterDir(), name)
 		configs[i] = server.Config{
-			Name: name, DataDir: dir, AdminSocket: filepath.Join(dir, adminSocketName), Shards: d.shards,
-			ListenClient: loopbackAddr(port), ListenPeer: loopbackAddr(port + 1), ListenHTTP: loopbackAddr(port + 2),
-			InitialCluster: cluster, Timing: shard.Timing(timing.ForElectionTimeout(devElectionTimeout)),
-			ListenEtcd: d.etcd.addr(i), ListenConsul: d.consul.addr(i), ListenZooKeeper: d.zookeeper.addr(i), AllowedHosts: d.allowedHosts,
-			Logger: logger, Version: server.Version, Registry: logs.registry(),
+			Name:            name,
+			DataDir:         dir,
+			AdminSocket:     filepath.Join(dir, adminSocketName),
+			Shards:          d.shards,
+			ListenClient:    loopbackAddr(port),
+			ListenPeer:      loopbackAddr(port + 1),
+			ListenHTTP:      loopbackAddr(port + 2),
+			InitialCluster:  cluster,
+			Timing:          shard.Timing(timing.ForElectionTimeout(devElectionTimeout)),
+			ListenEtcd:      d.etcd.addr(i),
+			ListenConsul:    d.consul.addr(i),
+			ListenZooKeeper: d.zookeeper.addr(i),
+			AllowedHosts:    d.allowedHosts,
+			Logger:          logger,
+			Version:         server.Version,
+			Registry:        logs.registry(),
 		}
 	}
 	for _, c := range configs {

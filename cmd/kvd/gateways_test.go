@@ -21,8 +21,12 @@ func TestEtcdPortInUse(t *testing.T) {
 	dir := t.TempDir()
 	const anyPort = "127.0.0.1:0"
 	err = serve(t.Context(), []server.Config{{
-		DataDir: dir, ListenClient: anyPort, ListenPeer: anyPort, ListenHTTP: anyPort, ListenEtcd: taken.Addr().String(),
-		Logger: slog.New(slog.DiscardHandler),
+		DataDir:      dir,
+		ListenClient: anyPort,
+		ListenPeer:   anyPort,
+		ListenHTTP:   anyPort,
+		ListenEtcd:   taken.Addr().String(),
+		Logger:       slog.New(slog.DiscardHandler),
 	}}, nil)
 	var port *server.PortError
 	if !errors.As(err, &port) || port.Field != "listen-etcd" {

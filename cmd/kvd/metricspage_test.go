@@ -75,8 +75,12 @@ func nodeMetrics(t *testing.T) map[string]metricDoc {
 	const anyPort = "127.0.0.1:0"
 	newConfig := func() server.Config {
 		return server.Config{
-			DataDir: t.TempDir(), ListenClient: anyPort, ListenPeer: anyPort, ListenHTTP: anyPort,
-			Logger: slog.New(slog.DiscardHandler), Registry: logs.registry(),
+			DataDir:      t.TempDir(),
+			ListenClient: anyPort,
+			ListenPeer:   anyPort,
+			ListenHTTP:   anyPort,
+			Logger:       slog.New(slog.DiscardHandler),
+			Registry:     logs.registry(),
 		}
 	}
 	full := newConfig()

@@ -15,7 +15,11 @@ func TestStopWhileOpening(t *testing.T) {
 	stop()
 	const anyPort = "127.0.0.1:0"
 	err := serve(stopped, []server.Config{{
-		DataDir: t.TempDir(), ListenClient: anyPort, ListenPeer: anyPort, ListenHTTP: anyPort, Logger: slog.New(slog.DiscardHandler),
+		DataDir:      t.TempDir(),
+		ListenClient: anyPort,
+		ListenPeer:   anyPort,
+		ListenHTTP:   anyPort,
+		Logger:       slog.New(slog.DiscardHandler),
 	}}, nil)
 	if err != nil {
 		t.Errorf("it ends with %v", err)

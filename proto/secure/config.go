@@ -49,8 +49,11 @@ func (s *Source) ConfigFromClients(protocols ...string) *tls.Config {
 // checks of the full handshake.
 func (s *Source) baseConfig(d peerPolicy, protocols []string) *tls.Config {
 	return &tls.Config{
-		MinVersion: tls.VersionTLS13, NextProtos: protocols, Time: s.cfg.WallClock,
-		SessionTicketsDisabled: true, DynamicRecordSizingDisabled: true,
+		MinVersion:                  tls.VersionTLS13,
+		NextProtos:                  protocols,
+		Time:                        s.cfg.WallClock,
+		SessionTicketsDisabled:      true,
+		DynamicRecordSizingDisabled: true,
 		VerifyConnection: func(state tls.ConnectionState) error {
 			return s.current.Load().verify(state.PeerCertificates, d, s.cfg.WallClock())
 		},

@@ -98,9 +98,18 @@ const timeFormat = "2006-01-02T15:04:05.000Z"
 
 func (e *Entry) encode(node string) []byte {
 	l := jsonLine{
-		Time: e.Time.UTC().Format(timeFormat), Node: node, User: truncate(e.User), Credential: truncate(e.Credential), CallerAddr: truncate(e.CallerAddr),
-		Call: truncate(e.Call), Op: e.Op, Description: truncateTo(e.Description, maxDescriptionBytes),
-		KeyCount: len(e.Keys) + len(e.Ranges), Result: e.Result, Rev: e.Revision, Micros: e.Duration.Microseconds(),
+		Time:        e.Time.UTC().Format(timeFormat),
+		Node:        node,
+		User:        truncate(e.User),
+		Credential:  truncate(e.Credential),
+		CallerAddr:  truncate(e.CallerAddr),
+		Call:        truncate(e.Call),
+		Op:          e.Op,
+		Description: truncateTo(e.Description, maxDescriptionBytes),
+		KeyCount:    len(e.Keys) + len(e.Ranges),
+		Result:      e.Result,
+		Rev:         e.Revision,
+		Micros:      e.Duration.Microseconds(),
 	}
 	keys, ranges := e.Keys, e.Ranges
 	if !e.AllKeys {

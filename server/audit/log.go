@@ -98,9 +98,14 @@ func openWithFile(c Config, f *rotatingFile) (*Log, error) {
 		c.Logger.Warn("failed to rotate the audit log; the current file keeps growing", "file", c.Path, "error", err)
 	}
 	l := &Log{
-		Config: c, file: f, permissionChangesFile: &rotatingFile{path: f.path + permissionChangesSuffix, open: f.open, maxBytes: f.maxBytes, warn: f.warn},
-		droppedCounter: newDroppedCounter(),
-		wake:           make(chan struct{}, 1), reopenRequests: make(chan chan error), quit: make(chan struct{}), done: make(chan struct{}),
+		Config:                c,
+		file:                  f,
+		permissionChangesFile: &rotatingFile{path: f.path + permissionChangesSuffix, open: f.open, maxBytes: f.maxBytes, warn: f.warn},
+		droppedCounter:        newDroppedCounter(),
+		wake:                  make(chan struct{}, 1),
+		reopenRequests:        make(chan chan error),
+		quit:                  make(chan struct{}),
+		done:                  make(chan struct{}),
 	}
 	if err := c.register(l, l.droppedCounter); err != nil {
 		return nil, err

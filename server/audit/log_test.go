@@ -332,8 +332,16 @@ func TestLongLine(t *testing.T) {
 // base64.
 func TestLineFormat(t *testing.T) {
 	e := Entry{
-		Time: time.Date(2026, 12, 20, 8, 30, 0, 123456789, time.FixedZone("", 3600)), User: "alice", Credential: "token:7Hq2", CallerAddr: "10.0.0.7:51000",
-		Call: "Batch", Op: "put", Keys: []string{"app/x"}, Result: "ok", Revision: 892740489347072, Duration: 812 * time.Microsecond,
+		Time:       time.Date(2026, 12, 20, 8, 30, 0, 123456789, time.FixedZone("", 3600)),
+		User:       "alice",
+		Credential: "token:7Hq2",
+		CallerAddr: "10.0.0.7:51000",
+		Call:       "Batch",
+		Op:         "put",
+		Keys:       []string{"app/x"},
+		Result:     "ok",
+		Revision:   892740489347072,
+		Duration:   812 * time.Microsecond,
 	}
 	const want = `{"t":"2026-12-20T07:30:00.123Z","node":"n1","user":"alice","cred":"token:7Hq2","from":"10.0.0.7:51000",` +
 		`"call":"Batch","op":"put","keys":["app/x"],"n":1,"result":"ok","rev":892740489347072,"us":812}` + "\n"

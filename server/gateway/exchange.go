@@ -43,8 +43,13 @@ func (m *Memory) NewExchange(w http.ResponseWriter, r *http.Request, slots *shar
 	host := share.HostOf(r.RemoteAddr)
 	local, _ := r.Context().Value(http.LocalAddrContextKey).(net.Addr)
 	return &Exchange{
-		ResponseWriter: w, Response: m.NewResponse(host), Host: host,
-		request: r, conn: memory.ConnOf(local), body: m.Requests.For(host), slots: slots,
+		ResponseWriter: w,
+		Response:       m.NewResponse(host),
+		Host:           host,
+		request:        r,
+		conn:           memory.ConnOf(local),
+		body:           m.Requests.For(host),
+		slots:          slots,
 	}
 }
 

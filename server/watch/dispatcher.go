@@ -216,7 +216,12 @@ func (d *dispatcher) dispatchPage(ctx context.Context) (more bool, resolved <-ch
 	page := store.Changes{UpToRevision: limit, Changes: (*buf)[:0]}
 	if !idle {
 		page, err = d.shard.Store().Changes(ctx, store.ChangesOptions{
-			AfterRevision: after, UpToRevision: limit, Select: d.wants, Limit: maxMessageEvents, MaxBytes: maxMessageEventBytes, Buffer: *buf,
+			AfterRevision: after,
+			UpToRevision:  limit,
+			Select:        d.wants,
+			Limit:         maxMessageEvents,
+			MaxBytes:      maxMessageEventBytes,
+			Buffer:        *buf,
 		})
 	}
 	if errors.Is(err, store.ErrCompacted) { // each feed finds out which of its watches have to end

@@ -104,8 +104,14 @@ func (all *Dispatchers) subscribe(f *feed) *dispatcher {
 	d := all.byShard[f.shard.ID()]
 	if d == nil || !d.addFeed(f) {
 		d = &dispatcher{
-			dispatchers: all, shard: f.shard, layoutRevision: f.shard.Store().LayoutRevision(), wake: make(chan struct{}, 1), closeSemaphore: make(chan struct{}, 1),
-			feeds: map[*feed]struct{}{f: {}}, syncedWatches: newWatchIndex(), unsyncedWatches: newWatchIndex(),
+			dispatchers:     all,
+			shard:           f.shard,
+			layoutRevision:  f.shard.Store().LayoutRevision(),
+			wake:            make(chan struct{}, 1),
+			closeSemaphore:  make(chan struct{}, 1),
+			feeds:           map[*feed]struct{}{f: {}},
+			syncedWatches:   newWatchIndex(),
+			unsyncedWatches: newWatchIndex(),
 		}
 		d.cursor, _ = f.shard.CompleteRevision(f.shard.Store().Revision())
 		d.readUpTo, d.reportsRequestedUpTo = d.cursor, d.cursor

@@ -35,8 +35,11 @@ type feed struct {
 
 func newFeed(stream *Stream, shard Shard, layout uint64) *feed {
 	f := &feed{
-		stream: stream, shard: shard, layoutRevision: layout, endSent: make(chan struct{}),
-		inbox: inbox{wake: make(chan struct{}, 1), watches: make(map[uint64]*watch)},
+		stream:         stream,
+		shard:          shard,
+		layoutRevision: layout,
+		endSent:        make(chan struct{}),
+		inbox:          inbox{wake: make(chan struct{}, 1), watches: make(map[uint64]*watch)},
 	}
 	f.dispatcher = stream.dispatchers.subscribe(f)
 	return f

@@ -12,8 +12,10 @@ import (
 func TestCancelledWatchUnblocksFeed(t *testing.T) {
 	d := &dispatcher{syncedWatches: newWatchIndex(), unsyncedWatches: newWatchIndex(), cursor: 200, readUpTo: 200}
 	s := &sender{
-		feed:          &feed{dispatcher: d, inbox: inbox{wake: make(chan struct{}, 1)}},
-		syncedWatches: newWatchIndex(), unsyncedWatches: newWatchIndex(), cursor: 10,
+		feed:            &feed{dispatcher: d, inbox: inbox{wake: make(chan struct{}, 1)}},
+		syncedWatches:   newWatchIndex(),
+		unsyncedWatches: newWatchIndex(),
+		cursor:          10,
 	}
 	blocked, other := &watch{start: []byte("a"), end: []byte("b"), feed: s.feed}, &watch{start: []byte("x"), end: []byte("y"), feed: s.feed}
 	for _, w := range []*watch{blocked, other} {

@@ -49,10 +49,14 @@ func hasChange(ctx context.Context, s *store.Store, rev uint64) (found bool, err
 	if rev <= s.LayoutRevision() {
 		return true, nil
 	}
-	_, err = s.Changes(ctx, store.ChangesOptions{AfterRevision: rev - 1, UpToRevision: rev, Select: func([]byte, bool) (want, prev bool) {
-		found = true
-		return false, false
-	}})
+	_, err = s.Changes(ctx, store.ChangesOptions{
+		AfterRevision: rev - 1,
+		UpToRevision:  rev,
+		Select: func([]byte, bool) (want, prev bool) {
+			found = true
+			return false, false
+		},
+	})
 	if errors.Is(err, store.ErrCompacted) {
 		return true, nil
 	}

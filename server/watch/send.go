@@ -188,7 +188,12 @@ func (s *sender) readSynced(ctx context.Context, resp *kvdpb.WatchResponse) (upT
 	buf := changeBuffers.Get().(*[]store.Change)
 	defer changeBuffers.Put(buf)
 	page, err := s.readChanges(ctx, store.ChangesOptions{
-		AfterRevision: s.cursor, UpToRevision: s.pendingUpTo, Select: s.syncedWatches.wants, Limit: maxMessageEvents, MaxBytes: maxMessageEventBytes, Buffer: *buf,
+		AfterRevision: s.cursor,
+		UpToRevision:  s.pendingUpTo,
+		Select:        s.syncedWatches.wants,
+		Limit:         maxMessageEvents,
+		MaxBytes:      maxMessageEventBytes,
+		Buffer:        *buf,
 	})
 	if err != nil {
 		return 0, false, err
@@ -253,7 +258,11 @@ func (s *sender) catchUpLimit() uint64 {
 func (s *sender) sendMissed(ctx context.Context, low, end uint64) (more bool, err error) {
 	defer s.pageMemory.Release()
 	page, err := s.readChanges(ctx, store.ChangesOptions{
-		AfterRevision: low, UpToRevision: end, Select: s.unsyncedWatches.wants, Limit: maxMessageEvents, MaxBytes: maxMessageEventBytes,
+		AfterRevision: low,
+		UpToRevision:  end,
+		Select:        s.unsyncedWatches.wants,
+		Limit:         maxMessageEvents,
+		MaxBytes:      maxMessageEventBytes,
 	})
 	var compacted *store.CompactedError
 	if errors.As(err, &compacted) {

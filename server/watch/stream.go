@@ -91,10 +91,18 @@ func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, cr
 
 	_, narrow := slot.OfKeyOrRange(create.Start, create.End)
 	err = f.inbox.add(&watch{
-		id: create.Watch, start: create.Start, end: create.End,
-		afterRevision: create.After, fromNow: create.After == 0, seenChange: create.SeenChange,
-		wantsPuts: !create.NoPuts, wantsDeletes: !create.NoDeletes, withPrev: create.Prev, spansShards: !narrow, feed: f,
-		reservation: reservation,
+		id:            create.Watch,
+		start:         create.Start,
+		end:           create.End,
+		afterRevision: create.After,
+		fromNow:       create.After == 0,
+		seenChange:    create.SeenChange,
+		wantsPuts:     !create.NoPuts,
+		wantsDeletes:  !create.NoDeletes,
+		withPrev:      create.Prev,
+		spansShards:   !narrow,
+		feed:          f,
+		reservation:   reservation,
 	})
 	if err != nil {
 		reservation.Release()

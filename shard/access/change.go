@@ -45,7 +45,10 @@ func PrepareChange(r Records, c *kvdpb.AccessChange, now time.Time) (writes []Re
 		return nil, nil, nil
 	}
 	d := &draft{now: now, updated: Records{
-		State: state, Roles: slices.Clone(r.Roles), Users: slices.Clone(r.Users), Tokens: slices.Clone(r.Tokens),
+		State:  state,
+		Roles:  slices.Clone(r.Roles),
+		Users:  slices.Clone(r.Users),
+		Tokens: slices.Clone(r.Tokens),
 	}}
 	if err := d.apply(c); err != nil {
 		return nil, nil, err

@@ -64,10 +64,15 @@ func NewRules(r Records) *Rules {
 		// ZooKeeper's clients need a session even to read, and a session is a key.
 		{kvdpb.ZooKeeperNodesUser, kvdpb.ZooKeeperKeyPrefix, math.MaxUint64 - 1, false},
 	} {
-		rules.builtIn[u.name] = &User{Name: u.name, ID: u.id, record: new(kvdpb.User), permissions: compilePermissions([]*kvdpb.Grant{
-			{Kind: kvdpb.Grant_KIND_READ, Prefix: []byte(u.prefix)},
-			{Kind: kvdpb.Grant_KIND_WRITE, Prefix: []byte(u.prefix)},
-		}, u.readOnly)}
+		rules.builtIn[u.name] = &User{
+			Name:   u.name,
+			ID:     u.id,
+			record: new(kvdpb.User),
+			permissions: compilePermissions([]*kvdpb.Grant{
+				{Kind: kvdpb.Grant_KIND_READ, Prefix: []byte(u.prefix)},
+				{Kind: kvdpb.Grant_KIND_WRITE, Prefix: []byte(u.prefix)},
+			}, u.readOnly),
+		}
 	}
 	return rules
 }

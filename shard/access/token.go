@@ -132,7 +132,13 @@ func (d *draft) addToken(user string, t *kvdpb.Token) error {
 	// Otherwise a program that makes a short-lived token every hour would reach MaxTokens.
 	d.deleteTokens(func(t *kvdpb.Token) bool { return t.EndsMs != 0 && t.EndsMs+expiredTokenRetentionMs < now })
 	return putRecord(d, tokenKeyPrefix+t.Id, &d.updated.Tokens, (*kvdpb.Token).GetId, &kvdpb.Token{
-		Id: t.Id, User: u.Name, UserId: u.Id, Hash: t.Hash, EndsMs: t.EndsMs, Note: t.Note, CreatedMs: now,
+		Id:        t.Id,
+		User:      u.Name,
+		UserId:    u.Id,
+		Hash:      t.Hash,
+		EndsMs:    t.EndsMs,
+		Note:      t.Note,
+		CreatedMs: now,
 	})
 }
 

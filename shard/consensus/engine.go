@@ -53,8 +53,11 @@ func (g *Group) startEngine() error {
 		return fmt.Errorf("open transport group: %w", err)
 	}
 	e := &engine{
-		started: time.Now(), peers: peers,
-		leadershipChanges: make(chan bool, 1), drained: make(chan struct{}), stopped: make(chan struct{}),
+		started:           time.Now(),
+		peers:             peers,
+		leadershipChanges: make(chan bool, 1),
+		drained:           make(chan struct{}),
+		stopped:           make(chan struct{}),
 	}
 	conf := g.raftConfig(e.leadershipChanges)
 	err = recoverPanic(func() (err error) {

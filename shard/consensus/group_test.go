@@ -33,7 +33,10 @@ func openGroup(t *testing.T, begin func(context.Context, *Leadership, time.Time)
 	listener, err := host.Listen("mem", ":0")
 	must(err)
 	tr, err := transport.Open(transport.Config{
-		Node: "n1", Listener: listener, Dial: host.Dial, Resolve: func(string) (string, bool) { return "", false },
+		Node:     "n1",
+		Listener: listener,
+		Dial:     host.Dial,
+		Resolve:  func(string) (string, bool) { return "", false },
 	})
 	must(err)
 	t.Cleanup(func() { _ = tr.Close() })
@@ -49,17 +52,32 @@ func openGroup(t *testing.T, begin func(context.Context, *Leadership, time.Time)
 	snapshots := fsm.NewSnapshotStore(t.Context(), st, logger)
 	t.Cleanup(func() { _ = snapshots.Close() })
 	g, err := Open(Config{
-		Shard: 1, Node: "n1", Founders: []string{"n1"},
+		Shard:    1,
+		Node:     "n1",
+		Founders: []string{"n1"},
 		Timing: Timing{
-			Silence: 40 * time.Millisecond, Heartbeat: 50 * time.Millisecond, Election: 50 * time.Millisecond,
-			LeaderLease: 30 * time.Millisecond, Commit: 5 * time.Millisecond,
+			Silence:     40 * time.Millisecond,
+			Heartbeat:   50 * time.Millisecond,
+			Election:    50 * time.Millisecond,
+			LeaderLease: 30 * time.Millisecond,
+			Commit:      5 * time.Millisecond,
 		},
-		Transport: tr, Log: log, Store: st, Snapshots: snapshots, Budget: budget,
-		Backlog: NewBacklog(func() int64 { return 0 }), MustTrimLog: func(bool) bool { return false },
-		FSM:               fsm.New(fsm.Config{Shard: 1, Store: st, Logger: logger, OnFailure: func(err error) { t.Error(err) }}),
-		OnLeadershipBegin: begin, OnLeadershipEnd: end, OnLeadershipChange: func() {}, OnHeartbeat: func(string, uint64, uint64, time.Time) {},
-		CheckSnapshotSpace: func(int64) error { return nil }, OnFailure: func(err error) { t.Error(err) },
-		Logger: logger, LogLimiter: NewLogLimiter(logger),
+		Transport:          tr,
+		Log:                log,
+		Store:              st,
+		Snapshots:          snapshots,
+		Budget:             budget,
+		Backlog:            NewBacklog(func() int64 { return 0 }),
+		MustTrimLog:        func(bool) bool { return false },
+		FSM:                fsm.New(fsm.Config{Shard: 1, Store: st, Logger: logger, OnFailure: func(err error) { t.Error(err) }}),
+		OnLeadershipBegin:  begin,
+		OnLeadershipEnd:    end,
+		OnLeadershipChange: func() {},
+		OnHeartbeat:        func(string, uint64, uint64, time.Time) {},
+		CheckSnapshotSpace: func(int64) error { return nil },
+		OnFailure:          func(err error) { t.Error(err) },
+		Logger:             logger,
+		LogLimiter:         NewLogLimiter(logger),
 	})
 	must(err)
 	return g
@@ -87,9 +105,13 @@ func TestLifeOfAGroup(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	entry := &logpb.Entry{Term: term.Term(), BaseRevision: 1, Groups: []*logpb.Group{{Commands: []*logpb.Command{{
-		Op: &logpb.Command_SlotStep{SlotStep: &logpb.SlotStep{Kind: logpb.SlotStep_KIND_INIT, Slots: slot.FullSet()[:]}},
-	}}}}}
+	entry := &logpb.Entry{
+		Term:         term.Term(),
+		BaseRevision: 1,
+		Groups: []*logpb.Group{{Commands: []*logpb.Command{{
+			Op: &logpb.Command_SlotStep{SlotStep: &logpb.SlotStep{Kind: logpb.SlotStep_KIND_INIT, Slots: slot.FullSet()[:]}},
+		}}}},
+	}
 	data, err := fsm.Encode(entry)
 	if err != nil {
 		t.Fatal(err)

@@ -23,13 +23,24 @@ type hooks struct {
 func (h hooks) config() transport.ReplicaConfig {
 	cfg := &h.group.cfg
 	return transport.ReplicaConfig{
-		ShardID: cfg.Shard, Number: cfg.Number,
-		TermAndRole: h.termAndRole, Leads: h.leads, Votes: h.votes, CommitIndex: h.commitIndex, Healthy: h.healthy, OnHeartbeat: cfg.OnHeartbeat,
-		CandidateIDForVote: h.candidateIDForVote, CheckLog: h.checkLog, CheckEntrySpace: h.checkEntrySpace,
-		CheckSnapshotSpace: h.checkSnapshotSpace, HasEntry: h.hasEntry,
-		Campaigns: h.campaigns, StaleLeader: h.staleLeader,
-		AppendedAt:  cfg.Log.AppendedAt,
-		OnConfirmed: h.onConfirmed, AwaitMemory: h.awaitMemory,
+		ShardID:            cfg.Shard,
+		Number:             cfg.Number,
+		TermAndRole:        h.termAndRole,
+		Leads:              h.leads,
+		Votes:              h.votes,
+		CommitIndex:        h.commitIndex,
+		Healthy:            h.healthy,
+		OnHeartbeat:        cfg.OnHeartbeat,
+		CandidateIDForVote: h.candidateIDForVote,
+		CheckLog:           h.checkLog,
+		CheckEntrySpace:    h.checkEntrySpace,
+		CheckSnapshotSpace: h.checkSnapshotSpace,
+		HasEntry:           h.hasEntry,
+		Campaigns:          h.campaigns,
+		StaleLeader:        h.staleLeader,
+		AppendedAt:         cfg.Log.AppendedAt,
+		OnConfirmed:        h.onConfirmed,
+		AwaitMemory:        h.awaitMemory,
 	}
 }
 

@@ -86,8 +86,12 @@ type Lessor struct {
 // New returns the lessor of a shard. It does nothing before RunAsLeader is called.
 func New(shard uint32, r Replica, logger *slog.Logger) *Lessor {
 	return &Lessor{
-		shard: shard, replica: r, logger: logger, timers: newTimers(r), checkpointRequests: make(chan chan error),
-		cleaner: &cleaner{replica: r, logger: logger, wake: make(chan struct{}, 1)},
+		shard:              shard,
+		replica:            r,
+		logger:             logger,
+		timers:             newTimers(r),
+		checkpointRequests: make(chan chan error),
+		cleaner:            &cleaner{replica: r, logger: logger, wake: make(chan struct{}, 1)},
 	}
 }
 

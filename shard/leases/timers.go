@@ -107,7 +107,11 @@ func (d *dueTimers) Pop() any {
 
 func newTimers(s leaseState) *timers {
 	return &timers{
-		state: s, wake: make(chan struct{}, 1), ticks: make(chan struct{}, 1), clearWanted: make(chan struct{}, 1), lastTick: time.Now(),
+		state:       s,
+		wake:        make(chan struct{}, 1),
+		ticks:       make(chan struct{}, 1),
+		clearWanted: make(chan struct{}, 1),
+		lastTick:    time.Now(),
 	}
 }
 

@@ -91,7 +91,9 @@ func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*acc
 		all = append(all[:i:i], append([]*kvdpb.ArchiveNote{{Archive: name}}, all[i:]...)...)
 	}
 	next := &kvdpb.ArchiveNote{
-		Archive: name, Revision: max(all[i].Revision, req.Note.Revision), Follows: all[i].Follows || req.Note.Follows,
+		Archive:   name,
+		Revision:  max(all[i].Revision, req.Note.Revision),
+		Follows:   all[i].Follows || req.Note.Follows,
 		DrilledMs: max(all[i].DrilledMs, req.Note.DrilledMs),
 		Warning:   all[i].Warning,
 		StandbyId: cmp.Or(req.Note.StandbyId, all[i].StandbyId),

@@ -120,8 +120,15 @@ func withFakeCluster(t *testing.T, nodes int, test func(t *testing.T, c *fakeClu
 		}).Shard(1)
 		heard := func(string) time.Duration { return 0 }
 		c.Controller = New(NewRecords(func() (Replica, error) { return c.meta, nil }), Config{
-			Node: "n1", CurrentMap: c.newest, ResumeRecovery: func(context.Context) {}, SinceHeard: heard, UnreachableSinceStart: heard,
-			Alive: func(string) bool { return true }, Quotas: c.quotasNow, WallClock: time.Now, Logger: slog.New(slog.DiscardHandler),
+			Node:                  "n1",
+			CurrentMap:            c.newest,
+			ResumeRecovery:        func(context.Context) {},
+			SinceHeard:            heard,
+			UnreachableSinceStart: heard,
+			Alive:                 func(string) bool { return true },
+			Quotas:                c.quotasNow,
+			WallClock:             time.Now,
+			Logger:                slog.New(slog.DiscardHandler),
 		})
 		c.meta.Elect()
 		defer c.meta.Depose()

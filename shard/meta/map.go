@@ -62,9 +62,13 @@ func newMapOf(m *kvdpb.ClusterMap, owners *[slot.Count]uint32, owning []uint32) 
 		shards[s.Id] = shardMap{s.Replicas, MembersOrReplicas(s.Members, s.Replicas), s.Layout, s.Leaving}
 	}
 	return &Map{
-		ClusterMap: m, Owners: owners, LayoutRevisionSum: kvdpb.SumOfLayouts(m), slotOwners: owning, shards: shards,
-		ForClients: sync.OnceValue(func() *kvdpb.ClusterMap { return forClients(m) }),
-		OwnersHash: sync.OnceValue(func() uint64 { return hashOwners(owners) }),
+		ClusterMap:        m,
+		Owners:            owners,
+		LayoutRevisionSum: kvdpb.SumOfLayouts(m),
+		slotOwners:        owning,
+		shards:            shards,
+		ForClients:        sync.OnceValue(func() *kvdpb.ClusterMap { return forClients(m) }),
+		OwnersHash:        sync.OnceValue(func() uint64 { return hashOwners(owners) }),
 	}
 }
 

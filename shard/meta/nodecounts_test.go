@@ -13,10 +13,14 @@ import (
 func TestMetaShardCounts(t *testing.T) {
 	m := BootstrapPlan{Members: []string{"n1", "n2", "n3"}, Shards: 2, Replicas: 3}.ClusterMap(nil)
 	m.FeatureLevel = level.Replicas
-	facts := planner.Facts{Map: m, Now: time.Now(), Groups: map[uint32]planner.Group{
-		ShardID: {Leader: member.ID{Node: "n1"}, Members: []planner.Member{{ID: member.ID{Node: "n1"}, Votes: true}}},
-		1:       {Leader: member.ID{Node: "n2"}},
-	}}
+	facts := planner.Facts{
+		Map: m,
+		Now: time.Now(),
+		Groups: map[uint32]planner.Group{
+			ShardID: {Leader: member.ID{Node: "n1"}, Members: []planner.Member{{ID: member.ID{Node: "n1"}, Votes: true}}},
+			1:       {Leader: member.ID{Node: "n2"}},
+		},
+	}
 	want := map[string][3]uint32{"n1": {1, 1, 1}, "n2": {0, 1, 0}, "n3": {0, 1, 0}}
 	for _, n := range nodeStates(facts, nil) {
 		if got := [3]uint32{n.MetaReplicas, n.MetaWanted, n.MetaLeads}; got != want[n.Node] {

@@ -34,8 +34,10 @@ func PlanRecovery(answers []*kvdpb.Inspection, now time.Time) (*kvdpb.RecoveryPl
 		return nil, err
 	}
 	plan := &kvdpb.RecoveryPlan{
-		ClusterId: r.clusterMap.ClusterId, MadeMs: uint64(now.UnixMilli()), Generation: r.clusterMap.Generation,
-		Epoch: (r.clusterMap.Epoch>>recoveryEpochBits + 1) << recoveryEpochBits,
+		ClusterId:  r.clusterMap.ClusterId,
+		MadeMs:     uint64(now.UnixMilli()),
+		Generation: r.clusterMap.Generation,
+		Epoch:      (r.clusterMap.Epoch>>recoveryEpochBits + 1) << recoveryEpochBits,
 	}
 	plan.Revision = r.clusterMap.Generation
 	for _, in := range r.nodes { // any order: it is a maximum

@@ -324,7 +324,10 @@ func TestFailedCleaner(t *testing.T) {
 	files := faultfs.New()
 	failed := make(chan error, 1)
 	l := openLog(t, Config{
-		Dir: filepath.Join(t.TempDir(), "log"), FS: files, SegmentBytes: 4 << 10, OnFailure: func(err error) { failed <- err },
+		Dir:          filepath.Join(t.TempDir(), "log"),
+		FS:           files,
+		SegmentBytes: 4 << 10,
+		OnFailure:    func(err error) { failed <- err },
 	})
 	g := l.Shard(1)
 	for i := uint64(1); i <= 100; i++ {

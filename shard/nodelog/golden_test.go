@@ -43,7 +43,11 @@ func makeGolden(t *testing.T) []byte {
 	var all []*raft.Log
 	for i, kind := range []raft.LogType{raft.LogConfiguration, raft.LogNoop, raft.LogCommand, raft.LogBarrier, raft.LogCommand} {
 		all = append(all, &raft.Log{
-			Index: uint64(5 + i), Term: uint64(3 + i/2), Type: kind, Data: fmt.Appendf(nil, "data\x00%d", i), AppendedAt: at.Add(time.Duration(i)),
+			Index:      uint64(5 + i),
+			Term:       uint64(3 + i/2),
+			Type:       kind,
+			Data:       fmt.Appendf(nil, "data\x00%d", i),
+			AppendedAt: at.Add(time.Duration(i)),
 		})
 	}
 	all[1].AppendedAt, all[2].Extensions, all[3].Data = time.Time{}, []byte("more"), nil

@@ -105,9 +105,14 @@ func newCluster(f Facts) *cluster {
 		}
 		report, reported := f.Nodes[n.Id]
 		c.byName[n.Id] = &node{
-			name: n.Id, index: len(c.nodes), hasReported: reported, seenByPeers: report.SeenByPeers, diskFull: report.DiskFull != "", zone: n.Zone,
-			freeBytes: report.FreeBytes,
-			offline:   reported && report.UnreachableFor >= min(offlineAfter, replaceAfter(f.Map)),
+			name:        n.Id,
+			index:       len(c.nodes),
+			hasReported: reported,
+			seenByPeers: report.SeenByPeers,
+			diskFull:    report.DiskFull != "",
+			zone:        n.Zone,
+			freeBytes:   report.FreeBytes,
+			offline:     reported && report.UnreachableFor >= min(offlineAfter, replaceAfter(f.Map)),
 		}
 		c.nodes = append(c.nodes, c.byName[n.Id])
 	}

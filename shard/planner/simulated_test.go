@@ -47,8 +47,15 @@ type simulation struct {
 
 // newSimulation returns a new cluster, as "kvd start" would create it.
 func newSimulation(t testing.TB, nodes, shards, replicas int) *simulation {
-	s := &simulation{t: t, clusterMap: &kvdpb.ClusterMap{FeatureLevel: level.Replicas}, groups: map[uint32]*Group{},
-		downFor: map[string]time.Duration{}, firstReplica: map[string]uint64{}, removedReplicas: map[string]bool{}, now: time.Unix(0, 0)}
+	s := &simulation{
+		t:               t,
+		clusterMap:      &kvdpb.ClusterMap{FeatureLevel: level.Replicas},
+		groups:          map[uint32]*Group{},
+		downFor:         map[string]time.Duration{},
+		firstReplica:    map[string]uint64{},
+		removedReplicas: map[string]bool{},
+		now:             time.Unix(0, 0),
+	}
 	for i := range nodes {
 		s.clusterMap.Nodes = append(s.clusterMap.Nodes, &kvdpb.Node{Id: nodeName(i + 1), Incarnation: uint64(i + 1)})
 	}

@@ -130,7 +130,10 @@ func (w *groupTest) setWanted(names ...string) {
 	for _, name := range names {
 		id := member.Parse(strings.TrimLeft(name, "-~"))
 		w.members = append(w.members, &kvdpb.Member{
-			Node: id.Node, Number: id.Number, Leaving: name[0] == '-', Learner: name[0] == '~',
+			Node:    id.Node,
+			Number:  id.Number,
+			Leaving: name[0] == '-',
+			Learner: name[0] == '~',
 		})
 		if name[0] != '-' && name[0] != '~' {
 			w.wantedVoters++

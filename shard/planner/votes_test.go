@@ -36,8 +36,12 @@ func TestAssignVotes(t *testing.T) {
 			m.Nodes = append(m.Nodes, &kvdpb.Node{Id: nodeName(i + 1)})
 			c.byName[nodeName(i+1)] = &node{name: nodeName(i + 1), offline: is == "away" || is == "dead"}
 			s.members = append(s.members, replica{
-				ID: member.ID{Node: nodeName(i + 1)}, learner: is == "new", offline: is == "away" || is == "dead", dead: is == "dead",
-				inGroup: true, reported: Member{Votes: is != "new", CaughtUp: true},
+				ID:       member.ID{Node: nodeName(i + 1)},
+				learner:  is == "new",
+				offline:  is == "away" || is == "dead",
+				dead:     is == "dead",
+				inGroup:  true,
+				reported: Member{Votes: is != "new", CaughtUp: true},
 			})
 		}
 		c.assignVotes(s)

@@ -10,7 +10,12 @@ import (
 // no caller waits for a write.
 func openNode(cfg Config, failed func(error)) (*nodelog.Log, error) {
 	return nodelog.Open(nodelog.Config{
-		Dir: filepath.Join(cfg.Dir, "log"), FS: cfg.FS, SegmentBytes: cfg.SegmentBytes, Logger: cfg.Logger, Metrics: cfg.Metrics.node, OnFailure: failed,
+		Dir:          filepath.Join(cfg.Dir, "log"),
+		FS:           cfg.FS,
+		SegmentBytes: cfg.SegmentBytes,
+		Logger:       cfg.Logger,
+		Metrics:      cfg.Metrics.node,
+		OnFailure:    failed,
 	})
 }
 

@@ -108,8 +108,12 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 	reply.UpTo = req.After
 	if upTo > req.After {
 		page, err := r.store.Changes(ctx, store.ChangesOptions{
-			AfterRevision: req.After, UpToRevision: upTo, Limit: copyPageKeys, MaxBytes: copyPageBytes, Slots: slots,
-			Select: func([]byte, bool) (want, prev bool) { return true, false },
+			AfterRevision: req.After,
+			UpToRevision:  upTo,
+			Limit:         copyPageKeys,
+			MaxBytes:      copyPageBytes,
+			Slots:         slots,
+			Select:        func([]byte, bool) (want, prev bool) { return true, false },
 		})
 		if err != nil {
 			return err
@@ -177,6 +181,11 @@ func recordName(rec *logpb.SlotRecord) []byte { return append([]byte{byte(rec.Ki
 
 func versionPB(v *store.Version) *logpb.Version {
 	return &logpb.Version{
-		Key: v.Key, Value: v.Value, CreateRevision: v.CreateRevision, ModRevision: v.ModRevision, Version: v.Version, Lease: v.Lease,
+		Key:            v.Key,
+		Value:          v.Value,
+		CreateRevision: v.CreateRevision,
+		ModRevision:    v.ModRevision,
+		Version:        v.Version,
+		Lease:          v.Lease,
 	}
 }

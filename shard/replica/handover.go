@@ -89,7 +89,9 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 	defer cancel()
 	var releasedAt time.Time // when the old owner gave the slots up
 	out, err := v.replica.txns.Execute(ctx, &twophase.Txn{
-		Group: new(logpb.Group), Slot: first, Slots: slots,
+		Group: new(logpb.Group),
+		Slot:  first,
+		Slots: slots,
 		Parts: map[uint32]*logpb.Txn{v.replica.id: {}, v.move.From: {}},
 		FinishCopy: func(ctx context.Context, above uint64) (*logpb.TakeSlots, error) {
 			releasedAt = time.Now()
@@ -231,8 +233,12 @@ func (v *mover) copyRest(ctx context.Context, above uint64, slots *slot.Set) (*l
 			return nil, errHistoryGone
 		}
 		op := &logpb.CopySlots{
-			Versions: page.Versions, UpTo: page.UpTo, Records: page.Records, ReplaceRecords: len(next.Next) == 0,
-			DedupeFloor: page.DedupeFloor, CompactedRevision: page.CompactedRevision,
+			Versions:          page.Versions,
+			UpTo:              page.UpTo,
+			Records:           page.Records,
+			ReplaceRecords:    len(next.Next) == 0,
+			DedupeFloor:       page.DedupeFloor,
+			CompactedRevision: page.CompactedRevision,
 		}
 		next.After, next.Next = page.UpTo, page.Next
 		if err := v.proposePiece(ctx, op, &peerpb.CopyRequest{Since: next.Since, Changes: true, After: next.After}); err != nil {

@@ -74,7 +74,9 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		Name: "kvd_move_bytes_total", Help: "Bytes of keys and values copied by slot moves into shards that this node leads.",
 	})
 	m.moveWait = prometheus.NewHistogram(prometheus.HistogramOpts{
-		Name: "kvd_move_wait_seconds", Buckets: seconds, Help: "Time that slots were unavailable while moving to shards on this node.",
+		Name:    "kvd_move_wait_seconds",
+		Buckets: seconds,
+		Help:    "Time that slots were unavailable while moving to shards on this node.",
 	})
 	reg.MustRegister(m.moveBytes, m.moveWait, m.waits, m.leaderChanges,
 		m.voidEntries, m.entryCommands, m.entryBytes, m.proposalSeconds, m.readSeconds, m.readFailures)

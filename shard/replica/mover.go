@@ -298,7 +298,13 @@ func (v *mover) requestPage(ctx context.Context, slots *slot.Set, req *peerpb.Co
 	ctx, cancel := context.WithTimeout(ctx, CopyTimeout)
 	defer cancel()
 	req = &peerpb.CopyRequest{
-		Move: v.move.Id, Slots: slots[:], Since: req.Since, Next: req.Next, Changes: req.Changes, After: req.After, Records: req.Records,
+		Move:    v.move.Id,
+		Slots:   slots[:],
+		Since:   req.Since,
+		Next:    req.Next,
+		Changes: req.Changes,
+		After:   req.After,
+		Records: req.Records,
 	}
 	reply, err := v.replica.cfg.Host.CallLeader(ctx, v.move.From, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Copy{Copy: req}})
 	if err != nil {

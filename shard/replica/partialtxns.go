@@ -79,8 +79,12 @@ type partialTxns struct {
 // applied is a revision that the state had applied before out was filled.
 func (r *Replica) findPartialTxns(plan *kvdpb.RecoveryPlan, applied uint64, out *kvdpb.Remains) {
 	s := &partialTxns{
-		recovering: make(map[uint32]*kvdpb.LostShard), executedByAll: math.MaxUint64, wanted: make(map[fsm.TxnID]*kvdpb.OpenTxn),
-		appliedRevision: applied, lastRevision: applied, endedInLog: make(map[fsm.TxnID]bool),
+		recovering:      make(map[uint32]*kvdpb.LostShard),
+		executedByAll:   math.MaxUint64,
+		wanted:          make(map[fsm.TxnID]*kvdpb.OpenTxn),
+		appliedRevision: applied,
+		lastRevision:    applied,
+		endedInLog:      make(map[fsm.TxnID]bool),
 	}
 	for _, lost := range plan.Shards {
 		if lost.Shard == meta.ShardID || lost.Executed == 0 {

@@ -70,7 +70,11 @@ func (r *Replica) ServeSlots(ctx context.Context) (*peerpb.SlotsReply, error) {
 		held.Slots = slot.Set{} // it lost all its data in this recovery
 	}
 	reply := &peerpb.SlotsReply{
-		Slots: held.Slots[:], Layout: held.LayoutRevision, UnresolvedMove: held.UnresolvedMove, Recovering: recovering, Generation: m.Generation,
+		Slots:          held.Slots[:],
+		Layout:         held.LayoutRevision,
+		UnresolvedMove: held.UnresolvedMove,
+		Recovering:     recovering,
+		Generation:     m.Generation,
 	}
 	reply.Importing = r.isVacant() && r.store.Stats().Keys > 0
 	for _, f := range held.FormerSlots {

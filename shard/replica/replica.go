@@ -94,8 +94,13 @@ func Open(cfg Config) (_ *Replica, err error) {
 	}()
 	r.stop = cancel
 	r.txns = twophase.New(twophase.Config{
-		Shard: r.id, Replica: view{r}, Clock: cfg.Clock, Logger: r.logger, Metrics: cfg.Metrics.txns, Generation: r.loggableGeneration,
-		OnStep: func(step string) { r.cfg.Host.OnStep(TxnStep(step)) },
+		Shard:      r.id,
+		Replica:    view{r},
+		Clock:      cfg.Clock,
+		Logger:     r.logger,
+		Metrics:    cfg.Metrics.txns,
+		Generation: r.loggableGeneration,
+		OnStep:     func(step string) { r.cfg.Host.OnStep(TxnStep(step)) },
 	})
 	r.lessor = leases.New(r.id, view{r}, r.logger)
 	r.holdTimers.wake = make(chan struct{}, 1)
@@ -129,10 +134,21 @@ func Open(cfg Config) (_ *Replica, err error) {
 func (r *Replica) groupConfig() consensus.Config {
 	keep := r.cfg.Retention
 	return consensus.Config{
-		Shard: r.id, Node: r.cfg.Node, Number: r.cfg.Number, Founders: r.cfg.Founders, RecoveryTerm: r.cfg.Recovery.Term, Timing: r.cfg.Timing,
-		Retention:   consensus.LogRetention{Bytes: keep.LogBytes, Entries: keep.LogEntries, MinEntries: keep.LogMinEntries},
-		MustTrimLog: r.cfg.Host.MustTrimLog,
-		Transport:   r.cfg.Transport, Log: r.log, Store: r.store, Snapshots: r.snapshots, FSM: r.fsm, Budget: r.cfg.Budget, Backlog: r.cfg.Backlog,
+		Shard:              r.id,
+		Node:               r.cfg.Node,
+		Number:             r.cfg.Number,
+		Founders:           r.cfg.Founders,
+		RecoveryTerm:       r.cfg.Recovery.Term,
+		Timing:             r.cfg.Timing,
+		Retention:          consensus.LogRetention{Bytes: keep.LogBytes, Entries: keep.LogEntries, MinEntries: keep.LogMinEntries},
+		MustTrimLog:        r.cfg.Host.MustTrimLog,
+		Transport:          r.cfg.Transport,
+		Log:                r.log,
+		Store:              r.store,
+		Snapshots:          r.snapshots,
+		FSM:                r.fsm,
+		Budget:             r.cfg.Budget,
+		Backlog:            r.cfg.Backlog,
 		Checkpointed:       r.checkpointed,
 		OnLeadershipBegin:  r.beginLeadership,
 		OnLeadershipEnd:    r.endLeadership,

@@ -62,7 +62,10 @@ func openOnlyReplica(t *testing.T) *Replica {
 		t.Fatal(err)
 	}
 	conns, err := transport.Open(transport.Config{
-		Node: "n1", Listener: listener, Dial: machine.Dial, Resolve: func(string) (string, bool) { return "", false },
+		Node:     "n1",
+		Listener: listener,
+		Dial:     machine.Dial,
+		Resolve:  func(string) (string, bool) { return "", false },
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -74,15 +77,28 @@ func openOnlyReplica(t *testing.T) *Replica {
 	m := meta.BootstrapPlan{Members: []string{"n1"}, Shards: 1, Replicas: 1}.ClusterMap(nil)
 	m.Epoch = 1
 	r, err := Open(Config{
-		Assignment: Assignment{Shard: 1, Founders: []string{"n1"}}, Node: "n1", Host: testHost{t},
-		Dir: dir, FS: vfs.OS, Logs: logs, Budget: store.NewMemoryBudget(store.BudgetConfig{}),
-		Retention: Retention{LogBytes: 1 << 20, LogEntries: 1000, Dedupe: time.Minute, DedupeRecords: 1000, History: time.Minute},
-		Transport: conns, Backlog: consensus.NewBacklog(func() int64 { return 0 }), LogLimiter: consensus.NewLogLimiter(logger),
+		Assignment: Assignment{Shard: 1, Founders: []string{"n1"}},
+		Node:       "n1",
+		Host:       testHost{t},
+		Dir:        dir,
+		FS:         vfs.OS,
+		Logs:       logs,
+		Budget:     store.NewMemoryBudget(store.BudgetConfig{}),
+		Retention:  Retention{LogBytes: 1 << 20, LogEntries: 1000, Dedupe: time.Minute, DedupeRecords: 1000, History: time.Minute},
+		Transport:  conns,
+		Backlog:    consensus.NewBacklog(func() int64 { return 0 }),
+		LogLimiter: consensus.NewLogLimiter(logger),
 		Timing: consensus.Timing{
-			Silence: 500 * time.Millisecond, Heartbeat: 800 * time.Millisecond, Election: 800 * time.Millisecond,
-			LeaderLease: 400 * time.Millisecond, Commit: 150 * time.Millisecond,
+			Silence:     500 * time.Millisecond,
+			Heartbeat:   800 * time.Millisecond,
+			Election:    800 * time.Millisecond,
+			LeaderLease: 400 * time.Millisecond,
+			Commit:      150 * time.Millisecond,
 		},
-		ClusterMap: meta.NewLatestMap(meta.NewMap(m)), Clock: hlc.New(hlc.Config{}), Logger: logger, Metrics: NewMetrics(prometheus.NewRegistry()),
+		ClusterMap: meta.NewLatestMap(meta.NewMap(m)),
+		Clock:      hlc.New(hlc.Config{}),
+		Logger:     logger,
+		Metrics:    NewMetrics(prometheus.NewRegistry()),
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -36,8 +36,13 @@ type LastReport struct {
 // others.
 func (r *Replica) Report(last *LastReport, m *meta.Map, silent bool) (*LastReport, *peerpb.ReplicaReport, error) {
 	next := &LastReport{
-		replica: r, applied: r.store.AppliedIndex(), leadership: r.Leadership(),
-		moving: r.moving.Load(), layoutRevision: m.LayoutRevision(r.id), uses: r.prefixUses.Load(), reusable: true,
+		replica:        r,
+		applied:        r.store.AppliedIndex(),
+		leadership:     r.Leadership(),
+		moving:         r.moving.Load(),
+		layoutRevision: m.LayoutRevision(r.id),
+		uses:           r.prefixUses.Load(),
+		reusable:       true,
 	}
 	next.load, next.busy = r.load.sample(next.leadership, r.store.OwnsSlot)
 	if last != nil && last.reusable && !silent && last.hasStateOf(next) {
@@ -96,8 +101,12 @@ func (r *Replica) report(mapped uint64) *peerpb.ReplicaReport {
 	group, _ := r.Configuration(l.Leadership)
 	for _, m := range group.Members {
 		report.Members = append(report.Members, &peerpb.MemberReport{
-			Node: m.ID.Node, Number: m.ID.Number, Voter: m.Votes, CaughtUp: m.CaughtUp,
-			UnreachableMs: unreachableMs(m.UnreachableFor), BehindBytes: m.BehindBytes / reportRounding * reportRounding,
+			Node:          m.ID.Node,
+			Number:        m.ID.Number,
+			Voter:         m.Votes,
+			CaughtUp:      m.CaughtUp,
+			UnreachableMs: unreachableMs(m.UnreachableFor),
+			BehindBytes:   m.BehindBytes / reportRounding * reportRounding,
 		})
 	}
 	return report

@@ -245,8 +245,14 @@ func (c *cluster) open(name string, clock Clock, change func(*Config)) *Transpor
 	c.addrs[name] = addr
 	c.mu.Unlock()
 	cfg := Config{
-		Node: name, Incarnation: 1, ClusterID: func() string { return "test" },
-		IsMember: func(node string) bool { return c.removedNode.Load() != node }, Listener: l, Dial: c.net.Dial(name), Clock: clock, Permissions: c.permissions[name],
+		Node:        name,
+		Incarnation: 1,
+		ClusterID:   func() string { return "test" },
+		IsMember:    func(node string) bool { return c.removedNode.Load() != node },
+		Listener:    l,
+		Dial:        c.net.Dial(name),
+		Clock:       clock,
+		Permissions: c.permissions[name],
 		Resolve: func(node string) (string, bool) {
 			c.mu.Lock()
 			defer c.mu.Unlock()
@@ -280,7 +286,10 @@ func (c *cluster) replica(nd *node, id uint32) *replica {
 	r.healthy.Store(true)
 	var err error
 	r.peers, err = nd.transport.AddReplica(ReplicaConfig{
-		ShardID: id, TermAndRole: r.termAndRole, Leads: r.leads, Healthy: r.healthy.Load,
+		ShardID:     id,
+		TermAndRole: r.termAndRole,
+		Leads:       r.leads,
+		Healthy:     r.healthy.Load,
 		CommitIndex: func() (uint64, time.Duration) {
 			if rf := r.raft.Load(); rf != nil {
 				return rf.CommitIndex(), 0

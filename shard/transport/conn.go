@@ -69,7 +69,13 @@ type call struct {
 func newConn(t *Transport, nc net.Conn, p *peer, l connClass, handle func(*conn, header, []byte)) *conn {
 	ctx, cancel := context.WithCancel(context.Background())
 	return &conn{
-		transport: t, netConn: nc, raw: secure.RawConnOf(nc), peer: p, class: l, handle: handle, metrics: t.cfg.Metrics.class(l),
+		transport:    t,
+		netConn:      nc,
+		raw:          secure.RawConnOf(nc),
+		peer:         p,
+		class:        l,
+		handle:       handle,
+		metrics:      t.cfg.Metrics.class(l),
 		ctx:          ctx,
 		cancel:       cancel,
 		wake:         make(chan struct{}, 1),

@@ -118,9 +118,18 @@ func FuzzAppend(f *testing.F) {
 	for _, m := range []*peerpb.AppendRequest{
 		{},
 		{Group: 57<<32 | 1, From: 58, PermissionsRevision: 1 << 52, Protocol: 3, Term: 5},
-		{Group: 1, Protocol: 3, Term: 5, PrevIndex: 6, PrevTerm: 4, Commit: 6, PrevAppendedAtNs: 98, Records: []*peerpb.LogRecord{
-			{Index: 7, Term: 5, Type: 1, Data: []byte("data"), Extensions: []byte("more"), AppendedAtNs: 99}, {Index: 8, Term: 5},
-		}},
+		{
+			Group:            1,
+			Protocol:         3,
+			Term:             5,
+			PrevIndex:        6,
+			PrevTerm:         4,
+			Commit:           6,
+			PrevAppendedAtNs: 98,
+			Records: []*peerpb.LogRecord{
+				{Index: 7, Term: 5, Type: 1, Data: []byte("data"), Extensions: []byte("more"), AppendedAtNs: 99}, {Index: 8, Term: 5},
+			},
+		},
 	} {
 		data, err := proto.Marshal(m)
 		if err != nil {

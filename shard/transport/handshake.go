@@ -62,9 +62,17 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 		return Peer{}, err
 	}
 	hello := &peerpb.Hello{
-		Version: t.cfg.OldestVersion(), MaxVersion: newestVersion, Generation: t.cfg.Generation(),
-		ClusterId: t.cfg.ClusterID(), Node: t.cfg.Node, To: to, Incarnation: t.cfg.Incarnation, ConnClass: uint32(l),
-		Process: t.processNonce, UptimeMs: t.uptime(), Address: t.cfg.Address,
+		Version:     t.cfg.OldestVersion(),
+		MaxVersion:  newestVersion,
+		Generation:  t.cfg.Generation(),
+		ClusterId:   t.cfg.ClusterID(),
+		Node:        t.cfg.Node,
+		To:          to,
+		Incarnation: t.cfg.Incarnation,
+		ConnClass:   uint32(l),
+		Process:     t.processNonce,
+		UptimeMs:    t.uptime(),
+		Address:     t.cfg.Address,
 	}
 	_ = writeHello(nc, hello) // if it fails, the error of the read is better: the other side may have refused the certificate
 	if first, err := r.Peek(1); err != nil {
@@ -85,8 +93,14 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 		return Peer{}, errTakesTLS
 	}
 	peer := Peer{
-		Node: reply.Node, ClusterID: reply.ClusterId, Incarnation: reply.Incarnation, Generation: reply.Generation,
-		oldestVersion: reply.Version, newestVersion: max(reply.MaxVersion, reply.Version), processNonce: reply.Process, began: processStart(reply.UptimeMs),
+		Node:          reply.Node,
+		ClusterID:     reply.ClusterId,
+		Incarnation:   reply.Incarnation,
+		Generation:    reply.Generation,
+		oldestVersion: reply.Version,
+		newestVersion: max(reply.MaxVersion, reply.Version),
+		processNonce:  reply.Process,
+		began:         processStart(reply.UptimeMs),
 	}
 	if reply.Rejection != peerpb.Refusal_REFUSAL_NONE {
 		refused := &RejectedError{By: reply.Node, Reason: reply.Rejection, Message: reply.Message}
@@ -120,14 +134,26 @@ func (t *Transport) acceptHandshake(nc net.Conn, r *bufio.Reader) (Peer, connCla
 		return Peer{}, 0, err
 	}
 	peer := Peer{
-		Node: hello.Node, ClusterID: hello.ClusterId, Incarnation: hello.Incarnation, Generation: hello.Generation,
-		Address: hello.Address, oldestVersion: hello.Version, newestVersion: max(hello.MaxVersion, hello.Version),
-		processNonce: hello.Process, began: processStart(hello.UptimeMs),
+		Node:          hello.Node,
+		ClusterID:     hello.ClusterId,
+		Incarnation:   hello.Incarnation,
+		Generation:    hello.Generation,
+		Address:       hello.Address,
+		oldestVersion: hello.Version,
+		newestVersion: max(hello.MaxVersion, hello.Version),
+		processNonce:  hello.Process,
+		began:         processStart(hello.UptimeMs),
 	}
 	refused := t.checkHello(&hello, peer, secure.PeerOf(nc).Node)
 	reply := &peerpb.HelloReply{
-		Version: max(t.cfg.OldestVersion(), min(peer.oldestVersion, newestVersion)), MaxVersion: newestVersion, Generation: t.cfg.Generation(),
-		ClusterId: t.cfg.ClusterID(), Node: t.cfg.Node, Process: t.processNonce, UptimeMs: t.uptime(), Tls: t.cfg.Certificates != nil,
+		Version:    max(t.cfg.OldestVersion(), min(peer.oldestVersion, newestVersion)),
+		MaxVersion: newestVersion,
+		Generation: t.cfg.Generation(),
+		ClusterId:  t.cfg.ClusterID(),
+		Node:       t.cfg.Node,
+		Process:    t.processNonce,
+		UptimeMs:   t.uptime(),
+		Tls:        t.cfg.Certificates != nil,
 	}
 	if refused != nil {
 		reply.Rejection, reply.Message = refused.Reason, refused.Message

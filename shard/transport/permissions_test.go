@@ -56,8 +56,13 @@ func TestPermissionsBeforeProof(t *testing.T) {
 
 		n1.revision.Store(8)
 		var resp raft.AppendEntriesResponse
-		req := raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: 3}, Term: 5, PrevLogEntry: 1, PrevLogTerm: 1,
-			Entries: []*raft.Log{{Index: 2, Term: 5}}}
+		req := raft.AppendEntriesRequest{
+			RPCHeader:    raft.RPCHeader{ProtocolVersion: 3},
+			Term:         5,
+			PrevLogEntry: 1,
+			PrevLogTerm:  1,
+			Entries:      []*raft.Log{{Index: 2, Term: 5}},
+		}
 		if err := leader.AppendEntries("n2", "", &req, &resp); err != nil || !resp.Success {
 			t.Errorf("append: %v %v", resp, err)
 		}

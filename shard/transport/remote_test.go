@@ -167,7 +167,9 @@ func TestOldSnapshot(t *testing.T) {
 			tr := c.open(node, nil, nil)
 			t.Cleanup(func() { _ = tr.Close() })
 			r, err := tr.AddReplica(ReplicaConfig{
-				ShardID: 1, TermAndRole: func() (uint64, bool) { return 5, true }, HasEntry: func(index, _ uint64) bool { return index <= 7 },
+				ShardID:     1,
+				TermAndRole: func() (uint64, bool) { return 5, true },
+				HasEntry:    func(index, _ uint64) bool { return index <= 7 },
 			})
 			if err != nil {
 				t.Fatal(err)
@@ -178,7 +180,11 @@ func TestOldSnapshot(t *testing.T) {
 		install := func(last uint64) error {
 			var resp raft.InstallSnapshotResponse
 			err := a.InstallSnapshot("b", "", &raft.InstallSnapshotRequest{
-				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}, Term: 5, LastLogIndex: last, LastLogTerm: 5, Size: 4,
+				RPCHeader:    raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
+				Term:         5,
+				LastLogIndex: last,
+				LastLogTerm:  5,
+				Size:         4,
 			}, &resp, strings.NewReader("data"))
 			if err == nil && !resp.Success {
 				err = errors.New("refused")

@@ -69,10 +69,13 @@ func (t *Transport) AddReplica(cfg ReplicaConfig) (*Replica, error) {
 	}
 	cfg.setDefaults()
 	r := &Replica{
-		transport: t, cfg: cfg, id: member.ID{Node: t.cfg.Node, Number: cfg.Number}.String(), appendClass: appendClass(cfg.ShardID),
-		consumer: make(chan raft.RPC),
-		appends:  make(chan inboundAppend, maxPendingAppends),
-		drained:  make(chan struct{}),
+		transport:   t,
+		cfg:         cfg,
+		id:          member.ID{Node: t.cfg.Node, Number: cfg.Number}.String(),
+		appendClass: appendClass(cfg.ShardID),
+		consumer:    make(chan raft.RPC),
+		appends:     make(chan inboundAppend, maxPendingAppends),
+		drained:     make(chan struct{}),
 
 		slowHeartbeats: make(chan struct{}, maxSlowHeartbeats),
 	}

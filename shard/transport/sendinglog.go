@@ -84,10 +84,19 @@ func (r *Replica) sendEarly(entries []*raft.Log, commit uint64) {
 }
 
 func (r *Replica) sendEarlyTo(f follower, entries []*raft.Log, commit uint64) {
-	a := &earlyAppend{conn: f.conn, sent: time.Now(), done: make(chan struct{}), args: raft.AppendEntriesRequest{
-		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
-		Term:      f.term, PrevLogEntry: f.last, PrevLogTerm: f.lastTerm, Entries: entries, LeaderCommitIndex: commit,
-	}}
+	a := &earlyAppend{
+		conn: f.conn,
+		sent: time.Now(),
+		done: make(chan struct{}),
+		args: raft.AppendEntriesRequest{
+			RPCHeader:         raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
+			Term:              f.term,
+			PrevLogEntry:      f.last,
+			PrevLogTerm:       f.lastTerm,
+			Entries:           entries,
+			LeaderCommitIndex: commit,
+		},
+	}
 	m := newAppendEncoder(member.PackAddress(r.cfg.ShardID, member.Parse(f.id).Number), r.cfg.Number, &a.args)
 	m.permissionsRevision = r.transport.cfg.Permissions.Revision()
 	size := m.SizeVT() + headerBytes

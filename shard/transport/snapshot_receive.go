@@ -80,7 +80,9 @@ func (t *Transport) beginSnapshot(c *conn, id uint64, body []byte) error {
 		return nil
 	}
 	s := &snapshotReceive{
-		replica: r, conn: c, id: id,
+		replica:   r,
+		conn:      c,
+		id:        id,
 		lastIndex: m.LastLogIndex,
 		lastTerm:  m.LastLogTerm,
 		chunks:    make(chan []byte, snapshotWindow/chunkBytes+1),
@@ -126,7 +128,11 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	}
 	header := s.replica.requestHeader(s.conn.peer, m.From, raft.ProtocolVersion(m.Protocol))
 	has := &raft.AppendEntriesRequest{
-		RPCHeader: header, Term: m.Term, PrevLogEntry: m.LastLogIndex, PrevLogTerm: m.LastLogTerm, LeaderCommitIndex: m.LastLogIndex,
+		RPCHeader:         header,
+		Term:              m.Term,
+		PrevLogEntry:      m.LastLogIndex,
+		PrevLogTerm:       m.LastLogTerm,
+		LeaderCommitIndex: m.LastLogIndex,
 	}
 	if err := s.replica.cfg.CheckLog(has, 0); err != nil {
 		return nil, err
@@ -142,10 +148,15 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	answer := make(chan raft.RPCResponse, 1)
 	rpc := raft.RPC{
 		Command: &raft.InstallSnapshotRequest{
-			RPCHeader:       header,
-			SnapshotVersion: raft.SnapshotVersion(m.Version), Term: m.Term, Leader: header.ID,
-			LastLogIndex: m.LastLogIndex, LastLogTerm: m.LastLogTerm,
-			Configuration: m.Configuration, ConfigurationIndex: m.ConfigurationIndex, Size: m.Size,
+			RPCHeader:          header,
+			SnapshotVersion:    raft.SnapshotVersion(m.Version),
+			Term:               m.Term,
+			Leader:             header.ID,
+			LastLogIndex:       m.LastLogIndex,
+			LastLogTerm:        m.LastLogTerm,
+			Configuration:      m.Configuration,
+			ConfigurationIndex: m.ConfigurationIndex,
+			Size:               m.Size,
 		},
 		Reader:   s,
 		RespChan: answer,

@@ -62,9 +62,16 @@ func (r *Replica) sendSnapshot(to remote, args *raft.InstallSnapshotRequest, dat
 		return nil, err
 	}
 	f, err := encode(kindSnapshot, &peerpb.SnapshotBegin{
-		Group: to.address, From: r.cfg.Number, Protocol: uint32(args.ProtocolVersion), Version: uint32(args.SnapshotVersion),
-		Term: args.Term, LastLogIndex: args.LastLogIndex, LastLogTerm: args.LastLogTerm,
-		Configuration: args.Configuration, ConfigurationIndex: args.ConfigurationIndex, Size: args.Size,
+		Group:               to.address,
+		From:                r.cfg.Number,
+		Protocol:            uint32(args.ProtocolVersion),
+		Version:             uint32(args.SnapshotVersion),
+		Term:                args.Term,
+		LastLogIndex:        args.LastLogIndex,
+		LastLogTerm:         args.LastLogTerm,
+		Configuration:       args.Configuration,
+		ConfigurationIndex:  args.ConfigurationIndex,
+		Size:                args.Size,
 		PermissionsRevision: r.transport.cfg.Permissions.Revision(), // see Rights
 	})
 	if err != nil {

@@ -103,8 +103,11 @@ func TestLateHeartbeat(t *testing.T) {
 		t.Errorf("a has voted for b in term 6, and has term %d on its disk (%v)", term, err)
 	}
 	late := &raft.AppendEntriesRequest{
-		RPCHeader: header("c"), Term: 5, PrevLogEntry: 1, PrevLogTerm: 1,
-		Entries: []*raft.Log{{Index: 2, Term: 5, Type: raft.LogCommand}},
+		RPCHeader:    header("c"),
+		Term:         5,
+		PrevLogEntry: 1,
+		PrevLogTerm:  1,
+		Entries:      []*raft.Log{{Index: 2, Term: 5, Type: raft.LogCommand}},
 	}
 	if r, ok := deliver(late).(*raft.AppendEntriesResponse); !ok || r.Success {
 		t.Errorf("a has voted for b in term 6, and stores an entry of c in term 5: %+v", r)

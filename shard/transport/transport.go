@@ -51,8 +51,12 @@ func Open(cfg Config) (*Transport, error) {
 	}
 	cfg.setDefaults()
 	t := &Transport{
-		cfg: cfg, began: time.Now(), processNonce: rand.Uint64() | 1, peers: make(map[string]*peer), plainAddrs: plainAddrs{until: make(map[string]time.Time)},
-		handshakes: make(chan struct{}, maxHandshakes),
+		cfg:          cfg,
+		began:        time.Now(),
+		processNonce: rand.Uint64() | 1,
+		peers:        make(map[string]*peer),
+		plainAddrs:   plainAddrs{until: make(map[string]time.Time)},
+		handshakes:   make(chan struct{}, maxHandshakes),
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	t.replicas.Store(&map[uint32]*Replica{})

@@ -240,8 +240,11 @@ func TestSnapshotWithoutRoom(t *testing.T) {
 		full := func(bytes int64) error { return fmt.Errorf("no room for %d bytes", bytes) }
 		other.groups[1].checkSnapshotSpace.Store(&full)
 		snapshot := &raft.InstallSnapshotRequest{
-			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
-			Term:      ld.groups[1].raft.Load().CurrentTerm(), LastLogIndex: 100, LastLogTerm: 1, Size: 4,
+			RPCHeader:    raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
+			Term:         ld.groups[1].raft.Load().CurrentTerm(),
+			LastLogIndex: 100,
+			LastLogTerm:  1,
+			Size:         4,
 		}
 		_, err := ld.groups[1].peers.sendSnapshot(ld.groups[1].peers.remote(other.name), snapshot, strings.NewReader("data"))
 		if err == nil || !strings.Contains(err.Error(), "no room for 4 bytes") {

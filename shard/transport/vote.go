@@ -72,8 +72,13 @@ func (r *Replica) AwaitsVote(id string) bool { return r.ballots.get(id).outstand
 func (r *Replica) RequestVote(id raft.ServerID, _ raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
 	to := r.remote(string(id))
 	answer, err := r.requestVote(to, kindVote, &peerpb.VoteRequest{
-		Group: to.address, From: r.cfg.Number, Protocol: uint32(args.ProtocolVersion), Term: args.Term,
-		LastLogIndex: args.LastLogIndex, LastLogTerm: args.LastLogTerm, LeadershipTransfer: args.LeadershipTransfer,
+		Group:              to.address,
+		From:               r.cfg.Number,
+		Protocol:           uint32(args.ProtocolVersion),
+		Term:               args.Term,
+		LastLogIndex:       args.LastLogIndex,
+		LastLogTerm:        args.LastLogTerm,
+		LeadershipTransfer: args.LeadershipTransfer,
 	})
 	if err != nil {
 		return err
@@ -86,8 +91,12 @@ func (r *Replica) RequestVote(id raft.ServerID, _ raft.ServerAddress, args *raft
 func (r *Replica) RequestPreVote(id raft.ServerID, _ raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
 	to := r.remote(string(id))
 	answer, err := r.requestVote(to, kindPreVote, &peerpb.VoteRequest{
-		Group: to.address, From: r.cfg.Number, Protocol: uint32(args.ProtocolVersion), Term: args.Term,
-		LastLogIndex: args.LastLogIndex, LastLogTerm: args.LastLogTerm,
+		Group:        to.address,
+		From:         r.cfg.Number,
+		Protocol:     uint32(args.ProtocolVersion),
+		Term:         args.Term,
+		LastLogIndex: args.LastLogIndex,
+		LastLogTerm:  args.LastLogTerm,
 	})
 	if err != nil {
 		return err
@@ -180,7 +189,10 @@ func (r *Replica) voteCommand(from *peer, kd kind, m *peerpb.VoteRequest) any {
 	staleLeader := r.cfg.StaleLeader()
 	if kd == kindVote {
 		return &raft.RequestVoteRequest{
-			RPCHeader: header, Term: m.Term, LastLogIndex: m.LastLogIndex, LastLogTerm: m.LastLogTerm,
+			RPCHeader:          header,
+			Term:               m.Term,
+			LastLogIndex:       m.LastLogIndex,
+			LastLogTerm:        m.LastLogTerm,
 			LeadershipTransfer: m.LeadershipTransfer || staleLeader != "",
 		}
 	}

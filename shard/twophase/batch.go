@@ -97,7 +97,10 @@ func (b *batch) beginAttempt(ctx context.Context, x *batchedTxn) bool {
 	x.id = id
 	b.cfg.OnStep(StepBegun)
 	err := b.latches.TryAcquire(latch.Request{
-		ID: latch.ID{Txn: id}, Age: x.age, Accesses: fsm.AccessesOf(x.Parts[b.cfg.Shard]), OwnClientLatch: x.ClientLatch,
+		ID:             latch.ID{Txn: id},
+		Age:            x.age,
+		Accesses:       fsm.AccessesOf(x.Parts[b.cfg.Shard]),
+		OwnClientLatch: x.ClientLatch,
 	})
 	switch {
 	case errors.Is(err, latch.ErrDied):

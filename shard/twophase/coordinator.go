@@ -209,7 +209,10 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 	}
 	own := func() {
 		err := acquireLatch(ctx, latches, latch.Request{
-			ID: latch.ID{Txn: fsm.TxnIDOf(p.Id)}, Age: fsm.AgeOf(p.Age), Accesses: accessesOf(x.Parts[t.cfg.Shard], x.Slots != nil), OwnClientLatch: x.ClientLatch,
+			ID:             latch.ID{Txn: fsm.TxnIDOf(p.Id)},
+			Age:            fsm.AgeOf(p.Age),
+			Accesses:       accessesOf(x.Parts[t.cfg.Shard], x.Slots != nil),
+			OwnClientLatch: x.ClientLatch,
 		}, x.Slots != nil)
 		switch {
 		case errors.Is(err, latch.ErrDied), errors.Is(err, latch.ErrFull):

@@ -163,7 +163,11 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 	for i, res := range batch {
 		pb := res.pb
 		req.Resolves[i] = &logpb.Resolve{
-			Id: pb.Id, Floor: v.floor(pb.Id.Term), Committed: pb.Committed, Otherwise: pb.Otherwise, Revision: pb.Revision,
+			Id:        pb.Id,
+			Floor:     v.floor(pb.Id.Term),
+			Committed: pb.Committed,
+			Otherwise: pb.Otherwise,
+			Revision:  pb.Revision,
 		}
 		if res.clientLatch != 0 {
 			req.ClientLatches = append(req.ClientLatches, res.clientLatch)

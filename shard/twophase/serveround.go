@@ -84,7 +84,10 @@ func tryLatches(latches *latch.Table, prepares []*logpb.Command, clientLatches [
 	for i, c := range prepares {
 		p := c.GetPrepare()
 		err := latches.TryAcquire(latch.Request{
-			ID: latch.ID{Txn: fsm.TxnIDOf(p.Id)}, Age: fsm.AgeOf(p.Age), Accesses: fsm.AccessesOf(p.Txn), OwnClientLatch: clientLatches[i],
+			ID:             latch.ID{Txn: fsm.TxnIDOf(p.Id)},
+			Age:            fsm.AgeOf(p.Age),
+			Accesses:       fsm.AccessesOf(p.Txn),
+			OwnClientLatch: clientLatches[i],
 		})
 		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked), LostConflict: errors.Is(err, latch.ErrDied)}
 		if err == nil {

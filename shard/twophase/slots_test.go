@@ -20,7 +20,9 @@ func (s *shards) handOver(copied func() error) *Txn {
 	moves := new(slot.Set)
 	moves.Add(slot.Of(s.KeyOnShard(2, 0)))
 	return &Txn{
-		Group: new(logpb.Group), Slots: moves, Parts: map[uint32]*logpb.Txn{1: {}, 2: {}},
+		Group:      new(logpb.Group),
+		Slots:      moves,
+		Parts:      map[uint32]*logpb.Txn{1: {}, 2: {}},
 		FinishCopy: func(context.Context, uint64) (*logpb.TakeSlots, error) { return nil, copied() },
 	}
 }
@@ -54,8 +56,10 @@ func TestSlotsMoveUnderClientLatches(t *testing.T) {
 			all.Go(func() {
 				for n := 1 + i; ctx.Err() == nil; n += 4 {
 					q := latch.Request{
-						ID: latch.ID{ClientLatch: n}, Age: fsm.Age{Revision: s.Shard(2).Clock().Now()}, AlwaysWaits: true,
-						Accesses: []conflict.Access{conflict.Key(s.KeyOnShard(2, 0), true)},
+						ID:          latch.ID{ClientLatch: n},
+						Age:         fsm.Age{Revision: s.Shard(2).Clock().Now()},
+						AlwaysWaits: true,
+						Accesses:    []conflict.Access{conflict.Key(s.KeyOnShard(2, 0), true)},
 					}
 					if latches.Acquire(ctx, q) == nil {
 						time.Sleep(10 * time.Millisecond)

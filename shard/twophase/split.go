@@ -70,7 +70,11 @@ func Split(m Map, t *logpb.Txn) map[uint32]*logpb.Txn {
 func partialCompare(c *logpb.Compare, elsewhere uint64) *logpb.Compare {
 	u := c.GetUnchanged()
 	return &logpb.Compare{Key: c.Key, Target: &logpb.Compare_Unchanged{Unchanged: &logpb.Unchanged{
-		End: u.End, Since: u.Since, Count: u.Count, Partial: true, RemoteCount: elsewhere,
+		End:         u.End,
+		Since:       u.Since,
+		Count:       u.Count,
+		Partial:     true,
+		RemoteCount: elsewhere,
 	}}}
 }
 

@@ -39,7 +39,10 @@ func TestFloorUpdateKeepsHandover(t *testing.T) {
 
 		moved := slot.SetOf(0)
 		out, err := s.coordinators[to].Execute(t.Context(), &Txn{
-			Group: new(logpb.Group), Slot: 0, Slots: moved, Parts: map[uint32]*logpb.Txn{1: {}, 2: {}},
+			Group: new(logpb.Group),
+			Slot:  0,
+			Slots: moved,
+			Parts: map[uint32]*logpb.Txn{1: {}, 2: {}},
 			FinishCopy: func(ctx context.Context, above uint64) (*logpb.TakeSlots, error) {
 				piece := &logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: &logpb.CopySlots{Move: 1, Piece: 1, Slots: moved[:], UpTo: above}}}
 				_, err := s.Shard(to).Propose(ctx, &logpb.Group{Commands: []*logpb.Command{piece}}, above)

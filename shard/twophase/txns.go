@@ -85,8 +85,11 @@ type Txns struct {
 func New(cfg Config) *Txns {
 	t := &Txns{cfg: cfg, metrics: cfg.Metrics.forShard(cfg.Shard), attempts: newAttempts(cfg.Shard), partPrepared: make(chan struct{}, 1)}
 	t.resolver = &resolver{
-		cfg: &t.cfg, metrics: t.metrics, floor: t.attempts.floor,
-		activeCalls: make(map[uint32]int), queuedCalls: make(map[uint32][]*prepareCall),
+		cfg:         &t.cfg,
+		metrics:     t.metrics,
+		floor:       t.attempts.floor,
+		activeCalls: make(map[uint32]int),
+		queuedCalls: make(map[uint32][]*prepareCall),
 	}
 	return t
 }

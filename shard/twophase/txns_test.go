@@ -33,8 +33,13 @@ func withShards(t *testing.T, test func(t *testing.T, s *shards)) {
 		metrics := NewMetrics(prometheus.NewRegistry())
 		s.Cluster = noraft.New(t, 2, func(shard *noraft.Shard, c *fsm.Config) {
 			txns := New(Config{
-				Shard: shard.ID, Replica: &testReplica{Shard: shard}, Clock: shard.Clock(), Logger: slog.New(slog.DiscardHandler), Metrics: metrics,
-				OnStep: func(step string) { s.onStep(shard.ID, step) }, Generation: func() uint64 { return 0 },
+				Shard:      shard.ID,
+				Replica:    &testReplica{Shard: shard},
+				Clock:      shard.Clock(),
+				Logger:     slog.New(slog.DiscardHandler),
+				Metrics:    metrics,
+				OnStep:     func(step string) { s.onStep(shard.ID, step) },
+				Generation: func() uint64 { return 0 },
 			})
 			shard.Run, shard.Serve, c.OnPrepared = txns.RunAsLeader, txns.Serve, txns.OnPrepared
 			s.coordinators[shard.ID] = txns

@@ -286,8 +286,15 @@ func runModel(t *testing.T, rng *rand.Rand) {
 				break
 			}
 			next[c] = max(next[c], seq)
-			r := Record{Seq: seq, FirstRev: rev, Revision: now, PrevLeaseOrToken: rng.Uint64N(2) * rev,
-				Count: rng.Uint32N(2000), Slot: uint16(rng.IntN(16384)), Code: uint8(rng.IntN(256))}
+			r := Record{
+				Seq:              seq,
+				FirstRev:         rev,
+				Revision:         now,
+				PrevLeaseOrToken: rng.Uint64N(2) * rev,
+				Count:            rng.Uint32N(2000),
+				Slot:             uint16(rng.IntN(16384)),
+				Code:             uint8(rng.IntN(256)),
+			}
 			table.Put(c, r)
 			m.records[[2]uint64{c, seq}] = r
 		}

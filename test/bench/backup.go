@@ -126,7 +126,13 @@ func putWhile(ctx context.Context, o options, sys system, do func(ctx context.Co
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
 	cfg := bench.Config{
-		Operation: bench.Put, Clients: backupClients, Duration: backupPutTime, Prefix: "load/", Keys: int(o.keys), KeySize: loadKeySize, ValueSize: bigValueSize,
+		Operation: bench.Put,
+		Clients:   backupClients,
+		Duration:  backupPutTime,
+		Prefix:    "load/",
+		Keys:      int(o.keys),
+		KeySize:   loadKeySize,
+		ValueSize: bigValueSize,
 	}
 	if o.quick {
 		cfg.Duration = quickBackupPutTime

@@ -114,8 +114,14 @@ func compactSystem(ctx context.Context, o options, kind string) (lines [][]strin
 	defer func() { err = errors.Join(err, t.close()) }()
 	phase := func(label string, d time.Duration) error {
 		cfg := bench.Config{
-			Operation: bench.Put, Clients: pacedClients, Rate: pacedRate, Duration: d,
-			Prefix: "load/", Keys: int(o.keys), KeySize: loadKeySize, ValueSize: bigValueSize,
+			Operation: bench.Put,
+			Clients:   pacedClients,
+			Rate:      pacedRate,
+			Duration:  d,
+			Prefix:    "load/",
+			Keys:      int(o.keys),
+			KeySize:   loadKeySize,
+			ValueSize: bigValueSize,
 		}
 		res, err := bench.Run(ctx, t, cfg)
 		if err != nil {

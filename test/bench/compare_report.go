@@ -58,7 +58,11 @@ type baselineRatios struct {
 func newSystemResult(r row, rounds []sample) systemResult {
 	of := func(m metric) summary { return summarizeRounds(rounds, m) }
 	res := systemResult{
-		Value: of(r.comparedValue), P99: of(latencyP99), ServerCPU: of(serverCPU), DeferredCPU: of(deferredCPU), ClientCPU: of(clientCPU),
+		Value:        of(r.comparedValue),
+		P99:          of(latencyP99),
+		ServerCPU:    of(serverCPU),
+		DeferredCPU:  of(deferredCPU),
+		ClientCPU:    of(clientCPU),
 		Faults:       of(func(s sample) float64 { return s.Faults }),
 		StandbyCores: of(func(s sample) float64 { return s.StandbyCores }),
 	}

@@ -68,8 +68,13 @@ func (l *leaseTarget) grant(ctx context.Context, n int) error {
 // leaseLoad returns a load that puts each of n keys once.
 func leaseLoad(n int) bench.Config {
 	return bench.Config{
-		Operation: bench.Put, Prefix: "leased/", Keys: n, Distribution: bench.EachKeyOnce,
-		Clients: loadClients, Total: int64(n), Timeout: 30 * time.Second,
+		Operation:    bench.Put,
+		Prefix:       "leased/",
+		Keys:         n,
+		Distribution: bench.EachKeyOnce,
+		Clients:      loadClients,
+		Total:        int64(n),
+		Timeout:      30 * time.Second,
 	}
 }
 

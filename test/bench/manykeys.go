@@ -181,7 +181,12 @@ func (r *manyKeysRun) withLoadedCluster(ctx context.Context, name string, keys i
 
 func manyKeysLoad(keys int64) bench.Config {
 	return bench.Config{
-		Operation: bench.Put, Clients: manyKeysClients, Prefix: manyKeysPrefix, Keys: int(keys), KeySize: loadKeySize, ValueSize: bigValueSize,
+		Operation: bench.Put,
+		Clients:   manyKeysClients,
+		Prefix:    manyKeysPrefix,
+		Keys:      int(keys),
+		KeySize:   loadKeySize,
+		ValueSize: bigValueSize,
 	}
 }
 

@@ -88,8 +88,14 @@ func putUntilDone(ctx context.Context, o options, sys system, do func(context.Co
 		done <- do(ctx)
 	}()
 	res, err = bench.Run(putCtx, t, bench.Config{
-		Operation: bench.Put, Clients: pacedClients, Rate: pacedRate, Duration: time.Hour,
-		Prefix: "load/", Keys: int(o.keys), KeySize: loadKeySize, ValueSize: bigValueSize,
+		Operation: bench.Put,
+		Clients:   pacedClients,
+		Rate:      pacedRate,
+		Duration:  time.Hour,
+		Prefix:    "load/",
+		Keys:      int(o.keys),
+		KeySize:   loadKeySize,
+		ValueSize: bigValueSize,
 	})
 	if putCtx.Err() != nil {
 		err = nil // the run ends by cancellation

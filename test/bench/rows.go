@@ -109,20 +109,26 @@ func rows() []row {
 		{name: "stm-64", label: "interactive txn, 64 clients", load: stmLoad(0), wantedRatio: 3},
 		{name: "stm-64-1", label: "1-shard interactive txn, 64 clients", load: stmLoad(1), wantedRatio: 3},
 		{
-			name: "lease-64", label: "lease keep-alive, 64 clients", wantedRatio: 4,
-			load: bench.Config{Operation: bench.KeepAlive, Clients: 64},
+			name:        "lease-64",
+			label:       "lease keep-alive, 64 clients",
+			wantedRatio: 4,
+			load:        bench.Config{Operation: bench.KeepAlive, Clients: 64},
 		},
 		{
-			name: "lock-64", label: "lock and unlock, 64 clients", wantedRatio: 4,
-			load: bench.Config{Operation: bench.Lock, Clients: 64, Distribution: bench.EachKeyOnce, Prefix: "lock/"},
+			name:        "lock-64",
+			label:       "lock and unlock, 64 clients",
+			wantedRatio: 4,
+			load:        bench.Config{Operation: bench.Lock, Clients: 64, Distribution: bench.EachKeyOnce, Prefix: "lock/"},
 		},
 		shardsRow(16, 0.9),
 		shardsRow(64, 0.8),
 		// This row is last, because its keys would slow down the checkpoints of all later rows.
 		{
-			name: "put-256-1m", label: "put, 256 clients, Zipf, 1M keys", wantedRatio: 3,
-			load:    millionLoad(bench.Config{Operation: bench.Put, Clients: 256, Distribution: bench.Zipf}),
-			preload: millionLoad(bench.Config{}),
+			name:        "put-256-1m",
+			label:       "put, 256 clients, Zipf, 1M keys",
+			wantedRatio: 3,
+			load:        millionLoad(bench.Config{Operation: bench.Put, Clients: 256, Distribution: bench.Zipf}),
+			preload:     millionLoad(bench.Config{}),
 		},
 	}
 }
@@ -130,8 +136,11 @@ func rows() []row {
 // shardsRow measures the same load as put-256 on a cluster with the given number of shards.
 func shardsRow(shards int, aim float64) row {
 	return row{
-		name: fmt.Sprintf("put-256-s%d", shards), label: fmt.Sprintf("put, 256 clients, %d shards", shards),
-		load: hotLoad(bench.Put, 256), wantedRatio: aim, shards: shards,
+		name:        fmt.Sprintf("put-256-s%d", shards),
+		label:       fmt.Sprintf("put, 256 clients, %d shards", shards),
+		load:        hotLoad(bench.Put, 256),
+		wantedRatio: aim,
+		shards:      shards,
 	}
 }
 
@@ -147,7 +156,14 @@ func txnLoad(clients, shards int) bench.Config {
 // means any.
 func stmLoad(shards int) bench.Config {
 	return bench.Config{
-		Operation: bench.Txn, Clients: 64, Keys: 1000, Prefix: "stm/", ValueSize: valueSize, TxnKeys: 2, TxnWrites: 1, TxnShards: shards,
+		Operation: bench.Txn,
+		Clients:   64,
+		Keys:      1000,
+		Prefix:    "stm/",
+		ValueSize: valueSize,
+		TxnKeys:   2,
+		TxnWrites: 1,
+		TxnShards: shards,
 	}
 }
 

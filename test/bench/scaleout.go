@@ -63,7 +63,10 @@ func runScaleOut(ctx context.Context, o options) error {
 	}
 	debug.SetGCPercent(generatorGCPercent)
 	results := &scaleResults{
-		Machine: o.machine, Limiter: o.scaling.limiter, BudgetPercent: o.scaling.budgetPercent, WindowSeconds: o.scaling.window.Seconds(),
+		Machine:       o.machine,
+		Limiter:       o.scaling.limiter,
+		BudgetPercent: o.scaling.budgetPercent,
+		WindowSeconds: o.scaling.window.Seconds(),
 	}
 	// The rounds that are complete are worth reporting even if a later one fails or is interrupted.
 	err = measureScaleRounds(ctx, o, clusters, rows, results)

@@ -60,48 +60,61 @@ var (
 
 // slowDisk delays every n-th fdatasync.
 func slowDisk(name, label string, delay time.Duration, n int) slowness {
-	return slowness{name: name, label: label, inject: func(sys system, victim int) func() error {
-		node := sys.nodes()[victim]
-		node.disk.SetDelay(delay, n)
-		return func() error {
-			if node.disk.Delayed() == 0 {
-				return fmt.Errorf("no fdatasync of %s was delayed: %s", node.name, node.lastLog())
+	return slowness{
+		name:  name,
+		label: label,
+		inject: func(sys system, victim int) func() error {
+			node := sys.nodes()[victim]
+			node.disk.SetDelay(delay, n)
+			return func() error {
+				if node.disk.Delayed() == 0 {
+					return fmt.Errorf("no fdatasync of %s was delayed: %s", node.name, node.lastLog())
+				}
+				return nil
 			}
-			return nil
-		}
-	}}
+		},
+	}
 }
 
 // repeatedPauses pauses the process for a part of each period.
 func repeatedPauses(name string, pause, period time.Duration) slowness {
-	return slowness{name: name, label: fmt.Sprintf("paused for %v of each %v", pause, period), inject: func(sys system, victim int) func() error {
-		node, stop, stopped := sys.nodes()[victim], make(chan struct{}), make(chan error)
-		go func() {
-			var err error
-			for {
-				select {
-				case <-time.After(period - pause):
-					err = errors.Join(err, node.suspend())
-					time.Sleep(pause)
-					err = errors.Join(err, node.resume())
-				case <-stop:
-					stopped <- err
-					return
+	return slowness{
+		name:  name,
+		label: fmt.Sprintf("paused for %v of each %v", pause, period),
+		inject: func(sys system, victim int) func() error {
+			node, stop, stopped := sys.nodes()[victim], make(chan struct{}), make(chan error)
+			go func() {
+				var err error
+				for {
+					select {
+					case <-time.After(period - pause):
+						err = errors.Join(err, node.suspend())
+						time.Sleep(pause)
+						err = errors.Join(err, node.resume())
+					case <-stop:
+						stopped <- err
+						return
+					}
 				}
+			}()
+			return func() error {
+				close(stop)
+				return <-stopped
 			}
-		}()
-		return func() error {
-			close(stop)
-			return <-stopped
-		}
-	}}
+		},
+	}
 }
 
 // slowNetwork changes the links between the node and each other one.
 func slowNetwork(name, label string, change func(links *proxy.Links, node, other string)) slowness {
-	return slowness{name: name, label: label, needsProxies: true, inject: func(sys system, victim int) func() error {
-		return sys.net().disturb(victim, change)
-	}}
+	return slowness{
+		name:         name,
+		label:        label,
+		needsProxies: true,
+		inject: func(sys system, victim int) func() error {
+			return sys.net().disturb(victim, change)
+		},
+	}
 }
 
 // missesAim reports whether kvd has missed an aim.

@@ -17,8 +17,13 @@ const txnClients = 64
 func txnRows() []row {
 	load := func(keys int, prefix string, perTxn int, distribution string) bench.Config {
 		return bench.Config{
-			Operation: bench.Txn, Clients: txnClients, Keys: keys, Prefix: prefix, ValueSize: valueSize,
-			TxnKeys: perTxn, Distribution: distribution,
+			Operation:    bench.Txn,
+			Clients:      txnClients,
+			Keys:         keys,
+			Prefix:       prefix,
+			ValueSize:    valueSize,
+			TxnKeys:      perTxn,
+			Distribution: distribution,
 		}
 	}
 	return []row{

@@ -31,8 +31,14 @@ func newCluster(t *testing.T, cfg Config) *Cluster {
 
 func newTestConfig(endpoint string, dial func(context.Context, string) (net.Conn, error)) Config {
 	return Config{
-		Endpoints: []string{endpoint}, Dial: dial, Timeout: 10 * time.Second, AttemptTimeout: time.Second,
-		MaxPending: 1000, MaxPendingBytes: 1 << 20, CloseTimeout: time.Second, Logger: slog.New(slog.DiscardHandler),
+		Endpoints:       []string{endpoint},
+		Dial:            dial,
+		Timeout:         10 * time.Second,
+		AttemptTimeout:  time.Second,
+		MaxPending:      1000,
+		MaxPendingBytes: 1 << 20,
+		CloseTimeout:    time.Second,
+		Logger:          slog.New(slog.DiscardHandler),
 	}
 }
 

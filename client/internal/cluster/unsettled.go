@@ -54,7 +54,11 @@ func (u *UnsettledWrite) Settle(ctx context.Context) (resp *kvdpb.SettleResponse
 	}
 	err = u.cluster.RunOnLeader(ctx, u.clusterEra, u.slot, u.shard, func(ctx context.Context, t ShardConn) (_ *kvdpb.ResponseHeader, err error) {
 		resp, err = t.KV.Settle(ctx, &kvdpb.SettleRequest{
-			Header: t.Header, ClientId: u.seqSpace.clientID, Seq: u.seq, FirstRev: u.firstRev, Key: key,
+			Header:   t.Header,
+			ClientId: u.seqSpace.clientID,
+			Seq:      u.seq,
+			FirstRev: u.firstRev,
+			Key:      key,
 		})
 		return resp.GetHeader(), err
 	})

@@ -99,9 +99,13 @@ func (r *recorder) summarize(cfg Config, elapsed time.Duration) Result {
 	defer r.mu.Unlock()
 	at := func(percentile float64) float64 { return micros(float64(r.histogram.ValueAtPercentile(percentile))) }
 	res := Result{
-		Operation: cfg.Operation, Clients: cfg.Clients,
-		Ops: r.ops, Errors: r.errors, Misses: r.misses, ErrorSamples: r.samples,
-		Seconds: math.Round(elapsed.Seconds()*1e3) / 1e3,
+		Operation:    cfg.Operation,
+		Clients:      cfg.Clients,
+		Ops:          r.ops,
+		Errors:       r.errors,
+		Misses:       r.misses,
+		ErrorSamples: r.samples,
+		Seconds:      math.Round(elapsed.Seconds()*1e3) / 1e3,
 	}
 	if elapsed > 0 {
 		res.OpsPerSecond = math.Round(float64(r.ops)/elapsed.Seconds()*10) / 10
@@ -109,8 +113,11 @@ func (r *recorder) summarize(cfg Config, elapsed time.Duration) Result {
 	if r.ops > 0 {
 		res.Latency = Latency{
 			Mean: micros(r.histogram.Mean()),
-			P50:  at(50), P90: at(90), P99: at(99), P999: at(99.9),
-			Max: micros(float64(r.histogram.Max())),
+			P50:  at(50),
+			P90:  at(90),
+			P99:  at(99),
+			P999: at(99.9),
+			Max:  micros(float64(r.histogram.Max())),
 		}
 	}
 	return res

@@ -96,8 +96,10 @@ func TestClosedLoopMeasuresServiceTime(t *testing.T) {
 		m := &memoryTarget{delay: constantDelay(10 * time.Millisecond)}
 		var last Progress
 		res, err := Run(t.Context(), m, Config{
-			Operation: Put, Clients: 4, Duration: 10 * time.Second,
-			Progress: func(p Progress) { last = p },
+			Operation: Put,
+			Clients:   4,
+			Duration:  10 * time.Second,
+			Progress:  func(p Progress) { last = p },
 		})
 		if err != nil {
 			t.Fatal(err)

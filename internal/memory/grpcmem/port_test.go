@@ -59,11 +59,14 @@ func (s *echoServer) Accept() (net.Conn, error) {
 func startEcho(t *testing.T) *echoServer {
 	b := memory.NewBudget(64 * mib)
 	s := &echoServer{Listener: bufconn.Listen(mib), Port: &Port{
-		Requests: b.Consumer("requests", memory.Requests), Responses: b.Consumer("responses", memory.Responses),
-		Streams: b.Consumer("streams", memory.State), Codec: encoding.GetCodecV2("proto"), MaxRequestBytes: 2 * mib,
-		Authenticate: func(context.Context, bool) error { return nil },
-		User:         func(context.Context) string { return "user" },
-		Status:       func(err error) error { return status.Error(codes.ResourceExhausted, err.Error()) },
+		Requests:        b.Consumer("requests", memory.Requests),
+		Responses:       b.Consumer("responses", memory.Responses),
+		Streams:         b.Consumer("streams", memory.State),
+		Codec:           encoding.GetCodecV2("proto"),
+		MaxRequestBytes: 2 * mib,
+		Authenticate:    func(context.Context, bool) error { return nil },
+		User:            func(context.Context) string { return "user" },
+		Status:          func(err error) error { return status.Error(codes.ResourceExhausted, err.Error()) },
 	}}
 	server := grpc.NewServer(s.ServerOptions()...)
 	s.Registrar(server).RegisterService(&grpc.ServiceDesc{ServiceName: "test.Echo", Methods: []grpc.MethodDesc{{

@@ -65,8 +65,15 @@ func selfSigned(key *ecdsa.PrivateKey, serial *big.Int, from, to time.Time) (*Au
 	}
 	id := sha256.Sum256(public)
 	template := &x509.Certificate{
-		SerialNumber: serial, Subject: pkix.Name{CommonName: fmt.Sprintf("kvd CA %x", id[:4])}, NotBefore: from, NotAfter: to,
-		IsCA: true, BasicConstraintsValid: true, MaxPathLenZero: true, KeyUsage: x509.KeyUsageCertSign, SubjectKeyId: id[:20],
+		SerialNumber:          serial,
+		Subject:               pkix.Name{CommonName: fmt.Sprintf("kvd CA %x", id[:4])},
+		NotBefore:             from,
+		NotAfter:              to,
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		MaxPathLenZero:        true,
+		KeyUsage:              x509.KeyUsageCertSign,
+		SubjectKeyId:          id[:20],
 	}
 	der, err := x509.CreateCertificate(nil, template, template, key.Public(), key) // without a source of randomness, the signature is deterministic
 	if err != nil {

@@ -103,8 +103,14 @@ func (s *Server) catalogNode(cat *catalog, name string) *catalogNode {
 		tagged["lan_"+kind], tagged["wan_"+kind] = m.addr, m.addr
 	}
 	return &catalogNode{
-		ID: m.id(), Node: m.name, Address: m.addr, Datacenter: s.datacenter, TaggedAddresses: tagged,
-		Meta: map[string]string{"consul-network-segment": "", "consul-version": consulVersion}, CreateIndex: 1, ModifyIndex: 1,
+		ID:              m.id(),
+		Node:            m.name,
+		Address:         m.addr,
+		Datacenter:      s.datacenter,
+		TaggedAddresses: tagged,
+		Meta:            map[string]string{"consul-network-segment": "", "consul-version": consulVersion},
+		CreateIndex:     1,
+		ModifyIndex:     1,
 	}
 }
 
@@ -118,8 +124,14 @@ func (s *Server) machineChecks(cat *catalog, name string) []*check {
 	}
 	if !hasGossipCheck {
 		all = append([]*check{{
-			Node: name, CheckID: gossipCheckID, Name: gossipCheckName, Status: probe.Passing, Output: "Agent alive and reachable",
-			ServiceTags: []string{}, CreateIndex: 1, ModifyIndex: 1,
+			Node:        name,
+			CheckID:     gossipCheckID,
+			Name:        gossipCheckName,
+			Status:      probe.Passing,
+			Output:      "Agent alive and reachable",
+			ServiceTags: []string{},
+			CreateIndex: 1,
+			ModifyIndex: 1,
 		}}, all...)
 	}
 	return all
@@ -162,8 +174,14 @@ const consulService = "consul"
 func (s *Server) addConsulService(cat *catalog) {
 	for _, n := range s.node.Map().GetNodes() {
 		cat.services = append(cat.services, &instance{path: servicePath(consulService, n.Id, consulService), service: &service{
-			ID: consulService, Service: consulService, Tags: []string{}, Meta: map[string]string{},
-			Port: serverPort, Weights: weights{1, 1}, CreateIndex: 1, ModifyIndex: 1,
+			ID:          consulService,
+			Service:     consulService,
+			Tags:        []string{},
+			Meta:        map[string]string{},
+			Port:        serverPort,
+			Weights:     weights{1, 1},
+			CreateIndex: 1,
+			ModifyIndex: 1,
 		}})
 	}
 }
@@ -266,10 +284,25 @@ type catalogEntry struct {
 
 func newCatalogEntry(s *instance, a *catalogNode) *catalogEntry {
 	return &catalogEntry{
-		ID: a.ID, Node: a.Node, Address: a.Address, Datacenter: a.Datacenter, TaggedAddresses: a.TaggedAddresses, NodeMeta: a.Meta,
-		ServiceID: s.ID, ServiceName: s.Service, ServiceTags: s.Tags, ServiceAddress: s.Address, ServiceTaggedAddresses: nonNilMap(s.TaggedAddresses),
-		ServiceWeights: s.Weights, ServiceMeta: s.Meta, ServicePort: s.Port, ServiceSocketPath: s.SocketPath,
-		ServiceEnableTagOverride: s.EnableTagOverride, ServiceLocality: s.Locality, CreateIndex: s.CreateIndex, ModifyIndex: s.ModifyIndex,
+		ID:                       a.ID,
+		Node:                     a.Node,
+		Address:                  a.Address,
+		Datacenter:               a.Datacenter,
+		TaggedAddresses:          a.TaggedAddresses,
+		NodeMeta:                 a.Meta,
+		ServiceID:                s.ID,
+		ServiceName:              s.Service,
+		ServiceTags:              s.Tags,
+		ServiceAddress:           s.Address,
+		ServiceTaggedAddresses:   nonNilMap(s.TaggedAddresses),
+		ServiceWeights:           s.Weights,
+		ServiceMeta:              s.Meta,
+		ServicePort:              s.Port,
+		ServiceSocketPath:        s.SocketPath,
+		ServiceEnableTagOverride: s.EnableTagOverride,
+		ServiceLocality:          s.Locality,
+		CreateIndex:              s.CreateIndex,
+		ModifyIndex:              s.ModifyIndex,
 	}
 }
 

@@ -63,8 +63,12 @@ type checkRunner struct {
 
 func newCheckRunner(s *Server) *checkRunner {
 	k := &checkRunner{
-		Server: s, ctx: s.stopCtx, states: make(map[idOnMachine]*checkState),
-		fastCalls: workQueue{freeWorkers: maxFastCalls}, slowCalls: workQueue{freeWorkers: maxSlowCalls}, writes: workQueue{freeWorkers: maxConcurrentWrites},
+		Server:    s,
+		ctx:       s.stopCtx,
+		states:    make(map[idOnMachine]*checkState),
+		fastCalls: workQueue{freeWorkers: maxFastCalls},
+		slowCalls: workQueue{freeWorkers: maxSlowCalls},
+		writes:    workQueue{freeWorkers: maxConcurrentWrites},
 	}
 	k.saveStatus = k.writeStatus
 	return k

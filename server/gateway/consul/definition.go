@@ -185,9 +185,18 @@ func (d *serviceDefinition) toService() (*service, []*checkDefinition, error) {
 		return nil, nil, badRequest("Invalid Service Meta: %v", err)
 	}
 	s := &service{
-		ID: d.ID, Service: d.Name, Tags: nonNil(d.Tags), Meta: nonNilMap(d.Meta), Port: port, Ports: d.Ports, Address: d.Address, SocketPath: d.SocketPath,
-		TaggedAddresses: d.TaggedAddresses, Weights: w, EnableTagOverride: d.EnableTagOverride,
-		Locality: d.Locality,
+		ID:                d.ID,
+		Service:           d.Name,
+		Tags:              nonNil(d.Tags),
+		Meta:              nonNilMap(d.Meta),
+		Port:              port,
+		Ports:             d.Ports,
+		Address:           d.Address,
+		SocketPath:        d.SocketPath,
+		TaggedAddresses:   d.TaggedAddresses,
+		Weights:           w,
+		EnableTagOverride: d.EnableTagOverride,
+		Locality:          d.Locality,
 	}
 	if s.ID == "" {
 		s.ID = s.Service
@@ -335,8 +344,16 @@ const statusValidIntervals = 3
 // setTarget sets what a node has to call, how often, and how long the result is valid.
 func (d *checkDefinition) setTarget(r *checkRecord) error {
 	r.Target = &probe.Target{
-		HTTP: d.HTTP, Method: d.Method, Header: d.Header, Body: d.Body, TCP: d.TCP, GRPC: d.GRPC,
-		TLS: d.TCPUseTLS || d.GRPCUseTLS, TLSServerName: d.TLSServerName, TLSSkipVerify: d.TLSSkipVerify, Timeout: time.Duration(d.Timeout),
+		HTTP:          d.HTTP,
+		Method:        d.Method,
+		Header:        d.Header,
+		Body:          d.Body,
+		TCP:           d.TCP,
+		GRPC:          d.GRPC,
+		TLS:           d.TCPUseTLS || d.GRPCUseTLS,
+		TLSServerName: d.TLSServerName,
+		TLSSkipVerify: d.TLSSkipVerify,
+		Timeout:       time.Duration(d.Timeout),
 	}
 	if err := r.Target.Validate(); err != nil {
 		return badRequest("Invalid check: %v", err)

@@ -53,7 +53,10 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 		case !markedDown && k.isDown(n, markedDown):
 			k.writeAsNode(name, func(by *client.Client) error {
 				res, err := by.Put(ctx, k.keyLayout.recordKey(p), encodeJSON(&checkRecord{check: check{
-					CheckID: gossipCheckID, Name: gossipCheckName, Status: probe.Critical, Output: "Agent not live or unreachable",
+					CheckID: gossipCheckID,
+					Name:    gossipCheckName,
+					Status:  probe.Critical,
+					Output:  "Agent not live or unreachable",
 				}}))
 				k.recordWrite(res.Revision)
 				return err

@@ -128,11 +128,16 @@ func Open(cfg Config) (*Server, error) {
 	}
 	name := cmp.Or(cfg.Datacenter, DefaultDatacenter)
 	s := &Server{
-		datacenter: name, keyLayout: layoutOf(name), node: cfg.Node, site: cfg.Site, log: cfg.Client.Logger,
+		datacenter:  name,
+		keyLayout:   layoutOf(name),
+		node:        cfg.Node,
+		site:        cfg.Site,
+		log:         cfg.Client.Logger,
 		clients:     cfg.Clients.OrNew(cfg.Node, cfg.Client, cfg.Budget),
-		workerSlots: share.NewPool(maxCalls), memory: gateway.NewMemory(cfg.Budget, "consul"),
-		metrics:    cfg.Metrics.For("consul"),
-		dnsMetrics: cfg.Metrics.For("dns"),
+		workerSlots: share.NewPool(maxCalls),
+		memory:      gateway.NewMemory(cfg.Budget, "consul"),
+		metrics:     cfg.Metrics.For("consul"),
+		dnsMetrics:  cfg.Metrics.For("dns"),
 	}
 	s.catalogMemory = s.memory.Budget.Consumer("consul_catalog", memory.State)
 	if s.log == nil {
@@ -159,8 +164,10 @@ func (s *Server) Serve(l net.Listener) error {
 		handler = s.site.RequireLocalHost(s, addr)
 	}
 	port := &http.Server{
-		Handler: drain.Handler(handler), ReadHeaderTimeout: headerTimeout, IdleTimeout: idleTimeout,
-		ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
+		Handler:           drain.Handler(handler),
+		ReadHeaderTimeout: headerTimeout,
+		IdleTimeout:       idleTimeout,
+		ErrorLog:          slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
 	}
 	s.mu.Lock()
 	s.httpServers = append(s.httpServers, port)

@@ -147,7 +147,12 @@ func (c *call) revokeLeases(leases ...uint64) {
 // session's TTL, because Consul's sessions do, and programs rely on it.
 func (c *call) newSession(in *sessionRequest) (*storedSession, time.Duration, error) {
 	s := &storedSession{session: session{
-		ID: newUUID(), Name: in.Name, Node: in.Node, LockDelay: defaultLockDelay, Behavior: in.Behavior, TTL: in.TTL,
+		ID:         newUUID(),
+		Name:       in.Name,
+		Node:       in.Node,
+		LockDelay:  defaultLockDelay,
+		Behavior:   in.Behavior,
+		TTL:        in.TTL,
 		NodeChecks: append(append([]string{}, in.Checks...), in.NodeChecks...), // never null in JSON
 	}}
 	if s.Node == "" {

@@ -40,7 +40,10 @@ func (s *electionServer) Campaign(ctx context.Context, req *etcdpb.CampaignReque
 		return nil, err
 	}
 	return &etcdpb.CampaignResponse{Header: s.header(at), Leader: &etcdpb.LeaderKey{
-		Name: req.Name, Key: s.keyspace.clientKey(me.key), Rev: int64(me.createRevision), Lease: me.lease,
+		Name:  req.Name,
+		Key:   s.keyspace.clientKey(me.key),
+		Rev:   int64(me.createRevision),
+		Lease: me.lease,
 	}}, nil
 }
 

@@ -287,8 +287,12 @@ func (t *interpreter) readCurrent(key, end []byte) ([]*etcdpb.KeyValue, error) {
 			continue
 		}
 		copied := &etcdpb.KeyValue{
-			Key: kv.Key, Value: kv.Value, Lease: kv.Lease,
-			CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version,
+			Key:            kv.Key,
+			Value:          kv.Value,
+			Lease:          kv.Lease,
+			CreateRevision: kv.CreateRevision,
+			ModRevision:    kv.ModRevision,
+			Version:        kv.Version,
 		}
 		kvs, t.versionsToFinish = append(kvs, copied), append(t.versionsToFinish, copied)
 	}

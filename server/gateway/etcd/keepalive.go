@@ -38,8 +38,11 @@ func (s *leaseServer) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) e
 		return err
 	}
 	k := &renewalStream{
-		leaseServer: s, client: c,
-		pendingRenewals: make(chan struct{}, maxConcurrentRenewals), results: make(chan renewalResult, maxConcurrentRenewals), readErr: make(chan error, 1),
+		leaseServer:     s,
+		client:          c,
+		pendingRenewals: make(chan struct{}, maxConcurrentRenewals),
+		results:         make(chan renewalResult, maxConcurrentRenewals),
+		readErr:         make(chan error, 1),
 	}
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer func() { // wait for all renewals: they must not use the client after the call

@@ -146,10 +146,16 @@ func Open(cfg Config) (*Server, error) {
 		cfg.Keyspace = DefaultKeyspace
 	}
 	s := &Server{
-		keyspace: Keyspace{Name: cfg.Keyspace}, node: cfg.Node, log: cfg.Logger, health: health.NewServer(), closing: make(chan struct{}),
-		config: client.Config{Endpoints: cfg.Endpoints, Logger: cfg.Logger}, historyDuration: cmp.Or(cfg.History, defaultHistory),
-		methods: make(map[string]method), memory: gateway.NewMemory(cfg.Budget, "etcd"),
-		metrics: cfg.Metrics.For("etcd"),
+		keyspace:        Keyspace{Name: cfg.Keyspace},
+		node:            cfg.Node,
+		log:             cfg.Logger,
+		health:          health.NewServer(),
+		closing:         make(chan struct{}),
+		config:          client.Config{Endpoints: cfg.Endpoints, Logger: cfg.Logger},
+		historyDuration: cmp.Or(cfg.History, defaultHistory),
+		methods:         make(map[string]method),
+		memory:          gateway.NewMemory(cfg.Budget, "etcd"),
+		metrics:         cfg.Metrics.For("etcd"),
 	}
 	if err := s.config.Validate(); err != nil {
 		return nil, fmt.Errorf("etcd: %w", err)
@@ -158,10 +164,15 @@ func Open(cfg Config) (*Server, error) {
 	s.clients = cfg.Clients.OrNew(s.node, s.config, cfg.Budget)
 	s.streamMemory = s.memory.Budget.Consumer("etcd_streams", memory.State)
 	port := &grpcmem.Port{
-		Requests: s.memory.Requests, Responses: s.memory.Responses, Streams: s.streamMemory,
-		Codec: wire.Codec{}, MaxRequestBytes: MaxRequestBytes + errorMarginBytes, User: hostOf, Status: s.rejectUnread,
-		Logger:       s.log,
-		Authenticate: func(ctx context.Context, _ bool) error { return s.authenticate(ctx) },
+		Requests:        s.memory.Requests,
+		Responses:       s.memory.Responses,
+		Streams:         s.streamMemory,
+		Codec:           wire.Codec{},
+		MaxRequestBytes: MaxRequestBytes + errorMarginBytes,
+		User:            hostOf,
+		Status:          s.rejectUnread,
+		Logger:          s.log,
+		Authenticate:    func(ctx context.Context, _ bool) error { return s.authenticate(ctx) },
 	}
 	options := slices.Concat(port.ServerOptions(), []grpc.ServerOption{
 		grpc.WaitForHandlers(true),

@@ -12,8 +12,11 @@ import (
 func TestLockTxnIsNotInterpreted(t *testing.T) {
 	s := Keyspace{Name: DefaultKeyspace, tag: "{etcd/default/1}"}
 	owner := &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestRange{RequestRange: &etcdpb.RangeRequest{
-		Key: []byte("lock/"), RangeEnd: []byte("lock0"), Limit: 1,
-		SortTarget: etcdpb.RangeRequest_CREATE, SortOrder: etcdpb.RangeRequest_ASCEND,
+		Key:        []byte("lock/"),
+		RangeEnd:   []byte("lock0"),
+		Limit:      1,
+		SortTarget: etcdpb.RangeRequest_CREATE,
+		SortOrder:  etcdpb.RangeRequest_ASCEND,
 	}}}
 	f := flattenTxn(s, &etcdpb.TxnRequest{
 		Compare: []*etcdpb.Compare{{Key: []byte("lock/a"), Target: etcdpb.Compare_CREATE, TargetUnion: &etcdpb.Compare_CreateRevision{}}},
@@ -23,9 +26,13 @@ func TestLockTxnIsNotInterpreted(t *testing.T) {
 	if f == nil {
 		t.Fatal("the transaction is interpreted")
 	}
-	resp, err := f.toResponse(client.TxnResult{Succeeded: true, Revision: 9, Results: []client.OpResult{{}, {KVs: []client.KeyValue{
-		{Key: s.storedKey([]byte("lock/a")), CreateRevision: 9}, {Key: s.storedKey([]byte("lock/b")), CreateRevision: 5},
-	}}}})
+	resp, err := f.toResponse(client.TxnResult{
+		Succeeded: true,
+		Revision:  9,
+		Results: []client.OpResult{{}, {KVs: []client.KeyValue{
+			{Key: s.storedKey([]byte("lock/a")), CreateRevision: 9}, {Key: s.storedKey([]byte("lock/b")), CreateRevision: 5},
+		}}},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -68,9 +68,16 @@ func (s *watchServer) Watch(stream etcdpb.Watch_WatchServer) error {
 	}
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	w := &watchStream{
-		Server: s.Server, stream: stream, client: c, cancel: cancel, watches: make(map[int64]*watch),
-		progressRequested: make(chan struct{}, 1), watchAdvanced: make(chan struct{}, 1),
-		host: hostOf(ctx), backlog: s.memory.NewBacklog(hostOf(ctx)), ready: readyQueue{wake: make(chan struct{}, 1)},
+		Server:            s.Server,
+		stream:            stream,
+		client:            c,
+		cancel:            cancel,
+		watches:           make(map[int64]*watch),
+		progressRequested: make(chan struct{}, 1),
+		watchAdvanced:     make(chan struct{}, 1),
+		host:              hostOf(ctx),
+		backlog:           s.memory.NewBacklog(hostOf(ctx)),
+		ready:             readyQueue{wake: make(chan struct{}, 1)},
 	}
 	if requiresLeader(ctx) {
 		defer s.leaders.addStream(w)()
@@ -128,8 +135,13 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 		return s.rejectWatch(status.Convert(errCompacted).Message())
 	}
 	w := &watch{
-		stream: s, id: req.GetWatchId(), filter: filterOf(req.GetFilters()), reservation: s.memory.Watches.For(s.host),
-		wantsPrev: req.GetPrevKv(), wantsProgress: req.GetProgressNotify(), acceptsFragments: req.GetFragment(),
+		stream:           s,
+		id:               req.GetWatchId(),
+		filter:           filterOf(req.GetFilters()),
+		reservation:      s.memory.Watches.For(s.host),
+		wantsPrev:        req.GetPrevKv(),
+		wantsProgress:    req.GetProgressNotify(),
+		acceptsFragments: req.GetFragment(),
 	}
 	w.from, w.to = s.keyspace.storedInterval(key, end)
 	present, compacted, err := w.checkAccess(ctx, req.GetStartRevision() > 0)
@@ -156,7 +168,11 @@ func (s *watchStream) rejectWatch(reason string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.send(&etcdpb.WatchResponse{
-		Header: s.header(s.maxSentRevision), WatchId: noWatchID, Created: true, Canceled: true, CancelReason: reason,
+		Header:       s.header(s.maxSentRevision),
+		WatchId:      noWatchID,
+		Created:      true,
+		Canceled:     true,
+		CancelReason: reason,
 	})
 }
 
@@ -177,7 +193,11 @@ func (s *watchStream) startWatch(w *watch, present, compacted uint64) error {
 		s.nextID++
 	} else if s.watches[w.id] != nil {
 		return s.send(&etcdpb.WatchResponse{
-			Header: s.header(s.maxSentRevision), WatchId: noWatchID, Created: true, Canceled: true, CancelReason: reasonDuplicateID,
+			Header:       s.header(s.maxSentRevision),
+			WatchId:      noWatchID,
+			Created:      true,
+			Canceled:     true,
+			CancelReason: reasonDuplicateID,
 		})
 	}
 	// Clients resume a watch from this revision, so it must not be later than the first event, as maxSentRevision can be.
@@ -191,7 +211,10 @@ func (s *watchStream) startWatch(w *watch, present, compacted uint64) error {
 	if s.watchCount.Add(1) > maxPortWatches || !w.reservation.TryResize(watchBytes+2*(len(w.from)+len(w.to))) {
 		s.watchCount.Add(-1)
 		return s.send(&etcdpb.WatchResponse{
-			Header: s.header(s.maxSentRevision), WatchId: w.id, Canceled: true, CancelReason: status.Convert(errTooManyRequests).Message(),
+			Header:       s.header(s.maxSentRevision),
+			WatchId:      w.id,
+			Canceled:     true,
+			CancelReason: status.Convert(errTooManyRequests).Message(),
 		})
 	}
 	s.watches[w.id] = w

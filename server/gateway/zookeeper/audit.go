@@ -10,8 +10,15 @@ const auditCall = "ZooKeeper"
 
 // auditedReads has the names of the operations that read a znode or watch it.
 var auditedReads = map[int32]string{
-	opExists: "exists", opGetData: "getData", opGetACL: "getACL", opGetChildren: "getChildren", opGetChildren2: "getChildren",
-	opGetEphemerals: "getEphemerals", opCountDescendants: "getAllChildrenNumber", opAddWatch: "addWatch", opSetWatches: "setWatches",
+	opExists:           "exists",
+	opGetData:          "getData",
+	opGetACL:           "getACL",
+	opGetChildren:      "getChildren",
+	opGetChildren2:     "getChildren",
+	opGetEphemerals:    "getEphemerals",
+	opCountDescendants: "getAllChildrenNumber",
+	opAddWatch:         "addWatch",
+	opSetWatches:       "setWatches",
 }
 
 // auditedRead is a read that flushAudit has yet to record.

@@ -43,8 +43,15 @@ func startGateways(t *testing.T, certificates string, change func(*Config)) *gat
 	g := &gateways{t: t, dir: t.TempDir()}
 	var err error
 	g.node, err = server.Open(t.Context(), server.Config{
-		DataDir: g.dir, AdminSocket: filepath.Join(g.dir, "admin.sock"), ListenClient: anyPort, ListenPeer: anyPort, ListenHTTP: anyPort,
-		ListenZooKeeper: anyPort, Timing: singlenode.Timing, TLSDir: certificates, AuditLog: filepath.Join(g.dir, "audit.log"),
+		DataDir:         g.dir,
+		AdminSocket:     filepath.Join(g.dir, "admin.sock"),
+		ListenClient:    anyPort,
+		ListenPeer:      anyPort,
+		ListenHTTP:      anyPort,
+		ListenZooKeeper: anyPort,
+		Timing:          singlenode.Timing,
+		TLSDir:          certificates,
+		AuditLog:        filepath.Join(g.dir, "audit.log"),
 	})
 	if err != nil {
 		t.Fatal(err)

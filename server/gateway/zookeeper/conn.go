@@ -99,9 +99,17 @@ type conn struct {
 
 func newConn(s *Server, nc net.Conn) *conn {
 	c := &conn{
-		server: s, netConn: nc, reader: bufio.NewReader(nc), host: share.HostOf(nc.RemoteAddr().String()), watchedPaths: make(map[string]int),
-		established: time.Now(), socket: memory.ConnOf(nc.LocalAddr()), callFinished: make(chan struct{}, 1),
-		outputReady: make(chan struct{}, 1), outputSent: make(chan struct{}, 1), lastReplySent: make(chan struct{}),
+		server:        s,
+		netConn:       nc,
+		reader:        bufio.NewReader(nc),
+		host:          share.HostOf(nc.RemoteAddr().String()),
+		watchedPaths:  make(map[string]int),
+		established:   time.Now(),
+		socket:        memory.ConnOf(nc.LocalAddr()),
+		callFinished:  make(chan struct{}, 1),
+		outputReady:   make(chan struct{}, 1),
+		outputSent:    make(chan struct{}, 1),
+		lastReplySent: make(chan struct{}),
 	}
 	c.sessionMemory, c.watchMemory, c.outputMemory = s.memory.sessions.For(c.host), s.memory.watches.For(c.host), s.memory.responses.For(c.host)
 	c.ctx, c.close = context.WithCancel(s.ctx)

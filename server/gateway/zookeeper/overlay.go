@@ -35,8 +35,12 @@ type overlay struct {
 
 func newOverlay(t *tree) *overlay {
 	return &overlay{
-		tree: t, nodes: map[string]*znode{}, readRevisions: map[string]uint64{}, endedSessions: map[int64]bool{},
-		disksFull: t.server.cfg.Node.DisksFull(t.server.prefix), now: time.Now().UnixMilli(),
+		tree:          t,
+		nodes:         map[string]*znode{},
+		readRevisions: map[string]uint64{},
+		endedSessions: map[int64]bool{},
+		disksFull:     t.server.cfg.Node.DisksFull(t.server.prefix),
+		now:           time.Now().UnixMilli(),
 	}
 }
 

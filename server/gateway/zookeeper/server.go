@@ -165,11 +165,15 @@ func Open(cfg Config) (*Server, error) {
 		return nil, fmt.Errorf("zookeeper: %w", err)
 	}
 	s := &Server{
-		cfg: cfg, prefix: kvdpb.ZooKeeperKeyPrefix + cfg.Tree + "}", log: cfg.Client.Logger,
-		clients: cfg.Clients.OrNew(cfg.Node, cfg.Client, cfg.Budget),
-		conns:   make(map[*conn]struct{}), heldSessions: make(map[int64]time.Time), started: time.Now(),
-		memory:  newConsumers(cfg.Budget),
-		metrics: cfg.Metrics.For("zookeeper"),
+		cfg:          cfg,
+		prefix:       kvdpb.ZooKeeperKeyPrefix + cfg.Tree + "}",
+		log:          cfg.Client.Logger,
+		clients:      cfg.Clients.OrNew(cfg.Node, cfg.Client, cfg.Budget),
+		conns:        make(map[*conn]struct{}),
+		heldSessions: make(map[int64]time.Time),
+		started:      time.Now(),
+		memory:       newConsumers(cfg.Budget),
+		metrics:      cfg.Metrics.For("zookeeper"),
 	}
 	s.maxTreeBytes, s.maxLoadBytes = treeLimits(cfg)
 	if s.log == nil {

@@ -111,10 +111,19 @@ func resetContent(path string, n *znode) {
 
 func newTree(s *Server) *tree {
 	t := &tree{
-		server: s, writes: make(chan *writeRequest, maxQueuedWrites), clientArrived: make(chan struct{}, 1), sessionEnded: make(chan struct{}, 1),
-		nodes: map[string]*znode{}, sessions: map[int64]*session{}, conns: map[int64]*conn{}, expiringPaths: map[string]struct{}{},
-		missingParents: map[string]*znode{},
-		dataWatches:    watchTable{}, childWatches: watchTable{}, persistentWatches: watchTable{}, recursiveWatches: watchTable{},
+		server:            s,
+		writes:            make(chan *writeRequest, maxQueuedWrites),
+		clientArrived:     make(chan struct{}, 1),
+		sessionEnded:      make(chan struct{}, 1),
+		nodes:             map[string]*znode{},
+		sessions:          map[int64]*session{},
+		conns:             map[int64]*conn{},
+		expiringPaths:     map[string]struct{}{},
+		missingParents:    map[string]*znode{},
+		dataWatches:       watchTable{},
+		childWatches:      watchTable{},
+		persistentWatches: watchTable{},
+		recursiveWatches:  watchTable{},
 	}
 	for _, path := range builtInNodes {
 		t.nodes[path] = new(znode)

@@ -20,9 +20,17 @@ import (
 // TestRecordFormat: records are permanent formats, so these bytes never change.
 func TestRecordFormat(t *testing.T) {
 	n := &znode{
-		data: []byte("data"), acl: []aclEntry{{31, "world", "anyone"}},
-		czxid: 1, mzxid: 5 << zxidBatchIndexBits, ctime: 3, mtime: 4, version: 5, aclVersion: 6, owner: 7,
-		childrenCreated: 8, pzxid: 9,
+		data:            []byte("data"),
+		acl:             []aclEntry{{31, "world", "anyone"}},
+		czxid:           1,
+		mzxid:           5 << zxidBatchIndexBits,
+		ctime:           3,
+		mtime:           4,
+		version:         5,
+		aclVersion:      6,
+		owner:           7,
+		childrenCreated: 8,
+		pzxid:           9,
 	}
 	const node = "0000000000000001000000000000140000000000000000030000000000000004000000050000000600000000000000070000000100" +
 		"00001f00000005776f726c6400000006616e796f6e650164617461"

@@ -208,7 +208,14 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 	parent.childCount++
 	parent.pzxid, parent.childrenChanged = o.pendingZxid, true
 	n := &znode{
-		data: w.data, acl: acl, czxid: o.pendingZxid, mzxid: o.pendingZxid, pzxid: o.pendingZxid, ctime: o.now, mtime: o.now, nodeChanged: true,
+		data:        w.data,
+		acl:         acl,
+		czxid:       o.pendingZxid,
+		mzxid:       o.pendingZxid,
+		pzxid:       o.pendingZxid,
+		ctime:       o.now,
+		mtime:       o.now,
+		nodeChanged: true,
 	}
 	switch w.mode {
 	case modeEphemeral, modeEphemeralSequential:

@@ -64,8 +64,11 @@ func (a *Authenticator) Login(ctx context.Context) *Login {
 		return l
 	}
 	l := &Login{
-		auth: a, token: bearerToken(MetadataValue(ctx, authorizationKey)), onBehalfOfUser: MetadataValue(ctx, onBehalfOfUserKey),
-		clientVersion: MetadataValue(ctx, ClientVersionKey), userAgent: MetadataValue(ctx, userAgentKey),
+		auth:           a,
+		token:          bearerToken(MetadataValue(ctx, authorizationKey)),
+		onBehalfOfUser: MetadataValue(ctx, onBehalfOfUserKey),
+		clientVersion:  MetadataValue(ctx, ClientVersionKey),
+		userAgent:      MetadataValue(ctx, userAgentKey),
 	}
 	if p, ok := peer.FromContext(ctx); ok {
 		if p.Addr != nil {
@@ -226,8 +229,12 @@ func (a *Authenticator) HTTPCaller(r *http.Request) *Caller {
 // password of any user.
 func (a *Authenticator) httpLogin(r *http.Request) *Login {
 	l := &Login{
-		auth: a, token: bearerToken(r.Header.Get(authorizationKey)), onBehalfOfUser: r.Header.Get(onBehalfOfUserKey),
-		addr: r.RemoteAddr, overTLS: r.TLS != nil, userAgent: r.UserAgent(),
+		auth:           a,
+		token:          bearerToken(r.Header.Get(authorizationKey)),
+		onBehalfOfUser: r.Header.Get(onBehalfOfUserKey),
+		addr:           r.RemoteAddr,
+		overTLS:        r.TLS != nil,
+		userAgent:      r.UserAgent(),
 	}
 	if _, password, ok := r.BasicAuth(); ok {
 		l.token = password

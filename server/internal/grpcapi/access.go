@@ -45,13 +45,16 @@ func (s *accessService) GetAccess(ctx context.Context, req *kvdpb.GetAccessReque
 	}
 	r := s.shardNode.KnownAccess().Records()
 	resp := &kvdpb.GetAccessResponse{
-		Header: s.responseHeader(0), State: &kvdpb.AccessState{
+		Header: s.responseHeader(0),
+		State: &kvdpb.AccessState{
 			Rights:   r.State.GetRights(),
 			Tls:      r.State.GetTls(),
 			Changes:  r.State.GetChanges(),
 			ReadOnly: r.State.GetReadOnly(),
 		},
-		Roles: r.Roles, Users: r.Users, Tokens: make([]*kvdpb.Token, len(r.Tokens)),
+		Roles:  r.Roles,
+		Users:  r.Users,
+		Tokens: make([]*kvdpb.Token, len(r.Tokens)),
 	}
 	for i, t := range r.Tokens { // all but the hashes
 		resp.Tokens[i] = &kvdpb.Token{Id: t.Id, User: t.User, UserId: t.UserId, EndsMs: t.EndsMs, Note: t.Note, CreatedMs: t.CreatedMs}

@@ -115,7 +115,11 @@ func (s *clusterService) SetShards(ctx context.Context, req *kvdpb.SetShardsRequ
 	var work []*kvdpb.OpenWork
 	if err == nil {
 		added, work, err = s.shardNode.SetShards(ctx, &peerpb.ShardChange{
-			Add: req.Add, Remove: req.Remove, Rebalance: req.Rebalance, DryRun: req.DryRun, Request: req.Request,
+			Add:       req.Add,
+			Remove:    req.Remove,
+			Rebalance: req.Rebalance,
+			DryRun:    req.DryRun,
+			Request:   req.Request,
 		})
 	}
 	if err != nil {

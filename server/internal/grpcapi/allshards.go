@@ -174,7 +174,9 @@ func (s *service) allShardLoadForTop(c *authz.Caller) (all []*kvdpb.AllShardLoad
 	for name, load := range s.allShardLoadFor(c) {
 		if load.recentRequests+load.watches > 0 {
 			all = append(all, &kvdpb.AllShardLoad{
-				Prefix: name.prefix, Others: !name.shown, Watches: load.watches,
+				Prefix:            name.prefix,
+				Others:            !name.shown,
+				Watches:           load.watches,
 				RequestsPerSecond: float64(load.recentRequests) / float64(allShardWindowSeconds),
 			})
 		}

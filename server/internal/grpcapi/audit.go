@@ -72,9 +72,12 @@ func (a *Auditor) logChange(ctx context.Context, e *audit.Entry, resp *kvdpb.Cha
 
 func (a *Auditor) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	s := &auditedStream{
-		ServerStream: ss, ctx: a.auth.WithLogin(ss.Context()),
-		auditor: a, method: info.FullMethod, startTime: time.Now(),
-		lineWritten: info.IsClientStream, // its messages have lines of their own
+		ServerStream: ss,
+		ctx:          a.auth.WithLogin(ss.Context()),
+		auditor:      a,
+		method:       info.FullMethod,
+		startTime:    time.Now(),
+		lineWritten:  info.IsClientStream, // its messages have lines of their own
 	}
 	err := handler(srv, s)
 	if !s.lineWritten || isDenial(auditResultOf(err)) {
@@ -157,8 +160,15 @@ func (a *Auditor) entryForCall(ctx context.Context, method string, req any, err 
 // newEntry returns an entry without keys.
 func (a *Auditor) newEntry(c *authz.Caller, call, op, result string, began time.Time) *audit.Entry {
 	return &audit.Entry{
-		Time: a.now(), User: c.Name(), Credential: c.AuditCredential(), CallerAddr: c.Addr(),
-		Call: call, Op: op, Result: result, AllKeys: a.log.Enabled(audit.LevelWrite), Duration: time.Since(began),
+		Time:       a.now(),
+		User:       c.Name(),
+		Credential: c.AuditCredential(),
+		CallerAddr: c.Addr(),
+		Call:       call,
+		Op:         op,
+		Result:     result,
+		AllKeys:    a.log.Enabled(audit.LevelWrite),
+		Duration:   time.Since(began),
 	}
 }
 

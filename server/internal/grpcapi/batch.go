@@ -199,7 +199,10 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest, limit
 	start := time.Now()
 	ctx, call := b.auth.NewCallContext(ctx, len(req.Writes) > 0)
 	active := &activeCall{
-		call: call, shard: req.Header.GetShard(), startTime: start, callCount: len(req.Writes) + len(req.Gets) + len(req.KeepAlive) + len(req.Reads),
+		call:         call,
+		shard:        req.Header.GetShard(),
+		startTime:    start,
+		callCount:    len(req.Writes) + len(req.Gets) + len(req.KeepAlive) + len(req.Reads),
 		targetOfCall: func(i int) callTarget { return targetInBatch(req, i) },
 	}
 	b.traffic.addCall(active)
@@ -304,8 +307,14 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 	}
 	resp := new(kvdpb.BatchResponse)
 	m := &message{
-		service: b.service, ctx: ctx, caller: c, replica: r, header: req.Header, waitForTxns: req.Wait, responseLimit: limit,
-		attempt: attempt{clientID: req.ClientId, ackedSeq: req.Acked, revisionAtFirstTry: req.FirstRev},
+		service:       b.service,
+		ctx:           ctx,
+		caller:        c,
+		replica:       r,
+		header:        req.Header,
+		waitForTxns:   req.Wait,
+		responseLimit: limit,
+		attempt:       attempt{clientID: req.ClientId, ackedSeq: req.Acked, revisionAtFirstTry: req.FirstRev},
 	}
 	if len(req.Writes) > 0 {
 		resp.Writes = make([]*kvdpb.WriteResult, len(req.Writes))

@@ -90,7 +90,9 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRe
 		return nil, s.statusError(err, nil)
 	}
 	resp := &kvdpb.NodeStatusResponse{
-		Header: s.responseHeader(0), Node: s.cfg.Name, Version: s.cfg.Version,
+		Header:        s.responseHeader(0),
+		Node:          s.cfg.Name,
+		Version:       s.cfg.Version,
 		AlivePeers:    s.shardNode.AlivePeers(),
 		ClockOffsetMs: s.shardNode.Clock().Offset().Milliseconds(),
 		FeatureLevel:  shard.FeatureLevel,
@@ -151,10 +153,18 @@ func (s *clusterService) GetTop(ctx context.Context, req *kvdpb.GetTopRequest) (
 
 func ReplicaStatus(r replica.Status) *kvdpb.ReplicaStatus {
 	return &kvdpb.ReplicaStatus{
-		Shard: r.Shard, Role: r.Role, Leader: r.Leader, Term: r.Term,
-		Applied: r.AppliedIndex, Committed: r.CommitIndex, Revision: r.Revision,
-		Keys: r.Store.Keys, Bytes: uint64(r.Store.FileBytes), BytesInUse: uint64(r.Store.FileBytesInUse),
-		MemtableBytes: uint64(r.Store.MemtableBytes), CheckpointRevision: r.Store.CheckpointRevision,
+		Shard:              r.Shard,
+		Role:               r.Role,
+		Leader:             r.Leader,
+		Term:               r.Term,
+		Applied:            r.AppliedIndex,
+		Committed:          r.CommitIndex,
+		Revision:           r.Revision,
+		Keys:               r.Store.Keys,
+		Bytes:              uint64(r.Store.FileBytes),
+		BytesInUse:         uint64(r.Store.FileBytesInUse),
+		MemtableBytes:      uint64(r.Store.MemtableBytes),
+		CheckpointRevision: r.Store.CheckpointRevision,
 	}
 }
 

@@ -63,8 +63,11 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 		since = s.shardNode.Clock().Now()
 	}
 	h := replica.ClientLatch{
-		ID: req.Hold, Age: fsm.Age{Revision: since, ClientID: req.Hold}, Accesses: all,
-		AlwaysWaits: req.Patient, Duration: time.Duration(req.ForMs) * time.Millisecond,
+		ID:          req.Hold,
+		Age:         fsm.Age{Revision: since, ClientID: req.Hold},
+		Accesses:    all,
+		AlwaysWaits: req.Patient,
+		Duration:    time.Duration(req.ForMs) * time.Millisecond,
 	}
 	if req.Exclusive && !readOnly {
 		_, err = r.LatchKeys(ctx, h)

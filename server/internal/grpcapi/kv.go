@@ -117,8 +117,11 @@ func (s *kvService) DeleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 		return nil, s.statusError(err, r)
 	}
 	return &kvdpb.DeleteRangeResponse{
-		Header: s.responseHeader(r.ID()), Revision: out.Revision,
-		Deleted: uint64(out.DeletedCount), More: out.More, NextKey: out.NextKey,
+		Header:   s.responseHeader(r.ID()),
+		Revision: out.Revision,
+		Deleted:  uint64(out.DeletedCount),
+		More:     out.More,
+		NextKey:  out.NextKey,
 	}, nil
 }
 

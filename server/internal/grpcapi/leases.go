@@ -194,11 +194,14 @@ func (s *service) linearize(ctx context.Context, r *shard.Replica) error {
 
 func (s *leaseService) leaseInfo(r *shard.Replica, info lock.LeaseInfo) *kvdpb.LeaseInfo {
 	return &kvdpb.LeaseInfo{
-		ForKey: info.ForKey,
-		Lease:  info.ID, TtlMs: info.TTLMs, LeftMs: uint64(r.Lessor().TimeLeft(info.ID) / time.Millisecond),
-		Revision: info.GrantRevision, Ending: info.Ending,
-		Owner: s.shardNode.KnownAccess().UserName(info.Owner),
-		Copy:  info.Copy,
+		ForKey:   info.ForKey,
+		Lease:    info.ID,
+		TtlMs:    info.TTLMs,
+		LeftMs:   uint64(r.Lessor().TimeLeft(info.ID) / time.Millisecond),
+		Revision: info.GrantRevision,
+		Ending:   info.Ending,
+		Owner:    s.shardNode.KnownAccess().UserName(info.Owner),
+		Copy:     info.Copy,
 	}
 }
 

@@ -99,8 +99,15 @@ func lockCommand(op *kvdpb.LockOp) *logpb.LockOp {
 	case *kvdpb.LockOp_Acquire:
 		a := o.Acquire
 		out.Op = &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{
-			Lease: a.Lease, Owner: a.Owner, Shared: a.Shared, Limit: a.Limit, NoWait: a.Try,
-			Reentrant: a.Reentrant, Value: a.Value, DelayMs: a.DelayMs, TtlMs: a.TtlMs,
+			Lease:     a.Lease,
+			Owner:     a.Owner,
+			Shared:    a.Shared,
+			Limit:     a.Limit,
+			NoWait:    a.Try,
+			Reentrant: a.Reentrant,
+			Value:     a.Value,
+			DelayMs:   a.DelayMs,
+			TtlMs:     a.TtlMs,
 		}}
 	case *kvdpb.LockOp_Release:
 		out.Op = &logpb.LockOp_Release{Release: &logpb.LockRelease{Token: o.Release.Token, Force: o.Release.Force}}
@@ -279,7 +286,13 @@ func (s *lockService) lockState(r *shard.Replica, state lock.State) *kvdpb.LockS
 			break
 		}
 		pb.Tickets = append(pb.Tickets, &kvdpb.LockTicket{
-			Token: t.Token, Granted: t.Granted, Lease: t.Lease, Owner: t.Owner, Shared: t.Shared, Value: t.Value, Count: t.AcquireCount,
+			Token:   t.Token,
+			Granted: t.Granted,
+			Lease:   t.Lease,
+			Owner:   t.Owner,
+			Shared:  t.Shared,
+			Value:   t.Value,
+			Count:   t.AcquireCount,
 		})
 	}
 	return pb

@@ -44,10 +44,14 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			Buckets: prometheus.ExponentialBuckets(50e-6, 2, 18), // 50 us to 6.5 s
 		}, []string{"method", "code"}),
 		writesPerMessage: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "kvd_batch_writes", Help: "Writes per Batch stream message.", Buckets: sizes,
+			Name:    "kvd_batch_writes",
+			Help:    "Writes per Batch stream message.",
+			Buckets: sizes,
 		}),
 		getsPerMessage: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "kvd_batch_gets", Help: "Gets and ranges per Batch stream message.", Buckets: sizes,
+			Name:    "kvd_batch_gets",
+			Help:    "Gets and ranges per Batch stream message.",
+			Buckets: sizes,
 		}),
 		inFlight: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "kvd_requests_in_flight", Help: "Unary requests in flight.",

@@ -72,11 +72,23 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 		s.allShards.count(r, "range", req.Start, req.End)
 	}
 	p := &pager{
-		kvService: s, ctx: ctx, replica: r, req: req, stream: stream, header: s.responseHeaderWithAge(r.ID(), age), layoutRevision: layout,
-		reservation: s.memory.Responses.For(memoryUser(ctx)),
+		kvService:      s,
+		ctx:            ctx,
+		replica:        r,
+		req:            req,
+		stream:         stream,
+		header:         s.responseHeaderWithAge(r.ID(), age),
+		layoutRevision: layout,
+		reservation:    s.memory.Responses.For(memoryUser(ctx)),
 		options: store.RangeOptions{
-			Start: req.Start, End: req.End, Revision: at, MaxBytes: maxFirstPageBytes, Slots: slots,
-			Reverse: req.Reverse && !req.CountOnly, KeysOnly: req.KeysOnly, CountOnly: req.CountOnly,
+			Start:     req.Start,
+			End:       req.End,
+			Revision:  at,
+			MaxBytes:  maxFirstPageBytes,
+			Slots:     slots,
+			Reverse:   req.Reverse && !req.CountOnly,
+			KeysOnly:  req.KeysOnly,
+			CountOnly: req.CountOnly,
 		},
 	}
 	defer p.reservation.Release()

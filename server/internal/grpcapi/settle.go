@@ -79,7 +79,11 @@ func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvd
 	// The command needs no attempt of its own, because settling twice gives the same answer.
 	out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{
 		Op: &logpb.Command_Settle{Settle: &logpb.Settle{
-			ClientId: req.ClientId, Seq: req.Seq, FirstRev: req.FirstRev, Slot: uint32(slot.Of(req.Key)), Peek: req.Peek,
+			ClientId: req.ClientId,
+			Seq:      req.Seq,
+			FirstRev: req.FirstRev,
+			Slot:     uint32(slot.Of(req.Key)),
+			Peek:     req.Peek,
 		}},
 	})
 	if err != nil {

@@ -109,11 +109,16 @@ func (s *service) measureCall(ctx context.Context, req any, info *grpc.UnaryServ
 	if !isMeasured(info.FullMethod) {
 		return handler(ctx, req)
 	}
-	active := &activeCall{call: replica.CallOf(ctx), startTime: time.Now(), callCount: 1, targetOfCall: func(int) callTarget {
-		t := targetOfRequest(req)
-		t.op = strings.ToLower(authz.CallName(info.FullMethod))
-		return t
-	}}
+	active := &activeCall{
+		call:      replica.CallOf(ctx),
+		startTime: time.Now(),
+		callCount: 1,
+		targetOfCall: func(int) callTarget {
+			t := targetOfRequest(req)
+			t.op = strings.ToLower(authz.CallName(info.FullMethod))
+			return t
+		},
+	}
 	if r, ok := req.(interface{ GetHeader() *kvdpb.Header }); ok {
 		active.shard = r.GetHeader().GetShard()
 	}

@@ -127,7 +127,11 @@ func (t *traffic) report(now time.Time, addStep func(c *activeCall, pb *kvdpb.Ca
 	for _, c := range oldest[:min(len(oldest), maxActiveCalls)] {
 		about := c.targetOfCall(0)
 		pb := &kvdpb.CallUnderWay{
-			Op: about.op, Key: about.firstKey(), User: c.call.User, Calls: uint32(c.callCount), AgeUs: uint64(now.Sub(c.startTime).Microseconds()),
+			Op:    about.op,
+			Key:   about.firstKey(),
+			User:  c.call.User,
+			Calls: uint32(c.callCount),
+			AgeUs: uint64(now.Sub(c.startTime).Microseconds()),
 		}
 		addStep(c, pb)
 		out.UnderWay = append(out.UnderWay, pb)

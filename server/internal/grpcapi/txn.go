@@ -182,8 +182,13 @@ func (s *service) makeRejectionFinal(ctx context.Context, r *shard.Replica, sett
 func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophase.Txn {
 	t.partByShard[anchor].Slot = t.command.Slot
 	return &twophase.Txn{
-		Group: g, Seq: seq, ClientLatch: t.req.Hold, FirstTryRevision: t.req.Since, Impatient: t.req.Impatient,
-		Slot: uint16(t.command.GetSlot()), Parts: t.partByShard,
+		Group:            g,
+		Seq:              seq,
+		ClientLatch:      t.req.Hold,
+		FirstTryRevision: t.req.Since,
+		Impatient:        t.req.Impatient,
+		Slot:             uint16(t.command.GetSlot()),
+		Parts:            t.partByShard,
 	}
 }
 

@@ -29,8 +29,13 @@ func (s *kvService) ListTxns(ctx context.Context, req *kvdpb.ListTxnsRequest) (*
 			continue
 		}
 		resp.Txns = append(resp.Txns, &kvdpb.TxnInfo{
-			Id: t.ID.String(), State: txnStates[t.State], Anchor: t.ID.AnchorShard, Others: t.Others,
-			Revision: t.Revision, SinceMs: uint64(t.Age.Milliseconds()), Keys: keys,
+			Id:       t.ID.String(),
+			State:    txnStates[t.State],
+			Anchor:   t.ID.AnchorShard,
+			Others:   t.Others,
+			Revision: t.Revision,
+			SinceMs:  uint64(t.Age.Milliseconds()),
+			Keys:     keys,
 		})
 	}
 	return resp, nil

@@ -46,8 +46,12 @@ func TestDev(t *testing.T) {
 		t.Fatal(err)
 	}
 	err = client.Agent().ServiceRegister(&api.AgentServiceRegistration{
-		ID: "test", Name: "test", Tags: []string{"test"}, Port: 8080, Address: "localhost",
-		Check: &api.AgentServiceCheck{DeregisterCriticalServiceAfter: "10s"},
+		ID:      "test",
+		Name:    "test",
+		Tags:    []string{"test"},
+		Port:    8080,
+		Address: "localhost",
+		Check:   &api.AgentServiceCheck{DeregisterCriticalServiceAfter: "10s"},
 	})
 	if err != nil {
 		t.Fatal(err)

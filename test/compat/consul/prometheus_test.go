@@ -107,8 +107,13 @@ func TestPrometheus(t *testing.T) {
 	}
 	consulService := map[string]string{"service": "consul"}
 	first := api.AgentServiceRegistration{
-		ID: "web-1", Name: "web", Address: "10.0.0.7", Port: 80, Tags: []string{"v1", "blue"}, Meta: map[string]string{"team": "shop"},
-		Check: &api.AgentServiceCheck{TTL: "5m", Status: "passing"},
+		ID:      "web-1",
+		Name:    "web",
+		Address: "10.0.0.7",
+		Port:    80,
+		Tags:    []string{"v1", "blue"},
+		Meta:    map[string]string{"team": "shop"},
+		Check:   &api.AgentServiceCheck{TTL: "5m", Status: "passing"},
 	}
 	register(first)
 	register(api.AgentServiceRegistration{ID: "web-2", Name: "web", Port: 81, Tags: []string{"v2"}})
@@ -132,8 +137,10 @@ func TestPrometheus(t *testing.T) {
 	tagged.await(t, map[string]map[string]string{})
 
 	_, err := consul.Catalog().Register(&api.CatalogRegistration{
-		Node: "db-host", Address: "10.0.0.9", NodeMeta: map[string]string{"rack": "r7"},
-		Service: &api.AgentService{Service: "db", Port: 5432, Tags: []string{"main", "x"}},
+		Node:     "db-host",
+		Address:  "10.0.0.9",
+		NodeMeta: map[string]string{"rack": "r7"},
+		Service:  &api.AgentService{Service: "db", Port: 5432, Tags: []string{"main", "x"}},
 	}, nil)
 	if err != nil {
 		t.Fatal(err)

@@ -48,7 +48,11 @@ func TestTemplate(t *testing.T) {
 
 	consul := dial(t, addr)
 	err = consul.Agent().ServiceRegister(&api.AgentServiceRegistration{
-		Name: "web", Address: "10.0.0.7", Port: 80, Tags: []string{"v1"}, Check: &api.AgentServiceCheck{TTL: "5m", Status: "passing"},
+		Name:    "web",
+		Address: "10.0.0.7",
+		Port:    80,
+		Tags:    []string{"v1"},
+		Check:   &api.AgentServiceCheck{TTL: "5m", Status: "passing"},
 	})
 	if err != nil {
 		t.Fatal(err)

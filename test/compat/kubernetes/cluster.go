@@ -46,8 +46,12 @@ func startCluster(ctx context.Context, o options) (*cluster, error) {
 		name, port := fmt.Sprintf("n%d", i+1), ports[portsPerNode*i:]
 		initial = append(initial, name+"="+port[1])
 		c.nodes = append(c.nodes, &node{
-			name: name, addr: port[0], url: certs.scheme() + port[3], eventsURL: certs.scheme() + port[4],
-			program: o.kvd, log: filepath.Join(o.dir, name+".log"),
+			name:      name,
+			addr:      port[0],
+			url:       certs.scheme() + port[3],
+			eventsURL: certs.scheme() + port[4],
+			program:   o.kvd,
+			log:       filepath.Join(o.dir, name+".log"),
 			args: append([]string{
 				"start", "--name", name, "--data-dir", filepath.Join(o.dir, name),
 				"--listen-client", port[0], "--listen-peer", port[1], "--listen-http", port[2], "--listen-etcd", port[3] + "," + port[4] + "=events",

@@ -37,7 +37,10 @@ type report struct {
 
 func newReport(o options, s servers) *report {
 	r := &report{
-		servers: s, begin: time.Now(), lastWrite: time.Now(), counts: map[string]int{},
+		servers:        s,
+		begin:          time.Now(),
+		lastWrite:      time.Now(),
+		counts:         map[string]int{},
 		requiredCounts: []string{"objects created", "stale updates refused", "lists compared", "lists in pages compared", "events"},
 	}
 	if o.killInterval > 0 {

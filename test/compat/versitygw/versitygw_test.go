@@ -121,7 +121,9 @@ func TestBackup(t *testing.T) {
 	followErr := make(chan error, 1)
 	go func() {
 		followErr <- stored.Follow(followCtx, source, archive.FollowOptions{
-			StoreEvery: time.Second, Stored: func(to uint64) { complete <- to }, Report: func(text string) { t.Log(text) },
+			StoreEvery: time.Second,
+			Stored:     func(to uint64) { complete <- to },
+			Report:     func(text string) { t.Log(text) },
 		})
 	}()
 	await := func(revision uint64) {

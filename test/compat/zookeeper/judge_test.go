@@ -178,8 +178,11 @@ func (s *session) pipeline(root string, r *rand.Rand) string {
 		op := []int{opCreate, opCreate, opSetData, opSetData, opDelete, opGetData, opGetChildren}[r.IntN(7)]
 		path := root + paths[r.IntN(8)]
 		requests = append(requests, rawRequest(op, map[int][]any{
-			opCreate: {path, "new", 1, int(zk.PermAll), "world", "anyone", 0}, opSetData: {path, "set", anyVersion}, opDelete: {path, anyVersion},
-			opGetData: {path, watch}, opGetChildren: {path, watch},
+			opCreate:      {path, "new", 1, int(zk.PermAll), "world", "anyone", 0},
+			opSetData:     {path, "set", anyVersion},
+			opDelete:      {path, anyVersion},
+			opGetData:     {path, watch},
+			opGetChildren: {path, watch},
 		}[op]...)...)
 		text += fmt.Sprintf(" %d %s,", op, path)
 	}

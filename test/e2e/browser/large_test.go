@@ -136,9 +136,13 @@ func busyNodeSamples(node string) client.NodeMetrics {
 	steady := func(v float32) []float32 { return slices.Repeat([]float32{v}, length) }
 	spike := steady(0)
 	spike[length/2] = 100
-	out := client.NodeMetrics{Node: node, Every: 10 * time.Second, Figures: []client.TimeSeries{
-		{Name: "seconds", UpTo: 0.004, Values: steady(1000)}, {Name: "seconds", UpTo: 3.2, Values: spike},
-	}}
+	out := client.NodeMetrics{
+		Node:  node,
+		Every: 10 * time.Second,
+		Figures: []client.TimeSeries{
+			{Name: "seconds", UpTo: 0.004, Values: steady(1000)}, {Name: "seconds", UpTo: 3.2, Values: spike},
+		},
+	}
 	for name, v := range map[string]float32{
 		"reads": 30_000, "writes": 9000, "refused": 0, "failed": 0, "process_cpu_seconds_total": 4, "process_resident_memory_bytes": 900 << 20,
 		"kvd_store_file_bytes": 30 << 30, "kvd_disk_free_bytes": 70 << 30, "kvd_log_append_seconds_sum": 2, "kvd_log_append_seconds_count": 1000,

@@ -173,8 +173,12 @@ func (r *round) run(t *testing.T) {
 func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	r.recorder.Start()
 	work := workload.Registers{
-		Recorder: &r.recorder, TagsPerEpoch: 6, EpochLength: 10 * time.Second,
-		BurstLength: 500 * time.Millisecond, BurstInterval: time.Second, CallTimeout: 3 * time.Second,
+		Recorder:      &r.recorder,
+		TagsPerEpoch:  6,
+		EpochLength:   10 * time.Second,
+		BurstLength:   500 * time.Millisecond,
+		BurstInterval: time.Second,
+		CallTimeout:   3 * time.Second,
 	}
 	lists := workload.Lists{Recorder: &r.recorder, ListsPerEpoch: 4, EpochLength: 10 * time.Second, Pause: 200 * time.Millisecond, CallTimeout: 3 * time.Second}
 	counters := workload.Counters{Recorder: &r.recorder, Counters: 3, Pause: 200 * time.Millisecond, CallTimeout: 3 * time.Second}

@@ -50,9 +50,13 @@ type localClients struct {
 // startBackups starts to take backups while all clients write.
 func (g *localClients) startBackups(r *round, work *workload.Registers, lists *workload.Lists) {
 	g.backups = &workload.Backups{
-		Recorder: &r.recorder, Archive: archive.New(archive.FolderStore(g.x.t.TempDir())),
-		Registers: work, Lists: lists, Pause: 2 * time.Second, CallTimeout: 5 * time.Second,
-		FullDisks: g.x.disks != nil,
+		Recorder:    &r.recorder,
+		Archive:     archive.New(archive.FolderStore(g.x.t.TempDir())),
+		Registers:   work,
+		Lists:       lists,
+		Pause:       2 * time.Second,
+		CallTimeout: 5 * time.Second,
+		FullDisks:   g.x.disks != nil,
 	}
 	g.backups.Bank, g.backups.Rooms = g.work.CheckableAnytime()
 	ctx, stop := context.WithCancel(g.x.t.Context())

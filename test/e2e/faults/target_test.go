@@ -104,7 +104,10 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 		}
 	})
 	x.cluster = cluster.New(t, cluster.Options{
-		Nodes: s.nodes, Joiners: s.joiners, Shards: shardCount, Dir: logs,
+		Nodes:     s.nodes,
+		Joiners:   s.joiners,
+		Shards:    shardCount,
+		Dir:       logs,
 		Args:      []string{"--memtable-bytes", memtableBytes, "--log-store", string(raftlog.Kinds[rng.IntN(len(raftlog.Kinds))])},
 		Faults:    &cluster.Faults{LogEntries: logEntries},
 		Etcd:      true,

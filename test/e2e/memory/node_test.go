@@ -31,8 +31,12 @@ type node struct {
 
 func startNode(t *testing.T, limitMiB int64) *node {
 	c := cluster.Start(t, cluster.Options{
-		Nodes: 1, Shards: shards, Etcd: true, Consul: true, ZooKeeper: true,
-		Env: []string{fmt.Sprintf("KVD_MAX_MEMORY=%dMiB", limitMiB), "GOMEMLIMIT=", "GOGC="},
+		Nodes:     1,
+		Shards:    shards,
+		Etcd:      true,
+		Consul:    true,
+		ZooKeeper: true,
+		Env:       []string{fmt.Sprintf("KVD_MAX_MEMORY=%dMiB", limitMiB), "GOMEMLIMIT=", "GOGC="},
 	})
 	return &node{Node: c.Node(0), t: t, cluster: c, limitMiB: limitMiB}
 }

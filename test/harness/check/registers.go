@@ -31,7 +31,10 @@ func Registers(ops []history.Op, limit time.Duration, ties bool) error {
 			end = math.MaxInt64
 		}
 		byTag[tag] = append(byTag[tag], porcupine.Operation{
-			ClientId: op.ClientID, Input: op, Call: int64(op.CalledAt - op.Staleness), Return: end,
+			ClientId: op.ClientID,
+			Input:    op,
+			Call:     int64(op.CalledAt - op.Staleness),
+			Return:   end,
 		})
 	}
 	for _, tag := range tags {

@@ -53,9 +53,15 @@ func New(addr string, opts ...grpc.DialOption) (*Conn, error) {
 		return nil, err
 	}
 	return &Conn{
-		ClientConn: c, KV: etcdpb.NewKVClient(c), Watch: etcdpb.NewWatchClient(c), Lease: etcdpb.NewLeaseClient(c),
-		Cluster: etcdpb.NewClusterClient(c), Maintenance: etcdpb.NewMaintenanceClient(c), Auth: etcdpb.NewAuthClient(c),
-		Lock: etcdpb.NewLockClient(c), Election: etcdpb.NewElectionClient(c),
+		ClientConn:  c,
+		KV:          etcdpb.NewKVClient(c),
+		Watch:       etcdpb.NewWatchClient(c),
+		Lease:       etcdpb.NewLeaseClient(c),
+		Cluster:     etcdpb.NewClusterClient(c),
+		Maintenance: etcdpb.NewMaintenanceClient(c),
+		Auth:        etcdpb.NewAuthClient(c),
+		Lock:        etcdpb.NewLockClient(c),
+		Election:    etcdpb.NewElectionClient(c),
 	}, nil
 }
 

@@ -35,8 +35,13 @@ func newConnPair(from, to Addr, there, back *link) (dialer, acceptor *Conn) {
 
 func newConn(local, remote Addr, in, out *halfConn) *Conn {
 	return &Conn{
-		local: local, remote: remote, in: in, out: out, done: make(chan struct{}),
-		readDeadline: newDeadline(), writeDeadline: newDeadline(),
+		local:         local,
+		remote:        remote,
+		in:            in,
+		out:           out,
+		done:          make(chan struct{}),
+		readDeadline:  newDeadline(),
+		writeDeadline: newDeadline(),
 	}
 }
 

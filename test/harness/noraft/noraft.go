@@ -84,9 +84,13 @@ func New(t testing.TB, n int, configure func(s *Shard, c *fsm.Config)) *Cluster 
 		})
 		s.store = st
 		config := fsm.Config{
-			Shard: s.ID, Store: st, Logger: slog.New(slog.DiscardHandler), OnFailure: func(err error) { t.Error(err) },
+			Shard:     s.ID,
+			Store:     st,
+			Logger:    slog.New(slog.DiscardHandler),
+			OnFailure: func(err error) { t.Error(err) },
 			// OnResolved is called by apply, which holds mu.
-			OnApplied: c.clock.ObserveApplied, OnResolved: func(id fsm.TxnID) { s.latches.Release(latch.ID{Txn: id}) },
+			OnApplied:  c.clock.ObserveApplied,
+			OnResolved: func(id fsm.TxnID) { s.latches.Release(latch.ID{Txn: id}) },
 		}
 		configure(s, &config)
 		s.fsm = fsm.New(config)

@@ -27,7 +27,10 @@ func (c *Cluster) StartMove(t testing.TB, from, to uint32, slots ...uint16) *Slo
 	m.id = &logpb.TxnID{Shard: to, Term: m.to.term, Seq: c.lastMoveID}
 	m.execute(m.from, &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{
 		CloseAttachments: true,
-		Id:               m.id, Age: &logpb.Age{Revision: 1}, Txn: &logpb.Txn{}, Slots: m.slots[:],
+		Id:               m.id,
+		Age:              &logpb.Age{Revision: 1},
+		Txn:              &logpb.Txn{},
+		Slots:            m.slots[:],
 	}}})
 	return m
 }
@@ -55,7 +58,10 @@ func (m *SlotMove) Commit() {
 		}
 	}
 	page, err := m.from.store.Changes(m.t.Context(), store.ChangesOptions{
-		AfterRevision: copied, UpToRevision: rest.UpTo, Slots: m.slots, Select: func([]byte, bool) (bool, bool) { return true, false },
+		AfterRevision: copied,
+		UpToRevision:  rest.UpTo,
+		Slots:         m.slots,
+		Select:        func([]byte, bool) (bool, bool) { return true, false },
 	})
 	if err != nil || page.UpToRevision < rest.UpTo {
 		m.t.Fatal(page.UpToRevision, err)
@@ -63,7 +69,13 @@ func (m *SlotMove) Commit() {
 	for i := range page.Changes {
 		v := &page.Changes[i]
 		rest.Versions = append(rest.Versions, &logpb.Version{
-			Key: v.Key, Value: v.Value, CreateRevision: v.CreateRevision, ModRevision: v.ModRevision, Version: v.Version.Version, Lease: v.Lease, Deleted: v.Deleted,
+			Key:            v.Key,
+			Value:          v.Value,
+			CreateRevision: v.CreateRevision,
+			ModRevision:    v.ModRevision,
+			Version:        v.Version.Version,
+			Lease:          v.Lease,
+			Deleted:        v.Deleted,
 		})
 	}
 	rest.Records, rest.DedupeFloor, _, err = m.from.fsm.ExportSlots(m.slots)

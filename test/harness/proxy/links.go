@@ -51,9 +51,13 @@ func (l *Links) open(ctx context.Context, to, target string, sourceHost func(net
 	}
 	running, stop := context.WithCancel(context.Background())
 	k := &link{
-		links: l, toHost: to, target: target, sourceHost: sourceHost,
-		listener: listener.(*net.TCPListener), stop: stop,
-		conns: map[*conn]struct{}{},
+		links:      l,
+		toHost:     to,
+		target:     target,
+		sourceHost: sourceHost,
+		listener:   listener.(*net.TCPListener),
+		stop:       stop,
+		conns:      map[*conn]struct{}{},
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()

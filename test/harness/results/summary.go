@@ -35,8 +35,12 @@ type Summary struct {
 // NewSummary returns an empty summary. Its text will be "TIME of TIMEKIND in N RUNS".
 func NewSummary(timeKind, runs string) *Summary {
 	return &Summary{
-		timeKind: timeKind, runsLabel: runs, outcomes: map[history.Outcome]int{}, faults: map[schedule.Fault]int{},
-		completedCalls: map[history.Call]int{}, callsWithoutResponse: map[history.Call]int{},
+		timeKind:             timeKind,
+		runsLabel:            runs,
+		outcomes:             map[history.Outcome]int{},
+		faults:               map[schedule.Fault]int{},
+		completedCalls:       map[history.Call]int{},
+		callsWithoutResponse: map[history.Call]int{},
 	}
 }
 

@@ -38,8 +38,10 @@ const (
 func RandomDrill(rng *rand.Rand) Drill {
 	nodes := rng.Perm(3)
 	return Drill{
-		SlowNode: nodes[0], RestartedNode: nodes[1], Fault: []Fault{Crash, Restart}[rng.IntN(2)],
-		Latency: minDrillLatency + time.Duration(rng.Int64N(int64(maxDrillLatency-minDrillLatency))),
+		SlowNode:      nodes[0],
+		RestartedNode: nodes[1],
+		Fault:         []Fault{Crash, Restart}[rng.IntN(2)],
+		Latency:       minDrillLatency + time.Duration(rng.Int64N(int64(maxDrillLatency-minDrillLatency))),
 	}
 }
 

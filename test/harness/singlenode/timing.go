@@ -12,6 +12,9 @@ import (
 // Timing lets a node elect itself at once if it is alone in its cluster. Its leader lease can be short even on a busy
 // machine, because no other node could take over.
 var Timing = shard.Timing{
-	LeaderLease: 25 * time.Millisecond, Silence: 25 * time.Millisecond, Heartbeat: 160 * time.Millisecond,
-	Election: 160 * time.Millisecond, Commit: 30 * time.Millisecond,
+	LeaderLease: 25 * time.Millisecond,
+	Silence:     25 * time.Millisecond,
+	Heartbeat:   160 * time.Millisecond,
+	Election:    160 * time.Millisecond,
+	Commit:      30 * time.Millisecond,
 }

@@ -154,7 +154,12 @@ func (w *Backups) archivedState(ctx context.Context, m *archive.Manifest, change
 			return nil, err
 		}
 		s.KVs = append(s.KVs, client.KeyValue{
-			Key: l.Key, Value: l.Value, CreateRevision: l.CreateRevision, ModRevision: l.ModRevision, Version: l.Version, Lease: l.Lease,
+			Key:            l.Key,
+			Value:          l.Value,
+			CreateRevision: l.CreateRevision,
+			ModRevision:    l.ModRevision,
+			Version:        l.Version,
+			Lease:          l.Lease,
 		})
 	}
 	return s, nil

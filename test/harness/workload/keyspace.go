@@ -263,7 +263,9 @@ func (c *etcdCall) send(ctx context.Context, kv etcdpb.KVClient) error {
 func (c *etcdCall) txn() *etcdpb.TxnRequest {
 	req := &etcdpb.TxnRequest{
 		Compare: []*etcdpb.Compare{{
-			Key: []byte(c.keys[0]), Target: etcdpb.Compare_MOD, Result: etcdpb.Compare_EQUAL,
+			Key:         []byte(c.keys[0]),
+			Target:      etcdpb.Compare_MOD,
+			Result:      etcdpb.Compare_EQUAL,
 			TargetUnion: &etcdpb.Compare_ModRevision{ModRevision: c.expectedRevision},
 		}},
 		Failure: []*etcdpb.RequestOp{{Request: &etcdpb.RequestOp_RequestRange{RequestRange: &etcdpb.RangeRequest{Key: []byte(c.keys[0])}}}},

@@ -96,7 +96,10 @@ func (w *Keyspace) follow(ctx context.Context, node *etcdclient.Conn, span **etc
 		return err
 	}
 	if err := stream.Send(&etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CreateRequest{CreateRequest: &etcdpb.WatchCreateRequest{
-		Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: s.upToRevision + 1, ProgressNotify: true,
+		Key:            []byte{0},
+		RangeEnd:       []byte{0},
+		StartRevision:  s.upToRevision + 1,
+		ProgressNotify: true,
 	}}}); err != nil {
 		_, err = stream.Recv() // Recv returns the reason
 		return err

@@ -34,10 +34,15 @@ type event struct {
 }
 
 var scenarios = []scenario{
-	{name: "a leader is not watched", cfg: sim.Config{Shards: 6}, unwatchedNode: "n2", events: []event{
-		{noChange, 9 * time.Minute, nil},
-		{noChange, 4 * time.Minute, []string{"KvdNodeNotWatched"}},
-	}},
+	{
+		name:          "a leader is not watched",
+		cfg:           sim.Config{Shards: 6},
+		unwatchedNode: "n2",
+		events: []event{
+			{noChange, 9 * time.Minute, nil},
+			{noChange, 4 * time.Minute, []string{"KvdNodeNotWatched"}},
+		},
+	},
 	{name: "upgrade", events: []event{
 		{noChange, 7 * time.Minute, nil},
 		{stopNode("n1"), 90 * time.Second, nil},
@@ -48,12 +53,16 @@ var scenarios = []scenario{
 		{startNode("n3"), time.Minute, nil},
 	}},
 	{name: "a cluster of one node", cfg: sim.Config{Nodes: 1}, events: []event{{noChange, 8 * time.Minute, nil}}},
-	{name: "a node is lost, and replaced late", cfg: sim.Config{Nodes: 4, Joiners: 1}, events: []event{
-		{noChange, time.Minute, nil},
-		{crashNodes("n1"), 8 * time.Minute, []string{"KvdNoSpare", "KvdNodeDown"}},
-		{noChange, 34 * time.Minute, []string{"KvdNoSpare", "KvdNodeDown", "KvdPlanWaits"}}, // no node could take the replicas
-		{startNode("n4"), 2 * time.Minute, []string{"KvdNodeDown"}},
-	}},
+	{
+		name: "a node is lost, and replaced late",
+		cfg:  sim.Config{Nodes: 4, Joiners: 1},
+		events: []event{
+			{noChange, time.Minute, nil},
+			{crashNodes("n1"), 8 * time.Minute, []string{"KvdNoSpare", "KvdNodeDown"}},
+			{noChange, 34 * time.Minute, []string{"KvdNoSpare", "KvdNodeDown", "KvdPlanWaits"}}, // no node could take the replicas
+			{startNode("n4"), 2 * time.Minute, []string{"KvdNodeDown"}},
+		},
+	},
 	{name: "most nodes are lost, then all", events: []event{
 		{noChange, time.Minute, nil},
 		{crashNodes("n1", "n2"), 3 * time.Minute, []string{"KvdNoLeader"}},

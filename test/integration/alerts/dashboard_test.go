@@ -56,7 +56,9 @@ func TestDashboard(t *testing.T) {
 		for _, target := range p.Targets {
 			expr := strings.NewReplacer("$cluster", ".*", "$__rate_interval", "2m").Replace(target.Expr)
 			tests = append(tests, exprTest{
-				Expr: fmt.Sprintf("count(%s) > bool 0", expr), Time: length.String(), Samples: []sample{{"{}", 1}},
+				Expr:    fmt.Sprintf("count(%s) > bool 0", expr),
+				Time:    length.String(),
+				Samples: []sample{{"{}", 1}},
 			})
 		}
 	}

@@ -181,7 +181,9 @@ func TestNoTokenWithoutTLS(t *testing.T) {
 				want = secure.ErrTokenInClear
 			}
 			cl, err := client.New(client.Config{
-				Endpoints: []string{clientAddr("n1")}, Token: token, TLSDir: dir,
+				Endpoints: []string{clientAddr("n1")},
+				Token:     token,
+				TLSDir:    dir,
 				Dial: func(ctx context.Context, addr string) (net.Conn, error) {
 					conn, err := f.net.Host(clientHost).Dial(ctx, addr)
 					return remoteConn{conn}, err

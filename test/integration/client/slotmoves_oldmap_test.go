@@ -273,7 +273,9 @@ func TestEarlyRangeAtNewShard(t *testing.T) {
 		defer conn.Close()
 		openRange := func(ctx context.Context, prefix string) grpc.ServerStreamingClient[kvdpb.RangeResponse] {
 			stream, err := kvdpb.NewKVClient(conn).Range(ctx, &kvdpb.RangeRequest{
-				Header: &kvdpb.Header{Shard: 2, Layout: kvdpb.SingleSlotLayout}, Start: []byte(prefix), End: []byte(prefix + "~"),
+				Header: &kvdpb.Header{Shard: 2, Layout: kvdpb.SingleSlotLayout},
+				Start:  []byte(prefix),
+				End:    []byte(prefix + "~"),
 			})
 			if err != nil {
 				t.Fatal(err)
@@ -300,7 +302,11 @@ func TestEarlyRangeAtNewShard(t *testing.T) {
 		}
 		time.Sleep(15 * time.Minute) // until shard 1 is removed from the map
 		_, err = c.KV(leader).Settle(timeoutContext(t, time.Minute), &kvdpb.SettleRequest{
-			Header: &kvdpb.Header{Shard: 1}, ClientId: 7, Seq: 1, FirstRev: 1, Key: []byte(key),
+			Header:   &kvdpb.Header{Shard: 1},
+			ClientId: 7,
+			Seq:      1,
+			FirstRev: 1,
+			Key:      []byte(key),
 		})
 		if got := reasonOf(err); got != kvdpb.Reason_REASON_REQUEST_EXPIRED {
 			t.Errorf("settled at a removed shard: %v", err)

@@ -111,7 +111,11 @@ func TestRangeTxnFromReleasedClients(t *testing.T) {
 				t.Errorf("shard %d: the repetition deleted a later key: %v", shard+1, err)
 			}
 			settled, err := c.KV(leader).Settle(ctx, &kvdpb.SettleRequest{
-				Header: req.Header, ClientId: attempt.ClientId, Seq: attempt.Seq, FirstRev: attempt.FirstRev, Key: []byte(key),
+				Header:   req.Header,
+				ClientId: attempt.ClientId,
+				Seq:      attempt.Seq,
+				FirstRev: attempt.FirstRev,
+				Key:      []byte(key),
 			})
 			if err != nil || settled.Void || settled.Result.GetRevision() != first.Revision {
 				t.Errorf("shard %d: settled as %v, %v", shard+1, settled, err)

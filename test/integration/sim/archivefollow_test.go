@@ -43,8 +43,13 @@ func (f *archiveFollower) start() {
 	var work sync.WaitGroup
 	work.Go(func() {
 		_ = f.store.Follow(ctx, f.cl, archive.FollowOptions{ // its error is always that of ctx
-			Location: "/archive", StoreEvery: 2 * time.Second, BaseEvery: f.baseEvery, Stored: f.onStored, Report: f.onReport,
-			Retention: f.retention, FlushTimeout: f.flushTimeout,
+			Location:     "/archive",
+			StoreEvery:   2 * time.Second,
+			BaseEvery:    f.baseEvery,
+			Stored:       f.onStored,
+			Report:       f.onReport,
+			Retention:    f.retention,
+			FlushTimeout: f.flushTimeout,
 		})
 	})
 	f.stop = func() { cancel(); work.Wait() }

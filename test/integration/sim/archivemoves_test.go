@@ -72,10 +72,14 @@ func TestArchiveWhileSlotsMove(t *testing.T) {
 
 		archivist := c.Connect("archivist", client.Config{})
 		newBase := func() *archive.Manifest {
-			moving := &movingSource{Source: archive.NewClusterSource(archivist), keysBeforeMove: 1 + rng.IntN(100), move: func() {
-				shard := 1 + rng.Uint32N(3)
-				c.MoveSlots(halfOfSlots(t, cl, rng, shard), 1+shard%3)
-			}}
+			moving := &movingSource{
+				Source:         archive.NewClusterSource(archivist),
+				keysBeforeMove: 1 + rng.IntN(100),
+				move: func() {
+					shard := 1 + rng.Uint32N(3)
+					c.MoveSlots(halfOfSlots(t, cl, rng, shard), 1+shard%3)
+				},
+			}
 			m, err := store.Create(timeoutContext(t, time.Hour), moving, archive.CreateOptions{})
 			if err != nil {
 				t.Fatal(err)
@@ -195,10 +199,14 @@ func TestArchiveWhileShardsComeAndGo(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer hold.Close(t.Context())
-		base, err := store.Create(timeoutContext(t, time.Hour), &movingSource{Source: archive.NewClusterSource(archivist), keysBeforeMove: 20, move: func() {
-			write("second")
-			change(client.ShardChange{Add: 2}, 1, 2, 3, 4)
-		}}, archive.CreateOptions{})
+		base, err := store.Create(timeoutContext(t, time.Hour), &movingSource{
+			Source:         archive.NewClusterSource(archivist),
+			keysBeforeMove: 20,
+			move: func() {
+				write("second")
+				change(client.ShardChange{Add: 2}, 1, 2, 3, 4)
+			},
+		}, archive.CreateOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -31,14 +31,25 @@ func TestBackups(t *testing.T) {
 		recorder.Start()
 		const timeout = 10 * time.Second
 		registers := workload.Registers{
-			Recorder: &recorder, TagsPerEpoch: 2, EpochLength: 5 * time.Second, BurstLength: 100 * time.Millisecond, BurstInterval: time.Second, CallTimeout: timeout,
+			Recorder:      &recorder,
+			TagsPerEpoch:  2,
+			EpochLength:   5 * time.Second,
+			BurstLength:   100 * time.Millisecond,
+			BurstInterval: time.Second,
+			CallTimeout:   timeout,
 		}
 		lists := workload.Lists{Recorder: &recorder, ListsPerEpoch: 4, EpochLength: 5 * time.Second, Pause: 50 * time.Millisecond, CallTimeout: timeout}
 		bank := workload.Bank{Recorder: &recorder, Accounts: 8, Pause: 50 * time.Millisecond, CallTimeout: timeout}
 		rooms := workload.Rooms{Recorder: &recorder, Rooms: 3, Pause: 50 * time.Millisecond, CallTimeout: timeout}
 		backups := workload.Backups{
-			Recorder: &recorder, Archive: archive.New(archive.FolderStore(dir)),
-			Registers: &registers, Lists: &lists, Bank: &bank, Rooms: &rooms, Pause: time.Second, CallTimeout: timeout,
+			Recorder:    &recorder,
+			Archive:     archive.New(archive.FolderStore(dir)),
+			Registers:   &registers,
+			Lists:       &lists,
+			Bank:        &bank,
+			Rooms:       &rooms,
+			Pause:       time.Second,
+			CallTimeout: timeout,
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()

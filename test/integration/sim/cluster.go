@@ -167,11 +167,21 @@ func Start(t testing.TB, cfg Config) *Cluster {
 		cfg.Dir = t.TempDir()
 	}
 	c := &Cluster{
-		t: t, cfg: cfg, Net: memnet.New(),
-		peers: map[string]string{}, initialPeers: map[string]string{}, peersAfterWipe: map[string]map[string]string{},
-		nodes: map[string]*server.Node{}, embedded: map[string]EmbeddedNode{},
-		disks: map[string]*faultfs.FS{}, occupiedBytes: map[string]int64{}, registries: map[string]*prometheus.Registry{}, conns: map[string]*grpc.ClientConn{},
-		clockOffsets: map[string]*atomic.Int64{}, clients: map[string]*client.Client{}, logs: map[string]*os.File{},
+		t:              t,
+		cfg:            cfg,
+		Net:            memnet.New(),
+		peers:          map[string]string{},
+		initialPeers:   map[string]string{},
+		peersAfterWipe: map[string]map[string]string{},
+		nodes:          map[string]*server.Node{},
+		embedded:       map[string]EmbeddedNode{},
+		disks:          map[string]*faultfs.FS{},
+		occupiedBytes:  map[string]int64{},
+		registries:     map[string]*prometheus.Registry{},
+		conns:          map[string]*grpc.ClientConn{},
+		clockOffsets:   map[string]*atomic.Int64{},
+		clients:        map[string]*client.Client{},
+		logs:           map[string]*os.File{},
 	}
 	c.Net.SetDefaultLatency(cfg.Latency)
 	for i := range cfg.Nodes {
@@ -237,7 +247,9 @@ func (c *Cluster) StartNode(name string) {
 
 	defer disk.PauseForks()() // the node opens files that were just closed, and locks them
 	cfg := server.Config{
-		Name: name, DataDir: c.dataDir(name), Zone: c.cfg.Zones[name],
+		Name:            name,
+		DataDir:         c.dataDir(name),
+		Zone:            c.cfg.Zones[name],
 		ListenClient:    net.JoinHostPort(name, ClientPort),
 		AdvertiseClient: c.cfg.AdvertiseClient[name],
 		ListenPeer:      c.peers[name],
@@ -250,11 +262,20 @@ func (c *Cluster) StartNode(name string) {
 		ListenConsul:    gatewayAddr(c.cfg.Consul, ConsulPort),
 		ListenZooKeeper: gatewayAddr(c.cfg.ZooKeeper, ZooKeeperPort),
 		HTTPKeys:        true,
-		InitialCluster:  initial, Shards: c.cfg.Shards, Timing: c.cfg.Timing,
-		Retention: c.cfg.Retention, MemtableBytes: c.cfg.MemtableBytes, SlowCall: c.cfg.SlowCall, LogStore: c.cfg.LogStore,
-		Listen: host.Listen, Dial: dial, FS: c.disks[name], MaxMemory: c.cfg.MaxMemory,
-		WallClock: func() time.Time { return time.Now().Add(time.Duration(wall.Load())) },
-		Logger:    log, Registry: c.registries[name],
+		InitialCluster:  initial,
+		Shards:          c.cfg.Shards,
+		Timing:          c.cfg.Timing,
+		Retention:       c.cfg.Retention,
+		MemtableBytes:   c.cfg.MemtableBytes,
+		SlowCall:        c.cfg.SlowCall,
+		LogStore:        c.cfg.LogStore,
+		Listen:          host.Listen,
+		Dial:            dial,
+		FS:              c.disks[name],
+		MaxMemory:       c.cfg.MaxMemory,
+		WallClock:       func() time.Time { return time.Now().Add(time.Duration(wall.Load())) },
+		Logger:          log,
+		Registry:        c.registries[name],
 		OnTxnStep: func(step shard.TxnStep) {
 			if c.cfg.OnTxnStep != nil {
 				c.cfg.OnTxnStep(name, step)
@@ -580,7 +601,10 @@ func (c *Cluster) enableAuthentication(ctx context.Context) (adminToken string) 
 
 	socket := kvdpb.NewAccessClient(c.connToAddr(net.JoinHostPort(c.Names()[0], AdminPort)))
 	made, err := socket.ChangeAccess(ctx, &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{
-		Name: "root", Create: true, AddRoles: []string{"admin"}, Token: new(kvdpb.Token),
+		Name:     "root",
+		Create:   true,
+		AddRoles: []string{"admin"},
+		Token:    new(kvdpb.Token),
 	}}}})
 	if err != nil {
 		c.t.Fatal(err)

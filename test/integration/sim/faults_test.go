@@ -28,8 +28,12 @@ const memtableBytes = 8 << 10
 
 // shortRetention keeps so little of the log that a follower needs a snapshot after some seconds away.
 var shortRetention = shard.Retention{
-	LogBytes: 1 << 20, LogEntries: 32, LogMinEntries: 16,
-	Dedupe: 10 * time.Minute, DedupeRecords: 1 << 16, History: time.Minute,
+	LogBytes:      1 << 20,
+	LogEntries:    32,
+	LogMinEntries: 16,
+	Dedupe:        10 * time.Minute,
+	DedupeRecords: 1 << 16,
+	History:       time.Minute,
 }
 
 // Sizes of TestFaults, in virtual time unless noted otherwise.

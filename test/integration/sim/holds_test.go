@@ -67,8 +67,11 @@ func TestReadersCannotBlockWriters(t *testing.T) {
 				as := metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+tokens["mallory"])
 				for ctx.Err() == nil {
 					if _, err := c.KV("n1").Hold(as, &kvdpb.HoldRequest{
-						Header: &kvdpb.Header{Shard: uint32(1 + i%2)}, Hold: rand.Uint64() | 1, Patient: true, ForMs: 2000,
-						Ranges: []*kvdpb.KeyRange{{Start: []byte("shop/"), End: []byte("shop0")}},
+						Header:  &kvdpb.Header{Shard: uint32(1 + i%2)},
+						Hold:    rand.Uint64() | 1,
+						Patient: true,
+						ForMs:   2000,
+						Ranges:  []*kvdpb.KeyRange{{Start: []byte("shop/"), End: []byte("shop0")}},
 					}); err == nil {
 						holds.Add(1)
 					}
@@ -109,7 +112,11 @@ func TestHoldDelaysOnlyItsKey(t *testing.T) {
 		app := c.Connect("app", client.Config{})
 		put(t, app, "free", "")
 		if _, err := c.KV("n1").Hold(timeoutContext(t, recoverTimeout), &kvdpb.HoldRequest{
-			Header: &kvdpb.Header{Shard: 1}, Hold: 7, Keys: [][]byte{[]byte("held")}, ForMs: 2000, Patient: true,
+			Header:  &kvdpb.Header{Shard: 1},
+			Hold:    7,
+			Keys:    [][]byte{[]byte("held")},
+			ForMs:   2000,
+			Patient: true,
 		}); err != nil {
 			t.Fatal(err)
 		}

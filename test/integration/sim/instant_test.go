@@ -304,7 +304,11 @@ func TestHoldCoversQueuedWrites(t *testing.T) {
 			// a latch need not cover. Hence the microsecond, and a sleep that outlasts the pause after the previous time slice.
 			time.Sleep(20*latency + time.Duration(id)*time.Millisecond + time.Microsecond)
 			hold, err := leader.Hold(t.Context(), &kvdpb.HoldRequest{
-				Header: header, Hold: id, Patient: true, ForMs: 1000, Ranges: []*kvdpb.KeyRange{{}},
+				Header:  header,
+				Hold:    id,
+				Patient: true,
+				ForMs:   1000,
+				Ranges:  []*kvdpb.KeyRange{{}},
 			})
 			if err != nil {
 				t.Fatal(err)

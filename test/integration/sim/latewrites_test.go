@@ -55,8 +55,11 @@ func TestQueuedWritesAreReauthorized(t *testing.T) {
 		began := time.Now()
 		for shard := range uint32(2) { // a hold makes all writes wait
 			if _, err := kv.Hold(as("alice"), &kvdpb.HoldRequest{
-				Header: &kvdpb.Header{Shard: shard + 1}, Hold: 1, ForMs: uint32(held.Milliseconds()),
-				Patient: true, Ranges: []*kvdpb.KeyRange{{Start: []byte("shop/"), End: []byte("shop0")}},
+				Header:  &kvdpb.Header{Shard: shard + 1},
+				Hold:    1,
+				ForMs:   uint32(held.Milliseconds()),
+				Patient: true,
+				Ranges:  []*kvdpb.KeyRange{{Start: []byte("shop/"), End: []byte("shop0")}},
 			}); err != nil {
 				t.Fatal(err)
 			}

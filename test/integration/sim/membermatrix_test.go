@@ -98,14 +98,20 @@ func (x memberCase) run(t *testing.T, dir string) bool {
 	reached := make(chan string, 1)
 	victims := map[string]string{roleMovedNode: map[memberChange]string{changeJoin: "n4", changeReplaceDisk: "n3", changeRemove: "n1"}[x.change]}
 	var c *Cluster
-	c = Start(t, Config{Dir: dir, Nodes: 4, Joiners: 1, Latency: time.Millisecond, OnTxnStep: func(node string, step shard.TxnStep) {
-		if step != x.step || !armed.CompareAndSwap(true, false) {
-			return
-		}
-		victim := cmp.Or(victims[x.victimRole], node)
-		x.fault.inject(c, victim, nil)
-		reached <- victim
-	}})
+	c = Start(t, Config{
+		Dir:     dir,
+		Nodes:   4,
+		Joiners: 1,
+		Latency: time.Millisecond,
+		OnTxnStep: func(node string, step shard.TxnStep) {
+			if step != x.step || !armed.CompareAndSwap(true, false) {
+				return
+			}
+			victim := cmp.Or(victims[x.victimRole], node)
+			x.fault.inject(c, victim, nil)
+			reached <- victim
+		},
+	})
 	defer c.Close()
 	c.WaitReady(recoverTimeout, "n1", "n2", "n3")
 	cl := c.Connect("app", client.Config{})

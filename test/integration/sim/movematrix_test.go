@@ -84,21 +84,25 @@ func (x moveCase) run(t *testing.T, dir string) bool {
 	reached := make(chan string, 1)
 	awaitSecondMove := newMoveBarrier(t)
 	var c *Cluster
-	c = Start(t, Config{Dir: dir, Latency: time.Millisecond, OnTxnStep: func(node string, step shard.TxnStep) {
-		if step == replica.StepCopied {
-			awaitSecondMove()
-		}
-		if !armed.Load() || string(step) != x.step || before.Add(1) <= x.stepsToSkip || !armed.CompareAndSwap(true, false) {
-			return
-		}
-		victim := cmp.Or(map[string]string{"here": node}[x.victim], x.victim)
-		if x.fault == faultSlow {
-			time.Sleep(slowMoveDelay)
-		} else {
-			x.fault.inject(c, victim, nil)
-		}
-		reached <- victim
-	}})
+	c = Start(t, Config{
+		Dir:     dir,
+		Latency: time.Millisecond,
+		OnTxnStep: func(node string, step shard.TxnStep) {
+			if step == replica.StepCopied {
+				awaitSecondMove()
+			}
+			if !armed.Load() || string(step) != x.step || before.Add(1) <= x.stepsToSkip || !armed.CompareAndSwap(true, false) {
+				return
+			}
+			victim := cmp.Or(map[string]string{"here": node}[x.victim], x.victim)
+			if x.fault == faultSlow {
+				time.Sleep(slowMoveDelay)
+			} else {
+				x.fault.inject(c, victim, nil)
+			}
+			reached <- victim
+		},
+	})
 	defer c.Close()
 	c.WaitReady(recoverTimeout, c.Names()...)
 	cl := c.Connect("app", client.Config{})

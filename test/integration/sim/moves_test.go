@@ -87,12 +87,16 @@ func TestMovePause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var pieces atomic.Int64
 		copied := make(chan struct{})
-		c := Start(t, Config{Shards: 1, Latency: time.Millisecond, OnTxnStep: func(_ string, step shard.TxnStep) {
-			if step == replica.StepCopied && pieces.Add(1) == 4 {
-				close(copied)
-				time.Sleep(time.Second) // the test pauses the changes now
-			}
-		}})
+		c := Start(t, Config{
+			Shards:  1,
+			Latency: time.Millisecond,
+			OnTxnStep: func(_ string, step shard.TxnStep) {
+				if step == replica.StepCopied && pieces.Add(1) == 4 {
+					close(copied)
+					time.Sleep(time.Second) // the test pauses the changes now
+				}
+			},
+		})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
@@ -136,7 +140,9 @@ func TestCanceledCopyRestarts(t *testing.T) {
 		var pieces atomic.Int64
 		copied := make(chan struct{})
 		c := Start(t, Config{
-			Nodes: 4, Shards: 2, Latency: time.Millisecond,
+			Nodes:     4,
+			Shards:    2,
+			Latency:   time.Millisecond,
 			DiskSizes: map[string]int64{"n4": diskSize}, // n4 has a replica of shard 2, but none of shard 1
 			OnTxnStep: func(_ string, step shard.TxnStep) {
 				if step == replica.StepCopied && pieces.Add(1) == 4 {

@@ -114,12 +114,16 @@ func TestReadsWhileMapIsBehind(t *testing.T) {
 		var metaLeader atomic.Value
 		var firstMove sync.Once
 		copying, resume := make(chan struct{}), make(chan struct{})
-		c := Start(t, Config{Shards: 4, Latency: time.Millisecond, OnTxnStep: func(node string, step shard.TxnStep) {
-			if step == replica.StepCopied && node != metaLeader.Load() {
-				firstMove.Do(func() { close(copying) })
-				<-resume
-			}
-		}})
+		c := Start(t, Config{
+			Shards:  4,
+			Latency: time.Millisecond,
+			OnTxnStep: func(node string, step shard.TxnStep) {
+				if step == replica.StepCopied && node != metaLeader.Load() {
+					firstMove.Do(func() { close(copying) })
+					<-resume
+				}
+			},
+		})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes

@@ -31,24 +31,29 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 	const keys, newShard, replicaCount = 300, 3, 3 // newShard is the id of the new shard
 	var armed atomic.Bool
 	copied, reached, cutOff := make(chan struct{}, 1), make(chan struct{}, 1), make(chan struct{})
-	c := Start(t, Config{Nodes: 5, Latency: time.Millisecond, PrintLogs: testing.Verbose(), OnTxnStep: func(_ string, now shard.TxnStep) {
-		if !armed.Load() {
-			return
-		}
-		notify := func(to chan struct{}) {
-			select {
-			case to <- struct{}{}:
-			default:
+	c := Start(t, Config{
+		Nodes:     5,
+		Latency:   time.Millisecond,
+		PrintLogs: testing.Verbose(),
+		OnTxnStep: func(_ string, now shard.TxnStep) {
+			if !armed.Load() {
+				return
 			}
-		}
-		if now == replica.StepCopied { // wait until one replica is cut off
-			notify(copied)
-			<-cutOff
-		}
-		if string(now) == step {
-			notify(reached)
-		}
-	}})
+			notify := func(to chan struct{}) {
+				select {
+				case to <- struct{}{}:
+				default:
+				}
+			}
+			if now == replica.StepCopied { // wait until one replica is cut off
+				notify(copied)
+				<-cutOff
+			}
+			if string(now) == step {
+				notify(reached)
+			}
+		},
+	})
 	defer c.Close()
 	c.WaitReady(recoverTimeout, c.Names()...)
 	cl := c.Connect("app", client.Config{})

@@ -27,8 +27,12 @@ func TestSnapshotUnderLoad(t *testing.T) {
 		names := c.Names()
 		c.WaitReady(20*time.Second, names...)
 		work := workload.Registers{
-			Recorder: &recorder, TagsPerEpoch: 2, EpochLength: 20 * time.Second,
-			BurstLength: 100 * time.Millisecond, BurstInterval: time.Second, CallTimeout: 3 * time.Second,
+			Recorder:      &recorder,
+			TagsPerEpoch:  2,
+			EpochLength:   20 * time.Second,
+			BurstLength:   100 * time.Millisecond,
+			BurstInterval: time.Second,
+			CallTimeout:   3 * time.Second,
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		var all sync.WaitGroup

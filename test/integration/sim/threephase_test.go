@@ -53,18 +53,23 @@ func TestThreePhaseCommit(t *testing.T) {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
 		var c *Cluster
-		c = Start(t, Config{Shards: 3, Dir: dir, Latency: time.Millisecond, OnTxnStep: func(node string, step shard.TxnStep) {
-			if step == twophase.StepResolve && cut.CompareAndSwap(true, false) {
-				// One participant has the decision. The message to the other one is lost.
-				firstResolved.Store(true)
-				for _, other := range c.Names() {
-					if other != "n1" {
-						c.Net.Block("n1", other)
-						c.Net.Block(other, "n1")
+		c = Start(t, Config{
+			Shards:  3,
+			Dir:     dir,
+			Latency: time.Millisecond,
+			OnTxnStep: func(node string, step shard.TxnStep) {
+				if step == twophase.StepResolve && cut.CompareAndSwap(true, false) {
+					// One participant has the decision. The message to the other one is lost.
+					firstResolved.Store(true)
+					for _, other := range c.Names() {
+						if other != "n1" {
+							c.Net.Block("n1", other)
+							c.Net.Block(other, "n1")
+						}
 					}
 				}
-			}
-		}})
+			},
+		})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		reader := c.Connect("reader", client.Config{})

@@ -126,7 +126,10 @@ func newWorld(t *testing.T, c *Cluster) *world {
 	change(socket, timeoutContext(t, recoverTimeout), &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{Name: "app", Grant: grants}}})
 	user := func(name, role string) string {
 		return change(socket, timeoutContext(t, recoverTimeout), &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{
-			Name: name, Create: true, AddRoles: []string{role}, Token: new(kvdpb.Token),
+			Name:     name,
+			Create:   true,
+			AddRoles: []string{role},
+			Token:    new(kvdpb.Token),
 		}}})
 	}
 	w.rootToken, w.userToken = user("root", "admin"), user("mallory", "app")

@@ -124,14 +124,18 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 	defer leave()
 	reached := make(chan time.Time, 1)
 	victim := x.victim()
-	c = Start(t, Config{Dir: dir, Latency: time.Millisecond, OnTxnStep: func(node string, step shard.TxnStep) {
-		if string(step) != x.step || !armed.CompareAndSwap(true, false) {
-			return
-		}
-		injected.Store(true)
-		x.fault.inject(c, victim, leave)
-		reached <- time.Now()
-	}})
+	c = Start(t, Config{
+		Dir:     dir,
+		Latency: time.Millisecond,
+		OnTxnStep: func(node string, step shard.TxnStep) {
+			if string(step) != x.step || !armed.CompareAndSwap(true, false) {
+				return
+			}
+			injected.Store(true)
+			x.fault.inject(c, victim, leave)
+			reached <- time.Now()
+		},
+	})
 	defer c.Close()
 	c.WaitReady(recoverTimeout, c.Names()...)
 	reader := c.Connect("reader", client.Config{})

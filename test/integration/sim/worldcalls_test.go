@@ -230,8 +230,13 @@ func (d callGenerator) callConfirm() string {
 func (d callGenerator) callHold() string {
 	start, end := d.randomRange()
 	return callAndDescribe(d, d.world.kvClient.Hold, &kvdpb.HoldRequest{
-		Header: d.header, Hold: 5, Keys: [][]byte{d.randomKey()},
-		Ranges: []*kvdpb.KeyRange{{Start: start, End: end}}, Exclusive: d.IntN(2) == 0, ForMs: 1, Patient: true,
+		Header:    d.header,
+		Hold:      5,
+		Keys:      [][]byte{d.randomKey()},
+		Ranges:    []*kvdpb.KeyRange{{Start: start, End: end}},
+		Exclusive: d.IntN(2) == 0,
+		ForMs:     1,
+		Patient:   true,
 	})
 }
 

@@ -269,8 +269,12 @@ func (a *App) ContextConfig(name string) (client.Config, error) {
 // environmentVariables returns the environment variables for another kvctl with the same target.
 func (t *target) environmentVariables() map[string]string {
 	return map[string]string{ // the empty KVCTL_CONTEXT selects no context
-		endpointsEnv: strings.Join(t.Endpoints, ","), contextEnv: "",
-		caEnv: t.CA, tlsDirEnv: t.TLSDir, tokenEnv: t.token, tokenFileEnv: t.TokenFile,
+		endpointsEnv: strings.Join(t.Endpoints, ","),
+		contextEnv:   "",
+		caEnv:        t.CA,
+		tlsDirEnv:    t.TLSDir,
+		tokenEnv:     t.token,
+		tokenFileEnv: t.TokenFile,
 	}
 }
 

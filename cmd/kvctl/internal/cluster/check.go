@@ -211,15 +211,21 @@ func newDiskJSON(checks []client.DiskCheck) DiskJSON {
 	for _, d := range checks {
 		out.Healthy = out.Healthy && d.OK()
 		n := diskNodeJSON{
-			Node: d.Node, Path: d.Path, SyncP50US: d.SyncP50.Microseconds(), SyncP99US: d.SyncP99.Microseconds(),
-			Replicas: make([]diskReplicaJSON, 0, len(d.Replicas)),
+			Node:      d.Node,
+			Path:      d.Path,
+			SyncP50US: d.SyncP50.Microseconds(),
+			SyncP99US: d.SyncP99.Microseconds(),
+			Replicas:  make([]diskReplicaJSON, 0, len(d.Replicas)),
 		}
 		if d.Err != nil {
 			n.Error = cli.OneLine(d.Err.Error())
 		}
 		for _, r := range d.Replicas {
 			n.Replicas = append(n.Replicas, diskReplicaJSON{
-				Shard: r.Shard, Records: r.Records, Faults: append([]string{}, r.Faults...), Path: r.Path,
+				Shard:   r.Shard,
+				Records: r.Records,
+				Faults:  append([]string{}, r.Faults...),
+				Path:    r.Path,
 			})
 		}
 		out.Nodes = append(out.Nodes, n)

@@ -75,14 +75,23 @@ func newConsistencyJSON(shards []client.ShardConsistency) ConsistencyJSON {
 	for _, s := range shards {
 		out.Consistent = out.Consistent && s.Verdict == client.VerdictSame
 		shard := shardConsistencyJSON{
-			Shard: s.Shard, Revision: s.Revision, Verdict: string(s.Verdict), Error: errorText(s.Err),
-			Replicas: make([]replicaConsistencyJSON, 0, len(s.Replicas)), Copies: append([]string{}, s.Copies...),
+			Shard:    s.Shard,
+			Revision: s.Revision,
+			Verdict:  string(s.Verdict),
+			Error:    errorText(s.Err),
+			Replicas: make([]replicaConsistencyJSON, 0, len(s.Replicas)),
+			Copies:   append([]string{}, s.Copies...),
 		}
 		for _, r := range s.Replicas {
 			shard.Replicas = append(shard.Replicas, replicaConsistencyJSON{
-				Node: r.Node, Verdict: string(r.Verdict), Error: errorText(r.Err), Keys: r.Keys,
-				DataHash: hashText(r.DataHash), StateHash: hashText(r.StateHash),
-				Applied: r.Applied, AppliedRevision: r.AppliedRevision,
+				Node:            r.Node,
+				Verdict:         string(r.Verdict),
+				Error:           errorText(r.Err),
+				Keys:            r.Keys,
+				DataHash:        hashText(r.DataHash),
+				StateHash:       hashText(r.StateHash),
+				Applied:         r.Applied,
+				AppliedRevision: r.AppliedRevision,
 			})
 		}
 		out.Shards = append(out.Shards, shard)

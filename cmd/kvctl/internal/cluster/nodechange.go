@@ -55,8 +55,12 @@ func newNodeChange(a *cli.App, w nodeChange, cmd *cobra.Command) *cobra.Command 
 
 func newNodeDrain(a *cli.App) *cobra.Command {
 	return newNodeChange(a, nodeChange{
-		change: client.NodeDrained, runningState: "drained", isDone: func(n client.Member) bool { return n.Leads == 0 },
-		runningText: "transferring leadership to other nodes", statusHint: "'kvctl node list' (LEADERS column)", finishedText: "drained",
+		change:       client.NodeDrained,
+		runningState: "drained",
+		isDone:       func(n client.Member) bool { return n.Leads == 0 },
+		runningText:  "transferring leadership to other nodes",
+		statusHint:   "'kvctl node list' (LEADERS column)",
+		finishedText: "drained",
 	}, &cobra.Command{
 		Use:   "drain ID...",
 		Short: "Transfer leadership away from nodes before maintenance",

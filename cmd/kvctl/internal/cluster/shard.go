@@ -55,8 +55,16 @@ func printShards(a *cli.App, shards []client.ShardStatus, open []client.Move) er
 		out := make([]view.MemberShard, len(shards))
 		for i, s := range shards {
 			out[i] = view.MemberShard{
-				ID: s.ID, State: view.ShardState(s), Slots: s.Slots, WantedSlots: view.WantedSlots(s, open), Share: view.ShareOfSlots(s.Slots), Keys: s.Keys,
-				Bytes: s.BytesInUse, Leader: s.Leader, Replicas: view.NewReplicas(s.Replicas), Copies: view.NewReplicas(s.Copies),
+				ID:          s.ID,
+				State:       view.ShardState(s),
+				Slots:       s.Slots,
+				WantedSlots: view.WantedSlots(s, open),
+				Share:       view.ShareOfSlots(s.Slots),
+				Keys:        s.Keys,
+				Bytes:       s.BytesInUse,
+				Leader:      s.Leader,
+				Replicas:    view.NewReplicas(s.Replicas),
+				Copies:      view.NewReplicas(s.Copies),
 			}
 		}
 		return a.PrintJSON(struct {

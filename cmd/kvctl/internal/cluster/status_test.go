@@ -34,9 +34,13 @@ func TestZooKeeperConnections(t *testing.T) {
 func TestCallWarnings(t *testing.T) {
 	f := startFakeCluster(t, &fakeCluster{
 		members: []*kvdpb.Member{{Node: "n1"}},
-		nodeStatus: &kvdpb.NodeStatusResponse{Node: "n1", Warnings: []string{"its certificate ends"}, Replicas: []*kvdpb.ReplicaStatus{
-			{Shard: 1, Role: "leader", FailedCalls: 7, SlowestCallMs: 3120},
-		}},
+		nodeStatus: &kvdpb.NodeStatusResponse{
+			Node:     "n1",
+			Warnings: []string{"its certificate ends"},
+			Replicas: []*kvdpb.ReplicaStatus{
+				{Shard: 1, Role: "leader", FailedCalls: 7, SlowestCallMs: 3120},
+			},
+		},
 	})
 	const failed = "warning: shard 1, now led by n1: 7 requests failed in the last 10 seconds"
 	const slow = "warning: shard 1, now led by n1: the slowest request in the last 10 seconds took 3.1s"

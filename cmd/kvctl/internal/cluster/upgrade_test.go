@@ -34,10 +34,15 @@ func (n *mixedNode) GetMap(context.Context, *kvdpb.GetMapRequest) (*kvdpb.GetMap
 	n.cluster.mu.Lock()
 	defer n.cluster.mu.Unlock()
 	return &kvdpb.GetMapResponse{
-		Header: &kvdpb.ResponseHeader{Revision: 1, Epoch: 1}, Node: n.self.Id, SlotOwners: slices.Repeat([]uint32{1}, slot.Count),
+		Header:     &kvdpb.ResponseHeader{Revision: 1, Epoch: 1},
+		Node:       n.self.Id,
+		SlotOwners: slices.Repeat([]uint32{1}, slot.Count),
 		Map: &kvdpb.ClusterMap{
-			Epoch: 1, ClusterId: "c", FeatureLevel: n.cluster.level, Nodes: n.cluster.nodes,
-			Shards: []*kvdpb.Shard{{Id: 1, Replicas: []string{"n1"}}},
+			Epoch:        1,
+			ClusterId:    "c",
+			FeatureLevel: n.cluster.level,
+			Nodes:        n.cluster.nodes,
+			Shards:       []*kvdpb.Shard{{Id: 1, Replicas: []string{"n1"}}},
 		},
 	}, nil
 }

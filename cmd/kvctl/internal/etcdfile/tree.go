@@ -73,8 +73,11 @@ func parseMeta(meta []byte) *tree {
 		return nil
 	}
 	return &tree{
-		pageSize: pageSize, pageCount: pages, unreadPages: pages,
-		root: binary.LittleEndian.Uint64(meta[16:]), txid: binary.LittleEndian.Uint64(meta[48:]),
+		pageSize:    pageSize,
+		pageCount:   pages,
+		unreadPages: pages,
+		root:        binary.LittleEndian.Uint64(meta[16:]),
+		txid:        binary.LittleEndian.Uint64(meta[48:]),
 	}
 }
 

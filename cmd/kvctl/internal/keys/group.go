@@ -39,10 +39,14 @@ var outcomes = []cli.Outcome{
 		Advice: "list keys with 'kvctl range --keys-only --prefix P'"},
 	{Matches: cli.MatchesAny(errNoneSucceeded, errNotLoaded), Advice: "see 'kvctl check health', or try fewer --clients"},
 	{Matches: cli.MatchesAny(errWatchNotStarted), Advice: "see 'kvctl check health'"},
-	{Matches: cli.IsErrorType[*commandError], Advice: "resume with --from-revision %d", AdviceArg: func(err error) any {
-		e, _ := errors.AsType[*commandError](err)
-		return e.revision
-	}},
+	{
+		Matches: cli.IsErrorType[*commandError],
+		Advice:  "resume with --from-revision %d",
+		AdviceArg: func(err error) any {
+			e, _ := errors.AsType[*commandError](err)
+			return e.revision
+		},
+	},
 	{Matches: cli.IsErrorType[*historyLostError],
 		Advice:    "earlier changes have been compacted: resume with --from-revision %d, or start from the current state with --initial",
 		AdviceArg: cli.OldestReadableRevision},

@@ -41,8 +41,14 @@ func printTxns(a *cli.App, all []client.TxnInfo) error {
 	out := make([]view.TxnInfo, len(all))
 	for i, t := range all {
 		out[i] = view.TxnInfo{
-			ID: t.ID, Shard: t.Shard, State: t.State.String(), Anchor: t.Anchor, Others: append([]uint32{}, t.Others...),
-			Revision: t.Revision, SinceMS: t.Since.Milliseconds(), Keys: view.PrintableNames(t.Keys),
+			ID:       t.ID,
+			Shard:    t.Shard,
+			State:    t.State.String(),
+			Anchor:   t.Anchor,
+			Others:   append([]uint32{}, t.Others...),
+			Revision: t.Revision,
+			SinceMS:  t.Since.Milliseconds(),
+			Keys:     view.PrintableNames(t.Keys),
 		}
 	}
 	if a.Output == cli.OutputJSON {

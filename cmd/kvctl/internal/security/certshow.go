@@ -88,9 +88,13 @@ func parseCertificates(file string, data []byte) ([]certJSON, error) {
 	for i, cert := range all {
 		digest := sha256.Sum256(cert.Raw)
 		shown[i] = certJSON{
-			File: file, Owner: certOwner(cert), SignedBy: cert.Issuer.CommonName,
-			NotBefore: cert.NotBefore.UTC().Format(time.RFC3339), Expires: cert.NotAfter.UTC().Format(time.RFC3339),
-			Hosts: append([]string{}, cert.DNSNames...), SHA256: hex.EncodeToString(digest[:]),
+			File:      file,
+			Owner:     certOwner(cert),
+			SignedBy:  cert.Issuer.CommonName,
+			NotBefore: cert.NotBefore.UTC().Format(time.RFC3339),
+			Expires:   cert.NotAfter.UTC().Format(time.RFC3339),
+			Hosts:     append([]string{}, cert.DNSNames...),
+			SHA256:    hex.EncodeToString(digest[:]),
 		}
 		for _, ip := range cert.IPAddresses {
 			shown[i].Hosts = append(shown[i].Hosts, ip.String())

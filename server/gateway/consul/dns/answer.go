@@ -141,7 +141,11 @@ func isAddress(r dnsmessage.Resource) bool {
 // pack returns the message with the first of its answers and additional records.
 func (r *reply) pack(answers, additional int) []byte {
 	m := dnsmessage.Message{
-		Header: r.header, Questions: r.questions, Answers: r.answers[:answers], Authorities: r.authority, Additionals: r.additional[:additional:additional],
+		Header:      r.header,
+		Questions:   r.questions,
+		Answers:     r.answers[:answers],
+		Authorities: r.authority,
+		Additionals: r.additional[:additional:additional],
 	}
 	if r.supportsEDNS {
 		var opt dnsmessage.ResourceHeader

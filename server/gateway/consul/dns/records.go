@@ -277,7 +277,11 @@ func recordHeader(name dnsmessage.Name, kind dnsmessage.Type) dnsmessage.Resourc
 func soaRecord(zone string) dnsmessage.Resource {
 	name := dnsmessage.MustNewName(zone + ".")
 	return dnsmessage.Resource{Header: recordHeader(name, dnsmessage.TypeSOA), Body: &dnsmessage.SOAResource{
-		NS: dnsmessage.MustNewName("ns." + consulZone + "."), MBox: dnsmessage.MustNewName("hostmaster." + consulZone + "."),
-		Serial: 1, Refresh: 3600, Retry: 600, Expire: 86400,
+		NS:      dnsmessage.MustNewName("ns." + consulZone + "."),
+		MBox:    dnsmessage.MustNewName("hostmaster." + consulZone + "."),
+		Serial:  1,
+		Refresh: 3600,
+		Retry:   600,
+		Expire:  86400,
 	}}
 }

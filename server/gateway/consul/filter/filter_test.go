@@ -30,7 +30,10 @@ type entry struct {
 }
 
 var web = entry{
-	ID: "web-1", Port: 80, Tags: []string{"v1", "blue"}, Meta: map[string]string{"os": "linux", "a.b": "c"},
+	ID:        "web-1",
+	Port:      80,
+	Tags:      []string{"v1", "blue"},
+	Meta:      map[string]string{"os": "linux", "a.b": "c"},
 	Addresses: map[string]address{"lan": {"10.0.0.1", 8080}},
 	Checks:    []*check{{"ttl", "passing"}, {"http", "critical"}},
 }

@@ -113,7 +113,10 @@ func TestHTTP(t *testing.T) {
 		fmt.Fprint(w, r.Method, r.Host, r.Header.Get("X-A"), string(body), strings.Repeat("x", 2*MaxOutput))
 	})
 	_, output := new(Caller).Call(t.Context(), machine, &Target{
-		HTTP: "http://127.0.0.1:" + port, Method: "POST", Header: map[string][]string{"x-a": {"b"}, "host": {"example"}}, Body: "body",
+		HTTP:   "http://127.0.0.1:" + port,
+		Method: "POST",
+		Header: map[string][]string{"x-a": {"b"}, "host": {"example"}},
+		Body:   "body",
 	})
 	if !strings.Contains(output, "200 OK Output: POSTexamplebbodyxxx") || len(output) != MaxOutput {
 		t.Errorf("got %d bytes: %.100s", len(output), output)

@@ -191,10 +191,15 @@ func TestNoFindingsJustAfterStart(t *testing.T) {
 func TestSummaryOfLastHour(t *testing.T) {
 	nan := float32(math.NaN())
 	node := func(name string, age time.Duration, reads []float32, fast, late float32) client.NodeMetrics {
-		return client.NodeMetrics{Node: name, Every: sampleInterval, Age: age, Figures: []client.TimeSeries{
-			{Name: "reads", Values: reads},
-			{Name: "seconds", UpTo: 0.001, Values: []float32{fast}}, {Name: "seconds", UpTo: 0.1, Values: []float32{late}},
-		}}
+		return client.NodeMetrics{
+			Node:  name,
+			Every: sampleInterval,
+			Age:   age,
+			Figures: []client.TimeSeries{
+				{Name: "reads", Values: reads},
+				{Name: "seconds", UpTo: 0.001, Values: []float32{fast}}, {Name: "seconds", UpTo: 0.1, Values: []float32{late}},
+			},
+		}
 	}
 	h := SummarizeHour([]client.NodeMetrics{
 		node("n1", time.Second, []float32{10, nan, nan, 40}, 97, 0),

@@ -65,12 +65,19 @@ func run(args []string) error {
 	defer stop()
 	const anyPort = "127.0.0.1:0"
 	node, err := embed.Open(ctx, server.Config{
-		Name: cfg.NodeName, DataDir: filepath.Join(cfg.DataDir, "kvd"), ListenClient: anyPort, ListenPeer: anyPort, ListenHTTP: anyPort,
+		Name:         cfg.NodeName,
+		DataDir:      filepath.Join(cfg.DataDir, "kvd"),
+		ListenClient: anyPort,
+		ListenPeer:   anyPort,
+		ListenHTTP:   anyPort,
 		ListenConsul: anyPort,
 		// The node elects itself quickly, as with kvd dev.
 		Timing: shard.Timing{
-			Silence: 150 * time.Millisecond, Heartbeat: 240 * time.Millisecond, Election: 240 * time.Millisecond,
-			LeaderLease: 120 * time.Millisecond, Commit: 45 * time.Millisecond,
+			Silence:     150 * time.Millisecond,
+			Heartbeat:   240 * time.Millisecond,
+			Election:    240 * time.Millisecond,
+			LeaderLease: 120 * time.Millisecond,
+			Commit:      45 * time.Millisecond,
 		},
 	})
 	if err != nil {

@@ -78,15 +78,24 @@ func runTraffic(t *testing.T, nodes *cluster.Cluster, set *client.ClientSet, wor
 	finish, keys, storage := make(chan struct{}), traffic.NewKeyStore(10, "key"), traffic.NewKubernetesStorage()
 	limiter := rate.NewLimiter(rate.Limit(traffic.KeyValueVeryLow.MaximalQPS), traffic.KeyValueVeryLow.BurstableQPS)
 	err = traffic.SimulateKeyValueTraffic(ctx, &working, &traffic.KeyValueVeryLow, ports, set, work, traffic.RunTrafficLoopParam{
-		QPSLimiter: limiter, IDs: set.IdentityProvider(), LeaseIDStorage: identity.NewLeaseIDStorage(),
+		QPSLimiter:                         limiter,
+		IDs:                                set.IdentityProvider(),
+		LeaseIDStorage:                     identity.NewLeaseIDStorage(),
 		NonUniqueRequestConcurrencyLimiter: traffic.NewConcurrencyLimiter(traffic.KeyValueVeryLow.MaxNonUniqueRequestConcurrency),
-		KeyStore:                           keys, Storage: storage, Finish: finish,
+		KeyStore:                           keys,
+		Storage:                            storage,
+		Finish:                             finish,
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	err = traffic.SimulateWatchTraffic(ctx, &working, &traffic.WatchDefault, ports, set, work, traffic.RunWatchLoopParam{
-		Config: traffic.WatchDefault, QPSLimiter: limiter, KeyStore: keys, Storage: storage, Finish: finish, Logger: log,
+		Config:     traffic.WatchDefault,
+		QPSLimiter: limiter,
+		KeyStore:   keys,
+		Storage:    storage,
+		Finish:     finish,
+		Logger:     log,
 	})
 	if err != nil {
 		t.Fatal(err)

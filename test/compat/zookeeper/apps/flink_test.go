@@ -69,7 +69,9 @@ func newFlink(t *testing.T, zookeeper []string) *flink {
 	}
 	classes, dir := t.TempDir(), t.TempDir()
 	f := &flink{
-		application: newApplication(t), addrs: loopback.Free(t, 2), classPath: classes + ":" + filepath.Dir(jars[0]) + "/*",
+		application: newApplication(t),
+		addrs:       loopback.Free(t, 2),
+		classPath:   classes + ":" + filepath.Dir(jars[0]) + "/*",
 		settings: []string{
 			"-Dhigh-availability.zookeeper.quorum=" + strings.Join(zookeeper, ","),
 			fmt.Sprintf("-Dhigh-availability.zookeeper.client.session-timeout=%dms", sessionTimeout.Milliseconds()),

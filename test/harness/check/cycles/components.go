@@ -33,9 +33,12 @@ const noComponent = -1
 // components returns the strongly connected components by edges of some kinds.
 func (g *graph) components(kinds edgeKind, within []int32) components {
 	s := &tarjan{
-		g: g, kinds: kinds | fromAuxiliary, within: within,
-		found:   components{componentOf: make([]int32, g.nodeCount)},
-		visited: make([]int32, g.nodeCount), lowestReachable: make([]int32, g.nodeCount),
+		g:               g,
+		kinds:           kinds | fromAuxiliary,
+		within:          within,
+		found:           components{componentOf: make([]int32, g.nodeCount)},
+		visited:         make([]int32, g.nodeCount),
+		lowestReachable: make([]int32, g.nodeCount),
 	}
 	for i := range s.found.componentOf {
 		s.found.componentOf[i] = noComponent

@@ -51,8 +51,11 @@ type observations struct {
 // observe collects all appends, and processes the reads of the committed transactions.
 func observe(txns []history.Txn) (*observations, error) {
 	o := &observations{
-		txns: txns, listIndex: make(map[string]int), appends: make(map[element]*appendInfo),
-		committed: make([]bool, len(txns)), anomalies: make(anomalies),
+		txns:      txns,
+		listIndex: make(map[string]int),
+		appends:   make(map[element]*appendInfo),
+		committed: make([]bool, len(txns)),
+		anomalies: make(anomalies),
 	}
 	for t := range txns {
 		if err := o.addAppends(t); err != nil {
