@@ -7,12 +7,11 @@ MODULE  := github.com/kvd-io/kvd
 VERSION ?= $(shell sed -n 's/^const Version = "\(.*\)"$$/\1/p' internal/release/release.go)
 LDFLAGS := -X $(MODULE)/server.Version=$(VERSION) -X main.version=$(VERSION)
 TOOLS   := $(CURDIR)/.tools
-# Without cgo, programs need no library of the system. With -trimpath, the result does not depend on the folder. All targets,
-# .ci/run and the released programs in tests are built like that, so that Go compiles each package once. Only the race
-# detector needs cgo.
+# Binaries are static and independent of the build directory. All targets, .ci/run and the released binaries in tests use
+# these settings, so that Go compiles each package once. Only the race detector needs cgo.
 export CGO_ENABLED ?= 0
 export GOFLAGS := $(shell go env GOFLAGS) -trimpath
-# Long tests have a short size for every commit. SHORT= runs them at full length, as "go test" does by itself.
+# Long tests are shortened by default. SHORT= runs them at full length, as a plain "go test" does.
 SHORT ?= -short
 # The time limit of each package's tests: a hang is a failure with a stack dump.
 TEST_TIMEOUT ?= $(if $(SHORT),20m,60m)
@@ -46,10 +45,10 @@ SMOKE_PACKAGES = $(sort $(shell awk '/^[a-z]/ {print "./" $$1}' test/smoke.txt))
 SMOKE_TESTS = ^($(shell awk '/^[a-z]/ {for (i = 2; i <= NF; i++) print $$i}' test/smoke.txt | paste -sd'|' -))$$
 
 # Go tests one package per core. On two cores that leaves one idle too often, because many tests wait for timeouts.
-# With three packages, the cores are busy for 96 % of the time instead of 86 %. PACKAGES_AT_ONCE= leaves it to Go.
-PACKAGES_AT_ONCE ?= $(if $(filter 2,$(shell getconf _NPROCESSORS_ONLN)),-p 3)
+# With three packages, the cores are busy for 96 % of the time instead of 86 %. PARALLEL_PACKAGES= leaves it to Go.
+PARALLEL_PACKAGES ?= $(if $(filter 2,$(shell getconf _NPROCESSORS_ONLN)),-p 3)
 # TEST_ARGS=-v passes further flags to go test.
-GO_TEST = go test $(SHORT) $(if $(SHORT),$(PACKAGES_AT_ONCE)) -timeout $(TEST_TIMEOUT)
+GO_TEST = go test $(SHORT) $(if $(SHORT),$(PARALLEL_PACKAGES)) -timeout $(TEST_TIMEOUT)
 
 .PHONY: test-unit
 test-unit: ## run the unit tests
@@ -86,13 +85,11 @@ test-alerts: ## check that each fault fires the right alerts (installs promtool)
 	@scripts/tools.sh promtool
 	go test -timeout $(TEST_TIMEOUT) ./test/integration/alerts
 
-# Left out is what has no concurrency of its own: kvctl and kvd as processes, the rules of
-# test/arch, the planner, the checkers of histories, the alerts.
-# In virtual time on one processor: all goroutines of a bubble share one context
-# of the race detector for their timers (runtime.timer.unlockAndRun, Go 1.26), and
-# two that ran timers at the same moment have crashed it.
-# test/integration/sim takes longest. So two processes share its tests: those that HALF names take as long as the others. Those that
-# BULKY names write hundreds of MiB to few nodes. The detector takes minutes for each, so only SHORT= runs them.
+# Skips packages without concurrency of their own: the process tests, test/arch, the planner, the checkers and the alerts.
+# Tests in virtual time use one CPU: the timers of a bubble share one race detector context (runtime.timer.unlockAndRun,
+# Go 1.26), and running two concurrently crashes it.
+# The simulator's tests take longest, so HALF splits them between two processes. The BULKY tests write hundreds of MiB and
+# take minutes each, so only SHORT= runs them.
 .PHONY: race
 race: TEST_TIMEOUT = 35m
 race: HALF = ^Test[F-M]
@@ -107,8 +104,7 @@ race: ## run the short tests with the race detector (installs a C compiler if ne
 		xargs -P 2 -L 1 go test -race -short -cpu 1 -timeout $(TEST_TIMEOUT) ./test/integration/sim; \
 	go test -race -short -cpu 1 -timeout $(TEST_TIMEOUT) $$(grep -v '/test/integration/sim$$' <<<"$$virtual")
 
-# How long soak runs with today's nodes, and again with those of each release, and the seed of its first round; a new one if
-# it is empty.
+# How long soak runs with the current nodes, and again with each release. SEED seeds the first round; the default is random.
 DURATION ?= $(if $(SHORT),2m,12m)
 SEED ?=
 
@@ -268,10 +264,13 @@ proto-breaking: ## fail if a protobuf field's number or type differs from that o
 	@dir=$$(mktemp -d); trap 'rm -r "$$dir"' EXIT; \
 	for release in $(or $(RELEASES),$(error found no releases in test/harness/cluster/build.go)); do \
 		echo "checking against $$release"; \
-		git archive --output "$$dir/proto.tar" $$release:proto; \
+		git archive --prefix $$release/ $$release:proto | tar -x -C "$$dir"; \
+		for file in logpb/log.proto peerpb/peer.proto; do \
+			git show $$release:proto/$$file | sed -f proto/renamed.sed >"$$dir/$$release/$$file"; \
+		done; \
 		cp proto/buf.yaml "$$dir"; \
 		[ $$release != $(firstword $(RELEASES)) ] || echo '  ignore_only: {FIELD_SAME_TYPE: [peerpb/peer.proto]}' >>"$$dir/buf.yaml"; \
-		(cd proto; $(TOOLS)/buf breaking --config "$$dir/buf.yaml" --against "$$dir/proto.tar"); \
+		(cd proto; $(TOOLS)/buf breaking --config "$$dir/buf.yaml" --against "$$dir/$$release"); \
 	done
 
 .PHONY: docs
@@ -287,7 +286,7 @@ manifests: ## regenerate deploy/kubernetes from the Helm chart (installs Helm)
 fmt: ## format the Go code
 	gofmt -w $$(git ls-files '*.go')
 
-# One run of the linters, go vet's checks among them. The build tags add cmd/kvd/faults.go and whole packages of test/.
+# golangci-lint includes go vet's checks. The build tags add cmd/kvd/faults.go and whole packages of test/.
 .PHONY: lint
 lint: ## run gofmt, go vet and golangci-lint
 	@files=$$(git ls-files '*.go'); unformatted=$$(gofmt -l $$files); \

@@ -28,8 +28,8 @@ pid_of() {
 	echo "$pid"
 }
 
-# check_ports fails if another program has a port of a node that does not run. The other nodes
-# would take a kvd there, such as 'kvd dev', for one of theirs. A node that was killed may take a moment to end.
+# check_ports fails if another process uses a port of a stopped node. The other nodes
+# would mistake a kvd there, such as 'kvd dev', for a peer. A killed node may not have exited yet.
 check_ports() {
 	local n port tries=20
 	for n in 1 2 3; do
@@ -44,7 +44,7 @@ check_ports() {
 	done
 }
 
-# check_running fails if a node has ended.
+# check_running fails if a node has exited.
 check_running() {
 	local n
 	for n in 1 2 3; do
@@ -105,7 +105,7 @@ start)
 	exit 1
 	;;
 stop)
-	# Together: each node waits for the hand-over of its shards.
+	# Concurrently, because each node waits for its leadership transfers.
 	for n in 1 2 3; do stop_node $n & done
 	wait
 	;;

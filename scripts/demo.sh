@@ -16,7 +16,7 @@ trap cleanup EXIT
 kvctl=$root/bin/kvctl
 
 say() { printf '\n\033[1m%s\033[0m\n' "$*"; }
-run() { # with time for an election on a busy machine
+run() { # with time for an election on a busy host
 	printf '$ kvctl %s\n' "$*"
 	"$kvctl" --timeout 30s "$@"
 }

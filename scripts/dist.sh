@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Builds what is handed out, into dist/ (or DIST): an archive for each system, Debian packages,
+# Builds the release artifacts in dist/ (or DIST): an archive for each system, Debian packages,
 # and SHA256SUMS. The same commit and the same Go give the same bytes.
 # usage: make dist [TARGETS="OS/ARCH ..."]     (default: all)
-# Needed, beside Go and git: GNU tar and dpkg-deb, as every Debian and Ubuntu has them.
+# Requires Go, git, GNU tar and dpkg-deb.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -19,7 +19,7 @@ trap 'rm -rf "$stage"' EXIT
 dist=$stage/dist
 mkdir -p "$dist" "${DIST:-dist}"
 
-# The licences of all modules that the programs contain.
+# The licenses of all modules that the binaries contain.
 licences() {
 	go list -deps -f '{{with .Module}}{{if not .Main}}{{.Path}} {{.Version}} {{.Dir}}{{end}}{{end}}' ./cmd/kvd ./cmd/kvctl |
 		LC_ALL=C sort -u | while read -r module release dir; do
@@ -33,7 +33,7 @@ pack() { # NAME: the directory of that name in $stage
 		gzip -9n >"$dist/$1.tar.gz"
 }
 
-debian() { # ARCH DIR: a package of the programs in DIR
+debian() { # ARCH DIR: a package of the binaries in DIR
 	local root=$stage/debian-$1 size
 	install -D -m 755 -t "$root/usr/bin" "$2/kvd" "$2/kvctl"
 	install -D -m 644 -t "$root/usr/lib/systemd/system" deploy/systemd/*.{service,timer}
@@ -58,17 +58,17 @@ debian() { # ARCH DIR: a package of the programs in DIR
 
 # Stages the manual, and the man pages and shell completions of each binary.
 documentation() {
-	local file program
+	local file binary
 	git ls-files README.md SECURITY.md CONTRIBUTING.md docs examples ':!docs/*.go' ':!*_test.go' | while read -r file; do
 		install -D -m 644 "$file" "$stage/manual/$file"
 	done
 	go run ./internal/mangen "$version" docs/reference/kvd.md "$stage/kvd/man/man1"
 	go run ./internal/mangen "$version" docs/reference/commands.md "$stage/kvctl/man/man1"
 	go build -ldflags '-s -w' -o "$stage/host/" ./cmd/kvd ./cmd/kvctl
-	for program in kvd kvctl; do
-		for file in "bash/$program" "zsh/_$program" "fish/$program.fish" "powershell/$program.ps1"; do
-			mkdir -p "$stage/$program/completions/${file%/*}"
-			"$stage/host/$program" completion "${file%/*}" >"$stage/$program/completions/$file"
+	for binary in kvd kvctl; do
+		for file in "bash/$binary" "zsh/_$binary" "fish/$binary.fish" "powershell/$binary.ps1"; do
+			mkdir -p "$stage/$binary/completions/${file%/*}"
+			"$stage/host/$binary" completion "${file%/*}" >"$stage/$binary/completions/$file"
 		done
 	done
 }
@@ -77,13 +77,13 @@ licences >"$stage/THIRD-PARTY-LICENSES"
 documentation
 for target in "${targets[@]}"; do
 	os=${target%/*} arch=${target#*/}
-	name=kvd-$version-$os-$arch programs=(./cmd/kvd ./cmd/kvctl)
-	[ "$os" != windows ] || name=kvctl-$version-$os-$arch programs=(./cmd/kvctl)
+	name=kvd-$version-$os-$arch binaries=(./cmd/kvd ./cmd/kvctl)
+	[ "$os" != windows ] || name=kvctl-$version-$os-$arch binaries=(./cmd/kvctl)
 	echo "$name" >&2
 	mkdir "$stage/$name"
-	GOOS=$os GOARCH=$arch go build -trimpath -buildvcs=false -ldflags "-s -w $LDFLAGS" -o "$stage/$name/" "${programs[@]}"
+	GOOS=$os GOARCH=$arch go build -trimpath -buildvcs=false -ldflags "-s -w $LDFLAGS" -o "$stage/$name/" "${binaries[@]}"
 	cp LICENSE "$stage/THIRD-PARTY-LICENSES" "$stage/$name"
-	for part in manual "${programs[@]##*/}"; do
+	for part in manual "${binaries[@]##*/}"; do
 		cp -r "$stage/$part/." "$stage/$name"
 	done
 	if [ "$os" = linux ]; then

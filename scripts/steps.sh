@@ -1,4 +1,4 @@
-# Sourced by bash scripts that run all steps although some fail: step runs one, and finish names those that have failed.
+# Sourced by bash scripts that continue after a failed step: step runs one, and finish lists the failures.
 failed=()
 step() { # NAME COMMAND...
 	printf '\n=== %s (%ss)\n' "$1" "$SECONDS"
@@ -12,7 +12,7 @@ background_step() { # NAME COMMAND...: starts a step at the lowest priority; fin
 	(trap - INT; exec nice -n 19 "${@:2}") >"$log" 2>&1 &
 	background_names+=("$1") background_pids+=($!) background_logs+=("$log")
 }
-finish() { # fails if a step has
+finish() { # fails if any step failed
 	for i in "${!background_pids[@]}"; do
 		step "${background_names[i]}" wait "${background_pids[i]}"
 		cat "${background_logs[i]}"

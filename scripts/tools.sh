@@ -63,7 +63,7 @@ lint)
 	install_go golangci-lint github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 	;;
 promtool)
-	# Without the clients of all clouds, which find targets there.
+	# Omit service discovery, which depends on every cloud SDK.
 	install_go promtool github.com/prometheus/prometheus/cmd/promtool@v0.316.0 -tags=remove_all_sd
 	;;
 helm)

@@ -12,7 +12,7 @@ go build -trimpath -o "$dir/bin/" ./consul
 go test -trimpath -vet=off -c -o "$dir/api.test" github.com/hashicorp/consul/api
 go test -trimpath -vet=off -c -o "$dir/watch.test" github.com/hashicorp/consul/api/watch
 
-echo "Left out of github.com/hashicorp/consul/api:"
+echo "Skipped in github.com/hashicorp/consul/api:"
 awk -F'\t' '{print "  " $1 ": " $2}' left-out.tsv
 skip=$(awk -F'\t' '{printf "%s^%s$", sep, $1; sep = "|"}' left-out.tsv)
 cd "$dir/run"

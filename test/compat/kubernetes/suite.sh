@@ -26,7 +26,7 @@ cd "$dir/apiserver"
 go mod edit -replace "go.etcd.io/etcd/server/v3=$here/testdata/embed"
 go test -mod=mod -trimpath -vet=off -c -o "$dir/suite" "./pkg/storage/$package"
 
-echo "Left out of k8s.io/apiserver/pkg/storage/$package:"
+echo "Skipped in k8s.io/apiserver/pkg/storage/$package:"
 awk -F'\t' -v p="$package" '$1 == p {print "  " $2 ": " $3; n++} END {if (!n) print "  nothing"}' "$here/left-out.tsv"
 cd "pkg/storage/$package"
 SUITE_KVD="$dir/kvd" SUITE_COUNTED=$(names counted.tsv '^' '(/|$)' /) \

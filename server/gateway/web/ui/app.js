@@ -50,7 +50,7 @@ let redraw // the timer of the next refresh
 let cluster // the latest state of the cluster
 let drawnAt // when the current page was last drawn; 0: never
 
-// A page without new data for staleAfter is marked as stale. While a node answers slowly, the page is refreshed less
+// A page without new data for staleAfter is marked as stale. While a node responds slowly, the page is refreshed less
 // often, but at least every maxRefresh.
 const staleAfter = 10_000, maxRefresh = 5000
 

@@ -44,19 +44,19 @@ if (secret) {
   login.token = secret[1]
 } else if (!read()) {
   tabs.postMessage({ wanted: true })
-  await new Promise(done => setTimeout(done, 50)) // other tabs answer at once
+  await new Promise(done => setTimeout(done, 50)) // other tabs respond immediately
 }
 
-let dialog, answered
+let dialog, submitted
 
 // askForLogin shows a dialog above the page, so that text in the page's forms stays. It returns once there is a login,
 // and fails if the user cancels.
 export function askForLogin(why, signal) {
-  answered ??= new Promise((done, fail) => {
+  submitted ??= new Promise((done, fail) => {
     const token = h("input", { type: "password", required: true, autocomplete: "off", placeholder: "Token", "aria-label": "Token" })
     dialog = h("dialog", { "aria-labelledby": "who", onclose: () => {
       dialog.remove()
-      dialog = answered = null
+      dialog = submitted = null
       login.token ? done() : fail(Object.assign(new Error("Authentication is required."), { status: 401, reason: "unauthenticated", canceled: true }))
     } }, h("h2", { id: "who" }, "Log in to kvd"),
     h("p", {}, login.token ? why : "This cluster requires authentication. Enter a token, or create one with 'kvctl token add USER'. It is stored only for this browser session."),
@@ -69,5 +69,5 @@ export function askForLogin(why, signal) {
     document.body.append(dialog)
     dialog.showModal()
   })
-  return signal ? Promise.race([answered, new Promise((_, fail) => signal.addEventListener("abort", () => fail(signal.reason)))]) : answered
+  return signal ? Promise.race([submitted, new Promise((_, fail) => signal.addEventListener("abort", () => fail(signal.reason)))]) : submitted
 }

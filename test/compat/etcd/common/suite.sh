@@ -14,7 +14,7 @@ go build -trimpath -o "$dir/bin/" ./etcd
 go build -trimpath -o "$dir/bin/etcdctl" go.etcd.io/etcd/etcdctl/v3
 go test -trimpath -vet=off -tags e2e -c -o "$dir/suite" go.etcd.io/etcd/tests/v3/common
 
-echo "Left out of go.etcd.io/etcd/tests/v3/common:"
+echo "Skipped in go.etcd.io/etcd/tests/v3/common:"
 awk -F'\t' '{print "  " $1 ": " $2}' left-out.tsv
 skip=$(awk -F'\t' '{gsub("/", "$/^", $1); printf "%s^%s$", sep, $1; sep = "|"}' left-out.tsv)
 cd "$dir/common"
