@@ -48,14 +48,15 @@ type TxnInfo struct {
 
 // PendingTxns lists the cross-shard transactions in progress, once per participating shard. Most last a few milliseconds. To
 // execute a transaction, use Txn or Transact. Errors: ErrUnavailable, ErrClusterReplaced and ErrClosed. If some shards
-// do not respond, Txns returns partial results along with the error.
+// do not respond, PendingTxns returns partial results along with the error.
 func (a *Admin) PendingTxns(ctx context.Context) ([]TxnInfo, error) {
 	var (
-		mu  sync.Mutex // guards all
-		all []TxnInfo
+		mu   sync.Mutex // guards txns
+		txns []TxnInfo
 	)
-	err := a.client.queryAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-		resp, err := at.KV.ListTxns(ctx, &kvdpb.ListTxnsRequest{Header: at.Header})
+	err := a.client.queryAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+		resp, err := conn.KV.ListTxns(ctx, &kvdpb.ListTxnsRequest{Header: conn.Header})
+
 		mu.Lock()
 		defer mu.Unlock()
 		for _, t := range resp.GetTxns() {
@@ -71,17 +72,18 @@ func (a *Admin) PendingTxns(ctx context.Context) ([]TxnInfo, error) {
 			for _, key := range t.Keys {
 				info.Keys = append(info.Keys, string(key))
 			}
-			all = append(all, info)
+			txns = append(txns, info)
 		}
 		return resp.GetHeader(), err
 	})
-	slices.SortFunc(all, func(a, b TxnInfo) int {
+
+	slices.SortFunc(txns, func(a, b TxnInfo) int {
 		return cmp.Or(cmp.Compare(b.Since, a.Since), cmp.Compare(a.ID, b.ID), cmp.Compare(a.Shard, b.Shard))
 	})
 	if err != nil {
-		return all, &Error{Op: "list transactions", Err: err}
+		return txns, &Error{Op: "list transactions", Err: err}
 	}
-	return all, nil
+	return txns, nil
 }
 
 // ResolvedTxn is the outcome of a transaction that a shard had prepared.
@@ -89,32 +91,34 @@ type ResolvedTxn struct {
 	ID        string
 	Shard     uint32 // the shard that had prepared it
 	Running   bool   // the transaction is still in progress, and was not changed
-	Committed bool   // the transaction was committed; if Running and Silent are false, too, it was aborted
+	Committed bool   // the transaction was committed; if this, Running and Silent are all false, it was aborted
 	Silent    bool   // the coordinator is unreachable
-	Revision  uint64 // of its writes
+	Revision  uint64 // the revision of the transaction's writes
 }
 
 // ResolveTxns makes shards fetch the outcome of prepared transactions from their coordinators and apply it. Without
 // ids, it resolves all transactions. It is rarely needed, because shards do this automatically: a transaction that
 // stays prepared for more than a few seconds is waiting for a shard without a quorum. It returns the same errors as
-// Txns, along with partial results.
+// PendingTxns, along with partial results.
 func (a *Admin) ResolveTxns(ctx context.Context, ids ...string) ([]ResolvedTxn, error) {
 	var (
-		mu  sync.Mutex // guards all
-		all []ResolvedTxn
+		mu       sync.Mutex // guards resolved
+		resolved []ResolvedTxn
 	)
-	err := a.client.queryAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-		resp, err := at.KV.ResolveTxns(ctx, &kvdpb.ResolveTxnsRequest{Header: at.Header, Ids: ids})
+	err := a.client.queryAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+		resp, err := conn.KV.ResolveTxns(ctx, &kvdpb.ResolveTxnsRequest{Header: conn.Header, Ids: ids})
+
 		mu.Lock()
 		defer mu.Unlock()
 		for _, t := range resp.GetTxns() {
-			all = append(all, ResolvedTxn{ID: t.Id, Shard: sh.ID, Running: t.Running, Committed: t.Committed, Silent: t.Silent, Revision: t.Revision})
+			resolved = append(resolved, ResolvedTxn{ID: t.Id, Shard: sh.ID, Running: t.Running, Committed: t.Committed, Silent: t.Silent, Revision: t.Revision})
 		}
 		return resp.GetHeader(), err
 	})
-	slices.SortFunc(all, func(a, b ResolvedTxn) int { return cmp.Or(cmp.Compare(a.ID, b.ID), cmp.Compare(a.Shard, b.Shard)) })
+
+	slices.SortFunc(resolved, func(a, b ResolvedTxn) int { return cmp.Or(cmp.Compare(a.ID, b.ID), cmp.Compare(a.Shard, b.Shard)) })
 	if err != nil {
-		return all, &Error{Op: "resolve transactions", Err: err}
+		return resolved, &Error{Op: "resolve transactions", Err: err}
 	}
-	return all, nil
+	return resolved, nil
 }

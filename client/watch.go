@@ -24,8 +24,7 @@ type Event struct {
 
 // Update has the next events of a watch. Several watches may share events, so do not modify them or their order.
 type Update struct {
-	// Events are in the order of their revisions. All events with the same revision, such as those of a transaction,
-	// are in the same Update.
+	// Events are ordered by revision. Events that share a revision, such as a transaction's, are always in the same Update.
 	Events []*Event
 	// Initial is true if the Events are the keys that existed when the watch began, in byte order.
 	Initial bool
@@ -211,7 +210,8 @@ func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) 
 	if err := c.checkWatch(o); err != nil {
 		return err
 	}
-	era := c.cluster.ReplacementCount()
+
+	replacements := c.cluster.ReplacementCount()
 	after := o.afterRevision()
 	if o.includeInitial {
 		var err error
@@ -223,17 +223,19 @@ func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) 
 			return err
 		}
 	}
+
 	w, err := c.newWatcher(ctx, o, after)
 	if err != nil {
 		return err
 	}
 	defer w.close()
-	if c.cluster.ReplacementCount() != era { // while the consumer handled the initial keys
+	if c.cluster.ReplacementCount() != replacements { // while the consumer handled the initial keys
 		return ErrClusterReplaced
 	}
 	if o.onStart != nil {
 		o.onStart(w)
 	}
+
 	for {
 		u, err := w.next()
 		if err != nil {
@@ -292,6 +294,7 @@ func (c *Client) yieldInitialKeys(ctx context.Context, o *watchOptions, yield fu
 		return 0, err
 	}
 	defer s.close()
+
 	u, size := Update{Initial: true}, 0
 	for {
 		kv, err := s.next()
@@ -301,6 +304,7 @@ func (c *Client) yieldInitialKeys(ctx context.Context, o *watchOptions, yield fu
 		if kv == nil {
 			break
 		}
+
 		if len(u.Events) == initialPageKeys || size >= initialPageBytes {
 			if !yield(u) {
 				return 0, nil
@@ -310,6 +314,7 @@ func (c *Client) yieldInitialKeys(ctx context.Context, o *watchOptions, yield fu
 		size += len(kv.Key) + len(kv.Value)
 		u.Events = append(u.Events, &Event{KV: newKeyValue(kv, "")})
 	}
+
 	u.Revision = s.info.Revision
 	if !yield(u) {
 		return 0, nil

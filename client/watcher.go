@@ -19,7 +19,7 @@ import (
 // receives to the parts, and the consumer of the Watch does the rest, in next.
 type watcher struct {
 	client           *Client
-	ctx              context.Context //nolint:containedctx // of the Watch
+	ctx              context.Context //nolint:containedctx // bounds the lifetime of the watch
 	cancel           context.CancelFunc
 	detachFromClient func() bool // stops the cancellation by the client's context
 	opts             *watchOptions
@@ -28,7 +28,7 @@ type watcher struct {
 	progressTimer    *time.Timer    // makes progressDue true
 	progressDue      atomic.Bool    // progressTimer has fired, so the consumer has to call queryProgress
 	retryTimer       *time.Timer    // fires when the next attempt at a part is due; nil until one has to wait
-	retry            *cluster.Retry // for restarts of all parts after slots have moved
+	retry            *cluster.Retry // paces restarts of all parts after slots have moved
 	needsSubscribe   atomic.Bool    // a part may have no watch at a node
 	consumerWaits    bool           // the consumer waits for wake; used only by the consumer
 	began            time.Time
@@ -39,7 +39,7 @@ type watcher struct {
 	parts            []*watchPart
 	pendingBytes     int    // size of all pending events
 	consumerTooSlow  bool   // the consumer has fallen too far behind
-	startRevision    uint64 // of a watch from now on: the highest revision at which a part has begun; no update ends below it
+	startRevision    uint64 // when watching from now, the highest revision at which a part began; no update ends below it
 	returnedUpTo     uint64 // all events up to this revision have been returned
 	reportedRevision uint64 // returnedUpTo at the latest update
 	wantedRevision   uint64 // return an update at this revision, even without events
@@ -48,7 +48,7 @@ type watcher struct {
 	inCatchUps       bool   // the watcher is in Client.catchUps
 
 	asOfTime            time.Time // all writes that were acknowledged before this time are at or below returnedUpTo
-	progressRequestedAt time.Time // when the shards were last asked: the next asOfTime; zero: not since asOfTime
+	progressRequestedAt time.Time // when the shards were last queried, and the next asOfTime; zero: not since asOfTime
 	presentRevision     uint64    // highest of the present revisions that the shards have reported since progressRequestedAt
 	progressOverdue     bool      // asOfTime had not reached progressRequestedAt when the next request was due
 }
@@ -59,6 +59,7 @@ func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) 
 	if err != nil {
 		return nil, err
 	}
+
 	w := &watcher{
 		client:           c,
 		opts:             o,
@@ -71,6 +72,7 @@ func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) 
 	if o.onReady == nil {
 		w.wake = make(chan struct{}, 1)
 	}
+
 	w.ctx, w.cancel = context.WithCancel(ctx)
 	retry.Ctx, retry.NoConnectTimeout = w.ctx, true
 	w.startTimers()
@@ -78,6 +80,7 @@ func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) 
 		w.cancel()
 		w.wakeConsumer()
 	})
+
 	for _, g := range groups {
 		w.parts = append(w.parts, &watchPart{watcher: w, slotGroup: g, receivedUpTo: after})
 	}
@@ -172,8 +175,8 @@ func (w *watcher) resubscribe() {
 	w.wakeConsumer()
 }
 
-// queryProgress asks the shards for their present revisions. All writes that were acknowledged before are at or below the
-// highest of them.
+// queryProgress queries the shards for their current revisions. Every write acknowledged before the query is at or below
+// the highest of them.
 func (w *watcher) queryProgress(now time.Time) {
 	w.progressTimer.Reset(cmp.Or(w.opts.progressInterval, defaultProgressInterval))
 	w.mu.Lock()
@@ -223,17 +226,21 @@ func (w *watcher) nextUpdate() (u Update, send bool, err error) {
 // takeUpdate takes the pending events up to a revision, but not too many. The caller holds mu.
 func (w *watcher) takeUpdate(complete uint64) (u Update, send bool) {
 	upTo := max(w.updateEndRevision(complete), w.startRevision)
-	var room [8]eventSegment
-	taken := room[:0]
+	var buf [8]eventSegment
+	taken := buf[:0]
 	for _, p := range w.parts {
 		taken = p.takeUpTo(taken, upTo)
 	}
 	w.returnedUpTo = max(w.returnedUpTo, upTo)
+
 	progressDue := w.progressOverdue
 	w.progressOverdue = false
 	if w.presentRevisionKnown() && w.returnedUpTo >= w.presentRevision {
-		w.asOfTime, w.progressRequestedAt, progressDue = w.progressRequestedAt, time.Time{}, true
+		w.asOfTime = w.progressRequestedAt
+		w.progressRequestedAt = time.Time{}
+		progressDue = true
 	}
+
 	u = Update{Events: mergeSegments(taken), Revision: w.returnedUpTo, AsOf: w.asOfTime}
 	send = len(u.Events) > 0 ||
 		(w.wantedRevision > w.reportedRevision && upTo >= w.wantedRevision) ||
@@ -270,21 +277,22 @@ func (w *watcher) oldestPendingRevision() uint64 {
 // updateEndRevision returns the revision at which to end the next update, so that it is not too large. It is at most
 // upTo. The caller holds mu.
 func (w *watcher) updateEndRevision(upTo uint64) uint64 {
-	room, parts := maxUpdateEvents, 0 // parts is the number of parts with events
+	capacity, parts := maxUpdateEvents, 0 // parts is the number of parts with events
 	for _, p := range w.parts {
 		if len(p.pending) > 0 {
 			parts++
 		}
 		for _, seg := range p.pending {
-			room -= len(seg.events)
-			if room < 0 {
+			capacity -= len(seg.events)
+			if capacity < 0 {
 				break
 			}
 		}
 	}
-	if room >= 0 {
+	if capacity >= 0 {
 		return upTo
 	}
+
 	share := max(maxUpdateEvents/parts, 1)
 	for _, p := range w.parts {
 		left := share
@@ -323,12 +331,12 @@ func (w *watcher) resumeParts() {
 	}
 }
 
-// queryShardsBehind asks the shards that are not complete up to a revision to report when they are, or with 0, all shards
-// for their present revisions. The caller holds mu.
-func (w *watcher) queryShardsBehind(at uint64) {
+// queryShardsBehind tells the shards that are not complete up to revision to report when they are. If revision is 0, it
+// queries all shards for their current revisions. The caller holds mu.
+func (w *watcher) queryShardsBehind(revision uint64) {
 	for _, p := range w.parts {
-		if p.state == partJoined && (at == 0 || p.completeUpTo() < at) {
-			p.sub.stream.awaitProgress(p.sub, at)
+		if p.state == partJoined && (revision == 0 || p.completeUpTo() < revision) {
+			p.sub.stream.awaitProgress(p.sub, revision)
 		}
 	}
 }
@@ -349,6 +357,7 @@ func (w *watcher) subscribe() error {
 			next = p.retryAt
 		}
 	}
+
 	switch {
 	case next.IsZero():
 	case w.retryTimer == nil:
@@ -412,6 +421,7 @@ func (w *watcher) resetParts() error {
 		return w.endError(err)
 	}
 	w.firstSplitAt = time.Time{}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	unreported := w.opts.fromNow() && w.returnedUpTo < max(w.startRevision, 1)
@@ -421,6 +431,7 @@ func (w *watcher) resetParts() error {
 	if !w.progressRequestedAt.IsZero() {
 		w.progressRequestedAt = time.Now() // earlier reports may lack writes to slots that have moved since
 	}
+
 	begun := !unreported && slices.ContainsFunc(w.parts, func(p *watchPart) bool { return p.begun })
 	w.parts, w.pendingBytes = nil, 0
 	for _, g := range groups {

@@ -22,11 +22,11 @@ type watchPart struct {
 
 	awaitsTurn  bool             // the part waits in the queue for its unavailable shard
 	lastFailure *cluster.Outcome // why the last sub ended; nil once the consumer has handled it
-	retry       *cluster.Retry   // for the attempts since the part was joined last; nil: none yet
+	retry       *cluster.Retry   // tracks the attempts since the part last joined; nil: none yet
 	replica     *cluster.Replica // used only by the consumer: for the last attempt
 	retryAt     time.Time        // used only by the consumer: when the next attempt is due; zero: now
 
-	overloadedSince time.Time // used only by the consumer: first of the refusals for checkOverload; zero: none
+	overloadedSince time.Time // used only by the consumer: time of the first rejection, for checkOverload; zero: none
 }
 
 // partState is the state of a watchPart.
@@ -85,8 +85,8 @@ func (p *watchPart) takeUpTo(taken []eventSegment, upTo uint64) []eventSegment {
 	return taken
 }
 
-// maxAheadTime: a node may refuse a revision because it has not reached it yet. If nodes still do that after this
-// time, the revision is really in the future, and the watch fails.
+// maxAheadTime is how long nodes may reject a revision because they have not reached it yet. After that, the revision is
+// considered to be in the future, and the watch fails.
 const maxAheadTime = 3 * time.Second
 
 // endlessTimeout is so long that it never ends a watch.
@@ -101,6 +101,7 @@ func (p *watchPart) subscribe() error {
 		w.mu.Unlock()
 		return nil
 	}
+
 	if p.retry == nil {
 		p.retry, p.overloadedSince = w.client.cluster.NewRetryUntil(w.ctx, time.Now().Add(endlessTimeout)), time.Time{}
 	}
@@ -111,6 +112,7 @@ func (p *watchPart) subscribe() error {
 	}
 	begun := p.begun
 	w.mu.Unlock()
+
 	if failed != nil {
 		p.checkOverload(failed, begun)
 		wait, err := retry.PlanRetry(p.shard, p.replica, *failed)
@@ -125,11 +127,13 @@ func (p *watchPart) subscribe() error {
 			return nil
 		}
 	}
+
 	_, rep, err := retry.Route(0, p.shard)
 	if err != nil {
 		return w.endError(err)
 	}
 	p.replica = rep
+
 	sp := w.opts.span()
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -167,8 +171,8 @@ func (p *watchPart) scheduleRetry(retry *cluster.Retry, failed cluster.Outcome, 
 	}
 }
 
-// checkOverload handles a node that refuses the part for Config.Timeout because it is overloaded. The client may have too
-// many watches there, and then waiting does not help. So a new watch fails, and one that has begun logs a warning.
+// checkOverload handles an overloaded node that keeps rejecting the part for Config.Timeout. The client may have too many
+// watches there, in which case waiting does not help. So a new watch fails, and an established one logs a warning.
 func (p *watchPart) checkOverload(failed *cluster.Outcome, begun bool) {
 	cfg, now := &p.watcher.client.cfg, time.Now()
 	switch {
@@ -200,9 +204,9 @@ func (p *watchPart) unsubscribe(next partState) {
 
 // fail makes the consumer start another watch, because the one at the node has ended. The caller holds the watcher's
 // mu.
-func (p *watchPart) fail(why cluster.Outcome) {
+func (p *watchPart) fail(outcome cluster.Outcome) {
 	p.unsubscribe(partUnsubscribed)
-	p.lastFailure = &why
+	p.lastFailure = &outcome
 	p.watcher.resubscribe()
 }
 
@@ -243,6 +247,7 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 		w.mu.Unlock()
 		return
 	}
+
 	late := w.consumerIsLate()
 	receivedBefore := p.completeUpTo()
 	if len(p.pending) == 0 && len(events) == 1 {
@@ -263,9 +268,10 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 	}
 	p.receivedUpTo = max(p.receivedUpTo, complete)
 	p.markBegun()
+
 	full := w.pendingBytes > w.maxPendingBytes
 	overQuota := w.opts.resizeQuota != nil && p.hasWholeRevisions() && !w.resizeQuota(w.pendingBytes)
-	// With several parts the events are kept, because the consumer may need them to take the others.
+	// With several parts, the events are kept: the consumer may need them before it can take events from other parts.
 	if overQuota && len(w.parts) == 1 && receivedBefore > 0 {
 		// unsubscribe drops the events above this revision.
 		p.receivedUpTo = receivedBefore
@@ -273,8 +279,9 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 	if overQuota || (full && p.hasWholeRevisions()) {
 		w.consumerTooSlow = w.consumerTooSlow || (full && late)
 		p.unsubscribe(partPaused)
-		w.resubscribe() // other parts may wait for this one, and then it is resumed at once
+		w.resubscribe() // if other parts are waiting for this one, it resumes immediately
 	}
+
 	w.unlockAndWake()
 }
 
@@ -294,7 +301,9 @@ func (sub *subscription) markJoined() {
 	w.mu.Lock()
 	defer w.unlockAndWake()
 	if p.sub == sub {
-		p.state, p.retry, p.unownedSince = partJoined, nil, time.Time{}
+		p.state = partJoined
+		p.retry = nil
+		p.unownedSince = time.Time{}
 		p.markBegun()
 		if !w.progressRequestedAt.IsZero() && !p.reportedPresent { // the part has missed the request
 			sub.stream.awaitProgress(sub, 0)
@@ -303,22 +312,22 @@ func (sub *subscription) markJoined() {
 }
 
 // markEnded records that the watch at the node has ended.
-func (sub *subscription) markEnded(why cluster.Outcome) {
+func (sub *subscription) markEnded(outcome cluster.Outcome) {
 	p, w := sub.part, sub.part.watcher
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if p.sub == sub {
-		p.fail(why)
+		p.fail(outcome)
 	}
 }
 
-// markProgress wakes the consumer if the progress of the shard gives it something to do. If askedAt is not zero, the
-// shard was asked at that time for its present revision, and has reported it.
-func (sub *subscription) markProgress(present uint64, askedAt time.Time) {
+// markProgress wakes the consumer if the shard's progress gives it work to do. If queriedAt is not zero, present is the
+// current revision that the shard reported in response to a query sent at that time.
+func (sub *subscription) markProgress(present uint64, queriedAt time.Time) {
 	p, w := sub.part, sub.part.watcher
 	w.mu.Lock()
 	defer w.unlockAndWake()
-	if p.sub == sub && !p.reportedPresent && !w.progressRequestedAt.IsZero() && !askedAt.Before(w.progressRequestedAt) {
+	if p.sub == sub && !p.reportedPresent && !w.progressRequestedAt.IsZero() && !queriedAt.Before(w.progressRequestedAt) {
 		p.reportedPresent = true
 		w.presentRevision = max(w.presentRevision, present)
 	}

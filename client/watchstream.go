@@ -24,7 +24,7 @@ type watchStream struct {
 	wake   chan struct{} // capacity 1: there is something to send
 
 	mu                sync.Mutex                // guards the fields below
-	lastID            uint64                    // of a watch or a request for progress
+	lastID            uint64                    // the last ID assigned to a watch or progress request
 	subs              map[uint64]*subscription  // by id; nil: the stream has ended
 	progressByShard   map[uint32]*shardProgress // shards whose watches have joined
 	outbox            []*kvdpb.WatchRequest     // bounded: at most three requests for each watch that there is or was
@@ -112,18 +112,21 @@ func (s *watchStream) run() {
 	if errors.Is(context.Cause(ctx), cluster.ErrNoResponse) {
 		err = status.Error(codes.DeadlineExceeded, cluster.ErrNoResponse.Error())
 	}
+
 	c.streams.mu.Lock()
 	if c.streams.byNode[s.node] == s { // an unused stream may have a successor already
 		delete(c.streams.byNode, s.node)
 	}
 	c.streams.mu.Unlock()
+
 	s.mu.Lock()
 	subs := s.subs
 	s.subs = nil
 	s.mu.Unlock()
-	why := c.cluster.RPCOutcome(err)
+
+	outcome := c.cluster.RPCOutcome(err)
 	for _, sub := range subs {
-		sub.markEnded(why)
+		sub.markEnded(outcome)
 	}
 }
 
@@ -135,15 +138,18 @@ func (s *watchStream) sendAndReceive(ctx context.Context, cancel context.CancelC
 	if err != nil {
 		return err
 	}
-	otherLogin := s.node.LoginReplaced()
+
+	loginReplaced := s.node.LoginReplaced()
 	stream, err := kvdpb.NewKVClient(conn).Watch(ctx)
 	if err != nil {
 		return err
 	}
+
 	received := make(chan error, 1)
 	go func() { received <- s.receive(ctx, stream, cancel) }()
 	idleCheck := time.NewTicker(cluster.IdleCheckInterval)
 	defer idleCheck.Stop()
+
 	for {
 		s.mu.Lock()
 		outbox := s.outbox
@@ -154,6 +160,7 @@ func (s *watchStream) sendAndReceive(ctx context.Context, cancel context.CancelC
 				return <-received // receive returns the error
 			}
 		}
+
 		select {
 		case <-s.wake:
 		case err := <-received:
@@ -163,7 +170,7 @@ func (s *watchStream) sendAndReceive(ctx context.Context, cancel context.CancelC
 				cancel(nil)
 				return <-received
 			}
-		case <-otherLogin:
+		case <-loginReplaced:
 			cancel(nil)
 			<-received //nolint:errcheck // it was cancelled
 			return cluster.ErrLoginChanged
@@ -204,7 +211,7 @@ func (s *watchStream) receive(
 			return err
 		}
 		s.node.ObserveHeader(resp.Header)
-		s.node.ObserveChanges(resp) // in this order: a rollback must not undo an event unnoticed
+		s.node.ObserveChanges(resp) // must follow ObserveHeader, so that a rollback cannot undo an event unnoticed
 		s.handleResponse(resp)
 	}
 }
@@ -218,6 +225,7 @@ func (s *watchStream) handleResponse(resp *kvdpb.WatchResponse) {
 		}
 		d.sub.push(d.events, resp.Complete)
 	}
+
 	s.mu.Lock()
 	joined, ended := s.findSubs(resp.Joined), s.findSubs(resp.Ended)
 	for _, sub := range joined {
@@ -228,6 +236,7 @@ func (s *watchStream) handleResponse(resp *kvdpb.WatchResponse) {
 	}
 	waiting, presentAskedAt := s.updateProgress(resp)
 	s.mu.Unlock()
+
 	for _, sub := range joined {
 		sub.markJoined()
 	}
@@ -264,42 +273,47 @@ func (s *watchStream) splitEvents(resp *kvdpb.WatchResponse) []delivery {
 	if len(resp.Events) == 0 {
 		return nil
 	}
+
 	events := make([]*Event, len(resp.Events)) // allocated one by one, so that a pending event does not keep the others in memory
 	for i, e := range resp.Events {
 		events[i] = &Event{KV: newKeyValue(e.Kv, ""), Deleted: e.Deleted, Prev: newPrevKeyValue(e.Prev, "")}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if ids := resp.Events[0].Watches; !slices.ContainsFunc(resp.Events[1:], func(e *kvdpb.WatchEvent) bool { return len(e.Watches) > 0 }) {
 		// The most frequent case: all events are for the same watches.
-		events, all := []eventSegment{newSegment(events)}, make([]delivery, 0, len(ids))
+		events, deliveries := []eventSegment{newSegment(events)}, make([]delivery, 0, len(ids))
 		for _, id := range ids {
 			if sub := s.subs[id]; sub != nil {
-				all = append(all, delivery{sub, events})
+				deliveries = append(deliveries, delivery{sub, events})
 			}
 		}
-		return all
+		return deliveries
 	}
-	var all []delivery
-	of := make(map[uint64]int) // index in all
+
+	var deliveries []delivery
+	indexByID := make(map[uint64]int) // watch ID to index in deliveries
 	for i := 0; i < len(events); {
 		ids, n := resp.Events[i].Watches, i+1
 		for n < len(events) && len(resp.Events[n].Watches) == 0 {
 			n++
 		}
+
 		seg := newSegment(slices.Clone(events[i:n]))
 		for _, id := range ids {
-			k, ok := of[id]
+			k, ok := indexByID[id]
 			if !ok {
 				if s.subs[id] == nil {
 					continue
 				}
-				k = len(all)
-				of[id], all = k, append(all, delivery{sub: s.subs[id]})
+				k = len(deliveries)
+				indexByID[id] = k
+				deliveries = append(deliveries, delivery{sub: s.subs[id]})
 			}
-			all[k].events = append(all[k].events, seg)
+			deliveries[k].events = append(deliveries[k].events, seg)
 		}
 		i = n
 	}
-	return all
+	return deliveries
 }

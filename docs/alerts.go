@@ -29,25 +29,27 @@ var (
 )
 
 // Alerts returns all alerts, the critical ones first.
-func Alerts() (all []Alert) {
+func Alerts() (parsed []Alert) {
 	critical, warnings, _ := strings.Cut(alerts, "\n## Warnings\n")
 	for i, part := range []string{critical, warnings} {
 		for _, section := range strings.Split(part, "\n### ")[1:] {
 			name, text, _ := strings.Cut(section, "\n")
 			a := Alert{Name: name, Critical: i == 0}
+
 			text = links.ReplaceAllString(strings.ReplaceAll(text, "**", ""), "$1")
 			for block := range strings.SplitSeq(strings.ReplaceAll(text, "\n- ", "\n\n"), "\n\n") {
 				if line := strings.Join(strings.Fields(block), " "); line != "" {
 					a.Text = append(a.Text, line)
 				}
 			}
+
 			for _, c := range commands.FindAllStringSubmatch(strings.Join(a.Text, "\n"), -1) {
 				if !slices.Contains(a.Commands, c[1]) {
 					a.Commands = append(a.Commands, c[1])
 				}
 			}
-			all = append(all, a)
+			parsed = append(parsed, a)
 		}
 	}
-	return all
+	return parsed
 }

@@ -47,12 +47,12 @@ func (r Rejections) ofBranch(comparesHold bool) Code {
 // checkBranches checks each branch of a part as applyTxn would if it executed that branch. keysLeft is what the compares
 // have left of MaxTxnKeys.
 func (r *applier) checkBranches(op *logpb.Txn, keysLeft int) (*logpb.BranchRejections, error) {
-	then, err := r.checkBranch(op.Then, keysLeft)
+	thenRejection, err := r.checkBranch(op.Then, keysLeft)
 	if err != nil {
 		return nil, err
 	}
-	otherwise, err := r.checkBranch(op.Otherwise, keysLeft)
-	return Rejections{then, otherwise}.PB(), err
+	elseRejection, err := r.checkBranch(op.Otherwise, keysLeft)
+	return Rejections{thenRejection, elseRejection}.PB(), err
 }
 
 func (r *applier) checkBranch(writes []*logpb.Write, keysLeft int) (Code, error) {

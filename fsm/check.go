@@ -29,6 +29,7 @@ func checkEntry(e *logpb.Entry) (commands int, err error) {
 			return 0, fmt.Errorf("%w: unknown field in revision ages", ErrNewerVersion)
 		}
 	}
+
 	for _, g := range e.Groups {
 		if hasUnknownFields(g) {
 			return 0, fmt.Errorf("%w: unknown field in group", ErrNewerVersion)
@@ -47,6 +48,7 @@ func checkCommand(c *logpb.Command) error {
 	if hasUnknownFields(c) {
 		return fmt.Errorf("%w: unknown operation or field in command", ErrNewerVersion)
 	}
+
 	var op protoreflect.ProtoMessage
 	switch o := c.Op.(type) {
 	case *logpb.Command_Put:
@@ -57,35 +59,42 @@ func checkCommand(c *logpb.Command) error {
 		op = o.DeleteRange
 	case *logpb.Command_Settle:
 		op = o.Settle
+
 	case *logpb.Command_SlotStep:
 		if err := checkSlotStep(o.SlotStep); err != nil {
 			return err
 		}
 		op = o.SlotStep
+
 	case *logpb.Command_Txn:
 		if err := checkTxn(o.Txn); err != nil {
 			return err
 		}
 		op = o.Txn
+
 	case *logpb.Command_Prepare:
 		if err := checkPrepare(o.Prepare); err != nil {
 			return err
 		}
 		op = o.Prepare
+
 	case *logpb.Command_Resolve:
 		if err := checkTxnIDs(o.Resolve.Id); err != nil {
 			return err
 		}
 		op = o.Resolve
+
 	case *logpb.Command_Forget:
 		if err := checkTxnIDs(o.Forget.Ids...); err != nil {
 			return err
 		}
 		op = o.Forget
+
 	case *logpb.Command_Lease:
 		op = leaseOpMessage(o.Lease)
 	case *logpb.Command_Lock:
 		op = lockOpMessage(o.Lock)
+
 	case *logpb.Command_Import:
 		for _, v := range o.Import.Versions {
 			if hasUnknownFields(v) {
@@ -93,20 +102,24 @@ func checkCommand(c *logpb.Command) error {
 			}
 		}
 		op = o.Import
+
 	case *logpb.Command_CopySlots:
 		if err := checkCopy(o.CopySlots); err != nil {
 			return err
 		}
 		op = o.CopySlots
+
 	case *logpb.Command_PurgeSlots:
 		op = o.PurgeSlots
 	case *logpb.Command_HoldHistory:
 		op = o.HoldHistory
+
 	case nil:
 		return fmt.Errorf("%w: command without operation", ErrMalformed)
 	default:
 		return fmt.Errorf("%w: operation %T", ErrNewerVersion, o)
 	}
+
 	switch {
 	case op == nil:
 		return fmt.Errorf("%w: unknown operation or field in %T", ErrNewerVersion, c.Op)
@@ -121,6 +134,7 @@ func leaseOpMessage(op *logpb.LeaseOp) protoreflect.ProtoMessage {
 	if hasUnknownFields(op) {
 		return nil
 	}
+
 	switch o := op.Op.(type) {
 	case *logpb.LeaseOp_Grant:
 		return o.Grant
@@ -225,6 +239,7 @@ func checkTxn(txn *logpb.Txn) error {
 	if hasIncrement(txn.Otherwise) || (len(txn.Then) > 0 && hasIncrement(txn.Then[1:])) {
 		return fmt.Errorf("%w: increment that is not the first write", ErrMalformed)
 	}
+
 	if d := txn.Decide; d != nil {
 		if hasUnknownFields(d) || (d.Rejections != nil && hasUnknownFields(d.Rejections)) {
 			return fmt.Errorf("%w: unknown field in decide", ErrNewerVersion)
@@ -233,6 +248,7 @@ func checkTxn(txn *logpb.Txn) error {
 			return err
 		}
 	}
+
 	if t := txn.Take; t != nil {
 		if hasUnknownFields(t) {
 			return fmt.Errorf("%w: unknown field in take", ErrNewerVersion)
@@ -244,6 +260,7 @@ func checkTxn(txn *logpb.Txn) error {
 			return fmt.Errorf("%w: a set of slots has %d bytes", ErrMalformed, n)
 		}
 	}
+
 	for _, f := range txn.Fences {
 		if hasUnknownFields(f) {
 			return fmt.Errorf("%w: unknown field in fence", ErrNewerVersion)
@@ -254,6 +271,7 @@ func checkTxn(txn *logpb.Txn) error {
 			return fmt.Errorf("%w: unknown field in read", ErrNewerVersion)
 		}
 	}
+
 	for _, c := range txn.Compares {
 		if u := c.GetUnchanged(); hasUnknownFields(c) || (u != nil && hasUnknownFields(u)) {
 			return fmt.Errorf("%w: unknown field in compare", ErrNewerVersion)
@@ -265,6 +283,7 @@ func checkTxn(txn *logpb.Txn) error {
 			return fmt.Errorf("%w: relation %d", ErrNewerVersion, c.Relation)
 		}
 	}
+
 	for _, writes := range [][]*logpb.Write{txn.Then, txn.Otherwise} {
 		for _, w := range writes {
 			var op protoreflect.ProtoMessage
@@ -276,6 +295,7 @@ func checkTxn(txn *logpb.Txn) error {
 			case *logpb.Write_DeleteRange:
 				op = o.DeleteRange
 			}
+
 			if hasUnknownFields(w) || hasUnknownTTL(w.GetPut()) || (op != nil && hasUnknownFields(op)) {
 				return fmt.Errorf("%w: unknown operation or field in write", ErrNewerVersion)
 			}
@@ -289,8 +309,8 @@ func checkTxn(txn *logpb.Txn) error {
 
 func hasUnknownTTL(op *logpb.Put) bool { return op.GetTtl() != nil && hasUnknownFields(op.Ttl) }
 
-// hasUnknownFields reports whether the message has fields of a newer version. If a replica ignored them, its state would
-// differ from that of newer replicas.
+// hasUnknownFields reports whether the message has fields from a newer version. A replica that ignored them would diverge
+// from newer replicas.
 func hasUnknownFields(m protoreflect.ProtoMessage) bool {
 	return len(m.ProtoReflect().GetUnknown()) != 0
 }

@@ -12,7 +12,7 @@ type User struct {
 	User              string   `json:"user"`
 	Roles             []string `json:"roles"`
 	Certificates      []string `json:"certificates"`       // further names in certificates that belong to the user
-	CertificatesSince *string  `json:"certificates_since"` // certificates from before are refused; null: all are accepted
+	CertificatesSince *string  `json:"certificates_since"` // older certificates are rejected; null: all are accepted
 	Disabled          bool     `json:"disabled"`
 	Tokens            []Token  `json:"tokens"`
 }
@@ -39,22 +39,22 @@ type Token struct {
 }
 
 // NewTokens converts tokens.
-func NewTokens(all []client.UserToken) []Token {
-	out := make([]Token, len(all))
-	for i, t := range all {
+func NewTokens(tokens []client.UserToken) []Token {
+	out := make([]Token, len(tokens))
+	for i, t := range tokens {
 		out[i] = Token{t.ID, t.User, t.Note, TimeOrNil(t.Created), TimeOrNil(t.Ends)}
 	}
 	return out
 }
 
 // TokensOf returns the tokens of a user.
-func TokensOf(all []client.UserToken, user string) (own []client.UserToken) {
-	for _, t := range all {
+func TokensOf(tokens []client.UserToken, user string) (owned []client.UserToken) {
+	for _, t := range tokens {
 		if t.User == user {
-			own = append(own, t)
+			owned = append(owned, t)
 		}
 	}
-	return own
+	return owned
 }
 
 // Role is a role, as kvctl role prints it.
@@ -76,8 +76,8 @@ func NewRole(r client.Role, users []client.User) Role {
 }
 
 // AllRoles returns the roles of a cluster, including the built-in ones.
-func AllRoles(all client.Access) []client.Role {
-	roles := slices.Clone(all.Roles)
+func AllRoles(access client.Access) []client.Role {
+	roles := slices.Clone(access.Roles)
 	for _, name := range []string{"admin", "backup", "operate", "view"} {
 		roles = append(roles, client.Role{Name: name, Rights: []client.Permission{{Kind: name}}})
 	}
@@ -97,9 +97,9 @@ type Caller struct {
 }
 
 // NewCallers converts callers.
-func NewCallers(all []client.Caller) []Caller {
-	out := make([]Caller, len(all))
-	for i, c := range all {
+func NewCallers(callers []client.Caller) []Caller {
+	out := make([]Caller, len(callers))
+	for i, c := range callers {
 		out[i] = Caller{c.Node, c.User, c.Addr, c.Version, !c.Plaintext, c.Refused, c.Example, TimeOrNil(c.Last)}
 	}
 	return out
@@ -113,22 +113,22 @@ func TimeOrNil(t time.Time) *string {
 	return new(t.UTC().Format(time.RFC3339))
 }
 
-// FormatPermissions returns rights as texts such as "read shop/".
-func FormatPermissions(rights []client.Permission) []string {
-	texts := make([]string, len(rights))
-	for i, r := range rights {
+// FormatPermissions formats permissions as strings such as "read shop/".
+func FormatPermissions(permissions []client.Permission) []string {
+	texts := make([]string, len(permissions))
+	for i, r := range permissions {
 		texts[i] = r.String()
 	}
 	return texts
 }
 
-// Login says which user a node takes the caller for, and what this user may do.
+// Login describes the user that a node has authenticated the caller as, and that user's permissions.
 type Login struct {
 	User       string   `json:"user"`
 	Credential string   `json:"credential"`
 	Roles      []string `json:"roles"`
 	Rights     []string `json:"rights"`
-	Mode       string   `json:"mode"` // off, observe or on: only on refuses calls
+	Mode       string   `json:"mode"` // off, observe or on; only on denies requests
 	Node       string   `json:"node"`
 	TLS        bool     `json:"tls"`
 }
@@ -147,13 +147,13 @@ type Access struct {
 }
 
 // NewAccess converts all users with their tokens, and all roles.
-func NewAccess(all client.Access) Access {
-	out := Access{Mode: string(all.Mode), RequireTLS: all.RequireTLS, Users: []User{}, Roles: []Role{}}
-	for _, u := range all.Users {
-		out.Users = append(out.Users, NewUser(u, all.Tokens))
+func NewAccess(access client.Access) Access {
+	out := Access{Mode: string(access.Mode), RequireTLS: access.RequireTLS, Users: []User{}, Roles: []Role{}}
+	for _, u := range access.Users {
+		out.Users = append(out.Users, NewUser(u, access.Tokens))
 	}
-	for _, r := range AllRoles(all) {
-		out.Roles = append(out.Roles, NewRole(r, all.Users))
+	for _, r := range AllRoles(access) {
+		out.Roles = append(out.Roles, NewRole(r, access.Users))
 	}
 	return out
 }

@@ -7,25 +7,25 @@ type Archives struct {
 	Archives []Archive `json:"archives"`
 }
 
-// Archive is a folder or bucket with backups.
+// Archive is a directory or bucket that holds backups.
 type Archive struct {
 	Archive       string  `json:"archive"`
-	CompleteUntil *string `json:"until"` // the last moment that can be restored; null: unknown
+	CompleteUntil *string `json:"until"` // the latest restorable point in time; null: unknown
 	AgeMS         int64   `json:"age_ms"`
 	Follows       bool    `json:"follows"` // changes are stored continuously
 	DrilledAt     *string `json:"drilled"` // when a test restore last succeeded; null: never
 }
 
-// NewArchives returns the backups among all notes. Mirrors write notes, too.
-func NewArchives(all []client.ArchiveReport) Archives {
+// NewArchives converts backup reports, and skips mirror reports.
+func NewArchives(reports []client.ArchiveReport) Archives {
 	out := Archives{[]Archive{}}
-	for _, n := range all {
-		if !n.OfBackups() {
+	for _, report := range reports {
+		if !report.OfBackups() {
 			continue
 		}
-		a := Archive{Archive: n.Archive, Follows: n.Follows, DrilledAt: TimeOrNil(n.Drilled)}
-		if n.Revision != 0 {
-			a.CompleteUntil, a.AgeMS = TimeOrNil(client.TimeOf(n.Revision)), n.Age().Milliseconds()
+		a := Archive{Archive: report.Archive, Follows: report.Follows, DrilledAt: TimeOrNil(report.Drilled)}
+		if report.Revision != 0 {
+			a.CompleteUntil, a.AgeMS = TimeOrNil(client.TimeOf(report.Revision)), report.Age().Milliseconds()
 		}
 		out.Archives = append(out.Archives, a)
 	}

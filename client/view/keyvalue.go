@@ -29,7 +29,7 @@ type KeyValue struct {
 	Version        uint64  `json:"version"`
 	// Lease is the ID of the key's lease, or empty.
 	Lease string `json:"lease"`
-	// StalenessMS is set in answers to stale reads of one key.
+	// StalenessMS is set in responses to stale reads of a single key.
 	StalenessMS *int64 `json:"staleness_ms,omitempty"`
 }
 
@@ -47,8 +47,11 @@ func NewKeyValue(kv client.KeyValue, withValue bool) KeyValue {
 	if !withValue {
 		return out
 	}
+
 	value := base64.StdEncoding.EncodeToString(kv.Value)
-	out.Value, out.ValueBase64, out.Text = &value, &value, TextOrNil(kv.Value)
+	out.Value = &value
+	out.ValueBase64 = &value
+	out.Text = TextOrNil(kv.Value)
 	return out
 }
 
@@ -112,13 +115,13 @@ func MillisecondsPtr(d time.Duration) *int64 {
 	return &ms
 }
 
-// PutResponse is the answer to a put.
+// PutResponse is the response to a put.
 type PutResponse struct {
 	Revision uint64    `json:"revision"`
 	Prev     *KeyValue `json:"prev,omitempty"`
 }
 
-// DeleteResponse is the answer to a delete.
+// DeleteResponse is the response to a delete.
 type DeleteResponse struct {
 	Deleted  uint64    `json:"deleted"`
 	Revision uint64    `json:"revision"`

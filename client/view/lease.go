@@ -34,10 +34,10 @@ type Leases struct {
 }
 
 // NewLeases converts leases.
-func NewLeases(all []client.LeaseInfo) Leases {
-	out := Leases{make([]LeaseState, len(all))}
-	for i := range all {
-		out.Leases[i] = NewLeaseState(&all[i])
+func NewLeases(leases []client.LeaseInfo) Leases {
+	out := Leases{make([]LeaseState, len(leases))}
+	for i := range leases {
+		out.Leases[i] = NewLeaseState(&leases[i])
 	}
 	return out
 }

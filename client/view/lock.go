@@ -9,7 +9,7 @@ import (
 // Lock is a lock with its queue.
 type Lock struct {
 	Lock    string   `json:"lock"`  // quoted if it is not UTF-8
-	Queue   []Ticket `json:"queue"` // the first 1,000 tickets; 'kvctl lock list' has only those of the holders
+	Queue   []Ticket `json:"queue"` // the first 1,000 tickets; 'kvctl lock list' includes only the holders
 	Waiting int      `json:"waiting"`
 	Delayed bool     `json:"delayed"` // a delay is running, because the lease of the last holder expired
 }
@@ -21,7 +21,7 @@ type Ticket struct {
 	Shared      bool    `json:"shared"`
 	Owner       string  `json:"owner"`
 	Lease       string  `json:"lease"`
-	Value       string  `json:"value"` // in base64
+	Value       string  `json:"value"` // base64-encoded
 	ValueBase64 string  `json:"value_base64"`
 	Text        *string `json:"text,omitempty"`
 }
@@ -50,10 +50,10 @@ type Locks struct {
 }
 
 // NewLocks converts locks.
-func NewLocks(all []client.LockState) Locks {
-	out := Locks{make([]Lock, len(all))}
-	for i := range all {
-		out.Locks[i] = NewLock(&all[i])
+func NewLocks(locks []client.LockState) Locks {
+	out := Locks{make([]Lock, len(locks))}
+	for i := range locks {
+		out.Locks[i] = NewLock(&locks[i])
 	}
 	return out
 }

@@ -10,7 +10,7 @@ import (
 // Member is a node, as kvctl node list prints it.
 type Member struct {
 	ID             string `json:"id"`
-	State          string `json:"state"` // in, joining, drained, leaving or silent
+	State          string `json:"state"` // "in", "joining", "drained", "leaving" or "silent" (unreachable)
 	Zone           string `json:"zone"`
 	Replicas       int    `json:"replicas"`
 	LedShards      int    `json:"leads"`
@@ -68,7 +68,7 @@ func NewMoves(moves []client.Move) []Move {
 	return out
 }
 
-// Plan is the answer of kvctl plan.
+// Plan is the output of kvctl plan.
 type Plan struct {
 	Open   []Move   `json:"open"`
 	Silent []Silent `json:"silent"`
@@ -76,7 +76,7 @@ type Plan struct {
 	ShardAdvice string `json:"shard_advice,omitempty"`
 }
 
-// Silent is a node that is unreachable for the others.
+// Silent is a node that its peers cannot reach.
 type Silent struct {
 	ID   string `json:"id"`
 	Note string `json:"note"` // what happens to the node next; may be empty
@@ -96,13 +96,13 @@ func UnreachableNodes(m client.Members) []client.Member {
 	return slices.DeleteFunc(slices.Clone(m.Nodes), func(n client.Member) bool { return n.State != StateUnreachable })
 }
 
-// Policy is the answer of kvctl policy. 0 stands for the default.
+// Policy is the output of kvctl policy. Zero means the default.
 type Policy struct {
 	Replicas    int    `json:"replicas"`
 	HealAfterMS *int64 `json:"heal_after_ms"` // null: never
 	Steps       int    `json:"steps"`
 	Paused      bool   `json:"paused"`
-	PausedMS    int64  `json:"paused_ms"`   // for how long the plan has been paused
+	PausedMS    int64  `json:"paused_ms"`   // how long the plan has been paused
 	Join        string `json:"join"`        // "open" or "ask"
 	AutoShards  bool   `json:"auto_shards"` // the cluster adds shards until each node can lead one
 }

@@ -2,7 +2,7 @@ package view
 
 import "github.com/kvd-io/kvd/client"
 
-// Page has the fields that follow the keys in JSON. With --count-only, it is the whole answer.
+// Page holds the fields that follow the keys in JSON. With --count-only, it is the entire output.
 type Page struct {
 	KVs         []KeyValue `json:"kvs,omitzero"`
 	Count       uint64     `json:"count"`
@@ -33,9 +33,9 @@ type Matches struct {
 }
 
 // NewEntries converts entries.
-func NewEntries(all []client.Entry) []Entry {
-	out := make([]Entry, len(all))
-	for i, e := range all {
+func NewEntries(entries []client.Entry) []Entry {
+	out := make([]Entry, len(entries))
+	for i, e := range entries {
 		kv := NewKeyValue(client.KeyValue{Key: e.Name}, false)
 		out[i] = Entry{kv.Key, kv.KeyBase64, e.Folder}
 	}

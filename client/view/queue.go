@@ -9,7 +9,7 @@ import (
 // Message is a message that was taken.
 type Message struct {
 	ID          string  `json:"id"`
-	Value       string  `json:"value"` // in base64
+	Value       string  `json:"value"` // base64-encoded
 	ValueBase64 string  `json:"value_base64"`
 	Text        *string `json:"text,omitempty"` // the value if it is UTF-8
 	Attempts    int     `json:"attempts"`       // how often the message was taken, including this time

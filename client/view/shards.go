@@ -85,11 +85,11 @@ func NewRing(m *client.Map) Ring {
 	return out
 }
 
-// KeepShardOf removes all shards except for that of a key.
+// KeepShardOf removes all shards except the one that owns key.
 func (r *Ring) KeepShardOf(m *client.Map, key string) {
-	at := slot.Of([]byte(key))
-	r.Slot = &at
-	r.Shards = slices.DeleteFunc(r.Shards, func(s RingShard) bool { return s.ID != m.Owners[at] })
+	keySlot := slot.Of([]byte(key))
+	r.Slot = &keySlot
+	r.Shards = slices.DeleteFunc(r.Shards, func(s RingShard) bool { return s.ID != m.Owners[keySlot] })
 }
 
 // ShareOfSlots returns slots as a part of all slots, rounded to four decimal places.

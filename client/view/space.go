@@ -6,7 +6,7 @@ import "github.com/kvd-io/kvd/client"
 type Space struct {
 	Name  string `json:"name"`
 	Shard uint32 `json:"shard"`
-	// Prefix is the prefix of the keyspace's keys in kvd, for the rights of roles.
+	// Prefix is the prefix of the keyspace's keys in kvd, for use in role permissions.
 	Prefix string `json:"prefix"`
 	// Endpoints are the addresses for etcd's clients.
 	Endpoints []string `json:"endpoints"`

@@ -26,7 +26,7 @@ type Node struct {
 	HTTPAddr   string `json:"http_addr"`
 	Alive      bool   `json:"alive"`
 	Version    string `json:"version"`
-	// Problem is the reason why the node does not answer, or is not ready.
+	// Problem is the reason why the node is unreachable or not ready.
 	Problem string `json:"problem,omitempty"`
 	// Warnings are about a node that still serves.
 	Warnings      []string `json:"warnings,omitempty"`
@@ -59,7 +59,7 @@ type Shard struct {
 // Replica is one copy of a shard.
 type Replica struct {
 	Node         string `json:"node"`
-	Role         string `json:"role"` // empty: the node does not answer
+	Role         string `json:"role"` // empty: the node is unreachable
 	AppliedIndex uint64 `json:"applied"`
 }
 
@@ -73,6 +73,7 @@ func NewStatus(st client.Status) Status {
 		Nodes:        make([]Node, 0, len(st.Nodes)),
 		Shards:       make([]Shard, 0, len(st.Shards)),
 	}
+
 	for _, n := range st.Nodes {
 		out.Nodes = append(out.Nodes, Node{
 			ID:                   n.ID,
@@ -89,6 +90,7 @@ func NewStatus(st client.Status) Status {
 			ZooKeeperConnections: n.ZooKeeperConnections,
 		})
 	}
+
 	for _, s := range st.Shards {
 		shard := Shard{
 			ID:            s.ID,

@@ -12,13 +12,13 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// minShownShare is the share of all calls below which a folder is added to its parent folder.
+// minShownShare is the share of all requests below which a key folder is merged into its parent.
 const minShownShare = 0.05
 
 // Top shows what keeps a cluster busy.
 type Top struct {
 	CallsPerSecond float64 `json:"calls_per_second"`
-	// Nodes is the number of nodes that have answered. Problems has the reasons of the others.
+	// Nodes is the number of nodes that responded. Problems holds the errors of the others.
 	Nodes    int           `json:"nodes"`
 	Problems []NodeProblem `json:"problems,omitempty"`
 	// Prefixes and Users are sorted by their calls, busiest first.
@@ -56,7 +56,7 @@ func sumAllShardLoads(nodes []client.NodeTop) (sums []AllShardLoad) {
 	return sums
 }
 
-// NodeProblem is the reason why a node has not answered.
+// NodeProblem is the reason why a node did not respond.
 type NodeProblem struct {
 	Node    string `json:"node"`
 	Problem string `json:"problem"`
@@ -119,11 +119,13 @@ func NewTop(nodes []client.NodeTop) Top {
 		}
 		return loads[name]
 	}
+
 	for _, n := range nodes {
 		if n.Err != nil {
 			out.Problems = append(out.Problems, NodeProblem{n.Node, n.Err.Error()})
 			continue
 		}
+
 		out.Nodes++
 		seconds := max(n.Window, time.Second).Seconds()
 		for _, s := range n.Samples {
@@ -133,13 +135,15 @@ func NewTop(nodes []client.NodeTop) Top {
 			loadOf(folders, parentFolder(s.Key)).add(user, calls, bytes)
 			loadOf(users, user).add(user, calls, bytes)
 		}
+
 		for _, w := range n.UnderWay {
 			out.UnderWay = append(out.UnderWay, UnderWay{
 				float64(w.Age.Microseconds()) / 1000, w.Op, w.Key, w.Calls, w.User, n.Node, w.Shard, w.At, w.Follower, w.FollowerAt,
 			})
 		}
 	}
-	// Start with the deepest folders, so that several small ones can add up to a large parent.
+
+	// Merge small folders into their parents, deepest first, so that several can add up to a large parent.
 	names := slices.SortedFunc(maps.Keys(folders), func(a, b string) int { return cmp.Compare(strings.Count(b, "/"), strings.Count(a, "/")) })
 	for len(names) > 0 {
 		name := names[0]
@@ -148,17 +152,19 @@ func NewTop(nodes []client.NodeTop) Top {
 		if name == "" || l.calls >= minShownShare*out.CallsPerSecond {
 			continue
 		}
+
 		delete(folders, name)
 		parent := parentFolder(strings.TrimSuffix(name, "/"))
 		if folders[parent] == nil {
-			at, _ := slices.BinarySearchFunc(names, parent, func(a, b string) int { return cmp.Compare(strings.Count(b, "/"), strings.Count(a, "/")) })
-			names = slices.Insert(names, at, parent)
+			pos, _ := slices.BinarySearchFunc(names, parent, func(a, b string) int { return cmp.Compare(strings.Count(b, "/"), strings.Count(a, "/")) })
+			names = slices.Insert(names, pos, parent)
 		}
 		parentLoad := loadOf(folders, parent)
 		for user, calls := range l.users {
 			parentLoad.add(user, calls, l.bytes*calls/l.calls)
 		}
 	}
+
 	out.Prefixes, out.Users = sortByCalls(folders, out.CallsPerSecond), sortByCalls(users, out.CallsPerSecond)
 	for i := range out.Users {
 		out.Users[i].Prefix = ""
@@ -184,7 +190,7 @@ func roundTo(n, parts float64) float64 { return math.Round(n*parts) / parts }
 func parentFolder(key string) string { return key[:strings.LastIndexByte(key, '/')+1] }
 
 // sortByCalls sorts loads by their calls, highest first.
-func sortByCalls(loads map[string]*load, all float64) []LoadEntry {
+func sortByCalls(loads map[string]*load, totalCalls float64) []LoadEntry {
 	out := make([]LoadEntry, 0, len(loads))
 	for name, l := range loads {
 		user := slices.MaxFunc(slices.Sorted(maps.Keys(l.users)), func(a, b string) int { return cmp.Compare(l.users[a], l.users[b]) })
@@ -193,7 +199,7 @@ func sortByCalls(loads map[string]*load, all float64) []LoadEntry {
 			User:           user,
 			CallsPerSecond: roundTo(l.calls, 10),
 			BytesPerSecond: roundTo(l.bytes, 1),
-			Share:          roundTo(l.calls/all, 1000),
+			Share:          roundTo(l.calls/totalCalls, 1000),
 		})
 	}
 	slices.SortFunc(out, func(a, b LoadEntry) int {

@@ -123,6 +123,7 @@ func (t *Txn) ToClient() (client.Txn, error) {
 		}
 		txn.Fences = append(txn.Fences, client.Fence(f))
 	}
+
 	for i := range t.If {
 		c, err := t.If[i].toClient()
 		if err != nil {
@@ -130,6 +131,7 @@ func (t *Txn) ToClient() (client.Txn, error) {
 		}
 		txn.If = append(txn.If, c)
 	}
+
 	for _, branch := range []struct {
 		name string
 		from []Op
@@ -219,13 +221,14 @@ var errNoKeys = errors.New(`no keys are selected: use prefix, or start and end; 
 var relations = map[string]client.Relation{"": client.Equal, "=": client.Equal, "!=": client.NotEqual, "<": client.Less, ">": client.Greater}
 
 func (c *Compare) toClient() (out client.Compare, err error) {
-	is, ok := relations[c.Op]
+	relation, ok := relations[c.Op]
 	if !ok {
 		return out, fmt.Errorf("op %q: must be =, !=, < or >", c.Op)
 	}
 	if c.NoneNewer != nil {
 		return c.compareRange()
 	}
+
 	key, err := decodeKey(c.Key, c.KeyBase64)
 	if err != nil {
 		return out, err
@@ -234,19 +237,21 @@ func (c *Compare) toClient() (out client.Compare, err error) {
 	if err != nil {
 		return out, err
 	}
+
 	targets := 0
-	set := func(has bool, compare func() client.Compare) {
-		if has {
+	set := func(present bool, compare func() client.Compare) {
+		if present {
 			targets++
 			out = compare()
 		}
 	}
-	set(hasValue, func() client.Compare { return client.IfValue(key, is, value) })
-	set(c.Version != nil, func() client.Compare { return client.IfVersion(key, is, *c.Version) })
-	set(c.CreateRevision != nil, func() client.Compare { return client.IfCreateRevision(key, is, *c.CreateRevision) })
-	set(c.ModRevision != nil, func() client.Compare { return client.IfModRevision(key, is, *c.ModRevision) })
+	set(hasValue, func() client.Compare { return client.IfValue(key, relation, value) })
+	set(c.Version != nil, func() client.Compare { return client.IfVersion(key, relation, *c.Version) })
+	set(c.CreateRevision != nil, func() client.Compare { return client.IfCreateRevision(key, relation, *c.CreateRevision) })
+	set(c.ModRevision != nil, func() client.Compare { return client.IfModRevision(key, relation, *c.ModRevision) })
 	lease, err := parseOptionalLease(c.Lease)
-	set(c.Lease != nil, func() client.Compare { return client.IfLease(key, is, lease) })
+	set(c.Lease != nil, func() client.Compare { return client.IfLease(key, relation, lease) })
+
 	if err == nil && (targets != 1 || len(c.toSelectOptions()) > 0 || c.Count != nil) {
 		err = errors.New("use either key with one of value, version, create_revision, mod_revision and lease, or none_newer with prefix, start and end")
 	}
@@ -276,6 +281,7 @@ func (o *Op) toClient() (client.Op, error) {
 			kinds++
 		}
 	}
+
 	switch {
 	case kinds != 1:
 		return client.Op{}, errors.New("an operation must be exactly one of put, get, delete, range, push or ack")
@@ -315,12 +321,12 @@ func (p *Put) toClient() (toClient client.Op, err error) {
 	return client.OpPut(key, value, opts...), err
 }
 
-func (d *Delete) toClient() (toClient client.Op, err error) {
-	keys, one := d.toSelectOptions(), d.Key != nil || d.KeyBase64 != nil
+func (d *Delete) toClient() (op client.Op, err error) {
+	keys, singleKey := d.toSelectOptions(), d.Key != nil || d.KeyBase64 != nil
 	switch {
-	case one && len(keys) > 0:
-		return toClient, errors.New("key cannot be combined with prefix, start or end")
-	case one:
+	case singleKey && len(keys) > 0:
+		return op, errors.New("key cannot be combined with prefix, start or end")
+	case singleKey:
 		var opts []client.DeleteOption
 		if d.Prev {
 			opts = append(opts, client.WithPrev())
@@ -328,23 +334,24 @@ func (d *Delete) toClient() (toClient client.Op, err error) {
 		key, err := decodeKey(d.Key, d.KeyBase64)
 		return client.OpDelete(key, opts...), err
 	case d.Prev:
-		return toClient, errors.New("prev is only supported when deleting a single key")
+		return op, errors.New("prev is only supported when deleting a single key")
 	case len(keys) == 0:
-		return toClient, errNoKeys
+		return op, errNoKeys
 	}
 	return client.OpDeleteRange(keys...), nil
 }
 
-func (r *Range) toClient() (toClient client.Op, err error) {
+func (r *Range) toClient() (op client.Op, err error) {
 	keys := r.toSelectOptions()
 	switch {
 	case len(keys) == 0:
-		return toClient, errNoKeys
+		return op, errNoKeys
 	case r.CountOnly && (r.Limit != 0 || r.Reverse || r.KeysOnly):
-		return toClient, errors.New("count_only cannot be combined with limit, reverse or keys_only")
+		return op, errors.New("count_only cannot be combined with limit, reverse or keys_only")
 	case r.CountOnly:
 		return client.OpCount(keys...), nil
 	}
+
 	opts := []client.RangeOption{client.Limit(r.Limit)}
 	for _, k := range keys {
 		opts = append(opts, k)

@@ -4,7 +4,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// TxnResult is the answer to a transaction.
+// TxnResult is the response to a transaction.
 type TxnResult struct {
 	Succeeded bool       `json:"succeeded"`
 	Revision  uint64     `json:"revision"`
@@ -46,9 +46,10 @@ type RangeResult struct {
 	More  bool       `json:"more,omitempty"`
 }
 
-// NewTxnResult converts the answer to a transaction. ops are the operations of the executed branch.
+// NewTxnResult converts the response to a transaction. ops are the operations of the executed branch.
 func NewTxnResult(res client.TxnResult, ops []Op) TxnResult {
 	res.Results = res.Results[:min(len(res.Results), len(ops))] // see ResolveQueueOps
+
 	out := TxnResult{Succeeded: res.Succeeded, Revision: res.Revision, Results: make([]OpResult, len(res.Results))}
 	for i, r := range res.Results {
 		o := &out.Results[i]

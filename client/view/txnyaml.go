@@ -18,8 +18,8 @@ func decodeYAML(data []byte, into *Txn) error {
 	dec := yaml.NewDecoder(bytes.NewReader(data))
 	dec.KnownFields(true)
 	err := dec.Decode(into)
-	if wrong, ok := errors.AsType[*yaml.TypeError](err); ok {
-		return errors.New(explainYAMLError(wrong.Errors[0]))
+	if typeErr, ok := errors.AsType[*yaml.TypeError](err); ok {
+		return errors.New(explainYAMLError(typeErr.Errors[0]))
 	}
 	if err == nil && !errors.Is(dec.Decode(new(any)), io.EOF) {
 		return errors.New("it contains more than one YAML document")
@@ -46,11 +46,16 @@ func explainYAMLError(message string) string {
 		}
 		return fmt.Sprintf("%s: unknown field %q", m[1], m[2])
 	}
+
 	m := yamlWrongTypeRE.FindStringSubmatch(message)
 	if m == nil {
 		return message
 	}
-	line, tag, value, goType := m[1], m[2], m[3], m[4]
+	line := m[1]
+	tag := m[2]
+	value := m[3]
+	goType := m[4]
+
 	got := strconv.Quote(strings.Trim(value, " `"))
 	switch tag {
 	case "!!seq":
@@ -58,6 +63,7 @@ func explainYAMLError(message string) string {
 	case "!!map":
 		got = "an object"
 	}
+
 	want := cmp.Or(yamlExpected[goType], "an object")
 	if strings.HasPrefix(goType, "[]") {
 		want = "a list"

@@ -30,10 +30,12 @@ func parseFile(path string, data []byte) (map[string]fileValue, error) {
 	if root.Kind != yaml.MappingNode {
 		return nil, fmt.Errorf("%s:%d: expected 'setting: value' pairs", path, root.Line)
 	}
+
 	known := map[string]bool{}
 	for _, s := range settings {
 		known[s.name] = true
 	}
+
 	values := map[string]fileValue{}
 	var errs []error
 	for i := 0; i < len(root.Content); i += 2 {
@@ -44,10 +46,11 @@ func parseFile(path string, data []byte) (map[string]fileValue, error) {
 			errs = append(errs, suggest.AddSimilarName(err, key.Value, slices.Sorted(maps.Keys(known))))
 			continue
 		}
-		if _, twice := values[key.Value]; twice {
+		if _, duplicate := values[key.Value]; duplicate {
 			errs = append(errs, fmt.Errorf("%s: duplicate setting", origin))
 			continue
 		}
+
 		text, err := nodeText(key.Value, node)
 		if err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", origin, err))

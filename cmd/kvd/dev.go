@@ -73,26 +73,29 @@ func newDev(logs *logWriter) *cobra.Command {
 			if err != nil {
 				return &usageError{err}
 			}
+
 			given := map[string]string{}
 			cmd.Flags().Visit(func(f *pflag.Flag) { given[f.Name] = f.Value.String() })
 			for i := range configs {
 				configs[i].Settings = given
 			}
+
 			err = serve(cmd.Context(), configs, func(nodes []*server.Node) {
 				d.printGreeting(cmd.OutOrStdout(), configs, nodes[0].Map().GetFeatureLevel())
 			})
-			var port *server.PortError
-			if errors.As(err, &port) {
+			var portErr *server.PortError
+			if errors.As(err, &portErr) {
 				// The field in the error is a setting of kvd start. Name the flag of kvd dev instead.
 				flag := "--port"
-				if api, ok := strings.CutPrefix(port.Field, "listen-"); ok && (api == d.etcd.api || api == d.consul.api || api == d.zookeeper.api) {
+				if api, ok := strings.CutPrefix(portErr.Field, "listen-"); ok && (api == d.etcd.api || api == d.consul.api || api == d.zookeeper.api) {
 					flag = "--" + api + "-port"
 				}
-				return fmt.Errorf("cannot listen on %s (%w): is kvd already running? Stop it, or choose other ports with %s", port.Addr, port.Err, flag)
+				return fmt.Errorf("cannot listen on %s (%w): is kvd already running? Stop it, or choose other ports with %s", portErr.Addr, portErr.Err, flag)
 			}
 			return err
 		},
 	}
+
 	flags := cmd.Flags()
 	flags.SortFlags = false
 	flags.StringVar(&d.dataDir, "data-dir", "./kvd-data", "data directory")
@@ -127,6 +130,7 @@ func (d *devFlags) newConfigs(logs *logWriter) ([]server.Config, error) {
 			return nil, fmt.Errorf("--%s: invalid port range %d to %d", p.flagName(), p.port, last)
 		}
 	}
+
 	var level slog.Level
 	if err := level.UnmarshalText([]byte(d.logLevel)); err != nil {
 		return nil, fmt.Errorf("--log-level: %q is not debug, info, warn or error", d.logLevel)
@@ -135,6 +139,7 @@ func (d *devFlags) newConfigs(logs *logWriter) ([]server.Config, error) {
 		return nil, fmt.Errorf("--log-format: %w", err)
 	}
 	logger := logs.newLogger(d.logFormat, level)
+
 	cluster := map[string]string{}
 	configs := make([]server.Config, d.nodes)
 	for i := range configs {
@@ -160,6 +165,7 @@ func (d *devFlags) newConfigs(logs *logWriter) ([]server.Config, error) {
 			Registry:        logs.registry(),
 		}
 	}
+
 	for _, c := range configs {
 		if err := c.Validate(); err != nil {
 			return nil, err
@@ -208,19 +214,20 @@ func (d *devFlags) printGreeting(w io.Writer, configs []server.Config, featureLe
 	endpoints := make([]string, len(configs))
 	for i, c := range configs {
 		endpoints[i] = c.ListenClient
-		others := ""
+		gateways := ""
 		if c.ListenEtcd != "" {
-			others = "  etcd " + c.ListenEtcd
+			gateways = "  etcd " + c.ListenEtcd
 		}
 		if c.ListenConsul != "" {
-			others += "  Consul " + c.ListenConsul
+			gateways += "  Consul " + c.ListenConsul
 		}
 		if c.ListenZooKeeper != "" {
-			others += "  ZooKeeper " + c.ListenZooKeeper
+			gateways += "  ZooKeeper " + c.ListenZooKeeper
 		}
-		fmt.Fprintf(w, "node %s  clients %s%s  http://%s/metrics\n", c.Name, c.ListenClient, others, c.ListenHTTP)
+		fmt.Fprintf(w, "node %s  clients %s%s  http://%s/metrics\n", c.Name, c.ListenClient, gateways, c.ListenHTTP)
 	}
 	fmt.Fprintf(w, "dashboard: http://%s/ui/\n", configs[0].ListenHTTP)
+
 	if d.etcd.port != 0 && configs[0].ListenEtcd == "" {
 		d.etcd.printInUse(w, "etcd")
 	}
@@ -230,21 +237,24 @@ func (d *devFlags) printGreeting(w io.Writer, configs []server.Config, featureLe
 	if d.zookeeper.port != 0 && configs[0].ListenZooKeeper == "" {
 		d.zookeeper.printInUse(w, "ZooKeeper")
 	}
+
 	kvctl, flag := siblingCommand("kvctl"), ""
 	if list := strings.Join(endpoints, ","); list != server.DefaultListenClient {
 		flag = " --endpoints " + list
 	}
-	var refused []string
+
+	var rejectedAPIs []string
 	if configs[0].ListenConsul != "" && featureLevel < level.Consul {
-		refused = append(refused, "Consul")
+		rejectedAPIs = append(rejectedAPIs, "Consul")
 	}
 	if configs[0].ListenZooKeeper != "" && featureLevel < level.ZooKeeper {
-		refused = append(refused, "ZooKeeper")
+		rejectedAPIs = append(rejectedAPIs, "ZooKeeper")
 	}
-	if len(refused) > 0 {
+	if len(rejectedAPIs) > 0 {
 		fmt.Fprintf(w, "%s clients are rejected until you run '%s%s upgrade finish', because the data is from an earlier release\n",
-			strings.Join(refused, " and "), kvctl, flag)
+			strings.Join(rejectedAPIs, " and "), kvctl, flag)
 	}
+
 	fmt.Fprintf(w, "data in %s; stop with Ctrl-C. Try:\n\n", d.clusterDir())
 	fmt.Fprintf(w, "  %s%s put hello world\n  %s%s get hello\n\n", kvctl, flag, kvctl, flag)
 }

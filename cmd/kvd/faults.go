@@ -57,14 +57,19 @@ func injectFaults(configs []server.Config) (*faults, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	f := &faults{disk: faultfs.New(), cancel: cancel}
 	for i := range configs {
 		c := &configs[i]
-		c.Dial, c.WallClock, c.Retention, c.FS = newProxyDialer(os.Getenv(envDial)), wall, retention, f.disk
+		c.Dial = newProxyDialer(os.Getenv(envDial))
+		c.WallClock = wall
+		c.Retention = retention
+		c.FS = f.disk
 		c.OnTxnStep = f.pauseAt
-		c.Version = cmp.Or(c.Version, server.Version) + "+faults" // to distinguish it from a release
+		c.Version = cmp.Or(c.Version, server.Version) + "+faults" // distinguishes this build from a release
 	}
+
 	if addr := os.Getenv(envControl); addr != "" {
 		f.listen, err = new(net.ListenConfig).Listen(ctx, "tcp", addr)
 		if err != nil {
@@ -77,18 +82,18 @@ func injectFaults(configs []server.Config) (*faults, error) {
 }
 
 // pauseAt pauses the process with SIGSTOP if a test has requested that for this step, and returns after SIGCONT.
-func (f *faults) pauseAt(at shard.TxnStep) {
-	if step := f.pauseStep.Load(); step != nil && *step == at && f.pauseStep.CompareAndSwap(step, nil) {
+func (f *faults) pauseAt(current shard.TxnStep) {
+	if step := f.pauseStep.Load(); step != nil && *step == current && f.pauseStep.CompareAndSwap(step, nil) {
 		resumed := make(chan os.Signal, 1)
 		signal.Notify(resumed, unix.SIGCONT)
 		defer signal.Stop(resumed)
 		if unix.Kill(os.Getpid(), unix.SIGSTOP) == nil {
-			<-resumed // SIGSTOP may take effect a moment later
+			<-resumed // SIGSTOP may not take effect immediately
 		}
 	}
 }
 
-// newProxyDialer returns a dialer that replaces addresses by those of their proxies.
+// newProxyDialer returns a dialer that redirects addresses to their proxies.
 func newProxyDialer(list string) func(context.Context, string) (net.Conn, error) {
 	instead := map[string]string{}
 	for pair := range strings.SplitSeq(list, ",") {
@@ -134,7 +139,10 @@ func parseRetention(entries string) (shard.Retention, error) {
 		return shard.Retention{}, fmt.Errorf("parse %s: %w", envLogEntries, err)
 	}
 	r := shard.DefaultRetention
-	r.LogEntries, r.LogMinEntries, r.CatchUpBytes, r.History = n, n/2, 0, time.Minute
+	r.LogEntries = n
+	r.LogMinEntries = n / 2
+	r.CatchUpBytes = 0
+	r.History = time.Minute
 	return r, nil
 }
 
@@ -156,11 +164,11 @@ func (f *faults) serve(ctx context.Context) {
 		if err != nil {
 			return
 		}
-		answer := "ok"
+		response := "ok"
 		if err := f.execute(ctx, conn); err != nil {
-			answer = strings.ReplaceAll(err.Error(), "\n", "; ")
+			response = strings.ReplaceAll(err.Error(), "\n", "; ")
 		}
-		fmt.Fprintln(conn, answer)
+		fmt.Fprintln(conn, response)
 		conn.Close()
 	}
 }
@@ -169,19 +177,23 @@ func (f *faults) execute(ctx context.Context, conn net.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
+
 	line, err := bufio.NewReader(conn).ReadString('\n')
 	if err != nil {
 		return fmt.Errorf("read command: %w", err)
 	}
+
 	command, argument, _ := strings.Cut(strings.TrimSpace(line), " ")
 	switch command {
 	case "break-disk":
 		f.disk.Break(unix.EIO)
 		return nil
+
 	case "stand-still-at":
 		step := shard.TxnStep(argument)
 		f.pauseStep.Store(&step)
 		return nil
+
 	case "hand-over":
 		nodes := f.nodes.Load()
 		if nodes == nil {
@@ -192,6 +204,7 @@ func (f *faults) execute(ctx context.Context, conn net.Conn) error {
 			errs = append(errs, n.HandOver(ctx))
 		}
 		return errors.Join(errs...)
+
 	default:
 		return fmt.Errorf("there is no command %q", command)
 	}

@@ -77,15 +77,18 @@ func (w *logWriter) run() {
 	for closed := false; !closed; {
 		<-w.wake
 		w.mu.Lock()
-		lines, after := w.unwritten, w.missingLines
-		w.unwritten, w.missingLines, closed = spare[:0], 0, w.closed
+		lines, droppedAfter := w.unwritten, w.missingLines
+		w.unwritten = spare[:0]
+		w.missingLines = 0
+		closed = w.closed
 		w.mu.Unlock()
+
 		spare = lines
 		missing = w.logMissing(missing)
 		if n, err := w.out.Write(lines); err != nil {
 			missing += w.drop(lines[n:])
 		}
-		missing = w.logMissing(missing + after)
+		missing = w.logMissing(missing + droppedAfter)
 	}
 }
 

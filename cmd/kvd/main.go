@@ -44,12 +44,14 @@ func run(ctx context.Context, args []string) int {
 	if os.Getenv("GRPC_GO_LOG_SEVERITY_LEVEL") == "" {
 		grpclog.SetLoggerV2(grpclog.NewLoggerV2(io.Discard, io.Discard, libraryLog{logs})) // gRPC's default, but written to logs
 	}
+
 	root := newRoot(logs)
 	root.SetArgs(args)
 	cmd, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		return 0
 	}
+
 	var (
 		usage  *usageError
 		config *server.ConfigError // an invalid setting that is only detected with the data directory
@@ -68,7 +70,7 @@ func newRoot(logs *logWriter) *cobra.Command {
 		Short: "A sharded, Raft-replicated key-value store",
 		Long: "kvd is the server for a sharded, Raft-replicated key-value store.\n\nUse 'kvd dev' to try it without any configuration, " +
 			"or 'kvd start' to run a cluster node.",
-		Version:       server.Version, // for --version
+		Version:       server.Version, // enables --version
 		SilenceErrors: true,
 		SilenceUsage:  true,
 		Args:          usageArgs(cobra.NoArgs),
@@ -77,6 +79,7 @@ func newRoot(logs *logWriter) *cobra.Command {
 			return &usageError{errors.New("missing command")}
 		},
 	}
+
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error { return &usageError{otherToolWords.SuggestFlag(err, cmd)} })
 	root.SetVersionTemplate(versionLine())
 	root.SetHelpCommand(newHelp())

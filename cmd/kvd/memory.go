@@ -85,6 +85,7 @@ func adjustCollector(nodes []*server.Node, normalHeap int64) (stop func()) {
 				watches += watchBytes(n.Memory())
 				maxHeap += n.HeapLimit()
 			}
+
 			nextLimit, nextPercent := softLimit(normalHeap, maxHeap, used), growthPercent(liveHeap(), watches)
 			if nextLimit != limit || nextPercent != percent {
 				limit, percent = nextLimit, nextPercent
@@ -92,6 +93,7 @@ func adjustCollector(nodes []*server.Node, normalHeap int64) (stop func()) {
 			}
 		}
 	})
+
 	return func() {
 		cancel()
 		running.Wait()

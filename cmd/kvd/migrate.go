@@ -39,6 +39,7 @@ func newMigrateLog() *cobra.Command {
 			}
 		},
 	}
+
 	cmd.Flags().StringVar(&dir, "data-dir", server.DefaultDataDir, "the node's data directory")
 	cmd.Flags().StringVar(&to, "to", "", "target log store: node or boltdb")
 	return cmd

@@ -2,8 +2,8 @@ package main
 
 import "github.com/kvd-io/kvd/internal/suggest"
 
-// otherToolWords maps commands and flags of etcd, consul and redis-server to those of kvd, for the suggestions in usage
-// errors. The first matching row wins.
+// otherToolWords maps commands and flags of etcd, consul and redis-server to their kvd equivalents, for suggestions in
+// usage errors. The first matching row wins.
 var otherToolWords = suggest.Words{
 	{Theirs: "server", Ours: "kvd start"},
 	{Theirs: "serve", Ours: "kvd start"},

@@ -61,12 +61,14 @@ func adjustProcessors(quota func() bool, activity func() uint64) (stop func()) {
 	if os.Getenv("GOMAXPROCS") != "" || quota() {
 		return func() {}
 	}
+
 	set := func(n int) { runtime.GOMAXPROCS(n) }
 	if normalProcs > diskProcs {
-		set = func(int) {} // with that many cores, there are always enough
+		set = func(int) {} // this many cores always provide enough processors
 	}
 	p := processors{normalProcs: normalProcs, readUsage: processUsage, activity: activity, hasQuota: quota, setProcs: set, occupy: occupyProcessor}
 	p.setProcs(diskProcs) // starting a node reads files, and sizes pools by this number
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() {
@@ -89,41 +91,48 @@ func processUsage() usage {
 
 // run adjusts the number of processors until ctx ends or there is a quota. It assumes that the number is diskProcs at first.
 func (p processors) run(ctx context.Context) {
-	number, cold, busy, asked := diskProcs, time.Now(), time.Now(), time.Now()
+	procs := diskProcs
+	lastPageFaults := time.Now()
+	lastBusy := time.Now()
+	lastQuotaCheck := time.Now()
 	used, active := p.readUsage(), p.activity()
+
 	for {
 		wait := p.occupy
-		if number == idleProcs {
+		if procs == idleProcs {
 			wait = sleep
 		}
 		wait(ctx, usageInterval)
 		if ctx.Err() != nil {
 			return
 		}
-		if time.Since(asked) >= quietPeriod {
+
+		if time.Since(lastQuotaCheck) >= quietPeriod {
 			if p.hasQuota() {
 				return
 			}
-			asked = time.Now()
+			lastQuotaCheck = time.Now()
 		}
+
 		before, activeBefore := used, active
 		used, active = p.readUsage(), p.activity()
 		if used.pageFaults-before.pageFaults >= minPageFaults {
-			cold = time.Now()
+			lastPageFaults = time.Now()
 		}
 		if active != activeBefore || used.cpuTime-before.cpuTime >= minBusyCPUTime {
-			busy = time.Now()
+			lastBusy = time.Now()
 		}
+
 		need := idleProcs
 		switch {
-		case time.Since(cold) < quietPeriod:
+		case time.Since(lastPageFaults) < quietPeriod:
 			need = diskProcs
-		case time.Since(busy) < quietPeriod:
+		case time.Since(lastBusy) < quietPeriod:
 			need = p.normalProcs
 		}
-		if need != number {
-			number = need
-			p.setProcs(number)
+		if need != procs {
+			procs = need
+			p.setProcs(procs)
 		}
 	}
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // reloader makes nodes reload their certificates after SIGHUP. If the signal comes from a terminal that was closed, the
-// nodes stop instead, because nobody could stop them with Ctrl-C any more.
+// nodes stop instead, because the user could no longer stop them with Ctrl-C.
 type reloader struct {
 	nodes      atomic.Pointer[[]*server.Node] // nil: no node is open yet
 	stop       func()
@@ -48,13 +48,13 @@ func (r *reloader) reload() {
 }
 
 // activity returns a number that grows with each request to the nodes.
-func (r *reloader) activity() (all uint64) {
+func (r *reloader) activity() (total uint64) {
 	if nodes := r.nodes.Load(); nodes != nil {
 		for _, n := range *nodes {
-			all += n.Activity()
+			total += n.Activity()
 		}
 	}
-	return all
+	return total
 }
 
 func (r *reloader) close() {

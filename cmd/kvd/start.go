@@ -31,6 +31,7 @@ func newStart(logs *logWriter) *cobra.Command {
 			if err != nil {
 				return &usageError{err}
 			}
+
 			o.Logger = logs.newLogger(o.LogFormat, o.LogLevel)
 			for _, name := range o.ignoredEnv {
 				o.Logger.Warn("ignoring unknown environment variable: see 'kvd start --help'", "variable", name)
@@ -38,16 +39,18 @@ func newStart(logs *logWriter) *cobra.Command {
 			if len(o.emptyEnv) > 0 {
 				o.Logger.Warn("ignoring empty environment variables", "variables", strings.Join(o.emptyEnv, " "))
 			}
+
 			o.Registry = logs.registry()
 			o.Version = server.Version
 			err = serve(cmd.Context(), []server.Config{o.Config}, nil)
-			inside := filepath.Join(o.DataDir, server.DefaultName)
-			if _, missing := os.Stat(filepath.Join(inside, "node.json")); errors.Is(err, shard.ErrForeignDir) && missing == nil {
-				err = fmt.Errorf("%w: the data is in %s", err, inside) // the data directory of 'kvd dev'
+			devDir := filepath.Join(o.DataDir, server.DefaultName)
+			if _, statErr := os.Stat(filepath.Join(devDir, "node.json")); errors.Is(err, shard.ErrForeignDir) && statErr == nil {
+				err = fmt.Errorf("%w: the data is in %s", err, devDir) // the data directory of 'kvd dev'
 			}
 			return err
 		},
 	}
+
 	addSettings(cmd.Flags())
 	group := ""
 	for _, s := range settings {

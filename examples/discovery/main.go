@@ -92,6 +92,7 @@ func watch(ctx context.Context, c *client.Client, out io.Writer) error {
 		if err != nil {
 			return err
 		}
+
 		for _, event := range update.Events {
 			addr := strings.TrimPrefix(event.KV.Key, prefix)
 			if event.Deleted {
@@ -100,6 +101,7 @@ func watch(ctx context.Context, c *client.Client, out io.Writer) error {
 				live[addr] = true
 			}
 		}
+
 		// Revision is 0 while the snapshot is incomplete.
 		if update.Revision != 0 {
 			fmt.Fprintln(out, "instances:", slices.Sorted(maps.Keys(live)))

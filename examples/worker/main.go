@@ -1,5 +1,5 @@
 // Worker runs a periodic job on whichever of its instances is the elected leader. Its writes carry a fencing token, so
-// the cluster rejects those of a former leader, even one that was paused and has not noticed its replacement.
+// the cluster rejects writes from a former leader, even one that was paused and has not noticed its replacement.
 package main
 
 import (

@@ -80,7 +80,9 @@ func DecodeZnode(record []byte, addACL func(permissions int32, scheme, id string
 		Owner:      readInt64(),
 	}
 	for entries := readInt32(); entries > 0 && ok; entries-- {
-		permissions, scheme, id := readInt32(), readString(), readString()
+		permissions := readInt32()
+		scheme := readString()
+		id := readString()
 		ok = ok && utf8.ValidString(scheme) && utf8.ValidString(id)
 		if addACL != nil {
 			addACL(permissions, scheme, id)

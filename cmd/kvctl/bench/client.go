@@ -78,17 +78,19 @@ func (c Client) DeleteKeys(ctx context.Context, prefix string) (cleaned client.D
 		cleaned.Revision = max(cleaned.Revision, res.Revision)
 		return err
 	}
-	deletes, deleting := errgroup.WithContext(ctx) // after one error, the other deletes would most likely fail, too
+
+	deletes, deleteCtx := errgroup.WithContext(ctx) // after one error, the other deletes would most likely fail, too
 	deletes.SetLimit(maxConcurrentDeletes)
-	for kv, err := range c.KV.Range(deleting, client.From(prefix+"0"), client.To(prefix+":"), client.KeysOnly()) {
+	for kv, err := range c.KV.Range(deleteCtx, client.From(prefix+"0"), client.To(prefix+":"), client.KeysOnly()) {
 		if err != nil {
 			deletes.Go(func() error { return err })
 			break
 		}
 		if isKey(kv.Key, prefix) {
-			deletes.Go(func() error { return record(c.KV.Delete(deleting, kv.Key)) })
+			deletes.Go(func() error { return record(c.KV.Delete(deleteCtx, kv.Key)) })
 		}
 	}
+
 	err = deletes.Wait()
 	if err == nil {
 		err = record(c.KV.DeletePrefix(ctx, concurrency.QueuePrefix(QueueName(prefix))))

@@ -68,7 +68,7 @@ const (
 	MaxClients   = 100_000
 	MaxKeys      = 100_000_000
 	MaxKeySize   = limits.MaxKeyBytes
-	MaxKeyBytes  = 4 << 30 // of all keys together, which are held in memory
+	MaxKeyBytes  = 4 << 30 // total size of all keys, which are held in memory
 	MaxValueSize = 64 << 20
 	MaxTxnKeys   = 1000
 )
@@ -85,14 +85,13 @@ type Config struct {
 	Clients  int           // operations in flight
 	Total    int64         // operations to do; 0: as many as Duration allows
 	Duration time.Duration // how long to begin operations; 0: until Total is done
-	// Rate is the number of operations to begin per second, over all clients
-	// (open loop): the latency of an operation that had to wait for a client
-	// counts from the moment at which it should have begun. 0: each client
-	// begins its next operation when its last one is done (closed loop).
+	// Rate is the number of operations to start per second across all clients (open loop). If an operation has to wait for a
+	// client, its latency counts from its scheduled start. If Rate is 0, each client starts an operation when its previous one
+	// is done (closed loop).
 	Rate float64
 
 	Keys         int
-	Prefix       string // of all keys
+	Prefix       string // common prefix of all keys
 	KeySize      int    // bytes, the prefix included
 	ValueSize    int    // bytes; NoValue for empty values
 	Distribution string // Uniform, Zipf or EachKeyOnce
@@ -112,7 +111,7 @@ type Config struct {
 	Progress func(Progress)
 }
 
-// NoValue as a ValueSize asks for empty values.
+// NoValue is the ValueSize that selects empty values.
 const NoValue = -1
 
 // Progress of a run.
@@ -129,6 +128,7 @@ func (c Config) withDefaults() Config {
 			*field = value
 		}
 	}
+
 	set(&c.Clients, DefaultClients)
 	set(&c.Keys, DefaultKeys)
 	set(&c.KeySize, DefaultKeySize)
@@ -136,6 +136,7 @@ func (c Config) withDefaults() Config {
 	set(&c.ReadPercent, DefaultReadPercent)
 	set(&c.TxnKeys, DefaultTxnKeys)
 	set(&c.TxnWrites, c.TxnKeys)
+
 	if c.Distribution == "" {
 		c.Distribution = Uniform
 	}
@@ -154,7 +155,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Validate reports the first field that makes no sense.
+// Validate reports the first invalid field.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	between := func(name string, value, low, high int64) error {
@@ -163,6 +164,7 @@ func (c Config) Validate() error {
 		}
 		return nil
 	}
+
 	maxTxnKeys := int64(MaxTxnKeys)
 	if c.Operation == Txn || c.Operation == PutAll {
 		maxTxnKeys = min(maxTxnKeys, int64(c.Keys))
@@ -183,6 +185,7 @@ func (c Config) Validate() error {
 			return err
 		}
 	}
+
 	switch {
 	case c.Total < 0 || c.Duration < 0:
 		return fmt.Errorf("total and duration must not be negative")

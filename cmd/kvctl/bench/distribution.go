@@ -5,7 +5,7 @@ import (
 	"math/rand/v2"
 )
 
-// zipfExponent is that of YCSB's zipfian workloads.
+// zipfExponent matches YCSB's zipfian workloads.
 const zipfExponent = 0.99
 
 // permutation maps 0..n-1 onto itself so that neighbours come to lie far apart:

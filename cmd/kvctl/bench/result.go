@@ -46,7 +46,7 @@ type Latency struct {
 	Max  float64 `json:"max"`
 }
 
-// recorder gathers the measurements of all clients of a run.
+// recorder collects the measurements of all clients in a run.
 type recorder struct {
 	mu        sync.Mutex // guards all below
 	histogram *hdrhistogram.Histogram
@@ -97,7 +97,8 @@ func (r *recorder) counts() (ops, errors int64) {
 func (r *recorder) summarize(cfg Config, elapsed time.Duration) Result {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	at := func(percentile float64) float64 { return micros(float64(r.histogram.ValueAtPercentile(percentile))) }
+
+	latencyAt := func(percentile float64) float64 { return micros(float64(r.histogram.ValueAtPercentile(percentile))) }
 	res := Result{
 		Operation:    cfg.Operation,
 		Clients:      cfg.Clients,
@@ -107,16 +108,17 @@ func (r *recorder) summarize(cfg Config, elapsed time.Duration) Result {
 		ErrorSamples: r.samples,
 		Seconds:      math.Round(elapsed.Seconds()*1e3) / 1e3,
 	}
+
 	if elapsed > 0 {
 		res.OpsPerSecond = math.Round(float64(r.ops)/elapsed.Seconds()*10) / 10
 	}
 	if r.ops > 0 {
 		res.Latency = Latency{
 			Mean: micros(r.histogram.Mean()),
-			P50:  at(50),
-			P90:  at(90),
-			P99:  at(99),
-			P999: at(99.9),
+			P50:  latencyAt(50),
+			P90:  latencyAt(90),
+			P99:  latencyAt(99),
+			P999: latencyAt(99.9),
 			Max:  micros(float64(r.histogram.Max())),
 		}
 	}
@@ -128,7 +130,7 @@ func micros(ns float64) float64 { return math.Round(ns/100) / 10 }
 
 // String returns the result in a few lines of text.
 func (r Result) String() string {
-	us := func(v float64) string {
+	formatMicros := func(v float64) string {
 		d := time.Duration(v * float64(time.Microsecond))
 		switch {
 		case d >= 10*time.Second:
@@ -139,10 +141,13 @@ func (r Result) String() string {
 			return d.Round(100 * time.Nanosecond).String()
 		}
 	}
+
 	s := fmt.Sprintf("%s  clients %d  ops %d  errors %d  in %.1f s\n", r.Operation, r.Clients, r.Ops, r.Errors, r.Seconds)
 	s += fmt.Sprintf("throughput  %.0f ops/s\n", r.OpsPerSecond)
 	s += fmt.Sprintf("latency     mean %s  p50 %s  p90 %s  p99 %s  p99.9 %s  max %s\n",
-		us(r.Latency.Mean), us(r.Latency.P50), us(r.Latency.P90), us(r.Latency.P99), us(r.Latency.P999), us(r.Latency.Max))
+		formatMicros(r.Latency.Mean), formatMicros(r.Latency.P50), formatMicros(r.Latency.P90),
+		formatMicros(r.Latency.P99), formatMicros(r.Latency.P999), formatMicros(r.Latency.Max))
+
 	if r.Misses > 0 {
 		s += fmt.Sprintf("misses      %d gets found no key\n", r.Misses)
 	}

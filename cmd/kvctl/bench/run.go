@@ -14,8 +14,7 @@ import (
 )
 
 const (
-	// bufferedLatencies is how many measurements a client gathers before it
-	// takes the recorder's lock.
+	// bufferedLatencies is how many measurements a client buffers before it takes the recorder's lock.
 	bufferedLatencies = 64
 	// flushInterval bounds how long a slow client buffers its measurements, so that progress reports are current.
 	flushInterval = progressInterval
@@ -31,6 +30,7 @@ func Run(ctx context.Context, target Target, cfg Config) (Result, error) {
 	if err := cfg.Validate(); err != nil {
 		return Result{}, fmt.Errorf("bench: %w", err)
 	}
+
 	cfg = cfg.withDefaults()
 	r := &benchRun{
 		cfg:      cfg,
@@ -40,6 +40,7 @@ func Run(ctx context.Context, target Target, cfg Config) (Result, error) {
 		chooser:  newChooser(cfg.Distribution, cfg.Keys),
 		recorder: newRecorder(),
 	}
+
 	switch cfg.Operation {
 	case Queue:
 		if _, ok := target.(Queuer); !ok {
@@ -121,7 +122,7 @@ type worker struct {
 	*benchRun
 	rng      *rand.Rand
 	session  Session       // nil: the operation needs none
-	lockWait time.Duration // for the lock, in the last LockHandOver
+	lockWait time.Duration // time spent waiting for the lock in the last LockHandOver
 
 	latencies []time.Duration
 	misses    int64
@@ -146,7 +147,7 @@ func newWorker(r *benchRun, id int) *worker {
 		lastFlush: r.start,
 	}
 	if r.sessions != nil {
-		w.session = r.sessions.all[id]
+		w.session = r.sessions.byClient[id]
 	}
 	return w
 }
@@ -154,12 +155,14 @@ func newWorker(r *benchRun, id int) *worker {
 func (w *worker) loop(ctx context.Context) {
 	defer w.deadline.end()
 	defer w.flush()
+
 	now := time.Now()
 	for ctx.Err() == nil {
 		number := w.nextOperation.Add(1) - 1
 		if w.cfg.Total > 0 && number >= w.cfg.Total {
 			return
 		}
+
 		begin := now
 		if w.cfg.Rate > 0 {
 			begin = w.start.Add(time.Duration(float64(number) / w.cfg.Rate * float64(time.Second)))
@@ -167,6 +170,7 @@ func (w *worker) loop(ctx context.Context) {
 		if w.cfg.Duration > 0 && begin.Sub(w.start) >= w.cfg.Duration {
 			return
 		}
+
 		if !sleepUntil(ctx, begin, now) {
 			return
 		}
@@ -185,6 +189,7 @@ func (w *worker) runOperation(ctx context.Context, number int64, begin time.Time
 		}
 		return time.Now()
 	}
+
 	if !found {
 		w.misses++
 	}
@@ -192,6 +197,7 @@ func (w *worker) runOperation(ctx context.Context, number int64, begin time.Time
 	if w.cfg.Operation == LockHandOver {
 		latency = w.lockWait
 	}
+
 	w.latencies = append(w.latencies, latency)
 	if len(w.latencies) == cap(w.latencies) || now.Sub(w.lastFlush) > flushInterval {
 		w.flush()
@@ -212,6 +218,7 @@ func (w *worker) callTarget(ctx context.Context, number int64, begin time.Time) 
 	case Queue:
 		return true, w.target.(Queuer).PushAndPop(ctx, w.value())
 	}
+
 	key := w.keys.key(w.chooser.choose(number, w.rng))
 	put := w.cfg.Operation == Put || (w.cfg.Operation == Mixed && w.rng.IntN(100) >= w.cfg.ReadPercent)
 	switch {
@@ -251,6 +258,7 @@ func (w *worker) txnKeys(number int64) ([]string, error) {
 		if slices.Contains(keys, key) {
 			continue
 		}
+
 		if w.cfg.TxnShards > 0 {
 			shard := w.cfg.ShardOf(key)
 			if shards[shard] != (len(shards) == w.cfg.TxnShards) {
@@ -258,6 +266,7 @@ func (w *worker) txnKeys(number int64) ([]string, error) {
 			}
 			shards[shard] = true
 		}
+
 		keys = append(keys, key)
 		if len(keys) == w.cfg.TxnKeys {
 			return keys, nil
@@ -293,7 +302,7 @@ func (w *worker) flush() {
 }
 
 // sleepUntil returns false if ctx ended first.
-func sleepUntil(ctx context.Context, when, now time.Time) bool {
-	wait := when.Sub(now)
+func sleepUntil(ctx context.Context, wakeAt, now time.Time) bool {
+	wait := wakeAt.Sub(now)
 	return wait <= 0 || notify.Pause(ctx, wait) == nil
 }

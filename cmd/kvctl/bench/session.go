@@ -31,7 +31,7 @@ type Queuer interface {
 
 // sessions has the sessions of all clients of a run.
 type sessions struct {
-	all []Session
+	byClient []Session
 	// lastRelease is when the lock of LockHandOver was last released; nil: never.
 	lastRelease atomic.Pointer[time.Time]
 }
@@ -42,11 +42,11 @@ func openSessions(ctx context.Context, target Target, clients int) (s *sessions,
 	if !ok {
 		return nil, errors.New("the target does not support sessions")
 	}
-	s = &sessions{all: make([]Session, clients)}
+	s = &sessions{byClient: make([]Session, clients)}
 	errs := make([]error, clients)
 	var opening sync.WaitGroup
 	for i := range clients {
-		opening.Go(func() { s.all[i], errs[i] = opener.Open(ctx) })
+		opening.Go(func() { s.byClient[i], errs[i] = opener.Open(ctx) })
 	}
 	opening.Wait()
 	if err := errors.Join(errs...); err != nil {
@@ -56,11 +56,11 @@ func openSessions(ctx context.Context, target Target, clients int) (s *sessions,
 }
 
 func (s *sessions) close() error {
-	errs := make([]error, len(s.all))
+	errs := make([]error, len(s.byClient))
 	var closing sync.WaitGroup
-	for i, one := range s.all {
-		if one != nil {
-			closing.Go(func() { errs[i] = one.Close() })
+	for i, session := range s.byClient {
+		if session != nil {
+			closing.Go(func() { errs[i] = session.Close() })
 		}
 	}
 	closing.Wait()

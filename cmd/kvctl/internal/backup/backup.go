@@ -76,20 +76,22 @@ func newBackup(a *cli.App) *cobra.Command {
 }
 
 // openArchive returns the archive at a location: a directory, or the URL of a bucket.
-func (f *backupFlags) openArchive(place string) (*archive.Archive, error) {
+func (f *backupFlags) openArchive(location string) (*archive.Archive, error) {
 	// Metrics and alerts name a directory HOST:/DIR, which users may copy from there.
-	host, folder, named := strings.Cut(place, ":/")
-	if named && !strings.HasPrefix(folder, "/") && !strings.ContainsAny(host, `/\`) && filepath.VolumeName(place) == "" {
-		return nil, cli.Usagef("%s is a directory on host %s: run this command on that host with /%s", place, host, folder)
+	host, dir, hasHost := strings.Cut(location, ":/")
+	if hasHost && !strings.HasPrefix(dir, "/") && !strings.ContainsAny(host, `/\`) && filepath.VolumeName(location) == "" {
+		return nil, cli.Usagef("%s is a directory on host %s: run this command on that host with /%s", location, host, dir)
 	}
-	var store archive.Store = archive.FolderStore(place)
-	if strings.Contains(place, "://") {
+
+	var store archive.Store = archive.FolderStore(location)
+	if strings.Contains(location, "://") {
 		var err error
-		store, err = s3.Open(place)
+		store, err = s3.Open(location)
 		if err != nil {
 			return nil, &cli.UsageError{Err: err}
 		}
 	}
+
 	keyFile := f.keyFile
 	if file, set := f.env[keyFileEnv]; set && keyFile == "" {
 		if file == "" { // an empty --key-file is an error, too: see rejectEmpty
@@ -97,6 +99,7 @@ func (f *backupFlags) openArchive(place string) (*archive.Archive, error) {
 		}
 		keyFile = file
 	}
+
 	if keyFile != "" {
 		secret, err := os.ReadFile(keyFile) //nolint:gosec // the user names it
 		if err != nil {
@@ -112,42 +115,45 @@ func (f *backupFlags) openArchive(place string) (*archive.Archive, error) {
 
 // listBackups returns the backups at a location. If --cluster is set, it leaves out other clusters. They are grouped by
 // cluster, and the cluster with the newest backup comes last. Within a cluster, they are sorted from old to new.
-func (f *backupFlags) listBackups(ctx context.Context, place string) (*archive.Archive, []*archive.Manifest, error) {
-	from, err := f.openArchive(place)
+func (f *backupFlags) listBackups(ctx context.Context, location string) (*archive.Archive, []*archive.Manifest, error) {
+	source, err := f.openArchive(location)
 	if err != nil {
 		return nil, nil, err
 	}
-	if _, err := os.Stat(place); err != nil && !strings.Contains(place, "://") {
+	if _, err := os.Stat(location); err != nil && !strings.Contains(location, "://") {
 		if errors.Is(err, fs.ErrNotExist) {
-			err = fmt.Errorf("%w in %s: no such directory", errNoBackup, place)
+			err = fmt.Errorf("%w in %s: no such directory", errNoBackup, location)
 		}
 		return nil, nil, err
 	}
+
 	clusters := []string{f.cluster}
 	if f.cluster == "" {
-		clusters, err = from.Clusters(ctx)
+		clusters, err = source.Clusters(ctx)
 		if err != nil {
 			return nil, nil, err
 		}
 	}
+
 	var histories [][]*archive.Manifest
-	var damaged error
+	var listErr error
 	for _, cluster := range clusters {
-		some, err := from.BaseBackups(ctx, cluster)
+		history, err := source.BaseBackups(ctx, cluster)
 		if errors.Is(err, archive.ErrStoreUnavailable) {
 			return nil, nil, err
 		}
-		damaged = errors.Join(damaged, err)
-		if len(some) > 0 {
-			histories = append(histories, some)
+		listErr = errors.Join(listErr, err)
+		if len(history) > 0 {
+			histories = append(histories, history)
 		}
 	}
+
 	slices.SortFunc(histories, func(a, b []*archive.Manifest) int { return cmp.Compare(a[len(a)-1].Revision, b[len(b)-1].Revision) })
-	all := slices.Concat(histories...)
-	if len(all) == 0 && damaged == nil {
-		damaged = fmt.Errorf("%w in %s", errNoBackup, place)
+	backups := slices.Concat(histories...)
+	if len(backups) == 0 && listErr == nil {
+		listErr = fmt.Errorf("%w in %s", errNoBackup, location)
 	}
-	return from, all, damaged
+	return source, backups, listErr
 }
 
 func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
@@ -161,19 +167,21 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 		Example: "  kvctl backup create /backups/kvd\n  kvctl backup create s3://backups/kvd --key-file /etc/kvd/backup.key",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			to, err := f.openArchive(args[0])
+			dest, err := f.openArchive(args[0])
 			if err != nil {
 				return err
 			}
+
 			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 				began := time.Now()
 				defer holdHistory(ctx, c, 0)() // otherwise, a compaction could make the count fail
-				count, err := c.Count(ctx)     // also fails at once if the cluster cannot be read
+				count, err := c.Count(ctx)     // also fails fast if the cluster cannot be read
 				if err != nil {
 					return err
 				}
+
 				bar := cli.NewProgressBar(a.Stderr, "backing up")
-				m, err := to.Create(ctx, archive.NewClusterSource(c), archive.CreateOptions{
+				m, err := dest.Create(ctx, archive.NewClusterSource(c), archive.CreateOptions{
 					Program:          "kvctl " + a.Version(),
 					SkipReplicaCheck: noCheck,
 					Report:           a.PrintNotice,
@@ -185,11 +193,13 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				_, until, err := segmentsAfter(ctx, to, m) // if an earlier attempt was continued, the changes since then are included
+
+				_, until, err := segmentsAfter(ctx, dest, m) // if an earlier attempt was continued, the changes since then are included
 				if err != nil {
 					return err
 				}
 				reportArchive(ctx, a, c, client.ArchiveReport{Archive: archive.GlobalName(args[0]), Revision: until})
+
 				row := newBackupJSON(m)
 				row.RestorableTo = client.TimeOf(until).UTC().Format(cli.TimeFormat)
 				compared := "; verified against the cluster"
@@ -202,6 +212,7 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().BoolVar(&noCheck, "no-check", false, "skip verifying the backup against the replicas")
 	return cmd
 }

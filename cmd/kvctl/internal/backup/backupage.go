@@ -33,9 +33,9 @@ func reportDrill(a *cli.App, cmd *cobra.Command, m *archive.Manifest, place stri
 	_ = a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 		ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 		defer cancel()
-		now, err := c.Admin().ClusterMap(ctx)
-		if err != nil || !strings.HasPrefix(m.Cluster, now.ClusterID) {
-			return nil // the old cluster may be gone, or the endpoints are those of another cluster
+		clusterMap, err := c.Admin().ClusterMap(ctx)
+		if err != nil || !strings.HasPrefix(m.Cluster, clusterMap.ClusterID) {
+			return nil // the old cluster may be gone, or the endpoints may belong to another cluster
 		}
 		reportArchive(ctx, a, c, client.ArchiveReport{Archive: place, Drilled: time.Now()})
 		return nil
@@ -57,6 +57,7 @@ func newBackupForget(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				if err := archive.Forget(ctx, c, name); err != nil {
 					return err
 				}
@@ -75,22 +76,24 @@ func printForgotten(a *cli.App, name string) error {
 // backupName returns the name of a monitored backup. It returns false for notes that stand for something else.
 func backupName(n *client.ArchiveReport) (string, bool) { return n.Archive, n.OfBackups() }
 
-// findMonitored returns the first of some names that the cluster monitors, or a notMonitoredError. nameOf selects backups or
-// mirrors. Without the right 'view', nobody can tell, and the last name is returned.
+// findMonitored returns the first of names that the cluster monitors, or a notMonitoredError. nameOf selects backups or
+// mirrors. Without the view permission it cannot check, and returns the last name.
 func findMonitored(ctx context.Context, c *client.Client, nameOf func(*client.ArchiveReport) (string, bool), names ...string) (string, error) {
-	notes, err := c.Admin().Archives(ctx)
+	reports, err := c.Admin().Archives(ctx)
 	if errors.Is(err, client.ErrDenied) {
 		return names[len(names)-1], nil
 	}
 	if err != nil {
 		return "", err
 	}
+
 	var monitored []string
-	for i := range notes {
-		if name, ok := nameOf(&notes[i]); ok {
+	for i := range reports {
+		if name, ok := nameOf(&reports[i]); ok {
 			monitored = append(monitored, name)
 		}
 	}
+
 	for _, name := range names {
 		if slices.Contains(monitored, name) {
 			return name, nil

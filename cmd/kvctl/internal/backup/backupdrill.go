@@ -31,7 +31,7 @@ const (
 
 func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 	f := &restoreFlags{backupFlags: b}
-	var in string
+	var targetContext string
 	cmd := b.addClusterFlag(&cobra.Command{
 		Use:     "drill DIR",
 		Aliases: []string{"test"},
@@ -46,52 +46,57 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 		Example: "  kvctl backup drill /backups/kvd\n  kvctl backup drill s3://backups/kvd --in spare",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			stored, all, err := f.listBackups(cmd.Context(), args[0])
-			if len(all) == 0 || (err != nil && f.revision == 0 && f.asOf == "") {
-				return suggestOlderBackup(all, err)
+			source, backups, err := f.listBackups(cmd.Context(), args[0])
+			if len(backups) == 0 || (err != nil && f.revision == 0 && f.asOf == "") {
+				return suggestOlderBackup(backups, err)
 			}
-			now := all[len(all)-1].Cluster // earlier histories are from before a restore or 'kvctl recover'
-			m, err := chooseBackup(all, f.revision, cmp.Or(f.cluster, now))
+			newestCluster := backups[len(backups)-1].Cluster // earlier histories are from before a restore or 'kvctl recover'
+			m, err := chooseBackup(backups, f.revision, cmp.Or(f.cluster, newestCluster))
 			if err != nil {
 				return err
 			}
-			// if this process is killed, 'kvctl backup restore' can finish the restore with any --as-of
+
+			// If this process is killed, 'kvctl backup restore' can finish the restore with any --as-of.
 			o := archive.RestoreOptions{WithLeased: true, RevisionIsDefault: true}
 			if err := f.parseAsOf(); err != nil {
 				return err
 			}
 			switch {
 			case f.asOf != "":
-				m, err = f.planAsOf(cmd.Context(), stored, m, &o)
+				m, err = f.planAsOf(cmd.Context(), source, m, &o)
 				if err != nil {
 					return err
 				}
 			case f.revision == 0:
-				o.Segments, o.Revision, err = segmentsAfter(cmd.Context(), stored, m)
+				o.Segments, o.Revision, err = segmentsAfter(cmd.Context(), source, m)
 				if err != nil {
 					return err
 				}
 			}
-			if err := stored.VerifyBase(cmd.Context(), m, nil); err != nil {
+
+			if err := source.VerifyBase(cmd.Context(), m, nil); err != nil {
 				return err
 			}
-			restore := func(ctx context.Context, c *client.Client) error { return restoreCluster(ctx, a, c, stored, m, o) }
-			if in != "" {
-				err = withEmptyCluster(cmd.Context(), a, in, m.Cluster, restore)
+
+			restore := func(ctx context.Context, c *client.Client) error { return restoreCluster(ctx, a, c, source, m, o) }
+			if targetContext != "" {
+				err = withEmptyCluster(cmd.Context(), a, targetContext, m.Cluster, restore)
 			} else {
 				err = withTemporaryCluster(cmd.Context(), a, restore)
 			}
 			if err != nil {
 				return err
 			}
+
 			reportDrill(a, cmd, m, archive.GlobalName(args[0]))
 			return nil
 		},
 	})
+
 	cmd.Flags().Uint64Var(&f.revision, "revision", 0, "restore the backup at revision `R` (see 'kvctl backup list')")
 	cmd.Flags().StringVar(&f.asOf, "as-of", "",
 		"restore to this point in `time` (see 'kvctl backup restore' for formats); with --revision, start from that backup")
-	cmd.Flags().StringVar(&in, "in", "", "restore into the empty cluster specified by this `context` instead of a temporary node (see 'kvctl context')")
+	cmd.Flags().StringVar(&targetContext, "in", "", "restore into the empty cluster specified by this `context` instead of a temporary node (see 'kvctl context')")
 	return cmd
 }
 
@@ -113,9 +118,9 @@ func findKvd() (string, error) {
 	return path, nil
 }
 
-// withTemporaryCluster runs do with a client of a new cluster on this machine, and deletes the cluster afterwards.
+// withTemporaryCluster runs do with a client of a new cluster on this host, and deletes the cluster afterwards.
 func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Context, *client.Client) error) (err error) {
-	program, err := findKvd()
+	binary, err := findKvd()
 	if err != nil {
 		return err
 	}
@@ -124,6 +129,7 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Conte
 		return err
 	}
 	defer func() { err = errors.Join(err, remove()) }()
+
 	ports, err := freePorts(3)
 	if err != nil {
 		return err
@@ -133,7 +139,9 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Conte
 		return err
 	}
 	defer log.Close()
-	key, certificate, err := ca.NewClusterKey() // without a cluster key, any node on this machine could join, and read the backup
+
+	// Without a cluster key, any node on this host could join and read the backup.
+	key, certificate, err := ca.NewClusterKey()
 	if err != nil {
 		return err
 	}
@@ -141,63 +149,69 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Conte
 	if err := errors.Join(os.WriteFile(keyFile, key, 0o600), os.WriteFile(caFile, certificate, 0o600)); err != nil {
 		return err
 	}
-	node := exec.Command(program, "start", "--name", "drill", "--data-dir", filepath.Join(dir, "data"), //nolint:gosec,noctx // it is ended below
+
+	node := exec.Command(binary, "start", "--name", "drill", "--data-dir", filepath.Join(dir, "data"), //nolint:gosec,noctx // it is ended below
 		"--admin-socket", socket, "--cluster-key-file", keyFile,
 		"--listen-client", ports[0], "--listen-peer", ports[1], "--listen-http", ports[2])
-	node.Env = a.SubprocessEnv("KVD_") // drop KVD_ variables, which are settings of kvd: with KVD_INITIAL_CLUSTER the node would join another cluster
+	// Drop the KVD_ variables, which configure kvd: with KVD_INITIAL_CLUSTER, the node would join another cluster.
+	node.Env = a.SubprocessEnv("KVD_")
 	node.Stdout, node.Stderr = log, log
 	stop, err := startNode(node)
 	if err != nil {
 		return err
 	}
 	defer stop()
+
 	c, err := connectExclusively(ctx, socket, ports[0], caFile)
 	if err != nil {
-		said, _ := os.ReadFile(log.Name())
-		return fmt.Errorf("the temporary node did not become ready: %w; last log line: %s", err, lastLine(said))
+		output, _ := os.ReadFile(log.Name())
+		return fmt.Errorf("the temporary node did not become ready: %w; last log line: %s", err, lastLine(output))
 	}
 	defer func() { _ = c.Close() }()
 	return do(ctx, c)
 }
 
-// startNode starts a node that also ends if this process is killed. stop ends it.
+// startNode starts a node that also exits if this process is killed. stop terminates it.
 func startNode(node *exec.Cmd) (stop func(), err error) {
 	cli.NewProcessTree(node, true)
-	started, ended := make(chan error), make(chan struct{})
+	started, exited := make(chan error), make(chan struct{})
 	go func() {
-		defer close(ended)
+		defer close(exited)
 		runtime.LockOSThread() // Pdeathsig kills the node when the thread that started it ends
 		defer runtime.UnlockOSThread()
 		err := node.Start()
 		started <- err
 		if err == nil {
-			_ = node.Wait() // it is ended by a signal, so its exit status says nothing
+			_ = node.Wait() // the node is stopped by a signal, so its exit status is meaningless
 		}
 	}()
+
 	if err := <-started; err != nil {
 		return nil, err
 	}
+
 	return func() {
-		if node.Process.Signal(syscall.SIGTERM) != nil { // it has ended, or this system has no such signal
+		if node.Process.Signal(syscall.SIGTERM) != nil { // the node has exited, or the platform lacks this signal
 			_ = node.Process.Kill()
 		}
 		select {
-		case <-ended:
+		case <-exited:
 		case <-time.After(drillStopTimeout):
 			_ = node.Process.Kill()
-			<-ended
+			<-exited
 		}
 	}, nil
 }
 
-// connectExclusively returns a client of a new node that nobody else can use, so that other users of this machine cannot
-// read the backup. It creates an administrator through the Unix socket, and then turns rights on.
+// connectExclusively returns a client with exclusive access to a new node, so that other users of this host cannot read
+// the backup. It creates an administrator through the Unix socket, and then enables authentication.
 func connectExclusively(ctx context.Context, socket, port, caFile string) (*client.Client, error) {
 	ctx, cancel := context.WithTimeout(ctx, drillStartTimeout)
 	defer cancel()
 	connect := func(endpoint, token string) (*client.Client, error) {
 		return client.New(client.Config{Endpoints: []string{endpoint}, TLSDir: caFile, Timeout: cli.DefaultTimeout, Token: token})
 	}
+
 	first, err := connect(port, "")
 	if err != nil {
 		return nil, err
@@ -206,16 +220,18 @@ func connectExclusively(ctx context.Context, socket, port, caFile string) (*clie
 	if _, err := first.Count(ctx); err != nil { // waits until the node has started
 		return nil, err
 	}
+
 	local, err := connect("unix:"+socket, "")
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = local.Close() }()
-	made, err := local.Admin().UpdateUser(ctx, client.UserChange{Name: "drill", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)})
+	created, err := local.Admin().UpdateUser(ctx, client.UserChange{Name: "drill", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)})
 	if err != nil {
 		return nil, err
 	}
-	c, err := connect(port, made.Token)
+
+	c, err := connect(port, created.Token)
 	if err != nil {
 		return nil, err
 	}
@@ -228,7 +244,7 @@ func connectExclusively(ctx context.Context, socket, port, caFile string) (*clie
 // freePorts returns n loopback addresses with ports that are free now.
 func freePorts(n int) (addrs []string, err error) {
 	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0") //nolint:noctx // it is closed at once
+		l, err := net.Listen("tcp", "127.0.0.1:0") //nolint:noctx // the listener is short-lived
 		if err != nil {
 			return nil, err
 		}

@@ -36,17 +36,21 @@ func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
 			if o.HistoryHold > maxHistoryHold {
 				return cli.Usagef("--hold must not exceed %v", maxHistoryHold)
 			}
-			to, err := f.openArchive(args[0])
+			dest, err := f.openArchive(args[0])
 			if err != nil {
 				return err
 			}
+
 			o.Program, o.Location = "kvctl "+a.Version(), args[0]
 			o.Report = a.PrintNotice
 			bar := cli.NewProgressBar(a.Stderr, "following")
 			defer bar.Clear()
-			o.Stored = func(to uint64) { bar.Show(-1, "restorable to "+client.TimeOf(to).UTC().Format(cli.TimeFormat)) }
+			o.Stored = func(revision uint64) {
+				bar.Show(-1, "restorable to "+client.TimeOf(revision).UTC().Format(cli.TimeFormat))
+			}
+
 			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
-				err := to.Follow(ctx, c, o)
+				err := dest.Follow(ctx, c, o)
 				if errors.Is(err, context.Canceled) {
 					return nil // an interrupt is the normal end
 				}
@@ -54,6 +58,7 @@ func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
 			})
 		},
 	}
+
 	cli.DurationVar(cmd.Flags(), &o.StoreEvery, "every", archive.DefaultStoreEvery, "flush incremental changes at this `interval`")
 	cli.DurationVar(cmd.Flags(), &o.BaseEvery, "base", archive.DefaultBaseEvery,
 		"`interval` between base backups; a restore reads one base backup plus subsequent changes")
@@ -76,26 +81,29 @@ func newBackupPrune(a *cli.App, f *backupFlags) *cobra.Command {
 			if keep == 0 {
 				return cli.Usagef("--keep is required: specify the recovery window, such as --keep 7d")
 			}
-			from, all, damaged := f.listBackups(cmd.Context(), args[0])
-			if len(all) == 0 {
-				return damaged
+			source, backups, listErr := f.listBackups(cmd.Context(), args[0])
+			if len(backups) == 0 {
+				return listErr
 			}
+
 			pruned := map[string]bool{}
-			for _, m := range all {
+			for _, m := range backups {
 				if pruned[m.Cluster] {
 					continue
 				}
 				pruned[m.Cluster] = true
-				if err := from.Prune(cmd.Context(), m.Cluster, keep); err != nil {
+				if err := source.Prune(cmd.Context(), m.Cluster, keep); err != nil {
 					return err
 				}
 			}
-			_, left, damaged := f.listBackups(cmd.Context(), args[0])
-			n := len(all) - len(left)
-			return errors.Join(a.PrintRow(map[string]int{"deleted": n, "left": len(left)}, []string{"DELETED", "REMAINING"}, []any{n, len(left)},
-				fmt.Sprintf("deleted %s, %d remaining", cli.CountText(n, "backup"), len(left))), damaged)
+
+			_, remaining, listErr := f.listBackups(cmd.Context(), args[0])
+			n := len(backups) - len(remaining)
+			return errors.Join(a.PrintRow(map[string]int{"deleted": n, "left": len(remaining)}, []string{"DELETED", "REMAINING"}, []any{n, len(remaining)},
+				fmt.Sprintf("deleted %s, %d remaining", cli.CountText(n, "backup"), len(remaining))), listErr)
 		},
 	})
+
 	cli.DurationVar(cmd.Flags(), &keep, "keep", 0, "`duration` of the recovery window to preserve")
 	return cmd
 }

@@ -46,50 +46,54 @@ func newBackupList(a *cli.App, f *backupFlags) *cobra.Command {
 			"there is an unrecoverable period before the next backup, the GAP column shows its length and cause.",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			from, all, damaged := f.listBackups(cmd.Context(), args[0])
-			if len(all) == 0 {
-				return damaged
+			source, backups, listErr := f.listBackups(cmd.Context(), args[0])
+			if len(backups) == 0 {
+				return listErr
 			}
+
 			rows, gaps := []backupJSON{}, []gapJSON{}
 			t := a.NewTable(append(backupHeaders[:len(backupHeaders):len(backupHeaders)], "GAP")...)
-			for len(all) > 0 {
+			for len(backups) > 0 {
 				n := 1
-				for n < len(all) && all[n].Cluster == all[0].Cluster {
+				for n < len(backups) && backups[n].Cluster == backups[0].Cluster {
 					n++
 				}
-				some, missing, err := listCluster(cmd.Context(), from, all[:n])
+				clusterRows, gapAfter, err := listCluster(cmd.Context(), source, backups[:n])
 				if err != nil {
 					return err
 				}
-				for i, row := range some {
+
+				for i, row := range clusterRows {
 					gap := "-"
-					if g := missing[i]; g != nil {
+					if g := gapAfter[i]; g != nil {
 						gap, gaps = g.text(), append(gaps, *g)
 					}
 					t.AddRow(append(row.cells(), gap)...)
 				}
-				rows, all = append(rows, some...), all[n:]
+				rows, backups = append(rows, clusterRows...), backups[n:]
 			}
+
 			if a.Output == cli.OutputJSON {
-				return errors.Join(a.PrintJSON(ListJSON{rows, gaps}), damaged)
+				return errors.Join(a.PrintJSON(ListJSON{rows, gaps}), listErr)
 			}
-			return errors.Join(t.Flush(), damaged)
+			return errors.Join(t.Flush(), listErr)
 		},
 	})
 }
 
 // listCluster returns the rows for the backups of one cluster, and for each the gap before the next backup, or nil.
-func listCluster(ctx context.Context, from *archive.Archive, bases []*archive.Manifest) ([]backupJSON, []*gapJSON, error) {
+func listCluster(ctx context.Context, source *archive.Archive, bases []*archive.Manifest) ([]backupJSON, []*gapJSON, error) {
 	cluster := bases[0].Cluster
-	segments, err := from.Segments(ctx, cluster)
+	segments, err := source.Segments(ctx, cluster)
 	if err != nil {
 		return nil, nil, err
 	}
-	gaps, err := from.Gaps(ctx, cluster, bases, segments)
+	gaps, err := source.Gaps(ctx, cluster, bases, segments)
 	if err != nil {
 		return nil, nil, err
 	}
-	rows, behind := make([]backupJSON, len(bases)), make([]*gapJSON, len(bases))
+
+	rows, gapAfter := make([]backupJSON, len(bases)), make([]*gapJSON, len(bases))
 	for i, m := range bases {
 		rows[i] = newBackupJSON(m)
 		_, to := archive.ContiguousSegments(segments, m.Revision)
@@ -97,9 +101,9 @@ func listCluster(ctx context.Context, from *archive.Archive, bases []*archive.Ma
 		for _, g := range gaps {
 			if i+1 < len(bases) && g.BeforeRevision == bases[i+1].Revision {
 				gap := newGapJSON(cluster, g)
-				behind[i] = &gap
+				gapAfter[i] = &gap
 			}
 		}
 	}
-	return rows, behind, nil
+	return rows, gapAfter, nil
 }

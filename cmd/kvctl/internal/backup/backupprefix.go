@@ -27,7 +27,7 @@ type prefixFlags struct {
 	withDeletes bool
 	withLeased  bool
 
-	leases follow.Leases // of the backup; nil: the cluster's own, which are listed on demand
+	leases follow.Leases // the backup's leases; nil: use the cluster's, which are listed on demand
 }
 
 // prefixResult counts what the restore of a prefix has done, or with --dry-run would do.
@@ -41,11 +41,11 @@ type prefixResult struct {
 	SkippedLeased uint64 `json:"left_out"` // were attached to leases
 	Time          string `json:"time"`     // the keys are restored as of this time
 
-	Keys []plannedKey `json:"keys,omitzero"` // with --dry-run
+	Keys []plannedKey `json:"keys,omitzero"` // set only with --dry-run
 }
 
-// targetPrefix returns the prefix that replaces f.prefix in restored keys. If --into is a folder, keys keep their names
-// below the folder of the old prefix: with --prefix item/2 --into r/, item/20 becomes r/20.
+// targetPrefix returns the prefix that replaces f.prefix in restored keys. If --into is a key folder, keys keep their
+// names relative to the old prefix's folder: with --prefix item/2 --into r/, item/20 becomes r/20.
 func (f *prefixFlags) targetPrefix() string {
 	switch {
 	case f.into == "":
@@ -56,17 +56,21 @@ func (f *prefixFlags) targetPrefix() string {
 	return f.into
 }
 
-// restorePrefix restores the keys with a prefix to their state at a revision, by ordinary writes. old yields all keys with
-// the prefix as of then, in byte order. again is the flag with which a user can select the same time later.
-func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixFlags, at uint64, again string, old iter.Seq2[*line.KeyVersion, error]) error {
+// restorePrefix uses regular writes to restore the keys with a prefix to their state at revision. old yields all keys with
+// the prefix as of then, in byte order. resumeFlag is the flag that selects the same point in time in a later run.
+func restorePrefix(
+	ctx context.Context, a *cli.App, c *client.Client, f *prefixFlags, revision uint64, resumeFlag string, old iter.Seq2[*line.KeyVersion, error],
+) error {
 	f.into = f.targetPrefix()
 	bar := cli.NewProgressBar(a.Stderr, "restoring "+f.prefix)
 	defer bar.Clear()
-	done := prefixResult{Time: client.TimeOf(at).UTC().Format(cli.TimeFormat)}
-	// create-only, in case somebody else creates a key meanwhile
+
+	result := prefixResult{Time: client.TimeOf(revision).UTC().Format(cli.TimeFormat)}
+	// Writes are create-only with --missing, in case another client creates a key concurrently.
 	l := &loader{app: a, client: c, flags: &importFlags{createOnly: f.onlyMissing}, result: new(importResult)}
 	plan := restorePlan{App: a}
 	gateways := gatewayState{prefix: f.into}
+
 	for p, err := range mirror.PairKeys(f.withNewPrefix(old), c.Range(ctx, client.Prefix(f.into))) {
 		err = cmp.Or(err, ctx.Err())
 		if err == nil && f.leases == nil && p.Want != nil && p.Want.Lease != 0 {
@@ -75,46 +79,51 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 		if err != nil {
 			return err
 		}
+
 		if p.Want != nil {
 			gateways.noteRestored(p.Key)
 		}
 		if p.Want != nil || f.withDeletes {
 			p.Want = gateways.keepLockIndex(p.Want, p.Have)
 		}
+
 		ttl := f.remainingTTL(p.Want)
 		change := "add"
 		switch {
 		case gateways.mustKeep(p.Key, p.Want, p.Have):
 			continue
 		case p.Want == nil && !f.withDeletes:
-			done.Newer++
+			result.Newer++
 			continue
 		case p.Want == nil:
-			done.Deleted++
+			result.Deleted++
 			change = "delete"
 			gateways.lastDeleted = p.Key
 		case (p.Want.Lease != 0 || internalkeys.IsEphemeral(*p.Want)) && !f.withLeased && ttl == 0:
-			done.SkippedLeased++
+			result.SkippedLeased++
 			continue
 		case p.Have == nil:
-			done.Added++
-		case bytes.Equal(p.Want.Value, p.Have.Value) && (p.Have.Lease == 0 || p.Want.Lease != 0): // otherwise the key would end with its lease
-			done.Same++
+			result.Added++
+		case bytes.Equal(p.Want.Value, p.Have.Value) && (p.Have.Lease == 0 || p.Want.Lease != 0): // otherwise the key would expire with its lease
+			result.Same++
 			continue
 		case f.onlyMissing && !internalkeys.IsCounter(p.Key):
-			done.Kept++
+			result.Kept++
 			continue
 		default:
-			done.Changed++
+			result.Changed++
 			change = "change"
 		}
-		if !f.dryRun && done.Added+done.Changed+done.Deleted == 1 {
-			// Print this before the first write: a relative time means another moment when the command is run again.
-			a.PrintNotice("if interrupted, resume with " + again)
+
+		if !f.dryRun && result.Added+result.Changed+result.Deleted == 1 {
+			// Print this before the first write: a relative time resolves differently when the command is rerun.
+			a.PrintNotice("if interrupted, resume with " + resumeFlag)
 		}
-		if !f.dryRun || !a.Terminal { // with --dry-run on a terminal, the list of keys shows the progress
-			bar.Show(-1, cli.CountText(done.Same+done.Changed+done.Added, "key"))
+		// In a dry run on a terminal, the list of keys shows the progress.
+		if !f.dryRun || !a.Terminal {
+			bar.Show(-1, cli.CountText(result.Same+result.Changed+result.Added, "key"))
 		}
+
 		switch {
 		case f.dryRun:
 			err = plan.add(p.Key, change)
@@ -127,6 +136,7 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 			return err
 		}
 	}
+
 	if err := l.flush(ctx); err != nil {
 		return err
 	}
@@ -135,9 +145,10 @@ func restorePrefix(ctx context.Context, a *cli.App, c *client.Client, f *prefixF
 			return err
 		}
 	}
-	done.Added, done.Kept = done.Added-min(done.Added, l.result.Existing), done.Kept+l.result.Existing
+
+	result.Added, result.Kept = result.Added-min(result.Added, l.result.Existing), result.Kept+l.result.Existing
 	bar.Clear()
-	return printPrefix(a, &done, f, again, &plan)
+	return printPrefix(a, &result, f, resumeFlag, &plan)
 }
 
 // remainingTTL returns the TTL with which a key is restored, or 0 if it has none, has expired or belongs to a session.
@@ -163,30 +174,32 @@ func (f *prefixFlags) withNewPrefix(old iter.Seq2[*line.KeyVersion, error]) iter
 	}
 }
 
-func printPrefix(a *cli.App, done *prefixResult, f *prefixFlags, again string, plan *restorePlan) error {
+func printPrefix(a *cli.App, result *prefixResult, f *prefixFlags, resumeFlag string, plan *restorePlan) error {
 	would := ""
 	if f.dryRun {
 		would = "would have "
 	}
+
 	text := fmt.Sprintf("%sadded %s, changed %d and deleted %d; %d unchanged",
-		would, cli.CountText(done.Added, "key"), done.Changed, done.Deleted, done.Same)
-	if done.Newer > 0 && f.prefix != "" {
-		text += fmt.Sprintf("; kept %d newer keys (use --delete to remove them)", done.Newer)
+		would, cli.CountText(result.Added, "key"), result.Changed, result.Deleted, result.Same)
+	if result.Newer > 0 && f.prefix != "" {
+		text += fmt.Sprintf("; kept %d newer keys (use --delete to remove them)", result.Newer)
 	}
-	if done.Kept > 0 {
-		text += fmt.Sprintf("; kept %d modified keys", done.Kept)
+	if result.Kept > 0 {
+		text += fmt.Sprintf("; kept %d modified keys", result.Kept)
 	}
-	if done.SkippedLeased > 0 {
-		text += fmt.Sprintf("; skipped %d leased keys (use --with-leased to restore them)", done.SkippedLeased)
+	if result.SkippedLeased > 0 {
+		text += fmt.Sprintf("; skipped %d leased keys (use --with-leased to restore them)", result.SkippedLeased)
 	}
-	text += fmt.Sprintf("; as of %s (to reuse this restore point, pass %s)", done.Time, again)
+	text += fmt.Sprintf("; as of %s (to reuse this restore point, pass %s)", result.Time, resumeFlag)
+
 	if f.dryRun {
-		if err := plan.printSummary(done); err != nil || a.Output == cli.OutputJSON {
+		if err := plan.printSummary(result); err != nil || a.Output == cli.OutputJSON {
 			return err
 		}
 	}
-	return a.PrintRow(done, []string{"ADDED", "CHANGED", "UNCHANGED", "DELETED", "NEWER", "SKIPPED", "TIME", "KEPT"},
-		[]any{done.Added, done.Changed, done.Same, done.Deleted, done.Newer, done.SkippedLeased, done.Time, done.Kept}, text)
+	return a.PrintRow(result, []string{"ADDED", "CHANGED", "UNCHANGED", "DELETED", "NEWER", "SKIPPED", "TIME", "KEPT"},
+		[]any{result.Added, result.Changed, result.Same, result.Deleted, result.Newer, result.SkippedLeased, result.Time, result.Kept}, text)
 }
 
 // holdHistory makes the cluster keep its history from a revision on (0: the current one) until release is called, so that a
@@ -207,9 +220,9 @@ func holdHistory(ctx context.Context, c *client.Client, since uint64) (release f
 }
 
 // historicKeys yields all keys with a prefix as of a revision, read from the cluster's own history.
-func historicKeys(ctx context.Context, c *client.Client, prefix string, at uint64) iter.Seq2[*line.KeyVersion, error] {
+func historicKeys(ctx context.Context, c *client.Client, prefix string, revision uint64) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
-		for kv, err := range c.Range(ctx, client.Prefix(prefix), client.AtRevision(at)) {
+		for kv, err := range c.Range(ctx, client.Prefix(prefix), client.AtRevision(revision)) {
 			if !yield(&line.KeyVersion{Key: kv.Key, Value: kv.Value, Lease: kv.Lease}, err) || err != nil {
 				return
 			}

@@ -56,23 +56,27 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			if err := cmp.Or(cli.RejectEmptyPrefix(cmd), f.check(args)); err != nil {
 				return err
 			}
+
 			if f.initial {
 				return restoreInitial(a, cmd, f, args[0])
 			}
 			if f.fromHistory == "" {
 				return restoreFromArchive(a, cmd, f, args[0])
 			}
-			at, err := parsePastTime(f.fromHistory, time.Now())
+
+			asOf, err := parsePastTime(f.fromHistory, time.Now())
 			if err != nil {
 				return err
 			}
 			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
-				at := client.RevisionAt(at)
-				defer holdHistory(ctx, c, at)()
-				return restorePrefix(ctx, a, c, &f.prefixFlags, at, "--from-history "+client.TimeOf(at).UTC().Format(cli.TimeFormat), historicKeys(ctx, c, f.prefix, at))
+				revision := client.RevisionAt(asOf)
+				defer holdHistory(ctx, c, revision)()
+				return restorePrefix(ctx, a, c, &f.prefixFlags, revision, "--from-history "+client.TimeOf(revision).UTC().Format(cli.TimeFormat),
+					historicKeys(ctx, c, f.prefix, revision))
 			})
 		},
 	})
+
 	flags := cmd.Flags()
 	flags.Uint64Var(&f.revision, "revision", 0,
 		"restore the backup at revision `R` (see 'kvctl backup list'); with --as-of, also replay changes up to that time, even if later backups are corrupt")
@@ -116,7 +120,7 @@ func (f *restoreFlags) check(args []string) error {
 
 // restoreInitial waits for a cluster, and restores it if it awaits that. Otherwise it does not read the archive, which may
 // have been deleted since, or contain the new cluster's backups too.
-func restoreInitial(a *cli.App, cmd *cobra.Command, f *restoreFlags, place string) error {
+func restoreInitial(a *cli.App, cmd *cobra.Command, f *restoreFlags, location string) error {
 	var identity client.Identity
 	err := a.WithClient(cmd, 0, func(ctx context.Context, c *client.Client) (err error) {
 		for {
@@ -130,6 +134,7 @@ func restoreInitial(a *cli.App, cmd *cobra.Command, f *restoreFlags, place strin
 			}
 		}
 	})
+
 	switch {
 	case err != nil:
 		return err
@@ -138,60 +143,64 @@ func restoreInitial(a *cli.App, cmd *cobra.Command, f *restoreFlags, place strin
 	case !slices.ContainsFunc(identity.Rights, func(p client.Permission) bool { return p.Kind == "admin" }):
 		return fmt.Errorf("%w: %s may not restore the cluster: use an administrator from --initial-users", client.ErrDenied, identity.User)
 	}
-	return restoreFromArchive(a, cmd, f, place)
+	return restoreFromArchive(a, cmd, f, location)
 }
 
 // restoreFromArchive restores keys, or users and roles, from an archive.
-func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, place string) error {
-	stored, all, err := f.listBackups(cmd.Context(), place)
-	if len(all) == 0 || (err != nil && f.revision == 0 && f.asOf == "") {
-		return suggestOlderBackup(all, err)
+func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, location string) error {
+	source, backups, err := f.listBackups(cmd.Context(), location)
+	if len(backups) == 0 || (err != nil && f.revision == 0 && f.asOf == "") {
+		return suggestOlderBackup(backups, err)
 	}
-	m, err := chooseBackup(all, f.revision, f.cluster)
+	m, err := chooseBackup(backups, f.revision, f.cluster)
 	if err != nil {
 		return err
 	}
+
 	if err := f.parseAsOf(); err != nil {
 		return err
 	}
 	if f.withAccess {
-		return restoreAccess(a, cmd, stored, m.Cluster, cmp.Or(f.asOfRevision, f.revision))
+		return restoreAccess(a, cmd, source, m.Cluster, cmp.Or(f.asOfRevision, f.revision))
 	}
+
 	o := archive.RestoreOptions{WithLeased: f.withLeased, Initial: f.initial}
 	switch {
 	case f.asOf != "":
-		m, err = f.planAsOf(cmd.Context(), stored, m, &o)
+		m, err = f.planAsOf(cmd.Context(), source, m, &o)
 		if err != nil {
 			return err
 		}
 	case f.revision == 0 && f.prefix == "": // a restore with --prefix is meant to bring back what was deleted since the backup
 		o.RevisionIsDefault = true
-		o.Segments, o.Revision, err = segmentsAfter(cmd.Context(), stored, m)
+		o.Segments, o.Revision, err = segmentsAfter(cmd.Context(), source, m)
 		if err != nil {
 			return err
 		}
-		if err := warnOfMissingChanges(cmd.Context(), a, stored, m, o.Revision); err != nil {
+		if err := warnOfMissingChanges(cmd.Context(), a, source, m, o.Revision); err != nil {
 			return err
 		}
 	}
+
 	if f.initial {
 		cfg := client.Config{Timeout: cmp.Or(a.Timeout, cli.LongTimeout), Restorer: true}
-		return a.Connect(cmd.Context(), cmd, cfg, func(ctx context.Context, c *client.Client) error { return restoreCluster(ctx, a, c, stored, m, o) })
+		return a.Connect(cmd.Context(), cmd, cfg, func(ctx context.Context, c *client.Client) error { return restoreCluster(ctx, a, c, source, m, o) })
 	}
 	return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 		if f.prefix != "" || f.onlyMissing {
-			f.leases, err = stored.Leases(ctx, m, o.Segments)
+			f.leases, err = source.Leases(ctx, m, o.Segments)
 			if err != nil {
 				return err
 			}
 			defer holdHistory(ctx, c, 0)() // the cluster's keys are read at one revision while the backup is read
-			at, again := max(o.Revision, m.Revision), fmt.Sprintf("--revision %d", m.Revision)
-			if f.asOf != "" || at > m.Revision {
-				again = "--as-of " + client.TimeOf(at).UTC().Format(cli.TimeFormat)
+
+			revision, resumeFlag := max(o.Revision, m.Revision), fmt.Sprintf("--revision %d", m.Revision)
+			if f.asOf != "" || revision > m.Revision {
+				resumeFlag = "--as-of " + client.TimeOf(revision).UTC().Format(cli.TimeFormat)
 			}
-			return restorePrefix(ctx, a, c, &f.prefixFlags, at, again, stored.KeysWithPrefixAt(ctx, m, o.Segments, at, f.prefix))
+			return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, source.KeysWithPrefixAt(ctx, m, o.Segments, revision, f.prefix))
 		}
-		return restoreCluster(ctx, a, c, stored, m, o)
+		return restoreCluster(ctx, a, c, source, m, o)
 	})
 }
 
@@ -200,8 +209,8 @@ func (f *restoreFlags) parseAsOf() error {
 	if f.asOf == "" {
 		return nil
 	}
-	at, err := parsePastTime(f.asOf, time.Now())
-	f.asOfRevision = client.RevisionAt(at)
+	asOf, err := parsePastTime(f.asOf, time.Now())
+	f.asOfRevision = client.RevisionAt(asOf)
 	return err
 }
 
@@ -217,20 +226,20 @@ func (f *restoreFlags) planAsOf(ctx context.Context, stored *archive.Archive, m 
 }
 
 // restoreAccess restores the users and roles as of a revision, or the newest ones with 0.
-func restoreAccess(a *cli.App, cmd *cobra.Command, stored *archive.Archive, cluster string, at uint64) error {
-	users, since, err := stored.UsersAndRolesAt(cmd.Context(), cluster, at)
+func restoreAccess(a *cli.App, cmd *cobra.Command, source *archive.Archive, cluster string, revision uint64) error {
+	users, since, err := source.UsersAndRolesAt(cmd.Context(), cluster, revision)
 	if err != nil {
 		return err
 	}
-	moment := client.TimeOf(since).UTC().Format(cli.TimeFormat)
-	return a.ChangeAccess(cmd, cli.AccessChange{AsOf: moment}, "restored users and roles as of "+moment,
+	asOf := client.TimeOf(since).UTC().Format(cli.TimeFormat)
+	return a.ChangeAccess(cmd, cli.AccessChange{AsOf: asOf}, "restored users and roles as of "+asOf,
 		func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 			return c.Admin().RestoreAccess(ctx, users)
 		})
 }
 
-// suggestOlderBackup adds to the error of a damaged backup how to restore an older one. kvctl does not choose one by itself,
-// because the damaged one may be the newest.
+// suggestOlderBackup extends the error for a corrupt backup with advice on restoring an older one. kvctl does not fall
+// back automatically, because the corrupt backup may be the newest.
 func suggestOlderBackup(others []*archive.Manifest, err error) error {
 	if len(others) == 0 || err == nil {
 		return err
@@ -239,72 +248,74 @@ func suggestOlderBackup(others []*archive.Manifest, err error) error {
 }
 
 // segmentsAfter returns the changes that can be restored after a backup, and the revision up to which they reach.
-func segmentsAfter(ctx context.Context, stored *archive.Archive, m *archive.Manifest) ([]archive.Segment, uint64, error) {
-	all, err := stored.Segments(ctx, m.Cluster)
+func segmentsAfter(ctx context.Context, source *archive.Archive, m *archive.Manifest) ([]archive.Segment, uint64, error) {
+	segments, err := source.Segments(ctx, m.Cluster)
 	if err != nil {
 		return nil, 0, err
 	}
-	some, to := archive.ContiguousSegments(all, m.Revision)
-	return some, to, nil
+	contiguous, to := archive.ContiguousSegments(segments, m.Revision)
+	return contiguous, to, nil
 }
 
-// warnOfMissingChanges prints a message if the archive has changes after the revision at that cannot be restored, because
-// earlier ones are missing.
-func warnOfMissingChanges(ctx context.Context, a *cli.App, stored *archive.Archive, m *archive.Manifest, at uint64) error {
-	all, err := stored.Segments(ctx, m.Cluster)
-	if behind := archive.OrphanedSegments([]*archive.Manifest{m}, all); len(behind) > 0 {
+// warnOfMissingChanges prints a warning if the archive has changes after revision that cannot be restored because earlier
+// ones are missing.
+func warnOfMissingChanges(ctx context.Context, a *cli.App, source *archive.Archive, m *archive.Manifest, revision uint64) error {
+	segments, err := source.Segments(ctx, m.Cluster)
+	if orphans := archive.OrphanedSegments([]*archive.Manifest{m}, segments); len(orphans) > 0 {
 		a.PrintNotice(fmt.Sprintf("cannot restore past %s because the changes preceding %s are missing: run 'kvctl backup verify'",
-			client.TimeOf(at).UTC().Format(cli.TimeFormat), behind[0].Name))
+			client.TimeOf(revision).UTC().Format(cli.TimeFormat), orphans[0].Name))
 	}
 	return err
 }
 
 // restoreCluster restores a backup into an empty cluster.
-func restoreCluster(ctx context.Context, a *cli.App, c *client.Client, stored *archive.Archive, m *archive.Manifest, o archive.RestoreOptions) error {
+func restoreCluster(ctx context.Context, a *cli.App, c *client.Client, source *archive.Archive, m *archive.Manifest, o archive.RestoreOptions) error {
 	began := time.Now()
 	bar := cli.NewProgressBar(a.Stderr, "restoring")
 	o.Progress = func(keys uint64) {
 		bar.Show(float64(keys)/max(float64(m.KeyCount), 1), cli.CountText(keys, "key"))
 	}
-	done, err := stored.Restore(ctx, c, m, o)
+	result, err := source.Restore(ctx, c, m, o)
 	bar.Clear()
 	if err != nil {
 		return err
 	}
-	at := done.Revision
-	moment := client.TimeOf(at).UTC().Format(cli.TimeFormat)
-	text := fmt.Sprintf("restored %s as of %s, in %s", cli.CountText(done.KeyCount, "key"), moment, time.Since(began).Round(100*time.Millisecond))
-	if done.Notice != "" {
-		a.PrintNotice(done.Notice)
+
+	revision := result.Revision
+	asOf := client.TimeOf(revision).UTC().Format(cli.TimeFormat)
+	text := fmt.Sprintf("restored %s as of %s, in %s", cli.CountText(result.KeyCount, "key"), asOf, time.Since(began).Round(100*time.Millisecond))
+	if result.Notice != "" {
+		a.PrintNotice(result.Notice)
 	}
 	if o.Initial {
 		text += "; restored users and roles, and opened the cluster"
-	} else if done.Unchanged {
-		text = fmt.Sprintf("nothing to do: the cluster already has the %s as of %s", cli.CountText(done.KeyCount, "key"), moment)
+	} else if result.Unchanged {
+		text = fmt.Sprintf("nothing to do: the cluster already has the %s as of %s", cli.CountText(result.KeyCount, "key"), asOf)
 	}
-	if done.SkippedLeased > 0 {
-		text += fmt.Sprintf("; skipped %d leased keys (use --with-leased to restore them)", done.SkippedLeased)
+	if result.SkippedLeased > 0 {
+		text += fmt.Sprintf("; skipped %d leased keys (use --with-leased to restore them)", result.SkippedLeased)
 	}
+
 	return a.PrintRow(struct {
 		Keys     uint64 `json:"keys"`
 		LeftOut  uint64 `json:"left_out"`
 		Time     string `json:"time"`
 		Revision uint64 `json:"revision"`
-	}{done.KeyCount, done.SkippedLeased, moment, at}, []string{"KEYS", "SKIPPED",
-		"TIME", "REVISION"}, []any{done.KeyCount, done.SkippedLeased, moment, at}, text)
+	}{result.KeyCount, result.SkippedLeased, asOf, revision}, []string{"KEYS", "SKIPPED",
+		"TIME", "REVISION"}, []any{result.KeyCount, result.SkippedLeased, asOf, revision}, text)
 }
 
 // chooseBackup returns the backup of a revision, or the newest one with 0. If there are backups of several clusters, the
 // user has to select one.
-func chooseBackup(all []*archive.Manifest, revision uint64, cluster string) (*archive.Manifest, error) {
-	last := all[len(all)-1]
+func chooseBackup(backups []*archive.Manifest, revision uint64, cluster string) (*archive.Manifest, error) {
+	last := backups[len(backups)-1]
 	if revision == 0 {
-		if cluster == "" && all[0].Cluster != last.Cluster {
+		if cluster == "" && backups[0].Cluster != last.Cluster {
 			return nil, cli.Usagef("found backups from multiple clusters: select a cluster with --cluster or a backup with --revision")
 		}
 		return last, nil
 	}
-	for _, m := range all {
+	for _, m := range backups {
 		if m.Revision == revision {
 			return m, nil
 		}

@@ -18,31 +18,33 @@ func newBackupVerify(a *cli.App, f *backupFlags) *cobra.Command {
 			"file that is corrupt, or unusable because an earlier file is missing.",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			from, all, damaged := f.listBackups(cmd.Context(), args[0])
-			whole, keys := 0, uint64(0)
-			for _, m := range all {
+			source, backups, verifyErr := f.listBackups(cmd.Context(), args[0])
+			verified, keys := 0, uint64(0)
+			for _, m := range backups {
 				bar := cli.NewProgressBar(a.Stderr, "reading "+newBackupJSON(m).Time)
-				err := from.VerifyBase(cmd.Context(), m, func(keys uint64) {
+				err := source.VerifyBase(cmd.Context(), m, func(keys uint64) {
 					bar.Show(float64(keys)/max(float64(m.KeyCount), 1), cli.CountText(keys, "key"))
 				})
 				bar.Clear()
 				if err != nil {
-					damaged = errors.Join(damaged, err)
+					verifyErr = errors.Join(verifyErr, err)
 					continue
 				}
-				whole++
+				verified++
 				keys += m.KeyCount
 			}
-			for i, m := range all { // bases returns them grouped by cluster
-				if i == 0 || all[i-1].Cluster != m.Cluster {
-					damaged = errors.Join(damaged, from.VerifySegments(cmd.Context(), m.Cluster), from.VerifyRecords(cmd.Context(), m.Cluster))
+
+			for i, m := range backups { // listBackups groups them by cluster
+				if i == 0 || backups[i-1].Cluster != m.Cluster {
+					verifyErr = errors.Join(verifyErr, source.VerifySegments(cmd.Context(), m.Cluster), source.VerifyRecords(cmd.Context(), m.Cluster))
 				}
 			}
-			if damaged != nil {
-				return damaged
+			if verifyErr != nil {
+				return verifyErr
 			}
-			return a.PrintRow(map[string]any{"backups": whole, "keys": keys}, []string{"BACKUPS", "KEYS"}, []any{whole, keys},
-				fmt.Sprintf("verified %s with %s: no corruption found", cli.CountText(whole, "backup"), cli.CountText(keys, "key")))
+
+			return a.PrintRow(map[string]any{"backups": verified, "keys": keys}, []string{"BACKUPS", "KEYS"}, []any{verified, keys},
+				fmt.Sprintf("verified %s with %s: no corruption found", cli.CountText(verified, "backup"), cli.CountText(keys, "key")))
 		},
 	})
 }

@@ -33,6 +33,7 @@ func createDrillDir(a *cli.App) (dir, socket string, remove func() error, err er
 	if err != nil {
 		return "", "", nil, err
 	}
+
 	owner := exec.Command(self, "backup", drillDirCommand) //nolint:gosec,noctx // it ends with its stdin
 	owner.Env, owner.Stderr = a.SubprocessEnv("KVD_"), a.RawStderr
 	in, err := owner.StdinPipe()
@@ -43,10 +44,12 @@ func createDrillDir(a *cli.App) (dir, socket string, remove func() error, err er
 	if err != nil {
 		return "", "", nil, err
 	}
+
 	if err := owner.Start(); err != nil {
 		return "", "", nil, err
 	}
 	remove = func() error { return errors.Join(in.Close(), owner.Wait()) }
+
 	paths := bufio.NewReader(out)
 	dir, err = paths.ReadString('\n')
 	if err == nil {
@@ -66,27 +69,31 @@ func newDrillDir(a *cli.App) *cobra.Command {
 		Hidden: true,
 		Args:   cli.UsageArgs(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {
-			signal.Ignore(syscall.SIGQUIT) // SIGINT, SIGTERM and SIGHUP have no effect here, either. They are meant for the drill, which then closes stdin.
+			// SIGINT, SIGTERM and SIGHUP have no effect here either. They are meant for the drill, which then closes stdin.
+			signal.Ignore(syscall.SIGQUIT)
 			dir, err := os.MkdirTemp("", "kvd-drill-")
 			if err != nil {
 				return err
 			}
-			short := dir
+
+			socketDir := dir
 			if len(dir) > maxSocketDir {
-				short, err = os.MkdirTemp("/tmp", "kvd-drill-")
+				socketDir, err = os.MkdirTemp("/tmp", "kvd-drill-")
 				if err != nil {
 					return errors.Join(err, os.Remove(dir))
 				}
 			}
-			remove := func() error { return errors.Join(os.RemoveAll(dir), os.RemoveAll(short)) }
-			fmt.Fprintf(a.Stdout, "%s\n%s\n", dir, filepath.Join(short, "admin.sock"))
+			remove := func() error { return errors.Join(os.RemoveAll(dir), os.RemoveAll(socketDir)) }
+
+			fmt.Fprintf(a.Stdout, "%s\n%s\n", dir, filepath.Join(socketDir, "admin.sock"))
 			if err := a.Stdout.Flush(); err != nil {
 				return errors.Join(err, remove())
 			}
+
 			_, _ = io.Copy(io.Discard, a.Stdin)
-			for late := time.Now().Add(drillStopTimeout); ; time.Sleep(cli.ExitCheckInterval) {
+			for deadline := time.Now().Add(drillStopTimeout); ; time.Sleep(cli.ExitCheckInterval) {
 				err = remove()
-				if err == nil || time.Now().After(late) { // a killed node may still be writing for a moment
+				if err == nil || time.Now().After(deadline) { // a killed node may briefly keep writing
 					return err
 				}
 			}

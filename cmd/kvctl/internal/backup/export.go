@@ -51,6 +51,7 @@ func newExport(a *cli.App) *cobra.Command {
 			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error { return export(ctx, a, c, args[0], &f) })
 		},
 	}
+
 	f.AddFlags(cmd)
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "export only keys with prefix `P`")
 	cmd.Flags().StringVar(&f.format, "format", "", "file `format`, jsonl or csv, if it cannot be inferred from the extension")
@@ -74,11 +75,12 @@ func export(ctx context.Context, a *cli.App, c *client.Client, name string, f *e
 	return a.PrintRow(done, []string{"FILE", "KEYS", "SKIPPED", "REVISION"}, []any{name, done.Keys, done.SkippedLeased, done.Revision}, text)
 }
 
-func exportTo(ctx context.Context, a *cli.App, c *client.Client, to io.Writer, f *exportFlags, done *exportResult) error {
-	w, err := keyfile.NewWriter(to, done.File, f.format)
+func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, f *exportFlags, result *exportResult) error {
+	w, err := keyfile.NewWriter(out, result.File, f.format)
 	if err != nil {
 		return &cli.UsageError{Err: err}
 	}
+
 	since := f.Revision
 	if f.HasAsOf {
 		since = client.RevisionAt(time.Now().Add(-f.AsOf))
@@ -86,11 +88,13 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, to io.Writer, f
 	if !f.Stale { // stale reads have to work without leaders, which a hold needs
 		defer holdHistory(ctx, c, since)() // begins before the read chooses its revision
 	}
+
 	var info client.RangeInfo
 	opts := []client.RangeOption{client.Prefix(f.prefix), client.Info(&info)}
 	for _, o := range f.Options() {
 		opts = append(opts, o)
 	}
+
 	bar := cli.NewProgressBar(a.Stderr, "exporting")
 	defer bar.Clear()
 	for kv, err := range c.Range(ctx, opts...) {
@@ -98,16 +102,18 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, to io.Writer, f
 			return err
 		}
 		if kv.Lease != 0 && !f.withLeased {
-			done.SkippedLeased++
+			result.SkippedLeased++
 			continue
 		}
+
 		err := w.Add(&line.KeyVersion{Key: kv.Key, Value: kv.Value, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version})
 		if err != nil {
 			return err
 		}
-		done.Keys++
-		bar.Show(-1, cli.CountText(done.Keys, "key"))
+		result.Keys++
+		bar.Show(-1, cli.CountText(result.Keys, "key"))
 	}
-	done.Revision = info.Revision
+
+	result.Revision = info.Revision
 	return w.Close()
 }

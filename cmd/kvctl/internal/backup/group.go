@@ -52,6 +52,6 @@ var outcomes = []cli.Outcome{
 		Advice: "rerun the command once the object store is available; it resumes where it left off"},
 }
 
-// useOlderBackup is the advice for damaged files of a backup.
+// useOlderBackup is the advice for corrupt backup files.
 const useOlderBackup = "restore the previous backup with --revision and replay later changes with --as-of ('kvctl backup list' shows the " +
 	"latest time), then take a new backup"

@@ -62,6 +62,7 @@ func newImport(a *cli.App) *cobra.Command {
 			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error { return importFile(ctx, a, c, args[0], file, &f) })
 		},
 	}
+
 	cmd.Flags().StringVar(&f.Format, "format", "", "file `format`, if it cannot be detected: "+strings.Join(keyfile.Formats, ", "))
 	cmd.Flags().StringVar(&f.Charset, "charset", "", "character `encoding` of non-UTF-8 input, such as windows-1252")
 	cmd.Flags().StringVar(&f.into, "into", "", "prepend prefix `P` to each key")
@@ -72,18 +73,19 @@ func newImport(a *cli.App) *cobra.Command {
 }
 
 func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, file *keyfile.File, f *importFlags) error {
-	done := importResult{File: name}
-	l := &loader{app: a, client: c, flags: f, result: &done}
+	result := importResult{File: name}
+	l := &loader{app: a, client: c, flags: f, result: &result}
 	if file.Rereadable() {
 		if err := eachEntry(ctx, a, file, "checking", f, l.checkSize); err != nil {
-			return cmp.Or(ctx.Err(), done.withImportedCount(err))
+			return cmp.Or(ctx.Err(), result.withImportedCount(err))
 		}
 	}
+
 	label := "importing"
 	if f.dryRun {
 		label = "comparing"
 	}
-	done.SkippedLeased = 0
+	result.SkippedLeased = 0
 	err := eachEntry(ctx, a, file, label, f, func(e keyfile.Entry) error {
 		if err := l.checkSize(e); err != nil {
 			return err
@@ -93,14 +95,15 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 	if err == nil {
 		err = l.flush(ctx)
 	}
-	done.Notes = file.Notes()
+
+	result.Notes = file.Notes()
 	if l.droppedFlags {
-		done.Notes = append(done.Notes, "Consul key flags were dropped because they are only supported under '{consul/DATACENTER}k': see --into")
+		result.Notes = append(result.Notes, "Consul key flags were dropped because they are only supported under '{consul/DATACENTER}k': see --into")
 	}
 	if err != nil {
-		return done.withImportedCount(err)
+		return result.withImportedCount(err)
 	}
-	return printImported(a, &done, f)
+	return printImported(a, &result, f)
 }
 
 // withImportedCount adds to an error how much was imported.
@@ -136,6 +139,7 @@ func printImported(a *cli.App, done *importResult, f *importFlags) error {
 func eachEntry(ctx context.Context, a *cli.App, file *keyfile.File, label string, f *importFlags, do func(keyfile.Entry) error) error {
 	bar := cli.NewProgressBar(a.Stderr, label)
 	defer bar.Clear()
+
 	n := 0
 	for e, err := range file.Entries() {
 		if err != nil {
@@ -144,10 +148,12 @@ func eachEntry(ctx context.Context, a *cli.App, file *keyfile.File, label string
 		if err := ctx.Err(); err != nil {
 			return err
 		}
+
 		e.Key = f.into + e.Key
 		if err := do(e); err != nil {
 			return err
 		}
+
 		n++
 		fraction := -1.0
 		if read, size := file.Progress(); size > 0 {

@@ -42,24 +42,26 @@ type loader struct {
 // skipsLeased reports whether a key is not imported, because it has a lease.
 func (l *loader) skipsLeased(e keyfile.Entry) bool { return e.Leased && !l.flags.withLeased }
 
-// checkSize returns an error for a key that the cluster would refuse because of its size.
+// checkSize returns an error for an entry that the cluster would reject as too large.
 func (l *loader) checkSize(e keyfile.Entry) error {
 	if l.skipsLeased(e) {
 		return nil
 	}
-	where := fmt.Sprintf("%.60q", e.Key)
+
+	location := fmt.Sprintf("%.60q", e.Key)
 	if e.Line > 0 {
-		where = fmt.Sprintf("line %d: %s", e.Line, where)
+		location = fmt.Sprintf("line %d: %s", e.Line, location)
 	}
-	longest := client.MaxValueSize
+	maxValueSize := client.MaxValueSize
 	if slot.InEtcdKeyspace([]byte(e.Key)) {
-		longest = client.MaxSpaceValueSize
+		maxValueSize = client.MaxSpaceValueSize
 	}
+
 	switch {
 	case len(e.Key) > client.MaxKeySize:
-		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d", where, client.ErrKeyTooLarge, len(e.Key), client.MaxKeySize)}
-	case len(e.Value) > longest:
-		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d", where, client.ErrValueTooLarge, len(e.Value), longest)}
+		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d", location, client.ErrKeyTooLarge, len(e.Key), client.MaxKeySize)}
+	case len(e.Value) > maxValueSize:
+		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d", location, client.ErrValueTooLarge, len(e.Value), maxValueSize)}
 	}
 	return nil
 }
@@ -70,11 +72,12 @@ func (l *loader) add(ctx context.Context, e keyfile.Entry) error {
 		l.result.SkippedLeased++
 		return nil
 	}
-	if _, again := l.batch[e.Key]; again || len(l.batch) >= maxBatchKeys || l.batchBytes >= maxBatchBytes {
+	if _, duplicate := l.batch[e.Key]; duplicate || len(l.batch) >= maxBatchKeys || l.batchBytes >= maxBatchBytes {
 		if err := l.flush(ctx); err != nil {
 			return err
 		}
 	}
+
 	if l.batch == nil {
 		l.batch = make(map[string]keyfile.Entry)
 	}
@@ -93,11 +96,12 @@ func (l *loader) flush(ctx context.Context) error {
 	if l.flags.dryRun {
 		return l.countChanges(ctx)
 	}
-	writes, writing := errgroup.WithContext(ctx) // after one error, the other writes would most likely fail, too
-	var mu sync.Mutex                            // guards l.result
+
+	writes, writeCtx := errgroup.WithContext(ctx) // after one error, the other writes would most likely fail, too
+	var mu sync.Mutex                             // guards l.result
 	for _, e := range l.batch {
 		writes.Go(func() error {
-			err := l.put(writing, e)
+			err := l.put(writeCtx, e)
 			mu.Lock()
 			defer mu.Unlock()
 			switch {
@@ -111,33 +115,35 @@ func (l *loader) flush(ctx context.Context) error {
 			return nil
 		})
 	}
-	return l.awaitWrites(writing, writes)
+	return l.awaitWrites(writeCtx, writes)
 }
 
 // awaitWrites waits until all writes of a batch have ended. If that takes long, it shows which shards have no leader.
 func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error {
-	ended := make(chan error, 1)
-	go func() { ended <- writes.Wait() }()
+	done := make(chan error, 1)
+	go func() { done <- writes.Wait() }()
+
 	p := cli.NewProgress(l.app.Stderr)
 	defer p.Clear()
 	for {
 		select {
-		case err := <-ended:
+		case err := <-done:
 			return err
 		case <-time.After(cli.ReprintInterval):
 		}
-		checking, cancel := context.WithTimeout(ctx, cli.DefaultTimeout)
-		st, _ := l.client.Admin().Status(checking)
+
+		statusCtx, cancel := context.WithTimeout(ctx, cli.DefaultTimeout)
+		st, _ := l.client.Admin().Status(statusCtx)
 		cancel()
-		var shards []string
+		var leaderless []string
 		for _, s := range st.Shards {
 			if s.Leader == "" {
-				shards = append(shards, fmt.Sprint(s.ID))
+				leaderless = append(leaderless, fmt.Sprint(s.ID))
 			}
 		}
-		if len(shards) > 0 {
+		if len(leaderless) > 0 {
 			cli.NewProgressBar(l.app.Stderr, "").Clear() // the message replaces the bar of the import
-			p.ShowMessage("waiting for shard " + strings.Join(shards, ", ") + " to elect a leader: see 'kvctl check health'")
+			p.ShowMessage("waiting for shard " + strings.Join(leaderless, ", ") + " to elect a leader: see 'kvctl check health'")
 		}
 	}
 }
@@ -151,10 +157,13 @@ func (l *loader) put(ctx context.Context, e keyfile.Entry) error {
 			err = client.ErrConditionFailed
 		}
 		return err
+
 	case consul.IsMetadata(e.Key) && !l.flags.createOnly:
 		return consul.RestoreMetadata(ctx, l.client, e.Key, e.Value)
+
 	case flagged && !l.flags.createOnly:
 		return consul.SetWithFlags(ctx, l.client, e.Key, e.Value, e.Flags)
+
 	case flagged:
 		res, err := l.client.Txn(ctx, client.Txn{If: []client.Compare{client.IfMissing(e.Key)}, Then: consul.PutOps(e.Key, e.Value, e.Flags)})
 		if err == nil && !res.Succeeded {
@@ -162,6 +171,7 @@ func (l *loader) put(ctx context.Context, e keyfile.Entry) error {
 		}
 		return err
 	}
+
 	var opts []client.PutOption
 	if e.TTL > 0 {
 		opts = append(opts, client.WithTTL(min(max(e.TTL, client.MinLeaseTTL), client.MaxLeaseTTL)))
@@ -179,12 +189,13 @@ func (l *loader) countChanges(ctx context.Context) error {
 	for key := range l.batch {
 		keys = append(keys, key)
 	}
-	now, err := l.client.GetMany(ctx, keys)
+	current, err := l.client.GetMany(ctx, keys)
 	if err != nil {
 		return err
 	}
+
 	for key, e := range l.batch {
-		switch old, exists := now.KVs[key]; {
+		switch old, exists := current.KVs[key]; {
 		case !exists:
 			l.result.Added++
 		case l.flags.createOnly:

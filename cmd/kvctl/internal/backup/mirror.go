@@ -39,6 +39,7 @@ func withSource(a *cli.App, cmd *cobra.Command, name string, do func(ctx context
 	if err != nil {
 		return &cli.TargetError{Err: err}
 	}
+
 	source, err := client.New(client.Config{
 		Endpoints: from.Endpoints,
 		TLSDir:    from.TLSDir + from.CA,
@@ -48,6 +49,7 @@ func withSource(a *cli.App, cmd *cobra.Command, name string, do func(ctx context
 	if err != nil {
 		return &cli.TargetError{Err: err}
 	}
+
 	err = a.WithClientUntilDone(cmd, func(ctx context.Context, target *client.Client) error { return do(ctx, source, target) })
 	if closeErr := source.Close(); err == nil && closeErr != nil {
 		err = fmt.Errorf("close client: %w", closeErr)
@@ -79,14 +81,19 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 			if cmd.Flags().Changed("access") {
 				o.Access = &access
 			}
+
 			return withSource(a, cmd, args[0], func(ctx context.Context, source, target *client.Client) error {
 				if dryRun {
 					return compareMirror(ctx, a, source, target)
 				}
+
 				bar := cli.NewProgressBar(a.Stderr, "following "+args[0])
 				defer bar.Clear()
-				o.SourceName, o.TargetName, o.Report = args[0], a.TargetName(), a.PrintNotice
+				o.SourceName = args[0]
+				o.TargetName = a.TargetName()
+				o.Report = a.PrintNotice
 				o.OnStored = func(c mirror.Cursor) { bar.Show(-1, "up to "+c.RevisionTime) }
+
 				err := mirror.Follow(ctx, source, target, o)
 				if errors.Is(err, context.Canceled) {
 					return nil // an interrupt is the normal end
@@ -95,6 +102,7 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "count the changes without applying them")
 	cmd.Flags().BoolVar(&access, "access", false,
 		"replace this cluster's users, roles, tokens and quotas with the source's; remembered, and on for a new mirror unless --access=false")
@@ -134,21 +142,24 @@ func newMirrorStatus(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				if a.Output == cli.OutputJSON {
 					return a.PrintJSON(struct {
 						mirror.Cursor
 						BehindMS int64 `json:"behind_ms"`
 					}{st.Cursor, st.Behind.Milliseconds()})
 				}
-				whole, behind := "no", "-"
+
+				consistent, lag := "no", "-"
 				if st.Consistent {
-					whole = "yes"
+					consistent = "yes"
 				}
 				if st.State == mirror.StateFollowing {
-					behind = st.Behind.Round(100 * time.Millisecond).String()
+					lag = st.Behind.Round(100 * time.Millisecond).String()
 				}
+
 				t := a.NewTable("SOURCE", "STATE", "CONSISTENT", "REPLICATED TO", "LAG")
-				t.AddRow(cli.FormatCell(cmp.Or(st.SourceName, st.SourceID)), cli.StateOf(string(st.State)), whole, cli.OrDash(st.RevisionTime), behind)
+				t.AddRow(cli.FormatCell(cmp.Or(st.SourceName, st.SourceID)), cli.StateOf(string(st.State)), consistent, cli.OrDash(st.RevisionTime), lag)
 				return t.Flush()
 			})
 		},
@@ -157,8 +168,8 @@ func newMirrorStatus(a *cli.App) *cobra.Command {
 
 func newMirrorPromote(a *cli.App) *cobra.Command {
 	var o mirror.PromoteOptions
-	var lost bool
-	var from string
+	var sourceLost bool
+	var sourceName string
 	cmd := &cobra.Command{
 		Use:   "promote",
 		Short: "Stop replicating and make the standby writable",
@@ -170,34 +181,37 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 		Example: "  kvctl --context west mirror promote\n  kvctl --context west mirror promote --source-lost",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if lost && (o.WritersStopped || from != "") {
+			if sourceLost && (o.WritersStopped || sourceName != "") {
 				return cli.Usagef("--source-lost does not contact the source cluster: omit --writers-stopped and --source")
 			}
-			if lost {
+			if sourceLost {
 				return a.WithClientUntilDone(cmd, func(ctx context.Context, target *client.Client) error { return promote(ctx, a, target, o, false) })
 			}
-			var was mirror.Status
+
+			var standby mirror.Status
 			err := a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) (err error) {
-				was, err = mirror.ReadStatus(ctx, c)
+				standby, err = mirror.ReadStatus(ctx, c)
 				return err
 			})
 			if err != nil {
 				return err
 			}
-			from = cmp.Or(from, was.SourceName)
-			return withSource(a, cmd, from, func(ctx context.Context, source, target *client.Client) error {
+
+			sourceName = cmp.Or(sourceName, standby.SourceName)
+			return withSource(a, cmd, sourceName, func(ctx context.Context, source, target *client.Client) error {
 				o.Source = source
 				// If the target was promoted before, this call cannot know whether changes were lost then.
-				if err := promote(ctx, a, target, o, was.State != mirror.StatePromoted); err != nil {
+				if err := promote(ctx, a, target, o, standby.State != mirror.StatePromoted); err != nil {
 					return err
 				}
-				forgetPromoted(ctx, a, source, from, cmp.Or(was.TargetName, a.TargetName()))
+				forgetPromoted(ctx, a, source, sourceName, cmp.Or(standby.TargetName, a.TargetName()))
 				return nil
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&lost, "source-lost", false, "promote without contacting the source; its most recent writes may be lost")
-	cmd.Flags().StringVar(&from, "source", "", "`context` of the source cluster, if different from the one passed to 'kvctl mirror follow'")
+
+	cmd.Flags().BoolVar(&sourceLost, "source-lost", false, "promote without contacting the source; its most recent writes may be lost")
+	cmd.Flags().StringVar(&sourceName, "source", "", "`context` of the source cluster, if different from the one passed to 'kvctl mirror follow'")
 	cmd.Flags().BoolVar(&o.WritersStopped, "writers-stopped", false,
 		"confirm that writes to the source have stopped, instead of making it read-only (for clusters without authentication)")
 	cmd.Flags().BoolVar(&o.AllowInconsistent, "not-whole", false, "promote even if the standby is not consistent")
@@ -228,6 +242,7 @@ func promote(ctx context.Context, a *cli.App, target *client.Client, o mirror.Pr
 	if err != nil {
 		return err
 	}
+
 	text := fmt.Sprintf("%s now accepts writes; no data was lost", a.TargetName())
 	if len(c.NotCarried) > 0 {
 		text = a.TargetName() + " now accepts writes; it has caught up with the source"
@@ -236,6 +251,7 @@ func promote(ctx context.Context, a *cli.App, target *client.Client, o mirror.Pr
 		text = fmt.Sprintf("%s now accepts writes; it is current as of %s, and any later writes to %s are missing",
 			a.TargetName(), cmp.Or(c.RevisionTime, "an unknown time"), cmp.Or(c.SourceName, c.SourceID))
 	}
+
 	for _, state := range c.NotCarried {
 		a.PrintNotice("not carried over: " + state)
 	}
@@ -263,6 +279,7 @@ func newMirrorForget(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				return printForgotten(a, name)
 			})
 		},

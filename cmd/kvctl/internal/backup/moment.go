@@ -21,35 +21,37 @@ func parsePastTime(text string, now time.Time) (time.Time, error) {
 	if ago, err := duration.ParseWithUnit(text); err == nil { // a plain number may be meant as a date
 		return now.Add(-ago), nil
 	}
-	written := strings.Replace(text, "T", " ", 1)
+
+	normalized := strings.Replace(text, "T", " ", 1)
 	for _, layout := range zonedLayouts {
-		if at, err := time.Parse(layout, written); err == nil {
-			return requirePast(text, at, now)
+		if parsed, err := time.Parse(layout, normalized); err == nil {
+			return requirePast(text, parsed, now)
 		}
 	}
+
 	for _, layout := range localLayouts {
-		at, err := time.ParseInLocation(layout, written, time.Local) //nolint:gosmopolitan // the user's own zone
+		parsed, err := time.ParseInLocation(layout, normalized, time.Local) //nolint:gosmopolitan // the user's own zone
 		switch {
 		case err != nil:
 			continue
 		case isZoneUnknown():
 			return now, cli.Usagef("unknown time zone TZ=%s makes %q ambiguous: include a UTC offset, as in 2026-12-20T14:03:00+01:00", os.Getenv("TZ"), text)
-		case formatClock(at.Add(time.Hour)) == formatClock(at), formatClock(at.Add(-time.Hour)) == formatClock(at):
-			return now, cli.Usagef("%q is ambiguous because of a daylight saving time change: include a UTC offset, as in %s", text, at.Format(time.RFC3339))
+		case formatClock(parsed.Add(time.Hour)) == formatClock(parsed), formatClock(parsed.Add(-time.Hour)) == formatClock(parsed):
+			return now, cli.Usagef("%q is ambiguous because of a daylight saving time change: include a UTC offset, as in %s", text, parsed.Format(time.RFC3339))
 		}
-		return requirePast(text, at, now)
+		return requirePast(text, parsed, now)
 	}
 	return now, cli.Usagef(`invalid time %q: use a timestamp such as "2026-12-20 14:03", or 5m for five minutes ago`, text)
 }
 
 // formatClock returns what a wall clock shows, without the time zone.
-func formatClock(at time.Time) string { return at.Format(time.DateTime) }
+func formatClock(t time.Time) string { return t.Format(time.DateTime) }
 
-func requirePast(text string, at, now time.Time) (time.Time, error) {
-	if at.After(now) {
-		return at, cli.Usagef("%s is in the future", text)
+func requirePast(text string, t, now time.Time) (time.Time, error) {
+	if t.After(now) {
+		return t, cli.Usagef("%s is in the future", text)
 	}
-	return at, nil
+	return t, nil
 }
 
 // isZoneUnknown reports whether Go uses UTC because it does not support the value of TZ. It only knows names from the time

@@ -27,16 +27,17 @@ func (p *restorePlan) add(key, change string) error {
 	p.keys++
 	switch p.Output {
 	case cli.OutputJSON:
-		before := ",\n"
+		separator := ",\n"
 		if p.keys == 1 {
-			before = "{\"keys\":[\n"
+			separator = "{\"keys\":[\n"
 		}
 		kv := view.NewKeyValue(client.KeyValue{Key: key}, false)
 		line, err := cli.MarshalJSON(plannedKey{kv.Key, kv.KeyBase64, change})
 		if err == nil {
-			_, err = fmt.Fprintf(p.Stdout, "%s%s", before, line)
+			_, err = fmt.Fprintf(p.Stdout, "%s%s", separator, line)
 		}
 		return err
+
 	case cli.OutputTable:
 		if p.keys == 1 {
 			p.table = p.NewTable("CHANGE", "KEY")
@@ -47,6 +48,7 @@ func (p *restorePlan) add(key, change string) error {
 		}
 		return nil
 	}
+
 	_, err := fmt.Fprintf(p.Stdout, "%s\t%s\n", change, cli.KeyField(key))
 	return err
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// AccessChange is the result of a change to users, roles, tokens, rights or TLS, with the new token if there is one.
+// AccessChange is the result of a change to users, roles, tokens, permissions or TLS, with the new token if there is one.
 // Scripts rely on its fields.
 type AccessChange struct {
 	User     string          `json:"user,omitempty"`
@@ -27,63 +27,66 @@ type AccessChange struct {
 	ReadOnly *bool           `json:"read_only,omitempty"`
 	Quota    string          `json:"quota,omitempty"` // prefix of the quota
 	AsOf     string          `json:"as_of,omitempty"` // time of the restored users and roles
-	Late     []staleNodeJSON `json:"late,omitempty"`  // nodes that still apply the old rights
+	Late     []staleNodeJSON `json:"late,omitempty"`  // nodes that still enforce the old permissions
 	Notes    []string        `json:"notes,omitempty"`
 }
 
 type staleNodeJSON struct {
 	Node   string   `json:"node"`
 	Why    string   `json:"why"`
-	Shards []uint32 `json:"shards"` // shards that the node may still serve with the old rights
+	Shards []uint32 `json:"shards"` // shards that the node may still serve with the old permissions
 }
 
 // changeTimeout is longer than DefaultTimeout, because a change waits until slow nodes have applied it.
 const changeTimeout = 30 * time.Second
 
-// ChangeAccess runs change, and prints its result. done describes the change, as in "cart is disabled".
+// ChangeAccess runs change, and prints its result. summary describes the change, as in "cart is disabled".
 func (a *App) ChangeAccess(
-	cmd *cobra.Command, what AccessChange, done string, change func(context.Context, *client.Client) (client.AccessChanged, error),
+	cmd *cobra.Command, result AccessChange, summary string, change func(context.Context, *client.Client) (client.AccessChanged, error),
 ) error {
 	return a.WithClient(cmd, changeTimeout, func(ctx context.Context, c *client.Client) error {
-		made, err := change(ctx, c)
+		changed, err := change(ctx, c)
 		if err != nil {
 			return err
 		}
-		return a.printChanged(what, done, made)
+		return a.printChanged(result, summary, changed)
 	})
 }
 
 // printChanged prints the result of a change.
-func (a *App) printChanged(what AccessChange, done string, made client.AccessChanged) error {
-	if made.Token != "" {
+func (a *App) printChanged(result AccessChange, summary string, changed client.AccessChanged) error {
+	if changed.Token != "" {
 		a.WarnIfTokenExposed()
 	}
-	what.Token, what.Notes = made.Token, made.Notes
-	for _, l := range made.Late {
-		what.Late = append(what.Late, staleNodeJSON{l.Node, l.Why, append([]uint32{}, l.Shards...)})
+
+	result.Token, result.Notes = changed.Token, changed.Notes
+	for _, l := range changed.Late {
+		result.Late = append(result.Late, staleNodeJSON{l.Node, l.Why, append([]uint32{}, l.Shards...)})
 	}
 	if a.Output == OutputJSON {
-		return a.PrintJSON(what)
+		return a.PrintJSON(result)
 	}
-	for _, note := range append(staleNodeTexts(made.Late), made.Notes...) {
+
+	for _, note := range append(staleNodeTexts(changed.Late), changed.Notes...) {
 		fmt.Fprintln(a.Stderr, "kvctl: "+OneLine(note))
 	}
 	if a.Output == OutputTable {
 		t := a.NewTable("CHANGE", "TOKEN", "NODES", "PENDING")
-		late := make([]string, len(made.Late))
-		for i, l := range made.Late {
+		late := make([]string, len(changed.Late))
+		for i, l := range changed.Late {
 			late[i] = l.Node
 		}
-		t.AddRow(done, OrDash(made.Token), strings.Join(made.Nodes, " "), OrDash(strings.Join(late, " ")))
+		t.AddRow(summary, OrDash(changed.Token), strings.Join(changed.Nodes, " "), OrDash(strings.Join(late, " ")))
 		return t.Flush()
 	}
-	if known := effectText(made.Nodes); made.Token == "" {
-		_, err := fmt.Fprintf(a.Stdout, "%s: %s\n", done, known)
+
+	if effect := effectText(changed.Nodes); changed.Token == "" {
+		_, err := fmt.Fprintf(a.Stdout, "%s: %s\n", summary, effect)
 		return err
 	} else if a.Terminal {
-		fmt.Fprintf(a.Stderr, "kvctl: %s: %s. Save this token; it will not be shown again:\n", done, known)
+		fmt.Fprintf(a.Stderr, "kvctl: %s: %s. Save this token; it will not be shown again:\n", summary, effect)
 	}
-	_, err := fmt.Fprintln(a.Stdout, made.Token) // nothing else on stdout, so that scripts can read the token
+	_, err := fmt.Fprintln(a.Stdout, changed.Token) // nothing else on stdout, so that scripts can read the token
 	return err
 }
 
@@ -115,7 +118,7 @@ func effectText(nodes []string) string {
 	}
 }
 
-// staleNodeTexts describes the nodes that still apply the old rights, with the shards that they may serve meanwhile.
+// staleNodeTexts describes the nodes that still enforce the old permissions, and the shards that they may serve meanwhile.
 func staleNodeTexts(late []client.LaggingNode) []string {
 	texts := make([]string, len(late))
 	for i, l := range late {

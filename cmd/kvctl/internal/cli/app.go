@@ -86,6 +86,7 @@ func (p Program) Run(ctx context.Context, args []string, stdin io.Reader, stdout
 			a.Env[name] = value
 		}
 	}
+
 	root := a.newRoot()
 	rewritten := args
 	for _, g := range p.Groups {
@@ -97,14 +98,16 @@ func (p Program) Run(ctx context.Context, args []string, stdin io.Reader, stdout
 	root.SetIn(stdin)
 	root.SetOut(a.Stdout)
 	root.SetErr(a.Stderr)
+
 	cmd, err := root.ExecuteContextC(ctx)
 	// Flush before the error is printed, so that partial results come before the message.
 	if flushErr := a.Stdout.Flush(); flushErr != nil && err == nil {
 		err = fmt.Errorf("write output: %w", flushErr)
 	}
+
 	if err != nil {
 		if cmd.Name() == helpCommand {
-			cmd = root // suggest the help of kvctl, because that of help does not list the commands
+			cmd = root // suggest kvctl's help, because the help command's own does not list the commands
 		}
 		if a.Output == OutputText { // pflag stops at the first invalid flag, perhaps before it has read -o
 			flags := pflag.NewFlagSet("", pflag.ContinueOnError)
@@ -138,6 +141,7 @@ func (a *App) newRoot() *cobra.Command {
 		CompletionOptions: cobra.CompletionOptions{DisableDefaultCmd: true},
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return a.checkFlags(cmd.Flags()) },
 	}
+
 	a.addFlags(root, a.Stderr)
 	flags := root.PersistentFlags()
 	DurationVar(flags, &a.Timeout, "timeout", 0,
@@ -148,20 +152,22 @@ func (a *App) newRoot() *cobra.Command {
 		return a.contextNames()
 	})
 	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(Outputs, cobra.ShellCompDirectiveNoFileComp))
+
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		if text, why, number := strings.Cut(err.Error(), "strconv."); number {
+		if text, cause, isNumeric := strings.Cut(err.Error(), "strconv."); isNumeric {
 			want := "must be an integer"
-			if strings.Contains(why, strconv.ErrRange.Error()) {
+			if strings.Contains(cause, strconv.ErrRange.Error()) {
 				want = "value out of range"
 			}
 			err = errors.New(text + want)
 		}
-		meant := OtherToolWords.SuggestFlag(err, cmd)
-		if hint := flagHints[cmd.CommandPath()]; hint != "" && strings.Contains(err.Error(), "unknown") && meant.Error() == err.Error() {
-			meant = fmt.Errorf("%w (%s)", err, hint)
+		withHint := OtherToolWords.SuggestFlag(err, cmd)
+		if hint := flagHints[cmd.CommandPath()]; hint != "" && strings.Contains(err.Error(), "unknown") && withHint.Error() == err.Error() {
+			withHint = fmt.Errorf("%w (%s)", err, hint)
 		}
-		return &UsageError{meant}
+		return &UsageError{withHint}
 	})
+
 	for _, g := range a.Program.Groups {
 		root.AddGroup(&cobra.Group{ID: g.Title, Title: g.Title})
 		for _, cmd := range g.Commands(a) {
@@ -170,6 +176,7 @@ func (a *App) newRoot() *cobra.Command {
 		}
 	}
 	AddCommands(root, a.newContext(), a.newVersionCommand(), a.newCompletion())
+
 	helptext.Install(root, helptext.Width(a.RawStdout, a.Env["COLUMNS"]))
 	checkHelp(root)
 	a.addVersionFlag(root)

@@ -82,6 +82,7 @@ func (a *App) CompleteNames(
 	ctx, cancel := context.WithTimeout(cmd.Context(), completionTimeout)
 	defer cancel()
 	cmd.SetContext(ctx)
+
 	err := a.checkFlags(cmd.Flags())
 	if err == nil {
 		err = a.WithClient(cmd, completionTimeout, func(ctx context.Context, c *client.Client) (err error) {
@@ -92,6 +93,7 @@ func (a *App) CompleteNames(
 	if err != nil || len(names) > maxCompletions {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
+
 	// Omit names that need quoting. Bash does not quote a common prefix, and other users may have chosen names that the
 	// shell would execute.
 	names = slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(name, start) || shell.Quote(name) != name })

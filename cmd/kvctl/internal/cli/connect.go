@@ -35,7 +35,7 @@ func (a *App) withConfiguredClient(cmd *cobra.Command, timeout time.Duration, cf
 		defer cancel()
 	}
 	if a.Timeout == 0 {
-		cfg.ConnectTimeout = DefaultTimeout // fail soon if no node answers, even if the work may take long
+		cfg.ConnectTimeout = DefaultTimeout // fail fast if no node responds, even if the work may take long
 	}
 	return a.Connect(ctx, cmd, cfg, do)
 }
@@ -49,7 +49,7 @@ func (a *App) WithClientUntilDone(cmd *cobra.Command, do func(context.Context, *
 	return a.Connect(cmd.Context(), cmd, cfg, do)
 }
 
-// Connect runs do with a client for the target cluster. It adds to timeouts whether any node answers.
+// Connect runs do with a client for the target cluster. It annotates timeouts with whether any node is reachable.
 func (a *App) Connect(ctx context.Context, cmd *cobra.Command, cfg client.Config, do func(context.Context, *client.Client) error) error {
 	if err := a.Configure(&cfg); err != nil {
 		return err
@@ -61,44 +61,46 @@ func (a *App) Connect(ctx context.Context, cmd *cobra.Command, cfg client.Config
 	if err != nil {
 		return &TargetError{err}
 	}
+
 	err = do(ctx, c)
-	late := errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
+	timedOut := errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
 	explained := secure.IsPermanent(err) || IsAnyError(err, client.ErrOnlySocket, client.ErrMixedClusters, client.ErrOutcomeUnknown)
-	if late && !explained && cmd.Context().Err() == nil {
+	if timedOut && !explained && cmd.Context().Err() == nil {
 		err = a.diagnoseTimeout(cmd.Context(), c, err)
 	}
+
 	if closeErr := c.Close(); err == nil && closeErr != nil {
 		err = fmt.Errorf("close client: %w", closeErr)
 	}
 	return err
 }
 
-// responseTimeout bounds the check whether any node answers after a timeout.
+// responseTimeout bounds the reachability check that follows a timeout.
 const responseTimeout = time.Second
 
-// slowError is the error of a call that timed out although nodes answer.
+// slowError reports a request that timed out although nodes are reachable.
 type slowError struct{ err error }
 
 func (e *slowError) Error() string { return e.err.Error() }
 
 func (e *slowError) Unwrap() error { return e.err }
 
-// noAnswerError is the error of a call if no endpoint answers. Its text has only the last cause, not those of all attempts.
-type noAnswerError struct {
+// noResponseError reports that no endpoint responded. Its message includes only the last attempt's cause.
+type noResponseError struct {
 	endpoint   string
 	cause, err error
 }
 
-func (e *noAnswerError) Error() string {
+func (e *noResponseError) Error() string {
 	return fmt.Sprintf("cannot reach %s: %s", e.endpoint, LastCause(e.cause.Error()))
 }
 
 // LastCause returns the last part of an error text, without the context that callers have added in front.
 func LastCause(text string) string { return strings.Trim(text[strings.LastIndex(text, ": ")+1:], ` "`) }
 
-func (e *noAnswerError) Unwrap() error { return e.err }
+func (e *noResponseError) Unwrap() error { return e.err }
 
-// diagnoseTimeout checks whether any node answers, and wraps the error of a call that timed out accordingly.
+// diagnoseTimeout checks whether any node is reachable, and wraps the error of a timed-out request accordingly.
 func (a *App) diagnoseTimeout(ctx context.Context, c *client.Client, err error) error {
 	ctx, cancel := context.WithTimeout(ctx, responseTimeout)
 	defer cancel()
@@ -106,35 +108,36 @@ func (a *App) diagnoseTimeout(ctx context.Context, c *client.Client, err error) 
 		return &slowError{err}
 	}
 	if e, ok := errors.AsType[*client.UnreachableError](err); ok && e.Cause != nil {
-		where := a.Endpoints[0]
+		endpoint := a.Endpoints[0]
 		if len(a.Endpoints) > 1 {
-			where = "any endpoint, including " + e.Addr
+			endpoint = "any endpoint, including " + e.Addr
 		}
-		return &noAnswerError{where, e.Cause, err}
+		return &noResponseError{endpoint, e.Cause, err}
 	}
 	return fmt.Errorf("%w (endpoints %s)", err, strings.Join(a.Endpoints, ","))
 }
 
-// SettleOutcome finds out the outcome of a write that timed out. If the write was executed, it passes the result to answered.
-// Errors other than client.OutcomeUnknownError are returned unchanged. ctx has to be the context of the command, because that
-// of the write has ended.
-func SettleOutcome(ctx context.Context, err error, answered func(client.Settled) error) error {
+// SettleOutcome determines the outcome of a write that timed out. If the write was executed, it passes the result to
+// onExecuted. Errors other than client.OutcomeUnknownError are returned unchanged. ctx must be the command's context,
+// because the write's has expired.
+func SettleOutcome(ctx context.Context, err error, onExecuted func(client.Settled) error) error {
 	unknown, ok := errors.AsType[*client.OutcomeUnknownError](err)
 	if !ok {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, DefaultTimeout)
 	defer cancel()
-	s, failed := unknown.Settle(ctx)
+	s, settleErr := unknown.Settle(ctx)
 	switch {
-	case errors.Is(failed, client.ErrRequestExpired), errors.Is(failed, client.ErrClusterReplaced):
-		return failed
-	case failed != nil:
+	case errors.Is(settleErr, client.ErrRequestExpired), errors.Is(settleErr, client.ErrClusterReplaced):
+		return settleErr
+	case settleErr != nil:
 		return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, unknown.Cause)
 	case !s.Executed:
 		return fmt.Errorf("timed out: %w", client.ErrVoid)
 	case s.Err != nil:
 		return s.Err
 	}
-	return answered(s)
+	return onExecuted(s)
 }

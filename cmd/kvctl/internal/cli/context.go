@@ -49,6 +49,7 @@ func (a *App) newContextAdd() *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			return a.changeContexts(args[0], "added", func(f *contexts.File) error {
 				if _, err := f.Context(args[0]); err == nil && !replace {
 					return &FileError{fmt.Sprintf("%s already contains context %q: use --replace to overwrite it, or choose another name", f.Path, args[0])}
@@ -63,6 +64,7 @@ func (a *App) newContextAdd() *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().BoolVar(&use, "use", false, "switch to the new context")
 	cmd.Flags().BoolVar(&replace, "replace", false, "overwrite an existing context")
 	return cmd
@@ -78,6 +80,7 @@ func validateContext(given contexts.Context) (contexts.Context, error) {
 		return given, err
 	}
 	given.Endpoints = endpoints
+
 	for _, path := range []*string{&given.CA, &given.TLSDir, &given.TokenFile} {
 		if *path == "" {
 			continue
@@ -87,6 +90,7 @@ func validateContext(given contexts.Context) (contexts.Context, error) {
 			return given, err
 		}
 	}
+
 	if dir := given.TLSDir + given.CA; dir != "" {
 		files, err := secure.DirReader(dir)()
 		if err == nil {
@@ -116,11 +120,13 @@ func (a *App) changeContexts(name, done string, change func(*contexts.File) erro
 	if err := file.Save(); err != nil {
 		return err
 	}
-	for _, before := range []string{endpointsEnv, contextEnv} {
-		if file.Current == name && a.Env[before] != "" {
-			fmt.Fprintf(a.Stderr, "kvctl: %s is set and overrides the current context\n", before)
+
+	for _, envVar := range []string{endpointsEnv, contextEnv} {
+		if file.Current == name && a.Env[envVar] != "" {
+			fmt.Fprintf(a.Stderr, "kvctl: %s is set and overrides the current context\n", envVar)
 		}
 	}
+
 	c, _ := file.Context(name) // empty after 'context remove'
 	if file.Current == name {
 		done += " (current context)"
@@ -165,18 +171,20 @@ func (a *App) newContextList() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			all := []contextJSON{}
+
+			rows := []contextJSON{}
 			for _, name := range file.Names() {
 				c, err := file.Context(name)
 				if err != nil {
 					return err
 				}
-				all = append(all, contextJSON{name, name == file.Current, c})
+				rows = append(rows, contextJSON{name, name == file.Current, c})
 			}
+
 			if _, err := file.Context(""); err != nil && file.Current != "" {
 				fmt.Fprintf(a.Stderr, "kvctl: the current context does not exist: %v\n", err)
 			}
-			return a.printContexts(all)
+			return a.printContexts(rows)
 		},
 	}
 }
@@ -191,6 +199,7 @@ func (a *App) newContextShow() *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			name := file.Current
 			if len(args) > 0 {
 				name = args[0]
@@ -204,14 +213,14 @@ func (a *App) newContextShow() *cobra.Command {
 	})
 }
 
-func (a *App) printContexts(all []contextJSON) error {
+func (a *App) printContexts(rows []contextJSON) error {
 	if a.Output == OutputJSON {
 		return a.PrintJSON(struct {
 			Contexts []contextJSON `json:"contexts"`
-		}{all})
+		}{rows})
 	}
 	t := a.NewTable("NAME", "CURRENT", "ENDPOINTS", "TLS", "TOKEN FILE")
-	for _, c := range all {
+	for _, c := range rows {
 		t.AddRow(FormatCell(c.Name), currentMark(c.Current), strings.Join(c.Endpoints, ","), OrDash(c.TLSDir+c.CA), OrDash(c.TokenFile))
 	}
 	return t.Flush()

@@ -3,5 +3,5 @@
 // completion and version.
 //
 // A [Program] runs the commands of its [Group]s, each of which receives the [App] of the run. The table in othertools.go maps
-// commands and flags of other tools, such as etcdctl, to those of kvctl.
+// commands and flags of other tools, such as etcdctl, to their kvctl equivalents.
 package cli

@@ -41,28 +41,30 @@ var reasonsByStatus = map[int]string{
 	ExitOutcomeUnknown:  "outcome_unknown",
 }
 
-// reportError prints an error with advice to stderr, on one line. With -o json, it prints an object like those of the HTTP
-// API. Stdout may already have results, such as the problems found by a check.
+// reportError prints an error with advice to stderr, on one line. With -o json, it uses the HTTP API's error format.
+// Stdout may already hold results, such as the problems found by a check.
 func (a *App) reportError(command string, err error) {
 	if errors.As(err, new(*statusError)) {
 		return
 	}
-	to, next := &escapingWriter{w: unescaped(a.Stderr)}, a.Program.Advice(command, err)
+
+	stderr, advice := &escapingWriter{w: unescaped(a.Stderr)}, a.Program.Advice(command, err)
 	message := strings.ReplaceAll(OneLine(err.Error()), context.Canceled.Error(), "interrupted")
 	if a.Output == OutputJSON {
 		out := struct {
 			view.Error
 			Advice string `json:"advice,omitempty"`
-		}{view.NewError(err, reasonsByStatus[a.Program.ExitStatus(err)]), next}
+		}{view.NewError(err, reasonsByStatus[a.Program.ExitStatus(err)]), advice}
 		out.Message = message
-		_ = writeJSON(to, map[string]any{"error": out}) // stderr is the last resort
+		_ = writeJSON(stderr, map[string]any{"error": out}) // stderr is the last resort
 		return
 	}
+
 	line := "kvctl: " + message
-	if next != "" {
-		line += " - " + next
+	if advice != "" {
+		line += " - " + advice
 	}
-	fmt.Fprintln(to, line)
+	fmt.Fprintln(stderr, line)
 }
 
 // OneLine makes a message from a node or a file safe to print on one line.

@@ -2,8 +2,8 @@ package cli
 
 import "github.com/kvd-io/kvd/internal/suggest"
 
-// OtherToolWords maps commands and flags of etcdctl, consul, redis-cli and others to those of kvctl, for the suggestions in
-// usage errors. The first matching row wins.
+// OtherToolWords maps commands and flags of etcdctl, consul, redis-cli and others to their kvctl equivalents, for
+// suggestions in usage errors. The first matching row wins.
 var OtherToolWords = suggest.Words{
 	// etcdctl
 	{Theirs: "get --prefix", Ours: "kvctl range --prefix"},

@@ -95,7 +95,7 @@ var errorOutcomes = []Outcome{
 	{Matches: MatchesAny(secure.ErrUnknownCA), Advice: "specify this cluster's CA with --ca or --tls-dir"},
 	{Matches: secure.IsPermanent, Advice: "check the certificate's names and validity period with 'kvctl cert show'"},
 
-	// No node answered in time.
+	// No node responded in time.
 	{Matches: func(err error) bool { return unreachableNode(err) != "" },
 		Advice: "the cluster is reachable, but %s is down or not accessible at its advertised address (kvd --advertise-client); shards" +
 			" remain available as long as they have a quorum: see 'kvctl check health'", AdviceArg: func(err error) any { return unreachableNode(err) }},
@@ -105,7 +105,7 @@ var errorOutcomes = []Outcome{
 		Advice: "is kvd running? Check --endpoints, run 'kvctl check health', or increase --timeout"},
 }
 
-// outcomes returns the rows for all errors. Those of the groups come first, because their errors may wrap those of the client.
+// outcomes returns the rows for all errors. The groups' rows come first, because their errors may wrap client errors.
 func (p Program) outcomes() []Outcome {
 	var rows []Outcome
 	for _, g := range p.Groups {
@@ -177,7 +177,7 @@ func isUnopenedFile(err error) bool {
 	return ok && (e.Op == "open" || e.Op == "read" || e.Op == "stat")
 }
 
-// unreachableNode returns the name of the node that did not answer, or an empty string if it is unknown.
+// unreachableNode returns the name of the node that did not respond, or an empty string if it is unknown.
 func unreachableNode(err error) string {
 	if e, ok := errors.AsType[*client.UnreachableError](err); ok {
 		return e.Node

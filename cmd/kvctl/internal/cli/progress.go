@@ -45,6 +45,7 @@ func (p *Progress) Show(lines []ProgressLine) {
 	if len(lines) > 0 {
 		p.message = ""
 	}
+
 	if IsTerminal(p.w) {
 		var texts []string
 		for _, l := range lines {
@@ -55,33 +56,37 @@ func (p *Progress) Show(lines []ProgressLine) {
 		p.draw(texts)
 		return
 	}
-	now := map[string]printedLine{}
+
+	current := map[string]printedLine{}
 	for _, l := range lines {
 		key := cmp.Or(l.DoneText, l.State)
 		last, ok := p.printed[key]
 		if l.Text == "" {
-			if _, shown := now[key]; ok && !shown {
-				now[key] = last
+			if _, shown := current[key]; ok && !shown {
+				current[key] = last
 			}
 			continue
 		}
+
 		if !ok || last.state != l.State || (last.amount != l.Amount && time.Since(last.printedAt) >= ReprintInterval) {
 			fmt.Fprintln(p.w, l.Text)
 			last = printedLine{l.State, l.Amount, l.DoneText, l.Subject, time.Now()}
 		}
-		now[key] = last
+		current[key] = last
 	}
+
+	// Report the operations that have finished since the last call.
 	for key, last := range p.printed {
-		_, listed := now[key]
+		_, listed := current[key]
 		switch {
 		case listed || last.doneText == "":
 		case slices.ContainsFunc(lines, func(l ProgressLine) bool { return l.Unknown && l.Subject == last.subject }):
-			now[key] = last
+			current[key] = last
 		default:
 			fmt.Fprintln(p.w, last.doneText)
 		}
 	}
-	p.printed = now
+	p.printed = current
 }
 
 // ShowMessage shows a single line instead of the operations.

@@ -26,9 +26,9 @@ const (
 	pipeCloseDelay = 100 * time.Millisecond
 )
 
-// SplitCommand splits the arguments into those of kvctl and the command after "--". It fails if the command cannot be
-// executed, so that the user sees the mistake at once, and not only when a lock is granted or a change arrives.
-func SplitCommand(cmd *cobra.Command, args []string) (own, command []string, err error) {
+// SplitCommand splits args into kvctl's own arguments and the command after "--". It fails if the command cannot be
+// executed, so that the user sees the mistake immediately, not only when a lock is granted or a change arrives.
+func SplitCommand(cmd *cobra.Command, args []string) (kvctlArgs, command []string, err error) {
 	dash := cmd.ArgsLenAtDash()
 	switch {
 	case dash < 0:
@@ -66,8 +66,8 @@ type statusError struct{ status int }
 
 func (e *statusError) Error() string { return fmt.Sprintf("exit status %d", e.status) }
 
-// RunWhile runs a program, unless ctx has ended, and forwards signals to it. When holding ends, the program gets SIGTERM,
-// and SIGKILL after grace.
+// RunWhile runs a subprocess, unless ctx is done, and forwards signals to it. When holding is done, the subprocess
+// receives SIGTERM, and SIGKILL after grace.
 func RunWhile(ctx, holding context.Context, cmd *exec.Cmd, grace time.Duration) error {
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, WithoutIgnoredSignals(os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGQUIT)...)
@@ -75,28 +75,30 @@ func RunWhile(ctx, holding context.Context, cmd *exec.Cmd, grace time.Duration) 
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	// On a terminal, Ctrl-C also sends the signal to the program.
+
+	// On a terminal, Ctrl-C also signals the subprocess directly.
 	terminal := hasTerminal()
 	cmd.WaitDelay = pipeCloseDelay
-	all := NewProcessTree(cmd, !terminal)
-	runtime.LockOSThread() // Pdeathsig kills the program when the thread that started it ends
+	tree := NewProcessTree(cmd, !terminal)
+	runtime.LockOSThread() // Pdeathsig kills the subprocess when the thread that started it exits
 	defer runtime.UnlockOSThread()
 	if err := cmd.Start(); err != nil {
 		return &startError{err}
 	}
-	ended := make(chan error, 1)
-	go func() { ended <- waitForExit(cmd) }()
+
+	exited := make(chan error, 1)
+	go func() { exited <- waitForExit(cmd) }()
 	for {
 		select {
-		case err := <-ended:
+		case err := <-exited:
 			return toStatusError(err)
 		case s := <-signals:
 			if s != os.Interrupt || !terminal {
-				all.signal(s.(syscall.Signal))
+				tree.signal(s.(syscall.Signal))
 			}
 		case <-holding.Done():
-			all.terminate(grace)
-			return toStatusError(<-ended)
+			tree.terminate(grace)
+			return toStatusError(<-exited)
 		}
 	}
 }

@@ -46,15 +46,15 @@ func (f *ProcessTree) signal(s syscall.Signal) (alive bool) {
 }
 
 // childrenOf returns the processes that a process has started.
-func childrenOf(pid int) (all []int) {
+func childrenOf(pid int) (children []int) {
 	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid)) // the pattern is valid
 	for _, file := range files {
 		data, _ := os.ReadFile(file) // fails if the process has exited
 		for word := range strings.FieldsSeq(string(data)) {
 			if child, err := strconv.Atoi(word); err == nil {
-				all = append(all, child)
+				children = append(children, child)
 			}
 		}
 	}
-	return all
+	return children
 }

@@ -84,6 +84,7 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 	if f.fromFlags.CA != "" && f.fromFlags.TLSDir != "" {
 		return Usagef("--ca and --tls-dir are mutually exclusive: the directory includes its own ca.crt")
 	}
+
 	f.CommandPrefix = "kvctl"
 	flags.Visit(func(flag *pflag.Flag) {
 		switch flag.Name {
@@ -93,35 +94,43 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 			f.CommandPrefix += " --" + flag.Name + " " + shell.Quote(flag.Value.String())
 		}
 	})
+
 	f.target = target{Context: f.fromFlags}
 	f.emptyEndpoints = flags.Changed("endpoints") && len(f.fromFlags.Endpoints) == 0
 	if f.context != "" {
 		f.useContext(f.context, env)
 	}
-	set := contexts.Context{CA: env[caEnv], TLSDir: env[tlsDirEnv], TokenFile: env[tokenFileEnv]}
+
+	fromEnv := contexts.Context{CA: env[caEnv], TLSDir: env[tlsDirEnv], TokenFile: env[tokenFileEnv]}
 	if env[endpointsEnv] != "" {
-		set.Endpoints = strings.Split(env[endpointsEnv], ",")
+		fromEnv.Endpoints = strings.Split(env[endpointsEnv], ",")
 	}
-	if set.CA != "" && set.TLSDir != "" {
+	if fromEnv.CA != "" && fromEnv.TLSDir != "" {
 		return Usagef("%s and %s are mutually exclusive: the directory includes its own ca.crt", caEnv, tlsDirEnv)
 	}
 	if f.TokenFile == "" && env[tokenEnv] != "" {
 		f.token = env[tokenEnv]
 	}
-	f.fillFrom(set)
+	f.fillFrom(fromEnv)
+
 	if name, set := env[contextEnv]; !flags.Changed("context") && (name != "" || !set) { // an empty variable selects no context
 		f.useContext(name, env)
 	}
+
 	f.tokenFileOptional = f.fromFlags.TokenFile == "" && f.TokenFile != "" && f.TokenFile == env[tokenFileEnv]
 	used := f.Context
 	if f.tokenFileOptional {
 		used.TokenFile = "" // do not warn about it: Kubernetes makes secrets readable for the group of a pod
 	}
 	f.exposedFiles = contexts.ReadableByOthers(f.contextsFile, used)
+
 	endpoints, err := parseEndpoints(f.Endpoints)
 	f.Endpoints = endpoints
 	if f.UsesSocket() { // a socket needs no credentials, so their files may be missing
-		f.target, f.contextErr, f.exposedFiles, f.tokenFileOptional = target{Context: contexts.Context{Endpoints: endpoints}}, nil, nil, false
+		f.target = target{Context: contexts.Context{Endpoints: endpoints}}
+		f.contextErr = nil
+		f.exposedFiles = nil
+		f.tokenFileOptional = false
 	}
 	return err
 }
@@ -151,6 +160,7 @@ func (f *targetFlags) useContext(name string, env map[string]string) {
 	if name == "" && (errors.Is(err, contexts.ErrNoHome) || (err == nil && file.Current == "")) {
 		return
 	}
+
 	var c contexts.Context
 	if err == nil {
 		c, err = file.Context(name)
@@ -167,8 +177,9 @@ func (f *targetFlags) useContext(name string, env map[string]string) {
 		f.contextErr = Usagef("--endpoints is empty: omit it to use the context's endpoints, %s", strings.Join(c.Endpoints, ","))
 		return
 	}
+
 	if trusted, given := c.CA+c.TLSDir, f.CA+f.TLSDir; (given != "" && given != trusted) || (trusted == "" && len(f.Endpoints) > 0) {
-		c.TokenFile = "" // never send the token to a cluster other than that of the context
+		c.TokenFile = "" // never send the token to a cluster other than the context's
 	}
 	f.contextsFile = file.Path
 	f.fillFrom(c)
@@ -220,10 +231,13 @@ func (f *targetFlags) Configure(cfg *client.Config) error {
 		fmt.Fprintf(f.warnings, "kvctl: %s is readable by other users: %s\n", name, shell.Command("chmod 600", name))
 	}
 	f.exposedFiles = nil
+
 	cfg.Logger = slog.New(certificateWarnings{f.warnings})
 	cfg.Endpoints = f.Endpoints
 	cfg.TLSDir = f.TLSDir + f.CA // one of them is empty
-	cfg.Token, cfg.TokenFile, cfg.TokenFileOptional = f.token, f.TokenFile, f.tokenFileOptional
+	cfg.Token = f.token
+	cfg.TokenFile = f.TokenFile
+	cfg.TokenFileOptional = f.tokenFileOptional
 	return f.contextErr
 }
 

@@ -27,6 +27,7 @@ type escapingWriter struct {
 func (p *escapingWriter) Write(data []byte) (int, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	in := append(p.incompleteChar, data...)
 	p.out = p.out[:0]
 	for len(in) > 0 && (utf8.FullRune(in) || len(in) >= utf8.UTFMax) {
@@ -45,6 +46,7 @@ func (p *escapingWriter) Write(data []byte) (int, error) {
 		in = in[size:]
 	}
 	p.incompleteChar = append([]byte(nil), in...)
+
 	if _, err := p.w.Write(p.out); err != nil {
 		return 0, err
 	}

@@ -34,9 +34,10 @@ func (a *App) printTrace(_ context.Context, t client.Trace) {
 	for _, name := range names {
 		parts = append(parts, fmt.Sprintf("%s %v", name, elapsed[name].Round(time.Microsecond)))
 	}
-	at := ""
+
+	onShard := ""
 	if t.Shard != 0 {
-		at = fmt.Sprintf(" on shard %d", t.Shard)
+		onShard = fmt.Sprintf(" on shard %d", t.Shard)
 	}
-	fmt.Fprintf(a.Stderr, "kvctl: %s%s took %v: %s\n", t.Op, at, t.Took.Round(time.Microsecond), strings.Join(parts, ", "))
+	fmt.Fprintf(a.Stderr, "kvctl: %s%s took %v: %s\n", t.Op, onShard, t.Took.Round(time.Microsecond), strings.Join(parts, ", "))
 }

@@ -66,6 +66,7 @@ func newCheck(a *cli.App) *cobra.Command {
 			if cmd.Flags().Changed(waitFlag) && (args[0] != healthy || wait == 0) {
 				return cli.Usagef("--%s requires a duration such as --%s=1m and only applies to 'check health'", waitFlag, waitFlag)
 			}
+
 			switch args[0] {
 			case consistency:
 				return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error { return checkConsistency(ctx, a, c) })
@@ -84,6 +85,7 @@ func newCheck(a *cli.App) *cobra.Command {
 			}
 		},
 	}
+
 	cli.DurationVar(cmd.Flags(), &maxAge, maxBackupAgeFlag, 0, "fail the health check if the latest backup is older than this `duration`")
 	cli.DurationVar(cmd.Flags(), &wait, waitFlag, 0, "wait up to this `duration` for the health check to pass")
 	cmd.Flags().Lookup(waitFlag).NoOptDefVal = defaultWait.String()
@@ -220,6 +222,7 @@ func newDiskJSON(checks []client.DiskCheck) DiskJSON {
 		if d.Err != nil {
 			n.Error = cli.OneLine(d.Err.Error())
 		}
+
 		for _, r := range d.Replicas {
 			n.Replicas = append(n.Replicas, diskReplicaJSON{
 				Shard:   r.Shard,
@@ -237,6 +240,7 @@ func printDisk(a *cli.App, d DiskJSON) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(d)
 	}
+
 	t := a.NewTable("NODE", "SHARD", "RECORDS", "SYNC P50", "SYNC P99", "RESULT")
 	for _, n := range d.Nodes {
 		sync50, sync99 := fmt.Sprintf("%d us", n.SyncP50US), fmt.Sprintf("%d us", n.SyncP99US)
@@ -254,6 +258,7 @@ func printDisk(a *cli.App, d DiskJSON) error {
 	if err := t.Flush(); err != nil {
 		return err
 	}
+
 	for _, n := range d.Nodes {
 		for _, r := range n.Replicas {
 			for _, f := range r.Faults {
@@ -266,19 +271,20 @@ func printDisk(a *cli.App, d DiskJSON) error {
 
 // oldBackups describes the backups that are older than maxAge. Archives that are continuously updated are checked one by
 // one. Of all others, only the newest backup counts.
-func oldBackups(all []client.ArchiveReport, maxAge time.Duration) (old []string) {
+func oldBackups(reports []client.ArchiveReport, maxAge time.Duration) (old []string) {
 	var newest *client.ArchiveReport
-	for i, n := range all {
-		if n.Revision == 0 || !n.OfBackups() {
+	for i, report := range reports {
+		if report.Revision == 0 || !report.OfBackups() {
 			continue
 		}
-		if newest == nil || n.Revision > newest.Revision {
-			newest = &all[i]
+		if newest == nil || report.Revision > newest.Revision {
+			newest = &reports[i]
 		}
-		if n.Follows && n.Age() > maxAge {
-			old = append(old, oldBackupText(&n))
+		if report.Follows && report.Age() > maxAge {
+			old = append(old, oldBackupText(&report))
 		}
 	}
+
 	switch {
 	case newest == nil:
 		return []string{"this cluster has no backup: see 'kvctl backup'"}

@@ -19,7 +19,7 @@ type ConsistencyJSON struct {
 
 type shardConsistencyJSON struct {
 	Shard    uint32                   `json:"shard"`
-	Revision uint64                   `json:"revision"` // at which the replicas were compared; 0: they were not
+	Revision uint64                   `json:"revision"` // the revision at which the replicas were compared; 0: not compared
 	Verdict  string                   `json:"verdict"`
 	Error    string                   `json:"error,omitempty"`
 	Replicas []replicaConsistencyJSON `json:"replicas"`
@@ -47,10 +47,11 @@ func checkConsistency(ctx context.Context, a *cli.App, c *client.Client) error {
 	if err := printConsistency(a, out); err != nil {
 		return err
 	}
-	all, different, missing := 0, 0, 0
+
+	var total, different, missing int
 	for _, s := range shards {
 		for _, r := range s.Replicas {
-			all++
+			total++
 			switch r.Verdict {
 			case client.VerdictSame:
 			case client.VerdictDifferent:
@@ -60,14 +61,15 @@ func checkConsistency(ctx context.Context, a *cli.App, c *client.Client) error {
 			}
 		}
 	}
-	var found []error
+
+	var errs []error
 	if different > 0 {
-		found = append(found, fmt.Errorf("%w: %d of %d", errDifferent, different, all))
+		errs = append(errs, fmt.Errorf("%w: %d of %d", errDifferent, different, total))
 	}
 	if missing > 0 {
-		found = append(found, fmt.Errorf("%w: %d of %d", errNotCompared, missing, all))
+		errs = append(errs, fmt.Errorf("%w: %d of %d", errNotCompared, missing, total))
 	}
-	return errors.Join(found...)
+	return errors.Join(errs...)
 }
 
 func newConsistencyJSON(shards []client.ShardConsistency) ConsistencyJSON {
@@ -82,6 +84,7 @@ func newConsistencyJSON(shards []client.ShardConsistency) ConsistencyJSON {
 			Replicas: make([]replicaConsistencyJSON, 0, len(s.Replicas)),
 			Copies:   append([]string{}, s.Copies...),
 		}
+
 		for _, r := range s.Replicas {
 			shard.Replicas = append(shard.Replicas, replicaConsistencyJSON{
 				Node:            r.Node,
@@ -118,6 +121,7 @@ func printConsistency(a *cli.App, c ConsistencyJSON) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(c)
 	}
+
 	t := a.NewTable("SHARD", "REVISION", "NODE", "KEYS", "DATA HASH", "STATE HASH", "APPLIED INDEX", "RESULT")
 	for _, s := range c.Shards {
 		for _, r := range s.Replicas {
@@ -131,14 +135,16 @@ func printConsistency(a *cli.App, c ConsistencyJSON) error {
 	if err := t.Flush(); err != nil {
 		return err
 	}
-	var copies []string
+
+	var nonVoters []string
 	for _, s := range c.Shards {
-		copies = append(copies, s.Copies...)
+		nonVoters = append(nonVoters, s.Copies...)
 	}
-	slices.Sort(copies)
-	if len(copies) > 0 {
-		fmt.Fprintf(a.Stdout, "skipped non-voting replicas on %s\n", strings.Join(slices.Compact(copies), " "))
+	slices.Sort(nonVoters)
+	if len(nonVoters) > 0 {
+		fmt.Fprintf(a.Stdout, "skipped non-voting replicas on %s\n", strings.Join(slices.Compact(nonVoters), " "))
 	}
+
 	for _, s := range c.Shards {
 		if s.Error != "" {
 			fmt.Fprintf(a.Stdout, "shard %d: %s\n", s.Shard, s.Error)

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// readyTimeout is short, because a node answers without asking others.
+// readyTimeout is short, because a node responds without contacting its peers.
 const readyTimeout = time.Second
 
 type ReadyJSON struct {
@@ -23,13 +23,14 @@ type ReadyJSON struct {
 	Problems []string `json:"problems"`
 }
 
-// checkReady asks only the nodes at --endpoints, because the health check of a container is about its own node. It does not
-// use a client, which would also ask other nodes of the cluster.
+// checkReady queries only the nodes in --endpoints, because a container's health check concerns its own node. It does not
+// use a client, which would also contact the other nodes.
 func checkReady(a *cli.App, cmd *cobra.Command) error {
 	timeout := readyTimeout
 	if a.Timeout > 0 {
 		timeout = a.Timeout
 	}
+
 	problems := []string{}
 	for _, addr := range a.Endpoints {
 		ctx, cancel := context.WithTimeout(cmd.Context(), timeout)
@@ -41,6 +42,7 @@ func checkReady(a *cli.App, cmd *cobra.Command) error {
 	if err := cmd.Context().Err(); err != nil {
 		return err
 	}
+
 	if err := printReady(a, problems); err != nil {
 		return err
 	}
@@ -72,11 +74,13 @@ func checkEndpoint(ctx context.Context, a *cli.App, addr string) error {
 		return err
 	}
 	defer done()
+
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy())
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
+
 	resp, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 	switch text := status.Convert(err).Message(); {
 	case errors.Is(ctx.Err(), context.DeadlineExceeded):

@@ -24,18 +24,21 @@ func awaitHealth(ctx context.Context, a *cli.App, timeout time.Duration, check f
 	defer cancel()
 	p := cli.NewProgress(a.Stderr)
 	defer p.Clear()
+
 	for first := true; ; first = false {
 		attempt, done := context.WithTimeout(ctx, cli.DefaultTimeout)
-		next, failed := check(attempt)
+		next, checkErr := check(attempt)
 		done()
+
 		// A check that was cut short is less accurate than the previous one. gRPC can see the deadline before ctx reports it.
 		deadline, _ := ctx.Deadline()
 		if first || (ctx.Err() == nil && time.Now().Before(deadline)) {
-			h, err = next, failed
+			h, err = next, checkErr
 		}
-		late := errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
+
+		timedOut := errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
 		switch {
-		case err == nil && h.Healthy, err != nil && (!late || secure.IsPermanent(err) || errors.Is(err, client.ErrMixedClusters)):
+		case err == nil && h.Healthy, err != nil && (!timedOut || secure.IsPermanent(err) || errors.Is(err, client.ErrMixedClusters)):
 			return h, err
 		case err != nil:
 			p.ShowMessage("waiting: " + cli.OneLine(err.Error()))
@@ -46,6 +49,7 @@ func awaitHealth(ctx context.Context, a *cli.App, timeout time.Duration, check f
 			}
 			p.Show(lines)
 		}
+
 		if waitForNextPoll(ctx) != nil {
 			return h, err
 		}

@@ -44,6 +44,7 @@ func newDebugZip(a *cli.App) *cobra.Command {
 			if name == "-" && a.Terminal {
 				return cli.Usagef("refusing to write an archive to a terminal: specify a FILE")
 			}
+
 			return a.WithClient(cmd, zipTimeout, func(ctx context.Context, c *client.Client) error {
 				m, err := c.Admin().ClusterMap(ctx)
 				if err != nil {
@@ -61,22 +62,23 @@ func newDebugZip(a *cli.App) *cobra.Command {
 
 // debugZip writes the archive to a new file, which is deleted if that fails.
 func debugZip(ctx context.Context, a *cli.App, name string, m *client.Map) error {
-	var silent []string
+	var unreachable []string
 	size, err := cli.WriteNewFile(name, func(f *os.File) (err error) {
-		silent, err = writeDebugZip(ctx, a, f, m)
+		unreachable, err = writeDebugZip(ctx, a, f, m)
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	nodes := fmt.Sprintf("%d of %d", len(m.Nodes)-len(silent), len(m.Nodes))
+
+	nodes := fmt.Sprintf("%d of %d", len(m.Nodes)-len(unreachable), len(m.Nodes))
 	text := fmt.Sprintf("wrote %s: %d KiB, %s nodes", name, (size+1023)>>10, nodes)
-	if len(silent) > 0 {
-		text += "; unreachable: " + strings.Join(silent, " ")
+	if len(unreachable) > 0 {
+		text += "; unreachable: " + strings.Join(unreachable, " ")
 	}
 	return a.PrintRow(struct {
 		File   string   `json:"file"`
 		Bytes  int64    `json:"bytes"`
 		Silent []string `json:"silent_nodes"`
-	}{name, size, silent}, []string{"FILE", "BYTES", "NODES"}, []any{name, size, nodes}, text)
+	}{name, size, unreachable}, []string{"FILE", "BYTES", "NODES"}, []any{name, size, nodes}, text)
 }

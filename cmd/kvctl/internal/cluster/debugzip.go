@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// reportCommands are the kvctl commands whose output is in the archive. Only that of plan can contain keys: see hideKeys.
+// reportCommands are the kvctl commands whose output goes into the archive. Only plan can print keys: see hideKeys.
 var reportCommands = []string{"version", "status", "ring", "check health", "node list", "shard list", "plan", "policy", "upgrade status"}
 
 // nodePages are read from each node's HTTP port. If the first one fails, the node counts as unreachable.
@@ -47,40 +47,44 @@ type debugArchive struct {
 }
 
 // writeDebugZip writes an archive about the cluster and its nodes, and returns the IDs of the unreachable ones.
-func writeDebugZip(ctx context.Context, a *cli.App, w io.Writer, m *client.Map) (silent []string, err error) {
-	read, err := openPages(a)
+func writeDebugZip(ctx context.Context, a *cli.App, w io.Writer, m *client.Map) (unreachable []string, err error) {
+	pages, err := openPages(a)
 	if err != nil {
 		return nil, err
 	}
-	defer read.Close()
-	z := &debugArchive{zip: zip.NewWriter(w), nodePages: read}
+	defer pages.Close()
+	z := &debugArchive{zip: zip.NewWriter(w), nodePages: pages}
+
 	steps := cli.NewProgress(a.Stderr)
 	defer steps.Clear()
-	step := func(what string) {
+	step := func(source string) {
 		if cli.IsTerminal(a.Stderr) {
-			steps.ShowMessage("collecting from " + what)
+			steps.ShowMessage("collecting from " + source)
 		}
 	}
+
 	step("the cluster")
 	for _, command := range reportCommands {
 		if err := addCommandOutput(ctx, a, z, command); err != nil {
 			return nil, err
 		}
 	}
-	silent = []string{}
+
+	unreachable = []string{}
 	for i, n := range m.Nodes {
 		step(fmt.Sprintf("node %s (%d of %d)", n.ID, i+1, len(m.Nodes)))
-		answers, err := z.addNode(ctx, n)
+		reachable, err := z.addNode(ctx, n)
 		if err != nil {
 			return nil, err
 		}
-		if !answers {
-			silent = append(silent, n.ID)
+		if !reachable {
+			unreachable = append(unreachable, n.ID)
 		}
 	}
 	if errors.Is(ctx.Err(), context.Canceled) { // after a timeout, the archive keeps what was read until then
 		return nil, ctx.Err()
 	}
+
 	text := debugReadme
 	if len(z.missing) > 0 {
 		text += "\nMissing:\n" + strings.Join(z.missing, "")
@@ -88,7 +92,7 @@ func writeDebugZip(ctx context.Context, a *cli.App, w io.Writer, m *client.Map) 
 	if err := z.add("README.txt", []byte(text)); err != nil {
 		return nil, err
 	}
-	return silent, z.zip.Close()
+	return unreachable, z.zip.Close()
 }
 
 func (z *debugArchive) add(name string, content []byte) error {
@@ -99,8 +103,8 @@ func (z *debugArchive) add(name string, content []byte) error {
 	return err
 }
 
-func (z *debugArchive) addMissing(what, why string) {
-	z.missing = append(z.missing, fmt.Sprintf("%s: %s\n", what, cli.OneLine(why)))
+func (z *debugArchive) addMissing(item, reason string) {
+	z.missing = append(z.missing, fmt.Sprintf("%s: %s\n", item, cli.OneLine(reason)))
 }
 
 // addCommandOutput adds what a kvctl command prints with -o json.
@@ -133,8 +137,8 @@ func hideKeys(plan []byte) []byte {
 	return append(hidden, '\n')
 }
 
-// addNode adds the pages of a node, and reports whether the node answers.
-func (z *debugArchive) addNode(ctx context.Context, n client.MapNode) (answers bool, err error) {
+// addNode adds a node's pages, and reports whether the node is reachable.
+func (z *debugArchive) addNode(ctx context.Context, n client.MapNode) (reachable bool, err error) {
 	for i, page := range nodePages {
 		name := "nodes/" + n.ID + "/" + page.file
 		content, err := z.nodePages.page(ctx, n, page.path)

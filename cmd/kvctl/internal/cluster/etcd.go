@@ -35,7 +35,7 @@ func newEtcdCreate(a *cli.App) *cobra.Command {
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				made, err := c.Admin().CreateKeyspace(ctx, args[0], shard)
+				created, err := c.Admin().CreateKeyspace(ctx, args[0], shard)
 				if err != nil {
 					return err
 				}
@@ -43,7 +43,8 @@ func newEtcdCreate(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				s := view.NewSpace(made, m)
+
+				s := view.NewSpace(created, m)
 				text := fmt.Sprintf("keyspace %s is on shard %d", s.Name, s.Shard)
 				if len(s.Endpoints) == 0 {
 					text += fmt.Sprintf("; to serve it, start nodes with --listen-etcd HOST:PORT=%s", s.Name)
@@ -52,6 +53,7 @@ func newEtcdCreate(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "shard to place the keyspace on (0 for any)")
 	return cmd
 }
@@ -69,6 +71,7 @@ func newEtcdList(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				spaces := make([]view.Space, len(m.Spaces))
 				for i, s := range m.Spaces {
 					spaces[i] = view.NewSpace(s, m)
@@ -78,6 +81,7 @@ func newEtcdList(a *cli.App) *cobra.Command {
 						Spaces []view.Space `json:"keyspaces"`
 					}{spaces})
 				}
+
 				t := a.NewTable(spaceHeaders...)
 				for _, s := range spaces {
 					t.AddRow(spaceCells(s)...)

@@ -124,6 +124,7 @@ func newKubernetesAwaitStop(a *cli.App) *cobra.Command {
 			if hyphen < 1 || namespace == "" {
 				return cli.Usagef("set POD to the pod's name, such as kvd-0, and NAMESPACE to its namespace")
 			}
+
 			set, err := newStatefulSet(pod[:hyphen] + "." + namespace + ".svc")
 			if err != nil {
 				return err

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// pollInterval is how often a waiting command asks the cluster for its progress.
+// pollInterval is how often a waiting command polls the cluster for progress.
 const pollInterval = 500 * time.Millisecond
 
 // moveLines returns the lines for moves.

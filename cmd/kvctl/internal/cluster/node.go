@@ -62,6 +62,7 @@ func printMembers(a *cli.App, nodes []client.Member) error {
 			Nodes []view.Member `json:"nodes"`
 		}{out})
 	}
+
 	t := a.NewTable("NODE", "STATE", "ZONE", "REPLICAS", "LEADERS", "DISK", "LAST SEEN")
 	for _, member := range nodes {
 		n := view.NewMember(member)

@@ -73,10 +73,11 @@ func newNodeDrain(a *cli.App) *cobra.Command {
 
 func newNodeRemove(a *cli.App) *cobra.Command {
 	return newNodeChange(a, nodeChange{
-		change: client.NodeDecommissioned, runningState: "leaving",
-		isDone:      func(client.Member) bool { return false }, // done when the node has disappeared from the list
-		runningText: "moving replicas to other nodes",
-		statusHint:  "'kvctl plan'",
+		change:       client.NodeDecommissioned,
+		runningState: "leaving",
+		isDone:       func(client.Member) bool { return false }, // done when the node has disappeared from the list
+		runningText:  "moving replicas to other nodes",
+		statusHint:   "'kvctl plan'",
 		finishedText: "removed from the cluster. Stop the process and delete its data directory.\n" +
 			"Replace its addresses in --initial-cluster, clients, load balancers, backups and mirrors. If there are now far more\n" +
 			"shards than nodes, see 'kvctl shard remove'",
@@ -107,38 +108,40 @@ func newNodeKeep(a *cli.App) *cobra.Command {
 
 // changeNodes requests a change of nodes, and with --wait waits until it is done.
 func changeNodes(ctx context.Context, a *cli.App, c *client.Client, w nodeChange) error {
-	work, err := c.Admin().SetNodeState(ctx, w.change, w.dryRun, w.nodes...)
+	moves, err := c.Admin().SetNodeState(ctx, w.change, w.dryRun, w.nodes...)
 	if errors.Is(err, client.ErrRefused) {
 		return suggestNodes(ctx, c, w.nodes, err)
 	}
 	if err != nil {
 		return err
 	}
-	work = withoutProgress(work)
+
+	moves = withoutProgress(moves)
 	names := strings.Join(w.nodes, " ")
-	said := names + ": " + w.finishedText
+	summary := names + ": " + w.finishedText
 	switch {
 	case w.dryRun:
-		said = "dry run: nothing was changed"
+		summary = "dry run: nothing was changed"
 	case w.wait:
 		if err := awaitTask(ctx, a, newNodeTask(a, c, w)); err != nil {
 			return err
 		}
-		work = nil
+		moves = nil
 	case w.isDone != nil:
-		said = fmt.Sprintf("%s: %s. Track progress with %s, or cancel with `%s`",
+		summary = fmt.Sprintf("%s: %s. Track progress with %s, or cancel with `%s`",
 			names, w.runningText, w.statusHint, shell.Command(a.CommandPrefix+" node keep", w.nodes...))
 	}
+
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
 			Nodes []string    `json:"nodes"`
 			Open  []view.Move `json:"open"`
-		}{w.nodes, view.NewMoves(work)})
+		}{w.nodes, view.NewMoves(moves)})
 	}
-	if err := printMoves(a, work); err != nil {
+	if err := printMoves(a, moves); err != nil {
 		return err
 	}
-	_, err = fmt.Fprintln(a.Stdout, said)
+	_, err = fmt.Fprintln(a.Stdout, summary)
 	return err
 }
 
@@ -169,11 +172,12 @@ func newNodeTask(a *cli.App, c *client.Client, w nodeChange) clusterTask {
 			if err != nil {
 				return nil, false, err
 			}
-			open, err := w.isPending(members.Nodes)
+
+			pending, err := w.isPending(members.Nodes)
 			if w.change == client.NodeDrained {
-				return w.leaderLines(m), !open && err == nil, err
+				return w.leaderLines(m), !pending && err == nil, err
 			}
-			return moveLines(w.blockingMoves(members.Open, m)), !open && err == nil, err
+			return moveLines(w.blockingMoves(members.Open, m)), !pending && err == nil, err
 		},
 	}
 }
@@ -192,12 +196,12 @@ func (w *nodeChange) leaderLines(m *client.Map) (lines []cli.ProgressLine) {
 // blockingMoves returns the moves that take replicas away from the nodes, and those that have to finish before them in the
 // same shards.
 func (w *nodeChange) blockingMoves(open []client.Move, m *client.Map) []client.Move {
-	has := make(map[uint32]bool) // shards with a replica on the nodes
+	hosted := make(map[uint32]bool) // shards with a replica on the nodes
 	for _, s := range m.Shards {
-		has[s.ID] = slices.ContainsFunc(append(s.Copies, s.Replicas...), func(node string) bool { return slices.Contains(w.nodes, node) })
+		hosted[s.ID] = slices.ContainsFunc(append(s.Copies, s.Replicas...), func(node string) bool { return slices.Contains(w.nodes, node) })
 	}
 	return slices.DeleteFunc(open, func(m client.Move) bool {
-		return !slices.Contains(w.nodes, m.From) && (m.From != "" || m.Slots > 0 || !has[m.Shard])
+		return !slices.Contains(w.nodes, m.From) && (m.From != "" || m.Slots > 0 || !hosted[m.Shard])
 	})
 }
 
@@ -215,26 +219,27 @@ func (w *nodeChange) isPending(nodes []client.Member) (open bool, err error) {
 	return open, nil
 }
 
-// suggestNodes adds a suggestion to a refusal if one of names is not a node.
-func suggestNodes(ctx context.Context, c *client.Client, names []string, refused error) error {
+// suggestNodes adds a suggestion to a rejection if one of names is not a known node.
+func suggestNodes(ctx context.Context, c *client.Client, names []string, rejection error) error {
 	m, err := c.Admin().Members(ctx)
 	if err != nil {
-		return refused
+		return rejection
 	}
-	var all []string
+
+	var known []string
 	for _, n := range m.Nodes {
-		all = append(all, n.ID)
+		known = append(known, n.ID)
 	}
 	for _, name := range names {
-		if slices.Contains(all, name) {
+		if slices.Contains(known, name) {
 			continue
 		}
-		if near := suggest.Nearest(name, all); near != "" {
-			return fmt.Errorf("%w; did you mean %s?", refused, near)
+		if near := suggest.Nearest(name, known); near != "" {
+			return fmt.Errorf("%w; did you mean %s?", rejection, near)
 		}
-		return fmt.Errorf("%w; known nodes: %s", refused, strings.Join(all, " "))
+		return fmt.Errorf("%w; known nodes: %s", rejection, strings.Join(known, " "))
 	}
-	return refused
+	return rejection
 }
 
 // completeNodes returns a function that completes all arguments, the ids of nodes.

@@ -81,6 +81,7 @@ func (p *pageReader) page(ctx context.Context, n client.MapNode, path string) ([
 		}
 		scheme = "https"
 	}
+
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, scheme+"://"+n.HTTPAddr+path, nil)
 	if err != nil {
 		return nil, err
@@ -88,17 +89,19 @@ func (p *pageReader) page(ctx context.Context, n client.MapNode, path string) ([
 	if p.token != "" && (n.TLS || secure.IsLoopback(n.HTTPAddr)) { // never send the token in plaintext over a network
 		req.Header.Set("Authorization", "Bearer "+p.token)
 	}
+
 	resp, err := p.http.Do(req)
 	if err != nil {
 		return nil, err
 	}
 	defer resp.Body.Close()
+
 	switch resp.StatusCode {
 	case http.StatusOK, http.StatusServiceUnavailable:
 		return io.ReadAll(io.LimitReader(resp.Body, maxPageBytes))
 	case http.StatusUnauthorized, http.StatusForbidden:
-		why, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<10))
-		return nil, fmt.Errorf("the node returned %s: %s", resp.Status, why)
+		reason, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<10))
+		return nil, fmt.Errorf("the node returned %s: %s", resp.Status, reason)
 	default:
 		return nil, fmt.Errorf("the node returned %s", resp.Status)
 	}

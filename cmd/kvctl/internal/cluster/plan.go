@@ -37,6 +37,7 @@ func newPlan(a *cli.App) *cobra.Command {
 		Example: "  kvctl plan --watch",
 	}
 	cli.AddCommands(cmd, newPlanPause(a), newPlanResume(a))
+
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if !watch {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error { return printPlan(ctx, a, c) })
@@ -46,6 +47,7 @@ func newPlan(a *cli.App) *cobra.Command {
 		}
 		return a.WithClient(cmd, 0, func(ctx context.Context, c *client.Client) error { return watchPlan(ctx, a, c) })
 	}
+
 	cmd.Flags().BoolVar(&watch, "watch", false, "stream updates until interrupted (one object per line with -o json)")
 	return cmd
 }
@@ -78,13 +80,13 @@ func newPlanResume(a *cli.App) *cobra.Command {
 	}
 }
 
-func pausePlan(a *cli.App, cmd *cobra.Command, paused bool, said string) error {
+func pausePlan(a *cli.App, cmd *cobra.Command, paused bool, summary string) error {
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 		policy, _, err := c.Admin().SetPolicy(ctx, client.PolicyChange{Paused: &paused}, false)
 		if err != nil {
 			return err
 		}
-		return a.PrintRow(view.NewPolicy(policy), []string{"PAUSED"}, []any{policy.Paused}, said)
+		return a.PrintRow(view.NewPolicy(policy), []string{"PAUSED"}, []any{policy.Paused}, summary)
 	})
 }
 
@@ -98,27 +100,30 @@ func printPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(view.NewPlan(m))
 	}
+
 	var lines []string
 	if a.Output == cli.OutputText && m.Policy.Paused {
 		lines = append(lines, pausedText(m.Policy))
 	}
-	silent := view.UnreachableNodes(m)
+	unreachable := view.UnreachableNodes(m)
 	if a.Output == cli.OutputText || len(m.Open) == 0 {
-		for _, n := range silent {
+		for _, n := range unreachable {
 			lines = append(lines, unreachableText(n))
 		}
 	}
-	if len(m.Open) == 0 && len(silent) == 0 {
+	if len(m.Open) == 0 && len(unreachable) == 0 {
 		lines = append(lines, nothingOpen)
 	}
 	if m.ShardAdvice != "" && (a.Output == cli.OutputText || len(m.Open) == 0) {
 		lines = append(lines, cli.OneLine(m.ShardAdvice))
 	}
+
 	for _, line := range lines {
 		if _, err := fmt.Fprintln(a.Stdout, line); err != nil {
 			return err
 		}
 	}
+
 	if len(m.Open) == 0 {
 		return nil
 	}
@@ -161,11 +166,13 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 	for first := true; ctx.Err() == nil; first = false {
 		m, err := c.Admin().Members(ctx)
 		switch {
-		case ctx.Err() != nil: // the user has seen enough
+		case ctx.Err() != nil: // interrupted or timed out
 		case err != nil && (first || !errors.Is(err, client.ErrUnavailable)):
 			return err
+
 		case err != nil:
 			fmt.Fprintln(a.Stderr, "kvctl: the cluster is unreachable: "+cli.OneLine(err.Error()))
+
 		case a.Output == cli.OutputJSON:
 			plan := view.NewPlan(m)
 			line, err := cli.MarshalJSON(plan)
@@ -178,6 +185,7 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 					return err
 				}
 			}
+
 		default:
 			lines := append(unreachableLines(view.UnreachableNodes(m)), moveLines(m.Open)...)
 			p.Show(lines)
@@ -185,6 +193,7 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 				p.ShowMessage(nothingOpen)
 			}
 		}
+
 		_ = waitForNextPoll(ctx)
 	}
 	return nil

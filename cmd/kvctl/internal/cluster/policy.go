@@ -79,6 +79,7 @@ func newPolicySet(a *cli.App) *cobra.Command {
 					set()
 				}
 			}
+
 			switch {
 			case change == client.PolicyChange{}:
 				return cli.Usagef("nothing to set: specify --replicas, --heal-after, --steps, --auto-shards or --join")
@@ -89,11 +90,13 @@ func newPolicySet(a *cli.App) *cobra.Command {
 			case replicas < 0 || steps < 0:
 				return cli.Usagef("--replicas and --steps must not be negative")
 			}
+
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 				return setPolicy(ctx, a, c, change, dryRun)
 			})
 		},
 	}
+
 	cmd.Flags().IntVar(&replicas, "replicas", 0, "number of replicas per shard (0 for the default: 3, or one per node in smaller clusters)")
 	cmd.Flags().Var(&healAfter, "heal-after",
 		"how long a node can be unreachable before its replicas are replaced: at least 10s, or never; 0 restores the default")
@@ -146,31 +149,34 @@ func healAfterText(d time.Duration) string {
 
 // setPolicy changes the policy, and prints the new policy with the moves that follow from it.
 func setPolicy(ctx context.Context, a *cli.App, c *client.Client, change client.PolicyChange, dryRun bool) error {
-	policy, work, err := c.Admin().SetPolicy(ctx, change, dryRun)
+	policy, moves, err := c.Admin().SetPolicy(ctx, change, dryRun)
 	if err != nil {
 		return err
 	}
 	if err := printPolicy(a, policy, struct {
 		view.Policy
 		Open []view.Move `json:"open"`
-	}{view.NewPolicy(policy), view.NewMoves(work)}); err != nil || a.Output != cli.OutputText {
+	}{view.NewPolicy(policy), view.NewMoves(moves)}); err != nil || a.Output != cli.OutputText {
 		return err
 	}
-	said := "track progress with 'kvctl plan'"
+
+	summary := "track progress with 'kvctl plan'"
 	if dryRun {
-		said = "nothing was changed"
-	} else if len(work) == 0 {
+		summary = "nothing was changed"
+	} else if len(moves) == 0 {
 		return nil
 	}
-	if err := printMoves(a, withoutProgress(work)); err != nil {
+	if err := printMoves(a, withoutProgress(moves)); err != nil {
 		return err
 	}
-	_, err = fmt.Fprintln(a.Stdout, said)
+	_, err = fmt.Fprintln(a.Stdout, summary)
 	return err
 }
 
 func printPolicy(a *cli.App, p client.Policy, asJSON any) error {
-	replicas, steps, paused := fmt.Sprint(p.Replicas), fmt.Sprint(p.Steps), "no"
+	replicas := fmt.Sprint(p.Replicas)
+	steps := fmt.Sprint(p.Steps)
+	paused := "no"
 	if p.Replicas == 0 {
 		replicas = "3, or one per node in smaller clusters"
 	}
@@ -180,10 +186,14 @@ func printPolicy(a *cli.App, p client.Policy, asJSON any) error {
 	if p.Paused {
 		paused = "for " + cli.ShortDurationText(view.PausedFor(p))
 	}
-	healAfter, join, autoShards := healAfterText(p.HealAfter), view.FormatJoinPolicy(p.RequestJoin), "off"
+
+	healAfter := healAfterText(p.HealAfter)
+	join := view.FormatJoinPolicy(p.RequestJoin)
+	autoShards := "off"
 	if p.AutoShards {
 		autoShards = "on"
 	}
+
 	return a.PrintRow(asJSON, []string{"REPLICAS", "HEAL AFTER", "STEPS", "PAUSED", "JOIN", "AUTO SHARDS"},
 		[]any{replicas, healAfter, steps, paused, join, autoShards},
 		fmt.Sprintf("replicas: %s\nheal after: %s\nsteps: %s\npaused: %s\njoin: %s\nauto shards: %s", replicas, healAfter, steps, paused, join, autoShards))

@@ -44,12 +44,14 @@ func newQuotaSet(a *cli.App) *cobra.Command {
 			if cmd.Flags().Changed("bytes") {
 				change.Bytes = new(uint64(size))
 			}
+
 			switch {
 			case change.Keys == nil && change.Bytes == nil:
 				return cli.Usagef("a limit is required: specify --keys, --bytes or both")
 			case size < 0:
 				return cli.Usagef("--bytes must not be negative")
 			}
+
 			return a.ChangeAccess(cmd, cli.AccessChange{Quota: view.PrintableName(args[0])},
 				"quota for "+cli.FormatCell(args[0])+" set",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
@@ -57,6 +59,7 @@ func newQuotaSet(a *cli.App) *cobra.Command {
 				})
 		},
 	}
+
 	cmd.Flags().Uint64Var(&keys, "keys", 0, "maximum number of keys")
 	cmd.Flags().Var(&size, "bytes", "maximum total `size` of keys and values, such as 10GiB")
 	return cmd
@@ -84,24 +87,24 @@ func newQuotaList(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				all, err := c.Admin().Quotas(ctx)
+				quotas, err := c.Admin().Quotas(ctx)
 				if err != nil {
 					return err
 				}
-				return printQuotas(a, all)
+				return printQuotas(a, quotas)
 			})
 		},
 	}
 }
 
-func printQuotas(a *cli.App, all []client.Quota) error {
+func printQuotas(a *cli.App, quotas []client.Quota) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
 			Quotas []view.Quota `json:"quotas"`
-		}{view.NewQuotas(all)})
+		}{view.NewQuotas(quotas)})
 	}
 	t := a.NewTable("PREFIX", "KEYS", "KEY LIMIT", "BYTES", "BYTE LIMIT", "USAGE")
-	for _, q := range all {
+	for _, q := range quotas {
 		t.AddRow(cli.FormatCell(q.Prefix), q.UsedKeys, limitText(q.Keys, strconv.FormatUint(q.Keys, 10)),
 			cli.BytesText(q.UsedBytes), limitText(q.Bytes, cli.BytesText(q.Bytes)), fullText(q))
 	}

@@ -33,25 +33,27 @@ func newRebalance(a *cli.App) *cobra.Command {
 			if wait {
 				timeout = 0
 			}
+
 			return a.WithClient(cmd, timeout, func(ctx context.Context, c *client.Client) error {
-				_, work, err := c.Admin().Reshard(ctx, client.ShardChange{Rebalance: true}, dryRun)
+				_, moves, err := c.Admin().Reshard(ctx, client.ShardChange{Rebalance: true}, dryRun)
 				if wait {
-					work, err = nil, awaitRebalance(ctx, a, c, err)
+					moves, err = nil, awaitRebalance(ctx, a, c, err)
 				}
 				if err != nil {
 					return err
 				}
-				return printRebalance(a, withoutProgress(work), dryRun)
+				return printRebalance(a, withoutProgress(moves), dryRun)
 			})
 		},
 	}
+
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "preview the changes without applying them")
 	cmd.Flags().BoolVar(&wait, "wait", false, "wait for completion; if interrupted, the operation continues in the background")
 	return cmd
 }
 
-// awaitRebalance repeats the request while the cluster refuses it, and then waits until no slots move. err is the result of
-// the first request.
+// awaitRebalance retries the request while the cluster rejects it, and then waits until no slots are moving. err is the
+// result of the first attempt.
 func awaitRebalance(ctx context.Context, a *cli.App, c *client.Client, err error) error {
 	for p := cli.NewProgress(a.Stderr); errors.Is(err, client.ErrRefused); _, _, err = c.Admin().Reshard(ctx, client.ShardChange{Rebalance: true}, false) {
 		p.ShowMessage("waiting: " + cli.OneLine(err.Error()))
@@ -63,6 +65,7 @@ func awaitRebalance(ctx context.Context, a *cli.App, c *client.Client, err error
 	if err != nil {
 		return err
 	}
+
 	return awaitTask(ctx, a, clusterTask{
 		subject:    "the rebalance",
 		statusHint: "'kvctl plan'",
@@ -75,24 +78,26 @@ func awaitRebalance(ctx context.Context, a *cli.App, c *client.Client, err error
 	})
 }
 
-func printRebalance(a *cli.App, work []client.Move, dryRun bool) error {
+func printRebalance(a *cli.App, moves []client.Move, dryRun bool) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
 			Open []view.Move `json:"open"`
-		}{view.NewMoves(work)})
+		}{view.NewMoves(moves)})
 	}
-	said := "track progress with 'kvctl plan'"
+
+	summary := "track progress with 'kvctl plan'"
 	switch {
-	case len(work) == 0:
-		said = "nothing to move: the shards are balanced"
+	case len(moves) == 0:
+		summary = "nothing to move: the shards are balanced"
 	case dryRun:
-		said = "dry run: nothing was changed"
+		summary = "dry run: nothing was changed"
 	}
-	if len(work) > 0 {
-		if err := printMoves(a, work); err != nil {
+
+	if len(moves) > 0 {
+		if err := printMoves(a, moves); err != nil {
 			return err
 		}
 	}
-	_, err := fmt.Fprintln(a.Stdout, said)
+	_, err := fmt.Fprintln(a.Stdout, summary)
 	return err
 }

@@ -40,6 +40,7 @@ func newRecover(a *cli.App) *cobra.Command {
 			if apply != "" {
 				return applyRecovery(a, cmd, apply)
 			}
+
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 				plan, err := c.Admin().PlanRecovery(ctx)
 				if err != nil {
@@ -49,6 +50,7 @@ func newRecover(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().StringVar(&file, "plan", "", "write the plan to a new `file` (- for stdout)")
 	cmd.Flags().StringVar(&apply, "apply", "", "execute the recovery plan in this `file` (- for stdin)")
 	return cmd
@@ -90,6 +92,7 @@ func readPlan(a *cli.App, file string) (*client.RecoveryPlan, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the plan: %w", err)
 	}
+
 	plan := new(client.RecoveryPlan)
 	data, err = textfile.ToUTF8(data)
 	if err == nil {
@@ -145,6 +148,7 @@ func printRecovery(a *cli.App, p *client.RecoveryPlan, file string) error {
 		_, err := fmt.Fprintln(a.Stdout, "nothing to recover: every shard has a quorum")
 		return err
 	}
+
 	t := a.NewTable("SHARD", "RECOVER FROM", "COMPLETE THROUGH", "LAST ENTRY", "LOST")
 	for _, s := range p.Shards {
 		name := fmt.Sprint(s.ID)
@@ -183,10 +187,12 @@ func explainRecovery(a *cli.App, p *client.RecoveryPlan, file string) error {
 			fmt.Fprintf(a.Stdout, "  and up to %d more\n", p.MoreTorn)
 		}
 	}
+
 	fmt.Fprintln(a.Stdout, "\nA standby or backup may have the lost writes. To refill from it, see \"Loss of quorum\" in docs/operations/troubleshooting.md.")
 	for _, c := range p.Copies {
 		fmt.Fprintf(a.Stdout, "  %s %s: complete through %s or later\n", c.Kind, cli.FormatCell(c.Name), clockText(c.Reported))
 	}
+
 	fmt.Fprintf(a.Stdout,
 		"\nThis plan abandons these nodes: %s. If you can repair them or their disks, do that instead to avoid data loss.\n"+
 			"Otherwise, never restart them with their old data. The cluster would reject a single stale node, but several\n"+

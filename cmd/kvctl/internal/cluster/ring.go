@@ -32,6 +32,7 @@ func newRing(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				ring := view.NewRing(m)
 				if len(args) == 1 {
 					ring.KeepShardOf(m, args[0])
@@ -45,17 +46,17 @@ func newRing(a *cli.App) *cobra.Command {
 	}
 }
 
-// findLeaders asks all nodes who leads the shards that have no leader in the cluster map. The node that sent the map knows
-// only the leaders of its own replicas.
+// findLeaders queries all nodes for the leaders of shards that have none in the cluster map. The node that sent the map
+// knows only the leaders of the shards that it hosts.
 func findLeaders(ctx context.Context, c *client.Client, shards []view.RingShard) {
 	st, err := c.Admin().Status(ctx)
 	if err != nil {
 		return
 	}
-	for _, has := range st.Shards {
+	for _, shard := range st.Shards {
 		for i := range shards {
-			if shards[i].ID == has.ID {
-				shards[i].Leader = cmp.Or(shards[i].Leader, has.Leader)
+			if shards[i].ID == shard.ID {
+				shards[i].Leader = cmp.Or(shards[i].Leader, shard.Leader)
 			}
 		}
 	}
@@ -65,16 +66,18 @@ func printRing(a *cli.App, r view.Ring) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(r)
 	}
+
 	if r.Slot != nil {
 		fmt.Fprintf(a.Stdout, "epoch %d, slot %d\n\n", r.Epoch, *r.Slot)
 	} else {
-		most := 0
+		maxSlots := 0
 		for _, s := range r.Shards {
-			most = max(most, s.Slots)
+			maxSlots = max(maxSlots, s.Slots)
 		}
 		fmt.Fprintf(a.Stdout, "epoch %d, %d slots on %d shards, max/mean ratio %.3f\n\n",
-			r.Epoch, r.Slots, len(r.Shards), float64(most*len(r.Shards))/float64(r.Slots))
+			r.Epoch, r.Slots, len(r.Shards), float64(maxSlots*len(r.Shards))/float64(r.Slots))
 	}
+
 	t := a.NewTable("SHARD", "SLOTS", "SHARE", "WEIGHT", "LEADER", "REPLICAS")
 	for _, s := range r.Shards {
 		replicas := slices.Clone(s.Replicas)

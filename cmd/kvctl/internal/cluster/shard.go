@@ -71,6 +71,7 @@ func printShards(a *cli.App, shards []client.ShardStatus, open []client.Move) er
 			Shards []view.MemberShard `json:"shards"`
 		}{out})
 	}
+
 	t := a.NewTable("SHARD", "STATE", "SLOTS", "SHARE", "KEYS", "DATA", "LEADER", "REPLICAS")
 	for _, s := range shards {
 		slots := fmt.Sprint(s.Slots)

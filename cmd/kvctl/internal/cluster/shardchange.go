@@ -30,23 +30,25 @@ func changeShards(a *cli.App, cmd *cobra.Command, w shardChange) error {
 	if w.wait {
 		timeout = 0
 	}
+
 	return a.WithClient(cmd, timeout, func(ctx context.Context, c *client.Client) error {
-		added, work, err := c.Admin().Reshard(ctx, w.ShardChange, w.dryRun)
+		added, moves, err := c.Admin().Reshard(ctx, w.ShardChange, w.dryRun)
 		if err != nil {
 			return err
 		}
+
 		ids := w.Remove
 		if w.Add > 0 {
 			ids = added
 		}
-		work = w.movesOf(ids, work)
+		moves = w.movesOf(ids, moves)
 		if w.wait {
-			if err := awaitTask(ctx, a, newShardTask(a, c, w, ids, work)); err != nil {
+			if err := awaitTask(ctx, a, newShardTask(a, c, w, ids, moves)); err != nil {
 				return err
 			}
-			work = nil
+			moves = nil
 		}
-		return printShardChange(a, w, ids, work)
+		return printShardChange(a, w, ids, moves)
 	})
 }
 
@@ -73,6 +75,7 @@ func newShardAdd(a *cli.App) *cobra.Command {
 			return changeShards(a, cmd, w)
 		},
 	}
+
 	cmd.Flags().IntVar(&w.Add, "count", w.Add, "number of shards to add")
 	w.addFlags(cmd)
 	return cmd
@@ -104,6 +107,7 @@ func newShardRemove(a *cli.App) *cobra.Command {
 			return changeShards(a, cmd, w)
 		},
 	}
+
 	w.addFlags(cmd)
 	return cmd
 }
@@ -139,20 +143,21 @@ func printShardChange(a *cli.App, w shardChange, ids []uint32, moves []client.Mo
 			return err
 		}
 	}
-	to, said := "off", "emptied and scheduled for removal"
+
+	direction, summary := "off", "emptied and scheduled for removal"
 	if w.Add > 0 {
-		to, said = "to", "added and rebalanced"
+		direction, summary = "to", "added and rebalanced"
 	}
 	names := shardNames(ids)
 	switch {
 	case w.wait:
-		said = fmt.Sprintf("%s: %s", names, said)
+		summary = fmt.Sprintf("%s: %s", names, summary)
 	case w.dryRun:
-		said = fmt.Sprintf("would move %s %s %s. Dry run: nothing was changed", slotsText(moves), to, names)
+		summary = fmt.Sprintf("would move %s %s %s. Dry run: nothing was changed", slotsText(moves), direction, names)
 	default:
-		said = fmt.Sprintf("moving %s %s %s. Track progress with 'kvctl plan'", slotsText(moves), to, names)
+		summary = fmt.Sprintf("moving %s %s %s. Track progress with 'kvctl plan'", slotsText(moves), direction, names)
 	}
-	_, err := fmt.Fprintln(a.Stdout, said)
+	_, err := fmt.Fprintln(a.Stdout, summary)
 	return err
 }
 
@@ -173,10 +178,12 @@ func newShardTask(a *cli.App, c *client.Client, w shardChange, ids []uint32, sta
 			return !slices.ContainsFunc(started, func(m client.Move) bool { return m.ToShard == id })
 		})
 	}
+
 	cancelHint := pauseHint(a)
 	if w.Add > 0 {
 		cancelHint = fmt.Sprintf("undo it with `%s`", shell.Command(a.CommandPrefix+" shard remove", strings.Fields(idsText(ids))...))
 	}
+
 	return clusterTask{
 		subject:    shardNames(ids),
 		statusHint: "'kvctl plan'",
@@ -190,6 +197,7 @@ func newShardTask(a *cli.App, c *client.Client, w shardChange, ids []uint32, sta
 			if err != nil {
 				return nil, false, err
 			}
+
 			open := w.movesOf(ids, members.Open)
 			done, err := wait.isDone(m)
 			return moveLines(open), done && len(open) == 0, err
@@ -201,7 +209,7 @@ func newShardTask(a *cli.App, c *client.Client, w shardChange, ids []uint32, sta
 type shardWait struct {
 	isAdd bool
 	ids   []uint32
-	epoch uint64          // of the newest map so far
+	epoch uint64          // the highest map epoch seen so far
 	seen  map[uint32]bool // shards of this change that were in the map
 }
 
@@ -212,8 +220,9 @@ func (w *shardWait) isDone(m *client.Map) (bool, error) {
 		return false, nil
 	}
 	w.epoch = m.Epoch
-	having := 0
-	has := make(map[uint32]bool)
+
+	withSlots := 0
+	inMap := make(map[uint32]bool)
 	for _, s := range m.Shards {
 		if !slices.Contains(w.ids, s.ID) {
 			continue
@@ -222,17 +231,18 @@ func (w *shardWait) isDone(m *client.Map) (bool, error) {
 			return false, &revertedError{fmt.Sprintf("shard %d is leaving", s.ID), "kvctl shard list"}
 		}
 		if s.Slots > 0 {
-			having++
+			withSlots++
 		}
-		has[s.ID], w.seen[s.ID] = true, true
+		inMap[s.ID], w.seen[s.ID] = true, true
 	}
+
 	if !w.isAdd {
-		return having == 0, nil
+		return withSlots == 0, nil
 	}
 	for _, id := range w.ids {
-		if w.seen[id] && !has[id] {
+		if w.seen[id] && !inMap[id] {
 			return false, &revertedError{fmt.Sprintf("shard %d was removed", id), "kvctl shard list"}
 		}
 	}
-	return having == len(w.ids), nil
+	return withSlots == len(w.ids), nil
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// slotMoves returns the moves of slots, without those of replicas.
+// slotMoves returns the slot moves in open, omitting replica moves.
 func slotMoves(open []client.Move) []client.Move {
 	return slices.DeleteFunc(slices.Clone(open), func(m client.Move) bool { return m.ToShard == 0 })
 }
@@ -21,7 +21,7 @@ const severalShards = math.MaxUint32
 // mergeWaitingMoves merges moves of slots that wait for the same reason into one line. A new shard gets slots from all
 // others, so there may be many such moves.
 func mergeWaitingMoves(open []client.Move) (merged []client.Move) {
-	index := make(map[string]int) // in merged, by reason
+	index := make(map[string]int) // reason to index in merged
 	for _, m := range open {
 		i, ok := index[m.Why]
 		if m.ToShard == 0 || m.Why == "" || !ok {
@@ -31,9 +31,13 @@ func mergeWaitingMoves(open []client.Move) (merged []client.Move) {
 			merged = append(merged, m)
 			continue
 		}
+
 		sum := &merged[i]
-		sum.ToShard, sum.Slots = severalShards, sum.Slots+m.Slots
-		sum.Copied, sum.Of, sum.Since = sum.Copied+m.Copied, sum.Of+m.Of, max(sum.Since, m.Since)
+		sum.ToShard = severalShards
+		sum.Slots += m.Slots
+		sum.Copied += m.Copied
+		sum.Of += m.Of
+		sum.Since = max(sum.Since, m.Since)
 	}
 	return merged
 }
@@ -58,15 +62,15 @@ func remainingSlotsText(open []client.Move) string {
 		return ""
 	}
 	text := "total: " + slotsText(moves)
-	var rate, left float64 // in bytes per second, and in bytes
+	var bytesPerSecond, bytesLeft float64
 	for _, m := range moves {
 		if m.Copied > 0 && m.Since >= time.Second {
-			rate += float64(m.Copied) / m.Since.Seconds()
+			bytesPerSecond += float64(m.Copied) / m.Since.Seconds()
 		}
-		left += float64(m.Of - min(m.Copied, m.Of))
+		bytesLeft += float64(m.Of - min(m.Copied, m.Of))
 	}
-	if rate > 0 && left > 0 {
-		text += fmt.Sprintf(", %s left", cli.ShortDurationText(time.Duration(left/rate*float64(time.Second))))
+	if bytesPerSecond > 0 && bytesLeft > 0 {
+		text += fmt.Sprintf(", %s left", cli.ShortDurationText(time.Duration(bytesLeft/bytesPerSecond*float64(time.Second))))
 	}
 	return text
 }

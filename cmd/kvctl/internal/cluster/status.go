@@ -39,6 +39,7 @@ func printStatus(a *cli.App, st client.Status) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(view.NewStatus(st))
 	}
+
 	fmt.Fprintf(a.Stdout, "cluster %s, epoch %d, revision %d\n\n", st.ClusterID, st.Epoch, st.Revision)
 	nodes := a.NewTable("NODE", "CLIENT", "PEER", "HTTP", "VERSION", "STATE")
 	for _, n := range st.Nodes {
@@ -47,6 +48,7 @@ func printStatus(a *cli.App, st client.Status) error {
 	if err := nodes.Flush(); err != nil {
 		return err
 	}
+
 	fmt.Fprintln(a.Stdout)
 	shards := a.NewTable("SHARD", "LEADER", "TERM", "APPLIED", "KEYS", "SIZE", "IN USE", "SLOTS", "REPLICAS")
 	for _, s := range st.Shards {
@@ -55,6 +57,7 @@ func printStatus(a *cli.App, st client.Status) error {
 	if err := shards.Flush(); err != nil {
 		return err
 	}
+
 	if text := zookeeperText(st.Nodes); text != "" {
 		fmt.Fprintln(a.Stdout, "\n"+text)
 	}
@@ -81,8 +84,8 @@ func zookeeperText(nodes []client.NodeStatus) string {
 	return "ZooKeeper client connections: " + strings.Join(parts, ", ")
 }
 
-// warningsOf returns one line per warning of the nodes, with all nodes that report it. Further lines name the shards whose
-// calls have failed or taken over a second lately, whatever the cause.
+// warningsOf returns one line per node warning, listing all nodes that report it. Further lines name the shards whose
+// requests recently failed or took over a second, whatever the cause.
 func warningsOf(st client.Status) []string {
 	var texts []string
 	affected := map[string][]string{}
@@ -97,6 +100,7 @@ func warningsOf(st client.Status) []string {
 	for i, text := range texts {
 		texts[i] = "warning: " + strings.Join(affected[text], " ") + ": " + cli.OneLine(text)
 	}
+
 	for _, s := range st.Shards {
 		shard := fmt.Sprintf("warning: shard %d", s.ID)
 		if s.Leader != "" {
@@ -141,6 +145,7 @@ func replicasText(s client.ShardStatus) string {
 			parts = append(parts, r.Node)
 		}
 	}
+
 	for _, r := range s.Copies {
 		if r.Applied < s.Applied {
 			parts = append(parts, fmt.Sprintf("%s(learner, -%d)", r.Node, s.Applied-r.Applied))

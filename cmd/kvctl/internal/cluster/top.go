@@ -47,34 +47,39 @@ func printTop(a *cli.App, top view.Top) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(top)
 	}
+
 	fmt.Fprintf(a.Stdout, "%.0f requests/s on %d of %d nodes\n", top.CallsPerSecond, top.Nodes, top.Nodes+len(top.Problems))
 	for _, p := range top.Problems {
 		fmt.Fprintf(a.Stdout, "%s is unreachable: %s\n", p.Node, p.Problem)
 	}
-	busy := func(title string, all []view.LoadEntry, name func(view.LoadEntry) string, more ...string) error {
-		if len(all) == 0 {
+
+	printLoads := func(title string, entries []view.LoadEntry, name func(view.LoadEntry) string, extraHeaders ...string) error {
+		if len(entries) == 0 {
 			return nil
 		}
+
 		fmt.Fprintln(a.Stdout)
-		t := a.NewTable(append([]string{title, "REQUESTS/S", "SHARE", "BYTES/S"}, more...)...)
-		for _, b := range all[:min(len(all), maxLoadRows)] {
+		t := a.NewTable(append([]string{title, "REQUESTS/S", "SHARE", "BYTES/S"}, extraHeaders...)...)
+		for _, b := range entries[:min(len(entries), maxLoadRows)] {
 			cells := []any{name(b), fmt.Sprintf("%.0f", b.CallsPerSecond), fmt.Sprintf("%.0f%%", 100*b.Share), cli.BytesText(uint64(b.BytesPerSecond))}
-			if len(more) > 0 {
+			if len(extraHeaders) > 0 {
 				cells = append(cells, cli.OrDash(b.User))
 			}
 			t.AddRow(cells...)
 		}
 		return t.Flush()
 	}
-	if err := busy("PREFIX", top.Prefixes, func(b view.LoadEntry) string { return cmp.Or(cli.FormatCell(b.Prefix), "(others)") }, "USER"); err != nil {
+
+	if err := printLoads("PREFIX", top.Prefixes, func(b view.LoadEntry) string { return cmp.Or(cli.FormatCell(b.Prefix), "(others)") }, "USER"); err != nil {
 		return err
 	}
-	if err := busy("USER", top.Users, func(b view.LoadEntry) string { return cli.OrDash(b.User) }); err != nil {
+	if err := printLoads("USER", top.Users, func(b view.LoadEntry) string { return cli.OrDash(b.User) }); err != nil {
 		return err
 	}
 	if err := printAllShardLoads(a, top.AllShards); err != nil {
 		return err
 	}
+
 	if len(top.UnderWay) == 0 {
 		return nil
 	}

@@ -37,6 +37,7 @@ func newUI(a *cli.App) *cobra.Command {
 			return serveUI(cmd.Context(), a, port)
 		},
 	}
+
 	cmd.Flags().IntVar(&port, "port", 0, "local port to listen on (0 picks a free port)")
 	return cmd
 }
@@ -54,6 +55,7 @@ func serveUI(ctx context.Context, a *cli.App, port int) error {
 		return &cli.TargetError{Err: err}
 	}
 	defer pages.Close()
+
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(port)))
 	if err != nil {
 		return fmt.Errorf("start dashboard listener: %w", err)
@@ -61,6 +63,7 @@ func serveUI(ctx context.Context, a *cli.App, port int) error {
 	var site secure.Site
 	server := &http.Server{Handler: drain.Handler(site.RequireLocalHost(site.BlockCrossOrigin(pages), l.Addr())), ReadHeaderTimeout: uiHeaderTimeout}
 	defer context.AfterFunc(ctx, func() { _ = server.Close() })() // running requests of the browser may be aborted
+
 	if _, err := fmt.Fprintf(a.Stdout, "http://%s/ui/#secret=%s\n", l.Addr(), cfg.Secret); err != nil {
 		return err
 	}
@@ -68,6 +71,7 @@ func serveUI(ctx context.Context, a *cli.App, port int) error {
 		return err
 	}
 	a.PrintHint("open this URL in a browser; press Ctrl-C to stop")
+
 	if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}

@@ -101,18 +101,20 @@ func printUpgrade(a *cli.App, u UpgradeJSON) error {
 
 // describeNextStep describes the next step of the upgrade.
 func (u *UpgradeJSON) describeNextStep() string {
-	top, behind := u.Level, []string(nil)
+	highest, behind := u.Level, []string(nil)
 	for _, n := range u.Nodes {
-		top = max(top, n.Level)
+		highest = max(highest, n.Level)
 	}
-	if top == u.Level { // kvctl itself may be the first program of the new release
-		top = max(top, level.Newest)
+	if highest == u.Level { // kvctl itself may be the first program of the new release
+		highest = max(highest, level.Newest)
 	}
+
 	for _, n := range u.Nodes {
-		if n.Level < top && u.Level < top { // nodes that were excluded with finish --without are not behind
+		if n.Level < highest && u.Level < highest { // nodes that were excluded with finish --without are not behind
 			behind = append(behind, n.ID)
 		}
 	}
+
 	switch {
 	case u.Next > u.Level:
 		features := levelFeatures[min(u.Level+1, len(levelFeatures)):min(u.Next+1, len(levelFeatures))]
@@ -153,6 +155,7 @@ func newUpgradeFinish(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().StringSliceVar(&without, "without", nil, "permanently lost nodes to exclude, such as n3,n4")
 	return cmd
 }

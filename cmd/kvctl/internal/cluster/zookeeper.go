@@ -55,6 +55,7 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 				ctx, cancel = context.WithTimeout(ctx, a.Timeout)
 				defer cancel()
 			}
+
 			from, err := openTree(ctx, a, args[0], fromLogins)
 			if err != nil {
 				return err
@@ -65,10 +66,12 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 				return err
 			}
 			defer to.Close()
+
 			c := newTreeCopy(from, to, maxReplay)
 			bar := cli.NewProgressBar(a.Stderr, "copying")
 			err = c.run(ctx, func() { bar.Show(-1, cli.CountText(c.copiedZnodes(), "znode")) })
 			bar.Clear()
+
 			err = cmp.Or(ctx.Err(), err)
 			if err != nil && c.result.Znodes > 0 {
 				err = fmt.Errorf("stopped after copying %s; rerun the command to resume: %w", cli.CountText(c.result.Znodes, "znode"), err)
@@ -79,6 +82,7 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 			return printCopyResult(a, c.result)
 		},
 	}
+
 	cmd.Flags().StringVar(&fromLogins, "from-logins", "", "`file` containing credentials for FROM, one USER:PASSWORD per line")
 	cmd.Flags().StringVar(&toLogins, "to-logins", "", "`file` containing credentials for TO; for kvd, use a token as the password")
 	cmd.Flags().Uint32Var(&maxReplay, "max-replay", defaultMaxReplay,
@@ -93,7 +97,9 @@ func printCopyResult(a *cli.App, r copyResult) error {
 	if r.Ephemeral > 0 {
 		fmt.Fprintf(&text, "; skipped %s", cli.CountText(r.Ephemeral, "ephemeral znode"))
 	}
-	aclVersions := 0 // in ZooKeeper, nearly every znode with an ACL has a different one
+
+	// Only count ACL version mismatches: in ZooKeeper, nearly every znode with an ACL has one.
+	aclVersions := 0
 	for _, m := range r.NotPreserved {
 		if m.Counter == counterACLVersion {
 			aclVersions++
@@ -104,6 +110,7 @@ func printCopyResult(a *cli.App, r copyResult) error {
 	if aclVersions > 0 {
 		fmt.Fprintf(&text, "\nnot preserved: ACL versions of %s", cli.CountText(aclVersions, "znode"))
 	}
+
 	err := a.PrintRow(r, []string{"ZNODES", "EPHEMERAL", "NOT PRESERVED"}, []any{r.Znodes, r.Ephemeral, len(r.NotPreserved)}, text.String())
 	if err == nil && slices.ContainsFunc(r.NotPreserved, counterMismatch.allowsReuse) {
 		return errCountersTooLow
@@ -126,6 +133,7 @@ func openTree(ctx context.Context, a *cli.App, address, logins string) (*zkTree,
 	const sessionTimeout = 30 * time.Second
 	servers, root, _ := strings.Cut(address, "/")
 	t := &zkTree{root: strings.TrimSuffix("/"+root, "/")}
+
 	dial := net.DialTimeout
 	closeTLS := func() {}
 	if plain, withTLS := strings.CutPrefix(servers, "tls:"); withTLS {
@@ -141,19 +149,21 @@ func openTree(ctx context.Context, a *cli.App, address, logins string) (*zkTree,
 			return (&tls.Dialer{NetDialer: &net.Dialer{Timeout: timeout}, Config: cfg}).DialContext(ctx, network, addr)
 		}
 	}
+
 	var err error
 	t.Conn, _, err = zk.Connect(strings.Split(servers, ","), sessionTimeout, zk.WithDialer(dial), zk.WithLogger(noZooKeeperLog{}))
 	if err != nil {
 		closeTLS()
 		return nil, &cli.UsageError{Err: err}
 	}
-	stop := context.AfterFunc(ctx, t.Conn.Close) // ends the calls, which have no context
+	stop := context.AfterFunc(ctx, t.Conn.Close) // aborts in-flight requests, which take no context
 	t.close = func() {
 		if stop() {
 			t.Conn.Close()
 		}
 		closeTLS()
 	}
+
 	if err := t.logIn(logins); err != nil {
 		t.Close()
 		return nil, err

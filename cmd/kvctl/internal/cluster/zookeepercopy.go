@@ -75,19 +75,19 @@ func (c *treeCopy) copiedZnodes() int {
 }
 
 // forEachConcurrently calls do for all elements, up to maxConcurrentCopies at a time, and stops after an error.
-func forEachConcurrently[T any](ctx context.Context, all []T, progress func(), do func(T) error) error {
-	running, stopped := errgroup.WithContext(ctx)
-	running.SetLimit(maxConcurrentCopies)
-	for i, e := range all {
-		if stopped.Err() != nil {
+func forEachConcurrently[T any](ctx context.Context, items []T, progress func(), do func(T) error) error {
+	group, groupCtx := errgroup.WithContext(ctx)
+	group.SetLimit(maxConcurrentCopies)
+	for i, e := range items {
+		if groupCtx.Err() != nil {
 			break
 		}
-		running.Go(func() error { return do(e) })
+		group.Go(func() error { return do(e) })
 		if (i+1)%maxConcurrentCopies == 0 {
 			progress()
 		}
 	}
-	if err := cmp.Or(running.Wait(), ctx.Err()); err != nil {
+	if err := cmp.Or(group.Wait(), ctx.Err()); err != nil {
 		return err
 	}
 	progress()
@@ -107,6 +107,7 @@ func (c *treeCopy) copyZnode(path string) error {
 		c.result.Ephemeral++
 		return nil
 	}
+
 	acl, _, err := c.from.GetACL(source)
 	if err != nil {
 		return fmt.Errorf("read the ACL of %s: %w", source, err)
@@ -118,23 +119,25 @@ func (c *treeCopy) copyZnode(path string) error {
 	if err != nil {
 		return fmt.Errorf("list %s: %w", source, err)
 	}
-	later := followUp{path: target, counters: countersOf(stat), acl: acl, hasACL: slices.Equal(acl, c.openACL)}
+
+	pending := followUp{path: target, counters: countersOf(stat), acl: acl, hasACL: slices.Equal(acl, c.openACL)}
 	_, err = c.to.Create(target, data, zk.FlagPersistent, c.openACL)
 	existed := errors.Is(err, zk.ErrNodeExists)
 	if existed {
-		later.hasACL, err = c.overwrite(target, data, acl)
+		pending.hasACL, err = c.overwrite(target, data, acl)
 	}
 	if err != nil {
 		return fmt.Errorf("write %s: %w", target, err)
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.result.Znodes++
-	if existed || !later.hasACL || later.counters != (znodeCounters{}) {
-		c.followUps = append(c.followUps, later)
+	if existed || !pending.hasACL || pending.counters != (znodeCounters{}) {
+		c.followUps = append(c.followUps, pending)
 	}
 	for _, name := range children {
-		if child := path + "/" + name; rootedPath(c.from, child) != "/zookeeper" { // the servers' own
+		if child := path + "/" + name; rootedPath(c.from, child) != "/zookeeper" { // skip the servers' internal subtree
 			c.nextLevel = append(c.nextLevel, child)
 		}
 	}
@@ -159,6 +162,7 @@ func (c *treeCopy) overwrite(path string, data []byte, acl []zk.ACL) (hasACL boo
 			current = c.openACL
 		}
 	}
+
 	old, _, err := c.to.Get(path)
 	if err == nil && !bytes.Equal(old, data) {
 		_, err = c.to.Set(path, data, -1)

@@ -44,7 +44,7 @@ func countersOf(stat *zk.Stat) znodeCounters {
 
 // counterMismatch is a counter that differs between a znode and its copy.
 type counterMismatch struct {
-	Path    string `json:"path"` // of the copy
+	Path    string `json:"path"` // the path of the copied znode
 	Counter string `json:"counter"`
 	Source  uint32 `json:"source"`
 	Copy    uint32 `json:"copy"`
@@ -56,12 +56,12 @@ func (m counterMismatch) allowsReuse() bool {
 }
 
 func compareCounters(path string, source, copied znodeCounters) []counterMismatch {
-	all := []counterMismatch{
+	counters := []counterMismatch{
 		{path, counterVersion, source.version, copied.version},
 		{path, counterSequence, source.sequence, copied.sequence},
 		{path, counterACLVersion, source.aclVersion, copied.aclVersion},
 	}
-	return slices.DeleteFunc(all, func(m counterMismatch) bool { return m.Source == m.Copy })
+	return slices.DeleteFunc(counters, func(m counterMismatch) bool { return m.Source == m.Copy })
 }
 
 // finishZnode gives a znode its counters and its ACL, and records the counters that still differ from the source.
@@ -104,17 +104,20 @@ func (c *treeCopy) replayCounters(f followUp) (*zk.Stat, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	current := countersOf(stat)
 	err = c.replayVersions(f.path, data, c.replaySteps(current.version, f.counters.version))
 	if err != nil && !errors.Is(err, zk.ErrNoAuth) {
 		return nil, err
 	}
+
 	child := strings.TrimSuffix(f.path, "/") + "/kvctl-sequence"
 	err = c.replay(c.replaySteps(current.sequence, f.counters.sequence), 2*len(child),
 		&zk.CreateRequest{Path: child, Acl: c.openACL}, &zk.DeleteRequest{Path: child, Version: -1})
 	if err != nil && !errors.Is(err, zk.ErrNoAuth) {
 		return nil, err
 	}
+
 	if !f.hasACL {
 		return c.to.SetACL(f.path, f.acl, -1)
 	}

@@ -53,6 +53,7 @@ func newElect(a *cli.App) *cobra.Command {
 			if f.isCandidate {
 				f.value = args[1]
 			}
+
 			switch {
 			case !f.isCandidate && !f.observe:
 				return cli.Usagef("specify a VALUE to campaign with, or use --observe")
@@ -62,9 +63,11 @@ func newElect(a *cli.App) *cobra.Command {
 			if err := cli.CheckTTL(f.ttl); err != nil {
 				return err
 			}
+
 			return withSession(a, cmd, f.ttl, func(ctx context.Context, s *concurrency.Session) error { return elect(ctx, a, s, &f) })
 		},
 	}
+
 	addTTLFlag(cmd, &f.ttl)
 	cmd.Flags().BoolVar(&f.observe, "observe", false, "print the current leader and every leader change")
 	return cmd
@@ -89,9 +92,10 @@ func elect(ctx context.Context, a *cli.App, s *concurrency.Session, f *electFlag
 	if _, err := s.Client().Admin().ClusterMap(ctx); err != nil { // without a cluster, Observe would wait forever
 		return err
 	}
+
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	led := make(chan error, 1)
+	campaignErr := make(chan error, 1)
 	go func() {
 		var err error
 		if f.isCandidate {
@@ -101,11 +105,12 @@ func elect(ctx context.Context, a *cli.App, s *concurrency.Session, f *electFlag
 			}
 			stop()
 		}
-		led <- err
+		campaignErr <- err
 	}()
+
 	err := observe(ctx, a, e)
 	stop()
-	return errors.Join(<-led, err)
+	return errors.Join(<-campaignErr, err)
 }
 
 // lead campaigns until it is elected, calls elected, and leads until ctx ends.
@@ -143,7 +148,7 @@ func observe(ctx context.Context, a *cli.App, e concurrency.Election) error {
 type leaderJSON struct {
 	Token uint64  `json:"token"`
 	Owner string  `json:"owner"`
-	Value string  `json:"value"` // in base64
+	Value string  `json:"value"` // base64-encoded
 	Text  *string `json:"text,omitempty"`
 }
 

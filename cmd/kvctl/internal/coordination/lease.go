@@ -43,6 +43,7 @@ func newLeaseGrant(a *cli.App) *cobra.Command {
 			if err := cli.CheckTTL(ttl); err != nil {
 				return err
 			}
+
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 				id, err := c.Grant(ctx, ttl)
 				if err != nil {
@@ -100,6 +101,7 @@ func newLeaseKeepAlive(a *cli.App) *cobra.Command {
 			return keepAlive(ctx, a, c, id, ttl)
 		})
 	})
+
 	cmd.Flags().BoolVar(&once, "once", false, "renew the lease once and exit")
 	return cmd
 }
@@ -114,8 +116,8 @@ func renewLease(ctx context.Context, a *cli.App, c *client.Client, id uint64) (t
 	return ttl, errors.Join(err, a.Stdout.Flush())
 }
 
-// keepAlive renews a lease until ctx or the lease ends. It continues while the cluster does not answer, because time without
-// a leader does not count against the TTL.
+// keepAlive renews a lease until ctx is done or the lease is gone. It keeps trying while the cluster is unreachable,
+// because time without a leader does not count against the TTL.
 func keepAlive(ctx context.Context, a *cli.App, c *client.Client, id uint64, ttl time.Duration) error {
 	const perTTL = 3
 	for pause := ttl / perTTL; notify.Pause(ctx, pause) == nil; {
@@ -172,26 +174,26 @@ func newLeaseList(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-				all, err := c.Leases(ctx)
+				leases, err := c.Leases(ctx)
 				if err != nil {
 					return err
 				}
-				return printLeases(a, all)
+				return printLeases(a, leases)
 			})
 		},
 	}
 }
 
-func printLeases(a *cli.App, all []client.LeaseInfo) error {
+func printLeases(a *cli.App, leases []client.LeaseInfo) error {
 	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(view.NewLeases(all))
+		return a.PrintJSON(view.NewLeases(leases))
 	}
-	if len(all) == 0 {
+	if len(leases) == 0 {
 		_, err := fmt.Fprintln(a.Stdout, "there are no leases")
 		return err
 	}
 	t := a.NewTable("LEASE", "TTL", "LEFT")
-	for _, l := range all {
+	for _, l := range leases {
 		t.AddRow(view.LeaseID(l.ID), l.TTL, l.Left)
 	}
 	return t.Flush()

@@ -52,6 +52,7 @@ func newLock(a *cli.App) *cobra.Command {
 			return withSession(a, cmd, f.ttl, func(ctx context.Context, s *concurrency.Session) error { return lock(ctx, a, s, &f) })
 		},
 	}
+
 	addTTLFlag(cmd, &f.ttl)
 	cmd.Flags().StringVar(&f.name, "name", "", "lock `NAME`, for names that collide with a subcommand")
 	cmd.Flags().BoolVar(&f.shared, "shared", false, "acquire the lock in shared mode")
@@ -67,6 +68,7 @@ func (f *lockFlags) check(cmd *cobra.Command, args []string) error {
 		return err
 	}
 	f.command = command
+
 	changed := cmd.Flags().Changed
 	switch {
 	case len(args) > 1:
@@ -78,6 +80,7 @@ func (f *lockFlags) check(cmd *cobra.Command, args []string) error {
 	case !changed("name"):
 		return cli.Usagef("a lock name is required")
 	}
+
 	switch {
 	case f.try && changed("wait"):
 		return cli.Usagef("--try and --wait are mutually exclusive")
@@ -112,6 +115,7 @@ func acquire(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFla
 	if f.shared {
 		try, lock = m.TryRLock, m.RLock
 	}
+
 	held, err := try(ctx)
 	if !errors.Is(err, client.ErrLockHeld) {
 		return held, err
@@ -122,15 +126,16 @@ func acquire(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFla
 	if f.try {
 		return nil, err
 	}
+
 	a.PrintHint("%v - waiting", err)
-	waiting := ctx
+	waitCtx := ctx
 	if f.wait > 0 {
 		var cancel context.CancelFunc
-		waiting, cancel = context.WithTimeout(ctx, f.wait)
+		waitCtx, cancel = context.WithTimeout(ctx, f.wait)
 		defer cancel()
 	}
-	held, err = lock(waiting)
-	if err != nil && waiting.Err() != nil && ctx.Err() == nil {
+	held, err = lock(waitCtx)
+	if err != nil && waitCtx.Err() != nil && ctx.Err() == nil {
 		err = lockHeldError(ctx, s.Client(), f.name)
 	}
 	return held, err
@@ -171,19 +176,22 @@ func printToken(a *cli.App, name string, token uint64) error {
 // reports the loss TTL/10 before the cluster grants the lock to another client, so the program has ended by then.
 const graceDivisor = 20
 
-// runLocked runs the program while the lock is held, and releases the lock afterwards. Interrupts are forwarded to the
-// program, which decides when to end.
+// runLocked runs the command while the lock is held, and releases the lock afterwards. Interrupts are forwarded to the
+// command, which decides when to exit.
 func runLocked(ctx context.Context, a *cli.App, held *concurrency.Held, f *lockFlags) error {
-	var ended error
+	var runErr error
 	err := held.Do(context.WithoutCancel(ctx), func(holding context.Context, token uint64) error {
 		cmd := exec.Command(f.command[0], f.command[1:]...) //nolint:noctx // cli.RunWhile ends it gracefully
 		cmd.Env = append(a.SubprocessEnv("KVD_LOCK_"), "KVD_LOCK_NAME="+f.name, "KVD_LOCK_TOKEN="+strconv.FormatUint(token, 10))
-		cmd.Stdin, cmd.Stdout, cmd.Stderr = a.Stdin, a.RawStdout, a.RawStderr
-		ended = cli.RunWhile(ctx, holding, cmd, f.ttl/graceDivisor)
+		cmd.Stdin = a.Stdin
+		cmd.Stdout = a.RawStdout
+		cmd.Stderr = a.RawStderr
+		runErr = cli.RunWhile(ctx, holding, cmd, f.ttl/graceDivisor)
 		return nil
 	})
+
 	if cli.IsAnyError(err, concurrency.ErrLockLost, concurrency.ErrSessionLost) {
 		return err
 	}
-	return ended // if the release failed, closing the session tries again, and reports the error
+	return runErr // if the release failed, closing the session tries again, and reports the error
 }

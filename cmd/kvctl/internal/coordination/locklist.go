@@ -23,15 +23,15 @@ func newLockList(a *cli.App) *cobra.Command {
 		Args:  rejectLockArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-				all, err := c.Locks(ctx)
+				locks, err := c.Locks(ctx)
 				if err != nil {
 					return err
 				}
-				if len(all) == 0 && a.Output != cli.OutputJSON {
+				if len(locks) == 0 && a.Output != cli.OutputJSON {
 					_, err := fmt.Fprintln(a.Stdout, "no lock is held")
 					return err
 				}
-				return printLocks(a, view.NewLocks(all), all)
+				return printLocks(a, view.NewLocks(locks), locks)
 			})
 		},
 	}
@@ -58,6 +58,7 @@ func newLockShow(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				l.Name = args[0]
 				if len(l.Queue) > 0 || a.Output == cli.OutputJSON {
 					if err := printLocks(a, view.NewLock(&l), []client.LockState{l}); err != nil {
@@ -117,6 +118,7 @@ func newLockRelease(a *cli.App) *cobra.Command {
 			} else if !force {
 				return cli.Usagef("specify the holder's --token (see 'kvctl lock show'), or use --force")
 			}
+
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) (err error) {
 				released := 1
 				if force {
@@ -131,6 +133,7 @@ func newLockRelease(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().StringVar(&token, "token", "", "the holder's fencing `token`")
 	cmd.Flags().BoolVar(&force, "force", false, "release the lock even if another client holds it")
 	return cmd

@@ -57,6 +57,7 @@ func newQueuePush(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			return withQueue(a, cmd, args[0], nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
 				err := q.PushWith(ctx, value, concurrency.Priority(priority), concurrency.PushDelay(delay))
 				err = cli.SettleOutcome(ctx, err, func(client.Settled) error { return nil })
@@ -67,6 +68,7 @@ func newQueuePush(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().StringVar(&fromFile, "from-file", "", "read the message from this `file` (- for stdin)")
 	cmd.Flags().IntVar(&priority, "priority", 0, "message priority from 0 to 9; higher values are delivered first")
 	addDelayFlag(cmd, &delay)
@@ -99,6 +101,7 @@ func newQueuePop(a *cli.App) *cobra.Command {
 			if err := f.check(cmd, args); err != nil {
 				return err
 			}
+
 			opts := []concurrency.QueueOption{
 				concurrency.Visibility(f.visibility),
 				concurrency.MaxAttempts(f.maxAttempts),
@@ -116,6 +119,7 @@ func newQueuePop(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	addVisibilityFlag(cmd, &f.visibility)
 	cli.DurationVar(cmd.Flags(), &f.wait, "wait", 0, "how long to wait for a message if the queue is empty")
 	cmd.Flags().IntVar(&f.maxAttempts, "max-attempts", 0, "dead-letter the message after `N` unacknowledged deliveries (0 for no limit)")
@@ -181,22 +185,25 @@ func popMessage(ctx context.Context, q concurrency.PriorityQueue, wait time.Dura
 // errMessageLost is returned if the message could not be kept hidden while the command was running.
 var errMessageLost = errors.New("failed to extend the visibility timeout: the message may have been delivered to another consumer")
 
-// runForMessage runs the program for a message. Interrupts are forwarded to the program, which decides when to end.
+// runForMessage runs the command for a message. Interrupts are forwarded to the command, which decides when to exit.
 func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue, m concurrency.Message, f *popFlags) error {
-	var ended error
+	var runErr error
 	err := q.Do(context.WithoutCancel(ctx), m, func(holding context.Context) error {
 		cmd := exec.Command(f.command[0], f.command[1:]...) //nolint:noctx // cli.RunWhile ends it gracefully
 		cmd.Env = append(a.SubprocessEnv("KVD_QUEUE_"), "KVD_QUEUE_ID="+m.ID, "KVD_QUEUE_ATTEMPTS="+strconv.Itoa(m.Attempts))
 		cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_VALUE", string(m.Value))
-		cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(m.Value), a.RawStdout, a.RawStderr
-		ended = cli.RunWhile(ctx, holding, cmd, f.visibility/graceDivisor)
-		return ended
+		cmd.Stdin = bytes.NewReader(m.Value)
+		cmd.Stdout = a.RawStdout
+		cmd.Stderr = a.RawStderr
+		runErr = cli.RunWhile(ctx, holding, cmd, f.visibility/graceDivisor)
+		return runErr
 	})
+
 	switch {
 	case errors.Is(err, concurrency.ErrNotTaken):
 		return errMessageLost
-	case ended != nil:
-		return ended
+	case runErr != nil:
+		return runErr
 	}
 	return err
 }
@@ -317,47 +324,50 @@ func newQueueList(a *cli.App) *cobra.Command {
 			return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Waiting, limit, false)
 		},
 	}
+
 	cmd.Flags().BoolVar(&dead, "dead", false, "list dead letters instead (same as 'kvctl queue dead list')")
 	cmd.Flags().IntVar(&limit, "limit", defaultMessages, "list at most `N` queues or messages")
 	return cmd
 }
 
-// listQueue prints messages from list. ids adds a column with their IDs, which only those of dead letters need.
+// listQueue prints the messages that list returns. withIDs adds an ID column, which only dead letters need.
 func listQueue(
-	a *cli.App, cmd *cobra.Command, name string, list func(concurrency.PriorityQueue, context.Context, int) ([]concurrency.Message, error), limit int, ids bool,
+	a *cli.App, cmd *cobra.Command, name string,
+	list func(concurrency.PriorityQueue, context.Context, int) ([]concurrency.Message, error), limit int, withIDs bool,
 ) error {
 	if limit < 1 {
 		return cli.Usagef("invalid --limit %d: must be positive", limit)
 	}
 	return withQueue(a, cmd, name, nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
-		all, err := list(q, ctx, limit+1)
+		messages, err := list(q, ctx, limit+1)
 		if err != nil {
 			return err
 		}
-		return printMessages(a, all[:min(len(all), limit)], len(all) > limit, ids)
+		return printMessages(a, messages[:min(len(messages), limit)], len(messages) > limit, withIDs)
 	})
 }
 
-func printMessages(a *cli.App, all []concurrency.Message, more, ids bool) error {
+func printMessages(a *cli.App, messages []concurrency.Message, more, withIDs bool) error {
 	if a.Output == cli.OutputJSON {
-		out := make([]view.ListedMessage, len(all))
-		for i := range all {
-			out[i] = view.NewListedMessage(&all[i])
+		out := make([]view.ListedMessage, len(messages))
+		for i := range messages {
+			out[i] = view.NewListedMessage(&messages[i])
 		}
 		return a.PrintJSON(view.Messages{Messages: out, More: more})
 	}
-	if len(all) == 0 {
+	if len(messages) == 0 {
 		_, err := fmt.Fprintln(a.Stdout, "there are none")
 		return err
 	}
+
 	headers := []string{"ATTEMPTS", "PRIORITY", "VALUE"}
-	if ids {
+	if withIDs {
 		headers = append([]string{"ID"}, headers...)
 	}
 	t := a.NewTable(headers...)
-	for _, m := range all {
+	for _, m := range messages {
 		cells := []any{m.Attempts, m.Priority, cli.FormatCell(string(m.Value))}
-		if ids {
+		if withIDs {
 			cells = append([]any{m.ID}, cells...)
 		}
 		t.AddRow(cells...)
@@ -365,6 +375,7 @@ func printMessages(a *cli.App, all []concurrency.Message, more, ids bool) error 
 	if err := t.Flush(); err != nil {
 		return err
 	}
+
 	if more {
 		fmt.Fprintln(a.Stderr, "kvctl: output truncated: increase --limit, or count the messages with 'kvctl queue depth'")
 	}

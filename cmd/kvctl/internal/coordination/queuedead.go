@@ -39,9 +39,11 @@ func newQueueDeadList(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// newDeadLetterCommand returns a command that calls end for dead letters.
-func newDeadLetterCommand(a *cli.App, name, short, done string, end func(concurrency.PriorityQueue, context.Context, ...string) (int, error)) *cobra.Command {
-	all := false
+// newDeadLetterCommand returns a command that applies action to dead letters.
+func newDeadLetterCommand(
+	a *cli.App, name, short, done string, action func(concurrency.PriorityQueue, context.Context, ...string) (int, error),
+) *cobra.Command {
+	selectAll := false
 	cmd := &cobra.Command{
 		Use:     name + " NAME ID...",
 		Short:   short,
@@ -50,11 +52,12 @@ func newDeadLetterCommand(a *cli.App, name, short, done string, end func(concurr
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			queue, ids := args[0], args[1:]
-			if all == (len(ids) > 0) {
+			if selectAll == (len(ids) > 0) {
 				return cli.Usagef("specify either dead letter IDs or --all")
 			}
+
 			return withQueue(a, cmd, queue, nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
-				if all {
+				if selectAll {
 					for m, err := range q.DeadLetters(ctx) {
 						if err != nil {
 							return err
@@ -62,7 +65,8 @@ func newDeadLetterCommand(a *cli.App, name, short, done string, end func(concurr
 						ids = append(ids, m.ID)
 					}
 				}
-				n, err := end(q, ctx, ids...)
+
+				n, err := action(q, ctx, ids...)
 				if err != nil {
 					return err
 				}
@@ -75,6 +79,7 @@ func newDeadLetterCommand(a *cli.App, name, short, done string, end func(concurr
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&all, "all", false, "select all dead letters")
+
+	cmd.Flags().BoolVar(&selectAll, "all", false, "select all dead letters")
 	return cmd
 }

@@ -51,6 +51,7 @@ func Read(file io.ReaderAt, size int64, yield func(Key) bool) error {
 	if err := verifyFile(file, size, t.pageCount*t.pageSize); err != nil {
 		return err
 	}
+
 	seen := make(map[string]struct{})
 	found, err := t.eachInBucket("key", func(revision, data []byte) error {
 		k, err := parseKeyValue(data)
@@ -66,10 +67,11 @@ func Read(file io.ReaderAt, size int64, yield func(Key) bool) error {
 		}
 		return nil
 	})
-	switch now, again := openTree(file); {
+
+	switch reopened, reopenErr := openTree(file); {
 	case errors.Is(err, errStopped):
 		return nil
-	case again == nil && now.txid != t.txid:
+	case reopenErr == nil && reopened.txid != t.txid:
 		return errors.New("another process is writing to the file: use 'etcdctl snapshot save'")
 	case err == nil && !found:
 		return errors.New(`not an etcd snapshot: the bbolt file has no "key" bucket`)
@@ -114,6 +116,7 @@ func parseKeyValue(data []byte) (k Key, err error) {
 			return k, errCorrupt
 		}
 		data = data[n:]
+
 		switch {
 		case number == fieldKey && kind == protowire.BytesType:
 			var name []byte

@@ -8,8 +8,8 @@ import (
 	"math"
 )
 
-// This file reads the format of bbolt: pages that form a B+ tree with keys and values in its leaves. It does not use bbolt
-// itself, which trusts the pages of a file: with a damaged or truncated one, it may crash or never return.
+// This file reads the bbolt format: pages that form a B+ tree with keys and values in its leaves. It does not use bbolt
+// itself, which trusts a file's pages, and may crash or hang on a corrupt or truncated file.
 
 // Sizes and offsets in bytes. Numbers are little-endian.
 const (
@@ -42,18 +42,19 @@ type tree struct {
 // openTree reads the first two pages, to which transactions write their meta data in turn, and uses the newest valid one.
 func openTree(file io.ReaderAt) (*tree, error) {
 	var newest *tree
-	for at := int64(0); at <= maxPageSize; at = max(minPageSize, 2*at) { // the second page follows a first one of unknown size
+	for offset := int64(0); offset <= maxPageSize; offset = max(minPageSize, 2*offset) { // the second page follows a first one of unknown size
 		meta := make([]byte, metaBytes)
-		if _, err := file.ReadAt(meta, at+headerBytes); errors.Is(err, io.EOF) {
+		if _, err := file.ReadAt(meta, offset+headerBytes); errors.Is(err, io.EOF) {
 			break
 		} else if err != nil {
 			return nil, err
 		}
 		t := parseMeta(meta)
-		if t != nil && (at == 0 || at == t.pageSize) && (newest == nil || t.txid > newest.txid) {
+		if t != nil && (offset == 0 || offset == t.pageSize) && (newest == nil || t.txid > newest.txid) {
 			newest = t
 		}
 	}
+
 	if newest == nil {
 		return nil, errCorrupt
 	}
@@ -110,6 +111,7 @@ func (t *tree) eachInBucket(name string, yield func(key, value []byte) error) (f
 	if err != nil {
 		return false, err
 	}
+
 	err = t.walk(buckets, func(flags uint32, key, value []byte) error {
 		if flags&bucketFlag == 0 || string(key) != name {
 			return nil
@@ -118,6 +120,7 @@ func (t *tree) eachInBucket(name string, yield func(key, value []byte) error) (f
 		if len(value) < bucketBytes {
 			return errCorrupt
 		}
+
 		page := value[bucketBytes:] // small buckets are stored inline
 		if number := binary.LittleEndian.Uint64(value); number != 0 {
 			var err error
@@ -140,18 +143,20 @@ func (t *tree) walk(page []byte, yield func(flags uint32, key, value []byte) err
 	if (kind != branchPage && kind != leafPage) || len(page) < headerBytes+count*elementBytes {
 		return errCorrupt
 	}
+
 	for i := count - 1; i >= 0; i-- {
 		element := page[headerBytes+i*elementBytes:]
 		if kind == branchPage {
-			below, err := t.page(binary.LittleEndian.Uint64(element[8:]))
+			child, err := t.page(binary.LittleEndian.Uint64(element[8:]))
 			if err == nil {
-				err = t.walk(below, yield)
+				err = t.walk(child, yield)
 			}
 			if err != nil {
 				return err
 			}
 			continue
 		}
+
 		key := uint64(binary.LittleEndian.Uint32(element[4:]))
 		value := key + uint64(binary.LittleEndian.Uint32(element[8:]))
 		end := value + uint64(binary.LittleEndian.Uint32(element[12:]))

@@ -22,15 +22,19 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 	if head, _ := t.Peek(4 << 10); hasMacLineEnds(head) {
 		return errors.New(`bare carriage return line endings are not supported: save the file as "CSV UTF-8", or with LF or CRLF line endings`)
 	}
+
 	comma, skipped := detectSeparator(t)
 	r := rowReader{csv.NewReader(t.Reader), t, skipped}
-	r.Comma, r.FieldsPerRecord, r.ReuseRecord = comma, -1, true
-	at, header, err := f.readHeader(r)
+	r.Comma = comma
+	r.FieldsPerRecord = -1
+	r.ReuseRecord = true
+	indexes, header, err := f.readHeader(r)
 	if err != nil {
 		return err
 	}
+
 	width := len(header)
-	paddedHeader := isPadded(header[at[0]]) || isPadded(header[at[1]])
+	paddedHeader := isPadded(header[indexes[0]]) || isPadded(header[indexes[1]])
 	exportHeader, warned := slices.Equal(header, columns), false
 	for keys := 0; ; {
 		row, err := r.Read()
@@ -43,18 +47,20 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 		if isEmptyRow(row) {
 			continue
 		}
+
 		n, _ := r.FieldPos(0)
 		n += skipped
 		if len(row) > width && !isEmptyRow(row[width:]) {
 			return fmt.Errorf("line %d has more fields than the header: quote values that contain %q", n, string(comma))
 		}
-		e, err := at.parseEntry(row)
+		e, err := indexes.parseEntry(row)
 		if keys == 0 && err == nil && f.options.Format == "" {
-			err = at.rejectEncodedHeader(row)
+			err = indexes.rejectEncodedHeader(row)
 		}
+
 		exported := exportHeader && r.looksExported(row) // then its spaces are data
 		if err == nil && !exported && !warned {
-			name, cell := at.firstPadded(row)
+			name, cell := indexes.firstPadded(row)
 			switch {
 			case name == "":
 			case paddedHeader:
@@ -65,12 +71,14 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 				warned = true
 			}
 		}
+
 		if err == nil && r.atEnd() {
-			err = f.checkLastRow(at, row, width, t.lines.unterminated)
+			err = f.checkLastRow(indexes, row, width, t.lines.unterminated)
 		}
 		if err != nil {
 			return fmt.Errorf("line %d: %w", n, err)
 		}
+
 		keys++
 		e.Line = n
 		if !yield(e) {
@@ -107,23 +115,24 @@ func (p columnIndexes) rejectEncodedHeader(row []string) error {
 
 // checkLastRow returns an error if the last row may be truncated. unterminated means that it has no line end, which many
 // programs omit.
-func (f *File) checkLastRow(at columnIndexes, row []string, width int, unterminated bool) error {
-	whole, said := len(row), ""
+func (f *File) checkLastRow(indexes columnIndexes, row []string, width int, unterminated bool) error {
+	completeCells, encodedColumns := len(row), ""
 	if unterminated {
-		whole--
+		completeCells--
 	}
-	if at[2] >= 0 && at[2] < len(row) {
-		said = row[at[2]]
+	if indexes[2] >= 0 && indexes[2] < len(row) {
+		encodedColumns = row[indexes[2]]
 	}
+
 	for i, name := range columns[:2] {
-		cell := row[at[i]]
+		cell := row[indexes[i]]
 		_, err := decodeBase64(name, cell)
 		switch {
 		case unterminated && len(row) < width:
 			return errors.New("the file is truncated")
-		case at[2] >= whole && cell != "" && err == nil && !slices.Contains(strings.Fields(said), name):
+		case indexes[2] >= completeCells && cell != "" && err == nil && !slices.Contains(strings.Fields(encodedColumns), name):
 			return fmt.Errorf("the file may be truncated: cannot tell whether the %s %.40q is base64; if the file is complete, append an empty line", name, cell)
-		case at[i] == whole:
+		case indexes[i] == completeCells:
 			f.addNote("no newline at end of file: the %s %.40q may be truncated", name, cell)
 		}
 	}
@@ -145,13 +154,13 @@ func (r rowReader) atEnd() bool {
 
 func (r rowReader) Read() ([]string, error) {
 	row, err := r.Reader.Read()
-	if wrong := new(csv.ParseError); errors.As(err, &wrong) {
-		err = fmt.Errorf("line %d, column %d: %w", r.skipped+wrong.Line, wrong.Column, wrong.Err)
+	if parseErr := new(csv.ParseError); errors.As(err, &parseErr) {
+		err = fmt.Errorf("line %d, column %d: %w", r.skipped+parseErr.Line, parseErr.Column, parseErr.Err)
 		switch {
-		case errors.Is(wrong.Err, csv.ErrBareQuote):
+		case errors.Is(parseErr.Err, csv.ErrBareQuote):
 			err = fmt.Errorf("%w: remove any spaces before the opening quote, or quote the entire field and double the quotes inside it", err)
 		case r.atEnd():
-			err = fmt.Errorf("line %d: a quote is missing or the file is truncated: %w", r.skipped+wrong.StartLine, wrong.Err)
+			err = fmt.Errorf("line %d: a quote is missing or the file is truncated: %w", r.skipped+parseErr.StartLine, parseErr.Err)
 		}
 	}
 	return row, err
@@ -188,9 +197,9 @@ func isEmptyRow(row []string) bool {
 // "sep=;", which is skipped.
 func detectSeparator(t *textReader) (c rune, skipped int) {
 	head, _ := t.Peek(4 << 10)
-	if said, ok := strings.CutPrefix(string(head), "sep="); ok && said != "" {
+	if separator, ok := strings.CutPrefix(string(head), "sep="); ok && separator != "" {
 		_, _ = t.ReadString('\n') // it was in head
-		return rune(said[0]), 1
+		return rune(separator[0]), 1
 	}
 	for line := range strings.Lines(string(head)) {
 		for _, c := range ",;\t|" {
@@ -207,7 +216,7 @@ func detectSeparator(t *textReader) (c rune, skipped int) {
 type columnIndexes [3]int
 
 // readHeader finds the header row, and returns the positions of the columns and the cells of that row.
-func (f *File) readHeader(r rowReader) (at columnIndexes, header []string, err error) {
+func (f *File) readHeader(r rowReader) (indexes columnIndexes, header []string, err error) {
 	first := ""
 	for range maxTitleRows {
 		row, err := r.Read()
@@ -220,35 +229,38 @@ func (f *File) readHeader(r rowReader) (at columnIndexes, header []string, err e
 		if first == "" {
 			first = strings.Join(row, string(r.Comma))
 		}
+
 		for i, name := range columns {
-			at[i] = slices.IndexFunc(row, func(cell string) bool { return strings.EqualFold(strings.TrimSpace(cell), name) })
+			indexes[i] = slices.IndexFunc(row, func(cell string) bool { return strings.EqualFold(strings.TrimSpace(cell), name) })
 		}
-		if at[0] < 0 || at[1] < 0 {
+		if indexes[0] < 0 || indexes[1] < 0 {
 			continue
 		}
+
 		for i, cell := range row {
-			if strings.TrimSpace(cell) != "" && !slices.Contains(at[:], i) {
+			if strings.TrimSpace(cell) != "" && !slices.Contains(indexes[:], i) {
 				f.addNote("ignoring column %q", cell)
 			}
 		}
 		if r.atEnd() && r.text.lines.unterminated {
 			return columnIndexes{}, nil, errors.New("the file is truncated in the header row")
 		}
-		return at, slices.Clone(row), nil
+		return indexes, slices.Clone(row), nil
 	}
 	return columnIndexes{}, nil, fmt.Errorf("line 1 is %.60q: expected a header row with key and value columns", first)
 }
 
 func (p columnIndexes) parseEntry(row []string) (Entry, error) {
 	cells := make([]string, len(p))
-	for i, at := range p {
+	for i, column := range p {
 		switch {
-		case at >= 0 && at < len(row):
-			cells[i] = row[at]
+		case column >= 0 && column < len(row):
+			cells[i] = row[column]
 		case i < 2: // spreadsheets omit empty cells at the end, but key and value must exist
 			return Entry{}, fmt.Errorf("the row has fewer fields than the header: the %s is missing", columns[i])
 		}
 	}
+
 	encoded := strings.Fields(cells[2])
 	for i := range 2 {
 		if !slices.Contains(encoded, columns[i]) {
@@ -260,6 +272,7 @@ func (p columnIndexes) parseEntry(row []string) (Entry, error) {
 		}
 		cells[i] = string(data)
 	}
+
 	for _, name := range encoded {
 		if !slices.Contains(columns[:2], name) {
 			return Entry{}, fmt.Errorf("invalid base64 column %q: must list key, value, both or neither", cells[2])

@@ -48,8 +48,8 @@ type Options struct {
 type File struct {
 	name      string
 	options   Options
-	pipe      io.Reader // for files that can be read only once, such as pipes
-	path      string    // for other files
+	pipe      io.Reader // set if the file can be read only once, like a pipe
+	path      string    // set for a regular file
 	size      int64
 	readBytes atomic.Int64
 	notes     []string
@@ -63,6 +63,7 @@ func Open(name string, stdin io.Reader, o Options) (*File, error) {
 	if _, err := decoderForCharset(o.Charset); err != nil {
 		return nil, err
 	}
+
 	if name == "-" {
 		return &File{name: "stdin", options: o, pipe: stdin}, nil
 	}
@@ -112,22 +113,24 @@ func (f *File) Entries() iter.Seq2[Entry, error] {
 var errStopped = errors.New("stopped")
 
 func (f *File) readEntries(yield func(Entry) bool) error {
-	from := f.pipe
+	source := f.pipe
 	if f.path != "" {
 		file, err := os.Open(f.path)
 		if err != nil {
 			return err
 		}
 		defer file.Close()
-		from = file
+		source = file
 	}
-	raw := bufio.NewReaderSize(&countingReader{from, &f.readBytes}, 64<<10)
+
+	raw := bufio.NewReaderSize(&countingReader{source, &f.readBytes}, 64<<10)
 	if isEtcd(raw) {
 		if f.path == "" {
 			return errors.New("an etcd snapshot must be read from a file, not a pipe")
 		}
 		return f.readEtcdSnapshot(yield)
 	}
+
 	plain, err := decompress(raw)
 	if err != nil {
 		return err
@@ -137,6 +140,7 @@ func (f *File) readEntries(yield func(Entry) bool) error {
 	if isEtcd(unpacked) {
 		return errors.New("compressed etcd snapshots are not supported: decompress the file first")
 	}
+
 	text, err := newTextReader(unpacked, f.options.Charset)
 	if err != nil {
 		return err
@@ -163,6 +167,7 @@ func (f *File) format(t *textReader) (string, error) {
 	if (first == '#' || first == '/') && f.options.Format != CSV && t.skipCommentsBeforeJSON() {
 		first, err = t.firstByte()
 	}
+
 	switch {
 	case errors.Is(err, io.EOF):
 		return "", errors.New("the file is empty")

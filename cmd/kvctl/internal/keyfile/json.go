@@ -22,13 +22,14 @@ type objectReader struct {
 
 	format   string // format of the objects: JSONLines, Consul or Etcd; empty: detect it by the first object
 	keyCount int64
-	hasValue bool // at least one key of etcd has a value
+	hasValue bool // at least one etcd key has a value
 }
 
 // readJSON reads JSON lines, an array of the same objects, or a response that contains such an array.
 func (f *File) readJSON(t *textReader, yield func(Entry) bool) error {
 	o := &objectReader{file: f, text: t, beginOffset: t.lines.offset - int64(t.Buffered()), yield: yield, format: f.options.Format}
 	o.Decoder = json.NewDecoder(t)
+
 	head, _ := t.Peek(64)
 	var err error
 	switch {
@@ -47,6 +48,7 @@ func (f *File) readJSON(t *textReader, yield func(Entry) bool) error {
 	if err != nil {
 		return o.withLine(err)
 	}
+
 	if _, err := o.Token(); !errors.Is(err, io.EOF) {
 		return fmt.Errorf("line %d: unexpected data after the keys: import one file at a time", o.text.lines.lineAt(o.beginOffset+o.InputOffset()))
 	}
@@ -58,12 +60,14 @@ func (o *objectReader) readResponse() error {
 	if _, err := o.Token(); err != nil {
 		return err
 	}
+
 	var count json.Number
 	for o.More() {
 		name, err := o.Token()
 		if err != nil {
 			return err
 		}
+
 		var other json.RawMessage
 		switch name {
 		case "kvs":
@@ -80,8 +84,9 @@ func (o *objectReader) readResponse() error {
 			return err
 		}
 	}
-	if all, err := count.Int64(); err == nil && all > o.keyCount {
-		o.file.addNote("the file contains only %d of %d keys: it was exported with a limit", o.keyCount, all)
+
+	if total, err := count.Int64(); err == nil && total > o.keyCount {
+		o.file.addNote("the file contains only %d of %d keys: it was exported with a limit", o.keyCount, total)
 	}
 	_, err := o.Token()
 	return err
@@ -106,18 +111,20 @@ func (o *objectReader) readObject() error {
 	if err := o.Decode(&raw); err != nil {
 		return err
 	}
-	at := o.text.lines.lineAt(o.beginOffset + o.InputOffset() - int64(len(raw)))
+	lineNumber := o.text.lines.lineAt(o.beginOffset + o.InputOffset() - int64(len(raw)))
 	e, err := o.parseEntry(raw)
 	if err != nil {
-		return &lineError{at, err}
+		return &lineError{lineNumber, err}
 	}
+
 	o.keyCount++
 	if o.keyCount == maxKeysWithoutValue {
 		if err := o.checkValues(); err != nil {
 			return err
 		}
 	}
-	e.Line = at
+
+	e.Line = lineNumber
 	if !o.yield(e) {
 		return errStopped
 	}

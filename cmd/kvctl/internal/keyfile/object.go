@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/client/archive/line"
 )
 
-// This file parses JSON objects with a key of kvd, Consul or etcd. In all three formats, "value" is encoded in base64, but
-// "key" only in that of etcd.
+// This file parses JSON objects that hold a kvd, Consul or etcd key. "value" is base64-encoded in all three formats, but
+// "key" only in etcd's.
 
 var (
 	flagsRE = regexp.MustCompile(`(?i)"flags"\s*:`)
@@ -32,6 +32,7 @@ func (o *objectReader) parseEntry(raw json.RawMessage) (Entry, error) {
 	if raw[0] != '{' {
 		return Entry{}, errors.New(`expected an object such as {"key":"a","text":"1"}`)
 	}
+
 	if o.format == "" {
 		var err error
 		o.format, err = detectFormat(raw)
@@ -45,6 +46,7 @@ func (o *objectReader) parseEntry(raw json.RawMessage) (Entry, error) {
 	case Consul:
 		return o.parseConsulKey(raw)
 	}
+
 	l, err := line.Decode(raw)
 	switch {
 	case err != nil && flagsRE.Match(raw):
@@ -66,6 +68,7 @@ func detectFormat(raw json.RawMessage) (string, error) {
 	if object["text"] != nil || object["flags"] != nil || isExported(raw) {
 		return JSONLines, nil
 	}
+
 	name, err := base64.StdEncoding.DecodeString(key)
 	encoded, byEtcd := looksLikeBase64(key), err == nil && key != "" && etcdRE.Match(raw)
 	switch data, err := base64.StdEncoding.DecodeString(value); {
@@ -134,10 +137,10 @@ func (o *objectReader) parseConsulKey(raw json.RawMessage) (Entry, error) {
 	return Entry{Key: k.Key, Value: value, Flags: flags, HasFlags: true}, err
 }
 
-func decodeBase64(what, text string) ([]byte, error) {
+func decodeBase64(field, text string) ([]byte, error) {
 	data, err := base64.StdEncoding.DecodeString(text)
 	if err != nil {
-		return nil, fmt.Errorf("the %s %.40q is not valid base64", what, text)
+		return nil, fmt.Errorf("the %s %.40q is not valid base64", field, text)
 	}
 	return data, nil
 }

@@ -119,15 +119,16 @@ func (l *lineCounter) Read(p []byte) (int, error) {
 	if n > 0 {
 		l.unterminated = p[n-1] != '\n'
 	}
-	at := l.linesBefore + len(l.lineEnds) + 1
+
+	lineNumber := l.linesBefore + len(l.lineEnds) + 1
 	switch {
 	case err == nil, errors.Is(err, io.EOF):
 	case errors.Is(err, encoding.ErrInvalidUTF8):
-		err = fmt.Errorf("line %d is not valid UTF-8: convert the file to UTF-8, or specify its encoding, such as --charset windows-1252", at)
+		err = fmt.Errorf("line %d is not valid UTF-8: convert the file to UTF-8, or specify its encoding, such as --charset windows-1252", lineNumber)
 	case errors.Is(err, io.ErrUnexpectedEOF): // returned for compressed files
-		err = fmt.Errorf("line %d: the file is truncated", at)
+		err = fmt.Errorf("line %d: the file is truncated", lineNumber)
 	default:
-		err = fmt.Errorf("cannot read line %d: %w", at, err)
+		err = fmt.Errorf("cannot read line %d: %w", lineNumber, err)
 	}
 	return n, err
 }

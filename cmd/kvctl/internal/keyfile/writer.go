@@ -27,21 +27,22 @@ func NewWriter(w io.Writer, name, format string) (*Writer, error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, ending := range []string{JSONLines, CSV} {
-		if format == "" && strings.HasSuffix(plain, "."+ending) {
-			format = ending
+	for _, ext := range []string{JSONLines, CSV} {
+		if format == "" && strings.HasSuffix(plain, "."+ext) {
+			format = ext
 		}
 	}
-	made := &Writer{compress: compress, out: bufio.NewWriterSize(compress, 64<<10)}
+
+	writer := &Writer{compress: compress, out: bufio.NewWriterSize(compress, 64<<10)}
 	switch format {
 	case JSONLines:
 	case CSV:
-		made.table = csv.NewWriter(made.out)
-		err = made.table.Write(columns)
+		writer.table = csv.NewWriter(writer.out)
+		err = writer.table.Write(columns)
 	default:
 		err = fmt.Errorf("%s: cannot infer the format: use a .jsonl or .csv extension (plus .gz or .zst to compress), or pass --format", name)
 	}
-	return made, err
+	return writer, err
 }
 
 // Add writes a key.

@@ -72,6 +72,7 @@ func newBench(a *cli.App) *cobra.Command {
 					return printDel(a, res, false)
 				})
 			}
+
 			f.Operation = args[0]
 			if err := validateBench(a, cmd, &f); err != nil {
 				return err
@@ -81,6 +82,7 @@ func newBench(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	flags := cmd.Flags()
 	flags.IntVar(&f.Clients, "clients", bench.DefaultClients, "number of concurrent clients, each with one operation in flight")
 	flags.Int64Var(&f.Total, "total", 0, "total number of operations (0 runs for --duration)")
@@ -101,6 +103,7 @@ func newBench(a *cli.App) *cobra.Command {
 	flags.BoolVar(&f.load, "load", false, "preload all keys before measuring")
 	flags.BoolVar(&f.clean, "clean", false, "delete keys written by this run and by earlier runs with the same --prefix")
 	flags.Uint64Var(&f.Seed, "seed", 1, "random seed for key order and values")
+
 	for flag, values := range map[string][]string{
 		"distribution": {bench.Uniform, bench.Zipf},
 		"mode":         {modeGrouped, modeUnary},
@@ -136,6 +139,7 @@ func validateBench(a *cli.App, cmd *cobra.Command, f *benchFlags) error {
 	case f.ValueSize == 0:
 		f.ValueSize = bench.NoValue
 	}
+
 	switch {
 	case f.contended:
 		f.Operation = bench.LockHandOver
@@ -146,6 +150,7 @@ func validateBench(a *cli.App, cmd *cobra.Command, f *benchFlags) error {
 	if a.Timeout > 0 {
 		f.Timeout = a.Timeout
 	}
+
 	if err := f.Validate(); err != nil {
 		return &cli.UsageError{Err: err}
 	}
@@ -157,6 +162,7 @@ func benchmark(ctx context.Context, a *cli.App, c *client.Client, f benchFlags) 
 	if err := checkReachable(ctx, target, f.Timeout); err != nil {
 		return err
 	}
+
 	if f.TxnShards > 0 {
 		m, err := c.Admin().ClusterMap(ctx)
 		if err != nil {
@@ -167,18 +173,22 @@ func benchmark(ctx context.Context, a *cli.App, c *client.Client, f benchFlags) 
 		}
 		f.ShardOf = func(key string) uint32 { return m.Owners[slot.Of([]byte(key))] }
 	}
+
 	if f.load {
 		if err := loadKeys(ctx, a, target, f.Config); err != nil {
 			return err
 		}
 	}
+
 	res, err := measure(ctx, a, target, f.Config)
 	if err != nil {
 		return err
 	}
-	if f.clean { // before printing, because a closed pipe on stdout may end kvctl
+	// Clean up before printing, because a closed stdout pipe may terminate kvctl.
+	if f.clean {
 		err = cleanUp(ctx, a, target, f.Prefix)
 	}
+
 	if err := errors.Join(printBench(a, res, f), a.Stdout.Flush()); err != nil {
 		return err
 	}
@@ -221,7 +231,7 @@ var (
 	errNotLoaded     = errors.New("failed to preload all keys")
 )
 
-// checkReachable returns an error if the cluster does not answer within timeout.
+// checkReachable returns an error if the cluster does not respond within timeout.
 func checkReachable(ctx context.Context, target bench.Target, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -231,7 +241,10 @@ func checkReachable(ctx context.Context, target bench.Target, timeout time.Durat
 
 func loadKeys(ctx context.Context, a *cli.App, target bench.Target, cfg bench.Config) error {
 	cfg.Operation, cfg.Distribution = bench.Put, bench.EachKeyOnce
-	cfg.Total, cfg.Duration, cfg.Rate = int64(cfg.Keys), 0, 0
+	cfg.Total = int64(cfg.Keys)
+	cfg.Duration = 0
+	cfg.Rate = 0
+
 	res, err := runBench(ctx, a, target, cfg, "load")
 	if err != nil {
 		return err

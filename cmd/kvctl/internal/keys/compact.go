@@ -23,7 +23,7 @@ func newCompact(a *cli.App) *cobra.Command {
 		Example: "  kvctl compact\n  kvctl compact --keep 1m\n  kvctl compact 893427187712000",
 		Args:    cli.UsageArgs(cobra.MaximumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			what := client.Compaction{Keep: keep}
+			compaction := client.Compaction{Keep: keep}
 			switch {
 			case len(args) > 0 && cmd.Flags().Changed("keep"):
 				return cli.Usagef("REVISION and --keep are mutually exclusive")
@@ -32,10 +32,11 @@ func newCompact(a *cli.App) *cobra.Command {
 				if err != nil || rev == 0 {
 					return cli.Usagef("invalid revision %q: must be a positive integer", args[0])
 				}
-				what.Before = rev
+				compaction.Before = rev
 			}
+
 			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-				oldest, err := c.Admin().Compact(ctx, what)
+				oldest, err := c.Admin().Compact(ctx, compaction)
 				if err != nil {
 					return err
 				}
@@ -43,6 +44,7 @@ func newCompact(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	cli.DurationVar(cmd.Flags(), &keep, "keep", 0, "retain history for the last `DURATION`")
 	return cmd
 }

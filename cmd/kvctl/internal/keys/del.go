@@ -16,7 +16,7 @@ import (
 type delFlags struct {
 	prefix     string
 	start, end string
-	all        bool
+	allKeys    bool
 	folder     bool
 	internal   bool
 	ifRevision uint64
@@ -49,11 +49,12 @@ func newDel(a *cli.App) *cobra.Command {
 			return delMany(a, cmd, args, f)
 		},
 	}
+
 	cmd.Flags().BoolVarP(&f.folder, "recursive", "r", false, "delete KEY and everything under KEY/")
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "delete all keys with prefix `P`")
 	cmd.Flags().StringVar(&f.start, "start", "", "delete all keys at or after `S`, in byte order")
 	cmd.Flags().StringVar(&f.end, "end", "", "delete all keys before `E`, in byte order")
-	cmd.Flags().BoolVar(&f.all, "all", false, "delete all keys in the cluster, including internal keys")
+	cmd.Flags().BoolVar(&f.allKeys, "all", false, "delete all keys in the cluster, including internal keys")
 	cmd.Flags().BoolVar(&f.internal, internalFlag, false, "also delete kvd's internal keys")
 	cmd.Flags().Uint64Var(&f.ifRevision, "if-revision", 0, "delete KEY only if its mod revision is `R`")
 	cmd.Flags().BoolVar(&f.prev, "prev", false, "print the deleted value (including metadata with -o json)")
@@ -74,14 +75,15 @@ func rejectSecondKey(cmd *cobra.Command, args []string) error {
 // check verifies that the arguments select keys in exactly one way.
 func (f *delFlags) check(cmd *cobra.Command, args []string) error {
 	changed := cmd.Flags().Changed
-	ways := 0
-	for _, given := range []bool{len(args) > 0, changed("prefix"), changed("start") || changed("end"), f.all} {
+	selectors := 0
+	for _, given := range []bool{len(args) > 0, changed("prefix"), changed("start") || changed("end"), f.allKeys} {
 		if given {
-			ways++
+			selectors++
 		}
 	}
+
 	switch {
-	case ways != 1:
+	case selectors != 1:
 		return cli.Usagef("specify exactly one of KEY, -r DIR, --prefix, --start/--end or --all")
 	case changed("prefix") && f.prefix == "", changed("start") && f.start == "" && f.end == "":
 		return cli.Usagef("an empty --prefix or --start would delete all keys: use --all if that is intended")
@@ -108,6 +110,7 @@ func delKey(a *cli.App, cmd *cobra.Command, key string, f delFlags) error {
 	for _, fence := range f.fences {
 		opts = append(opts, client.WithFence(fence.Lock, fence.Token))
 	}
+
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 		res, err := c.Delete(ctx, key, opts...)
 		err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error {
@@ -123,7 +126,7 @@ func delKey(a *cli.App, cmd *cobra.Command, key string, f delFlags) error {
 
 func delMany(a *cli.App, cmd *cobra.Command, args []string, f delFlags) error {
 	return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-		if !f.internal && !f.all {
+		if !f.internal && !f.allKeys {
 			start, end := cmp.Or(f.prefix, f.start), f.end
 			if f.folder {
 				start = folderOf(args[0])
@@ -135,10 +138,11 @@ func delMany(a *cli.App, cmd *cobra.Command, args []string, f delFlags) error {
 				return err
 			}
 		}
+
 		var res client.DeleteResult
 		var err error
 		switch {
-		case f.all:
+		case f.allKeys:
 			res, err = c.DeleteAll(ctx)
 		case f.folder:
 			res, err = delFolder(ctx, c, args[0])
@@ -154,16 +158,17 @@ func delMany(a *cli.App, cmd *cobra.Command, args []string, f delFlags) error {
 	})
 }
 
-// delFolder deletes the key of a name, and all keys in the folder of that name.
+// delFolder deletes the key name and all keys under name/.
 func delFolder(ctx context.Context, c *client.Client, name string) (client.DeleteResult, error) {
-	all, err := c.DeletePrefix(ctx, folderOf(name))
+	result, err := c.DeletePrefix(ctx, folderOf(name))
 	if err != nil || folderOf(name) == name {
-		return all, err
+		return result, err
 	}
-	key, err := c.Delete(ctx, name)
-	all.Deleted += key.Deleted
-	all.Revision = max(all.Revision, key.Revision)
-	return all, err
+
+	keyResult, err := c.Delete(ctx, name)
+	result.Deleted += keyResult.Deleted
+	result.Revision = max(result.Revision, keyResult.Revision)
+	return result, err
 }
 
 func printDel(a *cli.App, res client.DeleteResult, withPrev bool) error {

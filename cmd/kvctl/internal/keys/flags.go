@@ -33,15 +33,15 @@ func (f *fenceFlags) String() string {
 
 // Set implements pflag.Value.
 func (f *fenceFlags) Set(text string) error {
-	at := strings.LastIndexByte(text, '=') // the name may contain '=', too
-	if at < 1 {
+	sep := strings.LastIndexByte(text, '=') // the name may contain '=', too
+	if sep < 1 {
 		return errors.New("expected NAME=TOKEN")
 	}
-	token, err := cli.ParseFencingToken(text[at+1:])
+	token, err := cli.ParseFencingToken(text[sep+1:])
 	if err != nil {
 		return err
 	}
-	*f = append(*f, client.Fence{Lock: text[:at], Token: token})
+	*f = append(*f, client.Fence{Lock: text[:sep], Token: token})
 	return nil
 }
 

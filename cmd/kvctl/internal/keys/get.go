@@ -29,6 +29,7 @@ func newGet(a *cli.App) *cobra.Command {
 			return get(a, cmd, &space, args[0], f)
 		},
 	}
+
 	f.AddFlags(cmd)
 	space.addFlag(cmd)
 	a.AddTraceFlag(cmd)

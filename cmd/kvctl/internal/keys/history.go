@@ -31,6 +31,7 @@ func newHistory(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().IntVar(&limit, "limit", 0, "show at most `N` versions (0 for no limit)")
 	space.addFlag(cmd)
 	return cmd
@@ -46,6 +47,7 @@ func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace,
 		if more {
 			break
 		}
+
 		v.KeyValue = space.plain(v.KeyValue)
 		versions = append(versions, view.NewVersion(v))
 		if a.Output == cli.OutputText {
@@ -54,6 +56,7 @@ func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace,
 			}
 		}
 	}
+
 	if err := endHistory(a, versions, more); err != nil {
 		return err
 	}

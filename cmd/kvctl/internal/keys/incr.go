@@ -16,7 +16,7 @@ import (
 const incr = "incr"
 
 func newIncr(a *cli.App) *cobra.Command {
-	by := int64(1)
+	delta := int64(1)
 	var f putFlags
 	cmd := &cobra.Command{
 		Use:   incr + " KEY [DELTA]",
@@ -31,10 +31,10 @@ func newIncr(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 2 {
 				if cmd.Flags().Changed("by") {
-					return cli.Usagef("accepts one increment, received two: %s and %d", args[1], by)
+					return cli.Usagef("accepts one increment, received two: %s and %d", args[1], delta)
 				}
 				var err error
-				by, err = strconv.ParseInt(args[1], 10, 64)
+				delta, err = strconv.ParseInt(args[1], 10, 64)
 				if err != nil {
 					return cli.Usagef("%q is not a 64-bit integer", args[1])
 				}
@@ -46,7 +46,7 @@ func newIncr(a *cli.App) *cobra.Command {
 			}
 
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				sum, err := c.IncrementWith(ctx, args[0], by, f.options(cmd)...)
+				sum, err := c.IncrementWith(ctx, args[0], delta, f.options(cmd)...)
 				err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error { sum = s.Sum; return nil })
 				if err != nil {
 					return err
@@ -55,7 +55,8 @@ func newIncr(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().Int64Var(&by, "by", 1, "see rewriteNegativeBy")
+
+	cmd.Flags().Int64Var(&delta, "by", 1, "see rewriteNegativeBy")
 	_ = cmd.Flags().MarkHidden("by")
 	cli.DurationVar(cmd.Flags(), &f.ttl, "ttl", 0, "if the key is created, expire it after this duration, such as 60s")
 	f.fences.addFlags(cmd)
@@ -68,11 +69,11 @@ var negativeNumberRE = regexp.MustCompile(`^-[0-9]+$`)
 // rewriteNegativeBy replaces a negative argument of "kvctl incr KEY -5" by the hidden flag --by=-5, because pflag would take
 // -5 for a flag.
 func rewriteNegativeBy(root *cobra.Command, args []string) []string {
-	at := slices.IndexFunc(args, negativeNumberRE.MatchString)
-	if cmd, _, _ := root.Find(args); cmd.Name() != incr || at < 0 || slices.Contains(args[:at], "--") || (at > 0 && args[at-1] == "--ttl") {
+	i := slices.IndexFunc(args, negativeNumberRE.MatchString)
+	if cmd, _, _ := root.Find(args); cmd.Name() != incr || i < 0 || slices.Contains(args[:i], "--") || (i > 0 && args[i-1] == "--ttl") {
 		return args
 	}
 	args = slices.Clone(args)
-	args[at] = "--by=" + args[at]
+	args[i] = "--by=" + args[i]
 	return args
 }

@@ -12,7 +12,7 @@ import (
 // internalFlag is the name of the flag that includes internal keys in a command.
 const internalFlag = "internal"
 
-// internalKeysError refuses a delete whose range includes internal keys.
+// internalKeysError rejects a delete whose range includes internal keys.
 type internalKeysError struct{ key string }
 
 func (e *internalKeysError) Error() string {

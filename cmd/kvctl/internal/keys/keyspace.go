@@ -33,7 +33,7 @@ var errNoKeyspace = errors.New("no such keyspace")
 // value translates nothing.
 type keyspace struct {
 	api, name string
-	prefix    string // of the stored keys; set by withClient
+	prefix    string // the prefix of the stored keys; set by withClient
 }
 
 func (k *keyspace) addFlag(cmd *cobra.Command) {

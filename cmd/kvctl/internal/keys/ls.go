@@ -43,6 +43,7 @@ func newLs(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().IntVar(&limit, "limit", 1000, "list at most `N` entries (0 for no limit)")
 	cmd.Flags().BoolVar(&internal, internalFlag, false, "include kvd's internal keys")
 	space.addFlag(cmd)
@@ -58,18 +59,20 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name
 		if err != nil {
 			return err
 		}
+
 		if !internal {
-			own, err := internalkeys.MatchEntry(ctx, c, e)
+			isInternal, err := internalkeys.MatchEntry(ctx, c, e)
 			if err != nil {
 				return err
 			}
-			if own {
+			if isInternal {
 				if len(hidden) < len(internalkeys.Directories) {
 					hidden = append(hidden, e.Name)
 				}
 				continue
 			}
 		}
+
 		more = limit > 0 && count == limit
 		if more {
 			break
@@ -81,6 +84,7 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name
 			return err
 		}
 	}
+
 	// Print and flush the names before the messages about them.
 	if err := errors.Join(printEntries(a, found, more), a.Stdout.Flush()); err != nil {
 		return err
@@ -96,6 +100,7 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name
 	if len(hidden) > 0 {
 		a.PrintHint("internal keys are hidden: use --%s to show them", internalFlag)
 	}
+
 	if count == 0 {
 		return errEmptyFolder
 	}

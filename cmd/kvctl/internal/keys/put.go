@@ -53,6 +53,7 @@ func newPut(a *cli.App) *cobra.Command {
 					return err
 				}
 			}
+
 			value, err := a.ValueFromArgs(cmd, args, f.fromFile)
 			if err != nil {
 				return err
@@ -60,6 +61,7 @@ func newPut(a *cli.App) *cobra.Command {
 			return put(a, cmd, args[0], value, f)
 		},
 	}
+
 	cmd.Flags().StringVar(&f.fromFile, "from-file", "", "read the value from this `file` (- for stdin)")
 	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "write only if the key does not exist")
 	cmd.Flags().Uint64Var(&f.ifRevision, "if-revision", 0, "compare-and-swap: write only if the key's mod revision is `R` (0 means the key must not exist)")

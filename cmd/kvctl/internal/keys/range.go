@@ -53,6 +53,7 @@ func newRange(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	f.AddFlags(cmd)
 	f.space.addFlag(cmd)
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "return keys with prefix `P`")
@@ -78,6 +79,7 @@ func (f *rangeFlags) check(cmd *cobra.Command, args []string) error {
 	if len(args) > 1 {
 		f.end = args[1]
 	}
+
 	switch {
 	case f.limit < 0:
 		return cli.Usagef("invalid --limit %d: must not be negative", f.limit)
@@ -100,6 +102,7 @@ func (f *rangeFlags) options() []client.RangeOption {
 	if f.snapshot {
 		opts = append(opts, client.Snapshot())
 	}
+
 	if prefix := f.space.storedKey(f.prefix); prefix != "" {
 		opts = append(opts, client.Prefix(prefix))
 	}
@@ -109,6 +112,7 @@ func (f *rangeFlags) options() []client.RangeOption {
 	if f.end != "" {
 		opts = append(opts, client.To(f.space.storedKey(f.end)))
 	}
+
 	if f.reverse {
 		opts = append(opts, client.Reverse())
 	}
@@ -142,13 +146,15 @@ func count(ctx context.Context, a *cli.App, c *client.Client, f rangeFlags) erro
 	if err != nil {
 		return err
 	}
+
 	switch a.Output {
 	case cli.OutputJSON:
-		end := view.Page{KVs: []view.KeyValue{}, Count: res.Count, Revision: res.Revision}
+		summary := view.Page{KVs: []view.KeyValue{}, Count: res.Count, Revision: res.Revision}
 		if f.Stale {
-			end.StalenessMS = view.MillisecondsPtr(res.Staleness)
+			summary.StalenessMS = view.MillisecondsPtr(res.Staleness)
 		}
-		return a.PrintJSON(end)
+		return a.PrintJSON(summary)
+
 	case cli.OutputTable:
 		t := a.NewTable("COUNT", "REVISION")
 		t.AddRow(res.Count, res.Revision)
@@ -159,6 +165,7 @@ func count(ctx context.Context, a *cli.App, c *client.Client, f rangeFlags) erro
 			printStaleness(a, res.Staleness)
 		}
 		return nil
+
 	default:
 		if f.Stale {
 			printStaleness(a, res.Staleness)
@@ -200,6 +207,7 @@ func readKeys(ctx context.Context, c *client.Client, f rangeFlags, out *rangeWri
 		}
 		return info, "", nil
 	}
+
 	// Only RangePage supports tokens.
 	token = f.token
 	for left := f.limit; ; {
@@ -211,11 +219,13 @@ func readKeys(ctx context.Context, c *client.Client, f rangeFlags, out *rangeWri
 		if err != nil {
 			return info, "", err
 		}
+
 		for _, kv := range page.KVs {
 			if err := out.add(kv); err != nil {
 				return info, "", err
 			}
 		}
+
 		info.Revision = max(info.Revision, page.Revision)
 		info.Staleness = max(info.Staleness, page.Staleness)
 		left = f.limit - int(out.count)
@@ -310,26 +320,29 @@ func (w *rangeWriter) addJSON(kv client.KeyValue) error {
 func (w *rangeWriter) printSummary(info client.RangeInfo, token string) error {
 	switch w.Output {
 	case cli.OutputJSON:
-		end := view.Page{Count: w.count, Revision: info.Revision, NextToken: token}
+		summary := view.Page{Count: w.count, Revision: info.Revision, NextToken: token}
 		if w.flags.Stale {
-			end.StalenessMS = view.MillisecondsPtr(info.Staleness)
+			summary.StalenessMS = view.MillisecondsPtr(info.Staleness)
 		}
 		if w.count == 0 {
-			end.KVs = []view.KeyValue{}
-			return w.PrintJSON(end)
+			summary.KVs = []view.KeyValue{}
+			return w.PrintJSON(summary)
 		}
-		line, err := json.Marshal(end)
+
+		line, err := json.Marshal(summary)
 		if err != nil {
 			return err
 		}
 		// The beginning of the object, with the keys, has already been printed.
 		_, err = fmt.Fprintf(w.Stdout, "\n],%s\n", line[1:])
 		return err
+
 	case cli.OutputTable:
 		if err := w.table.Flush(); err != nil {
 			return err
 		}
 	}
+
 	w.printNotes(info.Staleness, token)
 	return nil
 }

@@ -49,6 +49,7 @@ func newTxn(a *cli.App) *cobra.Command {
 			return runTxn(a, cmd, txn, fences)
 		},
 	}
+
 	cmd.AddCommand(newTxnList(a), newTxnResolve(a))
 	cmd.Flags().StringVarP(&file, "file", "f", "", "read a JSON or YAML transaction from this `file` (- for stdin)")
 	a.AddTraceFlag(cmd)
@@ -80,10 +81,12 @@ func runTxn(a *cli.App, cmd *cobra.Command, file *view.Txn, fences fenceFlags) e
 		return &cli.UsageError{Err: err}
 	}
 	txn.Fences = append(txn.Fences, fences...)
+
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 		if err := file.ResolveQueueOps(ctx, c, &txn); err != nil {
 			return err
 		}
+
 		res, err := c.Txn(ctx, txn)
 		err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error {
 			res = client.TxnResult{Succeeded: s.Succeeded, Revision: s.Revision}
@@ -98,6 +101,7 @@ func runTxn(a *cli.App, cmd *cobra.Command, file *view.Txn, fences fenceFlags) e
 		if err != nil {
 			return err
 		}
+
 		ops := file.ExecutedOps(res.Succeeded)
 		if a.Output != cli.OutputJSON {
 			printTxn(a, res, ops)
@@ -129,6 +133,7 @@ func printResult(a *cli.App, r *client.OpResult, op view.Op) {
 			fmt.Fprintf(a.Stdout, "%s\t%s\n", cli.KeyField(kv.Key), cli.ValueField(kv.Value))
 		}
 	}
+
 	switch {
 	case op.Push != nil:
 		fmt.Fprintln(a.Stdout, "pushed 1")

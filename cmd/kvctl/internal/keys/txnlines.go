@@ -30,6 +30,7 @@ func readTxnText(a *cli.App) (*view.Txn, error) {
 	if cli.IsTerminal(a.Stdin) {
 		prompts = a.Stderr
 	}
+
 	txn := new(view.Txn)
 	for part, prompt := range txnPrompts {
 		fmt.Fprintln(prompts, prompt)
@@ -106,6 +107,7 @@ func parseCompare(line string) (c view.Compare, err error) {
 	if !ok {
 		return c, errCompareForm
 	}
+
 	rest = strings.TrimSpace(rest)
 	for _, op := range []string{"!=", "=", "<", ">"} {
 		if after, ok := strings.CutPrefix(rest, op); ok {
@@ -113,15 +115,16 @@ func parseCompare(line string) (c view.Compare, err error) {
 			break
 		}
 	}
-	want, left, err := cutWord(rest, "")
+	want, trailing, err := cutWord(rest, "")
 	if err != nil {
 		return c, err
 	}
-	if c.Op == "" || strings.TrimSpace(left) != "" || rest == "" {
+	if c.Op == "" || strings.TrimSpace(trailing) != "" || rest == "" {
 		return c, errCompareForm
 	}
+
 	c.Key = &key
-	number := func(to **uint64) error {
+	parseNumber := func(to **uint64) error {
 		n, err := strconv.ParseUint(want, 10, 64)
 		if err != nil {
 			return fmt.Errorf("%q is not a number", want)
@@ -129,15 +132,16 @@ func parseCompare(line string) (c view.Compare, err error) {
 		*to = &n
 		return nil
 	}
+
 	switch strings.TrimSpace(target) {
 	case "value", "val":
 		c.Value = &want
 	case "version", "ver":
-		return c, number(&c.Version)
+		return c, parseNumber(&c.Version)
 	case "create", "c":
-		return c, number(&c.CreateRevision)
+		return c, parseNumber(&c.CreateRevision)
 	case "mod", "m":
-		return c, number(&c.ModRevision)
+		return c, parseNumber(&c.ModRevision)
 	case "lease":
 		c.Lease = &want
 	default:
@@ -159,6 +163,7 @@ func parseOp(line string) (op view.Op, err error) {
 		}
 		words = append(words, word)
 	}
+
 	keys := func() (k keyOrPrefix, err error) {
 		switch {
 		case len(words) == 2 && words[1] != "--prefix":
@@ -172,12 +177,14 @@ func parseOp(line string) (op view.Op, err error) {
 		}
 		return k, err
 	}
+
 	switch words[0] {
 	case "put":
 		if len(words) != 3 {
 			return op, errOpForm
 		}
 		op.Put = &view.Put{Key: &words[1], Value: &words[2]}
+
 	case "get":
 		k, err := keys()
 		if err != nil {
@@ -188,12 +195,14 @@ func parseOp(line string) (op view.Op, err error) {
 		} else {
 			op.Range = &view.Range{Keys: view.Keys{Prefix: k.Prefix}}
 		}
+
 	case "del", "delete":
 		k, err := keys()
 		if err != nil {
 			return op, err
 		}
 		op.Delete = &view.Delete{Key: k.Key, Keys: view.Keys{Prefix: k.Prefix}}
+
 	default:
 		return op, errOpForm
 	}

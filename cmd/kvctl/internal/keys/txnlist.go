@@ -27,19 +27,19 @@ func newTxnList(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				all, err := c.Admin().PendingTxns(ctx)
-				if err != nil && len(all) == 0 {
+				txns, err := c.Admin().PendingTxns(ctx)
+				if err != nil && len(txns) == 0 {
 					return err
 				}
-				return errors.Join(printTxns(a, all), err)
+				return errors.Join(printTxns(a, txns), err)
 			})
 		},
 	}
 }
 
-func printTxns(a *cli.App, all []client.TxnInfo) error {
-	out := make([]view.TxnInfo, len(all))
-	for i, t := range all {
+func printTxns(a *cli.App, txns []client.TxnInfo) error {
+	out := make([]view.TxnInfo, len(txns))
+	for i, t := range txns {
 		out[i] = view.TxnInfo{
 			ID:       t.ID,
 			Shard:    t.Shard,
@@ -51,17 +51,19 @@ func printTxns(a *cli.App, all []client.TxnInfo) error {
 			Keys:     view.PrintableNames(t.Keys),
 		}
 	}
+
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
 			Txns []view.TxnInfo `json:"txns"`
 		}{out})
 	}
-	if len(all) == 0 {
+	if len(txns) == 0 {
 		_, err := fmt.Fprintln(a.Stdout, "no cross-shard transactions in flight")
 		return err
 	}
+
 	t := a.NewTable("ID", "SHARD", "STATE", "AGE", "COORDINATOR", "KEYS")
-	for i, x := range all {
+	for i, x := range txns {
 		t.AddRow(x.ID, x.Shard, x.State, x.Since.Round(time.Millisecond), x.Anchor, strings.Join(out[i].Keys, " "))
 	}
 	return t.Flush()
@@ -78,14 +80,14 @@ func newTxnResolve(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.ArbitraryArgs),
 		RunE: func(cmd *cobra.Command, ids []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				all, err := c.Admin().ResolveTxns(ctx, ids...)
+				resolved, err := c.Admin().ResolveTxns(ctx, ids...)
 				switch {
-				case err != nil && len(all) == 0:
+				case err != nil && len(resolved) == 0:
 					return err
-				case err == nil && len(ids) > 0 && len(all) == 0:
+				case err == nil && len(ids) > 0 && len(resolved) == 0:
 					err = errNoTxn
 				}
-				return errors.Join(printResolved(a, all), err)
+				return errors.Join(printResolved(a, resolved), err)
 			})
 		},
 	}
@@ -99,9 +101,9 @@ type resolvedJSON struct {
 	Revision uint64 `json:"revision"`
 }
 
-func printResolved(a *cli.App, all []client.ResolvedTxn) error {
-	out := make([]resolvedJSON, len(all))
-	for i, t := range all {
+func printResolved(a *cli.App, resolved []client.ResolvedTxn) error {
+	out := make([]resolvedJSON, len(resolved))
+	for i, t := range resolved {
 		out[i] = resolvedJSON{ID: t.ID, Shard: t.Shard, Outcome: "aborted", Revision: t.Revision}
 		switch {
 		case t.Silent:
@@ -112,18 +114,20 @@ func printResolved(a *cli.App, all []client.ResolvedTxn) error {
 			out[i].Outcome = "committed"
 		}
 	}
+
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
 			Txns []resolvedJSON `json:"txns"`
 		}{out})
 	}
-	if len(all) == 0 {
+	if len(resolved) == 0 {
 		_, err := fmt.Fprintln(a.Stdout, "no prepared transactions")
 		return err
 	}
+
 	t := a.NewTable("ID", "SHARD", "OUTCOME", "REVISION")
 	for i, x := range out {
-		if all[i].Silent {
+		if resolved[i].Silent {
 			x.Outcome = "unreachable"
 		}
 		t.AddRow(x.ID, x.Shard, x.Outcome, x.Revision)

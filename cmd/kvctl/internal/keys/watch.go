@@ -55,6 +55,7 @@ func newWatch(a *cli.App) *cobra.Command {
 			return f.space.withClient(a, cmd, 0, func(ctx context.Context, c *client.Client) error { return watch(ctx, a, c, &f) })
 		},
 	}
+
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "watch keys with prefix `P`")
 	cmd.Flags().StringVar(&f.start, "start", "", "watch keys starting at `S` (inclusive)")
 	cmd.Flags().StringVar(&f.end, "end", "", "watch keys up to `E` (exclusive)")
@@ -76,6 +77,7 @@ func (f *watchFlags) check(cmd *cobra.Command, args []string, output string) err
 		return err
 	}
 	f.command = command
+
 	changed := cmd.Flags().Changed
 	if len(args) > 1 {
 		return cli.Usagef("accepts at most one key, received %d: use -- before the command", len(args))
@@ -83,6 +85,7 @@ func (f *watchFlags) check(cmd *cobra.Command, args []string, output string) err
 	if len(args) == 1 {
 		f.key, f.oneKey = args[0], true
 	}
+
 	switch {
 	case f.oneKey && (changed("prefix") || changed("start") || changed("end")):
 		return cli.Usagef("KEY cannot be used with --prefix, --start or --end")
@@ -104,11 +107,12 @@ func (f *watchFlags) check(cmd *cobra.Command, args []string, output string) err
 
 func (f *watchFlags) options() []client.WatchOption {
 	var opts []client.WatchOption
-	add := func(is bool, opt client.WatchOption) {
-		if is {
+	add := func(enabled bool, opt client.WatchOption) {
+		if enabled {
 			opts = append(opts, opt)
 		}
 	}
+
 	add(f.oneKey, client.Key(f.space.storedKey(f.key)))
 	prefix := f.space.storedKey(f.prefix)
 	add(!f.oneKey && prefix != "", client.Prefix(prefix))
@@ -130,6 +134,7 @@ func watch(ctx context.Context, a *cli.App, c *client.Client, f *watchFlags) err
 	if _, err := c.Admin().ClusterMap(ctx); err != nil {
 		return err
 	}
+
 	w := &watchWriter{App: a, flags: f}
 	for {
 		err := w.printAll(ctx, c)
@@ -146,6 +151,7 @@ func watch(ctx context.Context, a *cli.App, c *client.Client, f *watchFlags) err
 			}
 			return nil
 		}
+
 		if cli.IsErrorType[*client.CompactedError](err) {
 			return &historyLostError{err}
 		}
@@ -170,12 +176,14 @@ type watchWriter struct {
 
 // printAll prints events until the watch ends or --limit is reached.
 func (w *watchWriter) printAll(ctx context.Context, c *client.Client) error {
-	var begun client.ProgressRequester
-	begun.UpTo(max(w.flags.fromRevision, 1)) // request an update as soon as all leaders have accepted the watch, even if no key changes
-	for u, err := range c.Watch(ctx, append(w.flags.options(), client.WithProgressRequester(&begun))...) {
+	var requester client.ProgressRequester
+	// Request an update as soon as all leaders have accepted the watch, even if no key changes.
+	requester.UpTo(max(w.flags.fromRevision, 1))
+	for u, err := range c.Watch(ctx, append(w.flags.options(), client.WithProgressRequester(&requester))...) {
 		if err != nil {
 			return err
 		}
+
 		w.started = u.Revision != 0
 		u.Events = w.flags.space.plainEvents(u.Events)
 		for i, e := range u.Events {
@@ -188,6 +196,7 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client) error {
 				return nil
 			}
 		}
+
 		w.printedUpTo = u.Revision
 		if len(u.Events) == 0 && len(w.flags.command) == 0 && w.flags.progressInterval > 0 {
 			if err := w.PrintJSON(view.Progress{Type: "progress", Revision: u.Revision}); err != nil {
@@ -238,13 +247,17 @@ func (w *watchWriter) runProgram(ctx context.Context, e *client.Event, j view.Ev
 	if err != nil {
 		return err
 	}
+
 	cmd := exec.Command(w.flags.command[0], w.flags.command[1:]...) //nolint:noctx // cli.RunWhile ends it gracefully
 	cmd.Env = append(w.SubprocessEnv("KVD_WATCH_"), "KVD_WATCH_TYPE="+j.Type, "KVD_WATCH_REVISION="+strconv.FormatUint(e.KV.ModRevision, 10))
 	cmd.Env = cli.AppendVariable(cli.AppendVariable(cmd.Env, "KVD_WATCH_KEY", e.KV.Key), "KVD_WATCH_VALUE", string(e.KV.Value))
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(append(input, '\n')), w.RawStdout, w.RawStderr
-	running, cancel := cli.DelayCancellation(ctx, handlerGrace)
+	cmd.Stdin = bytes.NewReader(append(input, '\n'))
+	cmd.Stdout = w.RawStdout
+	cmd.Stderr = w.RawStderr
+
+	runCtx, cancel := cli.DelayCancellation(ctx, handlerGrace)
 	defer cancel()
-	if err := cli.RunWhile(ctx, running, cmd, handlerGrace); err != nil {
+	if err := cli.RunWhile(ctx, runCtx, cmd, handlerGrace); err != nil {
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}

@@ -54,11 +54,11 @@ func dateText(t time.Time) string {
 // withAccess runs do with all users, roles and tokens of the cluster.
 func withAccess(a *cli.App, cmd *cobra.Command, do func(client.Access) error) error {
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-		all, err := c.Admin().AccessControl(ctx)
+		access, err := c.Admin().AccessControl(ctx)
 		if err != nil {
 			return err
 		}
-		return do(all)
+		return do(access)
 	})
 }
 

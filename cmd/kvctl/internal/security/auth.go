@@ -23,6 +23,7 @@ func newAuth(a *cli.App) *cobra.Command {
 			"observe', check 'kvctl auth status' for clients that would be denied, and run 'kvctl auth on'. If the cluster was\n" +
 			"upgraded, finalize the upgrade first (see 'kvctl upgrade status').",
 	}
+
 	cli.AddCommands(cmd, newAuthStatus(a),
 		newAuthMode(a, client.AccessObserve, "authentication is in observe mode", "Check permissions without enforcing them",
 			"Check permissions on every request without enforcing them. Run 'kvctl auth status' to see which users would be denied."),
@@ -48,24 +49,26 @@ func newAuthReadOnly(a *cli.App) *cobra.Command {
 		Args:      cli.UsageArgs(cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs)),
 		ValidArgs: []string{"on", "off"},
 		RunE: func(cmd *cobra.Command, args []string) error {
-			on := args[0] == "on"
-			done := "read-only mode is disabled"
+			readOnly := args[0] == "on"
+			summary := "read-only mode is disabled"
 			switch {
-			case demote && !on:
+			case demote && !readOnly:
 				return cli.Usagef("--demote requires 'on': 'off' alone makes a demoted cluster writable")
 			case demote:
-				done = "only a mirror can write"
-			case on:
-				done = "only administrators can write"
+				summary = "only a mirror can write"
+			case readOnly:
+				summary = "only administrators can write"
 			}
-			return a.ChangeAccess(cmd, cli.AccessChange{ReadOnly: &on}, done, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
+
+			return a.ChangeAccess(cmd, cli.AccessChange{ReadOnly: &readOnly}, summary, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 				if demote {
 					return c.Admin().Demote(ctx)
 				}
-				return c.Admin().SetReadOnly(ctx, on)
+				return c.Admin().SetReadOnly(ctx, readOnly)
 			})
 		},
 	}
+
 	cmd.Flags().BoolVar(&demote, "demote", false, "deny writes by administrators too, except for a mirror; use this on a former source after a failover")
 	return cmd
 }
@@ -91,44 +94,47 @@ func newAuthStatus(a *cli.App) *cobra.Command {
 	}
 }
 
-func printAuth(a *cli.App, me client.Identity, callers client.Callers) error {
-	mode := me.Mode
-	refused := filterCallers(callers.All, isRejected)
+func printAuth(a *cli.App, identity client.Identity, callers client.Callers) error {
+	mode := identity.Mode
+	denied := filterCallers(callers.All, isRejected)
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
 			Mode     string        `json:"mode"`
 			ReadOnly bool          `json:"read_only"`
 			Refused  []view.Caller `json:"refused"`
 			Since    *string       `json:"since"`  // start of the period that all nodes cover, at most an hour ago
-			Silent   []string      `json:"silent"` // nodes that did not answer
-		}{string(mode), me.ReadOnly, view.NewCallers(refused), view.TimeOrNil(callers.Since), append([]string{}, callers.Silent...)})
+			Silent   []string      `json:"silent"` // unreachable nodes
+		}{string(mode), identity.ReadOnly, view.NewCallers(denied), view.TimeOrNil(callers.Since), append([]string{}, callers.Silent...)})
 	}
+
 	printUnreachable(a, callers.Silent)
 	if a.Output == cli.OutputTable {
-		return printRejected(a, refused)
+		return printRejected(a, denied)
 	}
-	was := "were"
+
+	verb := "were"
 	switch mode {
 	case client.AccessOff:
 		_, err := fmt.Fprintln(a.Stdout, "authentication is disabled: all clients have full access")
 		return err
 	case client.AccessObserve:
-		was = "would have been"
+		verb = "would have been"
 		fmt.Fprintln(a.Stdout, "authentication is in observe mode: all clients have full access, and nodes count the requests that would be denied")
 	default:
 		fmt.Fprintln(a.Stdout, "authentication is enabled")
-		if me.Demoted {
+		if identity.Demoted {
 			fmt.Fprintln(a.Stdout, "the cluster is read-only: only a mirror can write")
-		} else if me.ReadOnly {
+		} else if identity.ReadOnly {
 			fmt.Fprintln(a.Stdout, "the cluster is read-only: only administrators can write")
 		}
 	}
-	if len(refused) == 0 {
-		_, err := fmt.Fprintf(a.Stdout, "no requests %s denied %s\n", was, callerPeriod(callers.Since))
+
+	if len(denied) == 0 {
+		_, err := fmt.Fprintf(a.Stdout, "no requests %s denied %s\n", verb, callerPeriod(callers.Since))
 		return err
 	}
-	fmt.Fprintf(a.Stdout, "these requests %s denied %s:\n", was, callerPeriod(callers.Since))
-	return printRejected(a, refused)
+	fmt.Fprintf(a.Stdout, "these requests %s denied %s:\n", verb, callerPeriod(callers.Since))
+	return printRejected(a, denied)
 }
 
 // newAuthMode returns the command that sets a mode. done is its confirmation.
@@ -141,7 +147,7 @@ func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string, a
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{Rights: string(mode)}, done, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-				if mode == client.AccessOn && !a.UsesSocket() { // through the socket, 'auth on' is refused
+				if mode == client.AccessOn && !a.UsesSocket() { // 'auth on' is rejected over the socket
 					printWouldBeRejected(ctx, a, c)
 				}
 				return c.Admin().SetAccessMode(ctx, mode)
@@ -150,14 +156,14 @@ func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string, a
 	}
 }
 
-// printWouldBeRejected prints which calls the rights would have refused.
+// printWouldBeRejected prints the requests that would have been denied with authentication enabled.
 func printWouldBeRejected(ctx context.Context, a *cli.App, c *client.Client) {
 	callers, err := c.Admin().NoncompliantClients(ctx)
 	if err != nil {
 		return // SetAccess reports the same error
 	}
-	for _, one := range filterCallers(callers.All, isRejected) {
+	for _, caller := range filterCallers(callers.All, isRejected) {
 		fmt.Fprintf(a.Stderr, "kvctl: in the last hour, %d requests by %s from %s would have been denied, such as %s\n",
-			one.Refused, one.User, one.Addr, cli.OneLine(one.Example))
+			caller.Refused, caller.User, caller.Addr, cli.OneLine(caller.Example))
 	}
 }

@@ -9,8 +9,8 @@ import (
 )
 
 // filterCallers returns the callers for which match is true.
-func filterCallers(all []client.Caller, match func(client.Caller) bool) (out []client.Caller) {
-	for _, c := range all {
+func filterCallers(callers []client.Caller, match func(client.Caller) bool) (out []client.Caller) {
+	for _, c := range callers {
 		if match(c) {
 			out = append(out, c)
 		}
@@ -33,7 +33,7 @@ func callerPeriod(since time.Time) string {
 func isRejected(c client.Caller) bool  { return c.Refused > 0 }
 func isPlaintext(c client.Caller) bool { return c.Plaintext }
 
-// printRejected prints a table of callers that the rights have refused, or would refuse.
+// printRejected prints a table of callers whose requests were denied, or would have been.
 func printRejected(a *cli.App, callers []client.Caller) error {
 	t := a.NewTable("USER", "ADDRESS", "NODE", "DENIED", "LAST SEEN", "EXAMPLE")
 	for _, c := range callers {
@@ -52,8 +52,8 @@ func printPlaintext(a *cli.App, callers []client.Caller) error {
 }
 
 // printUnreachable prints which nodes did not report their callers.
-func printUnreachable(a *cli.App, silent []string) {
-	for _, node := range silent {
+func printUnreachable(a *cli.App, nodes []string) {
+	for _, node := range nodes {
 		fmt.Fprintf(a.Stderr, "kvctl: %s is unreachable, so its clients are not listed\n", node)
 	}
 }

@@ -76,19 +76,21 @@ func (c *certCommand) newCreateCA() *cobra.Command {
 			"  3.  Remove the old certificate from certs/ca.crt. This closes connections that still use the old CA.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {
-			made, err := ca.New(time.Now())
+			authority, err := ca.New(time.Now())
 			if err != nil {
 				return err
 			}
-			key, err := made.Key()
+			key, err := authority.Key()
 			if err != nil {
 				return err
 			}
-			if err := c.write(c.dir, fsync.File{Name: secure.CAFile, Data: made.TrustedPEM(), Mode: 0o644},
+
+			if err := c.write(c.dir, fsync.File{Name: secure.CAFile, Data: authority.TrustedPEM(), Mode: 0o644},
 				fsync.File{Name: caKeyFile, Data: key, Mode: 0o600}); err != nil {
 				return err
 			}
-			cert := made.SigningCertificate()
+
+			cert := authority.SigningCertificate()
 			return c.print(cert.Subject.CommonName, c.dir, cert.NotAfter)
 		},
 	})
@@ -135,6 +137,7 @@ func (c *certCommand) newRenew() *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			data, err := secure.ReadPEM(filepath.Join(args[0], secure.CertificateFile))
 			if errors.Is(err, fs.ErrNotExist) {
 				return &cli.FileError{
@@ -143,6 +146,7 @@ func (c *certCommand) newRenew() *cobra.Command {
 			} else if err != nil {
 				return err
 			}
+
 			old, err := secure.ParseCertificates(data)
 			if err != nil {
 				return fmt.Errorf("%s: %w", filepath.Join(args[0], secure.CertificateFile), err)
@@ -151,6 +155,7 @@ func (c *certCommand) newRenew() *cobra.Command {
 				return &cli.FileError{Text: fmt.Sprintf("the certificate in %s was signed by %q, which is not in %s: point --certs at the issuing CA's directory",
 					args[0], old[0].Issuer.CommonName, filepath.Join(c.dir, secure.CAFile))}
 			}
+
 			files, err := a.Renew(old[0], time.Now())
 			if err != nil {
 				return err
@@ -185,6 +190,7 @@ func (c *certCommand) loadCA() (*ca.Authority, error) {
 	if c.keyFile != "" {
 		return c.loadClusterKey()
 	}
+
 	crt, err := secure.ReadPEM(filepath.Join(c.dir, secure.CAFile))
 	var key []byte
 	if err == nil {
@@ -196,6 +202,7 @@ func (c *certCommand) loadCA() (*ca.Authority, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	a, err := ca.Load(crt, key)
 	if err != nil {
 		return nil, fmt.Errorf("CA in %s: %w", c.dir, err)
@@ -211,19 +218,21 @@ func (c *certCommand) writeCertificate(dir string, f secure.Files) error {
 	if err != nil {
 		return err
 	}
-	made, err := secure.ParseCertificates(f.Certificate)
+
+	certs, err := secure.ParseCertificates(f.Certificate)
 	if err != nil {
 		return err
 	}
-	who, err := secure.IdentityOf(made[0])
+	identity, err := secure.IdentityOf(certs[0])
 	if err != nil {
 		return err
 	}
-	name := who.Node + who.User
+
+	name := identity.Node + identity.User
 	if name == "" {
-		name = who.String() // a certificate that was not made for kvd
+		name = identity.String() // a certificate that was not made for kvd
 	}
-	return c.print(name, dir, made[0].NotAfter)
+	return c.print(name, dir, certs[0].NotAfter)
 }
 
 func (c *certCommand) print(name, dir string, expires time.Time) error {

@@ -35,25 +35,29 @@ func (c *certCommand) newCreateKey() *cobra.Command {
 			if name == "" {
 				return cli.Usagef("%q is a directory: specify a file", args[0])
 			}
+
 			crt := strings.TrimSuffix(name, ".key") + ".crt"
-			made := clusterKeyJSON{args[0], dir + crt}
+			result := clusterKeyJSON{args[0], dir + crt}
 			report := func(text string) error {
-				return c.app.PrintRow(made, []string{"FILE", "CA"}, []any{made.File, made.CA}, text)
+				return c.app.PrintRow(result, []string{"FILE", "CA"}, []any{result.File, result.CA}, text)
 			}
 			if _, err := os.Stat(args[0]); keep && err == nil {
 				return report("kept " + args[0])
 			}
+
 			key, certificate, err := ca.NewClusterKey()
 			if err != nil {
 				return err
 			}
+
 			// Write the certificate first: if the second write fails, there is no key without its certificate.
 			if err := c.write(filepath.Clean(dir), fsync.File{Name: crt, Data: certificate, Mode: 0o644}, fsync.File{Name: name, Data: key, Mode: 0o600}); err != nil {
 				return err
 			}
-			return report(fmt.Sprintf("wrote %s: copy it to all nodes and keep it secret; distribute %s to clients", made.File, made.CA))
+			return report(fmt.Sprintf("wrote %s: copy it to all nodes and keep it secret; distribute %s to clients", result.File, result.CA))
 		},
 	}
+
 	cmd.Flags().BoolVar(&keep, "keep", false, "do nothing if FILE already exists (for idempotent scripts)")
 	cmd.Flags().BoolVar(&c.replace, "replace", false, "overwrite existing files")
 	return cmd

@@ -40,15 +40,16 @@ func newCertShow(a *cli.App) *cobra.Command {
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
 			var shown []certJSON
-			var wrong error
+			var errs error
 			for _, arg := range args {
 				found, err := certificatesIn(arg, time.Now())
-				shown, wrong = append(shown, found...), errors.Join(wrong, err)
+				shown, errs = append(shown, found...), errors.Join(errs, err)
 			}
+
 			if len(shown) == 0 {
-				return wrong
+				return errs
 			}
-			return errors.Join(printCertificates(a, shown), wrong)
+			return errors.Join(printCertificates(a, shown), errs)
 		},
 	}
 }
@@ -63,15 +64,17 @@ func certificatesIn(path string, now time.Time) ([]certJSON, error) {
 		}
 		return parseCertificates(path, data)
 	}
+
 	files, err := secure.DirReader(path)()
 	if err != nil {
 		return nil, err
 	}
+
 	shown, err := parseCertificates(filepath.Join(path, secure.CAFile), files.CA)
 	if err == nil && len(files.Certificate) > 0 {
-		var own []certJSON
-		own, err = parseCertificates(filepath.Join(path, secure.CertificateFile), files.Certificate)
-		shown = append(shown, own...)
+		var leafCerts []certJSON
+		leafCerts, err = parseCertificates(filepath.Join(path, secure.CertificateFile), files.Certificate)
+		shown = append(shown, leafCerts...)
 	}
 	if err == nil {
 		err = files.Check(now)
@@ -80,12 +83,13 @@ func certificatesIn(path string, now time.Time) ([]certJSON, error) {
 }
 
 func parseCertificates(file string, data []byte) ([]certJSON, error) {
-	all, err := secure.ParseCertificates(data)
+	certs, err := secure.ParseCertificates(data)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", file, err)
 	}
-	shown := make([]certJSON, len(all))
-	for i, cert := range all {
+
+	shown := make([]certJSON, len(certs))
+	for i, cert := range certs {
 		digest := sha256.Sum256(cert.Raw)
 		shown[i] = certJSON{
 			File:      file,
@@ -107,11 +111,11 @@ func certOwner(cert *x509.Certificate) string {
 	if cert.IsCA {
 		return cert.Subject.CommonName
 	}
-	who, err := secure.IdentityOf(cert)
+	identity, err := secure.IdentityOf(cert)
 	if err != nil {
 		return "unknown: " + err.Error()
 	}
-	return who.String()
+	return identity.String()
 }
 
 func printCertificates(a *cli.App, shown []certJSON) error {

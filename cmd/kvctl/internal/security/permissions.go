@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// permissionsHelp explains the arguments RIGHTS in the help of the role commands.
+// permissionsHelp explains the PERMISSIONS arguments in the help of the role commands.
 const permissionsHelp = "Key permissions apply to a prefix P. Use =KEY for a single key, or \"\" for all keys:\n\n" +
 	"  read P      read and watch keys\n" +
 	"  write P     put and delete keys (also reveals whether a key exists)\n" +
@@ -27,7 +27,7 @@ const permissionsHelp = "Key permissions apply to a prefix P. Use =KEY for a sin
 	"  admin       everything in operate, plus read and write all keys and manage users, roles and TLS\n" +
 	"  backup      read all keys, roles and users"
 
-// queuePermissions maps the permissions for queues to the rights on their keys.
+// queuePermissions maps each queue permission to the permissions on the queue's keys.
 var queuePermissions = map[string]func(name string) []client.Permission{
 	"queue": func(name string) []client.Permission {
 		keys := concurrency.QueuePrefix(name)
@@ -44,7 +44,7 @@ var queuePermissions = map[string]func(name string) []client.Permission{
 }
 
 // parsePermissions parses arguments such as "read,write shop/ lock shop/ view".
-func parsePermissions(words []string) (rights []client.Permission, err error) {
+func parsePermissions(words []string) (permissions []client.Permission, err error) {
 	for len(words) > 0 {
 		kinds := strings.Split(words[0], ",")
 		words = words[1:]
@@ -54,11 +54,12 @@ func parsePermissions(words []string) (rights []client.Permission, err error) {
 		for _, kind := range kinds {
 			switch {
 			case queuePermissions[kind] == nil && !(client.Permission{Kind: kind}).Known():
-				return nil, unknownRight(kind)
+				return nil, unknownPermission(kind)
 			case takesName(kind) != takesName(kinds[0]):
 				return nil, cli.Usagef("%s: only one of %s and %s takes a prefix: pass them as separate arguments", strings.Join(kinds, ","), kind, kinds[0])
 			}
 		}
+
 		name := ""
 		if takesName(kinds[0]) {
 			if len(words) == 0 {
@@ -66,31 +67,33 @@ func parsePermissions(words []string) (rights []client.Permission, err error) {
 			}
 			name, words = words[0], words[1:]
 		}
+
 		for _, kind := range kinds {
 			if queue := queuePermissions[kind]; queue != nil {
 				if name == "" {
 					return nil, cli.Usagef("%s requires a queue name", kind)
 				}
-				rights = append(rights, queue(name)...)
+				permissions = append(permissions, queue(name)...)
 				continue
 			}
 			key, exact := strings.CutPrefix(name, "=")
-			rights = append(rights, client.Permission{Kind: kind, Prefix: key, Exact: exact})
+			permissions = append(permissions, client.Permission{Kind: kind, Prefix: key, Exact: exact})
 		}
 	}
-	return rights, nil
+	return permissions, nil
 }
 
-// znodeKey matches the key of a znode, and znodeChildrenSuffix ends that of the record about its children: see docs/internals/formats.md.
+// znodeKey matches the key of a znode. Appending znodeChildrenSuffix gives the key of its children record: see
+// docs/internals/formats.md.
 var znodeKey = regexp.MustCompile(`^` + regexp.QuoteMeta(kvdpb.ZooKeeperKeyPrefix) + `[^}]+\}n(/|(/[^/]+)+)$`)
 
 const znodeChildrenSuffix = "\x00c"
 
 // expandSubtrees replaces each permission on the key of a znode with those on exactly its subtree. They are ordinary grants,
 // which nodes of all releases enforce.
-func expandSubtrees(rights []client.Permission) ([]client.Permission, error) {
+func expandSubtrees(permissions []client.Permission) ([]client.Permission, error) {
 	var expanded []client.Permission
-	for _, r := range rights {
+	for _, r := range permissions {
 		if r.Exact || !znodeKey.MatchString(r.Prefix) {
 			return nil, cli.Usagef("--subtree requires a znode key without a trailing slash, such as '{zookeeper/default}n/app': got %s", r)
 		}
@@ -104,7 +107,7 @@ func expandSubtrees(rights []client.Permission) ([]client.Permission, error) {
 	return expanded, nil
 }
 
-func unknownRight(kind string) error {
+func unknownPermission(kind string) error {
 	names := []string{"read", "write", "create", "lock", "audit", "queue", "queue-push", "queue-delay", "view", "operate", "admin", "backup"}
 	if slices.Contains([]string{"readwrite", "rw"}, kind) { // as in etcdctl
 		return cli.Usagef("unknown permission %q: use read,write", kind)

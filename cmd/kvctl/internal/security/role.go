@@ -37,35 +37,37 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 			"  kvctl role VERB app --subtree read,write '{zookeeper/default}n/app'", "VERB", verb),
 		Args: cli.UsageArgs(cobra.MinimumNArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			rights, err := parsePermissions(args[1:])
+			permissions, err := parsePermissions(args[1:])
 			if err != nil {
 				return err
 			}
 			if subtree {
-				rights, err = expandSubtrees(rights)
+				permissions, err = expandSubtrees(permissions)
 				if err != nil {
 					return err
 				}
 			}
-			change, done := client.RoleChange{Name: args[0], Grant: rights}, " allows "
+
+			change, effect := client.RoleChange{Name: args[0], Grant: permissions}, " allows "
 			if verb == "revoke" {
-				change, done = client.RoleChange{Name: args[0], Revoke: rights}, " no longer allows "
+				change, effect = client.RoleChange{Name: args[0], Revoke: permissions}, " no longer allows "
 			}
-			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, args[0]+done+strings.Join(view.FormatPermissions(rights), ", "),
+			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, args[0]+effect+strings.Join(view.FormatPermissions(permissions), ", "),
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-					made, err := c.Admin().UpdateRole(ctx, change)
+					changed, err := c.Admin().UpdateRole(ctx, change)
 					for i := 0; i < len(users) && err == nil; i++ {
-						notes := made.Notes
-						made, err = c.Admin().UpdateUser(ctx, client.UserChange{Name: users[i], AddRoles: args[:1]})
-						made.Notes = append(notes, made.Notes...)
+						notes := changed.Notes
+						changed, err = c.Admin().UpdateUser(ctx, client.UserChange{Name: users[i], AddRoles: args[:1]})
+						changed.Notes = append(notes, changed.Notes...)
 						if err != nil {
 							err = fmt.Errorf("%w: %w", errRoleOnly, err)
 						}
 					}
-					return made, err
+					return changed, err
 				})
 		},
 	}
+
 	cmd.Flags().BoolVar(&subtree, "subtree", false, "treat each P as a ZooKeeper znode and its descendants: /app matches /app/a but not /app-billing")
 	if verb == "grant" {
 		cmd.Flags().StringArrayVar(&users, "user", nil, "also grant the role to user `NAME`")
@@ -88,10 +90,10 @@ func newRoleDelete(a *cli.App) *cobra.Command {
 }
 
 func newRoleList(a *cli.App) *cobra.Command {
-	return newAccessList(a, "list", "List all roles", func(all client.Access) error {
+	return newAccessList(a, "list", "List all roles", func(access client.Access) error {
 		var out []view.Role
-		for _, r := range view.AllRoles(all) {
-			out = append(out, view.NewRole(r, all.Users))
+		for _, r := range view.AllRoles(access) {
+			out = append(out, view.NewRole(r, access.Users))
 		}
 		if a.Output == cli.OutputJSON {
 			return a.PrintJSON(struct {
@@ -112,13 +114,13 @@ func newRoleShow(a *cli.App) *cobra.Command {
 		Short: "Show a role's permissions and users",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withAccess(a, cmd, func(all client.Access) error {
-				roles := view.AllRoles(all)
+			return withAccess(a, cmd, func(access client.Access) error {
+				roles := view.AllRoles(access)
 				i := slices.IndexFunc(roles, func(r client.Role) bool { return r.Name == args[0] })
 				if i < 0 {
 					return errNoRole
 				}
-				r := view.NewRole(roles[i], all.Users)
+				r := view.NewRole(roles[i], access.Users)
 				return a.PrintRow(r, []string{"ROLE", "PERMISSIONS", "USERS"}, []any{r.Role, strings.Join(r.Rights, ", "), cli.OrDash(strings.Join(r.Users, " "))},
 					fmt.Sprintf("%s\nusers: %s", strings.Join(r.Rights, "\n"), cli.OrDash(strings.Join(r.Users, ", "))))
 			})

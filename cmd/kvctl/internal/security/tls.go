@@ -30,6 +30,7 @@ func newTLS(a *cli.App) *cobra.Command {
 			"  3.  Run 'kvctl tls require'.\n\n" +
 			"Until TLS is required, a man-in-the-middle attacker can downgrade connections to plaintext.",
 	}
+
 	cli.AddCommands(cmd, newTLSStatus(a), newTLSRequire(a), &cobra.Command{
 		Use:   "allow",
 		Short: "Allow plaintext connections",
@@ -51,10 +52,11 @@ func newTLSStatus(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				all, err := c.Admin().AccessControl(ctx)
+				access, err := c.Admin().AccessControl(ctx)
 				if err != nil {
 					return err
 				}
+
 				var nodes []tlsNodeJSON
 				if !a.UsesSocket() {
 					nodes, err = tlsNodes(ctx, c)
@@ -62,11 +64,12 @@ func newTLSStatus(a *cli.App) *cobra.Command {
 						return err
 					}
 				}
+
 				callers, err := c.Admin().NoncompliantClients(ctx)
 				if err != nil {
 					return err
 				}
-				return printTLS(a, all.RequireTLS, nodes, callers)
+				return printTLS(a, access.RequireTLS, nodes, callers)
 			})
 		},
 	}
@@ -93,13 +96,15 @@ func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Cal
 			Nodes     []tlsNodeJSON `json:"nodes"`
 			Plaintext []view.Caller `json:"plaintext"`
 			Since     *string       `json:"since"`  // start of the period that all nodes cover, at most an hour ago
-			Silent    []string      `json:"silent"` // nodes that did not answer
+			Silent    []string      `json:"silent"` // unreachable nodes
 		}{state, append([]tlsNodeJSON{}, nodes...), view.NewCallers(plaintext), view.TimeOrNil(callers.Since), append([]string{}, callers.Silent...)})
 	}
+
 	printUnreachable(a, callers.Silent)
 	if a.Output == cli.OutputTable {
 		return printPlaintext(a, plaintext)
 	}
+
 	fmt.Fprintln(a.Stdout, map[bool]string{true: "TLS is required", false: "plaintext is allowed"}[required])
 	if without := withoutTLS(nodes); len(without) > 0 {
 		fmt.Fprintf(a.Stdout, "nodes without certificates: %s\n", strings.Join(without, ", "))
@@ -147,17 +152,19 @@ func newTLSRequire(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().BoolVar(&force, "force", false, "proceed even if plaintext clients will be locked out")
 	return cmd
 }
 
-// checkPlaintext returns an error if requiring TLS would lock out somebody.
+// checkPlaintext returns an error if requiring TLS would lock out a node or client.
 func checkPlaintext(ctx context.Context, a *cli.App, c *client.Client) error {
 	if a.UsesSocket() {
 		return &plaintextError{
 			"only one node's clients can be checked over a Unix socket: pass client addresses in --endpoints, or use --force to lock out plaintext clients",
 		}
 	}
+
 	nodes, err := tlsNodes(ctx, c)
 	if err != nil {
 		return err
@@ -165,20 +172,22 @@ func checkPlaintext(ctx context.Context, a *cli.App, c *client.Client) error {
 	if without := withoutTLS(nodes); len(without) > 0 {
 		return &plaintextError{"these nodes have no certificates: " + strings.Join(without, ", ") + ". Start them with --tls-dir first"}
 	}
+
 	callers, err := c.Admin().NoncompliantClients(ctx)
 	if err != nil {
 		return err
 	}
-	var who []string
-	for _, one := range filterCallers(callers.All, isPlaintext) {
-		who = append(who, fmt.Sprintf("%s (%s, at %s)", one.Addr, strings.TrimSuffix(one.User+", "+one.Version, ", "), one.Node))
+	var clients []string
+	for _, caller := range filterCallers(callers.All, isPlaintext) {
+		clients = append(clients, fmt.Sprintf("%s (%s, at %s)", caller.Addr, strings.TrimSuffix(caller.User+", "+caller.Version, ", "), caller.Node))
 	}
-	if len(who) > 0 {
+	if len(clients) > 0 {
 		return &plaintextError{
-			"these clients used plaintext " + callerPeriod(callers.Since) + ": " + strings.Join(who, ", ") +
+			"these clients used plaintext " + callerPeriod(callers.Since) + ": " + strings.Join(clients, ", ") +
 				". Configure them with ca.crt, or use --force to lock them out",
 		}
 	}
+
 	if len(callers.Silent) > 0 {
 		return &plaintextError{strings.Join(callers.Silent, ", ") + " is unreachable, so its clients cannot be checked: start it, or use --force to proceed"}
 	}

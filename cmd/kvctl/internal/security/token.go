@@ -70,19 +70,19 @@ func newTokenGenerate(a *cli.App) *cobra.Command {
 }
 
 func newTokenList(a *cli.App) *cobra.Command {
-	return newAccessList(a, "list", "List tokens (secrets are not shown)", func(all client.Access) error {
+	return newAccessList(a, "list", "List tokens (secrets are not shown)", func(access client.Access) error {
 		if a.Output == cli.OutputJSON {
 			return a.PrintJSON(struct {
 				Tokens []view.Token `json:"tokens"`
-			}{view.NewTokens(all.Tokens)})
+			}{view.NewTokens(access.Tokens)})
 		}
-		if len(all.Tokens) == 0 {
+		if len(access.Tokens) == 0 {
 			_, err := fmt.Fprintln(a.Stdout, "no tokens found: create one with 'kvctl token add'")
 			return err
 		}
 		t := a.NewTable("TOKEN", "USER", "CREATED", "EXPIRES", "NOTE")
-		for _, one := range all.Tokens {
-			t.AddRow(one.ID, one.User, dateText(one.Created), dateText(one.Ends), cli.FormatCell(one.Note))
+		for _, token := range access.Tokens {
+			t.AddRow(token.ID, token.User, dateText(token.Created), dateText(token.Ends), cli.FormatCell(token.Note))
 		}
 		return t.Flush()
 	})
@@ -103,10 +103,11 @@ func newTokenRevoke(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			for i, arg := range args {
-				if body, whole := strings.CutPrefix(arg, tokenPrefix); whole && len(body) > tokenIDSize {
+				if body, isFullToken := strings.CutPrefix(arg, tokenPrefix); isFullToken && len(body) > tokenIDSize {
 					args[i] = body[:tokenIDSize]
 				}
 			}
+
 			for _, id := range args {
 				if err := a.ChangeAccess(cmd, cli.AccessChange{Revoked: id}, "token "+id+" revoked",
 					func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {

@@ -52,6 +52,7 @@ func newUserAdd(a *cli.App) *cobra.Command {
 			return changeUser(a, cmd, change, "user "+args[0]+" created")
 		},
 	}
+
 	cmd.Flags().StringSliceVar(&roles, "role", nil, "`roles` to grant to the user")
 	cmd.Flags().StringSliceVar(&certificates, "certificate", nil, "map these certificate `names` from external CAs to the user: cn:NAME, dns:HOST or a URI")
 	cmd.Flags().BoolVar(&withToken, "token", false, "generate and print a token for the user")
@@ -86,7 +87,7 @@ func newUserGrant(a *cli.App) *cobra.Command {
 
 func newUserRevoke(a *cli.App) *cobra.Command {
 	var certificates []string
-	var old bool
+	var oldCertificates bool
 	cmd := &cobra.Command{
 		Use:   "revoke NAME ROLE...",
 		Short: "Revoke roles from a user",
@@ -96,19 +97,20 @@ func newUserRevoke(a *cli.App) *cobra.Command {
 		Example: "  kvctl user revoke cart shop\n  kvctl user revoke alice --old-certificates",
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			what := append(slices.Clone(args[1:]), certificates...)
-			if old {
-				what = append(what, "previously issued certificates")
+			revoked := append(slices.Clone(args[1:]), certificates...)
+			if oldCertificates {
+				revoked = append(revoked, "previously issued certificates")
 			}
-			if len(what) == 0 {
+			if len(revoked) == 0 {
 				return cli.Usagef("specify the roles to revoke: see `%s`", shell.Command("kvctl user show", args[0]))
 			}
-			return changeUser(a, cmd, client.UserChange{Name: args[0], RemoveRoles: args[1:], RemoveCertificates: certificates, RefuseOldCertificates: old},
-				args[0]+" no longer has "+strings.Join(what, ", "))
+			return changeUser(a, cmd, client.UserChange{Name: args[0], RemoveRoles: args[1:], RemoveCertificates: certificates, RefuseOldCertificates: oldCertificates},
+				args[0]+" no longer has "+strings.Join(revoked, ", "))
 		},
 	}
+
 	cmd.Flags().StringSliceVar(&certificates, "certificate", nil, "stop accepting these certificate `names` from external CAs")
-	cmd.Flags().BoolVar(&old, "old-certificates", false, "invalidate all certificates issued to the user so far")
+	cmd.Flags().BoolVar(&oldCertificates, "old-certificates", false, "invalidate all certificates issued to the user so far")
 	return cmd
 }
 
@@ -142,23 +144,24 @@ func newUserDelete(a *cli.App) *cobra.Command {
 }
 
 func newUserList(a *cli.App) *cobra.Command {
-	return newAccessList(a, "list", "List all users", func(all client.Access) error {
+	return newAccessList(a, "list", "List all users", func(access client.Access) error {
 		if a.Output == cli.OutputJSON {
-			out := make([]view.User, len(all.Users))
-			for i, u := range all.Users {
-				out[i] = view.NewUser(u, all.Tokens)
+			out := make([]view.User, len(access.Users))
+			for i, u := range access.Users {
+				out[i] = view.NewUser(u, access.Tokens)
 			}
 			return a.PrintJSON(struct {
 				Users []view.User `json:"users"`
 			}{out})
 		}
-		if len(all.Users) == 0 {
+
+		if len(access.Users) == 0 {
 			_, err := fmt.Fprintln(a.Stdout, "no users found: create one with 'kvctl user add'")
 			return err
 		}
 		t := a.NewTable("USER", "ROLES", "TOKENS", "STATE")
-		for _, u := range all.Users {
-			t.AddRow(u.Name, cli.OrDash(strings.Join(u.Roles, " ")), len(view.TokensOf(all.Tokens, u.Name)), cli.State(userState(u)))
+		for _, u := range access.Users {
+			t.AddRow(u.Name, cli.OrDash(strings.Join(u.Roles, " ")), len(view.TokensOf(access.Tokens, u.Name)), cli.State(userState(u)))
 		}
 		return t.Flush()
 	})
@@ -177,46 +180,48 @@ func newUserShow(a *cli.App) *cobra.Command {
 		Short: "Show a user's roles, permissions and tokens",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withAccess(a, cmd, func(all client.Access) error {
-				i := slices.IndexFunc(all.Users, func(u client.User) bool { return u.Name == args[0] })
+			return withAccess(a, cmd, func(access client.Access) error {
+				i := slices.IndexFunc(access.Users, func(u client.User) bool { return u.Name == args[0] })
 				if i < 0 {
 					return errNoUser
 				}
-				return printUser(a, all.Users[i], all)
+				return printUser(a, access.Users[i], access)
 			})
 		},
 	}
 }
 
-func printUser(a *cli.App, u client.User, all client.Access) error {
-	var rights []string
-	for _, r := range all.Roles {
+func printUser(a *cli.App, u client.User, access client.Access) error {
+	var permissions []string
+	for _, r := range access.Roles {
 		if slices.Contains(u.Roles, r.Name) {
-			rights = append(rights, view.FormatPermissions(r.Rights)...)
+			permissions = append(permissions, view.FormatPermissions(r.Rights)...)
 		}
 	}
 	for _, name := range u.Roles {
 		if r := (client.Permission{Kind: name}); r.Known() && !r.OnKeys() { // a predefined role
-			rights = append(rights, name)
+			permissions = append(permissions, name)
 		}
 	}
+
 	text := fmt.Sprintf("user: %s (%s)\n"+
 		"roles: %s\n"+
-		"permissions: %s", u.Name, userState(u), cli.OrDash(strings.Join(u.Roles, ", ")), cli.OrDash(strings.Join(rights, ", ")))
+		"permissions: %s", u.Name, userState(u), cli.OrDash(strings.Join(u.Roles, ", ")), cli.OrDash(strings.Join(permissions, ", ")))
 	if len(u.Certificates) > 0 {
 		text += "\ncertificates: " + strings.Join(u.Certificates, ", ")
 	}
 	if !u.CertificatesSince.IsZero() {
 		text += "\nrejected: certificates issued before " + dateText(u.CertificatesSince)
 	}
-	for _, t := range view.TokensOf(all.Tokens, u.Name) {
+	for _, t := range view.TokensOf(access.Tokens, u.Name) {
 		text += "\ntoken: " + tokenText(t)
 	}
+
 	return a.PrintRow(struct {
 		view.User
 		Rights []string `json:"rights"`
-	}{view.NewUser(u, all.Tokens), append([]string{}, rights...)},
+	}{view.NewUser(u, access.Tokens), append([]string{}, permissions...)},
 		[]string{"USER", "ROLES", "PERMISSIONS", "STATE"}, []any{
-			u.Name, cli.OrDash(strings.Join(u.Roles, " ")), cli.FormatCell(strings.Join(rights, ", ")), userState(u),
+			u.Name, cli.OrDash(strings.Join(u.Roles, " ")), cli.FormatCell(strings.Join(permissions, ", ")), userState(u),
 		}, text)
 }

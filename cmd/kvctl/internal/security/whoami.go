@@ -29,23 +29,27 @@ func newWhoAmI(a *cli.App) *cobra.Command {
 	}
 }
 
-func printLogin(a *cli.App, me client.Identity) error {
-	rights := view.FormatPermissions(me.Rights)
-	text := me.User
-	if me.Credential != "" {
-		text += " via " + me.Credential
+func printLogin(a *cli.App, identity client.Identity) error {
+	permissions := view.FormatPermissions(identity.Rights)
+	text := identity.User
+	if identity.Credential != "" {
+		text += " via " + identity.Credential
 	}
-	if me.Node != "" { // nodes do not reveal their name before the login
-		text += ", connected to " + me.Node
+	if identity.Node != "" { // nodes do not reveal their name to unauthenticated clients
+		text += ", connected to " + identity.Node
 	}
-	if !me.TLS && me.Credential != "socket" {
+	if !identity.TLS && identity.Credential != "socket" {
 		text += " without TLS"
 	}
-	text += fmt.Sprintf("\nroles: %s\npermissions: %s", cli.OrDash(strings.Join(me.Roles, ", ")), cli.OrDash(strings.Join(rights, ", ")))
-	if me.Mode != client.AccessOn {
-		text += fmt.Sprintf("\npermissions are not enforced (mode: %s): all clients have full access", me.Mode)
+	text += fmt.Sprintf("\nroles: %s\npermissions: %s", cli.OrDash(strings.Join(identity.Roles, ", ")), cli.OrDash(strings.Join(permissions, ", ")))
+	if identity.Mode != client.AccessOn {
+		text += fmt.Sprintf("\npermissions are not enforced (mode: %s): all clients have full access", identity.Mode)
 	}
-	return a.PrintRow(view.NewLogin(me),
+
+	return a.PrintRow(view.NewLogin(identity),
 		[]string{"USER", "CREDENTIAL", "ROLES", "PERMISSIONS", "MODE"},
-		[]any{me.User, cli.OrDash(me.Credential), cli.OrDash(strings.Join(me.Roles, " ")), cli.FormatCell(strings.Join(rights, ", ")), me.Mode}, text)
+		[]any{
+			identity.User, cli.OrDash(identity.Credential), cli.OrDash(strings.Join(identity.Roles, " ")),
+			cli.FormatCell(strings.Join(permissions, ", ")), identity.Mode,
+		}, text)
 }
