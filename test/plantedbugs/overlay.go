@@ -29,12 +29,14 @@ func plantBugs(root string, bugs []bug) (changedFiles, error) {
 }
 
 func (s changedFiles) plantEdit(root, bug string, e edit) error {
-	was, is := e.parse(fmt.Sprintf("planted.Bug(%q)", bug))
+	before, after := e.parse(fmt.Sprintf("planted.Bug(%q)", bug))
 	paths, err := filepath.Glob(filepath.Join(root, e.pkg, "*.go"))
 	if err != nil {
 		return err
 	}
-	file, at, found := "", 0, 0
+
+	var file string
+	var start, end, matches int
 	for _, path := range paths {
 		if strings.HasSuffix(path, "_test.go") {
 			continue
@@ -43,18 +45,21 @@ func (s changedFiles) plantEdit(root, bug string, e edit) error {
 		if err != nil {
 			return err
 		}
+
 		for i := range lines {
-			if startWithLines(lines[i:], was) {
-				file, at = path, i
-				found++
+			if length := matchLines(lines[i:], before); length > 0 {
+				file = path
+				start, end = i, i+length
+				matches++
 			}
 		}
 	}
-	if found != 1 {
+	if matches != 1 {
 		return fmt.Errorf("package %s has these lines %d times, not once: has the code changed?\n%s",
-			e.pkg, found, strings.Join(was, "\n"))
+			e.pkg, matches, strings.Join(before, "\n"))
 	}
-	lines := slices.Replace(slices.Clone(s[file]), at, at+len(was), is...)
+
+	lines := slices.Replace(slices.Clone(s[file]), start, end, after...)
 	if i := slices.IndexFunc(lines, isPackage); !strings.HasSuffix(lines[i], importPlanted) {
 		lines[i] += importPlanted
 	}
@@ -80,32 +85,38 @@ func (s changedFiles) read(path string) ([]string, error) {
 }
 
 // parse returns the lines of an edit before and after the change.
-func (e edit) parse(condition string) (was, is []string) {
+func (e edit) parse(condition string) (before, after []string) {
 	for line := range strings.Lines(strings.TrimPrefix(e.diff, "\n")) {
 		line = strings.TrimSpace(line)
 		text := strings.TrimSpace(strings.TrimLeft(line, "+-"))
 		text = strings.ReplaceAll(text, "BUG", condition)
 		if !strings.HasPrefix(line, "+ ") {
-			was = append(was, text)
+			before = append(before, text)
 		}
 		if !strings.HasPrefix(line, "- ") {
-			is = append(is, text)
+			after = append(after, text)
 		}
 	}
-	return was, is
+	return before, after
 }
 
-// startWithLines reports whether the first lines equal want, apart from indentation and comments at their ends.
-func startWithLines(lines, want []string) bool {
-	if len(lines) < len(want) {
-		return false
-	}
-	for i, w := range want {
-		if code, _, _ := strings.Cut(lines[i], " // "); strings.TrimSpace(code) != w {
-			return false
+// matchLines returns how many of the first lines match want, or 0. It ignores indentation, and any comments and blank lines
+// after the first match.
+func matchLines(lines, want []string) int {
+	for i, line := range lines {
+		code, _, _ := strings.Cut(strings.TrimSpace(line), " // ")
+		switch {
+		case strings.TrimSpace(code) == want[0]:
+			want = want[1:]
+		case i == 0, code != "" && !strings.HasPrefix(code, "//"):
+			return 0
+		}
+
+		if len(want) == 0 {
+			return i + 1
 		}
 	}
-	return true
+	return 0
 }
 
 // write writes the changed files to dir. It returns the path of an overlay, with which the go command uses them
