@@ -41,7 +41,7 @@ func (n *Node) addWeb(pages http.Handler) http.Handler {
 	})
 }
 
-// guardAPI refuses calls that the node cannot serve yet, and logins without TLS.
+// guardAPI rejects requests that the node cannot serve yet, and credentials sent without TLS.
 func (n *Node) guardAPI(web http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if status, err := n.checkTLS(r); err != nil {
@@ -63,7 +63,7 @@ func (n *Node) guardAPI(web http.Handler) http.Handler {
 	})
 }
 
-// writeAPIError answers with an error in the form of the API.
+// writeAPIError responds with an error in the API's format.
 func writeAPIError(w http.ResponseWriter, r *http.Request, status int, message string) {
 	reason := map[int]string{http.StatusServiceUnavailable: "unavailable", http.StatusForbidden: "denied"}[status]
 	if status == http.StatusServiceUnavailable {

@@ -9,11 +9,11 @@ import (
 
 // validateZooKeeper checks what validateAddresses does not.
 func (c Config) validateZooKeeper() error {
-	all := parseAddrs(zookeeperAPI, c.ListenZooKeeper)
-	if len(all) > 1 {
+	addrs := parseAddrs(zookeeperAPI, c.ListenZooKeeper)
+	if len(addrs) > 1 {
 		return configErrorf("listen-zookeeper", "only one address is allowed: a node serves one tree on one port")
 	}
-	for _, l := range all {
+	for _, l := range addrs {
 		if !gatewayNameRE.MatchString(l.name) {
 			return configErrorf("listen-zookeeper", "invalid tree name %q: use up to 63 letters, digits, '_' or '-'", l.name)
 		}
@@ -24,15 +24,17 @@ func (c Config) validateZooKeeper() error {
 // ZooKeeperPort returns the listener for ZooKeeper clients, or nil if none is configured, and the tree name, which is
 // empty if unspecified. It must be called at most once. Package server/gateway/zookeeper serves the port.
 func (n *Node) ZooKeeperPort() (l net.Listener, tree string) {
-	all := n.ports.gatewayListenersFor(zookeeperAPI)
-	if len(all) == 0 {
+	listeners := n.ports.gatewayListenersFor(zookeeperAPI)
+	if len(listeners) == 0 {
 		return nil, ""
 	}
-	p := all[0]
+
+	p := listeners[0]
 	l = socket.Listener{Listener: p.listener}
 	if n.certificates == nil {
 		return l, p.name
 	}
+
 	port := secure.Port{TLS: n.certificates.ConfigFromClients(), AllowsPlaintext: n.acceptsPlaintext}
 	p.plaintextConns.Listener, p.plaintextConns.acceptsPlaintext = secure.Listen(l, port, n.log), port.AllowsPlaintext
 	return &p.plaintextConns, p.name

@@ -12,7 +12,7 @@ import (
 // addressBook has the peer addresses of other nodes from three sources: the address that the node sent when it
 // connected, the initial cluster of this start, and the cluster map. Any of them can be the newest: all nodes may have
 // moved while the cluster was down, or this node's flags may be outdated. If the sources differ, each dial tries the
-// next address. A wrong one only costs an attempt, because the handshake verifies who answers.
+// next address. A wrong one only costs an attempt, because the handshake verifies the peer's identity.
 type addressBook struct {
 	mu            sync.Mutex // guards what follows
 	initialAddrs  map[string]string
@@ -54,10 +54,10 @@ func (b *addressBook) recordPeer(p transport.Peer) {
 func (b *addressBook) nodes() []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	all := maps.Clone(b.mapAddrs)
-	maps.Copy(all, b.initialAddrs)
-	maps.Copy(all, b.reportedAddrs)
-	return slices.Sorted(maps.Keys(all))
+	addrs := maps.Clone(b.mapAddrs)
+	maps.Copy(addrs, b.initialAddrs)
+	maps.Copy(addrs, b.reportedAddrs)
+	return slices.Sorted(maps.Keys(addrs))
 }
 
 // nextAddress returns the next address to try.
@@ -80,11 +80,11 @@ func (b *addressBook) addresses(node string) []string {
 }
 
 // knownAddresses returns the addresses of a node. The caller holds mu.
-func (b *addressBook) knownAddresses(node string) (all []string) {
+func (b *addressBook) knownAddresses(node string) (addrs []string) {
 	for _, source := range []map[string]string{b.reportedAddrs, b.initialAddrs, b.mapAddrs} {
-		if addr := source[node]; addr != "" && !slices.Contains(all, addr) {
-			all = append(all, addr)
+		if addr := source[node]; addr != "" && !slices.Contains(addrs, addr) {
+			addrs = append(addrs, addr)
 		}
 	}
-	return all
+	return addrs
 }

@@ -37,7 +37,7 @@ func (d *disk) CountWrite(bytes, before int) {
 // is the size of the entries before it in the same request, and pending is the entry's index, or 0 if a majority has it
 // already.
 //
-// While the disk is nearly full, the replica rejects new data and the others go on without it. So the reserve is left
+// While the disk is nearly full, the replica rejects new data and the others continue without it. So the reserve is left
 // for what frees space: entries that delete, checkpoints, and a snapshot once the shard has become small enough.
 //
 // The exception is a stalled shard, whose data may use the reserve. Either the other replicas cannot commit without
@@ -53,14 +53,16 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 	if !known {
 		return nil
 	}
+
 	var e logpb.Entry
 	if err := fsm.Decode(entry, &e); err != nil {
 		return nil //nolint:nilerr // the state machine reports what is wrong with the entry
 	}
+
 	reserve := reserveOf(total)
 	minFree := min(raftThreshold.bytes(reserve), maxRaftReserve) / 2
-	r, here := d.replicas.get(shard)
-	stalled := here && r.SinceCommit() >= stallTimeout
+	r, hosted := d.replicas.get(shard)
+	stalled := hosted && r.SinceCommit() >= stallTimeout
 	switch {
 	case !slices.ContainsFunc(e.Groups, replica.AddsData):
 	case pending > 0 && limits.newDataErrs[shard] != nil && len(entry) <= maxCleanupEntryBytes:
@@ -70,12 +72,13 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 	default:
 		minFree = blockedThresholdWorst.bytes(reserve)
 		if shard != MetaShard && limits.newDataErrs[shard] == nil {
-			if here && !stalled {
+			if hosted && !stalled {
 				d.recordRejection(shard, pending)
 				return fmt.Errorf("%w: %s; shard %d continues without its replica on that node", ErrNoSpace, reason, shard)
 			}
 			minFree = stalledThresholdWorst.bytes(reserve)
 		}
+
 		for _, r := range d.replicas.all() {
 			growth, _ := r.Store().EstimateGrowth()
 			if r.ID() == shard {
@@ -84,6 +87,7 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 			free -= max(growth, 0)
 		}
 	}
+
 	if free-int64(before+len(entry)) < minFree {
 		d.recordRejection(shard, pending)
 		return fmt.Errorf("%w: %s, which is reserved for checkpoints", ErrNoSpace, reason)
@@ -91,13 +95,13 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 	return nil
 }
 
-// rejectedEntry is an entry without a majority that this node has refused.
+// rejectedEntry is an uncommitted entry that this node has rejected.
 type rejectedEntry struct {
 	index uint64
 	since time.Time
 }
 
-// recordRejection records that this node has refused an entry of a shard. index is 0 if a majority has the entry.
+// recordRejection records that this node has rejected an entry of a shard. index is 0 if a majority has the entry.
 func (d *disk) recordRejection(shard uint32, index uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -106,7 +110,7 @@ func (d *disk) recordRejection(shard uint32, index uint64) {
 	}
 }
 
-// stalledByRejection reports whether the shard is stalled because this node refuses the entry.
+// stalledByRejection reports whether the shard is stalled because this node rejects the entry.
 func (d *disk) stalledByRejection(shard uint32, index uint64) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

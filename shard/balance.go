@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// methodLogEnd asks for the end of a replica's log. The request is the shard (4 bytes), the response is the term
+	// methodLogEnd queries the end of a replica's log. The request is the shard (4 bytes), the response is the term
 	// and the last index (8 bytes each), all big endian.
 	methodLogEnd uint8 = 2
 
@@ -26,7 +26,7 @@ const (
 	// A node that takes a shard back and loses it again within repeatedLossWindow has a problem, even if it seems to be
 	// alive. It then declines the shard for a while: see declineBackoff.
 	repeatedLossWindow = 10 * time.Minute
-	// logEndTimeout is short, because a node that answers slowly should not lead.
+	// logEndTimeout is short, because a node that responds slowly should not lead.
 	logEndTimeout = 300 * time.Millisecond
 )
 
@@ -58,9 +58,9 @@ type balancer struct {
 
 // leadershipLoss records when this node last lost the leadership of a shard.
 type leadershipLoss struct {
-	leads bool          // the node leads the shard again
-	at    time.Time     // zero: never
-	pause time.Duration // how long the node then declines the shard
+	leads  bool          // the node leads the shard again
+	lostAt time.Time     // zero: never
+	pause  time.Duration // how long the node then declines the shard
 }
 
 func newBalancer(n *Node) *balancer {
@@ -88,10 +88,10 @@ func (b *balancer) recordLosses(now time.Time) {
 		case leads == l.leads:
 			continue
 		case leads:
-		case l.at.IsZero() || now.Sub(l.at) > repeatedLossWindow:
-			l.at, l.pause = now, 0
+		case l.lostAt.IsZero() || now.Sub(l.lostAt) > repeatedLossWindow:
+			l.lostAt, l.pause = now, 0
 		default:
-			l.at, l.pause = now, declineBackoff.Next(l.pause)
+			l.lostAt, l.pause = now, declineBackoff.Next(l.pause)
 			b.logger.Warn("lost leadership again shortly after regaining it; backing off", "shard", r.ID(), "for", l.pause)
 		}
 		l.leads = leads
@@ -113,16 +113,17 @@ func (b *balancer) checkRepeatedLoss(shard uint32) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	l := b.losses[shard]
-	if left := l.pause - time.Since(l.at); left > 0 && !l.leads {
+	if left := l.pause - time.Since(l.lostAt); left > 0 && !l.leads {
 		return fmt.Errorf("node %s has repeatedly lost leadership of shard %d and will take it back in %v", b.node, shard, left.Round(time.Second))
 	}
 	return nil
 }
 
-// run hands over the shards that other nodes should lead, until ctx ends.
+// run transfers the leadership of shards that other nodes should lead, until ctx is done.
 func (b *balancer) run(ctx context.Context) {
 	tick := time.NewTicker(balanceInterval)
 	defer tick.Stop()
+
 	wasDraining := false
 	for {
 		select {
@@ -130,18 +131,21 @@ func (b *balancer) run(ctx context.Context) {
 			return
 		case <-tick.C:
 		}
+
 		b.recordLosses(time.Now())
 		m, _ := b.clusterMap.Get()
 		draining := isDraining(m, b.node)
-		if draining && !wasDraining { // the pauses were for the preferred leaders, and now others may lead
+		// The backoffs applied to the preferred leaders, and now any node may lead.
+		if draining && !wasDraining {
 			clear(b.nextAttemptAt)
 			clear(b.backoff)
 		}
 		wasDraining = draining
 		b.declineLead.set(declineDraining, draining)
+
 		for _, r := range b.replicas.all() {
-			if to := b.successors(m, r.ID(), draining); len(to) > 0 {
-				b.tryTransfer(ctx, r, to)
+			if candidates := b.successors(m, r.ID(), draining); len(candidates) > 0 {
+				b.tryTransfer(ctx, r, candidates)
 			}
 		}
 	}
@@ -155,7 +159,7 @@ func isDraining(m *Map, node string) bool {
 }
 
 // successors returns the live nodes that should lead a shard instead of this one, best first. Usually that is only the
-// preferred leader. If this node is draining, it returns all others, because the preferred one may refuse.
+// preferred leader. If this node is draining, it returns all others, because the preferred one may decline.
 func (b *balancer) successors(m *Map, shard uint32, draining bool) []string {
 	nodes := slices.DeleteFunc(slices.Clone(m.Replicas(shard)), func(node string) bool { return isDraining(m, node) })
 	if !draining {
@@ -164,14 +168,15 @@ func (b *balancer) successors(m *Map, shard uint32, draining bool) []string {
 	return slices.DeleteFunc(nodes, func(node string) bool { return node == b.node || !b.alive(node) })
 }
 
-// tryTransfer hands a shard to the first of some nodes that can lead it, unless a transfer has failed recently.
-func (b *balancer) tryTransfer(ctx context.Context, r *Replica, to []string) {
+// tryTransfer transfers leadership to the first candidate that can accept it, unless a transfer has failed recently.
+func (b *balancer) tryTransfer(ctx context.Context, r *Replica, candidates []string) {
 	l := r.Leadership()
 	if l == nil || time.Since(l.Began()) < minLeadershipDuration || time.Now().Before(b.nextAttemptAt[r.ID()]) {
 		return
 	}
+
 	var errs error
-	for _, node := range to {
+	for _, node := range candidates {
 		err := b.transferTo(ctx, r, node)
 		if err == nil {
 			delete(b.backoff, r.ID())
@@ -183,9 +188,10 @@ func (b *balancer) tryTransfer(ctx context.Context, r *Replica, to []string) {
 	if ctx.Err() != nil {
 		return
 	}
+
 	b.backoff[r.ID()] = balanceBackoff.Next(b.backoff[r.ID()])
 	b.nextAttemptAt[r.ID()] = time.Now().Add(b.backoff[r.ID()])
-	b.logger.Info("preferred leader cannot take over yet", "shard", r.ID(), "preferred", to[0],
+	b.logger.Info("preferred leader cannot take over yet", "shard", r.ID(), "preferred", candidates[0],
 		"next", b.backoff[r.ID()], "error", errs)
 }
 
@@ -206,14 +212,14 @@ func (b *balancer) transferTo(ctx context.Context, r *Replica, preferred string)
 func (n *Node) queryLogEnd(ctx context.Context, node string, shard uint32) (term, last uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, logEndTimeout)
 	defer cancel()
-	answer, err := n.transport.Call(ctx, node, methodLogEnd, binary.BigEndian.AppendUint32(nil, shard))
+	resp, err := n.transport.Call(ctx, node, methodLogEnd, binary.BigEndian.AppendUint32(nil, shard))
 	if err != nil {
 		return 0, 0, err
 	}
-	if len(answer) != 16 {
-		return 0, 0, fmt.Errorf("node %s sent a malformed progress report (%d bytes)", node, len(answer))
+	if len(resp) != 16 {
+		return 0, 0, fmt.Errorf("node %s sent a malformed progress report (%d bytes)", node, len(resp))
 	}
-	return binary.BigEndian.Uint64(answer), binary.BigEndian.Uint64(answer[8:]), nil
+	return binary.BigEndian.Uint64(resp), binary.BigEndian.Uint64(resp[8:]), nil
 }
 
 // serveLogEnd handles methodLogEnd.
@@ -224,6 +230,7 @@ func (b *balancer) serveLogEnd(_ context.Context, _ string, req []byte) ([]byte,
 	if len(req) != 4 {
 		return nil, fmt.Errorf("malformed progress request (%d bytes)", len(req))
 	}
+
 	r, ok := b.replicas.get(binary.BigEndian.Uint32(req))
 	if !ok {
 		return nil, ErrUnknownShard
@@ -231,9 +238,10 @@ func (b *balancer) serveLogEnd(_ context.Context, _ string, req []byte) ([]byte,
 	if err := b.checkRepeatedLoss(r.ID()); err != nil {
 		return nil, err
 	}
+
 	group := r.Group().Status()
-	answer := binary.BigEndian.AppendUint64(nil, group.Term)
-	return binary.BigEndian.AppendUint64(answer, group.LastIndex), nil
+	resp := binary.BigEndian.AppendUint64(nil, group.Term)
+	return binary.BigEndian.AppendUint64(resp, group.LastIndex), nil
 }
 
 // declineReasons is the set of reasons for which a node declines leadership. It still accepts a shard that no other

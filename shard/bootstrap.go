@@ -9,25 +9,25 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
-// A node without a cluster asks the nodes in --initial-cluster, and then joins their cluster, founds a new one together
-// with them, or waits. It must never found a second cluster beside the data of an existing one, although disks may be
-// lost or not mounted at any time. Three rules ensure this:
+// A node without a cluster queries the nodes in --initial-cluster, and then joins their cluster, bootstraps a new one with
+// them, or waits. It must never bootstrap a second cluster alongside the data of an existing one, although disks may be
+// lost or unmounted at any time. Three rules ensure this:
 //
-//   - Founding needs all nodes. A majority is not enough, because the missing node may be the one with the data.
-//   - The first node by name proposes the cluster, and only if all nodes were new at the same moment. It stores the
+//   - Bootstrap requires all nodes. A majority is not enough, because the missing node may be the one with the data.
+//   - The first node by name proposes the cluster, and only if all nodes were new at the same time. It stores the
 //     incarnations of all founders durably before it takes part in an election.
 //   - The others adopt these founders, but only if their own incarnation is among them. A node that has lost its disk
 //     in the meantime has another incarnation, and joins later.
 
-// nodeResponse is the state of a node as it answers the nodes that search for a cluster.
+// nodeResponse is the state that a node reports to nodes that are searching for a cluster.
 type nodeResponse struct {
 	meta.Founder
-	unreachableReason string // why it did not answer; empty: it did
+	unreachableReason string // empty if the node responded
 	clusterID         string // the cluster that it belongs to; empty: none
 	founders          []meta.Founder
 	outsideCluster    bool   // it has no cluster and is searching, too
-	nameTakenReason   string // set if this node says that another process runs under the name of the asking one
-	isFirstRelease    bool   // it is of the first release, which does not know this request
+	nameTakenReason   string // set if the node reports that another process uses the requester's name
+	isFirstRelease    bool   // it runs the first release, which does not support this request
 	plan              meta.BootstrapPlan
 	zone              string
 }
@@ -46,24 +46,24 @@ type bootstrapDecision struct {
 type bootstrapAction int
 
 const (
-	actionWait bootstrapAction = iota // ask again after a pause
+	actionWait bootstrapAction = iota // retry after a delay
 	actionJoinCluster
-	actionProposeFounding // all nodes are new: found a cluster if the next round confirms that
-	actionFoundCluster    // found a cluster together with the others
+	actionProposeFounding // all nodes are new: bootstrap a cluster if the next round confirms that
+	actionFoundCluster    // bootstrap a cluster together with the others
 )
 
-// bootstrapSearch is the state of a node's search for a cluster. In each round the node asks all others.
+// bootstrapSearch is the state of a node's search for a cluster. In each round the node queries all others.
 type bootstrapSearch struct {
 	newNodes []meta.Founder // all nodes, if all were new in the last round
-	// nameTakenReason is set once another process had this node's name, and is the reason to wait. The node does not ask
-	// again, or it would take over the name as soon as the other process restarts.
+	// nameTakenReason is set once another process had this node's name, and is the reason to wait. The node does not retry, or
+	// it would take over the name as soon as the other process restarts.
 	nameTakenReason string
 	// removedBy is the member that reported in the last round that this node was removed, or nil.
 	removedBy *nodeResponse
 }
 
-// decideAfterRound decides by the answers of a round. A node founds a cluster only if two consecutive rounds have found
-// all nodes new. Then all were new at the moment between the rounds, so no node has older data.
+// decideAfterRound evaluates a round's responses. A node bootstraps a cluster only if two consecutive rounds have found
+// all nodes new. Then all were new at one point in time between the rounds, so no node has older data.
 func (s *bootstrapSearch) decideAfterRound(self nodeResponse, others []nodeResponse) bootstrapDecision {
 	d := decideBootstrap(self, others)
 	if d.action == actionProposeFounding && slices.Equal(d.founders, s.newNodes) {
@@ -79,22 +79,24 @@ func (s *bootstrapSearch) decideAfterRound(self nodeResponse, others []nodeRespo
 	return d
 }
 
-// decideBootstrap returns what to do after one round. self is the node's own answer, and others has the answers of all other
-// nodes in --initial-cluster.
+// decideBootstrap returns what to do after one round. self is the node's own state, and others has the responses of all
+// other nodes in --initial-cluster.
 func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision {
 	var unreachable, clusters []string
-	for _, a := range others {
-		if a.nameTakenReason != "" {
-			return bootstrapDecision{nameTaken: true, reason: a.nameTakenReason + ", so this process will wait until it is restarted: use " +
+	for _, resp := range others {
+		if resp.nameTakenReason != "" {
+			return bootstrapDecision{nameTaken: true, reason: resp.nameTakenReason + ", so this process will wait until it is restarted: use " +
 				"a different --name, or stop the other process first"}
 		}
-		if a.unreachableReason != "" {
-			unreachable = append(unreachable, a.unreachableReason)
+		if resp.unreachableReason != "" {
+			unreachable = append(unreachable, resp.unreachableReason)
 		}
-		if a.clusterID != "" && !slices.Contains(clusters, a.clusterID) {
-			clusters = append(clusters, a.clusterID)
+		if resp.clusterID != "" && !slices.Contains(clusters, resp.clusterID) {
+			clusters = append(clusters, resp.clusterID)
 		}
 	}
+
+	// Join a cluster that already exists.
 	switch {
 	case self.clusterID != "" && slices.Contains(clusters, self.clusterID):
 		return bootstrapDecision{action: actionJoinCluster, clusterID: self.clusterID}
@@ -105,17 +107,20 @@ func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision
 	case len(clusters) > 1:
 		return bootstrapDecision{reason: "the nodes in --initial-cluster belong to different clusters, " + strings.Join(clusters, " and ") + ": fix the flag"}
 	}
+
+	// Take part in a bootstrap that another node has proposed.
 	founder := ""
-	for _, a := range others {
-		if slices.ContainsFunc(a.founders, func(f meta.Founder) bool {
+	for _, resp := range others {
+		if slices.ContainsFunc(resp.founders, func(f meta.Founder) bool {
 			return f.Node == self.Node && (f.Incarnation == self.Incarnation || f.Incarnation == 0)
 		}) {
-			return bootstrapDecision{action: actionFoundCluster, founders: a.founders, plan: a.plan}
+			return bootstrapDecision{action: actionFoundCluster, founders: resp.founders, plan: resp.plan}
 		}
-		if len(a.founders) > 0 {
-			founder = a.Node
+		if len(resp.founders) > 0 {
+			founder = resp.Node
 		}
 	}
+
 	switch {
 	case founder != "":
 		return bootstrapDecision{reason: fmt.Sprintf("node %s is bootstrapping a cluster and knows this node by a different data "+
@@ -126,34 +131,36 @@ func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision
 	case len(unreachable) > 0:
 		return bootstrapDecision{reason: "bootstrapping a cluster requires all of its nodes" + describeUnreachable(unreachable)}
 	}
-	all := append([]nodeResponse{self}, others...)
-	slices.SortFunc(all, func(a, b nodeResponse) int { return strings.Compare(a.Node, b.Node) })
-	founders := make([]meta.Founder, 0, len(all))
-	for _, a := range all {
-		if a.outsideCluster && !a.plan.Equal(self.plan) {
+
+	nodes := append([]nodeResponse{self}, others...)
+	slices.SortFunc(nodes, func(a, b nodeResponse) int { return strings.Compare(a.Node, b.Node) })
+	founders := make([]meta.Founder, 0, len(nodes))
+	for _, resp := range nodes {
+		if resp.outsideCluster && !resp.plan.Equal(self.plan) {
 			return bootstrapDecision{reason: fmt.Sprintf("node %s is configured for a cluster of %s, but this node for %s: start all nodes with the same flags",
-				a.Node, a.plan, self.plan)}
+				resp.Node, resp.plan, self.plan)}
 		}
-		if self.plan.Access != "" && a.FeatureLevel < level.InitialAccess {
-			return bootstrapDecision{reason: fmt.Sprintf("node %s does not support --initial-users: upgrade it", a.Node)}
+		if self.plan.Access != "" && resp.FeatureLevel < level.InitialAccess {
+			return bootstrapDecision{reason: fmt.Sprintf("node %s does not support --initial-users: upgrade it", resp.Node)}
 		}
-		founders = append(founders, a.Founder)
+		founders = append(founders, resp.Founder)
 	}
-	if first := all[slices.IndexFunc(all, func(a nodeResponse) bool { return a.outsideCluster })]; first.Node != self.Node {
+
+	if first := nodes[slices.IndexFunc(nodes, func(a nodeResponse) bool { return a.outsideCluster })]; first.Node != self.Node {
 		return bootstrapDecision{reason: fmt.Sprintf("node %s is about to bootstrap the cluster", first.Node)}
 	}
-	return bootstrapDecision{action: actionProposeFounding, founders: founders, plan: planWithZones(self.plan, all)}
+	return bootstrapDecision{action: actionProposeFounding, founders: founders, plan: planWithZones(self.plan, nodes)}
 }
 
 // planWithZones adds the zones of the members to a plan, if each has one and can bootstrap by such a plan.
-func planWithZones(plan meta.BootstrapPlan, answers []nodeResponse) meta.BootstrapPlan {
+func planWithZones(plan meta.BootstrapPlan, responses []nodeResponse) meta.BootstrapPlan {
 	var zones []string
 	for _, node := range plan.Members {
-		i := slices.IndexFunc(answers, func(a nodeResponse) bool { return a.Node == node })
-		if i < 0 || answers[i].zone == "" || answers[i].FeatureLevel < level.BootstrapZones {
+		i := slices.IndexFunc(responses, func(a nodeResponse) bool { return a.Node == node })
+		if i < 0 || responses[i].zone == "" || responses[i].FeatureLevel < level.BootstrapZones {
 			return plan
 		}
-		zones = append(zones, answers[i].zone)
+		zones = append(zones, responses[i].zone)
 	}
 	plan.Zones = zones
 	return plan

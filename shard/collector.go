@@ -43,6 +43,7 @@ func newCollector(n *Node) *collector {
 		return prometheus.NewDesc(name, help, labels, nil)
 	}
 	desc := func(name, help string) *prometheus.Desc { return labelled(name, help, "shard") }
+
 	return &collector{
 		replicas:    &n.replicas,
 		clusterMap:  n.clusterMap,
@@ -146,6 +147,7 @@ func (c *collector) collectReplica(r *Replica, gauge gaugeFunc) {
 	} else if leader != "" && leader != r.Member().Node {
 		known = 1
 	}
+
 	group := r.Group().Status()
 	groups, bytes := r.QueueDepth()
 	gauge(c.leader, leads, label)
@@ -161,9 +163,10 @@ func (c *collector) collectReplica(r *Replica, gauge gaugeFunc) {
 	gauge(c.decided, float64(len(r.FSM().Intents().Decisions())), label)
 	gauge(c.leases, float64(r.FSM().Leases().Len()), label)
 	gauge(c.locks, float64(r.FSM().Locks().Len()), label)
+
 	if l := r.Leadership(); l != nil {
-		all, waiting := l.Latches.Len()
-		gauge(c.latches, float64(all), label)
+		total, waiting := l.Latches.Len()
+		gauge(c.latches, float64(total), label)
 		gauge(c.waiting, float64(waiting), label)
 	}
 	if age, ok := r.FollowerAge(); ok && leads == 0 {
@@ -179,21 +182,23 @@ func (c *collector) collectGroup(r *Replica, l *replica.Leadership, m *Map, gaug
 		gauge(c.spareVoters, float64(spare), label)
 	}
 	gauge(c.load, r.Load(), label)
+
 	// Only from the leader: after a restart, a follower may have yet to apply the end of an old transaction.
 	inDoubt := time.Duration(0)
 	for _, p := range r.FSM().Intents().All() {
 		inDoubt = max(inDoubt, c.clock.Since(p.Revision))
 	}
 	gauge(c.inDoubt, inDoubt.Seconds(), label)
+
 	newest := make(map[string]planner.Member, len(group.Members)) // a node that has lost its disk may have two members
-	for _, one := range group.Members {
-		if one.ID.Number >= newest[one.ID.Node].ID.Number {
-			newest[one.ID.Node] = one
+	for _, member := range group.Members {
+		if member.ID.Number >= newest[member.ID.Node].ID.Number {
+			newest[member.ID.Node] = member
 		}
 	}
-	for node, one := range newest { // the order does not matter
-		if one.ID != group.Leader {
-			gauge(c.bytesBehind, float64(one.BehindBytes), label, node)
+	for node, member := range newest { // the order does not matter
+		if member.ID != group.Leader {
+			gauge(c.bytesBehind, float64(member.BehindBytes), label, node)
 		}
 	}
 }
@@ -226,20 +231,21 @@ const archivesTimeout = time.Second
 func (c *collector) collectArchives(r *Replica, gauge gaugeFunc) {
 	ctx, cancel := context.WithTimeout(context.Background(), archivesTimeout)
 	defer cancel()
-	all, err := meta.Archives(ctx, r.Store())
+	archives, err := meta.Archives(ctx, r.Store())
 	if err != nil {
 		return // the store is closed, or has failed and reports that itself
 	}
-	for _, a := range all {
+
+	for _, a := range archives {
 		if mirror, ok := strings.CutPrefix(a.Archive, kvdpb.MirrorNotePrefix); ok {
 			gauge(c.mirrorBehind, c.clock.Since(a.Revision).Seconds(), mirror)
 		}
 		if a.Revision > 0 && kvdpb.IsBackupNote(a.Archive) {
-			by := "create"
+			method := "create"
 			if a.Follows {
-				by = "follow"
+				method = "follow"
 			}
-			gauge(c.archiveAge, c.clock.Since(a.Revision).Seconds(), a.Archive, by)
+			gauge(c.archiveAge, c.clock.Since(a.Revision).Seconds(), a.Archive, method)
 		}
 		if a.DrilledMs > 0 {
 			gauge(c.drillAge, c.wall().Sub(time.UnixMilli(int64(a.DrilledMs))).Seconds(), a.Archive)

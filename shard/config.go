@@ -59,9 +59,9 @@ type Config struct {
 	// Version of the program, shown to operators.
 	Version string
 
-	// InitialCluster maps node ids to peer addresses. If it has this node, the nodes in it may found a cluster together
-	// at their first start. Otherwise this node only asks them to let it join their cluster. After the first start they
-	// are additional addresses, in case the cluster map is outdated. Default: this node alone.
+	// InitialCluster maps node IDs to peer addresses. If it includes this node, its nodes may bootstrap a cluster at their
+	// first start. Otherwise this node only requests to join their cluster. After the first start they are additional
+	// addresses, in case the cluster map is outdated. Default: this node alone.
 	InitialCluster map[string]string
 	// Shards and Replicas are the layout of a new cluster; an existing one keeps its own. Defaults: DefaultShards, and
 	// DefaultReplicas or the number of nodes if that is smaller.
@@ -82,7 +82,7 @@ type Config struct {
 	// returns. Default: no-op.
 	EndUnauthorized func(ctx context.Context, rules *access.Rules)
 
-	// OnTxnStep is a test hook. It is called at each step that this node takes in a transaction over several shards
+	// OnTxnStep is a test hook. It is called at each step that this node takes in a cross-shard transaction
 	// (twophase.Steps) and in a change of replicas (MemberStep), and may block. Default: none.
 	OnTxnStep func(step TxnStep)
 	// HandleQueryLeader serves the requests that other nodes send by Node.QueryLeader. Default: they fail.
@@ -142,6 +142,7 @@ func (c Config) WithDefaults() Config {
 	if c.WallClock == nil {
 		c.WallClock = time.Now
 	}
+
 	if c.AdvertisePeer == "" && c.Listener != nil {
 		c.AdvertisePeer = c.Listener.Addr().String()
 	}
@@ -154,12 +155,14 @@ func (c Config) WithDefaults() Config {
 	if c.Replicas == 0 {
 		c.Replicas = min(DefaultReplicas, len(c.InitialCluster))
 	}
+
 	if c.Timing == (Timing{}) {
 		c.Timing = DefaultTiming
 	}
 	if c.Retention == (Retention{}) {
 		c.Retention = DefaultRetention
 	}
+
 	if c.EndUnauthorized == nil {
 		c.EndUnauthorized = func(context.Context, *access.Rules) {}
 	}
@@ -183,7 +186,7 @@ func (c Config) featureLevel() uint32 {
 	return FeatureLevel
 }
 
-// canFoundCluster reports whether the node may found a cluster. Otherwise it can only join one.
+// canFoundCluster reports whether the node may bootstrap a cluster. Otherwise it can only join one.
 func (c Config) canFoundCluster() bool { return c.InitialCluster[c.Node] != "" }
 
 // Validate returns an error if a setting is missing or wrong. The error wraps meta.ErrConfig.
@@ -203,6 +206,7 @@ func (c Config) Validate() error {
 	case c.canFoundCluster() && c.Replicas > len(c.InitialCluster):
 		return fmt.Errorf("%w: %d replicas on %d nodes", meta.ErrConfig, c.Replicas, len(c.InitialCluster))
 	}
+
 	owners := make(map[string]string, len(c.InitialCluster))
 	for node, addr := range c.InitialCluster {
 		if node == "" || addr == "" {
@@ -213,6 +217,7 @@ func (c Config) Validate() error {
 		}
 		owners[addr] = node
 	}
+
 	return validateTiming(c.Timing)
 }
 

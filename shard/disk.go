@@ -73,7 +73,7 @@ type disk struct {
 	ownNotice     diskNotice               // state of this node's disk
 	freeDataBytes uint64                   // free for slots and replicas that move here; see planner.Node
 	notices       map[string]diskNotice    // last notice of each other node
-	rejected      map[uint32]rejectedEntry // last refused entry of each shard
+	rejected      map[uint32]rejectedEntry // last rejected entry of each shard
 	lagging       map[laggingReplica]lagProgress
 
 	checkMu    sync.Mutex // held by checkFreeSpace; guards the following fields
@@ -95,7 +95,7 @@ type disk struct {
 
 // diskNotice is the state of a node's disk.
 type diskNotice struct {
-	level      spaceLevel // for other nodes, reserveExhausted is diskFull
+	level      spaceLevel // peers report reserveExhausted as diskFull
 	reason     string     // empty at spaceEnough
 	reportedAt time.Time
 }
@@ -125,6 +125,7 @@ func newDisk(n *Node, budget *store.MemoryBudget) *disk {
 		fullGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_nearly_full", Help: "1 while the data directory's disk is " +
 			"too full to accept new data."}),
 	}
+
 	n.cfg.Registry.MustRegister(d.freeGauge, d.fullGauge)
 	return d
 }
@@ -161,14 +162,14 @@ func (d *disk) hasLessThan(threshold reserveMultiple) bool {
 // spaceProblem returns why this node accepts no new data or no snapshot, or "".
 func (d *disk) spaceProblem() string {
 	for _, r := range d.replicas.all() {
-		if why := r.RejectedSnapshot(); why != "" {
-			return why
+		if reason := r.RejectedSnapshot(); reason != "" {
+			return reason
 		}
 	}
 	return d.fullReason()
 }
 
-// run monitors the disk until ctx ends, and frees space when it is nearly full.
+// run monitors the disk until ctx is done, and frees space when it is nearly full.
 func (d *disk) run(ctx context.Context) {
 	var reclaiming sync.WaitGroup
 	reclaiming.Go(func() { d.runReclaimer(ctx) })
@@ -197,6 +198,7 @@ func (d *disk) watch(ctx context.Context) {
 func (d *disk) checkFreeSpace(entries int) time.Duration {
 	d.checkMu.Lock()
 	defer d.checkMu.Unlock()
+
 	free, total, known := vfs.Space(d.files, d.dir)
 	if !known {
 		d.bytesUntilCheck.Store(math.MaxInt64)
@@ -204,6 +206,8 @@ func (d *disk) checkFreeSpace(entries int) time.Duration {
 		return diskCheckIntervalMax
 	}
 	d.freeGauge.Set(float64(free))
+
+	// Project the free space after the stores have grown.
 	reserve := reserveOf(total)
 	space := freeSpace{now: free, later: free, worst: free}
 	growth := int64(0)
@@ -218,20 +222,23 @@ func (d *disk) checkFreeSpace(entries int) time.Duration {
 		space.later -= likelyGrowth
 		growth += max(likelyGrowth, 0) // other shards cannot use free pages
 	}
+
 	if dataShards > 0 && free > freePagesThreshold.bytes(reserve) { // assumes that new data is spread evenly over the shards
 		space.worst += max(minFreePages*dataShards-unusablePages.bytes(reserve), 0)
 	}
 	space.worst -= int64(entries * entryCopies)
 	space.later -= int64(entries * entryCopies)
 	d.budget.LimitToSpace(free - checkpointThreshold.bytes(reserve))
+
 	d.mu.Lock()
-	now := diskNotice{level: space.level(reserve, d.ownNotice.level)}
-	if now.level > spaceEnough {
-		now.reason = fmt.Sprintf("node %s has %d of %d MiB left for %s", d.node, free>>20, total>>20, d.dir)
+	notice := diskNotice{level: space.level(reserve, d.ownNotice.level)}
+	if notice.level > spaceEnough {
+		notice.reason = fmt.Sprintf("node %s has %d of %d MiB left for %s", d.node, free>>20, total>>20, d.dir)
 	}
-	d.ownNotice, d.freeDataBytes = now, uint64(max(free-growth-lowThresholdLater.bytes(reserve), planner.NoFreeBytes))
+	d.ownNotice, d.freeDataBytes = notice, uint64(max(free-growth-lowThresholdLater.bytes(reserve), planner.NoFreeBytes))
 	d.mu.Unlock()
-	full, reserveTouched := now.level >= diskFull, free < touchedThreshold.bytes(reserve)
+
+	full, reserveTouched := notice.level >= diskFull, free < touchedThreshold.bytes(reserve)
 	d.budget.SetLowSpace(reserveTouched)
 	d.bytesUntilCheck.Store(min(space.bytesUntilFull(reserve), maxBytesUntilCheck.bytes(reserve)))
 	d.updateLimits()
@@ -243,6 +250,7 @@ func (d *disk) checkFreeSpace(entries int) time.Duration {
 			}
 		}
 	}
+
 	if full || reserveTouched {
 		return fullDiskCheckInterval
 	}
@@ -286,39 +294,42 @@ func (d *disk) fullReason() string {
 }
 
 // notifyPeers notifies the other nodes while this node's disk is low on space, and for some time after it has space
-// again. Nodes of an older release refuse the methods, which does no harm.
+// again. Nodes of an older release reject the methods, which is harmless.
 func (d *disk) notifyPeers(ctx context.Context) {
 	d.mu.Lock()
-	own := d.ownNotice
+	notice := d.ownNotice
 	d.mu.Unlock()
+
 	now := time.Now()
-	if own.reason == "" && now.Sub(d.lastNotice.reportedAt) > noticeTTL {
+	if notice.reason == "" && now.Sub(d.lastNotice.reportedAt) > noticeTTL {
 		return // the last notice with a reason has expired on the other nodes
 	}
-	own.level = min(own.level, diskFull) // the other nodes treat both alike
-	news := own.level != d.lastNotice.level
-	if !news && now.Sub(d.lastSent) < noticeInterval {
+	notice.level = min(notice.level, diskFull) // the other nodes treat both alike
+	changed := notice.level != d.lastNotice.level
+	if !changed && now.Sub(d.lastSent) < noticeInterval {
 		return
 	}
-	own.reportedAt = d.lastNotice.reportedAt
-	if own.reason != "" {
-		own.reportedAt = now
+
+	notice.reportedAt = d.lastNotice.reportedAt
+	if notice.reason != "" {
+		notice.reportedAt = now
 	}
-	d.lastNotice, d.lastSent = own, now
+	d.lastNotice, d.lastSent = notice, now
 	method := methodDiskFull
-	if own.level == spaceLow {
+	if notice.level == spaceLow {
 		method = methodDiskLow
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, noticeTimeout)
 	defer cancel()
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	m, _ := d.clusterMap.Get()
 	for _, n := range m.Nodes {
 		if n.Id != d.node && d.alive(n.Id) {
-			all.Go(func() { _, _ = d.transport.Call(ctx, n.Id, method, []byte(own.reason)) })
+			wg.Go(func() { _, _ = d.transport.Call(ctx, n.Id, method, []byte(notice.reason)) })
 		}
 	}
-	all.Wait()
+	wg.Wait()
 }
 
 // noticeHandler returns the handler of notices: methodDiskFull for diskFull, and methodDiskLow for spaceLow.

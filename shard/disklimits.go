@@ -28,13 +28,15 @@ const (
 // diskLimitsFor returns the sizes for a configuration with this number of shards, on its disk.
 func diskLimitsFor(c Config, shards int) diskLimits {
 	s := diskLimits{
-		retention: c.Retention, memtableBytes: c.MemtableBytes,
+		retention:           c.Retention,
+		memtableBytes:       c.MemtableBytes,
 		uncheckpointedBytes: cmp.Or(c.UncheckpointedBytes, c.DefaultUncheckpointedBytes, store.DefaultNodeBytes),
 	}
 	_, total, known := vfs.Space(c.FS, c.Dir)
 	if !known {
 		return s
 	}
+
 	share := total / logDiskDivisor
 	if log := max(share/int64(shards), minLogBytes); log < s.retention.LogBytes {
 		s.retention.LogBytes = log
@@ -42,6 +44,7 @@ func diskLimitsFor(c Config, shards int) diskLimits {
 		s.minFileBytesToRewrite = log
 	}
 	s.retention.CatchUpBytes = min(s.retention.CatchUpBytes, share)
+
 	if c.UncheckpointedBytes == 0 {
 		s.uncheckpointedBytes = min(s.uncheckpointedBytes, share)
 	}

@@ -18,14 +18,13 @@ import (
 )
 
 const (
-	// methodAccessAwait asks a node to use the permissions of a revision. The request is a peerpb.AccessAwait, the
-	// response is empty. methodAccess asks a node for its permissions. The request is empty, the response is a
-	// peerpb.AccessRecords.
+	// methodAccessAwait makes a node enforce the permissions of a revision. The request is a peerpb.AccessAwait, the response
+	// is empty. methodAccess fetches a node's permissions. The request is empty, the response is a peerpb.AccessRecords.
 	methodAccessAwait uint8 = 9
 	methodAccess      uint8 = 10
 
 	// permissionsFetchDelay is how long a node waits for newer permissions from its own replica of the meta shard before it
-	// asks another node for them.
+	// fetches them from another node.
 	permissionsFetchDelay   = 200 * time.Millisecond
 	permissionsFetchTimeout = time.Second
 	// maxAwaitAccess limits how long AwaitAccess waits for a node that is alive.
@@ -67,7 +66,7 @@ func (e *enforcer) hasEnforced(revision uint64) bool {
 	return e.enforcedRules != nil && e.enforcedRules.Revision() >= revision
 }
 
-// run enforces each change, and fetches permissions that only other nodes have, until ctx ends.
+// run enforces each change, and fetches permissions that only other nodes have, until ctx is done.
 func (e *enforcer) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		changed := e.node.permissions.changed.Wait()
@@ -93,12 +92,14 @@ func (e *enforcer) fetchPermissions(ctx context.Context) error {
 	if source == "" || source == e.node.cfg.Node {
 		return nil // the permissions have arrived, or only this node's own identity has their revision
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, permissionsFetchTimeout)
 	defer cancel()
 	body, err := e.node.transport.Call(ctx, source, methodAccess, nil)
 	if err != nil {
 		return err
 	}
+
 	records := new(peerpb.AccessRecords)
 	if err := proto.Unmarshal(body, records); err != nil {
 		return fmt.Errorf("decode the permissions of node %s: %w", source, err)
@@ -106,8 +107,9 @@ func (e *enforcer) fetchPermissions(ctx context.Context) error {
 	if records.Revision < revision {
 		return fmt.Errorf("node %s has revision %d, not %d", source, records.Revision, revision)
 	}
-	// In this order: the permissions are not in a checkpoint here, so the revision must be durable before they are
-	// used. Otherwise a restart would bring older ones back.
+
+	// The permissions are not in a local checkpoint, so the revision must be durable before they are used. Otherwise a restart
+	// would bring older ones back.
 	if err := e.node.dir.recordPermissionsRevision(records.Revision); err != nil {
 		return err
 	}
@@ -133,12 +135,14 @@ func (e *enforcer) serveAccessAwait(ctx context.Context, from string, body []byt
 	if err := proto.Unmarshal(body, req); err != nil {
 		return nil, fmt.Errorf("decode request: %w", err)
 	}
+
 	e.node.permissions.ObserveRevision(from, req.Revision)
 	for {
 		swept := e.enforcedChanged.Wait()
 		if e.hasEnforced(req.Revision) {
 			return nil, e.node.awaitWritesInFlight(ctx)
 		}
+
 		select {
 		case <-swept:
 		case <-ctx.Done():
@@ -151,10 +155,10 @@ func (e *enforcer) serveAccessAwait(ctx context.Context, from string, body []byt
 }
 
 // AwaitAccess makes all nodes use the permissions of a revision. It returns the nodes that do, and why each of the
-// others does not. A late node that is cut off may go on with older permissions, but only in the shards that late
-// names, and for reads that need no leader. The error is the cause of ctx; then nothing is known.
+// others does not. A late node that is partitioned may continue with older permissions, but only in the shards that late
+// names, and for reads that need no leader. The error is the cause of ctx; then the outcome is unknown.
 //
-// A node that does not answer may lead shards whose other voters have answered. AwaitAccess waits until such a leader
+// An unreachable node may lead shards whose other voters have responded. AwaitAccess waits until such a leader
 // can no longer use the older permissions: either it receives messages of these voters, and so learns of the change, or
 // it receives none, and steps down.
 func (n *Node) AwaitAccess(ctx context.Context, revision uint64) (nodes []string, late []*kvdpb.LateNode, err error) {
@@ -163,19 +167,21 @@ func (n *Node) AwaitAccess(ctx context.Context, revision uint64) (nodes []string
 	if err != nil {
 		return nil, nil, fmt.Errorf("encode request: %w", err)
 	}
+
 	errs, old := make([]error, len(m.Nodes)), meta.NodesIgnoringPermissions(m.ClusterMap)
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, node := range m.Nodes {
 		if slices.Contains(old, node.Id) {
 			errs[i] = errors.New("its release does not support permissions: upgrade it")
 			continue
 		}
-		all.Go(func() { errs[i] = n.awaitAccess(ctx, node, body) })
+		wg.Go(func() { errs[i] = n.awaitAccess(ctx, node, body) })
 	}
-	all.Wait()
+	wg.Wait()
 	if ctx.Err() != nil {
 		return nil, nil, fmt.Errorf("the permissions have changed, but not all nodes have confirmed the change: %w", context.Cause(ctx))
 	}
+
 	for i, node := range m.Nodes {
 		if errs[i] == nil {
 			nodes = append(nodes, node.Id)
@@ -189,43 +195,45 @@ func (n *Node) AwaitAccess(ctx context.Context, revision uint64) (nodes []string
 	return nodes, late, nil
 }
 
-// awaitAccess repeats the request to one node until the node uses the permissions, or awaitAccess gives it up. If this
-// process was itself paused, it has missed messages and answers, and healthy nodes seem to be late. So it always tries
+// awaitAccess retries the request to one node until the node enforces the permissions or is considered late. If this
+// process was itself paused, it has missed messages and responses, and healthy nodes seem to be late. So it always tries
 // once more before it gives up.
 func (n *Node) awaitAccess(ctx context.Context, node *kvdpb.Node, body []byte) error {
-	for began, again := time.Now(), false; ; {
-		once, cancel := context.WithTimeout(ctx, awaitAccessTimeout)
-		_, err := n.transport.Call(once, node.Id, methodAccessAwait, body)
+	for began, lastAttempt := time.Now(), false; ; {
+		attemptCtx, cancel := context.WithTimeout(ctx, awaitAccessTimeout)
+		_, err := n.transport.Call(attemptCtx, node.Id, methodAccessAwait, body)
 		cancel()
 		// By then, a leader that receives no message of another node has stepped down.
 		elapsed, minWait := time.Since(began), 2*n.cfg.Timing.Heartbeat
 		late := elapsed >= maxAwaitAccess || (elapsed >= minWait && !n.alive(node.Id))
-		if err == nil || (late && again) {
+		if err == nil || (late && lastAttempt) {
 			return err
 		}
-		again = late
+		lastAttempt = late
 		if notify.Pause(ctx, awaitAccessPause) != nil {
 			return context.Cause(ctx)
 		}
 	}
 }
 
-// servableShards returns the shards that a node could still lead if it were cut off from some others, because those
+// servableShards returns the shards that a node could still lead if it were partitioned from some others, because those
 // have too few of the votes to replace it.
 func servableShards(m *Map, node string, others []string) (shards []uint32) {
 	for _, s := range m.Shards {
-		voters, away, here := 0, 0, false
+		voters := 0
+		partitioned := 0
+		isVoter := false
 		for _, r := range m.Members(s.Id) {
 			if r.Learner {
 				continue
 			}
 			voters++
-			here = here || r.Node == node
+			isVoter = isVoter || r.Node == node
 			if slices.Contains(others, r.Node) {
-				away++
+				partitioned++
 			}
 		}
-		if here && away <= voters/2 {
+		if isVoter && partitioned <= voters/2 {
 			shards = append(shards, s.Id)
 		}
 	}

@@ -27,7 +27,7 @@ var (
 	ErrOutcomeUnknown = consensus.ErrOutcomeUnknown
 	// ErrLocked means that a conflicting transaction took too long. Nothing was done.
 	ErrLocked = latch.ErrLocked
-	// ErrNoQuorum means that too few voters answered in time. Nothing was done.
+	// ErrNoQuorum means that too few voters responded in time. The operation had no effect.
 	ErrNoQuorum = consensus.ErrNoQuorum
 	// ErrOldAccess means that newer permissions exist, but the node cannot get them. Nothing was done.
 	ErrOldAccess = errors.New("this node has not received the latest permission change: retry on another node")
@@ -46,7 +46,7 @@ var (
 	ErrCorruptDir = errors.New("data directory is corrupt")
 	// ErrTwin means that another process runs as this node, on a copy of its data directory.
 	ErrTwin = errors.New("node is already running elsewhere")
-	// ErrRejected means that the cluster cannot do now what an operator has asked for. Nothing was started.
+	// ErrRejected means that the cluster cannot currently carry out an operator's request. Nothing was started.
 	ErrRejected = meta.ErrRejected
 	// ErrTooOld means that the cluster uses features that this program does not support.
 	ErrTooOld = meta.ErrTooOld

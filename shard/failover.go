@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// methodEndorse asks a node whether it agrees that the caller should lead some shards. The request is a list of
+	// methodEndorse requests a node's agreement that the caller should lead some shards. The request is a list of
 	// candidacies, the response has a byte for each: 1 if the node agrees.
 	methodEndorse uint8 = 3
 
@@ -24,11 +24,10 @@ const (
 
 // failover makes the followers of a lost leader agree on the next one before an election.
 //
-// Raft alone lets each follower stand for election after a random time. Many such elections fail: two candidates stand
-// at once, a voter has not noticed the loss yet, or the candidate's log is too short. So a replica that has lost its
+// Raft alone lets each follower campaign after a random timeout. Many such elections fail: two candidates campaign
+// concurrently, a voter has not noticed the loss yet, or the candidate's log is too short. So a replica that has lost its
 // leader first sends its candidacy to the other voters, with the end of its log. A voter endorses it if it has lost the
-// leader, too, and would not be a better leader itself. A replica that a quorum endorses stands for election at once,
-// and wins.
+// leader, too, and would not be a better leader itself. A replica that a quorum endorses campaigns immediately, and wins.
 //
 // This is only an optimisation of when an election is held, and by whom. The election itself is Raft's, and Raft's
 // timeouts start one if there is no agreement.
@@ -76,7 +75,7 @@ type pendingCandidacy struct {
 	missingEndorsements int // endorsements that it still needs
 }
 
-// run replaces lost leaders until ctx ends.
+// run replaces lost leaders until ctx is done.
 func (f *failover) run(ctx context.Context) {
 	tick := time.NewTicker(failoverInterval)
 	defer tick.Stop()
@@ -101,6 +100,7 @@ func (f *failover) replaceLostLeaders(ctx context.Context) {
 		if !ok || f.lastEndorsement(r.ID()).excludes(f.node) {
 			continue
 		}
+
 		voters := r.Group().VoterNodes()
 		p := &pendingCandidacy{candidacy: c, replica: r, missingEndorsements: len(voters) / 2}
 		pending = append(pending, p)
@@ -114,16 +114,19 @@ func (f *failover) replaceLostLeaders(ctx context.Context) {
 	if len(pending) == 0 {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, f.endorseTimeout)
 	defer cancel()
 	type response struct {
 		pending []*pendingCandidacy
 		agreed  []byte
 	}
-	answers := make(chan response, len(requests))
+	responses := make(chan response, len(requests))
 	for node, pending := range requests {
-		go func() { answers <- response{pending, f.requestEndorsements(ctx, node, pending)} }() // ends with ctx
+		go func() { responses <- response{pending, f.requestEndorsements(ctx, node, pending)} }() // ends with ctx
 	}
+
+	// Campaign for each shard as soon as it has enough endorsements.
 	undecided := len(pending)
 	count := func(p *pendingCandidacy, agreed int) {
 		p.missingEndorsements -= agreed
@@ -133,13 +136,14 @@ func (f *failover) replaceLostLeaders(ctx context.Context) {
 		}
 	}
 	for _, p := range pending {
-		count(p, 0) // an only voter needs no endorsement
+		count(p, 0) // a sole voter needs no endorsement
 	}
+
 	for range requests {
-		a := <-answers
-		for i, endorsed := range a.agreed {
+		resp := <-responses
+		for i, endorsed := range resp.agreed {
 			if endorsed == 1 {
-				count(a.pending[i], 1)
+				count(resp.pending[i], 1)
 			}
 		}
 		if undecided == 0 {
@@ -148,7 +152,7 @@ func (f *failover) replaceLostLeaders(ctx context.Context) {
 	}
 }
 
-// requestEndorsements returns which candidacies a node endorses, or nil if it does not answer.
+// requestEndorsements returns which candidacies a node endorses, or nil if it does not respond.
 func (f *failover) requestEndorsements(ctx context.Context, node string, pending []*pendingCandidacy) []byte {
 	req := make([]byte, 0, len(pending)*consensus.CandidacyBytes)
 	for _, p := range pending {
@@ -181,15 +185,15 @@ func (f *failover) serveEndorse(_ context.Context, from string, req []byte) ([]b
 	if len(req)%consensus.CandidacyBytes != 0 {
 		return nil, fmt.Errorf("malformed candidacy request (%d bytes)", len(req))
 	}
-	answer := make([]byte, 0, len(req)/consensus.CandidacyBytes)
+	resp := make([]byte, 0, len(req)/consensus.CandidacyBytes)
 	for ; len(req) > 0; req = req[consensus.CandidacyBytes:] {
 		if f.endorse(from, consensus.DecodeCandidacy(req)) {
-			answer = append(answer, 1)
+			resp = append(resp, 1)
 		} else {
-			answer = append(answer, 0)
+			resp = append(resp, 0)
 		}
 	}
-	return answer, nil
+	return resp, nil
 }
 
 // endorse reports whether this node endorses a candidacy.

@@ -22,7 +22,7 @@ type failure struct {
 func (n *Node) fail(err error) {
 	n.failure.once.Do(func() {
 		n.logger.Error("node has failed and stopped serving", "error", err)
-		// With these errors, the disk itself is sound.
+		// These errors do not indicate a disk failure.
 		if !errors.Is(err, ErrForeignDir) && !errors.Is(err, ErrReplaced) && !errors.Is(err, ErrTwin) && !errors.Is(err, ErrTooOld) {
 			err = fmt.Errorf("%w: %w", ErrFailed, err)
 		}
@@ -51,7 +51,7 @@ const stallCheckInterval = 500 * time.Millisecond
 // storeCheckInterval is how often a node checks the data files of its stores. An idle store does not check them itself.
 const storeCheckInterval = 5 * time.Second
 
-// watchFiles checks the data files until ctx ends. It may block when the disk hangs.
+// watchFiles checks the data files until ctx is done. It may block when the disk hangs.
 func (n *Node) watchFiles(ctx context.Context) {
 	check := time.NewTicker(storeCheckInterval)
 	defer check.Stop()
@@ -114,9 +114,10 @@ func (n *Node) watchFailure(ctx context.Context) {
 		return
 	case <-n.failure.done:
 	}
-	var all sync.WaitGroup
+
+	var wg sync.WaitGroup
 	for _, r := range n.replicas.all() {
-		all.Go(func() { r.Fail(n.failure.err) })
+		wg.Go(func() { r.Fail(n.failure.err) })
 	}
-	all.Wait()
+	wg.Wait()
 }

@@ -46,6 +46,7 @@ func (n *Node) callIfReachable(ctx context.Context, node string, method uint8, r
 	if reachable := node != "" && node != n.cfg.Node && checkPeer() == nil && n.transport.Connected(node); !reachable {
 		return nil, nil
 	}
+
 	ctx, stop := cancelWhen(ctx, shardCallTimeout, checkPeer)
 	defer stop()
 	resp, err := n.transport.Call(ctx, node, method, req)

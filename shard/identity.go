@@ -50,12 +50,12 @@ type identity struct {
 	// OutsideCluster is set while the node is in no cluster: it is new, or was removed from ClusterID.
 	OutsideCluster bool `json:"outside,omitempty"`
 	// FirstReplica is the number of the first replica that the node was given when it joined. Replicas with lower numbers
-	// belong to an earlier directory. 0: the node founded the cluster.
+	// belong to an earlier directory. 0: the node bootstrapped the cluster.
 	FirstReplica uint64 `json:"joined,omitempty"`
-	// Late is set if the others founded the cluster with this node before it could take part. Its replicas have number
+	// Late is set if the others bootstrapped the cluster with this node before it could take part. Its replicas have number
 	// 0, and get their data from their leaders.
 	Late bool `json:"late,omitempty"`
-	// Founders are the nodes that founded the cluster together, including this one. Empty: the node joined later, or is
+	// Founders are the nodes that bootstrapped the cluster together, including this one. Empty: the node joined later, or is
 	// of the first release.
 	Founders []meta.Founder `json:"founders,omitempty"`
 	// ReplicaNumbers has the number of the newest replica of each shard that the node had. If a replica has a number
@@ -63,14 +63,14 @@ type identity struct {
 	ReplicaNumbers map[uint32]uint64 `json:"replicas,omitempty"`
 	// DeletedUpTo has, for each shard, the number up to which replicas were deleted or are being deleted.
 	DeletedUpTo map[uint32]uint64 `json:"deleted,omitempty"`
-	// Generation is that of the last cluster map that had this node. The node ignores maps of earlier generations.
+	// Generation is taken from the last cluster map that included this node. The node ignores maps of earlier generations.
 	Generation uint64 `json:"generation,omitempty"`
 	// PermissionsRevision is the revision of permissions that the node has used, in case its replica of the meta shard does
 	// not have them. The node authorizes no request before it has them again.
 	PermissionsRevision uint64 `json:"rights,omitempty"`
-	// Recovery is set while the meta shard goes on with the replica here alone, until the cluster map has the recovery.
+	// Recovery is set while the meta shard continues with the replica here alone, until the cluster map has the recovery.
 	Recovery *recovery `json:"recovery,omitempty"`
-	// If the node founded a cluster alone although it belongs to another one, WrongClusterReason has the explanation for
+	// If the node bootstrapped a cluster alone although it belongs to another one, WrongClusterReason has the explanation for
 	// operators, and the data directory is not used any more.
 	WrongClusterReason string `json:"beside,omitempty"`
 }
@@ -85,11 +85,11 @@ type directory struct {
 	mu       sync.Mutex               // guards changes of identity
 	identity atomic.Pointer[identity] // must not be modified
 
-	foundedAloneAt time.Time // when the node founded a cluster alone since this start; zero: it did not
+	foundedAloneAt time.Time // when the node bootstrapped a cluster alone since this start; zero: it did not
 }
 
-// openDirectory locks the data directory and reads its identity, or creates it. It refuses a directory that is in use,
-// damaged, or of another node.
+// openDirectory locks the data directory and reads its identity, or creates it. It rejects a directory that is in use, is
+// corrupt, or belongs to another node.
 func openDirectory(cfg Config) (*directory, error) {
 	if err := makeDirectory(cfg.FS, cfg.Dir); err != nil {
 		return nil, fmt.Errorf("create data directory: %w", err)
@@ -153,8 +153,8 @@ func explainLockError(path string, err error) error {
 
 func (d *directory) close() error { return d.lock.Close() } // this unlocks the directory
 
-// checkForeign refuses a directory with files but no identity. They may belong to another program, which kvd could
-// damage.
+// checkForeign rejects a directory with files but no identity. They may belong to another application, and kvd could
+// corrupt them.
 func (d *directory) checkForeign() error {
 	entries, err := d.fs.ReadDir(d.path)
 	if err != nil {
@@ -181,6 +181,7 @@ func (d *directory) loadIdentity(cfg Config) error {
 	if err := d.fs.Remove(filepath.Join(d.path, identityTemp)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("remove half-written identity: %w", err)
 	}
+
 	data, err := d.readIdentity()
 	if errors.Is(err, fs.ErrNotExist) {
 		return d.createIdentity(cfg)
@@ -192,6 +193,7 @@ func (d *directory) loadIdentity(cfg Config) error {
 		return fmt.Errorf("%w: %s is not readable (%w); restore it, or start with an empty directory under a new name",
 			ErrCorruptDir, filepath.Join(d.path, identityFile), err)
 	}
+
 	switch {
 	case d.identityAtStart.Format < 1 || d.identityAtStart.Format > identityFormat:
 		return fmt.Errorf("%w: %s has format %d, but this binary supports only formats up to %d",
@@ -203,10 +205,12 @@ func (d *directory) loadIdentity(cfg Config) error {
 	case d.identityAtStart.WrongClusterReason != "":
 		return otherClusterError(d.path, d.identityAtStart.WrongClusterReason)
 	}
+
 	if d.identityAtStart.OutsideCluster && d.identityAtStart.ClusterID == "" {
 		d.identityAtStart.Plan = planOf(cfg)
 		if _, err := d.fs.Stat(replica.Dir(d.path, MetaShard)); err == nil {
-			d.identityAtStart.OutsideCluster = false // a program of the first release has founded a cluster in this directory
+			// A binary from the first release has bootstrapped a cluster in this directory.
+			d.identityAtStart.OutsideCluster = false
 		}
 	}
 	d.identity.Store(&d.identityAtStart)
@@ -242,20 +246,20 @@ func (d *directory) createIdentity(cfg Config) error {
 	return d.changeIdentity(func(*identity) {})
 }
 
-// foundedAloneWindow is how long after its start a node may find out that it should not have founded a cluster alone.
+// foundedAloneWindow is how long after its start a node may find out that it should not have bootstrapped a cluster alone.
 // Nodes of its earlier cluster dial it every second.
 const foundedAloneWindow = time.Minute
 
-// justFoundedAlone reports whether the node has just founded a cluster alone. If another cluster then has it as one of
+// justFoundedAlone reports whether the node has just bootstrapped a cluster alone. If another cluster then has it as one of
 // its nodes, it has lost its disk.
 func (d *directory) justFoundedAlone() bool {
 	return !d.foundedAloneAt.IsZero() && time.Since(d.foundedAloneAt) < foundedAloneWindow
 }
 
-// otherClusterError is the error of a node that has founded a cluster alone although it belongs to another one.
-func otherClusterError(path, why string) error {
+// otherClusterError is the error of a node that has bootstrapped a cluster alone although it belongs to another one.
+func otherClusterError(path, reason string) error {
 	return fmt.Errorf("%w: %s holds a newly bootstrapped cluster, but %s: delete this directory, and start the node with the other "+
-		"nodes listed in --initial-cluster. It will then receive its data from them", ErrForeignDir, path, why)
+		"nodes listed in --initial-cluster. It will then receive its data from them", ErrForeignDir, path, reason)
 }
 
 // planOf returns the layout of a new cluster.
@@ -299,8 +303,8 @@ func (id *identity) isRemoved() bool { return id.OutsideCluster && id.ClusterID 
 // needsMap reports whether the node needs the cluster map to determine its replicas. Otherwise its plan is enough.
 func (id *identity) needsMap() bool { return id.FirstReplica > 0 || (id.Late && id.ClusterID != "") }
 
-// format returns the lowest format that can represent the identity. Programs of the first release refuse the second
-// format. Otherwise they would found a cluster where the node has joined one, or start without a replica that is lost.
+// format returns the lowest format that can represent the identity. Binaries from the first release reject the second
+// format. Otherwise they would bootstrap a cluster where the node has joined one, or start without a replica that is lost.
 func (id *identity) format() int {
 	if id.FirstReplica > 0 || len(id.ReplicaNumbers) > 0 {
 		return identityFormat

@@ -29,42 +29,46 @@ type isolationMonitor struct {
 	problem            atomic.Pointer[string] // nil: the node reaches most of the others
 }
 
-// watch checks the other nodes until ctx ends.
+// watch checks the other nodes until ctx is done.
 func (im *isolationMonitor) watch(ctx context.Context) {
 	check := time.NewTicker(isolationInterval)
 	defer check.Stop()
-	together := time.Now()
+
+	lastConnected := time.Now()
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-check.C:
 		}
-		silent, all := im.unreachable()
+
+		unreachable, total := im.unreachable()
 		// Nodes without a common shard exchange no messages, so a new node may hear only from the meta shard's leader.
-		if 2*len(silent) < all || !im.inCluster() || im.knowsMetaLeader() {
-			together = time.Now()
+		if 2*len(unreachable) < total || !im.inCluster() || im.knowsMetaLeader() {
+			lastConnected = time.Now()
 			im.problem.Store(nil)
 			continue
 		}
-		if time.Since(together) < isolatedAfter {
+		if time.Since(lastConnected) < isolatedAfter {
 			continue
 		}
-		where := im.explain(silent)
-		if im.problem.Swap(&where) == nil {
-			im.logger.Warn("most of the cluster is unreachable: " + where)
+
+		problem := im.explain(unreachable)
+		if im.problem.Swap(&problem) == nil {
+			im.logger.Warn("most of the cluster is unreachable: " + problem)
 		}
 	}
 }
 
 // explain describes which nodes are unreachable at which addresses, and what helps.
-func (im *isolationMonitor) explain(silent []string) string {
-	where := make([]string, len(silent))
-	for i, node := range silent {
-		where[i] = node + " at " + strings.Join(im.addressBook.addresses(node), " or ")
+func (im *isolationMonitor) explain(unreachable []string) string {
+	endpoints := make([]string, len(unreachable))
+	for i, node := range unreachable {
+		endpoints[i] = node + " at " + strings.Join(im.addressBook.addresses(node), " or ")
 	}
-	text := "no response from " + strings.Join(where, " or from ") + ": "
-	for _, node := range silent {
+
+	text := "no response from " + strings.Join(endpoints, " or from ") + ": "
+	for _, node := range unreachable {
 		if err := im.certificateProblem(node); err != nil {
 			return text + err.Error()
 		}
@@ -73,12 +77,12 @@ func (im *isolationMonitor) explain(silent []string) string {
 }
 
 // unreachable returns the nodes that this one does not hear from, and the number of all nodes.
-func (im *isolationMonitor) unreachable() (silent []string, all int) {
+func (im *isolationMonitor) unreachable() (nodes []string, total int) {
 	m, _ := im.clusterMap.Get()
 	for _, n := range m.Nodes {
 		if !im.alive(n.Id) {
-			silent = append(silent, n.Id)
+			nodes = append(nodes, n.Id)
 		}
 	}
-	return silent, len(m.Nodes)
+	return nodes, len(m.Nodes)
 }

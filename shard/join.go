@@ -16,29 +16,30 @@ import (
 	"github.com/kvd-io/kvd/shard/transport"
 )
 
-// joinCluster asks the nodes of a cluster, one after another, to let this one in. It returns the reason if they refuse.
+// joinCluster sends a join request to each node of a cluster in turn. It returns the reason if they reject it.
 func (j *joiner) joinCluster(ctx context.Context, search *bootstrapSearch, cluster string, nodes []nodeResponse) (reason string, err error) {
 	reason = "none of the reachable nodes belongs to a cluster"
-	for _, a := range nodes {
-		if a.clusterID != cluster || a.outsideCluster {
+	for _, peer := range nodes {
+		if peer.clusterID != cluster || peer.outsideCluster {
 			continue
 		}
-		if a.isFirstRelease {
-			reason = j.checkKnownTo(ctx, a.Node)
+		if peer.isFirstRelease {
+			reason = j.checkKnownTo(ctx, peer.Node)
 			if reason == "" {
 				defer j.clusterMap.WakeWaiters()
 				return "", j.enterAsLateFounder("") // the meta shard will replicate the map to this node
 			}
 			continue
 		}
-		reply, from, err := j.sendJoinRequest(ctx, a.Node, &peerpb.JoinRequest{Node: j.self, Join: true})
+
+		reply, from, err := j.sendJoinRequest(ctx, peer.Node, &peerpb.JoinRequest{Node: j.self, Join: true})
 		switch {
 		case err != nil:
-			reason = fmt.Sprintf("node %s has not admitted this node yet: %v", a.Node, err)
+			reason = fmt.Sprintf("node %s has not admitted this node yet: %v", peer.Node, err)
 		case from.Generation < j.dir.identity.Load().Generation:
-			reason = fmt.Sprintf("node %s uses a cluster map from before the last recovery", a.Node)
+			reason = fmt.Sprintf("node %s uses a cluster map from before the last recovery", peer.Node)
 		case reply.Removed:
-			search.removedBy = &a
+			search.removedBy = &peer
 			return j.rejoinAdvice(from.Generation, meta.NodeByID(reply.Map, j.self.Id) != nil), nil
 		case reply.Map != nil:
 			if reply.Plaintext {
@@ -52,22 +53,22 @@ func (j *joiner) joinCluster(ctx context.Context, search *bootstrapSearch, clust
 	return reason, nil
 }
 
-// rejoinAdvice returns why this node was removed from its cluster, and how an operator gets it back in. generation is
-// that of the cluster's map. replaced is set if another node has this one's name now.
+// rejoinAdvice returns why this node was removed from its cluster, and how an operator can readmit it. generation is the
+// cluster map's generation. replaced is set if another node has this one's name now.
 func (j *joiner) rejoinAdvice(generation uint64, replaced bool) string {
-	why := "it was removed: "
+	reason := "it was removed: "
 	if generation > j.dir.identity.Load().Generation {
-		why = "the cluster was recovered without it and may be missing writes that this node has. Back up " +
+		reason = "the cluster was recovered without it and may be missing writes that this node has. Back up " +
 			j.dir.path + " if you need them. Then "
 	}
 	if replaced {
-		return why + "start it with a different --name and an empty data directory, because another node is named " + j.self.Id + " now"
+		return reason + "start it with a different --name and an empty data directory, because another node is named " + j.self.Id + " now"
 	}
-	return why + "`" + shell.Command("kvctl node keep", j.self.Id) + "` readmits it, as does starting it with an empty data directory"
+	return reason + "`" + shell.Command("kvctl node keep", j.self.Id) + "` readmits it, as does starting it with an empty data directory"
 }
 
-// checkKnownTo asks a node of the first release whether this node is one of its cluster's founders. Only founders can
-// open this kind of connection. It returns the reason if the answer is no.
+// checkKnownTo checks with a node of the first release whether this node is one of its cluster's founders. Only founders
+// can open this kind of connection. It returns the reason if this node is not one.
 func (j *joiner) checkKnownTo(ctx context.Context, node string) string {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
@@ -75,8 +76,8 @@ func (j *joiner) checkKnownTo(ctx context.Context, node string) string {
 	return rejectionReason(node, err)
 }
 
-// rejectionReason returns why a node has refused a call, or "" if the call has reached its handler. A node accepts calls
-// only from nodes that it knows.
+// rejectionReason returns why a node has rejected a request, or "" if the request has reached its handler. A node accepts
+// requests only from nodes that it knows.
 func rejectionReason(node string, err error) string {
 	if remote := new(transport.RemoteError); err == nil || errors.As(err, &remote) {
 		return ""
@@ -87,13 +88,14 @@ func rejectionReason(node string, err error) string {
 	return fmt.Sprintf("node %s rejected the join request: %v", node, err)
 }
 
-// enterCluster makes this node a member of the cluster that has let it in. From now on it authorizes no request before it has
-// the permissions of revision rights.
-func (j *joiner) enterCluster(m *kvdpb.ClusterMap, rights uint64) error {
-	if err := j.dir.recordPermissionsRevision(rights); err != nil {
+// enterCluster makes this node a member of the cluster that has admitted it. From now on it authorizes no request until
+// its permissions have reached permissionsRevision.
+func (j *joiner) enterCluster(m *kvdpb.ClusterMap, permissionsRevision uint64) error {
+	if err := j.dir.recordPermissionsRevision(permissionsRevision); err != nil {
 		return fmt.Errorf("join the cluster: %w", err)
 	}
-	j.permissions.ObserveRevision(j.self.Id, rights)
+	j.permissions.ObserveRevision(j.self.Id, permissionsRevision)
+
 	first := meta.FirstReplicaNumber(m, j.self.Id)
 	id := j.dir.identity.Load()
 	switch {
@@ -104,13 +106,18 @@ func (j *joiner) enterCluster(m *kvdpb.ClusterMap, rights uint64) error {
 		}
 	default:
 		err := j.dir.changeIdentity(func(id *identity) {
-			id.OutsideCluster, id.Late, id.FirstReplica, id.Founders, id.ClusterID = false, false, first, nil, m.ClusterId
+			id.OutsideCluster = false
+			id.Late = false
+			id.FirstReplica = first
+			id.Founders = nil
+			id.ClusterID = m.ClusterId
 		})
 		if err != nil {
 			return fmt.Errorf("join the cluster: %w", err)
 		}
 		j.logger.Info("joined the cluster", "cluster", m.ClusterId, "epoch", m.Epoch)
 	}
+
 	if err := j.clusterMap.publish(m); err != nil {
 		return err
 	}
@@ -118,7 +125,7 @@ func (j *joiner) enterCluster(m *kvdpb.ClusterMap, rights uint64) error {
 	return nil
 }
 
-// serveJoin answers the JoinRequest of another node.
+// serveJoin handles another node's JoinRequest.
 func (j *joiner) serveJoin(ctx context.Context, from string, body []byte) ([]byte, error) {
 	req := new(peerpb.JoinRequest)
 	if err := proto.Unmarshal(body, req); err != nil {
@@ -127,6 +134,7 @@ func (j *joiner) serveJoin(ctx context.Context, from string, body []byte) ([]byt
 	if req.Node.GetId() != from {
 		return nil, fmt.Errorf("%w: %s tried to join as %s", meta.ErrForeignPeer, from, req.Node.GetId())
 	}
+
 	id := j.dir.identity.Load()
 	reply := &peerpb.JoinReply{
 		FeatureLevel:   j.featureLevel,
@@ -144,6 +152,7 @@ func (j *joiner) serveJoin(ctx context.Context, from string, body []byte) ([]byt
 	for _, f := range id.Founders {
 		reply.Founders = append(reply.Founders, &peerpb.Founder{Node: f.Node, Incarnation: f.Incarnation, FeatureLevel: f.FeatureLevel})
 	}
+
 	m, _ := j.clusterMap.Get()
 	switch {
 	case req.Join:
@@ -163,6 +172,7 @@ func (j *joiner) forwardToMetaLeader(ctx context.Context, node *kvdpb.Node, repl
 		reply.Rejection = "node " + j.self.Id + " does not have the cluster map"
 		return
 	}
+
 	if m.FeatureLevel == 0 { // the leader may be of the first release, and this node's map is enough to decide
 		if err := meta.AddNode(proto.CloneOf(m.ClusterMap), node, nil); err != nil {
 			reply.Rejection = err.Error()
@@ -171,12 +181,15 @@ func (j *joiner) forwardToMetaLeader(ctx context.Context, node *kvdpb.Node, repl
 		reply.Map = m.ClusterMap
 		return
 	}
-	answer, err := j.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Join{Join: node}})
+
+	resp, err := j.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Join{Join: node}})
 	if err != nil {
 		reply.Rejection = err.Error()
 		return
 	}
-	reply.Map, reply.Removed, reply.PermissionsRevision = answer.Map, answer.Removed, answer.Access.GetRevision()
+	reply.Map = resp.Map
+	reply.Removed = resp.Removed
+	reply.PermissionsRevision = resp.Access.GetRevision()
 }
 
 // wakeForNewPeer ends the pause before the next round if node has just started.
@@ -184,7 +197,7 @@ func (j *joiner) wakeForNewPeer(node *kvdpb.Node) {
 	if !slices.Contains(j.otherNodes(), node.Id) {
 		return
 	}
-	if last, ok := j.askers.Swap(node.Id, node.Incarnation); !ok || last != node.Incarnation {
+	if last, ok := j.requesters.Swap(node.Id, node.Incarnation); !ok || last != node.Incarnation {
 		notify.Wake(j.peerStarted)
 	}
 }

@@ -25,9 +25,9 @@ const (
 	queryTimeout = 3 * time.Second
 	// queryLogAfter is how long the node searches before it logs why. Other nodes may start a little later.
 	queryLogAfter = 3 * time.Second
-	// mapCheckInterval is how often a node asks the others for a newer map while it knows no leader of the meta shard.
+	// mapCheckInterval is how often a node polls the others for a newer map while it knows no leader of the meta shard.
 	mapCheckInterval = 2 * time.Second
-	// readmissionInterval is how often a removed node asks whether an operator has readmitted it.
+	// readmissionInterval is how often a removed node checks whether an operator has readmitted it.
 	readmissionInterval = 3 * time.Second
 )
 
@@ -48,10 +48,10 @@ type joiner struct {
 	fail            func(error)
 	logger          *slog.Logger
 
-	askers      sync.Map      // incarnation of each node that has asked this one
+	requesters  sync.Map      // incarnation of each node that has queried this one
 	peerStarted chan struct{} // capacity 1: another node has started
 	recheckMap  chan struct{} // capacity 1: the cluster map of this node may be outdated
-	// otherClusterReason has capacity 1. It receives the reason if this node has founded a cluster alone although it belongs to
+	// otherClusterReason has capacity 1. It receives the reason if this node has bootstrapped a cluster alone although it belongs to
 	// another one.
 	otherClusterReason chan string
 	waitReason         atomic.Pointer[string] // why the node is in no cluster; nil: it is in one
@@ -84,26 +84,28 @@ func (j *joiner) needsCluster() bool {
 	return id.OutsideCluster || (m.Epoch == 0 && id.needsMap())
 }
 
-// run searches for a cluster whenever the node is in none, until ctx ends. It also asks for a newer cluster map when
+// run searches for a cluster whenever the node is in none, until ctx is done. It also fetches a newer cluster map when
 // the node may have missed changes.
 func (j *joiner) run(ctx context.Context) {
 	ticker := time.NewTicker(mapCheckInterval)
 	defer ticker.Stop()
+
 	for ctx.Err() == nil {
 		_, changed := j.clusterMap.Get()
 		if j.needsCluster() {
 			j.findCluster(ctx)
 			continue
 		}
+
 		j.waitReason.Store(nil)
 		select {
 		case <-changed:
 			continue
-		case why := <-j.otherClusterReason:
-			if err := j.dir.changeIdentity(func(id *identity) { id.WrongClusterReason = why }); err != nil {
+		case reason := <-j.otherClusterReason:
+			if err := j.dir.changeIdentity(func(id *identity) { id.WrongClusterReason = reason }); err != nil {
 				j.logger.Error("cannot mark the data directory as unusable", "error", err)
 			}
-			j.fail(otherClusterError(j.dir.path, why))
+			j.fail(otherClusterError(j.dir.path, reason))
 			return
 		case <-j.recheckMap:
 		case <-ticker.C:
@@ -113,6 +115,7 @@ func (j *joiner) run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
+
 		if err := j.refreshMap(ctx); err != nil && ctx.Err() == nil {
 			j.fail(err)
 			return
@@ -129,29 +132,33 @@ func (j *joiner) knowsMetaLeader() bool {
 	return leader != ""
 }
 
-// refreshMap takes over the newest cluster map that another node has. With an outdated one, this node might refuse
+// refreshMap adopts the newest cluster map that another node has. With an outdated one, this node might reject
 // nodes that have joined since, or not notice that it was removed itself.
 func (j *joiner) refreshMap(ctx context.Context) error {
 	known, _ := j.clusterMap.Get()
 	req := &peerpb.JoinRequest{Node: j.self, ClusterId: j.dir.clusterID(), Generation: known.Generation, Epoch: known.Epoch}
 	nodes := j.otherNodes()
 	errs := make([]error, len(nodes))
-	var all sync.WaitGroup
+
+	var wg sync.WaitGroup
 	for i, node := range nodes {
-		all.Go(func() {
+		wg.Go(func() {
 			if reply, _, err := j.sendJoinRequest(ctx, node, req); err == nil && reply.Map != nil {
 				errs[i] = j.clusterMap.publish(reply.Map) // without waiting for the slower nodes
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 	return errors.Join(errs...)
 }
 
-// findCluster repeats runSearchRound until the node is in a cluster or ctx ends.
+// findCluster repeats runSearchRound until the node is in a cluster or ctx is done.
 func (j *joiner) findCluster(ctx context.Context) {
-	began, logged, pause := time.Now(), "", queryBackoff.Min
+	began := time.Now()
+	logged := ""
+	backoff := queryBackoff.Min
 	var search bootstrapSearch
+
 	for j.needsCluster() {
 		reason, err := j.runSearchRound(ctx, &search)
 		if err != nil && ctx.Err() == nil {
@@ -163,68 +170,78 @@ func (j *joiner) findCluster(ctx context.Context) {
 		if reason == "" {
 			continue
 		}
+
 		j.waitReason.Store(&reason)
 		if reason != logged && time.Since(began) >= queryLogAfter {
 			j.logger.Warn("the node has not joined a cluster: " + reason)
 			logged = reason
 		}
+
 		if search.removedBy != nil {
-			pause = readmissionInterval
+			backoff = readmissionInterval
 		}
 		select {
 		case <-j.peerStarted:
-			pause = queryBackoff.Min
-		case <-time.After(pause):
-			pause = queryBackoff.Next(pause)
+			backoff = queryBackoff.Min
+		case <-time.After(backoff):
+			backoff = queryBackoff.Next(backoff)
 		case <-ctx.Done():
 		}
 	}
 }
 
-// runSearchRound asks all other nodes once, and acts on their answers. It returns why the node has to wait, or "" if it
-// can go on at once. After an error the node cannot go on.
+// runSearchRound queries all other nodes once, and acts on their responses. It returns why the node has to wait, or "" if
+// it can continue immediately. An error is fatal to the node.
 func (j *joiner) runSearchRound(ctx context.Context, search *bootstrapSearch) (reason string, err error) {
 	if search.nameTakenReason != "" {
 		return search.nameTakenReason, nil
 	}
 	if member := search.removedBy; member != nil {
-		search.removedBy = nil // unless it confirms the removal, the next round asks all nodes
+		search.removedBy = nil // unless it confirms the removal, the next round queries all nodes
 		return j.joinCluster(ctx, search, member.clusterID, []nodeResponse{*member})
 	}
 
-	answers := j.queryAll(ctx)
-	next := search.decideAfterRound(j.ownResponse(), answers)
+	responses := j.queryAll(ctx)
+	next := search.decideAfterRound(j.ownResponse(), responses)
 	switch next.action {
 	case actionJoinCluster:
-		return j.joinCluster(ctx, search, next.clusterID, answers)
+		return j.joinCluster(ctx, search, next.clusterID, responses)
 	case actionFoundCluster:
 		return "", j.foundCluster(next.founders, next.plan)
 	}
 	return next.reason, nil
 }
 
-// foundCluster stores durably that this node founds a cluster with others, and then the replicas are opened. All founders use
-// the layout that the first one has proposed.
-func (j *joiner) foundCluster(with []meta.Founder, by meta.BootstrapPlan) error {
-	err := j.dir.changeIdentity(func(id *identity) { id.OutsideCluster, id.Founders, id.Plan = false, with, by })
+// foundCluster durably records that this node bootstraps a cluster with others, after which the replicas are opened. All
+// founders use the layout that the first one has proposed.
+func (j *joiner) foundCluster(founders []meta.Founder, plan meta.BootstrapPlan) error {
+	err := j.dir.changeIdentity(func(id *identity) {
+		id.OutsideCluster = false
+		id.Founders = founders
+		id.Plan = plan
+	})
 	if err != nil {
 		return fmt.Errorf("bootstrap the cluster: %w", err)
 	}
-	j.logger.Info("bootstrapping a new cluster", "with", by.Members)
-	j.clusterMap.setPlan(by)
+	j.logger.Info("bootstrapping a new cluster", "with", plan.Members)
+	j.clusterMap.setPlan(plan)
 	return nil
 }
 
-// enterAsLateFounder stores that the others have founded a cluster that includes this node.
+// enterAsLateFounder records that the others have bootstrapped a cluster that includes this node.
 func (j *joiner) enterAsLateFounder(cluster string) error {
-	err := j.dir.changeIdentity(func(id *identity) { id.OutsideCluster, id.Late, id.ClusterID = false, true, cluster })
+	err := j.dir.changeIdentity(func(id *identity) {
+		id.OutsideCluster = false
+		id.Late = true
+		id.ClusterID = cluster
+	})
 	if err != nil {
 		return fmt.Errorf("join the cluster: %w", err)
 	}
 	return nil
 }
 
-// ownResponse returns this node's own answer.
+// ownResponse returns this node's own state.
 func (j *joiner) ownResponse() nodeResponse {
 	id := j.dir.identity.Load()
 	return nodeResponse{
@@ -237,16 +254,16 @@ func (j *joiner) ownResponse() nodeResponse {
 	}
 }
 
-// queryAll asks all other nodes concurrently.
+// queryAll queries all other nodes concurrently.
 func (j *joiner) queryAll(ctx context.Context) []nodeResponse {
 	nodes := j.otherNodes()
-	answers := make([]nodeResponse, len(nodes))
-	var all sync.WaitGroup
+	responses := make([]nodeResponse, len(nodes))
+	var wg sync.WaitGroup
 	for i, node := range nodes {
-		all.Go(func() { answers[i] = j.queryOne(ctx, node) })
+		wg.Go(func() { responses[i] = j.queryOne(ctx, node) })
 	}
-	all.Wait()
-	return answers
+	wg.Wait()
+	return responses
 }
 
 // otherNodes returns all nodes in --initial-cluster and in the last known map, without this one.
@@ -256,10 +273,12 @@ func (j *joiner) otherNodes() []string {
 
 func (j *joiner) queryOne(ctx context.Context, node string) nodeResponse {
 	reply, from, err := j.sendJoinRequest(ctx, node, &peerpb.JoinRequest{Node: j.self})
-	a := nodeResponse{Founder: meta.Founder{Node: node, Incarnation: from.Incarnation}, clusterID: from.ClusterID}
+	resp := nodeResponse{Founder: meta.Founder{Node: node, Incarnation: from.Incarnation}, clusterID: from.ClusterID}
 	if err == nil {
-		a.FeatureLevel, a.outsideCluster, a.zone = reply.FeatureLevel, reply.OutsideCluster, reply.Zone
-		a.plan = meta.BootstrapPlan{
+		resp.FeatureLevel = reply.FeatureLevel
+		resp.outsideCluster = reply.OutsideCluster
+		resp.zone = reply.Zone
+		resp.plan = meta.BootstrapPlan{
 			Members:  reply.BootstrapPlan.GetNodes(),
 			Shards:   int(reply.BootstrapPlan.GetShards()),
 			Replicas: int(reply.BootstrapPlan.GetReplicas()),
@@ -267,20 +286,22 @@ func (j *joiner) queryOne(ctx context.Context, node string) nodeResponse {
 			Access:   reply.BootstrapPlan.GetAccess(),
 		}
 		for _, f := range reply.Founders {
-			a.founders = append(a.founders, meta.Founder{Node: f.Node, Incarnation: f.Incarnation, FeatureLevel: f.FeatureLevel})
+			resp.founders = append(resp.founders, meta.Founder{Node: f.Node, Incarnation: f.Incarnation, FeatureLevel: f.FeatureLevel})
 		}
-		return a
+		return resp
 	}
-	if refused := new(transport.RejectedError); errors.As(err, &refused) {
-		switch refused.Reason {
+
+	if rejection := new(transport.RejectedError); errors.As(err, &rejection) {
+		switch rejection.Reason {
 		case peerpb.Refusal_REFUSAL_LANE:
-			a.isFirstRelease = true // it does not know this request
-			return a
+			resp.isFirstRelease = true // it does not know this request
+			return resp
 		case peerpb.Refusal_REFUSAL_TWIN:
-			a.nameTakenReason = refused.Message
-			return a
+			resp.nameTakenReason = rejection.Message
+			return resp
 		}
 	}
+
 	var dial *net.OpError
 	if errors.As(err, &dial) && dial.Op == "dial" && dial.Addr != nil { // nil: the host name did not resolve
 		err = fmt.Errorf("%v: %w", dial.Addr, dial.Err) // without the address and operation, which err would repeat

@@ -43,6 +43,7 @@ func (v *mapView) publish(m *kvdpb.ClusterMap) error {
 func (v *mapView) update(m *kvdpb.ClusterMap) error {
 	v.updating.Lock()
 	defer v.updating.Unlock()
+
 	if err := meta.CheckLevel(m); err != nil {
 		return err
 	}
@@ -53,6 +54,7 @@ func (v *mapView) update(m *kvdpb.ClusterMap) error {
 	if current, _ := v.Get(); !meta.IsNewer(m, current) || m.LastReplica < id.FirstReplica {
 		return nil // a replica that replays its log from the beginning passes through all maps
 	}
+
 	if id.ClusterID == "" {
 		// Only the first layout of a cluster has to match the node's plan.
 		if err := id.Plan.CheckMap(m); err != nil && m.LastReplica == 0 {
@@ -65,6 +67,7 @@ func (v *mapView) update(m *kvdpb.ClusterMap) error {
 	if err := v.recordMembership(m); err != nil {
 		return err
 	}
+
 	v.addressBook.update(m)
 	last, _ := v.Get()
 	v.Set(last.Next(m))
@@ -88,11 +91,11 @@ func (v *mapView) recordMembership(m *kvdpb.ClusterMap) error {
 	return nil
 }
 
-// setPlan sets the map of a cluster that is about to be founded.
-func (v *mapView) setPlan(by meta.BootstrapPlan) {
+// setPlan sets the map of a cluster that is about to be bootstrapped.
+func (v *mapView) setPlan(plan meta.BootstrapPlan) {
 	v.updating.Lock()
 	defer v.updating.Unlock()
 	if m, _ := v.Get(); m.Epoch == 0 {
-		v.Set(meta.NewMap(by.ClusterMap(v.addressBook.initialAddrs)))
+		v.Set(meta.NewMap(plan.ClusterMap(v.addressBook.initialAddrs)))
 	}
 }

@@ -31,16 +31,19 @@ func (f *metaFollower) loadStored(ctx context.Context, cfg store.Config) (err er
 	} else if err := file.Close(); err != nil {
 		return err
 	}
+
 	st, err := store.Open(cfg)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, st.Close()) }()
+
 	records, err := meta.ReadAccess(ctx, st)
 	if err != nil {
 		return err
 	}
 	f.permissions.update(records)
+
 	m, _, err := meta.ReadMap(ctx, st)
 	if err != nil || m == nil {
 		return err
@@ -49,7 +52,7 @@ func (f *metaFollower) loadStored(ctx context.Context, cfg store.Config) (err er
 	return f.clusterMap.update(m) // even one of an earlier generation, because it has the addresses of the others
 }
 
-// follow publishes each version of the map and of the permissions that the local replica applies, until ctx ends.
+// follow publishes each version of the map and of the permissions that the local replica applies, until ctx is done.
 func (f *metaFollower) follow(ctx context.Context) {
 	var last *Replica
 	for {
@@ -64,6 +67,7 @@ func (f *metaFollower) follow(ctx context.Context) {
 			}
 			continue
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -83,6 +87,7 @@ func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 		if err != nil {
 			return err
 		}
+
 		state, _, err := r.Store().Get(ctx, []byte(access.StateKey), 0)
 		if err != nil {
 			return err
@@ -94,11 +99,13 @@ func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 				return err
 			}
 		}
+
 		if revision != mapRevision || records.Revision > 0 {
 			if r.Store().Checkpoint(ctx) != nil {
 				return nil //nolint:nilerr // see above
 			}
 		}
+
 		if records.Revision > 0 {
 			accessRevision = records.Revision
 			f.permissions.update(records)
@@ -110,6 +117,7 @@ func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 				return err
 			}
 		}
+
 		if r.Store().WaitApplied(ctx, applied+1) != nil {
 			return nil //nolint:nilerr // see above
 		}

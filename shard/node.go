@@ -41,7 +41,7 @@ type Node struct {
 	logs           *raftlog.Factory
 	writeLatency   *latency.Window // latency of the writes to all logs
 	transport      *transport.Transport
-	replicaConfig  replica.Config // of all replicas, without Assignment
+	replicaConfig  replica.Config // shared by all replicas; Assignment is unset
 	replicas       replicas
 	stuckReplicas  replicas // could not be stopped, and still write to the logs
 	joiner         *joiner
@@ -71,10 +71,12 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 			cfg.Listener.Close()
 		}
 	}()
+
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	cfg = cfg.WithDefaults()
+
 	n := &Node{
 		cfg:      cfg,
 		openedAt: time.Now(),
@@ -87,10 +89,12 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 			err = errors.Join(err, n.closeParts(context.Background(), false))
 		}
 	}()
+
 	n.dir, err = openDirectory(cfg)
 	if err != nil {
 		return nil, fmt.Errorf("open data directory: %w", err)
 	}
+
 	n.addressBook = newAddressBook(cfg.InitialCluster)
 	n.clusterMap = newMapView(n.dir, n.addressBook, meta.NewMap(n.dir.identityAtStart.Plan.ClusterMap(cfg.InitialCluster)), n.logger)
 	if err := (&starter{Node: n}).start(ctx); err != nil {
@@ -160,7 +164,7 @@ func (n *Node) verifyPeer(p transport.Peer) (peerpb.Refusal, error) {
 }
 
 // dropUnwantedPeers closes the connections to nodes that have left the cluster, and those without TLS once it is
-// required, until ctx ends.
+// required, until ctx is done.
 func (n *Node) dropUnwantedPeers(ctx context.Context) {
 	for ctx.Err() == nil {
 		_, changed := n.clusterMap.Get()
@@ -194,7 +198,7 @@ func (n *Node) Close(ctx context.Context) error {
 }
 
 // HandOverLeadership transfers the leadership of all shards that this node leads to other replicas, at the same time.
-// The node goes on as a follower. It keeps a shard that has no other replica. The error names the shards that it still
+// The node continues as a follower. It keeps a shard that has no other replica. The error names the shards that it still
 // leads. After some seconds the preferred leaders take their shards back.
 func (n *Node) HandOverLeadership(ctx context.Context) error {
 	return n.eachReplica(func(r *Replica) error { return n.handOver(ctx, r) })
@@ -229,12 +233,12 @@ func (n *Node) eachReplica(do func(r *Replica) error) error {
 }
 
 // eachConcurrently calls do for some replicas concurrently, and joins the errors.
-func eachConcurrently(all []*Replica, do func(r *Replica) error) (err error) {
-	errs := make(chan error, len(all))
-	for _, r := range all {
+func eachConcurrently(replicas []*Replica, do func(r *Replica) error) (err error) {
+	errs := make(chan error, len(replicas))
+	for _, r := range replicas {
 		go func() { errs <- do(r) }()
 	}
-	for range all {
+	for range replicas {
 		err = errors.Join(err, <-errs)
 	}
 	return err
@@ -253,8 +257,10 @@ func (n *Node) closeParts(ctx context.Context, checkpoint bool) error {
 	if n.collector != nil {
 		n.cfg.Registry.Unregister(n.collector)
 	}
+
 	n.replicas.close()
 	err := n.eachReplica(func(r *Replica) error { return n.closeReplica(ctx, r, checkpoint) })
+
 	if n.transport != nil {
 		err = errors.Join(err, n.transport.Close())
 	}
@@ -279,7 +285,7 @@ func (n *Node) Map() *Map {
 
 // IsMember reports whether the node belongs to a cluster, and has its map and the permissions as of its admission.
 func (n *Node) IsMember() bool {
-	// In this order: a joining node records the revision of the permissions before it publishes the map.
+	// Read the map first: a joining node records the revision of the permissions before it publishes the map.
 	hasMap := n.Map().Epoch > 0
 	id := n.dir.identity.Load()
 	return hasMap && !id.OutsideCluster && n.permissions.Revision() >= id.PermissionsRevision && n.permissions.current() != access.Pending

@@ -31,7 +31,7 @@ func (n *Node) NewestMap(ctx context.Context) (*Map, error) {
 }
 
 // SetDesiredState sets the desired state of nodes: drained, removed, or (unspecified) staying in the cluster. It
-// returns the work that the cluster will do. It fails with ErrRefused if the cluster could not do it; then nothing is
+// returns the work that the cluster will do. It fails with ErrRejected if the cluster could not do it; then nothing is
 // started. A dry run changes nothing.
 func (n *Node) SetDesiredState(ctx context.Context, nodes []string, state kvdpb.Wish_State, dryRun bool) ([]*kvdpb.OpenWork, error) {
 	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_NodeChange{
@@ -41,7 +41,7 @@ func (n *Node) SetDesiredState(ctx context.Context, nodes []string, state kvdpb.
 }
 
 // SetPolicy changes how the cluster places replicas. It calls edit again if the policy has changed concurrently. The
-// returned state has the new policy and the work that the cluster will do. It fails with ErrRefused if the cluster
+// returned state has the new policy and the work that the cluster will do. It fails with ErrRejected if the cluster
 // could not do it. A dry run changes nothing.
 func (n *Node) SetPolicy(ctx context.Context, edit func(p *kvdpb.Policy), dryRun bool) (*kvdpb.ClusterState, error) {
 	for {
@@ -49,12 +49,14 @@ func (n *Node) SetPolicy(ctx context.Context, edit func(p *kvdpb.Policy), dryRun
 		if err != nil {
 			return nil, err
 		}
+
 		from := state.Policy
 		if from == nil {
 			from = new(kvdpb.Policy)
 		}
 		to := proto.CloneOf(from)
 		edit(to)
+
 		if to.AutoShards && !from.AutoShards {
 			// A meta leader of an earlier release would store the unknown field without checking the feature level.
 			m, err := n.NewestMap(ctx)
@@ -65,6 +67,7 @@ func (n *Node) SetPolicy(ctx context.Context, edit func(p *kvdpb.Policy), dryRun
 				return nil, meta.Reject("some nodes may not support adding shards automatically: run `kvctl upgrade finish`")
 			}
 		}
+
 		reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Policy{
 			Policy: &peerpb.PolicyChange{From: from, To: to, DryRun: dryRun},
 		}})
@@ -75,14 +78,14 @@ func (n *Node) SetPolicy(ctx context.Context, edit func(p *kvdpb.Policy), dryRun
 }
 
 // SetShards adds and removes shards, or spreads slots again. It returns the new shards and the work that the cluster
-// will do. It fails with ErrRefused if the cluster could not do it; then nothing is started. A dry run changes nothing.
-func (n *Node) SetShards(ctx context.Context, wish *peerpb.ShardChange) (added []uint32, work []*kvdpb.OpenWork, err error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Shards{Shards: wish}})
+// will do. It fails with ErrRejected if the cluster could not do it; then nothing is started. A dry run changes nothing.
+func (n *Node) SetShards(ctx context.Context, change *peerpb.ShardChange) (added []uint32, work []*kvdpb.OpenWork, err error) {
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Shards{Shards: change}})
 	return reply.GetShards(), reply.GetState().GetOpen(), err
 }
 
 // CreateKeyspace creates a keyspace of the etcd API on a shard; 0: on any. If the keyspace exists on that shard already,
-// it is returned. It fails with ErrRefused if it exists on another shard, or cannot be created.
+// it is returned. It fails with ErrRejected if it exists on another shard, or cannot be created.
 func (n *Node) CreateKeyspace(ctx context.Context, name string, shard uint32) (*kvdpb.Space, error) {
 	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Space{Space: &peerpb.CreateKeyspace{Name: name, Shard: shard}}})
 	if err != nil {
@@ -103,8 +106,8 @@ func (n *Node) awaitKeyspace(ctx context.Context, made *kvdpb.Space) error {
 }
 
 // isKeyspaceEmpty reports whether the keyspace with a tag has no keys. It gives up early, so that a shard without a leader
-// does not stop a restore. Slow disks do not delay the answer, because the request has no revision: the shard would have to
-// write an entry to its log before it can read at the present one.
+// does not stop a restore. Slow disks do not delay the response, because the request has no revision: the shard would have
+// to write a log entry before it can read at the current one.
 func (n *Node) isKeyspaceEmpty(ctx context.Context, tag string) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, shardCallTimeout)
 	defer cancel()
@@ -119,7 +122,7 @@ func (n *Node) isKeyspaceEmpty(ctx context.Context, tag string) (bool, error) {
 }
 
 // NoteArchive updates or removes the cluster's note about an archive, and returns all notes. Without a note it changes
-// nothing. It fails with ErrRefused if the note is not acceptable.
+// nothing. It fails with ErrRejected if the note is not acceptable.
 func (n *Node) NoteArchive(ctx context.Context, note *kvdpb.ArchiveNote, forget bool) ([]*kvdpb.ArchiveNote, error) {
 	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Archive{
 		Archive: &kvdpb.NoteArchiveRequest{Note: note, Forget: forget},
@@ -127,30 +130,30 @@ func (n *Node) NoteArchive(ctx context.Context, note *kvdpb.ArchiveNote, forget 
 	return reply.GetArchives(), err
 }
 
-// ChangeAccess changes permissions on behalf of user by. It fails with ErrRefused if the change is not possible. After
-// any other error the change may have been made, and can be repeated with the same id. AwaitAccess waits until the
-// nodes use the new permissions.
-func (n *Node) ChangeAccess(ctx context.Context, by string, c *kvdpb.AccessChange) (*peerpb.AccessReply, error) {
-	// This node's map is enough to refuse. A leader of the first release could not answer.
+// ChangeAccess changes permissions on behalf of a user. It fails with ErrRejected if the change is not possible. After any
+// other error the change may have been made, and can be retried with the same ID. AwaitAccess waits until the nodes use
+// the new permissions.
+func (n *Node) ChangeAccess(ctx context.Context, user string, c *kvdpb.AccessChange) (*peerpb.AccessReply, error) {
+	// This node's map is enough to reject the change. A leader of the first release could not handle the request.
 	if old := meta.NodesIgnoringPermissions(n.Map().ClusterMap); len(old) > 0 {
 		return nil, meta.Reject("permissions require a newer release: upgrade " + strings.Join(old, ", ") + ", then run `kvctl upgrade finish`")
 	}
 	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{
-		Access: &peerpb.AccessRequest{Change: c, User: by},
+		Access: &peerpb.AccessRequest{Change: c, User: user},
 	}})
 	return reply.GetAccess(), err
 }
 
-// callMeta sends a request to the leader of the meta shard, on whichever node that is. It fails with ErrRefused if the
-// leader refuses.
+// callMeta sends a request to the leader of the meta shard, on whichever node that is. It fails with ErrRejected if the
+// leader rejects the request.
 func (c *peerClient) callMeta(ctx context.Context, req *peerpb.MetaRequest) (*peerpb.MetaReply, error) {
 	reply, err := c.callLeader(ctx, MetaShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Meta{Meta: req}})
 	if err != nil {
 		return nil, err
 	}
-	answer := reply.GetMeta()
-	if why := answer.GetRejection(); why != "" {
-		return nil, meta.Reject(why)
+	resp := reply.GetMeta()
+	if reason := resp.GetRejection(); reason != "" {
+		return nil, meta.Reject(reason)
 	}
-	return answer, nil
+	return resp, nil
 }

@@ -28,21 +28,21 @@ import (
 const (
 	// These methods send a peerpb.ShardRequest to a shard's leader, and return a ShardReply. The transport limits the
 	// concurrent calls of each method. Prepare requests may wait for transactions to end, so the requests that end
-	// transactions have a method of their own, and cannot queue behind them. Answer requests have one, too, for the same
+	// transactions have a method of their own, and cannot queue behind them. TxnResults requests have one, too, for the same
 	// reason.
 	methodShard        uint8 = 4
 	methodShardEnd     uint8 = 5
 	methodShardResults uint8 = 6
-	methodShardMeta    uint8 = 8 // to the meta shard
+	methodShardMeta    uint8 = 8
 	methodShardCopy    uint8 = 12
 
-	// shardCallTimeout is how long a node may take to answer before the client checks whether it is alive and still
-	// leads. If so, the client keeps waiting: a repeated request would take as long, and a Prepare would lose its place
-	// in the queue for its latch. Otherwise it tries another node.
+	// shardCallTimeout is how long a node may take to respond before the client checks whether it is alive and still leads. If
+	// so, the client keeps waiting: a retry would take as long, and a Prepare would lose its place in the queue for its latch.
+	// Otherwise it tries another node.
 	shardCallTimeout = time.Second
 	// slowCallCheck is the interval of the checks after the first one.
 	slowCallCheck = 250 * time.Millisecond
-	// peerSilenceTimeout is how long a live node may be silent. Idle nodes exchange their clocks every second.
+	// peerSilenceTimeout is the longest gap between messages from a live node. Idle nodes exchange their clocks every second.
 	peerSilenceTimeout = timing.PeerSilence
 )
 
@@ -83,7 +83,7 @@ func newPeerClient(n *Node) *peerClient {
 	}
 }
 
-// callLeader finds the leader of a shard and sends it a request. It retries until the leader answers or ctx ends. It
+// callLeader finds the leader of a shard and sends it a request. It retries until the leader responds or ctx is done. It
 // fails with slot.ErrWrongShard if the shard does not own the slots of the request.
 func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	req.Shard, req.Revision = shard, c.clock.HighestApplied()
@@ -92,6 +92,7 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 	if err != nil {
 		return nil, fmt.Errorf("encode request: %w", err)
 	}
+
 	method, timeout := methodShard, shardCallTimeout
 	switch req.Op.(type) {
 	case *peerpb.ShardRequest_TxnResults:
@@ -108,11 +109,13 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 	case *peerpb.ShardRequest_Copy:
 		method, timeout = methodShardCopy, replica.CopyTimeout
 	}
+
 	pause := shardCallBackoff.Min
 	for tries := 0; ; tries++ {
 		if m, _ := c.clusterMap.Get(); m.IsRemoved(shard) {
 			return responseOfRemovedShard(shard, req)
 		}
+
 		node := c.likelyLeader(shard, tries)
 		reply, err := c.callNode(ctx, shard, node, method, timeout, body)
 		switch {
@@ -131,6 +134,7 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 		default:
 			c.rememberLeader(shard, "")
 		}
+
 		if notify.Pause(ctx, pause) != nil {
 			cause := context.Cause(ctx)
 			if errors.Is(cause, ErrLocked) && (errors.As(err, new(*NotLeaderError)) || c.checkLeads(shard, node) != nil) {
@@ -143,7 +147,7 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 	}
 }
 
-// callNode sends an encoded request to one node, and gives up once the node is silent or does not lead the shard.
+// callNode sends an encoded request to one node, and gives up once the node is unreachable or does not lead the shard.
 func (c *peerClient) callNode(ctx context.Context, shard uint32, node string, method uint8, timeout time.Duration, body []byte) (*peerpb.ShardReply, error) {
 	ctx, stop := cancelWhen(ctx, timeout, func() error { return c.checkLeads(shard, node) })
 	defer stop()
@@ -161,7 +165,7 @@ func (c *peerClient) callNode(ctx context.Context, shard uint32, node string, me
 	return reply, nil
 }
 
-// checkLeads returns an error if, as far as this node knows, a node is silent or does not lead the shard.
+// checkLeads returns an error if, as far as this node knows, a node is unreachable or does not lead the shard.
 func (c *peerClient) checkLeads(shard uint32, node string) error {
 	if node != c.node && time.Since(c.transport.LastHeard(node)) > peerSilenceTimeout {
 		return fmt.Errorf("node %s is unreachable: %w", node, context.DeadlineExceeded)
@@ -193,24 +197,26 @@ func cancelWhen(ctx context.Context, first time.Duration, check func() error) (_
 	}
 }
 
-// sendToNode sends a request to a node, which may be this one. It always returns when ctx ends.
+// sendToNode sends a request to a node, which may be this one. It always returns when ctx is done.
 func (c *peerClient) sendToNode(ctx context.Context, node string, method uint8, body []byte) ([]byte, error) {
 	if node != c.node {
 		return c.transport.Call(ctx, node, method, body)
 	}
+
 	type response struct {
 		data []byte
 		err  error
 	}
-	answered := make(chan response, 1)
+	responses := make(chan response, 1)
 	c.localCalls.Go(func() {
 		stack.Grow()
 		data, err := c.serve(ctx, node, body)
-		answered <- response{data, err}
+		responses <- response{data, err}
 	})
+
 	select {
-	case a := <-answered:
-		return a.data, a.err
+	case resp := <-responses:
+		return resp.data, resp.err
 	case <-ctx.Done():
 		return nil, context.Cause(ctx)
 	}
@@ -232,7 +238,7 @@ func (c *peerClient) likelyLeader(shard uint32, tries int) string {
 	m, _ := c.clusterMap.Get()
 	members := m.Members(shard) // replicas that are being removed may still lead
 	if len(members) == 0 {
-		return c.node // which will answer that it does not lead
+		return c.node // this node will respond that it does not lead
 	}
 	return members[tries%len(members)].Node
 }
@@ -256,13 +262,16 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 		return nil, fmt.Errorf("decode request to a shard: %w", err)
 	}
 	c.clock.ObserveIssued(req.Revision)
+
 	r, ok := c.replicas.get(req.Shard)
 	if !ok {
 		return proto.Marshal(&peerpb.ShardReply{NotLeader: true})
 	}
+
 	// The request is the cluster's own, even if it comes from this node. With the permissions of the original caller, it would be
 	// rejected at each attempt once they have changed. They are checked with the entry that executes the caller's write.
 	ctx = replica.WithCall(ctx, &replica.Call{User: string(req.User), PermissionsRevision: replica.InternalPermissionsRevision})
+
 	// The client waits as long as this node is alive, so tell it when another node may lead.
 	ctx, stop := cancelWhen(ctx, shardCallTimeout, func() error {
 		if r.Group().MayBeDeposed() {
@@ -271,10 +280,11 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 		return nil
 	})
 	defer stop()
+
 	reply, err := c.serveShard(ctx, from, r, req)
-	var elsewhere *NotLeaderError
-	if errors.As(err, &elsewhere) || (err != nil && errors.As(context.Cause(ctx), &elsewhere)) {
-		reply, err = &peerpb.ShardReply{NotLeader: true, Leader: elsewhere.Leader}, nil
+	var notLeader *NotLeaderError
+	if errors.As(err, &notLeader) || (err != nil && errors.As(context.Cause(ctx), &notLeader)) {
+		reply, err = &peerpb.ShardReply{NotLeader: true, Leader: notLeader.Leader}, nil
 	}
 	if errors.Is(err, slot.ErrWrongShard) {
 		reply, err = &peerpb.ShardReply{WrongShard: true}, nil
@@ -282,47 +292,53 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 	if err != nil {
 		return nil, err
 	}
+
 	reply.Revision = c.clock.HighestApplied()
 	return proto.Marshal(reply)
 }
 
 func (c *peerClient) serveShard(ctx context.Context, from string, r *Replica, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	if !r.Recovered() { // some of its slots may belong to another shard
-		switch what := req.Op.(type) {
+		switch op := req.Op.(type) {
 		case *peerpb.ShardRequest_Round:
 			// Decline only the prepares, because the recovery may be waiting for the resolves.
-			what.Round = &peerpb.RoundRequest{Resolve: what.Round.GetResolve()}
+			op.Round = &peerpb.RoundRequest{Resolve: op.Round.GetResolve()}
 		case *peerpb.ShardRequest_Prepare, *peerpb.ShardRequest_TxnResults,
 			*peerpb.ShardRequest_LeaseRegisterSlot, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_LeaseDrop:
 			return nil, r.NotLeader()
 		}
 	}
-	switch what := req.Op.(type) {
+
+	switch op := req.Op.(type) {
 	case *peerpb.ShardRequest_LeaseRegisterSlot, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_LeaseDrop:
 		return r.Lessor().Serve(ctx, req)
+
 	case *peerpb.ShardRequest_Copy:
-		reply, err := r.ServeCopy(ctx, what.Copy)
+		reply, err := r.ServeCopy(ctx, op.Copy)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Copy{Copy: reply}}, err
+
 	case *peerpb.ShardRequest_Slots:
 		reply, err := r.ServeSlots(ctx)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Slots{Slots: reply}}, err
+
 	case *peerpb.ShardRequest_TxnResults:
 		if c.handleQueryLeader == nil {
 			return nil, fmt.Errorf("node %s: %w", c.node, twophase.ErrUnexpectedResponse)
 		}
-		answer, err := c.handleQueryLeader(ctx, r, what.TxnResults)
-		return &peerpb.ShardReply{Result: &peerpb.ShardReply_TxnResults{TxnResults: answer}}, err
+		reply, err := c.handleQueryLeader(ctx, r, op.TxnResults)
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_TxnResults{TxnResults: reply}}, err
+
 	case *peerpb.ShardRequest_Meta:
 		if r.ID() != MetaShard {
 			return nil, fmt.Errorf("shard %d has no cluster map", r.ID())
 		}
-		reply, err := c.controller.Serve(ctx, from, what.Meta)
+		reply, err := c.controller.Serve(ctx, from, op.Meta)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Meta{Meta: reply}}, err
 	}
 	return r.Txns().Serve(ctx, req)
 }
 
-// QueryLeader sends a request to the leader of a shard, on whichever node that is, and returns the answer of
+// QueryLeader sends a request to the leader of a shard, on whichever node that is, and returns the result of
 // Config.HandleQueryLeader there.
 func (n *Node) QueryLeader(ctx context.Context, shard uint32, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
 	reply, err := n.peerClient.callLeader(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_TxnResults{TxnResults: req}})
@@ -335,12 +351,12 @@ func (n *Node) QueryLeader(ctx context.Context, shard uint32, req *peerpb.TxnRes
 	return reply.GetTxnResults(), nil
 }
 
-// responseOfRemovedShard answers a request to a shard that was removed. Its undecided transactions were aborted, and it will
-// decide no others.
+// responseOfRemovedShard responds on behalf of a shard that was removed. Its undecided transactions were aborted, and it
+// will decide no others.
 func responseOfRemovedShard(shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-	switch what := req.Op.(type) {
+	switch op := req.Op.(type) {
 	case *peerpb.ShardRequest_Inquire:
-		verdicts := slices.Repeat([]*peerpb.Verdict{{}}, len(what.Inquire.Ids))
+		verdicts := slices.Repeat([]*peerpb.Verdict{{}}, len(op.Inquire.Ids))
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Inquire{Inquire: &peerpb.InquireReply{Verdicts: verdicts, Term: math.MaxUint64, Floor: 1}}}, nil
 	case *peerpb.ShardRequest_Resolve:
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, nil

@@ -15,7 +15,7 @@ import (
 // permissionsTimeout limits how long a request waits for newer permissions that the node does not have yet.
 const permissionsTimeout = 2 * time.Second
 
-// noRules are the permissions of a cluster in which nobody has changed any.
+// noRules are the permissions of a cluster in which they have never been changed.
 var noRules = access.NewRules(access.Records{})
 
 // permissions has the node's permissions, and the newest revision of them that other nodes have. The zero value is ready for
@@ -64,10 +64,10 @@ func (r *permissions) update(records access.Records) {
 	r.changed.Notify()
 }
 
-// Revision implements transport.Rights.
+// Revision implements transport.Permissions.
 func (r *permissions) Revision() uint64 { return r.current().Revision() }
 
-// ObserveRevision implements transport.Rights. From now on the node authorizes no request by older permissions.
+// ObserveRevision implements transport.Permissions. From now on the node authorizes no request by older permissions.
 func (r *permissions) ObserveRevision(node string, revision uint64) {
 	if revision <= r.Revision() {
 		return

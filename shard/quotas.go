@@ -33,9 +33,9 @@ func newQuotas(n *Node) *quotas {
 	return q
 }
 
-func (q *quotas) update(all []*kvdpb.QuotaUse) {
-	sums := &quotaSums{uses: all}
-	for _, use := range all {
+func (q *quotas) update(uses []*kvdpb.QuotaUse) {
+	sums := &quotaSums{uses: uses}
+	for _, use := range uses {
 		if use.Full {
 			sums.full = append(sums.full, use)
 		}
@@ -43,16 +43,18 @@ func (q *quotas) update(all []*kvdpb.QuotaUse) {
 	q.sums.Store(sums)
 }
 
-// run counts until ctx ends: the usage of quotas, and the owned keys of shards whose slots have moved.
+// run counts until ctx is done: the usage of quotas, and the owned keys of shards whose slots have moved.
 func (q *quotas) run(ctx context.Context) {
 	for pause := meta.ReportInterval; ; {
 		if notify.Pause(ctx, pause) != nil {
 			return
 		}
+
 		var prefixes store.Prefixes
 		for _, quota := range q.permissions.current().Quotas() {
 			prefixes = append(prefixes, quota.Prefix)
 		}
+
 		began, counting := time.Now(), false
 		for _, r := range q.replicas.all() {
 			if r.ID() != MetaShard {
@@ -60,6 +62,7 @@ func (q *quotas) run(ctx context.Context) {
 				counting = r.CountUses(ctx, prefixes) || owned.Estimated || counting
 			}
 		}
+
 		pause = meta.ReportInterval
 		if counting { // pause for as long as counting took, to leave half of the time to others
 			pause = min(pause, time.Since(began))
@@ -67,11 +70,11 @@ func (q *quotas) run(ctx context.Context) {
 	}
 }
 
-// Quotas returns all quotas, sorted by prefix, with their use of some seconds ago.
+// Quotas returns all quotas, sorted by prefix, with their usage as of a few seconds ago.
 func (n *Node) Quotas() []*kvdpb.QuotaUse {
-	all := n.permissions.current().Quotas()
-	uses := make([]*kvdpb.QuotaUse, len(all))
-	for i, quota := range all {
+	configured := n.permissions.current().Quotas()
+	uses := make([]*kvdpb.QuotaUse, len(configured))
+	for i, quota := range configured {
 		uses[i] = &kvdpb.QuotaUse{Quota: quota, Counting: true}
 		for _, use := range n.quotas.sums.Load().uses {
 			if proto.Equal(use.Quota, quota) {
@@ -83,14 +86,14 @@ func (n *Node) Quotas() []*kvdpb.QuotaUse {
 }
 
 // FullQuota returns a full quota that the function counts accepts, or nil if there is none. A quota that was changed
-// does not count as full until its use is known again, so that raising it helps at once.
+// does not count as full until its usage is known again, so that raising it takes effect immediately.
 func (n *Node) FullQuota(counts func(*kvdpb.QuotaUse) bool) *kvdpb.QuotaUse {
 	for _, use := range n.quotas.sums.Load().full {
 		if !counts(use) {
 			continue
 		}
-		all := n.permissions.current().Quotas()
-		if i, ok := access.FindQuota(all, use.Quota.Prefix); ok && proto.Equal(all[i], use.Quota) {
+		configured := n.permissions.current().Quotas()
+		if i, ok := access.FindQuota(configured, use.Quota.Prefix); ok && proto.Equal(configured[i], use.Quota) {
 			return use
 		}
 	}

@@ -13,10 +13,10 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
-// PlanRecovery returns how a cluster can go on with the nodes that have answered Inspect. It fails with ErrRefused if
-// there is no way, with advice.
-func PlanRecovery(answers []*kvdpb.Inspection, now time.Time) (*kvdpb.RecoveryPlan, error) {
-	return meta.PlanRecovery(answers, now)
+// PlanRecovery returns how a cluster can continue with the nodes that have responded to Inspect. If it cannot, the error
+// is ErrRejected and includes advice.
+func PlanRecovery(inspections []*kvdpb.Inspection, now time.Time) (*kvdpb.RecoveryPlan, error) {
+	return meta.PlanRecovery(inspections, now)
 }
 
 // Inspect returns the state of this node's replicas, for a recovery. It needs no leader. plan is the preliminary plan,
@@ -32,13 +32,14 @@ func (n *Node) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Inspection {
 	if m := n.Map(); m.Epoch > 0 && !n.dir.identity.Load().OutsideCluster {
 		in.Map = m.ClusterMap
 	}
-	all := n.replicas.all()
-	in.Replicas = make([]*kvdpb.Remains, len(all))
-	var looking sync.WaitGroup
-	for i, r := range all {
-		looking.Go(func() { in.Replicas[i] = r.Inspect(plan) })
+
+	replicas := n.replicas.all()
+	in.Replicas = make([]*kvdpb.Remains, len(replicas))
+	var wg sync.WaitGroup
+	for i, r := range replicas {
+		wg.Go(func() { in.Replicas[i] = r.Inspect(plan) })
 	}
-	looking.Wait()
+	wg.Wait()
 	return in
 }
 
@@ -50,16 +51,17 @@ type recovery struct {
 	Plan          []byte `json:"plan"`     // a kvdpb.RecoveryPlan
 }
 
-// Recover makes the cluster go on by a plan, and returns once this node's cluster map has the recovery. answers are the
-// current answers of Inspect. If the plan no longer fits them, it fails with ErrRefused, and nothing is started.
-// Recover may be repeated after any error.
+// Recover carries out a recovery plan, and returns once this node's cluster map has the recovery. inspections are the
+// current results of Inspect. If the plan no longer fits them, it fails with ErrRejected, and nothing is started. Recover
+// may be retried after any error.
 //
 // If the meta shard has lost its quorum, Recover has to be called on the node with the surviving replica. That node
 // stores the plan and completes the recovery by itself, even after a restart.
-func (n *Node) Recover(ctx context.Context, plan *kvdpb.RecoveryPlan, answers []*kvdpb.Inspection) error {
-	if err := meta.CheckRecoveryPlan(plan, answers); err != nil {
+func (n *Node) Recover(ctx context.Context, plan *kvdpb.RecoveryPlan, inspections []*kvdpb.Inspection) error {
+	if err := meta.CheckRecoveryPlan(plan, inspections); err != nil {
 		return err
 	}
+
 	lost := plan.Shards[0]
 	if lost.Shard != MetaShard {
 		_, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Recover{Recover: plan}})
@@ -68,6 +70,7 @@ func (n *Node) Recover(ctx context.Context, plan *kvdpb.RecoveryPlan, answers []
 	if lost.Node != n.cfg.Node {
 		return meta.Reject("the recovery must start on node " + lost.Node)
 	}
+
 	if err := n.beginRecovery(plan); err != nil {
 		return err
 	}
@@ -78,14 +81,15 @@ func (n *Node) Recover(ctx context.Context, plan *kvdpb.RecoveryPlan, answers []
 	return nil
 }
 
-// beginRecovery makes the meta shard go on with the replica on this node, unless it does so already. The answers that
-// the plan was checked against may be outdated, so this node checks the plan again by what it knows itself.
+// beginRecovery restarts the meta shard from the replica on this node, unless that has happened already. The inspections
+// that the plan was checked against may be stale, so this node checks the plan again against its own state.
 func (n *Node) beginRecovery(plan *kvdpb.RecoveryPlan) error {
 	data, err := proto.Marshal(planToStore(plan))
 	if err != nil {
 		return fmt.Errorf("encode the plan: %w", err)
 	}
-	var refused error
+
+	var rejection error
 	err = n.dir.changeIdentity(func(id *identity) {
 		// Read the directory before the map: the map has a recovery before the directory forgets it.
 		begun, m := id.Recovery, n.Map()
@@ -93,21 +97,23 @@ func (n *Node) beginRecovery(plan *kvdpb.RecoveryPlan) error {
 			return
 		}
 		if begun != nil || m.Generation != plan.Generation {
-			refused = meta.Reject("the cluster is already recovering with a different plan: create a new plan if one is still needed")
+			rejection = meta.Reject("the cluster is already recovering with a different plan: create a new plan if one is still needed")
 			return
 		}
-		refused = meta.CheckStillLost(plan, n.alive)
-		if refused != nil {
+		rejection = meta.CheckStillLost(plan, n.alive)
+		if rejection != nil {
 			return
 		}
+
 		id.Recovery = &recovery{ReplicaNumber: m.LastReplica + meta.RecoveryNumberGap, Term: plan.Epoch, Revision: plan.Revision, Plan: data}
 		n.logger.Warn("the meta shard has lost quorum; recovering from the local replica")
 	})
 	if err != nil {
 		return fmt.Errorf("record the recovery: %w", err)
 	}
+
 	n.clusterMap.WakeWaiters()
-	return refused
+	return rejection
 }
 
 // planToStore returns a plan without the fields that are only shown to operators.
@@ -136,6 +142,7 @@ func (n *Node) resumeRecovery(ctx context.Context) {
 		if begun == nil {
 			return
 		}
+
 		plan := new(kvdpb.RecoveryPlan)
 		err := proto.Unmarshal(begun.Plan, plan)
 		if err == nil {
@@ -148,6 +155,7 @@ func (n *Node) resumeRecovery(ctx context.Context) {
 		if err != nil && ctx.Err() == nil {
 			n.logger.Error("the recovery is not in the cluster map yet", "error", err)
 		}
+
 		select {
 		case <-changed:
 		case <-time.After(resumePause):

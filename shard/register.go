@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// methodRegister asks the meta shard's leader to update the caller's entry in the cluster map. The request is a
+	// methodRegister makes the meta shard's leader update the caller's entry in the cluster map. The request is a
 	// kvdpb.Node.
 	methodRegister uint8 = 1
 
@@ -40,13 +40,13 @@ type registrar struct {
 	dir            *directory
 	clusterMap     *mapView
 	transport      *transport.Transport
-	peerAddrs      map[string]string // for the first map
-	autoShards     bool              // for the first map
+	peerAddrs      map[string]string // used only to create the first map
+	autoShards     bool              // used only to create the first map
 	initialUsers   access.Initial
 	logger         *slog.Logger
 }
 
-// run registers this node whenever its entry in the map is outdated, until ctx ends.
+// run registers this node whenever its entry in the map is outdated, until ctx is done.
 func (g *registrar) run(ctx context.Context) {
 	g.clusterMap.Follow(ctx, registerBackoff, func(ctx context.Context, m *Map) error {
 		if m.Epoch > 0 && proto.Equal(m.NodeByID(g.self.Id), g.self) {
@@ -63,10 +63,12 @@ func (g *registrar) run(ctx context.Context) {
 func (g *registrar) registerOnce(ctx context.Context, first bool) error {
 	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
 	defer cancel()
+
 	meta, ok := g.replicas.get(MetaShard)
 	if !ok {
 		return &NotLeaderError{Shard: MetaShard}
 	}
+
 	leads := meta.IsLeader()
 	switch {
 	case first && leads:
@@ -79,6 +81,7 @@ func (g *registrar) registerOnce(ctx context.Context, first bool) error {
 	case leads:
 		return g.clusterRecords.UpdateNode(ctx, g.self)
 	}
+
 	req, err := proto.Marshal(g.self)
 	if err != nil {
 		return fmt.Errorf("encode registration: %w", err)
@@ -88,16 +91,17 @@ func (g *registrar) registerOnce(ctx context.Context, first bool) error {
 		_, err = g.transport.Call(ctx, leader, methodRegister, req)
 		return err
 	}
-	// This node knows no leader. The leader may have an old address of this node, and so cannot reach it. Ask all nodes,
-	// and concurrently, because some may be dead.
+
+	// This node knows no leader. The leader may have an old address of this node, and so cannot reach it. Send the request to
+	// all nodes, and concurrently, because some may be unreachable.
 	m, _ := g.clusterMap.Get()
 	errs := make(chan error, len(m.Nodes))
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, n := range m.Nodes {
 		if n.Id == g.self.Id {
 			continue
 		}
-		all.Go(func() {
+		wg.Go(func() {
 			_, err := g.transport.Call(ctx, n.Id, methodRegister, req)
 			if err == nil {
 				cancel() // one success is enough
@@ -105,8 +109,9 @@ func (g *registrar) registerOnce(ctx context.Context, first bool) error {
 			errs <- err
 		})
 	}
-	all.Wait()
+	wg.Wait()
 	close(errs)
+
 	for e := range errs {
 		if e == nil {
 			return nil

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/shard/transport"
 )
 
-// rejectionWindow is how recent refusals must be to count together. Nodes dial each other several times in it.
+// rejectionWindow is how recent rejections must be to count together. Nodes dial each other several times in it.
 const rejectionWindow = 10 * time.Second
 
 // twinExitTimeout is how long peers may report that this node already runs elsewhere before the node fails. An earlier
@@ -18,10 +18,10 @@ const rejectionWindow = 10 * time.Second
 const twinExitTimeout = 2 * time.Second
 
 // rejectionMonitor detects that this node's data directory does not belong to its cluster, because most nodes of the
-// cluster refuse the connection. The node then fails: it could neither serve nor vote, and would only seem to be alive.
-// Nodes that were removed, or may still be let in, are not affected; see joiner.
+// cluster reject the connection. The node then fails: it could neither serve nor vote, and would only seem to be alive.
+// Nodes that were removed, or may still be admitted, are not affected; see joiner.
 //
-// The refusal of a single node is not enough, because that one may be in the wrong cluster.
+// A single node's rejection is not enough, because that node may be in the wrong cluster.
 type rejectionMonitor struct {
 	dir        string
 	node       string
@@ -30,7 +30,7 @@ type rejectionMonitor struct {
 	fail       func(error)
 
 	mu              sync.Mutex           // guards what follows
-	rejectedAt      map[string]time.Time // when each peer last refused this node
+	rejectedAt      map[string]time.Time // when each peer last rejected this node
 	firstTwinReport time.Time            // since when peers report that this node runs elsewhere
 	lastTwinReport  time.Time            // the last such report
 }
@@ -46,7 +46,7 @@ func newRejectionMonitor(n *Node) *rejectionMonitor {
 	}
 }
 
-// rejectionQuorum reports whether the refusal of a peer counts, and how many peers must refuse this node before it fails.
+// rejectionQuorum reports whether a peer's rejection counts, and how many peers must reject this node before it fails.
 // --initial-cluster may have only some of the cluster's nodes.
 func (r *rejectionMonitor) rejectionQuorum(peer string) (counts bool, needed int) {
 	m, _ := r.clusterMap.Get()
@@ -54,7 +54,7 @@ func (r *rejectionMonitor) rejectionQuorum(peer string) (counts bool, needed int
 	return counts, max(len(r.initial), len(m.Nodes))/2 + 1
 }
 
-// record handles a refused connection: the peer has refused this node, or this node the peer; see err.By.
+// record handles a rejected connection: the peer has rejected this node, or this node the peer; see err.By.
 func (r *rejectionMonitor) record(peer string, err *transport.RejectedError) {
 	if err.Reason == peerpb.Refusal_REFUSAL_TWIN && err.By == peer {
 		if r.awaitsTwinExit() {
@@ -75,8 +75,8 @@ func (r *rejectionMonitor) record(peer string, err *transport.RejectedError) {
 	}
 }
 
-// unknownToPeer reports whether a connection was refused because the refusing node has another node, or none, under the
-// refused one's name.
+// unknownToPeer reports whether a connection was rejected because the rejecting node knows another node, or none, under
+// the rejected node's name.
 func unknownToPeer(err *transport.RejectedError) bool {
 	return slices.Contains([]peerpb.Refusal{
 		peerpb.Refusal_REFUSAL_UNKNOWN, peerpb.Refusal_REFUSAL_REMOVED, peerpb.Refusal_REFUSAL_REPLACED,
@@ -96,15 +96,15 @@ func (r *rejectionMonitor) awaitsTwinExit() bool {
 	return now.Sub(r.firstTwinReport) < twinExitTimeout
 }
 
-// addRejectingPeer adds a peer, and returns how many peers have refused this node recently.
+// addRejectingPeer adds a peer, and returns how many peers have rejected this node recently.
 func (r *rejectionMonitor) addRejectingPeer(peer string) int {
 	now := time.Now()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.rejectedAt[peer] = now
 	n := 0
-	for _, at := range r.rejectedAt {
-		if now.Sub(at) <= rejectionWindow {
+	for _, rejectedAt := range r.rejectedAt {
+		if now.Sub(rejectedAt) <= rejectionWindow {
 			n++
 		}
 	}

@@ -15,13 +15,13 @@ type sender struct {
 	syncedWatches             *watchIndex     // watches that were sent all changes up to cursor
 	unsyncedWatches           *watchIndex     // watches that have missed changes
 	pendingRequest            progressRequest // the client waits until this is reached
-	servedRequestID           uint64          // id of the latest progress request that was answered
+	servedRequestID           uint64          // ID of the latest progress request that was served
 	otherShardsReportRevision uint64          // revision to report for the other shards once it is closed there; 0: none
 	group                     watcherGroup
-	pageMemory                memory.Reservation // for the page of changes that is being sent
+	pageMemory                memory.Reservation // covers the page of changes being sent
 }
 
-// runUntilError sends changes until ctx ends or an error occurs.
+// runUntilError sends changes until ctx is done or an error occurs.
 func (s *sender) runUntilError(ctx context.Context, prepare func()) error {
 	for ctx.Err() == nil {
 		lost, err := s.requireLeader(ctx)
@@ -31,9 +31,11 @@ func (s *sender) runUntilError(ctx context.Context, prepare func()) error {
 		if err != nil {
 			return err
 		}
+
 		if err := s.takeInputs(prepare); err != nil {
 			return err
 		}
+
 		busy, err := s.sendChanges(ctx)
 		if err != nil {
 			return err
@@ -102,12 +104,12 @@ func (s *sender) waitForWork(ctx context.Context, lost <-chan struct{}) {
 // endDenied ends the watches that the caller may no longer have. Those that are still in prepare are ended later, before
 // they get any change.
 func (s *sender) endDenied(ctx context.Context) error {
-	why := s.inbox.takeDeniedErr()
-	if why == nil {
+	deniedErr := s.inbox.takeDeniedErr()
+	if deniedErr == nil {
 		return nil
 	}
-	for _, x := range []*watchIndex{s.syncedWatches, s.unsyncedWatches} {
-		if err := s.endWatches(ctx, x, func(w *watch) bool { return w.deniedErr != nil }, why); err != nil {
+	for _, index := range []*watchIndex{s.syncedWatches, s.unsyncedWatches} {
+		if err := s.endWatches(ctx, index, func(w *watch) bool { return w.deniedErr != nil }, deniedErr); err != nil {
 			return err
 		}
 	}
@@ -115,26 +117,26 @@ func (s *sender) endDenied(ctx context.Context) error {
 }
 
 // endWatches ends the watches of an index for which match returns true.
-func (s *sender) endWatches(ctx context.Context, x *watchIndex, match func(*watch) bool, why error) error {
-	ended, ids := s.inbox.endMatching(x.all, match)
+func (s *sender) endWatches(ctx context.Context, index *watchIndex, match func(*watch) bool, cause error) error {
+	ended, ids := s.inbox.endMatching(index.all, match)
 	s.removeWatches(ended)
 	if len(ids) == 0 {
 		return nil
 	}
 	s.stream.countEnded(len(ids))
-	return s.send(ctx, &kvdpb.WatchResponse{Ended: ids, Error: s.shard.APIError(why)})
+	return s.send(ctx, &kvdpb.WatchResponse{Ended: ids, Error: s.shard.APIError(cause)})
 }
 
 // reportEnd reports to the client that all its watches of the shard have ended. The shard gets another feed only after that,
 // because the client applies the field "complete" of a message to all its watches of the shard.
-func (s *sender) reportEnd(ctx context.Context, why error) {
+func (s *sender) reportEnd(ctx context.Context, cause error) {
 	if s.checkLayout() != nil {
 		s.reportFinalProgress(ctx)
 	}
 	s.dispatcher.removeFeed(s)
 	ids := s.inbox.endAllWatches()
 	s.stream.countEnded(len(ids))
-	_ = s.send(ctx, &kvdpb.WatchResponse{Ended: ids, Error: s.shard.APIError(why)})
+	_ = s.send(ctx, &kvdpb.WatchResponse{Ended: ids, Error: s.shard.APIError(cause)})
 	s.stream.removeFeed(s.shard.ID())
 	close(s.endSent)
 }

@@ -22,7 +22,7 @@ const (
 
 // Account says where the memory of a stream is charged.
 type Account struct {
-	Watches *memory.Consumer // of the class memory.State
+	Watches *memory.Consumer // has class memory.State
 	Events  *memory.Consumer
 	User    string
 	Conn    *memory.Conn
@@ -37,13 +37,13 @@ type Stream struct {
 
 	mu         sync.Mutex // guards the fields below
 	feeds      map[uint32]*feed
-	watchCount int // on all feeds
+	watchCount int // total across all feeds
 }
 
 // NewStream returns a stream without watches. send sends a message to the client. It blocks while the client does not read,
 // until its context ends, and may be called by several goroutines.
-func (all *Dispatchers) NewStream(send func(context.Context, *kvdpb.WatchResponse) error, account Account) *Stream {
-	return &Stream{dispatchers: all, send: send, account: account, feeds: make(map[uint32]*feed)}
+func (ds *Dispatchers) NewStream(send func(context.Context, *kvdpb.WatchResponse) error, account Account) *Stream {
+	return &Stream{dispatchers: ds, send: send, account: account, feeds: make(map[uint32]*feed)}
 }
 
 // CreateWatch starts a watch. The caller must have checked that the client may read the watch's range. The header has the
@@ -67,12 +67,14 @@ func (s *Stream) CreateWatch(ctx context.Context, shard Shard, h *kvdpb.Header, 
 func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, create *kvdpb.WatchCreate) (ending <-chan struct{}, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.watchCount >= maxStreamWatches {
 		return nil, ErrTooManyWatches
 	}
+
 	f, started := s.feeds[shard.ID()]
 	layout := shard.Store().LayoutRevision()
-	// check this before using the feed, which ends when the layout changes
+	// Check the layout before using the feed, which ends when the layout changes.
 	if err := shard.CheckLayout(h, create); err != nil {
 		return nil, err
 	}
@@ -80,7 +82,7 @@ func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, cr
 		return f.endSent, nil
 	}
 
-	// In this order: a new feed has to run, or its dispatcher never exits.
+	// Reserve memory first: once a feed is created it has to run, or its dispatcher never exits.
 	reservation := s.account.Watches.For(s.account.User)
 	if !reservation.TryResize(watchBytes + 2*(len(create.Start)+len(create.End))) {
 		return nil, memory.ErrOverloaded
@@ -113,6 +115,7 @@ func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, cr
 	case err != nil:
 		return nil, err
 	}
+
 	if !started {
 		s.feeds[shard.ID()] = f
 		s.dispatchers.goroutines.Go(func() {
@@ -122,6 +125,7 @@ func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, cr
 			f.run(ctx)
 		})
 	}
+
 	s.watchCount++
 	s.dispatchers.metrics.watches.Inc()
 	return nil, nil
@@ -174,16 +178,16 @@ func (s *Stream) removeFeed(id uint32) {
 
 // completeShards returns the shards whose changes up to a revision have been sent, and whether these are all shards of the
 // stream. The shard of f counts as complete.
-func (s *Stream) completeShards(f *feed, at uint64) (shards []uint32, all bool) {
+func (s *Stream) completeShards(f *feed, revision uint64) (shards []uint32, allComplete bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	shards, all = make([]uint32, 0, len(s.feeds)), true
+	shards, allComplete = make([]uint32, 0, len(s.feeds)), true
 	for id, other := range s.feeds {
-		if other == f || other.isCompleteUpTo(at) {
+		if other == f || other.isCompleteUpTo(revision) {
 			shards = append(shards, id)
 		} else {
-			all = false
+			allComplete = false
 		}
 	}
-	return shards, all
+	return shards, allComplete
 }

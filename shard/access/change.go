@@ -44,6 +44,7 @@ func PrepareChange(r Records, c *kvdpb.AccessChange, now time.Time) (writes []Re
 	if c.Id != 0 && slices.Contains(state.Recent, c.Id) {
 		return nil, nil, nil
 	}
+
 	d := &draft{now: now, updated: Records{
 		State:  state,
 		Roles:  slices.Clone(r.Roles),
@@ -56,10 +57,12 @@ func PrepareChange(r Records, c *kvdpb.AccessChange, now time.Time) (writes []Re
 	if err := d.check(r); err != nil {
 		return nil, nil, err
 	}
+
 	if d.updated.State.Rights == kvdpb.AccessState_RIGHTS_ON && r.adminHasToken(now) && !d.updated.adminHasToken(now) {
 		d.notes = append(d.notes, "no administrator has a valid token left. To change permissions, use an administrator's certificate "+
 			"or the admin socket in a node's data directory. Run `"+shell.Command("kvctl token add", d.updated.administrators()[0])+"` to create a token")
 	}
+
 	state.Changes++
 	if c.Id != 0 {
 		state.Recent = append(state.Recent, c.Id)
@@ -92,6 +95,7 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 		return d.addToken(change.AddToken.GetUser(), change.AddToken)
 	case *kvdpb.AccessChange_RevokeToken:
 		return d.revokeToken(change.RevokeToken)
+
 	case *kvdpb.AccessChange_Rights:
 		if kvdpb.AccessState_Rights_name[int32(change.Rights)] == "" {
 			return fmt.Errorf("this release does not support authentication mode %d", change.Rights)
@@ -101,26 +105,32 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 		}
 		d.updated.State.Rights = change.Rights
 		return nil
+
 	case *kvdpb.AccessChange_Tls:
 		if kvdpb.AccessState_TLS_name[int32(change.Tls)] == "" {
 			return fmt.Errorf("this release does not support TLS mode %d", change.Tls)
 		}
 		d.updated.State.Tls = change.Tls
 		return nil
+
 	case *kvdpb.AccessChange_ReadOnly:
 		return d.setReadOnly(change.ReadOnly)
+
 	case *kvdpb.AccessChange_Demote:
 		d.updated.State.Demoted = change.Demote
 		return d.setReadOnly(change.Demote)
+
 	case *kvdpb.AccessChange_Replace:
 		return d.replace(change.Replace)
 	case *kvdpb.AccessChange_Restore:
 		return d.restore(change.Restore)
+
 	case *kvdpb.AccessChange_CompleteRestore:
 		if change.CompleteRestore {
 			d.updated.State.AwaitingRestore, d.updated.State.UsersRestored = false, false
 		}
 		return nil
+
 	case *kvdpb.AccessChange_Quota:
 		return d.changeQuota(change.Quota)
 	default:
@@ -138,7 +148,7 @@ func (d *draft) setReadOnly(readOnly bool) error {
 	return nil
 }
 
-// check refuses a change that exceeds a limit, or that leaves nobody who could change rights while they are on.
+// check rejects a change that exceeds a limit, or that leaves no administrator while authentication is enabled.
 func (d *draft) check(before Records) error {
 	for _, list := range []struct {
 		name       string
@@ -148,10 +158,12 @@ func (d *draft) check(before Records) error {
 			return fmt.Errorf("the limit of %d %s has been reached: delete some that are no longer needed", list.limit, list.name)
 		}
 	}
+
 	if size := d.updated.size(); size > MaxTotalBytes && size > before.size() {
 		return fmt.Errorf("roles, users and tokens would total %d bytes, more than the limit of %d: delete some that are no longer needed",
 			size, MaxTotalBytes)
 	}
+
 	if d.updated.State.Rights != kvdpb.AccessState_RIGHTS_ON || len(d.updated.administrators()) > 0 {
 		return nil
 	}
@@ -244,14 +256,14 @@ func findByName[T any](list []*T, name func(*T) string, want string) *T {
 }
 
 // listNames joins names for an error message, and only counts those after the fifth.
-func listNames(all []string) string {
+func listNames(names []string) string {
 	const limit = 5
-	switch n := len(all); {
+	switch n := len(names); {
 	case n == 0:
 		return "none"
 	case n > limit:
-		return fmt.Sprintf("%s and %d more", strings.Join(all[:limit], ", "), n-limit)
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), n-limit)
 	default:
-		return strings.Join(all, ", ")
+		return strings.Join(names, ", ")
 	}
 }

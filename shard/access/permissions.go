@@ -29,32 +29,38 @@ func compilePermissions(grants []*kvdpb.Grant, readOnly bool) *permissions {
 		return cmp.Or(cmp.Compare(a.Kind, b.Kind), strings.Compare(string(a.Prefix), string(b.Prefix)), compareBools(a.Exact, b.Exact))
 	})
 	grants = slices.CompactFunc(grants, sameGrant)
+
 	p := &permissions{grants: grants}
-	var all [len(p.keysByKind)]keyRanges
+	var ranges [len(p.keysByKind)]keyRanges
 	for _, g := range grants {
 		switch {
 		case g.Kind.AppliesToKeys():
-			all[g.Kind] = append(all[g.Kind], keyRangeOf(g))
+			ranges[g.Kind] = append(ranges[g.Kind], keyRangeOf(g))
 		case uint(g.Kind) < uint(len(p.clusterGrants)):
 			p.clusterGrants[g.Kind] = true
 		}
 	}
+
 	// admin includes operate and backup, operate includes view, and backup reads all keys.
 	admin := p.clusterGrants[kvdpb.Grant_KIND_ADMIN]
 	p.clusterGrants[kvdpb.Grant_KIND_OPERATE] = p.clusterGrants[kvdpb.Grant_KIND_OPERATE] || admin
 	p.clusterGrants[kvdpb.Grant_KIND_VIEW] = p.clusterGrants[kvdpb.Grant_KIND_VIEW] || p.clusterGrants[kvdpb.Grant_KIND_OPERATE]
 	p.clusterGrants[kvdpb.Grant_KIND_BACKUP] = p.clusterGrants[kvdpb.Grant_KIND_BACKUP] || admin
 	if p.clusterGrants[kvdpb.Grant_KIND_BACKUP] {
-		all[kvdpb.Grant_KIND_READ] = allKeys()
+		ranges[kvdpb.Grant_KIND_READ] = allKeys()
 	}
-	p.writesOrLocks = admin || len(all[kvdpb.Grant_KIND_WRITE])+len(all[kvdpb.Grant_KIND_CREATE])+len(all[kvdpb.Grant_KIND_LOCK]) > 0
+
+	p.writesOrLocks = admin || len(ranges[kvdpb.Grant_KIND_WRITE])+len(ranges[kvdpb.Grant_KIND_CREATE])+len(ranges[kvdpb.Grant_KIND_LOCK]) > 0
 	if readOnly {
-		all[kvdpb.Grant_KIND_WRITE], all[kvdpb.Grant_KIND_CREATE], all[kvdpb.Grant_KIND_LOCK] = nil, nil, nil
+		ranges[kvdpb.Grant_KIND_WRITE] = nil
+		ranges[kvdpb.Grant_KIND_CREATE] = nil
+		ranges[kvdpb.Grant_KIND_LOCK] = nil
 	}
 	if admin {
-		all[kvdpb.Grant_KIND_WRITE], all[kvdpb.Grant_KIND_LOCK] = allKeys(), allKeys()
+		ranges[kvdpb.Grant_KIND_WRITE], ranges[kvdpb.Grant_KIND_LOCK] = allKeys(), allKeys()
 	}
-	for kind, list := range all {
+
+	for kind, list := range ranges {
 		p.keysByKind[kind] = mergeKeyRanges(list)
 	}
 	return p
@@ -156,6 +162,7 @@ func (p *permissions) describe(kind kvdpb.Grant_Kind, start, end []byte) string 
 	if s := p.keysFor(kind); len(s) == 1 && s[0] == (keyRange{}) {
 		return kind.DisplayName() + " on everything"
 	}
+
 	var inRange, others []string
 	for _, g := range p.grants {
 		if g.Kind != kind {
@@ -171,12 +178,13 @@ func (p *permissions) describe(kind kvdpb.Grant_Kind, start, end []byte) string 
 			others = append(others, text)
 		}
 	}
-	all := slices.Concat(inRange, others)
-	if len(all) == 0 {
+
+	texts := slices.Concat(inRange, others)
+	if len(texts) == 0 {
 		return "no permission to " + kind.DisplayName()
 	}
-	if more := len(all) - maxDescribedGrants; more > 0 {
-		all = append(all[:maxDescribedGrants], fmt.Sprintf("%d more", more))
+	if more := len(texts) - maxDescribedGrants; more > 0 {
+		texts = append(texts[:maxDescribedGrants], fmt.Sprintf("%d more", more))
 	}
-	return kind.DisplayName() + " on " + strings.Join(all, ", ")
+	return kind.DisplayName() + " on " + strings.Join(texts, ", ")
 }

@@ -15,7 +15,7 @@ import (
 // MaxQuotas limits the number of quotas, because every shard counts its keys for each of them.
 const MaxQuotas = 256
 
-// Quotas returns all quotas, sorted by prefix. They apply even while rights are off.
+// Quotas returns all quotas, sorted by prefix. They apply even while authentication is disabled.
 func (r *Rules) Quotas() []*kvdpb.Quota { return r.records.State.GetQuotas() }
 
 // FindQuota returns the index of the quota for a prefix, or where it would be inserted.
@@ -30,6 +30,7 @@ func (d *draft) changeQuota(c *kvdpb.QuotaChange) error {
 	case len(c.Prefix) > maxPrefixBytes:
 		return fmt.Errorf("the prefix is %d bytes long, but keys are limited to %d", len(c.Prefix), maxPrefixBytes)
 	}
+
 	state := d.updated.State
 	i, found := FindQuota(state.Quotas, c.Prefix)
 	if c.Remove {
@@ -39,6 +40,7 @@ func (d *draft) changeQuota(c *kvdpb.QuotaChange) error {
 		state.Quotas = slices.Delete(state.Quotas, i, i+1)
 		return nil
 	}
+
 	q := &kvdpb.Quota{Prefix: c.Prefix}
 	if found {
 		q = proto.CloneOf(state.Quotas[i])
@@ -49,6 +51,7 @@ func (d *draft) changeQuota(c *kvdpb.QuotaChange) error {
 	if c.Bytes != nil {
 		q.Bytes = *c.Bytes
 	}
+
 	switch {
 	case q.Keys == 0 && q.Bytes == 0 && found:
 		return fmt.Errorf("the quota would have no limit left: remove it with `%s`", shell.Command("kvctl quota remove", string(c.Prefix)))
@@ -60,6 +63,7 @@ func (d *draft) changeQuota(c *kvdpb.QuotaChange) error {
 	case len(state.Quotas) == MaxQuotas:
 		return fmt.Errorf("the limit of %d quotas has been reached: remove some that are no longer needed", MaxQuotas)
 	}
+
 	state.Quotas = slices.Insert(state.Quotas, i, q)
 	if note := prefixHint("the quota on "+kvdpb.KeyText(c.Prefix), c.Prefix, endWithSlash); note != "" {
 		d.notes = append(d.notes, note)

@@ -16,7 +16,7 @@ import (
 const (
 	// KeyPrefix begins the keys of all records in the meta shard.
 	KeyPrefix = "sec/"
-	// StateKey is the key of the AccessState. Every change writes this record, so its revision is that of the rules.
+	// StateKey is the key of the AccessState. Every change writes this record, so its revision is the rules' revision.
 	StateKey = KeyPrefix + "state"
 
 	roleKeyPrefix  = KeyPrefix + "role/"
@@ -34,15 +34,16 @@ type Records struct {
 }
 
 // DecodeRecords decodes all keys that begin with KeyPrefix, given with their values in any order. revision is the
-// revision of StateKey. The error names the damaged record.
-func DecodeRecords(revision uint64, all iter.Seq2[string, []byte]) (Records, error) {
+// revision of StateKey. The error names the corrupt record.
+func DecodeRecords(revision uint64, pairs iter.Seq2[string, []byte]) (Records, error) {
 	var r Records
-	for key, value := range all {
+	for key, value := range pairs {
 		r.Revision = revision
 		if err := r.add(key, value); err != nil {
 			return Records{}, fmt.Errorf("meta shard record %q is corrupt: %w", key, err)
 		}
 	}
+
 	sortBy(r.Roles, (*kvdpb.Role).GetName)
 	sortBy(r.Users, (*kvdpb.User).GetName)
 	sortBy(r.Tokens, (*kvdpb.Token).GetId)
@@ -59,6 +60,7 @@ func (r *Records) add(key string, value []byte) error {
 	if i := strings.LastIndexByte(key, '/'); i >= len(KeyPrefix) {
 		prefix, name = key[:i+1], key[i+1:]
 	}
+
 	switch prefix {
 	case StateKey:
 		r.State = new(kvdpb.AccessState)

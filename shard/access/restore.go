@@ -22,7 +22,7 @@ func (r Records) Backup() *kvdpb.AccessRecords {
 	return &kvdpb.AccessRecords{State: state, Roles: r.Roles, Users: r.Users, Tokens: r.Tokens}
 }
 
-// restore adopts the records of a backup. It refuses if the cluster has users or roles already, unless it awaits a restore.
+// restore adopts the records of a backup. It fails if the cluster already has users or roles, unless it awaits a restore.
 func (d *draft) restore(from *kvdpb.AccessRecords) error {
 	if d.updated.State.AwaitingRestore {
 		if d.updated.State.UsersRestored { // by an interrupted attempt
@@ -39,8 +39,8 @@ func (d *draft) restore(from *kvdpb.AccessRecords) error {
 	return d.adoptUsers(from)
 }
 
-// withInitialUsers adds the records of a new cluster to those of a backup. A user in both gets the roles and credentials of
-// both, unless the backup has disabled it. A role in both is the backup's.
+// withInitialUsers merges a new cluster's records into a backup's. A user that exists in both gets the union of the roles
+// and credentials, unless the backup has disabled it. For a role that exists in both, the backup wins.
 func withInitialUsers(backup *kvdpb.AccessRecords, initial Records, now time.Time) *kvdpb.AccessRecords {
 	merged := &kvdpb.AccessRecords{State: new(kvdpb.AccessState)}
 	proto.Merge(merged, backup)
@@ -61,7 +61,9 @@ func withInitialUsers(backup *kvdpb.AccessRecords, initial Records, now time.Tim
 		restored := merged.Users[i]
 		if restored.Disabled && !user.Disabled {
 			// Enabling the user must not revive its old credentials.
-			restored.Disabled, restored.Roles, restored.Certificates = false, nil, nil
+			restored.Disabled = false
+			restored.Roles = nil
+			restored.Certificates = nil
 			restored.CertificatesSinceMs = uint64(now.UnixMilli())
 			merged.Tokens = slices.DeleteFunc(merged.Tokens, func(t *kvdpb.Token) bool { return t.User == user.Name })
 		}

@@ -33,6 +33,7 @@ func (d *draft) changeRole(c *kvdpb.RoleChange) error {
 	if err := checkRoleName(c.GetName()); err != nil {
 		return err
 	}
+
 	role := &kvdpb.Role{Name: c.Name}
 	if old := findByName(d.updated.Roles, (*kvdpb.Role).GetName, c.Name); old != nil {
 		role = proto.CloneOf(old)
@@ -41,12 +42,13 @@ func (d *draft) changeRole(c *kvdpb.RoleChange) error {
 	} else if err := checkNewName(c.Name); err != nil {
 		return fmt.Errorf("role: %w", err)
 	}
+
 	for _, g := range c.Revoke {
-		i := slices.IndexFunc(role.Grants, func(has *kvdpb.Grant) bool { return sameGrant(has, g) })
-		// In roles from earlier releases, a grant to write also stands for the one to create keys.
+		i := slices.IndexFunc(role.Grants, func(existing *kvdpb.Grant) bool { return sameGrant(existing, g) })
+		// In roles from earlier releases, a write grant also represents the create grant.
 		if i < 0 && g.Kind == kvdpb.Grant_KIND_CREATE {
-			i = slices.IndexFunc(role.Grants, func(has *kvdpb.Grant) bool {
-				return sameGrant(has, &kvdpb.Grant{Kind: kvdpb.Grant_KIND_WRITE, Prefix: g.Prefix, Exact: g.Exact})
+			i = slices.IndexFunc(role.Grants, func(existing *kvdpb.Grant) bool {
+				return sameGrant(existing, &kvdpb.Grant{Kind: kvdpb.Grant_KIND_WRITE, Prefix: g.Prefix, Exact: g.Exact})
 			})
 		}
 		if i < 0 {
@@ -54,14 +56,16 @@ func (d *draft) changeRole(c *kvdpb.RoleChange) error {
 		}
 		role.Grants = slices.Delete(role.Grants, i, i+1)
 	}
+
 	for _, g := range c.Grant {
 		if err := checkGrant(g); err != nil {
 			return err
 		}
-		if slices.ContainsFunc(role.Grants, func(has *kvdpb.Grant) bool { return sameGrant(has, g) }) {
+		if slices.ContainsFunc(role.Grants, func(existing *kvdpb.Grant) bool { return sameGrant(existing, g) }) {
 			continue
 		}
 		role.Grants = append(role.Grants, &kvdpb.Grant{Kind: g.Kind, Prefix: g.Prefix, Exact: g.Exact})
+
 		remedy := endWithSlash
 		if bytes.HasPrefix(g.Prefix, []byte(kvdpb.ZooKeeperKeyPrefix)) { // a slash would exclude the znode itself
 			remedy = "revoke it and grant it with --subtree"
@@ -70,6 +74,7 @@ func (d *draft) changeRole(c *kvdpb.RoleChange) error {
 			d.notes = append(d.notes, note)
 		}
 	}
+
 	return putRecord(d, roleKeyPrefix+c.Name, &d.updated.Roles, (*kvdpb.Role).GetName, role)
 }
 
@@ -81,6 +86,7 @@ func (d *draft) deleteRole(name string) error {
 	if !ok {
 		return errNoRole(name)
 	}
+
 	var users []string
 	for _, u := range d.updated.Users {
 		if slices.Contains(u.Roles, name) {
@@ -90,6 +96,7 @@ func (d *draft) deleteRole(name string) error {
 	if len(users) > 0 {
 		return fmt.Errorf("role %s is in use: revoke it from %s first", name, listNames(users))
 	}
+
 	d.updated.Roles = slices.Delete(d.updated.Roles, i, i+1)
 	d.writes = append(d.writes, RecordWrite{Key: roleKeyPrefix + name})
 	return nil
@@ -109,7 +116,7 @@ func checkRoleName(name string) error {
 	return nil
 }
 
-// checkNewName refuses commas, because flags such as --role A,B take lists of names. Existing names may have some.
+// checkNewName rejects commas, because flags such as --role A,B take lists of names. Existing names may contain them.
 func checkNewName(name string) error {
 	if strings.Contains(name, ",") {
 		return fmt.Errorf("name %q contains a comma, which is the list separator: choose a name without one", name)
@@ -140,11 +147,11 @@ func sameGrant(a, b *kvdpb.Grant) bool {
 }
 
 func grantTexts(grants []*kvdpb.Grant) []string {
-	all := make([]string, len(grants))
+	texts := make([]string, len(grants))
 	for i, g := range grants {
-		all[i] = g.DisplayText()
+		texts[i] = g.DisplayText()
 	}
-	return all
+	return texts
 }
 
 // apiKeyPrefix matches the prefixes below which the APIs of Consul, etcd and ZooKeeper store their data, such as
@@ -155,19 +162,20 @@ var apiKeyPrefix = regexp.MustCompile(`^\{(consul|etcd|zookeeper)/[^}]*\}[a-z]$`
 const endWithSlash = "end the prefix with a /"
 
 // prefixHint returns a note if the prefix of a grant or quota probably matches other keys than intended: all keys, only
-// keys with a literal *, or also longer words, as the prefix app matches apps/. what names the grant or quota, and
+// keys with a literal *, or also longer words, as the prefix app matches apps/. subject names the grant or quota, and
 // remedy says how to exclude longer words.
-func prefixHint(what string, prefix []byte, remedy string) string {
+func prefixHint(subject string, prefix []byte, remedy string) string {
 	if len(prefix) == 0 {
-		return what + " applies to all keys, because the prefix is empty"
+		return subject + " applies to all keys, because the prefix is empty"
 	}
 	if shorter, ok := bytes.CutSuffix(prefix, []byte("*")); ok {
 		return fmt.Sprintf("%s only applies to keys with a literal * in their names: omit the * to include all keys that begin with %s",
-			what, kvdpb.KeyText(shorter))
+			subject, kvdpb.KeyText(shorter))
 	}
 	if apiKeyPrefix.Match(prefix) {
 		return ""
 	}
+
 	longer := "s/"
 	switch last, _ := utf8.DecodeLastRune(prefix); {
 	case unicode.IsDigit(last):
@@ -175,5 +183,5 @@ func prefixHint(what string, prefix []byte, remedy string) string {
 	case !unicode.IsLetter(last):
 		return ""
 	}
-	return fmt.Sprintf("%s also applies to %s: %s if that is not intended", what, kvdpb.KeyText(append(slices.Clip(prefix), longer...)), remedy)
+	return fmt.Sprintf("%s also applies to %s: %s if that is not intended", subject, kvdpb.KeyText(append(slices.Clip(prefix), longer...)), remedy)
 }

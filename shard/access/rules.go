@@ -21,7 +21,7 @@ const Anonymous = "anonymous"
 type Rules struct {
 	records           Records
 	users             map[string]*User
-	byCertificateName map[string]*User // for certificates of other CAs, which name no kvd user
+	byCertificateName map[string]*User // maps certificates from external CAs, which name no kvd user
 	namesByID         map[uint64]string
 	anonymous         *User
 	builtIn           map[string]*User // kvdpb.ConsulNodesUser and kvdpb.ZooKeeperNodesUser, which have no records
@@ -31,6 +31,7 @@ type Rules struct {
 func NewRules(r Records) *Rules {
 	rules := &Rules{records: r, users: make(map[string]*User, len(r.Users)), byCertificateName: make(map[string]*User)}
 	rules.namesByID = make(map[uint64]string, len(r.Users))
+
 	compiled := make(map[string]*permissions) // by sorted roles: users with the same roles share their permissions
 	for _, record := range r.Users {
 		u := &User{Name: record.Name, ID: record.Id, record: record}
@@ -44,24 +45,27 @@ func NewRules(r Records) *Rules {
 			}
 			compiled[roles] = u.permissions
 		}
+
 		rules.users[u.Name] = u
 		rules.namesByID[u.ID] = u.Name
 		for _, name := range record.Certificates {
 			rules.byCertificateName[name] = u
 		}
 	}
+
 	rules.anonymous = rules.users[Anonymous]
 	if rules.anonymous == nil || rules.anonymous.record.Disabled {
 		rules.anonymous = &User{Name: Anonymous, record: new(kvdpb.User), permissions: compilePermissions(nil, false)}
 	}
+
 	rules.builtIn = make(map[string]*User)
 	for _, u := range []struct {
 		name, prefix string
-		id           uint64 // leases have it, so it never changes
+		id           uint64 // stored in leases, so it must never change
 		readOnly     bool
 	}{
 		{kvdpb.ConsulNodesUser, kvdpb.ConsulKeyPrefix, math.MaxUint64, r.State.GetReadOnly()},
-		// ZooKeeper's clients need a session even to read, and a session is a key.
+		// ZooKeeper clients need a session even to read, and a session is a key.
 		{kvdpb.ZooKeeperNodesUser, kvdpb.ZooKeeperKeyPrefix, math.MaxUint64 - 1, false},
 	} {
 		rules.builtIn[u.name] = &User{
@@ -78,15 +82,15 @@ func NewRules(r Records) *Rules {
 }
 
 // grantsOf returns the grants of all the given roles.
-func (r Records) grantsOf(roles []string) (all []*kvdpb.Grant) {
+func (r Records) grantsOf(roles []string) (grants []*kvdpb.Grant) {
 	for _, name := range roles {
 		if kind, ok := builtInRoles[name]; ok {
-			all = append(all, &kvdpb.Grant{Kind: kind})
+			grants = append(grants, &kvdpb.Grant{Kind: kind})
 		} else {
-			all = append(all, findByName(r.Roles, (*kvdpb.Role).GetName, name).GetGrants()...)
+			grants = append(grants, findByName(r.Roles, (*kvdpb.Role).GetName, name).GetGrants()...)
 		}
 	}
-	return all
+	return grants
 }
 
 // Records returns the records that the rules were made from.
@@ -154,6 +158,7 @@ func (r *Rules) UserByCertificate(identity secure.Identity, issued time.Time) (*
 			u = other
 		}
 	}
+
 	switch {
 	case u == nil || u.Name == Anonymous:
 		return nil, fmt.Errorf("%w: there is no user for the certificate of %v", ErrLogin, identity)

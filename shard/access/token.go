@@ -126,11 +126,14 @@ func (d *draft) addToken(user string, t *kvdpb.Token) error {
 	case !utf8.ValidString(t.Note) || strings.ContainsFunc(t.Note, func(r rune) bool { return !unicode.IsPrint(r) }):
 		return errors.New("the note contains unprintable characters")
 	}
+
 	if u.Disabled {
 		d.notes = append(d.notes, fmt.Sprintf("user %s is disabled, so none of its tokens work", user))
 	}
-	// Otherwise a program that makes a short-lived token every hour would reach MaxTokens.
+
+	// Prune expired tokens, or an application that creates a short-lived token every hour would reach MaxTokens.
 	d.deleteTokens(func(t *kvdpb.Token) bool { return t.EndsMs != 0 && t.EndsMs+expiredTokenRetentionMs < now })
+
 	return putRecord(d, tokenKeyPrefix+t.Id, &d.updated.Tokens, (*kvdpb.Token).GetId, &kvdpb.Token{
 		Id:        t.Id,
 		User:      u.Name,

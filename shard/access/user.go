@@ -65,7 +65,7 @@ func (u *User) IsAnyAudited(start, end []byte) bool {
 	return u.permissions.keysFor(kvdpb.Grant_KIND_AUDIT).overlaps(start, end)
 }
 
-// DescribeGrants lists the user's grants of a kind for an error message about a refused range, such as "read on shop/,
+// DescribeGrants lists the user's grants of a kind for an error message about a denied range, such as "read on shop/,
 // =stock/open". Grants that overlap the range come first.
 func (u *User) DescribeGrants(kind kvdpb.Grant_Kind, start, end []byte) string {
 	return u.permissions.describe(kind, start, end)
@@ -76,6 +76,7 @@ func (d *draft) changeUser(c *kvdpb.UserChange) error {
 	if err != nil {
 		return err
 	}
+
 	for _, role := range c.RemoveRoles {
 		i := slices.Index(u.Roles, role)
 		if i < 0 {
@@ -91,6 +92,7 @@ func (d *draft) changeUser(c *kvdpb.UserChange) error {
 			u.Roles = append(u.Roles, role)
 		}
 	}
+
 	if err := d.changeCertificateNames(u, c); err != nil {
 		return err
 	}
@@ -98,12 +100,14 @@ func (d *draft) changeUser(c *kvdpb.UserChange) error {
 		u.Disabled = *c.Disabled
 	}
 	if c.RefuseOldCertificates {
-		// Certificates give their time of issue in whole seconds. So refuse all of the current second.
+		// A certificate's issue time has a resolution of one second, so reject the entire current second.
 		u.CertificatesSinceMs = uint64(d.now.Truncate(time.Second).Add(time.Second).UnixMilli())
 	}
+
 	if u.Name == Anonymous && len(u.Roles) > 0 && !u.Disabled {
 		d.notes = append(d.notes, "anyone who can connect to a node now has the permissions of user "+Anonymous+", without authenticating")
 	}
+
 	if err := putRecord(d, userKeyPrefix+u.Name, &d.updated.Users, (*kvdpb.User).GetName, u); err != nil || c.Token == nil {
 		return err
 	}
@@ -141,6 +145,7 @@ func (d *draft) changeCertificateNames(u *kvdpb.User, c *kvdpb.UserChange) error
 		}
 		u.Certificates = slices.Delete(u.Certificates, i, i+1)
 	}
+
 	for _, name := range c.AddCertificates {
 		if u.Name == Anonymous {
 			return fmt.Errorf("user %s represents unauthenticated clients and cannot have a certificate", Anonymous)
@@ -153,6 +158,7 @@ func (d *draft) changeCertificateNames(u *kvdpb.User, c *kvdpb.UserChange) error
 				return fmt.Errorf("certificate name %s is assigned to user %s: remove it from that user first", name, other.Name)
 			}
 		}
+
 		if !slices.Contains(u.Certificates, name) {
 			u.Certificates = append(u.Certificates, name)
 		}

@@ -53,29 +53,31 @@ func (b *Backlog) hasReserved(g *Group) bool {
 	return b.kept[g] > 0
 }
 
-// followerTimeout is how long a follower may be silent before no more log is kept for it. That is long enough for a
-// broken connection, but a node that is gone for good must not fill the disk.
+// followerTimeout is how long the log is retained for an unreachable follower. That is long enough for a broken
+// connection, but a node that is permanently gone must not fill the disk.
 const followerTimeout = 10 * time.Second
 
-// unreachableAfter is how long a node must have been silent to count as away.
+// unreachableAfter is the time without contact after which a node counts as unreachable.
 const unreachableAfter = timing.NodeAlive
 
 // fullDiskFollowerTimeout replaces followerTimeout while the disk is nearly full, for the part of the log that is
 // normally kept for everyone. It is longer because a snapshot may not fit on the disk.
 const fullDiskFollowerTimeout = 2 * time.Minute
 
-// trimmableUpTo returns how far the log can be cut, at most up to index, without an entry that a follower still needs.
+// trimmableUpTo returns how far the log can be trimmed, at most up to index, without losing an entry that a follower
+// needs.
 // A follower for which the Backlog has no space left gets another snapshot.
 func (g *Group) trimmableUpTo(index uint64) uint64 {
 	for _, end := range g.followerEnds() {
 		if end > index {
 			break
 		}
-		bytes, all := g.cfg.Log.BytesAfter(end - 1)
-		if g.diskFull.Load() && bytes <= g.cfg.Retention.Bytes { // with more disk space, these would be kept for everyone
+		bytes, complete := g.cfg.Log.BytesAfter(end - 1)
+		// With more disk space, normal retention would keep these entries anyway.
+		if g.diskFull.Load() && bytes <= g.cfg.Retention.Bytes {
 			bytes = 0
 		}
-		if all && g.cfg.Backlog.reserve(g, bytes) {
+		if complete && g.cfg.Backlog.reserve(g, bytes) {
 			return end - 1
 		}
 	}
@@ -83,13 +85,14 @@ func (g *Group) trimmableUpTo(index uint64) uint64 {
 	return index
 }
 
-// followerEnds returns the ends of the logs of the followers that answer, in ascending order. While a snapshot is being
-// sent to a follower, the end is that of the snapshot. Raft also reads that last entry before it sends the next one.
+// followerEnds returns the last log indexes of the reachable followers, in ascending order. While a snapshot is being sent
+// to a follower, the snapshot's index is used. Raft also reads that last entry before it sends the next one.
 func (g *Group) followerEnds() (ends []uint64) {
 	l := g.leadership.Load()
 	if l == nil || !l.Leads() {
 		return nil
 	}
+
 	for _, m := range g.Configuration().Members {
 		if m.ID.String() == g.id {
 			continue
@@ -98,12 +101,14 @@ func (g *Group) followerEnds() (ends []uint64) {
 			ends = append(ends, end)
 			continue
 		}
-		end, silent := l.FollowerProgress(m.ID)
-		reachable := silent < followerTimeout || (g.diskFull.Load() && silent < fullDiskFollowerTimeout)
+
+		end, sinceContact := l.FollowerProgress(m.ID)
+		reachable := sinceContact < followerTimeout || (g.diskFull.Load() && sinceContact < fullDiskFollowerTimeout)
 		if end > 0 && reachable && !g.needsSnapshot(l, m.ID) {
 			ends = append(ends, end)
 		}
 	}
+
 	slices.Sort(ends)
 	return ends
 }
@@ -117,11 +122,11 @@ func (g *Group) expectsFollower() bool {
 			return false
 		}
 		if l != nil && l.Leads() {
-			end, silent := l.FollowerProgress(m.ID)
-			return end == 0 && silent < fullDiskFollowerTimeout
+			end, sinceContact := l.FollowerProgress(m.ID)
+			return end == 0 && sinceContact < fullDiskFollowerTimeout
 		}
-		silent := time.Since(g.cfg.Transport.LastHeard(m.ID.Node))
-		return silent > unreachableAfter && silent < fullDiskFollowerTimeout
+		sinceContact := time.Since(g.cfg.Transport.LastHeard(m.ID.Node))
+		return sinceContact > unreachableAfter && sinceContact < fullDiskFollowerTimeout
 	})
 }
 
@@ -137,18 +142,18 @@ func (g *Group) needsSnapshot(l *Leadership, id member.ID) bool {
 	return bytes > g.cfg.Store.CheckpointMeta().Size
 }
 
-// FullFollowers returns the followers that refuse entries of this leader because their disks have no space.
-func (g *Group) FullFollowers() (all []member.ID) {
+// FullFollowers returns the followers that reject this leader's entries because their disks are full.
+func (g *Group) FullFollowers() (followers []member.ID) {
 	l := g.leadership.Load()
 	if l == nil || !l.Leads() {
 		return nil
 	}
 	for _, m := range g.Configuration().Members {
 		if l.engine.peers.HasFullDisk(m.ID.String()) {
-			all = append(all, m.ID)
+			followers = append(followers, m.ID)
 		}
 	}
-	return all
+	return followers
 }
 
 // groupLog is the log as Raft uses it. It traces when entries are stored.

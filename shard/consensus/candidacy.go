@@ -54,19 +54,20 @@ func (g *Group) Endorses(to string, c Candidacy, reluctant bool) bool {
 	if e.raft.State() == raft.Leader || !g.lostLeader(e) {
 		return false
 	}
-	own, err := g.ownCandidacy(e)
-	if err != nil || c.Term < own.Term {
+	local, err := g.ownCandidacy(e)
+	if err != nil || c.Term < local.Term {
 		return false
 	}
+
 	voters := e.voters()
-	theirs, ours := slices.IndexFunc(voters, matchesNode(to)), slices.Index(voters, g.id)
-	if ours < 0 {
+	candidateRank, localRank := slices.IndexFunc(voters, matchesNode(to)), slices.Index(voters, g.id)
+	if localRank < 0 {
 		return false // the candidacy may have been sent to an earlier replica of this node
 	}
-	if further := c.compareLog(own.LastTerm, own.LastIndex); further != 0 {
+	if further := c.compareLog(local.LastTerm, local.LastIndex); further != 0 {
 		return further > 0 // even if the candidate is not known here, because it may have joined since
 	}
-	return theirs >= 0 && (theirs < ours || (reluctant && g.waitsForOthers(e)) || g.cfg.Log.Stalled())
+	return candidateRank >= 0 && (candidateRank < localRank || (reluctant && g.waitsForOthers(e)) || g.cfg.Log.Stalled())
 }
 
 // compareLog compares the end of the candidate's log with the end of another one.
@@ -74,17 +75,17 @@ func (c Candidacy) compareLog(lastTerm, last uint64) int {
 	return cmp.Or(cmp.Compare(c.LastTerm, lastTerm), cmp.Compare(c.LastIndex, last))
 }
 
-// candidateIDForVote returns the id by which Raft decides whether a candidate is a voter. Raft refuses a candidate that
+// candidateIDForVote returns the id by which Raft decides whether a candidate is a voter. Raft rejects a candidate that
 // is not a voter in this replica's configuration. But this replica may have been away when the candidate was added, and
 // without its vote the group might have no leader. A candidate with a longer log has seen every configuration that this
 // replica has, so it knows best whether it is a voter, and Raft gets the id of a known voter instead. A candidate with
-// a shorter log may have been removed, and is refused.
+// a shorter log may have been removed, and is rejected.
 func (g *Group) candidateIDForVote(voters []string, id string, lastTerm, last uint64) string {
 	if len(voters) == 0 || slices.Contains(voters, id) {
 		return id
 	}
-	own, ownTerm, err := g.cfg.Log.LastEntry()
-	if err != nil || (Candidacy{LastTerm: lastTerm, LastIndex: last}).compareLog(ownTerm, own) <= 0 {
+	localIndex, localTerm, err := g.cfg.Log.LastEntry()
+	if err != nil || (Candidacy{LastTerm: lastTerm, LastIndex: last}).compareLog(localTerm, localIndex) <= 0 {
 		return id
 	}
 	return voters[0]

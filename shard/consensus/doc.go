@@ -20,11 +20,11 @@
 //   - follow.go: how leaderships begin and end. leadership.go: what a leader does. members.go: how it changes the
 //     group's members.
 //   - engine.go: the raft.Raft object with its log, state machine and transport. When Raft stores entries,
-//     transport.SendingLog.StoreLogs already sends them to the followers. When Raft later asks the transport to send
+//     transport.SendingLog.StoreLogs already sends them to the followers. When Raft later calls the transport to send
 //     them, transport.Replica.AppendEntries only returns the response.
-//   - candidacy.go: how followers agree on the next leader. transfer.go: how a leader hands over, and how a Raft object
-//     is replaced that is stuck in a transfer.
-//   - trim.go and backlog.go: when the log is cut. raftlogger.go and loglimiter.go: which of Raft's messages are
+//   - candidacy.go: how followers agree on the next leader. transfer.go: leadership transfers, and how a Raft object
+//     that is stuck in one is replaced.
+//   - trim.go and backlog.go: when the log is trimmed. raftlogger.go and loglimiter.go: which of Raft's messages are
 //     logged.
 //
 // # Workarounds

@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// maxAppendEntries is how many entries Raft stores, sends or applies at once. The proposer and the transport limit
-	// their bytes.
+	// maxAppendEntries is how many entries Raft stores, sends or applies in one batch. The proposer and the transport limit
+	// their size.
 	maxAppendEntries = 64
 	// maxUnapplied limits the bytes of a follower's entries that are committed and not applied. A leader has few of
 	// them anyway.
@@ -37,9 +37,9 @@ type engine struct {
 	started           time.Time
 	peers             *transport.Replica // connection to the other replicas
 	leadershipChanges chan bool          // receives when Raft wins or loses the leadership
-	drained           chan struct{}      // closed when Raft has stopped, and nobody reads leadershipChanges any more
+	drained           chan struct{}      // closed when Raft has stopped and leadershipChanges is drained
 	stopping          atomic.Bool
-	stopped           chan struct{} // closed when Raft answers nothing any more
+	stopped           chan struct{} // closed when Raft no longer completes futures
 	stopErr           error         // set before stopped is closed
 }
 
@@ -47,11 +47,13 @@ type engine struct {
 func (g *Group) startEngine() error {
 	g.trimLock <- struct{}{}
 	defer func() { <-g.trimLock }()
+
 	var running atomic.Pointer[raft.Raft] // set later, because the transport and Raft need each other
 	peers, err := g.cfg.Transport.AddReplica(hooks{g, &running}.config())
 	if err != nil {
 		return fmt.Errorf("open transport group: %w", err)
 	}
+
 	e := &engine{
 		started:           time.Now(),
 		peers:             peers,
@@ -59,6 +61,7 @@ func (g *Group) startEngine() error {
 		drained:           make(chan struct{}),
 		stopped:           make(chan struct{}),
 	}
+
 	conf := g.raftConfig(e.leadershipChanges)
 	err = recoverPanic(func() (err error) {
 		if err := g.bootstrap(); err != nil {
@@ -72,6 +75,7 @@ func (g *Group) startEngine() error {
 	if err != nil {
 		return errors.Join(fmt.Errorf("start raft: %w", err), peers.Close())
 	}
+
 	running.Store(e.raft)
 	go func() {
 		// Raft blocks until its notification is received.
@@ -141,11 +145,13 @@ func (e *engine) stop() error {
 		}
 	}
 	defer close(e.stopped)
-	// In this order: no late message may meet a Raft or a store that is closing.
+
+	// Close the transport first, so that no late message reaches Raft or a store during shutdown.
 	e.stopErr = e.peers.Close()
 	if e.stopErr != nil {
 		return e.stopErr
 	}
+
 	go func() {
 		_ = e.raft.Shutdown().Error()
 		close(e.leadershipChanges)
@@ -178,7 +184,7 @@ func (g *Group) raftConfig(notify chan<- bool) *raft.Config {
 	return c
 }
 
-// bootstrap stores the first configuration of a new group, which is the same on all founders. A replica that goes on
+// bootstrap stores the first configuration of a new group, which is the same on all founders. A replica that continues
 // alone after a lost quorum gets a configuration, too.
 func (g *Group) bootstrap() error {
 	if g.cfg.RecoveryTerm > 0 {
@@ -217,13 +223,13 @@ func voters(ra *raft.Raft) []string {
 	return voters
 }
 
-// leads reports whether Raft leads in a term at this moment. It costs two atomic reads.
+// leads reports whether Raft currently leads in a term. It costs two atomic reads.
 func (e *engine) leads(term uint64) bool {
 	return e.raft.State() == raft.Leader && e.raft.CurrentTerm() == term
 }
 
-// await waits for a future of this Raft object until ctx ends or Raft has stopped. Raft may never answer a future if it
-// stops at the wrong moment.
+// await waits for a future of this Raft object until ctx is done or Raft has stopped. Raft may never complete a future
+// that races with its shutdown.
 func (e *engine) await(ctx context.Context, f raft.Future) error {
 	bounded := setShutdownChannel(f, e.stopped)
 	if bounded && ctx.Done() == nil {

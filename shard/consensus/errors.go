@@ -11,11 +11,11 @@ var (
 	ErrOutcomeUnknown = errors.New("outcome of the write is unknown")
 	// ErrNotAppended means that Raft did not accept an entry. Nothing was appended.
 	ErrNotAppended = errors.New("raft did not accept the entry")
-	// ErrTransferring is an ErrNotAppended during a leadership transfer: the next entry would be refused, too.
+	// ErrTransferring is an ErrNotAppended during a leadership transfer: the next entry would be rejected, too.
 	ErrTransferring = fmt.Errorf("%w: leadership is being transferred", ErrNotAppended)
 	// ErrMembersChanged is an ErrNotAppended because the group's members have changed since the caller read them.
 	ErrMembersChanged = fmt.Errorf("%w: the membership has changed", ErrNotAppended)
-	// ErrNoQuorum means that too few voters answered in time. Nothing was done.
+	// ErrNoQuorum means that too few voters responded in time. The operation had no effect.
 	ErrNoQuorum = errors.New("no quorum")
 	// ErrStuck means that a goroutine was left running because it waits for a disk that hangs.
 	ErrStuck = errors.New("disk is stalled")

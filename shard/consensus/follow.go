@@ -13,9 +13,10 @@ import (
 const serveRetryPause = 100 * time.Millisecond
 
 // followRaft begins and ends leaderships as Raft wins and loses them, and replaces a Raft object that is stuck, until
-// ctx ends.
+// ctx is done.
 func (g *Group) followRaft(ctx context.Context) {
 	defer g.setLeadership(nil)
+
 	var retry <-chan time.Time
 	for {
 		select {
@@ -26,6 +27,7 @@ func (g *Group) followRaft(ctx context.Context) {
 		case <-g.raftStateChanged:
 		case <-retry:
 		}
+
 		retry = nil
 		g.setTimeouts()
 		e := g.engine.Load()
@@ -34,6 +36,7 @@ func (g *Group) followRaft(ctx context.Context) {
 		if l := g.leadership.Load(); !e.leads(term) || (l != nil && l.Leads()) {
 			continue
 		}
+
 		err := g.beginLeadership(ctx, e, term)
 		if errors.Is(err, raft.ErrLeadershipTransferInProgress) {
 			g.onRejectedEntry()
@@ -98,12 +101,14 @@ func (g *Group) WhileLeading(ctx context.Context, f func(ctx context.Context, te
 			}
 			continue
 		}
+
 		leading, cancel := context.WithCancel(ctx)
 		returned := make(chan struct{})
 		go func() {
 			defer close(returned)
 			f(leading, l.term)
 		}()
+
 		for g.leadership.Load() == l && ctx.Err() == nil {
 			select {
 			case <-l.Done():

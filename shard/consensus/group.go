@@ -26,14 +26,14 @@ type Config struct {
 	// Founders are the nodes of a new group, whose replicas have number 0. nil: the group exists, and its leader adds
 	// this replica. A replica with a log or data ignores it.
 	Founders []string
-	// RecoveryTerm is set if the group has lost its quorum for good, and is the first term in which it goes on with
+	// RecoveryTerm is set if the group has lost its quorum permanently, and is the first term in which it continues with
 	// this replica alone. It may stay set when others have joined the group since.
 	RecoveryTerm uint64
 	Timing       Timing
 	Retention    LogRetention
 	Backlog      *Backlog // shared by all groups of the node
-	// MustTrimLog reports whether the log has to be cut because the disk is nearly full. alone is set if the group has
-	// no other members, so that nobody else needs the log.
+	// MustTrimLog reports whether the log has to be trimmed because the disk is nearly full. alone is set if the group has no
+	// other members, so that no follower needs the log.
 	MustTrimLog func(alone bool) bool
 
 	Transport *transport.Transport
@@ -60,10 +60,10 @@ type Config struct {
 	CheckSnapshotSpace func(bytes int64) error
 	// CheckEntrySpace returns an error if a command of the leader does not fit on the disk. before is the size of the
 	// commands before it in the same request, and pending is the command's index, or 0 if a majority has it. The leader
-	// will send a refused command again.
+	// will resend a rejected command.
 	CheckEntrySpace func(command []byte, before int, pending uint64) error
 
-	OnFailure  func(error) // called when Raft cannot go on
+	OnFailure  func(error) // called when Raft cannot continue
 	Logger     *slog.Logger
 	LogLimiter *LogLimiter
 }
@@ -90,7 +90,7 @@ type Group struct {
 	lastLed          atomic.Pointer[time.Time]  // when this replica certainly led last; nil: it has not led
 
 	raftStateChanged chan struct{} // signalled when Raft wins or loses the leadership
-	raftStuck        chan struct{} // signalled when Raft refuses entries for too long
+	raftStuck        chan struct{} // signalled when Raft rejects entries for too long
 
 	traces entryTraces
 
@@ -124,7 +124,7 @@ func Open(cfg Config) (*Group, error) {
 	return g, nil
 }
 
-// Run begins and ends leaderships as Raft wins and loses them, and cuts the log after checkpoints, until ctx ends.
+// Run begins and ends leaderships as Raft wins and loses them, and cuts the log after checkpoints, until ctx is done.
 func (g *Group) Run(ctx context.Context) {
 	defer close(g.done)
 	var trimming sync.WaitGroup
@@ -133,18 +133,18 @@ func (g *Group) Run(ctx context.Context) {
 	trimming.Wait()
 }
 
-// Retire makes this replica stop being a leader or a candidate, for the reason why. The caller then ends the context of
-// Run. Raft itself runs until Close, and answers the entries in flight.
-func (g *Group) Retire(why error) { g.retireReason.CompareAndSwap(nil, &why) }
+// Retire makes this replica stop being a leader or a candidate. The caller then cancels Run's context. Raft itself runs
+// until Close, and completes the entries in flight.
+func (g *Group) Retire(reason error) { g.retireReason.CompareAndSwap(nil, &reason) }
 
-// Close stops Raft, after which it answers nothing any more. The context of Run must have ended. After ErrStuck Raft is
-// still running, and uses the log and the store.
+// Close stops Raft, after which it completes no more futures. Run's context must be done. After ErrStuck Raft is still
+// running, and uses the log and the store.
 func (g *Group) Close() error {
 	if err := g.engine.Load().stop(); err != nil {
 		return err
 	}
 	select {
-	case <-g.done: // soon, because Raft answers nothing any more
+	case <-g.done: // closes promptly, because Raft has stopped
 	case <-time.After(stopTimeout):
 		return ErrStuck
 	}
@@ -221,12 +221,12 @@ func (g *Group) role() string {
 
 // NotLeader returns why this replica does not serve as the leader: a *NotLeaderError, or the reason given to Retire.
 func (g *Group) NotLeader() error {
-	if why := g.retireReason.Load(); why != nil {
-		return *why
+	if reason := g.retireReason.Load(); reason != nil {
+		return *reason
 	}
 	leader, _ := g.Leader()
 	if leader == g.cfg.Node {
-		leader = "" // it led until a moment ago
+		leader = "" // this node has just lost leadership
 	}
 	return &NotLeaderError{Shard: g.cfg.Shard, Leader: leader}
 }

@@ -137,9 +137,9 @@ func wrapNoSpace(err error) error {
 	return fmt.Errorf("%w: %w", transport.ErrNoSpace, err)
 }
 
-func (h hooks) onConfirmed(id string, entries []*raft.Log, at string) {
-	if all := voters(h.raft.Load()); len(entries) > 0 && slices.Contains(all, id) {
-		h.group.traces.recordAcknowledged(entries, Follower{member.Parse(id).Node, at}, len(all)/2)
+func (h hooks) onConfirmed(id string, entries []*raft.Log, part string) {
+	if voterIDs := voters(h.raft.Load()); len(entries) > 0 && slices.Contains(voterIDs, id) {
+		h.group.traces.recordAcknowledged(entries, Follower{member.Parse(id).Node, part}, len(voterIDs)/2)
 	}
 }
 

@@ -36,7 +36,7 @@ func (l *Leadership) lastLedAt() time.Time {
 
 // LastLedAt returns the latest time at which this replica certainly led, in any term. Its log has everything that was
 // acknowledged by then. ok is false if it has not led since it was opened.
-func (g *Group) LastLedAt() (at time.Time, ok bool) {
+func (g *Group) LastLedAt() (ledAt time.Time, ok bool) {
 	if l := g.leadership.Load(); l != nil {
 		return l.lastLedAt(), true
 	}
@@ -47,9 +47,10 @@ func (g *Group) LastLedAt() (at time.Time, ok bool) {
 }
 
 // Done returns a channel that is closed when the leadership may be over. Then check Leads, and call Done again if it
-// goes on.
+// continues.
 func (l *Leadership) Done() <-chan struct{} {
-	changed := l.group.leadershipSignal.Wait() // in this order, so that no change is missed
+	// Subscribe before checking, so that no change is missed.
+	changed := l.group.leadershipSignal.Wait()
 	if l.group.leadership.Load() != l {
 		return closedChannel
 	}
@@ -62,8 +63,8 @@ var closedChannel = func() <-chan struct{} {
 	return c
 }()
 
-// AwaitLeadership waits until this replica leads and is ready to serve. It fails at once if Raft does not consider this
-// replica the leader; see NotLeader.
+// AwaitLeadership waits until this replica leads and is ready to serve. It fails immediately if Raft does not consider
+// this replica the leader; see NotLeader.
 func (g *Group) AwaitLeadership(ctx context.Context) (*Leadership, error) {
 	for {
 		changed := g.leadershipSignal.Wait()
@@ -98,7 +99,7 @@ type Entry struct {
 	future     raft.ApplyFuture
 }
 
-// Propose passes an entry to Raft. Entries are appended and answered in the order of the calls. Raft does not check the
+// Propose passes an entry to Raft. Entries are appended and completed in call order. Raft does not check the
 // term: if leadership was lost and regained, the entry gets into a later term, which the state machine has to detect.
 func (l *Leadership) Propose(data []byte) Entry {
 	return Entry{l, l.engine.raft.Apply(data, l.group.cfg.Timing.Election)}
@@ -123,20 +124,20 @@ func (e Entry) Wait(ctx context.Context) (*fsm.Result, error) {
 }
 
 // Prove returns nil once the store has everything that any node acknowledged before the call. This is the strict form
-// of ReadIndex (Ongaro's thesis, 6.4): only acknowledgements of messages that were sent after the call count, and only
-// those of voters.
+// of ReadIndex (Ongaro's thesis, 6.4): only voters' acknowledgements count, and only for messages sent after the call.
 //
 // It fails with ErrNoQuorum, the context's cause, or the error that Group.NotLeader returns.
 func (l *Leadership) Prove(ctx context.Context) error {
 	g, e := l.group, l.engine
-	// In this order: everything that was acknowledged before the call is at or below this commit index, and the proof
-	// then shows that no other leader can have acknowledged more.
+
+	// Read the commit index first: everything that was acknowledged before the call is at or below it, and the proof then
+	// shows that no other leader can have acknowledged more.
 	commit := e.raft.CommitIndex()
 	if err := e.peers.Confirm(ctx, l.term, e.voters()); err != nil {
 		if ctx.Err() != nil || !l.Leads() {
 			return g.proofError(ctx, l.Leads(), err)
 		}
-		// An entry of this round also proves it, at a higher price.
+		// Committing an entry also proves leadership, at a higher cost.
 		if err := e.await(ctx, e.raft.Barrier(g.cfg.Timing.Election)); err != nil {
 			return g.proofError(ctx, l.Leads(), err)
 		}
@@ -144,6 +145,7 @@ func (l *Leadership) Prove(ctx context.Context) error {
 	if !l.Leads() {
 		return g.NotLeader()
 	}
+
 	index, err := g.cfg.Log.LastCommandIndex(commit)
 	if err != nil {
 		return fmt.Errorf("find the last command: %w", err)

@@ -72,18 +72,20 @@ func withoutDigits(r rune) rune {
 // shouldLog records a message, and reports whether the caller should log it because it is new. It logs the reminders
 // of repeated messages itself.
 func (s *LogLimiter) shouldLog(msg string, args []any) bool {
-	now, c := time.Now(), messageKeyOf(msg, args)
+	now, key := time.Now(), messageKeyOf(msg, args)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	r := s.repetitions[c]
+
+	r := s.repetitions[key]
 	if r == nil {
 		r = &repetition{began: now}
 		if len(s.repetitions) < maxMessages {
-			s.repetitions[c] = r
+			s.repetitions[key] = r
 		}
 	}
 	r.last = now
 	r.times++
+
 	suppressed, ok := r.reminders.Allow(now, repetitionInterval)
 	if !ok {
 		return false
@@ -102,7 +104,7 @@ func (s *LogLimiter) Warn(msg string, args ...any) {
 	}
 }
 
-// Run logs which messages have stopped, until ctx ends.
+// Run logs which messages have stopped, until ctx is done.
 func (s *LogLimiter) Run(ctx context.Context) {
 	tick := time.NewTicker(repetitionTimeout / 3)
 	defer tick.Stop()

@@ -49,14 +49,14 @@ func (c Configuration) find(id member.ID) (m Member, ok bool) {
 }
 
 // The methods AddLearner, Promote, Demote and Remove change the members of the group. Each change is one log entry.
-// They return once the entry is applied here, or at once if the member is already as requested. after is the Index of
+// They return once the entry is applied here, or immediately if the member is already as requested. after is the Index of
 // the configuration that the caller has read; if there is a newer one, they do nothing.
 //
 // They fail with ErrMembersChanged, ErrNotAppended, ErrOutcomeUnknown, or the error that Group.NotLeader returns.
 
 // AddLearner adds a replica without a vote. It receives the data and all further entries.
 func (l *Leadership) AddLearner(ctx context.Context, id member.ID, after uint64) error {
-	return l.changeMembers(ctx, id, after, func(m Member, is bool) bool { return is }, func(id string, limit time.Duration) raft.IndexFuture {
+	return l.changeMembers(ctx, id, after, func(m Member, found bool) bool { return found }, func(id string, limit time.Duration) raft.IndexFuture {
 		return l.engine.raft.AddNonvoter(raft.ServerID(id), raft.ServerAddress(id), after, limit)
 	})
 }
@@ -64,7 +64,7 @@ func (l *Leadership) AddLearner(ctx context.Context, id member.ID, after uint64)
 // Promote gives a learner its vote. The learner should have caught up, because from now on writes may have to wait for
 // it.
 func (l *Leadership) Promote(ctx context.Context, id member.ID, after uint64) error {
-	if _, is := l.group.Configuration().find(id); !is {
+	if _, found := l.group.Configuration().find(id); !found {
 		return ErrMembersChanged // Raft would add a voter without data
 	}
 	return l.changeMembers(ctx, id, after, func(m Member, _ bool) bool { return m.Votes }, func(id string, limit time.Duration) raft.IndexFuture {
@@ -81,25 +81,27 @@ func (l *Leadership) Demote(ctx context.Context, id member.ID, after uint64) err
 
 // Remove removes a replica from the group. If it is the leader, its leadership ends.
 func (l *Leadership) Remove(ctx context.Context, id member.ID, after uint64) error {
-	return l.changeMembers(ctx, id, after, func(_ Member, is bool) bool { return !is }, func(id string, limit time.Duration) raft.IndexFuture {
+	return l.changeMembers(ctx, id, after, func(_ Member, found bool) bool { return !found }, func(id string, limit time.Duration) raft.IndexFuture {
 		return l.engine.raft.RemoveServer(raft.ServerID(id), after, limit)
 	})
 }
 
 // changeMembers changes one member by calling begin, unless the function done reports that there is nothing to do. Raft
 // starts the change once the previous one is committed, or fails after limit.
-func (l *Leadership) changeMembers(ctx context.Context, id member.ID, after uint64, done func(m Member, is bool) bool,
+func (l *Leadership) changeMembers(ctx context.Context, id member.ID, after uint64, done func(m Member, found bool) bool,
 	begin func(id string, limit time.Duration) raft.IndexFuture) error {
 	if !l.Leads() {
 		return l.group.NotLeader()
 	}
+
 	c := l.group.Configuration()
-	if c.Index != after || after == 0 { // Raft takes 0 for any configuration
+	if c.Index != after || after == 0 { // to Raft, 0 matches any configuration
 		return ErrMembersChanged
 	}
 	if done(c.find(id)) {
 		return nil
 	}
+
 	future := begin(id.String(), l.group.cfg.Timing.Election)
 	err := l.engine.await(ctx, future)
 	switch {
@@ -114,8 +116,8 @@ func (l *Leadership) changeMembers(ctx context.Context, id member.ID, after uint
 	}
 }
 
-// FollowerProgress returns the last index that a replica is known to have, and how long the replica has been silent.
-func (l *Leadership) FollowerProgress(id member.ID) (last uint64, silent time.Duration) {
+// FollowerProgress returns the last index that a replica is known to have, and the time since the last contact with it.
+func (l *Leadership) FollowerProgress(id member.ID) (last uint64, sinceContact time.Duration) {
 	e := l.engine
 	if id.String() == l.group.id {
 		return e.raft.LastIndex(), 0

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/shard/member"
 )
 
-// While Raft waits for its disk, it neither notices that another node leads nor answers vote requests. These rules keep
+// While Raft waits for its disk, it neither notices that another node leads nor handles vote requests. These rules keep
 // a group working with slow disks:
 //
 //   - A leader with a slow write gives way only to a majority that writes quickly. Any other leader would wait for the
@@ -68,8 +68,9 @@ func (g *Group) AdjustElectionTimeout(longestWrite func(node string) time.Durati
 func (g *Group) longestElectionWrite(longestWrite func(node string) time.Duration) time.Duration {
 	e := g.engine.Load()
 	voters := e.voters()
-	own := longestWrite(g.cfg.Node)
-	slowest, responding := own, []time.Duration{own}
+
+	local := longestWrite(g.cfg.Node)
+	slowest, responding := local, []time.Duration{local}
 	for _, id := range voters {
 		if id == g.id {
 			continue
@@ -80,11 +81,12 @@ func (g *Group) longestElectionWrite(longestWrite func(node string) time.Duratio
 			responding = append(responding, write)
 		}
 	}
+
 	if len(responding) <= len(voters)/2 {
 		return slowest
 	}
 	slices.Sort(responding)
-	return max(own, responding[len(voters)/2])
+	return max(local, responding[len(voters)/2])
 }
 
 // respondsWithoutLeader reports whether this replica has lost its leader, and can count on another voter to elect the next.
@@ -109,7 +111,7 @@ func (g *Group) staleLeader() string {
 }
 
 // setTimeouts sets Raft's timeouts for its current role. On slow disks, a follower also waits longer before it stands for
-// election itself: the candidate that it has endorsed has to store its term before it asks for votes, and a second
+// election itself: the candidate that it has endorsed has to store its term before it requests votes, and a second
 // candidate would split them. A leader keeps the usual timeouts, which control its heartbeats, and how long a failed
 // transfer blocks writes.
 //

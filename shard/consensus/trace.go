@@ -18,8 +18,8 @@ const tracedEntries = 64
 // EntryTrace records when a log entry reached each stage on its leader. A zero time is unknown.
 type EntryTrace struct {
 	Index     uint64
-	Stored    time.Time     // on the leader's disk
-	CPUWait   time.Duration // during that write
+	Stored    time.Time     // when the entry reached the leader's disk
+	CPUWait   time.Duration // time spent waiting for the CPU during that write
 	Committed time.Time     // known to be committed, just before it was applied
 	Applied   time.Time
 	Follower  Follower // whose acknowledgement completed the quorum
@@ -52,8 +52,8 @@ func (m *entryTraces) recordApplied(entries []*raft.Log, committed time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, e := range entries {
-		if at := &m.latest[e.Index%tracedEntries]; at.Index == e.Index {
-			at.Committed, at.Applied = committed, now
+		if trace := &m.latest[e.Index%tracedEntries]; trace.Index == e.Index {
+			trace.Committed, trace.Applied = committed, now
 		}
 	}
 }
@@ -63,10 +63,10 @@ func (m *entryTraces) recordAcknowledged(entries []*raft.Log, f Follower, needed
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, e := range entries {
-		if at := &m.latest[e.Index%tracedEntries]; at.Index == e.Index {
-			at.acks++
-			if at.acks == needed {
-				at.Follower = f
+		if trace := &m.latest[e.Index%tracedEntries]; trace.Index == e.Index {
+			trace.acks++
+			if trace.acks == needed {
+				trace.Follower = f
 			}
 		}
 	}
@@ -75,8 +75,8 @@ func (m *entryTraces) recordAcknowledged(entries []*raft.Log, f Follower, needed
 func (m *entryTraces) find(index uint64) EntryTrace {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if at := m.latest[index%tracedEntries]; at.Index == index {
-		return at
+	if trace := m.latest[index%tracedEntries]; trace.Index == index {
+		return trace
 	}
 	return EntryTrace{}
 }
@@ -92,6 +92,7 @@ func (g *Group) AwaitedFollower() (waiting bool, f Follower) {
 	if e.raft.LastIndex() < oldest {
 		return false, f
 	}
+
 	since := g.traces.find(oldest).Stored
 	voters := e.voters()
 	needed := len(voters) / 2
@@ -106,6 +107,7 @@ func (g *Group) AwaitedFollower() (waiting bool, f Follower) {
 			lacking[id] = heard
 		}
 	}
+
 	// The followers that were heard last are likely to acknowledge it first.
 	order := slices.SortedFunc(maps.Keys(lacking), func(a, b string) int { return lacking[b].Compare(lacking[a]) })
 	if needed < 1 || needed > len(order) || since.IsZero() {

@@ -14,7 +14,7 @@ import (
 )
 
 // transferPause is the pause after a failed transfer. Raft may have left a message for the goroutine that replicates to
-// the peer, which is now waiting for the peer. A second message before the first one is read would block Raft for ever,
+// the peer, which is now waiting for the peer. A second message before the first one is read would block Raft forever,
 // and all writes with it. After this time, the leader also knows again which nodes follow it; see successor.
 const transferPause = 15 * time.Second
 
@@ -41,8 +41,8 @@ func (g *Group) TransferToSuccessor(ctx context.Context, accepts func(node strin
 
 // successor returns the id of the voter with the longest log among those that follow this leader and accept the
 // leadership, or "". If several logs are equally long, it returns the voter that was heard last, because the others may
-// just have been cut off. Raft itself would choose by the entries that it has sent, even to a node that is down, and
-// would refuse writes while it waits.
+// just have been partitioned. Raft itself would choose by the entries that it has sent, even to an unreachable node, and
+// would reject writes while it waits.
 func (g *Group) successor(accepts func(node string) bool) (successor string) {
 	e := g.engine.Load()
 	var furthest uint64
@@ -52,8 +52,10 @@ func (g *Group) successor(accepts func(node string) bool) (successor string) {
 		if !ok || last < furthest || !accepts(member.Parse(id).Node) {
 			continue
 		}
-		if at := e.peers.LastHeard(id); successor == "" || last > furthest || at > heard {
-			successor, furthest, heard = id, last, at
+		if lastHeard := e.peers.LastHeard(id); successor == "" || last > furthest || lastHeard > heard {
+			successor = id
+			furthest = last
+			heard = lastHeard
 		}
 	}
 	return successor
@@ -83,6 +85,7 @@ func (g *Group) transferToReplica(ctx context.Context, id string) error {
 	if failed := g.transferFailed.Load(); failed != nil && time.Since(*failed) < transferPause {
 		return fmt.Errorf("transfer leadership of shard %d: %w", g.cfg.Shard, errTransferPause)
 	}
+
 	e := g.engine.Load()
 	defer e.peers.BeginTransfer()()
 	var future raft.LeadershipTransferFuture
@@ -91,6 +94,7 @@ func (g *Group) transferToReplica(ctx context.Context, id string) error {
 	} else {
 		future = e.raft.LeadershipTransferToServer(raft.ServerID(id), raft.ServerAddress(id))
 	}
+
 	err := e.await(ctx, future)
 	if errors.Is(err, raft.ErrNotLeader) {
 		return nil // another node leads already, and Raft has not started a transfer
@@ -104,21 +108,21 @@ func (g *Group) transferToReplica(ctx context.Context, id string) error {
 	return nil
 }
 
-// transferRejections detects that Raft is stuck in a leadership transfer. An interrupted transfer can make Raft refuse
-// entries for ever, even as the leader of later terms.
+// transferRejections detects that Raft is stuck in a leadership transfer. An interrupted transfer can make Raft reject
+// entries forever, even as the leader of later terms.
 type transferRejections struct {
 	mu          sync.Mutex // guards what follows
 	since, last time.Time
 }
 
-// onRejectedEntry records that Raft has refused an entry because of a transfer, and has Raft replaced if it is stuck.
+// onRejectedEntry records that Raft has rejected an entry because of a transfer, and has Raft replaced if it is stuck.
 func (g *Group) onRejectedEntry() {
 	if g.rejections.add(time.Now(), g.cfg.Timing.Election) {
 		notify.Wake(g.raftStuck)
 	}
 }
 
-// add records a refusal, and reports whether they have gone on for longer than any transfer takes.
+// add records a rejection, and reports whether rejections have lasted longer than any transfer takes.
 func (f *transferRejections) add(now time.Time, election time.Duration) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()

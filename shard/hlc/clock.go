@@ -43,7 +43,7 @@ type Clock struct {
 
 	highestKnown   atomic.Uint64          // highest revision that this node has issued or received
 	highestApplied atomic.Uint64          // highest revision that clients may learn; see HighestApplied
-	bounds         atomic.Pointer[bounds] // from the peers' clocks; replaced whole
+	bounds         atomic.Pointer[bounds] // derived from the peers' clocks; replaced, never modified
 
 	mu    sync.Mutex         // guards what follows, and the replacement of bounds
 	peers map[string]reading // by node
@@ -64,7 +64,7 @@ func New(cfg Config) *Clock {
 	return c
 }
 
-// Now returns the revision of the present moment: that of the trusted wall clock, or the
+// Now returns the revision for the current time, according to the trusted wall clock, or the
 // highest known revision if that is higher. Later calls may return the same revision, or a
 // lower one if no shard has issued the first.
 func (c *Clock) Now() uint64 {
@@ -118,26 +118,27 @@ func raiseTo(v *atomic.Uint64, rev uint64) {
 // HighestApplied returns the highest revision that is known to be applied somewhere; 0: none. Clients
 // learn no higher one, because they send it with later requests. All nodes may have forgotten a
 // revision that was only proposed, or that came from a clock that has been corrected since.
-// Observe would then refuse the client.
+// Observe would then reject the client.
 func (c *Clock) HighestApplied() uint64 {
 	return c.highestApplied.Load()
 }
 
-// Observe makes a revision known that a client has sent. It refuses a revision that no shard is
-// known to have issued and that is more than MaxAhead ahead of now. Otherwise one bad client
-// could move all revisions into the future, for good. The error is an *AheadError. See
-// allowAhead for the exception.
+// Observe records a revision that a client has sent. It rejects a revision that no shard is known to have issued and that
+// is more than MaxAhead ahead of now. Otherwise one bad client could permanently move all revisions into the future. The
+// error is an *AheadError. See allowAhead for the exception.
 func (c *Clock) Observe(rev uint64) error {
 	known := c.highestKnown.Load()
 	if rev <= known {
 		return nil
 	}
+
 	t, ok := c.trustedTime()
 	if !ok {
-		// This clock issues no revisions by its wall clock yet. But it must not refuse clients that
+		// This clock issues no revisions by its wall clock yet. But it must not reject clients that
 		// other nodes have served.
 		t = c.cfg.WallClock()
 	}
+
 	limit := max(known, revision.FromTime(t.Add(MaxAhead)))
 	if rev > limit && !c.allowAhead(rev) {
 		if m := c.cfg.Metrics; m != nil {
@@ -145,27 +146,30 @@ func (c *Clock) Observe(rev uint64) error {
 		}
 		return &AheadError{Revision: rev, Limit: limit}
 	}
+
 	c.ObserveIssued(rev)
 	return nil
 }
 
 // allowAhead reports whether the clock may accept a client's revision although it is more than
-// MaxAhead ahead of now. A wrong clock may have moved revisions ahead of the time for good. Then
+// MaxAhead ahead of now. A wrong clock may have moved revisions ahead of the time permanently. Then
 // a client may bring such a revision from one node before another node has heard of it. But
 // clients could also use this to move revisions further and further. So the sum of all steps is
 // bounded by the time that has passed (credit).
 func (c *Clock) allowAhead(rev uint64) bool {
-	told := c.highestApplied.Load()
-	if told == 0 {
+	applied := c.highestApplied.Load()
+	if applied == 0 {
 		return false
 	}
-	most := revision.FromDuration(MaxAhead)
+
+	maxCredit := revision.FromDuration(MaxAhead)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	passed := (c.elapsed() - c.creditAt).Truncate(time.Millisecond)
-	c.credit = min(c.credit+revision.FromDuration(passed), most)
+	c.credit = min(c.credit+revision.FromDuration(passed), maxCredit)
 	c.creditAt += passed // parts of a millisecond count the next time
-	from := max(told, c.highestKnown.Load())
+
+	from := max(applied, c.highestKnown.Load())
 	if rev > from && rev-from > c.credit {
 		return false
 	}
@@ -192,10 +196,10 @@ func (c *Clock) trustedTime() (t time.Time, ok bool) {
 	if b.awaitingPeers {
 		return time.Time{}, false
 	}
-	own := offsetOf(c.cfg.WallClock(), elapsed)
-	offset, good := b.trustedOffset(own, MaxAhead)
-	if c.wallClockIgnored.Load() == good {
-		c.report(own-offset, elapsed, good)
+	local := offsetOf(c.cfg.WallClock(), elapsed)
+	offset, trusted := b.trustedOffset(local, MaxAhead)
+	if c.wallClockIgnored.Load() == trusted {
+		c.report(local-offset, elapsed, trusted)
 	}
 	return offset.timeAt(elapsed), true
 }

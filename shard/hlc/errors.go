@@ -10,7 +10,7 @@ import (
 // AheadError means that a client's revision is further ahead of the time than clocks may
 // differ, and that no shard is known to have issued it.
 type AheadError struct {
-	Revision uint64 // refused
+	Revision uint64 // the rejected revision
 	Limit    uint64 // highest revision that would have been accepted
 }
 

@@ -44,7 +44,7 @@ type reading struct {
 type bounds struct {
 	low, high     offset
 	peerMedian    offset        // median of the peers alone, if hasReadings
-	hasReadings   bool          // at least one peer counts
+	hasReadings   bool          // at least one peer has a valid reading
 	awaitingPeers bool          // the cluster has peers, and there is no reading of any yet
 	expires       time.Duration // monotonic: when the first of the readings gets too old
 }
@@ -96,12 +96,12 @@ func boundsOf(readings []reading) *bounds {
 
 // trustedOffset returns this node's offset and true if the offset is within the tolerance of the
 // median. Otherwise it returns the median and false.
-func (b *bounds) trustedOffset(own offset, tolerance time.Duration) (offset, bool) {
-	median := min(max(own, b.low), b.high)
-	if d := own.minus(median); d > tolerance || d < -tolerance {
+func (b *bounds) trustedOffset(local offset, tolerance time.Duration) (offset, bool) {
+	median := min(max(local, b.low), b.high)
+	if d := local.minus(median); d > tolerance || d < -tolerance {
 		return median, false
 	}
-	return own, true
+	return local, true
 }
 
 // ObservePeerClock takes a reading of a peer's wall clock, from a message that has just arrived and
@@ -173,25 +173,26 @@ func (c *Clock) computeBounds(elapsed time.Duration) *bounds {
 // trusted. One that was wrong is ignored until it is back where the peers' clocks were.
 func (c *Clock) boundsWithoutReadings(elapsed time.Duration) *bounds {
 	last := c.bounds.Load()
-	if _, good := last.trustedOffset(offsetOf(c.cfg.WallClock(), elapsed), MaxAhead); good {
+	if _, trusted := last.trustedOffset(offsetOf(c.cfg.WallClock(), elapsed), MaxAhead); trusted {
 		return unbounded()
 	}
 	return &bounds{low: last.low, high: last.high, expires: elapsed + PeerReadingTTL}
 }
 
-// report logs that this node's clock has become good or bad.
-func (c *Clock) report(off offset, elapsed time.Duration, good bool) {
-	if !c.wallClockIgnored.CompareAndSwap(good, !good) {
+// report logs that this node's clock has become trusted or untrusted.
+func (c *Clock) report(off offset, elapsed time.Duration, trusted bool) {
+	if !c.wallClockIgnored.CompareAndSwap(trusted, !trusted) {
 		return
 	}
 	if m := c.cfg.Metrics; m != nil {
-		m.trusted.Set(map[bool]float64{false: 0, true: 1}[good])
+		m.trusted.Set(map[bool]float64{false: 0, true: 1}[trusted])
 	}
+
 	last := c.reportedAt.Load()
 	if int64(elapsed)-last < int64(reportEvery) || !c.reportedAt.CompareAndSwap(last, int64(elapsed)) {
 		return
 	}
-	if good {
+	if trusted {
 		c.cfg.Logger.Info("wall clock is back in sync with the other nodes")
 		return
 	}

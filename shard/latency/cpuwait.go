@@ -18,7 +18,7 @@ type CPUWait struct {
 	mu           sync.Mutex // guards the fields below
 	total        time.Duration
 	countedUntil time.Time
-	writes       int       // in progress
+	writes       int       // number of writes in progress
 	probeDue     time.Time // zero: no probe is scheduled
 }
 

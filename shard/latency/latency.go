@@ -1,5 +1,5 @@
 // Package latency measures how long writes to a disk take, and decides whether the disk is slow. Two kinds of writes are
-// measured: those of a node to its own log, and the appends that a leader sends to its followers.
+// measured: a node's writes to its own log, and the appends that a leader sends to its followers.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package latency
@@ -30,10 +30,10 @@ type Window struct {
 	CPUWait CPUWait
 
 	mu       sync.Mutex            // guards the fields below
-	started  time.Time             // at the first write
+	started  time.Time             // time of the first write
 	buckets  [windowSeconds]bucket // by second since started, modulo windowSeconds
 	slowEnds time.Time             // when the last slow write ended
-	last     time.Duration         // of the last write
+	last     time.Duration         // duration of the last write
 }
 
 // bucket has the writes that ended within one second.
@@ -53,6 +53,7 @@ func (w *Window) RecordWithCPUWait(elapsed, cpuWait time.Duration) {
 	now := time.Now()
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	if w.started.IsZero() {
 		w.started = now
 	}
@@ -61,6 +62,7 @@ func (w *Window) RecordWithCPUWait(elapsed, cpuWait time.Duration) {
 	if b.second != second {
 		*b = bucket{second: second}
 	}
+
 	w.last = took
 	b.Writes++
 	b.total += took
@@ -68,6 +70,7 @@ func (w *Window) RecordWithCPUWait(elapsed, cpuWait time.Duration) {
 	if took < timing.SlowWrite {
 		return
 	}
+
 	// Shards write at the same time and wait for the same fsync. It counts once.
 	if alone := min(took, now.Sub(w.slowEnds)); alone >= timing.SlowWrite {
 		b.SlowWrites++
@@ -80,21 +83,26 @@ func (w *Window) RecordWithCPUWait(elapsed, cpuWait time.Duration) {
 type Summary struct {
 	Writes       int
 	SlowWrites   int           // those that overlap count once
-	SlowTime     time.Duration // during which slow writes were under way
-	Mean         time.Duration // of all writes
+	SlowTime     time.Duration // total time during which slow writes were in progress
+	Mean         time.Duration // includes fast and slow writes
 	Longest      time.Duration
 	LastDuration time.Duration // also if it ended before the window
 }
 
-// Summary returns the current figures. running is the time that the longest write under way has taken so far; 0: there
-// is none, or the time is unknown.
+// Summary returns the current statistics. running is the time that the longest write in progress has taken so far, or 0 if
+// there is none or the time is unknown.
 func (w *Window) Summary(running time.Duration) (sum Summary) {
 	now := time.Now()
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	if alone := min(running, now.Sub(w.slowEnds)); alone >= timing.SlowWrite {
-		sum.Writes, sum.SlowWrites, sum.SlowTime, sum.Longest = 1, 1, alone, running
+		sum.Writes = 1
+		sum.SlowWrites = 1
+		sum.SlowTime = alone
+		sum.Longest = running
 	}
+
 	oldest := int64(now.Sub(w.started)/time.Second) - windowSeconds
 	total := sum.Longest
 	for _, b := range w.buckets {
@@ -107,6 +115,7 @@ func (w *Window) Summary(running time.Duration) (sum Summary) {
 		sum.Longest = max(sum.Longest, b.Longest)
 		total += b.total
 	}
+
 	sum.LastDuration = w.last
 	sum.Mean = total / time.Duration(max(sum.Writes, 1))
 	return sum

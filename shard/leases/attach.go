@@ -34,9 +34,9 @@ type attachment struct {
 
 // pendingAttachments has the attachments that this leader is about to create.
 //
-// The lease's shard has recorded each of these slots, or is doing so. After the end of the lease, it asks each recorded
-// slot once to delete its keys and its attachment. No attachment may be created after that, so deleteAttached cancels
-// those that are pending (ARCHITECTURE, invariant 12).
+// The lease's shard has recorded each of these slots, or is doing so. After the lease ends, it has each recorded slot
+// delete its keys and its attachment, once. No attachment may be created after that, so deleteAttached cancels those that
+// are pending (ARCHITECTURE, invariant 12).
 //
 // They need not be replicated: an attachment has no effect if it is proposed in one term and applied in another.
 type pendingAttachments struct {
@@ -44,7 +44,7 @@ type pendingAttachments struct {
 	attempts map[attemptKey][]*attempt
 }
 
-// attemptKey identifies attempts that can still succeed in a term. Those of earlier terms cannot.
+// attemptKey identifies attempts that can still succeed in a term. Attempts from earlier terms cannot.
 type attemptKey struct {
 	term uint64
 	attachment
@@ -63,27 +63,27 @@ func (a *pendingAttachments) begin(key attemptKey) *attempt {
 	if a.attempts == nil {
 		a.attempts = make(map[attemptKey][]*attempt)
 	}
-	at := &attempt{done: make(chan struct{})}
-	a.attempts[key] = append(a.attempts[key], at)
-	return at
+	pending := &attempt{done: make(chan struct{})}
+	a.attempts[key] = append(a.attempts[key], pending)
+	return pending
 }
 
 // mayPropose reports whether an attempt may be proposed, because it was not cancelled. It cannot be cancelled
 // afterwards.
-func (a *pendingAttachments) mayPropose(at *attempt) bool {
+func (a *pendingAttachments) mayPropose(pending *attempt) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	at.proposed = !at.cancelled
-	return at.proposed
+	pending.proposed = !pending.cancelled
+	return pending.proposed
 }
 
-func (a *pendingAttachments) end(key attemptKey, at *attempt) {
+func (a *pendingAttachments) end(key attemptKey, pending *attempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	close(at.done)
+	close(pending.done)
 	left := a.attempts[key][:0]
 	for _, other := range a.attempts[key] {
-		if other != at {
+		if other != pending {
 			left = append(left, other)
 		}
 	}
@@ -98,16 +98,17 @@ func (a *pendingAttachments) end(key attemptKey, at *attempt) {
 func (a *pendingAttachments) cancel(ctx context.Context, key attemptKey) error {
 	a.mu.Lock()
 	var proposed []*attempt
-	for _, at := range a.attempts[key] {
-		at.cancelled = !at.proposed
-		if at.proposed {
-			proposed = append(proposed, at)
+	for _, pending := range a.attempts[key] {
+		pending.cancelled = !pending.proposed
+		if pending.proposed {
+			proposed = append(proposed, pending)
 		}
 	}
 	a.mu.Unlock()
-	for _, at := range proposed {
+
+	for _, pending := range proposed {
 		select {
-		case <-at.done:
+		case <-pending.done:
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
@@ -119,26 +120,29 @@ func (a *pendingAttachments) cancel(ctx context.Context, key attemptKey) error {
 // attached to it. It fails with the same errors as Replica.Propose.
 //
 // It also returns nil if the lease has ended. The caller then proposes its put without an attachment, and the state
-// machine refuses that. Only the state machine can tell whether an earlier attempt of the same put has succeeded.
+// machine rejects that. Only the state machine can tell whether an earlier attempt of the same put has succeeded.
 //
 // It returns slot.ErrWrongShard if the slot moves meanwhile, or while this node's map does not have the new shard
 // of the lease.
 func (l *Lessor) EnsureAttachment(ctx context.Context, lease uint64, s uint16) error {
 	owned, layout := l.replica.Slots()
 	if owned.Has(slot.OfLease(lease)) || l.replica.Leases().HasAttachment(lease, s) {
-		return nil // in the lease's own shard, the put creates the attachment
+		// In the lease's own shard, the put itself creates the attachment.
+		return nil
 	}
 	leaseShard := l.replica.ShardOf(uint32(slot.OfLease(lease)))
 	if leaseShard == l.shard || !owned.Has(s) {
 		return fmt.Errorf("attach to lease %d: %w", lease, slot.ErrWrongShard)
 	}
+
 	term, err := l.replica.AwaitLeadership(ctx)
 	if err != nil {
 		return err
 	}
+
 	key := attemptKey{term, attachment{lease, uint32(s)}}
-	at := l.pending.begin(key)
-	defer l.pending.end(key, at)
+	pending := l.pending.begin(key)
+	defer l.pending.end(key, pending)
 	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseRegisterSlot{
 		LeaseRegisterSlot: &logpb.LeaseRegisterSlot{Lease: lease, Slot: key.slot},
 	}})
@@ -149,7 +153,7 @@ func (l *Lessor) EnsureAttachment(ctx context.Context, lease uint64, s uint16) e
 	if !reply.GetLeaseRegisterSlot().GetRegistered() {
 		return l.cancelPending(ctx, key.attachment)
 	}
-	if !l.pending.mayPropose(at) {
+	if !l.pending.mayPropose(pending) {
 		return l.EnsureAttachment(ctx, lease, s) // only the lease's shard can confirm that the lease has ended
 	}
 
@@ -163,7 +167,7 @@ func (l *Lessor) EnsureAttachment(ctx context.Context, lease uint64, s uint16) e
 		// Another shard may have had the slot meanwhile, and reported that its keys are deleted.
 		return fmt.Errorf("attach to lease %d: %w: slots have moved", lease, slot.ErrWrongShard)
 	case outcomes[0].Code != fsm.OK:
-		return l.replica.NotLeader() // a new term has begun, so the caller tries again
+		return l.replica.NotLeader() // a new term has begun, so the caller retries
 	}
 	return nil
 }
@@ -192,6 +196,7 @@ func (l *Lessor) EnsureAttachments(ctx context.Context, t *logpb.Txn) error {
 	if len(needed) == 0 {
 		return nil
 	}
+
 	// failed is done after the first error, and only then. Attachments in progress are not canceled.
 	attaching, failed := errgroup.WithContext(context.WithoutCancel(ctx))
 	attaching.SetLimit(maxParallelAttachments)
@@ -206,13 +211,13 @@ func (l *Lessor) EnsureAttachments(ctx context.Context, t *logpb.Txn) error {
 
 // Serve handles requests of the lessors of other shards.
 func (l *Lessor) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-	switch what := req.Op.(type) {
+	switch op := req.Op.(type) {
 	case *peerpb.ShardRequest_LeaseRegisterSlot:
-		return l.recordSlot(ctx, what.LeaseRegisterSlot)
+		return l.recordSlot(ctx, op.LeaseRegisterSlot)
 	case *peerpb.ShardRequest_LeaseOwner:
-		return l.localOwner(ctx, what.LeaseOwner)
+		return l.localOwner(ctx, op.LeaseOwner)
 	case *peerpb.ShardRequest_LeaseDrop:
-		left, err := l.deleteAttached(ctx, what.LeaseDrop)
+		left, err := l.deleteAttached(ctx, op.LeaseDrop)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_LeaseDrop{LeaseDrop: &peerpb.LeaseDropReply{Remaining: left}}}, err
 	}
 	return nil, fmt.Errorf("shard %d: unknown kind of request", l.shard)
@@ -245,23 +250,27 @@ func (l *Lessor) deleteAttached(ctx context.Context, op *logpb.LeaseDrop) (left 
 	if err != nil {
 		return nil, err
 	}
+
 	owned, layout := l.replica.Slots()
 	if !slices.ContainsFunc(op.Slots, func(s *logpb.LeaseSlot) bool { return owned.Has(uint16(s.Slot)) }) {
 		return op.Slots, nil
 	}
+
 	for _, s := range op.Slots {
 		if err := l.pending.cancel(ctx, attemptKey{term, attachment{s.Lease, s.Slot}}); err != nil {
 			return nil, err
 		}
 	}
+
 	g := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Drop{Drop: op}})
 	if _, err := l.replica.Propose(ctx, g, 0); err != nil {
 		return nil, err
 	}
 	left = l.slotsNotDone(layout, op.Slots)
 	if len(left) < len(op.Slots) {
-		return left, nil // report progress at once, before waiting for transactions
+		return left, nil // report progress immediately, before waiting for transactions
 	}
+
 	if accesses := l.accessesOfDeletion(left); l.replica.HasConflict(accesses...) {
 		ctx, cancel := context.WithTimeout(ctx, maxDropWait)
 		defer cancel()
@@ -274,31 +283,31 @@ func (l *Lessor) deleteAttached(ctx context.Context, op *logpb.LeaseDrop) (left 
 }
 
 // slotsNotDone returns the slots that are not done, because they still have an attachment for their lease, or belong to
-// another shard. The lease's shard asks for these again. A layout is the revision at which the shard's slots last
-// changed. If it is not the given one any more, the result is uncertain, and slotsNotDone returns all.
-func (l *Lessor) slotsNotDone(layout uint64, all []*logpb.LeaseSlot) (some []*logpb.LeaseSlot) {
+// another shard. The lease's shard retries these. A layout is the revision at which the shard's slots last changed. If it
+// has changed again, the result is uncertain, and slotsNotDone returns all slots.
+func (l *Lessor) slotsNotDone(layout uint64, slots []*logpb.LeaseSlot) (remaining []*logpb.LeaseSlot) {
 	owned, _ := l.replica.Slots()
-	for _, s := range all {
+	for _, s := range slots {
 		if l.replica.Leases().HasAttachment(s.Lease, uint16(s.Slot)) || !owned.Has(uint16(s.Slot)) {
-			some = append(some, s)
+			remaining = append(remaining, s)
 		}
 	}
-	if _, now := l.replica.Slots(); now != layout {
-		return all
+	if _, current := l.replica.Slots(); current != layout {
+		return slots
 	}
-	return some
+	return remaining
 }
 
 // accessesOfDeletion returns the accesses of the next entry that deletes keys in these slots, at most fsm.MaxLeaseDropKeys.
-func (l *Lessor) accessesOfDeletion(all []*logpb.LeaseSlot) (accesses []conflict.Access) {
-	most := fsm.MaxLeaseDropKeys
-	for _, s := range all {
+func (l *Lessor) accessesOfDeletion(slots []*logpb.LeaseSlot) (accesses []conflict.Access) {
+	limit := fsm.MaxLeaseDropKeys
+	for _, s := range slots {
 		accesses = append(accesses, conflict.Lease(s.Lease, true))
-		keys, _ := l.replica.Leases().KeysInSlot(s.Lease, uint16(s.Slot), most)
+		keys, _ := l.replica.Leases().KeysInSlot(s.Lease, uint16(s.Slot), limit)
 		for _, key := range keys {
 			accesses = append(accesses, conflict.Key(key, true))
 		}
-		most -= len(keys)
+		limit -= len(keys)
 	}
 	return accesses
 }

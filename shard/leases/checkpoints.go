@@ -51,11 +51,12 @@ func (l *Lessor) Checkpoint(ctx context.Context) error {
 	}
 }
 
-// writeCheckpoints sets and clears checkpoints until ctx ends.
+// writeCheckpoints sets and clears checkpoints until ctx is done.
 func (l *Lessor) writeCheckpoints(ctx context.Context, term uint64) {
 	c := checkpointer{replica: l.replica, timers: l.timers, term: term}
 	ticker := time.NewTicker(checkpointTick)
 	defer ticker.Stop()
+
 	for {
 		var err error
 		select {
@@ -69,6 +70,7 @@ func (l *Lessor) writeCheckpoints(ctx context.Context, term uint64) {
 		case <-ctx.Done():
 			return
 		}
+
 		if err != nil {
 			l.logger.Debug("failed to write a lease checkpoint", "error", err)
 			_ = notify.Pause(ctx, clearRetryPause)
@@ -76,12 +78,13 @@ func (l *Lessor) writeCheckpoints(ctx context.Context, term uint64) {
 	}
 }
 
-// writeDue writes the checkpoints and the clock if they are due. If all is set, they are all due.
-func (c checkpointer) writeDue(ctx context.Context, all bool) error {
+// writeDue writes the checkpoints and the clock if they are due. If force is set, they are all due.
+func (c checkpointer) writeDue(ctx context.Context, force bool) error {
 	if c.replica.FeatureLevel() < level.LeaseCheckpoints {
 		return nil
 	}
-	due, clockDue := c.timers.dueCheckpoints(all)
+
+	due, clockDue := c.timers.dueCheckpoints(force)
 	for {
 		start, n := time.Now(), min(len(due), maxLeasesPerCheckpoint)
 		if err := c.write(ctx, due[:n], clockDue); err != nil {
@@ -91,13 +94,13 @@ func (c checkpointer) writeDue(ctx context.Context, all bool) error {
 		if len(due) == 0 {
 			return nil
 		}
-		if !all {
+		if !force {
 			_ = notify.Pause(ctx, pauseForWriters(time.Since(start)))
 		}
 	}
 }
 
-// write proposes one command that sets the checkpoints of some leases, and clears those of renewed leases. If there is
+// write proposes one command that sets the given leases' checkpoints, and clears renewed leases' checkpoints. If there are
 // neither, it proposes the command only if clockDue is set.
 func (c checkpointer) write(ctx context.Context, set []*timer, clockDue bool) error {
 	b := c.timers.beginCheckpoint(set)

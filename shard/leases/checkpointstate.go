@@ -96,12 +96,12 @@ func (t *timers) outdateCheckpoint(l *timer) {
 	notify.Wake(t.clearWanted)
 }
 
-// uncleared returns those of some renewed leases whose checkpoints are not cleared yet, and a channel that is closed when
-// that may have changed. Once the term's timers have stopped, the result is empty.
-func (t *timers) uncleared(some []*timer) (left []*timer, changed <-chan struct{}) {
+// uncleared returns the renewed leases whose checkpoints are not cleared yet, and a channel that is closed when that may
+// have changed. Once the term's timers have stopped, the result is empty.
+func (t *timers) uncleared(renewed []*timer) (left []*timer, changed <-chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, l := range some {
+	for _, l := range renewed {
 		if _, waiting := t.checkpoints.outdated[l]; waiting {
 			left = append(left, l)
 		}
@@ -109,15 +109,16 @@ func (t *timers) uncleared(some []*timer) (left []*timer, changed <-chan struct{
 	return left, t.changed.Wait()
 }
 
-// dueCheckpoints returns the leases that need a checkpoint, and whether the clock has to be logged. If all is set, it
+// dueCheckpoints returns the leases that need a checkpoint, and whether the clock has to be logged. If force is set, it
 // ignores the delays and intervals.
-func (t *timers) dueCheckpoints(all bool) (due []*timer, clockDue bool) {
+func (t *timers) dueCheckpoints(force bool) (due []*timer, clockDue bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	s, now := &t.checkpoints, t.now()
 	for l := range s.unlogged { // any order
 		delay := l.checkpointDelay()
-		if all {
+		if force {
 			delay = time.Millisecond
 		}
 		if l.elapsed(now) >= delay {
@@ -125,13 +126,14 @@ func (t *timers) dueCheckpoints(all bool) (due []*timer, clockDue bool) {
 			due = append(due, l)
 		}
 	}
+
 	interval := slowCheckpointInterval
 	if s.fastCount > 0 {
 		interval = fastCheckpointInterval
 	}
 	// The ticks that call this are not exactly checkpointTick apart on the clock, so round to the nearest one.
 	intervalOver := now-s.clockLoggedAt >= interval-checkpointTick/2
-	return due, s.fastCount+s.slowCount > 0 && (all || intervalOver)
+	return due, s.fastCount+s.slowCount > 0 && (force || intervalOver)
 }
 
 // beginCheckpoint returns the next command. It sets the checkpoints of the due leases that were not renewed since
@@ -139,6 +141,7 @@ func (t *timers) dueCheckpoints(all bool) (due []*timer, clockDue bool) {
 func (t *timers) beginCheckpoint(due []*timer) checkpointBatch {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	now := t.now()
 	// All times are rounded down, so that a checkpoint never shortens a lease.
 	b := checkpointBatch{op: &logpb.LeaseCheckpoint{Layout: t.layoutRevision, ClockMs: uint64(now.Milliseconds())}}
@@ -148,6 +151,7 @@ func (t *timers) beginCheckpoint(due []*timer) checkpointBatch {
 		}
 		b.cleared, b.op.Clear = append(b.cleared, l), append(b.op.Clear, l.id)
 	}
+
 	for _, l := range due {
 		_, outdated := t.checkpoints.outdated[l]
 		if !l.checkpointDue || outdated || t.leases[l.id] != l {
@@ -165,6 +169,7 @@ func (t *timers) beginCheckpoint(due []*timer) checkpointBatch {
 func (t *timers) endCheckpoint(b checkpointBatch, succeeded bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	s := &t.checkpoints
 	if succeeded {
 		s.clockLoggedAt = milliseconds(b.op.ClockMs)
@@ -172,6 +177,7 @@ func (t *timers) endCheckpoint(b checkpointBatch, succeeded bool) {
 			l.mayBeLogged = false
 			delete(s.outdated, l)
 		}
+
 		// The state machine skips new checkpoints if the shard's slots have changed. They stay due then.
 		_, layout := t.state.Slots()
 		for _, l := range b.set {
@@ -181,6 +187,7 @@ func (t *timers) endCheckpoint(b checkpointBatch, succeeded bool) {
 		}
 		t.changed.Notify()
 	}
+
 	if len(s.outdated) > 0 {
 		notify.Wake(t.clearWanted)
 	}

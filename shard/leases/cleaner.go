@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// One request asks a shard to clean up at most maxCleanSlots slots, by deleting at most maxCleanKeys keys. More
+	// One request cleans up at most maxCleanSlots slots in a shard, by deleting at most maxCleanKeys keys. More
 	// would delay the shard's writers for too long.
 	maxCleanSlots = 64
 	maxCleanKeys  = 250
@@ -39,20 +39,22 @@ type cleaner struct {
 	busyShards map[uint32]bool // shards with requests under way
 }
 
-// run deletes keys and forgets leases until ctx ends.
+// run deletes keys and forgets leases until ctx is done.
 func (c *cleaner) run(ctx context.Context) {
 	c.deleted, c.busyShards = make(map[attachment]bool), make(map[uint32]bool)
-	var asking sync.WaitGroup
-	defer asking.Wait()
+	var wg sync.WaitGroup
+	defer wg.Wait()
+
 	for {
 		select {
 		case <-c.wake:
 		case <-ctx.Done():
 			return
 		}
+
 		ending := c.replica.Leases().Ending()
-		for shard, all := range c.nextRequests(ending) {
-			asking.Go(func() { c.cleanShard(ctx, shard, all) })
+		for shard, slots := range c.nextRequests(ending) {
+			wg.Go(func() { c.cleanShard(ctx, shard, slots) })
 		}
 		if err := c.forgetLeases(ctx, ending); err != nil {
 			_ = notify.Pause(ctx, cleanPause)
@@ -80,23 +82,25 @@ func (c *cleaner) nextRequests(ending []lock.LeaseInfo) map[uint32][]*logpb.Leas
 	return shards
 }
 
-// cleanShard asks a shard to delete attachments with their keys, in batches.
-func (c *cleaner) cleanShard(ctx context.Context, shard uint32, all []*logpb.LeaseSlot) {
-	for some := range slices.Chunk(all, maxCleanSlots) {
+// cleanShard has a shard delete attachments with their keys, in batches.
+func (c *cleaner) cleanShard(ctx context.Context, shard uint32, slots []*logpb.LeaseSlot) {
+	for batch := range slices.Chunk(slots, maxCleanSlots) {
 		began := time.Now()
-		left, err := c.requestCleanup(ctx, shard, some)
+		left, err := c.requestCleanup(ctx, shard, batch)
 		if err != nil {
-			c.logger.Debug("failed to delete attached keys; will retry", "on", shard, "slots", len(all), "error", err)
+			c.logger.Debug("failed to delete attached keys; will retry", "on", shard, "slots", len(slots), "error", err)
 			_ = notify.Pause(ctx, cleanPause)
 			break
 		}
-		c.markDeleted(some, left)
+
+		c.markDeleted(batch, left)
 		wait := pauseForWriters(time.Since(began))
-		if len(left) == len(some) {
+		if len(left) == len(batch) {
 			wait = max(wait, cleanPause) // the slots may have moved, and this node needs time to get the newer map
 		}
 		_ = notify.Pause(ctx, wait)
 	}
+
 	c.mu.Lock()
 	delete(c.busyShards, shard)
 	c.mu.Unlock()
@@ -105,18 +109,18 @@ func (c *cleaner) cleanShard(ctx context.Context, shard uint32, all []*logpb.Lea
 
 // requestCleanup sends one request to a shard, and returns the attachments that are not deleted yet. It has no time limit
 // of its own: a shard with slow disks would need as long for the next request, and never be done.
-func (c *cleaner) requestCleanup(ctx context.Context, shard uint32, some []*logpb.LeaseSlot) (left []*logpb.LeaseSlot, err error) {
+func (c *cleaner) requestCleanup(ctx context.Context, shard uint32, batch []*logpb.LeaseSlot) (left []*logpb.LeaseSlot, err error) {
 	reply, err := c.replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseDrop{
-		LeaseDrop: &logpb.LeaseDrop{Slots: some, Limit: maxCleanKeys},
+		LeaseDrop: &logpb.LeaseDrop{Slots: batch, Limit: maxCleanKeys},
 	}})
 	return reply.GetLeaseDrop().GetRemaining(), err
 }
 
 // markDeleted marks the attachments of a request as deleted, except for those that are left.
-func (c *cleaner) markDeleted(some, left []*logpb.LeaseSlot) {
+func (c *cleaner) markDeleted(batch, left []*logpb.LeaseSlot) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, s := range some {
+	for _, s := range batch {
 		c.deleted[attachment{s.Lease, s.Slot}] = true
 	}
 	for _, s := range left {
@@ -134,17 +138,19 @@ func (c *cleaner) forgetLeases(ctx context.Context, ending []lock.LeaseInfo) err
 		}
 	}
 	c.mu.Unlock()
-	for some := range slices.Chunk(finished, maxForgetsPerCommand) {
-		g := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Forget{Forget: &logpb.LeaseForget{Leases: some}}})
+
+	for batch := range slices.Chunk(finished, maxForgetsPerCommand) {
+		g := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Forget{Forget: &logpb.LeaseForget{Leases: batch}}})
 		if _, err := c.replica.Propose(ctx, g, 0); err != nil {
 			return err
 		}
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.DeleteFunc(c.deleted, func(s attachment, _ bool) bool {
-		_, there := c.replica.Leases().Get(s.lease)
-		return !there
+		_, exists := c.replica.Leases().Get(s.lease)
+		return !exists
 	})
 	return nil
 }

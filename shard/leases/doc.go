@@ -15,13 +15,13 @@
 //     This takes two log entries for the first key of a slot, and none for later ones.
 //  4. End. The lease expires, or [Lessor.Revoke] ends it. The same entry gives its locks to the next in their queues. From
 //     then on, no more slots are recorded for the lease.
-//  5. Delete. The leader of the lease's shard asks the owners of all recorded slots to delete the attached keys and the
-//     attachment (Lessor.deleteAttached), and repeats that until all have done so.
+//  5. Delete. The leader of the lease's shard has the owners of all recorded slots delete the attached keys and the
+//     attachment (Lessor.deleteAttached), and retries until all have done so.
 //  6. Forget. A last entry removes the lease.
 //
 // # Invariants
 //
-//   - No key outlives its lease. Each slot is recorded before it gets its attachment, and all recorded slots are asked
+//   - No key outlives its lease. Each slot is recorded before it gets its attachment, and all recorded slots are told
 //     to delete their keys. If an attachment is just being created, deleteAttached cancels it or waits for it. The state
 //     machine ignores attachments that were proposed in an earlier term.
 //   - With a correct clock, no lease ends before its TTL is over. Only the leader counts, and the command that ends
@@ -48,19 +48,19 @@
 //
 //   - If it led the lease's shard, the next leader continues the TTLs from their checkpoints, and gives leases without
 //     one their full TTL. It continues the deletions, because ended leases and their recorded slots are replicated.
-//   - If it led the shard of an attached key, the next leader has the attachment and the keys. The lease's shard repeats
-//     its request until it gets a reply.
+//   - If it led the shard of an attached key, the next leader has the attachment and the keys. The lease's shard retries
+//     its request until it gets a response.
 //   - While the lease's shard has no quorum, no lease ends, and no lock changes hands.
 //   - If the process is only paused, its clock for leases stops. So it does not expire leases whose renewals it missed.
 //
 // # When a slot moves
 //
 //   - The slot's leases move with it, with their locks and delays, and so do its attachments and attached keys (package
-//     lock). During the hand-over nobody counts their TTLs, and nobody can renew them.
+//     lock). During the handover no leader counts their TTLs, and clients cannot renew them.
 //   - A client that waits for a lock, or for the end of a lease, is woken in the old shard and waits again in the new one.
 //     The tickets keep their order.
-//   - With an old cluster map, the lease's shard may ask the previous owner of a recorded slot to delete keys. That shard
-//     replies that the slot is not done, and the lease's shard asks again with a newer map.
+//   - With a stale cluster map, the lease's shard may send the deletion to the previous owner of a recorded slot. That
+//     shard responds that the slot is not done, and the lease's shard retries with a newer map.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package leases

@@ -20,13 +20,14 @@ const Unconfirmed time.Duration = -1
 // same errors as Replica.Linearize. After an error, the leases may have been renewed or not.
 func (l *Lessor) KeepAlive(ctx context.Context, leases []uint64) ([]time.Duration, error) {
 	for {
-		// In this order: the TTLs restart now, but the caller must not rely on that before Linearize has proved that there
-		// was no later leader, which could have ended the leases or written checkpoints.
+		// Renew first: the TTLs restart now, but the caller must not rely on that before Linearize has proved that there was no
+		// later leader, which could have ended the leases or written checkpoints.
 		renewedIn, outdated := l.timers.renew(leases)
 		outdated, err := l.awaitCleared(ctx, outdated, len(outdated) < len(leases))
 		if err != nil {
 			return nil, err
 		}
+
 		if err := l.replica.Linearize(ctx); err != nil {
 			return nil, err
 		}
@@ -34,12 +35,14 @@ func (l *Lessor) KeepAlive(ctx context.Context, leases []uint64) ([]time.Duratio
 		if err != nil {
 			return nil, err
 		}
+
 		// Read the TTLs before the last check of the term: stopped timers no longer know whose end was proposed.
 		ttls := l.timers.ttls(leases)
 		if term == renewedIn && l.timers.runningTerm() == term {
 			markUnconfirmed(ttls, leases, outdated)
 			return ttls, nil
 		}
+
 		// The timers of this term start from the checkpoints in the log, and have not seen the renewal.
 		if err := l.awaitTimers(ctx); err != nil {
 			return nil, err
@@ -67,10 +70,12 @@ func (l *Lessor) awaitCleared(ctx context.Context, outdated []*timer, shared boo
 	if len(outdated) == 0 {
 		return nil, nil
 	}
+
 	var timeout <-chan time.Time
 	if shared {
 		timeout = time.After(maxSharedClearWait)
 	}
+
 	for {
 		left, changed := l.timers.uncleared(outdated)
 		if len(left) == 0 {

@@ -60,9 +60,9 @@ type Replica interface {
 	// when the outcome is known, or when the leadership has ended.
 	ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error)
 	// HasConflict reports whether a prepared transaction conflicts with the accesses.
-	HasConflict(all ...conflict.Access) bool
+	HasConflict(accesses ...conflict.Access) bool
 	// ProposeInTurn waits until nothing conflicts with the accesses, and then proposes. It fails if the term has ended.
-	ProposeInTurn(ctx context.Context, term uint64, g *logpb.Group, all []conflict.Access) (*fsm.Outcome, error)
+	ProposeInTurn(ctx context.Context, term uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error)
 
 	// Call sends a request to the leader of a shard, on any node, and retries until it gets a reply. It returns
 	// slot.ErrWrongShard if the shard does not own the slot of the request.
@@ -80,7 +80,7 @@ type Lessor struct {
 	pending pendingAttachments
 	expired atomic.Uint64
 
-	checkpointRequests chan chan error // from Checkpoint to writeCheckpoints
+	checkpointRequests chan chan error // carries Checkpoint's requests to writeCheckpoints
 }
 
 // New returns the lessor of a shard. It does nothing before RunAsLeader is called.
@@ -96,7 +96,7 @@ func New(shard uint32, r Replica, logger *slog.Logger) *Lessor {
 }
 
 // RunAsLeader expires leases, deletes the keys that were attached to them, and ends the delays of locks. The replica
-// must lead in the given term until ctx ends.
+// must lead in the given term until ctx is done.
 func (l *Lessor) RunAsLeader(ctx context.Context, term uint64) {
 	l.timers.startAll(term)
 	defer l.timers.stopAll()
@@ -155,11 +155,11 @@ func (l *Lessor) Revoke(ctx context.Context, g *logpb.Group, lease uint64) (*fsm
 }
 
 // proposeAfterConflicts proposes a command that accesses more than it names: a command that ends a lease, for example,
-// also writes the lease's locks. The parameter all has these accesses. If a prepared transaction conflicts with them,
-// proposeAfterConflicts first waits for the transaction.
-func (l *Lessor) proposeAfterConflicts(ctx context.Context, term uint64, g *logpb.Group, all []conflict.Access) (*fsm.Outcome, error) {
-	if l.replica.HasConflict(all...) {
-		return l.replica.ProposeInTurn(ctx, term, g, all)
+// also writes the lease's locks. If a prepared transaction conflicts with these accesses, proposeAfterConflicts first
+// waits for the transaction.
+func (l *Lessor) proposeAfterConflicts(ctx context.Context, term uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error) {
+	if l.replica.HasConflict(accesses...) {
+		return l.replica.ProposeInTurn(ctx, term, g, accesses)
 	}
 	outcomes, err := l.replica.Propose(ctx, g, 0)
 	if err != nil {
@@ -179,6 +179,7 @@ func (l *Lessor) awaitForgotten(ctx context.Context, lease uint64) error {
 		if gone == nil {
 			return nil
 		}
+
 		changed := l.replica.LeadershipChanged()
 		select {
 		case <-gone:
@@ -192,7 +193,7 @@ func (l *Lessor) awaitForgotten(ctx context.Context, lease uint64) error {
 	}
 }
 
-// endExpired ends expired leases and elapsed delays with each tick of the timers, until ctx ends.
+// endExpired ends expired leases and elapsed delays with each tick of the timers, until ctx is done.
 func (l *Lessor) endExpired(ctx context.Context, term uint64) {
 	for {
 		select {
@@ -212,17 +213,19 @@ func (l *Lessor) endLeases(ctx context.Context, term uint64) {
 		if len(ids) == 0 {
 			return
 		}
+
 		began := time.Now()
-		all, err := l.proposeEnd(ctx, fsm.LeaseExpire{Leases: ids, Term: term, LayoutRevision: layout})
+		allEnded, err := l.proposeEnd(ctx, fsm.LeaseExpire{Leases: ids, Term: term, LayoutRevision: layout})
 		if err != nil {
 			l.logger.Debug("failed to revoke expired leases; will retry", "leases", len(ids), "error", err)
 		}
+
 		// Count the leases that are gone, because some may be blocked, and are proposed again.
 		if remaining := l.timers.retryExpired(ids); err == nil {
 			l.expired.Add(uint64(len(ids) - remaining))
 		}
-		if !all {
-			return // try again with the next tick
+		if !allEnded {
+			return // retry on the next tick
 		}
 		_ = notify.Pause(ctx, pauseForWriters(time.Since(began)))
 	}
@@ -235,12 +238,13 @@ func pauseForWriters(took time.Duration) time.Duration { return min(took, maxPau
 // proposeEnd proposes the end of expired leases, and reports whether all have ended. A lease cannot end while a
 // prepared transaction has a fence on one of its locks. The first entry skips such leases, so that they do not delay
 // the others. The second one waits for the transactions.
-func (l *Lessor) proposeEnd(ctx context.Context, e fsm.LeaseExpire) (all bool, err error) {
+func (l *Lessor) proposeEnd(ctx context.Context, e fsm.LeaseExpire) (allEnded bool, err error) {
 	g := leaseCommand(e.Op())
 	outcomes, err := l.replica.Propose(ctx, g, 0)
 	if err != nil || outcomes[0].Code != fsm.Blocked {
 		return err == nil && outcomes[0].Code == fsm.OK, err
 	}
+
 	var accesses []conflict.Access
 	for _, id := range e.Leases {
 		accesses = l.appendLockAccesses(accesses, id)
@@ -253,9 +257,9 @@ func (l *Lessor) proposeEnd(ctx context.Context, e fsm.LeaseExpire) (all bool, e
 
 // endDelays ends the delays of locks that are over. After an error, it tries again with the next tick.
 func (l *Lessor) endDelays(ctx context.Context) {
-	for some := range slices.Chunk(l.timers.elapsedDelays(), maxEndsPerCommand) {
+	for batch := range slices.Chunk(l.timers.elapsedDelays(), maxEndsPerCommand) {
 		g := new(logpb.Group)
-		for _, d := range some {
+		for _, d := range batch {
 			g.Commands = append(g.Commands, &logpb.Command{Op: &logpb.Command_Lock{Lock: &logpb.LockOp{
 				Name: []byte(d.Name), Op: &logpb.LockOp_EndDelay{EndDelay: &logpb.LockEndDelay{Since: d.SinceRevision}},
 			}}})
@@ -267,7 +271,7 @@ func (l *Lessor) endDelays(ctx context.Context) {
 
 		// A rejected command leaves its delay in place. If the slot has returned since, the delay needs its new timer.
 		var ended []lock.Delay
-		for i, d := range some {
+		for i, d := range batch {
 			if code := outcomes[i].Code; code == fsm.OK || code == fsm.LockNotHeld {
 				ended = append(ended, d)
 			}
@@ -277,11 +281,11 @@ func (l *Lessor) endDelays(ctx context.Context) {
 }
 
 // appendLockAccesses appends the accesses of the end of a lease: writes to the locks that it holds or waits for.
-func (l *Lessor) appendLockAccesses(all []conflict.Access, lease uint64) []conflict.Access {
+func (l *Lessor) appendLockAccesses(accesses []conflict.Access, lease uint64) []conflict.Access {
 	for _, name := range l.replica.Locks().NamesOfLease(lease) {
-		all = append(all, conflict.Lock([]byte(name), true))
+		accesses = append(accesses, conflict.Lock([]byte(name), true))
 	}
-	return all
+	return accesses
 }
 
 func leaseCommand(op *logpb.LeaseOp) *logpb.Group {

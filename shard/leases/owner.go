@@ -10,24 +10,26 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// Owner returns the id of the user who owns a lease, or 0 if nobody does. If known is false, the lease was not live at
-// some point during the call. If this shard has neither the lease nor an attachment for it, Owner asks the lease's shard.
-// The owner never changes.
+// Owner returns the ID of the user who owns a lease, or 0 if it has no owner. If known is false, the lease was not live at
+// some point during the call. If this shard has neither the lease nor an attachment for it, Owner queries the lease's
+// shard. The owner never changes.
 func (l *Lessor) Owner(ctx context.Context, lease uint64) (owner uint64, known bool, err error) {
 	if owner, known := l.replica.Leases().Owner(lease); known {
 		return owner, true, nil
 	}
+
 	leaseShard := l.replica.ShardOf(uint32(slot.OfLease(lease)))
 	if leaseShard == l.shard {
 		reply, err := l.localOwner(ctx, lease)
 		return reply.GetLeaseRegisterSlot().GetOwner(), reply.GetLeaseRegisterSlot().GetRegistered(), err
 	}
+
 	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease}})
 	if err == nil && !reply.GetLeaseRegisterSlot().GetRegistered() {
 		// In earlier releases, a deposed leader may report a lease as missing. All releases respond to a LeaseRegisterSlot from the
 		// log, and recording the lease's own slot is harmless.
-		note := &logpb.LeaseRegisterSlot{Lease: lease, Slot: uint32(slot.OfLease(lease))}
-		reply, err = l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseRegisterSlot{LeaseRegisterSlot: note}})
+		register := &logpb.LeaseRegisterSlot{Lease: lease, Slot: uint32(slot.OfLease(lease))}
+		reply, err = l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseRegisterSlot{LeaseRegisterSlot: register}})
 	}
 	if err != nil {
 		return 0, false, fmt.Errorf("look up the owner of lease %d: %w", lease, err)
@@ -57,5 +59,7 @@ func (l *Lessor) localOwner(ctx context.Context, lease uint64) (*peerpb.ShardRep
 }
 
 func leaseNoteReply(lease lock.LeaseInfo, found bool) *peerpb.ShardReply {
-	return &peerpb.ShardReply{Result: &peerpb.ShardReply_LeaseRegisterSlot{LeaseRegisterSlot: &peerpb.LeaseRegisterSlotReply{Registered: found, Owner: lease.Owner}}}
+	return &peerpb.ShardReply{Result: &peerpb.ShardReply_LeaseRegisterSlot{
+		LeaseRegisterSlot: &peerpb.LeaseRegisterSlotReply{Registered: found, Owner: lease.Owner},
+	}}
 }

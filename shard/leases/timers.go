@@ -37,7 +37,7 @@ type timers struct {
 	changed     notify.Signal
 
 	mu       sync.Mutex    // guards the fields below
-	term     uint64        // in which the timers run; 0: the replica does not lead
+	term     uint64        // Raft term in which the timers run; 0 if the replica does not lead
 	clock    time.Duration // time of the clock at the last tick
 	lastTick time.Time     // wall time of the last tick
 	stopped  bool          // the clock has stopped, because there were no timers
@@ -64,7 +64,7 @@ type delayUntil struct {
 	endsAt time.Duration
 }
 
-// timer measures the TTL of a lease that has not ended. Its times are those of the clock.
+// timer measures the TTL of a lease that has not ended. Its times are readings of the lease clock.
 type timer struct {
 	id        uint64
 	ttl       time.Duration
@@ -131,11 +131,15 @@ func (t *timers) advanceClock() {
 func (t *timers) startAll(term uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	t.term, t.stopped = term, false
 	t.clock, t.lastTick = milliseconds(t.state.Leases().Clock()), time.Now()
 	t.checkpoints = checkpointState{unlogged: make(map[*timer]struct{}), outdated: make(map[*timer]struct{}), clockLoggedAt: t.clock}
-	t.leases, t.due, t.delays = make(map[uint64]*timer), nil, make(map[string]delayUntil)
+	t.leases = make(map[uint64]*timer)
+	t.due = nil
+	t.delays = make(map[string]delayUntil)
 	t.slots = slot.Set{}
+
 	t.syncSlots()
 	t.changed.Notify()
 }
@@ -161,7 +165,7 @@ func (t *timers) syncSlotsIfMoved() {
 	}
 }
 
-// syncSlots removes the timers of slots that have left the shard, and starts those of slots that have arrived: leases
+// syncSlots removes the timers of slots that have left the shard, and starts timers for slots that have arrived: leases
 // with the rest of their TTL according to their checkpoints, and delays with their full time. The caller holds mu
 // throughout, so that no lease that is granted meanwhile is missed.
 func (t *timers) syncSlots() {
@@ -172,12 +176,14 @@ func (t *timers) syncSlots() {
 	arrived := *owned
 	arrived.Subtract(&t.slots)
 	t.slots, t.layoutRevision = *owned, layout
+
 	for id, l := range t.leases { // any order: all are checked
 		if !owned.Has(slot.OfLease(id)) {
 			t.remove(l)
 		}
 	}
 	maps.DeleteFunc(t.delays, func(name string, _ delayUntil) bool { return !owned.Has(slot.Of([]byte(name))) })
+
 	for _, info := range t.state.Leases().InSlots(&arrived) {
 		if !info.Ending {
 			t.add(info)
@@ -193,11 +199,15 @@ func (t *timers) syncSlots() {
 func (t *timers) stopAll() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.term, t.leases, t.due, t.delays, t.checkpoints = 0, nil, nil, nil, checkpointState{}
+	t.term = 0
+	t.leases = nil
+	t.due = nil
+	t.delays = nil
+	t.checkpoints = checkpointState{}
 	t.changed.Notify()
 }
 
-// run advances the clock until ctx ends.
+// run advances the clock until ctx is done.
 func (t *timers) run(ctx context.Context) {
 	t.advanceClock()
 	for {
@@ -243,8 +253,8 @@ func (t *timers) add(info lock.LeaseInfo) {
 	if t.leases[info.ID] != nil {
 		return
 	}
-	at := t.now() + remainingTTL(info)
-	l := &timer{id: info.ID, ttl: milliseconds(info.TTLMs), expiresAt: at, checkAt: at, mayBeLogged: info.ElapsedMs > 0 || info.Aging}
+	deadline := t.now() + remainingTTL(info)
+	l := &timer{id: info.ID, ttl: milliseconds(info.TTLMs), expiresAt: deadline, checkAt: deadline, mayBeLogged: info.ElapsedMs > 0 || info.Aging}
 	t.leases[l.id] = l
 	if l.isLong() {
 		t.checkpoints.setAging(l, info.Aging)
@@ -312,7 +322,9 @@ func (t *timers) renew(ids []uint64) (term uint64, outdated []*timer) {
 		if l == nil || l.expiring {
 			continue
 		}
-		l.expiresAt, l.renewed, l.checkpointDue = now+l.ttl, true, false
+		l.expiresAt = now + l.ttl
+		l.renewed = true
+		l.checkpointDue = false
 		if l.mayBeLogged {
 			t.outdateCheckpoint(l)
 			outdated = append(outdated, l)
@@ -329,18 +341,19 @@ func (t *timers) ttls(ids []uint64) []time.Duration {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.syncSlotsIfMoved() // a lease that has left and returned may still have its earlier timer
-	all := make([]time.Duration, len(ids))
+
+	ttls := make([]time.Duration, len(ids))
 	for i, id := range ids {
 		info, ok := t.state.Leases().Get(id)
 		if !ok || info.Ending {
 			continue
 		}
-		all[i] = milliseconds(info.TTLMs)
+		ttls[i] = milliseconds(info.TTLMs)
 		if l := t.leases[id]; l != nil && l.expiring {
-			all[i] = Unconfirmed
+			ttls[i] = Unconfirmed
 		}
 	}
-	return all
+	return ttls
 }
 
 // timeLeft returns the time until a lease expires, or 0 if it has ended.
@@ -357,7 +370,7 @@ func (t *timers) timeLeft(id uint64) time.Duration {
 }
 
 // takeExpired returns at most maxEndsPerCommand leases that have expired. From then on they cannot be renewed, and they
-// are not returned again before retryExpired is called. The result is valid only while the shard's slots are those of the
+// are not returned again before retryExpired is called. The result is valid only while the shard still has the
 // returned layout: after a change, a lease may have left the shard and returned after a renewal.
 func (t *timers) takeExpired() (ids []uint64, layout uint64) {
 	t.mu.Lock()
@@ -396,23 +409,23 @@ func (t *timers) retryExpired(ids []uint64) (remaining int) {
 }
 
 // elapsedDelays returns the delays that are over, sorted by the names of their locks.
-func (t *timers) elapsedDelays() (all []lock.Delay) {
+func (t *timers) elapsedDelays() (elapsed []lock.Delay) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, d := range t.delays { // any order: they are sorted
 		if d.endsAt <= t.now() {
-			all = append(all, d.Delay)
+			elapsed = append(elapsed, d.Delay)
 		}
 	}
-	slices.SortFunc(all, func(a, b lock.Delay) int { return strings.Compare(a.Name, b.Name) })
-	return all
+	slices.SortFunc(elapsed, func(a, b lock.Delay) int { return strings.Compare(a.Name, b.Name) })
+	return elapsed
 }
 
 // removeDelays removes delays that have ended, but not newer delays of the same locks.
-func (t *timers) removeDelays(some []lock.Delay) {
+func (t *timers) removeDelays(ended []lock.Delay) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, d := range some {
+	for _, d := range ended {
 		if t.delays[d.Name].SinceRevision == d.SinceRevision {
 			delete(t.delays, d.Name)
 		}

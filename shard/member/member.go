@@ -41,7 +41,7 @@ func Parse(s string) ID {
 }
 
 // PackAddress returns the address by which messages between nodes name the receiving replica: the
-// shard in the lower 32 bits, and the replica's number above them. Nobody answers at the
+// shard in the lower 32 bits, and the replica's number above them. No replica responds at the
 // address of a deleted replica.
 func PackAddress(shard uint32, number uint64) uint64 { return number<<32 | uint64(shard) }
 

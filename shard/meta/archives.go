@@ -38,9 +38,9 @@ func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb
 			return err
 		}
 
-		// In this order: the write's condition must not be newer than the note from which it is computed.
+		// Read the revision first: the write's condition must not be newer than the note from which it is computed.
 		key := []byte(archivePrefix + change.Note.GetArchive())
-		was, _, err := r.Store().Get(ctx, key, 0)
+		prev, _, err := r.Store().Get(ctx, key, 0)
 		if err != nil {
 			return err
 		}
@@ -55,7 +55,7 @@ func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb
 			return err
 		}
 		_, err = c.records.commit(ctx, r, &logpb.Txn{
-			Compares: []*logpb.Compare{ifRevision(key, was.ModRevision)},
+			Compares: []*logpb.Compare{ifRevision(key, prev.ModRevision)},
 			Then:     []*logpb.Write{toLogWrite(*write)},
 		})
 		if !errors.Is(err, errConflict) {
@@ -65,7 +65,7 @@ func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb
 }
 
 // editArchives returns the write for a request, or nil if nothing changes, and all notes as they are afterwards.
-func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*access.RecordWrite, []*kvdpb.ArchiveNote, error) {
+func editArchives(notes []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*access.RecordWrite, []*kvdpb.ArchiveNote, error) {
 	name := req.Note.Archive
 	if name == "" || len(name) > maxArchiveName || !utf8.ValidString(name) {
 		return nil, nil, Reject(fmt.Sprintf("an archive location must be 1 to %d bytes of UTF-8", maxArchiveName))
@@ -75,39 +75,42 @@ func editArchives(all []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*acc
 	}
 
 	i := 0
-	for i < len(all) && all[i].Archive < name {
+	for i < len(notes) && notes[i].Archive < name {
 		i++
 	}
-	known := i < len(all) && all[i].Archive == name
+	known := i < len(notes) && notes[i].Archive == name
+
 	write := &access.RecordWrite{Key: archivePrefix + name}
 	switch {
 	case req.Forget && !known:
-		return nil, all, nil
+		return nil, notes, nil
 	case req.Forget:
-		return write, append(all[:i:i], all[i+1:]...), nil
-	case !known && len(all) >= maxArchives:
+		return write, append(notes[:i:i], notes[i+1:]...), nil
+	case !known && len(notes) >= maxArchives:
 		return nil, nil, Reject(fmt.Sprintf("the limit of %d monitored archives has been reached: remove old ones with `kvctl backup forget`", maxArchives))
 	case !known:
-		all = append(all[:i:i], append([]*kvdpb.ArchiveNote{{Archive: name}}, all[i:]...)...)
+		notes = append(notes[:i:i], append([]*kvdpb.ArchiveNote{{Archive: name}}, notes[i:]...)...)
 	}
+
 	next := &kvdpb.ArchiveNote{
 		Archive:   name,
-		Revision:  max(all[i].Revision, req.Note.Revision),
-		Follows:   all[i].Follows || req.Note.Follows,
-		DrilledMs: max(all[i].DrilledMs, req.Note.DrilledMs),
-		Warning:   all[i].Warning,
-		StandbyId: cmp.Or(req.Note.StandbyId, all[i].StandbyId),
+		Revision:  max(notes[i].Revision, req.Note.Revision),
+		Follows:   notes[i].Follows || req.Note.Follows,
+		DrilledMs: max(notes[i].DrilledMs, req.Note.DrilledMs),
+		Warning:   notes[i].Warning,
+		StandbyId: cmp.Or(req.Note.StandbyId, notes[i].StandbyId),
 	}
 	if req.Note.Revision > 0 {
 		next.Warning = fmt.Sprintf("%.*s", maxArchiveWarning, req.Note.Warning)
 	}
-	if proto.Equal(next, all[i]) && known {
-		return nil, all, nil
+	if proto.Equal(next, notes[i]) && known {
+		return nil, notes, nil
 	}
-	all[i] = next
+
+	notes[i] = next
 	var err error
 	write.Value, err = proto.Marshal(next)
-	return write, all, err
+	return write, notes, err
 }
 
 // Archives returns all notes on archives from the store of the meta shard, sorted by name.
@@ -116,12 +119,12 @@ func Archives(ctx context.Context, st *store.Store) ([]*kvdpb.ArchiveNote, error
 	if err != nil {
 		return nil, fmt.Errorf("read archive records: %w", err)
 	}
-	all := make([]*kvdpb.ArchiveNote, len(page.Versions)) // maxArchives fit into one page
+	notes := make([]*kvdpb.ArchiveNote, len(page.Versions)) // maxArchives fit into one page
 	for i, v := range page.Versions {
-		all[i] = new(kvdpb.ArchiveNote)
-		if err := proto.Unmarshal(v.Value, all[i]); err != nil {
+		notes[i] = new(kvdpb.ArchiveNote)
+		if err := proto.Unmarshal(v.Value, notes[i]); err != nil {
 			return nil, fmt.Errorf("read the record for archive %q: %w", bytes.TrimPrefix(v.Key, []byte(archivePrefix)), err)
 		}
 	}
-	return all, nil
+	return notes, nil
 }

@@ -83,10 +83,11 @@ func (c *Controller) RunAsLeader(ctx context.Context, term uint64) {
 	c.reports.startTerm(term)
 	c.trackOpenWork(nil)
 	c.cfg.ResumeRecovery(ctx)
+
 	var written uint64 // epoch of the last map that was written, which the node may not have applied yet
 	for ctx.Err() == nil {
 		reported := c.reports.changed.Wait()
-		m, mapped := c.cfg.CurrentMap()
+		m, mapChanged := c.cfg.CurrentMap()
 		if m.FeatureLevel >= level.Replicas && m.Epoch >= written && c.reports.complete(m.ClusterMap) {
 			facts := c.reports.facts(m.ClusterMap)
 			c.reports.trackActiveNodes(planner.ActiveNodes(facts))
@@ -107,9 +108,10 @@ func (c *Controller) RunAsLeader(ctx context.Context, term uint64) {
 				}
 			}
 		}
+
 		select {
 		case <-reported:
-		case <-mapped:
+		case <-mapChanged:
 		case <-time.After(planInterval):
 		case <-ctx.Done():
 		}
@@ -120,25 +122,32 @@ func (c *Controller) RunAsLeader(ctx context.Context, term uint64) {
 func (c *Controller) trackOpenWork(open []*kvdpb.OpenWork) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	since, kinds, oldest := make(map[string]time.Time, len(open)), make(map[string]int), time.Time{}
+
+	since := make(map[string]time.Time, len(open))
+	kinds := make(map[string]int)
+	oldest := time.Time{}
 	for _, w := range open {
 		key := fmt.Sprintf("%d %s %s %d %s %s", w.Shard, w.From, w.To, w.ToShard, w.Doing, w.Why)
-		at, ok := c.firstSeen[key]
+		firstSeen, ok := c.firstSeen[key]
 		if !ok {
 			// The planner knows the age of some work, which is longer than this node has led.
-			at = time.Now().Add(-time.Duration(w.SinceMs) * time.Millisecond)
+			firstSeen = time.Now().Add(-time.Duration(w.SinceMs) * time.Millisecond)
 		}
-		since[key] = at
-		w.SinceMs = uint64(time.Since(at).Milliseconds())
+		since[key] = firstSeen
+		w.SinceMs = uint64(time.Since(firstSeen).Milliseconds())
+
 		if planner.IsAdvice(w) {
 			continue
 		}
 		kinds[w.Doing]++
-		if oldest.IsZero() || at.Before(oldest) {
-			oldest = at
+		if oldest.IsZero() || firstSeen.Before(oldest) {
+			oldest = firstSeen
 		}
 	}
-	c.firstSeen, c.openByActivity, c.oldestOpen = since, kinds, oldest
+
+	c.firstSeen = since
+	c.openByActivity = kinds
+	c.oldestOpen = oldest
 }
 
 // OpenWork returns the number of pieces of open work by OpenWork.Doing, and the age of the oldest.

@@ -1,5 +1,5 @@
 // Package meta manages the cluster's own data: the cluster map with nodes, shards, policy and keyspaces, the users and
-// their rights, and notes on backup archives. All of it is stored in the meta shard (shard 0).
+// their permissions, and notes on backup archives. All of it is stored in the meta shard (shard 0).
 //
 // [Controller] runs on the node that leads the meta shard. It changes the cluster map as the planner decides
 // (controller.go), and as nodes and operators request (requests.go). [Records] writes the changes by compare-and-set.

@@ -15,12 +15,12 @@ var (
 	ErrTooOld = errors.New("binary is too old")
 )
 
-// Reject returns an error that matches ErrRefused, and whose text is only the reason.
-func Reject(why string) error { return rejection(why) }
+// Reject returns an error that matches ErrRejected, and whose text is only the reason.
+func Reject(reason string) error { return rejection(reason) }
 
 type rejection string
 
 func (r rejection) Error() string { return string(r) }
 
-// Is makes a refusal match ErrRefused.
+// Is makes a rejection match ErrRejected.
 func (rejection) Is(target error) bool { return target == ErrRejected }

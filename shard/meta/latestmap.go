@@ -56,21 +56,21 @@ func (l *LatestMap) Await(ctx context.Context, holds func(m *Map) bool) (*Map, e
 	}
 }
 
-// Follow calls do with the newest map, and again with each newer one, until ctx ends. After an error it calls do again
+// Follow calls do with the newest map, and again with each newer one, until ctx is done. After an error it calls do again
 // after a pause, even without a newer map.
 func (l *LatestMap) Follow(ctx context.Context, retry backoff.Policy, do func(ctx context.Context, m *Map) error) {
 	pause := retry.Min
 	for ctx.Err() == nil {
 		m, changed := l.Get()
-		var again <-chan time.Time
+		var retryTimer <-chan time.Time
 		if do(ctx, m) == nil {
 			pause = retry.Min
 		} else {
-			again, pause = time.After(pause), retry.Next(pause)
+			retryTimer, pause = time.After(pause), retry.Next(pause)
 		}
 		select {
 		case <-changed:
-		case <-again:
+		case <-retryTimer:
 		case <-ctx.Done():
 		}
 	}

@@ -84,8 +84,8 @@ func hashOwners(owners *[slot.Count]uint32) uint64 {
 
 // IsRemoved reports whether a shard has been removed from the cluster.
 func (m *Map) IsRemoved(shard uint32) bool {
-	_, there := m.shards[shard]
-	return !there && shard <= m.LastShard
+	_, exists := m.shards[shard]
+	return !exists && shard <= m.LastShard
 }
 
 // Next indexes a later version of the map. It reuses the owners of slots if they have not changed, because computing
@@ -151,7 +151,10 @@ func (m *Map) SlotsOf(shard uint32) *slot.Set {
 
 func forClients(m *kvdpb.ClusterMap) *kvdpb.ClusterMap {
 	m = proto.CloneOf(m)
-	m.Removed, m.RemovedIds, m.Owners, m.Overrides = nil, nil, nil, nil
+	m.Removed = nil
+	m.RemovedIds = nil
+	m.Owners = nil
+	m.Overrides = nil
 	for _, n := range m.Nodes {
 		n.Incarnation = 0
 	}

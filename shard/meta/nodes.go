@@ -19,7 +19,7 @@ import (
 // NodeName matches names that are safe in addresses, metrics and file names.
 var NodeName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$`)
 
-// errRemoved refuses a node that was removed from the cluster, or replaced by another with the same name.
+// errRemoved rejects a node that was removed from the cluster, or replaced by another with the same name.
 var errRemoved = Reject("the node was removed from the cluster")
 
 // joinNode adds a node to the cluster. The reply has the map that the node needs to start, or says that it was removed.
@@ -42,7 +42,7 @@ func (c *Controller) joinNode(ctx context.Context, req request, reply *peerpb.Me
 }
 
 // AddNode adds a node to the map, with a replica of the meta shard. The planner gives it replicas of other shards
-// later. It changes nothing if the map has the node already, so a node can repeat a request whose reply was lost.
+// later. It changes nothing if the map has the node already, so a node can retry a request whose response was lost.
 //
 // If a node with the same name but another data directory is in the map, the new one replaces it. lost is called first,
 // and returns an error if the data in the old directory may still be needed.
@@ -51,9 +51,10 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 	if known == nil && !NodeName.MatchString(node.Id) {
 		return Reject(fmt.Sprintf("invalid node name %.100q", node.Id))
 	}
+
 	// An operator has run "kvctl node keep" for a node that is not in the map.
-	permission := func(w *kvdpb.Wish) bool { return w.Node == node.Id && w.State == kvdpb.Wish_STATE_UNSPECIFIED }
-	if known != nil || !slices.ContainsFunc(m.Wishes, permission) {
+	isApproval := func(w *kvdpb.Wish) bool { return w.Node == node.Id && w.State == kvdpb.Wish_STATE_UNSPECIFIED }
+	if known != nil || !slices.ContainsFunc(m.Wishes, isApproval) {
 		switch {
 		case slices.Contains(m.Removed, node.Incarnation):
 			return errRemoved
@@ -62,8 +63,9 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 		}
 	} else {
 		m.Removed = slices.DeleteFunc(m.Removed, func(incarnation uint64) bool { return incarnation == node.Incarnation })
-		m.Wishes = slices.DeleteFunc(m.Wishes, permission)
+		m.Wishes = slices.DeleteFunc(m.Wishes, isApproval)
 	}
+
 	switch {
 	case known != nil && (known.Incarnation == node.Incarnation || known.Incarnation == 0):
 		return nil
@@ -76,12 +78,14 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 		return Reject(fmt.Sprintf("node %s runs a release that is too old for this cluster: it supports feature level %d, and the cluster uses %d",
 			node.Id, node.FeatureLevel, m.FeatureLevel))
 	}
+
 	for _, other := range m.Nodes {
 		if other.Id != node.Id && other.PeerAddr == node.PeerAddr {
 			return Reject(fmt.Sprintf("node %s already has the address %s: start this node as %s to replace it, or use a different address",
 				other.Id, other.PeerAddr, other.Id))
 		}
 	}
+
 	m.MetaMembers = slices.Clone(MembersOrReplicas(m.MetaMembers, m.MetaReplicas))
 	if known == nil {
 		m.Nodes = append(m.Nodes, proto.CloneOf(node))
@@ -118,14 +122,15 @@ func replaceNode(m *kvdpb.ClusterMap, known, node *kvdpb.Node) {
 
 // setNodeState drains, removes or keeps nodes. It implements Node.SetDesiredState of package shard.
 func (c *Controller) setNodeState(ctx context.Context, req request, reply *peerpb.MetaReply) error {
-	w := req.GetNodeChange()
+	change := req.GetNodeChange()
 	return c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
 		if err := c.reports.awaitComplete(ctx, m); err != nil {
 			return err
 		}
+
 		facts := c.reports.facts(proto.CloneOf(m))
-		for _, node := range w.Nodes {
-			next, err := planner.SetNodeState(facts, node, w.State, w.Nodes...)
+		for _, node := range change.Nodes {
+			next, err := planner.SetNodeState(facts, node, change.State, change.Nodes...)
 			if err != nil {
 				return Reject(err.Error())
 			}
@@ -133,7 +138,8 @@ func (c *Controller) setNodeState(ctx context.Context, req request, reply *peerp
 				facts.Map = next
 			}
 		}
-		if !w.DryRun {
+
+		if !change.DryRun {
 			overwrite(m, facts.Map)
 		}
 		reply.State = &kvdpb.ClusterState{Open: planner.AllOpenWork(facts)}

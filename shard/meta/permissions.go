@@ -25,21 +25,21 @@ const accessKeysEnd = "sec0"
 // ReadAccess returns all access records from the store of the meta shard, as of one revision.
 func ReadAccess(ctx context.Context, st *store.Store) (access.Records, error) {
 	for {
-		all, revision, err := readAccessRecords(ctx, st)
+		records, revision, err := readAccessRecords(ctx, st)
 		switch {
 		case errors.Is(err, store.ErrCompacted):
 			continue
 		case err != nil:
 			return access.Records{}, fmt.Errorf("read permissions: %w", err)
 		}
-		return access.DecodeRecords(revision, maps.All(all))
+		return access.DecodeRecords(revision, maps.All(records))
 	}
 }
 
 // readAccessRecords returns the encoded records by key, and the revision of access.StateKey. It fails with
 // store.ErrCompacted if the store drops the revision that it reads at.
-func readAccessRecords(ctx context.Context, st *store.Store) (all map[string][]byte, revision uint64, err error) {
-	all = make(map[string][]byte)
+func readAccessRecords(ctx context.Context, st *store.Store) (records map[string][]byte, revision uint64, err error) {
+	records = make(map[string][]byte)
 	next := store.RangeOptions{Start: []byte(access.KeyPrefix), End: []byte(accessKeysEnd)}
 	for more := true; more; {
 		page, err := st.Range(ctx, next)
@@ -47,14 +47,16 @@ func readAccessRecords(ctx context.Context, st *store.Store) (all map[string][]b
 			return nil, 0, err
 		}
 		for _, v := range page.Versions {
-			all[string(v.Key)] = v.Value
+			records[string(v.Key)] = v.Value
 			if string(v.Key) == access.StateKey {
 				revision = v.ModRevision
 			}
 		}
-		next.Start, next.Revision, more = page.Next, page.Revision, page.More
+		next.Start = page.Next
+		next.Revision = page.Revision
+		more = page.More
 	}
-	return all, revision, nil
+	return records, revision, nil
 }
 
 // changeAccess changes users, roles, tokens and other access records. It implements Node.ChangeAccess of package shard.
@@ -63,7 +65,7 @@ func readAccessRecords(ctx context.Context, st *store.Store) (all map[string][]b
 func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerpb.MetaReply) error {
 	change := req.GetAccess().GetChange()
 	for {
-		m, mapped, r, err := c.records.newestMapAndReplica(ctx)
+		m, mapRevision, r, err := c.records.newestMapAndReplica(ctx)
 		if err != nil {
 			return err
 		}
@@ -71,6 +73,7 @@ func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerp
 		if err != nil {
 			return err
 		}
+
 		if err := checkSupported(m, change); err != nil {
 			return err
 		}
@@ -82,7 +85,8 @@ func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerp
 		if len(writes) == 0 { // a retry of a request that was carried out; it may have stopped before restoreMap
 			return c.restoreMap(ctx, change.GetRestore(), reply.Access)
 		}
-		txn := &logpb.Txn{Compares: []*logpb.Compare{ifRevision(mapKey, mapped), ifRevision([]byte(access.StateKey), records.Revision)}}
+
+		txn := &logpb.Txn{Compares: []*logpb.Compare{ifRevision(mapKey, mapRevision), ifRevision([]byte(access.StateKey), records.Revision)}}
 		for _, w := range writes {
 			txn.Then = append(txn.Then, toLogWrite(w))
 		}
@@ -94,8 +98,9 @@ func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerp
 			return err
 		}
 		c.cfg.Logger.Info("permissions changed", "by", req.GetAccess().User, "revision", reply.Access.Revision)
-		// Followers learn of a commit with the next entry. Send an empty one at once: nodes know that there are newer
-		// rights, and would otherwise delay all calls for Timing.Commit or longer.
+
+		// Followers learn of a commit with the next entry. Send an empty one immediately: nodes know that there are newer
+		// permissions, and would otherwise delay all requests for Timing.Commit or longer.
 		_, _ = c.records.commit(ctx, r, new(logpb.Txn))
 		return c.restoreMap(ctx, change.GetRestore(), reply.Access)
 	}
@@ -128,7 +133,7 @@ func (c *Controller) restorePolicy(ctx context.Context, backup *kvdpb.AccessReco
 	return err
 }
 
-// checkSupported returns ErrRefused if not all nodes of the cluster would enforce a change.
+// checkSupported returns ErrRejected if not all nodes of the cluster would enforce a change.
 func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 	var feature string
 	switch to := c.What.(type) {
@@ -136,6 +141,7 @@ func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 		if to.Rights != kvdpb.AccessState_RIGHTS_OFF {
 			feature = "permissions"
 		}
+
 	case *kvdpb.AccessChange_Restore:
 		// restoreKeyspaces runs after the users are committed, which is too late to reject the change.
 		if len(to.Restore.GetSpaces()) > 0 && m.FeatureLevel < level.Replicas {
@@ -144,18 +150,22 @@ func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 		if to.Restore.GetState().GetRights() != kvdpb.AccessState_RIGHTS_OFF {
 			feature = "permissions"
 		}
+
 	case *kvdpb.AccessChange_Demote, *kvdpb.AccessChange_Replace:
 		if m.FeatureLevel < level.Succession {
 			return Reject("some nodes may not support demotion or mirrored users: run `kvctl upgrade finish`")
 		}
+
 	case *kvdpb.AccessChange_Tls:
 		if to.Tls == kvdpb.AccessState_TLS_REQUIRE {
 			feature = "TLS"
 		}
 	}
+
 	if to, ok := c.What.(*kvdpb.AccessChange_ReadOnly); ok && to.ReadOnly && m.FeatureLevel < level.ReadOnly {
 		return Reject("a node running an earlier release would not enforce read-only mode: run `kvctl upgrade finish`")
 	}
+
 	if feature == "" {
 		return nil
 	}
@@ -172,7 +182,7 @@ func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 	return nil
 }
 
-// NodesIgnoringPermissions returns the nodes that run the first release, which does not enforce rights.
+// NodesIgnoringPermissions returns the nodes that run the first release, which does not enforce permissions.
 func NodesIgnoringPermissions(m *kvdpb.ClusterMap) (nodes []string) {
 	if m.FeatureLevel >= level.Permissions {
 		return nil // all nodes support the level, even if one has not reported its own yet
@@ -186,8 +196,8 @@ func NodesIgnoringPermissions(m *kvdpb.ClusterMap) (nodes []string) {
 }
 
 // rewritePermissions returns a transaction that writes the AccessState unchanged, to raise its revision after a recovery.
-// The lost nodes may have had a later change of rights. Other nodes that know the revision of that change would wait
-// for it forever.
+// The lost nodes may have had a later permission change. Other nodes that know the revision of that change would wait for
+// it forever.
 func rewritePermissions(ctx context.Context, st *store.Store) (*logpb.Txn, error) {
 	state, _, err := st.Get(ctx, []byte(access.StateKey), 0)
 	if err != nil {

@@ -18,12 +18,12 @@ import (
 const (
 	// DefaultReplicas is how many replicas a shard has if the policy does not say.
 	DefaultReplicas = 3
-	// MaxReplicas is the most replicas that a policy can ask for.
+	// MaxReplicas is the highest replica count that a policy can specify.
 	MaxReplicas = 7
 )
 
-// minReplaceAfter is the shortest time after which a policy can have the replicas of a silent node replaced. Within
-// that time, the planner may still use reports from before the silence.
+// minReplaceAfter is the shortest time after which a policy can have an unreachable node's replicas replaced. Within that
+// time, the planner may still use reports from when the node was reachable.
 const minReplaceAfter = groupReportTTL
 
 // errPolicyChanged is returned if the policy is no longer the one that the operator has seen.
@@ -36,6 +36,7 @@ func (c *Controller) setPolicy(ctx context.Context, req request, reply *peerpb.M
 		if err := c.reports.awaitComplete(ctx, m); err != nil {
 			return err
 		}
+
 		next := proto.CloneOf(m)
 		if err := changePolicy(next, change, time.Now()); err != nil {
 			return err
@@ -46,6 +47,7 @@ func (c *Controller) setPolicy(ctx context.Context, req request, reply *peerpb.M
 		}
 		return nil
 	})
+
 	reply.PolicyConflict = errors.Is(err, errPolicyChanged)
 	if reply.PolicyConflict {
 		return nil
@@ -59,6 +61,7 @@ func changePolicy(m *kvdpb.ClusterMap, change *peerpb.PolicyChange, now time.Tim
 	if old == nil {
 		old = new(kvdpb.Policy)
 	}
+
 	to := change.To
 	replicas, heal := int(to.GetReplicas()), to.GetHealAfterMs()
 	switch {
@@ -76,6 +79,7 @@ func changePolicy(m *kvdpb.ClusterMap, change *peerpb.PolicyChange, now time.Tim
 		return Reject(fmt.Sprintf("a node that is unreachable for %s may only be slow: set the heal delay to at least %s",
 			time.Duration(heal)*time.Millisecond, minReplaceAfter))
 	}
+
 	m.Policy = proto.CloneOf(to)
 	m.Policy.PausedSinceMs = 0
 	if to.Paused {

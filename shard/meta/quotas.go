@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
-// reopenPercent is the usage in percent down to which a full quota keeps refusing puts. Without this margin, a program
-// that deletes and puts at the limit would fail every other second.
+// reopenPercent is the usage in percent down to which a full quota keeps rejecting puts. Without this margin, an
+// application that deletes and puts at the limit would fail every other second.
 const reopenPercent = 95
 
 // quotaUsage is how much of each quota is used, by the reports of the shards' leaders.
@@ -24,24 +24,25 @@ type quotaUsage struct {
 
 // quotaTotals returns the usage of each quota over all shards. It returns nil until all nodes have reported.
 func (c *Controller) quotaTotals() *peerpb.QuotaUsage {
-	all := c.cfg.Quotas()
+	quotas := c.cfg.Quotas()
 	m, _ := c.cfg.CurrentMap()
-	if len(all) == 0 || !c.reports.complete(m.ClusterMap) {
+	if len(quotas) == 0 || !c.reports.complete(m.ClusterMap) {
 		return nil
 	}
+
 	s := &c.reports
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	// Every node gets the totals with every report, so do not add up thousands of shards each time.
 	if q := &s.quotas; q.totals == nil || time.Since(q.totalsAt) >= ReportInterval/2 {
-		q.totals, q.totalsAt = q.computeTotals(m.ClusterMap, all), time.Now()
+		q.totals, q.totalsAt = q.computeTotals(m.ClusterMap, quotas), time.Now()
 	}
 	return s.quotas.totals
 }
 
-func (u *quotaUsage) computeTotals(m *kvdpb.ClusterMap, all []*kvdpb.Quota) *peerpb.QuotaUsage {
+func (u *quotaUsage) computeTotals(m *kvdpb.ClusterMap, quotas []*kvdpb.Quota) *peerpb.QuotaUsage {
 	sums := new(peerpb.QuotaUsage)
-	for _, quota := range all {
+	for _, quota := range quotas {
 		use := &kvdpb.QuotaUse{Quota: quota}
 		for _, shard := range m.Shards {
 			uses := u.byShard[shard.Id]
@@ -53,8 +54,9 @@ func (u *quotaUsage) computeTotals(m *kvdpb.ClusterMap, all []*kvdpb.Quota) *pee
 			use.Keys += uses[i].Keys
 			use.Bytes += uses[i].Bytes
 		}
+
 		percent := 100.0
-		if slices.ContainsFunc(u.totals.GetQuotas(), func(was *kvdpb.QuotaUse) bool { return was.Full && proto.Equal(was.Quota, quota) }) {
+		if slices.ContainsFunc(u.totals.GetQuotas(), func(prev *kvdpb.QuotaUse) bool { return prev.Full && proto.Equal(prev.Quota, quota) }) {
 			percent = reopenPercent
 		}
 		reaches := func(n, limit uint64) bool { return limit > 0 && float64(n)*100 >= float64(limit)*percent }

@@ -41,10 +41,10 @@ func NewRecords(replica func() (Replica, error)) *Records { return &Records{repl
 
 // CreateMap writes the first map, unless there is one already. The map has the highest feature level that all founders
 // support, and a random cluster id, by which nodes recognize peers of other clusters. tls says that the founders have
-// certificates; the cluster then refuses plaintext from the start. autoShards turns on that policy, if all founders
+// certificates; the cluster then rejects plaintext from the start. autoShards enables that policy, if all founders
 // support it. The initial users are committed atomically with the map.
 func (s *Records) CreateMap(
-	ctx context.Context, by BootstrapPlan, founders []Founder, peerAddrs map[string]string, tls, autoShards bool, users access.Initial,
+	ctx context.Context, plan BootstrapPlan, founders []Founder, peerAddrs map[string]string, tls, autoShards bool, users access.Initial,
 ) error {
 	r, err := s.replica()
 	if err != nil {
@@ -56,13 +56,15 @@ func (s *Records) CreateMap(
 	if m, _, err := ReadMap(ctx, r.Store()); err != nil || m != nil {
 		return err
 	}
+
 	var clusterID [16]byte
 	rand.Read(clusterID[:])
-	m := by.ClusterMap(peerAddrs)
+	m := plan.ClusterMap(peerAddrs)
 	m.ClusterId = hex.EncodeToString(clusterID[:])
 	for _, f := range founders {
 		NodeByID(m, f.Node).Incarnation = f.Incarnation
 	}
+
 	if common := CommonLevel(founders); common > 0 {
 		m.FeatureLevel = common
 		initReplicationPolicy(m)
@@ -119,6 +121,7 @@ func (s *Records) changeMapAndRecords(ctx context.Context, edit func(m *kvdpb.Cl
 		if err != nil {
 			return err
 		}
+
 		before := proto.CloneOf(m)
 		txn := new(logpb.Txn)
 		if err := edit(m, r, txn); err != nil {
@@ -127,12 +130,13 @@ func (s *Records) changeMapAndRecords(ctx context.Context, edit func(m *kvdpb.Cl
 		if proto.Equal(before, m) {
 			return nil
 		}
+
 		if m.Generation != before.Generation {
-			rights, err := rewritePermissions(ctx, r.Store())
+			permissionsTxn, err := rewritePermissions(ctx, r.Store())
 			if err != nil {
 				return err
 			}
-			proto.Merge(txn, rights)
+			proto.Merge(txn, permissionsTxn)
 		}
 		if err := s.writeMap(ctx, r, m, revision, txn); !errors.Is(err, errConflict) {
 			return err

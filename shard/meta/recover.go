@@ -46,19 +46,24 @@ func applyRecoveryPlan(m *kvdpb.ClusterMap, plan *kvdpb.RecoveryPlan, meta uint6
 	default:
 		return Reject("the cluster has since been recovered with a different plan: create a new plan")
 	}
+
 	lost := namesOf(plan.Lost)
 	if m.FeatureLevel == 0 {
 		initReplicationPolicy(m)
 	}
 	m.FeatureLevel = max(m.FeatureLevel, level.Replicas) // all surviving nodes support it, see checkRecoverable
-	m.Generation, m.Epoch, m.LastReplica = plan.Revision, plan.Epoch, max(m.LastReplica, meta)+RecoveryNumberGap
+	m.Generation = plan.Revision
+	m.Epoch = plan.Epoch
+	m.LastReplica = max(m.LastReplica, meta) + RecoveryNumberGap
 	m.LastMove += RecoveryNumberGap // a reused id would mix the data of two moves
+
 	for _, l := range plan.Lost {
 		planner.RecordRemovedIncarnation(m, l.Incarnation)
 		planner.RecordRemovedID(m, l.Node)
 	}
 	m.Nodes = slices.DeleteFunc(m.Nodes, func(n *kvdpb.Node) bool { return slices.Contains(lost, n.Id) })
 	m.Wishes = slices.DeleteFunc(m.Wishes, func(w *kvdpb.Wish) bool { return slices.Contains(lost, w.Node) })
+
 	for _, l := range plan.Shards {
 		i := slices.IndexFunc(m.Shards, func(s *kvdpb.Shard) bool { return s.Id == l.Shard })
 		switch {
@@ -96,13 +101,13 @@ func highestShardID(m *kvdpb.ClusterMap) uint32 {
 // formerReplicas returns the surviving replicas of a shard, without the one that continues the shard, marked as
 // leaving. The planner removes them only once the shard has a leader. So they are still there if the chosen node is
 // lost before that.
-func formerReplicas(m *kvdpb.ClusterMap, s *kvdpb.Shard, alone string) (all []*kvdpb.Member) {
+func formerReplicas(m *kvdpb.ClusterMap, s *kvdpb.Shard, survivor string) (members []*kvdpb.Member) {
 	for _, r := range MembersOrReplicas(s.Members, s.Replicas) {
-		if r.Node != alone && NodeByID(m, r.Node) != nil {
-			all = append(all, &kvdpb.Member{Node: r.Node, Number: r.Number, Leaving: true})
+		if r.Node != survivor && NodeByID(m, r.Node) != nil {
+			members = append(members, &kvdpb.Member{Node: r.Node, Number: r.Number, Leaving: true})
 		}
 	}
-	return all
+	return members
 }
 
 // rebuildMetaMembers sets the members of the meta shard: the replica that continues it, and a new learner on every
@@ -137,8 +142,8 @@ func FirstReplicaNumber(m *kvdpb.ClusterMap, node string) uint64 {
 	return newest.GetNumber()
 }
 
-// CheckStillLost returns ErrRefused if a node that a plan gives up is alive. The plan may be old, or somebody may have
-// edited it.
+// CheckStillLost returns ErrRejected if a node that a plan gives up is alive. The plan may be stale, or an operator may
+// have edited it.
 func CheckStillLost(plan *kvdpb.RecoveryPlan, alive func(node string) bool) error {
 	for _, l := range plan.Lost {
 		if alive(l.Node) {

@@ -26,13 +26,14 @@ const recoveryEpochBits = 32
 // NoRecoveryBetween reports whether there was no recovery between two epochs or terms.
 func NoRecoveryBetween(a, b uint64) bool { return a>>recoveryEpochBits == b>>recoveryEpochBits }
 
-// PlanRecovery returns a plan by which a cluster can continue with the nodes that have answered Inspect. The plan has
-// no shards if none has lost its majority. ErrRefused says why there is no plan, and what would help.
-func PlanRecovery(answers []*kvdpb.Inspection, now time.Time) (*kvdpb.RecoveryPlan, error) {
-	r, err := newSurvivors(answers)
+// PlanRecovery returns a plan by which a cluster can continue with the nodes that have responded to Inspect. The plan has
+// no shards if none has lost its majority. ErrRejected says why there is no plan, and what would help.
+func PlanRecovery(inspections []*kvdpb.Inspection, now time.Time) (*kvdpb.RecoveryPlan, error) {
+	r, err := newSurvivors(inspections)
 	if err != nil {
 		return nil, err
 	}
+
 	plan := &kvdpb.RecoveryPlan{
 		ClusterId:  r.clusterMap.ClusterId,
 		MadeMs:     uint64(now.UnixMilli()),
@@ -44,6 +45,7 @@ func PlanRecovery(answers []*kvdpb.Inspection, now time.Time) (*kvdpb.RecoveryPl
 		plan.Revision = max(plan.Revision, in.Revision)
 	}
 	plan.Revision += revision.FromDuration(recoveryRevisionGap)
+
 	for _, shard := range r.shards() {
 		if s := r.planShard(shard); s != nil {
 			plan.Shards = append(plan.Shards, s)
@@ -55,22 +57,24 @@ func PlanRecovery(answers []*kvdpb.Inspection, now time.Time) (*kvdpb.RecoveryPl
 	if err := r.checkRecoverable(plan.Shards); err != nil {
 		return nil, err
 	}
+
 	for _, n := range r.clusterMap.Nodes {
-		// Give up silent nodes of the first release even if they have no lost replica: they do not support numbered
-		// replicas, which the recovery introduces.
+		// Give up unreachable nodes of the first release even if they have no lost replica: they do not support numbered replicas,
+		// which the recovery introduces.
 		if r.nodes[n.Id] == nil &&
 			(n.FeatureLevel < level.Replicas || slices.ContainsFunc(plan.Shards, func(s *kvdpb.LostShard) bool { return slices.Contains(s.Lost, n.Id) })) {
 			plan.Lost = append(plan.Lost, &kvdpb.LostNode{Node: n.Id, Incarnation: n.Incarnation})
 		}
 	}
+
 	r.findTornTxns(plan)
 	return plan, nil
 }
 
-// CheckRecoveryPlan returns ErrRefused if the cluster has changed in a way that makes a plan wrong. A plan that was
+// CheckRecoveryPlan returns ErrRejected if the cluster has changed in a way that invalidates a plan. A plan that was
 // started or completed is still valid, so the operator can repeat the command.
-func CheckRecoveryPlan(plan *kvdpb.RecoveryPlan, answers []*kvdpb.Inspection) error {
-	r, err := newSurvivors(answers)
+func CheckRecoveryPlan(plan *kvdpb.RecoveryPlan, inspections []*kvdpb.Inspection) error {
+	r, err := newSurvivors(inspections)
 	switch {
 	case err != nil:
 		return err
@@ -81,13 +85,13 @@ func CheckRecoveryPlan(plan *kvdpb.RecoveryPlan, answers []*kvdpb.Inspection) er
 	case r.clusterMap.Generation == plan.Revision:
 		return r.checkGivenUp(plan.Lost)
 	}
-	if why := r.whatChanged(plan); why != "" {
-		return Reject("the plan is no longer valid, because " + why + ": create a new plan")
+	if reason := r.whatChanged(plan); reason != "" {
+		return Reject("the plan is no longer valid, because " + reason + ": create a new plan")
 	}
 	return nil
 }
 
-// checkRecoverable returns ErrRefused if a recovery could lose data that is still there, or would not work.
+// checkRecoverable returns ErrRejected if a recovery could lose data that still exists, or would not work.
 func (r *survivors) checkRecoverable(lost []*kvdpb.LostShard) error {
 	for _, n := range r.clusterMap.Nodes {
 		if in := r.nodes[n.Id]; in != nil && in.FeatureLevel < level.Replicas {
@@ -97,6 +101,7 @@ func (r *survivors) checkRecoverable(lost []*kvdpb.LostShard) error {
 	if err := r.checkAllResponded(); err != nil {
 		return err
 	}
+
 	for _, s := range lost {
 		if s.Shard == ShardID && s.Empty {
 			return Reject("no reachable node has the meta shard's data: bring back one of " + strings.Join(s.Lost, ", ") + " with its disk")
@@ -105,7 +110,7 @@ func (r *survivors) checkRecoverable(lost []*kvdpb.LostShard) error {
 			if v.Number < FirstReplicaNumber(r.clusterMap, v.Node) {
 				continue // the replica was on an earlier disk of the node
 			}
-			if in := r.nodes[v.Node]; in != nil && !slices.ContainsFunc(in.Replicas, func(one *kvdpb.Remains) bool { return one.Shard == s.Shard }) {
+			if in := r.nodes[v.Node]; in != nil && !slices.ContainsFunc(in.Replicas, func(replica *kvdpb.Remains) bool { return replica.Shard == s.Shard }) {
 				return Reject(
 					fmt.Sprintf("node %s has not opened its replica of shard %d, which may hold all of the data: check the node's log, or stop "+
 						"the node to recover without it",
@@ -133,21 +138,23 @@ func (r *survivors) findTornTxns(plan *kvdpb.RecoveryPlan) {
 			}
 		}
 	}
+
 	for _, s := range r.clusterMap.Shards {
-		left, more := r.replicasOf(s.Id), uint64(0)
-		for i, one := range left {
-			for _, t := range one.Txns {
+		replicas, more := r.replicasOf(s.Id), uint64(0)
+		for i, replica := range replicas {
+			for _, t := range replica.Txns {
 				if i == 0 && r.isTorn(plan.Shards, t) { // only the replica that continues the shard counts
 					add(t)
 				}
 			}
-			for _, t := range one.Torn {
+			for _, t := range replica.Torn {
 				add(t)
 			}
-			more = max(more, one.MoreTorn)
+			more = max(more, replica.MoreTorn)
 		}
 		plan.MoreTorn += more
 	}
+
 	slices.SortFunc(plan.Torn, func(a, b *kvdpb.OpenTxn) int { return strings.Compare(a.Id, b.Id) })
 	if n := len(plan.Torn); n > MaxOpenTxns {
 		plan.Torn, plan.MoreTorn = plan.Torn[:MaxOpenTxns], plan.MoreTorn+uint64(n-MaxOpenTxns)
@@ -174,7 +181,7 @@ func (r *survivors) isTorn(lost []*kvdpb.LostShard, t *kvdpb.OpenTxn) bool {
 }
 
 // checkGivenUp is called for a plan that was carried out. It returns an error if the map still has a node that the plan
-// gives up: then somebody has edited the plan since.
+// gives up, which means that the plan was edited since.
 func (r *survivors) checkGivenUp(lost []*kvdpb.LostNode) error {
 	for _, l := range lost {
 		if n := NodeByID(r.clusterMap, l.Node); n != nil && n.Incarnation == l.Incarnation {
@@ -198,23 +205,25 @@ func (r *survivors) whatChanged(plan *kvdpb.RecoveryPlan) string {
 	if err := r.checkAllResponded(); err != nil {
 		return err.Error()
 	}
+
 	for _, shard := range r.shards() {
 		i := slices.IndexFunc(plan.Shards, func(s *kvdpb.LostShard) bool { return s.Shard == shard })
-		now := r.planShard(shard)
-		for _, node := range now.GetLost() {
+		current := r.planShard(shard)
+		for _, node := range current.GetLost() {
 			if !slices.Contains(namesOf(plan.Lost), node) {
 				return fmt.Sprintf("shard %d has lost its replica on node %s, which the plan does not list as lost", shard, node)
 			}
 		}
+
 		switch {
-		case i < 0 && now != nil:
+		case i < 0 && current != nil:
 			return fmt.Sprintf("shard %d has since lost quorum", shard)
 		case i < 0, r.isRecovered(plan.Shards[i]):
-		case now == nil:
+		case current == nil:
 			return fmt.Sprintf("shard %d has regained quorum", shard)
-		case now.Node != plan.Shards[i].Node, now.Number != plan.Shards[i].Number,
-			now.LastTerm != plan.Shards[i].LastTerm, now.LastIndex != plan.Shards[i].LastIndex:
-			return fmt.Sprintf("the log of shard %d on node %s has changed", shard, now.Node)
+		case current.Node != plan.Shards[i].Node, current.Number != plan.Shards[i].Number,
+			current.LastTerm != plan.Shards[i].LastTerm, current.LastIndex != plan.Shards[i].LastIndex:
+			return fmt.Sprintf("the log of shard %d on node %s has changed", shard, current.Node)
 		}
 	}
 	return ""

@@ -68,7 +68,9 @@ func (s *reports) startTerm(term uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if term > s.term {
-		s.term, s.termBegan, s.active = term, time.Now(), nil
+		s.term = term
+		s.termBegan = time.Now()
+		s.active = nil
 		s.nodes, s.loads = make(map[string]*nodeReport), make(map[uint32]*peerpb.ReplicaReport)
 		s.quotas = quotaUsage{byShard: make(map[uint32][]*peerpb.PrefixUsage)}
 	}
@@ -79,9 +81,11 @@ func (s *reports) startTerm(term uint64) {
 func (s *reports) accept(from string, r *peerpb.NodeReport) (stamp uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.nodes == nil {
 		return 0
 	}
+
 	now := time.Now()
 	n := s.nodes[from]
 	if r.BaseStamp == 0 {
@@ -91,20 +95,27 @@ func (s *reports) accept(from string, r *peerpb.NodeReport) (stamp uint64) {
 	if n == nil || n.stamp != r.BaseStamp {
 		return 0
 	}
+
 	changed := len(r.Replicas)+len(r.RemovedShards) > 0 || n.diskFull != r.DiskFullReason
-	n.stamp, n.receivedAt, n.diskFull, n.freeBytes, n.unreachable = rand.Uint64()|1, now, r.DiskFullReason, r.FreeBytes, r.UnreachablePeers
-	for _, one := range r.Replicas {
-		n.replicas[one.Shard] = replicaReport{one, now}
-		if one.Load > 0 {
-			s.loads[one.Shard] = one
+	n.stamp = rand.Uint64() | 1
+	n.receivedAt = now
+	n.diskFull = r.DiskFullReason
+	n.freeBytes = r.FreeBytes
+	n.unreachable = r.UnreachablePeers
+
+	for _, replica := range r.Replicas {
+		n.replicas[replica.Shard] = replicaReport{replica, now}
+		if replica.Load > 0 {
+			s.loads[replica.Shard] = replica
 		}
-		if one.Term > 0 && len(one.QuotaUsage) > 0 { // a new leader reports none until it has counted its keys
-			s.quotas.byShard[one.Shard] = one.QuotaUsage
+		if replica.Term > 0 && len(replica.QuotaUsage) > 0 { // a new leader reports none until it has counted its keys
+			s.quotas.byShard[replica.Shard] = replica.QuotaUsage
 		}
 	}
 	for _, shard := range r.RemovedShards {
 		delete(n.replicas, shard)
 	}
+
 	if changed {
 		s.changed.Notify()
 	}
@@ -148,15 +159,18 @@ func (s *reports) trackActiveNodes(names []string) {
 func (s *reports) facts(m *kvdpb.ClusterMap) planner.Facts {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	now := time.Now()
 	f := planner.Facts{
-		Map: m, Now: now,
+		Map:    m,
+		Now:    now,
 		Groups: make(map[uint32]planner.Group, len(m.Shards)+1),
 		Nodes:  make(map[string]planner.Node, len(m.Nodes)),
 	}
 	if now.Sub(s.activeSince) >= planner.StableNodesAfter {
 		f.StableNodes = s.active
 	}
+
 	terms := make(map[uint32]uint64, len(m.Shards)+1)
 	seen := s.seenByPeers(now)
 	for _, node := range m.Nodes {
@@ -165,18 +179,25 @@ func (s *reports) facts(m *kvdpb.ClusterMap) planner.Facts {
 			f.Nodes[node.Id] = planner.Node{UnreachableFor: max(now.Sub(s.termBegan), s.unreachableSinceStart(node.Id)), SeenByPeers: seen(node.Id)}
 			continue
 		}
-		silent := now.Sub(n.receivedAt)
+
+		sinceReport := now.Sub(n.receivedAt)
 		sizes := make(map[uint32]uint64, len(n.replicas))
 		for shard, r := range n.replicas { // any order: shards are independent
 			sizes[shard] = r.Bytes
-			if r.Term > terms[shard] && silent < groupReportTTL {
+			if r.Term > terms[shard] && sinceReport < groupReportTTL {
 				terms[shard] = r.Term
 				group := r.group(node.Id, n.receivedAt)
 				group.Load, group.BusySlots = loadOf(s.loads[shard])
 				f.Groups[shard] = group
 			}
 		}
-		f.Nodes[node.Id] = planner.Node{UnreachableFor: silent, SeenByPeers: seen(node.Id), Replicas: sizes, DiskFull: n.diskFull, FreeBytes: n.freeBytes}
+		f.Nodes[node.Id] = planner.Node{
+			UnreachableFor: sinceReport,
+			SeenByPeers:    seen(node.Id),
+			Replicas:       sizes,
+			DiskFull:       n.diskFull,
+			FreeBytes:      n.freeBytes,
+		}
 	}
 	return f
 }
@@ -190,10 +211,11 @@ func (s *reports) seenByPeers(now time.Time) func(node string) bool {
 			continue
 		}
 		reporting[name] = true
-		for _, silent := range n.unreachable {
-			unheard[silent]++
+		for _, peer := range n.unreachable {
+			unheard[peer]++
 		}
 	}
+
 	return func(node string) bool {
 		others := len(reporting)
 		if reporting[node] {
@@ -204,8 +226,8 @@ func (s *reports) seenByPeers(now time.Time) func(node string) bool {
 }
 
 // group returns the state of a group from the report of its leader. heard is the time of the last report of the
-// leader's node. The silence of members is counted up to then, because the leader may have received messages from them
-// since.
+// leader's node. Members are counted as unreachable only up to then, because the leader may have received messages from
+// them since.
 func (r replicaReport) group(node string, heard time.Time) planner.Group {
 	g := planner.Group{Shard: r.Shard, Leader: member.ID{Node: node, Number: r.Number}, LayoutRevision: r.Layout, Removable: r.Removable}
 	if slots, err := slot.ParseSet(r.Slots); err == nil {
@@ -215,11 +237,11 @@ func (r replicaReport) group(node string, heard time.Time) planner.Group {
 		g.Moves = append(g.Moves, planner.Move{ID: m.Move, Doing: m.Phase, Why: m.Reason, CopiedBytes: m.CopiedBytes, TotalBytes: m.TotalBytes})
 	}
 	for _, m := range r.Members {
-		one := planner.Member{ID: member.ID{Node: m.Node, Number: m.Number}, Votes: m.Voter, CaughtUp: m.CaughtUp, BehindBytes: m.BehindBytes}
+		state := planner.Member{ID: member.ID{Node: m.Node, Number: m.Number}, Votes: m.Voter, CaughtUp: m.CaughtUp, BehindBytes: m.BehindBytes}
 		if m.UnreachableMs > 0 {
-			one.UnreachableFor = time.Duration(m.UnreachableMs)*time.Millisecond + heard.Sub(r.changedAt)
+			state.UnreachableFor = time.Duration(m.UnreachableMs)*time.Millisecond + heard.Sub(r.changedAt)
 		}
-		g.Members = append(g.Members, one)
+		g.Members = append(g.Members, state)
 	}
 	return g
 }

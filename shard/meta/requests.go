@@ -41,12 +41,14 @@ func (c *Controller) Serve(ctx context.Context, from string, req *peerpb.MetaReq
 		return nil, err
 	}
 	c.reports.startTerm(term)
+
 	handle, reply := handlers[reflect.TypeOf(req.Op)], new(peerpb.MetaReply)
 	if handle == nil {
 		err = Reject("node " + from + " sent a request that the release on node " + c.cfg.Node + " does not support")
 	} else {
 		err = handle(c, ctx, request{req, from}, reply)
 	}
+
 	switch {
 	case errors.Is(err, ErrRejected):
 		return &peerpb.MetaReply{Rejection: err.Error()}, nil

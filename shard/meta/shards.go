@@ -25,33 +25,35 @@ const (
 
 // setShards adds, removes or rebalances shards. It implements Node.SetShards of package shard.
 func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.MetaReply) error {
-	wish := req.GetShards()
+	change := req.GetShards()
 	return c.records.changeMapAndRecords(ctx, func(m *kvdpb.ClusterMap, r Replica, txn *logpb.Txn) error {
 		additions, _, err := r.Store().Get(ctx, []byte(additionsKey), 0)
 		if err != nil {
 			return err
 		}
 
-		// Check for a retry before waiting for reports, so that a new leader can reply at once.
-		reply.Shards = addedByRequest(m, additions.Value, wish)
+		// Check for a retry before waiting for reports, so that a new leader can respond immediately.
+		reply.Shards = addedByRequest(m, additions.Value, change)
 		if len(reply.Shards) > 0 {
 			reply.State = &kvdpb.ClusterState{Open: planner.AllOpenWork(c.reports.facts(proto.CloneOf(m)))}
 			return nil
 		}
+
 		if err := c.reports.awaitComplete(ctx, m); err != nil {
 			return err
 		}
 		facts := c.reports.facts(proto.CloneOf(m))
-		next, added, err := planner.SetShards(facts, planner.ShardChange{Add: int(wish.Add), Remove: wish.Remove, Rebalance: wish.Rebalance})
+		next, added, err := planner.SetShards(facts, planner.ShardChange{Add: int(change.Add), Remove: change.Remove, Rebalance: change.Rebalance})
 		if err != nil {
 			return Reject(err.Error())
 		}
+
 		facts.Map, reply.Shards = next, added
-		if !wish.DryRun {
+		if !change.DryRun {
 			overwrite(m, next)
 			if len(added) > 0 {
-				m.LastRequest = wish.Request
-				record := withAddition(additions.Value, wish.Request, added[0])
+				m.LastRequest = change.Request
+				record := withAddition(additions.Value, change.Request, added[0])
 				txn.Then = append(txn.Then, toLogWrite(access.RecordWrite{Key: additionsKey, Value: record}))
 			}
 		}

@@ -33,17 +33,19 @@ func (c *Controller) createKeyspace(ctx context.Context, req request, reply *pee
 
 // addKeyspace returns the keyspace with a name, which it adds to the map if necessary. A shard of 0 means any shard.
 func addKeyspace(m *kvdpb.ClusterMap, name string, shard uint32) (*kvdpb.Space, error) {
-	all, owners := kvdpb.AllSpaces(m), planner.SlotOwners(m)
+	spaces, owners := kvdpb.AllSpaces(m), planner.SlotOwners(m)
 	taken := map[uint16]bool{} // slots of other keyspaces, because clients see all leases of a slot
-	for _, s := range all {
+	for _, s := range spaces {
 		taken[slot.Of([]byte(s.Tag))] = true
 	}
-	if i := slices.IndexFunc(all, func(s *kvdpb.Space) bool { return s.Name == name }); i >= 0 {
-		if at := owners[slot.Of([]byte(all[i].Tag))]; shard != 0 && at != shard {
-			return nil, Reject(fmt.Sprintf("keyspace %s already exists on shard %d: choose another name", name, at))
+
+	if i := slices.IndexFunc(spaces, func(s *kvdpb.Space) bool { return s.Name == name }); i >= 0 {
+		if owner := owners[slot.Of([]byte(spaces[i].Tag))]; shard != 0 && owner != shard {
+			return nil, Reject(fmt.Sprintf("keyspace %s already exists on shard %d: choose another name", name, owner))
 		}
-		return all[i], nil
+		return spaces[i], nil
 	}
+
 	switch {
 	case m.FeatureLevel < level.Replicas:
 		return nil, Reject("some nodes may not support this operation: run `kvctl upgrade finish`")
@@ -54,12 +56,13 @@ func addKeyspace(m *kvdpb.ClusterMap, name string, shard uint32) (*kvdpb.Space, 
 	case len(m.Spaces) >= maxKeyspaces:
 		return nil, Reject(fmt.Sprintf("the limit of %d keyspaces has been reached", len(m.Spaces)))
 	}
-	made := kvdpb.NewSpace(name, func(at uint16) bool { return !taken[at] && (shard == 0 || owners[at] == shard) })
-	if made == nil {
+
+	space := kvdpb.NewSpace(name, func(candidate uint16) bool { return !taken[candidate] && (shard == 0 || owners[candidate] == shard) })
+	if space == nil {
 		return nil, Reject(fmt.Sprintf("shard %d has no slot for a keyspace: choose another shard", shard))
 	}
-	m.Spaces = append(m.Spaces, made)
-	return made, nil
+	m.Spaces = append(m.Spaces, space)
+	return space, nil
 }
 
 // restoreKeyspaces restores the keyspaces of a backup. Each keeps its tag, with which its keys begin. The reply says what
@@ -68,20 +71,22 @@ func (c *Controller) restoreKeyspaces(ctx context.Context, spaces []*kvdpb.Space
 	if len(spaces) == 0 {
 		return nil
 	}
-	now, _, _, err := c.records.newestMapAndReplica(ctx)
+	current, _, _, err := c.records.newestMapAndReplica(ctx)
 	if err != nil {
 		return err
 	}
+
 	empty := make(map[string]bool) // by tag
 	for _, s := range spaces {
-		if i := indexOfKeyspace(now, s.Name); i >= 0 && now.Spaces[i].Tag != s.Tag {
-			tag := now.Spaces[i].Tag
+		if i := indexOfKeyspace(current, s.Name); i >= 0 && current.Spaces[i].Tag != s.Tag {
+			tag := current.Spaces[i].Tag
 			empty[tag], err = c.cfg.IsKeyspaceEmpty(ctx, tag)
 			if err != nil {
 				c.cfg.Logger.Warn("cannot check whether the keyspace is empty; not replacing it", "keyspace", s.Name, "error", err)
 			}
 		}
 	}
+
 	var notes []string
 	err = c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
 		if m.FeatureLevel < level.Replicas {
@@ -94,7 +99,8 @@ func (c *Controller) restoreKeyspaces(ctx context.Context, spaces []*kvdpb.Space
 	if err != nil {
 		return err
 	}
-	c.noteLateWrites(ctx, now, spaces, empty, reply)
+
+	c.noteLateWrites(ctx, current, spaces, empty, reply)
 	return nil
 }
 
@@ -153,6 +159,7 @@ func mergeKeyspaces(m *kvdpb.ClusterMap, spaces []*kvdpb.Space, empty map[string
 					"them: copy them with `%s`", s.Name, s.Tag, copyCommand("kvctl backup restore DIR", s.Tag, tag)))
 			continue
 		}
+
 		for _, other := range kvdpb.AllSpaces(m) {
 			if other.Name != s.Name && slot.Of([]byte(other.Tag)) == slot.Of([]byte(s.Tag)) {
 				notes = append(notes, fmt.Sprintf("keyspaces %s and %s share a slot, so etcd clients of either one see the leases of both", s.Name, other.Name))

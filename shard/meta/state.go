@@ -12,11 +12,10 @@ import (
 	"github.com/kvd-io/kvd/shard/planner"
 )
 
-// unreachableNodeAfter is the time without messages after which the status shows a node as silent.
+// unreachableNodeAfter is the time without messages after which the status shows a node as unreachable.
 const unreachableNodeAfter = 5 * time.Second
 
-// getMembers returns the replicas that a shard should have. The shard's leader asks for them before each change of its
-// group.
+// getMembers returns the replicas that a shard should have. The shard's leader queries them before each membership change.
 func (c *Controller) getMembers(ctx context.Context, req request, reply *peerpb.MetaReply) error {
 	m, err := c.records.newestMap(ctx)
 	reply.Members, reply.Voters = MembersOfShard(m, req.GetMembers()), uint32(planner.MinVoters(m, req.GetMembers()))
@@ -44,17 +43,18 @@ func (c *Controller) getState(ctx context.Context, req request, reply *peerpb.Me
 	return nil
 }
 
-// nodeStates returns the state of each node in the map. silent returns the time since the last message from a node. It
-// is used until the cluster's upgrade is finished, because nodes of the first release do not report.
-func nodeStates(f planner.Facts, silent func(node string) time.Duration) []*kvdpb.NodeState {
+// nodeStates returns the state of each node in the map. sinceContact returns the time since the last message from a node.
+// It is used until the cluster's upgrade is finished, because nodes of the first release do not report.
+func nodeStates(f planner.Facts, sinceContact func(node string) time.Duration) []*kvdpb.NodeState {
 	upgraded := f.Map.FeatureLevel >= level.Replicas
 	if upgraded {
-		silent = func(node string) time.Duration { return f.Nodes[node].UnreachableFor }
+		sinceContact = func(node string) time.Duration { return f.Nodes[node].UnreachableFor }
 	}
+
 	byName := make(map[string]*kvdpb.NodeState, len(f.Map.Nodes))
-	var all []*kvdpb.NodeState
+	var states []*kvdpb.NodeState
 	for _, n := range f.Map.Nodes {
-		s := &kvdpb.NodeState{Node: n.Id, Zone: n.Zone, HeardMs: uint64(silent(n.Id).Milliseconds())}
+		s := &kvdpb.NodeState{Node: n.Id, Zone: n.Zone, HeardMs: uint64(sinceContact(n.Id).Milliseconds())}
 		if upgraded {
 			s.HeardByPeers = new(f.Nodes[n.Id].SeenByPeers)
 		}
@@ -62,8 +62,9 @@ func nodeStates(f planner.Facts, silent func(node string) time.Duration) []*kvdp
 			s.Bytes += bytes
 		}
 		byName[n.Id] = s
-		all = append(all, s)
+		states = append(states, s)
 	}
+
 	count := func(shard uint32, voters []string) {
 		group, led := f.Groups[shard]
 		if n := byName[group.Leader.Node]; led && n != nil {
@@ -82,22 +83,27 @@ func nodeStates(f planner.Facts, silent func(node string) time.Duration) []*kvdp
 			}
 		}
 	}
+
+	// Count the meta shard first, so that its share of the totals can be reported separately.
 	count(ShardID, f.Map.MetaReplicas)
-	for _, s := range all {
-		s.MetaReplicas, s.MetaWanted, s.MetaLeads = s.Replicas, s.Wanted, s.Leads
+	for _, s := range states {
+		s.MetaReplicas = s.Replicas
+		s.MetaWanted = s.Wanted
+		s.MetaLeads = s.Leads
 	}
 	for _, s := range f.Map.Shards {
 		count(s.Id, s.Replicas)
 	}
+
 	desired := make(map[string]kvdpb.Wish_State, len(f.Map.Wishes))
 	for _, w := range f.Map.Wishes {
 		desired[w.Node] = w.State
 	}
-	for _, s := range all {
+	for _, s := range states {
 		switch {
 		case desired[s.Node] == kvdpb.Wish_STATE_LEAVING:
 			s.State = "leaving"
-		case silent(s.Node) >= unreachableNodeAfter: // even if it is drained, because its replicas will be replaced
+		case sinceContact(s.Node) >= unreachableNodeAfter: // even if it is drained, because its replicas will be replaced
 			s.State = "silent"
 		case desired[s.Node] == kvdpb.Wish_STATE_DRAINED:
 			s.State = "drained"
@@ -107,5 +113,5 @@ func nodeStates(f planner.Facts, silent func(node string) time.Duration) []*kvdp
 			s.State = "in"
 		}
 	}
-	return all
+	return states
 }

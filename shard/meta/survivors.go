@@ -11,18 +11,18 @@ import (
 // MaxOpenTxns limits the open transactions that Inspect returns for a replica.
 const MaxOpenTxns = 100
 
-// survivors is the part of a cluster that still answers, from which a recovery plan is made.
+// survivors is the part of a cluster that is still reachable, from which a recovery plan is made.
 type survivors struct {
 	clusterMap    *kvdpb.ClusterMap            // newest map that any node has
-	nodes         map[string]*kvdpb.Inspection // answers by name of the node
+	nodes         map[string]*kvdpb.Inspection // by node name
 	emptyReplicas map[string]int               // by node: shards that will start there without data
 }
 
-// newSurvivors collects the answers of nodes that belong to the cluster. It ignores nodes that were removed, or that
+// newSurvivors collects the inspections of nodes that belong to the cluster. It ignores nodes that were removed, or that
 // have not joined yet.
-func newSurvivors(answers []*kvdpb.Inspection) (*survivors, error) {
+func newSurvivors(inspections []*kvdpb.Inspection) (*survivors, error) {
 	r := &survivors{nodes: make(map[string]*kvdpb.Inspection), emptyReplicas: make(map[string]int)}
-	for _, in := range answers {
+	for _, in := range inspections {
 		m := in.GetMap()
 		switch {
 		case m == nil:
@@ -36,7 +36,8 @@ func newSurvivors(answers []*kvdpb.Inspection) (*survivors, error) {
 	if r.clusterMap == nil {
 		return nil, Reject("no reachable node has a cluster map")
 	}
-	for _, in := range answers {
+
+	for _, in := range inspections {
 		if n := NodeByID(r.clusterMap, in.GetNode()); in.GetMap() != nil && n != nil && (n.Incarnation == 0 || n.Incarnation == in.Incarnation) {
 			r.nodes[n.Id] = in
 		}
@@ -46,52 +47,54 @@ func newSurvivors(answers []*kvdpb.Inspection) (*survivors, error) {
 
 // shards returns all shards, the meta shard first.
 func (r *survivors) shards() []uint32 {
-	all := []uint32{ShardID}
+	ids := []uint32{ShardID}
 	for _, s := range r.clusterMap.Shards {
-		all = append(all, s.Id)
+		ids = append(ids, s.Id)
 	}
-	return all
+	return ids
 }
 
-// survivingReplica is a replica of which a node has answered.
+// survivingReplica is a replica that a reachable node has reported.
 type survivingReplica struct {
 	node string
 	*kvdpb.Remains
 }
 
 // replicasOf returns the surviving replicas of a shard, the one with the newest log first.
-func (r *survivors) replicasOf(shard uint32) (all []survivingReplica) {
+func (r *survivors) replicasOf(shard uint32) (replicas []survivingReplica) {
 	for _, n := range r.clusterMap.Nodes {
-		for _, one := range r.nodes[n.Id].GetReplicas() {
-			if one.Shard == shard {
-				all = append(all, survivingReplica{n.Id, one})
+		for _, replica := range r.nodes[n.Id].GetReplicas() {
+			if replica.Shard == shard {
+				replicas = append(replicas, survivingReplica{n.Id, replica})
 			}
 		}
 	}
-	slices.SortStableFunc(all, func(a, b survivingReplica) int {
+	slices.SortStableFunc(replicas, func(a, b survivingReplica) int {
 		return cmp.Or(cmp.Compare(b.LastTerm, a.LastTerm), cmp.Compare(b.LastIndex, a.LastIndex))
 	})
-	return all
+	return replicas
 }
 
 // planShard returns how a shard can be recovered, or nil if it still has a majority.
 func (r *survivors) planShard(shard uint32) *kvdpb.LostShard {
-	left := r.replicasOf(shard)
-	if slices.ContainsFunc(left, func(one survivingReplica) bool { return one.Leads }) {
+	replicas := r.replicasOf(shard)
+	if slices.ContainsFunc(replicas, func(replica survivingReplica) bool { return replica.Leads }) {
 		return nil
 	}
-	left = slices.DeleteFunc(left, func(one survivingReplica) bool { return one.LastIndex == 0 })
+
+	replicas = slices.DeleteFunc(replicas, func(replica survivingReplica) bool { return replica.LastIndex == 0 })
 	voters := MembersOfShard(r.clusterMap, shard)
-	if len(left) > 0 && len(left[0].Voters) > 0 {
-		voters = left[0].Voters // as in the Raft group, from which the map can differ
+	if len(replicas) > 0 && len(replicas[0].Voters) > 0 {
+		voters = replicas[0].Voters // as in the Raft group, from which the map can differ
 	}
+
 	s := &kvdpb.LostShard{Shard: shard}
-	alive, all := 0, 0
+	alive, total := 0, 0
 	for _, v := range voters {
 		if v.Learner {
 			continue
 		}
-		all++
+		total++
 		switch {
 		case r.hasReplica(shard, v):
 			alive++
@@ -99,38 +102,46 @@ func (r *survivors) planShard(shard uint32) *kvdpb.LostShard {
 			s.Lost = append(s.Lost, v.Node)
 		}
 	}
-	if 2*alive > all {
+	if 2*alive > total {
 		return nil
 	}
+
 	for _, v := range MembersOfShard(r.clusterMap, shard) { // newer members that the surviving replicas may not know
 		if r.nodes[v.Node] == nil && !slices.Contains(s.Lost, v.Node) {
 			s.Lost = append(s.Lost, v.Node)
 		}
 	}
-	if len(left) == 0 {
+
+	if len(replicas) == 0 {
 		s.Empty, s.Node = true, r.leastLoadedNode()
 		r.emptyReplicas[s.Node]++
 		return s
 	}
-	first := left[0]
-	s.Node, s.Number, s.LastTerm, s.LastIndex = first.node, first.Number, first.LastTerm, first.LastIndex
-	s.WrittenMs, s.CompleteMs, s.Executed = first.WrittenMs, first.CompleteMs, first.Executed
+
+	first := replicas[0]
+	s.Node = first.node
+	s.Number = first.Number
+	s.LastTerm = first.LastTerm
+	s.LastIndex = first.LastIndex
+	s.WrittenMs = first.WrittenMs
+	s.CompleteMs = first.CompleteMs
+	s.Executed = first.Executed
 	for _, t := range first.Txns {
 		// Without participants, another shard decides the transaction. Only inspections for a plan have revisions.
 		if len(t.Participants) == 0 && t.Revision > 0 {
 			s.Prepared = append(s.Prepared, &kvdpb.OpenTxn{Id: t.Id, Revision: t.Revision})
 		}
 	}
-	for _, one := range left[1:] {
-		s.Behind = append(s.Behind, one.node)
+	for _, replica := range replicas[1:] {
+		s.Behind = append(s.Behind, replica.node)
 	}
 	return s
 }
 
 // hasReplica reports whether a member of a shard has survived.
 func (r *survivors) hasReplica(shard uint32, v *kvdpb.Member) bool {
-	return slices.ContainsFunc(r.nodes[v.Node].GetReplicas(), func(one *kvdpb.Remains) bool {
-		return one.Shard == shard && one.Number == v.Number
+	return slices.ContainsFunc(r.nodes[v.Node].GetReplicas(), func(replica *kvdpb.Remains) bool {
+		return replica.Shard == shard && replica.Number == v.Number
 	})
 }
 
@@ -146,14 +157,14 @@ func (r *survivors) leastLoadedNode() string {
 	return best
 }
 
-// checkAllResponded returns an error if a node does not answer the operator, but other nodes receive messages from it.
+// checkAllResponded returns an error if a node does not respond to the operator, but other nodes receive messages from it.
 // It may have data that the others lack.
 func (r *survivors) checkAllResponded() error {
-	for _, silent := range r.clusterMap.Nodes {
+	for _, missing := range r.clusterMap.Nodes {
 		for _, n := range r.clusterMap.Nodes {
-			if r.nodes[silent.Id] == nil && slices.Contains(r.nodes[n.Id].GetHears(), silent.Id) {
+			if r.nodes[missing.Id] == nil && slices.Contains(r.nodes[n.Id].GetHears(), missing.Id) {
 				return Reject(fmt.Sprintf("node %s is not lost: node %s has just received messages from it. Add its client address to the "+
-					"endpoints, or retry in a few seconds if it has just stopped", silent.Id, n.Id))
+					"endpoints, or retry in a few seconds if it has just stopped", missing.Id, n.Id))
 			}
 		}
 	}
@@ -163,7 +174,9 @@ func (r *survivors) checkAllResponded() error {
 // isRecovered reports whether the meta shard has been recovered by a plan that is not in the map yet. Other shards are
 // recovered only after the map has the plan.
 func (r *survivors) isRecovered(s *kvdpb.LostShard) bool {
-	return s.Shard == ShardID && slices.ContainsFunc(r.replicasOf(ShardID), func(one survivingReplica) bool { return one.node == s.Node && one.Number > s.Number })
+	return s.Shard == ShardID && slices.ContainsFunc(r.replicasOf(ShardID), func(replica survivingReplica) bool {
+		return replica.node == s.Node && replica.Number > s.Number
+	})
 }
 
 func namesOf(lost []*kvdpb.LostNode) []string {

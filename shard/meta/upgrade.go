@@ -31,8 +31,8 @@ func raiseLevel(m *kvdpb.ClusterMap, level uint32, without []string, alive func(
 	return nil
 }
 
-// CheckUpgrade returns ErrRefused if a node does not support a feature level. The nodes in without are lost, and do not
-// count. If one comes back with an old release, the others refuse its connections. alive reports whether a node is
+// CheckUpgrade returns ErrRejected if a node does not support a feature level. The nodes in without are lost, and are
+// ignored. If one comes back with an old release, the others reject its connections. alive reports whether a node is
 // running.
 func CheckUpgrade(m *kvdpb.ClusterMap, level uint32, without []string, alive func(node string) bool) error {
 	for _, node := range without {
@@ -43,7 +43,8 @@ func CheckUpgrade(m *kvdpb.ClusterMap, level uint32, without []string, alive fun
 	if m.FeatureLevel >= level {
 		return nil // all nodes support the level, even if one has not reported its own yet
 	}
-	var old, silent []string
+
+	var old, unreachable []string
 	for _, n := range m.Nodes {
 		lost := slices.Contains(without, n.Id)
 		switch {
@@ -53,19 +54,20 @@ func CheckUpgrade(m *kvdpb.ClusterMap, level uint32, without []string, alive fun
 		case !lost:
 			old = append(old, strings.TrimSpace("node "+n.Id+" "+n.Version))
 			if !alive(n.Id) {
-				silent = append(silent, n.Id)
+				unreachable = append(unreachable, n.Id)
 			}
 		}
 	}
 	if len(old) == 0 {
 		return nil
 	}
-	why := "not all nodes have run the new release yet: install it on " + strings.Join(old, ", ") +
+
+	reason := "not all nodes have run the new release yet: install it on " + strings.Join(old, ", ") +
 		" and start it, even on nodes that are currently stopped"
-	if len(silent) > 0 {
-		why += ". To skip permanently lost nodes, run `kvctl upgrade finish --without " + shell.Quote(strings.Join(append(silent, without...), ",")) + "`"
+	if len(unreachable) > 0 {
+		reason += ". To skip permanently lost nodes, run `kvctl upgrade finish --without " + shell.Quote(strings.Join(append(unreachable, without...), ",")) + "`"
 	}
-	return Reject(why)
+	return Reject(reason)
 }
 
 // UpgradeUnfinalized reports whether all nodes support a higher feature level than the cluster uses.

@@ -78,27 +78,30 @@ func (l *Log) removeUnneeded() error {
 // discard removes a segment's file, or keeps it as the spare for the next segment.
 func (l *Log) discard(s *segment) error {
 	l.mu.RLock()
-	again := l.spareFile == nil && s.fileBytes == l.cfg.SegmentBytes && s.lastFrameEnd <= s.fileBytes
+	recycle := l.spareFile == nil && s.fileBytes == l.cfg.SegmentBytes && s.lastFrameEnd <= s.fileBytes
 	l.mu.RUnlock()
-	again = again && !l.diskIsTight()
+	recycle = recycle && !l.diskIsTight()
+
 	l.cfg.beforeStep("remove")
-	if !again {
+	if !recycle {
 		if err := errors.Join(s.close(), l.cfg.FS.Remove(s.path)); err != nil {
 			return err
 		}
 		return l.syncDir()
 	}
-	old := &segmentFile{s.path + spareSuffix, s.file, s.fileBytes}
+
+	spare := &segmentFile{s.path + spareSuffix, s.file, s.fileBytes}
 	s.awaitReaders()
-	err := l.cfg.FS.Rename(s.path, old.path)
+	err := l.cfg.FS.Rename(s.path, spare.path)
 	if err == nil {
 		err = l.syncDir()
 	}
 	if err != nil {
 		return errors.Join(err, s.file.Close())
 	}
+
 	l.mu.Lock()
-	l.spareFile = old
+	l.spareFile = spare
 	l.mu.Unlock()
 	return nil
 }
@@ -111,11 +114,13 @@ func (l *Log) runsToMove() (id uint32, runs []entryRun, from uint64, ok bool) {
 	if l.diskIsTight() {
 		uncleaned = 1
 	}
+
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	if len(l.segments) <= uncleaned {
 		return 0, nil, 0, false
 	}
+
 	var total, live int64
 	for _, s := range l.segments[:len(l.segments)-1] {
 		total += s.lastFrameEnd
@@ -124,6 +129,7 @@ func (l *Log) runsToMove() (id uint32, runs []entryRun, from uint64, ok bool) {
 	if total <= 2*live {
 		return 0, nil, 0, false
 	}
+
 	bytes := min(max((total-2*live)/4, minMoveBytes), maxBatchBytes)
 	oldest := l.segments[0]
 	for id := range oldest.liveBytesByShard {
@@ -145,28 +151,31 @@ func (l *Log) runsToMove() (id uint32, runs []entryRun, from uint64, ok bool) {
 // they were dropped meanwhile, it does nothing.
 func (l *Log) rewriteRuns(id uint32, runs []entryRun, from uint64) error {
 	var entries []raft.Log
-	for _, at := range runs {
-		where, payload, err := l.readRun(id, max(at.first, from), nil)
-		if errors.Is(err, raft.ErrLogNotFound) || (err == nil && where != at) {
+	for _, run := range runs {
+		current, payload, err := l.readRun(id, max(run.first, from), nil)
+		if errors.Is(err, raft.ErrLogNotFound) || (err == nil && current != run) {
 			return nil
 		}
 		if err != nil {
 			return err
 		}
-		some, err := decodeEntries(payload)
+
+		decoded, err := decodeEntries(payload)
 		if err != nil {
-			return fmt.Errorf("%s, offset %d: %w", at.segment.path, at.offset, err)
+			return fmt.Errorf("%s, offset %d: %w", run.segment.path, run.offset, err)
 		}
-		for _, e := range some {
-			if e.Index >= from && e.Index <= at.last {
+		for _, e := range decoded {
+			if e.Index >= from && e.Index <= run.last {
 				entries = append(entries, e)
 			}
 		}
 	}
+
 	needed := make([]*raft.Log, len(entries))
 	for i := range entries {
 		needed[i] = &entries[i]
 	}
+
 	l.cfg.beforeStep("move")
 	err := l.submit(&request{shard: id, kind: kindMoved, payload: appendEntries(nil, needed), moves: runs, firstNeeded: from})
 	if errors.Is(err, errEntriesMoved) {

@@ -13,7 +13,7 @@ const maxBatchBytes = 4 << 20
 
 const (
 	// After a commit that took slowCommitTime or longer, the next one waits a little for more requests: the shards that
-	// were just answered write again at once, and would otherwise wait for that commit and for their own.
+	// have just committed write again immediately, and would otherwise wait for that commit and for their own.
 	slowCommitTime = 20 * time.Millisecond
 	// That wait is 1/batchDelayDivisor of the duration of the last commit, but at most maxBatchDelay.
 	batchDelayDivisor = 20
@@ -29,7 +29,7 @@ type request struct {
 	kind      kind
 	payload   []byte
 	closesLog bool // the log is closed after it
-	// Of kindMoved: where the entries lie now, and the first that is needed.
+	// For kindMoved: the entries' current location, and the first entry that is needed.
 	moves       []entryRun
 	firstNeeded uint64
 
@@ -38,9 +38,9 @@ type request struct {
 	err  error
 }
 
-// submit returns when the request is on disk. Requests gather while a write is under way
-// (ARCHITECTURE, gathering). One caller commits at a time, for all requests that wait. When
-// it is done it wakes them, and passes the turn to the first request that came meanwhile.
+// submit returns when the request is on disk. It implements group commit: requests queue up while a write is in progress.
+// One caller commits at a time, for all waiting requests. When it is done it wakes them, and passes the turn to the first
+// request that arrived meanwhile.
 func (l *Log) submit(r *request) error {
 	r.turn = make(chan struct{}, 1)
 	l.queueMu.Lock()
@@ -48,12 +48,15 @@ func (l *Log) submit(r *request) error {
 	waits := l.committing
 	l.committing = true
 	l.queueMu.Unlock()
+
 	if waits {
 		<-r.turn
 		if r.done {
 			return r.err
 		}
 	}
+
+	// It is this caller's turn to commit.
 	time.Sleep(time.Until(l.nextCommitAt))
 	batch := l.takeBatch()
 	began := time.Now()
@@ -61,6 +64,7 @@ func (l *Log) submit(r *request) error {
 	if took := time.Since(began); took >= slowCommitTime {
 		l.nextCommitAt = time.Now().Add(min(took/batchDelayDivisor, maxBatchDelay))
 	}
+
 	l.queueMu.Lock()
 	if len(l.queue) > 0 {
 		l.queue[0].turn <- struct{}{}
@@ -68,6 +72,7 @@ func (l *Log) submit(r *request) error {
 		l.committing = false
 	}
 	l.queueMu.Unlock()
+
 	for _, other := range batch {
 		other.done = true
 		if other != r {
@@ -163,6 +168,7 @@ func (l *Log) commitAll(batch []*request) error {
 		}
 		s = l.currentSegment
 	}
+
 	l.buf = l.buf[:0]
 	runs := make([]entryRun, len(batch))
 	for i, r := range batch {
@@ -176,6 +182,7 @@ func (l *Log) commitAll(batch []*request) error {
 	if len(l.buf) == 0 {
 		return nil
 	}
+
 	start := time.Now()
 	if err := l.writeAndSync(s, l.buf); err != nil {
 		return err
@@ -184,6 +191,7 @@ func (l *Log) commitAll(batch []*request) error {
 	if cap(l.buf) > 2*maxBatchBytes {
 		l.buf = nil
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.currentEnd = s.lastFrameEnd

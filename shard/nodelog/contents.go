@@ -12,16 +12,16 @@ import (
 type shardContents struct {
 	id          uint32
 	stableState map[string][]byte
-	first, last uint64     // of the entries; 0: there are none
-	runs        []entryRun // in the order of their entries
+	first, last uint64     // index range of the entries; 0 if there are none
+	runs        []entryRun // sorted by index
 }
 
 // entryRun is a frame of entries: those that were stored together.
 type entryRun struct {
 	first, last uint64
 	segment     *segment
-	offset      int64 // of the frame
-	size        int64 // of its payload
+	offset      int64 // position of the frame in the segment
+	size        int64 // payload size in bytes
 }
 
 // find returns the position of the run that has an index; len(c.runs) if there is none.
@@ -32,30 +32,32 @@ func (c *shardContents) find(index uint64) int {
 	return sort.Search(len(c.runs), func(i int) bool { return c.runs[i].last >= index })
 }
 
-// applyFrame changes what is in memory by a frame that has been written, or read by Open.
-func (l *Log) applyFrame(f frame, at entryRun) error {
+// applyFrame updates the in-memory state with a frame that has been written, or read by Open.
+func (l *Log) applyFrame(f frame, run entryRun) error {
 	switch f.kind {
 	case kindState:
 		return l.applyState(f.payload)
 	case kindSync:
 		return nil
 	}
+
 	c := l.shards[f.shard]
 	if c == nil {
 		c = &shardContents{id: f.shard, stableState: make(map[string][]byte)}
 		l.shards[f.shard] = c
 	}
+
 	d := decoder{data: f.payload}
 	switch f.kind {
 	case kindEntries, kindMoved:
-		at.first, at.last = d.indexRange()
+		run.first, run.last = d.indexRange()
 		if d.err != nil {
 			return d.err
 		}
 		if f.kind == kindMoved {
-			return c.replaceRuns(at)
+			return c.replaceRuns(run)
 		}
-		return c.append(at)
+		return c.append(run)
 	case kindStableValue:
 		key, value := string(d.bytes()), d.bytes()
 		if err := d.end(); err != nil {
@@ -80,10 +82,14 @@ func (l *Log) applyState(payload []byte) error {
 	d := decoder{data: payload}
 	known := len(l.segments) > 1
 	for len(d.data) > 0 {
-		id, first, last, n := d.uvarint(), d.uvarint(), d.uvarint(), d.uvarint()
+		id := d.uvarint()
+		first := d.uvarint()
+		last := d.uvarint()
+		n := d.uvarint()
 		if id > 1<<32-1 || first > last || (first == 0 && last > 0) {
 			d.fail("invalid group metadata")
 		}
+
 		state := make(map[string][]byte)
 		for ; n > 0 && d.err == nil; n-- {
 			key := string(d.bytes())
@@ -92,6 +98,7 @@ func (l *Log) applyState(payload []byte) error {
 		if d.err != nil {
 			return d.err
 		}
+
 		c := l.shards[uint32(id)]
 		switch {
 		case !known:
@@ -104,35 +111,36 @@ func (l *Log) applyState(payload []byte) error {
 }
 
 // append adds a run that continues the log.
-func (c *shardContents) append(at entryRun) error {
-	if c.first != 0 && at.first != c.last+1 {
-		return fmt.Errorf("%w: entry %d follows entry %d", ErrCorrupt, at.first, c.last)
+func (c *shardContents) append(run entryRun) error {
+	if c.first != 0 && run.first != c.last+1 {
+		return fmt.Errorf("%w: entry %d follows entry %d", ErrCorrupt, run.first, c.last)
 	}
 	if c.first == 0 {
-		c.first = at.first
+		c.first = run.first
 	}
-	c.last = at.last
-	c.runs = append(c.runs, at)
-	at.segment.addLive(c.id, &at)
+	c.last = run.last
+	c.runs = append(c.runs, run)
+	run.segment.addLive(c.id, &run)
 	return nil
 }
 
 // replaceRuns replaces the runs that have the same entries. During recovery, the segment of these runs
 // may already be deleted; then the moved run fills the gap.
-func (c *shardContents) replaceRuns(at entryRun) error {
-	i := sort.Search(len(c.runs), func(i int) bool { return c.runs[i].last >= at.first })
+func (c *shardContents) replaceRuns(run entryRun) error {
+	i := sort.Search(len(c.runs), func(i int) bool { return c.runs[i].last >= run.first })
 	j := i
-	for ; j < len(c.runs) && c.runs[j].first <= at.last; j++ {
-		if c.runs[j].last > at.last {
-			return fmt.Errorf("%w: moved entries %d to %d overlap entries %d to %d", ErrCorrupt, at.first, at.last, c.runs[j].first, c.runs[j].last)
+	for ; j < len(c.runs) && c.runs[j].first <= run.last; j++ {
+		if c.runs[j].last > run.last {
+			return fmt.Errorf("%w: moved entries %d to %d overlap entries %d to %d", ErrCorrupt, run.first, run.last, c.runs[j].first, c.runs[j].last)
 		}
 		c.runs[j].segment.removeLive(c.id, &c.runs[j])
 	}
-	if at.first < c.first || at.last > c.last {
-		return fmt.Errorf("%w: moved entries %d to %d are outside the range %d to %d", ErrCorrupt, at.first, at.last, c.first, c.last)
+	if run.first < c.first || run.last > c.last {
+		return fmt.Errorf("%w: moved entries %d to %d are outside the range %d to %d", ErrCorrupt, run.first, run.last, c.first, c.last)
 	}
-	c.runs = slices.Replace(c.runs, i, j, at)
-	at.segment.addLive(c.id, &at)
+
+	c.runs = slices.Replace(c.runs, i, j, run)
+	run.segment.addLive(c.id, &run)
 	return nil
 }
 
@@ -143,7 +151,9 @@ func (c *shardContents) dropPrefix(index uint64) {
 		c.runs = c.runs[1:]
 	}
 	if index >= c.last {
-		c.first, c.last, c.runs = 0, 0, nil
+		c.first = 0
+		c.last = 0
+		c.runs = nil
 		return
 	}
 	c.first = max(c.first, index+1)

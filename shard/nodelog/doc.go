@@ -5,14 +5,13 @@
 //
 // [Log.Shard] returns the log of one shard, a raft.LogStore and raft.StableStore. Each of its
 // changes is a frame: [ShardLog.StoreLogs] and the others make a request, and Log.submit
-// returns once the frame is on disk. Requests gather while a write is under way. The first
-// that waits then commits for all of them, in one write and one fdatasync (Log.commitAll),
-// and Log.applyFrame takes their frames into memory. There the log keeps the stable state of each
-// shard, and where its entries lie; Log.readRun reads them from disk.
+// returns once the frame is on disk. Requests queue up while a write is in progress. The first waiter then commits for all
+// of them, in one write and one fdatasync (Log.commitAll), and Log.applyFrame applies their frames in memory. There the
+// log keeps each shard's stable state and the location of its entries; Log.readRun reads them from disk.
 //
 // # Segments
 //
-// The log is a row of segments: files of a fixed size that are only appended to. Each begins
+// The log is a sequence of segments: append-only files of a fixed size. Each begins
 // with the stable state of all shards, so older segments are only needed for their entries. The
 // cleaner deletes the oldest segment once no shard needs an entry in it (Log.clean). If an idle
 // or slow shard keeps it, the cleaner writes that shard's entries again at the end of the log.
@@ -28,16 +27,15 @@
 // last segment may be torn: a write that a crash interrupted was never acknowledged, and is
 // overwritten (Log.overwriteTornEnd). Each frame records how much of its segment was on disk before it was
 // written. So if a frame cannot be read, a later one may show that it had been on disk. Then it
-// is not torn but damaged, and Open returns an error that names file and offset.
+// is not torn but corrupt, and Open returns an error that names the file and offset.
 //
 // The readable frames of the last write are rewritten and synced, because they may not have reached the disk.
 //
 // After a failed write or sync the log accepts nothing more. What is on disk is not known
 // then, and a later success would hide it.
 //
-// One log for all shards, the writer that commits for those who wait, and rewriting old
-// entries are ideas of TiKV's raft-engine. The offset that tells damage from a torn end is
-// one of Pebble's record format.
+// One log for all shards, group commit by a waiting writer, and rewriting old entries are ideas from TiKV's raft-engine.
+// The offset that distinguishes corruption from a torn write comes from Pebble's record format.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package nodelog

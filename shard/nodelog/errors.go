@@ -3,7 +3,7 @@ package nodelog
 import "errors"
 
 var (
-	// ErrCorrupt means that a segment is damaged. The error names file and offset.
+	// ErrCorrupt means that a segment is corrupt. The error names the file and offset.
 	ErrCorrupt = errors.New("node log is corrupt")
 
 	// ErrFailed is returned by everything after a write has failed.

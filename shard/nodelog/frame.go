@@ -100,8 +100,8 @@ func readFrame(data []byte, salt uint64) (f frame, size int64, ok bool) {
 	return f, min(frameSize(int(n)), int64(len(data))), crc32.Checksum(f.payload, castagnoli) == binary.LittleEndian.Uint32(data[4:])
 }
 
-// segmentHeader returns the header of a segment. before is where the frames of the segment
-// before it end, and size that of this file.
+// segmentHeader returns the header of a segment. before is the offset at which the previous segment's frames end, and size
+// is this file's size.
 func segmentHeader(seq uint64, before, size int64, salt uint64) []byte {
 	h := make([]byte, fileHeaderSize)
 	copy(h, magic)

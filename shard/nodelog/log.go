@@ -34,8 +34,8 @@ type Config struct {
 	// OnFailure is called, at most once, if the log fails while no caller waits for a write.
 	OnFailure func(error)
 
-	// For tests. beforeStep is called before each change of the disk, with the name of the change,
-	// and after a sync. With withoutCleaner, the cleaner does not run.
+	// These fields are test hooks. beforeStep is called before each disk operation, with its name, and after a sync.
+	// withoutCleaner disables the cleaner.
 	beforeStep     func(step string)
 	withoutCleaner bool
 }
@@ -47,7 +47,7 @@ type Log struct {
 	mu         sync.RWMutex // guards what follows; a commit locks it only to apply
 	segments   []*segment   // the oldest first; the last is written to
 	shards     map[uint32]*shardContents
-	currentEnd int64 // of the frames in the last segment
+	currentEnd int64 // offset at which the last segment's frames end
 	closed     bool
 	spareFile  *segmentFile // the file for the next segment; nil: a new file is made
 
@@ -65,12 +65,12 @@ type Log struct {
 	decodedBytes atomic.Int64 // bytes of the runs that all ShardLogs keep decoded
 
 	wake    chan struct{}   // signalled when there may be something to clean
-	ctx     context.Context //nolint:containedctx // of the cleaner
+	ctx     context.Context //nolint:containedctx // stops the cleaner
 	cancel  context.CancelFunc
 	running sync.WaitGroup // the cleaner
 }
 
-// Open opens the log in a directory, which it makes if need be.
+// Open opens the log in a directory, which it creates if necessary.
 func Open(cfg Config) (*Log, error) {
 	if cfg.FS == nil {
 		cfg.FS = vfs.OS
@@ -90,10 +90,12 @@ func Open(cfg Config) (*Log, error) {
 			cfg.beforeStep = disk.Step
 		}
 	}
+
 	l := &Log{cfg: cfg, shards: make(map[uint32]*shardContents), wake: make(chan struct{}, 1)}
 	if err := l.open(); err != nil {
 		return nil, errors.Join(fmt.Errorf("open node log: %w", err), l.closeFiles())
 	}
+
 	cfg.Metrics.log.Store(l)
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	if !cfg.withoutCleaner {
@@ -110,6 +112,7 @@ func (l *Log) open() error {
 	if err := l.cfg.FS.SyncDir(filepath.Dir(l.cfg.Dir)); err != nil {
 		return err
 	}
+
 	seqs, err := l.list()
 	if err != nil {
 		return err
@@ -119,11 +122,13 @@ func (l *Log) open() error {
 			return err
 		}
 	}
+
 	for _, id := range slices.Sorted(maps.Keys(l.shards)) {
 		if err := l.shards[id].checkGaps(); err != nil {
 			return fmt.Errorf("%s: %w", l.cfg.Dir, err)
 		}
 	}
+
 	if len(l.segments) == 0 {
 		return l.startSegment()
 	}
@@ -137,11 +142,12 @@ func (l *Log) list() ([]uint64, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var seqs []uint64
 	for _, e := range entries {
 		var seq uint64
-		name, old := strings.CutSuffix(e.Name(), spareSuffix)
-		if _, err := fmt.Sscanf(name, "%d.log", &seq); e.Name() == draftName || (old && err == nil && name == segmentName(seq)) {
+		name, isSpare := strings.CutSuffix(e.Name(), spareSuffix)
+		if _, err := fmt.Sscanf(name, "%d.log", &seq); e.Name() == draftName || (isSpare && err == nil && name == segmentName(seq)) {
 			if err := l.cfg.FS.Remove(filepath.Join(l.cfg.Dir, e.Name())); err != nil {
 				return nil, err
 			}
@@ -152,6 +158,7 @@ func (l *Log) list() ([]uint64, error) {
 		}
 		seqs = append(seqs, seq)
 	}
+
 	slices.Sort(seqs)
 	for i := 1; i < len(seqs); i++ {
 		if seqs[i] != seqs[i-1]+1 {

@@ -21,7 +21,7 @@ type Metrics struct {
 	segments, needed, size, live, oldest *prometheus.Desc
 }
 
-// NewMetrics makes the instruments, and registers them unless reg is nil.
+// NewMetrics creates the metrics, and registers them unless reg is nil.
 func NewMetrics(reg prometheus.Registerer) *Metrics {
 	m := &Metrics{
 		syncSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
@@ -54,6 +54,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		oldest: prometheus.NewDesc("kvd_nodelog_oldest_segment_bytes",
 			"Bytes of entries pinning the oldest node log segment, by shard.", []string{"shard"}, nil),
 	}
+
 	if reg != nil {
 		reg.MustRegister(m.syncSeconds, m.syncGroups, m.syncWrites, m.bytes, m.moved, m)
 	}

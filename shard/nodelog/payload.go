@@ -17,11 +17,11 @@ func appendEntries(dst []byte, entries []*raft.Log) []byte {
 	for _, e := range entries {
 		dst = binary.AppendUvarint(dst, e.Term)
 		dst = append(dst, byte(e.Type))
-		at := int64(0)
+		appendedAt := int64(0)
 		if !e.AppendedAt.IsZero() {
-			at = e.AppendedAt.UnixNano()
+			appendedAt = e.AppendedAt.UnixNano()
 		}
-		dst = binary.AppendVarint(dst, at)
+		dst = binary.AppendVarint(dst, appendedAt)
 		dst = appendBytes(dst, e.Data)
 		dst = appendBytes(dst, e.Extensions)
 	}
@@ -38,9 +38,9 @@ type decoder struct {
 	err  error
 }
 
-func (d *decoder) fail(what string) {
+func (d *decoder) fail(reason string) {
 	if d.err == nil {
-		d.err = fmt.Errorf("%w: %s", ErrCorrupt, what)
+		d.err = fmt.Errorf("%w: %s", ErrCorrupt, reason)
 	}
 	d.data = nil
 }
@@ -107,8 +107,8 @@ func (d *decoder) indexRange() (first, last uint64) {
 // entry reads the next entry, which shares memory with the payload.
 func (d *decoder) entry(index uint64, out *raft.Log) {
 	*out = raft.Log{Index: index, Term: d.uvarint(), Type: raft.LogType(d.byte())}
-	if at := d.varint(); at != 0 {
-		out.AppendedAt = time.Unix(0, at)
+	if appendedAt := d.varint(); appendedAt != 0 {
+		out.AppendedAt = time.Unix(0, appendedAt)
 	}
 	out.Data, out.Extensions = d.bytes(), d.bytes()
 }

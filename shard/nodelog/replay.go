@@ -6,8 +6,8 @@ import (
 	"os"
 )
 
-// loadSegment reads a segment, checks that the one before is whole, and applies its frames. From
-// the last segment it cuts a write that was interrupted.
+// loadSegment reads a segment, checks that the previous one is complete, and applies its frames. In the last segment, it
+// discards a torn write.
 func (l *Log) loadSegment(seq uint64, last bool) error {
 	s := newSegment(seq, l.path(seq), nil)
 	var err error
@@ -20,6 +20,7 @@ func (l *Log) loadSegment(seq uint64, last bool) error {
 	if err != nil {
 		return fmt.Errorf("read %s: %w", s.path, err)
 	}
+
 	before, size, salt, err := readSegmentHeader(data, seq)
 	s.fileBytes, s.salt = size, salt
 	switch {
@@ -32,12 +33,14 @@ func (l *Log) loadSegment(seq uint64, last bool) error {
 		return fmt.Errorf("%w: %s, offset %d: unreadable data in a segment that was sealed at %d bytes",
 			ErrCorrupt, l.segments[n-2].path, l.segments[n-2].lastFrameEnd, before)
 	}
+
 	if err := l.replaySegment(s, data); err != nil {
 		return err
 	}
 	if s.lastFrameEnd == fileHeaderSize {
 		return s.unreadable()
 	}
+
 	if !last {
 		return nil
 	}
@@ -50,23 +53,24 @@ func (s *segment) unreadable() error {
 
 // overwriteTornEnd overwrites what an interrupted write left after the last good frame. Otherwise a complete
 // frame among these remains could later seem to follow the frames that are written next. If one
-// of these frames shows that the bytes before it had been on disk, the segment is damaged,
+// of these frames shows that the bytes before it had been on disk, the segment is corrupt,
 // which is an error.
 func (l *Log) overwriteTornEnd(s *segment, data []byte) error {
 	torn := s.lastFrameEnd
-	for at := s.lastFrameEnd; at+frameHeaderSize <= int64(len(data)); at += frameAlign {
-		f, size, ok := readFrame(data[at:], s.salt)
+	for offset := s.lastFrameEnd; offset+frameHeaderSize <= int64(len(data)); offset += frameAlign {
+		f, size, ok := readFrame(data[offset:], s.salt)
 		switch {
 		case !ok:
 		case f.syncedUpTo > s.lastFrameEnd:
 			return s.unreadable()
 		default:
-			torn = at + size
+			torn = offset + size
 		}
 	}
 	if torn == s.lastFrameEnd {
 		return nil
 	}
+
 	l.cfg.Logger.Info("truncated a torn write at the end of the node log", "file", s.path, "offset", s.lastFrameEnd, "bytes", torn-s.lastFrameEnd)
 	end := s.lastFrameEnd
 	err := l.writeAndSync(s, make([]byte, torn-end))
@@ -82,13 +86,15 @@ func (l *Log) replaySegment(s *segment, data []byte) error {
 		if !ok {
 			return nil
 		}
-		at := entryRun{segment: s, offset: s.lastFrameEnd, size: int64(len(f.payload))}
+
+		run := entryRun{segment: s, offset: s.lastFrameEnd, size: int64(len(f.payload))}
 		if (s.lastFrameEnd == fileHeaderSize) != (f.kind == kindState) {
 			return fmt.Errorf("%w: %s, offset %d: unexpected frame of kind %d", ErrCorrupt, s.path, s.lastFrameEnd, f.kind)
 		}
-		if err := l.applyFrame(f, at); err != nil {
+		if err := l.applyFrame(f, run); err != nil {
 			return fmt.Errorf("%s, offset %d: %w", s.path, s.lastFrameEnd, err)
 		}
+
 		s.lastFrameEnd, s.syncedEnd = s.lastFrameEnd+size, f.syncedUpTo
 		if f.kind == kindState {
 			s.firstFrameEnd = s.lastFrameEnd

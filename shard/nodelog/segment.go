@@ -20,7 +20,7 @@ type segment struct {
 	seq           uint64
 	path          string
 	file          *os.File
-	fileBytes     int64 // of the file, when it was made
+	fileBytes     int64 // size of the file when it was created
 	salt          uint64
 	firstFrameEnd int64 // end of the first frame, which has the state of all shards
 	lastFrameEnd  int64
@@ -28,7 +28,7 @@ type segment struct {
 
 	// The log's mu guards the next two fields.
 	liveBytesByShard map[uint32]int64 // bytes of the entries in it that are needed, by shard
-	liveBytes        int64            // in all
+	liveBytes        int64            // total across shards
 
 	readMu sync.RWMutex // read-locked while the file is read, and locked to close it
 }
@@ -57,6 +57,7 @@ func (l *Log) startSegment() error {
 	if l.currentSegment != nil {
 		seq, before = l.currentSegment.seq+1, l.currentSegment.lastFrameEnd
 	}
+
 	draft, err := l.nextSegmentFile()
 	if err != nil {
 		return err
@@ -66,6 +67,7 @@ func (l *Log) startSegment() error {
 	if err := l.writeSegmentStart(s, draft.path, before); err != nil {
 		return errors.Join(fmt.Errorf("create %s: %w", s.path, err), draft.file.Close())
 	}
+
 	l.mu.Lock()
 	l.segments, l.currentEnd = append(l.segments, s), s.lastFrameEnd
 	l.mu.Unlock()
@@ -79,12 +81,13 @@ func (l *Log) startSegment() error {
 // soon gives it back, and takes no more than is written to it.
 func (l *Log) nextSegmentFile() (*segmentFile, error) {
 	l.mu.Lock()
-	old := l.spareFile
+	spare := l.spareFile
 	l.spareFile = nil
 	l.mu.Unlock()
-	if old != nil {
-		return old, nil
+	if spare != nil {
+		return spare, nil
 	}
+
 	l.cfg.beforeStep("create")
 	path := filepath.Join(l.cfg.Dir, draftName)
 	var file *os.File
@@ -95,6 +98,7 @@ func (l *Log) nextSegmentFile() (*segmentFile, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	length, extend := l.cfg.SegmentBytes, allocate
 	if l.diskIsTight() {
 		length, extend = length/maxUncleanedSegments, (*os.File).Truncate
@@ -105,7 +109,7 @@ func (l *Log) nextSegmentFile() (*segmentFile, error) {
 	return &segmentFile{path, file, length}, nil
 }
 
-// diskIsTight reports whether the disk has hardly more room than the log may take.
+// diskIsTight reports whether the disk has barely more free space than the log may use.
 func (l *Log) diskIsTight() bool {
 	free, _, known := vfs.Space(l.cfg.FS, l.cfg.Dir)
 	return known && free < maxUncleanedSegments*l.cfg.SegmentBytes
@@ -114,9 +118,8 @@ func (l *Log) diskIsTight() bool {
 // descriptorPause is the pause between two attempts to get a file descriptor.
 const descriptorPause = 50 * time.Millisecond
 
-// retryWithoutDescriptors calls the function do again for as long as the process has no file descriptor left.
-// This does not mean that the disk has failed, and nothing has been written yet. While the log
-// is being opened, it returns the error at once.
+// retryWithoutDescriptors retries do for as long as the process is out of file descriptors. This does not mean that the
+// disk has failed, and nothing has been written yet. While the log is being opened, it returns the error immediately.
 func (l *Log) retryWithoutDescriptors(do func() error) error {
 	for warned := false; ; warned = true {
 		err := do()
@@ -171,10 +174,10 @@ func (l *Log) writeAndSync(s *segment, data []byte) error {
 }
 
 // rewriteUnsynced makes sure that all frames that were read from the last segment are on disk, before
-// they are used. The process may have ended between a write and its sync. Or the sync failed,
+// they are used. The process may have exited between a write and its sync. Or the sync failed,
 // and then the system's page cache shows data as written that the disk does not have. So
 // rewriteUnsynced writes the end of the segment again, followed by a mark. With the mark, a later
-// start can tell damage to these frames from a torn write.
+// start can distinguish corruption of these frames from a torn write.
 func (l *Log) rewriteUnsynced(s *segment) error {
 	data := make([]byte, s.lastFrameEnd-s.syncedEnd)
 	if _, err := s.file.ReadAt(data, s.syncedEnd); err != nil {

@@ -20,7 +20,7 @@ type ShardLog struct {
 	decodedRuns []decodedRun // the runs that were read last, the newest first
 	idle        *time.Timer  // clears decodedRuns
 
-	buf []byte // of StoreLogs
+	buf []byte // scratch buffer for StoreLogs
 }
 
 // A run is the entries that were stored together. Raft reads them one by one, so the last runs are kept decoded.
@@ -77,57 +77,63 @@ type Entry struct {
 func (s *ShardLog) Entries() []Entry {
 	s.log.mu.RLock()
 	defer s.log.mu.RUnlock()
-	in := s.log.shards[s.id]
-	if in == nil {
+	contents := s.log.shards[s.id]
+	if contents == nil {
 		return nil
 	}
-	var all []Entry
-	for _, r := range in.runs {
+	var entries []Entry
+	for _, r := range contents.runs {
 		share := frameSize(int(r.size)) / int64(r.last-r.first+1)
-		for index := max(r.first, in.first); index <= r.last; index++ {
-			all = append(all, Entry{index, share})
+		for index := max(r.first, contents.first); index <= r.last; index++ {
+			entries = append(entries, Entry{index, share})
 		}
 	}
-	return all
+	return entries
 }
 
 // GetLog reads an entry, or returns raft.ErrLogNotFound.
 func (s *ShardLog) GetLog(index uint64, out *raft.Log) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	i := -1
-	at, payload, err := s.log.readRun(s.id, index, func(at entryRun) bool {
-		i = slices.IndexFunc(s.decodedRuns, func(r decodedRun) bool { return r.run.segment == at.segment && r.run.offset == at.offset })
+	run, payload, err := s.log.readRun(s.id, index, func(found entryRun) bool {
+		i = slices.IndexFunc(s.decodedRuns, func(r decodedRun) bool { return r.run.segment == found.segment && r.run.offset == found.offset })
 		return i >= 0
 	})
 	if err != nil {
 		return err
 	}
+
 	if i < 0 {
 		entries, err := decodeEntries(payload)
 		if err != nil {
-			return fmt.Errorf("%s, offset %d: %w", at.segment.path, at.offset, err)
+			return fmt.Errorf("%s, offset %d: %w", run.segment.path, run.offset, err)
 		}
-		s.log.decodedBytes.Add(at.size)
+		s.log.decodedBytes.Add(run.size)
 		for n := len(s.decodedRuns); n >= maxDecodedRuns || (n >= minDecodedRuns && s.log.decodedBytes.Load() > maxDecodedBytes); n-- {
 			s.dropOldest()
 		}
-		s.decodedRuns = append(s.decodedRuns, decodedRun{at, entries})
+		s.decodedRuns = append(s.decodedRuns, decodedRun{run, entries})
 		i = len(s.decodedRuns) - 1
 	}
+
 	if s.idle == nil {
 		s.idle = time.AfterFunc(decodedRunTTL, s.dropDecodedRuns)
 	} else {
 		s.idle.Reset(decodedRunTTL)
 	}
+
+	// Move the run to the front of the cache.
 	r := s.decodedRuns[i]
 	copy(s.decodedRuns[1:], s.decodedRuns[:i])
 	s.decodedRuns[0] = r
+
 	if first := r.entries[0].Index; index >= first && index-first < uint64(len(r.entries)) {
 		*out = r.entries[index-first]
 		return nil
 	}
-	return fmt.Errorf("%w: %s, offset %d: entry %d is missing", ErrCorrupt, at.segment.path, at.offset, index)
+	return fmt.Errorf("%w: %s, offset %d: entry %d is missing", ErrCorrupt, run.segment.path, run.offset, index)
 }
 
 func (s *ShardLog) dropDecodedRuns() {
@@ -147,9 +153,9 @@ func (s *ShardLog) dropOldest() {
 	s.decodedRuns = s.decodedRuns[:i]
 }
 
-// readRun returns the run that contains the entry with an index, and the run's payload. If has(run) is true, the caller
-// has the payload already, and readRun returns nil instead.
-func (l *Log) readRun(id uint32, index uint64, has func(entryRun) bool) (entryRun, []byte, error) {
+// readRun returns the run that contains the entry with an index, and the run's payload. If isCached(run) is true, the
+// caller has the payload already, and readRun returns nil instead.
+func (l *Log) readRun(id uint32, index uint64, isCached func(entryRun) bool) (entryRun, []byte, error) {
 	l.mu.RLock()
 	s := l.shards[id]
 	switch {
@@ -160,22 +166,25 @@ func (l *Log) readRun(id uint32, index uint64, has func(entryRun) bool) (entryRu
 		l.mu.RUnlock()
 		return entryRun{}, nil, raft.ErrLogNotFound
 	}
-	at := s.runs[s.find(index)]
-	at.segment.readMu.RLock() // before l.mu is unlocked, or the file could be closed in between
+
+	run := s.runs[s.find(index)]
+	run.segment.readMu.RLock() // before l.mu is unlocked, or the file could be closed in between
 	l.mu.RUnlock()
-	defer at.segment.readMu.RUnlock()
-	if has != nil && has(at) {
-		return at, nil, nil
+	defer run.segment.readMu.RUnlock()
+
+	if isCached != nil && isCached(run) {
+		return run, nil, nil
 	}
-	data := make([]byte, frameHeaderSize+at.size)
-	if _, err := at.segment.file.ReadAt(data, at.offset); err != nil {
-		return entryRun{}, nil, fmt.Errorf("read %s: %w", at.segment.path, err)
+
+	data := make([]byte, frameHeaderSize+run.size)
+	if _, err := run.segment.file.ReadAt(data, run.offset); err != nil {
+		return entryRun{}, nil, fmt.Errorf("read %s: %w", run.segment.path, err)
 	}
-	f, _, ok := readFrame(data, at.segment.salt)
+	f, _, ok := readFrame(data, run.segment.salt)
 	if !ok || f.shard != id {
-		return entryRun{}, nil, fmt.Errorf("%w: %s, offset %d: previously written data is unreadable", ErrCorrupt, at.segment.path, at.offset)
+		return entryRun{}, nil, fmt.Errorf("%w: %s, offset %d: previously written data is unreadable", ErrCorrupt, run.segment.path, run.offset)
 	}
-	return at, f.payload, nil
+	return run, f.payload, nil
 }
 
 // StoreLog stores an entry durably.

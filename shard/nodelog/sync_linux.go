@@ -7,11 +7,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// fallocate is the system call. Tests replace it by one that refuses.
+// fallocate is the system call. Tests replace it with one that fails.
 var fallocate = unix.Fallocate
 
 // allocate gives an empty file its size, and reserves the disk space for it if it can. File
-// systems and sandboxes refuse that with many errors (EOPNOTSUPP, ENOSYS, EPERM), and ZFS even
+// systems and sandboxes reject that with various errors (EOPNOTSUPP, ENOSYS, EPERM), and ZFS even
 // claims that the disk is full. Then nothing is reserved, and a later write may fail for lack of
 // space.
 func allocate(f *os.File, size int64) error {

@@ -39,7 +39,7 @@ func missingShards(m *kvdpb.ClusterMap, nodes []string) int {
 	return max(min(missing, MaxShards-len(m.GetShards())), 0)
 }
 
-// growShards returns the map with a shard for each active node, or nil if the policy does not ask for that, or if it is
+// growShards returns the map with a shard for each active node, or nil if the policy does not require that, or if it is
 // not due yet. It waits for slots that are moving already.
 func (c *cluster) growShards() *kvdpb.ClusterMap {
 	policy := c.facts.Map.GetPolicy()

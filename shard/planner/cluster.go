@@ -32,7 +32,7 @@ type cluster struct {
 	targetZones        [][]*node // nodes that accept new replicas, grouped by zone, see sortTargets
 	wantedReplicas     int       // how many replicas each shard should have
 	unfinishedReplicas int       // new replicas that do not have their data or vote yet
-	outage             bool      // at least half of the nodes are offline
+	outage             bool      // set if at least half of the nodes are offline
 	// loadsIncomplete is set while the loads of only some shards are known. The others count as average.
 	loadsIncomplete bool
 	repairing       bool // replicas of offline nodes are being replaced
@@ -40,7 +40,7 @@ type cluster struct {
 
 type node struct {
 	name         string
-	index        int              // in cluster.nodes
+	index        int              // position in cluster.nodes
 	desiredState kvdpb.Wish_State // what an operator wants of the node
 	hasReported  bool             // the node has reported
 	offline      bool             // the last report is older than offlineAfter
@@ -99,6 +99,7 @@ func (r *replica) healthy() bool { return r.inGroup && r.reported.healthy() }
 // same name.
 func newCluster(f Facts) *cluster {
 	c := &cluster{facts: f, byName: make(map[string]*node), byID: make(map[uint32]*shard), lastReplica: f.Map.LastReplica, slots: readSlotPlan(f.Map)}
+
 	for _, n := range f.Map.Nodes {
 		if n.GetId() == "" || c.byName[n.Id] != nil {
 			continue
@@ -121,6 +122,7 @@ func newCluster(f Facts) *cluster {
 			n.desiredState = w.State
 		}
 	}
+
 	c.addShard(metaShard, f.Map.MetaMembers, f.Map.MetaReplicas)
 	for _, s := range f.Map.Shards {
 		if c.byID[s.GetId()] == nil {
@@ -129,15 +131,19 @@ func newCluster(f Facts) *cluster {
 			last.layoutRevision, last.leaving = s.Layout, s.Leaving
 		}
 	}
+
 	for i := range c.shards[0].members {
 		r := &c.shards[0].members[i]
 		if n := c.byName[r.Node]; n != nil && r.Number >= n.metaReplica {
-			n.metaReplica, n.firstReplica, n.hasMap = r.Number, r.Number, r.healthy() && !r.leaving
+			n.metaReplica = r.Number
+			n.firstReplica = r.Number
+			n.hasMap = r.healthy() && !r.leaving
 			if r.predecessor != nil {
 				n.firstReplica = *r.predecessor
 			}
 		}
 	}
+
 	c.computeTotals()
 	c.reserveSpace()
 	c.findDead()
@@ -154,6 +160,7 @@ func (c *cluster) addShard(id uint32, members []*kvdpb.Member, replicas []string
 			members = append(members, &kvdpb.Member{Node: name})
 		}
 	}
+
 	s.members = make([]replica, 0, len(members))
 	for _, m := range members {
 		r := replica{ID: idOf(m), learner: m.GetLearner(), leaving: m.GetLeaving(), predecessor: m.HeirOf, aloneTerm: m.Alone}
@@ -167,13 +174,14 @@ func (c *cluster) addShard(id uint32, members []*kvdpb.Member, replicas []string
 		}
 		s.members = append(s.members, r)
 	}
+
 	s.applyReport()
 	c.shards = append(c.shards, s)
 	c.byID[id] = s
 }
 
 // predatesRecovery reports whether a group was reported before a recovery. Such a report lacks the replica with which
-// the shard goes on alone.
+// the shard continues alone.
 func predatesRecovery(g Group, members []*kvdpb.Member) bool {
 	return slices.ContainsFunc(members, func(m *kvdpb.Member) bool {
 		return m.GetAlone() > 0 && !slices.ContainsFunc(g.Members, func(in Member) bool { return in.ID == idOf(m) })
@@ -203,6 +211,7 @@ func (s *shard) applyReport() {
 func (c *cluster) computeTotals() {
 	c.wantedReplicas = replicasPerShard(c.facts.Map)
 	c.estimateCosts()
+
 	for _, s := range c.shards {
 		for i := range s.members {
 			r := &s.members[i]
@@ -211,6 +220,7 @@ func (c *cluster) computeTotals() {
 			if r.leaving || n == nil || s.id == metaShard {
 				continue
 			}
+
 			n.countReplica(s)
 			if s.isJoining(r) && !n.offline {
 				n.receiving = true
@@ -221,12 +231,14 @@ func (c *cluster) computeTotals() {
 				}
 			}
 		}
+
 		if len(s.voterNodes) > 0 && c.byName[s.voterNodes[0]] != nil {
 			n := c.byName[s.voterNodes[0]]
 			n.leaderLoad += s.load
 			n.dataLeads += s.dataWeight()
 		}
 	}
+
 	c.sortTargets()
 }
 
@@ -244,8 +256,8 @@ func (n *node) countReplica(s *shard) {
 }
 
 // isJoining reports whether a member of the map still lacks its data or its vote. A learner that is to stay one does
-// not count while its node is offline. The learner's own silence would be no sign of that, because a new replica counts
-// as silent until its leader first receives a message from it.
+// not count while its node is offline. The learner's own state would be no sign of that, because a new replica counts as
+// unreachable until its leader first receives a message from it.
 func (s *shard) isJoining(r *replica) bool {
 	switch {
 	case r.leaving:
@@ -265,13 +277,13 @@ func (s *shard) settled() bool {
 
 // stayingMembers returns the members that are not to be removed.
 func (s *shard) stayingMembers() []*replica {
-	all := make([]*replica, 0, len(s.members))
+	staying := make([]*replica, 0, len(s.members))
 	for i := range s.members {
 		if !s.members[i].leaving {
-			all = append(all, &s.members[i])
+			staying = append(staying, &s.members[i])
 		}
 	}
-	return all
+	return staying
 }
 
 // memberOn returns the member on a node, or nil. Members that are to be removed do not count.
@@ -302,14 +314,16 @@ func (c *cluster) toMap() *kvdpb.ClusterMap {
 	if c.slots.changed {
 		c.slots.writeTo(m)
 	}
+
 	for _, s := range c.shards {
 		if s.layoutChanged {
-			in := findOrAddShard(m, s.id)
-			in.Layout, in.Leaving = s.layoutRevision, s.leaving
+			entry := findOrAddShard(m, s.id)
+			entry.Layout, entry.Leaving = s.layoutRevision, s.leaving
 		}
 		if !s.membersChanged {
 			continue
 		}
+
 		if s.group != nil {
 			c.assignVotes(s)
 		}
@@ -318,8 +332,8 @@ func (c *cluster) toMap() *kvdpb.ClusterMap {
 			m.MetaMembers, m.MetaReplicas = members, s.voterNodes
 			continue
 		}
-		in := findOrAddShard(m, s.id)
-		in.Members, in.Replicas = members, s.voterNodes
+		entry := findOrAddShard(m, s.id)
+		entry.Members, entry.Replicas = members, s.voterNodes
 	}
 	return m
 }

@@ -14,8 +14,8 @@ const (
 	never               = time.Duration(math.MaxInt64)
 )
 
-// outageReason is the reason why dead replicas are not replaced while half of the nodes are silent. So many nodes
-// rarely fail at once, unless the network has failed.
+// outageReason is the reason why dead replicas are not replaced while half of the nodes are unreachable. So many nodes
+// rarely fail together, unless the network has failed.
 const outageReason = "half of the nodes are unreachable, which suggests a network failure. Bring them back first"
 
 // replaceAfter returns how long a node may be offline before other nodes get its replicas.
@@ -31,7 +31,7 @@ func replaceAfter(m *kvdpb.ClusterMap) time.Duration {
 }
 
 // findDead marks the dead replicas: the shard's leader has not heard from them for replaceAfter, and no other node
-// hears from their node either. The second condition protects nodes from a leader that is cut off itself, be it the
+// hears from their node either. The second condition protects nodes from a leader that is itself partitioned, be it the
 // leader of the shard or of the meta shard.
 func (c *cluster) findDead() {
 	newestReplica := uint64(0)
@@ -77,7 +77,9 @@ func (c *cluster) replaceDeadFirst(s *shard) bool {
 	for _, dead := range s.stayingMembers() {
 		for i := range s.members {
 			if r := &s.members[i]; c.isGivenUp(dead) && r.leaving && r.isVoter() && r.healthy() && !r.lost && s.memberOn(r.Node) == nil {
-				dead.leaving, r.leaving, s.membersChanged = true, false, true
+				dead.leaving = true
+				r.leaving = false
+				s.membersChanged = true
 				return true
 			}
 		}

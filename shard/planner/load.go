@@ -39,7 +39,9 @@ type SlotLoad struct {
 // estimateCosts estimates the cost of each shard, for the nodes with a replica and for the leader. A shard whose load
 // is unknown counts as the average of the others.
 func (c *cluster) estimateCosts() {
-	load, known, sizes := 0.0, 0, 0.0
+	load := 0.0
+	known := 0
+	sizes := 0.0
 	for _, s := range c.shards {
 		for _, r := range s.members { // the largest, because new replicas lack some data
 			s.diskBytes = max(s.diskBytes, c.facts.Nodes[r.Node].Replicas[s.id])
@@ -50,12 +52,14 @@ func (c *cluster) estimateCosts() {
 			load, known = load+float64(s.group.Load), known+1
 		}
 	}
+
 	// Shards that are still receiving their slots count as average. Otherwise the same nodes would get all new shards.
 	for _, id := range c.slots.growingShards() {
 		if i := slices.IndexFunc(c.shards, func(s *shard) bool { return s.id == id }); i >= 0 {
 			c.shards[i].size = max(c.shards[i].size, sizes/float64(len(c.shards)))
 		}
 	}
+
 	c.loadsIncomplete = slices.ContainsFunc(c.shards[1:], func(s *shard) bool { return s.group != nil && s.group.Load > 0 }) &&
 		slices.ContainsFunc(c.shards[1:], func(s *shard) bool { return s.group != nil && s.group.Load == 0 })
 	for _, s := range c.shards {
@@ -86,7 +90,7 @@ func isChainWorthMoving(chain []leaderMove) bool {
 	gain, heaviest := 0.0, 0.0
 	for i, m := range chain { // the last node of the chain comes first
 		heaviest = max(heaviest, m.shard.load)
-		added := m.shard.load // to the load of m.to
+		added := m.shard.load // load that m.to gains
 		if i > 0 {
 			added -= chain[i-1].shard.load
 		}
@@ -130,7 +134,7 @@ func (c *cluster) hotShards() (hot []*shard) {
 	return hot
 }
 
-// isLoadSettled reports whether the measured load of a shard is that of its present slots.
+// isLoadSettled reports whether a shard's measured load reflects its current slots.
 func (c *cluster) isLoadSettled(s *shard) bool {
 	return s.layoutRevision == 0 || c.facts.Now.Sub(revision.Time(s.layoutRevision)) >= loadSettleTime
 }
@@ -156,12 +160,14 @@ func (c *cluster) offload(busy *shard) bool {
 	if to == nil || busy.leaving || busy.dominantSlot() != nil {
 		return false
 	}
+
 	picked, load := c.slots.pickSlots(busy, (busy.load-to.load)/2)
 	if len(picked) == 0 || !isWorthMoving(busy.load, to.load, load) {
 		return false
 	}
-	for _, at := range picked {
-		c.slots.setTarget(at, to.id)
+
+	for _, slotID := range picked {
+		c.slots.setTarget(slotID, to.id)
 	}
 	busy.load, to.load = busy.load-load, to.load+load
 	c.slots.changed = true
@@ -178,58 +184,63 @@ func (p *slotPlan) pickSlots(s *shard, want float64) (picked []uint16, load floa
 			rest -= float64(b.Load)
 		}
 	}
-	var all []uint16
-	for at := range uint16(slot.Count) {
-		if p.keeps(at, s) {
-			all = append(all, at)
+
+	var kept []uint16
+	for slotID := range uint16(slot.Count) {
+		if p.keeps(slotID, s) {
+			kept = append(kept, slotID)
 		}
 	}
-	each := max(rest, 0) / float64(max(len(all)-len(loads), 1)) // load of each slot that is not in BusySlots
-	for _, at := range all {
-		if _, busy := loads[at]; !busy {
-			loads[at] = each
+	meanLoad := max(rest, 0) / float64(max(len(kept)-len(loads), 1)) // load of each slot that is not in BusySlots
+	for _, slotID := range kept {
+		if _, busy := loads[slotID]; !busy {
+			loads[slotID] = meanLoad
 		}
 	}
-	slices.SortStableFunc(all, func(a, b uint16) int { return cmp.Compare(loads[b], loads[a]) })
-	for _, at := range all {
-		if load+loads[at] <= want {
-			picked, load = append(picked, at), load+loads[at]
+
+	slices.SortStableFunc(kept, func(a, b uint16) int { return cmp.Compare(loads[b], loads[a]) })
+	for _, slotID := range kept {
+		if load+loads[slotID] <= want {
+			picked, load = append(picked, slotID), load+loads[slotID]
 		}
 	}
 	return picked, load
 }
 
 // keeps reports whether a shard owns a slot and is to keep it.
-func (p *slotPlan) keeps(at uint16, s *shard) bool {
-	return p.owners[at] == s.id && (p.targets == nil || p.targets[at] == 0)
+func (p *slotPlan) keeps(slotID uint16, s *shard) bool {
+	return p.owners[slotID] == s.id && (p.targets == nil || p.targets[slotID] == 0)
 }
 
 // rebalance moves slots from busy shards to others. If no shard is busy, it balances the data instead, by giving each
 // shard an equal share of the slots. The error says when to try again, if a load is not known yet.
 func (c *cluster) rebalance() error {
-	all := slices.Clone(c.shards[1:])
-	for _, s := range all {
+	shards := slices.Clone(c.shards[1:])
+	for _, s := range shards {
 		if s.pendingFounder() == nil && (s.group == nil || s.group.Load == 0) {
 			return fmt.Errorf("the load of shard %d is not known yet. Its leader needs a minute to measure it: try again then, or run "+
 				"`kvctl rebalance --wait`", s.id)
 		}
 	}
+
 	c.storeOwners()
 	byLoad := func(a, b *shard) int { return cmp.Compare(b.load, a.load) }
-	slices.SortStableFunc(all, byLoad)
-	if all[0].load < minHotLoad {
+	slices.SortStableFunc(shards, byLoad)
+	if shards[0].load < minHotLoad {
 		c.equalizeSlots()
 		return nil
 	}
+
 	moved := false
-	for range all {
-		if !slices.ContainsFunc(all, func(s *shard) bool { return s.group != nil && c.offload(s) }) {
+	for range shards {
+		if !slices.ContainsFunc(shards, func(s *shard) bool { return s.group != nil && c.offload(s) }) {
 			break
 		}
 		moved = true
-		slices.SortStableFunc(all, byLoad)
+		slices.SortStableFunc(shards, byLoad)
 	}
-	for _, s := range all {
+
+	for _, s := range shards {
 		if !moved && !c.isLoadSettled(s) {
 			left := loadSettleTime - c.facts.Now.Sub(revision.Time(s.layoutRevision))
 			return fmt.Errorf("slots of shard %d have just moved. Its load will be known in %v: try again then", s.id, left.Round(time.Second))
@@ -239,21 +250,21 @@ func (c *cluster) rebalance() error {
 }
 
 // loadAdvice returns advice for operators about hot shards that the cluster cannot relieve by itself.
-func (c *cluster) loadAdvice() (all []*kvdpb.OpenWork) {
+func (c *cluster) loadAdvice() (advice []*kvdpb.OpenWork) {
 	for _, s := range c.hotShards() {
 		b := s.dominantSlot()
 		switch {
 		case b == nil && c.slots.owners == nil:
-			all = append(all, &kvdpb.OpenWork{Shard: s.id, Slots: 1, Doing: waiting, Why: rebalanceAdvice})
+			advice = append(advice, &kvdpb.OpenWork{Shard: s.id, Slots: 1, Doing: waiting, Why: rebalanceAdvice})
 		case b != nil:
-			what := fmt.Sprintf("the key or {tag} %q", b.Tag)
+			subject := fmt.Sprintf("the key or {tag} %q", b.Tag)
 			if len(b.Tag) == 0 {
-				what = fmt.Sprintf("one key or {tag} in slot %d", b.Slot)
+				subject = fmt.Sprintf("one key or {tag} in slot %d", b.Slot)
 			}
-			all = append(all, &kvdpb.OpenWork{Shard: s.id, Slots: 1, Doing: waiting, Why: fmt.Sprintf(oneKeyAdvice, what)})
+			advice = append(advice, &kvdpb.OpenWork{Shard: s.id, Slots: 1, Doing: waiting, Why: fmt.Sprintf(oneKeyAdvice, subject)})
 		}
 	}
-	return all
+	return advice
 }
 
 const (

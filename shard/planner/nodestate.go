@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// errNeedsUpgrade refuses changes that need numbered replicas, which nodes of the first release do not have.
+// errNeedsUpgrade rejects changes that need numbered replicas, which nodes of the first release do not have.
 var errNeedsUpgrade = errors.New("some nodes may not support this operation: run `kvctl upgrade finish`")
 
 // SetNodeState returns the map after an operator has removed a node (LEAVING), drained it (DRAINED), or undone either
@@ -26,6 +26,7 @@ func SetNodeState(f Facts, name string, state kvdpb.Wish_State, others ...string
 	if f.Map.GetFeatureLevel() < level.Replicas {
 		return nil, errNeedsUpgrade
 	}
+
 	c := newCluster(f)
 	n := c.byName[name]
 	ofNode := func(w *kvdpb.Wish) bool { return w.GetNode() == name }
@@ -37,11 +38,14 @@ func SetNodeState(f Facts, name string, state kvdpb.Wish_State, others ...string
 		m := c.toMap()
 		m.Wishes = slices.DeleteFunc(m.Wishes, ofNode) // withdraw the permission to join again
 		return m, nil
+
 	case n == nil && state != kvdpb.Wish_STATE_UNSPECIFIED,
 		n == nil && !slices.Contains(f.Map.RemovedIds, name) && !f.Map.Policy.GetAskToJoin():
 		return nil, fmt.Errorf("there is no node %s", name)
+
 	case n != nil && n.desiredState == state:
 		return nil, nil
+
 	case state == kvdpb.Wish_STATE_LEAVING:
 		for _, other := range others {
 			if o := c.byName[other]; o != nil {
@@ -51,17 +55,22 @@ func SetNodeState(f Facts, name string, state kvdpb.Wish_State, others ...string
 		if err := c.checkRemovable(n); err != nil {
 			return nil, fmt.Errorf("%s cannot be removed: %w", name, err)
 		}
+
 	case state == kvdpb.Wish_STATE_DRAINED:
 		if err := c.checkDrainable(n); err != nil {
 			return nil, fmt.Errorf("%s cannot be drained: %w", name, err)
 		}
 	}
+
 	for i := range c.shards[0].members {
 		// If the removal had come as far as the node's replica of the meta shard, keep that as well.
 		if r := &c.shards[0].members[i]; state != kvdpb.Wish_STATE_LEAVING && r.Node == name && r.leaving && !r.lost {
-			r.leaving, r.learner, c.shards[0].membersChanged = false, true, true
+			r.leaving = false
+			r.learner = true
+			c.shards[0].membersChanged = true
 		}
 	}
+
 	m := c.toMap()
 	m.Wishes = slices.DeleteFunc(m.Wishes, ofNode)
 	if state != kvdpb.Wish_STATE_UNSPECIFIED || n == nil {
@@ -88,35 +97,37 @@ func (c *cluster) checkRemovable(n *node) error {
 			others++
 		}
 	}
+
 	switch {
 	case others == 0:
 		return errors.New("no other node is left")
 	case others < c.wantedReplicas:
-		are, missing := "are", "one"
+		verb, missing := "are", "one"
 		if others == 1 {
-			are = "is"
+			verb = "is"
 		}
 		if n := c.wantedReplicas - others; n > 1 {
 			missing = strconv.Itoa(n)
 		}
 		return fmt.Errorf("%d replicas need %d nodes, but only %d %s left. Add %s, or run `kvctl policy set --replicas %d` and revert "+
 			"with `--replicas %d` once there are more nodes",
-			c.wantedReplicas, c.wantedReplicas, others, are, missing, others, c.facts.Map.GetPolicy().GetReplicas())
+			c.wantedReplicas, c.wantedReplicas, others, verb, missing, others, c.facts.Map.GetPolicy().GetReplicas())
 	}
+
 	for _, s := range c.shards[1:] {
-		able := 0 // other nodes that have a replica of the shard, or could take one
-		var unable *node
+		eligible := 0 // other nodes that have a replica of the shard, or could take one
+		var ineligible *node
 		for _, other := range c.nodes {
 			switch {
 			case other == n || c.isLeaving(other.name):
 			case s.memberOn(other.name) != nil || (!c.isUnfitLeader(other.name) && !other.diskFull):
-				able++
+				eligible++
 			default:
-				unable = other
+				ineligible = other
 			}
 		}
-		if s.memberOn(n.name) != nil && able < c.wantedReplicas {
-			return fmt.Errorf("no node could take its replica of shard %d: %s", s.id, unable.whyNoReplicas())
+		if s.memberOn(n.name) != nil && eligible < c.wantedReplicas {
+			return fmt.Errorf("no node could take its replica of shard %d: %s", s.id, ineligible.whyNoReplicas())
 		}
 	}
 	return c.checkSpaceWithout(n)
@@ -158,11 +169,12 @@ func (n *node) whyNoReplicas() string {
 }
 
 // CheckReplaceable is called when a node comes back with an empty disk. It returns an error if its old replicas must
-// not be given up yet: because one still answers, or because a shard has no healthy majority without them.
+// not be given up yet: because one still responds, or because a shard has no healthy majority without them.
 func CheckReplaceable(f Facts, name string) error {
 	if f.Map.GetFeatureLevel() < level.Replicas {
 		return errNeedsUpgrade
 	}
+
 	c := newCluster(f)
 	for _, s := range c.shards {
 		for _, r := range s.members {
@@ -187,7 +199,7 @@ func CheckReplaceable(f Facts, name string) error {
 
 // checkMajorityWithout returns an error if a shard has no healthy majority without the replicas of a node.
 func (s *shard) checkMajorityWithout(name string) error {
-	voters, able := 0, 0
+	voters, healthy := 0, 0
 	var missing []string
 	for _, m := range s.group.Members {
 		switch {
@@ -195,18 +207,19 @@ func (s *shard) checkMajorityWithout(name string) error {
 			continue
 		case m.ID.Node == name:
 		case m.healthy() || m.ID == s.group.Leader:
-			able++
+			healthy++
 		default:
 			missing = append(missing, m.whyUnhealthy())
 		}
 		voters++
 	}
-	if able >= majority(voters) {
+	if healthy >= majority(voters) {
 		return nil
 	}
-	why := fmt.Sprintf("shard %d has no quorum without the data that was on %s", s.id, name)
+
+	reason := fmt.Sprintf("shard %d has no quorum without the data that was on %s", s.id, name)
 	if len(missing) > 0 {
-		return fmt.Errorf("%s: wait for the other replicas first: %s", why, joinNames(missing))
+		return fmt.Errorf("%s: wait for the other replicas first: %s", reason, joinNames(missing))
 	}
-	return fmt.Errorf("%s: restore its old data directory", why)
+	return fmt.Errorf("%s: restore its old data directory", reason)
 }

@@ -12,11 +12,11 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// notReportingAfter is the time without reports after which the status mentions that a node is silent.
+// notReportingAfter is the time without reports after which the status mentions that a node is unreachable.
 const notReportingAfter = 5 * time.Second
 
-// DescribeNodes returns a short note on each node for the status output, such as "replaced in 6m, on n4" for a silent
-// node, or "2m left" for one that receives replicas. open is the open work with SinceMs filled in.
+// DescribeNodes returns a short note on each node for the status output, such as "will be replaced in 6m by n4" for an
+// unreachable node, or "2m left" for one that receives replicas. open is the open work with SinceMs filled in.
 func DescribeNodes(f Facts, open []*kvdpb.OpenWork) map[string]string {
 	notes := make(map[string]string)
 	for _, n := range f.Map.GetNodes() {
@@ -51,8 +51,8 @@ func copyTimeLeft(open []*kvdpb.OpenWork, node string) string {
 	return roundDuration(time.Duration(float64(missing)/float64(copied)*float64(ms))*time.Millisecond) + " left"
 }
 
-// describeUnreachableNode says whether, when and where the replicas of a silent node are replaced. It counts the replicas
-// for their new nodes, so that the note on the next silent node takes them into account.
+// describeUnreachableNode says whether, when and where an unreachable node's replicas are replaced. It counts the replicas
+// for their new nodes, so that the note on the next unreachable node takes them into account.
 func (c *cluster) describeUnreachableNode(n *node) string {
 	switch {
 	case n.seenByPeers:
@@ -60,7 +60,8 @@ func (c *cluster) describeUnreachableNode(n *node) string {
 	case !slices.ContainsFunc(c.shards[1:], func(s *shard) bool { return s.involves(n.name) }):
 		return "replaced: start it, or run `" + shell.Command("kvctl node remove", n.name) + "`"
 	}
-	var silent time.Duration
+
+	var unreachableFor time.Duration
 	var targets []string // nodes that get the replicas
 	var obstacle string  // why a replica cannot be replaced
 	for _, s := range c.shards[1:] {
@@ -68,7 +69,8 @@ func (c *cluster) describeUnreachableNode(n *node) string {
 		if i < 0 {
 			continue
 		}
-		silent = max(silent, s.members[i].reported.UnreachableFor)
+
+		unreachableFor = max(unreachableFor, s.members[i].reported.UnreachableFor)
 		if s.members[i].leaving {
 			for _, r := range s.stayingMembers() {
 				if s.isJoining(r) {
@@ -84,6 +86,7 @@ func (c *cluster) describeUnreachableNode(n *node) string {
 			obstacle = c.whyNoNewReplica(s)
 		}
 	}
+
 	after := replaceAfter(c.facts.Map)
 	slices.Sort(targets)
 	targets = slices.Compact(targets)
@@ -101,10 +104,11 @@ func (c *cluster) describeUnreachableNode(n *node) string {
 	case len(targets) > 3:
 		targets = []string{fmt.Sprintf("%d nodes", len(targets))}
 	}
-	if silent >= after {
+
+	if unreachableFor >= after {
 		return "being replaced by " + joinNames(targets)
 	}
-	return fmt.Sprintf("will be replaced in %s by %s", roundDuration(after-silent), joinNames(targets))
+	return fmt.Sprintf("will be replaced in %s by %s", roundDuration(after-unreachableFor), joinNames(targets))
 }
 
 // roundDuration rounds a duration for display, as in 40s, 6m or 1h5m.

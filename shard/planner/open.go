@@ -30,13 +30,14 @@ const maxLookahead = 100
 // AllOpenWork returns the open work including changes that the planner has yet to make in the map. It finds them by
 // applying the next plans in advance, as if the planner were not paused.
 func AllOpenWork(f Facts) []*kvdpb.OpenWork {
-	var begun []*kvdpb.OpenWork // work that goes on while the planner is paused
+	var begun []*kvdpb.OpenWork // work that continues while the planner is paused
 	isPaused := f.Map.GetPolicy().GetPaused()
 	if isPaused {
 		_, begun = Plan(f)
 		f.Map = proto.CloneOf(f.Map)
 		f.Map.Policy.Paused = false
 	}
+
 	for range maxLookahead {
 		next, _ := Plan(f)
 		if next == nil {
@@ -44,6 +45,7 @@ func AllOpenWork(f Facts) []*kvdpb.OpenWork {
 		}
 		f.Map = next
 	}
+
 	_, open := Plan(f)
 	for _, w := range open {
 		same := func(b *kvdpb.OpenWork) bool {
@@ -59,40 +61,44 @@ func AllOpenWork(f Facts) []*kvdpb.OpenWork {
 }
 
 // openWork returns all differences between the map and the cluster.
-func (c *cluster) openWork() (all []*kvdpb.OpenWork) {
+func (c *cluster) openWork() (work []*kvdpb.OpenWork) {
 	for _, s := range c.shards {
-		all = append(all, c.openMembers(s)...)
+		work = append(work, c.openMembers(s)...)
 	}
-	return append(append(all, c.openMoves()...), c.loadAdvice()...)
+	return append(append(work, c.openMoves()...), c.loadAdvice()...)
 }
 
 // openMembers returns the open work on a shard's replicas.
-func (c *cluster) openMembers(s *shard) (all []*kvdpb.OpenWork) {
+func (c *cluster) openMembers(s *shard) (work []*kvdpb.OpenWork) {
 	if s.group == nil && s.pendingFounder() != nil {
 		return []*kvdpb.OpenWork{{Shard: s.id, To: s.pendingFounder().Node, Doing: beginning}}
 	}
 	if s.group == nil {
-		why := fmt.Sprintf("none of its replicas on %s has reported as leader yet", joinNames(s.voterNodes))
-		if silent := c.notReporting(s.voterNodes); len(silent) > 0 && 2*len(silent) >= len(s.voterNodes) {
-			why = fmt.Sprintf("%s are unreachable. If they are permanently lost, see `kvctl recover`", joinNames(silent))
+		reason := fmt.Sprintf("none of its replicas on %s has reported as leader yet", joinNames(s.voterNodes))
+		if unreachable := c.notReporting(s.voterNodes); len(unreachable) > 0 && 2*len(unreachable) >= len(s.voterNodes) {
+			reason = fmt.Sprintf("%s are unreachable. If they are permanently lost, see `kvctl recover`", joinNames(unreachable))
 		}
-		return []*kvdpb.OpenWork{{Shard: s.id, Doing: waiting, Why: why}}
+		return []*kvdpb.OpenWork{{Shard: s.id, Doing: waiting, Why: reason}}
 	}
+
 	size := c.facts.Nodes[s.group.Leader.Node].Replicas[s.id]
 	if s.settled() {
 		return c.unstartedReplicas(s, size)
 	}
+
 	var gone []string // nodes that lose their replica, not yet paired with a new one
 	for _, r := range s.members {
 		if r.leaving {
 			gone = append(gone, r.Node)
 		}
 	}
+
 	step := NextStep(*s.group, s.toMembers(), MinVoters(c.facts.Map, s.id))
 	doing := changing // even if there is no step, and only the map has to be updated
 	if step.Blocked != "" {
 		doing = waiting
 	}
+
 	for _, r := range s.stayingMembers() {
 		if !s.isJoining(r) {
 			continue
@@ -101,6 +107,7 @@ func (c *cluster) openMembers(s *shard) (all []*kvdpb.OpenWork) {
 		if len(gone) > 0 {
 			w.From, gone = gone[0], gone[1:]
 		}
+
 		switch {
 		case !r.inGroup || r.reported.CaughtUp:
 		case c.byName[r.Node] != nil && c.byName[r.Node].diskFull:
@@ -113,42 +120,43 @@ func (c *cluster) openMembers(s *shard) (all []*kvdpb.OpenWork) {
 		if r.inGroup {
 			w.Copied = size - min(size, r.reported.BehindBytes)
 		}
-		all = append(all, w)
+		work = append(work, w)
 	}
+
 	for _, name := range gone {
-		all = append(all, &kvdpb.OpenWork{Shard: s.id, From: name, Doing: doing, Why: step.Blocked})
+		work = append(work, &kvdpb.OpenWork{Shard: s.id, From: name, Doing: doing, Why: step.Blocked})
 	}
-	return all
+	return work
 }
 
 // notReporting returns the given nodes that have not reported for notReportingAfter.
-func (c *cluster) notReporting(names []string) (silent []string) {
+func (c *cluster) notReporting(names []string) (unreachable []string) {
 	for _, name := range names {
 		if n, known := c.facts.Nodes[name]; !known || n.UnreachableFor >= notReportingAfter {
-			silent = append(silent, name)
+			unreachable = append(unreachable, name)
 		}
 	}
-	return silent
+	return unreachable
 }
 
 // unstartedReplicas returns the replicas that a settled shard lacks, or that are to be replaced, while none of that has
 // started.
-func (c *cluster) unstartedReplicas(s *shard, size uint64) (all []*kvdpb.OpenWork) {
+func (c *cluster) unstartedReplicas(s *shard, size uint64) (work []*kvdpb.OpenWork) {
 	if s.id == metaShard {
 		return nil
 	}
 	for _, r := range s.stayingMembers() {
 		switch {
 		case c.isLeaving(r.Node), r.dead && !c.outage:
-			all = append(all, &kvdpb.OpenWork{Shard: s.id, From: r.Node, Doing: waiting, Why: c.whyNoNewReplica(s), Of: size})
+			work = append(work, &kvdpb.OpenWork{Shard: s.id, From: r.Node, Doing: waiting, Why: c.whyNoNewReplica(s), Of: size})
 		case r.dead:
-			all = append(all, &kvdpb.OpenWork{Shard: s.id, From: r.Node, Doing: waiting, Why: outageReason, Of: size})
+			work = append(work, &kvdpb.OpenWork{Shard: s.id, From: r.Node, Doing: waiting, Why: outageReason, Of: size})
 		}
 	}
 	for range c.wantedReplicas - len(s.stayingMembers()) {
-		all = append(all, &kvdpb.OpenWork{Shard: s.id, Doing: waiting, Why: c.whyNoNewReplica(s), Of: size})
+		work = append(work, &kvdpb.OpenWork{Shard: s.id, Doing: waiting, Why: c.whyNoNewReplica(s), Of: size})
 	}
-	return all
+	return work
 }
 
 // whyNoNewReplica returns the reason why a shard does not get a new replica now.
@@ -165,10 +173,10 @@ func (c *cluster) whyNoNewReplica(s *shard) string {
 // whyNoNode returns the reason why no node can take a replica of a shard.
 func (c *cluster) whyNoNode(s *shard) string {
 	for _, n := range c.nodes {
-		switch why := n.whyNoReplicas(); {
+		switch reason := n.whyNoReplicas(); {
 		case s.memberOn(n.name) != nil || c.isLeaving(n.name):
-		case why != "":
-			return why
+		case reason != "":
+			return reason
 		case !n.hasSpaceFor(s.diskBytes):
 			return noSpaceReason(n, s)
 		}

@@ -119,22 +119,24 @@ func (c *cluster) replaceReplica() bool {
 		replica       *replica
 		healthyVoters int
 	}
-	var all []candidate
+	var candidates []candidate
 	for _, s := range c.shards[1:] {
 		if s.group == nil || !s.settled() || len(s.stayingMembers()) != c.wantedReplicas {
 			continue
 		}
 		for _, r := range s.stayingMembers() {
 			if c.isLeaving(r.Node) || c.isGivenUp(r) {
-				all = append(all, candidate{s, r, s.healthyVoters()})
+				candidates = append(candidates, candidate{s, r, s.healthyVoters()})
 			}
 		}
 	}
-	slices.SortStableFunc(all, func(a, b candidate) int {
+
+	slices.SortStableFunc(candidates, func(a, b candidate) int {
 		return cmp.Or(cmp.Compare(a.healthyVoters, b.healthyVoters), compareBool(a.replica.healthy(), b.replica.healthy()),
 			cmp.Compare(c.byName[a.replica.Node].replicaCount, c.byName[b.replica.Node].replicaCount))
 	})
-	for _, old := range all {
+
+	for _, old := range candidates {
 		if n := c.availableNode(old.shard, old.replica); n != nil {
 			old.replica.leaving = true
 			c.addReplica(old.shard, n)
@@ -150,17 +152,19 @@ func (c *cluster) removeSurplusReplicas() bool {
 	if !c.policyAllows(c.unfinishedReplicas) {
 		return false
 	}
+
 	for _, s := range c.shards[1:] {
-		all := s.stayingMembers()
-		if s.group == nil || !s.settled() || len(all) <= c.wantedReplicas {
+		staying := s.stayingMembers()
+		if s.group == nil || !s.settled() || len(staying) <= c.wantedReplicas {
 			continue
 		}
-		for ; len(all) > c.wantedReplicas; all = s.stayingMembers() {
-			surplus := slices.MinFunc(all, func(a, b *replica) int {
+
+		for ; len(staying) > c.wantedReplicas; staying = s.stayingMembers() {
+			surplus := slices.MinFunc(staying, func(a, b *replica) int {
 				return cmp.Or(
 					compareBool(c.isLeaving(b.Node), c.isLeaving(a.Node)),
 					compareBool(a.reported.UnreachableFor < unreachableReplicaAfter, b.reported.UnreachableFor < unreachableReplicaAfter),
-					cmp.Compare(countInZone(all, b.zone), countInZone(all, a.zone)),
+					cmp.Compare(countInZone(staying, b.zone), countInZone(staying, a.zone)),
 					compareBool(a.healthy(), b.healthy()),
 					cmp.Compare(c.byName[b.Node].replicaBytes, c.byName[a.Node].replicaBytes))
 			})
@@ -202,6 +206,7 @@ func (c *cluster) balanceReplicas() bool {
 	if c.repairing {
 		return false // replacing dead replicas is more urgent
 	}
+
 	var best relocation
 	for _, s := range c.shards[1:] {
 		if !c.mayStartReplica(s) || !s.mayRelocate() {
@@ -212,6 +217,7 @@ func (c *cluster) balanceReplicas() bool {
 			if to == nil || !from.acceptsReplicas() {
 				continue
 			}
+
 			before, after := s.rateNode(from, r), s.rateNode(to, r)
 			m := relocation{s, r, to, nodeRating{before.sameZone - after.sameZone, s.size * (before.nodeBytes - after.nodeBytes)}}
 			if from.zone == "" || to.zone == "" {
@@ -228,6 +234,7 @@ func (c *cluster) balanceReplicas() bool {
 	if best.shard == nil {
 		return false
 	}
+
 	best.replica.leaving = true
 	c.addReplica(best.shard, best.to)
 	return true

@@ -21,11 +21,13 @@ func Plan(f Facts) (next *kvdpb.ClusterMap, open []*kvdpb.OpenWork) {
 	if f.Map.GetFeatureLevel() < level.Replicas {
 		return nil, nil
 	}
+
 	c := newCluster(f)
 	open = c.openWork()
 	if c.syncSlots() {
 		return c.toMap(), open
 	}
+
 	for _, change := range []func(*shard) bool{c.syncMembers, c.abandonReplica, c.replaceDeadFirst, c.unblockPromotion, c.undoReplacement, c.updateVoters} {
 		if slices.ContainsFunc(c.shards, change) {
 			return c.toMap(), open
@@ -35,6 +37,7 @@ func Plan(f Facts) (next *kvdpb.ClusterMap, open []*kvdpb.OpenWork) {
 		c.startMove() || c.relieveHotShard() || c.balanceLeaders() {
 		return c.toMap(), open
 	}
+
 	if next := c.growShards(); next != nil {
 		return next, open
 	}
@@ -56,6 +59,7 @@ func (c *cluster) syncMembers(s *shard) bool {
 	if s.group == nil || len(s.members) == 0 {
 		return s.membersChanged || c.bootstrapElsewhere(s)
 	}
+
 	if len(s.stayingMembers()) > 0 {
 		before := len(s.members)
 		s.members = slices.DeleteFunc(s.members, func(r replica) bool {
@@ -63,6 +67,7 @@ func (c *cluster) syncMembers(s *shard) bool {
 		})
 		s.membersChanged = s.membersChanged || len(s.members) != before
 	}
+
 	for i := range s.members {
 		if r := &s.members[i]; r.aloneTerm > 0 { // the replica has started the group, because a leader reports
 			r.aloneTerm, s.membersChanged = 0, true
@@ -111,7 +116,9 @@ func (c *cluster) undoReplacement(s *shard) bool {
 	}
 	for _, r := range s.stayingMembers() {
 		if n := c.byName[r.Node]; s.isCancelable(r) && n != nil && s.rateNode(c.byName[old.Node], r).compare(s.rateNode(n, r)) <= 0 {
-			old.leaving, r.leaving, s.membersChanged = false, true, true
+			old.leaving = false
+			r.leaving = true
+			s.membersChanged = true
 			return true
 		}
 	}
@@ -145,6 +152,7 @@ func (c *cluster) dropNode() *kvdpb.ClusterMap {
 			slices.ContainsFunc(c.shards[1:], func(s *shard) bool { return s.involves(n.name) }) {
 			continue
 		}
+
 		if r := meta.memberOn(n.name); r != nil {
 			r.leaving, meta.membersChanged = true, true
 			return c.toMap()
@@ -152,6 +160,7 @@ func (c *cluster) dropNode() *kvdpb.ClusterMap {
 		if slices.ContainsFunc(meta.group.Members, func(m Member) bool { return m.ID.Node == n.name }) {
 			continue
 		}
+
 		meta.members = slices.DeleteFunc(meta.members, func(r replica) bool { return r.Node == n.name })
 		meta.membersChanged = true
 		m := c.toMap()

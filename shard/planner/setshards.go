@@ -32,14 +32,16 @@ type ShardChange struct {
 
 // SetShards returns the map with the requested change, and the ids of the new shards. The error says why the cluster
 // cannot do it. Removing a shard that is leaving or has left is not an error.
-func SetShards(f Facts, w ShardChange) (next *kvdpb.ClusterMap, added []uint32, err error) {
+func SetShards(f Facts, change ShardChange) (next *kvdpb.ClusterMap, added []uint32, err error) {
 	if f.Map.GetFeatureLevel() < level.Replicas {
 		return nil, nil, errNeedsUpgrade
 	}
+
 	c := newCluster(f)
-	if err := c.markLeaving(w.Remove); err != nil {
+	if err := c.markLeaving(change.Remove); err != nil {
 		return nil, nil, err
 	}
+
 	staying := 0
 	for _, s := range c.shards[1:] {
 		if !s.leaving {
@@ -47,26 +49,28 @@ func SetShards(f Facts, w ShardChange) (next *kvdpb.ClusterMap, added []uint32, 
 		}
 	}
 	switch {
-	case w.Add < 0 || w.Add > MaxShards || len(c.shards)-1+w.Add > MaxShards:
+	case change.Add < 0 || change.Add > MaxShards || len(c.shards)-1+change.Add > MaxShards:
 		return nil, nil, fmt.Errorf("the cluster has %d shards, and the limit is %d", len(c.shards)-1, MaxShards)
-	case staying+w.Add == 0:
+	case staying+change.Add == 0:
 		return nil, nil, errors.New("no shard would be left. Add one at the same time, or keep one")
 	}
-	added, err = c.addShards(w.Add)
+
+	added, err = c.addShards(change.Add)
 	if err != nil {
 		return nil, nil, err
 	}
-	if len(w.Remove) > 0 || w.Add > 0 {
+	if len(change.Remove) > 0 || change.Add > 0 {
 		c.reshard(added)
 	}
-	if w.Rebalance {
+	if change.Rebalance {
 		if err := c.rebalance(); err != nil {
 			return nil, nil, err
 		}
 	}
+
 	next = c.toMap()
 	next.LastShard = c.lastShard()
-	if len(w.Remove) > 0 && next.Policy.GetAutoShards() && missingShards(next, ActiveNodes(f)) > 0 {
+	if len(change.Remove) > 0 && next.Policy.GetAutoShards() && missingShards(next, ActiveNodes(f)) > 0 {
 		next.Policy.AutoShards = false // or the planner would undo the removal
 	}
 	return next, added, nil
@@ -120,6 +124,7 @@ func (c *cluster) bootstrapShard(s *shard, term uint64) bool {
 	for _, other := range c.shards { // expect an average load
 		s.load += other.load / float64(len(c.shards))
 	}
+
 	compare := func(a, b *node) int {
 		return cmp.Or(compareBool(a.dataLeads > 0, b.dataLeads > 0), cmp.Compare(a.leaderLoad, b.leaderLoad), cmp.Compare(a.replicaCount, b.replicaCount))
 	}
@@ -131,6 +136,7 @@ func (c *cluster) bootstrapShard(s *shard, term uint64) bool {
 	if n == nil {
 		return false
 	}
+
 	c.lastReplica++
 	s.members = []replica{{ID: member.ID{Node: n.name, Number: c.lastReplica}, zone: n.zone, aloneTerm: term}}
 	s.voterNodes, s.membersChanged = []string{n.name}, true
@@ -138,6 +144,7 @@ func (c *cluster) bootstrapShard(s *shard, term uint64) bool {
 		c.shards = append(c.shards, s)
 		c.byID[s.id] = s
 	}
+
 	s.size = max(s.size, baseBytes)
 	n.countReplica(s)
 	n.leaderLoad += s.load
@@ -168,8 +175,8 @@ func (c *cluster) redirectStrandedSlots() {
 	for _, s := range c.shards {
 		leaving[s.id] = s.leaving
 	}
-	for at, id := range c.slots.owners {
-		if leaving[id] && (c.slots.targets == nil || c.slots.targets[at] == 0) {
+	for slotID, id := range c.slots.owners {
+		if leaving[id] && (c.slots.targets == nil || c.slots.targets[slotID] == 0) {
 			c.reshard(nil)
 			return
 		}

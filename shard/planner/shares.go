@@ -20,7 +20,7 @@ const (
 // share is the set of slots that a shard will own once all planned moves are done.
 type share struct {
 	shard *shard
-	slots []uint16 // in the reverse of the order in which the shard gives them up
+	slots []uint16 // the shard gives up the last ones first
 	// least and most limit the slot count that distribute may choose.
 	least, most int
 }
@@ -36,27 +36,29 @@ func (c *cluster) currentShares() (shares []*share, unassigned []uint16) {
 			shares = append(shares, byID[s.id])
 		}
 	}
+
 	moving := c.slots.movingSlots()
 	var settled, pending []uint16
-	for at := range uint16(slot.Count) {
-		if byID[c.slots.plannedOwner(at)] == nil {
-			c.slots.setTarget(at, c.slots.owners[at])
+	for slotID := range uint16(slot.Count) {
+		if byID[c.slots.plannedOwner(slotID)] == nil {
+			c.slots.setTarget(slotID, c.slots.owners[slotID])
 		}
-		switch id := c.slots.plannedOwner(at); {
+		switch id := c.slots.plannedOwner(slotID); {
 		case byID[id] == nil:
-			unassigned = append(unassigned, at)
-		case moving.Has(at):
-			byID[id].slots = append(byID[id].slots, at)
-		case id == c.slots.owners[at]:
-			settled = append(settled, at)
+			unassigned = append(unassigned, slotID)
+		case moving.Has(slotID):
+			byID[id].slots = append(byID[id].slots, slotID)
+		case id == c.slots.owners[slotID]:
+			settled = append(settled, slotID)
 		default:
-			pending = append(pending, at)
+			pending = append(pending, slotID)
 		}
 	}
+
 	// Redirecting a pending slot costs nothing, whereas a slot that is already moving would be copied twice.
-	for _, at := range slices.Concat(settled, pending) {
-		sh := byID[c.slots.plannedOwner(at)]
-		sh.slots = append(sh.slots, at)
+	for _, slotID := range slices.Concat(settled, pending) {
+		sh := byID[c.slots.plannedOwner(slotID)]
+		sh.slots = append(sh.slots, slotID)
 	}
 	return shares, unassigned
 }
@@ -80,6 +82,7 @@ func (c *cluster) reshard(added []uint32) {
 	if len(hot) > 0 {
 		low, high = 0, slot.Count
 	}
+
 	var old []*share
 	surplus := -slot.Count
 	for _, sh := range shares {
@@ -91,6 +94,7 @@ func (c *cluster) reshard(added []uint32) {
 		}
 		surplus += sh.least
 	}
+
 	onlyHotLeft := !slices.ContainsFunc(old, func(sh *share) bool { return !hot[sh.shard.id] })
 	for _, sh := range old {
 		switch {
@@ -100,6 +104,7 @@ func (c *cluster) reshard(added []uint32) {
 			sh.most = sh.least
 		}
 	}
+
 	c.distribute(shares, unassigned)
 }
 
@@ -161,6 +166,7 @@ func (c *cluster) distribute(shares []*share, spare []uint16) {
 	}
 	level := sort.Search(slot.Count, func(level int) bool { return totalAt(level+1) > slot.Count })
 	remainder := slot.Count - totalAt(level)
+
 	// The largest shards get the remainder, because they may have these slots already.
 	slices.SortStableFunc(shares, func(a, b *share) int { return cmp.Compare(len(b.slots), len(a.slots)) })
 	missing := make([]int, len(shares))
@@ -173,10 +179,11 @@ func (c *cluster) distribute(shares []*share, spare []uint16) {
 		spare = append(spare, sh.slots[min(want, len(sh.slots)):]...)
 		missing[i] = max(want-len(sh.slots), 0)
 	}
+
 	slices.SortStableFunc(spare, func(a, b uint16) int { return cmp.Compare(c.slots.owners[a], c.slots.owners[b]) })
 	for i, sh := range shares {
-		for _, at := range spare[:missing[i]] {
-			c.slots.setTarget(at, sh.shard.id)
+		for _, slotID := range spare[:missing[i]] {
+			c.slots.setTarget(slotID, sh.shard.id)
 		}
 		spare = spare[missing[i]:]
 	}

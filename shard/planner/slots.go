@@ -69,8 +69,8 @@ func (c *cluster) storeOwners() {
 }
 
 // setTarget sets the shard that should get a slot.
-func (p *slotPlan) setTarget(at uint16, shard uint32) {
-	if shard == p.owners[at] {
+func (p *slotPlan) setTarget(slotID uint16, shard uint32) {
+	if shard == p.owners[slotID] {
 		shard = 0
 	}
 	if p.targets == nil {
@@ -79,16 +79,16 @@ func (p *slotPlan) setTarget(at uint16, shard uint32) {
 		}
 		p.targets = make([]uint32, slot.Count)
 	}
-	p.changed = p.changed || p.targets[at] != shard
-	p.targets[at] = shard
+	p.changed = p.changed || p.targets[slotID] != shard
+	p.targets[slotID] = shard
 }
 
 // plannedOwner returns the shard that will own a slot once all transfers are done.
-func (p *slotPlan) plannedOwner(at uint16) uint32 {
-	if p.targets != nil && p.targets[at] != 0 {
-		return p.targets[at]
+func (p *slotPlan) plannedOwner(slotID uint16) uint32 {
+	if p.targets != nil && p.targets[slotID] != 0 {
+		return p.targets[slotID]
 	}
-	return p.owners[at]
+	return p.owners[slotID]
 }
 
 // movingSlots returns the slots of all running moves.
@@ -102,10 +102,13 @@ func (p *slotPlan) movingSlots() *slot.Set {
 
 // writeTo stores the plan in a map.
 func (p *slotPlan) writeTo(m *kvdpb.ClusterMap) {
-	m.Owners, m.Moves, m.LastMove, m.Overrides = p.owners, p.moves, p.lastMove, nil
-	for at, shard := range p.targets {
-		if shard != 0 && shard != p.owners[at] {
-			m.Overrides = append(m.Overrides, &kvdpb.SlotOverride{Slot: uint32(at), Shard: shard})
+	m.Owners = p.owners
+	m.Moves = p.moves
+	m.LastMove = p.lastMove
+	m.Overrides = nil
+	for slotID, shard := range p.targets {
+		if shard != 0 && shard != p.owners[slotID] {
+			m.Overrides = append(m.Overrides, &kvdpb.SlotOverride{Slot: uint32(slotID), Shard: shard})
 		}
 	}
 }
@@ -115,9 +118,9 @@ func (p *slotPlan) writeTo(m *kvdpb.ClusterMap) {
 // other's report is old.
 //
 // The layout of a shard in the map rises only when the map gives the shard exactly the slots that it owns. Until then,
-// the shard refuses requests about ranges, because they name its earlier layout, and clients retry.
+// the shard rejects range requests, because they name its earlier layout, and clients retry.
 func (c *cluster) syncSlots() bool {
-	var newer []*shard // with a later layout than in the map
+	var newer []*shard // shards that report a later layout than the map has
 	for _, s := range c.shards[1:] {
 		if s.group == nil || s.group.Slots == nil || s.group.LayoutRevision <= s.layoutRevision {
 			continue
@@ -132,33 +135,40 @@ func (c *cluster) syncSlots() bool {
 	if len(newer) == 0 {
 		return c.finishMoves()
 	}
+
 	slices.SortStableFunc(newer, func(a, b *shard) int { return cmp.Compare(a.group.LayoutRevision, b.group.LayoutRevision) })
 	layouts := make(map[uint32]uint64, len(c.shards))
 	for _, s := range c.shards {
 		layouts[s.id] = s.layoutRevision
 	}
+
 	owners, owned := slices.Clone(c.slots.owners), make(map[uint32]*slot.Set, len(newer))
 	for _, s := range newer {
 		owned[s.id] = new(slot.Set)
-		for at := range s.group.Slots.All() {
-			if s.group.LayoutRevision > layouts[owners[at]] {
-				owners[at] = s.id
+		for slotID := range s.group.Slots.All() {
+			if s.group.LayoutRevision > layouts[owners[slotID]] {
+				owners[slotID] = s.id
 			}
 		}
 	}
-	for at, id := range owners {
+	for slotID, id := range owners {
 		if set := owned[id]; set != nil {
-			set.Add(uint16(at))
+			set.Add(uint16(slotID))
 		}
 	}
+
 	changed := !slices.Equal(owners, c.slots.owners)
 	for _, s := range newer {
 		if *owned[s.id] == *s.group.Slots {
-			s.layoutRevision, s.layoutChanged, changed = s.group.LayoutRevision, true, true
+			s.layoutRevision = s.group.LayoutRevision
+			s.layoutChanged = true
+			changed = true
 		}
 	}
 	if changed {
-		c.slots.owners, c.slots.slotCounts, c.slots.changed = owners, nil, true
+		c.slots.owners = owners
+		c.slots.slotCounts = nil
+		c.slots.changed = true
 		c.redirectStrandedSlots()
 	}
 	return c.finishMoves() || changed
@@ -178,8 +188,8 @@ func (c *cluster) finishMoves() bool {
 
 // isDone reports whether a move is done: the old owner has none of its slots any more.
 func (c *cluster) isDone(m *kvdpb.Move) bool {
-	for at := range slotsOfMove(m).All() {
-		if c.slots.owners[at] == m.GetFrom() {
+	for slotID := range slotsOfMove(m).All() {
+		if c.slots.owners[slotID] == m.GetFrom() {
 			return false
 		}
 	}
@@ -197,8 +207,8 @@ func (c *cluster) isObsolete(m *kvdpb.Move) bool {
 			return true
 		}
 	}
-	for at := range slotsOfMove(m).All() {
-		if id := c.slots.owners[at]; id != m.GetFrom() && id != m.GetTo() {
+	for slotID := range slotsOfMove(m).All() {
+		if id := c.slots.owners[slotID]; id != m.GetFrom() && id != m.GetTo() {
 			return true
 		}
 	}
@@ -216,9 +226,9 @@ func (c *cluster) isStuckOnFullDisk(m *kvdpb.Move) bool {
 
 // progressOf returns the progress of a move as the new owner reports it, or nil.
 func (c *cluster) progressOf(m *kvdpb.Move) *Move {
-	all := c.facts.Groups[m.GetTo()].Moves
-	if i := slices.IndexFunc(all, func(r Move) bool { return r.ID == m.GetId() }); i >= 0 {
-		return &all[i]
+	moves := c.facts.Groups[m.GetTo()].Moves
+	if i := slices.IndexFunc(moves, func(r Move) bool { return r.ID == m.GetId() }); i >= 0 {
+		return &moves[i]
 	}
 	return nil
 }
@@ -254,36 +264,40 @@ func (c *cluster) pendingTransfers() []transfer {
 	if c.slots.targets == nil {
 		return nil
 	}
+
 	moving := c.slots.movingSlots()
 	byID := make(map[uint32]*shard, len(c.shards))
 	for _, s := range c.shards[1:] {
 		byID[s.id] = s
 	}
-	var all []transfer
+
+	var transfers []transfer
 	slots := make(map[[2]uint32]*slot.Set) // by the ids of both shards; nil if one of them does not exist
 	for i, to := range c.slots.targets {
-		from, at := c.slots.owners[i], uint16(i)
-		if to == 0 || from == to || moving.Has(at) {
+		from, slotID := c.slots.owners[i], uint16(i)
+		if to == 0 || from == to || moving.Has(slotID) {
 			continue
 		}
+
 		pair := [2]uint32{from, to}
 		set, ok := slots[pair]
 		if !ok {
 			if byID[from] != nil && byID[to] != nil {
 				set = new(slot.Set)
-				all = append(all, transfer{byID[from], byID[to], set})
+				transfers = append(transfers, transfer{byID[from], byID[to], set})
 			}
 			slots[pair] = set
 		}
 		if set != nil {
-			set.Add(at)
+			set.Add(slotID)
 		}
 	}
-	slices.SortFunc(all, func(a, b transfer) int {
+
+	slices.SortFunc(transfers, func(a, b transfer) int {
 		return cmp.Or(compareBool(b.from.leaving, a.from.leaving), cmp.Compare(b.slots.Len(), a.slots.Len()),
 			cmp.Compare(a.from.id, b.from.id), cmp.Compare(a.to.id, b.to.id))
 	})
-	return all
+	return transfers
 }
 
 // growingShards returns the shards that will get more slots than they have now.
@@ -322,8 +336,8 @@ func (c *cluster) mayPreempt(m *kvdpb.Move, t transfer) bool {
 		return false // a new owner without a layout must not lose its move, see isObsolete
 	}
 	left := 0
-	for at := range slotsOfMove(m).All() {
-		if c.slots.owners[at] == m.GetFrom() {
+	for slotID := range slotsOfMove(m).All() {
+		if c.slots.owners[slotID] == m.GetFrom() {
 			left++
 		}
 	}
@@ -352,6 +366,7 @@ func (c *cluster) whyBlocked(t transfer) string {
 	if c.facts.Map.GetPolicy().GetPaused() {
 		return pausedReason
 	}
+
 	for _, s := range []*shard{t.from, t.to} {
 		switch {
 		case s.group == nil:
@@ -365,6 +380,7 @@ func (c *cluster) whyBlocked(t transfer) string {
 			return fmt.Sprintf("shard %d would lose quorum if one more node failed. Bring its unreachable nodes back, or wait for new replicas", s.id)
 		}
 	}
+
 	others := slices.DeleteFunc(slices.Clone(c.slots.moves), func(m *kvdpb.Move) bool { return c.mayPreempt(m, t) })
 	if !c.mayStartMove(t, others) {
 		return "queued behind other slot moves"
@@ -390,39 +406,45 @@ func (c *cluster) estimateBytes(id uint32, n int) uint64 {
 }
 
 // openMoves returns the open work on slots, and on shards that are being removed.
-func (c *cluster) openMoves() (all []*kvdpb.OpenWork) {
+func (c *cluster) openMoves() (open []*kvdpb.OpenWork) {
 	for _, s := range c.shards {
 		if s.group != nil && c.isDrained(s) {
 			w := &kvdpb.OpenWork{Shard: s.id, Doing: waiting, Why: "it has no slots left and will be removed once clients can no longer retry old requests on it"}
 			if s.layoutRevision > 0 { // revision at which the last slots left
 				w.SinceMs = uint64(max(c.facts.Now.Sub(revision.Time(s.layoutRevision)), 0).Milliseconds())
 			}
-			all = append(all, w)
+			open = append(open, w)
 		}
 	}
 	if len(c.slots.moves) == 0 && c.slots.targets == nil {
-		return all
+		return open
 	}
-	work := func(from, to uint32, n int) *kvdpb.OpenWork {
+
+	addWork := func(from, to uint32, n int) *kvdpb.OpenWork {
 		w := &kvdpb.OpenWork{Shard: from, ToShard: to, Slots: uint32(n), Doing: beginning, Of: c.estimateBytes(from, n)}
-		all = append(all, w)
+		open = append(open, w)
 		return w
 	}
+
 	for _, m := range c.slots.moves {
-		w := work(m.GetFrom(), m.GetTo(), slotsOfMove(m).Len())
+		w := addWork(m.GetFrom(), m.GetTo(), slotsOfMove(m).Len())
 		if _, led := c.facts.Groups[m.GetTo()]; !led {
 			w.Doing, w.Why = waiting, fmt.Sprintf("shard %d has no leader", m.GetTo())
 		}
 		if r := c.progressOf(m); r != nil {
-			w.Doing, w.Why, w.Copied, w.Of = r.Doing, r.Why, r.CopiedBytes, cmp.Or(r.TotalBytes, w.Of)
+			w.Doing = r.Doing
+			w.Why = r.Why
+			w.Copied = r.CopiedBytes
+			w.Of = cmp.Or(r.TotalBytes, w.Of)
 			if w.Doing == HandoverBlocked {
 				w.Doing = waiting
 			}
 		}
 	}
+
 	for _, t := range c.pendingTransfers() {
-		w := work(t.from.id, t.to.id, t.slots.Len())
+		w := addWork(t.from.id, t.to.id, t.slots.Len())
 		w.Doing, w.Why = waiting, cmp.Or(c.whyBlocked(t), "queued behind other slot moves")
 	}
-	return all
+	return open
 }

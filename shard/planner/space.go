@@ -52,6 +52,7 @@ func (c *cluster) relieveFullNode() bool {
 		if !from.diskFull || from.offline || slices.ContainsFunc(c.shards[1:], isLeaving) {
 			continue
 		}
+
 		largestFirst := slices.SortedStableFunc(slices.Values(c.shards[1:]), func(a, b *shard) int { return cmp.Compare(b.diskBytes, a.diskBytes) })
 		for _, s := range largestFirst {
 			r := s.memberOn(from.name)
@@ -68,12 +69,13 @@ func (c *cluster) relieveFullNode() bool {
 	return false
 }
 
-// checkSpaceWithout returns an error if the replicas of a node do not fit on the remaining disks, together with those of
-// the other nodes that are being removed. It places them all in a copy of the cluster.
+// checkSpaceWithout returns an error if the remaining disks cannot hold the replicas of a node and of the other nodes that
+// are being removed. It places them all in a copy of the cluster.
 func (c *cluster) checkSpaceWithout(removed *node) error {
 	if removed.replicaCount == 0 {
 		return nil
 	}
+
 	trial := newCluster(c.facts)
 	leaves := func(name string) bool { return name == removed.name || c.isLeaving(name) }
 	for _, n := range trial.nodes {
@@ -94,6 +96,7 @@ func (c *cluster) checkSpaceWithout(removed *node) error {
 				r.leaving = true
 				continue
 			}
+
 			trial.sortTargets()
 			ideal, to := trial.bestNodeWhere(s, r, func(*node) bool { return true }), trial.bestNode(s, r)
 			if ideal == nil {
@@ -103,6 +106,7 @@ func (c *cluster) checkSpaceWithout(removed *node) error {
 			if to == nil || (!r.offline && trial.crowdsZone(s, r, to) && !trial.crowdsZone(s, r, ideal)) {
 				return fmt.Errorf("its data does not fit on the other nodes: %s", noSpaceReason(ideal, s))
 			}
+
 			r.Node, r.zone = to.name, to.zone
 			to.countReplica(s)
 			to.reservedBytes += s.diskBytes

@@ -12,7 +12,7 @@ import (
 // messages from each replica several times a second.
 const unreachableReplicaAfter = 2 * time.Second
 
-// healthy reports whether a replica can acknowledge new entries at once, and so take part in the next majority.
+// healthy reports whether a replica can acknowledge new entries immediately, and so take part in the next majority.
 func (m Member) healthy() bool { return m.CaughtUp && m.UnreachableFor < unreachableReplicaAfter }
 
 // electorate compares the voters of a group with those that the map wants.
@@ -36,7 +36,7 @@ type electorate struct {
 //   - A healthy voter leaves after its successor got a vote. An unhealthy one leaves before.
 //   - An even number of voters survives no more failures than one voter less. So it lasts only until the next step.
 //
-// voters is the result of MinVoters for the same map. The map may want fewer for a moment, after a node has lost its
+// voters is the result of MinVoters for the same map. The map may briefly want fewer, after a node has lost its
 // disk and before its successor is chosen. That alone is no reason to remove a voter.
 func NextStep(g Group, want []*kvdpb.Member, voters int) Step {
 	wanted := make(map[member.ID]*kvdpb.Member, len(want))
@@ -48,6 +48,7 @@ func NextStep(g Group, want []*kvdpb.Member, voters int) Step {
 	if len(wanted) == 0 {
 		return Step{Blocked: "the cluster map assigns no replicas to this shard"}
 	}
+
 	have := make(map[member.ID]bool, len(g.Members))
 	for _, m := range g.Members {
 		have[m.ID] = true
@@ -60,11 +61,13 @@ func NextStep(g Group, want []*kvdpb.Member, voters int) Step {
 			return Step{Action: AddLearner, Member: id}
 		}
 	}
+
 	e := newElectorate(g, wanted)
 	if e.wantedCount == 0 {
 		return Step{Blocked: "the cluster map assigns no voters to this shard"}
 	}
 	e.wantedCount = max(e.wantedCount, voters)
+
 	step := e.next()
 	if step.Action == Remove && wanted[step.Member] != nil {
 		step.Action = Demote
@@ -80,6 +83,7 @@ func newElectorate(g Group, wanted map[member.ID]*kvdpb.Member) electorate {
 		if m.ID == g.Leader {
 			m.CaughtUp, m.UnreachableFor = true, 0
 		}
+
 		w := wanted[m.ID]
 		votes := w != nil && !w.Learner
 		if votes {
@@ -91,6 +95,7 @@ func newElectorate(g Group, wanted map[member.ID]*kvdpb.Member) electorate {
 				e.healthyCount++
 			}
 		}
+
 		switch {
 		case m.Votes && votes:
 			e.staying = append(e.staying, m)
@@ -115,6 +120,7 @@ func (e electorate) next() Step {
 			return Step{Action: Remove, Member: m.ID}
 		}
 	}
+
 	complete := len(e.ready)+len(e.lagging) == 0
 	step := Step{}
 	switch {
@@ -123,6 +129,7 @@ func (e electorate) next() Step {
 	case len(e.lagging) > 0:
 		step.Blocked = e.lagging[0].whyUnhealthy()
 	}
+
 	switch {
 	case step.Action != NoAction:
 	case surplus && (complete || e.voterCount%2 == 0):
@@ -158,12 +165,13 @@ func (e electorate) promote() Step {
 	case e.voterCount > 1 && e.healthyCount < majority(e.voterCount+1):
 		return Step{Blocked: fmt.Sprintf("%s: promoting %s would make the quorum depend on the new replica", e.whyWeak(), next.ID.Node)}
 	case e.voterCount%2 == 1 && !replaces && len(e.ready) == 1 && e.wantedCount != e.voterCount+1:
-		why := next.ID.Node + " will be promoted together with the next replica"
+		reason := next.ID.Node + " will be promoted together with the next replica"
 		if len(e.lagging) > 0 {
-			why += ": " + e.lagging[0].whyUnhealthy()
+			reason += ": " + e.lagging[0].whyUnhealthy()
 		}
-		return Step{Blocked: why}
+		return Step{Blocked: reason}
 	}
+
 	for _, m := range e.outgoing {
 		if m.ID == e.leader {
 			if step := e.handOver(); step.Action == TransferLeadership {

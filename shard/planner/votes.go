@@ -28,20 +28,21 @@ func MinVoters(m *kvdpb.ClusterMap, shard uint32) int {
 // SpareVoters returns how many more voters of a group may fail before the group stops. ok is false if the shard should
 // have one or two voters: such a group never survives a failure.
 func SpareVoters(m *kvdpb.ClusterMap, g Group) (n int, ok bool) {
-	voters, able := 0, 0
-	for _, one := range g.Members {
-		if one.Votes {
+	voters, healthy := 0, 0
+	for _, replica := range g.Members {
+		if replica.Votes {
 			voters++
-			if one.healthy() {
-				able++
+			if replica.healthy() {
+				healthy++
 			}
 		}
 	}
+
 	wanted := MinVoters(m, g.Shard)
 	if m.GetFeatureLevel() < level.Replicas {
 		wanted = voters // the planner does not change them yet
 	}
-	return max(able-majority(voters), 0), wanted > majority(wanted)
+	return max(healthy-majority(voters), 0), wanted > majority(wanted)
 }
 
 // replicasPerShard returns how many replicas each shard should have.
@@ -76,19 +77,21 @@ func (c *cluster) updateVoters(s *shard) bool {
 // assignVotes decides which of the staying members should vote, and returns whether that changes the map.
 // TestAssignVotes has examples.
 func (c *cluster) assignVotes(s *shard) (changed bool) {
-	all := s.stayingMembers()
-	slices.SortStableFunc(all, func(a, b *replica) int {
+	staying := s.stayingMembers()
+	slices.SortStableFunc(staying, func(a, b *replica) int {
 		first, second := c.objections(s, a), c.objections(s, b)
 		return slices.CompareFunc(first[:], second[:], compareBool)
 	})
-	n := c.countVoters(s, all)
-	spreadVoters(all, n, func(r *replica) bool {
+
+	n := c.countVoters(s, staying)
+	spreadVoters(staying, n, func(r *replica) bool {
 		return !s.isUnreadyMetaReplica(r) && !c.isGivenUp(r) && (r.isVoter() || !c.isUnfitLeader(r.Node))
 	})
 	if s.id == metaShard { // the policy determines the voters of other shards
-		n = c.limitVotersByZone(s, all, n)
+		n = c.limitVotersByZone(s, staying, n)
 	}
-	for i, r := range all {
+
+	for i, r := range staying {
 		if learner := i >= n; r.learner != learner {
 			r.learner, changed = learner, true
 		}
@@ -118,10 +121,11 @@ func (s *shard) isUnreadyMetaReplica(r *replica) bool {
 // isGivenUp reports whether a dead replica should be replaced. While half of the nodes are offline, none is.
 func (c *cluster) isGivenUp(r *replica) bool { return r.dead && !c.outage }
 
-// countVoters returns how many of the staying members should vote. all is sorted: the first ones get the votes.
-func (c *cluster) countVoters(s *shard, all []*replica) int {
-	n, living, added, dead := 0, 0, 0, 0 // added are living replicas without a vote yet
-	for _, r := range all {
+// countVoters returns how many of the staying members should vote. staying is sorted: the first ones get the votes.
+func (c *cluster) countVoters(s *shard, staying []*replica) int {
+	var n, living, dead int
+	added := 0 // living replicas without a vote yet
+	for _, r := range staying {
 		if c.isGivenUp(r) {
 			dead++
 		}
@@ -139,34 +143,36 @@ func (c *cluster) countVoters(s *shard, all []*replica) int {
 	if s.id == metaShard {
 		n = min(n, maxMetaVoters)
 	}
+
 	// Two voters are less reliable than one, and four survive no more failures than three. So the number is even only
-	// if the policy asks for it, or while all of them vote already and no node is offline, so that a restart changes no
+	// if the policy requires it, or while all of them vote already and no node is offline, so that a restart changes no
 	// votes.
 	policy := int(c.facts.Map.GetPolicy().GetReplicas())
-	if n%2 == 0 && policy != n && (policy == 1 || slices.ContainsFunc(all[:n], func(r *replica) bool { return !r.isVoter() || r.offline })) {
+	if n%2 == 0 && policy != n && (policy == 1 || slices.ContainsFunc(staying[:n], func(r *replica) bool { return !r.isVoter() || r.offline })) {
 		n--
 	}
+
 	// A dead replica keeps its vote only if that makes the number of voters odd. While one does, a new replica gets no
 	// vote that would make the group depend on it.
-	most := living | 1
+	limit := living | 1
 	if dead > 0 && added > 0 {
-		most = (living - 1) | 1
+		limit = (living - 1) | 1
 	}
-	return max(min(n, max(most, MinVoters(c.facts.Map, s.id))), 1)
+	return max(min(n, max(limit, MinVoters(c.facts.Map, s.id))), 1)
 }
 
 // spreadVoters reorders the replicas so that the first n, which get the votes, are spread over the zones. Each place
 // goes to a zone with the fewest voters so far. A replica moves forward only if mayAdvance allows it.
-func spreadVoters(all []*replica, n int, mayAdvance func(*replica) bool) {
+func spreadVoters(replicas []*replica, n int, mayAdvance func(*replica) bool) {
 	voters := make(map[string]int)
-	for i := range min(n, len(all)) {
-		next := all[i]
-		for _, r := range all[i:] {
+	for i := range min(n, len(replicas)) {
+		next := replicas[i]
+		for _, r := range replicas[i:] {
 			if mayAdvance(r) && voters[r.zone] < voters[next.zone] {
 				next = r
 			}
 		}
-		moveToFront(all[i:], next)
+		moveToFront(replicas[i:], next)
 		voters[next.zone]++
 	}
 }
@@ -200,6 +206,7 @@ func (c *cluster) orderVoters(s *shard) []string {
 	if len(nodes) == 0 {
 		return s.voterNodes
 	}
+
 	first := -1
 	for i, name := range nodes {
 		if !c.canLead(s, name) {
@@ -219,10 +226,10 @@ func (c *cluster) orderVoters(s *shard) []string {
 }
 
 // moveToFront moves an element to the front of a list.
-func moveToFront[T comparable](all []T, first T) {
-	i := slices.Index(all, first)
-	copy(all[1:i+1], all[:i])
-	all[0] = first
+func moveToFront[T comparable](list []T, first T) {
+	i := slices.Index(list, first)
+	copy(list[1:i+1], list[:i])
+	list[0] = first
 }
 
 // leaderMove is a possible change of a shard's preferred leader.
@@ -243,6 +250,7 @@ func (c *cluster) balanceLeaders() bool {
 	if c.loadsIncomplete || len(c.slots.moves) > 0 || c.slots.targets != nil {
 		return false
 	}
+
 	best, least := leaderMove{}, math.Inf(1)
 	for _, s := range c.shards {
 		if s.group == nil || len(s.voterNodes) == 0 || !c.canLead(s, s.voterNodes[0]) {
@@ -261,6 +269,7 @@ func (c *cluster) balanceLeaders() bool {
 			}
 		}
 	}
+
 	chain := c.findChainToIdleNode()
 	switch {
 	case chain != nil:
@@ -269,6 +278,7 @@ func (c *cluster) balanceLeaders() bool {
 	default:
 		chain = c.findChainFromBusyNode(least)
 	}
+
 	for _, m := range chain {
 		m.shard.voterNodes, m.shard.membersChanged = slices.Clone(m.shard.voterNodes), true
 		moveToFront(m.shard.voterNodes, m.to.name)
@@ -348,15 +358,16 @@ func (c *cluster) findChain(start *node, allow func(leaderMove) bool, accept fun
 	reached := make([]leaderMove, len(c.nodes)) // by index of the new leader: the change by which the search got there
 	var chain []leaderMove
 	for queue := []*node{start}; len(queue) > 0; queue = queue[1:] {
-		at := queue[0]
+		current := queue[0]
 		chain = chain[:0]
-		for n := at; n != start; n = reached[n.index].from {
+		for n := current; n != start; n = reached[n.index].from {
 			chain = append(chain, reached[n.index])
 		}
-		if at != start && accept(chain) {
+		if current != start && accept(chain) {
 			return chain
 		}
-		for _, m := range at.leaderMoves {
+
+		for _, m := range current.leaderMoves {
 			if m.to != start && reached[m.to.index].shard == nil && allow(m) {
 				reached[m.to.index] = m
 				queue = append(queue, m.to)

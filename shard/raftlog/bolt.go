@@ -22,7 +22,7 @@ const (
 	lockTimeout = 200 * time.Millisecond
 
 	// mapBytes is the address space for a file. It costs no memory. When a file grows beyond it,
-	// all readers have to stop for a moment.
+	// all readers have to pause briefly.
 	mapBytes = 16 << 30
 )
 
@@ -33,8 +33,8 @@ type backend interface {
 	Close() error
 }
 
-// openBolt opens a raft-boltdb file, which it makes if need be. It inspects the file first. On
-// a damaged file, bbolt would panic, or cause a memory fault that cannot be recovered.
+// openBolt opens a raft-boltdb file, which it creates if necessary. It inspects the file first. On a corrupt file, bbolt
+// would panic, or cause an unrecoverable memory fault.
 func openBolt(files vfs.FS, path string) (backend, storedLog, error) {
 	_, err := files.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -43,6 +43,7 @@ func openBolt(files vfs.FS, path string) (backend, storedLog, error) {
 	if err != nil {
 		return nil, storedLog{}, err
 	}
+
 	found, err := inspectBolt(files, path)
 	if err != nil {
 		return nil, storedLog{}, err
@@ -50,6 +51,7 @@ func openBolt(files vfs.FS, path string) (backend, storedLog, error) {
 	if err := syncMetaPages(files, path); err != nil {
 		return nil, storedLog{}, err
 	}
+
 	disk, err := newBolt(files, path)
 	if err != nil {
 		return nil, storedLog{}, err
@@ -57,8 +59,8 @@ func openBolt(files vfs.FS, path string) (backend, storedLog, error) {
 	return disk, found, nil
 }
 
-// createBolt makes an empty log under another name and renames it. So a file with the log's
-// name has once been complete, and is damaged if it is empty or too short.
+// createBolt creates an empty log under a temporary name and renames it. So a file with the log's name has once been
+// complete, and is corrupt if it is empty or too short.
 func createBolt(files vfs.FS, path string) error {
 	draft := path + ".new"
 	if err := files.Remove(draft); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -87,6 +89,7 @@ func newBolt(files vfs.FS, path string) (disk backend, err error) {
 			disk, err = nil, fmt.Errorf("%w: %s: %v", ErrCorrupt, path, r)
 		}
 	}()
+
 	store, err := raftboltdb.New(raftboltdb.Options{
 		Path:                    path,
 		MsgpackUseNewTimeFormat: true,
@@ -136,11 +139,13 @@ func syncMetaPages(files vfs.FS, path string) (err error) {
 		return openError(path, err)
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
+
 	file, err := files.OpenFile(path, os.O_RDWR, 0)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
+
 	metas := make([]byte, metaPages*lock.Info().PageSize)
 	if _, err := file.ReadAt(metas, 0); err != nil {
 		return err

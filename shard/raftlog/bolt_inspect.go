@@ -27,7 +27,7 @@ type storedLog struct {
 	touched byte
 }
 
-// inspectBolt reads a whole log file, and changes nothing. If the file is too short or damaged,
+// inspectBolt reads a whole log file, and changes nothing. If the file is too short or corrupt,
 // memory faults become errors that name the file.
 func inspectBolt(files vfs.FS, path string) (found storedLog, err error) {
 	// A read beyond the end of the file is a fault. By default it ends the process.
@@ -39,6 +39,7 @@ func inspectBolt(files vfs.FS, path string) (found storedLog, err error) {
 			err = fmt.Errorf("%w: %s: %v", ErrCorrupt, path, r)
 		}
 	}()
+
 	db, err := bbolt.Open(path, filePerm, &bbolt.Options{
 		ReadOnly: true,
 		Timeout:  lockTimeout,
@@ -55,6 +56,7 @@ func inspectBolt(files vfs.FS, path string) (found storedLog, err error) {
 		return storedLog{}, openError(path, err)
 	}
 	defer func() { _ = db.Close() }() // it was only read
+
 	err = db.View(func(tx *bbolt.Tx) error {
 		if size, err := file.Stat(); err != nil || size.Size() < tx.Size() {
 			return fmt.Errorf("%w: %s is truncated: expected at least %d bytes", ErrCorrupt, path, tx.Size())
@@ -65,7 +67,7 @@ func inspectBolt(files vfs.FS, path string) (found storedLog, err error) {
 	return found, err
 }
 
-// checkSize refuses an empty file, which bbolt would take for a new one.
+// checkSize rejects an empty file, which bbolt would mistake for a new one.
 func checkSize(f *os.File, path string) error {
 	info, err := f.Stat()
 	if err != nil {
@@ -83,6 +85,7 @@ func checkRecords(tx *bbolt.Tx, path string) (storedLog, error) {
 	if logs == nil || conf == nil {
 		return storedLog{}, fmt.Errorf("%w: %s is not a Raft log", ErrCorrupt, path)
 	}
+
 	var found storedLog
 	err := logs.ForEach(func(k, v []byte) error {
 		if len(k) != 8 || len(v) == 0 {
@@ -95,6 +98,7 @@ func checkRecords(tx *bbolt.Tx, path string) (storedLog, error) {
 		if found.last != 0 && index != found.last+1 {
 			return fmt.Errorf("%w: %s: entry %d follows entry %d", ErrCorrupt, path, index, found.last)
 		}
+
 		if found.first == 0 {
 			found.first = index
 		}
@@ -106,6 +110,7 @@ func checkRecords(tx *bbolt.Tx, path string) (storedLog, error) {
 	if err != nil {
 		return storedLog{}, err
 	}
+
 	return found, conf.ForEach(func(_, v []byte) error {
 		if len(v) > 0 {
 			found.touched ^= v[len(v)-1]

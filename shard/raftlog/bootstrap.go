@@ -32,7 +32,7 @@ func (l *Log) Bootstrap(servers raft.Configuration) error {
 }
 
 // BecomeOnlyMember makes a replica the only member of its group, after the group has lost its majority
-// for good. It appends an entry with this configuration to the log, in the given term, which must
+// permanently. It appends an entry with this configuration to the log, in the given term, which must
 // be higher than all earlier terms of the group. It must be called before Raft reads the log. If
 // the log has reached the term already, it does nothing.
 //
@@ -42,14 +42,16 @@ func (l *Log) BecomeOnlyMember(id string, term uint64) error {
 	if err != nil || current >= term {
 		return err
 	}
+
 	last, _, err := l.LastEntry()
 	if err != nil {
 		return err
 	}
 	alone := raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(id), Address: raft.ServerAddress(id)}}}
 	entry := &raft.Log{Index: last + 1, Term: term, Type: raft.LogConfiguration, Data: raft.EncodeConfiguration(alone), AppendedAt: time.Now()}
-	// In this order: after a crash between the two writes, the next start appends a second entry with the same
-	// configuration.
+
+	// Store the entry before the term: after a crash between the two writes, the next start appends a second entry with the
+	// same configuration.
 	if err := l.StoreLog(entry); err != nil {
 		return fmt.Errorf("store the single-voter configuration: %w", err)
 	}

@@ -2,7 +2,7 @@ package raftlog
 
 import "github.com/hashicorp/raft"
 
-// entryOverhead is the memory that an entry takes beside its payload.
+// entryOverhead is the memory that an entry uses in addition to its payload.
 const entryOverhead = 128
 
 // cache has the newest entries of a log, without gaps, up to a number of bytes. The payloads

@@ -6,7 +6,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// commandMemo is the last answer of LastCommandIndex that needed reads from disk.
+// commandMemo caches the last result of LastCommandIndex that needed reads from disk.
 type commandMemo struct {
 	index, commandIndex uint64
 }
@@ -30,6 +30,7 @@ func (l *Log) LastCommandIndex(index uint64) (uint64, error) {
 		command = e.command
 	}
 	l.mu.RUnlock()
+
 	switch {
 	case index < first || first == 0:
 		return 0, nil
@@ -61,6 +62,7 @@ func (l *Log) searchCommand(index, first uint64) (uint64, error) {
 			break
 		}
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if index <= l.last {

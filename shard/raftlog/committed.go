@@ -101,18 +101,20 @@ func (l *Log) CheckConflict(a *raft.AppendEntriesRequest, prevAt int64, commit u
 	last, snapshot := l.last, l.snapshotIndex
 	l.mu.RUnlock()
 	commit = max(commit, l.committed.Load(), snapshot)
-	// In this order: first the commit index, then the term. The leader of the current term has all
-	// entries that are committed by now. A deposed leader may have entries that were never
-	// committed.
+
+	// Read the commit index before the term. The leader of the current term has all entries that are committed by now. A
+	// deposed leader may have entries that were never committed.
 	term, err := l.GetUint64([]byte(keyCurrentTerm))
 	if err != nil || a.Term < term {
 		return err
 	}
+
 	err = l.checkEntry(a.PrevLogEntry, a.PrevLogTerm, prevAt, commit)
 	for i := 0; err == nil && i < len(a.Entries) && a.Entries[i].Index <= max(last, snapshot); i++ {
 		e := a.Entries[i]
 		err = l.checkEntry(e.Index, e.Term, appendedAt(e), commit)
 	}
+
 	if errors.Is(err, ErrReplaced) {
 		err = fmt.Errorf("%w. A node in this cluster is most likely running on an old copy of its data directory. This node is "+
 			"stopping to preserve its data. Keep its directory, and see docs/operations/troubleshooting.md#disk-rollbacks", err)
@@ -122,18 +124,19 @@ func (l *Log) CheckConflict(a *raft.AppendEntriesRequest, prevAt int64, commit u
 }
 
 // checkEntry compares an entry of a leader with the one here.
-func (l *Log) checkEntry(index, term uint64, at int64, commit uint64) error {
-	if index == 0 || (index > commit && at == 0) {
+func (l *Log) checkEntry(index, term uint64, timestamp int64, commit uint64) error {
+	if index == 0 || (index > commit && timestamp == 0) {
 		return nil
 	}
-	var own raft.Log
-	switch err := l.readEntry(index, &own); {
+
+	var local raft.Log
+	switch err := l.readEntry(index, &local); {
 	case errors.Is(err, raft.ErrLogNotFound):
-		return nil // the log was cut up to a checkpoint
+		return nil // the log was trimmed up to a checkpoint
 	case err != nil:
 		return err
-	case own.Term != term && index > commit: // never committed, so Raft may replace it
-	case own.Term != term, at != 0 && appendedAt(&own) != 0 && appendedAt(&own) != at:
+	case local.Term != term && index > commit: // never committed, so Raft may replace it
+	case local.Term != term, timestamp != 0 && appendedAt(&local) != 0 && appendedAt(&local) != timestamp:
 		return fmt.Errorf("%w: the leader of shard %d has a conflicting entry %d, but this node's log is committed up to %d",
 			ErrReplaced, l.shard, index, commit)
 	}

@@ -22,10 +22,9 @@ const (
 
 // Config configures a Factory.
 type Config struct {
-	// Dir is the node's data directory; a shard's log is in Dir/shard-N/log.db, or that of
-	// all shards in Dir/log.
+	// Dir is the node's data directory. Per-shard logs are in Dir/shard-N/log.db, and the shared node log is in Dir/log.
 	Dir string
-	// Kind of logs. Default: that of Dir, or Node if it has none.
+	// Kind selects the log backend. Default: the kind recorded in Dir, or Node if there is none.
 	Kind Kind
 	FS   vfs.FS // default vfs.OS
 	// SegmentBytes is how large the files of a node's log get; default: see nodelog.

@@ -13,13 +13,13 @@
 //
 //   - It is contiguous. When a snapshot has made entries useless, [Log.SetSnapshot] drops them,
 //     and leaves no gap.
-//   - A vote is one record, so that a crash cannot leave the term of one vote beside the
+//   - A vote is one record, so that a crash cannot pair the term of one vote with the
 //     candidate of another ([Log.Set]).
-//   - After a failed write, nothing is written any more, because Raft goes on as if the write
+//   - After a failed write, nothing is written any more, because Raft continues as if the write
 //     had succeeded ([Log.SetUint64], [Log.GetLog]).
-//   - A hanging disk is noticed ([Log.Stalled]). Raft would go on sending heartbeats, and no
+//   - A hanging disk is noticed ([Log.Stalled]). Raft would continue sending heartbeats, and no
 //     other node could take over.
-//   - A leader that has other entries than those committed here is refused. It was elected
+//   - A leader whose entries differ from those committed here is rejected. It was elected
 //     because some node runs on an old copy of its data directory ([Log.CheckConflict]).
 //   - A log that has lost committed entries is recognised at the start ([Log.ResetIfBehind]).
 //

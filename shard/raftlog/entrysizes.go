@@ -3,7 +3,7 @@ package raftlog
 import "sort"
 
 // maxEntrySizes bounds the entries whose sizes are kept (8 bytes each), and with it
-// what EntriesWithinBytes can answer.
+// the result of EntriesWithinBytes.
 const maxEntrySizes = 1 << 18
 
 // entrySizes has the sizes of the last entries of a log, at most maxEntrySizes, as running sums: the size
@@ -91,18 +91,18 @@ func (t *entrySizes) truncate(index uint64) {
 	t.runningSums = t.runningSums[:index-t.first]
 }
 
-// bytesAfter returns the size of the entries above index. all is false if some sizes are unknown; these entries are not
-// counted.
-func (t *entrySizes) bytesAfter(index uint64) (bytes int64, all bool) {
+// bytesAfter returns the size of the entries above index. complete is false if some sizes are unknown; these entries are
+// not counted.
+func (t *entrySizes) bytesAfter(index uint64) (bytes int64, complete bool) {
 	if len(t.runningSums) == 0 || index+1 < t.first {
 		return t.total() - t.sumBeforeFirst, false
 	}
 	return t.total() - t.sumBefore(int(min(index+1-t.first, uint64(len(t.runningSums))))), true
 }
 
-// BytesAfter returns the size of the entries above index. all is false if some sizes are unknown, perhaps because the
+// BytesAfter returns the size of the entries above index. complete is false if some sizes are unknown, perhaps because the
 // log no longer has the entries; these are not counted.
-func (l *Log) BytesAfter(index uint64) (bytes int64, all bool) {
+func (l *Log) BytesAfter(index uint64) (bytes int64, complete bool) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return l.entrySizes.bytesAfter(index)

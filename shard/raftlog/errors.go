@@ -36,7 +36,7 @@ var (
 	// the current one. The node could vote in that term a second time, for another candidate.
 	ErrTermLowered = errors.New("term would decrease")
 
-	// errPlaceholder refuses to store a placeholder; see Log.GetLog.
+	// errPlaceholder rejects an attempt to store a placeholder; see Log.GetLog.
 	errPlaceholder = errors.New("record at the snapshot's index is a placeholder")
 )
 

@@ -28,7 +28,7 @@ type Factory struct {
 	closed bool
 }
 
-// OpenFactory opens the logs of a data directory, which it makes if need be. If the logs are
+// OpenFactory opens the logs of a data directory, which it creates if necessary. If the logs are
 // of another kind, the error is a *KindError.
 func OpenFactory(cfg Config) (*Factory, error) {
 	if err := cfg.Validate(); err != nil {
@@ -38,6 +38,7 @@ func OpenFactory(cfg Config) (*Factory, error) {
 	if err := makeDir(cfg, cfg.Dir); err != nil {
 		return nil, fmt.Errorf("open logs: %w", err)
 	}
+
 	f := &Factory{cfg: cfg, open: make(map[uint32]*Log)}
 	kind, err := claimKind(cfg.FS, cfg.Dir, cfg.Kind)
 	if err == nil {
@@ -63,7 +64,7 @@ func makeDir(cfg Config, dir string) error {
 	return cfg.FS.SyncDir(filepath.Dir(dir))
 }
 
-// Open opens the shard's log, which it makes if need be. onFailure is called at most once,
+// Open opens the shard's log, which it creates if necessary. onFailure is called at most once,
 // by the goroutine whose write failed. From then on the log accepts nothing. Another goroutine
 // must shut down the Raft object.
 func (f *Factory) Open(shard uint32, onFailure func(error)) (*Log, error) {
@@ -115,6 +116,7 @@ func (f *Factory) openLog(shard uint32, onFailure func(error)) (*Log, error) {
 	if err := makeDir(f.cfg, dir); err != nil {
 		return nil, err
 	}
+
 	path := filepath.Join(dir, "log.db")
 	var disk backend
 	var found storedLog
@@ -128,6 +130,7 @@ func (f *Factory) openLog(shard uint32, onFailure func(error)) (*Log, error) {
 			return nil, err
 		}
 	}
+
 	l, err := newLog(f.cfg, shard, path, disk, found, f.commitFile, onFailure)
 	if err != nil {
 		return nil, errors.Join(err, disk.Close())
@@ -166,6 +169,7 @@ func (f *Factory) Close() error {
 		}
 	}
 	f.mu.Unlock()
+
 	errs := make([]error, 0, len(logs))
 	for _, l := range logs {
 		errs = append(errs, l.Close())

@@ -27,7 +27,7 @@ const (
 var Kinds = []Kind{Bolt, Node}
 
 // kindFile in the data directory has the kind of its logs. A node that is started with
-// another kind refuses to start, and does not begin with empty logs.
+// another kind fails to start, instead of beginning with empty logs.
 const kindFile = "LOG"
 
 // kindFormat is the file's content: format version and kind.
@@ -58,7 +58,7 @@ func KindOf(files vfs.FS, dir string) (Kind, error) {
 	return kind, nil
 }
 
-// claimKind writes the kind of a directory without logs, or checks that of one with logs. It
+// claimKind records the kind in a directory without logs, or verifies it in one with logs. It
 // returns the kind. want may be "" for any kind; a new directory gets Node then.
 func claimKind(files vfs.FS, dir string, want Kind) (Kind, error) {
 	have, err := KindOf(files, dir)
@@ -82,6 +82,7 @@ func writeKind(files vfs.FS, dir string, kind Kind) (err error) {
 	if err != nil {
 		return err
 	}
+
 	_, err = fmt.Fprintf(f, kindFormat, kind)
 	if err == nil {
 		err = f.Sync()
@@ -89,6 +90,7 @@ func writeKind(files vfs.FS, dir string, kind Kind) (err error) {
 	if cerr := f.Close(); err == nil {
 		err = cerr
 	}
+
 	if err == nil {
 		err = files.Rename(path+".new", path)
 	}

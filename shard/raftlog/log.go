@@ -17,8 +17,8 @@ import (
 // maxDeletedEntries bounds the entries deleted in one write, during which appends wait.
 const maxDeletedEntries = 1000
 
-// placeholder is the type of the entry that GetLog makes up at a snapshot's index. Raft reads
-// only its term. Should Raft ever send it to a follower, StoreLogs refuses it there.
+// placeholder is the type of the entry that GetLog synthesizes at a snapshot's index. Raft reads only its term. Should
+// Raft ever send it to a follower, StoreLogs rejects it there.
 const placeholder raft.LogType = 0xFF
 
 // Log is the Raft log and stable state of one shard. It implements raft.LogStore and
@@ -52,7 +52,7 @@ type Log struct {
 	lastSearch                  commandMemo
 }
 
-// newLog makes a Log of an open file.
+// newLog returns a Log on top of an open backend.
 func newLog(cfg Config, shard uint32, path string, disk backend, found storedLog, commits *os.File, onFailure func(error)) (*Log, error) {
 	l := &Log{
 		shard:      shard,
@@ -70,6 +70,7 @@ func newLog(cfg Config, shard uint32, path string, disk backend, found storedLog
 		cache:      cache{limit: maxCacheBytes},
 		commitFile: commits,
 	}
+
 	l.committed.Store(readCommitted(commits, shard))
 	if err := l.loadStable(); err != nil {
 		return nil, err
@@ -95,11 +96,14 @@ func (l *Log) LastIndex() (uint64, error) {
 // further. Both are 0 if there is neither.
 func (l *Log) LastEntry() (index, term uint64, err error) {
 	l.mu.RLock()
-	last, snapshot, snapshotTerm := l.last, l.snapshotIndex, l.snapshotTerm
+	last := l.last
+	snapshot := l.snapshotIndex
+	snapshotTerm := l.snapshotTerm
 	l.mu.RUnlock()
 	if last <= snapshot {
 		return snapshot, snapshotTerm, nil
 	}
+
 	var entry raft.Log
 	if err := l.readEntry(last, &entry); err != nil {
 		return 0, 0, err
@@ -150,17 +154,19 @@ func (l *Log) readEntry(index uint64, out *raft.Log) error {
 		l.metrics.hits.Inc()
 		return nil
 	}
-	held := index >= l.first && index <= l.last && index > 0
+
+	stored := index >= l.first && index <= l.last && index > 0
 	// Not for index 1: when a leader's Raft sends entries from 1 on, it reads no entry before
 	// them. Only the error for entry 1 then shows that the follower needs a snapshot.
-	made := !held && index == l.snapshotIndex && index > 1
+	isPlaceholder := !stored && index == l.snapshotIndex && index > 1
 	term := l.snapshotTerm
 	l.mu.RUnlock()
+
 	switch {
-	case held:
+	case stored:
 		l.metrics.misses.Inc()
 		return l.readDisk(index, out)
-	case made:
+	case isPlaceholder:
 		*out = raft.Log{Index: index, Term: term, Type: placeholder}
 		return nil
 	default:
@@ -240,6 +246,7 @@ func (l *Log) checkEntries(entries []*raft.Log) (bytes int64, err error) {
 		}
 		bytes += int64(len(e.Data))
 	}
+
 	first := entries[0].Index
 	_, last := l.indexRange()
 	switch {
@@ -315,6 +322,7 @@ func (l *Log) deleteSome(low, high uint64) (more bool, err error) {
 	if first == 0 || low > last || high < first {
 		return false, nil
 	}
+
 	from, to := max(low, first), min(high, last)
 	switch {
 	case to == last:
@@ -330,6 +338,7 @@ func (l *Log) deleteSome(low, high uint64) (more bool, err error) {
 		}
 		l.dropPrefixFromMemory(to + 1)
 	}
+
 	return more, l.writeUnlessFailed(func() error { return l.disk.DeleteRange(from, to) })
 }
 

@@ -19,7 +19,7 @@ type Metrics struct {
 	node          *nodelog.Metrics
 }
 
-// NewMetrics makes the instruments, and registers them unless reg is nil.
+// NewMetrics creates the metrics, and registers them unless reg is nil.
 func NewMetrics(reg prometheus.Registerer) *Metrics {
 	shard := []string{"shard"}
 	m := &Metrics{
@@ -46,6 +46,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Help: "1 once a write to the Raft log has failed and the log rejects further writes.",
 		}, shard),
 	}
+
 	m.node = nodelog.NewMetrics(reg)
 	if reg != nil {
 		reg.MustRegister(m.appendSeconds, m.appendEntries, m.appendBytes, m.reads, m.failed)

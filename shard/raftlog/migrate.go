@@ -17,15 +17,16 @@ import (
 // migrateBytes is about how much is copied at a time.
 const migrateBytes = 256 << 10
 
-// Migrate copies the logs of a data directory into those of another kind, and deletes the old
-// ones. The directory must not be in use. An interruption leaves whole logs, of the old kind
-// or the new one; call Migrate again then. It returns the shards whose logs it has copied.
+// Migrate copies the logs of a data directory into another kind of backend, and deletes the old ones. The directory must
+// not be in use. An interruption leaves complete logs, of the old kind or the new one; call Migrate again then. It returns
+// the shards whose logs it has copied.
 func Migrate(cfg Config, to Kind) ([]uint32, error) {
 	cfg.Kind = to
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
+
 	from, err := KindOf(cfg.FS, cfg.Dir)
 	switch {
 	case err != nil:
@@ -37,6 +38,7 @@ func Migrate(cfg Config, to Kind) ([]uint32, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	// A migration that was killed may have changed the kind without a sync. A power loss must not restore a deleted kind.
 	if err := cfg.FS.SyncDir(cfg.Dir); err != nil {
 		return nil, err
@@ -44,6 +46,7 @@ func Migrate(cfg Config, to Kind) ([]uint32, error) {
 	if from == to { // an interrupted migration may have left logs of the old kind
 		return nil, deleteLogs(cfg, shards, otherKind(to))
 	}
+
 	if err := deleteLogs(cfg, shards, to); err != nil {
 		return nil, err
 	}
@@ -102,16 +105,19 @@ func copyLog(cfg Config, node *nodelog.Log, shard uint32, from, to Kind) (err er
 		}
 		return openBolt(cfg.FS, filepath.Join(shardDir(cfg.Dir, shard), "log.db"))
 	}
+
 	old, found, err := open(from)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, old.Close()) }()
+
 	disk, _, err := open(to)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, disk.Close()) }()
+
 	for _, key := range []string{keyCurrentTerm, keyVote} {
 		value, err := old.Get([]byte(key))
 		if err != nil && notFound(err) {
@@ -124,26 +130,28 @@ func copyLog(cfg Config, node *nodelog.Log, shard uint32, from, to Kind) (err er
 			return err
 		}
 	}
+
 	return copyEntries(old, disk, found)
 }
 
 func copyEntries(old, disk backend, found storedLog) error {
-	var some []*raft.Log
+	var batch []*raft.Log
 	bytes := int64(0)
 	for index := found.first; index <= found.last && index > 0; index++ {
 		e := new(raft.Log)
 		if err := recoverPanic(func() error { return old.GetLog(index, e) }); err != nil {
 			return fmt.Errorf("read entry %d: %w", index, err)
 		}
-		some = append(some, e)
+		batch = append(batch, e)
 		bytes += entrySize(e)
 		if bytes < migrateBytes && index < found.last {
 			continue
 		}
-		if err := disk.StoreLogs(some); err != nil {
+
+		if err := disk.StoreLogs(batch); err != nil {
 			return err
 		}
-		some, bytes = nil, 0
+		batch, bytes = nil, 0
 	}
 	return nil
 }
@@ -166,6 +174,7 @@ func deleteLogs(cfg Config, shards []uint32, kind Kind) error {
 		}
 		paths = append(paths, dir)
 	}
+
 	for _, path := range paths {
 		if err := cfg.FS.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return err

@@ -22,7 +22,7 @@ func (f *Factory) Remove(shard uint32) error {
 }
 
 func (f *Factory) remove(shard uint32) error {
-	// Remove the committed index first: if it were left without its entries, the log would count as damaged.
+	// Remove the committed index first: if it were left without its entries, the log would count as corrupt.
 	if readCommitted(f.commitFile, shard) > 0 {
 		if _, err := f.commitFile.WriteAt(make([]byte, committedRecordSize), int64(shard)*committedRecordSize); err != nil {
 			return err

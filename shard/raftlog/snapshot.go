@@ -9,12 +9,12 @@ import (
 
 // SetSnapshot records that a snapshot covers the log up to index, where the entry has the given
 // term. From then on GetLog returns an entry with that index and term even if the log has none.
-// Otherwise a follower that had other entries there would refuse all later ones, and the leader
+// Otherwise a follower that had other entries there would reject all later ones, and the leader
 // would send it the snapshot again and again.
 //
 // If the log has no such entry, or one of another term, the snapshot came from a leader. Then all
 // entries up to the index are deleted. Later entries stay until the leader's entries replace
-// them: a running Raft remembers its last index, and refuses all entries up to it if it cannot
+// them: a running Raft remembers its last index, and rejects all entries up to it if it cannot
 // read its own to compare them.
 //
 // SetSnapshot must be called for an installed snapshot before the state machine's Restore
@@ -29,6 +29,7 @@ func (l *Log) setSnapshot(index, term uint64) error {
 	if index == 0 {
 		return nil
 	}
+
 	var entry raft.Log
 	err := l.readStored(index, &entry)
 	if err != nil && !errors.Is(err, raft.ErrLogNotFound) {
@@ -39,6 +40,7 @@ func (l *Log) setSnapshot(index, term uint64) error {
 			return err
 		}
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if index >= l.snapshotIndex {
@@ -56,7 +58,7 @@ func (l *Log) readStored(index uint64, out *raft.Log) error {
 }
 
 // SkipTrimmed removes the entries up to the last snapshot from an append whose start the log no longer has. Raft could not
-// compare them, and would refuse the append. The leader would then send an old snapshot, and the same append again.
+// compare them, and would reject the append. The leader would then send an old snapshot, and the same append again.
 //
 // The entries up to the snapshot are committed. So the leader has the same ones, unless it runs on an old copy of its data
 // directory. Such a leader must not count this replica for its own entries. SkipTrimmed returns ErrTrimmed if the append
@@ -65,11 +67,13 @@ func (l *Log) SkipTrimmed(a *raft.AppendEntriesRequest) error {
 	l.mu.RLock()
 	first, snapshot := l.first, l.snapshotIndex
 	l.mu.RUnlock()
+
 	prev := a.PrevLogEntry
 	followsLog := (first > 0 && prev >= first) || (prev == 0 && first == 1)
 	if prev >= snapshot || followsLog {
 		return nil
 	}
+
 	last := prev
 	if n := len(a.Entries); n > 0 {
 		last = a.Entries[n-1].Index
@@ -77,6 +81,7 @@ func (l *Log) SkipTrimmed(a *raft.AppendEntriesRequest) error {
 	if last < snapshot && last > a.LeaderCommitIndex {
 		return fmt.Errorf("%w: up to entry %d, before the snapshot at %d", ErrTrimmed, last, snapshot)
 	}
+
 	a.PrevLogEntry, a.PrevLogTerm = 0, 0 // Raft compares nothing, unless the append reaches the snapshot
 	for len(a.Entries) > 0 && a.Entries[0].Index <= snapshot {
 		if e := a.Entries[0]; e.Index == snapshot {
@@ -100,6 +105,7 @@ func (l *Log) ResetIfBehind(index, term uint64) error {
 	if index == 0 {
 		return nil
 	}
+
 	l.stable.mu.Lock()
 	current := l.stable.term
 	l.stable.mu.Unlock()
@@ -110,6 +116,7 @@ func (l *Log) ResetIfBehind(index, term uint64) error {
 	if first > index+1 {
 		return fmt.Errorf("%w: %s begins at entry %d, but the store has applied only %d", ErrLost, l.path, first, index)
 	}
+
 	var entry raft.Log
 	err := l.readStored(index, &entry)
 	if err != nil && !errors.Is(err, raft.ErrLogNotFound) {

@@ -12,7 +12,7 @@ import (
 
 // Raft stores its term under keyCurrentTerm. It stores a vote in two writes, first its term
 // and then its candidate. Log stores both together under keyVote, because a crash between
-// the two would leave the new term beside the candidate of an older vote.
+// the two would pair the new term with the candidate of an older vote.
 const (
 	keyCurrentTerm  = "CurrentTerm"
 	keyLastVoteTerm = "LastVoteTerm"
@@ -36,7 +36,7 @@ type vote struct {
 }
 
 func (l *Log) loadStable() error {
-	// Not by GetUint64, which panics if there are too few bytes.
+	// Avoid GetUint64, which panics if there are too few bytes.
 	data, err := l.disk.Get([]byte(keyCurrentTerm))
 	switch {
 	case err == nil && len(data) == 8:
@@ -46,6 +46,7 @@ func (l *Log) loadStable() error {
 	case !notFound(err):
 		return fmt.Errorf("read %s: %w", l.path, err)
 	}
+
 	data, err = l.disk.Get([]byte(keyVote))
 	switch {
 	case err == nil && len(data) >= 8:

@@ -133,7 +133,7 @@ func (l *Log) fail(err error) {
 	}
 }
 
-// recoverPanic turns a panic into an error, because bbolt panics when it finds damage.
+// recoverPanic turns a panic into an error, because bbolt panics when it finds corruption.
 func recoverPanic(do func() error) (err error) {
 	defer func() {
 		if r := recover(); r != nil {

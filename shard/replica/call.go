@@ -53,7 +53,7 @@ func WithCall(ctx context.Context, c *Call) context.Context {
 	return context.WithValue(ctx, callKey{}, c)
 }
 
-// CallOf returns the call of a context. The cluster's own requests get an empty one, which nobody reads.
+// CallOf returns the call of a context. The cluster's own requests get an empty one, which is discarded.
 func CallOf(ctx context.Context) *Call {
 	if c, ok := ctx.Value(callKey{}).(*Call); ok {
 		return c

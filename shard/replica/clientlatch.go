@@ -33,22 +33,24 @@ type ClientLatch struct {
 
 // LatchKeys excludes others until ReleaseLatch is called or h.Duration has passed. It only makes a retry likely to
 // succeed, because the next leader does not know about the latch. Also, a write that is accepted just as the latch begins may
-// still happen during it. over is closed when the latch has ended.
+// still happen during it. released is closed when the latch has ended.
 //
 // It fails with latch.ErrLocked if others exclude the latch for too long, with ErrOverloaded if too many requests wait, or
 // with the same errors as CloseRevision.
-func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (over <-chan struct{}, err error) {
+func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (released <-chan struct{}, err error) {
 	l, err := r.awaitLeadership(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	id := latch.ID{ClientLatch: h.ID}
 	if err := r.acquireLatch(ctx, l, latch.Request{ID: id, Age: h.Age, Accesses: h.Accesses, AlwaysWaits: h.AlwaysWaits}); err != nil {
 		return nil, err
 	}
-	over = l.Latches.Done(id)
+	released = l.Latches.Done(id)
 	time.AfterFunc(min(h.Duration, MaxClientLatchTime), func() { l.Latches.Release(id) })
-	err = r.awaitQueuedWrites(ctx, h.Accesses, over)
+
+	err = r.awaitQueuedWrites(ctx, h.Accesses, released)
 	if err == nil {
 		err = r.AwaitIntents(ctx, h.Accesses, 0)
 	}
@@ -56,16 +58,17 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (over <-chan str
 		l.Latches.Release(id)
 		return nil, err
 	}
-	return over, nil
+	return released, nil
 }
 
 // awaitQueuedWrites waits for writes of the latched keys that were already queued when the latch began. It returns when they
 // have their revisions, or when the latch is over. Without this wait, they would get them after the client has chosen its
 // own, and the client would have to read again.
-func (r *Replica) awaitQueuedWrites(ctx context.Context, latched []conflict.Access, over <-chan struct{}) error {
+func (r *Replica) awaitQueuedWrites(ctx context.Context, latched []conflict.Access, released <-chan struct{}) error {
 	var queued []*proposal
 	r.proposer.betweenEntries(func() { queued = r.proposer.queue.proposals() })
 	queued = conflictingProposals(queued, latched)
+
 	defer CallOf(ctx).beginStep(StepAwaitTurn)()
 	for {
 		progress, _ := r.proposer.entryProgress(0)
@@ -75,8 +78,9 @@ func (r *Replica) awaitQueuedWrites(ctx context.Context, latched []conflict.Acce
 		if len(queued) == 0 {
 			return nil
 		}
+
 		select {
-		case <-over:
+		case <-released:
 			return nil
 		default:
 		}
@@ -86,11 +90,12 @@ func (r *Replica) awaitQueuedWrites(ctx context.Context, latched []conflict.Acce
 	}
 }
 
-// conflictingProposals returns the proposals with a command that conflicts with the accesses. It reuses the slice all.
-func conflictingProposals(all []*proposal, accesses []conflict.Access) []*proposal {
-	if len(all) == 0 {
+// conflictingProposals returns the proposals with a command that conflicts with the accesses. It filters in place.
+func conflictingProposals(proposals []*proposal, accesses []conflict.Access) []*proposal {
+	if len(proposals) == 0 {
 		return nil
 	}
+
 	var table conflict.Table[bool]
 	table.Add(true, accesses)
 	accessConflicts := func(a conflict.Access) (found bool) {
@@ -98,7 +103,7 @@ func conflictingProposals(all []*proposal, accesses []conflict.Access) []*propos
 		return found
 	}
 	commandConflicts := func(c *logpb.Command) bool { return slices.ContainsFunc(fsm.AppendAccesses(nil, c), accessConflicts) }
-	return slices.DeleteFunc(all, func(p *proposal) bool { return !slices.ContainsFunc(p.group.Commands, commandConflicts) })
+	return slices.DeleteFunc(proposals, func(p *proposal) bool { return !slices.ContainsFunc(p.group.Commands, commandConflicts) })
 }
 
 // ReleaseLatch ends the latch with this number. 0 does nothing.

@@ -27,7 +27,7 @@ type closedRevisions struct {
 	mu           sync.Mutex // guards what follows
 	lastAssigned uint64     // last assigned or closed revision; later entries get higher ones
 	maxClosed    uint64     // highest revision that was closed for a read
-	compactBelow uint64     // Compact has asked to drop the history below this revision
+	compactBelow uint64     // revision below which Compact has requested to drop the history
 
 	finishedEntries uint64        // number of entries that are no longer in flight
 	inFlightWrites  []*writeSet   // keys that each entry in flight may write, oldest first
@@ -35,31 +35,33 @@ type closedRevisions struct {
 }
 
 // CloseRevision makes reads at a revision repeatable. Once it has returned, nothing will be written at or below the
-// revision to the accessed keys (nil: all keys), whoever leads. If at is 0, it closes the present revision. It returns
+// revision to the accessed keys (nil: all keys), whoever leads. If rev is 0, it closes the current revision. It returns
 // the closed revision.
 //
 // It fails with a *consensus.NotLeaderError, ErrStopping, or the context's cause.
-func (r *Replica) CloseRevision(ctx context.Context, at uint64, accesses []conflict.Access) (uint64, error) {
-	if at != 0 && at <= r.store.Revision() {
-		return at, nil // already closed: revisions rise in the log, so later writes have higher ones
+func (r *Replica) CloseRevision(ctx context.Context, rev uint64, accesses []conflict.Access) (uint64, error) {
+	if rev != 0 && rev <= r.store.Revision() {
+		return rev, nil // already closed: revisions rise in the log, so later writes have higher ones
 	}
 	l, err := r.awaitLeadership(ctx)
 	if err != nil {
 		return 0, err
 	}
+
 	p := r.proposer
-	at, last := p.closeRevision(l, at, accesses)
+	rev, last := p.closeRevision(l, rev, accesses)
 	for {
 		progress, inFlight := p.entryProgress(last)
-		// In this order: when leadership ends, the proposer counts its entries as finished, though they may still be
-		// committed. A leader that was deposed a moment ago may pass this check. The revision is closed all the same:
-		// the replicated state has it, and later leaders write above it.
+		// Check leadership after reading the progress: when leadership ends, the proposer counts its entries as finished, though
+		// they may still be committed. A leader that has just been deposed may pass this check. The revision is closed all the
+		// same: the replicated state has it, and later leaders write above it.
 		if !r.stillLeads(l) {
 			return 0, r.NotLeader()
 		}
-		if !inFlight && r.store.State().MaxClosedRevision >= at {
-			return at, nil
+		if !inFlight && r.store.State().MaxClosedRevision >= rev {
+			return rev, nil
 		}
+
 		notify.Wake(p.queue.wake)
 		if err := r.awaitProgress(ctx, progress, "close a revision of"); err != nil {
 			return 0, err
@@ -84,17 +86,17 @@ func (r *Replica) awaitProgress(ctx context.Context, progress <-chan struct{}, d
 	return nil
 }
 
-// closeRevision makes the revisions of all later entries higher than at (0: the present), and returns that revision.
+// closeRevision makes the revisions of all later entries higher than rev (0: the present), and returns that revision.
 // last is the number of the last entry in flight that may write the accessed keys; 0: there is none.
-func (p *proposer) closeRevision(l *Leadership, at uint64, accesses []conflict.Access) (closed, last uint64) {
+func (p *proposer) closeRevision(l *Leadership, rev uint64, accesses []conflict.Access) (closed, last uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if at == 0 {
-		at = max(p.lastAssigned, l.floor, p.replica.store.Revision(), p.replica.cfg.Clock.Now())
+	if rev == 0 {
+		rev = max(p.lastAssigned, l.floor, p.replica.store.Revision(), p.replica.cfg.Clock.Now())
 	}
-	p.replica.cfg.Clock.ObserveIssued(at)
-	p.lastAssigned, p.maxClosed = max(p.lastAssigned, at), max(p.maxClosed, at)
-	return at, p.lastConflicting(accesses)
+	p.replica.cfg.Clock.ObserveIssued(rev)
+	p.lastAssigned, p.maxClosed = max(p.lastAssigned, rev), max(p.maxClosed, rev)
+	return rev, p.lastConflicting(accesses)
 }
 
 // lastConflicting returns the number of the last entry in flight that may write the accessed keys (nil: any key); 0: there

@@ -15,9 +15,11 @@ func (r *Replica) Compact(ctx context.Context, below uint64) (oldest uint64, err
 	if err != nil {
 		return 0, err
 	}
+
 	p := r.proposer
 	below = r.compactionLimit(min(below, r.store.Revision()))
 	p.compactSoon(below)
+
 	for {
 		if !r.stillLeads(l) {
 			return 0, r.NotLeader()
@@ -27,6 +29,7 @@ func (r *Replica) Compact(ctx context.Context, below uint64) (oldest uint64, err
 		if oldest := r.store.State().CompactedRevision; oldest >= below {
 			return oldest, nil
 		}
+
 		notify.Wake(p.queue.wake)
 		if err := r.awaitProgress(ctx, progress, "compact"); err != nil {
 			return 0, err

@@ -38,7 +38,7 @@ type Config struct {
 
 	// Its cluster:
 	ClusterMap *meta.LatestMap
-	Controller *meta.Controller // for the meta shard
+	Controller *meta.Controller // used only by the meta shard
 
 	Clock   *hlc.Clock
 	Logger  *slog.Logger
@@ -53,30 +53,31 @@ type Assignment struct {
 	Recovery Recovery
 }
 
-// Recovery is set for the surviving replica with which a shard goes on after it has lost its quorum.
+// Recovery is set for the surviving replica with which a shard continues after it has lost its quorum.
 type Recovery struct {
 	Term      uint64 // first Raft term after the recovery; 0: there was none
 	Revision  uint64 // revisions after the recovery are higher
-	KeepsData bool   // it goes on with the data of the node's previous replica; otherwise it starts empty
+	KeepsData bool   // it continues with the data of the node's previous replica; otherwise it starts empty
 }
 
 // Host is the node on which a replica runs. Its methods are safe for concurrent use.
 type Host interface {
-	// CallLeader sends a request to the leader of another shard. It retries until the leader answers or ctx ends, and fails
+	// CallLeader sends a request to the leader of another shard. It retries until the leader responds or ctx is done, and
+	// fails
 	// with slot.ErrWrongShard if the shard does not own the slots of the request.
 	CallLeader(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error)
 	// CallMeta sends a request to the leader of the meta shard.
 	CallMeta(ctx context.Context, req *peerpb.MetaRequest) (*peerpb.MetaReply, error)
-	// ReportSoon makes the node send its next report to the meta shard at once.
+	// ReportSoon makes the node send its next report to the meta shard immediately.
 	ReportSoon()
 	// NewestPermissions returns the newest revision of permissions that any node is known to have.
 	NewestPermissions() uint64
-	// UnreachableSinceStart returns how long another node has been silent, but not more than the time since this node was
+	// UnreachableSinceStart returns how long another node has been unreachable, but not more than the time since this node was
 	// started.
 	UnreachableSinceStart(node string) time.Duration
 	// Fail makes the node stop serving, because its disk can no longer be trusted. It does not wait.
 	Fail(err error)
-	// OnStep is called at each step of a transaction over several shards, and of a change of replicas. It may block.
+	// OnStep is called at each step of a cross-shard transaction, and of a change of replicas. It may block.
 	OnStep(step TxnStep)
 
 	DiskSpace

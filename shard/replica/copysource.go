@@ -21,7 +21,7 @@ const (
 	// gets the slots, and other writes to that shard wait for the entry.
 	copyPageBytes = 256 << 10
 	copyPageKeys  = 2000
-	// recordPageBytes limits a page of records. The pages are few and large, because nobody owns the slots while they
+	// recordPageBytes limits a page of records. The pages are few and large, because no shard owns the slots while they
 	// are copied.
 	recordPageBytes = 4 << 20
 	// moveSourceHoldTTL is how long the old owner keeps its history after the last request of a move.
@@ -52,6 +52,7 @@ func (r *Replica) ServeCopy(ctx context.Context, req *peerpb.CopyRequest) (*peer
 	if !r.Recovered() {
 		return nil, fmt.Errorf("copy slots for move %d: %w", req.Move, errRecovering)
 	}
+
 	oldest := req.Since
 	if oldest == 0 {
 		oldest = max(r.store.State().CompactedRevision, 1)
@@ -65,6 +66,7 @@ func (r *Replica) ServeCopy(ctx context.Context, req *peerpb.CopyRequest) (*peer
 	if err != nil {
 		return nil, err
 	}
+
 	reply := &peerpb.CopyReply{Since: since, HistoryCompacted: held.Code == fsm.HistoryGone, Bytes: r.store.Stats().Bytes}
 	switch {
 	case reply.HistoryCompacted:
@@ -76,6 +78,7 @@ func (r *Replica) ServeCopy(ctx context.Context, req *peerpb.CopyRequest) (*peer
 	default:
 		err = r.copyKeys(ctx, req, slots, reply)
 	}
+
 	if !r.fsm.HasSlots(slots) { // checked after the read, because the slots may have left meanwhile
 		return nil, fmt.Errorf("copy slots for move %d: %w", req.Move, slot.ErrWrongShard)
 	}
@@ -118,6 +121,7 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 		if err != nil {
 			return err
 		}
+
 		for i := range page.Changes {
 			c := &page.Changes[i]
 			v := versionPB(&c.Version)
@@ -130,6 +134,7 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 		reply.Next = req.Next
 		return nil
 	}
+
 	slots, err = slot.ParseSet(req.Records)
 	if err != nil {
 		return fmt.Errorf("decode the slots whose records move: %w", err)
@@ -137,44 +142,46 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 	if state.Slots.Intersects(slots) {
 		return fmt.Errorf("shard %d still owns slots whose records are to move", r.id)
 	}
-	x := r.exported.Load()
-	if len(req.Next) == 0 || x == nil || x.move != req.Move || x.layoutRevision != state.LayoutRevision {
-		x = &exportedSlots{move: req.Move, layoutRevision: state.LayoutRevision}
-		x.records, x.dedupeFloor, x.keepSince, err = r.fsm.ExportSlots(slots)
+
+	export := r.exported.Load()
+	if len(req.Next) == 0 || export == nil || export.move != req.Move || export.layoutRevision != state.LayoutRevision {
+		export = &exportedSlots{move: req.Move, layoutRevision: state.LayoutRevision}
+		export.records, export.dedupeFloor, export.keepSince, err = r.fsm.ExportSlots(slots)
 		if err != nil {
 			return err
 		}
 	}
-	reply.DedupeFloor, reply.CompactedRevision = x.dedupeFloor, x.keepSince
-	reply.Records, reply.More = recordPage(recordsAfter(x.records, req.Next))
+
+	reply.DedupeFloor, reply.CompactedRevision = export.dedupeFloor, export.keepSince
+	reply.Records, reply.More = recordPage(recordsAfter(export.records, req.Next))
 	if reply.More {
 		reply.Next = recordName(reply.Records[len(reply.Records)-1])
 	} else {
-		x = nil
+		export = nil
 	}
-	r.exported.Store(x)
+	r.exported.Store(export)
 	return nil
 }
 
 // recordPage returns the records that fit into the first page.
-func recordPage(all []*logpb.SlotRecord) (page []*logpb.SlotRecord, more bool) {
+func recordPage(records []*logpb.SlotRecord) (page []*logpb.SlotRecord, more bool) {
 	size := 0
-	for i, rec := range all {
+	for i, rec := range records {
 		size += len(rec.Key) + len(rec.Value)
 		if i > 0 && size > recordPageBytes {
-			return all[:i], true
+			return records[:i], true
 		}
 	}
-	return all, false
+	return records, false
 }
 
 // recordsAfter returns the records whose names are higher than last, from a list that is sorted by name. A position
 // would not do as a cursor, because records come and go between two pages.
-func recordsAfter(all []*logpb.SlotRecord, last []byte) []*logpb.SlotRecord {
-	at, _ := slices.BinarySearchFunc(all, last, func(rec *logpb.SlotRecord, last []byte) int {
+func recordsAfter(records []*logpb.SlotRecord, last []byte) []*logpb.SlotRecord {
+	start, _ := slices.BinarySearchFunc(records, last, func(rec *logpb.SlotRecord, last []byte) int {
 		return cmp.Or(bytes.Compare(recordName(rec), last), -1) // never 0, so that last itself is excluded
 	})
-	return all[at:]
+	return records[start:]
 }
 
 func recordName(rec *logpb.SlotRecord) []byte { return append([]byte{byte(rec.Kind)}, rec.Key...) }
