@@ -30,7 +30,7 @@ func (r Permission) grant() *kvdpb.Grant {
 	return &kvdpb.Grant{Kind: grantKindOf(r.Kind), Prefix: []byte(r.Prefix), Exact: r.Exact}
 }
 
-// grantKindOf returns the kind with the given name, or KIND_UNSPECIFIED, which nodes refuse, if there is none.
+// grantKindOf returns the kind with the given name. For an unknown name it returns KIND_UNSPECIFIED, which nodes reject.
 func grantKindOf(name string) kvdpb.Grant_Kind {
 	return kvdpb.Grant_Kind(kvdpb.Grant_Kind_value["KIND_"+strings.ToUpper(name)])
 }
@@ -42,16 +42,16 @@ func (r Permission) OnKeys() bool { return grantKindOf(r.Kind).AppliesToKeys() }
 func (r Permission) Known() bool { return grantKindOf(r.Kind) != kvdpb.Grant_KIND_UNSPECIFIED }
 
 func permissionsOf(grants []*kvdpb.Grant) []Permission {
-	rights := make([]Permission, len(grants))
+	permissions := make([]Permission, len(grants))
 	for i, g := range grants {
-		rights[i] = Permission{Kind: g.Kind.DisplayName(), Prefix: string(g.Prefix), Exact: g.Exact}
+		permissions[i] = Permission{Kind: g.Kind.DisplayName(), Prefix: string(g.Prefix), Exact: g.Exact}
 	}
-	return rights
+	return permissions
 }
 
-func grantsOf(rights []Permission) []*kvdpb.Grant {
-	grants := make([]*kvdpb.Grant, len(rights))
-	for i, r := range rights {
+func grantsOf(permissions []Permission) []*kvdpb.Grant {
+	grants := make([]*kvdpb.Grant, len(permissions))
+	for i, r := range permissions {
 		grants[i] = r.grant()
 	}
 	return grants
@@ -157,6 +157,7 @@ func (a *Admin) WhoAmI(ctx context.Context) (Identity, error) {
 	if err != nil {
 		return Identity{}, err
 	}
+
 	return Identity{
 		User:            resp.User,
 		Credential:      resp.Credential,
@@ -182,6 +183,7 @@ func (a *Admin) AccessControl(ctx context.Context) (Access, error) {
 	if err != nil {
 		return Access{}, err
 	}
+
 	access := Access{Mode: modeOf(resp.State.GetRights()), RequireTLS: resp.State.GetTls() == kvdpb.AccessState_TLS_REQUIRE, ReadOnly: resp.State.GetReadOnly()}
 	for _, r := range resp.Roles {
 		access.Roles = append(access.Roles, Role{Name: r.Name, Rights: permissionsOf(r.Grants)})
@@ -198,6 +200,7 @@ func (a *Admin) AccessControl(ctx context.Context) (Access, error) {
 	for _, t := range resp.Tokens {
 		access.Tokens = append(access.Tokens, UserToken{ID: t.Id, User: t.User, Note: t.Note, Created: timeFromMillis(t.CreatedMs), Ends: timeFromMillis(t.EndsMs)})
 	}
+
 	return access, nil
 }
 
@@ -208,18 +211,19 @@ func (a *Admin) NoncompliantClients(ctx context.Context) (Callers, error) {
 	var found Callers
 	unreachable, err := a.client.cluster.QueryAllAccess(ctx, func(ctx context.Context, cl kvdpb.AccessClient) error {
 		resp, err := cl.GetCallers(ctx, &kvdpb.GetCallersRequest{Header: a.client.cluster.Header(0)})
+
 		mu.Lock()
 		defer mu.Unlock()
-		for _, one := range resp.GetCallers() {
+		for _, caller := range resp.GetCallers() {
 			found.All = append(found.All, Caller{
 				Node:      resp.Node,
-				User:      one.User,
-				Addr:      one.Address,
-				Version:   one.Version,
-				Plaintext: one.Plaintext,
-				Refused:   one.Refused,
-				Example:   one.Example,
-				Last:      timeFromMillis(one.LastMs),
+				User:      caller.User,
+				Addr:      caller.Address,
+				Version:   caller.Version,
+				Plaintext: caller.Plaintext,
+				Refused:   caller.Refused,
+				Example:   caller.Example,
+				Last:      timeFromMillis(caller.LastMs),
 			})
 		}
 		if since := timeFromMillis(resp.GetSinceMs()); since.After(found.Since) {
@@ -230,6 +234,7 @@ func (a *Admin) NoncompliantClients(ctx context.Context) (Callers, error) {
 	if err != nil {
 		return Callers{}, &Error{Op: "read callers", Err: err}
 	}
+
 	found.Silent = unreachable
 	slices.SortFunc(found.All, func(a, b Caller) int { return b.Last.Compare(a.Last) })
 	return found, nil

@@ -53,17 +53,17 @@ type LaggingNode struct {
 	Shards []uint32
 }
 
-// The methods below change users, roles, tokens and settings for access. They require the right admin, or the socket
-// in a node's data directory as the endpoint. They return when all reachable nodes apply the change. The result lists
-// the nodes that do not apply it yet.
+// The methods below change users, roles, tokens and access settings. They require the admin permission, or the socket in a
+// node's data directory as the endpoint. They return once all reachable nodes have applied the change. The result lists
+// the nodes that have not applied it yet.
 //
 // Errors:
-//   - ErrOutcomeUnknown: nodes have stopped answering, and the change may have been made
+//   - ErrOutcomeUnknown: nodes have stopped responding, and the change may have been made
 //   - ErrRefused, with the reason in the message
 //   - all errors of WhoAmI
 //
-// Nothing was changed, except perhaps after ErrOutcomeUnknown. Most changes are retried on other nodes if one does not
-// answer. Those that create a token fail instead, because the token is lost with the answer.
+// After any error other than ErrOutcomeUnknown, nothing has changed. Most changes are retried on other nodes if one does
+// not respond. Those that create a token fail instead, because the token is lost with the response.
 
 // UpdateRole creates a role or changes its permissions.
 func (a *Admin) UpdateRole(ctx context.Context, change RoleChange) (AccessChanged, error) {
@@ -112,13 +112,13 @@ func (a *Admin) RevokeToken(ctx context.Context, id string) (AccessChanged, erro
 // SetAccessMode enables or disables authentication. To prevent a lockout, only an administrator who is authenticated by
 // token or certificate can enable it.
 func (a *Admin) SetAccessMode(ctx context.Context, mode AccessMode) (AccessChanged, error) {
-	rights, ok := kvdpb.AccessState_Rights_value[permissionsPrefix+strings.ToUpper(string(mode))]
+	enumValue, ok := kvdpb.AccessState_Rights_value[permissionsPrefix+strings.ToUpper(string(mode))]
 	if !ok {
 		return AccessChanged{}, &Error{Op: "set authentication mode",
 			Err: &explainedError{Kind: ErrInvalid, Message: "the mode must be AccessOff, AccessObserve or AccessOn"}}
 	}
 	return a.changeAccess(ctx, "set authentication to "+
-		string(mode), &kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_Rights(rights)}})
+		string(mode), &kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_Rights(enumValue)}})
 }
 
 // RequireTLS sets whether nodes reject plaintext connections.

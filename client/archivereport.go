@@ -80,19 +80,19 @@ func (a *Admin) UnregisterArchive(ctx context.Context, archive string) error {
 
 // Archives returns the reported state of all archives, sorted by name. It returns the same errors as Members.
 func (a *Admin) Archives(ctx context.Context) ([]ArchiveReport, error) {
-	var all []ArchiveReport
+	var reports []ArchiveReport
 	err := a.queryBackup(ctx, "list archives", func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		resp, err := b.ListArchives(ctx, &kvdpb.ListArchivesRequest{Header: h})
-		all = make([]ArchiveReport, len(resp.GetArchives()))
+		reports = make([]ArchiveReport, len(resp.GetArchives()))
 		for i, a := range resp.GetArchives() {
-			all[i] = ArchiveReport{Archive: a.Archive, Revision: a.Revision, Follows: a.Follows, Warning: a.Warning, StandbyID: a.StandbyId}
+			reports[i] = ArchiveReport{Archive: a.Archive, Revision: a.Revision, Follows: a.Follows, Warning: a.Warning, StandbyID: a.StandbyId}
 			if a.DrilledMs > 0 {
-				all[i].Drilled = time.UnixMilli(int64(a.DrilledMs))
+				reports[i].Drilled = time.UnixMilli(int64(a.DrilledMs))
 			}
 		}
 		return resp.GetHeader(), err
 	})
-	return all, err
+	return reports, err
 }
 
 func (a *Admin) sendArchiveReport(ctx context.Context, op string, req *kvdpb.NoteArchiveRequest) error {
@@ -103,7 +103,7 @@ func (a *Admin) sendArchiveReport(ctx context.Context, op string, req *kvdpb.Not
 	})
 }
 
-// queryBackup makes an RPC of the Backup service that any node can answer.
+// queryBackup makes a Backup service RPC that any node can serve.
 func (a *Admin) queryBackup(ctx context.Context, op string, rpc backupCall) error {
 	err := a.client.cluster.QueryAny(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
 		header, err := rpc(ctx, kvdpb.NewBackupClient(conn), a.client.cluster.Header(0))

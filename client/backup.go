@@ -168,8 +168,8 @@ func (c *Client) callBackupOnAllShards(ctx context.Context, rpc backupCall) erro
 }
 
 func (c *Client) callBackupOnShard(ctx context.Context, sh *cluster.Shard, rpc backupCall) error {
-	return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-		return rpc(ctx, kvdpb.NewBackupClient(at.Conn), at.Header)
+	return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+		return rpc(ctx, kvdpb.NewBackupClient(conn.Conn), conn.Header)
 	})
 }
 
@@ -186,29 +186,31 @@ func (a *Admin) BeginRestore(ctx context.Context, above uint64) error {
 	return nil
 }
 
-// beginRestore first closes the shards with data, which refuse that unless a restore has closed them before. So a
-// cluster in use remains open, even its empty shards.
+// beginRestore first closes the shards with data, which reject the request unless a restore has already closed them. A
+// cluster in use therefore remains open, including its empty shards.
 func (a *Admin) beginRestore(ctx context.Context, above uint64) error {
-	full, err := a.shardsWithData(ctx)
+	nonEmpty, err := a.shardsWithData(ctx)
 	if err != nil {
 		return err
 	}
-	for _, sh := range full {
-		refused := a.client.callBackupOnShard(ctx, sh, closeShard(above))
-		if refused == nil {
+
+	for _, sh := range nonEmpty {
+		closeErr := a.client.callBackupOnShard(ctx, sh, closeShard(above))
+		if closeErr == nil {
 			continue
 		}
 		// A restore opens the shards after it has filled all. If it died while opening them, some are still closed.
-		if errors.Is(refused, ErrRefused) {
+		if errors.Is(closeErr, ErrRefused) {
 			err = a.FinishRestore(ctx)
 		}
-		return cmp.Or(err, refused)
+		return cmp.Or(err, closeErr)
 	}
-	refused := a.client.callBackupOnAllShards(ctx, closeShard(above))
-	if errors.Is(refused, ErrRefused) { // a shard has just got data, or has a prepared transaction
+
+	closeErr := a.client.callBackupOnAllShards(ctx, closeShard(above))
+	if errors.Is(closeErr, ErrRefused) { // a shard has just received data, or has a prepared transaction
 		err = a.FinishRestore(ctx)
 	}
-	return cmp.Or(err, refused)
+	return cmp.Or(err, closeErr)
 }
 
 func closeShard(above uint64) backupCall {
@@ -220,30 +222,32 @@ func closeShard(above uint64) backupCall {
 
 // shardsWithData returns the shards that have keys on any replica. But if a shard has keys or leases and is not closed,
 // shardsWithData returns this shard alone. Every lock has a lease in its shard.
-func (a *Admin) shardsWithData(ctx context.Context) (all []*cluster.Shard, err error) {
+func (a *Admin) shardsWithData(ctx context.Context) (shards []*cluster.Shard, err error) {
 	st, err := a.Status(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	t := a.client.cluster.RoutingTable()
 	for _, s := range st.Shards {
 		i := slices.IndexFunc(t.ShardsWithSlots, func(sh *cluster.Shard) bool { return sh.ID == s.ID })
 		if i >= 0 && slices.ContainsFunc(s.Replicas, func(r ReplicaStatus) bool { return r.Keys > 0 }) {
-			all = append(all, t.ShardsWithSlots[i])
+			shards = append(shards, t.ShardsWithSlots[i])
 		}
 	}
-	if len(all) == 0 { // slots bring their leases along, and a shard that expects some cannot be closed
+	if len(shards) == 0 { // slots bring their leases along, and a shard that expects some cannot be closed
 		if err := a.awaitSlotMoves(ctx); err != nil {
 			return nil, err
 		}
 	}
+
 	for _, sh := range a.client.cluster.RoutingTable().ShardsWithSlots {
-		// Shards accept no such revision, but those with data refuse the request before they look at the revision.
+		// This revision is invalid, but shards with data reject the request before they validate the revision.
 		err := a.client.callBackupOnShard(ctx, sh, closeShard(math.MaxUint64))
 		hasData := errors.Is(err, ErrRefused)
 		if errors.Is(err, ErrInvalid) { // earlier releases check the revision before the leases
-			err = a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-				resp, err := kvdpb.NewLeaseClient(at.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: at.Header, Limit: 1})
+			err = a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+				resp, err := kvdpb.NewLeaseClient(conn.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: conn.Header, Limit: 1})
 				hasData = len(resp.GetLeases()) > 0
 				return resp.GetHeader(), err
 			})
@@ -255,7 +259,7 @@ func (a *Admin) shardsWithData(ctx context.Context) (all []*cluster.Shard, err e
 			return nil, err
 		}
 	}
-	return all, nil
+	return shards, nil
 }
 
 // awaitSlotMoves waits until no slots move or are about to, but no longer than maxSlotMovesWait: slots of shards that an
@@ -296,6 +300,7 @@ func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
 	if err != nil {
 		return &Error{Op: "import", Err: err}
 	}
+
 	byShard := make(map[*cluster.Shard][]*kvdpb.KeyValue)
 	for i := range kvs {
 		kv := &kvs[i]
@@ -308,6 +313,7 @@ func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
 			Version:        kv.Version,
 		})
 	}
+
 	var imports errgroup.Group
 	for sh, versions := range byShard {
 		imports.Go(func() error { return a.importInto(ctx, sh, versions) })
@@ -325,10 +331,11 @@ func (a *Admin) importInto(ctx context.Context, sh *cluster.Shard, versions []*k
 			bytes += len(versions[n].Key) + len(versions[n].Value)
 			n++
 		}
-		some := versions[:n]
+		batch := versions[:n]
 		versions = versions[n:]
+
 		err := a.client.callBackupOnShard(ctx, sh, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-			resp, err := b.Import(ctx, &kvdpb.ImportRequest{Header: h, Versions: some})
+			resp, err := b.Import(ctx, &kvdpb.ImportRequest{Header: h, Versions: batch})
 			return resp.GetHeader(), err
 		})
 		if err != nil {
@@ -342,7 +349,7 @@ func (a *Admin) importInto(ctx context.Context, sh *cluster.Shard, versions []*k
 type ShardData struct {
 	Shard uint32
 	Keys  uint64
-	Hash  uint64 // of all versions, in the order of their keys
+	Hash  uint64 // hash of all versions, in key order
 }
 
 // ShardDigests describes the data of each shard at a previously read revision, or at the current one if the revision is 0.
@@ -353,38 +360,42 @@ func (a *Admin) ShardDigests(ctx context.Context, revision uint64, owners []uint
 	if err != nil {
 		return nil, &Error{Op: "hash the data", Err: err}
 	}
+
 	sets := make(map[uint32]*slot.Set)
-	for at, id := range owners {
+	for slotID, id := range owners {
 		if sets[id] == nil {
 			sets[id] = new(slot.Set)
 		}
-		sets[id].Add(uint16(at))
+		sets[id].Add(uint16(slotID))
 	}
-	var all []ShardData
+
+	var digests []ShardData
 	for _, id := range slices.Sorted(maps.Keys(sets)) {
 		i := slices.IndexFunc(resp.Map.Shards, func(s *kvdpb.Shard) bool { return s.Id == id })
 		if i < 0 {
 			return nil, &Error{Op: "hash the data", Err: fmt.Errorf("shard %d: %w: it was removed", id, ErrUnavailable)}
 		}
-		one, err := a.readShardData(ctx, resp.Map.Shards[i], revision, sets[id][:])
+		digest, err := a.readShardData(ctx, resp.Map.Shards[i], revision, sets[id][:])
 		if err != nil {
 			return nil, &Error{Op: "hash the data", Err: err}
 		}
-		all = append(all, one)
+		digests = append(digests, digest)
 	}
-	return all, nil
+	return digests, nil
 }
 
 func (a *Admin) readShardData(ctx context.Context, s *kvdpb.Shard, revision uint64, slots []byte) (ShardData, error) {
-	written, last := a.fetchShardRevision(ctx, s.Id, s.Replicas)
-	if last != nil {
-		return ShardData{}, fmt.Errorf("shard %d: %w", s.Id, last)
+	written, lastErr := a.fetchShardRevision(ctx, s.Id, s.Replicas)
+	if lastErr != nil {
+		return ShardData{}, fmt.Errorf("shard %d: %w", s.Id, lastErr)
 	}
+
 	// If the shard's last write is below the revision, hash the data as of that write. It is the same, because a
 	// revision that was read gets no more writes.
 	if revision == 0 || written < revision {
 		revision = written
 	}
+
 	t := a.client.cluster.RoutingTable()
 	for _, node := range s.Replicas {
 		r := ReplicaConsistency{Node: node, Verdict: VerdictUnreachable, Err: errNoAddress}
@@ -398,7 +409,7 @@ func (a *Admin) readShardData(ctx context.Context, s *kvdpb.Shard, revision uint
 		case r.Verdict == VerdictCompacted, isAccessError(r.Err):
 			return ShardData{}, fmt.Errorf("shard %d: %w", s.Id, r.Err)
 		}
-		last = r.Err
+		lastErr = r.Err
 	}
-	return ShardData{}, fmt.Errorf("shard %d: %w: %w", s.Id, ErrUnavailable, last) // no replica has answered
+	return ShardData{}, fmt.Errorf("shard %d: %w: %w", s.Id, ErrUnavailable, lastErr) // no replica responded
 }

@@ -30,7 +30,7 @@ type Cache struct {
 	changed      notify.Signal // one of these fields has changed
 	watcher      *watcher      // nil while the copy is being restored after lastWatchErr
 	lastWatchErr error         // why the last watch has ended
-	endErr       error         // why the cache has ended for good
+	endErr       error         // why the cache has ended permanently
 }
 
 const (
@@ -74,9 +74,9 @@ func (x *Cache) Get(key string) (kv KeyValue, found bool) {
 func (x *Cache) Range(from string) iter.Seq[KeyValue] {
 	return func(yield func(KeyValue) bool) {
 		x.mu.Lock() // Copy writes to x.kvs, to mark what both share
-		all := x.kvs.Copy()
+		snapshot := x.kvs.Copy()
 		x.mu.Unlock()
-		all.Ascend(from, func(_ string, kv KeyValue) bool { return yield(kv) })
+		snapshot.Ascend(from, func(_ string, kv KeyValue) bool { return yield(kv) })
 	}
 }
 
@@ -119,8 +119,8 @@ func (x *Cache) Sync(ctx context.Context) error {
 	return nil
 }
 
-// waitUntil waits until condition returns true, and checks that whenever the cache has changed. If the user may not
-// read the keys, it returns that error at once.
+// waitUntil blocks until condition returns true, and re-evaluates it whenever the cache changes. If the user lacks
+// permission to read the keys, it returns that error immediately.
 func (x *Cache) waitUntil(ctx context.Context, condition func() bool) error {
 	for {
 		x.mu.Lock()
@@ -135,6 +135,7 @@ func (x *Cache) waitUntil(ctx context.Context, condition func() bool) error {
 		}
 		changed := x.changed.Wait()
 		x.mu.Unlock()
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -154,6 +155,7 @@ func (x *Cache) run(ctx context.Context) {
 		if ctx.Err() != nil {
 			final, err = true, ErrClosed
 		}
+
 		x.mu.Lock()
 		x.watcher, x.lastWatchErr = nil, err
 		if final {
@@ -164,6 +166,7 @@ func (x *Cache) run(ctx context.Context) {
 		if final {
 			return
 		}
+
 		pause := cacheRetryPause
 		if isAccessError(err) {
 			pause = cacheDeniedRetryPause
@@ -174,7 +177,7 @@ func (x *Cache) run(ctx context.Context) {
 
 // loadAndFollow loads all keys, and applies changes until the watch ends.
 func (x *Cache) loadAndFollow(ctx context.Context) error {
-	began, era := time.Now(), x.client.cluster.ReplacementCount()
+	start, era := time.Now(), x.client.cluster.ReplacementCount()
 	o := watchOptions{
 		rangeOptions:     rangeOptions{prefix: x.prefix},
 		includePuts:      true,
@@ -188,6 +191,7 @@ func (x *Cache) loadAndFollow(ctx context.Context) error {
 			x.changed.Notify()
 		},
 	}
+
 	fresh := new(btree.Map[string, KeyValue])
 	return x.client.watch(ctx, &o, func(u Update) bool {
 		if u.Initial {
@@ -197,8 +201,9 @@ func (x *Cache) loadAndFollow(ctx context.Context) error {
 			if u.Revision == 0 {
 				return true
 			}
-			u.AsOf = began
+			u.AsOf = start
 		}
+
 		x.mu.Lock()
 		defer x.mu.Unlock()
 		if u.Initial {

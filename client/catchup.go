@@ -8,16 +8,16 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// A watch can return an event only when all shards have reported that they are complete up to its revision. Busy
-// shards do so by themselves. Idle ones have to be asked, after catchUpPause. Each answer wakes all watches that
-// wait, so the pause grows with their number, up to maxCatchUpPause.
+// A watch can return an event only once all shards have reported that they are complete up to its revision. Busy shards do
+// so unprompted. Idle ones are queried after catchUpPause. Each response wakes all waiting watches, so the delay grows
+// with their number, up to maxCatchUpPause.
 const (
 	catchUpPause    = 2 * time.Millisecond
 	maxCatchUpPause = 4 * catchUpPause
 )
 
-// catchUpBatch has the watches with pending events that wait for other shards to catch up. It asks the shards for all
-// of them together.
+// catchUpBatch holds the watches whose pending events are waiting for other shards to catch up. It queries the shards for
+// all of them together.
 type catchUpBatch struct {
 	mu         sync.Mutex // guards the fields below
 	watchers   []*watcher
@@ -35,40 +35,42 @@ func (l *catchUpBatch) add(w *watcher) {
 	}
 }
 
-// flush asks the shards for which the watchers wait, and empties the batch.
+// flush queries the shards that the watchers are waiting for, and empties the batch.
 func (l *catchUpBatch) flush() {
 	l.mu.Lock()
-	all := l.watchers
-	pause := min(catchUpPause+time.Duration(len(all))*catchUpPause/32, maxCatchUpPause)
-	if rest := pause - time.Since(l.firstAdded); rest > catchUpPause/2 {
+	watchers := l.watchers
+	pause := min(catchUpPause+time.Duration(len(watchers))*catchUpPause/32, maxCatchUpPause)
+	if remaining := pause - time.Since(l.firstAdded); remaining > catchUpPause/2 {
 		l.mu.Unlock()
-		time.AfterFunc(rest, l.flush)
+		time.AfterFunc(remaining, l.flush)
 		return
 	}
 	l.watchers = nil
 	l.mu.Unlock()
-	for _, w := range all {
+
+	for _, w := range watchers {
 		w.catchUp()
 	}
 }
 
-// catchUp asks the shards for which the watcher still waits.
+// catchUp queries the shards that the watcher is still waiting for.
 func (w *watcher) catchUp() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.inCatchUps = false
 	if w.completeRevision() < w.awaitedRevision() {
-		at := max(w.newestPendingRevision(), w.startRevision, w.presentRevision)
+		rev := max(w.newestPendingRevision(), w.startRevision, w.presentRevision)
 		if w.wantsFutureRevision() {
 			w.pollPresent()
 		} else {
-			at = max(at, w.wantedRevision)
+			rev = max(rev, w.wantedRevision)
 		}
-		if at != 0 {
-			w.queryShardsBehind(at)
+		if rev != 0 {
+			w.queryShardsBehind(rev)
 		}
 	}
-	if w.completeRevision() >= w.awaitedRevision() { // perhaps only since the shards were asked
+
+	if w.completeRevision() >= w.awaitedRevision() { // may have become true while querying the shards
 		w.wakeConsumer()
 	}
 }
@@ -93,12 +95,12 @@ func (sub *subscription) skipQuietShards(q *kvdpb.QuietRange) {
 }
 
 // requestProgress requests an update when the watch is complete up to a revision, even without events.
-func (w *watcher) requestProgress(at uint64) {
+func (w *watcher) requestProgress(rev uint64) {
 	w.mu.Lock()
 	defer w.unlockAndWake()
-	w.wantedRevision = max(w.wantedRevision, at)
+	w.wantedRevision = max(w.wantedRevision, rev)
 	if !w.wantsFutureRevision() {
-		w.queryShardsBehind(at)
+		w.queryShardsBehind(rev)
 	}
 }
 

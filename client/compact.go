@@ -24,35 +24,36 @@ type Compaction struct {
 //
 // Errors: ErrInvalid if both fields are set, ErrUnavailable, ErrClusterReplaced and ErrClosed. After an
 // error, some shards may have been compacted. It is safe to retry.
-func (a *Admin) Compact(ctx context.Context, what Compaction) (oldest uint64, err error) {
-	oldest, err = a.compact(ctx, what)
+func (a *Admin) Compact(ctx context.Context, compaction Compaction) (oldest uint64, err error) {
+	oldest, err = a.compact(ctx, compaction)
 	if err != nil {
 		return 0, &Error{Op: "compact", Err: err}
 	}
 	return oldest, nil
 }
 
-func (a *Admin) compact(ctx context.Context, what Compaction) (oldest uint64, err error) {
-	if what.Keep < 0 || (what.Before != 0 && what.Keep != 0) {
+func (a *Admin) compact(ctx context.Context, compaction Compaction) (oldest uint64, err error) {
+	if compaction.Keep < 0 || (compaction.Before != 0 && compaction.Keep != 0) {
 		return 0, &explainedError{Kind: ErrInvalid, Message: "specify a revision or a non-negative retention period"}
 	}
 
 	err = a.client.withAllShards(ctx, func(shards []*cluster.Shard) (err error) {
-		oldest, err = a.compactShards(ctx, shards, what)
+		oldest, err = a.compactShards(ctx, shards, compaction)
 		return err
 	})
 	return oldest, err
 }
 
-func (a *Admin) compactShards(ctx context.Context, shards []*cluster.Shard, what Compaction) (oldest uint64, err error) {
+func (a *Admin) compactShards(ctx context.Context, shards []*cluster.Shard, compaction Compaction) (oldest uint64, err error) {
 	var mu sync.Mutex // guards oldest
 	err = forEachShard(shards, func(sh *cluster.Shard, _ func() bool) error {
-		return a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-			resp, err := at.KV.Compact(ctx, &kvdpb.CompactRequest{
-				Header:   at.Header,
-				Revision: what.Before,
-				KeepMs:   uint64(what.Keep.Milliseconds()),
+		return a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+			resp, err := conn.KV.Compact(ctx, &kvdpb.CompactRequest{
+				Header:   conn.Header,
+				Revision: compaction.Before,
+				KeepMs:   uint64(compaction.Keep.Milliseconds()),
 			})
+
 			mu.Lock()
 			defer mu.Unlock()
 			oldest = max(oldest, resp.GetOldest())

@@ -144,6 +144,7 @@ func (c *Config) Validate() error {
 			return fmt.Errorf("client: endpoint %q: expected HOST:PORT, with a port from 1 to %d", e, maxPort)
 		}
 	}
+
 	switch {
 	case c.TLSDir != "" && c.TLS != nil:
 		return errors.New("client: TLSDir and TLS are mutually exclusive")
@@ -152,6 +153,7 @@ func (c *Config) Validate() error {
 	case strings.ContainsFunc(c.Token, func(r rune) bool { return r <= ' ' || r > '~' }):
 		return errors.New("client: Token contains spaces or other invalid characters")
 	}
+
 	if c.Timeout < 0 || c.ConnectTimeout < 0 || c.CloseTimeout < 0 || c.MaxPending < 0 || c.MaxPendingBytes < 0 {
 		return errors.New("client: timeouts and limits must not be negative")
 	}
@@ -177,6 +179,7 @@ func (c Config) withDefaults() Config {
 			return d.DialContext(ctx, "tcp", addr)
 		}
 	}
+
 	if c.Timeout == 0 {
 		c.Timeout = DefaultTimeout
 	}

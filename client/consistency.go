@@ -81,20 +81,22 @@ func (a *Admin) CheckConsistency(ctx context.Context) ([]ShardConsistency, error
 	if err != nil {
 		return nil, &Error{Op: "check consistency", Err: err}
 	}
-	silent := make(map[string]error) // nodes that have not answered
-	found := []ShardConsistency{a.checkShard(ctx, 0, resp.Map.MetaReplicas, silent)}
-	if err := found[0].Err; isAccessError(err) {
+
+	unreachable := make(map[string]error) // by node ID
+	results := []ShardConsistency{a.checkShard(ctx, 0, resp.Map.MetaReplicas, unreachable)}
+	if err := results[0].Err; isAccessError(err) {
 		return nil, &Error{Op: "check consistency", Err: err}
 	}
+
 	for _, s := range resp.Map.Shards {
-		one := a.checkShard(ctx, s.Id, s.Replicas, silent)
-		if one.Verdict == VerdictUnreachable && one.wasRemoved() {
+		result := a.checkShard(ctx, s.Id, s.Replicas, unreachable)
+		if result.Verdict == VerdictUnreachable && result.wasRemoved() {
 			continue
 		}
-		one.Copies = nonVotingNodes(s)
-		found = append(found, one)
+		result.Copies = nonVotingNodes(s)
+		results = append(results, result)
 	}
-	return found, nil
+	return results, nil
 }
 
 // wasRemoved reports whether the shard was removed during the check. Requests that name no slot get errWrongShard for no
@@ -106,22 +108,22 @@ func (s *ShardConsistency) wasRemoved() bool {
 
 // checkShard compares the replicas of a shard, and tries again if history was compacted or replicas have moved
 // meanwhile.
-func (a *Admin) checkShard(ctx context.Context, id uint32, replicas []string, silent map[string]error) ShardConsistency {
-	for try := 1; ; try++ {
-		s := a.compareShard(ctx, id, replicas, silent)
+func (a *Admin) checkShard(ctx context.Context, id uint32, replicas []string, unreachable map[string]error) ShardConsistency {
+	for attempt := 1; ; attempt++ {
+		s := a.compareShard(ctx, id, replicas, unreachable)
 		moved := false
 		if s.Verdict == VerdictUnreachable {
-			now := a.currentReplicas(ctx, id)
-			moved, replicas = len(now) > 0 && !slices.Equal(now, replicas), now
+			current := a.currentReplicas(ctx, id)
+			moved, replicas = len(current) > 0 && !slices.Equal(current, replicas), current
 		}
 		worthRetrying := s.Verdict == VerdictCompacted || moved
-		if !worthRetrying || try == maxCompareAttempts || ctx.Err() != nil {
+		if !worthRetrying || attempt == maxCompareAttempts || ctx.Err() != nil {
 			return s
 		}
 	}
 }
 
-// currentReplicas asks a node which nodes have replicas of a shard, and returns nil if that fails.
+// currentReplicas fetches the list of nodes that have replicas of a shard. It returns nil on failure.
 func (a *Admin) currentReplicas(ctx context.Context, id uint32) []string {
 	resp, err := a.client.cluster.GetMap(ctx)
 	if err != nil {
@@ -138,15 +140,16 @@ func (a *Admin) currentReplicas(ctx context.Context, id uint32) []string {
 	return nil
 }
 
-// compareShard compares the replicas of a shard at one revision. It adds nodes that do not answer to silent, with the
-// errors, so that later shards do not wait for them again.
-func (a *Admin) compareShard(ctx context.Context, id uint32, replicas []string, silent map[string]error) ShardConsistency {
+// compareShard compares the replicas of a shard at one revision. It adds nodes that do not respond to unreachable, with
+// their errors, so that later shards do not wait for them again.
+func (a *Admin) compareShard(ctx context.Context, id uint32, replicas []string, unreachable map[string]error) ShardConsistency {
 	s := ShardConsistency{Shard: id, Replicas: make([]ReplicaConsistency, len(replicas))}
 	for i, node := range replicas {
 		s.Replicas[i] = ReplicaConsistency{Node: node, Verdict: VerdictUnreachable}
 	}
-	answering := slices.DeleteFunc(slices.Clone(replicas), func(node string) bool { return silent[node] != nil })
-	s.Revision, s.Err = a.fetchShardRevision(ctx, id, append(answering, replicas...))
+
+	reachable := slices.DeleteFunc(slices.Clone(replicas), func(node string) bool { return unreachable[node] != nil })
+	s.Revision, s.Err = a.fetchShardRevision(ctx, id, append(reachable, replicas...))
 	if s.Err != nil {
 		s.Verdict = VerdictUnreachable
 		for i := range s.Replicas {
@@ -154,9 +157,10 @@ func (a *Admin) compareShard(ctx context.Context, id uint32, replicas []string, 
 		}
 		return s
 	}
+
 	errs := a.queryByName(replicas, func(i int, n *cluster.Node) error {
 		r := &s.Replicas[i]
-		if err := silent[r.Node]; err != nil {
+		if err := unreachable[r.Node]; err != nil {
 			return err
 		}
 		r.fetchDigest(ctx, a.client, n, id, s.Revision, nil)
@@ -165,18 +169,20 @@ func (a *Admin) compareShard(ctx context.Context, id uint32, replicas []string, 
 	for i, err := range errs {
 		s.Replicas[i].Err = err
 		if errors.Is(err, cluster.ErrNotSent) || errors.Is(err, cluster.ErrNoResponse) {
-			silent[replicas[i]] = err
+			unreachable[replicas[i]] = err
 		}
 	}
+
 	s.setVerdicts()
 	return s
 }
 
-// fetchShardRevision returns the revision that a shard's leader has applied. It asks one replica after another until the
-// leader answers, because the cluster map does not have the leader of the meta shard.
+// fetchShardRevision returns the revision that a shard's leader has applied. It queries the replicas in turn until the
+// leader responds, because the cluster map does not name the leader of the meta shard.
 func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []string) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, a.client.cfg.Timeout)
 	defer cancel()
+
 	r := a.client.cluster.NewRetry(ctx)
 	var next *cluster.Node
 	for turn := 0; ; turn++ {
@@ -184,6 +190,7 @@ func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []st
 		if t := a.client.cluster.RoutingTable(); n == nil && len(replicas) > 0 {
 			n = t.Nodes[replicas[turn%len(replicas)]]
 		}
+
 		o := cluster.Outcome{Decision: cluster.RetryLater, Err: errNoAddress}
 		if n != nil {
 			var revision uint64
@@ -192,6 +199,7 @@ func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []st
 				return revision, nil
 			}
 		}
+
 		if o.Decision == cluster.Final || o.Decision == cluster.MaybeExecutedFinal || errors.Is(o.Err, errWrongShard) {
 			return 0, o.Err
 		}
@@ -225,6 +233,7 @@ func (r *ReplicaConsistency) fetchDigest(ctx context.Context, c *Client, n *clus
 	if deadline, ok := ctx.Deadline(); ok { // the node needs time to say that it is behind
 		wait = min(wait, time.Until(deadline)/2)
 	}
+
 	var resp *kvdpb.DigestResponse
 	err := c.cluster.QueryWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
 		resp, err = kvdpb.NewClusterClient(conn).Digest(ctx, &kvdpb.DigestRequest{
@@ -236,6 +245,7 @@ func (r *ReplicaConsistency) fetchDigest(ctx context.Context, c *Client, n *clus
 		})
 		return err
 	})
+
 	switch {
 	case errors.Is(err, ErrCompacted):
 		r.Verdict, r.Err = VerdictCompacted, err
@@ -248,7 +258,9 @@ func (r *ReplicaConsistency) fetchDigest(ctx context.Context, c *Client, n *clus
 		n.ObserveHeader(resp.Header)
 		r.Verdict = VerdictSame // setVerdicts may change it
 		r.Keys, r.DataHash = resp.Keys, resp.DataHash
-		r.Applied, r.StateHash, r.AppliedRevision = resp.Applied, resp.StateHash, resp.AppliedRevision
+		r.Applied = resp.Applied
+		r.StateHash = resp.StateHash
+		r.AppliedRevision = resp.AppliedRevision
 	}
 }
 
@@ -269,23 +281,24 @@ func (s *ShardConsistency) setVerdicts() {
 
 // markMinority marks a replica as different unless it has the value of most replicas in its group. It ignores
 // replicas that already have another verdict.
-func markMinority[V comparable](all []ReplicaConsistency, group func(*ReplicaConsistency) uint64, value func(*ReplicaConsistency) V, why error) {
+func markMinority[V comparable](replicas []ReplicaConsistency, group func(*ReplicaConsistency) uint64, value func(*ReplicaConsistency) V, reason error) {
 	members := map[uint64]int{}
 	type vote struct {
 		group uint64
 		value V
 	}
 	votes := map[vote]int{}
-	for i := range all {
-		if r := &all[i]; r.Verdict == VerdictSame {
+	for i := range replicas {
+		if r := &replicas[i]; r.Verdict == VerdictSame {
 			members[group(r)]++
 			votes[vote{group(r), value(r)}]++
 		}
 	}
-	for i := range all {
-		r := &all[i]
+
+	for i := range replicas {
+		r := &replicas[i]
 		if r.Verdict == VerdictSame && 2*votes[vote{group(r), value(r)}] <= members[group(r)] {
-			r.Verdict, r.Err = VerdictDifferent, why
+			r.Verdict, r.Err = VerdictDifferent, reason
 		}
 	}
 }

@@ -32,16 +32,17 @@ func (c *Client) DeletePrefix(ctx context.Context, prefix string) (DeleteResult,
 // several batches have unknown outcomes, the Err of the *Error joins their *OutcomeUnknownErrors, each of which can be
 // settled separately.
 func (c *Client) DeleteRange(ctx context.Context, start, end string) (DeleteResult, error) {
-	var wrong string
+	var problem string
 	switch {
 	case start == "" && end == "":
-		wrong = "empty bounds; DeleteAll deletes everything"
+		problem = "empty bounds; DeleteAll deletes everything"
 	case end != "" && start > end:
-		wrong = fmt.Sprintf("the start is after the end %q", abbreviate(end))
+		problem = fmt.Sprintf("the start is after the end %q", abbreviate(end))
 	}
-	if wrong != "" {
-		return DeleteResult{}, &Error{Op: "delete range", Key: start, Err: &explainedError{Kind: ErrInvalid, Message: wrong}}
+	if problem != "" {
+		return DeleteResult{}, &Error{Op: "delete range", Key: start, Err: &explainedError{Kind: ErrInvalid, Message: problem}}
 	}
+
 	o := rangeOptions{from: start, to: end}
 	return c.deleteSpan(ctx, "delete range", start, o.span())
 }
@@ -76,6 +77,7 @@ func (c *Client) deleteSpan(ctx context.Context, op, key string, sp span) (Delet
 	if sp.empty() {
 		return total, nil
 	}
+
 	var mu sync.Mutex // guards total, and Retry.RecordProgress
 	err := c.retryIfSlotsMoved(ctx, func(r *cluster.Retry) error {
 		done := func(deleted, revision uint64) {
@@ -87,6 +89,7 @@ func (c *Client) deleteSpan(ctx context.Context, op, key string, sp span) (Delet
 				r.RecordProgress()
 			}
 		}
+
 		if sp.oneSlot {
 			return c.deleteOn(ctx, r.ClusterEra, nil, sp, func() bool { return false }, done)
 		}
@@ -112,8 +115,7 @@ func (c *Client) deleteOn(ctx context.Context, era uint32, sh *cluster.Shard, sp
 		resp, err := c.deletePiece(ctx, era, sh, start, sp)
 		var unknown *OutcomeUnknownError
 		if errors.As(err, &unknown) && errors.Is(err, cluster.ErrSlotsMoved) {
-			// The slots of the shard have changed, so it refuses the piece now. But an earlier attempt may have
-			// deleted keys.
+			// The shard's slots have changed, so it now rejects the piece. But an earlier attempt may have deleted keys.
 			if settled, settleErr := unknown.Settle(ctx); settleErr == nil {
 				done(settled.Deleted, settled.Revision)
 				return cluster.ErrSlotsMoved
@@ -122,6 +124,7 @@ func (c *Client) deleteOn(ctx context.Context, era uint32, sh *cluster.Shard, sp
 		if err != nil {
 			return err
 		}
+
 		done(resp.Deleted, resp.Revision)
 		if !resp.More {
 			return nil

@@ -99,8 +99,8 @@ func (c *Client) CloseForRestore(ctx context.Context, above uint64) error {
 }
 
 // Deprecated: Use [Admin.Compact].
-func (c *Client) Compact(ctx context.Context, what Compaction) (oldest uint64, err error) {
-	return c.Admin().Compact(ctx, what)
+func (c *Client) Compact(ctx context.Context, compaction Compaction) (oldest uint64, err error) {
+	return c.Admin().Compact(ctx, compaction)
 }
 
 // Deprecated: Use [Admin.CreateKeyspace].

@@ -8,8 +8,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/cluster"
 )
 
-// Errors that operations return, for errors.Is. The error around them names the key, the
-// limit or the remedy.
+// Sentinel errors, for use with errors.Is. The wrapping error names the key, the limit or the remedy.
 var (
 	// ErrNotFound means that there is no such key.
 	ErrNotFound = errors.New("key not found")
@@ -196,14 +195,14 @@ func newUnreachableError(node, addr string, cause error) error {
 
 // Error implements error.
 func (e *UnreachableError) Error() string {
-	at := e.Addr
+	target := e.Addr
 	if e.Node != "" {
-		at = e.Node + " (" + e.Addr + ")"
+		target = e.Node + " (" + e.Addr + ")"
 	}
 	if e.Cause == nil {
-		return "cannot connect to " + at
+		return "cannot connect to " + target
 	}
-	return fmt.Sprintf("cannot connect to %s: %s", at, strings.TrimPrefix(e.Cause.Error(), e.Addr+": "))
+	return fmt.Sprintf("cannot connect to %s: %s", target, strings.TrimPrefix(e.Cause.Error(), e.Addr+": "))
 }
 
 // Unwrap returns the cause.
@@ -221,7 +220,7 @@ func (e *replacedError) Unwrap() []error {
 	return []error{ErrClusterReplaced, &CompactedError{Oldest: e.oldest}}
 }
 
-// checkRevision refuses revisions of a cluster that was replaced.
+// checkRevision rejects revisions from a cluster that was replaced.
 func (c *Client) checkRevision(rev uint64) error {
 	if former := c.cluster.FormerRevision(); rev != 0 && rev <= former {
 		return &replacedError{oldest: former + 1}

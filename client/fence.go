@@ -41,17 +41,18 @@ func (c *Client) executeFenced(ctx context.Context, name, key string, o *writeOp
 	case !res.Succeeded && res.Results[0].Err != nil:
 		err = &explainedError{Kind: ErrConditionFailed, Message: "the key's revision could not be read"}
 	case !res.Succeeded:
-		refused := new(ConditionError)
+		condErr := new(ConditionError)
 		if kv := res.Results[0].KV; kv != nil {
-			refused.Revision = kv.ModRevision
+			condErr.Revision = kv.ModRevision
 		}
-		err = refused
+		err = condErr
 	case len(res.Results) > 0 && res.Results[0].Err != nil:
 		err = res.Results[0].Err
 	}
 	if err != nil {
 		return fencedResult{}, &Error{Op: name, Key: key, Err: err}
 	}
+
 	out := fencedResult{Revision: res.Revision}
 	if len(res.Results) > 0 {
 		out.prev, out.deleted = res.Results[0].KV, res.Results[0].Count
@@ -72,7 +73,7 @@ func (w *fencedWrite) readReplaced(ctx context.Context, key string, s *Settled) 
 		return nil
 	}
 	before, err := w.client.GetWithInfo(ctx, key, AtRevision(s.Revision-1))
-	if err != nil { // with another error, the caller would think that nothing was written
+	if err != nil { // any other error would imply that nothing was written
 		return fmt.Errorf("%w: %w", ErrAnswerLost, err)
 	}
 	if before.Found && w.isDelete {
@@ -88,7 +89,9 @@ func (w *fencedWrite) readReplaced(ctx context.Context, key string, s *Settled) 
 type opOptions struct{ writeOptions *writeOptions }
 
 func (r opOptions) applyPut(o *writeOptions) {
-	o.ReturnPrev, o.Lease, o.TTL = r.writeOptions.ReturnPrev, r.writeOptions.Lease, r.writeOptions.TTL
+	o.ReturnPrev = r.writeOptions.ReturnPrev
+	o.Lease = r.writeOptions.Lease
+	o.TTL = r.writeOptions.TTL
 }
 func (r opOptions) applyDelete(o *writeOptions) { o.ReturnPrev = r.writeOptions.ReturnPrev }
 
@@ -144,11 +147,13 @@ func (tx *Tx) checkFences() error {
 	if len(tx.fences) == 0 {
 		return nil
 	}
+
 	// Check the other locks before and after the last one. A token never regains its lock, so all were held together.
 	for _, f := range slices.Concat(tx.fences, tx.fences[:len(tx.fences)-1]) {
 		if err := f.check(); err != nil {
 			return err
 		}
+
 		name, held := []byte(f.Lock), false
 		query := func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 			resp, err := kvdpb.NewLockClient(leader.Conn).Await(ctx, &kvdpb.LockAwaitRequest{Header: leader.Header, Name: name, Token: f.Token})

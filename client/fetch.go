@@ -16,14 +16,14 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// minBatchSize is the smallest number of keys to ask a shard for.
+// minBatchSize is the smallest number of keys to request from a shard.
 const minBatchSize = 16
 
 // fetch reads the keys of a range that one slot group has, page by page. If a stream breaks, the next one continues after
 // the last key, at the same revision.
 //
-// With a limit, it is not known in advance how many of the keys each shard has. So each shard is first asked for its
-// share, and for twice as many each time the consumer needs more. That reads few keys that are not returned.
+// With a limit, it is not known in advance how many of the keys each shard has. So the first request to each shard is for
+// its share, and the batch size doubles each time the consumer needs more. This keeps over-reading low.
 type fetch struct {
 	client *Client
 	group  slotGroup
@@ -31,14 +31,14 @@ type fetch struct {
 	start  []byte
 	end    []byte
 
-	revision      uint64 // at which the shard is read; 0 until the first answer
-	remaining     uint64 // with a limit: how many keys the consumer may still need
-	batchSize     uint64 // with a limit: how many keys to ask for at a time
+	revision      uint64 // read revision; 0 until the first response
+	remaining     uint64 // keys that the consumer may still need, if there is a limit
+	batchSize     uint64 // keys per request, if there is a limit
 	truncated     bool   // the shard has more keys than the latest batch
-	preferReplica bool   // first ask the replica that Config.ReadFrom prefers, then the leader
+	preferReplica bool   // try the replica that Config.ReadFrom prefers before the leader
 
-	pagesWanted    atomic.Int64     // number of pages that the consumer has asked for
-	pagesDelivered int64            // number of pages that the consumer has got
+	pagesWanted    atomic.Int64     // number of pages that the consumer has requested
+	pagesDelivered int64            // number of pages that the consumer has received
 	wake           chan struct{}    // capacity 1: pagesWanted has grown
 	pages          chan fetchedPage // capacity 1: the next page is fetched while the consumer has one
 	err            error            // why the fetch ended early; set before pages is closed
@@ -46,7 +46,7 @@ type fetch struct {
 }
 
 // newFetch returns the fetch for one group of a range. groups is the number of groups that the range covers.
-func (c *Client) newFetch(g slotGroup, o *rangeOptions, sp span, at uint64, groups int) *fetch {
+func (c *Client) newFetch(g slotGroup, o *rangeOptions, sp span, rev uint64, groups int) *fetch {
 	limit := uint64(o.limit)
 	return &fetch{
 		client:        c,
@@ -54,10 +54,10 @@ func (c *Client) newFetch(g slotGroup, o *rangeOptions, sp span, at uint64, grou
 		opts:          o,
 		start:         sp.start,
 		end:           sp.end,
-		revision:      at,
+		revision:      rev,
 		remaining:     limit,
 		batchSize:     min(max(limit/uint64(groups)+1, minBatchSize), limit),
-		preferReplica: o.preferReplica && at != 0 && c.cluster.PrefersReplica(),
+		preferReplica: o.preferReplica && rev != 0 && c.cluster.PrefersReplica(),
 		wake:          make(chan struct{}, 1),
 		pages:         make(chan fetchedPage, 1),
 	}
@@ -66,11 +66,13 @@ func (c *Client) newFetch(g slotGroup, o *rangeOptions, sp span, at uint64, grou
 // continueWith returns a fetch that continues where f has ended, for a part of its group.
 func (f *fetch) continueWith(g slotGroup) *fetch {
 	next := f.client.newFetch(g, f.opts, span{start: f.start, end: f.end}, f.revision, 1)
-	next.remaining, next.batchSize, next.preferReplica = f.remaining, f.batchSize, false
+	next.remaining = f.remaining
+	next.batchSize = f.batchSize
+	next.preferReplica = false
 	return next
 }
 
-// requestPage asks for the next page.
+// requestPage signals demand for the next page.
 func (f *fetch) requestPage() {
 	f.pagesWanted.Add(1)
 	notify.Wake(f.wake)
@@ -96,6 +98,7 @@ func (f *fetch) run(ctx context.Context) {
 	if f.err != nil {
 		return
 	}
+
 	r := f.client.cluster.NewRetry(ctx)
 	for {
 		progress, err := f.attempt(ctx, r)
@@ -110,10 +113,11 @@ func (f *fetch) run(ctx context.Context) {
 			r = f.client.cluster.NewRetry(ctx)
 			continue
 		}
+
 		if progress {
-			last := r.LastErr
+			lastErr := r.LastErr
 			r = f.client.cluster.NewRetry(ctx)
-			r.LastErr = last
+			r.LastErr = lastErr
 		}
 		f.err = f.backOff(r, err)
 		if f.err != nil {
@@ -146,15 +150,16 @@ func (e *attemptError) Unwrap() error { return e.err }
 
 // backOff waits until it is time for the next attempt. If there will be none, it returns the error of the fetch.
 func (f *fetch) backOff(r *cluster.Retry, err error) error {
-	var at *attemptError
-	if !errors.As(err, &at) {
+	var attemptErr *attemptError
+	if !errors.As(err, &attemptErr) {
 		return err
 	}
 	if r.Ctx.Err() != nil {
-		return r.TimeoutErrorAt(f.group.shard, at.replica)
+		return r.TimeoutErrorAt(f.group.shard, attemptErr.replica)
 	}
+
 	f.preferReplica = false
-	o := f.client.cluster.RPCOutcome(at.err)
+	o := f.client.cluster.RPCOutcome(attemptErr.err)
 	f.rejection = o.NodeErr
 	if o.Decision == cluster.Expired {
 		o.Decision = cluster.Final
@@ -162,7 +167,7 @@ func (f *fetch) backOff(r *cluster.Retry, err error) error {
 	if f.client.cluster.IsUnseenRevision(f.opts.AtRevision) {
 		o.FailIfRevisionAhead()
 	}
-	return r.BackOff(f.group.shard, at.replica, o)
+	return r.BackOff(f.group.shard, attemptErr.replica, o)
 }
 
 // attempt makes one attempt at a replica, and reports whether it has received anything.
@@ -177,6 +182,7 @@ func (f *fetch) attempt(ctx context.Context, r *cluster.Retry) (progress bool, e
 		rep.Node.AddStaleReads(1)
 		defer rep.Node.AddStaleReads(-1)
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	w := f.client.cluster.WatchNode(ctx, rep.Node, cancel)
@@ -185,6 +191,7 @@ func (f *fetch) attempt(ctx context.Context, r *cluster.Retry) (progress bool, e
 	if err != nil {
 		return false, &attemptError{rep, err}
 	}
+
 	f.truncated = false
 	req, probing := f.request()
 	stream, err := kvdpb.NewKVClient(conn).Range(f.client.cluster.WithUser(ctx), req)
@@ -196,9 +203,10 @@ func (f *fetch) attempt(ctx context.Context, r *cluster.Retry) (progress bool, e
 		if err != nil {
 			break
 		}
+
 		progress = true
 		rep.Node.ObserveHeader(resp.Header)
-		if probing { // the request only asks whether there are more keys than the limit
+		if probing { // the request only checks for keys beyond the limit
 			resp.More = resp.More || len(resp.Kvs) > 0
 			resp.Kvs = nil
 		}
@@ -207,6 +215,7 @@ func (f *fetch) attempt(ctx context.Context, r *cluster.Retry) (progress bool, e
 			break
 		}
 	}
+
 	if errors.Is(err, io.EOF) {
 		return progress, nil
 	}
@@ -216,8 +225,8 @@ func (f *fetch) attempt(ctx context.Context, r *cluster.Retry) (progress bool, e
 	return progress, &attemptError{rep, err}
 }
 
-// request returns the request for the rest of the range. If the limit is reached, but the answer was not complete,
-// the request only finds out whether there are more keys: then probing is true.
+// request returns the request for the rest of the range. If the limit was reached but the response was incomplete, the
+// request only checks whether there are more keys, and probing is true.
 func (f *fetch) request() (req *kvdpb.RangeRequest, probing bool) {
 	req = &kvdpb.RangeRequest{
 		Header:    f.client.cluster.HeaderFor(f.group.shard),
@@ -249,12 +258,12 @@ func (f *fetch) slotsToList(h *kvdpb.Header) []byte {
 	return f.group.encodedSlots()
 }
 
-// allowsStale reports whether any replica may answer. Once the revision of the fetch is known, only the leader is sure to
-// have it.
+// allowsStale reports whether any replica may serve the read. Once the revision of the fetch is known, only the leader is
+// guaranteed to have it.
 func (f *fetch) allowsStale() bool { return f.opts.Stale && f.revision == f.opts.AtRevision }
 
-// deliver passes a part of the answer to the consumer, and records where the next attempt has to continue. It fails
-// if ctx ends first.
+// deliver passes one response to the consumer, and records where the next attempt must resume. It fails if ctx is done
+// first.
 func (f *fetch) deliver(ctx context.Context, resp *kvdpb.RangeResponse) error {
 	if resp.Revision != 0 {
 		f.revision = resp.Revision
@@ -264,6 +273,7 @@ func (f *fetch) deliver(ctx context.Context, resp *kvdpb.RangeResponse) error {
 	if n > 0 {
 		last = resp.Kvs[n-1].Key
 	}
+
 	// resp.More says that keys follow this batch. If the limit is not reached yet, this fetch still reads them, so the
 	// consumer does not see More.
 	f.truncated = resp.More && f.opts.limit > 0 && uint64(n) < f.remaining
@@ -274,6 +284,7 @@ func (f *fetch) deliver(ctx context.Context, resp *kvdpb.RangeResponse) error {
 		revision:  f.revision,
 		staleness: time.Duration(resp.Header.GetStalenessMs()) * time.Millisecond,
 	}
+
 	select {
 	case f.pages <- page:
 		f.pagesDelivered++

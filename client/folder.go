@@ -7,10 +7,10 @@ import (
 )
 
 const (
-	// folderSeparator ends the name of a folder, and afterFolderSeparator is the byte after it.
+	// folderSeparator ends a directory name, and afterFolderSeparator is the next byte value.
 	folderSeparator, afterFolderSeparator = "/", "0"
-	// List reads at most maxKeysBeforeSkip keys of the first folder before it skips the rest. After pages with a single
-	// folder, it reads fewer keys at a time, down to minKeysBeforeSkip.
+	// List reads at most maxKeysBeforeSkip keys of the first directory before it skips the rest. After pages with a single
+	// directory, it reads fewer keys at a time, down to minKeysBeforeSkip.
 	maxKeysBeforeSkip, minKeysBeforeSkip = 100, 2
 )
 
@@ -35,10 +35,10 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry
 			from = prefix + "\x00"
 		}
 
-		for page := maxKeysBeforeSkip; read.More; {
+		for pageSize := maxKeysBeforeSkip; read.More; {
 			var last Entry
 			entries := 0
-			keys := c.Range(ctx, Prefix(prefix), From(from), Limit(page), KeysOnly(), AtRevision(read.Revision), Info(&read))
+			keys := c.Range(ctx, Prefix(prefix), From(from), Limit(pageSize), KeysOnly(), AtRevision(read.Revision), Info(&read))
 			for kv, err := range keys {
 				if err != nil {
 					yield(Entry{}, err)
@@ -48,8 +48,9 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry
 				if last.Folder && strings.HasPrefix(kv.Key, last.Name) {
 					continue
 				}
+
 				last = Entry{Name: kv.Key}
-				if first, _, below := strings.Cut(kv.Key[len(prefix):], folderSeparator); below {
+				if first, _, nested := strings.Cut(kv.Key[len(prefix):], folderSeparator); nested {
 					last = Entry{prefix + first + folderSeparator, true}
 				}
 				entries++
@@ -57,13 +58,14 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry
 					return
 				}
 			}
+
 			if last.Folder {
 				from = firstKeyAfter(last.Name)
 			}
 			if entries > 1 {
-				page = min(2*page, DefaultPageSize)
+				pageSize = min(2*pageSize, DefaultPageSize)
 			} else {
-				page = max(page/4, minKeysBeforeSkip)
+				pageSize = max(pageSize/4, minKeysBeforeSkip)
 			}
 		}
 	}

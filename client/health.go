@@ -23,6 +23,7 @@ func (a *Admin) Health(ctx context.Context) (Health, error) {
 	if err != nil {
 		return Health{}, &Error{Op: "health", Err: errors.Unwrap(err)}
 	}
+
 	h := Health{Serving: true, Status: st}
 	for _, n := range st.Nodes {
 		switch {
@@ -38,11 +39,12 @@ func (a *Admin) Health(ctx context.Context) (Health, error) {
 			h.Problems = append(h.Problems, s.leaderProblem())
 		}
 	}
+
 	h.Healthy = len(h.Problems) == 0
 	return h, nil
 }
 
-// leaderProblem describes why no leader of the shard answers.
+// leaderProblem describes why the shard has no reachable leader.
 func (s *ShardStatus) leaderProblem() string {
 	unreachable := 0
 	for _, r := range s.Replicas {

@@ -39,31 +39,33 @@ func (c *Client) forEachVersion(ctx context.Context, key string, yield func(KeyV
 	if c.cluster.Closing() {
 		return ErrClosed
 	}
+
 	era := c.cluster.ReplacementCount()
-	for at := uint64(0); ; {
-		resp, err := c.historyPage(ctx, era, key, at)
-		if at != 0 && errors.Is(err, ErrCompacted) {
+	for rev := uint64(0); ; {
+		resp, err := c.historyPage(ctx, era, key, rev)
+		if rev != 0 && errors.Is(err, ErrCompacted) {
 			return nil // older versions were compacted
 		}
 		if err != nil {
 			return err
 		}
+
 		for _, v := range resp.Versions {
-			at = v.Kv.GetModRevision() - 1
+			rev = v.Kv.GetModRevision() - 1
 			if !yield(KeyVersion{KeyValue: newKeyValue(v.Kv, key), Deleted: v.Deleted}) {
 				return nil
 			}
 		}
-		if !resp.More || at == 0 {
+		if !resp.More || rev == 0 {
 			return nil
 		}
 	}
 }
 
 // historyPage returns versions, newest first. It starts at a revision, or with 0 at the newest version.
-func (c *Client) historyPage(ctx context.Context, era uint32, key string, at uint64) (resp *kvdpb.HistoryResponse, err error) {
-	err = c.cluster.RunOnLeader(ctx, era, slot.Of([]byte(key)), nil, func(ctx context.Context, to cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-		resp, err = to.KV.History(ctx, &kvdpb.HistoryRequest{Header: to.Header, Key: []byte(key), Revision: at})
+func (c *Client) historyPage(ctx context.Context, era uint32, key string, rev uint64) (resp *kvdpb.HistoryResponse, err error) {
+	err = c.cluster.RunOnLeader(ctx, era, slot.Of([]byte(key)), nil, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+		resp, err = leader.KV.History(ctx, &kvdpb.HistoryRequest{Header: leader.Header, Key: []byte(key), Revision: rev})
 		return resp.GetHeader(), err
 	})
 	return resp, err

@@ -25,14 +25,14 @@ const attemptsBeforeDelay = 2
 // firstDelayLimit is how long the shards delay writes at most, until an attempt has shown that the read needs longer.
 const firstDelayLimit = timing.FirstReadLatch
 
-// multiShardRead is a read of several shards that has to show one instant.
+// multiShardRead is a cross-shard read that must observe a consistent snapshot.
 type multiShardRead struct {
-	// readAt starts to read the set at a revision. It returns when all shards have answered, so that none of them writes at or
-	// below that revision any more. It updates the set to what has to be confirmed. endRead ends the read.
-	readAt      func(at uint64, set *readSet) error
+	// readAt starts to read the set at rev. It returns once all shards have responded, so that none of them writes at or below
+	// rev any more. It updates the set to what must be confirmed. endRead ends the read.
+	readAt      func(rev uint64, set *readSet) error
 	endRead     func()
 	readSet     readSet
-	wholeSpan   span // of which readSet may have only the part that is returned
+	wholeSpan   span // the requested span; readSet may cover only the part that is returned
 	skipConfirm bool
 	contended   bool // batched reads have used up the attempts without latches
 }
@@ -102,25 +102,27 @@ func (set *readSet) confirmRequest(g slotGroup) *kvdpb.ConfirmRequest {
 	return &kvdpb.ConfirmRequest{Keys: keys}
 }
 
-// readAtOneInstant makes a read of several shards show one instant after the call. It reads all shards at the same
-// revision. Then it asks each shard whether what was read has newer versions. If so, these may be older than
-// something that the caller has seen elsewhere, and the read is repeated at the newest revision of the shards. After
-// attemptsBeforeDelay attempts the shards first delay writes until the read has ended. The delay has a limit, which grows
-// if an attempt takes longer, as over a slow network. Otherwise such a read would never end. The shards pause
+// readAtOneInstant makes a cross-shard read observe a single point in time after the call. It reads all shards at the same
+// revision, and then checks with each shard whether the keys have newer versions. If so, these may be older than something
+// that the caller has seen elsewhere, and the read is retried at the newest revision of the shards.
+//
+// After attemptsBeforeDelay attempts, the shards first delay writes until the read is done. The delay has a limit, which
+// grows if an attempt takes longer, as over a slow network; otherwise such a read would never complete. The shards pause
 // between such delays, so that writers get half of the time.
 func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd multiShardRead) error {
 	r := c.cluster.NewRetryUntil(ctx, deadline)
-	at := max(c.cluster.Revision(), 1)
-	since := at
+	rev := max(c.cluster.Revision(), 1)
+	since := rev
 	delayLimit := firstDelayLimit
 	var latch keyLatch
 	defer func() { latch.release(ctx) }()
+
 	attempt := 1
 	if rd.contended {
 		attempt += attemptsBeforeDelay
 	}
 	for ; ; attempt++ {
-		began := time.Now()
+		start := time.Now()
 		if attempt > 2*attemptsBeforeDelay { // the returned part may move on before each latch, like the head of a queue
 			rd.readSet.span = rd.wholeSpan
 		}
@@ -131,15 +133,16 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 			if err != nil {
 				return err
 			}
-			at = max(at, latch.latestRevision)
+			rev = max(rev, latch.latestRevision)
 		}
-		err := rd.readAt(at, &rd.readSet)
+
+		err := rd.readAt(rev, &rd.readSet)
 		if err == nil {
 			rd.readSet.regroupKeys(c.cluster.RoutingTable())
 		}
 		switch {
-		case err == nil && rd.skipConfirm && at > 1:
-			c.cluster.ObserveReadRevision(at)
+		case err == nil && rd.skipConfirm && rev > 1:
+			c.cluster.ObserveReadRevision(rev)
 			return nil
 		case errors.Is(err, ErrRevisionAhead): // the revision came from another node, and will arrive here soon
 			latch.release(ctx)
@@ -152,23 +155,27 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 		case err != nil && !errors.Is(err, ErrCompacted): // after a long pause, all revisions that the client has seen may be compacted
 			return err
 		}
+
+		// Confirm that none of the keys has a newer version.
 		groups := rd.readSet.groups
-		changed, present, confirmErr := c.queryIfChanged(ctx, &rd.readSet, at, latch.id)
+		changed, present, confirmErr := c.queryIfChanged(ctx, &rd.readSet, rev, latch.id)
 		if confirmErr == nil {
 			latch.releaseUnconfirmed(ctx, groups)
 			latch = keyLatch{}
 		}
 		if err == nil && confirmErr == nil && !changed {
-			c.cluster.ObserveReadRevision(at)
+			c.cluster.ObserveReadRevision(rev)
 			return nil
 		}
+
 		if err == nil {
 			rd.endRead()
 		}
 		if confirmErr != nil {
 			return confirmErr
 		}
-		if elapsed := time.Since(began); elapsed > delayLimit {
+
+		if elapsed := time.Since(start); elapsed > delayLimit {
 			delayLimit = min(latchTimeFactor*elapsed, maxLatchTime)
 		}
 		if ctx.Err() != nil || r.TimeLeft() <= 0 {
@@ -178,7 +185,7 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 			}
 			return r.TimeoutError()
 		}
-		at = max(at, present)
+		rev = max(rev, present)
 	}
 }
 
@@ -208,21 +215,22 @@ func (set *readSet) latchRequests() map[*cluster.Shard]*kvdpb.HoldRequest {
 	return reqs
 }
 
-// queryIfChanged asks all shards concurrently whether any of the read keys has changed since revision at. present is at least
-// the revision of every write so far. If slots have moved, it follows them, and updates the groups of the set.
-func (c *Client) queryIfChanged(ctx context.Context, set *readSet, at, latchID uint64) (changed bool, present uint64, err error) {
+// queryIfChanged checks with all shards concurrently whether any of the read keys has changed since rev. present is at
+// least the revision of every write so far. If slots have moved, it follows them, and updates the groups of the set.
+func (c *Client) queryIfChanged(ctx context.Context, set *readSet, rev, latchID uint64) (changed bool, present uint64, err error) {
 	var (
 		confirms  errgroup.Group
 		confirm   func(slotGroup) error
 		mu        sync.Mutex // guards changed, present and confirmed
 		confirmed = make([]slotGroup, 0, len(set.groups))
 	)
+
 	confirm = func(g slotGroup) error {
 		req := set.confirmRequest(g)
 		if req == nil {
 			return nil
 		}
-		req.Revision, req.Hold = at, latchID
+		req.Revision, req.Hold = rev, latchID
 		resp, rejection, err := c.confirmGroup(ctx, g, req)
 		if cluster.IsErrSlotsMoved(err) {
 			for _, next := range c.splitGroup(g, rejection) {
@@ -231,6 +239,7 @@ func (c *Client) queryIfChanged(ctx context.Context, set *readSet, at, latchID u
 			}
 			return err
 		}
+
 		g.unownedSince = time.Time{}
 		mu.Lock()
 		defer mu.Unlock()
@@ -238,6 +247,7 @@ func (c *Client) queryIfChanged(ctx context.Context, set *readSet, at, latchID u
 		confirmed = append(confirmed, g)
 		return err
 	}
+
 	for _, g := range set.groups {
 		confirms.Go(func() error { return confirm(g) })
 	}

@@ -32,9 +32,9 @@ func (a *Admin) CreateKeyspace(ctx context.Context, name string, shard uint32) (
 
 // spacesOf returns the keyspaces in a cluster map.
 func spacesOf(m *kvdpb.ClusterMap, owners *[slot.Count]uint32) []Keyspace {
-	all := kvdpb.AllSpaces(m)
-	spaces := make([]Keyspace, len(all))
-	for i, s := range all {
+	pbSpaces := kvdpb.AllSpaces(m)
+	spaces := make([]Keyspace, len(pbSpaces))
+	for i, s := range pbSpaces {
 		spaces[i] = Keyspace{Name: s.Name, Tag: s.Tag, Shard: owners[slot.Of([]byte(s.Tag))]}
 	}
 	return spaces

@@ -33,9 +33,9 @@ const (
 // latch when writers keep overtaking them. They then get their turn before younger calls.
 type keyLatch struct {
 	id              uint64                            // 0: there is no latch
-	asked           map[latchTarget]cluster.ShardConn // where the latch was requested; a node may grant it even if its response is lost
+	requested       map[latchTarget]cluster.ShardConn // where the latch was requested; a node may grant it even if its response is lost
 	latestRevision  uint64                            // no write so far is above it
-	appliedRevision uint64                            // of the last applied write; 0: the node is too old to report it
+	appliedRevision uint64                            // revision of the last applied write; 0 if the node is too old to report it
 }
 
 // latchTarget is a shard's replica on one node.
@@ -58,10 +58,14 @@ type latchOptions struct {
 // higher ids. So latchKeys waits for the first shard, and then tries all others concurrently, without waiting. If one of
 // them is busy, it releases those after it, and continues with that one.
 func (c *Client) latchKeys(ctx context.Context, reqs map[*cluster.Shard]*kvdpb.HoldRequest, o latchOptions) (keyLatch, error) {
-	l := keyLatch{id: rand.Uint64() | 1, asked: make(map[latchTarget]cluster.ShardConn)}
+	l := keyLatch{id: rand.Uint64() | 1, requested: make(map[latchTarget]cluster.ShardConn)}
 	for _, req := range reqs {
-		req.Hold, req.Exclusive, req.Since, req.ForMs = l.id, o.exclusive, o.since, uint32(o.duration.Milliseconds())
+		req.Hold = l.id
+		req.Exclusive = o.exclusive
+		req.Since = o.since
+		req.ForMs = uint32(o.duration.Milliseconds())
 	}
+
 	rest := slices.SortedFunc(maps.Keys(reqs), byID)
 	for round := 0; len(rest) > 0; round++ {
 		granted, err := l.request(ctx, c, rest[:1], reqs)
@@ -73,6 +77,7 @@ func (c *Client) latchKeys(ctx context.Context, reqs map[*cluster.Shard]*kvdpb.H
 		if len(rest) < 2 || round >= maxConcurrentLatchRounds {
 			continue
 		}
+
 		granted, err = l.request(ctx, c, rest, reqs)
 		if err != nil {
 			l.release(ctx)
@@ -97,9 +102,10 @@ func (h *keyLatch) request(ctx context.Context, c *Client, shards []*cluster.Sha
 			return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 				req.Header = leader.Header
 				resp, err := leader.KV.Hold(ctx, req)
+
 				mu.Lock()
 				defer mu.Unlock()
-				h.asked[latchTarget{sh, leader.Conn}] = leader
+				h.requested[latchTarget{sh, leader.Conn}] = leader
 				if detail, _ := cluster.NodeErrorFromStatus(err); detail.GetReason() == kvdpb.Reason_REASON_LOCKED {
 					granted = min(granted, i) // a retry would keep the other shards latched
 					return nil, nil
@@ -110,6 +116,7 @@ func (h *keyLatch) request(ctx context.Context, c *Client, shards []*cluster.Sha
 			})
 		})
 	}
+
 	err = requests.Wait()
 	return granted, err
 }
@@ -139,11 +146,11 @@ func (h *keyLatch) releaseUnusedShards(ctx context.Context, c *Client, keys []sp
 		return
 	}
 	parts := latchRequests(t, keys)
-	maps.DeleteFunc(h.asked, func(at latchTarget, _ cluster.ShardConn) bool { return parts[at.shard] != nil })
+	maps.DeleteFunc(h.requested, func(target latchTarget, _ cluster.ShardConn) bool { return parts[target.shard] != nil })
 	h.release(ctx)
 }
 
-// release releases the latch on every node that was asked for it.
+// release releases the latch on every node that it was requested from.
 func (h *keyLatch) release(ctx context.Context) {
 	h.releaseWhere(ctx, func(*cluster.Shard) bool { return true })
 }
@@ -151,17 +158,18 @@ func (h *keyLatch) release(ctx context.Context) {
 // releaseWhere releases the latch on the selected shards. It does not look for the current leaders, because on a slow network
 // there is no time for a second request. For the same reason it sends all requests concurrently.
 func (h *keyLatch) releaseWhere(ctx context.Context, selected func(*cluster.Shard) bool) {
-	if len(h.asked) == 0 {
+	if len(h.requested) == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
 	defer cancel()
+
 	var releases sync.WaitGroup
-	for at, leader := range h.asked {
-		if !selected(at.shard) {
+	for target, leader := range h.requested {
+		if !selected(target.shard) {
 			continue
 		}
-		delete(h.asked, at)
+		delete(h.requested, target)
 		releases.Go(func() {
 			_, _ = leader.KV.Hold(ctx, &kvdpb.HoldRequest{Header: leader.Header, Hold: h.id}) // if this fails, the latch expires
 		})
@@ -177,6 +185,7 @@ func latchRequests(t *cluster.RoutingTable, keys []span) map[*cluster.Shard]*kvd
 		if sp.oneSlot && t.ShardBySlot[sp.slot] != nil {
 			shards = []*cluster.Shard{t.ShardBySlot[sp.slot]}
 		}
+
 		for _, sh := range shards {
 			req := reqs[sh]
 			if req == nil {
@@ -195,33 +204,33 @@ func latchRequests(t *cluster.RoutingTable, keys []span) map[*cluster.Shard]*kvd
 
 // spans returns the keys that the attempt has read or would write.
 func (tx *Tx) spans() []span {
-	var all []span
+	var spans []span
 	for key := range tx.readKeys {
-		all = append(all, keySpan([]byte(key)))
+		spans = append(spans, keySpan([]byte(key)))
 	}
 	for key := range tx.writes {
 		if _, ok := tx.readKeys[key]; !ok {
-			all = append(all, keySpan([]byte(key)))
+			spans = append(spans, keySpan([]byte(key)))
 		}
 	}
 	for _, r := range tx.readRanges {
 		if !r.span.empty() {
-			all = append(all, r.span)
+			spans = append(spans, r.span)
 		}
 	}
-	return all
+	return spans
 }
 
 // spans returns the keys that the transaction reads or writes in either branch.
 func (t *Txn) spans() []span {
-	var all []span
+	var spans []span
 	for _, cmp := range t.If {
-		all = append(all, cmp.span)
+		spans = append(spans, cmp.span)
 	}
 	for _, op := range slices.Concat(t.Then, t.Else) {
-		all = append(all, op.span)
+		spans = append(spans, op.span)
 	}
-	return slices.DeleteFunc(all, span.empty)
+	return slices.DeleteFunc(spans, span.empty)
 }
 
 // mayWrite reports whether either branch of the transaction writes.

@@ -31,8 +31,8 @@ type grantOptions struct {
 type forLockOption string
 
 func (name forLockOption) applyGrant(o *grantOptions) {
-	at := slot.Of([]byte(name))
-	o.slot = &at
+	slotID := slot.Of([]byte(name))
+	o.slot = &slotID
 }
 
 // ForLock makes Grant return a lease that can hold the lock of the given name, and other locks whose names have the
@@ -46,19 +46,21 @@ func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOpti
 	for _, opt := range opts {
 		opt.applyGrant(&o)
 	}
-	// The lower half of the slots is for leases of etcd's API, which has to list them.
-	at := uint16(slot.Count/2 + rand.IntN(slot.Count/2))
+
+	// The lower half of the slots is reserved for leases of the etcd API, which has to list them.
+	slotID := uint16(slot.Count/2 + rand.IntN(slot.Count/2))
 	if shared := cluster.SharedSequenceOf(ctx); shared != nil { // a retry must reach the slot that has the record
-		at = uint16(slot.Count/2 + shared.ClientID()%(slot.Count/2))
+		slotID = uint16(slot.Count/2 + shared.ClientID()%(slot.Count/2))
 	}
 	if o.slot != nil {
-		at = *o.slot
+		slotID = *o.slot
 	}
-	err = c.executeLeaseWrite(ctx, at, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
+
+	err = c.executeLeaseWrite(ctx, slotID, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
 		resp, err := kvdpb.NewLeaseClient(t.Conn).Grant(ctx, &kvdpb.LeaseGrantRequest{
 			Header:  t.Header,
 			Attempt: a,
-			Slot:    uint32(at),
+			Slot:    uint32(slotID),
 			TtlMs:   uint64(ttl / time.Millisecond),
 			CopyFor: o.copyFor,
 		})
@@ -73,9 +75,9 @@ func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOpti
 
 // executeLeaseWrite executes a write on the shard that keeps the leases of a slot.
 func (c *Client) executeLeaseWrite(
-	ctx context.Context, at uint16, rpc func(context.Context, cluster.ShardConn, *kvdpb.Attempt) (*kvdpb.ResponseHeader, error),
+	ctx context.Context, slotID uint16, rpc func(context.Context, cluster.ShardConn, *kvdpb.Attempt) (*kvdpb.ResponseHeader, error),
 ) error {
-	return c.cluster.Execute(ctx, cluster.Operation{Slot: at, ClusterEra: c.cluster.ReplacementCount()}, rpc)
+	return c.cluster.Execute(ctx, cluster.Operation{Slot: slotID, ClusterEra: c.cluster.ReplacementCount()}, rpc)
 }
 
 // Revoke revokes a lease. When it returns, the attached keys are deleted and the locks released. Errors:
@@ -108,8 +110,8 @@ func (c *Client) KeepAlive(ctx context.Context, lease uint64) (ttl time.Duration
 type LeaseInfo struct {
 	ID       uint64
 	TTL      time.Duration
-	Left     time.Duration // until it expires, unless it is renewed
-	Revision uint64        // at which it was granted
+	Left     time.Duration // time until expiry, unless the lease is renewed
+	Revision uint64        // revision at which the lease was granted
 	Ending   bool          // the lease has expired or was revoked, and its keys are being deleted
 	ForKey   bool          // the cluster granted the lease for the TTL of one key
 	Owner    string        // user who owns the lease, if any
@@ -181,15 +183,16 @@ func (c *Client) listLeaseKeys(ctx context.Context, lease uint64, slots []uint32
 		return nil, err
 	}
 	var shards []*cluster.Shard
-	for _, at := range slots {
-		if sh := t.ShardBySlot[at%slot.Count]; sh != nil && !slices.Contains(shards, sh) {
+	for _, slotID := range slots {
+		if sh := t.ShardBySlot[slotID%slot.Count]; sh != nil && !slices.Contains(shards, sh) {
 			shards = append(shards, sh)
 		}
 	}
+
 	var mu sync.Mutex // guards keys
 	err = forEachShard(shards, func(sh *cluster.Shard, _ func() bool) error {
-		return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-			resp, err := kvdpb.NewLeaseClient(at.Conn).Keys(ctx, &kvdpb.LeaseKeysRequest{Header: at.Header, Lease: lease})
+		return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+			resp, err := kvdpb.NewLeaseClient(leader.Conn).Keys(ctx, &kvdpb.LeaseKeysRequest{Header: leader.Header, Lease: lease})
 			mu.Lock()
 			defer mu.Unlock()
 			for _, key := range resp.GetKeys() {
@@ -198,6 +201,7 @@ func (c *Client) listLeaseKeys(ctx context.Context, lease uint64, slots []uint32
 			return resp.GetHeader(), err
 		})
 	})
+
 	slices.Sort(keys)
 	return keys, err
 }
@@ -208,25 +212,26 @@ func (c *Client) Leases(ctx context.Context) ([]LeaseInfo, error) { return c.lis
 
 // LeasesForLock returns the leases that can hold the named lock (see ForLock). It queries only one shard.
 func (c *Client) LeasesForLock(ctx context.Context, name string) ([]LeaseInfo, error) {
-	at := slot.Of([]byte(name))
-	all, err := c.listLeases(ctx, &at)
-	return slices.DeleteFunc(all, func(l LeaseInfo) bool { return slot.OfLease(l.ID) != at }), err
+	slotID := slot.Of([]byte(name))
+	leases, err := c.listLeases(ctx, &slotID)
+	return slices.DeleteFunc(leases, func(l LeaseInfo) bool { return slot.OfLease(l.ID) != slotID }), err
 }
 
 // listLeases returns the leases of all shards, or of the one that owns the slot home.
 func (c *Client) listLeases(ctx context.Context, home *uint16) ([]LeaseInfo, error) {
 	var (
-		mu  sync.Mutex // guards all
-		all []LeaseInfo
+		mu     sync.Mutex // guards leases
+		leases []LeaseInfo
 	)
-	err := c.listOnLeaders(ctx, home, func() { all = nil }, func() pageFunc {
+	err := c.listOnLeaders(ctx, home, func() { leases = nil }, func() pageFunc {
 		var after uint64
-		return func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, bool, error) {
-			resp, err := kvdpb.NewLeaseClient(at.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: at.Header, After: after})
+		return func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, bool, error) {
+			resp, err := kvdpb.NewLeaseClient(leader.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: leader.Header, After: after})
+
 			mu.Lock()
 			defer mu.Unlock()
 			for _, pb := range resp.GetLeases() {
-				all = append(all, newLeaseInfo(pb))
+				leases = append(leases, newLeaseInfo(pb))
 				after = pb.Lease
 			}
 			return resp.GetHeader(), resp.GetMore(), err
@@ -235,6 +240,7 @@ func (c *Client) listLeases(ctx context.Context, home *uint16) ([]LeaseInfo, err
 	if err != nil {
 		return nil, &Error{Op: "list leases", Err: err}
 	}
-	slices.SortFunc(all, func(a, b LeaseInfo) int { return cmp.Compare(a.ID, b.ID) })
-	return all, nil
+
+	slices.SortFunc(leases, func(a, b LeaseInfo) int { return cmp.Compare(a.ID, b.ID) })
+	return leases, nil
 }

@@ -153,6 +153,7 @@ func (c *Client) ForceReleaseLock(ctx context.Context, name string, token uint64
 			return resp.GetHeader(), err
 		})
 	}
+
 	if err != nil {
 		return 0, &Error{Op: "force-release lock", Key: name, Err: err}
 	}
@@ -268,17 +269,18 @@ func (c *Client) Lock(ctx context.Context, name string) (LockState, error) {
 // ErrClusterReplaced and ErrClosed.
 func (c *Client) Locks(ctx context.Context) ([]LockState, error) {
 	var (
-		mu  sync.Mutex // guards all
-		all []LockState
+		mu    sync.Mutex // guards locks
+		locks []LockState
 	)
-	err := c.listOnLeaders(ctx, nil, func() { all = nil }, func() pageFunc {
+	err := c.listOnLeaders(ctx, nil, func() { locks = nil }, func() pageFunc {
 		var after []byte
-		return func(ctx context.Context, at cluster.ShardConn) (*kvdpb.ResponseHeader, bool, error) {
-			resp, err := kvdpb.NewLockClient(at.Conn).List(ctx, &kvdpb.LockListRequest{Header: at.Header, After: after})
+		return func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, bool, error) {
+			resp, err := kvdpb.NewLockClient(leader.Conn).List(ctx, &kvdpb.LockListRequest{Header: leader.Header, After: after})
+
 			mu.Lock()
 			defer mu.Unlock()
 			for _, pb := range resp.GetLocks() {
-				all = append(all, newLockState(pb))
+				locks = append(locks, newLockState(pb))
 				after = pb.Name
 			}
 			return resp.GetHeader(), resp.GetMore(), err
@@ -287,8 +289,9 @@ func (c *Client) Locks(ctx context.Context) ([]LockState, error) {
 	if err != nil {
 		return nil, &Error{Op: "list locks", Err: err}
 	}
-	slices.SortFunc(all, func(a, b LockState) int { return strings.Compare(a.Name, b.Name) })
-	return all, nil
+
+	slices.SortFunc(locks, func(a, b LockState) int { return strings.Compare(a.Name, b.Name) })
+	return locks, nil
 }
 
 // ObserveLock yields the state of a lock initially and after each change, until ctx is done or the loop exits. It may
@@ -300,6 +303,7 @@ func (c *Client) ObserveLock(ctx context.Context, name string) iter.Seq2[LockSta
 			if err != nil {
 				return false, err
 			}
+
 			for {
 				state, err := stream.Recv()
 				if err != nil {

@@ -40,7 +40,7 @@ func (c *Client) GetMany(ctx context.Context, keys []string, opts ...GetOption) 
 	}
 	era := c.cluster.ReplacementCount()
 	res, err := c.getMany(ctx, keys, o)
-	if err == nil && c.cluster.ReplacementCount() != era { // the answers may come from both clusters
+	if err == nil && c.cluster.ReplacementCount() != era { // the responses may come from both clusters
 		err = ErrClusterReplaced
 	}
 	if err != nil {
@@ -64,9 +64,11 @@ func (c *Client) getMany(ctx context.Context, keys []string, o getOptions) (res 
 	if c.cluster.Closing() {
 		return res, ErrClosed
 	}
+
 	keys = slices.Clone(keys)
 	slices.Sort(keys)
 	keys = slices.Compact(keys)
+
 	if o.Stale || o.AtRevision != 0 || len(keys) == 0 {
 		o.PreferReplica = o.AtRevision != 0
 		return c.getParallel(ctx, keys, o)
@@ -78,7 +80,7 @@ func (c *Client) getMany(ctx context.Context, keys []string, o getOptions) (res 
 	return res, err
 }
 
-// getAtOneInstant gets the keys as of one instant.
+// getAtOneInstant reads the keys at a single point in time.
 func (c *Client) getAtOneInstant(ctx context.Context, keys []string, o getOptions) (res GetManyResult, err error) {
 	r := c.cluster.NewRetry(ctx)
 	t, err := c.cluster.WaitForTable(ctx, r.TimeLeft())
@@ -100,8 +102,8 @@ func (c *Client) getAtOneInstant(ctx context.Context, keys []string, o getOption
 	}
 
 	err = c.readAtOneInstant(ctx, r.Deadline, multiShardRead{
-		readAt: func(at uint64, _ *readSet) (err error) {
-			o.AtRevision = at
+		readAt: func(rev uint64, _ *readSet) (err error) {
+			o.AtRevision = rev
 			res, err = c.getParallel(ctx, keys, o)
 			return err
 		},
@@ -146,6 +148,7 @@ func (c *Client) getBatched(ctx context.Context, deadline time.Time, set *readSe
 func (c *Client) getParallel(ctx context.Context, keys []string, o getOptions) (GetManyResult, error) {
 	res := GetManyResult{KVs: make(map[string]KeyValue, len(keys)), Revision: o.AtRevision}
 	var mu sync.Mutex // guards res
+
 	// failed is done after the first error, and only then: a canceled ctx has to show up as the error of a get.
 	gets, failed := errgroup.WithContext(context.WithoutCancel(ctx))
 	gets.SetLimit(maxParallelGets)
@@ -158,6 +161,7 @@ func (c *Client) getParallel(ctx context.Context, keys []string, o getOptions) (
 			if err != nil {
 				return &Error{Op: "get", Key: key, Err: err}
 			}
+
 			mu.Lock()
 			defer mu.Unlock()
 			if got.Found {
@@ -167,6 +171,7 @@ func (c *Client) getParallel(ctx context.Context, keys []string, o getOptions) (
 			return nil
 		})
 	}
+
 	err := gets.Wait()
 	return res, err
 }

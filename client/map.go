@@ -38,7 +38,7 @@ type MapNode struct {
 	ClientAddr string
 	PeerAddr   string
 	HTTPAddr   string
-	EtcdAddr   string // for etcd clients: HOST:PORT,HOST:PORT=KEYSPACE
+	EtcdAddr   string // etcd API addresses: HOST:PORT,HOST:PORT=KEYSPACE
 	Version    string
 	// FeatureLevel is the highest level that the node's binary supports.
 	FeatureLevel int
@@ -77,7 +77,8 @@ func (a *Admin) LatestClusterMap(ctx context.Context) (*Map, error) {
 	return a.addLeaders(a.newMap(a.client.cluster.GetNewestMap(ctx)))
 }
 
-// addLeaders adds the leaders that the client remembers, because a node knows only those of its own replicas.
+// addLeaders adds the leaders that the client has cached, because a node only knows the leaders of the shards that it
+// hosts.
 func (a *Admin) addLeaders(m *Map, err error) (*Map, error) {
 	if err != nil {
 		return nil, err
@@ -96,6 +97,7 @@ func (a *Admin) newMap(resp *kvdpb.GetMapResponse, err error) (*Map, error) {
 	if err != nil {
 		return nil, &Error{Op: "map", Err: err}
 	}
+
 	pb := resp.GetMap()
 	m := &Map{
 		Epoch:        pb.Epoch,
@@ -106,6 +108,7 @@ func (a *Admin) newMap(resp *kvdpb.GetMapResponse, err error) (*Map, error) {
 		Generation:   pb.Generation,
 		MetaReplicas: pb.MetaReplicas,
 	}
+
 	for _, n := range pb.Nodes {
 		m.Nodes = append(m.Nodes, MapNode{
 			ID:           n.Id,
@@ -118,6 +121,7 @@ func (a *Admin) newMap(resp *kvdpb.GetMapResponse, err error) (*Map, error) {
 			TLS:          n.Tls,
 		})
 	}
+
 	copy(m.Owners[:], resp.SlotOwners)
 	slots := slot.CountByShard(resp.SlotOwners)
 	m.Spaces = spacesOf(pb, &m.Owners)
@@ -131,6 +135,7 @@ func (a *Admin) newMap(resp *kvdpb.GetMapResponse, err error) (*Map, error) {
 			Leaving:  s.Leaving,
 		})
 	}
+
 	for _, l := range resp.Leaders {
 		m.Leaders[l.Shard] = l.Node
 	}

@@ -34,7 +34,7 @@ type Member struct {
 	// Replicas that are complete, and how many the node should have.
 	Replicas, Wanted int
 	Leads            int    // number of shards that the node leads
-	Bytes            uint64 // of its data files
+	Bytes            uint64 // size of the node's data files
 	// Replicas, Wanted and Leads include the meta shard, which has the cluster map. These are its part: 0 or 1. They are 0
 	// while a node of an earlier release leads the meta shard.
 	MetaReplicas, MetaWanted, MetaLeads int
@@ -47,7 +47,7 @@ type Member struct {
 // Move is a change in progress: of a shard's replicas, or of slots that move to another shard.
 type Move struct {
 	Shard uint32 // 0: the meta shard, which has the cluster map
-	// From and To are the nodes that lose and get a replica. Either may be empty.
+	// The replica moves from node From to node To. Either may be empty.
 	From, To string
 	// ToShard gets the given number of Slots from Shard. It is 0 if a replica moves.
 	ToShard uint32
@@ -72,6 +72,7 @@ func (a *Admin) Members(ctx context.Context) (Members, error) {
 	if err != nil {
 		return Members{}, err
 	}
+
 	m := Members{Open: newMoves(state.GetOpen()), Policy: newPolicy(state.GetPolicy()), ShardAdvice: state.GetShardAdvice()}
 	for _, n := range state.GetNodes() {
 		m.Nodes = append(m.Nodes, Member{
@@ -92,9 +93,9 @@ func (a *Admin) Members(ctx context.Context) (Members, error) {
 	return m, nil
 }
 
-func newMoves(all []*kvdpb.OpenWork) []Move {
-	out := make([]Move, len(all))
-	for i, w := range all {
+func newMoves(work []*kvdpb.OpenWork) []Move {
+	out := make([]Move, len(work))
+	for i, w := range work {
 		out[i] = Move{
 			Shard:   w.Shard,
 			From:    w.From,
@@ -154,7 +155,7 @@ func (a *Admin) SetNodeState(ctx context.Context, state NodeState, dryRun bool, 
 // It returns ErrRefused if any other node runs an earlier release than the rest. See SetNodeState for other errors.
 func (a *Admin) FinishUpgrade(ctx context.Context, without ...string) (level int, err error) {
 	err = a.queryCluster(ctx, "finish upgrade", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-		// A node raises the level to that of its own release, so an outdated node would report success.
+		// A node raises the level only as far as its own release supports, so an outdated node would report success.
 		known, err := cl.GetMap(ctx, &kvdpb.GetMapRequest{Header: h})
 		if err != nil {
 			return nil, err
@@ -169,22 +170,21 @@ func (a *Admin) FinishUpgrade(ctx context.Context, without ...string) (level int
 	return level, err
 }
 
-// isOutdated reports whether the release of a node has a lower feature level than that of another node, not counting lost
-// ones.
+// isOutdated reports whether a node supports a lower feature level than another node, not counting lost ones.
 func isOutdated(m *kvdpb.ClusterMap, node string, lost []string) bool {
-	var own, newest uint32
+	var nodeLevel, newest uint32
 	for _, n := range m.GetNodes() {
 		if n.Id == node {
-			own = n.FeatureLevel
+			nodeLevel = n.FeatureLevel
 		}
 		if !slices.Contains(lost, n.Id) {
 			newest = max(newest, n.FeatureLevel)
 		}
 	}
-	return own < newest
+	return nodeLevel < newest
 }
 
-// queryCluster makes an RPC of the Cluster service, which any node can answer.
+// queryCluster makes a Cluster service RPC, which any node can serve.
 func (a *Admin) queryCluster(
 	ctx context.Context, op string, rpc func(context.Context, kvdpb.ClusterClient, *kvdpb.Header) (*kvdpb.ResponseHeader, error),
 ) error {

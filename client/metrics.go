@@ -41,25 +41,27 @@ type Outage struct {
 // Metrics returns the last hour of the named time series from all nodes, or all series if no names are given. It works
 // without a quorum. Nodes that do not respond within Config.AttemptTimeout are reported in the result. It returns the
 // same errors as Status.
-func (a *Admin) Metrics(ctx context.Context, figures ...string) ([]NodeMetrics, error) {
+func (a *Admin) Metrics(ctx context.Context, names ...string) ([]NodeMetrics, error) {
 	const op = "samples"
 	m, err := a.ClusterMap(ctx)
 	if err != nil {
 		return nil, &Error{Op: op, Err: errors.Unwrap(err)}
 	}
-	all := make([]NodeMetrics, len(m.Nodes))
-	failed := a.queryNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
-		resp, err := cl.GetSamples(ctx, &kvdpb.GetSamplesRequest{Header: a.client.cluster.Header(0), Figures: figures})
-		all[i] = newNodeMetrics(resp)
+
+	metrics := make([]NodeMetrics, len(m.Nodes))
+	errs := a.queryNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
+		resp, err := cl.GetSamples(ctx, &kvdpb.GetSamplesRequest{Header: a.client.cluster.Header(0), Figures: names})
+		metrics[i] = newNodeMetrics(resp)
 		return resp.GetHeader(), err
 	})
-	for i, err := range failed {
+
+	for i, err := range errs {
 		if isAccessError(err) {
 			return nil, &Error{Op: op, Err: err}
 		}
-		all[i].Node, all[i].Err = m.Nodes[i].ID, err
+		metrics[i].Node, metrics[i].Err = m.Nodes[i].ID, err
 	}
-	return all, nil
+	return metrics, nil
 }
 
 func newNodeMetrics(resp *kvdpb.GetSamplesResponse) NodeMetrics {

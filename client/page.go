@@ -53,6 +53,7 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 	if o.limit == 0 {
 		o.limit = DefaultPageSize
 	}
+
 	sum := o.fingerprint()
 	var revisions map[uint32]uint64
 	if o.pageToken != "" {
@@ -68,6 +69,7 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 			o.from = tok.lastKey + "\x00"
 		}
 	}
+
 	shards := 0
 	if o.pageQuota != nil {
 		groups, err := c.groupsFor(ctx, c.cluster.NewRetry(ctx), o.span())
@@ -79,11 +81,13 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 			return Page{}, err
 		}
 	}
+
 	s, err := c.scan(ctx, o, revisions)
 	if err != nil {
 		return Page{}, err
 	}
 	defer s.close()
+
 	var page Page
 	for size := 0; s.returnedKeys < o.limit && size < maxPageBytes; {
 		kv, err := s.next()
@@ -93,6 +97,7 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 		if kv == nil {
 			break
 		}
+
 		page.KVs = append(page.KVs, newKeyValue(kv, ""))
 		size += len(kv.Key) + len(kv.Value)
 		if o.pageQuota != nil {
@@ -101,6 +106,7 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 			}
 		}
 	}
+
 	more, err := s.hasMoreKeys()
 	if err != nil {
 		return Page{}, err
@@ -117,8 +123,8 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 // because the token has the revisions.
 func (o *rangeOptions) fingerprint() uint32 {
 	var flags byte
-	for i, on := range []bool{o.reverse, o.keysOnly, o.Stale} {
-		if on {
+	for i, set := range []bool{o.reverse, o.keysOnly, o.Stale} {
+		if set {
 			flags |= 1 << i
 		}
 	}
@@ -181,14 +187,15 @@ func parsePageToken(text string, sum uint32) (pageToken, error) {
 	if err != nil || len(b) < 1+4+4 {
 		return pageToken{}, errCorruptToken
 	}
-	b, check := b[:len(b)-4], binary.BigEndian.Uint32(b[len(b)-4:])
-	if crc32.Checksum(b, castagnoli) != check || b[0] != pageTokenVersion {
+	b, checksum := b[:len(b)-4], binary.BigEndian.Uint32(b[len(b)-4:])
+	if crc32.Checksum(b, castagnoli) != checksum || b[0] != pageTokenVersion {
 		return pageToken{}, errCorruptToken
 	}
 	if binary.BigEndian.Uint32(b[1:]) != sum {
 		return pageToken{}, &explainedError{Kind: ErrInvalid, Message: "the page token is for a different range: use the same options " +
 			"as for the previous page"}
 	}
+
 	b = b[5:]
 	size, n := binary.Uvarint(b)
 	if n <= 0 || size > uint64(len(b)-n) {
@@ -196,6 +203,7 @@ func parsePageToken(text string, sum uint32) (pageToken, error) {
 	}
 	b = b[n:]
 	t := pageToken{lastKey: string(b[:size]), revisions: make(map[uint32]uint64)}
+
 	for b = b[size:]; len(b) > 0; {
 		id, n := binary.Uvarint(b)
 		if n <= 0 || id > 1<<32-1 {

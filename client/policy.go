@@ -37,7 +37,7 @@ const Never time.Duration = math.MaxInt64
 // restores the default.
 type PolicyChange struct {
 	Replicas    *int
-	HealAfter   *time.Duration // at least 10 seconds, or Never
+	HealAfter   *time.Duration // must be at least 10 seconds, or Never
 	Steps       *int
 	Paused      *bool
 	RequestJoin *bool
@@ -52,6 +52,7 @@ func (a *Admin) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool)
 	if change.negative() {
 		return Policy{}, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "policy values must not be negative"}}
 	}
+
 	req := &kvdpb.SetPolicyRequest{DryRun: dryRun, Change: &kvdpb.PolicyChange{
 		Replicas:    optionalUint32(change.Replicas),
 		HealAfterMs: healAfterMs(change.HealAfter),
@@ -60,6 +61,7 @@ func (a *Admin) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool)
 		AskToJoin:   change.RequestJoin,
 		AutoShards:  change.AutoShards,
 	}}
+
 	var resp *kvdpb.SetPolicyResponse
 	err := a.queryCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		var err error
@@ -67,9 +69,10 @@ func (a *Admin) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool)
 		resp, err = cl.SetPolicy(ctx, req)
 		return resp.GetHeader(), err
 	})
+
 	if err == nil && change.AutoShards != nil && *change.AutoShards != resp.GetPolicy().GetAutoShards() {
-		const why = "the node runs an earlier release and ignored the auto-shards setting: upgrade all nodes, then run `kvctl upgrade finish`"
-		err = &Error{Op: op, Err: &explainedError{Kind: ErrRefused, Message: why}}
+		const msg = "the node runs an earlier release and ignored the auto-shards setting: upgrade all nodes, then run `kvctl upgrade finish`"
+		err = &Error{Op: op, Err: &explainedError{Kind: ErrRefused, Message: msg}}
 	}
 	return newPolicy(resp.GetPolicy()), newMoves(resp.GetWork()), err
 }
@@ -78,7 +81,7 @@ func (p *PolicyChange) negative() bool {
 	return (p.Replicas != nil && *p.Replicas < 0) || (p.HealAfter != nil && *p.HealAfter < 0) || (p.Steps != nil && *p.Steps < 0)
 }
 
-// optionalUint32 converts a number for the protocol. The cluster refuses numbers that are too high.
+// optionalUint32 converts a number for the protocol. The cluster rejects numbers that are too high.
 func optionalUint32(n *int) *uint32 {
 	if n == nil {
 		return nil

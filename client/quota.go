@@ -52,18 +52,19 @@ func (a *Admin) Quotas(ctx context.Context) ([]Quota, error) {
 	if err != nil {
 		return nil, err
 	}
-	all := make([]Quota, len(resp.Quotas))
-	for i, use := range resp.Quotas {
-		q := use.GetQuota()
-		all[i] = Quota{
+
+	quotas := make([]Quota, len(resp.Quotas))
+	for i, usage := range resp.Quotas {
+		q := usage.GetQuota()
+		quotas[i] = Quota{
 			Prefix:    string(q.GetPrefix()),
 			Keys:      q.GetKeys(),
 			Bytes:     q.GetBytes(),
-			UsedKeys:  use.Keys,
-			UsedBytes: use.Bytes,
-			Full:      use.Full,
-			Counting:  use.Counting,
+			UsedKeys:  usage.Keys,
+			UsedBytes: usage.Bytes,
+			Full:      usage.Full,
+			Counting:  usage.Counting,
 		}
 	}
-	return all, nil
+	return quotas, nil
 }

@@ -37,11 +37,13 @@ func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(Key
 	if o.pageToken != "" {
 		return &explainedError{Kind: ErrInvalid, Message: "a page token is only valid with RangePage"}
 	}
+
 	s, err := c.scan(ctx, o, nil)
 	if err != nil {
 		return err
 	}
 	defer s.close()
+
 	for s.returnedKeys < o.limit || o.limit == 0 {
 		kv, err := s.next()
 		if err != nil {
@@ -57,6 +59,7 @@ func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(Key
 			return nil
 		}
 	}
+
 	if o.info == nil {
 		return nil
 	}
@@ -75,18 +78,22 @@ const maxServerCountTime = time.Second
 // errors as Range.
 func (c *Client) Count(ctx context.Context, opts ...RangeOption) (CountResult, error) {
 	o := applyRangeOptions(opts)
-	o.countOnly, o.limit, o.pageToken = true, 0, ""
+	o.countOnly = true
+	o.limit = 0
+	o.pageToken = ""
+
 	var res CountResult
 	s, err := c.scan(ctx, &o, nil)
 	if err == nil {
 		defer s.close()
-		for kv := new(kvdpb.KeyValue); kv != nil && err == nil; { // there are no keys, so the first call reads all answers
+		for kv := new(kvdpb.KeyValue); kv != nil && err == nil; { // there are no keys, so the first call consumes all responses
 			kv, err = s.next()
 		}
 	}
 	if err != nil {
 		return res, &Error{Op: "count", Key: o.errorKey(), Err: c.clusterWideError(ctx, o.span(), err)}
 	}
+
 	res = CountResult{Count: uint64(s.returnedKeys), RangeInfo: s.info}
 	for _, src := range s.sources {
 		res.Count += src.count
@@ -116,18 +123,18 @@ func (o *rangeOptions) errorKey() string {
 // the last key that it has returned.
 type scan struct {
 	client     *Client
-	ctx        context.Context //nolint:containedctx // of the caller
+	ctx        context.Context //nolint:containedctx // the caller's context
 	opts       rangeOptions    // options for the rest of the range
 	span       span            // the rest of the range
 	revisions  map[uint32]uint64
-	limit      int            // for the whole range
-	retry      *cluster.Retry // for restarts after slots have moved
+	limit      int            // key limit for the whole range
+	retry      *cluster.Retry // paces restarts after slots have moved
 	began      time.Time
 	restarted  bool
 	contended  bool // batched reads have failed with errContended
 	neededSpan span // the part of span that the last batched round had to validate
 
-	fetchCtx         context.Context    //nolint:containedctx // of the running fetches
+	fetchCtx         context.Context    //nolint:containedctx // shared by the running fetches
 	cancel           context.CancelFunc // cancels fetches; nil if none are running
 	detachFromClient func() bool        // stops the cancellation by the client's context
 	fetches          sync.WaitGroup
@@ -150,8 +157,8 @@ type shardSource struct {
 	revision  uint64
 	responded bool
 	more      bool
-	replaced  bool   // by sources for the parts of its group
-	count     uint64 // with countOnly: how many keys the shard has counted
+	replaced  bool   // superseded by sources for the parts of its group
+	count     uint64 // keys that the shard has counted, if countOnly is set
 }
 
 // scan starts to read a range. revisions has the revision at which to read each shard. If it is empty, all shards are
@@ -234,8 +241,8 @@ func (s *scan) beginAtOneInstant(groups []slotGroup) error {
 	}
 
 	return c.readAtOneInstant(s.ctx, s.retry.Deadline, multiShardRead{
-		readAt: func(at uint64, set *readSet) error {
-			if err := s.startFetches(set.groups, func(slotGroup) uint64 { return at }); err != nil {
+		readAt: func(rev uint64, set *readSet) error {
+			if err := s.startFetches(set.groups, func(slotGroup) uint64 { return rev }); err != nil {
 				return err
 			}
 			groups, kvs, err := s.awaitResponses()
@@ -274,22 +281,24 @@ func (s *scan) readRevision(g slotGroup) uint64 {
 }
 
 // startFetches starts to read each group at a revision. 0 means now.
-func (s *scan) startFetches(groups []slotGroup, at func(slotGroup) uint64) error {
+func (s *scan) startFetches(groups []slotGroup, revisionOf func(slotGroup) uint64) error {
 	c := s.client
 	if err := c.cluster.BeginOperation(s.ctx); err != nil {
 		return err
 	}
+
 	if s.lastKey == nil {
 		s.info = RangeInfo{}
 	}
 	s.fetchCtx, s.cancel = context.WithCancel(s.ctx)
 	s.detachFromClient = context.AfterFunc(c.cluster.Context(), s.cancel)
+
 	shares := len(groups)
 	if s.contended && s.opts.onlyReturnedKeys { // spanOfLimit needs enough keys, and one shard may have all of them
 		shares = 1
 	}
 	for _, g := range groups {
-		s.addSource(c.newFetch(g, &s.opts, s.span, at(g), shares))
+		s.addSource(c.newFetch(g, &s.opts, s.span, revisionOf(g), shares))
 	}
 	return nil
 }
@@ -313,6 +322,7 @@ func (s *scan) followSlots(src *shardSource) error {
 	case s.opts.countOnly && src.responded && time.Since(s.began) > maxServerCountTime:
 		return f.err
 	}
+
 	if src.responded {
 		src.group.unownedSince = time.Time{}
 	}
@@ -320,6 +330,7 @@ func (s *scan) followSlots(src *shardSource) error {
 	if len(groups) == 0 {
 		return f.err
 	}
+
 	src.replaced, src.count = true, 0
 	for _, g := range groups {
 		next := f.continueWith(g)
@@ -340,7 +351,12 @@ func (s *scan) close() {
 	s.fetches.Wait()
 	s.detachFromClient()
 	s.client.cluster.EndOperation()
-	s.cancel, s.sources, s.byNextKey.list, s.lastSource, s.loaded = nil, nil, nil, nil, 0
+
+	s.cancel = nil
+	s.sources = nil
+	s.byNextKey.list = nil
+	s.lastSource = nil
+	s.loaded = 0
 }
 
 // restart continues with a newer map, after the last key that was returned.
@@ -351,6 +367,7 @@ func (s *scan) restart(moved error) error {
 		if err := s.retry.Restart(moved); err != nil {
 			return err
 		}
+
 		switch {
 		case s.lastKey == nil:
 		case s.opts.reverse:
@@ -365,6 +382,7 @@ func (s *scan) restart(moved error) error {
 		if s.limit > 0 {
 			s.opts.limit = max(s.limit-s.returnedKeys, 1) // 1 to find out whether there are more keys
 		}
+
 		moved = s.begin()
 		if !cluster.IsErrSlotsMoved(moved) {
 			return moved
@@ -417,6 +435,7 @@ func (s *scan) loadNextKeys() error {
 			heap.Pop(&s.byNextKey)
 		}
 	}
+
 	for ; s.loaded < len(s.sources); s.loaded++ { // followSlots may add sources meanwhile
 		src := s.sources[s.loaded]
 		if err := s.fillSource(src); err != nil {

@@ -65,8 +65,8 @@ var errorsByCourse = map[kvdpb.Course]struct {
 	kvdpb.Course_COURSE_UNKNOWN: {cluster.MaybeExecuted, ErrInternal},
 }
 
-// isAccessError reports whether a node refused the caller because of its login or rights. All other nodes would do
-// the same.
+// isAccessError reports whether a node denied a request because of the caller's credentials or permissions. All other
+// nodes would do the same.
 func isAccessError(err error) bool {
 	return errors.Is(err, ErrDenied) || errors.Is(err, ErrUnauthenticated)
 }

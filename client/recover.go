@@ -85,7 +85,8 @@ type TornTxn struct {
 func (a *Admin) PlanRecovery(ctx context.Context) (*RecoveryPlan, error) {
 	plan := new(kvdpb.RecoveryPlan)
 	var copies []DataCopy
-	for range 2 { // with the first plan, the nodes find the transactions that it leaves partially committed
+	// In the second pass, the nodes find the transactions that the first plan leaves partially committed.
+	for range 2 {
 		survivors, err := a.inspectNodes(ctx, plan)
 		var resp *kvdpb.PlanResponse
 		if err == nil {
@@ -97,6 +98,7 @@ func (a *Admin) PlanRecovery(ctx context.Context) (*RecoveryPlan, error) {
 		if err != nil {
 			return nil, &Error{Op: "plan a recovery", Err: err}
 		}
+
 		plan = resp.Plan
 		copies = knownCopies(survivors)
 		if len(plan.GetShards()) == 0 {
@@ -140,24 +142,26 @@ const recoveryRetryPause = 100 * time.Millisecond
 func (a *Admin) Recover(ctx context.Context, plan *RecoveryPlan) error {
 	ctx, cancel := context.WithDeadline(ctx, a.client.cluster.Deadline(ctx))
 	defer cancel()
+
 	for mayHaveBegun := false; ; {
 		begun, err := a.tryRecovery(ctx, plan.toProto())
 		mayHaveBegun = mayHaveBegun || begun
-		refused := errors.Is(err, ErrRefused)
-		if refused && mayHaveBegun {
+		rejected := errors.Is(err, ErrRefused)
+		if rejected && mayHaveBegun {
 			err = &explainedError{
 				Kind: ErrUnavailable,
 				Message: fmt.Sprintf("the recovery may have begun: start the surviving nodes and retry with the same plan. Create a new plan "+
 					"only if they are lost too (%v)", err),
 			}
 		}
+
 		if err == nil {
 			err = a.checkLeaders(ctx, plan)
 		}
 		if err == nil {
 			return nil
 		}
-		if refused || notify.Pause(ctx, recoveryRetryPause) != nil {
+		if rejected || notify.Pause(ctx, recoveryRetryPause) != nil {
 			return &Error{Op: "recover", Err: err}
 		}
 	}
@@ -200,41 +204,43 @@ func (a *Admin) checkLeaders(ctx context.Context, plan *RecoveryPlan) error {
 	return nil
 }
 
-// survivor is a node that answers, with what it has.
+// survivor is a reachable node and its inspection result.
 type survivor struct {
 	node       *cluster.Node
 	inspection *kvdpb.Inspection
 }
 
 func inspections(survivors []survivor) []*kvdpb.Inspection {
-	all := make([]*kvdpb.Inspection, len(survivors))
+	out := make([]*kvdpb.Inspection, len(survivors))
 	for i, r := range survivors {
-		all[i] = r.inspection
+		out[i] = r.inspection
 	}
-	return all
+	return out
 }
 
-// inspectNodes asks all nodes which replicas they have, and returns those that answer. It fails if none does. If plan
-// is not empty, the nodes also look for transactions that it would leave partially committed.
+// inspectNodes queries all nodes for their replicas, and returns the nodes that respond. It fails if none does. If plan is
+// not empty, the nodes also look for transactions that it would leave partially committed.
 func (a *Admin) inspectNodes(ctx context.Context, plan *kvdpb.RecoveryPlan) ([]survivor, error) {
 	if _, err := a.client.cluster.WaitForTable(ctx, time.Until(a.client.cluster.Deadline(ctx))); err != nil {
 		return nil, err
 	}
-	all := a.client.cluster.AllNodes()
-	answers := make([]*kvdpb.Inspection, len(all))
-	errs := cluster.QueryAll(all, func(i int, n *cluster.Node) error {
+
+	nodes := a.client.cluster.AllNodes()
+	responses := make([]*kvdpb.Inspection, len(nodes))
+	errs := cluster.QueryAll(nodes, func(i int, n *cluster.Node) error {
 		return a.queryRecovery(ctx, n, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
-			answers[i], err = cl.Inspect(ctx, &kvdpb.InspectRequest{Header: a.client.cluster.Header(0), Plan: plan})
+			responses[i], err = cl.Inspect(ctx, &kvdpb.InspectRequest{Header: a.client.cluster.Header(0), Plan: plan})
 			return err
 		})
 	})
+
 	var survivors []survivor
-	for i, has := range answers {
+	for i, inspection := range responses {
 		switch {
 		case errors.Is(errs[i], ErrRefused):
 			return nil, errs[i]
-		case errs[i] == nil && !slices.ContainsFunc(survivors, func(r survivor) bool { return r.inspection.Node == has.Node }):
-			survivors = append(survivors, survivor{all[i], has})
+		case errs[i] == nil && !slices.ContainsFunc(survivors, func(r survivor) bool { return r.inspection.Node == inspection.Node }):
+			survivors = append(survivors, survivor{nodes[i], inspection})
 		}
 	}
 	if len(survivors) == 0 {
@@ -270,6 +276,7 @@ func newRecoveryPlan(pb *kvdpb.RecoveryPlan) *RecoveryPlan {
 		Revision:   pb.GetRevision(),
 		Epoch:      pb.GetEpoch(),
 	}
+
 	for i, n := range pb.GetLost() {
 		p.LostNodes[i] = LostNode{n.Node, n.Incarnation}
 	}
@@ -287,6 +294,7 @@ func newRecoveryPlan(pb *kvdpb.RecoveryPlan) *RecoveryPlan {
 			LastIndex: s.LastIndex,
 		}
 	}
+
 	for i, t := range pb.GetTorn() {
 		p.Torn[i] = TornTxn{ID: t.Id}
 		for _, key := range t.Keys {

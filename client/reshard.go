@@ -27,6 +27,7 @@ func (a *Admin) Reshard(ctx context.Context, change ShardChange, dryRun bool) (a
 	if change.Add < 0 || (change.Add == 0 && len(change.Remove) == 0 && !change.Rebalance) {
 		return nil, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "specify shards to add or remove, or request a rebalance"}}
 	}
+
 	req := &kvdpb.SetShardsRequest{
 		Add:       uint32(min(change.Add, math.MaxInt32)),
 		Remove:    change.Remove,
@@ -34,14 +35,16 @@ func (a *Admin) Reshard(ctx context.Context, change ShardChange, dryRun bool) (a
 		DryRun:    dryRun,
 		Request:   rand.Uint64() | 1,
 	}
+
 	var resp *kvdpb.SetShardsResponse
-	sent := false // a node may have got the request
+	sent := false // a node may have received the request
 	err = a.queryCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		var err error
 		req.Header, sent = h, true
 		resp, err = cl.SetShards(ctx, req)
 		return resp.GetHeader(), err
 	})
+
 	if sent && change.Add > 0 && !dryRun && errors.Is(err, ErrUnavailable) {
 		err = &Error{Op: op, Err: fmt.Errorf("%w: %w", ErrOutcomeUnknown, errors.Unwrap(err))}
 	}

@@ -49,16 +49,16 @@ func (e *Event) size() int {
 	return n
 }
 
-// withoutPrev removes Prev from the events. Only another watch on the same stream has asked for it.
+// withoutPrev removes Prev from the events, for when only another watch on the same stream has requested it.
 func (s eventSegment) withoutPrev() eventSegment {
 	if !s.hasPrev {
 		return s
 	}
-	own := make([]*Event, len(s.events))
+	stripped := make([]*Event, len(s.events))
 	for i, e := range s.events {
-		own[i] = &Event{KV: e.KV, Deleted: e.Deleted}
+		stripped[i] = &Event{KV: e.KV, Deleted: e.Deleted}
 	}
-	return newSegment(own)
+	return newSegment(stripped)
 }
 
 // inSlots returns the events whose keys are in the slots. There may be none.
@@ -75,14 +75,15 @@ func mergeSegments(segments []eventSegment) []*Event {
 	case 1:
 		return segments[0].events
 	}
+
 	n := 0
 	for _, s := range segments {
 		n += len(s.events)
 	}
-	all := make([]*Event, 0, n)
+	merged := make([]*Event, 0, n)
 	for _, s := range segments {
-		all = append(all, s.events...)
+		merged = append(merged, s.events...)
 	}
-	slices.SortStableFunc(all, func(a, b *Event) int { return cmp.Compare(a.KV.ModRevision, b.KV.ModRevision) })
-	return all
+	slices.SortStableFunc(merged, func(a, b *Event) int { return cmp.Compare(a.KV.ModRevision, b.KV.ModRevision) })
+	return merged
 }

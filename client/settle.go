@@ -15,8 +15,8 @@ type OutcomeUnknownError struct {
 
 	unsettled         *cluster.UnsettledWrite
 	errIfComparesFail error        // error of the write if the compares of its transaction do not hold; nil if that is no error
-	incrementSum      int64        // for an increment that the client has computed
-	sumIsRecorded     bool         // for an increment that the shard computes
+	incrementSum      int64        // result of an increment that the client has computed
+	sumIsRecorded     bool         // the write is an increment that the shard computes
 	fenced            *fencedWrite // nil for other writes
 }
 
@@ -67,6 +67,7 @@ func (e *OutcomeUnknownError) Settle(ctx context.Context) (Settled, error) {
 	if resp.Void {
 		return Settled{}, nil
 	}
+
 	r := resp.GetResult()
 	s := Settled{
 		Executed:  true,
@@ -83,6 +84,7 @@ func (e *OutcomeUnknownError) Settle(ctx context.Context) (Settled, error) {
 	if e.unsettled.LockHasOwnLease { // the token of a new lock request is its revision, and resp.Token has the lease
 		s.Token = s.Revision
 	}
+
 	switch {
 	case r.GetError() != nil:
 		_, s.Err = classifyNodeError(r.Error)

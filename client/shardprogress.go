@@ -12,14 +12,14 @@ import (
 // joins (see kvdpb.WatchResponse), and ends with the last one.
 //
 // A node reports the progress of a shard with each event. A watch that waits for an idle shard has to request it. At
-// most one request of a shard is open, because the node may answer only the latest.
+// most one request per shard is outstanding, because the node may respond only to the latest.
 type shardProgress struct {
 	shard            uint32
 	completeRevision atomic.Uint64 // the watches that have joined were sent all changes up to this revision
 
 	// The stream's mu guards the fields below.
 	watchCount           int                    // number of watches that have joined
-	waitingSubs          map[*subscription]bool // to wake when completeRevision rises; true: also for the present revision
+	waitingSubs          map[*subscription]bool // woken when completeRevision rises; if true, also by the present revision
 	wantedRevision       uint64                 // highest revision for which a watch waits
 	wantsPresentRevision bool                   // a watch waits for the present revision, as of a later time than requestedAt
 	openRequest          *kvdpb.WatchAdvance    // the open request; nil: none
@@ -51,7 +51,7 @@ func (s *watchStream) remove(sub *subscription) {
 		return
 	}
 	delete(s.progressByShard, p.shard)
-	if p.openRequest.GetAll() { // the node may not answer it any more
+	if p.openRequest.GetAll() { // the node may never respond to it
 		s.finishRequest(p)
 	}
 }
@@ -59,29 +59,32 @@ func (s *watchStream) remove(sub *subscription) {
 // awaitProgress wakes the watcher of a watch that has joined when its shard is complete up to a revision, or with 0, up
 // to the present one. It requests that progress from the node. If the watch has ended, awaitProgress does nothing,
 // because the watcher is woken to start another one.
-func (s *watchStream) awaitProgress(sub *subscription, at uint64) {
+func (s *watchStream) awaitProgress(sub *subscription, rev uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.subs[sub.id] != sub {
 		return
 	}
+
 	p := sub.progress
 	complete := p.completeRevision.Load()
-	if at == 0 && s.combinesProgress && sub.part.watcher.opts.progressInterval == 0 {
+	if rev == 0 && s.combinesProgress && sub.part.watcher.opts.progressInterval == 0 {
 		// The node reports the progress of a shard before it drops history, so usually no request is needed. But an
 		// idle shard drops none, and its progress must not fall far behind. If slots move, the watch starts again in
 		// all shards at the lowest revision.
-		at = s.client.cluster.Revision()
-		if at <= complete+revision.FromDuration(defaultProgressInterval) {
+		rev = s.client.cluster.Revision()
+		if rev <= complete+revision.FromDuration(defaultProgressInterval) {
 			return
 		}
 	}
-	present := at == 0
-	if !present && at <= complete {
+
+	present := rev == 0
+	if !present && rev <= complete {
 		return // reached since the watcher has checked
 	}
+
 	p.waitingSubs[sub] = p.waitingSubs[sub] || present
-	p.wantedRevision, p.wantsPresentRevision = max(p.wantedRevision, at), p.wantsPresentRevision || present
+	p.wantedRevision, p.wantsPresentRevision = max(p.wantedRevision, rev), p.wantsPresentRevision || present
 	s.requestProgress(p, false)
 }
 
@@ -100,22 +103,23 @@ func (s *watchStream) awaitPresent(sub *subscription) {
 // requestProgress sends the request for which the watches of a shard wait, unless one is open. Unless alone is true, it
 // requests the progress of all shards together, if the node supports that. The caller holds mu.
 func (s *watchStream) requestProgress(p *shardProgress, alone bool) {
-	at, all := p.wantedRevision, false
+	rev, allShards := p.wantedRevision, false
 	switch {
 	case p.openRequest != nil:
 		return
 	case p.wantsPresentRevision: // before the next case, because watches may wait for some revision all the time
-		at, p.wantsPresentRevision = 0, false
-	case at <= p.completeRevision.Load():
+		rev, p.wantsPresentRevision = 0, false
+	case rev <= p.completeRevision.Load():
 		return
 	case s.combinesProgress && !alone:
 		if s.combinedRequested {
 			return
 		}
-		s.combinedRequested, all = true, true
+		s.combinedRequested, allShards = true, true
 	}
+
 	s.lastID++
-	p.openRequest, p.requestedAt = &kvdpb.WatchAdvance{Id: s.lastID, Revision: at, All: all}, time.Now()
+	p.openRequest, p.requestedAt = &kvdpb.WatchAdvance{Id: s.lastID, Revision: rev, All: allShards}, time.Now()
 	s.enqueue(s.client.cluster.Header(p.shard), &kvdpb.WatchRequest{Request: &kvdpb.WatchRequest_Advance{Advance: p.openRequest}})
 }
 
@@ -134,31 +138,32 @@ func (s *watchStream) finishRequest(p *shardProgress) {
 	}
 }
 
-// updateProgress records the progress of the response's own shard, and returns the watches to wake. If the response
-// has the present revision of the shard, presentAskedAt is when that was requested; else it is zero. The caller holds
+// updateProgress records the progress of the response's own shard, and returns the watches to wake. If the response has
+// the present revision of the shard, presentRequestedAt is when that was requested; otherwise it is zero. The caller holds
 // mu.
-func (s *watchStream) updateProgress(resp *kvdpb.WatchResponse) (woken []*subscription, presentAskedAt time.Time) {
+func (s *watchStream) updateProgress(resp *kvdpb.WatchResponse) (woken []*subscription, presentRequestedAt time.Time) {
 	p := s.progressByShard[resp.Header.GetShard()]
 	if p == nil {
 		return nil, time.Time{}
 	}
-	risen := !resp.CatchingUp && p.raiseCompleteRevision(resp.Complete)
-	answered := p.openRequest != nil && resp.Advanced >= p.openRequest.Id
-	hasPresent := answered && p.openRequest.Revision == 0
+
+	advanced := !resp.CatchingUp && p.raiseCompleteRevision(resp.Complete)
+	responded := p.openRequest != nil && resp.Advanced >= p.openRequest.Id
+	hasPresent := responded && p.openRequest.Revision == 0
 	if hasPresent {
-		presentAskedAt = p.requestedAt
+		presentRequestedAt = p.requestedAt
 	}
-	if risen || hasPresent {
+	if advanced || hasPresent {
 		woken = p.takeWaiting(nil, hasPresent)
 	}
-	if answered {
+	if responded {
 		s.finishRequest(p)
 	}
-	return woken, presentAskedAt
+	return woken, presentRequestedAt
 }
 
 // updateOtherShards records the progress of other shards than the response's own, and returns the watches to wake. It
-// runs before the events are passed on: if a watch was only waiting for these shards, it can return the events at once.
+// runs before the events are passed on, so that a watch that was only waiting for these shards returns them immediately.
 func (s *watchStream) updateOtherShards(resp *kvdpb.WatchResponse) (woken []*subscription) {
 	if len(resp.Also) == 0 {
 		return nil

@@ -62,19 +62,21 @@ func forEachShard(shards []*cluster.Shard, work func(sh *cluster.Shard, stopped 
 		defer mu.Unlock()
 		return failure != nil
 	}
+
 	var wg sync.WaitGroup
-	slots := make(chan struct{}, maxConcurrentShards)
+	sem := make(chan struct{}, maxConcurrentShards)
 	for _, sh := range shards {
-		slots <- struct{}{}
+		sem <- struct{}{}
 		if stopped() {
 			break
 		}
 		wg.Go(func() {
-			defer func() { <-slots }()
+			defer func() { <-sem }()
 			err := work(sh, stopped)
 			if err == nil {
 				return
 			}
+
 			mu.Lock()
 			defer mu.Unlock()
 			if failure == nil {
@@ -86,6 +88,7 @@ func forEachShard(shards []*cluster.Shard, work func(sh *cluster.Shard, stopped 
 		})
 	}
 	wg.Wait()
+
 	if len(unknown) > 0 {
 		return unknown
 	}
@@ -107,8 +110,8 @@ func (e shardErrors) Error() string {
 
 func (e shardErrors) Unwrap() []error { return e }
 
-// queryAllLeaders asks the leaders of all shards at the same time, so that none waits for one that does not answer. The
-// error joins all failures. Each shard responds once, even if another one is removed meanwhile.
+// queryAllLeaders queries the leaders of all shards concurrently, so that an unreachable one does not delay the others.
+// The error joins all failures. Each shard responds once, even if another one is removed meanwhile.
 func (c *Client) queryAllLeaders(ctx context.Context, query func(context.Context, *cluster.Shard, cluster.ShardConn) (*kvdpb.ResponseHeader, error)) error {
 	responded := make(map[uint32]bool)
 	return c.withAllShards(ctx, func(shards []*cluster.Shard) error {
@@ -135,38 +138,41 @@ func (c *Client) queryAllLeaders(ctx context.Context, query func(context.Context
 	})
 }
 
-// pageFunc asks a shard's leader for the next page of a list.
+// pageFunc requests the next page of a list from a shard's leader.
 type pageFunc func(context.Context, cluster.ShardConn) (h *kvdpb.ResponseHeader, more bool, err error)
 
-// listOnLeaders gets a list in pages from the leaders of all shards, or with a slot only from its owner. newAsker returns
-// the pageFunc for a shard. If slots move meanwhile, listOnLeaders starts again. It calls begin at each start.
-func (c *Client) listOnLeaders(ctx context.Context, at *uint16, begin func(), newAsker func() pageFunc) error {
+// listOnLeaders fetches a paginated list from the leaders of all shards, or only from the owner of slotID if that is not
+// nil. newPager returns the pageFunc for a shard. If slots move meanwhile, listOnLeaders restarts. It calls begin at each
+// start.
+func (c *Client) listOnLeaders(ctx context.Context, slotID *uint16, begin func(), newPager func() pageFunc) error {
 	if c.cluster.Closing() {
 		return ErrClosed
 	}
 	return c.retryIfSlotsMoved(ctx, func(*cluster.Retry) error {
 		begin()
-		return c.listPages(ctx, at, newAsker)
+		return c.listPages(ctx, slotID, newPager)
 	})
 }
 
-func (c *Client) listPages(ctx context.Context, at *uint16, newAsker func() pageFunc) error {
+func (c *Client) listPages(ctx context.Context, slotID *uint16, newPager func() pageFunc) error {
 	t, err := c.cluster.WaitForTable(ctx, time.Until(c.cluster.Deadline(ctx)))
 	if err != nil {
 		return err
 	}
+
 	shards := t.ShardsWithSlots
-	if at != nil {
-		if t.ShardBySlot[*at] == nil {
+	if slotID != nil {
+		if t.ShardBySlot[*slotID] == nil {
 			return errNoOwner
 		}
-		shards = []*cluster.Shard{t.ShardBySlot[*at]}
+		shards = []*cluster.Shard{t.ShardBySlot[*slotID]}
 	}
+
 	return forEachShard(shards, func(sh *cluster.Shard, stopped func() bool) error {
-		ask := newAsker()
+		nextPage := newPager()
 		for more := true; more && !stopped(); {
-			err := c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, at cluster.ShardConn) (h *kvdpb.ResponseHeader, err error) {
-				h, more, err = ask(ctx, at)
+			err := c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (h *kvdpb.ResponseHeader, err error) {
+				h, more, err = nextPage(ctx, leader)
 				return h, err
 			})
 			if err != nil {

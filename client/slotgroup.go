@@ -17,7 +17,7 @@ import (
 // key. So it neither repeats the work of other groups, nor waits for a new map, which only the meta shard can write.
 type slotGroup struct {
 	shard *cluster.Shard
-	table *cluster.RoutingTable // from which the shard was chosen; nil: the group is a single slot, and is never split
+	table *cluster.RoutingTable // the table that shard came from; nil if the group is a single slot, which is never split
 	slots *slot.Set             // nil: all slots of the shard in table
 	// unownedSince is when a shard first reported that it lacks the slots; zero: the last one to respond owned them.
 	unownedSince time.Time
@@ -59,10 +59,12 @@ func (c *Client) splitGroup(g slotGroup, rejection *kvdpb.Error) []slotGroup {
 	if t == nil || t.ClusterEra != g.table.ClusterEra {
 		return nil
 	}
+
 	unownedSince := g.unownedSince
 	if unownedSince.IsZero() {
 		unownedSince = time.Now()
 	}
+
 	type destination struct {
 		shard uint32
 		owns  bool
@@ -77,6 +79,7 @@ func (c *Client) splitGroup(g slotGroup, rejection *kvdpb.Error) []slotGroup {
 				next.shard = sh
 			}
 		}
+
 		to := destination{next.shard.ID, owned.Has(s)}
 		if slotsByDestination[to] == nil {
 			next.shard, next.slots = next.shard.ForExplicitSlots(), new(slot.Set)

@@ -62,7 +62,7 @@ type ShardStatus struct {
 	Term       uint64
 	Applied    uint64
 	Revision   uint64
-	Keys       uint64 // in the slots that the shard owns
+	Keys       uint64 // keys in the slots that the shard owns
 	Bytes      uint64
 	BytesInUse uint64
 	Slots      int
@@ -87,8 +87,8 @@ type ReplicaStatus struct {
 	Applied            uint64 // log index
 	Committed          uint64
 	Revision           uint64
-	Keys               uint64 // stored, including those of slots that have left or are being copied
-	Bytes              uint64 // of the data file
+	Keys               uint64 // stored keys, including those in slots that have left or are being copied
+	Bytes              uint64 // size of the data file
 	BytesInUse         uint64
 	MemtableBytes      uint64
 	CheckpointRevision uint64
@@ -98,25 +98,28 @@ type ReplicaStatus struct {
 // reported as not alive. Errors: ErrUnavailable if no node returns the cluster map, ErrMixedClusters if an endpoint
 // belongs to another cluster, ErrDenied without the view permission, ErrClosed and ctx.Err().
 func (a *Admin) Status(ctx context.Context) (Status, error) {
-	own, err := a.client.cluster.GetMap(ctx)
-	m, err := a.newMap(own, err) // without the leaders that the client remembers, which may be dead
+	mapResp, err := a.client.cluster.GetMap(ctx)
+	m, err := a.newMap(mapResp, err) // without the leaders that the client remembers, which may be dead
 	if err != nil {
 		return Status{}, &Error{Op: "status", Err: errors.Unwrap(err)}
 	}
+
 	mixed := make(chan error, 1)
-	go func() { mixed <- a.client.cluster.CheckEndpoints(ctx, own) }()
-	answers := make([]*kvdpb.NodeStatusResponse, len(m.Nodes))
+	go func() { mixed <- a.client.cluster.CheckEndpoints(ctx, mapResp) }()
+
+	responses := make([]*kvdpb.NodeStatusResponse, len(m.Nodes))
 	st := Status{Epoch: m.Epoch, ClusterID: m.ClusterID, Nodes: make([]NodeStatus, len(m.Nodes)), FeatureLevel: m.FeatureLevel}
-	failed := a.queryNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
+	errs := a.queryNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
 		resp, err := cl.NodeStatus(ctx, &kvdpb.NodeStatusRequest{Header: a.client.cluster.Header(0)})
 		if err == nil {
-			answers[i] = resp
+			responses[i] = resp
 		}
 		return resp.GetHeader(), err
 	})
 	if err := <-mixed; err != nil {
 		return Status{}, &Error{Op: "status", Err: err}
 	}
+
 	for i, mn := range m.Nodes {
 		st.Nodes[i] = NodeStatus{
 			ID:           mn.ID,
@@ -125,7 +128,7 @@ func (a *Admin) Status(ctx context.Context) (Status, error) {
 			HTTPAddr:     mn.HTTPAddr,
 			Version:      mn.Version,
 			FeatureLevel: mn.FeatureLevel,
-			Err:          failed[i],
+			Err:          errs[i],
 		}
 	}
 	for _, n := range st.Nodes {
@@ -133,19 +136,20 @@ func (a *Admin) Status(ctx context.Context) (Status, error) {
 			return Status{}, &Error{Op: "status", Err: n.Err}
 		}
 	}
-	for i, resp := range answers {
+
+	for i, resp := range responses {
 		if resp != nil {
 			st.Nodes[i].merge(resp, m.FeatureLevel)
 		}
 	}
 	for _, ms := range m.Shards {
-		st.Shards = append(st.Shards, mergeShard(ms, m.Leaders[ms.ID], answers))
+		st.Shards = append(st.Shards, mergeShard(ms, m.Leaders[ms.ID], responses))
 	}
 	st.Revision = a.client.cluster.Revision()
 	return st, nil
 }
 
-// queryNodes makes one attempt at an RPC to each node of a map, all at once. It returns the error of each.
+// queryNodes makes one attempt at an RPC to each node of a map, concurrently. It returns one error per node.
 func (a *Admin) queryNodes(ctx context.Context, m *Map, rpc func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error)) []error {
 	return a.queryByName(m.nodeNames(), func(i int, n *cluster.Node) error {
 		return a.client.cluster.NewRetry(ctx).Query(n, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -181,13 +185,15 @@ func (m *Map) nodeNames() []string {
 	return names
 }
 
-// merge adds the answer of the node. used is the feature level of the cluster.
-func (n *NodeStatus) merge(resp *kvdpb.NodeStatusResponse, used int) {
+// merge adds the node's response. clusterLevel is the feature level of the cluster.
+func (n *NodeStatus) merge(resp *kvdpb.NodeStatusResponse, clusterLevel int) {
 	n.Alive = true
 	n.Version = resp.Version
-	n.NotReady, n.Warnings, n.Slow = resp.NotReady, resp.Warnings, resp.Slow
+	n.NotReady = resp.NotReady
+	n.Warnings = resp.Warnings
+	n.Slow = resp.Slow
 	n.FeatureLevel = int(resp.FeatureLevel)
-	if n.FeatureLevel < used {
+	if n.FeatureLevel < clusterLevel {
 		n.NotReady = fmt.Sprintf("its version, %s, is too old now that the cluster upgrade is finished: upgrade it to match the other nodes", n.Version)
 	}
 	n.AlivePeers = resp.AlivePeers
@@ -195,13 +201,13 @@ func (n *NodeStatus) merge(resp *kvdpb.NodeStatusResponse, used int) {
 	n.ZooKeeperConnections = int(resp.ZookeeperConnections)
 }
 
-// mergeShard merges the answers of the nodes for a shard. If several replicas claim to lead it, the one with the
+// mergeShard merges the nodes' responses for a shard. If several replicas claim to lead it, the one with the
 // highest term is the leader. leader is the one that the node with the map has reported, or "".
-func mergeShard(ms MapShard, leader string, answers []*kvdpb.NodeStatusResponse) ShardStatus {
+func mergeShard(ms MapShard, leader string, responses []*kvdpb.NodeStatusResponse) ShardStatus {
 	s := ShardStatus{ID: ms.ID, Slots: ms.Slots, Leaving: ms.Leaving}
 	var best, newest *kvdpb.ReplicaStatus // newest has the highest term of those that name a leader
 	for _, id := range ms.Replicas {
-		r := findReplica(answers, id, ms.ID)
+		r := findReplica(responses, id, ms.ID)
 		s.Replicas = append(s.Replicas, newReplicaStatus(id, r))
 		if r.GetLeader() != "" && r.GetTerm() >= newest.GetTerm() {
 			newest = r
@@ -209,29 +215,37 @@ func mergeShard(ms MapShard, leader string, answers []*kvdpb.NodeStatusResponse)
 		switch {
 		case r == nil:
 		case r.Role == roleLeader && (s.Leader == "" || r.Term > s.Term):
-			s.Leader, s.Term, best = id, r.Term, r
+			s.Leader = id
+			s.Term = r.Term
+			best = r
 		case s.Leader == "" && (best == nil || r.Applied > best.Applied):
 			best = r
 		}
 	}
+
 	for _, id := range ms.Copies {
-		if r := findReplica(answers, id, ms.ID); r != nil {
+		if r := findReplica(responses, id, ms.ID); r != nil {
 			s.Copies = append(s.Copies, newReplicaStatus(id, r))
 		}
 	}
-	for _, a := range answers {
-		for _, r := range a.GetReplicas() { // former leaders report failed calls, too
+
+	for _, resp := range responses {
+		for _, r := range resp.GetReplicas() { // former leaders report failed calls, too
 			if r.Shard == ms.ID {
 				s.FailedCalls += int(r.FailedCalls)
 				s.SlowestCall = max(s.SlowestCall, time.Duration(r.SlowestCallMs)*time.Millisecond)
 			}
 		}
 	}
-	if named := cmp.Or(newest.GetLeader(), leader); s.Leader == "" && named != "" && findReplica(answers, named, ms.ID) == nil {
+
+	if named := cmp.Or(newest.GetLeader(), leader); s.Leader == "" && named != "" && findReplica(responses, named, ms.ID) == nil {
 		s.Named = named
 	}
 	if best != nil {
-		s.Term, s.Applied, s.Revision, s.Keys = best.Term, best.Applied, best.Revision, best.Keys
+		s.Term = best.Term
+		s.Applied = best.Applied
+		s.Revision = best.Revision
+		s.Keys = best.Keys
 		if best.OwnedKeys != nil {
 			s.Keys = *best.OwnedKeys
 		}
@@ -242,12 +256,12 @@ func mergeShard(ms MapShard, leader string, answers []*kvdpb.NodeStatusResponse)
 
 const roleLeader = "leader"
 
-func findReplica(answers []*kvdpb.NodeStatusResponse, node string, shard uint32) *kvdpb.ReplicaStatus {
-	for _, a := range answers {
-		if a.GetNode() != node {
+func findReplica(responses []*kvdpb.NodeStatusResponse, node string, shard uint32) *kvdpb.ReplicaStatus {
+	for _, resp := range responses {
+		if resp.GetNode() != node {
 			continue
 		}
-		for _, r := range a.Replicas {
+		for _, r := range resp.Replicas {
 			if r.Shard == shard {
 				return r
 			}

@@ -58,19 +58,21 @@ func (a *Admin) Top(ctx context.Context) ([]NodeTop, error) {
 	if err != nil {
 		return nil, &Error{Op: op, Err: errors.Unwrap(err)}
 	}
-	all := make([]NodeTop, len(m.Nodes))
-	failed := a.queryNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
+
+	tops := make([]NodeTop, len(m.Nodes))
+	errs := a.queryNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
 		resp, err := cl.GetTop(ctx, &kvdpb.GetTopRequest{Header: a.client.cluster.Header(0)})
-		all[i] = newNodeTop(resp)
+		tops[i] = newNodeTop(resp)
 		return resp.GetHeader(), err
 	})
-	for i, err := range failed {
+
+	for i, err := range errs {
 		if isAccessError(err) {
 			return nil, &Error{Op: op, Err: err}
 		}
-		all[i].Node, all[i].Err = m.Nodes[i].ID, err
+		tops[i].Node, tops[i].Err = m.Nodes[i].ID, err
 	}
-	return all, nil
+	return tops, nil
 }
 
 func newNodeTop(resp *kvdpb.GetTopResponse) NodeTop {
@@ -81,6 +83,7 @@ func newNodeTop(resp *kvdpb.GetTopResponse) NodeTop {
 	for _, l := range resp.GetAllShards() {
 		out.AllShards = append(out.AllShards, AllShardLoad{l.Prefix, l.Others, l.RequestsPerSecond, l.Watches})
 	}
+
 	for _, w := range resp.GetUnderWay() {
 		out.UnderWay = append(out.UnderWay, InFlightRequest{
 			Op:         w.Op,

@@ -32,13 +32,15 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 	if c.cluster.Closing() {
 		return 0, &Error{Op: "transact", Err: ErrClosed}
 	}
+
 	r := c.cluster.NewRetry(ctx)
 	ctx, cancel := context.WithDeadline(ctx, r.Deadline)
 	defer cancel()
 	next := nextTx{client: c, clusterEra: r.ClusterEra, seenRevision: c.cluster.Revision()}
 	defer func() { next.latch.release(ctx) }()
+
 	for attempt := 1; ; attempt++ {
-		began := time.Now()
+		start := time.Now()
 		tx := next.newAttempt(ctx, attempt)
 		revision, err := tx.run(fn)
 		ended := ctx.Err() != nil || r.TimeLeft() <= 0 // an RPC may end at the deadline just before ctx does
@@ -56,7 +58,8 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 			next.latch = keyLatch{}
 			return revision, nil
 		}
-		latched := next.latchAfterConflict(ctx, tx, attempt, time.Since(began))
+
+		latched := next.latchAfterConflict(ctx, tx, attempt, time.Since(start))
 		if (!latched && notify.Pause(ctx, r.NextPause()) != nil) || ctx.Err() != nil {
 			return 0, tx.timeoutError(attempt)
 		}
@@ -85,7 +88,7 @@ type nextTx struct {
 	seenRevision uint64      // highest revision that the client had seen before the first attempt
 	readRevision uint64      // revision to read at; 0: chosen by the first read
 	latch        keyLatch    // keeps other transactions away from the keys
-	snapshot     *txSnapshot // at readRevision; nil: none
+	snapshot     *txSnapshot // snapshot at readRevision, or nil
 	readSpans    spanSet     // what the next read-only attempt is expected to read
 }
 

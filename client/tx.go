@@ -20,7 +20,7 @@ import (
 // its function has returned.
 type Tx struct {
 	client     *Client
-	ctx        context.Context //nolint:containedctx // of Transact
+	ctx        context.Context //nolint:containedctx // the context passed to Transact
 	clusterEra uint32
 
 	readRevision    uint64 // revision at which the attempt reads; 0: it has not read yet
@@ -28,7 +28,7 @@ type Tx struct {
 	skipLeaderProof bool   // reads do not prove leadership, because the commit does
 	hasConflict     bool   // readRevision is compacted, or something that was read has changed since
 	readsChanged    bool   // checkReads has found the conflict
-	latestRevision  uint64 // with conflict: at least the revision of every write so far
+	latestRevision  uint64 // after a conflict, at least the revision of every write so far
 	seenRevision    uint64 // highest revision that the client had seen before the first attempt
 	fnReturned      bool
 	latchID         uint64 // latch that keeps others away from the keys; 0: none
@@ -47,11 +47,12 @@ type txRange struct {
 	count uint64
 }
 
-// run calls fn, and commits its writes. After a conflict it returns no error, but sets tx.conflict.
+// run calls fn, and commits its writes. After a conflict it returns no error, but sets tx.hasConflict.
 func (tx *Tx) run(fn func(*Tx) error) (uint64, error) {
 	c := tx.client
 	err := fn(tx)
 	tx.fnReturned = true
+
 	if c.cluster.ReplacementCount() != tx.clusterEra { // fn may have read from both clusters
 		return 0, &Error{Op: "transact", Err: ErrClusterReplaced}
 	}
@@ -64,6 +65,7 @@ func (tx *Tx) run(fn func(*Tx) error) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	revision, err := tx.commit()
 	if err != nil {
 		return 0, &Error{Op: "transact", Err: err}
@@ -127,6 +129,7 @@ func (tx *Tx) get(key string) (KeyValue, error) {
 	if op, ok := tx.writes[key]; ok {
 		return op.resultingKeyValue()
 	}
+
 	kv, ok := tx.readKeys[key]
 	if !ok {
 		var err error
@@ -136,6 +139,7 @@ func (tx *Tx) get(key string) (KeyValue, error) {
 		}
 		tx.readKeys[key] = kv
 	}
+
 	if kv.ModRevision == 0 {
 		return KeyValue{}, ErrNotFound
 	}
@@ -228,6 +232,7 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 	if err := cmp.Or(tx.checkActive(), opRange(*o, false).err); err != nil {
 		return err
 	}
+
 	m := txMerge{options: o, yield: yield, ownKeys: tx.ownKeysIn(o), ownWrites: make(map[string]Op)}
 	for _, key := range m.ownKeys {
 		m.ownWrites[key] = tx.writes[key]
@@ -245,8 +250,9 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 		return tx.checkReadError(err)
 	}
 	defer s.close()
-	whole := true
-	for whole && (s.returnedKeys < base.limit || base.limit == 0) {
+
+	complete := true
+	for complete && (s.returnedKeys < base.limit || base.limit == 0) {
 		kv, err := s.next()
 		if err != nil {
 			if m.lastKey != "" { // fn may ignore the error, and the keys that it has seen must not change
@@ -260,26 +266,27 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 		if kv == nil {
 			break
 		}
-		whole = m.yieldClusterKey(newKeyValue(kv, ""))
+		complete = m.yieldClusterKey(newKeyValue(kv, ""))
 	}
-	whole = whole && m.yieldRemainingOwnKeys() && !m.reachedLimit()
-	tx.readRanges = append(tx.readRanges, m.readPart(whole))
+
+	complete = complete && m.yieldRemainingOwnKeys() && !m.reachedLimit()
+	tx.readRanges = append(tx.readRanges, m.readPart(complete))
 	return nil
 }
 
 // ownKeysIn returns the keys that the transaction has written and the options select, in order.
-func (tx *Tx) ownKeysIn(o *rangeOptions) (own []string) {
+func (tx *Tx) ownKeysIn(o *rangeOptions) (keys []string) {
 	sp := o.span()
 	for key := range tx.writes {
 		if sp.contains(key) {
-			own = append(own, key)
+			keys = append(keys, key)
 		}
 	}
-	slices.Sort(own)
+	slices.Sort(keys)
 	if o.reverse {
-		slices.Reverse(own)
+		slices.Reverse(keys)
 	}
-	return own
+	return keys
 }
 
 // txMerge merges the keys of a range with those that the transaction itself has written.
@@ -345,10 +352,10 @@ func (m *txMerge) yieldOwnKey() bool {
 func (m *txMerge) reachedLimit() bool { return m.options.limit > 0 && m.yieldedKeys >= m.options.limit }
 
 // readPart returns the range that was read: the whole one, or up to the last key.
-func (m *txMerge) readPart(whole bool) txRange {
+func (m *txMerge) readPart(complete bool) txRange {
 	sp := m.options.span()
 	switch {
-	case whole:
+	case complete:
 	case m.options.reverse:
 		sp.start = []byte(m.lastKey)
 	default:
@@ -357,15 +364,16 @@ func (m *txMerge) readPart(whole bool) txRange {
 	return txRange{span: sp, count: m.clusterKeyCount}
 }
 
-// commit executes the transaction, or sets conflict.
+// commit executes the transaction, or sets tx.hasConflict.
 func (tx *Tx) commit() (uint64, error) {
 	if len(tx.writes) == 0 {
-		// In this order: reads that are still valid after the fences were checked were also valid while the locks were held.
+		// Check the fences first: reads that are still valid afterwards were also valid while the locks were held.
 		if err := tx.checkFences(); err != nil {
 			return 0, err
 		}
 		return tx.readRevision, tx.checkReads()
 	}
+
 	t := Txn{Fences: tx.fences}
 	for key, kv := range tx.readKeys {
 		t.If = append(t.If, IfModRevision(key, Equal, kv.ModRevision))
@@ -378,6 +386,7 @@ func (tx *Tx) commit() (uint64, error) {
 	for _, op := range tx.writes {
 		t.Then = append(t.Then, op)
 	}
+
 	res, err := tx.client.tryTxn(tx.ctx, tx.clusterEra, t, &kvdpb.TxnRequest{Brief: true, Hold: tx.latchID, Since: tx.seenRevision, Impatient: true})
 	if errors.Is(err, errKeysLocked) && !errors.Is(err, ErrOutcomeUnknown) {
 		tx.hasConflict = true // an older transaction has latched the keys

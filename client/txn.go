@@ -83,34 +83,34 @@ type Compare struct {
 	err  error
 }
 
-func newCompare(key string, is Relation, pb *kvdpb.Compare) Compare {
-	pb.Key, pb.Relation = []byte(key), kvdpb.Relation(is)+kvdpb.Relation_RELATION_EQUAL
+func newCompare(key string, relation Relation, pb *kvdpb.Compare) Compare {
+	pb.Key, pb.Relation = []byte(key), kvdpb.Relation(relation)+kvdpb.Relation_RELATION_EQUAL
 	return Compare{pb: pb, span: keySpan(pb.Key), err: checkKeyValue(key, nil)}
 }
 
 // IfValue compares a key's value.
-func IfValue(key string, is Relation, value []byte) Compare {
-	return newCompare(key, is, &kvdpb.Compare{Target: &kvdpb.Compare_Value{Value: value}})
+func IfValue(key string, relation Relation, value []byte) Compare {
+	return newCompare(key, relation, &kvdpb.Compare{Target: &kvdpb.Compare_Value{Value: value}})
 }
 
 // IfVersion compares a key's version: the number of writes since it was created.
-func IfVersion(key string, is Relation, version uint64) Compare {
-	return newCompare(key, is, &kvdpb.Compare{Target: &kvdpb.Compare_Version{Version: version}})
+func IfVersion(key string, relation Relation, version uint64) Compare {
+	return newCompare(key, relation, &kvdpb.Compare{Target: &kvdpb.Compare_Version{Version: version}})
 }
 
 // IfCreateRevision compares the revision at which a key was created.
-func IfCreateRevision(key string, is Relation, revision uint64) Compare {
-	return newCompare(key, is, &kvdpb.Compare{Target: &kvdpb.Compare_CreateRevision{CreateRevision: revision}})
+func IfCreateRevision(key string, relation Relation, revision uint64) Compare {
+	return newCompare(key, relation, &kvdpb.Compare{Target: &kvdpb.Compare_CreateRevision{CreateRevision: revision}})
 }
 
 // IfModRevision compares the revision at which a key was last written.
-func IfModRevision(key string, is Relation, revision uint64) Compare {
-	return newCompare(key, is, &kvdpb.Compare{Target: &kvdpb.Compare_ModRevision{ModRevision: revision}})
+func IfModRevision(key string, relation Relation, revision uint64) Compare {
+	return newCompare(key, relation, &kvdpb.Compare{Target: &kvdpb.Compare_ModRevision{ModRevision: revision}})
 }
 
 // IfLease compares the lease that a key is attached to, which is 0 if there is none.
-func IfLease(key string, is Relation, lease uint64) Compare {
-	return newCompare(key, is, &kvdpb.Compare{Target: &kvdpb.Compare_Lease{Lease: lease}})
+func IfLease(key string, relation Relation, lease uint64) Compare {
+	return newCompare(key, relation, &kvdpb.Compare{Target: &kvdpb.Compare_Lease{Lease: lease}})
 }
 
 // IfExists holds if the key exists.
@@ -257,6 +257,7 @@ func opRange(o rangeOptions, count bool) Op {
 	case o.limit < 0:
 		err = &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("limit %d is negative", o.limit)}
 	}
+
 	return Op{
 		span:   sp,
 		noCopy: o.noCopy,
@@ -300,11 +301,12 @@ func (t *Txn) hasTwoBranchesAndLease() bool {
 // again.
 func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 	r := c.cluster.NewRetry(ctx)
-	since, began := c.cluster.Revision(), time.Now()
+	since, start := c.cluster.Revision(), time.Now()
 	res, err := c.tryTxn(ctx, r.ClusterEra, t, &kvdpb.TxnRequest{Impatient: true})
 	if !errors.Is(err, errKeysLocked) {
 		return res, err
 	}
+
 	ctx, cancel := context.WithDeadline(ctx, r.Deadline)
 	defer cancel()
 	keys := t.spans()
@@ -313,12 +315,13 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 		if since == 0 { // the client had seen no revision before
 			since = c.cluster.Revision()
 		}
-		latch := c.latchForTxn(ctx, keys, t.mayWrite(), since, time.Since(began))
+		latch := c.latchForTxn(ctx, keys, t.mayWrite(), since, time.Since(start))
 		if (latch.id == 0 && notify.Pause(ctx, r.NextPause()) != nil) || r.TimeLeft() <= 0 {
 			latch.release(ctx)
 			return res, r.TimeoutError()
 		}
-		began = time.Now()
+
+		start = time.Now()
 		res, err = c.tryTxn(ctx, r.ClusterEra, t, &kvdpb.TxnRequest{Impatient: true, Hold: latch.id, Since: since})
 		if err == nil {
 			latch.releaseUnusedShards(ctx, c, keys)
@@ -340,6 +343,7 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 		return res, err
 	}
 	w.ClusterEra, w.FailIfLocked = era, req.Impatient
+
 	var resp *kvdpb.TxnResponse
 	if c.canBatch(&w) && !IsIdempotent(ctx) {
 		// A transaction on a single shard shares messages with puts. Like them, it is sent again if another
@@ -354,6 +358,7 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 		}
 		return t.newResult(batched.Txn), nil
 	}
+
 	err = c.cluster.Execute(ctx, w, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {
 		req.Header, req.Attempt = t.Header, a
 		resp, err = t.KV.Txn(ctx, req)
@@ -381,20 +386,21 @@ func (c *Client) onOneShard(t *Txn, s uint16) bool {
 	if table == nil {
 		return false
 	}
-	on := func(sp span) bool { return sp.oneSlot && table.ShardBySlot[sp.slot] == table.ShardBySlot[s] }
+
+	onShard := func(sp span) bool { return sp.oneSlot && table.ShardBySlot[sp.slot] == table.ShardBySlot[s] }
 	for _, f := range t.Fences {
-		if !on(keySpan([]byte(f.Lock))) {
+		if !onShard(keySpan([]byte(f.Lock))) {
 			return false
 		}
 	}
 	for i := range t.If {
-		if !on(t.If[i].span) {
+		if !onShard(t.If[i].span) {
 			return false
 		}
 	}
 	for _, ops := range [][]Op{t.Then, t.Else} {
 		for i := range ops {
-			if !on(ops[i].span) {
+			if !onShard(ops[i].span) {
 				return false
 			}
 		}
@@ -414,20 +420,23 @@ func (t *Txn) fillRequest(req *kvdpb.TxnRequest) (w cluster.Operation, err error
 	case compares > MaxTxnOps:
 		return w, &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("%d compares, the limit is %d", compares, MaxTxnOps)}
 	}
+
 	var written, read, compared, fenced []byte // the first key of each kind
-	first := func(of *[]byte, key []byte) {
-		if *of == nil {
-			*of = key
+	keepFirst := func(dst *[]byte, key []byte) {
+		if *dst == nil {
+			*dst = key
 		}
 	}
+
 	for _, f := range t.Fences {
 		if err := f.check(); err != nil {
 			return w, err
 		}
 		w.DataBytes += len(f.Lock)
-		first(&fenced, []byte(f.Lock))
+		keepFirst(&fenced, []byte(f.Lock))
 		req.Fences = append(req.Fences, &kvdpb.Fence{Name: []byte(f.Lock), Token: f.Token})
 	}
+
 	for i, cmp := range t.If {
 		if cmp.err != nil {
 			return w, fmt.Errorf("compare %d: %w", i+1, cmp.err)
@@ -435,9 +444,10 @@ func (t *Txn) fillRequest(req *kvdpb.TxnRequest) (w cluster.Operation, err error
 		w.DataBytes += len(cmp.span.start) + len(cmp.pb.GetValue())
 		req.Compares = append(req.Compares, cmp.pb)
 		if cmp.pb.GetUnchanged() == nil {
-			first(&compared, cmp.pb.Key)
+			keepFirst(&compared, cmp.pb.Key)
 		}
 	}
+
 	for _, branch := range []struct {
 		name string
 		ops  []Op
@@ -455,15 +465,16 @@ func (t *Txn) fillRequest(req *kvdpb.TxnRequest) (w cluster.Operation, err error
 			switch {
 			case !op.isSingleKey():
 			case op.isWrite:
-				first(&written, op.span.start)
+				keepFirst(&written, op.span.start)
 			default:
-				first(&read, op.span.start)
+				keepFirst(&read, op.span.start)
 			}
 		}
 	}
 	if w.DataBytes > MaxTxnBytes {
 		return w, tooLargeError(ErrMessageTooLarge, w.DataBytes, MaxTxnBytes)
 	}
+
 	// The shard of this key coordinates the transaction. Nodes choose the same key.
 	for _, key := range [][]byte{written, read, compared, fenced} {
 		if key != nil {
@@ -488,7 +499,9 @@ func (t *Txn) newResult(resp *kvdpb.TxnResponse) TxnResult {
 	res := TxnResult{Succeeded: resp.Succeeded, Revision: resp.Revision, Results: make([]OpResult, len(resp.Results))}
 	for i, r := range resp.Results {
 		out := &res.Results[i]
-		out.KV, out.Count, out.More = newPrevKeyValue(r.Kv, ""), r.Count, r.More
+		out.KV = newPrevKeyValue(r.Kv, "")
+		out.Count = r.Count
+		out.More = r.More
 		noCopy := i < len(ops) && ops[i].noCopy
 		out.KVs = slices.Grow(out.KVs, len(r.Kvs))
 		for _, kv := range r.Kvs {

@@ -30,7 +30,7 @@ func (a *Archive) UsersAndRoles(ctx context.Context, m *Manifest) ([]byte, error
 
 // UsersAndRolesAt returns the users and roles as of a revision, or the newest ones with 0, for client.RestoreAccess. since is
 // the revision at which they were stored. The error is ErrGap if the archive has none that are old enough.
-func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, at uint64) (data []byte, since uint64, err error) {
+func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, rev uint64) (data []byte, since uint64, err error) {
 	bases, err := a.baseRevisions(ctx, cluster)
 	if err != nil {
 		return nil, 0, err
@@ -39,30 +39,34 @@ func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, at uint64
 	if err != nil {
 		return nil, 0, fmt.Errorf("list users and roles: %w", err)
 	}
+
 	type version struct {
 		since  uint64
 		record string // empty: the version is in a base
 	}
-	var all []version
+	var versions []version
 	for _, revision := range bases {
-		all = append(all, version{since: revision})
+		versions = append(versions, version{since: revision})
 	}
 	for _, o := range records {
 		if revision, ok := recordRevision(o.Name); ok {
-			all = append(all, version{revision, o.Name})
+			versions = append(versions, version{revision, o.Name})
 		}
 	}
-	slices.SortStableFunc(all, func(a, b version) int { return cmp.Compare(a.since, b.since) })
-	for _, v := range slices.Backward(all) {
+	slices.SortStableFunc(versions, func(a, b version) int { return cmp.Compare(a.since, b.since) })
+
+	for _, v := range slices.Backward(versions) {
 		// Users give times in milliseconds, so the revision for a time may be slightly before the version that the user
 		// means.
-		if at != 0 && v.since > at && !inSameMillisecond(v.since, at) {
+		if rev != 0 && v.since > rev && !inSameMillisecond(v.since, rev) {
 			continue
 		}
+
 		if v.record != "" {
 			data, err := a.readRecord(ctx, cluster, accessDir, v.record)
 			return data, v.since, err
 		}
+
 		m, err := a.readManifest(ctx, cluster, v.since)
 		if errors.Is(err, fs.ErrNotExist) {
 			continue // the base is incomplete
@@ -72,6 +76,7 @@ func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, at uint64
 		}
 		return data, v.since, err
 	}
+
 	return nil, 0, fmt.Errorf("%w: the archive has no users and roles for that time", ErrGap)
 }
 
@@ -114,9 +119,10 @@ func (f *archiveSink) storeUsersAndRoles(ctx context.Context) error {
 		}
 		f.usersAndRoles.stored = newest
 	}
+
 	// Store them under the current revision. f.storedUpTo may be older than the newest base, whose users and roles would then
 	// count as newer than these.
-	at, err := follow.CurrentRevision(ctx, f.client)
+	rev, err := follow.CurrentRevision(ctx, f.client)
 	if err != nil {
 		return err
 	}
@@ -124,7 +130,8 @@ func (f *archiveSink) storeUsersAndRoles(ctx context.Context) error {
 	if err != nil || bytes.Equal(current, f.usersAndRoles.stored) {
 		return err
 	}
-	if err := f.archive.putRecord(ctx, f.clusterID, accessDir, at, current); err != nil {
+
+	if err := f.archive.putRecord(ctx, f.clusterID, accessDir, rev, current); err != nil {
 		return err
 	}
 	f.usersAndRoles.stored = current

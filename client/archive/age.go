@@ -18,8 +18,8 @@ const (
 	ageTimeout = 3 * time.Second
 )
 
-// GlobalName returns the name under which a cluster knows an archive. That is its URL, or HOST:FOLDER, because several
-// machines may keep archives in folders of the same name. A name that GlobalName has returned is returned unchanged.
+// GlobalName returns the name under which a cluster knows an archive. That is its URL, or HOST:DIRECTORY, because several
+// hosts may keep archives under the same path. GlobalName is idempotent.
 func GlobalName(location string) string {
 	if strings.Contains(location, ":/") && filepath.VolumeName(location) == "" {
 		return strings.TrimRight(location, "/")

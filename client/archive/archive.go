@@ -1,4 +1,4 @@
-// Package archive keeps backups of clusters in a folder, or in a bucket of an object store.
+// Package archive stores cluster backups in a directory or in an object store bucket.
 //
 // A base has all keys of a cluster at one revision. A segment has all changes from one revision to another. A base and the
 // segments after it restore the keys at any revision up to the end of the last segment. Both are compressed JSON lines
@@ -57,7 +57,7 @@ const (
 // formatRevision pads a revision to 16 digits, so that names sort by revision.
 func formatRevision(revision uint64) string { return fmt.Sprintf("%016d", revision) }
 
-// basePath returns the name of an object of a base, or with "" that of its folder.
+// basePath returns the path of an object in a base, or of the base's directory if object is empty.
 func basePath(cluster string, revision uint64, object string) string {
 	return path.Join(cluster, baseDir, formatRevision(revision), object)
 }
@@ -70,7 +70,7 @@ func sha256Hex(data []byte) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// CorruptError is the error for an object that is damaged or missing.
+// CorruptError reports a corrupt or missing object.
 type CorruptError struct {
 	Name string
 	Err  error
@@ -115,31 +115,32 @@ func (a *Archive) getExisting(ctx context.Context, name string) ([]byte, error) 
 // historyID matches follow.HistoryID: the id of a cluster, and how often it was recovered from a lost quorum.
 var historyID = regexp.MustCompile(`^[0-9a-f]{32}(-[0-9]+)?$`)
 
-// Clusters returns the history ids of all clusters in the archive. It ignores other folders, such as the lost+found of
-// a disk.
+// Clusters returns the history IDs of all clusters in the archive. It ignores other directories, such as lost+found.
 func (a *Archive) Clusters(ctx context.Context) ([]string, error) {
 	objects, err := a.store.List(ctx, "")
 	if err != nil {
 		return nil, fmt.Errorf("list the archive: %w", err)
 	}
-	var all []string
+
+	var ids []string
 	for _, o := range objects {
 		if o.IsFolder && historyID.MatchString(o.Name) {
-			all = append(all, o.Name)
+			ids = append(ids, o.Name)
 		}
 	}
-	return all, nil
+	return ids, nil
 }
 
-// BaseBackups returns the manifests of a cluster's complete bases, oldest first. If some manifests are damaged, it
-// returns the others together with an error that names the damaged ones.
+// BaseBackups returns the manifests of a cluster's complete bases, oldest first. If some manifests are corrupt, it returns
+// the others together with an error that names the corrupt ones.
 func (a *Archive) BaseBackups(ctx context.Context, cluster string) ([]*Manifest, error) {
 	revisions, err := a.baseRevisions(ctx, cluster)
 	if err != nil {
 		return nil, err
 	}
-	var all []*Manifest
-	var damaged error
+
+	var manifests []*Manifest
+	var corruptErr error
 	for _, revision := range revisions {
 		m, err := a.readManifest(ctx, cluster, revision)
 		switch {
@@ -147,12 +148,12 @@ func (a *Archive) BaseBackups(ctx context.Context, cluster string) ([]*Manifest,
 		case errors.Is(err, ErrStoreUnavailable):
 			return nil, err
 		case err != nil:
-			damaged = errors.Join(damaged, err)
+			corruptErr = errors.Join(corruptErr, err)
 		default:
-			all = append(all, m)
+			manifests = append(manifests, m)
 		}
 	}
-	return all, damaged
+	return manifests, corruptErr
 }
 
 // readManifest returns the manifest of a base. The error is fs.ErrNotExist if the base is incomplete.
@@ -171,16 +172,16 @@ func (a *Archive) readManifest(ctx context.Context, cluster string, revision uin
 	return m, nil
 }
 
-// baseBackupsForWrite is Bases for callers that then write to the archive. It ignores damaged manifests, so that one of them
-// does not stop all backups. It fails if no manifest can be read, because the key may be wrong. It also fails if there
-// is no key and some manifests are encrypted, because the caller would write plain text beside them.
+// baseBackupsForWrite is BaseBackups for callers that then write to the archive. It ignores corrupt manifests, so that one
+// of them does not stop all backups. It fails if no manifest can be read, because the key may be wrong. It also fails if
+// there is no key and some manifests are encrypted, because the caller would write plaintext alongside them.
 func (a *Archive) baseBackupsForWrite(ctx context.Context, cluster string) ([]*Manifest, error) {
-	all, err := a.BaseBackups(ctx, cluster)
-	if err != nil && (len(all) == 0 || errors.Is(err, errEncrypted) || !errors.As(err, new(*CorruptError))) {
+	manifests, err := a.BaseBackups(ctx, cluster)
+	if err != nil && (len(manifests) == 0 || errors.Is(err, errEncrypted) || !errors.As(err, new(*CorruptError))) {
 		return nil, err
 	}
-	if len(all) > 0 {
-		return all, nil
+	if len(manifests) > 0 {
+		return manifests, nil
 	}
 
 	// A restored or recovered cluster has a new ID, and continues in the archive of its predecessor.
@@ -195,16 +196,17 @@ func (a *Archive) baseBackupsForWrite(ctx context.Context, cluster string) ([]*M
 
 // baseRevisions returns the revisions of all bases in ascending order, including incomplete ones.
 func (a *Archive) baseRevisions(ctx context.Context, cluster string) ([]uint64, error) {
-	folders, err := a.store.List(ctx, path.Join(cluster, baseDir))
+	dirs, err := a.store.List(ctx, path.Join(cluster, baseDir))
 	if err != nil {
 		return nil, fmt.Errorf("list base backups: %w", err)
 	}
-	var all []uint64
-	for _, f := range folders {
+
+	var revisions []uint64
+	for _, f := range dirs {
 		if revision, err := strconv.ParseUint(f.Name, 10, 64); err == nil && f.IsFolder {
-			all = append(all, revision)
+			revisions = append(revisions, revision)
 		}
 	}
-	slices.SortFunc(all, cmp.Compare)
-	return all, nil
+	slices.SortFunc(revisions, cmp.Compare)
+	return revisions, nil
 }

@@ -15,7 +15,7 @@ type baseJob struct {
 	err    error
 }
 
-// updateBase takes the result of a base job that has ended, and starts the next one if a new base is due.
+// updateBase collects the result of a finished base job, and starts the next job if a new base is due.
 func (f *archiveSink) updateBase(ctx context.Context) {
 	if job := f.baseJob; job != nil {
 		select {
@@ -23,6 +23,7 @@ func (f *archiveSink) updateBase(ctx context.Context) {
 		default:
 			return
 		}
+
 		f.stopBaseJob()
 		if job.err != nil && !follow.SameFailure(job.err, f.baseErr, ErrStoreUnavailable) {
 			f.opts.reportf("create a new base backup: %v; retrying", job.err)
@@ -32,9 +33,11 @@ func (f *archiveSink) updateBase(ctx context.Context) {
 			f.base = job.base
 		}
 	}
+
 	if !f.baseIsDue() || f.flushUpTo > 0 {
 		return
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	job := &baseJob{cancel: cancel, done: make(chan struct{})}
 	f.baseJob = job
@@ -57,7 +60,7 @@ func (f *archiveSink) freeSpace(ctx context.Context, cluster string) {
 	}
 }
 
-// baseIsDue reports whether the newest base is older than BaseEvery, by the cluster's time: the clock of this machine
+// baseIsDue reports whether the newest base is older than BaseEvery, by the cluster's time: the clock of this host
 // may be wrong.
 func (f *archiveSink) baseIsDue() bool {
 	return revision.Time(f.storedUpTo).Sub(f.base.Time) >= f.opts.BaseEvery

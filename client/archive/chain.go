@@ -45,7 +45,7 @@ func (f *archiveSink) checkChain(ctx context.Context) error {
 		return nil
 	}
 
-	// In this order: another process may prune the segments before a base that it has just created.
+	// The order matters: another process may prune the segments before a base that it has just created.
 	segments, err := f.archive.Segments(ctx, id)
 	if err != nil {
 		return err

@@ -47,15 +47,18 @@ func (a *Archive) Create(ctx context.Context, s Source, o CreateOptions) (_ *Man
 			_ = s.Close() // if this fails, the hold expires by itself
 		}
 	}()
+
 	now, err := s.Begin(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	store := &retryingStore{Store: a.store, report: o.Report}
 	if cluster, ok := s.(interface{ HistoryLost() <-chan struct{} }); ok {
 		store.historyLost = cluster.HistoryLost()
 	}
 	a = &Archive{store, a.maxTextBytes}
+
 	cluster, owners, err := s.HistoryIDAndOwners(ctx)
 	if err != nil {
 		return nil, err
@@ -63,22 +66,25 @@ func (a *Archive) Create(ctx context.Context, s Source, o CreateOptions) (_ *Man
 	if _, err := a.baseBackupsForWrite(ctx, cluster); err != nil {
 		return nil, err
 	}
+
+	// Resume an incomplete base, if possible.
 	bases, err := a.baseRevisions(ctx, cluster)
 	if err != nil {
 		return nil, err
 	}
-	for _, at := range slices.Backward(bases) {
-		if at <= o.resumeAfter {
+	for _, rev := range slices.Backward(bases) {
+		if rev <= o.resumeAfter {
 			break
 		}
-		_, err := a.store.Get(ctx, basePath(cluster, at, manifestObject))
+		_, err := a.store.Get(ctx, basePath(cluster, rev, manifestObject))
 		if !errors.Is(err, fs.ErrNotExist) {
 			break // a complete base: incomplete ones before it are no longer of use
 		}
+
 		var m *Manifest
-		err = s.KeepHistoryFrom(ctx, at)
+		err = s.KeepHistoryFrom(ctx, rev)
 		if err == nil {
-			m, err = a.writeBase(ctx, s, cluster, owners, at, o)
+			m, err = a.writeBase(ctx, s, cluster, owners, rev, o)
 		}
 		if err == nil && !o.calledByFollow {
 			return m, a.storeChangesSince(ctx, s, m, now)
@@ -90,11 +96,12 @@ func (a *Archive) Create(ctx context.Context, s Source, o CreateOptions) (_ *Man
 			return m, err
 		}
 	}
+
 	m, err := a.writeBase(ctx, s, cluster, owners, now, o)
 	if errors.Is(err, client.ErrCompacted) {
 		// No later call can resume this base. But another process may have completed it.
 		if _, manifestErr := a.store.Get(ctx, basePath(cluster, now, manifestObject)); errors.Is(manifestErr, fs.ErrNotExist) {
-			_ = a.deleteBase(ctx, cluster, now) // without the right to delete, it stays
+			_ = a.deleteBase(ctx, cluster, now) // best effort: the store may deny deletions
 		}
 	}
 	return m, err
@@ -106,6 +113,7 @@ func (a *Archive) storeChangesSince(ctx context.Context, s Source, m *Manifest, 
 	if err != nil {
 		return err
 	}
+
 	from := m.Revision
 	for u, err := range s.Changes(ctx, from, upTo) {
 		if err != nil {
@@ -114,6 +122,7 @@ func (a *Archive) storeChangesSince(ctx context.Context, s Source, m *Manifest, 
 		if err := w.addEvents(u.Events); err != nil {
 			return err
 		}
+
 		if (u.Revision < upTo && !w.full()) || u.Revision <= from {
 			continue
 		}
@@ -141,7 +150,7 @@ type baseWriter struct {
 }
 
 // writeBase writes a base at a revision. Objects that an earlier call has written already are kept.
-func (a *Archive) writeBase(ctx context.Context, s Source, cluster string, owners []uint32, at uint64, o CreateOptions) (*Manifest, error) {
+func (a *Archive) writeBase(ctx context.Context, s Source, cluster string, owners []uint32, rev uint64, o CreateOptions) (*Manifest, error) {
 	object, err := newObjectWriter(a.maxTextBytes)
 	if err != nil {
 		return nil, err
@@ -149,18 +158,19 @@ func (a *Archive) writeBase(ctx context.Context, s Source, cluster string, owner
 	m := &Manifest{
 		Format:            manifestFormat,
 		Cluster:           cluster,
-		Revision:          at,
-		Time:              revision.Time(at).UTC(),
+		Revision:          rev,
+		Time:              revision.Time(rev).UTC(),
 		Program:           o.Program,
 		Owners:            owners,
-		ClusterClockAhead: max(time.Until(revision.Time(at)), 0),
+		ClusterClockAhead: max(time.Until(revision.Time(rev)), 0),
 	}
 	w := &baseWriter{archive: a, manifest: m, hasher: newShardHasher(owners), object: object, progress: o.Progress, keyByLease: make(map[uint64]string)}
+
 	start, err := w.resume(ctx)
 	if err != nil {
 		return nil, err
 	}
-	for l, err := range s.Keys(ctx, start, at) {
+	for l, err := range s.Keys(ctx, start, rev) {
 		if err == nil {
 			err = w.add(ctx, l)
 		}
@@ -174,33 +184,36 @@ func (a *Archive) writeBase(ctx context.Context, s Source, cluster string, owner
 	if err := w.storeLeases(ctx, s); err != nil {
 		return nil, err
 	}
+
 	m.Shards = w.hasher.shardHashes()
 	if !o.SkipReplicaCheck {
 		if err := w.compareWithReplicas(ctx, s); err != nil {
 			return nil, fmt.Errorf("compare the backup with the replicas: %w", err)
 		}
 	}
+
 	access, err := s.UsersAndRoles(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("back up users and roles: %w", err)
 	}
 	m.AccessSHA256 = sha256Hex(access)
-	if err := a.store.Put(ctx, basePath(cluster, at, accessObject), access); err != nil {
+	if err := a.store.Put(ctx, basePath(cluster, rev, accessObject), access); err != nil {
 		return nil, err
 	}
+
 	// Another process may have worked on this base, and deleted it: see Create.
 	if err := a.checkFiles(ctx, m, accessObject); err != nil {
 		return nil, err
 	}
 	data, err := json.Marshal(m)
 	if err == nil {
-		err = a.store.Put(ctx, basePath(cluster, at, manifestObject), data)
+		err = a.store.Put(ctx, basePath(cluster, rev, manifestObject), data)
 	}
 	return m, err
 }
 
-// resume reads the objects that an earlier call has written, and returns the first key that they do not cover. It stops
-// at the first damaged object, which is then written again with all that follow.
+// resume reads the objects that an earlier call has written, and returns the first key that they do not cover. It stops at
+// the first corrupt object, which is then rewritten along with all that follow.
 func (w *baseWriter) resume(ctx context.Context) (start string, err error) {
 	for {
 		name := keysObject(len(w.manifest.Files))
@@ -216,11 +229,13 @@ func (w *baseWriter) resume(ctx context.Context) (start string, err error) {
 		case bytes.HasPrefix(data, encryptedHeader):
 			return "", errEncrypted
 		}
+
 		for _, err := range readLines(data) { // check all lines before the first one is counted
 			if err != nil {
-				return start, nil // the object is damaged, and written again
+				return start, nil // the corrupt object will be rewritten
 			}
 		}
+
 		for l, err := range readLines(data) {
 			if err != nil {
 				return "", err
@@ -251,6 +266,7 @@ func (w *baseWriter) addToTotals(l *line.KeyVersion) {
 	}
 	w.file.LastKey = append(w.file.LastKey[:0], l.Key...)
 	w.file.KeyCount++
+
 	m := w.manifest
 	m.KeyCount++
 	m.Bytes += uint64(len(l.Key) + len(l.Value))
@@ -261,6 +277,7 @@ func (w *baseWriter) addToTotals(l *line.KeyVersion) {
 	if l.ModRevision > m.NewestRevision {
 		m.NewestKey, m.NewestRevision = append(m.NewestKey[:0], l.Key...), l.ModRevision
 	}
+
 	w.hasher.add(l)
 	if w.progress != nil {
 		w.progress(m.KeyCount, m.StoredBytes)
@@ -286,7 +303,9 @@ func (w *baseWriter) putObject(ctx context.Context) error {
 
 // addToManifest adds a stored object to the manifest.
 func (w *baseWriter) addToManifest(name string, data []byte) {
-	w.file.Name, w.file.Bytes, w.file.SHA256 = name, int64(len(data)), sha256Hex(data)
+	w.file.Name = name
+	w.file.Bytes = int64(len(data))
+	w.file.SHA256 = sha256Hex(data)
 	w.manifest.StoredBytes += w.file.Bytes
 	w.manifest.Files = append(w.manifest.Files, w.file)
 	w.file = File{}
@@ -304,7 +323,7 @@ const (
 // the shards that own the slots now.
 func (w *baseWriter) compareWithReplicas(ctx context.Context, s Source) error {
 	m := w.manifest
-	for try := 1; ; try++ {
+	for attempt := 1; ; attempt++ {
 		replicas, err := s.Hashes(ctx, m.Revision, m.Owners)
 		if err == nil {
 			err = compareShards(basePath(m.Cluster, m.Revision, manifestObject), m.Shards, replicas)
@@ -312,6 +331,7 @@ func (w *baseWriter) compareWithReplicas(ctx context.Context, s Source) error {
 		if err == nil || ctx.Err() != nil || errors.Is(err, client.ErrCompacted) {
 			return err
 		}
+
 		_, owners, layoutErr := s.HistoryIDAndOwners(ctx)
 		switch {
 		case layoutErr != nil:
@@ -324,10 +344,13 @@ func (w *baseWriter) compareWithReplicas(ctx context.Context, s Source) error {
 				}
 				hasher.add(l)
 			}
-			m.Owners, m.Shards, try = owners, hasher.shardHashes(), 0
-		case try == compareTries:
+			m.Owners = owners
+			m.Shards = hasher.shardHashes()
+			attempt = 0
+		case attempt == compareTries:
 			return err
 		}
+
 		if notify.Pause(ctx, comparePause) != nil {
 			return err
 		}

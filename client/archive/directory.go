@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/fsync"
 )
 
-// FolderStore is a Store in a folder of the file system.
+// FolderStore is a Store backed by a file system directory.
 type FolderStore string
 
 // staleTempFileAge is the age at which a temporary file counts as left behind by a process that was killed.
@@ -36,7 +36,7 @@ func (f FolderStore) Put(_ context.Context, name string, data []byte) error {
 	return syncParents(string(f), dir)
 }
 
-// syncParents syncs the parents of a folder up to top, so that the names of new folders survive a crash.
+// syncParents syncs the parents of dir up to top, so that new directories survive a crash.
 func syncParents(top, dir string) error {
 	for filepath.Clean(dir) != filepath.Clean(top) && filepath.Dir(dir) != dir {
 		dir = filepath.Dir(dir)
@@ -61,15 +61,16 @@ func (f FolderStore) Get(_ context.Context, name string) ([]byte, error) {
 }
 
 // List implements Store. It includes stale temporary files, so that Prune can delete them.
-func (f FolderStore) List(_ context.Context, folder string) ([]Object, error) {
-	entries, err := os.ReadDir(f.path(folder))
+func (f FolderStore) List(_ context.Context, dir string) ([]Object, error) {
+	entries, err := os.ReadDir(f.path(dir))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
 	if err != nil {
 		return nil, err
 	}
-	var all []Object
+
+	var objects []Object
 	for _, e := range entries {
 		info, err := e.Info()
 		if errors.Is(err, fs.ErrNotExist) {
@@ -81,12 +82,12 @@ func (f FolderStore) List(_ context.Context, folder string) ([]Object, error) {
 		if strings.HasPrefix(e.Name(), fsync.TempPrefix) && time.Since(info.ModTime()) < staleTempFileAge {
 			continue
 		}
-		all = append(all, Object{e.Name(), info.Size(), e.IsDir()})
+		objects = append(objects, Object{e.Name(), info.Size(), e.IsDir()})
 	}
-	return all, nil
+	return objects, nil
 }
 
-// Delete implements Store. It also deletes folders that become empty.
+// Delete implements Store. It also deletes directories that become empty.
 func (f FolderStore) Delete(_ context.Context, name string) error {
 	path := f.path(name)
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -94,7 +95,7 @@ func (f FolderStore) Delete(_ context.Context, name string) error {
 	}
 	for dir := filepath.Dir(path); filepath.Clean(dir) != filepath.Clean(string(f)); dir = filepath.Dir(dir) {
 		if os.Remove(dir) != nil {
-			return nil //nolint:nilerr // the folder is not empty
+			return nil //nolint:nilerr // the directory is not empty
 		}
 	}
 	return nil

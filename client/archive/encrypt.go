@@ -48,7 +48,7 @@ func NewEncryptedStore(s Store, secret []byte) (Store, error) {
 	return encryptedStore{s, aead, wrongKey}, err
 }
 
-// Put implements Store. The object's name is authenticated with its content, so that nobody can swap two objects.
+// Put implements Store. The object's name is authenticated with its content, so that an attacker cannot swap two objects.
 func (s encryptedStore) Put(ctx context.Context, name string, data []byte) error {
 	return s.Store.Put(ctx, name, s.aead.Seal(bytes.Clone(encryptedHeader), nil, data, []byte(name)))
 }

@@ -28,7 +28,7 @@ const (
 type FollowOptions struct {
 	// Program is the name and version of the calling program, for the manifests.
 	Program string
-	// Location is the folder or URL of the archive. If it is set, Follow reports the age of the archive to the cluster
+	// Location is the directory or URL of the archive. If it is set, Follow reports the age of the archive to the cluster
 	// under this name.
 	Location string
 	// StoreEvery is the longest time that a change waits until it is stored.
@@ -37,10 +37,10 @@ type FollowOptions struct {
 	BaseEvery time.Duration
 	// HistoryHold is how long the cluster keeps its history for Follow after Follow has stopped.
 	HistoryHold time.Duration
-	// Retention is how far back each moment must stay restorable. Older bases and segments are deleted. 0 keeps all.
+	// Retention is the point-in-time recovery window. Older bases and segments are deleted. 0 keeps everything.
 	Retention time.Duration
-	// FlushTimeout is how long Follow may continue after its context is done, to store all changes up to then. If it
-	// fails to, its error is not that of the context. 0 stops immediately.
+	// FlushTimeout is how long Follow may continue after its context is done, to store all changes up to then. If the flush
+	// fails, Follow reports that failure instead of the context's error. 0 stops immediately.
 	FlushTimeout time.Duration
 	// Stored is called after each stored segment. The archive then has all changes up to a revision.
 	Stored func(upTo uint64)
@@ -70,13 +70,14 @@ func (a *Archive) Follow(ctx context.Context, c *client.Client, o FollowOptions)
 		o.HistoryHold = DefaultHistoryHold
 	}
 	if report := o.Report; report != nil {
-		var mu sync.Mutex // bases are created beside the other work
+		var mu sync.Mutex // base jobs report concurrently
 		o.Report = func(message string) {
 			mu.Lock()
 			defer mu.Unlock()
 			report(message)
 		}
 	}
+
 	f := &archiveSink{archive: a, client: c, opts: o}
 	defer f.stopBaseJob()
 	opts := follow.Options{
@@ -89,6 +90,7 @@ func (a *Archive) Follow(ctx context.Context, c *client.Client, o FollowOptions)
 	if o.Location != "" {
 		opts.Owner = GlobalName(o.Location)
 	}
+
 	err := follow.Run(ctx, c, f, opts)
 	if ctx.Err() == nil || o.FlushTimeout == 0 {
 		return err
@@ -154,28 +156,29 @@ type archiveSink struct {
 	hasChanges  bool          // nextSegment is not empty
 	storedAt    time.Time     // when the last segment was stored, or following began
 
-	rejectedSince time.Time // of the first rejection since storedUpTo reached rejectedAt
+	rejectedSince time.Time // time of the first rejection since storedUpTo reached rejectedAt
 	rejectedAt    uint64
 
 	chainCheckedAt time.Time // see checkChain
 
 	base    *Manifest // the newest base
 	baseJob *baseJob  // nil: no base is being created
-	baseErr error     // of the last base job
+	baseErr error     // result of the last base job
 
 	storedLeases follow.Leases // as of the last segment
-	newLeases    follow.Leases // for the next segment
+	newLeases    follow.Leases // leases to store with the next segment
 
 	usersAndRoles usersAndRolesState
 	ageReports    ageReports
 }
 
 // Resume implements follow.Sink. It creates a base if the next changes do not follow on any existing one.
-func (f *archiveSink) Resume(ctx context.Context, by *follow.Follower) (end uint64, last follow.LastChanges, err error) {
-	last, err = f.findEnd(ctx, by)
+func (f *archiveSink) Resume(ctx context.Context, follower *follow.Follower) (end uint64, last follow.LastChanges, err error) {
+	last, err = f.findEnd(ctx, follower)
 	if err != nil {
 		return 0, nil, err
 	}
+
 	f.storedLeases, f.newLeases = nil, make(follow.Leases)
 	f.nextSegment, err = newObjectWriter(f.archive.maxTextBytes)
 	if err != nil {
@@ -187,11 +190,12 @@ func (f *archiveSink) Resume(ctx context.Context, by *follow.Follower) (end uint
 }
 
 // findEnd sets f.storedUpTo, and creates a base if the archive needs one.
-func (f *archiveSink) findEnd(ctx context.Context, by *follow.Follower) (last follow.LastChanges, err error) {
+func (f *archiveSink) findEnd(ctx context.Context, follower *follow.Follower) (last follow.LastChanges, err error) {
 	f.clusterID, _, err = NewClusterSource(f.client).HistoryIDAndOwners(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	f.usersAndRoles.stored = nil // the archive may have lost them
 	f.freeSpace(ctx, f.clusterID)
 	bases, err := f.archive.baseBackupsForWrite(ctx, f.clusterID)
@@ -202,6 +206,7 @@ func (f *archiveSink) findEnd(ctx context.Context, by *follow.Follower) (last fo
 	if err != nil {
 		return nil, err
 	}
+
 	f.storedUpTo = resumeRevision(bases, segments, f.gapStart)
 	if f.storedUpTo > 0 {
 		f.idleSince, f.base = f.storedUpTo, bases[len(bases)-1]
@@ -215,29 +220,32 @@ func (f *archiveSink) findEnd(ctx context.Context, by *follow.Follower) (last fo
 
 	f.stopBaseJob()
 	// Hold the history first: creating a base may take longer than the cluster keeps its history by default.
-	if err := by.HoldHistory(ctx); err != nil {
+	if err := follower.HoldHistory(ctx); err != nil {
 		return nil, err
 	}
 	if err := f.checkClock(ctx, segments); err != nil {
 		return nil, err
 	}
+
 	m, err := f.createBase(ctx, f.gapStart)
 	if err != nil {
 		return nil, fmt.Errorf("create a new base backup: %w", err)
 	}
 	f.clusterID = m.Cluster // the cluster may have been recovered meanwhile, which changes its id
-	f.storedUpTo, f.idleSince, f.base = m.Revision, m.Revision, m
+	f.storedUpTo = m.Revision
+	f.idleSince = m.Revision
+	f.base = m
 	return m.lastChange(), nil
 }
 
 // resumeRevision returns the revision from which Follow should continue to store changes; 0 means that it needs a new base.
 //
-// Usually that is the end of the last segment. A newer base is no reason to start later, because the moments before it could
-// not be restored. If there are no segments, or the cluster no longer has the changes after gapStart, it is a base after
-// gapStart. Of the last two bases it takes the older one, so that the moments between them can be restored.
-func resumeRevision(bases []*Manifest, all []Segment, gapStart uint64) (revision uint64) {
+// Usually that is the end of the last segment. A newer base is no reason to start later, because the revisions before it
+// could not be restored. If there are no segments, or the cluster no longer has the changes after gapStart, it is a base
+// after gapStart. Of the last two bases it takes the older one, so that the revisions between them can be restored.
+func resumeRevision(bases []*Manifest, segments []Segment, gapStart uint64) (revision uint64) {
 	for _, m := range bases {
-		if _, end := ContiguousSegments(all, m.Revision); end > m.Revision {
+		if _, end := ContiguousSegments(segments, m.Revision); end > m.Revision {
 			revision = max(revision, end)
 		}
 	}
@@ -253,7 +261,7 @@ func resumeRevision(bases []*Manifest, all []Segment, gapStart uint64) (revision
 }
 
 // checkClock fails while the cluster's revisions are behind those in the archive. That happens after a rollback, if the
-// clocks of the machines were set back, too. A base created then would have a lower revision than older segments.
+// clocks of the hosts were set back, too. A base created then would have a lower revision than older segments.
 func (f *archiveSink) checkClock(ctx context.Context, segments []Segment) error {
 	last := lastRevision(nil, segments)
 	now, err := follow.CurrentRevision(ctx, f.client)
@@ -264,28 +272,30 @@ func (f *archiveSink) checkClock(ctx context.Context, segments []Segment) error 
 }
 
 // Write implements follow.Sink.
-func (f *archiveSink) Write(ctx context.Context, by *follow.Follower, u client.Update, _ bool) error {
+func (f *archiveSink) Write(ctx context.Context, follower *follow.Follower, u client.Update, _ bool) error {
 	if err := f.nextSegment.addEvents(u.Events); err != nil {
 		return err
 	}
 	if err := f.lookUpLeases(ctx, u.Events); err != nil {
 		return err
 	}
-	by.RecordReceived(u.Events)
+	follower.RecordReceived(u.Events)
 	f.hasChanges = f.hasChanges || len(u.Events) > 0
+
 	age := time.Since(f.storedAt)
 	isLast := f.flushUpTo > 0 && u.Revision >= f.flushUpTo
 	due := f.nextSegment.full() || isLast
 	if !due && age >= f.opts.StoreEvery {
-		due = f.hasChanges || age >= idleStoreInterval || by.Failing()
+		due = f.hasChanges || age >= idleStoreInterval || follower.Failing()
 	}
 	if u.Revision > f.storedUpTo && due {
-		if err := f.storeSegment(ctx, by, u.Revision); err != nil {
+		if err := f.storeSegment(ctx, follower, u.Revision); err != nil {
 			return err
 		}
 		f.storedAt, f.hasChanges = time.Now(), false
 		f.updateBase(ctx)
 	}
+
 	if isLast {
 		return errFlushed
 	}
@@ -294,7 +304,7 @@ func (f *archiveSink) Write(ctx context.Context, by *follow.Follower, u client.U
 }
 
 // storeSegment stores the changes up to a revision, and lets the cluster drop the history before it.
-func (f *archiveSink) storeSegment(ctx context.Context, by *follow.Follower, to uint64) error {
+func (f *archiveSink) storeSegment(ctx context.Context, follower *follow.Follower, to uint64) error {
 	if err := f.checkChain(ctx); err != nil {
 		return err
 	}
@@ -307,9 +317,10 @@ func (f *archiveSink) storeSegment(ctx context.Context, by *follow.Follower, to 
 		// Cover the whole idle time, so that a restore reads one segment for it, and not one for each minute.
 		from = f.idleSince
 	}
-	if err := by.Store(ctx, to, func() error { return f.archive.putSegment(ctx, f.clusterID, from, to, f.nextSegment) }); err != nil {
+	if err := follower.Store(ctx, to, func() error { return f.archive.putSegment(ctx, f.clusterID, from, to, f.nextSegment) }); err != nil {
 		return err
 	}
+
 	f.storedUpTo = to
 	if f.hasChanges {
 		f.idleSince = to
@@ -318,7 +329,7 @@ func (f *archiveSink) storeSegment(ctx context.Context, by *follow.Follower, to 
 	if f.opts.Stored != nil {
 		f.opts.Stored(to)
 	}
-	return by.ReleaseHistory(ctx)
+	return follower.ReleaseHistory(ctx)
 }
 
 // HistoryLost implements follow.Sink.

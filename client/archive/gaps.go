@@ -23,9 +23,9 @@ func (s RestorableSpan) String() string {
 }
 
 // RestorableSpans returns the spans that bases and segments can restore, oldest first. Between two spans there is a gap.
-func RestorableSpans(bases []*Manifest, all []Segment) (spans []RestorableSpan) {
+func RestorableSpans(bases []*Manifest, segments []Segment) (spans []RestorableSpan) {
 	for _, m := range bases { // sorted by revision
-		_, end := ContiguousSegments(all, m.Revision)
+		_, end := ContiguousSegments(segments, m.Revision)
 		if last := len(spans) - 1; last >= 0 && m.Revision <= spans[last].To {
 			spans[last].To = max(spans[last].To, end)
 			continue
@@ -36,11 +36,12 @@ func RestorableSpans(bases []*Manifest, all []Segment) (spans []RestorableSpan) 
 }
 
 // gapError returns an ErrGap for a revision, with the spans just before and after it.
-func gapError(spans []RestorableSpan, at uint64) error {
+func gapError(spans []RestorableSpan, rev uint64) error {
 	if len(spans) == 0 {
 		return fmt.Errorf("%w: the archive has no backups", ErrGap)
 	}
-	next, _ := slices.BinarySearchFunc(spans, at, func(s RestorableSpan, at uint64) int { return cmp.Compare(s.From, at) })
+
+	next, _ := slices.BinarySearchFunc(spans, rev, func(s RestorableSpan, rev uint64) int { return cmp.Compare(s.From, rev) })
 	var closest []string
 	if next > 0 {
 		closest = append(closest, spans[next-1].String())
@@ -48,16 +49,16 @@ func gapError(spans []RestorableSpan, at uint64) error {
 	if next < len(spans) {
 		closest = append(closest, spans[next].String())
 	}
-	return fmt.Errorf("%w, %s: the closest restore point is %s", ErrGap, formatTime(at), strings.Join(closest, ", or "))
+	return fmt.Errorf("%w, %s: the closest restore point is %s", ErrGap, formatTime(rev), strings.Join(closest, ", or "))
 }
 
 // OrphanedSegments returns each segment that continues a missing one.
-func OrphanedSegments(bases []*Manifest, all []Segment) (orphans []Segment) {
+func OrphanedSegments(bases []*Manifest, segments []Segment) (orphans []Segment) {
 	if len(bases) == 0 {
 		return nil
 	}
 	covered := bases[0].Revision // earlier segments may have been pruned
-	for _, s := range all {
+	for _, s := range segments {
 		startsAt := func(m *Manifest) bool { return m.Revision == s.From }
 		if s.From > covered && !slices.ContainsFunc(bases, startsAt) {
 			orphans = append(orphans, s)
@@ -76,7 +77,7 @@ type Gap struct {
 const (
 	// causeFollowNotRunning is the cause of a gap if Follow has not recorded one, because it was not running.
 	causeFollowNotRunning = "no continuous backup was running"
-	// causeUnreadable is the cause of a gap whose record is damaged. The error of VerifyRecords names the record.
+	// causeUnreadable is the cause of a gap whose record is corrupt. The error of VerifyRecords names the record.
 	causeUnreadable = "cause unreadable"
 )
 
@@ -88,21 +89,23 @@ type gapRecord struct {
 }
 
 // Gaps returns the gaps in a cluster's archive, oldest first.
-func (a *Archive) Gaps(ctx context.Context, cluster string, bases []*Manifest, all []Segment) ([]Gap, error) {
-	spans := RestorableSpans(bases, all)
+func (a *Archive) Gaps(ctx context.Context, cluster string, bases []*Manifest, segments []Segment) ([]Gap, error) {
+	spans := RestorableSpans(bases, segments)
 	if len(spans) < 2 {
 		return nil, nil
 	}
+
 	objects, err := a.store.List(ctx, path.Join(cluster, gapDir))
 	if err != nil {
 		return nil, fmt.Errorf("list the causes of gaps: %w", err)
 	}
+
 	gaps := make([]Gap, len(spans)-1)
 	for i := range gaps {
 		g := Gap{AfterRevision: spans[i].To, BeforeRevision: spans[i+1].From, Cause: causeFollowNotRunning}
 		// The record may be for a revision before the gap, if another process has stored some more changes since.
 		for _, o := range objects {
-			if at, ok := recordRevision(o.Name); ok && at >= spans[i].From && at < g.BeforeRevision {
+			if rev, ok := recordRevision(o.Name); ok && rev >= spans[i].From && rev < g.BeforeRevision {
 				g.Cause = a.gapCause(ctx, cluster, o.Name)
 			}
 		}

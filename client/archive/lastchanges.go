@@ -20,17 +20,18 @@ func (m *Manifest) lastChange() follow.LastChanges {
 }
 
 // lastChanges returns the last changes before end, which is the end of a segment or a base. It reads segments backwards
-// until it finds a change that is no deletion, because deletions alone do not show whether the cluster was rolled back.
-// It returns fewer changes, or none, if segments are damaged.
-func (a *Archive) lastChanges(ctx context.Context, cluster string, bases []*Manifest, all []Segment, end uint64) (follow.LastChanges, error) {
+// until it finds a change other than a deletion, because deletions alone do not show whether the cluster was rolled back.
+// It returns fewer changes, or none, if segments are corrupt.
+func (a *Archive) lastChanges(ctx context.Context, cluster string, bases []*Manifest, allSegments []Segment, end uint64) (follow.LastChanges, error) {
 	var segments []Segment
 	var inBase follow.LastChanges
 	for _, m := range slices.Backward(bases) {
-		if run, to := ContiguousSegments(all, m.Revision); to == end {
+		if run, to := ContiguousSegments(allSegments, m.Revision); to == end {
 			segments, inBase = run, m.lastChange()
 			break
 		}
 	}
+
 	var found follow.LastChanges
 	changedLater := make(map[string]bool) // keys in the segments that were read
 	for n, s := range slices.Backward(segments) {
@@ -44,6 +45,7 @@ func (a *Archive) lastChanges(ctx context.Context, cluster string, bases []*Mani
 		if err != nil {
 			return nil, err
 		}
+
 		var last follow.LastChanges
 		keys := make(map[string]bool)
 		for l, err := range readLines(data) {
@@ -53,6 +55,7 @@ func (a *Archive) lastChanges(ctx context.Context, cluster string, bases []*Mani
 			last.Add(follow.NewLastChange(l.Key, l.ModRevision, l.Deleted))
 			keys[l.Key] = true
 		}
+
 		found = last.FollowedBy(found, changedLater)
 		if slices.ContainsFunc(found, func(c follow.LastChange) bool { return c.Revision != 0 }) {
 			return found, nil
@@ -61,5 +64,6 @@ func (a *Archive) lastChanges(ctx context.Context, cluster string, bases []*Mani
 			changedLater[key] = true
 		}
 	}
+
 	return inBase.FollowedBy(found, changedLater), nil
 }

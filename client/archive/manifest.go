@@ -18,8 +18,8 @@ type Manifest struct {
 	Format   int       `json:"format"`
 	Cluster  string    `json:"cluster"` // follow.HistoryID of the cluster
 	Revision uint64    `json:"revision"`
-	Time     time.Time `json:"time"` // of Revision
-	// ClusterClockAhead is how far the cluster's clock was ahead of the clock of the machine that wrote the base.
+	Time     time.Time `json:"time"` // Revision as a timestamp
+	// ClusterClockAhead is how far the cluster's clock was ahead of the clock of the host that wrote the base.
 	ClusterClockAhead time.Duration `json:"ahead_ns"`
 	KeyCount          uint64        `json:"keys"`
 	LeasedKeys        uint64        `json:"leased"`  // how many keys were attached to leases
@@ -51,7 +51,7 @@ type File struct {
 type Shard struct {
 	ID       uint32 `json:"id"`
 	KeyCount uint64 `json:"keys"`
-	Hash     string `json:"hash"` // in hexadecimal
+	Hash     string `json:"hash"` // hex-encoded
 }
 
 func parseManifest(data []byte) (*Manifest, error) {

@@ -16,23 +16,25 @@ import (
 
 // KeysAt returns all keys as of a revision, in byte order. m and segments come from PlanRestore. While it runs, the changed
 // keys are in memory, and their values in a temporary file.
-func (a *Archive) KeysAt(ctx context.Context, m *Manifest, segments []Segment, at uint64) iter.Seq2[*line.KeyVersion, error] {
-	return a.KeysWithPrefixAt(ctx, m, segments, at, "")
+func (a *Archive) KeysAt(ctx context.Context, m *Manifest, segments []Segment, rev uint64) iter.Seq2[*line.KeyVersion, error] {
+	return a.KeysWithPrefixAt(ctx, m, segments, rev, "")
 }
 
 // KeysWithPrefixAt is KeysAt for the keys with a prefix. It does not read objects of the base without such keys.
-func (a *Archive) KeysWithPrefixAt(ctx context.Context, m *Manifest, segments []Segment, at uint64, prefix string) iter.Seq2[*line.KeyVersion, error] {
+func (a *Archive) KeysWithPrefixAt(ctx context.Context, m *Manifest, segments []Segment, rev uint64, prefix string) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
 		if len(segments) == 0 {
 			a.baseKeysWithPrefix(ctx, m, prefix)(yield)
 			return
 		}
-		changed, err := a.readChanged(ctx, m, segments, at, prefix)
+
+		changed, err := a.readChanged(ctx, m, segments, rev, prefix)
 		if err != nil {
 			yield(nil, err)
 			return
 		}
 		defer changed.close()
+
 		for l, err := range a.baseKeysWithPrefix(ctx, m, prefix) {
 			if err != nil {
 				yield(nil, err)
@@ -61,7 +63,7 @@ func (a *Archive) baseKeysWithPrefix(ctx context.Context, m *Manifest, prefix st
 // changedKeys has the last version of each key that has changed since a base. The lines are in a temporary file.
 type changedKeys struct {
 	file *os.File
-	keys []changedKey // in byte order, without those that yieldUpTo has returned
+	keys []changedKey // sorted; yieldUpTo removes the keys that it has returned
 }
 
 // changedKey says where the line of a key is in the file. Its length is 0 if the key was deleted.
@@ -72,12 +74,13 @@ type changedKey struct {
 }
 
 // readChanged reads the changes between a base and a revision, of keys with a prefix.
-func (a *Archive) readChanged(ctx context.Context, m *Manifest, segments []Segment, at uint64, prefix string) (_ *changedKeys, err error) {
-	file, err := os.CreateTemp("", "kvd-restore-") // with mode 0600
+func (a *Archive) readChanged(ctx context.Context, m *Manifest, segments []Segment, rev uint64, prefix string) (_ *changedKeys, err error) {
+	file, err := os.CreateTemp("", "kvd-restore-") // CreateTemp uses mode 0600
 	if err != nil {
 		return nil, err
 	}
-	// Remove the file's name at once, so that no plain text of an encrypted archive stays behind if this process is killed.
+
+	// Unlink the file immediately, so that no plaintext from an encrypted archive is left behind if this process is killed.
 	// Windows cannot remove an open file, so close tries again.
 	_ = os.Remove(file.Name())
 	c := &changedKeys{file: file}
@@ -86,6 +89,7 @@ func (a *Archive) readChanged(ctx context.Context, m *Manifest, segments []Segme
 			c.close()
 		}
 	}()
+
 	last, offset := make(map[string]changedKey), int64(0)
 	for _, s := range segments {
 		data, err := a.readSegment(ctx, m.Cluster, s)
@@ -96,9 +100,10 @@ func (a *Archive) readChanged(ctx context.Context, m *Manifest, segments []Segme
 			if err != nil {
 				return nil, &CorruptError{path.Join(m.Cluster, segmentDir, s.Name), err}
 			}
-			if l.ModRevision <= m.Revision || l.ModRevision > at || !strings.HasPrefix(l.Key, prefix) {
+			if l.ModRevision <= m.Revision || l.ModRevision > rev || !strings.HasPrefix(l.Key, prefix) {
 				continue
 			}
+
 			k := changedKey{key: l.Key, offset: offset}
 			if !l.Deleted {
 				k.length, err = file.Write(line.Encode(l))
@@ -110,6 +115,7 @@ func (a *Archive) readChanged(ctx context.Context, m *Manifest, segments []Segme
 			last[l.Key] = k
 		}
 	}
+
 	for _, k := range last { // sorted below
 		c.keys = append(c.keys, k)
 	}

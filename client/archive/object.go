@@ -49,7 +49,10 @@ func (w *objectWriter) addEvents(events []*client.Event) error {
 	for _, e := range events {
 		l := &line.KeyVersion{Key: e.KV.Key, ModRevision: e.KV.ModRevision, Deleted: e.Deleted}
 		if !e.Deleted {
-			l.Value, l.CreateRevision, l.Version, l.Lease = e.KV.Value, e.KV.CreateRevision, e.KV.Version, e.KV.Lease
+			l.Value = e.KV.Value
+			l.CreateRevision = e.KV.CreateRevision
+			l.Version = e.KV.Version
+			l.Lease = e.KV.Lease
 		}
 		if err := w.add(l); err != nil {
 			return err
@@ -81,18 +84,21 @@ func readLines(object []byte) iter.Seq2[*line.KeyVersion, error] {
 			yield(nil, errEncrypted)
 			return
 		}
+
 		z, err := zstd.NewReader(bytes.NewReader(object), zstd.WithDecoderConcurrency(1))
 		if err != nil {
 			yield(nil, err)
 			return
 		}
 		defer z.Close()
+
 		text := bufio.NewReaderSize(z, 64<<10)
 		for n := 1; ; n++ {
 			data, err := readLine(text)
 			if errors.Is(err, io.EOF) {
 				return
 			}
+
 			var l *line.KeyVersion
 			if err == nil {
 				l, err = line.Decode(data)
@@ -111,21 +117,22 @@ func readLines(object []byte) iter.Seq2[*line.KeyVersion, error] {
 // readLine returns the next line, which may be longer than the buffer of r. The error is io.EOF after the last line, and
 // io.ErrUnexpectedEOF if that has no newline.
 func readLine(r *bufio.Reader) ([]byte, error) {
-	var whole []byte
+	var buf []byte
 	for {
 		part, err := r.ReadSlice('\n')
-		if whole == nil && err == nil {
+		if buf == nil && err == nil {
 			return part, nil
 		}
-		whole = append(whole, part...)
+
+		buf = append(buf, part...)
 		switch {
-		case errors.Is(err, io.EOF) && len(whole) > 0:
+		case errors.Is(err, io.EOF) && len(buf) > 0:
 			return nil, io.ErrUnexpectedEOF
-		case errors.Is(err, bufio.ErrBufferFull) && len(whole) <= maxLineBytes:
+		case errors.Is(err, bufio.ErrBufferFull) && len(buf) <= maxLineBytes:
 		case errors.Is(err, bufio.ErrBufferFull):
 			return nil, fmt.Errorf("longer than %d bytes", maxLineBytes)
 		default:
-			return whole, err
+			return buf, err
 		}
 	}
 }

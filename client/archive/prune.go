@@ -14,13 +14,13 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// Prune deletes bases and segments that only restore moments older than keep.
+// Prune deletes the bases and segments that only cover points in time older than keep.
 //
 // Ages count from the last revision in the archive, or from now if that is earlier. Otherwise all bases would look old
-// once the cluster is gone, or if the clock of this machine is wrong.
+// once the cluster is gone, or if the clock of this host is wrong.
 //
-// The newest readable base and all later segments always stay. If no readable base is old enough to restore the oldest
-// moment that is kept, Prune deletes nothing but temporary files, because an older base may be unreadable only for now.
+// The newest readable base and all later segments are always kept. If no readable base is old enough to restore the start
+// of the retention window, Prune deletes only temporary files, because an older base may be temporarily unreadable.
 //
 // The histories from before the cluster's recoveries age with it. They are deleted once a later one covers all of keep.
 func (a *Archive) Prune(ctx context.Context, cluster string, keep time.Duration) error {
@@ -28,6 +28,7 @@ func (a *Archive) Prune(ctx context.Context, cluster string, keep time.Duration)
 	if err != nil {
 		return err
 	}
+
 	var start uint64 // the oldest revision to keep
 	covered := false // a later history restores start
 	for _, id := range append([]string{cluster}, earlier...) {
@@ -38,6 +39,7 @@ func (a *Archive) Prune(ctx context.Context, cluster string, keep time.Duration)
 		if err != nil {
 			return err
 		}
+
 		if err := a.pruneTempFiles(ctx, id); err != nil {
 			return err
 		}
@@ -102,14 +104,15 @@ func (a *Archive) deleteBefore(ctx context.Context, cluster string, segments []S
 	if err != nil {
 		return err
 	}
-	for _, at := range revisions {
-		if at >= base {
+	for _, rev := range revisions {
+		if rev >= base {
 			break
 		}
-		if err := a.deleteBase(ctx, cluster, at); err != nil {
+		if err := a.deleteBase(ctx, cluster, rev); err != nil {
 			return err
 		}
 	}
+
 	for _, s := range segments {
 		if s.To > base {
 			continue
@@ -118,8 +121,9 @@ func (a *Archive) deleteBefore(ctx context.Context, cluster string, segments []S
 			return err
 		}
 	}
-	for _, folder := range []string{gapDir, accessDir, leaseDir} { // the base has users and roles of its own
-		if err := a.pruneRecords(ctx, path.Join(cluster, folder), base); err != nil {
+
+	for _, dir := range []string{gapDir, accessDir, leaseDir} { // the base has users and roles of its own
+		if err := a.pruneRecords(ctx, path.Join(cluster, dir), base); err != nil {
 			return err
 		}
 	}
@@ -132,12 +136,13 @@ func (a *Archive) pruneTempFiles(ctx context.Context, cluster string) error {
 	if err != nil {
 		return err
 	}
-	folders := []string{path.Join(cluster, segmentDir), path.Join(cluster, gapDir), path.Join(cluster, accessDir), path.Join(cluster, leaseDir)}
-	for _, at := range revisions {
-		folders = append(folders, basePath(cluster, at, ""))
+	dirs := []string{path.Join(cluster, segmentDir), path.Join(cluster, gapDir), path.Join(cluster, accessDir), path.Join(cluster, leaseDir)}
+	for _, rev := range revisions {
+		dirs = append(dirs, basePath(cluster, rev, ""))
 	}
-	for _, folder := range folders {
-		objects, err := a.store.List(ctx, folder)
+
+	for _, dir := range dirs {
+		objects, err := a.store.List(ctx, dir)
 		if err != nil {
 			return err
 		}
@@ -145,7 +150,7 @@ func (a *Archive) pruneTempFiles(ctx context.Context, cluster string) error {
 			if !strings.HasPrefix(o.Name, fsync.TempPrefix) {
 				continue
 			}
-			if err := a.store.Delete(ctx, path.Join(folder, o.Name)); err != nil {
+			if err := a.store.Delete(ctx, path.Join(dir, o.Name)); err != nil {
 				return err
 			}
 		}
@@ -154,16 +159,17 @@ func (a *Archive) pruneTempFiles(ctx context.Context, cluster string) error {
 }
 
 // deleteBase deletes the manifest first. If it fails later, the rest counts as an incomplete base.
-func (a *Archive) deleteBase(ctx context.Context, cluster string, at uint64) error {
-	if err := a.store.Delete(ctx, basePath(cluster, at, manifestObject)); err != nil {
+func (a *Archive) deleteBase(ctx context.Context, cluster string, rev uint64) error {
+	if err := a.store.Delete(ctx, basePath(cluster, rev, manifestObject)); err != nil {
 		return err
 	}
-	objects, err := a.store.List(ctx, basePath(cluster, at, ""))
+
+	objects, err := a.store.List(ctx, basePath(cluster, rev, ""))
 	if err != nil {
 		return err
 	}
 	for _, o := range objects {
-		if err := a.store.Delete(ctx, basePath(cluster, at, o.Name)); err != nil {
+		if err := a.store.Delete(ctx, basePath(cluster, rev, o.Name)); err != nil {
 			return err
 		}
 	}

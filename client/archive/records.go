@@ -12,62 +12,62 @@ import (
 // Records are small JSON objects about one revision: the cause of a gap, TTLs, or the users and roles from then on. Their
 // names have the revision, and a checksum of the content.
 
-func recordName(at uint64, data []byte) string {
-	return fmt.Sprintf("%s-%s.json", formatRevision(at), sha256Hex(data)[:sumDigits])
+func recordName(rev uint64, data []byte) string {
+	return fmt.Sprintf("%s-%s.json", formatRevision(rev), sha256Hex(data)[:sumDigits])
 }
 
 // recordRevision returns the revision in the name of a record. ok is false for other objects.
-func recordRevision(name string) (at uint64, ok bool) {
+func recordRevision(name string) (rev uint64, ok bool) {
 	digits, _, _ := strings.Cut(name, "-")
-	at, err := strconv.ParseUint(digits, 10, 64)
-	return at, err == nil
+	rev, err := strconv.ParseUint(digits, 10, 64)
+	return rev, err == nil
 }
 
-func (a *Archive) putRecord(ctx context.Context, cluster, folder string, at uint64, data []byte) error {
-	return a.store.Put(ctx, path.Join(cluster, folder, recordName(at, data)), data)
+func (a *Archive) putRecord(ctx context.Context, cluster, dir string, rev uint64, data []byte) error {
+	return a.store.Put(ctx, path.Join(cluster, dir, recordName(rev, data)), data)
 }
 
 // readRecord returns the content of a record, and checks it against the checksum in the name.
-func (a *Archive) readRecord(ctx context.Context, cluster, folder, object string) ([]byte, error) {
-	name := path.Join(cluster, folder, object)
+func (a *Archive) readRecord(ctx context.Context, cluster, dir, object string) ([]byte, error) {
+	name := path.Join(cluster, dir, object)
 	data, err := a.getExisting(ctx, name)
-	if at, _ := recordRevision(object); err == nil && recordName(at, data) != object {
+	if rev, _ := recordRevision(object); err == nil && recordName(rev, data) != object {
 		err = &CorruptError{name, errChecksum}
 	}
 	return data, err
 }
 
 // VerifyRecords reads the causes of gaps, the TTLs, and the users and roles that changed between two bases. The error names each
-// damaged object.
-func (a *Archive) VerifyRecords(ctx context.Context, cluster string) (damaged error) {
-	for _, folder := range []string{accessDir, gapDir, leaseDir} {
-		objects, err := a.store.List(ctx, path.Join(cluster, folder))
+// corrupt object.
+func (a *Archive) VerifyRecords(ctx context.Context, cluster string) (corruptErr error) {
+	for _, dir := range []string{accessDir, gapDir, leaseDir} {
+		objects, err := a.store.List(ctx, path.Join(cluster, dir))
 		if err != nil {
-			return fmt.Errorf("list %s: %w", folder, err)
+			return fmt.Errorf("list %s: %w", dir, err)
 		}
 		for _, o := range objects {
 			if _, ok := recordRevision(o.Name); !ok {
 				continue
 			}
-			_, err := a.readRecord(ctx, cluster, folder, o.Name)
+			_, err := a.readRecord(ctx, cluster, dir, o.Name)
 			if err != nil && !errors.As(err, new(*CorruptError)) {
 				return err
 			}
-			damaged = errors.Join(damaged, err)
+			corruptErr = errors.Join(corruptErr, err)
 		}
 	}
-	return damaged
+	return corruptErr
 }
 
-// pruneRecords deletes the records in a folder that are about earlier revisions.
-func (a *Archive) pruneRecords(ctx context.Context, folder string, before uint64) error {
-	objects, err := a.store.List(ctx, folder)
+// pruneRecords deletes the records in dir whose revision is less than before.
+func (a *Archive) pruneRecords(ctx context.Context, dir string, before uint64) error {
+	objects, err := a.store.List(ctx, dir)
 	if err != nil {
 		return err
 	}
 	for _, o := range objects {
-		if at, ok := recordRevision(o.Name); ok && at < before {
-			if err := a.store.Delete(ctx, path.Join(folder, o.Name)); err != nil {
+		if rev, ok := recordRevision(o.Name); ok && rev < before {
+			if err := a.store.Delete(ctx, path.Join(dir, o.Name)); err != nil {
 				return err
 			}
 		}

@@ -31,8 +31,8 @@ type RestoreOptions struct {
 	// RevisionIsDefault means that the user has not chosen Revision. Restore may then finish an interrupted restore of an
 	// earlier default instead, because the default changes while the archive grows.
 	RevisionIsDefault bool
-	// WithLeased restores all leased keys as permanent keys. Otherwise keys keep their remaining TTLs, and those of sessions
-	// are skipped.
+	// WithLeased restores all leased keys as permanent keys. Otherwise keys keep their remaining TTLs, and session keys are
+	// skipped.
 	WithLeased bool
 	// Initial is for a cluster that awaits a restore, and requires client.Config.Restorer. Restore then adds the backup's users
 	// to the initial ones, and finally opens the cluster.
@@ -49,7 +49,7 @@ type RestoreResult struct {
 	SkippedLeased uint64 // keys left out because they have expired or belong to sessions
 	Revision      uint64 // the revision that was restored
 	Unchanged     bool   // the cluster already had exactly these keys
-	Notice        string // for the operator, about the restored users and policy
+	Notice        string // message to the operator about the restored users and policy
 }
 
 // Restore fills an empty cluster with the keys of a base, or of a later revision. Until it has
@@ -63,37 +63,41 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 	if err != nil {
 		return result, err
 	}
-	above := max(o.Revision, m.Revision, last, revision.FromTime(time.Now().Add(m.ClusterClockAhead))) + revision.FromDuration(revision.SuccessorMargin)
-	refused := c.Admin().BeginRestore(ctx, above)
-	if refused != nil && !errors.Is(refused, client.ErrRefused) {
-		return result, refused
+
+	revisionFloor := max(o.Revision, m.Revision, last, revision.FromTime(time.Now().Add(m.ClusterClockAhead))) + revision.FromDuration(revision.SuccessorMargin)
+	rejection := c.Admin().BeginRestore(ctx, revisionFloor)
+	if rejection != nil && !errors.Is(rejection, client.ErrRefused) {
+		return result, rejection
 	}
+
 	interrupted, err := hasKeys(ctx, c)
 	switch {
 	case err != nil:
 	case interrupted:
 		m, o, err = a.resumeRestore(ctx, c, m, o)
-	case refused == nil:
+	case rejection == nil:
 		storeRestoreNote(ctx, c, m, o)
 	}
 	if err == nil && !o.WithLeased {
 		o.leases, err = a.Leases(ctx, m, o.Segments)
 	}
 	if err != nil {
-		return result, cmp.Or(refused, err)
+		return result, cmp.Or(rejection, err)
 	}
+
 	result.Revision = max(o.Revision, m.Revision)
-	if refused != nil {
+	if rejection != nil {
 		// The cluster is in use. An earlier call may have been interrupted just after it had opened the cluster.
 		// Its keys must get their TTLs even if clients have written since.
 		result.Unchanged = a.isRestored(ctx, c, m, o, &result)
 		if result.Unchanged {
-			refused = a.finish(ctx, c, m, o, &result)
+			rejection = a.finish(ctx, c, m, o, &result)
 		} else if note, err := findRestoreNote(ctx, c, m); err == nil && note != nil && !o.Initial {
-			refused = cmp.Or(a.finish(ctx, c, m, o, new(result)), refused)
+			rejection = cmp.Or(a.finish(ctx, c, m, o, new(result)), rejection)
 		}
-		return result, refused
+		return result, rejection
 	}
+
 	if err := a.importAll(ctx, c, m, o, &result); err != nil {
 		return result, err
 	}
@@ -141,8 +145,8 @@ func (a *Archive) restoreUsers(ctx context.Context, c *client.Client, m *Manifes
 
 // lastSegmentEnd returns the highest revision in the segments of m's cluster, also after the revision that is restored.
 func (a *Archive) lastSegmentEnd(ctx context.Context, m *Manifest) (last uint64, err error) {
-	all, err := a.Segments(ctx, m.Cluster)
-	for _, s := range all {
+	segments, err := a.Segments(ctx, m.Cluster)
+	for _, s := range segments {
 		last = max(last, s.To)
 	}
 	return last, err
@@ -163,6 +167,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 	if err != nil {
 		return err
 	}
+
 	hasher := newShardHasher(owners)
 	var batch []client.KeyValue
 	size := 0
@@ -171,6 +176,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 		batch, size = batch[:0], 0
 		return err
 	}
+
 	for l, err := range replaceCursors(a.KeysAt(ctx, m, o.Segments, result.Revision), result.Revision) {
 		if err != nil {
 			return err
@@ -179,6 +185,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 			result.SkippedLeased++
 			continue
 		}
+
 		l.Lease = 0
 		hasher.add(l)
 		batch = append(batch, client.KeyValue{Key: l.Key, Value: l.Value, CreateRevision: l.CreateRevision, ModRevision: l.ModRevision, Version: l.Version})
@@ -188,6 +195,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 				return err
 			}
 		}
+
 		if internalkeys.IsMirrorCursor(l.Key) {
 			continue
 		}
@@ -199,6 +207,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 	if err := flush(); err != nil {
 		return err
 	}
+
 	imported, err := target.Hashes(ctx, 0, owners)
 	if err != nil {
 		return err
@@ -214,6 +223,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 func (a *Archive) isRestored(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) bool {
 	next, stop := iter.Pull2(withoutCursors(c.Range(ctx)))
 	defer stop()
+
 	kv, readErr, more := next()
 	for l, err := range a.KeysAt(ctx, m, o.Segments, max(o.Revision, m.Revision)) {
 		if err != nil {
@@ -226,6 +236,7 @@ func (a *Archive) isRestored(ctx context.Context, c *client.Client, m *Manifest,
 			result.SkippedLeased++
 			continue
 		}
+
 		result.KeyCount++
 		found := more && kv.Key == l.Key && bytes.Equal(kv.Value, l.Value)
 		switch {

@@ -45,7 +45,8 @@ func (a *Archive) Segments(ctx context.Context, cluster string) ([]Segment, erro
 	if err != nil {
 		return nil, fmt.Errorf("list the changes: %w", err)
 	}
-	var all []Segment
+
+	var segments []Segment
 	for _, o := range objects {
 		parts := strings.Split(strings.TrimSuffix(o.Name, objectSuffix), "-")
 		if len(parts) != 3 || !strings.HasSuffix(o.Name, objectSuffix) {
@@ -54,11 +55,12 @@ func (a *Archive) Segments(ctx context.Context, cluster string) ([]Segment, erro
 		from, err1 := strconv.ParseUint(parts[0], 10, 64)
 		to, err2 := strconv.ParseUint(parts[1], 10, 64)
 		if err1 == nil && err2 == nil && from < to {
-			all = append(all, Segment{from, to, o.Name})
+			segments = append(segments, Segment{from, to, o.Name})
 		}
 	}
-	slices.SortFunc(all, func(a, b Segment) int { return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To)) })
-	return all, nil
+
+	slices.SortFunc(segments, func(a, b Segment) int { return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To)) })
+	return segments, nil
 }
 
 // readSegment returns the content of a segment, and checks it against the checksum in the name.
@@ -72,10 +74,10 @@ func (a *Archive) readSegment(ctx context.Context, cluster string, s Segment) ([
 }
 
 // ContiguousSegments returns the segments that continue from a revision without a gap, and the revision at which they end.
-// all must be in the order of Archive.Segments.
-func ContiguousSegments(all []Segment, from uint64) (run []Segment, end uint64) {
+// segments must be in the order of Archive.Segments.
+func ContiguousSegments(segments []Segment, from uint64) (run []Segment, end uint64) {
 	end = from
-	for _, s := range all {
+	for _, s := range segments {
 		switch {
 		case s.To <= end: // another process has stored the same changes
 		case s.From > end:
@@ -88,8 +90,8 @@ func ContiguousSegments(all []Segment, from uint64) (run []Segment, end uint64) 
 }
 
 // segmentsBetween returns the segments that lead from one revision to another. ok is false if there is a gap.
-func segmentsBetween(all []Segment, from, to uint64) (run []Segment, ok bool) {
-	run, end := ContiguousSegments(all, from)
+func segmentsBetween(segments []Segment, from, to uint64) (run []Segment, ok bool) {
+	run, end := ContiguousSegments(segments, from)
 	if to < from || end < to {
 		return nil, false
 	}
@@ -99,7 +101,7 @@ func segmentsBetween(all []Segment, from, to uint64) (run []Segment, ok bool) {
 	return run, true
 }
 
-// ErrGap means that the archive cannot restore a moment.
+// ErrGap means that the archive cannot restore the requested point in time.
 var ErrGap = errors.New("no backup covers that point in time")
 
 // PlanRestore returns what a restore of a revision needs: the newest base at or before it, and the segments between the
@@ -108,64 +110,68 @@ var ErrGap = errors.New("no backup covers that point in time")
 // A revision is more precise than a millisecond, but users give times in milliseconds. So the time of a base, as a user
 // writes it, is usually slightly before its revision. Therefore, if the archive does not cover the revision itself,
 // PlanRestore accepts a base of the same millisecond.
-func (a *Archive) PlanRestore(ctx context.Context, cluster string, at uint64) (*Manifest, []Segment, error) {
-	bases, damaged := a.BaseBackups(ctx, cluster)
-	all, err := a.Segments(ctx, cluster)
+func (a *Archive) PlanRestore(ctx context.Context, cluster string, rev uint64) (*Manifest, []Segment, error) {
+	bases, corruptErr := a.BaseBackups(ctx, cluster)
+	segments, err := a.Segments(ctx, cluster)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	var sameMillisecond *Manifest
 	for _, m := range slices.Backward(bases) {
-		if m.Revision > at {
-			if inSameMillisecond(m.Revision, at) {
+		if m.Revision > rev {
+			if inSameMillisecond(m.Revision, rev) {
 				sameMillisecond = m
 			}
 			continue
 		}
-		run, ok := segmentsBetween(all, m.Revision, at)
+		run, ok := segmentsBetween(segments, m.Revision, rev)
 		if !ok {
 			break
 		}
 		return m, run, nil
 	}
+
 	if sameMillisecond != nil {
 		return sameMillisecond, nil, nil
 	}
-	if damaged != nil && !slices.ContainsFunc(bases, func(m *Manifest) bool { return m.Revision <= at }) {
-		return nil, nil, damaged
+	if corruptErr != nil && !slices.ContainsFunc(bases, func(m *Manifest) bool { return m.Revision <= rev }) {
+		return nil, nil, corruptErr
 	}
-	return nil, nil, gapError(RestorableSpans(bases, all), at)
+	return nil, nil, gapError(RestorableSpans(bases, segments), rev)
 }
 
 // PlanRestoreFrom returns the segments that lead from a given base to a revision. It is for callers that cannot use the
-// base that PlanRestore would choose, for example because it is damaged. The error is ErrGap if the segments do not
+// base that PlanRestore would choose, for example because it is corrupt. The error is ErrGap if the segments do not
 // reach the revision.
 //
-// Users give moments in milliseconds. So if the base or the last segment ends in the same millisecond as the revision,
+// Users give times in milliseconds. So if the base or the last segment ends in the same millisecond as the revision,
 // PlanRestoreFrom returns that end as the revision to restore.
-func (a *Archive) PlanRestoreFrom(ctx context.Context, m *Manifest, at uint64) ([]Segment, uint64, error) {
-	all, err := a.Segments(ctx, m.Cluster)
+func (a *Archive) PlanRestoreFrom(ctx context.Context, m *Manifest, rev uint64) ([]Segment, uint64, error) {
+	segments, err := a.Segments(ctx, m.Cluster)
 	if err != nil {
 		return nil, 0, err
 	}
-	if _, end := ContiguousSegments(all, m.Revision); inSameMillisecond(end, at) {
-		at = end
-	} else if inSameMillisecond(m.Revision, at) {
-		at = m.Revision
+
+	if _, end := ContiguousSegments(segments, m.Revision); inSameMillisecond(end, rev) {
+		rev = end
+	} else if inSameMillisecond(m.Revision, rev) {
+		rev = m.Revision
 	}
-	run, ok := segmentsBetween(all, m.Revision, at)
+
+	run, ok := segmentsBetween(segments, m.Revision, rev)
 	if !ok {
-		return nil, 0, gapError(RestorableSpans([]*Manifest{m}, all), at)
+		return nil, 0, gapError(RestorableSpans([]*Manifest{m}, segments), rev)
 	}
-	return run, at, nil
+	return run, rev, nil
 }
 
 // inSameMillisecond reports whether two revisions are of the same millisecond.
 func inSameMillisecond(a, b uint64) bool { return revision.Time(a).Equal(revision.Time(b)) }
 
-func formatTime(at uint64) string { return revision.Time(at).UTC().Format(time.RFC3339) }
+func formatTime(rev uint64) string { return revision.Time(rev).UTC().Format(time.RFC3339) }
 
 // formatMillis formats the time of a revision as precisely as the --as-of flag of kvctl needs it.
-func formatMillis(at uint64) string {
-	return revision.Time(at).UTC().Format("2006-01-02T15:04:05.000Z07:00")
+func formatMillis(rev uint64) string {
+	return revision.Time(rev).UTC().Format("2006-01-02T15:04:05.000Z07:00")
 }

@@ -51,12 +51,12 @@ func (h *shardHasher) add(l *line.KeyVersion) {
 
 // shardHashes returns the hashes, sorted by shard.
 func (h *shardHasher) shardHashes() []Shard {
-	all := make([]Shard, 0, len(h.shards))
+	shards := make([]Shard, 0, len(h.shards))
 	for id, s := range h.shards {
-		all = append(all, Shard{id, s.keyCount, fmt.Sprintf("%016x", s.Sum64())})
+		shards = append(shards, Shard{id, s.keyCount, fmt.Sprintf("%016x", s.Sum64())})
 	}
-	slices.SortFunc(all, func(a, b Shard) int { return cmp.Compare(a.ID, b.ID) })
-	return all
+	slices.SortFunc(shards, func(a, b Shard) int { return cmp.Compare(a.ID, b.ID) })
+	return shards
 }
 
 // compareShards returns a CorruptError for name if a shard differs. A shard may be missing on one side if it has no keys.
@@ -72,9 +72,9 @@ func compareShards(name string, got, want []Shard) error {
 }
 
 // findShard returns a shard by its id, or one without keys.
-func findShard(all []Shard, id uint32) Shard {
-	if i := slices.IndexFunc(all, func(s Shard) bool { return s.ID == id }); i >= 0 {
-		return all[i]
+func findShard(shards []Shard, id uint32) Shard {
+	if i := slices.IndexFunc(shards, func(s Shard) bool { return s.ID == id }); i >= 0 {
+		return shards[i]
 	}
 	return Shard{id, 0, fmt.Sprintf("%016x", xxhash.Sum64(nil))}
 }

@@ -14,7 +14,7 @@ import (
 // Source is the cluster from which Create reads a base.
 type Source interface {
 	// Begin returns the current revision. The cluster keeps its history from there on, until Close or Abandon.
-	Begin(ctx context.Context) (at uint64, err error)
+	Begin(ctx context.Context) (rev uint64, err error)
 	// HistoryIDAndOwners returns the cluster's follow.HistoryID, and the shard of each slot.
 	HistoryIDAndOwners(ctx context.Context) (cluster string, owners []uint32, err error)
 	// KeepHistoryFrom makes the cluster keep its history from an earlier revision on. The error is client.ErrCompacted if
@@ -22,14 +22,14 @@ type Source interface {
 	KeepHistoryFrom(ctx context.Context, revision uint64) error
 	// Keys returns the keys from start on, as of a revision. The error is client.ErrCompacted if the cluster no longer has
 	// the revision.
-	Keys(ctx context.Context, start string, at uint64) iter.Seq2[*line.KeyVersion, error]
+	Keys(ctx context.Context, start string, rev uint64) iter.Seq2[*line.KeyVersion, error]
 	// Changes returns all changes after one revision, up to at least another one. Call KeepHistoryFrom first.
 	Changes(ctx context.Context, after, upTo uint64) iter.Seq2[client.Update, error]
 	// UsersAndRoles returns the current users and roles, for client.RestoreAccess.
 	UsersAndRoles(ctx context.Context) ([]byte, error)
 	// Hashes returns the number of keys and their hash for each shard at a revision, as a replica computes them. owners has the
 	// shard of each slot.
-	Hashes(ctx context.Context, at uint64, owners []uint32) ([]Shard, error)
+	Hashes(ctx context.Context, rev uint64, owners []uint32) ([]Shard, error)
 	// Close allows the cluster to drop the history. The source must not be used afterwards.
 	Close() error
 	// Abandon is like Close, but the cluster keeps the history for some more minutes, so that another call of Create can resume
@@ -49,8 +49,9 @@ type clusterSource struct {
 // closeTimeout bounds the request that ends a hold. If that fails, the hold expires by itself.
 const closeTimeout = 5 * time.Second
 
-// Begin implements Source. It holds the history before it reads the revision, which could be compacted at once otherwise.
-func (s *clusterSource) Begin(ctx context.Context) (at uint64, err error) {
+// Begin implements Source. It holds the history before it reads the revision, which could otherwise be compacted
+// immediately.
+func (s *clusterSource) Begin(ctx context.Context) (rev uint64, err error) {
 	s.hold, err = s.client.Admin().HoldHistory(ctx)
 	if err != nil {
 		return 0, err
@@ -78,9 +79,9 @@ func (s *clusterSource) KeepHistoryFrom(ctx context.Context, revision uint64) er
 }
 
 // Keys implements Source.
-func (s *clusterSource) Keys(ctx context.Context, start string, at uint64) iter.Seq2[*line.KeyVersion, error] {
+func (s *clusterSource) Keys(ctx context.Context, start string, rev uint64) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
-		for kv, err := range s.client.Range(ctx, client.From(start), client.AtRevision(at)) {
+		for kv, err := range s.client.Range(ctx, client.From(start), client.AtRevision(rev)) {
 			if err != nil {
 				yield(nil, err)
 				return
@@ -112,13 +113,13 @@ func (s *clusterSource) UsersAndRoles(ctx context.Context) ([]byte, error) {
 }
 
 // Hashes implements Source.
-func (s *clusterSource) Hashes(ctx context.Context, at uint64, owners []uint32) ([]Shard, error) {
-	data, err := s.client.Admin().ShardDigests(ctx, at, owners)
-	all := make([]Shard, len(data))
+func (s *clusterSource) Hashes(ctx context.Context, rev uint64, owners []uint32) ([]Shard, error) {
+	data, err := s.client.Admin().ShardDigests(ctx, rev, owners)
+	shards := make([]Shard, len(data))
 	for i, d := range data {
-		all[i] = Shard{d.Shard, d.Keys, fmt.Sprintf("%016x", d.Hash)}
+		shards[i] = Shard{d.Shard, d.Keys, fmt.Sprintf("%016x", d.Hash)}
 	}
-	return all, err
+	return shards, err
 }
 
 // HistoryLost returns a channel that is closed once the cluster no longer keeps the history. Call it after Begin.

@@ -10,20 +10,20 @@ import (
 
 // Store holds the objects of an archive. Names are paths with slashes.
 type Store interface {
-	// Put writes an object completely or not at all. An object of that name may exist already, and has the same content
-	// unless it is damaged.
+	// Put writes an object atomically. An object of that name may already exist, and has the same content unless it is
+	// corrupt.
 	Put(ctx context.Context, name string, data []byte) error
 	// Get returns an object. The error is fs.ErrNotExist if there is none.
 	Get(ctx context.Context, name string) ([]byte, error)
-	// List returns the objects and folders directly in a folder, sorted by name. A missing folder is empty.
-	List(ctx context.Context, folder string) ([]Object, error)
+	// List returns the direct children of dir, sorted by name. A missing directory is empty.
+	List(ctx context.Context, dir string) ([]Object, error)
 	// Delete deletes an object if it exists.
 	Delete(ctx context.Context, name string) error
 }
 
-// Object is an object or a folder in a Store.
+// Object is an object or a directory in a Store.
 type Object struct {
-	Name     string // without its folder
+	Name     string // base name, without the directory
 	Size     int64
 	IsFolder bool
 }
@@ -61,12 +61,12 @@ func (s *retryingStore) Get(ctx context.Context, name string) (data []byte, err 
 }
 
 // List implements Store.
-func (s *retryingStore) List(ctx context.Context, folder string) (all []Object, err error) {
+func (s *retryingStore) List(ctx context.Context, dir string) (objects []Object, err error) {
 	err = s.retry(ctx, func() error {
-		all, err = s.Store.List(ctx, folder)
+		objects, err = s.Store.List(ctx, dir)
 		return err
 	})
-	return all, err
+	return objects, err
 }
 
 func (s *retryingStore) retry(ctx context.Context, request func() error) error {
@@ -78,6 +78,7 @@ func (s *retryingStore) retry(ctx context.Context, request func() error) error {
 		case ctx.Err() != nil:
 			return ctx.Err()
 		}
+
 		if !reported && s.report != nil {
 			s.report(err.Error() + "; retrying")
 		}

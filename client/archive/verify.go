@@ -12,9 +12,8 @@ import (
 	"github.com/kvd-io/kvd/client/archive/line"
 )
 
-// Keys returns the keys of a base from start up to, but not including, end, in byte order. With "" as end it returns
-// all from start on. It checks the checksum of each object. If an object is damaged, the last pair has a *CorruptError
-// instead of a line.
+// Keys returns the keys of a base in [start, end), in byte order. An empty end means no upper bound. It verifies the
+// checksum of each object. If an object is corrupt, the last pair has a *CorruptError instead of a line.
 func (a *Archive) Keys(ctx context.Context, m *Manifest, start, end string) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
 		for _, f := range m.Files {
@@ -26,6 +25,7 @@ func (a *Archive) Keys(ctx context.Context, m *Manifest, start, end string) iter
 				yield(nil, err)
 				return
 			}
+
 			for l, err := range readLines(data) {
 				if err != nil {
 					yield(nil, &CorruptError{basePath(m.Cluster, m.Revision, f.Name), err})
@@ -61,6 +61,7 @@ func (a *Archive) VerifyBase(ctx context.Context, m *Manifest, progress func(key
 	if _, err := a.UsersAndRoles(ctx, m); err != nil {
 		return err
 	}
+
 	hasher := newShardHasher(m.Owners)
 	keys, last := uint64(0), []byte(nil)
 	for l, err := range a.Keys(ctx, m, "", "") {
@@ -73,6 +74,7 @@ func (a *Archive) VerifyBase(ctx context.Context, m *Manifest, progress func(key
 		if keys > 0 && bytes.Compare([]byte(l.Key), last) <= 0 {
 			return &CorruptError{name, fmt.Errorf("keys are not in order: %.60q comes after %.60q", l.Key, last)}
 		}
+
 		last = append(last[:0], l.Key...)
 		hasher.add(l)
 		keys++
@@ -80,29 +82,31 @@ func (a *Archive) VerifyBase(ctx context.Context, m *Manifest, progress func(key
 			progress(keys)
 		}
 	}
+
 	if keys != m.KeyCount {
 		return &CorruptError{name, fmt.Errorf("the base backup has %d keys, expected %d", keys, m.KeyCount)}
 	}
 	return compareShards(name, hasher.shardHashes(), m.Shards)
 }
 
-// VerifySegments reads all segments of a cluster. The error names each segment that is damaged, or that follows a
+// VerifySegments reads all segments of a cluster. The error names each segment that is corrupt, or that follows a
 // missing one. If all segments are intact, it also restores each base from the previous base and the segments in
 // between, and compares the two.
 func (a *Archive) VerifySegments(ctx context.Context, cluster string) error {
-	all, err := a.Segments(ctx, cluster)
+	segments, err := a.Segments(ctx, cluster)
 	if err != nil {
 		return err
 	}
 	bases, err := a.BaseBackups(ctx, cluster)
-	if errors.Is(err, ErrStoreUnavailable) { // ignore damaged manifests: callers verify the bases, too
+	if errors.Is(err, ErrStoreUnavailable) { // ignore corrupt manifests: callers also verify the bases
 		return err
 	}
-	var damaged error
-	for _, s := range OrphanedSegments(bases, all) {
-		damaged = errors.Join(damaged, &CorruptError{path.Join(cluster, segmentDir, s.Name), errors.New("the changes before it are missing")})
+
+	var corruptErr error
+	for _, s := range OrphanedSegments(bases, segments) {
+		corruptErr = errors.Join(corruptErr, &CorruptError{path.Join(cluster, segmentDir, s.Name), errors.New("the changes before it are missing")})
 	}
-	for _, s := range all {
+	for _, s := range segments {
 		data, err := a.readSegment(ctx, cluster, s)
 		if err == nil {
 			for _, lineErr := range readLines(data) {
@@ -114,13 +118,14 @@ func (a *Archive) VerifySegments(ctx context.Context, cluster string) error {
 		if err != nil && !errors.As(err, new(*CorruptError)) {
 			return err
 		}
-		damaged = errors.Join(damaged, err)
+		corruptErr = errors.Join(corruptErr, err)
 	}
-	if damaged != nil {
-		return damaged
+	if corruptErr != nil {
+		return corruptErr
 	}
+
 	for i := 1; i < len(bases); i++ {
-		if err := a.verifySegmentsBetween(ctx, bases[i-1], bases[i], all); err != nil {
+		if err := a.verifySegmentsBetween(ctx, bases[i-1], bases[i], segments); err != nil {
 			return err
 		}
 	}
@@ -130,12 +135,13 @@ func (a *Archive) VerifySegments(ctx context.Context, cluster string) error {
 // verifySegmentsBetween applies the segments between two bases to the first one, and compares the result with the
 // second one. The hashes in the second base come from the cluster's replicas, so this finds changes that were never
 // stored. It does nothing if there is a gap between the bases.
-func (a *Archive) verifySegmentsBetween(ctx context.Context, prev, next *Manifest, all []Segment) error {
-	segments, end := ContiguousSegments(all, prev.Revision)
+func (a *Archive) verifySegmentsBetween(ctx context.Context, prev, next *Manifest, allSegments []Segment) error {
+	segments, end := ContiguousSegments(allSegments, prev.Revision)
 	if end < next.Revision {
 		return nil
 	}
 	segments = slices.DeleteFunc(segments, func(s Segment) bool { return s.From >= next.Revision })
+
 	hasher := newShardHasher(next.Owners)
 	for l, err := range a.KeysAt(ctx, prev, segments, next.Revision) {
 		if err == nil {
@@ -146,6 +152,7 @@ func (a *Archive) verifySegmentsBetween(ctx context.Context, prev, next *Manifes
 		}
 		hasher.add(l)
 	}
+
 	if err := compareShards(basePath(next.Cluster, next.Revision, manifestObject), hasher.shardHashes(), next.Shards); err != nil {
 		return fmt.Errorf("changes between %s and %s are missing: %w", formatTime(prev.Revision), formatTime(next.Revision), err)
 	}

@@ -43,18 +43,19 @@ func (b Barrier) Release(ctx context.Context) error {
 func (b Barrier) Wait(ctx context.Context) error {
 	ctx, stop := b.session.withSession(ctx)
 	defer stop()
+
 	held := false
-	for up, err := range b.session.client.Watch(ctx, client.Key(b.name), client.Initial()) {
+	for update, err := range b.session.client.Watch(ctx, client.Key(b.name), client.Initial()) {
 		if err != nil {
 			return fmt.Errorf("barrier: %w", errors.Join(context.Cause(ctx), err))
 		}
-		for _, ev := range up.Events {
+		for _, ev := range update.Events {
 			held = !ev.Deleted
 			if !held {
 				return nil
 			}
 		}
-		if up.Revision > 0 && !held {
+		if update.Revision > 0 && !held {
 			return nil
 		}
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// batcher executes the requests of many callers in batches. While a batch is in progress, further requests gather for
-// the next one, so all of them share its cost.
+// batcher executes the requests of many callers in batches. While a batch is in progress, further requests accumulate for
+// the next one, which amortizes its cost.
 type batcher[T any] struct {
 	session *Session
 	// lifetime is the context of the batches: Session.ctx, or Session.background for requests that a function of Do
@@ -50,9 +50,11 @@ func (c *batcher[T]) submit(ctx context.Context, op T) error {
 	c.pending = append(c.pending, r)
 	c.running = true
 	c.mu.Unlock()
+
 	select {
 	case err := <-r.done:
 		return c.withSessionErr(err)
+
 	case <-ctx.Done():
 		if c.withdraw(r) {
 			return context.Cause(ctx)
@@ -63,6 +65,7 @@ func (c *batcher[T]) submit(ctx context.Context, op T) error {
 		case <-time.After(c.waitAfterCancel):
 			return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, context.Cause(ctx))
 		}
+
 	case <-c.lifetime.Done():
 		if c.withdraw(r) {
 			return c.session.Err()
@@ -83,11 +86,11 @@ func (c *batcher[T]) withSessionErr(err error) error {
 func (c *batcher[T]) withdraw(r *batchedRequest[T]) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	at := slices.Index(c.pending, r)
-	if at < 0 {
+	i := slices.Index(c.pending, r)
+	if i < 0 {
 		return false
 	}
-	c.pending = slices.Delete(slices.Clone(c.pending), at, at+1) // a batch may share its array
+	c.pending = slices.Delete(slices.Clone(c.pending), i, i+1) // a batch may share its array
 	return true
 }
 

@@ -83,7 +83,7 @@ func closeContext(parent context.Context) (context.Context, context.CancelFunc) 
 // shutDown releases everything once s.ctx has ended. It outlives Close only if Close has given up.
 func (s *Session) shutDown() {
 	defer close(s.closed)
-	// In this order: no lock is released while a function may rely on it, and no lease is added after revokeAll.
+	// The order matters: no lock is released while a function may rely on it, and no lease is added after revokeAll.
 	s.calls.drain()
 	if !s.isLost() { // the leases of a lost session expire, because the holders of its locks may not have stopped yet
 		s.closeErr = s.revokeAll()
@@ -97,13 +97,14 @@ func (s *Session) shutDown() {
 // revokeAll stops renewing all leases and revokes them. It returns the first error.
 func (s *Session) revokeAll() error {
 	s.mu.Lock()
-	all := slices.Collect(maps.Keys(s.renewedLeases))
+	leases := slices.Collect(maps.Keys(s.renewedLeases))
 	clear(s.renewedLeases)
 	s.mu.Unlock()
+
 	// Config.Timeout of the client must not end the attempts while Close still waits and the leases still exist.
 	ctx, cancel := context.WithTimeout(s.background, max(s.ttl, cleanUpTimeout))
 	defer cancel()
-	return cmp.Or(forEachLease(all, func(id uint64) error { return s.revokeLease(ctx, id) })...)
+	return cmp.Or(forEachLease(leases, func(id uint64) error { return s.revokeLease(ctx, id) })...)
 }
 
 // revokeLease revokes a lease. It is no error if that has already ended.

@@ -16,8 +16,8 @@ import (
 // key. These keys have the barrier's name as their {tag}.
 type DoubleBarrier struct {
 	session *Session
-	prefix  string // of all participants' keys
-	key     string // of this participant
+	prefix  string // common prefix of all participants' keys
+	key     string // this participant's key
 	size    int    // number of participants
 }
 
@@ -63,11 +63,13 @@ func (b DoubleBarrier) Enter(ctx context.Context) error {
 	if b.size < 1 {
 		return fmt.Errorf("barrier: %w: %d participants, must be at least 1", client.ErrInvalid, b.size)
 	}
+
 	s := b.session
 	if err := s.beginCall(); err != nil {
 		return fmt.Errorf("barrier: %w", err)
 	}
 	defer s.calls.leave()
+
 	lease, err := s.Lease(ctx)
 	if err != nil {
 		return fmt.Errorf("barrier: %w", err)
@@ -98,14 +100,14 @@ func (b DoubleBarrier) Leave(ctx context.Context) error {
 
 func (b DoubleBarrier) isFull(in int) bool { return in >= b.size }
 
-// executeAndWait executes an operation, and then waits until the function enough returns true for the number of
-// participants at any moment since. The latest number is not sufficient, because the first participants may already
-// have moved on. With an error it returns the latest count.
-func (b DoubleBarrier) executeAndWait(ctx context.Context, do client.Op, enough func(in int) bool) (participantCount, error) {
+// executeAndWait executes op, and then waits until enough returns true for the number of participants at any revision
+// since. The latest number is not sufficient, because the first participants may already have moved on. On error it
+// returns the latest count.
+func (b DoubleBarrier) executeAndWait(ctx context.Context, op client.Op, enough func(entered int) bool) (participantCount, error) {
 	ctx, stop := b.session.withSession(ctx)
 	defer stop()
 	count := participantCount{}
-	res, err := b.session.client.Txn(ctx, client.Txn{Then: []client.Op{do, client.OpRange(client.Prefix(b.prefix), client.KeysOnly())}})
+	res, err := b.session.client.Txn(ctx, client.Txn{Then: []client.Op{op, client.OpRange(client.Prefix(b.prefix), client.KeysOnly())}})
 	if err != nil {
 		return count, fmt.Errorf("barrier: %w", err)
 	}
@@ -130,10 +132,10 @@ func (c *participantCount) add(b DoubleBarrier, key string, n int) {
 
 // advanceCount applies events to the count until enough returns true for a number of participants, or until the count has
 // reached the revision upTo. It reports whether there were enough.
-func (b DoubleBarrier) advanceCount(ctx context.Context, count *participantCount, upTo uint64, enough func(in int) bool) (was bool, err error) {
-	was = enough(count.entered)
-	if was || count.revision >= upTo {
-		return was, nil
+func (b DoubleBarrier) advanceCount(ctx context.Context, count *participantCount, upTo uint64, enough func(entered int) bool) (reached bool, err error) {
+	reached = enough(count.entered)
+	if reached || count.revision >= upTo {
+		return reached, nil
 	}
 
 	var progress client.ProgressRequester
@@ -142,11 +144,11 @@ func (b DoubleBarrier) advanceCount(ctx context.Context, count *participantCount
 	}
 	updates := b.session.client.Watch(ctx, client.Prefix(b.prefix), client.FromRevision(count.revision+1),
 		client.Progress(countProgressInterval), client.WithProgressRequester(&progress))
-	for up, err := range updates {
+	for update, err := range updates {
 		if err != nil {
 			return false, fmt.Errorf("barrier: %w", errors.Join(context.Cause(ctx), err))
 		}
-		for _, ev := range up.Events {
+		for _, ev := range update.Events {
 			switch {
 			case ev.KV.ModRevision > upTo:
 			case ev.Deleted:
@@ -154,53 +156,57 @@ func (b DoubleBarrier) advanceCount(ctx context.Context, count *participantCount
 			case ev.KV.Version == 1:
 				count.add(b, ev.KV.Key, 1)
 			}
-			was = was || enough(count.entered)
+			reached = reached || enough(count.entered)
 		}
-		count.revision = min(up.Revision, upTo)
-		if was || count.revision == upTo {
-			return was, nil
+
+		count.revision = min(update.Revision, upTo)
+		if reached || count.revision == upTo {
+			return reached, nil
 		}
 	}
 	return false, context.Cause(ctx)
 }
 
 // undoEnter undoes an Enter that has failed, and returns the error for its caller, or nil if the participant has
-// entered together with the others. why is the error with which Enter has failed.
-func (b DoubleBarrier) undoEnter(count participantCount, why error) error {
+// entered together with the others. enterErr is the error with which Enter failed.
+func (b DoubleBarrier) undoEnter(count participantCount, enterErr error) error {
 	s := b.session
 	var unknown *client.OutcomeUnknownError
-	errors.As(why, &unknown)
+	errors.As(enterErr, &unknown)
 	if (unknown == nil && count.startRevision == 0) || errors.Is(s.Err(), ErrSessionLost) {
-		return why // no key was written, or the key is deleted with the session
+		return enterErr // no key was written, or the key is deleted with the session
 	}
+
 	ctx, cancel := context.WithTimeout(s.background, enterUndoTimeout)
 	defer cancel()
-	later := func(err error) error {
+	undoLater := func(err error) error {
 		s.cleanUp(b.removeLater(count.startRevision, unknown))
-		return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, errors.Join(why, err))
+		return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, errors.Join(enterErr, err))
 	}
+
 	if unknown != nil {
 		settled, err := unknown.Settle(ctx)
 		if err != nil {
-			return later(err)
+			return undoLater(err)
 		}
-		why, unknown = fmt.Errorf("barrier: %w", unknown.Cause), nil
+		enterErr, unknown = fmt.Errorf("barrier: %w", unknown.Cause), nil
 		if !settled.Executed {
-			return why
+			return enterErr
 		}
 		count.revision, count.startRevision = settled.Revision, settled.Revision
 		if err := b.recount(ctx, &count); err != nil {
-			return later(err)
+			return undoLater(err)
 		}
 	}
+
 	entered, err := b.removeUnlessEntered(ctx, &count)
 	switch {
 	case err != nil:
-		return later(err)
+		return undoLater(err)
 	case entered:
 		return nil
 	}
-	return why
+	return enterErr
 }
 
 // recount counts the participants at the revision of count.
@@ -214,7 +220,7 @@ func (b DoubleBarrier) recount(ctx context.Context, count *participantCount) err
 	return nil
 }
 
-// removeUnlessEntered removes the participant, unless all participants were in at some moment.
+// removeUnlessEntered removes the participant, unless all participants were present at some revision.
 //
 // The compare misses a participant that has entered and left since the count, so only the events are conclusive. They are
 // read before the removal, so that the key remains for the Leave of the others, and again up to the removal.
@@ -240,22 +246,22 @@ func (b DoubleBarrier) removeUnlessEntered(ctx context.Context, count *participa
 	}
 }
 
-// removeLater returns a function for Session.cleanUp that removes the participant. Its key was written at the
-// revision at, or by a write with an unknown outcome. If the participant has entered again since, its new key
-// remains.
-func (b DoubleBarrier) removeLater(at uint64, unknown *client.OutcomeUnknownError) func(context.Context) error {
+// removeLater returns a function for Session.cleanUp that removes the participant. Its key was written at revision rev, or
+// by a write with an unknown outcome. If the participant has entered again since, its new key remains.
+func (b DoubleBarrier) removeLater(rev uint64, unknown *client.OutcomeUnknownError) func(context.Context) error {
 	return func(ctx context.Context) error {
 		if unknown != nil {
 			settled, err := unknown.Settle(ctx)
 			if err != nil {
 				return err
 			}
-			at, unknown = settled.Revision, nil
+			rev, unknown = settled.Revision, nil
 		}
-		if at == 0 {
+		if rev == 0 {
 			return nil
 		}
-		_, err := b.session.client.Delete(ctx, b.key, client.IfRevision(at))
+
+		_, err := b.session.client.Delete(ctx, b.key, client.IfRevision(rev))
 		if errors.Is(err, client.ErrConditionFailed) {
 			return nil
 		}
@@ -265,7 +271,7 @@ func (b DoubleBarrier) removeLater(at uint64, unknown *client.OutcomeUnknownErro
 
 // participant is a participant of a double barrier in this session.
 type participant struct {
-	prefix    string // of the barrier
+	prefix    string // the barrier's key prefix
 	leaverKey string // key of the DoubleBarrier whose Leave has removed it; empty: it has not left
 }
 
@@ -281,6 +287,7 @@ func (s *Session) recordEntered(b DoubleBarrier) {
 func (s *Session) participantFor(b DoubleBarrier) (key string, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	rank := func(k string, p participant) int {
 		switch {
 		case p.prefix != b.prefix:
@@ -294,6 +301,7 @@ func (s *Session) participantFor(b DoubleBarrier) (key string, ok bool) {
 		}
 		return 1
 	}
+
 	best := 0
 	for k, p := range s.participants {
 		if r := rank(k, p); r > best || (r == best && r > 0 && k < key) {

@@ -25,6 +25,7 @@ func (s *Session) Once(ctx context.Context, name string, fn func(ctx context.Con
 		}
 		return err == nil, err
 	}
+
 	if finished, err := done(ctx); finished || err != nil {
 		return err
 	}
@@ -35,6 +36,7 @@ func (s *Session) Once(ctx context.Context, name string, fn func(ctx context.Con
 		if err := fn(ctx, token); err != nil {
 			return err
 		}
+
 		// ctx may have ended since. The fence ensures that the lock is still held.
 		ctx, stop := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 		defer stop()

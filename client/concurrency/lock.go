@@ -167,7 +167,8 @@ func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*He
 	} else {
 		req.TTL = s.ttl
 	}
-	asked := s.now()
+
+	requestedAt := s.now()
 	g, err := s.client.AcquireLock(ctx, m.name, req)
 	if errors.Is(err, client.ErrLeaseNotFound) {
 		s.endAsLost(err)
@@ -179,9 +180,10 @@ func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*He
 	if err != nil {
 		return nil, err
 	}
+
 	h := newHeld(s, m.name, g.Token, g.Lease)
 	if h.lease != 0 {
-		err = s.keepRenewed(ctx, h.lease, asked, h.lossSignal)
+		err = s.keepRenewed(ctx, h.lease, requestedAt, h.lossSignal)
 	}
 	if err == nil && !g.Granted {
 		err = s.client.AwaitLock(ctx, m.name, g.Token)
@@ -190,6 +192,7 @@ func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*He
 		s.cleanUp(h.release)
 		return nil, err
 	}
+
 	if req.Reentrant {
 		h.owner = req.Owner
 		s.addHold(h, req.Shared)
@@ -331,6 +334,7 @@ func (h *Held) endOnce(ctx context.Context, end func(context.Context) error) err
 	if h.released {
 		return h.releaseErr
 	}
+
 	err := end(ctx)
 	if err == nil || errors.Is(err, client.ErrNotHeld) {
 		h.released, h.releaseErr = true, err
@@ -372,42 +376,46 @@ func (h *Held) tryRelease(ctx context.Context) error {
 // Do joins the errors of fn and Unlock. They include ErrLockLost if the lock was lost or the session has ended.
 func (h *Held) Do(ctx context.Context, fn func(ctx context.Context, token uint64) error) (err error) {
 	s := h.session
-	running, end, err := s.beginFunction(ctx)
+	fnCtx, end, err := s.beginFunction(ctx)
 	if err != nil {
 		return h.lostWithSession(err)
 	}
 	defer end()
-	running, cancel := context.WithCancelCause(running)
+	fnCtx, cancel := context.WithCancelCause(fnCtx)
 	defer cancel(nil)
+
 	var watching sync.WaitGroup
-	watched, unwatch := context.WithCancel(running)
+	watchCtx, unwatch := context.WithCancel(fnCtx)
 	watching.Go(func() {
-		if notify.Pause(watched, forcedReleaseDelay) != nil {
+		if notify.Pause(watchCtx, forcedReleaseDelay) != nil {
 			return
 		}
-		if err := s.client.AwaitLockEnd(watched, h.name, h.token); err == nil {
+		if err := s.client.AwaitLockEnd(watchCtx, h.name, h.token); err == nil {
 			cancel(fmt.Errorf("lock %q: %w", h.name, ErrLockLost))
 		}
 	})
+
 	defer func() { // also when fn panics
-		lost := context.Cause(running)
+		lostErr := context.Cause(fnCtx)
 		unwatch()
 		watching.Wait()
 		if ctx.Err() != nil {
-			lost = nil // fn has ended because of ctx
+			lostErr = nil // fn has ended because of ctx
 		}
+
 		mayUnlock := !s.isLost() // the leases of a lost session expire instead
 		if cause := s.Err(); cause != nil {
-			lost = h.lostWithSession(cause)
+			lostErr = h.lostWithSession(cause)
 		}
 		if mayUnlock {
-			unlocking, done := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
+			unlockCtx, done := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 			defer done()
-			lost = cmp.Or(lost, h.Unlock(unlocking))
+			lostErr = cmp.Or(lostErr, h.Unlock(unlockCtx))
 		}
-		err = errors.Join(err, lost)
+		err = errors.Join(err, lostErr)
 	}()
-	return fn(running, h.token)
+
+	return fn(fnCtx, h.token)
 }
 
 // lostWithSession returns the error of Do after the session has ended with cause.

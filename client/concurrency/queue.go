@@ -95,7 +95,7 @@ type Queue struct {
 	ackOrNackBatcher batcher[*ackOrNackRequest]
 
 	mu        sync.Mutex      // guards the fields below
-	bucket    bucket          // for messages that are taken now
+	bucket    bucket          // receives newly taken messages
 	cursors   map[byte]string // by priority: where to search next; only messages that came back may be before that
 	lastScan  time.Time       // when the whole queue was last searched
 	lastEmpty emptySearch
@@ -242,7 +242,7 @@ func (q *Queue) Depth(ctx context.Context) (d Depth, err error) {
 		return d, fmt.Errorf("depth of queue %q: %w", q.name, err)
 	}
 
-	at := page.Revision
+	rev := page.Revision
 	for _, part := range []struct {
 		name, end string
 		n         *uint64
@@ -252,7 +252,7 @@ func (q *Queue) Depth(ctx context.Context) (d Depth, err error) {
 		{takenPart + delayedBuckets, "", &d.Delayed},
 		{deadPart, "", &d.Dead},
 	} {
-		*part.n, at, err = q.count(ctx, part.name, part.end, at)
+		*part.n, rev, err = q.count(ctx, part.name, part.end, rev)
 		if err != nil {
 			return Depth{}, fmt.Errorf("depth of queue %q: %w", q.name, err)
 		}
@@ -260,19 +260,21 @@ func (q *Queue) Depth(ctx context.Context) (d Depth, err error) {
 	return d, nil
 }
 
-// count counts the messages of a part, up to the key end if set, at a revision, or with 0 now. It returns the revision.
-func (q *Queue) count(ctx context.Context, part, end string, at uint64) (n, revision uint64, err error) {
+// count counts the messages of a part, up to the key end if set, at rev (0 means the current revision). It also returns
+// the revision that it read.
+func (q *Queue) count(ctx context.Context, part, end string, rev uint64) (n, revision uint64, err error) {
 	prefix, from := client.Prefix(q.prefix+part), q.prefix+part
 	for n < maxKeysCountedLocally {
 		opts := []client.RangeOption{prefix, client.From(from), client.To(end), client.Limit(maxKeysCountedLocally), client.KeysOnly()}
-		if at != 0 {
-			opts = append(opts, client.AtRevision(at))
+		if rev != 0 {
+			opts = append(opts, client.AtRevision(rev))
 		}
 		page, err := q.session.client.RangePage(ctx, opts...)
 		if err != nil {
 			return 0, 0, err
 		}
-		at = page.Revision
+
+		rev = page.Revision
 		for _, kv := range page.KVs {
 			if _, _, ok := q.parseKey(kv.Key); ok {
 				n++
@@ -280,11 +282,12 @@ func (q *Queue) count(ctx context.Context, part, end string, at uint64) (n, revi
 			from = q.keyAfter(kv.Key)
 		}
 		if page.NextToken == "" {
-			return n, at, nil
+			return n, rev, nil
 		}
 	}
-	rest, err := q.session.client.Count(ctx, prefix, client.From(from), client.To(end), client.AtRevision(at))
-	return n + rest.Count, at, err
+
+	rest, err := q.session.client.Count(ctx, prefix, client.From(from), client.To(end), client.AtRevision(rev))
+	return n + rest.Count, rev, err
 }
 
 // parseMessage converts a key and its value. It returns false if the key is no message of this queue.
@@ -353,17 +356,18 @@ func (q *Queue) WaitingMessages(ctx context.Context) iter.Seq2[Message, error] {
 	return q.messages(ctx, waitingPart)
 }
 
-func (q *Queue) list(ctx context.Context, part string, most int) ([]Message, error) {
+func (q *Queue) list(ctx context.Context, part string, limit int) ([]Message, error) {
 	if err := q.check(); err != nil {
 		return nil, err
 	}
-	found, err := q.readMessages(ctx, q.prefix+part, most)
+	found, err := q.readMessages(ctx, q.prefix+part, limit)
 	if err != nil {
 		return nil, fmt.Errorf("queue %q: %w", q.name, err)
 	}
-	all := make([]Message, len(found))
+
+	messages := make([]Message, len(found))
 	for i, c := range found {
-		all[i] = c.message
+		messages[i] = c.message
 	}
-	return all, nil
+	return messages, nil
 }

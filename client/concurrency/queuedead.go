@@ -48,6 +48,7 @@ func (q *Queue) RetryDead(ctx context.Context, ids ...string) (n int, err error)
 	if err := q.checkDead(ids); err != nil {
 		return 0, err
 	}
+
 	defer q.resetCursors()
 	for _, id := range ids {
 		// The place gets a new random number, so that a late consumer of an earlier delivery cannot acknowledge this
@@ -61,6 +62,7 @@ func (q *Queue) RetryDead(ctx context.Context, ids ...string) (n int, err error)
 			_, value, err := decodeMessage(kv.Value)
 			return errors.Join(err, tx.Delete(kv.Key), tx.Put(q.prefix+waitingPart+to, encodeMessage(0, value)))
 		})
+
 		switch {
 		case err == nil:
 			n++
@@ -79,15 +81,16 @@ func (q *Queue) DropDead(ctx context.Context, ids ...string) (n int, err error) 
 	}
 
 	var lostResult error
-	for some := range slices.Chunk(ids, maxBatchMessages) {
-		ops := make([]client.Op, len(some))
-		for i, id := range some {
+	for batch := range slices.Chunk(ids, maxBatchMessages) {
+		ops := make([]client.Op, len(batch))
+		for i, id := range batch {
 			ops[i] = client.OpDelete(q.prefix + deadPart + id)
 		}
 		res, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
 		if err != nil {
 			return n, fmt.Errorf("queue %q: %w", q.name, err)
 		}
+
 		for _, r := range res.Results {
 			n += int(r.Count)
 			if r.Err != nil {

@@ -117,12 +117,14 @@ func (q *Queue) enqueueDue(ctx context.Context, buckets []string, revision uint6
 		if len(txn.If) > 0 && size > maxBatchBytes {
 			break
 		}
+
 		txn.If = append(txn.If, client.IfModRevision(c.kv.Key, client.Equal, c.kv.ModRevision))
 		txn.Then = append(txn.Then,
 			client.OpDelete(c.kv.Key),
 			client.OpDelete(q.prefix+leasePart+name), // it may exist without a lease
 			client.OpPut(q.prefix+waitingPart+q.newPlace(c.message.Priority, revision), c.kv.Value))
 	}
+
 	if len(txn.If) == 0 {
 		return nil
 	}

@@ -19,72 +19,75 @@ type candidate struct {
 
 // emptySearch is a search that found no message.
 type emptySearch struct {
-	revision uint64 // of its first read
+	revision uint64 // revision of the search's first read
 	scanned  bool   // it also looked for ended buckets
 }
 
 // findMessages returns messages that can be taken, at most the given number: first those whose visibility timeout has
 // passed, then waiting ones, as of a revision.
-func (q *Queue) findMessages(ctx context.Context, most int) (found []candidate, at uint64, err error) {
+func (q *Queue) findMessages(ctx context.Context, limit int) (found []candidate, rev uint64, err error) {
 	search := emptySearch{scanned: q.beginScanIfDue()}
 	if search.scanned {
-		found, search.revision, err = q.findExpired(ctx, most)
-		if err != nil || len(found) == most {
+		found, search.revision, err = q.findExpired(ctx, limit)
+		if err != nil || len(found) == limit {
 			q.forceScan() // there may be more expired messages
 			return found, 0, err
 		}
 	}
-	waits, at, err := q.findWaiting(ctx, most-len(found))
-	if err == nil && len(found)+len(waits) == 0 && q.resetCursors() {
-		waits, at, err = q.findWaiting(ctx, most) // messages may have been given back, or their push took long
+
+	waiting, rev, err := q.findWaiting(ctx, limit-len(found))
+	if err == nil && len(found)+len(waiting) == 0 && q.resetCursors() {
+		waiting, rev, err = q.findWaiting(ctx, limit) // messages may have been given back, or their push took long
 	}
 
-	if err == nil && len(found)+len(waits) == 0 {
+	if err == nil && len(found)+len(waiting) == 0 {
 		if !search.scanned {
-			search.revision = at
+			search.revision = rev
 		}
 		q.mu.Lock()
 		q.lastEmpty = search
 		q.mu.Unlock()
 	}
-	return append(found, waits...), at, err
+	return append(found, waiting...), rev, err
 }
 
 // findWaiting returns the first waiting messages after those that were taken before, as of a revision.
-func (q *Queue) findWaiting(ctx context.Context, most int) (found []candidate, at uint64, err error) {
-	for again := true; again && len(found) == 0; {
+func (q *Queue) findWaiting(ctx context.Context, limit int) (found []candidate, rev uint64, err error) {
+	for retry := true; retry && len(found) == 0; {
 		ops := make([]client.Op, MaxPriority+1)
 		for i := range ops {
 			p := byte(MaxPriority - i)
 			from, to := priorityRange(p)
 			from = q.prefix + waitingPart + from
 			q.mu.Lock()
-			if at := q.cursors[p]; at != "" {
-				from = at
+			if cursor := q.cursors[p]; cursor != "" {
+				from = cursor
 			}
 			q.mu.Unlock()
-			ops[i] = client.OpRange(client.From(from), client.To(q.prefix+waitingPart+to), client.Limit(most))
+			ops[i] = client.OpRange(client.From(from), client.To(q.prefix+waitingPart+to), client.Limit(limit))
 		}
+
 		res, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
 		if err != nil {
 			return nil, 0, err
 		}
-		at, again = res.Revision, false
+
+		rev, retry = res.Revision, false
 		for i, r := range res.Results {
 			messages := q.parseMessages(r.KVs)
 			if len(messages) == 0 && len(r.KVs) > 0 && r.More { // none of the keys is a message
-				again = true
+				retry = true
 				q.mu.Lock()
 				q.cursors[byte(MaxPriority-i)] = q.keyAfter(r.KVs[len(r.KVs)-1].Key)
 				q.mu.Unlock()
 			}
-			found = append(found, messages[:min(len(messages), most-len(found))]...)
+			found = append(found, messages[:min(len(messages), limit-len(found))]...)
 			if r.More {
 				break // lower priorities must not overtake the rest of this one
 			}
 		}
 	}
-	return found, at, nil
+	return found, rev, nil
 }
 
 // parseMessages returns the messages among consecutive keys.
@@ -101,10 +104,10 @@ func (q *Queue) parseMessages(kvs []client.KeyValue) (found []candidate) {
 }
 
 // readMessages returns the messages below a prefix, at most the given number, or with 0 all of them.
-func (q *Queue) readMessages(ctx context.Context, prefix string, most int) (found []candidate, err error) {
+func (q *Queue) readMessages(ctx context.Context, prefix string, limit int) (found []candidate, err error) {
 	for from, more := prefix, true; more; {
 		var kvs []client.KeyValue
-		want := max(most-len(found), 0)
+		want := max(limit-len(found), 0)
 		for kv, err := range q.session.client.Range(ctx, client.Prefix(prefix), client.From(from), client.Limit(want)) {
 			if err != nil {
 				return nil, err
@@ -113,7 +116,7 @@ func (q *Queue) readMessages(ctx context.Context, prefix string, most int) (foun
 			from = q.keyAfter(kv.Key)
 		}
 		found = append(found, q.parseMessages(kvs)...)
-		more = len(kvs) == want && len(found) < most // some keys were no messages
+		more = len(kvs) == want && len(found) < limit // some keys were no messages
 	}
 	return found, nil
 }
@@ -148,10 +151,10 @@ func (q *Queue) forceScan() {
 }
 
 // advanceCursors makes the next search start after the messages that were taken.
-func (q *Queue) advanceCursors(all []candidate) {
+func (q *Queue) advanceCursors(taken []candidate) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for _, c := range all {
+	for _, c := range taken {
 		if c.expiredBucket == "" {
 			q.cursors[byte(c.message.Priority)] = c.kv.Key
 		}
@@ -160,7 +163,7 @@ func (q *Queue) advanceCursors(all []candidate) {
 
 // findExpired returns messages that were taken in buckets whose lease has ended, at most the given number, and the
 // revision of its first read. It also enqueues the first delayed messages that are due.
-func (q *Queue) findExpired(ctx context.Context, most int) (found []candidate, revision uint64, err error) {
+func (q *Queue) findExpired(ctx context.Context, limit int) (found []candidate, revision uint64, err error) {
 	for from, more := "", true; more; {
 		page, err := q.endedBuckets(ctx, from)
 		if err != nil {
@@ -175,7 +178,7 @@ func (q *Queue) findExpired(ctx context.Context, most int) (found []candidate, r
 			return nil, 0, err
 		}
 		for _, lease := range page.ended[:firstDelayed] {
-			expired, err := q.readMessages(ctx, q.prefix+takenPart+lease+"/", most-len(found))
+			expired, err := q.readMessages(ctx, q.prefix+takenPart+lease+"/", limit-len(found))
 			if err != nil {
 				return nil, 0, err
 			}
@@ -183,7 +186,7 @@ func (q *Queue) findExpired(ctx context.Context, most int) (found []candidate, r
 				c.expiredBucket = lease
 				found = append(found, c)
 			}
-			if len(found) == most {
+			if len(found) == limit {
 				return found, revision, nil
 			}
 		}

@@ -54,10 +54,13 @@ func (q *Queue) Renew(ctx context.Context, id string) error {
 	}
 	ctx, stop := endingWith(ctx, q.session.background)
 	defer stop()
-	cl, own, timer := q.session.client, q.takenKeys(id)[1], q.prefix+leasePart+renewedBucket(id)
+
+	cl := q.session.client
+	renewedKey := q.takenKeys(id)[1]
+	timerKey := q.prefix + leasePart + renewedBucket(id)
 	res, err := cl.Txn(ctx, client.Txn{
-		If:   []client.Compare{client.IfExists(own), client.IfExists(timer)},
-		Then: []client.Op{client.OpGet(timer)},
+		If:   []client.Compare{client.IfExists(renewedKey), client.IfExists(timerKey)},
+		Then: []client.Op{client.OpGet(timerKey)},
 	})
 	if err != nil {
 		return err
@@ -68,19 +71,21 @@ func (q *Queue) Renew(ctx context.Context, id string) error {
 			return err
 		}
 	}
+
+	// Move the message to a bucket of its own, with a new lease.
 	lease, err := cl.Grant(ctx, q.visibility, client.ForLock(q.prefix))
 	if err != nil {
 		return err
 	}
 	_, err = cl.Transact(ctx, func(tx *client.Tx) error {
 		kv, err := q.getTaken(tx, id)
-		if err == nil && kv.Key != own {
-			err = errors.Join(tx.Delete(kv.Key), tx.Put(own, kv.Value))
+		if err == nil && kv.Key != renewedKey {
+			err = errors.Join(tx.Delete(kv.Key), tx.Put(renewedKey, kv.Value))
 		}
 		if err != nil {
 			return err
 		}
-		return tx.Put(timer, nil, client.WithLease(lease))
+		return tx.Put(timerKey, nil, client.WithLease(lease))
 	})
 	return err
 }
@@ -94,7 +99,7 @@ func (q *Queue) Renew(ctx context.Context, id string) error {
 //
 // Do joins the errors of fn and Ack. ErrNotTaken means that another consumer has received the message.
 func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) error) (err error) {
-	working, endFunction, err := q.session.beginFunction(ctx)
+	fnCtx, endFunction, err := q.session.beginFunction(ctx)
 	if err != nil {
 		return fmt.Errorf("queue %q: %w", q.name, err)
 	}
@@ -103,14 +108,14 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 	// Once fn has acknowledged the message in a transaction, its absence is expected.
 	var ackedInTx atomic.Bool
 	isFailure := func(err error) bool { return !ackedInTx.Load() || !errors.Is(err, ErrNotTaken) }
-	working, lose := context.WithCancelCause(context.WithValue(working, txAckKey{m.ID}, &ackedInTx))
+	fnCtx, lose := context.WithCancelCause(context.WithValue(fnCtx, txAckKey{m.ID}, &ackedInTx))
 	defer lose(nil)
 
 	// The message has to stay hidden until fn returns, which may be long after its context has ended.
-	hiding, stopHiding := context.WithCancel(context.WithoutCancel(ctx))
+	renewCtx, stopRenewing := context.WithCancel(context.WithoutCancel(ctx))
 	var renewing sync.WaitGroup
 	renewing.Go(func() {
-		if err := q.keepHidden(hiding, m.ID); isFailure(err) {
+		if err := q.keepHidden(renewCtx, m.ID); isFailure(err) {
 			lose(err)
 		}
 	})
@@ -122,15 +127,16 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 		return q.NackAfter(ctx, id, q.backoffAfter(m.Attempts))
 	}
 	defer func() {
-		stopHiding()
+		stopRenewing()
 		renewing.Wait()
-		ending, done := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
+		cleanupCtx, done := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 		defer done()
-		if endErr := end(ending, m.ID); isFailure(endErr) {
+		if endErr := end(cleanupCtx, m.ID); isFailure(endErr) {
 			err = errors.Join(err, endErr)
 		}
 	}()
-	err = fn(working)
+
+	err = fn(fnCtx)
 	if err == nil {
 		end = q.Ack
 	}
@@ -140,19 +146,21 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 // keepHidden renews a message until ctx ends, or until others may have taken it. It returns the reason.
 func (q *Queue) keepHidden(ctx context.Context, id string) error {
 	valid := q.visibility - q.visibility/marginFraction
-	until := q.session.now().Add(valid)
+	deadline := q.session.now().Add(valid)
 	for pause := q.visibility / renewalsPerTTL; ; {
 		if notify.Pause(ctx, pause) != nil {
 			return context.Cause(ctx)
 		}
-		asked := q.session.now()
-		renewing, cancel := context.WithTimeout(ctx, until.Sub(asked))
-		err := q.Renew(renewing, id)
+
+		requestedAt := q.session.now()
+		renewCtx, cancel := context.WithTimeout(ctx, deadline.Sub(requestedAt))
+		err := q.Renew(renewCtx, id)
 		cancel()
+
 		switch {
 		case err == nil:
-			until, pause = asked.Add(valid), q.visibility/renewalsPerTTL
-		case errors.Is(err, ErrNotTaken) || q.session.isPast(until):
+			deadline, pause = requestedAt.Add(valid), q.visibility/renewalsPerTTL
+		case errors.Is(err, ErrNotTaken) || q.session.isPast(deadline):
 			return err
 		default:
 			pause = min(retryPause, q.visibility/marginFraction)

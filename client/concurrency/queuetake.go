@@ -96,7 +96,7 @@ func (q *Queue) popAll(ctx context.Context, batch []*batchedRequest[*popRequest]
 			if r.ctx.Err() == nil {
 				return false
 			}
-			r.done <- context.Cause(r.ctx) // nobody would process its message
+			r.done <- context.Cause(r.ctx) // the caller is gone and would not process a message
 			return true
 		})
 		if len(batch) == 0 {
@@ -114,20 +114,21 @@ func (q *Queue) popAll(ctx context.Context, batch []*batchedRequest[*popRequest]
 // popSome takes messages for the first callers of a batch, and returns their number. If there are no messages, it
 // returns ErrQueueEmpty.
 func (q *Queue) popSome(ctx context.Context, batch []*batchedRequest[*popRequest]) (int, error) {
-	found, at, err := q.findMessages(ctx, len(batch))
+	found, rev, err := q.findMessages(ctx, len(batch))
 	if err != nil {
 		return 0, err
 	}
 	if len(found) == 0 {
 		return 0, ErrQueueEmpty
 	}
+
 	b, err := q.currentBucket(ctx)
 	if err != nil {
 		return 0, err
 	}
 	timer := q.prefix + leasePart + b.id
 	t := takeTxn{queue: q, bucket: b, Txn: client.Txn{If: []client.Compare{client.IfExists(timer)}, Else: []client.Op{client.OpGet(timer)}}}
-	t.add(found, at)
+	t.add(found, rev)
 	res, err := q.session.client.Txn(ctx, t.Txn)
 	if err != nil {
 		return 0, err
@@ -136,8 +137,9 @@ func (q *Queue) popSome(ctx context.Context, batch []*batchedRequest[*popRequest
 		q.searchAgain(b, res.Results[0].KV != nil)
 		return 0, nil
 	}
+
 	q.advanceCursors(found[:t.takenCount])
-	if lives, err := q.extendBucket(ctx, b); !lives || err != nil {
+	if alive, err := q.extendBucket(ctx, b); !alive || err != nil {
 		return 0, err
 	}
 	for i, m := range t.messages {
@@ -156,9 +158,9 @@ type takeTxn struct {
 	messages   []Message
 }
 
-// add adds the first candidates to the transaction, up to maxBatchBytes. at is the revision at which waiting ones
+// add adds the first candidates to the transaction, up to maxBatchBytes. rev is the revision at which the waiting ones
 // were read.
-func (t *takeTxn) add(found []candidate, at uint64) {
+func (t *takeTxn) add(found []candidate, rev uint64) {
 	size := 0
 	for _, c := range found {
 		size += len(c.kv.Value)
@@ -168,6 +170,7 @@ func (t *takeTxn) add(found []candidate, at uint64) {
 		t.moveMessage(c)
 		t.takenCount++
 	}
+
 	ended := make(map[string]bool)
 	rest := found[:t.takenCount]
 	for len(rest) > 0 && rest[0].expiredBucket != "" {
@@ -180,11 +183,12 @@ func (t *takeTxn) add(found []candidate, at uint64) {
 		t.Then = append(t.Then, client.OpDelete(c.kv.Key))
 		rest = rest[1:]
 	}
+
 	for len(rest) > 0 {
 		n := t.queue.countConsecutive(rest)
 		// There are no other keys between the first and the last message, so one compare and one delete are enough.
 		span := []client.SelectOption{client.From(rest[0].kv.Key), client.To(rest[n-1].kv.Key + "\x00")}
-		t.If = append(t.If, client.IfNoneNewer(at, span...).Exactly(uint64(n)))
+		t.If = append(t.If, client.IfNoneNewer(rev, span...).Exactly(uint64(n)))
 		t.Then = append(t.Then, client.OpDeleteRange(span...))
 		rest = rest[n:]
 	}
@@ -205,9 +209,9 @@ func (t *takeTxn) moveMessage(c candidate) {
 }
 
 // countConsecutive returns how many of the first messages have the same priority, and no unrelated keys between them.
-func (q *Queue) countConsecutive(all []candidate) int {
+func (q *Queue) countConsecutive(candidates []candidate) int {
 	n := 1
-	for n < len(all) && all[n].message.Priority == all[0].message.Priority && !all[n].followsOtherKey {
+	for n < len(candidates) && candidates[n].message.Priority == candidates[0].message.Priority && !candidates[n].followsOtherKey {
 		n++
 	}
 	return n
@@ -223,6 +227,7 @@ func (q *Queue) currentBucket(ctx context.Context) (bucket, error) {
 	if b.id != "" && now.Before(b.usableUntil) {
 		return b, nil
 	}
+
 	span := q.visibility / 4
 	lease, err := q.session.client.Grant(ctx, q.visibility+span, client.ForLock(q.prefix))
 	if err != nil {
@@ -232,6 +237,7 @@ func (q *Queue) currentBucket(ctx context.Context) (bucket, error) {
 	if _, err := q.session.client.Put(ctx, q.prefix+leasePart+b.id, nil, client.WithLease(lease)); err != nil {
 		return b, err
 	}
+
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.bucket = b
@@ -239,12 +245,12 @@ func (q *Queue) currentBucket(ctx context.Context) (bucket, error) {
 }
 
 // extendBucket ensures that messages which were just taken in a bucket are hidden for a whole visibility timeout from
-// now on. That may not be so if the request was slow, or the machine was suspended. The bucket is not used for other
+// now on. That may not be so if the request was slow, or the host was suspended. The bucket is not used for other
 // messages after that, because those in it stay hidden for longer. It returns false if the bucket has ended, so that
 // its messages are free again.
 func (q *Queue) extendBucket(ctx context.Context, b bucket) (lives bool, err error) {
 	for q.session.isPast(b.usableUntil) {
-		asked := q.session.now()
+		requestedAt := q.session.now()
 		_, err := q.session.client.KeepAlive(ctx, b.lease)
 		switch {
 		case errors.Is(err, client.ErrLeaseNotFound):
@@ -253,7 +259,7 @@ func (q *Queue) extendBucket(ctx context.Context, b bucket) (lives bool, err err
 		case err != nil:
 			return false, err
 		}
-		b.usableUntil = asked.Add(q.visibility / 4)
+		b.usableUntil = requestedAt.Add(q.visibility / 4)
 		q.mu.Lock()
 		q.bucket = bucket{}
 		q.mu.Unlock()
@@ -319,7 +325,7 @@ func (q *Queue) takenKey(id string) string {
 	return q.prefix + takenPart + strings.Replace(id, "-", "/", 1)
 }
 
-// ackOrNackBatch acknowledges the messages of a batch, or gives them back.
+// ackOrNackBatch acknowledges or requeues the messages of a batch.
 func (q *Queue) ackOrNackBatch(ctx context.Context, batch []*batchedRequest[*ackOrNackRequest]) {
 	var acks, nacks []*batchedRequest[*ackOrNackRequest]
 	seen := make(map[string]bool)
@@ -335,6 +341,7 @@ func (q *Queue) ackOrNackBatch(ctx context.Context, batch []*batchedRequest[*ack
 		}
 		seen[r.op.id] = true
 	}
+
 	if len(acks) > 0 {
 		q.ackAll(ctx, acks)
 	}
@@ -355,6 +362,7 @@ func (q *Queue) ackAll(ctx context.Context, batch []*batchedRequest[*ackOrNackRe
 			finishAll(batch, fmt.Errorf("acknowledge message in queue %q: %w", q.name, err))
 			return
 		}
+
 		var missing []*batchedRequest[*ackOrNackRequest]
 		for i, r := range batch {
 			if res.Results[i].Count == 0 {
@@ -369,14 +377,15 @@ func (q *Queue) ackAll(ctx context.Context, batch []*batchedRequest[*ackOrNackRe
 			return
 		}
 	}
+
 	for _, r := range batch {
 		r.done <- fmt.Errorf("queue %q: message %q: %w", q.name, r.op.id, cmp.Or(r.op.lostResult, ErrNotTaken))
 	}
 }
 
-// nack gives a message back.
+// nack requeues a message.
 func (q *Queue) nack(ctx context.Context, id string, delay time.Duration, timer client.PutOption) error {
-	own := placeFromID(id)
+	place := placeFromID(id)
 	_, err := q.session.client.Transact(ctx, func(tx *client.Tx) error {
 		kv, err := q.getTaken(tx, id)
 		if err != nil {
@@ -392,12 +401,13 @@ func (q *Queue) nack(ctx context.Context, id string, delay time.Duration, timer 
 		}
 		switch {
 		case q.maxAttempts > 0 && attempts >= q.maxAttempts:
-			return tx.Put(q.prefix+deadPart+own, kv.Value)
+			return tx.Put(q.prefix+deadPart+place, kv.Value)
 		case delay > 0:
-			return q.delayedPuts(own, kv.Value, delay, timer).addTo(tx)
+			return q.delayedPuts(place, kv.Value, delay, timer).addTo(tx)
 		}
-		return tx.Put(q.prefix+waitingPart+own, kv.Value)
+		return tx.Put(q.prefix+waitingPart+place, kv.Value)
 	})
+
 	q.mu.Lock()
 	clear(q.cursors)
 	q.mu.Unlock()

@@ -14,22 +14,22 @@ type holdCount struct {
 func (s *Session) addHold(h *Held, shared bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	of := lockOwner{h.name, h.owner}
-	if t := s.holds[of]; t == nil || t.token != h.token {
-		s.holds[of] = &holdCount{token: h.token, shared: shared}
+	key := lockOwner{h.name, h.owner}
+	if t := s.holds[key]; t == nil || t.token != h.token {
+		s.holds[key] = &holdCount{token: h.token, shared: shared}
 	}
-	s.holds[of].count++
+	s.holds[key].count++
 }
 
 // dropHold records that a lock was released or lost.
 func (s *Session) dropHold(h *Held) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	of := lockOwner{h.name, h.owner}
-	if t := s.holds[of]; t != nil && t.token == h.token {
+	key := lockOwner{h.name, h.owner}
+	if t := s.holds[key]; t != nil && t.token == h.token {
 		t.count--
 		if t.count == 0 {
-			delete(s.holds, of)
+			delete(s.holds, key)
 		}
 	}
 }

@@ -23,7 +23,7 @@ const (
 	// cluster does, because clocks run at different speeds.
 	renewalsPerTTL = 3
 	marginFraction = 10
-	// clockCheckInterval is the longest time between two checks of the clock, because timers stop while the machine
+	// clockCheckInterval is the longest time between two checks of the clock, because timers stop while the host
 	// is suspended.
 	clockCheckInterval = time.Second
 	// retryPause is the pause after a failed renewal.
@@ -81,7 +81,7 @@ type Session struct {
 	mu              sync.Mutex              // guards the fields below
 	sharedLeases    map[uint16]*sharedLease // leases not bound to one lock, by slot; that for keys is at keyLeaseSlot
 	renewedLeases   map[uint64]renewedLease // by id
-	freeLossSignals []*lossSignal           // of locks that were unlocked; see lossSignal
+	freeLossSignals []*lossSignal           // reusable signals of unlocked locks; see lossSignal
 	renewLoopIdle   bool                    // renewLoop has found renewedLeases empty, and waits for wake
 	lost            bool                    // see isLost
 
@@ -92,7 +92,7 @@ type Session struct {
 // renewedLease is a lease that the session renews.
 type renewedLease struct {
 	validUntil time.Time   // the lease is surely valid until then, by Session.now
-	lock       *lossSignal // of the lock to which the lease belongs alone; nil for shared leases
+	lock       *lossSignal // signal of the lock that owns the lease; nil for shared leases
 }
 
 // sharedLease is a lease that does not belong to a single lock.
@@ -123,6 +123,7 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 	for _, opt := range opts {
 		opt(s)
 	}
+
 	if s.ttl < client.MinLeaseTTL || s.ttl > client.MaxLeaseTTL {
 		return nil, fmt.Errorf("session: %w: TTL %v, must be %v to %v", client.ErrInvalid, s.ttl, client.MinLeaseTTL, client.MaxLeaseTTL)
 	}
@@ -130,11 +131,13 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 		host, _ := os.Hostname()
 		s.owner = fmt.Sprintf("%s/%d", host, os.Getpid())
 	}
+
 	s.background, s.stopBackground = context.WithCancelCause(context.Background())
 	s.ctx, s.cancel = context.WithCancelCause(s.background)
 	s.placeSequence.Store(rand.Uint64N(1 << 47)) // half the range of its 12 hex digits
 	s.suspendedTime.Store(int64(suspended()))
-	// In the new cluster, the same ids may be leases of others, so they must not be renewed.
+
+	// In the new cluster, the same IDs may identify other clients' leases, so they must not be renewed.
 	s.stopOnReplaced = c.OnReplaced(func() { s.endAsLost(client.ErrClusterReplaced) })
 	s.renewing.Go(s.renewLoop)
 	return s, nil
@@ -156,20 +159,22 @@ func (s *Session) Lease(ctx context.Context) (uint64, error) {
 }
 
 // ensureSharedLease returns the session's lease in a slot, and grants one if there is none yet.
-func (s *Session) ensureSharedLease(ctx context.Context, at uint16, opts []client.GrantOption) (uint64, error) {
+func (s *Session) ensureSharedLease(ctx context.Context, slotID uint16, opts []client.GrantOption) (uint64, error) {
 	if err := s.beginCall(); err != nil {
 		return 0, err
 	}
 	defer s.calls.leave()
+
 	s.mu.Lock()
-	g, ok := s.sharedLeases[at]
+	g, ok := s.sharedLeases[slotID]
 	if !ok {
 		g = &sharedLease{done: make(chan struct{})}
-		s.sharedLeases[at] = g
+		s.sharedLeases[slotID] = g
 		// Grant in the background, because the context of one caller must not cancel the request for the others.
-		s.calls.spawn(func() { s.grantSharedLease(at, g, opts) })
+		s.calls.spawn(func() { s.grantSharedLease(slotID, g, opts) })
 	}
 	s.mu.Unlock()
+
 	select {
 	case <-g.done:
 	case <-ctx.Done():
@@ -183,31 +188,31 @@ func (s *Session) ensureSharedLease(ctx context.Context, at uint16, opts []clien
 }
 
 // grantSharedLease grants a shared lease for all callers that wait for it.
-func (s *Session) grantSharedLease(at uint16, g *sharedLease, opts []client.GrantOption) {
-	asked := s.now()
+func (s *Session) grantSharedLease(slotID uint16, g *sharedLease, opts []client.GrantOption) {
+	requestedAt := s.now()
 	g.id, g.err = s.client.Grant(s.ctx, s.ttl, opts...)
 	if g.err == nil {
-		g.err = s.keepRenewed(s.ctx, g.id, asked, nil)
+		g.err = s.keepRenewed(s.ctx, g.id, requestedAt, nil)
 	}
 	if g.err != nil {
 		s.mu.Lock()
-		delete(s.sharedLeases, at)
+		delete(s.sharedLeases, slotID)
 		s.mu.Unlock()
 	}
 	close(g.done)
 }
 
-// keepRenewed makes the session renew a lease. asked is when the lease was requested. lock is nil for shared leases.
-func (s *Session) keepRenewed(ctx context.Context, id uint64, asked time.Time, lock *lossSignal) error {
-	if s.now().Sub(asked) > s.ttl/renewalsPerTTL { // the lease may expire soon
-		asked = s.now()
+// keepRenewed makes the session renew a lease that was requested at requestedAt. lock is nil for shared leases.
+func (s *Session) keepRenewed(ctx context.Context, id uint64, requestedAt time.Time, lock *lossSignal) error {
+	if s.now().Sub(requestedAt) > s.ttl/renewalsPerTTL { // the lease may expire soon
+		requestedAt = s.now()
 		if _, err := s.client.KeepAlive(ctx, id); err != nil {
 			return err
 		}
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.renewedLeases[id] = renewedLease{s.validUntil(asked), lock}
+	s.renewedLeases[id] = renewedLease{s.validUntil(requestedAt), lock}
 	if s.renewLoopIdle {
 		notify.Wake(s.wake)
 	}
@@ -221,14 +226,14 @@ func (s *Session) stopRenewing(id uint64) {
 	delete(s.renewedLeases, id)
 }
 
-// now returns the time of a clock that also runs while the machine is suspended, like those of the cluster. Go's
-// clock does not. The suspended time is updated before each check of the leases.
+// now reads a clock that, like the cluster's and unlike Go's, keeps running while the host is suspended. The suspended
+// time is updated before each check of the leases.
 func (s *Session) now() time.Time { return time.Now().Add(time.Duration(s.suspendedTime.Load())) }
 
-// isPast reports whether a time has passed. It takes into account that the machine may just have been suspended.
-func (s *Session) isPast(at time.Time) bool {
+// isPast reports whether deadline has passed. It takes into account that the host may just have been suspended.
+func (s *Session) isPast(deadline time.Time) bool {
 	s.suspendedTime.Store(int64(suspended()))
-	return !s.now().Before(at)
+	return !s.now().Before(deadline)
 }
 
 // validUntil returns until when a lease is surely valid if the request to renew it was sent at the given time. The
@@ -238,18 +243,18 @@ func (s *Session) validUntil(sent time.Time) time.Time {
 }
 
 // leasesToRenew returns all leases to renew, and until when all of them are valid.
-func (s *Session) leasesToRenew() (all []uint64, until time.Time) {
+func (s *Session) leasesToRenew() (leases []uint64, validUntil time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	all = make([]uint64, 0, len(s.renewedLeases))
-	for id, lease := range s.renewedLeases { // in any order
-		all = append(all, id)
-		if until.IsZero() || lease.validUntil.Before(until) {
-			until = lease.validUntil
+	leases = make([]uint64, 0, len(s.renewedLeases))
+	for id, lease := range s.renewedLeases { // the order does not matter
+		leases = append(leases, id)
+		if validUntil.IsZero() || lease.validUntil.Before(validUntil) {
+			validUntil = lease.validUntil
 		}
 	}
-	s.renewLoopIdle = len(all) == 0
-	return all, until
+	s.renewLoopIdle = len(leases) == 0
+	return leases, validUntil
 }
 
 // renewLoop renews the leases until the session is lost, or Close has finished or given up.
@@ -259,30 +264,33 @@ func (s *Session) renewLoop() {
 	renewing := false
 	for {
 		s.suspendedTime.Store(int64(suspended()))
-		all, until := s.leasesToRenew()
+		leases, validUntil := s.leasesToRenew()
 		now := s.now()
 		// Count from the oldest request, not from its response: a slow renewal must not leave less time for the next.
-		next := until.Add(s.ttl/marginFraction + s.ttl/renewalsPerTTL - s.ttl)
+		next := validUntil.Add(s.ttl/marginFraction + s.ttl/renewalsPerTTL - s.ttl)
 		if next.Before(retryAt) {
 			next = retryAt
 		}
+
 		switch {
-		case len(all) == 0:
-		case !now.Before(until):
+		case len(leases) == 0:
+		case !now.Before(validUntil):
 			s.endAsLost(errors.New("its leases were not renewed in time"))
 			return
 		case !renewing && !now.Before(next):
 			renewing = true
-			s.renewing.Go(func() { renewed <- s.renewAll(all, until.Sub(now)) })
+			s.renewing.Go(func() { renewed <- s.renewAll(leases, validUntil.Sub(now)) })
 		}
+
 		var wake <-chan time.Time
-		if len(all) > 0 {
-			at := until
-			if !renewing && next.Before(at) {
-				at = next
+		if len(leases) > 0 {
+			wakeAt := validUntil
+			if !renewing && next.Before(wakeAt) {
+				wakeAt = next
 			}
-			wake = time.After(min(at.Sub(now), clockCheckInterval))
+			wake = time.After(min(wakeAt.Sub(now), clockCheckInterval))
 		}
+
 		select {
 		case <-wake:
 		case <-s.wake:
@@ -306,16 +314,16 @@ func (s *Session) renewLoop() {
 // renewAll renews leases in parallel. timeLeft is the time until the first of them expires: the client retries by itself,
 // and an earlier timeout would only discard slow responses. renewAll returns ErrLeaseNotFound if the session is lost with
 // one of the leases, or else any other error.
-func (s *Session) renewAll(all []uint64, timeLeft time.Duration) error {
+func (s *Session) renewAll(leases []uint64, timeLeft time.Duration) error {
 	ctx, cancel := context.WithTimeout(s.background, timeLeft)
 	defer cancel()
-	var failed error
-	for _, err := range forEachLease(all, func(id uint64) error { return s.renew(ctx, id) }) {
-		if err != nil && !errors.Is(failed, client.ErrLeaseNotFound) {
-			failed = err
+	var renewErr error
+	for _, err := range forEachLease(leases, func(id uint64) error { return s.renew(ctx, id) }) {
+		if err != nil && !errors.Is(renewErr, client.ErrLeaseNotFound) {
+			renewErr = err
 		}
 	}
-	return failed
+	return renewErr
 }
 
 // renew renews one lease. It returns ErrLeaseNotFound only if the session is lost with the lease.
@@ -330,7 +338,7 @@ func (s *Session) renew(ctx context.Context, id uint64) error {
 	case err == nil:
 		s.renewedLeases[id] = renewedLease{s.validUntil(sent), lease.lock}
 	case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.isPast(lease.validUntil):
-		// The lease has not expired. Somebody else has released the lock with its token, which ends the lease, too.
+		// The lease has not expired. Another client has released the lock by its token, which also revokes the lease.
 		delete(s.renewedLeases, id)
 		lease.lock.report()
 		return nil
@@ -338,15 +346,15 @@ func (s *Session) renew(ctx context.Context, id uint64) error {
 	return err
 }
 
-// forEachLease calls do for all leases, for at most maxConcurrentLeaseCalls at a time, and returns the results.
-func forEachLease(all []uint64, do func(id uint64) error) []error {
-	errs := make([]error, len(all))
+// forEachLease calls fn for each lease, at most maxConcurrentLeaseCalls at a time, and returns the results.
+func forEachLease(leases []uint64, fn func(id uint64) error) []error {
+	errs := make([]error, len(leases))
 	var next atomic.Int64
 	var workers sync.WaitGroup
-	for range min(len(all), maxConcurrentLeaseCalls) {
+	for range min(len(leases), maxConcurrentLeaseCalls) {
 		workers.Go(func() {
-			for i := next.Add(1) - 1; i < int64(len(all)); i = next.Add(1) - 1 {
-				errs[i] = do(all[i])
+			for i := next.Add(1) - 1; i < int64(len(leases)); i = next.Add(1) - 1 {
+				errs[i] = fn(leases[i])
 			}
 		})
 	}

@@ -6,12 +6,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// suspended returns how long the machine has been suspended since it was started.
+// suspended returns how long the host has been suspended since boot.
 var suspended = func() time.Duration {
 	for tries := 1; ; tries++ {
-		before, with, after := readClock(unix.CLOCK_MONOTONIC), readClock(unix.CLOCK_BOOTTIME), readClock(unix.CLOCK_MONOTONIC)
+		before := readClock(unix.CLOCK_MONOTONIC)
+		sinceBoot := readClock(unix.CLOCK_BOOTTIME)
+		after := readClock(unix.CLOCK_MONOTONIC)
 		if after-before < time.Millisecond || tries == 10 { // otherwise this thread was interrupted between the calls
-			return with - before
+			return sinceBoot - before
 		}
 	}
 }

@@ -8,7 +8,7 @@
 //	  prod:
 //	    endpoints: [10.0.0.1:7400, 10.0.0.2:7400]
 //	    tls-dir: ~/certs/alice    # or ca: FILE, without a client certificate
-//	    token-file: prod.token    # relative to the folder of this file
+//	    token-file: prod.token    # relative to this file's directory
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package contexts
@@ -25,7 +25,7 @@ import (
 	"github.com/kvd-io/kvd/internal/shell"
 )
 
-// Environment variables with the file, and with the folder for configuration files.
+// Environment variables that name the configuration file and the configuration directory.
 const (
 	fileEnv   = "KVCTL_CONFIG"
 	folderEnv = "XDG_CONFIG_HOME"
@@ -38,8 +38,8 @@ const DefaultPort = "7400"
 // configuration file is absolute.
 type Context struct {
 	Endpoints []string `json:"endpoints"`
-	// CA is a file with the cluster's CA. TLSDir is a folder with the CA and a client certificate. At most one of them
-	// is set.
+	// CA is a file with the cluster's CA. TLSDir is a directory with the CA and a client certificate. At most one of them is
+	// set.
 	CA        string `json:"ca,omitempty"`
 	TLSDir    string `json:"tls_dir,omitempty"`
 	TokenFile string `json:"token_file,omitempty"`
@@ -60,15 +60,15 @@ func Path(getenv func(string) string) (string, error) {
 		}
 		return path, nil
 	}
-	folder := getenv(folderEnv)
-	if !filepath.IsAbs(folder) { // the XDG specification says to ignore relative paths
+	dir := getenv(folderEnv)
+	if !filepath.IsAbs(dir) { // the XDG specification says to ignore relative paths
 		home := homeDirectory(getenv)
 		if home == "" {
 			return "", ErrNoHome
 		}
-		folder = filepath.Join(home, ".config")
+		dir = filepath.Join(home, ".config")
 	}
-	return filepath.Join(folder, "kvctl", "config.yaml"), nil
+	return filepath.Join(dir, "kvctl", "config.yaml"), nil
 }
 
 func homeDirectory(getenv func(string) string) string {
@@ -100,7 +100,7 @@ func ParseEndpoint(text string) (string, error) {
 	return text, nil
 }
 
-// ReadableByOthers checks the file at path and the token file of c, and returns those that other users of this machine
+// ReadableByOthers checks the file at path and the token file of c, and returns those that other users of this host
 // can read.
 func ReadableByOthers(path string, c Context) []string {
 	var exposed []string

@@ -38,7 +38,7 @@ type File struct {
 
 	doc      *yaml.Node
 	root     *yaml.Node // the mapping in doc
-	names    []string   // of the contexts, in the order of the file
+	names    []string   // context names, in file order
 	contexts map[string]Context
 	home     string // replaces ~ in paths
 }
@@ -64,6 +64,7 @@ var tabIndentRE = regexp.MustCompile(`(?m)^ *\t`)
 func parse(path, home string, data []byte) (*File, error) {
 	root := &yaml.Node{Kind: yaml.MappingNode}
 	f := &File{Path: path, home: home, doc: &yaml.Node{Kind: yaml.DocumentNode, Content: []*yaml.Node{root}}, root: root, contexts: map[string]Context{}}
+
 	var doc yaml.Node
 	dec := yaml.NewDecoder(bytes.NewReader(data))
 	if err := dec.Decode(&doc); errors.Is(err, io.EOF) {
@@ -81,6 +82,7 @@ func parse(path, home string, data []byte) (*File, error) {
 	if isNull(doc.Content[0]) {
 		return f, nil
 	}
+
 	f.doc, f.root = &doc, doc.Content[0]
 	err := f.eachKey(f.root, "", []string{currentKey, contextsKey}, func(key string, value *yaml.Node) (err error) {
 		if key == currentKey {
@@ -98,32 +100,34 @@ func parse(path, home string, data []byte) (*File, error) {
 	return f, nil
 }
 
-// eachKey calls do with each key of a mapping and its value. If known is not nil, it rejects all keys that are not in
-// this list. Errors begin with where, the path of the mapping.
-func (f *File) eachKey(n *yaml.Node, where string, known []string, do func(string, *yaml.Node) error) error {
+// eachKey calls fn with each key of a mapping and its value. If known is not nil, it rejects all keys that are not in this
+// list. Errors begin with yamlPath, the path of the mapping.
+func (f *File) eachKey(n *yaml.Node, yamlPath string, known []string, fn func(string, *yaml.Node) error) error {
 	if isNull(n) {
 		return nil // an empty mapping, as in "contexts:"
 	}
 	if n.Kind != yaml.MappingNode {
-		return f.errorAt(n, where, "expected one 'NAME: ...' entry per line")
+		return f.errorAt(n, yamlPath, "expected one 'NAME: ...' entry per line")
 	}
+
 	seen := map[string]bool{}
 	for i := 0; i < len(n.Content); i += 2 {
 		key, value := n.Content[i], n.Content[i+1]
-		at := strings.TrimPrefix(where+"."+key.Value, ".")
+		keyPath := strings.TrimPrefix(yamlPath+"."+key.Value, ".")
 		switch {
 		case key.Kind != yaml.ScalarNode || key.Value == "":
-			return f.errorAt(key, where, "expected a name before the colon")
+			return f.errorAt(key, yamlPath, "expected a name before the colon")
 		case seen[key.Value]:
-			return f.errorAt(key, at, "duplicate key")
+			return f.errorAt(key, keyPath, "duplicate key")
 		case known != nil && !slices.Contains(known, key.Value):
-			return f.errorAt(key, at, "unknown key: "+suggestKey(key.Value, known))
+			return f.errorAt(key, keyPath, "unknown key: "+suggestKey(key.Value, known))
 		}
 		if value.Kind == yaml.AliasNode { // otherwise a change of one context would change others, too
-			return f.errorAt(value, at, "YAML aliases are not supported: replace *"+value.Value+" with its value")
+			return f.errorAt(value, keyPath, "YAML aliases are not supported: replace *"+value.Value+" with its value")
 		}
+
 		seen[key.Value] = true
-		if err := do(key.Value, value); err != nil {
+		if err := fn(key.Value, value); err != nil {
 			return err
 		}
 	}
@@ -146,18 +150,18 @@ func suggestKey(typed string, known []string) string {
 
 func (f *File) readContext(name string, n *yaml.Node) error {
 	c := Context{Endpoints: []string{}}
-	where := contextsKey + "." + name
-	err := f.eachKey(n, where, []string{endpointsKey, caKey, tlsDirKey, tokenFileKey}, func(key string, value *yaml.Node) (err error) {
-		at := where + "." + key
+	yamlPath := contextsKey + "." + name
+	err := f.eachKey(n, yamlPath, []string{endpointsKey, caKey, tlsDirKey, tokenFileKey}, func(key string, value *yaml.Node) (err error) {
+		keyPath := yamlPath + "." + key
 		switch key {
 		case endpointsKey:
-			c.Endpoints, err = f.readEndpoints(value, at)
+			c.Endpoints, err = f.readEndpoints(value, keyPath)
 		case caKey:
-			c.CA, err = f.readPath(value, at)
+			c.CA, err = f.readPath(value, keyPath)
 		case tlsDirKey:
-			c.TLSDir, err = f.readPath(value, at)
+			c.TLSDir, err = f.readPath(value, keyPath)
 		case tokenFileKey:
-			c.TokenFile, err = f.readPath(value, at)
+			c.TokenFile, err = f.readPath(value, keyPath)
 		}
 		return err
 	})
@@ -165,41 +169,43 @@ func (f *File) readContext(name string, n *yaml.Node) error {
 	case err != nil:
 		return err
 	case len(c.Endpoints) == 0:
-		return f.errorAt(n, where, "missing "+endpointsKey+": specify the client address (HOST:PORT) of at least one node")
+		return f.errorAt(n, yamlPath, "missing "+endpointsKey+": specify the client address (HOST:PORT) of at least one node")
 	case c.CA != "" && c.TLSDir != "":
-		return f.errorAt(n, where, "cannot set both "+caKey+" and "+tlsDirKey+": the directory has its own ca.crt")
+		return f.errorAt(n, yamlPath, "cannot set both "+caKey+" and "+tlsDirKey+": the directory has its own ca.crt")
 	}
+
 	f.names = append(f.names, name)
 	f.contexts[name] = c
 	return nil
 }
 
-// readEndpoints parses a list of addresses, or a text with addresses between commas.
-func (f *File) readEndpoints(n *yaml.Node, where string) ([]string, error) {
+// readEndpoints parses a list of addresses, or a string of comma-separated addresses.
+func (f *File) readEndpoints(n *yaml.Node, yamlPath string) ([]string, error) {
 	items := []*yaml.Node{n}
 	if n.Kind == yaml.SequenceNode {
 		items = n.Content
 	}
+
 	var endpoints []string
 	for _, item := range items {
-		text, err := f.readText(item, where)
+		text, err := f.readText(item, yamlPath)
 		if err != nil {
 			return nil, err
 		}
-		for one := range strings.SplitSeq(text, ",") {
-			one, err = ParseEndpoint(one)
+		for endpoint := range strings.SplitSeq(text, ",") {
+			endpoint, err = ParseEndpoint(endpoint)
 			if err != nil {
-				return nil, f.errorAt(item, where, err.Error())
+				return nil, f.errorAt(item, yamlPath, err.Error())
 			}
-			endpoints = append(endpoints, one)
+			endpoints = append(endpoints, endpoint)
 		}
 	}
 	return endpoints, nil
 }
 
-// readPath parses a path. It may begin with ~, or be relative to the folder of the configuration file.
-func (f *File) readPath(n *yaml.Node, where string) (string, error) {
-	text, err := f.readText(n, where)
+// readPath parses a path. It may begin with ~, or be relative to the directory of the configuration file.
+func (f *File) readPath(n *yaml.Node, yamlPath string) (string, error) {
+	text, err := f.readText(n, yamlPath)
 	if err != nil {
 		return "", err
 	}
@@ -213,23 +219,23 @@ func (f *File) readPath(n *yaml.Node, where string) (string, error) {
 }
 
 // readText parses a value that must be one line of text.
-func (f *File) readText(n *yaml.Node, where string) (string, error) {
+func (f *File) readText(n *yaml.Node, yamlPath string) (string, error) {
 	switch {
 	case isNull(n) || (n.Kind == yaml.ScalarNode && n.Value == ""):
-		return "", f.errorAt(n, where, "missing value")
+		return "", f.errorAt(n, yamlPath, "missing value")
 	case n.Kind != yaml.ScalarNode || strings.ContainsFunc(n.Value, unicode.IsControl):
-		return "", f.errorAt(n, where, "expected a single-line string")
+		return "", f.errorAt(n, yamlPath, "expected a single-line string")
 	}
 	return n.Value, nil
 }
 
 func isNull(n *yaml.Node) bool { return n.Kind == yaml.ScalarNode && n.Tag == "!!null" }
 
-func (f *File) errorAt(n *yaml.Node, where, message string) error {
-	if where == "" {
+func (f *File) errorAt(n *yaml.Node, yamlPath, message string) error {
+	if yamlPath == "" {
 		return fmt.Errorf("%s:%d: %s", f.Path, n.Line, message)
 	}
-	return fmt.Errorf("%s:%d: %s: %s", f.Path, n.Line, where, message)
+	return fmt.Errorf("%s:%d: %s: %s", f.Path, n.Line, yamlPath, message)
 }
 
 // Names returns the names of all contexts, in the order of the file.

@@ -33,8 +33,8 @@ type Sink interface {
 	// Resume returns the revision up to which the sink has all changes, and the last of them. An empty sink first
 	// copies all keys, after a call of Follower.HoldHistory.
 	Resume(ctx context.Context, f *Follower) (end uint64, last LastChanges, err error)
-	// Write takes the next changes, and passes them to Follower.RecordReceived. It may store them at once or buffer them,
-	// but always stores through Follower.Store. more reports whether further updates are waiting.
+	// Write receives the next changes and passes them to Follower.RecordReceived. It may store them immediately or buffer
+	// them, but always stores through Follower.Store. more reports whether further updates are waiting.
 	Write(ctx context.Context, f *Follower, u client.Update, more bool) error
 	// HistoryLost is called when the cluster no longer has the changes that the sink needs next. cause explains
 	// that to an operator. Run then calls Resume again.
@@ -82,6 +82,7 @@ func Run(ctx context.Context, c *client.Client, sink Sink, opts Options) error {
 			f.hold.Abandon() // the cluster keeps the history for the next process
 		}
 	}()
+
 	for {
 		err := f.copyChanges(ctx, sink)
 		switch {
@@ -91,7 +92,7 @@ func Run(ctx context.Context, c *client.Client, sink Sink, opts Options) error {
 			return err
 		case errors.Is(err, client.ErrCompacted) && f.storedUpTo > 0, errors.Is(err, errRolledBack): // storedUpTo is 0 if Resume has failed
 			sink.HistoryLost(ctx, f.lossCause(err))
-		case errors.Is(err, client.ErrSlowWatch): // start a new watch at once
+		case errors.Is(err, client.ErrSlowWatch): // start a new watch immediately
 		default:
 			if !SameFailure(err, f.lastFailure, opts.OutageErrors...) {
 				opts.Reportf("%v; retrying", err)
@@ -124,6 +125,7 @@ func (f *Follower) copyChanges(ctx context.Context, sink Sink) (err error) {
 	if err := f.holdHistory(ctx, f.storedUpTo); err != nil {
 		return err
 	}
+
 	progressAt, progress := time.Now(), f.storedUpTo
 	updates, stop := f.watch(ctx)
 	defer stop()
@@ -181,6 +183,7 @@ func (f *Follower) lossCause(err error) string {
 	if f.lastFailure != nil {
 		return "changes could not be stored: " + f.lastFailure.Error()
 	}
+
 	if f.hold != nil {
 		select {
 		case <-f.hold.Lost():
@@ -210,6 +213,7 @@ func (f *Follower) holdHistory(ctx context.Context, since uint64) (err error) {
 			return f.hold.Move(ctx, since)
 		}
 	}
+
 	opts := []client.HoldOption{client.HoldSince(since), client.HoldFor(f.opts.HistoryHold)}
 	if f.opts.Owner != "" {
 		opts = append(opts, client.HoldAs(f.opts.Owner))
@@ -244,11 +248,14 @@ func (f *Follower) Store(ctx context.Context, to uint64, store func() error) err
 	if err := store(); err != nil {
 		return err
 	}
+
 	if f.lastFailure != nil {
 		f.opts.Reportf("recovered: all changes up to %s are stored", revision.Time(to).UTC().Format(time.RFC3339))
 	}
 	f.lastStored = f.lastReceived.clone()
-	f.storedUpTo, f.storedAny, f.lastFailure = to, true, nil
+	f.storedUpTo = to
+	f.storedAny = true
+	f.lastFailure = nil
 	return nil
 }
 

@@ -39,13 +39,13 @@ func NewLastChange(key string, revision uint64, deleted bool) LastChange {
 
 // Add appends a change, in place of an earlier one of the same key. If there are too many, it drops the oldest.
 func (l *LastChanges) Add(next LastChange) {
-	all := slices.DeleteFunc(*l, func(o LastChange) bool { return o.Key == next.Key })
-	for len(all) >= maxLastChanges {
+	changes := slices.DeleteFunc(*l, func(o LastChange) bool { return o.Key == next.Key })
+	for len(changes) >= maxLastChanges {
 		// Drop deletions first. They prove little: a cluster that was rolled back may lack the key, too.
-		i := max(slices.IndexFunc(all, func(o LastChange) bool { return o.Revision == 0 }), 0)
-		all = slices.Delete(all, i, i+1)
+		i := max(slices.IndexFunc(changes, func(o LastChange) bool { return o.Revision == 0 }), 0)
+		changes = slices.Delete(changes, i, i+1)
 	}
-	*l = append(all, next)
+	*l = append(changes, next)
 }
 
 // FollowedBy returns l with later changes appended. It leaves out the keys of l that were changed again in between.
@@ -59,21 +59,23 @@ func (l LastChanges) FollowedBy(later LastChanges, changedAgain map[string]bool)
 
 // checkPresent returns errRolledBack if the cluster lacks one of the changes at a revision. Each must be the last
 // change of its key up to that revision.
-func (l LastChanges) checkPresent(ctx context.Context, c *client.Client, at uint64) error {
+func (l LastChanges) checkPresent(ctx context.Context, c *client.Client, rev uint64) error {
 	if len(l) == 0 {
 		return nil
 	}
+
 	keys := make([]string, len(l))
 	for i, o := range l {
 		keys[i] = o.Key
 	}
-	found, err := c.GetMany(ctx, keys, client.AtRevision(at))
+	found, err := c.GetMany(ctx, keys, client.AtRevision(rev))
 	if errors.Is(err, client.ErrCompacted) {
-		return nil // the cluster can no longer answer
+		return nil // the check is no longer possible
 	}
 	if err != nil {
 		return err
 	}
+
 	for _, o := range l {
 		if found.KVs[o.Key].ModRevision != o.Revision {
 			return errRolledBack

@@ -40,7 +40,7 @@ func readAccess(ctx context.Context, source, target *client.Client) (accessPair,
 		return cmp.Or(err, protojson.Unmarshal(data, into))
 	}
 
-	// In this order: if another process copies newer records in between, the target's change count makes it reject these.
+	// The order matters: if another process copies newer records in between, the target's change count makes it reject these.
 	pair := accessPair{new(kvdpb.AccessRecords), new(kvdpb.AccessRecords)}
 	if err := read(target, pair.target); err != nil {
 		return pair, err
@@ -111,7 +111,7 @@ func syncAccess(ctx context.Context, source, target *client.Client, c *Cursor) (
 	}
 	c.AccessDiffers = pair.differences()
 
-	// In this order: the records must be from before a recovery of the source and a promotion of the target.
+	// The order matters: the records must predate a recovery of the source and a promotion of the target.
 	sourceMap, err := source.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, err

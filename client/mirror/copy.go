@@ -42,24 +42,25 @@ const (
 // Compare returns what a copy would change, and changes nothing.
 func Compare(ctx context.Context, source, target *client.Client) (Differences, error) {
 	m := &mirror{source: source, target: target}
-	at, err := follow.CurrentRevision(ctx, source)
+	rev, err := follow.CurrentRevision(ctx, source)
 	if err != nil {
 		return Differences{}, fmt.Errorf("query the source: %w", err)
 	}
-	if err := m.readClusters(ctx, at, false); err != nil {
+	if err := m.readClusters(ctx, rev, false); err != nil {
 		return Differences{}, err
 	}
 	m.lease.Store(m.partitions[0].cursor.leaseID())
-	if err := m.loadLeases(ctx, at); err != nil {
+	if err := m.loadLeases(ctx, rev); err != nil {
 		return Differences{}, err
 	}
-	d, _, err := m.compareKeys(ctx, at, nil)
+
+	d, _, err := m.compareKeys(ctx, rev, nil)
 	return d, err
 }
 
 // copyKeys copies all present keys of the source to the target, deletes the others there, and returns the source's revision.
 // With checkLoss, it fails with ErrWouldReplace instead of destroying what may be the last copy of data.
-func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss bool) (at uint64, last follow.LastChanges, err error) {
+func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss bool) (rev uint64, last follow.LastChanges, err error) {
 	if err := f.HoldHistory(ctx); err != nil {
 		return 0, nil, fmt.Errorf("hold history on the source: %w", err)
 	}
@@ -72,31 +73,35 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 		defer cancel()
 		_ = hold.Close(ctx) // if this fails, the hold expires by itself
 	}()
-	at, err = follow.CurrentRevision(ctx, m.source)
+
+	rev, err = follow.CurrentRevision(ctx, m.source)
 	if err != nil {
 		return 0, nil, err
 	}
 	// Following starts after this revision, so the copy needs the partitions of all keys until then.
-	if err := m.readClusters(ctx, at, true); err != nil {
+	if err := m.readClusters(ctx, rev, true); err != nil {
 		return 0, nil, err
 	}
-	if err := m.loadLeases(ctx, at); err != nil {
+	if err := m.loadLeases(ctx, rev); err != nil {
 		return 0, nil, err
 	}
+
 	if checkLoss {
-		if err := m.checkLoss(ctx, at); err != nil {
+		if err := m.checkLoss(ctx, rev); err != nil {
 			return 0, nil, err
 		}
 	}
 	if err := m.protectTarget(ctx); err != nil {
 		return 0, nil, err
 	}
+
 	copying := Cursor{SourceID: m.sourceID, SourceName: m.opts.SourceName, TargetName: m.opts.TargetName, State: StateCopying, Lease: formatLease(m.lease.Load())}
 	copying.Access = m.mirrorsAccess()
 	copying.Versions = m.copiesVersions()
-	copying.RenewalsUpTo = at
-	// Readers ask the first partition's cursor whether the whole target is consistent. So change this cursor first when the
-	// copy begins, and last when it ends.
+	copying.RenewalsUpTo = rev
+
+	// Readers use the first partition's cursor to tell whether the whole target is consistent. So change this cursor first
+	// when the copy begins, and last when it ends.
 	for _, p := range m.partitions {
 		if err := p.writeWithCursor(ctx, m.target, nil, copying); err != nil {
 			return 0, nil, err
@@ -110,23 +115,26 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 	if err := m.pollAccess(ctx); err != nil {
 		return 0, nil, err
 	}
-	d, last, err := m.compareKeys(ctx, at, m.copyChange)
+
+	d, last, err := m.compareKeys(ctx, rev, m.copyChange)
 	if err == nil {
 		err = m.grantLeases(ctx)
 	}
 	if err != nil {
 		return 0, nil, err
 	}
+
 	for _, p := range slices.Backward(m.partitions) {
 		next := p.cursor
 		next.State = StateFollowing
-		if err := m.flushPartition(ctx, p, next.movedTo(at, last)); err != nil {
+		if err := m.flushPartition(ctx, p, next.movedTo(rev, last)); err != nil {
 			return 0, nil, err
 		}
 	}
+
 	m.ttls.complete = true
 	m.opts.reportf("copied %d keys and deleted %d; %d were unchanged", d.Added+d.Changed, d.Deleted, d.Same)
-	return at, last, nil
+	return rev, last, nil
 }
 
 // copyChange adds a difference to the pending changes, and writes these once they are a batch.
@@ -141,11 +149,11 @@ func (m *mirror) copyChange(ctx context.Context, p *partition, e *client.Event) 
 // compareKeys compares the target's keys with those that the source had at a revision. For each difference, it calls
 // onDifference, if there is one, with the change that the target needs. last is the last change before the revision.
 func (m *mirror) compareKeys(
-	ctx context.Context, at uint64, onDifference func(context.Context, *partition, *client.Event) error,
+	ctx context.Context, rev uint64, onDifference func(context.Context, *partition, *client.Event) error,
 ) (d Differences, last follow.LastChanges, err error) {
 	var newest client.KeyValue
 	for _, p := range m.partitions {
-		for pair, err := range PairKeys(m.readPartitionKeys(ctx, m.source, p, p.sourceTag, client.AtRevision(at)),
+		for pair, err := range PairKeys(m.readPartitionKeys(ctx, m.source, p, p.sourceTag, client.AtRevision(rev)),
 			m.readPartitionKeys(ctx, m.target, p, p.targetTag)) {
 			if err == nil && onDifference != nil {
 				err = m.keepCursorAlive(ctx)
@@ -153,6 +161,7 @@ func (m *mirror) compareKeys(
 			if err != nil {
 				return d, nil, err
 			}
+
 			key := p.sourceTag + pair.Key
 			if pair.Want != nil && pair.Want.ModRevision > newest.ModRevision {
 				newest = client.KeyValue{Key: key, ModRevision: pair.Want.ModRevision}
@@ -177,6 +186,7 @@ func (m *mirror) compareKeys(
 				d.Changed++
 				e.KV = *pair.Want
 			}
+
 			if onDifference == nil {
 				continue
 			}
@@ -186,6 +196,7 @@ func (m *mirror) compareKeys(
 			}
 		}
 	}
+
 	if newest.ModRevision > 0 {
 		last.Add(follow.NewLastChange(newest.Key, newest.ModRevision, false))
 	}

@@ -82,7 +82,9 @@ const (
 
 // movedTo returns the cursor of a target that has all changes up to a revision.
 func (c Cursor) movedTo(revision uint64, last follow.LastChanges) Cursor {
-	c.Revision, c.RevisionTime, c.LastRevisions = revision, client.TimeOf(revision).UTC().Format(timeLayout), nil
+	c.Revision = revision
+	c.RevisionTime = client.TimeOf(revision).UTC().Format(timeLayout)
+	c.LastRevisions = nil
 	for _, change := range slices.Backward(last) {
 		if len(c.LastRevisions) < maxLastChanges && len(change.Key) <= maxLastKeyBytes && utf8.ValidString(change.Key) {
 			if c.LastRevisions == nil {
@@ -91,6 +93,7 @@ func (c Cursor) movedTo(revision uint64, last follow.LastChanges) Cursor {
 			c.LastRevisions[change.Key] = change.Revision
 		}
 	}
+
 	if c.Revision >= c.PartialTo {
 		c.PartialTo = 0
 	}
@@ -124,7 +127,7 @@ var ErrNotFollowing = errors.New("the cluster is not a mirror: start mirroring w
 // Status is the state of a target.
 type Status struct {
 	Cursor
-	// Behind is the age of Cursor.Revision. It is measured by the clock of this machine or of the target, whichever is
+	// Behind is the age of Cursor.Revision. It is measured by the clock of this host or of the target, whichever is
 	// ahead.
 	Behind time.Duration
 }

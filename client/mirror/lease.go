@@ -27,7 +27,7 @@ func (m *mirror) ensureSessionLease(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("grant a lease in the target: %w", err)
 	}
-	// In this order: the cursor must have the lease before a key is attached, or the next process would not renew it.
+	// The cursor must record the lease before a key is attached, or the next process would not renew it.
 	next := m.partitions[0].cursor
 	next.Lease = formatLease(id)
 	if err := m.partitions[0].writeWithCursor(ctx, m.target, nil, next); err != nil {

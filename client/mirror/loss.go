@@ -16,7 +16,7 @@ const refillAdvice = "save what you need (see \"Loss of quorum\" in docs/operati
 //   - anything, if the source's history has changed through a recovery, a restore or a rollback
 //   - writes that a former source accepted but never mirrored
 //   - most keys. Changed keys count only if the clusters have never been copies of each other.
-func (m *mirror) checkLoss(ctx context.Context, at uint64) error {
+func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 	first := m.partitions[0]
 	c := first.cursor
 	if m.rolledBack && !c.RolledBack && c.State != "" {
@@ -34,14 +34,14 @@ func (m *mirror) checkLoss(ctx context.Context, at uint64) error {
 	if err != nil || len(page.KVs) == 0 {
 		return err
 	}
-	d, _, err := m.compareKeys(ctx, at, nil)
+	d, _, err := m.compareKeys(ctx, rev, nil)
 	if err != nil {
 		return err
 	}
 
-	lost, how := d.Deleted, "delete"
+	lost, verb := d.Deleted, "delete"
 	if c.State == "" && m.reversed == nil {
-		lost, how = d.Deleted+d.overwritten, "delete or change"
+		lost, verb = d.Deleted+d.overwritten, "delete or change"
 	}
 	switch keys := d.Deleted + d.Changed + d.Same; {
 	case d.reverted > 0, historyChanged && d.Deleted+d.overwritten > 0:
@@ -50,7 +50,7 @@ func (m *mirror) checkLoss(ctx context.Context, at uint64) error {
 	case d.unmirrored > 0:
 		return fmt.Errorf("%w: a copy would discard %d keys written after the last change that was mirrored; %s", ErrWouldReplace, d.unmirrored, refillAdvice)
 	case lost > keys-lost:
-		return fmt.Errorf("%w: a copy would %s %d of its %d keys; pass --replace to proceed", ErrWouldReplace, how, lost, keys)
+		return fmt.Errorf("%w: a copy would %s %d of its %d keys; pass --replace to proceed", ErrWouldReplace, verb, lost, keys)
 	case !historyChanged || !m.mirrorsAccess():
 		return nil
 	}

@@ -80,7 +80,7 @@ type mirror struct {
 	partitions     []*partition // the first one has the ordinary keys
 
 	receivedUpTo      uint64    // all changes of the source up to this revision are written or pending
-	lastWrite         time.Time // of a cursor
+	lastWrite         time.Time // when a cursor was last written
 	ownCursorRevision uint64    // ModRevision of CursorKey before the last failure
 
 	// started is set once this process has resumed a cursor or begun a copy. Options.AllowReplace does not apply after
@@ -98,17 +98,17 @@ type mirror struct {
 	ttls         ttlCopies
 
 	accessPolledAt time.Time
-	accessFailure  error // of the last poll
+	accessFailure  error // result of the last poll
 
 	progress progressReports
 }
 
-// Follow makes the target follow the source, until ctx ends or the target is promoted. It needs the right to back up in
-// the source, and an administrator in the target. If several processes call Follow for the same clusters, one works and
-// the others stand by.
+// Follow makes the target follow the source, until ctx is done or the target is promoted. It requires the backup
+// permission on the source, and the admin permission on the target. If several processes call Follow for the same
+// clusters, one is active and the others stand by.
 //
-// Errors: ErrPromoted, ErrSameCluster, ErrCycle, ErrWouldReplace and ErrDenied; and ErrUnavailable if the target does
-// not answer at the start.
+// Errors: ErrPromoted, ErrSameCluster, ErrCycle, ErrWouldReplace and ErrDenied; and ErrUnavailable if the target is
+// unreachable at startup.
 func Follow(ctx context.Context, source, target *client.Client, o Options) error {
 	if o.HistoryHold == 0 {
 		o.HistoryHold = DefaultHistoryHold
@@ -118,11 +118,13 @@ func Follow(ctx context.Context, source, target *client.Client, o Options) error
 		return err
 	}
 	m := &mirror{source: source, target: target, opts: o, targetID: targetMap.ClusterID}
+
 	ctx, cancel := context.WithCancel(ctx)
 	var background sync.WaitGroup
 	defer background.Wait()
 	defer cancel()
 	background.Go(func() { m.renewLease(ctx) })
+
 	return follow.Run(ctx, source, m, follow.Options{
 		Owner:            holdOwner(m.targetID),
 		HistoryHold:      o.HistoryHold,
@@ -153,8 +155,8 @@ func (m *mirror) noteFailure(err error) {
 // readClusters reads the maps of both clusters, and adds missing partitions to m.partitions. Then every key that the source
 // had at the revision has a partition. 0 is the present. With createSpaces it creates keyspaces of the source that the
 // target lacks.
-func (m *mirror) readClusters(ctx context.Context, at uint64, createSpaces bool) error {
-	sourceTags, err := m.listTags(ctx, m.source, at)
+func (m *mirror) readClusters(ctx context.Context, rev uint64, createSpaces bool) error {
+	sourceTags, err := m.listTags(ctx, m.source, rev)
 	if err != nil {
 		return fmt.Errorf("query the source: %w", err)
 	}
@@ -162,6 +164,7 @@ func (m *mirror) readClusters(ctx context.Context, at uint64, createSpaces bool)
 	if err != nil {
 		return fmt.Errorf("query the target: %w", err)
 	}
+
 	source, err := m.source.Admin().LatestClusterMap(ctx)
 	if err != nil {
 		return fmt.Errorf("query the source: %w", err)
@@ -173,6 +176,7 @@ func (m *mirror) readClusters(ctx context.Context, at uint64, createSpaces bool)
 	if source.ClusterID == target.ClusterID {
 		return ErrSameCluster
 	}
+
 	c, _, err := readCursor(ctx, m.source, CursorKey)
 	if errors.Is(err, client.ErrUnavailable) {
 		return fmt.Errorf("query the source: %w", err)
@@ -183,6 +187,7 @@ func (m *mirror) readClusters(ctx context.Context, at uint64, createSpaces bool)
 		}
 		m.reversed = &c
 	}
+
 	m.sourceID = follow.HistoryID(source)
 	m.targetLevel = target.FeatureLevel
 	m.progress.sourceFeatureLevel = source.FeatureLevel
@@ -197,6 +202,7 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 			return 0, nil, err
 		}
 	}
+
 	if len(m.partitions) > 0 {
 		m.ownCursorRevision = m.partitions[0].cursorRevision
 	}
@@ -208,6 +214,7 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 	if err != nil {
 		return 0, nil, err
 	}
+
 	c := m.partitions[0].cursor
 	replace := m.opts.AllowReplace && !m.started
 	if c.State == StatePromoted && !replace {
@@ -235,12 +242,14 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 		return 0, nil, err
 	}
 
-	at, last, err := m.copyKeys(ctx, f, !replace)
+	rev, last, err := m.copyKeys(ctx, f, !replace)
 	if err != nil {
 		return 0, nil, err
 	}
-	m.receivedUpTo, m.historyLost, m.started = at, false, true
-	return at, last, nil
+	m.receivedUpTo = rev
+	m.historyLost = false
+	m.started = true
+	return rev, last, nil
 }
 
 // mirrorsAccess resolves Options.Access.
@@ -258,15 +267,15 @@ func (m *mirror) mirrorsAccess() bool {
 // awaitTakeover waits until the cursor stands still for takeoverDelay, because the other process has died or stopped.
 func (m *mirror) awaitTakeover(ctx context.Context) error {
 	for last := uint64(0); ; {
-		c, at, err := readCursor(ctx, m.target, CursorKey)
+		c, rev, err := readCursor(ctx, m.target, CursorKey)
 		if err != nil {
 			return err
 		}
-		if at == last || c.State == StatePromoted {
+		if rev == last || c.State == StatePromoted {
 			m.standby = false
 			return nil
 		}
-		last = at
+		last = rev
 		if notify.Pause(ctx, takeoverDelay) != nil {
 			return ctx.Err()
 		}
@@ -308,6 +317,7 @@ func (m *mirror) Write(ctx context.Context, f *follow.Follower, u client.Update,
 		for n < len(events) && events[n].KV.ModRevision == events[0].KV.ModRevision {
 			n++
 		}
+
 		newPartition := slices.ContainsFunc(events[:n], func(e *client.Event) bool { return m.partitionOf(e.KV.Key) == nil })
 		if newPartition || !m.fitsInTxn(events[:n]) {
 			if err := m.flush(ctx, f); err != nil {
@@ -319,6 +329,7 @@ func (m *mirror) Write(ctx context.Context, f *follow.Follower, u client.Update,
 				return err
 			}
 		}
+
 		for _, e := range events[:n] {
 			m.addChange(e)
 		}
@@ -327,6 +338,7 @@ func (m *mirror) Write(ctx context.Context, f *follow.Follower, u client.Update,
 		events = events[n:]
 	}
 	m.receivedUpTo = max(m.receivedUpTo, u.Revision)
+
 	ops, bytes := m.pendingSize()
 	if more && ops < flushAtOps && bytes < flushAtBytes {
 		return nil
@@ -393,13 +405,16 @@ func (m *mirror) flush(ctx context.Context, f *follow.Follower) error {
 			}
 		}
 
-		// In this order: the cursor of the first partition says how far the whole target is, so it comes last.
+		// The first partition's cursor records the progress of the whole target, so it is written last.
 		for i, p := range slices.Backward(m.partitions) {
 			if i > 0 && len(p.pending) == 0 {
 				continue
 			}
 			next := p.cursor
-			next.SourceID, next.SourceName, next.TargetName, next.State = m.sourceID, m.opts.SourceName, m.opts.TargetName, StateFollowing
+			next.SourceID = m.sourceID
+			next.SourceName = m.opts.SourceName
+			next.TargetName = m.opts.TargetName
+			next.State = StateFollowing
 			if err := m.flushPartition(ctx, p, next.movedTo(m.receivedUpTo, f.LastReceived())); err != nil {
 				return err
 			}

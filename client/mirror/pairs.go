@@ -20,9 +20,10 @@ func PairKeys(want, have iter.Seq2[client.KeyValue, error]) iter.Seq2[Pair, erro
 		defer stop()
 		current, err, more := pull()
 		next := func() { current, err, more = pull() }
+
 		// yieldOnlyHave yields the keys before end that are not wanted, or all remaining ones.
-		yieldOnlyHave := func(end string, all bool) bool {
-			for more && err == nil && (all || current.Key < end) {
+		yieldOnlyHave := func(end string, unbounded bool) bool {
+			for more && err == nil && (unbounded || current.Key < end) {
 				kv := current
 				if !yield(Pair{Key: kv.Key, Have: &kv}, nil) {
 					return false
@@ -34,6 +35,7 @@ func PairKeys(want, have iter.Seq2[client.KeyValue, error]) iter.Seq2[Pair, erro
 			}
 			return err == nil
 		}
+
 		for kv, wantErr := range want {
 			if wantErr != nil {
 				yield(Pair{}, wantErr)
@@ -42,6 +44,7 @@ func PairKeys(want, have iter.Seq2[client.KeyValue, error]) iter.Seq2[Pair, erro
 			if !yieldOnlyHave(kv.Key, false) {
 				return
 			}
+
 			p := Pair{Key: kv.Key, Want: &kv}
 			if more && current.Key == kv.Key {
 				same := current

@@ -22,7 +22,7 @@ type partition struct {
 	sourceTag, targetTag string // a keyspace may have different tags in the two clusters; ordinary keys have none
 	copiedPrefix         string // only keys that begin with this after the tag are copied
 	skipLeased           bool   // keys with leases are not copied
-	cursorKey            string // in the target
+	cursorKey            string // key of the cursor in the target
 
 	cursor         Cursor
 	cursorRevision uint64 // ModRevision of cursorKey
@@ -39,6 +39,7 @@ func (m *mirror) findPartitions(ctx context.Context, tags []string, source, targ
 	if err := m.addPartition(ctx, &partition{cursorKey: CursorKey}); err != nil {
 		return err
 	}
+
 	targetTags := make(map[string]string) // by the keyspace's name
 	for _, s := range target.Spaces {
 		targetTags[s.Name] = s.Tag
@@ -56,6 +57,7 @@ func (m *mirror) findPartitions(ctx context.Context, tags []string, source, targ
 			return err
 		}
 	}
+
 	for _, tag := range tags {
 		if slices.ContainsFunc(m.partitions, func(p *partition) bool { return tag == p.sourceTag || tag == p.targetTag }) {
 			continue
@@ -64,7 +66,7 @@ func (m *mirror) findPartitions(ctx context.Context, tags []string, source, targ
 			sourceTag: tag,
 			targetTag: tag,
 			cursorKey: tag + cursorSuffix,
-			// The sessions of Consul's and ZooKeeper's clients end with their cluster.
+			// Consul and ZooKeeper sessions do not outlive their cluster.
 			skipLeased: strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix) || strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix),
 		}); err != nil {
 			return err
@@ -89,16 +91,17 @@ func (m *mirror) addPartition(ctx context.Context, p *partition) (err error) {
 // listTags returns the tags of other APIs that occur in a cluster's keys at a revision; 0: now. Keyspaces may have different
 // tags in the two clusters, and all other tags are the same. Read the cluster map afterwards, so that it has the keyspaces
 // of all these tags.
-func (m *mirror) listTags(ctx context.Context, c *client.Client, at uint64) (tags []string, err error) {
+func (m *mirror) listTags(ctx context.Context, c *client.Client, rev uint64) (tags []string, err error) {
 	for _, keys := range slot.OtherAPIRanges() {
 		for start := keys[0]; ; { // read one key for each tag, and then skip to the next tag
-			page, err := c.RangePage(ctx, client.From(start), client.To(keys[1]), client.KeysOnly(), client.Limit(1), client.AtRevision(at))
+			page, err := c.RangePage(ctx, client.From(start), client.To(keys[1]), client.KeysOnly(), client.Limit(1), client.AtRevision(rev))
 			if err != nil {
 				return nil, err
 			}
 			if len(page.KVs) == 0 {
 				break
 			}
+
 			key := page.KVs[0].Key
 			name, _, ok := strings.Cut(key, "}")
 			if !ok {
@@ -134,16 +137,16 @@ func (p *partition) copiesKey(key, tag string) bool {
 
 // ranges returns the ranges of the partition's keys in the source or the target. tag is the partition's tag in that
 // cluster. Ordinary keys need several ranges, because the keys of other APIs lie between them.
-func (p *partition) ranges(tag string) (all [][]client.RangeOption) {
+func (p *partition) ranges(tag string) (ranges [][]client.RangeOption) {
 	if tag != "" {
 		return [][]client.RangeOption{{client.Prefix(tag + p.copiedPrefix)}}
 	}
 	start := ""
 	for _, keys := range slot.OtherAPIRanges() {
-		all = append(all, []client.RangeOption{client.From(start), client.To(keys[0])})
+		ranges = append(ranges, []client.RangeOption{client.From(start), client.To(keys[0])})
 		start = keys[1]
 	}
-	return append(all, []client.RangeOption{client.From(start)})
+	return append(ranges, []client.RangeOption{client.From(start)})
 }
 
 // writeWithCursor executes operations in the target, and moves the cursor in the same transaction. It fails if another
@@ -153,6 +156,7 @@ func (p *partition) writeWithCursor(ctx context.Context, target *client.Client, 
 	if err != nil {
 		return err
 	}
+
 	res, err := target.Txn(ctx, client.Txn{
 		If:   []client.Compare{client.IfModRevision(p.cursorKey, client.Equal, p.cursorRevision)},
 		Then: append(ops, client.OpPut(p.cursorKey, value)),
@@ -167,6 +171,7 @@ func (p *partition) writeWithCursor(ctx context.Context, target *client.Client, 
 		}
 		return cmp.Or(err, errOtherMirror)
 	}
+
 	p.cursor, p.cursorRevision = next, res.Revision
 	return nil
 }

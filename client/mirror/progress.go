@@ -32,6 +32,7 @@ func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 		return nil
 	}
 	m.progress.lastReport = time.Now()
+
 	if m.progress.sourceFeatureLevel >= level.Mirrors { // earlier releases would show the mirror as a backup
 		ctx, cancel := context.WithTimeout(ctx, progressTimeout)
 		defer cancel()
@@ -47,6 +48,7 @@ func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 		}
 		m.progress.lastReportFailed = err != nil
 	}
+
 	return f.ReleaseHistory(ctx)
 }
 

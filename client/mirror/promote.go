@@ -19,7 +19,7 @@ var (
 	ErrInconsistent = errors.New("the cluster is inconsistent: some of its keys are older than others")
 	// ErrStalled means that a target does not get the last changes of its source.
 	ErrStalled = errors.New("the final changes have not arrived: check that 'kvctl mirror follow' is running")
-	// ErrSourceUnavailable means that the source does not answer.
+	// ErrSourceUnavailable means that the source is unreachable.
 	ErrSourceUnavailable = errors.New("the other cluster is unreachable")
 
 	// errNoUndo marks errors after which Promote leaves the source as it is, and does not allow writes there again.
@@ -39,23 +39,23 @@ const (
 type PromoteOptions struct {
 	// Source is made read-only, and Promote waits for its last change. nil means that the source is lost.
 	Source *client.Client
-	// WritersStopped means that nobody writes to the source any more, so that it need not be made read-only.
+	// WritersStopped means that no client writes to the source any more, so that it need not be made read-only.
 	WritersStopped bool
 	// AllowInconsistent promotes a target even if its keys are from different revisions of the source.
 	AllowInconsistent bool
 }
 
-// Promote makes a target stop following, and lets it take writes. With PromoteOptions.Source the target has all
-// changes, and the source stays read-only. Without it, the changes after Cursor.Revision are lost. It needs an
-// administrator in both clusters.
+// Promote makes a target stop following and accept writes. With PromoteOptions.Source the target has all changes, and the
+// source stays read-only. Without it, the changes after Cursor.Revision are lost. It requires the admin permission on both
+// clusters.
 //
 // The result lists what could not be carried over.
 //
-// After an error the source takes writes again, unless another call has promoted the target meanwhile.
+// After an error the source accepts writes again, unless this or another call may have promoted the target.
 //
 // Errors:
 //   - ErrNotFollowing, ErrInconsistent, ErrSourceUnavailable and ErrStalled
-//   - ErrPromoted: the target was promoted before, but somebody has allowed writes to the source since
+//   - ErrPromoted: the target was promoted before, but an administrator has since made the source writable
 //   - ErrRefused: Source is not the cluster that the target follows, or cannot be made read-only
 //   - all errors of Put
 func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Promotion, error) {
@@ -83,6 +83,7 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 		}
 		return promoteTarget(ctx, target, o)
 	}
+
 	source, err := o.Source.Admin().ClusterMap(ctx)
 	switch {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, client.ErrUnavailable):
@@ -94,12 +95,15 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 		return c, fmt.Errorf("%w: the source is cluster %s, but the target mirrors %s; after a recovery, let the mirror catch up first",
 			client.ErrRefused, id, c.SourceID)
 	}
+
 	if c.State == StatePromoted { // finish an earlier call, which may have been interrupted
 		if err := checkReadOnly(ctx, o); err != nil {
 			return c, err
 		}
 		return promoteTarget(ctx, target, o)
 	}
+
+	// Stop writes to the source, and wait for the target to catch up.
 	if !o.WritersStopped {
 		err = h.demoteSource(ctx, source.FeatureLevel)
 	}
@@ -120,6 +124,8 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 		// Even if this fails, the target may be promoted already. So the source must not take writes again.
 		return promoteTarget(ctx, target, o)
 	}
+
+	// This call has not promoted the target, so undo the demotion.
 	if !o.WritersStopped && !errors.Is(err, errNoUndo) {
 		undoCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
 		defer cancel()
@@ -130,8 +136,8 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 	return c, err
 }
 
-// checkReadOnly returns ErrPromoted if the source takes writes. The target was promoted before, which made the source
-// read-only. So somebody has allowed writes to the source since.
+// checkReadOnly returns ErrPromoted if the source accepts writes. An earlier promotion of the target made the source
+// read-only, so an administrator must have made it writable since.
 func checkReadOnly(ctx context.Context, o PromoteOptions) error {
 	if o.WritersStopped {
 		return nil
@@ -146,7 +152,7 @@ func checkReadOnly(ctx context.Context, o PromoteOptions) error {
 	return nil
 }
 
-// demoteSource makes the source read-only, and fails if one of its nodes may still take writes.
+// demoteSource makes the source read-only, and fails if one of its nodes may still accept writes.
 func (h *handover) demoteSource(ctx context.Context, featureLevel int) (err error) {
 	var changed client.AccessChanged
 	if featureLevel >= level.Succession {
@@ -163,6 +169,7 @@ func (h *handover) demoteSource(ctx context.Context, featureLevel int) (err erro
 	case err != nil:
 		return fmt.Errorf("make the source read-only: %w", err)
 	}
+
 	for _, l := range changed.Late {
 		if len(l.Shards) > 0 {
 			return fmt.Errorf("%w: source node %s may still accept writes (%s)", client.ErrUnavailable, l.Node, l.Why)
@@ -173,7 +180,7 @@ func (h *handover) demoteSource(ctx context.Context, featureLevel int) (err erro
 
 // awaitLastChange waits until the target has all changes and renewals that the source has now.
 func awaitLastChange(ctx context.Context, source, target *client.Client) error {
-	at, err := follow.CurrentRevision(ctx, source)
+	rev, err := follow.CurrentRevision(ctx, source)
 	if err != nil {
 		return fmt.Errorf("query the source: %w", err)
 	}
@@ -191,9 +198,9 @@ func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 			return err
 		case c.State == StatePromoted:
 			return fmt.Errorf("%w: a concurrent request has already promoted the cluster", errNoUndo)
-		case c.Consistent && c.Revision >= at && (len(leases) == 0 || c.RenewalsUpTo == 0 || c.RenewalsUpTo >= at):
+		case c.Consistent && c.Revision >= rev && (len(leases) == 0 || c.RenewalsUpTo == 0 || c.RenewalsUpTo >= rev):
 			return nil
-		case min(c.Revision, max(at, c.PartialTo)) > last:
+		case min(c.Revision, max(rev, c.PartialTo)) > last:
 			last, progressAt = c.Revision, time.Now()
 		case time.Since(progressAt) > stallTimeout:
 			return ErrStalled
@@ -202,8 +209,8 @@ func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 	}
 }
 
-// promoteTarget sets all cursors of the target to StatePromoted, and lets it take writes. From then on a mirror that
-// still runs cannot write, because its transactions check the cursor. It is safe to repeat.
+// promoteTarget sets all cursors of the target to StatePromoted, and makes it writable. From then on a mirror that still
+// runs cannot write, because its transactions check the cursor. It is idempotent.
 func promoteTarget(ctx context.Context, target *client.Client, o PromoteOptions) (Cursor, error) {
 	m := &mirror{source: target, target: target} // only the partitions of the target matter here
 	tags, err := m.listTags(ctx, target, 0)
@@ -217,6 +224,7 @@ func promoteTarget(ctx context.Context, target *client.Client, o PromoteOptions)
 	if err := m.findPartitions(ctx, tags, clusterMap, clusterMap, false); err != nil {
 		return Cursor{}, err
 	}
+
 	for i, p := range m.partitions {
 		// The first cursor covers the whole target, and its promotion is the commit point.
 		o.AllowInconsistent = o.AllowInconsistent || i > 0

@@ -64,10 +64,12 @@ func (m *mirror) repairAll(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
+
 			if kv.Lease != 0 || m.lacksVersions() {
 				keys = append(keys, p.sourceTag+kv.Key)
 			}
 		}
+
 		if err := m.repairBatch(ctx, p, keys); err != nil {
 			return err
 		}

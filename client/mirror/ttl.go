@@ -26,9 +26,9 @@ const (
 // ttlCopies is what this process knows about the leases of both clusters.
 type ttlCopies struct {
 	source    follow.Leases
-	copies    follow.Leases     // of the target, by the ID in the source
-	unclaimed follow.Leases     // of the target, that are not known to be copies
-	endedBy   map[uint64]uint64 // for ended leases of the source, a revision by which their keys were detached
+	copies    follow.Leases     // target leases, by source lease ID
+	unclaimed follow.Leases     // target leases that are not known to be copies
+	endedBy   map[uint64]uint64 // maps each ended source lease to a revision by which its keys were detached
 	complete  bool              // all keys in the target have the right lease
 	nextPoll  time.Time
 	polledAt  uint64 // see Cursor.RenewalsUpTo
@@ -148,7 +148,7 @@ func (m *mirror) refreshSourceLeases(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// In this order: a lease is listed until all of its keys are gone.
+	// The order matters: a lease is listed until all of its keys are gone.
 	revision, err := follow.CurrentRevision(ctx, m.source)
 	if err != nil {
 		return err
@@ -190,7 +190,7 @@ func (t *ttlCopies) release(id uint64) {
 func (m *mirror) copyRenewals(ctx context.Context) error {
 	var renewed []uint64
 	for id, granted := range m.ttls.copies {
-		// The longest TTL leaves no room for a margin.
+		// The maximum TTL cannot be extended by a margin.
 		margin := granted.Expires.Sub(m.ttls.source[id].Expires)
 		if margin < minTTLGrace && (granted.TTL < client.MaxLeaseTTL || margin < -minTTLGrace) {
 			renewed = append(renewed, id)

@@ -46,7 +46,7 @@ type jsonFields struct {
 	CreateRevision uint64  `json:"create_revision,omitempty"`
 	ModRevision    uint64  `json:"mod_revision,omitempty"`
 	Version        uint64  `json:"version,omitempty"`
-	Lease          string  `json:"lease,omitempty"` // in hexadecimal
+	Lease          string  `json:"lease,omitempty"` // hexadecimal lease ID
 }
 
 // Encode returns a line with its newline.
@@ -57,6 +57,7 @@ func Encode(l *KeyVersion) []byte {
 	} else {
 		b = appendBase64(append(b, `{"key_base64":`...), []byte(l.Key))
 	}
+
 	switch {
 	case l.Deleted:
 		b = append(b, `,"deleted":true`...)
@@ -65,6 +66,7 @@ func Encode(l *KeyVersion) []byte {
 	default:
 		b = appendBase64(append(b, `,"value":`...), l.Value)
 	}
+
 	for _, n := range []struct {
 		name  string
 		value uint64
@@ -103,6 +105,7 @@ func Decode(data []byte) (*KeyVersion, error) {
 	if err := decodeStrict(data, &f); err != nil {
 		return nil, err
 	}
+
 	l := &KeyVersion{CreateRevision: f.CreateRevision, ModRevision: f.ModRevision, Version: f.Version, Deleted: f.Deleted}
 	switch {
 	case f.Key != nil && f.KeyBase64 != nil:
@@ -115,6 +118,7 @@ func Decode(data []byte) (*KeyVersion, error) {
 	if l.Key == "" {
 		return nil, errors.New(`missing key: set "key" to a string`)
 	}
+
 	if f.ValueBase64 != nil {
 		if f.Value != nil && !bytes.Equal(*f.Value, *f.ValueBase64) {
 			return nil, fmt.Errorf(`"value" and "value_base64" of %.40q differ: omit one`, l.Key)
@@ -132,6 +136,7 @@ func Decode(data []byte) (*KeyVersion, error) {
 	case !f.Deleted:
 		return nil, fmt.Errorf(`%.40q has no value: set "text", or "value" in base64`, l.Key)
 	}
+
 	if f.Lease != "" {
 		lease, err := strconv.ParseUint(f.Lease, 16, 64)
 		if err != nil {
@@ -143,26 +148,27 @@ func Decode(data []byte) (*KeyVersion, error) {
 }
 
 // decodeStrict decodes one JSON object. Unknown fields, and data after the object, are errors.
-func decodeStrict(data []byte, into any) error {
+func decodeStrict(data []byte, dst any) error {
 	dec := json.NewDecoder(bytes.NewReader(data))
 	dec.DisallowUnknownFields()
-	err := dec.Decode(into)
-	switch wrong := new(json.UnmarshalTypeError); {
+	err := dec.Decode(dst)
+	switch typeErr := new(json.UnmarshalTypeError); {
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
 		return errors.New("the line is truncated")
 	case errors.As(err, new(base64.CorruptInputError)):
 		return errors.New(`invalid base64 in "value" or "key_base64": use "text" or "key" for plain text`)
-	case errors.As(err, &wrong) && (wrong.Field == "" || wrong.Type.Kind() == reflect.Bool):
+	case errors.As(err, &typeErr) && (typeErr.Field == "" || typeErr.Type.Kind() == reflect.Bool):
 		return textfile.ExplainJSONType(err)
-	case errors.As(err, &wrong):
+	case errors.As(err, &typeErr):
 		want := "a string"
-		if wrong.Type.Kind() == reflect.Uint64 {
+		if typeErr.Type.Kind() == reflect.Uint64 {
 			want = "a revision"
 		}
-		return fmt.Errorf("%q is a %s: expected %s", wrong.Field, wrong.Value, want)
+		return fmt.Errorf("%q is a %s: expected %s", typeErr.Field, typeErr.Value, want)
 	case err != nil:
 		return errors.New(strings.TrimPrefix(err.Error(), "json: "))
 	}
+
 	if _, err := dec.Token(); !errors.Is(err, io.EOF) {
 		return errors.New("unexpected data after the object: expected one object per line")
 	}

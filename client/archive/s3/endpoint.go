@@ -16,7 +16,7 @@ import (
 
 const (
 	defaultEndpoint = "https://s3.amazonaws.com"
-	// defaultRegion is used for signatures if no region is configured, and minio's client cannot ask the store for it.
+	// defaultRegion is used for signatures if no region is configured and the minio client cannot query the store for it.
 	defaultRegion = "us-east-1"
 	// maxTries bounds the retries of minio's client, which take some seconds. For longer outages package archive retries.
 	maxTries = 5
@@ -28,6 +28,7 @@ func newClient() (*minio.Client, error) {
 	if err != nil || endpoint.Host == "" || (endpoint.Scheme != "https" && endpoint.Scheme != "http") {
 		return nil, errors.New("AWS_ENDPOINT_URL is not a URL: expected https://HOST[:PORT][/PATH]")
 	}
+
 	secure := endpoint.Scheme == "https"
 	transport, err := minio.DefaultTransport(secure)
 	if err != nil {
@@ -39,6 +40,7 @@ func newClient() (*minio.Client, error) {
 			return nil, fmt.Errorf("AWS_CA_BUNDLE: %w", err)
 		}
 	}
+
 	o := &minio.Options{
 		Creds: credentials.NewChainCredentials([]credentials.Provider{
 			&credentials.EnvAWS{}, &credentials.FileAWSCredentials{}, &credentials.IAM{},

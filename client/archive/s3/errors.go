@@ -16,12 +16,13 @@ import (
 	"github.com/kvd-io/kvd/client/archive"
 )
 
-// wrapError adds to an error of the store what the user can do about it. The result is archive.ErrStoreUnavailable if
-// the error may pass by itself, and fs.ErrNotExist for a missing object.
+// wrapError adds a remedy to an error from the store. The result is archive.ErrStoreUnavailable if the error may be
+// transient, and fs.ErrNotExist for a missing object.
 func (b *bucket) wrapError(err error) error {
 	if err == nil {
 		return nil
 	}
+
 	response := minio.ToErrorResponse(err)
 	switch code := response.Code; code {
 	case "NoSuchKey":
@@ -31,6 +32,7 @@ func (b *bucket) wrapError(err error) error {
 	case "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken", "TokenRefreshRequired", "Unauthorized":
 		return fmt.Errorf("bucket %s %w (%s): check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_PROFILE", b.name, archive.ErrStoreDenied, code)
 	}
+
 	switch {
 	case errors.As(err, new(x509.UnknownAuthorityError)):
 		return fmt.Errorf("bucket %s: %w: set AWS_CA_BUNDLE to the object store's CA file", b.name, err)

@@ -28,7 +28,7 @@ const URLPrefix = "s3://"
 
 // Open returns the store at s3://BUCKET/PREFIX. It is configured in the same way as AWS's own tools:
 //
-//   - credentials: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, ~/.aws/credentials, or the role of the machine
+//   - credentials: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, ~/.aws/credentials, or the role of the host
 //   - region: AWS_REGION
 //   - endpoint: AWS_ENDPOINT_URL_S3 or AWS_ENDPOINT_URL
 //   - CA certificates: AWS_CA_BUNDLE
@@ -88,22 +88,23 @@ func (b *bucket) Get(ctx context.Context, name string) ([]byte, error) {
 }
 
 // List implements archive.Store.
-func (b *bucket) List(ctx context.Context, folder string) ([]archive.Object, error) {
-	prefix := path.Join(b.prefix, folder)
+func (b *bucket) List(ctx context.Context, dir string) ([]archive.Object, error) {
+	prefix := path.Join(b.prefix, dir)
 	if prefix != "" {
 		prefix += "/"
 	}
-	var all []archive.Object
+
+	var objects []archive.Object
 	for o := range b.client.ListObjects(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix}) {
 		if o.Err != nil {
 			return nil, b.wrapError(o.Err)
 		}
 		name := strings.TrimPrefix(o.Key, prefix)
 		if plain := strings.TrimSuffix(name, "/"); plain != "" {
-			all = append(all, archive.Object{Name: plain, Size: o.Size, IsFolder: plain != name})
+			objects = append(objects, archive.Object{Name: plain, Size: o.Size, IsFolder: plain != name})
 		}
 	}
-	return all, nil
+	return objects, nil
 }
 
 // Delete implements archive.Store.

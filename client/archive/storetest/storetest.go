@@ -14,13 +14,13 @@ import (
 // Run tests a store, which must be empty.
 func Run(t *testing.T, s archive.Store) {
 	t.Helper()
-	names := func(folder string) (names []string) {
+	names := func(dir string) (names []string) {
 		t.Helper()
-		all, err := s.List(t.Context(), folder)
+		objects, err := s.List(t.Context(), dir)
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, o := range all {
+		for _, o := range objects {
 			if o.IsFolder {
 				o.Name += "/"
 			}
@@ -28,22 +28,25 @@ func Run(t *testing.T, s archive.Store) {
 		}
 		return names
 	}
-	want := func(folder string, want ...string) {
+
+	want := func(dir string, want ...string) {
 		t.Helper()
-		got := names(folder)
+		got := names(dir)
 		if len(got) != len(want) {
-			t.Fatalf("%q has %q, want %q", folder, got, want)
+			t.Fatalf("%q has %q, want %q", dir, got, want)
 		}
 		for i := range got {
 			if got[i] != want[i] {
-				t.Fatalf("%q has %q, want %q", folder, got, want)
+				t.Fatalf("%q has %q, want %q", dir, got, want)
 			}
 		}
 	}
+
 	want("")
 	if _, err := s.Get(t.Context(), "a/b/missing"); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("a missing object: %v", err)
 	}
+
 	for name, content := range map[string]string{"a/b/2": "two", "a/b/10": "", "a/c/1": "x", "a/b/3": "three"} {
 		for range 2 {
 			if err := s.Put(t.Context(), name, []byte(content)); err != nil {
@@ -54,10 +57,12 @@ func Run(t *testing.T, s archive.Store) {
 			t.Errorf("%s is %q, %v", name, data, err)
 		}
 	}
+
 	want("", "a/")
 	want("a", "b/", "c/")
 	want("a/b", "10", "2", "3")
 	want("a/nosuch")
+
 	for range 2 {
 		if err := s.Delete(t.Context(), "a/c/1"); err != nil {
 			t.Error(err)

@@ -16,7 +16,7 @@ type admission struct {
 	parent           *admission // counts one operation while this one has any; may be nil
 
 	ops, bytes  atomic.Int64
-	waiterCount atomic.Int64 // len(waiters), so that leave needs no lock when nobody waits
+	waiterCount atomic.Int64 // len(waiters), so that leave needs no lock when there are none
 
 	mu         sync.Mutex      // guards waiters
 	waiters    []chan struct{} // first come, first served; a channel is closed when its operation may try again
@@ -36,6 +36,7 @@ func (p *admission) enter(ctx context.Context, size int, deadline time.Time) err
 	if p.tryEnter(int64(size)) {
 		return nil
 	}
+
 	timer := time.NewTimer(time.Until(deadline))
 	defer timer.Stop()
 	for {
@@ -44,6 +45,7 @@ func (p *admission) enter(ctx context.Context, size int, deadline time.Time) err
 			p.dequeue(turn)
 			return nil
 		}
+
 		var err error
 		select {
 		case <-turn:
@@ -53,6 +55,7 @@ func (p *admission) enter(ctx context.Context, size int, deadline time.Time) err
 		case <-timer.C:
 			err = context.DeadlineExceeded
 		}
+
 		p.dequeue(turn)
 		return &DeadlineError{
 			CtxErr:  err,

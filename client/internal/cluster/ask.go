@@ -12,15 +12,14 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// ErrEarlierRelease: some nodes are of an earlier release that does not have the RPC, and no other node has answered
-// it.
+// ErrEarlierRelease means that some nodes run an earlier release that lacks the RPC, and no other node has served it.
 var ErrEarlierRelease = errors.New("nodes run an earlier release")
 
 // nodeCall makes an RPC on a connection to a node.
 type nodeCall = func(context.Context, *grpc.ClientConn) error
 
-// QueryAny makes an RPC that any node can answer and that is safe to repeat. It tries one node after another until one
-// answers, or refuses it with a final error.
+// QueryAny makes an idempotent RPC that any node can serve. It tries the nodes in turn until one succeeds or returns a
+// non-retryable error.
 func (c *Cluster) QueryAny(ctx context.Context, rpc nodeCall) error {
 	if c.closing.Load() {
 		return ErrClosed
@@ -32,32 +31,32 @@ func (c *Cluster) QueryAny(ctx context.Context, rpc nodeCall) error {
 	return r.queryInTurn(c.AllNodes, ReadOnly, func(n *Node) error { return r.attemptOn(n, rpc) })
 }
 
-// QueryAll calls ask for all nodes at once, so that none waits for one that does not answer. It returns the error of each.
-// Only ask uses the nodes, so some may be nil.
-func QueryAll(nodes []*Node, ask func(i int, n *Node) error) []error {
+// QueryAll calls query for all nodes concurrently, so that an unreachable node does not delay the others. It returns one
+// error per node. Only query uses the nodes, so some may be nil.
+func QueryAll(nodes []*Node, query func(i int, n *Node) error) []error {
 	errs := make([]error, len(nodes))
 	var asking sync.WaitGroup
 	for i, n := range nodes {
-		asking.Go(func() { errs[i] = ask(i, n) })
+		asking.Go(func() { errs[i] = query(i, n) })
 	}
 	asking.Wait()
 	return errs
 }
 
-// ChangeKind determines how an RPC is retried after an attempt without an answer.
+// ChangeKind determines how an RPC is retried after an attempt without a response.
 type ChangeKind int
 
 const (
 	ReadOnly         ChangeKind = iota
-	RepeatableChange            // nodes recognize a repeated change
-	OneTimeChange               // if the node dies after the change, its answer is lost
+	RepeatableChange            // nodes deduplicate retries
+	OneTimeChange               // if the node dies after the change, the response is lost
 )
 
 // ErrMaybeExecuted: a node may have executed an RPC that must not be repeated.
 var ErrMaybeExecuted = errors.New("the request may have been executed")
 
-// queryInTurn makes attempts at one node after another until one answers, or refuses the RPC with a final error. If a
-// node may have made a change all the same, the error is also ErrMaybeExecuted. nodes is called before each round.
+// queryInTurn tries the nodes in turn until one succeeds or returns a non-retryable error. If a node may have made a
+// change despite the error, the error also matches ErrMaybeExecuted. nodes is called before each round.
 func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(*Node) error) (err error) {
 	c, maybeExecuted := r.cluster, false
 	defer func() {
@@ -65,10 +64,11 @@ func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(
 			err = errors.Join(ErrMaybeExecuted, err)
 		}
 	}()
+
 	for {
 		unimplemented := false // a node does not have the RPC
-		asked := nodes()
-		for _, n := range asked {
+		candidates := nodes()
+		for _, n := range candidates {
 			if n.avoided() {
 				continue
 			}
@@ -76,17 +76,18 @@ func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(
 			if err == nil {
 				return nil
 			}
+
 			o := c.RPCOutcome(err)
 			r.LastErr = o.Err
-			unknown := o.NodeErr == nil && status.Code(err) == codes.Unimplemented
-			unimplemented = unimplemented || unknown
+			unknownRPC := o.NodeErr == nil && status.Code(err) == codes.Unimplemented
+			unimplemented = unimplemented || unknownRPC
 			switch {
 			case o.Decision == Final:
 				return o.Err
 			case o.Decision == MaybeExecutedFinal:
 				maybeExecuted = kind != ReadOnly
 				return o.Err
-			case kind != ReadOnly && o.Decision == MaybeExecuted && !unknown:
+			case kind != ReadOnly && o.Decision == MaybeExecuted && !unknownRPC:
 				maybeExecuted = true
 				if kind == OneTimeChange || r.Ctx.Err() != nil || r.TimeLeft() <= 0 {
 					return o.Err
@@ -95,10 +96,11 @@ func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(
 				return r.TimeoutError()
 			}
 		}
+
 		switch {
 		case unimplemented:
 			return ErrEarlierRelease
-		case len(asked) > 0 && asked[0].adminSocket != "":
+		case len(candidates) > 0 && candidates[0].adminSocket != "":
 			return r.LastErr // there are no other nodes to try
 		}
 		if err := r.awaitNextRound(); err != nil {
@@ -107,7 +109,7 @@ func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(
 	}
 }
 
-// awaitNextRound pauses before the nodes are asked again. It returns the error of the operation if no time is left, or if
+// awaitNextRound backs off before the nodes are queried again. It returns the operation's error if no time is left, or if
 // waiting for nodes is pointless.
 func (r *Retry) awaitNextRound() error {
 	r.cluster.requestRefresh() // so that failFast notices unreachable nodes
@@ -125,10 +127,10 @@ func (r *Retry) Query(n *Node, rpc nodeCall) error {
 	return nil
 }
 
-// attemptOn makes one attempt at an RPC, and returns the error as it came.
+// attemptOn makes one attempt at an RPC, and returns its error unchanged.
 //
-// A node that is cut off from the others may never answer. So attempts start short, and each one without an answer
-// doubles the timeout of the next, which is enough for a slow cluster in the end.
+// A partitioned node may never respond. So the timeout starts short and doubles after each attempt without a response,
+// until it is long enough even for a slow cluster.
 func (r *Retry) attemptOn(n *Node, rpc nodeCall) error {
 	ctx, cancel := context.WithTimeout(r.Ctx, min(r.cluster.cfg.AttemptTimeout<<r.attemptsWithoutResponse, r.TimeLeft()))
 	defer cancel()

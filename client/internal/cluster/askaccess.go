@@ -25,15 +25,15 @@ func (c *Cluster) accessNodes() []*Node {
 	return c.endpointNodes()
 }
 
-// QueryAccess makes an Access RPC, which any node can answer. It tries one node after another until one answers, or
-// refuses it with a final error. If a node may have made the change all the same, the error is also ErrMaybeExecuted.
+// QueryAccess makes an Access RPC, which any node can serve. It tries the nodes in turn until one succeeds or returns a
+// non-retryable error. If a node may have made the change despite the error, the error also matches ErrMaybeExecuted.
 func (c *Cluster) QueryAccess(ctx context.Context, kind ChangeKind, rpc accessCall) error {
 	if c.closing.Load() {
 		return ErrClosed
 	}
 	r := c.NewRetry(ctx)
 	if len(c.adminSockets) == 0 {
-		// A node that refuses the map for lack of a login still answers Access RPCs that log in.
+		// A node that denies the map to an unauthenticated client still serves the Access RPCs that log in.
 		_, err := c.WaitForTable(ctx, r.TimeLeft())
 		if err != nil && (kind != ReadOnly || errors.Is(err, ErrMixedClusters)) {
 			return err
@@ -45,18 +45,19 @@ func (c *Cluster) QueryAccess(ctx context.Context, kind ChangeKind, rpc accessCa
 // queryAccess makes one attempt at one node. A change may take until the operation's deadline, because the node waits
 // for all other nodes to apply it.
 func (r *Retry) queryAccess(n *Node, change bool, rpc accessCall) error {
-	attempt, cancel := r.AttemptContext()
+	attemptCtx, cancel := r.AttemptContext()
 	defer cancel()
-	l, err := n.openLink(attempt)
+	l, err := n.openLink(attemptCtx)
 	if err != nil {
 		return err
 	}
 	if !change {
-		return rpc(attempt, kvdpb.NewAccessClient(l.conn))
+		return rpc(attemptCtx, kvdpb.NewAccessClient(l.conn))
 	}
-	whole, stop := context.WithDeadline(r.Ctx, r.Deadline)
+
+	opCtx, stop := context.WithDeadline(r.Ctx, r.Deadline)
 	defer stop()
-	ctx, cancelCause := context.WithCancelCause(whole)
+	ctx, cancelCause := context.WithCancelCause(opCtx)
 	defer cancelCause(nil)
 	if n.adminSocket == "" {
 		defer r.cluster.WatchNode(ctx, n, cancelCause).Stop()
@@ -65,22 +66,25 @@ func (r *Retry) queryAccess(n *Node, change bool, rpc accessCall) error {
 }
 
 // QueryAllAccess makes an Access RPC to all nodes, or to all administrator sockets if those are the only endpoints. It
-// returns the nodes that failed, and the error of one that refused the call for good.
+// returns the nodes that failed, and one non-retryable error if there was any.
 func (c *Cluster) QueryAllAccess(ctx context.Context, rpc accessCall) (failed []string, err error) {
 	if len(c.adminSockets) == 0 {
 		if _, err := c.WaitForTable(ctx, time.Until(c.Deadline(ctx))); err != nil {
 			return nil, err
 		}
 	}
+
 	nodes := c.accessNodes()
 	outcomes := make([]Outcome, len(nodes))
 	failures := QueryAll(nodes, func(i int, n *Node) error {
 		failure := c.NewRetry(ctx).queryAccess(n, false, rpc)
 		if failure != nil {
-			outcomes[i] = c.RPCOutcome(failure) // at once, because it depends on how recently the login has changed
+			// Classify the error immediately: the outcome depends on how recently the credentials changed.
+			outcomes[i] = c.RPCOutcome(failure)
 		}
 		return failure
 	})
+
 	for i, failure := range failures {
 		if failure == nil {
 			continue

@@ -6,9 +6,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// A queue sends the first message at once. While a message is unanswered, further calls gather for the next one. The
-// next message leaves when the answer has arrived, or when it is full, as in Nagle's algorithm. So there are few
-// messages, and they are large. At most maxInFlightBatches messages of a queue are unanswered.
+// A queue sends the first message immediately. While a message is in flight, further calls are batched into the next one,
+// which is sent when the response arrives or when it is full, as in Nagle's algorithm. This yields few, large messages. A
+// queue has at most maxInFlightBatches messages in flight.
 const (
 	maxInFlightBatches = 4
 	maxInFlightTxns    = 16 // maxInFlightBatches of queueTxns
@@ -34,7 +34,7 @@ const (
 	queueSlowReads
 	queueKeepAlive
 	// queueTxns has transactions, which may wait for others, and puts that may wait for the shard of their lease. It
-	// sends up to maxInFlightTxns messages without waiting for answers, so that one slow call does not delay the rest.
+	// sends up to maxInFlightTxns messages without waiting for responses, so that one slow call does not delay the rest.
 	queueTxns
 	// Blocked calls are those whose keys are locked by a transaction. Each is sent in a message of its own, which waits
 	// at the node until the transaction has ended.
@@ -42,8 +42,8 @@ const (
 	queueGetsBlockedByTxn
 )
 
-// maxInFlightBlockedByTxn is how many messages with calls blocked by transactions a node may have unanswered. The limit is
-// below the number of messages that a node processes at a time from one stream, so that others still get through.
+// maxInFlightBlockedByTxn limits the in-flight messages per node whose calls are blocked by transactions. The limit is
+// below the number of messages that a node processes concurrently from one stream, so that others still get through.
 const maxInFlightBlockedByTxn = 64
 
 // hasCallsBlockedByTxn reports whether the queue has calls that are blocked by transactions. Each of them is sent in a
@@ -69,7 +69,7 @@ type batchQueue struct {
 	head, tail    *call
 	count         int  // number of calls
 	approxBytes   int  // their total size
-	inFlight      int  // unanswered messages that count towards the window
+	inFlight      int  // in-flight messages that count towards the window
 	inReadyQueues bool // the queue is in Node.readyQueues
 }
 
@@ -108,14 +108,14 @@ type message struct {
 	calls      []*call   // nil if the call has timed out
 	liveCalls  int       // number of calls that are not nil
 	sentTick   uint32    // tick at which it was sent
-	inWindow   bool      // it counts as one of the queue's unanswered messages
-	seqSpace   *seqSpace // of the writes
+	inWindow   bool      // the message counts towards queue.inFlight
+	seqSpace   *seqSpace // shared by all writes in the message
 	req        kvdpb.BatchRequest
 	header     kvdpb.Header
 	writes     []*kvdpb.WriteOp
 	gets       []*kvdpb.GetOp
 	keepAlives []uint64 // leases to renew
-	readEnds   []int    // for each call, where its part of req.Reads ends
+	readEnds   []int    // end offset in req.Reads of each call's reads
 }
 
 var messagePool = sync.Pool{New: func() any { return new(message) }}
@@ -124,9 +124,17 @@ func (m *message) free() {
 	clear(m.calls)
 	clear(m.writes)
 	clear(m.gets)
-	m.calls, m.writes, m.gets, m.keepAlives = m.calls[:0], m.writes[:0], m.gets[:0], m.keepAlives[:0]
+	m.calls = m.calls[:0]
+	m.writes = m.writes[:0]
+	m.gets = m.gets[:0]
+	m.keepAlives = m.keepAlives[:0]
 	m.req.Reads, m.readEnds = nil, m.readEnds[:0]
-	m.queue, m.stream, m.seqSpace, m.liveCalls, m.inWindow = nil, nil, nil, 0, false
+
+	m.queue = nil
+	m.stream = nil
+	m.seqSpace = nil
+	m.liveCalls = 0
+	m.inWindow = false
 	messagePool.Put(m)
 }
 
@@ -155,14 +163,18 @@ func (q *batchQueue) formMessage(revision uint64) *message {
 			}
 		}
 	}
+
 	m.liveCalls = len(m.calls)
 	if m.liveCalls == 0 {
 		m.free()
 		return nil
 	}
+
 	m.header.Shard, m.header.Revision = q.shard.ID, revision
 	m.req.Header = &m.header
-	m.req.Writes, m.req.Gets, m.req.Stale = m.writes, m.gets, q.kind == queueStaleGets
+	m.req.Writes = m.writes
+	m.req.Gets = m.gets
+	m.req.Stale = q.kind == queueStaleGets
 	m.req.KeepAlive = m.keepAlives
 	m.req.Wait = q.kind.hasCallsBlockedByTxn()
 	return m
@@ -176,6 +188,7 @@ func (q *batchQueue) formWrites(m *message, revision uint64) {
 	}
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
+
 	q.takeCalls(m, func(cl *call) bool {
 		if cl.seqSpace != nil {
 			return cl.seqSpace == sp && cl.firstRev == firstRev
@@ -183,12 +196,17 @@ func (q *batchQueue) formWrites(m *message, revision uint64) {
 		if sp.full() {
 			return false
 		}
-		cl.seqSpace, cl.seq, cl.firstRev = sp, sp.issue(), firstRev
+		cl.seqSpace = sp
+		cl.seq = sp.issue()
+		cl.firstRev = firstRev
 		cl.write.Seq = cl.seq
 		return true
 	})
+
 	m.seqSpace = sp
-	m.req.ClientId, m.req.Acked, m.req.FirstRev = sp.clientID, sp.ackedUpTo(), firstRev
+	m.req.ClientId = sp.clientID
+	m.req.Acked = sp.ackedUpTo()
+	m.req.FirstRev = firstRev
 	for _, cl := range m.calls {
 		m.writes = append(m.writes, &cl.write)
 	}
@@ -199,11 +217,12 @@ func (q *batchQueue) formWrites(m *message, revision uint64) {
 func (q *batchQueue) takeCalls(m *message, fits func(*call) bool) {
 	var prev *call
 	size := 0
-	most := maxMessageOps
+	maxCalls := maxMessageOps
 	if q.kind.hasCallsBlockedByTxn() {
-		most = 1
+		maxCalls = 1
 	}
-	for cl := q.head; cl != nil && len(m.calls) < most; {
+
+	for cl := q.head; cl != nil && len(m.calls) < maxCalls; {
 		next := cl.next
 		if size > 0 && size+cl.approxBytes > maxMessageBytes {
 			return
@@ -213,12 +232,13 @@ func (q *batchQueue) takeCalls(m *message, fits func(*call) bool) {
 			prev, cl = cl, next
 			continue
 		}
+
 		q.unlink(prev, cl)
 		if cl.state.CompareAndSwap(callQueued, callSent) {
 			m.calls = append(m.calls, cl)
 			size += cl.approxBytes
 		} else if fresh && cl.isWrite() {
-			cl.seqSpace.finish(cl.seq) // it was never sent, and nobody will send it
+			cl.seqSpace.finish(cl.seq) // the write was never sent, and never will be
 		}
 		cl = next
 	}
@@ -259,7 +279,10 @@ func (q *batchQueue) removeFailed(out *call, failed func(*call) bool) *call {
 // drain empties the queue, and returns the calls as a list.
 func (q *batchQueue) drain() *call {
 	out := q.head
-	q.head, q.tail, q.count, q.approxBytes = nil, nil, 0, 0
+	q.head = nil
+	q.tail = nil
+	q.count = 0
+	q.approxBytes = 0
 	return out
 }
 

@@ -27,16 +27,16 @@ const (
 // that runs the operation.
 const (
 	callQueued    uint32 = iota
-	callSent             // in a message; a write has its identity
+	callSent             // the call is in a message; a write has been assigned its identity
 	callDone             // the attempt has ended, with or without success
-	callAbandoned        // the operation has returned without waiting for the answer
+	callAbandoned        // the operation has returned without waiting for the response
 )
 
 // maxPooledCall is the largest buffer that a call in the pool keeps.
 const maxPooledCall = 16 << 10
 
-// call is an operation on one key: its request, the identity that all its attempts share, and the answer to the
-// latest attempt.
+// call is an operation on one key: its request, the identity that all its attempts share, and the response to the latest
+// attempt.
 type call struct {
 	kind          opKind
 	allowStale    bool
@@ -65,8 +65,8 @@ type call struct {
 	del         kvdpb.DeleteOp
 	get         kvdpb.GetOp
 	ifRevision  uint64
-	lease       uint64       // for opKeepAlive
-	reads       []*ShardRead // for opReads
+	lease       uint64       // opKeepAlive only
+	reads       []*ShardRead // opReads only
 	approxBytes int          // approximate size in a message
 
 	// Identity of a write, assigned when it is first put into a message.
@@ -74,7 +74,7 @@ type call struct {
 	seq      uint64
 	firstRev uint64
 
-	// At the end of an attempt the node sets state, and then sends on done.
+	// When an attempt ends, the node sets state and then sends on done.
 	state atomic.Uint32
 	done  chan struct{} // capacity 1
 
@@ -89,8 +89,8 @@ type call struct {
 type response struct {
 	nodeErr       *kvdpb.Error // the error that the node returned
 	localErr      error        // ErrNotSent, ErrNoResponse or ErrConnBroken
-	maybeReceived bool         // with localErr: the node may have received the call
-	cause         error        // of localErr; may be nil
+	maybeReceived bool         // the node may have received the call despite localErr
+	cause         error        // underlying cause of localErr; may be nil
 	reads         []*kvdpb.ShardReadResult
 	Result
 
@@ -101,15 +101,15 @@ type response struct {
 // Result is the result of a call.
 type Result struct {
 	KV            *kvdpb.KeyValue // the key that a get found, or that a write replaced; nil: none
-	Sum           int64           // of an increment
+	Sum           int64           // result of an increment
 	Txn           *kvdpb.TxnResponse
 	Lock          *kvdpb.LockResult
 	TTL           time.Duration // remaining time of a renewed lease
-	Revision      uint64        // of the write, or of the read with ReadOptions.Instant
+	Revision      uint64        // write revision, or read revision with ReadOptions.Instant
 	Resolved      bool          // see kvdpb.GetResult
 	Deleted       uint64        // number of deleted keys
 	KnownRevision uint64        // highest revision that the node has seen
-	Staleness     time.Duration // the greatest possible age of the answer
+	Staleness     time.Duration // upper bound on the age of the result
 }
 
 // WriteOptions are the options of a put or delete.
@@ -125,11 +125,11 @@ type WriteOptions struct {
 
 // ReadOptions are the options of a get.
 type ReadOptions struct {
-	Stale           bool   // any replica may answer
-	PreferReplica   bool   // with AtRevision: first ask the replica that Config.ReadFrom prefers, then the leader
+	Stale           bool   // any replica may serve the read
+	PreferReplica   bool   // try the replica that Config.ReadFrom prefers before the leader; requires AtRevision
 	AtRevision      uint64 // revision to read at; 0: now
 	Instant         bool   // return a revision at which the key always reads the same
-	SkipLeaderProof bool   // the leader need not prove that it still leads, because the caller checks the answer later
+	SkipLeaderProof bool   // the leader need not confirm its leadership, because the caller validates the result later
 }
 
 // newCalls returns a pool of calls. It is not global, because a channel that was made in a synctest bubble must not
@@ -150,11 +150,20 @@ func (c *Cluster) freeCall(cl *call) {
 	if cap(cl.buf) > maxPooledCall {
 		cl.buf = nil
 	}
-	cl.seqSpace, cl.seq, cl.firstRev = nil, 0, 0
-	cl.allowStale, cl.preferReplica, cl.blockedByTxn, cl.mayTakeLong, cl.failIfLocked, cl.next = false, false, false, false, false, nil
+
+	cl.seqSpace = nil
+	cl.seq = 0
+	cl.firstRev = 0
+	cl.allowStale = false
+	cl.preferReplica = false
+	cl.blockedByTxn = false
+	cl.mayTakeLong = false
+	cl.failIfLocked = false
+	cl.next = nil
 	cl.txnOp.Txn, cl.lockOp.Lock = nil, nil
 	cl.reads = nil
 	cl.response = response{}
+
 	c.callPool.Put(cl)
 }
 
@@ -167,10 +176,16 @@ func (cl *call) setKey(key string, value []byte) (k, v []byte) {
 
 func (cl *call) setPut(key string, value []byte, o *WriteOptions) {
 	k, v := cl.setKey(key, value)
-	cl.put.Key, cl.put.Value, cl.put.Lease, cl.put.Prev = k, v, o.Lease, o.ReturnPrev
-	cl.put.TtlMs, cl.put.Add = uint64(o.TTL.Milliseconds()), o.Add
+	cl.put.Key = k
+	cl.put.Value = v
+	cl.put.Lease = o.Lease
+	cl.put.Prev = o.ReturnPrev
+	cl.put.TtlMs = uint64(o.TTL.Milliseconds())
+	cl.put.Add = o.Add
 	cl.put.IfRevision = cl.requiredRevision(o)
-	cl.mayTakeLong = o.Lease != 0 && slot.OfLease(o.Lease) != slot.Of(k) // the shard with the lease may have to be asked
+
+	// The node may have to query the shard that owns the lease.
+	cl.mayTakeLong = o.Lease != 0 && slot.OfLease(o.Lease) != slot.Of(k)
 	cl.putOp.Put = &cl.put
 	cl.write.Op = &cl.putOp
 }
@@ -208,7 +223,10 @@ func (cl *call) setKeepAlive(lease uint64) {
 
 func (cl *call) setGet(key string, o *ReadOptions) {
 	k, _ := cl.setKey(key, nil)
-	cl.get.Key, cl.get.Revision, cl.get.Instant, cl.get.Unproven = k, o.AtRevision, o.Instant, o.SkipLeaderProof
+	cl.get.Key = k
+	cl.get.Revision = o.AtRevision
+	cl.get.Instant = o.Instant
+	cl.get.Unproven = o.SkipLeaderProof
 	cl.allowStale, cl.preferReplica = o.Stale, o.PreferReplica
 }
 
@@ -231,7 +249,7 @@ func (cl *call) targetSlot() uint16 {
 	return slot.Of(cl.key())
 }
 
-// key returns the key of the call. A transaction has that of its home slot.
+// key returns the call's key. For a transaction, this is a key in its home slot.
 func (cl *call) key() []byte {
 	switch cl.kind {
 	case opPut:
@@ -251,7 +269,9 @@ func (cl *call) assignIdentity(sh *Shard, revision uint64) {
 		sp := sh.currentSeqSpace()
 		sp.mu.Lock()
 		if !sp.full() {
-			cl.seqSpace, cl.seq, cl.firstRev = sp, sp.issue(), revision
+			cl.seqSpace = sp
+			cl.seq = sp.issue()
+			cl.firstRev = revision
 		}
 		sp.mu.Unlock()
 	}
@@ -278,9 +298,11 @@ func (cl *call) endAttempt() bool { return cl.state.Swap(callDone) != callAbando
 
 func (cl *call) wakeCaller() { cl.done <- struct{}{} }
 
-// fail ends the attempt with an error of the client or the network. sent: the node may have received the call.
+// fail ends the attempt with a client or network error. sent reports whether the node may have received the call.
 func (cl *call) fail(err, cause error, sent bool) {
-	cl.response.localErr, cl.response.cause, cl.response.maybeReceived = err, cause, sent
+	cl.response.localErr = err
+	cl.response.cause = cause
+	cl.response.maybeReceived = sent
 	if cl.endAttempt() {
 		cl.wakeCaller()
 	}
@@ -302,11 +324,13 @@ func (cl *call) wait(ctx context.Context) (abandoned, sent bool) {
 		<-cl.done
 		return false, false
 	}
+
 	select {
 	case <-cl.done:
 		return false, false
 	case <-ctxDone:
 	}
+
 	for {
 		state := cl.state.Load()
 		if state == callDone {
@@ -320,9 +344,9 @@ func (cl *call) wait(ctx context.Context) (abandoned, sent bool) {
 }
 
 // keyInSlot returns an arbitrary key of a slot.
-func keyInSlot(at uint16) []byte {
+func keyInSlot(slotID uint16) []byte {
 	for i := 0; ; i++ {
-		if key := strconv.AppendInt(nil, int64(i), 10); slot.Of(key) == at {
+		if key := strconv.AppendInt(nil, int64(i), 10); slot.Of(key) == slotID {
 			return key
 		}
 	}

@@ -52,25 +52,25 @@ type sharedState struct {
 
 	tick         atomic.Uint32 // incremented by sweepLoop, which times all attempts with it
 	revision     atomic.Uint64 // highest revision in a response header
-	readRevision atomic.Uint64 // highest revision at which a read over several shards has completed; may be above revision
-	callPool     *sync.Pool    // of *call
+	readRevision atomic.Uint64 // highest revision of a completed cross-shard read; may be above revision
+	callPool     *sync.Pool    // holds *call values
 
 	table            atomic.Pointer[RoutingTable] // nil until a node has returned the cluster map
 	firstMapReceived chan struct{}                // closed when table is first set
 	mapChanged       notify.Signal                // table has changed
-	mapErr           atomic.Pointer[error]        // why the last node that was asked did not return the map
-	mapNodesDown     atomic.Bool                  // no node of the map answered the last refresh
+	mapErr           atomic.Pointer[error]        // error from the last failed request for the map
+	mapNodesDown     atomic.Bool                  // no node in the map responded to the last refresh
 
 	refreshFailed    notify.Signal         // a refresh has failed
-	gotReply         atomic.Bool           // a node has answered, if only with an error, since the last refresh began
+	gotReply         atomic.Bool           // a node has responded, if only with an error, since the last refresh began
 	unreachableSince atomic.Int64          // when all nodes became unreachable, in nanoseconds since started; 0: reachable
 	permanentErr     atomic.Pointer[error] // why the endpoints fail in a way that a retry does not fix (see isPermanent); nil if they do not
 
 	gotMap           atomic.Bool          // a node of the client's cluster has returned its map, even if too late for its refresh
 	gotNews          atomic.Bool          // a response had a new epoch or term since the last refresh
-	refreshRequested chan struct{}        // capacity 1: asks refreshLoop for a refresh
+	refreshRequested chan struct{}        // wakes refreshLoop; capacity 1
 	announcedEpoch   atomic.Uint64        // highest epoch that a node has reported since the last download ended
-	downloadBegan    atomic.Int64         // of the latest download, in nanoseconds since started; 0: it has ended
+	downloadBegan    atomic.Int64         // start of the current download, in nanoseconds since started; 0 if none
 	usedRelay        atomic.Bool          // some node was reached through a relay
 	homeNode         atomic.Pointer[Node] // the node that the client polls while it is idle; nil: choose one
 
@@ -84,7 +84,7 @@ type sharedState struct {
 	adminSockets []*Node     // administrator sockets in Config.Endpoints
 	replacements uint32      // how often the cluster was replaced by another one
 	// Maps of other clusters, by the address that returned them. Cleared when a node of the client's own cluster
-	// answers.
+	// responds.
 	foreignMaps map[string]*kvdpb.GetMapResponse
 	onReplaced  map[*func()]func()
 	// When nodes began to return only older maps than the client's; zero if the latest one was not older.
@@ -112,6 +112,7 @@ func open(user, from string, cfg Config, errs ErrorConstructors, lookupHost Look
 	if err != nil {
 		return nil, err
 	}
+
 	c := &Cluster{admission: newAdmission(cfg.MaxPending, cfg.MaxPendingBytes)}
 	c.sharedState = &sharedState{
 		root:             c,
@@ -136,6 +137,7 @@ func open(user, from string, cfg Config, errs ErrorConstructors, lookupHost Look
 	c.tick.Store(1) // 0 means "never" where ticks are stored
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.lifetime, c.endLifetime = c.ctx, c.cancel
+
 	for _, addr := range cfg.Endpoints {
 		if adminSocketPath(addr) != "" {
 			c.adminSockets = append(c.adminSockets, c.newNode("", addr))
@@ -143,6 +145,7 @@ func open(user, from string, cfg Config, errs ErrorConstructors, lookupHost Look
 			c.endpoints = append(c.endpoints, c.newEndpoint(addr))
 		}
 	}
+
 	if len(c.endpoints) > 0 {
 		c.running.Go(c.refreshLoop)
 		c.running.Go(c.idleLoop)
@@ -196,13 +199,13 @@ func (c *Cluster) Close() {
 var closeBackoff = backoff.Policy{Min: time.Millisecond, Max: 20 * time.Millisecond}
 
 // AllNodes returns the nodes of the map, and then those at the configured endpoints, which are mostly the same processes.
-func (c *Cluster) AllNodes() (all []*Node) {
+func (c *Cluster) AllNodes() (nodes []*Node) {
 	if t := c.table.Load(); t != nil {
 		for _, n := range t.Nodes {
-			all = append(all, n)
+			nodes = append(nodes, n)
 		}
 	}
-	return append(all, c.endpointNodes()...)
+	return append(nodes, c.endpointNodes()...)
 }
 
 // epoch returns the epoch of the latest map, or 0 without a map.
@@ -220,20 +223,23 @@ func (c *Cluster) Header(shard uint32) *kvdpb.Header {
 	return h
 }
 
-// setRouting adds the epoch of the client's map and the layouts of its shards to a header, so that a node refuses
+// setRouting adds the epoch of the client's map and the layouts of its shards to a header, so that a node rejects
 // requests that were routed by an outdated map.
 func (c *Cluster) setRouting(h *kvdpb.Header) {
 	t := c.table.Load()
 	if t == nil {
 		return
 	}
-	h.Epoch, h.Cluster, h.Layouts, h.Layout = t.clusterMap.Epoch, t.clusterHash, t.layoutSum, 0
+	h.Epoch = t.clusterMap.Epoch
+	h.Cluster = t.clusterHash
+	h.Layouts = t.layoutSum
+	h.Layout = 0
 	if sh := t.shards[h.Shard]; sh != nil {
 		h.Layout = sh.LayoutRevision
 	}
 }
 
-// HeaderFor returns the header of a request that covers all slots of sh. A node refuses it if the slots of the shard
+// HeaderFor returns the header of a request that covers all slots of sh. A node rejects it if the slots of the shard
 // have changed since the operation began.
 func (c *Cluster) HeaderFor(sh *Shard) *kvdpb.Header {
 	h := c.Header(sh.ID)
@@ -262,7 +268,7 @@ func (c *Cluster) FormerRevision() uint64 { return c.formerRevision.Load() }
 // EraRevision returns the highest revision that the client knew when its cluster was last replaced or rolled back.
 func (c *Cluster) EraRevision() uint64 { return c.eraRevision.Load() }
 
-// ObserveReadRevision records that all shards have answered a read at a revision.
+// ObserveReadRevision records that all shards have served a read at rev.
 func (c *Cluster) ObserveReadRevision(rev uint64) { storeMax(&c.readRevision, rev) }
 
 // RoutingTable returns the routing table of the latest map, or nil if no node has returned a map yet.
@@ -312,21 +318,23 @@ func (c *Cluster) HasLevel(ctx context.Context, featureLevel uint32) (bool, erro
 
 // WaitForTable returns the routing table. If there is none yet, it waits for the first map until ctx ends or the given
 // time has passed.
-func (c *Cluster) WaitForTable(ctx context.Context, within time.Duration) (*RoutingTable, error) {
+func (c *Cluster) WaitForTable(ctx context.Context, timeout time.Duration) (*RoutingTable, error) {
 	if t := c.table.Load(); t != nil {
 		return t, nil
 	}
-	timer := time.NewTimer(within)
+
+	timer := time.NewTimer(timeout)
 	defer timer.Stop()
-	began := time.Now()
+	start := time.Now()
 	for {
-		asked := c.refreshFailed.Wait()
-		if err := c.failFast(began); err != nil {
+		refreshFailed := c.refreshFailed.Wait()
+		if err := c.failFast(start); err != nil {
 			return nil, err
 		}
+
 		var err error
 		select {
-		case <-asked:
+		case <-refreshFailed:
 			continue
 		case <-c.firstMapReceived:
 			return c.table.Load(), nil

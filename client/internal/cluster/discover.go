@@ -23,16 +23,16 @@ type nodeMap struct {
 	resp *kvdpb.GetMapResponse
 }
 
-// discover gets the first cluster map from the endpoints, and reports whether it has. It takes none while the
-// endpoints belong to different clusters, because each client would then write to whichever answers first.
-func (c *Cluster) discover(within time.Duration) bool {
-	began := time.Now()
-	answers := make(chan nodeMap, len(c.endpoints)*maxAddressesPerName)
+// discover fetches the first cluster map from the endpoints, and reports whether it succeeded. It accepts no map while the
+// endpoints belong to different clusters, because each client would then write to whichever responds first.
+func (c *Cluster) discover(timeout time.Duration) bool {
+	start := time.Now()
+	responses := make(chan nodeMap, len(c.endpoints)*maxAddressesPerName)
 	c.running.Go(func() {
-		defer close(answers)
-		c.queryEndpoints(c.ctx, within, func(m nodeMap) {
+		defer close(responses)
+		c.queryEndpoints(c.ctx, timeout, func(m nodeMap) {
 			m.node.clusterID.Store(&m.resp.Map.ClusterId)
-			answers <- m
+			responses <- m
 		})
 		if t := c.table.Load(); t != nil {
 			if err := c.mixedEndpointsErr(); err != nil {
@@ -40,11 +40,13 @@ func (c *Cluster) discover(within time.Duration) bool {
 			}
 		}
 	})
-	maps := collectMaps(answers, began)
+
+	maps := collectMaps(responses, start)
 	if err := c.mixedEndpointsErr(); err != nil {
 		c.mapErr.Store(&err)
 		return false
 	}
+
 	for _, m := range maps {
 		if err := c.applyMap(m.node.dialAddr(), m.resp); err != nil {
 			c.mapErr.Store(&err)
@@ -53,29 +55,29 @@ func (c *Cluster) discover(within time.Duration) bool {
 	return c.table.Load() != nil
 }
 
-// collectMaps receives answers until the channel is closed, or until the wait for others after the first one is over.
-func collectMaps(answers <-chan nodeMap, began time.Time) (maps []nodeMap) {
-	var enough <-chan time.Time
+// collectMaps receives responses until the channel is closed, or until the grace period after the first response expires.
+func collectMaps(responses <-chan nodeMap, start time.Time) (maps []nodeMap) {
+	var timeout <-chan time.Time
 	for {
 		select {
-		case m, ok := <-answers:
+		case m, ok := <-responses:
 			if !ok {
 				return maps
 			}
 			maps = append(maps, m)
-			if enough == nil {
-				enough = time.After(otherEndpointsWait + min(time.Since(began), 4*otherEndpointsWait))
+			if timeout == nil {
+				timeout = time.After(otherEndpointsWait + min(time.Since(start), 4*otherEndpointsWait))
 			}
-		case <-enough:
+		case <-timeout:
 			return maps
 		}
 	}
 }
 
 // queryEndpoints requests the map from all addresses of all endpoints concurrently, and calls found for each map, also
-// concurrently. It returns when all have answered, failed or timed out.
-func (c *Cluster) queryEndpoints(ctx context.Context, within time.Duration, found func(nodeMap)) {
-	ctx, cancel := context.WithTimeout(ctx, within)
+// concurrently. It returns when all have responded, failed or timed out.
+func (c *Cluster) queryEndpoints(ctx context.Context, timeout time.Duration, found func(nodeMap)) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var asking sync.WaitGroup
 	for _, e := range c.endpoints {
@@ -106,7 +108,7 @@ func (c *Cluster) queryEndpoint(ctx context.Context, n *Node) (resp *kvdpb.GetMa
 }
 
 // mixedEndpointsErr returns ErrMixedClusters if the endpoints have reported different clusters during discovery. An
-// endpoint counts with its latest answer, so that the client does not pick one cluster while the other is down.
+// endpoint's latest response counts, so that the client does not pick one cluster while the other is unreachable.
 func (c *Cluster) mixedEndpointsErr() error {
 	var first *Node
 	for _, n := range c.endpointNodes() {
@@ -127,13 +129,13 @@ func mixedClustersError(a, clusterOfA, b, clusterOfB string) error {
 		"(a node that is started without --initial-cluster forms a cluster of its own)", ErrMixedClusters, a, clusterOfA, b, clusterOfB)
 }
 
-// CheckEndpoints returns ErrMixedClusters if an endpoint belongs to another cluster than the node that has returned
-// own. It waits for at most Config.AttemptTimeout, and ignores endpoints that do not answer.
-func (c *Cluster) CheckEndpoints(ctx context.Context, own *kvdpb.GetMapResponse) (err error) {
+// CheckEndpoints returns ErrMixedClusters if an endpoint belongs to a different cluster than the node that returned
+// expected. It waits for at most Config.AttemptTimeout, and ignores unreachable endpoints.
+func (c *Cluster) CheckEndpoints(ctx context.Context, expected *kvdpb.GetMapResponse) (err error) {
 	var once sync.Once
 	c.queryEndpoints(ctx, c.cfg.AttemptTimeout, func(m nodeMap) {
-		if id := m.resp.Map.ClusterId; id != own.Map.ClusterId {
-			once.Do(func() { err = mixedClustersError("node "+own.Node, own.Map.ClusterId, m.node.String(), id) })
+		if id := m.resp.Map.ClusterId; id != expected.Map.ClusterId {
+			once.Do(func() { err = mixedClustersError("node "+expected.Node, expected.Map.ClusterId, m.node.String(), id) })
 		}
 	})
 	return err

@@ -4,13 +4,13 @@
 // A call reaches the leader of its shard in one of two ways:
 //
 //   - Gets and small writes share messages. Follow [Cluster.Put]: runBatched makes the attempts, and each of them queues the
-//     call at the leader's [Node]. There, sendLoop forms messages and sends them, and receiveLoop delivers the answers.
+//     call at the leader's [Node]. There, sendLoop forms messages and sends them, and receiveLoop delivers the responses.
 //   - All other calls are RPCs of their own. [Cluster.Execute] is for writes, [Cluster.RunOnLeader] and
 //     [Cluster.QueryLeader] are for calls that may be executed several times. Retry.runOnLeader makes the attempts of all
 //     three.
 //
-// Calls that need no leader go to one node after another ([Cluster.QueryAny]), or to all at once ([QueryAll]).
-// [Cluster.GetMap] and the refresh of the map have loops of their own, because the first answer may have an old map.
+// Calls that need no leader go to the nodes in turn ([Cluster.QueryAny]), or to all concurrently ([QueryAll]).
+// [Cluster.GetMap] and the map refresh have their own loops, because the first response may carry a stale map.
 //
 // The first map comes from the configured endpoints (Cluster.discover), where a DNS name stands for all its addresses.
 // Later refreshes and polls request only epochs and leaders. A newer map is downloaded from one node that has announced it
@@ -24,7 +24,7 @@
 // The cluster executes a write at most once, because all attempts carry the same identity: the client id of a sequence space,
 // and a number in it.
 //
-// Package client has the error types that callers see, and passes their constructors in [Errors].
+// Package client has the error types that callers see, and passes their constructors in [ErrorConstructors].
 //
 // # Connections
 //
@@ -46,8 +46,8 @@
 // retries at a time, and the rest follow when it succeeds.
 //
 // The client waits for a slow node until the caller's deadline, without holding up other requests. A response is overdue
-// after 500 ms, or three times the node's recent latency. Then the client asks the shard's replicas for the current leader, and
-// abandons the attempt only if leadership has moved or the node sends nothing at all. Stale reads move to another replica
-// after a second. Probes, retries and refreshes become rarer the longer a wait lasts, so that waiting clients do not turn a
-// stall into an overload.
+// after 500 ms, or three times the node's recent latency. Then the client queries the shard's replicas for the current
+// leader, and abandons the attempt only if leadership has moved or the node sends nothing at all. Stale reads move to
+// another replica after a second. Probes, retries and refreshes become rarer the longer a wait lasts, so that waiting
+// clients do not turn a stall into an overload.
 package cluster

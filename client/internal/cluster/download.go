@@ -14,7 +14,7 @@ func (n *Node) ObserveHeader(h *kvdpb.ResponseHeader) {
 }
 
 // observeEpoch downloads the node's map in the background if the epoch that it has reported is newer than the client's.
-// All nodes announce a new map at about the same time, so only the first one is asked for it.
+// All nodes announce a new map at about the same time, so it is only requested from the first one.
 func (n *Node) observeEpoch(epoch uint64) {
 	c := n.cluster
 	if epoch <= c.epoch() {
@@ -62,7 +62,8 @@ func (c *Cluster) beginDownload() (began int64, ok bool) {
 
 // endDownload requests a refresh if the download has failed, or if a still newer map was announced meanwhile.
 func (c *Cluster) endDownload(began int64) {
-	c.downloadBegan.CompareAndSwap(began, 0) // in this order: later announcements start their own download
+	// Clear this first, so that later announcements start their own download.
+	c.downloadBegan.CompareAndSwap(began, 0)
 	if c.announcedEpoch.Swap(0) > c.epoch() {
 		c.requestRefresh()
 	}

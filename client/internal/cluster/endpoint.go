@@ -36,15 +36,15 @@ func (c *Cluster) newEndpoint(addr string) *endpoint {
 }
 
 // endpointNodes returns the nodes at all addresses of all endpoints.
-func (c *Cluster) endpointNodes() (all []*Node) {
+func (c *Cluster) endpointNodes() (nodes []*Node) {
 	for _, e := range c.endpoints {
-		all = append(all, *e.nodes.Load()...)
+		nodes = append(nodes, *e.nodes.Load()...)
 	}
-	return all
+	return nodes
 }
 
 // endpointAddrs returns the addresses of all endpoints. If a name has IPv4 addresses, its IPv6 addresses are left out:
-// they are most likely those of the same nodes, which may not listen on them.
+// they most likely belong to the same nodes, which may not listen on them.
 func (c *Cluster) endpointAddrs() (addrs []string) {
 	for _, e := range c.endpoints {
 		var ipv4, others []string
@@ -100,6 +100,7 @@ func (e *endpoint) lookUp() {
 	if err != nil || len(ips) == 0 || c.closed {
 		return
 	}
+
 	old := *e.nodes.Load()
 	var nodes []*Node
 	for _, ip := range ips[:min(len(ips), maxAddressesPerName)] {
@@ -116,6 +117,7 @@ func (e *endpoint) lookUp() {
 		n.resolvedAddr = addr
 		nodes = append(nodes, n)
 	}
+
 	e.nodes.Store(&nodes)
 	for _, n := range old {
 		if !slices.Contains(nodes, n) {

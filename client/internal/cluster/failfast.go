@@ -39,13 +39,12 @@ func (c *Cluster) permanentEndpointsErr() (err error) {
 	return err
 }
 
-// isPermanent reports whether connecting fails with the same error until somebody changes the client's configuration
-// or the server.
+// isPermanent reports whether connecting will keep failing until an operator reconfigures the client or the server.
 func isPermanent(err error) bool {
 	return errors.Is(err, errNotClientPort) || errors.Is(err, ErrOnlySocket) || secure.IsPermanent(err) || errors.As(err, new(*rejectedError))
 }
 
-// rejectedError: a node refused to return the map to this client.
+// rejectedError means that a node rejected this client's request for the map.
 type rejectedError struct{ error }
 
 func (e *rejectedError) Unwrap() error { return e.error }
@@ -82,16 +81,15 @@ func (c *Cluster) failFast(began time.Time) error {
 	return fmt.Errorf("%w: %w", ErrUnavailable, c.noMapError())
 }
 
-// permanentError returns the error of an operation that ended because of a permanent error. Its text is that of the
-// cause alone.
+// permanentError returns the error for an operation that failed permanently. Its message contains only the cause.
 func permanentError(err error) error {
-	var refused *rejectedError
-	if errors.As(err, &refused) {
-		return refused.error
+	var rejected *rejectedError
+	if errors.As(err, &rejected) {
+		return rejected.error
 	}
-	var node unreachableNodeError
-	if errors.As(err, &node) {
-		err = node.error
+	var unreachable unreachableNodeError
+	if errors.As(err, &unreachable) {
+		err = unreachable.error
 	}
 	return &permanentUnavailableError{err}
 }
@@ -101,7 +99,7 @@ type permanentUnavailableError struct{ error }
 
 func (e *permanentUnavailableError) Unwrap() []error { return []error{ErrUnavailable, e.error} }
 
-// noMapError returns why there is no map, or why no node of the map answers.
+// noMapError returns why there is no map, or why no node in the map responds.
 func (c *Cluster) noMapError() error {
 	err := c.mapErr.Load()
 	if err == nil {

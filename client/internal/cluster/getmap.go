@@ -9,10 +9,10 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// hedgeDelay is how long GetMap waits for a node before it asks the next one, too.
+// hedgeDelay is how long GetMap waits for a node before it also queries the next one.
 const hedgeDelay = 50 * time.Millisecond
 
-// errStaleMap: the node was removed from the cluster, or is cut off from the other nodes.
+// errStaleMap means that the node was removed from the cluster, or is partitioned from the other nodes.
 var errStaleMap = errors.New("the node has a stale cluster map")
 
 // GetMap returns the whole map as a node has it. It tries nodes until one returns a map that is not older than the
@@ -44,21 +44,22 @@ func (c *Cluster) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapResp
 	}
 }
 
-// hedgedGetMap asks all nodes, one after another with hedgeDelay between them, and returns the first map. It returns
-// nil if no node returned one. The error is that of a node that refused the request for good.
+// hedgedGetMap queries all nodes, staggered by hedgeDelay, and returns the first map. If no node returns one, it returns
+// nil, along with a node's non-retryable error if there was one.
 func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 	c := r.cluster
-	var asking sync.WaitGroup
-	defer asking.Wait()
+	var wg sync.WaitGroup
+	defer wg.Wait()
 	ctx, cancel := r.AttemptContext()
 	defer cancel()
+
 	type response struct {
 		resp *kvdpb.GetMapResponse
 		err  error
 	}
 	nodes := c.AllNodes()
-	answers := make(chan response, len(nodes))
-	ask := func(n *Node) {
+	responses := make(chan response, len(nodes))
+	queryNode := func(n *Node) {
 		l, err := n.openLink(ctx)
 		var resp *kvdpb.GetMapResponse
 		if err == nil {
@@ -67,44 +68,47 @@ func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 		if t := c.table.Load(); err == nil && t != nil && resp.Map.GetClusterId() == t.clusterMap.ClusterId && resp.Map.Epoch < t.clusterMap.Epoch {
 			err = errStaleMap
 		}
-		answers <- response{resp, err}
+		responses <- response{resp, err}
 	}
-	var refused error
-	timedOut := false // a node has not answered in time
-	for waiting := 0; len(nodes) > 0 || waiting > 0; {
+
+	var rejection error
+	timedOut := false // a node did not respond in time
+	for inFlight := 0; len(nodes) > 0 || inFlight > 0; {
 		var next <-chan time.Time
 		if len(nodes) > 0 {
 			if n := nodes[0]; !n.avoided() {
-				waiting++
-				asking.Go(func() { ask(n) })
+				inFlight++
+				wg.Go(func() { queryNode(n) })
 			}
 			nodes = nodes[1:]
 			if len(nodes) > 0 {
 				next = time.After(hedgeDelay)
 			}
 		}
-		if waiting == 0 {
+		if inFlight == 0 {
 			continue
 		}
+
 		select {
-		case a := <-answers:
-			waiting--
-			if a.err == nil {
-				return a.resp, nil
+		case result := <-responses:
+			inFlight--
+			if result.err == nil {
+				return result.resp, nil
 			}
 			if r.Ctx.Err() == nil {
-				o := c.RPCOutcome(a.err)
+				o := c.RPCOutcome(result.err)
 				r.LastErr = o.Err
 				if o.Decision == Final && o.NodeErr != nil {
-					refused = o.Err
+					rejection = o.Err
 				}
 			}
 			timedOut = timedOut || ctx.Err() != nil
 		case <-next:
 		}
 	}
+
 	if timedOut {
 		r.attemptsWithoutResponse++ // doubles the next timeout
 	}
-	return nil, refused
+	return nil, rejection
 }

@@ -70,7 +70,7 @@ func (h linkCredentials) ClientHandshake(ctx context.Context, _ string, conn net
 	return &greetingCheckConn{Conn: made, link: h.link}, info, nil
 }
 
-// isPrivate reports whether nobody on the network can read the traffic of the connection.
+// isPrivate reports whether the connection is safe from eavesdropping on the network.
 func isPrivate(conn net.Conn, info credentials.AuthInfo) bool {
 	if i, ok := info.(grpctls.Info); ok && i.HasTLS() {
 		return true

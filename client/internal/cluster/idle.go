@@ -41,11 +41,13 @@ func (c *Cluster) idleLoop() {
 	case <-c.ctx.Done():
 		return
 	}
+
 	check := time.NewTicker(IdleCheckInterval)
 	defer check.Stop()
 	poll, moveHome := time.After(backoff.Jitter(pollInterval)), time.After(backoff.Jitter(homeNodeLifetime))
 	var inUse []*Node
 	var home *Node
+
 	for {
 		select {
 		case <-check.C:
@@ -56,6 +58,7 @@ func (c *Cluster) idleLoop() {
 			for _, n := range c.AllNodes() {
 				n.closeIfIdle()
 			}
+
 		case <-poll:
 			poll = time.After(backoff.Jitter(pollInterval))
 			for _, n := range c.table.Load().Nodes {
@@ -66,9 +69,11 @@ func (c *Cluster) idleLoop() {
 			} else if n := inUse[rand.IntN(len(inUse))]; n.recentLatency() == 0 || rand.IntN(slowNodePollRatio) == 0 {
 				n.poll()
 			}
+
 		case <-moveHome:
 			moveHome = time.After(backoff.Jitter(homeNodeLifetime))
 			c.homeNode.Store(nil)
+
 		case <-c.ctx.Done():
 			return
 		}
@@ -157,15 +162,18 @@ func (n *Node) closeIfIdle() {
 	if busy {
 		n.idleFor = 0
 	}
+
 	n.idleFor += IdleCheckInterval
 	if n.idleFor <= idleTimeout {
 		n.mu.Unlock()
 		return
 	}
+
 	current, former := n.currentLink, n.formerLink
 	n.currentLink, n.formerLink = nil, nil
 	n.senderFor(n.cluster).stream = nil // the stream ends with its link
 	n.mu.Unlock()
+
 	current.close()
 	former.close()
 }

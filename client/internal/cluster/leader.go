@@ -17,7 +17,7 @@ type ShardConn struct {
 	KV     kvdpb.KVClient
 	Conn   *grpc.ClientConn
 	shard  *Shard
-	Header *kvdpb.Header // for the request
+	Header *kvdpb.Header // header to send with the request
 }
 
 // leaderCall makes an RPC to a leader, and returns the header of the response.
@@ -87,7 +87,9 @@ func (c *Cluster) executeCall(ctx context.Context, cl *call, rpc attemptFunc) er
 
 // execute sends the call of r in RPCs of its own.
 func (r *Retry) execute(rpc attemptFunc) error {
-	c, ctx, cl := r.cluster, r.Ctx, r.call
+	c := r.cluster
+	ctx := r.Ctx
+	cl := r.call
 	if err := c.admission.enter(ctx, cl.approxBytes, r.Deadline); err != nil {
 		return err
 	}
@@ -95,6 +97,7 @@ func (r *Retry) execute(rpc attemptFunc) error {
 	if ctx.Err() != nil || r.TimeLeft() <= 0 {
 		return r.TimeoutError() // a write that is sent now could only end with an unknown outcome
 	}
+
 	err := r.runOnLeader(cl.slot, cl.shard, func(ctx context.Context, t ShardConn) (*kvdpb.ResponseHeader, error) {
 		if !cl.isWrite() {
 			return rpc(ctx, t, nil)
@@ -112,8 +115,8 @@ func (r *Retry) execute(rpc attemptFunc) error {
 	return nil
 }
 
-// runOnLeader calls rpc for the leader of pinned, or if that is nil, of the owner of slot s, until it succeeds or fails
-// for good.
+// runOnLeader calls rpc on the leader of pinned or, if that is nil, of the shard that owns slot s. It retries until rpc
+// succeeds or fails permanently.
 func (r *Retry) runOnLeader(s uint16, pinned *Shard, rpc leaderCall) error {
 	for {
 		sh, rep, err := r.Route(s, pinned)
@@ -125,6 +128,7 @@ func (r *Retry) runOnLeader(s uint16, pinned *Shard, rpc leaderCall) error {
 			rep.Node.ObserveHeader(header)
 			return nil
 		}
+
 		o := r.cluster.RPCOutcome(err)
 		if o.NodeErr.GetReason() == kvdpb.Reason_REASON_CONDITION_FAILED {
 			// Errors have no header with the current revision. But this one has the revision of the write that has
@@ -149,6 +153,7 @@ func (r *Retry) Route(s uint16, pinned *Shard) (*Shard, *Replica, error) {
 				return nil, nil, err
 			}
 		}
+
 		sh := pinned
 		if sh == nil {
 			sh = r.ShardFor(t, s)
@@ -160,12 +165,14 @@ func (r *Retry) Route(s uint16, pinned *Shard) (*Shard, *Replica, error) {
 		if r.forWholeShard && t.shards[sh.ID] == nil {
 			return nil, nil, errShardGone
 		}
+
 		if sh != nil {
 			sh.MarkUsed()
 			if rep := r.pickReplica(sh); rep != nil {
 				return sh, rep, nil
 			}
 		}
+
 		r.LastErr = &ExplainedError{Kind: ErrUnavailable, Message: "no known node hosts the shard"}
 		r.cluster.requestRefresh()
 		if notify.Pause(r.Ctx, min(r.NextPause(), r.TimeLeft())) != nil || r.TimeLeft() <= 0 {
@@ -176,26 +183,29 @@ func (r *Retry) Route(s uint16, pinned *Shard) (*Shard, *Replica, error) {
 
 // attemptAt makes one attempt at a replica.
 func (r *Retry) attemptAt(rep *Replica, sh *Shard, rpc leaderCall) (header *kvdpb.ResponseHeader, err error) {
-	connecting, connected := r.AttemptContext()
-	defer connected()
-	l, err := rep.Node.verifiedLink(connecting)
+	attemptCtx, cancelAttempt := r.AttemptContext()
+	defer cancelAttempt()
+	l, err := rep.Node.verifiedLink(attemptCtx)
 	if err != nil {
-		if connecting.Err() != nil && r.Ctx.Err() == nil {
+		if attemptCtx.Err() != nil && r.Ctx.Err() == nil {
 			rep.Node.markUnresponsive()
 		}
 		return nil, err
 	}
-	to := ShardConn{KV: kvdpb.NewKVClient(userConn{l.conn, r.cluster}), Conn: l.conn, shard: sh, Header: r.cluster.HeaderFor(sh)}
-	if r.AllowStale || r.PreferReplica { // do not wait long, because another replica may answer sooner
+
+	conn := ShardConn{KV: kvdpb.NewKVClient(userConn{l.conn, r.cluster}), Conn: l.conn, shard: sh, Header: r.cluster.HeaderFor(sh)}
+	if r.AllowStale || r.PreferReplica { // use the short timeout, because another replica may respond sooner
 		rep.Node.AddStaleReads(1)
 		defer rep.Node.AddStaleReads(-1)
-		return rpc(connecting, to)
+		return rpc(attemptCtx, conn)
 	}
+
 	ctx, cancel := context.WithDeadline(r.Ctx, r.Deadline)
 	defer cancel()
 	a := &rpcAttempt{shard: sh, link: l, attemptTiming: r.newAttemptTiming(), cancel: cancel}
 	defer rep.Node.trackRPC(a)()
-	header, err = rpc(ctx, to)
+
+	header, err = rpc(ctx, conn)
 	if err == nil {
 		rep.Node.observeResponse(a.beganTick)
 	}
@@ -205,7 +215,7 @@ func (r *Retry) attemptAt(rep *Replica, sh *Shard, rpc leaderCall) (header *kvdp
 	return header, err
 }
 
-// rpcAttempt is an unanswered RPC to a leader.
+// rpcAttempt is an in-flight RPC to a leader.
 type rpcAttempt struct {
 	shard *Shard
 	link  *link

@@ -31,7 +31,9 @@ type link struct {
 	readCount        atomic.Uint64 // number of reads that returned bytes; unlike ticks, it also rises while no operation runs
 	deadAfterTicks   atomic.Uint32 // number of ticks without any bytes after which the connection counts as dead
 
-	probedTick uint32 // of the first probe after lastReceivedTick, or else of an earlier one; only sweepLoop accesses it
+	// probedTick is the tick of the first probe after lastReceivedTick, or else of an earlier probe. Only sweepLoop accesses
+	// it.
+	probedTick uint32
 
 	mu         sync.Mutex    // guards the fields below
 	netConn    net.Conn      // the latest that was dialed; nil: none
@@ -60,6 +62,7 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 	if verified {
 		return nil, errLinkEnded
 	}
+
 	var conn net.Conn
 	var err error
 	switch n := l.node; {
@@ -74,6 +77,7 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if _, relayed := conn.(relayedConn); !relayed && !l.directOnly && l.node.canBeRelayed() && !l.node.addrHasResponded() {
 		l.node.Go(func() { l.abandonIfUnreachable(ctx) })
 	}
@@ -96,7 +100,7 @@ func (l *link) setConnectErr(err error) {
 }
 
 // greetingCheckConn checks the first bytes from the server: one that does not speak HTTP/2 is not the client port of a
-// node. All later bytes show that the node is alive, even the flow control frames with which HTTP/2 asks for more of
+// node. All later bytes show that the node is alive, even the flow control frames with which HTTP/2 requests more of
 // a large message.
 type greetingCheckConn struct {
 	net.Conn
@@ -140,7 +144,7 @@ const settingsFrame = 4
 
 // checkGreeting checks the first bytes that the server has sent, or the error instead of them.
 func (l *link) checkGreeting(first []byte, err error) {
-	// A probe takes one round trip, and opening the connection took longer than that. So a node that has not answered
+	// A probe takes one round trip, and opening the connection took longer than that. So a node that has not responded
 	// within twice the time for opening the connection is most likely dead.
 	l.mu.Lock()
 	opening := time.Since(l.lastDial)
@@ -182,7 +186,7 @@ func (l *link) awaitsProbe() bool {
 	return l.probedTick != 0 && int32(l.probedTick-l.lastReceivedTick.Load()) > 0
 }
 
-// hasEnded reports whether the link is closed for good.
+// hasEnded reports whether the link is closed permanently.
 func (l *link) hasEnded() bool { return l.isVerified() && l.conn.GetState() != connectivity.Ready }
 
 // mapQuery selects what a node returns besides the leaders that it knows.
@@ -207,10 +211,11 @@ func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRes
 			req.Header.Epoch = t.clusterMap.Epoch
 		}
 	}
-	began := time.Now()
+
+	start := time.Now()
 	resp, err := l.sendGetMap(ctx, req, query)
 	if err == nil && query != newestMap {
-		l.node.observeMapLatency(time.Since(began))
+		l.node.observeMapLatency(time.Since(start))
 	}
 	switch {
 	case status.Code(err) == codes.Unimplemented: // another gRPC service, such as the etcd port: all releases have GetMap
@@ -221,6 +226,7 @@ func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRes
 	case resp.GetMap().GetEpoch() == 0:
 		return nil, errNodeWithoutMap
 	}
+
 	if req.OwnersHash != 0 && resp.OwnersHash == req.OwnersHash {
 		resp.SlotOwners = t.slotOwners[:]
 	}
@@ -234,6 +240,7 @@ func (l *link) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRespons
 	l.mu.Lock()
 	dials := l.dialCount
 	l.mu.Unlock()
+
 	resp, err := l.requestMap(ctx, query)
 	if err != nil {
 		return nil, err
@@ -246,9 +253,10 @@ func (l *link) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRespons
 		return nil, err
 	}
 	l.node.observeEpoch(resp.Map.Epoch)
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	// If the link was dialed again meanwhile, the process that has answered may not be the one that is connected now.
+	// If the link was redialed in the meantime, the process that responded may not be the one that is connected now.
 	if !l.verified && l.dialCount == dials {
 		l.verified = true
 		l.recordResponder(resp.Node)
@@ -262,8 +270,8 @@ type verification struct {
 	err  error // set before done is closed
 }
 
-// verify returns once the process is known to belong to the client's cluster. It asks for the cluster map, unless
-// that has happened before.
+// verify returns once the process is known to belong to the client's cluster. It requests the cluster map, unless the link
+// is already verified.
 func (l *link) verify(ctx context.Context) error {
 	for !l.isVerified() {
 		l.mu.Lock()
@@ -325,11 +333,13 @@ func (n *Node) currentOrNewLink() (*link, error) {
 		defer n.mu.Unlock()
 		return n.currentLink, nil
 	}
+
 	l, err := n.newLink()
 	if err != nil {
 		n.mu.Unlock()
 		return nil, err
 	}
+
 	// If the node has sent GOAWAY, streams of currentLink may still be in progress, so keep it open as formerLink. The
 	// streams of the previous formerLink have ended, so close that one.
 	ended := n.formerLink
@@ -433,7 +443,7 @@ func (n *Node) openAndVerify(ctx context.Context) (*link, error) {
 }
 
 // connWithoutBackoff is Conn for a call that is not retried. After a failure gRPC waits before it connects again, but
-// the node may be back by now, so connWithoutBackoff tries once more at once.
+// the node may be back by now, so connWithoutBackoff retries once immediately.
 func (n *Node) connWithoutBackoff(ctx context.Context) (*grpc.ClientConn, error) {
 	conn, err := n.Conn(ctx)
 	if err == nil || ctx.Err() != nil {

@@ -93,6 +93,7 @@ func (ls *logins) reload(log *slog.Logger) {
 	if ls.file == "" {
 		return
 	}
+
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
 	token, err := secure.ReadToken(ls.file)
@@ -103,12 +104,13 @@ func (ls *logins) reload(log *slog.Logger) {
 		}
 		return
 	}
+
 	ls.lastErrText = ""
-	if before := ls.current.Load(); token != before.token {
-		now := newLogin(token)
-		now.activeSince = time.Now()
-		ls.current.Store(now)
-		close(before.replaced)
+	if prev := ls.current.Load(); token != prev.token {
+		next := newLogin(token)
+		next.activeSince = time.Now()
+		ls.current.Store(next)
+		close(prev.replaced)
 		log.Info("using the new token from the token file", "file", ls.file)
 	}
 }
@@ -127,8 +129,8 @@ func (c *Cluster) watchTokenFile() {
 	}
 }
 
-// loginJustChanged reports whether the token or the certificate has changed so lately that a node may have refused the
-// previous one. Then a retry may succeed.
+// loginJustChanged reports whether the token or the certificate changed so recently that a node may have rejected the
+// previous one, in which case a retry may succeed.
 func (c *Cluster) loginJustChanged() bool {
 	c.logins.reload(c.cfg.Logger)
 	c.reconnectIfCertificateChanged()
@@ -148,7 +150,8 @@ func (c *Cluster) reconnectIfCertificateChanged() {
 	if before == now {
 		return
 	}
-	c.reconnectedAt.Store(int64(time.Since(c.started))) // in this order: other calls that were refused must retry, too
+	// Store this first, so that other rejected calls also retry.
+	c.reconnectedAt.Store(int64(time.Since(c.started)))
 	if c.oldestCertificate.CompareAndSwap(before, now) {
 		for _, n := range c.AllNodes() {
 			n.resetConnection()
@@ -156,8 +159,8 @@ func (c *Cluster) reconnectIfCertificateChanged() {
 	}
 }
 
-// If a node refused a call because of its login or permissions, accessError returns the node's error, and the node has
-// done nothing. Otherwise it returns nil.
+// accessError returns the node's error if a request was denied because of its credentials or permissions, and nil
+// otherwise. A denied request has no effect.
 func accessError(err error) *kvdpb.Error {
 	detail, _ := NodeErrorFromStatus(err)
 	switch detail.GetReason() {

@@ -41,24 +41,24 @@ type Node struct {
 	fetchingMap atomic.Bool  // a GetMap is in progress
 	polledAt    atomic.Int64 // when the last poll began, in nanoseconds since Cluster.started
 	downloading atomic.Bool  // the map is being downloaded from this node
-	activeRPCs  atomic.Int32 // on all links, except Batch streams
+	activeRPCs  atomic.Int32 // RPCs in flight on all links, excluding Batch streams
 
 	latencyEstimate atomic.Int64 // see recentLatency
 	latencyAt       atomic.Int64 // when it was updated, in nanoseconds since Cluster.started
 	slowRequests    atomic.Bool  // the estimate was notable after the last response to an operation
 	busyUntil       atomic.Int64 // see isBusy; in nanoseconds since Cluster.started
 
-	clusterID        atomic.Pointer[string] // of an endpoint: the cluster that it reported during discovery; nil if unknown
+	clusterID        atomic.Pointer[string] // cluster that an endpoint reported during discovery; nil if unknown
 	endpointRequests atomic.Int32           // number of queryEndpoint calls and relays in progress
 
 	path          nodePath
-	relayFailures atomic.Int32 // requests to relay in a row to which the node has not responded
+	relayFailures atomic.Int32 // consecutive relay requests without a response
 
-	zone       atomic.Pointer[string] // from the cluster map; nil if unknown
+	zone       atomic.Pointer[string] // zone according to the cluster map; nil if unknown
 	staleReads atomic.Int64           // number in progress
 	measuredAt atomic.Int64           // when roundTrip was last measured, in nanoseconds since Cluster.started
 	roundTrip  atomic.Int64           // nanoseconds; 0 if unknown
-	needsProbe atomic.Bool            // a stale read got no answer, so read policies skip the node until it answers a probe
+	needsProbe atomic.Bool            // a stale read got no response, so read policies skip the node until a probe succeeds
 	probing    atomic.Bool            // the probe is in progress
 
 	mu                sync.Mutex // guards the fields below
@@ -148,8 +148,8 @@ func (n *Node) avoided() bool {
 	return false
 }
 
-// resetConnection closes the connection of a node that does not answer. The node may be alive behind a dead connection,
-// which TCP would notice only after minutes.
+// resetConnection closes the connection to an unresponsive node. The node may be alive behind a dead connection, which TCP
+// would notice only after minutes.
 func (n *Node) resetConnection() {
 	n.mu.Lock()
 	current, former := n.currentLink, n.formerLink

@@ -38,7 +38,7 @@ type Outcome struct {
 	NodeErr  *kvdpb.Error // the error that the node returned; nil if the client or the network failed
 }
 
-// LocalOutcome returns the outcome of an attempt that no node answered. sent: a node may have received it.
+// LocalOutcome returns the outcome of an attempt that got no response. sent reports whether a node may have received it.
 func LocalOutcome(err, cause error, sent bool) Outcome {
 	o := Outcome{Decision: RetryLater, Err: err}
 	if sent {
@@ -54,7 +54,7 @@ func LocalOutcome(err, cause error, sent bool) Outcome {
 	return o
 }
 
-// NodeOutcome returns the outcome of an attempt that a node refused.
+// NodeOutcome returns the outcome of an attempt that a node rejected.
 func (c *Cluster) NodeOutcome(e *kvdpb.Error) Outcome {
 	decision, err := c.errs.ClassifyNodeError(e)
 	if e.Reason == kvdpb.Reason_REASON_UNAUTHENTICATED && c.loginJustChanged() {
@@ -73,12 +73,13 @@ func (o *Outcome) FailIfRevisionAhead() {
 
 // RPCOutcome returns the outcome of an RPC that failed with err.
 func (c *Cluster) RPCOutcome(err error) Outcome {
-	if refused := accessError(err); refused != nil {
-		return c.NodeOutcome(refused)
+	if denial := accessError(err); denial != nil {
+		return c.NodeOutcome(denial)
 	}
 	if errors.Is(err, ErrNotSent) {
 		return LocalOutcome(ErrNotSent, err, false)
 	}
+
 	detail, cause := NodeErrorFromStatus(err)
 	if detail != nil {
 		return c.NodeOutcome(detail)

@@ -30,11 +30,11 @@ type nodePath struct {
 
 	mu           sync.Mutex // guards the fields below
 	wasReached   bool       // the client's cluster has responded at the advertised address
-	directWorks  bool       // so a failed dial indicates a failed node, and asking for a relay would only add load
-	failingSince time.Time  // of direct dials; zero if the last one succeeded
+	directWorks  bool       // if set, a failed dial indicates a failed node, and requesting a relay would only add load
+	failingSince time.Time  // when direct dials began to fail; zero if the last one succeeded
 	preferRelay  bool
 
-	relayErr     error // of the last search for a relay
+	relayErr     error // result of the last search for a relay
 	relayTriedAt time.Time
 	relayBackoff time.Duration // 0 if that search succeeded
 }
@@ -161,7 +161,7 @@ func (l *link) abandonIfUnreachable(connecting context.Context) {
 	}
 }
 
-// addrHasResponded reports whether the node's address is known to be reachable. A silent node is then most likely
+// addrHasResponded reports whether the node's address is known to be reachable. An unresponsive node is then most likely
 // overloaded, and a relay would add to its load.
 func (n *Node) addrHasResponded() bool {
 	for _, endpoint := range n.cluster.endpointNodes() {

@@ -40,7 +40,7 @@ type ProxyNode interface {
 // forwardedUser is a user of a proxy.
 type forwardedUser struct {
 	login      *login
-	lastGet    atomic.Int64 // in nanoseconds since Cluster.started
+	lastGet    atomic.Int64 // time of the last get, in nanoseconds since Cluster.started
 	recentGets atomic.Int64
 }
 
@@ -116,8 +116,8 @@ func (c *Cluster) isOccasionalRead() bool {
 }
 
 // sendGetMap sends a GetMap request. A proxy's routing must not depend on the credentials of any of its users, so it uses
-// those of its node. If there are none, it takes the node's own map, and only checks that the link is alive. Nodes of
-// another cluster still reject its requests, by their header.
+// its node's credentials. If there are none, it takes the node's own map, and only checks that the link is alive. Nodes of
+// another cluster still reject its requests, based on their header.
 func (l *link) sendGetMap(ctx context.Context, req *kvdpb.GetMapRequest, query mapQuery) (*kvdpb.GetMapResponse, error) {
 	c := l.node.cluster
 	requestedByUser := query >= wholeMap && ctx.Value(userKey{c}) != nil

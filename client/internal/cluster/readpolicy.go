@@ -20,7 +20,7 @@ const (
 )
 
 // PrefersReplica reports whether reads at a revision first go to the replica that Config.ReadFrom prefers. A replica that
-// has applied the revision gives the same answer as the leader. Others refuse, as if the read was for the leader.
+// has applied the revision returns the same result as the leader. Others reject the read, as if it were for the leader.
 func (c *Cluster) PrefersReplica() bool { return c.cfg.ReadFrom != ReadFromAny }
 
 // latencyMeasureInterval is how old the latency of a node may be before it is measured again.
@@ -107,6 +107,7 @@ func (s *routing) pickByWeight(weights map[string]int) *Replica {
 		}
 		return 1
 	}
+
 	replicas, total := *s.replicas.Load(), 0
 	for _, rep := range replicas {
 		total += weight(rep)
@@ -114,6 +115,7 @@ func (s *routing) pickByWeight(weights map[string]int) *Replica {
 	if total == 0 {
 		return nil
 	}
+
 	drawn := rand.IntN(total)
 	for _, rep := range replicas {
 		drawn -= weight(rep)
@@ -127,7 +129,7 @@ func (s *routing) pickByWeight(weights map[string]int) *Replica {
 // AddStaleReads adds change to the number of stale reads in progress at the node: 1 when one begins, -1 when it ends.
 func (n *Node) AddStaleReads(change int64) { n.staleReads.Add(change) }
 
-// usable reports whether a policy may choose the node. A node that did not answer a stale read must answer a probe
+// usable reports whether a policy may choose the node. A node that did not respond to a stale read must pass a probe
 // first.
 func (n *Node) usable() bool {
 	switch {

@@ -19,12 +19,12 @@ import (
 
 // How the client keeps its cluster map up to date.
 const (
-	// refreshFanout is how many nodes are asked for the map at a time.
+	// refreshFanout is how many nodes are queried for the map concurrently.
 	refreshFanout = 5
 	// minRefreshInterval is the shortest pause between two refreshes.
 	minRefreshInterval = 50 * time.Millisecond
-	// moreResponsesWait is how long a refresh waits for more answers after the first one, which may be the old map of a
-	// node that was cut off.
+	// moreResponsesWait is how long a refresh waits for more responses after the first one, which may be the stale map of a
+	// partitioned node.
 	moreResponsesWait = 30 * time.Millisecond
 	// tickTolerance is how many ticks a timeout may end before as many ticks have passed.
 	tickTolerance = 2
@@ -65,8 +65,8 @@ func (s *routing) pollReplicas(interval time.Duration) {
 	}
 }
 
-// pollOtherReplica asks one replica other than the suspect for the shard's leader. The replicas take turns. It adds the
-// node to polled, unless that has a replica already: one response covers all shards of a node.
+// pollOtherReplica queries one replica other than the suspect for the shard's leader, round-robin. It adds the node to
+// polled, unless that already contains a replica: one response covers all shards of a node.
 func (s *routing) pollOtherReplica(suspect *Node, polled []*Node) []*Node {
 	var next *Node
 	replicas := *s.replicas.Load()
@@ -92,7 +92,7 @@ func (s *routing) pollOtherReplica(suspect *Node, polled []*Node) []*Node {
 func (c *Cluster) refreshLoop() {
 	unchanged := backoff.Policy{Min: minRefreshInterval, Max: max(3*c.cfg.AttemptTimeout, minRefreshInterval)}
 	retry := backoff.Policy{Min: minRefreshInterval, Max: c.cfg.AttemptTimeout}
-	var wait, noAnswerSince time.Duration
+	var wait, outageStart time.Duration
 	failures := 0 // number of failed refreshes in a row
 	for {
 		idleSince := time.Now()
@@ -101,19 +101,20 @@ func (c *Cluster) refreshLoop() {
 		case <-c.ctx.Done():
 			return
 		}
+
 		began := time.Since(c.started)
 		if failures == 0 {
-			noAnswerSince = began
+			outageStart = began
 			c.gotMap.Store(false)
 		}
 		if time.Since(idleSince) > unchanged.Max {
 			wait = 0
 		}
 
-		// A busy cluster may need longer to answer, for example when all its clients start at once.
+		// A busy cluster may take longer to respond, for example when all its clients start simultaneously.
 		timeout := c.cfg.AttemptTimeout << min(failures, maxTimeoutDoublings)
 		c.gotReply.Store(false)
-		if (failures > 0 && c.gotMap.Load()) || c.refreshOnce(timeout) || c.checkReplaced(noAnswerSince) {
+		if (failures > 0 && c.gotMap.Load()) || c.refreshOnce(timeout) || c.checkReplaced(outageStart) {
 			if c.gotNews.Swap(false) {
 				wait = 0
 			}
@@ -129,24 +130,26 @@ func (c *Cluster) refreshLoop() {
 			c.resolveEndpoints()
 			c.requestRefresh()
 		}
+
 		if notify.Pause(c.ctx, backoff.Jitter(wait)) != nil {
 			return
 		}
 	}
 }
 
-// refreshOnce asks up to refreshFanout nodes for their epochs and leaders, and reports whether one of them responded in
+// refreshOnce queries up to refreshFanout nodes for their epochs and leaders, and reports whether one of them responded in
 // time.
-func (c *Cluster) refreshOnce(within time.Duration) bool {
+func (c *Cluster) refreshOnce(timeout time.Duration) bool {
 	if c.table.Load() == nil {
-		return c.discover(within)
+		return c.discover(timeout)
 	}
-	nodes := c.nodesToAsk()
+
+	nodes := c.nodesToQuery()
 	rand.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
-	answers := make(chan bool, refreshFanout)
-	asked, refreshed := 0, false
+	results := make(chan bool, refreshFanout)
+	queried, refreshed := 0, false
 	for _, n := range nodes {
-		if asked == refreshFanout {
+		if queried == refreshFanout {
 			break
 		}
 		if n.isBusy() {
@@ -154,24 +157,25 @@ func (c *Cluster) refreshOnce(within time.Duration) bool {
 			continue
 		}
 		if !n.fetchingMap.CompareAndSwap(false, true) {
-			continue // it has not answered an earlier refresh yet
+			continue // an earlier refresh is still in flight
 		}
-		asked++
+		queried++
 		c.running.Go(func() {
 			defer n.fetchingMap.Store(false)
-			answers <- c.fetchMap(n, onlyLeaders, within)
+			results <- c.fetchMap(n, onlyLeaders, timeout)
 		})
 	}
-	timeout := time.NewTimer(within)
-	defer timeout.Stop()
-	for range asked {
+
+	timer := time.NewTimer(timeout)
+	defer timer.Stop()
+	for range queried {
 		select {
-		case ok := <-answers:
+		case ok := <-results:
 			if ok && !refreshed {
 				refreshed = true
-				timeout.Reset(moreResponsesWait)
+				timer.Reset(moreResponsesWait)
 			}
-		case <-timeout.C:
+		case <-timer.C:
 			return refreshed
 		case <-c.ctx.Done():
 			return refreshed
@@ -180,8 +184,9 @@ func (c *Cluster) refreshOnce(within time.Duration) bool {
 	return refreshed
 }
 
-// nodesToAsk returns the nodes of the map. If none of them answered the last refresh, it adds the endpoints at other addresses.
-func (c *Cluster) nodesToAsk() []*Node {
+// nodesToQuery returns the nodes in the map. If none of them responded to the last refresh, it adds the endpoints at other
+// addresses.
+func (c *Cluster) nodesToQuery() []*Node {
 	t := c.table.Load()
 	out := make([]*Node, 0, len(t.Nodes))
 	for _, n := range t.Nodes {
@@ -199,10 +204,10 @@ func (c *Cluster) nodesToAsk() []*Node {
 	return out
 }
 
-// fetchMap asks one node for the map, and reports whether it returned one of the client's cluster. The timeout is
-// for connecting. The request gets longer, because on a busy node the next one would only queue up behind it.
-func (c *Cluster) fetchMap(n *Node, query mapQuery, within time.Duration) bool {
-	ctx, cancel := context.WithTimeout(c.ctx, within)
+// fetchMap requests the map from one node, and reports whether it returned a map of the client's cluster. The timeout
+// applies to connecting. The request gets longer, because on a busy node the next one would only queue up behind it.
+func (c *Cluster) fetchMap(n *Node, query mapQuery, timeout time.Duration) bool {
+	ctx, cancel := context.WithTimeout(c.ctx, timeout)
 	defer cancel()
 	return c.attemptGetMap(ctx, n, func(l *link) error {
 		if query == onlyLeaders && !l.isVerified() {
@@ -222,6 +227,7 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 			n.closeDeadLink(l)
 		}
 	}
+
 	detail, _ := NodeErrorFromStatus(err)
 	if detail != nil || errors.Is(err, ErrOtherCluster) {
 		c.gotReply.Store(true)
@@ -234,6 +240,7 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 			}
 		}
 	}
+
 	if err != nil && c.ctx.Err() == nil {
 		c.mapErr.Store(&err)
 		c.cfg.Logger.Debug("failed to fetch the cluster map", "node", n.id, "addr", n.addr, "error", err)
@@ -242,17 +249,19 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 }
 
 // applyMap merges the map and the leaders that the node at addr has returned. The error is ErrOtherCluster if the map
-// is that of another cluster.
+// belongs to another cluster.
 func (c *Cluster) applyMap(addr string, resp *kvdpb.GetMapResponse) error {
 	m := resp.GetMap()
 	if m == nil || m.Epoch == 0 {
 		return errNodeWithoutMap
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closed {
 		return ErrClosed
 	}
+
 	t := c.table.Load()
 	if t != nil && t.clusterMap.ClusterId != m.ClusterId {
 		if len(resp.SlotOwners) == slot.Count {
@@ -260,6 +269,7 @@ func (c *Cluster) applyMap(addr string, resp *kvdpb.GetMapResponse) error {
 		}
 		return fmt.Errorf("%w: node %s belongs to cluster %s, not %s", ErrOtherCluster, resp.Node, m.ClusterId, t.clusterMap.ClusterId)
 	}
+
 	clear(c.foreignMaps)
 	c.gotMap.Store(t != nil)
 	c.observeMapAge(t, resp)
@@ -278,12 +288,14 @@ func (c *Cluster) updateTable(t *RoutingTable, addr string, resp *kvdpb.GetMapRe
 	default:
 		t = c.buildTable(t, addr, m, resp.SlotOwners)
 		t.ownersHash = resp.OwnersHash
-		c.observeRevision(resp.Header.GetRevision()) // in this order: operations that see the table need a revision
+		// Do this before publishing the table: operations that see it need a revision.
+		c.observeRevision(resp.Header.GetRevision())
 		for _, n := range c.endpointNodes() {
 			if n.endpointRequests.Load() == 0 {
-				n.resetConnection() // from now on the nodes of the map are used instead
+				n.resetConnection() // the nodes in the map supersede the endpoints
 			}
 		}
+
 		first := c.table.Swap(t) == nil
 		c.cfg.Logger.Info("cluster map", "epoch", m.Epoch, "nodes", len(t.Nodes), "shards", len(t.shards))
 		if first {
@@ -292,6 +304,7 @@ func (c *Cluster) updateTable(t *RoutingTable, addr string, resp *kvdpb.GetMapRe
 		c.gotNews.Store(true)
 		c.mapChanged.Notify()
 	}
+
 	tick := c.tick.Load()
 	for _, l := range resp.Leaders {
 		sh, n := t.shards[l.Shard], t.Nodes[l.Node]
@@ -316,6 +329,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		Nodes:       make(map[string]*Node, len(m.Nodes)),
 		ShardBySlot: new([slot.Count]*Shard),
 	}
+
 	for _, mn := range m.Nodes {
 		if mn.ClientAddr == "" {
 			continue // the node has not joined yet
@@ -332,6 +346,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		n.zone.Store(&mn.Zone)
 		t.Nodes[mn.Id] = n
 	}
+
 	for _, ms := range m.Shards {
 		var sh *Shard
 		if old != nil {
@@ -344,6 +359,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		if sh.LayoutRevision != ms.Layout {
 			sh = &Shard{ID: ms.Id, ClusterEra: era, LayoutRevision: ms.Layout, routing: sh.routing}
 		}
+
 		replicas := make([]*Replica, 0, len(ms.Replicas))
 		for _, id := range ms.Replicas {
 			if n := t.Nodes[id]; n != nil {
@@ -356,6 +372,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		}
 		t.shards[ms.Id] = sh
 	}
+
 	t.SlotsByShard = make(map[*Shard]*slot.Set, len(t.shards))
 	for s, id := range t.slotOwners {
 		sh := t.shards[id]
@@ -371,6 +388,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		}
 		owned.Add(uint16(s))
 	}
+
 	for _, m := range m.Moves {
 		set, err := slot.ParseSet(m.Slots)
 		if from, to := t.shards[m.From], t.shards[m.To]; err == nil && from != nil && to != nil {
@@ -378,6 +396,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		}
 	}
 	slices.SortFunc(t.ShardsWithSlots, func(a, b *Shard) int { return cmp.Compare(a.ID, b.ID) })
+
 	if old != nil {
 		for id, n := range old.Nodes {
 			if t.Nodes[id] != n {
@@ -389,8 +408,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 }
 
 // withIPv6Zone returns addr with the IPv6 zone that a link-local address needs. A zone names a network interface of this
-// machine, so it cannot come from the cluster map. It is that of source, the address of the node that returned the
-// map.
+// host, so it cannot come from the cluster map. It is taken from source, the address of the node that returned the map.
 func withIPv6Zone(source, addr string) string {
 	host, port, err := net.SplitHostPort(addr)
 	ip, ipErr := netip.ParseAddr(host)

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/proto/relaypb"
 )
 
-// maxRelayCandidates is how many nodes are asked to relay one connection.
+// maxRelayCandidates is how many nodes are tried as relays for one connection.
 const maxRelayCandidates = 3
 
 // relayBackoff spaces out the searches for a relay, because the target may simply be down.
@@ -105,7 +105,7 @@ func (n *Node) relayCandidates() []*Node {
 	return candidates[:min(len(candidates), maxRelayCandidates)]
 }
 
-// relayTo asks this node for a connection to the target.
+// relayTo requests a connection to the target through this node.
 func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
 	c := n.cluster
 	l, err := n.currentOrNewLink()

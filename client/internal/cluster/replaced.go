@@ -36,17 +36,18 @@ func (c *Cluster) ReplacementCount() uint32 {
 	return 0
 }
 
-// checkReplaced checks whether another cluster has replaced the client's, of which no node has answered since
-// noAnswerSince. It reports whether the client has a working map again: that of the new cluster, or of its own if a
-// node answers after all.
-func (c *Cluster) checkReplaced(noAnswerSince time.Duration) bool {
-	byEndpoints := time.Since(c.started)-noAnswerSince >= minOutageForReplacement
+// checkReplaced checks whether another cluster has replaced the client's, which has been unreachable since outageStart. It
+// reports whether the client has a working map again: the new cluster's, or its own cluster's if a node responds after
+// all.
+func (c *Cluster) checkReplaced(outageStart time.Duration) bool {
+	byEndpoints := time.Since(c.started)-outageStart >= minOutageForReplacement
 	c.mu.Lock()
 	_, resp := c.findReplacementMap(byEndpoints)
 	if resp != nil {
 		clear(c.foreignMaps) // some may be outdated; ownClusterResponds collects them again
 	}
 	c.mu.Unlock()
+
 	// If the nodes of the client's cluster have moved, another cluster may have their old addresses. Then the
 	// endpoints still lead to the client's own cluster.
 	return resp != nil && (c.ownClusterResponds() || c.switchCluster(byEndpoints))
@@ -60,14 +61,16 @@ func (c *Cluster) switchCluster(byEndpoints bool) bool {
 	if resp == nil {
 		return false
 	}
+
 	c.notifyReplaced()
 	c.mu.Lock()
 	old := c.table.Load()
 	addr, resp := c.findReplacementMap(byEndpoints)
-	if resp == nil || c.closed { // a node of the client's own cluster has answered meanwhile
+	if resp == nil || c.closed { // a node of the client's own cluster has responded in the meantime
 		c.mu.Unlock()
 		return false
 	}
+
 	c.cfg.Logger.Warn("the cluster was replaced; switching to the new one and failing in-flight operations",
 		"was", old.clusterMap.ClusterId, "is", resp.Map.ClusterId, "node", resp.Node)
 	storeMax(&c.formerRevision, max(c.revision.Load(), c.readRevision.Load()))
@@ -96,22 +99,23 @@ func (c *Cluster) beginEra(addr string, resp *kvdpb.GetMapResponse) {
 	c.onlyOlderMapsSince = time.Time{}
 	clear(c.foreignMaps)
 	for _, n := range c.table.Load().Nodes {
-		n.close() // in this order: once the table is new, these nodes would connect to the processes of the new cluster
+		// Close the nodes first: with the new table, they would connect to the processes of the new cluster.
+		n.close()
 	}
 	_ = c.updateTable(nil, addr, resp) // it cannot fail for a complete map
 }
 
-// ownClusterResponds asks all nodes and endpoints for the map, and reports whether one of the client's own cluster
-// answered.
+// ownClusterResponds requests the map from all nodes and endpoints, and reports whether a member of the client's own
+// cluster responded.
 func (c *Cluster) ownClusterResponds() bool {
-	var own atomic.Bool
+	var responded atomic.Bool
 	QueryAll(c.AllNodes(), func(_ int, n *Node) error {
 		if c.fetchMap(n, onlyLeaders, c.cfg.AttemptTimeout) {
-			own.Store(true)
+			responded.Store(true)
 		}
 		return nil
 	})
-	return own.Load()
+	return responded.Load()
 }
 
 // findReplacementMap returns the map of another cluster if that now has most addresses of the client's nodes, or with
@@ -122,6 +126,7 @@ func (c *Cluster) findReplacementMap(byEndpoints bool) (addr string, resp *kvdpb
 	if t == nil || len(c.foreignMaps) == 0 {
 		return "", nil
 	}
+
 	var nodeAddrs []string
 	for _, n := range t.Nodes {
 		if n.hasTrustedAddr() {
@@ -133,6 +138,7 @@ func (c *Cluster) findReplacementMap(byEndpoints bool) (addr string, resp *kvdpb
 		lists = append(lists, c.endpointAddrs())
 		totals = append(totals, len(lists[1]))
 	}
+
 	for i, addrs := range lists {
 		count, newest := make(map[string]int), make(map[string]string)
 		for _, addr := range addrs {

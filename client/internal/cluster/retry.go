@@ -30,18 +30,17 @@ type Retry struct {
 	began         time.Time
 	attemptBegan  time.Time // when the latest attempt began; zero during the first one
 	longestWait   nodeWait
-	call          *call // nil for operations that are no call
+	call          *call // nil if the operation does not use a call
 	forWholeShard bool  // the operation is for one shard, whatever slots it has, and not for the owner of a slot
-	AllowStale    bool  // any replica may answer
-	// PreferReplica: the operation reads at a revision. The replica that Config.ReadFrom prefers is asked before the
-	// leader.
+	AllowStale    bool  // any replica may serve the read
+	// PreferReplica is set for reads at a revision. The replica that Config.ReadFrom prefers is tried before the leader.
 	PreferReplica bool
-	// SkipPreferred: the replica that Config.ReadFrom prefers has refused the operation before, so all replicas get
-	// their turn.
+	// SkipPreferred is set once the replica that Config.ReadFrom prefers has rejected the operation, so that all replicas are
+	// tried in turn.
 	SkipPreferred           bool
 	NoConnectTimeout        bool // Config.ConnectTimeout does not apply, as with watches and waits for locks
 	attempts                int
-	attemptsWithoutResponse int // number of attempts without an answer
+	attemptsWithoutResponse int
 	redirectsInRow          int
 	redirectedTo            *Node         // by the latest redirect
 	justPaused              bool          // before the latest attempt
@@ -49,16 +48,15 @@ type Retry struct {
 	backoff                 time.Duration
 	slot                    uint16 // only with forSlotOwner
 	forSlotOwner            bool
-	misroutedCount          int          // how often a shard refused the operation because of its slots; reset by Restart
+	misroutedCount          int          // how often a shard rejected the operation because of its slots; reset by Restart
 	misroutedSince          time.Time    // when that happened first
 	restartEpoch            uint64       // epoch of the map at the last Restart; 0 after RecordProgress
 	maybeExecuted           bool         // an attempt of a write may have been executed
 	LastErr                 error        // error of the latest attempt
-	lastReason              kvdpb.Reason // of LastErr, if a node returned that
+	lastReason              kvdpb.Reason // reason for LastErr, if a node returned it
 }
 
-// Deadline returns the deadline of an operation that begins now: that of ctx, or Config.Timeout from now if ctx has
-// none.
+// Deadline returns the deadline of an operation that starts now: the context's deadline, or else Config.Timeout from now.
 func (c *Cluster) Deadline(ctx context.Context) time.Time {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -73,7 +71,10 @@ func (c *Cluster) NewRetry(ctx context.Context) *Retry {
 }
 
 func (r *Retry) setCall(cl *call) {
-	r.call, r.ClusterEra, r.AllowStale, r.PreferReplica = cl, cl.clusterEra, cl.allowStale, cl.preferReplica
+	r.call = cl
+	r.ClusterEra = cl.clusterEra
+	r.AllowStale = cl.allowStale
+	r.PreferReplica = cl.preferReplica
 }
 
 // NewRetryUntil is NewRetry for an operation with a deadline of its own.
@@ -146,7 +147,7 @@ func (w *nodeWait) String() string {
 // BackOff handles a failed attempt at rep. It waits until it is time for the next attempt, and then returns nil. If
 // there will be none, it returns the error of the operation.
 func (r *Retry) BackOff(sh *Shard, rep *Replica, o Outcome) error {
-	took := r.recordWait(sh, rep)
+	elapsed := r.recordWait(sh, rep)
 	wait, err := time.Duration(0), error(nil)
 	if r.PreferReplica {
 		r.fallBackToLeader(rep, o)
@@ -156,11 +157,12 @@ func (r *Retry) BackOff(sh *Shard, rep *Replica, o Outcome) error {
 	if err != nil {
 		return err
 	}
-	if r.isLastAttempt(o, took) {
+	if r.isLastAttempt(o, elapsed) {
 		return r.TimeoutError()
 	}
+
 	if o.isOutage() && !r.NoConnectTimeout {
-		wait = r.outagePause(o, took, wait)
+		wait = r.outagePause(o, elapsed, wait)
 	}
 	if wait > 0 && r.NoConnectTimeout && r.awaitTurn(sh, o) {
 		wait = 0
@@ -171,12 +173,14 @@ func (r *Retry) BackOff(sh *Shard, rep *Replica, o Outcome) error {
 			return r.TimeoutError()
 		}
 	}
-	if r.Ctx.Err() != nil || !time.Now().Before(r.Deadline) || r.isLastAttempt(o, took) {
+
+	if r.Ctx.Err() != nil || !time.Now().Before(r.Deadline) || r.isLastAttempt(o, elapsed) {
 		return r.TimeoutError()
 	}
 	if r.cluster.lifetime.Err() != nil {
 		return ErrClosed
 	}
+
 	r.attemptBegan = time.Now()
 	if r.NoConnectTimeout {
 		return nil
@@ -206,20 +210,21 @@ func (r *Retry) isLastAttempt(o Outcome, took time.Duration) bool {
 	case o.Decision == MaybeExecuted:
 		return took > 8*left // the node had as much time as possible, and another attempt would need as much again
 	case o.Decision == RetryLater && o.NodeErr != nil && r.call != nil && r.call.isWrite():
-		return took > left // the node did nothing, and nobody would know that if another attempt got no answer
+		// The write was not executed, but its outcome would become unknown if another attempt got no response.
+		return took > left
 	default:
 		return false
 	}
 }
 
-// fallBackToLeader sends the next attempt to the leader, because the preferred replica has not answered the read.
+// fallBackToLeader sends the next attempt to the leader, because the preferred replica did not serve the read.
 func (r *Retry) fallBackToLeader(rep *Replica, o Outcome) {
 	r.attempts++
 	r.LastErr, r.PreferReplica = o.Err, false
 	if r.call != nil {
 		r.call.preferReplica = false
 	}
-	if o.NodeErr == nil { // no answer
+	if o.NodeErr == nil { // no response
 		rep.Node.needsProbe.Store(true)
 	}
 }
@@ -242,6 +247,7 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 		}
 		return r.NextPause()
 	}
+
 	r.redirectsInRow = 0
 	if o.Decision == RetryWithNewMap {
 		c.requestRefresh()
@@ -250,11 +256,12 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 		}
 		return r.misroutedPause()
 	}
+
 	if r.misroutedCount%2 == 1 { // the slot may have stayed on its old shard
 		r.misroutedCount++
 	}
 	switch {
-	case o.NodeErr == nil: // no answer: refresh the map while other replicas are tried
+	case o.NodeErr == nil: // no response: refresh the map while other replicas are tried
 		r.attemptsWithoutResponse++
 		if r.AllowStale {
 			rep.Node.needsProbe.Store(true)
@@ -265,8 +272,10 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 		if errors.Is(o.Err, ErrNoResponse) {
 			return 0 // the attempt has waited long enough
 		}
+
 	case o.NodeErr.Reason == kvdpb.Reason_REASON_ROLLED_BACK:
 		c.reportRollback(sh.ClusterEra, o.Err)
+
 	case o.NodeErr.Reason == kvdpb.Reason_REASON_OTHER_CLUSTER:
 		c.cfg.Logger.Warn("a node rejected an operation because it now belongs to another cluster; refreshing the cluster map",
 			"node", rep.Node.id, "addr", rep.Node.addr, "error", o.Err)
@@ -274,16 +283,20 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 		sh.forgetLeader(rep)
 		sh.nextReadIndex.Add(1)
 		c.requestRefresh()
+
 	case o.NodeErr.Reason == kvdpb.Reason_REASON_OVERLOADED,
 		o.NodeErr.Reason == kvdpb.Reason_REASON_REVISION_AHEAD,
 		o.NodeErr.Reason == kvdpb.Reason_REASON_LOCKED:
+
 	case o.Decision == Expired:
 		c.requestRefresh() // the next identity needs a newer first revision
+
 	default:
 		sh.forgetLeader(rep)
 		sh.nextReadIndex.Add(1)
 		c.requestRefresh()
 	}
+
 	if hint := time.Duration(o.NodeErr.GetRetryAfterMs()) * time.Millisecond; hint > 0 {
 		return backoff.Jitter(hint) + r.NextPause()
 	}
@@ -297,6 +310,7 @@ func (r *Retry) PlanRetry(sh *Shard, rep *Replica, o Outcome) (wait time.Duratio
 	if r.lastReason == kvdpb.Reason_REASON_WRONG_SHARD {
 		rep.Node.observeEpoch(o.NodeErr.Epoch)
 	}
+
 	switch o.Decision {
 	case Final, MaybeExecutedFinal:
 		r.maybeExecuted = r.maybeExecuted || o.Decision == MaybeExecutedFinal
@@ -306,7 +320,7 @@ func (r *Retry) PlanRetry(sh *Shard, rep *Replica, o Outcome) (wait time.Duratio
 	case RetryWithNewMap:
 		if r.forWholeShard && r.lastReason == kvdpb.Reason_REASON_WRONG_SHARD {
 			r.cluster.requestRefresh()
-			sh.nextReadIndex.Add(1) // the answer may have come from a replica that is behind
+			sh.nextReadIndex.Add(1) // the response may have come from a lagging replica
 			return 0, fmt.Errorf("%w: %w", ErrSlotsMoved, o.Err)
 		}
 	}
@@ -320,17 +334,21 @@ func (r *Retry) Restart(moved error) error {
 	r.LastErr = moved
 	epoch := r.cluster.epoch()
 	if epoch != r.restartEpoch {
-		r.restartEpoch, r.backoff, r.misroutedCount = epoch, 0, 0
+		r.restartEpoch = epoch
+		r.backoff = 0
+		r.misroutedCount = 0
 		if !r.NoConnectTimeout {
 			r.Deadline = r.cluster.Deadline(r.Ctx)
 		}
 	}
+
 	r.cluster.requestRefresh()
 	wait := r.misroutedPause()
 	if !r.forSlotOwner { // only a newer map helps, or another replica
 		wait = r.NextPause()
 	}
 	_ = r.cluster.pauseForMap(r.Ctx, epoch, min(wait, r.TimeLeft()))
+
 	if r.Ctx.Err() != nil || r.TimeLeft() <= 0 {
 		return r.TimeoutError()
 	}

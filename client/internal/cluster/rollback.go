@@ -73,17 +73,18 @@ func (c *Cluster) startRollbackCheck(t *RoutingTable, proof error) {
 	})
 }
 
-// checkRollback asks all nodes for the newest map, and starts a new era with it if the cluster was rolled back to
+// checkRollback queries all nodes for the newest map, and starts a new era with it if the cluster was rolled back to
 // before the table t. proof is the error of a shard that has shown the rollback already, or nil.
 func (c *Cluster) checkRollback(t *RoutingTable, proof error) {
-	newest, allAnswered := c.fetchNewestMap(t)
+	newest, allResponded := c.fetchNewestMap(t)
 	if newest.resp == nil {
 		return
 	}
 	m := newest.resp.Map
-	if proof == nil && !t.isRolledBackTo(m, allAnswered) {
+	if proof == nil && !t.isRolledBackTo(m, allResponded) {
 		return
 	}
+
 	c.notifyReplaced()
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -96,43 +97,45 @@ func (c *Cluster) checkRollback(t *RoutingTable, proof error) {
 }
 
 // isRolledBackTo reports whether the results of fetchNewestMap prove that the cluster has lost the table's map.
-func (t *RoutingTable) isRolledBackTo(m *kvdpb.ClusterMap, allAnswered bool) bool {
+func (t *RoutingTable) isRolledBackTo(m *kvdpb.ClusterMap, allResponded bool) bool {
 	switch {
 	case t.isSupersededBy(m.Epoch, kvdpb.SumOfLayouts(m)):
 		return false
 	case m.FeatureLevel < level.LinearizableMap: // the nodes may lag behind, even all of them after a restart
 		return false
 	case m.Generation < t.clusterMap.Generation: // nodes that a recovery has given up may come back with a quorum of their own
-		return allAnswered
+		return allResponded
 	}
 	return true
 }
 
 // fetchNewestMap returns the newest of the linearizable maps that the nodes of t and the endpoints return, and
 // whether all nodes of t have returned one.
-func (c *Cluster) fetchNewestMap(t *RoutingTable) (newest nodeMap, allAnswered bool) {
+func (c *Cluster) fetchNewestMap(t *RoutingTable) (newest nodeMap, allResponded bool) {
 	ctx, cancel := context.WithTimeout(c.ctx, c.cfg.AttemptTimeout)
 	defer cancel()
+
 	nodes := c.AllNodes()
-	answers := make([]*kvdpb.GetMapResponse, len(nodes))
+	responses := make([]*kvdpb.GetMapResponse, len(nodes))
 	QueryAll(nodes, func(i int, n *Node) error {
 		l, err := n.openLink(ctx)
 		if err == nil {
-			answers[i], err = l.requestMap(ctx, newestMap)
+			responses[i], err = l.requestMap(ctx, newestMap)
 		}
 		return err
 	})
-	answered := 0
-	for i, resp := range answers {
+
+	responded := 0
+	for i, resp := range responses {
 		if resp == nil || resp.Map.ClusterId != t.clusterMap.ClusterId || len(resp.SlotOwners) != slot.Count {
 			continue
 		}
 		if t.Nodes[nodes[i].id] == nodes[i] {
-			answered++
+			responded++
 		}
 		if newest.resp == nil || resp.Map.Epoch > newest.resp.Map.Epoch {
 			newest = nodeMap{nodes[i], resp}
 		}
 	}
-	return newest, answered == len(t.Nodes)
+	return newest, responded == len(t.Nodes)
 }

@@ -21,7 +21,7 @@ type RoutingTable struct {
 	Nodes           map[string]*Node
 	ShardBySlot     *[slot.Count]*Shard  // owner of each slot; nil if unknown
 	ShardsWithSlots []*Shard             // shards that own slots, by id
-	SlotsByShard    map[*Shard]*slot.Set // for each of ShardsWithSlots
+	SlotsByShard    map[*Shard]*slot.Set // has an entry for each of ShardsWithSlots
 	slotMoves       []slotMove
 }
 
@@ -86,10 +86,10 @@ func (s *Replica) queueFor(cl *call) *batchQueue {
 }
 
 // Shard is a shard with its slots as of one map. An operation on many keys uses the same Shard values until it ends.
-// If slots have moved since, nodes refuse it (see ErrSlotsMoved).
+// If slots have moved since, nodes reject it (see ErrSlotsMoved).
 type Shard struct {
 	ID             uint32
-	ClusterEra     uint32 // of the tables with this shard
+	ClusterEra     uint32 // era of the tables that contain this shard
 	LayoutRevision uint64 // revision at which its slots last changed (see kvdpb.Shard)
 	*routing
 }
@@ -163,7 +163,7 @@ func (s *routing) pickInTurn(turn uint32) *Replica {
 	return replicas[int(turn)%len(replicas)]
 }
 
-// forgetLeader records that rep has not answered as the leader.
+// forgetLeader records that rep did not respond as the leader.
 func (s *routing) forgetLeader(rep *Replica) {
 	if l := s.leader.Load(); l == nil || l.Node == rep.Node {
 		if next := s.pickInTurn(s.nextLeaderIndex.Add(1)); next != nil && next.Node == rep.Node {
@@ -197,7 +197,7 @@ func (s *Shard) recordLeader(n *Node, term uint64, tick uint32) bool {
 // otherLeaderTick returns the last tick at which a node has reported that another node than n leads the shard, or 0 if
 // none has.
 func (s *routing) otherLeaderTick(n *Node) uint32 {
-	tick := s.reportedTick.Load() // in this order, because recordLeader stores it last
+	tick := s.reportedTick.Load() // load this first, because recordLeader stores it last
 	if leader := s.reportedLeader.Load(); leader == nil || leader == n {
 		return 0
 	}

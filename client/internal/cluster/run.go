@@ -45,10 +45,12 @@ func (c *Cluster) KeepAlive(ctx context.Context, lease uint64) (Result, error) {
 }
 
 // Txn executes a transaction that began in the given era (see ReplacementCount), on the shard that owns the key home.
-// mayWait: it may have to wait for other transactions, so it must not delay puts.
+// mayWait means that it may have to wait for other transactions, so it must not delay puts.
 func (c *Cluster) Txn(ctx context.Context, era uint32, home []byte, req *kvdpb.TxnRequest, mayWait bool) (Result, error) {
 	cl := c.newCall(opTxn)
-	cl.clusterEra, cl.mayTakeLong, cl.failIfLocked = era, mayWait, mayWait && req.Impatient
+	cl.clusterEra = era
+	cl.mayTakeLong = mayWait
+	cl.failIfLocked = mayWait && req.Impatient
 	if err := cl.setTxn(home, req); err != nil {
 		c.freeCall(cl)
 		return Result{}, err
@@ -77,12 +79,14 @@ func (c *Cluster) runOrFree(ctx context.Context, cl *call) (err error) {
 		c.freeCall(cl)
 		return ErrClosed
 	}
+
 	cl.slot = cl.targetSlot()
 	t := c.startTrace(ctx, cl)
 	defer func() { t.finish(err) }()
 	if (c.cfg.Unary && cl.kind != opKeepAlive) || (cl.kind == opGet && c.isOccasionalRead()) || (cl.isWrite() && SharedSequenceOf(ctx) != nil) {
 		return c.runUnary(ctx, cl, t)
 	}
+
 	weight := cl.approxBytes
 	deadline := c.Deadline(ctx)
 	if cl.kind == opKeepAlive { // its lease could expire while it waits behind other operations
@@ -92,6 +96,7 @@ func (c *Cluster) runOrFree(ctx context.Context, cl *call) (err error) {
 		c.freeCall(cl)
 		return err
 	}
+
 	err = c.runBatched(ctx, cl, deadline, t)
 	c.admission.leave(weight)
 	return err
@@ -114,20 +119,22 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			t.addAbandoned(sent)
 			return r.abandonedError(hadIdentity, sent)
 		}
-		a := &cl.response
-		t.addAttempt(a.sentAt, a.header)
+
+		resp := &cl.response
+		t.addAttempt(resp.sentAt, resp.header)
 		var o Outcome
 		switch {
-		case a.nodeErr == nil && a.localErr == nil:
+		case resp.nodeErr == nil && resp.localErr == nil:
 			return nil
-		case a.nodeErr == nil:
-			o = LocalOutcome(a.localErr, a.cause, a.maybeReceived)
-		case a.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && !cl.blockedByTxn && !r.PreferReplica && (!cl.failIfLocked || r.maybeExecuted):
-			cl.blockedByTxn = true // from now on the call waits at the node
+		case resp.nodeErr == nil:
+			o = LocalOutcome(resp.localErr, resp.cause, resp.maybeReceived)
+		case resp.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && !cl.blockedByTxn && !r.PreferReplica && (!cl.failIfLocked || r.maybeExecuted):
+			cl.blockedByTxn = true // later attempts wait at the node
 			continue
 		default:
-			o = c.NodeOutcome(a.nodeErr)
+			o = c.NodeOutcome(resp.nodeErr)
 		}
+
 		if err := r.BackOff(sh, rep, r.adjustOutcome(o)); err != nil {
 			return r.endFailedCall(err)
 		}
@@ -168,6 +175,7 @@ func (r *Retry) adjustOutcome(o Outcome) Outcome {
 	if cl != nil && cl.kind == opGet && r.cluster.IsUnseenRevision(cl.get.Revision) {
 		o.FailIfRevisionAhead()
 	}
+
 	switch {
 	case cl != nil && cl.failIfLocked && !r.maybeExecuted && o.NodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED:
 		o.Decision = Final // no attempt has done anything
@@ -176,7 +184,9 @@ func (r *Retry) adjustOutcome(o Outcome) Outcome {
 		o.Decision = Final // an earlier attempt may have been executed, and the cluster no longer knows
 	default: // no attempt was executed, so the write can have a new identity
 		cl.seqSpace.lockAndFinish(cl.seq)
-		cl.seqSpace, cl.seq, cl.firstRev = nil, 0, 0
+		cl.seqSpace = nil
+		cl.seq = 0
+		cl.firstRev = 0
 	}
 	return o
 }
@@ -189,7 +199,7 @@ func (r *Retry) endFailedCall(err error) error {
 }
 
 // finalError returns the error for the caller of an operation that has failed with err. The outcome of a write is
-// unknown if an attempt may have been executed, and the last answer does not decide the outcome.
+// unknown if an attempt may have been executed, and the last response does not decide the outcome.
 func (r *Retry) finalError(err error) error {
 	cl := r.call
 	switch {

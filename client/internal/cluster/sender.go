@@ -15,10 +15,10 @@ type sender struct {
 	stream               *stream // nil until needed
 	queues               map[queueKey]*batchQueue
 	readyQueues          []*batchQueue       // queues that may send, in the order of their turns
-	inFlight             map[uint64]*message // unanswered messages by id
+	inFlight             map[uint64]*message // by message ID
 	nextID               uint64
-	inFlightBlockedByTxn int // unanswered messages with calls that wait for a transaction at the node
-	// needsReconcile asks sendLoop to compare the messages in flight with those that the node has.
+	inFlightBlockedByTxn int // in-flight messages with calls that wait for a transaction at the node
+	// needsReconcile tells sendLoop to compare the messages in flight with those that the node has.
 	needsReconcile bool
 }
 
@@ -105,8 +105,8 @@ func (s *sender) stop() {
 	delete(s.senders, s.owner)
 }
 
-// checkIdle reports whether the sender has unanswered messages. It stops an unused sender of a proxy's user, because the node
-// charges each stream to its memory budget. The caller holds mu.
+// checkIdle reports whether the sender has messages in flight. It stops an unused sender of a proxy's user, because the
+// node charges each stream to its memory budget. The caller holds mu.
 func (s *sender) checkIdle() (busy bool) {
 	busy = len(s.inFlight) > 0
 	if s.owner != s.cluster && !busy && !s.used && len(s.readyQueues) == 0 {

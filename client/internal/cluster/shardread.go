@@ -23,7 +23,7 @@ type ShardRead struct {
 	Request *kvdpb.ShardRead
 	Result  *kvdpb.ShardReadResult
 
-	replica      *Replica // of the latest attempt
+	replica      *Replica // target of the latest attempt
 	blockedByTxn bool     // the next attempt waits at the node
 }
 
@@ -115,19 +115,20 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 			err = cmp.Or(err, r.TimeoutErrorAt(cl.reads[0].Shard, cl.reads[0].replica))
 			continue
 		}
-		a := &cl.response
+		resp := &cl.response
 		if n == len(calls)-1 {
-			trace.addAttempt(a.sentAt, a.header)
+			trace.addAttempt(resp.sentAt, resp.header)
 		}
 
 		for i, read := range cl.reads {
 			read.Result = nil
-			if a.reads != nil {
-				read.Result = a.reads[i]
+			if resp.reads != nil {
+				read.Result = resp.reads[i]
 			}
-			nodeErr := cmp.Or(a.nodeErr, read.Result.GetError())
+
+			nodeErr := cmp.Or(resp.nodeErr, read.Result.GetError())
 			switch {
-			case nodeErr == nil && a.localErr == nil:
+			case nodeErr == nil && resp.localErr == nil:
 				if read.Request.Since != nil {
 					read.Shard.readMark.Store(&ReadMark{Revision: read.Result.Complete, Tenure: read.Result.Tenure})
 				}
@@ -136,7 +137,7 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 				read.blockedByTxn = true
 			case !slices.ContainsFunc(failed, func(other *ShardRead) bool { return other.Shard.ID == read.Shard.ID }):
 				failed = append(failed, read)
-				outcomes = append(outcomes, r.cluster.readOutcome(read.Request, nodeErr, a))
+				outcomes = append(outcomes, r.cluster.readOutcome(read.Request, nodeErr, resp))
 			}
 			retries = append(retries, read)
 		}

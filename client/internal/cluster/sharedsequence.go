@@ -19,7 +19,7 @@ type SharedSequence struct {
 	next     uint64
 	isRetry  bool  // an earlier run may have used the next number
 	isOwner  bool  // see TakeOver
-	failure  error // of a write that may still execute, so that its number cannot be reused
+	failure  error // error of a write that may still execute, whose number therefore cannot be reused
 }
 
 // NewSharedSequence returns the sequence for one run of a request.
@@ -54,7 +54,9 @@ func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 		return s.failure
 	}
 	cl := r.call
-	cl.seqSpace, cl.seq, cl.firstRev = &s.space, s.next, s.firstRev
+	cl.seqSpace = &s.space
+	cl.seq = s.next
+	cl.firstRev = s.firstRev
 
 	err := r.execute(rpc)
 	switch reason := r.lastReason; {

@@ -9,7 +9,7 @@ import (
 )
 
 // When a slot moves, its old owner gives it up, the new owner takes over some 20 ms later, and the cluster map
-// follows a moment after that. So an operation on one slot that is refused alternates between both shards.
+// follows shortly after. So a rejected single-slot operation alternates between both shards.
 
 // slotMove is a move of slots that the cluster map announces.
 type slotMove struct {
@@ -56,7 +56,7 @@ func UnownedSlotPause(since time.Time) time.Duration {
 	return min(max(time.Since(since)/4, minMisroutedPause), maxPause)
 }
 
-// ShardFor returns the shard to ask next about a slot, or nil if no shard owns it.
+// ShardFor returns the shard to try next for a slot, or nil if no shard owns it.
 func (r *Retry) ShardFor(t *RoutingTable, s uint16) *Shard {
 	r.slot, r.forSlotOwner = s, true
 	if r.misroutedCount%2 == 1 {
@@ -67,12 +67,12 @@ func (r *Retry) ShardFor(t *RoutingTable, s uint16) *Shard {
 	return t.ShardBySlot[s]
 }
 
-// minMisroutedPause is the shortest pause after both shards of a moving slot have refused an operation.
+// minMisroutedPause is the shortest backoff after both shards of a moving slot have rejected an operation.
 const minMisroutedPause = time.Millisecond
 
-// misroutedPause records that a shard refused the operation because of its slots, and returns how long to wait. The
-// second shard of a moving slot is tried at once. Further pauses are a quarter of the time since the first refusal,
-// so the operation takes at most a quarter longer than the slot was without an owner.
+// misroutedPause records that a shard rejected the operation because of its slots, and returns the backoff. The second
+// shard of a moving slot is tried immediately. Further backoffs are a quarter of the time since the first rejection, so
+// the operation takes at most a quarter longer than the slot was without an owner.
 func (r *Retry) misroutedPause() time.Duration {
 	if r.misroutedCount == 0 {
 		r.misroutedSince = time.Now()

@@ -18,8 +18,8 @@ import (
 type stream struct {
 	grpc   grpc.BidiStreamingClient[kvdpb.BatchRequest, kvdpb.BatchResponse]
 	cancel context.CancelFunc
-	link   *link  // on which the stream runs
-	login  *login // with which the stream was opened
+	link   *link  // connection that carries the stream
+	login  *login // credentials that the stream was opened with
 }
 
 // sendLoop sends messages from the queues that are ready, one queue after another, until the sender is closed.
@@ -40,12 +40,15 @@ func (s *sender) sendLoop() {
 // sendNext sends a message, and reports whether there may be more to send.
 func (s *sender) sendNext() bool {
 	s.mu.Lock()
-	waiting, closed, reconcile := len(s.readyQueues) > 0, s.stopped, s.needsReconcile && s.stream != nil
+	waiting := len(s.readyQueues) > 0
+	closed := s.stopped
+	reconcile := s.needsReconcile && s.stream != nil
 	s.needsReconcile = false
 	s.mu.Unlock()
 	if (!waiting && !reconcile) || closed {
 		return false
 	}
+
 	st, err := s.openStream()
 	if err != nil {
 		s.failQueued(err)
@@ -54,13 +57,15 @@ func (s *sender) sendNext() bool {
 	if reconcile {
 		s.reconcileMessages(st)
 	}
-	// Let callers that have just got their answers make their next calls first. That makes messages larger, and costs
-	// nothing if no other goroutine is ready.
+
+	// Let callers that have just received their responses make their next calls first. That makes messages larger, and costs
+	// nothing if no other goroutine is runnable.
 	runtime.Gosched()
 	m := s.formNext()
 	if m == nil {
 		return true
 	}
+
 	m.stream = st
 	data, err := codec{}.Marshal(&m.req)
 	if err != nil {
@@ -72,14 +77,15 @@ func (s *sender) sendNext() bool {
 		s.failUnsentMessage(m, ErrConnBroken)
 		return true
 	}
-	// From here on, the calls end with the answer, in sweep, or with the stream.
+
+	// From here on, the calls are completed by the response, by sweep, or when the stream ends.
 	if err := st.grpc.SendMsg(encodedMessage{data}); err != nil && !errors.Is(err, io.EOF) { // receiveLoop gets the error
 		st.cancel()
 	}
 	return true
 }
 
-// reconcileMessages sends the node a list of the messages that still need an answer. The node stops its work on all
+// reconcileMessages sends the node a list of the messages that still await a response. The node cancels its work on all
 // other messages, and reports those in the list that it does not have.
 func (s *sender) reconcileMessages(st *stream) {
 	req := &kvdpb.BatchRequest{Header: new(kvdpb.Header), Check: true}
@@ -102,6 +108,7 @@ func (s *sender) reconcileMessages(st *stream) {
 func (s *sender) formNext() *message {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for len(s.readyQueues) > 0 {
 		q := s.readyQueues[0]
 		s.readyQueues = append(s.readyQueues[:0], s.readyQueues[1:]...)
@@ -109,6 +116,7 @@ func (s *sender) formNext() *message {
 		if q.head == nil || (q.kind.hasCallsBlockedByTxn() && s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn) {
 			continue
 		}
+
 		m := q.formMessage(s.cluster.revision.Load())
 		if m != nil {
 			q.inFlight++
@@ -130,8 +138,8 @@ func (s *sender) formNext() *message {
 }
 
 const (
-	// The node has to answer a message responseMargin before the last deadline of its calls. So the answer, which says
-	// what the node waited for, still arrives in time. The margin is at most a tenth of the remaining time.
+	// The node must respond to a message responseMargin before the last deadline of its calls, so that the response, which
+	// says what the node waited for, still arrives in time. The margin is at most a tenth of the remaining time.
 	responseMargin = 100 * time.Millisecond
 	// lockedTimeout is how long a message may wait at the node for locked keys. Then its call is sent again, which is
 	// safe because the call has done nothing, and other calls that are blocked by transactions get their turn.
@@ -179,8 +187,8 @@ func (s *sender) failUnsentMessage(m *message, cause error) {
 	m.free()
 }
 
-// leaveWindow stops counting the message as one of its queue's unanswered messages, so that the next one may be sent.
-// The caller holds mu.
+// leaveWindow removes the message from its queue's in-flight window, so that the next one may be sent. The caller holds
+// mu.
 func (s *sender) leaveWindow(m *message) {
 	if !m.inWindow {
 		return
@@ -200,7 +208,7 @@ func (s *sender) leaveWindow(m *message) {
 }
 
 // openStream returns the current stream. It opens a new one if there is none, or if the login has changed. The old
-// stream ends when its messages are answered.
+// stream ends once all its responses have arrived.
 func (s *sender) openStream() (*stream, error) {
 	current := s.login()
 	s.mu.Lock()
@@ -209,6 +217,7 @@ func (s *sender) openStream() (*stream, error) {
 		s.stream = nil
 	}
 	s.mu.Unlock()
+
 	switch {
 	case st == nil:
 	case st.login == current:
@@ -216,13 +225,15 @@ func (s *sender) openStream() (*stream, error) {
 	default:
 		_ = st.grpc.CloseSend() // it never fails
 	}
+
 	// If the connection opens but the node then sends nothing, sweep ends this earlier.
-	connecting, done := context.WithTimeout(s.owner.lifetime, connectTimeout)
-	defer done()
-	l, err := s.verifiedLink(connecting)
+	connectCtx, cancelConnect := context.WithTimeout(s.owner.lifetime, connectTimeout)
+	defer cancelConnect()
+	l, err := s.verifiedLink(connectCtx)
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithCancel(s.owner.lifetime)
 	g, err := kvdpb.NewKVClient(l.conn).Batch(ctx)
 	if err != nil {
@@ -230,6 +241,7 @@ func (s *sender) openStream() (*stream, error) {
 		return nil, fmt.Errorf("open stream to %s: %w", s, err)
 	}
 	st = &stream{grpc: g, cancel: cancel, link: l, login: current}
+
 	s.mu.Lock()
 	if s.stopped {
 		s.mu.Unlock()
@@ -242,7 +254,7 @@ func (s *sender) openStream() (*stream, error) {
 	return st, nil
 }
 
-// receiveLoop delivers the answers on a stream to the calls, until the stream ends.
+// receiveLoop delivers the responses on a stream to the calls, until the stream ends.
 func (s *sender) receiveLoop(st *stream) {
 	defer st.cancel()
 	var resp kvdpb.BatchResponse
@@ -252,6 +264,7 @@ func (s *sender) receiveLoop(st *stream) {
 			s.endStream(st, err)
 			return
 		}
+
 		s.ObserveHeader(resp.Header)
 		for _, id := range resp.Lost {
 			if m := s.removeInFlight(id); m != nil {
@@ -280,7 +293,7 @@ func (s *sender) removeInFlight(id uint64) *message {
 	return m
 }
 
-// endStream fails the calls that were sent on the stream and are not answered.
+// endStream fails the calls that are in flight on the stream.
 func (s *sender) endStream(st *stream, cause error) {
 	var lost []*message
 	s.mu.Lock()
@@ -300,14 +313,14 @@ func (s *sender) endStream(st *stream, cause error) {
 	}
 }
 
-// fail ends the calls of a message that was sent and will not be answered.
+// fail ends the calls of a message that was sent and will get no response.
 func (m *message) fail(cause error) {
-	refused := accessError(cause)
+	denial := accessError(cause)
 	for _, cl := range m.calls {
 		switch {
 		case cl == nil:
-		case refused != nil:
-			cl.reject(refused)
+		case denial != nil:
+			cl.reject(denial)
 		default:
 			cl.fail(ErrConnBroken, cause, true)
 		}
@@ -325,10 +338,11 @@ func (s *sender) failQueued(cause error) {
 	}
 	s.readyQueues = s.readyQueues[:0]
 	s.mu.Unlock()
-	refused := accessError(cause)
+
+	denial := accessError(cause)
 	for _, list := range lists {
-		if refused != nil {
-			rejectCalls(list, refused)
+		if denial != nil {
+			rejectCalls(list, denial)
 		} else {
 			failCalls(list, ErrNotSent, cause, false)
 		}
@@ -346,6 +360,7 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 				len(m.writes), len(m.gets)+len(m.req.Reads), len(m.keepAlives), len(resp.Writes), len(resp.Gets)+len(resp.Reads), len(resp.Kept)),
 		}
 	}
+
 	if m.seqSpace != nil {
 		m.seqSpace.mu.Lock()
 	}
@@ -353,26 +368,37 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 		if cl == nil {
 			continue
 		}
-		a := &cl.response
+
+		out := &cl.response
 		switch {
 		case resp.Error != nil:
-			a.nodeErr = resp.Error
+			out.nodeErr = resp.Error
 		case m.seqSpace != nil:
 			r := resp.Writes[i]
-			a.Sum = r.Sum
-			a.nodeErr, a.KV, a.Revision, a.Deleted, a.Txn, a.Lock = r.Error, r.Prev, r.Revision, r.Deleted, r.Txn, r.Lock
+			out.Sum = r.Sum
+			out.nodeErr = r.Error
+			out.KV = r.Prev
+			out.Revision = r.Revision
+			out.Deleted = r.Deleted
+			out.Txn = r.Txn
+			out.Lock = r.Lock
 		case cl.kind == opReads:
-			a.reads = resp.Reads[m.readEnds[i]-len(cl.reads) : m.readEnds[i]]
+			out.reads = resp.Reads[m.readEnds[i]-len(cl.reads) : m.readEnds[i]]
 		case len(m.keepAlives) > 0:
 			r := resp.Kept[i]
-			a.nodeErr, a.TTL = r.Error, time.Duration(r.TtlMs)*time.Millisecond
+			out.nodeErr, out.TTL = r.Error, time.Duration(r.TtlMs)*time.Millisecond
 		default:
 			r := resp.Gets[i]
-			a.nodeErr, a.KV, a.Revision, a.Resolved = r.Error, r.Kv, r.Revision, r.Resolved
+			out.nodeErr = r.Error
+			out.KV = r.Kv
+			out.Revision = r.Revision
+			out.Resolved = r.Resolved
 		}
-		a.header = resp.Header
-		a.KnownRevision, a.Staleness = resp.Header.GetRevision(), time.Duration(resp.Header.GetStalenessMs())*time.Millisecond
-		finished := a.nodeErr == nil && m.seqSpace != nil
+		out.header = resp.Header
+		out.KnownRevision = resp.Header.GetRevision()
+		out.Staleness = time.Duration(resp.Header.GetStalenessMs()) * time.Millisecond
+
+		finished := out.nodeErr == nil && m.seqSpace != nil
 		if !cl.endAttempt() {
 			m.calls[i] = nil
 		} else if finished {
@@ -382,6 +408,7 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 	if m.seqSpace != nil {
 		m.seqSpace.mu.Unlock()
 	}
+
 	for _, cl := range m.calls {
 		if cl != nil {
 			cl.wakeCaller()

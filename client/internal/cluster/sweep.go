@@ -8,22 +8,21 @@ import (
 const (
 	// ticksPerAttempt is the number of ticks in Config.AttemptTimeout.
 	ticksPerAttempt = 10
-	// slowTicks is the age at which an unanswered attempt counts as slow. Then the client sends further messages
+	// slowTicks is the age at which an in-flight attempt counts as slow. Then the client sends further messages
 	// without waiting for this one. Unless the node is known to be slow, it also probes whether it is alive and still leads.
 	slowTicks = ticksPerAttempt / 2
 	// A lease renewal with less time than urgentRenewalTimeout looks for a new leader without backoff, or the lease could expire.
 	urgentRenewalTimeout = 5 * time.Second
-	// maxInFlightPerNode: if a node has this many unanswered messages, slow ones delay others again. A node processes more
-	// than that at a time from one stream. If it reached its own limit, it would stop reading, and miss the checks of
-	// the client.
+	// maxInFlightPerNode is the number of in-flight messages at which slow ones delay others again. A node processes more than
+	// that concurrently from one stream. If it reached its own limit, it would stop reading and miss the client's checks.
 	maxInFlightPerNode = 96
 )
 
 // attemptTiming has the conditions under which an attempt fails.
 type attemptTiming struct {
 	beganTick  uint32    // tick at which the attempt began
-	expireTick uint32    // tick from which on the attempt fails if the connection is dead
-	deadline   time.Time // of the operation
+	expireTick uint32    // from this tick on, the attempt fails if the connection is dead
+	deadline   time.Time // the whole operation's deadline
 }
 
 // newAttemptTiming returns the timing of an attempt that begins now.
@@ -42,12 +41,14 @@ func (c *Cluster) ticks(d time.Duration) uint32 {
 func (c *Cluster) sweepLoop() {
 	ticker := time.NewTicker(c.cfg.AttemptTimeout / ticksPerAttempt)
 	defer ticker.Stop()
+
 	for {
 		select {
 		case <-ticker.C:
 		case <-c.ctx.Done():
 			return
 		}
+
 		tick := c.tick.Add(1)
 		for _, n := range c.AllNodes() {
 			n.sweep(tick)
@@ -55,6 +56,7 @@ func (c *Cluster) sweepLoop() {
 		if !c.admission.idle() {
 			continue
 		}
+
 		ticker.Stop()
 		select {
 		case <-c.admission.becameBusy:
@@ -75,17 +77,19 @@ func (n *Node) sweep(tick uint32) {
 		s.checkMessages(sender)
 		s.checkQueues(sender)
 	}
-	check := s.probeDue && s.wasOvertaken
+
+	reconcile := s.probeDue && s.wasOvertaken
 	if s.probeDue {
 		s.beginProbe()
 	}
 	for _, sender := range n.senders {
-		sender.needsReconcile = sender.needsReconcile || (check && len(sender.inFlight) > 0)
+		sender.needsReconcile = sender.needsReconcile || (reconcile && len(sender.inFlight) > 0)
 		if sender.needsReconcile {
 			sender.wakeSender()
 		}
 	}
 	n.mu.Unlock()
+
 	if s.probeDue {
 		n.poll()
 		var polled []*Node
@@ -96,6 +100,7 @@ func (n *Node) sweep(tick uint32) {
 	for _, sh := range s.urgent {
 		sh.pollReplicas(n.cluster.notableLatency())
 	}
+
 	if s.unresponsive {
 		n.markUnresponsive()
 	}
@@ -111,7 +116,7 @@ type nodeSweep struct {
 
 	overdueTicks uint32
 	overdue      []overdueAttempt // without duplicates
-	urgent       []*Shard         // with a slow lease renewal that has little time
+	urgent       []*Shard         // shards with a slow lease renewal that is close to its deadline
 
 	wasOvertaken bool // the node has responded to a probe, so an overdue request may be lost rather than queued
 	probeDue     bool
@@ -167,7 +172,8 @@ func (s *nodeSweep) hasFailed(t *attemptTiming, dead bool, otherLeader uint32) b
 	return (otherLeader != 0 && int32(otherLeader-t.beganTick) > 0) || !s.now.Before(t.deadline)
 }
 
-// callHasFailed is hasFailed for a call. A read that any replica can answer does not wait for a slow node, unless all are slow.
+// callHasFailed is hasFailed for a call. A read that any replica can serve does not wait for a slow node, unless all are
+// slow.
 func (s *nodeSweep) callHasFailed(cl *call, sh *Shard, dead bool, otherLeader uint32) bool {
 	anyReplica := cl.allowStale || cl.preferReplica
 	if s.tick-cl.beganTick >= slowTicks {
@@ -184,9 +190,11 @@ func (s *nodeSweep) callHasFailed(cl *call, sh *Shard, dead bool, otherLeader ui
 
 // checkMessages ends the failed attempts in the messages in flight.
 func (s *nodeSweep) checkMessages(sender *sender) {
-	room := maxInFlightPerNode - len(sender.inFlight) // number of slow messages that need not delay others
+	capacity := maxInFlightPerNode - len(sender.inFlight) // number of slow messages that need not delay others
 	for id, m := range sender.inFlight {
-		slow, dead, otherLeader := s.tick-m.sentTick >= slowTicks, false, uint32(0)
+		slow := s.tick-m.sentTick >= slowTicks
+		dead := false
+		otherLeader := uint32(0)
 		if slow {
 			dead = s.checkSlowAttempt(m.queue.shard, m.stream.link, m.sentTick)
 			otherLeader = m.queue.shard.otherLeaderTick(s.node)
@@ -194,6 +202,7 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 				s.urgent = append(s.urgent, m.queue.shard)
 			}
 		}
+
 		for i, cl := range m.calls {
 			if cl != nil && slow {
 				for _, read := range cl.reads { // their shards may have replicas on other nodes than the queue's
@@ -206,6 +215,7 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 				cl.next, s.failedSent = s.failedSent, cl
 			}
 		}
+
 		switch {
 		case m.liveCalls == 0:
 			delete(sender.inFlight, id)
@@ -216,8 +226,8 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 			queued := slow && int32(m.stream.link.lastReceivedTick.Load()-m.sentTick) <= 0 // a cancellation would arrive too late
 			sender.needsReconcile = sender.needsReconcile || !queued
 			m.free()
-		case slow && m.inWindow && room > 0:
-			room--
+		case slow && m.inWindow && capacity > 0:
+			capacity--
 			sender.leaveWindow(m)
 		}
 	}
@@ -237,8 +247,8 @@ func (s *nodeSweep) checkRPCs() {
 	}
 }
 
-// checkQueues removes the calls that have failed before they were sent, while they waited for answers to others or
-// for a connection.
+// checkQueues removes the calls that failed before they were sent, while waiting for earlier responses or for a
+// connection.
 func (s *nodeSweep) checkQueues(sender *sender) {
 	dead := s.hasDeadConn || sender.stream == nil
 	for _, q := range sender.queues {

@@ -70,17 +70,19 @@ func (t *traceRecorder) addPart(name string, end time.Duration) {
 }
 
 // addAttempt adds the parts of an attempt that has just ended. sent is zero if it was never sent, and h is nil if it
-// was not answered.
+// got no response.
 func (t *traceRecorder) addAttempt(sent time.Time, h *kvdpb.ResponseHeader) {
 	if t == nil {
 		return
 	}
+
 	now := time.Since(t.Began)
 	if sent.IsZero() {
 		t.addPart("client", now)
 		return
 	}
 	t.addPart("client", sent.Sub(t.Began))
+
 	took := h.GetTook()
 	switch {
 	case h == nil:
@@ -90,7 +92,10 @@ func (t *traceRecorder) addAttempt(sent time.Time, h *kvdpb.ResponseHeader) {
 		t.addPart("node", now)
 		return
 	}
-	t.Shard, t.Entry, t.Commands = h.Shard, took.Entry, took.Commands
+
+	t.Shard = h.Shard
+	t.Entry = took.Entry
+	t.Commands = took.Commands
 	t.addPart("network", now-min(time.Duration(took.Node)*time.Microsecond, now-t.lastPartEnd))
 	for _, p := range []struct {
 		name   string

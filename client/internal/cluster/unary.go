@@ -23,33 +23,46 @@ func (c *Cluster) runUnary(ctx context.Context, cl *call, traced *traceRecorder)
 
 // sendUnary makes an attempt, and stores the result in the call.
 func (cl *call) sendUnary(ctx context.Context, t ShardConn, attempt *kvdpb.Attempt) (header *kvdpb.ResponseHeader, err error) {
-	a := &cl.response
+	out := &cl.response
 	switch cl.kind {
 	case opPut:
 		var resp *kvdpb.PutResponse
 		resp, err = t.KV.Put(ctx, &kvdpb.PutRequest{Header: t.Header, Attempt: attempt, Op: &cl.put})
 		if err == nil {
-			header, a.Revision, a.KV, a.Sum = resp.Header, resp.Revision, resp.Prev, resp.Sum
+			header = resp.Header
+			out.Revision = resp.Revision
+			out.KV = resp.Prev
+			out.Sum = resp.Sum
 		}
+
 	case opDelete:
 		var resp *kvdpb.DeleteResponse
 		resp, err = t.KV.Delete(ctx, &kvdpb.DeleteRequest{Header: t.Header, Attempt: attempt, Op: &cl.del})
 		if err == nil {
-			header, a.Revision, a.Deleted, a.KV = resp.Header, resp.Revision, resp.Deleted, resp.Prev
+			header = resp.Header
+			out.Revision = resp.Revision
+			out.Deleted = resp.Deleted
+			out.KV = resp.Prev
 		}
+
 	case opLock:
 		var resp *kvdpb.LockResponse
 		resp, err = kvdpb.NewLockClient(t.Conn).Write(ctx, &kvdpb.LockRequest{Header: t.Header, Attempt: attempt, Op: cl.lockOp.Lock})
 		if err == nil {
-			header, a.Lock = resp.Header, resp.Result
+			header, out.Lock = resp.Header, resp.Result
 		}
+
 	default:
 		var resp *kvdpb.GetResponse
 		resp, err = t.KV.Get(ctx, &kvdpb.GetRequest{Header: t.Header, Op: &cl.get, Stale: cl.allowStale})
 		if err == nil {
-			header, a.KV, a.Revision = resp.Header, resp.Kv, resp.Revision
+			header = resp.Header
+			out.KV = resp.Kv
+			out.Revision = resp.Revision
 		}
 	}
-	a.KnownRevision, a.Staleness = header.GetRevision(), time.Duration(header.GetStalenessMs())*time.Millisecond
+
+	out.KnownRevision = header.GetRevision()
+	out.Staleness = time.Duration(header.GetStalenessMs()) * time.Millisecond
 	return header, err
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// UnsettledWrite is a write with an unknown outcome: an attempt may have reached the cluster, but no answer came. Its
-// sequence number remains outstanding, so that the cluster remembers what the write did.
+// UnsettledWrite is a write with an unknown outcome: an attempt may have reached the cluster, but no response arrived. Its
+// sequence number remains outstanding, so that the cluster retains the write's result.
 type UnsettledWrite struct {
 	Key             []byte // a key of the write or of its slot; empty for a write that is for a shard, whatever slots it has
 	LockHasOwnLease bool   // the write acquires a lock together with a lease of its own
@@ -52,6 +52,7 @@ func (u *UnsettledWrite) Settle(ctx context.Context) (resp *kvdpb.SettleResponse
 	if len(key) == 0 {
 		key = u.cluster.keyOnShard(u.shard)
 	}
+
 	err = u.cluster.RunOnLeader(ctx, u.clusterEra, u.slot, u.shard, func(ctx context.Context, t ShardConn) (_ *kvdpb.ResponseHeader, err error) {
 		resp, err = t.KV.Settle(ctx, &kvdpb.SettleRequest{
 			Header:   t.Header,
@@ -62,6 +63,7 @@ func (u *UnsettledWrite) Settle(ctx context.Context) (resp *kvdpb.SettleResponse
 		})
 		return resp.GetHeader(), err
 	})
+
 	switch {
 	case errors.Is(err, errShardGone):
 		_, err = u.cluster.errs.ClassifyNodeError(&kvdpb.Error{
@@ -69,12 +71,13 @@ func (u *UnsettledWrite) Settle(ctx context.Context) (resp *kvdpb.SettleResponse
 			Message: "the write was sent to a shard that has since been removed",
 		})
 	case IsErrSlotsMoved(err):
-		// The shard has no record of the write. Since then it has given up the slot of the key, so it refuses the
-		// write if that should still arrive.
+		// The shard has no record of the write. It has since given up the key's slot, so it will reject the write if it still
+		// arrives.
 		resp, err = &kvdpb.SettleResponse{Void: true}, nil
 	case err == nil && u.returnPrev && lacksPrev(resp):
 		resp.Result.Error = &kvdpb.Error{Reason: kvdpb.Reason_REASON_ANSWER_LOST, Message: "the previous value can no longer be read"}
 	}
+
 	if err == nil {
 		u.seqSpace.lockAndFinish(u.seq)
 	}
@@ -97,5 +100,5 @@ func (c *Cluster) keyOnShard(sh *Shard) []byte {
 			return key
 		}
 	}
-	return []byte{'0'} // the shard owns no slot, so it refuses the request: see Settle
+	return []byte{'0'} // the shard owns no slot, so it rejects the request; see Settle
 }

@@ -59,12 +59,13 @@ type shardWaits struct {
 // Run calls rpc at a replica of sh, and returns its error, or ErrWaitInterrupted if it had to cancel rpc.
 func (w *Waits) Run(ctx context.Context, sh *Shard, rep *Replica, rpc func(context.Context, *grpc.ClientConn) error) error {
 	n := rep.Node
-	connecting, cancel := context.WithTimeout(ctx, n.cluster.cfg.AttemptTimeout)
+	connectCtx, cancel := context.WithTimeout(ctx, n.cluster.cfg.AttemptTimeout)
 	defer cancel()
-	main, err := n.verifiedLink(connecting)
+	main, err := n.verifiedLink(connectCtx)
 	if err != nil {
 		return err
 	}
+
 	l, shared, err := w.begin(main, sh.routing)
 	if err != nil {
 		return err
@@ -73,6 +74,7 @@ func (w *Waits) Run(ctx context.Context, sh *Shard, rep *Replica, rpc func(conte
 	ctx, cancel = context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(shared.ctx, cancel)()
+
 	err = l.connect(ctx)
 	if err == nil {
 		err = rpc(ctx, l.conn)
@@ -100,6 +102,7 @@ func (l *waitLink) connect(ctx context.Context) error {
 func (w *Waits) begin(main *link, sh *routing) (*waitLink, *shardWaits, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	nw := w.byLink[main]
 	if nw == nil {
 		nw = &nodeWaits{main: waitLink{link: main}, shards: make(map[*routing]*shardWaits)}
@@ -112,6 +115,7 @@ func (w *Waits) begin(main *link, sh *routing) (*waitLink, *shardWaits, error) {
 		}
 		w.byLink[main] = nw
 	}
+
 	l, err := nw.linkWithCapacity()
 	if err != nil {
 		return nil, nil, err
@@ -122,6 +126,7 @@ func (w *Waits) begin(main *link, sh *routing) (*waitLink, *shardWaits, error) {
 		shared.ctx, shared.interrupt = context.WithCancel(context.Background())
 		nw.shards[sh] = shared
 	}
+
 	l.waits++
 	shared.waits++
 	return l, shared, nil
@@ -181,6 +186,7 @@ func (w *Waits) monitor(nw *nodeWaits, loginReplaced <-chan struct{}) {
 func (w *Waits) check(nw *nodeWaits, interruptAll bool) (unused []*waitLink, done bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	for sh, shared := range nw.shards {
 		if interruptAll || shared.waits == 0 || sh.prefersOtherNode(nw.main.node) {
 			shared.interrupt()
@@ -194,6 +200,7 @@ func (w *Waits) check(nw *nodeWaits, interruptAll bool) (unused []*waitLink, don
 		delete(w.byLink, nw.main.link)
 		return nw.overflow, true
 	}
+
 	nw.overflow = slices.DeleteFunc(nw.overflow, func(l *waitLink) bool {
 		if l.waits == 0 {
 			unused = append(unused, l)

@@ -12,18 +12,18 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// Watchdog ends an attempt at a node that has stopped responding, but not one that only takes long. If there is no
-// answer in time, it probes the node.
+// Watchdog cancels an attempt at a node that has stopped responding, but not one that is merely slow. If a response is
+// overdue, it probes the node.
 type Watchdog struct {
 	cluster *Cluster
 	node    *Node
-	ctx     context.Context //nolint:containedctx // of the attempt
+	ctx     context.Context //nolint:containedctx // the attempt's context
 	cancel  context.CancelCauseFunc
 	timer   *time.Timer
 	probes  sync.WaitGroup
 
 	mu    sync.Mutex // guards armed
-	armed bool       // the attempt waits for an answer
+	armed bool       // the attempt is waiting for a response
 }
 
 // WatchNode returns an armed Watchdog. It ends the attempt by calling cancel with ErrNoResponse.
@@ -36,7 +36,7 @@ func (c *Cluster) WatchNode(ctx context.Context, n *Node, cancel context.CancelC
 	return w
 }
 
-// Arm starts to wait for the next answer.
+// Arm starts waiting for the next response.
 func (w *Watchdog) Arm() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -44,7 +44,7 @@ func (w *Watchdog) Arm() {
 	w.timer.Reset(w.node.probeTimeout())
 }
 
-// Disarm stops waiting, because the answer has arrived.
+// Disarm stops waiting, because the response has arrived.
 func (w *Watchdog) Disarm() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -59,7 +59,7 @@ func (w *Watchdog) Stop() {
 	w.probes.Wait()
 }
 
-// onTimeout probes the node when there was no answer in time.
+// onTimeout probes the node when a response is overdue.
 func (w *Watchdog) onTimeout() {
 	w.mu.Lock()
 	armed := w.armed && w.ctx.Err() == nil
@@ -70,13 +70,15 @@ func (w *Watchdog) onTimeout() {
 	if !armed {
 		return
 	}
+
 	defer w.probes.Done()
-	answers := w.cluster.probe(w.ctx, w.node)
+	alive := w.cluster.probe(w.ctx, w.node)
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	switch {
-	case !w.armed: // the answer has arrived during the probe
-	case answers:
+	case !w.armed: // the response arrived during the probe
+	case alive:
 		w.timer.Reset(w.node.probeTimeout())
 	default:
 		if w.ctx.Err() == nil {
@@ -100,6 +102,7 @@ func (c *Cluster) probe(ctx context.Context, n *Node) bool {
 		n.mu.Unlock()
 		return false
 	}
+
 	p := n.runningProbe
 	if p == nil {
 		p = &nodeProbe{done: make(chan struct{})}
@@ -111,12 +114,14 @@ func (c *Cluster) probe(ctx context.Context, n *Node) bool {
 				// Each user's idle watch stream has a watchdog, so keep the result for a tick.
 				_ = notify.Pause(c.ctx, c.cfg.AttemptTimeout/ticksPerAttempt)
 			}
+
 			n.mu.Lock()
 			n.runningProbe = nil
 			n.mu.Unlock()
 		})
 	}
 	n.mu.Unlock()
+
 	select {
 	case <-p.done:
 		return p.alive
@@ -125,8 +130,8 @@ func (c *Cluster) probe(ctx context.Context, n *Node) bool {
 	}
 }
 
-// checkAlive reports whether the node answers a health check, or sends anything else meanwhile: on a busy connection,
-// the answer waits behind those of all other streams.
+// checkAlive reports whether the node responds to a health check, or sends anything else in the meantime: on a busy
+// connection, the response is queued behind those of all other streams.
 func (c *Cluster) checkAlive(n *Node) bool {
 	ctx, cancel := context.WithTimeout(c.ctx, n.probeTimeout())
 	defer cancel()
@@ -144,5 +149,5 @@ func (c *Cluster) checkAlive(n *Node) bool {
 		return false
 	}
 	n.observeLatency(time.Since(began))
-	return true // any answer shows that the node is alive
+	return true // any response shows that the node is alive
 }
