@@ -23,11 +23,11 @@ type ReplicaDigest struct {
 	Index, StateHash uint64
 }
 
-// AwaitRevision waits until all writes up to a revision are applied, including those of prepared transactions. It returns
-// an error if ctx ends first.
+// AwaitRevision waits until all writes up to rev are applied, including the writes of prepared transactions. It returns an
+// error if ctx is done first.
 func (f *FSM) AwaitRevision(ctx context.Context, rev uint64) error {
 	for {
-		// Load the index before the revision. If an entry is applied in between, WaitApplied returns at once.
+		// Load the index before the revision. If an entry is applied in between, WaitApplied returns immediately.
 		index := f.store.AppliedIndex()
 		if f.store.Revision() >= rev {
 			return f.intents.AwaitConflicting(ctx, conflict.Everything(), rev)
@@ -70,20 +70,21 @@ func (f *FSM) SlotsDigest(ctx context.Context, rev uint64, slots *slot.Set, page
 
 // hasSlotDataAt reports whether the shard has the data of some slots at a revision.
 func (f *FSM) hasSlotDataAt(slots *slot.Set, rev uint64) bool {
-	own, foreign := f.store.State().Slots, f.UnownedSlots()
-	if own == nil || (own.Len() == 0 && len(foreign) == 0) {
-		// If own is nil, the shard has never owned slots. Otherwise the cluster is closed for a restore: the shard owns no
-		// slots for now, and has the imported keys.
-		return own != nil
+	owned, unowned := f.store.State().Slots, f.UnownedSlots()
+	if owned == nil || (owned.Len() == 0 && len(unowned) == 0) {
+		// If owned is nil, the shard has never owned slots. Otherwise the cluster is closed for a restore: the shard owns no slots
+		// for now, and has the imported keys.
+		return owned != nil
 	}
-	rest := *slots
-	rest.Subtract(own)
-	for _, x := range foreign {
+
+	missing := *slots
+	missing.Subtract(owned)
+	for _, x := range unowned {
 		if x.Move == 0 && x.PurgedBelow == nil && x.UpTo >= rev {
-			rest.Subtract((*slot.Set)(x.Slots))
+			missing.Subtract((*slot.Set)(x.Slots))
 		}
 	}
-	return rest.Len() == 0
+	return missing.Len() == 0
 }
 
 // hash returns a hash of the digest.

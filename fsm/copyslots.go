@@ -19,14 +19,16 @@ import (
 // MaxPurgeKeys is the maximum number of keys that one PurgeSlots reads.
 const MaxPurgeKeys = 10_000
 
-// copySlots writes one piece of the data in slots that another shard is about to hand over. The data is not visible here
+// copySlots writes one piece of the data in slots that another shard is about to transfer. The data is not visible here
 // before takeSlots.
 //
 // The outcome is AttemptEnded if this is not the next piece. It is Blocked if the move cannot begin, because the shard
 // has data in these slots from an earlier move, and can neither continue from there nor overwrite it.
 func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 	x := &r.fsm.unowned
-	f, slots, code := x.recordOfMove(op.Move), new(slot.Set), OK
+	f := x.recordOfMove(op.Move)
+	slots := new(slot.Set)
+	code := OK
 	switch {
 	case f != nil && op.Piece == f.pb.Pieces+1:
 		slots = f.slots()
@@ -35,6 +37,7 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 	default:
 		slots, code = r.checkNewMove(op)
 	}
+
 	if code == OK && !r.validPiece(op, slots) {
 		code = Invalid
 	}
@@ -42,12 +45,14 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 	if code != OK {
 		return nil
 	}
+
 	switch {
 	case f == nil && op.Overwrite:
 		f = x.beginOverwrite(op.Move, slots)
 	case f == nil:
 		f = x.beginMove(op.Move, slots)
 	}
+
 	pb := proto.CloneOf(f.pb)
 	for _, v := range op.Versions {
 		// Skip what the shard already had when the slots left. It may have forgotten that a key was deleted at that time,
@@ -68,12 +73,16 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 			return err
 		}
 	}
-	pb.Pieces, pb.Cursor, pb.UpTo = op.Piece, bytes.Clone(op.Cursor), max(pb.UpTo, op.UpTo)
+
+	pb.Pieces = op.Piece
+	pb.Cursor = bytes.Clone(op.Cursor)
+	pb.UpTo = max(pb.UpTo, op.UpTo)
 	pb.DedupeFloor, pb.CompactedRevision = max(pb.DedupeFloor, op.DedupeFloor), max(pb.CompactedRevision, op.CompactedRevision)
 	x.updateRecord(f, pb)
 	if op.ReplaceRecords {
 		x.takeStagedPieces(op.Move)
 	}
+
 	o.Revision = r.rev
 	return x.stageRecords(op.Move, op.Piece, op.Records)
 }
@@ -89,9 +98,10 @@ func (r *applier) checkNewMove(op *logpb.CopySlots) (*slot.Set, Code) {
 	case slots.Intersects(r.fsm.intents.slotsGivenUp()):
 		return nil, Blocked // the shard may get them back
 	}
+
 	for _, f := range r.fsm.unowned.unownedRecords {
-		whole := f.pb.Move == 0 && f.pb.UpTo != 0 && len(f.pb.PurgedBelow) == 0
-		usable := whole && containsAll(f.slots(), slots)
+		complete := f.pb.Move == 0 && f.pb.UpTo != 0 && len(f.pb.PurgedBelow) == 0
+		usable := complete && containsAll(f.slots(), slots)
 		if op.Overwrite {
 			usable = CanOverwrite(f.pb, op.CompactedRevision)
 		}
@@ -121,8 +131,8 @@ func (x *unownedSlots) beginMove(move uint64, slots *slot.Set) *unownedRecord {
 // rely on the store having everything up to its revision.
 func (r *applier) validPiece(op *logpb.CopySlots, slots *slot.Set) bool {
 	for _, v := range op.Versions {
-		whole := v.Deleted || (v.CreateRevision > 0 && v.CreateRevision <= v.ModRevision && v.Version > 0)
-		if !validKey(v.Key) || !slots.Has(slot.Of(v.Key)) || v.ModRevision == 0 || v.ModRevision >= r.rev || !whole {
+		wellFormed := v.Deleted || (v.CreateRevision > 0 && v.CreateRevision <= v.ModRevision && v.Version > 0)
+		if !validKey(v.Key) || !slots.Has(slot.Of(v.Key)) || v.ModRevision == 0 || v.ModRevision >= r.rev || !wellFormed {
 			return false
 		}
 	}
@@ -166,11 +176,13 @@ func (r *applier) takeSlots(op *logpb.TakeSlots) error {
 	x, slots := &r.fsm.unowned, *r.fsm.slots
 	f := x.recordOfMove(op.Move)
 	taken := f.slotsToTake(op)
+
 	slots.Union(taken)
 	r.setSlots(slots, r.rev)
 	r.raiseDedupeFloor(f.pb.DedupeFloor)
 	r.raiseCompactedRevision(f.pb.CompactedRevision)
 	x.removeSlots(f, taken)
+
 	for _, s := range x.takeStagedPieces(op.Move) {
 		var piece logpb.CopySlots
 		if err := proto.Unmarshal(s.data, &piece); err != nil {
@@ -238,9 +250,9 @@ func (f *FSM) HasSlots(slots *slot.Set) bool {
 	if f.slots == nil {
 		return false
 	}
-	has := *f.slots
-	has.Union(f.intents.slotsGivenUp())
-	return containsAll(&has, slots)
+	held := *f.slots
+	held.Union(f.intents.slotsGivenUp())
+	return containsAll(&held, slots)
 }
 
 // clientRecord returns a client's dedupe records as a slot record.
@@ -258,46 +270,54 @@ func (r *applier) purgeSlots(op *logpb.PurgeSlots, o *Outcome) error {
 		// after the last change.
 		r.setSlots(*r.fsm.slots, r.rev)
 	}
+
 	if f := x.recordOfMove(op.Move); f != nil {
 		x.takeStagedPieces(op.Move)
 		pb := proto.CloneOf(f.pb)
-		pb.Move, pb.Pieces, pb.Cursor = 0, 0, nil
+		pb.Move = 0
+		pb.Pieces = 0
+		pb.Cursor = nil
 		x.updateRecord(f, pb)
 	}
-	due := r.purgeableRecords()
-	if op.Move != 0 || len(due) == 0 {
+
+	purgeable := r.purgeableRecords()
+	if op.Move != 0 || len(purgeable) == 0 {
 		return nil
 	}
+
 	limit := int(min(op.Limit, MaxPurgeKeys))
 	if limit == 0 {
 		limit = MaxPurgeKeys
 	}
 	slots := new(slot.Set)
-	for _, f := range due {
+	for _, f := range purgeable {
 		slots.Union(f.slots())
 	}
-	all, more, err := r.batch.Versions(due[0].pb.PurgedBelow, nil, limit)
+
+	versions, more, err := r.batch.Versions(purgeable[0].pb.PurgedBelow, nil, limit)
 	if err != nil {
 		return err
 	}
-	for i := range all {
-		if !slots.Has(slot.Of(all[i].Key)) {
+	for i := range versions {
+		if !slots.Has(slot.Of(versions[i].Key)) {
 			continue
 		}
-		if err := r.batch.Forget(all[i].Key); err != nil {
+		if err := r.batch.Forget(versions[i].Key); err != nil {
 			return err
 		}
 		o.DeletedCount++
 	}
-	for _, f := range due {
+
+	for _, f := range purgeable {
 		if !more {
 			x.removeSlots(f, f.slots())
 			continue
 		}
 		pb := proto.CloneOf(f.pb)
-		pb.PurgedBelow = append(all[len(all)-1].Key, 0)
+		pb.PurgedBelow = append(versions[len(versions)-1].Key, 0)
 		x.updateRecord(f, pb)
 	}
+
 	o.More = len(r.purgeableRecords()) > 0
 	return nil
 }

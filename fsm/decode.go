@@ -45,12 +45,14 @@ func (d *decoder) decode(data []byte) (*logpb.Entry, error) {
 	if d.readEntry(body) {
 		return &d.entry, nil
 	}
+
 	// Such entries are rare: they have revision ages, or are very large. The generated code decides whether they are valid.
 	d.release()
 	e := new(logpb.Entry)
 	if err := unmarshal(body, e); err != nil {
 		return nil, err
 	}
+
 	for _, g := range e.Groups {
 		for _, c := range g.Commands {
 			if op, ok := c.Op.(*logpb.Command_Prepare); ok {
@@ -117,10 +119,12 @@ func (d *decoder) readEntry(body []byte) bool {
 		default:
 			return false
 		}
+
 		if r.failed {
 			return false
 		}
 	}
+
 	e.Groups = d.groupList
 	return true
 }
@@ -145,10 +149,12 @@ func (d *decoder) readGroup(g *logpb.Group, body []byte) bool {
 		default:
 			return false
 		}
+
 		if r.failed {
 			return false
 		}
 	}
+
 	g.Commands = d.commandList[first:len(d.commandList):len(d.commandList)]
 	return true
 }
@@ -174,6 +180,7 @@ func (c *putCommand) read(body []byte) bool {
 		default:
 			return false
 		}
+
 		if r.failed {
 			return false
 		}
@@ -233,12 +240,12 @@ type slab[T any] struct {
 }
 
 func (s *slab[T]) allocate() *T {
-	chunk, at := s.used/slabChunkLength, s.used%slabChunkLength
+	chunk, offset := s.used/slabChunkLength, s.used%slabChunkLength
 	if chunk == len(s.chunks) {
 		s.chunks = append(s.chunks, make([]T, slabChunkLength))
 	}
 	s.used++
-	return &s.chunks[chunk][at]
+	return &s.chunks[chunk][offset]
 }
 
 func (s *slab[T]) reset() {

@@ -75,11 +75,13 @@ func DataHash(ctx context.Context, data PageReader, rev uint64, slots *slot.Set)
 	h := xxhash.New()
 	var head []byte
 	o := store.RangeOptions{Revision: rev, MaxBytes: digestPageBytes, Slots: slots}
+
 	for {
 		page, err := data.Range(ctx, o)
 		if err != nil {
 			return 0, 0, fmt.Errorf("hash data at %d: %w", rev, err)
 		}
+
 		for i := range page.Versions {
 			v := &page.Versions[i]
 			head = head[:0]
@@ -91,6 +93,7 @@ func DataHash(ctx context.Context, data PageReader, rev uint64, slots *slot.Set)
 				_, _ = h.Write(part) // a hash never fails
 			}
 		}
+
 		keys += uint64(len(page.Versions))
 		if !page.More {
 			return keys, h.Sum64(), nil

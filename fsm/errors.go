@@ -6,7 +6,7 @@ var (
 	// ErrFormat means that the data is not a log entry: it is too short, or has an unknown format.
 	ErrFormat = errors.New("not a log entry of a known format")
 
-	// ErrChecksum means that a log entry was damaged after it was written.
+	// ErrChecksum means that a log entry was corrupted after it was written.
 	ErrChecksum = errors.New("log entry is corrupt: checksum mismatch")
 
 	// ErrNewerVersion means that a log entry has an operation or a field that this version does not know.

@@ -106,6 +106,7 @@ func New(cfg Config) *FSM {
 	if cfg.DedupeRecords == 0 {
 		cfg.DedupeRecords = DefaultDedupeRecords
 	}
+
 	if cfg.OnPrepared == nil {
 		cfg.OnPrepared = func() {}
 	}
@@ -130,6 +131,7 @@ func New(cfg Config) *FSM {
 	if cfg.OnLockDelay == nil {
 		cfg.OnLockDelay = func(lock.Delay) {}
 	}
+
 	f := &FSM{
 		cfg:     cfg,
 		store:   cfg.Store,
@@ -137,6 +139,7 @@ func New(cfg Config) *FSM {
 		leases:  lock.NewLeases(cfg.Store.Records(store.Leases), cfg.Store.Records(store.AttachedKeys)),
 		locks:   lock.NewLocks(cfg.Store.Records(store.Locks)),
 	}
+
 	f.intents.blockReaders()
 	f.load()
 	f.intents.unblockReaders()
@@ -161,16 +164,19 @@ func (f *FSM) load() {
 	f.maxClosedRevision = s.MaxClosedRevision
 	f.dedupeFloor = s.DedupeFloor
 	f.compactedRevision = s.CompactedRevision
+
 	f.store.Dedupe().RaiseFloor(s.DedupeFloor)
 	f.recordsAtLastFloor = 0
 	f.wantedDedupeFloor.Store(0)
 	f.dedupeRecords.Store(int64(f.store.Dedupe().Len()))
+
 	if err := f.intents.load(f.store); err != nil {
 		f.fail(fmt.Errorf("load transactions: %w", err))
 	}
 	if f.intents.nonEmpty() || len(f.intents.finishedByAnchor) > 0 {
 		f.cfg.OnPrepared()
 	}
+
 	if err := errors.Join(f.leases.Load(), f.locks.Load()); err != nil {
 		f.fail(fmt.Errorf("load leases and locks: %w", err))
 	}
@@ -183,6 +189,7 @@ func (f *FSM) load() {
 	if err := f.unowned.load(f.store.Records(store.System)); err != nil {
 		f.fail(fmt.Errorf("load records of moving slots: %w", err))
 	}
+
 	if len(f.historyHolds.holdsByID) > 0 {
 		f.cfg.OnHistoryHold()
 	}
@@ -203,20 +210,22 @@ func (f *FSM) Apply(log *raft.Log) any {
 func (f *FSM) ApplyBatch(logs []*raft.Log) []any {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	t := f.metrics.beginBatch()
-	answers := make([]any, len(logs))
+
+	stats := f.metrics.beginBatch()
+	responses := make([]any, len(logs))
 	results := make([]Result, len(logs))
 	for i, log := range logs {
-		f.apply(log, &results[i], &t)
-		answers[i] = &results[i]
+		f.apply(log, &results[i], &stats)
+		responses[i] = &results[i]
 	}
+
 	f.updateDedupeFloor()
-	f.metrics.endBatch(&t, int(f.dedupeRecords.Load()))
-	return answers
+	f.metrics.endBatch(&stats, int(f.dedupeRecords.Load()))
+	return responses
 }
 
 // apply applies one log record. If that fails, it stops the state machine.
-func (f *FSM) apply(log *raft.Log, result *Result, t *batchStats) {
+func (f *FSM) apply(log *raft.Log, result *Result, stats *batchStats) {
 	if f.failure != nil {
 		result.Err = fmt.Errorf("%w: %w", ErrStopped, f.failure)
 		return
@@ -225,16 +234,18 @@ func (f *FSM) apply(log *raft.Log, result *Result, t *batchStats) {
 		result.Err = ErrAlreadyApplied
 		return
 	}
-	t.entries++
+
+	stats.entries++
 	var err error
 	switch log.Type {
 	case raft.LogCommand:
-		err = f.applyCommand(log, result, t)
+		err = f.applyCommand(log, result, stats)
 	case raft.LogConfiguration:
 		f.store.SetConfiguration(log.Index, log.Term, log.Data)
 	default:
 		f.store.Begin(log.Index, log.Term).Commit(0)
 	}
+
 	if err == nil && f.store.AppliedIndex() != log.Index {
 		err = f.store.Err() // Commit itself returns no error
 	}
@@ -245,7 +256,7 @@ func (f *FSM) apply(log *raft.Log, result *Result, t *batchStats) {
 }
 
 // applyCommand applies an entry with commands, unless the entry is void.
-func (f *FSM) applyCommand(log *raft.Log, result *Result, t *batchStats) error {
+func (f *FSM) applyCommand(log *raft.Log, result *Result, stats *batchStats) error {
 	e, err := f.decoder.decode(log.Data)
 	defer f.decoder.release()
 	if err != nil {
@@ -255,16 +266,18 @@ func (f *FSM) applyCommand(log *raft.Log, result *Result, t *batchStats) error {
 	if err != nil {
 		return err
 	}
+
 	switch {
 	case e.Term != log.Term:
 		result.Void = VoidOtherTerm
 	case e.BaseRevision <= f.store.Revision():
 		result.Void = VoidOldBase
 	default:
-		t.commands += commands
+		stats.commands += commands
 		return f.applyEntry(log, e, commands, result)
 	}
-	t.voidEntries[result.Void-1]++
+
+	stats.voidEntries[result.Void-1]++
 	f.store.Begin(log.Index, log.Term).Commit(0)
 	return nil
 }

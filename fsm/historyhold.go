@@ -13,7 +13,7 @@ import (
 )
 
 // MaxHistoryHolds limits the number of history holds in a shard. A hold remains for minutes after its client has died, and
-// longer if the leader changes often, because each leader starts to measure the time anew.
+// longer if the leader changes often, because each leader restarts the timer.
 const MaxHistoryHolds = 1024
 
 // holdKeyPrefix is the first byte of the keys of holds in store.System.
@@ -62,17 +62,19 @@ func (f *FSM) HistoryHolds() map[uint64]*logpb.HistoryHold {
 	return maps.Clone(f.historyHolds.holdsByID)
 }
 
-// OldestHeldRevision returns the revision below which the history may be dropped: the lowest one that is held, but at
-// most `at`.
-func (f *FSM) OldestHeldRevision(at uint64) uint64 { return f.historyHolds.lowestRevision(at) }
+// OldestHeldRevision returns the revision below which the history may be dropped: the lowest one that is held, but at most
+// maxRev.
+func (f *FSM) OldestHeldRevision(maxRev uint64) uint64 { return f.historyHolds.lowestRevision(maxRev) }
 
 // holdHistory begins, moves or ends a hold.
 func (r *applier) holdHistory(op *logpb.HoldHistory, o *Outcome) {
 	h := &r.fsm.historyHolds
 	key := string(binary.BigEndian.AppendUint64([]byte{holdKeyPrefix}, op.Id))
 	o.Code, o.Revision = OK, r.rev
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if op.TtlMs == 0 {
 		if op.Term == 0 || op.Term == r.term {
 			delete(h.holdsByID, op.Id)
@@ -80,18 +82,22 @@ func (r *applier) holdHistory(op *logpb.HoldHistory, o *Outcome) {
 		}
 		return
 	}
+
 	since := op.Since
 	if since == 0 {
 		since = r.rev
 	}
 	switch _, known := h.holdsByID[op.Id]; {
 	case since < r.fsm.compactedRevision:
-		o.Code, o.Revision, o.PrevRevision = HistoryGone, 0, r.fsm.compactedRevision
+		o.Code = HistoryGone
+		o.Revision = 0
+		o.PrevRevision = r.fsm.compactedRevision
 		return
 	case !known && len(h.holdsByID) >= MaxHistoryHolds:
 		o.Code, o.Revision = LimitReached, 0
 		return
 	}
+
 	hold := &logpb.HistoryHold{Since: since, TtlMs: op.TtlMs}
 	data, err := hold.MarshalVT()
 	if err != nil {

@@ -23,6 +23,7 @@ type historySize struct{ revision, bytes uint64 }
 func (t *historySizes) add(revision, bytes uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	t.sampleDistance = max(t.sampleDistance, minSampleDistance)
 	if n := len(t.samples); n > 0 && bytes-t.samples[n-1].bytes < t.sampleDistance {
 		return
@@ -31,12 +32,13 @@ func (t *historySizes) add(revision, bytes uint64) {
 	if len(t.samples) <= maxSamples {
 		return
 	}
+
 	t.sampleDistance *= 2
-	some := t.samples[:0]
+	kept := t.samples[:0]
 	for i := 0; i < len(t.samples); i += 2 {
-		some = append(some, t.samples[i])
+		kept = append(kept, t.samples[i])
 	}
-	t.samples = some
+	t.samples = kept
 }
 
 // bytesSince returns how many of the total bytes were replaced after a revision, with an error of up to one step.

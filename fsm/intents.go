@@ -28,7 +28,7 @@ const (
 	// range.
 	maxIntentRanges = 1024
 	// maxFinishedAttempts limits the finished attempts that are remembered for one anchor while older attempts may
-	// still run. If there are more, all attempts in the older half are refused.
+	// still run. If there are more, all attempts in the older half are rejected.
 	maxFinishedAttempts = 16 << 10
 )
 
@@ -85,19 +85,26 @@ func (x *Intents) unblockReaders() {
 // load replaces everything with the records in the store, between blockReaders and unblockReaders. If an intent still
 // exists in the new state, the callers that wait for it continue to wait.
 func (x *Intents) load(st *store.Store) error {
-	before := x.intentsByID
-	x.intentsByID, x.decisions, x.anchors = make(map[TxnID]*intent), make(map[TxnID]*logpb.Decision), make(map[uint32]*anchor)
+	previous := x.intentsByID
+	x.intentsByID = make(map[TxnID]*intent)
+	x.decisions = make(map[TxnID]*logpb.Decision)
+	x.anchors = make(map[uint32]*anchor)
 	x.finishedByAnchor = make(map[uint32]FinishedAttempts)
-	x.accesses, x.intentBytes, x.newlyResolved, x.changedAnchors = conflict.Table[*intent]{}, 0, nil, nil
+	x.accesses = conflict.Table[*intent]{}
+	x.intentBytes = 0
+	x.newlyResolved = nil
+	x.changedAnchors = nil
+
 	defer func() {
-		for id, in := range before { // any order: each is independent
-			if now := x.intentsByID[id]; now != nil {
-				now.done = in.done
+		for id, in := range previous { // any order: each is independent
+			if reloaded := x.intentsByID[id]; reloaded != nil {
+				reloaded.done = in.done
 			} else {
 				close(in.done)
 			}
 		}
 	}()
+
 	err := st.Records(store.Intents).Each(func(key string, value []byte) error {
 		switch key[0] {
 		case anchorKeyPrefix:
@@ -111,12 +118,14 @@ func (x *Intents) load(st *store.Store) error {
 			}
 			x.anchors[pb.Shard] = a
 			x.updateFinished(&pb)
+
 		case intentKeyPrefix:
 			pb := new(logpb.Intent)
 			if err := proto.Unmarshal(value, pb); err != nil {
 				return fmt.Errorf("record of an intent: %w", err)
 			}
 			x.add(newIntent(pb, len(value)))
+
 		default:
 			return fmt.Errorf("%w: record %q", ErrMalformed, key)
 		}
@@ -125,6 +134,7 @@ func (x *Intents) load(st *store.Store) error {
 	if err != nil {
 		return err
 	}
+
 	return st.Records(store.Decisions).Each(func(_ string, value []byte) error {
 		pb := new(logpb.Decision)
 		if err := proto.Unmarshal(value, pb); err != nil {
@@ -155,57 +165,59 @@ func AccessesOf(op *logpb.Txn) []conflict.Access {
 	return AppendTxnAccesses(make([]conflict.Access, 0, len(op.Compares)+len(op.Then)+len(op.Otherwise)+len(op.Reads)), op)
 }
 
-// AppendTxnAccesses appends AccessesOf(op) to all.
-func AppendTxnAccesses(all []conflict.Access, op *logpb.Txn) []conflict.Access {
+// AppendTxnAccesses appends AccessesOf(op) to dst.
+func AppendTxnAccesses(dst []conflict.Access, op *logpb.Txn) []conflict.Access {
 	for _, c := range op.Compares {
 		if u, ok := c.Target.(*logpb.Compare_Unchanged); ok {
-			all = append(all, conflict.Range(c.Key, u.Unchanged.GetEnd(), false))
+			dst = append(dst, conflict.Range(c.Key, u.Unchanged.GetEnd(), false))
 		} else {
-			all = append(all, conflict.Key(c.Key, false))
+			dst = append(dst, conflict.Key(c.Key, false))
 		}
 	}
 	for _, f := range op.Fences {
-		all = append(all, conflict.Lock(f.Name, false))
+		dst = append(dst, conflict.Lock(f.Name, false))
 	}
+
 	for _, r := range op.Reads {
 		if r.Range != nil {
-			all = append(all, conflict.Range(r.Range.Start, r.Range.End, false))
+			dst = append(dst, conflict.Range(r.Range.Start, r.Range.End, false))
 		} else {
-			all = append(all, conflict.Key(r.Key, false))
+			dst = append(dst, conflict.Key(r.Key, false))
 		}
 	}
+
 	for _, writes := range [][]*logpb.Write{op.Then, op.Otherwise} {
 		for _, w := range writes {
 			if d, ok := w.Op.(*logpb.Write_DeleteRange); ok {
-				all = append(all, conflict.Range(d.DeleteRange.GetStart(), d.DeleteRange.GetEnd(), true))
+				dst = append(dst, conflict.Range(d.DeleteRange.GetStart(), d.DeleteRange.GetEnd(), true))
 			} else {
-				all = append(all, conflict.Key(writtenKey(w), true))
+				dst = append(dst, conflict.Key(writtenKey(w), true))
 			}
 			if lease := w.GetPut().GetLease(); lease != 0 {
-				all = append(all, conflict.Lease(lease, false))
+				dst = append(dst, conflict.Lease(lease, false))
 			}
 		}
 	}
-	return all
+	return dst
 }
 
-// AppendAccesses appends the accesses of a command to all.
-func AppendAccesses(all []conflict.Access, c *logpb.Command) []conflict.Access {
+// AppendAccesses appends the accesses of a command to dst.
+func AppendAccesses(dst []conflict.Access, c *logpb.Command) []conflict.Access {
 	switch op := c.Op.(type) {
 	case *logpb.Command_Put:
-		return append(all, conflict.Key(op.Put.Key, true))
+		return append(dst, conflict.Key(op.Put.Key, true))
 	case *logpb.Command_Delete:
-		return append(all, conflict.Key(op.Delete.Key, true))
+		return append(dst, conflict.Key(op.Delete.Key, true))
 	case *logpb.Command_DeleteRange:
-		return append(all, conflict.Range(op.DeleteRange.Start, op.DeleteRange.End, true))
+		return append(dst, conflict.Range(op.DeleteRange.Start, op.DeleteRange.End, true))
 	case *logpb.Command_Txn:
-		return AppendTxnAccesses(all, op.Txn)
+		return AppendTxnAccesses(dst, op.Txn)
 	case *logpb.Command_Lock:
 		if op.Lock.GetRelease() != nil {
-			return append(all, conflict.Lock(op.Lock.Name, true))
+			return append(dst, conflict.Lock(op.Lock.Name, true))
 		}
 	}
-	return all
+	return dst
 }
 
 // add adds an intent. The caller holds x.mu.
@@ -241,26 +253,26 @@ func (x *Intents) hasRangeAccess() bool {
 
 // slotsGivenUp returns the slots that the shard has given up, but may still get back.
 func (x *Intents) slotsGivenUp() *slot.Set {
-	all := new(slot.Set)
+	slots := new(slot.Set)
 	for _, in := range x.intentsByID { // any order: each is independent
 		if in.slots != nil && !in.resolved {
-			all.Union(in.slots)
+			slots.Union(in.slots)
 		}
 	}
-	return all
+	return slots
 }
 
 // SlotsGivenUp returns the slots that the shard has given up in a move that is not resolved. It is safe for concurrent use.
 func (x *Intents) SlotsGivenUp() *slot.Set {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	all := new(slot.Set)
+	slots := new(slot.Set)
 	for _, in := range x.intentsByID { // any order: each is independent
 		if in.slots != nil {
-			all.Union(in.slots)
+			slots.Union(in.slots)
 		}
 	}
-	return all
+	return slots
 }
 
 // updateFinished updates x.finishedByAnchor from the record of an anchor. The caller holds x.mu.
@@ -296,12 +308,12 @@ func (x *Intents) exceedsLimits(in *intent) bool {
 }
 
 // conflicts reports whether an intent conflicts with one of the accesses (ARCHITECTURE, invariant 14).
-func (x *Intents) conflicts(all ...conflict.Access) bool {
+func (x *Intents) conflicts(accesses ...conflict.Access) bool {
 	if !x.nonEmpty() {
 		return false
 	}
-	for _, l := range all {
-		if !x.accesses.Conflicts(l, func(in *intent) bool { return in.resolved }) {
+	for _, access := range accesses {
+		if !x.accesses.Conflicts(access, func(in *intent) bool { return in.resolved }) {
 			return true
 		}
 	}
@@ -413,15 +425,15 @@ func (in *intent) info() IntentInfo {
 
 // Conflicting returns the intents that conflict with one of the accesses and were prepared at or below revision upTo. If
 // upTo is 0, the revision does not matter.
-func (x *Intents) Conflicting(all []conflict.Access, upTo uint64) []IntentInfo {
+func (x *Intents) Conflicting(accesses []conflict.Access, upTo uint64) []IntentInfo {
 	if x.count.Load() == 0 {
 		return nil
 	}
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	found := make(map[TxnID]*intent)
-	for _, l := range all {
-		x.accesses.Conflicts(l, func(in *intent) bool {
+	for _, access := range accesses {
+		x.accesses.Conflicts(access, func(in *intent) bool {
 			if upTo == 0 || in.pb.Revision <= upTo {
 				found[in.id] = in
 			}
@@ -432,14 +444,14 @@ func (x *Intents) Conflicting(all []conflict.Access, upTo uint64) []IntentInfo {
 }
 
 // HasConflict reports whether Conflicting would return any intent.
-func (x *Intents) HasConflict(all []conflict.Access, upTo uint64) bool {
+func (x *Intents) HasConflict(accesses []conflict.Access, upTo uint64) bool {
 	if x.count.Load() == 0 {
 		return false
 	}
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	preparedLater := func(in *intent) bool { return upTo != 0 && in.pb.Revision > upTo }
-	return slices.ContainsFunc(all, func(a conflict.Access) bool { return !x.accesses.Conflicts(a, preparedLater) })
+	return slices.ContainsFunc(accesses, func(a conflict.Access) bool { return !x.accesses.Conflicts(a, preparedLater) })
 }
 
 // All returns all intents.
@@ -453,31 +465,31 @@ func (x *Intents) All() []IntentInfo {
 }
 
 // Unresolved returns all intents, and a channel that is closed when one of them is resolved.
-func (x *Intents) Unresolved() (all []IntentInfo, resolved <-chan struct{}) {
+func (x *Intents) Unresolved() (intents []IntentInfo, resolved <-chan struct{}) {
 	resolved = x.anyResolved.Wait() // get the channel first, to miss no notification
 	return x.All(), resolved
 }
 
 // sortedByRevision returns intents in the order of their revisions.
-func sortedByRevision[K comparable](all map[K]*intent) []IntentInfo {
-	sorted := make([]IntentInfo, 0, len(all))
-	for _, in := range all { // any order: they are sorted below
+func sortedByRevision[K comparable](intents map[K]*intent) []IntentInfo {
+	sorted := make([]IntentInfo, 0, len(intents))
+	for _, in := range intents { // any order: they are sorted below
 		sorted = append(sorted, in.info())
 	}
 	slices.SortFunc(sorted, func(a, b IntentInfo) int { return cmp.Compare(a.Revision, b.Revision) })
 	return sorted
 }
 
-// CompleteRevision returns the revision up to which all writes are applied, including those of prepared transactions. The
-// caller must know that all other writes up to revision `at` are applied. If an intent makes the result lower than
-// `at`, more is closed when that intent is resolved.
-func (x *Intents) CompleteRevision(at uint64) (rev uint64, more <-chan struct{}) {
+// CompleteRevision returns the revision up to which all writes are applied, including the writes of prepared transactions.
+// The caller must know that all other writes up to revision `applied` are applied. If an intent makes the result lower
+// than that, more is closed when the intent is resolved.
+func (x *Intents) CompleteRevision(applied uint64) (rev uint64, more <-chan struct{}) {
 	if x.count.Load() == 0 {
-		return at, nil
+		return applied, nil
 	}
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	rev = at
+	rev = applied
 	for _, in := range x.intentsByID { // any order: the result is the minimum
 		if in.slots == nil && in.pb.Revision < rev {
 			rev, more = in.pb.Revision, in.done
@@ -501,8 +513,8 @@ func (x *Intents) lowestRevision(limit uint64) uint64 {
 }
 
 // AwaitConflicting waits until the intents that Conflicting returns now are resolved. It returns an error if ctx ends first.
-func (x *Intents) AwaitConflicting(ctx context.Context, all []conflict.Access, upTo uint64) error {
-	for _, p := range x.Conflicting(all, upTo) {
+func (x *Intents) AwaitConflicting(ctx context.Context, accesses []conflict.Access, upTo uint64) error {
+	for _, p := range x.Conflicting(accesses, upTo) {
 		select {
 		case <-p.Done:
 		case <-ctx.Done():
@@ -525,10 +537,10 @@ func (x *Intents) Decision(id TxnID) (*logpb.Decision, bool) {
 func (x *Intents) Decisions() []*logpb.Decision {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	all := make([]*logpb.Decision, 0, len(x.decisions))
+	decisions := make([]*logpb.Decision, 0, len(x.decisions))
 	for _, d := range x.decisions { // any order: they are sorted below
-		all = append(all, d)
+		decisions = append(decisions, d)
 	}
-	slices.SortFunc(all, func(a, b *logpb.Decision) int { return cmp.Compare(a.Revision, b.Revision) })
-	return all
+	slices.SortFunc(decisions, func(a, b *logpb.Decision) int { return cmp.Compare(a.Revision, b.Revision) })
+	return decisions
 }

@@ -15,7 +15,7 @@ const MaxLeaseDropKeys = 1000
 type LeaseRevoke struct{ Lease uint64 }
 
 // LeaseExpire ends leases that were not renewed in time, as measured by the leader of a term. In another term it has no
-// effect, because each leader starts to measure anew.
+// effect, because each leader restarts the timers.
 type LeaseExpire struct {
 	Leases         []uint64
 	Term           uint64
@@ -41,9 +41,9 @@ func revokeOf(op *logpb.LeaseEnd) (e LeaseRevoke, ok bool) {
 	return LeaseRevoke{op.Leases[0]}, true
 }
 
-// clientLeaseSlot returns the slot to which the dedupe record of a client's command belongs. ofClient is false for
+// clientLeaseSlot returns the slot to which the dedupe record of a client's command belongs. fromClient is false for
 // commands that leaders propose on their own. These need no record.
-func clientLeaseSlot(op *logpb.LeaseOp) (at uint16, ofClient bool) {
+func clientLeaseSlot(op *logpb.LeaseOp) (recordSlot uint16, fromClient bool) {
 	switch o := op.Op.(type) {
 	case *logpb.LeaseOp_Grant:
 		return uint16(o.Grant.Slot), true
@@ -59,16 +59,20 @@ func clientLeaseSlot(op *logpb.LeaseOp) (at uint16, ofClient bool) {
 func (r *applier) applyLeaseOp(op *logpb.LeaseOp, o *Outcome) error {
 	leases := r.fsm.leases
 	o.Code, o.Revision = OK, r.rev
+
 	switch op := op.Op.(type) {
 	case *logpb.LeaseOp_Grant:
 		r.grantLease(op.Grant, o)
+
 	case *logpb.LeaseOp_End:
 		expired := op.End.Term != 0
 		if expired && (op.End.Term != r.term || op.End.Layout != r.fsm.layoutRevision) {
-			o.Code = AttemptEnded // another leader measures now, or this one has started anew
+			// The leader has changed, or has restarted its timers.
+			o.Code = AttemptEnded
 			return nil
 		}
 		r.endLeases(op.End.Leases, expired, o)
+
 	case *logpb.LeaseOp_RegisterSlot:
 		switch {
 		case !r.ownsSlot(slot.OfLease(op.RegisterSlot.Lease)):
@@ -76,6 +80,7 @@ func (r *applier) applyLeaseOp(op *logpb.LeaseOp, o *Outcome) error {
 		case op.RegisterSlot.Slot >= slot.Count || !leases.RecordSlot(op.RegisterSlot.Lease, uint16(op.RegisterSlot.Slot)):
 			o.Code = LeaseNotFound
 		}
+
 	case *logpb.LeaseOp_Attach:
 		switch s := op.Attach.Slot; {
 		case op.Attach.Term != r.term || s >= slot.Count:
@@ -85,14 +90,18 @@ func (r *applier) applyLeaseOp(op *logpb.LeaseOp, o *Outcome) error {
 		default:
 			leases.AddAttachment(op.Attach.Lease, uint16(s), op.Attach.Owner)
 		}
+
 	case *logpb.LeaseOp_Drop:
 		return r.dropLeases(op.Drop, o)
+
 	case *logpb.LeaseOp_Forget:
 		for _, id := range op.Forget.Leases {
 			leases.RemoveEnded(id)
 		}
+
 	case *logpb.LeaseOp_Checkpoint:
 		r.checkpointLeases(op.Checkpoint, o)
+
 	case *logpb.LeaseOp_DiscardCheckpoints:
 		leases.ClearCheckpoints(slot.FullSet())
 	}
@@ -197,17 +206,20 @@ func (r *applier) dropLeases(op *logpb.LeaseDrop, o *Outcome) error {
 	if limit == 0 || limit > MaxLeaseDropKeys {
 		limit = MaxLeaseDropKeys
 	}
-	for _, at := range op.Slots {
-		s := uint16(at.Slot)
-		if at.Slot >= slot.Count || !r.ownsSlot(s) {
+
+	for _, attachment := range op.Slots {
+		s := uint16(attachment.Slot)
+		if attachment.Slot >= slot.Count || !r.ownsSlot(s) {
 			continue
 		}
-		r.fsm.leases.CloseAttachment(at.Lease, s)
-		if r.fsm.intents.conflicts(conflict.Lease(at.Lease, true)) {
+
+		r.fsm.leases.CloseAttachment(attachment.Lease, s)
+		if r.fsm.intents.conflicts(conflict.Lease(attachment.Lease, true)) {
 			o.More = true // the transaction may attach a key
 			continue
 		}
-		keys, more := r.fsm.leases.KeysInSlot(at.Lease, s, limit-int(o.DeletedCount))
+
+		keys, more := r.fsm.leases.KeysInSlot(attachment.Lease, s, limit-int(o.DeletedCount))
 		for _, key := range keys {
 			if r.fsm.intents.conflicts(conflict.Key(key, true)) {
 				more = true
@@ -218,11 +230,12 @@ func (r *applier) dropLeases(op *logpb.LeaseDrop, o *Outcome) error {
 			}
 			o.DeletedCount++
 		}
+
 		if more {
 			o.More = true
 			continue
 		}
-		r.fsm.leases.DropAttachment(at.Lease, s)
+		r.fsm.leases.DropAttachment(attachment.Lease, s)
 	}
 	return nil
 }
@@ -272,11 +285,11 @@ func (r *applier) checkFences(fences []*logpb.Fence, o *Outcome) bool {
 
 // CheckFences returns OK if all required locks are held. It returns LockNotHeld if a ticket still waits for its lock, and
 // Fenced if a lock is not held with the token and never will be again.
-func CheckFences(all *lock.Locks, fences []*logpb.Fence) Code {
+func CheckFences(locks *lock.Locks, fences []*logpb.Fence) Code {
 	for _, f := range fences {
-		held, waits := all.TicketStatus(string(f.Name), f.Token)
+		held, waiting := locks.TicketStatus(string(f.Name), f.Token)
 		switch {
-		case waits:
+		case waiting:
 			return LockNotHeld
 		case !held:
 			return Fenced
@@ -291,7 +304,8 @@ func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) {
 		o.Code = Invalid
 		return
 	}
-	all, name := r.fsm.locks, string(op.Name)
+
+	locks, name := r.fsm.locks, string(op.Name)
 	o.Code, o.Revision = OK, r.rev
 	found := true
 	switch op := op.Op.(type) {
@@ -304,10 +318,11 @@ func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) {
 		}
 		found = r.releaseLock(name, op.Release, o)
 	case *logpb.LockOp_Update:
-		found = all.Update(name, op.Update)
+		found = locks.Update(name, op.Update)
 	case *logpb.LockOp_EndDelay:
-		found = all.EndDelay(name, op.EndDelay)
+		found = locks.EndDelay(name, op.EndDelay)
 	}
+
 	if !found {
 		o.Code = LockNotHeld
 	}
@@ -316,41 +331,44 @@ func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) {
 // releaseLock releases a lock, and ends the lease that was granted together with it. A forced release does not end the
 // lease: its client still renews it, and would believe that it has expired.
 func (r *applier) releaseLock(name string, op *logpb.LockRelease, o *Outcome) (found bool) {
-	own := r.fsm.locks.LeaseGrantedWithTicket(name, op.Token)
+	ticketLease := r.fsm.locks.LeaseGrantedWithTicket(name, op.Token)
 	found, released := r.fsm.locks.Release(name, op)
 	o.DeletedCount = uint32(released)
 	kept := op.Force || r.fsm.locks.LeaseGrantedWithTicket(name, op.Token) != 0 // the lock may be held several times with this lease
-	if own != 0 && !kept && !r.holdsFencedLock(own) {
-		r.endLease(own, false)
+	if ticketLease != 0 && !kept && !r.holdsFencedLock(ticketLease) {
+		r.endLease(ticketLease, false)
 	}
 	return found
 }
 
 // acquireLock adds a ticket to the queue of a lock. If the command has a TTL, it first grants a lease for the ticket.
 func (r *applier) acquireLock(name string, op *logpb.LockAcquire, o *Outcome) {
-	ownerSlot, own := slot.Of([]byte(name)), op.TtlMs != 0
-	if own {
+	ownerSlot, grantsLease := slot.Of([]byte(name)), op.TtlMs != 0
+	if grantsLease {
 		id, ok := r.fsm.leases.Grant(ownerSlot, &logpb.Lease{TtlMs: op.TtlMs, Revision: r.rev, Owner: op.LeaseOwner}, r.term)
 		if !ok {
 			o.Code = LimitReached
 			return
 		}
-		op.Lease = id // nobody else reads the decoded entry
+		op.Lease = id // the applier is the only reader of the decoded entry
 	}
+
 	if slot.OfLease(op.Lease) != ownerSlot || !r.fsm.leases.IsLive(op.Lease) {
 		o.Code = LeaseNotFound
 		return
 	}
+
 	token, verdict := r.fsm.locks.Acquire(name, op, r.rev)
 	o.Token = token
 	switch {
-	case !own:
+	case !grantsLease:
 	case token == 0:
 		r.fsm.leases.End(op.Lease)
 	default:
 		o.Lease = op.Lease
 		r.fsm.cfg.OnLeaseGranted(op.Lease, op.TtlMs)
 	}
+
 	switch verdict {
 	case lock.Waiting:
 		o.Code = TicketWaiting

@@ -17,7 +17,7 @@ import (
 //   - The copy deletes the leftovers that no longer exist; see DeleteLeftovers.
 //
 // The history between the leftovers and the copy is then incomplete. It cannot be read, because takeSlots raises the
-// compacted revision to that of the copy.
+// compacted revision to the copy's revision.
 
 // CanOverwrite reports whether a copy of all keys as of revision since may overwrite the leftovers of a record.
 func CanOverwrite(f *logpb.ForeignSlots, since uint64) bool {
@@ -52,7 +52,8 @@ func (f *FSM) DeleteLeftovers(ctx context.Context, state *logpb.ForeignSlots, pa
 	if !state.Leftovers {
 		return page, nil
 	}
-	own, err := f.store.Range(ctx, store.RangeOptions{
+
+	leftovers, err := f.store.Range(ctx, store.RangeOptions{
 		Start:    page.Start,
 		End:      page.Next,
 		Limit:    limit,
@@ -63,13 +64,15 @@ func (f *FSM) DeleteLeftovers(ctx context.Context, state *logpb.ForeignSlots, pa
 	if err != nil {
 		return KeyPage{}, fmt.Errorf("read the leftovers of an earlier move: %w", err)
 	}
+
 	byKey := func(v *logpb.Version, key []byte) int { return bytes.Compare(v.Key, key) }
-	if own.More {
-		n, _ := slices.BinarySearchFunc(page.Versions, own.Next, byKey)
-		page.Versions, page.Next = page.Versions[:n], own.Next
+	if leftovers.More {
+		n, _ := slices.BinarySearchFunc(page.Versions, leftovers.Next, byKey)
+		page.Versions, page.Next = page.Versions[:n], leftovers.Next
 	}
+
 	var deletions []*logpb.Version
-	for _, old := range own.Versions {
+	for _, old := range leftovers.Versions {
 		if _, exists := slices.BinarySearchFunc(page.Versions, old.Key, byKey); !exists {
 			// The history at Since is readable, so stay below it. That is impossible only if the key was really deleted at Since.
 			deletions = append(deletions, &logpb.Version{Key: old.Key, ModRevision: max(old.ModRevision+1, page.Since-1), Deleted: true})

@@ -23,6 +23,7 @@ const (
 func (r *applier) settleMemo(op *logpb.Settle, o *Outcome) {
 	table := r.fsm.store.Dedupe()
 	record, verdict := table.Lookup(op.ClientId, MemoSeq)
+
 	switch {
 	case !r.fsm.slots.Has(uint16(op.Slot)):
 		o.Code = WrongShard
@@ -45,6 +46,7 @@ func (r *applier) settleMemo(op *logpb.Settle, o *Outcome) {
 		}
 		table.Put(op.ClientId, record)
 	}
+
 	*o = Outcome{Code: OK, Revision: record.FirstRev, Lease: record.Revision, Token: record.PrevLeaseOrToken}
 }
 

@@ -43,6 +43,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Name: "kvd_fsm_batch_commands", Help: "Commands per batch of log entries.",
 			Buckets: prometheus.ExponentialBuckets(1, 4, 9)}, shard),
 	}
+
 	reg.MustRegister(m.entries, m.commands, m.txns, m.voidEntries, m.violations, m.dedupeRecords, m.applySeconds, m.batchCommands)
 	return m
 }

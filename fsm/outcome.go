@@ -25,7 +25,7 @@ type VoidReason uint8
 const (
 	// NotVoid: the entry was applied.
 	NotVoid VoidReason = iota
-	// VoidOtherTerm: the entry was logged in another term than that of its proposer.
+	// VoidOtherTerm: the entry was logged in a different term than it was proposed in.
 	VoidOtherTerm
 	// VoidOldBase: a revision at or above the entry's base was applied before it.
 	VoidOldBase
@@ -116,6 +116,7 @@ func (c Code) String() string {
 		NotInteger:      "NotInteger",
 		Overflow:        "Overflow",
 	}
+
 	if int(c) < len(names) && names[c] != "" {
 		return names[c]
 	}
@@ -139,8 +140,8 @@ type Outcome struct {
 	// NextKey is the key at which a DeleteRange with More continues. It is nil in a repeated outcome: the client then starts
 	// again, and finds the same remaining keys.
 	NextKey []byte
-	// RangeCounts are the results of a Prepare: for each range whose count is compared over several shards, the number
-	// of keys in this shard.
+	// RangeCounts are the results of a Prepare: for each range with a cross-shard count comparison, the number of keys in this
+	// shard.
 	RangeCounts []uint64
 	// DeletedCount is the number of deleted keys, or of released tickets of a lock.
 	DeletedCount uint32
@@ -211,9 +212,12 @@ func outcomeOf(r dedupe.Record, c *logpb.Command) Outcome {
 		More:         r.Code&moreFlag != 0,
 		Repeated:     true,
 	}
+
 	switch op := c.GetOp().(type) {
 	case nil:
-		o.PrevRevision, o.Lease, o.Token = r.PrevLeaseOrToken, r.PrevLeaseOrToken, r.PrevLeaseOrToken
+		o.PrevRevision = r.PrevLeaseOrToken
+		o.Lease = r.PrevLeaseOrToken
+		o.Token = r.PrevLeaseOrToken
 		o.Sum = int64(r.PrevLeaseOrToken)
 	case *logpb.Command_Txn:
 		o.Sum = int64(r.PrevLeaseOrToken)

@@ -117,13 +117,13 @@ func (r *applier) findAllOwnedKeys(start, end []byte) (rangeDelete, error) {
 
 // ResolvedRevision returns the applied revision, and whether no intent conflicts with the accesses at that same instant.
 // It is safe for concurrent use.
-func (f *FSM) ResolvedRevision(all []conflict.Access) (rev uint64, resolved bool) {
+func (f *FSM) ResolvedRevision(accesses []conflict.Access) (rev uint64, resolved bool) {
 	// An intent is added before its entry becomes visible, and removed after its writes are. Both need the lock.
 	x := &f.intents
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	hasIntent := func(a conflict.Access) bool { return !x.accesses.Conflicts(a, func(*intent) bool { return false }) }
-	return f.store.Revision(), !x.nonEmpty() || !slices.ContainsFunc(all, hasIntent)
+	return f.store.Revision(), !x.nonEmpty() || !slices.ContainsFunc(accesses, hasIntent)
 }
 
 // rememberAbort adds a dropped intent to recentAborts.

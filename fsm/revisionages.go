@@ -38,7 +38,7 @@ func (a *revisionAges) load(records *store.Records) error {
 	})
 }
 
-// set replaces the ages by those of an entry, if the entry has any.
+// set replaces the ages with an entry's, if the entry has any.
 func (a *revisionAges) set(pb *logpb.RevisionAges) {
 	if len(pb.GetSamples()) == 0 {
 		return

@@ -11,18 +11,20 @@ import (
 // slotStep changes which slots the shard owns. Repeating a step has no effect.
 func (r *applier) slotStep(op *logpb.SlotStep, o *Outcome) error {
 	slots := *(*slot.Set)(op.Slots) // checkSlotStep has checked the length
-	now := r.fsm.slots
+	owned := r.fsm.slots
 	o.Code, o.Revision = OK, r.rev
+
 	switch op.Kind {
 	case logpb.SlotStep_KIND_INIT:
 		switch {
-		case now == nil:
+		case owned == nil:
 			r.setSlots(slots, op.Layout)
-		case *now != slots:
+		case *owned != slots:
 			o.Code, o.Revision = Invalid, 0
 		}
+
 	case logpb.SlotStep_KIND_CLOSE:
-		if now != nil && now.Len() == 0 && len(r.fsm.unowned.unownedRecords) == 0 {
+		if owned != nil && owned.Len() == 0 && len(r.fsm.unowned.unownedRecords) == 0 {
 			return nil
 		}
 		empty, err := r.isEmpty()
@@ -33,30 +35,33 @@ func (r *applier) slotStep(op *logpb.SlotStep, o *Outcome) error {
 			o.Code, o.Revision = ShardNotEmpty, 0
 			return nil
 		}
+
 		for _, f := range slices.Clone(r.fsm.unowned.unownedRecords) {
 			r.fsm.unowned.removeSlots(f, f.slots())
 		}
-		// This layout differs from that of all clients, so their range reads are refused.
+		// No client has this layout, so all range reads are rejected.
 		r.setSlots(slot.Set{}, r.rev)
 		r.raiseDedupeFloor(r.rev)
 		r.raiseCompactedRevision(r.rev)
+
 	case logpb.SlotStep_KIND_OPEN:
 		switch {
-		case now == nil || (now.Len() != 0 && *now != slots):
+		case owned == nil || (owned.Len() != 0 && *owned != slots):
 			o.Code, o.Revision = Invalid, 0
-		case now.Len() == 0:
+		case owned.Len() == 0:
 			r.setSlots(slots, op.Layout)
-			// Refuse the revisions and attempts of clients that were connected to the original cluster.
+			// Reject the revisions and attempts of clients that were connected to the original cluster.
 			r.raiseDedupeFloor(r.rev)
 			r.raiseCompactedRevision(r.rev)
 		}
+
 	case logpb.SlotStep_KIND_ADOPT:
 		switch {
-		case now == nil || r.fsm.layoutRevision > op.Layout:
+		case owned == nil || r.fsm.layoutRevision > op.Layout:
 			o.Code, o.Revision = Invalid, 0
 		case r.fsm.intents.nonEmpty():
 			o.Code, o.Revision = Blocked, 0
-		case *now != slots || r.fsm.layoutRevision < op.Layout:
+		case *owned != slots || r.fsm.layoutRevision < op.Layout:
 			r.fsm.leases.SkipNumbers(op.Epoch)
 			return r.adoptSlots(&slots)
 		}
@@ -65,26 +70,32 @@ func (r *applier) slotStep(op *logpb.SlotStep, o *Outcome) error {
 }
 
 // adoptSlots makes the shard the owner of exactly these slots, with the data that it has. It repairs a cluster in which a
-// hand-over was lost, because a shard had to continue with an older replica.
+// slot transfer was lost, because a shard had to continue with an older replica.
 func (r *applier) adoptSlots(slots *slot.Set) error {
-	x, left, come := &r.fsm.unowned, *r.fsm.slots, *slots
-	left.Subtract(slots)
-	come.Subtract(r.fsm.slots)
+	x := &r.fsm.unowned
+	lost := *r.fsm.slots
+	gained := *slots
+	lost.Subtract(slots)
+	gained.Subtract(r.fsm.slots)
+
 	for _, f := range slices.Clone(x.unownedRecords) {
-		if f.pb.Move != 0 && containsAll(&come, f.slots()) {
+		if f.pb.Move != 0 && containsAll(&gained, f.slots()) {
 			if err := r.takeSlots(&logpb.TakeSlots{Move: f.pb.Move}); err != nil {
 				return err
 			}
-		} else if f.slots().Intersects(&come) {
-			x.removeSlots(f, &come)
+		} else if f.slots().Intersects(&gained) {
+			x.removeSlots(f, &gained)
 		}
 	}
-	if left.Len() > 0 { // the data of these slots is outdated, and must be purged before they can come back
-		x.addRecord(&left, &logpb.ForeignSlots{NewestRevision: r.rev})
-		r.fsm.leases.DropSlots(&left)
-		r.fsm.locks.DropSlots(&left)
+
+	// The data of the lost slots is stale, and must be purged before they can come back.
+	if lost.Len() > 0 {
+		x.addRecord(&lost, &logpb.ForeignSlots{NewestRevision: r.rev})
+		r.fsm.leases.DropSlots(&lost)
+		r.fsm.locks.DropSlots(&lost)
 	}
-	r.fsm.leases.ClearCheckpoints(&come) // the shard that had the slots in between may have renewed their leases
+
+	r.fsm.leases.ClearCheckpoints(&gained) // the shard that had the slots in between may have renewed their leases
 	r.setSlots(*slots, r.rev)
 	// Clients may have seen data that is lost, so they must not continue from earlier revisions.
 	r.raiseCompactedRevision(r.rev)
@@ -100,15 +111,15 @@ func (r *applier) setSlots(slots slot.Set, layout uint64) {
 // isEmpty reports whether the shard has no keys, leases, locks or prepared transactions, and no move brings slots.
 func (r *applier) isEmpty() (bool, error) {
 	f := r.fsm
-	comes := slices.ContainsFunc(f.unowned.unownedRecords, func(one *unownedRecord) bool { return one.pb.Move != 0 })
-	if f.intents.nonEmpty() || comes || f.leases.Len() > 0 || f.locks.Len() > 0 {
+	receiving := slices.ContainsFunc(f.unowned.unownedRecords, func(record *unownedRecord) bool { return record.pb.Move != 0 })
+	if f.intents.nonEmpty() || receiving || f.leases.Len() > 0 || f.locks.Len() > 0 {
 		return false, nil
 	}
 	keys, _, err := r.batch.Versions(nil, nil, 1)
 	return len(keys) == 0, err
 }
 
-// importVersions writes restored versions. The shard does not own any slots then, so nobody can read them yet.
+// importVersions writes restored versions. The shard owns no slots at that point, so no client can read them yet.
 func (r *applier) importVersions(op *logpb.Import, o *Outcome) error {
 	for _, v := range op.Versions {
 		switch {

@@ -45,19 +45,21 @@ func (f *FSM) checkRunning() error {
 }
 
 // install replaces the state with a received snapshot. It holds mu only while it replaces the state in memory, because the
-// disk may be slow, and calls of clients wait for mu.
+// disk may be slow, and client requests wait for mu.
 func (f *FSM) install(r *receivedSnapshot) error {
 	if applied := f.store.AppliedIndex(); r.meta.Index <= applied {
 		return fmt.Errorf("install snapshot %d at index %d: %w", r.meta.Index, applied, ErrOldSnapshot)
 	}
-	install := r.takeSnapshotFile()
-	if install == nil {
+	file := r.takeSnapshotFile()
+	if file == nil {
 		return fmt.Errorf("install snapshot %d: %w", r.meta.Index, ErrNoSnapshot)
 	}
+
 	replaced := false
-	err := f.store.Install(install, func(swap func() error) error {
+	err := f.store.Install(file, func(swap func() error) error {
 		f.mu.Lock()
 		defer f.mu.Unlock()
+
 		// Freeze the intents first, because readers see the new state of the store before load has read it.
 		f.intents.blockReaders()
 		defer f.intents.unblockReaders()
@@ -71,8 +73,9 @@ func (f *FSM) install(r *receivedSnapshot) error {
 	if err == nil && !replaced {
 		return fmt.Errorf("install snapshot %d: %w", r.meta.Index, ErrOldSnapshot) // the store has applied more meanwhile
 	}
-	if have := f.store.AppliedIndex(); err == nil && have != r.meta.Index {
-		err = fmt.Errorf("its data is from index %d", have)
+
+	if applied := f.store.AppliedIndex(); err == nil && applied != r.meta.Index {
+		err = fmt.Errorf("its data is from index %d", applied)
 	}
 	if err == nil && f.cfg.OnRestore != nil {
 		err = f.cfg.OnRestore(r.meta.Index, r.meta.Term)
@@ -83,6 +86,7 @@ func (f *FSM) install(r *receivedSnapshot) error {
 		f.fail(fmt.Errorf("install snapshot %d: %w", r.meta.Index, err))
 		return f.failure
 	}
+
 	f.cfg.Logger.Info("snapshot installed", "index", r.meta.Index, "term", r.meta.Term, "bytes", r.meta.Size)
 	return nil
 }

@@ -18,7 +18,7 @@ import (
 //
 // Raft must run with NoSnapshotRestoreOnStart, because the store loads its state itself.
 type SnapshotStore struct {
-	ctx    context.Context //nolint:containedctx // of the replica: raft passes none to a sink
+	ctx    context.Context //nolint:containedctx // the replica's context: raft passes none to a sink
 	store  *store.Store
 	logger *slog.Logger
 
@@ -83,16 +83,18 @@ func (s *SnapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 		meta := r.meta
 		return &meta, r, nil
 	}
+
 	var index, term uint64
 	if _, err := fmt.Sscanf(id, snapshotIDFormat, &index, &term); err != nil {
 		return nil, nil, fmt.Errorf("open snapshot %q: %w", id, ErrNoSnapshot)
 	}
-	held, source, err := s.store.OpenSnapshot()
+
+	checkpoint, source, err := s.store.OpenSnapshot()
 	if err != nil {
 		return nil, nil, fmt.Errorf("open snapshot %q: %w", id, err)
 	}
-	meta, err := snapshotMeta(held)
-	if err == nil && held.Index < index {
+	meta, err := snapshotMeta(checkpoint)
+	if err == nil && checkpoint.Index < index {
 		err = ErrNoSnapshot
 	}
 	if err != nil {
@@ -138,7 +140,7 @@ func snapshotMeta(m store.SnapshotMeta) (*raft.SnapshotMeta, error) {
 	}, nil
 }
 
-// decodeConfiguration is like raft.DecodeConfiguration, but returns an error if the data is damaged. That function would
+// decodeConfiguration is like raft.DecodeConfiguration, but returns an error if the data is corrupt. That function would
 // panic, or allocate too much memory.
 func decodeConfiguration(data []byte) (c raft.Configuration, err error) {
 	if len(data) == 0 {
@@ -155,7 +157,7 @@ func decodeConfiguration(data []byte) (c raft.Configuration, err error) {
 	return raft.DecodeConfiguration(data), nil
 }
 
-// snapshotSink writes a snapshot from a leader to a file beside the data file.
+// snapshotSink writes a snapshot from a leader to a file next to the data file.
 type snapshotSink struct {
 	store   *SnapshotStore
 	meta    raft.SnapshotMeta
@@ -212,7 +214,7 @@ func (s *snapshotSink) Cancel() error {
 }
 
 // receivedSnapshot is a completely received snapshot. Raft passes it from SnapshotStore.Open to FSM.Restore as an
-// io.ReadCloser, but nobody reads from it.
+// io.ReadCloser, but it is never read.
 type receivedSnapshot struct {
 	meta raft.SnapshotMeta
 

@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// prepare is the first phase of a transaction with several shards. It evaluates this shard's part, and blocks conflicting
-// writes until resolve. If prepare is repeated, it returns the first outcome.
+// prepare is the first phase of a cross-shard transaction. It evaluates this shard's part, and blocks conflicting writes
+// until resolve. A retried prepare returns the first outcome.
 func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 	x, id := &r.fsm.intents, TxnIDOf(op.Id)
 	if in := x.intentsByID[id]; in != nil && !in.resolved {
@@ -18,6 +18,7 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 		o.Repeated = true
 		return nil
 	}
+
 	switch {
 	case !x.admitAttempt(id, op.Floor):
 		o.Code = AttemptEnded
@@ -31,15 +32,17 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 	case !r.ownsAll(op.Txn) || r.layoutChanged(op.Txn.Layout):
 		o.Code = WrongShard
 		return nil
-	case hasIncrement(op.Txn.Then): // the key's slot has just left the anchor, so the client must send the transaction here
+		// The key's slot has just left the anchor, so the client must send the transaction here.
+	case hasIncrement(op.Txn.Then):
 		o.Code = WrongShard
 		return nil
 	case x.blocks(op.Txn):
 		// An earlier attempt of the same transaction may be the one that conflicts, and may still be executed. So check
-		// this before anything that refuses the transaction for good.
+		// this before anything that rejects the transaction permanently.
 		o.Code = Blocked
 		return nil
 	}
+
 	if !r.checkFences(op.Txn.Fences, o) {
 		return nil
 	}
@@ -78,7 +81,7 @@ func (r *applier) addIntent(pb *logpb.Intent, o *Outcome) {
 	*o = in.outcome()
 }
 
-// evaluatePart evaluates the compares of this shard's part, and stores the results in `in`. Counts over several shards are
+// evaluatePart evaluates the compares of this shard's part, and stores the results in `in`. Cross-shard counts are
 // compared by the anchor. ok is false if the part accesses too many keys.
 func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err error) {
 	left := MaxTxnKeys
@@ -92,14 +95,15 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 			in.CompareFailed = in.CompareFailed || !held
 			continue
 		}
-		all, _, err := ownedVersions(r.batch, r.fsm.slots.Has, c.Key, u.End, &left)
+
+		versions, _, err := ownedVersions(r.batch, r.fsm.slots.Has, c.Key, u.End, &left)
 		if err != nil || left < 0 {
 			return false, err
 		}
-		for i := range all {
-			in.CompareFailed = in.CompareFailed || all[i].ModRevision > u.Since
+		for i := range versions {
+			in.CompareFailed = in.CompareFailed || versions[i].ModRevision > u.Since
 		}
-		in.RangeCounts = append(in.RangeCounts, uint64(len(all)))
+		in.RangeCounts = append(in.RangeCounts, uint64(len(versions)))
 	}
 
 	if in.Prepare.PerBranch {
@@ -144,6 +148,7 @@ func (r *applier) giveUpSlots(op *logpb.Prepare, o *Outcome) {
 		o.Code = Invalid
 		return
 	}
+
 	slots := (*slot.Set)(op.Slots)
 	switch {
 	case slots.Len() == 0:
@@ -156,6 +161,7 @@ func (r *applier) giveUpSlots(op *logpb.Prepare, o *Outcome) {
 		o.Code = WrongShard
 		return
 	}
+
 	r.addIntent(&logpb.Intent{Prepare: op, Revision: r.rev}, o)
 	if o.Code != OK {
 		return
@@ -164,9 +170,9 @@ func (r *applier) giveUpSlots(op *logpb.Prepare, o *Outcome) {
 	if op.CloseAttachments {
 		r.closeEndedAttachments()
 	}
-	left := *r.fsm.slots
-	left.Subtract(slots)
-	r.setSlots(left, r.rev)
+	remaining := *r.fsm.slots
+	remaining.Subtract(slots)
+	r.setSlots(remaining, r.rev)
 	r.fsm.leases.PauseCheckpoints(slots) // the leases cannot be renewed now, and the next shard has another clock
 }
 
@@ -188,11 +194,11 @@ func (r *applier) resolveSlots(in *intent, op *logpb.Resolve) {
 	r.fsm.locks.DropSlots(in.slots)
 }
 
-// containsAll reports whether the set all includes all slots of the set some.
-func containsAll(all, some *slot.Set) bool {
-	rest := *some
-	if all != nil {
-		rest.Subtract(all)
+// containsAll reports whether set includes all slots of subset.
+func containsAll(set, subset *slot.Set) bool {
+	rest := *subset
+	if set != nil {
+		rest.Subtract(set)
 	}
 	return rest.Len() == 0
 }

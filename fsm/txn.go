@@ -54,20 +54,22 @@ func keyCompareHolds(v View, c *logpb.Compare) (bool, error) {
 		order, found, err := v.CompareValue(c.Key, t.Value)
 		return found && satisfies(order, c.Relation), err
 	}
-	have, _, err := v.GetMeta(c.Key)
+
+	meta, _, err := v.GetMeta(c.Key)
 	if err != nil {
 		return false, err
 	}
+
 	order := 0
 	switch t := c.Target.(type) {
 	case *logpb.Compare_Version:
-		order = cmp.Compare(have.Version, t.Version)
+		order = cmp.Compare(meta.Version, t.Version)
 	case *logpb.Compare_CreateRevision:
-		order = cmp.Compare(have.CreateRevision, t.CreateRevision)
+		order = cmp.Compare(meta.CreateRevision, t.CreateRevision)
 	case *logpb.Compare_ModRevision:
-		order = cmp.Compare(have.ModRevision, t.ModRevision)
+		order = cmp.Compare(meta.ModRevision, t.ModRevision)
 	case *logpb.Compare_Lease:
-		order = cmp.Compare(have.Lease, t.Lease)
+		order = cmp.Compare(meta.Lease, t.Lease)
 	}
 	return satisfies(order, c.Relation), nil
 }
@@ -87,16 +89,16 @@ func satisfies(order int, r logpb.Relation) bool {
 
 // rangeCompareHolds evaluates the compare of a range.
 func rangeCompareHolds(v View, owns func(uint16) bool, start []byte, u *logpb.Unchanged, left *int) (bool, error) {
-	all, _, err := ownedVersions(v, owns, start, u.End, left)
+	versions, _, err := ownedVersions(v, owns, start, u.End, left)
 	if err != nil {
 		return false, err
 	}
-	for i := range all {
-		if all[i].ModRevision > u.Since {
+	for i := range versions {
+		if versions[i].ModRevision > u.Since {
 			return false, nil
 		}
 	}
-	return u.Count == nil || uint64(len(all))+u.RemoteCount == *u.Count, nil
+	return u.Count == nil || uint64(len(versions))+u.RemoteCount == *u.Count, nil
 }
 
 // ownedVersions returns the live versions in a range that are in owned slots, and the number of other keys in the range.
@@ -104,17 +106,19 @@ func ownedVersions(v View, owns func(uint16) bool, start, end []byte, left *int)
 	if *left < 0 {
 		return nil, 0, nil
 	}
+
 	for others <= maxUnownedKeys {
-		all, more, err := v.Versions(start, end, *left+1-len(owned))
+		versions, more, err := v.Versions(start, end, *left+1-len(owned))
 		if err != nil {
 			return nil, 0, err
 		}
 		if more {
-			start = append(all[len(all)-1].Key, 0)
+			start = append(versions[len(versions)-1].Key, 0)
 		}
-		some := slices.DeleteFunc(all, func(v store.Version) bool { return !owns(slot.Of(v.Key)) })
-		others += len(all) - len(some)
-		owned = append(owned, some...)
+
+		ownedPage := slices.DeleteFunc(versions, func(v store.Version) bool { return !owns(slot.Of(v.Key)) })
+		others += len(versions) - len(ownedPage)
+		owned = append(owned, ownedPage...)
 		switch {
 		case len(owned) > *left:
 			*left = -1
@@ -124,6 +128,7 @@ func ownedVersions(v View, owns func(uint16) bool, start, end []byte, left *int)
 			return owned, others, nil
 		}
 	}
+
 	*left = -1
 	return nil, 0, nil
 }
@@ -133,9 +138,10 @@ func ownedVersions(v View, owns func(uint16) bool, start, end []byte, left *int)
 func CheckWrites(writes []*logpb.Write) error {
 	type span struct {
 		start, end []byte // an empty end is the end of the key space
-		one        bool   // the span is only the key start
+		singleKey  bool   // the span is only the key start
 	}
-	spans := slices.Grow(make([]span, 0, 4), len(writes)) // on the stack if there are few
+
+	spans := slices.Grow(make([]span, 0, 4), len(writes)) // stays on the stack for up to 4 writes
 	for _, w := range writes {
 		if d, ok := w.Op.(*logpb.Write_DeleteRange); ok {
 			start, end := d.DeleteRange.GetStart(), d.DeleteRange.GetEnd()
@@ -144,17 +150,19 @@ func CheckWrites(writes []*logpb.Write) error {
 			}
 			continue
 		}
+
 		key := writtenKey(w)
 		if !validKey(key) {
 			return ErrInvalidKey
 		}
-		spans = append(spans, span{start: key, one: true})
+		spans = append(spans, span{start: key, singleKey: true})
 	}
+
 	slices.SortFunc(spans, func(a, b span) int { return bytes.Compare(a.start, b.start) })
 	for i := 1; i < len(spans); i++ {
-		before, start := &spans[i-1], spans[i].start
-		startsInRange := !before.one && (len(before.end) == 0 || bytes.Compare(start, before.end) < 0)
-		if bytes.Equal(before.start, start) || startsInRange {
+		prev, start := &spans[i-1], spans[i].start
+		startsInRange := !prev.singleKey && (len(prev.end) == 0 || bytes.Compare(start, prev.end) < 0)
+		if bytes.Equal(prev.start, start) || startsInRange {
 			return ErrOverlappingWrites
 		}
 	}
@@ -226,12 +234,12 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 		return err
 	}
 	if op.Take != nil {
-		may := r.checkTakeSlots(op.Take)
+		takeCode := r.checkTakeSlots(op.Take)
 		if !held {
-			may = AttemptEnded
+			takeCode = AttemptEnded
 		}
-		if may != OK {
-			o.Code = may
+		if takeCode != OK {
+			o.Code = takeCode
 			return nil
 		}
 	}
@@ -314,7 +322,7 @@ func (r *applier) deleteAll(rev uint64, d rangeDelete) error {
 }
 
 // findRangeDeletes returns the keys that the range deletions in a branch delete.
-func (r *applier) findRangeDeletes(writes []*logpb.Write, left *int) (all []rangeDelete, err error) {
+func (r *applier) findRangeDeletes(writes []*logpb.Write, left *int) (deletes []rangeDelete, err error) {
 	for _, w := range writes {
 		d, ok := w.Op.(*logpb.Write_DeleteRange)
 		if !ok {
@@ -324,9 +332,9 @@ func (r *applier) findRangeDeletes(writes []*logpb.Write, left *int) (all []rang
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, rangeDelete{keys, others == 0})
+		deletes = append(deletes, rangeDelete{keys, others == 0})
 	}
-	return all, nil
+	return deletes, nil
 }
 
 // ownsAll reports whether the shard owns the slots of all single keys and locks in the transaction. ReadSlots has those
@@ -341,6 +349,7 @@ func (r *applier) ownsAll(op *logpb.Txn) bool {
 			return false
 		}
 	}
+
 	for _, read := range op.Reads {
 		if read.Range == nil && !owns(slot.Of(read.Key)) {
 			return false
@@ -356,6 +365,7 @@ func (r *applier) ownsAll(op *logpb.Txn) bool {
 			return false
 		}
 	}
+
 	for _, writes := range [][]*logpb.Write{op.Then, op.Otherwise} {
 		for _, w := range writes {
 			if key := writtenKey(w); key != nil && !owns(slot.Of(key)) {

@@ -57,8 +57,12 @@ type stagedPiece struct {
 func (f *FSM) UnownedSlots() []*logpb.ForeignSlots { return *f.unowned.published.Load() }
 
 func (x *unownedSlots) load(records *store.Records) error {
-	x.records, x.unownedRecords, x.stagedPieces, x.changed = records, nil, nil, true
+	x.records = records
+	x.unownedRecords = nil
+	x.stagedPieces = nil
+	x.changed = true
 	defer x.publish()
+
 	return records.Each(func(key string, value []byte) error {
 		switch key[0] {
 		case unownedKeyPrefix:
@@ -82,11 +86,11 @@ func (x *unownedSlots) publish() {
 	if !x.changed {
 		return
 	}
-	all := make([]*logpb.ForeignSlots, len(x.unownedRecords))
+	records := make([]*logpb.ForeignSlots, len(x.unownedRecords))
 	for i, f := range x.unownedRecords {
-		all[i] = f.pb
+		records[i] = f.pb
 	}
-	x.published.Store(&all)
+	x.published.Store(&records)
 	x.changed = false
 }
 
@@ -144,25 +148,26 @@ func (x *unownedSlots) stageRecords(move, piece uint64, records []*logpb.SlotRec
 	if err != nil {
 		return fmt.Errorf("encode records of slots: %w", err)
 	}
+
 	key := binary.BigEndian.AppendUint64([]byte{stagedKeyPrefix}, move)
 	s := stagedPiece{string(binary.BigEndian.AppendUint64(key, piece)), move, data}
-	at, _ := slices.BinarySearchFunc(x.stagedPieces, s.key, func(s stagedPiece, key string) int { return strings.Compare(s.key, key) })
-	x.stagedPieces = slices.Insert(x.stagedPieces, at, s)
+	i, _ := slices.BinarySearchFunc(x.stagedPieces, s.key, func(s stagedPiece, key string) int { return strings.Compare(s.key, key) })
+	x.stagedPieces = slices.Insert(x.stagedPieces, i, s)
 	x.records.Put(s.key, data)
 	return nil
 }
 
 // takeStagedPieces deletes the staged records of a move, and returns them.
-func (x *unownedSlots) takeStagedPieces(move uint64) (all []stagedPiece) {
+func (x *unownedSlots) takeStagedPieces(move uint64) (pieces []stagedPiece) {
 	x.stagedPieces = slices.DeleteFunc(x.stagedPieces, func(s stagedPiece) bool {
 		if s.moveID != move {
 			return false
 		}
-		all = append(all, s)
+		pieces = append(pieces, s)
 		x.records.Delete(s.key)
 		return true
 	})
-	return all
+	return pieces
 }
 
 // HeldSlots says for which slots a shard has data.
@@ -178,13 +183,15 @@ func (f *FSM) HeldSlots() (h HeldSlots) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	given := f.intents.slotsGivenUp()
-	h.Slots, h.LayoutRevision, h.UnresolvedMove = *given, f.layoutRevision, given.Len() > 0
+	h.Slots = *given
+	h.LayoutRevision = f.layoutRevision
+	h.UnresolvedMove = given.Len() > 0
 	if f.slots != nil {
 		h.Slots.Union(f.slots)
 	}
-	for _, left := range f.unowned.unownedRecords {
-		if left.pb.UpTo != 0 && len(left.pb.PurgedBelow) == 0 {
-			h.FormerSlots = append(h.FormerSlots, left.pb)
+	for _, record := range f.unowned.unownedRecords {
+		if record.pb.UpTo != 0 && len(record.pb.PurgedBelow) == 0 {
+			h.FormerSlots = append(h.FormerSlots, record.pb)
 		}
 	}
 	return h

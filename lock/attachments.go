@@ -37,7 +37,7 @@ type attachments struct {
 type attachment struct {
 	keys       btree.Set[string]
 	closed     bool   // the lease has ended, so only transactions that are already prepared may attach keys
-	leaseOwner uint64 // owner of the lease; 0: nobody
+	leaseOwner uint64 // 0 if the lease has no owner
 }
 
 // attachmentIDBytes is the length of an attachmentID in the name of a record.
@@ -110,7 +110,7 @@ func (s *attachments) addRecord(name string, value []byte) error {
 	return nil
 }
 
-// parseAttached parses the record of an attachment. It returns nil if the record is that of an attached key.
+// parseAttached parses the record of an attachment. It returns nil for the record of an attached key.
 func parseAttached(name string, value []byte) (*attachment, error) {
 	switch {
 	case len(name) < attachmentIDBytes:
@@ -251,7 +251,7 @@ func (s *attachments) keys(lease uint64, limit int) (keys [][]byte, more bool) {
 
 // appendKeys appends keys of the attachment to keys, which may then have up to limit elements. more reports whether
 // some are left.
-func (a *attachment) appendKeys(keys [][]byte, limit int) (all [][]byte, more bool) {
+func (a *attachment) appendKeys(keys [][]byte, limit int) (result [][]byte, more bool) {
 	a.keys.Scan(func(key string) bool {
 		more = len(keys) == limit
 		if more {

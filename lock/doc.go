@@ -12,9 +12,9 @@
 //     the lease.
 //   - [Leases.AddAttachment] then creates the slot's "attachment" in the shard that has its keys. While it exists,
 //     [Leases.AttachKey] can make keys of the slot depend on the lease.
-//   - [Leases.End] ends the lease. The leader of the owner slot's shard then asks the shard of each recorded slot to
+//   - [Leases.End] ends the lease. The leader of the owner slot's shard then tells the shard of each recorded slot to
 //     delete the keys that depend on the lease, and the attachment ([Leases.DropAttachment]).
-//   - [Leases.Forget] removes the lease once its last attachment has been dropped.
+//   - [Leases.RemoveEnded] removes the lease once its last attachment has been dropped.
 //
 // This package reads no clock: the lessor on the shard's leader (package shard/leases) decides when a lease expires,
 // and proposes an entry that ends it. It also logs how much of a long TTL has elapsed ([Leases.SetCheckpoint]), for the

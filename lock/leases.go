@@ -46,13 +46,13 @@ type lease struct {
 // LeaseInfo describes a lease.
 type LeaseInfo struct {
 	ID            uint64
-	TTLMs         uint64   // in milliseconds
-	GrantRevision uint64   // at which the lease was granted
+	TTLMs         uint64
+	GrantRevision uint64
 	ForKey        bool     // see logpb.KeyTTL
 	Ending        bool     // the lease has ended, but may still have attached keys
 	Slots         []uint32 // slots that may have attachments; must not be modified
-	Owner         uint64   // id of the user who owns the lease; 0: nobody
-	ElapsedMs     uint64   // of the TTL, according to the lease's checkpoint; 0: there is none
+	Owner         uint64   // id of the user who owns the lease; 0 if it has no owner
+	ElapsedMs     uint64   // elapsed part of the TTL, according to the lease's checkpoint; 0 without a checkpoint
 	Copy          bool     // it replaces a lease of another cluster
 	Aging         bool     // ElapsedMs rises with the lease clock
 }
@@ -63,10 +63,10 @@ type Leases struct {
 	wakes       pendingWakes
 	attachments attachments
 
-	idsFromRevisions bool // of the entry that is being applied
+	idsFromRevisions bool // set by the entry that is being applied
 
 	mu          sync.RWMutex // guards the fields below and the leases
-	lastNumber  uint64       // in the id of the last granted lease
+	lastNumber  uint64       // sequence number in the id of the last granted lease
 	clockMs     uint64       // see Clock
 	leasesByID  btree.Map[uint64, *lease]
 	countByUser map[uint64]int // how many leases each user has
@@ -78,16 +78,22 @@ func NewLeases(records, attached Records) *Leases {
 	return &Leases{records: records, attachments: attachments{records: attached}, countByUser: make(map[uint64]int)}
 }
 
-// Load replaces the state by that in the records.
+// Load replaces the in-memory state with the content of the records.
 func (l *Leases) Load() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	l.leasesByID.Scan(func(_ uint64, old *lease) bool {
 		l.wakes.add(&old.gone)
 		return true
 	})
-	l.leasesByID, l.ending, l.lastNumber, l.countByUser = btree.Map[uint64, *lease]{}, btree.Set[uint64]{}, 0, make(map[uint64]int)
+
+	l.leasesByID = btree.Map[uint64, *lease]{}
+	l.ending = btree.Set[uint64]{}
+	l.lastNumber = 0
+	l.countByUser = make(map[uint64]int)
 	l.clockMs = 0
+
 	err := l.records.Each(func(key string, value []byte) (err error) {
 		switch key {
 		case numberRecordKey:
@@ -167,7 +173,8 @@ func (l *Leases) SetIDsFromRevisions(enabled bool) { l.idsFromRevisions = enable
 // follow revisions are therefore never reused, unless a shard sustains 256,000 grants per second. Copies are granted while
 // the predecessor still runs, so they get the odd numbers and all other leases the even ones.
 func (l *Leases) Grant(ownerSlot uint16, pb *logpb.Lease, term uint64) (id uint64, ok bool) {
-	if l.leasesByID.Len() >= MaxLeases && !pb.ForKey { // for a key lease, fsm checks the limit before the commit
+	// For a key lease, fsm checks the limit before the commit.
+	if l.leasesByID.Len() >= MaxLeases && !pb.ForKey {
 		return 0, false
 	}
 	l.mu.Lock()
@@ -189,8 +196,8 @@ func (l *Leases) Grant(ownerSlot uint16, pb *logpb.Lease, term uint64) (id uint6
 	return id, true
 }
 
-// SkipNumbers skips all numbers that leases may have got before the last recovery. epoch is that of the cluster map. Each
-// recovery begins a new era of epochs, and the leases of each era have higher numbers.
+// SkipNumbers skips all numbers that may have been assigned to leases before the last recovery. epoch is the cluster map's
+// epoch. Each recovery begins a new era of epochs, and the leases of each era have higher numbers.
 func (l *Leases) SkipNumbers(epoch uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -224,7 +231,7 @@ func leaseRecordKey(id uint64) string {
 }
 
 // End ends a lease. It returns false if the lease has ended already or does not exist. A lease without slots in its
-// record is removed at once.
+// record is removed immediately.
 func (l *Leases) End(id uint64) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -355,8 +362,8 @@ func (l *Leases) Get(id uint64) (LeaseInfo, bool) {
 	return l.get(id)
 }
 
-// Owner returns the id of the user who owns a lease, or 0 for nobody. known is false if the shard has neither the lease
-// nor an attachment of it. Safe for concurrent use.
+// Owner returns the id of the user who owns a lease, or 0 if it has no owner. known is false if the shard has neither the
+// lease nor an attachment of it. Safe for concurrent use.
 func (l *Leases) Owner(id uint64) (owner uint64, known bool) {
 	if lease, ok := l.Get(id); ok {
 		return lease.Owner, true
@@ -408,38 +415,38 @@ func (l *Leases) NotifyGone(id uint64) <-chan struct{} {
 // All returns all leases, sorted by id. Safe for concurrent use.
 func (l *Leases) All() []LeaseInfo {
 	// A shard can exceed MaxLeases when slots move to it.
-	all, _ := l.List(0, math.MaxInt)
-	return all
+	leases, _ := l.List(0, math.MaxInt)
+	return leases
 }
 
 // Ending returns the ended leases that may still have attachments, sorted by id. Safe for concurrent use.
 func (l *Leases) Ending() []LeaseInfo {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	all := make([]LeaseInfo, 0, l.ending.Len())
+	leases := make([]LeaseInfo, 0, l.ending.Len())
 	l.ending.Scan(func(id uint64) bool {
 		info, _ := l.get(id)
-		all = append(all, info)
+		leases = append(leases, info)
 		return true
 	})
-	return all
+	return leases
 }
 
-// List returns at most `most` leases with ids above after, in order. Safe for concurrent
-// use.
-func (l *Leases) List(after uint64, most int) (all []LeaseInfo, more bool) {
+// List returns up to limit leases with ids above after, in order. Safe for concurrent use.
+func (l *Leases) List(after uint64, limit int) (leases []LeaseInfo, more bool) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	all = make([]LeaseInfo, 0, min(most, l.leasesByID.Len()))
+
+	leases = make([]LeaseInfo, 0, min(limit, l.leasesByID.Len()))
 	l.leasesByID.Ascend(after+1, func(id uint64, lease *lease) bool {
-		more = len(all) == most
+		more = len(leases) == limit
 		if more {
 			return false
 		}
-		all = append(all, lease.info(id, l.clockMs))
+		leases = append(leases, lease.info(id, l.clockMs))
 		return true
 	})
-	return all, more
+	return leases, more
 }
 
 // Len returns how many leases there are. Safe for concurrent use.

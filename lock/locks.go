@@ -39,7 +39,7 @@ func (t *ticket) bytes(name string) int {
 // lockQueue is a lock. Its tickets are granted in order (ARCHITECTURE, invariant 13).
 type lockQueue struct {
 	name        string
-	tickets     []*ticket // in the order of their tokens
+	tickets     []*ticket // sorted by token
 	holderCount int       // how many tickets hold the lock: they are the first ones
 	delay       Delay     // SinceRevision is 0 if there is none
 }
@@ -49,7 +49,7 @@ type lockQueue struct {
 type Delay struct {
 	Name          string
 	SinceRevision uint64 // revision at which the delay began
-	DurationMs    uint64 // in milliseconds
+	DurationMs    uint64
 }
 
 // value returns the value of the delay's record.
@@ -115,10 +115,11 @@ func parseRecord(record string) (kind byte, name string, token uint64, err error
 	return 0, "", 0, fmt.Errorf("record %q of locks: %w", record, ErrMalformedRecord)
 }
 
-// Load replaces the state by that in the records.
+// Load replaces the in-memory state with the content of the records.
 func (l *Locks) Load() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	l.queuesByName.Scan(func(_ string, q *lockQueue) bool {
 		for _, t := range q.tickets {
 			l.wakes.add(&t.changed)
@@ -128,6 +129,7 @@ func (l *Locks) Load() error {
 	for _, o := range l.observers { // any order: all of them
 		l.wakes.add(&o.changed)
 	}
+
 	l.queuesByName, l.ticketsByLease = btree.Map[string, *lockQueue]{}, make(map[uint64][]ticketRef)
 	l.ticketCount, l.ticketBytes = 0, 0
 	return l.records.Each(func(record string, value []byte) error {
@@ -153,6 +155,7 @@ func parseLock(record string, value []byte) (r lockRecord, err error) {
 		return r, err
 	}
 	r.name = name
+
 	if kind == delayRecordPrefix {
 		if len(value) == 16 {
 			r.delay = Delay{name, binary.BigEndian.Uint64(value), binary.BigEndian.Uint64(value[8:])}
@@ -162,6 +165,7 @@ func parseLock(record string, value []byte) (r lockRecord, err error) {
 		}
 		return r, nil
 	}
+
 	pb := new(logpb.Ticket)
 	if err := proto.Unmarshal(value, pb); err != nil || pb.Acquire == nil {
 		return r, fmt.Errorf("record %q of locks: %w", record, ErrMalformedRecord)
@@ -219,19 +223,21 @@ func (t *ticket) value() []byte {
 }
 
 // remove removes the ticket at an index of the queue. The caller holds mu.
-func (l *Locks) remove(q *lockQueue, at int) {
-	t := q.tickets[at]
-	q.tickets = slices.Delete(q.tickets, at, at+1)
+func (l *Locks) remove(q *lockQueue, i int) {
+	t := q.tickets[i]
+	q.tickets = slices.Delete(q.tickets, i, i+1)
 	if t.pb.Granted {
 		q.holderCount--
 	}
+
 	lease := t.pb.Acquire.Lease
-	left := slices.DeleteFunc(l.ticketsByLease[lease], func(o ticketRef) bool { return o.token == t.token && o.name == q.name })
-	if len(left) == 0 {
+	remaining := slices.DeleteFunc(l.ticketsByLease[lease], func(o ticketRef) bool { return o.token == t.token && o.name == q.name })
+	if len(remaining) == 0 {
 		delete(l.ticketsByLease, lease)
 	} else {
-		l.ticketsByLease[lease] = left
+		l.ticketsByLease[lease] = remaining
 	}
+
 	l.ticketCount--
 	l.ticketBytes -= t.bytes(q.name)
 	l.records.Delete(t.recordKey(q.name))
@@ -292,10 +298,11 @@ const (
 )
 
 // Acquire adds a ticket to the queue of a lock, and grants it if it is next. The lease of the request must exist, and
-// its owner slot must be that of the lock. The token of a new ticket is the revision.
+// its owner slot must be the lock's slot. The token of a new ticket is the revision.
 func (l *Locks) Acquire(name string, op *logpb.LockAcquire, revision uint64) (token uint64, v AcquireResult) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	q, ok := l.queuesByName.Get(name)
 	if !ok {
 		q = &lockQueue{name: name}
@@ -306,6 +313,7 @@ func (l *Locks) Acquire(name string, op *logpb.LockAcquire, revision uint64) (to
 		l.wakeObservers(name)
 		return t.token, acquireResultOf(t)
 	}
+
 	if op.NoWait && (q.holderCount < len(q.tickets) || !q.canGrant(op)) {
 		return 0, Rejected
 	}
@@ -313,6 +321,7 @@ func (l *Locks) Acquire(name string, op *logpb.LockAcquire, revision uint64) (to
 	if l.ticketCount >= MaxTickets || l.ticketBytes+t.bytes(name) > MaxTicketBytes {
 		return 0, TooManyTickets
 	}
+
 	if !ok {
 		l.queuesByName.Set(name, q)
 	}
@@ -367,10 +376,12 @@ func (q *lockQueue) findReentrant(op *logpb.LockAcquire) *ticket {
 func (l *Locks) Release(name string, op *logpb.LockRelease) (found bool, released int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	q, ok := l.queuesByName.Get(name)
 	if !ok {
 		return false, 0
 	}
+
 	if op.Force && op.Token == 0 {
 		for n := q.holderCount; released < n; released++ {
 			l.remove(q, 0)
@@ -380,21 +391,23 @@ func (l *Locks) Release(name string, op *logpb.LockRelease) (found bool, release
 		}
 		return released > 0, released
 	}
-	at, ok := q.find(op.Token)
+
+	i, ok := q.find(op.Token)
 	if !ok {
 		return false, 0
 	}
-	t := q.tickets[at]
+	t := q.tickets[i]
 	if t.pb.Count > 0 && !op.Force {
 		t.pb.Count--
 		l.save(q, t)
 		l.wakeObservers(name)
 		return true, 0
 	}
+
 	if t.pb.Granted {
 		released = 1
 	}
-	l.remove(q, at)
+	l.remove(q, i)
 	l.grantNext(q)
 	return true, released
 }
@@ -404,43 +417,49 @@ func (l *Locks) Release(name string, op *logpb.LockRelease) (found bool, release
 func (l *Locks) Update(name string, op *logpb.LockUpdate) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	q, ok := l.queuesByName.Get(name)
 	if !ok {
 		return false
 	}
-	at, ok := q.find(op.Token)
+	i, ok := q.find(op.Token)
 	if !ok {
 		return false
 	}
-	t := q.tickets[at]
+
+	t := q.tickets[i]
 	l.ticketBytes -= t.bytes(name)
 	// Change a copy, because readers may still use the old value.
 	t.pb.Acquire = cloneAcquire(t.pb.Acquire)
 	t.pb.Acquire.Value = bytes.Clone(op.Value)
 	l.ticketBytes += t.bytes(name)
+
 	l.save(q, t)
 	l.wakeObservers(name)
 	return true
 }
 
 // EndLease removes all tickets of a lease. If the lease has expired, it delays the locks that the lease held, for as
-// long as their requests asked for. It returns the new delays.
+// long as their requests specified. It returns the new delays.
 func (l *Locks) EndLease(lease uint64, expired bool, revision uint64) (delays []Delay) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	all := slices.Clone(l.ticketsByLease[lease])
-	slices.SortFunc(all, func(a, b ticketRef) int {
+
+	refs := slices.Clone(l.ticketsByLease[lease])
+	slices.SortFunc(refs, func(a, b ticketRef) int {
 		return cmp.Or(cmp.Compare(a.name, b.name), cmp.Compare(a.token, b.token))
 	})
-	for i, o := range all {
-		q, _ := l.queuesByName.Get(o.name)
-		at, _ := q.find(o.token)
-		t := q.tickets[at]
+
+	for i, ref := range refs {
+		q, _ := l.queuesByName.Get(ref.name)
+		pos, _ := q.find(ref.token)
+		t := q.tickets[pos]
 		if d := t.pb.Acquire.DelayMs; expired && t.pb.Granted && d > 0 {
 			q.delay = Delay{q.name, revision, max(q.delay.DurationMs, d)} // never shorter than an earlier one
 		}
-		l.remove(q, at)
-		if i+1 < len(all) && all[i+1].name == o.name {
+		l.remove(q, pos)
+
+		if i+1 < len(refs) && refs[i+1].name == ref.name {
 			continue
 		}
 		if q.delay.SinceRevision == revision {

@@ -33,24 +33,25 @@ func CheckRecord(rec *logpb.SlotRecord) (err error) {
 // Export returns the records that move with slots: the leases that they own, attachments with their keys, and the
 // number of the last lease, which the new shard must not use again. An attachment comes before its keys. Safe for
 // concurrent use.
-func (l *Leases) Export(slots *slot.Set) (all []*logpb.SlotRecord) {
+func (l *Leases) Export(slots *slot.Set) (records []*logpb.SlotRecord) {
 	l.mu.RLock()
 	if l.lastNumber > 0 {
-		all = append(all, recordFor(logpb.SlotRecord_KIND_LEASE, numberRecordKey, numberValue(l.lastNumber)))
+		records = append(records, recordFor(logpb.SlotRecord_KIND_LEASE, numberRecordKey, numberValue(l.lastNumber)))
 	}
 	l.mu.RUnlock()
-	walkInSteps(&l.mu, func(from uint64, goOn func(uint64) bool) {
+
+	walkInSteps(&l.mu, func(from uint64, proceed func(uint64) bool) {
 		l.leasesByID.Ascend(from, func(id uint64, lease *lease) bool {
-			if !goOn(id) {
+			if !proceed(id) {
 				return false
 			}
 			if slots.Has(slot.OfLease(id)) {
-				all = append(all, recordFor(logpb.SlotRecord_KIND_LEASE, leaseRecordKey(id), lease.value()))
+				records = append(records, recordFor(logpb.SlotRecord_KIND_LEASE, leaseRecordKey(id), lease.value()))
 			}
 			return true
 		})
 	})
-	return l.attachments.export(all, slots)
+	return l.attachments.export(records, slots)
 }
 
 // entriesPerExportStep is how many entries an export reads before it releases the lock, so that the state machine is
@@ -58,18 +59,18 @@ func (l *Leases) Export(slots *slot.Set) (all []*logpb.SlotRecord) {
 const entriesPerExportStep = 10_000
 
 // walkInSteps calls walk, which reads entries in the order of their keys, with mu locked for reading. walk must call
-// goOn before each entry, and return if that is false. walkInSteps then releases the lock for a moment, and calls walk
-// again from that entry on.
-func walkInSteps[K any](mu *sync.RWMutex, walk func(from K, goOn func(K) bool)) {
+// proceed before each entry, and return if that is false. walkInSteps then releases the lock briefly, and calls walk again
+// from that entry on.
+func walkInSteps[K any](mu *sync.RWMutex, walk func(from K, proceed func(K) bool)) {
 	var from K
 	for more := true; more; {
 		more = false
 		left := entriesPerExportStep
 		mu.RLock()
-		walk(from, func(at K) bool {
+		walk(from, func(key K) bool {
 			left--
 			if left < 0 {
-				from, more = at, true
+				from, more = key, true
 			}
 			return !more
 		})
@@ -78,16 +79,16 @@ func walkInSteps[K any](mu *sync.RWMutex, walk func(from K, goOn func(K) bool)) 
 }
 
 // InSlots returns the leases that slots own, sorted by id. Safe for concurrent use.
-func (l *Leases) InSlots(slots *slot.Set) (all []LeaseInfo) {
+func (l *Leases) InSlots(slots *slot.Set) (leases []LeaseInfo) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	l.leasesByID.Scan(func(id uint64, lease *lease) bool {
 		if slots.Has(slot.OfLease(id)) {
-			all = append(all, lease.info(id, l.clockMs))
+			leases = append(leases, lease.info(id, l.clockMs))
 		}
 		return true
 	})
-	return all
+	return leases
 }
 
 // Import adds an exported record of leases. It fails if CheckRecord does, and for an attached key whose attachment was
@@ -97,8 +98,10 @@ func (l *Leases) Import(rec *logpb.SlotRecord) error {
 	if rec.Kind == logpb.SlotRecord_KIND_ATTACHED {
 		return l.attachments.importRecord(name, rec.Value)
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if name == numberRecordKey {
 		number, err := parseNumber(name, rec.Value)
 		if err == nil && number > l.lastNumber {
@@ -106,6 +109,7 @@ func (l *Leases) Import(rec *logpb.SlotRecord) error {
 		}
 		return err
 	}
+
 	id, lease, err := parseLease(name, rec.Value)
 	if err != nil {
 		return err
@@ -119,9 +123,9 @@ func (l *Leases) Import(rec *logpb.SlotRecord) error {
 // of NotifyGone for leases there, although these may still live. So the callers of NotifyGone must check that the shard
 // still owns the slot.
 func (l *Leases) DropSlots(slots *slot.Set) {
-	all := l.InSlots(slots)
+	leases := l.InSlots(slots)
 	l.mu.Lock()
-	for _, info := range all {
+	for _, info := range leases {
 		lease, _ := l.leasesByID.Get(info.ID)
 		l.remove(info.ID, lease)
 	}
@@ -129,12 +133,12 @@ func (l *Leases) DropSlots(slots *slot.Set) {
 	l.attachments.dropSlots(slots)
 }
 
-func (s *attachments) export(all []*logpb.SlotRecord, slots *slot.Set) []*logpb.SlotRecord {
+func (s *attachments) export(records []*logpb.SlotRecord, slots *slot.Set) []*logpb.SlotRecord {
 	var names []string
 	var found []*attachment
-	walkInSteps(&s.mu, func(from string, goOn func(string) bool) {
+	walkInSteps(&s.mu, func(from string, proceed func(string) bool) {
 		s.attachmentsByName.Ascend(from, func(name string, a *attachment) bool {
-			if !goOn(name) {
+			if !proceed(name) {
 				return false
 			}
 			if slots.Has(slotOf(name)) {
@@ -143,21 +147,22 @@ func (s *attachments) export(all []*logpb.SlotRecord, slots *slot.Set) []*logpb.
 			return true
 		})
 	})
+
 	for i, name := range names {
 		s.mu.RLock()
-		all = append(all, recordFor(logpb.SlotRecord_KIND_ATTACHED, name, found[i].value()))
+		records = append(records, recordFor(logpb.SlotRecord_KIND_ATTACHED, name, found[i].value()))
 		s.mu.RUnlock()
-		walkInSteps(&s.mu, func(from string, goOn func(string) bool) {
+		walkInSteps(&s.mu, func(from string, proceed func(string) bool) {
 			found[i].keys.Ascend(from, func(key string) bool {
-				if !goOn(key) {
+				if !proceed(key) {
 					return false
 				}
-				all = append(all, recordFor(logpb.SlotRecord_KIND_ATTACHED, name+key, presentValue))
+				records = append(records, recordFor(logpb.SlotRecord_KIND_ATTACHED, name+key, presentValue))
 				return true
 			})
 		})
 	}
-	return all
+	return records
 }
 
 func (s *attachments) importRecord(name string, value []byte) error {
@@ -195,18 +200,18 @@ func (s *attachments) dropSlots(slots *slot.Set) {
 func slotOf(name string) uint16 { return binary.BigEndian.Uint16([]byte(name[8:attachmentIDBytes])) }
 
 // Export returns the records of the locks in slots: their tickets and delays. Safe for concurrent use.
-func (l *Locks) Export(slots *slot.Set) (all []*logpb.SlotRecord) {
+func (l *Locks) Export(slots *slot.Set) (records []*logpb.SlotRecord) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	for _, q := range l.inSlots(slots) {
 		for _, t := range q.tickets {
-			all = append(all, recordFor(logpb.SlotRecord_KIND_LOCK, t.recordKey(q.name), t.value()))
+			records = append(records, recordFor(logpb.SlotRecord_KIND_LOCK, t.recordKey(q.name), t.value()))
 		}
 		if q.delay.SinceRevision != 0 {
-			all = append(all, recordFor(logpb.SlotRecord_KIND_LOCK, string(lockRecordKey(delayRecordPrefix, q.name)), q.delay.value()))
+			records = append(records, recordFor(logpb.SlotRecord_KIND_LOCK, string(lockRecordKey(delayRecordPrefix, q.name)), q.delay.value()))
 		}
 	}
-	return all
+	return records
 }
 
 // Import adds an exported record of locks. It fails only if CheckRecord does.
@@ -245,14 +250,14 @@ func (l *Locks) DropSlots(slots *slot.Set) {
 }
 
 // inSlots returns the locks in slots, sorted by name. The caller holds mu.
-func (l *Locks) inSlots(slots *slot.Set) (all []*lockQueue) {
+func (l *Locks) inSlots(slots *slot.Set) (queues []*lockQueue) {
 	l.queuesByName.Scan(func(name string, q *lockQueue) bool {
 		if slots.Has(slot.Of([]byte(name))) {
-			all = append(all, q)
+			queues = append(queues, q)
 		}
 		return true
 	})
-	return all
+	return queues
 }
 
 func recordFor(kind logpb.SlotRecord_Kind, name string, value []byte) *logpb.SlotRecord {

@@ -34,11 +34,11 @@ func (l *Locks) ticket(name string, token uint64) *ticket {
 	if !ok {
 		return nil
 	}
-	at, ok := q.find(token)
+	i, ok := q.find(token)
 	if !ok {
 		return nil
 	}
-	return q.tickets[at]
+	return q.tickets[i]
 }
 
 // LeaseGrantedWithTicket returns the lease that was granted with a ticket; 0 if the ticket uses another
@@ -136,36 +136,36 @@ func (q *lockQueue) state(most int) State {
 	return s
 }
 
-// List returns the first locks whose names are greater than after, at most `most`, sorted by name. Their Tickets are
-// the holders only. Safe for concurrent use.
-func (l *Locks) List(after string, most int) (all []State, more bool) {
+// List returns up to limit locks whose names are greater than after, sorted by name. Their Tickets are the holders only.
+// Safe for concurrent use.
+func (l *Locks) List(after string, limit int) (states []State, more bool) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	l.queuesByName.Ascend(after, func(name string, q *lockQueue) bool {
 		if name == after && after != "" {
 			return true
 		}
-		more = len(all) == most
+		more = len(states) == limit
 		if more {
 			return false
 		}
-		all = append(all, q.state(q.holderCount))
+		states = append(states, q.state(q.holderCount))
 		return true
 	})
-	return all, more
+	return states, more
 }
 
 // Delays returns the delays of all delayed locks. Safe for concurrent use.
-func (l *Locks) Delays() (all []Delay) {
+func (l *Locks) Delays() (delays []Delay) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	l.queuesByName.Scan(func(_ string, q *lockQueue) bool {
 		if q.delay.SinceRevision != 0 {
-			all = append(all, q.delay)
+			delays = append(delays, q.delay)
 		}
 		return true
 	})
-	return all
+	return delays
 }
 
 // NamesOfLease returns the names of the locks that a lease's tickets hold or wait for. Safe for

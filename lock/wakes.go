@@ -2,7 +2,7 @@ package lock
 
 // pendingWakes has the channels that Publish closes to wake goroutines.
 //
-// An entry changes leases and locks before its writes can be read. A goroutine that was woken at once, as by a
+// An entry changes leases and locks before its writes can be read. A goroutine that was woken immediately, as by a
 // notify.Signal, would still read the old state. So each change calls add, and Publish calls wakeAll after the store's
 // commit.
 type pendingWakes []chan struct{}

@@ -64,6 +64,7 @@ func listenSocket(ctx context.Context, path string) (net.Listener, error) {
 	if err := removeStaleSocket(ctx, path); err != nil {
 		return nil, err
 	}
+
 	private := net.ListenConfig{Control: func(_, _ string, conn syscall.RawConn) error {
 		// On Linux, the socket file has this mode from the start. Elsewhere this has no effect, and the mode is set below.
 		return conn.Control(func(fd uintptr) { _ = syscall.Fchmod(int(fd), 0o600) })
@@ -72,6 +73,7 @@ func listenSocket(ctx context.Context, path string) (net.Listener, error) {
 	if err != nil {
 		return nil, &PortError{adminSocketFlag, path, err}
 	}
+
 	if err := os.Chmod(path, 0o600); err != nil {
 		l.Close()
 		return nil, &PortError{adminSocketFlag, path, err}
@@ -90,6 +92,7 @@ func removeStaleSocket(ctx context.Context, path string) error {
 	if info.Mode().Type() != fs.ModeSocket {
 		return configErrorf(adminSocketFlag, "%s exists and is not a socket: choose another path", path)
 	}
+
 	conn, err := (&net.Dialer{Timeout: time.Second}).DialContext(ctx, "unix", path)
 	if err == nil {
 		conn.Close()
@@ -97,6 +100,7 @@ func removeStaleSocket(ctx context.Context, path string) error {
 	if !errors.Is(err, syscall.ECONNREFUSED) {
 		return &PortError{adminSocketFlag, path, syscall.EADDRINUSE}
 	}
+
 	if err := os.Remove(path); err != nil {
 		return &PortError{adminSocketFlag, path, err}
 	}

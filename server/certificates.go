@@ -27,6 +27,7 @@ func openCertificates(cfg Config) (*secure.Source, error) {
 			return nil, configErrorf("certificate-hosts", "%v", err)
 		}
 	}
+
 	read, field := secure.DirReader(cfg.TLSDir), "tls-dir"
 	switch {
 	case len(cfg.CertificateHosts) > 0 && cfg.ClusterKeyFile == "":
@@ -36,20 +37,22 @@ func openCertificates(cfg Config) (*secure.Source, error) {
 	case cfg.TLSDir == "":
 		read, field = ca.ClusterKeyIssuer(cfg.ClusterKeyFile, cfg.Name, cfg.certificateHosts()), "cluster-key-file"
 	}
+
 	source, err := secure.Open(secure.Config{Read: read, Node: cfg.Name, WallClock: cfg.WallClock, Logger: cfg.Logger})
 	if err == nil {
 		return source, nil
 	}
+
 	missing, ok := errors.AsType[*fs.PathError](err)
 	if !ok || !errors.Is(err, fs.ErrNotExist) {
 		return nil, configErrorf(field, "%v", err)
 	}
-	next := "create one with 'kvctl cert create-key FILE' and copy it to every node"
+	hint := "create one with 'kvctl cert create-key FILE' and copy it to every node"
 	if cfg.TLSDir != "" {
-		next = fmt.Sprintf("run `%s` to create this node's certificate directory",
+		hint = fmt.Sprintf("run `%s` to create this node's certificate directory",
 			shell.Command("kvctl cert create-node", append([]string{cfg.Name}, cfg.hosts()...)...))
 	}
-	return nil, configErrorf(field, "%s does not exist: %s", missing.Path, next)
+	return nil, configErrorf(field, "%s does not exist: %s", missing.Path, hint)
 }
 
 // hosts returns the names and addresses at which clients and nodes reach this node. In Kubernetes, these include the name of
@@ -61,6 +64,7 @@ func (c Config) hosts() []string {
 			hosts = append(hosts, host)
 		}
 	}
+
 	advertised := []string{c.AdvertiseClient, c.AdvertisePeer, c.AdvertiseHTTP}
 	for _, a := range parseAddrs(etcdAPI, c.AdvertiseEtcd) {
 		advertised = append(advertised, a.addr)
@@ -79,13 +83,14 @@ func (c Config) hosts() []string {
 // maxInterfaces bounds the addresses of network interfaces in a certificate, because some machines have thousands.
 const maxInterfaces = 32
 
-// certificateHosts returns the names and addresses for a certificate that the node makes itself. Clients may use others than
-// the advertised ones, for example with a tunnel, or with the address of a pod.
+// certificateHosts returns the names and addresses for a certificate that the node issues itself. Clients may use
+// addresses other than the advertised ones, for example a tunnel's or a pod's.
 func (c Config) certificateHosts() []string {
 	hosts := append(c.hosts(), c.CertificateHosts...)
 	for _, host := range c.hosts() {
 		hosts = append(hosts, kubernetesAliases(host)...)
 	}
+
 	listens := []string{c.ListenClient, c.ListenHTTP}
 	for _, l := range c.gatewayAddrs() {
 		listens = append(listens, l.addr)
@@ -96,16 +101,17 @@ func (c Config) certificateHosts() []string {
 			hosts = append(hosts, strings.Split(host, "%")[0])
 			continue
 		}
-		own, err := net.InterfaceAddrs()
+		interfaceAddrs, err := net.InterfaceAddrs()
 		if err != nil {
 			c.Logger.Warn("the certificate lacks this host's IP addresses: allow AF_NETLINK sockets, or set --certificate-hosts", "error", err)
 		}
-		for _, a := range own[:min(len(own), maxInterfaces)] {
+		for _, a := range interfaceAddrs[:min(len(interfaceAddrs), maxInterfaces)] {
 			if ip, ok := a.(*net.IPNet); ok {
 				hosts = append(hosts, ip.IP.String())
 			}
 		}
 	}
+
 	hosts = append(hosts, "localhost", "127.0.0.1", "::1")
 	slices.Sort(hosts)
 	return slices.Compact(hosts)
@@ -211,7 +217,7 @@ func (n *Node) clusterKeyWarning() error {
 	return nil
 }
 
-// openAccessWarning returns a warning if other machines reach the node, and it serves everybody.
+// openAccessWarning returns a warning if other hosts can reach the node, and it serves unauthenticated clients.
 func (n *Node) openAccessWarning() error {
 	if n.cfg.Insecure || !slices.ContainsFunc(n.ports.all(), func(l *connlimit.Listener) bool { return isReachableByOthers(l.Addr()) }) {
 		return nil

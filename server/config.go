@@ -192,14 +192,20 @@ func (c Config) withDefaults() Config {
 	c.DrainTimeout = cmp.Or(c.DrainTimeout, DefaultDrainTimeout)
 	c.SlowCall = cmp.Or(c.SlowCall, DefaultSlowCall)
 	c.Version = cmp.Or(c.Version, Version)
+
 	if c.AdvertisePeer == "" {
 		c.AdvertisePeer = c.InitialCluster[c.Name]
 	}
 	if c.Listen == nil {
 		c.Listen = openListener
 	}
+
 	shared := c.shardConfig().WithDefaults()
-	c.Replicas, c.FS, c.Dial, c.WallClock, c.Logger = shared.Replicas, shared.FS, shared.Dial, shared.WallClock, shared.Logger
+	c.Replicas = shared.Replicas
+	c.FS = shared.FS
+	c.Dial = shared.Dial
+	c.WallClock = shared.WallClock
+	c.Logger = shared.Logger
 	if c.Registry == nil {
 		c.Registry = prometheus.NewRegistry()
 	}
@@ -234,7 +240,9 @@ func (c Config) shardConfig() shard.Config {
 		OnTxnStep:                  c.OnTxnStep,
 		Logger:                     c.Logger,
 	}
-	if c.Registry != nil { // a nil pointer in an interface is not nil, so package shard would not replace it by a default
+
+	// A nil pointer in an interface is not nil, so package shard would not replace it with a default.
+	if c.Registry != nil {
 		out.Registry = c.Registry
 	}
 	return out
@@ -279,6 +287,7 @@ func (c Config) validateNode() error {
 	if c.LogStore != "" && !slices.Contains(raftlog.Kinds, c.LogStore) {
 		errs = append(errs, configErrorf("log-store", "unknown log store %q: use one of %q", c.LogStore, raftlog.Kinds))
 	}
+
 	if c.MaxMemory < 0 {
 		errs = append(errs, configErrorf("max-memory", "%d is negative", c.MaxMemory))
 	}
@@ -294,6 +303,7 @@ func (c Config) validateNode() error {
 	if c.SlowCall < 0 {
 		errs = append(errs, configErrorf("slow-call", "%s is negative", c.SlowCall))
 	}
+
 	if _, err := audit.ParseLevel(c.AuditLevel); err != nil {
 		errs = append(errs, configErrorf("audit-level", "%v", err))
 	}
@@ -314,6 +324,7 @@ func (c Config) validateAddresses() error {
 	for _, l := range c.gatewayAddrs() {
 		ports = append(ports, struct{ field, addr, advertise string }{l.flag(), l.addr, c.etcdAdvertiseAddr(l)})
 	}
+
 	for _, l := range ports {
 		host, port, err := net.SplitHostPort(l.addr)
 		if err != nil {
@@ -329,6 +340,7 @@ func (c Config) validateAddresses() error {
 				l.addr, strings.Replace(l.field, "listen", "advertise", 1)))
 		}
 	}
+
 	advertised := []struct{ field, addr string }{
 		{"advertise-client", c.AdvertiseClient},
 		{"advertise-peer", c.AdvertisePeer},
@@ -337,6 +349,7 @@ func (c Config) validateAddresses() error {
 	for _, a := range parseAddrs(etcdAPI, c.AdvertiseEtcd) {
 		advertised = append(advertised, struct{ field, addr string }{"advertise-etcd", a.addr})
 	}
+
 	for _, a := range advertised {
 		if a.addr == "" {
 			continue
@@ -381,8 +394,9 @@ func (c Config) validateCluster() error {
 		}
 		return nil
 	}
+
 	var errs []error
-	own, listed := c.InitialCluster[c.Name]
+	listedAddr, listed := c.InitialCluster[c.Name]
 	addrs := map[string]string{}
 	for _, name := range slices.Sorted(maps.Keys(c.InitialCluster)) {
 		addr := c.InitialCluster[name]
@@ -398,39 +412,43 @@ func (c Config) validateCluster() error {
 		}
 		addrs[addr] = name
 	}
+
 	peerAddr := cmp.Or(c.AdvertisePeer, c.ListenPeer)
 	if other := addrs[peerAddr]; other != "" && !listed {
 		errs = append(errs,
 			configErrorf("initial-cluster", "this node's address, %s, is listed under the name %s: fix --name, or use a different address for %s=HOST:PEERPORT",
 				peerAddr, other, c.Name))
 	}
-	// a node that is not listed joins a cluster, which has its own number of replicas
+
+	// A node that is not listed joins a cluster, which has its own number of replicas.
 	if listed && (c.Replicas < 1 || c.Replicas > nodes) {
 		errs = append(errs, configErrorf("replicas", "%d replicas do not fit on the %d nodes of --initial-cluster", c.Replicas, nodes))
 	}
-	if listed && own != c.AdvertisePeer {
-		errs = append(errs, configErrorf("advertise-peer", "%s conflicts with %s=%s in --initial-cluster", c.AdvertisePeer, c.Name, own))
+	if listed && listedAddr != c.AdvertisePeer {
+		errs = append(errs, configErrorf("advertise-peer", "%s conflicts with %s=%s in --initial-cluster", c.AdvertisePeer, c.Name, listedAddr))
 	}
 	return errors.Join(errs...)
 }
 
-// validatePeerPort refuses an --initial-cluster in which this node has another port than the one on which it listens. With
+// validatePeerPort rejects an --initial-cluster that lists this node with a different port than it listens on. With
 // --advertise-peer that is allowed, because the port may be mapped. It needs the config without defaults.
 func (c Config) validatePeerPort() error {
-	own := c.InitialCluster[cmp.Or(c.Name, DefaultName)]
-	if own == "" || c.AdvertisePeer != "" {
+	listedAddr := c.InitialCluster[cmp.Or(c.Name, DefaultName)]
+	if listedAddr == "" || c.AdvertisePeer != "" {
 		return nil
 	}
-	ownPort, port := portOf(own), portOf(cmp.Or(c.ListenPeer, DefaultListenPeer))
-	if ownPort == "" || port == "" || ownPort == port {
+
+	listedPort, port := portOf(listedAddr), portOf(cmp.Or(c.ListenPeer, DefaultListenPeer))
+	if listedPort == "" || port == "" || listedPort == port {
 		return nil // malformed addresses are reported elsewhere
 	}
+
 	if c.hasData() {
 		return configErrorf("initial-cluster", "%s=%s does not match this node's peer port %s: fix the entry, or omit --initial-cluster, since %s already exists",
-			cmp.Or(c.Name, DefaultName), own, port, cmp.Or(c.DataDir, DefaultDataDir))
+			cmp.Or(c.Name, DefaultName), listedAddr, port, cmp.Or(c.DataDir, DefaultDataDir))
 	}
 	return configErrorf("listen-peer", "port %s does not match %s=%s in --initial-cluster: fix one of them, or add --advertise-peer %s if the port is mapped",
-		port, cmp.Or(c.Name, DefaultName), own, own)
+		port, cmp.Or(c.Name, DefaultName), listedAddr, listedAddr)
 }
 
 // portOf returns the port of an address, or an empty string.

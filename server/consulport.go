@@ -9,14 +9,14 @@ import (
 
 // validateConsul checks what validateAddresses does not.
 func (c Config) validateConsul() error {
-	all := parseAddrs(consulAPI, c.ListenConsul)
+	addrs := parseAddrs(consulAPI, c.ListenConsul)
 	if _, _, err := net.SplitHostPort(c.ListenConsulDNS); err != nil && c.ListenConsulDNS != "" {
 		return configErrorf("listen-consul-dns", "%q is not HOST:PORT", c.ListenConsulDNS)
 	}
-	if len(all) > 1 {
+	if len(addrs) > 1 {
 		return configErrorf("listen-consul", "only one address is allowed: a node serves one datacenter on one port")
 	}
-	for _, l := range all {
+	for _, l := range addrs {
 		if !gatewayNameRE.MatchString(l.name) {
 			return configErrorf("listen-consul", "invalid datacenter name %q: use up to 63 letters, digits, '_' or '-'", l.name)
 		}
@@ -27,15 +27,17 @@ func (c Config) validateConsul() error {
 // ConsulPort returns the listener for Consul clients, or nil if none is configured, and the datacenter name, which is
 // empty if unspecified. It must be called at most once. Package server/gateway/consul serves the port.
 func (n *Node) ConsulPort() (l net.Listener, datacenter string) {
-	all := n.ports.gatewayListenersFor(consulAPI)
-	if len(all) == 0 {
+	listeners := n.ports.gatewayListenersFor(consulAPI)
+	if len(listeners) == 0 {
 		return nil, ""
 	}
-	p := all[0]
+
+	p := listeners[0]
 	listener := httpListener{p.listener}
 	if n.certificates == nil {
 		return listener, p.name
 	}
+
 	port := secure.Port{TLS: n.certificates.ConfigFromClients(secure.ProtoHTTP1), AllowsPlaintext: n.acceptsPlaintext}
 	p.plaintextConns.Listener, p.plaintextConns.acceptsPlaintext = secure.Listen(listener, port, n.log), port.AllowsPlaintext
 	return &p.plaintextConns, p.name

@@ -19,7 +19,7 @@ import (
 type EtcdPort struct {
 	net.Listener
 	Space   string              // the keyspace; empty: the default one
-	Options []grpc.ServerOption // for the server of the port
+	Options []grpc.ServerOption // options for the port's gRPC server
 }
 
 // etcdAdvertiseAddr returns the address that Config.AdvertiseEtcd has for a port, or "".
@@ -63,23 +63,23 @@ func keyspaceNameOrDefault(space string) string { return cmp.Or(space, "default"
 
 // advertiseEtcd returns the addresses of the ports in the form in which the cluster map has them.
 func (p *ports) advertiseEtcd(cfg Config) string {
-	var all []string
+	var addrs []string
 	for _, port := range p.gatewayListenersFor(etcdAPI) {
 		addr := cmp.Or(cfg.etcdAdvertiseAddr(port.gatewayAddr), port.listener.Addr().String())
 		if port.name != "" {
 			addr += "=" + port.name
 		}
-		all = append(all, addr)
+		addrs = append(addrs, addr)
 	}
-	return strings.Join(all, ",")
+	return strings.Join(addrs, ",")
 }
 
 // EtcdPorts returns the node's etcd ports. It must be called at most once.
 func (n *Node) EtcdPorts() []EtcdPort {
-	var all []EtcdPort
+	var etcdPorts []EtcdPort
 	for _, p := range n.ports.gatewayListenersFor(etcdAPI) {
 		listener, credentials := n.newGRPCListener(p.listener, &p.plaintextConns, true)
-		all = append(all, EtcdPort{
+		etcdPorts = append(etcdPorts, EtcdPort{
 			Listener: listener,
 			Space:    p.name,
 			Options: []grpc.ServerOption{
@@ -87,7 +87,7 @@ func (n *Node) EtcdPorts() []EtcdPort {
 			},
 		})
 	}
-	return all
+	return etcdPorts
 }
 
 // EtcdCall records an etcd request or stream in the metrics and in the list of plaintext clients. When it finishes, the

@@ -3,7 +3,7 @@
 //
 // Two accesses conflict if they have a key in common and at least one of them writes.
 // A Table holds the accesses of many owners and reports the owners that conflict with
-// another access. The table neither grants nor waits. Package fsm uses it to refuse a
+// another access. The table neither grants nor waits. Package fsm uses it to reject a
 // write to the keys of a prepared transaction, package shard to make later transactions
 // wait.
 //
@@ -57,8 +57,7 @@ func Range(start, end []byte, write bool) Access {
 	return Access{Start: start, End: end, IsRange: true, IsWrite: write}
 }
 
-// Everything returns accesses that conflict with those of every transaction: writes to all keys
-// and to all locks.
+// Everything returns accesses that conflict with every transaction: writes to all keys and to all locks.
 func Everything() []Access {
 	return []Access{Range(nil, nil, true), {Kind: Locks, IsRange: true, IsWrite: true}}
 }
@@ -99,10 +98,9 @@ type Table[T comparable] struct {
 // RangeCount returns how many accesses to ranges the table holds. Conflicts compares each of them.
 func (t *Table[T]) RangeCount() int { return len(t.ranges) }
 
-// Add adds accesses of an owner, also those that conflict with others in the table. The
-// slices in them must not change.
-func (t *Table[T]) Add(owner T, all []Access) {
-	for _, a := range all {
+// Add adds an owner's accesses, even if they conflict with others in the table. The slices in them must not change.
+func (t *Table[T]) Add(owner T, accesses []Access) {
+	for _, a := range accesses {
 		if a.IsRange {
 			t.ranges = append(t.ranges, rangeAccess[T]{owner, a})
 			continue
@@ -116,10 +114,10 @@ func (t *Table[T]) Add(owner T, all []Access) {
 }
 
 // Remove removes what Add has added for an owner. The accesses must be the same.
-func (t *Table[T]) Remove(owner T, all []Access) {
-	ranges := false
-	for _, a := range all {
-		ranges = ranges || a.IsRange
+func (t *Table[T]) Remove(owner T, accesses []Access) {
+	hasRanges := false
+	for _, a := range accesses {
+		hasRanges = hasRanges || a.IsRange
 		if a.IsRange {
 			continue
 		}
@@ -129,7 +127,7 @@ func (t *Table[T]) Remove(owner T, all []Access) {
 			t.accessesByKey[a.Kind].Set(string(a.Start), same)
 		}
 	}
-	if ranges {
+	if hasRanges {
 		t.ranges = slices.DeleteFunc(t.ranges, func(r rangeAccess[T]) bool { return r.owner == owner })
 	}
 }
@@ -148,7 +146,8 @@ func (t *Table[T]) Conflicts(a Access, yield func(owner T) bool) bool {
 			return false
 		}
 	}
-	among := func(same []keyAccess[T]) bool {
+
+	yieldOwners := func(same []keyAccess[T]) bool {
 		for _, k := range same {
 			if (a.IsWrite || k.isWrite) && !yield(k.owner) {
 				return false
@@ -156,17 +155,19 @@ func (t *Table[T]) Conflicts(a Access, yield func(owner T) bool) bool {
 		}
 		return true
 	}
+
 	if !a.IsRange {
 		same, _ := t.accessesByKey[a.Kind].Get(string(a.Start))
-		return among(same)
+		return yieldOwners(same)
 	}
-	all := true
+
+	more := true
 	t.accessesByKey[a.Kind].Ascend(string(a.Start), func(key string, same []keyAccess[T]) bool {
 		if len(a.End) > 0 && key >= string(a.End) {
 			return false
 		}
-		all = among(same)
-		return all
+		more = yieldOwners(same)
+		return more
 	})
-	return all
+	return more
 }

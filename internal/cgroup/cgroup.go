@@ -28,28 +28,32 @@ func (s hostFS) cgroupLimits(controller string, names ...string) []string {
 	if err != nil {
 		return nil
 	}
-	var found []string
+
+	var limits []string
 	for text := range strings.Lines(string(groups)) {
-		line := strings.SplitN(strings.TrimSpace(text), ":", 3) // hierarchy:controllers:path
-		if len(line) < 3 {
+		fields := strings.SplitN(strings.TrimSpace(text), ":", 3) // hierarchy:controllers:path
+		if len(fields) < 3 {
 			continue
 		}
+
 		mount := "sys/fs/cgroup"
-		if line[1] != "" { // version 1
-			if !slices.Contains(strings.Split(line[1], ","), controller) {
+		if fields[1] != "" { // version 1
+			if !slices.Contains(strings.Split(fields[1], ","), controller) {
 				continue
 			}
 			mount = path.Join(mount, controller)
 		}
-		// Inside a container, the path may be that on the host, which does not exist here.
-		for dir := path.Clean("/" + line[2]); ; dir = path.Dir(dir) {
+
+		// Inside a container, the path may be the host's, which does not exist here.
+		for dir := path.Clean("/" + fields[2]); ; dir = path.Dir(dir) {
 			for _, name := range names {
 				text, err := fs.ReadFile(s.root, path.Join(mount, dir, name))
-				if name == "memory.stat" { // in version 1, it includes the limits of groups that the container cannot see
+				// In cgroup v1, memory.stat includes the limits of groups that the container cannot see.
+				if name == "memory.stat" {
 					_, text, _ = bytes.Cut(text, []byte("hierarchical_memory_limit "))
 				}
 				if words := strings.Fields(string(text)); err == nil && len(words) > 0 {
-					found = append(found, words[0])
+					limits = append(limits, words[0])
 				}
 			}
 			if dir == "/" {
@@ -57,7 +61,7 @@ func (s hostFS) cgroupLimits(controller string, names ...string) []string {
 			}
 		}
 	}
-	return found
+	return limits
 }
 
 // memoryLimit returns how many bytes the process may use: the smallest limit of its containers, or the memory of the

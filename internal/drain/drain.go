@@ -19,14 +19,15 @@ const (
 // of the response.
 func Handler(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		with := *r
-		sent := &countedBody{ReadCloser: r.Body}
-		with.Body = sent
-		next.ServeHTTP(w, &with)
-		if sent.ended || (r.ContentLength >= 0 && r.ContentLength-sent.read <= serverDrainBytes) {
+		req := *r
+		body := &countedBody{ReadCloser: r.Body}
+		req.Body = body
+		next.ServeHTTP(w, &req)
+
+		if body.ended || (r.ContentLength >= 0 && r.ContentLength-body.read <= serverDrainBytes) {
 			return
 		}
-		// With an Expect header, the client sends the body only if the server wants it.
+		// With an Expect header, the client sends the body only if the server requests it.
 		if control := http.NewResponseController(w); r.Header.Get("Expect") == "" && control.Flush() == nil {
 			_ = control.SetReadDeadline(time.Now().Add(maxDrainTime)) // some writers do not support deadlines
 			_, _ = io.Copy(io.Discard, r.Body)                        // the client may have closed the connection

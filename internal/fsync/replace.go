@@ -17,9 +17,9 @@ type File struct {
 	Mode fs.FileMode
 }
 
-// ReplaceFiles creates files in a folder, or replaces them. Whoever reads one of them gets its old or its new content, even
-// after a crash. All files are completely written under temporary names before the first one is renamed, so readers of
-// several files are unlikely to see a mixture.
+// ReplaceFiles creates or replaces files in a directory. A reader of one of them sees either its old or its new content,
+// even after a crash. All files are completely written under temporary names before the first one is renamed, so readers
+// of several files are unlikely to see a mixture.
 func ReplaceFiles(dir string, files ...File) error {
 	complete := make([]string, len(files))
 	for i, f := range files {
@@ -38,9 +38,9 @@ func ReplaceFiles(dir string, files ...File) error {
 	return SyncDir(dir)
 }
 
-// writeTemp writes a file to a folder under a temporary name. It returns the path.
+// writeTemp writes a file to a directory under a temporary name. It returns the path.
 func writeTemp(dir string, f File) (path string, err error) {
-	const initialMode = 0o600 // of os.CreateTemp
+	const initialMode = 0o600 // the mode that os.CreateTemp uses
 	tmp, err := os.CreateTemp(dir, TempPrefix)
 	if err != nil {
 		return "", err
@@ -56,7 +56,7 @@ func writeTemp(dir string, f File) (path string, err error) {
 	return tmp.Name(), err
 }
 
-// SyncDir makes the names in a folder durable, if the file system supports it.
+// SyncDir makes a directory's entries durable, if the file system supports it.
 func SyncDir(dir string) error {
 	d, err := os.Open(dir) //nolint:gosec // the caller writes to it
 	if err != nil {

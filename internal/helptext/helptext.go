@@ -69,11 +69,13 @@ func Render(cmd *cobra.Command, width int) string {
 	if description == "" {
 		description = cmd.Short + "."
 	}
+
 	help := Wrap(description, width) + section("Usage", usage(cmd))
 	if len(cmd.Aliases) > 0 {
 		help += section("Aliases", "  "+cmd.NameAndAliases())
 	}
 	help += section("Examples", cmd.Example) + Commands(cmd, width)
+
 	for _, title := range flagGroups(cmd) {
 		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 		flags.SortFlags = false
@@ -88,6 +90,7 @@ func Render(cmd *cobra.Command, width int) string {
 		help += section(title, flags.FlagUsagesWrapped(width))
 	}
 	help += section("Global Flags", cmd.InheritedFlags().FlagUsagesWrapped(width))
+
 	if cmd.HasAvailableSubCommands() {
 		help += "\n" + Wrap(`Use "`+cmd.CommandPath()+` [command] --help" for more information about a command.`, width)
 	}

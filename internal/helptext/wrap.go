@@ -42,6 +42,7 @@ func fill(prefix, text string, width int) string {
 	var out strings.Builder
 	out.WriteString(prefix)
 	indent := utf8.RuneCountInString(prefix)
+
 	column := indent
 	for i, word := range strings.Fields(text) {
 		size := utf8.RuneCountInString(word)

@@ -95,11 +95,11 @@ type Usage struct {
 func (b *Budget) Usage() []Usage {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	all := make([]Usage, len(b.consumers))
+	usages := make([]Usage, len(b.consumers))
 	for i, c := range b.consumers {
-		all[i] = c.usage
+		usages[i] = c.usage
 	}
-	return all
+	return usages
 }
 
 // Consumer is a named use of a budget. It is safe for concurrent use.

@@ -37,7 +37,7 @@ const (
 type Plan struct {
 	Heap          int64 // the limit, which includes all other sizes
 	NormalHeap    int64 // suffices while clients use little of their budget
-	DefaultWrites int64 // for uncheckpointed writes, unless their limit is configured
+	DefaultWrites int64 // limit for uncheckpointed writes, unless one is configured
 	LogCache      int64
 	Clients       int64 // the limit of the Budget
 	Tight         bool  // the configured or else the normal limit of uncheckpointed writes needs over half of the heap

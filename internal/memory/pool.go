@@ -20,7 +20,7 @@ type account struct {
 type pool struct {
 	budget *Budget
 	class  Class
-	parts  int // of the class, out of reserveDivisor
+	parts  int // the pool's share of its class is parts/reserveDivisor
 
 	used           int
 	byAccount      map[account]int // without zeros
@@ -64,8 +64,8 @@ func (p *pool) charge(a account, n int) {
 	}
 	p.used += n
 	a.consumer.usage.Bytes += n
-	if own := p.byAccount[a] + n; own != 0 {
-		p.byAccount[a] = own
+	if balance := p.byAccount[a] + n; balance != 0 {
+		p.byAccount[a] = balance
 	} else {
 		delete(p.byAccount, a)
 	}
@@ -125,6 +125,7 @@ func (p *pool) serveWaiters() {
 	if p == nil {
 		return
 	}
+
 	for i := 0; i < len(p.queues); {
 		q := p.queues[i]
 		w := q.waiters[0]
@@ -135,6 +136,7 @@ func (p *pool) serveWaiters() {
 			i++
 			continue
 		}
+
 		p.charge(q.account, w.bytes)
 		close(w.granted)
 		q.waiters = q.waiters[1:]

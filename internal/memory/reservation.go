@@ -56,9 +56,11 @@ func (r *Reservation) resize(n int, force bool) bool {
 		r.bytes = n
 		return true
 	}
+
 	b := r.consumer.budget
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	from.charge(r.account, -r.bytes)
 	// A reservation that grows within its pool overtakes the waiters, because they wait for it to finish.
 	granted := force || (to.fits(r.account, n) && (from == to || !to.mustQueue(r.account)))
@@ -72,6 +74,7 @@ func (r *Reservation) resize(n int, force bool) bool {
 		}
 		return false
 	}
+
 	to.charge(r.account, n)
 	r.bytes = n
 	from.serveWaiters()
@@ -86,6 +89,7 @@ func (r *Reservation) Resize(ctx context.Context, n int) error {
 		return nil
 	}
 	r.Release()
+
 	c := r.consumer
 	if c.class == State {
 		return ErrOverloaded
@@ -96,11 +100,13 @@ func (r *Reservation) Resize(ctx context.Context, n int) error {
 		c.usage.Rejected++
 		return fmt.Errorf("%w (it needs %d MiB, and the limit is %d MiB)", ErrTooLarge, n>>20, c.Max()>>20)
 	}
+
 	overhead := c.budget.waiting.For(r.user)
 	if !overhead.TryResize(waiterBytes) {
 		return ErrOverloaded
 	}
 	defer overhead.Release()
+
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-min(time.Until(deadline)/10, deadlineMargin)))
@@ -126,8 +132,8 @@ func (r *Reservation) Grow(ctx context.Context, n int) error {
 	return r.Resize(ctx, n)
 }
 
-// WithDecoded returns the charge for a request, given its encoded size and the size of its decoded structs. Those of an
-// ordinary request are not charged, so that it waits for memory only once, and a small one stays in the reserve.
+// WithDecoded returns the charge for a request, given its encoded size and the size of its decoded structs. An ordinary
+// request's structs are not charged, so that it waits for memory only once, and a small one stays in the reserve.
 func WithDecoded(encoded, decoded int) int {
 	if decoded <= max(encoded, SmallBytes) {
 		return encoded
@@ -137,8 +143,11 @@ func WithDecoded(encoded, decoded int) int {
 
 // wait queues an empty reservation until it is granted n bytes.
 func (r *Reservation) wait(ctx context.Context, n int) error {
-	c, b, p := r.consumer, r.consumer.budget, r.consumer.poolFor(n)
+	c := r.consumer
+	b := r.consumer.budget
+	p := r.consumer.poolFor(n)
 	w := &waiter{bytes: n, granted: make(chan struct{})}
+
 	b.mu.Lock()
 	c.usage.Waiting++
 	q := p.enqueue(r.account, w)

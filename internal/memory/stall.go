@@ -75,12 +75,14 @@ func (p *pool) chooseVictims(now time.Duration) []*Conn {
 			stalledBytes[t.conn] += t.held.bytes
 		}
 	}
+
 	waitingBytes := 0
 	for _, q := range p.queues {
 		for _, w := range q.waiters {
 			waitingBytes += w.bytes
 		}
 	}
+
 	stalled := slices.SortedFunc(maps.Keys(stalledBytes), func(a, b *Conn) int { return cmp.Compare(stalledBytes[b], stalledBytes[a]) })
 	for i, conn := range stalled {
 		if !p.isShort(waitingBytes) {

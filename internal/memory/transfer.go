@@ -31,11 +31,16 @@ func (c *Conn) begin(r *Reservation, template Transfer) *Transfer {
 	if p == nil {
 		return nil
 	}
+
 	t := new(template)
-	t.conn, t.pool, t.held, t.began = c, p, *r, p.budget.now()
+	t.conn = c
+	t.pool = p
+	t.held = *r
+	t.began = p.budget.now()
 	if c == nil {
 		return t
 	}
+
 	p.budget.mu.Lock()
 	defer p.budget.mu.Unlock()
 	if c.transfers == nil {

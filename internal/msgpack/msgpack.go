@@ -68,9 +68,11 @@ func longNextSize(data []byte) (skip, values uint64, ok bool) {
 	if width == 0 || len(data) < 1+width {
 		return 0, 0, false
 	}
+
 	var wide [8]byte
 	copy(wide[8-width:], data[1:1+width])
 	n, skip := binary.BigEndian.Uint64(wide[:]), 1+uint64(width)
+
 	switch c {
 	case 0xdc, 0xdd: // array
 		return skip, n, true

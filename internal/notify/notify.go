@@ -32,7 +32,7 @@ import (
 // The other side has to change the state before it calls Notify.
 type Signal struct {
 	mu   sync.Mutex
-	next chan struct{} // closed by the next Notify; nil: nobody waits
+	next chan struct{} // closed by the next Notify; nil if there are no waiters
 }
 
 // Wait returns a channel that is closed by the next Notify.

@@ -12,9 +12,9 @@ import (
 // maxPerFree limits what a user may have, as a multiple of the amount that is free.
 const maxPerFree = 3
 
-// WithinFairShare reports whether a user may have the amount own if free is left then. A single user can get three
-// quarters of the total, and two users three sevenths each. Something always remains for the next user.
-func WithinFairShare(own, free int) bool { return own <= maxPerFree*free }
+// WithinFairShare reports whether a user may have the amount held if that leaves the amount free. A single user can get
+// three quarters of the total, and two users three sevenths each. Something always remains for the next user.
+func WithinFairShare(held, free int) bool { return held <= maxPerFree*free }
 
 // HostOf returns the host of an address. It identifies users who do not log in.
 func HostOf(addr string) string {
@@ -81,18 +81,20 @@ func (p *Pool) WaitAndTake(ctx context.Context, user string, n int) error {
 	w := &waiter{n, make(chan struct{})}
 	p.waiters[user] = append(p.waiters[user], w)
 	p.mu.Unlock()
+
 	select {
 	case <-w.granted:
 		return nil
 	case <-ctx.Done():
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if i := slices.Index(p.waiters[user], w); i >= 0 {
 		p.setWaiters(user, slices.Delete(p.waiters[user], i, i+1))
 		p.serveWaiters() // the next waiters may want less
 	} else {
-		p.release(user, n) // n was granted after ctx had ended
+		p.release(user, n) // n was granted after ctx was done
 	}
 	return context.Cause(ctx)
 }

@@ -1,5 +1,5 @@
 // Package shell formats the commands that messages recommend. People paste them into a shell, and they may contain
-// names that somebody else has chosen. It also finds settings with quotes that a shell should have removed.
+// names that another user has chosen. It also finds settings with quotes that a shell should have removed.
 package shell
 
 import (
@@ -53,8 +53,8 @@ func CheckUnquoted(value string) error {
 	return nil
 }
 
-// CheckPath is CheckUnquoted for the name of a file or folder, and also refuses blanks and line endings around it. Lines of a
-// Windows file end in CR LF. With the CR at the end of its name, kvd would create a new file.
+// CheckPath is CheckUnquoted for the name of a file or directory, and also rejects surrounding spaces and line endings.
+// Lines of a Windows file end in CR LF. With the CR at the end of its name, kvd would create a new file.
 func CheckPath(name string) error {
 	if strings.TrimSpace(name) != name {
 		return errors.New("the value has leading or trailing whitespace: remove it")

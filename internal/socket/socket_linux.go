@@ -49,7 +49,7 @@ type optimizedConn struct {
 // rawIO is the reading or the writing half of a connection.
 type rawIO struct {
 	mu   sync.Mutex // guards the fields below
-	buf  []byte     // to read into, or to write
+	buf  []byte     // destination of the read, or source of the write
 	n    int        // bytes that were read or written
 	err  syscall.Errno
 	call func(fd uintptr) (done bool) // kept, because making it allocates

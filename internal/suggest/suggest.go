@@ -14,7 +14,7 @@ import (
 
 // Word maps a command or flag of another tool to the one that does the same here.
 type Word struct {
-	// Theirs are the words behind the program's name, such as "member list". A flag stands last, or
+	// Theirs are the words after the program's name, such as "member list". A flag stands last, or
 	// alone if it can stand behind any command.
 	Theirs string
 	// Ours is a whole command line, or only a flag if Theirs is only a flag.
@@ -41,12 +41,14 @@ func (w Words) SuggestCommand(err error, cmd *cobra.Command, args []string) erro
 	if len(args) == 0 {
 		return err
 	}
+
 	names := slices.Clone(cmd.ValidArgs)
 	for _, c := range cmd.Commands() {
 		if c.IsAvailableCommand() {
 			names = append(append(names, c.Name()), c.Aliases...)
 		}
 	}
+
 	if slices.Contains(removals, args[0]) {
 		for _, word := range removals {
 			if slices.Contains(names, word) {
@@ -54,6 +56,7 @@ func (w Words) SuggestCommand(err error, cmd *cobra.Command, args []string) erro
 			}
 		}
 	}
+
 	for i := range names {
 		names[i] = cmd.CommandPath() + " " + names[i]
 	}
@@ -66,11 +69,13 @@ func (w Words) SuggestFlag(err error, cmd *cobra.Command) error {
 	if !ok {
 		return err
 	}
-	if cmd.HasSubCommands() { // the flag may belong to an unknown subcommand, which is the actual mistake
+	// The flag may belong to an unknown subcommand, which is the actual mistake.
+	if cmd.HasSubCommands() {
 		if err := cmd.ValidateArgs(cmd.Flags().Args()); err != nil {
 			return err
 		}
 	}
+
 	typed := "--" + unknown.GetSpecifiedName()
 	if unknown.GetSpecifiedShortnames() != "" {
 		typed = typed[1:]
@@ -81,8 +86,9 @@ func (w Words) SuggestFlag(err error, cmd *cobra.Command) error {
 	if name, _, _ := strings.Cut(unknown.GetSpecifiedShortnames(), "="); len(name) > 2 {
 		typed = "--" + name // as in consul, whose long flags have a single dash
 	}
+
 	var names []string
-	cmd.Flags().VisitAll(func(f *pflag.Flag) { // cobra has added those of its parents
+	cmd.Flags().VisitAll(func(f *pflag.Flag) { // includes the inherited flags
 		if !f.Hidden {
 			names = append(names, "--"+f.Name)
 		}
@@ -101,7 +107,7 @@ func AddSimilarName(err error, typed string, names []string) error {
 	return err
 }
 
-// commandWords returns the words of a command behind the program's name.
+// commandWords returns the words of a command after the program's name.
 func commandWords(cmd *cobra.Command) []string { return strings.Fields(cmd.CommandPath())[1:] }
 
 func (w Words) find(typed string) *Word {

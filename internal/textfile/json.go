@@ -31,8 +31,8 @@ func DecodeJSON(data []byte, into any) error {
 
 // explainJSONError rewrites an error of the decoder in the terms of the text.
 func explainJSONError(data []byte, err error) error {
-	if wrong, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
-		return fmt.Errorf("line %d: %w", lineAt(data, wrong.Offset), ExplainJSONType(err))
+	if typeErr, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
+		return fmt.Errorf("line %d: %w", lineAt(data, typeErr.Offset), ExplainJSONType(err))
 	}
 	if _, ok := errors.AsType[*time.ParseError](err); ok || strings.HasPrefix(err.Error(), "Time.UnmarshalJSON") {
 		return errors.New(`a time must be a string such as "2026-01-31T12:00:00Z"`)
@@ -47,17 +47,18 @@ func lineAt(data []byte, offset int64) int {
 	return 1 + bytes.Count(data[:min(offset, int64(len(data)))], []byte("\n"))
 }
 
-// rejectDuplicateNames refuses an object with the same name twice. encoding/json would use the last one and
-// drop the others. Names that differ only in the case of letters count as the same, as in
-// encoding/json.
+// rejectDuplicateNames rejects an object with the same name twice. encoding/json would use the last one and drop the
+// others. Names are compared case-insensitively, as in encoding/json.
 func rejectDuplicateNames(data []byte) error {
 	dec := json.NewDecoder(bytes.NewReader(data))
 	dec.UseNumber()
+
 	type level struct {
 		names map[string]bool // nil in a list
 		value bool            // the next token is the value of a name
 	}
 	var levels []level
+
 	for {
 		token, err := dec.Token()
 		if errors.Is(err, io.EOF) {
@@ -66,6 +67,7 @@ func rejectDuplicateNames(data []byte) error {
 		if err != nil {
 			return fmt.Errorf("line %d: %w", lineAt(data, dec.InputOffset()), err)
 		}
+
 		top := len(levels) - 1
 		if name, ok := token.(string); ok && top >= 0 && levels[top].names != nil && !levels[top].value {
 			folded := strings.ToLower(name)
@@ -75,6 +77,7 @@ func rejectDuplicateNames(data []byte) error {
 			levels[top].names[folded], levels[top].value = true, true
 			continue
 		}
+
 		if top >= 0 {
 			levels[top].value = false
 		}

@@ -21,7 +21,7 @@ func isUTF16(data []byte) bool {
 	return bytes.HasPrefix(data, []byte{0xff, 0xfe}) || bytes.HasPrefix(data, []byte{0xfe, 0xff})
 }
 
-// ToUTF8 returns a text file as UTF-8, without a byte-order mark. It converts UTF-16, and refuses other
+// ToUTF8 returns a text file as UTF-8, without a byte-order mark. It converts UTF-16, and rejects other
 // encodings, because a guess would change letters silently.
 func ToUTF8(data []byte) ([]byte, error) {
 	if isUTF16(data) {

@@ -17,20 +17,22 @@ var jsonValueNames = map[string]string{
 // ExplainJSONType replaces the error of encoding/json for a value of the wrong type, which names Go types, by one in the
 // terms of JSON. It returns other errors unchanged.
 func ExplainJSONType(err error) error {
-	wrong, ok := errors.AsType[*json.UnmarshalTypeError](err)
+	typeErr, ok := errors.AsType[*json.UnmarshalTypeError](err)
 	if !ok {
 		return err
 	}
+
 	subject := "the JSON value"
-	if wrong.Field != "" {
+	if typeErr.Field != "" {
 		// The path before the last name may have Go names of embedded structs.
-		subject = strconv.Quote(wrong.Field[strings.LastIndexByte(wrong.Field, '.')+1:])
+		subject = strconv.Quote(typeErr.Field[strings.LastIndexByte(typeErr.Field, '.')+1:])
 	}
-	got, ok := jsonValueNames[wrong.Value]
+
+	got, ok := jsonValueNames[typeErr.Value]
 	if !ok {
-		got = fmt.Sprintf("%.30s", strings.TrimPrefix(wrong.Value, "number "))
+		got = fmt.Sprintf("%.30s", strings.TrimPrefix(typeErr.Value, "number "))
 	}
-	return fmt.Errorf("%s has %s where %s is expected", subject, got, describeType(wrong.Type))
+	return fmt.Errorf("%s has %s where %s is expected", subject, got, describeType(typeErr.Type))
 }
 
 // describeType describes the values that can be decoded into a type.

@@ -22,7 +22,7 @@ const MinCheckpointTTL = time.Minute
 
 // Raft has the timeouts of a Raft group.
 type Raft struct {
-	// Silence is how long a leader must have been silent before its followers agree on the next one. It is the value of
+	// Silence is how long followers wait without hearing from the leader before they elect the next one. It is the value of
 	// --election-timeout.
 	Silence time.Duration
 	// Heartbeat is Raft's own timeout: a follower that has not heard from a leader for one to two times this long
@@ -48,8 +48,8 @@ func ForElectionTimeout(d time.Duration) Raft {
 	}
 }
 
-// HeartbeatDelay returns how long a heartbeat waits for those of other shards, to share a message with them. Each message
-// wakes both nodes, and with many shards there is a heartbeat every few milliseconds.
+// HeartbeatDelay returns how long a heartbeat waits to be batched with the heartbeats of other shards. Each message wakes
+// both nodes, and with many shards there is a heartbeat every few milliseconds.
 func (r Raft) HeartbeatDelay() time.Duration { return min(r.LeaderLease/8, 50*time.Millisecond) }
 
 // HeartbeatResponse returns how long a node waits for the response to a heartbeat.
@@ -105,9 +105,9 @@ const (
 	RecentContact = 500 * time.Millisecond
 	// IdleMessage is how often two nodes exchange a message if they have nothing else to send.
 	IdleMessage = time.Second
-	// PeerSilence is how long a node may be silent before a request to it is sent to another node.
+	// PeerSilence is how long a node may be unresponsive before a request to it is sent to another node.
 	PeerSilence = 1500 * time.Millisecond
-	// NodeAlive is how long a node may be silent before it counts as unreachable.
+	// NodeAlive is how long a node may be unresponsive before it counts as unreachable.
 	NodeAlive = 2 * time.Second
 )
 

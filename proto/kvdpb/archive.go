@@ -22,7 +22,7 @@ const (
 	MainMirrorCursorKey = "kvd/mirror"
 )
 
-// IsBackupNote reports whether the name of a note is that of an archive.
+// IsBackupNote reports whether the named note belongs to an archive.
 func IsBackupNote(note string) bool {
 	return !strings.HasPrefix(note, RestoreNotePrefix) && !strings.HasPrefix(note, MirrorNotePrefix)
 }

@@ -1,9 +1,9 @@
 package kvdpb
 
-// Names that nodes use for the catalog of Consul's API and its health checks, even while access rights are enforced.
+// Names that nodes use for the Consul catalog and its health checks, even if authentication is enabled.
 const (
-	// ConsulNodesUser is the user with whose rights nodes read the catalog and run the checks. No user of the cluster has a
-	// name with a slash.
+	// ConsulNodesUser is the user as which nodes read the catalog and run the checks. No user of the cluster has a name with a
+	// slash.
 	ConsulNodesUser = "consul/nodes"
 	// ConsulKeyPrefix is the prefix of the keys of all datacenters.
 	ConsulKeyPrefix = "{consul/"
@@ -13,7 +13,7 @@ const (
 )
 
 // Parts of the keys of a datacenter, by which nodes recognize them when they check a quota or disk space, or explain a
-// missing right.
+// missing permission.
 const (
 	ConsulSessionPrefix   = "e"     // follows the datacenter's tag in the keys of sessions
 	ConsulCatalogPrefix   = "s"     // follows the tag in the keys of services, machines and their checks
@@ -22,10 +22,10 @@ const (
 	ConsulLockDelaySuffix = "\x00l" // ends the key of a lock delay
 )
 
-// Names that nodes use to serve ZooKeeper's clients, even while access rights are enforced.
+// Names that nodes use to serve ZooKeeper clients, even if authentication is enabled.
 const (
-	// ZooKeeperNodesUser is the user with whose rights nodes keep the sessions of these clients. No user of the cluster has a
-	// name with a slash.
+	// ZooKeeperNodesUser is the user as which nodes maintain the sessions of these clients. No user of the cluster has a name
+	// with a slash.
 	ZooKeeperNodesUser = "zookeeper/nodes"
 	// ZooKeeperKeyPrefix is the prefix of the keys of all trees.
 	ZooKeeperKeyPrefix = "{zookeeper/"

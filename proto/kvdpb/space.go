@@ -23,7 +23,7 @@ const maxSpaceTags = 100_000
 func NewSpace(name string, fits func(slot uint16) bool) *Space {
 	tag := fmt.Sprintf("{etcd/%s}", name)
 	for n := 1; n <= maxSpaceTags; n++ {
-		if at := slot.Of([]byte(tag)); at < spaceSlotLimit && fits(at) {
+		if tagSlot := slot.Of([]byte(tag)); tagSlot < spaceSlotLimit && fits(tagSlot) {
 			return &Space{Name: name, Tag: tag}
 		}
 		tag = fmt.Sprintf("{etcd/%s/%d}", name, n)

@@ -2,9 +2,9 @@ package kvdpb
 
 import "google.golang.org/protobuf/reflect/protoreflect"
 
-// A client of a later release may set fields that this release does not know. A node refuses writes with such fields,
-// because it would not do what the client wants. In reads, it ignores them. An option of writes that nodes may ignore
-// belongs into the metadata of the call.
+// A client of a later release may set fields that this release does not know. A node rejects writes with such fields,
+// because it would not do what the client intends. In reads, it ignores them. A write option that nodes may ignore belongs
+// in the request's metadata.
 
 // HasUnknown reports whether a message, or one in it, has fields that this release does not know.
 func HasUnknown(m protoreflect.Message) bool {

@@ -60,14 +60,14 @@ const (
 	LeaseOwners = 1
 	// Layout is in log entries, so that slots may move.
 	Layout = 1
-	// Spaces of etcd's API can have longer values, and no transaction over several shards writes to them.
+	// Spaces of the etcd API can have longer values, and no cross-shard transaction writes to them.
 	Spaces = 1
 	// Backups can be made: nodes know the commands for them.
 	Backups = 1
 	// DataFile4 is read by all nodes.
 	DataFile4 = 1
 
-	// Consul's clients are served, and no transaction over several shards writes to their keys.
+	// Consul clients are served, and no cross-shard transaction writes to their keys.
 	Consul = 2
 	// Mirrors have archive notes. Nodes of earlier releases would take these for notes about backups.
 	Mirrors = 2
@@ -78,7 +78,7 @@ const (
 	// DataFile5 is read by all nodes.
 	DataFile5 = 2
 
-	// ZooKeeper's clients are served, and no transaction over several shards writes to their keys.
+	// ZooKeeper clients are served, and no cross-shard transaction writes to their keys.
 	ZooKeeper = 3
 	// AdoptEpoch is in log entries by which a shard takes back lost slots.
 	AdoptEpoch = 3

@@ -37,7 +37,8 @@ func (s *Source) ConfigToServer(host string) *tls.Config {
 func (s *Source) ConfigFromClients(protocols ...string) *tls.Config {
 	cfg := s.serverConfig(peerPolicy{optional: true, check: requireUserName}, protocols...)
 	cfg.MinVersion = tls.VersionTLS12
-	cfg.CipherSuites = []uint16{ // the cipher suites that HTTP/2 allows; those of TLS 1.3 are fixed
+	// These are the cipher suites that HTTP/2 allows. The TLS 1.3 suites are not configurable.
+	cfg.CipherSuites = []uint16{
 		tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
 		tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
 	}
@@ -47,7 +48,7 @@ func (s *Source) ConfigFromClients(protocols ...string) *tls.Config {
 // baseConfig returns the common part of all configurations. VerifyConnection replaces the verification by crypto/tls, which
 // would require host names and key usages. Session tickets are disabled, because resumed connections would otherwise skip
 // checks of the full handshake.
-func (s *Source) baseConfig(d peerPolicy, protocols []string) *tls.Config {
+func (s *Source) baseConfig(policy peerPolicy, protocols []string) *tls.Config {
 	return &tls.Config{
 		MinVersion:                  tls.VersionTLS13,
 		NextProtos:                  protocols,
@@ -55,31 +56,31 @@ func (s *Source) baseConfig(d peerPolicy, protocols []string) *tls.Config {
 		SessionTicketsDisabled:      true,
 		DynamicRecordSizingDisabled: true,
 		VerifyConnection: func(state tls.ConnectionState) error {
-			return s.current.Load().verify(state.PeerCertificates, d, s.cfg.WallClock())
+			return s.current.Load().verify(state.PeerCertificates, policy, s.cfg.WallClock())
 		},
 	}
 }
 
-func (s *Source) clientConfig(d peerPolicy, protocols ...string) *tls.Config {
-	cfg := s.baseConfig(d, protocols)
+func (s *Source) clientConfig(policy peerPolicy, protocols ...string) *tls.Config {
+	cfg := s.baseConfig(policy, protocols)
 	cfg.InsecureSkipVerify = true // VerifyConnection verifies the peer: see baseConfig
 	cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 		now := s.current.Load()
 		if now.ownCertificate == nil {
 			return new(tls.Certificate), nil
 		}
-		// Report an expired certificate here: the peer would refuse it, but could not say why.
+		// Report an expired certificate here: the peer would reject it, but could not say why.
 		return now.ownCertificate, now.checkExpiry(s.cfg.WallClock())
 	}
 	return cfg
 }
 
-func (s *Source) serverConfig(d peerPolicy, protocols ...string) *tls.Config {
-	cfg := s.baseConfig(d, protocols)
+func (s *Source) serverConfig(policy peerPolicy, protocols ...string) *tls.Config {
+	cfg := s.baseConfig(policy, protocols)
 	cfg.ClientAuth = tls.RequestClientCert
 	cfg.GetCertificate = func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
-		if own := s.current.Load().ownCertificate; own != nil {
-			return own, nil
+		if cert := s.current.Load().ownCertificate; cert != nil {
+			return cert, nil
 		}
 		return nil, ErrNoCertificate
 	}
@@ -97,9 +98,10 @@ func PeerOf(conn net.Conn) Identity {
 	if !state.HandshakeComplete || len(state.PeerCertificates) == 0 {
 		return Identity{}
 	}
-	who, err := IdentityOf(state.PeerCertificates[0])
+
+	identity, err := IdentityOf(state.PeerCertificates[0])
 	if err != nil {
-		return Identity{} // cannot happen, because verify has refused such a certificate
+		return Identity{} // cannot happen, because verify rejects such a certificate
 	}
-	return who
+	return identity
 }

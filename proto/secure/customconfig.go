@@ -6,28 +6,30 @@ import (
 	"time"
 )
 
-// ConfigToServer is like Source.ConfigToServer, for programs with their own TLS configuration. It trusts the RootCAs of that
-// configuration, and also runs its verification functions.
-func ConfigToServer(own *tls.Config, host string) *tls.Config {
-	cfg := own.Clone()
+// ConfigToServer is like Source.ConfigToServer, for applications with their own TLS configuration. It trusts the RootCAs
+// of that configuration, and also runs its verification functions.
+func ConfigToServer(custom *tls.Config, host string) *tls.Config {
+	cfg := custom.Clone()
 	if cfg.ServerName == "" {
 		cfg.ServerName = host
 	}
 	cfg.NextProtos = []string{ProtoHTTP2}
 	if cfg.InsecureSkipVerify {
-		return cfg // the program verifies the server itself, or wants no verification
+		return cfg // the application verifies the server itself, or wants no verification
 	}
+
 	// crypto/tls would require the host name, which the certificates of nodes may not have.
 	cfg.InsecureSkipVerify = true
 	cfg.VerifyPeerCertificate = nil
 	trusted := &credentials{files: Files{Location: "this application"}, pool: cfg.RootCAs}
-	want := peerPolicy{check: requireServer(cfg.ServerName)}
+	policy := peerPolicy{check: requireServer(cfg.ServerName)}
+
 	cfg.VerifyConnection = func(state tls.ConnectionState) error {
 		now := time.Now()
-		if own.Time != nil {
-			now = own.Time()
+		if custom.Time != nil {
+			now = custom.Time()
 		}
-		if err := trusted.verify(state.PeerCertificates, want, now); err != nil {
+		if err := trusted.verify(state.PeerCertificates, policy, now); err != nil {
 			return err
 		}
 		var err error
@@ -35,13 +37,14 @@ func ConfigToServer(own *tls.Config, host string) *tls.Config {
 		if err != nil {
 			return err
 		}
-		if own.VerifyPeerCertificate != nil {
-			if err := own.VerifyPeerCertificate(rawCertificates(state.PeerCertificates), state.VerifiedChains); err != nil {
+
+		if custom.VerifyPeerCertificate != nil {
+			if err := custom.VerifyPeerCertificate(rawCertificates(state.PeerCertificates), state.VerifiedChains); err != nil {
 				return err
 			}
 		}
-		if own.VerifyConnection != nil {
-			return own.VerifyConnection(state)
+		if custom.VerifyConnection != nil {
+			return custom.VerifyConnection(state)
 		}
 		return nil
 	}

@@ -6,14 +6,14 @@ import (
 	"slices"
 )
 
-// Reasons to refuse a connection or certificate. The text of the error that wraps one says who was refused, and what to do.
+// Reasons to reject a connection or certificate. The error that wraps one says who was rejected, and what to do.
 var (
 	ErrUnknownCA     = errors.New("certificate signed by an unknown CA")
 	ErrExpired       = errors.New("certificate has expired")
 	ErrWrongName     = errors.New("certificate name mismatch")
 	ErrNoCertificate = errors.New("no certificate")
 	ErrInvalid       = errors.New("invalid certificate")
-	// ErrRejected means that the peer has refused this end.
+	// ErrRejected means that the peer has rejected this end.
 	ErrRejected = errors.New("rejected by the remote end")
 	// ErrPlaintext means that one end uses plaintext, and the other one TLS.
 	ErrPlaintext = errors.New("plaintext")
@@ -23,7 +23,7 @@ var (
 	ErrTokenInClear = errors.New("tokens are sent only over TLS, loopback or Unix sockets: specify the cluster's CA")
 )
 
-// IsPermanent reports whether a connection will fail again with err until somebody changes the configuration of one end.
+// IsPermanent reports whether a connection will keep failing with err until one end is reconfigured.
 func IsPermanent(err error) bool {
 	return slices.ContainsFunc([]error{ErrUnknownCA, ErrExpired, ErrWrongName, ErrNoCertificate, ErrInvalid, ErrRejected, ErrPlaintext, ErrTokenInClear},
 		func(cause error) bool { return errors.Is(err, cause) })

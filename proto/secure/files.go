@@ -49,6 +49,7 @@ func DirReader(dir string) func() (Files, error) {
 			f.CA, err = ReadPEM(dir)
 			return f, err
 		}
+
 		for _, part := range []struct {
 			name string
 			data *[]byte
@@ -73,7 +74,7 @@ type credentials struct {
 	pool           *x509.CertPool
 	ownCertificate *tls.Certificate    // nil: a client without a certificate
 	chain          []*x509.Certificate // certificates in ownCertificate
-	trustPath      []*x509.Certificate // from ownCertificate to a CA, see longestLived; without one, the last CA to expire
+	trustPath      []*x509.Certificate // path from ownCertificate to a CA (see longestLived); without one, the last CA to expire
 	owner          Identity            // owner of the first certificate
 }
 
@@ -90,6 +91,7 @@ func parseFiles(f Files, now time.Time) (*credentials, error) {
 	for _, root := range roots {
 		s.pool.AddCert(root)
 	}
+
 	switch {
 	case len(f.Certificate) == 0 && len(f.Key) == 0:
 		s.trustPath = []*x509.Certificate{slices.MaxFunc(roots, byExpiry)}
@@ -99,6 +101,7 @@ func parseFiles(f Files, now time.Time) (*credentials, error) {
 	case len(f.Key) == 0:
 		return nil, errors.New(KeyFile + " is missing or empty" + oneDirHint)
 	}
+
 	s.chain, err = ParseCertificates(f.Certificate)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", CertificateFile, err)
@@ -107,6 +110,7 @@ func parseFiles(f Files, now time.Time) (*credentials, error) {
 	if err != nil {
 		return nil, keyMismatch(s.chain, f.Key, err)
 	}
+
 	s.owner, err = IdentityOf(s.chain[0])
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", CertificateFile, err)
@@ -115,6 +119,7 @@ func parseFiles(f Files, now time.Time) (*credentials, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s cannot verify %s: %w", CAFile, CertificateFile, err)
 	}
+
 	s.ownCertificate = &pair
 	s.trustPath = longestLived(paths)
 	return s, nil
@@ -165,16 +170,16 @@ func (s *credentials) pathAt(now time.Time) []*x509.Certificate {
 }
 
 // describe names a certificate of pathAt, and says how to renew it.
-func (s *credentials) describe(cert *x509.Certificate) (what, hint string) {
+func (s *credentials) describe(cert *x509.Certificate) (subject, hint string) {
 	if s.ownCertificate == nil {
 		return "the CA in " + s.files.Location, "install the cluster's renewed " + CAFile + "; no restart is needed"
 	}
 
-	what = "the certificate in " + s.files.Location
+	subject = "the certificate in " + s.files.Location
 	if cert.Equal(s.chain[0]) {
-		return what, renewHint
+		return subject, renewHint
 	}
-	return fmt.Sprintf("the CA %q of %s", caName(cert.Subject.CommonName, cert.Subject.String()), what),
+	return fmt.Sprintf("the CA %q of %s", caName(cert.Subject.CommonName, cert.Subject.String()), subject),
 		"install certificates from a renewed CA; no restart is needed"
 }
 
@@ -184,8 +189,8 @@ func (s *credentials) checkExpiry(now time.Time) error {
 		return nil
 	}
 	first := s.pathAt(now)[0]
-	what, hint := s.describe(first)
-	return checkNotExpired(first, what, hint, now)
+	subject, hint := s.describe(first)
+	return checkNotExpired(first, subject, hint, now)
 }
 
 // Check returns an error if the files cannot be used now. Clients do not need a certificate of their own.

@@ -21,8 +21,8 @@ const (
 
 // Identity is the owner of a certificate. At most one of its fields is set.
 type Identity struct {
-	Node string // from kvd:node/NAME
-	User string // from kvd:user/NAME
+	Node string // NAME in the URI kvd:node/NAME
+	User string // NAME in the URI kvd:user/NAME
 	// Names are the names in a certificate that was not created for kvd: spiffe://..., dns:... and cn:... It belongs to a
 	// user only if the user's record lists one of them.
 	Names []string
@@ -67,10 +67,10 @@ func CheckName(name string) error {
 	return nil
 }
 
-// IdentityOf returns the owner of a certificate. It fails if the certificate has an invalid name for kvd, or several ones,
-// so that nobody is mistaken for somebody else.
+// IdentityOf returns the owner of a certificate. It fails if the certificate has an invalid kvd name or more than one, so
+// that the identity is never ambiguous.
 func IdentityOf(cert *x509.Certificate) (Identity, error) {
-	var own []Identity
+	var identities []Identity
 	var names []string
 	for _, uri := range cert.URIs {
 		switch uri.Scheme {
@@ -79,20 +79,22 @@ func IdentityOf(cert *x509.Certificate) (Identity, error) {
 			if err != nil {
 				return Identity{}, err
 			}
-			own = append(own, i)
+			identities = append(identities, i)
 		case "spiffe":
 			if isSPIFFE(uri) {
 				names = append(names, uri.String())
 			}
 		}
 	}
-	switch len(own) {
+
+	switch len(identities) {
 	case 0:
 	case 1: // its host names are only addresses of the node
-		return own[0], nil
+		return identities[0], nil
 	default:
-		return Identity{}, fmt.Errorf("certificate identifies both %v and %v: expected one name", own[0], own[1])
+		return Identity{}, fmt.Errorf("certificate identifies both %v and %v: expected one name", identities[0], identities[1])
 	}
+
 	for _, host := range cert.DNSNames {
 		if net.ParseIP(host) == nil && printable(host) {
 			names = append(names, "dns:"+strings.ToLower(host))
@@ -113,10 +115,11 @@ func parseURI(uri *url.URL) (Identity, error) {
 	} else if text, ok := strings.CutPrefix(uri.Opaque, userPrefix); ok {
 		i.User, err = url.PathUnescape(text)
 	}
+
 	if err == nil {
-		var again *url.URL
-		again, err = i.URI()
-		if err == nil && again.String() == uri.String() {
+		var canonical *url.URL
+		canonical, err = i.URI()
+		if err == nil && canonical.String() == uri.String() {
 			return i, nil
 		}
 	}

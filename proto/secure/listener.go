@@ -19,7 +19,7 @@ const (
 	// handshakeTimeout bounds each handshake.
 	handshakeTimeout = 10 * time.Second
 	// handshakeSlotTimeout is how long a new connection waits for a free slot. After a restart, more than maxHandshakes
-	// clients may connect at once.
+	// clients may connect concurrently.
 	handshakeSlotTimeout = time.Second
 	// logInterval is the minimum time between two log entries for the same client and reason.
 	logInterval = 10 * time.Second
@@ -47,8 +47,8 @@ type acceptResult struct {
 }
 
 // Listen returns a listener that applies port.Accept to each connection. The handshakes run concurrently. If there are too
-// many, further connections wait for a free slot. They are closed if none becomes free in time, for example because silent
-// clients occupy all slots. Refused connections are logged.
+// many, further connections wait for a free slot. They are closed if none becomes free in time, for example because
+// stalled clients occupy all slots. Rejected connections are logged.
 func Listen(inner net.Listener, port Port, log *slog.Logger) net.Listener {
 	l := &listener{
 		Listener:       inner,
@@ -139,12 +139,12 @@ func (l *listener) handshake(conn net.Conn) {
 	}
 }
 
-// logRejection logs why a connection was refused, but at most once per logInterval for the same client and reason.
+// logRejection logs why a connection was rejected, but at most once per logInterval for the same client and reason.
 func (l *listener) logRejection(conn net.Conn, err error) {
 	from := conn.RemoteAddr().String()
 	host, _, _ := net.SplitHostPort(from)
-	why := host + strings.ReplaceAll(err.Error(), from, "")
-	if _, ok := l.rejectionLog.Allow(why, time.Now(), logInterval); ok {
+	logKey := host + strings.ReplaceAll(err.Error(), from, "")
+	if _, ok := l.rejectionLog.Allow(logKey, time.Now(), logInterval); ok {
 		l.log.Warn("rejected connection", "error", err)
 	}
 }

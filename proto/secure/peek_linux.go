@@ -18,20 +18,22 @@ func peek(conn net.Conn, first []byte) (ok bool, err error) {
 	if err != nil {
 		return true, err
 	}
+
 	var n int
-	var failed error
+	var recvErr error
 	err = raw.Read(func(fd uintptr) (done bool) {
 		for {
-			n, _, failed = syscall.Recvfrom(int(fd), first, syscall.MSG_PEEK)
-			if failed != syscall.EINTR {
-				return failed != syscall.EAGAIN
+			n, _, recvErr = syscall.Recvfrom(int(fd), first, syscall.MSG_PEEK)
+			if recvErr != syscall.EINTR {
+				return recvErr != syscall.EAGAIN
 			}
 		}
 	})
+
 	switch {
 	case err != nil:
-	case failed != nil:
-		err = os.NewSyscallError("recvfrom", failed)
+	case recvErr != nil:
+		err = os.NewSyscallError("recvfrom", recvErr)
 	case n == 0:
 		err = io.EOF
 	}

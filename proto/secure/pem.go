@@ -22,18 +22,20 @@ func ReadPEM(file string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var der asn1.RawValue
 	if _, err := asn1.Unmarshal(data, &der); err == nil && der.Tag == asn1.TagSequence {
 		return nil, fmt.Errorf("%s is binary (DER), but must be PEM: convert it with 'openssl x509 -inform DER'", file)
 	}
+
 	data, err = textfile.ToUTF8(data)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", file, err)
 	}
 	data = comment.ReplaceAll(data, nil)
-	if at := indented.FindIndex(data); at != nil {
+	if match := indented.FindIndex(data); match != nil {
 		return nil, fmt.Errorf("%s: line %d is indented, as if copied from a YAML file: remove the leading spaces",
-			file, 1+bytes.Count(data[:at[0]], []byte("\n")))
+			file, 1+bytes.Count(data[:match[0]], []byte("\n")))
 	}
 	return bytes.ReplaceAll(data, []byte("----------BEGIN "), []byte("-----\n-----BEGIN ")), nil
 }
@@ -51,7 +53,8 @@ func ParseCertificates(data []byte) ([]*x509.Certificate, error) {
 	if len(parts) == 0 {
 		return nil, errors.New("no PEM-encoded certificate found")
 	}
-	all := make([]*x509.Certificate, len(parts))
+
+	certs := make([]*x509.Certificate, len(parts))
 	for i, part := range parts {
 		block, _ := pem.Decode(append(bytes.Clone(beginPEM), part...))
 		if block == nil {
@@ -60,11 +63,12 @@ func ParseCertificates(data []byte) ([]*x509.Certificate, error) {
 		if block.Type != "CERTIFICATE" {
 			return nil, fmt.Errorf("found a %s: expected only certificates", block.Type)
 		}
+
 		var err error
-		all[i], err = x509.ParseCertificate(block.Bytes)
+		certs[i], err = x509.ParseCertificate(block.Bytes)
 		if err != nil {
 			return nil, fmt.Errorf("certificate %d of %d: %w", i+1, len(parts), err)
 		}
 	}
-	return all, nil
+	return certs, nil
 }

@@ -21,8 +21,8 @@ const plaintextResponse = "HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\
 
 // Port describes which connections a port accepts.
 type Port struct {
-	TLS *tls.Config // from a Source; nil: TLS is not supported
-	// AllowsPlaintext reports whether connections without TLS are accepted at the moment; nil: never.
+	TLS *tls.Config // created by a Source; nil if TLS is not supported
+	// AllowsPlaintext reports whether connections without TLS are currently accepted. If it is nil, they never are.
 	AllowsPlaintext func() bool
 	// DetectHTTP1 enables SpeaksHTTP1 for connections without TLS.
 	DetectHTTP1 bool
@@ -44,38 +44,41 @@ func (p Port) Accept(ctx context.Context, conn net.Conn) (net.Conn, error) {
 }
 
 func (p Port) accept(ctx context.Context, conn net.Conn) (net.Conn, error) {
-	// Do not use a deadline for conn, which would replace that of the caller.
+	// Do not set a deadline on conn, which would replace the caller's.
 	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
-	first, whole, err := firstBytes(conn, 1)
+	first, peeked, err := firstBytes(conn, 1)
 	switch {
 	case !stop():
 		return nil, fmt.Errorf("no data received: %w", context.Cause(ctx))
 	case err != nil:
 		return nil, err
+
 	case first[0] == recordHandshake && p.TLS != nil:
-		raw := &RawConn{Conn: whole, accepting: true}
+		raw := &RawConn{Conn: peeked, accepting: true}
 		secured := tls.Server(raw, p.TLS)
 		if err := raw.handshake(ctx, secured, p.TLS); err != nil {
 			return nil, explainRejection(err)
 		}
 		raw.accepting = false
 		return secured, nil
+
 	case p.AllowsPlaintext != nil && p.AllowsPlaintext():
 		if p.DetectHTTP1 {
-			return detectHTTP1(ctx, whole)
+			return detectHTTP1(ctx, peeked)
 		}
-		return whole, nil
+		return peeked, nil
 	}
-	reject(ctx, whole, plaintextResponse)
+
+	reject(ctx, peeked, plaintextResponse)
 	return nil, &causeError{ErrPlaintext, "received plaintext, but this port requires TLS"}
 }
 
 // reject sends a response to a connection that is not accepted.
-func reject(ctx context.Context, conn net.Conn, answer string) {
+func reject(ctx context.Context, conn net.Conn, resp string) {
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	// Read the request first. Closing a connection with unread data resets it, and the client might lose the response.
 	if _, err := conn.Read(make([]byte, 4<<10)); err == nil {
-		_, _ = io.WriteString(conn, answer)
+		_, _ = io.WriteString(conn, resp)
 	}
 }
 
@@ -85,11 +88,11 @@ type http1Conn struct{ net.Conn }
 // detectHTTP1 returns an http1Conn if a connection without TLS begins like HTTP/1.1. HTTP/2 begins with "PRI".
 func detectHTTP1(ctx context.Context, conn net.Conn) (net.Conn, error) {
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	first, whole, err := firstBytes(conn, 2)
+	first, peeked, err := firstBytes(conn, 2)
 	if err == nil && first[0] >= 'A' && first[0] <= 'Z' && string(first) != "PR" {
-		whole = http1Conn{whole}
+		peeked = http1Conn{peeked}
 	}
-	return whole, err
+	return peeked, err
 }
 
 // SpeaksHTTP1 reports whether a connection accepted by a Port with HTTP1 uses HTTP/1.1. With TLS, that is negotiated:
@@ -145,7 +148,7 @@ func HandshakeAsClient(ctx context.Context, conn net.Conn, cfg *tls.Config) (net
 	return nil, fmt.Errorf("%s: %w", conn.RemoteAddr(), explainRejection(err))
 }
 
-// dialedConn explains why the server refuses this client. In TLS 1.3, the client learns this only after the handshake,
+// dialedConn explains why the server rejects this client. In TLS 1.3, the client learns this only after the handshake,
 // with its first read.
 type dialedConn struct{ *tls.Conn }
 
@@ -157,7 +160,7 @@ func (c *dialedConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// explainRejection adds the next step to the error of an end that was refused by its peer.
+// explainRejection adds the next step to the error of an end that was rejected by its peer.
 func explainRejection(err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "remote error" {
 		if strings.Contains(op.Err.Error(), "no application protocol") {
@@ -170,9 +173,9 @@ func explainRejection(err error) error {
 }
 
 // CheckTLSRequired returns an error if the first response to a client without TLS says that the port requires TLS.
-func CheckTLSRequired(answer []byte) error {
+func CheckTLSRequired(resp []byte) error {
 	const alert = 0x15 // TLS alert, sent by servers other than kvd
-	if len(answer) > 0 && (answer[0] == alert || strings.HasPrefix(plaintextResponse, string(answer[:min(len(answer), len(plaintextResponse))]))) {
+	if len(resp) > 0 && (resp[0] == alert || strings.HasPrefix(plaintextResponse, string(resp[:min(len(resp), len(plaintextResponse))]))) {
 		return &causeError{ErrTLSRequired, "the node requires TLS: specify the cluster's CA"}
 	}
 	return nil

@@ -56,7 +56,7 @@ func (g *RawConn) Read(b []byte) (int, error) {
 		g.handshakeBytes += n
 	}
 	if ended := g.check(); ended != nil {
-		return 0, ended // the data may come from somebody with a stolen certificate
+		return 0, ended // the peer may be using a stolen certificate
 	}
 	return n, err
 }

@@ -15,7 +15,7 @@ import (
 type Site struct {
 	// OwnHosts are names of the port, in addition to its address and the names of its machine.
 	OwnHosts []string
-	// AllowedHosts are further names, such as that of a proxy. Pages from these hosts may also send requests to the port.
+	// AllowedHosts are additional names, such as a proxy's. Pages from these hosts may also send requests to the port.
 	// AllowedHostsSetting is the name of the setting for them, which errors recommend; empty: there is none.
 	AllowedHosts        []string
 	AllowedHostsSetting string
@@ -30,6 +30,7 @@ func (s Site) BlockCrossOrigin(next http.Handler) http.Handler {
 			r.Header.Get("Origin"), r.Host, s.advice(": if the node is behind a proxy, allow the origin's host name")), http.StatusForbidden)
 	}))
 	guarded := writes.Handler(next)
+
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.Header.Get("Sec-Fetch-Site") {
 		case "":
@@ -48,7 +49,7 @@ func (s Site) BlockCrossOrigin(next http.Handler) http.Handler {
 
 // isProxied reports whether a request comes from a page of an allowed host, through a proxy that has replaced the Host
 // header, as nginx does by default. If the header still has an allowed host, it has to match the page including the port,
-// because other ports of that host may serve pages of somebody else.
+// because other ports of that host may serve third-party pages.
 func (s Site) isProxied(r *http.Request) bool {
 	origin, err := url.Parse(r.Header.Get("Origin"))
 	return err == nil && hasHost(s.AllowedHosts, origin.Hostname()) && !hasHost(s.AllowedHosts, hostOf(r))
@@ -93,7 +94,8 @@ func isThisMachine(host string) bool {
 	if strings.HasPrefix(host, "host.") && strings.HasSuffix(host, ".internal") {
 		return true // containers reach their host as host.docker.internal, host.containers.internal and the like
 	}
-	own, err := os.Hostname()
-	short, _, _ := strings.Cut(own, ".")
-	return err == nil && (strings.EqualFold(host, own) || strings.EqualFold(host, short))
+
+	hostname, err := os.Hostname()
+	short, _, _ := strings.Cut(hostname, ".")
+	return err == nil && (strings.EqualFold(host, hostname) || strings.EqualFold(host, short))
 }

@@ -52,7 +52,7 @@ type Source struct {
 	mu          sync.Mutex       // guards the fields below, and serializes reloads
 	rejectedErr error            // why the latest certificates were rejected; nil: they are in use
 	lastWarning string           // last logged warning
-	reminders   loglimit.Limiter // of lastWarning
+	reminders   loglimit.Limiter // limits how often lastWarning is logged
 
 	stop chan struct{}
 	done chan struct{}
@@ -158,7 +158,7 @@ func (s *Source) checkReplacement(before, next *credentials, now time.Time) erro
 	return nil
 }
 
-// checkMutualTrust returns an error if nodes with the certificates in s and next would refuse each other. After such a
+// checkMutualTrust returns an error if nodes with the certificates in s and next would reject each other. After such a
 // change, a node would be isolated, because most others still have the old certificates.
 func (s *credentials) checkMutualTrust(next *credentials, now time.Time) error {
 	_, oldRejected := next.verifyChain(s.chain, now)
@@ -185,11 +185,11 @@ func (s *Source) warning() error {
 	}
 	for _, cert := range current.pathAt(now) {
 		if left := cert.NotAfter.Sub(now); left < min(expiryWarning, cert.NotAfter.Sub(cert.NotBefore)/3) {
-			what, hint := current.describe(cert)
-			if err := checkNotExpired(cert, what, hint, now); err != nil {
+			subject, hint := current.describe(cert)
+			if err := checkNotExpired(cert, subject, hint, now); err != nil {
 				return err
 			}
-			return fmt.Errorf("%s expires on %s: %s", what, clockText(cert.NotAfter), hint)
+			return fmt.Errorf("%s expires on %s: %s", subject, clockText(cert.NotAfter), hint)
 		}
 	}
 	return nil

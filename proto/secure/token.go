@@ -62,6 +62,7 @@ func ReadToken(file string) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("token file: %w", err)
 	}
+
 	token := ""
 	for word := range bytes.FieldsFuncSeq(data, func(r rune) bool {
 		return r != '_' && (r < '0' || r > '9') && (r < 'A' || r > 'Z') && (r < 'a' || r > 'z')
@@ -74,6 +75,7 @@ func ReadToken(file string) (string, error) {
 			token = word
 		}
 	}
+
 	if token == "" {
 		return "", fmt.Errorf("token file %s contains no token (%s...): it must hold the output of 'kvctl user add NAME --token' or 'kvctl token generate'",
 			file, tokenPrefix)

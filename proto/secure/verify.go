@@ -11,40 +11,42 @@ import (
 // peerPolicy has the requirements of a role for the peer's certificate, in addition to a chain to the CA.
 type peerPolicy struct {
 	optional bool // the peer may have no certificate
-	check    func(who Identity, cert *x509.Certificate) error
+	check    func(peer Identity, cert *x509.Certificate) error
 }
 
 // verify decides whether a peer is accepted. It is the only function that does, for all roles.
-func (s *credentials) verify(chain []*x509.Certificate, d peerPolicy, now time.Time) error {
+func (s *credentials) verify(chain []*x509.Certificate, policy peerPolicy, now time.Time) error {
 	if len(chain) == 0 {
-		if d.optional {
+		if policy.optional {
 			return nil
 		}
 		return &causeError{ErrNoCertificate,
 			"the peer presented no certificate: nodes need one signed by this cluster's CA ('kvctl cert create-node')"}
 	}
-	who, err := IdentityOf(chain[0])
+
+	peer, err := IdentityOf(chain[0])
 	if err != nil {
 		return &causeError{ErrWrongName, err.Error()}
 	}
 	if _, err := s.verifyChain(chain, now); err != nil {
 		return err
 	}
-	return d.check(who, chain[0])
+	return policy.check(peer, chain[0])
 }
 
 // verifyChain returns the chains from the first certificate to a trusted CA, or an error if there is no valid one.
 func (s *credentials) verifyChain(chain []*x509.Certificate, now time.Time) ([][]*x509.Certificate, error) {
 	cert, opts := chain[0], s.verifyOptions(chain, now)
-	good, refused := cert.Verify(opts)
-	if refused == nil {
-		return good, nil
+	paths, rejection := cert.Verify(opts)
+	if rejection == nil {
+		return paths, nil
 	}
+
 	// The certificate is rejected. To find out why, verify it again as of the beginning of its validity: if it was valid
 	// then, it has expired.
 	name := ownerText(cert)
 	opts.CurrentTime = cert.NotBefore
-	good, err := cert.Verify(opts)
+	paths, err := cert.Verify(opts)
 	switch {
 	case errors.As(err, new(x509.UnknownAuthorityError)):
 		text := fmt.Sprintf("the certificate of %s was signed by %q, but %s trusts %s: use the %s of this cluster (compare them with 'kvctl cert show')",
@@ -55,14 +57,15 @@ func (s *credentials) verifyChain(chain []*x509.Certificate, now time.Time) ([][
 		return nil, &causeError{ErrUnknownCA, text}
 	case err != nil:
 		return nil, &causeError{ErrInvalid, fmt.Sprintf("the certificate of %s was rejected: %v", name, err)}
-	case issuedByClusterKey(good[0]):
-		return good, nil
+	case issuedByClusterKey(paths[0]):
+		return paths, nil
 	}
+
 	if err := checkNotExpired(cert, "the certificate of "+name, renewHint, now); err != nil {
 		return nil, err
 	}
 	return nil, &causeError{ErrExpired, fmt.Sprintf("the CA that signed the certificate of %s is not valid at %s: %v",
-		name, clockText(now), refused)}
+		name, clockText(now), rejection)}
 }
 
 // verifyOptions returns the options for verifying a chain. A certificate is accepted even before its validity begins: only
@@ -88,30 +91,30 @@ var (
 // issuedByClusterKey reports whether a node has issued the certificate itself, with a cluster key. Such certificates never
 // expire. Nodes of earlier releases limit theirs to a month, by their own clocks, so the limit is ignored.
 func issuedByClusterKey(chain []*x509.Certificate) bool {
-	who, err := IdentityOf(chain[0])
+	owner, err := IdentityOf(chain[0])
 	root := chain[len(chain)-1]
-	return err == nil && who.Node != "" && root.NotBefore.Equal(ClusterKeyCAStart) && root.NotAfter.Equal(ClusterKeyCAEnd)
+	return err == nil && owner.Node != "" && root.NotBefore.Equal(ClusterKeyCAStart) && root.NotAfter.Equal(ClusterKeyCAEnd)
 }
 
 // renewHint says how to renew a certificate. Any machine may show it, so it names the ones where there is something to do.
 const renewHint = "renew it with 'kvctl cert renew DIR' on the host that has ca.key, and copy DIR back; no restart is needed"
 
-// checkNotExpired returns an error if a certificate has expired. what describes the certificate.
-func checkNotExpired(cert *x509.Certificate, what, hint string, now time.Time) error {
+// checkNotExpired returns an error if a certificate has expired. subject describes the certificate.
+func checkNotExpired(cert *x509.Certificate, subject, hint string, now time.Time) error {
 	if !now.After(cert.NotAfter) {
 		return nil
 	}
 	return &causeError{ErrExpired, fmt.Sprintf("%s expired on %s, and the local time is %s: fix the clock, or %s",
-		what, clockText(cert.NotAfter), clockText(now), hint)}
+		subject, clockText(cert.NotAfter), clockText(now), hint)}
 }
 
 // ownerText describes the owner of a certificate that was not verified yet.
 func ownerText(cert *x509.Certificate) string {
-	who, err := IdentityOf(cert)
+	owner, err := IdentityOf(cert)
 	if err != nil {
 		return "somebody"
 	}
-	return who.String()
+	return owner.String()
 }
 
 func (s *credentials) caNames() string {
@@ -125,31 +128,31 @@ func (s *credentials) caNames() string {
 	return strings.Join(names, ", ")
 }
 
-func caName(common, whole string) string {
+func caName(common, full string) string {
 	if common != "" {
 		return common
 	}
-	return whole
+	return full
 }
 
 func clockText(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
 
 // requireNode requires the certificate of a node.
-func requireNode(who Identity, _ *x509.Certificate) error {
-	if who.Node == "" {
-		return &causeError{ErrWrongName, who.String() + " is not a node: this port accepts only certificates named kvd:node/NAME"}
+func requireNode(peer Identity, _ *x509.Certificate) error {
+	if peer.Node == "" {
+		return &causeError{ErrWrongName, peer.String() + " is not a node: this port accepts only certificates named kvd:node/NAME"}
 	}
 	return nil
 }
 
 // requireNodeName requires the certificate of the named node.
 func requireNodeName(name string) func(Identity, *x509.Certificate) error {
-	return func(who Identity, cert *x509.Certificate) error {
-		if err := requireNode(who, cert); err != nil {
+	return func(peer Identity, cert *x509.Certificate) error {
+		if err := requireNode(peer, cert); err != nil {
 			return err
 		}
-		if name == "" || who.Node != name {
-			return &causeError{ErrWrongName, fmt.Sprintf("reached node %s instead of node %s: check the addresses that the nodes advertise", who.Node, name)}
+		if name == "" || peer.Node != name {
+			return &causeError{ErrWrongName, fmt.Sprintf("reached node %s instead of node %s: check the addresses that the nodes advertise", peer.Node, name)}
 		}
 		return nil
 	}
@@ -157,12 +160,12 @@ func requireNodeName(name string) func(Identity, *x509.Certificate) error {
 
 // requireServer requires the certificate of a node, or one for the host if it was not created for kvd.
 func requireServer(host string) func(Identity, *x509.Certificate) error {
-	return func(who Identity, cert *x509.Certificate) error {
+	return func(peer Identity, cert *x509.Certificate) error {
 		switch {
-		case who.Node != "":
+		case peer.Node != "":
 			return nil
-		case who.User != "":
-			return &causeError{ErrWrongName, who.String() + " responded instead of a node: check the address"}
+		case peer.User != "":
+			return &causeError{ErrWrongName, peer.String() + " responded instead of a node: check the address"}
 		}
 		if err := cert.VerifyHostname(host); host == "" || err != nil {
 			return &causeError{ErrWrongName, fmt.Sprintf("the certificate is neither a node certificate (kvd:node/NAME) nor valid for host %q: %v",
@@ -173,8 +176,8 @@ func requireServer(host string) func(Identity, *x509.Certificate) error {
 }
 
 // requireUserName requires a name that can identify a user.
-func requireUserName(who Identity, _ *x509.Certificate) error {
-	if who.Node == "" && who.User == "" && len(who.Names) == 0 {
+func requireUserName(peer Identity, _ *x509.Certificate) error {
+	if peer.Node == "" && peer.User == "" && len(peer.Names) == 0 {
 		return &causeError{ErrWrongName, "the certificate has no name: create one with 'kvctl cert create-client NAME'"}
 	}
 	return nil

@@ -110,9 +110,9 @@ func OfKeyOrRange(start, end []byte) (s uint16, ok bool) {
 	return OfRange(start, end)
 }
 
-// OfRanges returns the slot of a transaction that has only ranges: that of the first range with a
-// single slot, or else slot 0. The transaction is sent to that slot's shard, which remembers its
-// outcome. A retry goes to the shard that has the slot by then.
+// OfRanges returns the slot of a transaction that has only ranges: the slot of the first single-slot range, or else slot
+// 0. The transaction is sent to that slot's shard, which remembers its outcome. A retry goes to the shard that has the
+// slot by then.
 func OfRanges(ranges iter.Seq2[[]byte, []byte]) uint16 {
 	for start, end := range ranges {
 		if s, ok := OfRange(start, end); ok {

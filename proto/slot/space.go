@@ -28,7 +28,7 @@ func (t tagRange) isCutBy(start, end []byte) bool {
 // InEtcdKeyspace reports whether a key belongs to a space.
 func InEtcdKeyspace(key []byte) bool { return etcdTags.has(key) }
 
-// RequiresOneShard reports whether transactions over several shards must not write a key, in a cluster with feature level
+// RequiresOneShard reports whether cross-shard transactions must not write a key, in a cluster with feature level
 // `known`. The reason is that clients of another API use the key's revisions as positions in a log, and such
 // transactions may write below the latest revision.
 func RequiresOneShard(key []byte, known uint32) bool {
@@ -36,7 +36,7 @@ func RequiresOneShard(key []byte, known uint32) bool {
 }
 
 // RangeRequiresOneShard is RequiresOneShard for the deletion of a range. It reports whether the range begins or ends
-// among such keys, so all of them can be deleted at once.
+// among such keys, so a single range that covers all of them can still be deleted.
 func RangeRequiresOneShard(start, end []byte, known uint32) bool {
 	return (known >= level.Spaces && etcdTags.isCutBy(start, end)) || (known >= level.Consul && consulTags.isCutBy(start, end)) ||
 		(known >= level.ZooKeeper && zooKeeperTags.isCutBy(start, end))
@@ -44,9 +44,9 @@ func RangeRequiresOneShard(start, end []byte, known uint32) bool {
 
 // OtherAPIRanges returns where the keys of each other API begin and end, in byte order.
 func OtherAPIRanges() [][2]string {
-	var all [][2]string
+	var ranges [][2]string
 	for _, t := range []tagRange{consulTags, etcdTags, zooKeeperTags} {
-		all = append(all, [2]string{string(t.start), string(t.end)})
+		ranges = append(ranges, [2]string{string(t.start), string(t.end)})
 	}
-	return all
+	return ranges
 }

@@ -10,7 +10,7 @@ import (
 
 // Codec gives the same bytes as gRPC's standard "proto" codec.
 //
-// The strings and bytes of a decoded message may share one buffer, which is cheaper. So a program that keeps one of them for
+// The strings and bytes of a decoded message may share one buffer, which is cheaper. So an application that keeps one of them for
 // long has to copy it. Otherwise it keeps the whole buffer in memory.
 type Codec struct{}
 
@@ -37,6 +37,7 @@ func (Codec) Marshal(v any) (mem.BufferSlice, error) {
 	if !ok {
 		return standardCodec.Marshal(v)
 	}
+
 	size := m.SizeVT()
 	if mem.IsBelowBufferPoolingThreshold(size) {
 		buf := make([]byte, size)
@@ -45,6 +46,7 @@ func (Codec) Marshal(v any) (mem.BufferSlice, error) {
 		}
 		return mem.BufferSlice{mem.SliceBuffer(buf)}, nil
 	}
+
 	pool := mem.DefaultBufferPool()
 	buf := pool.Get(size)
 	if _, err := m.MarshalToSizedBufferVT((*buf)[:size]); err != nil {

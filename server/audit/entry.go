@@ -15,10 +15,10 @@ import (
 // Level says which calls get a line.
 type Level uint8
 
-// Levels. Each has all calls of the one before.
+// Audit levels. Each includes the requests of the previous one.
 const (
-	LevelAdmin Level = iota // denied calls, changes of rights, and calls that require the role operate
-	LevelWrite              // calls that change keys, locks or leases
+	LevelAdmin Level = iota // denied requests, permission changes, and requests that require the operate role
+	LevelWrite              // requests that change keys, locks or leases
 	LevelAll                // calls that read them
 )
 
@@ -56,7 +56,7 @@ type Entry struct {
 	Keys        []string
 	Ranges      [][2]string // first key, and first key after the range
 	AllKeys     bool        // write all keys, however many there are
-	Description string      // for calls that are not about keys
+	Description string      // describes a request that has no keys
 
 	Result   string // "ok", or the reason of the error
 	Revision uint64
@@ -111,6 +111,7 @@ func (e *Entry) encode(node string) []byte {
 		Rev:         e.Revision,
 		Micros:      e.Duration.Microseconds(),
 	}
+
 	keys, ranges := e.Keys, e.Ranges
 	if !e.AllKeys {
 		keys, ranges = keys[:min(len(keys), maxKeysPerLine)], ranges[:min(len(ranges), maxKeysPerLine)]
@@ -131,6 +132,7 @@ func (e *Entry) encode(node string) []byte {
 			l.RangesBase64 = append(l.RangesBase64, [2]string{toBase64(r[0]), toBase64(r[1])})
 		}
 	}
+
 	data := l.encode()
 	if len(data) > maxLineBytes && e.AllKeys {
 		shorter := *e

@@ -13,7 +13,7 @@ const (
 	maxFileBytes = 100 << 20
 	// maxFiles is how many older files are kept, from FILE.1, the newest, to FILE.10.
 	maxFiles = 10
-	// permissionChangesSuffix is the suffix of the file that only has changes of rights.
+	// permissionChangesSuffix is the suffix of the file that has only permission changes.
 	permissionChangesSuffix = ".changes"
 )
 
@@ -61,7 +61,9 @@ func (f *rotatingFile) reopen() error {
 		return err
 	}
 	f.close() // only now that the new one is open
-	f.diskFile, f.size, f.rotateAt = d, size, f.maxBytes
+	f.diskFile = d
+	f.size = size
+	f.rotateAt = f.maxBytes
 	return nil
 }
 
@@ -76,7 +78,7 @@ func (f *rotatingFile) ensureOpen() error {
 // close closes the file. ensureOpen opens it again.
 func (f *rotatingFile) close() {
 	if f.diskFile != nil {
-		_ = f.diskFile.Close() // lines that somebody waits for have been synced
+		_ = f.diskFile.Close() // lines that a caller waits for have been synced
 		f.diskFile = nil
 	}
 }
@@ -91,6 +93,7 @@ func (f *rotatingFile) write(lines []byte, sync bool) (n int, err error) {
 			f.warn(err)
 		}
 	}
+
 	n, err = f.diskFile.Write(lines)
 	if err != nil {
 		n = bytes.LastIndexByte(lines[:n], '\n') + 1
@@ -101,6 +104,7 @@ func (f *rotatingFile) write(lines []byte, sync bool) (n int, err error) {
 	if regular {
 		f.size += int64(n)
 	}
+
 	if err == nil && sync && regular {
 		err = f.diskFile.Sync()
 	}

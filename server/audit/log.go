@@ -43,14 +43,14 @@ type Log struct {
 	Config
 	droppedCounter        prometheus.Counter
 	file                  *rotatingFile // only run uses file and permissionChangesFile
-	permissionChangesFile *rotatingFile // a second copy of the changes of rights, which other lines cannot push out
+	permissionChangesFile *rotatingFile // a second copy of the permission changes, which other lines cannot push out
 
 	mu              sync.Mutex // guards the fields up to failure
 	buffer          []byte     // lines that run has not taken yet
 	bufferedChanges []byte     // the lines in buffer that permissionChangesFile gets, too
 	writingBytes    int        // bytes that run has taken, but not written yet
 	missingLines    int        // lines dropped after those in buffer
-	syncNextWrite   bool       // somebody waits until the lines in buffer are on the disk
+	syncNextWrite   bool       // a caller is waiting for the lines in buffer to reach the disk
 	addedBytes      uint64     // all bytes that were ever added
 	writtenBytes    uint64     // all bytes that were ever written
 	failure         error      // error of the last write, or nil
@@ -110,9 +110,11 @@ func openWithFile(c Config, f *rotatingFile) (*Log, error) {
 	if err := c.register(l, l.droppedCounter); err != nil {
 		return nil, err
 	}
+
+	// After any other error, run retries.
 	if err := l.file.reopen(); errors.Is(err, syscall.EISDIR) {
 		return nil, fmt.Errorf("open the audit log: %w", err)
-	} // after other errors, run tries again
+	}
 	go l.run() // until Close
 	return l, nil
 }
@@ -132,6 +134,7 @@ func (l *Log) AddAndWait(ctx context.Context, e *Entry) error {
 	if l == nil {
 		return nil
 	}
+
 	end, err := l.add(e, true)
 	for err == nil {
 		changed := l.progress.Wait()
@@ -144,6 +147,7 @@ func (l *Log) AddAndWait(ctx context.Context, e *Entry) error {
 		if written >= end {
 			return nil
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -219,6 +223,7 @@ func (l *Log) run() {
 	defer close(l.done)
 	retry := time.NewTicker(retryInterval)
 	defer retry.Stop()
+
 	w := writer{Log: l}
 	w.flush()
 	for {

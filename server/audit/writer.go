@@ -43,8 +43,8 @@ func (w *writer) flush() {
 	}
 }
 
-// writePermissionChanges copies changes of rights to their own file. If the log is a pipe, there is no such file. While the file
-// cannot be written, the log continues without it, and the changes wait.
+// writePermissionChanges copies permission changes to their own file. If the log is a pipe, there is no such file. While
+// the file cannot be written, the log continues without it, and the changes wait.
 func (w *writer) writePermissionChanges() {
 	if len(w.unwrittenChanges) == 0 || w.file.size < 0 {
 		w.unwrittenChanges = nil
@@ -63,7 +63,7 @@ func (w *writer) writePermissionChanges() {
 	w.permissionChangesFailing = err != nil
 }
 
-// setResult records the result of a write, for those who wait for it and for the node's log.
+// setResult records the result of a write, for waiting callers and for the node's log.
 func (w *writer) setResult(n int, err error) {
 	switch {
 	case err != nil && !w.failing:
@@ -72,8 +72,11 @@ func (w *writer) setResult(n int, err error) {
 		w.Logger.Info("the audit log is writable again", "file", w.Path)
 	}
 	w.failing = err != nil
+
 	w.mu.Lock()
-	w.writingBytes, w.writtenBytes, w.failure = len(w.unwrittenLines), w.writtenBytes+uint64(n), err
+	w.writingBytes = len(w.unwrittenLines)
+	w.writtenBytes += uint64(n)
+	w.failure = err
 	w.mu.Unlock()
 	w.progress.Notify()
 }
@@ -83,18 +86,26 @@ func (w *writer) takeBuffer() bool {
 	if len(w.unwrittenLines) > 0 {
 		return true
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.unwrittenLines, w.buffer, w.spare = w.buffer, w.spare[:0], w.buffer
-	w.writingBytes, w.syncAfterWrite, w.syncNextWrite = len(w.unwrittenLines), w.syncNextWrite, false
+	w.unwrittenLines = w.buffer
+	w.buffer, w.spare = w.spare[:0], w.buffer
+	w.writingBytes = len(w.unwrittenLines)
+	w.syncAfterWrite = w.syncNextWrite
+	w.syncNextWrite = false
+
 	if len(w.unwrittenChanges) < maxBufferBytes {
 		w.unwrittenChanges = append(w.unwrittenChanges, w.bufferedChanges...)
 	}
 	w.bufferedChanges = nil
+
 	if w.missingLines > 0 {
 		gap := (&jsonLine{Time: w.Now().UTC().Format(timeFormat), Node: w.Node, DroppedLines: w.missingLines}).encode()
-		w.buffer, w.addedBytes = append(w.buffer, gap...), w.addedBytes+uint64(len(gap))
-		w.unreportedDrops, w.missingLines = w.unreportedDrops+w.missingLines, 0
+		w.buffer = append(w.buffer, gap...)
+		w.addedBytes += uint64(len(gap))
+		w.unreportedDrops += w.missingLines
+		w.missingLines = 0
 	}
 	return len(w.unwrittenLines)+len(w.buffer) > 0
 }

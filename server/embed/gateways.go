@@ -60,6 +60,7 @@ func (n *Node) startEtcd() error {
 		if err != nil {
 			return err
 		}
+
 		n.closers = append(n.closers, func() { _ = s.Close() }) // its error is always nil
 		n.etcdAddrs = append(n.etcdAddrs, port.Addr().String())
 	}

@@ -39,19 +39,19 @@ type ClientPool struct {
 	closing    chan struct{} // closed by Close
 	background sync.WaitGroup
 
-	mu         sync.Mutex // guards the fields below, and those of the clients
+	mu         sync.Mutex // guards the fields below, and the fields of each pooledClient
 	closed     bool
 	proxy      *client.Proxy // nil while there are no clients
 	clients    map[Login]*pooledClient
 	hostCounts map[Login]int // number of clients, by login without its host
-	idle       list.List     // of *pooledClient, least recently used first
+	idle       list.List     // holds *pooledClient values, least recently used first
 }
 
 type pooledClient struct {
 	client      *client.Client
 	login       Login
 	reservation memory.Reservation
-	activeCalls int           // in progress
+	activeCalls int
 	idleSince   time.Time     // end of the last call
 	idleElement *list.Element // nil while there are calls
 }
@@ -82,9 +82,9 @@ func (p *ClientPool) OrNew(node Node, cfg client.Config, budget *memory.Budget) 
 	if p != nil {
 		return p
 	}
-	own := NewClientPool(node, cfg, budget)
-	own.private = true
-	return own
+	pool := NewClientPool(node, cfg, budget)
+	pool.private = true
+	return pool
 }
 
 // Detach closes the pool if OrNew has created it.
@@ -94,9 +94,9 @@ func (p *ClientPool) Detach() {
 	}
 }
 
-// Acquire returns the client for a login. The caller passes to release whether the cluster refused the login; the
-// client of a refused login is closed at once. Errors: ErrStopping, ErrNotMember, ErrTooManyClients, ErrInvalidToken.
-func (p *ClientPool) Acquire(l Login) (c *client.Client, release func(refused bool), err error) {
+// Acquire returns the client for a login. The caller tells release whether the cluster rejected the login, in which case
+// the client is closed immediately. Errors: ErrStopping, ErrNotMember, ErrTooManyClients, ErrInvalidToken.
+func (p *ClientPool) Acquire(l Login) (c *client.Client, release func(rejected bool), err error) {
 	if err := CheckMember(p.node); err != nil {
 		return nil, nil, err
 	}
@@ -121,7 +121,7 @@ func (p *ClientPool) Acquire(l Login) (c *client.Client, release func(refused bo
 
 	p.unmarkIdle(pooled)
 	pooled.activeCalls++
-	return pooled.client, func(refused bool) { p.release(pooled, refused) }, nil
+	return pooled.client, func(rejected bool) { p.release(pooled, rejected) }, nil
 }
 
 // add opens a client, and charges it to a host. It evicts idle clients if necessary. mu is held.
@@ -163,14 +163,14 @@ func (p *ClientPool) newClient(l Login) (_ *client.Client, err error) {
 	return p.proxy.Client(l.User, l.Host, l.Token)
 }
 
-func (p *ClientPool) release(pooled *pooledClient, refused bool) {
+func (p *ClientPool) release(pooled *pooledClient, rejected bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	pooled.activeCalls--
 	if pooled.activeCalls > 0 || p.clients[pooled.login] != pooled {
 		return
 	}
-	if refused {
+	if rejected {
 		p.remove(pooled)
 		return
 	}

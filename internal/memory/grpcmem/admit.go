@@ -65,6 +65,7 @@ func (r *receiver) reserveDecoded(m any, data mem.BufferSlice) error {
 // that it has read of the message, if any.
 func (r *receiver) reserve(m any, size int, received mem.BufferSlice) (head []byte, err error) {
 	defer func() { r.shedding = errors.Is(err, ErrShed) }()
+
 	if size > memory.SmallBytes {
 		if err := r.port.Authenticate(r.ctx, r.streaming); err != nil {
 			return nil, err
@@ -73,6 +74,7 @@ func (r *receiver) reserve(m any, size int, received mem.BufferSlice) (head []by
 	if r.reservation.TryResize(size) {
 		return nil, nil
 	}
+
 	req, canShed := m.(sheddable)
 	ctx := r.ctx
 	if canShed {
@@ -89,6 +91,7 @@ func (r *receiver) reserve(m any, size int, received mem.BufferSlice) (head []by
 			defer r.recordDelay(time.Now())
 		}
 	}
+
 	switch err := r.wait(ctx, size); {
 	case err != nil && canShed:
 		return nil, ErrShed
@@ -142,10 +145,12 @@ func (r *receiver) maxWait(req sheddable) (limit time.Duration, ok bool) {
 		r.delays, r.shedding = nil, false
 	}
 	r.delays = slices.DeleteFunc(r.delays, func(d delay) bool { return d.endOffset < r.offset })
+
 	urgent := ConnOf(r.ctx).IsUrgent()
 	if req.GetTimeoutMs() == 0 {
 		return maxUrgentWait, urgent
 	}
+
 	limit = time.Duration(req.GetTimeoutMs()) * time.Millisecond / 10 * 9
 	for _, d := range r.delays {
 		limit -= d.duration
@@ -170,12 +175,14 @@ func (r *receiver) discardShed() error {
 	if r.unread == 0 {
 		return nil
 	}
+
 	step := chunkBytes
-	whole := r.port.requestState(r.ctx)
-	defer whole.Release()
-	if ConnOf(r.ctx).IsUrgent() && whole.TryResize(r.unread) {
+	reservation := r.port.requestState(r.ctx)
+	defer reservation.Release()
+	if ConnOf(r.ctx).IsUrgent() && reservation.TryResize(r.unread) {
 		step = r.unread
 	}
+
 	for r.unread > 0 {
 		data, err := r.read(min(step, r.unread))
 		if err != nil {

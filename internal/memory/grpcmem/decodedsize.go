@@ -30,7 +30,7 @@ type field struct {
 	message  *schema        // nil: the field is not a message
 	embedded bool           // see Port.Embedded
 	packable bool           // the field is a list of numbers
-	wireType protowire.Type // of those numbers
+	wireType protowire.Type // encoding of the elements, if packable
 }
 
 // DecodedBytes estimates the structs and slices that decoding data into m would allocate, without decoding it. It returns
@@ -74,6 +74,7 @@ func (p *Port) newSchema(desc protoreflect.MessageDescriptor, seen map[protorefl
 		default:
 			f = field{bytes: numberBytes, packable: true, wireType: protowire.VarintType}
 		}
+
 		for len(s.fields) <= int(fd.Number()) {
 			s.fields = append(s.fields, field{})
 		}
@@ -84,7 +85,7 @@ func (p *Port) newSchema(desc protoreflect.MessageDescriptor, seen map[protorefl
 
 // scanner walks a message in its receive buffers. It must reject whatever a decoder could read differently.
 type scanner struct {
-	offset       int // in the whole message
+	offset       int // position in the whole message
 	chunk        []byte
 	chunkStart   int
 	rest         mem.BufferSlice // follows chunk

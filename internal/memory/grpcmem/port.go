@@ -116,6 +116,7 @@ func (p *Port) wrapUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 			}
 			defer release()
 		}
+
 		if r := p.newReceiver(ctx, false); r != nil {
 			defer r.free()
 			decode = r.receiveFunc
@@ -124,6 +125,7 @@ func (p *Port) wrapUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 		if err != nil {
 			return nil, err
 		}
+
 		if size := Size(resp); size > memory.FreeBytes {
 			return p.wrapResponse(ctx, resp, size), nil
 		}

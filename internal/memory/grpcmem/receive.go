@@ -30,11 +30,11 @@ type transportStream interface {
 // receiver receives the requests of one RPC.
 type receiver struct {
 	port        *Port
-	ctx         context.Context //nolint:containedctx // of the RPC
+	ctx         context.Context //nolint:containedctx // the RPC's context
 	transport   transportStream
 	streaming   bool               // the client may send any number of messages
-	prefix      [5]byte            // of a message: its compression flag and its length
-	reservation memory.Reservation // for the latest message
+	prefix      [5]byte            // a message's compression flag and length
+	reservation memory.Reservation // memory reserved for the latest message
 	unread      int                // bytes of the latest message
 	offset      int64              // bytes read of all messages
 	delays      []delay            // oldest first
@@ -103,6 +103,7 @@ func (r *receiver) readMessage(m any) error {
 		return err
 	}
 	r.unread = size
+
 	var head []byte
 	if size > memory.FreeBytes {
 		r.reservation = r.port.Requests.For(r.port.User(r.ctx))
@@ -111,6 +112,7 @@ func (r *receiver) readMessage(m any) error {
 			return err
 		}
 	}
+
 	transfer := r.beginReceive()
 	data, err := r.read(r.unread)
 	transfer.End()
@@ -130,6 +132,7 @@ func (r *receiver) readMessage(m any) error {
 	if err := r.port.Codec.Unmarshal(data, m); err != nil {
 		return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
 	}
+
 	if r.streaming {
 		return nil
 	}

@@ -54,7 +54,7 @@ type response struct {
 	size       int
 	conn       *memory.Conn
 	transfer   *memory.Transfer
-	pooled     *[]byte // from buffers, or nil
+	pooled     *[]byte // buffer borrowed from the buffers pool, or nil
 	cleanup    runtime.Cleanup
 	chunksLeft atomic.Int32
 	written    chan struct{} // closed after the last chunk; optional

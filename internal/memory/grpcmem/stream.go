@@ -23,7 +23,7 @@ type stream struct {
 	receiver *receiver // nil: gRPC receives the messages
 
 	receivedBytes  int           // the charge for the latest request
-	unchargedBytes int           // of the free messages since the last group
+	unchargedBytes int           // total size of the free messages since the last group
 	groupWritten   chan struct{} // closed once gRPC has written the last group; nil before the first one
 }
 

@@ -34,6 +34,7 @@ type connKey struct{}
 func Serve(s *http.Server, l net.Listener, budget *memory.Budget) error {
 	handler, connContext := s.Handler, s.ConnContext
 	s.MaxHeaderBytes = maxHeaderBytes
+
 	s.ConnContext = func(ctx context.Context, nc net.Conn) context.Context {
 		c := connOf(nc)
 		if connContext != nil {
@@ -41,17 +42,20 @@ func Serve(s *http.Server, l net.Listener, budget *memory.Budget) error {
 		}
 		return context.WithValue(ctx, connKey{}, c)
 	}
+
 	s.ConnState = func(nc net.Conn, state http.ConnState) {
 		if state != http.StateActive {
 			connOf(nc).reset(0, state == http.StateNew || state == http.StateIdle)
 		}
 	}
+
 	s.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !r.Context().Value(connKey{}).(*conn).reset(parsedBytes(r), false) {
 			panic(http.ErrAbortHandler)
 		}
 		handler.ServeHTTP(w, r)
 	})
+
 	return s.Serve(listener{l, budget.Consumer("request_headers", memory.State)})
 }
 

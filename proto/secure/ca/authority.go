@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	// Lifetime is the validity of a CA, LeafLifetime that of the certificates that it signs.
+	// Lifetime is how long a CA is valid. LeafLifetime applies to the certificates that it signs.
 	Lifetime     = 10 * 365 * 24 * time.Hour
 	LeafLifetime = 365 * 24 * time.Hour
 	// clockSlack is how far the clocks of other machines may be behind when they see a new certificate.
@@ -39,7 +39,7 @@ const (
 type Authority struct {
 	cert       *x509.Certificate
 	key        *ecdsa.PrivateKey
-	trustedPEM []byte // in PEM: cert, and other trusted CAs
+	trustedPEM []byte // cert and the other trusted CAs
 	// Hint describes a possible mistake in the cluster key; usually empty.
 	Hint string
 }
@@ -63,6 +63,7 @@ func selfSigned(key *ecdsa.PrivateKey, serial *big.Int, from, to time.Time) (*Au
 	if err != nil {
 		return nil, err
 	}
+
 	id := sha256.Sum256(public)
 	template := &x509.Certificate{
 		SerialNumber:          serial,
@@ -75,7 +76,9 @@ func selfSigned(key *ecdsa.PrivateKey, serial *big.Int, from, to time.Time) (*Au
 		KeyUsage:              x509.KeyUsageCertSign,
 		SubjectKeyId:          id[:20],
 	}
-	der, err := x509.CreateCertificate(nil, template, template, key.Public(), key) // without a source of randomness, the signature is deterministic
+
+	// Without a source of randomness, the signature is deterministic.
+	der, err := x509.CreateCertificate(nil, template, template, key.Public(), key)
 	if err != nil {
 		return nil, err
 	}
@@ -89,10 +92,11 @@ func selfSigned(key *ecdsa.PrivateKey, serial *big.Int, from, to time.Time) (*Au
 // Load loads a CA from its files. All certificates in the file are trusted, and the one to which the key belongs is used to
 // sign.
 func Load(certificates, key []byte) (*Authority, error) {
-	all, err := secure.ParseCertificates(certificates)
+	certs, err := secure.ParseCertificates(certificates)
 	if err != nil {
 		return nil, err
 	}
+
 	block, _ := pem.Decode(key)
 	if block == nil || block.Type != pemKey {
 		return nil, errors.New("no PEM-encoded private key (PKCS #8) found")
@@ -105,7 +109,8 @@ func Load(certificates, key []byte) (*Authority, error) {
 	if !ok {
 		return nil, fmt.Errorf("unsupported key type %T: expected ECDSA", parsed)
 	}
-	for _, cert := range all {
+
+	for _, cert := range certs {
 		if private.PublicKey.Equal(cert.PublicKey) && cert.IsCA {
 			return &Authority{cert: cert, key: private, trustedPEM: certificates}, nil
 		}
@@ -121,8 +126,8 @@ func (a *Authority) SigningCertificate() *x509.Certificate { return a.cert }
 
 // Trusts reports whether a certificate was signed by one of the trusted CAs, even if it has expired.
 func (a *Authority) Trusts(cert *x509.Certificate) bool {
-	all, err := secure.ParseCertificates(a.trustedPEM)
-	return err == nil && slices.ContainsFunc(all, func(signer *x509.Certificate) bool { return cert.CheckSignatureFrom(signer) == nil })
+	signers, err := secure.ParseCertificates(a.trustedPEM)
+	return err == nil && slices.ContainsFunc(signers, func(signer *x509.Certificate) bool { return cert.CheckSignatureFrom(signer) == nil })
 }
 
 // Key returns the private key of the CA in PEM.
@@ -147,7 +152,7 @@ func (a *Authority) IssueUser(name string, now time.Time) (secure.Files, error) 
 	return a.issue(t, now)
 }
 
-// IssueServer creates a certificate that has only host names, like those of CAs that do not know kvd.
+// IssueServer creates a certificate that has only host names, as a CA that does not know kvd would.
 func (a *Authority) IssueServer(hosts []string, now time.Time) (secure.Files, error) {
 	t, err := template(hosts)
 	if err != nil {
@@ -162,17 +167,18 @@ func (a *Authority) Renew(old *x509.Certificate, now time.Time) (secure.Files, e
 }
 
 // identityTemplate returns an unsigned certificate for a node or user.
-func identityTemplate(who secure.Identity, hosts []string) (*x509.Certificate, error) {
+func identityTemplate(identity secure.Identity, hosts []string) (*x509.Certificate, error) {
 	t, err := template(hosts)
 	if err != nil {
 		return nil, err
 	}
-	uri, err := who.URI()
+	uri, err := identity.URI()
 	if err != nil {
 		return nil, err
 	}
+
 	t.URIs = []*url.URL{uri}
-	t.Subject.CommonName = who.Node + who.User
+	t.Subject.CommonName = identity.Node + identity.User
 	return t, nil
 }
 
@@ -233,12 +239,14 @@ func (a *Authority) sign(t *x509.Certificate) (secure.Files, error) {
 	if err != nil {
 		return secure.Files{}, err
 	}
+
 	t.KeyUsage, t.BasicConstraintsValid = x509.KeyUsageDigitalSignature, true
 	t.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	// Some clients, such as HAProxy, can verify the CA without the host name. They would accept a user as a server.
-	if who, err := secure.IdentityOf(t); err != nil || who.User == "" {
+	if identity, err := secure.IdentityOf(t); err != nil || identity.User == "" {
 		t.ExtKeyUsage = append(t.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, t, a.cert, key.Public(), a.key)
 	if err != nil {
 		return secure.Files{}, err

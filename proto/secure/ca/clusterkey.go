@@ -35,15 +35,16 @@ var nodeValidFrom = time.Unix(0, 0)
 // nodes share. Whoever can read the file can impersonate any node and user. The certificate never expires, because the
 // secret does not expire, either. So TLS does not depend on any clock.
 func ClusterKeyIssuer(file, node string, hosts []string) func() (secure.Files, error) {
-	var made secure.Files
+	var cached secure.Files
 	return func() (secure.Files, error) {
 		a, err := LoadClusterKey(file)
 		if err != nil {
 			return secure.Files{}, err
 		}
-		if bytes.Equal(a.trustedPEM, made.CA) {
-			return made, nil
+		if bytes.Equal(a.trustedPEM, cached.CA) {
+			return cached, nil
 		}
+
 		t, err := identityTemplate(secure.Identity{Node: node}, hosts)
 		if err != nil {
 			return secure.Files{}, err
@@ -53,9 +54,10 @@ func ClusterKeyIssuer(file, node string, hosts []string) func() (secure.Files, e
 		if err != nil {
 			return secure.Files{}, err
 		}
+
 		files.Location, files.Hint = file, a.Hint
-		made = files
-		return made, nil
+		cached = files
+		return cached, nil
 	}
 }
 
@@ -80,20 +82,21 @@ func LoadClusterKey(file string) (*Authority, error) {
 // which Hint mentions. Other keys are converted to UTF-8 first.
 func DeriveFromKey(key []byte) (*Authority, error) {
 	secrets := strings.Fields(string(key))
-	err, marked := checkSecrets(secrets), textfile.HasByteOrderMark(key)
-	if err != nil && marked {
-		text, wrong := textfile.ToUTF8(key)
-		if wrong != nil {
-			return nil, wrong
+	err, hasBOM := checkSecrets(secrets), textfile.HasByteOrderMark(key)
+	if err != nil && hasBOM {
+		text, convertErr := textfile.ToUTF8(key)
+		if convertErr != nil {
+			return nil, convertErr
 		}
-		secrets, marked = strings.Fields(string(text)), false
+		secrets, hasBOM = strings.Fields(string(text)), false
 		err = checkSecrets(secrets)
 	}
 	if err != nil {
 		return nil, err
 	}
+
 	var first *Authority
-	var all []byte
+	var trustedPEM []byte
 	for i, secret := range secrets {
 		a, err := deriveAuthority(secret)
 		if err != nil {
@@ -102,13 +105,14 @@ func DeriveFromKey(key []byte) (*Authority, error) {
 		if first == nil {
 			first = a
 		}
-		all = append(all, a.trustedPEM...)
+		trustedPEM = append(trustedPEM, a.trustedPEM...)
 		if looksJoined(secret) {
 			first.Hint = fmt.Sprintf("cluster key %d is as long as several keys: is a newline missing between them?", i+1)
 		}
 	}
-	first.trustedPEM = all
-	if marked {
+
+	first.trustedPEM = trustedPEM
+	if hasBOM {
 		first.Hint = "the file begins with a byte-order mark, which counts as part of the secret: save it as UTF-8 without one, unless " +
 			"the other nodes have it too"
 	}

@@ -144,8 +144,8 @@ func InfoOf(conn net.Conn) Info {
 }
 
 // checkTLSRequired adds the address to the error of secure.CheckTLSRequired.
-func checkTLSRequired(conn net.Conn, answer []byte) error {
-	if err := secure.CheckTLSRequired(answer); err != nil {
+func checkTLSRequired(conn net.Conn, resp []byte) error {
+	if err := secure.CheckTLSRequired(resp); err != nil {
 		return fmt.Errorf("%s: %w", conn.RemoteAddr(), err)
 	}
 	return nil

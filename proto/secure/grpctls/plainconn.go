@@ -15,18 +15,18 @@ type plainConn struct {
 // Read implements net.Conn.
 func (c *plainConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	if refused := c.checkFirstResponse(b[:n]); refused != nil {
-		return 0, refused
+	if rejection := c.checkFirstResponse(b[:n]); rejection != nil {
+		return 0, rejection
 	}
 	return n, err
 }
 
-func (c *plainConn) checkFirstResponse(answer []byte) error {
-	if c.responded || len(answer) == 0 {
+func (c *plainConn) checkFirstResponse(resp []byte) error {
+	if c.responded || len(resp) == 0 {
 		return nil
 	}
 	c.responded = true
-	return checkTLSRequired(c.Conn, answer)
+	return checkTLSRequired(c.Conn, resp)
 }
 
 // ReadOnReady reads into a buffer from the pool: see package socket.
@@ -43,13 +43,14 @@ func (c *plainConn) ReadOnReady(size int, pool mem.BufferPool) (*[]byte, int, er
 		}
 		return buf, n, nil
 	}
+
 	buf, n, err := r.ReadOnReady(size, pool)
 	if err != nil {
 		return buf, n, err
 	}
-	if refused := c.checkFirstResponse((*buf)[:n]); refused != nil {
+	if rejection := c.checkFirstResponse((*buf)[:n]); rejection != nil {
 		pool.Put(buf)
-		return nil, 0, refused
+		return nil, 0, rejection
 	}
 	return buf, n, nil
 }

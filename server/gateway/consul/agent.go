@@ -15,12 +15,12 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// Consul has an agent on each machine, which knows the services there. The paths below /v1/agent answer for the machine
-// from which the call comes.
+// Consul has an agent on each machine, which knows the services there. The paths below /v1/agent describe the machine that
+// sent the request.
 
-// listOwnServices answers /v1/agent/services.
+// listOwnServices handles /v1/agent/services.
 func (c *call) listOwnServices() (any, error) {
-	wanted, err := parseFilter[service](c)
+	matches, err := parseFilter[service](c)
 	if err != nil {
 		return nil, err
 	}
@@ -28,19 +28,22 @@ func (c *call) listOwnServices() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	all := map[string]*service{}
+
+	services := map[string]*service{}
 	for _, s := range cat.services {
-		s.Datacenter, s.CreateIndex, s.ModifyIndex = c.datacenter, 0, 0 // Consul's agents send no indexes
-		if wanted(s.service) {
-			all[s.ID] = s.service
+		s.Datacenter = c.datacenter
+		s.CreateIndex = 0
+		s.ModifyIndex = 0 // Consul's agents send no indexes
+		if matches(s.service) {
+			services[s.ID] = s.service
 		}
 	}
-	return all, nil
+	return services, nil
 }
 
-// listOwnChecks answers /v1/agent/checks.
+// listOwnChecks handles /v1/agent/checks.
 func (c *call) listOwnChecks() (any, error) {
-	wanted, err := parseFilter[check](c)
+	matches, err := parseFilter[check](c)
 	if err != nil {
 		return nil, err
 	}
@@ -49,11 +52,12 @@ func (c *call) listOwnChecks() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	all := map[string]*check{}
+
+	checksByID := map[string]*check{}
 	add := func(checks []*checkRecord) {
 		for _, r := range checks {
-			if wanted(&r.check) {
-				all[r.CheckID] = &r.check
+			if matches(&r.check) {
+				checksByID[r.CheckID] = &r.check
 			}
 		}
 	}
@@ -61,50 +65,56 @@ func (c *call) listOwnChecks() (any, error) {
 	for _, s := range cat.services {
 		add(s.checks)
 	}
-	return all, nil
+	return checksByID, nil
 }
 
 // readCallerService reads the service with an ID on the caller's machine; nil: there is none.
 func (c *call) readCallerService(id string) (*catalog, *instance, error) {
-	at, err := c.findCallerService(id)
-	if at == nil || err != nil {
+	location, err := c.findCallerService(id)
+	if location == nil || err != nil {
 		return nil, nil, err
 	}
-	now, err := c.readKeys(c.keyLayout.subtreeSpan(at.recordPath).union(c.keyLayout.subtreeSpan(recordPath{machine: at.machine})))
+
+	current, err := c.readKeys(c.keyLayout.subtreeSpan(location.recordPath).union(c.keyLayout.subtreeSpan(recordPath{machine: location.machine})))
 	if err != nil {
 		return nil, nil, err
 	}
-	cat := c.keyLayout.decodeCatalog(now.kvs)
+
+	cat := c.keyLayout.decodeCatalog(current.kvs)
 	if len(cat.services) == 0 {
 		return nil, nil, nil
 	}
-	c.setIndex(now.revision)
+	c.setIndex(current.revision)
 	return cat, cat.services[0], nil
 }
 
-// showService answers /v1/agent/service/ID. With ?hash= it waits until the service has another hash.
+// showService handles /v1/agent/service/ID. With ?hash= it waits until the service has another hash.
 func (c *call) showService() (any, error) {
 	for deadline := time.Now().Add(c.waitTimeout); ; c.waitTimeout = time.Until(deadline) {
-		at, err := c.findCallerService(c.pathSuffix)
+		location, err := c.findCallerService(c.pathSuffix)
 		if err != nil {
 			return nil, err
 		}
-		if at == nil {
+		if location == nil {
 			return nil, notFound("unknown service ID: %s", c.pathSuffix)
 		}
-		key := c.keyLayout.recordKey(at.recordPath)
+
+		key := c.keyLayout.recordKey(location.recordPath)
 		record := span{from: key, to: key + "\x00"} // without the checks, which the hash does not cover
-		now, err := c.readKeys(record)
+		current, err := c.readKeys(record)
 		if err != nil {
 			return nil, err
 		}
-		all := c.keyLayout.decodeCatalog(now.kvs).services
-		if len(all) == 0 {
+		services := c.keyLayout.decodeCatalog(current.kvs).services
+		if len(services) == 0 {
 			return nil, notFound("unknown service ID: %s", c.pathSuffix)
 		}
-		c.setIndex(now.revision)
-		s := all[0]
-		s.Datacenter, s.CreateIndex, s.ModifyIndex = c.datacenter, 0, 0
+		c.setIndex(current.revision)
+
+		s := services[0]
+		s.Datacenter = c.datacenter
+		s.CreateIndex = 0
+		s.ModifyIndex = 0
 		sum := fnv.New64a()
 		_, _ = sum.Write(encodeJSON(s.service)) // it never fails
 		s.ContentHash = strconv.FormatUint(sum.Sum64(), 16)
@@ -112,7 +122,8 @@ func (c *call) showService() (any, error) {
 			c.responseWriter.Header().Set("X-Consul-ContentHash", s.ContentHash)
 			return s.service, nil
 		}
-		_, changed, err := c.waitForChange(record, now.revision)
+
+		_, changed, err := c.waitForChange(record, current.revision)
 		if err != nil && !errors.Is(err, errHistoryUnavailable) {
 			return nil, err
 		}
@@ -159,17 +170,17 @@ func (c *call) deregisterCheck() (any, error) {
 	return nil, c.deleteSpans(suffixedKeySpan(c.keyLayout.recordKey(k.recordPath)))
 }
 
-func (c *call) deleteSpans(all ...span) error { return c.deleteSpansAs(c.ctx, c.client, all...) }
+func (c *call) deleteSpans(spans ...span) error { return c.deleteSpansAs(c.ctx, c.client, spans...) }
 
-// deleteSpansAs deletes spans with the rights of the client `by`. It needs several transactions if there are more spans
-// than one can delete.
-func (s *Server) deleteSpansAs(ctx context.Context, by *client.Client, all ...span) error {
-	for part := range slices.Chunk(all, client.MaxTxnRanges) {
+// deleteSpansAs deletes spans with the permissions of caller. It needs several transactions if there are more spans than
+// one can delete.
+func (s *Server) deleteSpansAs(ctx context.Context, caller *client.Client, spans ...span) error {
+	for part := range slices.Chunk(spans, client.MaxTxnRanges) {
 		var t client.Txn
 		for _, keys := range part {
 			t.Then = append(t.Then, client.OpDeleteRange(client.From(keys.from), client.To(keys.to)))
 		}
-		res, err := by.Txn(ctx, t)
+		res, err := caller.Txn(ctx, t)
 		if err != nil {
 			return err
 		}
@@ -191,10 +202,11 @@ func (c *call) maintainService() (any, error) {
 	if c.pathSuffix == "" {
 		return nil, badRequest("Missing service ID")
 	}
-	on, err := c.enableParam()
+	enable, err := c.enableParam()
 	if err != nil {
 		return nil, err
 	}
+
 	s, err := c.findCallerService(c.pathSuffix)
 	if err != nil {
 		return nil, err
@@ -202,38 +214,39 @@ func (c *call) maintainService() (any, error) {
 	if s == nil {
 		return nil, c.errUnknownService()
 	}
+
 	p := s.recordPath
 	p.checkID = serviceMaintenance + p.id
-	return nil, c.setMaintenance(p, on, "Service Maintenance Mode", "service")
+	return nil, c.setMaintenance(p, enable, "Service Maintenance Mode", "service")
 }
 
 // maintainMachine executes PUT /v1/agent/maintenance.
 func (c *call) maintainMachine() (any, error) {
-	on, err := c.enableParam()
+	enable, err := c.enableParam()
 	if err != nil {
 		return nil, err
 	}
-	return nil, c.setMaintenance(recordPath{machine: c.callerMachine().name, checkID: machineMaintenance}, on, "Node Maintenance Mode", "node")
+	return nil, c.setMaintenance(recordPath{machine: c.callerMachine().name, checkID: machineMaintenance}, enable, "Node Maintenance Mode", "node")
 }
 
 func (c *call) enableParam() (bool, error) {
 	if !c.params.Has("enable") {
 		return false, badRequest("Missing value for enable")
 	}
-	on, err := strconv.ParseBool(c.params.Get("enable"))
+	enable, err := strconv.ParseBool(c.params.Get("enable"))
 	if err != nil {
 		return false, badRequest("Invalid value for enable: %q", c.params.Get("enable"))
 	}
-	return on, nil
+	return enable, nil
 }
 
-func (c *call) setMaintenance(p recordPath, on bool, name, what string) error {
-	if !on {
+func (c *call) setMaintenance(p recordPath, enable bool, name, kind string) error {
+	if !enable {
 		return c.deleteSpans(suffixedKeySpan(c.keyLayout.recordKey(p)))
 	}
 	notes := c.params.Get("reason")
 	if notes == "" {
-		notes = fmt.Sprintf(defaultMaintenanceNote, what)
+		notes = fmt.Sprintf(defaultMaintenanceNote, kind)
 	}
 	record := &checkRecord{check: check{CheckID: p.checkID, Name: name, Notes: notes, Status: probe.Critical, Type: "maintenance"}}
 
@@ -281,7 +294,7 @@ func (c *call) healthAndStatus(cat *catalog, s *instance) (agentServiceHealth, i
 	return out, http.StatusServiceUnavailable
 }
 
-// showHealthByID answers /v1/agent/health/service/id/ID. Load balancers can use the HTTP status.
+// showHealthByID handles /v1/agent/health/service/id/ID. Load balancers can use the HTTP status.
 func (c *call) showHealthByID() (any, error) {
 	if c.pathSuffix == "" {
 		return nil, badRequest("Missing serviceID")
@@ -291,13 +304,14 @@ func (c *call) showHealthByID() (any, error) {
 		return nil, err
 	}
 	if s == nil {
-		return c.respondWithHealth(http.StatusNotFound, fmt.Sprintf("ServiceId %s not found", c.pathSuffix), agentServiceHealth{AggregatedStatus: string(probe.Critical)})
+		text := fmt.Sprintf("ServiceId %s not found", c.pathSuffix)
+		return c.respondWithHealth(http.StatusNotFound, text, agentServiceHealth{AggregatedStatus: string(probe.Critical)})
 	}
 	out, status := c.healthAndStatus(cat, s)
 	return c.respondWithHealth(status, out.AggregatedStatus, out)
 }
 
-// showHealthByName answers /v1/agent/health/service/name/NAME. The HTTP status depends on the worst instance on
+// showHealthByName handles /v1/agent/health/service/name/NAME. The HTTP status depends on the worst instance on
 // the caller's machine.
 func (c *call) showHealthByName() (any, error) {
 	if c.pathSuffix == "" {
@@ -307,18 +321,21 @@ func (c *call) showHealthByName() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	status, text, all := http.StatusNotFound, fmt.Sprintf("ServiceName %s Not Found", c.pathSuffix), []agentServiceHealth{}
+
+	status := http.StatusNotFound
+	text := fmt.Sprintf("ServiceName %s Not Found", c.pathSuffix)
+	instances := []agentServiceHealth{}
 	for _, s := range cat.services {
 		if !strings.EqualFold(s.Service, c.pathSuffix) {
 			continue
 		}
-		out, its := c.healthAndStatus(cat, s)
-		all = append(all, out)
-		if status == http.StatusNotFound || its > status {
-			status, text = its, out.AggregatedStatus
+		out, instanceStatus := c.healthAndStatus(cat, s)
+		instances = append(instances, out)
+		if status == http.StatusNotFound || instanceStatus > status {
+			status, text = instanceStatus, out.AggregatedStatus
 		}
 	}
-	return c.respondWithHealth(status, text, all)
+	return c.respondWithHealth(status, text, instances)
 }
 
 func (c *call) respondWithHealth(status int, text string, out any) (any, error) {

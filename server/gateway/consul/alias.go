@@ -39,20 +39,22 @@ func (k *checkRunner) updateAlias(l *directoryCheck, c *checkState, status probe
 func (d *directory) worstStatuses() map[aliasTarget]probe.Status {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	all := make(map[aliasTarget]probe.Status)
+
+	statuses := make(map[aliasTarget]probe.Status)
 	for machine, services := range d.services.byMachine {
 		for id := range services {
-			all[aliasTarget{machine, id}] = probe.Passing
+			statuses[aliasTarget{machine, id}] = probe.Passing
 		}
 	}
+
 	for machine, checks := range d.checks.byMachine {
 		for _, l := range checks {
 			if l.id == "" && l.Alias != nil { // it may copy a service on this machine, and would then depend on itself
 				continue
 			}
-			at := aliasTarget{machine, l.id}
-			all[at] = worseStatus(all[at], l.currentStatus())
+			target := aliasTarget{machine, l.id}
+			statuses[target] = worseStatus(statuses[target], l.currentStatus())
 		}
 	}
-	return all
+	return statuses
 }

@@ -43,9 +43,9 @@ type call struct {
 	recheckLogin   func() error   // fails once the caller's certificate is no longer valid
 	pathSuffix     string         // the end of the path: see route
 	params         url.Values
-	filterMemory   memory.Reservation // of the parsed ?filter=, which a blocking query keeps
+	filterMemory   memory.Reservation // memory for the parsed ?filter=, which a blocking query keeps
 
-	waitIndex        uint64        // ?index=, for a blocking query; 0: the call returns at once
+	waitIndex        uint64        // ?index= of a blocking query; 0 if the request does not block
 	maxIndexRounding uint64        // largest difference between index and the one that the caller has received: see parseIndex
 	waitTimeout      time.Duration // the longest time for which a blocking query waits
 
@@ -93,6 +93,7 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 		w.Header().Set("Connection", "close")
 		return err
 	}
+
 	route, allowed := routeForMethod(found, r.Method)
 	if route == nil {
 		w.Header().Set("Allow", allowed)
@@ -101,6 +102,7 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 		}
 		return &httpError{http.StatusMethodNotAllowed, "method " + r.Method + " not allowed: use one of " + allowed}
 	}
+
 	c := &call{Server: s, responseWriter: s.memory.NewExchange(w, r, s.workerSlots), request: r, pathSuffix: name}
 	defer c.responseWriter.Release()
 	c.filterMemory = s.memory.Watches.For(c.responseWriter.Host)
@@ -108,6 +110,7 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 	if err := c.parseParams(); err != nil {
 		return err
 	}
+
 	caller := c.credentials()
 	if caller.Token != "" && r.TLS == nil && !isLoopback(r.RemoteAddr) {
 		return errTokenWithoutTLS
@@ -115,6 +118,7 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 	if publicPaths[route.path] {
 		return c.serveAndRespond(route)
 	}
+
 	ctx, cancel := context.WithTimeout(r.Context(), callTimeout+c.waitTimeout)
 	defer cancel()
 	c.ctx = ctx
@@ -123,14 +127,16 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	c.recheckLogin = func() error { return c.login.Recheck(ctx, s.node, caller) }
+
 	if err := c.responseWriter.AcquireSlot(ctx); err != nil {
 		return err
 	}
-	var done func(refused bool)
-	c.client, done, err = s.clients.Acquire(c.login)
+	var release func(rejected bool)
+	c.client, release, err = s.clients.Acquire(c.login)
 	if err != nil {
 		return err
 	}
+
 	if c.responseWriter.IsRead() {
 		err = c.responseWriter.Collect(ctx, func() error {
 			c.replaysWait = c.lastWait != notWaited
@@ -139,12 +145,15 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 	} else {
 		err = c.serveAndRespond(route)
 	}
-	own := new(httpError)
-	// With an httpError, perhaps no node has checked the token yet. So do not keep the client in that case either:
-	// otherwise a caller with invented tokens could fill the pool. A 404 comes only after a node has answered.
-	unchecked := c.login.Token != "" && errors.As(err, &own) && own.status != http.StatusNotFound
-	done(unchecked || errors.Is(err, client.ErrUnauthenticated))
-	if c.login.Token == "" && errors.Is(err, client.ErrUnauthenticated) { // "ACL not found" would be about a token, and there was none
+
+	httpErr := new(httpError)
+	// After an httpError, it is possible that no node has checked the token yet. Drop the client in that case too: otherwise a
+	// caller with invented tokens could fill the pool. A 404 comes only after a node has responded.
+	unchecked := c.login.Token != "" && errors.As(err, &httpErr) && httpErr.status != http.StatusNotFound
+	release(unchecked || errors.Is(err, client.ErrUnauthenticated))
+
+	// "ACL not found" would refer to a token, and there was none.
+	if c.login.Token == "" && errors.Is(err, client.ErrUnauthenticated) {
 		return &httpError{http.StatusForbidden, "Permission denied: " + err.Error()}
 	}
 	return err
@@ -203,6 +212,7 @@ func (c *call) parseParams() (err error) {
 	if c.params.Has("stale") && c.params.Has("consistent") {
 		return badRequest("Cannot specify ?stale with ?consistent, conflicting semantics.")
 	}
+
 	if text := c.params.Get("index"); text != "" {
 		if err := c.parseIndex(text); err != nil {
 			return err
@@ -211,6 +221,7 @@ func (c *call) parseParams() (err error) {
 	if c.waitIndex == 0 && !c.params.Has("hash") {
 		return nil
 	}
+
 	c.waitTimeout = defaultWait
 	if text := c.params.Get("wait"); text != "" {
 		c.waitTimeout, err = time.ParseDuration(text)
@@ -250,10 +261,11 @@ func (c *call) credentials() gateway.Credentials {
 			out.Token = strings.TrimSpace(token)
 		}
 	}
+
 	if c.request.TLS != nil && len(c.request.TLS.PeerCertificates) > 0 {
 		cert := c.request.TLS.PeerCertificates[0]
-		who, _ := secure.IdentityOf(cert) // the handshake has already checked the identity
-		out.Certificate = grpctls.Info{Peer: who, IssuedAt: cert.NotBefore}
+		peer, _ := secure.IdentityOf(cert) // the handshake has already checked the identity
+		out.Certificate = grpctls.Info{Peer: peer, IssuedAt: cert.NotBefore}
 	}
 	return out
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // catalog is a part of the catalog, decoded for one response. Services are sorted by machine and then by ID in all
-// responses, because some programs match entries of two lists by position.
+// responses, because some applications match entries of two lists by position.
 type catalog struct {
 	services []*instance
 	nodes    map[string]*catalogNode   // registered machines, by name
@@ -31,36 +31,45 @@ type instance struct {
 func (l layout) decodeCatalog(kvs []client.KeyValue) *catalog {
 	out := &catalog{nodes: make(map[string]*catalogNode), checks: make(map[string][]*checkRecord)}
 	var last *checkRecord // the next record may be its key with the aliveSuffix
-	var at recordPath
+	var lastPath recordPath
+
 	for _, kv := range kvs {
 		p, alive, ok := l.parseRecordKey(kv.Key)
 		switch {
 		case !ok:
 		case alive:
-			if kv.Lease != 0 && last != nil && at == p && last.expired() {
+			if kv.Lease != 0 && last != nil && lastPath == p && last.expired() {
 				last.Status, last.Output = last.storedCheck.Status, last.storedCheck.Output
 			}
+
 		case p.checkID != "":
-			last, at = new(checkRecord), p
+			last, lastPath = new(checkRecord), p
 			_ = json.Unmarshal(kv.Value, last) // an invalid record, written without this API, is shown without its fields
 			last.setFieldsFromKey(p, kv)
 			if n := len(out.services); p.id == "" {
 				out.checks[p.machine] = append(out.checks[p.machine], last)
 			} else if n > 0 && out.services[n-1].path.id == p.id && out.services[n-1].path.machine == p.machine {
 				s := out.services[n-1]
-				last.ServiceID, last.ServiceName, last.ServiceTags = s.ID, s.Service, s.Tags
+				last.ServiceID = s.ID
+				last.ServiceName = s.Service
+				last.ServiceTags = s.Tags
 				s.checks = append(s.checks, last)
 			}
+
 		case p.id != "":
 			s := new(service)
 			_ = json.Unmarshal(kv.Value, s) // as above
-			s.Tags, s.Meta, s.CreateIndex, s.ModifyIndex = nonNil(s.Tags), nonNilMap(s.Meta), kv.CreateRevision, kv.ModRevision
+			s.Tags = nonNil(s.Tags)
+			s.Meta = nonNilMap(s.Meta)
+			s.CreateIndex = kv.CreateRevision
+			s.ModifyIndex = kv.ModRevision
 			out.services = append(out.services, &instance{service: s, path: p})
+
 		default:
-			a := new(catalogNode)
-			_ = json.Unmarshal(kv.Value, a) // as above
-			a.CreateIndex, a.ModifyIndex = kv.CreateRevision, kv.ModRevision
-			out.nodes[p.machine] = a
+			node := new(catalogNode)
+			_ = json.Unmarshal(kv.Value, node) // as above
+			node.CreateIndex, node.ModifyIndex = kv.CreateRevision, kv.ModRevision
+			out.nodes[p.machine] = node
 		}
 	}
 	return out
@@ -69,7 +78,9 @@ func (l layout) decodeCatalog(kvs []client.KeyValue) *catalog {
 // setFieldsFromKey sets the fields that follow from the record's key. If the check needs a lease, setFieldsFromKey also
 // makes it critical; decodeCatalog restores the stored status when it finds the key with the aliveSuffix.
 func (r *checkRecord) setFieldsFromKey(p recordPath, kv client.KeyValue) {
-	r.Node, r.CheckID, r.ServiceTags = p.machine, p.checkID, nonNil(r.ServiceTags)
+	r.Node = p.machine
+	r.CheckID = p.checkID
+	r.ServiceTags = nonNil(r.ServiceTags)
 	r.CreateIndex, r.ModifyIndex = kv.CreateRevision, kv.ModRevision
 	r.storedCheck = r.check
 	if r.needsLease() && r.Status != probe.Critical {
@@ -83,17 +94,19 @@ func (r *checkRecord) setFieldsFromKey(p recordPath, kv client.KeyValue) {
 // expired reports whether setFieldsFromKey has made the check critical.
 func (r *checkRecord) expired() bool { return r.Status != r.storedCheck.Status }
 
-// catalogNode returns a machine in the form of Consul's API, also if it was not registered itself.
+// catalogNode returns a machine in the form of Consul's API, even if it was not registered itself.
 func (s *Server) catalogNode(cat *catalog, name string) *catalogNode {
-	if a := cat.nodes[name]; a != nil {
-		return a
+	if node := cat.nodes[name]; node != nil {
+		return node
 	}
+
 	m := machine{name, name}
 	for _, n := range s.node.Map().GetNodes() {
 		if n.Id == name {
 			m = machineOfNode(n)
 		}
 	}
+
 	tagged := map[string]string{"lan": m.addr, "wan": m.addr}
 	if ip := net.ParseIP(m.addr); ip != nil {
 		kind := "ipv6"
@@ -102,6 +115,7 @@ func (s *Server) catalogNode(cat *catalog, name string) *catalogNode {
 		}
 		tagged["lan_"+kind], tagged["wan_"+kind] = m.addr, m.addr
 	}
+
 	return &catalogNode{
 		ID:              m.id(),
 		Node:            m.name,
@@ -117,13 +131,13 @@ func (s *Server) catalogNode(cat *catalog, name string) *catalogNode {
 // machineChecks returns the checks of a machine itself. Machines that were not registered, and nodes, also have
 // Consul's gossip check, which passes unless a record says otherwise: see nodehealth.go.
 func (s *Server) machineChecks(cat *catalog, name string) []*check {
-	all, hasGossipCheck := []*check{}, cat.nodes[name] != nil && !s.isNode(name)
+	checks, hasGossipCheck := []*check{}, cat.nodes[name] != nil && !s.isNode(name)
 	for _, r := range cat.checks[name] {
-		all = append(all, &r.check)
+		checks = append(checks, &r.check)
 		hasGossipCheck = hasGossipCheck || r.CheckID == gossipCheckID
 	}
 	if !hasGossipCheck {
-		all = append([]*check{{
+		checks = append([]*check{{
 			Node:        name,
 			CheckID:     gossipCheckID,
 			Name:        gossipCheckName,
@@ -132,42 +146,42 @@ func (s *Server) machineChecks(cat *catalog, name string) []*check {
 			ServiceTags: []string{},
 			CreateIndex: 1,
 			ModifyIndex: 1,
-		}}, all...)
+		}}, checks...)
 	}
-	return all
+	return checks
 }
 
-// serviceChecks returns the checks that count for a service: its own, and those of its machine.
+// serviceChecks returns the checks that count for a service: its own and its machine's.
 func (s *Server) serviceChecks(cat *catalog, i *instance) []*check {
-	all := s.machineChecks(cat, i.path.machine)
+	checks := s.machineChecks(cat, i.path.machine)
 	for _, r := range i.checks {
-		all = append(all, &r.check)
+		checks = append(checks, &r.check)
 	}
-	return all
+	return checks
 }
 
 // matchesService reports whether a service matches all ?tag= and ?node-meta= parameters.
-func (c *call) matchesService(s *service, a *catalogNode) bool {
+func (c *call) matchesService(s *service, node *catalogNode) bool {
 	for _, tag := range c.params["tag"] {
-		if !slices.ContainsFunc(s.Tags, func(has string) bool { return strings.EqualFold(has, tag) }) {
+		if !slices.ContainsFunc(s.Tags, func(serviceTag string) bool { return strings.EqualFold(serviceTag, tag) }) {
 			return false
 		}
 	}
-	return c.matchesNodeMeta(a)
+	return c.matchesNodeMeta(node)
 }
 
 // matchesNodeMeta reports whether a machine matches all ?node-meta= parameters.
-func (c *call) matchesNodeMeta(a *catalogNode) bool {
+func (c *call) matchesNodeMeta(node *catalogNode) bool {
 	for _, pair := range c.params["node-meta"] {
 		key, value, _ := strings.Cut(pair, ":")
-		if has, ok := a.Meta[key]; !ok || has != value {
+		if actual, ok := node.Meta[key]; !ok || actual != value {
 			return false
 		}
 	}
 	return true
 }
 
-// consulService is a service that Consul registers for its own servers. Some programs require it, so it lists the nodes
+// consulService is a service that Consul registers for its own servers. Some applications require it, so it lists the nodes
 // of the cluster.
 const consulService = "consul"
 
@@ -282,14 +296,14 @@ type catalogEntry struct {
 	ModifyIndex              uint64
 }
 
-func newCatalogEntry(s *instance, a *catalogNode) *catalogEntry {
+func newCatalogEntry(s *instance, node *catalogNode) *catalogEntry {
 	return &catalogEntry{
-		ID:                       a.ID,
-		Node:                     a.Node,
-		Address:                  a.Address,
-		Datacenter:               a.Datacenter,
-		TaggedAddresses:          a.TaggedAddresses,
-		NodeMeta:                 a.Meta,
+		ID:                       node.ID,
+		Node:                     node.Node,
+		Address:                  node.Address,
+		Datacenter:               node.Datacenter,
+		TaggedAddresses:          node.TaggedAddresses,
+		NodeMeta:                 node.Meta,
 		ServiceID:                s.ID,
 		ServiceName:              s.Service,
 		ServiceTags:              s.Tags,
@@ -306,55 +320,58 @@ func newCatalogEntry(s *instance, a *catalogNode) *catalogEntry {
 	}
 }
 
-// listService answers /v1/catalog/service/NAME.
+// listService handles /v1/catalog/service/NAME.
 func (c *call) listService() (any, error) {
-	wanted, err := parseFilter[catalogEntry](c)
+	matches, err := parseFilter[catalogEntry](c)
 	if err != nil {
 		return nil, err
 	}
+
 	return c.respondForService(func(cat *catalog) any {
-		all := []*catalogEntry{}
+		entries := []*catalogEntry{}
 		for _, s := range cat.services {
-			a := c.catalogNode(cat, s.path.machine)
-			if e := newCatalogEntry(s, a); c.matchesService(s.service, a) && wanted(e) {
-				all = append(all, e)
+			node := c.catalogNode(cat, s.path.machine)
+			if e := newCatalogEntry(s, node); c.matchesService(s.service, node) && matches(e) {
+				entries = append(entries, e)
 			}
 		}
-		return all
+		return entries
 	})
 }
 
-// listServices answers /v1/catalog/services: the names of all services, each with the tags of all its instances.
+// listServices handles /v1/catalog/services: the names of all services, each with the tags of all its instances.
 func (c *call) listServices() (any, error) {
-	wanted, err := parseFilter[catalogEntry](c)
+	matches, err := parseFilter[catalogEntry](c)
 	if err != nil {
 		return nil, err
 	}
+
 	return c.respondFromCatalog(func(cat *catalog) any {
-		all := map[string][]string{}
+		tagsByService := map[string][]string{}
 		for _, s := range cat.services {
-			a := c.catalogNode(cat, s.path.machine)
-			if !c.matchesNodeMeta(a) || !wanted(newCatalogEntry(s, a)) {
+			node := c.catalogNode(cat, s.path.machine)
+			if !c.matchesNodeMeta(node) || !matches(newCatalogEntry(s, node)) {
 				continue
 			}
-			tags := nonNil(all[s.Service])
+			tags := nonNil(tagsByService[s.Service])
 			for _, tag := range s.Tags {
 				if !slices.Contains(tags, tag) {
 					tags = append(tags, tag)
 				}
 			}
-			all[s.Service] = tags
+			tagsByService[s.Service] = tags
 		}
-		return all
+		return tagsByService
 	})
 }
 
-// listNodes answers /v1/catalog/nodes.
+// listNodes handles /v1/catalog/nodes.
 func (c *call) listNodes() (any, error) {
-	wanted, err := parseFilter[catalogNode](c)
+	matches, err := parseFilter[catalogNode](c)
 	if err != nil {
 		return nil, err
 	}
+
 	return c.respondFromCatalog(func(cat *catalog) any {
 		names := map[string]bool{}
 		for _, s := range cat.services {
@@ -366,17 +383,18 @@ func (c *call) listNodes() (any, error) {
 		for name := range cat.checks {
 			names[name] = true
 		}
-		all := []*catalogNode{}
+
+		nodes := []*catalogNode{}
 		for _, name := range slices.Sorted(maps.Keys(names)) {
-			if a := c.catalogNode(cat, name); c.matchesNodeMeta(a) && wanted(a) {
-				all = append(all, a)
+			if node := c.catalogNode(cat, name); c.matchesNodeMeta(node) && matches(node) {
+				nodes = append(nodes, node)
 			}
 		}
-		return all
+		return nodes
 	})
 }
 
-// showNode answers /v1/catalog/node/NAME.
+// showNode handles /v1/catalog/node/NAME.
 func (c *call) showNode() (any, error) {
 	a, services, err := c.nodeWithServices()
 	if a == nil || err != nil {
@@ -389,7 +407,7 @@ func (c *call) showNode() (any, error) {
 	return map[string]any{"Node": a, "Services": byID}, nil
 }
 
-// showNodeServices answers /v1/catalog/node-services/NAME.
+// showNodeServices handles /v1/catalog/node-services/NAME.
 func (c *call) showNodeServices() (any, error) {
 	a, services, err := c.nodeWithServices()
 	if a == nil || err != nil {
@@ -404,10 +422,11 @@ func (c *call) nodeWithServices() (*catalogNode, []*service, error) {
 	if c.pathSuffix == "" {
 		return nil, nil, badRequest("Missing node name")
 	}
-	wanted, err := parseFilter[service](c)
+	matches, err := parseFilter[service](c)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	cat, err := c.readMachine(c.pathSuffix)
 	if err != nil {
 		return nil, nil, err
@@ -415,10 +434,11 @@ func (c *call) nodeWithServices() (*catalogNode, []*service, error) {
 	if len(cat.services)+len(cat.nodes)+len(cat.checks) == 0 {
 		return nil, nil, c.respond(200, nil)
 	}
+
 	services := []*service{}
 	for _, s := range cat.services {
 		s.Datacenter = c.datacenter
-		if wanted(s.service) {
+		if matches(s.service) {
 			services = append(services, s.service)
 		}
 	}

@@ -19,37 +19,40 @@ type catalogOperation interface {
 	remove(t *catalogTx) error
 }
 
-// executeOperation executes an operation and returns its result; nil: there is none. An httpError refuses the operation.
+// executeOperation executes an operation and returns its result, or nil if it has none. An httpError rejects the
+// operation.
 func (t *catalogTx) executeOperation(o catalogOperation) (*txnResult, error) {
 	if err := t.loadDirectory(); err != nil {
 		return nil, err
 	}
+
 	verb, kind, name, index := o.describe()
 	old, err := o.readCurrent(t)
 	if err != nil {
 		return nil, err
 	}
-	now, created := uint64(0), uint64(0)
+	modified, created := uint64(0), uint64(0)
 	if old != nil {
-		now, created = *old.modified, *old.created
+		modified, created = *old.modified, *old.created
 	}
+
 	switch {
 	case verb == "get" && old == nil:
 		return nil, serverError("%s doesn't exist", name)
 	case verb == "get":
 		return old, nil
-	case verb == "cas" && !matchesIndex(index, old != nil, now):
+	case verb == "cas" && !matchesIndex(index, old != nil, modified):
 		return nil, serverError("failed to set %s, index is stale", name)
 	case verb == "set", verb == "cas":
 		if err := o.put(t); err != nil {
 			return nil, err
 		}
-		made, err := o.readCurrent(t)
+		result, err := o.readCurrent(t)
 		if err == nil {
-			*made.created = created
+			*result.created = created
 		}
-		return made, err
-	case verb == "delete-cas" && (index != now || now == 0):
+		return result, err
+	case verb == "delete-cas" && (index != modified || modified == 0):
 		return nil, serverError("failed to delete %s, index is stale", name)
 	case verb == "delete" && old == nil:
 		return nil, nil
@@ -82,28 +85,34 @@ func (o *nodeOperation) readCurrent(t *catalogTx) (*txnResult, error) {
 }
 
 func (o *nodeOperation) put(t *catalogTx) error {
-	a := o.Node
-	if a.Node == "" {
+	node := o.Node
+	if node.Node == "" {
 		return serverError("Must provide node")
 	}
-	if err := checkMeta(a.Meta); err != nil {
+	if err := checkMeta(node.Meta); err != nil {
 		return serverError("Invalid node metadata: %v", err)
 	}
-	a.Datacenter, a.Meta, a.TaggedAddresses, a.CreateIndex, a.ModifyIndex = t.datacenter, nonNilMap(a.Meta), nonNilMap(a.TaggedAddresses), 0, 0
-	t.nodes[a.Node] = true
-	return t.put(recordPath{machine: a.Node}, a)
+
+	node.Datacenter = t.datacenter
+	node.Meta = nonNilMap(node.Meta)
+	node.TaggedAddresses = nonNilMap(node.TaggedAddresses)
+	node.CreateIndex = 0
+	node.ModifyIndex = 0
+	t.nodes[node.Node] = true
+	return t.put(recordPath{machine: node.Node}, node)
 }
 
 // remove deletes a machine with its services and checks.
 func (o *nodeOperation) remove(t *catalogTx) error {
 	name := o.Node.Node
-	all := t.dir.machineSpans(name)
-	for at, p := range t.services {
-		if at.machine == name {
-			all = append(all, t.keyLayout.subtreeSpan(p))
+	spans := t.dir.machineSpans(name)
+	for id, p := range t.services {
+		if id.machine == name {
+			spans = append(spans, t.keyLayout.subtreeSpan(p))
 		}
 	}
-	for _, keys := range all {
+
+	for _, keys := range spans {
 		if err := t.delete(keys); err != nil {
 			return err
 		}
@@ -143,14 +152,16 @@ func (o *serviceOperation) put(t *catalogTx) error {
 	if !t.hasNode(o.Node) {
 		return serverError("Missing node registration")
 	}
+
 	p := servicePath(s.Service, o.Node, s.ID)
-	old, was, err := t.readService(o.id(), o.Service.Service)
-	if err == nil && old != nil && was != p { // ids are unique on a machine
-		err = t.delete(t.keyLayout.subtreeSpan(was))
+	old, oldPath, err := t.readService(o.id(), o.Service.Service)
+	if err == nil && old != nil && oldPath != p { // ids are unique on a machine
+		err = t.delete(t.keyLayout.subtreeSpan(oldPath))
 	}
 	if err != nil {
 		return err
 	}
+
 	t.services[o.id()] = p
 	return t.put(p, s)
 }
@@ -189,7 +200,10 @@ func (o *checkOperation) readCurrent(t *catalogTx) (*txnResult, error) {
 
 func (o *checkOperation) put(t *catalogTx) error {
 	k := o.Check
-	k.CheckID, k.Status, k.CreateIndex, k.ModifyIndex = o.id().id, cmp.Or(k.Status, probe.Critical), 0, 0
+	k.CheckID = o.id().id
+	k.Status = cmp.Or(k.Status, probe.Critical)
+	k.CreateIndex = 0
+	k.ModifyIndex = 0
 	switch {
 	case k.CheckID == "":
 		return serverError("Must provide a name or an ID for a check")
@@ -198,30 +212,33 @@ func (o *checkOperation) put(t *catalogTx) error {
 	case !t.hasNode(k.Node):
 		return serverError("Missing node registration")
 	}
+
 	p := recordPath{machine: k.Node}
 	if k.ServiceID != "" {
-		s, at, err := t.readService(idOnMachine{k.Node, k.ServiceID}, "")
+		s, ownerPath, err := t.readService(idOnMachine{k.Node, k.ServiceID}, "")
 		if err != nil {
 			return err
 		}
 		if s == nil {
 			return serverError("Missing service registration")
 		}
-		p = at
+		p = ownerPath
 	}
 	p.checkID = k.CheckID
-	r, was, err := t.readCheck(o.id(), o.Check.ServiceID)
+
+	r, oldPath, err := t.readCheck(o.id(), o.Check.ServiceID)
 	switch {
 	case err != nil:
 		return err
 	case r == nil:
 		r = new(checkRecord)
-	case was != p:
+	case oldPath != p:
 		if err := o.remove(t); err != nil {
 			return err
 		}
 		r = new(checkRecord)
 	}
+
 	k.Type = cmp.Or(k.Type, typeOf(k.Definition), r.Type)
 	r.check = k // Target, TTL and the other stored fields do not change
 	t.checks[o.id()] = p
@@ -238,13 +255,13 @@ func (o *checkOperation) remove(t *catalogTx) error {
 
 // typeOf returns the type of a check with this definition; empty: unknown.
 func typeOf(definition rawObject) string {
-	var has struct{ HTTP, TCP, UDP, GRPC, OSService string }
-	_ = json.Unmarshal(definition, &has) // the definition may be any object
-	for _, of := range []struct{ target, name string }{
-		{has.HTTP, "http"}, {has.TCP, "tcp"}, {has.UDP, "udp"}, {has.GRPC, "grpc"}, {has.OSService, "os_service"},
+	var targets struct{ HTTP, TCP, UDP, GRPC, OSService string }
+	_ = json.Unmarshal(definition, &targets) // the definition may be any object
+	for _, kind := range []struct{ target, name string }{
+		{targets.HTTP, "http"}, {targets.TCP, "tcp"}, {targets.UDP, "udp"}, {targets.GRPC, "grpc"}, {targets.OSService, "os_service"},
 	} {
-		if of.target != "" {
-			return of.name
+		if kind.target != "" {
+			return kind.name
 		}
 	}
 	return ""

@@ -5,7 +5,7 @@ import (
 )
 
 // catalogRegistration is the request to register a machine, with a service and checks. Unlike registrations at an
-// agent, it is for any machine. Programs use it to copy other catalogs, and to report the health of external services.
+// agent, it is for any machine. Applications use it to copy other catalogs, and to report the health of external services.
 type catalogRegistration struct {
 	catalogNode // only ID, Node, Address and TaggedAddresses are in the request
 
@@ -18,40 +18,43 @@ type catalogRegistration struct {
 	Checks         []check
 }
 
-// registerInCatalog answers PUT /v1/catalog/register.
+// registerInCatalog handles PUT /v1/catalog/register.
 func (c *call) registerInCatalog() (any, error) {
-	var in catalogRegistration
-	if err := c.decodeStrictBody(&in); err != nil {
+	var req catalogRegistration
+	if err := c.decodeStrictBody(&req); err != nil {
 		return nil, err
 	}
 	switch {
-	case in.Node == "":
+	case req.Node == "":
 		return nil, serverError("Must provide node")
-	case in.Address == "" && !in.SkipNodeUpdate:
+	case req.Address == "" && !req.SkipNodeUpdate:
 		return nil, serverError("Must provide address if SkipNodeUpdate is not set")
 	}
-	in.Meta = in.NodeMeta
-	all := []catalogOperation{&nodeOperation{Verb: "set", Node: in.catalogNode}}
-	if in.Service != nil {
-		all = append(all, &serviceOperation{Verb: "set", Node: in.Node, Service: *in.Service})
+
+	req.Meta = req.NodeMeta
+	ops := []catalogOperation{&nodeOperation{Verb: "set", Node: req.catalogNode}}
+	if req.Service != nil {
+		ops = append(ops, &serviceOperation{Verb: "set", Node: req.Node, Service: *req.Service})
 	}
-	if in.Check != nil {
-		in.Checks = append(in.Checks, *in.Check)
+	if req.Check != nil {
+		req.Checks = append(req.Checks, *req.Check)
 	}
-	for _, k := range in.Checks {
-		k.Node = in.Node
-		all = append(all, &checkOperation{Verb: "set", Check: k})
+	for _, k := range req.Checks {
+		k.Node = req.Node
+		ops = append(ops, &checkOperation{Verb: "set", Check: k})
 	}
+
 	revision, err := c.client.Transact(c.ctx, func(tx *client.Tx) error {
 		catalog := c.catalogIn(tx)
 		if err := catalog.loadDirectory(); err != nil {
 			return err
 		}
-		rest := all
-		if in.SkipNodeUpdate && catalog.hasNode(in.Node) {
-			rest = all[1:]
+
+		pending := ops
+		if req.SkipNodeUpdate && catalog.hasNode(req.Node) {
+			pending = ops[1:]
 		}
-		for _, o := range rest {
+		for _, o := range pending {
 			if _, err := catalog.executeOperation(o); err != nil {
 				return err
 			}
@@ -62,36 +65,38 @@ func (c *call) registerInCatalog() (any, error) {
 	return true, err
 }
 
-// deregisterFromCatalog answers PUT /v1/catalog/deregister. It removes a check, a service, or else a machine with its
+// deregisterFromCatalog handles PUT /v1/catalog/deregister. It removes a check, a service, or else a machine with its
 // services and checks.
 func (c *call) deregisterFromCatalog() (any, error) {
-	var in struct {
+	var req struct {
 		Node, ServiceID, CheckID string
 
 		Address, Datacenter, Token, PeerName string // ignored
 	}
-	if err := c.decodeStrictBody(&in); err != nil {
+	if err := c.decodeStrictBody(&req); err != nil {
 		return nil, err
 	}
-	if in.Node == "" {
+	if req.Node == "" {
 		return nil, serverError("Must provide node")
 	}
+
 	d, err := c.freshDirectory()
 	if err != nil {
 		return nil, err
 	}
-	var gone []span
+
+	var spans []span
 	switch {
-	case in.ServiceID != "":
-		if s, ok := d.exactService(recordPath{machine: in.Node, id: in.ServiceID}); ok {
-			gone = append(gone, c.keyLayout.subtreeSpan(s.recordPath))
+	case req.ServiceID != "":
+		if s, ok := d.exactService(recordPath{machine: req.Node, id: req.ServiceID}); ok {
+			spans = append(spans, c.keyLayout.subtreeSpan(s.recordPath))
 		}
-	case in.CheckID != "":
-		if k, ok := d.exactCheck(recordPath{machine: in.Node, checkID: in.CheckID}); ok {
-			gone = append(gone, suffixedKeySpan(c.keyLayout.recordKey(k.recordPath)))
+	case req.CheckID != "":
+		if k, ok := d.exactCheck(recordPath{machine: req.Node, checkID: req.CheckID}); ok {
+			spans = append(spans, suffixedKeySpan(c.keyLayout.recordKey(k.recordPath)))
 		}
 	default:
-		gone = d.machineSpans(in.Node)
+		spans = d.machineSpans(req.Node)
 	}
-	return true, c.deleteSpans(gone...)
+	return true, c.deleteSpans(spans...)
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // catalogTx changes the catalog in a transaction. It finds the keys of objects with the directory, and then reads them
-// in the transaction. So if others change them meanwhile, the transaction is repeated.
+// in the transaction. So if others change them meanwhile, the transaction is retried.
 type catalogTx struct {
 	*call
 	tx       rangeTxn
@@ -30,11 +30,11 @@ func (t *catalogTx) loadDirectory() (err error) {
 	return err
 }
 
-// hasNode reports whether services can be registered on a machine. A machine from which programs call needs no
-// registration: its name is its address, or the ID of its node.
+// hasNode reports whether services can be registered on a machine. A machine from which applications send requests needs
+// no registration: its name is its address, or the ID of its node.
 func (t *catalogTx) hasNode(name string) bool {
-	if has, known := t.nodes[name]; known {
-		return has
+	if exists, known := t.nodes[name]; known {
+		return exists
 	}
 	_, err := netip.ParseAddr(name)
 	return err == nil || t.isNode(name) || t.dir.hasNode(name)
@@ -43,17 +43,17 @@ func (t *catalogTx) hasNode(name string) bool {
 // readService reads a service, and returns its path. The service is nil if it does not exist. If the request has the
 // service's name, readService also reads the key for that name, so that the transaction conflicts with a creation that the
 // directory lacks.
-func (t *catalogTx) readService(at idOnMachine, name string) (*instance, recordPath, error) {
-	p, ok := t.services[at]
+func (t *catalogTx) readService(ref idOnMachine, name string) (*instance, recordPath, error) {
+	p, ok := t.services[ref]
 	if !ok {
-		s, _ := t.dir.exactService(recordPath{machine: at.machine, id: at.id})
+		s, _ := t.dir.exactService(recordPath{machine: ref.machine, id: ref.id})
 		p = s.recordPath
 	}
 	s, p, err := t.readServiceAt(p)
 	if s != nil || err != nil || name == "" {
 		return s, p, err
 	}
-	return t.readServiceAt(servicePath(name, at.machine, at.id))
+	return t.readServiceAt(servicePath(name, ref.machine, ref.id))
 }
 
 func (t *catalogTx) readServiceAt(p recordPath) (*instance, recordPath, error) {
@@ -68,9 +68,9 @@ func (t *catalogTx) readServiceAt(p recordPath) (*instance, recordPath, error) {
 }
 
 // readCheck is like readService, for a check. serviceID is the one in the request.
-func (t *catalogTx) readCheck(at idOnMachine, serviceID string) (*checkRecord, recordPath, error) {
-	p, written := t.checks[at]
-	if l, ok := t.dir.exactCheck(recordPath{machine: at.machine, checkID: at.id}); ok && !written {
+func (t *catalogTx) readCheck(ref idOnMachine, serviceID string) (*checkRecord, recordPath, error) {
+	p, written := t.checks[ref]
+	if l, ok := t.dir.exactCheck(recordPath{machine: ref.machine, checkID: ref.id}); ok && !written {
 		p = l.recordPath
 	}
 	r, p, err := t.readCheckAt(p)
@@ -79,15 +79,15 @@ func (t *catalogTx) readCheck(at idOnMachine, serviceID string) (*checkRecord, r
 	}
 
 	// Read the key at which the request would create the check.
-	p = recordPath{machine: at.machine}
+	p = recordPath{machine: ref.machine}
 	if serviceID != "" {
 		var s *instance
-		s, p, err = t.readService(idOnMachine{at.machine, serviceID}, "")
+		s, p, err = t.readService(idOnMachine{ref.machine, serviceID}, "")
 		if s == nil {
 			return nil, p, err
 		}
 	}
-	p.checkID = at.id
+	p.checkID = ref.id
 	return t.readCheckAt(p)
 }
 
@@ -95,20 +95,22 @@ func (t *catalogTx) readCheckAt(p recordPath) (*checkRecord, recordPath, error) 
 	if p.checkID == "" {
 		return nil, p, nil
 	}
-	of := p
-	of.checkID = ""
-	cat, err := t.readCatalog(t.keyLayout.recordKey(of), t.keyLayout.recordKey(p), t.keyLayout.recordKey(p)+aliveSuffix)
+
+	owner := p
+	owner.checkID = ""
+	cat, err := t.readCatalog(t.keyLayout.recordKey(owner), t.keyLayout.recordKey(p), t.keyLayout.recordKey(p)+aliveSuffix)
 	if err != nil {
 		return nil, p, err
 	}
-	all := cat.checks[p.machine]
+
+	checks := cat.checks[p.machine]
 	if p.id != "" && len(cat.services) > 0 {
-		all = cat.services[0].checks
+		checks = cat.services[0].checks
 	}
-	if len(all) == 0 {
+	if len(checks) == 0 {
 		return nil, p, nil
 	}
-	return all[0], p, nil
+	return checks[0], p, nil
 }
 
 // readCatalog reads records. Their keys must be sorted.
@@ -125,7 +127,7 @@ func (t *catalogTx) readCatalog(keys ...string) (*catalog, error) {
 	return t.keyLayout.decodeCatalog(kvs), nil
 }
 
-// put writes a record, unless the record is already the same: many programs repeat their registration.
+// put writes a record, unless the record is already the same: many applications repeat their registration.
 func (t *catalogTx) put(p recordPath, v any) error {
 	key, value := t.keyLayout.recordKey(p), encodeJSON(v)
 	old, err := t.tx.Get(key)
@@ -136,7 +138,7 @@ func (t *catalogTx) put(p recordPath, v any) error {
 		return full
 	}
 	if err == nil && string(old.Value) == string(value) {
-		if sure, err := t.hasWriteRight(key); sure || err != nil {
+		if allowed, err := t.mayWrite(key); allowed || err != nil {
 			return err
 		}
 	}

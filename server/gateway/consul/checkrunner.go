@@ -37,19 +37,19 @@ const (
 	writeTimeout = 5 * time.Second
 )
 
-// checkRunner makes the health checks that programs do not report themselves: it calls services by HTTP, TCP and gRPC,
-// updates alias checks, and removes services that have been critical for too long. It works on the node that leads the
-// datacenter's shard.
+// checkRunner runs the health checks that applications do not report themselves: it probes services over HTTP, TCP and
+// gRPC, updates alias checks, and removes services that have been critical for too long. It runs on the node that leads
+// the datacenter's shard.
 //
-// Healthy checks are valid for several intervals, so their state does not change while the leadership moves. While
-// rights are on, the runner writes with the rights of the user who has registered the check.
+// Healthy checks are valid for several intervals, so their state does not change during a leadership transfer. If
+// authentication is enabled, the runner writes with the permissions of the user who registered the check.
 type checkRunner struct {
 	*Server
 	ctx context.Context //nolint:containedctx // canceled when the node stops or loses leadership
 
 	saveStatus func(login gateway.Login, l *directoryCheck, status probe.Status, output string) // writeStatus, except in tests
 	jobs       sync.WaitGroup
-	lateLog    loglimit.Limiter // for warnings about late checks
+	lateLog    loglimit.Limiter // rate-limits warnings about late checks
 
 	eligibilityChecked time.Time // only tick uses it and eligible
 	eligible           bool      // result of isEligible
@@ -86,11 +86,11 @@ type checkState struct {
 	started         time.Time  // start of the last job
 	ended           time.Time  // end of the last job
 	lastCallWasSlow bool       // the last call took longer than slowCallTime
-	rejectionLogged bool       // the log has a warning that nobody is authorized to make the check
+	rejectionLogged bool       // a warning was logged that no user is authorized to run the check
 	successes       int        // successful calls since the last failure
 	failures        int        // failed calls since the last success
 	criticalSince   time.Time  // when this node first saw the check critical; zero: it is not critical
-	resetRevision   uint64     // of the directoryCheck to which criticalSince applies
+	resetRevision   uint64     // the directoryCheck.resetRevision to which criticalSince applies
 }
 
 // runChecksWhileLeader starts a checkRunner whenever this node becomes the leader, until the server stops. Losing leadership
@@ -169,31 +169,39 @@ func (k *checkRunner) tick(now time.Time) {
 func (k *checkRunner) schedule(now time.Time, checks []*directoryCheck, health map[aliasTarget]probe.Status) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.fastCalls.pending, k.slowCalls.pending, k.writes.pending = nil, nil, nil
+
+	k.fastCalls.pending = nil
+	k.slowCalls.pending = nil
+	k.writes.pending = nil
+
 	seen := make(map[idOnMachine]bool)
 	late := 0
 	for _, l := range checks {
-		at := idOnMachine{l.machine, l.checkID}
-		c := k.states[at]
+		id := idOnMachine{l.machine, l.checkID}
+		c := k.states[id]
 		if c == nil || c.path != l.recordPath || c.interval != l.Every {
 			c = &checkState{path: l.recordPath, interval: l.Every, dueTime: now, ended: now}
-			if now.Sub(client.TimeOf(l.recordRevision)) > l.Every { // registered earlier, so this node takes over from another: spread the checks
+			// An older registration means that this node is taking over from another, so spread out the checks.
+			if now.Sub(client.TimeOf(l.recordRevision)) > l.Every {
 				c.dueTime = now.Add(rand.N(l.Every + 1))
 			}
-			k.states[at] = c
+			k.states[id] = c
 		}
-		seen[at] = true
+
+		seen[id] = true
 		k.scheduleCheck(l, c, now, health)
 		if l.Target != nil && c.queue == nil && min(now.Sub(c.dueTime), now.Sub(c.ended)) > l.Every {
 			late++
 		}
 	}
-	for at, c := range k.states {
+
+	for id, c := range k.states {
 		k.moveToSlowCalls(c, now)
-		if !seen[at] && c.queue == nil {
-			delete(k.states, at)
+		if !seen[id] && c.queue == nil {
+			delete(k.states, id)
 		}
 	}
+
 	if late > 0 {
 		if _, ok := k.lateLog.Allow(now, lateWarningInterval); ok {
 			k.log.Warn("health checks are overdue and keep their last status: use longer intervals, or shorter timeouts if services hang", "checks", late)
@@ -215,10 +223,12 @@ func (k *checkRunner) scheduleCheck(l *directoryCheck, c *checkState, now time.T
 		c.criticalSince = now
 		c.resetRevision = l.resetRevision
 	}
+
 	switch {
 	case c.queue != nil:
 	case l.DeregisterAfter != 0 && l.id != "" && !c.criticalSince.IsZero() && now.Sub(c.criticalSince) >= l.DeregisterAfter:
 		k.writes.add(c.criticalSince, c, func() { k.deregister(l, c) })
+
 	case l.Target != nil && !now.Before(c.dueTime):
 		calls := &k.fastCalls
 		if c.lastCallWasSlow {
@@ -228,6 +238,7 @@ func (k *checkRunner) scheduleCheck(l *directoryCheck, c *checkState, now time.T
 		if l.aliveLease != 0 && now.Sub(c.ended) >= 2*l.Every { // the status expires soon: see statusValidIntervals
 			k.writes.add(c.dueTime, c, func() { k.renewStatus(l, c) })
 		}
+
 	case l.Alias != nil && !now.Before(c.dueTime):
 		if status, output := l.Alias.statusFrom(health); status != l.Status || l.Output == "" {
 			k.writes.add(c.dueTime, c, func() { k.updateAlias(l, c, status, output) })
@@ -240,16 +251,18 @@ func (k *checkRunner) deregister(l *directoryCheck, c *checkState) {
 	k.mu.Lock()
 	c.criticalSince = time.Now() // if this attempt fails, wait as long again before the next one
 	k.mu.Unlock()
+
 	login, ok := k.authorize(l, c)
 	if !ok {
 		return
 	}
-	key, whole := k.keyLayout.recordKey(l.recordPath), k.keyLayout.subtreeSpan(l.recordPath)
+
+	key, subtree := k.keyLayout.recordKey(l.recordPath), k.keyLayout.subtreeSpan(l.recordPath)
 	k.log.Info("removing a service that has been critical for too long", "service", l.service, "id", l.id, "host", l.machine, "check", l.checkID)
-	k.writeAs(login, l, func(ctx context.Context, by *client.Client) (uint64, error) {
-		res, err := by.Txn(ctx, client.Txn{
+	k.writeAs(login, l, func(ctx context.Context, kvc *client.Client) (uint64, error) {
+		res, err := kvc.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfModRevision(key, client.Equal, l.recordRevision), client.IfLease(key+aliveSuffix, client.Equal, 0)},
-			Then: []client.Op{client.OpDeleteRange(client.From(whole.from), client.To(whole.to))},
+			Then: []client.Op{client.OpDeleteRange(client.From(subtree.from), client.To(subtree.to))},
 		})
 		return res.Revision, err
 	})
@@ -272,14 +285,14 @@ func (k *checkRunner) authorize(l *directoryCheck, c *checkState) (login gateway
 }
 
 // writeAs calls write with the client for a login, and logs an error.
-func (k *checkRunner) writeAs(login gateway.Login, l *directoryCheck, write func(ctx context.Context, by *client.Client) (revision uint64, err error)) {
-	by, done, err := k.clients.Acquire(login)
+func (k *checkRunner) writeAs(login gateway.Login, l *directoryCheck, write func(ctx context.Context, kvc *client.Client) (revision uint64, err error)) {
+	kvc, release, err := k.clients.Acquire(login)
 	if err == nil {
-		defer done(false)
+		defer release(false)
 		ctx, cancel := context.WithTimeout(k.ctx, writeTimeout)
 		defer cancel()
 		var revision uint64
-		revision, err = write(ctx, by)
+		revision, err = write(ctx, kvc)
 		k.recordWrite(revision)
 	}
 	if err != nil && k.ctx.Err() == nil {
@@ -287,18 +300,20 @@ func (k *checkRunner) writeAs(login gateway.Login, l *directoryCheck, write func
 	}
 }
 
-// isEligible reports whether nodes make the checks of this datacenter. They do not while the cluster is read-only, or
-// while the datacenter is a mirror: its checks are made in the cluster from which it is copied.
+// isEligible reports whether nodes run the checks of this datacenter. They do not while the cluster is read-only, or while
+// the datacenter is a mirror: its checks run in the source cluster.
 func (k *checkRunner) isEligible(ctx context.Context) bool {
 	if k.node.ReadOnly() {
 		return false
 	}
-	by, done, err := k.clients.Acquire(k.nodeLogin())
+
+	kvc, release, err := k.clients.Acquire(k.nodeLogin())
 	if err != nil {
 		return false
 	}
-	defer done(false)
-	kv, err := by.Get(ctx, string(k.keyLayout)+kvdpb.MirrorCursorKey)
+	defer release(false)
+
+	kv, err := kvc.Get(ctx, string(k.keyLayout)+kvdpb.MirrorCursorKey)
 	if err != nil {
 		return errors.Is(err, client.ErrNotFound)
 	}

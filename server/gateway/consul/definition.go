@@ -136,19 +136,20 @@ func (m *meshDefinition) UnmarshalJSON(data []byte) error {
 
 // withoutUnderscores removes underscores from the names in a JSON object that would then match a field of T.
 func withoutUnderscores[T any](data []byte) ([]byte, error) {
-	var all map[string]json.RawMessage
-	if err := json.Unmarshal(data, &all); err != nil || all == nil {
+	var object map[string]json.RawMessage
+	if err := json.Unmarshal(data, &object); err != nil || object == nil {
 		return data, err
 	}
+
 	fields := reflect.VisibleFields(reflect.TypeFor[T]())
-	for name, value := range maps.Clone(all) {
+	for name, value := range maps.Clone(object) {
 		plain := strings.ReplaceAll(name, "_", "")
 		if slices.ContainsFunc(fields, func(f reflect.StructField) bool { return strings.EqualFold(f.Name, plain) }) {
-			delete(all, name)
-			all[plain] = value
+			delete(object, name)
+			object[plain] = value
 		}
 	}
-	return encodeJSON(all), nil
+	return encodeJSON(object), nil
 }
 
 // decodeStrict decodes JSON and returns an error for unknown fields. If a misspelt field were ignored, a service could be
@@ -164,12 +165,13 @@ func (d *serviceDefinition) toService() (*service, []*checkDefinition, error) {
 	if d.Name == "" {
 		return nil, nil, badRequest("Missing service name")
 	}
-	if at, err := netip.ParseAddr(d.Address); err == nil && at.IsUnspecified() {
+	if addr, err := netip.ParseAddr(d.Address); err == nil && addr.IsUnspecified() {
 		return nil, nil, badRequest("Invalid service address")
 	}
 	if d.Kind != "" || d.Connect.SidecarService != nil {
 		return nil, nil, badRequest("Invalid SidecarService: kvd has no service mesh, so Kind and SidecarService are not supported")
 	}
+
 	port, err := d.port()
 	if err != nil {
 		return nil, nil, badRequest("Validation failed: %v", err)
@@ -184,6 +186,7 @@ func (d *serviceDefinition) toService() (*service, []*checkDefinition, error) {
 	if err := checkMeta(d.Meta); err != nil {
 		return nil, nil, badRequest("Invalid Service Meta: %v", err)
 	}
+
 	s := &service{
 		ID:                d.ID,
 		Service:           d.Name,
@@ -201,6 +204,7 @@ func (d *serviceDefinition) toService() (*service, []*checkDefinition, error) {
 	if s.ID == "" {
 		s.ID = s.Service
 	}
+
 	checks := slices.DeleteFunc(append(slices.Clone(d.Checks), d.Check), func(c *checkDefinition) bool { return c == nil })
 	if len(checks) > maxServiceChecks {
 		return nil, nil, badRequest("Invalid check: a service can have at most %d checks", maxServiceChecks)
@@ -208,7 +212,7 @@ func (d *serviceDefinition) toService() (*service, []*checkDefinition, error) {
 	return s, checks, nil
 }
 
-// port returns the port of a service. If the service has several, it is the default one, for programs that expect a
+// port returns the port of a service. If the service has several, it is the default one, for applications that expect a
 // single port.
 func (d *serviceDefinition) port() (int, error) {
 	port, names := d.Port, make(map[string]bool)
@@ -228,6 +232,7 @@ func (d *serviceDefinition) port() (int, error) {
 			port = p.Port
 		}
 	}
+
 	if port < 0 || port > maxPort {
 		return 0, fmt.Errorf("port %d is out of range (0 to %d)", port, maxPort)
 	}
@@ -248,6 +253,7 @@ func checkMeta(meta map[string]string) error {
 	if len(meta) > maxMeta {
 		return fmt.Errorf("Node metadata cannot contain more than %d key/value pairs", maxMeta)
 	}
+
 	for key, value := range meta {
 		valid := !strings.ContainsFunc(key, func(r rune) bool {
 			return r != '-' && r != '_' && (r < '0' || r > '9') && (r < 'A' || r > 'Z') && (r < 'a' || r > 'z')
@@ -269,11 +275,15 @@ func checkMeta(meta map[string]string) error {
 }
 
 // isEmpty reports whether the definition has no type, and at most says when to remove the service. Consul before 1.0
-// ignored such checks, and old programs still send them. Any other check without a type is an error, because a service
-// that nobody checks must not look healthy.
+// ignored such checks, and old applications still send them. Any other check without a type is an error, because an
+// unchecked service must not look healthy.
 func (d *checkDefinition) isEmpty() bool {
 	rest := *d
-	rest.CheckID, rest.ID, rest.Name, rest.Notes, rest.DeregisterCriticalServiceAfter = "", "", "", "", 0
+	rest.CheckID = ""
+	rest.ID = ""
+	rest.Name = ""
+	rest.Notes = ""
+	rest.DeregisterCriticalServiceAfter = 0
 	return string(encodeJSON(rest)) == string(encodeJSON(checkDefinition{}))
 }
 
@@ -285,38 +295,41 @@ func (d *checkDefinition) isScript() bool {
 // toRecord returns the record of the check. The caller adds the service and the machine.
 func (d *checkDefinition) toRecord() (*checkRecord, error) {
 	aliased := d.AliasNode != "" || d.AliasService != ""
-	called := 0
+	targets := 0
 	for _, target := range []string{d.HTTP, d.TCP, d.GRPC, d.UDP, d.H2PING, d.OSService} {
 		if target != "" {
-			called++
+			targets++
 		}
 	}
+
 	switch {
 	case d.Interval > 0 && d.TTL > 0:
 		return nil, badRequest("Invalid check: Interval and TTL cannot both be specified")
 	case d.isScript():
 		return nil, serverError("Scripts are disabled on this agent from remote calls; kvd has no script checks")
-	case called > 0 && d.Interval <= 0:
+	case targets > 0 && d.Interval <= 0:
 		return nil, badRequest("Invalid check: Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks")
 	case aliased && d.Interval > 0:
 		return nil, badRequest("Invalid check: Interval cannot be set for Alias checks")
 	case aliased && d.TTL > 0:
 		return nil, badRequest("Invalid check: TTL must be not be set for Alias checks")
-	case called == 0 && !aliased && d.TTL <= 0:
+	case targets == 0 && !aliased && d.TTL <= 0:
 		return nil, badRequest("Invalid check: TTL must be > 0 for TTL checks")
 	case d.UDP+d.H2PING+d.OSService != "":
 		return nil, badRequest("Invalid check: kvd supports TTL, HTTP, TCP, gRPC and alias checks, but not UDP, H2PING or OSService")
-	case called > 1:
+	case targets > 1:
 		return nil, badRequest("Invalid check: only one of HTTP, TCP and GRPC may be set")
 	case d.Status != "" && !isValidStatus(d.Status):
 		return nil, badRequest("Status for checks must 'passing', 'warning', 'critical'")
 	case d.SuccessBeforePassing < 0 || d.FailuresBeforeCritical < 0:
 		return nil, badRequest("Invalid check: SuccessBeforePassing and FailuresBeforeCritical must not be negative")
 	}
+
 	r := &checkRecord{
 		check:     check{CheckID: d.CheckID, Name: d.Name, Status: d.Status, Notes: d.Notes, ServiceTags: []string{}},
 		TTL:       time.Duration(d.TTL),
-		Successes: d.SuccessBeforePassing, Failures: d.FailuresBeforeCritical,
+		Successes: d.SuccessBeforePassing,
+		Failures:  d.FailuresBeforeCritical,
 	}
 	if r.CheckID == "" {
 		r.CheckID = d.ID
@@ -327,7 +340,8 @@ func (d *checkDefinition) toRecord() (*checkRecord, error) {
 	if d.DeregisterCriticalServiceAfter > 0 {
 		r.DeregisterAfter = max(time.Duration(d.DeregisterCriticalServiceAfter), minDeregisterAfter)
 	}
-	if called > 0 {
+
+	if targets > 0 {
 		return r, d.setTarget(r)
 	}
 	r.Type = "ttl"
@@ -338,10 +352,10 @@ func (d *checkDefinition) toRecord() (*checkRecord, error) {
 }
 
 // statusValidIntervals is for how many intervals a status stays valid without a new call. This covers the time until a
-// new leader of the shard makes the checks.
+// new leader of the shard runs the checks.
 const statusValidIntervals = 3
 
-// setTarget sets what a node has to call, how often, and how long the result is valid.
+// setTarget sets what a node probes, how often, and how long the result is valid.
 func (d *checkDefinition) setTarget(r *checkRecord) error {
 	r.Target = &probe.Target{
 		HTTP:          d.HTTP,
@@ -358,6 +372,7 @@ func (d *checkDefinition) setTarget(r *checkRecord) error {
 	if err := r.Target.Validate(); err != nil {
 		return badRequest("Invalid check: %v", err)
 	}
+
 	switch {
 	case d.HTTP != "":
 		r.Type = "http"
@@ -366,6 +381,7 @@ func (d *checkDefinition) setTarget(r *checkRecord) error {
 	default:
 		r.Type = "grpc"
 	}
+
 	r.Every = max(time.Duration(d.Interval), minInterval)
 	r.Interval = r.Every.String()
 	if d.Timeout > 0 {

@@ -17,9 +17,9 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// directory is a copy of the catalog that a watch keeps up to date. The API of Consul's agents needs it, because its
-// calls name a check or a service only by ID, whereas the keys of the catalog begin with the service's name. Callers
-// never receive its contents: they read the records with their own rights.
+// directory is a copy of the catalog that a watch keeps up to date. The Consul agent API needs it, because its requests
+// name a check or a service only by ID, whereas the keys of the catalog begin with the service's name. Callers never
+// receive its contents: they read the records with their own permissions.
 type directory struct {
 	keyLayout       layout
 	progressRequest client.ProgressRequester
@@ -46,8 +46,8 @@ type directoryCheck struct {
 	checkRecord
 
 	recordRevision uint64
-	aliveLease     uint64 // of the check's key with the aliveSuffix; 0: it has expired
-	// resetRevision is that of the last registration or recovery, which restarts the countdown of DeregisterAfter.
+	aliveLease     uint64 // lease of the check's key with the aliveSuffix; 0 if it has expired
+	// resetRevision is the revision of the last registration or recovery, which restarts the DeregisterAfter countdown.
 	resetRevision uint64
 }
 
@@ -63,16 +63,18 @@ func (l *directoryCheck) currentStatus() probe.Status {
 func (d *directory) followCatalog(ctx context.Context, c *client.Client, consumer *memory.Consumer) {
 	charged := directoryMemory{consumer.For(""), make(map[string]int)}
 	defer charged.reservation.Release()
-	all := d.keyLayout.catalogSpan()
+
+	keys := d.keyLayout.catalogSpan()
 	err := client.ErrClosed
-	for u, wrong := range c.Watch(ctx, client.From(all.from), client.To(all.to), client.Initial(), client.WithProgressRequester(&d.progressRequest)) {
-		if wrong != nil {
-			err = wrong
+	for u, watchErr := range c.Watch(ctx, client.From(keys.from), client.To(keys.to), client.Initial(), client.WithProgressRequester(&d.progressRequest)) {
+		if watchErr != nil {
+			err = watchErr
 			break
 		}
 		charged.apply(u.Events)
 		d.applyChanges(u)
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.err = err
@@ -82,6 +84,7 @@ func (d *directory) followCatalog(ctx context.Context, c *client.Client, consume
 func (d *directory) applyChanges(u client.Update) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	for _, e := range u.Events {
 		switch p, alive, ok := d.keyLayout.parseRecordKey(e.KV.Key); {
 		case !ok:
@@ -92,11 +95,12 @@ func (d *directory) applyChanges(u client.Update) {
 		case e.Deleted:
 			delete(d.nodes, p.machine)
 		default:
-			a := new(catalogNode)
-			_ = json.Unmarshal(e.KV.Value, a) // empty if the record was written without this API and is invalid
-			d.nodes[p.machine] = a
+			node := new(catalogNode)
+			_ = json.Unmarshal(e.KV.Value, node) // empty if the record was written without this API and is invalid
+			d.nodes[p.machine] = node
 		}
 	}
+
 	d.revision = max(d.revision, u.Revision)
 	d.changed.Notify()
 }
@@ -147,10 +151,11 @@ func (d *directory) changeCheck(p recordPath, alive bool, e *client.Event) {
 // awaitRevision waits until the directory has all changes up to a revision.
 func (d *directory) awaitRevision(ctx context.Context, revision uint64) error {
 	for {
-		moved := d.changed.Wait()
+		changed := d.changed.Wait()
 		d.mu.Lock()
 		known, err := d.revision, d.err
 		d.mu.Unlock()
+
 		switch {
 		case err != nil:
 			return err
@@ -159,8 +164,9 @@ func (d *directory) awaitRevision(ctx context.Context, revision uint64) error {
 		case revision != 0:
 			d.progressRequest.UpTo(revision)
 		}
+
 		select {
-		case <-moved:
+		case <-changed:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -177,13 +183,13 @@ func (d *directory) hasEnded() bool {
 func (d *directory) recordsOnMachine(machine string) (services []recordPath, checks []*directoryCheck, revision uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	here := d.services.byMachine[machine]
-	for _, id := range slices.Sorted(maps.Keys(here)) {
-		services = append(services, here[id].recordPath)
+	servicesByID := d.services.byMachine[machine]
+	for _, id := range slices.Sorted(maps.Keys(servicesByID)) {
+		services = append(services, servicesByID[id].recordPath)
 	}
-	checked := d.checks.byMachine[machine]
-	for _, id := range slices.Sorted(maps.Keys(checked)) {
-		checks = append(checks, checked[id])
+	checksByID := d.checks.byMachine[machine]
+	for _, id := range slices.Sorted(maps.Keys(checksByID)) {
+		checks = append(checks, checksByID[id])
 	}
 	return services, checks, d.revision
 }
@@ -200,12 +206,14 @@ type directoryCache struct {
 func (c *call) currentDirectory() (*directory, error) { return c.directoryFor(c.ctx, c.login, 0) }
 
 // directoryFor returns the directory with all changes that were made through this node, and all up to a revision. If
-// there is none, it starts one that reads with the given login, and that later callers share. When the rights of that
-// login are revoked, the next caller starts another one.
+// there is none, it starts one that reads with the given login, and that later callers share. When that login's
+// permissions are revoked, the next caller starts another one.
 func (s *Server) directoryFor(ctx context.Context, login gateway.Login, revision uint64) (*directory, error) {
 	for {
 		s.directories.mu.Lock()
-		d, wrote, own := s.directories.current, s.directories.lastWriteRevision, false
+		d := s.directories.current
+		lastWrite := s.directories.lastWriteRevision
+		started := false
 		if d == nil || d.hasEnded() {
 			var err error
 			d, err = s.newDirectory(login)
@@ -213,11 +221,12 @@ func (s *Server) directoryFor(ctx context.Context, login gateway.Login, revision
 				s.directories.mu.Unlock()
 				return nil, err
 			}
-			s.directories.current, own = d, true
+			s.directories.current, started = d, true
 		}
 		s.directories.mu.Unlock()
-		err := d.awaitRevision(ctx, max(wrote, revision))
-		if err == nil || own || ctx.Err() != nil {
+
+		err := d.awaitRevision(ctx, max(lastWrite, revision))
+		if err == nil || started || ctx.Err() != nil {
 			return d, err
 		}
 	}
@@ -225,14 +234,15 @@ func (s *Server) directoryFor(ctx context.Context, login gateway.Login, revision
 
 // newDirectory starts a directory that reads with a login.
 func (s *Server) newDirectory(login gateway.Login) (*directory, error) {
-	by, done, err := s.clients.Acquire(login)
+	kvc, release, err := s.clients.Acquire(login)
 	if err != nil {
 		return nil, err
 	}
+
 	d := &directory{keyLayout: s.keyLayout, nodes: make(map[string]*catalogNode)}
 	s.directories.goroutines.Go(func() {
-		defer done(false)
-		d.followCatalog(s.stopCtx, by, s.catalogMemory)
+		defer release(false)
+		d.followCatalog(s.stopCtx, kvc, s.catalogMemory)
 	})
 	return d, nil
 }
@@ -286,12 +296,12 @@ func (d *directory) isEmpty() bool {
 }
 
 // machineSpans returns the keys of a machine with its services and checks.
-func (d *directory) machineSpans(machine string) (all []span) {
+func (d *directory) machineSpans(machine string) (spans []span) {
 	services, _, _ := d.recordsOnMachine(machine)
 	for _, p := range append(services, recordPath{machine: machine}) {
-		all = append(all, d.keyLayout.subtreeSpan(p))
+		spans = append(spans, d.keyLayout.subtreeSpan(p))
 	}
-	return all
+	return spans
 }
 
 // namedMachines returns the machines with services or checks, but only those that have a name instead of an address.
@@ -319,17 +329,17 @@ func (d *directory) namedMachines() (registered map[string]bool, revision uint64
 func (d *directory) addressesByMachine() map[string]string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	all := make(map[string]string)
+	addrs := make(map[string]string)
 	for name := range d.services.byMachine {
-		all[name] = name
+		addrs[name] = name
 	}
 	for name := range d.checks.byMachine {
-		all[name] = name
+		addrs[name] = name
 	}
-	for name, a := range d.nodes {
-		all[name] = a.Address
+	for name, node := range d.nodes {
+		addrs[name] = node.Address
 	}
-	return all
+	return addrs
 }
 
 // serviceAt returns the name of a service with an address, the alphabetically first one; empty: there is none.
@@ -367,17 +377,17 @@ func (d *directory) nodeWithID(id string) string {
 }
 
 // checksForNodes returns the checks for which the checkRunner has work.
-func (d *directory) checksForNodes() (all []*directoryCheck) {
+func (d *directory) checksForNodes() (runnable []*directoryCheck) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, checks := range d.checks.byMachine {
 		for _, l := range checks {
 			if l.needsCheckRunner() {
-				all = append(all, l)
+				runnable = append(runnable, l)
 			}
 		}
 	}
-	return all
+	return runnable
 }
 
 // machineIndex finds values by machine and ID. IDs are unique on a machine only. The zero value is ready for use.

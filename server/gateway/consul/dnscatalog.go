@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// ServeDNS answers DNS queries for services and machines until Close, by UDP and TCP. With port 0, both get the same
+// ServeDNS answers DNS queries for services and machines until Close, over UDP and TCP. With port 0, both get the same
 // free port.
 func (s *Server) ServeDNS(addr string) error {
 	var l net.ListenConfig
@@ -38,18 +38,18 @@ func (s *Server) ServeDNS(addr string) error {
 	return nil
 }
 
-// publicCatalog is the catalog as callers without a login may read it. DNS has no logins.
+// publicCatalog is the catalog as unauthenticated callers may read it. DNS has no logins.
 type publicCatalog struct{ *Server }
 
-// acquireClient returns a client without a login.
-func (p publicCatalog) acquireClient() (by *client.Client, done func(refused bool), err error) {
+// acquireClient returns an unauthenticated client.
+func (p publicCatalog) acquireClient() (kvc *client.Client, release func(rejected bool), err error) {
 	if err := p.checkReady(); err != nil {
 		return nil, nil, err
 	}
 	return p.clients.Acquire(gateway.Login{})
 }
 
-// toDNSError returns dns.ErrRefused for errors that show a missing login or right, and other errors unchanged.
+// toDNSError returns dns.ErrRefused for authentication and permission errors, and other errors unchanged.
 func toDNSError(err error) error {
 	if errors.Is(err, client.ErrDenied) || errors.Is(err, client.ErrUnauthenticated) {
 		return dns.ErrRefused
@@ -59,55 +59,59 @@ func toDNSError(err error) error {
 
 // Service implements dns.Catalog.
 func (p publicCatalog) Service(ctx context.Context, name, tag string) ([]dns.Instance, error) {
-	by, done, err := p.acquireClient()
+	kvc, release, err := p.acquireClient()
 	if err != nil {
 		return nil, err
 	}
-	defer done(false)
+	defer release(false)
+
 	response := p.memory.NewResponse("dns")
 	defer response.Release()
-	var now snapshot
+	var current snapshot
 	err = response.Collect(ctx, func() (err error) {
-		now, err = readKeys(ctx, by, prefixSpan(p.keyLayout.servicePrefix(name)).union(p.keyLayout.machinesSpan()), response.Add)
+		current, err = readKeys(ctx, kvc, prefixSpan(p.keyLayout.servicePrefix(name)).union(p.keyLayout.machinesSpan()), response.Add)
 		return err
 	})
 	if err != nil {
 		return nil, toDNSError(err)
 	}
-	cat := p.keyLayout.decodeCatalog(now.kvs)
+
+	cat := p.keyLayout.decodeCatalog(current.kvs)
 	if strings.EqualFold(name, consulService) {
 		p.addConsulService(cat)
 	}
-	var all []dns.Instance
+
+	var instances []dns.Instance
 	for _, i := range cat.services {
 		status := worstStatus(p.serviceChecks(cat, i))
-		if status == probe.Critical || (tag != "" && !slices.ContainsFunc(i.Tags, func(has string) bool { return strings.EqualFold(has, tag) })) {
+		if status == probe.Critical || (tag != "" && !slices.ContainsFunc(i.Tags, func(t string) bool { return strings.EqualFold(t, tag) })) {
 			continue
 		}
 		machine := p.catalogNode(cat, i.path.machine).Address
 		//nolint:gosec // toService checks the range
-		at := dns.Instance{Host: cmp.Or(i.Address, machine), Machine: machine, Port: uint16(i.Port), Weight: uint16(i.Weights.Passing)}
+		inst := dns.Instance{Host: cmp.Or(i.Address, machine), Machine: machine, Port: uint16(i.Port), Weight: uint16(i.Weights.Passing)}
 		if status == probe.Warning {
-			at.Weight = uint16(i.Weights.Warning) //nolint:gosec // as above
+			inst.Weight = uint16(i.Weights.Warning) //nolint:gosec // as above
 		}
-		all = append(all, at)
+		instances = append(instances, inst)
 	}
-	return all, nil
+	return instances, nil
 }
 
-// directory returns the directory with all changes before this call. It fails unless callers without a login may read
-// the whole catalog.
+// directory returns the directory with all changes before this call. It fails unless unauthenticated callers may read the
+// whole catalog.
 func (p publicCatalog) directory(ctx context.Context) (*directory, error) {
-	by, done, err := p.acquireClient()
+	kvc, release, err := p.acquireClient()
 	if err != nil {
 		return nil, err
 	}
-	defer done(false)
-	at, err := clusterRevision(ctx, by, p.keyLayout.catalogSpan())
+	defer release(false)
+
+	revision, err := clusterRevision(ctx, kvc, p.keyLayout.catalogSpan())
 	if err != nil {
 		return nil, toDNSError(err)
 	}
-	d, err := p.directoryFor(ctx, gateway.Login{}, at)
+	d, err := p.directoryFor(ctx, gateway.Login{}, revision)
 	return d, toDNSError(err)
 }
 
@@ -117,19 +121,19 @@ func (p publicCatalog) machines(ctx context.Context) (*directory, map[string]str
 	if err != nil {
 		return nil, nil, err
 	}
-	all := d.addressesByMachine()
+	addrs := d.addressesByMachine()
 	for _, n := range p.node.Map().GetNodes() {
 		if !d.hasNode(n.Id) {
-			all[n.Id] = machineOfNode(n).addr
+			addrs[n.Id] = machineOfNode(n).addr
 		}
 	}
-	return d, all, nil
+	return d, addrs, nil
 }
 
 // Machine implements dns.Catalog.
 func (p publicCatalog) Machine(ctx context.Context, name string) (string, error) {
-	_, all, err := p.machines(ctx)
-	for known, addr := range all {
+	_, addrs, err := p.machines(ctx)
+	for known, addr := range addrs {
 		if strings.EqualFold(known, name) {
 			return addr, nil
 		}
@@ -139,12 +143,12 @@ func (p publicCatalog) Machine(ctx context.Context, name string) (string, error)
 
 // LookupAddr implements dns.Catalog. Machines that were not registered have only an address and no name.
 func (p publicCatalog) LookupAddr(ctx context.Context, addr netip.Addr) (string, error) {
-	d, all, err := p.machines(ctx)
+	d, addrs, err := p.machines(ctx)
 	if err != nil {
 		return "", err
 	}
-	for _, name := range slices.Sorted(maps.Keys(all)) {
-		if at, err := netip.ParseAddr(all[name]); err == nil && at.Unmap() == addr && name != all[name] {
+	for _, name := range slices.Sorted(maps.Keys(addrs)) {
+		if machineAddr, err := netip.ParseAddr(addrs[name]); err == nil && machineAddr.Unmap() == addr && name != addrs[name] {
 			return name + ".node", nil
 		}
 	}
@@ -160,13 +164,14 @@ func ParseCheckNetworks(text string) (networks []netip.Prefix, off bool, err err
 	if text == "off" {
 		return nil, true, nil
 	}
+
 	for part := range strings.SplitSeq(text, ",") {
 		part = strings.TrimSpace(part)
 		if part == "" && text == "" {
 			break
 		}
 		n, err := netip.ParsePrefix(part)
-		if addr, wrong := netip.ParseAddr(part); wrong == nil {
+		if addr, addrErr := netip.ParseAddr(part); addrErr == nil {
 			n, err = netip.PrefixFrom(addr, addr.BitLen()), nil
 		}
 		if err != nil {

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// httpError is an error with its HTTP status. Programs depend on some of Consul's texts, so these are used word for
+// httpError is an error with its HTTP status. Applications depend on some of Consul's texts, so these are used word for
 // word.
 type httpError struct {
 	status int
@@ -33,7 +33,7 @@ func notFound(format string, args ...any) error {
 	return &httpError{http.StatusNotFound, fmt.Sprintf(format, args...)}
 }
 
-// errTokenWithoutTLS refuses tokens that others on the network could read.
+// errTokenWithoutTLS rejects tokens that others on the network could read.
 var errTokenWithoutTLS = &httpError{http.StatusForbidden, "Permission denied: tokens are only accepted over TLS"}
 
 // errNoCluster shows that this node still bootstraps or joins its cluster, or has left it.
@@ -51,7 +51,7 @@ var errTruncated = errors.New("the response is truncated")
 // errorResponses maps errors of the cluster to responses; the first match counts. Consul's clients retry only after
 // status 500, so temporary errors have that status.
 var errorResponses = []struct {
-	is     error
+	err    error
 	status int
 	text   string // precedes the text of the error
 }{
@@ -74,11 +74,11 @@ var errorResponses = []struct {
 
 // toHTTPError returns the response for an error.
 func toHTTPError(err error) *httpError {
-	if own := new(httpError); errors.As(err, &own) {
-		return own
+	if httpErr := new(httpError); errors.As(err, &httpErr) {
+		return httpErr
 	}
 	for _, r := range errorResponses {
-		if !errors.Is(err, r.is) {
+		if !errors.Is(err, r.err) {
 			continue
 		}
 		if r.text == "" {

@@ -25,9 +25,9 @@ type healthService struct {
 	Connect meshConnect
 }
 
-// showHealth answers /v1/health/service/NAME.
+// showHealth handles /v1/health/service/NAME.
 func (c *call) showHealth() (any, error) {
-	wanted, err := parseFilter[healthEntry](c)
+	matches, err := parseFilter[healthEntry](c)
 	if err != nil {
 		return nil, err
 	}
@@ -35,15 +35,16 @@ func (c *call) showHealth() (any, error) {
 	if err != nil {
 		return nil, badRequest("Invalid value for ?passing")
 	}
+
 	return c.respondForService(func(cat *catalog) any {
-		all := []*healthEntry{}
+		entries := []*healthEntry{}
 		for _, s := range cat.services {
 			e := &healthEntry{Node: c.catalogNode(cat, s.path.machine), Service: &healthService{service: *s.service}, Checks: c.serviceChecks(cat, s)}
-			if c.matchesService(s.service, e.Node) && (!passing || worstStatus(e.Checks) == probe.Passing) && wanted(e) {
-				all = append(all, e)
+			if c.matchesService(s.service, e.Node) && (!passing || worstStatus(e.Checks) == probe.Passing) && matches(e) {
+				entries = append(entries, e)
 			}
 		}
-		return all
+		return entries
 	})
 }
 
@@ -67,7 +68,7 @@ func worseStatus(a, b probe.Status) probe.Status {
 	return b
 }
 
-// listChecks answers /v1/health/checks/NAME: the checks of a service, without those of its machines.
+// listChecks handles /v1/health/checks/NAME: the checks of a service, without its machines' checks.
 func (c *call) listChecks() (any, error) {
 	wanted, err := parseFilter[check](c)
 	if err != nil {
@@ -78,7 +79,7 @@ func (c *call) listChecks() (any, error) {
 	})
 }
 
-// listState answers /v1/health/state/STATE.
+// listState handles /v1/health/state/STATE.
 func (c *call) listState() (any, error) {
 	state := probe.Status(c.pathSuffix)
 	if state == "" {
@@ -93,7 +94,7 @@ func (c *call) listState() (any, error) {
 	})
 }
 
-// listNodeChecks answers /v1/health/node/NAME.
+// listNodeChecks handles /v1/health/node/NAME.
 func (c *call) listNodeChecks() (any, error) {
 	if c.pathSuffix == "" {
 		return nil, badRequest("Missing node name")
@@ -113,15 +114,16 @@ func (c *call) listNodeChecks() (any, error) {
 }
 
 // checksIn returns the matching checks, sorted by machine.
-func (c *call) checksIn(cat *catalog, fits func(*check) bool) []*check {
-	all := []*check{}
+func (c *call) checksIn(cat *catalog, matches func(*check) bool) []*check {
+	matching := []*check{}
 	add := func(checks []*check) {
 		for _, k := range checks {
-			if fits(k) && c.matchesNodeMeta(c.catalogNode(cat, k.Node)) {
-				all = append(all, k)
+			if matches(k) && c.matchesNodeMeta(c.catalogNode(cat, k.Node)) {
+				matching = append(matching, k)
 			}
 		}
 	}
+
 	seen := map[string]bool{}
 	for name := range cat.checks {
 		seen[name] = true
@@ -136,8 +138,9 @@ func (c *call) checksIn(cat *catalog, fits func(*check) bool) []*check {
 			add([]*check{&r.check})
 		}
 	}
-	slices.SortStableFunc(all, func(a, b *check) int { return strings.Compare(a.Node, b.Node) })
-	return all
+
+	slices.SortStableFunc(matching, func(a, b *check) int { return strings.Compare(a.Node, b.Node) })
+	return matching
 }
 
 // parseFilter returns the condition in ?filter=. Without one, all entries match.

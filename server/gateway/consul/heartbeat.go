@@ -9,9 +9,9 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// outputUpdateInterval is the age of a status from which a new output is written although the status is the same. Many
-// programs put the time into their output, so otherwise each heartbeat would be a write. The first output of a critical
-// check is written at once, because it explains the problem.
+// outputUpdateInterval is how old an unchanged status must be before a new output is written. Many applications put the
+// time into their output, so otherwise each heartbeat would be a write. The first output of a critical check is written
+// immediately, because it explains the problem.
 const outputUpdateInterval = 5 * time.Minute
 
 // passCheck, warnCheck and failCheck execute PUT /v1/agent/check/pass/ID and so on.
@@ -36,16 +36,17 @@ func (c *call) updateCheck() (any, error) {
 	return nil, c.heartbeat(in.Status, in.Output)
 }
 
-func (c *call) heartbeat(now probe.Status, output string) error {
+func (c *call) heartbeat(status probe.Status, output string) error {
 	p := recordPath{machine: c.callerMachine().name, checkID: c.pathSuffix}
+
 	// The current directory has nearly every check, and heartbeats are too many to wait for the latest one each time.
 	d, err := c.currentDirectory()
 	for isLatest := false; err == nil; isLatest = true {
-		at, ok := d.exactCheck(p)
+		stored, ok := d.exactCheck(p)
 		switch {
-		case ok && at.Type == "ttl":
+		case ok && stored.Type == "ttl":
 			var revision uint64
-			revision, err = setStatus(c.ctx, c.client, c.keyLayout, at, now, output)
+			revision, err = setStatus(c.ctx, c.client, c.keyLayout, stored, status, output)
 			c.recordWrite(revision)
 			if !errors.Is(err, errOutdatedRecord) {
 				return err
@@ -55,6 +56,7 @@ func (c *call) heartbeat(now probe.Status, output string) error {
 		case isLatest:
 			return c.errUnknownCheck()
 		}
+
 		d, _, err = c.latestDirectory()
 	}
 	return err
@@ -66,62 +68,68 @@ var errOutdatedRecord = errors.New("the record was modified concurrently")
 // setStatus stores the status of a check. While the status stays the same, it only renews the check's lease, which
 // writes no key. It returns the revision of its write; 0: there was none. After errOutdatedRecord, nothing was written,
 // and the revision is one at which the record had changed.
-func setStatus(ctx context.Context, c *client.Client, keys layout, at *directoryCheck, now probe.Status, output string) (uint64, error) {
+func setStatus(ctx context.Context, c *client.Client, keys layout, stored *directoryCheck, status probe.Status, output string) (uint64, error) {
 	output = output[:min(len(output), probe.MaxOutput)]
-	expires := at.needsLease() && now != probe.Critical
-	firstOutput := now == probe.Critical && at.Output == ""
-	keepsOutput := output == at.Output || (!firstOutput && time.Since(client.TimeOf(at.recordRevision)) < outputUpdateInterval)
-	same := now == at.Status && expires == (at.aliveLease != 0) && keepsOutput
-	key := keys.recordKey(at.recordPath)
-	if same { // nothing will be written whose condition could show that the record has changed
+	expires := stored.needsLease() && status != probe.Critical
+	firstOutput := status == probe.Critical && stored.Output == ""
+	keepsOutput := output == stored.Output || (!firstOutput && time.Since(client.TimeOf(stored.recordRevision)) < outputUpdateInterval)
+	unchanged := status == stored.Status && expires == (stored.aliveLease != 0) && keepsOutput
+	key := keys.recordKey(stored.recordPath)
+
+	// There will be no conditional write to detect a changed record, so read it.
+	if unchanged {
 		res, err := c.GetWithInfo(ctx, key)
 		switch {
 		case errors.Is(err, client.ErrDenied): // the user may write the check, but not read it
 		case err != nil:
 			return 0, err
-		case res.KV.ModRevision != at.recordRevision:
+		case res.KV.ModRevision != stored.recordRevision:
 			return res.Revision, errOutdatedRecord
 		}
 		if !expires {
 			return 0, nil
 		}
 	}
-	lease := at.aliveLease
-	if lease != 0 && expires && now == at.Status {
+
+	lease := stored.aliveLease
+	if lease != 0 && expires && status == stored.Status {
 		_, err := c.KeepAlive(ctx, lease)
 		switch {
 		case errors.Is(err, client.ErrLeaseNotFound): // the lease has expired, or belongs to another user
 			lease = 0
-		case err != nil || same:
+		case err != nil || unchanged:
 			return 0, err
 		}
 	} else {
 		lease = 0
 	}
-	record := at.checkRecord
-	record.Status, record.Output = now, output
-	t := client.Txn{If: []client.Compare{client.IfModRevision(key, client.Equal, at.recordRevision)}, Then: []client.Op{client.OpPut(key, encodeJSON(record))}}
+
+	record := stored.checkRecord
+	record.Status, record.Output = status, output
+	t := client.Txn{If: []client.Compare{client.IfModRevision(key, client.Equal, stored.recordRevision)}, Then: []client.Op{client.OpPut(key, encodeJSON(record))}}
 	switch {
 	case expires && lease == 0:
 		// A new status gets a new lease. Otherwise a node whose directory still has the old status could renew it.
 		var err error
-		lease, err = c.Grant(ctx, max(at.TTL, client.MinLeaseTTL), client.ForLock(string(keys)))
+		lease, err = c.Grant(ctx, max(stored.TTL, client.MinLeaseTTL), client.ForLock(string(keys)))
 		if err != nil {
 			return 0, err
 		}
 		t.Then = append(t.Then, client.OpPut(key+aliveSuffix, nil, client.WithLease(lease)))
-	case !expires && at.aliveLease != 0:
+	case !expires && stored.aliveLease != 0:
 		t.Then = append(t.Then, client.OpDelete(key+aliveSuffix))
 	}
+
 	res, err := c.Txn(ctx, t)
 	if err == nil && !res.Succeeded {
 		err = errOutdatedRecord
 	}
-	unused := at.aliveLease
+
+	unused := stored.aliveLease
 	if err != nil {
 		unused = lease
 	}
-	if unused != 0 && lease != at.aliveLease && !errors.Is(err, client.ErrOutcomeUnknown) {
+	if unused != 0 && lease != stored.aliveLease && !errors.Is(err, client.ErrOutcomeUnknown) {
 		_ = c.Revoke(ctx, unused) // if this fails, the lease expires
 	}
 	return res.Revision, err

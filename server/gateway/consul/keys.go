@@ -23,7 +23,7 @@ type entry struct {
 	lockLost bool // the session that held the key has ended since the last write
 }
 
-// keyMeta is stored beside the value of a key. Both are always written together, so the value's revisions count for the
+// keyMeta is stored alongside the value of a key. Both are always written together, so the value's revisions count for the
 // metadata, too.
 type keyMeta struct {
 	Flags     uint64 `json:"f,omitempty"`
@@ -33,7 +33,7 @@ type keyMeta struct {
 
 // decodeEntries returns the entries in a range of keys, which all begin with prefix: see layout.kvKey.
 func decodeEntries(prefix string, kvs []client.KeyValue) []*entry {
-	var all []*entry
+	var entries []*entry
 	var meta keyMeta
 	for _, kv := range kvs {
 		name, suffix, hasSuffix := strings.Cut(kv.Key[len(prefix):], "\x00")
@@ -43,13 +43,14 @@ func decodeEntries(prefix string, kvs []client.KeyValue) []*entry {
 			if len(value) == 0 {
 				value = nil // Consul sends null for an empty value
 			}
-			all = append(all, &entry{Key: name, Value: value, CreateIndex: kv.CreateRevision, ModifyIndex: kv.ModRevision})
+			entries = append(entries, &entry{Key: name, Value: value, CreateIndex: kv.CreateRevision, ModifyIndex: kv.ModRevision})
 			continue
 		}
-		if len(all) == 0 || all[len(all)-1].Key != name { // the lock delay outlives a deleted key
+
+		if len(entries) == 0 || entries[len(entries)-1].Key != name { // the lock delay outlives a deleted key
 			continue
 		}
-		e := all[len(all)-1]
+		e := entries[len(entries)-1]
 		switch "\x00" + suffix {
 		case lockHolderSuffix: // sorts before metadataSuffix
 			if kv.Lease != 0 {
@@ -61,7 +62,7 @@ func decodeEntries(prefix string, kvs []client.KeyValue) []*entry {
 			e.lockLost = meta.Session != "" && e.Session == "" && kv.ModRevision == e.ModifyIndex
 		}
 	}
-	return all
+	return entries
 }
 
 func (c *call) getKeys() (any, error) {
@@ -76,6 +77,7 @@ func (c *call) getKeys() (any, error) {
 	case c.pathSuffix == "":
 		return nil, badRequest("Missing key name")
 	}
+
 	e, err := c.readEntry()
 	switch {
 	case err != nil || e == nil:
@@ -105,40 +107,43 @@ func errOrNotFound(err error) error {
 }
 
 // readEntry returns an entry, or nil. A blocking query returns once the key has changed. The index of the response is
-// the entry's ModifyIndex, because programs compare the two. There is one exception: the end of a lock does not write
+// the entry's ModifyIndex, because applications compare the two. There is one exception: the end of a lock does not write
 // the key, so only the index rises.
 func (c *call) readEntry() (*entry, error) {
 	keys := suffixedKeySpan(c.keyLayout.kvKey(c.pathSuffix))
-	now, err := c.readKeys(keys)
+	before, err := c.readKeys(keys)
 	if err != nil {
 		return nil, err
 	}
-	e, index := c.entryAndIndex(now)
-	c.replaceUnknownIndex(index, now.revision)
+
+	e, index := c.entryAndIndex(before)
+	c.replaceUnknownIndex(index, before.revision)
 	modified := e != nil && e.ModifyIndex > c.waitIndex
 	lostLock := e != nil && e.lockLost && e.ModifyIndex == c.waitIndex
 	if c.waitIndex == 0 || modified || lostLock {
 		c.setIndex(index)
 		return e, nil
 	}
+
 	since := c.waitIndex - c.maxIndexRounding
 	if e != nil && !e.lockLost { // its ModifyIndex shows that it has not changed since c.waitIndex
-		since = max(since, now.revision)
+		since = max(since, before.revision)
 	}
-	then, changed, err := c.waitForChange(keys, since)
+	after, changed, err := c.waitForChange(keys, since)
 	if errors.Is(err, errHistoryUnavailable) {
 		changed, err = true, nil
 	}
 	if err != nil {
 		return nil, err
 	}
-	if then.revision == 0 {
-		then, err = c.readKeys(keys)
+
+	if after.revision == 0 {
+		after, err = c.readKeys(keys)
 		if err != nil {
 			return nil, err
 		}
 	}
-	e, index = c.entryAndIndex(then)
+	e, index = c.entryAndIndex(after)
 	if !changed {
 		index = c.waitIndex
 	}
@@ -146,13 +151,13 @@ func (c *call) readEntry() (*entry, error) {
 	return e, nil
 }
 
-func (c *call) entryAndIndex(now snapshot) (*entry, uint64) {
-	all := decodeEntries(c.keyLayout.kvKey(""), now.kvs)
-	if len(all) == 0 {
-		return nil, now.revision
+func (c *call) entryAndIndex(snap snapshot) (*entry, uint64) {
+	entries := decodeEntries(c.keyLayout.kvKey(""), snap.kvs)
+	if len(entries) == 0 {
+		return nil, snap.revision
 	}
-	if all[0].lockLost {
-		return all[0], now.revision
+	if entries[0].lockLost {
+		return entries[0], snap.revision
 	}
-	return all[0], all[0].ModifyIndex
+	return entries[0], entries[0].ModifyIndex
 }

@@ -97,10 +97,10 @@ const aliveSuffix = kvdpb.ConsulAliveSuffix
 // recordPath identifies a record of the catalog: an instance of a service, a machine, or a check of either. Machines
 // and their checks have neither service nor id.
 type recordPath struct {
-	service string // in lower case
+	service string // lowercase service name
 	machine string
-	id      string // of the service
-	checkID string // empty: the record is no check
+	id      string // service ID
+	checkID string // empty unless the record is a check
 }
 
 // recordKey returns the key of a record.

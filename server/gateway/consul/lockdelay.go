@@ -50,7 +50,7 @@ func (c *call) moveLockDelays(tx *client.Tx, s *storedSession, delayKeys []strin
 		return err
 	}
 
-	attached := []string{c.keyLayout.sessionKey(s.ID)} // to the session's lease
+	attached := []string{c.keyLayout.sessionKey(s.ID)} // keys attached to the session's lease
 	for _, delayKey := range delayKeys {
 		kv, err := tx.Get(delayKey)
 		if errors.Is(err, client.ErrNotFound) || (err == nil && kv.Lease != s.Delay) { // the lock was released meanwhile

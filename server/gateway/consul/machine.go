@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// machine is a machine on which callers run. Consul has an agent on each machine; in kvd, any node answers for the
+// machine is a host on which callers run. Consul has an agent on each machine; in kvd, any node acts as the agent of the
 // caller's machine.
 type machine struct{ name, addr string }
 
@@ -18,16 +18,16 @@ type machine struct{ name, addr string }
 // address. If several nodes share the machine, this one is preferred.
 func (c *call) callerMachine() machine {
 	host, _, _ := net.SplitHostPort(c.request.RemoteAddr)
-	at := machine{host, host}
+	caller := machine{host, host}
 	for _, n := range c.node.Map().GetNodes() {
 		switch m := machineOfNode(n); {
 		case n.Id == c.node.Name() && (m.addr == host || isLoopback(c.request.RemoteAddr)):
 			return m
 		case m.addr == host:
-			at = m
+			caller = m
 		}
 	}
-	return at
+	return caller
 }
 
 // isNode reports whether a machine is a node of the cluster.

@@ -28,6 +28,7 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 	if len(machines) == 0 {
 		return
 	}
+
 	cluster, err := k.node.Cluster(ctx)
 	if err != nil {
 		return // the next update tries again
@@ -45,14 +46,16 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 		case !isNode && registered: // an external machine
 		case !isNode:
 			k.log.Info("removing the services of a node that was removed from the cluster", "host", name)
-			k.writeAsNode(name, func(by *client.Client) error { return k.removeMachine(ctx, by, d, name, revision) })
+			k.writeAsNode(name, func(kvc *client.Client) error { return k.removeMachine(ctx, kvc, d, name, revision) })
+
 		case markedDown && !k.isDown(n, markedDown):
-			k.writeAsNode(name, func(by *client.Client) error {
-				return k.deleteSpansAs(ctx, by, suffixedKeySpan(k.keyLayout.recordKey(p)))
+			k.writeAsNode(name, func(kvc *client.Client) error {
+				return k.deleteSpansAs(ctx, kvc, suffixedKeySpan(k.keyLayout.recordKey(p)))
 			})
+
 		case !markedDown && k.isDown(n, markedDown):
-			k.writeAsNode(name, func(by *client.Client) error {
-				res, err := by.Put(ctx, k.keyLayout.recordKey(p), encodeJSON(&checkRecord{check: check{
+			k.writeAsNode(name, func(kvc *client.Client) error {
+				res, err := kvc.Put(ctx, k.keyLayout.recordKey(p), encodeJSON(&checkRecord{check: check{
 					CheckID: gossipCheckID,
 					Name:    gossipCheckName,
 					Status:  probe.Critical,
@@ -78,7 +81,7 @@ func (k *checkRunner) isDown(n *kvdpb.NodeState, markedDown bool) bool {
 }
 
 // removeMachine deletes the services and checks of a machine, unless it or they were written after the revision.
-func (k *checkRunner) removeMachine(ctx context.Context, by *client.Client, d *directory, name string, revision uint64) error {
+func (k *checkRunner) removeMachine(ctx context.Context, kvc *client.Client, d *directory, name string, revision uint64) error {
 	for spans := range slices.Chunk(d.machineSpans(name), client.MaxTxnRanges/2) {
 		t := client.Txn{If: []client.Compare{client.IfMissing(k.keyLayout.recordKey(recordPath{machine: name}))}}
 		for _, keys := range spans {
@@ -87,7 +90,7 @@ func (k *checkRunner) removeMachine(ctx context.Context, by *client.Client, d *d
 			t.Then = append(t.Then, client.OpDeleteRange(from, to))
 		}
 
-		res, err := by.Txn(ctx, t)
+		res, err := kvc.Txn(ctx, t)
 		k.recordWrite(res.Revision)
 		if err != nil || !res.Succeeded {
 			return err // the next update decides again
@@ -96,12 +99,12 @@ func (k *checkRunner) removeMachine(ctx context.Context, by *client.Client, d *d
 	return nil
 }
 
-// writeAsNode calls write with this node's own rights, and logs an error.
-func (k *checkRunner) writeAsNode(machine string, write func(by *client.Client) error) {
-	by, done, err := k.clients.Acquire(k.nodeLogin())
+// writeAsNode calls write with this node's own permissions, and logs any error.
+func (k *checkRunner) writeAsNode(machine string, write func(kvc *client.Client) error) {
+	kvc, release, err := k.clients.Acquire(k.nodeLogin())
 	if err == nil {
-		defer done(false)
-		err = write(by)
+		defer release(false)
+		err = write(kvc)
 	}
 	if err != nil && k.ctx.Err() == nil {
 		k.log.Warn("failed to update the health of a catalog node", "host", machine, "error", err)

@@ -10,7 +10,7 @@ import (
 
 // The fields of these types have the names of Consul's API. Empty lists and objects are sent as [] and {}, because
 // Consul's Go client panics if they are null. Fields with the tag filter:"empty" are always empty and are not sent.
-// They exist because programs name them in filters: see mesh.go.
+// They exist because applications name them in filters: see mesh.go.
 
 // catalogNode is a machine in the form of Consul's API, which calls it a node.
 type catalogNode struct {
@@ -122,8 +122,8 @@ type checkRecord struct {
 	DeregisterAfter time.Duration `json:",omitempty"`
 	// Machine is the address of the machine that has registered the check.
 	Machine string `json:",omitempty"`
-	// While rights are on, nodes make the check with the rights of User. Seal proves that this user has registered it:
-	// see seal.go.
+	// If authentication is enabled, nodes run the check with the permissions of User. Seal proves that this user registered
+	// it: see seal.go.
 	User string `json:",omitempty"`
 	Seal []byte `json:",omitempty"`
 
@@ -135,7 +135,7 @@ func (r *checkRecord) needsCheckRunner() bool {
 	return r.Target != nil || r.Alias != nil || r.DeregisterAfter != 0
 }
 
-// needsLease reports whether the check becomes critical unless somebody renews its lease.
+// needsLease reports whether the check becomes critical unless its lease is renewed.
 func (r *checkRecord) needsLease() bool { return r.TTL != 0 }
 
 func encodeJSON(v any) []byte {

@@ -14,7 +14,7 @@ import (
 // registration collects the writes that register a service or a check.
 type registration struct {
 	*call
-	path         recordPath       // of the service or machine
+	path         recordPath       // the service or machine being registered
 	dir          *directory       // nil: the caller may not read the catalog
 	dirComplete  bool             // see latestDirectory
 	conditions   []client.Compare // that the records which the registration keeps are still as in dir
@@ -23,7 +23,7 @@ type registration struct {
 	unchangedOps []client.Op // writes without an effect, if dirComplete is set
 	leases       []uint64    // granted for this registration, and revoked if it fails
 	addsRecords  bool        // the catalog grows
-	user         string      // see sealCheck; empty: not asked for yet
+	user         string      // see sealCheck; empty until it is looked up
 }
 
 // newRegistration returns an empty registration. Callers that may write a service but not read the catalog can
@@ -44,10 +44,10 @@ func (r *registration) putService(s *service) {
 		r.addsRecords = !ok
 		if ok && old.recordPath != r.path {
 			r.replaced = old.recordPath
-			whole := r.keyLayout.subtreeSpan(r.replaced)
-			r.pendingOps = append(r.pendingOps, client.OpDeleteRange(client.From(whole.from), client.To(whole.to)))
+			subtree := r.keyLayout.subtreeSpan(r.replaced)
+			r.pendingOps = append(r.pendingOps, client.OpDeleteRange(client.From(subtree.from), client.To(subtree.to)))
 		}
-		if ok && old.recordPath == r.path && old.value == string(encodeJSON(s)) { // many programs repeat their registration
+		if ok && old.recordPath == r.path && old.value == string(encodeJSON(s)) { // many applications repeat their registration
 			r.unchangedOps = append(r.unchangedOps, write)
 			r.conditions = append(r.conditions, client.IfValue(r.keyLayout.recordKey(r.path), client.Equal, encodeJSON(s)))
 			return
@@ -56,43 +56,47 @@ func (r *registration) putService(s *service) {
 	r.pendingOps = append(r.pendingOps, write)
 }
 
-// putCheck adds a check. If the check exists already, it keeps its status, so a program that repeats its registration
+// putCheck adds a check. If the check exists already, it keeps its status, so an application that repeats its registration
 // stays healthy.
-func (r *registration) putCheck(now *checkRecord) error {
+func (r *registration) putCheck(record *checkRecord) error {
 	p := r.path
-	p.checkID = now.CheckID
-	if now.Alias != nil && *now.Alias == (aliasTarget{p.machine, p.id}) {
+	p.checkID = record.CheckID
+	if record.Alias != nil && *record.Alias == (aliasTarget{p.machine, p.id}) {
 		return badRequest("Invalid check: a check cannot be an alias of its own service or node")
 	}
+
 	var old *directoryCheck
 	if r.dir != nil {
-		if at, ok := r.dir.exactCheck(p); ok && at.recordPath == p {
-			old = at
+		if existing, ok := r.dir.exactCheck(p); ok && existing.recordPath == p {
+			old = existing
 		} else if ok { // the ID moves here from another service
-			r.dropCheck(at.recordPath)
+			r.dropCheck(existing.recordPath)
 		}
 	}
+
 	r.addsRecords = r.addsRecords || old == nil
 	if old != nil {
-		now.Status, now.Output = old.Status, old.Output
+		record.Status, record.Output = old.Status, old.Output
 		r.conditions = append(r.conditions, client.IfModRevision(r.keyLayout.recordKey(p), client.Equal, old.recordRevision))
-	} else if now.runsOnNodes() && r.dir != nil && r.dir.countNodeChecks() >= maxNodeChecks {
+	} else if record.runsOnNodes() && r.dir != nil && r.dir.countNodeChecks() >= maxNodeChecks {
 		return badRequest("Invalid check: the limit of %d active checks is reached: remove some, or use TTL checks", maxNodeChecks)
 	}
-	if err := r.sealCheck(r.keyLayout.recordKey(p), now); err != nil {
+
+	if err := r.sealCheck(r.keyLayout.recordKey(p), record); err != nil {
 		return err
 	}
-	write := client.OpPut(r.keyLayout.recordKey(p), encodeJSON(now))
-	healthy := now.needsLease() && now.Status != probe.Critical
+
+	write := client.OpPut(r.keyLayout.recordKey(p), encodeJSON(record))
+	healthy := record.needsLease() && record.Status != probe.Critical
 	switch {
-	case old != nil && old.TTL == now.TTL: // it keeps its lease, if that has not expired
-		restartsCountdown := now.DeregisterAfter != 0 && old.currentStatus() == probe.Critical // see resetRevision
-		if !restartsCountdown && string(encodeJSON(old.checkRecord)) == string(encodeJSON(now)) {
+	case old != nil && old.TTL == record.TTL: // it keeps its lease, if that has not expired
+		restartsCountdown := record.DeregisterAfter != 0 && old.currentStatus() == probe.Critical // see resetRevision
+		if !restartsCountdown && string(encodeJSON(old.checkRecord)) == string(encodeJSON(record)) {
 			r.unchangedOps = append(r.unchangedOps, write)
 			return nil
 		}
 	case healthy && (old == nil || old.aliveLease != 0):
-		lease, err := r.grantLease(now.TTL)
+		lease, err := r.grantLease(record.TTL)
 		if err != nil {
 			return err
 		}
@@ -100,6 +104,7 @@ func (r *registration) putCheck(now *checkRecord) error {
 	case old != nil && old.aliveLease != 0:
 		r.pendingOps = append(r.pendingOps, client.OpDelete(r.keyLayout.recordKey(p)+aliveSuffix))
 	}
+
 	r.pendingOps = append(r.pendingOps, write)
 	return nil
 }
@@ -126,34 +131,37 @@ func (r *registration) dropOtherChecks(keep map[string]bool) {
 		return
 	}
 	_, checks, _ := r.dir.recordsOnMachine(r.path.machine)
-	for _, at := range checks {
-		if at.service == r.path.service && at.id == r.path.id && !keep[at.checkID] {
-			r.dropCheck(at.recordPath)
+	for _, existing := range checks {
+		if existing.service == r.path.service && existing.id == r.path.id && !keep[existing.checkID] {
+			r.dropCheck(existing.recordPath)
 		}
 	}
 }
 
-// commit writes everything in one transaction. If nothing has changed, it only checks the caller's right to write. After
-// errOutdatedRecord, the registration has to be repeated.
+// commit writes everything in one transaction. If nothing has changed, it only checks the caller's write permission. After
+// errOutdatedRecord, the registration must be retried.
 func (r *registration) commit() error {
 	if err := r.checkCatalogSpace(); err != nil && r.addsRecords {
 		r.revokeLeases(r.leases...)
 		return err
 	}
+
 	if !r.dirComplete { // the caller may not compare records either
 		r.pendingOps, r.conditions = append(r.pendingOps, r.unchangedOps...), nil
 	}
 	if len(r.pendingOps) == 0 {
-		if sure, err := r.hasWriteRight(r.keyLayout.recordKey(r.path)); sure || err != nil {
+		if allowed, err := r.mayWrite(r.keyLayout.recordKey(r.path)); allowed || err != nil {
 			return err
 		}
 		r.pendingOps = r.unchangedOps
 	}
+
 	res, err := r.client.Txn(r.ctx, client.Txn{If: r.conditions, Then: r.pendingOps})
 	r.recordWrite(res.Revision)
 	if err == nil && res.Succeeded {
 		return nil
 	}
+
 	if err == nil {
 		err = errOutdatedRecord
 	}
@@ -192,6 +200,7 @@ func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
 		return err
 	}
 	r.putService(s)
+
 	keep := map[string]bool{}
 	for i, d := range checks {
 		if d.isEmpty() {
@@ -202,6 +211,7 @@ func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
 		if err != nil {
 			return err
 		}
+
 		if record.CheckID == "" {
 			record.CheckID = "service:" + s.ID
 			if len(checks) > 1 {
@@ -211,6 +221,7 @@ func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
 		if record.Name == "" {
 			record.Name = fmt.Sprintf("Service '%s' check", s.Service)
 		}
+
 		keep[record.CheckID] = true
 		err = c.authorizeCheck(record, m)
 		if err == nil {
@@ -220,9 +231,10 @@ func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
 			return err
 		}
 	}
-	if only, err := c.boolParam("replace-existing-checks"); err != nil {
+
+	if replace, err := c.boolParam("replace-existing-checks"); err != nil {
 		return err
-	} else if only {
+	} else if replace {
 		r.dropOtherChecks(keep)
 	}
 	return r.commit()
@@ -251,6 +263,7 @@ func (c *call) tryRegisterCheck(d *checkDefinition) error {
 	if record.CheckID == "" {
 		record.CheckID = d.Name
 	}
+
 	m := c.callerMachine()
 	p := recordPath{machine: m.name}
 	if d.ServiceID != "" {
@@ -266,6 +279,7 @@ func (c *call) tryRegisterCheck(d *checkDefinition) error {
 	if err := c.authorizeCheck(record, m); err != nil {
 		return err
 	}
+
 	r, err := c.newRegistration(p)
 	if err != nil {
 		return err
@@ -298,20 +312,22 @@ func (c *call) findCallerCheck(id string) (*directoryCheck, error) {
 	if err != nil {
 		return nil, err
 	}
-	at, _ := d.exactCheck(recordPath{machine: c.callerMachine().name, checkID: id})
-	return at, nil
+	existing, _ := d.exactCheck(recordPath{machine: c.callerMachine().name, checkID: id})
+	return existing, nil
 }
 
-// authorizeCheck returns an error if nodes must not make a check for this caller. Otherwise it adds the machine to r.
+// authorizeCheck returns an error if nodes must not run a check for this caller. Otherwise it adds the machine to r.
 func (c *call) authorizeCheck(r *checkRecord, m machine) error {
 	if r.Alias != nil {
 		if r.Alias.Machine == "" {
 			r.Alias.Machine = m.name
 		}
-		if _, err := c.freshDirectory(); err != nil { // an alias shows the health of another service, which only readers of the catalog may see
+		// An alias shows the health of another service, which only readers of the catalog may see.
+		if _, err := c.freshDirectory(); err != nil {
 			return err
 		}
 	}
+
 	switch {
 	case r.Target == nil && r.Alias == nil:
 		return nil
@@ -323,21 +339,23 @@ func (c *call) authorizeCheck(r *checkRecord, m machine) error {
 	case c.prober == nil:
 		return badRequest("Invalid check: %s", nodeChecksOffText(r.Type))
 	case c.request.Header.Get("X-Forwarded-For") != "":
-		// The proxy may run on the node's machine. Then anybody behind it could make the node call its own ports.
+		// The proxy may run on the node's host. Then any client behind it could make the node probe its own ports.
 		return badRequest("Invalid check: the request came through a proxy, which hides the client's address: use a TTL check")
 	}
+
 	r.Machine = m.addr
 	return nil
 }
 
-// hasWriteRight reports whether the caller may write a key. If it returns false, the caller may still have the right:
+// mayWrite reports whether the caller may write a key. If it returns false, the caller may still have permission:
 // only an actual write shows that.
-func (c *call) hasWriteRight(key string) (sure bool, err error) {
+func (c *call) mayWrite(key string) (allowed bool, err error) {
 	if c.node.Rights() != kvdpb.AccessState_RIGHTS_ON {
 		return true, nil
 	}
-	who, err := c.client.Admin().WhoAmI(c.ctx)
-	for _, r := range who.Rights {
+
+	caller, err := c.client.Admin().WhoAmI(c.ctx)
+	for _, r := range caller.Rights {
 		if r.Kind == "write" && (r.Prefix == key || (!r.Exact && strings.HasPrefix(key, r.Prefix))) {
 			return true, err
 		}

@@ -32,13 +32,13 @@ func (rc *responseCache) getOrCreate(key string, show func() jsonBody) jsonBody 
 	return known()
 }
 
-// shareResponse returns the response that show makes from a snapshot. Calls that share the snapshot and have the same
+// shareResponse returns the response that render builds from a snapshot. Calls that share the snapshot and have the same
 // cacheKey share the response, too.
-func (c *call) shareResponse(of snapshot, show func() any) any {
-	if of.responses == nil {
-		return show()
+func (c *call) shareResponse(snap snapshot, render func() any) any {
+	if snap.responses == nil {
+		return render()
 	}
-	return of.responses.getOrCreate(c.cacheKey(), func() jsonBody { return c.encode(show()) })
+	return snap.responses.getOrCreate(c.cacheKey(), func() jsonBody { return c.encode(render()) })
 }
 
 // cacheKey returns the parts of the request on which the response depends.

@@ -89,36 +89,39 @@ const apiPath = "/v1/"
 
 // findRoutes returns the routes of a path, one for each method, and the name at the end of the path. It gets the path
 // as it was sent, because a key may contain "//" or "..". Only slashes at the start of a key are dropped, as by
-// Consul's own client: programs join "/v1/kv/" and "/config/app".
+// Consul's own client: applications join "/v1/kv/" and "/config/app".
 func findRoutes(path string) (found []*route, name string, err error) {
-	path = "/" + strings.TrimLeft(path, "/") // some programs configure an address that ends with a slash
-	below, ok := strings.CutPrefix(path, apiPath)
+	path = "/" + strings.TrimLeft(path, "/") // some applications configure an address that ends with a slash
+	relative, ok := strings.CutPrefix(path, apiPath)
 	if path == "/" {
-		below = ""
+		relative = ""
 	} else if !ok {
 		return nil, "", notFound("this port serves only the Consul API under /v1/: the dashboard is on the node's HTTP port")
 	}
+
 	for i := range routes {
 		r := &routes[i]
 		// Without a name, the slash before it may be missing, too: /v1/kv?recurse lists all keys.
-		fits := below == r.path || (strings.HasSuffix(r.path, "/") && strings.HasPrefix(below+"/", r.path))
+		matches := relative == r.path || (strings.HasSuffix(r.path, "/") && strings.HasPrefix(relative+"/", r.path))
 		switch {
-		case !fits || (len(found) > 0 && len(r.path) < len(found[0].path)):
+		case !matches || (len(found) > 0 && len(r.path) < len(found[0].path)):
 		case len(found) > 0 && len(r.path) == len(found[0].path):
 			found = append(found, r)
 		default:
 			found = []*route{r} // a longer path is more specific
 		}
 	}
+
 	if len(found) > 0 {
-		name = below[min(len(found[0].path), len(below)):]
+		name = relative[min(len(found[0].path), len(relative)):]
 		if found[0].path == "kv/" {
 			name = strings.TrimLeft(name, "/")
 		}
 		return found, name, nil
 	}
+
 	for _, n := range unsupportedPaths {
-		if strings.HasPrefix(below, n.path) {
+		if strings.HasPrefix(relative, n.path) {
 			return nil, "", notFound("kvd does not serve %s: %s", path, n.text)
 		}
 	}

@@ -44,6 +44,7 @@ func (k *checkRunner) runCheck(l *directoryCheck, c *checkState) {
 	k.mu.Lock()
 	c.scheduleNext(l.Every)
 	k.mu.Unlock()
+
 	login, ok := k.authorize(l, c)
 	if !ok {
 		return
@@ -55,10 +56,12 @@ func (k *checkRunner) runCheck(l *directoryCheck, c *checkState) {
 		}
 		return
 	}
+
 	status, output := k.prober.Call(k.ctx, l.Machine, l.Target)
 	if k.ctx.Err() != nil {
 		return
 	}
+
 	k.mu.Lock()
 	c.lastCallWasSlow = time.Since(c.started) >= slowCallTime
 	if status == probe.Critical {
@@ -101,16 +104,17 @@ func (k *checkRunner) renewStatus(l *directoryCheck, c *checkState) {
 
 // writeStatus writes the status of a check, unless the check was registered again since the call started.
 func (k *checkRunner) writeStatus(login gateway.Login, l *directoryCheck, status probe.Status, output string) {
-	k.writeAs(login, l, func(ctx context.Context, by *client.Client) (uint64, error) {
+	k.writeAs(login, l, func(ctx context.Context, kvc *client.Client) (uint64, error) {
 		d, err := k.directoryFor(ctx, k.nodeLogin(), 0)
 		if err != nil {
 			return 0, err
 		}
-		now, ok := d.exactCheck(l.recordPath)
-		if !ok || now.recordPath != l.recordPath || now.recordRevision != l.recordRevision {
+		current, ok := d.exactCheck(l.recordPath)
+		if !ok || current.recordPath != l.recordPath || current.recordRevision != l.recordRevision {
 			return 0, nil
 		}
-		revision, err := setStatus(ctx, by, k.keyLayout, now, status, output)
+
+		revision, err := setStatus(ctx, kvc, k.keyLayout, current, status, output)
 		if errors.Is(err, errOutdatedRecord) {
 			err = nil
 		}

@@ -13,10 +13,10 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// While rights are on, nodes make a check with the rights of the user who has registered it. But a user who may write
-// the keys of a service could write a check without this API, with the name of another user and the address of another
-// machine. So the node that accepts a registration adds a seal, an HMAC with a secret that only nodes can read. The
-// checkRunner refuses checks without a valid seal.
+// If authentication is enabled, nodes run a check with the permissions of the user who registered it. But a user who may
+// write the keys of a service could write a check without this API, with the name of another user and the address of
+// another machine. So the node that accepts a registration adds a seal, an HMAC with a secret that only nodes can read.
+// The checkRunner rejects checks without a valid seal.
 
 // secretCacheTime is how long a node uses the secret without reading it again.
 const secretCacheTime = time.Minute
@@ -37,28 +37,31 @@ func (s *Server) nodeLogin() gateway.Login {
 
 // readOrCreateSealSecret returns the secret for seals. The first node that needs one creates it.
 func (s *Server) readOrCreateSealSecret(ctx context.Context) ([]byte, error) {
-	if known := s.secret.Load(); known != nil && time.Since(known.readAt) < secretCacheTime {
-		return known.key, nil
+	if cached := s.secret.Load(); cached != nil && time.Since(cached.readAt) < secretCacheTime {
+		return cached.key, nil
 	}
-	by, done, err := s.clients.Acquire(s.nodeLogin())
+
+	kvc, release, err := s.clients.Acquire(s.nodeLogin())
 	if err != nil {
 		return nil, err
 	}
-	defer done(false)
-	res, err := by.GetWithInfo(ctx, kvdpb.ConsulSecretKey)
+	defer release(false)
+
+	res, err := kvc.GetWithInfo(ctx, kvdpb.ConsulSecretKey)
 	if err == nil && !res.Found {
-		made := make([]byte, sha256.Size)
-		_, _ = rand.Read(made) // it never fails
-		_, err = by.Txn(ctx, client.Txn{
-			If: []client.Compare{client.IfMissing(kvdpb.ConsulSecretKey)}, Then: []client.Op{client.OpPut(kvdpb.ConsulSecretKey, made)},
+		secret := make([]byte, sha256.Size)
+		_, _ = rand.Read(secret) // it never fails
+		_, err = kvc.Txn(ctx, client.Txn{
+			If: []client.Compare{client.IfMissing(kvdpb.ConsulSecretKey)}, Then: []client.Op{client.OpPut(kvdpb.ConsulSecretKey, secret)},
 		})
 		if err == nil {
-			res, err = by.GetWithInfo(ctx, kvdpb.ConsulSecretKey) // another node may have created it first
+			res, err = kvc.GetWithInfo(ctx, kvdpb.ConsulSecretKey) // another node may have created it first
 		}
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read the nodes' shared secret: %w", err)
 	}
+
 	s.secret.Store(&sealSecret{res.KV.Value, time.Now()})
 	return res.KV.Value, nil
 }
@@ -74,35 +77,38 @@ func (r *checkRecord) computeSeal(key string, secret []byte) []byte {
 }
 
 // sealCheck adds the user and the seal to a check that needs them.
-func (r *registration) sealCheck(key string, now *checkRecord) error {
-	if !now.needsCheckRunner() || r.nodeLogin().User == "" {
+func (r *registration) sealCheck(key string, record *checkRecord) error {
+	if !record.needsCheckRunner() || r.nodeLogin().User == "" {
 		return nil
 	}
+
 	if r.user == "" {
-		who, err := r.client.Admin().WhoAmI(r.ctx)
-		if err != nil || who.User == "" {
+		caller, err := r.client.Admin().WhoAmI(r.ctx)
+		if err != nil || caller.User == "" {
 			return err
 		}
-		r.user = who.User
+		r.user = caller.User
 	}
+
 	secret, err := r.readOrCreateSealSecret(r.ctx)
 	if err != nil {
 		return err
 	}
-	now.User = r.user
-	now.Seal = now.computeSeal(key, secret)
+	record.User = r.user
+	record.Seal = record.computeSeal(key, secret)
 	return nil
 }
 
-// loginFor returns the login with which the runner works for a check. ok is false if rights are on and the check has no
-// valid seal.
+// loginFor returns the login with which the runner executes a check. ok is false if authentication is enabled and the
+// check has no valid seal.
 func (k *checkRunner) loginFor(ctx context.Context, l *directoryCheck) (login gateway.Login, ok bool, err error) {
-	switch rights := k.node.Rights(); {
-	case rights == kvdpb.AccessState_RIGHTS_OFF:
+	switch mode := k.node.Rights(); {
+	case mode == kvdpb.AccessState_RIGHTS_OFF:
 		return gateway.Login{}, true, nil
 	case l.User == "" || !k.node.Vouches():
-		return gateway.Login{}, rights != kvdpb.AccessState_RIGHTS_ON, nil
+		return gateway.Login{}, mode != kvdpb.AccessState_RIGHTS_ON, nil
 	}
+
 	secret, err := k.readOrCreateSealSecret(ctx)
 	if err != nil {
 		return gateway.Login{}, false, err

@@ -1,9 +1,9 @@
-// Package consul serves Consul's HTTP API, so that programs written for Consul can use a cluster of kvd. It runs beside
-// a node and is a client of the cluster, so the nodes authorize and audit each call.
+// Package consul serves the Consul HTTP API, so that applications written for Consul can use a kvd cluster. It runs
+// alongside a node and is a client of the cluster, so the nodes authorize and audit each request.
 //
 // The keys of a datacenter have the same {tag}, so they are on one shard, and Consul's index is kvd's revision.
 // Sessions, locks and healthy checks are keys with leases, which expire by themselves. The only background work is the
-// checkRunner, for checks that a node has to make.
+// checkRunner, for checks that a node has to run.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package consul
@@ -57,7 +57,7 @@ const (
 type Config struct {
 	// Client is the configuration for connections to the cluster. Callers with a login get a client with that login.
 	Client client.Config
-	// Node is the node beside which the server runs.
+	// Node is the node that hosts the server.
 	Node Node
 	// Datacenter is the name of the datacenter: letters, digits, '_' and '-'. The default is DefaultDatacenter.
 	Datacenter string
@@ -75,7 +75,7 @@ type Config struct {
 	Site secure.Site
 }
 
-// Node is the node beside which a Server runs.
+// Node is the node that hosts a Server.
 type Node interface {
 	gateway.Node
 	gateway.Authenticator
@@ -93,7 +93,7 @@ type Node interface {
 	Cluster(ctx context.Context) (*kvdpb.ClusterState, error)
 }
 
-// Server answers Consul's clients. It is an http.Handler; Serve and ServeDNS open ports for it.
+// Server serves Consul clients. It is an http.Handler; Serve and ServeDNS open ports for it.
 type Server struct {
 	datacenter    string
 	keyLayout     layout
@@ -126,6 +126,7 @@ func Open(cfg Config) (*Server, error) {
 	if err := cfg.Client.Validate(); err != nil {
 		return nil, fmt.Errorf("consul: %w", err)
 	}
+
 	name := cmp.Or(cfg.Datacenter, DefaultDatacenter)
 	s := &Server{
 		datacenter:  name,
@@ -146,6 +147,7 @@ func Open(cfg Config) (*Server, error) {
 	if !cfg.NoChecks {
 		s.prober = &probe.Caller{Networks: cfg.Checks}
 	}
+
 	s.handler = cfg.Site.BlockCrossOrigin(http.HandlerFunc(s.serve))
 	s.stopCtx, s.stop = context.WithCancel(context.Background())
 	s.background.Go(s.runChecksWhileLeader)
@@ -155,7 +157,7 @@ func Open(cfg Config) (*Server, error) {
 // ServeHTTP implements http.Handler.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) { s.handler.ServeHTTP(w, r) }
 
-// Serve answers the calls that arrive at a listener, until Close. A port on loopback accepts only the host names of its
+// Serve handles the requests that arrive at a listener, until Close. A port on loopback accepts only the host names of its
 // machine and those in Config.Site. Otherwise a web page could let its own host name point to 127.0.0.1, and register
 // services from the user's browser.
 func (s *Server) Serve(l net.Listener) error {
@@ -179,27 +181,30 @@ func (s *Server) Serve(l net.Listener) error {
 	return httpmem.Serve(port, l, s.memory.Budget)
 }
 
-// Close ends blocking queries as if their time were over, so that their callers go on at another node. Then it waits
-// for calls, and closes the ports and all clients.
+// Close ends blocking queries as if they had timed out, so that their callers continue at another node. Then it waits for
+// requests in flight, and closes the ports and all clients.
 func (s *Server) Close() {
 	s.mu.Lock()
 	s.stop()
-	ports, names := s.httpServers, s.dnsServers
+	httpServers, dnsServers := s.httpServers, s.dnsServers
 	s.mu.Unlock()
-	for _, d := range names {
+
+	for _, d := range dnsServers {
 		d.Close()
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
 	var closing sync.WaitGroup
-	for _, port := range ports {
+	for _, srv := range httpServers {
 		closing.Go(func() {
-			if port.Shutdown(ctx) != nil {
-				_ = port.Close() // calls that did not end in time
+			if srv.Shutdown(ctx) != nil {
+				_ = srv.Close() // calls that did not end in time
 			}
 		})
 	}
 	closing.Wait()
+
 	s.watcherGroups.close()
 	s.background.Wait()
 	s.directories.goroutines.Wait()

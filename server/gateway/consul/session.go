@@ -52,7 +52,9 @@ func decodeSession(kv client.KeyValue) (*storedSession, error) {
 	if err := json.Unmarshal(kv.Value, s); err != nil {
 		return nil, serverError("cannot decode session %q: %v", kv.Key, err)
 	}
-	s.CreateIndex, s.ModifyIndex, s.lease = kv.CreateRevision, kv.ModRevision, kv.Lease
+	s.CreateIndex = kv.CreateRevision
+	s.ModifyIndex = kv.ModRevision
+	s.lease = kv.Lease
 	return s, nil
 }
 
@@ -106,16 +108,17 @@ func (d *lockDelay) UnmarshalJSON(data []byte) error {
 }
 
 func (c *call) createSession() (any, error) {
-	var in sessionRequest
+	var req sessionRequest
 	if c.request.ContentLength != 0 {
-		if err := c.decodeBody(&in); err != nil {
+		if err := c.decodeBody(&req); err != nil {
 			return nil, err
 		}
 	}
-	s, leaseTTL, err := c.newSession(&in)
+	s, leaseTTL, err := c.newSession(&req)
 	if err != nil {
 		return nil, err
 	}
+
 	atOwner := client.ForLock(string(c.keyLayout))
 	lease, err := c.client.Grant(c.ctx, leaseTTL, atOwner)
 	if err == nil && s.LockDelay >= client.MinLeaseTTL {
@@ -124,7 +127,8 @@ func (c *call) createSession() (any, error) {
 	if err == nil {
 		_, err = c.client.Put(c.ctx, c.keyLayout.sessionKey(s.ID), encodeJSON(s), client.WithLease(lease))
 	}
-	if err != nil { // even if the outcome is unknown, because the caller does not learn the session's ID
+	// Revoke the leases even if the outcome is unknown, because the caller does not learn the session's ID.
+	if err != nil {
 		c.revokeLeases(lease, s.Delay)
 		return nil, err
 	}
@@ -144,29 +148,30 @@ func (c *call) revokeLeases(leases ...uint64) {
 }
 
 // newSession returns the session for a request, and the TTL of its lease. The lease lives twice as long as the
-// session's TTL, because Consul's sessions do, and programs rely on it.
-func (c *call) newSession(in *sessionRequest) (*storedSession, time.Duration, error) {
+// session's TTL, because Consul's sessions do, and applications rely on it.
+func (c *call) newSession(req *sessionRequest) (*storedSession, time.Duration, error) {
 	s := &storedSession{session: session{
 		ID:         newUUID(),
-		Name:       in.Name,
-		Node:       in.Node,
+		Name:       req.Name,
+		Node:       req.Node,
 		LockDelay:  defaultLockDelay,
-		Behavior:   in.Behavior,
-		TTL:        in.TTL,
-		NodeChecks: append(append([]string{}, in.Checks...), in.NodeChecks...), // never null in JSON
+		Behavior:   req.Behavior,
+		TTL:        req.TTL,
+		NodeChecks: append(append([]string{}, req.Checks...), req.NodeChecks...), // never null in JSON
 	}}
 	if s.Node == "" {
 		s.Node = c.callerMachine().name
 	}
-	if in.LockDelay.given {
-		s.LockDelay = in.LockDelay.Duration
+	if req.LockDelay.given {
+		s.LockDelay = req.LockDelay.Duration
 	}
-	if in.Checks == nil && in.NodeChecks == nil {
+	if req.Checks == nil && req.NodeChecks == nil {
 		s.NodeChecks = []string{gossipCheckID}
 	}
 	if s.Behavior == "" {
 		s.Behavior = behaviorRelease
 	}
+
 	if s.Behavior != behaviorRelease && s.Behavior != behaviorDelete {
 		return nil, 0, serverError("Invalid Behavior setting '%s'", s.Behavior)
 	}
@@ -175,10 +180,11 @@ func (c *call) newSession(in *sessionRequest) (*storedSession, time.Duration, er
 			return nil, 0, serverError("Missing check '%s' registration: kvd sessions expire only by TTL, and support no check except %s", check, gossipCheckID)
 		}
 	}
-	if len(in.ServiceChecks) > 0 {
+	if len(req.ServiceChecks) > 0 {
 		return nil, 0, serverError("Missing check '%s' registration: kvd sessions expire only by TTL, and do not support service checks",
-			in.ServiceChecks[0].ID)
+			req.ServiceChecks[0].ID)
 	}
+
 	if s.TTL == "" {
 		return s, unlimitedTTL, nil
 	}
@@ -211,6 +217,7 @@ func (c *call) destroySession() (any, error) {
 	// Finish even if the caller disconnects, because a retry may no longer find the session and its leases.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.ctx), callTimeout)
 	defer cancel()
+
 	for _, lease := range []uint64{s.lease, s.Delay} {
 		if lease == 0 {
 			continue
@@ -223,6 +230,7 @@ func (c *call) destroySession() (any, error) {
 				continue
 			}
 		}
+
 		if errors.Is(err, client.ErrUnavailable) {
 			// "No cluster leader" would mean that nothing has changed, but an earlier step may have ended the session.
 			return nil, fmt.Errorf("destroy session: %w: %w", client.ErrOutcomeUnknown, err)
@@ -272,25 +280,26 @@ func (c *call) showSession() (any, error) {
 	return c.readSessions(suffixedKeySpan(c.keyLayout.sessionKey(c.pathSuffix)), "")
 }
 
-// listSessions lists all sessions, or those of the machine in the path.
+// listSessions lists all sessions, or only the sessions of the machine in the path.
 func (c *call) listSessions() (any, error) {
 	return c.readSessions(prefixSpan(c.keyLayout.sessionKey("")), c.pathSuffix)
 }
 
 func (c *call) readSessions(keys span, node string) (any, error) {
-	now, err := c.blockingRead(keys)
+	current, err := c.blockingRead(keys)
 	if err != nil {
 		return nil, err
 	}
-	all := []session{}
-	for _, kv := range now.kvs {
+
+	sessions := []session{}
+	for _, kv := range current.kvs {
 		s, err := decodeSession(kv)
 		if err != nil {
 			return nil, err
 		}
 		if s.lease != 0 && (node == "" || s.Node == node) {
-			all = append(all, s.session)
+			sessions = append(sessions, s.session)
 		}
 	}
-	return all, nil
+	return sessions, nil
 }

@@ -7,9 +7,9 @@ import (
 )
 
 const (
-	// consulVersion is the release of Consul whose API kvd implements. Some programs check it.
+	// consulVersion is the release of Consul whose API kvd implements. Some applications check it.
 	consulVersion = "1.22.0"
-	// serverPort and gossipPort are Consul's ports for traffic between agents. kvd does not open them, but programs
+	// serverPort and gossipPort are Consul's ports for traffic between agents. kvd does not open them, but applications
 	// display them.
 	serverPort = 8300
 	gossipPort = 8301
@@ -17,12 +17,12 @@ const (
 	memberAlive = 1
 )
 
-// serveRoot answers GET /, with which load balancers and new users try a port.
+// serveRoot handles GET /, with which load balancers and new users try a port.
 func (c *call) serveRoot() (any, error) {
 	return nil, &httpError{http.StatusOK, "kvd serves the Consul API under /v1/. The dashboard is on the node's HTTP port."}
 }
 
-// showLeader answers with the address of the node that leads the datacenter's shard, or with "" if there is no leader.
+// showLeader responds with the address of the node that leads the datacenter's shard, or with "" if there is no leader.
 func (c *call) showLeader() (any, error) {
 	leader := c.node.Leader(string(c.keyLayout))
 	for _, n := range c.node.Map().GetNodes() {
@@ -65,9 +65,9 @@ func (c *call) member(m machine) map[string]any {
 
 // listMembers lists the nodes of the cluster.
 func (c *call) listMembers() (any, error) {
-	all := []any{}
+	members := []any{}
 	for _, n := range c.node.Map().GetNodes() {
-		all = append(all, c.member(machineOfNode(n)))
+		members = append(members, c.member(machineOfNode(n)))
 	}
-	return all, nil
+	return members, nil
 }

@@ -41,16 +41,18 @@ func (c *call) streamTree(keysOnly bool, element func(*entry) any) error {
 	if err != nil {
 		return err
 	}
-	// The page may be that of a watcherGroup, whose charge ends before a slow client has read it.
+	// The page may belong to a watcherGroup, whose charge ends before a slow client has read it.
 	if err := c.responseWriter.Response.Set(page.bytes); err != nil {
 		return err
 	}
+
 	c.responseWriter.Header().Set("Content-Type", "application/json")
 	array := gateway.NewJSONArray(c.responseWriter, c.indent(), true)
 	if err := c.sendPages(array, page, element); err != nil {
-		// Do not wrap the cause, because the request must not be repeated.
+		// Do not wrap the cause, because the request must not be retried.
 		return fmt.Errorf("%w: %s", errTruncated, err.Error())
 	}
+
 	listsAllNames := keysOnly && c.pathSuffix == ""
 	if array.IsEmpty() && !listsAllNames {
 		return errOrNotFound(nil)
@@ -71,6 +73,7 @@ func (c *call) sendPages(array *gateway.JSONArray, page snapshot, element func(*
 				return err
 			}
 		}
+
 		if page.rest == nil {
 			return nil
 		}

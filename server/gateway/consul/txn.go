@@ -76,14 +76,15 @@ var errOperationRejected = errors.New("an operation was rejected")
 
 // txn executes PUT /v1/txn.
 func (c *call) txn() (any, error) {
-	var in []txnOperation
-	if err := c.decodeStrictBody(&in); err != nil {
+	var ops []txnOperation
+	if err := c.decodeStrictBody(&ops); err != nil {
 		return nil, err
 	}
-	if len(in) > maxOperations {
-		return nil, &httpError{http.StatusRequestEntityTooLarge, fmt.Sprintf("Transaction contains too many operations (%d > %d)", len(in), maxOperations)}
+
+	if len(ops) > maxOperations {
+		return nil, &httpError{http.StatusRequestEntityTooLarge, fmt.Sprintf("Transaction contains too many operations (%d > %d)", len(ops), maxOperations)}
 	}
-	for _, o := range in {
+	for _, o := range ops {
 		if o.KV == nil {
 			continue
 		}
@@ -94,42 +95,47 @@ func (c *call) txn() (any, error) {
 			return nil, err
 		}
 	}
-	var out any
+
+	var resp any
 	err := c.responseWriter.Collect(c.ctx, func() (err error) {
-		out, err = c.executeTxn(in)
+		resp, err = c.executeTxn(ops)
 		return err
 	})
-	return out, err
+	return resp, err
 }
 
 // executeTxn executes checked operations. If their results do not fit into memory, it fails before it commits.
-func (c *call) executeTxn(in []txnOperation) (any, error) {
-	var refused []rejectedOperation
+func (c *call) executeTxn(ops []txnOperation) (any, error) {
+	var rejected []rejectedOperation
 	results := []*txnResult{}
 	var catalog *catalogTx
-	revision, err := c.transact(in, func(tx rangeTxn) error {
+	revision, err := c.transact(ops, func(tx rangeTxn) error {
 		c.responseWriter.Response.Restart()
-		refused, results, catalog = nil, results[:0], c.catalogIn(tx)
-		for i := range in {
-			shown, err := c.executeTxnOperation(catalog, &in[i])
-			if own := new(httpError); errors.As(err, &own) {
-				refused = append(refused, rejectedOperation{i, own.text})
+		rejected = nil
+		results = results[:0]
+		catalog = c.catalogIn(tx)
+
+		for i := range ops {
+			opResults, err := c.executeTxnOperation(catalog, &ops[i])
+			if httpErr := new(httpError); errors.As(err, &httpErr) {
+				rejected = append(rejected, rejectedOperation{i, httpErr.text})
 			} else if err != nil {
 				return err
 			}
-			results = append(results, shown...)
+			results = append(results, opResults...)
 		}
-		if len(refused) > 0 {
+		if len(rejected) > 0 {
 			return errOperationRejected
 		}
 		return nil
 	})
 	if errors.Is(err, errOperationRejected) {
-		return c.respondWithConflict(refused)
+		return c.respondWithConflict(rejected)
 	}
 	if err != nil {
 		return nil, err
 	}
+
 	for _, r := range results {
 		*r.modified = cmp.Or(*r.modified, revision)
 		*r.created = cmp.Or(*r.created, revision)
@@ -162,30 +168,31 @@ func (c *call) transact(in []txnOperation, execute func(rangeTxn) error) (uint64
 
 var readOnlyVerbs = []string{"get", "get-tree", "get-or-empty", "check-index", "check-session", "check-not-exists"}
 
-// executeTxnOperation executes an operation and returns its results. An httpError refuses the operation; any other
+// executeTxnOperation executes an operation and returns its results. An httpError rejects the operation; any other
 // error ends the transaction.
-func (c *call) executeTxnOperation(catalog *catalogTx, o *txnOperation) (shown []*txnResult, err error) {
-	var of catalogOperation
+func (c *call) executeTxnOperation(catalog *catalogTx, o *txnOperation) (results []*txnResult, err error) {
+	var op catalogOperation
 	switch {
 	case o.KV != nil:
-		entries, why, err := c.executeKV(catalog.tx, &o.KV.kvOperation)
-		if why != "" {
-			err = serverError("%s", why)
+		entries, rejection, err := c.executeKV(catalog.tx, &o.KV.kvOperation)
+		if rejection != "" {
+			err = serverError("%s", rejection)
 		}
 		for _, e := range entries {
-			shown = append(shown, &txnResult{KV: e, created: &e.CreateIndex, modified: &e.ModifyIndex})
+			results = append(results, &txnResult{KV: e, created: &e.CreateIndex, modified: &e.ModifyIndex})
 		}
-		return shown, err
+		return results, err
 	case o.Node != nil:
-		of = &nodeOperation{o.Node.Verb, o.Node.Node.catalogNode}
+		op = &nodeOperation{o.Node.Verb, o.Node.Node.catalogNode}
 	case o.Service != nil:
-		of = &serviceOperation{o.Service.Verb, o.Service.Node, o.Service.Service.serviceDefinition}
+		op = &serviceOperation{o.Service.Verb, o.Service.Node, o.Service.Service.serviceDefinition}
 	case o.Check != nil:
-		of = &checkOperation{o.Check.Verb, o.Check.Check.check}
+		op = &checkOperation{o.Check.Verb, o.Check.Check.check}
 	default:
 		return nil, serverError("unknown operation type")
 	}
-	r, err := catalog.executeOperation(of)
+
+	r, err := catalog.executeOperation(op)
 	if r == nil || err != nil {
 		return nil, err
 	}
@@ -194,20 +201,21 @@ func (c *call) executeTxnOperation(catalog *catalogTx, o *txnOperation) (shown [
 
 // executeKV executes an operation on keys and returns the entries to show. Like Consul, it leaves out their values
 // unless the operation is a read.
-func (c *call) executeKV(tx rangeTxn, o *kvOperation) (shown []*entry, refused string, err error) {
+func (c *call) executeKV(tx rangeTxn, o *kvOperation) (results []*entry, rejection string, err error) {
 	switch o.Verb {
 	case "get-tree":
-		shown, err = c.readTreeIn(tx, o.Key)
-		return shown, "", err
+		results, err = c.readTreeIn(tx, o.Key)
+		return results, "", err
 	case "delete-tree":
-		all, err := c.readTreeIn(tx, o.Key)
-		for _, e := range all {
+		entries, err := c.readTreeIn(tx, o.Key)
+		for _, e := range entries {
 			if err == nil {
 				_, _, err = c.executeKV(tx, &kvOperation{Verb: "delete", Key: e.Key})
 			}
 		}
 		return nil, "", err
 	}
+
 	if err := checkKey(o.Key); err != nil {
 		return nil, "", err
 	}
@@ -215,9 +223,10 @@ func (c *call) executeKV(tx rangeTxn, o *kvOperation) (shown []*entry, refused s
 	if err != nil {
 		return nil, "", err
 	}
-	e, refused, err := c.newTxnKey(tx, o.Key, kvs).execute(o)
-	if e == nil || refused != "" || err != nil {
-		return nil, refused, err
+
+	e, rejection, err := c.newTxnKey(tx, o.Key, kvs).execute(o)
+	if e == nil || rejection != "" || err != nil {
+		return nil, rejection, err
 	}
 	if o.Verb != "get" && o.Verb != "get-or-empty" {
 		e.Value = nil

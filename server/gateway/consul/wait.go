@@ -21,7 +21,7 @@ const (
 type snapshot struct {
 	kvs        []client.KeyValue
 	bytes      int            // the memory that kvs are charged with
-	rest       *span          // of a paged span; nil: this is the last page
+	rest       *span          // remainder of a paged span; nil if this is the last page
 	revision   uint64         // 0: nothing was read
 	readNumber uint64         // counts the reads of a watcherGroup; 0: the call itself has read
 	responses  *responseCache // nil: the snapshot is not shared
@@ -36,7 +36,7 @@ func (c *call) readKeys(keys span) (snapshot, error) {
 }
 
 // readKeys reads a span, and calls charge with the memory for each key.
-func readKeys(ctx context.Context, from *client.Client, keys span, charge func(bytes int) error) (snapshot, error) {
+func readKeys(ctx context.Context, kvc *client.Client, keys span, charge func(bytes int) error) (snapshot, error) {
 	var out snapshot
 	for _, part := range keys.split() {
 		var info client.RangeInfo
@@ -44,7 +44,8 @@ func readKeys(ctx context.Context, from *client.Client, keys span, charge func(b
 		if keys.keysOnly {
 			opts = append(opts, client.KeysOnly())
 		}
-		for kv, err := range from.Range(ctx, opts...) {
+
+		for kv, err := range kvc.Range(ctx, opts...) {
 			if err != nil {
 				return snapshot{}, err
 			}
@@ -54,6 +55,7 @@ func readKeys(ctx context.Context, from *client.Client, keys span, charge func(b
 				out.rest.from = strings.Clone(kv.Key)
 				break
 			}
+
 			bytes := keyCopies * gateway.SizeOf(&kv)
 			if err := charge(bytes); err != nil {
 				return snapshot{}, err
@@ -61,6 +63,7 @@ func readKeys(ctx context.Context, from *client.Client, keys span, charge func(b
 			out.bytes += bytes
 			out.kvs = append(out.kvs, kv)
 		}
+
 		if out.rest != nil {
 			out.rest.revision = info.Revision
 		}
@@ -74,33 +77,35 @@ func readKeys(ctx context.Context, from *client.Client, keys span, charge func(b
 // blockingRead reads the keys of a span, and sets the index of the response. With ?index= it first waits until a key in
 // the span has changed, or until the call's wait is over.
 func (c *call) blockingRead(keys span) (snapshot, error) {
-	var now snapshot
+	var snap snapshot
 	var err error
 	changed := true
 	if c.hasUnknownIndex() {
-		at, err := clusterRevision(c.ctx, c.client, keys)
+		clusterRev, err := clusterRevision(c.ctx, c.client, keys)
 		if err != nil {
 			return snapshot{}, err
 		}
-		c.replaceUnknownIndex(at, at)
+		c.replaceUnknownIndex(clusterRev, clusterRev)
 	}
+
 	if c.waitIndex > 0 {
-		now, changed, err = c.waitForChange(keys, c.waitIndex-c.maxIndexRounding)
+		snap, changed, err = c.waitForChange(keys, c.waitIndex-c.maxIndexRounding)
 		if errors.Is(err, errHistoryUnavailable) {
 			changed, err = true, nil
 		}
 	}
-	if err == nil && now.revision == 0 {
-		now, err = c.readKeys(keys)
+	if err == nil && snap.revision == 0 {
+		snap, err = c.readKeys(keys)
 	}
 	if err != nil {
 		return snapshot{}, err
 	}
+
 	if !changed { // keep the old index, so that the next call notices all changes since
-		now.revision = c.waitIndex
+		snap.revision = c.waitIndex
 	}
-	c.setIndex(now.revision)
-	return now, nil
+	c.setIndex(snap.revision)
+	return snap, nil
 }
 
 // errHistoryUnavailable shows that kvd cannot tell whether the keys have changed since a revision: it is older than the
@@ -116,20 +121,22 @@ const (
 	waitSawChange
 )
 
-// waitForChange waits until a key in a span has changed after a revision, or until the call's wait is over. now has the
+// waitForChange waits until a key in a span has changed after a revision, or until the call's wait times out. snap has the
 // keys after the change. If its revision is 0, the caller has to read them.
-func (c *call) waitForChange(keys span, since uint64) (now snapshot, changed bool, err error) {
+func (c *call) waitForChange(keys span, since uint64) (snap snapshot, changed bool, err error) {
 	if c.replaysWait {
 		c.replaysWait = false
 		return snapshot{}, c.lastWait == waitSawChange, c.recheckLogin()
 	}
+
 	state := c.memory.Watches.For(c.responseWriter.Host)
 	if err := state.Resize(c.ctx, blockingQueryBytes); err != nil {
 		return snapshot{}, false, err
 	}
 	defer state.Release()
+
 	c.responseWriter.Release()
-	changed, now, err = c.waitInGroup(keys, since)
+	changed, snap, err = c.waitInGroup(keys, since)
 	c.lastWait = waitTimedOut
 	if changed || errors.Is(err, errHistoryUnavailable) {
 		c.lastWait = waitSawChange
@@ -137,32 +144,35 @@ func (c *call) waitForChange(keys span, since uint64) (now snapshot, changed boo
 	if err != nil {
 		return snapshot{}, false, err
 	}
+
 	if err := c.responseWriter.AcquireSlot(c.ctx); err != nil {
 		return snapshot{}, false, err
 	}
-	return now, changed, c.recheckLogin()
+	return snap, changed, c.recheckLogin()
 }
 
-func (c *call) waitInGroup(keys span, since uint64) (changed bool, now snapshot, err error) {
+func (c *call) waitInGroup(keys span, since uint64) (changed bool, snap snapshot, err error) {
 	g, leave := c.watcherGroups.join(c, keys, since)
 	defer leave()
-	over := time.NewTimer(c.waitTimeout)
-	defer over.Stop()
+	timeout := time.NewTimer(c.waitTimeout)
+	defer timeout.Stop()
+
 	for before := g.readsStarted(); ; {
-		last, now, next, err := g.state()
+		last, snap, next, err := g.state()
 		switch {
 		case errors.Is(err, client.ErrCompacted), errors.Is(err, client.ErrRevisionAhead), errors.Is(err, client.ErrSlowWatch):
 			return false, snapshot{}, errHistoryUnavailable
 		case err != nil:
 			return false, snapshot{}, err
-		case last > since && now.readNumber > before:
-			return true, now, nil
+		case last > since && snap.readNumber > before:
+			return true, snap, nil
 		case last > since: // the snapshot may be older than this call
 			g.requestRead()
 		}
+
 		select {
 		case <-next:
-		case <-over.C:
+		case <-timeout.C:
 			return false, snapshot{}, nil
 		case <-c.stopCtx.Done():
 			return false, snapshot{}, nil

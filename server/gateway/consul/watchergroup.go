@@ -13,7 +13,7 @@ const (
 	// idleGroupTimeout is how long a group without callers goes on. Most callers send their next query as soon as they
 	// have a response.
 	idleGroupTimeout = time.Minute
-	// If there are maxGroups groups or more, those without callers end at once.
+	// If there are maxGroups groups or more, those without callers stop immediately.
 	maxGroups = 1024
 	// groupBytes is the cost of a group without its snapshot: its goroutines and watches.
 	groupBytes = 24 << 10
@@ -58,16 +58,18 @@ type watcherGroup struct {
 func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup, leave func()) {
 	gs.mu.Lock()
 	defer gs.mu.Unlock()
-	of := groupKey{c.client, keys}
-	g = gs.groups[of]
+
+	key := groupKey{c.client, keys}
+	g = gs.groups[key]
 	if g == nil || since < g.since {
 		if g != nil && len(g.waiting) == 0 {
 			g.cancel() // no caller is left that would end it
 		}
-		g = gs.start(c, of, since)
+		g = gs.start(c, key, since)
 	}
 	g.waiting[c] = since
 	g.idleTimer.Stop()
+
 	return g, func() {
 		gs.mu.Lock()
 		defer gs.mu.Unlock()
@@ -76,7 +78,7 @@ func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup
 			return
 		}
 		g.dropSnapshot()
-		if gs.groups[of] != g || len(gs.groups) > maxGroups {
+		if gs.groups[key] != g || len(gs.groups) > maxGroups {
 			g.cancel()
 			return
 		}
@@ -85,10 +87,10 @@ func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup
 }
 
 // start starts a new group. mu is held.
-func (gs *watcherGroups) start(c *call, of groupKey, since uint64) *watcherGroup {
+func (gs *watcherGroups) start(c *call, key groupKey, since uint64) *watcherGroup {
 	ctx, cancel := context.WithCancel(context.Background())
 	g := &watcherGroup{
-		groupKey:      of,
+		groupKey:      key,
 		since:         since,
 		cancel:        cancel,
 		caches:        c.memory.Caches,
@@ -103,13 +105,15 @@ func (gs *watcherGroups) start(c *call, of groupKey, since uint64) *watcherGroup
 			cancel()
 		}
 	})
+
 	if gs.groups == nil {
 		gs.groups = make(map[groupKey]*watcherGroup)
 	}
-	gs.groups[of] = g
+	gs.groups[key] = g
 	if gs.closed {
 		cancel()
 	}
+
 	// The query is admitted already. This charge limits the next ones.
 	state := c.memory.Watches.For(c.responseWriter.Host)
 	state.ForceResize(groupBytes)
@@ -117,11 +121,12 @@ func (gs *watcherGroups) start(c *call, of groupKey, since uint64) *watcherGroup
 		defer state.Release()
 		defer cancel()
 		err := g.run(ctx, gs)
+
 		gs.mu.Lock()
 		defer gs.mu.Unlock()
 		g.idleTimer.Stop()
-		if gs.groups[of] == g {
-			delete(gs.groups, of)
+		if gs.groups[key] == g {
+			delete(gs.groups, key)
 		}
 		g.publish(snapshot{}, memory.Reservation{}, err)
 	})
@@ -179,19 +184,21 @@ func (g *watcherGroup) readLoop(ctx context.Context, gs *watcherGroups) {
 		case <-ctx.Done():
 			return
 		}
+
 		g.mu.Lock()
 		g.readCount++
 		last, read := g.lastChangeRevision, g.readCount
 		g.mu.Unlock()
+
 		if gs.hasWaiter(g, last) {
 			reservation := g.caches.For("")
-			now, err := readKeys(ctx, g.client, g.keys, func(bytes int) error { return reservation.Resize(ctx, reservation.Bytes()+bytes) })
+			snap, err := readKeys(ctx, g.client, g.keys, func(bytes int) error { return reservation.Resize(ctx, reservation.Bytes()+bytes) })
 			if err != nil {
 				// Each query reads for itself, and returns its own error.
 				reservation.Release()
 			}
-			now.readNumber, now.responses = read, &responseCache{responses: make(map[string]func() jsonBody)}
-			g.publish(now, reservation, nil)
+			snap.readNumber, snap.responses = read, &responseCache{responses: make(map[string]func() jsonBody)}
+			g.publish(snap, reservation, nil)
 		}
 	}
 }
@@ -204,11 +211,11 @@ func (g *watcherGroup) readsStarted() uint64 {
 }
 
 // hasWaiter reports whether a call in the group waits for a change at a revision.
-func (gs *watcherGroups) hasWaiter(g *watcherGroup, at uint64) bool {
+func (gs *watcherGroups) hasWaiter(g *watcherGroup, revision uint64) bool {
 	gs.mu.Lock()
 	defer gs.mu.Unlock()
 	for _, since := range g.waiting {
-		if since < at {
+		if since < revision {
 			return true
 		}
 	}
@@ -216,11 +223,13 @@ func (gs *watcherGroups) hasWaiter(g *watcherGroup, at uint64) bool {
 }
 
 // publish wakes the waiting calls, with a new snapshot or an error. It takes over the reservation.
-func (g *watcherGroup) publish(now snapshot, reservation memory.Reservation, err error) {
+func (g *watcherGroup) publish(snap snapshot, reservation memory.Reservation, err error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.latestMemory.Release()
-	g.latest, g.latestMemory, g.err = now, reservation, err
+	g.latest = snap
+	g.latestMemory = reservation
+	g.err = err
 	close(g.updated)
 	g.updated = make(chan struct{})
 }

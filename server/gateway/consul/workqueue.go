@@ -33,10 +33,12 @@ func (k *checkRunner) startJobs(q *workQueue) {
 		if c.queue != nil { // another job for the check has started since the tick
 			continue
 		}
+
 		q.freeWorkers--
 		c.queue, c.started = q, time.Now()
 		k.jobs.Go(func() {
 			t.run()
+
 			k.mu.Lock()
 			defer k.mu.Unlock()
 			queue := c.queue // moveToSlowCalls may have changed it
@@ -47,8 +49,8 @@ func (k *checkRunner) startJobs(q *workQueue) {
 	}
 }
 
-// moveToSlowCalls moves a running call that takes long to slowCalls, also if that exceeds their limit. It frees a place
-// for fast calls at once. mu is held.
+// moveToSlowCalls moves a long-running call to slowCalls, even if that exceeds their limit. This immediately frees a slot
+// for fast calls. mu is held.
 func (k *checkRunner) moveToSlowCalls(c *checkState, now time.Time) {
 	if c.queue == &k.fastCalls && now.Sub(c.started) >= slowCallTime && k.slowCalls.freeWorkers > -maxFastCalls {
 		c.queue = &k.slowCalls

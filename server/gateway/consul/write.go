@@ -26,6 +26,7 @@ func (c *call) putKey() (any, error) {
 	if err := checkKey(c.pathSuffix); err != nil {
 		return nil, err
 	}
+
 	o := kvOperation{Verb: "set", Key: c.pathSuffix}
 	verbs := 0
 	for _, p := range []struct{ name, verb string }{{"cas", "cas"}, {"acquire", "lock"}, {"release", "unlock"}} {
@@ -37,6 +38,7 @@ func (c *call) putKey() (any, error) {
 	if verbs > 1 {
 		return nil, badRequest("Conflicting flags: %s", c.params.Encode())
 	}
+
 	var err error
 	o.Flags, err = c.uintParam("flags")
 	if err != nil {
@@ -51,6 +53,7 @@ func (c *call) putKey() (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if o.Verb == "set" {
 		return true, c.set(&o)
 	}
@@ -58,7 +61,7 @@ func (c *call) putKey() (any, error) {
 }
 
 // checkKey returns an error for names that cannot be keys. It accepts more than Consul's current release does, because
-// programs have such keys.
+// applications have such keys.
 func checkKey(name string) error {
 	switch {
 	case name == "":
@@ -82,7 +85,7 @@ func (c *call) deleteKeys() (any, error) {
 	if c.params.Has("recurse") && c.params.Has("cas") {
 		return nil, badRequest("Conflicting flags: %s", c.params.Encode())
 	}
-	// A program that joins "/v1/kv/" and "/FOLDER" sends this path if FOLDER is empty by mistake. Consul redirects it,
+	// An application that joins "/v1/kv/" and "/FOLDER" sends this path if FOLDER is empty by mistake. Consul redirects it,
 	// clients do not follow, and so nothing is deleted there either.
 	if c.params.Has("recurse") && c.pathSuffix == "" && strings.TrimLeft(c.request.URL.Path, "/") != "v1/kv/" {
 		return nil, badRequest("This would delete all keys. To do so, use the path /v1/kv/")
@@ -90,6 +93,7 @@ func (c *call) deleteKeys() (any, error) {
 	if c.params.Has("recurse") && !strings.Contains(c.pathSuffix, "\x00") {
 		return true, c.deletePrefix(c.pathSuffix)
 	}
+
 	if err := checkKey(c.pathSuffix); err != nil {
 		return nil, err
 	}
@@ -113,6 +117,7 @@ func (c *call) deletePrefix(name string) error {
 		if err != nil {
 			return err
 		}
+
 		t := client.Txn{If: held}
 		for _, part := range parts {
 			t.Then = append(t.Then, client.OpDeleteRange(client.From(part.from), client.To(part.to)))
@@ -127,6 +132,7 @@ func (c *call) deletePrefix(name string) error {
 				return err
 			}
 		}
+
 		for _, part := range parts {
 			if _, err := c.client.DeleteRange(c.ctx, part.from, part.to); err != nil {
 				return err
@@ -139,10 +145,10 @@ func (c *call) deletePrefix(name string) error {
 // spansWithoutLockDelays returns the parts of a tree between the lock delays of lost locks. held are the conditions that
 // the other locks still have their holders. Otherwise their lock delays have begun.
 func (c *call) spansWithoutLockDelays(tree span) (parts []span, held []client.Compare, err error) {
-	whole, holder := tree, ""
+	fullTree, holder := tree, ""
 	for kv, err := range c.client.Range(c.ctx, client.From(tree.from), client.To(tree.to), client.KeysOnly()) {
 		if errors.Is(err, client.ErrDenied) { // the caller may delete the keys, but not read them
-			return []span{whole}, nil, nil
+			return []span{fullTree}, nil, nil
 		}
 		if err != nil {
 			return nil, nil, err
@@ -168,23 +174,24 @@ func (c *call) spansWithoutLockDelays(tree span) (parts []span, held []client.Co
 func (c *call) executeSingle(o *kvOperation) (any, error) {
 	keys := suffixedKeySpan(c.keyLayout.kvKey(o.Key))
 	from, to := client.From(keys.from), client.To(keys.to)
-	now, err := c.readKeys(keys)
+	snap, err := c.readKeys(keys)
 	for err == nil {
-		tx := &optimisticTxn{call: c, If: []client.Compare{client.IfNoneNewer(now.revision, from, to).Exactly(uint64(len(now.kvs)))}}
-		_, refused, failure := c.newTxnKey(tx, o.Key, now.kvs).execute(o)
-		if failure != nil || refused != "" || len(tx.Then) == 0 {
-			return refused == "", failure
+		tx := &optimisticTxn{call: c, If: []client.Compare{client.IfNoneNewer(snap.revision, from, to).Exactly(uint64(len(snap.kvs)))}}
+		_, rejection, opErr := c.newTxnKey(tx, o.Key, snap.kvs).execute(o)
+		if opErr != nil || rejection != "" || len(tx.Then) == 0 {
+			return rejection == "", opErr
 		}
-		res, failure := c.client.Txn(c.ctx, client.Txn{If: tx.If, Then: tx.Then, Else: []client.Op{client.OpRange(from, to)}})
+
+		res, opErr := c.client.Txn(c.ctx, client.Txn{If: tx.If, Then: tx.Then, Else: []client.Op{client.OpRange(from, to)}})
 		switch {
-		case errors.Is(failure, client.ErrLeaseNotFound): // the session ended after it was read
-			now, err = c.readKeys(keys)
-		case failure != nil || res.Succeeded:
-			return true, failure
+		case errors.Is(opErr, client.ErrLeaseNotFound): // the session ended after it was read
+			snap, err = c.readKeys(keys)
+		case opErr != nil || res.Succeeded:
+			return true, opErr
 		case res.Results[0].More || res.Results[0].Err != nil:
-			now, err = c.readKeys(keys)
+			snap, err = c.readKeys(keys)
 		default:
-			now = snapshot{kvs: res.Results[0].KVs, revision: res.Revision}
+			snap = snapshot{kvs: res.Results[0].KVs, revision: res.Revision}
 		}
 	}
 	return nil, err
@@ -229,7 +236,7 @@ type txnKey struct {
 	tx             kvTxn
 	name           string
 	entry          *entry // nil: the key does not exist
-	lease          uint64 // of the holder's session, if its end deletes the key
+	lease          uint64 // lease of the holder's session, if the key is deleted when the session ends
 	delayedSession string // the session that lost the lock; until the lock delay is over, no other one gets it
 }
 
@@ -247,29 +254,33 @@ func (c *call) newTxnKey(tx kvTxn, name string, kvs []client.KeyValue) *txnKey {
 			}
 		}
 	}
-	if all := decodeEntries(c.keyLayout.kvKey(""), kvs); len(all) > 0 {
-		k.entry = all[0]
+	if entries := decodeEntries(c.keyLayout.kvKey(""), kvs); len(entries) > 0 {
+		k.entry = entries[0]
 	}
 	return k
 }
 
-// execute executes an operation. It returns the entry to show. If refused is not empty, it explains why the operation's
-// condition does not hold, and nothing was written.
-func (k *txnKey) execute(o *kvOperation) (shown *entry, refused string, err error) {
+// execute executes an operation. It returns the entry for the response. If rejection is not empty, it explains why the
+// operation's condition does not hold, and nothing was written.
+func (k *txnKey) execute(o *kvOperation) (result *entry, rejection string, err error) {
 	old := entry{Key: o.Key}
 	if k.entry != nil {
 		old = *k.entry
 	}
+
 	switch o.Verb {
 	case "set":
-		shown, err = k.put(o, old)
+		result, err = k.put(o, old)
+
 	case "cas":
 		if !matchesIndex(o.Index, k.entry != nil, old.ModifyIndex) {
 			return nil, fmt.Sprintf("failed to set key %q, index is stale", o.Key), nil
 		}
-		shown, err = k.put(o, old)
+		result, err = k.put(o, old)
+
 	case "lock":
 		return k.lock(o, old)
+
 	case "unlock":
 		if o.Session == "" {
 			return nil, "", serverError("missing session")
@@ -280,19 +291,22 @@ func (k *txnKey) execute(o *kvOperation) (shown *entry, refused string, err erro
 		old.Session, k.lease = "", 0
 		err = k.deleteWithSuffixes(lockHolderSuffix, lockDelaySuffix)
 		if err == nil {
-			shown, err = k.put(o, old)
+			result, err = k.put(o, old)
 		}
+
 	case "delete-cas":
 		if k.entry != nil && !matchesIndex(o.Index, true, old.ModifyIndex) {
 			return nil, fmt.Sprintf("failed to delete key %q, index is stale", o.Key), nil
 		}
 		err = k.delete()
+
 	case "delete":
 		err = k.delete()
+
 	default:
 		return k.executeReadOnly(o, old)
 	}
-	return shown, "", err
+	return result, "", err
 }
 
 // matchesIndex reports whether an object has the index in a request, where 0 means that it must not exist. An object that
@@ -305,36 +319,36 @@ func matchesIndex(want uint64, exists bool, modifyIndex uint64) bool {
 }
 
 // executeReadOnly executes the operations that write nothing.
-func (k *txnKey) executeReadOnly(o *kvOperation, old entry) (shown *entry, refused string, err error) {
+func (k *txnKey) executeReadOnly(o *kvOperation, old entry) (result *entry, rejection string, err error) {
 	missing := k.entry == nil
 	switch o.Verb {
 	case "get":
 		if missing {
-			refused = fmt.Sprintf("key %q doesn't exist", o.Key)
+			rejection = fmt.Sprintf("key %q doesn't exist", o.Key)
 		}
 	case "get-or-empty":
 	case "check-not-exists":
 		if missing {
 			return nil, "", nil
 		}
-		refused = fmt.Sprintf("key %q exists", o.Key)
+		rejection = fmt.Sprintf("key %q exists", o.Key)
 	case "check-index":
 		if missing || !matchesIndex(o.Index, true, old.ModifyIndex) {
-			refused = fmt.Sprintf("failed index check for key %q, current modify index %d != %d", o.Key, old.ModifyIndex, o.Index)
+			rejection = fmt.Sprintf("failed index check for key %q, current modify index %d != %d", o.Key, old.ModifyIndex, o.Index)
 		}
 	case "check-session":
 		if missing || old.Session != o.Session {
-			refused = fmt.Sprintf("failed session check for key %q, current session %q != %q", o.Key, old.Session, o.Session)
+			rejection = fmt.Sprintf("failed session check for key %q, current session %q != %q", o.Key, old.Session, o.Session)
 		}
 	default:
-		refused = fmt.Sprintf("unknown KV verb %.100q", o.Verb)
+		rejection = fmt.Sprintf("unknown KV verb %.100q", o.Verb)
 	}
-	return &old, refused, nil
+	return &old, rejection, nil
 }
 
 // lock makes a session the key's holder, unless another one holds the key, or has lost it and its lock delay is not
 // over.
-func (k *txnKey) lock(o *kvOperation, old entry) (shown *entry, refused string, err error) {
+func (k *txnKey) lock(o *kvOperation, old entry) (result *entry, rejection string, err error) {
 	if o.Session == "" {
 		return nil, "", serverError("missing session")
 	}
@@ -345,28 +359,31 @@ func (k *txnKey) lock(o *kvOperation, old entry) (shown *entry, refused string, 
 	if s == nil {
 		return nil, "", serverError("invalid session %q", o.Session)
 	}
+
 	if old.Session == o.Session { // the session holds the key already
-		shown, err = k.put(o, old)
-		return shown, "", err
+		result, err = k.put(o, old)
+		return result, "", err
 	}
 	if old.Session != "" || (k.delayedSession != "" && k.delayedSession != o.Session) {
 		return nil, fmt.Sprintf("failed to lock key %q, lock is already held", o.Key), nil
 	}
+
 	old.Session = o.Session
 	old.LockIndex++
 	k.lease = 0
 	if s.Behavior == behaviorDelete {
 		k.lease = s.lease
 	}
+
 	key := k.keyLayout.kvKey(k.name)
 	err = k.tx.Put(key+lockHolderSuffix, []byte(o.Session), client.WithLease(s.lease))
 	if err == nil && s.Delay != 0 {
 		err = k.tx.Put(key+lockDelaySuffix, []byte(o.Session), client.WithLease(s.Delay))
 	}
 	if err == nil {
-		shown, err = k.put(o, old)
+		result, err = k.put(o, old)
 	}
-	return shown, "", err
+	return result, "", err
 }
 
 // put writes the value with its flags and the lock that old describes. A plain put does not change the holder.
@@ -379,12 +396,15 @@ func (k *txnKey) put(o *kvOperation, old entry) (*entry, error) {
 	if err := k.tx.Put(key, o.Value, opts...); err != nil {
 		return nil, err
 	}
-	old.Value, old.Flags, old.ModifyIndex = o.Value, o.Flags, 0 // the revision is known after the commit
-	x := keyMeta{Flags: o.Flags, LockIndex: old.LockIndex, Session: old.Session}
-	if x == (keyMeta{}) {
+
+	old.Value = o.Value
+	old.Flags = o.Flags
+	old.ModifyIndex = 0 // the revision is known after the commit
+	meta := keyMeta{Flags: o.Flags, LockIndex: old.LockIndex, Session: old.Session}
+	if meta == (keyMeta{}) {
 		return &old, k.deleteWithSuffixes(metadataSuffix)
 	}
-	return &old, k.tx.Put(key+metadataSuffix, encodeJSON(x), opts...)
+	return &old, k.tx.Put(key+metadataSuffix, encodeJSON(meta), opts...)
 }
 
 // delete deletes the key and its lock. If the lock was lost, its lock delay goes on.
@@ -408,7 +428,7 @@ func (k *txnKey) deleteWithSuffixes(suffixes ...string) error {
 	return nil
 }
 
-// respondWithConflict answers a transaction that was not executed, with the operations whose conditions do not hold.
+// respondWithConflict responds to a transaction that was not executed, with the operations whose conditions do not hold.
 func (c *call) respondWithConflict(errs []rejectedOperation) (any, error) {
 	return nil, c.respond(http.StatusConflict, map[string]any{"Results": nil, "Errors": errs})
 }
@@ -420,9 +440,9 @@ var keyRE = regexp.MustCompile(`^\{consul/[^}]*\}k[^\x00]+$`)
 func HasFlags(key string) bool { return keyRE.MatchString(key) }
 
 // SetWithFlags puts a key of Consul's API like PUT /v1/kv: it stores the flags, and does not change the lock.
-func SetWithFlags(ctx context.Context, by *client.Client, key string, value []byte, flags uint64) error {
+func SetWithFlags(ctx context.Context, kvc *client.Client, key string, value []byte, flags uint64) error {
 	end := strings.IndexByte(key, '}') + 1
-	c := &call{Server: &Server{keyLayout: layout(key[:end])}, ctx: ctx, client: by}
+	c := &call{Server: &Server{keyLayout: layout(key[:end])}, ctx: ctx, client: kvc}
 	return c.set(&kvOperation{Verb: "set", Key: key[end+1:], Value: value, Flags: flags})
 }
 

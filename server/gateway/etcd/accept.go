@@ -29,7 +29,7 @@ type grpcPort struct {
 	mu     sync.Mutex // guards the fields below
 	closed bool
 	server *grpc.Server // nil until a client connects
-	conns  *connQueue   // of server
+	conns  *connQueue   // the listener that server accepts from
 }
 
 // acceptLoop passes connections to the HTTP and gRPC servers until the listener is closed. gRPC clients balance over all

@@ -22,7 +22,7 @@ var (
 	errManagedByKvctl = status.Error(codes.Unimplemented, "kvd: users, roles and tokens are managed with 'kvctl user', 'kvctl role' and 'kvctl auth'")
 )
 
-// unknownMethod answers calls of unsupported methods, most of which manage users.
+// unknownMethod handles requests for unsupported methods, most of which manage users.
 func unknownMethod(_ any, stream grpc.ServerStream) error {
 	method, _ := grpc.MethodFromServerStream(stream)
 	if strings.HasPrefix(method, "/etcdserverpb.Auth/") {
@@ -42,34 +42,38 @@ func (s *authServer) AuthStatus(context.Context, *etcdpb.AuthStatusRequest) (*et
 }
 
 // Authenticate accepts a user's token as the password, and returns it as etcd's token, which the client sends with each
-// call. If rights are only observed, a wrong password returns errAuthOff, after which clients continue without a login.
+// request. If permissions are only observed, a wrong password returns errAuthOff, after which clients continue
+// unauthenticated.
 func (s *authServer) Authenticate(ctx context.Context, req *etcdpb.AuthenticateRequest) (*etcdpb.AuthenticateResponse, error) {
-	refused := errAuthFailed
+	rejection := errAuthFailed
 	switch s.authMode() {
 	case kvdpb.AccessState_RIGHTS_OFF:
 		return nil, errAuthOff
 	case kvdpb.AccessState_RIGHTS_OBSERVE:
-		refused = errAuthOff
+		rejection = errAuthOff
 	}
+
 	if req.Name == "" {
 		return nil, errUserEmpty
 	}
 	if req.Password == "" {
-		return nil, refused
+		return nil, rejection
 	}
+
 	login, err := s.loginWithToken(ctx, req.Password)
 	if err != nil {
-		return nil, refused
+		return nil, rejection
 	}
-	c, done, err := s.clients.Acquire(login)
+	c, release, err := s.clients.Acquire(login)
 	if err != nil {
-		return nil, refused
+		return nil, rejection
 	}
-	who, err := c.Admin().WhoAmI(ctx)
-	done(errors.Is(err, client.ErrUnauthenticated))
+
+	caller, err := c.Admin().WhoAmI(ctx)
+	release(errors.Is(err, client.ErrUnauthenticated))
 	switch {
-	case errors.Is(err, client.ErrUnauthenticated) || (err == nil && who.User != req.Name):
-		return nil, refused
+	case errors.Is(err, client.ErrUnauthenticated) || (err == nil && caller.User != req.Name):
+		return nil, rejection
 	case err != nil:
 		return nil, toEtcdError(err)
 	}

@@ -25,7 +25,7 @@ type candidate struct {
 	key            string // as stored
 	lease          int64
 	createRevision uint64
-	writeRevision  uint64 // of the write by createCandidate
+	writeRevision  uint64 // revision of createCandidate's write
 }
 
 // selectCandidates returns the option that selects the candidates for a name.
@@ -37,16 +37,17 @@ func (s Keyspace) selectCandidates(name []byte) client.SelectOption {
 // value. It writes the key even if the value stays the same: see leave.
 func (s *Server) createCandidate(ctx context.Context, c *client.Client, name []byte, lease int64, value []byte) (candidate, error) {
 	if lease == 0 {
-		own, err := c.Grant(ctx, defaultLeaseTTL, client.ForLock(s.keyspace.tag))
+		granted, err := c.Grant(ctx, defaultLeaseTTL, client.ForLock(s.keyspace.tag))
 		if err != nil {
 			return candidate{}, toEtcdError(err)
 		}
-		lease = int64(own)
+		lease = int64(granted)
 	}
 	stored, err := s.storedLeaseID(ctx, c, lease)
 	if err != nil {
 		return candidate{}, err
 	}
+
 	key := fmt.Sprintf("%s/%x", s.keyspace.storedKey(name), lease)
 	res, err := c.Txn(ctx, client.Txn{
 		If:   []client.Compare{client.IfMissing(key)},
@@ -57,39 +58,41 @@ func (s *Server) createCandidate(ctx context.Context, c *client.Client, name []b
 		s.leaveUnknown(ctx, c, name, key, err)
 		return candidate{}, toEtcdError(err)
 	}
-	me := candidate{key: key, lease: lease, createRevision: res.Revision, writeRevision: res.Revision}
+
+	self := candidate{key: key, lease: lease, createRevision: res.Revision, writeRevision: res.Revision}
 	if !res.Succeeded {
 		prev := res.Results[0].KV
 		if prev == nil { // compacted since the transaction
 			return candidate{}, errTimeout
 		}
-		me.createRevision = prev.CreateRevision
+		self.createRevision = prev.CreateRevision
 	}
-	return me, nil
+	return self, nil
 }
 
 // waitForTurn waits until the candidate has the lock or leads. It reports whether the candidate still exists, and at
 // which revision. After an error it deletes the candidate, unless another call may need it: see leave.
-func (s *Server) waitForTurn(ctx context.Context, c *client.Client, name []byte, me candidate) (there bool, at uint64, err error) {
+func (s *Server) waitForTurn(ctx context.Context, c *client.Client, name []byte, self candidate) (exists bool, revision uint64, err error) {
 	for waiting := true; waiting && err == nil; {
-		waiting, err = s.waitForPredecessor(ctx, c, name, me)
+		waiting, err = s.waitForPredecessor(ctx, c, name, self)
 	}
 	if err == nil {
 		err = recheckLogin(ctx)
 	}
-	var mine client.GetResult
+
+	var res client.GetResult
 	if err == nil {
-		mine, err = c.GetWithInfo(ctx, me.key, client.Instant())
+		res, err = c.GetWithInfo(ctx, self.key, client.Instant())
 	}
 	if err != nil {
-		s.leave(ctx, c, name, me.key, me.writeRevision, me.writeRevision == me.createRevision)
+		s.leave(ctx, c, name, self.key, self.writeRevision, self.writeRevision == self.createRevision)
 		if errors.Is(err, client.ErrUnavailable) {
 			// leave has probably failed too, so the candidate may still win.
 			err = errorAfterWrite(err)
 		}
 		return false, 0, toEtcdError(err)
 	}
-	return mine.Found && mine.KV.CreateRevision == me.createRevision, mine.Revision, nil
+	return res.Found && res.KV.CreateRevision == self.createRevision, res.Revision, nil
 }
 
 // leave deletes a candidate after the call that wrote it at the given revision has failed. It keeps the candidate if a
@@ -111,7 +114,8 @@ func (s *Server) leave(ctx context.Context, c *client.Client, name []byte, key s
 	_, _ = c.Txn(ctx, t) // if this fails, the candidate ends with its lease
 }
 
-// leaveUnknown handles the error of the request that creates a candidate. If the answer was lost, the candidate may exist,
+// leaveUnknown handles the error of the request that creates a candidate. If the response was lost, the candidate may
+// exist,
 // and others would wait for it although its caller has given up.
 func (s *Server) leaveUnknown(ctx context.Context, c *client.Client, name []byte, key string, err error) {
 	unknown, ok := errors.AsType[*client.OutcomeUnknownError](err)
@@ -126,23 +130,24 @@ func (s *Server) leaveUnknown(ctx context.Context, c *client.Client, name []byte
 }
 
 // waitForPredecessor waits until the candidate directly before this one is deleted. It returns false if there is none.
-func (s *Server) waitForPredecessor(ctx context.Context, c *client.Client, name []byte, me candidate) (bool, error) {
+func (s *Server) waitForPredecessor(ctx context.Context, c *client.Client, name []byte, self candidate) (bool, error) {
 	var (
-		before client.KeyValue
-		info   client.RangeInfo
+		predecessor client.KeyValue
+		info        client.RangeInfo
 	)
 	for kv, err := range c.Range(ctx, s.keyspace.selectCandidates(name), client.KeysOnly(), client.Info(&info)) {
 		if err != nil {
 			return false, err
 		}
-		if kv.CreateRevision < me.createRevision && kv.CreateRevision > before.CreateRevision {
-			before = kv
+		if kv.CreateRevision < self.createRevision && kv.CreateRevision > predecessor.CreateRevision {
+			predecessor = kv
 		}
 	}
-	if before.Key == "" {
+	if predecessor.Key == "" {
 		return false, nil
 	}
-	for u, err := range c.Watch(ctx, client.Key(before.Key), client.DeletesOnly(), client.FromRevision(info.Revision+1)) {
+
+	for u, err := range c.Watch(ctx, client.Key(predecessor.Key), client.DeletesOnly(), client.FromRevision(info.Revision+1)) {
 		if err != nil {
 			return false, err
 		}

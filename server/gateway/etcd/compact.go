@@ -9,9 +9,9 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
-// keyspaceRevisions is the state of the keyspace at a moment.
+// keyspaceRevisions is the state of the keyspace at a point in time.
 type keyspaceRevisions struct {
-	revision                uint64 // at or above all writes that were acknowledged before
+	revision                uint64 // covers all writes that were acknowledged before
 	compactedRevision       uint64 // 0: the keyspace was never compacted
 	compactedRecordRevision uint64 // ModRevision of the record with compactedRevision; 0: there is none
 }
@@ -22,23 +22,24 @@ func (s *Server) keyspaceRevisions(ctx context.Context, c *client.Client) (keysp
 	if err != nil {
 		return keyspaceRevisions{}, toEtcdError(err)
 	}
-	at := keyspaceRevisions{revision: res.Revision}
+
+	revs := keyspaceRevisions{revision: res.Revision}
 	if res.Found {
-		at.compactedRecordRevision = res.KV.ModRevision
-		at.compactedRevision, err = strconv.ParseUint(string(res.KV.Value), 10, 64)
+		revs.compactedRecordRevision = res.KV.ModRevision
+		revs.compactedRevision, err = strconv.ParseUint(string(res.KV.Value), 10, 64)
 		if err != nil {
 			return keyspaceRevisions{}, toEtcdError(err)
 		}
 	}
-	return at, nil
+	return revs, nil
 }
 
 // checkReadable returns an error if clients cannot read the keyspace at a revision.
-func (at keyspaceRevisions) checkReadable(revision int64) error {
+func (revs keyspaceRevisions) checkReadable(revision int64) error {
 	switch {
-	case revision > int64(at.revision):
+	case revision > int64(revs.revision):
 		return errFutureRevision
-	case revision > 0 && uint64(revision) < at.compactedRevision:
+	case revision > 0 && uint64(revision) < revs.compactedRevision:
 		return errCompacted
 	}
 	return nil
@@ -51,18 +52,21 @@ func (s *kvServer) Compact(ctx context.Context, req *etcdpb.CompactionRequest) (
 	if err != nil {
 		return nil, err
 	}
+
 	for {
-		at, err := s.keyspaceRevisions(ctx, c)
+		revs, err := s.keyspaceRevisions(ctx, c)
 		switch {
 		case err != nil:
 			return nil, err
-		case req.Revision > int64(at.revision):
+		case req.Revision > int64(revs.revision):
 			return nil, errFutureRevision
-		case req.Revision < 0, at.compactedRecordRevision > 0 && req.Revision <= int64(at.compactedRevision): // as in etcd, the first compaction may be at revision 0
+			// As in etcd, the first compaction may be at revision 0.
+		case req.Revision < 0, revs.compactedRecordRevision > 0 && req.Revision <= int64(revs.compactedRevision):
 			return nil, errCompacted
 		}
+
 		compacted := strconv.AppendInt(nil, req.Revision, 10)
-		res, err := c.Put(ctx, s.keyspace.compactedKey(), compacted, client.IfRevision(at.compactedRecordRevision))
+		res, err := c.Put(ctx, s.keyspace.compactedKey(), compacted, client.IfRevision(revs.compactedRecordRevision))
 		if errors.Is(err, client.ErrConditionFailed) {
 			continue // another client has compacted meanwhile
 		}

@@ -38,20 +38,21 @@ type remainingCounts struct {
 	insertionOrder []rangeDigest // the oldest first
 }
 
-// countAfterPage returns how many keys follow after a page. `all` is the range from the start of the page on, `n` the
-// number of keys in the page, and `next` the first key after it.
-func (c *remainingCounts) countAfterPage(ctx context.Context, cl *client.Client, all keyRange, n uint64, next string) (uint64, error) {
-	behind := keyRange{next, all.to, all.revision}.digest()
-	if known, ok := c.get(all.digest()); ok {
-		c.put(behind, known-n)
+// countAfterPage returns how many keys follow a page. fromPage is the range from the start of the page on, n the number of
+// keys in the page, and next the first key after it.
+func (c *remainingCounts) countAfterPage(ctx context.Context, cl *client.Client, fromPage keyRange, n uint64, next string) (uint64, error) {
+	afterPage := keyRange{next, fromPage.to, fromPage.revision}.digest()
+	if known, ok := c.get(fromPage.digest()); ok {
+		c.put(afterPage, known-n)
 		return known - n, nil
 	}
-	if known, ok := c.get(behind); ok {
+	if known, ok := c.get(afterPage); ok {
 		return known, nil
 	}
-	res, err := cl.Count(ctx, client.From(next), client.To(all.to), client.AtRevision(all.revision))
+
+	res, err := cl.Count(ctx, client.From(next), client.To(fromPage.to), client.AtRevision(fromPage.revision))
 	if err == nil {
-		c.put(behind, res.Count)
+		c.put(afterPage, res.Count)
 	}
 	return res.Count, err
 }

@@ -28,22 +28,24 @@ func (s *electionServer) Campaign(ctx context.Context, req *etcdpb.CampaignReque
 	if err != nil {
 		return nil, err
 	}
-	me, err := s.createCandidate(ctx, c, req.Name, req.Lease, req.Value)
+
+	self, err := s.createCandidate(ctx, c, req.Name, req.Lease, req.Value)
 	if err != nil {
 		return nil, err
 	}
-	there, at, err := s.waitForTurn(ctx, c, req.Name, me)
-	if err == nil && !there {
+	exists, revision, err := s.waitForTurn(ctx, c, req.Name, self)
+	if err == nil && !exists {
 		err = errNotElected
 	}
 	if err != nil {
 		return nil, err
 	}
-	return &etcdpb.CampaignResponse{Header: s.header(at), Leader: &etcdpb.LeaderKey{
+
+	return &etcdpb.CampaignResponse{Header: s.header(revision), Leader: &etcdpb.LeaderKey{
 		Name:  req.Name,
-		Key:   s.keyspace.clientKey(me.key),
-		Rev:   int64(me.createRevision),
-		Lease: me.lease,
+		Key:   s.keyspace.clientKey(self.key),
+		Rev:   int64(self.createRevision),
+		Lease: self.lease,
 	}}, nil
 }
 
@@ -163,9 +165,10 @@ func (s *electionServer) observeLeader(ctx context.Context, c *client.Client, na
 	if err != nil {
 		return err
 	}
-	of := client.WatchOption(s.keyspace.selectCandidates(name)) // without a leader, wait for any candidate
+
+	selector := client.WatchOption(s.keyspace.selectCandidates(name)) // without a leader, wait for any candidate
 	if kv != nil {
-		of = client.Key(kv.Key)
+		selector = client.Key(kv.Key)
 		resp, err := s.leaderResponse(ctx, c, kv, revision)
 		if err == nil {
 			err = stream.Send(resp)
@@ -174,7 +177,8 @@ func (s *electionServer) observeLeader(ctx context.Context, c *client.Client, na
 			return err
 		}
 	}
-	for u, err := range c.Watch(ctx, of, client.FromRevision(revision+1)) {
+
+	for u, err := range c.Watch(ctx, selector, client.FromRevision(revision+1)) {
 		if err != nil {
 			return toEtcdError(err)
 		}

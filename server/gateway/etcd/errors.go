@@ -37,8 +37,8 @@ var (
 var errResponseTooLarge = status.Error(codes.InvalidArgument,
 	"kvd: the response exceeds the node's memory budget: read the range in pages (set a limit), or raise --max-memory")
 
-// errorTable maps errors of kvd's client and of package gateway to those of etcd; the first match counts.
-var errorTable = []struct{ is, response error }{
+// errorTable maps errors of kvd's client and of package gateway to etcd errors; the first match counts.
+var errorTable = []struct{ err, response error }{
 	{client.ErrOutcomeUnknown, errTimeout}, // clients do not retry a write after a timeout
 	{client.ErrAnswerLost, errTimeout},     // the write was executed
 	{client.ErrRequestExpired, errTimeout},
@@ -84,7 +84,7 @@ func toEtcdError(err error) error {
 		return nil
 	}
 	for _, e := range errorTable {
-		if errors.Is(err, e.is) {
+		if errors.Is(err, e.err) {
 			return e.response
 		}
 	}

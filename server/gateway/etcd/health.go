@@ -16,7 +16,7 @@ const healthInterval = 250 * time.Millisecond
 // healthMethods is the prefix of gRPC's health service, which needs no login.
 const healthMethods = "/grpc.health."
 
-// refreshingHealthServer is gRPC's health service. Check updates the health before it answers.
+// refreshingHealthServer is gRPC's health service. Check updates the health before it responds.
 type refreshingHealthServer struct {
 	*health.Server
 	refresh func()

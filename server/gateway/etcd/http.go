@@ -32,10 +32,12 @@ func (s *Server) newHTTP() *http.Server {
 	mux.HandleFunc("GET /health", s.serveHealth)
 	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "ok\n") })
 	mux.HandleFunc("GET /readyz", s.serveReady)
+
 	handler := secure.Site{}.BlockCrossOrigin(mux)
 	if s.node != nil {
 		handler = s.node.EtcdHTTP(s.keyspace.Name, mux)
 	}
+
 	return &http.Server{
 		Handler: drain.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			defer s.httpRequests.Begin()()
@@ -45,12 +47,13 @@ func (s *Server) newHTTP() *http.Server {
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
 			return peer.NewContext(ctx, &peer.Peer{Addr: conn.RemoteAddr(), LocalAddr: conn.LocalAddr(), AuthInfo: grpctls.InfoOf(conn)})
 		},
-		ReadHeaderTimeout: httpHeaderTimeout, IdleTimeout: httpIdleTimeout,
-		ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
+		ReadHeaderTimeout: httpHeaderTimeout,
+		IdleTimeout:       httpIdleTimeout,
+		ErrorLog:          slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
 	}
 }
 
-// serveVersion answers with the version of etcd whose API kvd implements.
+// serveVersion responds with the version of etcd whose API kvd implements.
 func serveVersion(w http.ResponseWriter, _ *http.Request) {
 	w.Header().Set("Content-Type", "application/json")
 	writeJSON(w, http.StatusOK, struct {
@@ -67,18 +70,20 @@ func (s *Server) healthy(ctx context.Context) bool {
 	return err == nil && resp.Status == grpc_health_v1.HealthCheckResponse_SERVING
 }
 
-// notReadyText is the reason for callers without a login. The node's own readiness page shows more to callers that may view
+// notReadyText is the reason for unauthenticated callers. The node's own readiness page shows more to callers that may view
 // the cluster.
 const notReadyText = "some shards of the node are not ready"
 
-// serveHealth answers health checks. With ?serializable=true they only check that the process is alive.
+// serveHealth handles health checks. With ?serializable=true they only check that the process is alive.
 func (s *Server) serveHealth(w http.ResponseWriter, r *http.Request) {
 	health, code := struct {
 		Health string `json:"health"`
 		Reason string `json:"reason"`
 	}{Health: "true"}, http.StatusOK
 	if r.URL.Query().Get("serializable") != "true" && !s.healthy(r.Context()) {
-		health.Health, health.Reason, code = "false", notReadyText, http.StatusServiceUnavailable
+		health.Health = "false"
+		health.Reason = notReadyText
+		code = http.StatusServiceUnavailable
 	}
 	writeJSON(w, code, health)
 }

@@ -25,7 +25,7 @@ const (
 type identity struct {
 	clusterID        string
 	numericClusterID uint64
-	numericMemberID  uint64 // the node beside which the server runs; 0: none
+	numericMemberID  uint64 // the node that hosts the server; 0 if there is none
 }
 
 // numericID returns a number for a name that is the same on all nodes, and never 0.
@@ -49,6 +49,7 @@ func (s *Server) loadIdentity(ctx context.Context) error {
 	if s.identity.Load() != nil {
 		return s.checkKeyspaceTag()
 	}
+
 	cluster, tag, err := s.lookUpKeyspace(ctx)
 	for began := time.Now(); err == nil && tag == "" && time.Since(began) < newKeyspaceTimeout; cluster, tag, err = s.lookUpKeyspace(ctx) {
 		if err := notify.Pause(ctx, newKeyspacePollInterval); err != nil {
@@ -62,15 +63,18 @@ func (s *Server) loadIdentity(ctx context.Context) error {
 		return status.Errorf(codes.FailedPrecondition, "kvd: keyspace %s does not exist: create it with `%s`",
 			s.keyspace.Name, shell.Command("kvctl etcd create", s.keyspace.Name))
 	}
-	own := &identity{clusterID: cluster, numericClusterID: numericID(cluster)}
+
+	id := &identity{clusterID: cluster, numericClusterID: numericID(cluster)}
 	if s.node != nil {
-		own.numericMemberID = own.memberID(s.node.Name())
+		id.numericMemberID = id.memberID(s.node.Name())
 	}
+
 	s.identityMu.Lock()
 	defer s.identityMu.Unlock()
-	if s.identity.Load() == nil { // store identity last: the tag is read without the lock once identity is set
+	// Store the identity last: the tag is read without the lock once the identity is set.
+	if s.identity.Load() == nil {
 		s.keyspace.tag = tag
-		s.identity.Store(own)
+		s.identity.Store(id)
 	}
 	return nil
 }
@@ -94,7 +98,8 @@ func (s *Server) checkKeyspaceTag() error {
 	return nil
 }
 
-// lookUpKeyspace returns the ID of the cluster, and the tag of the keyspace; an empty tag: the keyspace does not exist.
+// lookUpKeyspace returns the ID of the cluster and the tag of the keyspace. The tag is empty if the keyspace does not
+// exist.
 func (s *Server) lookUpKeyspace(ctx context.Context) (cluster, tag string, err error) {
 	if s.node != nil {
 		if m := s.node.Map(); m != nil {
@@ -106,6 +111,7 @@ func (s *Server) lookUpKeyspace(ctx context.Context) (cluster, tag string, err e
 			return m.ClusterId, tag, nil
 		}
 	}
+
 	// The server runs without a node. Then a client waits for the cluster map.
 	c, err := s.clientOf(ctx)
 	if err != nil {

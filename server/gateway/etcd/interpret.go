@@ -20,12 +20,12 @@ import (
 func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
 	// Read the state first. What the transaction reads is then valid at this revision or later, so the header can
 	// have this revision if nothing is written.
-	at, err := s.keyspaceRevisions(ctx, c)
+	revs, err := s.keyspaceRevisions(ctx, c)
 	if err != nil {
 		return nil, err
 	}
 	if !mayWrite(req.Success) && !mayWrite(req.Failure) {
-		resp, err := s.evaluateAt(ctx, c, req, at, at.revision)
+		resp, err := s.evaluateAt(ctx, c, req, revs, revs.revision)
 		return resp, toEtcdError(err)
 	}
 
@@ -33,7 +33,7 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 	var resp *etcdpb.TxnResponse
 	evaluate := func(tx *client.Tx) error {
 		responseOf(ctx).Restart()
-		t = &interpreter{server: s, ctx: tx.Context(), client: c, stateBefore: at, snapshotReader: tx, pendingWrites: make(map[string]*etcdpb.KeyValue)}
+		t = &interpreter{server: s, ctx: tx.Context(), client: c, stateBefore: revs, snapshotReader: tx, pendingWrites: make(map[string]*etcdpb.KeyValue)}
 		var err error
 		resp, err = t.evaluateTxn(req)
 		if err != nil {
@@ -41,6 +41,7 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 		}
 		return t.addWrites(tx)
 	}
+
 	var revision uint64
 	err = responseOf(ctx).Collect(ctx, func() (err error) {
 		revision, err = c.Transact(ctx, evaluate)
@@ -53,14 +54,17 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
-	if len(t.pendingWrites) == 0 { // the revision may come from the clock, and be later than clients can read
-		present, err := s.currentRevision(ctx, c)
+
+	// Without writes, the revision may come from the clock, and be later than clients can read.
+	if len(t.pendingWrites) == 0 {
+		current, err := s.currentRevision(ctx, c)
 		if err != nil {
 			return nil, err
 		}
-		revision = min(revision, present)
+		revision = min(revision, current)
 	}
-	revision = max(revision, at.revision)
+
+	revision = max(revision, revs.revision)
 	t.setRevision(int64(revision))
 	resp.Header = s.header(revision)
 	return resp, nil
@@ -74,11 +78,13 @@ func (s *Server) reconstructResponse(ctx context.Context, c *client.Client, req 
 }
 
 // evaluateAt evaluates a transaction on a state of the keyspace, without writing. revision is for the response.
-func (s *Server) evaluateAt(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest, at keyspaceRevisions, revision uint64) (*etcdpb.TxnResponse, error) {
+func (s *Server) evaluateAt(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest,
+	revs keyspaceRevisions, revision uint64,
+) (*etcdpb.TxnResponse, error) {
 	var resp *etcdpb.TxnResponse
-	snapshot := gateway.NewSnapshot(ctx, c, at.revision)
+	snapshot := gateway.NewSnapshot(ctx, c, revs.revision)
 	err := responseOf(ctx).Collect(ctx, func() error {
-		t := &interpreter{server: s, ctx: ctx, client: c, stateBefore: at, snapshotReader: snapshot, pendingWrites: make(map[string]*etcdpb.KeyValue)}
+		t := &interpreter{server: s, ctx: ctx, client: c, stateBefore: revs, snapshotReader: snapshot, pendingWrites: make(map[string]*etcdpb.KeyValue)}
 		evaluated, err := t.evaluateTxn(req)
 		if err != nil {
 			return err
@@ -90,6 +96,7 @@ func (s *Server) evaluateAt(ctx context.Context, c *client.Client, req *etcdpb.T
 	if err != nil {
 		return nil, err
 	}
+
 	resp.Header = s.header(revision)
 	return resp, nil
 }
@@ -97,7 +104,7 @@ func (s *Server) evaluateAt(ctx context.Context, c *client.Client, req *etcdpb.T
 // interpreter evaluates a transaction with its nested ones.
 type interpreter struct {
 	server         *Server
-	ctx            context.Context //nolint:containedctx // of the request
+	ctx            context.Context //nolint:containedctx // the request's context
 	client         *client.Client
 	stateBefore    keyspaceRevisions
 	snapshotReader reader // reads keys as they were before the transaction
@@ -167,6 +174,7 @@ func (t *interpreter) evaluateTxn(req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, 
 			break
 		}
 	}
+
 	for _, op := range ops {
 		out := new(etcdpb.ResponseOp)
 		switch o := op.Request.(type) {
@@ -176,18 +184,21 @@ func (t *interpreter) evaluateTxn(req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, 
 				return nil, err
 			}
 			out.Response = &etcdpb.ResponseOp_ResponseRange{ResponseRange: r}
+
 		case *etcdpb.RequestOp_RequestPut:
 			r, err := t.evaluatePut(o.RequestPut)
 			if err != nil {
 				return nil, err
 			}
 			out.Response = &etcdpb.ResponseOp_ResponsePut{ResponsePut: r}
+
 		case *etcdpb.RequestOp_RequestDeleteRange:
 			r, err := t.evaluateDelete(o.RequestDeleteRange)
 			if err != nil {
 				return nil, err
 			}
 			out.Response = &etcdpb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: r}
+
 		case *etcdpb.RequestOp_RequestTxn:
 			r, err := t.evaluateTxn(o.RequestTxn)
 			if err != nil {
@@ -230,6 +241,7 @@ func compareHolds(c *etcdpb.Compare, kv *etcdpb.KeyValue) bool {
 	case etcdpb.Compare_LEASE:
 		order = cmp.Compare(kv.Lease, n)
 	}
+
 	switch c.Result {
 	case etcdpb.Compare_EQUAL:
 		return order == 0
@@ -257,8 +269,8 @@ func (t *interpreter) readBefore(key, end []byte, rangeOpts ...client.RangeOptio
 }
 
 // collectKeys returns all keys of a range, and reserves memory for them.
-func (t *interpreter) collectKeys(all iter.Seq2[client.KeyValue, error]) (kvs []*etcdpb.KeyValue, err error) {
-	for kv, err := range all {
+func (t *interpreter) collectKeys(keys iter.Seq2[client.KeyValue, error]) (kvs []*etcdpb.KeyValue, err error) {
+	for kv, err := range keys {
 		if err == nil {
 			err = responseOf(t.ctx).addKey(&kv)
 		}
@@ -276,11 +288,13 @@ func (t *interpreter) readCurrent(key, end []byte) ([]*etcdpb.KeyValue, error) {
 	if err != nil || len(t.pendingWrites) == 0 {
 		return before, err
 	}
+
 	s := t.server.keyspace
 	kvs := slices.DeleteFunc(before, func(kv *etcdpb.KeyValue) bool {
 		_, ok := t.pendingWrites[s.storedKey(kv.Key)]
 		return ok
 	})
+
 	from, to := s.storedInterval(key, end)
 	for stored, kv := range t.pendingWrites {
 		if kv == nil || stored < from || stored >= to {
@@ -296,6 +310,7 @@ func (t *interpreter) readCurrent(key, end []byte) ([]*etcdpb.KeyValue, error) {
 		}
 		kvs, t.versionsToFinish = append(kvs, copied), append(t.versionsToFinish, copied)
 	}
+
 	slices.SortFunc(kvs, func(a, b *etcdpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) })
 	return kvs, nil
 }
@@ -316,17 +331,18 @@ func (t *interpreter) evaluateRange(r *etcdpb.RangeRequest) (*etcdpb.RangeRespon
 
 // readAtRevision returns the keys of a range at the revision in the request.
 func (t *interpreter) readAtRevision(r *etcdpb.RangeRequest) ([]*etcdpb.KeyValue, error) {
-	at := t.stateBefore
-	if r.Revision > int64(at.revision) {
+	revs := t.stateBefore
+	if r.Revision > int64(revs.revision) {
 		var err error
-		at, err = t.server.keyspaceRevisions(t.ctx, t.client)
+		revs, err = t.server.keyspaceRevisions(t.ctx, t.client)
 		if err != nil {
 			return nil, err
 		}
 	}
-	if err := at.checkReadable(r.Revision); err != nil {
+	if err := revs.checkReadable(r.Revision); err != nil {
 		return nil, err
 	}
+
 	from, to := t.server.keyspace.storedInterval(r.Key, r.RangeEnd)
 	return t.collectKeys(t.client.Range(t.ctx, client.From(from), client.To(to), client.AtRevision(uint64(r.Revision))))
 }
@@ -336,6 +352,7 @@ func (t *interpreter) evaluatePut(r *etcdpb.PutRequest) (*etcdpb.PutResponse, er
 	if err != nil {
 		return nil, err
 	}
+
 	resp := &etcdpb.PutResponse{Header: t.newHeader()}
 	kv := &etcdpb.KeyValue{Key: r.Key, Value: r.Value, Lease: r.Lease, CreateRevision: pendingRevision, ModRevision: pendingRevision, Version: 1}
 	if len(found) > 0 {
@@ -353,6 +370,7 @@ func (t *interpreter) evaluatePut(r *etcdpb.PutRequest) (*etcdpb.PutResponse, er
 	} else if r.IgnoreValue || r.IgnoreLease {
 		return nil, errKeyNotFound
 	}
+
 	t.pendingWrites[t.server.keyspace.storedKey(r.Key)] = kv
 	return resp, nil
 }

@@ -63,10 +63,11 @@ var (
 	errOnlyPost = status.Error(codes.Unimplemented, "Method Not Allowed")
 )
 
-// serveJSON answers a call of the JSON API.
+// serveJSON handles a request to the JSON API.
 func (s *Server) serveJSON(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("X-Content-Type-Options", "nosniff")
+
 	m, ok := s.methods[r.URL.Path]
 	switch {
 	case !ok && strings.HasPrefix(r.URL.Path, "/v3/auth/"):
@@ -79,6 +80,7 @@ func (s *Server) serveJSON(w http.ResponseWriter, r *http.Request) {
 		writeError(w, errOnlyPost)
 		return
 	}
+
 	exchange := s.memory.NewExchange(w, r, nil)
 	defer exchange.Release()
 	if err := s.executeJSON(exchange, r, m); err != nil {
@@ -124,6 +126,7 @@ func (s *Server) executeJSON(w *gateway.Exchange, r *http.Request, m method) err
 		s.streamJSON(ctx, w, m, in)
 		return nil
 	}
+
 	resp, err := m.unaryDesc.Handler(m.impl, ctx, in.decodeSingle, s.interceptUnary)
 	if err != nil {
 		return err
@@ -166,9 +169,9 @@ func callContext(r *http.Request) (context.Context, context.CancelFunc, error) {
 func metadataOf(h http.Header) metadata.MD {
 	md := make(metadata.MD)
 	for name, values := range h {
-		switch own, ok := strings.CutPrefix(name, "Grpc-Metadata-"); {
+		switch key, ok := strings.CutPrefix(name, "Grpc-Metadata-"); {
 		case ok:
-			md.Append(own, values...)
+			md.Append(key, values...)
 		case name == "Authorization" || name == "User-Agent":
 			md.Append(name, values...)
 		}
@@ -210,7 +213,7 @@ func (in jsonMessageDecoder) decodeNext(v any) error {
 	return err
 }
 
-// roundedStartRE matches the start revision of a watch in exponential notation, in which programs in Lua lose its last
+// roundedStartRE matches the start revision of a watch in exponential notation, in which applications in Lua lose its last
 // digits.
 var roundedStartRE = regexp.MustCompile(`"start_?[rR]evision"\s*:\s*[0-9.]+[eE]\+?([0-9]{2})\b`)
 
@@ -248,22 +251,22 @@ func encodeJSON(w *gateway.Exchange, v any, before, after string) ([]byte, error
 
 // writeError sends the error of a call.
 func writeError(w http.ResponseWriter, err error) {
-	told := status.Convert(err)
-	writeStatus(w, told)
-	data, _ := json.Marshal(jsonError{told.Code(), told.Message()}) // a number and a text
-	_, _ = w.Write(data)                                            // the caller may have gone
+	st := status.Convert(err)
+	writeStatus(w, st)
+	data, _ := json.Marshal(jsonError{st.Code(), st.Message()}) // a number and a text
+	_, _ = w.Write(data)                                        // the caller may have gone
 }
 
 // writeStatus sends the HTTP status for an error.
-func writeStatus(w http.ResponseWriter, told *status.Status) {
-	if told.Code() == codes.Unauthenticated {
-		w.Header().Set("WWW-Authenticate", told.Message())
+func writeStatus(w http.ResponseWriter, st *status.Status) {
+	if st.Code() == codes.Unauthenticated {
+		w.Header().Set("WWW-Authenticate", st.Message())
 	}
-	w.WriteHeader(httpStatusOf(told))
+	w.WriteHeader(httpStatusOf(st))
 }
 
-func httpStatusOf(told *status.Status) int {
-	if code, ok := httpStatusByCode[told.Code()]; ok {
+func httpStatusOf(st *status.Status) int {
+	if code, ok := httpStatusByCode[st.Code()]; ok {
 		return code
 	}
 	return http.StatusInternalServerError
@@ -292,13 +295,14 @@ func (s *Server) streamJSON(ctx context.Context, w *gateway.Exchange, m method, 
 	if err == nil {
 		return
 	}
-	told := status.Convert(err)
+
+	st := status.Convert(err)
 	if !out.started {
-		writeStatus(w, told)
+		writeStatus(w, st)
 	}
-	code := httpStatusOf(told)
+	code := httpStatusOf(st)
 	_ = json.NewEncoder(w).Encode(map[string]streamError{ // the caller may have gone
-		"error": {jsonError{told.Code(), told.Message()}, told.Code(), code, http.StatusText(code)},
+		"error": {jsonError{st.Code(), st.Message()}, st.Code(), code, http.StatusText(code)},
 	})
 }
 

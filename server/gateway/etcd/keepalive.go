@@ -37,6 +37,7 @@ func (s *leaseServer) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) e
 	if err != nil {
 		return err
 	}
+
 	k := &renewalStream{
 		leaseServer:     s,
 		client:          c,
@@ -52,23 +53,27 @@ func (s *leaseServer) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) e
 			<-k.pendingRenewals
 		}
 	}()
+
 	// This method does not wait for the reader, whose call of Recv returns only after this method has.
 	s.background.Go(func() { k.readErr <- k.readRequests(ctx, stream) })
+
 	for more := true; more || len(k.pendingRenewals) > 0; {
 		select {
-		case done := <-k.results:
+		case result := <-k.results:
 			<-k.pendingRenewals
-			if done.err == nil {
-				done.err = stream.Send(done.resp)
+			if result.err == nil {
+				result.err = stream.Send(result.resp)
 			}
-			if done.err != nil {
-				return done.err
+			if result.err != nil {
+				return result.err
 			}
+
 		case err := <-k.readErr:
 			more = false
 			if !errors.Is(err, io.EOF) {
 				return err
 			}
+
 		case <-ctx.Done():
 			return toEtcdError(ctx.Err())
 		}

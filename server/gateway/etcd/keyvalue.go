@@ -25,7 +25,11 @@ func (s Keyspace) toEtcdKeyValues(kvs []client.KeyValue) []*etcdpb.KeyValue {
 
 // fillKeyValue sets the fields of m, and returns it.
 func (s Keyspace) fillKeyValue(m *etcdpb.KeyValue, kv *client.KeyValue) *etcdpb.KeyValue {
-	m.Key, m.Value, m.Lease = s.clientKey(kv.Key), kv.Value, int64(kv.Lease)
-	m.CreateRevision, m.ModRevision, m.Version = int64(kv.CreateRevision), int64(kv.ModRevision), int64(kv.Version)
+	m.Key = s.clientKey(kv.Key)
+	m.Value = kv.Value
+	m.Lease = int64(kv.Lease)
+	m.CreateRevision = int64(kv.CreateRevision)
+	m.ModRevision = int64(kv.ModRevision)
+	m.Version = int64(kv.Version)
 	return m
 }

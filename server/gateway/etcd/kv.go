@@ -28,6 +28,7 @@ func (s *kvServer) Put(ctx context.Context, req *etcdpb.PutRequest) (*etcdpb.Put
 	if err != nil {
 		return nil, err
 	}
+
 	if req.IgnoreValue || req.IgnoreLease {
 		resp, err := s.executeTxn(ctx, c, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{{Request: &etcdpb.RequestOp_RequestPut{RequestPut: req}}}})
 		if err != nil {
@@ -37,6 +38,7 @@ func (s *kvServer) Put(ctx context.Context, req *etcdpb.PutRequest) (*etcdpb.Put
 		put.Header = resp.Header
 		return put, nil
 	}
+
 	lease, err := s.storedLeaseID(ctx, c, req.Lease)
 	if err != nil {
 		return nil, toEtcdError(err)
@@ -45,6 +47,7 @@ func (s *kvServer) Put(ctx context.Context, req *etcdpb.PutRequest) (*etcdpb.Put
 	if req.PrevKv {
 		opts = append(opts, client.WithPrev())
 	}
+
 	res, err := c.Put(ctx, s.keyspace.storedKey(req.Key), req.Value, opts...)
 	if err == nil && res.Prev != nil {
 		err = responseOf(ctx).addResults([]client.OpResult{{KV: res.Prev}}, true)
@@ -52,6 +55,7 @@ func (s *kvServer) Put(ctx context.Context, req *etcdpb.PutRequest) (*etcdpb.Put
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
+
 	resp := &etcdpb.PutResponse{Header: s.header(res.Revision), PrevKv: s.keyspace.toEtcdKeyValue(res.Prev)}
 	return resp, errorAfterWrite(s.setClientLeaseIDs(ctx, c, resp.PrevKv))
 }

@@ -37,8 +37,9 @@ func (s *leaseServer) LeaseGrant(ctx context.Context, req *etcdpb.LeaseGrantRequ
 	if err != nil {
 		return nil, err
 	}
-	const least, most = int64(client.MinLeaseTTL / time.Second), int64(client.MaxLeaseTTL / time.Second)
-	resp := &etcdpb.LeaseGrantResponse{ID: req.ID, TTL: min(max(req.TTL, least), most)}
+
+	const minTTL, maxTTL = int64(client.MinLeaseTTL / time.Second), int64(client.MaxLeaseTTL / time.Second)
+	resp := &etcdpb.LeaseGrantResponse{ID: req.ID, TTL: min(max(req.TTL, minTTL), maxTTL)}
 	ttl := time.Duration(resp.TTL) * time.Second
 	if req.ID != 0 {
 		err = s.grantWithChosenID(ctx, c, req.ID, ttl)
@@ -50,6 +51,7 @@ func (s *leaseServer) LeaseGrant(ctx context.Context, req *etcdpb.LeaseGrantRequ
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
+
 	resp.Header, err = s.currentHeader(ctx, c)
 	return resp, errorAfterWrite(err)
 }
@@ -86,6 +88,7 @@ func (s *leaseServer) LeaseTimeToLive(ctx context.Context, req *etcdpb.LeaseTime
 	if err != nil {
 		return nil, err
 	}
+
 	var info client.LeaseInfo
 	lease, err := s.storedLeaseID(ctx, c, req.ID)
 	if err == nil {
@@ -99,14 +102,16 @@ func (s *leaseServer) LeaseTimeToLive(ctx context.Context, req *etcdpb.LeaseTime
 	if err != nil {
 		return nil, err
 	}
+
 	if req.Keys {
-		clients := s.keyspace.storedKey(nil)
+		clientPrefix := s.keyspace.storedKey(nil)
 		for _, key := range info.Keys {
-			if strings.HasPrefix(key, clients) {
+			if strings.HasPrefix(key, clientPrefix) {
 				resp.Keys = append(resp.Keys, s.keyspace.clientKey(key))
 			}
 		}
 	}
+
 	resp.Header, err = s.currentHeader(ctx, c)
 	return resp, err
 }
@@ -117,21 +122,24 @@ func (s *leaseServer) LeaseLeases(ctx context.Context, _ *etcdpb.LeaseLeasesRequ
 	if err != nil {
 		return nil, err
 	}
-	all, err := c.LeasesForLock(ctx, s.keyspace.tag)
+
+	leases, err := c.LeasesForLock(ctx, s.keyspace.tag)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
 	resp := &etcdpb.LeaseLeasesResponse{}
-	for _, info := range all {
+	for _, info := range leases {
 		if !info.Ending {
 			resp.Leases = append(resp.Leases, &etcdpb.LeaseStatus{ID: int64(info.ID)})
 		}
 	}
+
 	chosen, err := s.chosenLeases(ctx, c)
 	if err != nil && !errors.Is(err, errDenied) { // a caller that may not read these records cannot have created any
 		return nil, err
 	}
 	resp.Leases = append(resp.Leases, chosen...)
+
 	resp.Header, err = s.currentHeader(ctx, c)
 	return resp, err
 }

@@ -39,7 +39,7 @@ func (s Keyspace) leaseOwnerName() string {
 	}
 }
 
-// grantWithChosenID grants a lease with an ID that the client has chosen. IDs in the slot of the keyspace are refused,
+// grantWithChosenID grants a lease with an ID that the client has chosen. IDs in the slot of the keyspace are rejected,
 // because kvd assigns them itself.
 func (s *Server) grantWithChosenID(ctx context.Context, c *client.Client, id int64, ttl time.Duration) error {
 	if s.keyspace.ownsLease(uint64(id)) {
@@ -49,6 +49,7 @@ func (s *Server) grantWithChosenID(ctx context.Context, c *client.Client, id int
 	if err != nil {
 		return err
 	}
+
 	chosen := s.keyspace.leaseRecordKey(chosenToStoredPrefix, uint64(id))
 	res, err := c.Txn(ctx, client.Txn{If: []client.Compare{client.IfLease(chosen, client.Equal, 0)}, Then: []client.Op{
 		client.OpPut(chosen, strconv.AppendUint(nil, lease, 16), client.WithLease(lease)),
@@ -109,6 +110,7 @@ func (s *Server) setClientLeaseIDs(ctx context.Context, c *client.Client, kvs ..
 		if kv == nil || kv.Lease == 0 || s.keyspace.ownsLease(uint64(kv.Lease)) {
 			continue
 		}
+
 		chosen, ok := known[kv.Lease]
 		if !ok {
 			var err error
@@ -127,7 +129,7 @@ func (s *Server) setClientLeaseIDs(ctx context.Context, c *client.Client, kvs ..
 }
 
 // chosenLeases returns the leases with chosen IDs.
-func (s *Server) chosenLeases(ctx context.Context, c *client.Client) (all []*etcdpb.LeaseStatus, err error) {
+func (s *Server) chosenLeases(ctx context.Context, c *client.Client) (leases []*etcdpb.LeaseStatus, err error) {
 	prefix := s.keyspace.tag + chosenToStoredPrefix
 	for kv, err := range c.Range(ctx, client.Prefix(prefix), client.KeysOnly()) {
 		if err != nil {
@@ -140,7 +142,7 @@ func (s *Server) chosenLeases(ctx context.Context, c *client.Client) (all []*etc
 		if err != nil {
 			return nil, fmt.Errorf("lease record %s: %w", kv.Key, err)
 		}
-		all = append(all, &etcdpb.LeaseStatus{ID: int64(id)})
+		leases = append(leases, &etcdpb.LeaseStatus{ID: int64(id)})
 	}
-	return all, nil
+	return leases, nil
 }

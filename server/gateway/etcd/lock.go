@@ -23,18 +23,19 @@ func (s *lockServer) Lock(ctx context.Context, req *etcdpb.LockRequest) (*etcdpb
 	if err != nil {
 		return nil, err
 	}
-	me, err := s.createCandidate(ctx, c, req.Name, req.Lease, nil)
+
+	self, err := s.createCandidate(ctx, c, req.Name, req.Lease, nil)
 	if err != nil {
 		return nil, err
 	}
-	there, at, err := s.waitForTurn(ctx, c, req.Name, me)
-	if err == nil && !there {
+	exists, revision, err := s.waitForTurn(ctx, c, req.Name, self)
+	if err == nil && !exists {
 		err = errSessionExpired
 	}
 	if err != nil {
 		return nil, err
 	}
-	return &etcdpb.LockResponse{Header: s.header(at), Key: s.keyspace.clientKey(me.key)}, nil
+	return &etcdpb.LockResponse{Header: s.header(revision), Key: s.keyspace.clientKey(self.key)}, nil
 }
 
 // Unlock deletes the key of a lock.

@@ -25,7 +25,7 @@ type callState struct {
 	mu            sync.Mutex // guards the following fields
 	login         gateway.Login
 	client        *client.Client // nil until clientOf is called
-	releaseClient func(refused bool)
+	releaseClient func(rejected bool)
 	loginRejected bool // passed to releaseClient
 }
 
@@ -108,7 +108,7 @@ func (v *callState) release() {
 	}
 }
 
-// authMode returns whether the cluster enforces users' rights.
+// authMode returns whether the cluster enforces permissions.
 func (s *Server) authMode() kvdpb.AccessState_Rights {
 	if s.node == nil {
 		return kvdpb.AccessState_RIGHTS_OFF

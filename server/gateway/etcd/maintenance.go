@@ -46,10 +46,12 @@ func (s *maintenanceServer) Status(ctx context.Context, _ *etcdpb.StatusRequest)
 	if err != nil {
 		return nil, err
 	}
+
 	// This makes the client find the leader. It fails if the caller may not read, or the shard has no majority.
 	limited, cancel := context.WithTimeout(ctx, currentRevisionTimeout)
-	present, revisionErr := s.currentRevision(limited, c)
+	current, revisionErr := s.currentRevision(limited, c)
 	cancel()
+
 	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, toEtcdError(err)
@@ -57,18 +59,21 @@ func (s *maintenanceServer) Status(ctx context.Context, _ *etcdpb.StatusRequest)
 	resp := &etcdpb.StatusResponse{Header: s.header(0), Version: Version, StorageVersion: storageVersion}
 	leader := m.Leaders[s.keyspaceShard(m)]
 	if r := s.keyspaceReplica(); r != nil {
-		resp.RaftTerm, resp.RaftIndex, resp.RaftAppliedIndex = r.Term, r.Committed, r.Applied
+		resp.RaftTerm = r.Term
+		resp.RaftIndex = r.Committed
+		resp.RaftAppliedIndex = r.Applied
 		resp.DbSize, resp.DbSizeInUse = int64(r.Bytes), int64(r.BytesInUse)
 		resp.Header.RaftTerm = r.Term
 		leader = r.Leader
 	}
+
 	if leader == "" {
 		resp.Errors = append(resp.Errors, status.Convert(errNoLeader).Message())
 		return resp, nil
 	}
 	resp.Leader = numericID(m.ClusterID, leader)
 	if revisionErr == nil {
-		resp.Header.Revision = int64(present)
+		resp.Header.Revision = int64(current)
 	}
 	return resp, nil
 }
@@ -96,33 +101,36 @@ func (s *maintenanceServer) HashKV(ctx context.Context, req *etcdpb.HashKVReques
 	if err != nil {
 		return nil, err
 	}
-	now, err := s.keyspaceRevisions(ctx, c)
+
+	revs, err := s.keyspaceRevisions(ctx, c)
 	if err == nil {
-		err = now.checkReadable(req.Revision)
+		err = revs.checkReadable(req.Revision)
 	}
 	if err != nil {
 		return nil, err
 	}
-	at := now.revision
+	hashRev := revs.revision
 	if req.Revision > 0 {
-		at = uint64(req.Revision)
-		if _, err := c.GetWithInfo(ctx, s.keyspace.compactedKey(), client.AtRevision(at)); err != nil {
+		hashRev = uint64(req.Revision)
+		if _, err := c.GetWithInfo(ctx, s.keyspace.compactedKey(), client.AtRevision(hashRev)); err != nil {
 			return nil, toEtcdError(err) // the shard has no such old history
 		}
 	}
+
 	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
-	found, err := c.Admin().ReplicaDigest(ctx, s.node.Name(), s.keyspaceShard(m), at)
+	digest, err := c.Admin().ReplicaDigest(ctx, s.node.Name(), s.keyspaceShard(m), hashRev)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
+
 	return &etcdpb.HashKVResponse{
-		Header:          s.header(now.revision),
-		Hash:            uint32(found.DataHash),
-		HashRevision:    int64(at),
-		CompactRevision: int64(now.compactedRevision),
+		Header:          s.header(revs.revision),
+		Hash:            uint32(digest.DataHash),
+		HashRevision:    int64(hashRev),
+		CompactRevision: int64(revs.compactedRevision),
 	}, nil
 }
 
@@ -196,13 +204,13 @@ func (s *Server) transferLeadership(ctx context.Context, m *client.Map, member u
 	return errBadLeader
 }
 
-// requireOperate returns an error if the caller has no right to operate the cluster.
+// requireOperate returns an error if the caller has no permission to operate the cluster.
 func (s *Server) requireOperate(ctx context.Context, c *client.Client) error {
-	who, err := c.Admin().WhoAmI(ctx)
+	caller, err := c.Admin().WhoAmI(ctx)
 	switch {
 	case err != nil:
 		return toEtcdError(err)
-	case who.Mode != client.AccessOn || slices.ContainsFunc(who.Rights, func(r client.Permission) bool { return r.Kind == "operate" || r.Kind == "admin" }):
+	case caller.Mode != client.AccessOn || slices.ContainsFunc(caller.Rights, func(r client.Permission) bool { return r.Kind == "operate" || r.Kind == "admin" }):
 		return nil
 	default:
 		return errDenied

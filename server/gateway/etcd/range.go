@@ -24,12 +24,12 @@ const (
 // rangeReader reads a range for a client.
 type rangeReader struct {
 	*kvServer
-	ctx          context.Context //nolint:containedctx // of the request
+	ctx          context.Context //nolint:containedctx // the request's context
 	client       *client.Client
 	req          *etcdpb.RangeRequest
 	response     *responseMemory
 	from, to     string
-	readRevision uint64 // for the header of the response; 0: not known before the read
+	readRevision uint64 // revision in the response header; 0 if it is not known before the read
 }
 
 // newRangeReader returns a reader for a range, if the range can be read.
@@ -41,17 +41,19 @@ func (s *kvServer) newRangeReader(ctx context.Context, req *etcdpb.RangeRequest)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &rangeReader{kvServer: s, ctx: ctx, client: c, req: req, response: responseOf(ctx)}
 	r.from, r.to = s.keyspace.storedInterval(req.Key, req.RangeEnd)
 	if req.Revision <= 0 && r.from < r.to {
 		return r, nil
 	}
+
 	// Check the revision here, before it reaches the cluster: a future one would advance the clocks of its nodes.
-	at, err := s.keyspaceRevisions(ctx, c)
+	revs, err := s.keyspaceRevisions(ctx, c)
 	if err == nil {
-		err = at.checkReadable(req.Revision)
+		err = revs.checkReadable(req.Revision)
 	}
-	r.readRevision = at.revision
+	r.readRevision = revs.revision
 	return r, err
 }
 
@@ -64,6 +66,7 @@ func (s *kvServer) Range(ctx context.Context, req *etcdpb.RangeRequest) (*etcdpb
 	if err != nil {
 		return nil, err
 	}
+
 	var resp *etcdpb.RangeResponse
 	err = r.response.Collect(ctx, func() error {
 		return s.readSlots.run(ctx, stateOf(ctx).caller.Addr, func() (err error) {
@@ -77,6 +80,7 @@ func (s *kvServer) Range(ctx context.Context, req *etcdpb.RangeRequest) (*etcdpb
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
+
 	resp.Header = s.header(r.readRevision)
 	return resp, nil
 }
@@ -115,6 +119,7 @@ func (r *rangeReader) readKey() (*etcdpb.RangeResponse, error) {
 	if r.requestedRevision() == 0 {
 		r.readRevision = res.Revision
 	}
+
 	var kvs []*etcdpb.KeyValue
 	if res.Found {
 		if err := r.response.addKey(&res.KV); err != nil {
@@ -145,6 +150,7 @@ func (r *rangeReader) readKeys(maxBytes int) (resp *etcdpb.RangeResponse, next s
 	if needsNoValues(r.req) {
 		opts = append(opts, client.KeysOnly())
 	}
+
 	resp = new(etcdpb.RangeResponse)
 	bytes, last := 0, ""
 	for kv, err := range r.client.Range(r.ctx, opts...) {
@@ -162,12 +168,14 @@ func (r *rangeReader) readKeys(maxBytes int) (resp *etcdpb.RangeResponse, next s
 		bytes += gateway.SizeOf(&kv)
 		last = kv.Key
 	}
+
 	if r.requestedRevision() == 0 {
 		r.readRevision = info.Revision
 	}
 	if next != "" {
 		return resp, next, nil
 	}
+
 	resp.More, resp.Count = info.More, int64(len(resp.Kvs))
 	if !info.More {
 		return resp, "", nil
@@ -194,6 +202,7 @@ func (s *kvServer) RangeStream(req *etcdpb.RangeRequest, stream etcdpb.KV_RangeS
 		}
 		return stream.Send(&etcdpb.RangeStreamResponse{RangeResponse: resp})
 	}
+
 	r, err := s.newRangeReader(stream.Context(), req)
 	if err != nil {
 		return err
@@ -219,11 +228,13 @@ func (r *rangeReader) streamPages(stream etcdpb.KV_RangeStreamServer) error {
 		if err := r.setClientLeaseIDs(r.ctx, r.client, page.Kvs...); err != nil {
 			return err
 		}
+
 		if next == "" {
 			page.Header = r.header(r.readRevision)
 			page.Count += sent
 			return sendPage(stream, page)
 		}
+
 		sent += int64(len(page.Kvs))
 		r.from = next
 		r.req.Revision = int64(cmp.Or(r.requestedRevision(), r.readRevision))

@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
-// isSorted reports whether a request wants another order than that of the keys.
+// isSorted reports whether a request specifies an order other than key order.
 func isSorted(r *etcdpb.RangeRequest) bool {
 	return r.SortTarget != etcdpb.RangeRequest_KEY || r.SortOrder == etcdpb.RangeRequest_DESCEND
 }
@@ -30,6 +30,7 @@ func filterSortAndLimit(r *etcdpb.RangeRequest, kvs []*etcdpb.KeyValue) *etcdpb.
 	if r.CountOnly {
 		return resp
 	}
+
 	if isFiltered(r) {
 		kvs = slices.DeleteFunc(kvs, func(kv *etcdpb.KeyValue) bool {
 			return !isBetween(kv.ModRevision, r.MinModRevision, r.MaxModRevision) || !isBetween(kv.CreateRevision, r.MinCreateRevision, r.MaxCreateRevision)
@@ -43,6 +44,7 @@ func filterSortAndLimit(r *etcdpb.RangeRequest, kvs []*etcdpb.KeyValue) *etcdpb.
 			return compareBy(r.SortTarget, a, b)
 		})
 	}
+
 	if r.Limit > 0 && int64(len(kvs)) > r.Limit {
 		kvs, resp.More = kvs[:r.Limit], true
 	}

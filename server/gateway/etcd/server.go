@@ -1,4 +1,4 @@
-// Package etcd serves etcd's API, version 3.7, so that programs written for etcd can use a cluster of kvd.
+// Package etcd serves etcd's API, version 3.7, so that applications written for etcd can use a cluster of kvd.
 //
 // A [Server] serves one keyspace, a [Keyspace]. All keys of a keyspace have the same {tag}, so they are in one slot and on
 // one shard, whose log gives them etcd's order of revisions. Most files are named after etcd's services: kv.go, txn.go,
@@ -65,7 +65,7 @@ type Config struct {
 	Listener net.Listener
 	// Endpoints are client addresses of the cluster; one is enough.
 	Endpoints []string
-	// Node is the node beside which the server runs; nil: there is none, and callers need no login.
+	// Node is the node that hosts the server. If it is nil, callers need no credentials.
 	Node Node
 	// Options are for the gRPC server, such as its TLS credentials.
 	Options []grpc.ServerOption
@@ -84,7 +84,7 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Node is the node beside which a Server runs.
+// Node is the node that hosts a Server.
 type Node interface {
 	gateway.Node
 	gateway.Authenticator
@@ -109,15 +109,15 @@ type Node interface {
 type Server struct {
 	keyspace        Keyspace      // its tag is empty until identity is set
 	node            Node          // nil: there is none
-	config          client.Config // for the clients in the pool
+	config          client.Config // configures the clients in the pool
 	clients         *gateway.ClientPool
 	listener        net.Listener
 	grpc            grpcPort
 	http            *http.Server
 	methods         map[string]method // by path in the JSON API
 	health          *health.Server
-	activeCalls     notify.ActiveCount // in progress, except those that may block
-	httpRequests    notify.ActiveCount // in progress
+	activeCalls     notify.ActiveCount // calls in flight, except those that may block
+	httpRequests    notify.ActiveCount // HTTP requests in flight
 	memory          *gateway.Memory
 	metrics         gateway.Recorder
 	historyDuration time.Duration
@@ -145,6 +145,7 @@ func Open(cfg Config) (*Server, error) {
 	if cfg.Keyspace == "" {
 		cfg.Keyspace = DefaultKeyspace
 	}
+
 	s := &Server{
 		keyspace:        Keyspace{Name: cfg.Keyspace},
 		node:            cfg.Node,
@@ -160,9 +161,11 @@ func Open(cfg Config) (*Server, error) {
 	if err := s.config.Validate(); err != nil {
 		return nil, fmt.Errorf("etcd: %w", err)
 	}
+
 	s.streamsCtx, s.endStreams = context.WithCancel(context.Background())
 	s.clients = cfg.Clients.OrNew(s.node, s.config, cfg.Budget)
 	s.streamMemory = s.memory.Budget.Consumer("etcd_streams", memory.State)
+
 	port := &grpcmem.Port{
 		Requests:        s.memory.Requests,
 		Responses:       s.memory.Responses,
@@ -174,6 +177,7 @@ func Open(cfg Config) (*Server, error) {
 		Logger:          s.log,
 		Authenticate:    func(ctx context.Context, _ bool) error { return s.authenticate(ctx) },
 	}
+
 	options := slices.Concat(port.ServerOptions(), []grpc.ServerOption{
 		grpc.WaitForHandlers(true),
 		grpc.MaxConcurrentStreams(maxStreams), grpc.NumStreamWorkers(uint32(workersPerProc * runtime.GOMAXPROCS(0))),
@@ -183,6 +187,7 @@ func Open(cfg Config) (*Server, error) {
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: serverPingInterval, Timeout: serverPingTimeout}),
 		grpc.ChainUnaryInterceptor(s.interceptUnary), grpc.ChainStreamInterceptor(s.interceptStream),
 	}, cfg.Options)
+
 	services := []struct {
 		desc grpc.ServiceDesc
 		impl any
@@ -199,6 +204,7 @@ func Open(cfg Config) (*Server, error) {
 	for _, service := range services {
 		s.addMethods(service.desc, service.impl)
 	}
+
 	s.grpc.newServer = func() *grpc.Server {
 		server := grpc.NewServer(options...)
 		for _, service := range services {
@@ -228,6 +234,7 @@ func (s *Server) interceptUnary(ctx context.Context, req any, info *grpc.UnarySe
 	if strings.HasPrefix(info.FullMethod, healthMethods) {
 		return handler(ctx, req)
 	}
+
 	defer s.recordRequest(ctx, req, time.Now(), &err)
 	if mayBlock(info.FullMethod) {
 		var cancel context.CancelFunc
@@ -242,14 +249,15 @@ func (s *Server) interceptUnary(ctx context.Context, req any, info *grpc.UnarySe
 	} else {
 		defer s.activeCalls.Begin()()
 	}
-	v := s.newCallState(ctx)
-	defer v.release()
-	ctx = context.WithValue(ctx, callStateKey{}, v)
+
+	state := s.newCallState(ctx)
+	defer state.release()
+	ctx = context.WithValue(ctx, callStateKey{}, state)
 	if err := s.loadIdentity(ctx); err != nil {
-		return nil, v.mapLoginError(err)
+		return nil, state.mapLoginError(err)
 	}
 	resp, err = handler(ctx, req)
-	return resp, v.mapLoginError(err)
+	return resp, state.mapLoginError(err)
 }
 
 // interceptStream prepares the context of a stream, and maps its error.
@@ -261,26 +269,29 @@ func (s *Server) interceptStream(srv any, ss grpc.ServerStream, info *grpc.Strea
 	if strings.HasPrefix(info.FullMethod, healthMethods) {
 		return handler(srv, ss)
 	}
+
 	defer s.recordRequest(ss.Context(), nil, time.Now(), &err)
-	v := s.newCallState(ss.Context())
-	defer v.release()
-	ctx, cancel := context.WithCancel(context.WithValue(ss.Context(), callStateKey{}, v))
+	state := s.newCallState(ss.Context())
+	defer state.release()
+	ctx, cancel := context.WithCancel(context.WithValue(ss.Context(), callStateKey{}, state))
 	defer cancel()
 	defer context.AfterFunc(s.streamsCtx, cancel)()
+
 	err = s.loadIdentity(ctx)
 	if err == nil {
 		err = s.verifyToken(ctx)
 	}
 	if err == nil {
-		err = handler(srv, &stream{ss, ctx, v})
+		err = handler(srv, &stream{ss, ctx, state})
 	}
+
 	switch {
 	case s.streamsCtx.Err() != nil && ss.Context().Err() == nil:
 		return errStopped
 	case info.IsClientStream && isTemporary(err) && (!requiresLeader(ctx) || !errors.Is(err, errNoLeader)):
 		return errTimeout // after any other error, clientv3 does not reopen the client's watches
 	}
-	return v.mapLoginError(err)
+	return state.mapLoginError(err)
 }
 
 // stream is a stream with the context of its callState.
@@ -304,15 +315,15 @@ func (s *stream) SendMsg(m any) error {
 
 // currentRevision returns a revision at or above all writes to the keyspace that were acknowledged before.
 func (s *Server) currentRevision(ctx context.Context, c *client.Client) (uint64, error) {
-	at, err := s.keyspaceRevisions(ctx, c)
-	return at.revision, err
+	revs, err := s.keyspaceRevisions(ctx, c)
+	return revs.revision, err
 }
 
 // header returns the header of a response.
 func (s *Server) header(revision uint64) *etcdpb.ResponseHeader {
 	h := &etcdpb.ResponseHeader{Revision: int64(revision)}
-	if own := s.identity.Load(); own != nil {
-		h.ClusterId, h.MemberId = own.numericClusterID, own.numericMemberID
+	if id := s.identity.Load(); id != nil {
+		h.ClusterId, h.MemberId = id.numericClusterID, id.numericMemberID
 	}
 	return h
 }

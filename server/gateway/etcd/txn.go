@@ -78,6 +78,7 @@ func (s *Server) executeCheckedTxn(ctx context.Context, c *client.Client, req *e
 	if f == nil {
 		return s.interpretTxn(ctx, c, req)
 	}
+
 	var res client.TxnResult
 	response := responseOf(ctx)
 	err := response.Collect(ctx, func() error {
@@ -94,6 +95,7 @@ func (s *Server) executeCheckedTxn(ctx context.Context, c *client.Client, req *e
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
+
 	resp, err := f.toResponse(res)
 	switch {
 	case errors.Is(err, errIncompleteRead) && f.hasWrites:
@@ -168,23 +170,24 @@ var relations = map[etcdpb.Compare_CompareResult]client.Relation{
 
 // toClientCompare returns a comparison in the form of kvd. It returns false if kvd does not support it.
 func (s Keyspace) toClientCompare(c *etcdpb.Compare) (client.Compare, bool) {
-	is, ok := relations[c.Result]
+	relation, ok := relations[c.Result]
 	key := s.storedKey(c.Key)
 	n := comparedNumber(c)
 	if !ok || len(c.RangeEnd) > 0 || n < 0 {
 		return client.Compare{}, false
 	}
+
 	switch c.Target {
 	case etcdpb.Compare_VALUE:
-		return client.IfValue(key, is, c.GetValue()), true
+		return client.IfValue(key, relation, c.GetValue()), true
 	case etcdpb.Compare_VERSION:
-		return client.IfVersion(key, is, uint64(n)), true
+		return client.IfVersion(key, relation, uint64(n)), true
 	case etcdpb.Compare_CREATE:
-		return client.IfCreateRevision(key, is, uint64(n)), true
+		return client.IfCreateRevision(key, relation, uint64(n)), true
 	case etcdpb.Compare_MOD:
-		return client.IfModRevision(key, is, uint64(n)), true
+		return client.IfModRevision(key, relation, uint64(n)), true
 	case etcdpb.Compare_LEASE:
-		return client.IfLease(key, is, uint64(n)), true
+		return client.IfLease(key, relation, uint64(n)), true
 	default:
 		return client.Compare{}, false
 	}
@@ -210,27 +213,29 @@ func comparedNumber(c *etcdpb.Compare) int64 {
 func (f *flatTxn) addBranch(ops []*etcdpb.RequestOp, to *[]client.Op, decoders *[]resultDecoder) bool {
 	var deleted []interval
 	for _, op := range ops {
-		var add []client.Op
-		var t resultDecoder
+		var converted []client.Op
+		var decoder resultDecoder
 		switch o := op.Request.(type) {
 		case *etcdpb.RequestOp_RequestRange:
-			add, t = f.convertRange(o.RequestRange)
+			converted, decoder = f.convertRange(o.RequestRange)
 		case *etcdpb.RequestOp_RequestPut:
 			f.hasWrites = true
-			add, t = f.convertPut(o.RequestPut)
+			converted, decoder = f.convertPut(o.RequestPut)
 		case *etcdpb.RequestOp_RequestDeleteRange:
 			f.hasWrites = true
 			if from, to := f.keyspace.storedInterval(o.RequestDeleteRange.Key, o.RequestDeleteRange.RangeEnd); from < to {
 				deleted = append(deleted, interval{from, to})
 			}
-			add, t = f.convertDelete(o.RequestDeleteRange)
+			converted, decoder = f.convertDelete(o.RequestDeleteRange)
 		}
-		if add == nil {
+
+		if converted == nil {
 			return false
 		}
-		*to, *decoders = append(*to, add...), append(*decoders, t)
+		*to, *decoders = append(*to, converted...), append(*decoders, decoder)
 	}
-	return len(mergeIntervals(append([]interval(nil), deleted...))) == len(deleted) // kvd refuses transactions that delete a key twice
+	// kvd rejects transactions that delete a key twice.
+	return len(mergeIntervals(append([]interval(nil), deleted...))) == len(deleted)
 }
 
 func (f *flatTxn) convertPut(r *etcdpb.PutRequest) ([]client.Op, resultDecoder) {
@@ -263,6 +268,7 @@ func (f *flatTxn) convertDelete(r *etcdpb.DeleteRangeRequest) ([]client.Op, resu
 				return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: resp}}, results[1:], results[0].Err
 			}
 	}
+
 	from, to := f.keyspace.storedInterval(r.Key, r.RangeEnd)
 	var ops []client.Op
 	if r.PrevKv {
@@ -270,6 +276,7 @@ func (f *flatTxn) convertDelete(r *etcdpb.DeleteRangeRequest) ([]client.Op, resu
 	}
 	ops = append(ops, client.OpDeleteRange(client.From(from), client.To(to)))
 	f.rangeCount += len(ops)
+
 	return ops, func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
 		resp := &etcdpb.DeleteRangeResponse{Header: &etcdpb.ResponseHeader{Revision: revision}}
 		var err error
@@ -296,7 +303,8 @@ func (f *flatTxn) convertRange(r *etcdpb.RangeRequest) ([]client.Op, resultDecod
 			return nil, nil
 		}
 	}
-	answer := func(resp *etcdpb.RangeResponse, revision int64) *etcdpb.ResponseOp {
+
+	toResponseOp := func(resp *etcdpb.RangeResponse, revision int64) *etcdpb.ResponseOp {
 		resp.Header = &etcdpb.ResponseHeader{Revision: revision}
 		return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseRange{ResponseRange: resp}}
 	}
@@ -307,17 +315,19 @@ func (f *flatTxn) convertRange(r *etcdpb.RangeRequest) ([]client.Op, resultDecod
 				if results[0].KV != nil {
 					kvs = append(kvs, f.keyspace.toEtcdKeyValue(results[0].KV))
 				}
-				return answer(filterSortAndLimit(r, kvs), revision), results[1:], results[0].Err
+				return toResponseOp(filterSortAndLimit(r, kvs), revision), results[1:], results[0].Err
 			}
 	}
+
 	f.rangeCount++
 	from, to := f.keyspace.storedInterval(r.Key, r.RangeEnd)
 	if r.CountOnly {
 		return []client.Op{client.OpCount(client.From(from), client.To(to))},
 			func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
-				return answer(&etcdpb.RangeResponse{Count: int64(results[0].Count)}, revision), results[1:], results[0].Err
+				return toResponseOp(&etcdpb.RangeResponse{Count: int64(results[0].Count)}, revision), results[1:], results[0].Err
 			}
 	}
+
 	opts := []client.RangeOption{client.From(from), client.To(to), client.NoCopy()}
 	if needsNoValues(r) {
 		opts = append(opts, client.KeysOnly())
@@ -325,7 +335,7 @@ func (f *flatTxn) convertRange(r *etcdpb.RangeRequest) ([]client.Op, resultDecod
 	return []client.Op{client.OpRange(opts...)},
 		func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
 			kvs, err := f.keyspace.completeRange(results[0])
-			return answer(filterSortAndLimit(r, kvs), revision), results[1:], err
+			return toResponseOp(filterSortAndLimit(r, kvs), revision), results[1:], err
 		}
 }
 
@@ -357,7 +367,7 @@ func (f *flatTxn) toResponse(res client.TxnResult) (*etcdpb.TxnResponse, error) 
 	return resp, nil
 }
 
-// convertLimitedRange is like read, for a range with a limit. The response also has the number of all keys, so the
+// convertLimitedRange is like convertRange, for a range with a limit. The response also has the number of all keys, so the
 // transaction reads and counts the range.
 func (f *flatTxn) convertLimitedRange(r *etcdpb.RangeRequest) ([]client.Op, resultDecoder) {
 	from, to := f.keyspace.storedInterval(r.Key, r.RangeEnd)
@@ -368,12 +378,12 @@ func (f *flatTxn) convertLimitedRange(r *etcdpb.RangeRequest) ([]client.Op, resu
 	f.rangeCount += 2
 	return []client.Op{client.OpRange(opts...), client.OpCount(client.From(from), client.To(to))},
 		func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
-			some, count := results[0], results[1]
-			if some.More && int64(len(some.KVs)) < r.Limit {
+			page, count := results[0], results[1]
+			if page.More && int64(len(page.KVs)) < r.Limit {
 				return nil, nil, errIncompleteRead
 			}
-			resp := &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: revision}, More: some.More, Count: int64(count.Count)}
-			resp.Kvs = f.keyspace.toEtcdKeyValues(some.KVs)
-			return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseRange{ResponseRange: resp}}, results[2:], cmp.Or(some.Err, count.Err)
+			resp := &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: revision}, More: page.More, Count: int64(count.Count)}
+			resp.Kvs = f.keyspace.toEtcdKeyValues(page.KVs)
+			return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseRange{ResponseRange: resp}}, results[2:], cmp.Or(page.Err, count.Err)
 		}
 }

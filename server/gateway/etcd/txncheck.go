@@ -90,45 +90,48 @@ type interval struct{ from, to string }
 // checkWrites returns the keys that operations may write. Like etcd, it returns an error if a key is put twice, or is put
 // and also deleted by another operation.
 func (s Keyspace) checkWrites(ops []*etcdpb.RequestOp) (writeSet, error) {
-	all := writeSet{puts: make(map[string]bool)}
+	writes := writeSet{puts: make(map[string]bool)}
 	for _, op := range ops {
 		if d := op.GetRequestDeleteRange(); d != nil {
 			from, to := s.storedInterval(d.Key, d.RangeEnd)
-			all.deleted = append(all.deleted, interval{from, to})
+			writes.deleted = append(writes.deleted, interval{from, to})
 		}
 	}
-	all.deleted = mergeIntervals(all.deleted)
+	writes.deleted = mergeIntervals(writes.deleted)
+
 	for _, op := range ops {
 		t := op.GetRequestTxn()
 		if t == nil {
 			continue
 		}
-		then, err := s.checkWrites(t.Success)
+		success, err := s.checkWrites(t.Success)
 		if err != nil {
-			return all, err
+			return writes, err
 		}
-		otherwise, err := s.checkWrites(t.Failure)
+		failure, err := s.checkWrites(t.Failure)
 		if err != nil {
-			return all, err
+			return writes, err
 		}
-		for key := range otherwise.puts { // only one of the branches is executed
-			then.puts[key] = true
+
+		for key := range failure.puts { // only one of the branches is executed
+			success.puts[key] = true
 		}
-		for key := range then.puts {
-			if err := all.put(key); err != nil {
-				return all, err
+		for key := range success.puts {
+			if err := writes.put(key); err != nil {
+				return writes, err
 			}
 		}
-		all.deleted = mergeIntervals(slices.Concat(all.deleted, then.deleted, otherwise.deleted))
+		writes.deleted = mergeIntervals(slices.Concat(writes.deleted, success.deleted, failure.deleted))
 	}
+
 	for _, op := range ops {
 		if p := op.GetRequestPut(); p != nil {
-			if err := all.put(s.storedKey(p.Key)); err != nil {
-				return all, err
+			if err := writes.put(s.storedKey(p.Key)); err != nil {
+				return writes, err
 			}
 		}
 	}
-	return all, nil
+	return writes, nil
 }
 
 // put adds a key.
@@ -142,10 +145,10 @@ func (w *writeSet) put(key string) error {
 }
 
 // mergeIntervals merges overlapping intervals, and sorts them.
-func mergeIntervals(all []interval) []interval {
-	slices.SortFunc(all, func(a, b interval) int { return cmp.Compare(a.from, b.from) })
-	out := all[:0]
-	for _, next := range all {
+func mergeIntervals(intervals []interval) []interval {
+	slices.SortFunc(intervals, func(a, b interval) int { return cmp.Compare(a.from, b.from) })
+	out := intervals[:0]
+	for _, next := range intervals {
 		switch last := len(out) - 1; {
 		case next.from >= next.to:
 		case last >= 0 && next.from < out[last].to:

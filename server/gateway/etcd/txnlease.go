@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
-// setStoredLeaseIDs replaces the IDs of leases in a transaction by those in kvd. IDs of missing leases stay, and kvd then
-// refuses to attach keys to them.
+// setStoredLeaseIDs replaces the lease IDs in a transaction with kvd's own. IDs of missing leases stay, and kvd then
+// rejects attaching keys to them.
 func (s *Server) setStoredLeaseIDs(ctx context.Context, c *client.Client, t *etcdpb.TxnRequest) error {
 	stored := func(id int64) (int64, error) {
 		lease, err := s.storedLeaseID(ctx, c, id)
@@ -18,6 +18,7 @@ func (s *Server) setStoredLeaseIDs(ctx context.Context, c *client.Client, t *etc
 		}
 		return int64(lease), err
 	}
+
 	for _, compare := range t.Compare {
 		if l, ok := compare.TargetUnion.(*etcdpb.Compare_Lease); ok {
 			var err error
@@ -27,6 +28,7 @@ func (s *Server) setStoredLeaseIDs(ctx context.Context, c *client.Client, t *etc
 			}
 		}
 	}
+
 	for _, ops := range [][]*etcdpb.RequestOp{t.Success, t.Failure} {
 		for _, op := range ops {
 			var err error

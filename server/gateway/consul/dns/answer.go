@@ -16,9 +16,9 @@ import (
 const (
 	// maxQueryBytes is the largest query that this server takes.
 	maxQueryBytes = 1232
-	// maxPlainResponseBytes is the largest answer for clients that do not announce a size by EDNS.
+	// maxPlainResponseBytes is the largest response for clients that do not announce a size with EDNS.
 	maxPlainResponseBytes = 512
-	// maxResponseBytes is the largest answer for all others: what IPv4 can carry.
+	// maxResponseBytes is the largest response for all others: what IPv4 can carry.
 	maxResponseBytes = 65507
 	// minRecordBytes is the size of the smallest record, which is an IPv4 address.
 	minRecordBytes = 16
@@ -97,11 +97,11 @@ type reply struct {
 
 // packWithin returns the message with as many records as fit into size.
 func (r *reply) packWithin(size int) []byte {
-	all := len(r.answers)
+	total := len(r.answers)
 	answers, additional := r.countFitting(size)
-	// A truncated answer has clients ask again by TCP. Some cannot, and forwarders drop its records. That is worse than
-	// a part of the addresses, because any of them will do. SRV records are for load balancers, which need them all.
-	r.header.Truncated = answers < all && (answers == 0 || !isAddress(r.answers[answers-1]))
+	// A truncated response makes clients retry over TCP. Some cannot, and forwarders drop its records. That is worse than a
+	// subset of the addresses, because any of them will do. SRV records are for load balancers, which need them all.
+	r.header.Truncated = answers < total && (answers == 0 || !isAddress(r.answers[answers-1]))
 	if r.questions[0].Type == dnsmessage.TypeSRV {
 		shuffle(r.answers[:answers])
 	}

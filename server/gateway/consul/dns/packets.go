@@ -41,7 +41,7 @@ func (p *packetPort) read() (message []byte, from querySender, err error) {
 	return bytes.Clone(p.message[:n]), querySender{addr, replySourceControl(p.control[:controls])}, nil
 }
 
-// reply sends an answer. If it is lost, the client asks again.
+// reply sends a response. If it is lost, the client retries.
 func (p *packetPort) reply(message []byte, to querySender) {
 	_, _, _ = p.conn.WriteMsgUDPAddrPort(message, to.replySource, to.addr)
 }

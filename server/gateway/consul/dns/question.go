@@ -14,7 +14,7 @@ const (
 	ipv6Zone   = "ip6.arpa"
 )
 
-// question is what a name asks for. At most one of service, machine, addr and reverse is set. If none is, the name
+// question is a parsed query name. At most one of service, machine, addr and reverseAddr is set. If none is, the name
 // exists, but has no records of its own.
 type question struct {
 	zone         string     // empty: the name is not in a zone of this server
@@ -25,7 +25,7 @@ type question struct {
 	reverseAddr  netip.Addr // the name of the machine or service at this address
 }
 
-// parseName returns what a name asks for. known is false if the zone cannot have such a name. The names in the zone
+// parseName parses a query name. known is false if the zone cannot have such a name. The names in the zone
 // consul are
 //
 //	[TAG.]SERVICE.service     TAG may have dots
@@ -36,6 +36,7 @@ type question struct {
 // followed by .consul, .DATACENTER.consul or .DATACENTER.dc.consul.
 func (s *Server) parseName(name string) (q question, known bool) {
 	name = strings.ToLower(strings.TrimSuffix(name, "."))
+
 	for _, zone := range []string{consulZone, ipv4Zone, ipv6Zone} {
 		rest, ok := strings.CutSuffix(name, zone)
 		switch {
@@ -62,10 +63,12 @@ func (s *Server) parseLabels(labels []string) (q question, known bool) {
 	if last < 0 {
 		return q, true
 	}
+
 	kind, names := labels[last], labels[:last]
-	if strings.HasPrefix(kind, "_") { // of RFC 2782, without .service
+	if strings.HasPrefix(kind, "_") { // the RFC 2782 form, without .service
 		kind, names = "service", labels
 	}
+
 	switch n := len(names); kind {
 	case "service":
 		switch {
@@ -80,9 +83,11 @@ func (s *Server) parseLabels(labels []string) (q question, known bool) {
 			q.service, q.tag = names[n-1], strings.Join(names[:n-1], ".")
 		}
 		return q, true
+
 	case "node":
 		q.machine = strings.Join(names, ".")
 		return q, true
+
 	case "addr":
 		if n == 0 {
 			return q, true
@@ -94,29 +99,30 @@ func (s *Server) parseLabels(labels []string) (q question, known bool) {
 	return q, false
 }
 
-// cutDatacenter returns the labels in front of the datacenter, if that is the one of the server.
+// cutDatacenter returns the labels in front of the datacenter, if it is this server's.
 func (s *Server) cutDatacenter(labels []string) []string {
-	own := strings.ToLower(s.datacenter)
+	datacenter := strings.ToLower(s.datacenter)
 	last := len(labels) - 1
 	switch {
-	case last > 0 && labels[last] == "dc" && labels[last-1] == own:
+	case last > 0 && labels[last] == "dc" && labels[last-1] == datacenter:
 		return labels[:last-1]
-	case labels[last] == own, last == 0 && labels[last] == "dc":
+	case labels[last] == datacenter, last == 0 && labels[last] == "dc":
 		return labels[:last]
 	}
 	return labels
 }
 
-// parseReverse parses a name such as 7.0.0.10.in-addr.arpa, which asks for the name of 10.0.0.7. A shorter name, such as
+// parseReverse parses a name such as 7.0.0.10.in-addr.arpa, the reverse lookup of 10.0.0.7. A shorter name, such as
 // 10.in-addr.arpa, exists too, because the names of addresses lie below it.
 func parseReverse(labels []string, zone string) (q question, known bool) {
-	whole := 4
+	addrLabels := 4
 	if zone == ipv6Zone {
-		whole = 32 // one for each hexadecimal digit
+		addrLabels = 32 // one for each hexadecimal digit
 	}
-	if len(labels) != whole {
-		return q, len(labels) < whole
+	if len(labels) != addrLabels {
+		return q, len(labels) < addrLabels
 	}
+
 	slices.Reverse(labels)
 	if zone == ipv6Zone {
 		raw, err := hex.DecodeString(strings.Join(labels, ""))

@@ -12,7 +12,7 @@ import (
 
 const (
 	// maxLookups bounds the services and machines that are looked up for one reply, besides the one in the question:
-	// the host of a service can be the name of another one. Clients can ask for the rest themselves.
+	// the host of a service can be the name of another one. Clients can query the rest themselves.
 	maxLookups = 8
 	// maxNameServers is how many name servers an answer has, as in Consul.
 	maxNameServers = 3
@@ -35,12 +35,13 @@ type lookup struct {
 
 // resolve fills in the response code and the records.
 func (s *Server) resolve(ctx context.Context, r *reply) {
-	asked := r.questions[0]
-	q, known := s.parseName(asked.Name.String())
-	if q.zone == "" || asked.Class != dnsmessage.ClassINET {
+	query := r.questions[0]
+	q, known := s.parseName(query.Name.String())
+	if q.zone == "" || query.Class != dnsmessage.ClassINET {
 		r.header.RCode = dnsmessage.RCodeRefused
 		return
 	}
+
 	if !known {
 		r.header.RCode = dnsmessage.RCodeNameError
 	} else {
@@ -48,12 +49,13 @@ func (s *Server) resolve(ctx context.Context, r *reply) {
 			Server:        s,
 			reply:         r,
 			ctx:           ctx,
-			name:          asked.Name,
-			recordType:    asked.Type,
-			resolvedNames: map[string]bool{strings.ToLower(asked.Name.String()): true},
+			name:          query.Name,
+			recordType:    query.Type,
+			resolvedNames: map[string]bool{strings.ToLower(query.Name.String()): true},
 		}
 		r.header.RCode = l.addAnswers(q)
 	}
+
 	r.header.Authoritative = r.header.RCode != dnsmessage.RCodeRefused
 	if len(r.answers) == 0 && r.header.Authoritative {
 		r.authority = []dnsmessage.Resource{soaRecord(q.zone)}
@@ -74,6 +76,7 @@ func (l *lookup) addAnswers(q question) dnsmessage.RCode {
 	if q.reverseAddr.IsValid() {
 		return l.addPTR(q.reverseAddr)
 	}
+
 	hosts, err := l.findHosts(q)
 	switch {
 	case errors.Is(err, ErrRefused):
@@ -99,7 +102,7 @@ func (l *lookup) addAnswers(q question) dnsmessage.RCode {
 	return dnsmessage.RCodeSuccess
 }
 
-// wants reports whether the client has asked for records of a type.
+// wants reports whether the query covers records of a type.
 func (l *lookup) wants(kind dnsmessage.Type) bool {
 	return l.recordType == kind || l.recordType == dnsmessage.TypeALL
 }
@@ -159,19 +162,20 @@ func (l *lookup) addInstances(instances []Instance) {
 		target string
 		port   uint16
 	}
+
 	seen := make(map[place]*dnsmessage.SRVResource)
 	for _, i := range instances {
 		target, ok := l.addTarget(i)
 		if !ok {
 			continue
 		}
-		at := place{strings.ToLower(target.String()), i.Port}
-		if old := seen[at]; old != nil {
+		endpoint := place{strings.ToLower(target.String()), i.Port}
+		if old := seen[endpoint]; old != nil {
 			old.Weight = max(old.Weight, i.Weight)
 			continue
 		}
-		seen[at] = &dnsmessage.SRVResource{Priority: 1, Weight: i.Weight, Port: i.Port, Target: target}
-		l.answers = append(l.answers, dnsmessage.Resource{Header: recordHeader(l.name, dnsmessage.TypeSRV), Body: seen[at]})
+		seen[endpoint] = &dnsmessage.SRVResource{Priority: 1, Weight: i.Weight, Port: i.Port, Target: target}
+		l.answers = append(l.answers, dnsmessage.Resource{Header: recordHeader(l.name, dnsmessage.TypeSRV), Body: seen[endpoint]})
 	}
 }
 
@@ -217,6 +221,7 @@ func (l *lookup) toAddressRecords(name dnsmessage.Name, hosts []Instance, kind d
 	default:
 		return nil
 	}
+
 	shuffle(hosts)
 	seen := make(map[netip.Addr]bool)
 	var alias dnsmessage.Name
@@ -235,11 +240,12 @@ func (l *lookup) toAddressRecords(name dnsmessage.Name, hosts []Instance, kind d
 	if len(records) > 0 || alias.Length == 0 {
 		return records
 	}
+
 	cname := dnsmessage.Resource{Header: recordHeader(name, dnsmessage.TypeCNAME), Body: &dnsmessage.CNAMEResource{CNAME: alias}}
 	return append([]dnsmessage.Resource{cname}, l.lookUpAddresses(alias, kind)...)
 }
 
-// hostFor returns the host of an instance, for the records of a name. Some programs register a service with the
+// hostFor returns the host of an instance, for the records of a name. Some applications register a service with the
 // service's own DNS name as its host. The machine is used then, because a name must not lead to itself.
 func (i Instance) hostFor(name dnsmessage.Name) string {
 	for _, host := range []string{i.Host, i.Machine} {
@@ -268,7 +274,8 @@ func addressRecord(name dnsmessage.Name, addr netip.Addr) dnsmessage.Resource {
 	return dnsmessage.Resource{Header: recordHeader(name, dnsmessage.TypeAAAA), Body: &dnsmessage.AAAAResource{AAAA: addr.As16()}}
 }
 
-// recordHeader returns the header of a record with a TTL of 0: nobody may cache it, because the next answer can differ.
+// recordHeader returns the header of a record with a TTL of 0: resolvers must not cache it, because the next answer can
+// differ.
 func recordHeader(name dnsmessage.Name, kind dnsmessage.Type) dnsmessage.ResourceHeader {
 	return dnsmessage.ResourceHeader{Name: name, Type: kind, Class: dnsmessage.ClassINET}
 }

@@ -18,13 +18,12 @@ import (
 )
 
 const (
-	// maxConcurrentQueries bounds the queries that are answered concurrently. Further ones by UDP are dropped: clients
-	// repeat them.
+	// maxConcurrentQueries bounds the queries in flight. Further UDP queries are dropped, and clients retry them.
 	maxConcurrentQueries = 256
 	// maxConnections bounds the TCP connections. One without a query for idleTimeout is closed.
 	maxConnections = 256
 	idleTimeout    = 10 * time.Second
-	// responseTimeout bounds the work for a response. Clients repeat a query after some seconds.
+	// responseTimeout bounds the work for a response. Clients retry a query after some seconds.
 	responseTimeout = 2 * time.Second
 	// maxMessageBytes is the largest response by TCP, and maxTCPQueryBytes the largest query.
 	maxMessageBytes  = 65535
@@ -38,8 +37,8 @@ type Instance struct {
 	Port, Weight uint16
 }
 
-// Catalog has the services and machines of a datacenter. Its methods return ErrRefused for what only callers with a
-// login may read.
+// Catalog has the services and machines of a datacenter. Its methods return ErrRefused for what only authenticated callers
+// may read.
 type Catalog interface {
 	// Service returns the instances of a service that are not critical, always in the same order. If tag is not empty,
 	// it returns only those with this tag.
@@ -51,17 +50,17 @@ type Catalog interface {
 	LookupAddr(ctx context.Context, addr netip.Addr) (string, error)
 }
 
-// ErrRefused is the error of a Catalog for queries that need a login, which DNS does not have.
+// ErrRefused is the error of a Catalog for queries that require credentials, which DNS cannot carry.
 var ErrRefused = errors.New("refused")
 
-// Server answers DNS queries by UDP and TCP.
+// Server answers DNS queries over UDP and TCP.
 type Server struct {
 	// Metrics is optional, and must be set before Serve.
 	Metrics gateway.Recorder
 
 	datacenter string
 	catalog    Catalog
-	querySlots chan struct{} // has an element for each query that is being answered
+	querySlots chan struct{} // semaphore for the queries in flight
 
 	ctx        context.Context //nolint:containedctx // ends with Close
 	stop       context.CancelFunc
@@ -75,7 +74,7 @@ func New(datacenter string, catalog Catalog) *Server {
 	return s
 }
 
-// Serve answers queries at both ports until Close, which closes them. It returns at once.
+// Serve answers queries on both ports until Close, which closes them. It returns immediately.
 func (s *Server) Serve(udp *net.UDPConn, tcp net.Listener) {
 	context.AfterFunc(s.ctx, func() {
 		_ = udp.Close() // an error would change nothing
@@ -102,6 +101,7 @@ func (s *Server) servePackets(conn *net.UDPConn) {
 			pauseAfterError(s.ctx)
 			continue
 		}
+
 		select {
 		case s.querySlots <- struct{}{}:
 		default:
@@ -129,7 +129,7 @@ func pauseAfterError(ctx context.Context) {
 }
 
 func (s *Server) serveConnections(port net.Listener) {
-	room := make(chan struct{}, maxConnections)
+	connSlots := make(chan struct{}, maxConnections)
 	for {
 		conn, err := port.Accept()
 		if s.ctx.Err() != nil {
@@ -142,14 +142,15 @@ func (s *Server) serveConnections(port net.Listener) {
 			pauseAfterError(s.ctx)
 			continue
 		}
+
 		select {
-		case room <- struct{}{}:
+		case connSlots <- struct{}{}:
 		default:
 			_ = conn.Close() // see maxConnections
 			continue
 		}
 		s.goroutines.Go(func() {
-			defer func() { <-room }()
+			defer func() { <-connSlots }()
 			s.serveConnection(conn)
 		})
 	}
@@ -160,6 +161,7 @@ func (s *Server) serveConnection(conn net.Conn) {
 	stop := context.AfterFunc(s.ctx, func() { _ = conn.Close() }) // interrupts reads and writes
 	defer stop()
 	defer func() { _ = conn.Close() }() // nothing is left to send
+
 	for {
 		_ = conn.SetDeadline(time.Now().Add(idleTimeout)) // it fails only when the connection has ended
 		var size [2]byte
@@ -174,6 +176,7 @@ func (s *Server) serveConnection(conn net.Conn) {
 		if _, err := io.ReadFull(conn, message); err != nil {
 			return
 		}
+
 		out := s.respondInTime(message, maxMessageBytes)
 		if out == nil {
 			return

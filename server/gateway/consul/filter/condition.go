@@ -66,6 +66,7 @@ func (c *condition) holdsAt(v reflect.Value, steps []selectorStep) bool {
 	if len(steps) == 0 {
 		return c.compare(v) != c.negated
 	}
+
 	switch v.Kind() {
 	case reflect.Slice:
 		for i := range v.Len() {
@@ -75,11 +76,11 @@ func (c *condition) holdsAt(v reflect.Value, steps []selectorStep) bool {
 		}
 		return false
 	case reflect.Map:
-		at := v.MapIndex(steps[0].key)
-		if !at.IsValid() {
+		elem := v.MapIndex(steps[0].key)
+		if !elem.IsValid() {
 			return c.resultIfMissing()
 		}
-		return c.holdsAt(at, steps[1:])
+		return c.holdsAt(elem, steps[1:])
 	default:
 		return c.holdsAt(v.FieldByIndex(steps[0].field), steps[1:])
 	}
@@ -97,6 +98,7 @@ func (c *condition) compare(v reflect.Value) bool {
 	case opEqual:
 		return v.Interface() == c.value
 	}
+
 	switch v.Kind() {
 	case reflect.Map:
 		return v.MapIndex(reflect.ValueOf(c.value)).IsValid()
@@ -117,6 +119,7 @@ func (c *condition) resolveSelector(t reflect.Type, selector word, value string)
 	if selector.kind != bareWord {
 		return fmt.Errorf("Selector %q is not valid", selector.text) //nolint:staticcheck // Consul's text
 	}
+
 	for i := 0; i < len(selector.path); {
 		switch t.Kind() {
 		case reflect.Pointer, reflect.Slice:
@@ -137,26 +140,28 @@ func (c *condition) resolveSelector(t reflect.Type, selector word, value string)
 		}
 		i++
 	}
+
 	return c.convert(t, selector.text, value)
 }
 
 func (c *condition) convert(t reflect.Type, selector, value string) (err error) {
 	kind := t.Kind()
-	texts := (kind == reflect.Slice && t.Elem().Kind() == reflect.String) || kind == reflect.Map
-	fits := false
+	hasStrings := (kind == reflect.Slice && t.Elem().Kind() == reflect.String) || kind == reflect.Map
+	supported := false
 	switch c.operator {
 	case opIsEmpty:
-		fits = kind == reflect.Slice || kind == reflect.Map
+		supported = kind == reflect.Slice || kind == reflect.Map
 	case opContains:
-		fits = texts || kind == reflect.String
+		supported = hasStrings || kind == reflect.String
 	case opMatches:
-		fits = kind == reflect.String
+		supported = kind == reflect.String
 	case opEqual:
-		fits = kind == reflect.String || kind == reflect.Bool || kind == reflect.Int || kind == reflect.Uint64
+		supported = kind == reflect.String || kind == reflect.Bool || kind == reflect.Int || kind == reflect.Uint64
 	}
-	if !fits {
+	if !supported {
 		return fmt.Errorf("Invalid match operator %q for selector %q", c.operator, selector) //nolint:staticcheck // Consul's text
 	}
+
 	c.value = value
 	switch {
 	case c.operator == opMatches:

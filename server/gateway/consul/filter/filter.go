@@ -54,13 +54,13 @@ type node interface {
 }
 
 type (
-	allOf []node            // and
-	anyOf []node            // or
-	notOf struct{ of node } // not
+	allOf []node                 // and
+	anyOf []node                 // or
+	notOf struct{ operand node } // not
 )
 
-func (all allOf) holds(entry reflect.Value) bool {
-	for _, n := range all {
+func (operands allOf) holds(entry reflect.Value) bool {
+	for _, n := range operands {
 		if !n.holds(entry) {
 			return false
 		}
@@ -77,4 +77,4 @@ func (any anyOf) holds(entry reflect.Value) bool {
 	return false
 }
 
-func (n notOf) holds(entry reflect.Value) bool { return !n.of.holds(entry) }
+func (n notOf) holds(entry reflect.Value) bool { return !n.operand.holds(entry) }

@@ -55,15 +55,15 @@ func (p *parser) parseOr(depth int) (node, error) {
 }
 
 func (p *parser) parseAnd(depth int) (node, error) {
-	var all allOf
+	var operands allOf
 	for {
 		n, err := p.parseNot(depth)
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, n)
+		operands = append(operands, n)
 		if !p.accept("and") {
-			return all, nil
+			return operands, nil
 		}
 	}
 }
@@ -100,10 +100,12 @@ func (p *parser) parseCondition() (node, error) {
 	if left.kind != bareWord && left.kind != quotedWord {
 		return nil, fmt.Errorf("unexpected %s: expected a condition such as Service == \"web\"", left)
 	}
+
 	for _, o := range operators {
 		if !p.accept(o.words...) {
 			continue
 		}
+
 		c := condition{operator: o.operator, negated: o.negated}
 		selector, value := left, word{}
 		if o.operator != opIsEmpty {
@@ -115,6 +117,7 @@ func (p *parser) parseCondition() (node, error) {
 		if o.valueFirst {
 			selector, value = value, left
 		}
+
 		if err := p.addCondition(o.operator == opMatches, value.text); err != nil {
 			return nil, err
 		}

@@ -21,7 +21,7 @@ const (
 type word struct {
 	kind wordKind
 	text string   // without quotes
-	path []string // of a bare word that may be a selector: Meta.os and Meta["os"] are [Meta os]
+	path []string // a bare word parsed as a selector: Meta.os and Meta["os"] are [Meta os]
 }
 
 func (w word) String() string {
@@ -43,6 +43,7 @@ func splitWords(text string) (words []word, err error) {
 		if text == "" {
 			return words, nil
 		}
+
 		var w word
 		switch {
 		case text[0] == '(' || text[0] == ')':
@@ -84,6 +85,7 @@ func splitBareWord(text string) (w word, after string, err error) {
 			return w, "", fmt.Errorf("unexpected %q: values with characters other than letters and digits need quotes", firstChar(after))
 		}
 		w.path, after = append(w.path, name), after[len(name):]
+
 		for strings.HasPrefix(after, "[") {
 			key, rest, err := unquote(strings.TrimLeft(after[1:], blanks))
 			rest = strings.TrimLeft(rest, blanks)
@@ -92,6 +94,7 @@ func splitBareWord(text string) (w word, after string, err error) {
 			}
 			w.path, after = append(w.path, key), rest[1:]
 		}
+
 		if !strings.HasPrefix(after, ".") {
 			w.text = text[:len(text)-len(after)]
 			return w, after, nil

@@ -17,7 +17,7 @@ type dialer struct {
 }
 
 // dial connects to an address, if the check may call it. Names of the local machine stand for the machine that has
-// registered the check, because programs expect that Consul's agent runs there, too.
+// registered the check, because applications expect that Consul's agent runs there, too.
 func (d *dialer) dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -26,14 +26,16 @@ func (d *dialer) dial(ctx context.Context, network, addr string) (net.Conn, erro
 	if isLocalHostName(host) {
 		host = d.machine
 	}
-	own, err := d.lookUp(ctx, d.machine)
+
+	machineAddrs, err := d.lookUp(ctx, d.machine)
 	if err != nil {
 		return nil, fmt.Errorf("resolve the host of the check: %w", err)
 	}
+
 	connect := net.Dialer{Resolver: d.Resolver, Control: func(_, addr string, _ syscall.RawConn) error {
-		at, err := netip.ParseAddrPort(addr)
-		if err == nil && !d.allows(at.Addr(), own) {
-			err = fmt.Errorf("%s: %w", at.Addr(), rejectionReason(at.Addr()))
+		target, err := netip.ParseAddrPort(addr)
+		if err == nil && !d.allows(target.Addr(), machineAddrs) {
+			err = fmt.Errorf("%s: %w", target.Addr(), rejectionReason(target.Addr()))
 		}
 		return err
 	}}
@@ -42,37 +44,38 @@ func (d *dialer) dial(ctx context.Context, network, addr string) (net.Conn, erro
 
 // lookUp returns the addresses of a host.
 func (d *dialer) lookUp(ctx context.Context, host string) ([]netip.Addr, error) {
-	if at, err := netip.ParseAddr(host); err == nil {
-		return []netip.Addr{canonicalAddr(at)}, nil
+	if addr, err := netip.ParseAddr(host); err == nil {
+		return []netip.Addr{canonicalAddr(addr)}, nil
 	}
+
 	r := d.Resolver
 	if r == nil {
 		r = net.DefaultResolver
 	}
-	all, err := r.LookupNetIP(ctx, "ip", host)
-	for i := range all {
-		all[i] = canonicalAddr(all[i])
+	addrs, err := r.LookupNetIP(ctx, "ip", host)
+	for i := range addrs {
+		addrs[i] = canonicalAddr(addrs[i])
 	}
-	return all, err
+	return addrs, err
 }
 
 // isNeverAllowed reports whether no check may call an address. Clouds offer credentials at link-local addresses, and no
 // service has one.
-func isNeverAllowed(at netip.Addr) bool {
-	at = canonicalAddr(at)
-	return at.IsUnspecified() || at.IsLinkLocalUnicast() || at.IsMulticast()
+func isNeverAllowed(addr netip.Addr) bool {
+	addr = canonicalAddr(addr)
+	return addr.IsUnspecified() || addr.IsLinkLocalUnicast() || addr.IsMulticast()
 }
 
-// allows reports whether the check may call an address. own are the addresses of the machine that has registered it.
-func (d *dialer) allows(at netip.Addr, own []netip.Addr) bool {
-	at = canonicalAddr(at)
-	if isNeverAllowed(at) {
+// allows reports whether the check may connect to an address. machineAddrs belong to the machine that registered it.
+func (d *dialer) allows(addr netip.Addr, machineAddrs []netip.Addr) bool {
+	addr = canonicalAddr(addr)
+	if isNeverAllowed(addr) {
 		return false
 	}
-	if at.IsLoopback() && slices.Contains(own, localhost) { // Debian resolves a machine's own name to 127.0.1.1
+	if addr.IsLoopback() && slices.Contains(machineAddrs, localhost) { // Debian resolves a machine's own name to 127.0.1.1
 		return true
 	}
-	return slices.Contains(own, at) || slices.ContainsFunc(d.Networks, func(n netip.Prefix) bool { return n.Contains(at) })
+	return slices.Contains(machineAddrs, addr) || slices.ContainsFunc(d.Networks, func(n netip.Prefix) bool { return n.Contains(addr) })
 }
 
 var localhost = netip.MustParseAddr("127.0.0.1")
@@ -81,20 +84,20 @@ var localhost = netip.MustParseAddr("127.0.0.1")
 var nat64Prefix = netip.MustParsePrefix("64:ff9b::/96")
 
 // canonicalAddr returns an IPv4 address for all IPv6 addresses that stand for one, so that each address has one form.
-func canonicalAddr(at netip.Addr) netip.Addr {
-	at = at.Unmap().WithZone("")
-	if nat64Prefix.Contains(at) {
-		all := at.As16()
-		at = netip.AddrFrom4([4]byte(all[12:]))
+func canonicalAddr(addr netip.Addr) netip.Addr {
+	addr = addr.Unmap().WithZone("")
+	if nat64Prefix.Contains(addr) {
+		raw := addr.As16()
+		addr = netip.AddrFrom4([4]byte(raw[12:]))
 	}
-	return at
+	return addr
 }
 
 // isLocalHostName reports whether a host is a name of the local machine. That includes the empty host, as in ":80", and
-// 0.0.0.0: programs often register the address on which they listen.
+// 0.0.0.0: applications often register the address on which they listen.
 func isLocalHostName(host string) bool {
 	name := strings.TrimSuffix(strings.ToLower(host), ".")
-	at, err := netip.ParseAddr(name)
+	addr, err := netip.ParseAddr(name)
 	return name == "" || name == "localhost" || strings.HasSuffix(name, ".localhost") ||
-		(err == nil && (canonicalAddr(at) == localhost || at == netip.IPv6Loopback() || canonicalAddr(at).IsUnspecified()))
+		(err == nil && (canonicalAddr(addr) == localhost || addr == netip.IPv6Loopback() || canonicalAddr(addr).IsUnspecified()))
 }

@@ -21,18 +21,20 @@ func (t *Target) grpcAddr() string {
 // callGRPC uses gRPC's health protocol.
 func (d *dialer) callGRPC(ctx context.Context, t *Target) (Status, string) {
 	addr, service, _ := strings.Cut(t.GRPC, "/")
-	trust := insecure.NewCredentials()
+	creds := insecure.NewCredentials()
 	if t.TLS {
 		host, _, _ := net.SplitHostPort(addr) // valid: see Target.Validate
-		trust = credentials.NewTLS(t.tlsConfig(host))
+		creds = credentials.NewTLS(t.tlsConfig(host))
 	}
-	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(trust), grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
+
+	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) { return d.dial(ctx, "tcp", addr) }),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxOutput)), grpc.WithUserAgent("Consul Health Check"))
 	if err != nil {
 		return Critical, err.Error()
 	}
 	defer func() { _ = conn.Close() }() // no call is in progress
+
 	resp, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{Service: service})
 	switch {
 	case err != nil:

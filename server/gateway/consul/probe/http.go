@@ -33,6 +33,7 @@ func (d *dialer) callHTTP(ctx context.Context, t *Target) (Status, string) {
 	if err != nil {
 		return Critical, err.Error()
 	}
+
 	// Connections are not reused, because the next call may be for the check of another machine.
 	transport := &http.Transport{DialContext: d.dial, TLSClientConfig: t.tlsConfig(r.URL.Hostname()), DisableKeepAlives: true, MaxResponseHeaderBytes: 64 << 10}
 	resp, err := transport.RoundTrip(r) // unlike http.Client, it follows no redirects
@@ -40,10 +41,12 @@ func (d *dialer) callHTTP(ctx context.Context, t *Target) (Status, string) {
 		return Critical, err.Error()
 	}
 	defer resp.Body.Close()
+
 	body, err := io.ReadAll(io.LimitReader(resp.Body, MaxOutput))
 	if err != nil && len(body) == 0 {
 		return Critical, err.Error()
 	}
+
 	output := fmt.Sprintf("HTTP %s %s: %s Output: %s", r.Method, t.HTTP, resp.Status, strings.ToValidUTF8(string(body), "\uFFFD"))
 	switch {
 	case resp.StatusCode >= 200 && resp.StatusCode < 300:

@@ -44,7 +44,7 @@ type Target struct {
 	TCP  string `json:",omitempty"` // HOST:PORT
 	GRPC string `json:",omitempty"` // HOST:PORT, or HOST:PORT/SERVICE
 
-	TLS           bool          `json:",omitempty"` // for TCP and GRPC
+	TLS           bool          `json:",omitempty"` // applies to TCP and GRPC
 	TLSServerName string        `json:",omitempty"`
 	TLSSkipVerify bool          `json:",omitempty"`
 	Timeout       time.Duration `json:",omitempty"`
@@ -114,7 +114,7 @@ func (t *Target) tlsConfig(host string) *tls.Config {
 	if t.TLSServerName != "" {
 		host = t.TLSServerName
 	}
-	return &tls.Config{ServerName: host, InsecureSkipVerify: t.TLSSkipVerify, MinVersion: tls.VersionTLS12} //nolint:gosec // the check asks for it
+	return &tls.Config{ServerName: host, InsecureSkipVerify: t.TLSSkipVerify, MinVersion: tls.VersionTLS12} //nolint:gosec // configured by the check
 }
 
 var (
@@ -123,9 +123,9 @@ var (
 	errNeverAllowed = errors.New("health checks must not connect to link-local, multicast or unspecified addresses")
 )
 
-// rejectionReason returns the error for an address that allows has refused.
-func rejectionReason(at netip.Addr) error {
-	if isNeverAllowed(at) {
+// rejectionReason returns the error for an address that allows has rejected.
+func rejectionReason(addr netip.Addr) error {
+	if isNeverAllowed(addr) {
 		return errNeverAllowed
 	}
 	return errNotAllowed
