@@ -127,10 +127,12 @@ func decodeRecord(key, data []byte) (record, error) {
 	if data[0] != recordFormat && data[0] != externalRecordFormat {
 		return record{}, fmt.Errorf("record of key %q: %w: unknown format %d", key, ErrCorrupt, data[0])
 	}
+
 	value := data[recordHeaderSize:len(data):len(data)]
 	if recordSum(key, data[:crcOffset], value) != binary.BigEndian.Uint32(data[crcOffset:]) {
 		return record{}, fmt.Errorf("record of key %q: %w: checksum does not match", key, ErrCorrupt)
 	}
+
 	r := record{
 		modRevision:    binary.BigEndian.Uint64(data[1:]),
 		createRevision: binary.BigEndian.Uint64(data[9:]),
@@ -144,6 +146,7 @@ func decodeRecord(key, data []byte) (record, error) {
 		}
 		r.externalLength, r.value = binary.BigEndian.Uint32(value), value[4:]
 	}
+
 	return r, nil
 }
 

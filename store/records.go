@@ -48,7 +48,10 @@ type RecordMessage interface{ MarshalVT() ([]byte, error) }
 
 func (r *Records) reset() {
 	r.messagesByKey = make(map[string]RecordMessage)
-	r.valuesByKey, r.checkpointedKeys, r.dirtyKeys, r.hashSum = make(map[string][]byte), make(map[string]bool), make(map[string]bool), 0
+	r.valuesByKey = make(map[string][]byte)
+	r.checkpointedKeys = make(map[string]bool)
+	r.dirtyKeys = make(map[string]bool)
+	r.hashSum = 0
 }
 
 // Put sets a record. Neither key nor value may be modified afterwards.
@@ -144,6 +147,7 @@ func (r *Records) takeChanges() []recordChange {
 	if len(r.dirtyKeys) == 0 {
 		return nil
 	}
+
 	changes := make([]recordChange, 0, len(r.dirtyKeys))
 	for key := range r.dirtyKeys { // any order: writeRecords sorts them
 		value, ok := r.get(key)
@@ -154,6 +158,7 @@ func (r *Records) takeChanges() []recordChange {
 			delete(r.checkpointedKeys, key)
 		}
 	}
+
 	clear(r.dirtyKeys)
 	return changes
 }

@@ -97,12 +97,15 @@ func (s *Store) shrink() {
 	if s.checkpoint.requested.Load() && !r.fileLost { // the checkpoint is more urgent
 		return
 	}
+
 	r.due = false
 	if !r.fileLost && !s.mostlyFree() { // a snapshot has replaced the file since the rewrite became due
 		return
 	}
+
 	s.checkpoint.smallCheckpointAllowed.Store(false) // a small checkpoint would only stop the rewrite
 	defer s.checkpoint.smallCheckpointAllowed.Store(true)
+
 	before, free := s.view.Load().file.sizeAndFreeBytes()
 	timer := startStopwatch()
 	after, err := s.rewriteFile()
@@ -124,6 +127,7 @@ func (s *Store) shrink() {
 		}
 		return
 	}
+
 	r.skipAfterFailure = 0
 	if r.fileLost {
 		s.checkpoint.attemptEnded.Notify() // wakes awaitCheckpoint
@@ -140,21 +144,24 @@ func (s *Store) rewriteFile() (size int64, err error) {
 	}
 	// Checkpoints wait until the token is returned, and the memtable grows meanwhile.
 	defer func() { s.checkpoint.fileToken <- struct{}{} }()
+
 	old := s.view.Load().file
 	path := s.config.Path + rewriteSuffix
-	o := s.fileOptions()
-	o.noSync = true
+	opts := s.fileOptions()
+	opts.noSync = true
 	if err := s.restoreDirectory(); err != nil {
 		return 0, err
 	}
 	if err := s.removeIfExists(path); err != nil { // left behind by an earlier attempt
 		return 0, err
 	}
-	f, err := openFile(path, o, true)
+
+	f, err := openFile(path, opts, true)
 	if err != nil {
 		return 0, errors.Join(err, s.removeIfExists(path))
 	}
 	s.config.onStep("rewrite:created")
+
 	used, err := s.copyInto(f, old)
 	if err != nil {
 		if errors.Is(err, ErrCorrupt) {
@@ -170,6 +177,7 @@ func (s *Store) rewriteFile() (size int64, err error) {
 		return 0, err
 	}
 	s.config.onStep("rewrite:synced")
+
 	replaced := s.prepareDiscard(old, s.config.Path)
 	if err := s.replaceDataFile(path); err != nil {
 		replaced.close()
@@ -180,6 +188,7 @@ func (s *Store) rewriteFile() (size int64, err error) {
 		return 0, s.fail(fmt.Errorf("rewrite: %w", err))
 	}
 	s.config.onStep("rewrite:placed")
+
 	meta := *s.durableMeta.Load()
 	meta.Size = used
 	s.mu.Lock()
@@ -190,6 +199,7 @@ func (s *Store) rewriteFile() (size int64, err error) {
 		s.dropBatchReader()
 	}
 	s.mu.Unlock()
+
 	s.checkPath()
 	s.discard(replaced)
 	s.config.onStep("rewrite:swapped")
@@ -212,7 +222,8 @@ func (s *Store) copyInto(f, old *file) (size int64, err error) {
 		if err != nil {
 			return err
 		}
-		defer src.Rollback() //nolint:errcheck // of a read transaction
+		defer src.Rollback() //nolint:errcheck // read-only transaction
+
 		c := &bucketCopier{
 			store: s,
 			file:  f,
@@ -223,6 +234,7 @@ func (s *Store) copyInto(f, old *file) (size int64, err error) {
 		if err := c.beginTx(); err != nil {
 			return err
 		}
+
 		if err := c.copyAll(src); err != nil {
 			if c.tx != nil {
 				_ = c.tx.Rollback()
@@ -230,9 +242,11 @@ func (s *Store) copyInto(f, old *file) (size int64, err error) {
 			return err
 		}
 		s.config.onStep("rewrite:copied")
+
 		if err := c.commitAndSync(); err != nil {
 			return err
 		}
+
 		f.db.NoSync, f.db.NoGrowSync = false, false
 		f.format.Store(old.format.Load())
 		return f.db.View(func(tx *bbolt.Tx) error {
@@ -282,13 +296,15 @@ func (c *bucketCopier) copyBucket(path [][]byte, src *bbolt.Bucket) error {
 	if err != nil {
 		return err
 	}
+
 	var last []byte
 	return src.ForEach(func(k, v []byte) error {
 		if last != nil && bytes.Compare(last, k) >= 0 {
-			// The data file is damaged, not the copy.
+			// The data file is corrupt, not the copy.
 			return c.store.fail(fmt.Errorf("rewrite shard %d: %s: %w", c.store.config.Shard, bucketName(path), keyOrderError(k, last)))
 		}
 		last = k
+
 		if v == nil {
 			err := c.copyBucket(append(path[:len(path):len(path)], k), src.Bucket(k))
 			if err == nil {
@@ -296,6 +312,7 @@ func (c *bucketCopier) copyBucket(path [][]byte, src *bbolt.Bucket) error {
 			}
 			return err
 		}
+
 		if c.txBytes >= rewriteTxBytes {
 			dst, err = c.nextTx(path)
 			if err != nil {

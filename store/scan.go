@@ -7,13 +7,12 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// bucketIterator iterates over a span of one bucket and checks that the keys are in order. In a
-// damaged file the links of pages may form a circle, in which a cursor of bbolt would go
-// round for ever.
+// bucketIterator iterates over a span of one bucket and checks that the keys are in order. In a corrupt file, page links
+// may form a cycle, in which a bbolt cursor would loop forever.
 type bucketIterator struct {
 	cursor                   *bbolt.Cursor
-	span                     span       // of the keys as they stand in the file
-	verify                   verifyFunc // for the keys on both sides of the beginning of the span
+	span                     span       // bounds on the keys as stored in the file
+	verify                   verifyFunc // verifies the keys on both sides of the span's start
 	begun                    bool
 	currentKey, currentValue []byte // current key and value; nil: at the end
 }

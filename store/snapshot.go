@@ -48,6 +48,7 @@ func (s *Store) streamSnapshot(f *file) (meta SnapshotMeta, _ io.ReadCloser, err
 		if err != nil {
 			return err
 		}
+
 		// Read the metadata in the transaction that is streamed, so that both are from the same checkpoint.
 		state, err := readState(tx.Bucket(metaBucket))
 		if err != nil {
@@ -63,11 +64,13 @@ func (s *Store) streamSnapshot(f *file) (meta SnapshotMeta, _ io.ReadCloser, err
 		return meta, nil, err
 	}
 	s.config.onStep("snapshot:opened")
+
 	r, w := io.Pipe()
 	stream := &snapshotStream{store: s, file: f, pipe: r, ended: make(chan struct{})}
 	s.mu.Lock()
 	s.snapshotStreams = append(s.snapshotStreams, stream)
 	s.mu.Unlock()
+
 	f.openSnapshots.Add(1)
 	go func() {
 		defer close(stream.ended)
@@ -81,6 +84,7 @@ func (s *Store) streamSnapshot(f *file) (meta SnapshotMeta, _ io.ReadCloser, err
 		s.config.onStep("snapshot:streamed")
 		w.CloseWithError(err) // nil: EOF
 	}()
+
 	return meta, stream, nil
 }
 

@@ -64,11 +64,11 @@ func (o *replacedBytes) add(rev uint64, bytes int) {
 func (o *replacedBytes) keptAndDropped(since uint64) (kept, dropped int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	for _, some := range o.intervals {
-		if some.lastRevision > since {
-			kept += some.bytes
+	for _, interval := range o.intervals {
+		if interval.lastRevision > since {
+			kept += interval.bytes
 		} else {
-			dropped += some.bytes
+			dropped += interval.bytes
 		}
 	}
 	return kept, dropped
@@ -112,6 +112,7 @@ func (s *Store) reclaimPages() error {
 		f.writer.setPacer(nil)
 		return f.writer.commit(tx)
 	})
+
 	if err == nil {
 		f.expireReaders()
 		s.mu.Lock()
@@ -122,6 +123,7 @@ func (s *Store) reclaimPages() error {
 			s.dropBatchReader()
 		}
 		s.mu.Unlock()
+
 		err = f.catchWriteFaults(func() error { // beginning a transaction frees the pages; nothing is written
 			tx, err := f.beginTx(true)
 			if err != nil {
@@ -133,6 +135,7 @@ func (s *Store) reclaimPages() error {
 	if err != nil {
 		return s.fail(fmt.Errorf("free replaced pages: %w", err))
 	}
+
 	stats := f.db.Stats()
 	f.lastReplacedBytes.Store(int64(stats.PendingPageN) * f.pageSize)
 	return nil

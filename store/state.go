@@ -10,7 +10,8 @@ type State struct {
 	// MaxClosedRevision is the highest revision that a leader may have closed: readers were promised that nothing at or
 	// below it will be written any more. So a new leader writes above it.
 	MaxClosedRevision uint64
-	DedupeFloor       uint64 // requests that were first sent below this revision are refused, unless their outcome is recorded
+	// Requests first sent below this revision are rejected, unless their outcome is recorded.
+	DedupeFloor       uint64
 	CompactedRevision uint64 // the oldest revision that can be read
 	LayoutRevision    uint64 // revision at which Slots last changed; 0: never. Stored since format 4
 
@@ -19,7 +20,7 @@ type State struct {
 	ConfigurationIndex uint64    // index of the entry with the configuration
 }
 
-// appliedState is a State with counters: everything that a commit publishes at once. It is immutable.
+// appliedState is a State with counters: everything that a commit publishes atomically. It is immutable.
 type appliedState struct {
 	State
 	liveKeyCount uint64 // number of live keys
@@ -32,7 +33,7 @@ type appliedState struct {
 
 // SnapshotMeta describes a checkpoint, and the snapshot that can be made from it.
 type SnapshotMeta struct {
-	Index, Term        uint64 // of the last entry in it
+	Index, Term        uint64 // identify the last entry included
 	Configuration      []byte
 	ConfigurationIndex uint64
 	Revision           uint64 // last revision in it

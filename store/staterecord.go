@@ -74,6 +74,7 @@ func parseState(data []byte) (*appliedState, error) {
 			return nil, fmt.Errorf("%w: no field after field %d", ErrCorrupt, last)
 		}
 		last = tag
+
 		switch {
 		case tag < slotsTag:
 			if len(value) != 8 {
@@ -94,6 +95,7 @@ func parseState(data []byte) (*appliedState, error) {
 			s.unknownFields = append(s.unknownFields, field[:len(field)-len(r.rest)]...)
 		}
 	}
+
 	return s, nil
 }
 
@@ -102,6 +104,7 @@ func writeState(meta *bbolt.Bucket, s *appliedState) error {
 	if formatOf(meta) > oldestFormat {
 		return meta.Put(stateKey, appendChecksum(stateKey, s.appendState(nil)))
 	}
+
 	data := make([]byte, 0, format3NumberCount*8+4)
 	for _, n := range s.numberFields()[:format3NumberCount] {
 		data = binary.BigEndian.AppendUint64(data, *n)
@@ -109,6 +112,7 @@ func writeState(meta *bbolt.Bucket, s *appliedState) error {
 	if err := meta.Put(stateKey, appendChecksum(stateKey, data)); err != nil {
 		return err
 	}
+
 	if s.Slots != nil {
 		if err := meta.Put(slotsKey, appendChecksum(slotsKey, append([]byte(nil), s.Slots[:]...))); err != nil {
 			return err
@@ -126,6 +130,7 @@ func readState(meta *bbolt.Bucket) (*appliedState, error) {
 	if err := checkMetaKeys(meta, old); err != nil {
 		return nil, err
 	}
+
 	sealed := meta.Get(stateKey)
 	if sealed == nil {
 		if old && isEmptyFile(meta) {
@@ -137,6 +142,7 @@ func readState(meta *bbolt.Bucket) (*appliedState, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	parse := parseState
 	if old {
 		parse = func(data []byte) (*appliedState, error) { return parseFormat3State(meta, data) }
@@ -153,10 +159,12 @@ func parseFormat3State(meta *bbolt.Bucket, data []byte) (*appliedState, error) {
 	if len(data) != format3NumberCount*8 {
 		return nil, fmt.Errorf("%w: %d bytes", ErrCorrupt, len(data))
 	}
+
 	s := new(appliedState)
 	for i, n := range s.numberFields()[:format3NumberCount] {
 		*n = binary.BigEndian.Uint64(data[i*8:])
 	}
+
 	if sealed := meta.Get(slotsKey); sealed != nil {
 		data, err := verifyChecksum(slotsKey, sealed)
 		if err != nil {
@@ -167,6 +175,7 @@ func parseFormat3State(meta *bbolt.Bucket, data []byte) (*appliedState, error) {
 			return nil, fmt.Errorf("slots record: %w: %w", ErrCorrupt, err)
 		}
 	}
+
 	if sealed := meta.Get(configurationKey); sealed != nil {
 		data, err := verifyChecksum(configurationKey, sealed)
 		if err != nil {
@@ -174,6 +183,7 @@ func parseFormat3State(meta *bbolt.Bucket, data []byte) (*appliedState, error) {
 		}
 		s.Configuration = append([]byte{}, data...)
 	}
+
 	return s, nil
 }
 
@@ -191,8 +201,8 @@ func isEmptyFile(meta *bbolt.Bucket) bool {
 	return bytes.Equal(first, formatKey) && bytes.Equal(last, formatKey)
 }
 
-// checkMetaKeys returns an error if `meta` has an unknown key. Otherwise, a record whose key is damaged would count as
-// missing. Do not add new records to `meta`, but to the state record or to `system`.
+// checkMetaKeys returns an error if `meta` has an unknown key. Otherwise, a record with a corrupt key would count as
+// missing. Add new records to the state record or to `system`, not to `meta`.
 func checkMetaKeys(meta *bbolt.Bucket, old bool) error {
 	return meta.ForEach(func(name, _ []byte) error {
 		switch string(name) {

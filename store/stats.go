@@ -23,13 +23,16 @@ type Stats struct {
 
 // Stats returns the sizes of the store. If the store is closed, the sizes of the file are 0.
 func (s *Store) Stats() Stats {
-	state, view, durable := s.publishedState.Load(), s.view.Load(), s.durableMeta.Load()
+	state := s.publishedState.Load()
+	view := s.view.Load()
+	durable := s.durableMeta.Load()
 	st := Stats{
 		Keys: state.liveKeyCount, Bytes: state.liveBytes,
 		AppliedIndex: state.AppliedIndex, Revision: state.Revision,
 		CheckpointIndex: durable.Index, CheckpointRevision: durable.Revision,
 		MemtableBytes: view.active.bytes.Load(), Format: view.file.format.Load(),
 	}
+
 	if view.frozen != nil {
 		st.MemtableBytes += view.frozen.bytes.Load()
 	}

@@ -22,16 +22,16 @@ type view struct {
 	file   *file
 }
 
-// Store is the state of one replica. The methods Begin, SetConfiguration, Dedupe, Records and Install change it, and must
-// all be called by one goroutine: that of the state machine. All other methods are safe for concurrent use.
+// Store is the state of one replica. Begin, SetConfiguration, Dedupe, Records and Install modify it, and must be called
+// only by the state machine's goroutine. All other methods are safe for concurrent use.
 type Store struct {
 	config Config
 	log    *slog.Logger
-	seed   maphash.Seed // of the memtables' hash indexes
+	seed   maphash.Seed // seeds the memtables' hash indexes
 
 	publishedState        atomic.Pointer[appliedState]
 	view                  atomic.Pointer[view]
-	durableMeta           atomic.Pointer[SnapshotMeta] // of the last checkpoint
+	durableMeta           atomic.Pointer[SnapshotMeta] // describes the last checkpoint
 	compactedByCheckpoint atomic.Uint64                // CompactedRevision when the last checkpoint began
 	replacedBytes         atomic.Uint64                // see ReplacedBytes
 
@@ -73,7 +73,7 @@ type Store struct {
 	stopped  chan struct{} // closed when the background goroutine has ended
 }
 
-// Suffixes of files that are built beside the data file. Open removes such files, because they are incomplete.
+// Suffixes of temporary files in the data file's directory. Open removes such files, because they are incomplete.
 const (
 	createSuffix  = ".create"
 	installSuffix = ".install-"
@@ -86,6 +86,7 @@ func Open(cfg Config) (*Store, error) {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
+
 	s := &Store{
 		config:  cfg,
 		log:     cfg.Logger,
@@ -101,6 +102,7 @@ func Open(cfg Config) (*Store, error) {
 	for kind := range s.records {
 		s.records[kind].kind = RecordKind(kind)
 	}
+
 	f, err := s.openOrCreate()
 	if err != nil {
 		return nil, fmt.Errorf("open store %s: %w", filepath.Base(cfg.Path), err)
@@ -109,6 +111,7 @@ func Open(cfg Config) (*Store, error) {
 		f.retire()
 		return nil, fmt.Errorf("open store %s: %w", filepath.Base(cfg.Path), err)
 	}
+
 	if f.fallback {
 		s.log.Warn("untested version of bbolt: using a slower fallback; select a tested version in the go.mod of the application",
 			"version", s.config.bboltVersion, "tested", testedBboltVersions)
@@ -116,6 +119,7 @@ func Open(cfg Config) (*Store, error) {
 	if err := s.hints.open(s); err != nil {
 		s.log.Warn("failed to read hints; log replay will be slower", "error", err)
 	}
+
 	s.config.Metrics.addStore(s)
 	cfg.Budget.addStore(s)
 	go s.backgroundLoop()
@@ -131,10 +135,12 @@ func (s *Store) openOrCreate() (*file, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	f, err := openFile(path, s.fileOptions(), false)
 	if err != nil {
 		return nil, err
 	}
+
 	// Remove leftovers only after openFile has locked the data file. Without the lock, they may belong to a process that
 	// still runs.
 	err = s.removeLeftovers()
@@ -192,7 +198,7 @@ func (s *Store) replaceDataFile(path string) error {
 	return nil
 }
 
-// leftoverFiles returns the names of unfinished files beside the data file.
+// leftoverFiles returns the names of unfinished files in the data file's directory.
 func (s *Store) leftoverFiles() ([]string, error) {
 	return s.filesBeside(func(suffix string) bool {
 		return suffix == createSuffix || suffix == rewriteSuffix || strings.HasPrefix(suffix, installSuffix)
@@ -256,12 +262,14 @@ func (s *Store) loadState(f *file) (state *appliedState, size int64, err error) 
 		if err != nil {
 			return err
 		}
-		defer tx.Rollback() //nolint:errcheck // of a read transaction
+		defer tx.Rollback() //nolint:errcheck // read-only transaction
+
 		size = tx.Size()
 		state, err = readState(tx.Bucket(metaBucket))
 		if err != nil {
 			return err
 		}
+
 		s.dedupe.Reset()
 		for kind := range s.records {
 			if err := s.records[kind].load(tx); err != nil {

@@ -43,16 +43,16 @@ func (t *progressTracker) isStuck() bool {
 // CheckProgress returns an error if the store's work has made no progress for so long that only a restart helps.
 // Waiting for a write to disk does not count. It must be called regularly, by one goroutine.
 func (s *Store) CheckProgress() error {
-	what := ""
+	activity := ""
 	if s.applyProgress.isStuck() {
-		what = "applying an entry"
+		activity = "applying an entry"
 	}
 	if s.writeProgress.isStuck() {
-		what = "writing the data file"
+		activity = "writing the data file"
 	}
-	if what == "" {
+	if activity == "" {
 		return nil
 	}
 	return fmt.Errorf("shard %d: %s has made no progress for %v: capture /debug/pprof/goroutine?debug=2 to see where it is stuck, "+
-		"then restart the node", s.config.Shard, what, stuckTimeout)
+		"then restart the node", s.config.Shard, activity, stuckTimeout)
 }

@@ -38,40 +38,42 @@ type prefixUse struct {
 }
 
 // Usage returns the usage of each prefix. While some keys are not counted yet, each call counts a few more of them.
-func (s *Store) Usage(ctx context.Context, of Prefixes) ([]PrefixUsage, error) {
-	return s.usage.get(ctx, s, of)
+func (s *Store) Usage(ctx context.Context, prefixes Prefixes) ([]PrefixUsage, error) {
+	return s.usage.get(ctx, s, prefixes)
 }
 
 // OwnedUsage returns the usage of all keys in the slots that the shard owns. Like Usage, it may take several calls to count
 // them, and starts again when the slots change.
 func (s *Store) OwnedUsage(ctx context.Context) (PrefixUsage, error) {
-	all, err := s.ownedUsage.get(ctx, s, Prefixes{nil})
+	usages, err := s.ownedUsage.get(ctx, s, Prefixes{nil})
 	if err != nil {
 		return PrefixUsage{}, err
 	}
-	return all[0], nil
+	return usages[0], nil
 }
 
-func (u *usageCounter) get(ctx context.Context, s *Store, of Prefixes) ([]PrefixUsage, error) {
+func (u *usageCounter) get(ctx context.Context, s *Store, prefixes Prefixes) ([]PrefixUsage, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if err := s.checkUsable(); err != nil {
 		return nil, err
 	}
+
 	state := s.publishedState.Load() // before the view, as in Get
 	v := s.view.Load()
 	u.applyWrites(state, v)
-	u.setPrefixes(of)
+	u.setPrefixes(prefixes)
 	if i := slices.IndexFunc(u.uses, func(p prefixUse) bool { return p.Incomplete }); i >= 0 {
 		if err := s.countMoreUsage(ctx, state, v, u.prefixes[i], &u.uses[i]); err != nil {
 			return nil, err
 		}
 	}
-	all := make([]PrefixUsage, len(u.uses))
+
+	usages := make([]PrefixUsage, len(u.uses))
 	for i, p := range u.uses {
-		all[i] = p.PrefixUsage
+		usages[i] = p.PrefixUsage
 	}
-	return all, nil
+	return usages, nil
 }
 
 // updateUsage applies the writes in memory, before a checkpoint drops them.
@@ -121,18 +123,18 @@ func (c *usageCheck) addKey(key []byte, valueLength int) {
 }
 
 // setPrefixes changes the prefixes. Prefixes that remain keep their counts.
-func (u *usageCounter) setPrefixes(of Prefixes) {
-	if slices.EqualFunc(of, u.prefixes, bytes.Equal) {
+func (u *usageCounter) setPrefixes(prefixes Prefixes) {
+	if slices.EqualFunc(prefixes, u.prefixes, bytes.Equal) {
 		return
 	}
-	uses := make([]prefixUse, len(of))
-	for i, prefix := range of {
+	uses := make([]prefixUse, len(prefixes))
+	for i, prefix := range prefixes {
 		uses[i] = newPrefixUse(prefix)
 		if k, ok := slices.BinarySearchFunc(u.prefixes, prefix, bytes.Compare); ok {
 			uses[i] = u.uses[k]
 		}
 	}
-	u.prefixes, u.uses = of, uses
+	u.prefixes, u.uses = prefixes, uses
 }
 
 func newPrefixUse(prefix []byte) prefixUse { return prefixUse{PrefixUsage{Incomplete: true}, prefix} }
@@ -193,6 +195,7 @@ func (p Prefixes) Matching(key []byte) iter.Seq[int] {
 			if i < 0 {
 				return
 			}
+
 			n := 0
 			for n < len(p[i]) && p[i][n] == key[n] {
 				n++

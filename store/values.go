@@ -28,7 +28,7 @@ var (
 // valueOverhead is the number of bytes before the value on its first page: bbolt's headers and the checksum.
 const valueOverhead = boltHeaderSize + boltElementSize + 4
 
-// reservedKeyBytes is the space on a page that is reserved for a key and its record, beside the value.
+// reservedKeyBytes is the space on a page that is reserved for a key and its record, in addition to the value.
 const reservedKeyBytes = 80
 
 // maxValuesReadAhead is how many old values are read ahead at a time before they are dropped.
@@ -72,7 +72,10 @@ func (r *valueReader) copyRecord(key []byte, rec record) (record, error) {
 			return record{}, fmt.Errorf("value of key %q at %d: %w", key, rec.modRevision, err)
 		}
 	}
-	rec.value, rec.externalLength, rec.oldSegmentPlusOne = append(value, rec.value...), 0, 0
+
+	rec.value = append(value, rec.value...)
+	rec.externalLength = 0
+	rec.oldSegmentPlusOne = 0
 	return rec, nil
 }
 
@@ -88,6 +91,7 @@ func (r *valueReader) readExternal(key []byte, rec record) ([]byte, error) {
 	if b == nil {
 		return nil, fmt.Errorf("%w: it is missing", ErrCorrupt)
 	}
+
 	var pair []byte
 	size := 4 + int(rec.externalLength)
 	if b.Root() == 0 {
@@ -98,15 +102,16 @@ func (r *valueReader) readExternal(key []byte, rec record) ([]byte, error) {
 			return nil, fmt.Errorf("%w: %d bytes instead of %d", ErrCorrupt, len(pair), size)
 		}
 	} else {
-		at := int64(b.Root())*r.file.pageSize + valueOverhead - 4
-		if at+int64(size) > r.tx.Size() {
+		offset := int64(b.Root())*r.file.pageSize + valueOverhead - 4
+		if offset+int64(size) > r.tx.Size() {
 			return nil, fmt.Errorf("%w: it lies beyond the end", ErrCorrupt)
 		}
 		pair = make([]byte, size, size+len(rec.value))
-		if _, err := r.file.handle.ReadAt(pair, at); err != nil {
+		if _, err := r.file.handle.ReadAt(pair, offset); err != nil {
 			return nil, fmt.Errorf("read data file: %w", err)
 		}
 	}
+
 	sum, value := pair[:4], pair[4:]
 	if binary.BigEndian.Uint32(sum) != keyedChecksum(r.name, value) {
 		return nil, fmt.Errorf("%w: checksum does not match", ErrCorrupt)
@@ -144,7 +149,9 @@ type valueWriter struct {
 
 // open prepares the writer. Without it, all values stay with their keys.
 func (w *valueWriter) open(tx *bbolt.Tx, f *file) {
-	w.file, w.val, w.pageSize = f, tx.Bucket(valBucket), int(f.pageSize)
+	w.file = f
+	w.val = tx.Bucket(valBucket)
+	w.pageSize = int(f.pageSize)
 	w.val.FillPercent = curFillPercent
 	w.old = segmentWriter{name: "old", parent: tx.Bucket(oldBucket), fillPercent: histFillPercent}
 }
@@ -219,6 +226,7 @@ func (w *valueWriter) dropValues(segment []byte, drop func(parent *bbolt.Bucket,
 		if len(names) == 0 {
 			return true, nil
 		}
+
 		for _, name := range names {
 			readAhead(w.file.handle, int64(b.Bucket(name).Root())*w.file.pageSize, 1)
 		}

@@ -59,6 +59,7 @@ func backupSystem(ctx context.Context, o options, kind string) (line []string, e
 	}
 	sys := created.(restorable)
 	defer func() { err = errors.Join(err, sys.nodes().kill(), o.removeUnlessKept(dir)) }()
+
 	if err := launch(ctx, sys, time.Second); err != nil {
 		return nil, err
 	}
@@ -68,6 +69,7 @@ func backupSystem(ctx context.Context, o options, kind string) (line []string, e
 	if _, err := waitIdle(ctx, sys); err != nil {
 		return nil, err
 	}
+
 	backupDir := filepath.Join(o.dir, kind+"-saved")
 	defer func() { err = errors.Join(err, o.removeUnlessKept(backupDir)) }()
 	began := time.Now()
@@ -107,6 +109,7 @@ func backupSystem(ctx context.Context, o options, kind string) (line []string, e
 	if err != nil {
 		return nil, err
 	}
+
 	bytes := float64(o.keys * (loadKeySize + bigValueSize))
 	return []string{
 		kind, formatSeconds(elapsed), fmt.Sprintf("%.0f", bytes/1e6/elapsed.Seconds()), formatMiB(stored), formatSeconds(restoreTime),
@@ -125,6 +128,7 @@ func putWhile(ctx context.Context, o options, sys system, do func(ctx context.Co
 		return res, err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
+
 	cfg := bench.Config{
 		Operation: bench.Put,
 		Clients:   backupClients,
@@ -137,6 +141,7 @@ func putWhile(ctx context.Context, o options, sys system, do func(ctx context.Co
 	if o.quick {
 		cfg.Duration = quickBackupPutTime
 	}
+
 	loadEnded, done := make(chan struct{}), make(chan error, 1)
 	go func() {
 		for n := 0; ; n++ {
@@ -152,12 +157,13 @@ func putWhile(ctx context.Context, o options, sys system, do func(ctx context.Co
 			return
 		}
 	}()
+
 	res, err = bench.Run(ctx, t, cfg)
 	close(loadEnded)
 	return res, errors.Join(err, <-done, ctx.Err(), sys.nodes().checkRunning())
 }
 
-// runTool runs a program from the same folder as sibling.
+// runTool runs a binary from the same directory as sibling.
 func runTool(ctx context.Context, sibling, name string, args ...string) error {
 	out, err := exec.CommandContext(ctx, filepath.Join(filepath.Dir(sibling), name), args...).CombinedOutput() //nolint:gosec // our own binary
 	if err != nil {
@@ -179,6 +185,7 @@ func (k *kvd) startFromBackup(ctx context.Context, o options, from, dir string) 
 	if err := next.processes.start(); err != nil {
 		return next, err
 	}
+
 	starting, cancel := context.WithTimeout(ctx, readyWait)
 	defer cancel()
 	err = next.processes.waitFor(starting, kvdName, func(ctx context.Context) error { // launch would write keys, but a restore needs an empty cluster
@@ -189,6 +196,7 @@ func (k *kvd) startFromBackup(ctx context.Context, o options, from, dir string) 
 		}
 		return nil
 	})
+
 	if err == nil {
 		err = runTool(ctx, o.kvdBinary, "kvctl", "--endpoints", strings.Join(next.endpoints, ","), "backup", "restore", from)
 	}
@@ -205,6 +213,7 @@ func (e *etcd) backUp(ctx context.Context, to string) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
+
 	if err := os.MkdirAll(to, 0o700); err != nil {
 		return err
 	}
@@ -213,6 +222,7 @@ func (e *etcd) backUp(ctx context.Context, to string) (err error) {
 		return err
 	}
 	defer stream.Snapshot.Close()
+
 	file, err := os.Create(filepath.Join(to, "snapshot.db"))
 	if err != nil {
 		return err

@@ -62,6 +62,7 @@ func limitWithCgroups(ns nodes, share float64) (kill func() error, err error) {
 		}
 		return err
 	}
+
 	for _, n := range ns {
 		dir, err := createCgroup(n.name, share)
 		if err != nil {
@@ -145,14 +146,16 @@ func pauseOverBudget(ctx context.Context, ns nodes, share float64) error {
 	if err != nil {
 		return err
 	}
+
 	for pause(ctx, budgetPoll) == nil {
 		now, err := ns.readCPU()
 		if err != nil {
 			return err
 		}
+
 		for i, n := range ns {
 			wasPaused := accounts[i].paused
-			accounts[i].charge(now.at.Sub(last.at), now.nodes[i]-last.nodes[i])
+			accounts[i].charge(now.takenAt.Sub(last.takenAt), now.nodes[i]-last.nodes[i])
 			switch {
 			case accounts[i].paused == wasPaused:
 			case wasPaused:
@@ -171,13 +174,13 @@ func pauseOverBudget(ctx context.Context, ns nodes, share float64) error {
 
 // cpuReading has the CPU time that each node and this process have used up to a point in time.
 type cpuReading struct {
-	at    time.Time
-	nodes []time.Duration
-	self  time.Duration
+	takenAt time.Time
+	nodes   []time.Duration
+	self    time.Duration
 }
 
 func (ns nodes) readCPU() (cpuReading, error) {
-	r := cpuReading{at: time.Now(), self: selfCPU()}
+	r := cpuReading{takenAt: time.Now(), self: selfCPU()}
 	for _, n := range ns {
 		used, err := processCPU(int(n.pid.Load()))
 		if err != nil {
@@ -190,7 +193,7 @@ func (ns nodes) readCPU() (cpuReading, error) {
 
 // coresSince returns the share of a core that the busiest node, the mean node and this process have used.
 func (r cpuReading) coresSince(earlier cpuReading) (busiest, mean, self float64) {
-	elapsed := r.at.Sub(earlier.at).Seconds()
+	elapsed := r.takenAt.Sub(earlier.takenAt).Seconds()
 	for i := range r.nodes {
 		used := (r.nodes[i] - earlier.nodes[i]).Seconds() / elapsed
 		busiest = max(busiest, used)

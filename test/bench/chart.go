@@ -76,12 +76,14 @@ func (r *scaleResults) chart() (string, error) {
 <text class="title" x="16" y="26">%[3]s</text>
 <text x="16" y="46">All nodes share one host, with %[5]g%% of a core each. Medians and ranges. Transactions put two keys, in kvd on two shards.</text>
 `, width, height, title, chartStyle, r.BudgetPercent)
+
 	for y, panels := range chartPanels {
 		for x, p := range panels {
 			kvd, etcd := r.series(p.work, kvdName), r.series(p.work, etcdName)
 			if len(kvd) == 0 {
 				return "", fmt.Errorf("no kvd results for row %q: run scale-out without --only and --systems", p.work)
 			}
+
 			fmt.Fprintf(&b, `<g transform="translate(%d %d)"><text class="title" x="16" y="18">%s</text>`+"\n", x*panelWidth, chartHeader+y*panelHeight, p.title)
 			axes := newChartAxes(slices.Concat(kvd, etcd))
 			axes.drawGrid(&b)
@@ -90,6 +92,7 @@ func (r *scaleResults) chart() (string, error) {
 			b.WriteString("</g>\n")
 		}
 	}
+
 	return b.String() + "</svg>\n", nil
 }
 

@@ -19,8 +19,8 @@ const (
 	// shows how long they wait for other work.
 	pacedRate    = 1000
 	pacedClients = 64
-	// idleHistoryTime is the length of the measurements before and after the compaction, and compactTime that of the
-	// measurement during the compaction. kvd compacts only history that is some seconds old.
+	// idleHistoryTime is how long to measure before and after the compaction, and compactTime is how long to measure during
+	// it. kvd only compacts history that is several seconds old.
 	idleHistoryTime = 80 * time.Second
 	compactTime     = 90 * time.Second
 	// compactAfter is the time from the start of the second measurement to the compaction.
@@ -52,6 +52,7 @@ func (e *etcd) compact(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
+
 	c := t.clients[0]
 	st, err := c.Status(ctx, e.endpoints[0])
 	if err != nil {
@@ -60,6 +61,7 @@ func (e *etcd) compact(ctx context.Context) (err error) {
 	if _, err := c.Compact(ctx, st.Header.Revision, clientv3.WithCompactPhysical()); err != nil {
 		return err
 	}
+
 	for _, endpoint := range e.endpoints {
 		if _, err := c.Defragment(ctx, endpoint); err != nil {
 			return err
@@ -99,6 +101,7 @@ func compactSystem(ctx context.Context, o options, kind string) (lines [][]strin
 	if err := launch(ctx, sys, time.Second); err != nil {
 		return nil, err
 	}
+
 	for range writesPerKey {
 		if _, err := loadKeys(ctx, o, sys, "load/", o.keys, nil); err != nil {
 			return nil, err
@@ -107,11 +110,13 @@ func compactSystem(ctx context.Context, o options, kind string) (lines [][]strin
 	if _, err := waitIdle(ctx, sys); err != nil {
 		return nil, err
 	}
+
 	t, err := sys.connectTarget(false)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
+
 	phase := func(label string, d time.Duration) error {
 		cfg := bench.Config{
 			Operation: bench.Put,
@@ -127,6 +132,7 @@ func compactSystem(ctx context.Context, o options, kind string) (lines [][]strin
 		if err != nil {
 			return err
 		}
+
 		disk, err := diskUse(dir)
 		if err != nil {
 			return err
@@ -139,9 +145,11 @@ func compactSystem(ctx context.Context, o options, kind string) (lines [][]strin
 		lines = append(lines, line)
 		return errors.Join(ctx.Err(), sys.nodes().checkRunning())
 	}
+
 	if err := phase("before", idleHistoryTime); err != nil {
 		return nil, err
 	}
+
 	compacted := make(chan error, 1)
 	go func() {
 		if err := pause(ctx, compactAfter); err != nil {
@@ -158,5 +166,6 @@ func compactSystem(ctx context.Context, o options, kind string) (lines [][]strin
 	if err != nil {
 		return nil, err
 	}
+
 	return lines, phase("afterwards", idleHistoryTime)
 }

@@ -19,12 +19,12 @@ type samples map[string][]sample
 
 // runCompare compares the systems through their own clients.
 func runCompare(ctx context.Context, o options) error {
-	all := rows()
+	selected := rows()
 	if o.quick && len(o.onlyRows) == 0 {
 		// These rows take minutes to set up.
-		all = slices.DeleteFunc(all, func(r row) bool { return r.shards > 0 || r.load.Keys >= millionKeys })
+		selected = slices.DeleteFunc(selected, func(r row) bool { return r.shards > 0 || r.load.Keys >= millionKeys })
 	}
-	return compareAndReport(ctx, o, all)
+	return compareAndReport(ctx, o, selected)
 }
 
 func compareAndReport(ctx context.Context, o options, rows []row) error {
@@ -33,10 +33,10 @@ func compareAndReport(ctx context.Context, o options, rows []row) error {
 		return err
 	}
 	// The rows that are complete are worth reporting even if another one fails or is interrupted.
-	all, err := compare(ctx, o, rows)
+	samplesByRow, err := compare(ctx, o, rows)
 	var list []comparison
 	for _, r := range rows {
-		if got, ok := all[r.name]; ok {
+		if got, ok := samplesByRow[r.name]; ok {
 			list = append(list, newComparison(r, got))
 		}
 	}
@@ -45,7 +45,7 @@ func compareAndReport(ctx context.Context, o options, rows []row) error {
 }
 
 // compare measures one row after the other on all systems. It returns the complete rows by name, even with an error.
-func compare(ctx context.Context, o options, rows []row) (all map[string]samples, err error) {
+func compare(ctx context.Context, o options, rows []row) (samplesByRow map[string]samples, err error) {
 	began := time.Now()
 	var clusters lineup
 	defer func() { err = errors.Join(err, clusters.close(o)) }()
@@ -56,23 +56,26 @@ func compare(ctx context.Context, o options, rows []row) (all map[string]samples
 		}
 		clusters = append(clusters, c)
 	}
-	all = make(map[string]samples)
+
+	samplesByRow = make(map[string]samples)
 	var failed []error
 	for i, r := range rows {
 		o.printProgress("%s (row %d of %d, after %s)\n", r.name, i+1, len(rows), time.Since(began).Round(time.Second))
 		got, err := clusters.compareRow(ctx, o, r, i)
 		if err == nil {
-			all[r.name] = got
+			samplesByRow[r.name] = got
 			continue
 		}
+
 		o.printProgress("  failed: %v\n", err)
 		failed = append(failed, fmt.Errorf("%s: %w", r.name, err))
 		if fatal := errors.Join(ctx.Err(), clusters.nodesExcept(nil).checkRunning()); fatal != nil {
-			return all, errors.Join(append(failed, fatal)...)
+			return samplesByRow, errors.Join(append(failed, fatal)...)
 		}
 	}
+
 	o.printProgress("%d rows in %s\n", len(rows), time.Since(began).Round(time.Second))
-	return all, errors.Join(failed...)
+	return samplesByRow, errors.Join(failed...)
 }
 
 // interleave returns the order in which the systems are measured in a row. Each round, and each row, starts with the
@@ -88,13 +91,14 @@ func interleave[T any](systems []T, rowIndex, rounds int) (order []T) {
 // compareRow measures all rounds of a row.
 func (cs lineup) compareRow(ctx context.Context, o options, r row, index int) (got samples, err error) {
 	if r.shards > 0 {
-		own, startErr := startContender(ctx, o, reshardedName, r.shards, false)
+		resharded, startErr := startContender(ctx, o, reshardedName, r.shards, false)
 		if startErr != nil {
 			return nil, startErr
 		}
-		defer func() { err = errors.Join(err, own.close(o)) }()
-		cs = append(slices.Clone(cs), own)
+		defer func() { err = errors.Join(err, resharded.close(o)) }()
+		cs = append(slices.Clone(cs), resharded)
 	}
+
 	var loading errgroup.Group
 	for _, c := range cs {
 		loading.Go(func() error { return c.prepare(ctx, o, r) })
@@ -102,6 +106,7 @@ func (cs lineup) compareRow(ctx context.Context, o options, r row, index int) (g
 	if err := loading.Wait(); err != nil {
 		return nil, fmt.Errorf("load keys: %w", err)
 	}
+
 	got = make(samples)
 	for _, c := range interleave(cs, index, o.interleavedPlan().rounds) {
 		s, err := c.measure(ctx, o, r, cs.nodesExcept(c))

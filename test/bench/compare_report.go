@@ -46,7 +46,7 @@ type systemResult struct {
 	FirstError string `json:"first_error,omitempty"`
 }
 
-// baselineRatios are kvd's results divided by those of --baseline.
+// baselineRatios are kvd's results divided by the --baseline results.
 type baselineRatios struct {
 	Throughput summary `json:"throughput"`
 	P50        summary `json:"p50"`
@@ -56,15 +56,15 @@ type baselineRatios struct {
 }
 
 func newSystemResult(r row, rounds []sample) systemResult {
-	of := func(m metric) summary { return summarizeRounds(rounds, m) }
+	summaryOf := func(m metric) summary { return summarizeRounds(rounds, m) }
 	res := systemResult{
-		Value:        of(r.comparedValue),
-		P99:          of(latencyP99),
-		ServerCPU:    of(serverCPU),
-		DeferredCPU:  of(deferredCPU),
-		ClientCPU:    of(clientCPU),
-		Faults:       of(func(s sample) float64 { return s.Faults }),
-		StandbyCores: of(func(s sample) float64 { return s.StandbyCores }),
+		Value:        summaryOf(r.comparedValue),
+		P99:          summaryOf(latencyP99),
+		ServerCPU:    summaryOf(serverCPU),
+		DeferredCPU:  summaryOf(deferredCPU),
+		ClientCPU:    summaryOf(clientCPU),
+		Faults:       summaryOf(func(s sample) float64 { return s.Faults }),
+		StandbyCores: summaryOf(func(s sample) float64 { return s.StandbyCores }),
 	}
 	for _, s := range rounds {
 		res.Requests += s.Ops + s.Errors
@@ -81,18 +81,26 @@ func newComparison(r row, got samples) comparison {
 	for name, rounds := range got {
 		c.Systems[name] = newSystemResult(r, rounds)
 	}
+
 	reference := etcdName
 	if r.shards > 0 {
 		c.subject, reference = reshardedName, kvdName
 	}
 	c.Ratio = ratioOf(got[c.subject], got[reference], r.comparedValue)
 	c.Reached = c.Ratio.Median > 0 && r.isAimReached(c.Ratio.Median) && c.Systems[c.subject].Errors == 0
+
 	switch {
 	case r.shards > 0:
 		c.Reached = c.Reached && c.Systems[c.subject].P99.Median <= c.Systems[etcdName].P99.Median
 	case len(got[baselineName]) > 0:
-		of := func(m metric) summary { return ratioOf(got[kvdName], got[baselineName], m) }
-		c.Baseline = &baselineRatios{Throughput: of(throughput), P50: of(latencyP50), P99: of(latencyP99), ServerCPU: of(serverCPU), TotalCPU: of(totalServerCPU)}
+		ratio := func(m metric) summary { return ratioOf(got[kvdName], got[baselineName], m) }
+		c.Baseline = &baselineRatios{
+			Throughput: ratio(throughput),
+			P50:        ratio(latencyP50),
+			P99:        ratio(latencyP99),
+			ServerCPU:  ratio(serverCPU),
+			TotalCPU:   ratio(totalServerCPU),
+		}
 	}
 	return c
 }
@@ -113,6 +121,7 @@ func printComparisons(w io.Writer, list []comparison) error {
 		}
 		notes = append(notes, c.notes()...)
 	}
+
 	var text strings.Builder
 	for _, t := range []markdownTable{results, costs, baseline} {
 		if len(t) > 1 {
@@ -148,7 +157,7 @@ func (c comparison) resultCells() []string {
 }
 
 func (c comparison) costCells() []string {
-	both := func(format func(systemResult) string) string {
+	pairCell := func(format func(systemResult) string) string {
 		cells := []string{notMeasured, notMeasured}
 		for i, name := range []string{etcdName, c.subject} {
 			if res, ok := c.Systems[name]; ok {
@@ -159,11 +168,11 @@ func (c comparison) costCells() []string {
 	}
 	return []string{
 		c.row.label,
-		both(func(r systemResult) string { return formatCost(r.P99.Median / 1000) }),
-		both(func(r systemResult) string { return formatCost(r.ServerCPU.Median) }),
-		both(func(r systemResult) string { return formatCost(r.DeferredCPU.Median) }),
-		both(func(r systemResult) string { return formatCost(r.ClientCPU.Median) }),
-		both(systemResult.errorRate),
+		pairCell(func(r systemResult) string { return formatCost(r.P99.Median / 1000) }),
+		pairCell(func(r systemResult) string { return formatCost(r.ServerCPU.Median) }),
+		pairCell(func(r systemResult) string { return formatCost(r.DeferredCPU.Median) }),
+		pairCell(func(r systemResult) string { return formatCost(r.ClientCPU.Median) }),
+		pairCell(systemResult.errorRate),
 	}
 }
 
@@ -200,6 +209,7 @@ func (c comparison) notes() (notes []string) {
 			notes = append(notes, fmt.Sprintf("%s, %s: the other clusters used %.2f cores during a round", c.Work, name, r.StandbyCores.Max))
 		}
 	}
+
 	if c.row.shards > 0 {
 		notes = append(notes, c.Work+": the ratio is to kvd with the shards of --shards")
 	}

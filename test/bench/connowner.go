@@ -46,10 +46,12 @@ func peerSocket(conn net.Conn) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	table, err := os.ReadFile("/proc/net/tcp")
 	if err != nil {
 		return "", err
 	}
+
 	const localField, remoteField, inodeField = 1, 2, 9
 	want := [2]string{procAddr(local), procAddr(remote)}
 	for line := range strings.Lines(string(table)) {

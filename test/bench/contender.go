@@ -26,8 +26,8 @@ type contender struct {
 	loaded  map[string]bool // see preload
 	unlock  func()          // releases the data files from the page cache
 
-	workload    fleetWorkload // of the current row
-	checkpoints float64       // at the last call of newCheckpoints
+	workload    fleetWorkload // the current row's workload
+	checkpoints float64       // the count that newCheckpoints last saw
 }
 
 func (o options) contenderNames() []string {
@@ -43,6 +43,7 @@ func startContender(ctx context.Context, o options, name string, shards int, etc
 	if name == baselineName {
 		o.kvdBinary = o.baselineBinary
 	}
+
 	// etcd keeps the history of all rows and rounds, which can exceed its default quota.
 	o.etcdQuota = 8 << 30
 	sys, err := newSystem(name, o, filepath.Join(o.dir, fmt.Sprintf("%s-%d", name, shards)), shards)
@@ -52,6 +53,7 @@ func startContender(ctx context.Context, o options, name string, shards int, etc
 	if k, ok := sys.(*kvd); ok && etcdAPI {
 		k.serveEtcd()
 	}
+
 	c := &contender{name: name, sys: sys, started: time.Now(), loaded: make(map[string]bool)}
 	err = launch(ctx, sys, 0)
 	c.unlock = keepWarm(ctx, o, sys)
@@ -172,13 +174,13 @@ func (c *contender) newCheckpoints(ctx context.Context) (float64, error) {
 // lineup has the clusters of a comparison.
 type lineup []*contender
 
-func (cs lineup) nodesExcept(excluded *contender) (all nodes) {
+func (cs lineup) nodesExcept(excluded *contender) (others nodes) {
 	for _, c := range cs {
 		if c != excluded {
-			all = append(all, c.sys.nodes()...)
+			others = append(others, c.sys.nodes()...)
 		}
 	}
-	return all
+	return others
 }
 
 func (cs lineup) close(o options) (err error) {

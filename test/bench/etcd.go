@@ -33,6 +33,7 @@ func newEtcd(o options, dir string) (*etcd, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	e := &etcd{root: dir, clients: o.etcdClients}
 	names := nodeNames("e", o.nodes)
 	for _, name := range names {
@@ -41,6 +42,7 @@ func newEtcd(o options, dir string) (*etcd, error) {
 			dataDir: filepath.Join(dir, name), logFile: filepath.Join(dir, name+".log"),
 		})
 	}
+
 	peers := addrs[o.nodes:]
 	advertised := peers
 	if o.useProxies {
@@ -52,6 +54,7 @@ func newEtcd(o options, dir string) (*etcd, error) {
 			return nil, err
 		}
 	}
+
 	initial := joinPairs(names, advertised, "http://")
 	for i, n := range e.processes {
 		client := addrs[i]
@@ -68,6 +71,7 @@ func newEtcd(o options, dir string) (*etcd, error) {
 		}
 		e.endpoints = append(e.endpoints, client)
 	}
+
 	return e, os.MkdirAll(dir, 0o700)
 }
 

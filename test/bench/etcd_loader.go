@@ -88,7 +88,7 @@ func (l *etcdLoader) commit(puts []etcdPut) {
 		ops[i] = p.op
 	}
 	_, err := l.client.Txn(puts[0].ctx).Then(ops...).Commit()
-	// With large values, a slow disk can make etcd unavailable for a while. It is safe to repeat a put.
+	// With large values, a slow disk can make etcd unavailable for a while. It is safe to retry a put.
 	for unavailable := (rpctypes.EtcdError{}); errors.As(err, &unavailable) && unavailable.Code() == codes.Unavailable; {
 		_, err = l.client.Txn(puts[0].ctx).Then(ops...).Commit()
 	}

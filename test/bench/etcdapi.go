@@ -39,6 +39,7 @@ func toolRows() []row {
 	value := fmt.Sprintf("--val-size=%d", valueSize)
 	keys := fmt.Sprintf("--key-space-size=%d", toolKeys)
 	mixed := []string{"txn-mixed", "range", "--limit=100", "--key-space-size=1000", value}
+
 	return []row{
 		{
 			name:        "txn-mixed",
@@ -135,6 +136,7 @@ func (l *toolLoad) measure(ctx context.Context, o options, sys system) (s sample
 	if err != nil {
 		return s, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, toolTimeout)
 	defer cancel()
 	requests := l.requestCount
@@ -143,17 +145,19 @@ func (l *toolLoad) measure(ctx context.Context, o options, sys system) (s sample
 	}
 	args := append(slices.Clone(l.args), fmt.Sprintf("--%s=%d", cmp.Or(l.flag, "total"), requests), "--precise",
 		"--endpoints="+strings.Join(etcdEndpoints(sys), ","), fmt.Sprintf("--conns=%d", toolConns), fmt.Sprintf("--clients=%d", toolClients))
+
 	cmd := exec.CommandContext(ctx, o.etcdBenchmark, args...)
-	var out, problems bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &problems
+	var out, stderr bytes.Buffer
+	cmd.Stdout, cmd.Stderr = &out, &stderr
 	if err := cmd.Run(); err != nil {
-		text := problems.Bytes()
+		text := stderr.Bytes()
 		return s, fmt.Errorf("%w: %s", err, text[max(0, len(text)-logTail):])
 	}
 	after, err := sys.nodes().usage()
 	if err != nil {
 		return s, err
 	}
+
 	reports := toolReports(out.String())
 	if len(reports) == 0 {
 		return s, fmt.Errorf("the tool printed no report: %s", out.String())
@@ -164,30 +168,34 @@ func (l *toolLoad) measure(ctx context.Context, o options, sys system) (s sample
 			s.Result = addReports(s.Result, other)
 		}
 	}
+
 	s.setCosts(before, after, cmd.ProcessState.UserTime()+cmd.ProcessState.SystemTime())
 	return s, nil
 }
 
 // addReports adds up two reports of the same run. It keeps the higher latencies.
 func addReports(a, b bench.Result) bench.Result {
-	a.Ops, a.Errors, a.OpsPerSecond = a.Ops+b.Ops, a.Errors+b.Errors, a.OpsPerSecond+b.OpsPerSecond
+	a.Ops += b.Ops
+	a.Errors += b.Errors
+	a.OpsPerSecond += b.OpsPerSecond
 	a.Latency.P50, a.Latency.P99 = max(a.Latency.P50, b.Latency.P50), max(a.Latency.P99, b.Latency.P99)
 	a.ErrorSamples = slices.Concat(a.ErrorSamples, b.ErrorSamples)
 	return a
 }
 
 // toolReports parses the tool's output, which has a summary for each kind of request.
-func toolReports(text string) (all []bench.Result) {
+func toolReports(text string) (reports []bench.Result) {
 	const micros = 1e6
 	for line := range strings.Lines(text) {
 		f := strings.Fields(line)
 		if len(f) == 1 && f[0] == "Summary:" {
-			all = append(all, bench.Result{})
+			reports = append(reports, bench.Result{})
 		}
-		if len(all) == 0 || len(f) < 2 {
+		if len(reports) == 0 || len(f) < 2 {
 			continue
 		}
-		r := &all[len(all)-1]
+
+		r := &reports[len(reports)-1]
 		switch {
 		case f[0] == "Total:":
 			r.Seconds = parseFloat(f[1])
@@ -203,7 +211,7 @@ func toolReports(text string) (all []bench.Result) {
 			r.ErrorSamples = append(r.ErrorSamples, strings.Join(f[1:], " "))
 		}
 	}
-	return all
+	return reports
 }
 
 func parseFloat(s string) float64 {

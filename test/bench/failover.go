@@ -24,8 +24,8 @@ const (
 
 // outages are the times without writes that one kind of fault caused in one system, over all rounds.
 type outages struct {
-	ledGroups   []time.Duration // of the Raft groups that the failed node led
-	otherGroups []time.Duration // of the other groups
+	ledGroups   []time.Duration // Raft groups that the failed node led
+	otherGroups []time.Duration // all other groups
 }
 
 // results are the outages by fault and system.
@@ -38,10 +38,12 @@ func runFailover(ctx context.Context, o options) error {
 	if err != nil {
 		return err
 	}
-	all := results{}
+
+	byFault := results{}
 	for _, f := range selected {
-		all[f.name] = map[string]*outages{}
+		byFault[f.name] = map[string]*outages{}
 	}
+
 	for _, kind := range o.systemsOrDefault(etcdName, kvdName) {
 		for _, proxied := range []bool{false, true} {
 			group := slices.DeleteFunc(slices.Clone(selected), func(f fault) bool { return f.needsProxies != proxied })
@@ -49,16 +51,17 @@ func runFailover(ctx context.Context, o options) error {
 				continue
 			}
 			o.useProxies = proxied
-			if err := failoverSystem(ctx, o, kind, group, all); err != nil {
+			if err := failoverSystem(ctx, o, kind, group, byFault); err != nil {
 				return fmt.Errorf("%s: %w", kind, err)
 			}
 		}
 	}
-	return reportOutages(o, selected, all)
+
+	return reportOutages(o, selected, byFault)
 }
 
 // failoverSystem measures the given faults on one cluster.
-func failoverSystem(ctx context.Context, o options, kind string, group []fault, all results) (err error) {
+func failoverSystem(ctx context.Context, o options, kind string, group []fault, byFault results) (err error) {
 	dir := filepath.Join(o.dir, fmt.Sprintf("%s-failover-%s", kind, group[0].name))
 	sys, err := newSystem(kind, o, dir, o.shards)
 	if err != nil {
@@ -72,6 +75,7 @@ func failoverSystem(ctx context.Context, o options, kind string, group []fault, 
 	if err := launch(ctx, sys, 0); err != nil {
 		return err
 	}
+
 	rounds := failoverRounds
 	if o.quick {
 		rounds = quickFailoverRounds
@@ -79,9 +83,10 @@ func failoverSystem(ctx context.Context, o options, kind string, group []fault, 
 	if o.rounds > 0 {
 		rounds = o.rounds
 	}
+
 	for _, f := range group {
 		sum := &outages{}
-		all[f.name][kind] = sum
+		byFault[f.name][kind] = sum
 		for round := range rounds {
 			if err := failoverRound(ctx, o, sys, f, sum); err != nil {
 				return fmt.Errorf("%s: round %d: %w", f.name, round+1, err)
@@ -97,6 +102,7 @@ func failoverRound(ctx context.Context, o options, sys system, f fault, sum *out
 	if err != nil {
 		return err
 	}
+
 	victim := 0
 	gaps, err := watchWrites(ctx, sys, probes, func() error {
 		// The leaders may have changed since the last check.
@@ -110,6 +116,7 @@ func failoverRound(ctx context.Context, o options, sys system, f fault, sum *out
 	if err != nil {
 		return err
 	}
+
 	var r outages
 	for i, p := range probes {
 		if p.leader == victim {
@@ -121,6 +128,7 @@ func failoverRound(ctx context.Context, o options, sys system, f fault, sum *out
 	o.printProgress("  %s: %s of %s, which led %d of %d: %v; others: %v\n",
 		sys.name(), f.name, sys.nodes()[victim].name, len(r.ledGroups), len(probes), rounded(r.ledGroups), rounded(r.otherGroups))
 	sum.ledGroups, sum.otherGroups = append(sum.ledGroups, r.ledGroups...), append(sum.otherGroups, r.otherGroups...)
+
 	if err := f.heal(sys, victim); err != nil {
 		return err
 	}

@@ -24,7 +24,7 @@ type outageSummary struct {
 	Median  float64 `json:"median_ms"`
 	Worst   float64 `json:"worst_ms"`
 	Samples int     `json:"samples"`
-	// For the groups that the failed node did not lead.
+	// These cover the groups that the failed node did not lead.
 	OthersMedian  float64 `json:"others_median_ms,omitempty"`
 	OthersWorst   float64 `json:"others_worst_ms,omitempty"`
 	OthersSamples int     `json:"others_samples,omitempty"`
@@ -53,12 +53,12 @@ func medianAndWorst(list []time.Duration) (median, worst float64) {
 }
 
 // reportOutages prints a row for each fault. With --check it returns errAimMissed if kvd missed an aim.
-func reportOutages(o options, selected []fault, all results) error {
+func reportOutages(o options, selected []fault, byFault results) error {
 	var list []failoverRow
 	missed := false
 	for _, f := range selected {
 		r := failoverRow{Fault: f.name, Aim: float64(f.maxOutage.Milliseconds()), fault: f}
-		r.Etcd, r.Kvd = newOutageSummary(all[f.name][etcdName]), newOutageSummary(all[f.name][kvdName])
+		r.Etcd, r.Kvd = newOutageSummary(byFault[f.name][etcdName]), newOutageSummary(byFault[f.name][kvdName])
 		r.Reached = r.Kvd != nil && r.Kvd.Worst < r.Aim
 		missed = missed || (r.Kvd != nil && !r.Reached)
 		list = append(list, r)

@@ -24,6 +24,7 @@ type fault struct {
 func faults() []fault {
 	start := func(s system, victim int) error { return s.nodes()[victim].start() }
 	restore := func(s system, _ int) error { return s.net().restore() }
+
 	return []fault{
 		{
 			name:      "kill",

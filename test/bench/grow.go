@@ -90,16 +90,19 @@ func measureGrowth(ctx context.Context, o options, results *growResults) (err er
 	if err := launch(ctx, k, 0); err != nil {
 		return err
 	}
+
 	observer, err := client.New(client.Config{Endpoints: k.endpoints})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, observer.Close()) }()
+
 	load, err := startGrowLoad(ctx, k, o.scaling)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, load.stop()) }()
+
 	for _, size := range o.scaling.kvdSizes {
 		o.printProgress("%d nodes\n", size)
 		step, err := growTo(ctx, o, k, observer, size)
@@ -115,6 +118,7 @@ func measureGrowth(ctx context.Context, o options, results *growResults) (err er
 	if err := load.stop(); err != nil {
 		return err
 	}
+
 	o.printProgress("uniform puts\n")
 	results.Steps[len(results.Steps)-1].UniformCPU, err = measureUniformBalance(ctx, o, k, observer)
 	return err
@@ -127,6 +131,7 @@ func growTo(ctx context.Context, o options, k *kvd, observer *client.Client, siz
 	if err != nil {
 		return step, err
 	}
+
 	began := time.Now()
 	for len(k.nodes()) < size {
 		n, err := k.addNode(o)
@@ -137,12 +142,14 @@ func growTo(ctx context.Context, o options, k *kvd, observer *client.Client, siz
 			return step, err
 		}
 	}
+
 	step.clusterShape = first
 	lastChange := time.Now()
 	for {
 		if err := errors.Join(pause(ctx, movesPoll), k.nodes().checkRunning()); err != nil {
 			return step, err
 		}
+
 		// An unavailable meta shard means that the cluster is not settled. The load counts the requests that fail.
 		shape, moving, observeErr := observeShape(ctx, observer)
 		now := time.Now()
@@ -152,6 +159,7 @@ func growTo(ctx context.Context, o options, k *kvd, observer *client.Client, siz
 			o.printProgress("  %5.1f s: map %d, %d nodes, %d shards, %d nodes lead data\n",
 				now.Sub(began).Seconds(), shape.epoch, shape.Nodes, shape.Shards, shape.LeadingNodes)
 		}
+
 		if changed || moving || observeErr != nil || step.LeadingNodes < size {
 			lastChange = now
 		}
@@ -213,10 +221,12 @@ func printGrowTable(w io.Writer, steps []growStep) error {
 			millis(s.PutMillis), millis(s.RangeMillis), millis(s.WatchMillis), fmt.Sprintf("%.2f", s.BusiestSlots), s.CPU.cell(), s.UniformCPU.cell(),
 		})
 	}
+
 	fmt.Fprintln(w)
 	if err := t.print(w); err != nil {
 		return err
 	}
+
 	fmt.Fprintln(w, "\nleading: nodes that lead data. busiest: the keys that it leads and its CPU usage, divided by the mean.")
 	fmt.Fprintln(w, "uniform: the same for CPU usage under puts without hot keys.")
 	for _, text := range missedGrowAims(steps) {

@@ -32,13 +32,14 @@ type nodeLoad struct {
 	HotKeys int `json:"hot_keys"`
 }
 
-// measureBalance compares the nodes under the current load, which writes hotKeys watched keys. The observer is silent
+// measureBalance compares the nodes under the current load, which writes hotKeys watched keys. The observer stays idle
 // meanwhile, because its requests would all go to one node.
 func measureBalance(ctx context.Context, o options, k *kvd, observer *client.Client, hotKeys int) (*cpuBalance, error) {
 	m, err := observer.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	before, err := k.nodes().readCPU()
 	if err != nil {
 		return nil, err
@@ -50,11 +51,12 @@ func measureBalance(ctx context.Context, o options, k *kvd, observer *client.Cli
 	if err != nil {
 		return nil, err
 	}
+
 	busiest, mean, _ := after.coresSince(before)
 	b := &cpuBalance{Busiest: busiest / mean}
 	for i, name := range k.names {
 		n := placementOf(m, name, hotKeys)
-		n.CPUPercent = roundToTenth(100 * cpuWindow{after.at.Sub(before.at), after.nodes[i] - before.nodes[i]}.cores())
+		n.CPUPercent = roundToTenth(100 * cpuWindow{after.takenAt.Sub(before.takenAt), after.nodes[i] - before.nodes[i]}.cores())
 		o.printProgress("  %-3s %5.1f%% of a core, %d replicas, leads %d hot keys, meta leader: %t\n", name, n.CPUPercent, n.Replicas, n.HotKeys, n.LeadsMeta)
 		b.Nodes = append(b.Nodes, n)
 	}
@@ -86,6 +88,7 @@ func measureUniformBalance(ctx context.Context, o options, k *kvd, observer *cli
 	l := new(growLoad)
 	ctx, l.cancel = context.WithCancel(ctx)
 	defer func() { err = errors.Join(err, l.stop(), writer.close()) }()
+
 	value := randomValue(growValueSize)
 	for range growPutters + watchedPrefixes {
 		l.repeat(ctx, &l.puts, func() error { return writer.Put(ctx, numberedKey(rand.IntN(o.scaling.growKeys())), value) })
@@ -93,6 +96,7 @@ func measureUniformBalance(ctx context.Context, o options, k *kvd, observer *cli
 	if err := pause(ctx, growWarmUp); err != nil {
 		return nil, err
 	}
+
 	b, err = measureBalance(ctx, o, k, observer, 0)
 	if failed, first := l.failed.take(); failed > 0 {
 		return nil, fmt.Errorf("%d uniform puts failed, the first with %q", failed, first)

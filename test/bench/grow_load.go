@@ -102,16 +102,21 @@ func (l *growLoad) start(ctx context.Context, k *kvd, o scalingOptions) error {
 		}
 		l.clients = append(l.clients, c)
 	}
-	writer, reader, watchers := kvdTarget{bench.Client{KV: l.clients[0]}}, kvdTarget{bench.Client{KV: l.clients[1]}}, l.clients[2:]
+	writer := kvdTarget{bench.Client{KV: l.clients[0]}}
+	reader := kvdTarget{bench.Client{KV: l.clients[1]}}
+	watchers := l.clients[2:]
+
 	keys := o.growKeys()
 	if err := storeGrowKeys(ctx, writer, keys); err != nil {
 		return fmt.Errorf("load keys: %w", err)
 	}
+
 	value := randomValue(growValueSize)
 	for range growPutters {
 		l.repeat(ctx, &l.puts, func() error { return writer.Put(ctx, numberedKey(rand.IntN(keys)), value) })
 	}
 	l.repeat(ctx, &l.ranges, func() error { return readPrefix(ctx, reader, listedPrefix) })
+
 	for i := range min(watchedPrefixes, o.watchers) {
 		counter := 0
 		l.repeat(ctx, &l.puts, func() error {
@@ -122,6 +127,7 @@ func (l *growLoad) start(ctx context.Context, k *kvd, o scalingOptions) error {
 	for i, c := range watchers {
 		l.running.Go(func() { l.record(ctx, l.followCounter(ctx, c, watchedPrefix(i%watchedPrefixes))) })
 	}
+
 	if err := pause(ctx, growWarmUp); err != nil {
 		return err
 	}
@@ -142,16 +148,16 @@ func watchedPrefix(i int) string {
 	return fmt.Sprintf("watch/{%d}/", i)
 }
 
-// storeGrowKeys writes the keys of numberedKey and those of listedPrefix.
+// storeGrowKeys writes the numbered keys and the keys under listedPrefix.
 func storeGrowKeys(ctx context.Context, t target, keys int) error {
-	var all []string
+	var names []string
 	for i := range keys {
-		all = append(all, numberedKey(i))
+		names = append(names, numberedKey(i))
 	}
 	for i := range rangeKeys {
-		all = append(all, fmt.Sprint(listedPrefix, i))
+		names = append(names, fmt.Sprint(listedPrefix, i))
 	}
-	return storeKeys(ctx, t, all, randomValue(growValueSize))
+	return storeKeys(ctx, t, names, randomValue(growValueSize))
 }
 
 // repeat sends a request per growInterval, one at a time, until ctx is done.

@@ -54,6 +54,7 @@ func measureHealSteps(ctx context.Context, o options, k *kvd) (lines markdownTab
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
+
 	data := bench.Config{Prefix: "heal/", Keys: int(o.keys), KeySize: loadKeySize, ValueSize: healValueSize}
 	res, err := bench.Run(ctx, t, loadEachOnce(data))
 	if err != nil {
@@ -63,7 +64,10 @@ func measureHealSteps(ctx context.Context, o options, k *kvd) (lines markdownTab
 	if _, err := waitIdle(ctx, k); err != nil {
 		return nil, err
 	}
-	data.Operation, data.Clients, data.Rate = bench.Put, pacedClients, pacedRate
+
+	data.Operation = bench.Put
+	data.Clients = pacedClients
+	data.Rate = pacedRate
 	// putUntil measures puts until the function `do` returns how long a node took, and how much data it copied.
 	putUntil := func(label string, do func(context.Context) (string, string, error)) error {
 		putCtx, stop := context.WithCancel(ctx)
@@ -76,10 +80,12 @@ func measureHealSteps(ctx context.Context, o options, k *kvd) (lines markdownTab
 			doErr <- err
 			stop()
 		}()
+
 		res, err := bench.Run(putCtx, t, data)
 		if err := errors.Join(err, <-doErr, ctx.Err()); err != nil {
 			return fmt.Errorf("%s: %w", label, err)
 		}
+
 		line := []string{
 			label, elapsed, copied, formatLatency(res.Latency.P50), formatLatency(res.Latency.P99), formatLatency(res.Latency.Max),
 			fmt.Sprint(res.Errors),
@@ -88,10 +94,12 @@ func measureHealSteps(ctx context.Context, o options, k *kvd) (lines markdownTab
 		lines = append(lines, line)
 		return nil
 	}
+
 	err = putUntil("as usual", func(ctx context.Context) (string, string, error) { return "", "", pause(ctx, healthyPutTime) })
 	if err != nil {
 		return nil, err
 	}
+
 	last := k.processes[clusterSize-1]
 	if err := errors.Join(last.stop(), os.RemoveAll(last.dataDir)); err != nil {
 		return nil, err
@@ -100,6 +108,7 @@ func measureHealSteps(ctx context.Context, o options, k *kvd) (lines markdownTab
 	if err != nil {
 		return nil, err
 	}
+
 	if err := pause(ctx, healthyPutTime); err != nil {
 		return nil, err
 	}
@@ -120,10 +129,12 @@ func (k *kvd) measureHealing(ctx context.Context, n *node, start func() error) (
 		return "", "", err
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
+
 	began := time.Now()
 	if err := start(); err != nil {
 		return "", "", err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, healWait)
 	defer cancel()
 	var completeSince time.Time // when the node had all of its replicas. It may be assigned more.
@@ -132,6 +143,7 @@ func (k *kvd) measureHealing(ctx context.Context, n *node, start func() error) (
 		if missing == nil {
 			copied, missing = healedSize(ctx, c, n.name)
 		}
+
 		switch {
 		case missing != nil:
 			completeSince = time.Time{}

@@ -32,6 +32,7 @@ func waitQuiet(ctx context.Context, sys system, quietTime time.Duration) (time.D
 		if err != nil {
 			return 0, err
 		}
+
 		windows = append(windows, w)
 		quiet += w.elapsed
 		if w.cores() >= quietCores {
@@ -40,6 +41,7 @@ func waitQuiet(ctx context.Context, sys system, quietTime time.Duration) (time.D
 		if quiet < quietTime {
 			continue
 		}
+
 		// Low CPU usage is not enough: kvd waits up to 2 s before a checkpoint, and pauses during it. The request falls
 		// between two windows, so it does not count as deferred work.
 		pending, err := hasPendingCheckpoint(ctx, sys)
@@ -68,7 +70,7 @@ func (ns nodes) observeCPU(f func() error) (cpuWindow, error) {
 	if err != nil {
 		return cpuWindow{}, err
 	}
-	w := cpuWindow{elapsed: after.at.Sub(before.at)}
+	w := cpuWindow{elapsed: after.takenAt.Sub(before.takenAt)}
 	for i := range ns {
 		w.used += after.nodes[i] - before.nodes[i]
 	}
@@ -123,6 +125,7 @@ func scrapeSum(ctx context.Context, addr, name string) (sum float64, err error) 
 		return 0, err
 	}
 	req.Header.Set("Accept-Encoding", "identity")
+
 	res, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return 0, err
@@ -131,6 +134,7 @@ func scrapeSum(ctx context.Context, addr, name string) (sum float64, err error) 
 	if res.StatusCode != http.StatusOK {
 		return 0, fmt.Errorf("GET %s: %s", req.URL, res.Status)
 	}
+
 	text, err := io.ReadAll(res.Body)
 	for line := range strings.Lines(string(text)) {
 		if strings.HasPrefix(line, name+"{") {

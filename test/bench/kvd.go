@@ -37,10 +37,14 @@ func newKvd(o options, dir string, shards int) (*kvd, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	k := &kvd{root: dir, names: nodeNames("n", size)}
-	k.endpoints, k.httpAddrs, k.etcdAddrs = addrs[:size], slices.Clone(addrs[2*size:3*size]), addrs[3*size:4*size]
+	k.endpoints = addrs[:size]
+	k.httpAddrs = slices.Clone(addrs[2*size : 3*size])
+	k.etcdAddrs = addrs[3*size : 4*size]
 	k.consulAddrs = addrs[4*size:]
 	peers := addrs[size : 2*size]
+
 	k.commonFlags = []string{"--initial-cluster", joinPairs(k.names, peers, "")}
 	if shards > 0 {
 		k.commonFlags = append(k.commonFlags, "--shards", fmt.Sprint(shards))
@@ -49,6 +53,7 @@ func newKvd(o options, dir string, shards int) (*kvd, error) {
 	for i, name := range k.names {
 		k.processes = append(k.processes, k.newNode(o, name, k.endpoints[i], peers[i], k.httpAddrs[i]))
 	}
+
 	if err := os.MkdirAll(dir, 0o700); err != nil || !o.useProxies {
 		return k, err
 	}
@@ -110,7 +115,9 @@ func (k *kvd) addNode(o options) (*node, error) {
 		return nil, err
 	}
 	n := k.newNode(o, fmt.Sprintf("n%d", len(k.names)+1), addrs[0], addrs[1], addrs[2])
-	k.names, k.httpAddrs, k.processes = append(k.names, n.name), append(k.httpAddrs, addrs[2]), append(k.processes, n)
+	k.names = append(k.names, n.name)
+	k.httpAddrs = append(k.httpAddrs, addrs[2])
+	k.processes = append(k.processes, n)
 	return n, nil
 }
 
@@ -146,6 +153,7 @@ func (k *kvd) ready(ctx context.Context) error {
 			return fmt.Errorf("%s: %w", k.names[i], err)
 		}
 	}
+
 	probes, err := k.probes(ctx)
 	if err != nil {
 		return err
@@ -154,6 +162,7 @@ func (k *kvd) ready(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	for _, p := range probes {
 		if putErr := t.Put(ctx, p.key, []byte("ready")); putErr != nil {
 			return errors.Join(putErr, t.close())
@@ -217,10 +226,12 @@ func (k *kvd) probes(ctx context.Context) (probes []probe, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
+
 	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, s := range m.Shards {
 		leader := slices.Index(k.names, m.Leaders[s.ID])
 		if leader < 0 {

@@ -85,6 +85,7 @@ func measureLiveLeases(ctx context.Context, o options, k *kvd, t kvdTarget) ([][
 	if o.quick {
 		n = quickLiveLeases
 	}
+
 	before, err := k.nodes().usage()
 	if err != nil {
 		return nil, err
@@ -93,12 +94,16 @@ func measureLiveLeases(ctx context.Context, o options, k *kvd, t kvdTarget) ([][
 	if err := l.grant(ctx, n); err != nil {
 		return nil, err
 	}
+
 	cfg := leaseLoad(n)
-	cfg.Total, cfg.Duration, cfg.Rate = 0, 2*liveTTL, float64(n)/(liveTTL/3).Seconds()
+	cfg.Total = 0
+	cfg.Duration = 2 * liveTTL
+	cfg.Rate = float64(n) / (liveTTL / 3).Seconds()
 	s, err := measureLoad(ctx, k, l, cfg)
 	if err != nil {
 		return nil, err
 	}
+
 	after, err := k.nodes().usage()
 	if err != nil {
 		return nil, err
@@ -107,6 +112,7 @@ func measureLiveLeases(ctx context.Context, o options, k *kvd, t kvdTarget) ([][
 	if err != nil {
 		return nil, err
 	}
+
 	cpu := func(perOp float64) string { return fmt.Sprintf("%.0f %%", perOp*float64(s.Ops)/s.Seconds/1e4) }
 	label := fmt.Sprintf("%s leases of %v, kept alive every %v for %v", formatNumber(float64(n)), liveTTL, liveTTL/3, 2*liveTTL)
 	return [][]string{
@@ -150,23 +156,26 @@ func measureExpiry(ctx context.Context, _ options, k *kvd, t kvdTarget) ([][]str
 	if _, err := bench.Run(ctx, l, leaseLoad(expiringLeases)); err != nil { // keep all leases alive once more, so that they expire together
 		return nil, err
 	}
+
 	lines := [][]string{}
-	for _, when := range []string{"before", "while they end"} {
+	for _, phase := range []string{"before", "while they end"} {
 		cfg := hotLoad(bench.Put, 64)
 		cfg.Rate, cfg.Duration = expiryRate, expiringTTL*2/3
 		s, err := measureLoad(ctx, k, t, cfg)
 		if err != nil {
 			return nil, err
 		}
+
 		aim := ""
 		if len(lines) > 0 {
 			aim = "50 ms"
 		}
 		lines = append(lines, []string{
-			fmt.Sprintf("%s leases with a key each end at once: longest of %d puts %s", formatNumber(expiringLeases), s.Ops, when),
+			fmt.Sprintf("%s leases with a key each end at once: longest of %d puts %s", formatNumber(expiringLeases), s.Ops, phase),
 			fmt.Sprintf("%s (p99 %s; CPU of three nodes %.1f s)", formatLatency(s.Latency.Max), formatLatency(s.Latency.P99), s.ServerCPU*float64(s.Ops)/1e6), aim,
 		})
 	}
+
 	left, err := t.KV.Leases(ctx)
 	if err == nil && len(left) > 0 {
 		err = fmt.Errorf("%d leases have not expired", len(left))

@@ -49,6 +49,7 @@ func loadSystem(ctx context.Context, o options, kind string) (err error) {
 	if err := launch(ctx, sys, time.Second); err != nil {
 		return err
 	}
+
 	w := &loadMonitor{
 		sys:   sys,
 		o:     o,
@@ -59,6 +60,7 @@ func loadSystem(ctx context.Context, o options, kind string) (err error) {
 	if err != nil {
 		return err
 	}
+
 	elapsed := time.Duration(res.Seconds * float64(time.Second))
 	w.addLine(res.Ops, elapsed)
 	if err := pause(ctx, loadRest); err != nil {
@@ -68,11 +70,13 @@ func loadSystem(ctx context.Context, o options, kind string) (err error) {
 	if w.err != nil {
 		return w.err
 	}
+
 	fmt.Printf("\n%s: %d keys of %d + %d bytes, %d clients: %.0f puts/s over all, p50 %s, p99 %s, errors %d\n\n", kind,
 		res.Ops, loadKeySize, bigValueSize, o.clients, res.OpsPerSecond, formatLatency(res.Latency.P50), formatLatency(res.Latency.P99), res.Errors)
 	if err := w.table.print(os.Stdout); err != nil {
 		return err
 	}
+
 	user := float64(clusterSize*(loadKeySize+bigValueSize)) * float64(res.Ops)
 	fmt.Printf("\nper replica and byte of user data, after %s of rest: %.2f bytes written, %.2f bytes on disk\n",
 		loadRest, float64(w.lastUsage.Written)/user, float64(w.disk)/user)
@@ -129,6 +133,7 @@ func (w *loadMonitor) addLine(done int64, elapsed time.Duration) {
 		w.err = errors.Join(w.err, err)
 		return
 	}
+
 	rate := "at rest"
 	if done > w.lastKeys {
 		rate = formatNumber(float64(done-w.lastKeys) / (elapsed - w.lastTime).Seconds())
@@ -138,5 +143,9 @@ func (w *loadMonitor) addLine(done int64, elapsed time.Duration) {
 	})
 	w.o.printProgress("  %s keys in %.0f s, %s puts/s, resident %s (heap %s), on disk %s\n",
 		formatNumber(float64(done)), elapsed.Seconds(), rate, formatMiB(u.RSS), formatMiB(u.Anon), formatMiB(disk))
-	w.lastUsage, w.disk, w.lastKeys, w.lastTime = u, disk, done, elapsed
+
+	w.lastUsage = u
+	w.disk = disk
+	w.lastKeys = done
+	w.lastTime = elapsed
 }

@@ -97,6 +97,7 @@ func measureHandOver(ctx context.Context, o options, _ *kvd, t kvdTarget) ([][]s
 			*m.to = append(*m.to, sample{Result: res})
 		}
 	}
+
 	p50 := func(s sample) float64 { return s.Latency.P50 }
 	handOver, put := medianBy(handOvers, p50), medianBy(puts, p50)
 	return [][]string{{
@@ -111,6 +112,7 @@ func measureWaiters(ctx context.Context, _ options, k *kvd, t kvdTarget) (lines 
 	if err != nil {
 		return nil, err
 	}
+
 	s, err := concurrency.NewSession(t.KV)
 	if err != nil {
 		return nil, err
@@ -122,6 +124,7 @@ func measureWaiters(ctx context.Context, _ options, k *kvd, t kvdTarget) (lines 
 		waiters.Wait()
 		err = errors.Join(err, s.Close(ctx))
 	}()
+
 	held, err := s.Mutex("lock").Lock(ctx)
 	if err != nil {
 		return nil, err
@@ -129,6 +132,7 @@ func measureWaiters(ctx context.Context, _ options, k *kvd, t kvdTarget) (lines 
 	for range idleWaiters {
 		waiters.Go(func() { _, _ = s.Mutex(held.Name()).Lock(waitCtx) }) // returns an error when waitCtx ends
 	}
+
 	for n := 0; n < idleWaiters; {
 		state, err := t.KV.LockState(ctx, held.Name())
 		err = errors.Join(err, pause(ctx, time.Second))
@@ -137,6 +141,7 @@ func measureWaiters(ctx context.Context, _ options, k *kvd, t kvdTarget) (lines 
 		}
 		n = state.Waiting
 	}
+
 	withWaiters, _, err := measureIdle(ctx, k)
 	if err != nil {
 		return nil, err
@@ -154,10 +159,12 @@ func measureQueue(ctx context.Context, o options, k *kvd, t kvdTarget) (lines []
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, q.Close()) }()
+
 	p, passed := o.plan(), int64(queuePassed)
 	if o.quick {
 		passed = quickQueuePassed
 	}
+
 	measure := func(label, aim string) error {
 		cfg := hotLoad(bench.Queue, queueClients)
 		cfg.Duration = p.measureTime
@@ -174,9 +181,11 @@ func measureQueue(ctx context.Context, o options, k *kvd, t kvdTarget) (lines []
 		})
 		return nil
 	}
+
 	if err := measure("", "10,000"); err != nil {
 		return nil, err
 	}
+
 	cfg := hotLoad(bench.Queue, queueClients)
 	cfg.Total = passed
 	if _, err := bench.Run(ctx, q, cfg); err != nil {

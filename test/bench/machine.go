@@ -62,6 +62,7 @@ func probeSync(dir string) (p50, p99 time.Duration, err error) {
 		return 0, 0, err
 	}
 	defer func() { err = errors.Join(err, f.Close(), os.Remove(f.Name())) }()
+
 	block := make([]byte, syncBytes)
 	latencies := make([]time.Duration, syncProbes)
 	for i := range latencies {
@@ -74,6 +75,7 @@ func probeSync(dir string) (p50, p99 time.Duration, err error) {
 		}
 		latencies[i] = time.Since(start)
 	}
+
 	slices.Sort(latencies)
 	return latencies[syncProbes/2], latencies[syncProbes*99/100], nil
 }

@@ -18,7 +18,7 @@ import (
 const (
 	exitFailed    = 1
 	exitUsage     = 2
-	exitAimMissed = 3 // with --check, if an aim was missed
+	exitAimMissed = 3 // only with --check
 )
 
 // options are the flags of all commands.
@@ -104,6 +104,7 @@ func main() {
 func mainStatus(args []string) int {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+
 	name := commands[0].name
 	if len(args) > 0 && !strings.HasPrefix(args[0], "-") {
 		name, args = args[0], args[1:]
@@ -113,6 +114,7 @@ func mainStatus(args []string) int {
 		fmt.Fprintf(os.Stderr, "bench: unknown command %q\n", name)
 		return exitUsage
 	}
+
 	o, err := parseFlags(args)
 	switch {
 	case errors.Is(err, flag.ErrHelp):
@@ -121,6 +123,7 @@ func mainStatus(args []string) int {
 		fmt.Fprintf(os.Stderr, "bench: %v\n", err)
 		return exitUsage
 	}
+
 	if name == "chart" { // measures nothing
 		err = commands[i].run(ctx, o)
 	} else {
@@ -147,6 +150,7 @@ func parseFlags(args []string) (options, error) {
 		}
 		flags.PrintDefaults()
 	}
+
 	flags.BoolVar(&o.json, "json", false, "print JSON, a line per row")
 	flags.BoolVar(&o.quick, "quick", false, "shorter measurements")
 	flags.BoolVar(&o.checkAims, "check", false, "exit with status 3 if an aim is missed")
@@ -172,18 +176,23 @@ func parseFlags(args []string) (options, error) {
 	flags.IntVar(&o.ports.next, "first-port", 0, "give the nodes consecutive ports from this `port` on (default: the kernel chooses)")
 	o.scaling.addFlags(flags)
 	o.manyKeys.addFlags(flags)
+
 	if err := flags.Parse(args); err != nil {
 		return o, err
 	}
 	if flags.NArg() > 0 {
 		return o, fmt.Errorf("unexpected argument %q", flags.Arg(0))
 	}
-	o.systems, o.onlyRows, o.nodeArgs = splitList(systems), splitList(only), strings.Fields(nodeArgs)
+
+	o.systems = splitList(systems)
+	o.onlyRows = splitList(only)
+	o.nodeArgs = strings.Fields(nodeArgs)
 	systemsSet := false
 	flags.Visit(func(f *flag.Flag) { systemsSet = systemsSet || f.Name == "systems" })
 	if !systemsSet {
 		o.systems = nil // each command has its own default
 	}
+
 	for _, s := range o.systems {
 		if s != etcdName && s != kvdName {
 			return o, fmt.Errorf("unknown system %q: %s or %s", s, etcdName, kvdName)

@@ -51,8 +51,8 @@ type manyKeysRun struct {
 	lockErr error
 }
 
-// runManyKeys compares uniform overwrites of --keys keys with those of 100,000 keys, and measures crash recovery. It prints
-// each result as soon as it is known.
+// runManyKeys compares uniform overwrites on two data sets, --keys keys and 100,000 keys, and measures crash recovery. It
+// prints each result as soon as it is known.
 func runManyKeys(ctx context.Context, o options) error {
 	if o.manyKeys.warmTime < 10*time.Second || o.manyKeys.coldTime <= 0 {
 		return errors.New("--warm-time must be at least 10s, and --cold-time must be positive")
@@ -60,9 +60,11 @@ func runManyKeys(ctx context.Context, o options) error {
 	if err := checkManyKeysMemory(o.keys); err != nil {
 		return err
 	}
+
 	o.nodeArgs = slices.Concat(manyKeysNodeArgs, o.nodeArgs)
 	fmt.Printf("%d nodes %v, %d shards, %d-byte keys, %d-byte values, %d clients\n", o.nodes, o.nodeArgs, o.shards, loadKeySize, bigValueSize, manyKeysClients)
 	r := &manyKeysRun{options: o}
+
 	// The host's speed drifts, so the reference is the mean of a run before and a run after.
 	before, err := r.measureReference(ctx, "before")
 	if err != nil {
@@ -75,10 +77,12 @@ func runManyKeys(ctx context.Context, o options) error {
 	if err != nil {
 		return errors.Join(err, r.lockErr)
 	}
+
 	ratio := r.warm.OpsPerSecond / ((before + after) / 2)
 	fmt.Printf("\nwarm put rate: %.2f of the rate with %d keys (aim: at least %.2f)\n", ratio, hotKeyCount, wantedManyKeysRatio)
 	fmt.Printf("written to a data file per put: %.0f bytes (aim: below %d)\n", r.warm.fileBytesPerPut, wantedBytesPerPut)
 	fmt.Printf("slowest restart after kill -9: %s (aim: below %s)\n", r.slowestRestart, wantedRestartTime)
+
 	met := ratio >= wantedManyKeysRatio && r.warm.fileBytesPerPut < wantedBytesPerPut && r.slowestRestart < wantedRestartTime
 	if r.lockErr == nil && o.checkAims && !met {
 		return errAimMissed
@@ -126,6 +130,7 @@ func (r *manyKeysRun) measureManyKeys(ctx context.Context, k *kvd) error {
 	if err != nil {
 		return err
 	}
+
 	if err := r.measureRestart(ctx, k, "cold", func(nodes) error { return evictFromPageCache(k.dir()) }); err != nil {
 		return err
 	}
@@ -163,6 +168,7 @@ func (r *manyKeysRun) withLoadedCluster(ctx context.Context, name string, keys i
 	if err := launch(ctx, k, time.Second); err != nil {
 		return err
 	}
+
 	t, err := k.connectTarget(false)
 	if err != nil {
 		return err
@@ -173,6 +179,7 @@ func (r *manyKeysRun) withLoadedCluster(ctx context.Context, name string, keys i
 		return err
 	}
 	fmt.Printf("%d keys loaded in %.0f s, %d errors %v\n", res.Ops, res.Seconds, res.Errors, res.ErrorSamples)
+
 	if _, err := waitIdle(ctx, k); err != nil {
 		r.printProgress("the load's checkpoints will count against the measurement: %v\n", err)
 	}

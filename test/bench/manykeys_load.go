@@ -41,6 +41,7 @@ func (r *manyKeysRun) overwrite(ctx context.Context, k *kvd, cache string, keys 
 	if err != nil {
 		return overwriteResult{}, err
 	}
+
 	var first, last storeSample
 	sample := func(p bench.Progress) {
 		now, err := sampleStores(ctx, k, p)
@@ -58,6 +59,7 @@ func (r *manyKeysRun) overwrite(ctx context.Context, k *kvd, cache string, keys 
 			first = now
 		}
 	}
+
 	cfg, interval := manyKeysLoad(keys), max(duration/overwriteSamples, minOverwriteSampleInterval)
 	cfg.Duration, cfg.Seed = duration, rand.Uint64()
 	cfg.Progress = func(p bench.Progress) {
@@ -65,10 +67,12 @@ func (r *manyKeysRun) overwrite(ctx context.Context, k *kvd, cache string, keys 
 			sample(p)
 		}
 	}
+
 	res, err := bench.Run(ctx, t, cfg)
 	if err := errors.Join(err, t.close(), ctx.Err(), k.nodes().checkRunning()); err != nil {
 		return overwriteResult{}, err
 	}
+
 	sample(bench.Progress{Done: res.Ops, Elapsed: time.Duration(res.Seconds * float64(time.Second))})
 	fmt.Printf("%d keys, %s, %.0f s: %.0f puts/s, p50 %s, p99 %s, %d errors %v\n",
 		keys, cache, res.Seconds, res.OpsPerSecond, formatLatency(res.Latency.P50), formatLatency(res.Latency.P99), res.Errors, res.ErrorSamples)
@@ -120,6 +124,7 @@ func addStoreMetrics(ctx context.Context, addr string, sums map[string]float64) 
 	if res.StatusCode != http.StatusOK {
 		return fmt.Errorf("metrics of %s: %s", addr, res.Status)
 	}
+
 	lines := bufio.NewScanner(res.Body)
 	for lines.Scan() {
 		line, ok := strings.CutPrefix(lines.Text(), "kvd_store_")

@@ -77,7 +77,8 @@ type sample struct {
 	// the page cache.
 	Faults float64
 
-	warmUpOps int64 // their deferred work cannot be told from that of Ops
+	// The deferred work of warm-up operations cannot be separated from the deferred work of Ops.
+	warmUpOps int64
 }
 
 // setCosts divides the resources that the servers and the client used by the number of operations.
@@ -97,6 +98,7 @@ func preload(ctx context.Context, o options, sys system, cfg bench.Config, loade
 		return nil
 	}
 	loaded[cfg.Prefix] = true
+
 	t, err := sys.connectTarget(false)
 	if err != nil {
 		return err
@@ -106,6 +108,7 @@ func preload(ctx context.Context, o options, sys system, cfg bench.Config, loade
 	if err != nil {
 		return err
 	}
+
 	o.printProgress("  loaded %d keys in %.1f s\n", res.Ops, res.Seconds)
 	if res.Errors > 0 {
 		return fmt.Errorf("%d of %d puts failed: %v", res.Errors, cfg.Total, res.ErrorSamples)
@@ -120,6 +123,7 @@ func measureRow(ctx context.Context, p plan, sys system, r row) (s sample, err e
 		return s, err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
+
 	warm, measure := p.durations(r)
 	cfg := r.load
 	if cfg.TxnShards > 0 {
@@ -132,11 +136,13 @@ func measureRow(ctx context.Context, p plan, sys system, r row) (s sample, err e
 			cfg.TxnShards = 0
 		}
 	}
+
 	cfg.Seed, cfg.Duration = 1, warm
 	warmed, err := bench.Run(ctx, t, cfg)
 	if err != nil {
 		return s, err
 	}
+
 	cfg.Seed, cfg.Duration = 2, measure
 	s, err = measureLoad(ctx, sys, t, cfg)
 	s.warmUpOps = warmed.Ops

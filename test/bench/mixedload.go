@@ -29,7 +29,7 @@ type call func(ctx context.Context, i int) error
 
 // mixedLoad makes calls of all kinds to one shard. Transactions also write to a second shard.
 type mixedLoad struct {
-	leader   int // of the shard
+	leader   int // leads the first shard
 	follower int // leads the second shard
 	calls    []call
 	targets  []target
@@ -42,13 +42,15 @@ func newMixedLoad(ctx context.Context, sys system) (l *mixedLoad, err error) {
 			err = errors.Join(err, l.close())
 		}
 	}()
-	var key string // on the shard of etcd's and Consul's clients
+
+	var key string // a key on the shard that serves etcd and Consul clients
 	if k, ok := sys.(*kvd); ok {
 		key, err = k.createBenchSpace(ctx)
 		if err != nil {
 			return l, err
 		}
 	}
+
 	probes, err := waitForSpreadLeaders(ctx, sys)
 	if err != nil {
 		return l, err
@@ -65,6 +67,7 @@ func newMixedLoad(ctx context.Context, sys system) (l *mixedLoad, err error) {
 		return l, err
 	}
 	l.targets = append(l.targets, t)
+
 	value := make([]byte, valueSize)
 	name := func(p probe, i int) string { return fmt.Sprintf("{%s}%d", p.key, i) }
 	put := func(t target) call {
@@ -77,6 +80,7 @@ func newMixedLoad(ctx context.Context, sys system) (l *mixedLoad, err error) {
 	txn := func(ctx context.Context, i int) error {
 		return t.PutAll(ctx, []string{name(first, i), name(second, i)}, value)
 	}
+
 	switch sys := sys.(type) {
 	case *etcd:
 		session, err := t.(bench.SessionOpener).Open(ctx)
@@ -85,6 +89,7 @@ func newMixedLoad(ctx context.Context, sys system) (l *mixedLoad, err error) {
 		}
 		lock := func(ctx context.Context, i int) error { return session.Lock(ctx, name(first, i), func() {}) }
 		l.calls = []call{put(t), get, lock, txn}
+
 	case *kvd:
 		locks := t.(kvdTarget).KV
 		lock := func(ctx context.Context, i int) error {
@@ -94,6 +99,7 @@ func newMixedLoad(ctx context.Context, sys system) (l *mixedLoad, err error) {
 			}
 			return locks.ReleaseLock(ctx, name(first, i), grant.Token)
 		}
+
 		byEtcd, err := new(etcd).connect(1, sys.etcdAddrs)
 		if err != nil {
 			return l, err
@@ -130,6 +136,7 @@ func (l *mixedLoad) run(ctx context.Context, during time.Duration, inject func()
 		made    = make([][]madeCall, len(l.calls))
 		running sync.WaitGroup
 	)
+
 	issuing, stop := context.WithCancel(ctx)
 	running.Go(func() {
 		tick := time.NewTicker(callPeriod / time.Duration(len(l.calls)))
@@ -140,6 +147,7 @@ func (l *mixedLoad) run(ctx context.Context, during time.Duration, inject func()
 			case <-issuing.Done():
 				return
 			}
+
 			kind, i := n%len(l.calls), n/len(l.calls)
 			running.Go(func() {
 				ctx, cancel := context.WithTimeout(ctx, callTimeout)
@@ -152,6 +160,7 @@ func (l *mixedLoad) run(ctx context.Context, during time.Duration, inject func()
 			})
 		}
 	})
+
 	err := pause(ctx, healthyTime)
 	fault := time.Now()
 	if err == nil {
@@ -161,6 +170,7 @@ func (l *mixedLoad) run(ctx context.Context, during time.Duration, inject func()
 	end := time.Now()
 	stop()
 	running.Wait()
+
 	results := make([]callResult, len(l.calls))
 	for kind := range results {
 		if err == nil {
@@ -172,14 +182,15 @@ func (l *mixedLoad) run(ctx context.Context, during time.Duration, inject func()
 
 // callResult has the results of the calls of one kind during a fault.
 type callResult struct {
-	median      float64 // in milliseconds; a failed call counts as callTimeout
-	failed, all int
-	longestGap  float64 // longest time without a success, in seconds
-	err         error   // of one of the failed calls
+	// median is in milliseconds. A failed request counts as callTimeout.
+	median        float64
+	failed, total int
+	longestGap    float64 // longest time without a success, in seconds
+	err           error   // a sample of the failures
 }
 
 func (r callResult) String() string {
-	return fmt.Sprintf("%s ms, %d/%d, %.1f s", formatNumber(r.median), r.failed, r.all, r.longestGap)
+	return fmt.Sprintf("%s ms, %d/%d, %.1f s", formatNumber(r.median), r.failed, r.total, r.longestGap)
 }
 
 func newCallResult(kind string, made []madeCall, fault, end time.Time) (r callResult, err error) {
@@ -198,10 +209,11 @@ func newCallResult(kind string, made []madeCall, fault, end time.Time) (r callRe
 		}
 		elapsed = append(elapsed, c.elapsed)
 	}
+
 	slices.SortFunc(successes.putTimes, time.Time.Compare)
 	gap, err := successes.longestGap(fault, end)
 	r.median, _ = medianAndWorst(elapsed)
-	r.all, r.longestGap = len(elapsed), gap.Seconds()
+	r.total, r.longestGap = len(elapsed), gap.Seconds()
 	return r, err
 }
 
@@ -215,7 +227,7 @@ func medianResult(runs [][]callResult, kind int) (sum callResult, ok bool) {
 		}
 		r := run[kind]
 		medians, gaps = append(medians, r.median), append(gaps, r.longestGap)
-		sum.failed, sum.all = sum.failed+r.failed, sum.all+r.all
+		sum.failed, sum.total = sum.failed+r.failed, sum.total+r.total
 	}
 	if len(runs) == 0 {
 		return sum, false

@@ -24,7 +24,7 @@ func TestCallResult(t *testing.T) {
 	if want := "2,600 ms, 1/3, 2.8 s"; got.String() != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
-	runs := [][]callResult{{got}, {{median: 100, all: 2, longestGap: 1}}, {{median: 200, all: 2, longestGap: 4}}}
+	runs := [][]callResult{{got}, {{median: 100, total: 2, longestGap: 1}}, {{median: 200, total: 2, longestGap: 4}}}
 	if got, ok := medianResult(runs, 0); !ok || got.String() != "200 ms, 1/7, 2.8 s" {
 		t.Errorf("medians %v, %v, want 200 ms, 1/7, 2.8 s", got, ok)
 	}

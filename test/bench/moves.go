@@ -28,6 +28,7 @@ func runMoves(ctx context.Context, o options) (err error) {
 	if o.quick {
 		o.keys = min(o.keys, hotKeyCount)
 	}
+
 	dir := filepath.Join(o.dir, "kvd-moves")
 	sys, err := newSystem(kvdName, o, dir, shardsBefore)
 	if err != nil {
@@ -37,21 +38,25 @@ func runMoves(ctx context.Context, o options) (err error) {
 	if err := launch(ctx, sys, time.Second); err != nil {
 		return err
 	}
+
 	if _, err := loadKeys(ctx, o, sys, "load/", o.keys, nil); err != nil {
 		return err
 	}
 	if _, err := waitIdle(ctx, sys); err != nil {
 		return err
 	}
+
 	cl, err := client.New(client.Config{Endpoints: sys.(*kvd).endpoints})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, cl.Close()) }()
+
 	before, err := putUntilDone(ctx, o, sys, func(context.Context) error { return pause(ctx, steadyTime) })
 	if err != nil {
 		return err
 	}
+
 	var elapsed time.Duration
 	during, err := putUntilDone(ctx, o, sys, func(ctx context.Context) error {
 		began := time.Now()
@@ -61,6 +66,7 @@ func runMoves(ctx context.Context, o options) (err error) {
 	if err != nil {
 		return err
 	}
+
 	fmt.Printf("\n%s keys of %d + %d bytes, %d puts a second; from %d to %d shards\n\n",
 		formatNumber(float64(o.keys)), loadKeySize, bigValueSize, pacedRate, shardsBefore, shardsAfter)
 	return markdownTable{
@@ -81,12 +87,14 @@ func putUntilDone(ctx context.Context, o options, sys system, do func(context.Co
 		return res, err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
+
 	putCtx, stop := context.WithCancel(ctx)
 	done := make(chan error, 1)
 	go func() {
 		defer stop()
 		done <- do(ctx)
 	}()
+
 	res, err = bench.Run(putCtx, t, bench.Config{
 		Operation: bench.Put,
 		Clients:   pacedClients,

@@ -13,7 +13,7 @@ import (
 // cutSettle is the time after a cut in which the proxy may still write bytes that it had already accepted.
 const cutSettle = 50 * time.Millisecond
 
-// direction is the direction in which a node is cut off from all others.
+// direction is the direction in which a node is partitioned from all others.
 type direction bool
 
 const (
@@ -52,15 +52,15 @@ func (n *network) close() {
 }
 
 // routes returns both directions between each two nodes.
-func (n *network) routes() (all []route) {
+func (n *network) routes() (routes []route) {
 	for _, from := range n.hosts {
 		for _, to := range n.hosts {
 			if from != to {
-				all = append(all, route{from, to})
+				routes = append(routes, route{from, to})
 			}
 		}
 	}
-	return all
+	return routes
 }
 
 func (n *network) traffic(routes []route) map[route]proxy.Traffic {
@@ -73,24 +73,26 @@ func (n *network) traffic(routes []route) map[route]proxy.Traffic {
 
 // cut holds back all data that is sent to a node (inbound), or by it (outbound). It fails if the nodes have not used
 // all routes since the last cut, because then their traffic does not go through the proxies.
-func (n *network) cut(victim int, s direction) error {
+func (n *network) cut(victim int, dir direction) error {
 	for w, now := range n.traffic(n.routes()) {
 		if now.Delivered == n.baseline[w].Delivered {
 			return fmt.Errorf("cut off %s: the proxy has carried nothing from %s to %s", n.hosts[victim], w.from, w.to)
 		}
 	}
+
 	var closed, open []route
 	for i, other := range n.hosts {
 		if i == victim {
 			continue
 		}
 		in, out := route{other, n.hosts[victim]}, route{n.hosts[victim], other}
-		if s == outbound {
+		if dir == outbound {
 			in, out = out, in
 		}
 		n.links.Block(in.from, in.to)
 		closed, open = append(closed, in), append(open, out)
 	}
+
 	time.Sleep(cutSettle)
 	n.cutRoutes, n.openRoutes = n.traffic(closed), n.traffic(open)
 	return nil
@@ -100,24 +102,27 @@ func (n *network) cut(victim int, s direction) error {
 // cut route, or an open route carried nothing.
 func (n *network) restore() error {
 	var errs []error
-	for w, then := range n.cutRoutes {
+	for w, before := range n.cutRoutes {
 		now := n.links.Traffic(w.from, w.to)
-		if now.Delivered != then.Delivered {
-			errs = append(errs, fmt.Errorf("%d bytes were delivered from %s to %s, although the route was cut", now.Delivered-then.Delivered, w.from, w.to))
+		if now.Delivered != before.Delivered {
+			errs = append(errs, fmt.Errorf("%d bytes were delivered from %s to %s, although the route was cut", now.Delivered-before.Delivered, w.from, w.to))
 		}
-		if now.Sent == then.Sent {
+		if now.Sent == before.Sent {
 			errs = append(errs, fmt.Errorf("%s sent nothing to %s, so the cut had no effect", w.from, w.to))
 		}
 	}
-	for w, then := range n.openRoutes {
-		if n.links.Traffic(w.from, w.to).Delivered == then.Delivered {
+	for w, before := range n.openRoutes {
+		if n.links.Traffic(w.from, w.to).Delivered == before.Delivered {
 			errs = append(errs, fmt.Errorf("nothing was delivered from %s to %s, although the route was open", w.from, w.to))
 		}
 	}
+
 	for w := range n.cutRoutes {
 		n.links.Unblock(w.from, w.to)
 	}
-	n.cutRoutes, n.openRoutes, n.baseline = nil, nil, n.traffic(n.routes())
+	n.cutRoutes = nil
+	n.openRoutes = nil
+	n.baseline = n.traffic(n.routes())
 	return errors.Join(errs...)
 }
 

@@ -18,7 +18,7 @@ import (
 // stopWait is how long a node may take to stop before it is killed.
 const stopWait = 30 * time.Second
 
-// errCleanExit is reported for a node that exited with status 0 without being asked to stop.
+// errCleanExit is reported for a node that exited unexpectedly with status 0.
 var errCleanExit = errors.New("status 0")
 
 // logTail is how many bytes from the end of a node's log are shown when the node fails.
@@ -51,11 +51,13 @@ func (n *node) start() error {
 		return err
 	}
 	defer log.Close()
+
 	cmd := exec.Command(n.binary, n.args...) //nolint:noctx // our own binary, stopped by signal
 	cmd.Env = append(os.Environ(), n.env...)
 	cmd.Stdout, cmd.Stderr = log, log
 	// Nodes must not survive this program if it is killed.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+
 	if n.slowable {
 		n.disk, err = slowdisk.Start(cmd)
 	} else {
@@ -64,6 +66,7 @@ func (n *node) start() error {
 	if err != nil {
 		return fmt.Errorf("start %s: %w", n.name, err)
 	}
+
 	n.cmd, n.done = cmd, make(chan error, 1)
 	n.pid.Store(int64(cmd.Process.Pid))
 	go func(done chan<- error) { done <- cmd.Wait() }(n.done)
@@ -115,12 +118,14 @@ func (n *node) signalAndWait(sig syscall.Signal) error {
 	if n.cmd == nil {
 		return nil
 	}
+
 	if u, err := processUsage(n.cmd.Process.Pid); err == nil {
 		n.earlierUsage = n.earlierUsage.add(usage{CPU: u.CPU, Written: u.Written, Faults: u.Faults})
 	}
 	if err := n.signal(sig); err != nil {
 		return err
 	}
+
 	cmd := n.cmd
 	n.cmd = nil
 	n.pid.Store(0)
@@ -162,11 +167,11 @@ func (ns nodes) forEach(do func(*node) error) error {
 	for _, n := range ns {
 		go func() { errs <- do(n) }()
 	}
-	var all []error
+	var results []error
 	for range ns {
-		all = append(all, <-errs)
+		results = append(results, <-errs)
 	}
-	return errors.Join(all...)
+	return errors.Join(results...)
 }
 
 func (ns nodes) stop() error { return ns.forEach((*node).stop) }

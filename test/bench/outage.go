@@ -28,11 +28,13 @@ func watchWrites(ctx context.Context, sys system, probes []probe, inject func() 
 		defer func() { err = errors.Join(err, t.close()) }()
 		writers[i] = &writer{target: t, key: p.key}
 	}
+
 	writeCtx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	for _, w := range writers {
 		running.Go(func() { w.run(writeCtx) })
 	}
+
 	err = pause(ctx, outageBefore)
 	fault := time.Now()
 	if err == nil {
@@ -47,6 +49,7 @@ func watchWrites(ctx context.Context, sys system, probes []probe, inject func() 
 	if err != nil {
 		return nil, err
 	}
+
 	for _, w := range writers {
 		gap, err := w.longestGap(fault, end)
 		if err != nil {
@@ -81,11 +84,11 @@ func (w *writer) longestGap(fault, end time.Time) (longest time.Duration, err er
 		return 0, fmt.Errorf("%s: no success before the fault", w.key)
 	}
 	last := w.putTimes[0]
-	for _, at := range append(w.putTimes[1:], end) {
-		if at.After(fault) {
-			longest = max(longest, at.Sub(last))
+	for _, putTime := range append(w.putTimes[1:], end) {
+		if putTime.After(fault) {
+			longest = max(longest, putTime.Sub(last))
 		}
-		last = at
+		last = putTime
 	}
 	return longest, nil
 }

@@ -18,7 +18,7 @@ const (
 	pageLockInterval = 200 * time.Millisecond
 	// pageLockReserve is the memory that a pageLock leaves available. It covers the growth of the heaps in one interval.
 	pageLockReserve = 512 << 20
-	// pageLockMapBytes is the address space for each file, which leaves room for its growth.
+	// pageLockMapBytes is the address space reserved for each file, which allows the file to grow.
 	pageLockMapBytes = 256 << 30
 	// pageLockReadBytes is the size of a read-ahead request. The kernel may truncate larger ones.
 	pageLockReadBytes = 128 << 10
@@ -84,6 +84,7 @@ func (l *pageLock) update() error {
 	if err != nil {
 		return err
 	}
+
 	spare, page := available-pageLockReserve, int64(os.Getpagesize())
 	var missing int64
 	for path, f := range l.files {
@@ -93,6 +94,7 @@ func (l *pageLock) update() error {
 			delete(l.files, path)
 			continue
 		}
+
 		size = size / page * page
 		target := min(size, max(f.locked+spare, 0)/page*page)
 		spare -= target - f.locked
@@ -104,6 +106,7 @@ func (l *pageLock) update() error {
 		}
 		missing += size - target
 	}
+
 	l.missingBytes = max(l.missingBytes, missing)
 	return nil
 }
@@ -161,8 +164,8 @@ func (f *lockedFile) lockPrefix(n int64) error {
 	case n < before:
 		return unix.Munlock(f.data[n:before])
 	}
-	for at := before; at < n; at += pageLockReadBytes {
-		_ = unix.Fadvise(int(f.file.Fd()), at, pageLockReadBytes, unix.FADV_WILLNEED) // only speeds up Mlock
+	for offset := before; offset < n; offset += pageLockReadBytes {
+		_ = unix.Fadvise(int(f.file.Fd()), offset, pageLockReadBytes, unix.FADV_WILLNEED) // only speeds up Mlock
 	}
 	return unix.Mlock(f.data[before:n])
 }

@@ -37,6 +37,7 @@ func processUsage(pid int) (usage, error) {
 	if err != nil {
 		return u, err
 	}
+
 	// The command's name may contain spaces, so count the fields after its closing parenthesis.
 	fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:]))
 	const majflt, utime, stime, rss = 9, 11, 12, 21
@@ -47,6 +48,7 @@ func processUsage(pid int) (usage, error) {
 	u.CPU = time.Duration(ticks) * time.Second / clockTicks
 	u.RSS = atoi(fields[rss]) * int64(os.Getpagesize())
 	u.Faults = atoi(fields[majflt])
+
 	anon, err := procField(dir+"/status", "RssAnon:")
 	if err != nil {
 		return u, err
@@ -86,7 +88,7 @@ func selfCPU() time.Duration {
 	return time.Duration(r.Utime.Nano() + r.Stime.Nano())
 }
 
-// processCPU returns the CPU time of a process with a resolution of nanoseconds. That of processUsage is 10 ms.
+// processCPU returns the CPU time of a process with nanosecond resolution. processUsage has a resolution of 10 ms.
 func processCPU(pid int) (time.Duration, error) {
 	// This is the clock that clock_getcpuclockid(3) returns on Linux.
 	const schedulerClock = 2

@@ -47,6 +47,7 @@ func (m markdownTable) print(w io.Writer) error {
 			widths[i] = max(widths[i], utf8.RuneCountInString(c))
 		}
 	}
+
 	var b strings.Builder
 	for i, r := range m {
 		for j, c := range r {
@@ -60,6 +61,7 @@ func (m markdownTable) print(w io.Writer) error {
 		if i > 0 {
 			continue
 		}
+
 		for j, width := range widths {
 			line, end := strings.Repeat("-", width+1), ":"
 			if j == 0 {
@@ -69,6 +71,7 @@ func (m markdownTable) print(w io.Writer) error {
 		}
 		b.WriteString("|\n")
 	}
+
 	_, err := io.WriteString(w, b.String())
 	return err
 }

@@ -40,6 +40,7 @@ func restartSystem(ctx context.Context, o options, kind string) (lines markdownT
 	if err := launch(ctx, sys, time.Second); err != nil {
 		return nil, err
 	}
+
 	var loaded int64
 	for i, total := range []int64{o.keys / 50, o.keys / 5, o.keys} {
 		if _, err := loadKeys(ctx, o, sys, fmt.Sprintf("load%d/", i), max(total-loaded, 1), nil); err != nil {
@@ -50,6 +51,7 @@ func restartSystem(ctx context.Context, o options, kind string) (lines markdownT
 		if err != nil {
 			return nil, err
 		}
+
 		if err := runBurst(ctx, sys); err != nil {
 			return nil, err
 		}
@@ -57,6 +59,7 @@ func restartSystem(ctx context.Context, o options, kind string) (lines markdownT
 		if err != nil {
 			return nil, err
 		}
+
 		if err := pause(ctx, time.Second); err != nil {
 			return nil, err
 		}
@@ -64,6 +67,7 @@ func restartSystem(ctx context.Context, o options, kind string) (lines markdownT
 		if err != nil {
 			return nil, err
 		}
+
 		o.printProgress("  %s keys: %s after kill -9, %s after a stop\n", formatNumber(float64(total)), crashed, stopped)
 		lines = append(lines, []string{kind, formatNumber(float64(total)), formatMiB(disk), crashed.String(), stopped.String()})
 	}

@@ -32,8 +32,8 @@ type row struct {
 	// wantedRatio is the aim for kvd's result divided by etcd's: a maximum for latency rows, and a minimum for the
 	// others.
 	wantedRatio float64
-	// shards is the number of shards of a separate kvd cluster for this row. 0 means the cluster of the other rows. A
-	// separate cluster is compared with that of the other rows, and its p99 must not exceed etcd's.
+	// shards is the shard count of a separate kvd cluster for this row, or 0 to use the shared cluster. A separate cluster is
+	// compared with the shared one, and its p99 must not exceed etcd's.
 	shards int
 	// tool is set if etcd's benchmark tool generates the load.
 	tool *toolLoad
@@ -42,9 +42,9 @@ type row struct {
 }
 
 // selectRows returns the rows that --only names, or all if it names none.
-func selectRows(all []row, only []string) ([]row, error) {
+func selectRows(candidates []row, only []string) ([]row, error) {
 	var names []string
-	for _, r := range all {
+	for _, r := range candidates {
 		names = append(names, r.name)
 	}
 	for _, name := range only {
@@ -52,7 +52,7 @@ func selectRows(all []row, only []string) ([]row, error) {
 			return nil, fmt.Errorf("--only: there is no row %q, only %v", name, names)
 		}
 	}
-	return slices.DeleteFunc(all, func(r row) bool { return len(only) > 0 && !slices.Contains(only, r.name) }), nil
+	return slices.DeleteFunc(candidates, func(r row) bool { return len(only) > 0 && !slices.Contains(only, r.name) }), nil
 }
 
 const (
@@ -88,7 +88,9 @@ func hotLoad(operation string, clients int) bench.Config {
 func staleLoad(c bench.Config) bench.Config { c.Stale = true; return c }
 
 func millionLoad(c bench.Config) bench.Config {
-	c.Prefix, c.Keys, c.ValueSize = "million/", millionKeys, bigValueSize
+	c.Prefix = "million/"
+	c.Keys = millionKeys
+	c.ValueSize = bigValueSize
 	return c
 }
 
@@ -172,7 +174,9 @@ func loadEachOnce(c bench.Config) bench.Config {
 	if c.Keys == 0 {
 		c.Keys, c.ValueSize = hotKeyCount, valueSize
 	}
-	c.Operation, c.Clients, c.Distribution = bench.Put, loadClients, bench.EachKeyOnce
+	c.Operation = bench.Put
+	c.Clients = loadClients
+	c.Distribution = bench.EachKeyOnce
 	c.Total, c.Duration = int64(c.Keys), 0
 	c.Timeout = 30 * time.Second
 	return c

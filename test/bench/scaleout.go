@@ -37,7 +37,7 @@ func (c scaleCluster) String() string { return fmt.Sprintf("%s, %d nodes", c.Sys
 // scaleRound is one measurement of a row on a cluster.
 type scaleRound struct {
 	OpsPerSecond float64 `json:"ops_per_second"`
-	// Errors includes those of the warm-up and the drain.
+	// Errors includes errors during the warm-up and the drain.
 	Errors     int64  `json:"errors"`
 	FirstError string `json:"first_error,omitempty"`
 	// These are percentages of the budget of a node. IdlePercent is what the mean node used without requests.
@@ -58,6 +58,7 @@ func runScaleOut(ctx context.Context, o options) error {
 	if err := checkBudgetFits(clusters, o.scaling.budgetPercent, runtime.NumCPU()); err != nil {
 		return err
 	}
+
 	if o.scaling.limiter == "" {
 		o.scaling.limiter = chooseLimiter()
 	}
@@ -68,6 +69,7 @@ func runScaleOut(ctx context.Context, o options) error {
 		BudgetPercent: o.scaling.budgetPercent,
 		WindowSeconds: o.scaling.window.Seconds(),
 	}
+
 	// The rounds that are complete are worth reporting even if a later one fails or is interrupted.
 	err = measureScaleRounds(ctx, o, clusters, rows, results)
 	if o.json {
@@ -75,6 +77,7 @@ func runScaleOut(ctx context.Context, o options) error {
 	} else {
 		err = errors.Join(err, results.printTable(os.Stdout, clusters, rows))
 	}
+
 	if err == nil && o.checkAims && len(results.missedAims(rows)) > 0 {
 		return errAimMissed
 	}
@@ -145,6 +148,7 @@ func measureScaleCluster(ctx context.Context, o options, c scaleCluster, rows []
 	if len(rows) == 0 {
 		return nil
 	}
+
 	dir, err := os.MkdirTemp(o.dir, fmt.Sprintf("%s-%d-", c.System, c.Nodes))
 	if err != nil {
 		return err
@@ -155,12 +159,14 @@ func measureScaleCluster(ctx context.Context, o options, c scaleCluster, rows []
 		return err
 	}
 	defer func() { err = errors.Join(err, sys.nodes().kill(), o.removeUnlessKept(dir)) }()
+
 	for _, n := range sys.nodes() {
 		n.env = append(n.env, nodeProcs)
 	}
 	if err := launch(ctx, sys, 0); err != nil {
 		return err
 	}
+
 	run, err := prepareScaleRun(ctx, sys, o.scaling)
 	if err != nil {
 		return err
@@ -170,6 +176,7 @@ func measureScaleCluster(ctx context.Context, o options, c scaleCluster, rows []
 		return errors.Join(err, run.close())
 	}
 	defer func() { err = errors.Join(err, run.close(), kill()) }()
+
 	idle, err := run.observe(ctx, new(closedLoop), idleWindow)
 	if err != nil {
 		return err
@@ -275,6 +282,7 @@ func (r *scaleRun) observe(ctx context.Context, load *closedLoop, window time.Du
 	if err != nil {
 		return scaleRound{}, err
 	}
+
 	if err := pause(ctx, window); err != nil {
 		return scaleRound{}, err
 	}
@@ -283,10 +291,11 @@ func (r *scaleRun) observe(ctx context.Context, load *closedLoop, window time.Du
 	if err != nil {
 		return scaleRound{}, err
 	}
+
 	busiest, mean, self := after.coresSince(before)
 	budget := r.options.budgetPercent / 100
 	return scaleRound{
-		OpsPerSecond:     roundToTenth(float64(ops) / after.at.Sub(before.at).Seconds()),
+		OpsPerSecond:     roundToTenth(float64(ops) / after.takenAt.Sub(before.takenAt).Seconds()),
 		BusiestPercent:   roundToTenth(100 * busiest / budget),
 		MeanPercent:      roundToTenth(100 * mean / budget),
 		GeneratorPercent: roundToTenth(100 * self),

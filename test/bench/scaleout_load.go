@@ -91,13 +91,13 @@ func newScaleData(nodes int) *scaleData {
 
 // store writes all keys.
 func (d *scaleData) store(ctx context.Context, t target) error {
-	all := slices.Clone(d.keys)
+	keys := slices.Clone(d.keys)
 	for _, prefix := range slices.Concat(d.tagged, d.untagged) {
 		for i := range rangeKeys {
-			all = append(all, fmt.Sprint(prefix, i))
+			keys = append(keys, fmt.Sprint(prefix, i))
 		}
 	}
-	return storeKeys(ctx, t, all, d.value)
+	return storeKeys(ctx, t, keys, d.value)
 }
 
 // storeKeys puts the same value to all keys.
@@ -228,7 +228,7 @@ func startClosedLoop(ctx context.Context, callers int, request func(ctx context.
 	ctx, l.cancel = context.WithCancelCause(ctx)
 	for i := range callers {
 		l.callers.Go(func() {
-			// With a context of its own, a caller does not contend with the others for the lock of a shared one.
+			// A context per caller avoids contention on a shared context's lock.
 			ctx, cancel := context.WithCancel(ctx)
 			defer cancel()
 			for !l.stopping.Load() && ctx.Err() == nil {

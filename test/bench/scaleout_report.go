@@ -53,16 +53,20 @@ func (r *scaleResults) add(work string, c scaleCluster, round scaleRound) {
 		p = &scalePoint{Work: work, scaleCluster: c}
 		r.Points = append(r.Points, p)
 	}
+
 	p.Rounds = append(p.Rounds, round)
 	p.Errors += round.Errors
 	if round.BusiestPercent < saturatedPercent {
 		p.UnsaturatedRounds++
 	}
+
 	var rates []float64
 	for _, m := range p.Rounds {
 		rates = append(rates, m.OpsPerSecond)
 	}
-	p.Median, p.Min, p.Max = medianOf(rates), slices.Min(rates), slices.Max(rates)
+	p.Median = medianOf(rates)
+	p.Min = slices.Min(rates)
+	p.Max = slices.Max(rates)
 }
 
 // missedAims describes the rows that miss their aim. It is empty unless both sizes of the aim were measured. A small
@@ -87,12 +91,12 @@ func (r *scaleResults) missedAims(rows []scaleRow) (missed []string) {
 func (r *scaleResults) printTable(w io.Writer, clusters []scaleCluster, rows []scaleRow) error {
 	fmt.Fprintf(w, "\nOperations per second with %g %% of a core per node (limiter: %s): median and range of the rounds.\n", r.BudgetPercent, r.Limiter)
 	for _, kind := range []string{kvdName, etcdName} {
-		own := slices.DeleteFunc(slices.Clone(clusters), func(c scaleCluster) bool { return c.System != kind })
-		if len(own) == 0 {
+		systemClusters := slices.DeleteFunc(slices.Clone(clusters), func(c scaleCluster) bool { return c.System != kind })
+		if len(systemClusters) == 0 {
 			continue
 		}
 		fmt.Fprintln(w)
-		if err := r.table(own, rows).print(w); err != nil {
+		if err := r.table(systemClusters, rows).print(w); err != nil {
 			return err
 		}
 	}
@@ -108,11 +112,13 @@ func (r *scaleResults) table(clusters []scaleCluster, rows []scaleRow) markdownT
 		head = append(head, fmt.Sprintf("%d nodes", c.Nodes))
 	}
 	t := markdownTable{append(head, fmt.Sprintf("%d : %d", last.Nodes, first.Nodes))}
+
 	for _, row := range rows {
 		small, large := r.point(row.name, first), r.point(row.name, last)
 		if small == nil {
 			continue
 		}
+
 		line := []string{row.label}
 		for _, c := range clusters {
 			line = append(line, r.point(row.name, c).cell())

@@ -40,6 +40,7 @@ func measureShards(ctx context.Context, o options, shards int) (line []string, e
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, sys.nodes().kill(), o.removeUnlessKept(dir)) }()
+
 	p := fullPlan
 	if o.quick {
 		p = quickPlan
@@ -47,10 +48,12 @@ func measureShards(ctx context.Context, o options, shards int) (line []string, e
 	if err := launch(ctx, sys, p.settleTime); err != nil {
 		return nil, err
 	}
+
 	idle, heap, err := measureIdle(ctx, sys)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := preload(ctx, o, sys, bench.Config{}, map[string]bool{}); err != nil {
 		return nil, err
 	}

@@ -82,7 +82,9 @@ func repeatedPauses(name string, pause, period time.Duration) slowness {
 		name:  name,
 		label: fmt.Sprintf("paused for %v of each %v", pause, period),
 		inject: func(sys system, victim int) func() error {
-			node, stop, stopped := sys.nodes()[victim], make(chan struct{}), make(chan error)
+			node := sys.nodes()[victim]
+			stop := make(chan struct{})
+			stopped := make(chan error)
 			go func() {
 				var err error
 				for {
@@ -97,6 +99,7 @@ func repeatedPauses(name string, pause, period time.Duration) slowness {
 					}
 				}
 			}()
+
 			return func() error {
 				close(stop)
 				return <-stopped
@@ -179,6 +182,7 @@ func runSlowNodes(ctx context.Context, o options) error {
 		return err
 	}
 	o.systems, o.rounds = o.systemsOrDefault(kvdName, etcdName), cmp.Or(o.rounds, slowNodesRounds)
+
 	var (
 		mu      sync.Mutex // guards results
 		results = make(map[slowRun][][]callResult)
@@ -187,6 +191,7 @@ func runSlowNodes(ctx context.Context, o options) error {
 	)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	for range o.parallel {
 		workers.Go(func() {
 			for r := range runs {
@@ -201,12 +206,14 @@ func runSlowNodes(ctx context.Context, o options) error {
 						o.printProgress("    %s: %v\n", callKinds[kind], c.err)
 					}
 				}
+
 				mu.Lock()
 				results[r] = append(results[r], got)
 				mu.Unlock()
 			}
 		})
 	}
+
 	for range o.rounds {
 		for _, row := range rows {
 			for _, system := range o.systems {
@@ -219,6 +226,7 @@ func runSlowNodes(ctx context.Context, o options) error {
 	}
 	close(runs)
 	workers.Wait()
+
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
@@ -248,12 +256,14 @@ func reportSlowNodes(o options, rows []*slowNodes, results map[slowRun][][]callR
 			t = append(t, line)
 		}
 	}
+
 	if err := t.print(os.Stdout); err != nil {
 		return err
 	}
 	fmt.Printf("\nmedian time, failed/all, longest time without a success; medians of %d runs\n"+
 		"missed: with one slow node, a call of kvd failed, or none succeeded for %g s; with two, none for %g s and for twice as long as etcd's puts\n",
 		o.rounds, maxOutageOneNode, maxOutageTwoNodes)
+
 	if o.checkAims && missed {
 		return errAimMissed
 	}
@@ -268,6 +278,7 @@ func (s slowNodes) measure(ctx context.Context, o options, kind string) (results
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, o.removeUnlessKept(dir)) }()
+
 	o.useProxies = s.needsProxies
 	sys, err := launchSlowable(ctx, o, kind, dir)
 	if sys != nil {
@@ -279,11 +290,13 @@ func (s slowNodes) measure(ctx context.Context, o options, kind string) (results
 	if err != nil {
 		return nil, err
 	}
+
 	load, err := newMixedLoad(ctx, sys)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, load.close()) }()
+
 	var checks []func() error
 	results, err = load.run(ctx, o.faultTime, func() {
 		for _, i := range s.slowIndexes(load.leader, load.follower) {

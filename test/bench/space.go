@@ -56,12 +56,14 @@ func measureSpace(ctx context.Context, o options, kind string) (lines markdownTa
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, sys.nodes().kill(), o.removeUnlessKept(dir)) }()
+
 	if k, ok := sys.(*kvd); ok {
 		k.serveEtcd()
 	}
 	if err := launch(ctx, sys, time.Second); err != nil {
 		return nil, err
 	}
+
 	loaded := int64(0)
 	for _, size := range spaceSizes {
 		if kind == etcdName && size > maxEtcdSize {
@@ -73,6 +75,7 @@ func measureSpace(ctx context.Context, o options, kind string) (lines markdownTa
 		if o.quick {
 			size /= 100
 		}
+
 		line, err := measureSpaceStep(ctx, o, sys, loaded/spaceValueSize, size/spaceValueSize)
 		if err != nil {
 			return lines, err
@@ -91,6 +94,7 @@ func measureSpaceStep(ctx context.Context, o options, sys system, from, to int64
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
+
 	// Each step has its own prefix, because a load writes all keys below its prefix.
 	step := bench.Config{Prefix: fmt.Sprintf("%s%d/", spacePrefix, to), Keys: int(to - from), KeySize: loadKeySize, ValueSize: spaceValueSize}
 	load, err := bench.Run(ctx, t.loader(), loadEachOnce(step))
@@ -103,15 +107,19 @@ func measureSpaceStep(ctx context.Context, o options, sys system, from, to int64
 	if _, err := waitIdle(ctx, sys); err != nil {
 		return nil, err
 	}
+
 	line = []string{sys.name(), formatMiB(to * spaceValueSize), fmt.Sprintf("%.0f MiB/s", float64((to-from)*spaceValueSize>>20)/load.Seconds)}
 	for _, op := range []string{bench.Get, bench.Put} {
-		step.Operation, step.Clients, step.Duration = op, spaceClients, spaceTime
+		step.Operation = op
+		step.Clients = spaceClients
+		step.Duration = spaceTime
 		res, err := bench.Run(ctx, t, step)
 		if err != nil {
 			return nil, err
 		}
 		line = append(line, fmt.Sprintf("%s/s, %s, %s", formatNumber(res.OpsPerSecond), formatLatency(res.Latency.P50), formatLatency(res.Latency.P99)))
 	}
+
 	listed, err := listPages(ctx, t.clients[0])
 	if err != nil {
 		return nil, err
@@ -125,15 +133,17 @@ func measureSpaceStep(ctx context.Context, o options, sys system, from, to int64
 		return nil, err
 	}
 	line = append(line, listed, formatMiB(used.Anon), formatMiB(disk))
+
 	o.printProgress("  %v, restarting\n", line)
-	again, err := restart(ctx, sys, nodes.stop)
+	restartTime, err := restart(ctx, sys, nodes.stop)
 	if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
 		return append(line, "over "+readyWait.String(), ""), nil
 	}
 	if err != nil {
 		return nil, err
 	}
-	line = append(line, again.String(), "")
+	line = append(line, restartTime.String(), "")
+
 	if k, ok := sys.(*kvd); ok {
 		last := k.processes[clusterSize-1]
 		if err := errors.Join(last.stop(), os.RemoveAll(last.dataDir)); err != nil {
@@ -149,7 +159,10 @@ func measureSpaceStep(ctx context.Context, o options, sys system, from, to int64
 
 // listPages lists all keys with their values in pages, as Kubernetes does, and returns the speed.
 func listPages(ctx context.Context, c *clientv3.Client) (string, error) {
-	began, bytes, key, revision := time.Now(), 0, spacePrefix, int64(0)
+	began := time.Now()
+	bytes := 0
+	key := spacePrefix
+	revision := int64(0)
 	for {
 		resp, err := c.Get(ctx, key, clientv3.WithRange(clientv3.GetPrefixRangeEnd(spacePrefix)), clientv3.WithLimit(spacePage), clientv3.WithRev(revision))
 		if err != nil {

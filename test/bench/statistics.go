@@ -31,8 +31,8 @@ func summarizeRounds(rounds []sample, m metric) summary {
 	return summary{Median: medianOf(values), Min: slices.Min(values), Max: slices.Max(values)}
 }
 
-// ratioOf divides the median of a system by that of a reference. The range is that of the ratios within each round, so
-// a change in the speed of the host between rounds does not widen it.
+// ratioOf divides a system's median by a reference's median. The range covers the per-round ratios, so a change in the
+// speed of the host between rounds does not widen it.
 func ratioOf(rounds, reference []sample, m metric) summary {
 	base := summarizeRounds(reference, m)
 	if len(rounds) != len(reference) || base.Min <= 0 {

@@ -26,6 +26,7 @@ func txnRows() []row {
 			Distribution: distribution,
 		}
 	}
+
 	return []row{
 		{name: "put-1", label: "1 client puts one key", load: hotLoad(bench.Put, 1)},
 		{name: "txn-2x-1", label: "1 client puts two keys on two shards, in one transaction", load: txnLoad(1, 2)},
@@ -47,6 +48,7 @@ func runTxns(ctx context.Context, o options) error {
 	if err != nil {
 		return err
 	}
+
 	fmt.Printf("\nthe others read their keys and write them, with their client library, in a loop; CPU: the three servers + the clients\n\n")
 	t := markdownTable{{"work", "system", "txns/s", "p50", "p99", "longest", "CPU us/txn"}}
 	for _, r := range rows {

@@ -113,11 +113,13 @@ func measureCache(ctx context.Context, o options, p plan) (err error) {
 	if err := preload(ctx, o, sys, bench.Config{}, map[string]bool{}); err != nil {
 		return err
 	}
+
 	t, err := sys.connectTarget(false)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
+
 	began := time.Now()
 	kv := t.(kvdTarget)
 	cache, err := kv.KV.NewCache(ctx, "bench/")
@@ -126,6 +128,7 @@ func measureCache(ctx context.Context, o options, p plan) (err error) {
 	}
 	defer cache.Close()
 	loaded := time.Since(began)
+
 	lines := markdownTable{{"256 clients get", "gets/s", "CPU us/get"}}
 	for _, from := range []struct {
 		label  string
@@ -139,6 +142,7 @@ func measureCache(ctx context.Context, o options, p plan) (err error) {
 		}
 		lines = append(lines, []string{from.label, formatNumber(s.OpsPerSecond), fmt.Sprintf("%.1f + %.1f", s.ServerCPU, s.ClientCPU)})
 	}
+
 	fmt.Printf("\na cache of %d keys, loaded in %v, %v old at most\n\n", cache.Len(), loaded.Round(time.Millisecond), cache.Staleness().Round(time.Millisecond))
 	return lines.print(os.Stdout)
 }
@@ -156,20 +160,23 @@ func measureWatches(ctx context.Context, o options, p plan, kind string) (lines 
 	if err := preload(ctx, o, sys, bench.Config{}, map[string]bool{}); err != nil {
 		return nil, err
 	}
+
 	// kvd moves written keys from the log into data files later, which costs about as much as the writes. Without this
 	// first load, the first round would not have that cost and would be the fastest.
 	if _, err := measureWatched(ctx, p, sys, watchShapes[0]); err != nil {
 		return nil, fmt.Errorf("warm up: %w", err)
 	}
-	all := make([][]watchResult, len(watchShapes)) // rounds of each shape
+
+	rounds := make([][]watchResult, len(watchShapes)) // by shape
 	measure := func(i int) (watchResult, error) {
 		w, err := measureWatched(ctx, p, sys, watchShapes[i])
 		if err != nil {
 			return w, fmt.Errorf("%s: %w", watchShapes[i].label, err)
 		}
-		all[i] = append(all[i], w)
+		rounds[i] = append(rounds[i], w)
 		return w, nil
 	}
+
 	before, err := measure(0)
 	if err != nil {
 		return nil, err
@@ -183,19 +190,21 @@ func measureWatches(ctx context.Context, o options, p plan, kind string) (lines 
 			if err != nil {
 				return nil, err
 			}
+
 			// The speed of the machine changes over time, so compare with the mean of the measurements before and
 			// after.
-			w := &all[i][len(all[i])-1]
+			w := &rounds[i][len(rounds[i])-1]
 			w.putRatio = 2 * w.OpsPerSecond / (before.OpsPerSecond + after.OpsPerSecond)
 			o.printProgress("  %v\n", w.line(watchShapes[i], kind))
 			before = after
 		}
 	}
-	for i := range all[0] {
-		all[0][i].putRatio = 1
+
+	for i := range rounds[0] {
+		rounds[0][i].putRatio = 1
 	}
 	for i, shape := range watchShapes {
-		lines = append(lines, medianRound(all[i]).line(shape, kind))
+		lines = append(lines, medianRound(rounds[i]).line(shape, kind))
 	}
 	return lines, nil
 }
@@ -231,21 +240,23 @@ func measureWatched(ctx context.Context, p plan, sys system, shape watchShape) (
 		return res, err
 	}
 	defer func() { err = errors.Join(err, t.close()) }()
+
 	watchCtx, stop := context.WithCancel(ctx)
 	var received atomic.Int64
-	var all sync.WaitGroup
+	var watchers sync.WaitGroup
 	failed := make(chan error, shape.watchers)
 	defer func() {
 		stop()
-		all.Wait()
+		watchers.Wait()
 	}()
 	for i := range shape.watchers {
-		all.Go(func() {
+		watchers.Go(func() {
 			if err := t.(watcher).watch(watchCtx, shape.prefix(i), &received); err != nil && watchCtx.Err() == nil {
 				failed <- err
 			}
 		})
 	}
+
 	if _, err := waitIdle(ctx, sys); err != nil {
 		return res, err
 	}
@@ -255,6 +266,7 @@ func measureWatched(ctx context.Context, p plan, sys system, shape watchShape) (
 	if err != nil {
 		return res, err
 	}
+
 	before := received.Load()
 	cfg.Seed, cfg.Duration = 2, p.measureTime
 	res.sample, err = measureLoad(ctx, sys, t, cfg)
@@ -263,6 +275,7 @@ func measureWatched(ctx context.Context, p plan, sys system, shape watchShape) (
 	}
 	ended := time.Now()
 	res.eventsPerSecond = float64(received.Load()-before) / res.Seconds
+
 	due := (warmUp.Ops + res.Ops) * int64(shape.fanOut)
 	for received.Load() < due && time.Since(ended) < eventWait {
 		select {

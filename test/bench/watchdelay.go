@@ -43,10 +43,12 @@ func runDelays(ctx context.Context, o options) (err error) {
 	if err := launch(ctx, k, 0); err != nil {
 		return err
 	}
+
 	writes := writesPerShard
 	if o.quick {
 		writes = quickWritesPerShard
 	}
+
 	t := markdownTable{{"clock of one node", "other shards", "events", "p50", "p99", "longest", "a put to them: p50", "p99", "longest"}}
 	for _, off := range []time.Duration{0, clockError, -clockError} {
 		if err := setClock(clocks[0], off); err != nil {
@@ -57,10 +59,11 @@ func runDelays(ctx context.Context, o options) (err error) {
 			if err != nil {
 				return err
 			}
-			at := func(share float64) string {
+
+			quantile := func(share float64) string {
 				return delays[int(share*float64(len(delays)-1))].Round(10 * time.Microsecond).String()
 			}
-			line := []string{fmt.Sprintf("%+v", off), "idle", fmt.Sprint(len(delays)), at(0.5), at(0.99), at(1), "", "", ""}
+			line := []string{fmt.Sprintf("%+v", off), "idle", fmt.Sprint(len(delays)), quantile(0.5), quantile(0.99), quantile(1), "", "", ""}
 			if load > 0 {
 				line[1] = fmt.Sprintf("%.0f puts/s", load)
 				for i, us := range []float64{puts.Latency.P50, puts.Latency.P99, puts.Latency.Max} {
@@ -70,6 +73,7 @@ func runDelays(ctx context.Context, o options) (err error) {
 			t = append(t, line)
 		}
 	}
+
 	fmt.Printf("\nhow much later an event comes to a watch of all shards than to one of its shard alone\n\n")
 	return t.print(os.Stdout)
 }
@@ -101,10 +105,12 @@ func measureDelays(ctx context.Context, k *kvd, writes int, load float64) ([]tim
 	if err != nil {
 		return nil, bench.Result{}, err
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer cancel()
+
 	failed := make(chan error, 1)
 	var puts bench.Result
 	if load > 0 {
@@ -120,6 +126,7 @@ func measureDelays(ctx context.Context, k *kvd, writes int, load float64) ([]tim
 			failed <- errors.Join(err, t.close())
 		})
 	}
+
 	var delays []time.Duration
 	for _, p := range probes {
 		shardDelays, err := measureKeyDelays(ctx, k, p.key, writes)
@@ -133,6 +140,7 @@ func measureDelays(ctx context.Context, k *kvd, writes int, load float64) ([]tim
 		default:
 		}
 	}
+
 	cancel()
 	running.Wait()
 	slices.Sort(delays)
@@ -147,6 +155,7 @@ func measureKeyDelays(ctx context.Context, k *kvd, key string, writes int) (dela
 	var watches [2]*eventTimes
 	defer watching.Wait()
 	defer cancel()
+
 	for i, o := range []client.WatchOption{client.Key(key), client.Prefix("")} {
 		c, openErr := client.New(client.Config{Endpoints: k.endpoints})
 		if openErr != nil {
@@ -157,11 +166,13 @@ func measureKeyDelays(ctx context.Context, k *kvd, key string, writes int) (dela
 		watches[i] = a
 		watching.Go(func() { a.ended <- a.watchEvents(ctx, c, o) })
 	}
+
 	writer, err := client.New(client.Config{Endpoints: k.endpoints})
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, writer.Close()) }()
+
 	for bothWatching := false; !bothWatching; { // until both watches have started
 		kv, err := writer.Put(ctx, key, nil)
 		if err != nil {
@@ -172,6 +183,7 @@ func measureKeyDelays(ctx context.Context, k *kvd, key string, writes int) (dela
 			bothWatching = a.waitForRevision(kv.Revision, time.Second) == nil && bothWatching
 		}
 	}
+
 	for range writes {
 		kv, err := writer.Put(ctx, key, nil)
 		if err != nil {
@@ -205,6 +217,7 @@ func (a *eventTimes) watchEvents(ctx context.Context, c *client.Client, o client
 		if err != nil {
 			return err
 		}
+
 		now := time.Now()
 		for _, e := range u.Events {
 			if e.KV.Key != a.key {
@@ -243,12 +256,12 @@ func (a *eventTimes) receivedAt(revision uint64) time.Time {
 	return a.receiveTimes[revision]
 }
 
-// setClock sets the error of a clock.
-func setClock(path string, by time.Duration) error {
+// setClock sets the offset of a clock.
+func setClock(path string, offset time.Duration) error {
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_WRONLY, 0o600) // do not truncate the file, because the node has mapped it
 	if err != nil {
 		return err
 	}
-	_, err = f.WriteAt(binary.NativeEndian.AppendUint64(nil, uint64(by)), 0)
+	_, err = f.WriteAt(binary.NativeEndian.AppendUint64(nil, uint64(offset)), 0)
 	return errors.Join(err, f.Close())
 }

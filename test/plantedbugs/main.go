@@ -47,6 +47,7 @@ func run(names []string, swarm bool) error {
 	if err := h.checkWithoutBugs(chosen); err != nil {
 		return err
 	}
+
 	caught := 0
 	for _, b := range chosen {
 		start := time.Now()
@@ -62,6 +63,7 @@ func run(names []string, swarm bool) error {
 		caught++
 		fmt.Printf("%-25s caught in %v by %s\n", b.name, took, v.firstFailure)
 	}
+
 	fmt.Printf("%d of %d caught\n", caught, len(chosen))
 	if caught != len(chosen) {
 		return fmt.Errorf("%d bugs were not caught", len(chosen)-caught)
@@ -78,11 +80,11 @@ func selectBugs(names []string) ([]bug, error) {
 	for _, name := range names {
 		i := slices.IndexFunc(bugs, func(b bug) bool { return b.name == name })
 		if i < 0 {
-			var all []string
+			var validNames []string
 			for _, b := range bugs {
-				all = append(all, b.name)
+				validNames = append(validNames, b.name)
 			}
-			return nil, fmt.Errorf("there is no bug %q; there are %v", name, all)
+			return nil, fmt.Errorf("there is no bug %q; there are %v", name, validNames)
 		}
 		chosen = append(chosen, bugs[i])
 	}

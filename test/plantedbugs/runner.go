@@ -93,6 +93,7 @@ func (h *runner) runUntilFailure(t testRun, bug string) (v result, err error) {
 func (t testRun) runOnce(ctx context.Context, binary, bug string) (result, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	cmd := exec.CommandContext(ctx, binary, "-test.short", "-test.run", t.pattern, "-test.v", "-test.count=1")
 	cmd.Dir = t.pkg
 	cmd.Env = append(os.Environ(), "KVD_PLANTED_BUG="+bug, "DURATION="+(maxSearchTime*3/4).String(), "LIFE=3m", "SEED=", "KEEP_FAILURES=off")
@@ -100,6 +101,7 @@ func (t testRun) runOnce(ctx context.Context, binary, bug string) (result, error
 	if bug != "" {
 		cmd.Env = append(cmd.Env, t.searchEnv...)
 	}
+
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		return result{}, err
@@ -120,6 +122,7 @@ func (t testRun) parseOutput(out io.Reader) (v result) {
 	complaint := ""
 	scan := bufio.NewScanner(out)
 	scan.Buffer(nil, 1<<20)
+
 	for scan.Scan() {
 		line := strings.TrimSpace(scan.Text())
 		test, failed := strings.CutPrefix(line, "--- FAIL: ")

@@ -1,5 +1,5 @@
-// Command bare is an etcd server without a store: it answers each read and put at once. It shows how much of a call's cost is
-// caused by gRPC and etcd's client.
+// Command bare is an etcd server without a store: it responds to each read and put immediately. It shows how much of a
+// request's cost is due to gRPC and the etcd client.
 //
 //	go run ./bare 127.0.0.1:2379 &
 //	etcd-benchmark range key --endpoints=127.0.0.1:2379 --conns=16 --clients=256 --total=200000

@@ -64,7 +64,8 @@ func (o options) kvdCommand(i int, dir string, firstPort int) ([]string, error) 
 }
 
 func (o options) zooKeeperCommand(i int, dir string, firstPort int) ([]string, error) {
-	// The timing is that of ZooKeeper's sample configuration. All clients have one address, so its limit is lifted.
+	// The timing comes from ZooKeeper's sample configuration. All clients share one address, so the per-address connection
+	// limit is disabled.
 	config := fmt.Sprintf("dataDir=%s\ntickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\nadmin.enableServer=false\n", dir)
 	for k := range ensembleSize {
 		config += fmt.Sprintf("server.%d=%s:%d;%s\n", k+1, serverAddr(firstPort, k, 1), firstPort+k*portsPerServer+2, serverAddr(firstPort, k, 0))
@@ -80,6 +81,7 @@ func startEnsemble(ctx context.Context, name, dir string, firstPort int, command
 	if err := checkPortsFree(ctx, firstPort); err != nil {
 		return nil, err
 	}
+
 	serverDir := func(i int) string { return filepath.Join(dir, fmt.Sprint(name, i+1)) }
 	for i := range ensembleSize {
 		if err := e.startServer(ctx, i, serverDir(i), firstPort, command); err != nil {
@@ -87,6 +89,7 @@ func startEnsemble(ctx context.Context, name, dir string, firstPort int, command
 			return nil, fmt.Errorf("start %s: %w", name, err)
 		}
 	}
+
 	for i, addr := range e.addrs {
 		if err := awaitSession(ctx, addr); err != nil {
 			e.close()
@@ -110,12 +113,14 @@ func (e *ensemble) startServer(ctx context.Context, i int, dir string, firstPort
 		return err
 	}
 	defer log.Close()
+
 	server := exec.CommandContext(ctx, args[0], args[1:]...)
 	server.Stdout, server.Stderr = log, log
 	server.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := server.Start(); err != nil {
 		return err
 	}
+
 	e.addrs = append(e.addrs, serverAddr(firstPort, i, 0))
 	e.servers = append(e.servers, server)
 	return nil
@@ -152,7 +157,7 @@ func (e *ensemble) close() {
 	}
 }
 
-// cpuTime returns the CPU time that the servers have used, including that of JIT compilers and garbage collectors.
+// cpuTime returns the CPU time that the servers have used, including JIT compilation and garbage collection.
 func (e *ensemble) cpuTime() (total time.Duration) {
 	const userField, systemField = 11, 12 // behind the name of the process
 	for _, server := range e.servers {

@@ -39,6 +39,7 @@ func main() {
 		return err
 	})
 	flag.Parse()
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	err := run(ctx, o)
 	stop()
@@ -56,11 +57,13 @@ func run(ctx context.Context, o options) (err error) {
 	if o.rounds < 1 || o.duration <= 0 {
 		return errors.New("--rounds and --duration must be positive")
 	}
+
 	dir, err := makeDataDir(o.dir)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+
 	zooKeeper, err := startEnsemble(ctx, "ZooKeeper", dir, o.port, o.zooKeeperCommand)
 	if err != nil {
 		return err
@@ -71,6 +74,7 @@ func run(ctx context.Context, o options) (err error) {
 		return err
 	}
 	defer kvd.close()
+
 	if err := errors.Join(warmUp(ctx, kvd, selected, o.warmUp/6), warmUp(ctx, zooKeeper, selected, o.warmUp)); err != nil {
 		return err
 	}

@@ -23,7 +23,7 @@ const (
 type sample struct {
 	rate      float64 // per second
 	p99Millis float64
-	cpuMicros float64 // of all servers, per operation
+	cpuMicros float64 // per operation, summed over all servers
 	errors    int
 }
 
@@ -34,6 +34,7 @@ func measure(ctx context.Context, e *ensemble, w workload, duration time.Duratio
 	first := e.measured[w.name]
 	e.measured[w.name]++
 	addrOf := func(session int) string { return e.addrs[(first+session)%len(e.addrs)] }
+
 	defer e.awaitIdle()
 	defer func() {
 		err := concurrently(len(sessions), func(i int) error {
@@ -46,6 +47,7 @@ func measure(ctx context.Context, e *ensemble, w workload, duration time.Duratio
 			fmt.Fprintf(os.Stderr, "%s, %s: close a session: %v\n", w.name, e.name, err)
 		}
 	}()
+
 	err := concurrently(len(sessions), func(i int) (err error) {
 		sessions[i], err = openSession(ctx, addrOf(i))
 		return err
@@ -53,10 +55,12 @@ func measure(ctx context.Context, e *ensemble, w workload, duration time.Duratio
 	if err != nil {
 		return sample{}, fmt.Errorf("%s: open a session at %s: %w", w.name, e.name, err)
 	}
+
 	start, cpuBefore := time.Now(), e.cpuTime()
 	for _, s := range sessions {
 		_ = s.conn.SetDeadline(start.Add(duration + stallTimeout)) // if this fails, so do the operations
 	}
+
 	latencies, failures := make([][]time.Duration, w.callers), make([]int, w.callers)
 	err = concurrently(w.callers, func(i int) (lastErr error) {
 		c := &caller{session: sessions[i%len(sessions)], index: i, addr: addrOf(i % len(sessions)), sessions: sessions}
@@ -71,6 +75,7 @@ func measure(ctx context.Context, e *ensemble, w workload, duration time.Duratio
 		}
 		return lastErr
 	})
+
 	elapsed, cpu := time.Since(start), e.cpuTime()-cpuBefore
 	if err != nil {
 		fmt.Fprintf(os.Stderr, "%s, %s: %v\n", w.name, e.name, err)
@@ -92,7 +97,7 @@ func newSample(latencies []time.Duration, failures []int, elapsed, cpu time.Dura
 	return s
 }
 
-// row has the samples of a workload by round: first those of ZooKeeper, then those of kvd.
+// row holds a workload's samples by round, first for ZooKeeper and then for kvd.
 type row struct {
 	name    string
 	samples [2][]sample
@@ -102,6 +107,7 @@ type row struct {
 func printTable(out io.Writer, rows []row) error {
 	fmt.Fprintln(out, "| workload | ZooKeeper, ops/s | kvd, ops/s | ratio | p99 ms ZooKeeper, kvd | CPU µs/op ZooKeeper, kvd | errors |")
 	fmt.Fprintln(out, "|---|---:|---:|---:|---:|---:|---:|")
+
 	var result error
 	for _, r := range rows {
 		var rates, p99s, cpus [2][]float64
@@ -114,10 +120,12 @@ func printTable(out io.Writer, rows []row) error {
 				failed[system] += s.errors
 			}
 		}
+
 		var ratios []float64
 		for round := range rates[0] {
 			ratios = append(ratios, rates[1][round]/rates[0][round])
 		}
+
 		fmt.Fprintf(out, "| %s | %s | %s | %s | %.1f, %.1f | %.0f, %.0f | %d, %d |\n", r.name,
 			formatRange(rates[0], formatRate), formatRange(rates[1], formatRate), formatRange(ratios, formatRatio),
 			median(p99s[0]), median(p99s[1]), median(cpus[0]), median(cpus[1]), failed[0], failed[1])

@@ -62,7 +62,7 @@ type session struct {
 	mu      sync.Mutex // guards the fields below
 	output  message
 	xid     int32
-	pending []chan []byte // for the replies, in the order of the requests
+	pending []chan []byte // reply channels, in request order
 }
 
 func openSession(ctx context.Context, addr string) (*session, error) {
@@ -98,6 +98,7 @@ func (s *session) sendRequests() {
 	const pingXid = -2
 	ping := time.NewTicker(pingInterval)
 	defer ping.Stop()
+
 	var sending message
 	for {
 		select {
@@ -110,6 +111,7 @@ func (s *session) sendRequests() {
 		case <-s.done:
 			return
 		}
+
 		if len(sending) > 0 {
 			_, _ = s.conn.Write(sending) // receiveReplies notices a broken connection
 		}
@@ -123,6 +125,7 @@ func (s *session) receiveReplies(reader io.Reader) {
 		if err != nil || len(frame) < replyHeaderBytes {
 			return
 		}
+
 		switch xid := int32(binary.BigEndian.Uint32(frame)); {
 		case xid == eventXid:
 			select {
@@ -147,10 +150,12 @@ func (s *session) call(op int32, body message) ([]byte, error) {
 	s.output = append(s.output.int32(int32(8+len(body))).int32(s.xid).int32(op), body...)
 	s.pending = append(s.pending, reply)
 	s.mu.Unlock()
+
 	select {
 	case s.wake <- struct{}{}:
 	default:
 	}
+
 	var frame []byte
 	select {
 	case frame = <-reply:
@@ -160,6 +165,7 @@ func (s *session) call(op int32, body message) ([]byte, error) {
 		}
 		frame = <-reply
 	}
+
 	if code := codeError(binary.BigEndian.Uint32(frame[12:])); code != 0 {
 		return nil, code
 	}

@@ -33,8 +33,8 @@ type workload struct {
 type caller struct {
 	*session
 	index    int
-	addr     string     // of the server of its session
-	sessions []*session // of the workload
+	addr     string     // the server that its session is connected to
+	sessions []*session // all of the workload's sessions
 }
 
 var workloads = []workload{
@@ -127,16 +127,18 @@ func (c *caller) awaitFirst(path string) error {
 		if err != nil {
 			return err
 		}
+
 		names := decodeNames(list)
 		slices.Sort(names)
-		place := slices.Index(names, strings.TrimPrefix(path, lockPath+"/"))
-		if place < 0 {
+		position := slices.Index(names, strings.TrimPrefix(path, lockPath+"/"))
+		if position < 0 {
 			return fmt.Errorf("%s is missing from the children of its parent", path)
 		}
-		if place == 0 {
+		if position == 0 {
 			return nil
 		}
-		err = c.get(lockPath+"/"+names[place-1], true)
+
+		err = c.get(lockPath+"/"+names[position-1], true)
 		if err == nil {
 			err = c.awaitEvent()
 		}

@@ -52,7 +52,8 @@ func startServers(ctx context.Context, o options, c *cluster) (servers, error) {
 	if err != nil {
 		return nil, err
 	}
-	var all servers
+
+	var started servers
 	for i, addr := range ports {
 		_, port, _ := net.SplitHostPort(addr)
 		name := fmt.Sprintf("kube-apiserver%d", i+1)
@@ -67,18 +68,19 @@ func startServers(ctx context.Context, o options, c *cluster) (servers, error) {
 			"--service-account-key-file="+key, "--service-account-signing-key-file="+key,
 			"--authorization-mode=RBAC", "--token-auth-file="+tokens)...)
 		if err != nil {
-			return all, err
+			return started, err
 		}
-		all = append(all, s)
+		started = append(started, s)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, readyWait)
 	defer cancel()
-	for i, s := range all {
-		if err := s.awaitReady(ctx, filepath.Join(o.dir, all[i].name, "apiserver.crt")); err != nil {
-			return all, err
+	for i, s := range started {
+		if err := s.awaitReady(ctx, filepath.Join(o.dir, started[i].name, "apiserver.crt")); err != nil {
+			return started, err
 		}
 	}
-	return all, nil
+	return started, nil
 }
 
 // writeAccountKey creates the key that signs the tokens of service accounts.
@@ -128,6 +130,7 @@ func (s *apiserver) checkReady(ctx context.Context, certificate string) error {
 			MaxIdleConnsPerHost: 100,
 		}}
 	}
+
 	// The server creates the default namespace some time after /readyz succeeds.
 	for _, path := range []string{"/readyz", "/api/v1/namespaces/default"} {
 		if status, text := s.call(ctx, http.MethodGet, path, nil, nil); status != http.StatusOK {
@@ -154,6 +157,7 @@ func (s *apiserver) call(ctx context.Context, method, path string, in *object, o
 	// Do not cancel the call when the work ends: its outcome would be unknown.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), callTimeout)
 	defer cancel()
+
 	var body []byte
 	if in != nil {
 		body, _ = json.Marshal(in) // cannot fail: an object has only strings, and maps of strings
@@ -163,14 +167,15 @@ func (s *apiserver) call(ctx context.Context, method, path string, in *object, o
 		return 0, err.Error()
 	}
 	defer resp.Body.Close()
-	answer, err := io.ReadAll(resp.Body)
+
+	respBody, err := io.ReadAll(resp.Body)
 	if err == nil && out != nil && resp.StatusCode < http.StatusMultipleChoices {
-		err = json.Unmarshal(answer, out)
+		err = json.Unmarshal(respBody, out)
 	}
 	if err != nil {
 		return 0, err.Error()
 	}
-	return resp.StatusCode, string(answer)
+	return resp.StatusCode, string(respBody)
 }
 
 // getWithRetries repeats a GET while the server fails, as it does while kvd has no leader.
@@ -189,9 +194,9 @@ func isOutcomeKnown(status int) bool {
 }
 
 // watchExits reports each kube-apiserver that has exited. A server exits if its cache differs from the store.
-func (all servers) watchExits(ctx context.Context, r *report) {
+func (ss servers) watchExits(ctx context.Context, r *report) {
 	for pause(ctx, time.Second) {
-		for _, s := range all {
+		for _, s := range ss {
 			select {
 			case <-s.process.done:
 				r.fail("%s has ended (%v): see %s", s.name, s.process.err, s.log)
@@ -206,8 +211,8 @@ func (all servers) watchExits(ctx context.Context, r *report) {
 var cacheCheckMetric = regexp.MustCompile(`(?m)^apiserver_storage_consistency_checks_total\{.*resource="(.*)",status="(.*)"\} (\d+)$`)
 
 // countCacheChecks adds up how often the servers have compared their caches with the store.
-func (all servers) countCacheChecks(ctx context.Context, r *report) {
-	for _, s := range all {
+func (ss servers) countCacheChecks(ctx context.Context, r *report) {
+	for _, s := range ss {
 		status, text := s.getWithRetries(ctx, "/metrics", nil)
 		if status != http.StatusOK {
 			r.fail("%s: reading its metrics got %d: %s", s.name, status, text)
@@ -225,8 +230,8 @@ func (all servers) countCacheChecks(ctx context.Context, r *report) {
 	}
 }
 
-func (all servers) close() {
-	for _, s := range all {
+func (ss servers) close() {
+	for _, s := range ss {
 		s.process.kill()
 	}
 }

@@ -16,13 +16,14 @@ const certificateUser = "kubernetes"
 // certificates are the files that 'kvctl cert' creates. The zero value means no TLS.
 type certificates struct {
 	dir    string
-	client *tls.Config // with the client certificate of the kube-apiservers
+	client *tls.Config // presents the kube-apiservers' client certificate
 }
 
 func makeCertificates(ctx context.Context, o options) (certificates, error) {
 	if !o.tls {
 		return certificates{}, nil
 	}
+
 	c := certificates{dir: filepath.Join(o.dir, "certs")}
 	for _, args := range [][]string{
 		{"create-ca"},
@@ -33,6 +34,7 @@ func makeCertificates(ctx context.Context, o options) (certificates, error) {
 			return c, err
 		}
 	}
+
 	pair, err := tls.LoadX509KeyPair(c.file("tls.crt"), c.file("tls.key"))
 	if err != nil {
 		return c, err
@@ -45,6 +47,7 @@ func makeCertificates(ctx context.Context, o options) (certificates, error) {
 	if !roots.AppendCertsFromPEM(ca) {
 		return c, fmt.Errorf("%s has no certificate", c.file("ca.crt"))
 	}
+
 	c.client = &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots}
 	return c, nil
 }

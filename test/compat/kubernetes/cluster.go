@@ -40,6 +40,7 @@ func startCluster(ctx context.Context, o options) (*cluster, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c := &cluster{certs: certs}
 	var initial []string
 	for i := range size {
@@ -61,10 +62,12 @@ func startCluster(ctx context.Context, o options) (*cluster, error) {
 	for _, n := range c.nodes {
 		n.args = append(n.args, "--initial-cluster", strings.Join(initial, ","))
 	}
+
 	c.client, err = clientv3.New(clientv3.Config{Endpoints: c.urls(), TLS: certs.client, Logger: zap.NewNop()})
 	if err != nil {
 		return nil, err
 	}
+
 	err = c.startAll(ctx)
 	if err == nil {
 		_, err = commandOutput(ctx, o.kvctl(), append([]string{"etcd", "create", "events", "--endpoints", c.nodes[0].addr}, certs.kvctlFlags()...)...)
@@ -77,19 +80,19 @@ func startCluster(ctx context.Context, o options) (*cluster, error) {
 }
 
 // urls returns the addresses of the default keyspace for etcd clients.
-func (c *cluster) urls() (all []string) {
+func (c *cluster) urls() (urls []string) {
 	for _, n := range c.nodes {
-		all = append(all, n.url)
+		urls = append(urls, n.url)
 	}
-	return all
+	return urls
 }
 
 // eventsURLs returns the addresses of the keyspace in which Kubernetes stores its events.
-func (c *cluster) eventsURLs() (all []string) {
+func (c *cluster) eventsURLs() (urls []string) {
 	for _, n := range c.nodes {
-		all = append(all, n.eventsURL)
+		urls = append(urls, n.eventsURL)
 	}
-	return all
+	return urls
 }
 
 // startAll starts the nodes that are down, and waits until all nodes serve.
@@ -121,6 +124,7 @@ func (n *node) awaitReady(ctx context.Context, certs certificates) error {
 		return err
 	}
 	defer client.Close()
+
 	for {
 		read, cancel := context.WithTimeout(ctx, time.Second)
 		_, err := client.Get(read, "ready")
@@ -128,6 +132,7 @@ func (n *node) awaitReady(ctx context.Context, certs certificates) error {
 		if err == nil {
 			return nil
 		}
+
 		select {
 		case <-n.process.done:
 			return fmt.Errorf("%s has ended (%w): see %s", n.name, n.process.err, n.log)

@@ -11,6 +11,7 @@ func killLeaders(ctx context.Context, c *cluster, o options, r *report) {
 	if o.killInterval == 0 {
 		return
 	}
+
 	random := rand.New(rand.NewPCG(o.seed, 0))
 	for pause(ctx, time.Duration(random.Float64()*2*float64(o.killInterval))) {
 		leader, err := c.leader(ctx)
@@ -18,9 +19,11 @@ func killLeaders(ctx context.Context, c *cluster, o options, r *report) {
 			r.count("leaders not found")
 			continue
 		}
+
 		leader.process.kill()
 		leader.process = nil
 		r.count("leaders killed")
+
 		// An election takes less than 5 s, so some nodes return during the election and some after it.
 		pause(ctx, time.Duration(random.Float64()*float64(5*time.Second)))
 		if err := c.startAll(context.WithoutCancel(ctx)); err != nil {

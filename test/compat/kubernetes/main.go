@@ -61,6 +61,7 @@ func run(ctx context.Context, o options) error {
 		}
 		o.dir = dir
 	}
+
 	var err error
 	o.dir, err = filepath.Abs(o.dir)
 	if err != nil {
@@ -69,6 +70,7 @@ func run(ctx context.Context, o options) error {
 	if err := os.MkdirAll(o.dir, 0o700); err != nil {
 		return err
 	}
+
 	fmt.Printf("seed %d, logs in %s\n", o.seed, o.dir)
 	if err := build(ctx, &o); err != nil {
 		return err
@@ -99,6 +101,7 @@ func runChecks(ctx context.Context, o options) error {
 	if err != nil {
 		return err
 	}
+
 	workCtx, stopWorking := context.WithTimeout(ctx, o.runTime)
 	defer stopWorking()
 	// The faults must end before the last check of the watcher, which needs all nodes.
@@ -113,6 +116,7 @@ func runChecks(ctx context.Context, o options) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
+
 	if err := nodes.startAll(ctx); err != nil {
 		return err
 	}

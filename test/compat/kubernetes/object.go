@@ -34,11 +34,11 @@ type list struct {
 
 // versions returns the version of each object that a worker created, by name.
 func (l list) versions() map[string]int64 {
-	all := map[string]int64{}
+	versions := map[string]int64{}
 	for _, o := range l.Items {
 		if _, isOurs := o.Metadata.Labels[workerLabel]; isOurs {
-			all[o.Metadata.Name] = o.Metadata.version()
+			versions[o.Metadata.Name] = o.Metadata.version()
 		}
 	}
-	return all
+	return versions
 }

@@ -9,17 +9,19 @@ import (
 )
 
 // readPages reads lists in pages, and checks that the pages add up to the list at the version of the first page.
-func readPages(ctx context.Context, all servers, r *report) {
+func readPages(ctx context.Context, apiservers servers, r *report) {
 	for round := 0; pause(ctx, time.Second); round++ {
-		paged, first, ok := listInPages(ctx, all[round%len(all)], r)
+		paged, first, ok := listInPages(ctx, apiservers[round%len(apiservers)], r)
 		if !ok {
 			continue
 		}
-		var whole list
-		status, text := all[(round+1)%len(all)].getWithRetries(ctx, objectsPath+"?resourceVersionMatch=Exact&resourceVersion="+first.ResourceVersion, &whole)
+
+		var unpaged list
+		other := apiservers[(round+1)%len(apiservers)]
+		status, text := other.getWithRetries(ctx, objectsPath+"?resourceVersionMatch=Exact&resourceVersion="+first.ResourceVersion, &unpaged)
 		switch {
-		case status == http.StatusOK && !maps.Equal(paged, whole.versions()):
-			r.fail("the pages at version %s contain %v, but the whole list contains %v", first.ResourceVersion, paged, whole.versions())
+		case status == http.StatusOK && !maps.Equal(paged, unpaged.versions()):
+			r.fail("the pages at version %s contain %v, but the whole list contains %v", first.ResourceVersion, paged, unpaged.versions())
 		case status == http.StatusOK:
 			r.count("lists in pages compared")
 		case isOutcomeKnown(status):
@@ -42,15 +44,17 @@ func listInPages(ctx context.Context, s *apiserver, r *report) (paged map[string
 			r.fail("a page got %d: %s", status, text)
 			return nil, first, false
 		}
+
 		if next == "" {
 			first = page.Metadata
 		}
 		for name, version := range page.versions() {
-			if _, again := paged[name]; again {
+			if _, duplicate := paged[name]; duplicate {
 				r.fail("%s is in two pages of version %s", name, first.ResourceVersion)
 			}
 			paged[name] = version
 		}
+
 		next = page.Metadata.Continue
 		if next == "" {
 			return paged, first, true

@@ -59,12 +59,12 @@ func (r *report) start(ctx context.Context, part func(context.Context)) {
 
 func (r *report) wait() { r.work.Wait() }
 
-func (r *report) count(what string) { r.add(what, 1) }
+func (r *report) count(counter string) { r.add(counter, 1) }
 
-func (r *report) add(what string, n int) {
+func (r *report) add(counter string, n int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.counts[what] += n
+	r.counts[counter] += n
 }
 
 // writeSucceeded updates the longest time without a successful write.
@@ -96,8 +96,8 @@ func (r *report) print() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var parts []string
-	for _, what := range slices.Sorted(maps.Keys(r.counts)) {
-		parts = append(parts, fmt.Sprintf("%d %s", r.counts[what], what))
+	for _, counter := range slices.Sorted(maps.Keys(r.counts)) {
+		parts = append(parts, fmt.Sprintf("%d %s", r.counts[counter], counter))
 	}
 	fmt.Printf("%s: %s; at most %s without a write\n", time.Since(r.begin).Round(time.Second), strings.Join(parts, ", "), r.writeGap.Round(time.Millisecond))
 }
@@ -114,9 +114,9 @@ func (r *report) result() error {
 	if r.writeGap > maxWriteGap {
 		errs = append(errs, fmt.Errorf("no write succeeded for %s", r.writeGap))
 	}
-	for _, what := range r.requiredCounts {
-		if r.counts[what] == 0 {
-			errs = append(errs, errors.New("no "+what))
+	for _, counter := range r.requiredCounts {
+		if r.counts[counter] == 0 {
+			errs = append(errs, errors.New("no "+counter))
 		}
 	}
 	return errors.Join(errs...)

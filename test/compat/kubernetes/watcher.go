@@ -37,16 +37,17 @@ type event struct {
 }
 
 // newWatcher lists all objects, and watches from the version of the list.
-func newWatcher(ctx context.Context, all servers, r *report) (*watcher, error) {
+func newWatcher(ctx context.Context, apiservers servers, r *report) (*watcher, error) {
 	ctx, stop := context.WithCancel(ctx)
-	w := &watcher{servers: all, report: r, stop: stop}
+	w := &watcher{servers: apiservers, report: r, stop: stop}
 	if err := w.list(ctx); err != nil {
 		stop()
 		return nil, err
 	}
+
 	w.work.Go(func() {
 		for round := 0; ctx.Err() == nil; round++ {
-			if expired := w.watch(ctx, all[round%len(all)]); expired {
+			if expired := w.watch(ctx, apiservers[round%len(apiservers)]); expired {
 				r.count("watches restarted from a list")
 				if err := w.list(ctx); err != nil {
 					return // ctx has ended
@@ -74,6 +75,7 @@ func (w *watcher) watch(ctx context.Context, s *apiserver) (expired bool) {
 	w.mu.Lock()
 	from := w.lastVersion
 	w.mu.Unlock()
+
 	resp, err := s.send(ctx, http.MethodGet, objectsPath+"?watch=1&allowWatchBookmarks=true&resourceVersion="+strconv.FormatInt(from, 10), nil)
 	if err != nil {
 		return false
@@ -82,6 +84,7 @@ func (w *watcher) watch(ctx context.Context, s *apiserver) (expired bool) {
 	if resp.StatusCode != http.StatusOK {
 		return resp.StatusCode == http.StatusGone
 	}
+
 	w.report.count("watches")
 	for lines := json.NewDecoder(resp.Body); ; {
 		var e event
@@ -120,11 +123,13 @@ func (w *watcher) apply(s *apiserver, e *event) {
 func (w *watcher) compareWithList(ctx context.Context) {
 	defer w.work.Wait()
 	defer w.stop()
+
 	var l list
 	if status, text := w.servers[0].getWithRetries(ctx, objectsPath, &l); status != http.StatusOK {
 		w.report.fail("listing at the end got %d: %s", status, text)
 		return
 	}
+
 	want := l.versions()
 	for end := time.Now().Add(catchUpWait); ; {
 		w.mu.Lock()

@@ -69,6 +69,7 @@ func (w *worker) update(ctx context.Context, i int) {
 	next := old
 	next.Data = map[string]string{"updates": old.Data["updates"] + "+"}
 	path := objectsPath + "/" + old.Metadata.Name
+
 	var updated object
 	if !w.write(ctx, http.MethodPut, path, &next, &updated, http.StatusOK) {
 		return
@@ -77,6 +78,7 @@ func (w *worker) update(ctx context.Context, i int) {
 		w.report.fail("an update of %s changed its version from %s to %s", old.Metadata.Name, old.Metadata.ResourceVersion, updated.Metadata.ResourceVersion)
 	}
 	w.knownObjects[i] = updated
+
 	old.Data = map[string]string{"updates": "stale"}
 	status, text := w.serverAt(1).call(ctx, http.MethodPut, path, &old, nil)
 	switch {
@@ -109,6 +111,7 @@ func (w *worker) write(ctx context.Context, method, path string, in *object, out
 	default:
 		w.report.count("writes with an unknown outcome")
 	}
+
 	name := path[len(objectsPath):]
 	if name == "" {
 		name = "/" + in.Metadata.Name
@@ -139,6 +142,7 @@ func (w *worker) checkObjects(ctx context.Context, atLeast int64) {
 	if l.Metadata.version() < atLeast {
 		w.report.fail("%s: a list returned version %s, although version %d had been acknowledged before", server.name, l.Metadata.ResourceVersion, atLeast)
 	}
+
 	listed := l.versions()
 	for _, o := range w.knownObjects {
 		if listed[o.Metadata.Name] != o.Metadata.version() {
@@ -152,5 +156,6 @@ func (w *worker) checkObjects(ctx context.Context, atLeast int64) {
 			w.report.fail("%s: the list at version %s has %s, which had been deleted", server.name, l.Metadata.ResourceVersion, name)
 		}
 	}
+
 	w.report.count("lists compared")
 }

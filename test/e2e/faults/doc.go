@@ -3,7 +3,7 @@
 // clocks can be wrong.
 //
 // Package sim does the same in virtual time, and so simulates hours in minutes. This package adds what virtual time
-// lacks: paused processes, disks that stop answering, and the real network.
+// lacks: paused processes, stalled disks, and the real network.
 //
 // The processes are built with the faults tag (cmd/kvd/faults.go).
 //

@@ -50,9 +50,9 @@ func ClusterMap(epoch uint64, addrs ...string) *kvdpb.GetMapResponse {
 	return resp
 }
 
-// GoAwayDialer returns a dial function for a network with one node, which answers only GetMap. At any other call, the node
-// closes the connection with GOAWAY, which says that it has not processed the call. GoAwayDialer counts the calls of the
-// given method in opened.
+// GoAwayDialer returns a dial function for a network with one node, which responds only to GetMap. On any other request,
+// the node closes the connection with a GOAWAY that marks the request as unprocessed. GoAwayDialer counts the requests for
+// the given method in opened.
 func GoAwayDialer(method string, opened *atomic.Int64) func(context.Context, string) (net.Conn, error) {
 	return func(context.Context, string) (net.Conn, error) {
 		near, far := net.Pipe()
@@ -66,6 +66,7 @@ func GoAwayDialer(method string, opened *atomic.Int64) func(context.Context, str
 			if framer.WriteSettings() != nil {
 				return
 			}
+
 			for {
 				f, err := framer.ReadFrame()
 				if err != nil {
@@ -75,6 +76,7 @@ func GoAwayDialer(method string, opened *atomic.Int64) func(context.Context, str
 				if !ok {
 					continue
 				}
+
 				switch h.PseudoValue("path") {
 				case kvdpb.Cluster_GetMap_FullMethodName:
 					respondToGetMap(framer, h.StreamID)
@@ -91,7 +93,7 @@ func GoAwayDialer(method string, opened *atomic.Int64) func(context.Context, str
 	}
 }
 
-// respondToGetMap answers a GetMap call. Errors of writes are ignored, because the next read then fails, too.
+// respondToGetMap responds to a GetMap request. Write errors are ignored, because the next read then fails, too.
 func respondToGetMap(framer *http2.Framer, stream uint32) {
 	headers := func(end bool, fields ...string) {
 		var block bytes.Buffer

@@ -90,11 +90,13 @@ func AwaitDirectories(ctx context.Context, cl *client.Client, dirs map[string]st
 		if err != nil {
 			return err
 		}
+
 		for _, s := range m.Shards {
 			if len(s.Replicas) != ReplicasPerShard {
 				err = fmt.Errorf("shard %d is on %v alone: %w", s.ID, s.Replicas, errReplicasMisplaced)
 			}
 		}
+
 		for node, dir := range dirs {
 			want := []string{"shard-0"}
 			for _, s := range m.Shards {
@@ -103,18 +105,20 @@ func AwaitDirectories(ctx context.Context, cl *client.Client, dirs map[string]st
 				}
 			}
 			slices.Sort(want)
-			has, e := filepath.Glob(filepath.Join(dir, "shard-*"))
-			for i := range has {
-				has[i] = filepath.Base(has[i])
+
+			got, nodeErr := filepath.Glob(filepath.Join(dir, "shard-*"))
+			for i := range got {
+				got[i] = filepath.Base(got[i])
 			}
-			if !slices.Equal(has, want) {
-				e = fmt.Errorf("%s has the replicas %v, and should have %v: %w", node, has, want, errReplicasMisplaced)
+			if !slices.Equal(got, want) {
+				nodeErr = fmt.Errorf("%s has the replicas %v, and should have %v: %w", node, got, want, errReplicasMisplaced)
 			}
-			err = errors.Join(err, e)
+			err = errors.Join(err, nodeErr)
 		}
 		if err == nil {
 			return nil
 		}
+
 		select {
 		case <-time.After(membersPause):
 		case <-ctx.Done():
@@ -159,6 +163,7 @@ func checkShards(ctx context.Context, cl *client.Client, want []uint32) error {
 	if err != nil {
 		return err
 	}
+
 	var have []uint32
 	for _, s := range m.Shards {
 		if s.Slots > 0 {
@@ -169,6 +174,7 @@ func checkShards(ctx context.Context, cl *client.Client, want []uint32) error {
 	if !slices.Equal(have, want) {
 		return fmt.Errorf("%w: slots are on the shards %v", errReplicasMisplaced, have)
 	}
+
 	state, err := cl.Admin().Members(ctx)
 	if open := PendingMoves(state); err == nil && len(open) > 0 {
 		err = fmt.Errorf("%w: %+v", errReplicasMisplaced, open)

@@ -10,7 +10,7 @@ import (
 
 // Position returns the position of a write among all writes, by its key and revision. ok is false if there is no such
 // write.
-type Position func(key string, revision uint64) (at uint64, ok bool)
+type Position func(key string, revision uint64) (position uint64, ok bool)
 
 // ByRevision is a Position that orders writes by their revisions.
 func ByRevision(_ string, revision uint64) (uint64, bool) { return revision, true }
@@ -22,19 +22,22 @@ func ByRevision(_ string, revision uint64) (uint64, bool) { return revision, tru
 func WriteOrder(ops []history.Op, place Position, ties bool) error {
 	ops = slices.Clone(ops)
 	slices.SortStableFunc(ops, func(a, b history.Op) int { return cmp.Compare(a.CalledAt, b.CalledAt) })
+
 	type known struct {
-		at, revision uint64
-		by           history.Op // the operation by which the client learned of the write
+		position, revision uint64
+		source             history.Op // the operation by which the client learned of the write
 	}
 	latest := make(map[int]known)
 	for _, op := range ops {
 		last, knows := latest[op.ClientID]
-		if at, ok := place(op.Key, op.Revision); ok && isKnownWrite(op) && knows && at <= last.at && (!ties || op.Revision != last.revision) {
-			return fmt.Errorf("a write does not come after another one that its client knew of:\n  %v\n  %v", last.by, op)
+		position, ok := place(op.Key, op.Revision)
+		if ok && isKnownWrite(op) && knows && position <= last.position && (!ties || op.Revision != last.revision) {
+			return fmt.Errorf("a write does not come after another one that its client knew of:\n  %v\n  %v", last.source, op)
 		}
+
 		for _, kv := range learnedWrites(op) {
-			if at, ok := place(kv.Key, kv.Revision); ok && (!knows || at > last.at) {
-				last, knows = known{at, kv.Revision, op}, true
+			if position, ok := place(kv.Key, kv.Revision); ok && (!knows || position > last.position) {
+				last, knows = known{position, kv.Revision, op}, true
 				latest[op.ClientID] = last
 			}
 		}

@@ -13,14 +13,14 @@ import (
 )
 
 // Registers checks that the operations on the keys of each tag are linearizable. Each key is a register with
-// compare-and-set on its revision. Revisions must rise within a tag. A range reads all keys of a tag at once. A stale
-// get may return an old value, but only one that was current within the staleness that the get reports.
+// compare-and-swap on its revision. Revisions must increase within a tag. A range reads all keys of a tag atomically. A
+// stale get may return an old value, but only one that was current within the staleness that the get reports.
 //
 // If the check of a tag takes longer than limit, Registers returns an error. It also checks the order of writes over
 // all tags, see WriteOrder.
 func Registers(ops []history.Op, limit time.Duration, ties bool) error {
 	byTag := make(map[string][]porcupine.Operation)
-	var tags []string // in order of appearance
+	var tags []string // ordered by first appearance
 	for _, op := range ops {
 		tag := op.Tag()
 		if byTag[tag] == nil {
@@ -37,6 +37,7 @@ func Registers(ops []history.Op, limit time.Duration, ties bool) error {
 			Return:   end,
 		})
 	}
+
 	for _, tag := range tags {
 		switch result := porcupine.CheckOperationsTimeout(registersModel, withoutImpliedGets(byTag[tag]), limit); result {
 		case porcupine.Ok:
@@ -46,11 +47,12 @@ func Registers(ops []history.Op, limit time.Duration, ties bool) error {
 			return fmt.Errorf("the %d operations on %s were not checked within %v", len(byTag[tag]), tag, limit)
 		}
 	}
+
 	return WriteOrder(ops, ByRevision, ties)
 }
 
-// withoutImpliedGets removes each stale get whose interval contains that of another get with the same result. It can be
-// linearized next to that one, so the verdict stays the same. All stale gets of a partitioned replica overlap, and the
+// withoutImpliedGets removes each stale get whose interval encloses another get with the same result. The two can be
+// linearized next to each other, so the verdict stays the same. All stale gets of a partitioned replica overlap, and the
 // checker would try every subset of them.
 func withoutImpliedGets(ops []porcupine.Operation) []porcupine.Operation {
 	return slices.DeleteFunc(slices.Clone(ops), func(outer porcupine.Operation) bool {
@@ -134,6 +136,7 @@ func (s registers) applyOp(op history.Op) (bool, registers) {
 	if i, ok := s.find(op.Key); ok {
 		r = s.keys[i]
 	}
+
 	before := r
 	ok, r := r.applyOp(op)
 	if !ok {
@@ -145,6 +148,7 @@ func (s registers) applyOp(op history.Op) (bool, registers) {
 	if isKnownWrite(op) && op.Revision <= s.maxRevision {
 		return false, s
 	}
+
 	s = s.withRegister(r)
 	if isKnownWrite(op) {
 		s.maxRevision = op.Revision
@@ -163,6 +167,7 @@ func (s registers) readAll(pairs []history.Pair) (bool, registers) {
 	if live != len(pairs) {
 		return false, s
 	}
+
 	for _, p := range pairs {
 		i, ok := s.find(p.Key)
 		if !ok {
@@ -187,20 +192,25 @@ func (s register) applyOp(op history.Op) (bool, register) {
 			return op.Found == s.found, s
 		}
 		return op.Value == s.value && s.setRevision(op.Revision), s
+
 	case op.Outcome == history.Rejected:
 		if holds || (op.Revision != 0) != s.found {
 			return false, s
 		}
 		return !s.found || s.setRevision(op.Revision), s
+
 	case op.Outcome == history.Unknown:
 		if holds {
 			s = s.written(op)
 		}
 		return true, s
+
 	case op.Kind == history.Delete && !op.Found:
 		return !s.found, s
+
 	case !holds, op.Kind == history.Delete && !s.found, op.Revision <= s.maxRevision:
 		return false, s
+
 	default:
 		s = s.written(op)
 		s.maxRevision = op.Revision
@@ -213,7 +223,9 @@ func (s register) applyOp(op history.Op) (bool, register) {
 
 // written returns the state after a write, with an unknown revision.
 func (s register) written(op history.Op) register {
-	s.found, s.value, s.revision = op.Kind == history.Put, "", 0
+	s.found = op.Kind == history.Put
+	s.value = ""
+	s.revision = 0
 	if s.found {
 		s.value = op.Value
 	}

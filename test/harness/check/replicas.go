@@ -20,8 +20,8 @@ var (
 const applyPause = 100 * time.Millisecond
 
 // awaitSameApplied waits until all replicas of each shard have applied the same entries, and returns their comparison.
-// Only replicas with the same entries must be equal in everything, including the records beside the keys. Nobody else
-// may write meanwhile.
+// Only replicas with the same entries must be equal in everything, including records other than keys. No other client may
+// write meanwhile.
 //
 // Replicas of an idle shard can differ forever: Raft's own entries at the end of the log count as applied only on
 // replicas that have installed a snapshot since. So awaitSameApplied writes to each shard if the replicas differ. All
@@ -36,8 +36,9 @@ func awaitSameApplied(ctx context.Context, cl *client.Client) ([]client.ShardCon
 		if err != nil {
 			return shards, err
 		}
+
 		written := KeyPerShard(m, "")
-		apart := slices.ContainsFunc(shards, func(s client.ShardConsistency) bool {
+		lagging := slices.ContainsFunc(shards, func(s client.ShardConsistency) bool {
 			return slices.ContainsFunc(s.Replicas, func(r client.ReplicaConsistency) bool {
 				if written[s.Shard] == "" { // clients cannot write to the meta shard and to shards without slots
 					return r.Err == nil && r.AppliedRevision != s.Replicas[0].AppliedRevision
@@ -45,9 +46,10 @@ func awaitSameApplied(ctx context.Context, cl *client.Client) ([]client.ShardCon
 				return r.Err == nil && r.Applied != s.Replicas[0].Applied
 			})
 		})
-		if !apart {
+		if !lagging {
 			return shards, nil
 		}
+
 		if err := writeToEachShard(ctx, cl); err != nil {
 			return shards, fmt.Errorf("replicas have not applied as much: %+v: %w", shards, err)
 		}
@@ -73,8 +75,8 @@ func writeToEachShard(ctx context.Context, cl *client.Client) error {
 	return nil
 }
 
-// Replicas checks that all replicas of each shard have the same data, and that all records on the disks have the
-// right checksums. All nodes must run, and nobody else may write.
+// Replicas checks that all replicas of each shard have the same data, and that all records on disk have valid checksums.
+// All nodes must be running, and no other client may write.
 func Replicas(ctx context.Context, cl *client.Client) error {
 	shards, err := awaitSameApplied(ctx, cl)
 	errs := []error{err}
@@ -86,6 +88,7 @@ func Replicas(ctx context.Context, cl *client.Client) error {
 			errs = append(errs, fmt.Errorf("shard %d at revision %d: %s: %+v: %w", s.Shard, s.Revision, s.Verdict, s.Replicas, cmp.Or(s.Err, errReplicasDiffer)))
 		}
 	}
+
 	disks, err := cl.Admin().CheckDisk(ctx)
 	errs = append(errs, err)
 	if len(disks) == 0 {
@@ -96,5 +99,6 @@ func Replicas(ctx context.Context, cl *client.Client) error {
 			errs = append(errs, fmt.Errorf("the disk of %s: %+v: %w", d.Node, d.Replicas, cmp.Or(d.Err, errRecordsCorrupt)))
 		}
 	}
+
 	return errors.Join(errs...)
 }

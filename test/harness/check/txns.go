@@ -39,16 +39,18 @@ func AwaitMatchingLeaders(ctx context.Context, cl *client.Client, shards int) ([
 		if err != nil {
 			return nil, err
 		}
-		apart := true
-		keys, own := make([]string, shards), KeyPerShard(m, "key")
+
+		matching := true
+		keys, keyByShard := make([]string, shards), KeyPerShard(m, "key")
 		for i := range keys {
 			id := uint32(i + 1)
-			apart = apart && m.Leaders[id] == fmt.Sprint("n", id)
-			keys[i] = own[id]
+			matching = matching && m.Leaders[id] == fmt.Sprint("n", id)
+			keys[i] = keyByShard[id]
 		}
-		if apart {
+		if matching {
 			return keys, nil
 		}
+
 		select {
 		case <-time.After(applyPause):
 		case <-ctx.Done():
@@ -57,17 +59,17 @@ func AwaitMatchingLeaders(ctx context.Context, cl *client.Client, shards int) ([
 	}
 }
 
-// AwaitNoTxns waits until no transaction over several shards is in progress.
+// AwaitNoTxns waits until no cross-shard transaction is in progress.
 func AwaitNoTxns(ctx context.Context, cl *client.Client) error {
 	for {
-		all, err := cl.Admin().PendingTxns(ctx)
-		if err != nil || len(all) == 0 {
+		pending, err := cl.Admin().PendingTxns(ctx)
+		if err != nil || len(pending) == 0 {
 			return err
 		}
 		select {
 		case <-time.After(txnPause):
 		case <-ctx.Done():
-			return fmt.Errorf("there are still %+v: %w", all, context.Cause(ctx))
+			return fmt.Errorf("there are still %+v: %w", pending, context.Cause(ctx))
 		}
 	}
 }
@@ -76,23 +78,25 @@ func AwaitNoTxns(ctx context.Context, cl *client.Client) error {
 // result and txnErr, which the client got. TxnEffect returns what these say: "executed", "not executed" or "unknown".
 func TxnEffect(ctx context.Context, cl *client.Client, keys []string, from, to string, result client.TxnResult, txnErr error) (string, error) {
 	var unknown *client.OutcomeUnknownError
-	executed, end := txnErr == nil, "executed"
+	executed, outcome := txnErr == nil, "executed"
 	switch {
 	case errors.As(txnErr, &unknown):
 		settled, err := unknown.Settle(ctx)
 		if err != nil {
 			return "", err
 		}
-		executed, end = settled.Executed, "unknown"
+		executed, outcome = settled.Executed, "unknown"
 	case txnErr != nil:
-		end = "not executed"
+		outcome = "not executed"
 	case !result.Succeeded:
 		return "", fmt.Errorf("a compare did not hold, so an earlier attempt was executed: %w", errWrongEffect)
 	}
+
 	got, err := cl.GetMany(ctx, keys)
 	if err != nil {
 		return "", err
 	}
+
 	want := from
 	if executed {
 		want = to
@@ -100,10 +104,10 @@ func TxnEffect(ctx context.Context, cl *client.Client, keys []string, from, to s
 	first := got.KVs[keys[0]]
 	for _, key := range keys {
 		kv := got.KVs[key]
-		wrongRevision := (executed && kv.ModRevision != first.ModRevision) || (end == "executed" && kv.ModRevision != result.Revision)
+		wrongRevision := (executed && kv.ModRevision != first.ModRevision) || (outcome == "executed" && kv.ModRevision != result.Revision)
 		if string(kv.Value) != want || wrongRevision {
-			return end, fmt.Errorf("%s (at %d), and there are %+v: %w", end, result.Revision, got.KVs, errWrongEffect)
+			return outcome, fmt.Errorf("%s (at %d), and there are %+v: %w", outcome, result.Revision, got.KVs, errWrongEffect)
 		}
 	}
-	return end, nil
+	return outcome, nil
 }

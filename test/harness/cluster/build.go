@@ -26,7 +26,7 @@ type build struct {
 	tag              string
 	programs         []string // package paths below the module
 	commit           string   // empty: the working tree
-	replacementFiles []string // files of the working tree that replace those of the commit
+	replacementFiles []string // working tree files that override the commit's
 
 	once sync.Once // runs the build, which sets the fields below
 	path string    // directory with the programs
@@ -42,14 +42,14 @@ var (
 
 // releases has a build of each released commit with support for faults.
 var releases = sync.OnceValue(func() map[string]*build {
-	all := map[string]*build{}
+	builds := map[string]*build{}
 	for _, commit := range Releases {
-		all[commit] = &build{
+		builds[commit] = &build{
 			tag: faultsTag, programs: []string{"cmd/kvd", "test/e2e/faults/recipeclient"},
 			commit: commit, replacementFiles: []string{"test/e2e/faults/recipeclient/main.go", "test/harness/workload/recipes.go"},
 		}
 	}
-	return all
+	return builds
 })
 
 // buildDirs has the directories of all builds, which Run deletes.
@@ -83,14 +83,15 @@ func (b *build) run() (string, error) {
 	buildDirsMu.Lock()
 	buildDirs = append(buildDirs, dir)
 	buildDirsMu.Unlock()
+
 	ctx, cancel := context.WithTimeout(context.Background(), buildTimeout)
 	defer cancel()
-	// Build in the module's own directory. In that of a test with a module of its own, other versions of the
-	// dependencies would be used.
+	// Build in the main module's directory. A test with its own module would select other versions of the dependencies.
 	source, err := run(ctx, "", "go", "list", "-m", "-f", "{{.Dir}}", "github.com/kvd-io/kvd")
 	if err != nil {
 		return "", err
 	}
+
 	// Without debug information, the linker is faster.
 	args := []string{"build", "-tags", b.tag, "-ldflags=-w", "-o", dir + string(filepath.Separator)}
 	if b.commit != "" {
@@ -106,6 +107,7 @@ func (b *build) run() (string, error) {
 	for _, name := range b.programs {
 		args = append(args, "github.com/kvd-io/kvd/"+name)
 	}
+
 	if _, err := run(ctx, source, "go", args...); err != nil {
 		return "", err
 	}
@@ -119,6 +121,7 @@ func checkOut(ctx context.Context, commit, dir string, added []string) error {
 	if err != nil {
 		return err
 	}
+
 	archive := dir + ".zip"
 	if _, err := run(ctx, root, "git", "archive", "--output", archive, commit); err != nil {
 		return fmt.Errorf("the released commit %s is needed to test upgrades: clone the repository with its history: %w", commit, err)
@@ -130,6 +133,7 @@ func checkOut(ctx context.Context, commit, dir string, added []string) error {
 	if err := errors.Join(os.CopyFS(dir, files), files.Close()); err != nil {
 		return fmt.Errorf("check out commit %s: %w", commit, err)
 	}
+
 	layout := strings.NewReplacer()
 	if _, err := os.Stat(filepath.Join(dir, "test", "harness")); err != nil {
 		layout = strings.NewReplacer("test/harness/", "test/")

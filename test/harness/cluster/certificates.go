@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/proto/secure/ca"
 )
 
-// createCertificates creates a CA, and a folder with certificates for each node and for clients.
+// createCertificates creates a CA, and a certificate directory for each node and for clients.
 func (c *Cluster) createCertificates() {
 	c.t.Helper()
 	var err error
@@ -20,16 +20,19 @@ func (c *Cluster) createCertificates() {
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	certs := filepath.Join(c.options.Dir, "certs")
 	for i, n := range c.nodes {
 		n.TLSDir = filepath.Join(certs, n.Name)
 		c.RenewCertificate(i)
 	}
+
 	c.TLSDir = filepath.Join(certs, "client")
 	files, err := c.CA.IssueUser("client", time.Now())
 	if err := errors.Join(err, WriteCertificates(c.TLSDir, files)); err != nil {
 		c.t.Fatal(err)
 	}
+
 	source, err := secure.Open(secure.Config{Read: secure.DirReader(c.TLSDir)})
 	if err != nil {
 		c.t.Fatal(err)
@@ -45,7 +48,7 @@ func (c *Cluster) createCertificates() {
 	c.t.Cleanup(c.http.CloseIdleConnections)
 }
 
-// RenewCertificate replaces the certificate in the folder of node i by a new one of the same CA.
+// RenewCertificate replaces the certificate in node i's directory with a new one from the same CA.
 func (c *Cluster) RenewCertificate(i int) {
 	c.t.Helper()
 	n := c.nodes[i]
@@ -59,7 +62,7 @@ func (c *Cluster) RenewCertificate(i int) {
 	}
 }
 
-// WriteCertificates writes certificates into a folder, with the file names that kvd and kvctl expect.
+// WriteCertificates writes certificates to dir, with the file names that kvd and kvctl expect.
 func WriteCertificates(dir string, f secure.Files) error {
 	err := os.MkdirAll(dir, 0o700)
 	for name, data := range map[string][]byte{secure.CAFile: f.CA, secure.CertificateFile: f.Certificate, secure.KeyFile: f.Key} {

@@ -63,7 +63,7 @@ type Cluster struct {
 	binary  string
 	nodes   []*Node
 
-	// With Options.TLS: the CA of all certificates, and the folder with a client's certificate.
+	// These are set if Options.TLS is: the CA of all certificates, and the directory that holds a client certificate.
 	CA     *ca.Authority
 	TLSDir string
 
@@ -96,7 +96,7 @@ type Node struct {
 
 	mu   sync.Mutex // guards the fields below
 	cmd  *exec.Cmd
-	disk *slowdisk.Disk // with Options.Faults
+	disk *slowdisk.Disk // nil without Options.Faults
 	done chan error     // receives the result of the process once
 }
 
@@ -124,6 +124,7 @@ func New(t testing.TB, o Options) *Cluster {
 		programs = faultsBuild
 	}
 	c := &Cluster{t: t, options: o, binary: programs.kvdPath(t), http: http.DefaultClient}
+
 	const portsPerNode = 7
 	ports := loopback.Free(t, portsPerNode*o.Nodes)
 	for i := range o.Nodes {
@@ -149,6 +150,7 @@ func New(t testing.TB, o Options) *Cluster {
 			c.nodes[i].ZooKeeperAddr = port[6]
 		}
 	}
+
 	for i := range c.nodes {
 		if o.Faults == nil {
 			break
@@ -157,6 +159,7 @@ func New(t testing.TB, o Options) *Cluster {
 			t.Fatal(err)
 		}
 	}
+
 	t.Cleanup(c.cleanup)
 	if o.TLS {
 		c.createCertificates()
@@ -230,6 +233,7 @@ func (c *Cluster) Command(i int, extra ...string) *exec.Cmd {
 	for _, m := range members {
 		initial = append(initial, m.Name+"="+m.PeerAddr)
 	}
+
 	args := []string{
 		"start", "--name", n.Name, "--data-dir", n.DataDir,
 		"--listen-client", n.ClientAddr, "--listen-peer", n.PeerAddr, "--listen-http", n.HTTPAddr,
@@ -250,6 +254,7 @@ func (c *Cluster) Command(i int, extra ...string) *exec.Cmd {
 	}
 	args = append(args, c.options.Args...)
 	args = append(args, extra...)
+
 	cmd := exec.CommandContext(context.WithoutCancel(c.t.Context()), cmp.Or(n.Program, c.binary), args...)
 	cmd.Env = append(os.Environ(), c.options.Env...)
 	if c.options.Faults != nil {
@@ -269,11 +274,13 @@ func (c *Cluster) StartNode(i int, extra ...string) {
 	if n.cmd != nil {
 		c.t.Fatalf("start %s: it is already running", n.Name)
 	}
+
 	log, err := os.OpenFile(n.LogFile, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	defer log.Close()
+
 	cmd := c.Command(i, extra...)
 	cmd.Stdout, cmd.Stderr = log, log
 	if c.options.Faults != nil {
@@ -284,6 +291,7 @@ func (c *Cluster) StartNode(i int, extra ...string) {
 	if err != nil {
 		c.t.Fatalf("start %s: %v", n.Name, err)
 	}
+
 	done := make(chan error, 1)
 	go func() { done <- cmd.Wait() }()
 	n.cmd, n.done = cmd, done
@@ -358,6 +366,7 @@ func (c *Cluster) WaitHealthy(timeout time.Duration) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), timeout)
 	defer cancel()
+
 	for i, n := range c.nodes {
 		if !c.Running(i) {
 			continue
@@ -367,6 +376,7 @@ func (c *Cluster) WaitHealthy(timeout time.Duration) {
 			if err == nil {
 				break
 			}
+
 			select {
 			case <-ctx.Done():
 				c.t.Fatalf("%s is not ready after %v: %v", n.Name, timeout, err)
@@ -379,11 +389,11 @@ func (c *Cluster) WaitHealthy(timeout time.Duration) {
 	}
 }
 
-// CheckReady returns nil if node i reports that it is ready, and otherwise an error with its answer.
+// CheckReady returns nil if node i reports that it is ready, and otherwise an error that includes its response.
 func (c *Cluster) CheckReady(ctx context.Context, i int) error {
-	answer, err := c.fetch(ctx, i, "/readyz")
+	body, err := c.fetch(ctx, i, "/readyz")
 	if err != nil {
-		return fmt.Errorf("%s is not ready: %w: %s", c.nodes[i].Name, err, answer)
+		return fmt.Errorf("%s is not ready: %w: %s", c.nodes[i].Name, err, body)
 	}
 	return nil
 }
@@ -515,6 +525,7 @@ func FreeBase(t testing.TB) int {
 			return base
 		}
 	}
+
 	t.Fatal("found no free ports")
 	return 0
 }

@@ -48,15 +48,15 @@ func (n *Node) env(f *Faults) []string {
 	return env
 }
 
-// SkewClock makes the wall clock of node i wrong by a duration, even before the node is started. This method and those
-// below need Options.Faults.
-func (c *Cluster) SkewClock(i int, by time.Duration) error {
+// SkewClock shifts the wall clock of node i by offset, even before the node is started. This method and those below need
+// Options.Faults.
+func (c *Cluster) SkewClock(i int, offset time.Duration) error {
 	// Write in place, because the node has mapped the file into its memory.
 	file, err := os.OpenFile(c.nodes[i].clockFile, os.O_CREATE|os.O_WRONLY, 0o600)
 	if err != nil {
 		return fmt.Errorf("open clock of %s: %w", c.nodes[i].Name, err)
 	}
-	_, err = file.WriteAt(binary.NativeEndian.AppendUint64(nil, uint64(by)), 0)
+	_, err = file.WriteAt(binary.NativeEndian.AppendUint64(nil, uint64(offset)), 0)
 	err = errors.Join(err, file.Close())
 	if err != nil {
 		return fmt.Errorf("set clock of %s: %w", c.nodes[i].Name, err)
@@ -75,12 +75,12 @@ func (c *Cluster) BreakDisk(ctx context.Context, i int) error {
 
 // SlowDisk delays some syncs of node i's disk: all if `every` is 1, each second one if it is 2, and so on. This lasts
 // until `end` is called or the node is started again. `end` returns how many syncs were delayed.
-func (c *Cluster) SlowDisk(i int, by time.Duration, every int) (end func() (delayed int)) {
+func (c *Cluster) SlowDisk(i int, delay time.Duration, every int) (end func() (delayed int)) {
 	n := c.nodes[i]
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	disk, before := n.disk, n.disk.Delayed()
-	disk.SetDelay(by, every)
+	disk.SetDelay(delay, every)
 	return func() int {
 		disk.SetDelay(0, 1)
 		return disk.Delayed() - before
@@ -92,8 +92,7 @@ func (c *Cluster) HandOverLeadership(ctx context.Context, i int) error {
 	return c.nodes[i].sendCommand(ctx, "hand-over")
 }
 
-// PauseAtStep makes node i pause itself, like Pause, when a transaction over several shards next reaches a step
-// (twophase.Steps).
+// PauseAtStep makes node i pause itself, like Pause, when a cross-shard transaction next reaches a step (twophase.Steps).
 func (c *Cluster) PauseAtStep(ctx context.Context, i int, step string) error {
 	return c.nodes[i].sendCommand(ctx, "stand-still-at "+step)
 }
@@ -136,19 +135,21 @@ func (n *Node) sendCommand(ctx context.Context, line string) error {
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
+
 	_, err = fmt.Fprintln(conn, line)
 	if err != nil {
 		return fmt.Errorf("send %s the command %s: %w", n.Name, line, err)
 	}
-	answer, err := bufio.NewReader(conn).ReadString('\n')
-	answer = strings.TrimSpace(answer)
+
+	response, err := bufio.NewReader(conn).ReadString('\n')
+	response = strings.TrimSpace(response)
 	switch {
 	case err != nil && !errors.Is(err, io.EOF):
 		return fmt.Errorf("%s executes %s: %w", n.Name, line, err)
-	case answer == "":
+	case response == "":
 		return fmt.Errorf("%s executes %s: %w", n.Name, line, errNoResponse)
-	case answer != "ok":
-		return fmt.Errorf("%s executes %s: %q", n.Name, line, answer)
+	case response != "ok":
+		return fmt.Errorf("%s executes %s: %q", n.Name, line, response)
 	}
 	return nil
 }

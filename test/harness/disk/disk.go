@@ -112,9 +112,8 @@ func (d *Disk) Close() error {
 // its file system.
 var forkMutex sync.RWMutex
 
-// PauseForks keeps this package from starting child processes until the caller calls done. Use it around code that
-// closes files and opens them again, because a new child process holds the open files of its parent, and their locks,
-// for a moment.
+// PauseForks keeps this package from starting child processes until the caller calls done. Use it around code that closes
+// and reopens files, because a new child process briefly holds its parent's open files and their locks.
 func PauseForks() (done func()) {
 	forkMutex.RLock()
 	return forkMutex.RUnlock

@@ -40,9 +40,11 @@ func New(dir, name string, size int64) (*Disk, error) {
 	if err != nil {
 		return nil, fmt.Errorf("make disk: %w", err)
 	}
+
 	if err := d.startUnmounter(); err != nil {
 		return nil, fmt.Errorf("make disk: %w", err)
 	}
+
 	// Reserve no space for root, so that a full disk is full for all users.
 	err = runCommand("mkfs.ext4", "-q", "-F", "-m", "0", d.image)
 	if err == nil {
@@ -90,7 +92,7 @@ func (d *Disk) startUnmounter() error {
 }
 
 func (d *Disk) mount() error {
-	// By default, ext4 commits its journal every 5 seconds, which also writes data that nobody has synced.
+	// By default, ext4 commits its journal every 5 seconds, which also writes unsynced data.
 	if err := runCommand("mount", "-o", "loop,commit=300", d.image, d.dir); err != nil {
 		return fmt.Errorf("mount %s: %w", d.dir, err)
 	}
@@ -130,10 +132,12 @@ func (d *Disk) Fill() error {
 		return fmt.Errorf("fill %s: %w", d.dir, err)
 	}
 	defer f.Close()
+
 	var st unix.Statfs_t
 	if err := unix.Fstatfs(int(f.Fd()), &st); err != nil {
 		return fmt.Errorf("fill %s: %w", d.dir, err)
 	}
+
 	block := st.Bsize
 	size := int64(0)
 	for step := max(int64(st.Bfree), 1) * block; step >= block; {
@@ -163,9 +167,9 @@ func flushRange(f *os.File, offset, length int64) error {
 		unix.SYNC_FILE_RANGE_WAIT_BEFORE|unix.SYNC_FILE_RANGE_WRITE|unix.SYNC_FILE_RANGE_WAIT_AFTER)
 }
 
-// Restore brings a disk back after PowerCut, with the data that was synced. All its files must be closed. Restore
-// mounts a copy of the image, because a mount namespace that was created before, such as that of a container, may
-// still have the old file system. Mounting the same image again would return that one, which fails all operations.
+// Restore brings a disk back after PowerCut, with the data that was synced. All its files must be closed. Restore mounts a
+// copy of the image, because an older mount namespace, such as a container's, may still have the old file system. Mounting
+// the same image again would return that one, which fails all operations.
 func (d *Disk) Restore() error {
 	restored := d.image + ".restored"
 	err := runCommand("umount", d.dir)
@@ -181,7 +185,7 @@ func (d *Disk) Restore() error {
 	return d.mount()
 }
 
-// lowestDescriptor has a file descriptor that is lower than those of all files opened later. See trackRelease.
+// lowestDescriptor has a lower file descriptor than any file opened later. See trackRelease.
 var lowestDescriptor = mustOpenNull()
 
 func mustOpenNull() *os.File {
@@ -203,29 +207,32 @@ func trackRelease() (released func() error, err error) {
 		return nil, fmt.Errorf("limit of open files: %w", err)
 	}
 	highest := int(min(limit.Cur, 4096)) - 1 // above the descriptors of all other files
-	var mine, childs []int                   // ends of the pipes that are still to be closed
+
+	var parentEnds, childEnds []int // ends of the pipes that are still to be closed
 	closeAll := func(fds []int) (err error) {
 		for _, fd := range fds {
 			err = errors.Join(err, unix.Close(fd))
 		}
 		return err
 	}
-	give := func(where func(end int) (int, error)) error {
+
+	addPipe := func(dup func(end int) (int, error)) error {
 		var pipe [2]int
 		if err := unix.Pipe2(pipe[:], unix.O_CLOEXEC); err != nil {
 			return fmt.Errorf("make a pipe: %w", err)
 		}
-		mine, childs = append(mine, pipe[0]), append(childs, pipe[1])
-		given, err := where(pipe[1])
-		if err == nil && given != int(lowestDescriptor.Fd()) {
-			childs = append(childs, given)
+		parentEnds, childEnds = append(parentEnds, pipe[0]), append(childEnds, pipe[1])
+		duplicate, err := dup(pipe[1])
+		if err == nil && duplicate != int(lowestDescriptor.Fd()) {
+			childEnds = append(childEnds, duplicate)
 		}
 		return err
 	}
+
 	restore := func() error { return nil }
 	err = errors.Join(
-		give(func(end int) (int, error) { return unix.FcntlInt(uintptr(end), unix.F_DUPFD_CLOEXEC, highest) }),
-		give(func(end int) (int, error) {
+		addPipe(func(end int) (int, error) { return unix.FcntlInt(uintptr(end), unix.F_DUPFD_CLOEXEC, highest) }),
+		addPipe(func(end int) (int, error) {
 			saved, err := unix.FcntlInt(lowestDescriptor.Fd(), unix.F_DUPFD_CLOEXEC, 0)
 			if err != nil {
 				return 0, err
@@ -237,11 +244,12 @@ func trackRelease() (released func() error, err error) {
 		}),
 	)
 	if err != nil {
-		return nil, errors.Join(err, restore(), closeAll(childs), closeAll(mine))
+		return nil, errors.Join(err, restore(), closeAll(childEnds), closeAll(parentEnds))
 	}
+
 	return func() error {
-		err := errors.Join(restore(), closeAll(childs))
-		for _, end := range mine {
+		err := errors.Join(restore(), closeAll(childEnds))
+		for _, end := range parentEnds {
 			for n := 1; n != 0 && err == nil; {
 				n, err = unix.Read(end, make([]byte, 1))
 				if errors.Is(err, unix.EINTR) {
@@ -249,6 +257,6 @@ func trackRelease() (released func() error, err error) {
 				}
 			}
 		}
-		return errors.Join(err, closeAll(mine))
+		return errors.Join(err, closeAll(parentEnds))
 	}, nil
 }

@@ -1,5 +1,5 @@
 // Package etcdclient calls etcd's API at one address, with etcd's messages and method names. Unlike etcd's own client,
-// it retries nothing, so that tests see each answer.
+// it retries nothing, so that tests see each response.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package etcdclient
@@ -30,7 +30,7 @@ type Conn struct {
 	Election    etcdpb.ElectionClient
 }
 
-// maxMessageBytes bounds an answer. etcd's own clients have no bound.
+// maxMessageBytes bounds the size of a response. etcd's own clients have no bound.
 const maxMessageBytes = 1 << 30
 
 // New returns a connection to a port for etcd's clients. It uses no TLS, unless an option says otherwise.
@@ -48,10 +48,12 @@ func New(addr string, opts ...grpc.DialOption) (*Conn, error) {
 				return stream(ctx, desc, cc, etcdName(method), opts...)
 			}),
 	}, opts...)
+
 	c, err := grpc.NewClient("passthrough:///"+addr, opts...)
 	if err != nil {
 		return nil, err
 	}
+
 	return &Conn{
 		ClientConn:  c,
 		KV:          etcdpb.NewKVClient(c),

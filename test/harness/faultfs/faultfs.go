@@ -35,7 +35,7 @@ type FS struct {
 	dirBytes      int64      // size of dir and of the directories below it
 	deleted       []*os.File // deleted files that were still open
 
-	syncDelay    atomic.Int64 // of syncs of the node log, as a time.Duration
+	syncDelay    atomic.Int64 // delays syncs of the node log; a time.Duration
 	everyNth     atomic.Int64 // only every n-th sync is delayed
 	delayedSyncs atomic.Int64
 	syncs        atomic.Int64 // number of syncs while there was a delay
@@ -55,6 +55,7 @@ func (f *FS) Break(err error) {
 		return
 	}
 	f.err = err
+
 	// Replace each open file, under the same descriptor, by one that can be neither written nor synced. Closing the
 	// files would race with their owners.
 	null, openErr := os.Open(os.DevNull)
@@ -62,6 +63,7 @@ func (f *FS) Break(err error) {
 		panic(openErr)
 	}
 	defer null.Close()
+
 	for _, file := range f.files {
 		conn, connErr := file.SyscallConn()
 		if connErr != nil {
@@ -109,7 +111,10 @@ func (f *FS) SetSpace(free, total int64) {
 func (f *FS) SetDiskSize(dir string, total int64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.dir, f.diskSize, f.minFree, f.listed = dir, total, total, false
+	f.dir = dir
+	f.diskSize = total
+	f.minFree = total
+	f.listed = false
 }
 
 // OccupyBytes makes other files take this much space on the disk of SetDiskSize.
@@ -135,6 +140,7 @@ func (f *FS) usedBytes() (bytes int64, err error) {
 			return 0, err
 		}
 	}
+
 	bytes = f.dirBytes
 	for _, path := range f.paths {
 		var stat unix.Stat_t
@@ -143,6 +149,7 @@ func (f *FS) usedBytes() (bytes int64, err error) {
 		}
 		bytes += stat.Blocks * blockBytes
 	}
+
 	counted := make(map[uint64]bool) // by inode, because a file may be open twice
 	for _, file := range f.deleted {
 		if stat, open := statOpenFile(file); open && !counted[stat.Ino] {
@@ -156,7 +163,9 @@ func (f *FS) usedBytes() (bytes int64, err error) {
 // listFiles finds the files on the disk. The list is right until a file is created, renamed or removed through f, because
 // nothing else changes the directory while a node runs. The caller holds mu.
 func (f *FS) listFiles() error {
-	f.paths, f.dirBytes, f.deleted = nil, 0, nil
+	f.paths = nil
+	f.dirBytes = 0
+	f.deleted = nil
 	if err := filepath.WalkDir(f.dir, func(path string, entry fs.DirEntry, err error) error {
 		var stat unix.Stat_t
 		switch {
@@ -173,6 +182,7 @@ func (f *FS) listFiles() error {
 	}); err != nil {
 		return err
 	}
+
 	f.files = slices.DeleteFunc(f.files, func(file *os.File) bool {
 		stat, open := statOpenFile(file)
 		if open && stat.Nlink == 0 {

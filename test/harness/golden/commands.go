@@ -26,19 +26,19 @@ func CheckCommands(t testing.TB, root *cobra.Command, releases []string) {
 
 // commandsOf returns the names of a command, its aliases, its flags and its subcommands.
 func commandsOf(cmd *cobra.Command) []string {
-	all := []string{cmd.CommandPath()}
+	names := []string{cmd.CommandPath()}
 	for _, alias := range cmd.Aliases {
-		all = append(all, strings.TrimSuffix(cmd.CommandPath(), cmd.Name())+alias)
+		names = append(names, strings.TrimSuffix(cmd.CommandPath(), cmd.Name())+alias)
 	}
 	cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		line := cmd.CommandPath() + " --" + f.Name
 		if f.Shorthand != "" {
 			line += " -" + f.Shorthand
 		}
-		all = append(all, line)
+		names = append(names, line)
 	})
 	for _, c := range cmd.Commands() {
-		all = append(all, commandsOf(c)...)
+		names = append(names, commandsOf(c)...)
 	}
-	return all
+	return names
 }

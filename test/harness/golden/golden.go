@@ -120,10 +120,12 @@ func ReleasedNames(t testing.TB, name string, releases, names []string) []string
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		t.Fatal(err)
 	}
+
 	listed := strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
 	if listed[0] == heading {
 		return listed[1:]
 	}
+
 	if os.Getenv(writeEnv) != "write" {
 		t.Fatalf("%s begins with %q, want %q: check out the new release, run this test there with %s=write, and commit the file",
 			path, listed[0], heading, writeEnv)

@@ -58,7 +58,7 @@ func callOf(op Op) Call {
 	}
 }
 
-// definiteErrors are errors of calls that the cluster has answered. faultErrors are errors that faults can cause.
+// definiteErrors are responses from the cluster. faultErrors are errors that faults can cause.
 var (
 	definiteErrors = []error{client.ErrNotFound, client.ErrConditionFailed, client.ErrAnswerLost, client.ErrLeaseNotFound, concurrency.ErrQueueEmpty}
 	faultErrors    = []error{
@@ -68,8 +68,8 @@ var (
 	}
 )
 
-func matchesAny(err error, all []error) bool {
-	return slices.ContainsFunc(all, func(one error) bool { return errors.Is(err, one) })
+func matchesAny(err error, targets []error) bool {
+	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
 }
 
 // calls counts the calls of all clients. The zero value is ready for use.
@@ -94,6 +94,7 @@ func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
 	now := r.Elapsed()
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	c := &r.calls
 	if c.lastServed == nil {
 		c.served = map[Call]int{}
@@ -101,30 +102,32 @@ func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
 		c.lastServed = map[worker]map[Call]time.Duration{}
 		c.lastErr = map[worker]error{}
 	}
-	who := worker{work, number}
-	if c.lastServed[who] == nil {
-		c.lastServed[who] = map[Call]time.Duration{}
+
+	caller := worker{work, number}
+	if c.lastServed[caller] == nil {
+		c.lastServed[caller] = map[Call]time.Duration{}
 	}
-	if _, known := c.lastServed[who][call]; !known {
-		c.lastServed[who][call] = -1
+	if _, known := c.lastServed[caller][call]; !known {
+		c.lastServed[caller][call] = -1
 	}
+
 	switch {
 	case err == nil, !matchesAny(err, faultErrors) && matchesAny(err, definiteErrors):
 		if r.OnServed != nil {
 			r.OnServed(work)
 		}
 		c.served[call]++
-		c.lastServed[who][call] = now
+		c.lastServed[caller][call] = now
 	default:
 		c.failed[call]++
-		c.lastErr[who] = err
+		c.lastErr[caller] = err
 		if c.unexplainedErr == nil && (!matchesAny(err, faultErrors) || errors.Is(err, client.ErrInternal)) {
-			c.unexplainedErr = fmt.Errorf("%s of %v at %v: %w", call, who, now, err)
+			c.unexplainedErr = fmt.Errorf("%s of %v at %v: %w", call, caller, now, err)
 		}
 	}
 }
 
-// CallCounts returns how many calls of each kind were answered, and how many were not.
+// CallCounts returns how many requests of each kind were served, and how many failed.
 func (r *Recorder) CallCounts() (served, failed map[Call]int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -137,21 +140,23 @@ func (r *Recorder) CallCounts() (served, failed map[Call]int) {
 func (r *Recorder) CheckCalls(since time.Duration, except ...string) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	err := r.calls.unexplainedErr
-	for who, last := range r.calls.lastServed {
-		if slices.Contains(except, who.work) {
+	for caller, last := range r.calls.lastServed {
+		if slices.Contains(except, caller.work) {
 			continue
 		}
+
 		latest := map[bool]time.Duration{}
-		for call, at := range last {
+		for call, servedAt := range last {
 			if call != CallStaleGet {
-				latest[call.IsWrite()] = max(latest[call.IsWrite()], at)
+				latest[call.IsWrite()] = max(latest[call.IsWrite()], servedAt)
 			}
 		}
-		for writes, at := range latest {
-			if at < since {
-				what := map[bool]string{false: "read", true: "write"}[writes]
-				err = errors.Join(err, fmt.Errorf("%v was served no %s since %v, the last one at %v", who, what, since, at), r.calls.lastErr[who])
+		for writes, servedAt := range latest {
+			if servedAt < since {
+				kind := map[bool]string{false: "read", true: "write"}[writes]
+				err = errors.Join(err, fmt.Errorf("%v was served no %s since %v, the last one at %v", caller, kind, since, servedAt), r.calls.lastErr[caller])
 			}
 		}
 	}

@@ -51,24 +51,24 @@ type Pair struct {
 type Op struct {
 	ClientID int
 	Kind     Kind
-	Key      string // of a range: the tag, with its braces
+	Key      string // a range's key is the tag, with its braces
 	Value    string // written, or read
 	// Conditional writes are executed only if the key has the revision IfRevision, or if it does not exist and
 	// IfRevision is 0.
 	Conditional bool
 	IfRevision  uint64
-	// Stale is set for gets that any replica may answer.
+	// Stale is set for gets that any replica may serve.
 	Stale bool
-	// SettleUnknown makes Recorder.ExecuteOp ask the cluster for the outcome if the call has not returned it.
+	// SettleUnknown makes Recorder.ExecuteOp query the cluster for the outcome if the request did not return it.
 	SettleUnknown bool
 
 	Outcome Outcome
-	Found   bool // of a get or delete: the key existed
-	// Revision is that of the write, or of the version that a get returned. If the operation was refused, it is that
-	// of the existing version, or 0 if there is none.
+	Found   bool // whether a get or delete found the key
+	// Revision is the revision of the write, or of the version that a get returned. If the operation was rejected, it is the
+	// existing version's revision, or 0 if there is none.
 	Revision uint64
-	Pairs    []Pair // of a range: the keys found, in order
-	// Staleness is how old the answer to a stale get may be.
+	Pairs    []Pair // the keys that a range found, in order
+	// Staleness is how old the result of a stale get may be.
 	Staleness time.Duration
 
 	// CalledAt and ReturnedAt are the times since the start of the recorder. ReturnedAt is meaningless if the outcome is
@@ -103,10 +103,10 @@ func (o Op) String() string {
 }
 
 // FormatLines returns operations or transactions as text, with one line for each.
-func FormatLines[T fmt.Stringer](all []T) string {
+func FormatLines[T fmt.Stringer](items []T) string {
 	var b strings.Builder
-	for _, one := range all {
-		fmt.Fprintln(&b, one)
+	for _, item := range items {
+		fmt.Fprintln(&b, item)
 	}
 	return b.String()
 }
@@ -185,9 +185,12 @@ func execute(ctx context.Context, cl *client.Client, op *Op) (executed bool, err
 		}
 		var res client.GetResult
 		res, err = cl.GetWithInfo(ctx, op.Key, opts...)
-		op.Found, op.Value, op.Revision = res.Found, string(res.KV.Value), res.KV.ModRevision
+		op.Found = res.Found
+		op.Value = string(res.KV.Value)
+		op.Revision = res.KV.ModRevision
 		op.Staleness = res.Staleness
 		return err == nil, err
+
 	case Range:
 		for kv, err := range cl.Range(ctx, client.Prefix(op.Key)) {
 			if err != nil {
@@ -196,6 +199,7 @@ func execute(ctx context.Context, cl *client.Client, op *Op) (executed bool, err
 			op.Pairs = append(op.Pairs, Pair{kv.Key, string(kv.Value), kv.ModRevision})
 		}
 		return true, nil
+
 	case Put:
 		var opts []client.PutOption
 		if op.Conditional {
@@ -204,6 +208,7 @@ func execute(ctx context.Context, cl *client.Client, op *Op) (executed bool, err
 		var res client.PutResult
 		res, err = cl.Put(ctx, op.Key, []byte(op.Value), opts...)
 		op.Revision = res.Revision
+
 	case Delete:
 		var opts []client.DeleteOption
 		if op.Conditional {
@@ -213,6 +218,7 @@ func execute(ctx context.Context, cl *client.Client, op *Op) (executed bool, err
 		res, err = cl.Delete(ctx, op.Key, opts...)
 		op.Found, op.Revision = res.Deleted > 0, res.Revision
 	}
+
 	var unknown *client.OutcomeUnknownError
 	if op.SettleUnknown && errors.As(err, &unknown) {
 		executed, err = settle(ctx, unknown, op)
@@ -220,12 +226,13 @@ func execute(ctx context.Context, cl *client.Client, op *Op) (executed bool, err
 			return false, err
 		}
 	}
-	var refused *client.ConditionError
+
+	var conditionErr *client.ConditionError
 	switch {
 	case err == nil:
 		op.Outcome = Done
-	case errors.As(err, &refused):
-		op.Outcome, op.Revision = Rejected, refused.Revision
+	case errors.As(err, &conditionErr):
+		op.Outcome, op.Revision = Rejected, conditionErr.Revision
 	case errors.Is(err, client.ErrOutcomeUnknown), errors.Is(err, client.ErrRequestExpired),
 		errors.Is(err, client.ErrAnswerLost), errors.Is(err, client.ErrInternal):
 		op.Outcome = Unknown

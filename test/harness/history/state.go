@@ -16,13 +16,13 @@ type State struct {
 }
 
 // WithPrefix returns the keys with a prefix.
-func (s *State) WithPrefix(prefix string) (all []client.KeyValue) {
+func (s *State) WithPrefix(prefix string) (kvs []client.KeyValue) {
 	for _, kv := range s.KVs {
 		if strings.HasPrefix(kv.Key, prefix) {
-			all = append(all, kv)
+			kvs = append(kvs, kv)
 		}
 	}
-	return all
+	return kvs
 }
 
 // RecordState records a state as a range over each of the tags, and as one transaction that reads the lists.
@@ -35,6 +35,7 @@ func (r *Recorder) RecordState(s State, tags, lists []string) {
 		}
 		ops = append(ops, op)
 	}
+
 	x := Txn{ClientID: s.ClientID, Revision: s.Revision, CalledAt: s.CalledAt, ReturnedAt: s.ReturnedAt}
 	for _, key := range lists {
 		step := MicroOp{Kind: Read, Key: key}
@@ -45,6 +46,7 @@ func (r *Recorder) RecordState(s State, tags, lists []string) {
 		}
 		x.Ops = append(x.Ops, step)
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.ops = append(r.ops, ops...)

@@ -50,7 +50,7 @@ func Abbreviate(list []int) string {
 	return "[.. " + strings.TrimPrefix(fmt.Sprint(list[len(list)-maxShownElements:]), "[")
 }
 
-// Txn is a transaction over lists, with its steps in order. Reads without an answer are left out.
+// Txn is a transaction over lists, with its steps in order. Reads without a result are omitted.
 type Txn struct {
 	ClientID int // has one transaction at a time
 	Ops      []MicroOp
@@ -59,7 +59,7 @@ type Txn struct {
 	// CalledAt and ReturnedAt are the times since the start of the recorder. ReturnedAt is meaningless if the outcome is
 	// Unknown.
 	CalledAt, ReturnedAt time.Duration
-	Revision             uint64 // at which it was executed; 0: unknown
+	Revision             uint64 // the revision at which it executed, or 0 if unknown
 }
 
 func (x Txn) String() string {
@@ -71,11 +71,11 @@ func (x Txn) String() string {
 	for i, m := range x.Ops {
 		steps[i] = m.String()
 	}
-	at := ""
+	suffix := ""
 	if x.Revision != 0 {
-		at = fmt.Sprintf(" at %d", x.Revision)
+		suffix = fmt.Sprintf(" at %d", x.Revision)
 	}
-	return fmt.Sprintf("[%v %s] client %d: %s: %v%s", x.CalledAt, end, x.ClientID, strings.Join(steps, ", "), x.Outcome, at)
+	return fmt.Sprintf("[%v %s] client %d: %s: %v%s", x.CalledAt, end, x.ClientID, strings.Join(steps, ", "), x.Outcome, suffix)
 }
 
 // Txns returns the recorded transactions, in the order in which they ended.
@@ -96,54 +96,62 @@ type Snapshot struct {
 }
 
 // ReadLists reads the lists at some keys at one revision, either as single keys or as a range. It records the read as
-// a transaction if it was answered.
+// a transaction if it succeeded.
 func (r *Recorder) ReadLists(ctx context.Context, cl *client.Client, client int, asRange bool, keys ...string) (Txn, Snapshot) {
 	x := Txn{ClientID: client, Outcome: Failed, CalledAt: r.Elapsed()}
 	call := CallGetMany
 	if asRange {
 		call = CallRange
 	}
-	at, err := readSnapshot(ctx, cl, asRange, Snapshot{Keys: keys})
+
+	snapshot, err := readSnapshot(ctx, cl, asRange, Snapshot{Keys: keys})
 	x.ReturnedAt = r.Elapsed()
 	r.RecordCall(listWorkName, client, call, err)
 	if err != nil {
-		return x, at
+		return x, snapshot
 	}
-	x.Outcome, x.Revision = Done, at.Revision
+
+	x.Outcome, x.Revision = Done, snapshot.Revision
 	for _, key := range keys {
 		read := MicroOp{Kind: Read, Key: key}
-		if kv, found := at.KVs[key]; found {
+		if kv, found := snapshot.KVs[key]; found {
 			read.List = parseList(string(kv.Value))
 		}
 		x.Ops = append(x.Ops, read)
 	}
 	r.recordTxn(x)
-	return x, at
+	return x, snapshot
 }
 
 // CheckReadAtRevision reads the keys of a snapshot again at its revision, and returns an error if their values differ. It
 // returns no error if that revision was compacted.
-func (r *Recorder) CheckReadAtRevision(ctx context.Context, cl *client.Client, number int, asRange bool, at Snapshot) error {
-	now, err := readSnapshot(ctx, cl, asRange, at)
+func (r *Recorder) CheckReadAtRevision(ctx context.Context, cl *client.Client, number int, asRange bool, snapshot Snapshot) error {
+	now, err := readSnapshot(ctx, cl, asRange, snapshot)
 	if errors.Is(err, client.ErrCompacted) {
-		now, err = at, nil
+		now, err = snapshot, nil
 	}
 	r.RecordCall(listWorkName, number, CallReadAtRevision, err)
-	if err == nil && !reflect.DeepEqual(now, at) {
-		return fmt.Errorf("client %d read %v at %v, and at the same revision now %v", number, at, r.Elapsed(), now)
+	if err == nil && !reflect.DeepEqual(now, snapshot) {
+		return fmt.Errorf("client %d read %v at %v, and at the same revision now %v", number, snapshot, r.Elapsed(), now)
 	}
 	return nil
 }
 
 // readSnapshot reads the keys of a snapshot again, at the revision of the snapshot. Revision 0 means now.
-func readSnapshot(ctx context.Context, cl *client.Client, asRange bool, at Snapshot) (Snapshot, error) {
+func readSnapshot(ctx context.Context, cl *client.Client, asRange bool, snapshot Snapshot) (Snapshot, error) {
 	if !asRange {
-		res, err := cl.GetMany(ctx, at.Keys, client.AtRevision(at.Revision))
-		return Snapshot{Keys: at.Keys, Revision: res.Revision, KVs: res.KVs}, err
+		res, err := cl.GetMany(ctx, snapshot.Keys, client.AtRevision(snapshot.Revision))
+		return Snapshot{Keys: snapshot.Keys, Revision: res.Revision, KVs: res.KVs}, err
 	}
-	read := Snapshot{Keys: at.Keys, KVs: make(map[string]client.KeyValue)}
+
+	read := Snapshot{Keys: snapshot.Keys, KVs: make(map[string]client.KeyValue)}
 	var info client.RangeInfo
-	opts := []client.RangeOption{client.From(at.Keys[0]), client.To(at.Keys[len(at.Keys)-1] + "\x00"), client.AtRevision(at.Revision), client.Info(&info)}
+	opts := []client.RangeOption{
+		client.From(snapshot.Keys[0]),
+		client.To(snapshot.Keys[len(snapshot.Keys)-1] + "\x00"),
+		client.AtRevision(snapshot.Revision),
+		client.Info(&info),
+	}
 	for kv, err := range cl.Range(ctx, opts...) {
 		if err != nil {
 			return read, err
@@ -182,7 +190,7 @@ func (r *Recorder) Append(ctx context.Context, cl *client.Client, client int, ke
 // Transact reads some lists in one transaction. A second transaction appends to the first lists and reads the others,
 // on the condition that none has changed. If one has changed, it reads them all again.
 //
-// Transact records both transactions if they were answered or may have been executed. It returns the second one.
+// Transact records both transactions if they got a response or may have been executed. It returns the second one.
 func (r *Recorder) Transact(ctx context.Context, cl *client.Client, number int, appends, reads []string, element func() int) Txn {
 	keys := slices.Concat(appends, reads)
 	gets := make([]client.Op, len(keys))
@@ -194,6 +202,7 @@ func (r *Recorder) Transact(ctx context.Context, cl *client.Client, number int, 
 		return read
 	}
 	r.recordTxn(read)
+
 	t := client.Txn{Else: gets}
 	var steps []MicroOp // the second transaction's steps, before its final reads
 	for i, key := range keys {
@@ -210,6 +219,7 @@ func (r *Recorder) Transact(ctx context.Context, cl *client.Client, number int, 
 		}
 	}
 	t.Then = append(t.Then, gets...) // these reads see the appends
+
 	x, _ := r.executeTxn(ctx, cl, number, t, keys, steps)
 	if x.Outcome != Failed {
 		r.recordTxn(x)
@@ -229,10 +239,12 @@ func (r *Recorder) executeTxn(ctx context.Context, cl *client.Client, number int
 		x.Ops = steps
 		return x, nil
 	}
+
 	x.Revision = res.Revision
 	if res.Succeeded {
 		x.Ops = steps
 	}
+
 	results := res.Results[len(res.Results)-len(keys):]
 	for i, key := range keys {
 		step := MicroOp{Kind: Read, Key: key}

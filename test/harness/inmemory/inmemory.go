@@ -50,10 +50,10 @@ func TempDir(t *testing.T) string {
 	if !hasSpace() {
 		return t.TempDir()
 	}
-	own, err := os.MkdirTemp(dir, "kvd-test-")
+	testDir, err := os.MkdirTemp(dir, "kvd-test-")
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = os.RemoveAll(own) })
-	return own
+	t.Cleanup(func() { _ = os.RemoveAll(testDir) })
+	return testDir
 }

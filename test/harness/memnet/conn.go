@@ -25,8 +25,8 @@ type Conn struct {
 }
 
 // newConnPair makes both ends of a connection.
-func newConnPair(from, to Addr, there, back *link) (dialer, acceptor *Conn) {
-	out, in := newHalfConn(there), newHalfConn(back)
+func newConnPair(from, to Addr, forward, reverse *link) (dialer, acceptor *Conn) {
+	out, in := newHalfConn(forward), newHalfConn(reverse)
 	out.opposite, in.opposite = in, out
 	dialer = newConn(from, to, in, out)
 	acceptor = newConn(to, from, out, in)
@@ -110,6 +110,7 @@ func (h *halfConn) read(p []byte) (n int, wait time.Duration, err error) {
 	if blocked && !h.closeArrived {
 		return 0, 0, nil
 	}
+
 	for len(h.segments) > 0 && n < len(p) {
 		s := &h.segments[0]
 		if s.arrivesAt.After(now) {
@@ -126,6 +127,7 @@ func (h *halfConn) read(p []byte) (n int, wait time.Duration, err error) {
 			h.segments = h.segments[1:]
 		}
 	}
+
 	if n > 0 {
 		h.buffered -= n
 		h.writable.set()
@@ -134,6 +136,7 @@ func (h *halfConn) read(p []byte) (n int, wait time.Duration, err error) {
 		}
 		return n, 0, nil
 	}
+
 	if h.writerClosed && len(h.segments) == 0 {
 		if h.closeArrivesAt.After(now) {
 			return 0, h.closeArrivesAt.Sub(now), nil
@@ -173,15 +176,17 @@ func (h *halfConn) write(p []byte) (int, error) {
 	case h.readerClosed:
 		return len(p), nil
 	}
+
 	n := min(len(p), bufferBytes-h.buffered)
 	if n == 0 {
 		return 0, nil
 	}
-	if at := time.Now().Add(delay); at.After(h.lastArrival) {
-		h.lastArrival = at
+	if arrival := time.Now().Add(delay); arrival.After(h.lastArrival) {
+		h.lastArrival = arrival
 	}
 	h.segments = append(h.segments, segment{append([]byte(nil), p[:n]...), h.lastArrival})
 	h.buffered += n
+
 	h.readable.set()
 	if h.buffered < bufferBytes {
 		h.writable.set() // wake the next writer
@@ -198,6 +203,7 @@ func (c *Conn) Read(p []byte) (int, error) {
 		if len(p) == 0 {
 			return 0, nil
 		}
+
 		n, wait, err := c.in.read(p)
 		if errors.Is(err, io.EOF) { // callers compare with ==, so do not wrap it
 			return 0, io.EOF
@@ -208,6 +214,7 @@ func (c *Conn) Read(p []byte) (int, error) {
 		if n > 0 {
 			return n, nil
 		}
+
 		c.waitFor(c.in.readable, &c.readDeadline, wait)
 	}
 }
@@ -339,7 +346,7 @@ func (c *Conn) opError(op string, err error) error {
 	return &net.OpError{Op: op, Net: networkName, Source: c.local, Addr: c.remote, Err: err}
 }
 
-// signal wakes one waiter. It is not lost if nobody waits yet.
+// signal wakes one waiter. It is not lost if there is no waiter yet.
 type signal chan struct{}
 
 func newSignal() signal { return make(signal, 1) }
@@ -381,6 +388,7 @@ func (d *deadline) set(t time.Time) {
 		d.ch = make(chan struct{})
 	default:
 	}
+
 	if t.IsZero() {
 		return
 	}
@@ -389,6 +397,7 @@ func (d *deadline) set(t time.Time) {
 		close(d.ch)
 		return
 	}
+
 	epoch := d.generation
 	d.timer = time.AfterFunc(wait, func() {
 		d.mu.Lock()

@@ -107,6 +107,7 @@ func (h *Host) Listen(_ string, addr string) (net.Listener, error) {
 	if err != nil {
 		return nil, &net.OpError{Op: "listen", Net: networkName, Err: err}
 	}
+
 	n := h.net
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -118,13 +119,14 @@ func (h *Host) Listen(_ string, addr string) (net.Listener, error) {
 	if _, ok := n.listeners[a.String()]; ok {
 		return nil, &net.OpError{Op: "listen", Net: networkName, Addr: a, Err: syscall.EADDRINUSE}
 	}
+
 	l := &listener{net: n, addr: a, queue: make(chan *Conn, backlog), done: make(chan struct{})}
 	n.listeners[a.String()] = l
 	return l, nil
 }
 
-// Dial connects to "host:port". It waits while either direction is blocked, until ctx ends. If nobody listens, it
-// fails at once.
+// Dial connects to "host:port". It waits while either direction is blocked, until ctx is done. If there is no listener, it
+// fails immediately.
 func (h *Host) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	fail := func(err error) (net.Conn, error) {
 		return nil, &net.OpError{Op: "dial", Net: networkName, Addr: textAddr(addr), Err: err}
@@ -133,13 +135,15 @@ func (h *Host) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	if err != nil {
 		return fail(err)
 	}
+
 	n := h.net
-	there, back, err := n.awaitRoute(ctx, h.name, host)
+	forward, reverse, err := n.awaitRoute(ctx, h.name, host)
 	if err != nil {
 		return fail(err)
 	}
-	_, out := there.state()
-	_, in := back.state()
+
+	_, out := forward.state()
+	_, in := reverse.state()
 	if out+in > 0 {
 		select {
 		case <-time.After(out + in):
@@ -147,14 +151,16 @@ func (h *Host) Dial(ctx context.Context, addr string) (net.Conn, error) {
 			return fail(ctx.Err())
 		}
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	l, ok := n.listeners[addr]
 	if !ok {
 		return fail(syscall.ECONNREFUSED)
 	}
+
 	n.nextPort++
-	local, remote := newConnPair(Addr{h.name, n.nextPort}, l.addr, there, back)
+	local, remote := newConnPair(Addr{h.name, n.nextPort}, l.addr, forward, reverse)
 	select {
 	case l.queue <- remote:
 		return local, nil
@@ -165,16 +171,17 @@ func (h *Host) Dial(ctx context.Context, addr string) (net.Conn, error) {
 }
 
 // awaitRoute returns the links in both directions as soon as neither is blocked.
-func (n *Network) awaitRoute(ctx context.Context, from, to string) (there, back *link, err error) {
+func (n *Network) awaitRoute(ctx context.Context, from, to string) (forward, reverse *link, err error) {
 	for {
 		n.mu.Lock()
-		there, back = n.link(from, to), n.link(to, from)
+		forward, reverse = n.link(from, to), n.link(to, from)
 		changed := n.linksChanged
 		n.mu.Unlock()
-		a, _ := there.state()
-		b, _ := back.state()
-		if !a && !b {
-			return there, back, ctx.Err()
+
+		forwardBlocked, _ := forward.state()
+		reverseBlocked, _ := reverse.state()
+		if !forwardBlocked && !reverseBlocked {
+			return forward, reverse, ctx.Err()
 		}
 		select {
 		case <-changed:
@@ -318,6 +325,7 @@ func (n *Network) Crash(host string) {
 		}
 	}
 	n.mu.Unlock()
+
 	for _, l := range links {
 		l.reset()
 	}

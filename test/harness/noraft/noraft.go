@@ -1,4 +1,4 @@
-// Package noraft provides shards without Raft. A proposal is applied at once, by a real state machine on a real
+// Package noraft provides shards without Raft. A proposal is applied immediately, by a real state machine on a real
 // store. The test decides when a shard has a leader. Shard implements leases.Replica, twophase.Replica and, except
 // for Propose, meta.Replica.
 //
@@ -37,7 +37,7 @@ const retryPause = 10 * time.Millisecond
 type Cluster struct {
 	clock      *hlc.Clock
 	shards     []*Shard
-	newOwners  sync.Map // for slots that have moved: their shard by the cluster map
+	newOwners  sync.Map // maps each moved slot to its shard in the cluster map
 	lastMoveID uint64
 }
 
@@ -46,7 +46,7 @@ type Shard struct {
 	ID uint32
 	// Run is called when the shard gets a leader, and must return when ctx ends. It may be nil.
 	Run func(ctx context.Context, term uint64)
-	// Serve answers requests that other shards send to the leader.
+	// Serve handles requests that other shards send to the leader.
 	Serve func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error)
 
 	cluster           *Cluster
@@ -60,7 +60,7 @@ type Shard struct {
 	endTerm         context.CancelFunc // ends Run; nil: the shard has no leader
 	latches         *latch.Table
 	loseNextOutcome bool   // see LoseOutcome
-	lastIndex       uint64 // of the last entry
+	lastIndex       uint64 // index of the last entry
 	lastRevision    uint64 // highest revision of an applied entry
 }
 
@@ -71,6 +71,7 @@ func New(t testing.TB, n int, configure func(s *Shard, c *fsm.Config)) *Cluster 
 	for i := range n {
 		s := &Shard{ID: uint32(i + 1), cluster: c, latches: latch.New(func(time.Duration) {})}
 		c.shards = append(c.shards, s)
+
 		st, err := store.Open(store.Config{
 			Path: filepath.Join(t.TempDir(), fmt.Sprint(s.ID)), Logger: slog.New(slog.DiscardHandler),
 		})
@@ -83,23 +84,25 @@ func New(t testing.TB, n int, configure func(s *Shard, c *fsm.Config)) *Cluster 
 			}
 		})
 		s.store = st
+
 		config := fsm.Config{
 			Shard:     s.ID,
 			Store:     st,
 			Logger:    slog.New(slog.DiscardHandler),
 			OnFailure: func(err error) { t.Error(err) },
+			OnApplied: c.clock.ObserveApplied,
 			// OnResolved is called by apply, which holds mu.
-			OnApplied:  c.clock.ObserveApplied,
 			OnResolved: func(id fsm.TxnID) { s.latches.Release(latch.ID{Txn: id}) },
 		}
 		configure(s, &config)
 		s.fsm = fsm.New(config)
 	}
+
 	for _, s := range c.shards {
 		var slots slot.Set
-		for at := range uint16(slot.Count) {
-			if c.Owner(uint32(at)) == s.ID {
-				slots.Add(at)
+		for slotID := range uint16(slot.Count) {
+			if c.Owner(uint32(slotID)) == s.ID {
+				slots.Add(slotID)
 			}
 		}
 		if _, err := s.apply(&logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_SlotStep{
@@ -115,11 +118,11 @@ func New(t testing.TB, n int, configure func(s *Shard, c *fsm.Config)) *Cluster 
 func (c *Cluster) Shard(id uint32) *Shard { return c.shards[id-1] }
 
 // Owner returns the shard that owns a slot by the cluster map.
-func (c *Cluster) Owner(at uint32) uint32 {
-	if shard, ok := c.newOwners.Load(at); ok {
+func (c *Cluster) Owner(slotID uint32) uint32 {
+	if shard, ok := c.newOwners.Load(slotID); ok {
 		return shard.(uint32)
 	}
-	return at%uint32(len(c.shards)) + 1
+	return slotID%uint32(len(c.shards)) + 1
 }
 
 // KeyOnShard returns a key of the shard. Each i gives another key.

@@ -48,7 +48,7 @@ func (s *Shard) EnsureAttachments(context.Context, *logpb.Txn) error { return ni
 func (s *Shard) Clock() *hlc.Clock { return s.cluster.clock }
 
 // ShardOf returns the shard that owns a slot by the cluster map.
-func (s *Shard) ShardOf(at uint32) uint32 { return s.cluster.Owner(at) }
+func (s *Shard) ShardOf(slotID uint32) uint32 { return s.cluster.Owner(slotID) }
 
 // Slots returns the slots that the shard owns, and its layout: the revision at which they last changed.
 func (s *Shard) Slots() (owned *slot.Set, layout uint64) {
@@ -99,7 +99,7 @@ func (s *Shard) Latches(term uint64) *latch.Table {
 	return closed
 }
 
-// Propose applies commands at once, if the shard has a leader.
+// Propose applies commands immediately, if the shard has a leader.
 func (s *Shard) Propose(_ context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -119,13 +119,13 @@ func (s *Shard) ProposeToCompletion(ctx context.Context, g *logpb.Group, above u
 }
 
 // HasConflict reports whether a prepared transaction conflicts with one of the accesses.
-func (s *Shard) HasConflict(all ...conflict.Access) bool {
-	return len(s.fsm.Intents().Conflicting(all, 0)) > 0
+func (s *Shard) HasConflict(accesses ...conflict.Access) bool {
+	return len(s.fsm.Intents().Conflicting(accesses, 0)) > 0
 }
 
 // ProposeInTurn waits until no prepared transaction conflicts with the accesses, and then proposes.
-func (s *Shard) ProposeInTurn(ctx context.Context, _ uint64, g *logpb.Group, all []conflict.Access) (*fsm.Outcome, error) {
-	if err := s.fsm.Intents().AwaitConflicting(ctx, all, 0); err != nil {
+func (s *Shard) ProposeInTurn(ctx context.Context, _ uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error) {
+	if err := s.fsm.Intents().AwaitConflicting(ctx, accesses, 0); err != nil {
 		return nil, fmt.Errorf("%w: %w", latch.ErrLocked, err)
 	}
 	outcomes, err := s.Propose(ctx, g, 0)
@@ -135,8 +135,8 @@ func (s *Shard) ProposeInTurn(ctx context.Context, _ uint64, g *logpb.Group, all
 	return &outcomes[0], nil
 }
 
-// Call sends a request to another shard, and retries until it answers. It returns an error if that shard does not own
-// the slot.
+// Call sends a request to another shard, and retries until it responds. It returns an error if that shard does not own the
+// slot.
 func (s *Shard) Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	for {
 		reply, err := s.cluster.Shard(shard).Serve(ctx, req)

@@ -16,7 +16,7 @@ type SlotMove struct {
 	from, to *Shard
 	slots    *slot.Set
 	id       *logpb.TxnID
-	revision uint64 // of the transaction, after Commit
+	revision uint64 // the transaction's revision, set by Commit
 }
 
 // StartMove makes a shard give up slots with all their data. No shard owns them until Commit or Abort.
@@ -50,6 +50,7 @@ func (m *SlotMove) Commit() {
 	m.t.Helper()
 	move := m.id.Seq
 	m.execute(m.to, &logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: &logpb.CopySlots{Move: move, Piece: 1, Slots: m.slots[:]}}})
+
 	rest := &logpb.CopySlots{Move: move, Piece: 2, UpTo: m.from.store.Revision()}
 	copied := uint64(0) // the new shard has all changes up to here, if it owned the slots before
 	for _, f := range m.to.fsm.UnownedSlots() {
@@ -57,6 +58,7 @@ func (m *SlotMove) Commit() {
 			copied = f.UpTo
 		}
 	}
+
 	page, err := m.from.store.Changes(m.t.Context(), store.ChangesOptions{
 		AfterRevision: copied,
 		UpToRevision:  rest.UpTo,
@@ -78,11 +80,13 @@ func (m *SlotMove) Commit() {
 			Deleted:        v.Deleted,
 		})
 	}
+
 	rest.Records, rest.DedupeFloor, _, err = m.from.fsm.ExportSlots(m.slots)
 	if err != nil {
 		m.t.Fatal(err)
 	}
 	m.execute(m.to, &logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: rest}})
+
 	m.revision = m.execute(m.to, &logpb.Command{Op: &logpb.Command_Txn{Txn: &logpb.Txn{
 		Decide: &logpb.Decide{Id: m.id, Participants: []uint32{m.from.ID}}, Take: &logpb.TakeSlots{Move: move, Pieces: 2},
 	}}}).Revision

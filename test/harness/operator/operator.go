@@ -15,7 +15,7 @@ import (
 const (
 	// callTimeout is short, because no fault begins during a call.
 	callTimeout = 2 * time.Second
-	// HealAfter is the shortest time after which a cluster replaces silent nodes.
+	// HealAfter is the shortest time after which a cluster replaces unreachable nodes.
 	HealAfter = 10 * time.Second
 )
 
@@ -47,7 +47,7 @@ func (o *Operator) AllowWipe(node string, ready func(ctx context.Context, node s
 	return nil
 }
 
-// SetHealAfter makes the cluster replace nodes that are silent for HealAfter.
+// SetHealAfter makes the cluster replace nodes that are unreachable for HealAfter.
 func (o *Operator) SetHealAfter(ctx context.Context) error {
 	_, _, err := o.client.Admin().SetPolicy(ctx, client.PolicyChange{HealAfter: new(HealAfter)}, false)
 	return err
@@ -98,7 +98,7 @@ func (o *Operator) RemoveDead(ctx context.Context) error {
 	return err
 }
 
-// Remove starts to remove a node. It returns schedule.ErrNoEffect if the cluster refuses.
+// Remove starts to remove a node. It returns schedule.ErrNoEffect if the cluster rejects the request.
 func (o *Operator) Remove(node string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
@@ -108,7 +108,7 @@ func (o *Operator) Remove(node string) error {
 	return nil // after any other error, the change may have started
 }
 
-// IsRemoved reports whether a node is no longer a member. If no node answers, it returns false.
+// IsRemoved reports whether a node is no longer a member. If no node responds, it returns false.
 func (o *Operator) IsRemoved(node string) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
@@ -138,17 +138,17 @@ const maxShards = 6
 
 // AddShard adds two shards, so that slots move to both concurrently. It adds fewer if there would be more than maxShards.
 func (o *Operator) AddShard() error {
-	return o.setShards(func(all []uint32) (change client.ShardChange) {
-		change.Add = max(min(2, maxShards-len(all)), 0)
+	return o.setShards(func(shards []uint32) (change client.ShardChange) {
+		change.Add = max(min(2, maxShards-len(shards)), 0)
 		return change
 	})
 }
 
 // RemoveShard removes the second-oldest shard, if there are at least three.
 func (o *Operator) RemoveShard() error {
-	return o.setShards(func(all []uint32) (change client.ShardChange) {
-		if len(all) > 2 {
-			change.Remove = all[1:2]
+	return o.setShards(func(shards []uint32) (change client.ShardChange) {
+		if len(shards) > 2 {
+			change.Remove = shards[1:2]
 		}
 		return change
 	})
@@ -156,23 +156,25 @@ func (o *Operator) RemoveShard() error {
 
 // setShards makes the change that the function `choose` returns for the current shards. It returns schedule.ErrNoEffect if
 // there is none.
-func (o *Operator) setShards(choose func(all []uint32) client.ShardChange) error {
+func (o *Operator) setShards(choose func(shards []uint32) client.ShardChange) error {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
 	m, err := o.client.Admin().ClusterMap(ctx)
 	if err != nil {
 		return fmt.Errorf("%w: %w", schedule.ErrNoEffect, err)
 	}
-	var all []uint32
+
+	var shards []uint32
 	for _, s := range m.Shards {
 		if !s.Leaving {
-			all = append(all, s.ID)
+			shards = append(shards, s.ID)
 		}
 	}
-	change := choose(all)
+	change := choose(shards)
 	if change.Add == 0 && change.Remove == nil {
 		return schedule.ErrNoEffect
 	}
+
 	if _, _, err := o.client.Admin().Reshard(ctx, change, false); errors.Is(err, client.ErrRefused) {
 		return fmt.Errorf("%w: %w", schedule.ErrNoEffect, err)
 	}

@@ -22,11 +22,11 @@ func Eventually(t testing.TB, timeout, interval time.Duration, check func() erro
 	}
 }
 
-// True adapts a boolean condition for Eventually. what names the awaited event.
-func True(what string, condition func() bool) func() error {
+// True adapts a boolean condition for Eventually. event describes what the test waits for.
+func True(event string, condition func() bool) func() error {
 	return func() error {
 		if !condition() {
-			return errors.New("still waiting for " + what)
+			return errors.New("still waiting for " + event)
 		}
 		return nil
 	}

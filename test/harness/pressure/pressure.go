@@ -15,10 +15,10 @@ import (
 
 // Exhaust takes all memory of a class that large messages can use, until release is called or the test ends.
 func Exhaust(t *testing.T, budget *memory.Budget, class memory.Class) (release func()) {
-	all := budget.Consumer("test", class).For("test")
-	all.ForceResize(budget.Limit())
-	t.Cleanup(all.Release)
-	return all.Release
+	reservation := budget.Consumer("test", class).For("test")
+	reservation.ForceResize(budget.Limit())
+	t.Cleanup(reservation.Release)
+	return reservation.Release
 }
 
 // AwaitWaiter returns once a request waits for memory.

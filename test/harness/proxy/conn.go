@@ -31,20 +31,22 @@ type conn struct {
 
 // forward forwards all data until both sides have closed the connection, or it breaks.
 func (c *conn) forward(ctx context.Context, target string) {
-	var all sync.WaitGroup
-	defer all.Wait()
+	var readers sync.WaitGroup
+	defer readers.Wait()
 	defer c.reset() // once both sides have closed, a reset loses nothing
-	all.Go(func() { c.toFar.readFrom(ctx, c.near) })
+	readers.Go(func() { c.toFar.readFrom(ctx, c.near) })
+
 	far, err := c.dial(ctx, target)
 	if err != nil {
-		_ = c.toNear.path.awaitArrival(ctx, time.Now()) // the refusal takes the way back, too
+		_ = c.toNear.path.awaitArrival(ctx, time.Now()) // "connection refused" travels the return path, too
 		return
 	}
 	if !c.setFar(far) {
 		_ = far.Close() // no data was sent on it
 		return
 	}
-	all.Go(func() { c.toNear.readFrom(ctx, far) })
+	readers.Go(func() { c.toNear.readFrom(ctx, far) })
+
 	var delivering sync.WaitGroup
 	for _, d := range []struct {
 		s  *stream
@@ -167,6 +169,7 @@ func (s *stream) deliver(ctx context.Context, to *net.TCPConn) error {
 		if err := s.path.awaitArrival(ctx, c.sent); err != nil {
 			return err
 		}
+
 		switch {
 		case errors.Is(c.err, io.EOF):
 			_ = to.CloseWrite() // an error only says that the receiver has gone

@@ -33,8 +33,9 @@ type link struct {
 
 // acceptConns accepts connections until the listener is closed, and waits for them.
 func (l *link) acceptConns(ctx context.Context) {
-	var all sync.WaitGroup
-	defer all.Wait()
+	var handlers sync.WaitGroup
+	defer handlers.Wait()
+
 	for {
 		near, err := l.listener.AcceptTCP()
 		if errors.Is(err, net.ErrClosed) {
@@ -44,13 +45,14 @@ func (l *link) acceptConns(ctx context.Context) {
 			time.Sleep(acceptPause)
 			continue
 		}
+
 		connCtx, cancel := context.WithCancel(ctx)
 		c := &conn{near: near, cancel: cancel}
 		if !l.addConn(c) {
 			c.reset()
 			continue
 		}
-		all.Go(func() {
+		handlers.Go(func() {
 			defer l.removeConn(c)
 			defer context.AfterFunc(connCtx, c.reset)()
 			l.serve(connCtx, c)
@@ -74,7 +76,9 @@ func (l *link) setPaths(c *conn, from string) {
 	out, back := l.links.pathsBetween(from, l.toHost)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	c.fromHost, c.toFar, c.toNear = from, newStream(out, back), newStream(back, out)
+	c.fromHost = from
+	c.toFar = newStream(out, back)
+	c.toNear = newStream(back, out)
 }
 
 func (l *link) addConn(c *conn) bool {

@@ -49,6 +49,7 @@ func (l *Links) open(ctx context.Context, to, target string, sourceHost func(net
 	if err != nil {
 		return "", err
 	}
+
 	running, stop := context.WithCancel(context.Background())
 	k := &link{
 		links:      l,
@@ -59,6 +60,7 @@ func (l *Links) open(ctx context.Context, to, target string, sourceHost func(net
 		stop:       stop,
 		conns:      map[*conn]struct{}{},
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.links = append(l.links, k)
@@ -97,14 +99,14 @@ func (l *Links) Block(from, to string) { l.changePath(from, to, func(p *path) { 
 func (l *Links) Unblock(from, to string) { l.changePath(from, to, func(p *path) { p.blocked = false }) }
 
 // Delay delays all data from one host to another.
-func (l *Links) Delay(from, to string, by time.Duration) {
-	l.changePath(from, to, func(p *path) { p.delay = by })
+func (l *Links) Delay(from, to string, delay time.Duration) {
+	l.changePath(from, to, func(p *path) { p.delay = delay })
 }
 
 // SetLoss delays random chunks from one host to another, one out of `oneIn`, as if TCP had lost them and sent them again.
 // Later data of the same connection waits, too. If `oneIn` is 0, there are no more delays.
-func (l *Links) SetLoss(from, to string, oneIn int, by time.Duration) {
-	l.changePath(from, to, func(p *path) { p.lossOneIn, p.lossDelay = oneIn, by })
+func (l *Links) SetLoss(from, to string, oneIn int, delay time.Duration) {
+	l.changePath(from, to, func(p *path) { p.lossOneIn, p.lossDelay = oneIn, delay })
 }
 
 // Traffic counts the bytes from one host to another.

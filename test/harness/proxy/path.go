@@ -37,13 +37,17 @@ func (p *path) awaitArrival(ctx context.Context, sent time.Time) error {
 		sent = sent.Add(p.lossDelay)
 	}
 	p.mu.Unlock()
+
 	for {
 		p.mu.Lock()
-		blocked, left, changed := p.blocked, time.Until(sent.Add(p.delay)), p.changed
+		blocked := p.blocked
+		left := time.Until(sent.Add(p.delay))
+		changed := p.changed
 		p.mu.Unlock()
 		if !blocked && left <= 0 {
 			return ctx.Err()
 		}
+
 		var arrived <-chan time.Time
 		if !blocked {
 			arrived = time.After(left)

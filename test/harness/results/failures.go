@@ -10,12 +10,12 @@ import (
 	"testing"
 )
 
-// Folder is where failed runs are kept, in the root of the module. Each has a folder of its own.
+// Folder is the directory in the module root where failed runs are kept, each in its own subdirectory.
 const Folder = "failures"
 
 // Run describes a run, and the files to keep if it fails.
 type Run struct {
-	Name    string            // of the folder
+	Name    string            // names the run's directory
 	Command string            // command that repeats the run
 	Files   map[string]string // contents by file name, such as the history and the schedule
 	Dirs    []string          // directories to copy, with data and logs
@@ -86,19 +86,19 @@ func (f withoutSockets) ReadDir(name string) ([]fs.DirEntry, error) {
 	return slices.DeleteFunc(entries, func(e fs.DirEntry) bool { return e.Type() == fs.ModeSocket }), err
 }
 
-// newFolder creates a folder with this name. If it exists, an earlier run had the same seed and may have failed
-// differently, so the new folder gets a number.
+// newFolder creates a directory with this name. If it exists, an earlier run had the same seed and may have failed
+// differently, so the new directory gets a numeric suffix.
 func newFolder(name string) (string, error) {
 	root, err := moduleRoot()
 	if err != nil {
 		return "", err
 	}
-	all := filepath.Join(root, Folder)
-	if err := os.MkdirAll(all, 0o700); err != nil {
+	parent := filepath.Join(root, Folder)
+	if err := os.MkdirAll(parent, 0o700); err != nil {
 		return "", err
 	}
 	for n := 1; ; n++ {
-		dir := filepath.Join(all, name)
+		dir := filepath.Join(parent, name)
 		if n > 1 {
 			dir += fmt.Sprintf("-%d", n)
 		}
@@ -108,7 +108,7 @@ func newFolder(name string) (string, error) {
 	}
 }
 
-// moduleRoot returns the folder with go.mod, which is above the working directory of the test.
+// moduleRoot returns the directory that contains go.mod, which is above the test's working directory.
 func moduleRoot() (string, error) {
 	dir, err := os.Getwd()
 	if err != nil {

@@ -20,14 +20,14 @@ import (
 
 // Summary adds up the results of many runs. It is safe for concurrent use.
 type Summary struct {
-	timeKind, runsLabel string // in the text, such as "virtual time" and "runs"
+	timeKind, runsLabel string // labels, such as "virtual time" and "runs"
 
 	mu                   sync.Mutex    // guards what follows
 	totalTime            time.Duration // total, in virtual or real time
 	runCount             int           // number of runs
 	outcomes             map[history.Outcome]int
-	completedCalls       map[history.Call]int // calls that were answered
-	callsWithoutResponse map[history.Call]int // calls that were not
+	completedCalls       map[history.Call]int // requests that got a response
+	callsWithoutResponse map[history.Call]int // requests that did not
 	faults               map[schedule.Fault]int
 	failedRuns           int
 }
@@ -129,6 +129,7 @@ func (s *Summary) Log(t testing.TB) {
 	s.mu.Unlock()
 	t.Logf("calls that were not served: %s", strings.Join(calls, ", "))
 	t.Log(s)
+
 	path := os.Getenv("SUMMARY")
 	if path == "" {
 		return

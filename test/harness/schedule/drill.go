@@ -16,7 +16,7 @@ type Drill struct {
 	SlowNode      int           // index of the node with the slow disk
 	RestartedNode int           // index of the node that restarts
 	Fault         Fault         // Crash or Restart
-	Latency       time.Duration // of each link, one way
+	Latency       time.Duration // one-way latency of each link
 }
 
 const (
@@ -67,6 +67,7 @@ func (c Config) AfterDrill() (rest Config, ok bool) {
 func (d Drill) Run(ctx context.Context, target Target, write func(context.Context) error) (recovery time.Duration, err error) {
 	ctx, cancel := context.WithTimeout(ctx, drillTimeout)
 	defer cancel()
+
 	// Each of the three links ends at one of these two nodes.
 	for _, e := range []Event{
 		{Fault: SlowNetwork, Node: d.SlowNode, Amount: d.Latency},
@@ -79,15 +80,18 @@ func (d Drill) Run(ctx context.Context, target Target, write func(context.Contex
 		}
 		defer func() { err = cmp.Or(err, end()) }()
 	}
+
 	warm := time.Now().Add(drillWarmUp)
 	if err := write(ctx); err != nil {
 		return 0, fmt.Errorf("write with one slow disk: %w", err)
 	}
 	time.Sleep(time.Until(warm))
+
 	start, err := target.Begin(Event{Fault: d.Fault, Node: d.RestartedNode})
 	if err != nil {
 		return 0, fmt.Errorf("begin %s: %w", d.Fault, err)
 	}
+
 	// This write cannot complete before the node is back, unless it waits for the slow disk.
 	written := make(chan error, 1)
 	go func() { written <- write(ctx) }()
@@ -96,6 +100,7 @@ func (d Drill) Run(ctx context.Context, target Target, write func(context.Contex
 		cancel()
 		return 0, errors.Join(fmt.Errorf("end %s: %w", d.Fault, err), <-written)
 	}
+
 	started := time.Now()
 	if err := <-written; err != nil {
 		return 0, fmt.Errorf("write across the restart: %w", err)

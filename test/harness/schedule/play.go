@@ -23,15 +23,15 @@ var ErrNoEffect = errors.New("the fault has had no effect")
 // kind, and the errors of the target.
 func Play(ctx context.Context, s Schedule, target Target) (map[Fault]int, error) {
 	type change struct {
-		at    time.Duration
-		event int
-		ends  bool
+		offset time.Duration
+		event  int
+		ends   bool
 	}
 	var changes []change
 	for i, e := range s {
 		changes = append(changes, change{e.Start, i, false}, change{e.end(), i, true})
 	}
-	slices.SortStableFunc(changes, func(a, b change) int { return cmp.Compare(a.at, b.at) })
+	slices.SortStableFunc(changes, func(a, b change) int { return cmp.Compare(a.offset, b.offset) })
 
 	start := time.Now()
 	count := make(map[Fault]int)
@@ -40,10 +40,11 @@ func Play(ctx context.Context, s Schedule, target Target) (map[Fault]int, error)
 	for _, c := range changes {
 		if ctx.Err() == nil {
 			select {
-			case <-time.After(c.at - time.Since(start)):
+			case <-time.After(c.offset - time.Since(start)):
 			case <-ctx.Done():
 			}
 		}
+
 		e := s[c.event]
 		var err error
 		switch end := endFuncs[c.event]; {
@@ -54,6 +55,7 @@ func Play(ctx context.Context, s Schedule, target Target) (map[Fault]int, error)
 			count[e.Fault]++
 			endFuncs[c.event], err = target.Begin(e)
 		}
+
 		if errors.Is(err, ErrNoEffect) {
 			count[e.Fault]--
 			err = nil

@@ -18,11 +18,11 @@ import (
 // Fault is a kind of fault. It hits one node, or all of them.
 type Fault string
 
-// Faults of one node. Those of its network, those of its process and disk, and those of its clock are drawn
-// independently, so they can overlap.
+// Single-node faults. Network faults, process and disk faults, and clock faults are drawn independently, so they can
+// overlap.
 const (
-	Partition         Fault = "partition"         // cut off from all other nodes
-	PartialPartition  Fault = "partial-partition" // cut off from two nodes, longer than a planner waits for them
+	Partition         Fault = "partition"         // isolated from all other nodes
+	PartialPartition  Fault = "partial-partition" // isolated from two nodes, longer than a planner waits for them
 	OneWayPartition   Fault = "one-way"           // each of its links is cut in one direction
 	FlappingPartition Fault = "flap"              // a partition that comes and goes
 	SlowNetwork       Fault = "slow"              // messages to and from the node take Amount longer
@@ -59,7 +59,7 @@ const (
 	RemoveShard Fault = "remove-shard"
 )
 
-// Faults of all nodes at once.
+// Cluster-wide faults.
 const (
 	CrashAll    Fault = "crash-all"
 	PowerCutAll Fault = "power-cut-all"
@@ -92,6 +92,7 @@ func (e Event) String() string {
 	if e.Node != AllNodes {
 		victim = fmt.Sprintf("n%d", e.Node+1)
 	}
+
 	text := fmt.Sprintf("%v: %s of %s for %v", e.Start, e.Fault, victim, e.Duration)
 	if e.Fault == OneWayPartition {
 		text += fmt.Sprintf(", inward %v", e.Inward)
@@ -168,7 +169,8 @@ const (
 	// Leave lasts long enough for the cluster to remove the node.
 	minLeaveDuration, maxLeaveDuration = 5 * time.Second, 40 * time.Second
 
-	dieRetryInterval = 2 * time.Second // A target may refuse Die for a while, so the schedule repeats it after this time.
+	// A target may reject Die for a while, so the schedule retries it at this interval.
+	dieRetryInterval = 2 * time.Second
 
 	// PartialPartition lasts longer than a planner waits before it replaces an unreachable node.
 	minPartialTime, maxPartialTime = 15 * time.Second, 25 * time.Second
@@ -195,8 +197,9 @@ const (
 func Random(rng *rand.Rand, c Config) Schedule {
 	d := generator{rng: rng, Config: c}
 	d.LongCrashDuration, d.MeanNodeGap = cmp.Or(d.LongCrashDuration, defaultLongCrash), cmp.Or(d.MeanNodeGap, defaultMeanNodeGap)
-	all := d.randomSequence(AllNodes, 0, cmp.Or(c.MeanClusterGap, meanClusterGap), nil, CrashAll, PowerCutAll, RestartAll)
-	s := slices.Clone(all)
+	clusterEvents := d.randomSequence(AllNodes, 0, cmp.Or(c.MeanClusterGap, meanClusterGap), nil, CrashAll, PowerCutAll, RestartAll)
+	s := slices.Clone(clusterEvents)
+
 	dies := -1
 	if slices.Contains(c.Faults, Die) {
 		dies = rng.IntN(c.Nodes)
@@ -205,20 +208,22 @@ func Random(rng *rand.Rand, c Config) Schedule {
 		begins := time.Duration(0)
 		if node >= c.Nodes-c.Joiners {
 			join := Event{Fault: Join, Node: node, Start: d.randomDuration(0, c.Duration/3)}
-			if i := slices.IndexFunc(all, join.overlaps); i >= 0 {
-				join.Start = all[i].end()
+			if i := slices.IndexFunc(clusterEvents, join.overlaps); i >= 0 {
+				join.Start = clusterEvents[i].end()
 			}
 			begins = join.Start
 			s = append(s, join)
 		}
-		own := d.randomSequence(node, begins, d.MeanNodeGap, all, Crash, LongCrash,
+
+		nodeEvents := d.randomSequence(node, begins, d.MeanNodeGap, clusterEvents, Crash, LongCrash,
 			PowerCut, Restart, Pause, HandOver, StalledDisk, SlowDisk, SlowCPU, FullDisk, BadDisk, Wipe, Leave)
 		if node == dies {
-			own = d.addDeath(node, own, all)
+			nodeEvents = d.addDeath(node, nodeEvents, clusterEvents)
 		}
-		s = append(s, own...)
+		s = append(s, nodeEvents...)
 		s = append(s, d.randomSequence(node, 0, meanClockGap, nil, ClockJump, ClockStrobe)...)
 	}
+
 	s = append(s, d.randomSequence(anyNode, 0, meanNetworkGap, nil, Partition,
 		OneWayPartition, FlappingPartition, SlowNetwork, LossyNetwork, ResetConns, PartialPartition)...)
 	s = append(s, d.randomSequence(AllNodes, 0, meanShardGap, nil, AddShard, RemoveShard)...)
@@ -238,19 +243,18 @@ func (d *generator) randomDuration(low, high time.Duration) time.Duration {
 	return low + time.Duration(d.rng.Int64N(int64(high-low)))
 }
 
-// addDeath makes a node die in the second half of the run, and removes its later events. The target may refuse while
-// other nodes are still without the data of their lost disks, so the schedule repeats the event until the end of the
-// run.
-func (d *generator) addDeath(node int, own, others []Event) []Event {
+// addDeath makes a node die in the second half of the run, and removes its later events. The target may reject the event
+// while other nodes are still rebuilding their lost disks, so the schedule repeats it until the end of the run.
+func (d *generator) addDeath(node int, nodeEvents, others []Event) []Event {
 	death := d.randomDuration(d.Duration/2, d.Duration)
-	own = slices.DeleteFunc(own, func(e Event) bool { return e.end() > death })
+	nodeEvents = slices.DeleteFunc(nodeEvents, func(e Event) bool { return e.end() > death })
 	for ; death <= d.Duration; death += dieRetryInterval {
 		e := Event{Fault: Die, Node: node, Start: death}
 		if !slices.ContainsFunc(others, e.overlaps) {
-			own = append(own, e)
+			nodeEvents = append(nodeEvents, e)
 		}
 	}
-	return own
+	return nodeEvents
 }
 
 // randomSequence draws events for one node, which begin at the time `from` or later. They overlap neither each other nor the
@@ -260,29 +264,31 @@ func (d *generator) randomSequence(node int, from, gap time.Duration, others []E
 	if len(kinds) == 0 {
 		return nil
 	}
-	for at := from + d.randomDuration(0, 2*gap); ; at += d.randomDuration(0, 2*gap) {
+
+	for start := from + d.randomDuration(0, 2*gap); ; start += d.randomDuration(0, 2*gap) {
 		e := d.randomEvent(kinds[d.rng.IntN(len(kinds))], node)
-		e.Start = at
+		e.Start = start
 		if i := slices.IndexFunc(others, e.overlaps); i >= 0 {
-			at = others[i].end()
+			start = others[i].end()
 			continue
 		}
 		if e.end() > d.Duration {
 			return s
 		}
 		if !e.IsRepeated() {
-			s, at = append(s, e), e.end()
+			s, start = append(s, e), e.end()
 			continue
 		}
+
 		pause := d.randomDuration(minCPUPause, maxCPUPause)
 		for range repeatCount {
-			e.Start, e.Duration = at, d.randomDuration(minRepeat, maxRepeat)
-			at = e.end() + d.randomDuration(minRepeat, maxRepeat)
+			e.Start, e.Duration = start, d.randomDuration(minRepeat, maxRepeat)
+			start = e.end() + d.randomDuration(minRepeat, maxRepeat)
 			switch e.Fault {
 			case ClockStrobe:
 				e.Amount = d.randomDuration(-maxClockJump, maxClockJump)
 			case SlowCPU:
-				e.Duration, at = pause, e.Start+time.Second
+				e.Duration, start = pause, e.Start+time.Second
 			}
 			if e.end() <= d.Duration && !slices.ContainsFunc(others, e.overlaps) {
 				s = append(s, e)
@@ -309,6 +315,7 @@ func (d *generator) randomEvent(f Fault, node int) Event {
 	if node == anyNode {
 		e.Node = d.rng.IntN(d.Nodes)
 	}
+
 	switch f {
 	case Partition, FlappingPartition:
 		e.CutsOffClients = d.rng.IntN(3) == 0
@@ -322,7 +329,9 @@ func (d *generator) randomEvent(f Fault, node int) Event {
 	case SlowNetwork:
 		e.Duration, e.Amount = d.slowDuration(), d.randomDuration(minLatency, maxLatency)
 	case LossyNetwork:
-		e.Duration, e.OneIn, e.Amount = d.slowDuration(), 2+d.rng.IntN(maxMessagesPerLoss-1), d.randomDuration(minRetransmit, maxRetransmit)
+		e.Duration = d.slowDuration()
+		e.OneIn = 2 + d.rng.IntN(maxMessagesPerLoss-1)
+		e.Amount = d.randomDuration(minRetransmit, maxRetransmit)
 	case SlowDisk:
 		// Draw the logarithm, so that short delays are as frequent as long ones.
 		e.Duration, e.Amount = d.slowDuration(), time.Duration(float64(minSyncDelay)*math.Pow(float64(maxSyncDelay/minSyncDelay), d.rng.Float64()))

@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// Timing lets a node elect itself at once if it is alone in its cluster. Its leader lease can be short even on a busy
-// machine, because no other node could take over.
+// Timing lets a node elect itself immediately if it is alone in its cluster. Its leader lease can be short even on a busy
+// host, because no other node could take over.
 var Timing = shard.Timing{
 	LeaderLease: 25 * time.Millisecond,
 	Silence:     25 * time.Millisecond,

@@ -17,7 +17,7 @@ import (
 )
 
 // Disk delays the fdatasync calls of one process. The kernel reports each call to this process, and waits for its
-// answer (seccomp_unotify(2)). strace could delay calls, too, but it slows down all system calls: a put would take
+// response (seccomp_unotify(2)). strace could delay calls, too, but it slows down all system calls: a put would take
 // twice as long even without any delay.
 type Disk struct {
 	delay    atomic.Int64 // time.Duration
@@ -32,6 +32,7 @@ func Start(cmd *exec.Cmd) (*Disk, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return nil, err
@@ -43,6 +44,7 @@ func Start(cmd *exec.Cmd) (*Disk, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	const firstExtra = 3
 	cmd.Args = append([]string{self, execCommand, strconv.Itoa(firstExtra + len(cmd.ExtraFiles)), cmd.Path}, cmd.Args...)
 	cmd.Path, cmd.ExtraFiles = self, append(cmd.ExtraFiles, far)
@@ -50,15 +52,16 @@ func Start(cmd *exec.Cmd) (*Disk, error) {
 		conn.Close()
 		return nil, err
 	}
+
 	d := &Disk{}
 	go d.serve(conn)
 	return d, nil
 }
 
 // SetDelay delays every n-th of the fdatasync calls that begin from now on.
-func (d *Disk) SetDelay(by time.Duration, n int) {
+func (d *Disk) SetDelay(delay time.Duration, n int) {
 	d.everyNth.Store(int64(max(n, 1)))
-	d.delay.Store(int64(by))
+	d.delay.Store(int64(delay))
 }
 
 // Delayed returns how many calls were delayed.
@@ -79,7 +82,7 @@ type (
 	}
 )
 
-// serve answers each reported call after its delay, until the process and its children have ended.
+// serve responds to each reported call after its delay, until the process and its children have exited.
 func (d *Disk) serve(conn net.Conn) {
 	fd, err := receiveListener(conn)
 	if err != nil {
@@ -90,6 +93,7 @@ func (d *Disk) serve(conn net.Conn) {
 		delayed.Wait()
 		_ = unix.Close(fd)
 	}()
+
 	for {
 		ready := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLIN}}
 		if _, err := unix.Poll(ready, -1); errors.Is(err, unix.EINTR) {
@@ -102,6 +106,7 @@ func (d *Disk) serve(conn net.Conn) {
 		if ioctl(fd, unix.SECCOMP_IOCTL_NOTIF_RECV, unsafe.Pointer(&call)) != nil {
 			continue // the thread was killed
 		}
+
 		delayed.Add(1)
 		time.AfterFunc(d.nextDelay(), func() {
 			defer delayed.Done()
@@ -113,12 +118,12 @@ func (d *Disk) serve(conn net.Conn) {
 
 // nextDelay returns the delay of the next call.
 func (d *Disk) nextDelay() time.Duration {
-	by := time.Duration(d.delay.Load())
-	if by == 0 || d.syncs.Add(1)%d.everyNth.Load() != 0 {
+	delay := time.Duration(d.delay.Load())
+	if delay == 0 || d.syncs.Add(1)%d.everyNth.Load() != 0 {
 		return 0
 	}
 	d.delayed.Add(1)
-	return by
+	return delay
 }
 
 func ioctl(fd int, request uint, argument unsafe.Pointer) error {
@@ -131,12 +136,12 @@ func ioctl(fd int, request uint, argument unsafe.Pointer) error {
 // receiveListener returns the seccomp descriptor that interceptSyncs sends.
 func receiveListener(conn net.Conn) (int, error) {
 	defer conn.Close()
-	rights := make([]byte, unix.CmsgSpace(4))
-	_, n, _, _, err := conn.(*net.UnixConn).ReadMsgUnix(make([]byte, 1), rights)
+	oob := make([]byte, unix.CmsgSpace(4))
+	_, n, _, _, err := conn.(*net.UnixConn).ReadMsgUnix(make([]byte, 1), oob)
 	if err != nil {
 		return 0, err
 	}
-	messages, err := unix.ParseSocketControlMessage(rights[:n])
+	messages, err := unix.ParseSocketControlMessage(oob[:n])
 	if err != nil || len(messages) == 0 {
 		return 0, fmt.Errorf("no descriptor: %w", err)
 	}

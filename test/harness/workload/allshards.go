@@ -16,6 +16,7 @@ func AllShardsWriter(ctx context.Context, cl *client.Client) (write func(context
 	if err != nil {
 		return nil, fmt.Errorf("get the cluster map: %w", err)
 	}
+
 	// A test cluster has few shards, so each owns some of these keys.
 	const candidates = 1000
 	keys := make(map[uint32]string) // by shard
@@ -23,6 +24,7 @@ func AllShardsWriter(ctx context.Context, cl *client.Client) (write func(context
 		key := fmt.Sprint("probe", i)
 		keys[m.Owners[slot.Of([]byte(key))]] = key
 	}
+
 	return func(ctx context.Context) error {
 		var puts sync.WaitGroup
 		var mu sync.Mutex // guards errs

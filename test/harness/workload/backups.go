@@ -15,9 +15,9 @@ import (
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
-// Backups takes backups while other clients work. Each backup is added to the history as a read of all keys at one
-// moment during its call, and checked like other reads. A follower, which is stopped and started now and then, adds all
-// changes to the archive. At random moments, the archive must have the same keys as the cluster.
+// Backups takes backups while other clients work. Each backup is added to the history as a read of all keys at one point
+// in time during its request, and checked like other reads. A follower, which is restarted occasionally, adds all changes
+// to the archive. At random revisions, the archive must have the same keys as the cluster.
 type Backups struct {
 	Recorder    *history.Recorder
 	Archive     *archive.Archive
@@ -35,7 +35,7 @@ type Backups struct {
 
 	mu            sync.Mutex           // guards the fields below
 	chosenAt      map[uint64]callTimes // when each backup chose its revision, by revision
-	cluster       string               // name of the cluster's folder in the archive
+	cluster       string               // the cluster's directory in the archive
 	firstRevision uint64               // revision of the first backup
 	completeUpTo  uint64               // revision up to which the archive should have all changes
 	gapCount      int                  // gaps that the follower has reported
@@ -108,14 +108,14 @@ type timedSource struct {
 // Begin implements archive.Source.
 func (s timedSource) Begin(ctx context.Context) (uint64, error) {
 	call := s.w.Recorder.Elapsed()
-	at, err := s.Source.Begin(ctx)
+	revision, err := s.Source.Begin(ctx)
 	s.w.mu.Lock()
 	defer s.w.mu.Unlock()
 	if s.w.chosenAt == nil {
 		s.w.chosenAt = make(map[uint64]callTimes)
 	}
-	s.w.chosenAt[at] = callTimes{call, s.w.Recorder.Elapsed()}
-	return at, err
+	s.w.chosenAt[revision] = callTimes{call, s.w.Recorder.Elapsed()}
+	return revision, err
 }
 
 // takeBackup takes a backup, reads it, and adds it to the history.
@@ -129,15 +129,17 @@ func (w *Backups) takeBackup(ctx context.Context, cl *client.Client) error {
 		w.firstErr.set(err)
 		return nil
 	}
+
 	w.mu.Lock()
 	w.baseCount++
 	if w.firstRevision == 0 {
 		w.cluster, w.firstRevision = m.Cluster, m.Revision
 	}
 	s.ClientID = firstBackupClient + w.baseCount
-	at, known := w.chosenAt[m.Revision]
+	times, known := w.chosenAt[m.Revision]
 	w.mu.Unlock()
-	s.CalledAt, s.ReturnedAt = at.began, at.ended
+
+	s.CalledAt, s.ReturnedAt = times.began, times.ended
 	if !known { // the follower has chosen the revision
 		s.ReturnedAt = w.Recorder.Elapsed()
 	}
@@ -147,9 +149,9 @@ func (w *Backups) takeBackup(ctx context.Context, cl *client.Client) error {
 }
 
 // archivedState returns the keys that the archive has for a revision.
-func (w *Backups) archivedState(ctx context.Context, m *archive.Manifest, changes []archive.Segment, at uint64) (*history.State, error) {
-	s := &history.State{Revision: at}
-	for l, err := range w.Archive.KeysAt(ctx, m, changes, at) {
+func (w *Backups) archivedState(ctx context.Context, m *archive.Manifest, changes []archive.Segment, revision uint64) (*history.State, error) {
+	s := &history.State{Revision: revision}
+	for l, err := range w.Archive.KeysAt(ctx, m, changes, revision) {
 		if err != nil {
 			return nil, err
 		}
@@ -166,19 +168,23 @@ func (w *Backups) archivedState(ctx context.Context, m *archive.Manifest, change
 }
 
 // checkState checks the bank and the rooms, which are consistent at each revision.
-func (w *Backups) checkState(how string, s *history.State) {
-	w.Bank.firstErr.set(w.Bank.checkTotal(how, s.Revision, s.WithPrefix(bankPrefix)))
+func (w *Backups) checkState(source string, s *history.State) {
+	w.Bank.firstErr.set(w.Bank.checkTotal(source, s.Revision, s.WithPrefix(bankPrefix)))
 	w.Rooms.checkState(s)
 }
 
 // compareRandom compares the archive with the cluster at a random revision.
 func (w *Backups) compareRandom(ctx context.Context, cl *client.Client, rng *rand.Rand) error {
 	w.mu.Lock()
-	cluster, first, complete, gaps := w.cluster, w.firstRevision, w.completeUpTo, w.gapCount
+	cluster := w.cluster
+	first := w.firstRevision
+	complete := w.completeUpTo
+	gaps := w.gapCount
 	w.mu.Unlock()
 	if complete <= first {
 		return nil // the follower has not stored any changes yet
 	}
+
 	m, changes, err := w.Archive.PlanRestore(ctx, cluster, complete)
 	if err != nil {
 		w.reportUnlessGap(gaps, fmt.Errorf("the archive reported all changes up to %d: %w", complete, err))
@@ -189,29 +195,31 @@ func (w *Backups) compareRandom(ctx context.Context, cl *client.Client, rng *ran
 		w.firstErr.set(err)
 		return nil
 	}
-	all, err := w.Archive.Segments(ctx, cluster)
-	if err != nil || len(all) == 0 {
+
+	segments, err := w.Archive.Segments(ctx, cluster)
+	if err != nil || len(segments) == 0 {
 		w.firstErr.set(fmt.Errorf("the archive reported all changes up to %d, but has none: %w", complete, err))
 		return nil
 	}
-	at, first := complete, max(first, all[0].From) // the follower may have started after the first backup
+	revision, first := complete, max(first, segments[0].From) // the follower may have started after the first backup
 	if kv := last.KVs[rng.IntN(len(last.KVs))]; kv.ModRevision > first {
-		at = kv.ModRevision - rng.Uint64N(2)
+		revision = kv.ModRevision - rng.Uint64N(2)
 	}
-	return w.compare(ctx, cl, cluster, at, gaps)
+	return w.compare(ctx, cl, cluster, revision, gaps)
 }
 
 // compare compares the archive with the cluster at a revision. It returns only errors of the cluster.
-func (w *Backups) compare(ctx context.Context, cl *client.Client, cluster string, at uint64, gaps int) error {
-	m, changes, err := w.Archive.PlanRestore(ctx, cluster, at)
+func (w *Backups) compare(ctx context.Context, cl *client.Client, cluster string, revision uint64, gaps int) error {
+	m, changes, err := w.Archive.PlanRestore(ctx, cluster, revision)
 	if err != nil {
 		w.reportUnlessGap(gaps, err)
 		return nil
 	}
-	if m.Revision > at && gaps > 0 {
+	if m.Revision > revision && gaps > 0 {
 		return nil // because of a gap, the archive can only restore a later revision
 	}
-	s, err := w.archivedState(ctx, m, changes, at)
+
+	s, err := w.archivedState(ctx, m, changes, revision)
 	if err != nil {
 		w.firstErr.set(err)
 		return nil
@@ -220,8 +228,9 @@ func (w *Backups) compare(ctx context.Context, cl *client.Client, cluster string
 	w.mu.Lock()
 	w.checkedCount++
 	w.mu.Unlock()
+
 	var inCluster []client.KeyValue
-	for kv, err := range cl.Range(ctx, client.AtRevision(at)) {
+	for kv, err := range cl.Range(ctx, client.AtRevision(revision)) {
 		if errors.Is(err, client.ErrCompacted) {
 			return nil
 		}
@@ -230,11 +239,12 @@ func (w *Backups) compare(ctx context.Context, cl *client.Client, cluster string
 		}
 		inCluster = append(inCluster, kv)
 	}
+
 	w.mu.Lock()
 	w.comparedCount++
 	w.mu.Unlock()
 	if diff := firstDifference(s.KVs, inCluster); diff != "" {
-		w.firstErr.set(fmt.Errorf("at revision %d, restored from the base at %d and %d segments: %s", at, m.Revision, len(changes), diff))
+		w.firstErr.set(fmt.Errorf("at revision %d, restored from the base at %d and %d segments: %s", revision, m.Revision, len(changes), diff))
 	}
 	return nil
 }
@@ -269,39 +279,44 @@ func (w *Backups) Check(ctx context.Context, cl *client.Client) error {
 	if err := w.takeBackup(ctx, cl); err != nil {
 		return err
 	}
+
 	following, stop := context.WithCancel(ctx)
 	var followed sync.WaitGroup
 	defer followed.Wait()
 	defer stop()
 	followed.Go(func() { w.Follow(following, cl, rand.New(rand.NewPCG(1, 1))) })
-	var moments []uint64
+
+	var revisions []uint64
 	for i := range 3 {
 		for _, key := range []string{"backed/up", "backed/{up}", fmt.Sprint("backed/up/", i)} {
 			res, err := cl.Put(ctx, key, fmt.Append(nil, i))
 			if err != nil {
 				return err
 			}
-			moments = append(moments, res.Revision-1, res.Revision)
+			revisions = append(revisions, res.Revision-1, res.Revision)
 		}
 	}
-	for w.completeRevision() < slices.Max(moments) {
+
+	for w.completeRevision() < slices.Max(revisions) {
 		select {
 		case <-time.After(retryPause):
 		case <-ctx.Done():
-			return fmt.Errorf("the archive has changes up to %d, want %d: %w", w.completeRevision(), slices.Max(moments), context.Cause(ctx))
+			return fmt.Errorf("the archive has changes up to %d, want %d: %w", w.completeRevision(), slices.Max(revisions), context.Cause(ctx))
 		}
 	}
+
 	w.mu.Lock()
 	cluster, compared := w.cluster, w.comparedCount
 	w.mu.Unlock()
-	for _, at := range moments {
-		if err := w.compare(ctx, cl, cluster, at, 0); err != nil {
+	for _, revision := range revisions {
+		if err := w.compare(ctx, cl, cluster, revision, 0); err != nil {
 			return err
 		}
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if err := w.firstErr.get(); err != nil || w.comparedCount == compared+len(moments) {
+	if err := w.firstErr.get(); err != nil || w.comparedCount == compared+len(revisions) {
 		return err
 	}
 	return errors.New("the cluster has already compacted revisions that were just written")

@@ -20,7 +20,7 @@ import (
 // each consistent read of all accounts must see it: ranges, transactions, reads at a revision, and a watch after each
 // revision.
 type Bank struct {
-	Recorder    *history.Recorder // of calls
+	Recorder    *history.Recorder
 	Accounts    int
 	Pause       time.Duration // maximum pause between two calls of a client
 	CallTimeout time.Duration
@@ -75,10 +75,13 @@ func (w *Bank) Run(ctx context.Context, cl *client.Client, number int, rng *rand
 
 // transfer transfers a part of an account's money, or all of it, which closes the account.
 func (w *Bank) transfer(ctx context.Context, cl *client.Client, rng *rand.Rand) error {
-	from, to, fifths := w.accountKey(rng.IntN(w.Accounts)), w.accountKey(rng.IntN(w.Accounts)), rng.IntN(5)
+	from := w.accountKey(rng.IntN(w.Accounts))
+	to := w.accountKey(rng.IntN(w.Accounts))
+	fifths := rng.IntN(5)
 	if from == to {
 		return nil
 	}
+
 	_, err := cl.Transact(ctx, func(tx *client.Tx) error {
 		fromBalance, err := balance(tx.Get(from))
 		if err != nil {
@@ -88,6 +91,7 @@ func (w *Bank) transfer(ctx context.Context, cl *client.Client, rng *rand.Rand) 
 		if err != nil || fromBalance == 0 {
 			return err
 		}
+
 		amount := fromBalance
 		if fifths > 0 {
 			amount = max(fromBalance*fifths/5, 1)
@@ -115,12 +119,15 @@ func balance(kv client.KeyValue, err error) (int, error) {
 
 // readAccounts reads all accounts in one of several ways, and checks their sum.
 func (w *Bank) readAccounts(ctx context.Context, cl *client.Client, rng *rand.Rand) (history.Call, error) {
-	var all []client.KeyValue
-	call, how, revision := history.CallRange, "a range", uint64(0)
+	var accounts []client.KeyValue
+	call := history.CallRange
+	source := "a range"
+	revision := uint64(0)
 	var err error
+
 	switch rng.IntN(4) {
 	case 0:
-		call, how = history.CallGetMany, "single reads"
+		call, source = history.CallGetMany, "single reads"
 		keys := make([]string, w.Accounts)
 		for i := range keys {
 			keys[i] = w.accountKey(i)
@@ -129,25 +136,27 @@ func (w *Bank) readAccounts(ctx context.Context, cl *client.Client, rng *rand.Ra
 		res, err = cl.GetMany(ctx, keys)
 		revision = res.Revision
 		for _, kv := range res.KVs {
-			all = append(all, kv)
+			accounts = append(accounts, kv)
 		}
+
 	case 1:
-		how = "a transaction" // a read-only transaction
+		source = "a transaction" // a read-only transaction
 		_, err = cl.Transact(ctx, func(tx *client.Tx) error {
-			all = all[:0]
+			accounts = accounts[:0]
 			for kv, err := range tx.Range(client.Prefix(bankPrefix)) {
 				if err != nil {
 					return err
 				}
-				all = append(all, kv)
+				accounts = append(accounts, kv)
 			}
 			return nil
 		})
+
 	default:
 		var info client.RangeInfo
 		opts := []client.RangeOption{client.Prefix(bankPrefix), client.Info(&info)}
 		if rng.IntN(2) == 0 {
-			how = "a snapshot"
+			source = "a snapshot"
 			opts = append(opts, client.Snapshot())
 		}
 		for kv, rangeErr := range cl.Range(ctx, opts...) {
@@ -155,39 +164,41 @@ func (w *Bank) readAccounts(ctx context.Context, cl *client.Client, rng *rand.Ra
 			if err != nil {
 				break
 			}
-			all = append(all, kv)
+			accounts = append(accounts, kv)
 		}
 		revision = info.Revision
 	}
 	if err != nil {
 		return call, err
 	}
+
 	w.mu.Lock()
 	w.readCount++
 	w.mu.Unlock()
-	w.firstErr.set(w.checkTotal(how, revision, all))
+	w.firstErr.set(w.checkTotal(source, revision, accounts))
 	return call, nil
 }
 
 // checkTotal returns an error if the total of the accounts is wrong.
-func (w *Bank) checkTotal(how string, revision uint64, all []client.KeyValue) error {
+func (w *Bank) checkTotal(source string, revision uint64, accounts []client.KeyValue) error {
 	sum := 0
-	for _, kv := range all {
+	for _, kv := range accounts {
 		n, err := strconv.Atoi(string(kv.Value))
 		if err != nil {
-			return fmt.Errorf("%s: the balance is %q in account %s", how, kv.Value, kv.Key)
+			return fmt.Errorf("%s: the balance is %q in account %s", source, kv.Value, kv.Key)
 		}
 		sum += n
 	}
-	if sum == w.expectedTotal() || (sum == 0 && len(all) == 0) { // the accounts are not opened yet
+	if sum == w.expectedTotal() || (sum == 0 && len(accounts) == 0) { // the accounts are not opened yet
 		return nil
 	}
-	slices.SortFunc(all, func(a, b client.KeyValue) int { return int(int64(a.ModRevision) - int64(b.ModRevision)) })
+
+	slices.SortFunc(accounts, func(a, b client.KeyValue) int { return int(int64(a.ModRevision) - int64(b.ModRevision)) })
 	text := ""
-	for _, kv := range all {
+	for _, kv := range accounts {
 		text += fmt.Sprintf(" %s=%s@%d", kv.Key, kv.Value, kv.ModRevision)
 	}
-	return fmt.Errorf("%s at revision %d: the bank has %d, want %d:%s", how, revision, sum, w.expectedTotal(), text)
+	return fmt.Errorf("%s at revision %d: the bank has %d, want %d:%s", source, revision, sum, w.expectedTotal(), text)
 }
 
 // Watch watches all accounts until ctx ends, and checks their total after each revision.
@@ -196,16 +207,17 @@ func (w *Bank) Watch(ctx context.Context, cl *client.Client) {
 		state, last := make(map[string]client.KeyValue), uint64(0)
 		opened := false
 		checkAt := func(revision uint64) {
-			all := make([]client.KeyValue, 0, len(state))
+			accounts := make([]client.KeyValue, 0, len(state))
 			for _, kv := range state {
-				all = append(all, kv)
+				accounts = append(accounts, kv)
 			}
-			opened = opened || len(all) > 0
-			if opened && len(all) == 0 {
+			opened = opened || len(accounts) > 0
+			if opened && len(accounts) == 0 {
 				w.firstErr.set(fmt.Errorf("a watch has no accounts at revision %d", revision))
 			}
-			w.firstErr.set(w.checkTotal("a watch", revision, all))
+			w.firstErr.set(w.checkTotal("a watch", revision, accounts))
 		}
+
 		for u, err := range cl.Watch(ctx, client.Prefix(bankPrefix), client.Initial()) {
 			if err != nil {
 				break // start a new watch
@@ -219,6 +231,7 @@ func (w *Bank) Watch(ctx context.Context, cl *client.Client) {
 				}
 				continue
 			}
+
 			for _, e := range u.Events {
 				if e.KV.ModRevision != last && last != 0 {
 					checkAt(last)
@@ -237,6 +250,7 @@ func (w *Bank) Watch(ctx context.Context, cl *client.Client) {
 				checkAt(last)
 			}
 		}
+
 		select {
 		case <-time.After(retryPause):
 		case <-ctx.Done():
@@ -263,7 +277,7 @@ func (w *Bank) String() string {
 // ReadMirror reads all accounts in a mirror of the bank's cluster, together with the mirror's cursor, a key that says how
 // far the mirror has come. If the cursor says that the mirror is consistent, the total must be right.
 func (w *Bank) ReadMirror(ctx context.Context, cl *client.Client) (consistent bool, err error) {
-	var all []client.KeyValue
+	var accounts []client.KeyValue
 	var cursor mirror.Cursor
 	// A snapshot shows one state of the mirror, even if this state existed only for a millisecond.
 	for kv, err := range cl.Range(ctx, client.Snapshot(), client.From(bankPrefix), client.To(mirror.CursorKey+"\x00")) {
@@ -271,15 +285,16 @@ func (w *Bank) ReadMirror(ctx context.Context, cl *client.Client) (consistent bo
 		case err != nil:
 			return false, err
 		case kv.Key != mirror.CursorKey:
-			all = append(all, kv)
+			accounts = append(accounts, kv)
 		default:
 			if err := json.Unmarshal(kv.Value, &cursor); err != nil {
 				return false, err
 			}
 		}
 	}
+
 	if cursor.Consistent {
-		w.firstErr.set(w.checkTotal("the mirror", cursor.Revision, all))
+		w.firstErr.set(w.checkTotal("the mirror", cursor.Revision, accounts))
 	}
 	return cursor.Consistent, nil
 }

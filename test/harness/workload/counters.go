@@ -13,13 +13,13 @@ import (
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
-// Counters increments counters by compare-and-set, and retries if another client was faster. If the outcome of an
-// increment is unknown, the client asks the cluster for it with Settle. In the end, each counter must equal the number
-// of its executed increments.
+// Counters increments counters by compare-and-swap, and retries if another client was faster. If the outcome of an
+// increment is unknown, the client queries it with Settle. In the end, each counter must equal the number of its executed
+// increments.
 type Counters struct {
-	Recorder    *history.Recorder // of calls
+	Recorder    *history.Recorder
 	Counters    int
-	Pause       time.Duration // at most, between two increments of a client
+	Pause       time.Duration // maximum pause between a client's increments
 	CallTimeout time.Duration
 
 	mu         sync.Mutex // guards increments
@@ -49,8 +49,10 @@ func (w *Counters) increment(ctx context.Context, cl *client.Client, key string)
 	if err != nil && !errors.Is(err, client.ErrNotFound) {
 		return err
 	}
+
 	n, _ := strconv.Atoi(string(kv.Value)) // 0 if the key is missing
 	_, err = cl.Put(callCtx, key, strconv.AppendInt(nil, int64(n+1), 10), client.IfRevision(kv.ModRevision))
+
 	var unknown *client.OutcomeUnknownError
 	for errors.As(err, &unknown) {
 		settleCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), w.CallTimeout)
@@ -73,7 +75,7 @@ func (w *Counters) increment(ctx context.Context, cl *client.Client, key string)
 func (w *Counters) Check(ctx context.Context, cl *client.Client) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	var wrong error
+	var violations error
 	for key, n := range w.increments {
 		kv, err := cl.Get(ctx, key)
 		if err != nil && !errors.Is(err, client.ErrNotFound) {
@@ -84,7 +86,7 @@ func (w *Counters) Check(ctx context.Context, cl *client.Client) error {
 		if int(kv.Version) != value {
 			err = errors.Join(err, fmt.Errorf("%s is %q after %d writes", key, kv.Value, kv.Version))
 		}
-		wrong = errors.Join(wrong, err)
+		violations = errors.Join(violations, err)
 	}
-	return wrong
+	return violations
 }

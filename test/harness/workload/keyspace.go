@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
-// Keyspace has clients of etcd's API read and write a few keys, compare-and-set them, and watch them. If a node fails,
-// a client continues at the next one. All answers and events have revisions, so Check can find their order.
+// Keyspace runs etcd clients that read, write, compare-and-swap and watch a few keys. If a node fails, a client fails over
+// to the next one. All responses and events have revisions, so Check can order them.
 type Keyspace struct {
 	Recorder    *history.Recorder // records how calls end
 	Bursts      *Registers        // these clients work in the same bursts
@@ -50,17 +50,17 @@ type etcdVersion struct {
 	created, mod, version int64
 }
 
-func etcdVersions(kvs []*etcdpb.KeyValue) (all []etcdVersion) {
+func etcdVersions(kvs []*etcdpb.KeyValue) (versions []etcdVersion) {
 	for _, kv := range kvs {
-		all = append(all, etcdVersion{string(kv.Key), string(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version})
+		versions = append(versions, etcdVersion{string(kv.Key), string(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version})
 	}
-	return all
+	return versions
 }
 
-// etcdCall is a call of a client, and its answer.
+// etcdCall is a client's request and its response.
 type etcdCall struct {
 	client            int
-	calledAt, endedAt time.Duration // a write without an answer may be executed after endedAt
+	calledAt, endedAt time.Duration // a write without a response may be executed after endedAt
 	kind              history.Kind  // a Range reads all keys, and a Put or Delete writes one or two keys
 	keys              []string
 	value             string // the new value of all keys
@@ -68,7 +68,7 @@ type etcdCall struct {
 	expectedRevision  int64
 	nested            bool // the transaction is inside another one, which the gateway executes in another way
 
-	revision int64         // revision of the answer; 0: no answer
+	revision int64         // the response's revision, or 0 without a response
 	rejected bool          // not executed, because the key had another revision
 	deleted  int64         // number of deleted keys
 	versions []etcdVersion // the keys that were read, or that had another revision
@@ -82,7 +82,7 @@ func (c *etcdCall) executedWrite() bool {
 	return c.revision != 0 && !c.rejected && (c.kind == history.Put || c.deleted > 0)
 }
 
-// readKeys returns the keys whose versions are in the answer of a read or of a refused write.
+// readKeys returns the keys whose versions are in the response to a read or a rejected write.
 func (c *etcdCall) readKeys() (keys []string) {
 	if c.kind != history.Range {
 		return c.keys[:1]
@@ -140,6 +140,7 @@ func randomEtcdCall(rng *rand.Rand, seen map[string]int64) *etcdCall {
 	default:
 		c.kind, c.conditional = history.Delete, p < 19
 	}
+
 	if c.conditional {
 		c.expectedRevision, c.nested = seen[c.keys[0]], rng.IntN(3) == 0
 		if rng.IntN(2) == 0 {
@@ -167,6 +168,7 @@ func (c *etcdCall) updateSeen(seen map[string]int64) {
 	default:
 		seen[c.keys[0]] = 0
 	}
+
 	for _, v := range c.versions {
 		seen[v.key] = v.mod
 	}
@@ -218,6 +220,7 @@ func (c *etcdCall) send(ctx context.Context, kv etcdpb.KVClient) error {
 	key := []byte(c.keys[0])
 	var head *etcdpb.ResponseHeader
 	var err error
+
 	switch {
 	case !c.isWrite():
 		req := &etcdpb.RangeRequest{Key: key}
@@ -227,6 +230,7 @@ func (c *etcdCall) send(ctx context.Context, kv etcdpb.KVClient) error {
 		var resp *etcdpb.RangeResponse
 		resp, err = kv.Range(ctx, req)
 		head, c.versions = resp.GetHeader(), etcdVersions(resp.GetKvs())
+
 	case c.conditional:
 		req := c.txn()
 		if c.nested {
@@ -245,15 +249,18 @@ func (c *etcdCall) send(ctx context.Context, kv etcdpb.KVClient) error {
 		for _, r := range resp.GetResponses() {
 			c.deleted += r.GetResponseDeleteRange().GetDeleted()
 		}
+
 	case c.kind == history.Put:
 		var resp *etcdpb.PutResponse
 		resp, err = kv.Put(ctx, &etcdpb.PutRequest{Key: key, Value: []byte(c.value)})
 		head = resp.GetHeader()
+
 	default:
 		var resp *etcdpb.DeleteRangeResponse
 		resp, err = kv.DeleteRange(ctx, &etcdpb.DeleteRangeRequest{Key: key})
 		head, c.deleted = resp.GetHeader(), resp.GetDeleted()
 	}
+
 	c.revision = head.GetRevision()
 	return err
 }

@@ -10,11 +10,10 @@ import (
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
-// Check checks the answers that clients of etcd's API have received. The events of a watch give the order of all
-// writes:
+// Check checks the responses that the etcd clients have received. The events of a watch give the order of all writes:
 //
 //   - Each version of a key follows the one before, and some client has written it, once.
-//   - An answer has the keys as of its revision. A comparison in a write uses the keys as they were just before the
+//   - A response has the keys as of its revision. A comparison in a write uses the keys as they were just before the
 //     write.
 //   - A write has a higher revision than all that any client saw before its call, and a read includes all writes that
 //     any client saw before.
@@ -41,16 +40,19 @@ func (w *Keyspace) checkOrder() error {
 			written = append(written, c.revision)
 		}
 	}
+
 	slices.Sort(written)
-	slices.SortFunc(seen, func(a, b seenRevision) int { return cmp.Compare(a.at, b.at) })
+	slices.SortFunc(seen, func(a, b seenRevision) int { return cmp.Compare(a.seenAt, b.seenAt) })
 	for i := 1; i < len(seen); i++ {
 		seen[i].revision = max(seen[i].revision, seen[i-1].revision)
 	}
+
 	for _, c := range w.calls {
-		before, _ := slices.BinarySearchFunc(seen, c.calledAt, func(t seenRevision, at time.Duration) int { return cmp.Compare(t.at, at) })
+		before, _ := slices.BinarySearchFunc(seen, c.calledAt, func(t seenRevision, target time.Duration) int { return cmp.Compare(t.seenAt, target) })
 		if before == 0 || c.revision == 0 {
 			continue
 		}
+
 		highest := seen[before-1].revision
 		if c.executedWrite() {
 			if c.revision <= highest {
@@ -70,12 +72,12 @@ type etcdHistory map[string][]etcdVersion
 
 // versionAt returns the version of a key as of a revision.
 func (h etcdHistory) versionAt(key string, revision int64) etcdVersion {
-	all := h[key]
-	n, _ := slices.BinarySearchFunc(all, revision+1, func(v etcdVersion, at int64) int { return cmp.Compare(v.mod, at) })
+	versions := h[key]
+	n, _ := slices.BinarySearchFunc(versions, revision+1, func(v etcdVersion, target int64) int { return cmp.Compare(v.mod, target) })
 	if n == 0 {
 		return etcdVersion{key: key}
 	}
-	return all[n-1]
+	return versions[n-1]
 }
 
 // modRevision returns the ModRevision of a key as of a revision, or 0 if the key did not exist.
@@ -86,12 +88,13 @@ func (h etcdHistory) modRevision(key string, revision int64) int64 {
 	return 0
 }
 
-// check checks the events, and the answers whose revisions the span covers.
+// check checks the events, and the responses whose revisions the span covers.
 func (s *etcdSpan) check(calls []*etcdCall) error {
 	h := make(etcdHistory)
 	for _, v := range s.initialKeys {
 		h[v.key] = []etcdVersion{v}
 	}
+
 	for _, v := range s.events {
 		before := h.versionAt(v.key, v.mod)
 		created := before.created
@@ -105,6 +108,7 @@ func (s *etcdSpan) check(calls []*etcdCall) error {
 		}
 		h[v.key] = append(h[v.key], v)
 	}
+
 	for _, c := range calls {
 		if c.revision <= s.afterRevision || c.revision > s.upToRevision {
 			continue
@@ -116,17 +120,18 @@ func (s *etcdSpan) check(calls []*etcdCall) error {
 	return s.checkWriters(h, calls)
 }
 
-// checkResponse compares an answer with the versions of its keys.
+// checkResponse compares a response with the versions of its keys.
 func (h etcdHistory) checkResponse(c *etcdCall) error {
 	before := c.revision // the call sees the keys as of this revision
 	if c.executedWrite() {
 		before--
 	}
 	if c.conditional {
-		if was := h.modRevision(c.keys[0], before); c.rejected != (was != c.expectedRevision) {
-			return fmt.Errorf("the key had revision %d", was)
+		if actual := h.modRevision(c.keys[0], before); c.rejected != (actual != c.expectedRevision) {
+			return fmt.Errorf("the key had revision %d", actual)
 		}
 	}
+
 	if c.isWrite() && !c.rejected {
 		deleted := int64(0)
 		for _, key := range c.keys {
@@ -143,6 +148,7 @@ func (h etcdHistory) checkResponse(c *etcdCall) error {
 		}
 		return nil
 	}
+
 	var existing []etcdVersion
 	for _, key := range c.readKeys() {
 		if v := h.versionAt(key, c.revision); v.version > 0 {
@@ -166,29 +172,31 @@ func (s *etcdSpan) checkWriters(h etcdHistory, calls []*etcdCall) error {
 			unknown[c.value] = append(unknown[c.value], c)
 		}
 	}
+
 	settled := make(map[*etcdCall]int64) // revisions of puts with an unknown outcome
 	for _, v := range s.events {
 		if c := executed[v.mod]; !strings.HasPrefix(v.key, keyspacePrefix) || (c != nil && slices.Contains(c.keys, v.key)) {
 			continue
 		}
-		all := unknown[v.value] // deletions have no value
-		i := slices.IndexFunc(all, func(c *etcdCall) bool {
+		candidates := unknown[v.value] // deletions have no value
+		i := slices.IndexFunc(candidates, func(c *etcdCall) bool {
 			return slices.Contains(c.keys, v.key) && (!c.conditional || h.modRevision(c.keys[0], v.mod-1) == c.expectedRevision)
 		})
 		if i < 0 {
 			return fmt.Errorf("no call has written %+v", v)
 		}
-		if c := all[i]; c.kind == history.Put {
-			if at := settled[c]; at != 0 && at != v.mod {
-				return fmt.Errorf("a write was executed at %d and at %d: %v", at, v.mod, c)
+		if c := candidates[i]; c.kind == history.Put {
+			if revision := settled[c]; revision != 0 && revision != v.mod {
+				return fmt.Errorf("a write was executed at %d and at %d: %v", revision, v.mod, c)
 			}
 			settled[c] = v.mod
 		}
 	}
-	for c, at := range settled {
+
+	for c, revision := range settled {
 		for _, key := range c.keys {
-			if h.versionAt(key, at).mod != at {
-				return fmt.Errorf("a write was executed only in part, at %d: %v", at, c)
+			if h.versionAt(key, revision).mod != revision {
+				return fmt.Errorf("a write was executed only in part, at %d: %v", revision, c)
 			}
 		}
 	}

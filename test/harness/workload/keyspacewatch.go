@@ -29,7 +29,7 @@ func (s *etcdSpan) String() string {
 
 // seenRevision is a revision, and when a client received it.
 type seenRevision struct {
-	at       time.Duration
+	seenAt   time.Duration
 	revision int64
 }
 
@@ -86,6 +86,7 @@ func (w *Keyspace) follow(ctx context.Context, node *etcdclient.Conn, span **etc
 		}
 	}
 	s := *span
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	if rng.IntN(2) == 0 { // as clientv3.WithRequireLeader does
@@ -104,6 +105,7 @@ func (w *Keyspace) follow(ctx context.Context, node *etcdclient.Conn, span **etc
 		_, err = stream.Recv() // Recv returns the reason
 		return err
 	}
+
 	for {
 		resp, err := stream.Recv()
 		switch {
@@ -117,6 +119,7 @@ func (w *Keyspace) follow(ctx context.Context, node *etcdclient.Conn, span **etc
 		case resp.Created:
 			continue
 		}
+
 		if err := w.addEvents(s, resp); err != nil {
 			return err
 		}
@@ -130,6 +133,7 @@ func (w *Keyspace) follow(ctx context.Context, node *etcdclient.Conn, span **etc
 func (w *Keyspace) addEvents(s *etcdSpan, resp *etcdpb.WatchResponse) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	last, upTo := s.upToRevision, resp.Header.Revision // a message without events reports progress
 	for _, e := range resp.Events {
 		v := etcdVersions([]*etcdpb.KeyValue{e.Kv})[0]
@@ -146,6 +150,7 @@ func (w *Keyspace) addEvents(s *etcdSpan, resp *etcdpb.WatchResponse) error {
 	if upTo < s.upToRevision || upTo > resp.Header.Revision {
 		return fmt.Errorf("a message with revision %d in its header has events up to %d, after %d", resp.Header.Revision, upTo, s.upToRevision)
 	}
+
 	s.upToRevision = upTo
 	w.seenRevisions = append(w.seenRevisions, seenRevision{w.Recorder.Elapsed(), resp.Header.Revision})
 	return nil

@@ -53,6 +53,7 @@ func (w *Leases) Run(ctx context.Context, cl *client.Client, number int, rng *ra
 		if err != nil {
 			continue
 		}
+
 		l := &clientLease{work: w, cl: cl, number: number, id: id, existsUntil: sent.Add(w.TTL)}
 		for range 1 + rng.IntN(4) {
 			l.attach(ctx)
@@ -60,6 +61,7 @@ func (w *Leases) Run(ctx context.Context, cl *client.Client, number int, rng *ra
 			l.checkKeys(ctx)
 			pauseRandomly(ctx, rng, w.TTL/2)
 		}
+
 		l.endLease(ctx, rng)
 		if last != nil {
 			last.checkKeys(ctx)
@@ -155,6 +157,7 @@ func (l *clientLease) endLease(ctx context.Context, rng *rand.Rand) {
 		l.work.leaseCount++
 		l.work.keyCount += l.attachedCount
 	}()
+
 	gone := make(chan struct{})
 	ending.Go(func() {
 		defer close(gone)
@@ -172,6 +175,7 @@ func (l *clientLease) endLease(ctx context.Context, rng *rand.Rand) {
 			pauseRandomly(ctx, rng, l.work.TTL/2)
 		}
 	})
+
 	if revoke {
 		l.existsUntil = time.Now() // it may end at any time now
 	}
@@ -186,8 +190,8 @@ func (l *clientLease) endLease(ctx context.Context, rng *rand.Rand) {
 	l.sawEnd = ctx.Err() == nil
 }
 
-// Check waits until all leases and their keys are gone, because nobody renews them any more. It returns the first error
-// of the whole run, too.
+// Check waits until all leases and their keys are gone, because no client renews them anymore. It also returns the first
+// error of the whole run.
 func (w *Leases) Check(ctx context.Context, cl *client.Client) error {
 	leasesErr := waitForNoLeases(ctx, cl, w.TTL)
 	found, err := cl.Count(ctx, client.Prefix(leasedPrefix))
@@ -202,13 +206,14 @@ func (w *Leases) Check(ctx context.Context, cl *client.Client) error {
 func waitForNoLeases(ctx context.Context, cl *client.Client, ttl time.Duration) error {
 	pause := ttl / 10
 	for paused := time.Duration(0); ; paused += pause {
-		all, err := cl.Leases(ctx)
-		all = slices.DeleteFunc(all, func(l client.LeaseInfo) bool { return l.TTL > ttl }) // of other workloads
-		if err == nil && len(all) == 0 {
+		leases, err := cl.Leases(ctx)
+		// Ignore the leases of other workloads.
+		leases = slices.DeleteFunc(leases, func(l client.LeaseInfo) bool { return l.TTL > ttl })
+		if err == nil && len(leases) == 0 {
 			return nil
 		}
 		if err == nil {
-			err = fmt.Errorf("%v after the last renewal, there are still leases: %+v", paused, all)
+			err = fmt.Errorf("%v after the last renewal, there are still leases: %+v", paused, leases)
 		}
 		if paused > ttl+expiryTolerance || ctx.Err() != nil {
 			return err

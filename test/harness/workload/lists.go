@@ -30,7 +30,7 @@ type Lists struct {
 
 func (w *Lists) keysOfEpoch(epoch time.Duration) []string {
 	form := "list/%d/%d"
-	if epoch%2 == 1 { // on one shard
+	if epoch%2 == 1 { // use a tag, so that the keys share a shard
 		form = "list/{%d}/%d"
 	}
 	keys := make([]string, w.ListsPerEpoch)
@@ -52,23 +52,25 @@ func (w *Lists) recentKeys(epochs int) (keys []string) {
 // Run is the work of one client until ctx ends.
 func (w *Lists) Run(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
 	var past history.Snapshot
-	reads := 0 // in a row
+	reads := 0 // consecutive reads
 	for pauseRandomly(ctx, rng, w.Pause) {
 		epoch := w.Recorder.Elapsed() / w.EpochLength
 		keys := w.keysOfEpoch(epoch)
 		callCtx, cancel := context.WithTimeout(ctx, w.CallTimeout)
 		from := rng.IntN(len(keys))
-		some := keys[from : from+1+rng.IntN(len(keys)-from)] // other clients read other lists
+		subset := keys[from : from+1+rng.IntN(len(keys)-from)] // other clients read other lists
 		asRange := rng.IntN(2) == 0
+
 		kind := rng.IntN(6)
 		reads++
 		if reads > maxCallsInRow {
 			kind = 5
 		}
+
 		switch kind {
 		case 0, 1:
-			if x, at := w.Recorder.ReadLists(callCtx, cl, number, asRange, some...); x.Outcome == history.Done {
-				past = at
+			if x, snapshot := w.Recorder.ReadLists(callCtx, cl, number, asRange, subset...); x.Outcome == history.Done {
+				past = snapshot
 			}
 		case 2:
 			if past.Revision != 0 {

@@ -26,10 +26,10 @@ type Locks struct {
 	Recorder *history.Recorder
 	Locks    int
 	Pause    time.Duration // maximum pause between two locks of a client
-	TTL      time.Duration // of the leases
+	TTL      time.Duration // lease TTL
 	Patience time.Duration // how long a client waits for a lock
-	// ExclusiveAfterLoss is how long nobody else may get the lock of a client after its session has reported the loss. 0: not
-	// checked, because clients may be paused.
+	// ExclusiveAfterLoss is how long no other client may acquire a lock after its holder's session has reported the loss. 0
+	// disables the check, for runs in which clients may be paused.
 	ExclusiveAfterLoss time.Duration
 
 	firstErr firstError
@@ -39,7 +39,7 @@ type Locks struct {
 	tokens      map[string]uint64 // the highest token of each lock
 	increments  incrementsByKey
 	grantCount  int
-	fencedCount int // writes that were refused because their lock was lost
+	fencedCount int // writes that were rejected because their lock was lost
 }
 
 const locksWorkName = "locks"
@@ -97,6 +97,7 @@ func (w *Locks) lockAndWork(ctx context.Context, cl *client.Client, rng *rand.Ra
 		defer cancel()
 		_ = s.Close(closing) // if this fails, the lease expires
 	}()
+
 	before := w.recordToken(name, 0)
 	var (
 		held      *concurrency.Held
@@ -120,6 +121,7 @@ func (w *Locks) lockAndWork(ctx context.Context, cl *client.Client, rng *rand.Ra
 	if err != nil {
 		return err
 	}
+
 	w.checkGrant(name, held.Token(), before)
 	err = held.Do(ctx, func(ctx context.Context, token uint64) error {
 		defer w.holdExclusively(ctx, name, token, delay)()
@@ -138,8 +140,8 @@ func (w *Locks) lockAndWork(ctx context.Context, cl *client.Client, rng *rand.Ra
 	return w.checkHolders(ctx, cl, name)
 }
 
-// holdExclusively records that a client holds a lock until it calls release. If the lock is lost earlier, nobody else
-// may get it until the grace period and the requested delay have passed.
+// holdExclusively records that a client holds a lock until it calls release. If the lock is lost earlier, no other client
+// may acquire it until the grace period and the requested delay have passed.
 func (w *Locks) holdExclusively(ctx context.Context, name string, token uint64, delay time.Duration) (release func()) {
 	setUntil := func(until time.Time) {
 		w.mu.Lock()
@@ -152,6 +154,7 @@ func (w *Locks) holdExclusively(ctx context.Context, name string, token uint64, 
 	if w.ExclusiveAfterLoss == 0 {
 		return func() {}
 	}
+
 	setUntil(time.Time{})
 	stop := context.AfterFunc(ctx, func() {
 		if errors.Is(context.Cause(ctx), concurrency.ErrSessionLost) {
@@ -175,6 +178,7 @@ func (w *Locks) abandon(ctx context.Context, cl *client.Client, rng *rand.Rand, 
 	if err != nil {
 		return heldLock{}, err
 	}
+
 	g, err := cl.AcquireLock(ctx, name, client.LockRequest{Lease: lease})
 	for err == nil && !g.Granted { // renew the lease while waiting
 		waiting, cancel := context.WithTimeout(ctx, w.TTL/3)
@@ -190,6 +194,7 @@ func (w *Locks) abandon(ctx context.Context, cl *client.Client, rng *rand.Rand, 
 		}
 		cancel()
 	}
+
 	if errors.Is(err, client.ErrNotHeld) { // only the end of the lease removes the ticket
 		if early := time.Until(until); early > 0 {
 			w.firstErr.set(fmt.Errorf("%s: the ticket with token %d is gone %v before its lease can expire", name, g.Token, early))
@@ -199,6 +204,7 @@ func (w *Locks) abandon(ctx context.Context, cl *client.Client, rng *rand.Rand, 
 	if err != nil {
 		return heldLock{}, err
 	}
+
 	w.checkGrant(name, g.Token, before)
 	h := heldLock{name, g.Token}
 	return h, w.incrementCounters(ctx, cl, rng, h)
@@ -216,6 +222,7 @@ func (w *Locks) incrementCounters(ctx context.Context, cl *client.Client, rng *r
 			w.firstErr.set(err)
 			return nil
 		}
+
 		pauseRandomly(ctx, rng, w.Pause/8) // gives other clients time to write in between
 		_, err = cl.Put(ctx, key, fmt.Appendf(nil, "%d %d", n+1, h.token), client.WithFence(h.name, h.token))
 		w.countIncrement(key, err)
@@ -302,7 +309,8 @@ func (w *Locks) countIncrement(key string, err error) {
 func (w *Locks) Check(ctx context.Context, cl *client.Client) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	wrong := w.firstErr.get()
+
+	violations := w.firstErr.get()
 	for key, n := range w.increments {
 		kv, err := cl.Get(ctx, key)
 		if err != nil && !errors.Is(err, client.ErrNotFound) {
@@ -312,17 +320,19 @@ func (w *Locks) Check(ctx context.Context, cl *client.Client) error {
 		if err == nil {
 			err = n.check(key, value)
 		}
-		wrong = errors.Join(wrong, err)
+		violations = errors.Join(violations, err)
 	}
+
 	if err := waitForNoLeases(ctx, cl, w.TTL); err != nil {
-		return errors.Join(wrong, err)
+		return errors.Join(violations, err)
 	}
 	held, err := cl.Locks(ctx)
-	held = slices.DeleteFunc(held, func(l client.LockState) bool { return !strings.HasPrefix(l.Name, "lock/") }) // of other workloads
+	// Ignore the locks of other workloads.
+	held = slices.DeleteFunc(held, func(l client.LockState) bool { return !strings.HasPrefix(l.Name, "lock/") })
 	if err == nil && len(held) > 0 {
 		err = fmt.Errorf("locks are held without leases: %+v", held)
 	}
-	return errors.Join(wrong, err)
+	return errors.Join(violations, err)
 }
 
 func (w *Locks) String() string {

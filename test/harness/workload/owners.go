@@ -26,7 +26,7 @@ type Owners struct {
 	Identities  *Identities
 	Reached     func(path string)
 	Wake        *notify.Signal // ends the pauses of the writers
-	Pause       time.Duration  // at most, between two requests
+	Pause       time.Duration  // maximum pause between requests
 	CallTimeout time.Duration
 	SlotsMove   bool // a stale range may then continue at a later snapshot
 	Quotas      bool // writes may exceed a quota
@@ -128,7 +128,9 @@ func (w *Owners) Run(ctx context.Context, writer, reader *client.Client, number 
 		writes.writeOnce(context.WithoutCancel(ctx))
 
 		// This read races with the end of the write's protocol, and with the next writes.
-		read, cl, readRand := drawFrom(rng, o.readOnce, o.readOnce, o.readPages), drawFrom(rng, writer, reader), forkRand(rng)
+		read := drawFrom(rng, o.readOnce, o.readOnce, o.readPages)
+		cl := drawFrom(rng, writer, reader)
+		readRand := forkRand(rng)
 		background.Go(func() { read(ctx, cl, readRand) })
 
 		select {

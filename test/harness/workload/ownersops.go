@@ -111,7 +111,7 @@ func (o *owner) readOp(rng *rand.Rand) ownedOp {
 type ownedRange struct {
 	description string
 	options     []client.RangeOption
-	keys        []string // in the order of the result
+	keys        []string // ordered like the result
 	limit       int
 	keysOnly    bool
 }

@@ -132,7 +132,7 @@ func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand
 	if rng.IntN(4) == 0 {
 		options = append(options, o.someConsistency(read, rng, false))
 	} else {
-		options = append(options, read.allowStale()) // with a revision for each shard
+		options = append(options, read.allowStale()) // each shard may use a different revision
 	}
 	read.description += "RangePage " + selected.description
 	past := read.revision != 0
@@ -295,6 +295,7 @@ func (o *owner) readTransact(ctx context.Context, cl *client.Client, read *owned
 			}
 			read.got += ";" + describeKVs(kvs...)
 		}
+
 		pauseRandomly(ctx, rng, drawFrom(rng, 1, 1, 500*time.Millisecond))
 		return drawFrom(rng, nil, nil, errDeclined)
 	})

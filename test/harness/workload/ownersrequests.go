@@ -211,6 +211,7 @@ func (w *ownerWriter) someCompare() (client.Compare, bool) {
 	key := drawFrom(w.rng, w.keys...)
 	kv, exists := w.before.keys[key]
 	offset := drawFrom[uint64](w.rng, 0, 0, 1)
+
 	switch w.rng.IntN(12) {
 	case 0:
 		return client.IfExists(key), exists

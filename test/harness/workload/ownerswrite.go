@@ -29,9 +29,9 @@ type ownerWriter struct {
 
 	lock      client.LockGrant // never renewed; a Token of 0 means none
 	lastToken uint64
-	deadLease uint64 // of an earlier lock; 0: none yet
+	deadLease uint64 // an earlier lock's lease, or 0 if there is none yet
 
-	// Of the current write.
+	// State of the current write.
 	before *ownedState
 	value  []byte
 }

@@ -15,9 +15,9 @@ import (
 // Pairs writes pairs of keys in concurrent transactions that do not conflict, so that two-phase commit batches them. In the
 // end, both keys of a pair must have one version for each executed transaction.
 type Pairs struct {
-	Recorder    *history.Recorder // of calls
-	Bursts      *Registers        // each client writes its pairs once per burst
-	Tags        [2]string         // of the two keys of every pair; they should be on different shards
+	Recorder    *history.Recorder
+	Bursts      *Registers // each client writes its pairs once per burst
+	Tags        [2]string  // one for each key of a pair; they should map to different shards
 	PerClient   int
 	CallTimeout time.Duration
 
@@ -53,7 +53,7 @@ func (w *Pairs) write(ctx context.Context, cl *client.Client, number int, pair s
 }
 
 // Check compares the keys with the counted transactions, after all clients have stopped.
-func (w *Pairs) Check(ctx context.Context, cl *client.Client) (wrong error) {
+func (w *Pairs) Check(ctx context.Context, cl *client.Client) (violations error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for pair, n := range w.writes {
@@ -64,9 +64,9 @@ func (w *Pairs) Check(ctx context.Context, cl *client.Client) (wrong error) {
 		}
 		a, b := got.KVs[keys[0]], got.KVs[keys[1]]
 		if a.Version != b.Version || a.ModRevision != b.ModRevision {
-			wrong = errors.Join(wrong, fmt.Errorf("pair %s was not written atomically: %+v, %+v", pair, a, b))
+			violations = errors.Join(violations, fmt.Errorf("pair %s was not written atomically: %+v, %+v", pair, a, b))
 		}
-		wrong = errors.Join(wrong, n.check(keys[0], int(a.Version)))
+		violations = errors.Join(violations, n.check(keys[0], int(a.Version)))
 	}
-	return wrong
+	return violations
 }

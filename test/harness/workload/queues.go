@@ -21,7 +21,7 @@ import (
 //   - An acknowledged or deleted message is not delivered again.
 //   - Other messages are delivered again only after they were returned or their visibility timeout has ended. A renewal
 //     starts this timeout again.
-//   - If a message is waiting, a client that asks for one gets it.
+//   - If a message is waiting, a client that pops gets one.
 //   - A message that has waited for a second is delivered before those that were pushed later.
 type Queues struct {
 	Recorder    *history.Recorder
@@ -39,7 +39,7 @@ type Queues struct {
 	deadLetterCount int // dead letters that were put back or deleted
 }
 
-// message is what the clients know about a message. Times are those of the recorder.
+// message is what the clients know about a message. Times use the recorder's clock.
 type message struct {
 	pushBegan, pushEnded time.Duration // pushEnded is 0 if the push may have failed
 	deliveries           []callTimes   // calls that have delivered or renewed the message
@@ -116,6 +116,7 @@ func (w *Queues) pop(ctx context.Context, q *concurrency.Queue, rng *rand.Rand) 
 	if rng.IntN(8) == 0 {
 		return w.processDead(ctx, q, func() bool { return rng.IntN(2) == 0 })
 	}
+
 	w.mu.Lock()
 	before := w.lastState
 	w.mu.Unlock()
@@ -130,6 +131,7 @@ func (w *Queues) pop(ctx context.Context, q *concurrency.Queue, rng *rand.Rand) 
 	if err != nil {
 		return err
 	}
+
 	m := w.checkDelivery(got, call, before)
 	switch {
 	case m == nil:
@@ -162,6 +164,7 @@ func (w *Queues) checkDeliveryLocked(got concurrency.Message, call callTimes, be
 		w.failf("message %s was delivered, but never pushed", value)
 		return nil
 	}
+
 	if m.ackedAt != 0 && call.began > m.ackedAt {
 		w.failf("message %s was delivered at %v, but had been acknowledged by %v", value, call.began, m.ackedAt)
 	}
@@ -178,6 +181,7 @@ func (w *Queues) checkDeliveryLocked(got concurrency.Message, call callTimes, be
 			w.failf("message %s was pushed before %v, but at %v the queue was empty", value, m.pushEnded, before.emptyAt)
 		}
 	}
+
 	if len(m.deliveries) > 0 {
 		w.redelivered++
 	}
@@ -190,6 +194,7 @@ func (w *Queues) checkDeliveryLocked(got concurrency.Message, call callTimes, be
 func (w *Queues) workSlowly(ctx context.Context, q *concurrency.Queue, rng *rand.Rand, got concurrency.Message, m *message, call callTimes) {
 	ctx, cancel := context.WithTimeout(ctx, w.CallTimeout+3*w.Visibility)
 	defer cancel()
+
 	for range 1 + rng.IntN(4) {
 		if !pauseRandomly(ctx, rng, w.Visibility) {
 			return
@@ -197,6 +202,7 @@ func (w *Queues) workSlowly(ctx context.Context, q *concurrency.Queue, rng *rand
 		renewal := callTimes{began: w.Recorder.Elapsed()}
 		err := q.Renew(ctx, got.ID)
 		renewal.ended = w.Recorder.Elapsed()
+
 		w.mu.Lock()
 		switch {
 		case err == nil:
@@ -210,6 +216,7 @@ func (w *Queues) workSlowly(ctx context.Context, q *concurrency.Queue, rng *rand
 			return
 		}
 	}
+
 	if rng.IntN(4) > 0 {
 		w.acknowledge(ctx, q, got, m, call)
 	}
@@ -224,6 +231,7 @@ func (w *Queues) processDead(ctx context.Context, q *concurrency.Queue, drop fun
 	if err != nil {
 		return err
 	}
+
 	for _, got := range letters {
 		w.mu.Lock()
 		m := w.checkDeliveryLocked(got, call, queueState{})
@@ -237,6 +245,7 @@ func (w *Queues) processDead(ctx context.Context, q *concurrency.Queue, drop fun
 		if m == nil {
 			continue
 		}
+
 		finish, dropped := q.RetryDead, drop()
 		if dropped {
 			finish = q.DropDead
@@ -245,6 +254,7 @@ func (w *Queues) processDead(ctx context.Context, q *concurrency.Queue, drop fun
 		if err != nil {
 			return err
 		}
+
 		w.mu.Lock()
 		w.deadLetterCount += n
 		if dropped && n > 0 {
@@ -293,6 +303,7 @@ func (w *Queues) Check(ctx context.Context, cl *client.Client) error {
 		return err
 	}
 	defer func() { _ = s.Close(context.WithoutCancel(ctx)) }()
+
 	q := w.openQueue(s)
 	for {
 		depth, err := q.Depth(ctx)
@@ -302,25 +313,29 @@ func (w *Queues) Check(ctx context.Context, cl *client.Client) error {
 		if depth == (concurrency.Depth{}) {
 			break
 		}
+
 		if err := w.processDead(ctx, q, func() bool { return false }); err != nil {
 			return err
 		}
 		if depth.Waiting == 0 { // the remaining messages are taken or dead
 			time.Sleep(w.Visibility / 4)
 		}
+
 		errs := make([]error, checkConsumers)
-		var all sync.WaitGroup
+		var consumers sync.WaitGroup
 		for i := range errs {
-			all.Go(func() { errs[i] = w.takeWaiting(ctx, q) })
+			consumers.Go(func() { errs[i] = w.takeWaiting(ctx, q) })
 		}
-		all.Wait()
+		consumers.Wait()
 		if err := errors.Join(errs...); err != nil {
 			return fmt.Errorf("take the messages from a queue with %+v: %w", depth, err)
 		}
 	}
+
 	if err := waitForNoLeases(ctx, cl, 2*w.Visibility); err != nil {
 		return err
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for value, m := range w.messages {

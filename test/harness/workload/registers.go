@@ -127,6 +127,7 @@ func (w *Registers) Run(ctx context.Context, cl *client.Client, number int, rng 
 			epoch = e
 			clear(seen)
 		}
+
 		op := w.randomOp(rng, seen)
 		op.ClientID = number
 		if op.Kind == history.Put {
@@ -135,6 +136,7 @@ func (w *Registers) Run(ctx context.Context, cl *client.Client, number int, rng 
 				op.Value += largeSuffix
 			}
 		}
+
 		callCtx, cancel := context.WithTimeout(ctx, w.CallTimeout)
 		op, ok := w.Recorder.ExecuteOp(callCtx, cl, op)
 		cancel()

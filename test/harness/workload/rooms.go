@@ -14,11 +14,11 @@ import (
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
-// Rooms lets guests enter empty rooms, leave them, and move to other rooms. A guest is a new key under the room's
-// prefix, which nobody has read or written before. So two guests can be in one room unless transactions also protect
-// the empty ranges that they have read (phantoms). In half of the rooms, all keys are on one shard.
+// Rooms lets guests enter empty rooms, leave them, and move to other rooms. A guest is a new key under the room's prefix,
+// which no client has read or written before. So two guests can be in one room unless transactions also protect the empty
+// ranges that they have read (phantoms). In half of the rooms, all keys are on one shard.
 type Rooms struct {
-	Recorder    *history.Recorder // of calls
+	Recorder    *history.Recorder
 	Rooms       int
 	Pause       time.Duration // maximum pause between two calls of a client
 	CallTimeout time.Duration
@@ -71,13 +71,16 @@ func (w *Rooms) changeGuest(ctx context.Context, cl *client.Client, rng *rand.Ra
 			}
 			return tx.Put(from+guest, nil)
 		})
+
 	case 2:
 		_, err = cl.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfNoneNewer(0, client.Prefix(from))},
 			Then: []client.Op{client.OpPut(from+guest, nil)},
 		})
+
 	case 3:
 		_, err = cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpDeleteRange(client.Prefix(from))}})
+
 	default:
 		_, err = cl.Transact(ctx, func(tx *client.Tx) error {
 			current, err := w.occupant(tx, from)

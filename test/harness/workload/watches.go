@@ -83,11 +83,13 @@ func (w *Watches) Run(ctx context.Context, cl *client.Client, number int, rng *r
 			w.spans = append(w.spans, s)
 			w.mu.Unlock()
 		}
+
 		before := s.upToRevision
 		err := w.follow(ctx, cl, s, rng)
 		if before > 0 {
 			w.countResume(s.upToRevision > before)
 		}
+
 		var slow *client.SlowWatchError
 		var compacted *client.CompactedError
 		switch {
@@ -131,6 +133,7 @@ func (w *Watches) follow(ctx context.Context, cl *client.Client, s *watchedSpan,
 	} else {
 		opts = append(opts, client.FromRevision(s.upToRevision+1))
 	}
+
 	for u, err := range cl.Watch(ctx, opts...) {
 		if err != nil {
 			return err
@@ -145,6 +148,7 @@ func (w *Watches) follow(ctx context.Context, cl *client.Client, s *watchedSpan,
 			}
 			s.events = append(s.events, e)
 		}
+
 		if u.Revision < s.upToRevision {
 			return fmt.Errorf("its revision goes back from %d to %d", s.upToRevision, u.Revision)
 		}
@@ -163,6 +167,7 @@ func (w *Watches) follow(ctx context.Context, cl *client.Client, s *watchedSpan,
 func (w *Watches) Check() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	written := make(map[uint64][]history.Op) // by revision
 	unknown := make(map[string][]history.Op) // by key
 	ops := w.Recorder.Ops()
@@ -175,16 +180,17 @@ func (w *Watches) Check() error {
 			written[op.Revision] = append(written[op.Revision], op)
 		}
 	}
-	var wrong error
-	if most := max(w.resumes/2, toleratedResumes); w.failedResumes > most {
-		wrong = fmt.Errorf("%d of %d resumed watches returned nothing", w.failedResumes, w.resumes)
+
+	var violations error
+	if limit := max(w.resumes/2, toleratedResumes); w.failedResumes > limit {
+		violations = fmt.Errorf("%d of %d resumed watches returned nothing", w.failedResumes, w.resumes)
 	}
 	for _, s := range w.spans {
 		if err := errors.Join(s.checkVersions(), s.checkRegisters(written, unknown), check.WriteOrder(ops, s.positions(), w.RevisionTies)); err != nil {
-			wrong = errors.Join(wrong, fmt.Errorf("%v: %w", s, err))
+			violations = errors.Join(violations, fmt.Errorf("%v: %w", s, err))
 		}
 	}
-	return wrong
+	return violations
 }
 
 func (w *Watches) EventCount() (n int) {
@@ -223,8 +229,8 @@ func (s *watchedSpan) positions() check.Position {
 		positions[write{e.KV.Key, e.KV.ModRevision}] = uint64(i)
 	}
 	return func(key string, revision uint64) (uint64, bool) {
-		at, found := positions[write{key, revision}]
-		return at, found
+		position, found := positions[write{key, revision}]
+		return position, found
 	}
 }
 
@@ -249,6 +255,7 @@ func (s *watchedSpan) checkRegisters(written map[uint64][]history.Op, unknown ma
 		}
 		seen[fmt.Sprint(e.KV.ModRevision, e.KV.Key)] = true
 	}
+
 	for _, rev := range slices.Sorted(maps.Keys(written)) {
 		for _, op := range written[rev] {
 			if s.covers(op.Key) && rev > s.afterRevision && rev <= s.upToRevision && !seen[fmt.Sprint(rev, op.Key)] {
@@ -264,6 +271,7 @@ func (s *watchedSpan) checkState(written map[uint64][]history.Op, unknown map[st
 	if s.afterRevision == 0 {
 		return nil // the watch ended before it had all existing keys
 	}
+
 	latest := make(map[string]history.Op) // the last known write of each key up to s.afterRevision
 	for rev, ops := range written {
 		for _, op := range ops {
@@ -272,6 +280,7 @@ func (s *watchedSpan) checkState(written map[uint64][]history.Op, unknown map[st
 			}
 		}
 	}
+
 	for key, op := range latest {
 		kv, found := s.initialKeys[key]
 		switch {
@@ -281,6 +290,7 @@ func (s *watchedSpan) checkState(written map[uint64][]history.Op, unknown map[st
 			return fmt.Errorf("at revision %d, %q was %q of revision %d, which belongs to %v", s.afterRevision, key, kv.Value, kv.ModRevision, op)
 		}
 	}
+
 	for key, kv := range s.initialKeys {
 		isWriter := func(op history.Op) bool {
 			return op.Key == key && op.Kind == history.Put && op.Value == string(kv.Value)
@@ -300,6 +310,7 @@ func (s *watchedSpan) checkState(written map[uint64][]history.Op, unknown map[st
 func (w *Watches) CheckFinalKeys(ctx context.Context, cl *client.Client) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	inCluster := make(map[string]client.KeyValue)
 	for kv, err := range cl.Range(ctx) {
 		if err != nil {
@@ -307,7 +318,8 @@ func (w *Watches) CheckFinalKeys(ctx context.Context, cl *client.Client) error {
 		}
 		inCluster[kv.Key] = kv
 	}
-	var wrong error
+
+	var violations error
 	for _, s := range w.spans {
 		if !w.isComplete(s) {
 			continue // the watch was interrupted
@@ -319,16 +331,17 @@ func (w *Watches) CheckFinalKeys(ctx context.Context, cl *client.Client) error {
 				delete(replayed, e.KV.Key)
 			}
 		}
+
 		for key, kv := range inCluster {
 			if k, ok := replayed[key]; s.covers(key) && (!ok || k.ModRevision != kv.ModRevision || string(k.Value) != string(kv.Value)) {
-				wrong = errors.Join(wrong, fmt.Errorf("%v has %q as %q of revision %d, but it is %q of revision %d",
+				violations = errors.Join(violations, fmt.Errorf("%v has %q as %q of revision %d, but it is %q of revision %d",
 					s, key, k.Value, k.ModRevision, kv.Value, kv.ModRevision))
 			}
 			delete(replayed, key)
 		}
 		for key := range replayed {
-			wrong = errors.Join(wrong, fmt.Errorf("%v has %q, which does not exist", s, key))
+			violations = errors.Join(violations, fmt.Errorf("%v has %q, which does not exist", s, key))
 		}
 	}
-	return wrong
+	return violations
 }

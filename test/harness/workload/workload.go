@@ -77,18 +77,18 @@ type increments struct{ executed, unknown int }
 type incrementsByKey map[string]increments
 
 // add counts an increment that has ended with err. Increments that were not executed do not count.
-func (all *incrementsByKey) add(key string, err error) {
-	if *all == nil {
-		*all = make(incrementsByKey)
+func (m *incrementsByKey) add(key string, err error) {
+	if *m == nil {
+		*m = make(incrementsByKey)
 	}
-	n := (*all)[key]
+	n := (*m)[key]
 	switch {
 	case err == nil:
 		n.executed++
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		n.unknown++
 	}
-	(*all)[key] = n
+	(*m)[key] = n
 }
 
 // check returns an error if a counter with this value has lost an increment, or has one too many.

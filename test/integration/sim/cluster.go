@@ -72,13 +72,13 @@ type Config struct {
 	// Joiners is how many of the nodes do not bootstrap the cluster. They are the last ones, and join when the test
 	// calls StartNode.
 	Joiners int
-	Dir     string // of the data and logs; default: a temporary one
+	Dir     string // holds data and logs; default: a temporary directory
 	// Disks has a disk for the data of each node, by name. If it is nil, the data is in Dir.
 	Disks map[string]*disk.Disk
 	// DiskSizes simulates disks of these sizes, by node. By default, nodes see the free space of this machine.
 	DiskSizes map[string]int64
 	PrintLogs bool          // print the nodes' logs, instead of writing them to Dir
-	Latency   time.Duration // of all links
+	Latency   time.Duration // applies to all links
 	// SyncDelay is how long each sync of a node's log takes. It has no effect on raftlog.Bolt.
 	SyncDelay time.Duration
 	// ConfigureNode and ConfigureClient change the final settings. Both may be nil.
@@ -89,20 +89,19 @@ type Config struct {
 	OnStop  func(name string)
 	// Timing of the shards; default: shard.DefaultTiming.
 	Timing shard.Timing
-	// Retention of the shards; default: that of package server.
+	// Retention applies to all shards. It defaults as in package server.
 	Retention shard.Retention
 	// Rand makes the random decisions of power cuts.
 	Rand *rand.Rand
-	// OnTxnStep is called at each step of a transaction over several shards, of a change of members, and of a move of
-	// slots.
+	// OnTxnStep is called at each step of a cross-shard transaction, a membership change or a slot move.
 	OnTxnStep func(node string, step shard.TxnStep)
 	// MemtableBytes is how much data a shard applies before it writes a checkpoint.
 	MemtableBytes int64
-	// MaxMemory is the memory limit of each node; default: that of package server.
+	// MaxMemory is the memory limit of each node. It defaults as in package server.
 	MaxMemory int64
 	// SlowCall is how long a call may take before the node logs it.
 	SlowCall time.Duration
-	// LogStore is the kind of Raft logs; default: that of package server.
+	// LogStore selects the Raft log implementation. It defaults as in package server.
 	LogStore raftlog.Kind
 	// Etcd, Consul and ZooKeeper start that gateway on each node. The HTTP API is always served.
 	Etcd, Consul, ZooKeeper bool
@@ -112,7 +111,7 @@ type Config struct {
 	ExternalClientPorts bool
 	// ClusterKeyFile makes the nodes use TLS, and so do the clients of Connect.
 	ClusterKeyFile string
-	// InitialUsers and AwaitRestore are those of server.Config.
+	// InitialUsers and AwaitRestore are passed to server.Config.
 	InitialUsers string
 	AwaitRestore bool
 	// ClockAhead is how far a node's wall clock is ahead, by name.
@@ -122,7 +121,7 @@ type Config struct {
 // Cluster is a group of nodes in one bubble. KV, Put, Get and Disk may be called from any goroutine, and the other methods
 // only from the goroutine of the test.
 type Cluster struct {
-	// Token is used by the clients of Connect that have none of their own, and by those of ConnectEtcd.
+	// Token is the default token for Connect, and the token for ConnectEtcd.
 	Token string
 
 	t            testing.TB
@@ -166,6 +165,7 @@ func Start(t testing.TB, cfg Config) *Cluster {
 	if cfg.Dir == "" {
 		cfg.Dir = t.TempDir()
 	}
+
 	c := &Cluster{
 		t:              t,
 		cfg:            cfg,
@@ -184,6 +184,7 @@ func Start(t testing.TB, cfg Config) *Cluster {
 		logs:           map[string]*os.File{},
 	}
 	c.Net.SetDefaultLatency(cfg.Latency)
+
 	for i := range cfg.Nodes {
 		name := fmt.Sprintf("n%d", i+1)
 		c.peers[name] = net.JoinHostPort(name, PeerPort)
@@ -194,6 +195,7 @@ func Start(t testing.TB, cfg Config) *Cluster {
 		c.clockOffsets[name].Store(int64(bubbleClockOffset + cfg.ClockAhead[name]))
 		c.openLog(name)
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(c.initialPeers)) {
 		c.StartNode(name)
 	}
@@ -223,6 +225,7 @@ func (c *Cluster) StartNode(name string) {
 	if others := c.peersAfterWipe[name]; others != nil {
 		initial = others
 	}
+
 	c.mu.Lock()
 	c.disks[name] = faultfs.New()
 	c.mu.Unlock()
@@ -232,6 +235,7 @@ func (c *Cluster) StartNode(name string) {
 		c.disks[name].SetDiskSize(c.dataDir(name), bytes)
 		c.disks[name].OccupyBytes(c.occupiedBytes[name])
 	}
+
 	dial := func(ctx context.Context, addr string) (net.Conn, error) {
 		if target, ok := strings.CutSuffix(addr, ":"+ClientPort); ok && target != name && c.cfg.ExternalClientPorts {
 			return nil, errors.New("no route to the client port")
@@ -285,6 +289,7 @@ func (c *Cluster) StartNode(name string) {
 	if c.cfg.ConfigureNode != nil {
 		c.cfg.ConfigureNode(&cfg)
 	}
+
 	n, err := openNode(c.t.Context(), cfg)
 	if err != nil {
 		c.t.Fatalf("open %s: %v", name, err)
@@ -544,6 +549,7 @@ func (c *Cluster) callAny(ctx context.Context, names []string, call func(context
 		if err == nil {
 			return nil
 		}
+
 		next = leaderHint(err)
 		select {
 		case <-time.After(20 * time.Millisecond):

@@ -1,6 +1,6 @@
-// Package sim runs whole clusters in virtual time. The nodes are those of server/embed. Their connections use a
-// network in memory (test/harness/memnet), and their data is in real files. Time is that of a testing/synctest bubble, where
-// an hour passes within a minute.
+// Package sim runs whole clusters in virtual time. The nodes come from server/embed. They communicate over an in-memory
+// network (test/harness/memnet), and store their data in real files. They run in a testing/synctest bubble, where an hour
+// passes within a minute.
 //
 // Call [Register] once per test package, and Start in a bubble to start a cluster:
 //

@@ -32,6 +32,7 @@ func (c *Cluster) MoveSlots(slots *slot.Set, to uint32) (layout uint64) {
 	for _, name := range names {
 		c.StopNode(name)
 	}
+
 	defer disk.PauseForks()()
 	nodes := make(map[string]nodeStores)
 	for _, name := range names {
@@ -43,6 +44,7 @@ func (c *Cluster) MoveSlots(slots *slot.Set, to uint32) (layout uint64) {
 	for _, name := range names {
 		c.failOnError(nodes[name].moveSlots(slots, to, layout))
 	}
+
 	for _, name := range names {
 		c.StartNode(name)
 	}
@@ -71,7 +73,7 @@ func openStore(path string) (*store.Store, error) {
 
 func (c *Cluster) openStores(name string) nodeStores {
 	c.t.Helper()
-	all := make(nodeStores)
+	stores := make(nodeStores)
 	for id := range uint32(c.cfg.Shards + 1) {
 		path := filepath.Join(c.dataDir(name), fmt.Sprintf("shard-%d", id), "data.db")
 		if _, err := os.Stat(path); err != nil {
@@ -79,40 +81,42 @@ func (c *Cluster) openStores(name string) nodeStores {
 		}
 		st, err := openStore(path)
 		c.failOnError(err)
-		all[id] = &shardStore{st, path}
+		stores[id] = &shardStore{st, path}
 	}
-	return all
+	return stores
 }
 
 var clusterMapKey = []byte("map")
 
 // moveSlots writes all data files again. Each shard gets the changes of all slots that it owns now, whichever shard had
 // them before.
-func (all nodeStores) moveSlots(slots *slot.Set, to uint32, layout uint64) error {
+func (stores nodeStores) moveSlots(slots *slot.Set, to uint32, layout uint64) error {
 	var changes []store.Change
 	from := make(map[uint32]bool) // shards that lose slots
 	owners := make([]uint32, slot.Count)
 	closedRevision := uint64(0)
-	for id, s := range all {
+	for id, s := range stores {
 		closedRevision = max(closedRevision, s.State().MaxClosedRevision)
 		if id == 0 {
 			continue
 		}
 		from[id] = id != to && s.State().Slots.Intersects(slots)
-		for at := range s.State().Slots.All() {
-			owners[at] = id
-			if slots.Has(at) {
-				owners[at] = to
+		for slotID := range s.State().Slots.All() {
+			owners[slotID] = id
+			if slots.Has(slotID) {
+				owners[slotID] = to
 			}
 		}
-		own, err := s.changes()
+
+		shardChanges, err := s.changes()
 		if err != nil {
 			return err
 		}
-		changes = append(changes, own...)
+		changes = append(changes, shardChanges...)
 	}
 	slices.SortFunc(changes, func(a, b store.Change) int { return cmp.Compare(a.ModRevision, b.ModRevision) })
-	for id, s := range all {
+
+	for id, s := range stores {
 		n := rewrittenStore{
 			old:            s,
 			changes:        changes,
@@ -134,7 +138,7 @@ func (all nodeStores) moveSlots(slots *slot.Set, to uint32, layout uint64) error
 			n.recordsFrom = []*shardStore{s}
 			for lost := range from {
 				if from[lost] {
-					n.recordsFrom = append(n.recordsFrom, all[lost])
+					n.recordsFrom = append(n.recordsFrom, stores[lost])
 				}
 			}
 		case from[id]:
@@ -147,7 +151,8 @@ func (all nodeStores) moveSlots(slots *slot.Set, to uint32, layout uint64) error
 			return fmt.Errorf("shard %d: %w", id, err)
 		}
 	}
-	for _, s := range all {
+
+	for _, s := range stores {
 		if err := s.Close(); err != nil {
 			return err
 		}
@@ -159,7 +164,7 @@ func (all nodeStores) moveSlots(slots *slot.Set, to uint32, layout uint64) error
 }
 
 // changes returns all changes in the store.
-func (s *shardStore) changes() (all []store.Change, err error) {
+func (s *shardStore) changes() (changes []store.Change, err error) {
 	for o := (store.ChangesOptions{Select: func([]byte, bool) (bool, bool) { return true, false }}); ; {
 		page, err := s.Changes(context.Background(), o)
 		if err != nil {
@@ -167,11 +172,11 @@ func (s *shardStore) changes() (all []store.Change, err error) {
 		}
 		for _, c := range page.Changes {
 			c.Key, c.Value = bytes.Clone(c.Key), bytes.Clone(c.Value)
-			all = append(all, c)
+			changes = append(changes, c)
 		}
 		o.AfterRevision = page.UpToRevision
 		if !page.More {
-			return all, nil
+			return changes, nil
 		}
 	}
 }
@@ -183,6 +188,7 @@ func (s *shardStore) changesWithNewMap(owners []uint32, changed func(shard uint3
 	if err != nil {
 		return nil, err
 	}
+
 	m := new(kvdpb.ClusterMap)
 	for _, c := range changes {
 		if !bytes.Equal(c.Key, clusterMapKey) {
@@ -192,6 +198,7 @@ func (s *shardStore) changesWithNewMap(owners []uint32, changed func(shard uint3
 			return nil, err
 		}
 	}
+
 	m.Epoch++
 	m.Owners = owners
 	for _, sh := range m.Shards {
@@ -219,9 +226,10 @@ func (n *rewrittenStore) write() (err error) {
 	if err != nil {
 		return err
 	}
-	was := n.old.State()
-	st.SetConfiguration(was.ConfigurationIndex, was.AppliedTerm, was.Configuration)
-	b := st.Begin(was.AppliedIndex, was.AppliedTerm)
+
+	oldState := n.old.State()
+	st.SetConfiguration(oldState.ConfigurationIndex, oldState.AppliedTerm, oldState.Configuration)
+	b := st.Begin(oldState.AppliedIndex, oldState.AppliedTerm)
 	for _, c := range n.changes {
 		if !n.slots.Has(slot.Of(c.Key)) {
 			continue
@@ -235,6 +243,7 @@ func (n *rewrittenStore) write() (err error) {
 			return err
 		}
 	}
+
 	number := uint64(0)
 	for _, s := range n.recordsFrom {
 		for _, kind := range []store.RecordKind{store.Leases, store.AttachedKeys, store.Locks} {
@@ -251,6 +260,7 @@ func (n *rewrittenStore) write() (err error) {
 			}
 		}
 	}
+
 	for _, s := range append([]*shardStore{n.old}, n.recordsFrom...) { // history protection
 		err := s.Records(store.System).Each(func(key string, value []byte) error {
 			st.Records(store.System).Put(key, bytes.Clone(value))
@@ -260,10 +270,12 @@ func (n *rewrittenStore) write() (err error) {
 			return err
 		}
 	}
+
 	b.SetSlots(n.slots, n.layoutRevision)
 	b.SetMaxClosedRevision(n.closedRevision)
-	b.SetDedupeFloor(was.DedupeFloor)
+	b.SetDedupeFloor(oldState.DedupeFloor)
 	b.Commit(n.lastRevision)
+
 	if err := st.UpgradeFormat(context.Background(), store.NewestFormat); err != nil {
 		return err
 	}

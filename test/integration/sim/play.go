@@ -43,6 +43,7 @@ func (c *Cluster) Begin(e schedule.Event) (end func() error, err error) {
 	if e.Node != schedule.AllNodes {
 		victims = []string{fmt.Sprintf("n%d", e.Node+1)}
 	}
+
 	switch e.Fault {
 	case schedule.Partition, schedule.FlappingPartition, schedule.OneWayPartition, schedule.SlowNetwork, schedule.LossyNetwork, schedule.ResetConns:
 		c.disturbNode(victims[0], e)
@@ -109,10 +110,10 @@ func (c *Cluster) slowDownCPU(name string, d time.Duration) (end func() error) {
 }
 
 // slowDisk delays every n-th sync of a node's log.
-func (c *Cluster) slowDisk(name string, by time.Duration, n int) (end func() error) {
+func (c *Cluster) slowDisk(name string, delay time.Duration, n int) (end func() error) {
 	slow := c.disks[name]
 	before := slow.DelayedSyncs()
-	slow.SetSyncDelays(by, n)
+	slow.SetSyncDelays(delay, n)
 	return func() error {
 		slow.SetSyncDelay(c.cfg.SyncDelay)
 		if slow.DelayedSyncs() == before {

@@ -53,6 +53,7 @@ func run(args []string) error {
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
+
 	raw, err := os.ReadFile(*name)
 	if err != nil {
 		return err
@@ -61,6 +62,7 @@ func run(args []string) error {
 	if err := json.Unmarshal(raw, &cfg); err != nil {
 		return err
 	}
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
 	const anyPort = "127.0.0.1:0"
@@ -98,7 +100,7 @@ func serve(ctx context.Context, node *embed.Node, cfg config) error {
 	}
 
 	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: node.ConsulAddr()})
-	pages := &http.Server{Handler: responseMeshRoots(proxy), ReadHeaderTimeout: time.Minute}
+	pages := &http.Server{Handler: serveMeshRoots(proxy), ReadHeaderTimeout: time.Minute}
 	context.AfterFunc(ctx, func() { _ = pages.Close() })
 	if err := pages.Serve(port); !errors.Is(err, http.ErrServerClosed) {
 		return err
@@ -128,9 +130,9 @@ func registerMachine(ctx context.Context, s http.Handler, cfg config) error {
 	return ctx.Err()
 }
 
-// responseMeshRoots answers the request that each test makes first: for the certificates of the service mesh, which kvd does
-// not have.
-func responseMeshRoots(next http.Handler) http.Handler {
+// serveMeshRoots handles each test's first request, which fetches the service mesh's certificates. kvd has no service
+// mesh.
+func serveMeshRoots(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.HasSuffix(r.URL.Path, "/v1/agent/connect/ca/roots") {
 			next.ServeHTTP(w, r)

@@ -10,7 +10,7 @@
 //
 //   - compactions, because kvd also compacts by time, which the model does not have
 //   - the size of gaps between revisions, because ranks have none
-//   - when leases expire, because the traffic only revokes them. The answer to such a call has a slightly higher
+//   - when leases expire, because the traffic only revokes them. The response to a revocation has a slightly higher
 //     revision than the deletion of the keys, so it is left out
 //   - defragmentation, members and snapshots, which work differently in kvd
 //

@@ -46,6 +46,7 @@ func run(nodes []string) error {
 		cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", dials[addr])
 		}
+
 		cl, err := client.New(cfg)
 		if err != nil {
 			panic(err) // the configuration is fixed, and valid
@@ -53,18 +54,22 @@ func run(nodes []string) error {
 		clients = append(clients, cl)
 		return cl
 	}
+
 	recorder, start := history.NewRecorder(), time.Now()
 	work := workload.Recipes{Recorder: recorder, Seed: uint64(os.Getpid()), Connect: connect}
 	work.Start(context.Background())
+
 	_, err := os.Stdin.Read(make([]byte, 1))
 	quiet := time.Since(start)
 	errs = append(errs, err)
 	_, err = io.Copy(io.Discard, os.Stdin)
 	errs = append(errs, err)
+
 	for end := time.Now().Add(checkLimit); recorder.CheckCalls(quiet) != nil && time.Now().Before(end); {
 		time.Sleep(100 * time.Millisecond) // some clients still wait for a lock
 	}
 	work.Stop()
+
 	ctx, cancel := context.WithTimeout(context.Background(), checkLimit)
 	defer cancel()
 	errs = append(errs, work.Check(ctx, connect(client.Config{})), recorder.CheckCalls(quiet))

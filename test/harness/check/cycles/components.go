@@ -19,7 +19,7 @@ type tarjan struct {
 	visited         []int32 // by node: its number in the order of visits, from 1; 0: not visited
 	lowestReachable []int32 // by node: the lowest number in visited that it can reach
 	openNodes       []int32 // visited nodes whose component is not complete
-	path            []frame // from the root of the search to the current node
+	path            []frame // leads from the search's root to the current node
 }
 
 // frame is a node on the path, with the index of its next edge.
@@ -43,16 +43,19 @@ func (g *graph) components(kinds edgeKind, within []int32) components {
 	for i := range s.found.componentOf {
 		s.found.componentOf[i] = noComponent
 	}
+
 	numbered := int32(0)
 	for root := range int32(g.nodeCount) {
 		if s.visited[root] != 0 {
 			continue
 		}
+
 		s.enter(root)
 		for len(s.path) > 0 {
 			if s.advance() {
 				continue
 			}
+
 			top := s.path[len(s.path)-1].node
 			s.path = s.path[:len(s.path)-1]
 			if n := len(s.path); n > 0 {

@@ -67,19 +67,22 @@ func Check(txns []history.Txn) error {
 	if worst := o.anomalies.mostSevere(); worst != nil {
 		return worst
 	}
+
 	o.assignWriters()
 	o.findMissing()
 	if worst := o.anomalies.mostSevere(); worst != nil {
 		return worst
 	}
+
 	g := buildGraph(o)
 	cycle := g.findCycle(edgeKindsBySeverity)
 	if cycle == nil {
-		if against := o.revisionViolation(g); against != nil {
-			return against
+		if violation := o.revisionViolation(g); violation != nil {
+			return violation
 		}
 		return nil
 	}
+
 	anomaly := o.explainCycle(cycle)
 	if len(cycle) > readableCycleLength {
 		if shorter := g.findCycle([]edgeKind{everyKind}); len(shorter) < len(cycle) {

@@ -27,6 +27,7 @@ func (o *observations) newAnomaly(name string, txns []int, reasons string) *Anom
 		b.WriteString(", given when they returned and were called")
 	}
 	b.WriteString("\n")
+
 	listed := slices.Compact(slices.Sorted(slices.Values(txns)))
 	for i, t := range listed {
 		if i == maxShownTxns {
@@ -35,6 +36,7 @@ func (o *observations) newAnomaly(name string, txns []int, reasons string) *Anom
 		}
 		fmt.Fprintf(&b, "  T%d = %v\n", t, o.txns[t])
 	}
+
 	b.WriteString("because\n" + reasons)
 	return &AnomalyError{Name: name, Txns: txns, Explanation: b.String()}
 }
@@ -94,26 +96,28 @@ func (o *observations) explainEdge(e edge) string {
 		}
 		return fmt.Sprintf("T%d returned at %v, before T%d was called at %v", e.from, from.ReturnedAt, e.to, to.CalledAt)
 	}
+
 	l := o.lists[e.list]
-	at := int(e.orderIndex)
-	if at == len(l.longestRead) {
+	index := int(e.orderIndex)
+	if index == len(l.longestRead) {
 		value := o.neverReadElement(int(e.to), int(e.list))
 		after := fmt.Sprintf("without %d, which T%d appended: no read has it, so it came after all that was read", value, e.to)
 		if e.kind == ww {
-			return fmt.Sprintf("T%d appended %d to %s, where the longest read ends, %s", e.from, l.longestRead[at-1], l.key, after)
+			return fmt.Sprintf("T%d appended %d to %s, where the longest read ends, %s", e.from, l.longestRead[index-1], l.key, after)
 		}
 		return fmt.Sprintf("T%d read %s as %s, %s", e.from, l.key, history.Abbreviate(l.longestRead), after)
 	}
+
 	switch e.kind {
 	case ww:
 		return fmt.Sprintf("T%d appended %d to %s, and T%d appended %d on top of it, as T%d read",
-			e.from, l.longestRead[at-1], l.key, e.to, l.longestRead[at], l.longestReadTxn)
+			e.from, l.longestRead[index-1], l.key, e.to, l.longestRead[index], l.longestReadTxn)
 	case wr:
 		return fmt.Sprintf("T%d appended %d to %s, and T%d read %s as %s",
-			e.from, l.longestRead[at], l.key, e.to, l.key, history.Abbreviate(l.longestRead[:at+1]))
+			e.from, l.longestRead[index], l.key, e.to, l.key, history.Abbreviate(l.longestRead[:index+1]))
 	default:
 		return fmt.Sprintf("T%d read %s as %s, without %d, which T%d appended",
-			e.from, l.key, history.Abbreviate(l.longestRead[:at]), l.longestRead[at], e.to)
+			e.from, l.key, history.Abbreviate(l.longestRead[:index]), l.longestRead[index], e.to)
 	}
 }
 

@@ -21,7 +21,7 @@ const (
 // edge means that one node comes before another.
 type edge struct {
 	from, to int32
-	list     int32 // of ww, wr and rw: index of the list
+	list     int32 // list index, for ww, wr and rw edges
 	// orderIndex is an index in the order of the list. For ww, it is the later append; for wr, the last element that was
 	// read; for rw, the first element that was not read. If it is the length of the order, the element was never
 	// read.
@@ -47,9 +47,9 @@ func (g *graph) isAuxiliary(node int32) bool { return int(node) >= g.txnCount }
 
 // addEdge adds an edge, unless it leads from a transaction to itself. Such edges only say that a transaction's own steps
 // follow each other.
-func (g *graph) addEdge(from, to int, k edgeKind, list, at int) {
+func (g *graph) addEdge(from, to int, k edgeKind, list, orderIndex int) {
 	if from != to {
-		g.edges = append(g.edges, edge{from: int32(from), to: int32(to), list: int32(list), orderIndex: int32(at), kind: k})
+		g.edges = append(g.edges, edge{from: int32(from), to: int32(to), list: int32(list), orderIndex: int32(orderIndex), kind: k})
 	}
 }
 

@@ -21,6 +21,7 @@ func buildGraph(o *observations) *graph {
 			beyond[number] = append(beyond[number], edge{from: int32(l.writers[n-1]), kind: ww})
 		}
 	}
+
 	for _, r := range o.reads {
 		l := &o.lists[r.list]
 		n := len(r.elements)
@@ -33,6 +34,7 @@ func buildGraph(o *observations) *graph {
 			beyond[r.list] = append(beyond[r.list], edge{from: int32(r.txn), kind: rw})
 		}
 	}
+
 	for number, sources := range beyond {
 		g.addNeverRead(number, &o.lists[number], sources)
 	}
@@ -48,16 +50,19 @@ func (g *graph) addNeverRead(number int, l *list, sources []edge) {
 	if len(l.writersNeverRead) == 0 {
 		return
 	}
+
 	end := len(l.longestRead)
 	member := make(map[int]bool, len(l.writersNeverRead))
 	for _, t := range l.writersNeverRead {
 		member[t] = true
 	}
-	all := g.addNode()
+
+	auxiliary := g.addNode()
 	for _, t := range l.writersNeverRead {
-		g.addEdge(all, t, fromAuxiliary, number, end)
+		g.addEdge(auxiliary, t, fromAuxiliary, number, end)
 	}
-	// The auxiliary node `all` comes before every append that was never read, so most sources need only an edge to this
+
+	// The auxiliary node comes before every append that was never read, so most sources need only an edge to this
 	// node. But a source may itself have such an append, and does not come before itself. The first source of this kind
 	// gets an edge to each of the other appends instead. If there is a second one, each comes before the other. One
 	// edge from the second to the first is enough to show this cycle.
@@ -66,7 +71,7 @@ func (g *graph) addNeverRead(number int, l *list, sources []edge) {
 		from := int(s.from)
 		switch {
 		case !member[from]:
-			g.addEdge(from, all, s.kind, number, end)
+			g.addEdge(from, auxiliary, s.kind, number, end)
 		case first < 0:
 			first = from
 			for _, t := range l.writersNeverRead {
@@ -91,6 +96,7 @@ func (g *graph) addRealTime(o *observations) {
 	inOrder := slices.Clone(byCall)
 	call := func(t int) time.Duration { return o.txns[t].CalledAt }
 	slices.SortStableFunc(byCall, func(a, b int) int { return cmp.Compare(call(a), call(b)) })
+
 	calls := g.nodeCount
 	for i, t := range byCall {
 		node := g.addNode()
@@ -99,16 +105,18 @@ func (g *graph) addRealTime(o *observations) {
 			g.addEdge(node, node+1, fromAuxiliary, 0, 0)
 		}
 	}
+
 	before := make(map[int]int) // by client: its last transaction that is done
 	for _, t := range inOrder {
 		x := o.txns[t]
-		// In virtual time, a client can make its next call at the same moment as the last one returned.
+		// In virtual time, a client's next call can have the same timestamp as the previous call's return.
 		if b, ok := before[x.ClientID]; ok && o.txns[b].ReturnedAt == x.CalledAt {
 			g.addEdge(b, t, rt, 0, 0)
 		}
 		if x.Outcome != history.Done {
 			continue
 		}
+
 		before[x.ClientID] = t
 		later := sort.Search(len(byCall), func(i int) bool { return call(byCall[i]) > x.ReturnedAt })
 		if later < len(byCall) {

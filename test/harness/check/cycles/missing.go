@@ -19,6 +19,7 @@ func (o *observations) assignWriters() {
 			below = a
 		}
 	}
+
 	for t, x := range o.txns {
 		if !o.committed[t] {
 			continue
@@ -29,12 +30,13 @@ func (o *observations) assignWriters() {
 			}
 			number := o.listIndex[m.Key]
 			l := &o.lists[number]
-			again := len(l.writersNeverRead) > 0 && l.writersNeverRead[len(l.writersNeverRead)-1] == t
-			if o.appends[element{number, m.Element}].orderIndex < 0 && !again {
+			alreadyListed := len(l.writersNeverRead) > 0 && l.writersNeverRead[len(l.writersNeverRead)-1] == t
+			if o.appends[element{number, m.Element}].orderIndex < 0 && !alreadyListed {
 				l.writersNeverRead = append(l.writersNeverRead, t)
 			}
 		}
 	}
+
 	for i := range o.reads {
 		r := &o.reads[i]
 		last := &o.lists[r.list].lastRead
@@ -57,6 +59,7 @@ func (o *observations) findMissing() {
 				r.txn, l.key, r.elements, a.txn, r.elements[n-1])
 		}
 	}
+
 	for t, x := range o.txns {
 		if x.Outcome != history.Done {
 			continue
@@ -73,16 +76,16 @@ func (o *observations) findMissing() {
 // was called.
 func (o *observations) checkLostWrite(t, number, value int) {
 	l := &o.lists[number]
-	at := o.appends[element{number, value}].orderIndex
+	orderIndex := o.appends[element{number, value}].orderIndex
 	if l.lastRead == nil || l.lastRead.txn == t || o.txns[t].ReturnedAt >= o.txns[l.lastRead.txn].CalledAt {
 		return
 	}
 	switch last := l.lastRead; {
-	case at < 0:
+	case orderIndex < 0:
 		o.reportAnomaly(LostWrite, []int{t, last.txn},
 			"T%d appended %d to %s and returned at %v; no read has it, not even that of T%d, called at %v, which read %v",
 			t, value, l.key, o.txns[t].ReturnedAt, last.txn, o.txns[last.txn].CalledAt, last.elements)
-	case at >= len(last.elements):
+	case orderIndex >= len(last.elements):
 		o.reportAnomaly(LostWrite, []int{t, last.txn, l.longestReadTxn},
 			"T%d appended %d to %s and returned at %v; T%d read %v, but the last read, of T%d, called at %v, is %v",
 			t, value, l.key, o.txns[t].ReturnedAt, l.longestReadTxn, l.longestRead, last.txn, o.txns[last.txn].CalledAt, last.elements)

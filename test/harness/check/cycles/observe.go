@@ -62,6 +62,7 @@ func observe(txns []history.Txn) (*observations, error) {
 			return nil, err
 		}
 	}
+
 	for t, x := range txns {
 		if x.Outcome == history.Done {
 			o.markCommitted(t)
@@ -84,6 +85,7 @@ func (o *observations) addAppends(t int) error {
 	case x.Outcome == history.Done && x.ReturnedAt < x.CalledAt:
 		return fmt.Errorf("transaction T%d returned before its call: %v", t, x)
 	}
+
 	latest := make(map[int]*appendInfo, 1)
 	for step, m := range x.Ops {
 		l, ok := o.listIndex[m.Key]
@@ -95,6 +97,7 @@ func (o *observations) addAppends(t int) error {
 		if m.Kind != history.Append {
 			continue
 		}
+
 		e := element{l, m.Element}
 		if other := o.appends[e]; other != nil {
 			return fmt.Errorf("%d is appended to %s by T%d and by T%d", m.Element, m.Key, other.txn, t)
@@ -131,55 +134,58 @@ func (o *observations) processReads(t int) {
 
 // mergeRead compares one read of a list with the longest version so far, and keeps the longer one. It checks only new
 // elements, so that reads of a growing list take linear time in total.
-func (o *observations) mergeRead(t, number int, answer []int) {
+func (o *observations) mergeRead(t, number int, elements []int) {
 	l := &o.lists[number]
 	known := len(l.longestRead)
 	switch {
-	case isPrefix(answer, l.longestRead):
+	case isPrefix(elements, l.longestRead):
 		return
-	case !isPrefix(l.longestRead, answer):
-		o.checkElements(t, number, answer, 0)
-		if twice, ok := firstDuplicate(answer); ok {
-			o.reportAnomaly(DuplicateElement, []int{t}, "T%d read %s as %v, with %d twice", t, l.key, answer, twice)
+	case !isPrefix(l.longestRead, elements):
+		o.checkElements(t, number, elements, 0)
+		if twice, ok := firstDuplicate(elements); ok {
+			o.reportAnomaly(DuplicateElement, []int{t}, "T%d read %s as %v, with %d twice", t, l.key, elements, twice)
 			return
 		}
 		o.reportAnomaly(IncompatibleOrder, []int{l.longestReadTxn, t}, "T%d read %s as %v, and T%d read it as %v",
-			l.longestReadTxn, l.key, l.longestRead, t, answer)
+			l.longestReadTxn, l.key, l.longestRead, t, elements)
 		return
 	}
-	o.checkElements(t, number, answer, known)
-	l.longestRead, l.longestReadTxn = answer, t
-	for i := known; i < len(answer); i++ {
-		a := o.appends[element{number, answer[i]}]
+
+	o.checkElements(t, number, elements, known)
+	l.longestRead, l.longestReadTxn = elements, t
+	for i := known; i < len(elements); i++ {
+		a := o.appends[element{number, elements[i]}]
 		if a == nil {
 			continue
 		}
 		if a.orderIndex >= 0 {
 			o.reportAnomaly(DuplicateElement, []int{t, a.txn}, "T%d read %s as %v, with %d twice, which T%d appended once",
-				t, l.key, answer, answer[i], a.txn)
+				t, l.key, elements, elements[i], a.txn)
 		}
 		a.orderIndex = i
 	}
 }
 
 // checkElements checks the elements of a read, beginning at an index, and marks their transactions as committed.
-func (o *observations) checkElements(t, number int, answer []int, from int) {
+func (o *observations) checkElements(t, number int, elements []int, from int) {
 	key := o.lists[number].key
-	below := o.failedAppend(number, answer, from-1)
-	for i := from; i < len(answer); i++ {
-		a := o.appends[element{number, answer[i]}]
-		failed := o.failedAppend(number, answer, i)
+	below := o.failedAppend(number, elements, from-1)
+
+	for i := from; i < len(elements); i++ {
+		a := o.appends[element{number, elements[i]}]
+		failed := o.failedAppend(number, elements, i)
 		switch {
 		case a == nil:
-			o.reportAnomaly(GarbageRead, []int{t}, "T%d read %s as %v, but nobody appended %d", t, key, answer, answer[i])
+			o.reportAnomaly(GarbageRead, []int{t}, "T%d read %s as %v, but nobody appended %d", t, key, elements, elements[i])
 		case failed != nil:
 			o.reportAnomaly(AbortedRead, []int{t, a.txn}, "T%d read %s as %v, but T%d, which appended %d, failed",
-				t, key, answer, a.txn, answer[i])
+				t, key, elements, a.txn, elements[i])
 		case below != nil:
 			o.reportAnomaly(DirtyUpdate, []int{t, below.txn, a.txn},
 				"T%d read %s as %v, where T%d appended %d on top of %d by T%d, which failed",
-				t, key, answer, a.txn, answer[i], answer[i-1], below.txn)
+				t, key, elements, a.txn, elements[i], elements[i-1], below.txn)
 		}
+
 		if a != nil && failed == nil {
 			o.markCommitted(a.txn)
 		}
@@ -188,11 +194,11 @@ func (o *observations) checkElements(t, number int, answer []int, from int) {
 }
 
 // failedAppend returns the append of an element of a read if its transaction failed. Otherwise it returns nil.
-func (o *observations) failedAppend(number int, answer []int, i int) *appendInfo {
+func (o *observations) failedAppend(number int, elements []int, i int) *appendInfo {
 	if i < 0 {
 		return nil
 	}
-	a := o.appends[element{number, answer[i]}]
+	a := o.appends[element{number, elements[i]}]
 	if a == nil || o.txns[a.txn].Outcome != history.Failed {
 		return nil
 	}
@@ -232,11 +238,13 @@ func (o *observations) listViews(t int) []listView {
 			i = len(views)
 			views = append(views, listView{list: number})
 		}
+
 		v := &views[i]
 		if m.Kind == history.Append {
 			v.ownElements = append(v.ownElements, m.Element)
 			continue
 		}
+
 		others := len(m.List) - len(v.ownElements)
 		switch {
 		case others < 0 || !slices.Equal(m.List[others:], v.ownElements):
@@ -247,6 +255,7 @@ func (o *observations) listViews(t int) []listView {
 			o.reportAnomaly(SelfContradiction, []int{t}, "T%d found %s to be %v, and then read it as %v", t, m.Key, v.elements, m.List)
 		}
 	}
+
 	for _, v := range views {
 		for _, e := range v.ownElements {
 			if slices.Contains(v.elements, e) {

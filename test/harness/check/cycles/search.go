@@ -17,15 +17,17 @@ var edgeKindsBySeverity = []edgeKind{ww, ww | wr, ww | wr | rw, ww | rt, ww | wr
 // findCycle tries the sets of edge kinds in order. It returns a cycle for the first set with which there is one, or
 // nil. The cycle is as short as the search could find, and has only edges between transactions.
 func (g *graph) findCycle(sets []edgeKind) []edge {
-	all := g.components(everyKind, nil)
-	if len(all.cyclic) == 0 {
+	overall := g.components(everyKind, nil)
+	if len(overall.cyclic) == 0 {
 		return nil
 	}
+
 	for _, kinds := range sets {
-		c := g.components(kinds, all.componentOf)
+		c := g.components(kinds, overall.componentOf)
 		if len(c.cyclic) == 0 {
 			continue
 		}
+
 		s := &search{g: g, componentOf: c.componentOf, seen: make([]int32, g.nodeCount), reachedBy: make([]int32, g.nodeCount), edgeBudget: maxSearchedEdges}
 		if kinds&rw != 0 {
 			s.iterateDepths(func() { s.cycleWithOneRW(kinds) })
@@ -139,6 +141,7 @@ func (s *search) path(from, to int32, kinds edgeKind) []edge {
 			s.reachedMaxDepth = true
 			return nil
 		}
+
 		s.nextLevel = s.nextLevel[:0]
 		for _, node := range s.currentLevel {
 			s.auxiliary = append(s.auxiliary[:0], node)

@@ -195,6 +195,7 @@ func (h httpKeys) nextChange(ctx context.Context, s snapshot) (snapshot, error) 
 			fields[name] = value
 			continue
 		}
+
 		if fields["event"] == "put" || fields["event"] == "delete" {
 			var kv httpKeyValue
 			if err := json.Unmarshal([]byte(fields["data"]), &kv); err != nil {

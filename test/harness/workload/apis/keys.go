@@ -20,7 +20,7 @@ const (
 type snapshot struct {
 	values    keyValues
 	revisions [keyCount]uint64
-	revision  uint64 // from which a watch continues
+	revision  uint64 // where a watch resumes
 }
 
 // set stores the key whose name is the prefix and its index.

@@ -86,11 +86,13 @@ func playSharedLocks(ctx context.Context, r *round) error {
 
 	err := r.withSessions(ctx, contenders, func(_ int, s *concurrency.Session) error {
 		mutex, semaphore := s.RWMutex(r.name), s.Semaphore(r.name, h.capacity)
-		acquire, try, weight := mutex.RLock, mutex.TryRLock, 1
+		acquire, try := mutex.RLock, mutex.TryRLock
+		weight := 1
 		if isSemaphore {
 			acquire, try = semaphore.Acquire, semaphore.TryAcquire
 		} else if r.oneIn(2) {
-			acquire, try, weight = mutex.Lock, mutex.TryLock, h.capacity
+			acquire, try = mutex.Lock, mutex.TryLock
+			weight = h.capacity
 		}
 		if r.oneIn(3) {
 			acquire = try

@@ -74,7 +74,7 @@ func (o *oracle) recordRead(got keyValues) error {
 }
 
 // advance applies a step to each possible state, and keeps those for which it returns true.
-func (o *oracle) advance(what string, step func(keyValues) (keyValues, bool)) error {
+func (o *oracle) advance(description string, step func(keyValues) (keyValues, bool)) error {
 	states := slices.Collect(maps.Keys(o.states))
 	for n := 0; n < len(states); n++ {
 		for i, w := range o.uncertain {
@@ -96,7 +96,7 @@ func (o *oracle) advance(what string, step func(keyValues) (keyValues, bool)) er
 		}
 	}
 	if len(o.states) == 0 {
-		return fmt.Errorf("%s, but the possible states are %q", what, possible)
+		return fmt.Errorf("%s, but the possible states are %q", description, possible)
 	}
 	return nil
 }

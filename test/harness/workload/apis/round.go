@@ -29,7 +29,7 @@ type round struct {
 
 	wrote   atomic.Bool
 	values  atomic.Int64
-	latency atomic.Int64 // of the last successful write
+	latency atomic.Int64 // duration of the last successful write
 
 	mu    sync.Mutex // guards trace
 	trace []string
@@ -86,7 +86,7 @@ func (r *round) logf(format string, args ...any) {
 }
 
 // request calls send with a timeout, and records the outcome.
-func (r *round) request(ctx context.Context, what string, send func(context.Context) error) error {
+func (r *round) request(ctx context.Context, label string, send func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	began := time.Now()
@@ -95,7 +95,7 @@ func (r *round) request(ctx context.Context, what string, send func(context.Cont
 		err = fmt.Errorf("%w: %s", errUnknown, err.Error())
 	}
 
-	r.logf("%s took %v: %v", what, time.Since(began), err)
+	r.logf("%s took %v: %v", label, time.Since(began), err)
 	switch {
 	case errors.Is(err, errUnknown):
 		r.unknown.Add(1)
@@ -108,7 +108,7 @@ func (r *round) request(ctx context.Context, what string, send func(context.Cont
 }
 
 // write is like request, but sometimes disconnects while the request is in flight.
-func (r *round) write(ctx context.Context, what string, send func(context.Context) error) error {
+func (r *round) write(ctx context.Context, label string, send func(context.Context) error) error {
 	if latency := time.Duration(r.latency.Load()); latency > 0 && !r.isLast && r.oneIn(r.disconnectOneIn) {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, r.randomDuration(latency<<r.rng.IntN(4))) // some writes take many round trips
@@ -116,7 +116,7 @@ func (r *round) write(ctx context.Context, what string, send func(context.Contex
 	}
 
 	began := time.Now()
-	err := r.request(ctx, what, send)
+	err := r.request(ctx, label, send)
 	if err == nil {
 		r.wrote.Store(true)
 		r.latency.Store(int64(time.Since(began)))
@@ -125,9 +125,9 @@ func (r *round) write(ctx context.Context, what string, send func(context.Contex
 }
 
 // retry repeats an idempotent request until it gets a response or ctx is done.
-func (r *round) retry(ctx context.Context, what string, send func(context.Context) error) error {
+func (r *round) retry(ctx context.Context, label string, send func(context.Context) error) error {
 	for {
-		err := r.request(ctx, what, send)
+		err := r.request(ctx, label, send)
 		if !isFault(err) || notify.Pause(ctx, retryPause) != nil {
 			return err
 		}
@@ -135,8 +135,8 @@ func (r *round) retry(ctx context.Context, what string, send func(context.Contex
 }
 
 // fetch is retry for a request with a result.
-func fetch[T any](ctx context.Context, r *round, what string, send func(context.Context) (T, error)) (result T, err error) {
-	err = r.retry(ctx, what, func(ctx context.Context) (err error) {
+func fetch[T any](ctx context.Context, r *round, label string, send func(context.Context) (T, error)) (result T, err error) {
+	err = r.retry(ctx, label, func(ctx context.Context) (err error) {
 		result, err = send(ctx)
 		return err
 	})

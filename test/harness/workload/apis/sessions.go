@@ -78,6 +78,7 @@ func playSessions(ctx context.Context, r *round, service lockService, lockDelay 
 		if err != nil && !isFault(err) {
 			return err
 		}
+
 		if _, err := k.checkHolder(ctx); err != nil {
 			return err
 		}
@@ -163,6 +164,7 @@ func (k *sessionRound) acquire(ctx context.Context, s *session) error {
 		s.token, err = k.service.acquire(ctx, s.id)
 		return err
 	})
+
 	switch {
 	case errors.Is(err, errUnknown):
 		s.claim = claimUncertain

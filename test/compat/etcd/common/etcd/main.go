@@ -20,7 +20,7 @@ import (
 // These are the offsets of a member's ports from that for etcd's clients. The tests reserve five ports for each member.
 const (
 	peerPortOffset   = 1
-	clientPortOffset = 2 // for kvd's own clients
+	clientPortOffset = 2 // native API
 	httpPortOffset   = 4
 )
 
@@ -46,6 +46,7 @@ func run(args []string) error {
 		fmt.Println("etcd Version: 3.7.4")
 		return nil
 	}
+
 	base, err := portOf(flags["listen-client-urls"])
 	if err != nil {
 		return err
@@ -59,6 +60,7 @@ func run(args []string) error {
 		}
 		initial = append(initial, memberName(port-peerPortOffset)+"="+addr(port))
 	}
+
 	self, err := os.Executable()
 	if err != nil {
 		return err
@@ -72,12 +74,14 @@ func run(args []string) error {
 	if err := kvd.Start(); err != nil {
 		return err
 	}
+
 	go func() {
 		for !isReady(addr(base + httpPortOffset)) {
 			time.Sleep(20 * time.Millisecond)
 		}
 		fmt.Println("ready to serve client requests") // the tests wait for this line
 	}()
+
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGTERM, syscall.SIGINT)
 	go func() {

@@ -65,6 +65,7 @@ func start(t testing.TB) string {
 		t.Fatal(err)
 	}
 	defer log.Close()
+
 	cmd := exec.Command(os.Getenv(programVar), "start", "--insecure",
 		"--data-dir", filepath.Join(dir, "data"), "--shards", "1", "--election-timeout", "150ms",
 		"--listen-client", ports[0], "--listen-peer", ports[1], "--listen-http", ports[2], "--listen-etcd", ports[3])
@@ -73,6 +74,7 @@ func start(t testing.TB) string {
 	if err := cmd.Start(); err != nil {
 		t.Fatalf("start kvd: %v", err)
 	}
+
 	ended := make(chan struct{})
 	go func() {
 		_ = cmd.Wait() // Wait always returns an error, because the process is killed
@@ -91,6 +93,7 @@ func start(t testing.TB) string {
 		t.Fatal(err)
 	}
 	defer client.Close()
+
 	ctx, cancel := context.WithTimeout(context.Background(), readyWait)
 	defer cancel()
 	for {

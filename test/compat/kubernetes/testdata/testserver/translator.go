@@ -47,6 +47,7 @@ func newTranslator(t testing.TB, cfg clientv3.Config) *translator {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := &translator{t: t, client: client, ctx: ctx, complete: empty.Header.Revision}
 	r.advanced = sync.NewCond(&r.mu)
 	updates := client.Watch(ctx, "\x00", clientv3.WithFromKey(), clientv3.WithRev(r.complete+1))
@@ -56,6 +57,7 @@ func newTranslator(t testing.TB, cfg clientv3.Config) *translator {
 			r.record(u)
 		}
 	})
+
 	t.Cleanup(func() {
 		cancel()
 		work.Wait()
@@ -93,15 +95,16 @@ func (r *translator) rank(revision int64) int64 {
 			break
 		}
 	}
-	at, found := slices.BinarySearch(r.revisions, revision)
+
+	index, found := slices.BinarySearch(r.revisions, revision)
 	if found {
-		at++
+		index++
 	}
-	return 1 + int64(at)
+	return 1 + int64(index)
 }
 
-// requestProgress asks the watch for its progress until stop is closed. It also wakes rank, which checks its deadline
-// then.
+// requestProgress requests progress notifications until stop is closed. It also wakes rank, so that it checks its
+// deadline.
 func (r *translator) requestProgress(stop chan struct{}) {
 	for {
 		_ = r.client.RequestProgress(r.ctx) // the loop tries again

@@ -38,6 +38,7 @@ func check(manifests io.ReadCloser) error {
 			return err
 		}
 	}
+
 	decoder := json.NewSerializerWithOptions(json.DefaultMetaFactory, scheme, scheme, json.SerializerOptions{Yaml: true, Strict: true})
 	documents := yaml.NewDocumentDecoder(manifests)
 	buf := make([]byte, 1<<20)
@@ -53,6 +54,7 @@ func check(manifests io.ReadCloser) error {
 		if err != nil {
 			return err
 		}
+
 		var pod *corev1.PodTemplateSpec
 		switch o := object.(type) {
 		case *appsv1.StatefulSet:
@@ -64,6 +66,7 @@ func check(manifests io.ReadCloser) error {
 		case *batchv1.CronJob:
 			pod = &o.Spec.JobTemplate.Spec.Template
 		}
+
 		if pod != nil {
 			if err := checkRestricted(pod); err != nil {
 				return err
