@@ -35,13 +35,13 @@ func (a gatewayAddr) portName() string {
 }
 
 // parseAddrs returns the entries of a list of addresses for an API.
-func parseAddrs(api, list string) (all []gatewayAddr) {
+func parseAddrs(api, list string) (addrs []gatewayAddr) {
 	for entry := range strings.SplitSeq(list, ",") {
 		if addr, name, _ := strings.Cut(strings.TrimSpace(entry), "="); addr != "" {
-			all = append(all, gatewayAddr{api, addr, name})
+			addrs = append(addrs, gatewayAddr{api, addr, name})
 		}
 	}
-	return all
+	return addrs
 }
 
 const (
@@ -56,13 +56,13 @@ func (c Config) gatewayAddrs() []gatewayAddr {
 }
 
 // gatewayListenersFor returns the ports for an API.
-func (p *ports) gatewayListenersFor(api string) (all []*gatewayListener) {
+func (p *ports) gatewayListenersFor(api string) (listeners []*gatewayListener) {
 	for _, l := range p.gatewayListeners {
 		if l.api == api {
-			all = append(all, l)
+			listeners = append(listeners, l)
 		}
 	}
-	return all
+	return listeners
 }
 
 // gatewayNameRE matches names of datacenters, as Consul has them, and of ZooKeeper's trees.

@@ -40,7 +40,7 @@ func (n *Node) UserOf(ctx context.Context, certificate grpctls.Info) (string, er
 	}
 	u, err := rules.UserByCertificate(certificate.Peer, certificate.NotBefore())
 	if err != nil {
-		return "", nil //nolint:nilerr // a refused certificate belongs to no user
+		return "", nil //nolint:nilerr // a rejected certificate belongs to no user
 	}
 	return u.Name, nil
 }
@@ -59,7 +59,7 @@ func (n *Node) InternalUser() (user string, ok bool) {
 	case n.Rights() == kvdpb.AccessState_RIGHTS_OFF:
 		return "", true
 	case n.Vouches() && n.shardNode.Map().FeatureLevel >= level.Consul:
-		// Of the built-in users, the most releases know this one.
+		// This is the built-in user that the most releases recognize.
 		return kvdpb.ConsulNodesUser, true
 	}
 	return "", false
@@ -104,6 +104,7 @@ func (n *Node) Followers(key string) (reachable, replicas, synced int, leads boo
 	if leadership == nil || !leadership.Leads() {
 		return 0, 0, 0, false
 	}
+
 	alive := n.shardNode.AlivePeers()
 	group, _ := r.Configuration(leadership.Leadership)
 	for _, m := range group.Members {

@@ -40,25 +40,25 @@ func (n *Node) readyWarning() error {
 }
 
 // warnings returns the warnings in the node's status. Some of them are not in readyWarning, because scripts compare the
-// answer of /readyz with "ok".
+// response of /readyz with "ok".
 func (n *Node) warnings() []string {
-	var all []string
+	var warnings []string
 	for _, err := range []error{n.otherClusterWarning(), n.certificateWarning(), n.openAccessWarning(), n.auditWarning(), n.zoneWarning()} {
 		if err != nil {
-			all = append(all, err.Error())
+			warnings = append(warnings, err.Error())
 		}
 	}
 	if n.shardNode.KnownAccess().AwaitingRestore() {
-		all = append(all, authz.ErrAwaitingRestore.Error())
+		warnings = append(warnings, authz.ErrAwaitingRestore.Error())
 	}
 	if n.shardNode.Map().UpgradeUnfinalized() {
-		all = append(all, "the upgrade is not finalized: run 'kvctl upgrade finish' once you no longer need to roll back")
+		warnings = append(warnings, "the upgrade is not finalized: run 'kvctl upgrade finish' once you no longer need to roll back")
 	}
 	// If the node is not ready, the reason already names the slow disk.
 	if problem := n.shardNode.SlowDiskProblem(); problem != "" && n.Ready() == nil {
-		all = append(all, problem)
+		warnings = append(warnings, problem)
 	}
-	return all
+	return warnings
 }
 
 // zoneWarning returns a warning if the loss of this node's zone would stop a shard.
@@ -88,12 +88,14 @@ func (n *Node) otherClusterWarning() error {
 	if m.Epoch == 0 || len(others) == 0 {
 		return nil
 	}
+
 	slices.Sort(others)
 	if !slices.ContainsFunc(others, func(name string) bool { return !slices.Contains(m.RemovedIds, name) }) {
 		return fmt.Errorf("--initial-cluster lists only removed nodes (%s): list current ones, or this node cannot be rebuilt", strings.Join(others, " "))
 	}
+
 	advice := "fix the flag to list nodes of this node's cluster"
-	if len(m.Nodes) == 1 { // if there are others, this node may have one of the last copies of their data
+	if len(m.Nodes) == 1 { // otherwise this node may have one of the last replicas of the cluster's data
 		advice = "to join their cluster, start this node with an empty data directory; otherwise fix the flag"
 	}
 	return fmt.Errorf("this node is not in the same cluster as %s, listed in --initial-cluster: %s", strings.Join(others, " "), advice)

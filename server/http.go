@@ -35,8 +35,8 @@ const noGrant = kvdpb.Grant_KIND_UNSPECIFIED
 
 // httpPage is a page of the operators' port.
 type httpPage struct {
-	pattern       string           // of http.ServeMux
-	requiredGrant kvdpb.Grant_Kind // that a caller needs
+	pattern       string           // http.ServeMux pattern
+	requiredGrant kvdpb.Grant_Kind // the grant that a caller needs
 	handler       func(n *Node) http.Handler
 }
 
@@ -67,11 +67,11 @@ func handlerOf(f http.HandlerFunc) func(*Node) http.Handler {
 
 func (n *Node) metricsPage() http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		all := prometheus.Gatherers{n.cfg.Registry}
+		gatherers := prometheus.Gatherers{n.cfg.Registry}
 		if s, c := n.readyAPI.Load(), n.auth.HTTPCaller(r); s != nil && c != nil {
-			all = append(all, s.AllShardMetricsFor(c))
+			gatherers = append(gatherers, s.AllShardMetricsFor(c))
 		}
-		promhttp.HandlerFor(all, promhttp.HandlerOpts{EnableOpenMetrics: true}).ServeHTTP(w, r)
+		promhttp.HandlerFor(gatherers, promhttp.HandlerOpts{EnableOpenMetrics: true}).ServeHTTP(w, r)
 	})
 }
 
@@ -95,10 +95,12 @@ func (n *Node) newHTTPServer() *http.Server {
 		}
 		mux.Handle(p.pattern, handler)
 	}
+
 	handler := n.addWeb(mux)
 	if isLoopback(n.ports.http.Addr()) {
 		handler = n.Site().RequireLocalHost(handler, n.ports.http.Addr())
 	}
+
 	return &http.Server{
 		Handler:           reserveForProbes(n.ports.http.Memory, drain.Handler(handler)),
 		ReadHeaderTimeout: httpHeaderTimeout,
@@ -129,8 +131,8 @@ func (n *Node) Site() secure.Site {
 	return secure.Site{OwnHosts: append(n.cfg.hosts(), n.cfg.CertificateHosts...), AllowedHosts: n.cfg.AllowedHosts, AllowedHostsSetting: "--" + allowedHostsFlag}
 }
 
-// healthPage answers "ok", with a warning in a second line if there is one. If check fails, it answers status 503 with the
-// reason. Callers who may not view the cluster get neither warning nor reason.
+// healthPage responds with "ok", and a warning on a second line if there is one. If check fails, it responds with status
+// 503 and the reason. Callers who may not view the cluster get neither warning nor reason.
 func (n *Node) healthPage(check, warning func() error) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
@@ -168,7 +170,7 @@ func (n *Node) requireGrant(grant kvdpb.Grant_Kind, page http.Handler) http.Hand
 	})
 }
 
-// checkGrant returns why a caller may not have a page that requires a grant, and the status for that.
+// checkGrant returns an error and its HTTP status if the caller may not access a page that requires a grant.
 func (n *Node) checkGrant(r *http.Request, grant kvdpb.Grant_Kind) (status int, err error) {
 	if status, err := n.checkTLS(r); err != nil {
 		return status, err
@@ -176,12 +178,13 @@ func (n *Node) checkGrant(r *http.Request, grant kvdpb.Grant_Kind) (status int, 
 	if r.TLS == nil && n.certificates != nil {
 		n.auth.RecordHTTPPlaintext(r)
 	}
+
 	c := n.auth.HTTPCaller(r)
 	if c == nil {
 		return http.StatusServiceUnavailable, errOpening
 	}
 	err = c.RequireClusterGrant(grant).Err()
-	if own := apierr.Find(err); own != nil && own.Proto.Reason == kvdpb.Reason_REASON_UNAUTHENTICATED {
+	if apiErr := apierr.Find(err); apiErr != nil && apiErr.Proto.Reason == kvdpb.Reason_REASON_UNAUTHENTICATED {
 		return http.StatusUnauthorized, err
 	}
 	return http.StatusForbidden, err
@@ -200,7 +203,7 @@ func (n *Node) checkTLS(r *http.Request) (status int, err error) {
 	return 0, nil
 }
 
-// isLoopback reports whether nobody outside of this machine reaches an address.
+// isLoopback reports whether an address is reachable only from this host.
 func isLoopback(addr net.Addr) bool {
 	tcp, ok := addr.(*net.TCPAddr)
 	return ok && tcp.IP.IsLoopback()

@@ -47,10 +47,10 @@ func differentIPs(named, listenAddr string) bool {
 	if err != nil {
 		return false
 	}
-	own, _, err := net.SplitHostPort(listenAddr)
-	if err != nil || isAnyHost(own) {
+	listenHost, _, err := net.SplitHostPort(listenAddr)
+	if err != nil || isAnyHost(listenHost) {
 		return false
 	}
-	a, b := net.ParseIP(host), net.ParseIP(own)
+	a, b := net.ParseIP(host), net.ParseIP(listenHost)
 	return a != nil && b != nil && !a.Equal(b)
 }

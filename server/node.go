@@ -64,12 +64,12 @@ type Node struct {
 	auditLog       atomic.Pointer[audit.Log]       // nil: there is no audit log, or the data is not open yet
 	auditor        atomic.Pointer[grpcapi.Auditor] // writes to auditLog; nil without one
 	certificates   *secure.Source                  // nil: the ports have no TLS
-	plaintextConns plaintextListener               // of the client port, if there are certificates
+	plaintextConns plaintextListener               // tracks the client port's plaintext connections, if there are certificates
 
 	relays                *relayListener
 	plaintextRelayedConns plaintextListener
 
-	readyAPI atomic.Pointer[grpcapi.Server] // api, once it can answer other nodes
+	readyAPI atomic.Pointer[grpcapi.Server] // set to api once it can serve other nodes
 
 	loweredHeap atomic.Int64 // set by LimitMemory; 0: as configured
 
@@ -96,15 +96,18 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+
 	mapped := cfg.AdvertisePeer != ""
 	cfg = cfg.withDefaults().withMemoryDefaults()
 	recent := newRecentLog(cfg.Logger.Handler())
 	cfg.Logger = slog.New(recent)
 	budget := memory.NewBudget(int(cfg.memoryPlan().Clients))
+
 	ports, err := openPorts(cfg, budget)
 	if err != nil {
 		return nil, err
 	}
+
 	cfg = ports.withAdvertisedAddrs(cfg).withNewIP(ctx, ports.peer.Addr())
 	n := &Node{
 		cfg:          cfg,
@@ -116,6 +119,7 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 		quit:         make(chan struct{}),
 		failed:       make(chan struct{}),
 	}
+
 	n.certificates, err = openCertificates(cfg)
 	if err != nil {
 		ports.closeAll()
@@ -126,6 +130,7 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 		ports.closeAll()
 		return nil, err
 	}
+
 	n.auth = authz.New((*nodeRules)(n), cfg.WallClock)
 	// Serve HTTP before the shards are open, so that an operator can see why that takes long.
 	n.httpServer = n.newHTTPServer()
@@ -146,6 +151,7 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 		n.closeAfterFailedOpen()
 		return nil, err
 	}
+
 	n.openGRPC(socket)
 	n.log.Info("node is listening", "node", cfg.Name, "version", cfg.Version, "data_dir", cfg.DataDir,
 		"client", n.ClientAddr(), "peer", n.PeerAddr(), "http", n.HTTPAddr())
@@ -154,6 +160,7 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 			n.log.Warn(err.Error())
 		}
 	}
+
 	accessChecked := n.warnIfOpenAccess()
 	n.goroutines.Go(func() { n.monitor(accessChecked) })
 	return n, nil
@@ -178,11 +185,15 @@ func (n *Node) openShards(ctx context.Context) error {
 		return err
 	}
 
-	inner := cfg.shardConfig()
-	inner.InitialUsers = users
-	inner.AutoShards = cfg.Shards == 0
-	inner.Listener, inner.HandleQueryLeader, inner.EndUnauthorized, inner.Certificates = n.ports.peer, n.readTxnPartResults, n.endUnauthorized, n.certificates
-	shards, err := shard.Open(ctx, inner)
+	shardCfg := cfg.shardConfig()
+	shardCfg.InitialUsers = users
+	shardCfg.AutoShards = cfg.Shards == 0
+	shardCfg.Listener = n.ports.peer
+	shardCfg.HandleQueryLeader = n.readTxnPartResults
+	shardCfg.EndUnauthorized = n.endUnauthorized
+	shardCfg.Certificates = n.certificates
+
+	shards, err := shard.Open(ctx, shardCfg)
 	if kind := new(raftlog.KindError); errors.As(err, &kind) {
 		return configErrorf("log-store", "%v", kind)
 	}
@@ -193,11 +204,13 @@ func (n *Node) openShards(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("open node %s: %w", cfg.Name, err)
 	}
+
 	n.shardNode = shards
 	for _, l := range n.ports.all() {
 		l.SetMaxFiles() // set the limit again, now that the data has its files open
 	}
 	n.dataOpen.Store(true)
+
 	// LastShard is set once shards were added or removed.
 	if m := shards.Map(); cfg.Shards != 0 && m.LastShard == 0 && len(m.Shards) != cfg.Shards {
 		return configErrorf("shards", "set to %d, but %s was created with %d: omit the flag, or start with an empty --data-dir",
@@ -206,7 +219,7 @@ func (n *Node) openShards(ctx context.Context) error {
 	return nil
 }
 
-// readTxnPartResults answers another node that executes a transaction with a part here.
+// readTxnPartResults serves another node that executes a transaction with a part on this node.
 func (n *Node) readTxnPartResults(ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
 	api := n.readyAPI.Load()
 	if api == nil {
@@ -220,6 +233,7 @@ func (n *Node) openGRPC(socket net.Listener) {
 	listener, credentials := n.newClientListener()
 	relayed := n.openRelayListener()
 	recorder := samples.New(n.cfg.Registry, n.shardNode.UnreachablePeers)
+
 	n.api = grpcapi.New(grpcapi.Config{
 		Name:                 n.cfg.Name,
 		Version:              n.cfg.Version,
@@ -241,6 +255,7 @@ func (n *Node) openGRPC(socket net.Listener) {
 		Registry:             n.cfg.Registry,
 		Logger:               n.log,
 	})
+
 	n.readyAPI.Store(n.api)
 	n.shardNode.ServeClientPort(n.acceptTunnel)
 	n.setHealth()
@@ -260,9 +275,9 @@ func (n *Node) zooKeeperConnections() (count uint32) {
 	return count
 }
 
-func (n *Node) serve(s *grpc.Server, l net.Listener, what string) {
+func (n *Node) serve(s *grpc.Server, l net.Listener, name string) {
 	if err := s.Serve(l); err != nil && !n.closing.Load() {
-		n.log.Error(what+" failed", "error", err)
+		n.log.Error(name+" failed", "error", err)
 	}
 }
 
@@ -273,7 +288,7 @@ func (n *Node) serveHTTP() {
 }
 
 // monitor keeps the health status current, and ends streams whose token has expired. When the node's disk fails, it stops
-// serving, because answers could be wrong from then on.
+// serving, because responses could be wrong from then on.
 func (n *Node) monitor(accessChecked bool) {
 	tick := time.NewTicker(healthInterval)
 	defer tick.Stop()
@@ -294,7 +309,7 @@ func (n *Node) monitor(accessChecked bool) {
 	}
 }
 
-// stopAfterFailure stops serving clients at once.
+// stopAfterFailure stops serving clients immediately.
 func (n *Node) stopAfterFailure(err error) {
 	n.log.Error("node stopped serving", "node", n.cfg.Name, "error", err)
 	n.failErr = err
@@ -415,9 +430,9 @@ func (n *Node) shutDown(ctx context.Context) error {
 	return nil
 }
 
-// handOverLeaderships hands over the leaderships while the client port still answers, so that clients learn from this
-// node which node leads now. If an election makes this node a leader again before all calls have ended, shardNode.Close
-// hands that leadership over.
+// handOverLeaderships transfers leadership of all shards while the client port is still open, so that clients learn the
+// new leaders from this node. If an election makes this node a leader again before all requests have finished,
+// shardNode.Close transfers that leadership.
 func (n *Node) handOverLeaderships(ctx context.Context) {
 	if n.failure() != nil {
 		return // a node with a failed disk no longer leads
@@ -429,8 +444,7 @@ func (n *Node) handOverLeaderships(ctx context.Context) {
 	}
 }
 
-// drain closes the client port. Calls in flight are cut off after DrainTimeout. It does not wait for connections without a
-// call.
+// drain closes the client port. Requests in flight are canceled after DrainTimeout. It does not wait for idle connections.
 func (n *Node) drain(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.DrainTimeout)
 	defer cancel()
@@ -444,7 +458,7 @@ func (n *Node) closeHTTP() {
 	defer cancel()
 	n.ports.http.CloseUnusedConns()
 	if n.httpServer.Shutdown(ctx) != nil {
-		_ = n.httpServer.Close() // only requests for profiles take so long, and these may be cut off
+		_ = n.httpServer.Close() // only profile requests take this long, and they may be aborted
 	}
 	n.goroutines.Wait()
 	for _, p := range n.ports.gatewayListeners {

@@ -21,7 +21,7 @@ import (
 // ports are the node's listeners.
 type ports struct {
 	client, peer, http *connlimit.Listener
-	gatewayListeners   []*gatewayListener // for other APIs
+	gatewayListeners   []*gatewayListener // the etcd, Consul and ZooKeeper ports
 }
 
 // PortError is returned by Open when it cannot listen on a port. Field is the flag name without the leading dashes.
@@ -51,6 +51,7 @@ func openPorts(cfg Config, budget *memory.Budget) (*ports, error) {
 	for _, l := range extra {
 		addrs = append(addrs, struct{ field, addr string }{l.flag(), l.addr})
 	}
+
 	for _, l := range addrs {
 		ln, err := cfg.Listen("tcp", l.addr)
 		if err != nil {
@@ -61,17 +62,19 @@ func openPorts(cfg Config, budget *memory.Budget) (*ports, error) {
 		}
 		opened = append(opened, ln)
 	}
-	all := new(connlimit.HostConnCounter)
+
+	counter := new(connlimit.HostConnCounter)
 	p := &ports{
-		client: connlimit.New(opened[0], "client", connlimit.ClientFileSixteenths, all, cfg.Logger),
-		peer:   connlimit.New(opened[1], "peer", connlimit.PeerFileSixteenths, all, cfg.Logger),
-		http:   connlimit.New(opened[2], "http", connlimit.HTTPFileSixteenths, all, cfg.Logger),
+		client: connlimit.New(opened[0], "client", connlimit.ClientFileSixteenths, counter, cfg.Logger),
+		peer:   connlimit.New(opened[1], "peer", connlimit.PeerFileSixteenths, counter, cfg.Logger),
+		http:   connlimit.New(opened[2], "http", connlimit.HTTPFileSixteenths, counter, cfg.Logger),
 	}
+
 	// Peer connections are not charged, so that clients cannot hold up Raft.
 	p.client.Memory = budget.Consumer("client_connections", memory.State)
 	p.http.Memory = budget.Consumer("http_connections", memory.State)
 	for i, addr := range extra {
-		l := connlimit.New(opened[3+i], addr.portName(), connlimit.ClientFileSixteenths, all, cfg.Logger)
+		l := connlimit.New(opened[3+i], addr.portName(), connlimit.ClientFileSixteenths, counter, cfg.Logger)
 		l.Memory = budget.Consumer(addr.api+"_connections", memory.State)
 		p.gatewayListeners = append(p.gatewayListeners, &gatewayListener{gatewayAddr: addr, listener: l})
 	}
@@ -79,11 +82,11 @@ func openPorts(cfg Config, budget *memory.Budget) (*ports, error) {
 }
 
 func (p *ports) all() []*connlimit.Listener {
-	all := []*connlimit.Listener{p.client, p.peer, p.http}
+	listeners := []*connlimit.Listener{p.client, p.peer, p.http}
 	for _, l := range p.gatewayListeners {
-		all = append(all, l.listener)
+		listeners = append(listeners, l.listener)
 	}
-	return all
+	return listeners
 }
 
 func (p *ports) closeAll() {
@@ -124,11 +127,11 @@ func (n *Node) newGRPCListener(l *connlimit.Listener, plain *plaintextListener, 
 // registerProcessMetrics registers the metrics of the Go runtime, the process and the ports. It fails if
 // another node uses the registry.
 func registerProcessMetrics(reg prometheus.Registerer, p *ports) error {
-	all := []prometheus.Collector{collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})}
+	toRegister := []prometheus.Collector{collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})}
 	for _, l := range p.all() {
-		all = append(all, l.RejectedCounter)
+		toRegister = append(toRegister, l.RejectedCounter)
 	}
-	for _, c := range all {
+	for _, c := range toRegister {
 		if err := reg.Register(c); err != nil {
 			return fmt.Errorf("register metrics (each node needs its own registry): %w", err)
 		}

@@ -90,9 +90,10 @@ func (l *recentLines) Write(p []byte) (int, error) {
 // ServeHTTP implements http.Handler.
 func (l *recentLines) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	l.mu.Lock()
-	at := l.next % maxRecentLines
-	all := bytes.Join(append(l.ring[at:len(l.ring):len(l.ring)], l.ring[:at]...), nil)
+	oldest := l.next % maxRecentLines
+	text := bytes.Join(append(l.ring[oldest:len(l.ring):len(l.ring)], l.ring[:oldest]...), nil)
 	l.mu.Unlock()
+
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-	_, _ = w.Write(all) // the client may have gone
+	_, _ = w.Write(text) // the client may have disconnected
 }

@@ -90,13 +90,14 @@ func (x *Exchange) Collect(ctx context.Context, read func() error) error {
 	})
 }
 
-// ReadBody waits for memory, and then reads the request body within timeout. The caller acquires a slot afterwards. Errors:
-// memory.ErrOverloaded, *http.MaxBytesError if the body exceeds limit, and those of the connection.
+// ReadBody waits for memory, and then reads the request body within timeout. The caller acquires a slot afterwards. It
+// fails with memory.ErrOverloaded, with *http.MaxBytesError if the body exceeds limit, or with a connection error.
 func (x *Exchange) ReadBody(ctx context.Context, limit int, timeout time.Duration) ([]byte, error) {
 	x.releaseSlot()
 	if x.request.ContentLength > int64(limit) {
 		return nil, &http.MaxBytesError{Limit: int64(limit)}
 	}
+
 	var data bytes.Buffer
 	source := http.MaxBytesReader(x.ResponseWriter, x.request.Body, int64(limit))
 	size := int(x.request.ContentLength)
@@ -108,6 +109,7 @@ func (x *Exchange) ReadBody(ctx context.Context, limit int, timeout time.Duratio
 		}
 		size = limit
 	}
+
 	if err := x.body.Resize(ctx, bodyCopies*size); err != nil {
 		return nil, err
 	}

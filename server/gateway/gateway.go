@@ -1,5 +1,5 @@
-// Package gateway has what the APIs of other systems (etcd, Consul, HTTP) share: it finds out who calls, and keeps a
-// client of the cluster for each login. So the nodes authorize and audit these calls like those of any other client.
+// Package gateway contains the code that the etcd, Consul and HTTP APIs share. It identifies callers and keeps a cluster
+// client for each identity, so the nodes authorize and audit these requests like those of any other client.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package gateway
@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
 )
 
-// Node is the node beside which a gateway runs.
+// Node is the node that hosts a gateway.
 type Node interface {
 	// IsMember reports whether the node belongs to a cluster, and has its map and permissions.
 	IsMember() bool
@@ -25,9 +25,9 @@ type Node interface {
 	InternalUser() (user string, ok bool)
 	// LocalMap returns the node's complete cluster map, and the leaders that it knows.
 	LocalMap() *kvdpb.GetMapResponse
-	// Rights returns whether the cluster enforces users' rights.
+	// Rights reports whether authentication is enabled.
 	Rights() kvdpb.AccessState_Rights
-	// UserOf returns the user to whom a certificate belongs, by the newest rights; empty: no user.
+	// UserOf returns the user of a certificate according to the latest access state, or "" if there is none.
 	UserOf(ctx context.Context, certificate grpctls.Info) (string, error)
 	// Vouches reports whether the other nodes let this one act for other users, and accept the addresses that it names
 	// for them.
@@ -37,7 +37,7 @@ type Node interface {
 	DialClient(ctx context.Context, addr string, asNode bool) (net.Conn, error)
 }
 
-// Reasons to refuse a caller. Each API maps them to its own error codes.
+// Reasons for rejecting a caller. Each API maps them to its own error codes.
 var (
 	// ErrStopping shows that the node stops. Clients should use another one.
 	ErrStopping = errors.New("the node is stopping")
@@ -51,7 +51,7 @@ var (
 	ErrInvalidToken = errors.New("the token is malformed")
 	// ErrUnknownCertificate shows that a certificate is valid, but belongs to no user.
 	ErrUnknownCertificate = errors.New("the certificate does not belong to any user")
-	// ErrPermissionsUnavailable shows that this node cannot read the current users and rights.
+	// ErrPermissionsUnavailable means that this node cannot read the current users and permissions.
 	ErrPermissionsUnavailable = errors.New("the node cannot read the current users and permissions")
 )
 

@@ -18,7 +18,7 @@ type Credentials struct {
 // Login identifies a caller to the pool. Callers with equal logins share a client and its streams to the nodes.
 type Login struct {
 	Token string
-	User  string // to whom the certificate belongs
+	User  string // the client certificate's user
 	// Host is the caller's, for the audit log, and so that no host can use all the capacity of a node. It is empty if the
 	// nodes would not accept the address from this node.
 	Host string
@@ -29,19 +29,21 @@ func (l Login) withoutHost() Login { return Login{Token: l.Token, User: l.User} 
 // ResolveLogin returns the login for a caller's credentials: its token, or else the user of its certificate. The nodes
 // check tokens, not this function.
 //
-// While rights are off, credentials do not matter and callers differ by host alone.
+// While authentication is disabled, credentials are ignored and callers differ only by host.
 // Errors: ErrNotMember, ErrUnknownCertificate, ErrPermissionsUnavailable.
 func ResolveLogin(ctx context.Context, node Node, creds Credentials) (Login, error) {
 	if node == nil {
 		return Login{}, nil
 	}
-	// In this order: a node without the permissions reports that authentication is disabled.
+
+	// Check membership first: a node that has not loaded the permissions reports that authentication is disabled.
 	if err := CheckMember(node); err != nil {
 		return Login{}, err
 	}
 	if node.Rights() == kvdpb.AccessState_RIGHTS_OFF {
 		return Login{Host: share.HostOf(creds.Addr)}, nil
 	}
+
 	l := Login{Token: creds.Token}
 	if node.Vouches() {
 		l.Host = share.HostOf(creds.Addr)
@@ -49,6 +51,7 @@ func ResolveLogin(ctx context.Context, node Node, creds Credentials) (Login, err
 	if l.Token != "" || creds.Certificate.NotBefore().IsZero() {
 		return l, nil
 	}
+
 	var err error
 	l.User, err = node.UserOf(ctx, creds.Certificate)
 	if err != nil {

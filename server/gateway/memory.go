@@ -64,7 +64,7 @@ var errMustWait = fmt.Errorf("%w", memory.ErrOverloaded)
 type Response struct {
 	consumer    *memory.Consumer
 	reservation memory.Reservation
-	bytes       int // in use; the reservation is larger after a wait
+	bytes       int // bytes in use; the reservation is larger after a wait
 }
 
 // NewResponse returns an empty response for a host. The caller must release it.
@@ -74,7 +74,7 @@ func (m *Memory) NewResponse(host string) Response {
 
 // Collect calls read, which charges its data with Add or Set. If they fail, read must drop the data, have no side effects, and
 // return their error. Collect then waits for memory and calls read again. So a waiting request holds no memory, and lists
-// that grow concurrently cannot deadlock. Errors: those of read, memory.ErrOverloaded and memory.ErrTooLarge.
+// that grow concurrently cannot deadlock. It fails with read's error, memory.ErrOverloaded or memory.ErrTooLarge.
 func (r *Response) Collect(ctx context.Context, read func() error) error {
 	for factor := 1; ; factor = 2 {
 		r.Restart()
@@ -110,8 +110,8 @@ func (r *Response) Set(bytes int) error {
 	return nil
 }
 
-// Overdraw is Set for the response to an executed write, which cannot be read again. It may exceed the budget for responses by
-// half. Beyond that, it returns client.ErrAnswerLost for a large response.
+// Overdraw is Set for the response to an executed write, which cannot be read again. It may exceed the response budget by
+// 50%. Beyond that, it returns client.ErrAnswerLost for a large response.
 func (r *Response) Overdraw(bytes int) error {
 	if r.Set(bytes) == nil {
 		return nil

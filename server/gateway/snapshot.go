@@ -16,7 +16,7 @@ var errReadOnlySnapshot = errors.New("cannot write to a snapshot")
 // Within an etcd keyspace or a Consul datacenter, it is linearizable if its revision comes from a linearizable read: the keys
 // share one slot, and no cross-shard transaction may write them, so that revision covers every acknowledged write.
 type Snapshot struct {
-	ctx      context.Context //nolint:containedctx // of the request
+	ctx      context.Context //nolint:containedctx // scoped to the request
 	client   *client.Client
 	revision uint64
 }

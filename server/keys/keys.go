@@ -30,6 +30,10 @@ func ToKeyValue(v store.Version) *kvdpb.KeyValue {
 
 // FillKeyValue is ToKeyValue for messages that are allocated together.
 func FillKeyValue(kv *kvdpb.KeyValue, v *store.Version) {
-	kv.Key, kv.Value, kv.Lease = v.Key, v.Value, v.Lease
-	kv.CreateRevision, kv.ModRevision, kv.Version = v.CreateRevision, v.ModRevision, v.Version
+	kv.Key = v.Key
+	kv.Value = v.Value
+	kv.Lease = v.Lease
+	kv.CreateRevision = v.CreateRevision
+	kv.ModRevision = v.ModRevision
+	kv.Version = v.Version
 }

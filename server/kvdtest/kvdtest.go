@@ -55,7 +55,7 @@ func Gateways() Option { return func(o *options) { o.gateways = true } }
 type Cluster struct {
 	dir           string
 	peerListeners []net.Listener
-	configs       []server.Config // for restarts, with the ports that the first start chose
+	configs       []server.Config // used for restarts; includes the ports that the first start chose
 	client        *client.Client
 
 	mu     sync.Mutex    // guards the fields below
@@ -99,10 +99,12 @@ func Open(ctx context.Context, opts ...Option) (*Cluster, error) {
 	if o.shards < 1 || o.shards > server.MaxShards {
 		return nil, fmt.Errorf("kvdtest: Shards(%d): must be 1 to %d", o.shards, server.MaxShards)
 	}
+
 	dir, err := os.MkdirTemp("", "kvdtest-")
 	if err != nil {
 		return nil, fmt.Errorf("kvdtest: %w", err)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	c := &Cluster{dir: dir}
@@ -146,6 +148,7 @@ func (c *Cluster) start(ctx context.Context, o options) (err error) {
 			cfg.ListenConsul = anyLoopbackPort
 			cfg.ListenZooKeeper = anyLoopbackPort
 		}
+
 		node, err := embed.Open(ctx, cfg)
 		if err != nil {
 			return fmt.Errorf("start node %s: %w", name, err)
@@ -159,6 +162,7 @@ func (c *Cluster) start(ctx context.Context, o options) (err error) {
 			return fmt.Errorf("node %s is not ready: %w", node.Name(), err)
 		}
 	}
+
 	c.client, err = client.New(client.Config{Endpoints: c.Endpoints()})
 	return err
 }

@@ -32,7 +32,7 @@ type recordedMetric struct {
 	kind        metricKind
 	series      []series  // nil: the metric with the figure's name
 	api         string    // if set, only series with this api label count
-	upperBounds []float64 // of buckets, except for the last one, which has none
+	upperBounds []float64 // bucket bounds, except for the last bucket, which is unbounded
 }
 
 const requestMetric = "kvd_request_duration_seconds"
@@ -143,17 +143,19 @@ func (f *recordedMetric) isIncrease() bool { return f.kind == kindIncrease || f.
 
 // addValues adds the current values of a figure to out, which has valueCount elements. For increases, these are the totals
 // since the start of the node.
-func (f *recordedMetric) addValues(all map[string]*dto.MetricFamily, out []float64) {
-	of := f.series
-	if of == nil {
-		of = []series{{metric: f.name}}
+func (f *recordedMetric) addValues(families map[string]*dto.MetricFamily, out []float64) {
+	sources := f.series
+	if sources == nil {
+		sources = []series{{metric: f.name}}
 	}
-	for _, s := range of {
+
+	for _, s := range sources {
 		name := strings.TrimSuffix(strings.TrimSuffix(s.metric, "_sum"), "_count")
-		for _, m := range all[name].GetMetric() {
+		for _, m := range families[name].GetMetric() {
 			if (s.labelName != "" && !hasLabel(m, s.labelName, s.labelValues...)) || (f.api != "" && !hasLabel(m, "api", f.api)) {
 				continue
 			}
+
 			switch h := m.Histogram; {
 			case f.kind == kindBuckets:
 				f.addHistogram(h, out)
@@ -177,8 +179,8 @@ func hasLabel(m *dto.Metric, name string, values ...string) bool {
 	return slices.ContainsFunc(m.Label, func(l *dto.LabelPair) bool { return l.GetName() == name && slices.Contains(values, l.GetValue()) })
 }
 
-// addHistogram adds the observations in each bucket of a histogram. Those of Prometheus also count all observations in lower
-// buckets.
+// addHistogram adds the observations in each bucket of a histogram. Prometheus buckets are cumulative, and the recorded
+// ones are not.
 func (f *recordedMetric) addHistogram(h *dto.Histogram, out []float64) {
 	below := uint64(0)
 	for i, le := range f.upperBounds {

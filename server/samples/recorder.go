@@ -66,19 +66,21 @@ func (r *Recorder) checkSilences() {
 // sample takes a sample. If the process was stopped for a while, the samples of that time are missing.
 func (r *Recorder) sample() {
 	families, _ := r.metrics.Gather() // even with an error, it returns all metrics that it could get
-	all := make(map[string]*dto.MetricFamily, len(families))
+	byName := make(map[string]*dto.MetricFamily, len(families))
 	for _, f := range families {
-		all[f.GetName()] = f
+		byName[f.GetName()] = f
 	}
-	now := make([]float64, valuesPerSample)
-	for i, at := 0, 0; i < len(recordedMetrics); i++ {
+
+	values := make([]float64, valuesPerSample)
+	for i, offset := 0, 0; i < len(recordedMetrics); i++ {
 		f := &recordedMetrics[i]
-		f.addValues(all, now[at:at+f.valueCount()])
-		at += f.valueCount()
+		f.addValues(byName, values[offset:offset+f.valueCount()])
+		offset += f.valueCount()
 	}
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	r.lastTime = time.Now()
 	number := int(r.lastTime.Sub(r.start) / Interval)
 	if number != r.lastNumber+1 {
@@ -87,23 +89,27 @@ func (r *Recorder) sample() {
 	for missed := max(r.lastNumber+1, number-MaxSamples); missed < number; missed++ {
 		r.sampleRing[missed%MaxSamples] = nil
 	}
+
 	row := r.sampleRing[number%MaxSamples]
 	if row == nil {
 		row = make([]float32, valuesPerSample)
 	}
-	for i, at := 0, 0; i < len(recordedMetrics); i++ {
-		for end := at + recordedMetrics[i].valueCount(); at < end; at++ {
+	for i, offset := 0, 0; i < len(recordedMetrics); i++ {
+		for end := offset + recordedMetrics[i].valueCount(); offset < end; offset++ {
 			switch {
 			case !recordedMetrics[i].isIncrease():
-				row[at] = float32(now[at])
+				row[offset] = float32(values[offset])
 			case r.previousTotals == nil:
-				row[at] = float32(math.NaN())
+				row[offset] = float32(math.NaN())
 			default:
-				row[at] = float32(now[at] - r.previousTotals[at])
+				row[offset] = float32(values[offset] - r.previousTotals[offset])
 			}
 		}
 	}
-	r.sampleRing[number%MaxSamples], r.previousTotals, r.lastNumber = row, now, number
+
+	r.sampleRing[number%MaxSamples] = row
+	r.previousTotals = values
+	r.lastNumber = number
 }
 
 // valuesPerSample is how many numbers a sample has.
@@ -114,28 +120,31 @@ var valuesPerSample = func() (n int) {
 	return n
 }()
 
-// Read returns the samples of some figures, or of all if there are no names.
+// Read returns the samples of the named metrics, or of all metrics if names is empty.
 func (r *Recorder) Read(names []string) *kvdpb.GetSamplesResponse {
 	wanted := make(map[string]bool, len(names))
 	for _, name := range names {
 		wanted[name] = true
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	out := &kvdpb.GetSamplesResponse{StepMs: uint64(Interval.Milliseconds()), Silences: r.silences.read(time.Now())}
 	if r.lastNumber < 0 {
 		return out
 	}
+
 	out.AgeMs = uint64(time.Since(r.lastTime).Milliseconds())
-	for i, at := 0, 0; i < len(recordedMetrics); i++ {
+	for i, offset := 0, 0; i < len(recordedMetrics); i++ {
 		f := &recordedMetrics[i]
 		if len(names) > 0 && !wanted[f.name] {
-			at += f.valueCount()
+			offset += f.valueCount()
 			continue
 		}
+
 		for b := range f.valueCount() {
-			s := &kvdpb.Samples{Figure: f.name, Values: r.valuesAt(at)}
-			at++
+			s := &kvdpb.Samples{Figure: f.name, Values: r.valuesAt(offset)}
+			offset++
 			if b < len(f.upperBounds) {
 				s.Le = f.upperBounds[b]
 			} else if f.kind == kindBuckets {
@@ -147,14 +156,14 @@ func (r *Recorder) Read(names []string) *kvdpb.GetSamplesResponse {
 	return out
 }
 
-// valuesAt returns one number of all samples, the oldest first.
-func (r *Recorder) valuesAt(at int) []float32 {
+// valuesAt returns the value at an offset in each sample, oldest first.
+func (r *Recorder) valuesAt(offset int) []float32 {
 	first := max(0, r.lastNumber-MaxSamples+1)
 	out := make([]float32, 0, r.lastNumber-first+1)
 	for i := first; i <= r.lastNumber; i++ {
 		v := float32(math.NaN())
 		if row := r.sampleRing[i%MaxSamples]; row != nil {
-			v = row[at]
+			v = row[offset]
 		}
 		out = append(out, v)
 	}

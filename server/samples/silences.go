@@ -13,7 +13,7 @@ const maxSilences = 100
 // silences records when other nodes were unreachable.
 type silences struct {
 	ongoingSince map[string]time.Time // start of the silences that have not ended
-	ended        []silence            // in the last hour, in the order of their ends
+	ended        []silence            // outages of the last hour, ordered by end time
 	neverReached map[string]bool      // nodes that have not been reachable since this one was started
 }
 
@@ -24,7 +24,7 @@ type silence struct {
 }
 
 // update records which nodes are unreachable at a time.
-func (s *silences) update(unreachable []string, at time.Time) {
+func (s *silences) update(unreachable []string, now time.Time) {
 	if s.neverReached == nil {
 		s.ongoingSince, s.neverReached = map[string]time.Time{}, map[string]bool{}
 		for _, node := range unreachable {
@@ -36,18 +36,20 @@ func (s *silences) update(unreachable []string, at time.Time) {
 			delete(s.neverReached, node)
 		}
 	}
+
 	for _, node := range unreachable {
 		if _, known := s.ongoingSince[node]; !known && !s.neverReached[node] {
-			s.ongoingSince[node] = at
+			s.ongoingSince[node] = now
 		}
 	}
 	for node, began := range s.ongoingSince {
 		if !slices.Contains(unreachable, node) {
 			delete(s.ongoingSince, node)
-			s.ended = append(s.ended, silence{node, began, at})
+			s.ended = append(s.ended, silence{node, began, now})
 		}
 	}
-	s.ended = slices.DeleteFunc(s.ended, func(old silence) bool { return at.Sub(old.end) > MaxSamples*Interval })
+
+	s.ended = slices.DeleteFunc(s.ended, func(old silence) bool { return now.Sub(old.end) > MaxSamples*Interval })
 	s.ended = s.ended[max(0, len(s.ended)-maxSilences):]
 }
 

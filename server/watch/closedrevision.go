@@ -64,19 +64,19 @@ func (t *closedRevisionTracker) run() {
 func (t *closedRevisionTracker) closeShards(to uint64) {
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, d := range t.dispatchers.list() {
-		all.Go(func() {
+		wg.Go(func() {
 			if d.closeRevisionsUpTo(ctx, to) == nil {
 				_ = d.waitUntil(ctx, func() bool { return d.intents.maxMultiShardRevision(d.cursor) >= to }) // a shard that fails stays behind
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 }
 
 // pendingClose returns a channel that is closed when the tracker has made progress. It returns nil if there is nothing
-// to wait for: the revision is closed, or nobody has requested it.
+// to wait for: the revision is closed, or was never requested.
 func (t *closedRevisionTracker) pendingClose(rev uint64) <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -86,7 +86,7 @@ func (t *closedRevisionTracker) pendingClose(rev uint64) <-chan struct{} {
 	return t.advanced.Wait()
 }
 
-// awaitTrackerTimeout is how long an answer for all shards waits for the tracker. After that, the client asks the
+// awaitTrackerTimeout is how long a response for all shards waits for the tracker. After that, the client queries the
 // missing shards one by one.
 const awaitTrackerTimeout = 20 * time.Millisecond
 

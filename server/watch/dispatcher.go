@@ -29,8 +29,8 @@ type dispatcher struct {
 
 	mu                   sync.Mutex // guards the fields below, and the progress of the feeds
 	feeds                map[*feed]struct{}
-	syncedWatches        *watchIndex       // of all feeds
-	unsyncedWatches      *watchIndex       // of all feeds that are past prepare
+	syncedWatches        *watchIndex       // covers all feeds
+	unsyncedWatches      *watchIndex       // covers all feeds, once prepare has passed the watch on
 	intents              unresolvedIntents // as of the latest page of changes
 	readUpTo             uint64            // changes up to this revision have been read, or are being read
 	cursor               uint64            // the feeds that want changes up to this revision have been woken
@@ -79,12 +79,14 @@ func (d *dispatcher) removeFeed(s *sender) {
 	defer d.dispatchers.mu.Unlock()
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	for w := range s.syncedWatches.all {
 		d.syncedWatches.remove(w)
 	}
 	for w := range s.unsyncedWatches.all {
 		d.unsyncedWatches.remove(w)
 	}
+
 	d.intents.removeFeed(s.feed)
 	s.progress.hasUnsentChanges = true // no message may report the feed as complete until the client was sent its end
 	delete(d.feeds, s.feed)
@@ -92,6 +94,7 @@ func (d *dispatcher) removeFeed(s *sender) {
 		d.pendingReports--
 	}
 	d.stateChanged.Notify()
+
 	if len(d.feeds) == 0 {
 		d.err = context.Canceled // no feed will see this error
 		d.cancel()
@@ -195,8 +198,11 @@ func (d *dispatcher) endWithError(err error) {
 // further changes is resolved.
 func (d *dispatcher) dispatchPage(ctx context.Context) (more bool, resolved <-chan struct{}, err error) {
 	d.mu.Lock()
-	after, closed, blocked := d.cursor, d.closedRevision, len(d.intents) > 0
+	after := d.cursor
+	closed := d.closedRevision
+	blocked := len(d.intents) > 0
 	d.mu.Unlock()
+
 	// Read the intents after limit is chosen: those that are prepared later write above limit.
 	limit := max(d.shard.Store().Revision(), closed)
 	if frontier, _ := d.shard.CompleteRevision(limit); frontier < limit || blocked {
@@ -207,10 +213,12 @@ func (d *dispatcher) dispatchPage(ctx context.Context) (more bool, resolved <-ch
 	if limit <= after {
 		return false, resolved, nil
 	}
+
 	d.mu.Lock()
 	d.readUpTo = limit // if a watch is synced from now on, its feed reads the changes up to limit
 	idle := len(d.syncedWatches.all) == 0
 	d.mu.Unlock()
+
 	buf := changeBuffers.Get().(*[]store.Change)
 	defer changeBuffers.Put(buf)
 	page := store.Changes{UpToRevision: limit, Changes: (*buf)[:0]}
@@ -234,6 +242,7 @@ func (d *dispatcher) dispatchPage(ctx context.Context) (more bool, resolved <-ch
 	if d.shard.Store().LayoutRevision() != d.layoutRevision {
 		return false, nil, d.shard.LayoutChangedError(d.layoutRevision) // the page may lack changes
 	}
+
 	if !page.More {
 		page.UpToRevision = limit
 	}
@@ -255,21 +264,23 @@ func (d *dispatcher) wants(key []byte, deleted bool) (want, prev bool) {
 func (d *dispatcher) wakeFeeds(page store.Changes) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	var (
-		lists, before [][]*watch
-		woken         []*feed
-		multiShard    uint64 // latest change that a watch with keys on several shards wants
-		wantedBy      *watch // one such watch
+		lists, prevLists [][]*watch
+		woken            []*feed
+		multiShard       uint64 // latest change that a watch with keys on several shards wants
+		wantedBy         *watch // one such watch
 	)
 	for i := range page.Changes {
 		c := &page.Changes[i]
-		lists, before = d.syncedWatches.appendMatchingLists(before[:0], c.Key), lists
-		if i > 0 && c.Deleted == page.Changes[i-1].Deleted && slices.EqualFunc(lists, before, sameList) {
+		lists, prevLists = d.syncedWatches.appendMatchingLists(prevLists[:0], c.Key), lists
+		if i > 0 && c.Deleted == page.Changes[i-1].Deleted && slices.EqualFunc(lists, prevLists, sameList) {
 			if multiShard > 0 {
 				multiShard = c.ModRevision
 			}
 			continue // the same feeds want it, and are in woken already
 		}
+
 		for _, list := range lists {
 			for _, w := range list {
 				if !w.wants(c.Deleted) {
@@ -285,11 +296,13 @@ func (d *dispatcher) wakeFeeds(page store.Changes) {
 			}
 		}
 	}
+
 	d.cursor = page.UpToRevision
 	if multiShard > 0 {
 		d.dispatchers.closedRevisions.requestClose(multiShard)
 		d.probeIfUseful(wantedBy, multiShard, woken)
 	}
+
 	d.reportIfOld()
 	d.stateChanged.Notify()
 	for _, f := range woken {
@@ -384,39 +397,41 @@ var closedChan = func() chan struct{} { c := make(chan struct{}); close(c); retu
 
 // closeRevisionsUpTo closes the shard up to a revision: no later write gets that revision or a lower one. Feeds that
 // want the same revision at the same time share one call of CloseRevision.
-func (d *dispatcher) closeRevisionsUpTo(ctx context.Context, at uint64) error {
-	if d.isRevisionClosed(at) {
+func (d *dispatcher) closeRevisionsUpTo(ctx context.Context, rev uint64) error {
+	if d.isRevisionClosed(rev) {
 		return nil
 	}
+
 	select {
 	case d.closeSemaphore <- struct{}{}:
 		defer func() { <-d.closeSemaphore }()
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
-	if d.isRevisionClosed(at) {
+
+	if d.isRevisionClosed(rev) {
 		return nil
 	}
-	if _, err := d.shard.CloseRevision(ctx, at, nil); err != nil {
+	if _, err := d.shard.CloseRevision(ctx, rev, nil); err != nil {
 		return err
 	}
-	d.setClosedRevision(at)
+	d.setClosedRevision(rev)
 	return nil
 }
 
 // isRevisionClosed reports whether the shard is known to be closed up to a revision.
-func (d *dispatcher) isRevisionClosed(at uint64) bool {
+func (d *dispatcher) isRevisionClosed(rev uint64) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.closedRevision >= at || d.cursor >= at
+	return d.closedRevision >= rev || d.cursor >= rev
 }
 
 // setClosedRevision records that the shard is closed up to a revision.
-func (d *dispatcher) setClosedRevision(at uint64) {
+func (d *dispatcher) setClosedRevision(rev uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.closedRevision < at {
-		d.closedRevision = at
+	if d.closedRevision < rev {
+		d.closedRevision = rev
 		notify.Wake(d.wake)
 	}
 }

@@ -22,13 +22,13 @@ type Shard interface {
 	AwaitLeadership(ctx context.Context) (ended <-chan struct{}, err error)
 	// Linearize returns nil once the store has every write that was acknowledged before the call.
 	Linearize(ctx context.Context) error
-	// CloseRevision closes the shard up to a revision, or up to the present if at is 0, and returns the closed revision.
-	CloseRevision(ctx context.Context, at uint64, accesses []conflict.Access) (uint64, error)
-	// CompleteRevision returns up to which revision the store has everything that was or will be written, but at most `at`.
+	// CloseRevision closes the shard up to rev, or up to the present if rev is 0, and returns the closed revision.
+	CloseRevision(ctx context.Context, rev uint64, accesses []conflict.Access) (uint64, error)
+	// CompleteRevision returns up to which revision the store has everything that was or will be written, but at most limit.
 	// If a prepared transaction makes the result lower, the channel is closed when that may have changed.
-	CompleteRevision(at uint64) (rev uint64, more <-chan struct{})
+	CompleteRevision(limit uint64) (rev uint64, more <-chan struct{})
 	// Unresolved returns the prepared transactions. The channel is closed when one of them is resolved.
-	Unresolved() (all []fsm.IntentInfo, resolved <-chan struct{})
+	Unresolved() (intents []fsm.IntentInfo, resolved <-chan struct{})
 	// AwaitIntents waits for the prepared transactions that conflict with accesses, up to a revision (0: any). It returns
 	// latch.ErrLocked if that takes too long.
 	AwaitIntents(ctx context.Context, accesses []conflict.Access, upTo uint64) error
@@ -83,28 +83,29 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 
 // NewDispatchers returns the dispatchers of a node without watches.
 func NewDispatchers(m *Metrics) *Dispatchers {
-	all := &Dispatchers{metrics: m, readSlots: make(chan struct{}, maxConcurrentReads), byShard: make(map[uint32]*dispatcher)}
-	all.closedRevisions.dispatchers = all
-	return all
+	ds := &Dispatchers{metrics: m, readSlots: make(chan struct{}, maxConcurrentReads), byShard: make(map[uint32]*dispatcher)}
+	ds.closedRevisions.dispatchers = ds
+	return ds
 }
 
 // Wait waits until all watches have ended, which they do with their streams.
-func (all *Dispatchers) Wait() {
-	all.closedRevisions.mu.Lock()
-	all.closedRevisions.stopped = true
-	all.closedRevisions.mu.Unlock()
-	all.goroutines.Wait()
+func (ds *Dispatchers) Wait() {
+	ds.closedRevisions.mu.Lock()
+	ds.closedRevisions.stopped = true
+	ds.closedRevisions.mu.Unlock()
+	ds.goroutines.Wait()
 }
 
 // subscribe adds a feed to the dispatcher of its shard, which it starts if there is none. The feed calls removeFeed at its
 // end.
-func (all *Dispatchers) subscribe(f *feed) *dispatcher {
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	d := all.byShard[f.shard.ID()]
+func (ds *Dispatchers) subscribe(f *feed) *dispatcher {
+	ds.mu.Lock()
+	defer ds.mu.Unlock()
+
+	d := ds.byShard[f.shard.ID()]
 	if d == nil || !d.addFeed(f) {
 		d = &dispatcher{
-			dispatchers:     all,
+			dispatchers:     ds,
 			shard:           f.shard,
 			layoutRevision:  f.shard.Store().LayoutRevision(),
 			wake:            make(chan struct{}, 1),
@@ -115,28 +116,29 @@ func (all *Dispatchers) subscribe(f *feed) *dispatcher {
 		}
 		d.cursor, _ = f.shard.CompleteRevision(f.shard.Store().Revision())
 		d.readUpTo, d.reportsRequestedUpTo = d.cursor, d.cursor
-		all.byShard[f.shard.ID()] = d
+		ds.byShard[f.shard.ID()] = d
+
 		var ctx context.Context
 		ctx, d.cancel = context.WithCancel(context.Background())
-		all.goroutines.Go(func() { d.run(ctx) })
+		ds.goroutines.Go(func() { d.run(ctx) })
 	}
 	return d
 }
 
 // list returns the dispatchers of all watched shards.
-func (all *Dispatchers) list() []*dispatcher {
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	list := make([]*dispatcher, 0, len(all.byShard))
-	for _, d := range all.byShard {
+func (ds *Dispatchers) list() []*dispatcher {
+	ds.mu.Lock()
+	defer ds.mu.Unlock()
+	list := make([]*dispatcher, 0, len(ds.byShard))
+	for _, d := range ds.byShard {
 		list = append(list, d)
 	}
 	return list
 }
 
 // CrossShardRanges returns the range of each watch that spans shards, on the shard that owns a slot.
-func (all *Dispatchers) CrossShardRanges(ownedSlot uint16) (ranges [][2][]byte) {
-	for _, d := range all.list() {
+func (ds *Dispatchers) CrossShardRanges(ownedSlot uint16) (ranges [][2][]byte) {
+	for _, d := range ds.list() {
 		if !d.shard.Store().OwnsSlot(ownedSlot) {
 			continue
 		}
@@ -156,22 +158,23 @@ const compactionReportTimeout = time.Second
 
 // RequestReportsBeforeCompaction makes the feeds of a shard report how far their watches are complete. A client that
 // has to resume elsewhere then needs none of the history that the compaction drops.
-func (all *Dispatchers) RequestReportsBeforeCompaction(ctx context.Context, shard uint32) {
-	all.mu.Lock()
-	d := all.byShard[shard]
-	all.mu.Unlock()
+func (ds *Dispatchers) RequestReportsBeforeCompaction(ctx context.Context, shard uint32) {
+	ds.mu.Lock()
+	d := ds.byShard[shard]
+	ds.mu.Unlock()
 	if d == nil {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, compactionReportTimeout)
 	defer cancel()
 	rev, _ := d.shard.CompleteRevision(d.shard.Store().Revision())
-	asked := false
+	requested := false
 	_ = d.waitUntil(ctx, func() bool {
-		if !asked && d.cursor >= rev {
+		if !requested && d.cursor >= rev {
 			d.requestReports(rev)
-			asked = true
+			requested = true
 		}
-		return asked && d.pendingReports == 0
+		return requested && d.pendingReports == 0
 	})
 }

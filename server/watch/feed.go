@@ -74,12 +74,14 @@ func (f *feed) prepare(ctx context.Context) {
 		if !ok {
 			return
 		}
+
 		var retry feedWork
 		if f.shard.AdvanceClock(todo.request.revision) != nil {
 			// The revision is too far ahead of this node's clock. The client got it from another node, from which this
 			// one will soon receive it, too. So try again.
 			retry.request, todo.request = todo.request, progressRequest{}
 		}
+
 		err := f.prepareBatch(ctx, todo)
 		if errors.Is(err, latch.ErrLocked) { // a transaction takes long, and only new watches of its keys have to wait for it
 			retry.watches, todo.watches = f.splitBlocked(todo.watches)
@@ -93,6 +95,7 @@ func (f *feed) prepare(ctx context.Context) {
 			f.inbox.setPrepareError(err)
 			return
 		}
+
 		if retry.isEmpty() {
 			continue
 		}
@@ -104,8 +107,8 @@ func (f *feed) prepare(ctx context.Context) {
 }
 
 // splitBlocked separates the watches that have to wait for a prepared transaction from the others.
-func (f *feed) splitBlocked(all []*watch) (blocked, others []*watch) {
-	for _, w := range all {
+func (f *feed) splitBlocked(watches []*watch) (blocked, others []*watch) {
+	for _, w := range watches {
 		if w.fromNow && f.shard.HasConflict(0, conflict.Range(w.start, w.end, false)) {
 			blocked = append(blocked, w)
 		} else {
@@ -122,9 +125,11 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 	if err := f.checkSeenChanges(ctx, todo.watches); err != nil {
 		return err
 	}
-	at, fromNow, spansShards := uint64(0), false, false
+
+	var rev uint64
+	var fromNow, spansShards bool
 	for _, w := range todo.watches {
-		at = max(at, w.afterRevision)
+		rev = max(rev, w.afterRevision)
 		fromNow = fromNow || w.fromNow
 		spansShards = spansShards || w.spansShards
 	}
@@ -136,6 +141,7 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 			return err
 		}
 	}
+
 	if todo.request.upToNow {
 		intents, _ := f.shard.Unresolved()
 		present, err := f.shard.CloseRevision(ctx, 0, nil)
@@ -152,10 +158,12 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 		}
 		todo.request.revision = max(todo.request.revision, present)
 	}
-	at = max(at, todo.request.revision)
-	if err := f.dispatcher.closeRevisionsUpTo(ctx, at); err != nil {
+
+	rev = max(rev, todo.request.revision)
+	if err := f.dispatcher.closeRevisionsUpTo(ctx, rev); err != nil {
 		return err
 	}
+
 	if fromNow {
 		present, err := f.startRevision(ctx, todo.watches)
 		if err != nil {
@@ -167,6 +175,7 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 			}
 		}
 	}
+
 	if todo.request.allShards {
 		f.stream.dispatchers.closedRevisions.closeAndWait(ctx, todo.request.revision)
 	}
@@ -178,19 +187,21 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 func (f *feed) startRevision(ctx context.Context, created []*watch) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, awaitIntentsTimeout)
 	defer cancel()
+
 	// A transaction that was acknowledged before the call may still be unresolved in this shard. A watch that began before
 	// its writes would report them as new.
-	var all []conflict.Access
+	var accesses []conflict.Access
 	for _, w := range created {
 		if w.fromNow {
-			all = append(all, conflict.Range(w.start, w.end, false))
+			accesses = append(accesses, conflict.Range(w.start, w.end, false))
 		}
 	}
-	if err := f.shard.AwaitIntents(ctx, all, 0); err != nil {
+	if err := f.shard.AwaitIntents(ctx, accesses, 0); err != nil {
 		return 0, err
 	}
+
 	rev := f.shard.Store().Revision()
-	return rev, f.shard.AwaitIntents(ctx, all, rev)
+	return rev, f.shard.AwaitIntents(ctx, accesses, rev)
 }
 
 // requestProgress takes a progress request of the client.
@@ -201,12 +212,12 @@ func (f *feed) requestProgress(r progressRequest) {
 }
 
 // isCompleteUpTo reports whether the synced watches have been sent all changes up to a revision.
-func (f *feed) isCompleteUpTo(at uint64) bool {
+func (f *feed) isCompleteUpTo(rev uint64) bool {
 	d := f.dispatcher
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return !f.progress.hasUnsentChanges && (f.progress.firstUnreadRevision == 0 || f.progress.firstUnreadRevision > at) &&
-		f.progress.maxCompleteRevision(d.cursor) >= at && d.err == nil
+	return !f.progress.hasUnsentChanges && (f.progress.firstUnreadRevision == 0 || f.progress.firstUnreadRevision > rev) &&
+		f.progress.maxCompleteRevision(d.cursor) >= rev && d.err == nil
 }
 
 // checkLayout returns an error if the shard's slots have changed since the feed began. What was read meanwhile may lack

@@ -17,11 +17,11 @@ type inbox struct {
 
 	mu               sync.Mutex        // guards the fields below, and the fields deniedErr and reservation of the watches
 	watches          map[uint64]*watch // all watches by id; nil: the feed has ended
-	unpreparedWork   feedWork          // for prepare
+	unpreparedWork   feedWork          // input of prepare
 	preparing        bool              // prepare is running
-	preparedWork     feedWork          // from prepare, for the sender
+	preparedWork     feedWork          // output of prepare, consumed by the sender
 	prepareErr       error             // why prepare has failed
-	cancelledWatches []*watch          // for the sender
+	cancelledWatches []*watch          // consumed by the sender
 	deniedErr        error             // why the caller may no longer have some of the watches, for the sender
 }
 
@@ -33,10 +33,10 @@ type feedWork struct {
 
 func (w *feedWork) isEmpty() bool { return len(w.watches) == 0 && w.request.id == 0 }
 
-// progressRequest asks for a message once the watches of a shard are complete up to a revision. Clients send it as a
+// progressRequest requests a message once the watches of a shard are complete up to a revision. Clients send it as a
 // WatchAdvance.
 type progressRequest struct {
-	id        uint64 // of the WatchAdvance
+	id        uint64 // the WatchAdvance's ID
 	revision  uint64
 	upToNow   bool // up to the present, even if revision is lower
 	allShards bool // report the other shards of the stream as well
@@ -106,9 +106,9 @@ func (in *inbox) reauthorize(mayRead func(start, end []byte) error) {
 func (in *inbox) takeDeniedErr() error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	why := in.deniedErr
+	err := in.deniedErr
 	in.deniedErr = nil
-	return why
+	return err
 }
 
 // addRequest adds a progress request. ready is true if it need not go through prepare.
@@ -183,10 +183,10 @@ func (in *inbox) takePrepared() (ready feedWork, cancelled []*watch, err error) 
 
 // endMatching ends the watches for which match returns true. It returns them, and the ids of those that the client has not
 // cancelled.
-func (in *inbox) endMatching(all map[*watch]int, match func(*watch) bool) (ended []*watch, ids []uint64) {
+func (in *inbox) endMatching(candidates map[*watch]int, match func(*watch) bool) (ended []*watch, ids []uint64) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	for w := range all {
+	for w := range candidates {
 		if !match(w) {
 			continue
 		}

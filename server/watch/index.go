@@ -73,7 +73,7 @@ func (x *watchIndex) appendTo(list []*watch, w *watch) []*watch {
 
 // remove removes a watch, if it is in the index.
 func (x *watchIndex) remove(w *watch) {
-	if _, there := x.all[w]; !there {
+	if _, ok := x.all[w]; !ok {
 		return
 	}
 	if w.withPrev {
@@ -124,12 +124,13 @@ func (x *watchIndex) wants(key []byte, deleted bool) (want, prev bool) {
 }
 
 // appendMatchingLists appends the lists of watches whose range has the key to a slice.
-func (x *watchIndex) appendMatchingLists(to [][]*watch, key []byte) [][]*watch {
+func (x *watchIndex) appendMatchingLists(dst [][]*watch, key []byte) [][]*watch {
 	add := func(list []*watch) {
 		if len(list) > 0 {
-			to = append(to, list)
+			dst = append(dst, list)
 		}
 	}
+
 	if len(x.byKey) > 0 {
 		add(x.byKey[string(key)])
 	}
@@ -144,7 +145,7 @@ func (x *watchIndex) appendMatchingLists(to [][]*watch, key []byte) [][]*watch {
 			add(x.rangeWatches[i : i+1])
 		}
 	}
-	return to
+	return dst
 }
 
 // watcherGroup has the watches that get a change. Successive changes often go to the same group, which setForChange
@@ -165,7 +166,11 @@ func (g *watcherGroup) setForChange(x *watchIndex, c *store.Change) {
 	if g.reusable && g.deleted == c.Deleted && slices.EqualFunc(g.matchingLists, g.lastMatchingLists, sameList) {
 		return
 	}
-	g.watchIDs, g.withPrev, g.deleted, g.reusable = g.watchIDs[:0], false, c.Deleted, true
+
+	g.watchIDs = g.watchIDs[:0]
+	g.withPrev = false
+	g.deleted = c.Deleted
+	g.reusable = true
 	for _, list := range g.matchingLists {
 		for _, w := range list {
 			switch {

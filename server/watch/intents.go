@@ -90,6 +90,7 @@ func (w *watch) overlaps(a *conflict.Access) bool {
 func (d *dispatcher) updateIntents(unresolved []fsm.IntentInfo) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	before := d.intents
 	d.intents = make(unresolvedIntents, len(unresolved))
 	for _, p := range unresolved {
@@ -101,6 +102,7 @@ func (d *dispatcher) updateIntents(unresolved []fsm.IntentInfo) {
 		d.intents[p.ID] = in
 		delete(before, p.ID)
 	}
+
 	for _, in := range before {
 		for f := range in.blockedFeeds {
 			d.unblockFeed(f, in.Revision)
@@ -118,6 +120,7 @@ func (d *dispatcher) blockFeeds(in *unresolvedIntent) {
 		if !writesKeys(a) {
 			continue
 		}
+
 		for _, x := range []*watchIndex{d.syncedWatches, d.unsyncedWatches} {
 			if !a.IsRange {
 				for _, list := range x.appendMatchingLists(nil, a.Start) {

@@ -32,10 +32,10 @@ type probe struct {
 
 // probeIfUseful starts a probe for the range of a watch, whose event at rev has woken feeds. The caller holds mu.
 func (d *dispatcher) probeIfUseful(w *watch, rev uint64, woken []*feed) {
-	all, now := d.dispatchers, time.Now()
+	ds, now := d.dispatchers, time.Now()
 	wasIdle := now.Sub(d.lastMultiShardEvent) >= minProbeGap
 	d.lastMultiShardEvent = now
-	if all.ProbePeers == nil || len(woken) < minProbeFeeds || !wasIdle || now.Before(d.noProbeUntil) {
+	if ds.ProbePeers == nil || len(woken) < minProbeFeeds || !wasIdle || now.Before(d.noProbeUntil) {
 		return
 	}
 
@@ -43,12 +43,12 @@ func (d *dispatcher) probeIfUseful(w *watch, rev uint64, woken []*feed) {
 	for _, f := range woken {
 		f.pendingProbe.Store(p)
 	}
-	all.goroutines.Go(func() {
+	ds.goroutines.Go(func() {
 		defer close(p.done)
 		ctx, cancel := context.WithTimeout(context.Background(), probeTimeout)
 		defer cancel()
-		p.quiet.Shards = all.ProbePeers(ctx, p.quiet)
-		all.closedRevisions.closeAndWait(ctx, rev) // the event reports this node's shards too
+		p.quiet.Shards = ds.ProbePeers(ctx, p.quiet)
+		ds.closedRevisions.closeAndWait(ctx, rev) // the event reports this node's shards too
 		if ctx.Err() != nil {
 			d.mu.Lock()
 			defer d.mu.Unlock()
@@ -58,10 +58,10 @@ func (d *dispatcher) probeIfUseful(w *watch, rev uint64, woken []*feed) {
 }
 
 // QuietShards closes the revision of a peer's probe, and returns the watched shards of this node that are quiet in its range.
-func (all *Dispatchers) QuietShards(ctx context.Context, q *kvdpb.QuietRange) (quiet []*kvdpb.QuietShard) {
-	all.closedRevisions.closeAndWait(ctx, q.Revision)
-	for _, d := range all.list() {
-		// In this order: with the revision closed and no intent, the store has every change up to it.
+func (ds *Dispatchers) QuietShards(ctx context.Context, q *kvdpb.QuietRange) (quiet []*kvdpb.QuietShard) {
+	ds.closedRevisions.closeAndWait(ctx, q.Revision)
+	for _, d := range ds.list() {
+		// Check these before reading the store: with the revision closed and no intent, the store has every change up to it.
 		if !d.isRevisionClosed(q.Revision) || d.shard.HasConflict(q.Revision, conflict.Range(q.Start, q.End, false)) {
 			continue
 		}

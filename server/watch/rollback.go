@@ -25,6 +25,7 @@ func (f *feed) checkSeenChanges(ctx context.Context, created []*watch) error {
 	if seen == 0 || seen == f.checkedChange {
 		return nil
 	}
+
 	found, err := hasChange(ctx, f.shard.Store(), seen)
 	if err == nil && !found {
 		// This replica may be a deposed leader, which only lags behind.
@@ -39,6 +40,7 @@ func (f *feed) checkSeenChanges(ctx context.Context, created []*watch) error {
 	case !found:
 		return fmt.Errorf("%w: shard %d no longer has its change at revision %d", ErrRolledBack, f.shard.ID(), seen)
 	}
+
 	f.checkedChange = seen
 	return nil
 }
@@ -95,6 +97,7 @@ func searchNewestChange(ctx context.Context, s *store.Store, floor, limit uint64
 			selected = selected || want
 			return want, false
 		}
+
 		page, err := s.Changes(ctx, store.ChangesOptions{AfterRevision: after, UpToRevision: limit, Limit: 1, Select: selectFirst})
 		if err != nil {
 			return 0, err

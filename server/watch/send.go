@@ -33,8 +33,8 @@ func (s *sender) sendChanges(ctx context.Context) (busy bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	// Check the rights after findChanges: what is sent now is older than the check, so no change is sent that was made after
-	// the right to see it was revoked.
+	// Check the permissions after findChanges: what is sent now is older than the check, so no change is sent that was made
+	// after read access was revoked.
 	if err := s.endDenied(ctx); err != nil {
 		return false, err
 	}
@@ -78,6 +78,7 @@ func (s *sender) finishSending() {
 // complete, if the client waits for that.
 func (s *sender) sendToSynced(ctx context.Context, reportDue bool, quiet *kvdpb.QuietRange) error {
 	defer s.pageMemory.Release()
+
 	resp, more := &kvdpb.WatchResponse{}, false
 	if s.cursor < s.pendingUpTo && len(s.syncedWatches.all) > 0 {
 		upTo, further, err := s.readSynced(ctx, resp)
@@ -96,21 +97,23 @@ func (s *sender) sendToSynced(ctx context.Context, reportDue bool, quiet *kvdpb.
 			resp.Advanced = s.pendingRequest.id
 		}
 	}
-	answer := resp.Advanced > s.servedRequestID
+
+	servesRequest := resp.Advanced > s.servedRequestID
 	if n := len(resp.Events); n > 0 {
 		s.addOtherShards(resp, resp.Events[n-1].Kv.ModRevision)
 		if quiet != nil && s.wantsProbe(quiet) { // its watch may have been denied meanwhile
 			resp.Quiet = quiet
 		}
-	} else if answer && s.pendingRequest.allShards {
+	} else if servesRequest && s.pendingRequest.allShards {
 		s.addOtherShards(resp, s.pendingRequest.revision)
 	} else if s.otherShardsReportRevision > 0 && s.stream.dispatchers.closedRevisions.pendingClose(s.otherShardsReportRevision) == nil {
 		s.addOtherShards(resp, s.otherShardsReportRevision)
 	}
-	if len(resp.Events) == 0 && len(resp.Also) == 0 && !answer && !reportDue {
+	if len(resp.Events) == 0 && len(resp.Also) == 0 && !servesRequest && !reportDue {
 		return nil
 	}
-	if answer {
+
+	if servesRequest {
 		s.pendingRequest = progressRequest{id: s.pendingRequest.id}
 	}
 	s.servedRequestID = max(s.servedRequestID, resp.Advanced)
@@ -131,12 +134,15 @@ func (s *sender) advanceRequest() bool {
 
 // addOtherShards adds to a message which shards of the stream are complete up to a revision. If some are not, the client is
 // told of them once the tracker has closed the revision there.
-func (s *sender) addOtherShards(resp *kvdpb.WatchResponse, at uint64) {
-	pending := s.stream.dispatchers.closedRevisions.pendingClose(at) != nil // in this order: the tracker may get there meanwhile
-	also, all := s.stream.completeShards(s.feed, at)
-	resp.Also, resp.AlsoComplete, s.otherShardsReportRevision = also, at, 0
-	if !all && pending {
-		s.otherShardsReportRevision = at
+func (s *sender) addOtherShards(resp *kvdpb.WatchResponse, rev uint64) {
+	// Check this first, because the tracker may reach the revision meanwhile.
+	pending := s.stream.dispatchers.closedRevisions.pendingClose(rev) != nil
+	shards, allComplete := s.stream.completeShards(s.feed, rev)
+	resp.Also = shards
+	resp.AlsoComplete = rev
+	s.otherShardsReportRevision = 0
+	if !allComplete && pending {
+		s.otherShardsReportRevision = rev
 	}
 }
 
@@ -163,10 +169,12 @@ func (s *sender) tryReadChanges(ctx context.Context, o store.ChangesOptions) (pa
 	case <-ctx.Done():
 		return page, 0, false, ctx.Err()
 	}
+
 	page, err = s.shard.Store().Changes(ctx, o)
 	if err != nil {
 		return page, 0, false, err
 	}
+
 	for i := range page.Changes {
 		c := &page.Changes[i]
 		size += len(c.Key) + len(c.Value) + len(c.PrevVersion.Value)
@@ -174,6 +182,7 @@ func (s *sender) tryReadChanges(ctx context.Context, o store.ChangesOptions) (pa
 	if s.pageMemory.TryResize(size) {
 		return page, size, true, nil
 	}
+
 	// The buffer would keep the values alive during the wait.
 	clear(o.Buffer[:cap(o.Buffer)])
 	return store.Changes{}, size, false, nil
@@ -210,6 +219,7 @@ func (s *sender) sendToUnsynced(ctx context.Context) (more bool, err error) {
 	if len(s.unsyncedWatches.all) == 0 {
 		return false, nil
 	}
+
 	low, upTo := s.cursor, s.catchUpLimit()
 	for w := range s.unsyncedWatches.all {
 		low = min(low, w.afterRevision)
@@ -225,6 +235,7 @@ func (s *sender) sendToUnsynced(ctx context.Context) (more bool, err error) {
 		// that joined now, although the watch still lacks changes.
 		return true, nil
 	}
+
 	resp := &kvdpb.WatchResponse{Complete: s.cursor}
 	for w := range s.unsyncedWatches.all {
 		if w.afterRevision == s.cursor {
@@ -237,6 +248,7 @@ func (s *sender) sendToUnsynced(ctx context.Context) (more bool, err error) {
 	if len(resp.Joined) == 0 {
 		return more, nil
 	}
+
 	slices.Sort(resp.Joined)
 	resp.NewestChange, err = s.dispatcher.newestChange.find(ctx, s.shard.Store())
 	if err != nil {
@@ -271,10 +283,12 @@ func (s *sender) sendMissed(ctx context.Context, low, end uint64) (more bool, er
 	if err != nil {
 		return false, err
 	}
+
 	resp := &kvdpb.WatchResponse{CatchingUp: true}
 	if err := s.appendEvents(ctx, s.unsyncedWatches, page.Changes, resp); err != nil {
 		return false, err
 	}
+
 	upTo := page.UpToRevision
 	if !page.More {
 		upTo = end // there are no changes in between, and no write gets such a revision any more
@@ -284,6 +298,7 @@ func (s *sender) sendMissed(ctx context.Context, low, end uint64) (more bool, er
 			w.afterRevision = upTo
 		}
 	}
+
 	if len(resp.Events) == 0 {
 		return page.More, nil
 	}
@@ -296,33 +311,39 @@ func (s *sender) sendMissed(ctx context.Context, low, end uint64) (more bool, er
 // only below that revision.
 func (s *sender) appendEvents(ctx context.Context, x *watchIndex, changes []store.Change, resp *kvdpb.WatchResponse) error {
 	var (
-		slab   = make([]kvdpb.WatchEvent, len(changes))
-		kvs    = make([]kvdpb.KeyValue, len(changes))
-		before []uint64
-		size   int
-		group  = &s.group
+		slab    = make([]kvdpb.WatchEvent, len(changes))
+		kvs     = make([]kvdpb.KeyValue, len(changes))
+		prevIDs []uint64
+		size    int
+		group   = &s.group
 	)
 	group.reset()
 	defer func() { s.stream.dispatchers.metrics.events.Add(float64(len(resp.Events))) }()
+
 	for i := range changes {
 		c, e := &changes[i], &slab[i]
 		group.setForChange(x, c)
 		if len(group.watchIDs) == 0 {
 			continue
 		}
+
 		if size > maxMessageBytes {
 			part := &kvdpb.WatchResponse{Events: resp.Events, Complete: c.ModRevision - 1, CatchingUp: resp.CatchingUp}
 			s.stream.dispatchers.metrics.events.Add(float64(len(part.Events)))
 			if err := s.send(ctx, part); err != nil {
 				return err
 			}
-			resp.Events, before, size = nil, nil, 0
+			resp.Events = nil
+			prevIDs = nil
+			size = 0
 		}
-		if !slices.Equal(group.watchIDs, before) {
+
+		if !slices.Equal(group.watchIDs, prevIDs) {
 			e.Watches = slices.Clone(group.watchIDs)
-			before = e.Watches
-			size += len(before) * maxWatchIDBytes
+			prevIDs = e.Watches
+			size += len(prevIDs) * maxWatchIDBytes
 		}
+
 		e.Kv, e.Deleted = &kvs[i], c.Deleted
 		keys.FillKeyValue(e.Kv, &c.Version)
 		if group.withPrev && c.PrevVersion.ModRevision != 0 {

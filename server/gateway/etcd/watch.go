@@ -25,7 +25,7 @@ type watchServer struct {
 // noWatchID is the watch ID in responses that are not about a single watch.
 const noWatchID = -1
 
-// etcd's reasons to refuse a watch.
+// etcd's reasons for rejecting a watch.
 const (
 	reasonEmptyRange  = "mvcc: watcher range is empty"
 	reasonDuplicateID = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -66,6 +66,7 @@ func (s *watchServer) Watch(stream etcdpb.Watch_WatchServer) error {
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	w := &watchStream{
 		Server:            s.Server,
@@ -82,6 +83,7 @@ func (s *watchServer) Watch(stream etcdpb.Watch_WatchServer) error {
 	if requiresLeader(ctx) {
 		defer s.leaders.addStream(w)()
 	}
+
 	// This method does not wait for the reader, whose call of Recv returns only after this method has.
 	s.background.Go(func() {
 		if err := w.readRequests(ctx); !errors.Is(err, io.EOF) { // after EOF, the client still receives events
@@ -90,9 +92,11 @@ func (s *watchServer) Watch(stream etcdpb.Watch_WatchServer) error {
 	})
 	var progress sync.WaitGroup
 	progress.Go(func() { w.progressLoop(ctx) })
+
 	events := delivery{watchStream: w, reservation: s.memory.Responses.For(w.host)}
 	events.run(ctx)
 	progress.Wait()
+
 	if stream.Context().Err() != nil {
 		return errWatchCanceled
 	}
@@ -127,13 +131,14 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 	if len(key) == 0 {
 		key = []byte{0}
 	}
-	open := len(end) == 1 && end[0] == 0
-	if len(end) > 0 && !open && bytes.Compare(key, end) >= 0 {
+	unbounded := len(end) == 1 && end[0] == 0
+	if len(end) > 0 && !unbounded && bytes.Compare(key, end) >= 0 {
 		return s.rejectWatch(reasonEmptyRange)
 	}
 	if req.GetStartRevision() < 0 {
 		return s.rejectWatch(status.Convert(errCompacted).Message())
 	}
+
 	w := &watch{
 		stream:           s,
 		id:               req.GetWatchId(),
@@ -144,13 +149,15 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 		acceptsFragments: req.GetFragment(),
 	}
 	w.from, w.to = s.keyspace.storedInterval(key, end)
+
 	present, compacted, err := w.checkAccess(ctx, req.GetStartRevision() > 0)
 	if err != nil {
-		if why := toEtcdError(err); ctx.Err() == nil && !errors.Is(why, errStopped) {
-			return s.rejectWatch(why.Error()) // the stream's other watches go on
+		if etcdErr := toEtcdError(err); ctx.Err() == nil && !errors.Is(etcdErr, errStopped) {
+			return s.rejectWatch(etcdErr.Error()) // the stream's other watches go on
 		}
 		return err
 	}
+
 	// A watch without a start revision starts after the present revision. Storing that revision makes it possible to
 	// resume the watch after any failure.
 	w.completeUpTo = present
@@ -160,6 +167,7 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 		w.completeUpTo = start - 1
 	}
 	w.lastSentRevision = w.completeUpTo
+
 	return s.startWatch(w, present, compacted)
 }
 
@@ -176,14 +184,15 @@ func (s *watchStream) rejectWatch(reason string) error {
 	})
 }
 
-// startWatch informs the client that its watch was created, and starts it. A watch that starts before the compacted revision
-// is canceled at once.
+// startWatch informs the client that its watch was created, and starts it. A watch that starts before the compacted
+// revision is canceled immediately.
 func (s *watchStream) startWatch(w *watch, present, compacted uint64) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
 		return context.Canceled
 	}
+
 	s.maxSentRevision = max(s.maxSentRevision, present)
 	if w.id == 0 {
 		for s.watches[s.nextID] != nil {
@@ -200,11 +209,13 @@ func (s *watchStream) startWatch(w *watch, present, compacted uint64) error {
 			CancelReason: reasonDuplicateID,
 		})
 	}
+
 	// Clients resume a watch from this revision, so it must not be later than the first event, as maxSentRevision can be.
 	err := s.send(&etcdpb.WatchResponse{Header: s.header(present), WatchId: w.id, Created: true})
 	if err != nil {
 		return err
 	}
+
 	if w.completeUpTo+1 < compacted {
 		return s.send(&etcdpb.WatchResponse{Header: s.header(s.maxSentRevision), WatchId: w.id, Canceled: true, CompactRevision: int64(compacted)})
 	}
@@ -217,6 +228,7 @@ func (s *watchStream) startWatch(w *watch, present, compacted uint64) error {
 			CancelReason: status.Convert(errTooManyRequests).Message(),
 		})
 	}
+
 	s.watches[w.id] = w
 	w.maxBufferBytes = max(maxStreamBufferBytes/len(s.watches), minWatchBufferBytes)
 	w.schedule()
@@ -225,18 +237,23 @@ func (s *watchStream) startWatch(w *watch, present, compacted uint64) error {
 
 // cancelWatch ends a watch, if it exists, and informs the client of the reason. If only is not nil, it leaves
 // other watches alone, because the client may have reused the ID.
-func (s *watchStream) cancelWatch(id int64, only *watch, why *etcdpb.WatchResponse) error {
+func (s *watchStream) cancelWatch(id int64, only *watch, resp *etcdpb.WatchResponse) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	w := s.watches[id]
 	if w == nil || (only != nil && w != only) {
 		return nil
 	}
+
 	delete(s.watches, id)
 	s.watchCount.Add(-1)
 	w.schedule()
-	why.Header, why.WatchId, why.Canceled = s.header(s.maxSentRevision), id, true
-	return s.send(why)
+
+	resp.Header = s.header(s.maxSentRevision)
+	resp.WatchId = id
+	resp.Canceled = true
+	return s.send(resp)
 }
 
 // send sends a message. mu is held.

@@ -71,7 +71,7 @@ func (q *readyQueue) pop() *watch {
 type delivery struct {
 	*watchStream
 	waits       memoryWaits
-	reservation memory.Reservation // for the update that is being sent
+	reservation memory.Reservation // memory for the update that is being sent
 	updateBytes int                // what the current update needs so far
 }
 
@@ -133,15 +133,18 @@ func (d *delivery) serve(ctx context.Context, w *watch) error {
 	if w.paused.Load() {
 		return nil
 	}
+
 	err := d.forwardUpdate(ctx, w, from)
 	if err == nil {
 		return nil
 	}
+
 	w.closeSource()
 	w.schedule()
 	// A new watch that the node rejects must fail, or its client would wait for events in vain.
 	rejected := !w.established && errors.Is(err, client.ErrOverloaded)
 	w.established = true
+
 	var slow *client.SlowWatchError
 	var compacted *client.CompactedError
 	switch {
@@ -170,10 +173,12 @@ func (d *delivery) forwardUpdate(ctx context.Context, w *watch, from uint64) err
 	if w.source == nil {
 		return w.openSource(ctx, from)
 	}
+
 	u, ok, err := w.source.Poll()
 	if !ok {
 		return err
 	}
+
 	if len(u.Events) > 0 && d.waits.isCurrent(w) {
 		d.reservation = d.waits.finish()
 	}
@@ -182,10 +187,12 @@ func (d *delivery) forwardUpdate(ctx context.Context, w *watch, from uint64) err
 	if err := d.charge(gateway.SizeOfEvents(u.Events)); err != nil {
 		return err
 	}
+
 	events, err := w.toEtcdEvents(ctx, u.Events, d.charge)
 	if err != nil {
 		return err
 	}
+
 	w.retryDelay = 0
 	defer grpcmem.ConnOf(ctx).BeginSend(&d.reservation).End()
 	return w.sendUpdate(events, u.Revision)

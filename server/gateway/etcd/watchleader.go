@@ -90,10 +90,10 @@ func (p *leaderProbe) cancelStreams() {
 func (s *Server) lacksLeader(c *client.Client) bool {
 	if s.node != nil {
 		if user, ok := s.node.InternalUser(); ok {
-			own, release, err := s.clients.Acquire(gateway.Login{User: user})
+			internalClient, release, err := s.clients.Acquire(gateway.Login{User: user})
 			if err == nil {
 				defer release(false)
-				c = own
+				c = internalClient
 			}
 		}
 	}

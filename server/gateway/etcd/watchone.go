@@ -79,9 +79,9 @@ func (w *watch) checkAccess(ctx context.Context, needsCompacted bool) (present, 
 			}
 		}
 		if err == nil && needsCompacted {
-			var at keyspaceRevisions
-			at, err = w.stream.keyspaceRevisions(ctx, w.stream.client)
-			compacted = at.compactedRevision
+			var revisions keyspaceRevisions
+			revisions, err = w.stream.keyspaceRevisions(ctx, w.stream.client)
+			compacted = revisions.compactedRevision
 		}
 		if ctx.Err() != nil || !isTemporary(err) {
 			return info.Revision, compacted, err
@@ -163,40 +163,46 @@ func (w *watch) advanceLocked(revision uint64) error {
 	return nil
 }
 
-// toEtcdEvents returns events in the form of etcd's API, without those that the watch filters out.
-func (w *watch) toEtcdEvents(ctx context.Context, all []*client.Event, charge func(bytes int) error) ([]*etcdpb.Event, error) {
-	if len(all) == 0 || (w.filter.excludesPuts && w.filter.excludesDeletes) {
+// toEtcdEvents converts changes to etcd events, omitting those that the watch filters out.
+func (w *watch) toEtcdEvents(ctx context.Context, changes []*client.Event, charge func(bytes int) error) ([]*etcdpb.Event, error) {
+	if len(changes) == 0 || (w.filter.excludesPuts && w.filter.excludesDeletes) {
 		return nil, nil
 	}
+
 	s := w.stream
-	var more map[replacedVersion]client.KeyValue
+	var prevVersions map[replacedVersion]client.KeyValue
 	if w.wantsPrev {
 		var err error
-		more, err = w.readMissingPrev(ctx, all, charge)
+		prevVersions, err = w.readMissingPrev(ctx, changes, charge)
 		if err != nil {
 			return nil, err
 		}
 	}
-	events := make([]*etcdpb.Event, 0, len(all))
-	kvs := make([]*etcdpb.KeyValue, 0, 2*len(all))
+
+	events := make([]*etcdpb.Event, 0, len(changes))
+	kvs := make([]*etcdpb.KeyValue, 0, 2*len(changes))
 	slab := make([]struct {
 		event etcdpb.Event
 		kv    etcdpb.KeyValue
-	}, len(all))
-	for i, e := range all {
+	}, len(changes))
+	for i, e := range changes {
 		if e.KV.ModRevision < w.startRevision {
 			continue
 		}
+
 		event := &slab[i].event
-		event.Kv, event.PrevKv = s.keyspace.fillKeyValue(&slab[i].kv, &e.KV), s.keyspace.toEtcdKeyValue(e.Prev)
+		event.Kv = s.keyspace.fillKeyValue(&slab[i].kv, &e.KV)
+		event.PrevKv = s.keyspace.toEtcdKeyValue(e.Prev)
 		if e.Deleted {
 			event.Type = etcdpb.Event_DELETE
 		}
-		if kv, ok := more[prevVersionOf(e)]; ok {
+		if kv, ok := prevVersions[prevVersionOf(e)]; ok {
 			event.PrevKv = s.keyspace.toEtcdKeyValue(&kv)
 		}
-		events, kvs = append(events, event), append(kvs, event.Kv, event.PrevKv)
+		events = append(events, event)
+		kvs = append(kvs, event.Kv, event.PrevKv)
 	}
+
 	return events, s.setClientLeaseIDs(ctx, s.client, kvs...)
 }
 
@@ -206,21 +212,24 @@ func (s *watchStream) sendEvents(resp *etcdpb.WatchResponse, fragment bool) erro
 	if !fragment || len(resp.Events) < 2 || resp.SizeVT() < MaxRequestBytes {
 		return s.send(resp)
 	}
-	all, base := resp.Events, proto.Size(&etcdpb.WatchResponse{Header: resp.Header, WatchId: resp.WatchId, Fragment: true})
-	for len(all) > 0 {
+
+	remaining := resp.Events
+	base := proto.Size(&etcdpb.WatchResponse{Header: resp.Header, WatchId: resp.WatchId, Fragment: true})
+	for len(remaining) > 0 {
 		n, size := 0, base
-		for n < len(all) {
-			size += 1 + protowire.SizeBytes(all[n].SizeVT()) // one byte for the field's tag
+		for n < len(remaining) {
+			size += 1 + protowire.SizeBytes(remaining[n].SizeVT()) // one byte for the field's tag
 			if n > 0 && size >= MaxRequestBytes {
 				break
 			}
 			n++
 		}
-		err := s.send(&etcdpb.WatchResponse{Header: resp.Header, WatchId: resp.WatchId, Fragment: n < len(all), Events: all[:n]})
+
+		err := s.send(&etcdpb.WatchResponse{Header: resp.Header, WatchId: resp.WatchId, Fragment: n < len(remaining), Events: remaining[:n]})
 		if err != nil {
 			return err
 		}
-		all = all[n:]
+		remaining = remaining[n:]
 	}
 	return nil
 }

@@ -29,30 +29,32 @@ func prevVersionOf(e *client.Event) replacedVersion {
 // much data. It calls charge with the size of each.
 func (w *watch) readMissingPrev(ctx context.Context, events []*client.Event, charge func(bytes int) error) (map[replacedVersion]client.KeyValue, error) {
 	var found map[replacedVersion]client.KeyValue
-	for room := maxPrevVersionBytes; len(events) > 0 && room > 0; {
+	for budget := maxPrevVersionBytes; len(events) > 0 && budget > 0; {
 		var keys []string
-		at, n := uint64(0), 0
+		revision, n := uint64(0), 0
 		for ; n < len(events) && len(keys) < maxPrevVersionsPerRead; n++ {
 			e := events[n]
 			if e.Prev != nil || (!e.Deleted && e.KV.Version <= 1) || e.KV.ModRevision < w.startRevision {
 				continue
 			}
-			if len(keys) > 0 && e.KV.ModRevision != at {
+			if len(keys) > 0 && e.KV.ModRevision != revision {
 				break
 			}
-			keys, at = append(keys, e.KV.Key), e.KV.ModRevision
+			keys, revision = append(keys, e.KV.Key), e.KV.ModRevision
 		}
 		events = events[n:]
 		if len(keys) == 0 {
 			continue
 		}
-		res, err := w.stream.client.GetMany(ctx, keys, client.AtRevision(at-1))
+
+		res, err := w.stream.client.GetMany(ctx, keys, client.AtRevision(revision-1))
 		if errors.Is(err, client.ErrCompacted) {
 			continue
 		}
 		if err != nil {
 			return nil, err
 		}
+
 		if found == nil {
 			found = make(map[replacedVersion]client.KeyValue)
 		}
@@ -60,8 +62,8 @@ func (w *watch) readMissingPrev(ctx context.Context, events []*client.Event, cha
 			if err := charge(gateway.SizeOf(&kv)); err != nil {
 				return nil, err
 			}
-			found[replacedVersion{key, at}] = kv
-			room -= len(key) + len(kv.Value)
+			found[replacedVersion{key, revision}] = kv
+			budget -= len(key) + len(kv.Value)
 		}
 	}
 	return found, nil

@@ -30,20 +30,21 @@ func idleCheckInterval(history time.Duration) time.Duration {
 
 // progressLoop sends the progress of the watches when the client requests it, and regularly.
 func (s *watchStream) progressLoop(ctx context.Context) {
-	regular := time.NewTicker(progressInterval)
-	defer regular.Stop()
-	seldom := time.NewTicker(idleCheckInterval(s.historyDuration))
-	defer seldom.Stop()
-	before := uint64(0) // present revision at the last tick of seldom
+	progressTicker := time.NewTicker(progressInterval)
+	defer progressTicker.Stop()
+	idleTicker := time.NewTicker(idleCheckInterval(s.historyDuration))
+	defer idleTicker.Stop()
+
+	lastTickRevision := uint64(0) // current revision at the last idle tick
 	for {
 		var err error
 		select {
 		case <-s.progressRequested:
 			err = s.sendRequestedProgress(ctx)
-		case <-regular.C:
+		case <-progressTicker.C:
 			err = s.sendRegularProgress(ctx)
-		case <-seldom.C:
-			before, err = s.sendIdleProgress(ctx, before)
+		case <-idleTicker.C:
+			lastTickRevision, err = s.sendIdleProgress(ctx, lastTickRevision)
 		case <-ctx.Done():
 			return
 		}
@@ -59,28 +60,31 @@ func (s *watchStream) progressLoop(ctx context.Context) {
 func (s *watchStream) sendRequestedProgress(ctx context.Context) error {
 	present, err := s.currentRevision(ctx, s.client)
 	if err != nil {
-		return nil // there is no leader, and the client repeats its request
+		return nil // there is no leader, and the client retries
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range s.watches {
 		w.requestProgress(present, false)
 	}
-	late := time.NewTimer(commonProgressTimeout)
-	defer late.Stop()
-	for patient := true; patient && !s.allCaughtUp(); {
+
+	timeout := time.NewTimer(commonProgressTimeout)
+	defer timeout.Stop()
+	for waiting := true; waiting && !s.allCaughtUp(); {
 		s.mu.Unlock()
 		select {
 		case <-s.watchAdvanced:
-		case <-late.C:
-			patient = false
+		case <-timeout.C:
+			waiting = false
 		case <-ctx.Done():
-			patient = false
+			waiting = false
 		}
 		s.mu.Lock()
 	}
-	if one, ok := s.commonRevision(present); ok {
-		return s.sendProgressOfAll(one)
+
+	if revision, ok := s.commonRevision(present); ok {
+		return s.sendProgressOfAll(revision)
 	}
 	for _, w := range s.watches {
 		w.reportsProgressAlone = true
@@ -107,10 +111,12 @@ func (s *watchStream) sendRegularProgress(ctx context.Context) error {
 	if len(due) == 0 {
 		return nil
 	}
+
 	present, err := s.currentRevision(ctx, s.client)
 	if err != nil {
 		return nil // there is no leader, so there is no progress
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range due {
@@ -155,33 +161,33 @@ func (s *watchStream) allCaughtUp() bool {
 	return true
 }
 
-// commonRevision returns a revision of at least `at`, up to which all watches are complete and after which none has
-// sent an event. Clients can resume all their watches after it. mu is held.
-func (s *watchStream) commonRevision(at uint64) (one uint64, ok bool) {
+// commonRevision returns a revision, no lower than the given one, up to which all watches are complete and after which
+// none has sent an event. Clients can resume all their watches after it. mu is held.
+func (s *watchStream) commonRevision(revision uint64) (common uint64, ok bool) {
 	for _, w := range s.watches {
-		at = max(at, w.lastSentRevision)
+		revision = max(revision, w.lastSentRevision)
 	}
 	for _, w := range s.watches {
-		if w.completeUpTo < at || at < w.startRevision {
+		if w.completeUpTo < revision || revision < w.startRevision {
 			return 0, false
 		}
 	}
-	return at, len(s.watches) > 0
+	return revision, len(s.watches) > 0
 }
 
 // sendProgressOfAll informs the client that all watches are complete up to a revision. mu is held.
-func (s *watchStream) sendProgressOfAll(at uint64) error {
+func (s *watchStream) sendProgressOfAll(revision uint64) error {
 	for _, w := range s.watches {
-		w.lastSentRevision, w.progressDueRevision = at, 0
+		w.lastSentRevision, w.progressDueRevision = revision, 0
 	}
-	s.maxSentRevision = max(s.maxSentRevision, at)
-	return s.send(&etcdpb.WatchResponse{Header: s.header(at), WatchId: noWatchID})
+	s.maxSentRevision = max(s.maxSentRevision, revision)
+	return s.send(&etcdpb.WatchResponse{Header: s.header(revision), WatchId: noWatchID})
 }
 
-// sendProgressAt sends a message for this watch alone when the watch is complete up to a revision, at once if it already is.
+// sendProgressAt sends a message for this watch alone once it is complete up to revision, or immediately if it already is.
 // The stream's mu is held.
-func (w *watch) sendProgressAt(at uint64) error {
-	w.requestProgress(at, true)
+func (w *watch) sendProgressAt(revision uint64) error {
+	w.requestProgress(revision, true)
 	if w.progressDueRevision == 0 || w.completeUpTo < w.progressDueRevision {
 		return nil
 	}
@@ -191,12 +197,12 @@ func (w *watch) sendProgressAt(at uint64) error {
 // requestProgress makes a progress message due when the watch is complete up to a revision. If `alone` is set, the
 // message is for this watch only. A watch that starts after this revision has no progress yet: its client would resume
 // it too early. The stream's mu is held.
-func (w *watch) requestProgress(at uint64, alone bool) {
-	if at < w.startRevision {
+func (w *watch) requestProgress(revision uint64, alone bool) {
+	if revision < w.startRevision {
 		return
 	}
-	w.progressDueRevision, w.reportsProgressAlone = max(w.progressDueRevision, at), alone
-	w.progressRequest.UpTo(at)
+	w.progressDueRevision, w.reportsProgressAlone = max(w.progressDueRevision, revision), alone
+	w.progressRequest.UpTo(revision)
 }
 
 // sendProgress sends the progress that was due. The watch may be complete up to a later revision, which no write has

@@ -44,6 +44,7 @@ func (c *call) parseParams(route *route) (err error) {
 	if err != nil {
 		return badRequest("invalid query string: %v", err)
 	}
+
 	for name, values := range c.params {
 		if name != "timeout" && !slices.Contains(route.params, name) {
 			return badRequest("%s has no parameter %q: valid parameters are %s", route, name, strings.Join(slices.Concat(route.params, []string{"timeout"}), ", "))
@@ -52,12 +53,14 @@ func (c *call) parseParams(route *route) (err error) {
 			return badRequest("duplicate parameter %q", name)
 		}
 	}
+
 	if key, ok := c.params["key"]; ok && route.hasName {
 		if c.resourceName != "" {
 			return badRequest("specify the key either in the path or in the key parameter, not both")
 		}
 		c.resourceName = key[0]
 	}
+
 	c.timeout, err = c.durationParam("timeout")
 	if err == nil && c.timeout > maxTimeout {
 		err = badRequest("timeout is %v: must be at most %v", c.timeout, maxTimeout)
@@ -128,16 +131,16 @@ func (c *call) leaseParam() (uint64, error) {
 }
 
 // fenceParams returns the locks that must be held for a write, from parameters such as ?fence=LOCK=TOKEN.
-func (c *call) fenceParams() (all []client.Fence, err error) {
+func (c *call) fenceParams() (fences []client.Fence, err error) {
 	for _, text := range c.params["fence"] {
-		at := strings.LastIndex(text, "=")
-		token, err := strconv.ParseUint(text[at+1:], 10, 64)
-		if at < 1 || err != nil {
+		sep := strings.LastIndex(text, "=")
+		token, err := strconv.ParseUint(text[sep+1:], 10, 64)
+		if sep < 1 || err != nil {
 			return nil, badRequest("fence is %q: must be LOCK=TOKEN, where TOKEN is the lock holder's fencing token", text)
 		}
-		all = append(all, client.Fence{Lock: text[:at], Token: token})
+		fences = append(fences, client.Fence{Lock: text[:sep], Token: token})
 	}
-	return all, nil
+	return fences, nil
 }
 
 // The memory of a waiting request, without its connection. Most of it is stacks.
@@ -219,6 +222,7 @@ func findRoute(method, path string, hasKey bool) (*route, string, error) {
 	if method == http.MethodHead {
 		method = http.MethodGet
 	}
+
 	named := name != "" || (hasKey && slices.ContainsFunc(routes, func(r route) bool { return r.path == head && r.hasName }))
 	var methods []string
 	for i := range routes {
@@ -234,6 +238,7 @@ func findRoute(method, path string, hasKey bool) (*route, string, error) {
 			methods = append(methods, http.MethodHead)
 		}
 	}
+
 	if allowed := strings.Join(methods, ", "); allowed != "" {
 		message := fmt.Sprintf("method not allowed: /v1/%s supports %s", head, allowed)
 		return nil, "", &methodError{apiError{http.StatusMethodNotAllowed, "invalid", message, 0}, allowed}

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
 )
 
-// showCluster answers with the state of all nodes and shards, and their problems.
+// showCluster responds with the state of all nodes and shards, and their problems.
 func showCluster(ctx context.Context, c *call) error {
 	h, err := c.client.Admin().Health(ctx)
 	if err != nil {
@@ -19,45 +19,47 @@ func showCluster(ctx context.Context, c *call) error {
 	return c.respond(view.NewClusterHealth(h))
 }
 
-// showSamples answers with the last hour of the cluster.
+// showSamples responds with the cluster's metrics for the last hour.
 func showSamples(ctx context.Context, c *call) error {
-	all, err := c.client.Admin().Metrics(ctx, diagnostics.HourFigures...)
+	metrics, err := c.client.Admin().Metrics(ctx, diagnostics.HourFigures...)
 	if err != nil {
 		return err
 	}
-	return c.respond(diagnostics.SummarizeHour(all))
+	return c.respond(diagnostics.SummarizeHour(metrics))
 }
 
 // majorityTimeout bounds the wait for data that only a majority of the nodes can return.
 const majorityTimeout = time.Second / 2
 
-// showFindings answers with the findings, and with the state of the cluster on which they are based. Without a majority
-// of the nodes, some findings are missing.
+// showFindings responds with the findings and the cluster state that they are based on. Without a quorum, some findings
+// are missing.
 func showFindings(ctx context.Context, c *call) error {
-	var known diagnostics.Cluster
-	var failed error
-	var asking sync.WaitGroup
-	asking.Go(func() { known.Health, failed = c.client.Admin().Health(ctx) })
-	asking.Go(func() { known.Nodes, _ = c.client.Admin().Metrics(ctx) }) // if it fails, so does Health
-	short, cancel := context.WithTimeout(ctx, majorityTimeout)
+	var cluster diagnostics.Cluster
+	var healthErr error
+	var wg sync.WaitGroup
+	wg.Go(func() { cluster.Health, healthErr = c.client.Admin().Health(ctx) })
+	wg.Go(func() { cluster.Nodes, _ = c.client.Admin().Metrics(ctx) }) // if it fails, so does Health
+
+	quorumCtx, cancel := context.WithTimeout(ctx, majorityTimeout)
 	defer cancel()
-	asking.Go(func() {
-		if m, err := c.client.Admin().Members(short); err == nil {
-			known.Members = &m
+	wg.Go(func() {
+		if m, err := c.client.Admin().Members(quorumCtx); err == nil {
+			cluster.Members = &m
 		}
 	})
-	asking.Go(func() { known.Archives, _ = c.client.Admin().Archives(short) }) // needs the same majority
-	asking.Wait()
-	if failed != nil {
-		return failed
+	wg.Go(func() { cluster.Archives, _ = c.client.Admin().Archives(quorumCtx) }) // needs the same majority
+
+	wg.Wait()
+	if healthErr != nil {
+		return healthErr
 	}
 	return c.respond(struct {
 		Cluster  view.ClusterHealth    `json:"cluster"`
 		Findings []diagnostics.Finding `json:"findings"`
-	}{view.NewClusterHealth(known.Health), diagnostics.FindProblems(&known)})
+	}{view.NewClusterHealth(cluster.Health), diagnostics.FindProblems(&cluster)})
 }
 
-// showPlan answers with the nodes of the cluster, and with the slots and replicas that move.
+// showPlan responds with the cluster's nodes, and the slots and replicas that are being moved.
 func showPlan(ctx context.Context, c *call) error {
 	m, err := c.client.Admin().Members(ctx)
 	if err != nil {
@@ -69,8 +71,8 @@ func showPlan(ctx context.Context, c *call) error {
 	return c.respond(view.NewMembers(m))
 }
 
-// hideBusiestKeys removes the names of keys from the advice for overloaded shards. With rights on, the cluster itself
-// does so for callers that may not read them.
+// hideBusiestKeys removes key names from the advice for overloaded shards. If authentication is enabled, the cluster
+// itself does so for callers that may not read them.
 func hideBusiestKeys(open []client.Move) {
 	for i := range open {
 		if m := &open[i]; m.Slots > 0 && m.ToShard == 0 {
@@ -79,7 +81,7 @@ func hideBusiestKeys(open []client.Move) {
 	}
 }
 
-// showTop answers with the busiest keys and users, and with the calls in progress.
+// showTop responds with the busiest keys and users, and the requests in progress.
 func showTop(ctx context.Context, c *call) error {
 	nodes, err := c.client.Admin().Top(ctx)
 	if err != nil {
@@ -96,20 +98,20 @@ func whoAmI(ctx context.Context, c *call) error {
 	return c.respond(view.NewLogin(me))
 }
 
-// showAccess answers with the users, roles and tokens, without the tokens' secrets.
+// showAccess responds with the users, roles and tokens, without the tokens' secrets.
 func showAccess(ctx context.Context, c *call) error {
-	all, err := c.client.Admin().AccessControl(ctx)
+	state, err := c.client.Admin().AccessControl(ctx)
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewAccess(all))
+	return c.respond(view.NewAccess(state))
 }
 
-// showArchives answers with the backups that are registered in the cluster.
+// showArchives responds with the backups that are registered in the cluster.
 func showArchives(ctx context.Context, c *call) error {
-	all, err := c.client.Admin().Archives(ctx)
+	archives, err := c.client.Admin().Archives(ctx)
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewArchives(all))
+	return c.respond(view.NewArchives(archives))
 }

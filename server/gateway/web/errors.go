@@ -38,13 +38,13 @@ var (
 		http.StatusUnauthorized, "unauthenticated",
 		"authentication required: send a token ('Authorization: Bearer TOKEN') or a client certificate", 0,
 	}
-	// errKeysNotServed protects the data in clusters without rights: operators may have opened this port to other
-	// machines when it served only metrics.
+	// errKeysNotServed protects the data in clusters without authentication: operators may have opened this port to other
+	// hosts when it served only metrics.
 	errKeysNotServed = &apiError{http.StatusForbidden, "denied", "this port is reachable from other hosts, so it serves keys only if " +
 		"authentication is enabled ('kvctl auth on') or --http-keys is set", 0}
 )
 
-// gatewayErrors maps errors of package gateway to responses. Package view maps those of the client.
+// gatewayErrors maps errors of package gateway to responses. Package view maps client errors.
 var gatewayErrors = map[error]apiError{
 	gateway.ErrStopping:               {HTTPStatus: http.StatusServiceUnavailable, Reason: "stopping"},
 	gateway.ErrTooManyClients:         {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
@@ -59,13 +59,13 @@ var gatewayErrors = map[error]apiError{
 
 // toAPIError returns the response for an error.
 func toAPIError(err error) *apiError {
-	if own, ok := errors.AsType[*apiError](err); ok {
-		return own
+	if apiErr, ok := errors.AsType[*apiError](err); ok {
+		return apiErr
 	}
 	out := apiError(view.NewError(err, "internal"))
-	for is, f := range gatewayErrors {
-		if errors.Is(err, is) {
-			out.HTTPStatus, out.Reason = f.HTTPStatus, f.Reason
+	for sentinel, mapped := range gatewayErrors {
+		if errors.Is(err, sentinel) {
+			out.HTTPStatus, out.Reason = mapped.HTTPStatus, mapped.Reason
 		}
 	}
 	return &out

@@ -15,8 +15,8 @@ import (
 // searchTimeout bounds the search for one response. The caller continues it with the next request, or stops.
 const searchTimeout = time.Second
 
-// nameListCursor returns the name after which a list of names continues, from ?token=. param is the parameter that asks
-// for this kind of list.
+// nameListCursor returns the name after which a listing continues, from ?token=. param is the parameter that selects this
+// kind of listing.
 func (c *call) nameListCursor(param string) (after string, err error) {
 	for other := range c.params {
 		if !slices.Contains([]string{param, "prefix", "limit", "token", "timeout"}, other) {
@@ -61,6 +61,7 @@ func (c *call) readDirectory(ctx context.Context, limit int) (*directoryPage, er
 	if err != nil {
 		return nil, err
 	}
+
 	page := &directoryPage{Entries: []directoryEntry{}}
 	var found []client.Entry
 	for e, err := range c.client.List(ctx, c.textParam("prefix"), after) {
@@ -73,6 +74,7 @@ func (c *call) readDirectory(ctx context.Context, limit int) (*directoryPage, er
 		}
 		found = append(found, e)
 	}
+
 	for i, e := range view.NewEntries(found) {
 		internal, err := internalkeys.MatchEntry(ctx, c.client, found[i])
 		if err != nil {
@@ -83,17 +85,21 @@ func (c *call) readDirectory(ctx context.Context, limit int) (*directoryPage, er
 	return page, nil
 }
 
-// searchKeys answers with the keys that begin with a prefix and contain a text after it.
+// searchKeys responds with the keys that begin with a prefix and contain a substring after it.
 func (c *call) searchKeys(ctx context.Context, limit int) error {
 	after, err := c.nameListCursor("contains")
 	if err != nil {
 		return err
 	}
-	prefix, text, until := c.textParam("prefix"), c.textParam("contains"), time.Now().Add(searchTimeout)
+
+	prefix := c.textParam("prefix")
+	text := c.textParam("contains")
+	deadline := time.Now().Add(searchTimeout)
 	from := prefix
 	if after != "" {
 		from = after + "\x00"
 	}
+
 	var found []client.Entry
 	out := view.Matches{}
 	for kv, err := range c.client.Range(ctx, client.Prefix(prefix), client.From(from), client.KeysOnly()) {
@@ -104,11 +110,12 @@ func (c *call) searchKeys(ctx context.Context, limit int) error {
 		if strings.HasPrefix(kv.Key, prefix) && strings.Contains(kv.Key[len(prefix):], text) {
 			found = append(found, client.Entry{Name: kv.Key})
 		}
-		if len(found) == limit || (out.Searched%maxPageSize == 0 && time.Now().After(until)) {
+		if len(found) == limit || (out.Searched%maxPageSize == 0 && time.Now().After(deadline)) {
 			out.NextToken = cursorToken(kv.Key)
 			break
 		}
 	}
+
 	out.Entries = view.NewEntries(found)
 	return c.respond(out)
 }

@@ -138,7 +138,7 @@ func (c *call) popOnce(ctx context.Context, q concurrency.PriorityQueue, pop fun
 		return m, err
 	}
 
-	// In this order: a concurrent run either sees the decision or is stopped.
+	// The order matters: a concurrent run either sees the decision or is stopped.
 	ctx, cancel := context.WithTimeout(c.request.Context(), c.timeout)
 	defer cancel()
 	if _, err := c.idempotent.Decide(ctx, [2]uint64{}); err != nil {

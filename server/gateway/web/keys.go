@@ -28,20 +28,22 @@ func (c *call) readOptions() (opts []client.ReadOption, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if c.hasParam("as-of") {
-		at, err := time.Parse(time.RFC3339, c.textParam("as-of"))
+		asOf, err := time.Parse(time.RFC3339, c.textParam("as-of"))
 		if err != nil {
 			ago, err := c.durationParam("as-of")
 			if err != nil {
 				return nil, badRequest("as-of is %q: must be a timestamp such as 2026-01-31T12:00:00Z or an age such as 5m", c.textParam("as-of"))
 			}
-			at = time.Now().Add(-ago)
+			asOf = time.Now().Add(-ago)
 		}
 		if revision != 0 {
 			return nil, badRequest("revision and as-of are mutually exclusive")
 		}
-		revision = client.RevisionAt(at)
+		revision = client.RevisionAt(asOf)
 	}
+
 	switch {
 	case revision != 0 && stale:
 		return nil, badRequest("stale cannot be combined with revision or as-of")
@@ -53,16 +55,17 @@ func (c *call) readOptions() (opts []client.ReadOption, err error) {
 	return nil, nil
 }
 
-// getKey answers with the value alone, or with all fields of the key if the caller accepts JSON.
+// getKey responds with the raw value, or with all fields of the key if the caller accepts JSON.
 func getKey(ctx context.Context, c *call) error {
-	reads, err := c.readOptions()
+	readOpts, err := c.readOptions()
 	if err != nil {
 		return err
 	}
-	opts := make([]client.GetOption, len(reads))
-	for i, o := range reads {
+	opts := make([]client.GetOption, len(readOpts))
+	for i, o := range readOpts {
 		opts[i] = o
 	}
+
 	res, err := c.client.GetWithInfo(ctx, c.resourceName, opts...)
 	if err != nil {
 		return err
@@ -73,12 +76,14 @@ func getKey(ctx context.Context, c *call) error {
 	if err := c.Response.Add(len(res.KV.Value)); err != nil {
 		return err
 	}
+
 	c.Header().Set("ETag", formatETag(res.KV.ModRevision))
 	if matchesETag(c.request.Header.Get("If-None-Match"), res.KV.ModRevision) {
 		c.statusSent = true
 		c.WriteHeader(http.StatusNotModified)
 		return nil
 	}
+
 	if strings.Contains(c.request.Header.Get("Accept"), "application/json") {
 		out := view.NewKeyValue(res.KV, true)
 		if c.hasParam("stale") {
@@ -86,14 +91,15 @@ func getKey(ctx context.Context, c *call) error {
 		}
 		return c.respond(out)
 	}
-	kind := "application/octet-stream"
+
+	contentType := "application/octet-stream"
 	if utf8.Valid(res.KV.Value) {
-		kind = "text/plain; charset=utf-8"
+		contentType = "text/plain; charset=utf-8"
 	}
-	c.Header().Set("Content-Type", kind)
+	c.Header().Set("Content-Type", contentType)
 	c.Header().Set("Content-Length", strconv.Itoa(len(res.KV.Value)))
 	c.statusSent = true
-	_, _ = c.Write(res.KV.Value) // the caller may have gone
+	_, _ = c.Write(res.KV.Value) // the caller may have disconnected
 	return nil
 }
 
@@ -171,13 +177,14 @@ func (c *call) revisionCondition() (revision uint64, demanded bool, err error) {
 // writeOptions returns the options for a put or a delete of one key: conditions on its revision and on locks, and with
 // ?prev= that the old version is returned.
 func (c *call) writeOptions() (opts []client.WriteOption, err error) {
-	revision, demanded, err := c.revisionCondition()
+	revision, conditional, err := c.revisionCondition()
 	if err != nil {
 		return nil, err
 	}
-	if demanded {
+	if conditional {
 		opts = append(opts, client.IfRevision(revision)) // 0: the key must not exist
 	}
+
 	fences, err := c.fenceParams()
 	if err != nil {
 		return nil, err
@@ -185,6 +192,7 @@ func (c *call) writeOptions() (opts []client.WriteOption, err error) {
 	for _, f := range fences {
 		opts = append(opts, client.WithFence(f.Lock, f.Token))
 	}
+
 	prev, err := c.boolParam("prev")
 	if prev {
 		opts = append(opts, client.WithPrev())
@@ -194,14 +202,15 @@ func (c *call) writeOptions() (opts []client.WriteOption, err error) {
 
 // putKey writes the body.
 func putKey(ctx context.Context, c *call) error {
-	demands, err := c.writeOptions()
+	writeOpts, err := c.writeOptions()
 	if err != nil {
 		return err
 	}
 	var opts []client.PutOption
-	for _, o := range demands {
+	for _, o := range writeOpts {
 		opts = append(opts, o)
 	}
+
 	lease, err := c.leaseParam()
 	if err != nil {
 		return err
@@ -217,24 +226,26 @@ func putKey(ctx context.Context, c *call) error {
 	case lease != 0:
 		opts = append(opts, client.WithLease(lease))
 	}
+
 	var res client.PutResult
 	put := func(more ...client.PutOption) (err error) {
 		res, err = c.client.Put(c.once(ctx), c.resourceName, c.body, append(opts, more...)...)
 		return err
 	}
 	if c.request.Header.Get("If-Match") == anyETag {
-		err = writeIfExists(func(is client.WriteOption) error { return put(is) })
+		err = writeIfExists(func(condition client.WriteOption) error { return put(condition) })
 	} else {
 		err = put()
 	}
 	if err != nil {
-		var made client.Settled
-		made, err = c.resolveOutcome(err)
-		res = client.PutResult{Revision: made.Revision, Prev: made.Prev}
+		var outcome client.Settled
+		outcome, err = c.resolveOutcome(err)
+		res = client.PutResult{Revision: outcome.Revision, Prev: outcome.Prev}
 	}
 	if err != nil {
 		return err
 	}
+
 	c.Header().Set("ETag", formatETag(res.Revision))
 	return c.respond(view.PutResponse{Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
 }
@@ -243,8 +254,8 @@ func putKey(ctx context.Context, c *call) error {
 // lost.
 const resolveOutcomeTimeout = 2 * time.Second
 
-// resolveOutcome handles the error of a write. If its outcome is unknown, it asks the cluster, because the caller has
-// no means to do so without an idempotency key. It returns no error if the write was executed.
+// resolveOutcome handles the error of a write. If the outcome is unknown, it queries the cluster, because the caller
+// cannot do so without an idempotency key. It returns no error if the write was executed.
 func (c *call) resolveOutcome(err error) (client.Settled, error) {
 	unknown := new(client.OutcomeUnknownError)
 	if !errors.As(err, &unknown) || c.idempotent != nil {
@@ -252,54 +263,57 @@ func (c *call) resolveOutcome(err error) (client.Settled, error) {
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.request.Context()), resolveOutcomeTimeout)
 	defer cancel()
-	made, wrong := unknown.Settle(ctx)
-	wasGuess := c.request.Header.Get("If-Match") == anyETag && mayBeWrongGuess(made.Err)
+	outcome, settleErr := unknown.Settle(ctx)
+	wasGuess := c.request.Header.Get("If-Match") == anyETag && mayBeWrongGuess(outcome.Err)
 	switch {
-	case wrong != nil:
-		return made, err
-	case !made.Executed, wasGuess:
-		return made, fmt.Errorf("%w, and the write was not executed: %w", client.ErrUnavailable, unknown.Cause)
+	case settleErr != nil:
+		return outcome, err
+	case !outcome.Executed, wasGuess:
+		return outcome, fmt.Errorf("%w, and the write was not executed: %w", client.ErrUnavailable, unknown.Cause)
 	default:
-		return made, made.Err
+		return outcome, outcome.Err
 	}
 }
 
-// deleteKey deletes one key. It is no error if the key does not exist.
+// deleteKey deletes one key. A missing key is not an error.
 func deleteKey(ctx context.Context, c *call) error {
 	if c.request.Header.Get("If-None-Match") != "" {
 		return badRequest("If-None-Match is not supported for deletes")
 	}
-	demands, err := c.writeOptions()
+
+	writeOpts, err := c.writeOptions()
 	if err != nil {
 		return err
 	}
 	var opts []client.DeleteOption
-	for _, o := range demands {
+	for _, o := range writeOpts {
 		opts = append(opts, o)
 	}
+
 	var res client.DeleteResult
 	del := func(more ...client.DeleteOption) (err error) {
 		res, err = c.client.Delete(c.once(ctx), c.resourceName, append(opts, more...)...)
 		return err
 	}
 	if c.request.Header.Get("If-Match") == anyETag {
-		err = writeIfExists(func(is client.WriteOption) error { return del(is) })
+		err = writeIfExists(func(condition client.WriteOption) error { return del(condition) })
 	} else {
 		err = del()
 	}
 	if err != nil {
-		made, err := c.resolveOutcome(err)
+		outcome, err := c.resolveOutcome(err)
 		if err != nil {
 			return err
 		}
-		res = client.DeleteResult{Deleted: made.Deleted, Revision: made.Revision, Prev: made.Prev}
+		res = client.DeleteResult{Deleted: outcome.Deleted, Revision: outcome.Revision, Prev: outcome.Prev}
 	}
+
 	return c.respond(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
 }
 
 // addToKey adds a number to a counter.
 func addToKey(ctx context.Context, c *call) error {
-	by, err := strconv.ParseInt(c.textParam("add"), 10, 64)
+	delta, err := strconv.ParseInt(c.textParam("add"), 10, 64)
 	if err != nil {
 		return badRequest("add is %q: must be a 64-bit integer", c.textParam("add"))
 	}
@@ -320,18 +334,18 @@ func addToKey(ctx context.Context, c *call) error {
 		opts = append(opts, client.WithTTL(ttl))
 	}
 
-	sum, err := c.client.IncrementWith(c.once(ctx), c.resourceName, by, opts...)
+	sum, err := c.client.IncrementWith(c.once(ctx), c.resourceName, delta, opts...)
 	if err != nil {
-		made, err := c.resolveOutcome(err)
+		outcome, err := c.resolveOutcome(err)
 		if err != nil {
 			return err
 		}
-		sum = made.Sum
+		sum = outcome.Sum
 	}
 	return c.respond(view.IncrementResponse{Number: sum})
 }
 
-// showHistory answers with the versions of a key, the newest first.
+// showHistory responds with the versions of a key, newest first.
 func showHistory(ctx context.Context, c *call) error {
 	limit, err := c.uintParam("limit", maxPageSize)
 	if err != nil {
@@ -340,6 +354,7 @@ func showHistory(ctx context.Context, c *call) error {
 	if limit == 0 {
 		limit = defaultPageSize
 	}
+
 	out, size := view.History{Versions: []view.Version{}}, 0
 	for v, err := range c.client.History(ctx, c.resourceName) {
 		if err != nil {
@@ -349,6 +364,7 @@ func showHistory(ctx context.Context, c *call) error {
 		if out.More {
 			break
 		}
+
 		if err := c.Response.Add(viewCopies * len(v.Value)); err != nil {
 			return err
 		}
@@ -363,7 +379,8 @@ const maxTxnBody = 2 * client.MaxTxnBytes
 
 // executeTxn executes a transaction, in the format of 'kvctl txn -f'.
 func executeTxn(ctx context.Context, c *call) error {
-	if text := bytes.TrimSpace(c.body); len(text) > 0 && text[0] != '{' { // ParseTxn also accepts YAML, which needs a hundred times its length in memory
+	// ParseTxn also accepts YAML, which needs a hundred times its length in memory.
+	if text := bytes.TrimSpace(c.body); len(text) > 0 && text[0] != '{' {
 		return badRequest("the transaction is not a JSON object: see /v1/openapi.yaml")
 	}
 	if _, err := c.ReserveJSON(ctx, c.body); err != nil {
@@ -373,24 +390,26 @@ func executeTxn(ctx context.Context, c *call) error {
 		return err
 	}
 
-	from, err := view.ParseTxn(c.body)
+	parsed, err := view.ParseTxn(c.body)
 	if err != nil {
 		return badRequest("%v", err)
 	}
-	t, err := from.ToClient()
+	t, err := parsed.ToClient()
 	if err != nil {
 		return badRequest("%v", err)
 	}
-	if err := from.ResolveQueueOps(ctx, c.client, &t); err != nil {
+	if err := parsed.ResolveQueueOps(ctx, c.client, &t); err != nil {
 		return err
 	}
+
 	res, err := c.client.Txn(c.once(ctx), t)
 	if err != nil {
 		return err
 	}
-	ops := from.Then
+
+	ops := parsed.Then
 	if !res.Succeeded {
-		ops = from.Else
+		ops = parsed.Else
 	}
 	return c.respond(view.NewTxnResult(res, ops))
 }

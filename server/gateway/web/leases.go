@@ -8,11 +8,11 @@ import (
 )
 
 func listLeases(ctx context.Context, c *call) error {
-	all, err := c.client.Leases(ctx)
+	leases, err := c.client.Leases(ctx)
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewLeases(all))
+	return c.respond(view.NewLeases(leases))
 }
 
 func grantLease(ctx context.Context, c *call) error {

@@ -14,11 +14,11 @@ import (
 )
 
 func listLocks(ctx context.Context, c *call) error {
-	all, err := c.client.Locks(ctx)
+	locks, err := c.client.Locks(ctx)
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewLocks(all))
+	return c.respond(view.NewLocks(locks))
 }
 
 func showLock(ctx context.Context, c *call) error {
@@ -49,6 +49,7 @@ func takeLock(ctx context.Context, c *call) error {
 	if (req.Lease != 0) == (req.TTL != 0) {
 		return badRequest("missing lease: use lease=ID, or ttl=30s for a new one")
 	}
+
 	req.Shared, err = c.boolParam("shared")
 	if err != nil {
 		return err
@@ -67,7 +68,7 @@ func takeLock(ctx context.Context, c *call) error {
 	req.Reentrant = wait > 0 && req.Lease != 0 && req.Owner != ""
 	// With an idempotency key, the ticket counts all attempts as one.
 	isRetry := req.Reentrant && c.idempotent == nil && c.hasTicket(ctx, req.Lease)
-	got, err := c.client.AcquireLock(c.once(ctx), c.resourceName, req)
+	ticket, err := c.client.AcquireLock(c.once(ctx), c.resourceName, req)
 	if errors.Is(err, client.ErrLeaseNotFound) {
 		return fmt.Errorf("%w; a lease can only hold the locks that it was granted for: POST /v1/leases?ttl=30s&lock=NAME", err)
 	}
@@ -76,19 +77,19 @@ func takeLock(ctx context.Context, c *call) error {
 	}
 
 	// Only a lease that was just granted together with the lock is known to have its full TTL.
-	if !got.Granted || req.Lease != 0 || c.idempotent != nil {
-		err = c.completeGrant(got, max(got.Lease, req.Lease), wait, isRetry)
+	if !ticket.Granted || req.Lease != 0 || c.idempotent != nil {
+		err = c.completeGrant(ticket, max(ticket.Lease, req.Lease), wait, isRetry)
 	}
 	if c.idempotent != nil {
-		err = c.decideGrant(got, err)
+		err = c.decideGrant(ticket, err)
 		if err != nil && !errors.Is(err, client.ErrLockHeld) {
 			return err
 		}
 	}
 	if err != nil {
-		return c.withdraw(got, req.Reentrant, isRetry, err)
+		return c.withdraw(ticket, req.Reentrant, isRetry, err)
 	}
-	return c.respond(view.LockResponse{Lock: view.PrintableName(c.resourceName), Token: got.Token, Lease: view.LeaseID(max(got.Lease, req.Lease))})
+	return c.respond(view.LockResponse{Lock: view.PrintableName(c.resourceName), Token: ticket.Token, Lease: view.LeaseID(max(ticket.Lease, req.Lease))})
 }
 
 // hasTicket reports whether a lease is known to hold or await the lock. AcquireLock reports an unusable lease.

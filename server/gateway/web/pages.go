@@ -9,8 +9,8 @@ import (
 //go:embed ui
 var dashboardFiles embed.FS
 
-// contentSecurityPolicy lets the dashboard load files from this port only. It also keeps scripts that are part of somebody's
-// data from running.
+// contentSecurityPolicy lets the dashboard load files from this port only. It also prevents scripts in user data from
+// running.
 const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; frame-ancestors 'none'; " +
 	"base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'"
 
@@ -19,7 +19,7 @@ const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 
 func dashboardHandler() http.Handler {
 	ui, err := fs.Sub(dashboardFiles, "ui")
 	if err != nil {
-		panic(err) // the folder is embedded
+		panic(err) // the directory is embedded
 	}
 	server := http.StripPrefix("/ui/", http.FileServerFS(ui))
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

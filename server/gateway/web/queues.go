@@ -26,6 +26,7 @@ func withQueue(do func(ctx context.Context, c *call, q concurrency.PriorityQueue
 		if err != nil || name == "" {
 			return badRequest("missing queue name: use /v1/queues/NAME")
 		}
+
 		visibility, err := c.durationParam("visibility")
 		if err != nil {
 			return err
@@ -46,9 +47,9 @@ func withQueue(do func(ctx context.Context, c *call, q concurrency.PriorityQueue
 			return err
 		}
 		defer func() {
-			closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
+			closeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 			defer cancel()
-			_ = s.Close(closing) // after an error, the session ends with its lease
+			_ = s.Close(closeCtx) // after an error, the session ends with its lease
 		}()
 		return do(ctx, c, s.PriorityQueue(name, concurrency.Visibility(visibility), concurrency.MaxAttempts(int(maxAttempts))), rest)
 	}
@@ -62,7 +63,7 @@ const (
 	maxConcurrentCounts = 16
 )
 
-// listQueues answers with the queues that have messages.
+// listQueues responds with the queues that have messages.
 func listQueues(ctx context.Context, c *call) error {
 	limit, err := c.uintParam("limit", maxListedQueues)
 	if err != nil {
@@ -71,37 +72,42 @@ func listQueues(ctx context.Context, c *call) error {
 	if limit == 0 {
 		limit = defaultListedQueues
 	}
+
 	names, more, err := concurrency.Queues(ctx, c.client, int(limit))
 	if err != nil {
 		return err
 	}
+
 	s, err := concurrency.NewSession(c.client)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = s.Close(ctx) }() // it has no lease
+
 	out := view.Queues{Queues: make([]view.Queue, len(names)), More: more}
-	var counting errgroup.Group
-	counting.SetLimit(maxConcurrentCounts)
+	var group errgroup.Group
+	group.SetLimit(maxConcurrentCounts)
 	for i, name := range names {
-		counting.Go(func() error {
+		group.Go(func() error {
 			d, err := s.Queue(name).Depth(ctx)
 			out.Queues[i] = view.Queue{Queue: view.PrintableName(name), Depth: view.Depth(d)}
 			return err
 		})
 	}
-	if err := counting.Wait(); err != nil {
+	if err := group.Wait(); err != nil {
 		return err
 	}
+
 	return c.respond(out)
 }
 
-// showQueue answers with the first messages of a queue, or with the number of its messages.
+// showQueue responds with the first messages of a queue, or with its depth.
 func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error {
 	limit, err := c.uintParam("limit", maxPageSize)
 	if err != nil {
 		return err
 	}
+
 	list := q.WaitingMessages
 	switch rest {
 	case "":
@@ -116,6 +122,7 @@ func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 	default:
 		return errUnknownQueuePath
 	}
+
 	if limit == 0 {
 		limit = defaultPageSize
 	}
@@ -128,6 +135,7 @@ func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 		if out.More {
 			break
 		}
+
 		if err := c.Response.Add(viewCopies * len(m.Value)); err != nil {
 			return err
 		}
@@ -200,7 +208,7 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, dela
 	return c.respond(view.PushResponse{Pushed: 1})
 }
 
-// popMessage answers with the next message, or with status 204 if none arrives before the wait is over.
+// popMessage responds with the next message, or with status 204 if none arrives before the wait expires.
 func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error {
 	wait, err := c.durationParam("wait")
 	if err != nil {

@@ -46,17 +46,21 @@ func (c *call) selectOptions() (opts []client.SelectOption, err error) {
 
 var listParams = slices.Concat(selectParams, readParams, []string{"limit", "token", "reverse", "keys_only", "count_only", "folders", "contains"})
 
-// listKeys answers with a page of keys, with their number, or with the folders below a prefix.
+// listKeys responds with a page of keys, their count, or the folders below a prefix.
 func listKeys(ctx context.Context, c *call) error {
-	var is [4]bool
+	var flags [4]bool
 	for i, param := range []string{"reverse", "keys_only", "count_only", "folders"} {
 		var err error
-		is[i], err = c.boolParam(param)
+		flags[i], err = c.boolParam(param)
 		if err != nil {
 			return err
 		}
 	}
-	reverse, keysOnly, countOnly, folders := is[0], is[1], is[2], is[3]
+	reverse := flags[0]
+	keysOnly := flags[1]
+	countOnly := flags[2]
+	folders := flags[3]
+
 	limit, err := c.uintParam("limit", maxPageSize)
 	if err != nil {
 		return err
@@ -64,12 +68,14 @@ func listKeys(ctx context.Context, c *call) error {
 	if limit == 0 {
 		limit = defaultPageSize
 	}
+
 	switch {
 	case folders:
 		return c.listFolder(ctx, int(limit))
 	case c.hasParam("contains"):
 		return c.searchKeys(ctx, int(limit))
 	}
+
 	opts, err := c.rangeOptions()
 	if err != nil {
 		return err
@@ -84,6 +90,7 @@ func listKeys(ctx context.Context, c *call) error {
 		}
 		return c.respond(view.Page{KVs: []view.KeyValue{}, Count: res.Count, Revision: res.Revision})
 	}
+
 	opts = append(opts, client.Limit(int(limit)), client.PageToken(c.textParam("token")))
 	if reverse {
 		opts = append(opts, client.Reverse())
@@ -93,6 +100,7 @@ func listKeys(ctx context.Context, c *call) error {
 	} else {
 		opts = append(opts, c.scanQuota(int(limit)))
 	}
+
 	page, err := c.client.RangePage(ctx, opts...)
 	if err != nil {
 		return err
@@ -125,10 +133,12 @@ func (c *call) streamPage(page client.Page, withValues bool) error {
 	if err := c.Response.Set(total + viewCopies*largest); err != nil {
 		return err
 	}
+
 	summary := view.Page{Count: uint64(len(page.KVs)), Revision: page.Revision, NextToken: page.NextToken}
 	if c.hasParam("stale") {
 		summary.StalenessMS = view.MillisecondsPtr(page.Staleness)
 	}
+
 	c.statusSent = true
 	c.Header().Set("Content-Type", "application/json")
 	if _, err := io.WriteString(c, `{"kvs":`); err != nil {
@@ -167,17 +177,17 @@ func deleteKeys(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	all, err := c.boolParam("all")
+	deleteAll, err := c.boolParam("all")
 	switch {
 	case err != nil:
 		return err
-	case all == (len(span) > 0):
+	case deleteAll == (len(span) > 0):
 		return badRequest("select the keys by prefix, or by start and end; all=true deletes all keys")
 	}
 
 	deleteInBatches := func() (res client.DeleteResult, err error) {
 		switch {
-		case all:
+		case deleteAll:
 			res, err = c.client.DeleteAll(ctx)
 		case c.hasParam("prefix"):
 			res, err = c.client.DeletePrefix(ctx, c.textParam("prefix"))

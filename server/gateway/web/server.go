@@ -1,5 +1,5 @@
-// Package web serves the HTTP API below /v1/, and the dashboard at /ui/. It runs beside a node or in kvctl. It is a
-// client of the cluster, so the nodes authorize and audit each call.
+// Package web serves the HTTP API below /v1/, and the dashboard at /ui/. It runs in a node or in kvctl. It is a client of
+// the cluster, so the nodes authorize and audit each request.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package web
@@ -39,7 +39,7 @@ const (
 type Config struct {
 	// Client is the configuration for connections to the cluster. Callers with a login get a client with that login.
 	Client client.Config
-	// Node is the node beside which the server runs; nil: there is none, and all callers use the login of Client.
+	// Node is the node that hosts the server. If it is nil, all callers use the credentials of Client.
 	Node gateway.Node
 	// Clients is the pool that the gateways of the node share; nil: the server has one of its own.
 	Clients *gateway.ClientPool
@@ -49,11 +49,11 @@ type Config struct {
 	Metrics gateway.Metrics
 	// Secret is the token that callers have to send, instead of one of the cluster; empty: none.
 	Secret string
-	// ServeUnprotectedKeys serves keys, locks and queues even while rights are off, so that nothing protects them.
+	// ServeUnprotectedKeys serves keys, locks and queues even while authentication is disabled and nothing protects them.
 	ServeUnprotectedKeys bool
 }
 
-// Server answers requests below /v1/ and /ui/.
+// Server handles requests below /v1/ and /ui/.
 type Server struct {
 	cfg        Config
 	pages      http.Handler
@@ -107,11 +107,13 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		serveOpenAPI(w)
 		return
 	}
+
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	w.Header().Set("Content-Security-Policy", "sandbox; default-src 'none'") // keep browsers from running scripts in a value
 	w.Header().Set("Cache-Control", "no-store")
+
 	route, name, err := findRoute(r.Method, rest, r.URL.Query().Has("key"))
-	began, outcome := time.Now(), gateway.OK
+	start, outcome := time.Now(), gateway.OK
 	if err == nil {
 		err = s.serve(w, r, route, name)
 	}
@@ -119,7 +121,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		outcome = gateway.OutcomeOfStatus(r.Context(), toAPIError(err).HTTPStatus)
 		writeError(w, r, err)
 	}
-	s.metrics.Record(outcome, began, route != nil && route.isTimed())
+	s.metrics.Record(outcome, start, route != nil && route.isTimed())
 }
 
 // serve executes a call.
@@ -133,6 +135,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	if err := c.parseParams(route); err != nil {
 		return err
 	}
+
 	if err := gateway.CheckMember(s.cfg.Node); err != nil {
 		// A load balancer may choose another node for the next connection.
 		w.Header().Set("Connection", "close")
@@ -142,12 +145,15 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	if route.accessesData && c.hidesKeys {
 		return errKeysNotServed
 	}
+
 	if !route.isLongLived {
 		defer s.inProgress.Begin()()
 	}
-	if s.stopCtx.Err() != nil { // after Begin: so Close waits for each call that passes this check
+	// Check after Begin, so that Close waits for every request that passes.
+	if s.stopCtx.Err() != nil {
 		return gateway.ErrStopping
 	}
+
 	caller := credentialsOf(r)
 	if s.cfg.Secret != "" && subtle.ConstantTimeCompare([]byte(caller.Token), []byte(s.cfg.Secret)) == 0 {
 		return errWrongSecret
@@ -157,6 +163,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 		return err
 	}
 	c.recheckLogin = func() error { return login.Recheck(r.Context(), s.cfg.Node, caller) }
+
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
 	defer context.AfterFunc(s.stopCtx, cancel)()
@@ -165,18 +172,20 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 		ctx, cancel = context.WithTimeout(r.Context(), c.timeout)
 		defer cancel()
 	}
+
 	if err := c.AcquireSlot(ctx); err != nil {
 		return err
 	}
-	var done func(refused bool)
-	c.client, done, err = s.clients.Acquire(login)
+	var release func(rejected bool)
+	c.client, release, err = s.clients.Acquire(login)
 	if err != nil {
 		return err
 	}
+
 	err = s.execute(ctx, c, route, login)
-	// With an apiError, perhaps no node has checked the token yet. So do not keep the client in that case either:
-	// otherwise a caller with invented tokens could fill the pool.
-	done(errors.Is(err, client.ErrUnauthenticated) || errors.As(err, new(*apiError)))
+	// After an apiError, the token may not have reached any node. Discard the client in that case too, or a caller with
+	// made-up tokens could fill the pool.
+	release(errors.Is(err, client.ErrUnauthenticated) || errors.As(err, new(*apiError)))
 	if c.statusSent { // the response has started, so it cannot become an error
 		return nil
 	}
@@ -218,9 +227,9 @@ func (s *Server) verifyLogin(ctx context.Context, c *call, login gateway.Login) 
 	return err
 }
 
-// credentialsOf returns the credentials in a request. Programs that support only basic authentication can send the
-// token as the password, with any user name. Any other value of Authorization counts as a token, which the nodes then
-// refuse, even if the caller also has a certificate.
+// credentialsOf returns the credentials in a request. Clients that support only basic authentication can send the token as
+// the password, with any user name. Any other Authorization value counts as a token, which the nodes then reject, even if
+// the caller also has a certificate.
 func credentialsOf(r *http.Request) gateway.Credentials {
 	out := gateway.Credentials{Addr: r.RemoteAddr, Token: r.Header.Get("Authorization")}
 	if kind, token, ok := strings.Cut(out.Token, " "); ok && strings.EqualFold(kind, "Bearer") {
@@ -230,8 +239,8 @@ func credentialsOf(r *http.Request) gateway.Credentials {
 	}
 	if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
 		cert := r.TLS.PeerCertificates[0]
-		who, _ := secure.IdentityOf(cert) // the handshake has already checked the identity
-		out.Certificate = grpctls.Info{Peer: who, IssuedAt: cert.NotBefore}
+		identity, _ := secure.IdentityOf(cert) // the handshake has already checked the identity
+		out.Certificate = grpctls.Info{Peer: identity, IssuedAt: cert.NotBefore}
 	}
 	return out
 }

@@ -39,6 +39,7 @@ func showUsage(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
+
 	if err := c.Response.Add(scanBytes); err != nil {
 		return err
 	}
@@ -46,6 +47,7 @@ func showUsage(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
+
 	// Cancel instead of setting a deadline, because nodes count an exceeded deadline as a failed request.
 	scanCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -66,6 +68,7 @@ func measure(ctx context.Context, c *client.Client, prefix string, entries []dir
 		}
 		rest = rest[done:]
 	}
+
 	for i := range entries {
 		u := &entries[i].Usage
 		if u.Accuracy != accuracyLowerBound {
@@ -87,6 +90,7 @@ func sampleEntries(ctx context.Context, c *client.Client, prefix string, entries
 		if err != nil {
 			return done, err
 		}
+
 		for kv.Key > entries[done].name && !entries[done].contains(kv.Key) {
 			entries[done].Usage.Accuracy = accuracyExact
 			done++
@@ -97,6 +101,7 @@ func sampleEntries(ctx context.Context, c *client.Client, prefix string, entries
 		if !entries[done].contains(kv.Key) {
 			continue // created after the listing
 		}
+
 		u := &entries[done].Usage
 		if u.Keys >= maxSampleKeys || u.Bytes >= maxSampleBytes {
 			return done + 1, nil
@@ -105,6 +110,7 @@ func sampleEntries(ctx context.Context, c *client.Client, prefix string, entries
 		u.Bytes += uint64(len(kv.Key) + len(kv.Value))
 		u.Accuracy = accuracyLowerBound
 	}
+
 	for ; done < len(entries); done++ {
 		entries[done].Usage.Accuracy = accuracyExact
 	}

@@ -36,11 +36,13 @@ func streamChanges(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	state := c.memory.Watches.For(c.Host)
-	if err := state.Resize(ctx, watchBytes); err != nil {
+
+	reservation := c.memory.Watches.For(c.Host)
+	if err := reservation.Resize(ctx, watchBytes); err != nil {
 		return err
 	}
-	defer state.Release()
+	defer reservation.Release()
+
 	err = c.Collect(ctx, func() error { return out.forward(ctx, opts) })
 	if err != nil && c.statusSent && ctx.Err() == nil {
 		_ = out.send("", "error", toAPIError(err)) // the client may have disconnected
@@ -59,6 +61,7 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 			return err
 		}
 	}
+
 	for u, err := range c.client.Watch(ctx, append(slices.Clip(opts), start)...) {
 		if err != nil {
 			return err
@@ -66,6 +69,7 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 		if err := c.recheckLogin(); err != nil {
 			return err
 		}
+
 		if !u.Initial && len(u.Events) > 0 {
 			s.from, s.initial = u.Events[0].KV.ModRevision, false
 			// A client cannot page a watch, so no update is too large.
@@ -73,6 +77,7 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 				return err
 			}
 		}
+
 		if !c.statusSent {
 			c.statusSent = true
 			c.Header().Set("Content-Type", eventStreamType)
@@ -123,6 +128,7 @@ func (c *call) watchStart() (from uint64, initial bool, err error) {
 	if err != nil {
 		return 0, false, err
 	}
+
 	if last := c.request.Header.Get("Last-Event-ID"); last != "" {
 		seen, err := strconv.ParseUint(last, 10, 64)
 		if err != nil {
@@ -130,6 +136,7 @@ func (c *call) watchStart() (from uint64, initial bool, err error) {
 		}
 		return seen + 1, false, nil
 	}
+
 	if from != 0 && initial {
 		return 0, false, badRequest("initial and revision are mutually exclusive")
 	}

@@ -92,7 +92,7 @@ func (c *conn) hasPermission(acl []aclEntry, permissions int32) bool {
 	})
 }
 
-// mayReadNode reports whether the connection may read a znode, by the rights of the cluster and by the znode's ACL.
+// mayReadNode reports whether both the cluster's permissions and the znode's ACL let the connection read a znode.
 func (c *conn) mayReadNode(path string, acl []aclEntry) bool {
 	return c.mayRead(c.server.prefix+nodeKey(path)) && c.hasPermission(acl, permRead)
 }
@@ -114,6 +114,7 @@ func (c *conn) resolveACL(acl []aclEntry) (resolved []aclEntry, ok bool) {
 	if len(acl) > maxACLEntries {
 		return nil, false
 	}
+
 	for _, a := range acl {
 		_, isNetwork := parseNetwork(a.id)
 		switch {
@@ -127,14 +128,17 @@ func (c *conn) resolveACL(acl []aclEntry) (resolved []aclEntry, ok bool) {
 			if len(resolved) == before || len(resolved) > maxACLEntries {
 				return nil, false
 			}
+
 		case a.scheme == "world" && a.id == "anyone", a.scheme == "digest" && strings.Count(a.id, ":") == 1, a.scheme == "ip" && isNetwork:
 			if !slices.Contains(resolved, a) {
 				resolved = append(resolved, a)
 			}
+
 		default:
 			return nil, false
 		}
 	}
+
 	return resolved, len(resolved) > 0 && len(resolved) <= maxACLEntries
 }
 
@@ -145,8 +149,8 @@ func certificateOf(nc net.Conn) (info grpctls.Info, secured bool) {
 		return info, ok
 	}
 	cert := t.ConnectionState().PeerCertificates[0]
-	who, _ := secure.IdentityOf(cert) // the handshake has already checked the identity
-	return grpctls.Info{Peer: who, IssuedAt: cert.NotBefore}, true
+	peer, _ := secure.IdentityOf(cert) // the handshake has already checked the identity
+	return grpctls.Info{Peer: peer, IssuedAt: cert.NotBefore}, true
 }
 
 // loginByCertificate identifies the caller before its first call. It fails if the certificate belongs to no user.
@@ -169,22 +173,24 @@ func (c *conn) applyCredentials() {
 	c.recordRead = node.ReadAuditor(creds.Token, creds.Addr, creds.Certificate)
 }
 
-// rejectSASL answers a SASL token so that the client fails once and does not retry. The Java client ignores the code and
-// needs a null token for that; Kazoo needs the code. The connection stays open, or clients would report its loss instead.
+// rejectSASL responds to a SASL token so that the client fails once and does not retry. The Java client ignores the code
+// and needs a null token for that; Kazoo needs the code. The connection stays open, or clients would report its loss
+// instead.
 func (c *conn) rejectSASL(reply *encoder) int32 {
 	c.server.warn("a ZooKeeper client tried to authenticate with SASL, which is not supported: use the scheme digest or a certificate", "host", c.host)
 	reply.buffer(nil)
 	return codeAuthFailed
 }
 
-// login executes a call for authentication. While rights are on, the scheme digest requires the name and a token of a
-// user of the cluster; otherwise any name and password, which only matter for ACLs.
+// login handles an auth request. If authentication is enabled, the digest scheme requires the name and a token of a
+// cluster user. Otherwise it accepts any name and password, which only matter for ACLs.
 func (c *conn) login(d *decoder) (add func(), code int32) {
 	d.int32()
 	scheme, credentials := d.string(), string(d.buffer())
 	if len(credentials) > maxCredentialBytes || len(c.identities) >= maxIdentities {
 		return nil, codeAuthFailed
 	}
+
 	switch scheme {
 	case "digest":
 	case "ip", "world":
@@ -192,21 +198,24 @@ func (c *conn) login(d *decoder) (add func(), code int32) {
 	default:
 		return nil, codeAuthFailed
 	}
+
 	hash := sha1.Sum([]byte(credentials)) //nolint:gosec // see the import
 	user, token, _ := strings.Cut(credentials, ":")
 	id := identity{scheme, user + ":" + base64.StdEncoding.EncodeToString(hash[:]), false}
-	rights := c.server.cfg.Node.Rights()
-	if rights != kvdpb.AccessState_RIGHTS_OFF {
+
+	authState := c.server.cfg.Node.Rights()
+	if authState != kvdpb.AccessState_RIGHTS_OFF {
 		var err error
 		id.isUser, err = c.checkToken(user, token)
 		if err != nil {
 			c.closeWithReason("cannot verify the credentials", "error", err)
 			return nil, codeAuthFailed
 		}
-		if !id.isUser && rights == kvdpb.AccessState_RIGHTS_ON {
+		if !id.isUser && authState == kvdpb.AccessState_RIGHTS_ON {
 			return nil, codeAuthFailed
 		}
 	}
+
 	return func() {
 		if !slices.Contains(c.identities, id) {
 			c.identities = append(slices.Clip(c.identities), id)
@@ -224,24 +233,27 @@ func (c *conn) checkToken(user, token string) (bool, error) {
 		c.server.warn("rejected the token of a ZooKeeper client: tokens require TLS", "host", c.host)
 		return false, nil
 	}
+
 	ctx, cancel := context.WithTimeout(c.ctx, callTimeout)
 	defer cancel()
 	login, err := gateway.ResolveLogin(ctx, c.server.cfg.Node, gateway.Credentials{Token: token, Addr: c.credentials.Addr})
 	if err != nil || token == "" {
 		return false, err
 	}
-	by, release, err := c.server.clients.Acquire(login)
+
+	userClient, release, err := c.server.clients.Acquire(login)
 	if err != nil {
 		if errors.Is(err, gateway.ErrInvalidToken) {
 			err = nil
 		}
 		return false, err
 	}
-	who, err := by.Admin().WhoAmI(ctx)
-	refused := errors.Is(err, client.ErrUnauthenticated)
-	release(refused)
-	if refused {
+
+	caller, err := userClient.Admin().WhoAmI(ctx)
+	rejected := errors.Is(err, client.ErrUnauthenticated)
+	release(rejected)
+	if rejected {
 		return false, nil
 	}
-	return err == nil && who.User == user, err
+	return err == nil && caller.User == user, err
 }

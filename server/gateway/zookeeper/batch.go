@@ -42,8 +42,9 @@ func (t *tree) runWrites() {
 		if len(queue) == 0 {
 			continue
 		}
+
 		var turn *client.Latch
-		executed, refused := t.forward(queue), 0
+		executed, rejected := t.forward(queue), 0
 		if executed == 0 {
 			turn = t.awaitTurn(nil)
 			queue = t.refill(queue)
@@ -51,17 +52,19 @@ func (t *tree) runWrites() {
 			if oneByOne > 0 {
 				limit = 1
 			}
-			executed, refused = t.runBatch(queue[:limit], turn)
+			executed, rejected = t.runBatch(queue[:limit], turn)
 			t.mixedBatch.Store(nil)
 		}
-		answered := countClientRequests(queue[:executed])
+
+		completed := countClientRequests(queue[:executed])
 		clear(queue[:executed])
 		queue = queue[executed:]
-		// One of the writes exceeds a limit or a right in kvd, and only that one may fail.
-		oneByOne = max(oneByOne-executed, refused)
+		// If the batch was rejected, one of its writes exceeds a limit or lacks a permission, and only that one may fail.
+		oneByOne = max(oneByOne-executed, rejected)
+
 		// Waiting for a turn has the same effect, and a batch that was cut short cannot grow.
-		if answered >= minRequestsForDelay && turn == nil && len(queue) == 0 {
-			queue = t.delayCommit(queue, answered)
+		if completed >= minRequestsForDelay && turn == nil && len(queue) == 0 {
+			queue = t.delayCommit(queue, completed)
 		}
 	}
 }
@@ -95,11 +98,11 @@ func countClientRequests(batch []*writeRequest) (n int) {
 	return n
 }
 
-// delayCommit fills an empty queue until as many new requests have arrived as were just answered, for at most half the duration of
-// the last commit. Otherwise clients that wait for each write split into two groups, each of which waits for the other's commit.
-// With 64 such clients, it saves 40% of the log entries.
-func (t *tree) delayCommit(queue []*writeRequest, answered int) []*writeRequest {
-	want := min(len(t.writes)+answered, maxBatchWrites)
+// delayCommit fills an empty queue until as many new requests have arrived as were just completed, for at most half the
+// duration of the last commit. Otherwise clients that wait for each write split into two groups, each of which waits for
+// the other's commit. With 64 such clients, it saves 40% of the log entries.
+func (t *tree) delayCommit(queue []*writeRequest, completed int) []*writeRequest {
+	want := min(len(t.writes)+completed, maxBatchWrites)
 	timeout := time.NewTimer(min(t.lastCommitTime/2, maxCommitDelay))
 	defer timeout.Stop()
 	for len(queue) < want {
@@ -121,23 +124,25 @@ func (t *tree) refill(queue []*writeRequest) []*writeRequest {
 	return t.executeLeadingReads(queue)
 }
 
-// runBatch executes the first writes of a queue in one transaction, and returns how many. If the cluster has refused a
-// transaction with several writes, it has executed none, and refused is their number.
-func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, refused int) {
+// runBatch executes the first writes of a queue in one transaction, and returns how many. If the cluster rejects a
+// transaction with several writes, none is executed, and rejected is their number.
+func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, rejected int) {
 	var lastRead map[string]uint64
 	for stuck := 0; stuck < maxUnexplainedConflicts; turn = t.awaitTurn(lastRead) {
 		batch, o, txn := t.prepareBatch(queue)
 		res, err := t.commit(batch, o, txn, turn)
+
 		// For a user who may create keys but not change them, the cluster adds the condition that the keys are new. If
 		// only that one fails, the batch can never succeed.
 		if err == nil && !res.Succeeded && maps.Equal(o.readRevisions, lastRead) {
-			if own, checkErr := t.executeTxn(o.login, client.Txn{If: txn.If}, nil); checkErr == nil && own.Succeeded {
+			if probe, checkErr := t.executeTxn(o.login, client.Txn{If: txn.If}, nil); checkErr == nil && probe.Succeeded {
 				err = client.ErrDenied
 			}
 		}
 		if t.filledDisks(o, err) {
 			continue
 		}
+
 		code := rejectionCode(err)
 		switch {
 		case code != 0 && len(batch) > 1:
@@ -150,6 +155,7 @@ func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, re
 			t.failBatch(batch, err)
 			return len(batch), 0
 		}
+
 		switch {
 		case !res.Succeeded:
 			err = t.catchUp(t.ctx, res.Revision)
@@ -159,7 +165,9 @@ func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, re
 		if err != nil {
 			return len(batch), 0 // the connections are closed
 		}
-		if !res.Succeeded { // others have changed what the batch has read
+
+		// Another writer has changed a record that the batch read, so retry.
+		if !res.Succeeded {
 			t.server.conflictCount.Add(1)
 			t.lastConflict = time.Now()
 			if len(batch) >= minWritesToForward {
@@ -172,12 +180,14 @@ func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, re
 			lastRead = o.readRevisions
 			continue
 		}
+
 		for _, w := range batch {
 			w.revision = res.Revision
 			close(w.done)
 		}
 		return len(batch), 0
 	}
+
 	turn.Release(t.ctx)
 	t.fail(errTreeDiverged)
 	return 0, 0
@@ -207,24 +217,24 @@ func (t *tree) filledDisks(o *overlay, err error) bool {
 	return rejected && !o.disksFull && t.server.cfg.Node.DisksFull(t.server.prefix)
 }
 
-// executeTxn executes a transaction with the login of those who write.
+// executeTxn executes a transaction with the writers' credentials.
 func (t *tree) executeTxn(login gateway.Login, txn client.Txn, turn *client.Latch) (client.TxnResult, error) {
 	defer turn.Release(t.ctx)
-	by, release, err := t.server.clients.Acquire(login)
+	userClient, release, err := t.server.clients.Acquire(login)
 	if err != nil {
 		return client.TxnResult{}, err
 	}
 	ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
 	defer cancel()
-	res, err := by.TxnWithLatch(ctx, txn, turn)
+	res, err := userClient.TxnWithLatch(ctx, txn, turn)
 	release(errors.Is(err, client.ErrUnauthenticated))
 	return res, err
 }
 
-// rejectionCode returns the code for a write that the cluster has refused, and will refuse again; 0: it has not.
+// rejectionCode returns the ZooKeeper error code for a write that the cluster has permanently rejected, and otherwise 0.
 func rejectionCode(err error) int32 {
 	switch {
-	case errors.Is(err, client.ErrOutcomeUnknown): // only the last attempt was refused, and an earlier one may be executed
+	case errors.Is(err, client.ErrOutcomeUnknown): // only the last attempt was rejected; an earlier one may have been applied
 		return 0
 	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrTooManyKeys):
 		return codeBadArguments
@@ -236,8 +246,8 @@ func rejectionCode(err error) int32 {
 	return 0
 }
 
-// loginOf returns the login with which a write is executed. While rights are off, all connections share that of the
-// gateway, and so their batches, unless the audit log needs their addresses.
+// loginOf returns the identity with which a write is executed. While authentication is disabled, all connections use the
+// gateway's identity and so share batches, unless the audit log needs their addresses.
 func (t *tree) loginOf(w *writeRequest) gateway.Login {
 	if w.conn == nil || w.op == opCloseSession || !t.server.identifiesWriters() {
 		return t.server.nodeLogin()
@@ -256,6 +266,7 @@ func (t *tree) prepareLocked(queue []*writeRequest) ([]*writeRequest, *overlay, 
 	o := newOverlay(t)
 	o.login = t.loginOf(queue[0])
 	o.readRevisions[exclusiveKey] = t.exclusiveRevision
+
 	firstRead := slices.IndexFunc(queue, (*writeRequest).isRead)
 	n, size := 0, 0
 	for _, w := range queue {
@@ -267,6 +278,7 @@ func (t *tree) prepareLocked(queue []*writeRequest) ([]*writeRequest, *overlay, 
 		if n > 0 && (t.loginOf(w) != o.login || size > maxBatchBytes || len(o.readRevisions) > maxBatchReads || o.needsNewBatch(w)) {
 			break
 		}
+
 		n++
 		o.pendingZxid = int64(n)
 		w.node = nil
@@ -274,11 +286,13 @@ func (t *tree) prepareLocked(queue []*writeRequest) ([]*writeRequest, *overlay, 
 			w.code = w.execute(o)
 			continue
 		}
+
 		layer := o.newLayer()
 		w.code = w.execute(layer)
 		w.written = layer.nodes
 		layer.commitLayer()
 	}
+
 	o.recordOrder()
 	txn := o.toTxn()
 	if o.changedKey == "" && firstRead >= 0 && firstRead < n { // there will be no revision at which to execute the reads

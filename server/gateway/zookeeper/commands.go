@@ -31,7 +31,7 @@ const (
 // quorumTimeout is how long a four-letter word waits for the leader of the tree's shard.
 const quorumTimeout = 2 * time.Second
 
-// respondToCommand answers the four-letter words that ZooKeeper has for monitoring. Unknown ones get no answer.
+// respondToCommand handles ZooKeeper's four-letter monitoring commands. Unknown commands get no response.
 func (c *conn) respondToCommand(command string) {
 	response := c.executeCommand(command)
 	_ = c.netConn.SetWriteDeadline(time.Now().Add(callTimeout)) // see stopReading
@@ -51,6 +51,7 @@ func (c *conn) executeCommand(command string) string {
 	default:
 		return ""
 	}
+
 	s := c.server
 	t := s.servingTree(c.ctx)
 	switch {
@@ -67,12 +68,14 @@ func (c *conn) executeCommand(command string) string {
 		return fmt.Sprintf("clientPort=%s\nminSessionTimeout=%d\nmaxSessionTimeout=%d\n",
 			port, s.cfg.MinSessionTimeout.Milliseconds(), s.cfg.MaxSessionTimeout.Milliseconds())
 	}
+
 	r := s.newReport()
 	certificate, _ := certificateOf(c.netConn)
 	mayReadRoot := s.cfg.Node.KeyReader("", c.netConn.RemoteAddr().String(), certificate)(s.prefix + nodeKey("/"))
-	if mayReadRoot { // these figures show when other clients read and write
+	if mayReadRoot { // these metrics reveal when other clients read and write
 		r.addActivity(t)
 	}
+
 	showsClients := s.cfg.Node.Rights() != kvdpb.AccessState_RIGHTS_ON
 	switch {
 	case command == "mntr":
@@ -107,7 +110,7 @@ func (s *Server) servingTree(ctx context.Context) *tree {
 // report has the figures of srvr, stat and mntr.
 type report struct {
 	mode                                        string // the node's role in the shard of the tree, in ZooKeeper's terms
-	followers, syncedFollowers, syncedObservers int    // of a leader; followers includes observers
+	followers, syncedFollowers, syncedObservers int    // set only on a leader; followers includes observers
 	connections                                 int
 	uptime                                      time.Duration
 
@@ -117,17 +120,21 @@ type report struct {
 	conflicts                             uint64
 }
 
-// newReport returns a report without the figures about the tree and its requests.
+// newReport returns a report without the tree and request metrics.
 func (s *Server) newReport() *report {
 	s.mu.Lock()
 	r := &report{connections: len(s.conns), uptime: time.Since(s.started)}
 	s.mu.Unlock()
+
 	reachable, replicas, synced, leads := s.cfg.Node.Followers(s.prefix)
 	switch {
 	case len(s.cfg.Node.Map().GetNodes()) == 1:
 		r.mode = "standalone"
 	case leads:
-		r.mode, r.followers, r.syncedFollowers, r.syncedObservers = "leader", reachable, synced, reachable-replicas
+		r.mode = "leader"
+		r.followers = reachable
+		r.syncedFollowers = synced
+		r.syncedObservers = reachable - replicas
 	case s.cfg.Node.Replica(s.prefix) != nil:
 		r.mode = "follower"
 	default:
@@ -138,12 +145,18 @@ func (s *Server) newReport() *report {
 
 func (r *report) addActivity(t *tree) {
 	s := t.server
-	r.traffic, r.conflicts, r.pendingSyncs = s.totalTraffic(), s.conflictCount.Load(), s.pendingSyncs.Load()
+	r.traffic = s.totalTraffic()
+	r.conflicts = s.conflictCount.Load()
+	r.pendingSyncs = s.pendingSyncs.Load()
+
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	t.watchMu.Lock()
 	defer t.watchMu.Unlock()
-	r.znodes, r.ephemerals, r.sessions, r.watches = len(t.nodes), t.ephemeralCount, len(t.sessions), t.watchCount
+	r.znodes = len(t.nodes)
+	r.ephemerals = t.ephemeralCount
+	r.sessions = len(t.sessions)
+	r.watches = t.watchCount
 	r.dataBytes, r.lastZxid = t.dataBytes, t.lastZxid
 }
 
@@ -158,6 +171,7 @@ func (r *report) srvr(clients string) string {
 func (r *report) mntr() string {
 	var out strings.Builder
 	add := func(name string, value any) { fmt.Fprintf(&out, "%s\t%v\n", name, value) }
+
 	add("zk_version", versionAndDate)
 	add("zk_server_state", r.mode)
 	add("zk_uptime", r.uptime.Milliseconds())
@@ -173,6 +187,7 @@ func (r *report) mntr() string {
 	add("zk_ephemerals_count", r.ephemerals)
 	add("zk_approximate_data_size", r.dataBytes)
 	add("zk_global_sessions", r.sessions)
+
 	if open, limit, ok := fileDescriptors(); ok {
 		add("zk_open_file_descriptor_count", open)
 		add("zk_max_file_descriptor_count", limit)
@@ -184,6 +199,7 @@ func (r *report) mntr() string {
 		add("zk_synced_observers", r.syncedObservers)
 		add("zk_pending_syncs", r.pendingSyncs)
 	}
+
 	add("kvd_conflicts", r.conflicts)
 	return out.String()
 }

@@ -23,8 +23,8 @@ const (
 	// password.
 	maxFrameBytes   = 1<<20 + 1024
 	maxConnectBytes = 1024
-	// maxPendingCalls bounds the calls of a connection that are not answered yet. callOverheadBytes is the memory that
-	// a call takes besides its frame.
+	// maxPendingCalls bounds the outstanding requests of a connection. callOverheadBytes is the memory that a request uses in
+	// addition to its frame.
 	maxPendingCalls   = 1000
 	callOverheadBytes = 512
 	// callTimeout bounds the calls of the gateway to the cluster.
@@ -33,31 +33,31 @@ const (
 	lingerTimeout = time.Second
 )
 
-// conn is a connection of a client, which has one session. One goroutine reads calls, one answers them in order, and one
-// sends the output. Replies and events are in the same queue, so that the client receives them in the order in which the
-// tree has produced them.
+// conn is a client connection, which has one session. One goroutine reads requests, one responds to them in order, and one
+// sends the output. Replies and events share a queue, so that the client receives them in the order in which the tree
+// produced them.
 type conn struct {
 	server  *Server
 	tree    *tree
 	netConn net.Conn
 	socket  *memory.Conn // nil if the listener is not the node's
 	reader  *bufio.Reader
-	host    string // of the client
+	host    string // the client's host
 
 	ctx        context.Context //nolint:containedctx // ends when the connection is closed
 	close      context.CancelFunc
 	background sync.WaitGroup // renewals of the lease
 
 	sessionID         int64  // 0: the session has expired
-	sessionRevision   uint64 // of the session's key, as this connection has written it
+	sessionRevision   uint64 // revision at which this connection wrote the session key
 	negotiatedTimeout time.Duration
 
-	// The following fields change when a call for authentication is answered. All later writes wait for that answer.
-	// Events need the fields, too, so the tree's watchMu guards the changes.
+	// The following fields change when an auth request completes. All later writes wait for that. Events need the fields, too,
+	// so the tree's watchMu guards the changes.
 	credentials gateway.Credentials
 	overTLS     bool
 	identities  []identity
-	mayRead     func(key string) bool                              // by the rights of the cluster
+	mayRead     func(key string) bool                              // checks the cluster's permissions
 	recordRead  func(call, op string, denied bool, keys ...string) // nil: the node has no audit log
 
 	established time.Time
@@ -68,8 +68,8 @@ type conn struct {
 	watchBytes   int
 	watchMemory  memory.Reservation
 
-	closeRequested atomic.Bool    // the client has asked to close the session
-	readingStopped atomic.Bool    // no more calls are read
+	closeRequested atomic.Bool    // the client has sent closeSession
+	readingStopped atomic.Bool    // no more requests are read
 	authFailed     atomic.Bool    // no more calls are executed
 	pendingReads   sync.WaitGroup // unfinished requests for which blocksWrites is true
 	writeWasLost   bool           // see tree.failBatch; only the goroutine of runWrites uses it
@@ -83,7 +83,7 @@ type conn struct {
 	largestWrite  int                // bytes, since the connection last had no unfinished write
 	sessionMemory memory.Reservation // sessionBytes and backlogBytes
 
-	backlogBytes atomic.Int64 // of unfinished small requests, and the expected replies to queued reads
+	backlogBytes atomic.Int64 // size of unfinished small requests and of the expected replies to queued reads
 
 	mu            sync.Mutex // guards the fields below
 	output        encoder
@@ -92,7 +92,7 @@ type conn struct {
 	outputBytes   int // the sum of output, held and sendingBytes
 	eventBytes    int // added since output was last taken
 	outputMemory  memory.Reservation
-	transfer      *memory.Transfer // of the current write
+	transfer      *memory.Transfer // the socket write in progress
 	transferBytes int              // the size of outputMemory when it began
 	unaudited     []auditedRead
 }
@@ -111,21 +111,26 @@ func newConn(s *Server, nc net.Conn) *conn {
 		outputSent:    make(chan struct{}, 1),
 		lastReplySent: make(chan struct{}),
 	}
-	c.sessionMemory, c.watchMemory, c.outputMemory = s.memory.sessions.For(c.host), s.memory.watches.For(c.host), s.memory.responses.For(c.host)
+
+	c.sessionMemory = s.memory.sessions.For(c.host)
+	c.watchMemory = s.memory.watches.For(c.host)
+	c.outputMemory = s.memory.responses.For(c.host)
 	c.ctx, c.close = context.WithCancel(s.ctx)
-	context.AfterFunc(c.ctx, func() { _ = nc.Close() }) // in another goroutine, because closing with TLS may take seconds
+	// Close in another goroutine, because closing a TLS connection may take seconds.
+	context.AfterFunc(c.ctx, func() { _ = nc.Close() })
 	return c
 }
 
-// closeWithReason closes the connection, and logs why. Details belong into args: equal reasons are logged only now and then.
-func (c *conn) closeWithReason(why string, args ...any) {
+// closeWithReason closes the connection and logs the reason. Details belong in args, because logging is rate-limited per
+// reason.
+func (c *conn) closeWithReason(reason string, args ...any) {
 	if c.ctx.Err() == nil {
-		c.server.warn("closed a ZooKeeper connection: "+why, append([]any{"host", c.host}, args...)...)
+		c.server.warn("closed a ZooKeeper connection: "+reason, append([]any{"host", c.host}, args...)...)
 	}
 	c.close()
 }
 
-// stopReading makes the connection end after it has answered all calls that it has read.
+// stopReading makes the connection close once it has responded to all requests that it has read.
 func (c *conn) stopReading() {
 	c.readingStopped.Store(true)
 	_ = c.netConn.SetReadDeadline(time.Now()) // it fails if the connection is closed already
@@ -134,7 +139,7 @@ func (c *conn) stopReading() {
 // setReadDeadline returns false after stopReading.
 func (c *conn) setReadDeadline(d time.Duration) bool {
 	_ = c.netConn.SetReadDeadline(time.Now().Add(d)) // see stopReading
-	return !c.readingStopped.Load()                  // in this order, or a concurrent stopReading would have no effect
+	return !c.readingStopped.Load()                  // check last, or a concurrent stopReading would have no effect
 }
 
 // readLength returns the length of the next frame. If the error is errFrameTooLong, the bytes are probably a
@@ -161,6 +166,7 @@ func (c *conn) readBody(n uint32) ([]byte, error) {
 func (c *conn) serve() {
 	defer c.background.Wait()
 	defer c.close()
+
 	if !c.setReadDeadline(callTimeout) {
 		return
 	}
@@ -172,6 +178,7 @@ func (c *conn) serve() {
 	if err != nil {
 		return
 	}
+
 	frame, err := c.readBody(n)
 	if err != nil {
 		return
@@ -183,9 +190,10 @@ func (c *conn) serve() {
 	}
 
 	// During an outage, connect requests are the only ones that clients send.
-	began, outcome := time.Now(), gateway.Failed
-	recordConnect := sync.OnceFunc(func() { c.server.metrics.Record(outcome, began, true) })
+	start, outcome := time.Now(), gateway.Failed
+	recordConnect := sync.OnceFunc(func() { c.server.metrics.Record(outcome, start, true) })
 	defer recordConnect()
+
 	if err := c.server.checkReady(); err != nil {
 		c.closeWithReason("the node is not ready", "error", err)
 		return
@@ -196,12 +204,14 @@ func (c *conn) serve() {
 	}
 	defer c.sessionMemory.Release()
 	defer c.outputMemory.Release()
+
 	c.negotiatedTimeout = min(max(req.timeout, c.server.cfg.MinSessionTimeout), c.server.cfg.MaxSessionTimeout)
-	// If this node is cut off, the client has to reach another one before its session expires.
+	// If this node is partitioned, the client has to reach another one before its session expires.
 	ctx, cancel := context.WithTimeout(c.ctx, c.negotiatedTimeout/3)
 	defer cancel()
-	// In this order: a rejected client must not keep its session alive, and the session of any other client must not expire
-	// while the tree is loading or catching up.
+
+	// Authenticate, renew, and only then wait for the tree: a rejected client must not keep its session alive, and the session
+	// of any other client must not expire while the tree is loading or catching up.
 	if err := c.loginByCertificate(ctx); err != nil {
 		if errors.Is(err, gateway.ErrUnknownCertificate) {
 			outcome = gateway.Rejected
@@ -214,6 +224,7 @@ func (c *conn) serve() {
 		c.closeWithReason("cannot renew the session", "error", err)
 		return
 	}
+
 	t, err := c.server.awaitTree(ctx)
 	if err != nil {
 		c.closeWithReason("the tree is unavailable", "error", err)
@@ -222,6 +233,7 @@ func (c *conn) serve() {
 	defer context.AfterFunc(t.ctx, c.close)()
 	c.tree = t
 	notify.Wake(t.clientArrived)
+
 	if err := c.connect(ctx, req, renewed); err != nil {
 		if !errors.Is(err, errSessionMoved) {
 			c.closeWithReason("cannot open a session", "error", err)
@@ -231,14 +243,14 @@ func (c *conn) serve() {
 	outcome = gateway.OK
 	recordConnect()
 
-	var sending sync.WaitGroup
-	sending.Go(c.sendOutput)
+	var sender sync.WaitGroup
+	sender.Go(c.sendOutput)
 	if c.sessionID != 0 {
 		c.readCalls()
 		t.unregister(c)
 	}
 	close(c.lastReplySent)
-	sending.Wait()
+	sender.Wait()
 	if c.closeRequested.Load() {
 		c.revokeLease()
 	}
@@ -273,6 +285,7 @@ func (c *conn) connect(ctx context.Context, req connectRequest, renewed *renewed
 	} else if err := c.tree.syncBeyond(ctx, req.lastZxidSeen); err != nil {
 		return err
 	}
+
 	// Both branches detect a partition in time. The writes below take longer if most disks are slow.
 	ctx, cancel := context.WithTimeout(c.ctx, c.negotiatedTimeout)
 	defer cancel()
@@ -286,11 +299,13 @@ func (c *conn) connect(ctx context.Context, req connectRequest, renewed *renewed
 	if err != nil {
 		return err
 	}
+
 	if c.sessionID == 0 { // clients recognize an expired session by a timeout of 0
 		c.negotiatedTimeout, password = 0, make([]byte, passwordBytes)
 	} else if err := c.tree.register(ctx, c); err != nil {
 		return err
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.appendFrame(&c.output, func(e *encoder) {
@@ -335,7 +350,7 @@ type call struct {
 	xid, op         int32
 	arrived         time.Time
 	body            decoder
-	memory          memory.Reservation // of a large request
+	memory          memory.Reservation // used only by large requests
 	backlogBytes    int                // see growBacklog
 	write           *writeRequest      // nil unless the request is in the write queue
 	unauthenticated bool               // the body was discarded: see readRequest
@@ -352,10 +367,10 @@ func (k *call) blocksWrites() bool { return k.write == nil && k.op != opPing }
 // would return what its own client wrote later, and credentials would not apply to the writes behind them.
 func (c *conn) readCalls() {
 	calls := make(chan *call, maxPendingCalls)
-	var answering sync.WaitGroup
-	defer answering.Wait()
+	var responder sync.WaitGroup
+	defer responder.Wait()
 	defer close(calls)
-	answering.Go(func() {
+	responder.Go(func() {
 		for k := range calls {
 			c.respondToCall(k)
 			c.flushAudit()
@@ -370,6 +385,7 @@ func (c *conn) readCalls() {
 			notify.Wake(c.callFinished)
 		}
 	})
+
 	renewed := time.Now()
 	for !c.closeRequested.Load() && c.setReadDeadline(c.negotiatedTimeout) {
 		n, err := c.readLength(maxFrameBytes)
@@ -379,11 +395,13 @@ func (c *conn) readCalls() {
 		if err != nil {
 			return
 		}
+
 		k := &call{arrived: time.Now()}
 		if k.arrived.Sub(renewed) > c.negotiatedTimeout/8 {
 			renewed = k.arrived
 			c.background.Go(c.renewLease)
 		}
+
 		if !c.readRequest(k, int(n)) {
 			c.releaseCall(k)
 			return
@@ -393,8 +411,8 @@ func (c *conn) readCalls() {
 	}
 }
 
-// enqueue decodes a call, and if it is a write, passes it on to be executed. It returns false if the connection has to
-// end.
+// enqueue decodes a request and, if it is a write, submits it for execution. It returns false if the connection must
+// close.
 func (c *conn) enqueue(k *call, frame []byte) bool {
 	k.body = decoder{unread: frame}
 	k.xid = k.body.int32()
@@ -404,6 +422,7 @@ func (c *conn) enqueue(k *call, frame []byte) bool {
 		c.closeWithReason("malformed request")
 		return false
 	}
+
 	if k.write == nil {
 		k.write = c.queueRead(k)
 	}
@@ -416,10 +435,12 @@ func (c *conn) enqueue(k *call, frame []byte) bool {
 	if k.write.isRead() {
 		return !c.authFailed.Load() && c.submit(k.write)
 	}
+
 	if k.op == opMulti && k.backlogBytes == 0 {
 		// Return what the parts do not need. The request is not in the backlog, so it has to stay charged.
 		k.memory.ForceResize(max(len(frame)+(1+len(k.write.parts))*callOverheadBytes, memory.FreeBytes+1))
 	}
+
 	c.pendingReads.Wait()
 	if c.authFailed.Load() || c.ctx.Err() != nil {
 		return false
@@ -430,6 +451,7 @@ func (c *conn) enqueue(k *call, frame []byte) bool {
 		c.closeWithReason("authentication failed", "error", err)
 		return false
 	}
+
 	if k.op == opCloseSession {
 		c.closeRequested.Store(true)
 	}

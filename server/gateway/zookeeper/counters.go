@@ -36,6 +36,7 @@ func (w *writeRequest) executeSetACL(o *overlay) int32 {
 	if last < 0 || w.acl[last].scheme != countersScheme {
 		return w.setOrCheck(o, w.acl)
 	}
+
 	version, aclVersion, sequence, ok := parseCounters(w.acl[last].id)
 	if !ok || !o.tree.hasFeature(level.ZooKeeperCounters) {
 		return codeInvalidACL
@@ -43,6 +44,7 @@ func (w *writeRequest) executeSetACL(o *overlay) int32 {
 	if code := w.setOrCheck(o, w.acl[:last]); code != 0 {
 		return code
 	}
+
 	n := o.readWithChildren(w.path) // the overlay's own copy, which setOrCheck has made
 	// The ACL version may decrease, because a copy uses a temporary ACL. The other two never do: applications derive
 	// unique ids from them.

@@ -76,21 +76,23 @@ func (s *Server) keepTreeLoaded() {
 
 // runTree loads a tree, keeps it up to date and executes its writes. It returns why the tree has failed.
 func (s *Server) runTree() error {
-	by, release, err := s.clients.Acquire(s.nodeLogin())
+	nodeClient, release, err := s.clients.Acquire(s.nodeLogin())
 	if err != nil {
 		return err
 	}
 	// The port may close for good, so the pool need not keep the client.
 	defer release(true)
+
 	t := newTree(s)
-	t.client = by
+	t.client = nodeClient
 	t.ctx, t.fail = context.WithCancelCause(s.ctx)
-	var running sync.WaitGroup
-	defer running.Wait()
+	var workers sync.WaitGroup
+	defer workers.Wait()
 	defer s.setTree(nil)
 	reservation := s.memory.tree.For("")
 	defer reservation.Release()
-	complete := false
+
+	loaded := false
 	for u, err := range t.client.Watch(t.ctx, client.Prefix(s.prefix), client.Initial(), client.WithProgressRequester(&t.progressRequest)) {
 		if err != nil {
 			t.fail(err)
@@ -101,11 +103,12 @@ func (s *Server) runTree() error {
 			t.fail(err)
 			break
 		}
-		if !complete && u.Revision != 0 {
-			complete = true
+
+		if !loaded && u.Revision != 0 {
+			loaded = true
 			t.noteRecovery()
-			running.Go(t.runWrites)
-			running.Go(t.deleteExpiredLoop)
+			workers.Go(t.runWrites)
+			workers.Go(t.deleteExpiredLoop)
 			s.setTree(t)
 			s.wasLoaded.Store(true)
 			if reservation.Bytes() > s.cfg.Budget.Limit()/8*5 {
@@ -113,6 +116,7 @@ func (s *Server) runTree() error {
 			}
 		}
 	}
+
 	t.fail(errWatchEnded) // this has no effect after the other calls of fail
 	return context.Cause(t.ctx)
 }
@@ -179,19 +183,21 @@ func (t *tree) confirmTTLs(writes []*writeRequest) []*writeRequest {
 	})
 }
 
-// findExpired returns writes that delete up to maxBatchWrites znodes. There are none while the tree is a copy of that of
-// another cluster, whose nodes delete what has expired.
-func (t *tree) findExpired(now time.Time) (all []*writeRequest) {
+// findExpired returns writes that delete up to maxBatchWrites znodes. It returns none while the tree mirrors another
+// cluster, whose nodes delete the expired znodes.
+func (t *tree) findExpired(now time.Time) (writes []*writeRequest) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	if t.isMirror {
 		return nil
 	}
+
 	newWrite := func(op int32) *writeRequest {
 		w := &writeRequest{op: op, size: callOverheadBytes, done: make(chan struct{})}
-		all = append(all, w)
+		writes = append(writes, w)
 		return w
 	}
+
 	var ended []int64
 	for id, s := range t.sessions {
 		if s.hasEnded() && len(ended) < maxBatchWrites {
@@ -201,15 +207,16 @@ func (t *tree) findExpired(now time.Time) (all []*writeRequest) {
 	if len(ended) > 0 {
 		newWrite(opCloseSession).sessions = ended
 	}
+
 	for path := range t.expiringPaths {
 		n := t.nodes[path]
 		emptied := n.owner == containerOwner && n.childrenCreated > 0
 		outlived := n.owner != containerOwner && now.UnixMilli()-n.mtime > n.owner&maxTTL
-		if n.childCount == 0 && (emptied || outlived) && len(all) < maxBatchWrites {
+		if n.childCount == 0 && (emptied || outlived) && len(writes) < maxBatchWrites {
 			w := newWrite(opDelete)
 			w.path, w.version = path, n.version
 			w.expired = new(*n)
 		}
 	}
-	return all
+	return writes
 }

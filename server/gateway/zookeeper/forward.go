@@ -41,13 +41,15 @@ func (t *tree) forward(queue []*writeRequest) int {
 	if len(batch) == 0 {
 		return 0
 	}
-	began := time.Now()
+
+	start := time.Now()
 	resp, err := t.callLeader(req)
 	if err == nil && len(resp) == 0 {
 		t.forwardUntil = time.Time{}
 		return 0
 	}
-	t.lastCommitTime = time.Since(began)
+	t.lastCommitTime = time.Since(start)
+
 	var revision uint64
 	if err == nil {
 		revision, err = decodeForwardResponse(resp, batch)
@@ -61,6 +63,7 @@ func (t *tree) forward(queue []*writeRequest) int {
 		t.failBatch(batch, fmt.Errorf("forward to the shard's leader: %w", err))
 		return len(batch)
 	}
+
 	for _, w := range batch {
 		w.conn.writeWasLost = w.conn.writeWasLost || w.connectionLoss
 		close(w.done)
@@ -104,26 +107,31 @@ func (s *Server) serveForwarded(ctx context.Context, message []byte) ([]byte, er
 		return nil, nil
 	}
 	defer s.connections.Done()
+
 	req, err := decodeForwardRequest(message)
 	if err != nil || req.prefix != s.prefix {
 		return nil, err
 	}
+
 	size := len(message)
 	for _, w := range req.batch {
 		size += w.size + len(w.parts)*callOverheadBytes
 	}
 	reservation := s.memory.requests.For("")
 	defer reservation.Release()
+
 	ctx, cancel := context.WithTimeout(ctx, maxReceiverLag)
 	defer cancel()
 	// Parts of a Stat are not compared, so this tree must include everything that the sender's clients have seen.
 	if ready := reservation.TryResize(size) && t.catchUp(ctx, req.revision) == nil; !ready {
 		return nil, nil
 	}
+
 	// Wait even if the sender has given up, because the writes hold memory until they are executed.
 	if err := t.executeAll(req.batch); err != nil {
 		return nil, err
 	}
+
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	return encodeForwardResponse(t.revision, req.batch), nil

@@ -12,7 +12,7 @@ var errMalformedForward = errors.New("malformed message from another ZooKeeper g
 
 type forwardRequest struct {
 	prefix   string // identifies the tree
-	revision uint64 // of the sender's tree
+	revision uint64 // revision of the sender's tree
 	batch    []*writeRequest
 }
 
@@ -42,6 +42,7 @@ func decodeForwardRequest(message []byte) (forwardRequest, error) {
 		revision uint64
 	}
 	conns := make(map[connKey]*conn) // the writes of a connection share its writeWasLost
+
 	d := decoder{unread: bytes.Clone(message)}
 	text := func() string { return string(d.buffer()) } // user names need not be UTF-8
 	req := forwardRequest{prefix: text(), revision: uint64(d.int64())}
@@ -51,6 +52,7 @@ func decodeForwardRequest(message []byte) (forwardRequest, error) {
 		if conns[key] == nil { // identities do not change while a connection has unfinished writes
 			conns[key] = &conn{sessionID: key.session, sessionRevision: key.revision, identities: identities}
 		}
+
 		frame := decoder{unread: d.buffer()}
 		size := len(frame.unread) + callOverheadBytes
 		frame.int32() // xid
@@ -61,6 +63,7 @@ func decodeForwardRequest(message []byte) (forwardRequest, error) {
 		w.size = size
 		req.batch = append(req.batch, w)
 	}
+
 	if d.failed || len(d.unread) > 0 {
 		return forwardRequest{}, errMalformedForward
 	}
@@ -88,7 +91,9 @@ func decodeForwardResponse(resp []byte, batch []*writeRequest) (revision uint64,
 	d := decoder{unread: resp}
 	revision = uint64(d.int64())
 	for _, w := range batch {
-		w.code, w.connectionLoss, w.encodedResult = d.int32(), d.bool(), bytes.Clone(d.buffer())
+		w.code = d.int32()
+		w.connectionLoss = d.bool()
+		w.encodedResult = bytes.Clone(d.buffer())
 		d.failed = d.failed || w.encodedResult == nil
 	}
 	if d.failed || len(d.unread) > 0 {

@@ -197,6 +197,7 @@ func (c *conn) resultBytes(op int32, path []byte) (size int) {
 		}
 		return size
 	}
+
 	n := c.tree.nodes[string(path)]
 	switch {
 	case n == nil:
@@ -207,6 +208,7 @@ func (c *conn) resultBytes(op int32, path []byte) (size int) {
 	case op == opGetACL:
 		size = sizeOfACL(n.acl)
 	}
+
 	if size > replyOverheadBytes && !c.mayReadNode(string(path), n.acl) { // a wait would reveal the size
 		return 0
 	}

@@ -22,10 +22,10 @@ type pathEvent struct {
 	path  string
 	event int32
 	acl   []aclEntry
-	place int64 // of the write in its batch
+	place int64 // the write's position in its batch
 }
 
-// sortEvents sorts events by their places. Those of one write begin with its deletions, children before parents.
+// sortEvents sorts events by batch position. Within one write, deletions come first, children before parents.
 func sortEvents(events []pathEvent) {
 	slices.SortStableFunc(events, func(a, b pathEvent) int {
 		switch {
@@ -67,6 +67,7 @@ func (o *overlay) recordOrder() {
 	if len(o.events) < 2 {
 		return
 	}
+
 	sortEvents(o.events)
 	implied := slices.Clone(o.events)
 	sortByZxids(implied, o.nodes)
@@ -74,6 +75,7 @@ func (o *overlay) recordOrder() {
 	if inOrder || !o.tree.hasFeature(level.ZooKeeperEventOrder) {
 		return
 	}
+
 	o.order = encodeOrder(o.events)
 	for path, n := range o.nodes {
 		if n != nil && n.childrenChanged {
@@ -81,6 +83,7 @@ func (o *overlay) recordOrder() {
 			return
 		}
 	}
+
 	for _, e := range o.events { // the batch only writes data
 		if o.nodes[e.path] != nil {
 			o.orderPath = e.path
@@ -120,11 +123,13 @@ func applyOrder(events []pathEvent, record []byte) []pathEvent {
 	if size <= 0 || count != uint64(len(paths)) {
 		return events
 	}
+
 	remaining := make([][]pathEvent, len(paths))
 	for _, e := range events {
 		i, _ := slices.BinarySearch(paths, e.path)
 		remaining[i] = append(remaining[i], e)
 	}
+
 	ordered := make([]pathEvent, 0, len(events))
 	for record = record[size:]; len(record) > 0; record = record[size:] {
 		var i uint64

@@ -91,15 +91,17 @@ func (c *conn) sendEvent(path string, event int32, acl []aclEntry) {
 	if c.ctx.Err() != nil || !c.mayReadNode(path, acl) {
 		return
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	to := &c.output
+	dst := &c.output
 	if len(c.held) > 0 {
-		to = &c.held[len(c.held)-1].frames
+		dst = &c.held[len(c.held)-1].frames
 	}
+
 	before := c.outputBytes
 	const connected = 3
-	c.appendFrame(to, func(e *encoder) {
+	c.appendFrame(dst, func(e *encoder) {
 		e.int32(-1)
 		e.int64(-1)
 		e.int32(0)
@@ -107,6 +109,7 @@ func (c *conn) sendEvent(path string, event int32, acl []aclEntry) {
 		e.int32(connected)
 		e.string(path)
 	})
+
 	c.eventBytes += c.outputBytes - before
 	fits := c.outputMemory.TryResize(inSteps(c.outputBytes))
 	if c.eventBytes > maxConnOutputBytes || (!fits && c.eventBytes > guaranteedOutputBytes) {
@@ -143,12 +146,17 @@ func (c *conn) sendOutput() {
 		case <-c.lastReplySent:
 			last = true
 		}
+
 		c.mu.Lock()
 		output := c.output
-		c.output, c.sendingBytes, c.eventBytes = nil, len(output), 0
+		c.output = nil
+		c.sendingBytes = len(output)
+		c.eventBytes = 0
 		c.beginTransfer()
 		c.mu.Unlock()
+
 		c.writeChunks(output, stalled)
+
 		c.mu.Lock()
 		c.transfer.End()
 		c.transfer = nil

@@ -14,21 +14,21 @@ import (
 // tree may lack a znode that another client has just created.
 type overlay struct {
 	tree              *tree    // its mu is held
-	below             *overlay // nil for that of the batch: see newLayer
+	below             *overlay // nil for the batch's base overlay: see newLayer
 	nodes             map[string]*znode
 	readRevisions     map[string]uint64 // by key without the tag; 0: there was no record
 	endedSessions     map[int64]bool
-	login             gateway.Login // of all writes in the batch
+	login             gateway.Login // shared by all writes in the batch
 	deletedEphemerals int           // ephemeral znodes of ended sessions
 	// disksFull makes writes that add data fail immediately. The cluster would let them wait for space, and with them the
 	// deletes in the same batch and behind it.
 	disksFull   bool
 	now         int64
-	pendingZxid int64 // of the write that is being executed: see resolveZxid
+	pendingZxid int64 // zxid of the write being executed: see resolveZxid
 
-	events       []pathEvent // that the batch will cause
-	order        []byte      // its order record, if it needs one
-	orderPath    string      // of the znode whose children record has it
+	events       []pathEvent // events that the batch will cause
+	order        []byte      // the batch's order record, if it needs one
+	orderPath    string      // the znode whose children record stores the order record
 	changedKey   string      // set by toTxn: any record of a znode that the batch changes; empty: there is none
 	changedValue []byte
 }
@@ -46,9 +46,11 @@ func newOverlay(t *tree) *overlay {
 
 // newLayer returns an overlay on top of o, whose changes are discarded unless commitLayer is called.
 func (o *overlay) newLayer() *overlay {
-	m := *o
-	m.below, m.nodes, m.events = o, map[string]*znode{}, nil
-	return &m
+	layer := *o
+	layer.below = o
+	layer.nodes = map[string]*znode{}
+	layer.events = nil
+	return &layer
 }
 
 // commitLayer adds the changes of a layer to the overlay below it.
@@ -117,7 +119,7 @@ func (o *overlay) copyForWrite(path string, n *znode) *znode {
 
 func (o *overlay) deleteNode(path string) {
 	parent := parentOf(path)
-	if p := o.readWithChildren(parent); p != nil { // somebody may have deleted its key without ZooKeeper's protocol
+	if p := o.readWithChildren(parent); p != nil { // a native client may have deleted the parent's key
 		p = o.copyForWrite(parent, p)
 		p.childrenCreated = o.tree.nextSequence(p)
 		p.childCount--
@@ -133,8 +135,7 @@ func (o *overlay) deleteNode(path string) {
 }
 
 // endSession ends a session and deletes its ephemeral znodes. If there are more than maxBatchWrites, or while the cluster
-// is read-only, tree.deleteExpired deletes the rest later. If the client has not asked for it, the session must have ended
-// already.
+// is read-only, tree.deleteExpired deletes the rest later. Unless byClient is set, the session must have expired already.
 func (o *overlay) endSession(id int64, byClient bool) {
 	s := o.tree.sessions[id]
 	if s == nil || (!byClient && !s.hasEnded()) {
@@ -160,6 +161,7 @@ func (o *overlay) toTxn() client.Txn {
 	for key, revision := range o.readRevisions {
 		t.If = append(t.If, client.IfModRevision(prefix+key, client.Equal, revision))
 	}
+
 	orderKey := childrenKey(o.orderPath)
 	for key, value := range o.tree.changedRecords(o.nodes) {
 		if o.changedKey == "" || len(value) > len(o.changedValue) { // other nodes are unlikely to write the same znode record
@@ -174,6 +176,7 @@ func (o *overlay) toTxn() client.Txn {
 			t.Then = append(t.Then, client.OpPut(prefix+key, value))
 		}
 	}
+
 	for id := range o.endedSessions {
 		if s := o.tree.sessions[id]; s != nil && s.revision != 0 {
 			t.Then = append(t.Then, client.OpDelete(prefix+sessionKey(id)))

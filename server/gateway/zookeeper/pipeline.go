@@ -80,6 +80,7 @@ func (c *conn) executeQueuedRead(k *call, zxid int64) {
 	if c.ctx.Err() != nil { // its watches may have been removed already
 		return
 	}
+
 	// Other clients may have enlarged the znodes since the read was queued.
 	excess := c.server.memory.responses.For(c.host)
 	defer excess.Release()
@@ -87,6 +88,7 @@ func (c *conn) executeQueuedRead(k *call, zxid int64) {
 		c.closeWithReason("not enough memory for a pipelined read: raise --max-memory")
 		return
 	}
+
 	var body encoder
 	code := c.executeRead(k.op, &k.body, &body)
 	if k.body.failed {

@@ -11,17 +11,19 @@ import (
 // client reads and the watch that it sets.
 func (c *conn) respondToCall(k *call) {
 	c.awaitOutput(maxUnreadBytes)
-	if k.write != nil { // also if the client has gone, because the write takes memory until it is executed
+	// Wait even if the client has disconnected, because the write holds memory until it is executed.
+	if k.write != nil {
 		select {
 		case <-k.write.done:
 			k.failed = k.write.connectionLoss
-		case <-c.tree.ctx.Done(): // nobody executes the write any more
+		case <-c.tree.ctx.Done(): // the write loop has stopped
 			c.close()
 		}
 	}
 	if c.ctx.Err() != nil || c.authFailed.Load() {
 		return
 	}
+
 	if k.write != nil {
 		c.respondToWrite(k)
 		return
@@ -32,6 +34,7 @@ func (c *conn) respondToCall(k *call) {
 		c.sendReply(k, codeNoAuth, nil)
 		return
 	}
+
 	size := c.expectedReplyBytes(k, 0)
 	if size > memory.SmallBytes { // a client that does not read must not get a second large reply
 		c.awaitOutput(0)
@@ -45,6 +48,8 @@ func (c *conn) respondToCall(k *call) {
 		k.failed = true
 		return
 	}
+
+	// Do the work that waits for the cluster before locking the tree.
 	d := &k.body
 	code, addIdentity := int32(0), func() {}
 	switch k.op {
@@ -62,11 +67,13 @@ func (c *conn) respondToCall(k *call) {
 	case opAuth:
 		addIdentity, code = c.login(d)
 	}
+
 	t := c.tree
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	t.watchMu.Lock()
 	defer t.watchMu.Unlock()
+
 	body := make(encoder, 0, size)
 	switch {
 	case code != 0: // a login has failed
@@ -84,6 +91,7 @@ func (c *conn) respondToCall(k *call) {
 	default:
 		code = c.executeRead(k.op, d, &body)
 	}
+
 	if d.failed {
 		c.closeWithReason("malformed request")
 		return
@@ -105,6 +113,7 @@ func (c *conn) respondToWrite(k *call) {
 		c.close()
 		return
 	}
+
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	var body encoder
@@ -130,6 +139,7 @@ func (c *conn) multiRead(d *decoder, e *encoder) {
 			c.closeWithReason("multiRead response too large: read fewer znodes per request")
 			return
 		}
+
 		var body encoder
 		if code := c.executeRead(op, d, &body); code != 0 {
 			e.multiError(code)
@@ -141,8 +151,8 @@ func (c *conn) multiRead(d *decoder, e *encoder) {
 	e.multiHeader(-1, true, -1)
 }
 
-// executeRead executes an operation that does not write, sets the watch that it asks for, and records it in the audit
-// log. It encodes nothing if the operation fails. The tree's mu and watchMu are held.
+// executeRead executes a read-only operation, sets the requested watch, and records the read in the audit log. It encodes
+// nothing if the operation fails. The tree's mu and watchMu are held.
 func (c *conn) executeRead(op int32, d *decoder, e *encoder) int32 {
 	if op == opMultiRead {
 		c.multiRead(d, e)
@@ -172,6 +182,7 @@ func (c *conn) readPath(op int32, path string, d *decoder, e *encoder) int32 {
 	case opExists, opGetData, opGetChildren, opGetChildren2:
 		watch = d.bool() // also if the call fails, because another part of a multiRead may follow
 	}
+
 	n := t.nodes[path]
 	switch {
 	case op == opGetEphemerals: // the path is a prefix
@@ -192,6 +203,7 @@ func (c *conn) readPath(op int32, path string, d *decoder, e *encoder) int32 {
 	case !c.mayRead(c.server.prefix + nodeKey(path)):
 		return codeNoAuth
 	}
+
 	switch op {
 	case opExists:
 		if n != nil && !c.hasPermission(n.acl, permRead) {
@@ -204,10 +216,13 @@ func (c *conn) readPath(op int32, path string, d *decoder, e *encoder) int32 {
 			return codeNoNode
 		}
 		e.stat(n, 0)
+
 	case opGetData, opGetChildren, opGetChildren2:
 		return c.readNode(op, path, n, watch, e)
+
 	case opGetACL:
 		return c.readACL(n, e)
+
 	case opCountDescendants:
 		switch {
 		case n == nil:
@@ -216,6 +231,7 @@ func (c *conn) readPath(op int32, path string, d *decoder, e *encoder) int32 {
 			return codeNoAuth
 		}
 		e.int32(t.countDescendants(path, n))
+
 	case opAddWatch:
 		const recursive = 1
 		if d.int32() == recursive {
@@ -224,8 +240,10 @@ func (c *conn) readPath(op int32, path string, d *decoder, e *encoder) int32 {
 			t.addWatch(t.persistentWatches, path, c)
 		}
 		e.int32(0)
+
 	case opCheckWatches, opRemoveWatches:
 		return t.findWatches(c, path, d.int32(), op == opRemoveWatches)
+
 	default:
 		return codeUnimplemented
 	}
@@ -245,11 +263,13 @@ func (c *conn) readNode(op int32, path string, n *znode, watch bool, e *encoder)
 	case watch:
 		t.addWatch(t.childWatches, path, c)
 	}
+
 	if op == opGetData {
 		e.buffer(n.data)
 		e.stat(n, 0)
 		return 0
 	}
+
 	e.int32(int32(len(n.children)))
 	for name := range n.children {
 		e.string(name)

@@ -48,13 +48,13 @@ const sessionIDBits = 50
 // Owners of znodes that belong to no session. Both are negative, as in ZooKeeper.
 const (
 	containerOwner int64 = math.MinInt64
-	ttlOwner       int64 = -1 << 56 // with the TTL in milliseconds in the lower bits
+	ttlOwner       int64 = -1 << 56 // the low bits hold the TTL in milliseconds
 	maxTTL         int64 = 1<<40 - 1
 )
 
-// A zxid has the revision of the write in the upper bits, and the place of the request in its batch in the lower 10
-// bits, so that the requests of a batch get different zxids. Nobody knows the revision of a write before it is
-// executed. So a record contains only the place for its own write, and resolveZxid adds the record's revision.
+// A zxid has the revision of the write in the upper bits, and the request's position in its batch in the lower 10 bits, so
+// that the requests of a batch get different zxids. The revision is unknown until the write is executed, so a record
+// stores only the position for its own write, and resolveZxid adds the record's revision.
 const (
 	zxidBatchIndexBits = 10
 	maxZxidBatchIndex  = 1<<zxidBatchIndexBits - 1
@@ -75,25 +75,26 @@ func lastZxidOf(revision uint64) int64 {
 	return int64(revision<<zxidBatchIndexBits) | maxZxidBatchIndex
 }
 
-// znode is a node of ZooKeeper's tree. The fields czxid to aclVersion are those of ZooKeeper's Stat. A znode in a tree
-// is replaced when it is written. Only the fields about its children are modified.
+// znode is a node of the ZooKeeper tree. The fields czxid to aclVersion match ZooKeeper's Stat. A write replaces the znode
+// in the tree; only the fields about its children are modified in place.
 type znode struct {
 	data                       []byte
 	acl                        []aclEntry
 	czxid, mzxid, ctime, mtime int64
 	version, aclVersion        int32
 	owner                      int64  // session of an ephemeral znode, containerOwner, or ttlOwner with a TTL
-	revision                   uint64 // of the znode's record; 0: it has none
+	revision                   uint64 // revision of the znode's record, or 0 if it has none
 
 	childrenCreated  int32  // number of children ever created, and so the next sequence number
-	pzxid            int64  // of the last creation or deletion of a child
-	childrenRevision uint64 // of the record with these two fields; 0: it has none
+	pzxid            int64  // zxid of the last creation or deletion of a child
+	childrenRevision uint64 // revision of the record with these two fields, or 0 if there is none
 
 	childCount int32
-	nameBytes  int32               // of all children
+	nameBytes  int32               // total length of the children's names
 	children   map[string]struct{} // names
 
-	nodeChanged, childrenChanged bool // in an overlay: the records that the batch has to write
+	// In an overlay, these mark the records that the batch has to write.
+	nodeChanged, childrenChanged bool
 }
 
 func encodeNode(n *znode) []byte {
@@ -110,13 +111,14 @@ func encodeNode(n *znode) []byte {
 	return append(e, n.data...)
 }
 
-// decodeNode returns the znode in a record. A value that is no record, because somebody has written the key without
-// ZooKeeper's protocol, becomes the data of a znode that everybody may use.
+// decodeNode returns the znode in a record. A value that is not a valid record, because a native client wrote the key,
+// becomes the data of a znode with an open ACL.
 func decodeNode(kv client.KeyValue) *znode {
 	var acl []aclEntry
 	record, ok := internalkeys.DecodeZnode(kv.Value, func(permissions int32, scheme, id string) {
 		acl = append(acl, aclEntry{permissions, scheme, id})
 	})
+
 	n := &znode{
 		data:       record.Data,
 		acl:        acl,
@@ -133,6 +135,7 @@ func decodeNode(kv client.KeyValue) *znode {
 		z := lastZxidOf(kv.ModRevision)
 		n = &znode{revision: kv.ModRevision, czxid: z, mzxid: z, acl: openACL, data: kv.Value}
 	}
+
 	n.pzxid = n.czxid
 	return n
 }

@@ -1,11 +1,11 @@
-// Package zookeeper serves ZooKeeper's protocol, so that programs written for ZooKeeper can use a cluster of kvd. It
-// runs beside a node and is a client of the cluster.
+// Package zookeeper serves the ZooKeeper protocol, so that applications written for ZooKeeper can use a kvd cluster. It
+// runs in a node and is a client of the cluster.
 //
 // Znodes are the nodes of ZooKeeper's tree. All keys of a tree have the same {tag}, so they share one log, and
 // ZooKeeper's transaction ids (zxids) are made from kvd's revisions. Each Server has a copy of the tree in memory, which
 // one watch keeps up to date.
 //
-//   - Reads are answered from the tree, which also sends the events for watches. So no client reads a change before it
+//   - Reads are served from the tree, which also sends the events for watches. So no client reads a change before it
 //     has received the event for it: see tree and conn.respondToCall.
 //   - Writes of all connections are executed in batches. Each batch is a transaction, which compares all records that
 //     it has read: see overlay and tree.runBatch. Its events keep the order of the writes (order.go), reads between
@@ -66,7 +66,7 @@ const (
 type Config struct {
 	// Client is the configuration for connections to the cluster.
 	Client client.Config
-	// Node is the node beside which the server runs.
+	// Node is the node that hosts the server.
 	Node Node
 	// Tree is the name of the tree: letters, digits, '_' and '-'. The default is DefaultTree.
 	Tree string
@@ -85,7 +85,7 @@ type Config struct {
 	MinSessionTimeout, MaxSessionTimeout time.Duration
 }
 
-// Node is the node beside which a Server runs.
+// Node is the node that hosts a Server.
 type Node interface {
 	gateway.Node
 	gateway.Authenticator
@@ -95,8 +95,8 @@ type Node interface {
 	ReadOnly() bool
 	// DisksFull reports whether full disks keep the shard of a key from accepting new data.
 	DisksFull(key string) bool
-	// KeyReader returns a function that reports whether a caller may read a key, by the node's current copy of the
-	// rights. The caller has a token, a certificate or neither.
+	// KeyReader returns a function that reports whether a caller may read a key, according to the node's cached permissions.
+	// The caller has a token, a certificate or neither.
 	KeyReader(token, addr string, certificate grpctls.Info) (mayRead func(key string) bool)
 	// AuditsWrites reports whether the node's audit log records all writes.
 	AuditsWrites() bool
@@ -106,8 +106,8 @@ type Node interface {
 	Leader(key string) string
 	// Replica returns the state of this node's replica of the shard of a key, or nil if it has none.
 	Replica(key string) *kvdpb.ReplicaStatus
-	// Followers counts the other nodes that are reachable, those of them with a replica of the shard of a key, and those
-	// whose replica is up to date. leads is false if this node does not lead the shard.
+	// Followers counts the other reachable nodes, how many of them have a replica of the key's shard, and how many of those
+	// replicas are caught up. leads is false if this node does not lead the shard.
 	Followers(key string) (reachable, replicas, synced int, leads bool)
 	// CallZooKeeper sends a request to the handler that a peer has set with HandleZooKeeper. It returns no response and no
 	// error if the request was not delivered.
@@ -115,7 +115,7 @@ type Node interface {
 	HandleZooKeeper(handle func(ctx context.Context, req []byte) ([]byte, error))
 }
 
-// Server answers ZooKeeper's clients.
+// Server serves ZooKeeper clients.
 type Server struct {
 	cfg       Config
 	prefix    string // {tag} of the tree's keys
@@ -129,11 +129,11 @@ type Server struct {
 
 	wasLoaded     atomic.Bool
 	started       time.Time
-	conflictCount atomic.Uint64 // for Stats
+	conflictCount atomic.Uint64 // reported by Stats
 	pendingSyncs  atomic.Int64  // sync requests that wait for the cluster
-	treeChanged   notify.Signal // when tree is set
+	treeChanged   notify.Signal // notified when tree is set
 
-	ctx         context.Context //nolint:containedctx // ends when connections and trees have to end at once
+	ctx         context.Context //nolint:containedctx // canceled to stop connections and trees immediately
 	cancel      context.CancelFunc
 	connections sync.WaitGroup // and forwarded requests
 	background  sync.WaitGroup // keepTreeLoaded and holdSession
@@ -142,7 +142,7 @@ type Server struct {
 	closing       bool
 	listeners     []net.Listener
 	conns         map[*conn]struct{}
-	closedTraffic trafficCounts       // of the connections that have left conns
+	closedTraffic trafficCounts       // totals of closed connections
 	tree          *tree               // nil while it is being loaded
 	heldSessions  map[int64]time.Time // until when: see holdSession
 
@@ -154,6 +154,7 @@ func Open(cfg Config) (*Server, error) {
 	if err := cfg.Client.Validate(); err != nil {
 		return nil, fmt.Errorf("zookeeper: %w", err)
 	}
+
 	cfg.Tree = cmp.Or(cfg.Tree, DefaultTree)
 	cfg.HeapLimit = cmp.Or(cfg.HeapLimit, math.MaxInt64)
 	if cfg.Budget == nil {
@@ -164,6 +165,7 @@ func Open(cfg Config) (*Server, error) {
 	if err := CheckSessionTimeouts(cfg.MinSessionTimeout, cfg.MaxSessionTimeout); err != nil {
 		return nil, fmt.Errorf("zookeeper: %w", err)
 	}
+
 	s := &Server{
 		cfg:          cfg,
 		prefix:       kvdpb.ZooKeeperKeyPrefix + cfg.Tree + "}",
@@ -180,6 +182,7 @@ func Open(cfg Config) (*Server, error) {
 		s.log = slog.New(slog.DiscardHandler)
 	}
 	s.leaseSlot = uint64(slot.Of([]byte(s.prefix))) << sessionIDBits
+
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	cfg.Node.HandleZooKeeper(s.serveForwarded)
 	s.background.Go(s.keepTreeLoaded)
@@ -195,6 +198,7 @@ func (s *Server) Serve(l net.Listener) error {
 	if closing {
 		return errors.Join(net.ErrClosed, l.Close())
 	}
+
 	for {
 		nc, err := l.Accept()
 		if errors.Is(err, net.ErrClosed) {
@@ -205,6 +209,7 @@ func (s *Server) Serve(l net.Listener) error {
 			_ = notify.Pause(s.ctx, acceptPause) // after Close, Accept returns net.ErrClosed
 			continue
 		}
+
 		s.mu.Lock()
 		if s.closing {
 			s.mu.Unlock()
@@ -224,8 +229,8 @@ func (s *Server) Serve(l net.Listener) error {
 	}
 }
 
-// Close answers the calls that have been read, and closes the connections. Sessions continue: their clients connect to
-// other nodes.
+// Close responds to the requests that have been read, and closes the connections. Sessions survive: their clients
+// reconnect to other nodes.
 func (s *Server) Close() {
 	s.closePort()
 	late := time.AfterFunc(closeTimeout, s.cancel)
@@ -283,9 +288,9 @@ func (s *Server) checkReady() error {
 	return nil
 }
 
-// nodeLogin returns the login with which the gateway follows the tree, writes session keys and deletes ephemeral
-// znodes. It does not depend on whether rights are on. So the leases of sessions keep their owner when rights are
-// turned on.
+// nodeLogin returns the identity with which the gateway follows the tree, writes session keys and deletes ephemeral
+// znodes. It is the same with and without authentication, so session leases keep their owner when authentication is
+// enabled.
 func (s *Server) nodeLogin() gateway.Login {
 	if !s.cfg.Node.Vouches() {
 		return gateway.Login{}

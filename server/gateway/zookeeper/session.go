@@ -39,8 +39,8 @@ const quorumCheckDelay = 50 * time.Millisecond
 
 const passwordBytes = 16
 
-// maxSessions bounds the sessions of a tree, each of which takes a lease and a key in the cluster. Clients that connect at
-// the same moment may exceed it a little, because nodes count the sessions in their own copies of the tree.
+// maxSessions bounds the sessions of a tree, each of which takes a lease and a key in the cluster. Clients that connect
+// concurrently may exceed it slightly, because nodes count the sessions in their own copies of the tree.
 const maxSessions = 100_000
 
 // A lease lasts for an eighth longer than the timeout of its session, because calls renew it at most 8 times in that time.
@@ -60,19 +60,21 @@ type renewedSession struct {
 // renewSession renews the lease of a session if accept approves its record. It needs no tree. It returns nil if the session
 // has expired or is not accepted.
 func (s *Server) renewSession(ctx context.Context, id int64, accept func(record client.KeyValue) bool) (*renewedSession, error) {
-	by, release, err := s.clients.Acquire(s.nodeLogin())
+	nodeClient, release, err := s.clients.Acquire(s.nodeLogin())
 	if err != nil {
 		return nil, err
 	}
 	defer release(false)
-	record, err := by.Get(ctx, s.prefix+sessionKey(id))
+
+	record, err := nodeClient.Get(ctx, s.prefix+sessionKey(id))
 	if errors.Is(err, client.ErrNotFound) || (err == nil && !accept(record)) {
 		return nil, nil
 	}
 	if err != nil {
 		return nil, err
 	}
-	ttl, err := by.KeepAlive(ctx, s.leaseOf(id))
+
+	ttl, err := nodeClient.KeepAlive(ctx, s.leaseOf(id))
 	if errors.Is(err, client.ErrLeaseNotFound) {
 		return nil, nil
 	}
@@ -107,12 +109,13 @@ func (s *Server) holdSession(held *renewedSession) {
 	if running {
 		return
 	}
+
 	s.background.Go(func() {
-		for again := true; again; {
-			again = s.renewHeld(held)
+		for holding := true; holding; {
+			holding = s.renewHeld(held)
 			s.mu.Lock()
-			again = again && time.Now().Before(s.heldSessions[held.id])
-			if !again {
+			holding = holding && time.Now().Before(s.heldSessions[held.id])
+			if !holding {
 				delete(s.heldSessions, held.id)
 			}
 			s.mu.Unlock()
@@ -143,7 +146,10 @@ func (c *conn) resumeSession(ctx context.Context, s *renewedSession) error {
 	if err != nil {
 		return err
 	}
-	c.sessionID, c.sessionRevision, c.negotiatedTimeout = s.id, res.Revision, s.timeout
+
+	c.sessionID = s.id
+	c.sessionRevision = res.Revision
+	c.negotiatedTimeout = s.timeout
 	return nil
 }
 
@@ -181,10 +187,12 @@ func (c *conn) createSession(ctx context.Context) ([]byte, error) {
 	if full {
 		return nil, errSessionLimit
 	}
+
 	lease, err := t.client.Grant(ctx, leaseTTL(c.negotiatedTimeout), client.ForLock(t.server.prefix))
 	if err != nil {
 		return nil, err
 	}
+
 	password := make([]byte, passwordBytes)
 	_, _ = rand.Read(password) // it never fails
 	id := int64(lease & (1<<sessionIDBits - 1))
@@ -192,6 +200,7 @@ func (c *conn) createSession(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c.sessionID, c.sessionRevision = id, res.Revision
 	return password, nil
 }
@@ -222,8 +231,8 @@ func (t *tree) unregister(c *conn) {
 	t.removeWatches(c)
 }
 
-// renewLease keeps the session alive. If that fails, the node may be cut off from the cluster, so the client has to
-// connect to another one.
+// renewLease keeps the session alive. If that fails, the node may be partitioned, so the client has to connect to another
+// one.
 func (c *conn) renewLease() {
 	ctx, cancel := context.WithTimeout(c.ctx, c.negotiatedTimeout/3)
 	defer cancel()

@@ -76,7 +76,7 @@ func (t *traffic) totals() trafficCounts {
 	return t.counts
 }
 
-// outstanding returns the number of requests that are not answered yet.
+// outstanding returns the number of requests that await a response.
 func (c trafficCounts) outstanding() uint64 { return c.received - c.responded }
 
 // averageMillis returns the mean latency in milliseconds.

@@ -14,9 +14,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// session is what the tree has about a session.
+// session is the tree's state for one session.
 type session struct {
-	revision   uint64              // of the session's key; 0: the session has ended
+	revision   uint64              // revision of the session key, or 0 if the session has ended
 	hasLease   bool                // a restored key may have none, so that the session would never end
 	ephemerals map[string]struct{} // paths of its znodes
 }
@@ -27,16 +27,16 @@ func (s *session) hasEnded() bool { return s.revision == 0 || !s.hasLease }
 // a client never reads a change before it has received the event for it.
 type tree struct {
 	server          *Server
-	client          *client.Client           // has the login of the gateway itself
-	progressRequest client.ProgressRequester // asks the watch for its progress
-	writes          chan *writeRequest       // to be executed: see runWrites
+	client          *client.Client           // uses the gateway's own identity
+	progressRequest client.ProgressRequester // requests progress notifications from the watch
+	writes          chan *writeRequest       // queue for runWrites
 	clientArrived   chan struct{}            // starts deleteExpiredLoop
 	sessionEnded    chan struct{}            // wakes deleteExpired when a session has ended
 
 	ctx  context.Context //nolint:containedctx // ends when the tree is no longer kept up to date
 	fail context.CancelCauseFunc
 
-	updated      notify.Signal              // at each update
+	updated      notify.Signal              // notified after each update
 	mixedBatch   atomic.Pointer[mixedBatch] // nil unless a batch with reads is in flight
 	isForwarding atomic.Bool                // runWrites is waiting for another node
 
@@ -53,10 +53,10 @@ type tree struct {
 	expiringPaths  map[string]struct{} // containers and znodes with a TTL
 	revision       uint64              // the tree contains all changes up to here
 	lastZxid       int64               // no change in the tree has a higher one
-	memoryBytes    int64               // in memory, roughly
-	dataBytes      int64               // of all paths and data
+	memoryBytes    int64               // approximate memory usage
+	dataBytes      int64               // total size of all paths and data
 	ephemeralCount int
-	isMirror       bool // the tree is a copy of that of another cluster, whose nodes delete what has expired
+	isMirror       bool // the tree mirrors another cluster, whose nodes delete the expired znodes
 	// lostWritesAt is the revision of the last restore, failover or recovery: see nextSequence. 0: there was none.
 	lostWritesAt uint64
 	// missingParents has the children, and the record about them, of paths that have no znode. An import may write keys in
@@ -91,7 +91,7 @@ func (t *tree) count(path string, n *znode, sign int64) {
 	}
 }
 
-// openACL lets everybody do everything.
+// openACL grants all permissions to all clients.
 var openACL = []aclEntry{{31, "world", "anyone"}}
 
 // builtInNodes exist in each tree, even without a record.
@@ -125,6 +125,7 @@ func newTree(s *Server) *tree {
 		persistentWatches: watchTable{},
 		recursiveWatches:  watchTable{},
 	}
+
 	for _, path := range builtInNodes {
 		t.nodes[path] = new(znode)
 		resetContent(path, t.nodes[path])
@@ -169,9 +170,13 @@ func (t *tree) changeChildren(path string, change func(p *znode)) {
 
 // inheritChildren copies the fields about children from the znode that n replaces.
 func (n *znode) inheritChildren(old *znode) {
-	n.children, n.childCount, n.nameBytes = old.children, old.childCount, old.nameBytes
+	n.children = old.children
+	n.childCount = old.childCount
+	n.nameBytes = old.nameBytes
 	if old.childrenRevision != 0 { // if the record about its children is deleted, too, its event follows
-		n.childrenCreated, n.pzxid, n.childrenRevision = old.childrenCreated, old.pzxid, old.childrenRevision
+		n.childrenCreated = old.childrenCreated
+		n.pzxid = old.pzxid
+		n.childrenRevision = old.childrenRevision
 	}
 }
 
@@ -190,6 +195,7 @@ func (t *tree) apply(u client.Update) {
 	mixed := t.awaitMixedBatch(u)
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	for events := u.Events; len(events) > 0; {
 		n := 1
 		for n < len(events) && (u.Initial || events[n].KV.ModRevision == events[0].KV.ModRevision) {
@@ -201,6 +207,7 @@ func (t *tree) apply(u client.Update) {
 		t.applyRevision(events[:n])
 		events = events[n:]
 	}
+
 	if u.Initial { // the latest change may be a deletion, which an initial update does not have
 		t.lastZxid = lastZxidOf(u.Revision)
 	}
@@ -211,42 +218,47 @@ func (t *tree) apply(u client.Update) {
 // applyRevision adds the changes of one revision. mu is held.
 func (t *tree) applyRevision(events []*client.Event) {
 	var changes []pathEvent
-	var others []*client.Event // they need the znodes of the same revision
+	var deferred []*client.Event // applied after the znodes of the same revision
 	for _, e := range events {
 		t.lastZxid = max(t.lastZxid, lastZxidOf(e.KV.ModRevision))
 		key := e.KV.Key[len(t.server.prefix):]
 		if !strings.HasPrefix(key, nodeKind) || strings.HasSuffix(key, childrenSuffix) {
-			others = append(others, e)
+			deferred = append(deferred, e)
 			continue
 		}
 		switch path := key[1:]; {
-		case !isValidPath(path): // somebody has written the key without ZooKeeper's protocol
+		case !isValidPath(path): // a native client wrote the key
 		case e.Deleted:
 			changes = t.deleteNode(path, changes)
 		default:
 			changes = t.putNode(path, decodeNode(e.KV), changes)
 		}
 	}
+
 	for _, c := range changes {
 		if c.event == eventCreated {
 			t.addToParent(c.path)
 		}
 	}
+
 	var order []byte
-	for _, e := range others {
+	for _, e := range deferred {
 		switch key := e.KV.Key[len(t.server.prefix):]; {
 		case strings.HasPrefix(key, nodeKind):
 			t.putChildren(strings.TrimSuffix(key[1:], childrenSuffix), e)
 			if len(e.KV.Value) > childrenRecordBytes {
 				order = e.KV.Value[childrenRecordBytes:]
 			}
+
 		case key == exclusiveKey:
 			t.exclusiveRevision, t.hasExclusiveWriter = e.KV.ModRevision, e.KV.Lease != 0
 			if e.Deleted {
 				t.exclusiveRevision, t.hasExclusiveWriter = 0, false
 			}
+
 		case strings.HasPrefix(key, sessionKind):
 			t.putSession(key, e)
+
 		case key == kvdpb.MirrorCursorKey:
 			t.isMirror = !e.Deleted && !bytes.Contains(e.KV.Value, []byte(`"`+kvdpb.MirrorPromotedState+`"`))
 			if bytes.Contains(e.KV.Value, []byte(kvdpb.LostWritesField)) {
@@ -254,6 +266,7 @@ func (t *tree) applyRevision(events []*client.Event) {
 			}
 		}
 	}
+
 	t.sendEvents(changes, order)
 }
 
@@ -282,17 +295,21 @@ func (t *tree) deleteNode(path string, changes []pathEvent) []pathEvent {
 	if old == nil {
 		return changes
 	}
+
 	for _, builtIn := range builtInNodes {
 		if path == builtIn { // only its record is gone
 			n := *old
 			resetContent(path, &n)
-			n.version, n.aclVersion, n.revision = 0, 0, 0
+			n.version = 0
+			n.aclVersion = 0
+			n.revision = 0
 			t.nodes[path] = &n
 			t.count(path, old, -1)
 			t.count(path, &n, 1)
 			return changes
 		}
 	}
+
 	t.removeEphemeral(path, old.owner)
 	t.count(path, old, -1)
 	delete(t.expiringPaths, path)
@@ -321,6 +338,7 @@ func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 	if path == configPath { // earlier releases let clients write it
 		resetContent(path, n)
 	}
+
 	old := t.nodes[path]
 	// A multi may delete a znode and create it again. The watch then reports one change, but the znode was created in this
 	// revision, and perhaps has another owner. If the old znode has the same revision, replay has put it.
@@ -335,6 +353,7 @@ func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 		n.inheritChildren(p)
 		delete(t.missingParents, path)
 	}
+
 	t.nodes[path] = n
 	t.count(path, n, 1)
 	delete(t.expiringPaths, path)
@@ -344,21 +363,24 @@ func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 	case n.owner < 0:
 		t.expiringPaths[path] = struct{}{}
 	}
-	writes := n.version // of its data, in this revision
+
+	// Generate the events, including one for each write of the data in this revision.
+	dataWrites := n.version
 	switch {
 	case old == nil:
 		changes = append(changes, pathEvent{path: path, event: eventCreated, acl: n.acl})
 	case replaced:
 		changes = append(changes, pathEvent{path: path, event: eventDeleted, acl: old.acl}, pathEvent{path: path, event: eventCreated, acl: n.acl})
 	case n.mzxid == old.mzxid: // the version may still have changed: see countersScheme
-		writes = 0
+		dataWrites = 0
 	default:
-		writes -= old.version
+		dataWrites -= old.version
 	}
+
 	if t.revision == 0 { // the tree is still being loaded, and has no watches
-		writes = 0
+		dataWrites = 0
 	}
-	for range min(writes, maxBatchWrites) { // the bound is for records that somebody has written without ZooKeeper's protocol
+	for range min(dataWrites, maxBatchWrites) { // the bound guards against records written by a native client
 		changes = append(changes, pathEvent{path: path, event: eventDataChanged, acl: n.acl})
 	}
 	return changes
@@ -367,7 +389,9 @@ func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 func (t *tree) putChildren(path string, e *client.Event) {
 	t.changeChildren(path, func(n *znode) {
 		if e.Deleted {
-			n.childrenCreated, n.pzxid, n.childrenRevision = 0, n.czxid, 0
+			n.childrenCreated = 0
+			n.pzxid = n.czxid
+			n.childrenRevision = 0
 		} else {
 			n.decodeChildren(e.KV)
 		}
@@ -379,15 +403,18 @@ func (t *tree) putSession(key string, e *client.Event) {
 	if !ok {
 		return
 	}
+
 	s := t.getOrAddSession(id)
 	s.revision, s.hasLease = e.KV.ModRevision, e.KV.Lease != 0
 	if e.Deleted {
 		s.revision = 0
 	}
+
 	// The session has ended, or a newer connection has taken it over.
 	if c := t.conns[id]; c != nil && c.sessionRevision < e.KV.ModRevision && (!e.Deleted || !c.closeRequested.Load()) {
 		c.close()
 	}
+
 	if s.revision != 0 {
 		return
 	}

@@ -32,12 +32,14 @@ func (t *tree) awaitTurn(lastRead map[string]uint64) *client.Latch {
 	if t.await(t.ctx, func() bool { return !t.hasExclusiveWriter }) != nil || time.Since(t.lastConflict) > contentionPeriod {
 		return nil
 	}
+
 	keys := []string{t.server.prefix + turnKey}
 	for key := range lastRead {
 		if strings.HasPrefix(key, nodeKind) {
 			keys = append(keys, t.server.prefix+key)
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
 	defer cancel()
 	turn, err := t.client.Latch(ctx, t.lastCommitTime, keys...)

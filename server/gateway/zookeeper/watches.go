@@ -87,12 +87,14 @@ func (t *tree) notifyWatchers(ch pathEvent) {
 			break
 		}
 	}
+
 	for c := range watchers {
 		c.sendEvent(ch.path, ch.event, ch.acl)
 	}
 	if ch.event == eventDataChanged || ch.path == "/" {
 		return
 	}
+
 	// The children of the parent have changed.
 	parent := parentOf(ch.path)
 	clear(watchers)
@@ -126,17 +128,19 @@ func (t *tree) findWatches(c *conn, path string, kind int32, remove bool) int32 
 }
 
 // setWatches restores the watches of a client that has reconnected. If a znode has changed since the client's last zxid,
-// the client receives the event at once instead. mu and watchMu are held.
+// the client receives the event immediately instead. mu and watchMu are held.
 func (t *tree) setWatches(c *conn, d *decoder, withPersistent bool) {
 	lastZxidSeen := d.int64()
-	each := func(restore func(path string, n *znode)) {
+	forEachPath := func(restore func(path string, n *znode)) {
 		paths := slices.DeleteFunc(decodeList(d, d.string), func(path string) bool { return !t.isStorablePath(path) })
 		for _, path := range paths {
 			restore(path, t.nodes[path])
 		}
 		c.auditRestoredWatches(paths)
 	}
-	each(func(path string, n *znode) { // watches of getData, and of exists for znodes that existed
+
+	// Watches set by getData, or by exists on a znode that existed.
+	forEachPath(func(path string, n *znode) {
 		switch {
 		case n == nil:
 			c.sendEvent(path, eventDeleted, nil)
@@ -146,14 +150,18 @@ func (t *tree) setWatches(c *conn, d *decoder, withPersistent bool) {
 			t.addWatch(t.dataWatches, path, c)
 		}
 	})
-	each(func(path string, n *znode) { // watches of exists for znodes that did not exist
+
+	// Watches set by exists on a znode that did not exist.
+	forEachPath(func(path string, n *znode) {
 		if n != nil {
 			c.sendEvent(path, eventCreated, n.acl)
 		} else {
 			t.addWatch(t.dataWatches, path, c)
 		}
 	})
-	each(func(path string, n *znode) { // watches of getChildren
+
+	// Watches set by getChildren.
+	forEachPath(func(path string, n *znode) {
 		switch {
 		case n == nil:
 			c.sendEvent(path, eventDeleted, nil)
@@ -163,8 +171,9 @@ func (t *tree) setWatches(c *conn, d *decoder, withPersistent bool) {
 			t.addWatch(t.childWatches, path, c)
 		}
 	})
+
 	if withPersistent {
-		each(func(path string, _ *znode) { t.addWatch(t.persistentWatches, path, c) })
-		each(func(path string, _ *znode) { t.addWatch(t.recursiveWatches, path, c) })
+		forEachPath(func(path string, _ *znode) { t.addWatch(t.persistentWatches, path, c) })
+		forEachPath(func(path string, _ *znode) { t.addWatch(t.recursiveWatches, path, c) })
 	}
 }

@@ -131,8 +131,7 @@ func (e *encoder) multiError(code int32) {
 	e.int32(code)
 }
 
-// stat encodes ZooKeeper's Stat of a znode. For a znode that was just written, revision is that of the write; see
-// resolveZxid.
+// stat encodes a znode's Stat. For a znode that was just written, revision is the write's revision; see resolveZxid.
 func (e *encoder) stat(n *znode, revision uint64) {
 	e.int64(resolveZxid(n.czxid, revision))
 	e.int64(resolveZxid(n.mzxid, revision))

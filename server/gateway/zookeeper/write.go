@@ -17,10 +17,10 @@ type writeRequest struct {
 	mode     int32
 	ttl      int64
 	expired  *znode          // a delete by the gateway applies only to this revision of the znode
-	parts    []*writeRequest // of a multi
+	parts    []*writeRequest // the operations of a multi
 	sessions []int64         // closeSession: the sessions whose znodes are deleted
 	conn     *conn           // nil: the gateway itself writes
-	login    gateway.Login   // of the connection: see tree.loginOf
+	login    gateway.Login   // the connection's identity: see tree.loginOf
 	size     int
 	frame    []byte            // as sent by a client of this node; nil: the request cannot be forwarded
 	read     *call             // see queueRead
@@ -29,7 +29,7 @@ type writeRequest struct {
 	// The result. It is complete when done is closed.
 	code           int32
 	createdPath    string
-	node           *znode // for its Stat
+	node           *znode // source of the Stat in the reply
 	revision       uint64
 	encodedResult  []byte // replaces the three fields above if the write was forwarded
 	connectionLoss bool   // the outcome is unknown, so the connection has to be closed
@@ -44,16 +44,28 @@ func (c *conn) decodeWrite(op int32, d *decoder) *writeRequest {
 	w := &writeRequest{op: op, conn: c, done: make(chan struct{})}
 	switch op {
 	case opCreate, opCreate2, opCreateContainer, opCreateTTL:
-		w.path, w.data, w.acl, w.mode = d.string(), d.buffer(), d.acl(), d.int32()
+		w.path = d.string()
+		w.data = d.buffer()
+		w.acl = d.acl()
+		w.mode = d.int32()
 		if op == opCreateTTL {
 			w.ttl = d.int64()
 		}
+
 	case opDelete, opCheck:
-		w.path, w.version = d.string(), d.int32()
+		w.path = d.string()
+		w.version = d.int32()
+
 	case opSetData:
-		w.path, w.data, w.version = d.string(), d.buffer(), d.int32()
+		w.path = d.string()
+		w.data = d.buffer()
+		w.version = d.int32()
+
 	case opSetACL:
-		w.path, w.acl, w.version = d.string(), d.acl(), d.int32()
+		w.path = d.string()
+		w.acl = d.acl()
+		w.version = d.int32()
+
 	case opMulti:
 		for {
 			partOp, end := d.multiHeader()
@@ -64,17 +76,20 @@ func (c *conn) decodeWrite(op int32, d *decoder) *writeRequest {
 				d.failed = true
 				return w
 			}
+
 			part := c.decodeWrite(partOp, d)
 			if part == nil {
 				d.failed = true
 				return w
 			}
-			if len(w.parts) <= maxMultiParts { // one more makes execute refuse the multi
+			if len(w.parts) <= maxMultiParts { // keep one part too many, so that execute rejects the multi
 				w.parts = append(w.parts, part)
 			}
 		}
+
 	case opCloseSession:
 		w.sessions = []int64{c.sessionID}
+
 	default:
 		return nil
 	}
@@ -86,6 +101,7 @@ func (w *writeRequest) execute(o *overlay) int32 {
 	if w.conn != nil && (w.conn.writeWasLost || !o.ownsSession(w.conn)) {
 		return codeSessionExpired
 	}
+
 	switch w.op {
 	case opCreate, opCreate2, opCreateContainer, opCreateTTL:
 		return w.executeCreate(o)
@@ -121,6 +137,7 @@ func (w *writeRequest) setOrCheck(o *overlay, newACL []aclEntry) int32 {
 	if n == nil {
 		return codeNoNode
 	}
+
 	version, permission := n.version, permWrite
 	switch w.op {
 	case opSetACL:
@@ -140,13 +157,16 @@ func (w *writeRequest) setOrCheck(o *overlay, newACL []aclEntry) int32 {
 	case o.disksFull && (w.op == opSetACL || len(w.data) >= len(n.data)):
 		return codeQuotaExceeded
 	}
+
 	n = o.copyForWrite(w.path, n)
 	n.nodeChanged = true
 	if w.op == opSetACL {
 		n.acl = acl
 		n.aclVersion++
 	} else {
-		n.data, n.mzxid, n.mtime = w.data, o.pendingZxid, o.now
+		n.data = w.data
+		n.mzxid = o.pendingZxid
+		n.mtime = o.now
 		n.version++
 		o.addEvent(w.path, eventDataChanged)
 	}
@@ -156,9 +176,9 @@ func (w *writeRequest) setOrCheck(o *overlay, newACL []aclEntry) int32 {
 
 // executeMulti executes all parts or none.
 func (w *writeRequest) executeMulti(o *overlay) {
-	all := o.newLayer()
+	layer := o.newLayer()
 	for i, part := range w.parts {
-		part.code = part.execute(all)
+		part.code = part.execute(layer)
 		if part.code != 0 {
 			for _, rest := range w.parts[i+1:] {
 				rest.code = codeRuntimeInconsistency
@@ -166,7 +186,7 @@ func (w *writeRequest) executeMulti(o *overlay) {
 			return
 		}
 	}
-	all.commitLayer()
+	layer.commitLayer()
 }
 
 func (w *writeRequest) executeCreate(o *overlay) int32 {
@@ -184,6 +204,7 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 	case !ok:
 		return codeInvalidACL
 	}
+
 	parentPath := parentOf(path)
 	parent := o.readWithChildren(parentPath)
 	switch {
@@ -192,6 +213,7 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 	case !w.conn.hasPermission(parent.acl, permCreate):
 		return codeNoAuth
 	}
+
 	if sequential {
 		path = sequentialPath(w.path, o.tree.nextSequence(parent))
 	}
@@ -203,10 +225,12 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 	case o.tree.isFull(), o.disksFull:
 		return codeQuotaExceeded
 	}
+
 	parent = o.copyForWrite(parentPath, parent)
 	parent.childrenCreated = o.tree.nextSequence(parent) + 1
 	parent.childCount++
 	parent.pzxid, parent.childrenChanged = o.pendingZxid, true
+
 	n := &znode{
 		data:        w.data,
 		acl:         acl,
@@ -225,6 +249,7 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 	case modeTTL, modeSequentialTTL:
 		n.owner = ttlOwner | w.ttl
 	}
+
 	o.nodes[path] = n
 	o.addEvent(path, eventCreated)
 	w.createdPath, w.node = path, n
@@ -239,6 +264,7 @@ func (w *writeRequest) executeDelete(o *overlay) int32 {
 	if slices.Contains(builtInNodes, w.path) || !o.tree.isStorablePath(w.path) {
 		return codeBadArguments
 	}
+
 	parent := o.readWithChildren(parentOf(w.path))
 	if parent == nil {
 		return codeNoNode
@@ -254,6 +280,7 @@ func (w *writeRequest) executeDelete(o *overlay) int32 {
 	case n.childCount > 0:
 		return codeNotEmpty
 	}
+
 	o.deleteNode(w.path)
 	return 0
 }
@@ -263,6 +290,7 @@ func (w *writeRequest) encodeResult(e *encoder) {
 		*e = append(*e, w.encodedResult...)
 		return
 	}
+
 	switch w.op {
 	case opCreate:
 		e.string(w.createdPath)
@@ -278,6 +306,7 @@ func (w *writeRequest) encodeResult(e *encoder) {
 				e.multiError(part.code)
 				continue
 			}
+
 			part.revision = w.revision
 			op := part.op
 			if op == opCreateContainer || op == opCreateTTL {

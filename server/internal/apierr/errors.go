@@ -29,9 +29,9 @@ type errorRow struct {
 	errors []error
 }
 
-// Table has the gRPC code of each reason, and the reasons of errors from other packages. The first row that matches
-// counts. Clients of kvd use the reason, which is in the details of the status. Other tools only see the code: Unavailable
-// means that another node may help. The reasons of refused writes are in OutcomeErrorWithoutShard.
+// Table maps each reason to its gRPC code, and errors from other packages to reasons. The first matching row wins. kvd
+// clients use the reason, which is in the status details. Other tools only see the code: Unavailable means that another
+// node may succeed. For the reasons of rejected writes, see OutcomeErrorWithoutShard.
 var Table = []errorRow{
 	{kvdpb.Reason_REASON_INVALID, codes.InvalidArgument, []error{shard.ErrEmptyGroup, watch.ErrDuplicateWatchID}},
 	{kvdpb.Reason_REASON_KEY_EMPTY, codes.InvalidArgument, nil},
@@ -82,13 +82,13 @@ func Errorf(reason kvdpb.Reason, format string, args ...any) *Error {
 	return &Error{&kvdpb.Error{Reason: reason, Course: reason.Course(), Message: fmt.Sprintf(format, args...)}}
 }
 
-// AddContext adds to an error which part of the request it is about.
+// AddContext prefixes an error with the part of the request that caused it.
 func AddContext(err error, format string, args ...any) error {
-	var own *Error
-	if !errors.As(err, &own) {
+	var apiErr *Error
+	if !errors.As(err, &apiErr) {
 		return err
 	}
-	pb := proto.Clone(own.Proto).(*kvdpb.Error)
+	pb := proto.Clone(apiErr.Proto).(*kvdpb.Error)
 	pb.Message = fmt.Sprintf(format, args...) + ": " + pb.Message
 	return &Error{pb}
 }
@@ -116,9 +116,9 @@ func Find(err error) *Error {
 	if errors.Is(err, shard.ErrOutcomeUnknown) {
 		return nil
 	}
-	var own *Error
-	if errors.As(err, &own) {
-		return own
+	var apiErr *Error
+	if errors.As(err, &apiErr) {
+		return apiErr
 	}
 	for _, detail := range status.Convert(err).Details() {
 		if pb, ok := detail.(*kvdpb.Error); ok {
@@ -137,6 +137,7 @@ func Convert(err error) *kvdpb.Error {
 		ahead     *hlc.AheadError
 		compacted *store.CompactedError
 	)
+
 	switch {
 	case errors.Is(err, shard.ErrOutcomeUnknown): // whatever the cause
 		pb.Reason = kvdpb.Reason_REASON_OUTCOME_UNKNOWN
@@ -159,6 +160,7 @@ func Convert(err error) *kvdpb.Error {
 		pb.Reason = kvdpb.Reason_REASON_DEADLINE
 		return pb
 	}
+
 	for _, row := range Table {
 		for _, target := range row.errors {
 			if errors.Is(err, target) {

@@ -41,12 +41,12 @@ func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Perm
 // Only administrators change users and permissions, even while authentication is disabled: otherwise the first caller could
 // take over the cluster. There are two exceptions: operators may change quotas, and as long as there is no administrator,
 // any caller may require TLS, and callers with a certificate of the cluster may allow plaintext again.
-func (a *Authenticator) AuthorizeAccessChange(ctx context.Context, change *kvdpb.AccessChange) (by string, perm Permission) {
-	by, err := a.authorizeChange(ctx, change)
-	return by, Permission{granted: err == nil, denial: err}
+func (a *Authenticator) AuthorizeAccessChange(ctx context.Context, change *kvdpb.AccessChange) (actor string, perm Permission) {
+	actor, err := a.authorizeChange(ctx, change)
+	return actor, Permission{granted: err == nil, denial: err}
 }
 
-func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.AccessChange) (by string, err error) {
+func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.AccessChange) (actor string, err error) {
 	l := a.Login(ctx)
 	if l.socketUser != "" {
 		if change.GetRights() == kvdpb.AccessState_RIGHTS_ON {
@@ -56,7 +56,7 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 		}
 		return "the socket (" + l.socketUser + ")", nil
 	}
-	if change.GetQuota() != nil { // a quota gives nobody access
+	if change.GetQuota() != nil { // a quota grants no access
 		c := a.Caller(ctx)
 		return c.Name(), cmp.Or(c.RequireOperate().Err(), c.CheckNotDemoted())
 	}
@@ -101,6 +101,7 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 		return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 			"to prevent a lockout, only an administrator can enable authentication: use an administrator's token or certificate")
 	}
+
 	if c.Credential() == "" {
 		return c.Name(), nil
 	}

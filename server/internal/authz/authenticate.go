@@ -72,27 +72,30 @@ const (
 	recoveryServicePrefix = "/kvd.v1.Recovery/"
 )
 
-// authenticate returns an error for a call without a login. Other permissions are checked by the call itself. It returns the
-// context for the call, and the caller.
+// authenticate rejects unauthenticated requests. The handler checks all other permissions. It returns the request's
+// context and the caller.
 func (a *Authenticator) authenticate(ctx context.Context, method string) (context.Context, *Caller, error) {
 	if strings.HasPrefix(method, healthServicePrefix) {
 		return ctx, unrestrictedCaller, nil
 	}
+
 	ctx, _ = a.NewCallContext(ctx, stopsOnNewPermissions(method))
 	identify := a.Caller
 	if worksWithoutMajority(method) {
 		identify = a.LocalCaller
 	}
 	c := identify(ctx)
+
 	if a.mustAwaitRestore(ctx, c, method) {
 		return ctx, c, apierr.StatusOf(ErrAwaitingRestore.Proto)
 	}
 	if c == unrestrictedCaller {
 		return ctx, c, nil
 	}
+
 	err := c.RequireLoginUnlessObserving().Err()
 	if method == kvdpb.Access_WhoAmI_FullMethodName && c.loginErr == nil {
-		err = nil // WhoAmI also answers callers without a login
+		err = nil // WhoAmI also serves unauthenticated callers
 	}
 	if err != nil {
 		return ctx, c, apierr.StatusOf(apierr.Find(err).Proto)
@@ -116,8 +119,8 @@ func (l *Login) Verify(ctx context.Context) (context.Context, error) {
 // NewCallContext returns the context for a call or a message.
 //
 // A write carries the revision that the rules had before its caller was authorized. If there are newer rules when the
-// write is about to enter the log, the shard refuses it, and the client tries again. The administrator's socket needs no
-// rights, and works even if the node cannot get the newest ones.
+// write is about to enter the log, the shard rejects it, and the client retries. The admin socket needs no permissions,
+// and works even if the node cannot fetch the latest ones.
 func (a *Authenticator) NewCallContext(ctx context.Context, writes bool) (context.Context, *replica.Call) {
 	rules, l := a.rules.CachedRules(), a.Login(ctx)
 	c := &replica.Call{User: l.fairShareKey(rules), PermissionsRevision: replica.InternalPermissionsRevision}
@@ -140,9 +143,9 @@ func ReadsOnly(method string) bool {
 	return !IsMutating(method) && !worksWithoutMajority(method) && !strings.HasPrefix(method, healthServicePrefix)
 }
 
-// InterceptUnary authenticates and executes a call. A read is executed again if the rules have changed meanwhile: a
-// leader that was cut off may receive newer rules only when it proves that it still leads, and by then it has
-// authorized the call.
+// InterceptUnary authenticates and executes a request. A read is executed again if the rules have changed meanwhile: a
+// leader that was partitioned may receive newer rules only when it confirms its leadership, and by then it has authorized
+// the request.
 func (a *Authenticator) InterceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	defer a.recordPlaintext(ctx, false)()
 	for {
@@ -164,7 +167,7 @@ func (a *Authenticator) InterceptStream(srv any, ss grpc.ServerStream, info *grp
 	if err != nil {
 		return err
 	}
-	if info.IsClientStream { // rights may be turned on while the stream is open
+	if info.IsClientStream { // authentication may be enabled while the stream is open
 		ctx = a.WithLogin(ctx)
 	}
 	if ctx == ss.Context() {

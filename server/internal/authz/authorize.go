@@ -30,6 +30,7 @@ func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
 	if c.unrestricted {
 		return nil
 	}
+
 	switch w := op.Op.(type) {
 	case *kvdpb.WriteOp_Put:
 		if w.Put.Lease != 0 {
@@ -44,10 +45,13 @@ func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
 			return nil
 		}
 		return c.enforce(c.writeDenial(w.Put.Key, revealsValue(w.Put)))
+
 	case *kvdpb.WriteOp_Delete:
 		return c.enforce(c.writeDenial(w.Delete.Key, w.Delete.Prev))
+
 	case *kvdpb.WriteOp_Lock:
 		return c.authorizeLock(w.Lock, r)
+
 	default:
 		return errUnauthorized
 	}
@@ -57,7 +61,7 @@ func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
 func revealsValue(put *kvdpb.PutOp) bool { return put != nil && (put.Prev || put.Add != nil) }
 
 // mayOnlyCreate reports whether the caller may execute a put only if the key does not exist. If so, that condition is
-// added to the put, even if the client has not asked for it. put may be nil.
+// added to the put, even if the client did not request it. put may be nil.
 func (c *Caller) mayOnlyCreate(put *kvdpb.PutOp) bool {
 	return put != nil && !put.Prev && !c.MayAccessKey(writeGrant, put.Key) && c.MayAccessKey(createGrant, put.Key)
 }
@@ -141,6 +145,7 @@ func (c *Caller) AuthorizeTxn(req *kvdpb.TxnRequest) error {
 	if c.unrestricted || (!c.onlyCountsDenials && c.IsMirror(req)) {
 		return nil
 	}
+
 	for _, cmp := range req.Compares {
 		if err := c.enforce(c.compareDenial(cmp)); err != nil {
 			return err
@@ -151,6 +156,7 @@ func (c *Caller) AuthorizeTxn(req *kvdpb.TxnRequest) error {
 			return err
 		}
 	}
+
 	for _, op := range req.Then {
 		if c.mayOnlyCreate(op.GetPut()) && op.Version == 0 {
 			continue // ComparesForCreateOnlyPuts adds the condition that the key is new
@@ -168,11 +174,11 @@ func (c *Caller) AuthorizeTxn(req *kvdpb.TxnRequest) error {
 }
 
 // ComparesForCreateOnlyPuts returns a compare for each put whose caller may only create the key.
-func (c *Caller) ComparesForCreateOnlyPuts(then []*kvdpb.TxnOp) (compares []*logpb.Compare) {
+func (c *Caller) ComparesForCreateOnlyPuts(thenOps []*kvdpb.TxnOp) (compares []*logpb.Compare) {
 	if c.unrestricted || c.onlyCountsDenials {
 		return nil
 	}
-	for _, op := range then {
+	for _, op := range thenOps {
 		if put := op.GetPut(); c.mayOnlyCreate(put) {
 			compares = append(compares, &logpb.Compare{Key: put.Key, Relation: logpb.Relation_RELATION_EQUAL, Target: &logpb.Compare_ModRevision{}})
 		}
@@ -210,8 +216,8 @@ func (c *Caller) opDenial(op *kvdpb.TxnOp) *apierr.Error {
 // AuthorizeLatch returns the keys and ranges that a request latches, and its permission. An exclusive latch keeps readers
 // only from keys that the caller may write. All other keys are held against writers alone, because the caller's
 // transaction can only read them. readOnly is true if the caller may not write all of the keys.
-func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (all []conflict.Access, readOnly bool, perm Permission) {
-	all = make([]conflict.Access, 0, len(req.Keys)+len(req.Ranges))
+func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (accesses []conflict.Access, readOnly bool, perm Permission) {
+	accesses = make([]conflict.Access, 0, len(req.Keys)+len(req.Ranges))
 	var denial *apierr.Error
 	for _, key := range req.Keys {
 		writes := c.MayAccessKey(writeGrant, key)
@@ -220,8 +226,10 @@ func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (all []conflict.Access, 
 		if !writes {
 			denial = cmp.Or(denial, c.keyDenial(ReadGrant, key))
 		}
-		all = append(all, conflict.Key(key, writes || (req.Exclusive && c.onlyCountsDenials))) // observe mode ignores missing rights
+		// Observe mode ignores missing permissions.
+		accesses = append(accesses, conflict.Key(key, writes || (req.Exclusive && c.onlyCountsDenials)))
 	}
+
 	for _, kr := range req.Ranges {
 		writes := c.MayAccessRange(writeGrant, kr.Start, kr.End)
 		readOnly = readOnly || !writes
@@ -229,15 +237,16 @@ func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (all []conflict.Access, 
 		if !writes {
 			denial = cmp.Or(denial, c.rangeDenial(ReadGrant, kr.Start, kr.End))
 		}
-		all = append(all, conflict.Range(kr.Start, kr.End, writes || (req.Exclusive && c.onlyCountsDenials)))
+		accesses = append(accesses, conflict.Range(kr.Start, kr.End, writes || (req.Exclusive && c.onlyCountsDenials)))
 	}
-	if len(all) == 0 { // the request releases the latch; only the client that took it knows its number
+
+	if len(accesses) == 0 { // the request releases the latch; only the client that took it knows its number
 		return nil, false, c.RequireLogin()
 	}
-	return all, readOnly && !c.onlyCountsDenials, c.permissionUnless(denial)
+	return accesses, readOnly && !c.onlyCountsDenials, c.permissionUnless(denial)
 }
 
-// AuthorizeConfirm returns the permission for a request that asks whether keys have changed.
+// AuthorizeConfirm returns the permission for a request that checks whether keys have changed.
 func (c *Caller) AuthorizeConfirm(req *kvdpb.ConfirmRequest) Permission {
 	if len(req.Keys) == 0 {
 		return c.RequireReadRange(req.Start, req.End)
@@ -256,6 +265,7 @@ func (c *Caller) AuthorizeGets(ops []*kvdpb.GetOp, results []*kvdpb.GetResult) (
 	if c.unrestricted {
 		return ops, nil
 	}
+
 	allowed = ops
 	for i, op := range ops {
 		err := c.RequireRead(op.GetKey()).Err()
@@ -265,6 +275,7 @@ func (c *Caller) AuthorizeGets(ops []*kvdpb.GetOp, results []*kvdpb.GetResult) (
 				allowed, indexes = append(allowed, ops[k]), append(indexes, k)
 			}
 		}
+
 		switch {
 		case err != nil:
 			results[i] = &kvdpb.GetResult{Error: apierr.Find(err).Proto}

@@ -48,7 +48,7 @@ type Permission struct {
 	denial  error // why the request is denied
 }
 
-// errUnauthorized denies what nobody has authorized, which is a bug.
+// errUnauthorized denies a request that no check has authorized, which indicates a bug.
 var errUnauthorized = apierr.Errorf(kvdpb.Reason_REASON_INTERNAL, "the request was not authorized: this is a bug")
 
 // Err returns why the request is denied, or nil.
@@ -78,7 +78,7 @@ func (c *Caller) RequireLoginUnlessObserving() Permission {
 	return c.RequireLogin()
 }
 
-// RequireLogin grants the request to everybody who has logged in.
+// RequireLogin allows any authenticated caller.
 func (c *Caller) RequireLogin() Permission {
 	if c.HasLogin() {
 		return Permission{granted: true}
@@ -137,13 +137,13 @@ func (c *Caller) RequireCompare() Permission {
 	return c.RequireOperate()
 }
 
-// RequireAdmin is for those who may change users and rights.
+// RequireAdmin allows callers who may change users and permissions.
 func (c *Caller) RequireAdmin() Permission {
 	return c.RequireClusterGrant(kvdpb.Grant_KIND_ADMIN)
 }
 
-// MayAccessKey reports whether the caller may read, write or lock a key. Everybody with a login may read the records that a
-// keyspace of etcd's API has about itself.
+// MayAccessKey reports whether the caller may read, write or lock a key. Any authenticated caller may read the metadata
+// records of an etcd keyspace.
 func (c *Caller) MayAccessKey(kind kvdpb.Grant_Kind, key []byte) bool {
 	if c.unrestricted {
 		return true

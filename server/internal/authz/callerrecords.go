@@ -38,7 +38,7 @@ type callerRecords struct {
 	byID map[callerID]*callerRecord
 }
 
-// callerID identifies a caller to an operator, who has to find it to give it credentials or rights.
+// callerID identifies a caller to an operator, who has to find it to give it credentials or permissions.
 type callerID struct {
 	user, address, version string
 	plaintext              bool
@@ -47,25 +47,26 @@ type callerID struct {
 type callerRecord struct {
 	lastSeen         time.Time
 	plainStreams     int                       // open streams without TLS
-	denials          [callerRecordParts]uint64 // in the current part of callerRecordTTL, in the one before, and so on
+	denials          [callerRecordParts]uint64 // count for each part of callerRecordTTL, newest first
 	currentPart      int64                     // number of the current part
 	latestDenialText string
 }
 
-// addDenial counts a denial. In observe mode, these are the denials that would happen if rights were on.
-func (r *callerRecords) addDenial(c *Caller, why *apierr.Error) {
+// addDenial counts a denial. In observe mode, these are the denials that would happen if authentication were enabled.
+func (r *callerRecords) addDenial(c *Caller, denial *apierr.Error) {
 	now := c.login.auth.now()
 	id := c.login.callerID(c.Name())
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	rec := r.getOrAddRecord(id, now)
 	rec.rotateDenials(now)
 	rec.denials[0]++
-	rec.latestDenialText = why.Proto.Message
+	rec.latestDenialText = denial.Proto.Message
 	if len(rec.latestDenialText) > maxExampleBytes {
-		// do not cut a command in two, because the first part might do something else
-		whole, _, _ := strings.Cut(rec.latestDenialText, adminAdvice)
-		rec.latestDenialText = truncate(whole, maxExampleBytes)
+		// Never truncate the suggested command, because its prefix might do something else.
+		withoutAdvice, _, _ := strings.Cut(rec.latestDenialText, adminAdvice)
+		rec.latestDenialText = truncate(withoutAdvice, maxExampleBytes)
 	}
 }
 
@@ -94,8 +95,8 @@ func (r *callerRecords) getOrAddRecord(id callerID, now time.Time) *callerRecord
 	return rec
 }
 
-// evict makes room for another record. It drops the one that has been inactive for longest, among those of the user with the
-// most records. So callers without a login, who can claim any version, push out nobody else. The caller holds mu.
+// evict drops the least recently active record of the user with the most records. That way unauthenticated callers, who
+// can claim any version, cannot evict the records of other users. The caller holds mu.
 func (r *callerRecords) evict(now time.Time) {
 	maps.DeleteFunc(r.byID, func(_ callerID, rec *callerRecord) bool { return !rec.isRecent(now) })
 	if len(r.byID) < maxCallerRecords {
@@ -138,11 +139,13 @@ func (a *Authenticator) RecentCallers() (callers []*kvdpb.Caller, since time.Tim
 func (r *callerRecords) list(now time.Time) []*kvdpb.Caller {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	var list []*kvdpb.Caller
 	for id, rec := range r.byID {
 		if !rec.isRecent(now) {
 			continue
 		}
+
 		rec.rotateDenials(now)
 		pb := &kvdpb.Caller{User: id.user, Address: id.address, Version: id.version, Plaintext: id.plaintext, LastMs: uint64(rec.lastSeen.UnixMilli())}
 		for _, n := range rec.denials {
@@ -156,6 +159,7 @@ func (r *callerRecords) list(now time.Time) []*kvdpb.Caller {
 		}
 		list = append(list, pb)
 	}
+
 	slices.SortFunc(list, func(a, b *kvdpb.Caller) int {
 		return cmp.Or(cmp.Compare(a.User, b.User), cmp.Compare(a.Address, b.Address), cmp.Compare(a.Version, b.Version))
 	})

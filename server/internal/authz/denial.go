@@ -20,53 +20,56 @@ import (
 // adminAdvice begins the part of an error that says how to get the missing right. A command follows.
 const adminAdvice = ". An administrator can run: "
 
-// newLoginRequiredError returns the error for a caller without a login, or with one that is invalid. The message begins with
-// `what`, which names the denied request, and may be empty.
-func (c *Caller) newLoginRequiredError(what string) *apierr.Error {
+// newLoginRequiredError returns the error for a caller with missing or invalid credentials. The message begins with
+// prefix, which names the denied request and may be empty.
+func (c *Caller) newLoginRequiredError(prefix string) *apierr.Error {
 	if c.loginErr != nil {
 		return c.loginErr
 	}
 	return apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%sthis cluster requires authentication: use --token-file, KVCTL_TOKEN or a context",
-		what)
+		prefix)
 }
 
-// newDenial returns the error for a caller who may not do something with all keys or locks of a range. `what` describes
-// the range. `grant` is the right that would allow the call: a prefix, or =KEY. It is empty if no single right would,
-// so that the caller has to ask for a smaller range.
-func (c *Caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, what, grant string) *apierr.Error {
+// newDenial returns the error for a caller who lacks a permission on some keys or locks of a range. description names the
+// range. grant is the permission that would allow the request: a prefix, or =KEY. It is empty if no single grant would, in
+// which case the caller has to request a smaller range.
+func (c *Caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, description, grant string) *apierr.Error {
 	if c.loginErr != nil {
 		return c.loginErr
 	}
-	what = fmt.Sprintf("%s may not %s %s", c.user.Name, kind.DisplayName(), what)
+
+	description = fmt.Sprintf("%s may not %s %s", c.user.Name, kind.DisplayName(), description)
 	if c.user == c.rules.Anonymous() {
-		return c.newLoginRequiredError(what + ": ")
+		return c.newLoginRequiredError(description + ": ")
 	}
 	if c.rules.Demoted() && kind != kvdpb.Grant_KIND_READ {
-		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only because its standby was promoted: write to that cluster", what)
+		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only because its standby was promoted: write to that cluster", description)
 	}
 	if c.rules.ReadOnly() && kind != kvdpb.Grant_KIND_READ {
-		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only except for administrators", what)
+		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only except for administrators", description)
 	}
-	what += ": the user has " + c.user.DescribeGrants(kind, start, end)
+
+	description += ": the user has " + c.user.DescribeGrants(kind, start, end)
 	name := strings.TrimPrefix(grant, "=")
 	switch {
 	case strings.HasPrefix(name, nodeOnlyKeyPrefix):
-		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s. The nodes store a secret there: do not grant this permission to anyone", what)
+		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s. The nodes store a secret there: do not grant this permission to anyone", description)
 	case grant == "" || (strings.LastIndexByte(name, '{') > strings.LastIndexByte(name, '}') && name == grant):
 		// The prefix ends within a tag, so it would cover many tags.
-		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s. Specify a prefix that an administrator can grant access to", what)
+		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s. Specify a prefix that an administrator can grant access to", description)
 	}
-	right := []string{kind.DisplayName(), grant}
+
+	grantArgs := []string{kind.DisplayName(), grant}
 	if queue := QueueName(name); queue != "" && kind != kvdpb.Grant_KIND_LOCK {
-		right = []string{"queue", queue}
+		grantArgs = []string{"queue", queue}
 		if kind == ReadGrant && strings.HasSuffix(grant, "}/t/") && grant != name { // the grant that concurrency.PushKeys needs
-			right[0] = "queue-push"
+			grantArgs[0] = "queue-push"
 		}
 		if kind != ReadGrant && strings.Contains(name, "/p/ffffffffffffffff") { // see concurrency.DelayKeys
-			right[0] = "queue-delay"
+			grantArgs[0] = "queue-delay"
 		}
 	}
-	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", what, adminAdvice, c.grantCommand(right...))
+	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", description, adminAdvice, c.grantCommand(grantArgs...))
 }
 
 // QueueName returns the name of the queue that has all keys with a prefix, or "" if there is none. It is the inverse of
@@ -106,8 +109,8 @@ func smallestGrant(key string) string {
 	case strings.HasPrefix(name, kvdpb.ConsulSessionPrefix):
 		return tag + "}" + kvdpb.ConsulSessionPrefix
 	}
-	all, _, _ := strings.Cut(key, "\x00")
-	return all
+	prefix, _, _ := strings.Cut(key, "\x00")
+	return prefix
 }
 
 func (c *Caller) newKeyDenial(kind kvdpb.Grant_Kind, key []byte) *apierr.Error {
@@ -140,11 +143,11 @@ func (c *Caller) newClusterDenial(kind kvdpb.Grant_Kind) *apierr.Error {
 	if c.loginErr != nil {
 		return c.loginErr
 	}
-	what := fmt.Sprintf("%s may not perform this operation: it requires the %s role", c.user.Name, kind.DisplayName())
+	description := fmt.Sprintf("%s may not perform this operation: it requires the %s role", c.user.Name, kind.DisplayName())
 	if c.user == c.rules.Anonymous() {
-		return c.newLoginRequiredError(what + ": ")
+		return c.newLoginRequiredError(description + ": ")
 	}
-	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", what, adminAdvice, shell.Command("kvctl user grant", c.user.Name, kind.DisplayName()))
+	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", description, adminAdvice, shell.Command("kvctl user grant", c.user.Name, kind.DisplayName()))
 }
 
 // grantCommand returns the command that gives the caller a right, through a role that the administrators have made. A user

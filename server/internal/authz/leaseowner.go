@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// A lease belongs to the user who was granted it. Ids of leases can be guessed, so in a request with another user's lease
-// the id is replaced by one that never existed. The answer then does not reveal whether there is such a lease.
+// A lease belongs to the user who was granted it. Lease IDs can be guessed, so in a request with another user's lease the
+// ID is replaced by one that never existed. The response then does not reveal whether the lease exists.
 
 // ErrLeaseNotFound is the error both for a lease that does not exist and for another user's lease.
 var ErrLeaseNotFound = apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.LeaseNotFound})
@@ -21,11 +21,11 @@ func (c *Caller) MayEndLease(owner uint64) bool {
 	return c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE) || (c.loginErr == nil && owner != 0 && owner == c.user.ID)
 }
 
-// maxUserLeases is how many leases one user may have in a shard. Leases without an owner, which earlier releases have
-// granted, count for nobody.
+// maxUserLeases is how many leases one user may have in a shard. Ownerless leases, granted by earlier releases, count
+// against no user.
 const maxUserLeases = lock.MaxLeases / 4
 
-// RequireLeases is for those who may write or lock something. Nobody else has a use for leases.
+// RequireLeases allows callers who may write or lock something. No other caller has a use for leases.
 func (c *Caller) RequireLeases() Permission {
 	if err := c.CheckNotDemoted(); err != nil {
 		return Permission{denial: err}
@@ -75,8 +75,8 @@ func ReadLeaseRule(c *Caller, owner uint64) bool {
 // EndLeaseRule is the rule for those who revoke a lease.
 func EndLeaseRule(c *Caller, owner uint64) bool { return c.MayEndLease(owner) }
 
-// KeepLeaseRule is the rule for those who renew a lease or attach something to it. Everybody may do that with a lease
-// without an owner, because its holder may have had no login when the lease was granted.
+// KeepLeaseRule is the rule for renewing a lease or attaching something to it. Any caller may do that with an ownerless
+// lease, because its holder may have been unauthenticated when the lease was granted.
 func KeepLeaseRule(c *Caller, owner uint64) bool { return owner == 0 || c.MayEndLease(owner) }
 
 // AuthorizeLease returns the id of a lease, or one that never existed if the caller may not use the lease.

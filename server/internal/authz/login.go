@@ -33,8 +33,8 @@ const (
 	ClientVersionKey = "kvd-client"
 )
 
-// Login is what a caller has presented: a token, a certificate, or nothing. It stays the same while a call or stream lasts,
-// whereas the caller's rights may change.
+// Login holds the credentials that a caller has presented: a token, a certificate, or none. It stays the same for the
+// duration of a request or stream, whereas the caller's permissions may change.
 type Login struct {
 	auth *Authenticator
 
@@ -58,11 +58,12 @@ type Login struct {
 
 type loginKey struct{}
 
-// Login returns what the caller of a request has presented.
+// Login returns the credentials of a request's caller.
 func (a *Authenticator) Login(ctx context.Context) *Login {
 	if l, ok := ctx.Value(loginKey{}).(*Login); ok {
 		return l
 	}
+
 	l := &Login{
 		auth:           a,
 		token:          bearerToken(MetadataValue(ctx, authorizationKey)),
@@ -70,12 +71,15 @@ func (a *Authenticator) Login(ctx context.Context) *Login {
 		clientVersion:  MetadataValue(ctx, ClientVersionKey),
 		userAgent:      MetadataValue(ctx, userAgentKey),
 	}
+
 	if p, ok := peer.FromContext(ctx); ok {
 		if p.Addr != nil {
 			l.addr = p.Addr.String()
 		}
 		if info, ok := p.AuthInfo.(grpctls.Info); ok {
-			l.certificateIdentity, l.certificateIssued, l.overTLS = info.Peer, info.NotBefore(), info.HasTLS()
+			l.certificateIdentity = info.Peer
+			l.certificateIssued = info.NotBefore()
+			l.overTLS = info.HasTLS()
 			if from := MetadataValue(ctx, onBehalfOfAddrKey); from != "" && l.certificateIdentity.Node != "" {
 				l.addr, l.forwarded = from, true
 			}
@@ -149,8 +153,8 @@ func MetadataValue(ctx context.Context, key string) string {
 	return strings.Join(metadata.ValueFromIncomingContext(ctx, key), ",")
 }
 
-// bearerToken returns the token in the header "authorization". It returns a header of another form as it is, which is then
-// refused as an invalid token.
+// bearerToken returns the token in an "authorization" header. A header of any other form is returned unchanged, and later
+// rejected as an invalid token.
 func bearerToken(header string) string {
 	if kind, token, ok := strings.Cut(header, " "); ok && strings.EqualFold(kind, "bearer") {
 		return strings.TrimSpace(token)
@@ -194,6 +198,7 @@ func (l *Login) identify(rules *access.Rules) *Caller {
 		c.user, c.loginErr = nil, apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%v", err)
 		return c
 	}
+
 	l.lastValidCaller.Store(c)
 	return c
 }
@@ -241,7 +246,7 @@ func (a *Authenticator) httpLogin(r *http.Request) *Login {
 	}
 	if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
 		cert := r.TLS.PeerCertificates[0]
-		l.certificateIdentity, _ = secure.IdentityOf(cert) // the handshake refuses a certificate without a unique name
+		l.certificateIdentity, _ = secure.IdentityOf(cert) // the handshake rejects a certificate without a unique name
 		l.certificateIssued = cert.NotBefore
 	}
 	return l

@@ -47,11 +47,13 @@ func (a *Authenticator) authorizeWhileOpen(
 	}
 	a.authorizedRequests.openRequests[r] = struct{}{}
 	a.authorizedRequests.mu.Unlock()
+
 	done = func() {
 		a.authorizedRequests.mu.Lock()
 		delete(a.authorizedRequests.openRequests, r)
 		a.authorizedRequests.mu.Unlock()
 	}
+
 	// Authorize the request after it was added: Reauthorize may have run for newer rules just before.
 	if err := authorize(identify(context.WithValue(ctx, loginKey{}, r.login))); err != nil {
 		done()
@@ -98,9 +100,9 @@ func (a *Authenticator) EndExpiredRequests() {
 func (a *Authenticator) listLongRequests() []*longRequest {
 	a.authorizedRequests.mu.Lock()
 	defer a.authorizedRequests.mu.Unlock()
-	all := make([]*longRequest, 0, len(a.authorizedRequests.openRequests))
+	requests := make([]*longRequest, 0, len(a.authorizedRequests.openRequests))
 	for r := range a.authorizedRequests.openRequests {
-		all = append(all, r)
+		requests = append(requests, r)
 	}
-	return all
+	return requests
 }

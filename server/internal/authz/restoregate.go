@@ -29,7 +29,7 @@ func accessesData(method string) bool {
 	switch method {
 	case kvdpb.Cluster_CreateSpace_FullMethodName, kvdpb.Access_GetAccessRecords_FullMethodName:
 		return true
-	case kvdpb.Backup_ListArchives_FullMethodName, kvdpb.KV_ListTxns_FullMethodName: // for status commands
+	case kvdpb.Backup_ListArchives_FullMethodName, kvdpb.KV_ListTxns_FullMethodName: // status commands need these
 		return false
 	}
 	service, _, _ := strings.Cut(strings.TrimPrefix(method, "/kvd.v1."), "/")

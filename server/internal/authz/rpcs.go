@@ -19,7 +19,7 @@ type rpc struct {
 const (
 	// onlyReads is for calls that change nothing. The node may execute them twice, and ignores fields of a later release.
 	onlyReads = true
-	// mayChange is for all other calls. The node refuses them if they have fields of a later release.
+	// mayChange is for all other RPCs. The node rejects them if they have fields from a later release.
 	mayChange = false
 )
 
@@ -107,8 +107,8 @@ func IsMutating(method string) bool {
 	return known && !r.readOnly
 }
 
-// stopsOnNewPermissions reports whether the writes of a call are refused if the rights have changed since it was authorized.
-// Without a majority, the node may know that there are newer rights, and never get them.
+// stopsOnNewPermissions reports whether the writes of an RPC are rejected if the permissions have changed since it was
+// authorized. Without a quorum, the node may know that newer permissions exist, and never receive them.
 func stopsOnNewPermissions(method string) bool {
 	return IsMutating(method) && !worksWithoutMajority(method)
 }

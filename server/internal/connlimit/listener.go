@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/share"
 )
 
-// rejectionLogInterval is how often refused connections are logged.
+// rejectionLogInterval is how often rejected connections are logged.
 const rejectionLogInterval = time.Minute
 
 // Connections may use the open files that the data does not need. Each port accepts connections until its share of
@@ -29,7 +29,7 @@ const (
 	PeerFileSixteenths   = 15
 )
 
-// Listener closes new connections at once while the process has too many files open. If none were left, the log could
+// Listener closes new connections immediately while the process has too many files open. If none were left, the log could
 // not create its next file, and the node would treat that as a failed disk. No host can use all free connections, so one
 // host with very many connections does not lock out the others.
 //
@@ -37,8 +37,8 @@ const (
 type Listener struct {
 	net.Listener
 	port            string       // client, peer or http
-	fileSixteenths  int64        // of the available files, in sixteenths
-	maxFiles        atomic.Int64 // new connections are refused while this many files are open
+	fileSixteenths  int64        // share of the available files, in sixteenths
+	maxFiles        atomic.Int64 // new connections are rejected while this many files are open
 	hostConnCounter *HostConnCounter
 	OpenConns       atomic.Int64
 	Memory          *memory.Consumer // is charged for the connections; nil: they are free
@@ -59,12 +59,12 @@ type unusedConn struct {
 
 // New limits a listener. port names it in logs and metrics, and share is its part of the available files, in sixteenths.
 // All listeners of a node use the same counter.
-func New(inner net.Listener, port string, share int64, all *HostConnCounter, log *slog.Logger) *Listener {
+func New(inner net.Listener, port string, share int64, counter *HostConnCounter, log *slog.Logger) *Listener {
 	l := &Listener{
 		Listener:        inner,
 		port:            port,
 		fileSixteenths:  share,
-		hostConnCounter: all,
+		hostConnCounter: counter,
 		log:             log,
 		RejectedCounter: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "kvd_connections_refused_total", Help: "Connections rejected because the process or the remote host has too many open, by port.",
@@ -101,6 +101,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		// Tests also use connections that are not TCP.
 		if tcp, ok := conn.(*net.TCPConn); ok {
 			counted := l.hostConnCounter.add(tcp, &l.OpenConns)
@@ -110,12 +111,14 @@ func (l *Listener) Accept() (net.Conn, error) {
 			}
 			conn = counted
 		}
+
 		if l.Memory == nil {
 			return conn, nil
 		}
 		if charged, ok := l.Memory.Admit(conn); ok {
 			return charged, nil
 		}
+
 		if suppressed, ok := l.rejectionLog.Allow(time.Now(), rejectionLogInterval); ok {
 			l.log.Warn("rejecting connections: the memory budget is exhausted; close idle connections and watches, or raise --max-memory",
 				"port", l.port, "refused", suppressed+1, "host", share.HostOf(conn.RemoteAddr().String()))
@@ -145,7 +148,7 @@ func (l *Listener) accepts(conn *hostConn) bool {
 	return true
 }
 
-// recordRejection counts a refused connection, and logs it every rejectionLogInterval.
+// recordRejection counts a rejected connection, and logs at most once per rejectionLogInterval.
 func (l *Listener) recordRejection(conn *hostConn, open int64) {
 	l.RejectedCounter.Inc()
 	suppressed, ok := l.rejectionLog.Allow(time.Now(), rejectionLogInterval)
@@ -157,8 +160,8 @@ func (l *Listener) recordRejection(conn *hostConn, open int64) {
 		"port", l.port, "refused", suppressed+1, "open_files", open, "limit", OpenFilesLimit(), "host", conn.host, "connections_of_host", conn.hostConnCount-1)
 }
 
-// CloseUnusedConns refuses all new connections, and closes those that have not received anything yet. A stopping gRPC server
-// would wait for their first bytes.
+// CloseUnusedConns rejects all new connections, and closes those that have not received anything yet. A stopping gRPC
+// server would wait for their first bytes.
 func (l *Listener) CloseUnusedConns() {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -18,8 +18,8 @@ type accessService struct {
 
 var _ kvdpb.AccessServer = (*accessService)(nil)
 
-// WhoAmI implements kvdpb.AccessServer. While rights are on, a caller without a login gets no information about the node or
-// the cluster, and does not advance the node's clock.
+// WhoAmI implements kvdpb.AccessServer. If authentication is enabled, an unauthenticated caller gets no information about
+// the node or the cluster, and does not advance the node's clock.
 func (s *accessService) WhoAmI(ctx context.Context, req *kvdpb.WhoAmIRequest) (*kvdpb.WhoAmIResponse, error) {
 	resp, nodeInfo, err := s.auth.WhoAmI(ctx)
 	if err != nil && !s.shardNode.IsMember() {
@@ -43,6 +43,7 @@ func (s *accessService) GetAccess(ctx context.Context, req *kvdpb.GetAccessReque
 	if err := s.admitRequest(s.caller(ctx).RequireAdmin(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	r := s.shardNode.KnownAccess().Records()
 	resp := &kvdpb.GetAccessResponse{
 		Header: s.responseHeader(0),
@@ -56,7 +57,7 @@ func (s *accessService) GetAccess(ctx context.Context, req *kvdpb.GetAccessReque
 		Users:  r.Users,
 		Tokens: make([]*kvdpb.Token, len(r.Tokens)),
 	}
-	for i, t := range r.Tokens { // all but the hashes
+	for i, t := range r.Tokens { // copy everything except the hash
 		resp.Tokens[i] = &kvdpb.Token{Id: t.Id, User: t.User, UserId: t.UserId, EndsMs: t.EndsMs, Note: t.Note, CreatedMs: t.CreatedMs}
 	}
 	return resp, nil
@@ -87,6 +88,7 @@ func (s *accessService) GetCallers(ctx context.Context, req *kvdpb.GetCallersReq
 	if err := s.admitRequest(c.RequireView(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	callers, since := s.auth.RecentCallers()
 	resp := &kvdpb.GetCallersResponse{
 		Header:  s.responseHeader(0),
@@ -95,8 +97,8 @@ func (s *accessService) GetCallers(ctx context.Context, req *kvdpb.GetCallersReq
 		SinceMs: uint64(since.UnixMilli()),
 	}
 	if !c.OnlyCountsDenials() && !c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
-		for _, one := range resp.Callers {
-			one.Example = "" // it names keys, which users with the role view may not know
+		for _, caller := range resp.Callers {
+			caller.Example = "" // it names keys, which users with the role view may not know
 		}
 	}
 	return resp, nil

@@ -27,7 +27,7 @@ const (
 	changeAttemptTimeout = 3 * time.Second
 	// awaitAccessTimeout bounds how long a change waits, after it was made, for nodes that do not apply it yet.
 	awaitAccessTimeout = 20 * time.Second
-	// maxShownLocks is how many locks of a disabled user the answer names.
+	// maxShownLocks is how many locks of a disabled user the response lists.
 	maxShownLocks = 5
 )
 
@@ -50,55 +50,60 @@ func (s *accessService) changeAccess(ctx context.Context, req *kvdpb.ChangeAcces
 	if err := checkQuotaLevel(req.Change, s.featureLevel()); err != nil {
 		return nil, err
 	}
-	by, perm := s.auth.AuthorizeAccessChange(ctx, req.Change)
+	actor, perm := s.auth.AuthorizeAccessChange(ctx, req.Change)
 	if err := s.admitRequest(perm, req.Header); err != nil {
 		return nil, err
 	}
+
 	change, token, err := prepareChange(req.Change)
 	if err != nil {
 		return nil, err
 	}
 	before := s.shardNode.KnownAccess()
-	reply, err := s.sendChange(ctx, by, change)
+	reply, err := s.sendChange(ctx, actor, change)
 	if err != nil {
 		return nil, err
 	}
+
 	resp := &kvdpb.ChangeAccessResponse{Notes: slices.Concat(reply.Notes, s.remainingLeasesNotes(before, change))}
 	if token.text != "" {
 		resp.Token, resp.TokenId = token.text, token.id
 	}
+
 	s.awaitNodesApply(context.WithoutCancel(ctx), reply.Revision, resp)
 	if change.GetUser().GetRefuseOldCertificates() {
-		// Certificates give their time in whole seconds, so all of the current second are refused. Wait, so that those
-		// created after the answer are accepted.
+		// Certificate timestamps have a resolution of one second, so all certificates from the current second are rejected. Wait,
+		// so that those issued after the response are accepted.
 		_ = notify.Pause(ctx, time.Second)
 	}
 	return resp, nil
 }
 
-// createdToken is a new token. Its text is only in the answer to the caller.
+// createdToken is a new token. Its text appears only in the response to the caller.
 type createdToken struct{ text, id string }
 
 // prepareChange returns a change as it is sent to the cluster: with an id, by which the cluster recognizes it if it is sent
 // again, and with the hash of a new token. A change with a token always gets a new id, because its token is generated here.
-func prepareChange(asked *kvdpb.AccessChange) (*kvdpb.AccessChange, createdToken, error) {
-	change := proto.CloneOf(asked)
+func prepareChange(requested *kvdpb.AccessChange) (*kvdpb.AccessChange, createdToken, error) {
+	change := proto.CloneOf(requested)
 	if change.Id == 0 || change.GetAddToken() != nil || change.GetUser().GetToken() != nil {
 		change.Id = rand.Uint64()
 	}
 	if id, ok := access.FindTokenID([]byte(change.GetRevokeToken())); ok {
 		change.What = &kvdpb.AccessChange_RevokeToken{RevokeToken: id}
 	}
+
 	// Search for tokens only now that the one to revoke is replaced by its id: whatever is left in the change gets into
 	// the cluster's log, and into messages.
-	whole, err := proto.Marshal(change)
+	encoded, err := proto.Marshal(change)
 	if err != nil {
 		return nil, createdToken{}, fmt.Errorf("encode the change: %w", err)
 	}
-	if id, ok := access.FindTokenID(whole); ok {
+	if id, ok := access.FindTokenID(encoded); ok {
 		return nil, createdToken{}, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
 			"the request exposes token %s in a field that other users can read: revoke that token", id)
 	}
+
 	t := change.GetAddToken()
 	if u := change.GetUser(); u != nil {
 		t = u.Token
@@ -106,30 +111,32 @@ func prepareChange(asked *kvdpb.AccessChange) (*kvdpb.AccessChange, createdToken
 	if t == nil {
 		return change, createdToken{}, nil
 	}
-	var made createdToken
-	made.text, made.id, t.Hash = access.NewToken()
-	t.Id = made.id
-	return change, made, nil
+
+	var token createdToken
+	token.text, token.id, t.Hash = access.NewToken()
+	t.Id = token.id
+	return change, token, nil
 }
 
-// sendChange sends a change to the leader of the meta shard, again and again until it is answered. The cluster makes
-// the change only once, because all attempts have the same id.
-func (s *accessService) sendChange(ctx context.Context, by string, change *kvdpb.AccessChange) (*peerpb.AccessReply, error) {
+// sendChange sends a change to the leader of the meta shard, retrying until it gets a response. The cluster applies the
+// change only once, because all attempts have the same ID.
+func (s *accessService) sendChange(ctx context.Context, actor string, change *kvdpb.AccessChange) (*peerpb.AccessReply, error) {
 	for sent := false; ; sent = true {
 		if !s.awaitMetaLeader(ctx) {
-			why := fmt.Sprintf("managing users and permissions requires a quorum, and %s cannot find a leader: start the other nodes, or "+
+			reason := fmt.Sprintf("managing users and permissions requires a quorum, and %s cannot find a leader: start the other nodes, or "+
 				"see `kvctl recover` if they are permanently lost", s.nodeName)
 			if sent {
-				return nil, apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been applied, or may still be applied: %s", why)
+				return nil, apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been applied, or may still be applied: %s", reason)
 			}
-			return nil, apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "nothing was changed: %s", why)
+			return nil, apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "nothing was changed: %s", reason)
 		}
-		try, cancel := context.WithTimeout(ctx, changeAttemptTimeout)
-		reply, err := s.shardNode.ChangeAccess(try, by, change)
-		unanswered := try.Err() != nil
+
+		attemptCtx, cancel := context.WithTimeout(ctx, changeAttemptTimeout)
+		reply, err := s.shardNode.ChangeAccess(attemptCtx, actor, change)
+		timedOut := attemptCtx.Err() != nil
 		cancel()
 		switch {
-		case err == nil, errors.Is(err, shard.ErrRejected), !unanswered:
+		case err == nil, errors.Is(err, shard.ErrRejected), !timedOut:
 			return reply, err
 		case ctx.Err() != nil:
 			return nil, apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been applied, or may still be applied: %v", err)
@@ -142,7 +149,7 @@ func (s *accessService) sendChange(ctx context.Context, by string, change *kvdpb
 func (s *accessService) awaitMetaLeader(ctx context.Context) bool {
 	r, ok := s.shardNode.Replica(shard.MetaShard)
 	if !ok {
-		return true // without a replica, this node asks others for the leader
+		return true // without a replica, this node queries its peers for the leader
 	}
 	ctx, cancel := context.WithTimeout(ctx, metaLeaderTimeout)
 	defer cancel()
@@ -160,7 +167,7 @@ func (s *accessService) awaitMetaLeader(ctx context.Context) bool {
 	}
 }
 
-// awaitNodesApply waits until the nodes apply a change, and adds to the answer which nodes do, and which do not yet.
+// awaitNodesApply waits for the nodes to apply a change, and records in the response which have and which have not.
 func (s *accessService) awaitNodesApply(ctx context.Context, revision uint64, resp *kvdpb.ChangeAccessResponse) {
 	ctx, cancel := context.WithTimeout(ctx, awaitAccessTimeout)
 	defer cancel()
@@ -171,8 +178,8 @@ func (s *accessService) awaitNodesApply(ctx context.Context, revision uint64, re
 	}
 }
 
-// remainingLeasesNotes returns notes about the leases and locks of a user who was disabled or deleted. They end by
-// themselves, because the user can no longer renew them.
+// remainingLeasesNotes returns notes about the leases and locks of a user who was disabled or deleted. They will expire,
+// because the user can no longer renew them.
 func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.AccessChange) []string {
 	name := change.GetDeleteUser()
 	if u := change.GetUser(); u.GetDisabled() {
@@ -182,16 +189,18 @@ func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.
 	if err != nil || u.ID == 0 {
 		return nil
 	}
-	var notes, unseen []string
+
+	var notes, uncheckedShards []string
 	for _, sh := range s.shardNode.Map().Shards {
 		if _, ok := s.shardNode.Replica(sh.Id); !ok {
-			unseen = append(unseen, fmt.Sprint(sh.Id))
+			uncheckedShards = append(uncheckedShards, fmt.Sprint(sh.Id))
 		}
 	}
-	if len(unseen) > 0 {
+	if len(uncheckedShards) > 0 {
 		notes = append(notes, fmt.Sprintf("%s may have leases and locks on shards %s, which %s did not check because it has no replicas of them",
-			name, strings.Join(unseen, ", "), s.nodeName))
+			name, strings.Join(uncheckedShards, ", "), s.nodeName))
 	}
+
 	var leases []lock.LeaseInfo
 	var longest lock.LeaseInfo
 	for _, r := range s.shardNode.Replicas() {
@@ -207,6 +216,7 @@ func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.
 	if len(leases) == 0 {
 		return notes
 	}
+
 	var locks []string
 	for _, r := range s.shardNode.Replicas() {
 		for _, l := range leases {
@@ -215,6 +225,7 @@ func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.
 			}
 		}
 	}
+
 	note := fmt.Sprintf("leases held by %s, expiring within %s: %d", name, time.Duration(longest.TTLMs)*time.Millisecond, len(leases))
 	if more := len(locks) - maxShownLocks; more > 0 {
 		locks = append(locks[:maxShownLocks], fmt.Sprintf("%d more", more))

@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/shard/planner"
 )
 
-// These methods of clusterService concern the cluster as a whole. Any node answers them, and
-// package shard asks the leader of the meta shard.
+// These methods of clusterService concern the cluster as a whole. Any node serves them, and package shard forwards them to
+// the leader of the meta shard.
 
 // GetState implements kvdpb.ClusterServer.
 func (s *clusterService) GetState(ctx context.Context, req *kvdpb.GetStateRequest) (*kvdpb.GetStateResponse, error) {

@@ -13,10 +13,10 @@ import (
 // keys and values, and the transaction if it is one. It checks in this order:
 //
 //  1. The form of the write, on which the other steps rely.
-//  2. The caller's rights, before any key is read: neither an error nor the time it takes may reveal anything about keys.
+//  2. The caller's permissions, before any key is read: neither an error nor its timing may reveal anything about keys.
 //  3. The slot, because only its owner has the present values, with which the quota compares the new ones, and knows
 //     which user holds a lock.
-//  4. The quota, before the space: a full quota is final, but clients repeat a write that finds no space.
+//  4. The quota, before the space: a full quota is final, but clients retry a write that finds no space.
 //     The retry of an executed write is exempt, because that write may have filled the quota.
 //  5. The space on the disks of the shards that would get new data.
 func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) (t *txn, size int, err error) {
@@ -26,13 +26,15 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 	if err := checkAttempt(m.attempt.clientID, op.Seq, m.attempt.revisionAtFirstTry); err != nil {
 		return nil, 0, err
 	}
+
 	if w, ok := op.Op.(*kvdpb.WriteOp_Txn); ok {
-		t, err = m.decodeTxn(w.Txn)
-		if err != nil { // checks the form and the rights
+		t, err = m.decodeTxn(w.Txn) // checks the form and the permissions
+		if err != nil {
 			return nil, 0, err
 		}
 		return t, t.sizeBytes, m.admitTxn(m.ctx, m.replica, t, m.attempt.clientID, op.Seq, deadline)
 	}
+
 	size, err = checkWrite(op, m.featureLevel())
 	if err != nil {
 		return nil, 0, err
@@ -40,18 +42,21 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 	if err := m.checkPutLevel(m.header, op.GetPut()); err != nil {
 		return nil, 0, err
 	}
+
 	if err := m.caller.AuthorizeWrite(op, m.replica); err != nil {
 		return nil, 0, err
 	}
 	if err := m.awaitSlot(m.ctx, m.replica, slot.Of(keyOfWrite(op)), deadline); err != nil {
 		return nil, 0, err
 	}
+
 	if put := op.GetPut(); put != nil {
 		if err := m.checkQuota(m.ctx, m.replica, put, nil); err != nil && !m.replica.HasOutcome(m.attempt.clientID, op.Seq) {
 			return nil, 0, err
 		}
 		return nil, size, m.checkSpaceForPut(m.ctx, m.replica, put)
 	}
+
 	if err := m.authorizeLockOwner(op.GetLock()); err != nil {
 		return nil, 0, err
 	}

@@ -31,7 +31,7 @@ const (
 type allShardLoad struct {
 	mu       sync.Mutex // guards the fields below, and the counts
 	byPrefix map[string]*prefixCounts
-	others   prefixCounts // of prefixes without an entry
+	others   prefixCounts // totals for prefixes without an entry
 }
 
 type prefixCounts struct {
@@ -47,7 +47,7 @@ type requestsOfSecond struct {
 
 // count counts a request about a range at a shard, unless the range is within one slot.
 func (l *allShardLoad) count(r *shard.Replica, op string, start, end []byte) {
-	if _, one := slot.OfKeyOrRange(start, end); !one && r.Store().OwnsSlot(countingSlot) {
+	if _, singleSlot := slot.OfKeyOrRange(start, end); !singleSlot && r.Store().OwnsSlot(countingSlot) {
 		l.add(op, start, end, time.Now())
 	}
 }
@@ -132,10 +132,12 @@ type prefixLoad struct {
 func (l *allShardLoad) report(watched [][2][]byte, mayRead func(prefix []byte) bool, now time.Time) map[prefixName]*prefixLoad {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	watches := make(map[*prefixCounts]uint64)
 	for _, r := range watched {
 		watches[l.countsOf(r[0], r[1], now)]++
 	}
+
 	loads := make(map[prefixName]*prefixLoad)
 	add := func(name prefixName, c *prefixCounts) {
 		if loads[name] == nil {
@@ -152,6 +154,7 @@ func (l *allShardLoad) report(watched [][2][]byte, mayRead func(prefix []byte) b
 			}
 		}
 	}
+
 	add(prefixName{}, &l.others)
 	for prefix, c := range l.byPrefix {
 		if mayRead([]byte(prefix)) {
@@ -170,10 +173,10 @@ func (s *service) allShardLoadFor(c *authz.Caller) map[prefixName]*prefixLoad {
 }
 
 // allShardLoadForTop returns the prefixes with recent requests or with watches.
-func (s *service) allShardLoadForTop(c *authz.Caller) (all []*kvdpb.AllShardLoad) {
+func (s *service) allShardLoadForTop(c *authz.Caller) (loads []*kvdpb.AllShardLoad) {
 	for name, load := range s.allShardLoadFor(c) {
 		if load.recentRequests+load.watches > 0 {
-			all = append(all, &kvdpb.AllShardLoad{
+			loads = append(loads, &kvdpb.AllShardLoad{
 				Prefix:            name.prefix,
 				Others:            !name.shown,
 				Watches:           load.watches,
@@ -181,7 +184,7 @@ func (s *service) allShardLoadForTop(c *authz.Caller) (all []*kvdpb.AllShardLoad
 			})
 		}
 	}
-	return all
+	return loads
 }
 
 // allShardMetricsFor returns the metrics by prefix. They are not in the node's registry, because their labels depend on the
@@ -195,6 +198,7 @@ func (s *service) allShardMetricsFor(c *authz.Caller) prometheus.Gatherer {
 		Name: "kvd_all_shard_watches", Help: "Open watches that span all shards because their prefix has no tag. Sum across nodes " +
 			"for the cluster total.",
 	}, []string{"prefix"})
+
 	for name, load := range s.allShardLoadFor(c) {
 		label := "(others)"
 		if name.shown {
@@ -205,6 +209,7 @@ func (s *service) allShardMetricsFor(c *authz.Caller) prometheus.Gatherer {
 		}
 		watches.WithLabelValues(label).Set(float64(load.watches))
 	}
+
 	reg := prometheus.NewRegistry()
 	reg.MustRegister(requests, watches)
 	return reg

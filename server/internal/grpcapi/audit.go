@@ -35,7 +35,7 @@ func NewAuditor(log *audit.Log, auth *authz.Authenticator, now func() time.Time)
 	return &Auditor{log: log, auth: auth, now: now}
 }
 
-// permissionChangeLogTimeout bounds how long a change of rights waits until its line is written.
+// permissionChangeLogTimeout bounds how long a permission change waits for its audit entry to be written.
 const permissionChangeLogTimeout = 5 * time.Second
 
 func (a *Auditor) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
@@ -57,8 +57,8 @@ func (a *Auditor) interceptUnary(ctx context.Context, req any, info *grpc.UnaryS
 	return resp, err
 }
 
-// logChange writes the line of a change of rights before the change is answered. If that fails, the answer says so, and the
-// change remains in force: a full disk must not keep a stolen token valid.
+// logChange writes the audit entry of a permission change before the response is sent. If that fails, the response says
+// so, and the change remains in force: a full disk must not keep a stolen token valid.
 func (a *Auditor) logChange(ctx context.Context, e *audit.Entry, resp *kvdpb.ChangeAccessResponse) {
 	if resp.TokenId != "" {
 		e.Description += " " + resp.TokenId
@@ -86,11 +86,11 @@ func (a *Auditor) interceptStream(srv any, ss grpc.ServerStream, info *grpc.Stre
 	return err
 }
 
-// auditedStream is a call with many answers, which may last for days. Its line is written with the first answer. If the call
-// is denied later, it gets another line.
+// auditedStream is a streaming RPC, which may last for days. Its entry is written with the first response. If the stream
+// is denied later, it gets another entry.
 type auditedStream struct {
 	grpc.ServerStream
-	ctx         context.Context //nolint:containedctx // of the stream
+	ctx         context.Context //nolint:containedctx // scoped to the stream
 	auditor     *Auditor
 	method      string
 	startTime   time.Time
@@ -122,7 +122,7 @@ func (s *auditedStream) writeLine(err error) {
 	}
 }
 
-// entryForCall returns the line for a call, or nil if it has none.
+// entryForCall returns the audit entry for a request, or nil if it needs none.
 func (a *Auditor) entryForCall(ctx context.Context, method string, req any, err error, began time.Time) *audit.Entry {
 	level, known := authz.AuditLevel(method)
 	if lock, ok := req.(*kvdpb.LockRequest); ok && isForcedRelease(lock.Op) {
@@ -132,6 +132,7 @@ func (a *Auditor) entryForCall(ctx context.Context, method string, req any, err 
 	if a.repeatedCalls.isRepetition(method, c, req, result, a.now()) {
 		level = audit.LevelAll
 	}
+
 	wanted := (known && a.log.Enabled(level)) || isDenial(result)
 	if !wanted && !hasAuditedKeys(c.User()) {
 		return nil
@@ -140,6 +141,7 @@ func (a *Auditor) entryForCall(ctx context.Context, method string, req any, err 
 	if !wanted && !target.isAudited(c.User()) {
 		return nil
 	}
+
 	skipped := ""
 	if result == resultUnauthenticated {
 		note, ok := a.failedLogins.allow(c.Addr(), a.now())
@@ -148,6 +150,7 @@ func (a *Auditor) entryForCall(ctx context.Context, method string, req any, err 
 		}
 		skipped = note
 	}
+
 	e := a.newEntry(c, authz.CallName(method), target.op, result, began)
 	e.Description = target.description
 	if result == resultUnauthenticated {
@@ -172,12 +175,12 @@ func (a *Auditor) newEntry(c *authz.Caller, call, op, result string, began time.
 	}
 }
 
-// caller returns who makes a call, even while rights are off.
+// caller identifies the caller, even while authentication is disabled.
 func (a *Auditor) caller(ctx context.Context) *authz.Caller {
 	return a.auth.Login(ctx).AuditedCaller()
 }
 
-// logWatch writes the line of a new watch, which the node may have refused.
+// logWatch writes the entry for a new watch, which the node may have rejected.
 func (a *Auditor) logWatch(ctx context.Context, create *kvdpb.WatchCreate, err *kvdpb.Error, began time.Time) {
 	if a == nil {
 		return
@@ -191,18 +194,19 @@ func (a *Auditor) logWatch(ctx context.Context, create *kvdpb.WatchCreate, err *
 	}
 }
 
-// logBatch writes the lines of a message: one for all operations of the same kind with the same result.
+// logBatch writes the entries for a message: one for all operations of the same kind with the same result.
 func (a *Auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *kvdpb.BatchResponse, began time.Time) {
 	if a == nil {
 		return
 	}
+
 	c := a.caller(ctx)
-	var lines []*audit.Entry
-	add := func(level audit.Level, failed *kvdpb.Error, rev uint64, op func() callTarget) {
+	var entries []*audit.Entry
+	add := func(level audit.Level, opErr *kvdpb.Error, rev uint64, op func() callTarget) {
 		if resp.Error != nil {
-			failed = resp.Error
+			opErr = resp.Error
 		}
-		result := auditResultOfError(failed)
+		result := auditResultOfError(opErr)
 		wanted := a.log.Enabled(level) || isDenial(result)
 		if !wanted && !hasAuditedKeys(c.User()) {
 			return
@@ -211,13 +215,15 @@ func (a *Auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *k
 		if !wanted && !target.isAudited(c.User()) {
 			return
 		}
-		i := slices.IndexFunc(lines, func(e *audit.Entry) bool { return e.Op == target.op && e.Result == result })
+
+		i := slices.IndexFunc(entries, func(e *audit.Entry) bool { return e.Op == target.op && e.Result == result })
 		if i < 0 {
-			i, lines = len(lines), append(lines, a.newEntry(c, "Batch", target.op, result, began))
+			i, entries = len(entries), append(entries, a.newEntry(c, "Batch", target.op, result, began))
 		}
-		lines[i].AddKeys(target.keys, target.ranges)
-		lines[i].Revision = max(lines[i].Revision, rev)
+		entries[i].AddKeys(target.keys, target.ranges)
+		entries[i].Revision = max(entries[i].Revision, rev)
 	}
+
 	for i, w := range req.Writes {
 		level := audit.LevelWrite
 		if isForcedRelease(w.GetLock()) {
@@ -229,28 +235,32 @@ func (a *Auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *k
 		}
 		add(level, res.GetError(), res.GetRevision(), func() callTarget { return targetOfWrite(w) })
 	}
+
 	for i, g := range req.Gets {
-		var failed *kvdpb.Error
+		var opErr *kvdpb.Error
 		if i < len(resp.Gets) {
-			failed = resp.Gets[i].GetError()
+			opErr = resp.Gets[i].GetError()
 		}
-		add(audit.LevelAll, failed, 0, func() callTarget { return callTarget{op: "get", keys: [][]byte{g.Key}} })
+		add(audit.LevelAll, opErr, 0, func() callTarget { return callTarget{op: "get", keys: [][]byte{g.Key}} })
 	}
+
 	for i, op := range req.Reads {
-		var failed *kvdpb.Error
+		var opErr *kvdpb.Error
 		if i < len(resp.Reads) {
-			failed = resp.Reads[i].GetError()
+			opErr = resp.Reads[i].GetError()
 		}
-		add(audit.LevelAll, failed, 0, func() callTarget { return targetOfRead(op) })
+		add(audit.LevelAll, opErr, 0, func() callTarget { return targetOfRead(op) })
 	}
+
 	for i := range req.KeepAlive {
-		var failed *kvdpb.Error
+		var opErr *kvdpb.Error
 		if i < len(resp.Kept) {
-			failed = resp.Kept[i].GetError()
+			opErr = resp.Kept[i].GetError()
 		}
-		add(audit.LevelAll, failed, 0, func() callTarget { return callTarget{op: "keep-alive"} })
+		add(audit.LevelAll, opErr, 0, func() callTarget { return callTarget{op: "keep-alive"} })
 	}
-	for _, e := range lines {
+
+	for _, e := range entries {
 		a.log.Add(e)
 	}
 }
@@ -268,8 +278,8 @@ func auditResultOf(err error) string {
 	if err == nil {
 		return "ok"
 	}
-	if own := apierr.Find(err); own != nil {
-		return auditResultOfError(own.Proto)
+	if apiErr := apierr.Find(err); apiErr != nil {
+		return auditResultOfError(apiErr.Proto)
 	}
 	return strings.ToLower(status.Code(err).String())
 }

@@ -14,7 +14,7 @@ type callTarget struct {
 	op          string
 	keys        [][]byte
 	ranges      [][2][]byte
-	description string // for requests without keys
+	description string // set for requests without keys
 }
 
 func (t *callTarget) addKeys(keys ...[]byte)     { t.keys = append(t.keys, keys...) }
@@ -86,7 +86,7 @@ func describeRequest(req any) string {
 		}
 		return markDryRun(r.DryRun, wish+" "+strings.Join(r.Nodes, ", "))
 	case *kvdpb.HoldHistoryRequest:
-		return "history of all shards" // the requests to the other shards have no lines
+		return "history of all shards" // the requests to the other shards are not logged
 	case *kvdpb.NoteArchiveRequest:
 		if r.Forget {
 			return "forget archive " + r.Note.GetArchive()
@@ -116,29 +116,30 @@ func markDryRun(dry bool, words string) string {
 }
 
 func describePolicyChange(c *kvdpb.PolicyChange) string {
-	words := "policy"
+	description := "policy"
 	if c == nil {
-		return words
+		return description
 	}
+
 	if c.Replicas != nil {
-		words += fmt.Sprintf(", replicas %d", *c.Replicas)
+		description += fmt.Sprintf(", replicas %d", *c.Replicas)
 	}
 	if c.HealAfterMs != nil {
-		words += fmt.Sprintf(", heal after %d ms", *c.HealAfterMs)
+		description += fmt.Sprintf(", heal after %d ms", *c.HealAfterMs)
 	}
 	if c.Steps != nil {
-		words += fmt.Sprintf(", steps %d", *c.Steps)
+		description += fmt.Sprintf(", steps %d", *c.Steps)
 	}
 	if c.Paused != nil {
-		words += fmt.Sprintf(", paused %t", *c.Paused)
+		description += fmt.Sprintf(", paused %t", *c.Paused)
 	}
 	if c.AskToJoin != nil {
-		words += fmt.Sprintf(", ask to join %t", *c.AskToJoin)
+		description += fmt.Sprintf(", ask to join %t", *c.AskToJoin)
 	}
 	if c.AutoShards != nil {
-		words += fmt.Sprintf(", auto shards %t", *c.AutoShards)
+		description += fmt.Sprintf(", auto shards %t", *c.AutoShards)
 	}
-	return words
+	return description
 }
 
 // addTxn adds the keys of a transaction, first those that it writes.
@@ -156,12 +157,14 @@ func (t *callTarget) addTxn(r *kvdpb.TxnRequest) {
 			}
 		}
 	}
+
 	for _, c := range r.Compares {
 		if c.GetUnchanged() == nil {
 			reads = append(reads, c.Key)
 		}
 	}
 	t.addKeys(reads...)
+
 	for _, f := range r.Fences {
 		t.addKeys(f.Name)
 	}
@@ -187,7 +190,7 @@ func targetOfWrite(w *kvdpb.WriteOp) (t callTarget) {
 	case *kvdpb.WriteOp_Txn:
 		r := new(kvdpb.TxnRequest)
 		t.op = "txn"
-		if r.UnmarshalVTUnsafe(o.Txn) == nil { // otherwise the answer says that it is malformed
+		if r.UnmarshalVTUnsafe(o.Txn) == nil { // otherwise the response reports a malformed transaction
 			t.addTxn(r)
 		}
 	}
@@ -257,10 +260,11 @@ func describeGrants(verb string, grants []*kvdpb.Grant) string {
 }
 
 func describeUserChange(u *kvdpb.UserChange) string {
-	words := "user " + u.GetName()
+	description := "user " + u.GetName()
 	if u.GetCreate() {
-		words = "add " + words
+		description = "add " + description
 	}
+
 	for _, part := range []struct {
 		verb  string
 		names []string
@@ -269,32 +273,33 @@ func describeUserChange(u *kvdpb.UserChange) string {
 		{"add certificate", u.GetAddCertificates()}, {"remove certificate", u.GetRemoveCertificates()},
 	} {
 		for _, name := range part.names {
-			words += ", " + part.verb + " " + name
+			description += ", " + part.verb + " " + name
 		}
 	}
+
 	if u != nil && u.Disabled != nil {
-		words += map[bool]string{true: ", disable", false: ", enable"}[*u.Disabled]
+		description += map[bool]string{true: ", disable", false: ", enable"}[*u.Disabled]
 	}
 	if u.GetRefuseOldCertificates() {
-		words += ", refuse old certificates"
+		description += ", refuse old certificates"
 	}
 	if u.GetToken() != nil {
-		words += ", add token"
+		description += ", add token"
 	}
-	return words
+	return description
 }
 
 // describeShardChange describes a request to add, remove or rebalance shards.
 func describeShardChange(r *kvdpb.SetShardsRequest) string {
-	var all []string
+	var parts []string
 	if r.Add > 0 {
-		all = append(all, fmt.Sprintf("add %d shards", r.Add))
+		parts = append(parts, fmt.Sprintf("add %d shards", r.Add))
 	}
 	for _, id := range r.Remove {
-		all = append(all, fmt.Sprintf("remove shard %d", id))
+		parts = append(parts, fmt.Sprintf("remove shard %d", id))
 	}
 	if r.Rebalance {
-		all = append(all, "rebalance")
+		parts = append(parts, "rebalance")
 	}
-	return strings.Join(all, ", ")
+	return strings.Join(parts, ", ")
 }

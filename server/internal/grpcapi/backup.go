@@ -36,8 +36,8 @@ const maxClockSkew = time.Minute
 
 var errUpgradeUnfinished = apierr.Errorf(kvdpb.Reason_REASON_REFUSED, "some nodes may not support this operation: run `kvctl upgrade finish` first")
 
-// routeRequest returns the replica for a request of this service. It refuses the request if the cluster's feature level
-// is below level.Backups, because not all nodes may understand it.
+// routeRequest returns the replica for a request of this service. It rejects the request if the cluster's feature level is
+// below level.Backups, because not all nodes may understand it.
 func (s *backupService) routeRequest(perm authz.Permission, h *kvdpb.Header) (*shard.Replica, error) {
 	r, err := s.route(perm, h, nil)
 	if err == nil && s.shardNode.Map().FeatureLevel < level.Backups {
@@ -71,6 +71,7 @@ func (s *backupService) HoldHistory(ctx context.Context, req *kvdpb.HoldHistoryR
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	since, out, err := r.HoldHistory(ctx, req.Id, req.Since, time.Duration(req.TtlMs)*time.Millisecond, req.Renew)
@@ -84,10 +85,11 @@ func (s *backupService) HoldHistory(ctx context.Context, req *kvdpb.HoldHistoryR
 func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardRequest) (*kvdpb.CloseShardResponse, error) {
 	r, err := s.routeRequest(s.caller(ctx).RequireAdmin(), req.Header)
 	if err == nil {
-		err = s.linearize(ctx, r) // another replica than the leader may lack the newest data
+		err = s.linearize(ctx, r) // a follower may lack the latest data
 	}
+
 	// Check for data and for a wrong revision before the proposal: its log entry would advance the clocks of all shards to
-	// the revision, even if the state machine refused it.
+	// the revision, even if the state machine rejected it.
 	switch {
 	case err != nil:
 	case (r.Store().Stats().Keys > 0 || r.Leases().Len() > 0) && r.Store().State().Slots.Len() > 0: // a closed shard owns no slots
@@ -98,6 +100,7 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	out, err := r.CloseForRestore(ctx, req.Above)
@@ -143,6 +146,7 @@ func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	versions := make([]*logpb.Version, len(req.Versions))
 	for i, v := range req.Versions {
 		if err := checkValue(v.Key, v.Value, s.featureLevel()); err != nil {
@@ -150,6 +154,7 @@ func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*
 		}
 		versions[i] = &logpb.Version{Key: v.Key, Value: v.Value, CreateRevision: v.CreateRevision, ModRevision: v.ModRevision, Version: v.Version}
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	out, err := r.Import(ctx, versions)
@@ -165,11 +170,13 @@ func (s *backupService) OpenShard(ctx context.Context, req *kvdpb.OpenShardReque
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	if err := r.Linearize(ctx); err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	// This node's map may still list slots that the shard has handed over. Opening the shard would give it these slots back,
 	// although another shard owns them now.
 	held, listed := r.FSM().HeldSlots(), s.shardNode.Map().SlotsOf(r.ID())
@@ -177,6 +184,7 @@ func (s *backupService) OpenShard(ctx context.Context, req *kvdpb.OpenShardReque
 	if held.Slots.Len() > 0 || slices.ContainsFunc(r.FSM().UnownedSlots(), handedOver) { // it is open
 		return &kvdpb.OpenShardResponse{Header: s.responseHeader(r.ID())}, nil
 	}
+
 	out, err := r.OpenAfterRestore(ctx)
 	if err := s.checkOutcome(r, out, err); err != nil {
 		return nil, err
@@ -211,12 +219,12 @@ func (s *backupService) ListArchives(ctx context.Context, req *kvdpb.ListArchive
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	err := s.admitRequest(s.caller(ctx).RequireView(), req.Header)
-	var all []*kvdpb.ArchiveNote
+	var archives []*kvdpb.ArchiveNote
 	if err == nil && s.shardNode.Map().FeatureLevel >= level.Backups { // otherwise there are none
-		all, err = s.shardNode.NoteArchive(ctx, nil, false)
+		archives, err = s.shardNode.NoteArchive(ctx, nil, false)
 	}
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	return &kvdpb.ListArchivesResponse{Header: s.responseHeader(0), Archives: all}, nil
+	return &kvdpb.ListArchivesResponse{Header: s.responseHeader(0), Archives: archives}, nil
 }

@@ -18,16 +18,16 @@ import (
 )
 
 // batchStream is one client's stream of messages, each with operations for one shard. One goroutine reads the stream, and
-// hands each message to a worker. The goroutine that gRPC gave the stream writes the answers.
+// hands each message to a worker. The stream's gRPC handler goroutine writes the responses.
 type batchStream struct {
 	*service
 	stream kvdpb.KV_BatchServer
 	conn   *memory.Conn
 	user   string // is charged for the requests
 	// messageWindow has an element for each further message that may be read. Reading a message takes one, and writing its
-	// answer returns it. So the node stops reading from a client that does not read its answers.
+	// response returns it. So the node stops reading from a client that does not read its responses.
 	messageWindow chan struct{}
-	// responses has room for the whole window, so that no worker blocks on it.
+	// responses has capacity for the whole window, so that no worker blocks on it.
 	responses chan queuedResponse
 	// rejections has an element for each queued response of rejectOverloaded.
 	rejections chan struct{}
@@ -35,7 +35,7 @@ type batchStream struct {
 	requestsEnded chan struct{}
 	// rejectionReason receives the reason why the caller may no longer send anything, once.
 	rejectionReason chan error
-	// inFlightMessages counts messages that were read and not answered yet.
+	// inFlightMessages counts messages that were read and still await a response.
 	inFlightMessages atomic.Int32
 	// finalError is set once the stream is ending. Messages that are read afterwards are rejected with it.
 	finalError atomic.Pointer[kvdpb.Error]
@@ -44,7 +44,7 @@ type batchStream struct {
 
 	mu sync.Mutex // guards cancelByID
 	// cancelByID has the function that cancels the work on a message, by the message's id. A message is removed after its
-	// answer was passed to write.
+	// response is queued for the writer.
 	cancelByID map[uint64]context.CancelFunc
 }
 
@@ -69,18 +69,20 @@ func (s *kvService) Batch(stream kvdpb.KV_BatchServer) error {
 		rejectionReason: make(chan error, 1),
 		cancelByID:      make(map[uint64]context.CancelFunc),
 	}
+
 	done, err := s.auth.AuthorizeWhileOpen(stream.Context(), func(c *authz.Caller) error { return c.RequireLoginUnlessObserving().Err() }, b.endStream)
 	if err != nil {
 		return s.statusError(err, nil)
 	}
 	defer done()
+
 	for range maxInFlightMessages {
 		b.messageWindow <- struct{}{}
 	}
 	s.metrics.streams.Inc()
 	defer s.metrics.streams.Dec()
-	// The reader outlives this call by a moment, because its Recv returns only when the call
-	// has ended. Node.drain waits for it.
+
+	// The reader briefly outlives this handler, because its Recv returns only after the handler has. Node.drain waits for it.
 	s.goroutines.Go(b.read)
 	err = b.write()
 	b.writerDone.Store(true)
@@ -110,21 +112,25 @@ func (b *batchStream) read() {
 		case <-ctx.Done():
 			return
 		}
+
 		req := new(kvdpb.BatchRequest)
 		err := b.stream.RecvMsg(req)
 		if err != nil && !errors.Is(err, grpcmem.ErrShed) {
 			return // the client has closed the stream, or is gone
 		}
+
 		b.inFlightMessages.Add(1)
 		if usesLeases(req) {
 			b.conn.SetUrgent()
 		}
+
+		// Reject the message if it was shed or the stream is closing.
 		if err != nil {
 			b.rejectOverloaded(req.Id, apierr.ShedRetryDelay)
 			continue
 		}
 		select {
-		case <-b.closing: // refuse it at once, because the answers to earlier messages may take long
+		case <-b.closing: // reject immediately, because earlier messages may take a long time
 			b.responses <- queuedResponse{message: &kvdpb.BatchResponse{Id: req.Id, Header: b.responseHeader(0), Error: apierr.ErrStreamClosing.Proto}}
 			continue
 		default:
@@ -133,25 +139,29 @@ func (b *batchStream) read() {
 			b.responses <- queuedResponse{message: &kvdpb.BatchResponse{Id: req.Id, Header: b.responseHeader(0), Error: final}}
 			continue
 		}
+
 		if req.Check {
 			resp := b.cancelUnawaited(req.Awaited)
 			resp.Id = req.Id
 			b.responses <- queuedResponse{message: resp}
 			continue
 		}
+
 		limit, ok := b.reserveResponse(req)
 		if !ok {
 			b.rejectOverloaded(req.Id, apierr.OverloadRetryDelay)
 			continue
 		}
-		working, cancel := context.WithTimeout(ctx, messageTimeout(req.TimeoutMs))
+
+		workCtx, cancel := context.WithTimeout(ctx, messageTimeout(req.TimeoutMs))
 		b.mu.Lock()
 		b.cancelByID[req.Id] = cancel
 		b.mu.Unlock()
+
 		// Recv has waited for this memory. Charge it again before the next message is received.
 		request := b.memory.Requests.For(b.user)
 		request.ForceResize(max(req.SizeVT(), grpcmem.ReceivedBytes(ctx)))
-		b.startWorker(working, cancel, req, request, limit)
+		b.startWorker(workCtx, cancel, req, request, limit)
 	}
 }
 
@@ -171,9 +181,9 @@ func (b *batchStream) startWorker(ctx context.Context, cancel context.CancelFunc
 	})
 }
 
-// cancelUnawaited cancels the work on messages for which the client no longer waits. The response names the awaited
-// messages on which the node does not work. If such a message was answered, its answer was passed to write before this
-// response, so the client gets the answer first.
+// cancelUnawaited cancels the messages that the client no longer waits for. The response lists the awaited messages that
+// the node is not working on. If such a message has completed, its response was queued before this one, so the client
+// receives it first.
 func (b *batchStream) cancelUnawaited(awaited []uint64) *kvdpb.BatchResponse {
 	if len(awaited) > MaxBatchOps {
 		return b.errorResponse(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the client is waiting for %d messages: the limit is %d", len(awaited), MaxBatchOps), 0)
@@ -194,7 +204,7 @@ func (b *batchStream) cancelUnawaited(awaited []uint64) *kvdpb.BatchResponse {
 	return resp
 }
 
-// handle executes a message, and passes its answer to write.
+// handle executes a message and queues its response for the writer.
 func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) {
 	start := time.Now()
 	ctx, call := b.auth.NewCallContext(ctx, len(req.Writes) > 0)
@@ -206,8 +216,10 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest, limit
 		targetOfCall: func(i int) callTarget { return targetInBatch(req, i) },
 	}
 	b.traffic.addCall(active)
+
 	resp := b.execute(ctx, req, limit)
 	resp.Id = req.Id
+
 	now := time.Now()
 	elapsed := now.Sub(start)
 	b.endCall(active, now, countCalls(ctx, resp, active.callCount), func(i int) int { return sizeInBatch(req, resp, i) })
@@ -215,25 +227,27 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest, limit
 	b.metrics.observeBatch(ctx, req, resp, elapsed)
 	b.slowCalls.logIfSlow(active, resp.Header, elapsed)
 	b.auditor.logBatch(ctx, req, resp, start)
+
 	b.responses <- queuedResponse{message: resp, memory: b.conn.Adopt(&limit.reservation)}
 	if b.writerDone.Load() {
 		b.dropResponses()
 	}
+
 	b.mu.Lock()
 	delete(b.cancelByID, req.Id)
 	b.mu.Unlock()
 }
 
-// write sends answers until the client has ended the stream and each message is answered.
+// write sends responses until the client has closed the stream and every message has a response.
 func (b *batchStream) write() error {
-	var failed error
+	var sendErr error
 	ended, closing := b.requestsEnded, b.closing
 	for ended != nil || b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
 			b.release(resp)
-			if failed == nil {
-				failed = b.stream.Send(resp.message)
+			if sendErr == nil {
+				sendErr = b.stream.Send(resp.message)
 			}
 			b.countResponse()
 		case <-ended:
@@ -244,35 +258,37 @@ func (b *batchStream) write() error {
 			return b.writeRemainingResponses(err)
 		}
 	}
-	// The context has ended if the client is gone, and not if it has only closed its side.
+
+	// The context is done if the client has disconnected, but not if it has only closed its side.
 	if err := b.stream.Context().Err(); err != nil {
 		return status.FromContextError(err).Err()
 	}
-	return failed
+	return sendErr
 }
 
-// countResponse records that an answer was written, so that another message may be read.
+// countResponse records that a response was written, so that another message may be read.
 func (b *batchStream) countResponse() {
 	b.inFlightMessages.Add(-1)
 	b.messageWindow <- struct{}{}
 }
 
-// endStream ends the stream, because its caller no longer has a login.
-func (b *batchStream) endStream(why error) {
+// endStream ends the stream because its caller's credentials are no longer valid.
+func (b *batchStream) endStream(cause error) {
 	select {
-	case b.rejectionReason <- why:
+	case b.rejectionReason <- cause:
 	default: // it is ending already
 	}
 }
 
-// writeRemainingResponses ends the stream of a stopping node, or of a caller without a login. It still writes the answers
-// to messages that were read, within the time that Close gives. The status tells the client that no other messages were
+// writeRemainingResponses ends the stream of a stopping node or of an unauthenticated caller. It still responds to the
+// messages that were read, within the time that Close allows. The status tells the client that no other messages were
 // executed.
-func (b *batchStream) writeRemainingResponses(why error) error {
+func (b *batchStream) writeRemainingResponses(cause error) error {
 	ctx := b.stream.Context()
 
-	// In this order: read counts a message before it checks finalError, so each message is either awaited here or rejected.
-	b.finalError.Store(b.apiErrorOf(why, 0))
+	// Set finalError first: read counts a message before it checks finalError, so each message is either awaited here or
+	// rejected.
+	b.finalError.Store(b.apiErrorOf(cause, 0))
 	for b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
@@ -285,7 +301,7 @@ func (b *batchStream) writeRemainingResponses(why error) error {
 			return status.FromContextError(ctx.Err()).Err()
 		}
 	}
-	return b.statusError(why, nil)
+	return b.statusError(cause, nil)
 }
 
 // execute executes the operations of one message: first the writes, then the gets, then the renewals of leases.
@@ -300,11 +316,13 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 	if len(req.Reads) > 0 {
 		return b.executeReads(ctx, req, limit)
 	}
+
 	c := b.caller(ctx)
 	r, err := b.route(c.RequireLoginUnlessObserving(), req.Header, firstKey(req))
 	if err != nil {
 		return b.errorResponse(err, 0)
 	}
+
 	resp := new(kvdpb.BatchResponse)
 	m := &message{
 		service:       b.service,
@@ -316,6 +334,7 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 		responseLimit: limit,
 		attempt:       attempt{clientID: req.ClientId, ackedSeq: req.Acked, revisionAtFirstTry: req.FirstRev},
 	}
+
 	if len(req.Writes) > 0 {
 		resp.Writes = make([]*kvdpb.WriteResult, len(req.Writes))
 		if err := m.executeWrites(req.Writes, resp.Writes); err != nil {
@@ -325,12 +344,13 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 			failWritesWithoutResult(resp.Writes, b.apiErrorOf(err, r.ID()))
 		}
 	}
+
 	var age time.Duration
 	if len(req.Gets) > 0 {
 		resp.Gets = make([]*kvdpb.GetResult, len(req.Gets))
 		age, err = m.executeGets(req.Gets, req.Stale, resp.Gets)
-		if now := b.caller(ctx); now != c && err == nil { // see authenticator.InterceptUnary
-			now.AuthorizeGets(req.Gets, resp.Gets)
+		if current := b.caller(ctx); current != c && err == nil { // see authenticator.InterceptUnary
+			current.AuthorizeGets(req.Gets, resp.Gets)
 		}
 		if err != nil {
 			if len(req.Writes) == 0 {
@@ -342,6 +362,7 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 			}
 		}
 	}
+
 	if len(req.KeepAlive) > 0 {
 		resp.Kept, err = m.keepAlive(req.KeepAlive)
 		if err != nil {
@@ -351,6 +372,7 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 			resp.Kept = failedKeepAlives(req.KeepAlive, b.apiErrorOf(err, r.ID()))
 		}
 	}
+
 	resp.Header = b.responseHeaderWithAge(r.ID(), age)
 	return resp
 }
@@ -364,7 +386,7 @@ func failWritesWithoutResult(results []*kvdpb.WriteResult, e *kvdpb.Error) {
 	}
 }
 
-// errorResponse returns the answer to a message that failed as a whole.
+// errorResponse returns the response to a message that failed as a whole.
 func (b *batchStream) errorResponse(err error, shardID uint32) *kvdpb.BatchResponse {
 	pb := b.apiErrorOf(err, shardID)
 	if pb.Reason == kvdpb.Reason_REASON_UNAUTHENTICATED {

@@ -40,14 +40,15 @@ func (b *callProblems) addCalls(shard uint32, now time.Time, failed int, elapsed
 	if b.shards[shard] == nil {
 		b.shards[shard] = new([callProblemSeconds]problemsOfSecond)
 	}
+
 	second := int64(now.Sub(b.firstCallTime) / time.Second)
-	at := &b.shards[shard][second%callProblemSeconds]
-	if at.second != second {
-		*at = problemsOfSecond{second: second}
+	bucket := &b.shards[shard][second%callProblemSeconds]
+	if bucket.second != second {
+		*bucket = problemsOfSecond{second: second}
 	}
-	at.failedCalls += failed
+	bucket.failedCalls += failed
 	if elapsed >= slowCallTime {
-		at.slowestCall = max(at.slowestCall, elapsed)
+		bucket.slowestCall = max(bucket.slowestCall, elapsed)
 	}
 }
 
@@ -58,20 +59,21 @@ func (b *callProblems) recentProblems(shard uint32, now time.Time) (failed int, 
 	if b.shards[shard] == nil {
 		return 0, 0
 	}
+
 	second := int64(now.Sub(b.firstCallTime) / time.Second)
-	for _, at := range b.shards[shard] {
-		if second-at.second < callProblemSeconds {
-			failed += at.failedCalls
-			slowest = max(slowest, at.slowestCall)
+	for _, bucket := range b.shards[shard] {
+		if second-bucket.second < callProblemSeconds {
+			failed += bucket.failedCalls
+			slowest = max(slowest, bucket.slowestCall)
 		}
 	}
 	return failed, slowest
 }
 
-// callCounts are the numbers of calls that were answered and that failed. Calls that clients repeat are in neither.
+// callCounts counts completed and failed requests. Requests that clients retry count as neither.
 type callCounts struct{ responded, failed int }
 
-// add counts calls by the same codes as the figures "refused" and "failed" of package samples.
+// add classifies requests by the same codes as the "refused" and "failed" metrics of package samples.
 func (c *callCounts) add(code codes.Code, calls int) {
 	switch code {
 	case codes.DeadlineExceeded, codes.Unknown, codes.Internal, codes.DataLoss:
@@ -82,7 +84,7 @@ func (c *callCounts) add(code codes.Code, calls int) {
 	}
 }
 
-// countCalls counts the calls of a message by the errors in its answer.
+// countCalls counts the operations of a message by the errors in its response.
 func countCalls(ctx context.Context, resp *kvdpb.BatchResponse, calls int) (c callCounts) {
 	add := func(e *kvdpb.Error, calls int) {
 		code := codes.OK
@@ -91,10 +93,12 @@ func countCalls(ctx context.Context, resp *kvdpb.BatchResponse, calls int) (c ca
 		}
 		c.add(code, calls)
 	}
+
 	if resp.Error != nil {
 		add(resp.Error, calls)
 		return c
 	}
+
 	for _, r := range resp.Writes {
 		add(r.Error, 1)
 	}

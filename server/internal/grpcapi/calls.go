@@ -12,12 +12,11 @@ import (
 	"github.com/kvd-io/kvd/server/internal/authz"
 )
 
-// finalResponsesTimeout is how long the last answers may take to reach their clients once no call is in flight. After that,
-// only paused or dead clients still have connections.
+// finalResponsesTimeout is how long the last responses may take to reach their clients once no request is in flight. After
+// that, only paused or dead clients still have connections.
 const finalResponsesTimeout = time.Second
 
-// ownServicePrefix is the prefix of kvd's services. A stopping node finishes their calls, but not those of the health
-// service.
+// ownServicePrefix is the prefix of kvd's services. A stopping node drains their requests, but not health checks.
 const ownServicePrefix = "/kvd."
 
 // inFlightCalls counts the calls in flight. A stopping node waits for them, but not for connections without a call.

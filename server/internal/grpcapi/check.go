@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/apierr"
 )
 
-// checkKey refuses an empty key, and one that is too long.
+// checkKey rejects a key that is empty or too long.
 func checkKey(key []byte) error {
 	switch {
 	case len(key) == 0:
@@ -21,13 +21,13 @@ func checkKey(key []byte) error {
 }
 
 // tooLargeError returns the error for something with more bytes than its limit.
-func tooLargeError(reason kvdpb.Reason, what string, size, limit int) error {
-	e := apierr.Errorf(reason, "the %s is %d bytes: the limit is %d bytes", what, size, limit)
+func tooLargeError(reason kvdpb.Reason, subject string, size, limit int) error {
+	e := apierr.Errorf(reason, "the %s is %d bytes: the limit is %d bytes", subject, size, limit)
 	e.Proto.Limit = uint64(limit)
 	return e
 }
 
-// checkValue refuses a value that is too long for its key in a cluster with the given feature level.
+// checkValue rejects a value that is too long for its key in a cluster with the given feature level.
 func checkValue(key, value []byte, featureLevel uint32) error {
 	limit := MaxValueBytes
 	if featureLevel >= level.Spaces && slot.InEtcdKeyspace(key) {
@@ -70,7 +70,7 @@ func checkWrite(op *kvdpb.WriteOp, featureLevel uint32) (int, error) {
 	}
 }
 
-// checkAttempt refuses an attempt without the fields that make its retries safe.
+// checkAttempt rejects an attempt without the fields that make its retries safe.
 func checkAttempt(clientID, seq, firstRev uint64) error {
 	if clientID == 0 {
 		return nil
@@ -85,7 +85,7 @@ func checkAttempt(clientID, seq, firstRev uint64) error {
 	return nil
 }
 
-// checkRangeBounds refuses a range with a bound that is too long, or that ends before it starts.
+// checkRangeBounds rejects a range with a bound that is too long, or that ends before it starts.
 func checkRangeBounds(start, end []byte) error {
 	// A range may end with the first key after the longest one, which is a byte longer.
 	const limit = MaxKeyBytes + 1
@@ -112,6 +112,7 @@ func checkBatch(req *kvdpb.BatchRequest) error {
 		e.Proto.Limit = MaxBatchOps
 		return e
 	}
+
 	bytes := 0
 	for _, op := range req.Writes {
 		switch w := op.Op.(type) {
@@ -135,6 +136,7 @@ func checkBatch(req *kvdpb.BatchRequest) error {
 	for _, op := range req.Reads {
 		bytes += op.SizeVT()
 	}
+
 	if bytes > MaxBatchBytes {
 		return tooLargeError(kvdpb.Reason_REASON_MESSAGE_TOO_LARGE, "message", bytes, MaxBatchBytes)
 	}

@@ -38,6 +38,7 @@ func (s *clusterService) GetMap(ctx context.Context, req *kvdpb.GetMapRequest) (
 			return nil, s.statusError(err, nil)
 		}
 	}
+
 	m := s.shardNode.Map()
 	if req.Newest {
 		ctx, cancel := withRequestTimeout(ctx)
@@ -48,12 +49,13 @@ func (s *clusterService) GetMap(ctx context.Context, req *kvdpb.GetMapRequest) (
 			return nil, s.statusError(err, nil)
 		}
 	}
+
 	if m.Epoch == 0 { // the cluster does not exist yet, and the planned map has no client addresses
-		why := "try again"
+		reason := "try again"
 		if err := s.cfg.Ready(); err != nil {
-			why = err.Error()
+			reason = err.Error()
 		}
-		return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "node %s has no cluster map yet: %s", s.cfg.Name, why), nil)
+		return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "node %s has no cluster map yet: %s", s.cfg.Name, reason), nil)
 	}
 	return s.mapResponse(m, req), nil
 }
@@ -89,6 +91,7 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRe
 	if err := s.admitRequest(s.auth.LocalCaller(ctx).RequireView(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	resp := &kvdpb.NodeStatusResponse{
 		Header:        s.responseHeader(0),
 		Node:          s.cfg.Name,
@@ -99,6 +102,7 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRe
 		Warnings:      s.cfg.Warnings(),
 		Slow:          s.shardNode.SlowDiskProblem(),
 	}
+
 	err := s.cfg.Ready()
 	if err == nil { // a ready node reports its disk here, because clients of all releases show this field
 		err = s.shardNode.DiskWarning()
@@ -107,6 +111,7 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRe
 		resp.NotReady = err.Error()
 	}
 	resp.ZookeeperConnections = s.cfg.ZooKeeperConnections()
+
 	now := time.Now()
 	longest := s.traffic.longestByShard(now, s.shardOfCall)
 	for _, r := range s.shardNode.Status() {
@@ -138,13 +143,16 @@ func (s *clusterService) GetTop(ctx context.Context, req *kvdpb.GetTopRequest) (
 	if err := s.admitRequest(s.auth.LocalCaller(ctx).RequireOperate(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	resp := s.traffic.report(time.Now(), func(w *activeCall, told *kvdpb.CallUnderWay) {
-		id := s.shardOfCall(w)
-		at, f := w.call.CurrentStep(), w.call.AwaitedFollower()
+	resp := s.traffic.report(time.Now(), func(active *activeCall, pb *kvdpb.CallUnderWay) {
+		id := s.shardOfCall(active)
+		step, follower := active.call.CurrentStep(), active.call.AwaitedFollower()
 		if r, ok := s.shardNode.Replica(id); ok {
-			at, f = r.StepOf(w.call)
+			step, follower = r.StepOf(active.call)
 		}
-		told.Shard, told.At, told.Follower, told.FollowerAt = id, at.String(), f.Node, f.SlowPart
+		pb.Shard = id
+		pb.At = step.String()
+		pb.Follower = follower.Node
+		pb.FollowerAt = follower.SlowPart
 	})
 	resp.AllShards = s.allShardLoadForTop(s.auth.LocalCaller(ctx))
 	resp.Header, resp.Node = s.responseHeader(0), s.cfg.Name
@@ -174,6 +182,7 @@ func (s *clusterService) CheckDisk(req *kvdpb.CheckDiskRequest, stream kvdpb.Clu
 	if err := s.admitRequest(s.caller(ctx).RequireOperate(), req.Header); err != nil {
 		return s.statusError(err, nil)
 	}
+
 	for _, r := range s.shardNode.Replicas() {
 		resp := &kvdpb.CheckDiskResponse{Shard: new(r.ID())}
 		result, err := r.Store().Check(ctx)
@@ -191,6 +200,7 @@ func (s *clusterService) CheckDisk(req *kvdpb.CheckDiskRequest, stream kvdpb.Clu
 			return err
 		}
 	}
+
 	resp := &kvdpb.CheckDiskResponse{Path: s.cfg.DataDir}
 	p50, p99, err := measureSync(ctx, s.cfg.FS, s.cfg.DataDir)
 	if err != nil {
@@ -206,8 +216,7 @@ const (
 	syncProbeBytes = 4 << 10
 )
 
-// measureSync writes and syncs a file beside the data, as the log does. It returns the median and the 99th percentile of the
-// durations.
+// measureSync writes and syncs a file in the data directory, as the log does. It returns the p50 and p99 latency.
 func measureSync(ctx context.Context, fs vfs.FS, dir string) (p50, p99 time.Duration, err error) {
 	name := filepath.Join(dir, "sync-probe.tmp")
 	f, err := fs.OpenFile(name, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
@@ -220,6 +229,7 @@ func measureSync(ctx context.Context, fs vfs.FS, dir string) (p50, p99 time.Dura
 			err = fmt.Errorf("measure sync: %w", e)
 		}
 	}()
+
 	block := bytes.Repeat([]byte{0x5a}, syncProbeBytes)
 	times := make([]time.Duration, 0, syncProbeCount)
 	for range syncProbeCount {
@@ -235,6 +245,7 @@ func measureSync(ctx context.Context, fs vfs.FS, dir string) (p50, p99 time.Dura
 		}
 		times = append(times, time.Since(start))
 	}
+
 	slices.Sort(times)
 	return times[len(times)/2], times[len(times)*99/100], nil
 }

@@ -33,14 +33,17 @@ func (s *service) compact(ctx context.Context, req *kvdpb.CompactRequest) (*shar
 	if err != nil {
 		return nil, 0, err
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
+
 	dropBelow := req.Revision
 	if dropBelow == 0 {
 		now := s.shardNode.Clock().Now()
 		keep := time.Duration(min(req.KeepMs, uint64(maxKeepTime.Milliseconds()))) * time.Millisecond
 		dropBelow = now - min(now, revision.FromDuration(keep))
 	}
+
 	// The store keeps the segment of history that has the shard's last revision, so an idle shard needs a later revision.
 	if store.HistoryDropped(r.Store().Revision(), min(dropBelow, s.shardNode.Clock().Now())) {
 		// An unknown outcome means that the leadership or ctx has ended, which Compact reports as an error that clients retry.
@@ -48,6 +51,7 @@ func (s *service) compact(ctx context.Context, req *kvdpb.CompactRequest) (*shar
 			return r, 0, err
 		}
 	}
+
 	if dropBelow > r.Store().State().CompactedRevision {
 		s.watchDispatchers.RequestReportsBeforeCompaction(ctx, r.ID())
 	}

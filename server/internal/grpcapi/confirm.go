@@ -46,8 +46,9 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 			return nil, err
 		}
 	}
+
 	c := s.caller(ctx)
-	all, readOnly, perm := c.AuthorizeLatch(req)
+	accesses, readOnly, perm := c.AuthorizeLatch(req)
 	r, err := s.route(perm, req.Header, nil)
 	if err != nil {
 		return nil, err
@@ -56,35 +57,37 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 		r.ReleaseLatch(req.Hold)
 		return r, nil
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	since := req.Since
 	if since == 0 { // the client knows no revision yet
 		since = s.shardNode.Clock().Now()
 	}
-	h := replica.ClientLatch{
+	latch := replica.ClientLatch{
 		ID:          req.Hold,
 		Age:         fsm.Age{Revision: since, ClientID: req.Hold},
-		Accesses:    all,
+		Accesses:    accesses,
 		AlwaysWaits: req.Patient,
 		Duration:    time.Duration(req.ForMs) * time.Millisecond,
 	}
 	if req.Exclusive && !readOnly {
-		_, err = r.LatchKeys(ctx, h)
+		_, err = r.LatchKeys(ctx, latch)
 		return r, err
 	}
-	l := &readLatch{shard: r.ID(), duration: h.Duration, readOnly: readOnly, forTxn: req.Exclusive, failsIfBusy: !req.Patient}
+
+	l := &readLatch{shard: r.ID(), duration: latch.Duration, readOnly: readOnly, forTxn: req.Exclusive, failsIfBusy: !req.Patient}
 	if c.User() != nil {
 		l.user = c.User().ID
 	}
-	return r, s.latchForRead(ctx, r, h, l)
+	return r, s.latchForRead(ctx, r, latch, l)
 }
 
 // Confirm implements kvdpb.KVServer.
 //
-// A client that has read several shards at revision T asks each of them whether one of the keys was written above T. If none
-// was, the read shows all shards at one instant. Before that, T has to be closed on all shards, so that every later write is
-// above T.
+// A client that has read several shards at revision T checks with each of them whether one of the keys was written above
+// T. If none was, the read is a consistent snapshot of all shards. Before that, T has to be closed on all shards, so that
+// every later write is above T.
 //
 // If clients did not call Confirm, a read could miss an acknowledged write on a shard whose clock is ahead, and see a later
 // write on another shard.
@@ -104,11 +107,13 @@ func (s *service) confirm(ctx context.Context, req *kvdpb.ConfirmRequest) (r *sh
 	if err != nil {
 		return nil, false, err
 	}
+
 	r, err = s.route(s.caller(ctx).AuthorizeConfirm(req), req.Header, nil)
 	if err != nil {
 		return nil, false, err
 	}
 	defer r.ReleaseLatch(req.Hold)
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	if err := r.Linearize(ctx); err != nil {
@@ -119,20 +124,21 @@ func (s *service) confirm(ctx context.Context, req *kvdpb.ConfirmRequest) (r *sh
 	if err := r.AwaitIntents(ctx, accessesOfConfirm(req), 0); err != nil {
 		return r, false, err
 	}
+
 	layout := r.Store().LayoutRevision()
 	changed, err = r.Store().AnyChanged(ctx, req.Revision, readKeyFilter(req))
-	if moved := s.checkScopeOwner(r, req, slots, layout); moved != nil {
-		return r, false, moved
+	if movedErr := s.checkScopeOwner(r, req, slots, layout); movedErr != nil {
+		return r, false, movedErr
 	}
 	if errors.Is(err, store.ErrCompacted) {
-		return r, true, nil // the history needed for the answer was dropped, so the client has to try again
+		return r, true, nil // the required history was compacted, so the client has to retry
 	}
 	return r, changed, err
 }
 
 // checkScopeOwner returns an error unless the shard has owned the keys of a request since it had the given layout.
 func (s *service) checkScopeOwner(r *shard.Replica, req *kvdpb.ConfirmRequest, slots *slot.Set, layout uint64) error {
-	// In this order: slots that arrive after the read must not pass the first check unnoticed.
+	// The order matters: slots that arrive after the read must not pass the first check unnoticed.
 	if len(req.Keys) == 0 {
 		if moved := s.checkReadLayout(r, req.Header, req.Start, req.End, slots); moved != nil {
 			return moved
@@ -154,11 +160,11 @@ func accessesOfConfirm(req *kvdpb.ConfirmRequest) []conflict.Access {
 	if len(req.Keys) == 0 {
 		return []conflict.Access{conflict.Range(req.Start, req.End, false)}
 	}
-	all := make([]conflict.Access, len(req.Keys))
+	accesses := make([]conflict.Access, len(req.Keys))
 	for i, key := range req.Keys {
-		all[i] = conflict.Key(key, false)
+		accesses[i] = conflict.Key(key, false)
 	}
-	return all
+	return accesses
 }
 
 func checkConfirm(req *kvdpb.ConfirmRequest) error {

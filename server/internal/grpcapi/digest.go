@@ -32,7 +32,7 @@ func (s *clusterService) ShardRevision(ctx context.Context, req *kvdpb.ShardRevi
 }
 
 // Digest implements kvdpb.ClusterServer. It counts as a range, because it reads all data, one page at a time. If the replica
-// has not reached the revision in time, that is a valid answer, and no error.
+// has not reached the revision in time, the response says so; that is not an error.
 func (s *clusterService) Digest(ctx context.Context, req *kvdpb.DigestRequest) (*kvdpb.DigestResponse, error) {
 	r, err := s.routeReplica(s.caller(ctx).RequireCompare(), req.Header, req.Shard)
 	if err != nil {
@@ -50,25 +50,29 @@ func (s *clusterService) digest(ctx context.Context, r *shard.Replica, req *kvdp
 	if req.Revision == 0 {
 		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request has no revision: pass the one returned by ShardRevision")
 	}
-	waiting, cancel := context.WithTimeout(ctx, min(time.Duration(req.WaitMs)*time.Millisecond, maxTimeout))
-	err := r.AwaitRevision(waiting, req.Revision)
+
+	waitCtx, cancel := context.WithTimeout(ctx, min(time.Duration(req.WaitMs)*time.Millisecond, maxTimeout))
+	err := r.AwaitRevision(waitCtx, req.Revision)
 	cancel()
-	if err != nil && (waiting.Err() == nil || ctx.Err() != nil) {
+	if err != nil && (waitCtx.Err() == nil || ctx.Err() != nil) {
 		return nil, err
 	}
+
 	end, err := s.beginRange(ctx)
 	if err != nil {
 		return nil, err
 	}
 	defer end()
+
 	var d fsm.ReplicaDigest
 	if len(req.Slots) == 0 {
 		d, err = r.Digest(ctx, req.Revision, s.longReads.throttle(r.Store()))
-	} else if slots, bad := slot.ParseSet(req.Slots); bad != nil {
-		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "slots: %v", bad)
+	} else if slots, parseErr := slot.ParseSet(req.Slots); parseErr != nil {
+		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "slots: %v", parseErr)
 	} else {
 		d.Keys, d.DataHash, err = r.SlotsDigest(ctx, req.Revision, slots, s.longReads.throttle(r.Store()))
 	}
+
 	switch {
 	case errors.Is(err, fsm.ErrReplicaBehind):
 		return &kvdpb.DigestResponse{Behind: true}, nil

@@ -10,11 +10,14 @@ import (
 
 // apiErrorOf returns an error in the form in which the client gets it.
 func (s *service) apiErrorOf(err error, shardID uint32) *kvdpb.Error {
-	if own := apierr.Find(err); own != nil {
-		return own.Proto
+	if apiErr := apierr.Find(err); apiErr != nil {
+		return apiErr.Proto
 	}
+
 	pb := apierr.Convert(err)
-	pb.Course, pb.Shard, pb.Epoch = pb.Reason.Course(), shardID, s.epoch()
+	pb.Course = pb.Reason.Course()
+	pb.Shard = shardID
+	pb.Epoch = s.epoch()
 	pb.LeaderAddr = s.clientAddr(pb.Leader)
 	if pb.Reason == kvdpb.Reason_REASON_INTERNAL {
 		s.log.Error("request failed with an unexpected error", "shard", shardID, "error", err)

@@ -28,16 +28,18 @@ type failedLogins struct {
 	unloggedCount int       // failed logins since then
 }
 
-// allow reports whether a failed login from an address gets a line now. If so, note says how many had none before.
+// allow reports whether a failed login from an address should be logged now. If so, note says how many were suppressed.
 func (l *failedLoginLimiter) allow(addr string, now time.Time) (note string, ok bool) {
 	if host, _, err := net.SplitHostPort(addr); err == nil {
 		addr = host
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.byAddr == nil {
 		l.byAddr = make(map[string]*failedLogins)
 	}
+
 	entry := l.byAddr[addr]
 	if entry == nil && len(l.byAddr) >= maxFailedLoginAddrs {
 		for addr, old := range l.byAddr {
@@ -54,6 +56,7 @@ func (l *failedLoginLimiter) allow(addr string, now time.Time) (note string, ok 
 		entry = new(failedLogins)
 		l.byAddr[addr] = entry
 	}
+
 	if !entry.lastLogged.IsZero() && now.Sub(entry.lastLogged) < failedLoginInterval {
 		entry.unloggedCount++
 		return "", false

@@ -30,6 +30,7 @@ func (s *service) checkSpace(ctx context.Context, r *shard.Replica, t *logpb.Txn
 	if noSpace == nil {
 		return nil
 	}
+
 	if _, err := r.AwaitLeadership(ctx); err != nil { // a follower may lack the latest writes
 		return err
 	}
@@ -40,6 +41,7 @@ func (s *service) checkSpace(ctx context.Context, r *shard.Replica, t *logpb.Txn
 	if !ok {
 		return noSpace
 	}
+
 	if err := s.shardNode.AdmitCleanup(r, cleanup); err != nil {
 		return err
 	}
@@ -62,26 +64,28 @@ func (s *service) checkSpaceForPut(ctx context.Context, r *shard.Replica, put *k
 
 // asCleanup describes a transaction as a cleanup write. ok is false if it would add new data.
 func (s *service) asCleanup(ctx context.Context, r *shard.Replica, t *logpb.Txn) (c shard.Cleanup, ok bool, err error) {
-	then, err := s.effectOf(ctx, r, t.Then)
+	thenEffect, err := s.effectOf(ctx, r, t.Then)
 	if err != nil {
 		return c, false, err
 	}
-	otherwise, err := s.effectOf(ctx, r, t.Otherwise)
+	elseEffect, err := s.effectOf(ctx, r, t.Otherwise)
 	if err != nil {
 		return c, false, err
 	}
-	c.Bytes = then.putBytes + otherwise.putBytes
-	if then.isCleanup() && otherwise.isCleanup() {
-		c.Kind, c.Grows = max(then.kind(), otherwise.kind()), then.growth > 0 || otherwise.growth > 0
+
+	c.Bytes = thenEffect.putBytes + elseEffect.putBytes
+	if thenEffect.isCleanup() && elseEffect.isCleanup() {
+		c.Kind, c.Grows = max(thenEffect.kind(), elseEffect.kind()), thenEffect.growth > 0 || elseEffect.growth > 0
 		return c, true, nil
 	}
+
 	// If another client has been faster, or this is a retry, the keys that the transaction would delete are gone and it looks
 	// like new data. Its client has to get the outcome, instead of waiting for disk space.
 	st, keysLeft := r.Store(), fsm.MaxTxnKeys
 	succeeds, err := fsm.ComparesHold(storeView{ctx, st, s.shardNode.Clock().Now()}, st.OwnsSlot, t.Compares, &keysLeft)
-	selected := otherwise
+	selected := elseEffect
 	if succeeds {
-		selected = then
+		selected = thenEffect
 	}
 	c.Kind, c.Grows = shard.CleanupOtherBranch, selected.growth > 0
 	return c, selected.isCleanup(), err
@@ -89,7 +93,7 @@ func (s *service) asCleanup(ctx context.Context, r *shard.Replica, t *logpb.Txn)
 
 // branchEffect is what a branch of a transaction would do to the keys that exist now.
 type branchEffect struct {
-	putBytes      int // of the keys and values that it puts
+	putBytes      int // size of the keys and values that it puts
 	growth        int // putBytes, minus the keys and values that it replaces or deletes
 	allowedGrowth int // what its cleanup records, moved messages and released locks may add
 	onlyRecords   bool
@@ -112,11 +116,12 @@ func (e branchEffect) kind() shard.CleanupKind {
 	return shard.CleanupRewrite
 }
 
-// effectOf reads the keys that a branch writes, and returns its effect. That of a branch without puts is zero.
+// effectOf reads the keys that a branch writes, and returns its effect, which is zero for a branch without puts.
 func (s *service) effectOf(ctx context.Context, r *shard.Replica, branch []*logpb.Write) (branchEffect, error) {
 	if !slices.ContainsFunc(branch, func(w *logpb.Write) bool { return w.GetPut() != nil }) {
 		return branchEffect{}, nil
 	}
+
 	reads := make([]*kvdpb.TxnOp, len(branch))
 	for i, w := range branch {
 		switch op := w.Op.(type) {
@@ -128,6 +133,7 @@ func (s *service) effectOf(ctx context.Context, r *shard.Replica, branch []*logp
 			reads[i] = &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: op.DeleteRange.Start, End: op.DeleteRange.End}}}
 		}
 	}
+
 	existing, err := s.txnResults(ctx, r, reads, s.shardNode.Clock().Now()+1, MaxTxnBytes)
 	if err != nil {
 		return branchEffect{}, err
@@ -149,6 +155,7 @@ func newBranchEffect(branch []*logpb.Write, existing []*kvdpb.TxnResult) branchE
 				e.allowedGrowth += growthAllowedByDeleting(string(old.Key))
 			}
 		}
+
 		if put == nil {
 			continue
 		}

@@ -20,8 +20,8 @@ const (
 	grpcBufferBytes = 64 << 10
 	// A client may ping as often as this, also without calls in flight.
 	minClientPingInterval = 5 * time.Second
-	// The server pings a connection that has been silent for serverPingInterval, and closes it
-	// without an answer after serverPingTimeout.
+	// The server pings a connection that has been idle for serverPingInterval, and closes it if there is no response within
+	// serverPingTimeout.
 	serverPingInterval = 30 * time.Second
 	serverPingTimeout  = 10 * time.Second
 	// Workers serve one unary call after the other, and so need not grow a new stack each time.
@@ -35,6 +35,7 @@ func newGRPCServer(s *service, calls *inFlightCalls, credentials credentials.Tra
 	if a := s.auditor; a != nil {
 		unary, stream = append(unary, a.interceptUnary), append(stream, a.interceptStream)
 	}
+
 	return grpc.NewServer(append(s.memory.ServerOptions(),
 		grpc.Creds(credentials),
 		grpc.MaxSendMsgSize(MaxMessageBytes),

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// maxVersionsPerResponse is how many versions of a key one answer has.
+// maxVersionsPerResponse bounds the versions of a key in one response.
 const maxVersionsPerResponse = 1000
 
 // History implements kvdpb.KVServer.
@@ -33,6 +33,7 @@ func (s *kvService) History(ctx context.Context, req *kvdpb.HistoryRequest) (*kv
 func (s *service) history(ctx context.Context, r *shard.Replica, req *kvdpb.HistoryRequest) (*kvdpb.HistoryResponse, error) {
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
+
 	read := []conflict.Access{conflict.Key(req.Key, false)}
 	var err error
 	if req.Revision != 0 {
@@ -43,15 +44,17 @@ func (s *service) history(ctx context.Context, r *shard.Replica, req *kvdpb.Hist
 	if err != nil {
 		return nil, err
 	}
+
 	limit := min(cmp.Or(req.Limit, maxVersionsPerResponse), maxVersionsPerResponse)
 	layout := r.Store().LayoutRevision()
 	versions, more, err := r.Store().History(ctx, req.Key, req.Revision, int(limit), maxRangePageBytes)
-	if moved := s.checkSlotOwner(r, slot.Of(req.Key), layout); moved != nil {
-		return nil, moved
+	if movedErr := s.checkSlotOwner(r, slot.Of(req.Key), layout); movedErr != nil {
+		return nil, movedErr
 	}
 	if err != nil {
 		return nil, err
 	}
+
 	resp := &kvdpb.HistoryResponse{Header: s.responseHeader(r.ID()), More: more}
 	for _, v := range versions {
 		resp.Versions = append(resp.Versions, &kvdpb.KeyVersion{Kv: keys.ToKeyValue(v.Version), Deleted: v.Deleted})

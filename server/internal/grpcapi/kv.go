@@ -48,17 +48,19 @@ func (s *kvService) Delete(ctx context.Context, req *kvdpb.DeleteRequest) (*kvdp
 
 // executeSingleWrite executes one write. The key routes it, if the header names no shard.
 func (s *kvService) executeSingleWrite(
-	ctx context.Context, h *kvdpb.Header, at *kvdpb.Attempt, key []byte, op *kvdpb.WriteOp,
+	ctx context.Context, h *kvdpb.Header, attemptPB *kvdpb.Attempt, key []byte, op *kvdpb.WriteOp,
 ) (*shard.Replica, *kvdpb.WriteResult, error) {
 	// Check the write first, because its key routes the request.
 	if _, err := checkWrite(op, s.featureLevel()); err != nil {
 		return nil, nil, err
 	}
+
 	c := s.caller(ctx)
 	r, err := s.route(c.RequireLoginUnlessObserving(), h, key)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	var (
@@ -67,7 +69,8 @@ func (s *kvService) executeSingleWrite(
 	)
 	limit := s.newResponseLimit(ctx)
 	defer limit.release()
-	m := &message{service: s.service, ctx: ctx, caller: c, replica: r, header: h, attempt: attemptOf(at), waitForTxns: true, responseLimit: limit}
+
+	m := &message{service: s.service, ctx: ctx, caller: c, replica: r, header: h, attempt: attemptOf(attemptPB), waitForTxns: true, responseLimit: limit}
 	if err := m.executeWrites(ops[:], results[:]); err != nil {
 		return r, nil, err
 	}
@@ -86,11 +89,13 @@ func (s *kvService) Get(ctx context.Context, req *kvdpb.GetRequest) (*kvdpb.GetR
 	if err := checkKey(req.Op.GetKey()); err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	c := s.caller(ctx)
 	r, err := s.route(c.RequireLoginUnlessObserving(), req.Header, req.Op.Key)
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	var (
@@ -99,6 +104,7 @@ func (s *kvService) Get(ctx context.Context, req *kvdpb.GetRequest) (*kvdpb.GetR
 	)
 	limit := s.newResponseLimit(ctx)
 	defer limit.release()
+
 	m := &message{service: s.service, ctx: ctx, caller: c, replica: r, waitForTxns: true, responseLimit: limit}
 	age, err := m.executeGets(ops[:], req.Stale, results[:])
 	if err != nil {
@@ -139,16 +145,19 @@ func (s *kvService) deleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 	if err := checkAttempt(a.clientID, req.Attempt.GetSeq(), a.revisionAtFirstTry); err != nil {
 		return nil, nil, err
 	}
+
 	r, err := s.route(s.caller(ctx).RequireWriteRange(req.Start, req.End), req.Header, nil)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	layout, err := s.layoutForDelete(ctx, r, req.Header, req.Start, req.End)
 	if err != nil {
 		return r, nil, err
 	}
+
 	s.allShards.count(r, "delete", req.Start, req.End)
 	out, err := s.proposeCommand(ctx, r, a, &logpb.Command{
 		Seq: req.Attempt.GetSeq(),

@@ -18,9 +18,9 @@ import (
 
 // A shard's layout is the revision since which it has had its present slots. A request for a range over several slots
 // carries the layout that the client expects. Without it, a client that reads one shard before a slot moves there, and
-// another shard after the slot has left it, would miss the keys of that slot. So a shard with another layout refuses
-// the request, and the client begins anew with a newer map. A range within one slot only needs the shard that owns the
-// slot, so its request carries kvdpb.SingleSlotLayout instead.
+// another shard after the slot has left it, would miss the keys of that slot. So a shard with another layout rejects the
+// request, and the client restarts with a newer map. A range within one slot only needs the shard that owns the slot, so
+// its request carries kvdpb.SingleSlotLayout instead.
 //
 // Reads and watches need not wait for that map. The error has the slots that the shard owns, and the client continues with
 // requests that list their slots, which the shard accepts as long as it owns all of them.
@@ -34,14 +34,14 @@ import (
 // checkLayout returns an error unless the shard has all keys of a range that the client expects it to have. It is called
 // after the proof of leadership and after the read, whose result is worthless if there is an error.
 func (s *service) checkLayout(r *shard.Replica, h *kvdpb.Header, start, end []byte) error {
-	at, one := slot.OfKeyOrRange(start, end)
+	slotID, singleSlot := slot.OfKeyOrRange(start, end)
 	switch {
 	case h.GetLayout() == r.Store().LayoutRevision():
 		return nil
-	case one && h.GetLayout() == kvdpb.SingleSlotLayout:
-		return s.checkSlotOwner(r, at, r.Store().LayoutRevision())
-	case one && isFirstReleaseClient(h): // its next request uses a newer map
-		return apierr.AddContext(s.checkSlotOwner(r, at, r.Store().LayoutRevision()),
+	case singleSlot && h.GetLayout() == kvdpb.SingleSlotLayout:
+		return s.checkSlotOwner(r, slotID, r.Store().LayoutRevision())
+	case singleSlot && isFirstReleaseClient(h): // its next request uses a newer map
+		return apierr.AddContext(s.checkSlotOwner(r, slotID, r.Store().LayoutRevision()),
 			"slots have moved, and this client version is slow to follow them: upgrade the client")
 	}
 	return s.layoutChangedError(r, h)
@@ -82,11 +82,11 @@ func ownedSlots(r *shard.Replica) *slot.Set {
 
 // withOwnedSlots adds the slots of a shard to its rejection of a read or watch. It returns other errors unchanged.
 func withOwnedSlots(err error, r *shard.Replica) error {
-	own := apierr.Find(err)
-	if r == nil || own == nil || own.Proto.Reason != kvdpb.Reason_REASON_WRONG_SHARD {
+	apiErr := apierr.Find(err)
+	if r == nil || apiErr == nil || apiErr.Proto.Reason != kvdpb.Reason_REASON_WRONG_SHARD {
 		return err
 	}
-	pb := proto.CloneOf(own.Proto)
+	pb := proto.CloneOf(apiErr.Proto)
 	pb.OwnedSlots = ownedSlots(r)[:]
 	return &apierr.Error{Proto: pb}
 }
@@ -118,28 +118,29 @@ func (s *service) layoutForDelete(ctx context.Context, r *shard.Replica, h *kvdp
 		return nil, err
 	}
 	if s.featureLevel() >= level.Layout {
-		layout = new(r.Store().LayoutRevision()) // get the layout first: if slots move afterwards, the state machine refuses the entry
+		// Read the layout first: if slots move afterwards, the state machine rejects the entry.
+		layout = new(r.Store().LayoutRevision())
 	}
 	return layout, s.checkLayout(r, h, start, end)
 }
 
 // slotHandOverTimeout bounds how long the writes of a message wait until their slots arrive at a shard. After that, the
-// client asks the old owner, which owns the slots again if the hand-over has failed.
+// client tries the old owner, which owns the slots again if the transfer has failed.
 const slotHandOverTimeout = 200 * time.Millisecond
 
 // slotHandOverDeadline is when the writes of a message stop waiting for their slots. The time begins with the first call of
 // remaining.
-type slotHandOverDeadline struct{ at time.Time }
+type slotHandOverDeadline struct{ expiry time.Time }
 
 func (p *slotHandOverDeadline) remaining() time.Duration {
-	if p.at.IsZero() {
-		p.at = time.Now().Add(slotHandOverTimeout)
+	if p.expiry.IsZero() {
+		p.expiry = time.Now().Add(slotHandOverTimeout)
 	}
-	return time.Until(p.at)
+	return time.Until(p.expiry)
 }
 
 // awaitSlot returns an error if the shard does not own the slot of a write. If the slot is about to arrive, awaitSlot
-// waits a moment for it. This only keeps writes out of the log that would be refused anyway: the state machine decides
+// waits briefly for it. This only keeps writes out of the log that would be rejected anyway: the state machine decides
 // whether the shard owns the slot.
 func (s *service) awaitSlot(ctx context.Context, r *shard.Replica, slotID uint16, deadline *slotHandOverDeadline) error {
 	st := r.Store()
@@ -149,25 +150,26 @@ func (s *service) awaitSlot(ctx context.Context, r *shard.Replica, slotID uint16
 	if !slices.ContainsFunc(s.shardNode.Map().Moves, func(m *kvdpb.Move) bool { return m.To == r.ID() && movesSlot(m, slotID) }) {
 		return s.wrongShardError(r)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, deadline.remaining())
 	defer cancel()
 	for {
-		more, end := st.NotifyApplied(st.AppliedIndex() + 1) // before the check, because an entry may be applied at any time
+		applied, stop := st.NotifyApplied(st.AppliedIndex() + 1) // before the check, because an entry may be applied at any time
 		if st.OwnsSlot(slotID) {
-			end()
+			stop()
 			return nil
 		}
 		select {
-		case <-more:
-			end()
+		case <-applied:
+			stop()
 		case <-ctx.Done():
-			end()
+			stop()
 			return s.wrongShardError(r)
 		}
 	}
 }
 
-// movesSlot reports whether a slot is among those of a move.
+// movesSlot reports whether a move includes a slot.
 func movesSlot(m *kvdpb.Move, slotID uint16) bool {
 	return len(m.Slots) == slot.SetBytes && (*slot.Set)(m.Slots).Has(slotID)
 }
@@ -184,12 +186,12 @@ func (s *service) checkLayouts(ctx context.Context, r *shard.Replica, m *shard.M
 	return s.layoutChangedError(r, h)
 }
 
-// slotOwners finds the shard that owns a slot. A shard of this node knows at once which slots it has, whereas the cluster
-// map is late when slots have moved.
+// slotOwners finds the shard that owns a slot. A local shard knows immediately which slots it has, whereas the cluster map
+// lags after slots have moved.
 type slotOwners struct {
 	*shard.Map
-	ownShard uint32               // a shard with a replica on this node
-	ownsSlot func(at uint16) bool // reports whether ownShard owns a slot
+	ownShard uint32                   // a shard with a replica on this node
+	ownsSlot func(slotID uint16) bool // reports whether ownShard owns a slot
 }
 
 func (s *service) slotOwners(r *shard.Replica) slotOwners {
@@ -199,8 +201,8 @@ func (s *service) slotOwners(r *shard.Replica) slotOwners {
 // newSlotOwners returns the owners by a map, and by the slots that the store of a shard has now. Later changes of the
 // store's slots have no effect: otherwise a slot could leave between the look-ups of two of its keys, and a transaction
 // of one shard would seem to span several.
-func newSlotOwners(m *shard.Map, own uint32, st *store.Store) slotOwners {
-	return slotOwners{m, own, st.State().Slots.Has}
+func newSlotOwners(m *shard.Map, ownShard uint32, st *store.Store) slotOwners {
+	return slotOwners{m, ownShard, st.State().Slots.Has}
 }
 
 func (o slotOwners) ownerOfSlot(slotID uint16) uint32 {
@@ -224,8 +226,8 @@ func (o slotOwners) Owner(key []byte) uint32 { return o.ownerOfSlot(slot.Of(key)
 
 // ShardsInRange implements twophase.Map.
 func (o slotOwners) ShardsInRange(start, end []byte) []uint32 {
-	if at, one := slot.OfRange(start, end); one {
-		return []uint32{o.ownerOfSlot(at)}
+	if slotID, singleSlot := slot.OfRange(start, end); singleSlot {
+		return []uint32{o.ownerOfSlot(slotID)}
 	}
 	return o.ShardsOfRange(start, end)
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// ownerOfNewLease returns the id of the user who owns a lease that the call creates; 0: nobody. It identifies the user even
-// while rights are off, so that the lease has an owner once they are on.
+// ownerOfNewLease returns the ID of the user who owns a lease that the request creates, or 0 for no owner. It identifies
+// the user even while authentication is disabled, so that the lease has an owner once it is enabled.
 func (s *service) ownerOfNewLease(ctx context.Context) uint64 {
 	c := s.auth.Login(ctx).Caller()
 	if c.User() == nil {
@@ -22,7 +22,7 @@ func (s *service) ownerOfNewLease(ctx context.Context) uint64 {
 	return s.shardNode.LeaseOwner(c.User().ID)
 }
 
-// authorizeRemoteLease is AuthorizeLease for a shard that may have to ask another one for the lease's owner.
+// authorizeRemoteLease is AuthorizeLease for a shard that may have to query another shard for the lease's owner.
 func (s *service) authorizeRemoteLease(ctx context.Context, c *authz.Caller, r *shard.Replica, id uint64, use authz.LeaseRule) (uint64, error) {
 	if c.Unrestricted() || id == 0 {
 		return id, nil
@@ -71,7 +71,7 @@ func (m *message) authorizeLockOwner(op *kvdpb.LockOp) error {
 		return err
 	}
 
-	// In this order: the decision is void if slots have moved meanwhile.
+	// Decide first, then check the slot: the decision is void if slots have moved meanwhile.
 	denial := m.caller.AuthorizeLockOwner(op, r)
 	return cmp.Or(m.checkSlotOwner(r, slot.Of(op.Name), layout), denial)
 }
@@ -81,6 +81,7 @@ func (s *service) authorizeTxnLeases(ctx context.Context, c *authz.Caller, r *sh
 	if c.Unrestricted() || !t.attachesLeases {
 		return nil
 	}
+
 	ids := make(map[uint64]uint64)
 	for _, writes := range [][]*logpb.Write{t.command.Then, t.command.Otherwise} {
 		for _, w := range writes {
@@ -88,6 +89,7 @@ func (s *service) authorizeTxnLeases(ctx context.Context, c *authz.Caller, r *sh
 			if put.GetLease() == 0 {
 				continue
 			}
+
 			id, known := ids[put.Lease]
 			if !known {
 				var err error

@@ -57,7 +57,7 @@ func (s *leaseService) Grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 	return &kvdpb.LeaseGrantResponse{Header: s.responseHeader(r.ID()), Lease: out.Lease}, nil
 }
 
-// checkTTL refuses a TTL that no lease may have.
+// checkTTL rejects a TTL outside the range allowed for leases.
 func checkTTL(ms uint64) error {
 	const least, most = uint64(MinLeaseTTL / time.Millisecond), uint64(MaxLeaseTTL / time.Millisecond)
 	if ms >= least && ms <= most {
@@ -103,15 +103,16 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 }
 
 // proposeLease proposes one command on a lease.
-func (s *leaseService) proposeLease(ctx context.Context, r *shard.Replica, at *kvdpb.Attempt, op *logpb.LeaseOp) (*fsm.Outcome, error) {
-	a := attemptOf(at)
-	if err := checkAttempt(a.clientID, at.GetSeq(), a.revisionAtFirstTry); err != nil {
+func (s *leaseService) proposeLease(ctx context.Context, r *shard.Replica, attemptPB *kvdpb.Attempt, op *logpb.LeaseOp) (*fsm.Outcome, error) {
+	a := attemptOf(attemptPB)
+	if err := checkAttempt(a.clientID, attemptPB.GetSeq(), a.revisionAtFirstTry); err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	g := a.newGroup()
-	g.Commands = []*logpb.Command{{Seq: at.GetSeq(), Op: &logpb.Command_Lease{Lease: op}}}
+	g.Commands = []*logpb.Command{{Seq: attemptPB.GetSeq(), Op: &logpb.Command_Lease{Lease: op}}}
 	out, err := r.ProposeInTurn(ctx, g, 0)
 	if err == nil && out.Code != fsm.OK {
 		return nil, &apierr.Error{Proto: s.outcomeError(r, out)}
@@ -133,6 +134,7 @@ func (s *leaseService) revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest
 	if err := checkAttempt(a.clientID, req.Attempt.GetSeq(), a.revisionAtFirstTry); err != nil {
 		return nil, err
 	}
+
 	c := s.caller(ctx)
 	if err := c.CheckNotDemoted(); err != nil {
 		return nil, err
@@ -141,12 +143,14 @@ func (s *leaseService) revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	lease, err := s.authorizeRemoteLease(ctx, c, r, req.Lease, authz.EndLeaseRule)
 	if err != nil {
 		return r, err
 	}
+
 	g := a.newGroup()
 	g.Commands = []*logpb.Command{{Seq: req.Attempt.GetSeq(), Op: &logpb.Command_Lease{
 		Lease: fsm.LeaseRevoke{Lease: lease}.Op(),
@@ -168,6 +172,7 @@ func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kv
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	layout := r.Store().LayoutRevision()
 	info, ok := r.Leases().Get(c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.ReadLeaseRule))
 	if err := s.checkSlotOwner(r, slot.OfLease(req.Lease), layout); err != nil {
@@ -176,6 +181,7 @@ func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kv
 	if !ok {
 		return nil, s.statusError(authz.ErrLeaseNotFound, r)
 	}
+
 	pb := s.leaseInfo(r, info)
 	pb.Slots = slices.Clone(info.Slots)
 	for _, name := range r.Locks().NamesOfLease(req.Lease) {
@@ -223,7 +229,7 @@ func (s *leaseService) Keys(ctx context.Context, req *kvdpb.LeaseKeysRequest) (*
 	return &kvdpb.LeaseKeysResponse{Header: s.responseHeader(r.ID()), Keys: keys[:n], More: more || n < len(keys)}, nil
 }
 
-// countFitting returns how many of the first names fit into an answer.
+// countFitting returns how many of the first names fit into a response.
 func countFitting(names [][]byte) int {
 	bytesLeft := maxListedBytes
 	for i, name := range names {
@@ -245,7 +251,8 @@ func (s *leaseService) List(ctx context.Context, req *kvdpb.LeaseListRequest) (*
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	infos, more, err := listVisible(ctx, r.Leases().List, req.After, pageSize(req.Limit), func(info lock.LeaseInfo) (id uint64, mine bool) {
+
+	infos, more, err := listVisible(ctx, r.Leases().List, req.After, pageSize(req.Limit), func(info lock.LeaseInfo) (id uint64, visible bool) {
 		return info.ID, c.OnlyCountsDenials() || authz.ReadLeaseRule(c, info.Owner)
 	})
 	if err == nil {
@@ -254,6 +261,7 @@ func (s *leaseService) List(ctx context.Context, req *kvdpb.LeaseListRequest) (*
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	resp := &kvdpb.LeaseListResponse{Header: s.responseHeader(r.ID()), More: more}
 	for _, info := range infos {
 		resp.Leases = append(resp.Leases, s.leaseInfo(r, info))
@@ -272,14 +280,16 @@ func listVisible[T, At any](
 		if err := ctx.Err(); err != nil {
 			return nil, false, err
 		}
+
 		batch, moreInList := list(after, max(limit+1, maxListedItems))
 		for _, element := range batch {
-			at, ok := visible(element)
-			after = at
+			cursor, ok := visible(element)
+			after = cursor
 			if ok {
 				page = append(page, element)
 			}
 		}
+
 		if len(page) > limit {
 			return page[:limit], true, nil
 		}
@@ -313,21 +323,22 @@ func (m *message) keepAlive(ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
 	if err != nil {
 		return nil, err
 	}
-	all := make([]kvdpb.KeepAliveResult, len(ids))
+
+	slab := make([]kvdpb.KeepAliveResult, len(ids))
 	results := make([]*kvdpb.KeepAliveResult, len(ids))
 	for i, ttl := range ttls {
-		results[i] = &all[i]
+		results[i] = &slab[i]
 		if err := m.checkSlotOwner(r, slot.OfLease(ids[i]), layout); err != nil {
-			all[i].Error = m.apiErrorOf(err, r.ID())
+			slab[i].Error = m.apiErrorOf(err, r.ID())
 			continue
 		}
 		switch ttl {
 		case 0:
-			all[i].Error = authz.ErrLeaseNotFound.Proto
+			slab[i].Error = authz.ErrLeaseNotFound.Proto
 		case leases.Unconfirmed:
-			all[i].Error = apierr.OverloadedErrorf("the renewal of lease %d is waiting for the log of shard %d: retry it", ids[i], r.ID()).Proto
+			slab[i].Error = apierr.OverloadedErrorf("the renewal of lease %d is waiting for the log of shard %d: retry it", ids[i], r.ID()).Proto
 		default:
-			all[i].TtlMs = uint64(ttl / time.Millisecond)
+			slab[i].TtlMs = uint64(ttl / time.Millisecond)
 		}
 	}
 	return results, nil

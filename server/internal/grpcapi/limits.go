@@ -30,7 +30,7 @@ const (
 // Limits of what a node works on at a time.
 const (
 	// maxInFlightMessages is how many messages of one Batch stream are in flight at a time. The node does not read the next
-	// one until the answer to one of them was sent. A client sends up to 16 messages with transactions to each shard without
+	// one until it has responded to one of them. A client sends up to 16 messages with transactions to each shard without
 	// waiting. If their shards wait for a slow disk, reads must still get through.
 	maxInFlightMessages = 384
 	// maxConcurrentStreams is the most calls in flight on one connection.
@@ -42,16 +42,16 @@ const (
 	maxRangePageBytes = 512 << 10
 	// maxFirstPageKeys and maxFirstPageBytes bound the first page of a range. They are low because that page does not give
 	// way to small operations (see longReads), and because first pages are frequent: a client that reads several shards
-	// begins anew until it has read all of them at one instant.
+	// restarts until it has a consistent snapshot of all of them.
 	maxFirstPageKeys  = 2000
 	maxFirstPageBytes = 128 << 10
-	// One answer has at most maxListedItems leases or locks, maxLeaseKeys keys of a lease, and
+	// One response has at most maxListedItems leases or locks, maxLeaseKeys keys of a lease, and
 	// maxListedLockClients holders of a lock and clients that wait for it.
 	maxListedItems       = 1000
 	maxLeaseKeys         = 10_000
 	maxListedLockClients = 1000
-	// Such an answer is cut at maxListedBytes. An element takes at most listedItemOverheadBytes besides
-	// its names and values.
+	// Such a response is truncated at maxListedBytes. An element takes at most listedItemOverheadBytes in addition to its
+	// names and values.
 	maxListedBytes          = 4 << 20
 	listedItemOverheadBytes = 64
 	// maxGroupBytes is where the writes of one message are cut into several log entries. Larger

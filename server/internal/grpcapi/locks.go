@@ -32,6 +32,7 @@ func checkLock(op *kvdpb.LockOp) (int, error) {
 	if err := checkLockName(op.GetName()); err != nil {
 		return 0, err
 	}
+
 	bytes := len(op.Name)
 	switch o := op.Op.(type) {
 	case *kvdpb.LockOp_Acquire:
@@ -57,11 +58,13 @@ func checkLock(op *kvdpb.LockOp) (int, error) {
 			}
 		}
 		return bytes, checkLockValue(a.Value)
+
 	case *kvdpb.LockOp_Release:
 		if o.Release.GetToken() == 0 && !o.Release.GetForce() {
 			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "releasing a lock requires either its token or force")
 		}
 		return bytes, nil
+
 	case *kvdpb.LockOp_Update:
 		return bytes + len(o.Update.GetValue()), checkLockValue(o.Update.GetValue())
 	}
@@ -255,6 +258,7 @@ func (s *lockService) observeLock(r *shard.Replica, name []byte, stream kvdpb.Lo
 	if err := s.linearize(ctx, r); err != nil {
 		return err
 	}
+
 	cancel := r.Locks().Subscribe(string(name))
 	defer cancel()
 	for {
@@ -266,6 +270,7 @@ func (s *lockService) observeLock(r *shard.Replica, name []byte, stream kvdpb.Lo
 		if err := s.caller(ctx).RequireLock(name).Err(); err != nil {
 			return err
 		}
+
 		if err := stream.Send(s.lockState(r, state)); err != nil {
 			return err
 		}
@@ -325,7 +330,8 @@ func (s *lockService) List(ctx context.Context, req *kvdpb.LockListRequest) (*kv
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	states, more, err := listVisible(ctx, r.Locks().List, string(req.After), pageSize(req.Limit), func(state lock.State) (name string, mine bool) {
+
+	states, more, err := listVisible(ctx, r.Locks().List, string(req.After), pageSize(req.Limit), func(state lock.State) (name string, visible bool) {
 		return state.Name, c.OnlyCountsDenials() || c.MayAccessKey(authz.LockGrant, []byte(state.Name))
 	})
 	if err == nil {
@@ -334,6 +340,7 @@ func (s *lockService) List(ctx context.Context, req *kvdpb.LockListRequest) (*kv
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	resp := &kvdpb.LockListResponse{Header: s.responseHeader(r.ID()), More: more}
 	for bytesLeft, i := maxListedBytes, 0; i < len(states); i++ {
 		pb := s.lockState(r, states[i])

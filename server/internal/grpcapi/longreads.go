@@ -24,9 +24,9 @@ const (
 	maxLongReadPause = 250 * time.Millisecond
 )
 
-// longReads makes reads of much data, such as ranges and digests, give way to small operations. One page is read at a
-// time on the whole node. After it, all long reads pause: the more puts and gets were served meanwhile, the longer. If
-// there were none, they go on at once.
+// longReads makes large reads, such as ranges and digests, yield to small operations. One page is read at a time on the
+// whole node. After it, all long reads pause: the more puts and gets were served meanwhile, the longer. If there were
+// none, they continue immediately.
 type longReads struct {
 	readSemaphore  chan struct{} // capacity 1, full while a long read pauses or reads
 	smallOpsServed atomic.Int64  // small operations so far
@@ -40,7 +40,7 @@ func newLongReads() *longReads { return &longReads{readSemaphore: make(chan stru
 
 func (l *longReads) countSmallOps(n int) { l.smallOpsServed.Add(int64(n)) }
 
-// throttle returns data with its pages read like those of a long read: one at a time, with pauses.
+// throttle wraps data so that its pages are read as a long read: one at a time, with pauses.
 func (l *longReads) throttle(data fsm.PageReader) fsm.PageReader { return throttledPages{l, data} }
 
 type throttledPages struct {
@@ -56,6 +56,7 @@ func (l throttledPages) Range(ctx context.Context, o store.RangeOptions) (store.
 	case <-ctx.Done():
 		return store.RangePage{}, fmt.Errorf("wait for other long reads: %w", context.Cause(ctx))
 	}
+
 	if pause := time.Until(l.pauseEnd); pause > 0 {
 		o.MaxBytes = min(cmp.Or(o.MaxBytes, maxLongReadPageBytes), maxLongReadPageBytes)
 		o.Limit = min(cmp.Or(o.Limit, maxLongReadPageKeys), maxLongReadPageKeys)
@@ -67,9 +68,11 @@ func (l throttledPages) Range(ctx context.Context, o store.RangeOptions) (store.
 			return store.RangePage{}, fmt.Errorf("wait for small operations: %w", context.Cause(ctx))
 		}
 	}
+
 	start := time.Now()
 	page, err := l.data.Range(ctx, o)
 	end := time.Now()
+
 	served := l.smallOpsServed.Load()
 	pause := time.Duration(served-l.smallOpsAtLastPage) * pausePerOp
 	l.smallOpsAtLastPage, l.pauseEnd = served, end.Add(min(pause, maxPauseRatio*end.Sub(start), maxLongReadPause))

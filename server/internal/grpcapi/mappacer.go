@@ -25,7 +25,7 @@ const (
 type mapPacer struct {
 	mu          sync.Mutex // guards the fields below
 	windowStart time.Time
-	polls       map[*memory.Conn]int // in the current window
+	polls       map[*memory.Conn]int // number of polls in the current window
 }
 
 // wait counts a poll, and delays it if its connection has sent too many.

@@ -18,21 +18,21 @@ import (
 // message has what is common to all operations that a client has sent together.
 type message struct {
 	*service
-	ctx     context.Context //nolint:containedctx // of the call
+	ctx     context.Context //nolint:containedctx // scoped to the request
 	caller  *authz.Caller
 	replica *shard.Replica
 	header  *kvdpb.Header
-	attempt attempt // of the writes
-	// waitForTxns waits for a prepared transaction that is in the way, instead of answering "locked"
+	attempt attempt // shared by all writes in the message
+	// waitForTxns makes operations wait for a conflicting prepared transaction, instead of failing with "locked".
 	waitForTxns   bool
-	responseLimit *responseLimit // for the response
-	linearized    bool           // see linearizeIfUnknown
+	responseLimit *responseLimit
+	linearized    bool // see linearizeIfUnknown
 }
 
 // writeGroup has those writes of a message that become one group in one log entry.
 type writeGroup struct {
 	logGroup      *logpb.Group
-	writeIndexes  []int        // of the writes in the message, in the order of the commands
+	writeIndexes  []int        // each command's index among the message's writes
 	txns          map[int]*txn // transactions among the writes, by index; nil: none
 	ownTxn        *txn         // a transaction that makes its own commands; nil: none
 	leaseToAttach uint64       // a put attaches its key to this lease first; 0: none
@@ -49,6 +49,7 @@ func (m *message) executeWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResu
 		stack.Grow()
 	}
 	m.longReads.countSmallOps(len(ops))
+
 	groups := m.groupWrites(ops, results)
 	switch len(groups) {
 	case 0:
@@ -56,7 +57,8 @@ func (m *message) executeWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResu
 	case 1:
 		return m.proposeGroup(groups[0], ops, results)
 	}
-	// Propose all groups at the same time. Otherwise each would wait until the one before it is committed.
+
+	// Propose all groups concurrently. Otherwise each would wait until the previous one is committed.
 	propose := func(g writeGroup) {
 		if err := m.proposeGroup(g, ops, results); err != nil {
 			for _, i := range g.writeIndexes {
@@ -64,6 +66,7 @@ func (m *message) executeWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResu
 			}
 		}
 	}
+
 	var wg sync.WaitGroup
 	for _, g := range groups[1:] {
 		wg.Go(func() {
@@ -83,11 +86,13 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 	r, slab := m.replica, newCommandSlab(len(ops))
 	var groups, batches []writeGroup
 	var deadline slotHandOverDeadline
-	bytes := 0 // of the last group
+	groupBytes := 0 // size of the last group
+
 	for i, op := range ops {
-		// In this order: admitWrite checks the lease's owner if the attachment already exists, and proposeGroup otherwise.
+		// Check the attachment before admission: admitWrite checks the lease's owner if the attachment already exists, and
+		// proposeGroup otherwise.
 		unattached := m.unattachedLease(op)
-		t, n, err := m.admitWrite(op, &deadline)
+		t, size, err := m.admitWrite(op, &deadline)
 		switch {
 		case err != nil:
 			results[i] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, r.ID())}
@@ -98,11 +103,12 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		case t != nil && t.needsOwnEntry():
 			groups = append(groups, writeGroup{logGroup: m.attempt.newGroup(), writeIndexes: []int{i}, ownTxn: t})
 			continue
-		case len(groups) == 0 || groups[len(groups)-1].isClosed() || bytes+n > maxGroupBytes || unattached != 0:
+		case len(groups) == 0 || groups[len(groups)-1].isClosed() || groupBytes+size > maxGroupBytes || unattached != 0:
 			groups = append(groups, writeGroup{logGroup: m.attempt.newGroup(), writeIndexes: make([]int, 0, len(ops)-i), leaseToAttach: unattached})
 			groups[len(groups)-1].logGroup.Commands = make([]*logpb.Command, 0, len(ops)-i)
-			bytes = 0
+			groupBytes = 0
 		}
+
 		g := &groups[len(groups)-1]
 		cmd := slab.add(op)
 		m.setKeyLeaseOwner(m.ctx, cmd.GetPut().GetTtl())
@@ -116,9 +122,10 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 			}
 			g.txns[i] = t
 		}
+
 		g.logGroup.Commands = append(g.logGroup.Commands, cmd)
 		g.writeIndexes = append(g.writeIndexes, i)
-		bytes += n
+		groupBytes += size
 	}
 	return append(groups, batches...)
 }
@@ -150,6 +157,7 @@ func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kv
 		m.fillTxnResult(ctx, r, t, out, results[i], m.responseLimit)
 		return nil
 	}
+
 	layout := r.Store().LayoutRevision()
 	if g.leaseToAttach != 0 {
 		put := g.logGroup.Commands[0].GetPut()
@@ -162,10 +170,13 @@ func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kv
 			return err
 		}
 	}
+
 	outcomes, err := r.Propose(ctx, g.logGroup)
 	if err != nil {
 		return err
 	}
+
+	// Retry the writes that a prepared transaction has blocked, one at a time.
 	for i := range outcomes {
 		if !m.waitForTxns || outcomes[i].Code != fsm.Blocked {
 			continue
@@ -178,12 +189,13 @@ func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kv
 		}
 		outcomes[i] = *out
 	}
+
 	filled := make([]kvdpb.WriteResult, len(outcomes))
-	now := r.Store().LayoutRevision()
+	currentLayout := r.Store().LayoutRevision()
 	for k, i := range g.writeIndexes {
-		outcomes[k].CorrectForLayout(layout, now)
+		outcomes[k].CorrectForLayout(layout, currentLayout)
 		if results[i] != nil {
-			continue // the write has waited for a transaction in vain
+			continue // the retry above has failed
 		}
 		if t := g.txns[i]; t != nil {
 			m.fillTxnResult(ctx, r, t, &outcomes[k], &filled[k], m.responseLimit)
@@ -205,7 +217,11 @@ func (m *message) fillResult(op *kvdpb.WriteOp, out *fsm.Outcome, res *kvdpb.Wri
 		res.Error = m.outcomeError(m.replica, m.caller.HideRevision(out, keyOfWrite(op)))
 		return
 	}
-	res.Revision, res.Deleted, res.Sum = out.Revision, uint64(out.DeletedCount), out.Sum
+
+	res.Revision = out.Revision
+	res.Deleted = uint64(out.DeletedCount)
+	res.Sum = out.Sum
+
 	var key []byte
 	switch w := op.Op.(type) {
 	case *kvdpb.WriteOp_Put:
@@ -220,6 +236,7 @@ func (m *message) fillResult(op *kvdpb.WriteOp, out *fsm.Outcome, res *kvdpb.Wri
 	if key == nil || out.PrevRevision == 0 {
 		return
 	}
+
 	if m.responseLimit.reached() {
 		res.Error = errResponseFull.Proto
 		return

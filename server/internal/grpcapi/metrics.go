@@ -19,9 +19,9 @@ import (
 
 // metrics has the metrics of the client port.
 type metrics struct {
-	latency            *prometheus.HistogramVec   // of calls, and of messages of Batch
+	latency            *prometheus.HistogramVec   // per request, and per Batch message
 	histogramsByMethod map[string]*codeHistograms // by full method name
-	batchHistograms    *codeHistograms            // of messages of Batch
+	batchHistograms    *codeHistograms            // latency of Batch messages
 	writesPerMessage   prometheus.Histogram
 	getsPerMessage     prometheus.Histogram
 	inFlight           prometheus.Gauge
@@ -63,10 +63,11 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		watches:            watch.NewMetrics(reg),
 	}
 	reg.MustRegister(m.latency, m.writesPerMessage, m.getsPerMessage, m.inFlight, m.streams)
+
 	m.batchHistograms = &codeHistograms{method: "Batch"}
 	for _, s := range []struct {
 		desc   grpc.ServiceDesc
-		prefix string // of the methods in labels, because several services have a Get
+		prefix string // qualifies the method label, because several services have a Get
 	}{
 		{kvdpb.KV_ServiceDesc, ""}, {kvdpb.Cluster_ServiceDesc, ""},
 		{kvdpb.Lease_ServiceDesc, "Lease."}, {kvdpb.Lock_ServiceDesc, "Lock."}, {kvdpb.Recovery_ServiceDesc, "Recovery."},
@@ -79,6 +80,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			m.histogramsByMethod["/"+s.desc.ServiceName+"/"+d.StreamName] = &codeHistograms{method: s.prefix + d.StreamName}
 		}
 	}
+
 	// These calls have no meaningful duration. Batch streams and watches last as long as their
 	// clients, and a wait for a lock depends on its holder. The messages of Batch are measured
 	// one by one.
@@ -87,6 +89,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	} {
 		delete(m.histogramsByMethod, name)
 	}
+
 	m.addEtcdMethods()
 	return m
 }

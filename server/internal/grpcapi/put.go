@@ -82,7 +82,10 @@ func convertPut(put *logpb.Put, op *kvdpb.PutOp) {
 		return
 	}
 
-	put.Key, put.Value, put.Lease, put.Add = op.Key, op.Value, op.Lease, op.Add
+	put.Key = op.Key
+	put.Value = op.Value
+	put.Lease = op.Lease
+	put.Add = op.Add
 	if op.TtlMs != 0 {
 		put.Ttl = &logpb.KeyTTL{TtlMs: op.TtlMs}
 	}

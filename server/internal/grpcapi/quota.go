@@ -47,14 +47,16 @@ func (s *service) checkQuota(ctx context.Context, r *shard.Replica, put *kvdpb.P
 // quotaFullText describes a full quota, and what to do about it.
 func quotaFullText(use *kvdpb.QuotaUse) string {
 	q := use.Quota
-	has := fmt.Sprintf("%d of %d keys", use.Keys, q.Keys)
+	usage := fmt.Sprintf("%d of %d keys", use.Keys, q.Keys)
 	raise := "kvctl quota set --keys=" + shell.Quote(strconv.FormatUint(2*max(q.Keys, use.Keys), 10))
 	if q.Keys == 0 || (q.Bytes > 0 && float64(use.Bytes)/float64(q.Bytes) > float64(use.Keys)/float64(q.Keys)) {
 		size := func(n uint64) string { return strings.Replace(bytesize.Format(n), ".0 ", " ", 1) }
-		has, raise = size(use.Bytes)+" of "+size(q.Bytes), "kvctl quota set --bytes="+shell.Quote(strings.ReplaceAll(size(2*max(q.Bytes, use.Bytes)), " ", ""))
+		usage = size(use.Bytes) + " of " + size(q.Bytes)
+		raise = "kvctl quota set --bytes=" + shell.Quote(strings.ReplaceAll(size(2*max(q.Bytes, use.Bytes)), " ", ""))
 	}
+
 	return fmt.Sprintf("%s is full (%s): delete keys until 5%% of the quota is free, or raise it with `%s`",
-		kvdpb.KeyText(q.Prefix), has, shell.Command(raise, string(q.Prefix)))
+		kvdpb.KeyText(q.Prefix), usage, shell.Command(raise, string(q.Prefix)))
 }
 
 // GetQuotas implements kvdpb.AccessServer.

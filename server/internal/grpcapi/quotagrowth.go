@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// A full quota refuses only writes that add to it. Writes that take a message from a queue, or update the state of something
-// that exists, are allowed although they may add a few bytes. These constants bound how many.
+// A full quota rejects only writes that add to it. Writes that take a message from a queue, or update the state of
+// something that exists, are allowed although they may add a few bytes. These constants bound how many.
 const (
 	// When a client takes a message from a queue, the message's key gets up to takenMessageExtraBytes longer, because it
 	// then names the client's lease.
@@ -31,28 +31,33 @@ const (
 // exist now. If others write meanwhile, the next count of the quota includes that.
 func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*logpb.Write, use *kvdpb.QuotaUse) (bool, error) {
 	covered := keyRange{use.Quota.Prefix, slot.EndOfPrefix(use.Quota.Prefix)}
-	var ops []*kvdpb.TxnOp // to read what the branch would change
-	var puts []*logpb.Put  // by operation; nil: it deletes
+	var ops []*kvdpb.TxnOp // reads of the keys that the branch would change
+	var puts []*logpb.Put  // parallel to ops; nil for a delete
 	anyPut := false
 	for _, w := range branch {
 		switch op := w.Op.(type) {
 		case *logpb.Write_Put:
 			if covered.contains(op.Put.Key) && !onlyShowsLiveness(op.Put) && !isDelayTimer(op.Put) {
-				ops, puts, anyPut = append(ops, newGetOp(op.Put.Key)), append(puts, op.Put), true
+				ops = append(ops, newGetOp(op.Put.Key))
+				puts = append(puts, op.Put)
+				anyPut = true
 			}
 		case *logpb.Write_Delete:
 			if covered.contains(op.Delete.Key) {
-				ops, puts = append(ops, newGetOp(op.Delete.Key)), append(puts, nil)
+				ops = append(ops, newGetOp(op.Delete.Key))
+				puts = append(puts, nil)
 			}
 		case *logpb.Write_DeleteRange:
 			if part := covered.intersect(keyRange{op.DeleteRange.Start, op.DeleteRange.End}); part.contains(part.start) {
-				ops, puts = append(ops, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: part.start, End: part.end}}}), append(puts, nil)
+				ops = append(ops, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: part.start, End: part.end}}})
+				puts = append(puts, nil)
 			}
 		}
 	}
 	if !anyPut {
 		return false, nil
 	}
+
 	if _, err := r.AwaitLeadership(ctx); err != nil { // a follower may lack the latest writes
 		return false, err
 	}
@@ -60,7 +65,9 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 	if err != nil {
 		return false, err
 	}
-	keys, size, receipts := 0, 0, 0
+
+	// Compute the net change in keys and bytes.
+	var keys, size, receipts int
 	for i, old := range existing {
 		oldSize := 0
 		for _, kv := range append(old.Kvs, old.Kv) {
@@ -68,10 +75,11 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 				keys, oldSize = keys-1, oldSize+len(kv.Key)+len(kv.Value)
 			}
 		}
-		if old.Error != nil { // the old value does not fit into an answer, so it is larger than what the transaction writes
+		if old.Error != nil { // the old value does not fit into a response, so it is larger than the new one
 			keys--
 		}
 		size -= oldSize
+
 		put := puts[i]
 		if put == nil {
 			continue
@@ -89,6 +97,7 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 	if keys <= 0 {
 		size -= receipts * takenMessageExtraBytes
 	}
+
 	fullKeys, fullBytes := reachedQuotaLimits(use)
 	return (fullKeys && keys > 0) || (fullBytes && size > 0), nil
 }
@@ -126,6 +135,7 @@ func onlyShowsLiveness(put *logpb.Put) bool {
 	if len(put.Value) > maxLeasedValueBytes {
 		return false
 	}
+
 	tag, name, _ := strings.Cut(string(put.Key), "}")
 	switch {
 	case kvdpb.IsKeyspaceRecord(put.Key) && name == kvdpb.SpaceCompactedKey:
@@ -139,6 +149,7 @@ func onlyShowsLiveness(put *logpb.Put) bool {
 	case strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix):
 		return strings.HasSuffix(name, kvdpb.ConsulAliveSuffix)
 	}
+
 	lease := string(put.Key[bytes.LastIndexByte(put.Key, '/')+1:])
 	_, err := strconv.ParseUint(lease, 16, 64)
 	return err == nil && len(lease) >= minLeaseDigits

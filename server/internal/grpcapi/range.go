@@ -36,38 +36,42 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 	if err != nil {
 		return nil, err
 	}
+
 	ctx := stream.Context()
 	r, err := s.route(s.caller(ctx).RequireReadRange(req.Start, req.End), req.Header, nil)
 	if err != nil {
 		return nil, err
 	}
+
 	layout := r.Store().LayoutRevision() // before the revision is chosen: see pager
 	if slots != nil && req.Header.GetLayout() == layout && *slots == *ownedSlots(r) {
 		slots = nil // a range of the whole shard needs no filter, and can use cached counts
 	}
+
 	firstCtx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	var (
 		keys = []conflict.Access{conflict.Range(req.Start, req.End, false)}
-		at   = req.Revision
+		rev  = req.Revision
 		age  time.Duration
 	)
 	switch {
 	case req.Stale:
-		// In this order: the age has to cover a transaction that is resolved in between.
-		age, err = staleness(r, at, keys)
-		at = staleRevision(r, keys)
-	case at != 0:
-		err = s.prepareReadAt(firstCtx, r, at, keys)
+		// Compute the age first: it has to cover a transaction that is resolved in between.
+		age, err = staleness(r, rev, keys)
+		rev = staleRevision(r, keys)
+	case rev != 0:
+		err = s.prepareReadAt(firstCtx, r, rev, keys)
 	default:
 		err = prepareRead(firstCtx, r, keys)
 		if err == nil {
-			at, err = currentRevision(firstCtx, r, keys)
+			rev, err = currentRevision(firstCtx, r, keys)
 		}
 	}
 	if err != nil {
 		return r, err
 	}
+
 	if slots == nil {
 		s.allShards.count(r, "range", req.Start, req.End)
 	}
@@ -83,7 +87,7 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 		options: store.RangeOptions{
 			Start:     req.Start,
 			End:       req.End,
-			Revision:  at,
+			Revision:  rev,
 			MaxBytes:  maxFirstPageBytes,
 			Slots:     slots,
 			Reverse:   req.Reverse && !req.CountOnly,
@@ -95,6 +99,7 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 	if len(req.End) == 0 {
 		p.options.End = nil
 	}
+
 	if req.CountOnly {
 		return r, p.sendCount()
 	}
@@ -104,7 +109,7 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 // pager reads a range page by page, all as of one revision.
 type pager struct {
 	*kvService
-	ctx     context.Context //nolint:containedctx // of the stream
+	ctx     context.Context //nolint:containedctx // scoped to the stream
 	replica *shard.Replica
 	req     *kvdpb.RangeRequest
 	stream  kvdpb.KV_RangeServer
@@ -112,9 +117,9 @@ type pager struct {
 	// layoutRevision is the layout that the shard had before the revision was chosen and the page was read. If slots have
 	// arrived or left since then, the page may lack their keys, and the revision may be older than their last writes.
 	layoutRevision uint64
-	options        store.RangeOptions // of the next page
+	options        store.RangeOptions // options for the next page
 	count          uint64             // keys that were read or counted
-	reservation    memory.Reservation // for the page that was read and not sent yet
+	reservation    memory.Reservation // memory for the page that was read but not yet sent
 	sentPageBytes  int                // size of the latest page that was sent; 0: none
 }
 
@@ -126,6 +131,7 @@ func (p *pager) sendKeys() error {
 		if err != nil {
 			return err
 		}
+
 		if last || len(page.Versions) > 0 {
 			resp := &kvdpb.RangeResponse{Header: p.header, Revision: page.Revision, Kvs: keyValues(page.Versions), More: last && page.More}
 			// Send charges the encoded page.
@@ -135,6 +141,7 @@ func (p *pager) sendKeys() error {
 				return err
 			}
 		}
+
 		if maxKeys == maxFirstPageKeys {
 			pages = p.longReads.throttle(p.replica.Store())
 		}
@@ -152,7 +159,9 @@ func (p *pager) sendCount() error {
 		return err
 	}
 	defer end()
-	if p.req.Revision != 0 { // tell the client at once that the revision is closed, because counting may take long
+
+	// Tell the client immediately that the revision is closed, because counting may take a long time.
+	if p.req.Revision != 0 {
 		if err := p.checkReadLayout(p.replica, p.req.Header, p.req.Start, p.req.End, p.options.Slots); err != nil {
 			return err
 		}
@@ -160,8 +169,9 @@ func (p *pager) sendCount() error {
 			return err
 		}
 	}
+
 	var data fsm.PageReader = p.replica.Store()
-	if p.req.Limit == 0 && p.options.Slots == nil { // the cached counts are those of all owned slots
+	if p.req.Limit == 0 && p.options.Slots == nil { // the cached counts cover all owned slots
 		data = pageCounter{p.replica.Store()}
 	}
 	pages := data
@@ -185,6 +195,7 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 	if p.req.Limit > 0 {
 		p.options.Limit = int(min(p.req.Limit-p.count, uint64(maxKeys)))
 	}
+
 	page, err = p.loadPage(pages)
 	if err := p.checkReadLayout(p.replica, p.req.Header, p.req.Start, p.req.End, p.options.Slots); err != nil {
 		return page, false, err
@@ -199,8 +210,9 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 		return page, false, err
 	}
 	if err := p.caller(p.ctx).RequireReadRange(p.req.Start, p.req.End).Err(); err != nil {
-		return page, false, err // the rights may have changed since the previous page
+		return page, false, err // the permissions may have changed since the previous page
 	}
+
 	p.header.Revision = max(p.header.Revision, page.Revision)
 	p.count += uint64(len(page.Versions))
 	if p.req.CountOnly {

@@ -36,7 +36,7 @@ func prepareRead(ctx context.Context, r *shard.Replica, keys []conflict.Access) 
 }
 
 // prepareReadAt makes the replica ready for reads of keys at revisions up to rev. From now on, such a read always gives the
-// same answer.
+// same result.
 func (s *service) prepareReadAt(ctx context.Context, r *shard.Replica, rev uint64, keys []conflict.Access) error {
 	if err := s.closeRevisionsUpTo(ctx, r, rev, keys); err != nil {
 		return err
@@ -53,8 +53,8 @@ func (s *service) closeRevisionsUpTo(ctx context.Context, r *shard.Replica, rev 
 	return err
 }
 
-// staleness returns how old the replica's data of keys may be. It refuses a revision other than 0 (none), because the
-// replica may lack writes up to it.
+// staleness returns how old the replica's data for keys may be. It rejects a nonzero revision, because the replica may
+// lack writes up to it.
 func staleness(r *shard.Replica, rev uint64, keys []conflict.Access) (age time.Duration, err error) {
 	if rev != 0 {
 		return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
@@ -70,7 +70,7 @@ func staleness(r *shard.Replica, rev uint64, keys []conflict.Access) (age time.D
 }
 
 // staleRevision returns the highest revision at which a read of keys is repeatable on this replica without waiting. A prepared
-// transaction can still write at any revision above that of its prepare.
+// transaction can still write at any revision above its prepare revision.
 func staleRevision(r *shard.Replica, keys []conflict.Access) uint64 {
 	rev := r.Store().Revision()
 	if prepared := r.FSM().Intents().Conflicting(keys, rev); len(prepared) > 0 {
@@ -82,8 +82,8 @@ func staleRevision(r *shard.Replica, keys []conflict.Access) uint64 {
 // waitsBeforeLatch is how often currentRevision lets new transactions overtake a read before it delays them.
 const waitsBeforeLatch = 2
 
-// currentRevision returns the revision of the present. prepareRead has to be called for the same keys before. From now on, a
-// read of them at that revision always gives the same answer.
+// currentRevision returns the current revision. The caller must first call prepareRead for the same keys. From now on, a
+// read of them at that revision always returns the same result.
 //
 // The keys must have no intent when the revision is chosen. Its transaction could already be acknowledged at a higher
 // revision, from a coordinator whose clock is ahead. The read would miss it, and yet see later writes.
@@ -131,27 +131,28 @@ func tryLatch(ctx context.Context, r *shard.Replica, keys []conflict.Access) uin
 // it does not wait for prepared transactions, and the caller has to check for each get whether one is in the way.
 func (s *service) prepareGets(ctx context.Context, r *shard.Replica, ops []*kvdpb.GetOp, wait bool) error {
 	var (
-		rev      uint64 // highest revision at which a get reads
-		present  bool   // a get is linearizable
-		unproven bool   // a get trusts that this node still leads the shard
-		keys     []conflict.Access
-		err      error
+		rev          uint64 // highest revision at which a get reads
+		linearizable bool   // a get is linearizable
+		unproven     bool   // a get trusts that this node still leads the shard
+		keys         []conflict.Access
+		err          error
 	)
 	for _, op := range ops {
 		rev = max(rev, op.GetRevision())
 		unproven = unproven || op.GetUnproven()
-		present = present || (op.GetRevision() == 0 && !op.GetUnproven())
+		linearizable = linearizable || (op.GetRevision() == 0 && !op.GetUnproven())
 	}
 	if wait || rev != 0 {
 		keys = keysOfGets(ops)
 	}
+
 	if rev != 0 {
 		if err := s.closeRevisionsUpTo(ctx, r, rev, keys); err != nil {
 			return err
 		}
 	}
 	switch {
-	case present:
+	case linearizable:
 		err = r.Linearize(ctx)
 	case unproven:
 		_, err = r.AwaitLeadership(ctx)
@@ -159,7 +160,8 @@ func (s *service) prepareGets(ctx context.Context, r *shard.Replica, ops []*kvdp
 	if err != nil || !wait {
 		return err
 	}
-	if present || unproven {
+
+	if linearizable || unproven {
 		if err := r.AwaitIntents(ctx, keys, 0); err != nil {
 			return err
 		}
@@ -188,7 +190,7 @@ func stalenessOfGets(r *shard.Replica, ops []*kvdpb.GetOp) (age time.Duration, e
 	return staleness(r, rev, keysOfGets(ops))
 }
 
-// responseHeaderWithAge returns the header of the answer to a read. age is 0 unless it was stale.
+// responseHeaderWithAge returns the response header for a read. age is 0 unless the read was stale.
 func (s *service) responseHeaderWithAge(shardID uint32, age time.Duration) *kvdpb.ResponseHeader {
 	h := s.responseHeader(shardID)
 	h.StalenessMs = uint64((age + time.Millisecond - 1) / time.Millisecond)
@@ -224,6 +226,7 @@ func (m *message) executeAllowedGets(ops []*kvdpb.GetOp, stale bool, results []*
 	if err != nil {
 		return 0, err
 	}
+
 	r.CountGets(ops)
 	filled := make([]kvdpb.GetResult, len(ops))
 	for i, op := range ops {
@@ -233,7 +236,8 @@ func (m *message) executeAllowedGets(ops []*kvdpb.GetOp, stale bool, results []*
 			continue
 		}
 		if !stale && !m.waitForTxns && r.HasConflict(op.GetRevision(), conflict.Key(op.GetKey(), false)) {
-			results[i].Error = apierr.ErrLocked().Proto // answer now, so that the other gets need not wait for the transaction
+			// Fail now, so that the other gets need not wait for the transaction.
+			results[i].Error = apierr.ErrLocked().Proto
 			continue
 		}
 		m.executeGet(op, results[i])
@@ -257,6 +261,7 @@ func (m *message) executeGet(op *kvdpb.GetOp, res *kvdpb.GetResult) {
 		}
 		return kv, keyValueBytes(kv), err
 	})
+
 	switch {
 	case err == nil:
 		res.Kv = kv
@@ -267,42 +272,47 @@ func (m *message) executeGet(op *kvdpb.GetOp, res *kvdpb.GetResult) {
 	}
 }
 
-// getAtCurrentRevision reads a key at the present revision, and returns that revision. From now on, a read of the key
-// at that revision always gives the same answer.
+// getAtCurrentRevision reads a key at the current revision, and returns that revision. From now on, a read of the key at
+// that revision always returns the same result.
 func (s *service) getAtCurrentRevision(ctx context.Context, r *shard.Replica, op *kvdpb.GetOp, wait bool) (*kvdpb.KeyValue, uint64, error) {
 	if op.Revision != 0 {
 		return nil, 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
 			"the get specifies a revision and also requests the current one: use one or the other")
 	}
+
 	read := []conflict.Access{conflict.Key(op.GetKey(), false)}
 	for {
-		// before the revision is chosen: it could be older than the last writes to a slot that arrives in between
+		// Read the layout before choosing the revision, which could be older than the last writes to a slot that arrives in
+		// between.
 		layout := r.Store().LayoutRevision()
-		at := r.Store().Revision()
+		rev := r.Store().Revision()
 		switch {
 		case wait:
-			if err := r.AwaitIntents(ctx, read, at); err != nil {
+			if err := r.AwaitIntents(ctx, read, rev); err != nil {
 				return nil, 0, err
 			}
-		case r.HasConflict(at, read...):
+		case r.HasConflict(rev, read...):
 			return nil, 0, apierr.ErrLocked()
 		}
-		kv, err := s.getAtRevision(ctx, r, op, at, layout)
-		if !errors.Is(err, store.ErrCompacted) { // the history up to that revision was dropped meanwhile: try again
-			return kv, at, err
+
+		kv, err := s.getAtRevision(ctx, r, op, rev, layout)
+		// Retry only if that revision was compacted meanwhile.
+		if !errors.Is(err, store.ErrCompacted) {
+			return kv, rev, err
 		}
 	}
 }
 
 // getAtRevision reads a key at a revision (0: the latest). It returns nil if there is no such key. The replica has to
 // be ready for the read. layout is the layout that the shard had before the read: see checkSlotOwner.
-func (s *service) getAtRevision(ctx context.Context, r *shard.Replica, op *kvdpb.GetOp, at, layout uint64) (*kvdpb.KeyValue, error) {
+func (s *service) getAtRevision(ctx context.Context, r *shard.Replica, op *kvdpb.GetOp, rev, layout uint64) (*kvdpb.KeyValue, error) {
 	if err := checkKey(op.GetKey()); err != nil {
 		return nil, err
 	}
-	v, ok, err := r.Store().Get(ctx, op.Key, at)
-	if moved := s.checkSlotOwner(r, slot.Of(op.Key), layout); moved != nil {
-		return nil, moved
+
+	v, ok, err := r.Store().Get(ctx, op.Key, rev)
+	if movedErr := s.checkSlotOwner(r, slot.Of(op.Key), layout); movedErr != nil {
+		return nil, movedErr
 	}
 	if err != nil || !ok {
 		return nil, err

@@ -21,7 +21,7 @@ const (
 	// readTimeSlice is how long a slice admits latches, and how long it lasts for users who may only read the keys. Users who
 	// may write the keys could delay writers anyway, so their latches last as long as they request: slow reads need that.
 	readTimeSlice = timing.ReadTimeSlice
-	// minSliceTimeToJoin is enough time for a read to join a running slice, even if it asked for more. If each slow read
+	// minSliceTimeToJoin is enough time for a read to join a running slice, even if it requested more. If each slow read
 	// waited for a slice of its own, reads would run one at a time.
 	minSliceTimeToJoin = 50 * time.Millisecond
 	// maxReadLatchPause bounds the pause after a slice.
@@ -54,6 +54,7 @@ func (s *service) latchForRead(ctx context.Context, r *shard.Replica, h replica.
 	if err := s.timeSlices.admit(ctx, l); err != nil {
 		return err
 	}
+
 	if l.readOnly { // bound the wait, too, because writers queue behind a latch that waits
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithDeadline(ctx, l.sliceEnd)
@@ -64,6 +65,7 @@ func (s *service) latchForRead(ctx context.Context, r *shard.Replica, h replica.
 		s.timeSlices.release(l)
 		return err
 	}
+
 	end := s.timeSlices.granted(l)
 	s.goroutines.Go(func() {
 		select {
@@ -132,6 +134,7 @@ func (t *timeSlices) admit(ctx context.Context, l *readLatch) error {
 	if l.readOnly {
 		limit = maxReadOnlyUserLatches
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	s := t.sliceOf(l.shard)
@@ -140,6 +143,7 @@ func (t *timeSlices) admit(ctx context.Context, l *readLatch) error {
 	}
 	s.latchesByUser[l.user]++
 	l.slice = s
+
 	// Read the clock once per iteration. If the pause ended between two readings, nothing would wake this request.
 	arrival := time.Now()
 	for now := arrival; !s.admits(now, arrival, needs); now = time.Now() {
@@ -152,13 +156,14 @@ func (t *timeSlices) admit(ctx context.Context, l *readLatch) error {
 			return err
 		}
 	}
+
 	if l.readOnly { // its wait for the latch is part of the slice
 		l.sliceEnd = s.activate(l, time.Now())
 	}
 	return nil
 }
 
-// sliceOf returns the slice of a shard, and drops those of idle shards. The caller holds mu.
+// sliceOf returns the slice of a shard, and drops the slices of idle shards. The caller holds mu.
 func (t *timeSlices) sliceOf(shard uint32) *timeSlice {
 	now := time.Now()
 	maps.DeleteFunc(t.byShard, func(_ uint32, s *timeSlice) bool { return len(s.latchesByUser) == 0 && !now.Before(s.pauseEnd) })

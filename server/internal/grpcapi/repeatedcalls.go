@@ -30,7 +30,7 @@ type repeatedCalls struct {
 }
 
 // isRepetition reports whether a call repeats an earlier one: it renews or moves a hold on history, or polls the users and
-// rights.
+// permissions.
 func (c *repeatedCalls) isRepetition(method string, caller *authz.Caller, req any, result string, now time.Time) bool {
 	call := repeatedCall{call: method, user: caller.Name(), result: result, callerAddr: caller.Addr()}
 	switch r := req.(type) {

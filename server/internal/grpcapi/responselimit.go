@@ -111,7 +111,7 @@ func (l *responseLimit) trim() {
 	if l.waiting || l.reservation.Bytes() <= memory.SmallBytes {
 		return
 	}
-	// In this order: a concurrent result is either included in usedBytes, or waits for mu.
+	// Reset reservedBytes first, so that a concurrent result is either included in usedBytes or waits for mu.
 	l.reservedBytes.Store(0)
 	l.reservation.ForceResize(min(roundToStep(l.usedBytes.Load()), l.reservation.Bytes()))
 	l.reservedBytes.Store(int64(l.reservation.Bytes()))

@@ -85,12 +85,15 @@ func New(cfg Config) *Server {
 func (s *Server) Drain(ctx context.Context, closeUnusedConns func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	close(s.svc.closing)
 	s.inFlightCalls.stop()
 	closeUnusedConns()
+
+	// Force the stop when ctx is done, or finalResponsesTimeout after the last request has finished.
 	stop := context.AfterFunc(ctx, s.Client.Stop)
-	var waiting sync.WaitGroup
-	waiting.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		s.inFlightCalls.Wait(ctx)
 		select {
 		case <-time.After(finalResponsesTimeout):
@@ -101,7 +104,8 @@ func (s *Server) Drain(ctx context.Context, closeUnusedConns func()) {
 	s.Client.GracefulStop()
 	stop()
 	cancel()
-	waiting.Wait()
+	wg.Wait()
+
 	s.Admin.Stop()
 	s.svc.goroutines.Wait()
 	s.svc.watchDispatchers.Wait()

@@ -36,7 +36,7 @@ type service struct {
 
 	cachedClusterHash atomic.Uint64 // see clusterHash
 	memory            *grpcmem.Port
-	rangeSemaphore    *share.Pool // for reads of ranges, see maxConcurrentRanges
+	rangeSemaphore    *share.Pool // limits range reads to maxConcurrentRanges
 	longReads         *longReads
 	timeSlices        timeSlices
 
@@ -62,6 +62,7 @@ func newService(cfg Config) *service {
 		watchDispatchers: watch.NewDispatchers(m.watches),
 		closing:          make(chan struct{}),
 	}
+
 	s.watchDispatchers.ProbePeers = s.probePeers
 	cfg.Shards.HandleQuietRange(s.serveProbe)
 	s.workers = newWorkerPool(&s.goroutines, s.closing)
@@ -89,17 +90,19 @@ func (s *service) responseHeader(shardID uint32) *kvdpb.ResponseHeader {
 // admitRequest returns an error if a request lacks its permission, or is for another cluster. Otherwise it advances the
 // node's clock to the highest revision that the client knows.
 func (s *service) admitRequest(perm authz.Permission, h *kvdpb.Header) error {
-	// Check the permission first: nobody else may advance the clock.
+	// Check the permission first: an unauthorized caller must not advance the clock.
 	if err := perm.Err(); err != nil {
 		return err
 	}
-	if asked := h.GetCluster(); asked != 0 {
+
+	if requested := h.GetCluster(); requested != 0 {
 		// Check the cluster before advancing the clock to a revision of another one.
-		if own := s.clusterHash(); own != 0 && own != asked {
+		if local := s.clusterHash(); local != 0 && local != requested {
 			return apierr.Errorf(kvdpb.Reason_REASON_OTHER_CLUSTER, "cluster ID mismatch: this node belongs to cluster %s: refresh the cluster map",
 				s.shardNode.Map().ClusterId)
 		}
 	}
+
 	if h.GetRevision() == 0 {
 		return nil
 	}
@@ -109,12 +112,12 @@ func (s *service) admitRequest(perm authz.Permission, h *kvdpb.Header) error {
 // clusterHash returns the hash of the cluster's id; 0: the node does not know it yet. The id never changes, so it is hashed
 // once.
 func (s *service) clusterHash() uint64 {
-	own := s.cachedClusterHash.Load()
-	if own == 0 {
-		own = kvdpb.ClusterHash(s.shardNode.Map().ClusterId)
-		s.cachedClusterHash.Store(own)
+	hash := s.cachedClusterHash.Load()
+	if hash == 0 {
+		hash = kvdpb.ClusterHash(s.shardNode.Map().ClusterId)
+		s.cachedClusterHash.Store(hash)
 	}
-	return own
+	return hash
 }
 
 // route returns this node's replica of the shard in the header, or else of the shard that owns the key. perm is the
@@ -123,6 +126,7 @@ func (s *service) route(perm authz.Permission, h *kvdpb.Header, key []byte) (*sh
 	if err := s.admitRequest(perm, h); err != nil {
 		return nil, err
 	}
+
 	m := s.shardNode.Map()
 	id := h.GetShard()
 	if id == 0 {
@@ -131,6 +135,7 @@ func (s *service) route(perm authz.Permission, h *kvdpb.Header, key []byte) (*sh
 		}
 		id = m.ShardOfKey(key)
 	}
+
 	r, ok := s.shardNode.Replica(id)
 	switch {
 	case !ok:
@@ -144,7 +149,7 @@ func (s *service) route(perm authz.Permission, h *kvdpb.Header, key []byte) (*sh
 // noReplicaError returns the error for a shard without a replica on this node.
 func (s *service) noReplicaError(m *shard.Map, id uint32) error {
 	if replicas := m.Replicas(id); len(replicas) > 0 {
-		// The client asks the preferred leader next, which knows the current one.
+		// The client tries the preferred leader next, which knows the current one.
 		return &shard.WrongNodeError{Shard: id, Replicas: replicas}
 	}
 	e := apierr.Errorf(kvdpb.Reason_REASON_UNKNOWN_SHARD, "shard %d does not exist", id)

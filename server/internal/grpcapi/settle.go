@@ -22,18 +22,19 @@ func (s *kvService) Settle(ctx context.Context, req *kvdpb.SettleRequest) (*kvdp
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	resp := &kvdpb.SettleResponse{Header: s.responseHeader(r.ID()), Repeated: out.Repeated}
 	if out.Code == fsm.AttemptVoid {
 		resp.Void = true
 		return resp, nil
 	}
+
 	resp.Result = &kvdpb.WriteResult{Revision: out.Revision, Deleted: uint64(out.DeletedCount)}
 	resp.Otherwise, resp.Token = out.Code == fsm.ElseExecuted, out.Token
 	if out.Code != fsm.OK && out.Code != fsm.ElseExecuted && out.Code != fsm.TicketWaiting {
 		resp.Result.Error = s.outcomeError(r, c.HideRevision(out, s.keyIfWritten(ctx, r, req.Key, out.PrevRevision)))
 	} else if out.PrevRevision != 0 && len(c.ReadableKeys([][]byte{req.Key})) > 0 {
-		// The request does not say whether the write has asked for the previous version, so return it if the history still
-		// has it.
+		// The request does not say whether the write requested the previous version, so return it if the history still has it.
 		if prev, err := previousVersion(ctx, r.Store(), req.Key, out); err == nil {
 			resp.Result.Prev = prev
 		}
@@ -65,8 +66,9 @@ func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvd
 			return nil, nil, err
 		}
 	}
-	// A login is enough, because only the client that made the attempt knows its id. The key only identifies the slot, so
-	// the client needs no right to it.
+
+	// Authentication is enough, because only the client that made the attempt knows its ID. The key only identifies the slot,
+	// so the client needs no permission for it.
 	r, err := s.route(c.RequireLogin(), req.Header, req.Key)
 	if e := (*apierr.Error)(nil); errors.As(err, &e) && e.Proto.Reason == kvdpb.Reason_REASON_WRONG_SHARD {
 		return nil, nil, apierr.Errorf(kvdpb.Reason_REASON_REQUEST_EXPIRED, "shard %d was removed, along with its deduplication records", e.Proto.Shard)
@@ -74,9 +76,10 @@ func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvd
 	if err != nil {
 		return nil, nil, err
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	// The command needs no attempt of its own, because settling twice gives the same answer.
+	// The command needs no attempt of its own, because settling is idempotent.
 	out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{
 		Op: &logpb.Command_Settle{Settle: &logpb.Settle{
 			ClientId: req.ClientId,
@@ -89,6 +92,7 @@ func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvd
 	if err != nil {
 		return r, nil, err
 	}
+
 	switch out.Code {
 	case fsm.OK, fsm.ElseExecuted, fsm.TicketWaiting, fsm.ConditionFailed, fsm.AttemptVoid, fsm.NotInteger, fsm.Overflow:
 		return r, out, nil // all possible results of the attempt

@@ -57,6 +57,7 @@ func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest,
 				}
 			}
 		}
+
 		remaining--
 		if remaining > 0 {
 			b.workers.start(run)
@@ -67,9 +68,9 @@ func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest,
 	running.Wait()
 
 	// A proof of leadership can bring newer permissions.
-	if now := b.caller(ctx); now != c {
+	if current := b.caller(ctx); current != c {
 		for i, op := range req.Reads {
-			if err := now.AuthorizeConfirm(scopeOfRead(op)).Err(); err != nil {
+			if err := current.AuthorizeConfirm(scopeOfRead(op)).Err(); err != nil {
 				results[i] = &kvdpb.ShardReadResult{Error: b.apiErrorOf(err, 0)}
 			}
 		}
@@ -201,7 +202,9 @@ func (s *shardReader) awaitIntents(ctx context.Context, keys []conflict.Access, 
 
 // validate reports in res whether the keys have changed above op.Since.
 func (s *shardReader) validate(ctx context.Context, op *kvdpb.ShardRead, res *kvdpb.ShardReadResult) error {
-	r, data, since := s.replica, s.replica.Store(), op.GetSince()
+	r := s.replica
+	data := s.replica.Store()
+	since := op.GetSince()
 	leadership := r.Leadership()
 	if leadership == nil {
 		return r.NotLeader()
@@ -229,6 +232,7 @@ func (s *shardReader) validate(ctx context.Context, op *kvdpb.ShardRead, res *kv
 		}
 		return false
 	})
+
 	res.Changed = stopped || first != nil
 	if !stopped {
 		res.FirstChange = first

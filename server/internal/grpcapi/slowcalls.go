@@ -74,6 +74,7 @@ func (s *slowCalls) logIfSlow(c *activeCall, header *kvdpb.ResponseHeader, elaps
 	if times == nil { // the call has failed
 		times = stepTimes(c.call, elapsed)
 	}
+
 	rest := times.Node
 	longestStep, longest := replica.StepNode, uint64(0)
 	var fields []any
@@ -93,6 +94,7 @@ func (s *slowCalls) logIfSlow(c *activeCall, header *kvdpb.ResponseHeader, elaps
 	if rest > longest {
 		longestStep = replica.StepNode
 	}
+
 	line := append([]any{
 		"op", c.targetOfCall(0).op, "user", c.call.User, "shard", header.GetShard(),
 		"took", roundToMillis(times.Node), "most", longestStep.String(),
@@ -109,6 +111,7 @@ func (s *service) measureCall(ctx context.Context, req any, info *grpc.UnaryServ
 	if !isMeasured(info.FullMethod) {
 		return handler(ctx, req)
 	}
+
 	active := &activeCall{
 		call:      replica.CallOf(ctx),
 		startTime: time.Now(),
@@ -122,12 +125,14 @@ func (s *service) measureCall(ctx context.Context, req any, info *grpc.UnaryServ
 	if r, ok := req.(interface{ GetHeader() *kvdpb.Header }); ok {
 		active.shard = r.GetHeader().GetShard()
 	}
+
 	s.traffic.addCall(active)
 	resp, err := handler(ctx, req)
 	now := time.Now()
-	var ended callCounts
-	ended.add(countedCode(ctx, status.Code(err)), 1)
-	s.endCall(active, now, ended, func(int) int { return sizeOf(req) + sizeOf(resp) })
+	var counts callCounts
+	counts.add(countedCode(ctx, status.Code(err)), 1)
+	s.endCall(active, now, counts, func(int) int { return sizeOf(req) + sizeOf(resp) })
+
 	elapsed := now.Sub(active.startTime)
 	var header *kvdpb.ResponseHeader
 	if r, ok := resp.(interface{ GetHeader() *kvdpb.ResponseHeader }); ok && err == nil {

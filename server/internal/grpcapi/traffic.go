@@ -58,25 +58,31 @@ func (t *traffic) addCall(c *activeCall) {
 	t.activeCalls[c] = struct{}{}
 }
 
-// removeCall removes a call or message that has ended. `answered` is how many of its calls count: clients repeat the others.
-// size returns the bytes of the i-th call.
-func (t *traffic) removeCall(c *activeCall, now time.Time, answered int, size func(i int) int) {
+// removeCall removes a finished request or message. completed is how many of its operations count: clients retry the
+// others. size returns the bytes of the i-th operation.
+func (t *traffic) removeCall(c *activeCall, now time.Time, completed int, size func(i int) int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	delete(t.activeCalls, c)
-	if answered == 0 {
+	if completed == 0 {
 		return
 	}
+
 	if t.nextSample.CallSample == nil {
 		t.nextSample.CallSample = new(kvdpb.CallSample)
 	}
 	s := t.nextSample.CallSample
-	s.Calls += uint64(answered)
-	if rand.Uint64N(s.Calls) < uint64(answered) { // each call is chosen with the same probability
+	s.Calls += uint64(completed)
+	if rand.Uint64N(s.Calls) < uint64(completed) { // each call is chosen with the same probability
 		i := rand.IntN(c.callCount)
-		about := c.targetOfCall(i)
-		s.Op, s.Key, s.User, s.Bytes = about.op, about.firstKey(), c.call.User, uint64(size(i))
+		target := c.targetOfCall(i)
+		s.Op = target.op
+		s.Key = target.firstKey()
+		s.User = c.call.User
+		s.Bytes = uint64(size(i))
 	}
+
 	t.nextSample.takenAt = now
 	if len(t.samples) == 0 || now.Sub(t.samples[len(t.samples)-1].takenAt) >= minSampleInterval {
 		t.addSample(now)
@@ -114,21 +120,23 @@ func (t *traffic) longestByShard(now time.Time, shardOf func(*activeCall) uint32
 func (t *traffic) report(now time.Time, addStep func(c *activeCall, pb *kvdpb.CallUnderWay)) *kvdpb.GetTopResponse {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	t.addSample(now)
 	out := &kvdpb.GetTopResponse{WindowMs: uint64(min(now.Sub(t.startTime), sampleRetention).Milliseconds())}
 	for _, s := range t.samples {
 		out.Samples = append(out.Samples, s.CallSample)
 	}
+
 	oldest := make([]*activeCall, 0, len(t.activeCalls))
 	for c := range t.activeCalls {
 		oldest = append(oldest, c)
 	}
 	slices.SortFunc(oldest, func(a, b *activeCall) int { return a.startTime.Compare(b.startTime) })
 	for _, c := range oldest[:min(len(oldest), maxActiveCalls)] {
-		about := c.targetOfCall(0)
+		target := c.targetOfCall(0)
 		pb := &kvdpb.CallUnderWay{
-			Op:    about.op,
-			Key:   about.firstKey(),
+			Op:    target.op,
+			Key:   target.firstKey(),
 			User:  c.call.User,
 			Calls: uint32(c.callCount),
 			AgeUs: uint64(now.Sub(c.startTime).Microseconds()),

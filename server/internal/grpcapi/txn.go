@@ -33,6 +33,7 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 	if err := checkAttempt(a.clientID, req.Attempt.GetSeq(), a.revisionAtFirstTry); err != nil {
 		return nil, nil, err
 	}
+
 	c := s.caller(ctx)
 	t, err := newTxn(c, req, s.featureLevel())
 	if err != nil {
@@ -42,6 +43,7 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 	if err != nil {
 		return nil, nil, err
 	}
+
 	limit := s.newResponseLimit(ctx)
 	defer limit.release()
 	ctx, cancel := withRequestTimeout(ctx)
@@ -49,14 +51,16 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 	if err := s.admitTxn(ctx, r, t, a.clientID, req.Attempt.GetSeq(), new(slotHandOverDeadline)); err != nil {
 		return r, nil, err
 	}
+
 	if len(t.partByShard) == 1 && !t.mayWrite() {
 		defer r.ReleaseLatch(req.Hold)
 		resp, err := s.executeReadOnlyTxn(ctx, r, t, limit)
-		if now := s.caller(ctx); now != c && err == nil { // see authenticator.InterceptUnary
-			err = now.AuthorizeTxn(req)
+		if current := s.caller(ctx); current != c && err == nil { // see authenticator.InterceptUnary
+			err = current.AuthorizeTxn(req)
 		}
 		return r, resp, err
 	}
+
 	out, err := s.executeTxn(ctx, c, r, a.newGroup(), req.Attempt.GetSeq(), t)
 	if err != nil {
 		return r, nil, err
@@ -90,13 +94,15 @@ func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadli
 			return err
 		}
 	}
-	// get the layout first: if slots move afterwards, the state machine refuses the entry
+
+	// Read the layout first: if slots move afterwards, the state machine rejects the entry.
 	layout, m := r.Store().LayoutRevision(), s.slotOwners(r)
 	if t.hasMultiSlotRange {
 		if err := s.checkLayouts(ctx, r, m.Map, t.req.Header); err != nil {
 			return err
 		}
 	}
+
 	if t.outcomeKey == nil {
 		outcomeSlot, ok := outcomeSlotOfRanges(m, t.req)
 		if !ok {
@@ -104,6 +110,7 @@ func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadli
 		}
 		t.command.Slot = &outcomeSlot
 	}
+
 	t.partByShard = twophase.Split(m, t.command)
 	if t.partByShard[r.ID()] == nil {
 		return s.wrongShardError(r) // the shard has no part of the transaction
@@ -116,7 +123,7 @@ func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadli
 	return nil
 }
 
-// errSingleShardOnly refuses a transaction of several shards that writes keys of etcd's, Consul's or ZooKeeper's clients.
+// errSingleShardOnly rejects a cross-shard transaction that writes keys of etcd, Consul or ZooKeeper clients.
 // It could be executed at a revision below one that these clients have seen.
 var errSingleShardOnly = apierr.Errorf(kvdpb.Reason_REASON_INVALID,
 	"a cross-shard transaction cannot write etcd, Consul or ZooKeeper keys ({etcd/...}, {consul/...}, {zookeeper/...}): these can "+
@@ -128,9 +135,9 @@ var errSingleShardOnly = apierr.Errorf(kvdpb.Reason_REASON_INVALID,
 // Clients of the first release choose the deciding shard by another rule. For them, it is any slot of that shard, as long as
 // no slots have moved.
 func outcomeSlotOfRanges(m slotOwners, req *kvdpb.TxnRequest) (outcomeSlot uint32, ok bool) {
-	at := slot.OfRanges(req.Ranges())
-	if m.ownerOfSlot(at) == m.ownShard {
-		return uint32(at), true
+	slotID := slot.OfRanges(req.Ranges())
+	if m.ownerOfSlot(slotID) == m.ownShard {
+		return uint32(slotID), true
 	}
 	return m.AnySlotOf(m.ownShard), req.Header.GetCluster() == 0 && m.LayoutRevisionSum == 0
 }
@@ -140,6 +147,7 @@ func (s *service) executeTxn(ctx context.Context, c *authz.Caller, r *shard.Repl
 	if err := s.authorizeTxnLeases(ctx, c, r, t); err != nil {
 		return nil, err
 	}
+
 	switch {
 	case len(t.partByShard) == 1:
 		layout := r.Store().LayoutRevision()
@@ -151,9 +159,11 @@ func (s *service) executeTxn(ctx context.Context, c *authz.Caller, r *shard.Repl
 		if err == nil {
 			out.CorrectForLayout(layout, r.Store().LayoutRevision())
 		}
+
 	case t.roundParticipant != 0:
 		res := r.Txns().ExecuteBatch(ctx, t.roundParticipant, []*twophase.Txn{t.forCoordinator(r.ID(), g, seq)})[0]
 		out, err = res.Outcome, res.Err
+
 	default:
 		out, err = r.Txns().Execute(ctx, t.forCoordinator(r.ID(), g, seq))
 	}
@@ -192,7 +202,7 @@ func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophas
 	}
 }
 
-// txnResponse returns the answer to a transaction with an outcome.
+// txnResponse builds the response for a transaction's outcome.
 func (s *service) txnResponse(ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, limit *responseLimit) (*kvdpb.TxnResponse, error) {
 	if out.Code != fsm.OK && out.Code != fsm.ElseExecuted {
 		return nil, &apierr.Error{Proto: s.outcomeError(r, out)}
@@ -222,18 +232,20 @@ func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t 
 		if err := prepareRead(ctx, r, read); err != nil {
 			return nil, err
 		}
+
 		layout := st.LayoutRevision()
 		// Check the locks before the revision is chosen, and again in executeReadOnlyTxnAt. If they are held both
 		// times, they were held at that revision.
 		if err := s.checkSlotsAndFences(r, t); err != nil {
 			return nil, err
 		}
-		at, err := currentRevision(ctx, r, read)
+		rev, err := currentRevision(ctx, r, read)
 		if err != nil {
 			return nil, err
 		}
+
 		resp, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
-			return s.executeReadOnlyTxnAt(ctx, r, t, at, maxBytes)
+			return s.executeReadOnlyTxnAt(ctx, r, t, rev, maxBytes)
 		})
 		switch {
 		case err != nil:
@@ -242,8 +254,9 @@ func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t 
 		case st.LayoutRevision() != layout: // checkSlotsAndFences has found that the shard had all slots before
 			err = s.wrongShardError(r)
 		}
-		// If history up to this revision was dropped meanwhile, the answer may lack something.
-		if !errors.Is(err, store.ErrCompacted) && (err != nil || st.State().CompactedRevision <= at) {
+
+		// If this revision was compacted meanwhile, the response may be incomplete, so retry.
+		if !errors.Is(err, store.ErrCompacted) && (err != nil || st.State().CompactedRevision <= rev) {
 			return resp, err
 		}
 		limit.resizeResult(resp.SizeVT(), 0)
@@ -251,7 +264,7 @@ func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t 
 }
 
 // executeReadOnlyTxnAt is executeReadOnlyTxn at a revision for which currentRevision has made the replica ready.
-func (s *kvService) executeReadOnlyTxnAt(ctx context.Context, r *shard.Replica, t *txn, at uint64, maxBytes int) (*kvdpb.TxnResponse, error) {
+func (s *kvService) executeReadOnlyTxnAt(ctx context.Context, r *shard.Replica, t *txn, rev uint64, maxBytes int) (*kvdpb.TxnResponse, error) {
 	st := r.Store()
 	if t.rangeCount > 0 {
 		end, err := s.beginRange(ctx)
@@ -263,16 +276,18 @@ func (s *kvService) executeReadOnlyTxnAt(ctx context.Context, r *shard.Replica, 
 	if err := s.checkSlotsAndFences(r, t); err != nil {
 		return nil, err
 	}
+
 	keysLeft := fsm.MaxTxnKeys
-	succeeded, err := fsm.ComparesHold(storeView{ctx, st, at}, st.OwnsSlot, t.command.Compares, &keysLeft)
+	succeeded, err := fsm.ComparesHold(storeView{ctx, st, rev}, st.OwnsSlot, t.command.Compares, &keysLeft)
 	if err == nil && keysLeft < 0 {
 		err = apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.TooManyKeys})
 	}
 	if err != nil {
 		return nil, err
 	}
-	resp := &kvdpb.TxnResponse{Succeeded: succeeded, Revision: at}
-	resp.Results, err = readResults(ctx, st, t.executedBranch(succeeded), at, at, maxBytes)
+
+	resp := &kvdpb.TxnResponse{Succeeded: succeeded, Revision: rev}
+	resp.Results, err = readResults(ctx, st, t.executedBranch(succeeded), rev, rev, maxBytes)
 	return resp, err
 }
 
@@ -290,7 +305,7 @@ func (s *service) checkSlotsAndFences(r *shard.Replica, t *txn) error {
 
 // storeView is a store at a revision, as package fsm reads it.
 type storeView struct {
-	ctx      context.Context //nolint:containedctx // of the request
+	ctx      context.Context //nolint:containedctx // scoped to the request
 	store    *store.Store
 	revision uint64
 }
@@ -304,18 +319,18 @@ func (v storeView) CompareValue(key, value []byte) (order int, found bool, err e
 	return bytes.Compare(have.Value, value), found, err
 }
 
-func (v storeView) Versions(start, end []byte, limit int) (all []store.Version, more bool, err error) {
+func (v storeView) Versions(start, end []byte, limit int) (versions []store.Version, more bool, err error) {
 	for {
-		page, err := v.store.Range(v.ctx, store.RangeOptions{Start: start, End: end, Revision: v.revision, Limit: limit + 1 - len(all), KeysOnly: true})
+		page, err := v.store.Range(v.ctx, store.RangeOptions{Start: start, End: end, Revision: v.revision, Limit: limit + 1 - len(versions), KeysOnly: true})
 		if err != nil {
 			return nil, false, err
 		}
-		all = append(all, page.Versions...)
-		if len(all) > limit {
-			return all[:limit], true, nil
+		versions = append(versions, page.Versions...)
+		if len(versions) > limit {
+			return versions[:limit], true, nil
 		}
 		if !page.More {
-			return all, false, nil
+			return versions, false, nil
 		}
 		start = page.Next
 	}

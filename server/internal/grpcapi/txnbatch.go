@@ -11,20 +11,21 @@ import (
 // txnBatch has transactions of one message that span the same two shards.
 type txnBatch struct {
 	participant uint32
-	txns        []*txn // in the order of writeGroup.writeIndexes
+	txns        []*txn // parallel to writeGroup.writeIndexes
 	sizeBytes   int    // at most maxGroupBytes, unless there is only one transaction
 }
 
 // addToTxnBatch adds the transaction at an index of the message to a batch for its participant.
 func (m *message) addToTxnBatch(batches []writeGroup, index int, t *txn) []writeGroup {
-	at := slices.IndexFunc(batches, func(g writeGroup) bool {
+	i := slices.IndexFunc(batches, func(g writeGroup) bool {
 		return g.batch.participant == t.roundParticipant && g.batch.sizeBytes+t.sizeBytes <= maxGroupBytes
 	})
-	if at < 0 {
-		at = len(batches)
+	if i < 0 {
+		i = len(batches)
 		batches = append(batches, writeGroup{logGroup: m.attempt.newGroup(), batch: &txnBatch{participant: t.roundParticipant}})
 	}
-	g := &batches[at]
+
+	g := &batches[i]
 	g.writeIndexes = append(g.writeIndexes, index)
 	g.batch.txns = append(g.batch.txns, t)
 	g.batch.sizeBytes += t.sizeBytes
@@ -34,12 +35,13 @@ func (m *message) addToTxnBatch(batches []writeGroup, index int, t *txn) []write
 // executeTxnBatch executes the transactions of a batch, and sets their results.
 func (m *message) executeTxnBatch(g writeGroup, ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult) {
 	r := m.replica
-	all := make([]*twophase.Txn, len(g.writeIndexes))
+	txns := make([]*twophase.Txn, len(g.writeIndexes))
 	for k, i := range g.writeIndexes {
-		all[k] = g.batch.txns[k].forCoordinator(r.ID(), g.logGroup, ops[i].Seq)
+		txns[k] = g.batch.txns[k].forCoordinator(r.ID(), g.logGroup, ops[i].Seq)
 	}
-	var reading sync.WaitGroup
-	for k, res := range r.Txns().ExecuteBatch(m.ctx, g.batch.participant, all) {
+
+	var readers sync.WaitGroup
+	for k, res := range r.Txns().ExecuteBatch(m.ctx, g.batch.participant, txns) {
 		t, result := g.batch.txns[k], new(kvdpb.WriteResult)
 		results[g.writeIndexes[k]] = result
 		switch {
@@ -47,10 +49,10 @@ func (m *message) executeTxnBatch(g writeGroup, ops []*kvdpb.WriteOp, results []
 			result.Error = m.apiErrorOf(res.Err, r.ID())
 		case !t.req.Brief && (anyHasResult(t.req.Then) || anyHasResult(t.req.Otherwise)):
 			// Reading the results may take a request to the participant.
-			reading.Go(func() { m.fillTxnResult(m.ctx, r, t, res.Outcome, result, m.responseLimit) })
+			readers.Go(func() { m.fillTxnResult(m.ctx, r, t, res.Outcome, result, m.responseLimit) })
 		default:
 			m.fillTxnResult(m.ctx, r, t, res.Outcome, result, m.responseLimit)
 		}
 	}
-	reading.Wait()
+	readers.Wait()
 }

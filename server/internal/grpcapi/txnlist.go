@@ -16,14 +16,16 @@ func (s *kvService) ListTxns(ctx context.Context, req *kvdpb.ListTxnsRequest) (*
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	all, err := r.Txns().List(ctx)
+	txns, err := r.Txns().List(ctx)
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	resp := &kvdpb.ListTxnsResponse{Header: s.responseHeader(r.ID())}
-	for _, t := range all {
+	for _, t := range txns {
 		keys := c.ReadableKeys(t.Keys)
 		if len(keys) < len(t.Keys) && !c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE) {
 			continue
@@ -57,18 +59,21 @@ func (s *kvService) ResolveTxns(ctx context.Context, req *kvdpb.ResolveTxnsReque
 			return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "%v", err), nil)
 		}
 	}
+
 	r, err := s.route(s.caller(ctx).RequireOperate(), req.Header, nil)
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	all, err := r.Txns().ResolveNow(ctx, ids)
+	verdicts, err := r.Txns().ResolveNow(ctx, ids)
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	resp := &kvdpb.ResolveTxnsResponse{Header: s.responseHeader(r.ID())}
-	for _, v := range all {
+	for _, v := range verdicts {
 		resp.Txns = append(resp.Txns, &kvdpb.ResolvedTxn{Id: v.ID.String(), Running: v.Running, Committed: v.Committed, Silent: v.Unreachable, Revision: v.Revision})
 	}
 	return resp, nil

@@ -32,7 +32,7 @@ func anyHasResult(ops []*kvdpb.TxnOp) bool {
 // shardOps has the operations of a branch that concern one shard.
 type shardOps struct {
 	ops       []*kvdpb.TxnOp
-	opIndexes []int // of the operations in the branch
+	opIndexes []int // each operation's index in the branch
 }
 
 // splitOps divides the operations of a branch among the shards that have their keys. local is true if all belong to
@@ -47,6 +47,7 @@ func splitOps(m slotOwners, ops []*kvdpb.TxnOp) (parts map[uint32]*shardOps, loc
 		}
 		p.ops, p.opIndexes = append(p.ops, op), append(p.opIndexes, i)
 	}
+
 	for i, op := range ops {
 		switch o := op.Op.(type) {
 		case *kvdpb.TxnOp_Put: // without the value, which the shard has
@@ -71,8 +72,8 @@ func splitOps(m slotOwners, ops []*kvdpb.TxnOp) (parts map[uint32]*shardOps, loc
 
 // partsExceedGrantError is errExceedsGrant for a cross-shard transaction.
 type partsExceedGrantError struct {
-	shards     int // whose results exceed the grant
-	otherBytes int // of the other shards' results
+	shards     int // number of shards whose results exceed the grant
+	otherBytes int // total size of the other shards' results
 }
 
 func (partsExceedGrantError) Error() string { return errExceedsGrant.Error() }
@@ -81,18 +82,20 @@ func (partsExceedGrantError) Unwrap() error { return errExceedsGrant }
 // collectResults gets the results of a transaction at a revision from all shards that have a part of the branch, and merges
 // them. It returns errExceedsGrant if the results of a shard exceed maxBytes.
 func (s *service) collectResults(
-	ctx context.Context, m slotOwners, ops []*kvdpb.TxnOp, parts map[uint32]*shardOps, at uint64, maxBytes int,
+	ctx context.Context, m slotOwners, ops []*kvdpb.TxnOp, parts map[uint32]*shardOps, rev uint64, maxBytes int,
 ) ([]*kvdpb.TxnResult, error) {
 	requests, ctx := errgroup.WithContext(ctx)
-	var mu sync.Mutex // guards answers and exceeded
+	var mu sync.Mutex // guards byShard and exceeded
 	var exceeded partsExceedGrantError
-	answers := make(map[uint32][]*kvdpb.TxnResult)
+	byShard := make(map[uint32][]*kvdpb.TxnResult)
+
 	for id, p := range parts {
 		if !anyHasResult(p.ops) {
 			continue
 		}
 		requests.Go(func() error {
-			results, err := s.requestResults(ctx, m, id, p, at, maxBytes)
+			results, err := s.requestResults(ctx, m, id, p, rev, maxBytes)
+
 			mu.Lock()
 			defer mu.Unlock()
 			if errors.Is(err, errExceedsGrant) {
@@ -105,33 +108,35 @@ func (s *service) collectResults(
 			for _, res := range results {
 				exceeded.otherBytes += res.SizeVT()
 			}
-			answers[id] = results
+			byShard[id] = results
 			return nil
 		})
 	}
+
 	if err := requests.Wait(); err != nil {
 		return nil, err
 	}
 	if exceeded.shards > 0 {
 		return nil, exceeded
 	}
-	byOp := make([][]*kvdpb.TxnResult, len(ops)) // by operation
+
+	byOp := make([][]*kvdpb.TxnResult, len(ops))
 	for id, p := range parts {
-		for k, res := range answers[id] {
+		for k, res := range byShard[id] {
 			byOp[p.opIndexes[k]] = append(byOp[p.opIndexes[k]], res)
 		}
 	}
 	results := make([]*kvdpb.TxnResult, len(ops))
 	bytesLeft := MaxTxnBytes
 	for i, op := range ops {
-		results[i] = mergeResults(op, byOp[i], &bytesLeft, at)
+		results[i] = mergeResults(op, byOp[i], &bytesLeft, rev)
 	}
 	return results, nil
 }
 
 // requestResults gets the results of a part from the leader of its shard.
-func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p *shardOps, at uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
-	reply, err := s.shardNode.QueryLeader(ctx, id, &peerpb.TxnResultsRequest{Revision: at, Ops: p.ops, Layout: m.layoutOf(id), MaxBytes: uint32(maxBytes)})
+func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p *shardOps, rev uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
+	reply, err := s.shardNode.QueryLeader(ctx, id, &peerpb.TxnResultsRequest{Revision: rev, Ops: p.ops, Layout: m.layoutOf(id), MaxBytes: uint32(maxBytes)})
 	if err != nil {
 		return nil, err
 	}
@@ -144,8 +149,8 @@ func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p
 	return reply.Results, nil
 }
 
-// readTxnPartResults returns the results of those operations of an executed transaction that concern this shard. The node that
-// answers the client requests them from the shard's leader. Without a revision, it returns what the operations read now.
+// readTxnPartResults returns this shard's results for an executed transaction. The node that responds to the client
+// requests them from the shard's leader. Without a revision, it returns what the operations read now.
 func (s *service) readTxnPartResults(ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
 	var before uint64 // the revision just before the transaction
 	var err error
@@ -159,19 +164,21 @@ func (s *service) readTxnPartResults(ctx context.Context, r *shard.Replica, req 
 	if err != nil {
 		return nil, err
 	}
-	// Acquire the place after the waits above, so that waiting ranges have none.
+
+	// Acquire the range semaphore after the waits above, so that waiting ranges do not hold it.
 	end, err := s.beginRange(ctx)
 	if err != nil {
 		return nil, err
 	}
 	defer end()
+
 	layout := r.Store().LayoutRevision()
 	results, err := readResults(ctx, r.Store(), req.Ops, before, req.Revision, int(min(cmp.Or(req.MaxBytes, MaxTxnBytes), MaxTxnBytes)))
 	if errors.Is(err, errExceedsGrant) {
 		return &peerpb.TxnResultsReply{ExceedsMaxBytes: true}, nil
 	}
 	if err == nil && !ownedAllKeys(r.Store(), layout, req.Ops, req.Layout) {
-		return nil, slot.ErrWrongShard // after an Error, the other node would ask this shard again
+		return nil, slot.ErrWrongShard // after an Error, the other node would query this shard again
 	}
 	return &peerpb.TxnResultsReply{Results: results}, err
 }
@@ -181,11 +188,11 @@ func (s *service) readTxnPartResults(ctx context.Context, r *shard.Replica, req 
 // slots cannot have moved.
 func ownedAllKeys(st *store.Store, before uint64, ops []*kvdpb.TxnOp, layout *uint64) bool {
 	for _, a := range opAccesses(ops) {
-		at, one := slot.Of(a.Start), true
+		slotID, singleSlot := slot.Of(a.Start), true
 		if a.IsRange {
-			at, one = slot.OfRange(a.Start, a.End)
+			slotID, singleSlot = slot.OfRange(a.Start, a.End)
 		}
-		if (one && !st.OwnsSlot(at)) || (!one && layout != nil && *layout != st.LayoutRevision()) {
+		if (singleSlot && !st.OwnsSlot(slotID)) || (!singleSlot && layout != nil && *layout != st.LayoutRevision()) {
 			return false
 		}
 	}
@@ -194,48 +201,50 @@ func ownedAllKeys(st *store.Store, before uint64, ops []*kvdpb.TxnOp, layout *ui
 
 // opAccesses returns the keys that the results of operations need.
 func opAccesses(ops []*kvdpb.TxnOp) []conflict.Access {
-	all := make([]conflict.Access, 0, len(ops))
+	accesses := make([]conflict.Access, 0, len(ops))
 	for _, op := range ops {
 		switch o := op.Op.(type) {
 		case *kvdpb.TxnOp_Put:
-			all = append(all, conflict.Key(o.Put.Key, false))
+			accesses = append(accesses, conflict.Key(o.Put.Key, false))
 		case *kvdpb.TxnOp_Delete:
-			all = append(all, conflict.Key(o.Delete.Key, false))
+			accesses = append(accesses, conflict.Key(o.Delete.Key, false))
 		case *kvdpb.TxnOp_Get:
-			all = append(all, conflict.Key(o.Get.Key, false))
+			accesses = append(accesses, conflict.Key(o.Get.Key, false))
 		case *kvdpb.TxnOp_DeleteRange:
-			all = append(all, conflict.Range(o.DeleteRange.Start, o.DeleteRange.End, false))
+			accesses = append(accesses, conflict.Range(o.DeleteRange.Start, o.DeleteRange.End, false))
 		case *kvdpb.TxnOp_Range:
-			all = append(all, conflict.Range(o.Range.Start, o.Range.End, false))
+			accesses = append(accesses, conflict.Range(o.Range.Start, o.Range.End, false))
 		}
 	}
-	return all
+	return accesses
 }
 
 // mergeResults merges the results that the shards have for one operation.
-func mergeResults(op *kvdpb.TxnOp, all []*kvdpb.TxnResult, bytesLeft *int, at uint64) *kvdpb.TxnResult {
+func mergeResults(op *kvdpb.TxnOp, shardResults []*kvdpb.TxnResult, bytesLeft *int, rev uint64) *kvdpb.TxnResult {
 	out := new(kvdpb.TxnResult)
-	for _, res := range all {
+	for _, res := range shardResults {
 		if res.Error != nil {
 			return &kvdpb.TxnResult{Error: res.Error}
 		}
 		out.Count += res.Count
 		out.More = out.More || res.More
 		out.Kvs = append(out.Kvs, res.Kvs...)
+
 		if res.Kv == nil {
 			continue
 		}
 		*bytesLeft -= versionOverheadBytes + len(res.Kv.Key) + len(res.Kv.Value)
 		if *bytesLeft < 0 {
-			if res.Kv.ModRevision < at {
-				at-- // the transaction may have replaced this version
+			if res.Kv.ModRevision < rev {
+				rev-- // the transaction may have replaced this version
 			}
 			out.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST,
-				"the transaction was executed, but this result does not fit in the response: read it at revision %d", at).Proto
+				"the transaction was executed, but this result does not fit in the response: read it at revision %d", rev).Proto
 			return out
 		}
 		out.Kv = res.Kv
 	}
+
 	rng := op.GetRange()
 	if rng == nil {
 		return out
@@ -249,11 +258,11 @@ func mergeResults(op *kvdpb.TxnOp, all []*kvdpb.TxnResult, bytesLeft *int, at ui
 		}
 		return bytes.Compare(a.Key, b.Key)
 	})
-	// A shard whose answer was full may have more keys after its last one. So the result ends
-	// at the first such place.
+
+	// A shard whose response was full may have more keys after its last one, so the result ends at the first such key.
 	for i, kv := range out.Kvs {
 		*bytesLeft -= versionOverheadBytes + len(kv.Key) + len(kv.Value)
-		if *bytesLeft < 0 || (rng.Limit > 0 && uint64(i) >= rng.Limit) || isBeyondReturnedKeys(kv.Key, all, rng.Reverse) {
+		if *bytesLeft < 0 || (rng.Limit > 0 && uint64(i) >= rng.Limit) || isBeyondReturnedKeys(kv.Key, shardResults, rng.Reverse) {
 			out.Kvs, out.More = out.Kvs[:i], true
 			break
 		}
@@ -262,8 +271,8 @@ func mergeResults(op *kvdpb.TxnOp, all []*kvdpb.TxnResult, bytesLeft *int, at ui
 }
 
 // isBeyondReturnedKeys reports whether a key sorts after the last key of a shard that has more keys than it has returned.
-func isBeyondReturnedKeys(key []byte, all []*kvdpb.TxnResult, reverse bool) bool {
-	for _, res := range all {
+func isBeyondReturnedKeys(key []byte, shardResults []*kvdpb.TxnResult, reverse bool) bool {
+	for _, res := range shardResults {
 		if !res.More {
 			continue
 		}

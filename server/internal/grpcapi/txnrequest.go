@@ -26,8 +26,8 @@ type txn struct {
 	attachesLeases    bool                  // a put attaches its key to a lease
 	singleShardOnly   bool                  // it writes keys that only transactions of a single shard may write
 	fromMirror        bool                  // see authz.Caller.IsMirror
-	featureLevel      uint32                // of the cluster
-	partByShard       map[uint32]*logpb.Txn // by shard, set by split
+	featureLevel      uint32                // the cluster's feature level
+	partByShard       map[uint32]*logpb.Txn // set by splitTxn
 	roundParticipant  uint32                // see twophase.Txns.RoundParticipant; set by split
 }
 
@@ -40,6 +40,7 @@ func newTxn(c *authz.Caller, req *kvdpb.TxnRequest, featureLevel uint32) (*txn, 
 		e.Proto.Limit = MaxTxnOps
 		return nil, e
 	}
+
 	t := &txn{req: req, command: &logpb.Txn{}, featureLevel: featureLevel, fromMirror: c.IsMirror(req)}
 	var err error
 	t.command.Compares, err = t.convertCompares(req.Compares)
@@ -49,6 +50,7 @@ func newTxn(c *authz.Caller, req *kvdpb.TxnRequest, featureLevel uint32) (*txn, 
 	if err := t.convertFences(req.Fences); err != nil {
 		return nil, err
 	}
+
 	compared := t.keys
 	t.keys = nil
 	t.command.Then, err = t.convertBranch("then", req.Then)
@@ -58,6 +60,7 @@ func newTxn(c *authz.Caller, req *kvdpb.TxnRequest, featureLevel uint32) (*txn, 
 	if err != nil {
 		return nil, err
 	}
+
 	if t.rangeCount > MaxTxnRanges {
 		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the transaction has %d ranges in its compares and operations: the limit is %d", t.rangeCount, MaxTxnRanges)
 		e.Proto.Limit = MaxTxnRanges
@@ -69,6 +72,7 @@ func newTxn(c *authz.Caller, req *kvdpb.TxnRequest, featureLevel uint32) (*txn, 
 	if err := c.AuthorizeTxn(req); err != nil {
 		return nil, err
 	}
+
 	t.command.Compares = append(t.command.Compares, c.ComparesForCreateOnlyPuts(req.Then)...)
 	t.setOutcomeKey(compared)
 	t.keys = append(t.keys, compared...)
@@ -91,14 +95,16 @@ func (t *txn) setOutcomeKey(compared [][]byte) {
 			}
 		}
 	}
+
 	for _, key := range slices.Concat(t.keys, compared) {
 		if t.outcomeKey == nil {
 			t.outcomeKey = key
 		}
 	}
+
 	if t.outcomeKey != nil {
-		at := uint32(slot.Of(t.outcomeKey))
-		t.command.Slot = &at
+		slotID := uint32(slot.Of(t.outcomeKey))
+		t.command.Slot = &slotID
 	}
 }
 
@@ -118,8 +124,8 @@ func (t *txn) needsOwnEntry() bool {
 
 // allSlotsOwned reports whether `owns` returns true for the slots of all keys, and of all ranges within one slot.
 func (t *txn) allSlotsOwned(owns func(uint16) bool) bool {
-	for _, at := range t.rangeSlots {
-		if !owns(at) {
+	for _, slotID := range t.rangeSlots {
+		if !owns(slotID) {
 			return false
 		}
 	}
@@ -132,15 +138,15 @@ func (t *txn) allSlotsOwned(owns func(uint16) bool) bool {
 }
 
 func (t *txn) convertCompares(list []*kvdpb.Compare) ([]*logpb.Compare, error) {
-	all := make([]*logpb.Compare, len(list))
+	compares := make([]*logpb.Compare, len(list))
 	for i, c := range list {
 		var err error
-		all[i], err = t.convertCompare(c)
+		compares[i], err = t.convertCompare(c)
 		if err != nil {
 			return nil, apierr.AddContext(err, "compare %d", i+1)
 		}
 	}
-	return all, nil
+	return compares, nil
 }
 
 func (t *txn) convertFences(list []*kvdpb.Fence) error {
@@ -165,6 +171,7 @@ func (t *txn) convertCompare(c *kvdpb.Compare) (*logpb.Compare, error) {
 	if c.Relation < 0 || c.Relation > kvdpb.Relation_RELATION_GREATER {
 		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support relation %d", c.Relation)
 	}
+
 	out := &logpb.Compare{Key: c.Key, Relation: logpb.Relation(max(c.Relation, kvdpb.Relation_RELATION_EQUAL))}
 	switch target := c.Target.(type) {
 	case *kvdpb.Compare_Unchanged:
@@ -191,6 +198,7 @@ func (t *txn) convertCompare(c *kvdpb.Compare) (*logpb.Compare, error) {
 	default:
 		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support the compare target")
 	}
+
 	t.keys = append(t.keys, c.Key)
 	return out, checkKey(c.Key)
 }
@@ -248,6 +256,7 @@ func (t *txn) convertOp(op *kvdpb.TxnOp) (*logpb.Write, error) {
 		t.attachesLeases = t.attachesLeases || put.GetLease() != 0
 		t.singleShardOnly = t.singleShardOnly || slot.RequiresOneShard(put.GetKey(), t.featureLevel)
 		return newPutWrite(put), checkPut(put, t.featureLevel)
+
 	case *kvdpb.TxnOp_Delete:
 		del := o.Delete
 		if del != nil && del.IfRevision != nil {
@@ -256,12 +265,14 @@ func (t *txn) convertOp(op *kvdpb.TxnOp) (*logpb.Write, error) {
 		t.addKey(del.GetKey(), 0)
 		t.singleShardOnly = t.singleShardOnly || slot.RequiresOneShard(del.GetKey(), t.featureLevel)
 		return &logpb.Write{Op: &logpb.Write_Delete{Delete: &logpb.Delete{Key: del.GetKey()}}}, checkKey(del.GetKey())
+
 	case *kvdpb.TxnOp_DeleteRange:
 		start, end := o.DeleteRange.GetStart(), o.DeleteRange.GetEnd()
 		t.addRange(start, end)
 		t.sizeBytes += len(start) + len(end)
 		t.singleShardOnly = t.singleShardOnly || slot.RangeRequiresOneShard(start, end, t.featureLevel)
 		return &logpb.Write{Op: &logpb.Write_DeleteRange{DeleteRange: &logpb.DeleteRange{Start: start, End: end}}}, checkRangeBounds(start, end)
+
 	case *kvdpb.TxnOp_Get:
 		if o.Get.GetRevision() != 0 || o.Get.GetInstant() || o.Get.GetUnproven() {
 			return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a get in a transaction cannot specify a revision")
@@ -269,6 +280,7 @@ func (t *txn) convertOp(op *kvdpb.TxnOp) (*logpb.Write, error) {
 		t.addKey(o.Get.GetKey(), 0)
 		t.command.Reads = append(t.command.Reads, &logpb.Read{Key: o.Get.GetKey()})
 		return nil, checkKey(o.Get.GetKey())
+
 	case *kvdpb.TxnOp_Range:
 		t.sizeBytes += len(o.Range.GetStart()) + len(o.Range.GetEnd())
 		t.command.Reads = append(t.command.Reads, &logpb.Read{Range: &logpb.Range{Start: o.Range.GetStart(), End: o.Range.GetEnd()}})
@@ -281,14 +293,14 @@ func (t *txn) convertOp(op *kvdpb.TxnOp) (*logpb.Write, error) {
 // addRange adds a range to those that the transaction concerns.
 func (t *txn) addRange(start, end []byte) {
 	t.rangeCount++
-	if at, one := slot.OfRange(start, end); one {
-		t.rangeSlots = append(t.rangeSlots, at)
+	if slotID, singleSlot := slot.OfRange(start, end); singleSlot {
+		t.rangeSlots = append(t.rangeSlots, slotID)
 	} else {
 		t.hasMultiSlotRange = true
 	}
 }
 
-// errConditionInOp refuses a condition in an operation: a transaction has compares for that.
+// errConditionInOp rejects a condition in an operation: a transaction has compares for that.
 var errConditionInOp = apierr.Errorf(kvdpb.Reason_REASON_INVALID,
 	"if_revision is not allowed in a transaction: compare the key's mod revision instead")
 

@@ -16,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// readTxnResponse returns the answer to an executed transaction. It reads the history just before and just after the
-// transaction's revision, so that a retry gets the same answer.
+// readTxnResponse returns the response to an executed transaction. It reads the history just before and just after the
+// transaction's revision, so that a retry gets the same response.
 func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, limit *responseLimit) (*kvdpb.TxnResponse, error) {
 	resp := &kvdpb.TxnResponse{Succeeded: out.Code == fsm.OK, Revision: out.Revision, Sum: out.Sum}
 	ops := t.executedBranch(resp.Succeeded)
@@ -25,15 +25,16 @@ func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn,
 	case t.req.Brief:
 		return resp, nil
 	case !anyHasResult(ops):
-		none := make([]kvdpb.TxnResult, len(ops))
+		empty := make([]kvdpb.TxnResult, len(ops))
 		resp.Results = make([]*kvdpb.TxnResult, len(ops))
-		for i := range none {
-			resp.Results[i] = &none[i]
+		for i := range empty {
+			resp.Results[i] = &empty[i]
 		}
 		return resp, nil
 	case limit.reached():
 		return nil, errResponseFull
 	}
+
 	full, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
 		results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
 		return &kvdpb.TxnResponse{Succeeded: resp.Succeeded, Revision: resp.Revision, Sum: resp.Sum, Results: results}, err
@@ -52,7 +53,7 @@ const txnGrantGrowth = 20
 const maxTxnGrantBytes = 3 * MaxTxnBytes
 
 // addTxnResponse is addResult for a transaction, whose results are too large to read before their memory is reserved. read
-// returns errExceedsGrant if those of one of its shards exceed maxBytes.
+// returns errExceedsGrant if the results from any one shard exceed maxBytes.
 func addTxnResponse(ctx context.Context, limit *responseLimit, read func(maxBytes int) (*kvdpb.TxnResponse, error)) (*kvdpb.TxnResponse, error) {
 	maxBytes := memory.SmallBytes
 	defer limit.trim()
@@ -71,7 +72,7 @@ func addTxnResponse(ctx context.Context, limit *responseLimit, read func(maxByte
 }
 
 // txnResults returns the results of the operations of a transaction that was executed at a revision.
-func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb.TxnOp, at uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
+func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb.TxnOp, rev uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
 	m := s.slotOwners(r)
 	parts, local := splitOps(m, ops)
 	if local {
@@ -80,14 +81,15 @@ func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb
 			return nil, err
 		}
 		defer end()
+
 		layout := r.Store().LayoutRevision()
-		results, err := readResults(ctx, r.Store(), ops, at-1, at, maxBytes)
+		results, err := readResults(ctx, r.Store(), ops, rev-1, rev, maxBytes)
 		if err == nil && !ownedAllKeys(r.Store(), layout, ops, m.layoutOf(r.ID())) {
 			err = s.wrongShardError(r) // the next attempt finds out who has the keys now
 		}
 		return results, err
 	}
-	return s.collectResults(ctx, m, ops, parts, at, maxBytes)
+	return s.collectResults(ctx, m, ops, parts, rev, maxBytes)
 }
 
 // readResults returns what the operations of a branch have changed and read. `before` and `after` are the revisions
@@ -102,6 +104,7 @@ func readResults(ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, befor
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
+
 		err := r.read(op, res)
 		switch {
 		case r.truncated && maxBytes < MaxTxnBytes:
@@ -118,14 +121,14 @@ func readResults(ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, befor
 // resultReader reads the results of the operations of a branch, in their order. Each operation sees the writes of those
 // before it.
 type resultReader struct {
-	ctx                           context.Context //nolint:containedctx // of the request
+	ctx                           context.Context //nolint:containedctx // scoped to the request
 	store                         *store.Store
 	beforeRevision, afterRevision uint64
-	bytesLeft                     int  // in the answer
+	bytesLeft                     int  // space left in the response
 	truncated                     bool // a value or a part of a range did not fit
 	responseFull                  bool // a value did not fit, so no more values are read
 
-	pageKeys      int              // in the latest page that was read from the store
+	pageKeys      int              // number of keys in the last page read from the store
 	freeKeyValues []kvdpb.KeyValue // see appendKeyValue
 
 	// What the operations so far have written. No two of them write the same key.
@@ -159,16 +162,18 @@ func (r *resultReader) read(op *kvdpb.TxnOp, res *kvdpb.TxnResult) error {
 		if o.Put.Prev {
 			return r.readKey(o.Put.Key, r.beforeRevision, res)
 		}
+
 	case *kvdpb.TxnOp_Delete:
 		r.writtenKeys[string(o.Delete.Key)] = false
-		_, there, err := r.store.Get(r.ctx, o.Delete.Key, r.beforeRevision)
-		if there {
+		_, existed, err := r.store.Get(r.ctx, o.Delete.Key, r.beforeRevision)
+		if existed {
 			res.Count = 1
 		}
 		if err != nil || !o.Delete.Prev {
 			return err
 		}
 		return r.readKey(o.Delete.Key, r.beforeRevision, res)
+
 	case *kvdpb.TxnOp_DeleteRange:
 		d := keyRange{o.DeleteRange.Start, o.DeleteRange.End}
 		if !d.contains(d.start) {
@@ -179,12 +184,14 @@ func (r *resultReader) read(op *kvdpb.TxnOp, res *kvdpb.TxnResult) error {
 		r.deletedRanges = slices.Insert(r.deletedRanges, i, d)
 		res.Count, err = r.store.Count(r.ctx, d.start, d.end, r.beforeRevision)
 		return err
+
 	case *kvdpb.TxnOp_Get:
-		at := r.beforeRevision
+		rev := r.beforeRevision
 		if r.isWritten(o.Get.Key) {
-			at = r.afterRevision
+			rev = r.afterRevision
 		}
-		return r.readKey(o.Get.Key, at, res)
+		return r.readKey(o.Get.Key, rev, res)
+
 	case *kvdpb.TxnOp_Range:
 		return r.readRange(o.Range, res)
 	}
@@ -206,12 +213,12 @@ func (r *resultReader) searchDeleted(key []byte) (int, bool) {
 }
 
 // readKey sets a result to a key at a revision.
-func (r *resultReader) readKey(key []byte, at uint64, res *kvdpb.TxnResult) error {
+func (r *resultReader) readKey(key []byte, rev uint64, res *kvdpb.TxnResult) error {
 	var v store.Version
 	if !r.responseFull {
 		var ok bool
 		var err error
-		v, ok, err = r.store.Get(r.ctx, key, at)
+		v, ok, err = r.store.Get(r.ctx, key, rev)
 		if err != nil || !ok {
 			return err
 		}
@@ -219,7 +226,7 @@ func (r *resultReader) readKey(key []byte, at uint64, res *kvdpb.TxnResult) erro
 	}
 	if r.responseFull {
 		res.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST,
-			"the transaction was executed, but this result does not fit in the response: read it at revision %d", at).Proto
+			"the transaction was executed, but this result does not fit in the response: read it at revision %d", rev).Proto
 		return nil
 	}
 	res.Kv = keys.ToKeyValue(v)
@@ -229,7 +236,7 @@ func (r *resultReader) readKey(key []byte, at uint64, res *kvdpb.TxnResult) erro
 // versionOverheadBytes is the most that a version takes in a message besides its key and value.
 const versionOverheadBytes = 64
 
-// reserve reports whether a version fits into the answer, and reserves the space.
+// reserve reports whether a version fits into the response, and reserves the space.
 func (r *resultReader) reserve(v store.Version) bool {
 	n := versionOverheadBytes + len(v.Key) + len(v.Value)
 	if n > r.bytesLeft {
@@ -246,22 +253,26 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 	if op.CountOnly && op.Limit == 0 {
 		return r.countRange(keyRange{op.Start, op.End}, res)
 	}
+
 	o := store.RangeOptions{Start: op.Start, End: op.End, Reverse: op.Reverse, KeysOnly: op.KeysOnly || op.CountOnly}
 	if op.Limit > 0 && op.Limit < maxFirstPageKeys {
 		o.Limit = int(op.Limit) + 1 // so that take sees whether there are more
 	}
+
+	// Collect the keys that the transaction has put in the range, in result order.
 	within := keyRange{op.Start, op.End}
-	var put [][]byte
-	for key, there := range r.writtenKeys {
-		if there && within.contains([]byte(key)) {
-			put = append(put, []byte(key))
+	var putKeys [][]byte
+	for key, exists := range r.writtenKeys {
+		if exists && within.contains([]byte(key)) {
+			putKeys = append(putKeys, []byte(key))
 		}
 	}
 	order := bytes.Compare
 	if op.Reverse {
 		order = func(x, y []byte) int { return bytes.Compare(y, x) }
 	}
-	slices.SortFunc(put, order)
+	slices.SortFunc(putKeys, order)
+
 	take := func(v store.Version) bool {
 		full := op.Limit > 0 && max(res.Count, uint64(len(res.Kvs))) >= op.Limit
 		if full || (!op.CountOnly && !r.reserve(v)) {
@@ -275,14 +286,15 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 		}
 		return true
 	}
+
 	// putBefore takes the keys that were put and sort before key, or all if key is nil.
 	putBefore := func(key []byte) (bool, error) {
-		for len(put) > 0 && (key == nil || order(put[0], key) < 0) {
-			v, _, err := r.store.Get(r.ctx, put[0], r.afterRevision)
+		for len(putKeys) > 0 && (key == nil || order(putKeys[0], key) < 0) {
+			v, _, err := r.store.Get(r.ctx, putKeys[0], r.afterRevision)
 			if err != nil {
 				return false, err
 			}
-			put = put[1:]
+			putKeys = putKeys[1:]
 			if op.KeysOnly {
 				v.Value = nil
 			}
@@ -292,22 +304,23 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 		}
 		return true, nil
 	}
-	var failed error
+
+	var putErr error
 	fits := true
 	err := r.eachKeyBeforeTxn(o, func(v store.Version) bool {
 		if r.isWritten(v.Key) {
 			return true
 		}
-		fits, failed = putBefore(v.Key)
-		if failed == nil && fits {
+		fits, putErr = putBefore(v.Key)
+		if putErr == nil && fits {
 			fits = take(v)
 		}
-		return failed == nil && fits
+		return putErr == nil && fits
 	})
-	if err == nil && failed == nil && fits {
-		_, failed = putBefore(nil)
+	if err == nil && putErr == nil && fits {
+		_, putErr = putBefore(nil)
 	}
-	return errors.Join(err, failed)
+	return errors.Join(err, putErr)
 }
 
 // appendKeyValue appends a version to the result of a range. The messages for one page of the store are allocated together.
@@ -328,25 +341,27 @@ func (r *resultReader) countRange(within keyRange, res *kvdpb.TxnResult) (err er
 	if err != nil {
 		return err
 	}
-	for key, there := range r.writtenKeys {
+
+	for key, exists := range r.writtenKeys {
 		if !within.contains([]byte(key)) {
 			continue
 		}
-		switch _, before, err := r.store.Get(r.ctx, []byte(key), r.beforeRevision); {
+		switch _, existed, err := r.store.Get(r.ctx, []byte(key), r.beforeRevision); {
 		case err != nil:
 			return err
-		case there && !before:
+		case exists && !existed:
 			res.Count++
-		case before && !there:
+		case existed && !exists:
 			res.Count--
 		}
 	}
+
 	for _, d := range r.deletedRanges {
-		both := d.intersect(within)
-		if !both.contains(both.start) {
+		overlap := d.intersect(within)
+		if !overlap.contains(overlap.start) {
 			continue
 		}
-		n, err := r.store.Count(r.ctx, both.start, both.end, r.beforeRevision)
+		n, err := r.store.Count(r.ctx, overlap.start, overlap.end, r.beforeRevision)
 		if err != nil {
 			return err
 		}
@@ -361,11 +376,13 @@ func (r *resultReader) eachKeyBeforeTxn(o store.RangeOptions, yield func(store.V
 	if len(o.End) == 0 {
 		o.End = nil
 	}
+
 	for {
 		page, err := r.store.Range(r.ctx, o)
 		if err != nil {
 			return err
 		}
+
 		r.pageKeys = len(page.Versions)
 		for _, v := range page.Versions {
 			if r.store.OwnsSlot(slot.Of(v.Key)) && !yield(v) {

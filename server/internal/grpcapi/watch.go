@@ -39,7 +39,7 @@ func (s *kvService) Watch(stream kvdpb.KV_WatchServer) error {
 		return s.statusError(err, nil)
 	}
 	defer done()
-	// The reader and the watches outlive this call by a moment: the node waits for them.
+	// The reader and the watches briefly outlive this handler; the node waits for them.
 	s.goroutines.Go(func() { cancel(w.read(ctx)) })
 	err = w.write(ctx)
 	cancel(err)
@@ -72,6 +72,7 @@ func (w *watchStream) write(ctx context.Context) error {
 			if err := w.stream.Send(resp); err != nil {
 				return err
 			}
+
 		case <-ctx.Done():
 			switch err := context.Cause(ctx); {
 			case errors.Is(err, io.EOF): // the client has closed the stream
@@ -81,6 +82,7 @@ func (w *watchStream) write(ctx context.Context) error {
 			default:
 				return w.statusError(err, nil)
 			}
+
 		case <-w.closing:
 			return apierr.StatusOf(apierr.ErrStreamClosing.Proto)
 		}
@@ -151,6 +153,7 @@ func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb
 	if create.NoPuts && create.NoDeletes {
 		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a watch cannot filter out both puts and deletes")
 	}
+
 	c := w.caller(ctx)
 	r, err := w.route(c.RequireReadRange(create.Start, create.End), h, nil)
 	if err != nil {
@@ -161,16 +164,18 @@ func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb
 			return err
 		}
 	}
+
 	if err := w.watches.CreateWatch(ctx, watchedShard{r, w.service}, h, create); err != nil {
 		return err
 	}
-	if now := w.caller(ctx); now != c { // the rights have changed, perhaps before the watch was added
-		return w.reauthorize(now)
+	// The permissions may have changed before the watch was added.
+	if current := w.caller(ctx); current != c {
+		return w.reauthorize(current)
 	}
 	return nil
 }
 
-// probePeers returns the shards of other nodes that are quiet in a range. It leaves out those of nodes that fail.
+// probePeers returns the shards of other nodes that are quiet in a range. It skips nodes whose probe fails.
 func (s *service) probePeers(ctx context.Context, q *kvdpb.QuietRange) []*kvdpb.QuietShard {
 	req, err := q.MarshalVT()
 	if err != nil {
@@ -224,7 +229,7 @@ func (w watchedShard) CheckLayout(h *kvdpb.Header, create *kvdpb.WatchCreate) er
 	if leader, _ := w.Leader(); !w.IsLeader() {
 		return &shard.NotLeaderError{Shard: w.ID(), Leader: leader}
 	}
-	if isFirstReleaseClient(h) { // the client would ask this shard forever
+	if isFirstReleaseClient(h) { // the client would retry this shard forever
 		return errClientTooOld()
 	}
 	return withOwnedSlots(err, w.Replica)

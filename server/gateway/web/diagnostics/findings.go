@@ -49,8 +49,8 @@ func FindProblems(c *Cluster) []Finding {
 	return found
 }
 
-// alertRules have the conditions of deploy/prometheus/kvd.rules.yaml, and return what is affected. Their conditions
-// have to hold for a shorter time than those of the alerts, because an operator is already looking.
+// alertRules mirror the conditions in deploy/prometheus/kvd.rules.yaml, and return what is affected. They fire sooner than
+// the alerts, because an operator is already looking.
 var alertRules = map[string]func(c *Cluster) []string{
 	"KvdNoSpare":  shardsWithoutSpare,
 	"KvdNoLeader": shardsWithoutLeader,
@@ -177,8 +177,8 @@ func forEachNode(find func(n *nodeSamples) string) func(*Cluster) []string {
 }
 
 // findingIf returns a line about the node if a condition holds, and otherwise an empty one.
-func (n *nodeSamples) findingIf(is bool, format string, args ...any) string {
-	if !is {
+func (n *nodeSamples) findingIf(condition bool, format string, args ...any) string {
+	if !condition {
 		return ""
 	}
 	return n.Node + ": " + fmt.Sprintf(format, args...)
@@ -200,11 +200,11 @@ func (n *nodeSamples) gatewayProblems() string {
 	return n.findingIf(len(problems) > 0, "%s", strings.Join(problems, ", "))
 }
 
-// lossRule returns a rule for a counter of lost things.
-func lossRule(figure, what string) func(*Cluster) []string {
+// lossRule returns a rule that fires when a counter of losses increases.
+func lossRule(metric, description string) func(*Cluster) []string {
 	return forEachNode(func(n *nodeSamples) string {
-		count := n.sumOfIncreases(figure, 10*time.Minute)
-		return n.findingIf(count > 0, "%.0f %s in 10 minutes", count, what)
+		count := n.sumOfIncreases(metric, 10*time.Minute)
+		return n.findingIf(count > 0, "%.0f %s in 10 minutes", count, description)
 	})
 }
 

@@ -13,15 +13,15 @@ import (
 
 // HourSummary is the last hour of a cluster, for graphs. The names of its JSON fields are a stable API.
 type HourSummary struct {
-	EveryMS int64 `json:"every_ms"` // between two values
-	// Figures are sums over the nodes that answer, the newest last. Null: no node has a sample.
+	EveryMS int64 `json:"every_ms"` // sampling interval
+	// Figures are sums over the reachable nodes, newest last. A value is null if no node has a sample.
 	Figures struct {
 		Reads    Values `json:"reads"` // per second, like the next three
 		Writes   Values `json:"writes"`
-		Refused  Values `json:"refused"` // clients retry these calls
+		Refused  Values `json:"refused"` // clients retry these requests
 		Failed   Values `json:"failed"`
-		MedianMS Values `json:"median_ms"` // median duration of a call
-		SlowMS   Values `json:"slow_ms"`   // 99th percentile
+		MedianMS Values `json:"median_ms"` // p50 latency
+		SlowMS   Values `json:"slow_ms"`   // p99 latency
 	} `json:"figures"`
 	Nodes    []Node    `json:"nodes"`
 	Silences []Silence `json:"silences"`
@@ -83,21 +83,22 @@ const (
 )
 
 // SummarizeHour adds up the samples of all nodes.
-func SummarizeHour(all []client.NodeMetrics) HourSummary {
-	out := HourSummary{Nodes: make([]Node, len(all)), Silences: findSilences(all)}
-	for i := range all {
-		n := (*nodeSamples)(&all[i])
+func SummarizeHour(nodes []client.NodeMetrics) HourSummary {
+	out := HourSummary{Nodes: make([]Node, len(nodes)), Silences: findSilences(nodes)}
+	for i := range nodes {
+		n := (*nodeSamples)(&nodes[i])
 		out.Nodes[i] = n.summary()
 		out.EveryMS = max(out.EveryMS, n.Every.Milliseconds())
 	}
+
 	f := &out.Figures
 	for name, to := range map[string]*Values{"reads": &f.Reads, "writes": &f.Writes, "refused": &f.Refused, "failed": &f.Failed} {
-		*to = sumFigures(all, func(x client.TimeSeries) bool { return x.Name == name })
+		*to = sumFigures(nodes, func(x client.TimeSeries) bool { return x.Name == name })
 		for i := range *to {
 			(*to)[i] *= 1000 / float64(out.EveryMS)
 		}
 	}
-	f.MedianMS, f.SlowMS = callDurationPercentiles(all)
+	f.MedianMS, f.SlowMS = callDurationPercentiles(nodes)
 	return out
 }
 
@@ -124,61 +125,66 @@ func (n *nodeSamples) summary() Node {
 // recentPeriod is the time over which recent samples are added up where a single one would have too few events.
 const recentPeriod = 5 * time.Minute
 
-// sumFigures adds up the matching figures of all nodes. It adds samples that are about equally old.
-func sumFigures(all []client.NodeMetrics, is func(client.TimeSeries) bool) Values {
+// sumFigures adds up the matching time series of all nodes, aligning samples by age.
+func sumFigures(nodes []client.NodeMetrics, matches func(client.TimeSeries) bool) Values {
 	var backwards Values // the newest first
-	for _, n := range all {
+	for _, n := range nodes {
 		if n.Every <= 0 {
 			continue
 		}
-		late := int(max(0, n.Age-n.Every/2) / n.Every) // newer samples that this node does not have
+
+		missing := int(max(0, n.Age-n.Every/2) / n.Every) // newer samples that this node does not have
 		for _, f := range n.Figures {
-			if !is(f) {
+			if !matches(f) {
 				continue
 			}
+
 			for i, v := range slices.Backward(f.Values) {
-				at := late + len(f.Values) - 1 - i
-				for len(backwards) <= at {
+				index := missing + len(f.Values) - 1 - i
+				for len(backwards) <= index {
 					backwards = append(backwards, math.NaN())
 				}
-				switch known := backwards[at]; {
+				switch sum := backwards[index]; {
 				case v != v:
-				case math.IsNaN(known):
-					backwards[at] = float64(v)
+				case math.IsNaN(sum):
+					backwards[index] = float64(v)
 				default:
-					backwards[at] += float64(v)
+					backwards[index] += float64(v)
 				}
 			}
 		}
 	}
+
 	slices.Reverse(backwards)
 	return backwards
 }
 
-// callDurationPercentiles returns the median and the 99th percentile of the duration of calls, over all nodes.
-func callDurationPercentiles(all []client.NodeMetrics) (median, slow Values) {
-	ends := map[float64]Values{}
-	for _, n := range all {
+// callDurationPercentiles returns the p50 and p99 request latency across all nodes.
+func callDurationPercentiles(nodes []client.NodeMetrics) (median, p99 Values) {
+	countsByBound := map[float64]Values{}
+	for _, n := range nodes {
 		for _, f := range n.Figures {
 			if f.Name == "seconds" {
-				ends[f.UpTo] = nil
+				countsByBound[f.UpTo] = nil
 			}
 		}
 	}
-	order := slices.Sorted(maps.Keys(ends))
+
+	bounds := slices.Sorted(maps.Keys(countsByBound))
 	length := 0
-	for _, end := range order {
-		ends[end] = sumFigures(all, func(f client.TimeSeries) bool { return f.Name == "seconds" && f.UpTo == end })
-		length = max(length, len(ends[end]))
+	for _, bound := range bounds {
+		countsByBound[bound] = sumFigures(nodes, func(f client.TimeSeries) bool { return f.Name == "seconds" && f.UpTo == bound })
+		length = max(length, len(countsByBound[bound]))
 	}
+
 	for i := range length {
 		var b buckets
-		for _, end := range order {
-			if count := ends[end][i]; !math.IsNaN(count) {
-				b = append(b, bucket{end, count})
+		for _, bound := range bounds {
+			if count := countsByBound[bound][i]; !math.IsNaN(count) {
+				b = append(b, bucket{bound, count})
 			}
 		}
-		median, slow = append(median, 1000*b.quantile(0.5)), append(slow, 1000*b.quantile(0.99))
+		median, p99 = append(median, 1000*b.quantile(0.5)), append(p99, 1000*b.quantile(0.99))
 	}
-	return median, slow
+	return median, p99
 }

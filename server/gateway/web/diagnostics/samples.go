@@ -66,19 +66,19 @@ func (n *nodeSamples) holdsThroughout(figure string, d time.Duration, holds func
 
 // overflowShare returns the share of a histogram's latest observations that were above its largest finite bound. NaN: there
 // were no observations within d.
-func (n *nodeSamples) overflowShare(figure string, d time.Duration) float64 {
-	overflow, all := 0.0, 0.0
+func (n *nodeSamples) overflowShare(metric string, d time.Duration) float64 {
+	overflow, total := 0.0, 0.0
 	for _, f := range n.Figures {
-		if f.Name != figure {
+		if f.Name != metric {
 			continue
 		}
 		count := sumValues(n.lastValues(d, f.Values))
-		all += count
+		total += count
 		if math.IsInf(f.UpTo, 1) {
 			overflow = count
 		}
 	}
-	return overflow / all
+	return overflow / total
 }
 
 // meanAppendSeconds returns the mean duration of a write to the log in seconds, from the newest sample with writes.
@@ -122,25 +122,26 @@ type buckets []bucket
 // quantile interpolates within a bucket, as Prometheus does. In the last, unbounded bucket it returns the highest
 // finite bound. NaN: the histogram is empty.
 func (b buckets) quantile(q float64) float64 {
-	all := 0.0
+	total := 0.0
 	for _, x := range b {
-		all += x.count
+		total += x.count
 	}
-	if all == 0 {
+	if total == 0 {
 		return math.NaN()
 	}
-	rank, from := q*all, 0.0
+
+	rank, lowerBound := q*total, 0.0
 	for _, x := range b {
 		if x.count > 0 && rank <= x.count {
 			if math.IsInf(x.upperBound, 1) {
-				return from
+				return lowerBound
 			}
-			return from + (x.upperBound-from)*rank/x.count
+			return lowerBound + (x.upperBound-lowerBound)*rank/x.count
 		}
 		rank -= x.count
 		if !math.IsInf(x.upperBound, 1) {
-			from = x.upperBound
+			lowerBound = x.upperBound
 		}
 	}
-	return from
+	return lowerBound
 }

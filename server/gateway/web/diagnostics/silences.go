@@ -8,43 +8,46 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// findSilences returns when nodes were unreachable for most of the others that answer now. A majority is needed because
-// a node that was cut off reports all others as unreachable.
-func findSilences(all []client.NodeMetrics) []Silence {
+// findSilences returns the periods in which a node was unreachable from most of the other nodes that are reachable now. A
+// majority is needed because a partitioned node reports all others as unreachable.
+func findSilences(nodes []client.NodeMetrics) []Silence {
 	found := []Silence{}
-	for _, of := range all {
-		var reports []client.Outage // by all others
-		for _, by := range all {
-			for _, s := range by.Silences {
-				if s.Node == of.Node {
+	for _, target := range nodes {
+		var reports []client.Outage // outages that the other nodes observed
+		for _, observer := range nodes {
+			for _, s := range observer.Silences {
+				if s.Node == target.Node {
 					reports = append(reports, s)
 				}
 			}
 		}
+
 		slices.SortFunc(reports, func(a, b client.Outage) int { return cmp.Compare(b.Began, a.Began) })
 		for len(reports) > 0 {
-			one, ended, same := reports[0], reports[0].Ended, 0
+			first := reports[0]
+			ended := reports[0].Ended
+			overlapping := 0
 			for _, s := range reports {
-				if s.Began < ended { // times are ages, so this one began after the silence had ended
+				if s.Began < ended { // times are ages, so s began after the outage had ended
 					break
 				}
-				ended, same = min(ended, s.Ended), same+1
+				ended, overlapping = min(ended, s.Ended), overlapping+1
 			}
-			reports = reports[same:]
-			if 2*same > countObservers(all, of.Node, one.Began) {
-				found = append(found, newSilence(one.Node, one.Began, ended))
+
+			reports = reports[overlapping:]
+			if 2*overlapping > countObservers(nodes, target.Node, first.Began) {
+				found = append(found, newSilence(first.Node, first.Began, ended))
 			}
 		}
 	}
 	return found
 }
 
-// countObservers returns how many nodes, of those that answer now, were already watching another node at a given time
-// ago.
-func countObservers(all []client.NodeMetrics, of string, ago time.Duration) (n int) {
-	for i := range all {
-		by := (*nodeSamples)(&all[i])
-		if by.Node != of && by.Err == nil && by.oldestAge() >= ago {
+// countObservers returns how many of the currently reachable nodes were already monitoring target the given time ago.
+func countObservers(nodes []client.NodeMetrics, target string, ago time.Duration) (n int) {
+	for i := range nodes {
+		observer := (*nodeSamples)(&nodes[i])
+		if observer.Node != target && observer.Err == nil && observer.oldestAge() >= ago {
 			n++
 		}
 	}
